@@ -22,10 +22,12 @@ import (
 //
 // The decoder accepts only the canonical encoding, which is exactly what the encoder writes. The
 // encoder omits an optional field that is zero or empty, so an optional field that is present must
-// be non-zero. That is why such fields are read with a minimum of 1 in readUint and readArrayLen.
+// be non-zero. Such fields are therefore read with readNonZeroUint, readArrayLen or readOptionalBytes.
+//
+// The methods that read a row return no errors. They record a failure in the [rowUnpacker] instead.
 
 // unpackRow decodes encoded into dst, and reports whether it succeeded. It accepts a subset of what
-// [unmarshalCanonical] accepts, and produces the same row.
+// the general decoder [unmarshalCanonical] accepts, and produces the same row.
 //
 // unpackRow overwrites dst, possibly even if it fails, and reuses the memory of dst where it can.
 // mode determines whether byte slices in dst alias encoded. Strings never do.
@@ -62,9 +64,9 @@ func (u *rowUnpacker) readKey(k *Key) {
 	u.requireField(&fields, 1).readFixedBytes(k.ID[:])
 	u.requireField(&fields, 2).readText(&k.Name)
 	u.requireField(&fields, 3).readText((*string)(&k.Type))
-	k.Usage = Verbs(u.requireField(&fields, 4).readUint(0, math.MaxUint32))
+	k.Usage = Verbs(u.requireField(&fields, 4).readUint(math.MaxUint32))
 	if u.acceptField(&fields, 5) {
-		k.Labels = make([]Label, u.readArrayLen(1))
+		k.Labels = make([]Label, u.readArrayLen())
 		for i := range k.Labels {
 			labelFields := u.beginMap()
 			u.requireField(&labelFields, 1).readText(&k.Labels[i].Key)
@@ -75,20 +77,20 @@ func (u *rowUnpacker) readKey(k *Key) {
 
 	policyFields := u.requireField(&fields, 6).beginMap()
 	if u.acceptField(&policyFields, 1) {
-		k.Policy.Copies = int(u.readUint(1, math.MaxInt32))
+		k.Policy.Copies = int(u.readNonZeroUint(math.MaxInt32))
 	}
 	if u.acceptField(&policyFields, 2) {
-		k.Policy.Clients = make([]dkek.Fingerprint, u.readArrayLen(1))
+		k.Policy.Clients = make([]dkek.Fingerprint, u.readArrayLen())
 		for i := range k.Policy.Clients {
 			u.readFixedBytes(k.Policy.Clients[i][:])
 		}
 	}
 	u.endMap(policyFields)
 
-	k.Created = int64(u.requireField(&fields, 8).readUint(0, math.MaxInt64))
-	k.Newest = u.requireField(&fields, 9).readUint(0, math.MaxUint64)
+	k.Created = int64(u.requireField(&fields, 8).readUint(math.MaxInt64))
+	k.Newest = u.requireField(&fields, 9).readUint(math.MaxUint64)
 	if u.acceptField(&fields, 10) {
-		k.Reserved = u.readUint(1, math.MaxUint64)
+		k.Reserved = u.readNonZeroUint(math.MaxUint64)
 	}
 	u.endMap(fields)
 }
@@ -99,10 +101,10 @@ func (u *rowUnpacker) readVersion(v *Version) {
 
 	fields := u.beginMap()
 	u.requireField(&fields, 1).readFixedBytes(v.Key[:])
-	v.N = u.requireField(&fields, 2).readUint(0, math.MaxUint64)
-	v.State = VersionState(u.requireField(&fields, 3).readUint(0, math.MaxUint8))
+	v.N = u.requireField(&fields, 2).readUint(math.MaxUint64)
+	v.State = VersionState(u.requireField(&fields, 3).readUint(math.MaxUint8))
 	u.requireField(&fields, 4).readFixedBytes(v.Request[:])
-	v.Created = int64(u.requireField(&fields, 5).readUint(0, math.MaxInt64))
+	v.Created = int64(u.requireField(&fields, 5).readUint(math.MaxInt64))
 	u.requireField(&fields, 8).readMaterial(&v.Material)
 
 	if u.acceptField(&fields, 9) {
@@ -112,19 +114,18 @@ func (u *rowUnpacker) readVersion(v *Version) {
 		v.Imported.Mark = u.readOptionalBytes(&importedFields, 2)
 		v.Imported.Wrapped = u.readOptionalBytes(&importedFields, 3)
 		if u.acceptField(&importedFields, 4) {
-			v.Imported.Created = int64(u.readUint(1, math.MaxInt64))
+			v.Imported.Created = int64(u.readNonZeroUint(math.MaxInt64))
 		}
 		u.endMap(importedFields)
 	}
-	if u.acceptField(&fields, 14) {
+	if u.acceptField(&fields, 14) { // the wrapped key from before a rekey
 		v.Former = new(FormerBlob)
 		formerFields := u.beginMap()
 		u.requireField(&formerFields, 1).readFixedBytes(v.Former.KCV[:])
-		v.Former.Blob = u.readOptionalBytes(&formerFields, 2)
-		u.require(v.Former.Blob != nil) // the field is mandatory
+		v.Former.Blob = u.requireField(&formerFields, 2).readBytes()
 		u.endMap(formerFields)
 	}
-	if u.acceptField(&fields, 15) {
+	if u.acceptField(&fields, 15) { // the check value of the first DKEK that wrapped the version
 		u.readFixedBytes(v.Born[:])
 		u.require(v.Born != dkek.KCV{})
 	}
@@ -157,40 +158,40 @@ func (u *rowUnpacker) readMaterial(m *Material) {
 	u.requireField(&fields, 5).readFixedBytes(m.KCV[:])
 	u.requireField(&fields, 6).readFixedBytes(m.Maker[:])
 	u.requireField(&fields, 7).readText(&m.Serial)
-	m.Incarnation = u.requireField(&fields, 8).readUint(0, math.MaxUint64)
+	m.Incarnation = u.requireField(&fields, 8).readUint(math.MaxUint64)
 	u.endMap(fields)
 }
 
 func (u *rowUnpacker) readCoverage(c *Coverage) {
 	fields := u.beginMap()
 	u.requireField(&fields, 1).readFixedBytes(c.Key[:])
-	c.N = u.requireField(&fields, 2).readUint(0, math.MaxUint64)
-	n := int(u.requireField(&fields, 3).readArrayLen(1))
+	c.N = u.requireField(&fields, 2).readUint(math.MaxUint64)
+	n := int(u.requireField(&fields, 3).readArrayLen())
 	c.Holdings = slices.Grow(c.Holdings[:0], n)[:n] // reuses the array if it is large enough
 	for i := range c.Holdings {
 		holdingFields := u.beginMap()
 		u.requireField(&holdingFields, 1).readFixedBytes(c.Holdings[i].Node[:])
-		c.Holdings[i].Index = u.requireField(&holdingFields, 2).readUint(0, math.MaxUint64)
+		c.Holdings[i].Index = u.requireField(&holdingFields, 2).readUint(math.MaxUint64)
 		u.endMap(holdingFields)
 	}
 	u.endMap(fields)
 }
 
-// readRequestRow reads the recorded result of a request that was accepted.
+// readRequestRow reads the result of a request, which is recorded so that a retry is not applied twice.
 //
 // It deliberately fails for a refused request, whose row has an error code and a message (fields 4
-// and 5), so that such a row is never packed. The bytes of a packed row are also the bytes that are
-// hashed for the state's digest. For a refusal the two must differ: the message has to be stored,
-// but is left out of the hash because its wording can vary between builds. See [hashRow].
+// and 5), so that such a row is never packed. The nodes compare their states by a hash of the rows, and
+// a packed row is hashed exactly as it is stored. The message of a refusal must be left out of that
+// hash, because its wording can vary between builds. See [hashRow].
 func (u *rowUnpacker) readRequestRow(r *requestRow) {
 	*r = requestRow{}
 	fields := u.beginMap()
 	u.requireField(&fields, 1).readFixedBytes(r.ID[:])
-	r.Index = u.requireField(&fields, 2).readUint(0, math.MaxUint64)
+	r.Index = u.requireField(&fields, 2).readUint(math.MaxUint64)
 	u.requireField(&fields, 3).readFixedBytes(r.Content[:])
 	valueFields := u.requireField(&fields, 6).beginMap()
 	if u.acceptField(&valueFields, 1) {
-		r.Value.Number = u.readUint(1, math.MaxUint64)
+		r.Value.Number = u.readNonZeroUint(math.MaxUint64)
 	}
 	u.endMap(valueFields)
 	u.endMap(fields)
@@ -268,18 +269,25 @@ func (u *rowUnpacker) readHead(major byte) (argument uint64) {
 	return argument
 }
 
-// readUint reads an unsigned integer, which must be between low and high inclusive.
-func (u *rowUnpacker) readUint(low, high uint64) uint64 {
+// readUint reads an unsigned integer, which must not exceed limit.
+func (u *rowUnpacker) readUint(limit uint64) uint64 {
 	n := u.readHead(cborUint)
-	u.require(low <= n && n <= high)
+	u.require(n <= limit)
 	return n
 }
 
-// readArrayLen reads the length of an array, which must be between minLen and 255. It returns 0 on
+// readNonZeroUint is like readUint, but also fails if the integer is zero.
+func (u *rowUnpacker) readNonZeroUint(limit uint64) uint64 {
+	n := u.readUint(limit)
+	u.require(n != 0)
+	return n
+}
+
+// readArrayLen reads the length of an array, which must be between 1 and 255. It returns 0 on
 // failure, so that the caller can safely allocate that many elements.
-func (u *rowUnpacker) readArrayLen(minLen uint64) uint64 {
+func (u *rowUnpacker) readArrayLen() uint64 {
 	n := u.readHead(cborArray)
-	u.require(minLen <= n && n <= math.MaxUint8)
+	u.require(1 <= n && n <= math.MaxUint8)
 	if u.failed {
 		return 0
 	}
@@ -308,6 +316,11 @@ func (u *rowUnpacker) readOptionalBytes(fields *fieldsLeft, number byte) []byte 
 	if !u.acceptField(fields, number) {
 		return nil
 	}
+	return u.readBytes()
+}
+
+// readBytes reads a non-empty byte string. u.mode determines whether the result is a copy.
+func (u *rowUnpacker) readBytes() []byte {
 	value := u.consume(u.readHead(cborBytes))
 	u.require(len(value) > 0)
 	if u.mode == aliasBytes {

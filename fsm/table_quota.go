@@ -30,8 +30,9 @@ func (q Quota) checkCapacity() *Error {
 	return refuse(TooMany, "%d %s at most: %s", q.Limit, q.What, q.Remedy)
 }
 
-// keyQuota returns the quota of keys. Destroyed keys remain in their table. They count towards the
-// limit until the cluster reaches the command version liveOnlyLimitsSince.
+// keyQuota returns the quota of keys. A destroyed key retains its row, so that its name is not reused.
+// Before the command version liveOnlyLimitsSince, every row counts towards the limit. From that version
+// on, only live keys count: those with at least one key version that has not been destroyed.
 func (v *View) keyQuota() Quota {
 	q := Quota{What: "keys", Limit: MaxKeys}
 	if v.clusterVersion() < liveOnlyLimitsSince {

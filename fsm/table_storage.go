@@ -5,17 +5,22 @@ import (
 	"iter"
 )
 
-// A storedRow is a row in the form in which a table's B+tree stores it. The zero value means
-// that there is no row.
+// The replicated state consists of tables of rows. Each table has two immutable B+trees. The primary
+// key tree holds the rows. The secondary key tree finds the same rows by a second unique key, such as
+// the ID of a row whose primary key is a name. Each tree node stores its entries in a single byte slice,
+// called its page (see [btreePage]).
+
+// A storedRow is a value in one of these trees. The zero value means that there is no row. Any other
+// value has one of three forms:
 //
-// A row is packed if [unpackRow] can decode it, which is the case for most rows of the large
-// tables. A packed row is stored as its CBOR encoding inside the page of a tree node (see
-// [btreePage]), which saves memory and garbage collection work. Other rows are stored decoded.
+//   - A packed row: packed is the row's CBOR encoding, which saves memory and garbage collection work.
+//     A row is packed if [unpackRow] can decode it, as is the case for most rows of the large tables.
+//   - A decoded row: decoded points to the row's struct. All other rows have this form.
+//   - A reference: packed is the primary key of a row that is stored in another tree.
 //
-// A storedRow can also be a reference to a row, in which case packed is the row's primary key. Only
-// the tree in which it is stored tells the two apart. A table's primary key tree holds no references.
-// In its secondary key tree (see [keyOrder]) and in the tree of the indexes, packed is always a
-// reference.
+// The tree determines the meaning of packed: it is an encoding in a primary key tree, and a reference in
+// a secondary key tree. The pseudo-table [tableIndexes], which indexes the rows of the other tables, is
+// an exception and holds only references.
 type storedRow struct {
 	packed  []byte // aliases a page, or the caller's buffer until the row is inserted
 	decoded row    // nil for a packed row or a reference
@@ -40,19 +45,19 @@ func (s storedRow) load(table Table) row {
 	return r
 }
 
-// borrow is like load, but avoids allocations. It decodes a packed row into spare, which must have
+// borrow is like load, but avoids allocations. It decodes a packed row into scratch, which must have
 // the table's row type. The byte slices of the result may alias a page, so the caller must not
 // retain them.
-func (s storedRow) borrow(spare row) row {
+func (s storedRow) borrow(scratch row) row {
 	if s.decoded != nil {
 		return s.decoded
 	}
-	unpackRow(s.packed, spare, aliasBytes)
-	return spare
+	unpackRow(s.packed, scratch, aliasBytes)
+	return scratch
 }
 
-// secondaryRef returns the value to store for this row in the secondary key order. A decoded row is
-// shared by both orders. A packed row is referred to by its primary key, to avoid a second copy.
+// secondaryRef returns the value to store for this row in the secondary key tree. A decoded row is
+// shared by both trees. A packed row is referred to by its primary key, to avoid a second copy.
 func (s storedRow) secondaryRef(primaryKey string) storedRow {
 	if s.decoded != nil {
 		return s
@@ -95,12 +100,14 @@ func (s *tableSet) find(table Table, order keyOrder, key string) (storedRow, boo
 }
 
 // resolveSecondaryRef returns the row to which a result of [storedRow.secondaryRef] refers. n must
-// be the root of the table's primary key order.
+// be the root of the table's primary key tree.
 func (n *btreeNode) resolveSecondaryRef(ref storedRow) storedRow {
-	if ref.decoded == nil {
-		ref, _ = n.find(string(ref.packed))
+	if ref.decoded != nil {
+		return ref // both trees hold the row itself
 	}
-	return ref
+	primaryKey := string(ref.packed)
+	stored, _ := n.find(primaryKey)
+	return stored
 }
 
 // scanFrom returns an iterator over the keys and rows of a table in the given order, beginning with
@@ -121,12 +128,14 @@ func (s *tableSet) scanFrom(table Table, order keyOrder, start string) iter.Seq2
 // put stores a value under key in one tree of a table, and returns the value that it replaces, if
 // any. It does not update the table's other tree; commands use [txn.putRow], which does.
 func (s *tableSet) put(table Table, order keyOrder, key string, value storedRow) (old storedRow) {
-	s[table][order], old = s[table][order].withEntry(key, value)
+	newRoot, old := s[table][order].withEntry(key, value)
+	s[table][order] = newRoot
 	return old
 }
 
 // remove deletes key from one tree of a table, and returns the value that it had, if any.
 func (s *tableSet) remove(table Table, order keyOrder, key string) (old storedRow) {
-	s[table][order], old = s[table][order].withoutEntry(key)
+	newRoot, old := s[table][order].withoutEntry(key)
+	s[table][order] = newRoot
 	return old
 }

@@ -12,17 +12,20 @@ import (
 // and safe for concurrent use. Successive views share most of their memory, so a View is cheap to
 // obtain, and holding one retains only the data that has changed since.
 //
+// The state consists of tables of rows. Each table is sorted by a primary key, and some also by a unique
+// secondary key. Tables that record a history drop their old rows, and the rest are called retained.
+//
 // The rows that a View returns may be shared with other callers, and must not be modified. Two
 // lookups of the same row may return different pointers. A method that looks up one row also
 // reports whether that row exists.
 type View struct {
 	tables tableSet
-	meta   *stateMeta
+	meta   *stateMeta // the state outside the tables, such as the log index and the log time
 	// clusterRow caches the row of TableCluster, which every key operation reads. It is nil until
 	// the cluster has been initialised.
 	clusterRow *Cluster
-	// versionCounts holds statistics on the key versions. A command writes its rows to a private View
-	// (see [txn]), in which these statistics still describe the state before the command.
+	// versionCounts holds statistics on the key versions. While a command is being applied to its working
+	// copy of the View (see [txn]), they still describe the state before that command.
 	versionCounts versionCounts
 	// unloadedRows is normally nil. To save memory, [ReadBackupPartial] and [Machine.RestoreFor] create
 	// a partial view, which omits the rows of most keys. unloadedRows is then the snapshot that has
@@ -48,9 +51,11 @@ func getRowBy[T row](v *View, table Table, order keyOrder, key string) (T, bool)
 	return zero, false
 }
 
+// fromFirstRow is the start key for a scan of a whole table.
+const fromFirstRow = ""
+
 // scanRows returns an iterator over the rows of a table in the given order, beginning with the
-// first row whose key is not less than start. An empty start selects all rows. T must be the row
-// type of the table, or row itself.
+// first row whose key is not less than start. T must be the row type of the table, or the interface [row].
 func scanRows[T row](v *View, table Table, order keyOrder, start string) iter.Seq[T] {
 	return func(yield func(T) bool) {
 		for _, stored := range v.tables.scanFrom(table, order, start) {
@@ -65,7 +70,7 @@ func scanRows[T row](v *View, table Table, order keyOrder, start string) iter.Se
 func (v *View) Index() uint64 { return v.meta.Index }
 
 // Time returns the log time in Unix milliseconds. The log time follows the times at which leaders
-// stamped the commands, but does not decrease, except at a [Recover].
+// stamped the commands, but does not decrease, except in a recovery or restore (see [Recover]).
 func (v *View) Time() int64 { return v.meta.Time }
 
 // Digest returns a hash of the state. It is the same on all nodes that have applied the same
@@ -114,7 +119,7 @@ func (v *View) MemberByFingerprint(fingerprint dkek.Fingerprint) (*Member, bool)
 
 // Members returns an iterator over the current members, in the order of their IDs.
 func (v *View) Members() iter.Seq[*Member] {
-	return scanRows[*Member](v, TableMembers, byPrimaryKey, "")
+	return scanRows[*Member](v, TableMembers, byPrimaryKey, fromFirstRow)
 }
 
 // Removed returns the record of a removed member. The state retains the latest [MaxRemovedMembers]
@@ -125,7 +130,7 @@ func (v *View) Removed(id dkek.NodeID) (*Removed, bool) {
 
 // RemovedMembers returns an iterator over the records of removed members, in the order of their IDs.
 func (v *View) RemovedMembers() iter.Seq[*Removed] {
-	return scanRows[*Removed](v, TableRemoved, byPrimaryKey, "")
+	return scanRows[*Removed](v, TableRemoved, byPrimaryKey, fromFirstRow)
 }
 
 // MemberChanges returns an iterator over the retained membership changes whose number is at least
@@ -141,7 +146,9 @@ func (v *View) Token(fingerprint dkek.Fingerprint) (*Token, bool) {
 }
 
 // Tokens returns an iterator over the join tokens, some of which may have expired.
-func (v *View) Tokens() iter.Seq[*Token] { return scanRows[*Token](v, TableTokens, byPrimaryKey, "") }
+func (v *View) Tokens() iter.Seq[*Token] {
+	return scanRows[*Token](v, TableTokens, byPrimaryKey, fromFirstRow)
+}
 
 // Client returns the client with the given fingerprint. The client may have expired.
 func (v *View) Client(fingerprint dkek.Fingerprint) (*Client, bool) {
@@ -150,7 +157,7 @@ func (v *View) Client(fingerprint dkek.Fingerprint) (*Client, bool) {
 
 // Clients returns an iterator over the clients, in the order of their fingerprints.
 func (v *View) Clients() iter.Seq[*Client] {
-	return scanRows[*Client](v, TableClients, byPrimaryKey, "")
+	return scanRows[*Client](v, TableClients, byPrimaryKey, fromFirstRow)
 }
 
 // Operator returns the current operator whose key has the given fingerprint.
@@ -183,7 +190,7 @@ func (v *View) ProvenSharing() (*SharingRow, bool) {
 
 // Sharings returns an iterator over the retained sharings, in ascending order of epoch and attempt.
 func (v *View) Sharings() iter.Seq[*SharingRow] {
-	return scanRows[*SharingRow](v, TableSharings, byPrimaryKey, "")
+	return scanRows[*SharingRow](v, TableSharings, byPrimaryKey, fromFirstRow)
 }
 
 // Ceremony returns the open or closed ceremony with the given ID.
@@ -194,7 +201,7 @@ func (v *View) Ceremony(id CeremonyID) (*Ceremony, bool) {
 // Ceremonies returns an iterator over the retained ceremonies, in the order in which they were
 // opened.
 func (v *View) Ceremonies() iter.Seq[*Ceremony] {
-	return scanRows[*Ceremony](v, TableCeremonies, bySecondaryKey, "")
+	return scanRows[*Ceremony](v, TableCeremonies, bySecondaryKey, fromFirstRow)
 }
 
 // Key returns the key with the given name. It also finds a destroyed key, whose row remains so that
@@ -234,11 +241,11 @@ func (v *View) Version(id KeyID, n uint64) (*Version, bool) {
 }
 
 // borrowVersion is like [View.Version], but avoids allocations, and returns nil if the version does
-// not exist. The result may be spare, and its byte slices must not be retained. See
-// [storedRow.borrow].
-func (v *View) borrowVersion(ref VersionRef, spare *Version) *Version {
+// not exist. It may decode the row into scratch and return scratch. The byte slices of the result may
+// alias the table's memory, and must not be retained.
+func (v *View) borrowVersion(ref VersionRef, scratch *Version) *Version {
 	if stored, ok := v.tables.find(TableVersions, byPrimaryKey, versionRowKey(ref.Key, ref.N)); ok {
-		return stored.borrow(spare).(*Version)
+		return stored.borrow(scratch).(*Version)
 	}
 	return nil
 }
@@ -247,8 +254,11 @@ func (v *View) borrowVersion(ref VersionRef, spare *Version) *Version {
 func (v *View) Versions(id KeyID) iter.Seq[*Version] {
 	return func(yield func(*Version) bool) {
 		for rowKey, stored := range v.tables.scanFrom(TableVersions, byPrimaryKey, string(id[:])) {
-			// The primary key of a version begins with the ID of its key.
-			if KeyID(rowKey) != id || !yield(stored.load(TableVersions).(*Version)) {
+			keyID := KeyID(rowKey) // the row's primary key is the key ID followed by the version number
+			if keyID != id {
+				return
+			}
+			if !yield(stored.load(TableVersions).(*Version)) {
 				return
 			}
 		}
@@ -276,8 +286,11 @@ func (v *View) AllVersions(after VersionRef) iter.Seq[*Version] {
 // encodings and decodes only the candidates.
 func (v *View) VersionsWith(values ...[]byte) iter.Seq[*Version] {
 	return func(yield func(*Version) bool) {
-		for _, stored := range v.tables.scanFrom(TableVersions, byPrimaryKey, "") {
-			if slices.ContainsFunc(values, stored.mayContain) && !yield(stored.load(TableVersions).(*Version)) {
+		for _, stored := range v.tables.scanFrom(TableVersions, byPrimaryKey, fromFirstRow) {
+			if !slices.ContainsFunc(values, stored.mayContain) {
+				continue
+			}
+			if !yield(stored.load(TableVersions).(*Version)) {
 				return
 			}
 		}
@@ -296,14 +309,15 @@ func (v *View) Tombstone(id KeyID, n uint64) (*Tombstone, bool) {
 
 // Tombstones returns an iterator over the records of destroyed key versions.
 func (v *View) Tombstones() iter.Seq[*Tombstone] {
-	return scanRows[*Tombstone](v, TableTombstones, byPrimaryKey, "")
+	return scanRows[*Tombstone](v, TableTombstones, byPrimaryKey, fromFirstRow)
 }
 
 // Aborted returns the record that a request to create a key was aborted. Such a request may have
 // left a key object in the device of one node, which has to delete it.
 //
-// The record is removed when that node confirms the deletion or is removed from the cluster. A
-// [Recover] that defers erasures also removes it (see [RecoverStatement.Wait]).
+// The record is removed when that node confirms the deletion or is removed from the cluster. A recovery
+// can also remove the record, because a log entry that the recovery discarded may have created a key from
+// the object after all (see [RecoverStatement.Wait]).
 func (v *View) Aborted(id RequestID) (*Aborted, bool) {
 	return getRow[*Aborted](v, TableAborts, string(id[:]))
 }
@@ -311,7 +325,7 @@ func (v *View) Aborted(id RequestID) (*Aborted, bool) {
 // Aborts returns an iterator over the aborted requests whose objects are not yet confirmed as
 // deleted. See [View.Aborted].
 func (v *View) Aborts() iter.Seq[*Aborted] {
-	return scanRows[*Aborted](v, TableAborts, byPrimaryKey, "")
+	return scanRows[*Aborted](v, TableAborts, byPrimaryKey, fromFirstRow)
 }
 
 // Audit returns an iterator over the retained audit records whose sequence number is at least from,
