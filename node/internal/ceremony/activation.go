@@ -22,7 +22,8 @@ import (
 
 // succeedIfHoldersAvailable closes the ceremony as a success, with the given detail, if enough
 // holders of the staged sharing are available. Otherwise it returns nil and leaves the ceremony
-// open. The runner performs steps until the ceremony is closed, so its next step checks again.
+// open. The runner (the goroutine that performs this node's steps in the ceremony) then checks again
+// in its next step.
 func (r *runner) succeedIfHoldersAvailable(
 	ctx context.Context, view *fsm.View, staged *fsm.SharingRow, detail string,
 ) error {

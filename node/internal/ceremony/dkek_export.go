@@ -166,9 +166,10 @@ func (m *Manager) RecordFileWritten(ctx context.Context, id fsm.CeremonyID, pers
 		return err
 	}
 	// A caller that has missed the response retries, although its file is already recorded. The state
-	// would reject a second record, and the ceremony may even have closed. On that error, the caller would
-	// discard the very file that counts. So propose nothing, and succeed as soon as the first record has
-	// been audited. FileBy returns the recorded hash, or zero if there is none.
+	// machine would reject a second record, and the caller would then discard the only valid file. A retry
+	// therefore proposes nothing, and succeeds as soon as the first record has been audited.
+	//
+	// FileBy returns the recorded hash, or zero if there is none.
 	if row, ok := view.Ceremony(id); ok && row.FileBy(m.node.ID(), person) == fileHash && fileHash != (dkek.Hash{}) {
 		return m.node.AwaitAudit(ctx)
 	}

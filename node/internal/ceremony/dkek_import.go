@@ -14,9 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// This file implements the two ceremonies that read the DKEK from share files. An import is a
-// create that brings an existing DKEK into a new cluster. A reshare from files restores the shares
-// of a cluster that has too few of them left.
+// This file implements the two ceremonies that read the DKEK from share files. An import is a variant
+// of the create ceremony, which brings an existing DKEK into a new cluster instead of generating one.
+// A reshare from files restores the shares of a cluster that has too few of them left.
 //
 // Each share file contains a value of the same size as the DKEK, and the XOR of all values is the
 // DKEK. The ceremony request states how many files are entered at which nodes, and those nodes are
@@ -42,6 +42,7 @@ func (m *Manager) OpenDKEKImport(
 		return nil, err
 	}
 
+	// Open calls fill to set the fields of the request that are specific to an import.
 	fill := func(_ context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		if _, hasDKEK := view.ProvenSharing(); hasDKEK {
 			return &fsm.Error{
@@ -95,9 +96,10 @@ func (m *Manager) OpenReshareFromFiles(ctx context.Context, parts []ImportPart, 
 		if !ok {
 			return local.NoDKEKError(view)
 		}
-		// The files show that the DKEK exists outside the cluster. Typed ("typed in") records that: it
-		// changes the origin to Imported, unless the origin is Single, which is permanent.
-		plan, err := planNextSharing(view, source, source.Plan.Origin.Typed(), options)
+		// The files show that the DKEK exists outside the cluster. Typed ("typed in") therefore returns the
+		// origin Imported, unless the origin is Single (one holder has had the whole DKEK), which is permanent.
+		origin := source.Plan.Origin.Typed()
+		plan, err := planNextSharing(view, source, origin, options)
 		if err != nil {
 			return err
 		}
@@ -228,8 +230,8 @@ func (m *Manager) findShareFileCeremony(view *fsm.View) (*fsm.Ceremony, *fsm.Cer
 }
 
 // dealEnteredSecret splits the XOR of the entered shares into sub-shares, and stores them for the
-// runner. It returns an error if view lacks the new sharing, or if this node has already dealt in the
-// ceremony: a dealing cannot be replaced.
+// runner. It returns an error if the new sharing is missing from view, or if this node has already dealt
+// in the ceremony: a dealing cannot be replaced.
 func (m *Manager) dealEnteredSecret(view *fsm.View, verified *approval.VerifiedCeremony, secret *dkek.Secret) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()

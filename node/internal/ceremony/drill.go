@@ -39,11 +39,12 @@ func (m *Manager) CloseAsFailed(ctx context.Context, id fsm.CeremonyID, detail s
 // approvals. A zero target means this node.
 //
 // The replicated state would reject a second drill too, but its error only advises waiting for the first.
-// Waiting does not help if nobody approves the first drill, so this error lists the ways out.
+// Waiting does not help if nobody approves the first drill, so this error lists the alternatives.
 func (m *Manager) checkNoUnapprovedDrill(view *fsm.View, target dkek.NodeID) error {
 	target = cmp.Or(target, m.node.ID())
 	for row := range view.OpenCeremonies() {
-		if row.Kind == fsm.CeremonyDrill && row.Approved == 0 && slices.Contains(row.Recipients, target) {
+		isUnapprovedDrill := row.Kind == fsm.CeremonyDrill && row.Approved == 0
+		if isUnapprovedDrill && slices.Contains(row.Recipients, target) { // a drill runs at its only recipient
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 				"a drill at %s waits for approvals already: approve that one (nodectl ceremony approve %v), "+
 					"end it (nodectl ceremony deny %[2]v), or drill at another node (--node)",

@@ -93,13 +93,14 @@ func (m *Manager) planEscrow(
 	}
 
 	// A dealing plan lists its holders by node ID, in sorted order. Here the holders are people, who have
-	// no node ID. Who().Holder therefore derives a stand-in ID for each person in this ceremony.
+	// no node ID, so a stand-in ID is derived for each person in this ceremony.
+	asHolder := func(person fsm.EscrowPerson) dkek.Holder { return person.Who().Holder(req.Ceremony) }
 	slices.SortFunc(people, func(a, b fsm.EscrowPerson) int {
-		idA, idB := a.Who().Holder(req.Ceremony).Node, b.Who().Holder(req.Ceremony).Node
+		idA, idB := asHolder(a).Node, asHolder(b).Node
 		return bytes.Compare(idA[:], idB[:])
 	})
 	for _, person := range people {
-		plan.Holders = append(plan.Holders, person.Who().Holder(req.Ceremony))
+		plan.Holders = append(plan.Holders, asHolder(person))
 	}
 	req.Escrow = &fsm.Escrow{Plan: plan, People: people}
 
@@ -175,7 +176,7 @@ func (r *runner) dealToPeople(ctx context.Context, view *fsm.View, row *fsm.Cere
 			}
 		}
 		r.setActivity("dealing")
-		if _, err := r.generateSubShares(verified); err != nil {
+		if err := r.generateSubShares(verified); err != nil {
 			return err
 		}
 	}

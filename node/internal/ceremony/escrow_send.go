@@ -8,35 +8,44 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// EnterSealedShare is like [Manager.EnterShares] for one share that an operator has sent over the network. The share
-// is encrypted to this node's recipient key for the ceremony, so neither a proxy nor a TLS buffer holds it.
+// EnterSealedShare decrypts a share of the DKEK that an operator has sent over the network, and passes it to
+// [Manager.EnterShares]. It returns the ID of the open ceremony that imports the DKEK.
 //
-// Only the import of a rebuild accepts such a share. The sender need not have access to the node's machine, and must
-// not be able to choose the DKEK: the approved check value, and then the backup's keys, expose a false share.
-func (m *Manager) EnterSealedShare(ctx context.Context, sealed []byte) (none fsm.CeremonyID, _ error) {
+// The share is encrypted to this node's recipient key, so neither a proxy nor a TLS buffer holds the plaintext.
+// The node generated that key for the ceremony, and has it only in memory.
+//
+// Shares are normally entered at the node's local socket, which requires access to its machine. A remote sender
+// must not be able to choose the DKEK, so this method works only during a rebuild. There, a false share is
+// detected: the DKEK must have the check value that the operators approved, and must unwrap the backup's keys.
+func (m *Manager) EnterSealedShare(ctx context.Context, sealed []byte) (fsm.CeremonyID, error) {
 	view, err := m.node.LatestView(ctx)
 	if err != nil {
-		return none, err
+		return fsm.CeremonyID{}, err
 	}
 	socketOnlyErr := &fsm.Error{Code: fsm.NotAllowed,
 		Message: "except in the import of a rebuild, shares must be entered at the node's socket"}
 	if !view.Rebuilding() {
-		return none, socketOnlyErr
+		return fsm.CeremonyID{}, socketOnlyErr
 	}
 	row, req, err := m.findShareFileCeremony(view)
 	if err != nil {
-		return none, err
+		return fsm.CeremonyID{}, err
 	}
-	if req.Kind != fsm.CeremonyCreate || req.Plan.KCV == (dkek.KCV{}) {
-		return none, socketOnlyErr
+	isImportWithKCV := req.Kind == fsm.CeremonyCreate && req.Plan.KCV != (dkek.KCV{})
+	if !isImportWithKCV {
+		return fsm.CeremonyID{}, socketOnlyErr
 	}
-	key := m.recipientKeyFor(row.ID)
-	if key == nil {
-		return none, &fsm.Error{Code: fsm.WrongState, Message: "the node has restarted since the import was opened"}
+
+	recipientKey := m.recipientKeyFor(row.ID)
+	if recipientKey == nil {
+		return fsm.CeremonyID{}, &fsm.Error{Code: fsm.WrongState,
+			Message: "the node has restarted since the import was opened"}
 	}
-	share, err := key.OpenImport(fsm.HashCeremonyRequest(row.Open), sealed)
+	requestHash := fsm.HashCeremonyRequest(row.Open) // binds the encryption to this ceremony
+	share, err := recipientKey.OpenImport(requestHash, sealed)
 	if err != nil {
-		return none, local.BadRequest("the share is not encrypted to %s for ceremony %v", m.node.Name(), row.ID)
+		return fsm.CeremonyID{}, local.BadRequest(
+			"the share is not encrypted to %s for ceremony %v", m.node.Name(), row.ID)
 	}
 	defer share.Wipe()
 	return m.EnterShares(ctx, []*dkek.Secret{share})

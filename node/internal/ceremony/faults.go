@@ -102,9 +102,10 @@ func (n *maliciousNode) handleDeal(
 	} else {
 		response, err = m.handleDeal(ctx, from, request)
 	}
-	if err == nil {
-		err = m.tamperWithResponse(misbehaviour, fsm.ReleaseDeal, from, request, &response, &n.cache)
+	if err != nil {
+		return response, err
 	}
+	err = m.tamperWithResponse(misbehaviour, fsm.ReleaseDeal, from, request, &response, &n.cache)
 	return response, err
 }
 
@@ -113,9 +114,10 @@ func (n *maliciousNode) handleRelease(
 	ctx context.Context, from *fsm.Member, request ShareRequest,
 ) (ShareResponse, error) {
 	response, err := n.manager.HandleRelease(ctx, from, request)
-	if err == nil {
-		err = n.manager.tamperWithResponse(currentMisbehaviour(), fsm.ReleaseGather, from, request, &response, &n.cache)
+	if err != nil {
+		return response, err
 	}
+	err = n.manager.tamperWithResponse(currentMisbehaviour(), fsm.ReleaseGather, from, request, &response, &n.cache)
 	return response, err
 }
 
@@ -135,7 +137,9 @@ func (n *maliciousNode) handleEscrow(
 //
 //   - "dealt": the node has generated its sub-shares, but has not yet committed their hashes.
 //   - "acknowledged": the node has stored its new share, and has committed an acknowledgement.
-//   - "gathered": the node has collected the shares of a quorum.
+//   - "gathered": the node has collected a threshold of shares, but has not yet loaded them into a device.
+//
+// Each case below has the form "MISBEHAVIOUR, FAILPOINT".
 func (m *Manager) misbehaveAtFailpoint(ctx context.Context, failpoint string) error {
 	switch currentMisbehaviour() + ", " + failpoint {
 	case "another secret, dealt":
@@ -381,7 +385,8 @@ func (m *Manager) reportInventedKCV(ctx context.Context) error {
 				return ctx.Err()
 			}
 		}
-		err := m.proposeFalseReport(ctx, row, request, dkek.KCV{1, 2, 3})
+		inventedKCV := dkek.KCV{1, 2, 3}
+		err := m.proposeFalseReport(ctx, row, request, inventedKCV)
 		if errors.Is(err, fsm.Conflict) { // an honest node has reported the true value first
 			// Fail the ceremony, as an honest node does if its device finds a different value.
 			return &approval.AbortError{Detail: wrongKCVPrefix + err.Error()}

@@ -71,8 +71,8 @@ func (m *Manager) buildInfo(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
 	}
 	info := &Info{Ceremony: *row, Terms: req, Index: view.Index()}
 
-	// Cited means that the ceremony inherited its approval from a provision, and needs none of its
-	// own.
+	// A provision can announce a reshare, its successor, which the same approvals cover. Cited marks such
+	// a reshare, which needs no approvals of its own.
 	if !row.Cited {
 		// Govern identifies the operator set that approves the request. It may be an old one, which
 		// this node knows only if it has pinned it.

@@ -32,6 +32,9 @@ import (
 //
 // A software device can wrap a plaintext key itself. For any other device, the recipient gathers shares,
 // combines the DKEK in the memory of its own process (the host), and wraps the keys there.
+//
+// Step 3 is the work of the ceremony's runner, a goroutine that repeats the step until the ceremony is
+// closed. The runner retries after an ordinary error. An [approval.AbortError] makes the ceremony fail.
 
 // MethodImportKeys is the peer call that delivers the encrypted keys of an import to its recipient.
 const MethodImportKeys = "ceremony.keys"
@@ -227,13 +230,12 @@ func (r *runner) stepKeyImport(
 
 	if state.wrapped == nil && r.manager.recipientKeyFor(r.id) == nil {
 		// The keys are not wrapped yet, and the key that decrypts them is gone, so this node was
-		// restarted. The ceremony can still succeed if all keys were committed before the restart. If any
-		// are left, confirmKeyLost normally returns [ErrLost], which closes the ceremony as lost.
+		// restarted. The ceremony can still succeed if all keys were committed before the restart.
 		if view, err = r.node.LatestView(ctx); err != nil {
 			return err
 		}
 		if len(view.ImportsLeft(terms)) > 0 {
-			return r.confirmKeyLost(ctx)
+			return r.confirmKeyLost(ctx) // returns ErrLost, which closes the ceremony if it is still open
 		}
 		state.wrapped = make([]wrappedKey, len(terms.Keys)) // ImportWrapped needs no blob for a committed key
 	}
@@ -243,10 +245,16 @@ func (r *runner) stepKeyImport(
 			return err // nil if the keys or the approvals have yet to arrive
 		}
 	}
+	return r.commitImportKeysAndClose(ctx, terms)
+}
 
+// commitImportKeysAndClose commits the wrapped keys that are not imported yet, and then closes the ceremony.
+func (r *runner) commitImportKeysAndClose(ctx context.Context, terms *fsm.ImportTerms) error {
+	state := &r.keyImport
 	for ; state.imported < len(terms.Keys); state.imported++ {
-		view = r.node.View()
-		if current, ok := view.Ceremony(r.id); !ok || !current.Live(max(view.Time(), r.node.Now().UnixMilli())) {
+		view := r.node.View()
+		row, ok := view.Ceremony(r.id)
+		if !ok || !row.Live(max(view.Time(), r.node.Now().UnixMilli())) {
 			return nil // the ceremony was closed or has expired
 		}
 		key := terms.Keys[state.imported]
@@ -259,9 +267,9 @@ func (r *runner) stepKeyImport(
 	return r.closeCeremony(ctx, fsm.OutcomeSuccess, "" /* detail */)
 }
 
-// abortIfPermanent converts err to an [approval.AbortError], which makes the ceremony fail, if it is
-// a definite refusal (an [fsm.Error] with a known outcome) or [hsm.ErrUnsupported]. It returns any
-// other err, including nil, unchanged.
+// abortIfPermanent converts err to an [approval.AbortError] if a retry cannot succeed: either the request
+// was definitely refused, or the device does not support the key. It returns any other err, including nil,
+// unchanged.
 func abortIfPermanent(err error) error {
 	isRefusal := errors.As(err, new(*fsm.Error)) && !errors.Is(err, replog.ErrOutcomeUnknown)
 	if isRefusal || errors.Is(err, hsm.ErrUnsupported) {

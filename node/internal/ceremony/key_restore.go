@@ -32,8 +32,8 @@ type keyTest func(ctx context.Context, d *scratchDevice, view *fsm.View) (string
 // device has the right DKEK. It also passes if no live key version is wrapped under that DKEK.
 //
 // The test is needed if the shares may have been dealt from share files, the parts of a DKEK that people
-// keep outside the cluster. Whoever enters those files may know the DKEK. The check value has only 64
-// bits, so that person could search for a different DKEK with the same check value, and enter that one
+// store outside the cluster. Whoever enters those files may know the DKEK. The check value has only 64
+// bits, so that person could search for a different DKEK with the same check value, and enter that DKEK
 // instead.
 //
 // A key that cannot be restored proves nothing, because a single malicious member can commit bogus
@@ -49,13 +49,15 @@ func restoreAnyKey(ctx context.Context, d *scratchDevice, view *fsm.View) (strin
 	// if possible, each version is first loaded into the node's own device, and is skipped if that device
 	// rejects it.
 	//
-	// canCrossCheck is true if the node's own device has a DKEK with this check value and supports some
-	// of the versions. FilterHoldable then returns only those versions.
+	// That requires the node's own device to have a DKEK with this check value, and to support some of the
+	// versions. If so, FilterHoldable returns only the supported versions, and true.
 	versions, canCrossCheck := d.manager.ownDevice.FilterHoldable(ctx, view, d.kcv, versions)
+	var lastRejection error
 	for version := range device.LookupVersions(view, versions) {
 		if canCrossCheck {
-			err = d.manager.ownDevice.LoadAndProve(ctx, view, version)
+			err := d.manager.ownDevice.LoadAndProve(ctx, view, version)
 			if device.IsKeyRejected(err) {
+				lastRejection = err
 				continue
 			}
 			if err != nil {
@@ -63,15 +65,16 @@ func restoreAnyKey(ctx context.Context, d *scratchDevice, view *fsm.View) (strin
 					d.manager.node.Name(), err)
 			}
 		}
-		err = d.restoreVersion(ctx, view, version)
+		err := d.restoreVersion(ctx, view, version)
 		if err == nil {
 			return "", nil
 		}
 		if !device.IsKeyRejected(err) {
 			return "", d.deviceFaultError(err)
 		}
+		lastRejection = err
 	}
-	return "", noKeyRestoredError(err)
+	return "", noKeyRestoredError(lastRejection)
 }
 
 // noKeyRestoredError returns the error that makes a ceremony fail because all tested keys were
@@ -95,7 +98,8 @@ func sampleKeyTest(sampleSize int, mustRestoreAll bool) keyTest {
 }
 
 // sampleKeyTestExcept is like [sampleKeyTest], but drops a version from the sample if it cannot be
-// restored and isExcused returns true for the error. isExcused may be nil.
+// restored and isExcused returns true for the error. A rekey uses this to skip the versions that are
+// meant for another kind of device. isExcused may be nil.
 func sampleKeyTestExcept(
 	sampleSize int, mustRestoreAll bool, isExcused func(*scratchDevice, *fsm.View, *fsm.Version, error) bool,
 ) keyTest {
@@ -186,8 +190,8 @@ func (d *scratchDevice) restoreVersion(ctx context.Context, view *fsm.View, vers
 	if err != nil {
 		return err
 	}
-	// Although this is a method of the node's own device, the key is loaded into the scratch device,
-	// d.Token. The own device only supplies its record of rejected PINs.
+	// d.Token is the scratch device, into which the key is loaded. The call goes through ownDevice only
+	// because ownDevice records which PINs have been rejected.
 	return d.manager.ownDevice.ProveInScratch(ctx, d.Token, d.kcv, key, version, public)
 }
 

@@ -8,6 +8,9 @@ import (
 )
 
 // A kindSpec describes what a node does in one kind of ceremony. Every field is optional.
+//
+// For each open ceremony, every node has a runner: a goroutine that performs the node's steps. The
+// recipients of a ceremony are the nodes that receive secrets in it, either shares or keys to import.
 type kindSpec struct {
 	// step performs this node's next step. It is nil if the nodes have no work to do. Such a ceremony
 	// ends with its final approval, or when the permission that it grants is used.
@@ -31,8 +34,8 @@ type kindSpec struct {
 	// [openCommandFor] replaces the word NODE with the recipient's name.
 	openCommand string
 
-	mayEndDrill   bool // see [MayEndDrill]
-	clientRequest bool // see [IsClientRequest]
+	mayEndDrill   bool // the ceremony may invalidate an open drill; see [MayEndDrill]
+	clientRequest bool // a client's request can open the ceremony; see [IsClientRequest]
 }
 
 // A stepFunc performs this node's next step in an open ceremony. It is called repeatedly, and

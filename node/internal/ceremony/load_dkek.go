@@ -27,10 +27,11 @@ import (
 // Normally the device is erased first. A call after a failure erases it again, so no half-finished import
 // is ever continued.
 //
-// The device is not erased in two cases. A ceremony may import a DKEK from share files, and find a device
-// that already has that DKEK and keys from before it joined the cluster. That device is left as it is, so
-// that the cluster can take over (adopt) the keys. And during a rekey, a software device changes its DKEK
-// in place.
+// The device is not erased in two cases:
+//
+//   - The ceremony imports an existing DKEK, and the device already has that DKEK and keys from before it
+//     joined the cluster. The device is left unchanged, so that the cluster can adopt those keys.
+//   - During a rekey, a software device changes its DKEK in place.
 func (r *runner) loadDKEKIntoDevice(
 	ctx context.Context, request *fsm.CeremonyRequest, quorum []dkek.NodeID,
 ) (dkek.KCV, error) {
@@ -63,8 +64,8 @@ func (r *runner) loadDKEKIntoDevice(
 		}
 	}
 	if r.manager.device.CanRekeyInPlace(ctx) {
-		// changeDKEKInPlace fails unless the shares yield this check value.
-		return request.Source.KCV, r.changeDKEKInPlace(ctx, request, quorum)
+		err := r.changeDKEKInPlace(ctx, request, quorum) // fails unless the shares yield request.Source.KCV
+		return request.Source.KCV, err
 	}
 	return r.eraseDeviceAndImportDKEK(ctx, request, quorum)
 }
@@ -92,6 +93,8 @@ func (r *runner) eraseDeviceAndImportDKEK(
 	defer enteredSOPIN.Wipe()
 	const maxLabelLen = 32 // see hsm.InitOptions
 	label := text.Truncate("keycustodian "+r.node.Name(), maxLabelLen)
+	// Initialise calls onStart just before it erases the device, so that a retry knows that the device may
+	// have been erased.
 	onStart := func() { r.ownDevice.initialiseStarted = true }
 	if err := r.manager.device.Initialise(ctx, label, shareCount, onStart); err != nil {
 		return dkek.KCV{}, err
@@ -106,17 +109,22 @@ func (r *runner) eraseDeviceAndImportDKEK(
 	if err := r.node.Failpoint(ctx, "device initialised"); err != nil {
 		return dkek.KCV{}, err
 	}
+	return r.importDKEK(ctx, quorum, shareCount)
+}
 
+// importDKEK imports the DKEK into this node's own device, which has just been initialised to expect
+// shareCount shares. It returns the check value that the device reports.
+func (r *runner) importDKEK(ctx context.Context, quorum []dkek.NodeID, shareCount int) (dkek.KCV, error) {
 	importShare := func(secret *dkek.Secret) error {
 		_, err := r.manager.device.ImportShare(ctx, secret)
 		return err
 	}
 	wantKCV := r.gathered.sharing.Plan.KCV
-	if r.gathered.sharing.Plan.Previous == (dkek.Hash{}) {
-		// This sharing has no predecessor, so its DKEK is new. Either it was generated, and wantKCV is
-		// zero already, or it is imported from share files. A wrong file must make the ceremony fail, but
-		// a mismatch that feedQuorum reports would only be retried. So disable that check, and leave the
-		// comparison to the caller.
+	isFirstSharing := r.gathered.sharing.Plan.Previous == (dkek.Hash{})
+	if isFirstSharing {
+		// The first DKEK may be imported from files that people supply. If a file is wrong, the ceremony
+		// must fail, but a mismatch that feedQuorum reports would only be retried. A zero wantKCV disables
+		// that check, and leaves the comparison to the caller.
 		wantKCV = dkek.KCV{}
 	}
 	combine := shareCount == 1
@@ -140,9 +148,10 @@ func (r *runner) eraseDeviceAndImportDKEK(
 // SO-PIN will be needed a second time.
 //
 // That happens after the theft of a device. The operators then run a plan (a signed list of steps) that
-// provisions a replacement and continues with a rekey, which provisions it again. The case is recognised
-// by two signs: request loads a DKEK that is also in a device recorded as lost, and its reason marks it
-// as a step of a plan.
+// provisions a replacement, and then a rekey provisions the replacement again. In that case:
+//
+//   - request loads a DKEK that is also in a device recorded as lost, and
+//   - the text of request.Reason contains the marker of a step of a plan.
 func reprovisionFollows(view *fsm.View, request *fsm.CeremonyRequest) bool {
 	for former := range view.FormerDevices() {
 		// former is a device that has left the cluster. Lost is not empty if it is recorded as lost, and
@@ -203,7 +212,9 @@ func feedQuorum(
 	gathered *gatheredShares, quorum []dkek.NodeID, combine bool, wantKCV dkek.KCV, consume func(*dkek.Secret) error,
 ) error {
 	// The partial of a single holder is the DKEK already.
-	mustCombine := combine && len(quorum) != 1
+	if !combine || len(quorum) == 1 {
+		return feedEachPartial(gathered, quorum, consume)
+	}
 
 	var partials []*dkek.Secret
 	defer func() {
@@ -217,17 +228,6 @@ func feedQuorum(
 			return err
 		}
 		partials = append(partials, partial)
-		if mustCombine {
-			continue
-		}
-		err = consume(partial)
-		partial.Wipe()
-		if err != nil {
-			return err
-		}
-	}
-	if !mustCombine {
-		return nil
 	}
 
 	combined, err := dkek.CombinePartials(&gathered.sharing.Plan, partials, wantKCV)
@@ -239,4 +239,22 @@ func feedQuorum(
 	}
 	defer combined.Wipe()
 	return consume(combined)
+}
+
+// feedEachPartial passes the partials of quorum to consume, so that only one is in memory at a time.
+func feedEachPartial(gathered *gatheredShares, quorum []dkek.NodeID, consume func(*dkek.Secret) error) error {
+	feedAndWipe := func(holder dkek.NodeID) error {
+		partial, err := gathered.ComputePartial(quorum, holder)
+		if err != nil {
+			return err
+		}
+		defer partial.Wipe()
+		return consume(partial)
+	}
+	for _, holder := range quorum {
+		if err := feedAndWipe(holder); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// refuseLostDevices returns an error if request would give the DKEK to a device that an operator has
+// refuseLostDevices returns an error if request would load the DKEK into a device that an operator has
 // recorded as lost, and that a thief may therefore have had.
 //
 // Such a record can be false. The approvers override it by signing a request whose reason contains the
@@ -25,14 +25,13 @@ func refuseLostDevices(view *fsm.View, request *fsm.CeremonyRequest) error {
 		return nil
 	}
 	if request.Import != nil && request.Source == (fsm.SharingRef{}) {
-		return nil // a key import without a source sharing, which releases no shares
+		return nil // a key import that needs no shares, because a software device wraps the keys itself
 	}
 
 	signedReason := request.Reason
 	if request.Cites != nil {
-		// The request cites a parent ceremony, which means that it is a reshare that inherits the
-		// approvals of that parent. The operators have not signed the reason of the reshare, so a marker
-		// in it must not count.
+		// This is a reshare that follows a provision, and inherits (cites) the provision's approvals. The
+		// operators have not signed the reshare's own reason, so a marker there must not count.
 		signedReason = ""
 	}
 
@@ -50,7 +49,8 @@ func refuseLostDevices(view *fsm.View, request *fsm.CeremonyRequest) error {
 		return nil
 	}
 
-	// Each recipient states which device it will use, if any: its own device or its scratch device.
+	// The recipients are the nodes that receive shares. Each states which device it will load them into, if
+	// any: its own device or its scratch device.
 	for _, signed := range request.Recipients {
 		var recipient fsm.RecipientStatement
 		if err := signed.DecodeUnverified(&recipient); err != nil {

@@ -45,6 +45,9 @@ const (
 // A Manager opens ceremonies, runs this node's part of each, and handles other nodes' requests for
 // its shares. It is safe for concurrent use.
 //
+// For each open ceremony, the Manager starts a [runner]: a goroutine that repeatedly reads the
+// replicated state and performs this node's next step.
+//
 // The Manager also holds two secrets for a ceremony, which must not be written to disk: the recipient
 // key, with which this node decrypts what it receives, and the sub-shares that it has dealt. Both are
 // wiped at the latest when the ceremony's [runner] exits. If the ceremony has no runner, they are wiped
@@ -72,7 +75,7 @@ type Manager struct {
 type preparedRecipient struct {
 	key       *dkek.RecipientKey
 	entry     fsm.Signed  // the signed [fsm.RecipientStatement] that announces the public key
-	signedAs  dkek.Holder // this node's ID, and the fingerprint of the node key that signed entry
+	signedAs  dkek.Holder // this node's ID, and the fingerprint of the node key that signed the statement
 	createdAt time.Time
 
 	// encryptedImportKeys holds the private keys of a key import, encrypted to key. It is nil until

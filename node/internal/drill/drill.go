@@ -10,7 +10,6 @@ package drill
 
 import (
 	"context"
-	"slices"
 	"sync"
 	"time"
 
@@ -44,10 +43,16 @@ type Record struct {
 	Detail      string         `cbor:"8,keyasint,omitempty"`
 }
 
-// after reports whether r ended later than other. It returns true if other is nil.
+// endedAfter reports whether r ended later than other. It returns true if other is nil. The incarnation
+// takes precedence, because log indexes are comparable only within one incarnation.
 func (r *Record) after(other *Record) bool {
-	return other == nil ||
-		slices.Compare([]uint64{r.Incarnation, r.Index}, []uint64{other.Incarnation, other.Index}) > 0
+	if other == nil {
+		return true
+	}
+	if r.Incarnation != other.Incarnation {
+		return r.Incarnation > other.Incarnation
+	}
+	return r.Index > other.Index
 }
 
 // A History holds the drills that must remain known after the state has evicted their ceremonies.
@@ -79,7 +84,7 @@ type Report struct {
 // schedule is a member's schedule, as the member last reported it.
 type schedule struct {
 	interval  time.Duration // 0 if the member has no schedule
-	lastError string
+	lastError string        // why the member cannot open the drill that is due, or empty
 }
 
 // A Manager tracks the most recent drills and the members' schedules, and runs this node's schedule.
@@ -88,10 +93,12 @@ type Manager struct {
 	interval        time.Duration // 0 if this node schedules no drills
 	ceremonies      *ceremony.Manager
 	scratchFailedAt time.Time // when the scratch device was last unusable; used only by the schedule's goroutine
-	history         *exchange.Record[History, Report]
 
-	mu        sync.Mutex
-	schedules map[dkek.NodeID]schedule
+	// history persists this node's History, and exchanges Reports with the other members.
+	history *exchange.Record[History, Report]
+
+	mu        sync.Mutex               // protects schedules
+	schedules map[dkek.NodeID]schedule // by member, including this node
 }
 
 // New returns a Manager that opens a drill at the given interval, or never if that is 0. It reads no
@@ -104,23 +111,33 @@ func New(n *local.Node, interval time.Duration) *Manager {
 
 // Start loads the history and registers the RPC handler. It then records drills, polls the other members
 // and runs the schedule in the background, until the node stops.
-func (d *Manager) Start(m *local.Membership, ceremonies *ceremony.Manager) {
-	n := d.node
+func (d *Manager) Start(membership *local.Membership, ceremonies *ceremony.Manager) {
+	node := d.node
 	d.ceremonies = ceremonies
-	d.history.Start(func(h History) Report {
-		d.mu.Lock()
-		defer d.mu.Unlock()
-		return Report{h, uint32(d.interval / time.Second), d.schedules[n.ID()].lastError}
-	})
-	d.setSchedule(n.ID(), schedule{interval: d.interval})
-	n.StartChangeLoop(m.State.Watch(fsm.TableCeremonies), exchange.Interval,
-		func(context.Context) { d.recordFromState(n.View()) })
-	n.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) {
-		d.Refresh(ctx, n.View())
-		if d.interval > 0 && n.ConfirmedSinceStart() {
+	d.history.Start(d.buildReport)
+	d.setSchedule(node.ID(), schedule{interval: d.interval})
+
+	// Both loops run once per exchange.Interval. The first also runs whenever a ceremony changes.
+	ceremoniesChanged := membership.State.Watch(fsm.TableCeremonies)
+	node.StartChangeLoop(ceremoniesChanged, exchange.Interval, func(context.Context) { d.recordFromState(node.View()) })
+	node.StartChangeLoop(nil /* changed */, exchange.Interval, func(ctx context.Context) {
+		d.Refresh(ctx, node.View())
+		// Until a quorum has confirmed the state, a drill that ran while the node was down may be missing.
+		if d.interval > 0 && node.ConfirmedSinceStart() {
 			d.runSchedule(ctx)
 		}
 	})
+}
+
+// buildReport returns this node's response to a member that polls it.
+func (d *Manager) buildReport(history History) Report {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return Report{
+		History:   history,
+		Every:     uint32(d.interval / time.Second),
+		LastError: d.schedules[d.node.ID()].lastError,
+	}
 }
 
 // recordFromState adds to the history the last drill in view that succeeded and the last one that ended.
@@ -130,6 +147,7 @@ func (d *Manager) recordFromState(view *fsm.View) {
 		if c.Kind != fsm.CeremonyDrill || c.Outcome == fsm.OutcomeOpen {
 			continue
 		}
+		// Closed is the log index at which the ceremony ended.
 		if c.Outcome == fsm.OutcomeSuccess && (succeeded == nil || c.Closed > succeeded.Closed) {
 			succeeded = c
 		}
@@ -145,14 +163,19 @@ func (d *Manager) recordOf(c *fsm.Ceremony) *Record {
 	if c == nil {
 		return nil
 	}
-	open, err := fsm.ParseCeremonyRequest(c.Open)
+	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil // unreachable: the state machine accepts only requests that parse
 	}
 	return &Record{
-		Ceremony: c.ID, Incarnation: open.Incarnation, Index: c.Closed, Node: c.Recipients[0], Epoch: open.Source.Epoch,
-		Outcome: c.Outcome, Detail: text.Truncate(c.Detail, maxTextBytes),
-		Time: min(c.ClosedAt, d.node.Now().UnixMilli()), // the log time may be far ahead of the clock
+		Ceremony:    c.ID,
+		Incarnation: request.Incarnation,
+		Index:       c.Closed,
+		Node:        c.Recipients[0], // a drill has exactly one recipient of shares
+		Epoch:       request.Source.Epoch,
+		Outcome:     c.Outcome,
+		Detail:      text.Truncate(c.Detail, maxTextBytes),
+		Time:        min(c.ClosedAt, d.node.Now().UnixMilli()), // the log time may be far ahead of the clock
 	}
 }
 
@@ -160,17 +183,19 @@ func (d *Manager) recordOf(c *fsm.Ceremony) *Record {
 func (d *Manager) addRecords(records ...*Record) {
 	d.history.Update(func(h *History) (changed bool) {
 		for _, r := range records {
-			if r != nil && h.add(r) {
-				changed = true
+			if r == nil {
+				continue
 			}
+			added := h.add(r)
+			changed = changed || added
 		}
 		return changed
 	})
 }
 
 // Refresh updates the history from view, and queries the other members for their reports. If a member
-// does not respond, its last known schedule is retained. A member whose release does not have the RPC
-// counts as having no schedule.
+// does not respond, its last known schedule is retained. A member that runs an older program without
+// the RPC yields an empty report, and so counts as having no schedule.
 func (d *Manager) Refresh(ctx context.Context, view *fsm.View) {
 	if !d.node.IsMember() || !d.started() {
 		return
@@ -183,8 +208,8 @@ func (d *Manager) Refresh(ctx context.Context, view *fsm.View) {
 	})
 }
 
-// started reports whether Start has loaded the history file, after which it sets this node's schedule.
-// Adding a record before then would overwrite the file.
+// isHistoryLoaded reports whether Start has loaded the history file. Adding a record before then would
+// overwrite the file. Start sets this node's schedule right after loading, so that entry serves as the flag.
 func (d *Manager) started() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -192,18 +217,28 @@ func (d *Manager) started() bool {
 	return ok
 }
 
-// mergeReport stores a member's schedule and merges its history. A reported drill cannot be verified, so
-// it is accepted only if an eviction or a restore could have removed it from view, and it is not dated
-// in the future.
+// mergeReport stores a member's schedule and merges its history.
+//
+// A reported drill cannot be verified, and a false one would postpone the next drill. This node therefore
+// prefers its own view of the replicated state. It accepts a reported drill only if view could be missing
+// that drill, because old ceremonies were evicted or the cluster was restored from a backup.
 func (d *Manager) mergeReport(view *fsm.View, from dkek.NodeID, report Report) {
-	clean := func(s string) string { return text.Truncate(api.OneLine(s), maxTextBytes) }
-	d.setSchedule(from, schedule{time.Duration(report.Every) * time.Second, clean(report.LastError)})
+	sanitise := func(s string) string { return text.Truncate(api.OneLine(s), maxTextBytes) }
+	interval := time.Duration(report.Every) * time.Second
+	d.setSchedule(from, schedule{interval: interval, lastError: sanitise(report.LastError)})
+
 	retained := exchange.RetainedCeremonies(view)
-	for _, r := range []*Record{report.History.Succeeded, report.History.Ended} {
-		if r != nil && retained.MayOmit(r.Incarnation, r.Index) && !exchange.IsInFuture(d.node, r.Time) {
-			r.Outcome, r.Detail = fsm.Outcome(clean(string(r.Outcome))), clean(r.Detail)
-			d.addRecords(r)
+	for _, record := range []*Record{report.History.Succeeded, report.History.Ended} {
+		if record == nil {
+			continue
 		}
+		mayBeMissingFromView := retained.MayOmit(record.Incarnation, record.Index)
+		if !mayBeMissingFromView || exchange.IsInFuture(d.node, record.Time) {
+			continue
+		}
+		record.Outcome = fsm.Outcome(sanitise(string(record.Outcome)))
+		record.Detail = sanitise(record.Detail)
+		d.addRecords(record)
 	}
 }
 

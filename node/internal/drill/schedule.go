@@ -14,14 +14,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// This file opens drills on a schedule. Each node with a configured interval periodically checks its History,
+// which holds the last drill that succeeded (Succeeded) and the last one with any outcome (Ended). Once the
+// last success is older than the interval, the node opens a drill in its own scratch device. That drill then
+// waits for the operators' approval like any other.
+
 const (
 	// scheduledPurpose is the Purpose that identifies the ceremony request of a scheduled drill.
 	scheduledPurpose = "scheduled drill"
 	// approvalTimeout is how long operators have to approve. It is just below the state machine's limit.
 	approvalTimeout = fsm.MaxCeremonyTTL - time.Hour
-	// longRetryDelay applies after a drill was denied, expired or failed. shortRetryDelay applies after a
-	// drill was interrupted by a restart or another ceremony, and after the scratch device was unusable.
-	longRetryDelay, shortRetryDelay = 24 * time.Hour, 10 * time.Minute
+	// longRetryDelay applies after a drill was denied, expired or failed.
+	longRetryDelay = 24 * time.Hour
+	// shortRetryDelay applies after a drill was interrupted by a restart (OutcomeLost) or invalidated by
+	// another change (OutcomeVoid). It also applies after the scratch device was unusable.
+	shortRetryDelay = 10 * time.Minute
 )
 
 // dueAt returns the time at which the last successful drill becomes too old, or the zero time if there
@@ -33,8 +40,8 @@ func (h History) dueAt(interval time.Duration) time.Time {
 	return time.UnixMilli(h.Succeeded.Time).Add(interval)
 }
 
-// nextAt returns the time at which to open the next drill. That is when it is due or, if the last drill
-// did not succeed, at the end of the retry delay if that is later.
+// nextAttemptAt returns the time at which to open the next drill. Normally that is the due time. If the
+// last drill did not succeed, the retry delay must also have passed.
 func (h History) nextAt(interval time.Duration) time.Time {
 	due := h.dueAt(interval)
 	if h.Ended == nil || h.Ended.Outcome == fsm.OutcomeSuccess {
@@ -53,8 +60,8 @@ func (h History) nextAt(interval time.Duration) time.Time {
 // nextID returns the ceremony ID for the next scheduled drill. Nodes with the same history derive the
 // same ID, so if several of them open the drill at once, the state machine accepts only one.
 func (h History) nextID(cluster *fsm.Cluster) (id fsm.CeremonyID) {
-	content := binary.BigEndian.AppendUint64(append([]byte("keycustodian scheduled drill\x00"), cluster.ID[:]...),
-		cluster.Incarnation)
+	content := append([]byte("keycustodian scheduled drill\x00"), cluster.ID[:]...)
+	content = binary.BigEndian.AppendUint64(content, cluster.Incarnation)
 	if h.Ended != nil {
 		content = append(content, h.Ended.Ceremony[:]...)
 	}
@@ -72,7 +79,7 @@ func findOpenDrill(view *fsm.View) (row *fsm.Ceremony, scheduled bool) {
 		if c.Kind != fsm.CeremonyDrill {
 			continue
 		}
-		if open, err := fsm.ParseCeremonyRequest(c.Open); err == nil && open.Purpose == scheduledPurpose {
+		if request, err := fsm.ParseCeremonyRequest(c.Open); err == nil && request.Purpose == scheduledPurpose {
 			return c, true
 		}
 		row = c
@@ -80,10 +87,13 @@ func findOpenDrill(view *fsm.View) (row *fsm.Ceremony, scheduled bool) {
 	return row, false
 }
 
-// runSchedule withdraws a drill that is no longer needed, and opens one if it is due. It stores any
-// failure to open it for the status, and logs the first of consecutive failures.
+// runSchedule withdraws a drill that is no longer needed, and opens one if it is due. If opening fails, it
+// stores the error for [Manager.Status]. Only the first of consecutive failures is logged.
 func (d *Manager) runSchedule(ctx context.Context) {
-	if time.Since(d.scratchFailedAt) < min(shortRetryDelay, d.interval) && d.shouldOpen(d.node.View()) {
+	// While backing off, skip the attempt and retain the stored error. If no drill needs opening any more,
+	// continue, so that the error is cleared.
+	backingOff := time.Since(d.scratchFailedAt) < min(shortRetryDelay, d.interval)
+	if backingOff && d.shouldOpen(d.node.View()) {
 		return
 	}
 
@@ -91,10 +101,12 @@ func (d *Manager) runSchedule(ctx context.Context) {
 	defer cancel()
 	d.withdrawIfRedundant(stepCtx)
 	current := schedule{interval: d.interval}
-	if err := d.openIfDue(stepCtx); err != nil && ctx.Err() == nil {
+	err := d.openIfDue(stepCtx)
+	if err != nil && ctx.Err() == nil { // ignore errors during shutdown
 		current.lastError = api.Plain(err.Error())
 	}
-	if previous := d.setSchedule(d.node.ID(), current); current.lastError != "" && previous.lastError == "" {
+	previous := d.setSchedule(d.node.ID(), current)
+	if current.lastError != "" && previous.lastError == "" {
 		d.node.Logger().Warn("drill: a drill is due and cannot be opened: it is tried again",
 			"reason", current.lastError)
 	}
@@ -102,8 +114,13 @@ func (d *Manager) runSchedule(ctx context.Context) {
 
 // shouldOpen reports whether this node's schedule requires a new drill now.
 func (d *Manager) shouldOpen(view *fsm.View) bool {
-	open, _ := findOpenDrill(view)
-	return open == nil && hasKeys(view) && !d.node.Now().Before(d.history.Value().nextAt(d.interval))
+	openDrill, _ := findOpenDrill(view)
+	if openDrill != nil || !hasKeys(view) {
+		return false
+	}
+	now := d.node.Now()
+	next := d.history.Value().nextAt(d.interval)
+	return !now.Before(next)
 }
 
 // openIfDue opens a scheduled drill if one is due. It checks the local state first, which is cheap, and
@@ -125,7 +142,11 @@ func (d *Manager) openIfDue(ctx context.Context) error {
 	if err := d.checkCanOpen(ctx, view); err != nil {
 		return err
 	}
+	return d.openScheduledDrill(ctx, cluster, history)
+}
 
+// openScheduledDrill opens the drill that follows history, and logs a request for the operators' approval.
+func (d *Manager) openScheduledDrill(ctx context.Context, cluster *fsm.Cluster, history History) error {
 	reason := "no drill is known to have succeeded"
 	if last := history.Succeeded; last != nil {
 		reason = "the last successful drill was at " + formatTime(local.FromLogTime(last.Time))
@@ -135,31 +156,35 @@ func (d *Manager) openIfDue(ctx context.Context) error {
 	switch {
 	case errors.Is(err, fsm.Exists): // another node opened the drill first
 		return nil
-	case errors.Is(err, fsm.WrongState):
+	case errors.Is(err, fsm.WrongState): // typically, the scratch device is unusable
 		d.scratchFailedAt = time.Now() // back off, because each attempt opens the scratch device
-	case err == nil && info.Opener == d.node.ID():
+		return err
+	case err != nil:
+		return err
+	}
+	if info.Opener == d.node.ID() {
 		d.node.Logger().Warn(
 			"drill: a scheduled drill waits for the operators: nodectl ceremony approve "+info.ID.String(),
 			"reason", reason, "approvals", info.Needed, "expires", local.FromLogTime(info.Expires))
 	}
-	return err
+	return nil
 }
 
-// checkCanOpen returns an error if a drill could not succeed now, or would use capacity for open
-// ceremonies that is reserved for operators.
+// checkCanOpen returns an error if a drill could not succeed now. It also returns one if half of the limit
+// on open ceremonies is in use, because the other half is reserved for operators.
 func (d *Manager) checkCanOpen(ctx context.Context, view *fsm.View) error {
-	open := 0
+	openCount := 0
 	for c := range view.OpenCeremonies() {
 		if ceremony.IsClientRequest(c.Kind) {
 			continue // these ceremonies have separate quotas
 		}
-		open++
-		if ceremony.MayEndDrill(c.Kind) {
+		openCount++
+		if ceremony.MayEndDrill(c.Kind) { // a reshare, for example, would invalidate the drill
 			return fmt.Errorf("the %s ceremony %s has to end first", c.Kind, c.ID)
 		}
 	}
-	if open >= fsm.MaxOpenCeremonies/2 {
-		return fmt.Errorf("%d ceremonies are open, and the remaining places are kept for operators", open)
+	if openCount >= fsm.MaxOpenCeremonies/2 {
+		return fmt.Errorf("%d ceremonies are open, and the remaining places are kept for operators", openCount)
 	}
 	return d.ceremonies.CheckEnoughShares(ctx, view)
 }
@@ -168,15 +193,19 @@ func (d *Manager) checkCanOpen(ctx context.Context, view *fsm.View) error {
 // another drill has succeeded since it was opened.
 func (d *Manager) withdrawIfRedundant(ctx context.Context) {
 	row, scheduled := findOpenDrill(d.node.View())
-	last := d.history.Value().Succeeded
-	if !scheduled || row.Opener != d.node.ID() || len(row.Approvals) > 0 || last == nil {
+	lastSuccess := d.history.Value().Succeeded
+	mayWithdraw := scheduled && row.Opener == d.node.ID() && len(row.Approvals) == 0
+	if !mayWithdraw || lastSuccess == nil {
 		return
 	}
-	if cluster, _ := d.node.View().Cluster(); last.Incarnation != cluster.Incarnation || last.Index < row.Opened {
+	// Index and Opened are log indexes, which are comparable only within one incarnation.
+	cluster, _ := d.node.View().Cluster()
+	succeededSinceOpening := lastSuccess.Incarnation == cluster.Incarnation && lastSuccess.Index >= row.Opened
+	if !succeededSinceOpening {
 		return
 	}
-	if err := d.ceremonies.CloseAsFailed(ctx, row.ID,
-		"withdrawn: drill "+last.Ceremony.String()+" has succeeded meanwhile"); err != nil {
+	detail := "withdrawn: drill " + lastSuccess.Ceremony.String() + " has succeeded meanwhile"
+	if err := d.ceremonies.CloseAsFailed(ctx, row.ID, detail); err != nil {
 		d.node.Logger().Info("drill: a drill that is no longer due could not be withdrawn yet", "reason", err)
 	}
 }

@@ -12,6 +12,9 @@ import (
 
 // Status describes the last successful drill and the schedule. The warning tells operators what to do
 // about a drill that is waiting or due, and is empty otherwise.
+//
+// Each member may be configured to open drills at an interval. A drill is due once the last successful one
+// is older than the shortest such interval. A scheduled drill still needs the operators' approval.
 func (d *Manager) Status(view *fsm.View) (status api.Drills, warning string) {
 	history := d.history.Value()
 	if r := history.Succeeded; r != nil {
@@ -23,31 +26,41 @@ func (d *Manager) Status(view *fsm.View) (status api.Drills, warning string) {
 	interval, nodes, failures := d.summariseSchedules(view)
 	status.EverySeconds, status.Nodes = int64(interval/time.Second), nodes
 
-	row, scheduled := findOpenDrill(view)
-	if scheduled && !d.node.IsReachable(row.Recipients[0]) {
+	// A drill runs at its only recipient, the node that receives the shares.
+	openDrill, scheduled := findOpenDrill(view)
+	if scheduled && !d.node.IsReachable(openDrill.Recipients[0]) {
 		return status, fmt.Sprintf("the scheduled drill waits for %s, which does not answer: "+
 			"start it, or end the drill (nodectl ceremony deny %s) and run one at another node: nodectl dkek drill --node NODE",
-			local.MemberName(view, row.Recipients[0]), row.ID)
+			local.MemberName(view, openDrill.Recipients[0]), openDrill.ID)
 	}
-	if scheduled && row.Approved == 0 {
+	if scheduled && openDrill.Approved == 0 { // not approved yet
 		cluster, _ := view.Cluster()
-		status.Waiting = row.ID.String()
+		status.Waiting = openDrill.ID.String()
 		return status, fmt.Sprintf(
 			"a scheduled drill at %s has %d of %d approvals, and expires at %s: nodectl ceremony approve %s",
-			local.MemberName(view, row.Recipients[0]), len(row.Approvals), cluster.Operators.Approvals,
-			formatTime(local.FromLogTime(row.Expires)), row.ID)
+			local.MemberName(view, openDrill.Recipients[0]), len(openDrill.Approvals), cluster.Operators.Approvals,
+			formatTime(local.FromLogTime(openDrill.Expires)), openDrill.ID)
 	}
 
 	now := d.node.Now()
-	if interval == 0 || row != nil || !hasKeys(view) || now.Before(history.dueAt(interval)) {
-		return status, ""
+	if interval == 0 || openDrill != nil {
+		return status, "" // there is no schedule, or a drill is already under way
 	}
-	warning = "a drill is due, as none is known to have succeeded"
-	if status.Last != nil {
-		warning = "a drill is due, as the last successful one was at " + formatTime(status.Last.At)
+	if !hasKeys(view) || now.Before(history.dueAt(interval)) {
+		return status, "" // no drill is due
+	}
+	return status, dueWarning(history, interval, now, failures)
+}
+
+// dueWarning explains why a drill is due, and why none is open yet. failures has a message for each member
+// that cannot open the drill.
+func dueWarning(history History, interval time.Duration, now time.Time, failures []string) string {
+	warning := "a drill is due, as none is known to have succeeded"
+	if last := history.Succeeded; last != nil {
+		warning = "a drill is due, as the last successful one was at " + formatTime(local.FromLogTime(last.Time))
 	}
 	switch next := history.nextAt(interval); {
-	case now.Before(next):
+	case now.Before(next): // the most recent drill did not succeed, and the retry delay has not passed
 		ended := history.Ended
 		warning += fmt.Sprintf(
 			". Drill %s ended as %s (%s), so the next is opened at %s. To run one now: nodectl dkek drill",
@@ -57,29 +70,30 @@ func (d *Manager) Status(view *fsm.View) (status api.Drills, warning string) {
 	default:
 		warning += ". A node opens it within a minute, or: nodectl dkek drill"
 	}
-	return status, warning
+	return warning
 }
 
 // summariseSchedules returns the shortest interval that any member has configured, or 0 if none has a
 // schedule. It also returns the names of the members that have one, and a message for each of them that
 // cannot open a drill.
 func (d *Manager) summariseSchedules(view *fsm.View) (interval time.Duration, nodes, failures []string) {
-	for _, m := range local.SortedMembers(view) {
+	for _, member := range local.SortedMembers(view) {
 		d.mu.Lock()
-		s := d.schedules[m.ID]
+		reported := d.schedules[member.ID]
 		d.mu.Unlock()
-		if s.interval == 0 {
+		if reported.interval == 0 {
 			continue
 		}
-		nodes = append(nodes, m.Name)
-		if interval == 0 || s.interval < interval {
-			interval = s.interval
+		nodes = append(nodes, member.Name)
+		if interval == 0 || reported.interval < interval {
+			interval = reported.interval
 		}
-		if !d.node.IsReachable(m.ID) {
-			s.lastError = "it does not answer"
+		failure := reported.lastError
+		if !d.node.IsReachable(member.ID) {
+			failure = "it does not answer"
 		}
-		if s.lastError != "" {
-			failures = append(failures, m.Name+" cannot open it: "+s.lastError)
+		if failure != "" {
+			failures = append(failures, member.Name+" cannot open it: "+failure)
 		}
 	}
 	return interval, nodes, failures
