@@ -74,7 +74,7 @@ type Manager struct {
 // the operators approve contains the public key.
 type preparedRecipient struct {
 	key       *dkek.RecipientKey
-	entry     fsm.Signed  // the signed [fsm.RecipientStatement] that announces the public key
+	statement fsm.Signed  // the signed [fsm.RecipientStatement] that announces the public key
 	signedAs  dkek.Holder // this node's ID, and the fingerprint of the node key that signed the statement
 	createdAt time.Time
 

@@ -95,7 +95,7 @@ func (m *Manager) prepareEntry(ctx context.Context, req PrepareRequest) (fsm.Sig
 	defer m.mu.Unlock()
 	existing := m.recipientKeys[req.Ceremony]
 	if existing != nil && existing.signedAs == self {
-		return existing.entry, nil
+		return existing.statement, nil
 	}
 	if _, exists := m.node.View().Ceremony(req.Ceremony); exists {
 		return fsm.Signed{}, &fsm.Error{Code: fsm.Exists, Message: "this ceremony is open already"}
@@ -123,7 +123,7 @@ func (m *Manager) prepareEntry(ctx context.Context, req PrepareRequest) (fsm.Sig
 	}
 	m.recipientKeys[req.Ceremony] = &preparedRecipient{
 		key:       key,
-		entry:     entry,
+		statement: entry,
 		signedAs:  self,
 		createdAt: m.node.Now(),
 	}

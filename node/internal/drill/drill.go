@@ -45,7 +45,7 @@ type Record struct {
 
 // endedAfter reports whether r ended later than other. It returns true if other is nil. The incarnation
 // takes precedence, because log indexes are comparable only within one incarnation.
-func (r *Record) after(other *Record) bool {
+func (r *Record) endedAfter(other *Record) bool {
 	if other == nil {
 		return true
 	}
@@ -63,10 +63,10 @@ type History struct {
 
 // add updates h with r, and reports whether h changed.
 func (h *History) add(r *Record) (changed bool) {
-	if r.Outcome == fsm.OutcomeSuccess && r.after(h.Succeeded) {
+	if r.Outcome == fsm.OutcomeSuccess && r.endedAfter(h.Succeeded) {
 		h.Succeeded, changed = r, true
 	}
-	if r.after(h.Ended) {
+	if r.endedAfter(h.Ended) {
 		h.Ended, changed = r, true
 	}
 	return changed
@@ -197,7 +197,7 @@ func (d *Manager) addRecords(records ...*Record) {
 // does not respond, its last known schedule is retained. A member that runs an older program without
 // the RPC yields an empty report, and so counts as having no schedule.
 func (d *Manager) Refresh(ctx context.Context, view *fsm.View) {
-	if !d.node.IsMember() || !d.started() {
+	if !d.node.IsMember() || !d.isHistoryLoaded() {
 		return
 	}
 	d.recordFromState(view)
@@ -210,7 +210,7 @@ func (d *Manager) Refresh(ctx context.Context, view *fsm.View) {
 
 // isHistoryLoaded reports whether Start has loaded the history file. Adding a record before then would
 // overwrite the file. Start sets this node's schedule right after loading, so that entry serves as the flag.
-func (d *Manager) started() bool {
+func (d *Manager) isHistoryLoaded() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	_, ok := d.schedules[d.node.ID()]

@@ -27,7 +27,7 @@ func TestPauses(t *testing.T) {
 		var h History
 		h.add(&Record{Index: 1, Outcome: fsm.OutcomeSuccess})
 		h.add(&Record{Index: 2, Outcome: c.outcome, Time: c.ended.Milliseconds()})
-		if got := h.nextAt(c.every).Sub(time.UnixMilli(0)); got != c.want {
+		if got := h.nextAttemptAt(c.every).Sub(time.UnixMilli(0)); got != c.want {
 			t.Errorf("%+v: %v", c, got)
 		}
 	}
@@ -42,7 +42,7 @@ func FuzzFile(f *testing.F) {
 	localtest.FuzzFile(f, n, historyFile, seed, func(*testing.T, []byte) error {
 		d := New(n, time.Hour)
 		err := d.history.Load()
-		d.history.Value().nextAt(time.Hour)
+		d.history.Value().nextAttemptAt(time.Hour)
 		return err
 	})
 }

@@ -42,7 +42,7 @@ func (h History) dueAt(interval time.Duration) time.Time {
 
 // nextAttemptAt returns the time at which to open the next drill. Normally that is the due time. If the
 // last drill did not succeed, the retry delay must also have passed.
-func (h History) nextAt(interval time.Duration) time.Time {
+func (h History) nextAttemptAt(interval time.Duration) time.Time {
 	due := h.dueAt(interval)
 	if h.Ended == nil || h.Ended.Outcome == fsm.OutcomeSuccess {
 		return due
@@ -119,7 +119,7 @@ func (d *Manager) shouldOpen(view *fsm.View) bool {
 		return false
 	}
 	now := d.node.Now()
-	next := d.history.Value().nextAt(d.interval)
+	next := d.history.Value().nextAttemptAt(d.interval)
 	return !now.Before(next)
 }
 

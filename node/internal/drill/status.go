@@ -59,7 +59,7 @@ func dueWarning(history History, interval time.Duration, now time.Time, failures
 	if last := history.Succeeded; last != nil {
 		warning = "a drill is due, as the last successful one was at " + formatTime(local.FromLogTime(last.Time))
 	}
-	switch next := history.nextAt(interval); {
+	switch next := history.nextAttemptAt(interval); {
 	case now.Before(next): // the most recent drill did not succeed, and the retry delay has not passed
 		ended := history.Ended
 		warning += fmt.Sprintf(
