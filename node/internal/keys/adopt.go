@@ -26,7 +26,8 @@ import (
 // cluster created, but that a restore or recovery has since dropped from the state.
 //
 // This file lets an operator delete a quarantined object or adopt it. Adoption wraps the object under
-// the DKEK and imports the resulting blob (see import.go).
+// the DKEK and imports the resulting blob (see import.go). Another program's object stays in its slot
+// afterwards, as a foreign copy of the new version.
 //
 // Adoption must not become a way around an approval rule. Rules are bound to key names, so an object
 // that is recognised as a version of a key that requires approvals can be adopted only under that key's
@@ -86,9 +87,7 @@ func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, re
 // adoptCertificate stores in the cluster the certificate, if any, that the device has for the adopted
 // object in slot. It does nothing unless that object belongs to another program.
 func (k *Keys) adoptCertificate(ctx context.Context, caller local.Caller, slot hsm.Slot) error {
-	// Another program's object stays in its slot after adoption, and ForeignCopyAt returns the version
-	// that it has become. For any other slot, ref is zero and matches no version.
-	ref, _ := k.device.Slots().ForeignCopyAt(slot)
+	ref, _ := k.device.Slots().ForeignCopyAt(slot) // zero, matching no version, if there is no foreign copy
 	version, ok := k.node.View().Version(ref.Key, ref.N)
 	if !ok {
 		return nil
@@ -117,6 +116,7 @@ func (k *Keys) importQuarantined(
 		return nil, err
 	}
 	file.Type, file.Public = object.Type, object.Public // a bare blob may not reveal these
+	// Nodes tag the objects that they create. Another program's object retains its PKCS #11 ID and label.
 	if !device.HasTag(object) {
 		file.ID, file.Label = object.ID, object.Label
 	}
@@ -140,15 +140,8 @@ func (k *Keys) importQuarantined(
 	source := newFileSource(file)
 	source.underFormerDKEK = view.IsFormer(dkek.KCV(file.KCV))
 	if source.underFormerDKEK {
-		// The device still has the DKEK from before a rekey, so the cluster will have to rewrap this
-		// key under the current DKEK, and other work has to wait for that. The rewrap needs shares of
-		// the former DKEK. Poll the members, and refuse if too few of those shares are available.
-		k.node.RefreshReports(ctx, view)
-		if !survey.ReportedFacts(k.node, view).Former.Usable() {
-			return nil, &fsm.Error{
-				Code:    fsm.WrongState,
-				Message: "the device has the former DKEK, and too few holders of that one answer to rewrap this key",
-			}
+		if err := k.checkCanRewrap(ctx, view); err != nil {
+			return nil, err
 		}
 	}
 
@@ -157,6 +150,22 @@ func (k *Keys) importQuarantined(
 		return nil, err
 	}
 	return k.createVersion(ctx, plan)
+}
+
+// checkCanRewrap checks that a key can be adopted from a device that still has the DKEK from before a
+// rekey. The cluster will have to rewrap that key under the current DKEK, and other work has to wait for
+// that. The rewrap needs shares of the former DKEK, so checkCanRewrap polls the members, and returns an
+// error if too few of those shares are available.
+func (k *Keys) checkCanRewrap(ctx context.Context, view *fsm.View) error {
+	k.node.RefreshReports(ctx, view)
+	formerShares := survey.ReportedFacts(k.node, view).Former
+	if !formerShares.Usable() {
+		return &fsm.Error{
+			Code:    fsm.WrongState,
+			Message: "the device has the former DKEK, and too few holders of that one answer to rewrap this key",
+		}
+	}
+	return nil
 }
 
 // latestViewForAdoption returns the latest state, against which the adoption of object is checked.
@@ -192,9 +201,12 @@ func (k *Keys) adoptionSpec(view *fsm.View, object hsm.Object, ref string) (spec
 		return spec, err
 	}
 
-	// Find out what the object used to be, both from its label and from the pinned versions.
-	// FindVersionOwner needs only one field of its argument to match a pinned version. It returns the
-	// name of that version's key, if the key requires approvals.
+	// Identify the object's original key in both of the ways listed at the top of this file. Either, both
+	// or neither can succeed:
+	//
+	//   - isLost: the object is a lost version, with a label of the form NAME@VERSION.
+	//   - isPinned: its public key, or the ID of the request that created it, matches a pinned version of
+	//     the key pinnedName, which requires approvals.
 	lost, isLost := device.AsLostVersion(view, object)
 	public, _ := device.MarshalPublicKey(object.Public) // nil for a symmetric key
 	pinnedName, isPinned := k.rules.FindVersionOwner(&fsm.Version{
@@ -236,8 +248,11 @@ func (k *Keys) adoptionSpec(view *fsm.View, object hsm.Object, ref string) (spec
 		spec.isLostVersion = true
 	}
 	spec.KeepNumber = spec.Version != 0 // allow any unused number, not just the next one
+
+	// P-192 is a legacy type: one that is refused unless both the request and the cluster's policy allow
+	// it. Adopt has no parameter for that, so the policy alone decides.
 	if _, exists := view.Key(spec.Name); !exists && spec.Type == hsm.ECDSAP192 {
-		spec.Legacy = true // the cluster's policy must still allow the type
+		spec.Legacy = true
 	}
 
 	err = k.widenAdoptedUsage(view, &spec, public)
@@ -265,16 +280,15 @@ func (k *Keys) checkLabelAllowsName(view *fsm.View, lost device.LostVersion, new
 // that can sign. public is the DER encoding of the object's public key, if it has one.
 func (k *Keys) widenAdoptedUsage(view *fsm.View, spec *ImportSpec, public []byte) error {
 	if _, exists := view.Key(spec.Name); spec.isLostVersion && !exists {
-		// The whole key was lost, and with it the record of its usage. So was its permission to be of a
-		// legacy type (one that is refused by default), which is granted again if the type needs it.
+		// The whole key was lost, and with it the record of its usage and of its permission to be of a
+		// legacy type.
 		spec.Usage = fsm.SupportedVerbs(spec.Type)
 		spec.Legacy = spec.Type.Legacy()
 	}
 
 	// If the cluster was set up from a card with existing keys, that card's node has saved a list of
 	// them, the inventory. If the card allowed ECDH with this key, its owner may have data that only
-	// ECDH can decrypt. This case applies only to an object that becomes a new key without a given
-	// version number, which is when KeepNumber is not set.
+	// ECDH can decrypt. This case applies only to an object that is adopted without a version number.
 	inventory, err := k.device.ReadInventory()
 	if err != nil {
 		return err
@@ -282,7 +296,8 @@ func (k *Keys) widenAdoptedUsage(view *fsm.View, spec *ImportSpec, public []byte
 	allowsECDH := func(entry api.CardObject) bool {
 		return entry.Derives && entry.Fingerprint == fsm.FingerprintOf(public).String()
 	}
-	if inventory != nil && !spec.KeepNumber && slices.ContainsFunc(inventory.Objects, allowsECDH) {
+	hasVersionNumber := spec.KeepNumber
+	if inventory != nil && !hasVersionNumber && slices.ContainsFunc(inventory.Objects, allowsECDH) {
 		spec.Usage = fsm.SupportedVerbs(spec.Type)
 	}
 	return nil
@@ -337,8 +352,8 @@ func (k *Keys) findAdoptedLostVersion(
 	return version, k.node.AwaitAudit(ctx)
 }
 
-// findEarlierAdoption detects the retry of an adoption whose response was lost. Another program's
-// object stays in its slot after adoption, and the slot table records which version it is a copy of.
+// findEarlierAdoption detects the retry of an adoption whose response was lost: slot already holds a
+// foreign copy of some version.
 //
 // If ref names that version or its key, findEarlierAdoption waits for the audit record and returns
 // the key. If ref names anything else, it returns an error, because a key is imported only once. If
@@ -354,7 +369,7 @@ func (k *Keys) findEarlierAdoption(ctx context.Context, slot hsm.Slot, ref strin
 	view := k.node.View()
 	version, ok := view.Version(original.Key, original.N)
 	if !ok {
-		return nil, nil // a restore has dropped the version, and the slot table does not reflect that yet
+		return nil, nil // a restore has dropped the version, and the record of the slot is stale
 	}
 	key, ok := view.KeyByID(original.Key)
 	if ok && (ref == key.Name || ref == FormatVersionRef(key.Name, uint32(original.N))) {

@@ -88,8 +88,8 @@ func WithAttachment(ctx context.Context, message []byte) context.Context {
 	return tobesigned.WithMessage(context.WithValue(ctx, approvalOptionsKey{}, options), message)
 }
 
-// openSigningInput returns the input that an open ceremony is to approve for signing, and how long the
-// ceremony remains valid. The input is nil unless the ceremony is open and is about signing one
+// attachableInput returns the description of the input that a ceremony is to approve for signing, and how
+// long the ceremony remains valid. The input is nil unless the ceremony is open and is about signing one
 // specific input. Only such a ceremony can have an attachment.
 func (k *Keys) openSigningInput(view *fsm.View, id fsm.CeremonyID) (*fsm.UseInput, time.Duration) {
 	ceremony, ok := view.Ceremony(id)
@@ -188,11 +188,13 @@ func (k *Keys) handleOfferAttachment(ctx context.Context, from *fsm.Member,
 	req AttachmentRequest) (local.Empty, error) {
 	ctx, cancel := context.WithTimeout(ctx, k.node.ScaleTimeout(attachmentTimeout))
 	defer cancel()
-	err := k.node.WaitApplied(ctx, req.Index)
-	if err == nil && k.isAttachmentMissing(req.Ceremony) {
+	if err := k.node.WaitApplied(ctx, req.Index); err != nil {
+		return local.Empty{}, err
+	}
+	if k.isAttachmentMissing(req.Ceremony) {
 		k.fetchAndStoreAttachment(ctx, from.ID, req.Ceremony)
 	}
-	return local.Empty{}, err
+	return local.Empty{}, nil
 }
 
 // fetchAndStoreAttachment requests the attachment of a ceremony from peer, and reports whether it
@@ -222,7 +224,7 @@ func (k *Keys) FindAttachment(ctx context.Context, id fsm.CeremonyID) []byte {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 		k.node.QueryOtherMembers(ctx, k.node.View(), attachmentTimeout, func(ctx context.Context, peer dkek.NodeID) {
-			if k.fetchAndStoreAttachment(ctx, peer, id) {
+			if stored := k.fetchAndStoreAttachment(ctx, peer, id); stored {
 				cancel() // do not wait for the remaining members
 			}
 		})

@@ -23,7 +23,7 @@ func (k *Keys) AddAttestation(
 	if err := k.CheckReady(); err != nil {
 		return err
 	}
-	// AwaitKindSupport also brings the local state up to date for the lookup below.
+	// Wait for a command version that supports attestations. This also brings the local state up to date.
 	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyAttest, "attestations"); err != nil {
 		return err
 	}
@@ -43,21 +43,20 @@ func (k *Keys) AddAttestation(
 // ExplainNoAttestation explains why version has no attestation. It returns a machine-readable code
 // for the field Absent of api.Attestation, and a reason to show to the user.
 func ExplainNoAttestation(view *fsm.View, version *fsm.Version) (code, reason string) {
-	// serial identifies the device that generated or imported the version. An adopted version is one
-	// that a restore or recovery dropped from the state, and that was then imported again from a
-	// device's copy. That device need not be the one that generated it, so its kind does not explain a
-	// missing attestation.
-	serial := version.Material.Serial
+	serial := version.Material.Serial // of the device that generated or imported the version
 	kind := deviceKindBySerial(view, serial)
+	// An adopted version is one that a restore or recovery dropped from the state, and that was imported
+	// again from a device's copy. That device need not be the one that generated it.
+	isGeneratorKnown := kind != "" && !version.Adopted
 
 	switch {
 	case len(version.Material.Public) == 0:
 		return "symmetric", "devices sign statements only for key pairs"
 	case !version.State.Live():
 		return "destroyed", "the version is destroyed, which also removes its statement"
-	case version.Foreign(): // imported, other than by the adoption of a lost version
+	case version.Foreign(): // originates outside the cluster
 		return "imported", "the version was imported without a statement"
-	case kind != "" && !version.Adopted && !devicekind.Named(kind).Attests:
+	case isGeneratorKnown && !devicekind.Named(kind).Attests:
 		return "device", fmt.Sprintf("it was made in device %s, and devices of kind %s give no statement", serial, kind)
 	case view.CommandVersion() < fsm.MinCommandVersion(fsm.KindKeyAttest):
 		return "upgrade", "the cluster stores no statements yet. If a card signed one, its node keeps it " +

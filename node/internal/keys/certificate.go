@@ -38,7 +38,7 @@ func (k *Keys) SetCertificate(
 		}
 	}
 
-	// AwaitKindSupport also brings the local state up to date for the lookups below.
+	// Wait for a command version that supports certificates. This also brings the local state up to date.
 	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyCertificate, "certificates"); err != nil {
 		return err
 	}

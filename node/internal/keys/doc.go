@@ -12,7 +12,7 @@
 // Start with [Keys], of which a node has one once it is unsealed (has its seal secret):
 //
 //   - [Keys.Create], [Keys.Rotate], [Keys.ImportKey] and [Keys.Adopt] add versions, in the steps that
-//     create.go describes. Adopt takes its key from a quarantined object in the device.
+//     create_version.go describes. Adopt takes its key from a quarantined object in the device.
 //   - [Keys.Perform] signs, decrypts or performs another operation. It can forward the operation to
 //     another node if this node's device is unable to perform it or would be slower.
 //   - [Keys.Get] and [Keys.List] look keys up. [Keys.SetDisabled] and [Keys.ScheduleDeletion] take them

@@ -32,8 +32,8 @@ func (k *Keys) chooseEncryptionVersion(view *fsm.View, key *fsm.Key, requested u
 	}
 	number := cmp.Or(requested, key.Newest)
 	logView := membership.State.Machine.State() // the state that results from the log alone
-	// LagsBehind reports whether logView is older than view. Normally it is not.
-	if !membership.State.LagsBehind(view) || isVersionRetained(logView, key.ID, number) {
+	isLogViewOlder := membership.State.LagsBehind(view)
+	if !isLogViewOlder || isVersionRetained(logView, key.ID, number) {
 		return number, nil
 	}
 

@@ -41,10 +41,12 @@ func (k *Keys) ExportTerms(
 		return nil, err
 	}
 	name, _, err := SplitVersion(ref)
-	if err == nil {
-		err = k.awaitRuleRestored(ctx, name) // a restore may have dropped the key's rule from the state
-	}
 	if err != nil {
+		return nil, err
+	}
+	// A restore from an older backup may have dropped the key's rule from the state. The nodes that have
+	// pinned the rule then propose it again.
+	if err := k.awaitRuleRestored(ctx, name); err != nil {
 		return nil, err
 	}
 
@@ -101,15 +103,16 @@ func (k *Keys) Export(ctx context.Context, caller local.Caller, id fsm.CeremonyI
 		return nil, operr.Wrap(err, "export key")
 	}
 
-	file, err := k.buildExportFile(ctx, view, verified.Request.Export, version)
-	if err == nil {
-		err = k.commitExport(ctx, id, caller)
-	}
-	if err == nil {
-		err = k.node.Failpoint(ctx, "export committed") // tests can pause or crash the node here
-	}
+	export := verified.Request.Export
+	file, err := k.buildExportFile(ctx, view, export, version)
 	if err != nil {
-		return nil, operr.Wrap(err, "export key %s", verified.Request.Export.Name)
+		return nil, operr.Wrap(err, "export key %s", export.Name)
+	}
+	if err := k.commitExport(ctx, id, caller); err != nil {
+		return nil, operr.Wrap(err, "export key %s", export.Name)
+	}
+	if err := k.node.Failpoint(ctx, "export committed"); err != nil { // tests can pause or crash the node here
+		return nil, operr.Wrap(err, "export key %s", export.Name)
 	}
 	return file, nil
 }
@@ -132,7 +135,8 @@ func (k *Keys) verifyExportApproval(
 	}
 
 	export := verified.Request.Export
-	switch outcome := verified.Row.Outcome; {
+	ceremony := verified.Row // the record in the replicated state
+	switch outcome := ceremony.Outcome; {
 	case verified.Request.Kind != fsm.CeremonyKeyExport || export == nil:
 		return nil, nil, local.BadRequest("ceremony %v exports no key", id)
 	case export.To != caller.Fingerprint:
@@ -154,28 +158,29 @@ func (k *Keys) verifyExportApproval(
 	}
 	key, _ := view.Key(export.Name) // Exported has checked that the key exists
 	// The operators' signatures were verified above. If the key has an approval rule, the ceremony must
-	// satisfy that too. verified.Row is the ceremony's record in the replicated state.
+	// satisfy that too.
 	rule, err := k.rules.RuleFor(view, key, version)
-	if err == nil {
-		_, err = k.rules.VerifyApproval(view, rule, verified.Row) // also rejects an expired ceremony
+	if err != nil {
+		return verified, version, err
 	}
+	_, err = k.rules.VerifyApproval(view, rule, ceremony) // also rejects an expired ceremony
 	return verified, version, err
 }
 
 // precheckExportCeremony returns a precise error for common mistakes: the ceremony does not exist, is
 // of another kind, or still needs approvals. It trusts view, so passing it does not permit an export.
 func precheckExportCeremony(view *fsm.View, id fsm.CeremonyID) error {
-	row, ok := view.Ceremony(id)
+	ceremony, ok := view.Ceremony(id)
 	switch {
 	case !ok:
 		return local.CeremonyNotFound(id)
-	case row.Kind != fsm.CeremonyKeyExport:
-		return local.BadRequest("ceremony %v is a %s and exports no key", id, row.Kind)
-	case row.Approved == 0 && row.Outcome == fsm.OutcomeOpen: // Approved is a log index; 0 means not yet
+	case ceremony.Kind != fsm.CeremonyKeyExport:
+		return local.BadRequest("ceremony %v is a %s and exports no key", id, ceremony.Kind)
+	case !isCeremonyApproved(ceremony) && ceremony.Outcome == fsm.OutcomeOpen:
 		return &fsm.Error{
 			Code: fsm.WrongState,
 			Message: fmt.Sprintf("ceremony %v is not approved: %d of the operators have signed",
-				id, len(row.Approvals)),
+				id, len(ceremony.Approvals)),
 		}
 	}
 	return nil
@@ -204,6 +209,7 @@ func (k *Keys) buildExportFile(
 		Public: public,
 		Label:  text.Truncate(fmt.Sprintf("%s@%d", key.Name, version.N), hsm.MaxLabel),
 	}
+	// An imported key can retain its original PKCS #11 ID and label, which denote only version 1.
 	if version.N == 1 {
 		copyIdentityToFile(key, &file)
 	}
@@ -214,18 +220,17 @@ func (k *Keys) buildExportFile(
 		file.Certificate = chain[0]
 	}
 
-	d := k.device
-	loaded, err := d.Slots().AcquireKey(ctx, key, version, true /* evict */)
+	loaded, err := k.device.Slots().AcquireKey(ctx, key, version, true /* evict */)
 	if err != nil {
 		return nil, fmt.Errorf("the key must sign its certificate request in this node's device: %w", err)
 	}
-	defer d.Slots().ReleaseKey(loaded)
+	defer k.device.Slots().ReleaseKey(loaded)
 	options := hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256}
 	if key.Type.Family() == hsm.FamilyRSA {
 		options.Scheme = hsm.PKCS1v15
 	}
 	return keyfile.Write(file, func(digest []byte) ([]byte, error) {
-		der, err := d.SignCSR(ctx, loaded, digest, options)
+		der, err := k.device.SignCSR(ctx, loaded, digest, options)
 		return signature.Normalise(key.Type, der), err
 	})
 }

@@ -19,8 +19,8 @@ import (
 // take longer. [Keys.routeToFastest] chooses the member. This file has both sides of the call.
 //
 // The receiving node trusts the forwarding member only to identify the original caller. It checks that
-// caller's permissions itself, and never forwards the operation again. For two kinds of key, a member's
-// word is not enough:
+// caller's permissions itself, and never forwards the operation again. For two kinds of key, even that
+// trust is withheld:
 //
 //   - If the operation needs approvals under the key's rule, it is refused.
 //   - If the key is restricted to specific clients, it is used in the device only for the forwarding
@@ -118,27 +118,28 @@ func (k *Keys) forwardOperation(ctx context.Context, target *routeTarget, req Fo
 		var balanced BalancedResponse
 		err = k.node.CallMember(ctx, peer, MethodBalancedForward,
 			BalancedRequest{Request: req, MaxCostMicros: maxCost.Microseconds()}, &balanced)
-		if !local.IsUnknownMethod(err) {
-			if err == nil {
-				// Record the reported load for this class of operation (target.work). The last two
-				// arguments are the duration of the call and the part that the peer spent on it. The
-				// rest is network latency.
-				k.peerLoads.RecordResponse(peer, target.work, balanced.deviceLoad(),
-					time.Since(start), durationFromMicros(balanced.ElapsedMicros))
-			}
+		switch {
+		case local.IsUnknownMethod(err):
+			k.legacyPeers.add(peer) // and fall back to MethodForward below
+		case err != nil:
 			return balanced.Response, balanced.Busy, err
+		default:
+			// Loads are recorded for each kind of operation. The difference between the two durations is
+			// the network latency.
+			callDuration, peerDuration := time.Since(start), durationFromMicros(balanced.ElapsedMicros)
+			k.peerLoads.RecordResponse(peer, target.work, balanced.deviceLoad(), callDuration, peerDuration)
+			return balanced.Response, balanced.Busy, nil
 		}
-		k.legacyPeers.add(peer)
 	}
 
 	// The peer runs an older release, which reports no load. Attribute the whole duration of the call
 	// to its device.
-	err = k.node.CallMember(ctx, peer, MethodForward, req, &resp)
-	if err == nil {
-		elapsed := time.Since(start)
-		k.peerLoads.RecordResponse(peer, target.work, balance.Load{Duration: elapsed}, elapsed, elapsed)
+	if err := k.node.CallMember(ctx, peer, MethodForward, req, &resp); err != nil {
+		return resp, false, err
 	}
-	return resp, false, err
+	elapsed := time.Since(start)
+	k.peerLoads.RecordResponse(peer, target.work, balance.Load{Duration: elapsed}, elapsed, elapsed)
+	return resp, false, nil
 }
 
 // handleForward serves [MethodForward]. It performs the operation in this node's device, and audits
@@ -153,33 +154,26 @@ func (k *Keys) handleForward(ctx context.Context, from *fsm.Member, req ForwardR
 
 	verb := fsm.Verbs(req.Verb)
 	var resp ForwardResponse
-	caller, err := k.resolveForwardedCaller(from, req.Caller)
-	if err == nil {
-		if verb == fsm.Random {
-			resp, err = k.performForwardedRandom(ctx, caller, req.RandomLen)
-		} else {
-			resp, err = k.performForwardedKeyOp(ctx, from, caller, req)
-		}
+	caller, opErr := k.resolveForwardedCaller(from, req.Caller)
+	switch {
+	case opErr != nil: // a rejected caller is audited below, like any other failure
+	case verb == fsm.Random:
+		resp, opErr = k.performForwardedRandom(ctx, caller, req.RandomLen)
+	default:
+		resp, opErr = k.performForwardedKeyOp(ctx, from, caller, req)
 	}
 
-	// AuditResult returns err, or its own error if the audit record could not be written.
-	_, err = k.AuditResult(ctx, caller, from, req.Key, req.Version, verb, OperationResult{Output: resp.Output}, err)
-	if err != nil {
-		resp = ForwardResponse{}
+	// AuditResult returns opErr, or its own error if the audit record could not be written.
+	_, opErr = k.AuditResult(ctx, caller, from, req.Key, req.Version, verb, OperationResult{Output: resp.Output}, opErr)
+	var rpcErr error
+	if opErr != nil {
+		resp, rpcErr = k.forwardFailureResponse(opErr)
 	}
 
-	// An input error is sent in the response, from which the forwarding node reconstructs it. The call
-	// itself then succeeds, so opErr retains the error for the operation log.
-	opErr := err
-	for name, inputErr := range inputErrors {
-		if errors.Is(err, inputErr) {
-			resp, err = ForwardResponse{InputError: name, DeviceSerial: k.device.Serial()}, nil
-		}
-	}
 	// The operation log is separate from the audit record above. After some failures, the forwarding
 	// node tries another node. Log only a response that ends the operation, so that it is not counted
 	// twice.
-	if isFinalResponse(resp, err) {
+	if isFinalResponse(resp, rpcErr) {
 		k.OperationLog.Record(ctx, caller, from, req.Key, req.Version, verb, opErr)
 	}
 
@@ -187,10 +181,22 @@ func (k *Keys) handleForward(ctx context.Context, from *fsm.Member, req ForwardR
 	// well have the permission: an honest member forwards such an operation if its state does not yet
 	// show the key's rule or restriction. Return ErrNotHere instead, which lets the caller try another
 	// node.
-	if errors.Is(err, errNotForwardable) {
-		return resp, fmt.Errorf("%w: %v", local.ErrNotHere, err)
+	if errors.Is(rpcErr, errNotForwardable) {
+		return resp, fmt.Errorf("%w: %v", local.ErrNotHere, rpcErr)
 	}
-	return resp, err
+	return resp, rpcErr
+}
+
+// forwardFailureResponse returns the result of the RPC for an operation that failed with opErr. One of
+// the [inputErrors] is sent in a successful response, from which the forwarding node reconstructs it. Any
+// other error fails the RPC.
+func (k *Keys) forwardFailureResponse(opErr error) (ForwardResponse, error) {
+	for name, inputErr := range inputErrors {
+		if errors.Is(opErr, inputErr) {
+			return ForwardResponse{InputError: name, DeviceSerial: k.device.Serial()}, nil
+		}
+	}
+	return ForwardResponse{}, opErr
 }
 
 // awaitStateIndex waits until this node has applied the log up to index, so that its state is at
@@ -240,13 +246,18 @@ func (k *Keys) performForwardedKeyOp(ctx context.Context, from *fsm.Member, call
 	// The forwarding node has already counted the operation against the caller's limits, so only the
 	// caller's allowed hours are checked again.
 	auth, result, err := k.authoriseOrUsePublicKey(ctx, caller, &op, req.Version, k.checkAllowedHours)
-	if err == nil && auth != nil { // without auth, op needed no device and is already complete
-		err = checkForwardable(auth, from, caller)
-		if err == nil {
-			err = k.queueAndOperateDetached(ctx, auth, &op, &result)
-		}
+	if err != nil || auth == nil { // without auth, op needed only the public key and is already complete
+		return k.newForwardResponse(result), err
 	}
+	if err := checkForwardable(auth, from, caller); err != nil {
+		return k.newForwardResponse(result), err
+	}
+	err = k.queueAndOperateDetached(ctx, auth, &op, &result)
+	return k.newForwardResponse(result), err
+}
 
+// newForwardResponse converts the result of a key operation to a response.
+func (k *Keys) newForwardResponse(result OperationResult) ForwardResponse {
 	// result.Age is how far this node's state may be out of date. It counts from the last time a quorum
 	// confirmed the state, which can be ten seconds ago on a healthy node. ReplicationAge counts from
 	// the last time the local log was known to be up to date. Both are upper bounds, so report the
@@ -254,7 +265,7 @@ func (k *Keys) performForwardedKeyOp(ctx context.Context, from *fsm.Member, call
 	if age, ok := k.node.ReplicationAge(); ok {
 		result.Age = min(result.Age, age)
 	}
-	return ForwardResponse{Output: result.Output, StateAgeMillis: result.Age.Milliseconds()}, err
+	return ForwardResponse{Output: result.Output, StateAgeMillis: result.Age.Milliseconds()}
 }
 
 // checkForwardable returns an [errNotForwardable] if the key must not be used for an operation that

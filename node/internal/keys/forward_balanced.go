@@ -67,13 +67,13 @@ func durationFromMicros(micros int64) time.Duration {
 func (k *Keys) handleBalancedForward(ctx context.Context, from *fsm.Member,
 	req BalancedRequest) (BalancedResponse, error) {
 	start := time.Now()
-	work := k.forwardedWork(req.Request)
+	opKind := k.forwardedWork(req.Request)
 	isHardware := k.device.IsHardware()
 	maxCost := durationFromMicros(req.MaxCostMicros)
 
 	var resp BalancedResponse
 	if isHardware && maxCost > 0 {
-		resp.Busy = k.localDeviceLoad(work).Cost() > maxCost
+		resp.Busy = k.localDeviceLoad(opKind).Cost() > maxCost
 	}
 	if !resp.Busy {
 		ctx, cancel := context.WithTimeout(ctx, k.forwardTimeoutFor(maxCost))
@@ -89,7 +89,7 @@ func (k *Keys) handleBalancedForward(ctx context.Context, from *fsm.Member,
 	resp.ElapsedMicros = time.Since(start).Microseconds()
 	resp.OperationMicros = max(resp.ElapsedMicros, 1)
 	if isHardware {
-		load := k.localDeviceLoad(work)
+		load := k.localDeviceLoad(opKind)
 		resp.WaitMicros = load.Wait.Microseconds()
 		resp.OverdueMicros = load.Overdue.Microseconds()
 		resp.OperationMicros = load.Duration.Microseconds()
@@ -135,7 +135,7 @@ func (k *Keys) handleDeviceLoad(ctx context.Context, _ *fsm.Member, req DeviceLo
 	if !k.device.IsHardware() {
 		return BalancedResponse{}, nil
 	}
-	load := k.localDeviceLoad(balance.OperationKind{}) // the fields used below do not depend on the work
+	load := k.localDeviceLoad(balance.OperationKind{}) // the fields used below are the same for every kind
 	return BalancedResponse{
 		WaitMicros:    load.Wait.Microseconds(),
 		OverdueMicros: load.Overdue.Microseconds(),
@@ -143,7 +143,7 @@ func (k *Keys) handleDeviceLoad(ctx context.Context, _ *fsm.Member, req DeviceLo
 	}, nil
 }
 
-// forwardedWork classifies a forwarded operation, so that its cost in this node's device can be
+// forwardedOperationKind classifies a forwarded operation, so that its cost in this node's device can be
 // estimated. It does not authorise the operation.
 func (k *Keys) forwardedWork(req ForwardRequest) balance.OperationKind {
 	view := k.node.View()

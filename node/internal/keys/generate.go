@@ -46,7 +46,6 @@ type uncommittedKey struct {
 // On success, the caller must release the object's slot. On failure, createProvenObject deletes any
 // object that it created.
 func (k *Keys) createProvenObject(ctx context.Context, plan *versionPlan) (*uncommittedKey, error) {
-	d := k.device
 	if err := k.prepareDevice(ctx, plan); err != nil {
 		return nil, err
 	}
@@ -65,22 +64,25 @@ func (k *Keys) createProvenObject(ctx context.Context, plan *versionPlan) (*unco
 		}
 	}
 
-	err = k.wrapAndProve(ctx, plan, created, spare)
-	// An attestation is a card's signed statement that it generated the key. The card issues it only
-	// once, at generation, so persist it before the commit.
-	if attestation := created.object.Attestation; err == nil && attestation != nil {
-		if err = d.Attestations().Save(created.material.Public, *attestation); err != nil {
-			err = replog.WrapNotAppended(err) // tells the caller that nothing was proposed
-		}
-	}
-	if err != nil {
+	abandonObject := func() {
 		if resumed != nil {
 			// The earlier attempt's proposal may still be committed, so its object must stay.
-			d.Slots().ReleaseOrphan(slot, created.tag, created.object)
+			k.device.Slots().ReleaseOrphan(slot, created.tag, created.object)
 		} else {
-			d.Slots().DeleteAndRelease(ctx, slot)
+			k.device.Slots().DeleteAndRelease(ctx, slot)
 		}
+	}
+	if err := k.wrapAndProve(ctx, plan, created, spare); err != nil {
+		abandonObject()
 		return nil, err
+	}
+	// An attestation is a card's signed statement that it generated the key. The card issues it only
+	// once, at generation, so persist it before the commit.
+	if attestation := created.object.Attestation; attestation != nil {
+		if err := k.device.Attestations().Save(created.material.Public, *attestation); err != nil {
+			abandonObject()
+			return nil, replog.WrapNotAppended(err) // marks that nothing was proposed
+		}
 	}
 	return created, nil
 }
@@ -88,37 +90,40 @@ func (k *Keys) createProvenObject(ctx context.Context, plan *versionPlan) (*unco
 // generateOrUnwrap creates a new object in slot, by generating a key or by unwrapping and checking the
 // plan's import source. The result has no material yet. On failure, both slot and spare are released.
 func (k *Keys) generateOrUnwrap(ctx context.Context, plan *versionPlan, slot, spare hsm.Slot) (*uncommittedKey, error) {
-	d := k.device
-	tag := d.NewTag(k.node.View(), plan.requestID)
+	tag := k.device.NewTag(k.node.View(), plan.requestID)
 	attributes := plan.objectAttributes(tag)
 
 	if plan.source == nil {
-		object, err := d.Generate(ctx, slot, plan.key.Type, attributes)
+		object, err := k.device.Generate(ctx, slot, plan.key.Type, attributes)
 		if err != nil {
-			d.Slots().ReleaseEmpty(spare)
+			k.device.Slots().ReleaseEmpty(spare)
 			return nil, fmt.Errorf("generate: %w", err)
 		}
 		return &uncommittedKey{slot: slot, tag: tag, object: object}, nil
 	}
 
 	attributes.Expected = plan.source.file.Public // the public key that the blob should have, if known
-	object, err := d.Unwrap(ctx, slot, plan.source.file.Blob, attributes)
+	object, err := k.device.Unwrap(ctx, slot, plan.source.file.Blob, attributes)
 	if err != nil {
-		d.Slots().ReleaseEmpty(spare)
+		k.device.Slots().ReleaseEmpty(spare)
 		return nil, plan.source.explainUnwrapError(err)
 	}
-	err = plan.source.checkMatchesObject(object, plan.key.Type)
-	if err == nil {
-		// Refuse a symmetric key that the cluster has or had. It can be recognised only in a device, by
-		// the MACs that it computes.
-		err = k.computeAndCheckImportMAC(ctx, plan, slot)
-	}
-	if err != nil {
-		d.Slots().ReleaseEmpty(spare)
-		d.Slots().DeleteAndRelease(ctx, slot)
+	if err := k.checkUnwrappedObject(ctx, plan, slot, object); err != nil {
+		k.device.Slots().ReleaseEmpty(spare)
+		k.device.Slots().DeleteAndRelease(ctx, slot)
 		return nil, err
 	}
 	return &uncommittedKey{slot: slot, tag: tag, object: object}, nil
+}
+
+// checkUnwrappedObject checks the object that the plan's import source has yielded in slot.
+func (k *Keys) checkUnwrappedObject(ctx context.Context, plan *versionPlan, slot hsm.Slot, object hsm.Object) error {
+	if err := plan.source.checkMatchesObject(object, plan.key.Type); err != nil {
+		return err
+	}
+	// Refuse a symmetric key that the cluster has or had. It can be recognised only in a device, by the
+	// MACs that it computes.
+	return k.computeAndCheckImportMAC(ctx, plan, slot)
 }
 
 // objectAttributes returns the attributes with which the planned version is stored in a device.
@@ -130,37 +135,41 @@ func (p *versionPlan) objectAttributes(tag device.ObjectTag) hsm.Attributes {
 // could hold it. It also sets plan.blobKind, reports the device to the cluster if necessary, and
 // ensures that the device's slots have been scanned.
 func (k *Keys) prepareDevice(ctx context.Context, plan *versionPlan) error {
-	d, view := k.device, k.node.View()
-	if err := d.CheckUsableIn(view); err != nil {
+	view := k.node.View()
+	if err := k.device.CheckUsableIn(view); err != nil {
 		// That result is based on the last probe, and the device may have recovered since then.
-		if _, probeErr := d.Probe(ctx); probeErr != nil || d.CheckUsable() != nil {
+		_, probeErr := k.device.Probe(ctx)
+		if probeErr != nil || k.device.CheckUsable() != nil {
 			// If the device is being provisioned during a rekey, report that as the cause.
-			return cmp.Or(d.RekeyProvisionErr(view), err)
+			return cmp.Or(k.device.RekeyProvisionErr(view), err)
 		}
 	}
-	if d.HasFormerDKEK(view) && !plan.source.isUnderFormerDKEK() {
-		return fmt.Errorf("%w, and device %s makes no keys until it has the new one", device.ErrRekey, d.Serial())
+	// During a rekey, a device with the former DKEK may only import keys that are wrapped under that DKEK.
+	// isUnderFormerDKEK is false for a nil source.
+	if k.device.HasFormerDKEK(view) && !plan.source.isUnderFormerDKEK() {
+		return fmt.Errorf("%w, and device %s makes no keys until it has the new one",
+			device.ErrRekey, k.device.Serial())
 	}
-	var blobKind string
+	var blobKind string // the format of the imported blob; empty for a generated key
 	if plan.source != nil {
 		blobKind = plan.source.file.Kind
 	}
-	if err := d.CheckKeyType(plan.key.Type, blobKind); err != nil {
+	if err := k.device.CheckKeyType(plan.key.Type, blobKind); err != nil {
 		return err
 	}
 	if plan.source != nil {
-		if err := d.CheckBlobKind(plan.key.Type, blobKind); err != nil {
+		if err := k.device.CheckBlobKind(plan.key.Type, blobKind); err != nil {
 			return err
 		}
 	}
 
 	// Each node reports its device's serial number to the replicated state. The state machine accepts
 	// key material only from that device.
-	if !d.IsReported() {
-		if err := d.ReportIfChanged(ctx); err != nil {
+	if !k.device.IsReported() {
+		if err := k.device.ReportIfChanged(ctx); err != nil {
 			return fmt.Errorf("report the device: %w", err)
 		}
-		if !d.IsReported() {
+		if !k.device.IsReported() {
 			return device.ErrNotReported
 		}
 	}
@@ -168,7 +177,7 @@ func (k *Keys) prepareDevice(ctx context.Context, plan *versionPlan) error {
 	if err := k.chooseBlobKind(k.node.View(), plan); err != nil {
 		return err
 	}
-	return d.Slots().ScanIfNeeded(ctx)
+	return k.device.Slots().ScanIfNeeded(ctx)
 }
 
 // acquireSlotPair allocates a slot for the key and a spare slot for proving its blob, evicting other
@@ -213,33 +222,27 @@ func (k *Keys) acquireSlotPair(
 // wrapAndProve wraps the created object, sets created.material, and proves that the blob contains the
 // same key as the object. It releases the spare slot whether or not it succeeds.
 func (k *Keys) wrapAndProve(ctx context.Context, plan *versionPlan, created *uncommittedKey, spare hsm.Slot) error {
-	d := k.device
-	blob, err := d.Wrap(ctx, created.slot, plan.blobKind)
-	if err == nil && len(blob) > fsm.MaxBlobBytes {
-		err = fmt.Errorf("the wrapped key has %d bytes: %d at most", len(blob), fsm.MaxBlobBytes)
-	}
-	if err == nil {
-		err = k.fillMaterial(ctx, plan, created, blob)
-	}
-	if err != nil {
-		d.Slots().ReleaseEmpty(spare)
+	if err := k.wrapIntoMaterial(ctx, plan, created); err != nil {
+		k.device.Slots().ReleaseEmpty(spare)
 		return fmt.Errorf("wrap: %w", err)
 	}
+	blob := created.material.Blob
 
 	// For some key types, a software device can compute the public key directly from the blob.
-	if supported, err := d.ProveBlob(ctx, blob, plan.key.Type, created.object.Public); supported {
-		d.Slots().ReleaseEmpty(spare)
+	supported, err := k.device.ProveBlob(ctx, blob, plan.key.Type, created.object.Public)
+	if supported {
+		k.device.Slots().ReleaseEmpty(spare)
 		return err
 	}
 
 	// Otherwise, unwrap the blob into the spare slot and test that copy.
 	attributes := plan.objectAttributes(created.tag)
 	attributes.Expected = created.object.Public
-	_, err = d.Unwrap(ctx, spare, blob, attributes)
+	_, err = k.device.Unwrap(ctx, spare, blob, attributes)
 	if err != nil {
 		return fmt.Errorf("unwrap again: %w", err)
 	}
-	defer d.Slots().DeleteAndRelease(ctx, spare)
+	defer k.device.Slots().DeleteAndRelease(ctx, spare)
 	public, err := device.ParsePublicKey(created.material.Public)
 	if err != nil {
 		return err
@@ -247,14 +250,22 @@ func (k *Keys) wrapAndProve(ctx context.Context, plan *versionPlan, created *unc
 	// The version is not committed yet, so describe it for ProveKey, which tests the copy with an
 	// operation such as a signature.
 	version := &fsm.Version{N: plan.number, Request: plan.requestID, Material: created.material}
-	return d.ProveKey(ctx, spare, &plan.key, version, public)
+	return k.device.ProveKey(ctx, spare, &plan.key, version, public)
 }
 
-// fillMaterial sets created.material. Besides the blob and its origin, the material has a value that
-// identifies the key: the public key of a key pair, or a symmetric key's MAC of a known message.
-func (k *Keys) fillMaterial(ctx context.Context, plan *versionPlan, created *uncommittedKey, blob []byte) (err error) {
-	d := k.device
-	health := d.Health()
+// wrapIntoMaterial wraps the created object and sets created.material. Besides the blob and its origin,
+// the material has a value that identifies the key: the public key of a key pair, or a symmetric key's MAC
+// of a known message.
+func (k *Keys) wrapIntoMaterial(ctx context.Context, plan *versionPlan, created *uncommittedKey) error {
+	blob, err := k.device.Wrap(ctx, created.slot, plan.blobKind)
+	if err != nil {
+		return err
+	}
+	if len(blob) > fsm.MaxBlobBytes {
+		return fmt.Errorf("the wrapped key has %d bytes: %d at most", len(blob), fsm.MaxBlobBytes)
+	}
+
+	health := k.device.Health()
 	created.material = fsm.Material{
 		Blob:        blob,
 		BlobKind:    plan.blobKind,
@@ -264,7 +275,7 @@ func (k *Keys) fillMaterial(ctx context.Context, plan *versionPlan, created *unc
 		Incarnation: created.tag.Incarnation,
 	}
 	if plan.key.Type.Symmetric() {
-		created.material.Check, err = d.ComputeCheckValue(
+		created.material.Check, err = k.device.ComputeCheckValue(
 			ctx, created.slot, plan.key.Type, fsm.KeyCheckMessage(plan.requestID))
 		return err
 	}

@@ -20,8 +20,8 @@ const hostLogVerbs = fsm.Encrypt | fsm.Decrypt | fsm.Derive | fsm.MAC
 // encrypt that log with one of the cluster's keys. Disabling or deleting such a key, or giving it an
 // approval rule, would lock the host out: undoing the change, or approving an operation, needs the log.
 //
-// The node therefore refuses some changes to these log keys. Which ones depends on how it knows the
-// key:
+// The node therefore refuses some changes to these log keys. It refuses more for a configured key than
+// for an observed one:
 //
 //   - The host can name its log keys in its configuration. Such a key cannot get an approval rule, and
 //     its newest version cannot be disabled or deleted. Nor can its list of allowed clients be changed

@@ -9,26 +9,36 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 )
 
-// Programs find a key by its PKCS #11 ID and label, its identity. This file copies the identity of an imported or
-// adopted key into the key labels that the agent reads, and from there into an exported file.
-
-// labelsWithIdentity returns spec.Labels, plus the identity in file if the import creates a key at version 1. Labels
-// that the caller has set take precedence.
+// PKCS #11 applications find a key by two attributes, its ID and its label, which together are its
+// identity. An imported or adopted key retains its identity, so that they need not be reconfigured.
 //
-// An ID or label that is in use is not copied, since its owner's programs could then get the wrong key. The key label
-// is left empty instead, which the agent ignores and callers report. The check is not atomic with the import.
+// The cluster stores each attribute as a key label: one of the name-value pairs that any key can have, not
+// to be confused with the PKCS #11 label. The agent, the process through which these applications reach
+// the cluster, reads the key labels. A stored attribute denotes version 1 of the key. The agent also
+// accepts the key's name as a PKCS #11 label.
+
+// labelsWithIdentity returns the key labels for an import: spec.Labels, plus the identity in file if the
+// import creates a key at version 1. spec.Labels takes precedence.
+//
+// An attribute that another key has is not copied, since that key's applications could then get the wrong
+// key. (This check is not atomic with the import.) Nor is an invalid attribute. In both cases the key label
+// gets an empty value, which the agent ignores, and from which callers can report the omission.
 func labelsWithIdentity(view *fsm.View, spec ImportSpec, file *keyfile.Key) map[string]string {
 	if _, exists := view.Key(spec.Name); exists || spec.Version > 1 {
 		return spec.Labels
 	}
 	labels := maps.Collect(maps.All(spec.Labels))
 	identity := keylabel.IdentityAttributes(spec.Name, file.ID, file.Label)
-	// The key's name is a label too. If another key owns that label, NAME@1 tells the agent not to use the name. A key
-	// without an identity is left as it is, because a rebuild must not change the labels of its backup.
-	name := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: spec.Name}
-	if _, isSet := labels[name.Key]; !isSet && identity != nil && isAttributeInUse(view, name) {
-		labels[name.Key] = FormatVersionRef(spec.Name, 1)
+
+	// The new key's name may already be another key's PKCS #11 label. Storing NAME@1 as the new key's
+	// PKCS #11 label then stops the agent from using the name. This is skipped if the file has no identity,
+	// because a rebuild must reproduce exactly the key labels in its backup.
+	nameAsLabel := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: spec.Name}
+	_, hasExplicitLabel := labels[keylabel.PKCS11Label]
+	if !hasExplicitLabel && identity != nil && isAttributeInUse(view, nameAsLabel) {
+		labels[keylabel.PKCS11Label] = FormatVersionRef(spec.Name, 1)
 	}
+
 	for _, attribute := range identity {
 		if _, isSet := labels[attribute.Key]; isSet || len(labels) >= fsm.MaxLabels {
 			continue
@@ -42,7 +52,7 @@ func labelsWithIdentity(view *fsm.View, spec ImportSpec, file *keyfile.Key) map[
 }
 
 // isAttributeInUse reports whether the attribute belongs to a key version that is not destroyed. A key's name counts
-// as a label of all its versions.
+// as a PKCS #11 label of all its versions.
 func isAttributeInUse(view *fsm.View, attribute keylabel.Attribute) bool {
 	if key, ok := view.Key(attribute.Value); ok && attribute.Key == keylabel.PKCS11Label {
 		for version := range view.Versions(key.ID) {
@@ -51,8 +61,8 @@ func isAttributeInUse(view *fsm.View, attribute keylabel.Attribute) bool {
 			}
 		}
 	}
-	for _, value := range attribute.LookupValues() {
-		for key := range view.KeysWith(fsm.Label{Key: attribute.Key, Value: value}, "", "") {
+	for _, value := range attribute.LookupValues() { // a hexadecimal ID may be stored in either case
+		for key := range view.KeysWith(fsm.Label{Key: attribute.Key, Value: value}, "" /* prefix */, "" /* after */) {
 			if version, ok := view.Version(key.ID, 1); ok && version.State.Live() {
 				return true
 			}
@@ -61,14 +71,20 @@ func isAttributeInUse(view *fsm.View, attribute keylabel.Attribute) bool {
 	return false
 }
 
-// copyIdentityToFile replaces the default ID and label in the export file of version 1 with those that key stores. A
-// key with only an ID gets its name as the label, as at the agent.
+// copyIdentityToFile replaces the default identity in the export file of version 1 with the one that key
+// stores. If key stores only an ID, its name becomes the PKCS #11 label, as it does in the agent.
 func copyIdentityToFile(key *fsm.Key, file *keyfile.Key) {
-	for _, label := range key.Labels { // sorted, so the ID comes first
-		if id, err := hex.DecodeString(label.Value); label.Key == keylabel.PKCS11ID && err == nil {
-			file.ID, file.Label = id, key.Name
-		} else if label.Key == keylabel.PKCS11Label && label.Value != "" && len(label.Value) <= keyfile.MaxLabel {
-			file.Label = label.Value
+	// key.Labels is sorted with the ID first, so a stored PKCS #11 label overwrites the name.
+	for _, label := range key.Labels {
+		switch label.Key {
+		case keylabel.PKCS11ID:
+			if id, err := hex.DecodeString(label.Value); err == nil {
+				file.ID, file.Label = id, key.Name
+			}
+		case keylabel.PKCS11Label:
+			if label.Value != "" && len(label.Value) <= keyfile.MaxLabel {
+				file.Label = label.Value
+			}
 		}
 	}
 }

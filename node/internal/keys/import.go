@@ -22,7 +22,7 @@ import (
 
 // An import creates a key version from a blob, which is a key wrapped under the cluster's DKEK. This
 // node's device unwraps the blob. From there on, the key is treated like a generated one: it is wrapped
-// again, proven and committed (see create.go).
+// again, proven and committed (see create_version.go).
 //
 // Two other ways of adding a version also use the code in this file. One is the import of a plaintext
 // key, which the node first wraps itself (see private_import.go). The other is adoption, which turns a
