@@ -91,7 +91,7 @@ func WithAttachment(ctx context.Context, message []byte) context.Context {
 // attachableInput returns the description of the input that a ceremony is to approve for signing, and how
 // long the ceremony remains valid. The input is nil unless the ceremony is open and is about signing one
 // specific input. Only such a ceremony can have an attachment.
-func (k *Keys) openSigningInput(view *fsm.View, id fsm.CeremonyID) (*fsm.UseInput, time.Duration) {
+func (k *Keys) attachableInput(view *fsm.View, id fsm.CeremonyID) (*fsm.UseInput, time.Duration) {
 	ceremony, ok := view.Ceremony(id)
 	now := k.currentLogTime(view)
 	if !ok || ceremony.Outcome != fsm.OutcomeOpen || now > ceremony.Expires {
@@ -107,7 +107,7 @@ func (k *Keys) openSigningInput(view *fsm.View, id fsm.CeremonyID) (*fsm.UseInpu
 
 // isAttachmentMissing reports whether a ceremony can have an attachment, but this node has none.
 func (k *Keys) isAttachmentMissing(id fsm.CeremonyID) bool {
-	input, _ := k.openSigningInput(k.node.View(), id)
+	input, _ := k.attachableInput(k.node.View(), id)
 	return input != nil && k.attachments.get(id) == nil
 }
 
@@ -131,7 +131,7 @@ func (k *Keys) storeAndOfferAttachment(ctx context.Context, id fsm.CeremonyID, k
 // did so. The message must match the ceremony's digest, and the ceremony must not have an attachment
 // yet. A new goroutine then offers the attachment periodically, and removes it when the ceremony ends.
 func (k *Keys) verifyAndStoreAttachment(id fsm.CeremonyID, message []byte) bool {
-	input, _ := k.openSigningInput(k.node.View(), id)
+	input, _ := k.attachableInput(k.node.View(), id)
 	if input == nil || len(message) == 0 || len(message) > api.MaxAttached {
 		return false
 	}
@@ -159,7 +159,7 @@ func (k *Keys) offerAttachmentLoop(ctx context.Context, id fsm.CeremonyID) {
 	nextOffer := time.Now().Add(attachmentOfferInterval)
 	for {
 		changed := membership.State.Changed()
-		input, expiresIn := k.openSigningInput(k.node.View(), id)
+		input, expiresIn := k.attachableInput(k.node.View(), id)
 		if input == nil {
 			return
 		}
@@ -217,7 +217,7 @@ func (k *Keys) handleFetchAttachment(_ context.Context, _ *fsm.Member, req Attac
 // FindAttachment returns the message attached to an open ceremony, or nil. If this node does not
 // have it, FindAttachment queries the other members. The caller must not modify the result.
 func (k *Keys) FindAttachment(ctx context.Context, id fsm.CeremonyID) []byte {
-	if input, _ := k.openSigningInput(k.node.View(), id); input == nil {
+	if input, _ := k.attachableInput(k.node.View(), id); input == nil {
 		return nil
 	}
 	if k.attachments.get(id) == nil {

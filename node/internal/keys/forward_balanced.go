@@ -67,7 +67,7 @@ func durationFromMicros(micros int64) time.Duration {
 func (k *Keys) handleBalancedForward(ctx context.Context, from *fsm.Member,
 	req BalancedRequest) (BalancedResponse, error) {
 	start := time.Now()
-	opKind := k.forwardedWork(req.Request)
+	opKind := k.forwardedOperationKind(req.Request)
 	isHardware := k.device.IsHardware()
 	maxCost := durationFromMicros(req.MaxCostMicros)
 
@@ -145,7 +145,7 @@ func (k *Keys) handleDeviceLoad(ctx context.Context, _ *fsm.Member, req DeviceLo
 
 // forwardedOperationKind classifies a forwarded operation, so that its cost in this node's device can be
 // estimated. It does not authorise the operation.
-func (k *Keys) forwardedWork(req ForwardRequest) balance.OperationKind {
+func (k *Keys) forwardedOperationKind(req ForwardRequest) balance.OperationKind {
 	view := k.node.View()
 	op := &authorisedOp{view: view} // only used to call workFor
 	if key, ok := view.Key(req.Key); ok {
