@@ -68,8 +68,11 @@ type AttestationStore struct {
 
 	// These fields are owned by the background task.
 	loaded  bool                    // whether loadDir has succeeded
-	basis   string                  // last result of attestationBasis; a change forces a full pass
 	pending map[fsm.VersionRef]bool // versions whose statement may have to be committed or removed
+
+	// lastAcceptanceSummary summarises the parts of the replicated state that determine whether the cluster
+	// accepts statements. When the summary changes, the background task examines all versions again.
+	basis string
 }
 
 // errStatementUnreadable is returned if the file of one statement cannot be read. Other statements
@@ -108,10 +111,10 @@ func statementFileName(public []byte) string {
 // [AttestationStore.Commit].
 func (a *AttestationStore) Save(public []byte, statement hsm.Attestation) error {
 	content, err := json.Marshal(statementFile(statement))
-	if err == nil {
-		err = a.node.Files().Write(statementFileName(public), content)
-	}
 	if err != nil {
+		return fmt.Errorf("save the attestation of a key: %w", err)
+	}
+	if err := a.node.Files().Write(statementFileName(public), content); err != nil {
 		return fmt.Errorf("save the attestation of a key: %w", err)
 	}
 	a.recordFile(statementFileName(public))
@@ -267,12 +270,13 @@ func (a *AttestationStore) loadDir() error {
 			continue
 		}
 
-		var cardFiles map[string][]byte
 		content, err := a.node.Files().Read(name)
-		if err == nil {
-			err = json.Unmarshal(content, &cardFiles)
-		}
 		if err != nil {
+			a.warnUnusableFile(name, err)
+			continue
+		}
+		var cardFiles map[string][]byte
+		if err := json.Unmarshal(content, &cardFiles); err != nil {
 			a.warnUnusableFile(name, err)
 			continue
 		}

@@ -18,6 +18,10 @@ import (
 // replicated state: immediately after a key is created, and otherwise in a background task. That task
 // covers failed proposals, clusters that accept attestations only after an upgrade, and statements
 // that a restore has removed from the state.
+//
+// The background task does not visit every key version in each run. A version that has changed, or whose
+// commit has failed, is marked as "touched". The task moves each touched version that has a statement file
+// to its "pending" set, where the version stays until it has been processed without an error.
 
 // Commit commits the saved statement of a new version, if there is one. If that fails, the background
 // task retries it.
@@ -27,7 +31,7 @@ func (a *AttestationStore) Commit(ctx context.Context, v *fsm.Version) {
 	}
 }
 
-// touch schedules the given versions to be examined by the background task. It does nothing if the
+// touch marks the given versions as touched, and wakes the background task. It does nothing if the
 // store has no statements.
 func (a *AttestationStore) touch(versions touchedSet) {
 	a.mu.Lock()
@@ -42,17 +46,18 @@ func (a *AttestationStore) touch(versions touchedSet) {
 	wakeTask(a.wakeCh)
 }
 
-// attestationBasis summarises the parts of view that affect, for many versions at once, whether the
+// acceptanceSummary summarises the parts of view that affect, for many versions at once, whether the
 // cluster accepts a statement: the incarnation, the support for attestations, and which member has
 // which device. The result is only compared for equality. If it changes, all versions are examined.
 func attestationBasis(view *fsm.View) string {
-	basis := fmt.Sprint(view.Incarnation(), view.CommandVersion() >= fsm.MinCommandVersion(fsm.KindKeyAttest))
+	supportsAttestations := view.CommandVersion() >= fsm.MinCommandVersion(fsm.KindKeyAttest)
+	summary := fmt.Sprint(view.Incarnation(), supportsAttestations)
 	for member := range view.Members() {
 		if member.Device != nil {
-			basis += fmt.Sprint(" ", member.ID, member.Device.Serial)
+			summary += fmt.Sprint(" ", member.ID, member.Device.Serial)
 		}
 	}
-	return basis
+	return summary
 }
 
 // reconcile is the store's background task, which the [Reconciler] runs. It saves the statements that
@@ -81,12 +86,20 @@ func (a *AttestationStore) reconcile(ctx context.Context) (time.Duration, error)
 		return 0, saveErr
 	}
 
-	// Examine the touched versions, or all of them if any may be affected. Those that have a statement
-	// file become pending.
 	view := a.node.View()
+	a.addPending(view, touched)
+	if err := a.processPending(ctx, view); err != nil {
+		return 0, err
+	}
+	return 0, saveErr
+}
+
+// addPending adds the touched versions that have a statement file to a.pending. If the result of
+// [acceptanceSummary] has changed since the previous call, all versions count as touched.
+func (a *AttestationStore) addPending(view *fsm.View, touched touchedSet) {
 	versions := lookupVersionSeq(view, maps.Keys(touched.refs))
-	basis := attestationBasis(view)
-	if touched.all || basis != a.basis {
+	summary := attestationBasis(view)
+	if touched.all || summary != a.basis {
 		versions = view.AllVersions(fsm.VersionRef{} /* from the start */)
 	}
 	for v := range versions {
@@ -94,12 +107,7 @@ func (a *AttestationStore) reconcile(ctx context.Context) (time.Duration, error)
 			a.pending[v.Ref()] = true
 		}
 	}
-	a.basis = basis
-
-	if err := a.processPending(ctx, view); err != nil {
-		return 0, err
-	}
-	return 0, saveErr
+	a.basis = summary
 }
 
 // processPending calls commitOrRemove for the pending versions. Those that fail remain pending.
@@ -147,7 +155,14 @@ func (a *AttestationStore) commitOrRemove(ctx context.Context, v *fsm.Version) e
 		}
 		return nil
 	}
+	generatedHere := createdHere && v.Imported == nil
+	return a.proposeStatement(ctx, v, generatedHere)
+}
 
+// proposeStatement proposes the saved statement of a live version, if the statement is usable and the
+// cluster needs it. generatedHere reports whether this node generated the version.
+func (a *AttestationStore) proposeStatement(ctx context.Context, v *fsm.Version, generatedHere bool) error {
+	public := v.Material.Public
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
 	if err := a.commitLock.Acquire(ctx); err != nil {
@@ -168,7 +183,6 @@ func (a *AttestationStore) commitOrRemove(ctx context.Context, v *fsm.Version) e
 	}
 	// The statement of a key that this node did not generate was found in a card, and may be a mere copy
 	// from another card. Such a copy does not attest that the key originated in the card at hand.
-	generatedHere := createdHere && v.Imported == nil
 	if !generatedHere && isSignedByAnotherCard(statement) {
 		return nil
 	}

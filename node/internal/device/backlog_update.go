@@ -17,10 +17,14 @@ import (
 //
 // A cluster can have too many versions to compare them all with the device after every change. The
 // replicated state and the [SlotTable], which tracks the device's contents, therefore each record
-// which versions have changed, and the loader normally compares only those.
+// which versions have changed ("touched" versions), and the loader normally compares only those.
 //
 // To reconcile a version is to compare it with the device and update its place in the backlog. A key
 // in the device is proven once the device has shown that the object really is that key.
+//
+// The loader works in runs, each of which loads what it can from the backlog. While other nodes create
+// keys in a burst, the loader defers loading those keys, so as not to slow the creations down
+// ([loadDeferral]).
 
 const (
 	// fullCompareInterval is how often all versions are compared with the device in any case.
@@ -104,48 +108,78 @@ func (s *SlotTable) countProven() int {
 	return s.loaded.count()
 }
 
-// A backlogBasis holds the inputs that affect all versions at once. If any of them changes, the
+// backlogInputs holds the values that affect all versions at once. If any of them changes, the
 // backlog is rebuilt.
 type backlogBasis struct {
 	// The node reports to the cluster which keys its device holds. If one of these values changes, its
 	// earlier reports may no longer count, and the keys have to be reported again.
-	// memberAdded is the log index at which this node joined, and memberEmptied the one at which it
-	// last reported a wiped or replaced device.
-	incarnation, memberAdded, memberEmptied uint64
+	incarnation   uint64
+	memberAdded   uint64 // log index at which this node joined
+	memberEmptied uint64 // log index at which this node last reported a wiped or replaced device
 
 	defaultCopies int      // copies required for a key that does not specify a number
 	kcv           dkek.KCV // check value of the device's DKEK
 	eraseCount    uint64   // number of attempts to erase the device
 }
 
-// currentBasis returns the basis for view and the current condition of the device.
-func (l *loader) currentBasis(view *fsm.View) (basis backlogBasis) {
-	basis.kcv = l.device.kcv()
-	basis.eraseCount = l.device.eraseCount.Load()
+// currentInputs returns the backlogInputs for view and the current condition of the device.
+func (l *loader) currentBasis(view *fsm.View) (inputs backlogBasis) {
+	inputs.kcv = l.device.kcv()
+	inputs.eraseCount = l.device.eraseCount.Load()
 	if cluster, ok := view.Cluster(); ok {
-		basis.incarnation = cluster.Incarnation
-		basis.defaultCopies = cluster.Policy.CopiesOrDefault()
+		inputs.incarnation = cluster.Incarnation
+		inputs.defaultCopies = cluster.Policy.CopiesOrDefault()
 	}
 	if self, ok := view.Member(l.node.ID()); ok {
-		basis.memberAdded, basis.memberEmptied = self.Added, self.Emptied
+		inputs.memberAdded, inputs.memberEmptied = self.Added, self.Emptied
 	}
-	return basis
+	return inputs
 }
 
 // updateBacklog applies the changes in the replicated state and in the slot table to the backlog.
 // It returns the view of the state that the backlog now reflects.
 func (l *loader) updateBacklog() *fsm.View {
-	slots := l.device.slots
-
-	// changed maps each changed version to whether it was newly created. If complete is false, other
+	// changedInState maps each changed version to whether it was newly created. If complete is false, other
 	// versions may have changed too. This call consumes the changes, so pass them on to the
 	// attestation store, which needs them as well.
-	changed, complete := l.membership.State.DrainChangedVersions()
-	l.device.attestations.touch(touchedSet{refs: changed, all: !complete})
-	touched := slots.drainTouched()
+	changedInState, complete := l.membership.State.DrainChangedVersions()
+	l.device.attestations.touch(touchedSet{refs: changedInState, all: !complete})
+	changedInDevice := l.device.slots.drainTouched()
 	view := l.node.View() // read last, so that it includes all of these changes
 
-	// The deferral postpones loading while keys are created in a burst, so tell it about new ones.
+	l.recordNewVersions(changedInState)
+
+	inputs := l.currentBasis(view)
+	anyMayHaveChanged := !complete || changedInDevice.all || inputs != l.basis
+	if anyMayHaveChanged || time.Since(l.lastFullCompare) >= fullCompareInterval {
+		if inputs.eraseCount != l.basis.eraseCount {
+			// The device was erased, so keys that failed or did not fit deserve another attempt.
+			clear(l.failed)
+			clear(l.full)
+			l.publishRefused() // empties the published list of versions that the device refused to load
+		}
+		l.basis = inputs
+		l.rebuildBacklog(view, changedInState)
+		return view
+	}
+
+	if len(changedInState) > 0 {
+		l.linkUnmatchedObjects(view, changedInState)
+	}
+	for ref := range changedInDevice.refs {
+		if _, alsoInState := changedInState[ref]; !alsoInState {
+			l.reconcileRef(view, ref, false /* isNew */)
+		}
+	}
+	for ref, isNew := range changedInState {
+		l.reconcileRef(view, ref, isNew)
+	}
+	return view
+}
+
+// recordNewVersions reports the number of new versions to the [loadDeferral], which uses it to detect a
+// burst. changed maps each changed version to whether it is new.
+func (l *loader) recordNewVersions(changed map[fsm.VersionRef]bool) {
 	created := 0
 	for _, isNew := range changed {
 		if isNew {
@@ -153,47 +187,25 @@ func (l *loader) updateBacklog() *fsm.View {
 		}
 	}
 	if created > 0 {
-		l.deferral.recordCreated(created, l.backlog.counts[backlogDeferred] > 0)
+		hasDeferred := l.backlog.counts[backlogDeferred] > 0
+		l.deferral.recordCreated(created, hasDeferred)
 	}
+}
 
-	basis := l.currentBasis(view)
-	anyMayHaveChanged := !complete || touched.all || basis != l.basis
-	if anyMayHaveChanged || time.Since(l.lastFullCompare) >= fullCompareInterval {
-		if basis.eraseCount != l.basis.eraseCount {
-			// The device was erased, so keys that failed or did not fit deserve another attempt.
-			clear(l.failed)
-			clear(l.full)
-			l.publishRefused() // the list of refused versions is derived from l.failed, so it becomes empty
-		}
-		l.basis = basis
-		l.rebuildBacklog(view, changed)
-		return view
+// linkUnmatchedObjects links objects in the device to the changed versions whose keys they hold. An object
+// may have matched no version when the node listed it, for example because the node had not applied that
+// version yet. Without the link, the key would be loaded a second time.
+//
+// Most objects are matched by their tag, in which the node stored the ID of the request that created
+// the key. An untagged object is matched by the key itself, such as its public key.
+func (l *loader) linkUnmatchedObjects(view *fsm.View, changed map[fsm.VersionRef]bool) {
+	slots := l.device.slots
+	slots.reclassifyTagged(view)
+	// reclassifyUntagged visits every version, so call it only if a changed version matches.
+	changedVersions := lookupVersionSeq(view, maps.Keys(changed))
+	if matches := matchVersionsAmong(changedVersions, slots.untaggedObjects()); len(matches) > 0 {
+		slots.reclassifyUntagged(view)
 	}
-
-	// The device may hold an object that matched no key version when the node listed it, for example
-	// because the node had not applied that version yet. If a changed version matches such an object
-	// now, link the two first, or the key would be loaded a second time.
-	//
-	// Most objects are matched by their tag, in which the node stored the ID of the request that created
-	// the key. An untagged object is matched by the key itself, such as its public key.
-	if len(changed) > 0 {
-		slots.reclassifyTagged(view)
-		// reclassifyUntagged visits every version, so call it only if a changed version matches.
-		changedVersions := lookupVersionSeq(view, maps.Keys(changed))
-		if matches := matchVersionsAmong(changedVersions, slots.untaggedObjects()); len(matches) > 0 {
-			slots.reclassifyUntagged(view)
-		}
-	}
-
-	for ref := range touched.refs {
-		if _, alsoChanged := changed[ref]; !alsoChanged {
-			l.reconcileRef(view, ref, false /* isNew */)
-		}
-	}
-	for ref, isNew := range changed {
-		l.reconcileRef(view, ref, isNew)
-	}
-	return view
 }
 
 // lookupVersionSeq returns an iterator over the versions that refs identify. It skips those that do
@@ -217,7 +229,7 @@ func (l *loader) rebuildBacklog(view *fsm.View, isNew map[fsm.VersionRef]bool) {
 	l.backlog = newBacklog()
 	l.lastFullCompare = time.Now()
 	l.capabilities = l.device.token.Capabilities()
-	l.wasFull = false
+	l.wasFull = false // the progress report no longer assumes that the device is still full
 	for v := range view.AllVersions(fsm.VersionRef{} /* from the start */) {
 		mayDefer := isNew[v.Ref()] || previous.hasInState(v.Ref(), backlogDeferred)
 		l.reconcileVersion(view, v, mayDefer)
@@ -242,8 +254,9 @@ func (l *loader) requeueUpTo(view *fsm.View, state backlogState, maxSortKey int6
 // requeueWaiting reconciles the versions that were waiting for the loader's next run, and the
 // failed versions whose retry delay has elapsed.
 func (l *loader) requeueWaiting(view *fsm.View) {
-	l.requeueUpTo(view, backlogCommitting, math.MaxInt64)
-	l.requeueUpTo(view, backlogAttempted, math.MaxInt64)
+	const anySortKey = math.MaxInt64
+	l.requeueUpTo(view, backlogCommitting, anySortKey)
+	l.requeueUpTo(view, backlogAttempted, anySortKey)
 
 	// In these two states, the sort key is the time of the failure, measured from l.startedAt.
 	l.requeueUpTo(view, backlogFailed, int64(time.Since(l.startedAt)-failedLoadRetryDelay))
@@ -254,7 +267,8 @@ func (l *loader) requeueWaiting(view *fsm.View) {
 // exist. isNew reports whether the version was created since the last update.
 func (l *loader) reconcileRef(view *fsm.View, ref fsm.VersionRef, isNew bool) {
 	if v, ok := view.Version(ref.Key, ref.N); ok {
-		l.reconcileVersion(view, v, isNew || l.backlog.hasInState(ref, backlogDeferred))
+		mayDefer := isNew || l.backlog.hasInState(ref, backlogDeferred)
+		l.reconcileVersion(view, v, mayDefer)
 	} else {
 		l.backlog.remove(ref)
 	}
@@ -293,17 +307,25 @@ func (l *loader) reconcileVersion(view *fsm.View, v *fsm.Version, mayDefer bool)
 		l.backlog.remove(ref)
 		return
 	}
+	l.enqueueVersion(view, key, v, presence, mayDefer)
+}
 
+// enqueueVersion puts a version that has to be loaded or proven into the backlog, in the state that
+// describes what the version is waiting for. Within a state, the lowest sort key comes first.
+func (l *loader) enqueueVersion(view *fsm.View, key *fsm.Key, v *fsm.Version, presence keyPresence, mayDefer bool) {
+	ref := v.Ref()
 	class := backlogClass{state: backlogNormal, keyType: key.Type}
 	sortKey := -v.Created // newest first
 	failure, hasFailed := l.failed[ref]
 	switch {
 	case l.device.creations.isCommitting(v.Request):
+		// This node is still creating the version, so the key is already in the device.
 		class.state = backlogCommitting
 	case hasFailed && time.Since(failure.at) < failedLoadRetryDelay:
 		class.state = failure.backlogState()
 		sortKey = int64(failure.at.Sub(l.startedAt)) // oldest failure first
 	case l.backlog.hasInState(ref, backlogAttempted) && l.running:
+		// The current run has already tried the version, which must wait for the next run.
 		class.state = backlogAttempted
 	case l.needsCopiesUrgently(view, key, v):
 		class.state = backlogNeedsCopies

@@ -29,6 +29,9 @@ const (
 	// maxCoverageBatchDelay is the longer wait that applies while the device is only loading
 	// deferred keys: new keys from other nodes, for which nobody is waiting.
 	maxCoverageBatchDelay = 200 * time.Millisecond
+
+	// coverageRetryDelay is how long the node waits after a failed proposal.
+	coverageRetryDelay = time.Second
 )
 
 // coverageChanges collects the changes to this node's coverage that have yet to be proposed. It is
@@ -117,28 +120,37 @@ func (r *Reconciler) coverageLoop(ctx context.Context) {
 			}
 		}
 
-		for {
-			add, drop := r.coverage.popBatch(r.node.View(), r.node.ID(), fsm.MaxBatchItems)
-			if len(add)+len(drop) == 0 {
-				break
+		if stopped := r.proposeQueuedCoverage(ctx); stopped {
+			return
+		}
+	}
+}
+
+// proposeQueuedCoverage proposes batches until the queue is empty, or the remaining changes can wait.
+// It queues the changes of a failed proposal again. It returns true if it finds that the node has stopped.
+func (r *Reconciler) proposeQueuedCoverage(ctx context.Context) (stopped bool) {
+	for {
+		add, drop := r.coverage.popBatch(r.node.View(), r.node.ID(), fsm.MaxBatchItems)
+		batchSize := len(add) + len(drop)
+		if batchSize == 0 {
+			return false
+		}
+		if err := r.proposeCoverage(ctx, add, drop); err != nil {
+			if ctx.Err() != nil {
+				return true
 			}
-			if err := r.proposeCoverage(ctx, add, drop); err != nil {
-				if ctx.Err() != nil {
-					return
-				}
-				// Back off before the retry, and give up if the node stops in the meantime.
-				if !wait.Sleep(ctx, time.Second) || r.node.Err() != nil {
-					return
-				}
-				r.node.Logger().Info("upkeep: the cluster could not be told yet which keys the device holds",
-					"reason", err)
-				r.requeueCoverage(add, drop)
+			interrupted := !wait.Sleep(ctx, coverageRetryDelay)
+			if interrupted || r.node.Err() != nil {
+				return true
 			}
-			if len(add)+len(drop) < fsm.MaxBatchItems && r.coverage.onlyDeferredLoads.Load() {
-				// Let another batch accumulate. Any change recorded in the meantime has signalled
-				// wakeCh, so none is missed.
-				break
-			}
+			r.node.Logger().Info("upkeep: the cluster could not be told yet which keys the device holds",
+				"reason", err)
+			r.requeueCoverage(add, drop)
+		}
+		if batchSize < fsm.MaxBatchItems && r.coverage.onlyDeferredLoads.Load() {
+			// Let another batch accumulate. Any change recorded in the meantime has signalled
+			// wakeCh, so none is missed.
+			return false
 		}
 	}
 }

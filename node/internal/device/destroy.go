@@ -23,6 +23,18 @@ import (
 // This file implements the last two steps as background tasks of the [Reconciler]. A task returns
 // how soon it needs to run again, or 0 for the default interval.
 
+const (
+	// destroyRetryDelay is how soon a task runs again after a failed Destroy or a problem with the device.
+	destroyRetryDelay = time.Second
+
+	// keyInUseRetryDelay is how soon deleteDestroyed runs again if an object has remained in the device.
+	// Usually a key operation was still using the key, so the delay is short.
+	keyInUseRetryDelay = 100 * time.Millisecond
+
+	// destroyBatchSize is the largest number of versions that the leader lists in one Destroy.
+	destroyBatchSize = fsm.MaxBatchItems / 2
+)
+
 // proposeDueDestroys proposes a Destroy of the versions whose waiting period is over. It does nothing
 // unless this node is the leader. On success, it returns the time until the next version is due, or 0
 // if there is none.
@@ -49,22 +61,27 @@ func (r *Reconciler) proposeDueDestroys(ctx context.Context) (time.Duration, err
 		due = append(due, v.Ref())
 	}
 
-	for batch := range slices.Chunk(due, fsm.MaxBatchItems/2) {
-		proposeCtx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
-		// LatestView is called only for its error. An embedded node may share the Raft log of its host
-		// program, which can restore that log from a backup. The restored state could show a deletion as
-		// pending although it was cancelled after the backup. LatestView fails if it detects such a restore.
-		_, err := r.node.LatestView(proposeCtx)
-		if err == nil {
-			_, err = r.node.ProposeAsSelf(proposeCtx, &fsm.Destroy{Items: batch})
-		}
-		cancel()
-		if err != nil {
+	for batch := range slices.Chunk(due, destroyBatchSize) {
+		if err := r.proposeDestroy(ctx, batch); err != nil {
 			// Typically, a deletion was cancelled in the meantime or there is no quorum.
-			return time.Second, err
+			return destroyRetryDelay, err
 		}
 	}
 	return untilNext, nil
+}
+
+// proposeDestroy proposes one Destroy of the given versions.
+func (r *Reconciler) proposeDestroy(ctx context.Context, refs []fsm.VersionRef) error {
+	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
+	defer cancel()
+	// LatestView is called only for its error. An embedded node may share the Raft log of its host
+	// program, which can restore that log from a backup. The restored state could show a deletion as
+	// pending although it was cancelled after the backup. LatestView fails if it detects such a restore.
+	if _, err := r.node.LatestView(ctx); err != nil {
+		return err
+	}
+	_, err := r.node.ProposeAsSelf(ctx, &fsm.Destroy{Items: refs})
+	return err
 }
 
 // deleteDestroyed deletes destroyed versions from the device. It then confirms each version whose
@@ -120,17 +137,25 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 	// A blank device, the only unusable one that gets this far, has nothing to identify.
 	if d.CheckUsable() == nil {
 		if err := d.slots.ScanIfNeeded(ctx); err != nil {
-			return time.Second, err
+			return destroyRetryDelay, err
 		}
 		if retry := d.slots.identifySymmetricKeys(ctx); retry {
-			return time.Second, nil
+			return destroyRetryDelay, nil
 		}
 	}
+	return r.deleteAndConfirm(ctx, toDelete, toConfirm)
+}
 
-	// remaining holds the requests that still have an object in the device afterwards.
-	remaining, deleteErr := d.deleteByRequests(ctx, toDelete)
+// deleteAndConfirm deletes the objects of the requests in toDelete, and confirms the versions in toConfirm
+// that have left the device. It returns how soon deleteDestroyed needs to run again.
+func (r *Reconciler) deleteAndConfirm(
+	ctx context.Context, toDelete map[fsm.RequestID]bool, toConfirm map[fsm.RequestID]fsm.VersionRef,
+) (time.Duration, error) {
+	// remaining holds the requests that still have an object in the device afterwards. It is nil, rather
+	// than empty, if that could not be determined. Otherwise it is valid even if some deletions failed.
+	remaining, deleteErr := r.device.deleteByRequests(ctx, toDelete)
 	if remaining == nil {
-		return time.Second, deleteErr // it is unknown what the device still holds
+		return destroyRetryDelay, deleteErr
 	}
 	var deleted []fsm.VersionRef
 	for request, ref := range toConfirm {
@@ -140,8 +165,7 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 	}
 	confirmErr := r.proposeDestroyConfirm(ctx, deleted)
 	if len(remaining) > 0 {
-		// Usually a key operation was still using the key, so retry soon.
-		return 100 * time.Millisecond, errors.Join(deleteErr, confirmErr)
+		return keyInUseRetryDelay, errors.Join(deleteErr, confirmErr)
 	}
 	return 0, errors.Join(deleteErr, confirmErr)
 }

@@ -30,6 +30,9 @@ const (
 	// firstProbeTimeout limits how long a request waits for the first probe. It is short because
 	// clients give up on a node that does not respond.
 	firstProbeTimeout = 5 * time.Second
+
+	// unknownCount stands for an unknown number in [hsm.PINTries] and [hsm.Info].
+	unknownCount = -1
 )
 
 // A Device manages the node's HSM. It logs in when necessary, tracks what the slots hold, and
@@ -41,13 +44,13 @@ const (
 type Device struct {
 	node       *local.Node
 	reconciler *Reconciler
-	token      hsm.Token      // the HSM, wrapped in a meteredDevice, and the sources of its PINs
-	rawDevice  hsm.Device     // the unwrapped HSM, for the optional interfaces that meteredDevice hides
-	hardware   atomic.Bool    // see IsHardware
-	generating atomic.Int32   // number of keys that the HSM is generating
-	queue      *balance.Queue // key operations that wait for a hardware device
-	creations  *CreationTracker
-	slots      *SlotTable
+	token      hsm.Token        // the HSM, wrapped in a meteredDevice, and the sources of its PINs
+	rawDevice  hsm.Device       // the unwrapped HSM, for the optional interfaces that meteredDevice hides
+	hardware   atomic.Bool      // see IsHardware
+	generating atomic.Int32     // number of keys that the HSM is generating
+	queue      *balance.Queue   // key operations that wait for a hardware device
+	creations  *CreationTracker // keys that this process is creating in the HSM
+	slots      *SlotTable       // what each slot holds
 
 	loginLock    wait.Lock // serialises logins and changes of the PIN
 	rejectedPINs *RejectedPINs
@@ -106,8 +109,8 @@ var (
 
 // New returns a Device that manages token and records its operations in metrics.
 //
-// sealWeakness returns a description of what is unsafe about the storage of the node's seal secret,
-// or "". The Device includes the description in its reports to the cluster.
+// sealWeakness returns a description of what is unsafe about the storage of the seal secret, under which
+// the node encrypts its shares, or "". The Device includes the description in its reports to the cluster.
 func New(n *local.Node, token hsm.Token, metrics Metrics, sealWeakness func() string) *Device {
 	raw := token.Device
 	d := &Device{
@@ -197,7 +200,7 @@ func (d *Device) probeLoop(ctx context.Context, m *local.Membership, changed <-c
 		// first, so that a change during the report is not missed.
 		retryReport := m.Log.LeaderChanged()
 		if err := d.ReportIfChanged(ctx); err == nil {
-			retryReport = nil
+			retryReport = nil // disables its case in the select below
 		} else if ctx.Err() == nil {
 			d.node.Logger().Info("device: its state is not reported yet", "reason", err)
 		}
@@ -215,7 +218,7 @@ func (d *Device) probeLoop(ctx context.Context, m *local.Membership, changed <-c
 	}
 }
 
-// RequestProbe asks the background goroutine to probe the device soon, for example after an
+// RequestProbe signals the background goroutine to probe the device soon, for example after an
 // unexpected failure. It does not block.
 func (d *Device) RequestProbe() {
 	select {
@@ -294,53 +297,68 @@ func (d *Device) Probe(ctx context.Context) (*Health, error) {
 	}
 	defer d.probeLock.Release()
 
-	h := &Health{ProbedAt: d.node.Now(), Tries: hsm.PINTries{User: -1, SO: -1, UserMax: -1, SOMax: -1}}
-	var err error
-	if h.Info, err = d.token.Info(ctx); err != nil {
+	health := &Health{
+		ProbedAt: d.node.Now(),
+		Tries:    hsm.PINTries{User: unknownCount, SO: unknownCount, UserMax: unknownCount, SOMax: unknownCount},
+	}
+	info, err := d.token.Info(ctx)
+	if err != nil {
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
-		h.Info = d.lastKnownInfo()
-		h.Err = markDeviceError(err)
-		h.Weakness = d.token.Weakness
+		health.Info = d.lastKnownInfo()
+		health.Err = markDeviceError(err)
+		health.Weakness = d.token.Weakness
 		if d.token.Inspect != nil { // the weakness can change, and cannot be inspected now
-			h.Weakness = hsm.WeaknessUnknown + "the device does not answer"
+			health.Weakness = hsm.WeaknessUnknown + "the device does not answer"
 		}
-		d.recordHealth(h)
-		return h, err
+		d.recordHealth(health)
+		return health, err
 	}
+	health.Info = info
 
-	// Some devices reveal their real state only after a login.
-	if h.Info.StateHidden {
+	// Some devices reveal their real state only after a login. If the login or the second query fails,
+	// the probe continues with the first response.
+	if info.StateHidden {
 		if err := d.Login(ctx); err == nil {
-			if info, err := d.token.Info(ctx); err == nil {
-				h.Info = info
+			if revealed, err := d.token.Info(ctx); err == nil {
+				health.Info = revealed
 			}
 		}
 	}
-
-	switch state := h.Info.State; {
-	case !d.token.Capabilities().Wraps(): // keys could not leave the device, and would have no backup
-		h.Err = hsm.ErrWrapsNothing
-	case state == hsm.Ready || state == hsm.SharesMissing:
-		h.DKEK, h.Err = withLogin(ctx, d, func(device hsm.Device) (hsm.DKEKStatus, error) { return device.DKEK(ctx) })
-	case state == hsm.NoBackup: // initialised without a DKEK
-		h.Err = hsm.ErrNoBackup
-	}
-	if h.Err == nil && (h.Info.State != hsm.Ready || h.DKEK.Missing > 0) {
-		h.Err = ErrDeviceBlank
-	}
+	health.DKEK, health.Err = d.probeDKEK(ctx, health.Info.State)
 
 	// Reading the PIN counters does not consume a try.
 	if tries, err := d.token.Tries(ctx); err == nil {
-		h.Tries = tries
+		health.Tries = tries
 	}
-	h.Weakness = d.token.CurrentWeakness(ctx)
+	health.Weakness = d.token.CurrentWeakness(ctx)
 	if ctx.Err() != nil {
 		return nil, ctx.Err()
 	}
-	d.recordHealth(h)
-	return h, nil
+	d.recordHealth(health)
+	return health, nil
+}
+
+// probeDKEK returns the DKEK status of the device, which is in the given state. The error is nil only if
+// the device can wrap keys and has a complete DKEK.
+func (d *Device) probeDKEK(ctx context.Context, state hsm.State) (hsm.DKEKStatus, error) {
+	switch {
+	case !d.token.Capabilities().Wraps(): // keys could not leave the device, and would have no backup
+		return hsm.DKEKStatus{}, hsm.ErrWrapsNothing
+	case state == hsm.NoBackup: // initialised without a DKEK
+		return hsm.DKEKStatus{}, hsm.ErrNoBackup
+	case state != hsm.Ready && state != hsm.SharesMissing:
+		return hsm.DKEKStatus{}, ErrDeviceBlank
+	}
+	status, err := d.DKEKStatus(ctx)
+	if err != nil {
+		return status, err
+	}
+	if state == hsm.SharesMissing || status.Missing > 0 {
+		return status, ErrDeviceBlank
+	}
+	return status, nil
 }
 
 // lastKnownInfo returns what is known about a device that does not respond. Normally that is its last
@@ -352,7 +370,7 @@ func (d *Device) lastKnownInfo() hsm.Info {
 		info.LoggedIn = false
 		return info
 	}
-	info := hsm.Info{FreeSlots: -1, FreeBytes: -1} // -1 means unknown
+	info := hsm.Info{FreeSlots: unknownCount, FreeBytes: unknownCount}
 	if d.node.StateMayBeIncomplete() {
 		return info // a stale state may name a device that has since been replaced
 	}

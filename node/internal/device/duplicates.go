@@ -14,10 +14,10 @@ import (
 // ID, but only one of the objects becomes the key. The other is called a duplicate. Despite the name, a
 // duplicate holds a different key: only the request is the same.
 //
-// The object of a failed creation is normally deleted after the node has committed an [fsm.Abort] of its
-// request. That is impossible for a duplicate, because the replicated state refuses to abort a request
-// that has created a key. It is also unnecessary. A request creates at most one key, so the committed
-// version shows that the duplicate will never become one.
+// The object of a failed creation, called an orphan, is normally deleted after the node has committed an
+// [fsm.Abort] of its request. That is impossible for a duplicate, because the replicated state refuses to
+// abort a request that has created a key. It is also unnecessary. A request creates at most one key, so the
+// committed version shows that the duplicate will never become one.
 //
 // In this file, a proof is a test in which the device uses an object to show that it is a particular key
 // ([Device.ProveKey]). To claim a slot is to acquire exclusive ownership of it in the [SlotTable].
@@ -29,7 +29,7 @@ import (
 // The object counts as a duplicate, which may be deleted, only if this node can have created it in
 // the cluster's current incarnation. Otherwise it is quarantined.
 func (s *SlotTable) classifyDuplicateLocked(view *fsm.View, content SlotContent) SlotContent {
-	if content.Tag == (ObjectTag{}) {
+	if content.Tag == (ObjectTag{}) { // an untagged object may belong to another program
 		content.state, content.reason = slotQuarantined, reasonForeign
 		return content
 	}
@@ -64,6 +64,7 @@ func (d *Device) isOtherKey(
 	}
 	switch state := d.slots.stateOf(object.Slot, tag); {
 	case state == slotQuarantined:
+		// The node could not account for the object, so it must not be treated as a copy of the version.
 		return true
 	case state == slotLoaded || tag.Incarnation == view.Incarnation():
 		// A loaded key is already proven. An object that was created since the last restore is
@@ -71,7 +72,11 @@ func (d *Device) isOtherKey(
 		return false
 	}
 	public, err := VersionPublicKey(version)
-	return err != nil || d.ProveKey(ctx, object.Slot, key, version, public) != nil
+	if err != nil {
+		return true
+	}
+	proofErr := d.ProveKey(ctx, object.Slot, key, version, public)
+	return proofErr != nil
 }
 
 // stateOf returns the state of a slot, or slotUnknown if the table has no object with that tag there.
@@ -89,13 +94,17 @@ func (s *SlotTable) stateOf(slot hsm.Slot, tag ObjectTag) slotState {
 func (s *SlotTable) releaseAsDuplicate(version *fsm.Version, slot hsm.Slot, tag ObjectTag) {
 	view := s.device.node.View()
 	s.mu.Lock()
-	if s.checkClaimLocked(slot) {
-		s.setLocked(slot, s.classifyDuplicateLocked(view, SlotContent{
+	// If the device may have been erased or replaced since the claim, checkClaimLocked itself releases the
+	// slot, with unknown content.
+	claimIsValid := s.checkClaimLocked(slot)
+	if claimIsValid {
+		content := s.classifyDuplicateLocked(view, SlotContent{
 			state:  slotQuarantined,
 			Tag:    tag,
 			ref:    version.Ref(),
 			Object: hsm.Object{Slot: slot, Attributes: hsm.Attributes{Tag: tag.Bytes()}},
-		}))
+		})
+		s.setLocked(slot, content)
 	}
 	s.mu.Unlock()
 	s.device.reconciler.WakeUp()
@@ -135,7 +144,7 @@ func (r *Reconciler) deleteDuplicates(ctx context.Context) error {
 		if r.device.creations.isInFlight(dup.tag.request) {
 			continue
 		}
-		if slots.claimDuplicate(dup) {
+		if claimed := slots.claimDuplicate(dup); claimed {
 			err := r.deleteDuplicate(ctx, view, dup)
 			errs = append(errs, err)
 		}
@@ -148,15 +157,16 @@ func (r *Reconciler) deleteDuplicates(ctx context.Context) error {
 // slot, and deleteDuplicate releases it.
 //
 // If the Raft log may have lost the entries about the object ([Reconciler.isNewerThanLog]), the object is
-// quarantined instead. In other cases of doubt, the slot is released as unknown, so that the node lists
-// the device and classifies the object again.
+// quarantined instead. If it is retained for any other reason, the slot is released as unknown, so that the
+// node lists the device and classifies the object again.
 func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, dup taggedSlot) error {
 	d := r.device
 	version, ok := view.VersionByRequest(dup.tag.request)
-	var key *fsm.Key
-	if ok {
-		key, ok = view.KeyByID(version.Key)
+	if !ok {
+		d.slots.releaseUnknown(dup.slot)
+		return nil
 	}
+	key, ok := view.KeyByID(version.Key)
 	if !ok {
 		d.slots.releaseUnknown(dup.slot)
 		return nil
@@ -182,9 +192,11 @@ func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, dup ta
 	}
 
 	public, err := VersionPublicKey(version)
-	if err == nil {
-		err = d.ProveKey(ctx, dup.slot, key, version, public)
+	if err != nil {
+		d.slots.releaseUnknown(dup.slot)
+		return err
 	}
+	err = d.ProveKey(ctx, dup.slot, key, version, public)
 	switch {
 	case errors.Is(err, ErrWrongKey):
 		d.slots.DeleteAndRelease(ctx, dup.slot)

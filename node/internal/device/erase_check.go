@@ -14,9 +14,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 )
 
+// Initialising a device erases it. A key can be loaded again from its wrapped key in the replicated state,
+// but a device may also hold objects that exist nowhere else, such as the keys of another program. Such an
+// object is called an only copy. The checks in this file prevent a ceremony from erasing one.
+
 // ListContents returns the objects that a device would lose if it were initialised. It calls login
 // only if the device cannot be listed without one. A device that is not initialised has no objects.
 func ListContents(ctx context.Context, device hsm.Device, login func() error) ([]hsm.Object, error) {
+	// Peek lists the objects without a login, on the devices that support it.
 	if peeker, ok := device.(hsm.Peeker); ok {
 		if objects, err := peeker.Peek(ctx); !errors.Is(err, hsm.ErrUnsupported) {
 			return objects, err
@@ -38,8 +43,9 @@ func ListContents(ctx context.Context, device hsm.Device, login func() error) ([
 
 // listContents is like [ListContents] for the node's own device, whose current state is info.
 func (d *Device) listContents(ctx context.Context, info hsm.Info) ([]hsm.Object, error) {
+	mayHaveDKEK := info.State != hsm.Blank && info.State != hsm.SharesMissing
 	switch {
-	case info.State != hsm.Blank && info.State != hsm.SharesMissing:
+	case mayHaveDKEK:
 		// The device may hold a cluster's keys. They are recognised by the tags that nodes store with
 		// them ([ObjectTag]). Tags can be read reliably only after a login, which listObjects performs if
 		// needed.
@@ -89,6 +95,12 @@ func (d *Device) CheckSafeToErase(ctx context.Context) error {
 	if err := d.CheckDKEKErasable(ctx, info); err != nil {
 		return err
 	}
+	return d.checkNoOnlyCopies(ctx, info, objects)
+}
+
+// checkNoOnlyCopies returns an [OnlyCopiesError] if any of the device's objects is an only copy according to
+// the latest replicated state.
+func (d *Device) checkNoOnlyCopies(ctx context.Context, info hsm.Info, objects []hsm.Object) error {
 	if len(objects) == 0 {
 		return nil
 	}
@@ -97,19 +109,23 @@ func (d *Device) CheckSafeToErase(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if onlyCopies := d.findOnlyCopies(ctx, view, objects); len(onlyCopies) > 0 {
-		// The hint names a command that lists the quarantined objects from the [SlotTable]. Another
-		// program may have added these objects after the table was filled, so have the table examine
-		// their slots.
-		d.slots.markUnexpectedObjects(onlyCopies)
-		first := onlyCopies[0]
-		abortErr := &approval.AbortError{Detail: fmt.Sprintf(
-			"device %s holds in slot %d an object that is nowhere else (%s %q), so it is not initialised: %s",
-			info.Serial, first.Slot, cmp.Or(first.Type, "unknown type"), first.Label,
-			d.onlyCopiesHint(info, onlyCopies))}
-		return &OnlyCopiesError{AbortError: abortErr, Others: nameObjects(onlyCopies[1:], fsm.MaxReasonLen/3)}
+	onlyCopies := d.findOnlyCopies(ctx, view, objects)
+	if len(onlyCopies) == 0 {
+		return nil
 	}
-	return nil
+
+	// The error refers the operator to "nodectl device aside", which lists the quarantined objects from the
+	// [SlotTable], the node's record of the device's contents. Another program may have added these objects
+	// after the table was filled, so have the table examine their slots.
+	d.slots.markUnexpectedObjects(onlyCopies)
+
+	first := onlyCopies[0]
+	abortErr := &approval.AbortError{Detail: fmt.Sprintf(
+		"device %s holds in slot %d an object that is nowhere else (%s %q), so it is not initialised: %s",
+		info.Serial, first.Slot, cmp.Or(first.Type, "unknown type"), first.Label,
+		d.onlyCopiesHint(info, onlyCopies))}
+	const maxOthersBytes = fsm.MaxReasonLen / 3 // the names are only one part of a message
+	return &OnlyCopiesError{AbortError: abortErr, Others: nameObjects(onlyCopies[1:], maxOthersBytes)}
 }
 
 // An OnlyCopiesError reports that erasing a device would lose objects. Its text names the first of them.
@@ -128,7 +144,8 @@ func (d *Device) onlyCopiesHint(info hsm.Info, onlyCopies []QuarantinedObject) s
 	// Some kinds of device can be shared with other programs. The setting initialised=yes makes the node
 	// preserve their objects. A device with that setting needs no SO-PIN, so NeedsSOPIN shows that the
 	// setting is not in use yet.
-	if devicekind.Named(info.Kind).SharedWithOthers && hsm.NeedsSOPIN(d.rawDevice) && hasForeign {
+	couldPreserveForeign := devicekind.Named(info.Kind).SharedWithOthers && hsm.NeedsSOPIN(d.rawDevice)
+	if couldPreserveForeign && hasForeign {
 		return "to keep what other programs have there, " +
 			"add initialised=yes to the device's URI and restart its node; otherwise " + adoptOrDelete
 	}

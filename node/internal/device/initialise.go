@@ -12,6 +12,9 @@ import (
 
 // This file contains the device calls that load a DKEK: [Device.Initialise] erases the device, and
 // [Device.ImportShare] then passes it the shares one at a time.
+//
+// A probe ([Device.Probe]) queries the device's state, usually in the background, and records whether the
+// device is usable. Both calls change that state, so they exclude probes meanwhile and request one afterwards.
 
 // Initialise erases the device, sets its label, and prepares it for a DKEK with the given number of
 // shares. The caller must have made sure that no key is lost; see [Device.CheckSafeToErase].
@@ -29,14 +32,16 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, befor
 	if err := d.node.FencedErr(); err != nil {
 		return err
 	}
-	// An attestation is a card's signed statement that it generated a key. The card may hold the only
-	// copies of its attestations, so save them before they are erased.
 	info, err := d.token.Info(ctx)
-	if err == nil && info.State == hsm.Ready {
-		err = d.attestations.saveFromCard(ctx, info.Serial)
-	}
 	if err != nil {
 		return fmt.Errorf("node: initialise device: %w", err)
+	}
+	// An attestation is a card's signed statement that it generated a key. The card may hold the only
+	// copies of its attestations, so save them before they are erased.
+	if info.State == hsm.Ready {
+		if err := d.attestations.saveFromCard(ctx, info.Serial); err != nil {
+			return fmt.Errorf("node: initialise device: %w", err)
+		}
 	}
 
 	pin, err := d.fetchPIN(ctx)
@@ -64,8 +69,7 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, befor
 		d.markErased()
 		return d.token.Initialise(ctx, hsm.InitOptions{Label: label, PIN: pin, SOPIN: soPIN, Shares: shares})
 	}
-	// Exclude probes, which query the device's state in the background. A probe could still see the old
-	// DKEK after markErased, and mark the device as usable again.
+	// A concurrent probe could still see the old DKEK after markErased, and mark the device as usable again.
 	if err := d.probeLock.Acquire(ctx); err != nil {
 		return err
 	}
@@ -81,7 +85,8 @@ func (d *Device) Initialise(ctx context.Context, label string, shares int, befor
 	// Initialising normally sets the user PIN, so the record of rejected user PINs is obsolete. A device
 	// that needs no SO-PIN retains its PIN, so the PINs that it has rejected are still wrong.
 	if hsm.NeedsSOPIN(d.rawDevice) {
-		return d.rejectedPINs.clearUserPINs(d.querySerial(ctx))
+		serial := d.querySerial(ctx)
+		return d.rejectedPINs.clearUserPINs(serial)
 	}
 	return nil
 }
@@ -136,11 +141,12 @@ func (d *Device) listObjects(ctx context.Context) ([]hsm.Object, error) {
 // CheckInitPINs checks the PINs that Initialise would use, without sending them to the device. See
 // [RejectedPINs.CheckInitPINs].
 func (d *Device) CheckInitPINs(ctx context.Context) error {
-	return d.rejectedPINs.CheckInitPINs(ctx, d.rawDevice, d.fetchPIN, func(ctx context.Context) (*hsm.Secret, error) {
+	peekSOPIN := func(ctx context.Context) (*hsm.Secret, error) {
 		// fetchSOPIN would consume an entered SO-PIN, which Initialise still needs.
 		if entered := d.enteredSOPIN.Load(); entered != nil {
 			return entered.Clone(), nil
 		}
 		return d.fetchSOPIN(ctx)
-	})
+	}
+	return d.rejectedPINs.CheckInitPINs(ctx, d.rawDevice, d.fetchPIN, peekSOPIN)
 }

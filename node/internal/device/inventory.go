@@ -32,7 +32,11 @@ const (
 	// from it, whenever they read it.
 	inventoryFile = "inventory"
 
-	// minFreeBytesToAdopt estimates the memory that a card needs for two more keys. See hasRoomToAdopt.
+	// minFreeSlotsToAdopt is the number of slots that an adoption needs. Like any new key, the adopted key
+	// needs one slot for itself and one in which its wrapped key is tested.
+	minFreeSlotsToAdopt = 2
+
+	// minFreeBytesToAdopt estimates the memory that a card needs for the keys in those two slots.
 	minFreeBytesToAdopt = 8 << 10
 )
 
@@ -42,12 +46,12 @@ func (d *Device) ReadInventory() (inventory *api.CardInventory, err error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
-	if err == nil {
-		err = json.Unmarshal(content, &inventory)
-	}
+	const unreadableFormat = "node: the file %q, which only cluster setup needs, cannot be read: %w"
 	if err != nil {
-		return nil, fmt.Errorf("node: the file %q, which only cluster setup needs, cannot be read: %w",
-			inventoryFile, err)
+		return nil, fmt.Errorf(unreadableFormat, inventoryFile, err)
+	}
+	if err := json.Unmarshal(content, &inventory); err != nil {
+		return nil, fmt.Errorf(unreadableFormat, inventoryFile, err)
 	}
 	return inventory, nil
 }
@@ -81,9 +85,21 @@ func (d *Device) TakeInventory(ctx context.Context) error {
 			health.Info.Serial)
 	}
 
+	inventory, err := d.buildInventory(ctx, health, objects)
+	if err != nil {
+		return err
+	}
+	content, _ := json.Marshal(inventory) // cannot fail for strings, numbers and booleans
+	return d.node.Files().Write(inventoryFile, content)
+}
+
+// buildInventory examines each of the card's objects. If ctx interrupts it, it stores the completed entries
+// in d.partialInventory, from which the next call consumes them.
+func (d *Device) buildInventory(ctx context.Context, health *Health, objects []hsm.Object) (*api.CardInventory, error) {
 	inventory := &api.CardInventory{Serial: health.Info.Serial, KCV: dkek.KCV(health.DKEK.KCV).String()}
 	var examined []api.CardObject // the entries that an interrupted call completed for the same card
-	if partial := d.partialInventory.Swap(nil); partial != nil && partial.Serial == inventory.Serial {
+	partial := d.partialInventory.Swap(nil)
+	if partial != nil && partial.Serial == inventory.Serial {
 		examined = partial.Objects
 	}
 	for i, object := range objects {
@@ -103,16 +119,14 @@ func (d *Device) TakeInventory(ctx context.Context) error {
 				if ctx.Err() != nil {
 					d.partialInventory.Store(inventory)
 				}
-				return fmt.Errorf("node: examine the key in slot %d: %w", object.Slot, err)
+				return nil, fmt.Errorf("node: examine the key in slot %d: %w", object.Slot, err)
 			}
 			entry.Obstacle = obstacle
 		}
 		inventory.Objects = append(inventory.Objects, entry)
 		inventory.IDs = append(inventory.IDs, append([]byte{}, object.ID...))
 	}
-
-	content, _ := json.Marshal(inventory) // cannot fail for strings, numbers and booleans
-	return d.node.Files().Write(inventoryFile, content)
+	return inventory, nil
 }
 
 // isCardKeySlot reports whether slot is one of a card's key slots. The card lists certificates and
@@ -120,8 +134,7 @@ func (d *Device) TakeInventory(ctx context.Context) error {
 func isCardKeySlot(info hsm.Info, slot hsm.Slot) bool { return int(slot) <= info.Slots }
 
 // hasRoomToAdopt reports whether a card that holds the given objects has enough slots and memory for an
-// adoption. Like any new key, the adopted key needs one slot for itself and one in which its wrapped key
-// is tested.
+// adoption.
 func hasRoomToAdopt(info hsm.Info, objects []hsm.Object) bool {
 	freeSlots := info.Slots
 	for _, object := range objects {
@@ -131,12 +144,13 @@ func hasRoomToAdopt(info hsm.Info, objects []hsm.Object) bool {
 	}
 	// FreeBytes is negative if the card does not report its free memory.
 	hasMemory := info.FreeBytes < 0 || info.FreeBytes >= minFreeBytesToAdopt
-	return freeSlots >= 2 && hasMemory
+	return freeSlots >= minFreeSlotsToAdopt && hasMemory
 }
 
 // examineForAdoption tests whether a key in the card can be adopted. If not, it returns the
 // obstacle as a text for the operator. Otherwise it fills in the Derives, Fingerprint and
-// Certificate fields of entry. An error means that the test could not be completed.
+// Certificate fields of entry. An error means that the test could not be completed, and the caller
+// must then discard both the obstacle and entry.
 func (d *Device) examineForAdoption(
 	ctx context.Context, object hsm.Object, entry *api.CardObject,
 ) (obstacle string, _ error) {
@@ -154,8 +168,10 @@ func (d *Device) examineForAdoption(
 	}
 
 	// The key must be able to leave the card, wrapped under the card's DKEK.
-	blob, err := d.Wrap(ctx, object.Slot, "") // in the card's default format
-	if isOperationRefused(err) || (err == nil && keyblob.KCVOf(blob) != d.kcv()) {
+	const defaultBlobKind = ""
+	blob, err := d.Wrap(ctx, object.Slot, defaultBlobKind)
+	underOtherDKEK := err == nil && keyblob.KCVOf(blob) != d.kcv()
+	if isOperationRefused(err) || underOtherDKEK {
 		return "the card does not wrap it under its DKEK, or the reader cuts the answer", nil
 	}
 	if err != nil {
@@ -166,29 +182,33 @@ func (d *Device) examineForAdoption(
 	// that operation. identity is the value from which the key's fingerprint is computed: the public key
 	// or, for a symmetric key, its MAC of a fixed message.
 	identity := objectPublicKeyDER(object)
+	var keyTestErr error // either a refusal, which is an obstacle, or a failure of the card, which is returned
 	if object.Type.Symmetric() {
-		identity, err = d.ComputeCheckValue(ctx, object.Slot, object.Type, fsm.ImportCheckMessage())
+		identity, keyTestErr = d.ComputeCheckValue(ctx, object.Slot, object.Type, fsm.ImportCheckMessage())
 	} else {
-		err = d.proveSignature(ctx, object.Slot, object.Public)
+		keyTestErr = d.proveSignature(ctx, object.Slot, object.Public)
 	}
-	if isOperationRefused(err) {
+	if isOperationRefused(keyTestErr) {
 		return "nodes cannot check it: it may not sign, or its certificate is for another key", nil
 	}
 
-	// This obstacle comes last, because its advice holds only for a key that has no other.
+	// This check comes last, because the advice to use --legacy holds only for a key without other obstacles.
 	if object.Type.Legacy() {
-		return "its type is weak, and needs the legacy permission: wrap it, and import it with --legacy", err
+		return "its type is weak, and needs the legacy permission: wrap it, and import it with --legacy", keyTestErr
 	}
 
-	// The header of the wrapped key lists the algorithms that the key may be used with. An empty list
-	// allows all of them.
-	const algorithmECDH = 0x80 // the card's identifier for ECDH
-	header, _ := keyblob.ParseHeader(blob)
-	allowsECDH := len(header.Algorithms) == 0 || slices.Contains(header.Algorithms, algorithmECDH)
-	entry.Derives = allowsECDH && object.Type.Family() == hsm.FamilyEC
+	entry.Derives = blobAllowsECDH(blob) && object.Type.Family() == hsm.FamilyEC
 	entry.Fingerprint = fsm.FingerprintOf(identity).String()
 	entry.Certificate = IsStorableCertificate(identity, details.Certificate)
-	return "", err // set if the card failed during the MAC or the signature
+	return "", keyTestErr
+}
+
+// blobAllowsECDH reports whether a wrapped key may be used for ECDH. Its header lists the permitted
+// algorithms, and an empty list allows all of them.
+func blobAllowsECDH(blob []byte) bool {
+	const algorithmECDH = 0x80 // the card's identifier for ECDH
+	header, _ := keyblob.ParseHeader(blob)
+	return len(header.Algorithms) == 0 || slices.Contains(header.Algorithms, algorithmECDH)
 }
 
 // isOperationRefused reports whether err shows that an operation does not work with a particular key,

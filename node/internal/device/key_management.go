@@ -15,7 +15,7 @@ import (
 
 // This file contains the device calls with which other packages create, import and export keys. Each logs
 // in to the device if necessary. A claimed slot is one that the caller owns exclusively, usually after
-// [SlotTable.Allocate]. The caller ends its claim by telling the [SlotTable] what the slot now holds.
+// [SlotTable.Allocate]. The caller ends its claim by recording in the [SlotTable] what the slot now holds.
 //
 // To evict a key is to delete it from the device in order to make room. It can be loaded again from its
 // wrapped key, which the code calls a blob.
@@ -95,8 +95,8 @@ func (d *Device) Random(ctx context.Context, count int) ([]byte, error) {
 }
 
 // ProveInScratch checks that a key version can be restored from its blob. It unwraps the blob into
-// the first slot of the scratch device token, proves the key with [Device.ProveKey], and deletes it.
-// kcv is the check value of the DKEK that the scratch device holds.
+// the first slot of a scratch device, tests that the result is the expected key ([Device.ProveKey]), and
+// deletes it. token is the scratch device, and kcv is the check value of the DKEK that it holds.
 func (d *Device) ProveInScratch(
 	ctx context.Context, token hsm.Token, kcv dkek.KCV, key *fsm.Key, version *fsm.Version, public crypto.PublicKey,
 ) error {

@@ -43,28 +43,37 @@ func (d *Device) CheckKeyType(keyType hsm.KeyType, blobKind string) error {
 	if len(capabilities.Types) == 0 {
 		return d.CannotGenerateError()
 	}
+	return d.unsupportedTypeError(capabilities, keyType, blobKind)
+}
 
+// unsupportedTypeError builds the error of CheckKeyType for a device that supports only other key types.
+func (d *Device) unsupportedTypeError(capabilities hsm.Capabilities, keyType hsm.KeyType, blobKind string) error {
 	types := slices.SortedFunc(slices.Values(capabilities.Types), func(a, b hsm.KeyType) int {
 		return cmp.Compare(a, b)
 	})
 	types = slices.DeleteFunc(types, func(t hsm.KeyType) bool { return !capabilities.Makes(t) })
 	message := fmt.Sprintf("%s makes no keys of type %s, only %v", d.Serial(), keyType, types)
+
+	// A generic curve is one that the standard library does not implement. Software devices refuse such curves.
+	isGenericCurve := keytype.ByName(keyType).Generic
 	view := d.node.View()
-	others, verb, advice := membersSupportingType(view, keyType), "make", hints.CurveDevice
-	if isImport {
-		others = MemberNames(view, EligibleMembers(view, keyType, blobKind))
-		verb, advice = "import", hints.WrappedCurveDevice
+	capableMembers := membersSupportingType(view, keyType)
+	verb, genericCurveHint := "make", hints.CurveDevice
+	if isImport := blobKind != ""; isImport {
+		capableMembers = MemberNames(view, EligibleMembers(view, keyType, blobKind))
+		verb, genericCurveHint = "import", hints.WrappedCurveDevice
 	}
-	others = slices.DeleteFunc(others, func(name string) bool { return name == d.node.Name() })
-	isGeneric := keytype.ByName(keyType).Generic
-	if isGeneric && !d.IsHardware() {
+	capableMembers = slices.DeleteFunc(capableMembers, func(name string) bool { return name == d.node.Name() })
+	if isGenericCurve && !d.IsHardware() {
 		message = fmt.Sprintf("the software device %s cannot hold keys of type %s, "+
 			"because Go has no constant-time arithmetic for that curve", d.Serial(), keyType)
 	}
-	if len(others) > 0 {
-		message += ": the devices of " + strings.Join(others, ", ") + " can, so " + verb + " it there"
-	} else if isGeneric {
-		message += ": " + advice
+
+	// Suggest another member or, failing that, another kind of device.
+	if len(capableMembers) > 0 {
+		message += ": the devices of " + strings.Join(capableMembers, ", ") + " can, so " + verb + " it there"
+	} else if isGenericCurve {
+		message += ": " + genericCurveHint
 	}
 	return fmt.Errorf("%w: %s", hsm.ErrUnsupported, message)
 }
@@ -77,7 +86,7 @@ func CannotWrapMessage() string {
 }
 
 // CannotGenerateError returns the error for a device that cannot generate any keys. If the device cannot
-// wrap keys, the error says so. Otherwise it assumes that the device has not been enrolled, which a
+// wrap keys, the error reports that. Otherwise it assumes that the device has not been enrolled, which a
 // SmartCard-HSM requires. Enrolment is the test that determines which types of key a device can restore
 // from their blobs.
 func (d *Device) CannotGenerateError() error {
@@ -103,6 +112,8 @@ func (d *Device) IsReported() bool {
 
 // TranslateFullError converts the error that [SlotTable.Allocate] returns for a full device into an
 // error about key creation that matches [hsm.ErrFull]. It returns other errors unchanged.
+//
+// A creation needs two slots: one for the key, and one in which its blob is unwrapped as a test (its proof).
 func TranslateFullError(d *Device, err error) error {
 	if !errors.Is(err, errDeviceFull) {
 		return err
@@ -126,10 +137,10 @@ func (s *SlotTable) ClaimOrphan(request fsm.RequestID) (hsm.Slot, *SlotContent) 
 	if s.orphanCounts[request] == 0 {
 		return 0, nil
 	}
-	for slot, c := range s.otherSlots { // the slots that do not hold a known key
-		if c.state == slotOrphan && c.Tag.request == request {
-			s.setLocked(slot, SlotContent{state: slotClaimed, Tag: c.Tag})
-			return slot, c
+	for slot, content := range s.otherSlots { // the slots that do not hold a known key
+		if content.state == slotOrphan && content.Tag.request == request {
+			s.setLocked(slot, SlotContent{state: slotClaimed, Tag: content.Tag})
+			return slot, content
 		}
 	}
 	return 0, nil
@@ -218,9 +229,10 @@ func (s *SlotTable) InvalidateKey(key *loadedKey) {
 	}
 	s.device.reconciler.recordNotHeld(key.ref) // the cluster must stop counting this copy
 	// If other operations are still using the key, the last of them marks the slot as unknown.
-	if inUse := s.invalidateKeyLocked(key); !inUse {
+	inUse := s.invalidateKeyLocked(key)
+	if !inUse {
 		s.setLocked(key.Slot, SlotContent{state: slotUnknown})
-		s.device.RequestProbe()
+		s.device.RequestProbe() // the probe is followed by the scan
 	}
 }
 

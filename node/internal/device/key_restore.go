@@ -39,6 +39,8 @@ func (d *Device) isSafeToErase(ctx context.Context, view *fsm.View, object hsm.O
 		return true // the creation was abandoned, so the object never became a key
 	}
 	version, ok := view.VersionByRequest(tag.request)
+	// After a restore, a repeated request can create a second key. The version's blob is then no backup of
+	// the object. isOtherKey detects this, if necessary by testing the object in the device.
 	if !ok || d.isOtherKey(ctx, view, object, tag, version) {
 		return false
 	}
@@ -94,14 +96,15 @@ func (d *Device) ProveAnyKey(ctx context.Context) error {
 	}
 	view := d.node.View()
 	candidates := ShuffledLoadableVersions(view, d.token.Capabilities(), d.kcv())
-	var err error
+	var lastRejection error
 	for version := range LookupVersions(view, candidates) {
-		err = d.LoadAndProve(ctx, view, version)
+		err := d.LoadAndProve(ctx, view, version)
 		if !IsKeyRejected(err) {
-			return err
+			return err // success, or a failure that is not specific to this key
 		}
+		lastRejection = err
 	}
-	return err
+	return lastRejection
 }
 
 // LoadAndProve ensures that a version is loaded and proven in the node's own device. It may evict
@@ -111,11 +114,12 @@ func (d *Device) LoadAndProve(ctx context.Context, view *fsm.View, version *fsm.
 	if !ok {
 		return fmt.Errorf("node: version %d of key %v has no key", version.N, version.Key)
 	}
-	loaded, err := d.slots.AcquireKey(ctx, key, version, true) // eviction is allowed
-	if err == nil {
-		d.slots.ReleaseKey(loaded)
+	loaded, err := d.slots.AcquireKey(ctx, key, version, true /* mayEvict */)
+	if err != nil {
+		return err
 	}
-	return err
+	d.slots.ReleaseKey(loaded)
+	return nil
 }
 
 // ShuffledLoadableVersions returns the live versions that a device with the given capabilities and
@@ -190,7 +194,7 @@ func IsKeyRejected(err error) bool {
 // versions unchanged, and false.
 func (d *Device) FilterHoldable(
 	ctx context.Context, view *fsm.View, kcv dkek.KCV, versions []fsm.VersionRef,
-) ([]fsm.VersionRef, bool) {
+) (_ []fsm.VersionRef, canCheck bool) {
 	if !d.HasDKEK(ctx, kcv) {
 		return versions, false
 	}
@@ -203,7 +207,8 @@ func (d *Device) FilterHoldable(
 			others = append(others, ref)
 		}
 	}
-	if holdable := append(proven, others...); len(holdable) > 0 {
+	holdable := append(proven, others...)
+	if len(holdable) > 0 {
 		return holdable, true
 	}
 	return versions, false
