@@ -67,12 +67,12 @@ type AttestationStore struct {
 	touched touchedSet      // versions that the background task has to examine
 
 	// These fields are owned by the background task.
-	loaded  bool                    // whether loadDir has succeeded
-	pending map[fsm.VersionRef]bool // versions whose statement may have to be committed or removed
+	dirLoaded bool                    // whether loadDir has succeeded
+	pending   map[fsm.VersionRef]bool // versions whose statement may have to be committed or removed
 
 	// lastAcceptanceSummary summarises the parts of the replicated state that determine whether the cluster
 	// accepts statements. When the summary changes, the background task examines all versions again.
-	basis string
+	lastAcceptanceSummary string
 }
 
 // errStatementUnreadable is returned if the file of one statement cannot be read. Other statements

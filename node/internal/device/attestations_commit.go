@@ -49,7 +49,7 @@ func (a *AttestationStore) touch(versions touchedSet) {
 // acceptanceSummary summarises the parts of view that affect, for many versions at once, whether the
 // cluster accepts a statement: the incarnation, the support for attestations, and which member has
 // which device. The result is only compared for equality. If it changes, all versions are examined.
-func attestationBasis(view *fsm.View) string {
+func acceptanceSummary(view *fsm.View) string {
 	supportsAttestations := view.CommandVersion() >= fsm.MinCommandVersion(fsm.KindKeyAttest)
 	summary := fmt.Sprint(view.Incarnation(), supportsAttestations)
 	for member := range view.Members() {
@@ -64,11 +64,11 @@ func attestationBasis(view *fsm.View) string {
 // exist only in the card, commits those that the cluster is missing, and removes those of destroyed
 // versions. It returns a zero duration, which selects the default interval until the next run.
 func (a *AttestationStore) reconcile(ctx context.Context) (time.Duration, error) {
-	if !a.loaded {
+	if !a.dirLoaded {
 		if err := a.loadDir(); err != nil {
 			return 0, err
 		}
-		a.loaded = true
+		a.dirLoaded = true
 	}
 
 	// A failure here must not hold up the statements that are already saved, so it is returned last.
@@ -98,8 +98,8 @@ func (a *AttestationStore) reconcile(ctx context.Context) (time.Duration, error)
 // [acceptanceSummary] has changed since the previous call, all versions count as touched.
 func (a *AttestationStore) addPending(view *fsm.View, touched touchedSet) {
 	versions := lookupVersionSeq(view, maps.Keys(touched.refs))
-	summary := attestationBasis(view)
-	if touched.all || summary != a.basis {
+	summary := acceptanceSummary(view)
+	if touched.all || summary != a.lastAcceptanceSummary {
 		versions = view.AllVersions(fsm.VersionRef{} /* from the start */)
 	}
 	for v := range versions {
@@ -107,7 +107,7 @@ func (a *AttestationStore) addPending(view *fsm.View, touched touchedSet) {
 			a.pending[v.Ref()] = true
 		}
 	}
-	a.basis = summary
+	a.lastAcceptanceSummary = summary
 }
 
 // processPending calls commitOrRemove for the pending versions. Those that fail remain pending.

@@ -110,7 +110,7 @@ func (s *SlotTable) countProven() int {
 
 // backlogInputs holds the values that affect all versions at once. If any of them changes, the
 // backlog is rebuilt.
-type backlogBasis struct {
+type backlogInputs struct {
 	// The node reports to the cluster which keys its device holds. If one of these values changes, its
 	// earlier reports may no longer count, and the keys have to be reported again.
 	incarnation   uint64
@@ -123,7 +123,7 @@ type backlogBasis struct {
 }
 
 // currentInputs returns the backlogInputs for view and the current condition of the device.
-func (l *loader) currentBasis(view *fsm.View) (inputs backlogBasis) {
+func (l *loader) currentInputs(view *fsm.View) (inputs backlogInputs) {
 	inputs.kcv = l.device.kcv()
 	inputs.eraseCount = l.device.eraseCount.Load()
 	if cluster, ok := view.Cluster(); ok {
@@ -149,16 +149,16 @@ func (l *loader) updateBacklog() *fsm.View {
 
 	l.recordNewVersions(changedInState)
 
-	inputs := l.currentBasis(view)
-	anyMayHaveChanged := !complete || changedInDevice.all || inputs != l.basis
+	inputs := l.currentInputs(view)
+	anyMayHaveChanged := !complete || changedInDevice.all || inputs != l.inputs
 	if anyMayHaveChanged || time.Since(l.lastFullCompare) >= fullCompareInterval {
-		if inputs.eraseCount != l.basis.eraseCount {
+		if inputs.eraseCount != l.inputs.eraseCount {
 			// The device was erased, so keys that failed or did not fit deserve another attempt.
 			clear(l.failed)
 			clear(l.full)
 			l.publishRefused() // empties the published list of versions that the device refused to load
 		}
-		l.basis = inputs
+		l.inputs = inputs
 		l.rebuildBacklog(view, changedInState)
 		return view
 	}
@@ -302,7 +302,7 @@ func (l *loader) reconcileVersion(view *fsm.View, v *fsm.Version, mayDefer bool)
 		l.backlog.remove(ref)
 		return
 	}
-	if presence != presenceUnproven && v.BlobUnder(l.basis.kcv) == nil {
+	if presence != presenceUnproven && v.BlobUnder(l.inputs.kcv) == nil {
 		// The version would have to be unwrapped, but it is not wrapped under the device's DKEK.
 		l.backlog.remove(ref)
 		return

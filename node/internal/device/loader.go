@@ -51,7 +51,7 @@ type loader struct {
 	startedAt time.Time // the backlog sorts failed versions by their time of failure relative to this
 
 	backlog         backlog
-	basis           backlogBasis     // the backlog is rebuilt when any of these values changes
+	inputs          backlogInputs    // the backlog is rebuilt when any of these values changes
 	capabilities    hsm.Capabilities // of the device when the backlog was last rebuilt
 	lastFullCompare time.Time        // when the backlog was last rebuilt
 	deferral        loadDeferral     // delays loads during a burst of key creations
@@ -355,7 +355,7 @@ func (l *loader) publishProgress(view *fsm.View) {
 		Room: len(l.full) == 0 && !l.wasFull && counts[backlogClash] == 0,
 		At:   l.node.Now(),
 	}
-	p.Total, p.Unable = CountLiveVersions(view, l.capabilities, l.basis.kcv)
+	p.Total, p.Unable = CountLiveVersions(view, l.capabilities, l.inputs.kcv)
 	// countProven alone could overstate Done, because it may include destroyed versions. So limit it to
 	// the number of loadable versions that are not in the backlog.
 	notMissing := p.Total - p.Unable - len(l.backlog.positions)
@@ -363,7 +363,7 @@ func (l *loader) publishProgress(view *fsm.View) {
 	// A version that this node is still creating must not appear to be missing.
 	p.Total -= counts[backlogCommitting]
 	l.progress.Store(&p)
-	l.progressEraseCount.Store(l.basis.eraseCount) // lets readers detect an erasure since these figures
+	l.progressEraseCount.Store(l.inputs.eraseCount) // lets readers detect an erasure since these figures
 }
 
 // recordRoomMade adds ref to l.roomMadeFor. If that set is full, it is simply cleared first. This does
