@@ -99,7 +99,12 @@ func (t *txn) audit(action, target, detail string, attrLists ...auditAttrs) {
 			}
 		}
 	}
+	t.appendWithContinuations(action, target, detail, common, rest)
+}
 
+// appendWithContinuations appends an audit record, followed by as many continuation records as are needed
+// to hold the attributes in rest. Every one of these records has the attributes in common.
+func (t *txn) appendWithContinuations(action, target, detail string, common, rest auditAttrs) {
 	packed, rest := packAuditDetail(detail, common, rest, 0 /* minOthers */)
 	t.appendAuditRecord(action, target, packed)
 
@@ -112,7 +117,7 @@ func (t *txn) audit(action, target, detail string, attrLists ...auditAttrs) {
 	}
 	// Each continuation takes at least one attribute, whatever its size, so that the loop terminates.
 	for len(rest) > 0 {
-		packed, rest = packAuditDetail("", common, rest, 1 /* minOthers */)
+		packed, rest = packAuditDetail("" /* text */, common, rest, 1 /* minOthers */)
 		t.appendAuditRecord("audit more", target, packed)
 	}
 }

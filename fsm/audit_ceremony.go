@@ -282,9 +282,10 @@ func (t *txn) ceremonyOpenAttrs(c *Ceremony, req *CeremonyRequest) auditAttrs {
 		attrs = attrs.with("approved_in", req.Cites.Ceremony.String())
 	}
 
-	// Requests from before these two flags existed express the same with a phrase in their reason, such
-	// as "[outage accepted]". Earlier releases wrote no attribute for such a phrase, and replaying their
-	// logs must produce the same records. The attributes therefore depend on the flags alone.
+	// AcceptOutage lets keys become unavailable during a rekey. AllowCollection lets operators download the
+	// files of an escrow. Requests that predate these flags have a phrase in their reason instead, such as
+	// "[outage accepted]". Earlier releases wrote no attribute for such a phrase, and replaying their logs
+	// must produce the same records. The attributes therefore depend on the flags alone.
 	return attrs.with("accept_outage", valueIf(req.AcceptOutage, "true")).
 		with("allow_collection", valueIf(req.AllowCollection, "true"))
 }

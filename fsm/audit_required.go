@@ -2,11 +2,12 @@ package fsm
 
 // Nodes send their audit records to external destinations, called sinks. If the cluster's policy
 // has [Policy.RequireAudit], each node must mark at least one sink as required in its configuration.
-// A node that does not do so refuses key operations and audited changes. The exceptions are described
-// at [IsProtective] and [OnlyEndsRequireAudit].
+// A node that does not do so refuses key operations and audited changes. It still accepts the commands
+// that [IsProtective] lists, and those that only turn the setting off ([OnlyEndsRequireAudit]).
 //
 // Sinks are local settings, so each node enforces this for itself. The replicated state stores
-// RequireAudit, and ensures that a [Proposal] cannot turn it off unnoticed.
+// RequireAudit, and ensures that a [Proposal], the content of a ceremony that changes the operators or
+// the policy, cannot turn the setting off unnoticed.
 
 // RequireAuditSince is the first command version that has [Policy.RequireAudit].
 const RequireAuditSince = 13

@@ -19,6 +19,9 @@ import (
 //   - the length of the signed statement, as 4 big-endian bytes;
 //   - a [BackupStatement] and its signature, as the CBOR encoding of a [Signed];
 //   - the snapshot, whose size and hash are in the statement.
+//
+// An unsigned backup has the same layout, but no signer and an empty signature. It is extracted from a
+// snapshot that the host program of embedded nodes has saved (see [WriteUnsignedBackup]).
 const (
 	backupMagic  = "KCBACKUP"
 	backupFormat = 1
@@ -50,7 +53,8 @@ func (v *View) WriteBackup(w io.Writer, node dkek.NodeID, signer crypto.Signer, 
 	if !ok {
 		return errors.New("fsm: backup: there is no cluster yet")
 	}
-	v = v.downgradeForBackup() // lets older releases read the file, if its content allows
+	// If the content allows, label the state with a lower command version, so that older releases can read it.
+	v = v.downgradeForBackup()
 
 	// The signature precedes the snapshot in the file, so the snapshot is encoded twice: here to
 	// compute its hash, and below to write it.
@@ -114,7 +118,7 @@ type Backup struct {
 //
 // The error wraps [ErrBackup], [ErrUnsignedBackup], or [ErrUnknownKind] if the file requires a newer build.
 func ReadBackup(r io.Reader) (*Backup, error) {
-	b, err := readBackup(r, false /* allowUnsigned */, nil) // load every row
+	b, err := readBackup(r, false /* allowUnsigned */, nil /* skip */)
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
 	}
@@ -151,26 +155,21 @@ func ScanBackup(r io.Reader, onKey func(*Key), onVersion func(*Version)) (*Backu
 	return scanBackup(r, false /* allowUnsigned */, onKey, onVersion)
 }
 
+// scanBackup implements [ScanBackup] and, if allowUnsigned is set, [ScanBackupOrUnsigned].
 func scanBackup(r io.Reader, allowUnsigned bool, onKey func(*Key), onVersion func(*Version)) (*BackupSummary, error) {
 	countByState := map[VersionState]int{}
 	countByClass := map[VersionClass]int{} // for the Census of BackupSummary.State
-	b, err := readBackup(r, allowUnsigned, func(r row) (skip bool) {
-		// readBackup reuses the memory of r for the next row, so the callbacks receive copies.
-		switch r := r.(type) {
+	b, err := readBackup(r, allowUnsigned, func(current row) (skip bool) {
+		// readBackup reuses the memory of current for the next row, so the callbacks receive copies.
+		switch current := current.(type) {
 		case *Version:
-			countByState[r.State]++
-			countByClass[baseVersionClass(r)]++
-			onVersion(r.cloneUnpacked())
+			countByState[current.State]++
+			countByClass[baseVersionClass(current)]++
+			onVersion(current.cloneUnpacked())
 		case *Key:
-			onKey(new(*r))
-		case *AuditRecord:
-			return r.Action != "client remove" // View.RemovedClients reads these below command version 13
-		case *Coverage, *Tombstone, *Certificate, *IssuerChain, *Schedule, *Attestation, *requestRow:
-			// These rows are not part of a summary either.
-		default:
-			return false
+			onKey(new(*current))
 		}
-		return true
+		return isOmittedFromSummary(current)
 	})
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read backup: %w", err)
@@ -182,6 +181,18 @@ func scanBackup(r io.Reader, allowUnsigned bool, onKey func(*Key), onVersion fun
 		State:           b.Machine.State(),
 		Versions:        countByState,
 	}, nil
+}
+
+// isOmittedFromSummary reports whether r is left out of [BackupSummary.State].
+func isOmittedFromSummary(r row) bool {
+	switch r := r.(type) {
+	case *Key, *Version, *Coverage, *Tombstone, *Certificate, *IssuerChain, *Schedule, *Attestation, *requestRow:
+		return true
+	case *AuditRecord:
+		// Below command version 13, View.RemovedClients derives its result from these audit records.
+		return r.Action != "client remove"
+	}
+	return false
 }
 
 // HasSet is like [Backup.HasSet].
@@ -218,7 +229,8 @@ func readBackup(file io.Reader, allowUnsigned bool, skip func(row) bool) (*Backu
 	}
 	if b.Unsigned() && !allowUnsigned {
 		return nil, ErrUnsignedBackup
-	} else if b.Format != backupFormat && !b.Unsigned() {
+	}
+	if b.Format != backupFormat && !b.Unsigned() {
 		return nil, fmt.Errorf("%w (backup format %d)", ErrUnknownKind, b.Format)
 	}
 
@@ -238,12 +250,18 @@ func readBackup(file io.Reader, allowUnsigned bool, skip func(row) bool) (*Backu
 		return nil, fmt.Errorf("%w: it goes on after its end", ErrBackup)
 	}
 
-	b.Machine.view.Store(view.undoBackupDowngrade())
-	err = b.verify(signed)
-	if err == nil && b.Unsigned() {
-		err = b.verifyRules()
+	b.Machine.view.Store(view.undoBackupDowngrade()) // WriteBackup may have lowered the command version
+	if err := b.verifyStatement(signed); err != nil {
+		return b, err
 	}
-	return b, err
+	if err := b.loadOperatorSets(); err != nil {
+		return b, err
+	}
+	// No member vouches for the approval rules in an unsigned backup, so verify their own approvals.
+	if b.Unsigned() {
+		return b, b.verifyRules()
+	}
+	return b, nil
 }
 
 // readBackupHeader reads a backup file up to the start of its snapshot. It returns the signed
@@ -269,25 +287,35 @@ func readBackupHeader(r io.Reader) (*Signed, error) {
 	return &signed, nil
 }
 
-// verify checks that the backup's statement matches its state and, unless it is unsigned, was signed by a member.
-// It also verifies the history of operator sets, and stores that history in b.Sets.
-func (b *Backup) verify(signed *Signed) error {
+// verifyStatement checks that the backup's statement matches its state and, unless the backup is
+// unsigned, was signed by a member.
+func (b *Backup) verifyStatement(signed *Signed) error {
 	view := b.Machine.State()
 	cluster, ok := view.Cluster()
 	sameIncarnation := ok && cluster.ID == b.Cluster && cluster.Incarnation == b.Incarnation
 	if !sameIncarnation || view.Index() != b.Index {
 		return fmt.Errorf("%w: statement and state differ", ErrBackup)
 	}
-	member, ok := view.Member(b.Node)
 	if b.Unsigned() {
 		if b.Node != (dkek.NodeID{}) || len(signed.Signature) > 0 {
 			return fmt.Errorf("%w: it is unsigned, but claims a signer", ErrBackup)
 		}
-	} else if !ok {
+		return nil
+	}
+	member, ok := view.Member(b.Node)
+	if !ok {
 		return fmt.Errorf("%w: node %v, which signed it, is no member in it", ErrBackup, b.Node)
-	} else if err := verifyMessage(member.Public, DomainBackup, signed.Statement, signed.Signature); err != nil {
+	}
+	if err := verifyMessage(member.Public, DomainBackup, signed.Statement, signed.Signature); err != nil {
 		return fmt.Errorf("%w: %w", ErrBackup, err)
 	}
+	return nil
+}
+
+// loadOperatorSets verifies the history of operator sets in the backup's state, and stores it in b.Sets.
+func (b *Backup) loadOperatorSets() error {
+	view := b.Machine.State()
+	cluster, _ := view.Cluster() // verifyStatement has checked that there is a cluster
 
 	// The first operator set was created with the cluster, so it has no approvals to verify. In the later
 	// records, no operator has signed record.Set. The previous operators signed the request to change the

@@ -200,6 +200,8 @@ func (t *txn) applyOperatorChange(encodedReq []byte, approvals []Approval) *Erro
 	t.auditOperatorChange(encodedReq, approvals)
 
 	if proposal.EndsRebuild {
+		// A rebuilt cluster inherits records, such as removed clients, from the cluster that it replaces.
+		// They take effect when the operators declare the rebuild complete.
 		t.enactInheritance()
 	}
 	if enablesDualControl {

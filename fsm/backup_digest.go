@@ -8,32 +8,40 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// BackupDigest returns a hash of everything in the state that a backup should preserve. A backup is
-// behind the state exactly if their digests differ. Key operations, elections and routine checks do
-// not change the digest. Every table counts unless it is excepted here, so new tables and new kinds
-// of commands are covered by default.
+// BackupDigest returns a hash of everything in the state that a backup should preserve. To find out
+// whether a backup is out of date, compare the digest of its state with that of the current state.
+// Key operations, elections and routine checks do not change the digest.
 //
-// The cost does not depend on the number of keys. The digest is not part of the replicated state, so
-// it is available at every command version, and also from the state of a [BackupSummary].
+// The state maintains a checksum of each table, the sum of the hashes of its rows ([tableSum]). The
+// digest is a hash of those checksums, so its cost does not depend on the number of keys. A table is
+// included unless the code below excludes it, so that new tables are covered by default.
+//
+// The digest is computed on demand and is not replicated. It is therefore available at every command
+// version, and also from the state of a [BackupSummary].
 func (v *View) BackupDigest() dkek.Hash {
 	digest := sha256.New()
 	var scratch bytes.Buffer
 	for table := TableCluster; table <= lastTable; table++ {
 		sum := v.meta.Sums[table]
 		switch table {
-		case TableRequests, TableAudit, TableCoverage, TableAborts:
-			continue // history, and the contents of the devices, which a rebuild fills again
+		case TableRequests, TableAudit:
+			continue // only history: the results of recent requests, and the audit log
+		case TableCoverage, TableAborts:
+			continue // which keys and leftover objects the devices hold; a rebuild provisions devices anew
 		case TableMembers:
+			// Recompute the checksum without Member.Share. That field is a report on the health of the
+			// member's share, which routine checks update.
 			sum = tableSum{}
 			for m := range v.Members() {
 				member := *m
-				member.Share = nil // reported again after routine checks
+				member.Share = nil
 				sum.add(hashRow(&member, &scratch))
 			}
 		case TableCeremonies:
 			sum = v.approvedCeremoniesSum(&scratch)
 		}
-		// Omit empty tables, so that a release that adds a table agrees with this one until it is used.
+		// Omit empty tables. A later release that adds a table then computes the same digest as this
+		// release, as long as the new table is empty.
 		if sum != (tableSum{}) {
 			fmt.Fprintf(digest, "%d %x\n", table, sum)
 		}
@@ -41,21 +49,26 @@ func (v *View) BackupDigest() dkek.Hash {
 	return dkek.Hash(digest.Sum(nil))
 }
 
-// approvedCeremoniesSum returns a value that changes with each step of an approved ceremony other than
-// a key operation. Such ceremonies record, for example, who received a share of the DKEK. Closed ones
-// are represented by the last closing index, because key operations can cause their eviction.
+// approvedCeremoniesSum returns a checksum that changes with each step of an approved ceremony. Such
+// ceremonies record, for example, who received a share of the DKEK. Ceremonies that only permit a key
+// operation are ignored.
+//
+// The rows of closed ceremonies are not hashed. The state retains a limited number of ceremonies, so a
+// request for a key operation can evict a closed one, which would change the checksum. Instead, the
+// checksum includes the log index at which an approved ceremony was last closed.
 func (v *View) approvedCeremoniesSum(scratch *bytes.Buffer) tableSum {
 	var sum tableSum
-	var lastClosed uint64
+	var lastClosedIndex uint64
 	for c := range v.CeremoniesExceptKeyUses() {
+		// c.Approved and c.Closed are log indexes, which are 0 until the event has happened.
 		if c.Approved == 0 {
 			continue
 		}
-		lastClosed = max(lastClosed, c.Closed)
+		lastClosedIndex = max(lastClosedIndex, c.Closed)
 		if c.Closed == 0 {
 			sum.add(hashRow(c, scratch))
 		}
 	}
-	sum[0] += lastClosed
+	sum[0] += lastClosedIndex // sum is a 256-bit number, and sum[0] its least significant word
 	return sum
 }

@@ -39,7 +39,7 @@ func (v *View) undoBackupDowngrade() *View {
 }
 
 // atVersionWithUpgradedMembers reports whether the cluster is at exactly the given command version, and every
-// member runs a release newer than 0.3.0.
+// member supports a version above [MaxAutoUpgradeVersion], as releases newer than 0.3.0 do.
 func (v *View) atVersionWithUpgradedMembers(version uint64) bool {
 	cluster, ok := v.Cluster()
 	return ok && cluster.Version == version && v.CommonVersion() > MaxAutoUpgradeVersion
@@ -86,7 +86,7 @@ func (v *View) keysCompatibleWithVersion6() bool {
 	// A key without gaps has exactly key.Newest versions, and a key with gaps has fewer. Comparing the
 	// totals therefore finds any gap.
 	var versionsIfNoGaps uint64
-	for key := range scanRows[*Key](v, TableKeys, byPrimaryKey, "") {
+	for key := range scanRows[*Key](v, TableKeys, byPrimaryKey, fromFirstRow) {
 		if key.Reserved != 0 || key.Newest > MaxVersionsPerKey || KeyTypeSince(key.Type) > backupCompatVersion {
 			return false
 		}
@@ -108,7 +108,7 @@ func (v *Version) compatibleWithVersion6() bool {
 // allRowsMatch reports whether match returns true for every row in the table of row type R.
 func allRowsMatch[R row](v *View, match func(R) bool) bool {
 	var zero R
-	for r := range scanRows[R](v, zero.table(), byPrimaryKey, "") {
+	for r := range scanRows[R](v, zero.table(), byPrimaryKey, fromFirstRow) {
 		if !match(r) {
 			return false
 		}

@@ -58,7 +58,7 @@ func (r *CeremonyRequest) NeedsOperators(rule *RuleRecord) bool {
 	if !rule.RequiresApproval() || r.Kind.spec().alwaysNeedsOperators {
 		return true
 	}
-	// r either replaces the rule (r.Use is nil), or asks for the action in r.Use.
+	// r either replaces the rule (r.Use is nil), or requests the action in r.Use.
 	managesKey := r.Use == nil || r.Use.Action.Verb() == Manage
 	return len(rule.Rule.Clients) > 0 && managesKey
 }
@@ -127,8 +127,8 @@ func (r *CeremonyRequest) countMissingApprovals(set OperatorSet, rule *RuleRecor
 	// approvers are operators, each of their approvals does.
 	overlap := min(operatorGap.missing, approverGap.missing)
 	if overlap > 0 && rule.Rule.minVersion() >= ApproversSince {
-		// The rule names clients or excludes the requester: these are the two features that require
-		// command version ApproversSince. There may then be too few candidates who are in both groups.
+		// Only a rule that names clients or excludes the requester requires command version ApproversSince.
+		// Under such a rule there may be too few candidates who are in both groups, so count them.
 		inBoth := 0
 		for _, candidate := range approverGap.candidates {
 			if candidate.keyIsIn(operatorGap.candidates) {

@@ -238,7 +238,8 @@ func (t *txn) checkSharingComplete(c *Ceremony) *Error {
 		}
 	}
 
-	// If the sharing replaces or retires a DKEK, the state may have changed since that was found to be safe.
+	// If the sharing replaces or retires a DKEK, check again that doing so is safe. Since the ceremony was
+	// opened, a member may for example have reported a device whose keys cannot be rewrapped.
 	return t.checkRekeyActivation(sharing)
 }
 
@@ -272,7 +273,7 @@ func (t *txn) closeCeremony(c *Ceremony, outcome Outcome, detail string, extraAt
 		onSuccess(t, c, detail)
 	}
 
-	sharing, err := t.subjectSharing(&closed)
+	sharing, err := t.subjectSharing(&closed) // the sharing that c dealt, or else its source
 	if err != nil {
 		return // c involves no sharing, or the sharing has been evicted
 	}

@@ -113,9 +113,9 @@ type ceremonyKindSpec struct {
 	// onSuccess runs after the ceremony has been closed as a success.
 	onSuccess func(t *txn, c *Ceremony, detail string)
 
-	// retentionClass classifies the ceremony for the eviction of old ceremonies from the state, which
-	// groups them by who is able to create many of them. If the hook is nil, the class depends only on
-	// whether the ceremony was approved (see [Ceremony.classByApproval]).
+	// retentionClass returns the group in which the ceremony is counted when old ceremonies are evicted
+	// from the state. Ceremonies are grouped by who can create many of them, such as clients. If the hook
+	// is nil, the group depends only on whether the ceremony was approved (see [Ceremony.classByApproval]).
 	retentionClass func(*Ceremony) retentionClass
 }
 
@@ -200,7 +200,7 @@ func init() {
 			name:                 "key-import",
 			minVersion:           PrivateImportSince,
 			requiredFields:       fieldKeyImport,
-			shareFlow:            flowToOneNode, // some imports have this recipient, but release no shares
+			shareFlow:            flowToOneNode, // an import has one recipient, even if it needs no shares
 			alwaysNeedsOperators: true,
 			validate:             (*CeremonyRequest).validateKeyImport,
 			prepare:              (*txn).prepareKeyImport,
@@ -225,7 +225,7 @@ func init() {
 			minVersion:         rulesSince,
 			requiredFields:     fieldKeyUse,
 			outlivesOpener:     true,
-			separateQuotaSince: 1,
+			separateQuotaSince: 1, // at every command version
 			validate: func(req *CeremonyRequest, _ uint64) *Error {
 				return req.Use.validate()
 			},
@@ -253,7 +253,7 @@ func init() {
 			minVersion:         dualControlSince,
 			requiredFields:     fieldPermit,
 			outlivesOpener:     true,
-			separateQuotaSince: 1,
+			separateQuotaSince: 1, // at every command version
 			validate: func(req *CeremonyRequest, version uint64) *Error {
 				return req.Permit.validate(version)
 			},
