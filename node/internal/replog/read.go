@@ -13,8 +13,9 @@ import (
 // index from the leader, waits until it has applied the log up to that index, and then reads its own
 // state. A read appends nothing to the log.
 
-// A ReadRequester identifies the member that requests a read index from the leader. The zero value
-// is valid, and means that the requester does not help to confirm the leader.
+// A ReadRequester identifies the member that requests a read index from the leader. The leader needs
+// a quorum to confirm its leadership, and may count the requester towards that quorum. The zero value
+// is valid, and is never counted.
 type ReadRequester struct {
 	ID   string // the member's node ID
 	Term uint64 // the member's Raft term at some moment after the read began, or 0 if unknown
@@ -40,41 +41,51 @@ func (l *Raft) ReadIndexAsLeader(ctx context.Context, requester ReadRequester) (
 	// applyTarget converts it to an index that a member can wait for.
 	index := leadership.applyTarget(l.raft.CommitIndex())
 
-	// The tracker, which wraps the transport, records each member's latest acknowledgement and the round
-	// in which the request was sent. Start a new round, so that only requests sent from now on count.
+	if err := l.confirmLeadership(ctx, leadership.term, requester); err != nil {
+		return 0, err
+	}
+	return index, nil
+}
+
+// confirmLeadership waits until a quorum has confirmed that this node is still the leader in term. It
+// fails if this node loses that leadership or ctx is done.
+func (l *Raft) confirmLeadership(ctx context.Context, term uint64, requester ReadRequester) error {
+	// The tracker wraps the transport. It labels outgoing requests with a counter, the round, and records
+	// the latest round that each member has acknowledged. Start a new round, so that only the requests
+	// sent from now on count.
 	round := l.tracker.startReadRound()
 	// These members count towards the quorum without an acknowledgement.
 	confirmedIDs := []string{l.config.ID}
-	if requester.Term == leadership.term {
+	if requester.Term == term {
 		confirmedIDs = append(confirmedIDs, requester.ID)
 	}
 
 	needHeartbeats := true
 	for {
-		acksChanged := l.tracker.acksChanged.Next()
+		acksChanged := l.tracker.acksChanged.Next() // subscribe before checking, so that no change is missed
 		servers := l.raft.GetConfiguration().Configuration().Servers
-		if l.raft.State() != raft.Leader || l.raft.CurrentTerm() != leadership.term {
-			return 0, l.notLeaderError()
+		if l.raft.State() != raft.Leader || l.raft.CurrentTerm() != term {
+			return l.notLeaderError()
 		}
-		if l.tracker.hasQuorumAck(servers, leadership.term, round, confirmedIDs...) {
-			return index, nil
+		if l.tracker.hasQuorumAck(servers, term, round, confirmedIDs...) {
+			return nil
 		}
 		if needHeartbeats {
 			// VerifyLeader makes Raft send heartbeats immediately. Its success is not sufficient,
 			// because it also counts responses to heartbeats that were sent before this round.
 			waiter := &FutureWaiter[raft.Future]{}
 			if err := waiter.StartAndWait(ctx, &l.futureGate, l.raft.VerifyLeader); err != nil {
-				return 0, l.translateReadError(err)
+				return l.translateReadError(err)
 			}
 			needHeartbeats = false
 			continue
 		}
 		select {
 		case <-acksChanged:
-		case <-time.After(l.config.HeartbeatTimeout / 10):
-			needHeartbeats = true // no acknowledgement within Raft's heartbeat interval, so send more
+		case <-time.After(raftHeartbeatInterval(l.config.HeartbeatTimeout)):
+			needHeartbeats = true // no acknowledgement has arrived, so send more
 		case <-ctx.Done():
-			return 0, context.Cause(ctx)
+			return context.Cause(ctx)
 		}
 	}
 }

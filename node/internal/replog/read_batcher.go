@@ -11,7 +11,7 @@ import (
 // network round trip.
 //
 // A read must not use the result of a fetch that began before the read arrived, because that index
-// may lack a write that was acknowledged in between. A read that finds a fetch in progress therefore
+// may omit a write that was acknowledged in between. A read that finds a fetch in progress therefore
 // joins the next batch. The batch starts its own fetch when a fetch in progress finishes, or after
 // maxBatchDelay at the latest. A read that is alone fetches immediately.
 type readBatcher struct {
@@ -37,7 +37,7 @@ type readBatch struct {
 // when ctx is done.
 func (b *readBatcher) readIndex(ctx context.Context) (uint64, error) {
 	batch := b.joinNextBatch()
-	if batch == nil {
+	if batch == nil { // this read is alone, and performs its own fetch
 		defer b.finishFetch()
 		return b.fetch(ctx)
 	}

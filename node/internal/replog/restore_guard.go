@@ -43,15 +43,20 @@ type restoreGuard struct {
 // newRestoreGuard wraps the transport of l, which must not have started Raft yet.
 func newRestoreGuard(l *Raft) (*restoreGuard, error) {
 	snapshots, err := l.stores.snapshots.List()
-	// EndsWithRestore examines the state machine, which is still empty. So call it only when the result
-	// is first needed, for a request. By then, Raft has loaded the snapshot into the state machine.
+	if err != nil {
+		return nil, err
+	}
+	// config.EndsWithRestore reports whether the last change to the state machine was the restore of a
+	// backup. The state machine is still empty, so defer that call until the result is first needed, for
+	// a request. By then, Raft has loaded the snapshot into the state machine.
 	restoreEnd := sync.OnceValue(func() LogEnd {
 		if len(snapshots) == 0 || l.config.EndsWithRestore == nil || !l.config.EndsWithRestore(l.lastIndexAtOpen) {
 			return LogEnd{}
 		}
-		return LogEnd{Term: snapshots[0].Term, Index: snapshots[0].Index}
+		newest := snapshots[0]
+		return LogEnd{Term: newest.Term, Index: newest.Index}
 	})
-	return &restoreGuard{raftTransport: l.config.Transport, log: l, restoreEnd: restoreEnd}, err
+	return &restoreGuard{raftTransport: l.config.Transport, log: l, restoreEnd: restoreEnd}, nil
 }
 
 // isPending reports whether the log ended with a restore when it was opened, and has not advanced
@@ -80,10 +85,13 @@ func (g *restoreGuard) checkVoterRestored(id raft.ServerID, addr raft.ServerAddr
 	ctx, cancel := context.WithTimeout(context.Background(), g.log.config.LeaderWaitTimeout)
 	defer cancel()
 	voterEnd, err := g.log.config.FetchLogEnd(ctx, Peer{ID: string(id), Addr: string(addr)})
-	if err == nil && voterEnd.Term < g.restoreEnd().Term {
+	if err != nil {
+		return err
+	}
+	if voterEnd.Term < g.restoreEnd().Term {
 		return fmt.Errorf("that member has its former log: %w", errRestorePending)
 	}
-	return err
+	return nil
 }
 
 // RequestVote implements [raft.Transport].
@@ -112,7 +120,8 @@ func (g *restoreGuard) RequestPreVote(
 // channel.
 func (g *restoreGuard) SetHeartbeatHandler(handle func(raft.RPC)) {
 	g.raftTransport.SetHeartbeatHandler(func(rpc raft.RPC) {
-		if !g.refuseIfPreRestore(rpc) {
+		refused := g.refuseIfPreRestore(rpc)
+		if !refused {
 			handle(rpc)
 		}
 	})

@@ -40,6 +40,9 @@ type RouterBackend interface {
 // its [RouterBackend]. On other members, it forwards them to the leader. During an election, it
 // retries them for a limited time.
 //
+// A proposal is retried only after [ErrNotAppended], which guarantees that the command is not in the
+// log. After [ErrOutcomeUnknown], a retry could apply the command twice.
+//
 // There are two backends. [Raft] runs a Raft group of the cluster's own. Package hostlog serves a node
 // that is embedded in a host program and shares that program's log. Both embed a Router, which
 // implements part of [Log] for them.
@@ -47,7 +50,7 @@ type Router struct {
 	log               RouterBackend
 	selfID            string        // this member's node ID
 	peers             PeerClient    // sends requests to other members; if nil, nothing is forwarded
-	heartbeatTimeout  time.Duration // a tenth of it is the delay between retries
+	heartbeatTimeout  time.Duration // determines the delay between retries
 	leaderWaitTimeout time.Duration // how long a request waits for a leader
 	requestTimeout    time.Duration // applies to requests whose context has no deadline
 	currentTerm       func() uint64 // returns this member's Raft term, or 0 if the backend does not supply it
@@ -155,7 +158,7 @@ func (r *Router) Propose(ctx context.Context, command []byte) (AppliedCommand, e
 		if lastErr == nil || ctx.Err() == nil {
 			lastErr = err
 		}
-		if !r.waitBeforeRetry(ctx, start) {
+		if retry := r.waitBeforeRetry(ctx, start); !retry {
 			return applied, lastErr
 		}
 	}
@@ -226,6 +229,9 @@ func (r *Router) ProposeAsLeader(ctx context.Context, command []byte) (AppliedCo
 // ReadBarrier implements [Log]. It obtains a read index from the leader, waits until this member has
 // applied that index, and returns it. The local state then reflects every command that was
 // acknowledged before the call.
+//
+// A failed request for the index is retried for up to r.leaderWaitTimeout, unless the log has stopped
+// or the cause is [ErrDisk].
 func (r *Router) ReadBarrier(ctx context.Context) (uint64, error) {
 	ctx, cancel := r.withDefaultTimeout(ctx)
 	defer cancel()
@@ -244,14 +250,18 @@ func (r *Router) ReadBarrier(ctx context.Context) (uint64, error) {
 		if errors.Is(err, errLeaderChanged) {
 			continue // try the new leader without delay
 		}
-		if r.log.Err() != nil || errors.Is(err, ErrDisk) || !r.waitBeforeRetry(ctx, start) {
-			return 0, fmt.Errorf("node: read barrier: %w", r.explainReadFailure(err))
+		retryable := r.log.Err() == nil && !errors.Is(err, ErrDisk)
+		if retryable {
+			if retry := r.waitBeforeRetry(ctx, start); retry {
+				continue
+			}
 		}
+		return 0, fmt.Errorf("node: read barrier: %w", r.explainReadFailure(err))
 	}
 }
 
 // explainReadFailure returns the error to report for a read whose last attempt failed with err. If
-// no leader is known, it points that out, which is more informative than a broken connection.
+// no leader is known, it reports [ErrNoLeader], which is more informative than a broken connection.
 func (r *Router) explainReadFailure(err error) error {
 	if _, hasLeader := r.log.Leader(); hasLeader {
 		return err
@@ -278,7 +288,8 @@ func (r *Router) fetchReadIndex(ctx context.Context) (uint64, error) {
 	}
 	forwardCtx, cancel := r.cancelOnNewLeader(ctx, leader)
 	defer cancel()
-	// If this member is a voter in the leader's term, its request helps to confirm the leadership.
+	// The leader needs a quorum to confirm its leadership. Send this member's term, because a voter in
+	// the leader's term counts towards that quorum.
 	index, err := r.peers.ReadIndex(forwardCtx, leader, r.currentTerm())
 	if err == nil {
 		return index, nil
@@ -300,14 +311,14 @@ func (r *Router) ReadIndex(ctx context.Context, requester ReadRequester) (uint64
 	ctx, cancel := r.withDefaultTimeout(ctx)
 	defer cancel()
 	index, err := r.log.ReadIndexAsLeader(ctx, requester)
+	if err == nil {
+		return index, nil
+	}
 	// To the requester, a leader whose log has stopped is simply no longer the leader.
-	if err != nil && r.log.Err() != nil {
+	if r.log.Err() != nil {
 		err = fmt.Errorf("%w: %w", ErrNotLeader, err)
 	}
-	if err != nil {
-		return 0, fmt.Errorf("node: read index: %w", err)
-	}
-	return index, nil
+	return 0, fmt.Errorf("node: read index: %w", err)
 }
 
 // AwaitLeader implements [Log]. It reports whether a leader is known, after waiting for one for as
@@ -318,14 +329,14 @@ func (r *Router) AwaitLeader(ctx context.Context) bool {
 		if _, hasLeader := r.log.Leader(); hasLeader {
 			return true
 		}
-		if !r.waitBeforeRetry(ctx, start) {
+		if retry := r.waitBeforeRetry(ctx, start); !retry {
 			return false
 		}
 	}
 }
 
-// waitBeforeRetry reports whether a request that began at start should be tried again. Before it
-// returns true, it waits for a change of leader, for at most a tenth of the heartbeat timeout.
+// waitBeforeRetry waits for a change of leader, for at most one heartbeat interval. It reports whether
+// a request that began at start should be tried again.
 //
 // It returns false if ctx is done, or if r.leaderWaitTimeout has elapsed. That timeout normally runs
 // from start. If the leader was lost before start and there is still none, it runs from that loss.
@@ -345,7 +356,7 @@ func (r *Router) waitBeforeRetry(ctx context.Context, start time.Time) bool {
 	if remaining <= 0 {
 		return false
 	}
-	timer := time.NewTimer(min(remaining, r.heartbeatTimeout/10))
+	timer := time.NewTimer(min(remaining, raftHeartbeatInterval(r.heartbeatTimeout)))
 	defer timer.Stop()
 	select {
 	case <-timer.C:

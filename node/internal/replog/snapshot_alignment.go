@@ -49,10 +49,13 @@ func (s *snapshotAlignedLog) alignWithSnapshot(index, term uint64) error {
 // wrap around to exactly that value, and Raft would take a new snapshot at every check.
 func (s *snapshotAlignedLog) LastIndex() (uint64, error) {
 	last, err := s.tailRepairLog.LastIndex()
-	if end := s.boundary.Load(); end != nil && err == nil {
+	if err != nil {
+		return last, err
+	}
+	if end := s.boundary.Load(); end != nil {
 		last = max(last, end.index)
 	}
-	return last, err
+	return last, nil
 }
 
 // correctAppendEntries adjusts an incoming AppendEntries request to work around two faults in the way

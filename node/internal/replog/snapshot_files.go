@@ -70,16 +70,21 @@ func (f *fileSnapshotStore) Create(
 		ConfigurationIndex: configurationIndex,
 	}
 
-	err = os.MkdirAll(sink.dir, 0o700)
-	if err == nil {
-		sink.file, err = os.OpenFile(filepath.Join(sink.dir, "state.bin"), os.O_CREATE|os.O_WRONLY|os.O_EXCL, 0o600)
-	}
+	sink.file, err = createStateFile(sink.dir)
 	if err != nil {
 		removeErr := os.RemoveAll(sink.dir)
 		return nil, errors.Join(fmt.Errorf("node: write a snapshot: %w", err), removeErr)
 	}
 	sink.buffered = bufio.NewWriterSize(sink.file, snapshotFileBufferSize)
 	return sink, nil
+}
+
+// createStateFile creates a snapshot's directory and a new state.bin in it, which it opens for writing.
+func createStateFile(dir string) (*os.File, error) {
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return nil, err
+	}
+	return os.OpenFile(filepath.Join(dir, "state.bin"), os.O_CREATE|os.O_WRONLY|os.O_EXCL, 0o600)
 }
 
 // nextTimestamp returns the timestamp for the ID of a new snapshot, in Unix milliseconds.

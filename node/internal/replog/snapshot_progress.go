@@ -20,9 +20,11 @@ type SnapshotProgress struct {
 // SnapshotProgress returns the progress of the snapshot that is being sent to the member with the
 // given ID. It returns false unless this node is the sender or the receiver of such a snapshot.
 func (l *Raft) SnapshotProgress(id string) (SnapshotProgress, bool) {
-	transfer := l.receiver.current.Load()
-	if id != l.config.ID {
-		transfer = l.tracker.backlogs.outgoingSnapshot(id)
+	var transfer *snapshotTransfer
+	if id == l.config.ID {
+		transfer = l.receiver.current.Load() // the snapshot that this node is receiving
+	} else {
+		transfer = l.tracker.backlogs.outgoingSnapshot(id) // the snapshot that this node is sending
 	}
 	if transfer == nil {
 		return SnapshotProgress{}, false

@@ -12,9 +12,8 @@ import (
 )
 
 const (
-	// maxRefusalsAfterSnapshot is how many times in a row a node may restore a snapshot and then
-	// reject the entries that follow it. Each such rejection is a refusal. On reaching this count, the
-	// node stops its log.
+	// maxRejectionsAfterSnapshot is how many times in a row a node may restore a snapshot and then
+	// reject the entries that follow it. On reaching this count, the node stops its log.
 	maxRefusalsAfterSnapshot = 3
 
 	// snapshotStallTimeout is how long a node waits for the next byte of a snapshot.
@@ -30,9 +29,11 @@ var errSnapshotStalled = errors.New("the leader has stopped sending the snapshot
 //   - It aborts a transfer that has stalled.
 //   - It detects a node whose log conflicts with the snapshots. Such a node restores a snapshot,
 //     rejects the entries that follow, is sent another snapshot, and so on for ever.
+//
+// To restore a snapshot here means to load it into the state machine.
 type snapshotReceiver struct {
 	stop      <-chan struct{} // closed when the log shuts down
-	monitored *monitoredLog   // knows whether the last write to the log failed
+	monitored *monitoredLog   // records whether the last write to the log failed
 	fail      func(error)     // stops the log permanently
 
 	// current is the snapshot that is being received or restored, or nil.
@@ -57,7 +58,8 @@ func (r *snapshotReceiver) intercept(rpc raft.RPC) raft.RPC {
 		r.attempts++
 		return r.interceptSnapshot(rpc, request, r.attempts)
 	case *raft.AppendEntriesRequest:
-		// A request without a previous entry, such as a heartbeat, reveals nothing about the log.
+		// Observe the responses from the first snapshot until the node accepts entries again. A request
+		// without a previous entry, such as a heartbeat, reveals nothing about the log.
 		if r.attempts > 0 && request.PrevLogEntry > 0 {
 			return r.interceptResponse(rpc, func(result raft.RPCResponse) { r.recordAppendResponse(request, result) })
 		}
@@ -138,8 +140,8 @@ func copySnapshotToPipe(pipe *io.PipeWriter, stream io.Reader) {
 }
 
 // recordAppendResponse records Raft's response to an AppendEntries request that follows a snapshot.
-// If Raft has rejected the entries that directly follow the snapshot, that counts as a refusal. After
-// maxRefusalsAfterSnapshot refusals with no accepted request in between, the log is stopped.
+// It counts each rejection of the entries that directly follow a restored snapshot. After
+// maxRejectionsAfterSnapshot of them with no accepted request in between, it stops the log.
 //
 // Counting snapshots alone would not do, because a healthy node can also be sent many of them if its
 // link is slow, the leader is busy or its disk is full.
@@ -153,7 +155,7 @@ func (r *snapshotReceiver) recordAppendResponse(request *raft.AppendEntriesReque
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	switch {
-	case response.Success:
+	case response.Success: // the node's log matches the leader's again
 		r.restoredIndex, r.attempts, r.refusals = 0, 0, 0
 	case request.PrevLogEntry == r.restoredIndex && r.monitored.failure.Load() == nil:
 		// The entries directly follow the snapshot, and no failed write explains their rejection.

@@ -28,7 +28,7 @@ import (
 type snapshotSpaceGuard struct {
 	statDisk    func() *api.Disk                            // measures the disk; if nil, space is unlimited
 	incoming    atomic.Pointer[raft.InstallSnapshotRequest] // the most recent one received, or nil
-	failure     atomic.Pointer[snapshotFailure]             // nil until a snapshot fails, and after a success
+	failure     atomic.Pointer[snapshotFailure]             // set when a snapshot fails; cleared by a success
 	writeFailed *wait.Signal                                // if not nil, fires when a snapshot fails
 }
 
@@ -36,8 +36,11 @@ type snapshotSpaceGuard struct {
 type snapshotFailure struct {
 	since         time.Time // when the first of them occurred
 	err           error     // the most recent error
-	incomingIndex uint64    // the last index of an incoming snapshot; 0 for this member's own snapshot
+	incomingIndex uint64    // the last index of an incoming snapshot, or notIncoming
 }
+
+// notIncoming is the incomingIndex of a snapshot of this member's own state. Log indexes start at 1.
+const notIncoming = 0
 
 // recordIncoming saves rpc's request if it is an InstallSnapshot request. The request contains the
 // size of the snapshot, which Raft does not pass to [snapshotStore.Create].
@@ -47,26 +50,21 @@ func (g *snapshotSpaceGuard) recordIncoming(rpc raft.RPC) {
 	}
 }
 
-// recordResult records the outcome of writing a snapshot, and returns err unchanged. incomingIndex
-// is as in [snapshotFailure].
-func (g *snapshotSpaceGuard) recordResult(err error, incomingIndex uint64) error {
-	if err == nil {
-		g.failure.Store(nil)
-		return nil
-	}
-
+// storeFailure records that a snapshot could not be written, and fires g.writeFailed. incomingIndex is
+// the last index of an incoming snapshot, or notIncoming.
+func (g *snapshotSpaceGuard) storeFailure(err error, incomingIndex uint64) {
 	since := time.Now()
 	if previous := g.failure.Load(); previous != nil {
-		wasIncoming, isIncoming := previous.incomingIndex > 0, incomingIndex > 0
+		wasIncoming := previous.incomingIndex != notIncoming
+		isIncoming := incomingIndex != notIncoming
 		if wasIncoming == isIncoming {
-			since = previous.since
+			since = previous.since // the same series of failures continues
 		}
 	}
 	g.failure.Store(&snapshotFailure{since: since, err: err, incomingIndex: incomingIndex})
 	if g.writeFailed != nil {
 		g.writeFailed.Broadcast()
 	}
-	return err
 }
 
 // diskSpace returns the size and free space of the snapshots' disk. It returns nil if they are
@@ -87,7 +85,7 @@ func (s *snapshotStore) Create(
 ) (raft.SnapshotSink, error) {
 	sink := &spaceCheckedSink{store: s, index: index, description: "a snapshot of the state"}
 
-	// Raft does not say which kind of snapshot this is, so compare it with the leader's last request.
+	// Raft does not specify which kind of snapshot this is, so compare it with the leader's last request.
 	if request := s.incoming.Load(); request != nil && request.LastLogIndex == index && request.LastLogTerm == term {
 		sink.description = "the snapshot that the leader sends"
 		sink.incomingIndex = index
@@ -106,11 +104,13 @@ func (s *snapshotStore) Create(
 }
 
 // hasAmpleSpace reports whether disk has space for a snapshot twice the size of the newest one, in
-// addition to the largest reserve that [datadir.CheckSpace] can require. A nil disk, whose space is
-// unknown, counts as ample. Any other disk does not until there is a snapshot to compare with.
+// addition to the largest reserve that [datadir.CheckSpace] can require.
 func (s *snapshotStore) hasAmpleSpace(disk *api.Disk) bool {
-	size := s.newestInfo().size
-	return disk == nil || (size > 0 && disk.Free >= 2*size+datadir.MaxReserve)
+	if disk == nil {
+		return true // the space is unknown, so every check passes
+	}
+	size := s.newestInfo().size // 0 if there is no snapshot to estimate from
+	return size > 0 && disk.Free >= 2*size+datadir.MaxReserve
 }
 
 // bytesPerSpaceCheck is how much of a snapshot is written between two checks of the free space.
@@ -123,7 +123,7 @@ type spaceCheckedSink struct {
 	store              *snapshotStore
 	index              uint64 // index of the last entry that the snapshot includes
 	description        string // names the snapshot in error messages
-	incomingIndex      uint64 // equal to index for an incoming snapshot; 0 for this member's own
+	incomingIndex      uint64 // equal to index for an incoming snapshot; otherwise notIncoming
 	totalSize          int64  // expected size of the whole snapshot in bytes; 0 if unknown
 	written            int64  // number of bytes written so far
 	writtenAtLastCheck int64  // value of written when Write last checked the free space
@@ -191,11 +191,13 @@ func (s *spaceCheckedSink) recheckSpace(n int64) error {
 // available and how much is needed.
 func (s *spaceCheckedSink) recordFailure(err error) error {
 	if disk := s.store.diskSpace(); datadir.IsDiskFull(err) && disk != nil {
-		// Report s.written as the available space: the snapshot used that much before the disk filled
-		// up. The last argument is the snapshot's size, as far as it is known.
-		err = datadir.DiskFullError(err, disk, s.description, s.written, max(s.totalSize, s.written))
+		available := s.written // the snapshot used this much before the disk filled up
+		knownSize := max(s.totalSize, s.written)
+		err = datadir.DiskFullError(err, disk, s.description, available, knownSize)
 	}
-	return s.store.recordResult(datadir.WrapWriteError(s.description, err), s.incomingIndex)
+	err = datadir.WrapWriteError(s.description, err)
+	s.store.storeFailure(err, s.incomingIndex)
+	return err
 }
 
 // Close completes the snapshot, and records the outcome in the store.
@@ -204,7 +206,8 @@ func (s *spaceCheckedSink) Close() error {
 		return s.recordFailure(err)
 	}
 	s.store.newest.Store(&snapshotInfo{index: s.index, size: s.written})
-	return s.store.recordResult(nil, s.incomingIndex)
+	s.store.failure.Store(nil)
+	return nil
 }
 
 // incomingSnapshotFailure returns the recorded failure, with its error wrapped in [ErrDisk], if it
@@ -212,10 +215,11 @@ func (s *spaceCheckedSink) Close() error {
 // returns nil.
 func (l *Raft) incomingSnapshotFailure() *snapshotFailure {
 	failure := l.stores.snapshots.failure.Load()
-	// A member whose log has reached the snapshot's index no longer needs the snapshot. The comparison
-	// also excludes this member's own snapshot, whose incomingIndex is 0.
-	if failure == nil || l.raft.LastIndex() >= failure.incomingIndex {
+	if failure == nil || failure.incomingIndex == notIncoming {
 		return nil
+	}
+	if l.raft.LastIndex() >= failure.incomingIndex {
+		return nil // the log has caught up, so the snapshot is no longer needed
 	}
 	wrapped := *failure
 	wrapped.err = fmt.Errorf("%w: %w", ErrDisk, failure.err)
@@ -225,7 +229,7 @@ func (l *Raft) incomingSnapshotFailure() *snapshotFailure {
 // SnapshotWriteErr implements [Log]. It covers only snapshots of this member's own state.
 // [Raft.DiskErr] reports the failure of an incoming snapshot.
 func (l *Raft) SnapshotWriteErr() error {
-	if failure := l.stores.snapshots.failure.Load(); failure != nil && failure.incomingIndex == 0 {
+	if failure := l.stores.snapshots.failure.Load(); failure != nil && failure.incomingIndex == notIncoming {
 		return failure.err
 	}
 	return nil

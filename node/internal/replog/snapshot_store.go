@@ -65,6 +65,7 @@ func (s *snapshotStore) List() ([]*raft.SnapshotMeta, error) {
 // Open implements [raft.SnapshotStore]. The reader that it returns is a [snapshotReader].
 func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	if s.starting.Load() && s.verifiedMeta != nil && s.verifiedMeta.ID == id {
+		// Open the verified file directly. If that fails, fall back to the wrapped store.
 		if file, err := os.Open(s.verifiedPath); err == nil {
 			return s.verifiedMeta, &snapshotReader{file, *s.verifiedMeta}, nil
 		}
@@ -85,7 +86,7 @@ type snapshotReader struct {
 }
 
 // snapshotMetaFromReader returns the metadata of a snapshot that was opened by [snapshotStore.Open].
-// It looks through the wrappers that Raft adds to the reader in order to report progress.
+// It unwraps the readers that Raft adds in order to report progress.
 func snapshotMetaFromReader(r io.ReadCloser) (raft.SnapshotMeta, error) {
 	for {
 		if snapshot, ok := r.(*snapshotReader); ok {
@@ -111,8 +112,8 @@ func openSnapshotStore(dir string, logger hclog.Logger, readOnly bool) (*snapsho
 		return nil, err
 	}
 
-	// Retain a single snapshot, since older ones are never used.
-	fileStore, err := raft.NewFileSnapshotStoreWithLogger(dir, 1, logger)
+	const retainedSnapshots = 1 // older ones are never used
+	fileStore, err := raft.NewFileSnapshotStoreWithLogger(dir, retainedSnapshots, logger)
 	if err != nil {
 		return nil, fmt.Errorf("node: open snapshots: %w", err)
 	}

@@ -34,14 +34,15 @@ type Member struct {
 	Peer
 	Voter bool
 	// LastContact is when the member last accepted a request, normally a heartbeat, from this node as
-	// leader. Requests in Raft's pipeline, which streams entries to the member, do not count. It is zero
-	// if there has been no such request since the log was opened, if this node is not the leader, and
-	// for this node itself.
+	// leader. Requests in Raft's pipeline, which streams entries to the member, do not count.
+	//
+	// Only the leader sets LastContact, and only for the other members. It is zero if the member has
+	// accepted no such request since the log was opened.
 	LastContact time.Time
 }
 
-// Started implements [Log]. The channel is already closed, because a [Raft] is available as soon as
-// it has been opened.
+// Started implements [Log]. It returns a channel that is closed once the log is available. A [Raft] is
+// available as soon as it has been opened, so the channel is already closed.
 func (l *Raft) Started() <-chan struct{} { return closedChan }
 
 var closedChan = func() chan struct{} {

@@ -29,7 +29,7 @@ import (
 //
 // [OpenRaft] and [openStoresReadOnly] each add further layers on top.
 //
-// Raft keeps the term and the vote in a key-value store, which it calls the stable store. This package
+// Raft saves the term and the vote in a key-value store, which it calls the stable store. This package
 // also records the owner there: the node and the cluster to which the stores belong.
 type raftStores struct {
 	log          raft.LogStore   // the top of the stack
@@ -64,15 +64,16 @@ func openStores(dir string, memory *MemoryStores, logger hclog.Logger) (*raftSto
 // caller may yet find a reason to reject the stores. It treats a missing log file as an empty log.
 func openStoresReadOnly(dir string, memory *MemoryStores, logger hclog.Logger) (*raftStores, error) {
 	stores, err := openStoresWithMode(dir, memory, logger, true /* readOnly */)
-	if err == nil {
-		stores.log = noDeleteLog{stores.log}
+	if err != nil {
+		return nil, err
 	}
-	return stores, err
+	stores.log = noDeleteLog{stores.log}
+	return stores, nil
 }
 
-// A noDeleteLog is a [raft.LogStore] that ignores deletions, so that [reconcileLogWithSnapshot] can
-// run on read-only stores. That function returns the last valid index, so its caller does not depend
-// on the invalid entries being gone.
+// A noDeleteLog is a [raft.LogStore] that ignores deletions. It lets [reconcileLogWithSnapshot], which
+// deletes the entries that the newest snapshot invalidates, run on read-only stores. That function
+// returns the last valid index, so its caller does not depend on the invalid entries being gone.
 type noDeleteLog struct{ raft.LogStore }
 
 func (noDeleteLog) DeleteRange(uint64, uint64) error { return nil }
@@ -181,7 +182,8 @@ func openBoltStore(path string, readOnly bool) (store *raftboltdb.BoltStore, err
 	}()
 
 	info, statErr := os.Stat(path)
-	if statErr == nil && info.Size() > 0 {
+	existed := statErr == nil
+	if existed && info.Size() > 0 {
 		if info.Size() < minBoltFileSize { // bbolt's error for this has no type that could be tested
 			return nil, &DamagedLogError{Path: path, Cause: fmt.Errorf("it has only %d bytes", info.Size())}
 		}
@@ -213,7 +215,7 @@ func openBoltStore(path string, readOnly bool) (store *raftboltdb.BoltStore, err
 		}
 		return store, nil
 	}
-	if statErr != nil {
+	if !existed {
 		// The file has just been created. It survives a power failure only if its directory is synced.
 		if err := atomicfile.SyncDir(filepath.Dir(path)); err != nil {
 			store.Close()

@@ -38,20 +38,22 @@ type monitoredLog struct {
 
 // StoreLog implements [raft.LogStore].
 func (m *monitoredLog) StoreLog(entry *raft.Log) error {
-	return m.recordResult(m.LogStore.StoreLog(entry))
+	err := m.LogStore.StoreLog(entry)
+	return m.recordResult(err)
 }
 
 // StoreLogs implements [raft.LogStore].
 func (m *monitoredLog) StoreLogs(entries []*raft.Log) error {
-	return m.recordResult(m.LogStore.StoreLogs(entries))
+	err := m.LogStore.StoreLogs(entries)
+	return m.recordResult(err)
 }
 
 // GetLog implements [raft.LogStore].
 //
 // bbolt maps its file into memory, and maps it again when a write makes the file grow. If that fails,
-// the write fails, and all later reads and writes return ErrInvalidMapping. A follower may have to read
-// an entry before each write, and would then never attempt another write. GetLog therefore records
-// that error as if a write had failed, so that recordResult stops the log.
+// the write fails, and all later reads and writes return ErrInvalidMapping. The log must then stop,
+// which recordResult ensures at the next write. But a follower that has to read an entry before each
+// write never reaches that write. GetLog therefore passes the error to recordResult itself.
 func (m *monitoredLog) GetLog(index uint64, entry *raft.Log) error {
 	err := m.LogStore.GetLog(index, entry)
 	if errors.Is(err, bbolterrors.ErrInvalidMapping) {

@@ -15,26 +15,29 @@ import (
 //
 // When a follower's last entries conflict with the leader's, Raft truncates the log, stores the
 // leader's entries, and only then updates its cached last index. If the second step fails, Raft
-// still believes that it has the truncated entries. It fails to read them, and rejects everything
+// still counts the truncated entries as present. It fails to read them, and rejects everything
 // that the leader sends from then on.
 //
 // A tailRepairLog therefore holds truncated entries in memory until the next successful write. If
 // Raft tries to read one of them before that, they are written back first. If that fails too, Raft
 // receives the error, and the leader's next request causes another attempt.
 //
-// The type also handles deletions at the start of the log: compaction, and the discarding of entries
-// that a restored snapshot has made obsolete.
+// The type also handles two kinds of deletion at the start of the log:
+//
+//   - Compaction: Raft deletes old entries that a snapshot includes. See compactLocked.
+//   - Discarding: the node has loaded a snapshot whose last entry is not in its log, for example one
+//     from the leader. All entries up to the end of that snapshot are obsolete. See discardPrefix.
 type tailRepairLog struct {
 	raft.LogStore
 
-	// monitored is one of the wrappers inside LogStore. It records failed writes, so that the node does
-	// not appear healthy while it cannot store entries. It does not watch deletions, so a failed
-	// deletion that prevents a write is passed to its recordResult, which returns the error unchanged.
+	// monitored is a lower layer of LogStore. It records failed writes, so that the node does not appear
+	// healthy while it cannot store entries. Failed deletions must be reported to it explicitly, with
+	// recordResult, which returns the error unchanged.
 	monitored *monitoredLog
 
 	// firstNeededIndex, if not nil, returns the index of the first entry that compaction must retain,
-	// because a member that is catching up still needs it. It is [Raft.pruneBacklogs], which first
-	// gives up on the members that are too slow or do not respond.
+	// because a member that is catching up still needs it. It is set to [Raft.pruneBacklogs], which also
+	// stops retaining entries for members that are too slow or do not respond.
 	firstNeededIndex func() uint64
 
 	// mu is held while the store is modified, and guards the fields below. The atomic fields may be
@@ -70,7 +73,7 @@ func (t *tailRepairLog) GetLog(index uint64, entry *raft.Log) error {
 	return t.LogStore.GetLog(index, entry) // the error is not wrapped, because Raft compares it with ==
 }
 
-// restoreTruncated writes the truncated entries back to the store, unless index precedes all of them.
+// undoTruncation writes the truncated entries back to the store, unless index precedes all of them.
 func (t *tailRepairLog) restoreTruncated(index uint64) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -94,8 +97,8 @@ func (t *tailRepairLog) StoreLogs(entries []*raft.Log) error {
 	if len(t.truncated) > 0 && t.truncated[0].Index < entries[0].Index {
 		// Raft is appending after entries that it does not know to be truncated. Write those back
 		// too, or the log would have a gap.
-		n := min(entries[0].Index-t.truncated[0].Index, uint64(len(t.truncated)))
-		tail = slices.Concat(t.truncated[:n], entries)
+		gapSize := min(entries[0].Index-t.truncated[0].Index, uint64(len(t.truncated)))
+		tail = slices.Concat(t.truncated[:gapSize], entries)
 	}
 	return t.writeTailLocked(tail)
 }
@@ -110,23 +113,31 @@ func (t *tailRepairLog) writeTailLocked(entries []*raft.Log) error {
 	if t.lastWriteUncertain {
 		// The failed write may have left entries in the store that Raft does not know about. They
 		// must not remain after the new ones.
-		last, err := t.LogStore.LastIndex()
-		if err == nil && last >= entries[0].Index {
-			err = t.LogStore.DeleteRange(entries[0].Index, last)
-		}
-		if err != nil {
+		if err := t.deleteFromLocked(entries[0].Index); err != nil {
 			return t.monitored.recordResult(err)
 		}
 	}
 
-	err := t.LogStore.StoreLogs(entries)
-	t.lastWriteUncertain = err != nil
-	if err != nil {
+	if err := t.LogStore.StoreLogs(entries); err != nil {
+		t.lastWriteUncertain = true
 		return err
 	}
+	t.lastWriteUncertain = false
 	t.raftLastIndex = entries[len(entries)-1].Index
 	t.setTruncatedLocked(nil)
 	return nil
+}
+
+// deleteFromLocked deletes any entries at or after index first. The caller must hold t.mu.
+func (t *tailRepairLog) deleteFromLocked(first uint64) error {
+	last, err := t.LogStore.LastIndex()
+	if err != nil {
+		return err
+	}
+	if last < first {
+		return nil
+	}
+	return t.LogStore.DeleteRange(first, last)
 }
 
 // setTruncatedLocked sets t.truncated and updates t.hasTruncated. The caller must hold t.mu.
@@ -148,11 +159,15 @@ func (t *tailRepairLog) DeleteRange(first, last uint64) error {
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if last < t.raftLastIndex { // a truncation would reach the end of the log
-		return t.compactLocked(first, last)
+	if last >= t.raftLastIndex { // the range reaches the end of the log
+		return t.truncateLocked(first, last)
 	}
+	return t.compactLocked(first, last)
+}
 
-	// This is a truncation. Save the entries, in case they have to be written back.
+// truncateLocked deletes the entries from first to last at the end of the log. It saves them in
+// t.truncated, in case they have to be written back. The caller must hold t.mu.
+func (t *tailRepairLog) truncateLocked(first, last uint64) error {
 	var saved []*raft.Log
 	for index := first; index <= last; index++ {
 		entry := new(raft.Log)

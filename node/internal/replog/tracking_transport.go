@@ -21,6 +21,10 @@ import (
 // leader. Each read therefore starts a numbered round, and counts only the responses to requests
 // that were sent in that round or a later one.
 //
+// Raft replicates to a follower in two ways: with individual calls of AppendEntries, or through a
+// pipeline, which streams requests without waiting for each response. Only the individual calls, which
+// include all heartbeats, yield acknowledgements.
+//
 // trackingTransport deliberately has no Close method, which Raft would call when it shuts down.
 // [Raft.Close] closes the underlying transport itself.
 type trackingTransport struct {
@@ -35,16 +39,16 @@ type trackingTransport struct {
 	inbound chan raft.RPC
 	// backlogs tracks which entries must be retained for members that are catching up from a snapshot.
 	backlogs backlogTracker
-	// idleThrottle holds back the empty requests that an idle leader would send again and again.
+	// idleThrottle delays the empty requests with which an idle leader repeats its commit index. It
+	// does so only for members that respond promptly.
 	idleThrottle idleThrottle
-	// runCommitNotifier, if not nil, runs in a goroutine for each pipeline, the stream over which a leader
-	// sends entries to one follower. It is set to [Raft.commitNoticeLoop] after construction, and tells
-	// the follower promptly of each new commit index.
+	// runCommitNotifier, if not nil, runs in a goroutine for each pipeline, and notifies the follower
+	// promptly of each new commit index. It is set to [Raft.commitNoticeLoop] after construction.
 	runCommitNotifier func(*trackingPipeline)
 
 	acksChanged wait.Signal // fires when acks is updated
-	// lastDeposition records when this node, as leader, last found a member in a later term. It is nil
-	// if that has not happened.
+	// lastDeposition records when this node was last deposed as leader, which it detects from a response
+	// with a later term. It is nil if that has not happened.
 	lastDeposition atomic.Pointer[deposition]
 
 	mu        sync.Mutex // guards the following fields, and writes to lastDeposition
@@ -87,28 +91,37 @@ func (t *trackingTransport) AppendEntries(id raft.ServerID, target raft.ServerAd
 	round := t.readRound
 	t.mu.Unlock()
 
-	// The throttle needs to know whether the member accepts requests in time.
+	// Time the request, so that idleThrottle can determine whether the member responds promptly.
 	stopTimer := t.idleThrottle.startResponseTimer(id)
 	err := t.raftTransport.AppendEntries(id, target, request, response)
-	stopTimer(err == nil && response.Success /* accepted */)
-	if err == nil && response.Term > request.Term {
-		t.recordDeposition(request.Term) // the member is in a later term, so this leader is deposed
-	}
-	if err != nil || !response.Success || response.Term != request.Term {
+	accepted := err == nil && response.Success
+	stopTimer(accepted)
+	if err != nil {
 		return err
 	}
-	t.recordResponse(id, request, response) // records which entries the member has
 
-	// Requests to one member can run concurrently. The late response to an older request must not
-	// replace the acknowledgement of a newer one.
+	if response.Term > request.Term {
+		t.recordDeposition(request.Term) // the member is in a later term, so this leader is deposed
+	}
+	if accepted && response.Term == request.Term {
+		t.recordResponse(id, request, response) // reports the member's progress to onPeerIndex and backlogs
+		t.recordAck(id, request.Term, round)
+	}
+	return nil
+}
+
+// recordAck records that a member has accepted a request that was sent in the given term and round.
+//
+// Requests to one member can run concurrently. The late response to an older request does not replace
+// the acknowledgement of a newer one.
+func (t *trackingTransport) recordAck(id raft.ServerID, term, round uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	previous := t.acks[id]
-	if previous.term < request.Term || (previous.term == request.Term && previous.round <= round) {
-		t.acks[id] = memberAck{term: request.Term, round: round, receivedAt: time.Now()}
+	if previous.term < term || (previous.term == term && previous.round <= round) {
+		t.acks[id] = memberAck{term: term, round: round, receivedAt: time.Now()}
 		t.acksChanged.Broadcast()
 	}
-	return nil
 }
 
 // startReadRound starts a new round and returns its number. Requests that are sent from now on
@@ -151,7 +164,7 @@ func (t *trackingTransport) lastContact(id raft.ServerID) time.Time {
 	return t.acks[id].receivedAt
 }
 
-// RequestVote implements [raft.Transport]. A candidate asks each member only once in an election,
+// RequestVote implements [raft.Transport]. A candidate requests each vote only once in an election,
 // so the request is retried if it may have failed on a stale connection.
 func (t *trackingTransport) RequestVote(id raft.ServerID, target raft.ServerAddress,
 	request *raft.RequestVoteRequest, response *raft.RequestVoteResponse) error {
@@ -164,9 +177,11 @@ func (t *trackingTransport) RequestPreVote(id raft.ServerID, target raft.ServerA
 	return retryOnStaleConn(func() error { return t.raftTransport.RequestPreVote(id, target, request, response) })
 }
 
-// retryOnStaleConn calls send, and calls it again if it fails quickly. A quick failure suggests a dead
-// connection, and a slow one a member that does not respond. connRefusedTimeout is reused as the limit
-// between the two.
+// quickFailureLimit separates a request that fails quickly, which suggests a dead connection, from one
+// that fails slowly, which suggests a member that does not respond.
+const quickFailureLimit = connRefusedTimeout
+
+// retryOnStaleConn calls send, and calls it again if it fails within quickFailureLimit.
 //
 // After a member has restarted, the pooled connections to its previous process are dead, and a
 // request on one of them fails immediately. Each failure discards one connection, so there are
@@ -175,7 +190,7 @@ func retryOnStaleConn(send func() error) (err error) {
 	for range MaxIdleStreams + 1 {
 		start := time.Now()
 		err = send()
-		if err == nil || time.Since(start) > connRefusedTimeout {
+		if err == nil || time.Since(start) > quickFailureLimit {
 			break
 		}
 	}

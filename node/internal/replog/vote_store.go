@@ -21,6 +21,9 @@ const (
 	keyVote = "Vote"
 )
 
+// voteTermSize is the size in bytes of the term at the start of a stored vote.
+const voteTermSize = 8
+
 // A voteStore wraps Raft's stable store so that a vote is persisted atomically.
 //
 // Raft stores a vote in two writes: first the term, and then the candidate. A crash between them
@@ -115,8 +118,8 @@ func (v *voteStore) loadVote() (term uint64, candidate []byte, err error) {
 	if err != nil {
 		return 0, nil, err // not wrapped, because Raft recognises a missing key by the text "not found"
 	}
-	if len(record) < 8 {
+	if len(record) < voteTermSize {
 		return 0, nil, fmt.Errorf("node: damaged vote record of %d bytes", len(record))
 	}
-	return binary.BigEndian.Uint64(record), record[8:], nil
+	return binary.BigEndian.Uint64(record), record[voteTermSize:], nil
 }
