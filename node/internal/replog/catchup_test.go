@@ -141,7 +141,7 @@ func TestRepeatedSnapshotsDoNotStopAHealthyMember(t *testing.T) {
 			onVirtualTime(t, func(t *testing.T) {
 				c := (&catchUp{takes: time.Second}).start(t)
 				cause(c).Store(true)
-				c.cluster.until(func() bool { return c.member.Stats().SnapshotRestores > 2*maxRefusalsAfterSnapshot })
+				c.cluster.until(func() bool { return c.member.Stats().SnapshotRestores > 2*maxRejectionsAfterSnapshot })
 				cause(c).Store(false)
 				c.awaitCaughtUp()
 			})
@@ -153,7 +153,7 @@ func TestGuard08ALogThatFollowsNoSnapshotStopsTheNode(t *testing.T) {
 	t.Parallel()
 	onVirtualTime(t, func(t *testing.T) {
 		c := (&catchUp{takes: time.Second, differs: true}).start(t)
-		if err := c.member.stopped(); !strings.Contains(err.Error(), "log differs") || c.member.Stats().SnapshotRestores != maxRefusalsAfterSnapshot {
+		if err := c.member.stopped(); !strings.Contains(err.Error(), "log differs") || c.member.Stats().SnapshotRestores != maxRejectionsAfterSnapshot {
 			t.Errorf("after %d snapshots: %v", c.member.Stats().SnapshotRestores, err)
 		}
 	})

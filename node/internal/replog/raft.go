@@ -90,8 +90,8 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	}()
 	// openStores has just verified the checksum of the newest snapshot. Skip that slow check when the
 	// snapshot is opened again during startup.
-	stores.snapshots.starting.Store(true)
-	defer stores.snapshots.starting.Store(false)
+	stores.snapshots.reuseVerification.Store(true)
+	defer stores.snapshots.reuseVerification.Store(false)
 	config.installFaultHooks(stores) // does nothing unless fault injection is compiled in
 
 	appliedFile, lastIndex, err := config.prepareStores(stores)

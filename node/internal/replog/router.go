@@ -47,7 +47,7 @@ type RouterBackend interface {
 // that is embedded in a host program and shares that program's log. Both embed a Router, which
 // implements part of [Log] for them.
 type Router struct {
-	log               RouterBackend
+	backend           RouterBackend
 	selfID            string        // this member's node ID
 	peers             PeerClient    // sends requests to other members; if nil, nothing is forwarded
 	heartbeatTimeout  time.Duration // determines the delay between retries
@@ -70,7 +70,7 @@ type Router struct {
 func NewRouter(log RouterBackend, selfID string, peers PeerClient,
 	heartbeatTimeout, leaderWaitTimeout, requestTimeout time.Duration) *Router {
 	r := &Router{
-		log:               log,
+		backend:           log,
 		selfID:            selfID,
 		peers:             peers,
 		heartbeatTimeout:  heartbeatTimeout,
@@ -150,7 +150,7 @@ func (r *Router) Propose(ctx context.Context, command []byte) (AppliedCommand, e
 		if err == nil {
 			return applied, nil
 		}
-		retryable := errors.Is(err, ErrNotAppended) && !errors.Is(err, ErrDisk) && r.log.Err() == nil
+		retryable := errors.Is(err, ErrNotAppended) && !errors.Is(err, ErrDisk) && r.backend.Err() == nil
 		if !retryable {
 			return applied, err
 		}
@@ -166,20 +166,20 @@ func (r *Router) Propose(ctx context.Context, command []byte) (AppliedCommand, e
 
 // proposeOnce appends the command if this member is the leader, and otherwise forwards it.
 func (r *Router) proposeOnce(ctx context.Context, command []byte) (AppliedCommand, error) {
-	if err := r.log.Err(); err != nil {
+	if err := r.backend.Err(); err != nil {
 		return AppliedCommand{}, WrapNotAppended(err)
 	}
 	// The other members could commit the command, but this member would be unable to apply it.
-	if err := r.log.DiskErr(); err != nil {
+	if err := r.backend.DiskErr(); err != nil {
 		return AppliedCommand{}, WrapNotAppended(err)
 	}
-	if r.log.HasLeaderRole() {
-		return r.log.AppendAsLeader(ctx, command)
+	if r.backend.HasLeaderRole() {
+		return r.backend.AppendAsLeader(ctx, command)
 	}
 
 	leader, ok := r.remoteLeader()
 	if !ok {
-		return AppliedCommand{}, WrapNotAppended(r.log.NoLeaderError(nil))
+		return AppliedCommand{}, WrapNotAppended(r.backend.NoLeaderError(nil))
 	}
 	forwardCtx, cancel := r.cancelOnNewLeader(ctx, leader)
 	defer cancel()
@@ -190,7 +190,7 @@ func (r *Router) proposeOnce(ctx context.Context, command []byte) (AppliedComman
 
 	// The command is committed, but the caller expects to see its effect in the local state, such as
 	// a new key. Do not report success until this member has applied it.
-	if err := r.log.WaitApplied(ctx, applied.Index); err != nil {
+	if err := r.backend.WaitApplied(ctx, applied.Index); err != nil {
 		return AppliedCommand{}, WrapOutcomeUnknown(err)
 	}
 	return applied, nil
@@ -198,7 +198,7 @@ func (r *Router) proposeOnce(ctx context.Context, command []byte) (AppliedComman
 
 // remoteLeader returns the leader, if it is another member to which requests can be forwarded.
 func (r *Router) remoteLeader() (Peer, bool) {
-	leader, ok := r.log.Leader()
+	leader, ok := r.backend.Leader()
 	return leader, ok && leader.ID != r.selfID && r.peers != nil
 }
 
@@ -223,7 +223,7 @@ func classifyForwardError(err error) error {
 func (r *Router) ProposeAsLeader(ctx context.Context, command []byte) (AppliedCommand, error) {
 	ctx, cancel := r.withDefaultTimeout(ctx)
 	defer cancel()
-	return r.log.AppendAsLeader(ctx, command)
+	return r.backend.AppendAsLeader(ctx, command)
 }
 
 // ReadBarrier implements [Log]. It obtains a read index from the leader, waits until this member has
@@ -240,7 +240,7 @@ func (r *Router) ReadBarrier(ctx context.Context) (uint64, error) {
 	for {
 		index, err := r.reads.readIndex(ctx)
 		if err == nil {
-			return index, r.log.WaitApplied(ctx, index)
+			return index, r.backend.WaitApplied(ctx, index)
 		}
 		if errors.Is(err, ErrNoLeader) {
 			noLeaderErr = err
@@ -250,7 +250,7 @@ func (r *Router) ReadBarrier(ctx context.Context) (uint64, error) {
 		if errors.Is(err, errLeaderChanged) {
 			continue // try the new leader without delay
 		}
-		retryable := r.log.Err() == nil && !errors.Is(err, ErrDisk)
+		retryable := r.backend.Err() == nil && !errors.Is(err, ErrDisk)
 		if retryable {
 			if retry := r.waitBeforeRetry(ctx, start); retry {
 				continue
@@ -263,28 +263,28 @@ func (r *Router) ReadBarrier(ctx context.Context) (uint64, error) {
 // explainReadFailure returns the error to report for a read whose last attempt failed with err. If
 // no leader is known, it reports [ErrNoLeader], which is more informative than a broken connection.
 func (r *Router) explainReadFailure(err error) error {
-	if _, hasLeader := r.log.Leader(); hasLeader {
+	if _, hasLeader := r.backend.Leader(); hasLeader {
 		return err
 	}
-	if r.log.Err() != nil || errors.Is(err, ErrNoLeader) || errors.Is(err, ErrDisk) {
+	if r.backend.Err() != nil || errors.Is(err, ErrNoLeader) || errors.Is(err, ErrDisk) {
 		return err // the cause is already clear
 	}
-	return r.log.NoLeaderError(err)
+	return r.backend.NoLeaderError(err)
 }
 
 // fetchReadIndex makes one attempt to obtain a read index from the leader, which may be this member.
 // It returns errLeaderChanged if the attempt was abandoned because another member became the leader.
 func (r *Router) fetchReadIndex(ctx context.Context) (uint64, error) {
-	if r.log.HasLeaderRole() {
-		return r.log.ReadIndexAsLeader(ctx, ReadRequester{})
+	if r.backend.HasLeaderRole() {
+		return r.backend.ReadIndexAsLeader(ctx, ReadRequester{})
 	}
-	if err := errors.Join(r.log.Err(), r.log.DiskErr()); err != nil {
+	if err := errors.Join(r.backend.Err(), r.backend.DiskErr()); err != nil {
 		return 0, err
 	}
 
 	leader, ok := r.remoteLeader()
 	if !ok {
-		return 0, r.log.NoLeaderError(nil)
+		return 0, r.backend.NoLeaderError(nil)
 	}
 	forwardCtx, cancel := r.cancelOnNewLeader(ctx, leader)
 	defer cancel()
@@ -300,7 +300,7 @@ func (r *Router) fetchReadIndex(ctx context.Context) (uint64, error) {
 	var remoteErr *remoteError
 	if ctx.Err() == nil && !errors.As(err, &remoteErr) {
 		// The error is not a response from the leader. An unreachable leader counts as no leader.
-		return index, r.log.NoLeaderError(err)
+		return index, r.backend.NoLeaderError(err)
 	}
 	return index, err
 }
@@ -310,12 +310,12 @@ func (r *Router) fetchReadIndex(ctx context.Context) (uint64, error) {
 func (r *Router) ReadIndex(ctx context.Context, requester ReadRequester) (uint64, error) {
 	ctx, cancel := r.withDefaultTimeout(ctx)
 	defer cancel()
-	index, err := r.log.ReadIndexAsLeader(ctx, requester)
+	index, err := r.backend.ReadIndexAsLeader(ctx, requester)
 	if err == nil {
 		return index, nil
 	}
 	// To the requester, a leader whose log has stopped is simply no longer the leader.
-	if r.log.Err() != nil {
+	if r.backend.Err() != nil {
 		err = fmt.Errorf("%w: %w", ErrNotLeader, err)
 	}
 	return 0, fmt.Errorf("node: read index: %w", err)
@@ -326,7 +326,7 @@ func (r *Router) ReadIndex(ctx context.Context, requester ReadRequester) (uint64
 func (r *Router) AwaitLeader(ctx context.Context) bool {
 	start := time.Now()
 	for {
-		if _, hasLeader := r.log.Leader(); hasLeader {
+		if _, hasLeader := r.backend.Leader(); hasLeader {
 			return true
 		}
 		if retry := r.waitBeforeRetry(ctx, start); !retry {
@@ -345,7 +345,7 @@ func (r *Router) waitBeforeRetry(ctx context.Context, start time.Time) bool {
 	leaderChanged := r.leaderChanged.Next()
 	waitingSince := start
 	// Query the backend too, because leaderlessSince is cleared only a moment after an election.
-	_, hasLeader := r.log.Leader()
+	_, hasLeader := r.backend.Leader()
 	r.leaderMu.Lock()
 	if !hasLeader && !r.leaderlessSince.IsZero() && r.leaderlessSince.Before(waitingSince) {
 		waitingSince = r.leaderlessSince
@@ -390,7 +390,7 @@ func (r *Router) cancelOnNewLeader(ctx context.Context, leader Peer) (context.Co
 	go func() {
 		for {
 			leaderChanged := r.leaderChanged.Next()
-			if current, ok := r.log.Leader(); ok && current.ID != leader.ID {
+			if current, ok := r.backend.Leader(); ok && current.ID != leader.ID {
 				cancel(errLeaderChanged)
 			}
 			select {

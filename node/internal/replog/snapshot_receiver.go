@@ -14,7 +14,7 @@ import (
 const (
 	// maxRejectionsAfterSnapshot is how many times in a row a node may restore a snapshot and then
 	// reject the entries that follow it. On reaching this count, the node stops its log.
-	maxRefusalsAfterSnapshot = 3
+	maxRejectionsAfterSnapshot = 3
 
 	// snapshotStallTimeout is how long a node waits for the next byte of a snapshot.
 	snapshotStallTimeout = time.Minute
@@ -44,7 +44,7 @@ type snapshotReceiver struct {
 	// when the node accepts entries, or when a rejection has been counted for that snapshot.
 	restoredIndex uint64
 	attempts      int // the number of snapshots offered since the node last accepted entries
-	refusals      int // how many of those were restored, and followed by a rejection of the next entries
+	rejections    int // how many of those were restored, and followed by a rejection of the next entries
 }
 
 // intercept returns the request to pass to Raft in place of rpc. It wraps snapshots, and the
@@ -156,16 +156,16 @@ func (r *snapshotReceiver) recordAppendResponse(request *raft.AppendEntriesReque
 	defer r.mu.Unlock()
 	switch {
 	case response.Success: // the node's log matches the leader's again
-		r.restoredIndex, r.attempts, r.refusals = 0, 0, 0
+		r.restoredIndex, r.attempts, r.rejections = 0, 0, 0
 	case request.PrevLogEntry == r.restoredIndex && r.monitored.failure.Load() == nil:
 		// The entries directly follow the snapshot, and no failed write explains their rejection.
 		r.restoredIndex = 0
-		r.refusals++
-		if r.refusals >= maxRefusalsAfterSnapshot {
+		r.rejections++
+		if r.rejections >= maxRejectionsAfterSnapshot {
 			r.fail(fmt.Errorf("node: restored %d snapshots in a row (the last at entry %d) "+
 				"and refused the entries that follow each: "+
 				"this node's log differs from the cluster's; start it again, which drops that log",
-				r.refusals, request.PrevLogEntry))
+				r.rejections, request.PrevLogEntry))
 		}
 	}
 }

@@ -26,10 +26,10 @@ import (
 // A snapshotSpaceGuard is the part of a [snapshotStore] that measures disk space and records failed
 // snapshots.
 type snapshotSpaceGuard struct {
-	statDisk    func() *api.Disk                            // measures the disk; if nil, space is unlimited
-	incoming    atomic.Pointer[raft.InstallSnapshotRequest] // the most recent one received, or nil
-	failure     atomic.Pointer[snapshotFailure]             // set when a snapshot fails; cleared by a success
-	writeFailed *wait.Signal                                // if not nil, fires when a snapshot fails
+	statDisk           func() *api.Disk                            // measures the disk; if nil, space is unlimited
+	lastInstallRequest atomic.Pointer[raft.InstallSnapshotRequest] // the most recent one received, or nil
+	failure            atomic.Pointer[snapshotFailure]             // set when a snapshot fails; cleared by a success
+	writeFailed        *wait.Signal                                // if not nil, fires when a snapshot fails
 }
 
 // A snapshotFailure describes a series of consecutive failures to write the same kind of snapshot.
@@ -46,7 +46,7 @@ const notIncoming = 0
 // size of the snapshot, which Raft does not pass to [snapshotStore.Create].
 func (g *snapshotSpaceGuard) recordIncoming(rpc raft.RPC) {
 	if request, ok := rpc.Command.(*raft.InstallSnapshotRequest); ok {
-		g.incoming.Store(request)
+		g.lastInstallRequest.Store(request)
 	}
 }
 
@@ -86,7 +86,8 @@ func (s *snapshotStore) Create(
 	sink := &spaceCheckedSink{store: s, index: index, description: "a snapshot of the state"}
 
 	// Raft does not specify which kind of snapshot this is, so compare it with the leader's last request.
-	if request := s.incoming.Load(); request != nil && request.LastLogIndex == index && request.LastLogTerm == term {
+	request := s.lastInstallRequest.Load()
+	if request != nil && request.LastLogIndex == index && request.LastLogTerm == term {
 		sink.description = "the snapshot that the leader sends"
 		sink.incomingIndex = index
 		sink.totalSize = request.Size

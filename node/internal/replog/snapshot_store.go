@@ -32,9 +32,9 @@ type snapshotStore struct {
 
 	// Raft's file store reads the whole snapshot to verify its checksum each time it is opened, and
 	// startup opens the newest snapshot several times. These fields let Open skip the repeated checks.
-	verifiedMeta *raft.SnapshotMeta // the snapshot that openSnapshotStore verified, or nil
-	verifiedPath string             // the state file of that snapshot
-	starting     atomic.Bool        // true during OpenRaft, while the verification is still recent
+	verifiedMeta      *raft.SnapshotMeta // the snapshot that openSnapshotStore verified, or nil
+	verifiedPath      string             // the state file of that snapshot
+	reuseVerification atomic.Bool        // true during OpenRaft, while the verification is still recent
 }
 
 // snapshotInfo summarises a snapshot.
@@ -64,7 +64,7 @@ func (s *snapshotStore) List() ([]*raft.SnapshotMeta, error) {
 
 // Open implements [raft.SnapshotStore]. The reader that it returns is a [snapshotReader].
 func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
-	if s.starting.Load() && s.verifiedMeta != nil && s.verifiedMeta.ID == id {
+	if s.reuseVerification.Load() && s.verifiedMeta != nil && s.verifiedMeta.ID == id {
 		// Open the verified file directly. If that fails, fall back to the wrapped store.
 		if file, err := os.Open(s.verifiedPath); err == nil {
 			return s.verifiedMeta, &snapshotReader{file, *s.verifiedMeta}, nil

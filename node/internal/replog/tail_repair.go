@@ -66,7 +66,7 @@ func (t *tailRepairLog) GetLog(index uint64, entry *raft.Log) error {
 		return raft.ErrLogNotFound
 	}
 	if t.hasTruncated.Load() {
-		if err := t.restoreTruncated(index); err != nil {
+		if err := t.undoTruncation(index); err != nil {
 			return err
 		}
 	}
@@ -74,7 +74,7 @@ func (t *tailRepairLog) GetLog(index uint64, entry *raft.Log) error {
 }
 
 // undoTruncation writes the truncated entries back to the store, unless index precedes all of them.
-func (t *tailRepairLog) restoreTruncated(index uint64) error {
+func (t *tailRepairLog) undoTruncation(index uint64) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if len(t.truncated) == 0 || index < t.truncated[0].Index {
@@ -152,7 +152,7 @@ func (t *tailRepairLog) DeleteRange(first, last uint64) error {
 	// If the range overlaps an earlier truncation, undo that first, so that the store has the whole
 	// range.
 	if t.hasTruncated.Load() {
-		if err := t.restoreTruncated(last); err != nil {
+		if err := t.undoTruncation(last); err != nil {
 			return err
 		}
 	}
