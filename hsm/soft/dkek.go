@@ -32,6 +32,11 @@ func (d *Device) Initialise(ctx context.Context, options hsm.InitOptions) error 
 		if s, err = d.attemptSOPIN(op, s, options.SOPIN); err != nil {
 			return err
 		}
+		// Refund the try now. reset needs a new file, which can keep failing while appends succeed, so retries
+		// with the correct SO-PIN would otherwise block it permanently.
+		if err := d.persist(op, s); err != nil {
+			return d.opError(op, hsm.ErrStorage, err.Error())
+		}
 	}
 
 	soPIN := hsm.SOPINBytes(options.SOPIN)
