@@ -197,7 +197,12 @@ func (d *Device) Peek(ctx context.Context) ([]hsm.Object, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	return d.Firmware().Objects(), nil
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	if d.closed {
+		return nil, d.opError("peek", hsm.ErrGone, "")
+	}
+	return d.decodeObjects(d.metadata, d.spansLocked())
 }
 
 // setPIN persists a new user PIN and resets its try counter, after authenticate has verified the old PIN
