@@ -139,7 +139,7 @@ type Device struct {
 	closed        bool
 	needsReselect bool // the card's state is unknown, so the application must be selected again
 	identity
-	dkekComplete bool // the card is known to have all DKEK shares; reset by restoreSession and Initialise
+	dkekComplete bool // the card is known to have all DKEK shares; reset by restoreSession, Initialise and ClearDKEK
 	keyCache     map[hsm.Slot]hsm.Object
 	memory       memory
 	// keepsDescription is true for each key-creating instruction that was seen to leave the key's description intact.

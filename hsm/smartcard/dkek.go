@@ -62,6 +62,7 @@ func (d *Device) ClearDKEK(ctx context.Context) (bool, error) {
 	if err := d.ensureLoggedIn(ctx, op); err != nil {
 		return false, err
 	}
+	d.dkekComplete = false // the card may clear the DKEK even if its response is lost
 	_, word, err := d.sendOnce(ctx, op, apdu{class: 0x80, instruction: 0x52, p1: 0x04, expected: 256})
 	if err != nil {
 		return false, err

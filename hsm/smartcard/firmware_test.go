@@ -80,3 +80,17 @@ func TestNoPairsInFirmware31(t *testing.T) {
 		t.Errorf("sent %d times: %v", *unwrapped, err)
 	}
 }
+
+func TestNoKeyIsGeneratedAfterClearDKEK(t *testing.T) {
+	card := newCardWith(t, applet.Quirks{ClearsDKEK: true})
+	device := ready(t, card, smartcard.Options{})
+	_, err := device.Generate(t.Context(), 1, hsm.ECDSAP256, hsm.Attributes{})
+	must(t, err)
+	_, err = device.ClearDKEK(t.Context())
+	must(t, err)
+	sent := card.counter(t, insGenerate, smartcard.DefaultBuffer)
+	_, err = device.Generate(t.Context(), 2, hsm.ECDSAP256, hsm.Attributes{})
+	if !errors.Is(err, hsm.ErrSharesMissing) || *sent != 0 {
+		t.Errorf("got %v after %d commands, want ErrSharesMissing after none", err, *sent)
+	}
+}
