@@ -61,7 +61,7 @@ func (b YubiHSMBlob) Bytes() ([]byte, error) {
 // followed by Check.
 func (b YubiHSMBlob) identity() ([]byte, error) {
 	switch {
-	case b.Type == TypeEd25519:
+	case b.Type != TypeRSA && b.Type != TypeEC && b.Type != TypeAES:
 		return nil, fmt.Errorf("%w: %s", ErrUnsupported, b.Type)
 	case b.Type != TypeAES && (b.Size != 0 || b.Check != [CheckSize]byte{}):
 		return nil, fmt.Errorf("%w: an AES check value with a key of type %s", ErrMalformed, b.Type)

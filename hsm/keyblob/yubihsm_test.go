@@ -143,3 +143,11 @@ func sameAgain(t *testing.T, blob []byte) {
 		t.Errorf("%x is written differently: %v", blob, err)
 	}
 }
+
+func TestYubiHSMBlobRejectsOtherTypes(t *testing.T) {
+	for _, keyType := range []keyblob.Type{keyblob.TypeEd25519, keyblob.TypeMLDSA, keyblob.TypeHMAC} {
+		if _, err := (keyblob.YubiHSMBlob{Type: keyType, Wrapped: make([]byte, 64)}).Bytes(); !errors.Is(err, keyblob.ErrUnsupported) {
+			t.Errorf("%s: got %v, want ErrUnsupported", keyType, err)
+		}
+	}
+}
