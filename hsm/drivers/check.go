@@ -10,7 +10,7 @@ func Check(uri string) error {
 	if err == nil {
 		values, err = d.check(rest)
 	}
-	for _, name := range []string{"pin-source", "so-pin-source", "seal-source"} {
+	for _, name := range sourceParameters {
 		if err == nil {
 			_, err = optionalSource(values[name], name)
 		}

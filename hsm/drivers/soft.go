@@ -1,6 +1,7 @@
 package drivers
 
 import (
+	"cmp"
 	"context"
 	"encoding/hex"
 	"errors"
@@ -42,15 +43,9 @@ func openSoft(ctx context.Context, rest string, hostSeal *secret.Bytes, _ openMo
 	// A device on disk uses the first of these seal secrets that applies: the URI's seal-source, an
 	// existing seal file next to the device, the host's secret, or a new seal file.
 	sealSource, usesHostSeal := values["seal-source"], false
-	if value, found := values["memory"]; found {
-		if path != "" || value != "" || sealSource != "" {
-			return hsm.Token{}, errors.New("a device in memory has no path, no seal-source and no value: soft:?memory")
-		}
+	if _, inMemory := values["memory"]; inMemory {
 		seal, token.Weakness = secret.Random(secret.KeySize), weaknessInMemory
 	} else {
-		if path == "" {
-			return hsm.Token{}, errors.New("a path is needed, as in soft:/var/lib/keycustodian/device")
-		}
 		options.Path = deviceFilePath(path)
 		_, err := os.Stat(defaultSealPath(options.Path))
 		usesHostSeal = sealSource == "" && hostSeal != nil && errors.Is(err, fs.ErrNotExist)
@@ -215,6 +210,15 @@ func parseSoft(rest string) (path string, values map[string]string, options soft
 		if options.Slots, err = strconv.Atoi(text); err != nil || options.Slots < 1 || options.Slots > soft.MaxSlots {
 			err = fmt.Errorf("slots wants a number from 1 to %d", soft.MaxSlots)
 		}
+	}
+	if err != nil {
+		return "", nil, options, err
+	}
+	switch value, inMemory := values["memory"]; {
+	case !inMemory && path == "":
+		err = errors.New("a path is needed, as in soft:/var/lib/keycustodian/device")
+	case inMemory && cmp.Or(path, value, values["seal-source"]) != "":
+		err = errors.New("a device in memory has no path, no seal-source and no value: soft:?memory")
 	}
 	return path, values, options, err
 }

@@ -25,3 +25,11 @@ func TestEveryDriverHasItsTraits(t *testing.T) {
 		t.Error("a driver reports another kind than its scheme")
 	}
 }
+
+func TestCheckRejectsMalformedSoftURIs(t *testing.T) {
+	for _, uri := range []string{"soft:", "soft:/x?memory", "soft:?memory=yes", "soft:?memory&seal-source=file:/x"} {
+		if Check(uri) == nil {
+			t.Errorf("%s was accepted", uri)
+		}
+	}
+}
