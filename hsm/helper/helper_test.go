@@ -30,6 +30,7 @@ const (
 	askPID     = "pid"
 	askHang    = "hang"
 	askCrash   = "crash"
+	askExit    = "exit"    // after a message without a newline
 	askRemains = "remains" // what is left of the previous request and answer
 	askSeen    = "seen"    // what the process inherited
 	askWait    = "wait "   // until the test releases the named pipe at the path after it
@@ -76,6 +77,9 @@ func (s *service) handle(request []byte) []byte {
 		return []byte(strconv.Itoa(os.Getpid()))
 	case askHang:
 		select {}
+	case askExit:
+		os.Stderr.WriteString("out of memory")
+		os.Exit(1)
 	case askCrash:
 		syscall.Kill(os.Getpid(), syscall.SIGSEGV)
 		select {}

@@ -86,6 +86,7 @@ func (p *process) run(started chan<- error) {
 	}
 	p.exitErr = p.command.Wait()
 	p.exitedAt = time.Now()
+	p.command.Stderr.(*crashFilter).flush()
 	close(p.exited)
 	p.control.Close()
 }

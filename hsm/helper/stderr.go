@@ -17,6 +17,13 @@ type crashFilter struct {
 // crashDumpPrefixes identifies the lines with which a crash dump can start.
 var crashDumpPrefixes = [][]byte{[]byte("PC="), []byte("[signal "), []byte("goroutine "), []byte("runtime stack:")}
 
+// flush completes and filters a last line that has no trailing newline.
+func (d *crashFilter) flush() {
+	if len(d.line) > 0 {
+		_, _ = d.Write([]byte{'\n'}) // there is nowhere to report a failure of the error output
+	}
+}
+
 func (d *crashFilter) Write(p []byte) (int, error) {
 	for _, b := range p {
 		if d.discarding {

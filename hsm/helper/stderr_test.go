@@ -25,3 +25,16 @@ func TestCrashWritesNoRegisters(t *testing.T) {
 		t.Errorf("a crash wrote %.300q", out)
 	}
 }
+
+func TestUnterminatedLastLineIsForwarded(t *testing.T) {
+	var stderr bytes.Buffer
+	h, err := helper.New(helper.Options{Service: "test", Stderr: &stderr})
+	must(t, err)
+	if _, err := h.Call(t.Context(), []byte(askExit)); !errors.Is(err, helper.ErrDied) {
+		t.Fatal(err)
+	}
+	must(t, h.Close())
+	if got, want := stderr.String(), "out of memory\n"; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
