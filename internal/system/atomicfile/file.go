@@ -50,8 +50,7 @@ func Create(path string, o Options) (*File, error) {
 		return nil, &fs.PathError{Op: "replace", Path: path, Err: errors.New("not a regular file")}
 	}
 	dir, name := filepath.Split(target)
-	name = strings.ToValidUTF8(name[:min(len(name), maxTempBaseLen)], "")
-	tempPath := dir + cmp.Or(o.TempName, "."+name+"."+rand.Text()+".new")
+	tempPath := dir + cmp.Or(o.TempName, tempPrefix(name)+rand.Text()+".new")
 	if o.TempName != "" {
 		syscall.Unlink(tempPath) // a crash may have left the file behind
 	}
@@ -67,6 +66,11 @@ func Create(path string, o Options) (*File, error) {
 		f.inheritAttributes(old, o.Mode&0o077 == 0)
 	}
 	return f, nil
+}
+
+// tempPrefix returns the prefix of the randomly named temporary files for a file name.
+func tempPrefix(name string) string {
+	return "." + strings.ToValidUTF8(name[:min(len(name), maxTempBaseLen)], "") + "."
 }
 
 // inheritAttributes copies the owner, mode and ACL of the old file to f, where that is possible and safe.
@@ -142,9 +146,13 @@ func (f *File) Discard() {
 // RemoveUnfinished removes the randomly named temporary files for path that killed processes have left behind.
 // It ignores errors, and causes a concurrent write to path to fail.
 func RemoveUnfinished(path string) {
+	path, err := Resolve(path)
+	if err != nil {
+		return
+	}
 	entries, _ := os.ReadDir(filepath.Dir(path))
 	for _, entry := range entries {
-		rest, found := strings.CutPrefix(entry.Name(), "."+filepath.Base(path)+".")
+		rest, found := strings.CutPrefix(entry.Name(), tempPrefix(filepath.Base(path)))
 		if _, extension, _ := strings.Cut(rest, "."); found && extension == "new" {
 			os.Remove(filepath.Join(filepath.Dir(path), entry.Name()))
 		}

@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -103,5 +104,23 @@ func TestSyncFolder(t *testing.T) {
 	}
 	if err := atomicfile.SyncDir(filepath.Join(t.TempDir(), "none")); err == nil {
 		t.Error("synced a missing folder")
+	}
+}
+
+func TestRemoveUnfinishedFindsWhatCreateLeft(t *testing.T) {
+	t.Chdir(t.TempDir())
+	if err := os.Symlink(t.TempDir()+"/target", "link"); err != nil {
+		t.Fatal(err)
+	}
+	for _, path := range []string{"plain", "link", strings.Repeat("n", 250)} {
+		f, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600})
+		if err != nil {
+			t.Fatal(err)
+		}
+		f.Close()
+		atomicfile.RemoveUnfinished(path)
+		if _, err := os.Stat(f.Name()); err == nil {
+			t.Errorf("%s was not removed", f.Name())
+		}
 	}
 }
