@@ -126,9 +126,9 @@ func (y *yubiHSM) finishRestores(s *session) error {
 			return err
 		}
 		k := &key{name: labelKey}
-		n, err := fmt.Sscanf(object.label, labelRestoring+"%d %X", &k.class, &k.id)
-		if n != 2 || len(values[0]) < sha256.Size {
-			return err
+		_, err = fmt.Sscanf(object.label, labelRestoring+"%d %X", &k.class, &k.id)
+		if err != nil || len(values[0]) < sha256.Size {
+			continue // a malformed object must not prevent the other keys from being restored
 		}
 		err = s.restoreIfMissing(k, under, values[0][:sha256.Size], values[0][sha256.Size:])
 		if err == errUnwrapRejected {

@@ -303,3 +303,21 @@ func TestFullYubiHSM(t *testing.T) {
 	_, err = one.device.Unwrap(ctx, 6, blob, sameKey)
 	must(t, err)
 }
+
+func TestMalformedSavedKeyDoesNotBlockRestore(t *testing.T) {
+	lives, module := newYubiHSMs(t, "one")
+	one := lives[0]
+	file := t.TempDir() + "/value"
+	must(t, os.WriteFile(file, []byte("short"), 0o600))
+	// The token lists objects in no fixed order, so write enough for some to precede the saved key.
+	for _, suffix := range "0123456789ABCDEF" {
+		run(t, "pkcs11-tool", "--module", softHSM, "--token-label", "one", "--login", "--pin", one.pin,
+			"--write-object", file, "--type", "data", "--label", "keycustodian wrapped 3 0"+string(suffix))
+	}
+	made, blob := one.makes(1, hsm.ECDSAP256)
+	asked(t, module, "0")
+	if _, err := one.device.Unwrap(t.Context(), 2, blob, sameKey); err == nil {
+		t.Fatal("the restore was not interrupted")
+	}
+	one.works(1, made)
+}
