@@ -112,3 +112,22 @@ func TestOtherObjectsInEveryState(t *testing.T) {
 		t.Errorf("after it was deleted: %v", err)
 	}
 }
+
+func TestDeleteLeavesOtherPairWithSameID(t *testing.T) {
+	newTokens(t, "a token")
+	device := open(t, pkcs11.Options{Token: "a token"})
+	prepare(t, device)
+	for _, label := range []string{"deleted", "retained"} {
+		tool(t, "--keypairgen", "--key-type", "EC:prime256v1", "--id", "0e", "--label", label)
+	}
+	objects, err := device.List(t.Context())
+	must(t, err)
+	for _, o := range objects {
+		if o.Label == "deleted" {
+			must(t, device.Delete(t.Context(), o.Slot))
+		}
+	}
+	if listed := tool(t, "--list-objects", "--type", "pubkey"); strings.Contains(listed, "deleted") || !strings.Contains(listed, "retained") {
+		t.Errorf("the public keys are\n%s", listed)
+	}
+}

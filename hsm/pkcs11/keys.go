@@ -272,16 +272,33 @@ func (s *session) removeObject(slot hsm.Slot, h keyHandle) error {
 	if h.key.class != pkcs11.CKO_PRIVATE_KEY || len(h.key.id) == 0 {
 		return nil // there is no public key, or no CKA_ID by which to identify it
 	}
-	if err := s.destroy(pkcs11.CKO_PUBLIC_KEY, h.key.id); err != nil {
+	if err := s.destroyPublicKey(h.key); err != nil {
 		return partialError{err}
 	}
 	return nil
 }
 
-// destroy deletes the objects of a class that have this CKA_ID.
-func (s *session) destroy(class uint, id []byte) error {
-	found, err := s.find(0,
+// destroyPublicKey destroys the public key objects of the deleted private key k. They have its CKA_ID, but not
+// necessarily its label, so the label is compared only if another private key has the same CKA_ID.
+func (s *session) destroyPublicKey(k *key) error {
+	if k.object.Slot <= lastHostSlot { // the CKA_ID contains the slot, so it is unique
+		return s.destroy(pkcs11.CKO_PUBLIC_KEY, k.id)
+	}
+	others, err := s.find(1, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_PRIVATE_KEY), attribute(pkcs11.CKA_ID, k.id))
+	if err != nil {
+		return err
+	}
+	if len(others) > 0 {
+		return s.destroy(pkcs11.CKO_PUBLIC_KEY, k.id, attribute(pkcs11.CKA_LABEL, k.name))
+	}
+	return s.destroy(pkcs11.CKO_PUBLIC_KEY, k.id)
+}
+
+// destroy deletes the objects of a class that have this CKA_ID and the attributes in filter.
+func (s *session) destroy(class uint, id []byte, filter ...*pkcs11.Attribute) error {
+	filter = append(filter,
 		attribute(pkcs11.CKA_CLASS, class), attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_ID, id))
+	found, err := s.find(0, filter...)
 	for _, object := range found {
 		if err := s.module.DestroyObject(s.handle, object); err != nil {
 			return err
