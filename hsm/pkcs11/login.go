@@ -114,6 +114,14 @@ func (d *Device) reloginLocked(op string) error {
 	return d.fail(op, hsm.ErrNotLoggedIn, "the token was lost, and logging in again failed: "+err.Error())
 }
 
+// reloginIfReopenedLocked restores the login if the token has been reopened since d.generation had the given
+// value. If that fails, the next operation that requires a login returns hsm.ErrNotLoggedIn.
+func (d *Device) reloginIfReopenedLocked(op string, generation uint64) {
+	if d.generation.Load() != generation {
+		_ = d.reloginLocked(op)
+	}
+}
+
 // triesLocked is like [Device.Tries], for a caller that has exclusive access.
 func (d *Device) triesLocked(op string) (tries hsm.PINTries, err error) {
 	parts, err := d.callOrReopenLocked(op, request{kind: reqPINTries})
@@ -217,6 +225,7 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 			return err
 		}
 
+		defer d.reloginIfReopenedLocked(op, d.generation.Load())
 		err := d.sendSecretsLocked(op, reqChangePIN, copies...)
 		var hsmErr *hsm.Error
 		if errors.As(err, &hsmErr) { // the PIN was not changed, so the cached one remains valid

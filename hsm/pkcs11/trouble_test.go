@@ -427,3 +427,16 @@ func wants(t testing.TB, err, want error) {
 		t.Errorf("got %v, want %v", err, want)
 	}
 }
+
+func TestLoginSurvivesReconnectInChangePIN(t *testing.T) {
+	newTokens(t, "a token")
+	module := newTrouble(t)
+	device := open(t, pkcs11.Options{Module: module.path})
+	prepare(t, device)
+	module.at(t, "C_GenerateKeyPair", "return 32") // device removed
+	if _, err := device.Generate(t.Context(), 2, hsm.ECDSAP256, hsm.Attributes{}); err == nil {
+		t.Fatal("the token was not lost")
+	}
+	must(t, device.ChangePIN(t.Context(), text(pin), text("271828")))
+	must(t, sign(t.Context(), device))
+}
