@@ -175,8 +175,8 @@ func wipeAll(secrets []*secret.Bytes) {
 func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 	const op = "login"
 	return d.exclusivelyWith(ctx, op, []*secret.Bytes{pin}, func(copies []*secret.Bytes) error {
-		d.pins.wipeUser()
 		if formatErr := d.about.PINs.check(copies[0]); formatErr != nil {
+			defer d.reloginIfReopenedLocked(op, d.generation.Load())
 			// An uninitialised token has no PIN, so report that instead of the PIN's length.
 			if info, err := d.infoLocked(op); err != nil || info.State == hsm.Blank {
 				return firstErr(err, d.fail(op, hsm.ErrNotInitialised, ""))
@@ -187,6 +187,7 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 		if err := d.checkNotRejectedLocked(op, copies[0]); err != nil {
 			return err
 		}
+		d.pins.wipeUser() // the request ends the current login, whatever its result
 		if err := d.sendSecretsLocked(op, reqLogin, copies[0]); err != nil {
 			return err
 		}

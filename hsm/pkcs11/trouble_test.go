@@ -440,3 +440,13 @@ func TestLoginSurvivesReconnectInChangePIN(t *testing.T) {
 	must(t, device.ChangePIN(t.Context(), text(pin), text("271828")))
 	must(t, sign(t.Context(), device))
 }
+
+func TestLoginSurvivesMalformedPIN(t *testing.T) {
+	newTokens(t, "a token")
+	module := newTrouble(t)
+	device := open(t, pkcs11.Options{Module: module.path})
+	prepare(t, device)
+	wants(t, device.Login(t.Context(), text("1")), hsm.ErrBadPINFormat)
+	module.at(t, "C_SignInit", "return 32") // device removed
+	must(t, sign(t.Context(), device))
+}
