@@ -219,15 +219,10 @@ func (t *token) weakness() string {
 	case t.options.Initialised: // without a trusted wrapping key, the token wraps under any key
 		return exports
 	}
-	weak := ""
-	_ = t.withSession("open", false, func(s *session) error {
-		r, err := s.record()
-		if r.complete && !r.confined {
-			weak = exports
-		}
-		return err
-	})
-	return weak
+	if r, _ := t.readRecord("open"); r.complete && !r.confined {
+		return exports
+	}
+	return ""
 }
 
 // tokenInfo calls C_GetTokenInfo. After any error the token must be opened again, because SoftHSM

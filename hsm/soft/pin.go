@@ -41,11 +41,8 @@ func (d *Device) initialisedState(ctx context.Context, op string) (state, error)
 	}
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	switch {
-	case d.closed:
-		return state{}, d.opError(op, hsm.ErrGone, "")
-	case !d.state.initialised:
-		return state{}, d.opError(op, hsm.ErrNotInitialised, "")
+	if err := d.checkInitialisedLocked(op); err != nil {
+		return state{}, err
 	}
 	return d.state, nil
 }

@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"crypto/sha256"
 	"crypto/subtle"
+	"fmt"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -37,15 +38,7 @@ func newState(serial string) state {
 func newSerial() string {
 	var b [5]byte
 	rand.Read(b[:])
-	return "KCS" + string(appendUpperHex(nil, b[:]))
-}
-
-func appendUpperHex(dst, src []byte) []byte {
-	const digits = "0123456789ABCDEF"
-	for _, b := range src {
-		dst = append(dst, digits[b>>4], digits[b&15])
-	}
-	return dst
+	return fmt.Sprintf("KCS%X", b)
 }
 
 func (s state) status() hsm.State {
