@@ -233,7 +233,7 @@ func (s *syslog) connect(ctx context.Context) error {
 		return err
 	}
 	var dialer net.Dialer
-	conn := &syslogConn{done: make(chan struct{}), stream: s.network == "tcp" || s.network == "tls"}
+	conn := &syslogConn{done: make(chan struct{}), stream: s.usesTCP()}
 	switch {
 	case conn.stream:
 		conn.raw, err = dialer.DialContext(ctx, "tcp", s.address)
