@@ -3,15 +3,13 @@
 package unixsocket
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"io/fs"
+	"math"
 	"net"
 	"os"
 	"syscall"
-
-	"golang.org/x/sys/unix"
 )
 
 // maxPathLen is the maximum length of a Unix socket's path on Linux, in bytes.
@@ -34,22 +32,46 @@ func Listen(path string, mode fs.FileMode) (*net.UnixListener, error) {
 		}
 	}
 
-	// Restrict the socket to its owner before it is bound. If the permissions were restricted only afterwards,
-	// other users could connect in the meantime.
-	config := net.ListenConfig{Control: func(_, _ string, raw syscall.RawConn) error {
-		var chmodErr error
-		err := raw.Control(func(fd uintptr) { chmodErr = unix.Fchmod(int(fd), uint32(mode&0o600)) })
-		return errors.Join(err, chmodErr)
-	}}
-	bound, err := config.Listen(context.Background(), "unix", path)
+	syscall.ForkLock.RLock() // no child process may inherit the socket
+	fd, err := syscall.Socket(syscall.AF_UNIX, syscall.SOCK_STREAM, 0)
+	if err == nil {
+		syscall.CloseOnExec(fd)
+	}
+	syscall.ForkLock.RUnlock()
+	if err != nil {
+		return nil, os.NewSyscallError("socket", err)
+	}
+	socket := os.NewFile(uintptr(fd), path)
+	defer socket.Close() // the listener has its own descriptor
+
+	if err := syscall.Bind(fd, &syscall.SockaddrUnix{Name: path}); err != nil {
+		address := &net.UnixAddr{Net: "unix", Name: path}
+		return nil, &net.OpError{Op: "listen", Net: "unix", Addr: address, Err: os.NewSyscallError("bind", err)}
+	}
+	listener, err := chmodAndListen(socket, mode)
+	if err != nil {
+		_ = os.Remove(path) // if the file remains, the next Listen replaces it
+		return nil, err
+	}
+	listener.SetUnlinkOnClose(true)
+	return listener, nil
+}
+
+// chmodAndListen sets the mode of a bound socket's file before the socket accepts connections. With [net.Listen],
+// other users could connect before the mode is set, and only Linux can set it before the socket is bound.
+func chmodAndListen(socket *os.File, mode fs.FileMode) (*net.UnixListener, error) {
+	if err := os.Chmod(socket.Name(), mode); err != nil {
+		return nil, err
+	}
+	const backlog = math.MaxInt16 // the kernel lowers this to its own limit
+	if err := syscall.Listen(int(socket.Fd()), backlog); err != nil {
+		return nil, os.NewSyscallError("listen", err)
+	}
+	listener, err := net.FileListener(socket)
 	if err != nil {
 		return nil, err
 	}
-	listener := bound.(*net.UnixListener)
-	if err := os.Chmod(path, mode); err != nil {
-		return nil, errors.Join(err, listener.Close())
-	}
-	return listener, nil
+	return listener.(*net.UnixListener), nil
 }
 
 // CheckPath returns an error if path is too long for a Unix socket.

@@ -68,3 +68,15 @@ func read(t *testing.T, path string) string {
 	}
 	return string(answer)
 }
+
+func TestCloseRemovesTheSocket(t *testing.T) {
+	t.Chdir(t.TempDir())
+	listener, err := unixsocket.Listen("s", 0o600)
+	if err != nil {
+		t.Fatal(err)
+	}
+	listener.Close()
+	if _, err := os.Lstat("s"); !os.IsNotExist(err) {
+		t.Errorf("after Close: %v", err)
+	}
+}
