@@ -1,18 +1,14 @@
 package keys
 
 import (
-	"bytes"
 	"context"
-	"crypto"
 	"crypto/sha256"
-	"errors"
 	"fmt"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -34,7 +30,7 @@ import (
 //
 // A key that is recognised as an existing version, even a destroyed one, is refused. Otherwise an old
 // file could bring back a destroyed key, or give a key a second name to which its approval rule does
-// not apply.
+// not apply. See import_source.go.
 
 // ImportSpec describes an import.
 type ImportSpec struct {
@@ -68,41 +64,14 @@ type ImportSpec struct {
 	// Weak records why the key can be guessed. It is empty if no weakness is known.
 	Weak string
 
-	// Created and Mark preserve a version's history across a rebuild. See [fsm.Imported.Created] and
-	// [fsm.KeyImport.Mark].
-	Created int64
-	Mark    string
-
-	// WrappedHash is the version's [fsm.Imported.Wrapped] in the backup that it comes from.
-	WrappedHash []byte
+	// The next three fields preserve a version's history when a rebuild imports it from a backup.
+	Created     int64  // the original creation time, in Unix milliseconds
+	Mark        string // the tag with which the version was disabled; see Keys.SetDisabledWithMark
+	WrappedHash []byte // the hash by which a second import of the key is detected; see fsm.Imported.Wrapped
 
 	// isLostVersion is set when an adoption returns a lost version to the key that it belonged to. It is
 	// false for the adoption of any other object.
 	isLostVersion bool
-}
-
-// An importSource is the origin of an imported key. A nil *importSource stands for a generated key.
-type importSource struct {
-	file *keyfile.Key
-	hash dkek.Hash // identifies what was imported; becomes fsm.Imported.Source
-
-	created     int64  // becomes fsm.Imported.Created
-	wrappedHash []byte // see ImportSpec.WrappedHash
-
-	// importMAC identifies a symmetric key: it is the key's MAC of a fixed message. It is set by
-	// computeAndCheckImportMAC once the key is in the device, and is stored as fsm.Imported.Mark.
-	importMAC []byte
-
-	wasPlaintext    bool // the key arrived unwrapped, so an operator knows it
-	underFormerDKEK bool // the key is being adopted from a device that still has the DKEK from before a rekey
-}
-
-// isUnderFormerDKEK reports whether the key is imported under the former DKEK. s may be nil.
-func (s *importSource) isUnderFormerDKEK() bool { return s != nil && s.underFormerDKEK }
-
-// newFileSource returns the source for a key that arrived already wrapped.
-func newFileSource(file *keyfile.Key) *importSource {
-	return &importSource{file: file, hash: sha256.Sum256(file.Blob)}
 }
 
 // ImportKey imports the wrapped key in spec.File, with the same guarantees as [Keys.Create], and
@@ -160,6 +129,7 @@ func (k *Keys) planImport(
 		return nil, err
 	}
 
+	// A new key records the file's PKCS #11 ID and label, by which applications find it, in its own labels.
 	spec.Labels = labelsWithIdentity(view, spec, file)
 	if plan, err = k.planImportTarget(view, caller, spec); err != nil {
 		return nil, err
@@ -265,9 +235,11 @@ func requireOperatorOrHost(view *fsm.View, caller local.Caller, action string) e
 	return &fsm.Error{Code: fsm.NotAllowed, Message: "only an operator " + action + " keys"}
 }
 
-// planImportTarget returns the plan for the version that spec asks for: one with a freely chosen
-// number, the next version of an existing key, or the first version of a new key. The caller must set
-// the plan's source before its buildCommand is called.
+// planImportTarget returns the plan for the version that spec describes: one with a freely chosen
+// number, the next version of an existing key, or the first version of a new key.
+//
+// The plan's buildCommand is called later, once the device has wrapped the key again, and returns the
+// command to propose. The caller must set plan.source before then.
 func (k *Keys) planImportTarget(view *fsm.View, caller local.Caller, spec ImportSpec) (*versionPlan, error) {
 	switch {
 	case spec.KeepNumber:
@@ -276,8 +248,13 @@ func (k *Keys) planImportTarget(view *fsm.View, caller local.Caller, spec Import
 		return nil, local.BadRequest("numbers are reserved only by an import that keeps its number")
 	case spec.Version > 1:
 		return k.planImportAsNext(view, caller, spec)
+	default:
+		return k.planImportAsFirst(view, caller, spec)
 	}
+}
 
+// planImportAsFirst plans an import as version 1 of a new key.
+func (k *Keys) planImportAsFirst(view *fsm.View, caller local.Caller, spec ImportSpec) (*versionPlan, error) {
 	body := spec.createCommand()
 	plan := spec.firstVersionPlan(caller, &body)
 	plan.buildCommand = func(material fsm.Material) fsm.Body {
@@ -375,8 +352,8 @@ func (k *Keys) planImportAsNext(view *fsm.View, caller local.Caller, spec Import
 	case !isRetry && !view.TakesVersions(key): // the key accepts no new versions, because of a deletion
 		return nil, newestDeletedError(view, key, newest)
 	case !isRetry && !newest.Foreign():
-		// The newest version does not come from outside the cluster. A single operator must not be able
-		// to supersede it with a key that is known outside.
+		// The newest version was generated in this cluster. A single operator must not be able to supersede
+		// it with a key that is known outside.
 		return nil, &fsm.Error{
 			Code: fsm.WrongState,
 			Message: fmt.Sprintf("%s@%d was made in this cluster, and an import cannot replace it: "+
@@ -402,45 +379,15 @@ func (k *Keys) planImportAsNext(view *fsm.View, caller local.Caller, spec Import
 	return plan, nil
 }
 
-// checkImportable checks that the source is wrapped under the current DKEK, unless underFormerDKEK is
-// set, and that it is not recognisable as a version in view, even a destroyed one.
-func checkImportable(view *fsm.View, source *importSource) error {
-	file := source.file
-	proven, ok := view.ProvenSharing()
-	if !ok {
-		return local.NoDKEKError(view)
-	}
-	if source.wasPlaintext && view.IsFormer(dkek.KCV(file.KCV)) {
-		// This node wrapped the key itself, under a DKEK that a rekey has replaced.
-		return &fsm.Error{
-			Code:    fsm.Conflict,
-			Message: "the DKEK was replaced meanwhile: import the key again, at a node that has the new one",
-		}
-	}
-	if kcv := dkek.KCV(file.KCV); kcv != proven.KCV && !source.underFormerDKEK {
-		return &fsm.Error{
-			Code: fsm.Conflict,
-			Message: fmt.Sprintf("the key is wrapped under a DKEK with check value %v, the cluster's is %v: "+
-				"only a device that has the other DKEK unwraps it", kcv, proven.KCV),
-		}
-	}
-	duplicate, ok := findVersionByFile(view, file)
-	if !ok {
-		return nil
-	}
-	return duplicateKeyError(view, duplicate)
-}
-
 // checkAESSizeKnown guards against importing an AES key under the wrong size, after which no software
 // device could load it. A bare blob may not show whether its key has 192 or 256 bits, and a card
-// cannot tell either. So if this node's device is hardware and another member's device can tell, the
-// import is refused with the advice to use that member.
+// cannot detect the size either. So if this node's device is hardware and another member's device can
+// detect it, the import is refused with the advice to use that member.
 //
 // A file that specifies its type is trusted. That leaves operators a way to import the key if the
 // other member's report about its device is stale or false.
 func (k *Keys) checkAESSizeKnown(view *fsm.View, file *keyfile.Key) error {
-	d := k.device
-	if file.Type != "" || file.Family != hsm.FamilyAES || !d.IsHardware() {
+	if file.Type != "" || file.Family != hsm.FamilyAES || !k.device.IsHardware() {
 		return nil
 	}
 	var capable []string
@@ -456,143 +403,5 @@ func (k *Keys) checkAESSizeKnown(view *fsm.View, file *keyfile.Key) error {
 		"device %s cannot tell aes-192 from aes-256 in a bare blob, the devices of %s can: import it there; "+
 			"or if they are not available, and you are certain of the type, "+
 			"import it with nodectl key import --trust-type",
-		d.Serial(), strings.Join(capable, ", "))
-}
-
-// duplicateKeyError returns the error for an attempt to import the same key as an existing version.
-func duplicateKeyError(view *fsm.View, existing *fsm.Version) error {
-	name := existing.Key.String()
-	if key, ok := view.KeyByID(existing.Key); ok {
-		name = key.Name
-	}
-	return &fsm.Error{
-		Code: fsm.Exists,
-		Message: fmt.Sprintf(
-			"this key is %s@%d, which is %s: a key is imported once, and one that was destroyed stays destroyed",
-			name, existing.N, existing.State),
-	}
-}
-
-// findVersionByFile returns a version that is the same key as the one in file, as far as that can be
-// determined without unwrapping it. It compares public keys if the file has one, and blobs otherwise.
-func findVersionByFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
-	// First, detect a relabelled blob. A PKCS #11 blob does not authenticate its key type. An operator
-	// who has imported a plaintext key could take its blob, change the type to HMAC, and import the
-	// result. They would get a second key whose bytes they know, without the approvals that a plaintext
-	// import needs.
-	//
-	// Relabelling leaves the ciphertext in the blob unchanged. A plaintext import therefore stores the
-	// hash of that ciphertext, in the field Imported.Wrapped. ShortKeyHash computes this hash. It returns
-	// nil unless the blob is a PKCS #11 blob whose key is short enough to pass as an HMAC key.
-	if ciphertextHash := keyblob.ShortKeyHash(file.Blob); ciphertextHash != nil {
-		// ImportedWith searches an index of imported versions by any identifying value. It may also yield
-		// unrelated versions, so each result is checked.
-		for version := range view.ImportedWith(ciphertextHash) {
-			if bytes.Equal(version.Imported.Wrapped, ciphertextHash) {
-				return version, true
-			}
-		}
-	}
-
-	if der, err := device.MarshalPublicKey(file.Public); err == nil && der != nil {
-		return view.KnownKey(der) // the version with this public key
-	}
-	// FindVersion uses its second argument to narrow the search, and hasSameBlob decides.
-	hasSameBlob := func(v *fsm.Version) bool { return bytes.Equal(v.BlobUnder(dkek.KCV(file.KCV)), file.Blob) }
-	return view.FindVersion(hasSameBlob, file.Blob)
-}
-
-// importRecord returns the description of the source that is stored with the imported version.
-func (s *importSource) importRecord(material fsm.Material) fsm.Imported {
-	record := fsm.Imported{Source: s.hash, Mark: s.importMAC, Created: s.created}
-	if s.wasPlaintext {
-		record.Wrapped = keyblob.ShortKeyHash(material.Blob) // for findVersionByFile
-	} else if len(s.wrappedHash) > 0 {
-		// Use the hash of the newest PKCS #11 blob. If a device converts the key to another format, that blob
-		// still exists in a backup.
-		record.Wrapped = s.wrappedHash
-		for _, blob := range [][]byte{s.file.Blob, material.Blob} {
-			if hash := keyblob.ShortKeyHash(blob); hash != nil {
-				record.Wrapped = hash
-			}
-		}
-	}
-	return record
-}
-
-// matchesVersion reports whether version was imported from s. If s is nil, it reports whether version
-// was generated rather than imported.
-func (s *importSource) matchesVersion(version *fsm.Version) bool {
-	if s == nil {
-		return version.Imported == nil
-	}
-	return version.Imported != nil && version.Imported.Source == s.hash
-}
-
-// explainUnwrapError converts the device's error from unwrapping the source into an error for the
-// caller. A bad blob and a wrong DKEK are reported as faults of the request, not of the device.
-func (s *importSource) explainUnwrapError(err error) error {
-	switch {
-	case errors.Is(err, hsm.ErrBadBlob):
-		return local.BadRequest("the device refuses the blob in the file: %v", err)
-	case errors.Is(err, hsm.ErrWrongDKEK):
-		return &fsm.Error{Code: fsm.Conflict, Message: err.Error()}
-	}
-	return fmt.Errorf("unwrap: %w", err)
-}
-
-// checkMatchesObject checks that the unwrapped object has the expected type and, if the file specifies
-// a public key, that public key.
-func (s *importSource) checkMatchesObject(object hsm.Object, wantType hsm.KeyType) error {
-	if expected, ok := s.file.Public.(interface{ Equal(crypto.PublicKey) bool }); ok && !expected.Equal(object.Public) {
-		return local.BadRequest("the certificate in the file is for another key than the blob")
-	}
-	if object.Type != wantType {
-		return local.BadRequest("the file's key is of type %s, not %s", object.Type, wantType)
-	}
-	return nil
-}
-
-// computeAndCheckImportMAC sets plan.source.importMAC for the symmetric key that was unwrapped into
-// slot, and returns an error if the cluster has or had the same key. It does nothing for a key pair.
-//
-// A symmetric key has no public key, and the same key can be wrapped into different blobs. The state
-// therefore stores a MAC made with each symmetric version, and retains it even after the version is
-// destroyed. If the new key yields the same MAC for the same message, it is the same key. The device
-// computes these MACs in ComputeCheckValue. They are unrelated to the check value of the DKEK.
-//
-// A version that the plan's own request created does not count as a duplicate.
-func (k *Keys) computeAndCheckImportMAC(ctx context.Context, plan *versionPlan, slot hsm.Slot) (err error) {
-	if !plan.key.Type.Symmetric() {
-		return nil
-	}
-
-	// Compare with the imported versions. Their MACs (Imported.Mark) are all of the same fixed message,
-	// so the device has to compute only one. ImportedWith yields candidates, which must be checked.
-	plan.source.importMAC, err = k.device.ComputeCheckValue(ctx, slot, plan.key.Type, fsm.ImportCheckMessage())
-	if err != nil {
-		return fmt.Errorf("compare with the imported keys: %w", err)
-	}
-	view := k.node.View()
-	for version := range view.ImportedWith(plan.source.importMAC) {
-		if version.Request != plan.requestID && bytes.Equal(version.Imported.Mark, plan.source.importMAC) {
-			return duplicateKeyError(view, version)
-		}
-	}
-
-	// Compare with the generated versions. Each has a MAC (Material.Check) of a different message, so the
-	// device has to compute one for each version. A key pair has no such MAC.
-	for version := range view.GeneratedVersions() {
-		if len(version.Material.Check) == 0 || version.Request == plan.requestID {
-			continue
-		}
-		mac, err := k.device.ComputeCheckValue(ctx, slot, plan.key.Type, fsm.KeyCheckMessage(version.Request))
-		if err != nil {
-			return fmt.Errorf("compare with %v@%d: %w", version.Key, version.N, err)
-		}
-		if bytes.Equal(mac, version.Material.Check) {
-			return duplicateKeyError(view, version)
-		}
-	}
-	return nil
+		k.device.Serial(), strings.Join(capable, ", "))
 }

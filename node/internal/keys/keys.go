@@ -47,11 +47,11 @@ type Keys struct {
 	// The next three fields serve to choose the device that performs a key operation.
 	peerLoads        *balance.PeerLoads // the estimated load of the other nodes' devices
 	latencyDeviation balance.Deviation  // how much longer than expected operations usually take
-	legacyPeers      legacyPeerSet      // members whose release is too old for MethodBalancedForward
+	legacyPeers      legacyPeerSet      // members whose software is too old for MethodBalancedForward
 
 	lostSkips    lostSkipCache   // members to skip when searching for versions that a restore dropped
 	attachments  attachmentStore // the messages to be signed, for approvers to inspect
-	slotPairLock wait.Lock       // lets only one creation at a time wait for its two device slots
+	slotPairLock wait.Lock       // serialises key creations while they wait for the two slots that each needs
 }
 
 // Config holds the dependencies and settings of [Keys].
@@ -247,16 +247,17 @@ func findVersionByNumber(view *fsm.View, key *fsm.Key, number uint64) (*fsm.Vers
 // first, until it reaches that limit. It never omits the newest version or the one with the requested
 // number.
 func versionsToDisplay(view *fsm.View, key *fsm.Key, requested uint64) (shown []*fsm.Version, omitted int) {
-	shown = slices.Collect(view.Versions(key.ID))
-	excess := len(shown) - fsm.MaxVersionsPerKey
-	shown = slices.DeleteFunc(shown, func(v *fsm.Version) bool {
+	all := slices.Collect(view.Versions(key.ID))
+	excess := len(all) - fsm.MaxVersionsPerKey
+	shown = all[:0]
+	for _, v := range all {
 		mustShow := v.State.Live() || v.N == requested || v.N == key.Newest
 		if mustShow || omitted >= excess {
-			return false
+			shown = append(shown, v)
+		} else {
+			omitted++
 		}
-		omitted++
-		return true
-	})
+	}
 	return shown, omitted
 }
 

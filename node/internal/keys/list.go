@@ -37,13 +37,17 @@ func (k *Keys) Get(view *fsm.View, caller local.Caller, ref string) (*fsm.Key, *
 		return nil, nil, err
 	}
 	key, version, err := FindVersion(view, ref)
-	if client, ok := view.Client(caller.Fingerprint); err == nil && ok && client.Role == fsm.RoleUser {
+	if err != nil {
+		return key, version, err
+	}
+	if client, ok := view.Client(caller.Fingerprint); ok && client.Role == fsm.RoleUser {
 		// An operator should be able to see that a client still needs a version that is pending deletion.
-		// An agent looks a key up first, and does not attempt an operation with such a version, so the
-		// lookup is the only sign. RecordLookup records it, and ignores versions in any other state.
+		// An agent (a client that serves keys to applications) looks a key up first, and attempts no
+		// operation with such a version, so the lookup is the only evidence. RecordLookup ignores versions
+		// in any other state.
 		k.LastUses.RecordLookup(caller, key.Name, version)
 	}
-	return key, version, err
+	return key, version, nil
 }
 
 // List returns one page of the keys that [Keys.Visible] yields. next is the value of filter.After for
@@ -60,8 +64,9 @@ func (k *Keys) List(
 		return nil, "", err
 	}
 	if caller.Kind == local.CallerSocket {
-		// A caller on the unix socket has no access to keys. Return Authorise's refusal, not an empty page.
-		return nil, "", k.node.Authorise(view, caller, fsm.List, "" /* keyName */)
+		// The machine's administrator, on the Unix socket, has no access to keys. Authorise always refuses
+		// this caller, and its error is more helpful than an empty page.
+		return nil, "", k.node.Authorise(view, caller, fsm.List, noKeyName)
 	}
 
 	for key := range k.Visible(view, caller, filter) {
@@ -123,7 +128,7 @@ func clientVisiblePrefixes(view *fsm.View, client *fsm.Client, prefix string) (o
 	}
 	granted := client.Prefixes // the client's permissions apply to names with these prefixes
 	if client.Role == fsm.RoleApprover {
-		// An approver may list the keys whose approval rules name it.
+		// An approver may list the keys whose approval rules name that approver. rule.Name is the key's name.
 		for rule := range view.NewestRules() {
 			if rule.Names(client.Fingerprint) {
 				granted = append(granted, rule.Name)

@@ -17,7 +17,7 @@ import (
 //
 // The lookup normally uses this node's own copy of the state, and needs no quorum. That copy may be
 // stale. So if the lookup is refused, or finds that the version is not enabled, the node catches up with
-// the cluster and looks again. If it cannot catch up, the lookup fails.
+// the cluster and repeats the lookup. If it cannot catch up, the lookup fails.
 func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref string, verb fsm.Verbs) (
 	key *fsm.Key, versions []*fsm.Version, err error) {
 	name, _, err := SplitVersion(ref)
@@ -27,8 +27,8 @@ func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref 
 
 	var version *fsm.Version
 	// DecideWithRecheck calls the function with this node's state. If the function returns a refusal, it
-	// is called again with the latest state. A version that is not enabled needs that second look too, so
-	// the function returns notEnabledErr for it. That error is not passed on to the caller.
+	// is called again with the latest state. A version that is not enabled needs that recheck too, so the
+	// function returns notEnabledErr to trigger it.
 	var notEnabledErr error
 	err = k.node.DecideWithRecheck(ctx, k.node.View(), func(view *fsm.View) error {
 		err := k.authoriseLookup(view, caller, verb, name)
@@ -47,6 +47,7 @@ func (k *Keys) LookUpForOperation(ctx context.Context, caller local.Caller, ref 
 		notEnabledErr = &fsm.Error{Code: fsm.WrongState, Message: ref + " is " + version.State.String()}
 		return notEnabledErr
 	})
+	// notEnabledErr serves only to trigger the recheck, and is not passed on to the caller.
 	if err != nil && err != notEnabledErr {
 		return nil, nil, err
 	}

@@ -34,6 +34,9 @@ const (
 	// none is not skipped for good, because its report may have been incomplete: a device does not list
 	// an object while that object is being adopted.
 	lostSkipTTL = 5 * time.Second
+
+	// firstIncarnation is the incarnation of a cluster that has never been restored or recovered.
+	firstIncarnation = 1
 )
 
 // lostVersionsRequest is the request of [MethodLostVersions].
@@ -140,7 +143,7 @@ func (k *Keys) handleLostVersions(
 // ctx.Err before it relies on an empty result.
 func (k *Keys) queryLostVersions(ctx context.Context, view *fsm.View, name string) (versions []lostVersion) {
 	cluster, ok := view.Cluster()
-	if !ok || cluster.Incarnation == 1 { // there has been no restore or recovery
+	if !ok || cluster.Incarnation == firstIncarnation {
 		return nil
 	}
 
@@ -230,7 +233,7 @@ func (k *Keys) reserveLostNumbers(
 		highest = max(highest, lost.Number)
 	}
 	if highest < key.Next() {
-		return key.Next(), ctx.Err()
+		return key.Next(), ctx.Err() // if ctx is done, the queries may have missed a lost version
 	}
 
 	err := k.node.AwaitKindSupport(ctx, fsm.KindKeyReserve, "a rotation past versions that are kept aside")

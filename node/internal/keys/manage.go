@@ -71,8 +71,9 @@ func (k *Keys) awaitMarkSupport(ctx context.Context) error {
 	return k.node.AwaitKindSupport(ctx, fsm.KindKeyMarkedState, "marks")
 }
 
-// innerKeyChange returns the command that a [fsm.KeyMarkedState] or [fsm.KeyReasoned] wraps, so that
-// the same checks can be applied with and without the wrapper. It returns any other body unchanged.
+// innerKeyChange unwraps a command that has been wrapped to add a mark ([fsm.KeyMarkedState]) or a reason
+// ([fsm.KeyReasoned]), so that the same checks apply with and without the wrapper. It returns any other
+// body unchanged.
 func innerKeyChange(body fsm.Body) fsm.Body {
 	switch b := body.(type) {
 	case *fsm.KeyMarkedState:
@@ -183,7 +184,7 @@ func (k *Keys) proposeChange(
 		return err
 	}
 	if caller.Kind == local.CallerSocket {
-		// A caller on the unix socket has no access to keys, so Authorise returns an error.
+		// The machine's administrator, on the Unix socket, has no access to keys, so Authorise always fails.
 		return k.node.Authorise(k.node.View(), caller, fsm.Manage, name)
 	}
 
@@ -213,9 +214,11 @@ func (k *Keys) proposeChange(
 //     adds it again. Meanwhile the key must not be enabled or deleted, since the state machine would
 //     require no approvals. CheckChange waits for the rule as long as the [ApprovalOptions] in ctx allow.
 func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
-	name := fsm.RuleKeyName(body) // the key's name if the command enables or deletes; otherwise empty
-	subjectToRule := name != ""
-	var version uint64
+	ruleKeyName := fsm.RuleKeyName(body) // empty unless the command enables or deletes versions
+	subjectToRule := ruleKeyName != ""
+
+	name := ruleKeyName
+	var version uint64     // 0 if the command specifies no single version
 	var mayStopNewest bool // the command may make the newest version unusable
 	switch b := innerKeyChange(body).(type) {
 	case *fsm.KeyState:

@@ -12,9 +12,6 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/keys/signature"
-	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/node/internal/balance"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -27,7 +24,7 @@ import (
 //  3. [Keys.authoriseAndRoute] checks permissions and limits, and obtains any required approvals.
 //  4. [Keys.routeOnce] uses this node's device, or has [Keys.routeToFastest] choose among the devices
 //     of all members.
-//  5. [Keys.queueAndOperate] and [Keys.loadAndOperate] run the operation in this node's device.
+//  5. [Keys.queueAndOperate] runs the operation in this node's device (see operation_device.go).
 //
 // An operation normally needs no quorum. It is authorised against this node's copy of the replicated
 // state (a view), provided that the copy is recent enough for the cluster's policy.
@@ -36,6 +33,12 @@ import (
 // the host program's Raft log, and the program may encrypt that log with one of the cluster's keys. It
 // must then be able to use that key before the log has started. The host program's caller kind is
 // [local.CallerSelf].
+
+// Placeholders for a request that involves no key, or that specifies no version.
+const (
+	noKeyName = ""
+	noVersion = 0
+)
 
 // An Operation is one cryptographic operation with a key.
 //
@@ -70,8 +73,8 @@ type OperationResult struct {
 
 // A RouteTrace lets a caller observe how an operation waits for a device.
 type RouteTrace struct {
-	// OnEstimate, if not nil, is called with the expected duration of an operation before the first
-	// attempt of [Keys.routeToFastest]. [Keys.PerformBatch] also calls it.
+	// OnEstimate, if not nil, is called with the expected duration of an operation when the node chooses
+	// among several devices, before it tries the first. [Keys.PerformBatch] also calls it.
 	OnEstimate func(time.Duration)
 	// QueuedUnforwardable is an output. It reports that the operation had to queue for this node's
 	// device, and could not be forwarded because the key is restricted to specific clients.
@@ -92,7 +95,7 @@ func (k *Keys) Perform(ctx context.Context, caller local.Caller, op Operation) (
 }
 
 // PerformWithVersion is like [Keys.Perform], but op.Key is just a name, and the version number is
-// passed separately. Here and in the functions below, number 0 normally selects the newest version.
+// passed separately. Here and in the functions below, [noVersion] normally selects the newest version.
 func (k *Keys) PerformWithVersion(ctx context.Context, caller local.Caller, op Operation,
 	number uint64) (OperationResult, error) {
 	if err := k.CheckReady(); err != nil {
@@ -124,11 +127,15 @@ func (k *Keys) performWithRotationRetry(ctx context.Context, caller local.Caller
 	trace *RouteTrace, cache *batchAuthCache) (OperationResult, error) {
 	result, err := k.authoriseAndRoute(ctx, caller, op, number, trace, cache)
 	badSignature := err == nil && op.Verb == fsm.Verify && !result.Valid
-	mismatch := badSignature || errors.Is(err, hsm.ErrDecryption)
-	if number == 0 && mismatch && k.wasRotated(ctx, op.Key, result.Version) {
-		result, err = k.authoriseAndRoute(ctx, caller, op, number, trace, cache)
+	mayBeWrongVersion := badSignature || errors.Is(err, hsm.ErrDecryption)
+	if number != noVersion || !mayBeWrongVersion {
+		return result, err
 	}
-	return result, err
+	rotated := k.wasRotated(ctx, op.Key, result.Version)
+	if !rotated {
+		return result, err
+	}
+	return k.authoriseAndRoute(ctx, caller, op, number, trace, cache)
 }
 
 // logResults updates the record of the key's last use, and counts results in the operation log. A result
@@ -179,8 +186,11 @@ func (k *Keys) wasHandledLocally(result OperationResult) bool {
 func (k *Keys) authoriseAndRoute(ctx context.Context, caller local.Caller, op Operation, number uint64,
 	trace *RouteTrace, cache *batchAuthCache) (OperationResult, error) {
 	auth, result, err := k.authoriseWithCache(ctx, caller, &op, number, cache)
-	if err != nil || auth == nil { // without auth, op needed only the public key and is already complete
+	if err != nil {
 		return result, err
+	}
+	if auth == nil {
+		return result, nil // op needed only the public key and is already complete
 	}
 	if auth.rule != nil {
 		if err := k.acquireApproval(ctx, caller, auth, &op); err != nil {
@@ -194,16 +204,20 @@ func (k *Keys) authoriseAndRoute(ctx context.Context, caller local.Caller, op Op
 }
 
 // routeWithStartupRetry calls [Keys.routeOnce]. Just after the node has started or been unsealed, its
-// device appears to be absent until it has been probed. If op fails for that reason, the function
-// waits for the first probe and, if that completes in time, tries once more.
+// device appears to be absent until it has been probed (checked for its state). If op fails for that
+// reason, the function waits for the first probe and, if that completes in time, tries once more.
 func (k *Keys) routeWithStartupRetry(ctx context.Context, caller local.Caller, auth *authorisedOp, op Operation,
 	baseResult OperationResult) (OperationResult, error) {
 	unprobed := k.device.Health() == nil
 	result, err := k.routeOnce(ctx, caller, auth, op, baseResult)
-	if unprobed && errors.Is(err, hsm.ErrGone) && k.device.AwaitFirstProbe(ctx) {
-		return k.routeOnce(ctx, caller, auth, op, baseResult)
+	if !unprobed || !errors.Is(err, hsm.ErrGone) {
+		return result, err
 	}
-	return result, err
+	probed := k.device.AwaitFirstProbe(ctx)
+	if !probed {
+		return result, err
+	}
+	return k.routeOnce(ctx, caller, auth, op, baseResult)
 }
 
 // routeOnce performs an authorised operation, and returns result with the output added. It normally uses
@@ -214,10 +228,10 @@ func (k *Keys) routeWithStartupRetry(ctx context.Context, caller local.Caller, a
 func (k *Keys) routeOnce(ctx context.Context, caller local.Caller, auth *authorisedOp, op Operation,
 	result OperationResult) (OperationResult, error) {
 	if !op.Here && k.device.IsHardware() {
-		// work classifies op for the estimate of its duration. Cost is roughly how long op would take
-		// here, including its wait in the queue. If that is very short, no other device can save much.
-		work := auth.workFor(op.Verb, op.Input, k.node.ID())
-		if k.localDeviceLoad(work).Cost() > minForwardGain {
+		work := auth.workFor(op.Verb, op.Input, k.node.ID()) // classifies op, to estimate its duration
+		localDuration := k.localDeviceLoad(work).Cost()      // includes the wait in the device's queue
+		// Forwarding is worthwhile only if it could save more than minForwardGain.
+		if localDuration > minForwardGain {
 			return k.routeToFastest(ctx, caller, auth, op, result, nil /* localErr */)
 		}
 	}
@@ -290,7 +304,7 @@ func (k *Keys) authoriseInView(view *fsm.View, age time.Duration, caller local.C
 			refusal:           k.wrongStateError(caller, message),
 			keyName:           key.Name,
 			version:           version,
-			defaultedToNewest: number == 0,
+			defaultedToNewest: number == noVersion,
 		}
 	}
 	k.recordHostLogKey(caller, op) // remembers the key if the host program may be using it for its log
@@ -305,7 +319,7 @@ func (k *Keys) authoriseInView(view *fsm.View, age time.Duration, caller local.C
 		if err != nil {
 			return nil, result, err
 		}
-		computed, _, err := op.performWithPublicKey(publicKey)
+		computed, err := op.performWithPublicKey(publicKey)
 		result.Output, result.Valid = computed.Output, computed.Valid
 		return nil, result, err
 	}
@@ -346,158 +360,18 @@ func (k *Keys) findAuthorisedVersion(view *fsm.View, caller local.Caller, op *Op
 	}
 
 	if op.Verb == fsm.Encrypt {
-		// If the host program was restored from a backup, the version may be about to be lost. New data
-		// must not be encrypted under it, so this may select an older version or fail.
+		// If the host program's Raft log was restored from a backup, view may still have versions that the
+		// log does not. They are about to be lost, so new data must not be encrypted under them. This call
+		// then selects an older version or fails.
 		if number, err = k.chooseEncryptionVersion(view, key, number); err != nil {
 			return nil, nil, err
 		}
 	}
-	if number == 0 {
+	if number == noVersion {
 		number = key.Newest
 	}
 	version, err := findVersionByNumber(view, key, number)
 	return key, version, err
-}
-
-// queueAndOperate performs op in this node's device and sets result.Output. For a hardware device, op
-// first waits in a queue that admits only as many operations as the device can perform at a time.
-func (k *Keys) queueAndOperate(ctx context.Context, auth *authorisedOp, op *Operation,
-	result *OperationResult) (err error) {
-	dev := k.device
-	if dev.IsHardware() {
-		// A turn is the operation's place in the queue. Take blocks until op may start, and End frees the
-		// place and lets the queue measure the device's speed.
-		var turn *balance.Ticket
-		if turn, err = dev.Queue().Acquire(ctx, auth.workFor(op.Verb, op.Input, k.node.ID())); err != nil {
-			return err
-		}
-		defer func() { turn.Release(k.classifyTurnEnd(ctx, err)) }()
-	}
-	return k.loadAndOperate(ctx, auth, op, result)
-}
-
-// queueAndOperateDetached is like [Keys.queueAndOperate], for an operation whose ctx is cancelled if
-// another device completes it first.
-//
-// A hardware device continues to work on an operation that it has started, cancelled or not. A started
-// operation therefore runs under a context that is detached from ctx, and keeps its place in the queue
-// until the device responds. This lets the queue detect that the device hangs, and that it has recovered.
-// Once ctx is done, the device has at most [forwardTimeout] more to respond.
-func (k *Keys) queueAndOperateDetached(ctx context.Context, auth *authorisedOp, op *Operation,
-	result *OperationResult) error {
-	if !k.device.IsHardware() {
-		return k.loadAndOperate(ctx, auth, op, result)
-	}
-	turn, err := k.device.Queue().Acquire(ctx, auth.workFor(op.Verb, op.Input, k.node.ID()))
-	if err != nil {
-		return err
-	}
-	turnEnd := balance.Failed // the turn yields no measurement, unless the device responds in time
-	defer func() { turn.Release(turnEnd) }()
-	if err := ctx.Err(); err != nil {
-		return err
-	}
-
-	detachedCtx, cancel := context.WithCancelCause(k.node.Context())
-	defer cancel(nil)
-	stop := context.AfterFunc(ctx, func() {
-		// ctx is done. Give the device some more time, and then cancel the operation. With the cause
-		// DeadlineExceeded, the cancellation counts as a failure of the device. A device that is
-		// generating a key is expected to be slow, so it gets a plain cancellation.
-		timedOut := wait.Sleep(detachedCtx, forwardTimeout)
-		if timedOut && !k.device.IsGenerating() {
-			cancel(context.DeadlineExceeded)
-		}
-		cancel(nil)
-	})
-	defer stop()
-
-	err = k.loadAndOperate(detachedCtx, auth, op, result)
-	if detachedCtx.Err() == nil {
-		turnEnd = k.classifyTurnEnd(detachedCtx, err)
-	}
-	return err
-}
-
-// loadAndOperate performs op in this node's device without queueing, and sets result.Output. It loads
-// the key into the device if necessary, and retries once if the loaded key turns out to be gone.
-func (k *Keys) loadAndOperate(ctx context.Context, auth *authorisedOp, op *Operation,
-	result *OperationResult) (err error) {
-	dev := k.device
-	if op.Verb == fsm.Random {
-		result.Output, err = k.randomFromLocalDevice(ctx, len(op.Input))
-		return err
-	}
-
-	for attempt := 0; ; attempt++ {
-		loaded, err := dev.Slots().AcquireKey(ctx, auth.key, auth.version, true /* mayEvict */)
-		if err != nil {
-			return err
-		}
-		result.Output, err = dev.PerformOperation(ctx, loaded, device.Operation{
-			Verb:           op.Verb,
-			Version:        auth.version,
-			Input:          op.Input,
-			AdditionalData: op.Additional,
-			Hash:           op.Hash,
-			Scheme:         op.Scheme,
-		})
-		invalidated := loaded.IsInvalidated() // the node has learnt meanwhile that the loaded key may be gone
-		dev.Slots().ReleaseKey(loaded)
-		if err == nil {
-			if op.Verb == fsm.Sign {
-				result.Output = signature.Normalise(auth.key.Type, result.Output)
-			}
-			return nil
-		}
-
-		if invalidated && attempt == 0 {
-			// For example, the device was erased during the operation. AcquireKey loads the key again,
-			// or reports what has happened to the device.
-			continue
-		}
-		if (errors.Is(err, hsm.ErrNoKey) || errors.Is(err, device.ErrWrongKey)) && attempt == 0 {
-			// Another program may have emptied the key's slot, or put a different key there.
-			dev.Slots().InvalidateKey(loaded)
-			continue
-		}
-		if canRetryOnOtherDevice(ctx, err) && !isDeviceLimitation(err) {
-			dev.RequestProbe() // the device itself may be faulty
-		}
-		return err
-	}
-}
-
-// classifyTurnEnd tells the device's queue whether the duration of an operation that ended with err
-// is a measurement of the device's speed ([balance.Succeeded]), only a lower bound ([balance.Cancelled]), or
-// meaningless ([balance.Failed]).
-func (k *Keys) classifyTurnEnd(ctx context.Context, err error) balance.Outcome {
-	switch {
-	case k.device.IsGenerating():
-		return balance.Failed // the generation of a key may have delayed the operation
-	case err == nil:
-		return balance.Succeeded
-	case ctx.Err() != nil:
-		return balance.Cancelled
-	}
-	return balance.Failed
-}
-
-// canRetryOnOtherDevice reports whether another device might succeed where one has failed with err.
-// That is not so if ctx is done, if the state is stale or refuses the operation, or if the input is
-// invalid. However, an input that is too large for one kind of device may suit another.
-func canRetryOnOtherDevice(ctx context.Context, err error) bool {
-	var stateErr *fsm.Error
-	if ctx.Err() != nil || errors.As(err, &stateErr) {
-		return false
-	}
-	// inputErrors has the errors by which a device rejects an input, by name.
-	for name, inputErr := range inputErrors {
-		if name != inputErrorTooLarge && errors.Is(err, inputErr) {
-			return false
-		}
-	}
-	return !errors.Is(err, local.ErrStale) && !errors.Is(err, local.ErrForbidden)
 }
 
 // Random returns count random bytes from a device. The request is routed, logged and audited like a
@@ -510,11 +384,10 @@ func (k *Keys) Random(ctx context.Context, caller local.Caller, count int) ([]by
 		return nil, err
 	}
 	result, err := k.authoriseAndRouteRandom(ctx, caller, count)
-	// The records have no forwarding member, no key name and no version.
 	if k.wasHandledLocally(result) {
-		k.OperationLog.Record(ctx, caller, nil, "", 0, fsm.Random, err)
+		k.OperationLog.Record(ctx, caller, nil /* forwardedBy */, noKeyName, noVersion, fsm.Random, err)
 	}
-	result, err = k.AuditResult(ctx, caller, nil, "", 0, fsm.Random, result, err)
+	result, err = k.AuditResult(ctx, caller, nil /* forwardedBy */, noKeyName, noVersion, fsm.Random, result, err)
 	return result.Output, err
 }
 
@@ -529,7 +402,7 @@ func (k *Keys) authoriseAndRouteRandom(ctx context.Context, caller local.Caller,
 		return result, err
 	}
 	err = k.node.DecideWithRecheck(ctx, view, func(view *fsm.View) error {
-		return k.node.Authorise(view, caller, fsm.Random, "" /* keyName */)
+		return k.node.Authorise(view, caller, fsm.Random, noKeyName)
 	})
 	if err != nil {
 		return result, err
@@ -537,18 +410,6 @@ func (k *Keys) authoriseAndRouteRandom(ctx context.Context, caller local.Caller,
 	result.Node = k.node.ID()
 	op := Operation{Verb: fsm.Random, Input: make([]byte, count)}
 	return k.routeWithStartupRetry(ctx, caller, &authorisedOp{view: view}, op, result)
-}
-
-// randomFromLocalDevice reads count random bytes from this node's device. It fails if the device
-// returns a different number.
-func (k *Keys) randomFromLocalDevice(ctx context.Context, count int) ([]byte, error) {
-	dev := k.device
-	out, err := dev.Random(ctx, count)
-	if err == nil && len(out) != count {
-		secret.Wipe(out)
-		return nil, fmt.Errorf("node: device %s gave %d random bytes of %d", dev.Serial(), len(out), count)
-	}
-	return out, err
 }
 
 // isHostBeforeLogStart reports whether caller is the host program, and that program has not yet started

@@ -54,12 +54,12 @@ func (k *Keys) newAuditRecord(ctx context.Context, caller local.Caller, forwarde
 	number uint64, verb fsm.Verbs, result ItemResult) local.AuditedOperation {
 	record := local.AuditedOperation{Caller: caller, Key: keyName, Verb: verb, Reason: approvalOptionsFrom(ctx).Reason}
 	switch {
-	case keyName == "":
+	case keyName == noKeyName:
 		// There is no name to validate or to add a version to.
 	case fsm.ValidateKeyName(keyName) != nil:
 		// The caller may have put a secret input into the wrong field, so do not record the text.
 		record.Key = "(not a name)"
-	case number != 0:
+	case number != noVersion:
 		record.Key = FormatVersionRef(keyName, uint32(number))
 	}
 	if forwardedBy != nil {
@@ -77,13 +77,14 @@ func (k *Keys) newAuditRecord(ctx context.Context, caller local.Caller, forwarde
 // RecordRefusal records that a request for a key operation was refused before the name of its key was
 // read, because the caller may not use keys at all.
 //
-// If caller.Kind is 0, the caller is unknown to the cluster. Its refusal is only counted in the
-// operation log and is not audited, because strangers must not be able to fill an audit sink.
+// If the caller is unknown to the cluster, the refusal is only counted in the operation log, the periodic
+// summary that goes to the node's logger. Unknown callers must not be able to fill an audit sink.
 func (k *Keys) RecordRefusal(ctx context.Context, caller local.Caller, verb fsm.Verbs, refusalErr error) {
-	// The records have no forwarding member, no key name and no version.
-	k.OperationLog.Record(ctx, caller, nil, "", 0, verb, refusalErr)
-	if caller.Kind != 0 && k.node.AuditErr() == nil {
+	k.OperationLog.Record(ctx, caller, nil /* forwardedBy */, noKeyName, noVersion, verb, refusalErr)
+	isKnownCaller := caller.Kind != 0
+	if isKnownCaller && k.node.AuditErr() == nil {
 		// An audit error changes nothing, since the request is refused anyway.
-		_, _ = k.AuditResult(ctx, caller, nil, "", 0, verb, OperationResult{}, refusalErr)
+		_, _ = k.AuditResult(
+			ctx, caller, nil /* forwardedBy */, noKeyName, noVersion, verb, OperationResult{}, refusalErr)
 	}
 }

@@ -50,9 +50,11 @@ type ItemResult struct {
 // item determines the key version for the others, which may run concurrently.
 //
 // An error means that the batch was rejected as a whole. Otherwise the results correspond to a
-// non-empty prefix of b.Items, which is shorter than b.Items if the batch stopped early. A result is
-// returned only after every required audit sink has accepted its record. If auditing fails, the last
-// result has the audit error, and the results that were not recorded are discarded.
+// non-empty prefix of b.Items, which is shorter than b.Items if the batch stopped early.
+//
+// A result is returned only after every required audit sink (a destination for audit records) has accepted
+// its record. If auditing fails, the last result has the audit error, and the results that were not
+// recorded are discarded.
 //
 // trace may be nil. If the batch continues after the first item, [RouteTrace.OnEstimate] is then called
 // with the expected duration of the rest.
@@ -87,7 +89,8 @@ func (k *Keys) PerformBatch(ctx context.Context, caller local.Caller, b Batch,
 	workers := run.performFirstItem(ctx, trace)
 	performed, audited := 1, 0 // numbers of items
 	for {
-		performed = run.performItems(ctx, performed, min(audited+chunkSize, len(b.Items)), workers)
+		chunkEnd := min(audited+chunkSize, len(b.Items))
+		performed = run.performItems(ctx, performed, chunkEnd, workers)
 		chunk := run.results[audited:performed]
 		k.logResults(ctx, caller, &b.Operation, number, chunk)
 		if err := k.auditOrWipeResults(ctx, caller, nil /* forwardedBy */, name, number, b.Verb, chunk); err != nil {
@@ -144,6 +147,13 @@ func (b *batchRun) performFirstItem(ctx context.Context, trace *RouteTrace) (wor
 	if trace != nil && trace.OnEstimate != nil {
 		trace.OnEstimate(remainingWork / time.Duration(parallelism))
 	}
+	return b.workerCount(parallelism, remainingWork)
+}
+
+// workerCount returns the number of goroutines for the items after the first, which would take about
+// remainingWork if they were performed one after another.
+func (b *batchRun) workerCount(parallelism int, remainingWork time.Duration) int {
+	k := b.keys
 	switch {
 	case k.device.IsHardware():
 		// Keep an item queued behind each one in progress, so that the devices are never idle.
@@ -165,8 +175,10 @@ func (b *batchRun) performItems(ctx context.Context, start, end, workers int) in
 	if start == end || b.stopped.Load() {
 		return start
 	}
-	return start + batch.Run(end-start, workers,
-		func(i int) bool { return b.performItem(ctx, start+i, nil /* trace */) })
+	attempted := batch.Run(end-start, workers, func(i int) bool {
+		return b.performItem(ctx, start+i, nil /* trace */)
+	})
+	return start + attempted
 }
 
 // performItem performs item i and stores its result. If the batch must not proceed to further items,
@@ -207,8 +219,11 @@ type batchAuthEntry struct {
 	checkedAt  time.Time // when the call started
 }
 
-// authoriseWithCache is like [Keys.authoriseOrUsePublicKey], and charges the caller's limits. If cache
-// is not nil and its entry is still valid, it reuses that entry and only validates and normalises op.
+// authoriseWithCache checks the caller's permissions and charges its rate limits. If op needs only the
+// public key, it is performed at once, and the returned *authorisedOp is nil.
+//
+// If cache is not nil and its entry is still valid, authoriseWithCache reuses that entry and only
+// validates and normalises op.
 func (k *Keys) authoriseWithCache(ctx context.Context, caller local.Caller, op *Operation, number uint64,
 	cache *batchAuthCache) (*authorisedOp, OperationResult, error) {
 	if cache == nil {
@@ -236,7 +251,7 @@ func (k *Keys) authoriseWithCache(ctx context.Context, caller local.Caller, op *
 	// them. Nor is anything cached for the host program. It may be authorised only by an exemption for
 	// the key that encrypts its Raft log (see [HostLogKeys]), and that exemption can lapse at any time.
 	if !limit.AppliesTo(auth.view, caller) && caller.Kind != local.CallerSelf {
-		cache.Store(&batchAuthEntry{*auth, result, start})
+		cache.Store(&batchAuthEntry{auth: *auth, baseResult: result, checkedAt: start})
 	}
 	return auth, result, nil
 }

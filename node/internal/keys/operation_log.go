@@ -46,7 +46,7 @@ type operationLogShard struct {
 
 // A summaryRow identifies one line of a summary. Operations with equal rows are counted together.
 type summaryRow struct {
-	// overflow marks the row that collects the operations for which the table had no room. Such a row
+	// overflow marks the row that collects the operations that did not fit in the table. Such a row
 	// has no other field set, apart from errorCode.
 	overflow    bool
 	callerKind  local.CallerKind
@@ -71,7 +71,7 @@ type summaryTable struct {
 	failureRows int // how many of the rows have an errorCode
 }
 
-// add adds delta to the count of row. If row is new and the table has no room for it, delta is added
+// add adds delta to the count of row. If row is new and the table is full, delta is added
 // to the overflow row for successes or to that for failures.
 func (t *summaryTable) add(row summaryRow, delta summaryCount) {
 	if t.rows == nil {
@@ -99,7 +99,7 @@ func (t *summaryTable) add(row summaryRow, delta summaryCount) {
 	t.rows[row] = total
 }
 
-// isFull reports whether the table has no room for another row of failed or of successful operations.
+// isFull reports whether the table has reached its limit for rows of failed or of successful operations.
 func (t *summaryTable) isFull(failed bool) bool {
 	if failed {
 		return t.failureRows >= maxFailureRows
@@ -128,6 +128,7 @@ func (l *operationLog) newRow(caller local.Caller, forwardedBy *fsm.Member, key 
 		version:     version,
 		verb:        verb,
 	}
+	// A member that forwards an operation of its own is already named as the caller.
 	if forwardedBy != nil && forwardedBy.Fingerprint != caller.Fingerprint {
 		row.forwardedBy = forwardedBy.Name
 	}
@@ -154,7 +155,7 @@ func (l *operationLog) add(ctx context.Context, row summaryRow, count int) {
 		}
 	}
 
-	delta := summaryCount{uint64(count), now, now}
+	delta := summaryCount{count: uint64(count), firstMillis: now, lastMillis: now}
 	shard := &l.shards[rand.Uint32N(operationLogShards)]
 	shard.mu.Lock()
 	closed := shard.closed
@@ -249,14 +250,13 @@ func (r summaryRow) logAttrs() []slog.Attr {
 	return append(attrs, slog.String("verb", r.verb.String()), slog.String("outcome", outcome))
 }
 
-// isFinalResponse reports whether this node should count an operation that another member forwarded to
-// it, given its response. It should if the response decides the outcome: a success, or a refusal that
-// another node would repeat. After any other error, the forwarding member may try another node, and the
-// operation would be counted twice.
+// isFinalResponse reports whether this node's response to a forwarded operation decides the outcome: it
+// is a success, or a refusal that any other node would repeat. Only then does this node count the
+// operation. After other errors the forwarding member may try another node, which would count it again.
 //
-// [errNotForwardable], which wraps [local.ErrForbidden], is an exception. It rejects a key that callers
-// must request from this node directly. The member may then try another node, but the attempt is counted
-// all the same. Otherwise a member that lies about its caller might leave no trace.
+// One refusal is counted although the member may try another node: [errNotForwardable], which matches
+// [local.ErrForbidden]. It means that this node accepts only direct requests for the key, because it cannot
+// verify the caller that a member names. A member that forges a caller might otherwise leave no trace.
 func isFinalResponse(resp ForwardResponse, err error) bool {
 	if resp.InputError != "" {
 		return resp.InputError != inputErrorTooLarge // another kind of device may accept a large input

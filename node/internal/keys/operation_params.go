@@ -109,9 +109,8 @@ func (op *Operation) involvesHash(key *fsm.Key) bool {
 // encoding with an uncompressed point. That is the form that approvers are shown and that every member
 // can parse. An invalid key is left as it is, for [validatePeerKey] or the device to reject.
 func (op *Operation) normalisePeerKey(key *fsm.Key) {
-	// The input has one of two forms, and each of the two steps leaves the other form alone. Standard
-	// converts a SubjectPublicKeyInfo. ParsePoint parses a bare point on the key's curve, which MarshalPoint
-	// then encodes uncompressed.
+	// The input is either a SubjectPublicKeyInfo (SPKI) or a bare point on the key's curve. Each of the two
+	// steps converts one form and leaves the other unchanged.
 	op.Input = publickey.NormaliseSPKI(op.Input)
 	if peer, err := publickey.ParsePoint(keytype.ByName(key.Type).Curve, op.Input); err == nil {
 		if point, err := keytype.MarshalPoint(peer); err == nil {
@@ -120,8 +119,9 @@ func (op *Operation) normalisePeerKey(key *fsm.Key) {
 	}
 }
 
-// validatePeerKey checks that the normalised public key of a peer is on the key's curve, if that is a
-// generic curve. A device that multiplied a point on a weaker curve would reveal part of its private key.
+// validatePeerKey checks that the normalised public key of a peer is on the key's curve. A device that
+// multiplied a point on a weaker curve would reveal part of its private key. The check applies only to
+// generic curves, which are those that the Go standard library does not implement.
 func validatePeerKey(keyType keytype.Type, peer []byte) error {
 	if !keyType.Generic {
 		return nil
@@ -141,10 +141,11 @@ func validatePeerKey(keyType keytype.Type, peer []byte) error {
 func (op *Operation) normaliseMAC(key *fsm.Key) error {
 	keyHash := keytype.ByName(key.Type).Hash // the hash of an HMAC key's type; 0 for an AES key
 	op.Hash = cmp.Or(op.Hash, keyHash)
+	isHMAC := keyHash != 0
 	switch {
-	case keyHash == 0 && (op.Hash != 0 || op.Scheme != ""):
+	case !isHMAC && (op.Hash != 0 || op.Scheme != ""):
 		return local.BadRequest("the mac of an AES key is its CMAC, which takes no hash and no scheme")
-	case keyHash != 0 && (!keytype.IsHMACHash(op.Hash) || op.Scheme != ""):
+	case isHMAC && (!keytype.IsHMACHash(op.Hash) || op.Scheme != ""):
 		return local.BadRequest("an HMAC key takes sha256, sha384 or sha512, and no scheme")
 	}
 	return nil
@@ -205,25 +206,22 @@ func (op *Operation) normaliseEncryption(key *fsm.Key) error {
 	return local.BadRequest("an RSA key encrypts with scheme oaep; it also decrypts pkcs1v15, without a hash or label")
 }
 
-// performWithPublicKey performs op if it needs no device, that is, if it verifies a signature or
-// encrypts to a public key. For any other operation, handled is false. op must have been normalised.
-// public is nil for a symmetric key. Verify never gets a nil key, because normalise rejects that case.
-func (op *Operation) performWithPublicKey(public crypto.PublicKey) (result OperationResult, handled bool, err error) {
+// performWithPublicKey performs an operation that needs no device: it verifies a signature, or encrypts
+// to a public key. It does nothing for any other operation. op must have been normalised.
+func (op *Operation) performWithPublicKey(public crypto.PublicKey) (result OperationResult, err error) {
 	switch {
 	case op.Verb == fsm.Verify:
 		result.Valid = signature.Verify(public, op.Input, op.Signature, op.Hash, op.Scheme == hsm.PSS)
-		return result, true, nil
 	case op.Verb == fsm.Encrypt && public != nil:
 		key, ok := public.(*rsa.PublicKey)
 		if !ok {
-			return result, true, local.BadRequest("only RSA public keys encrypt")
+			return result, local.BadRequest("only RSA public keys encrypt")
 		}
 		// This is the maximum message length of OAEP (RFC 8017, section 7.1.1).
 		if maxLen := key.Size() - 2*op.Hash.Size() - 2; len(op.Input) > maxLen {
-			return result, true, local.BadRequest("the key encrypts %d bytes at most, not %d", maxLen, len(op.Input))
+			return result, local.BadRequest("the key encrypts %d bytes at most, not %d", maxLen, len(op.Input))
 		}
 		result.Output, err = rsa.EncryptOAEP(op.Hash.New(), rand.Reader, key, op.Input, op.Additional)
-		return result, true, err
 	}
-	return result, false, nil
+	return result, err
 }

@@ -134,8 +134,8 @@ func findPermitCeremony(view *fsm.View, permit *fsm.Permit, reason string, now i
 		if c.Outcome != fsm.OutcomeDenied || request.Reason != reason {
 			continue
 		}
-		// Operator sets are numbered. Govern identifies the one under which the ceremony was opened.
-		if request.Govern.Number == cluster.Operators.Number {
+		operatorsAtOpening := request.Govern // each new set of operators has a new number
+		if operatorsAtOpening.Number == cluster.Operators.Number {
 			denied = c
 		}
 	}
@@ -165,13 +165,14 @@ func (k *Keys) openPermitCeremony(ctx context.Context, options ApprovalOptions, 
 	return err
 }
 
-// permitPendingError returns the error that tells the caller which ceremony the change is waiting for,
+// permitPendingError returns the error that reports which ceremony the change is waiting for,
 // and how many approvals it has so far.
 func permitPendingError(view *fsm.View, ceremony *fsm.Ceremony, permit *fsm.Permit, untilExpiry time.Duration) error {
 	cluster, _ := view.Cluster()
 	needed := cluster.Operators.Approvals
+	// Dual control is not always the reason: adding a client that fetches backups needs a permit regardless.
 	prefix := ""
-	if view.DualControl() { // a fetcher needs a permit even without that policy
+	if view.DualControl() {
 		prefix = "dual control: "
 	}
 	return &api.Error{

@@ -107,22 +107,8 @@ func (k *Keys) PlanPrivateImport(
 func (k *Keys) checkImportTerms(
 	ctx context.Context, view *fsm.View, caller local.Caller, terms *fsm.ImportTerms,
 ) error {
-	// Look for duplicates, first among the imported versions and then among the generated ones. Source is
-	// a hash that identifies a key. For a key pair, it is the public key's fingerprint. ImportedWith
-	// searches an index, and may also yield unrelated versions.
-	sources := map[dkek.Hash]bool{}
-	for _, key := range terms.Keys {
-		sources[key.Source] = true
-		for existing := range view.ImportedWith(key.Source[:]) {
-			if existing.Imported.Source == key.Source || dkek.Hash(existing.Material.Fingerprint()) == key.Source {
-				return duplicateKeyError(view, existing)
-			}
-		}
-	}
-	for existing := range view.GeneratedVersions() {
-		if sources[dkek.Hash(existing.Material.Fingerprint())] {
-			return duplicateKeyError(view, existing)
-		}
+	if err := checkNoDuplicateInTerms(view, terms); err != nil {
+		return err
 	}
 
 	// Check the version numbers. Each must be unused, and must not belong to a lost version: one that a
@@ -135,6 +121,28 @@ func (k *Keys) checkImportTerms(
 		}
 		if err := k.checkLostVersionConflict(ctx, view, plan, key.Source); err != nil {
 			return err
+		}
+	}
+	return nil
+}
+
+// checkNoDuplicateInTerms returns an error if a key in terms is recognisable as an imported or generated
+// version in view. A key is identified by the hash in its Source field. For a key pair, that hash is the
+// public key's fingerprint.
+func checkNoDuplicateInTerms(view *fsm.View, terms *fsm.ImportTerms) error {
+	sources := map[dkek.Hash]bool{}
+	for _, key := range terms.Keys {
+		sources[key.Source] = true
+		// ImportedWith searches an index, and may also yield unrelated versions.
+		for existing := range view.ImportedWith(key.Source[:]) {
+			if existing.Imported.Source == key.Source || dkek.Hash(existing.Material.Fingerprint()) == key.Source {
+				return duplicateKeyError(view, existing)
+			}
+		}
+	}
+	for existing := range view.GeneratedVersions() {
+		if sources[dkek.Hash(existing.Material.Fingerprint())] {
+			return duplicateKeyError(view, existing)
 		}
 	}
 	return nil
@@ -177,31 +185,8 @@ func (k *Keys) chooseImportRecipient(view *fsm.View, request PrivateImportReques
 		candidates = slices.DeleteFunc(candidates, func(m *fsm.Member) bool { return m.ID != request.Recipient })
 	}
 
-	// Report an unsupported key type only if it is certain. A member that has not reported its device yet
-	// might turn out to support the type.
-	maySupportType := func(m *fsm.Member) bool {
-		return m.Device == nil || slices.Contains(m.Device.Types, request.Type)
-	}
-	if !slices.ContainsFunc(local.SortedMembers(view), maySupportType) {
-		message := fmt.Sprintf("no device of this cluster reports that it holds keys of type %.40s", request.Type)
-		if keytype.ByName(request.Type).Generic {
-			message += ", for which software devices have no constant-time arithmetic: " + hints.CurveDevice
-		}
-		return nil, &fsm.Error{Code: fsm.WrongState, Message: message}
-	}
-	if len(candidates) == 0 && len(view.MembersWithFormerDKEK()) > 0 {
-		return nil, fmt.Errorf("%w, and no device that could import this key has the new one yet", device.ErrRekey)
-	}
-	if len(candidates) == 0 {
-		subject := "no node can"
-		if request.Recipient != (dkek.NodeID{}) {
-			subject = local.MemberName(view, request.Recipient) + " cannot"
-		}
-		return nil, &fsm.Error{
-			Code: fsm.WrongState,
-			Message: fmt.Sprintf("%s import a key of type %s: that takes a node that answers, "+
-				"with a device that has the DKEK and this type, and is no YubiHSM", subject, request.Type),
-		}
+	if err := checkRecipientAvailable(view, request, candidates); err != nil {
+		return nil, err
 	}
 
 	preference := func(m *fsm.Member) (score int) {
@@ -214,6 +199,39 @@ func (k *Keys) chooseImportRecipient(view *fsm.View, request PrivateImportReques
 		return score
 	}
 	return slices.MaxFunc(candidates, func(a, b *fsm.Member) int { return preference(a) - preference(b) }), nil
+}
+
+// checkRecipientAvailable returns an error with the most specific reason if no member can receive the
+// keys. candidates are the members that are ready and suit the request.
+func checkRecipientAvailable(view *fsm.View, request PrivateImportRequest, candidates []*fsm.Member) error {
+	// Report an unsupported key type only if it is certain. A member that has not reported its device yet
+	// might turn out to support the type.
+	maySupportType := func(m *fsm.Member) bool {
+		return m.Device == nil || slices.Contains(m.Device.Types, request.Type)
+	}
+	if !slices.ContainsFunc(local.SortedMembers(view), maySupportType) {
+		message := fmt.Sprintf("no device of this cluster reports that it holds keys of type %.40s", request.Type)
+		if keytype.ByName(request.Type).Generic { // a curve that the Go standard library does not implement
+			message += ", for which software devices have no constant-time arithmetic: " + hints.CurveDevice
+		}
+		return &fsm.Error{Code: fsm.WrongState, Message: message}
+	}
+	if len(candidates) > 0 {
+		return nil
+	}
+
+	if len(view.MembersWithFormerDKEK()) > 0 { // a rekey has not reached all devices yet
+		return fmt.Errorf("%w, and no device that could import this key has the new one yet", device.ErrRekey)
+	}
+	subject := "no node can"
+	if request.Recipient != (dkek.NodeID{}) {
+		subject = local.MemberName(view, request.Recipient) + " cannot"
+	}
+	return &fsm.Error{
+		Code: fsm.WrongState,
+		Message: fmt.Sprintf("%s import a key of type %s: that takes a node that answers, "+
+			"with a device that has the DKEK and this type, and is no YubiHSM", subject, request.Type),
+	}
 }
 
 // CheckImportApprovals verifies that an import ceremony has the approvals that the operator set and

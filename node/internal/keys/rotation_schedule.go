@@ -63,8 +63,7 @@ func (k *Keys) checkRotationSchedule(ctx context.Context, interval time.Duration
 // this node's turn. After a failure, the node leaves that key alone for the duration of one turn.
 func (k *Keys) startRotationScheduler() {
 	failedAt := map[fsm.KeyID]time.Time{}
-	// StartChangeLoop can also be triggered by a channel. With nil, it runs only at the interval.
-	k.node.StartChangeLoop(nil, rotationCheckInterval, func(ctx context.Context) {
+	k.node.StartChangeLoop(nil /* no trigger but the timer */, rotationCheckInterval, func(ctx context.Context) {
 		for id, t := range failedAt {
 			if time.Since(t) >= rotationTurnDuration {
 				delete(failedAt, id)
