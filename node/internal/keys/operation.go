@@ -131,7 +131,7 @@ func (k *Keys) performWithRotationRetry(ctx context.Context, caller local.Caller
 	if number != noVersion || !mayBeWrongVersion {
 		return result, err
 	}
-	rotated := k.wasRotated(ctx, op.Key, result.Version)
+	rotated := k.catchUpAndDetectRotation(ctx, op.Key, result.Version)
 	if !rotated {
 		return result, err
 	}
@@ -161,9 +161,9 @@ func (k *Keys) logResults(ctx context.Context, caller local.Caller, op *Operatio
 	}
 }
 
-// wasRotated catches up with the latest state, and reports whether the named key has a version newer
+// catchUpAndDetectRotation catches up with the latest state, and reports whether the named key has a version newer
 // than the given one. It returns false if version is 0 or no quorum confirms the state.
-func (k *Keys) wasRotated(ctx context.Context, name string, version uint64) bool {
+func (k *Keys) catchUpAndDetectRotation(ctx context.Context, name string, version uint64) bool {
 	if !k.node.HasQuorum() {
 		return false
 	}

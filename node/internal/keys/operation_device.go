@@ -33,7 +33,7 @@ func (k *Keys) queueAndOperate(ctx context.Context, auth *authorisedOp, op *Oper
 		if err != nil {
 			return err
 		}
-		defer func() { ticket.Release(k.classifyTurnEnd(ctx, err)) }()
+		defer func() { ticket.Release(k.queueOutcome(ctx, err)) }()
 	}
 	return k.loadAndOperate(ctx, auth, op, result)
 }
@@ -76,15 +76,15 @@ func (k *Keys) queueAndOperateDetached(ctx context.Context, auth *authorisedOp, 
 
 	err = k.loadAndOperate(detachedCtx, auth, op, result)
 	if detachedCtx.Err() == nil {
-		outcome = k.classifyTurnEnd(detachedCtx, err)
+		outcome = k.queueOutcome(detachedCtx, err)
 	}
 	return err
 }
 
-// classifyTurnEnd returns the outcome to report to the device's queue for an operation that returned err.
+// queueOutcome returns the outcome to report to the device's queue for an operation that returned err.
 // The operation's duration is a measurement of the device's speed ([balance.Succeeded]), only a lower
 // bound ([balance.Cancelled]), or meaningless ([balance.Failed]).
-func (k *Keys) classifyTurnEnd(ctx context.Context, err error) balance.Outcome {
+func (k *Keys) queueOutcome(ctx context.Context, err error) balance.Outcome {
 	switch {
 	case k.device.IsGenerating():
 		return balance.Failed // the generation of a key may have delayed the operation
