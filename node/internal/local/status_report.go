@@ -15,6 +15,8 @@ import (
 // Members poll each other for a [StatusReport], which has information that is not in the replicated
 // state, such as a member's health and its clock. [Node.RefreshReports] polls the members and
 // caches their reports. The other exported methods in this file make no network calls.
+//
+// A poll also detects a lagging member: one that responds, but is not receiving the log. See [Node.IsLagging].
 
 const (
 	// reportTTL is how long the result of a poll is reused before the member is polled again.
@@ -37,7 +39,8 @@ const (
 // cluster's command version shows that every member knows them. The comment of each such field names
 // the condition.
 //
-// A sealed member does not set RestoreProgress, or any field from BlockedCeremonies onwards.
+// A sealed member is one that cannot start work, typically because it is waiting for the secret that
+// decrypts its data on disk. It does not set RestoreProgress, or any field from BlockedCeremonies onwards.
 type StatusReport struct {
 	State        string `cbor:"1,keyasint"` // "open", "sealed" or "unready", as in api.Health
 	BuildVersion string `cbor:"2,keyasint"` // version of the member's binary
@@ -205,7 +208,7 @@ func (n *Node) pollMemberStatus(ctx context.Context, view *fsm.View, id dkek.Nod
 	start := time.Now() // by the monotonic clock, to measure the round trip
 	err := n.CallMember(ctx, id, statusReportMethod, struct{}{}, &report)
 	if err != nil && errors.Is(ctx.Err(), context.Canceled) {
-		return false // the caller gave up, which says nothing about the member
+		return false // the caller cancelled the poll, which reveals nothing about the member
 	}
 
 	// These are the two signs of lagging. They count only while this node has a quorum: otherwise the

@@ -63,15 +63,15 @@ func (n *Node) UpgradeCommandVersion(ctx context.Context, caller Caller) (uint64
 	// Each command raises the version by one.
 	for view.CommandVersion() < target {
 		next := view.CommandVersion() + 1
-		err := n.proposeVersionRaise(ctx, caller, next)
-		if errors.Is(err, fsm.WrongState) {
-			// The leader or another operator may have raised the version first. Bring the local
-			// state up to date, so that the check below can tell. If that fails, err is returned.
+		proposeErr := n.proposeVersionRaise(ctx, caller, next)
+		if errors.Is(proposeErr, fsm.WrongState) {
+			// The leader or another operator may have raised the version first, which counts as success.
+			// LatestView brings n.View up to date. If it fails, the check below uses the stale view.
 			_, _ = n.LatestView(ctx)
 		}
 		view = n.View()
-		if err != nil && view.CommandVersion() < next {
-			return 0, err
+		if proposeErr != nil && view.CommandVersion() < next {
+			return 0, proposeErr
 		}
 	}
 	return target, nil
@@ -95,18 +95,27 @@ func (n *Node) enabledVersion() uint64 { return max(fsm.MaxAutoUpgradeVersion, n
 // unreadable or from another cluster is ignored. At worst, operators then have to repeat an upgrade
 // after a restore.
 func (n *Node) loadEnabledVersion(m *Membership) {
-	var version uint64
-	content, err := n.Files().Read(enabledVersionFile)
-	if err == nil {
-		// The cluster ID is part of the format, so scanning fails if the file has another ID.
-		_, err = fmt.Sscanf(string(content), m.ID.String()+" %d\n", &version)
+	version, err := n.readEnabledVersionFile(m)
+	if errors.Is(err, fs.ErrNotExist) {
+		return
 	}
-	if err == nil {
-		n.savedVersion.Store(version)
-	} else if !errors.Is(err, fs.ErrNotExist) {
+	if err != nil {
 		n.Logger().Warn("the file with the enabled command version is ignored",
 			"file", enabledVersionFile, "reason", err)
+		return
 	}
+	n.savedVersion.Store(version)
+}
+
+// readEnabledVersionFile returns the version in [enabledVersionFile].
+func (n *Node) readEnabledVersionFile(m *Membership) (version uint64, err error) {
+	content, err := n.Files().Read(enabledVersionFile)
+	if err != nil {
+		return 0, err
+	}
+	// The cluster ID, m.ID, is part of the format, so scanning fails if the file is from another cluster.
+	_, err = fmt.Sscanf(string(content), m.ID.String()+" %d\n", &version)
+	return version, err
 }
 
 // saveEnabledVersion writes the active command version to [enabledVersionFile], if it is higher
