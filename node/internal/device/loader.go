@@ -19,6 +19,9 @@ const (
 	// failedLoadRetryDelay is how long the loader waits before it retries a version that failed.
 	failedLoadRetryDelay = time.Minute
 
+	// rescanDelay is how long the loader waits after the device has failed or changed, or could not be scanned.
+	rescanDelay = time.Second
+
 	// storageRetryDelay is how long all loading pauses after a failure of the device's storage.
 	storageRetryDelay = 2 * time.Second
 
@@ -26,7 +29,7 @@ const (
 	// It is long because each attempt wears out a card.
 	fullRetryDelay = time.Hour
 
-	// maxRoomMadeFor limits the size of loader.roomMadeFor.
+	// maxEvictionGrants limits the size of loader.evictionGranted.
 	maxRoomMadeFor = 10_000
 
 	// maxReportedRefusals limits how many versions the node reports to other nodes as refused by its
@@ -41,9 +44,22 @@ const (
 // updates the backlog and works through it in order of priority. The loader remembers failed loads and a
 // full device, so that it does not retry in every run.
 //
-// The backlog has one queue for each class, which is a combination of a key type and a state. The state
-// says what a version is waiting for. For example, backlogNeedsCopies marks a new version that too few
-// devices of the cluster hold. Only for such a version does the loader evict other keys.
+// A device has a limited number of slots for keys. The [SlotTable] caches their contents, which it reads
+// by a scan (a listing) of the device. To evict a key is to delete it from its slot. It can be loaded
+// again later, because the cluster stores the wrapped key.
+//
+// The backlog has one queue for each class, which is a combination of a key type and one of these states:
+//
+//   - backlogNeedsCopies: the version is new, and too few devices of the cluster hold it. Only for such a
+//     version does the loader evict other keys.
+//   - backlogUnproven: it is already in the device, and only has to be proven.
+//   - backlogNormal: it is loaded if it fits.
+//   - backlogDeferred: likewise, but it first waits for the end of a burst of key creations.
+//   - backlogCommitting: this node is still creating it in the device, so it must not be loaded.
+//   - backlogAttempted: the current run has tried it, so it waits for the next run.
+//   - backlogFailed: its load failed recently.
+//   - backlogClash: it conflicts with a key in the device, as two keys with the same object number do in
+//     a YubiHSM.
 //
 // A loader is used by a single goroutine.
 type loader struct {
@@ -51,27 +67,27 @@ type loader struct {
 	startedAt time.Time // the backlog sorts failed versions by their time of failure relative to this
 
 	backlog         backlog
-	inputs          backlogInputs    // the backlog is rebuilt when any of these values changes
+	inputs          backlogInputs    // values such as the device's KCV; a change causes a rebuild of the backlog
 	capabilities    hsm.Capabilities // of the device when the backlog was last rebuilt
 	lastFullCompare time.Time        // when the backlog was last rebuilt
 	deferral        loadDeferral     // delays loads during a burst of key creations
 	running         bool             // whether loadBacklog is running
 
-	// failed holds the last failure of each version that could not be loaded. A lack of room is recorded
-	// in the field full instead.
+	// failed holds the last failure of each version that could not be loaded. A full device is recorded
+	// in fullFor instead.
 	failed map[fsm.VersionRef]failedLoad
 
-	// roomMadeFor holds the versions that were successfully loaded with permission to evict. They do not
-	// get that permission again, or else a small device would keep evicting new keys for one another. See
-	// recordRoomMade for its size limit.
+	// evictionGranted holds the versions that were successfully loaded with permission to evict. They do
+	// not get that permission again, or else a small device would keep evicting new keys for one another.
+	// See recordEvictionGrant for its size limit.
 	roomMadeFor map[fsm.VersionRef]bool
 
-	// full holds the key types that did not fit into the device, or anyKeyType if nothing fits.
+	// fullFor holds the key types that did not fit into the device, or anyKeyType if nothing fits.
 	full map[hsm.KeyType]fullObservation
 
-	// wasFull is true if full had entries when this run began. It keeps the progress report from showing
-	// room merely because those entries have expired. It is reset when loadBacklog returns, and when
-	// the backlog is rebuilt.
+	// wasFull is true if fullFor had entries when this run began. It prevents the progress report from
+	// showing free capacity merely because those entries have expired. It is reset when loadBacklog
+	// returns, and when the backlog is rebuilt.
 	wasFull bool
 
 	storageFailedAt time.Time // last failure of the device's storage; zero after a successful load
@@ -109,11 +125,11 @@ type fullObservation struct {
 	at time.Time
 
 	// changeSeq is the value of the slot table's change counter for which the observation holds. Any
-	// later change may have made room.
+	// later change may have freed capacity.
 	changeSeq uint64
 }
 
-// anyKeyType is the key in loader.full for a device in which not even a small key fits, typically
+// anyKeyType is the key in loader.fullFor for a device in which not even a small key fits, typically
 // because it has no free slot.
 const anyKeyType hsm.KeyType = ""
 
@@ -121,7 +137,7 @@ const anyKeyType hsm.KeyType = ""
 type LoadProgress struct {
 	Total  int // versions that are not destroyed, except those that this node is still creating
 	Done   int // versions that are loaded and proven
-	Failed int // versions that failed to load and will be retried; for a lack of room or a conflict, see Room
+	Failed int // versions that failed to load and will be retried; for a full device or a conflict, see Room
 
 	// Unable counts the versions that the device cannot hold, because it does not support their key
 	// type or blob format, or because they have no blob under its DKEK. Other devices serve them.
@@ -131,8 +147,8 @@ type LoadProgress struct {
 	At   time.Time // when the figures were computed; zero if they have not been yet
 }
 
-// reconcile performs one run of the loader: it loads the missing versions while there is room, and
-// deletes spare copies of keys. It returns the delay until the next run, or 0 for the default.
+// reconcile performs one run of the loader: it loads the missing versions that fit, and deletes
+// second copies of keys (spares). It returns the delay until the next run, or 0 for the default.
 func (l *loader) reconcile(ctx context.Context) (time.Duration, error) {
 	d := l.device
 	if err := d.CheckUsable(); err != nil {
@@ -141,7 +157,7 @@ func (l *loader) reconcile(ctx context.Context) (time.Duration, error) {
 		return 0, nil // the reconciler is woken when the device becomes usable
 	}
 	if err := d.slots.ScanIfNeeded(ctx); err != nil {
-		return time.Second, err
+		return rescanDelay, err
 	}
 	// A node recognises its keys in the device by a tag, but some cards overwrite the tag. Identify such
 	// symmetric keys by a MAC first, so that they are not loaded a second time.
@@ -198,8 +214,8 @@ func (l *loader) loadBacklog(ctx context.Context, view *fsm.View) (time.Duration
 			return 0, err
 		}
 
-		// The LRU clock advances whenever a key is acquired. If it advances by more than this load
-		// accounts for, the device is also serving key operations.
+		// lruClock is a counter that advances whenever a key is acquired, so a successful load adds one.
+		// If it advances further, the device is also serving key operations.
 		expectedClock := d.slots.lruClock.Load()
 		err := l.loadVersion(ctx, view, ref, class)
 		if err == nil {
@@ -211,9 +227,9 @@ func (l *loader) loadBacklog(ctx context.Context, view *fsm.View) (time.Duration
 			l.storageFailedAt = time.Now()
 			return storageRetryDelay, nil // other versions would fail too
 		}
-		// Stop if the device has failed or changed. It must be usable and be listed again first.
+		// Stop if the device has failed or changed. Loading resumes once it is usable and has been scanned.
 		if d.CheckUsable() != nil || !d.slots.isValid() {
-			return time.Second, nil
+			return rescanDelay, nil
 		}
 		view = l.updateBacklog()
 		l.publishProgress(view)
@@ -255,22 +271,46 @@ func (l *loader) loadVersion(ctx context.Context, view *fsm.View, ref fsm.Versio
 	mayEvict := class.state == backlogNeedsCopies && l.needsCopiesUrgently(view, key, version)
 	seqBefore := slots.currentChangeSeq()
 	loaded, err := slots.AcquireKey(ctx, key, version, mayEvict)
-
-	var destroyedErr *fsm.Error // returned if the version was destroyed during the load
-	noRoom := errors.Is(err, errDeviceFull) || errors.Is(err, hsm.ErrFull)
-	switch {
-	case err == nil:
-		slots.ReleaseKey(loaded)
+	if err != nil {
+		l.handleLoadError(ctx, ref, key.Type, seqBefore, err)
+	} else {
+		slots.ReleaseKey(loaded) // the key stays in the device
 		l.retryStorageFailures(view)
 		if mayEvict {
 			l.recordRoomMade(ref)
 		}
+	}
+	if !mayEvict {
+		l.carryFullObservations(seqBefore, slots.currentChangeSeq())
+	}
+
+	// This run must not select the version again. A version that did not fit can stay in its queue,
+	// provided that nextToLoad skips that queue while the device is full.
+	didNotFit := errors.Is(err, errDeviceFull) || errors.Is(err, hsm.ErrFull)
+	skippedWhileFull := class.state != backlogNeedsCopies && class.state != backlogUnproven
+	if didNotFit && skippedWhileFull {
+		return err
+	}
+	// Mark any other version as attempted. reconcileVersion then removes it from the backlog if it is
+	// loaded, or queues it for a retry if it has failed.
+	l.backlog.put(ref, backlogClass{backlogAttempted, key.Type}, 0 /* sortKey */)
+	l.reconcileVersion(view, version, false /* mayDefer */)
+	return err
+}
+
+// handleLoadError records what the error of a load shows about the device or about the version ref.
+// seqBefore is the value of the slot table's change counter before the load.
+func (l *loader) handleLoadError(
+	ctx context.Context, ref fsm.VersionRef, keyType hsm.KeyType, seqBefore uint64, err error,
+) {
+	var destroyedErr *fsm.Error
+	switch {
 	case errors.Is(err, errDeviceFull):
-		// There is no room for any key, typically because no slot is free.
-		l.full[anyKeyType] = fullObservation{time.Now(), seqBefore}
-	case noRoom:
+		// No key of any type fits, typically because no slot is free.
+		l.full[anyKeyType] = fullObservation{at: time.Now(), changeSeq: seqBefore}
+	case errors.Is(err, hsm.ErrFull):
 		// The device is out of memory, but a smaller type of key may still fit.
-		l.full[key.Type] = fullObservation{time.Now(), seqBefore}
+		l.full[keyType] = fullObservation{at: time.Now(), changeSeq: seqBefore}
 	case isClashError(err):
 		// The device cannot hold this key together with one of its other keys. If the loader evicted that
 		// other key, it would load the two alternately for ever. The eviction is therefore left to an
@@ -278,7 +318,9 @@ func (l *loader) loadVersion(ctx context.Context, view *fsm.View, ref fsm.Versio
 		l.recordFailure(ref, failedLoad{at: time.Now(), clash: true})
 	case errors.Is(err, errProvisioning), errors.Is(err, ErrDeviceBlank):
 		// The version will be loaded when the device has a DKEK again.
-	case ctx.Err() == nil && !errors.As(err, &destroyedErr):
+	case ctx.Err() != nil, errors.As(err, &destroyedErr):
+		// The load was cancelled, or the version was destroyed during the load.
+	default:
 		l.node.Logger().Warn("upkeep: a key was not restored", "key", ref.Key, "version", ref.N, "reason", err)
 		l.recordFailure(ref, failedLoad{
 			at:             time.Now(),
@@ -286,20 +328,6 @@ func (l *loader) loadVersion(ctx context.Context, view *fsm.View, ref fsm.Versio
 			refused:        IsKeyRejected(err),
 		})
 	}
-	if !mayEvict {
-		l.carryFullObservations(seqBefore, slots.currentChangeSeq())
-	}
-
-	// This run must not pick the version again. If it did not fit, nextToLoad normally skips it until
-	// there is room, so it can keep its place. However, nextToLoad does not check for room in the states
-	// backlogNeedsCopies and backlogUnproven. In those states, and after any other outcome, the version
-	// is marked as attempted. reconcileVersion then removes it from the backlog if it is loaded, or
-	// queues it for a retry if it has failed.
-	if !noRoom || class.state == backlogNeedsCopies || class.state == backlogUnproven {
-		l.backlog.put(ref, backlogClass{backlogAttempted, key.Type}, 0 /* sortKey */)
-		l.reconcileVersion(view, version, false /* mayDefer */)
-	}
-	return err
 }
 
 // nextRunDelay returns the time until a waiting version may be ready to load, within the limits of
@@ -337,7 +365,7 @@ func (l *loader) isFullFor(keyType hsm.KeyType) bool {
 
 // carryFullObservations keeps the observations of a full device valid across a load that evicted
 // nothing. Such a load advances the slot table's change counter from seqBefore to seqAfter, which
-// would expire the observations, although it has made no room.
+// would expire the observations, although it has freed no capacity.
 func (l *loader) carryFullObservations(seqBefore, seqAfter uint64) {
 	for keyType, f := range l.full {
 		if f.changeSeq == seqBefore {
@@ -366,8 +394,8 @@ func (l *loader) publishProgress(view *fsm.View) {
 	l.progressEraseCount.Store(l.inputs.eraseCount) // lets readers detect an erasure since these figures
 }
 
-// recordRoomMade adds ref to l.roomMadeFor. If that set is full, it is simply cleared first. This does
-// little harm, because a version may evict keys only within newKeyEvictionWindow of its creation.
+// recordEvictionGrant adds ref to l.evictionGranted. If that set is at its limit, it is cleared first. This
+// does little harm, because a version may evict keys only within newKeyEvictionWindow of its creation.
 func (l *loader) recordRoomMade(ref fsm.VersionRef) {
 	if len(l.roomMadeFor) >= maxRoomMadeFor {
 		clear(l.roomMadeFor)

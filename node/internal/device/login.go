@@ -15,6 +15,9 @@ import (
 // that is configured in the device's URI (pin-source), but an operator can also enter it. A device
 // blocks its PIN after a few wrong tries, so each PIN that the device has to check is sent through
 // [RejectedPINs.SendIfSafe].
+//
+// The seal secret is the secret under which the node encrypts sensitive data on its disk. A device's PIN
+// can be derived from that secret, in which case an operator cannot choose another PIN.
 
 var (
 	// ErrPINRejected indicates that a PIN was not sent because it counts as wrong: the device has
@@ -118,6 +121,13 @@ func (d *Device) fetchPIN(ctx context.Context) (*hsm.Secret, error) {
 	return readPIN(ctx, d.token.PIN, "PIN")
 }
 
+// replaceEnteredPIN stores pin for later logins, and wipes the PIN that was stored before, if any. It
+// takes ownership of pin. If pin is nil, later logins use the configured source.
+func (d *Device) replaceEnteredPIN(pin *hsm.Secret) {
+	previous := d.enteredPIN.Swap(pin)
+	previous.Wipe()
+}
+
 // sendPINAndProbe calls send, which sends pin to the device, if [RejectedPINs.SendIfSafe] allows it. If
 // send succeeds, sendPINAndProbe calls onSuccess. Both callbacks run with d.loginLock held. action names
 // the operation in errors.
@@ -143,13 +153,13 @@ func (d *Device) sendPINAndProbe(
 // EnterPIN logs in with a PIN that an operator has entered. On success, it retains a copy in memory,
 // which later logins use instead of the configured source.
 func (d *Device) EnterPIN(ctx context.Context, pin *hsm.Secret) error {
-	return d.sendPINAndProbe(ctx, "enter PIN", UserPINKind, pin,
-		func() error { return d.token.Login(ctx, pin) },
-		func() error {
-			d.enteredPIN.Swap(pin.Clone()).Wipe()
-			d.RequestProbe()
-			return nil
-		})
+	send := func() error { return d.token.Login(ctx, pin) }
+	onSuccess := func() error {
+		d.replaceEnteredPIN(pin.Clone())
+		d.RequestProbe()
+		return nil
+	}
+	return d.sendPINAndProbe(ctx, "enter PIN", UserPINKind, pin, send, onSuccess)
 }
 
 // ChangePIN changes the user PIN. It fails with [ErrPINDerived] if the PIN is derived from the seal
@@ -158,9 +168,9 @@ func (d *Device) ChangePIN(ctx context.Context, oldPIN, newPIN *hsm.Secret) erro
 	if d.token.PINDerived {
 		return operr.Wrap(ErrPINDerived, "change PIN")
 	}
-	return d.sendPINAndProbe(ctx, "change PIN", UserPINKind, oldPIN,
-		func() error { return d.token.ChangePIN(ctx, oldPIN, newPIN) },
-		func() error { return d.recordPINChange(ctx, newPIN, oldPIN) })
+	send := func() error { return d.token.ChangePIN(ctx, oldPIN, newPIN) }
+	onSuccess := func() error { return d.recordPINChange(ctx, newPIN, oldPIN) }
+	return d.sendPINAndProbe(ctx, "change PIN", UserPINKind, oldPIN, send, onSuccess)
 }
 
 // UnblockPIN uses the SO-PIN to set a new user PIN. If soPIN is nil, it uses the SO-PIN that was
@@ -187,21 +197,21 @@ func (d *Device) UnblockPIN(ctx context.Context, soPIN, newPIN *hsm.Secret) erro
 		defer soPIN.Wipe()
 	}
 
-	return d.sendPINAndProbe(ctx, action, SOPINKind, soPIN,
-		func() error {
-			err := d.token.UnblockPIN(ctx, soPIN, newPIN)
-			d.recordSOPINResult(err)
-			return err
-		},
-		func() error {
-			err := d.recordPINChange(ctx, newPIN, nil /* oldPIN is unknown */)
-			if useConfiguredPIN {
-				// Discard the copy that recordPINChange retained. It would override the source, whose
-				// PIN can change, for example when the seal secret is replaced.
-				d.enteredPIN.Swap(nil).Wipe()
-			}
-			return err
-		})
+	send := func() error {
+		err := d.token.UnblockPIN(ctx, soPIN, newPIN)
+		d.recordSOPINResult(err)
+		return err
+	}
+	onSuccess := func() error {
+		err := d.recordPINChange(ctx, newPIN, nil /* oldPIN is unknown */)
+		if useConfiguredPIN {
+			// Discard the copy that recordPINChange retained. It would override the source, whose
+			// PIN can change, for example when the seal secret is replaced.
+			d.replaceEnteredPIN(nil)
+		}
+		return err
+	}
+	return d.sendPINAndProbe(ctx, action, SOPINKind, soPIN, send, onSuccess)
 }
 
 // readConfiguredPIN returns the PIN from the configured source, even if another PIN was entered.
@@ -233,16 +243,13 @@ func (d *Device) querySerial(ctx context.Context) string {
 // may still return the old PIN. Without the record, the node would send that PIN after its next restart,
 // and lose a try.
 func (d *Device) recordPINChange(ctx context.Context, newPIN, oldPIN *hsm.Secret) error {
-	d.enteredPIN.Swap(newPIN.Clone()).Wipe()
+	d.replaceEnteredPIN(newPIN.Clone())
 	d.RequestProbe()
 
 	serial := d.querySerial(ctx)
 	err := d.rejectedPINs.clearUserPINs(serial)
 	if oldPIN != nil && !oldPIN.Equal(newPIN) {
-		attempt, recordErr := d.rejectedPINs.newAttempt(UserPINKind, serial, oldPIN)
-		if recordErr == nil {
-			recordErr = d.rejectedPINs.recordRejected(attempt)
-		}
+		recordErr := d.rejectedPINs.recordReplacedUserPIN(serial, oldPIN)
 		err = errors.Join(err, recordErr)
 	}
 	if err != nil {

@@ -55,7 +55,7 @@ func (l LostVersion) KeyName() (string, bool) {
 }
 
 // LostVersions returns the lost versions in the device, in no particular order. It reads only the table,
-// so the caller must first fill the table with [SlotTable.ScanIfNeeded].
+// which caches the device's contents, so the caller must first call [SlotTable.ScanIfNeeded].
 func (s *SlotTable) LostVersions(view *fsm.View) (versions []LostVersion) {
 	// The candidates are the objects that the table could not attribute to a key.
 	var candidates []hsm.Object

@@ -22,6 +22,13 @@ import (
 //   - It classifies the X.509 certificates that other programs have stored with keys in a card. Such
 //     a certificate can be an only copy even if its key is not.
 //   - It reports the names of the device's only copies to the cluster.
+//
+// A device stores each object in a numbered slot, and a key's certificate has a slot number of its own. The
+// [SlotTable] caches the contents of the slots, which it reads by a scan (a listing) of the device.
+
+// noCertificateAtRisk is the result of classifyCertificate if there is no certificate to protect. No
+// slot has this state.
+const noCertificateAtRisk slotState = 0
 
 // classifyCertificate describes and classifies the certificate that is stored with a key object. version
 // is the cluster's version of that key, or nil. The result reuses the states that the [SlotTable] has for
@@ -30,16 +37,16 @@ import (
 //   - slotQuarantined, if the cluster does not have the certificate, which is thus an only copy.
 //   - slotForeignCopy, if the cluster has a renewal of it. Operators are shown such a certificate
 //     before the device is erased, but it does not block the erasure.
-//   - 0, if there is nothing to protect: the key has no certificate, or the cluster has the same one.
-//     The state is also 0 if version is nil or destroyed, because the key object itself is then
-//     quarantined or about to be deleted.
+//   - noCertificateAtRisk, if the key has no certificate, or the cluster has the same one. This is also
+//     the result if version is nil or destroyed, because the key object itself is then quarantined or
+//     about to be deleted.
 func classifyCertificate(view *fsm.View, key hsm.Object, version *fsm.Version) (QuarantinedObject, slotState) {
 	if key.Certificate == nil || version == nil || !version.State.Live() {
-		return QuarantinedObject{}, 0
+		return QuarantinedObject{}, noCertificateAtRisk
 	}
 	stored, hasStored := view.Certificate(version.Key, version.N)
 	if hasStored && bytes.Equal(stored.Leaf, key.Certificate.DER) {
-		return QuarantinedObject{}, 0
+		return QuarantinedObject{}, noCertificateAtRisk
 	}
 
 	cert := QuarantinedObject{Slot: key.Certificate.Slot, Type: "certificate", Label: text.SanitiseLabel(key.Label)}
@@ -65,11 +72,11 @@ func isRenewalOf(nextDER, previousDER []byte) bool {
 }
 
 // certificateLocked applies classifyCertificate to the key in keySlot, as it was when the device was last
-// scanned (listed into the table). The caller must hold s.mu.
+// scanned. The caller must hold s.mu.
 func (s *SlotTable) certificateLocked(keySlot hsm.Slot) (QuarantinedObject, slotState) {
 	key, ok := s.certifiedKeys[keySlot]
 	if !ok || s.isEmptyLocked(keySlot) {
-		return QuarantinedObject{}, 0
+		return QuarantinedObject{}, noCertificateAtRisk
 	}
 	view := s.device.node.View()
 	ref := s.contentLocked(keySlot).ref
@@ -87,7 +94,7 @@ func (s *SlotTable) certificateAt(slot hsm.Slot) (QuarantinedObject, slotState) 
 			return s.certificateLocked(key.Slot)
 		}
 	}
-	return QuarantinedObject{}, 0
+	return QuarantinedObject{}, noCertificateAtRisk
 }
 
 // recordCertificatesLocked records which keys in a listing of the device have a certificate,
@@ -140,8 +147,8 @@ func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error
 		d.slots.reclassifyAll(r.node.View())
 	}
 
-	// Exclude probes while reading. If a probe noticed a new device in between, the objects of one
-	// device could be reported under the serial number of the other.
+	// A probe is the periodic query that updates d.health. Block probes while reading: if one detected a
+	// new device in between, the objects of one device could be reported under the other's serial number.
 	if err := d.probeLock.Acquire(ctx); err != nil {
 		return 0, err
 	}
@@ -162,9 +169,10 @@ func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error
 	if !ok || self.Device == nil {
 		return 0, nil
 	}
-	// Compute the names that a new report would carry if nothing else about the device had changed. The
-	// last report therefore serves as both the next and the previous one.
-	if reported := self.Device; reported.OnlyCopies == d.onlyCopiesFor(view, reported, reported) {
+	// Compute the names that a new report would carry if nothing else about the device had changed.
+	lastReport := self.Device
+	namesToReport := d.onlyCopiesFor(view, lastReport /* next */, lastReport /* previous */)
+	if namesToReport == lastReport.OnlyCopies {
 		return 0, nil
 	}
 	return 0, d.ReportIfChanged(ctx)
@@ -201,9 +209,10 @@ func (s *SlotTable) hasUnexaminedSymmetricKey() bool {
 // locked since the start. The previous value is then retained, provided that it refers to the same device
 // and DKEK.
 func (d *Device) onlyCopiesFor(view *fsm.View, next, previous *fsm.Device) string {
-	// A report must not carry the field until the cluster's command version allows it. The DeviceKeep
-	// command only serves to name that version, since both were introduced together.
-	if view.CommandVersion() < fsm.MinCommandVersion(fsm.KindDeviceKeep) {
+	// The field was introduced in the same command version as the DeviceKeep command. A report must not
+	// carry it until that version is active.
+	onlyCopiesSince := fsm.MinCommandVersion(fsm.KindDeviceKeep)
+	if view.CommandVersion() < onlyCopiesSince {
 		return ""
 	}
 	if list := d.onlyCopiesList.Load(); list != nil && list.serial == next.Serial && list.kcv == next.KCV {

@@ -24,6 +24,10 @@ import (
 // Besides the request ID, a tag records the cluster's incarnation and the node's Raft index at the time
 // when the object was created. They show whether a restore may have removed the object's key from the
 // state.
+//
+// The [SlotTable] caches what each slot of the device holds, and classifies the objects by comparing
+// them with the state. To delete an object, the node first claims its slot in the table, which excludes
+// other operations. It then releases the slot as empty or, if the deletion failed, as unknown.
 
 // A taggedSlot identifies an orphan or a duplicate. A duplicate is left over when a request is retried,
 // and the object of another attempt becomes the key.
@@ -40,7 +44,7 @@ const reasonNewerThanLog = "the state is older than this object: the cluster or 
 //
 // An Abort applies only to an object of the current incarnation. An older object may have become a key
 // that a restore then removed from the state. If the request was repeated after the restore and aborted,
-// that Abort says nothing about the older object.
+// that Abort does not cover the older object.
 func isAborted(view *fsm.View, tag ObjectTag) bool {
 	_, aborted := view.Aborted(tag.request)
 	return aborted && tag.Incarnation == view.Incarnation()
@@ -48,6 +52,7 @@ func isAborted(view *fsm.View, tag ObjectTag) bool {
 
 // sweepOrphans is the reconciler task that cleans up after failed key creations. It aborts the
 // requests of orphans, and deletes duplicates and the objects of aborted requests.
+// The returned duration is always 0, which selects the default interval until the next run.
 func (r *Reconciler) sweepOrphans(ctx context.Context) (time.Duration, error) {
 	d := r.device
 	if d.CheckUsable() != nil {
@@ -78,7 +83,7 @@ func (r *Reconciler) sweepOrphans(ctx context.Context) (time.Duration, error) {
 // awaitOrphanSweep waits briefly for sweepOrphans to resolve the remaining orphans and duplicates.
 // Until then, each may look like the only copy of a key, and so prevent the device from being erased.
 func (d *Device) awaitOrphanSweep(ctx context.Context) {
-	// The task may first have to sit out a pause of up to maxTaskDelay.
+	// The reconciler pauses for up to maxTaskDelay between two runs of a task.
 	ctx, cancel := context.WithTimeout(ctx, 2*maxTaskDelay)
 	defer cancel()
 	isPending := func() bool {
@@ -245,15 +250,9 @@ func (d *Device) deleteByRequests(
 		if _, ok := matchRequest(view, object, requests, requestBySlot); !ok {
 			continue
 		}
-		if !d.slots.claimForDeletion(object.Slot, listSeq) {
-			continue
+		if err := d.claimAndDelete(ctx, object.Slot, listSeq); err != nil {
+			errs = append(errs, err)
 		}
-		if err := d.deleteObject(ctx, object.Slot); err != nil {
-			d.slots.releaseUnknown(object.Slot)
-			errs = append(errs, fmt.Errorf("node: delete the object in slot %d: %w", object.Slot, err))
-			continue
-		}
-		d.slots.ReleaseEmpty(object.Slot)
 	}
 
 	// Make the deletions durable before checking what is left. A blank device has nothing to sync.
@@ -272,14 +271,30 @@ func (d *Device) deleteByRequests(
 	return remaining, errors.Join(errs...)
 }
 
+// claimAndDelete deletes the object in slot. It returns nil without deleting anything if the slot cannot
+// be claimed; see [SlotTable.claimForDeletion], which also describes listSeq.
+func (d *Device) claimAndDelete(ctx context.Context, slot hsm.Slot, listSeq uint64) error {
+	claimed := d.slots.claimForDeletion(slot, listSeq)
+	if !claimed {
+		return nil
+	}
+	if err := d.deleteObject(ctx, slot); err != nil {
+		d.slots.releaseUnknown(slot)
+		return fmt.Errorf("node: delete the object in slot %d: %w", slot, err)
+	}
+	d.slots.ReleaseEmpty(slot)
+	return nil
+}
+
 // matchRequest reports whether an object belongs to one of the given requests, and to which. The object's
 // tag names the request. An object without a tag is looked up in requestBySlot.
 //
 // A repeated request can have created several objects, so the request alone is not enough:
 //
-//   - If the request has a key version, an object with a different public key does not match. Neither does
-//     one that predates the version, which also covers symmetric keys.
-//   - If it has none, an object from another incarnation does not match (see isAborted).
+//   - If the request has a key version, an object with a different public key does not match.
+//   - Neither does an object from an incarnation before the one that generated the version. This rule
+//     also covers symmetric keys, which have no public key to compare.
+//   - If the request has no version, an object from another incarnation does not match (see isAborted).
 func matchRequest(
 	view *fsm.View, object hsm.Object, requests map[fsm.RequestID]bool, requestBySlot map[hsm.Slot]fsm.RequestID,
 ) (request fsm.RequestID, ok bool) {

@@ -13,13 +13,13 @@ import (
 
 // After a cluster is restored from a backup, its devices can hold keys that were created after the backup
 // and that the replicated state therefore does not know. Such keys are quarantined, and may exist nowhere
-// else. Members report them to each other, so that the cluster can tell when the removal of a device
+// else. Members report them to each other, so that the cluster can detect when the removal of a device
 // would lose the last copy.
 //
 // A node tags each object that it creates with the ID of the request ([ObjectTag]). A key is missing from
 // the state if the state has no version for that request, or has one with a different key.
 
-// errContentUnknown is returned if the node cannot tell yet which keys are quarantined.
+// errContentUnknown is returned if the node cannot yet determine which keys are quarantined.
 var errContentUnknown = errors.New("node: the content of the device is not known")
 
 // QuarantinedKeys returns the quarantined keys that a node created, but that are missing from the
@@ -27,40 +27,46 @@ var errContentUnknown = errors.New("node: the content of the device is not known
 // are not included, and a device without a complete DKEK counts as empty. It returns an error if it
 // cannot determine the contents of the device.
 //
-// If inspect is false, it only reads the [SlotTable], the node's cached record of the device's contents.
-// That is cheap. If inspect is true, it first refreshes the table by a scan of the device, if the table
-// is out of date. The table cannot be filled from a device whose DKEK is unknown to the cluster, so the
-// objects of such a device are listed and examined directly.
-func (d *Device) QuarantinedKeys(ctx context.Context, inspect bool) (q safety.Quarantine, err error) {
+// It reads the [SlotTable], the node's cached record of the device's contents, which is cheap. If
+// mayQueryDevice is true and the table is out of date, it first refreshes the table by a scan of the device.
+func (d *Device) QuarantinedKeys(ctx context.Context, mayQueryDevice bool) (safety.Quarantine, error) {
 	if d.node.StateMayBeIncomplete() {
 		// The node is still catching up, so committed keys could appear to be missing.
-		return q, errContentUnknown
+		return safety.Quarantine{}, errContentUnknown
 	}
 	view := d.node.View()
 	if health := d.Health(); health != nil && errors.Is(health.Err, ErrDeviceBlank) {
-		return q, nil
+		return safety.Quarantine{}, nil
 	}
-	if !inspect {
+	if !mayQueryDevice {
 		return d.slots.quarantinedKeys(view)
 	}
 
 	if scanErr := d.slots.ScanIfNeeded(ctx); errors.Is(scanErr, ErrForeignDKEK) {
-		objects, err := d.listObjects(ctx)
-		for _, object := range objects {
-			tag, tagged := parseTag(object.Tag)
-			if !tagged {
-				continue
-			}
-			version, committed := view.VersionByRequest(tag.request)
-			if !committed || d.isOtherKey(ctx, view, object, tag, version) {
-				addQuarantined(&q, view, tag, object)
-			}
-		}
-		return q, err
+		// A device whose DKEK is unknown to the cluster cannot be scanned into the table.
+		return d.listQuarantinedKeys(ctx, view)
 	}
 	// Any other failure of the scan matters only if it leaves the table invalid. quarantinedKeys then
 	// returns errContentUnknown.
 	return d.slots.quarantinedKeys(view)
+}
+
+// listQuarantinedKeys implements [Device.QuarantinedKeys] without the table, by listing and examining the
+// device's objects. If the listing fails, it returns the error along with any keys that were listed.
+func (d *Device) listQuarantinedKeys(ctx context.Context, view *fsm.View) (safety.Quarantine, error) {
+	var quarantine safety.Quarantine
+	objects, listErr := d.listObjects(ctx)
+	for _, object := range objects {
+		tag, tagged := parseTag(object.Tag)
+		if !tagged {
+			continue
+		}
+		version, committed := view.VersionByRequest(tag.request)
+		if !committed || d.isOtherKey(ctx, view, object, tag, version) {
+			addQuarantined(&quarantine, view, tag, object)
+		}
+	}
+	return quarantine, listErr
 }
 
 // quarantinedKeys implements [Device.QuarantinedKeys] from the table, without querying the device.
@@ -78,9 +84,10 @@ func (s *SlotTable) quarantinedKeys(view *fsm.View) (q safety.Quarantine, _ erro
 		}
 		// The object may have been quarantined provisionally, because the state had no version for its
 		// request yet. If the version has appeared since, the object is most likely its key, and is left
-		// out. A zero ref shows that the table has not yet compared the two.
+		// out until the table has compared the two. Until then, content.ref is zero.
 		_, committed := view.VersionByRequest(content.Tag.request)
-		awaitsComparison := committed && content.provisional && content.ref == (fsm.VersionRef{})
+		compared := content.ref != (fsm.VersionRef{})
+		awaitsComparison := committed && content.provisional && !compared
 		if !awaitsComparison {
 			addQuarantined(&q, view, content.Tag, content.Object)
 		}

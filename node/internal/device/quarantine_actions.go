@@ -18,7 +18,11 @@ import (
 // operator can do with it: delete it, or wrap it so that the cluster can adopt (import) it as a key.
 //
 // The node normally finds these objects by a scan, which lists the device and records the content of each
-// slot in the [SlotTable].
+// slot in the [SlotTable]. To work on an object, the node claims its slot in the table, which excludes
+// other operations. When it releases the slot, it records what the slot now holds.
+//
+// Another program may have stored an X.509 certificate with a key. The certificate has a slot number of
+// its own, and can be quarantined even if the key is not (see classifyCertificate).
 
 // reasonForeign is the reason shown for a quarantined object that has no valid [ObjectTag], the mark
 // that a node puts on the objects it creates.
@@ -37,22 +41,25 @@ func notQuarantinedError(slot hsm.Slot) error {
 func (d *Device) findOnlyCopies(
 	ctx context.Context, view *fsm.View, objects []hsm.Object,
 ) (onlyCopies []QuarantinedObject) {
-	// untaggedVersions holds, by slot, the version that has the same key as an object without a tag.
+	// A node recognises its keys by their tags. An object without a tag can still be a copy of one of the
+	// cluster's key versions. untaggedVersions maps the slot of each such object to that version.
 	untaggedVersions := d.matchListedObjects(ctx, view, objects)
 	for _, object := range objects {
-		// A certificate can be an only copy even if its key has a backup.
+		tag, tagged := parseTag(object.Tag)
+
+		// First the certificate, which can be an only copy even if its key has a backup.
 		version := untaggedVersions[object.Slot]
-		if tag, tagged := parseTag(object.Tag); tagged && object.Certificate != nil {
+		if tagged && object.Certificate != nil {
 			version, _ = view.VersionByRequest(tag.request)
 		}
 		if cert, state := classifyCertificate(view, object, version); state == slotQuarantined {
 			onlyCopies = append(onlyCopies, cert)
 		}
 
+		// Then the object itself.
 		if d.isSafeToErase(ctx, view, object, untaggedVersions[object.Slot]) {
 			continue
 		}
-		tag, tagged := parseTag(object.Tag)
 		reason := "the cluster has no backup of it"
 		if match := untaggedVersions[object.Slot]; match != nil {
 			// The cluster knows this key, yet it is not safe to erase. That means that the cluster has
@@ -137,11 +144,10 @@ func (d *Device) DeleteQuarantined(ctx context.Context, slot hsm.Slot) error {
 	}
 	defer d.reconciler.WakeUp() // to report to the cluster that the object is gone
 
-	// certificateAt finds a certificate by its own slot or by the slot of its key. certState is zero if
-	// there is no certificate, or none that needs protection. It is slotQuarantined if the cluster has
-	// neither the certificate nor a renewal of it.
+	// certificateAt finds a certificate by its own slot or by the slot of its key. certState is
+	// slotQuarantined if the cluster has neither the certificate nor a renewal of it.
 	cert, certState := d.slots.certificateAt(slot)
-	if certState != 0 && cert.Slot == slot {
+	if certState != noCertificateAtRisk && cert.Slot == slot {
 		// A key's certificate has no entry in the slot table, so there is nothing to claim.
 		if err := d.deleteObject(ctx, slot); err != nil {
 			return operr.Wrap(err, "delete the certificate in slot %d", slot)
@@ -154,7 +160,7 @@ func (d *Device) DeleteQuarantined(ctx context.Context, slot hsm.Slot) error {
 			slot, cert.Label, cert.Slot, cert.Why)}
 	}
 
-	if _, err := d.slots.claimQuarantined(slot, true); err != nil { // a foreign copy is allowed
+	if _, err := d.slots.claimQuarantined(slot, true /* allowForeignCopy */); err != nil {
 		return err
 	}
 	if err := d.deleteObject(ctx, slot); err != nil {
@@ -171,7 +177,7 @@ func (d *Device) WrapQuarantined(ctx context.Context, slot hsm.Slot) (object hsm
 	if err := d.slots.ScanIfNeeded(ctx); err != nil {
 		return object, nil, err
 	}
-	if cert, certState := d.slots.certificateAt(slot); certState != 0 && cert.Slot == slot {
+	if cert, certState := d.slots.certificateAt(slot); certState != noCertificateAtRisk && cert.Slot == slot {
 		return object, nil, local.BadRequest("slot %d is a certificate: use nodectl key certificate set", slot)
 	}
 	objects, err := d.listObjects(ctx)
@@ -184,12 +190,13 @@ func (d *Device) WrapQuarantined(ctx context.Context, slot hsm.Slot) (object hsm
 	}
 
 	// Without the claim, the slot could be emptied and reused for another key before it is wrapped.
-	content, err := d.slots.claimQuarantined(slot, false) // a foreign copy is not allowed
+	content, err := d.slots.claimQuarantined(slot, false /* allowForeignCopy */)
 	if err != nil {
 		return object, nil, err
 	}
 	blob, err = withLogin(ctx, d, func(device hsm.Device) ([]byte, error) {
-		return device.Wrap(ctx, slot, "") // in the device's default format
+		const defaultBlobKind = "" // the device chooses the format
+		return device.Wrap(ctx, slot, defaultBlobKind)
 	})
 	d.slots.releaseWithContent(slot, content)
 	return objects[i], blob, err

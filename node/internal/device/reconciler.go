@@ -90,10 +90,12 @@ func newReconciler(d *Device) *Reconciler {
 
 // Start starts the background tasks, which run until the node stops.
 //
-// rules holds the node's own copies of the approval rules, which the task "destroy" consults. s can
-// query the holders of the DKEK's shares, which the task "former blobs" does before it drops blobs.
-func (r *Reconciler) Start(m *local.Membership, rules *approval.PinnedRules, s *survey.Collector) {
-	r.membership, r.rules, r.survey = m, rules, s
+// rules holds the node's own copies of the approval rules, which the task "destroy" consults. collector
+// queries the holders of the DKEK's shares, which the task "former blobs" requires before it drops blobs.
+func (r *Reconciler) Start(membership *local.Membership, rules *approval.PinnedRules, collector *survey.Collector) {
+	r.membership = membership
+	r.rules = rules
+	r.survey = collector
 
 	// Load the keys that the device is missing, and delete spares.
 	r.startTask("reconcile", r.loader.reconcile, r.wakeLoader,

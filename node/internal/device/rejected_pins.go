@@ -26,6 +26,9 @@ const (
 	// generous, since a card blocks a PIN after at most 15 consecutive wrong tries, and unblocking
 	// the user PIN clears its attempts.
 	maxPINAttempts = 64
+
+	// triesNotReported stands for the number of remaining tries if the device does not report it.
+	triesNotReported = -1
 )
 
 // PINKind distinguishes the user PIN from the SO-PIN (security officer's PIN).
@@ -44,9 +47,10 @@ const (
 // [RejectedPINs.SendIfSafe] therefore records each attempt on disk before it sends the PIN, and
 // removes the record once it is clear that the device did not reject the PIN.
 //
-// PINs are stored as HMACs, so that someone who steals the disk but lacks the node's seal secret
-// cannot test guesses against them. The HMAC key is random and is stored in the same file, sealed
-// under the seal secret. The HMACs therefore remain valid when the seal secret is replaced.
+// PINs are stored as HMACs, so that someone who steals the disk cannot test guesses against them without
+// the node's seal secret, the secret under which the node encrypts (seals) sensitive data on disk. The
+// HMAC key is random and is stored, sealed, in the same file. The HMACs therefore remain valid when the
+// seal secret is replaced.
 type RejectedPINs struct {
 	node *local.Node
 
@@ -82,8 +86,8 @@ type pinAttempt struct {
 	// because the process crashed before the device responded.
 	Rejected bool `json:"rejected"`
 
-	// TriesLeft is the number of tries that remained before the attempt, or -1 if the device does not
-	// report it. It is meaningful only if Rejected is false.
+	// TriesLeft is the number of tries that remained before the attempt, or triesNotReported. It is
+	// meaningful only if Rejected is false.
 	TriesLeft int `json:"left"`
 
 	// lastPINCorrect is true if the device reported, before the attempt, that it had seen no wrong PIN
@@ -168,7 +172,8 @@ func (r *RejectedPINs) SendIfSafe(
 	case errors.As(err, &wrongPINErr):
 		saveErr := r.recordRejected(attempt)
 		return errors.Join(err, saveErr)
-	case err == nil || errors.As(err, &hsmErr): // the PIN was accepted, or the call failed and cost no try
+	case err == nil || errors.As(err, &hsmErr):
+		// The PIN was accepted, or cost no try: an hsm.Error guarantees that the call had no effect.
 		saveErr := r.removeAttempt(attempt)
 		return errors.Join(err, saveErr)
 	}
@@ -227,11 +232,11 @@ func (r *RejectedPINs) checkMaySend(
 }
 
 // readPINTries returns the values for [pinAttempt.TriesLeft] and [pinAttempt.lastPINCorrect]. If the
-// device does not provide them, it returns -1 and false.
+// device does not provide them, it returns triesNotReported and false.
 func readPINTries(ctx context.Context, device hsm.Device, kind PINKind) (triesLeft int, lastPINCorrect bool) {
 	tries, err := device.Tries(ctx)
 	if err != nil {
-		return -1, false
+		return triesNotReported, false
 	}
 	if kind == SOPINKind {
 		return tries.SO, tries.SORight
@@ -291,17 +296,23 @@ func (r *RejectedPINs) recordPending(attempt pinAttempt) error {
 		}
 	}
 	r.mu.Unlock()
-	return r.putOrRemove(attempt, false /* remove */)
+	return r.putAttempt(attempt)
 }
 
 // recordRejected records the attempt's PIN as rejected.
 func (r *RejectedPINs) recordRejected(attempt pinAttempt) error {
 	attempt.Rejected = true
-	return r.putOrRemove(attempt, false /* remove */)
+	return r.putAttempt(attempt)
 }
 
-// removeAttempt removes the record of the attempt's PIN, if there is one.
-func (r *RejectedPINs) removeAttempt(attempt pinAttempt) error { return r.putOrRemove(attempt, true) }
+// recordReplacedUserPIN records oldPIN, the previous user PIN of the given device, as rejected.
+func (r *RejectedPINs) recordReplacedUserPIN(serial string, oldPIN *hsm.Secret) error {
+	attempt, err := r.newAttempt(UserPINKind, serial, oldPIN)
+	if err != nil {
+		return err
+	}
+	return r.recordRejected(attempt)
+}
 
 // ClearUserPIN removes any record of pin as a user PIN of the given device. Call it after setting
 // the device's PIN to pin, which makes an earlier rejection obsolete.
@@ -328,19 +339,28 @@ func (r *RejectedPINs) clearUserPINs(serial string) error {
 	return r.saveLocked()
 }
 
-// putOrRemove removes any earlier attempt with the same PIN and, unless remove is true, appends
-// attempt. It then saves the file.
-func (r *RejectedPINs) putOrRemove(attempt pinAttempt, remove bool) error {
+// putAttempt records attempt in place of any earlier attempt with the same PIN, and saves the file.
+func (r *RejectedPINs) putAttempt(attempt pinAttempt) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.loadLocked(); err != nil {
 		return err
 	}
 	r.attempts = slices.DeleteFunc(r.attempts, attempt.samePIN)
-	if !remove {
-		r.attempts = append(r.attempts, attempt)
-		r.attempts = r.attempts[max(0, len(r.attempts)-maxPINAttempts):]
+	r.attempts = append(r.attempts, attempt)
+	excess := max(0, len(r.attempts)-maxPINAttempts)
+	r.attempts = r.attempts[excess:]
+	return r.saveLocked()
+}
+
+// removeAttempt removes the record of the attempt's PIN, if there is one, and saves the file.
+func (r *RejectedPINs) removeAttempt(attempt pinAttempt) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if err := r.loadLocked(); err != nil {
+		return err
 	}
+	r.attempts = slices.DeleteFunc(r.attempts, attempt.samePIN)
 	return r.saveLocked()
 }
 
@@ -357,21 +377,12 @@ func (r *RejectedPINs) saveLocked() error {
 	return r.node.Files().Write(rejectedPINsFile, append(content, '\n'))
 }
 
-// loadLocked reads the file, unless it has already been read. A missing file means that there are
-// no attempts.
+// loadLocked reads the file, unless it has already been read.
 func (r *RejectedPINs) loadLocked() error {
 	if r.loaded {
 		return nil
 	}
-	content, err := r.node.Files().Read(rejectedPINsFile)
-	if errors.Is(err, fs.ErrNotExist) {
-		r.loaded = true
-		return nil
-	}
-	if err == nil {
-		err = r.decodeLocked(content)
-	}
-	if err != nil {
+	if err := r.readFileLocked(); err != nil {
 		return fmt.Errorf(
 			"node: the file %q cannot be read (%w): it says which PINs the device has rejected, so no PIN is sent; "+
 				"put a copy of the file back, or make sure that the PIN's source has the right PIN and remove the file",
@@ -381,9 +392,16 @@ func (r *RejectedPINs) loadLocked() error {
 	return nil
 }
 
-// decodeLocked sets the HMAC key and the attempts from the content of the file. On failure, it leaves
-// r unchanged.
-func (r *RejectedPINs) decodeLocked(content []byte) error {
+// readFileLocked sets the HMAC key and the attempts from the file. A missing file means that there are
+// no attempts. On failure, it leaves r unchanged.
+func (r *RejectedPINs) readFileLocked() error {
+	content, err := r.node.Files().Read(rejectedPINsFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
 	record, err := parseRejectedPINs(content)
 	if err != nil {
 		return err

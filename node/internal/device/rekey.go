@@ -21,6 +21,9 @@ import (
 // The rekey includes a rewrap, which gives every live (not destroyed) version a blob under the current
 // DKEK and then checks that blob. The version retains its previous blob for a while, as
 // [fsm.Version.Former]. [fsm.View.RewrapDue] reports whether a rewrap is outstanding.
+//
+// The node learns which DKEK its device has from a probe, a periodic query of the device whose result is
+// cached in Device.health.
 
 // ErrRekey is returned if the device cannot create or load a key because a rekey is in progress.
 var ErrRekey = errors.New("node: the DKEK is being replaced")
@@ -64,7 +67,7 @@ func (d *Device) blobFor(key *fsm.Key, version *fsm.Version) ([]byte, error) {
 
 // isEvictable reports whether a version can be evicted from the device without the risk of losing it.
 //
-// That is in doubt only while a rewrap is due. For example, after the restore of a backup that
+// There is a risk only while a rewrap is due. For example, after the restore of a backup that
 // predates the rewrap, a device with the current DKEK holds keys that have no blob under that DKEK.
 // The device may then have their last usable copy.
 func (d *Device) isEvictable(ref fsm.VersionRef) bool {
@@ -72,17 +75,19 @@ func (d *Device) isEvictable(ref fsm.VersionRef) bool {
 	if !view.RewrapDue() {
 		return true
 	}
-	v, ok := view.Version(ref.Key, ref.N)
-	if !ok || !v.State.Live() {
+	version, ok := view.Version(ref.Key, ref.N)
+	if !ok || !version.State.Live() {
 		return true
 	}
-	if v.BlobUnder(d.kcv()) == nil {
+	if version.BlobUnder(d.kcv()) == nil {
 		return false
 	}
-	// The version has a blob under the device's DKEK. If that is the former DKEK, the blob can be relied
-	// on. If it is the current DKEK and the version also has a former blob, then the blob comes from a
-	// rewrap, and may not have been checked yet.
-	return d.HasFormerDKEK(view) || v.Former == nil
+	if d.HasFormerDKEK(view) {
+		return true // the blob under the former DKEK predates the rewrap, and can be relied on
+	}
+	// A blob that the outstanding rewrap produced may not have been checked yet.
+	wasRewrapped := version.Former != nil
+	return !wasRewrapped
 }
 
 // CanRekeyInPlace reports whether the device has the former DKEK and can switch to the current one
@@ -99,9 +104,8 @@ func (d *Device) CanRekeyInPlace(ctx context.Context) bool {
 // ChangeDKEK replaces the device's DKEK with next. The keys in the device remain usable throughout.
 // The caller must have checked [Device.CanRekeyInPlace].
 func (d *Device) ChangeDKEK(ctx context.Context, next *hsm.Secret) error {
-	// A probe (the periodic query of the device) compares the DKEK's check value with the one in d.health.
-	// If they differ, it assumes a different device and invalidates the slot table. So block probes until
-	// d.health has the new check value.
+	// If a probe reads a check value other than the one in d.health, it assumes a different device and
+	// invalidates the cached record of the device's keys. So block probes until d.health is updated.
 	if err := d.probeLock.Acquire(ctx); err != nil {
 		return err
 	}
@@ -117,12 +121,15 @@ func (d *Device) ChangeDKEK(ctx context.Context, next *hsm.Secret) error {
 	_, err := withLogin(ctx, d, func(hsm.Device) (struct{}, error) {
 		return struct{}{}, d.rawDevice.(hsm.DKEKChanger).ChangeDKEK(ctx, next)
 	})
-	if health := d.health.Load(); err == nil && health != nil {
+	if err != nil {
+		return err
+	}
+	if health := d.health.Load(); health != nil {
 		updated := *health
 		updated.DKEK.KCV = hsm.KCV(dkek.KCVOf(next))
 		d.health.Store(&updated)
 	}
-	return err
+	return nil
 }
 
 // unwrapVersion unwraps a version into a slot, using the blob that matches the device's DKEK.
@@ -133,7 +140,7 @@ func (d *Device) unwrapVersion(
 	defer d.dkekChangeMu.RUnlock()
 	blob, err := d.blobFor(key, version)
 	if err != nil {
-		// An hsm.Error tells the caller that the slot was not modified.
+		// An hsm.Error guarantees to the caller that the slot was not modified.
 		return hsm.Object{}, &hsm.Error{Op: "unwrap", Device: d.Serial(), Err: err}
 	}
 	return withLogin(ctx, d, func(device hsm.Device) (hsm.Object, error) {
@@ -168,17 +175,22 @@ func (d *Device) CheckDKEKErasable(ctx context.Context, info hsm.Info) error {
 		return &approval.AbortError{Detail: fmt.Sprintf(
 			"device %s keeps its DKEK until the keys are rewrapped: nodectl dkek rekey", info.Serial)}
 	case kcv == former.KCV && !d.CanRekeyInPlace(ctx):
-		// This device must be erased to change its DKEK. Keys that no other device serves are then
-		// unavailable until it is provisioned again. Outage describes those keys, or is empty.
-		//
-		// Such an outage can become a deadlock if the cluster is Hosted, which means that it uses a host
-		// program's replicated log instead of its own. Provisioning needs that log, and the host program
-		// may need one of the unavailable keys to run the log. The check also applies if the device is
-		// only to be wiped.
-		facts := survey.ReportedFacts(d.node, view)
-		if outage := facts.DescribeOutage(d.node.ID()); facts.Hosted && outage != "" {
-			return &approval.AbortError{Detail: outage + ": " + facts.OutageRemedy()}
-		}
+		// This device must be erased to change its DKEK. The check also applies if it is only to be wiped.
+		return d.checkNoHostedOutage(view)
+	}
+	return nil
+}
+
+// checkNoHostedOutage returns an [approval.AbortError] if erasing the device could deadlock a hosted
+// cluster, which is one that uses a host program's replicated log instead of its own.
+//
+// Erasure causes an outage of the keys that no other device serves, until the device is provisioned again.
+// Provisioning needs the log, but the host program may need one of those keys to run the log.
+func (d *Device) checkNoHostedOutage(view *fsm.View) error {
+	facts := survey.ReportedFacts(d.node, view)
+	outage := facts.DescribeOutage(d.node.ID()) // empty if there would be no outage
+	if facts.Hosted && outage != "" {
+		return &approval.AbortError{Detail: outage + ": " + facts.OutageRemedy()}
 	}
 	return nil
 }
@@ -197,8 +209,10 @@ func (d *Device) CheckCanReprovision(ctx context.Context) error {
 	}
 	pinErr := d.CheckInitPINs(ctx)
 	eraseErr := d.CheckSafeToErase(ctx)
-	if _, isRefusal := errors.AsType[*approval.AbortError](eraseErr); pinErr != nil && !isRefusal {
-		return pinErr // a failure to list the objects probably has the same cause
+	_, erasureRefused := errors.AsType[*approval.AbortError](eraseErr)
+	if pinErr != nil && !erasureRefused {
+		// eraseErr is nil, or is a failure of the check itself, which probably has the same cause as pinErr.
+		return pinErr
 	}
 	return errors.Join(pinErr, eraseErr)
 }

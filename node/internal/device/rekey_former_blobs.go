@@ -32,19 +32,18 @@ func (r *Reconciler) proposeDropFormerBlobs(ctx context.Context) (time.Duration,
 		if !view.MayDropFormer() || view.RekeyCounts().FormerBlobs == 0 {
 			return 0, nil
 		}
-		// Reported summarises what the members last reported, without querying them. Its field Present
-		// describes the current DKEK, which is Usable if a threshold of its shares is available.
+		// ReportedFacts summarises what the members last reported, without querying them. The current
+		// DKEK is Usable if a threshold of its shares is available.
 		if !r.membership.Log.IsLeader() || !survey.ReportedFacts(r.node, view).Current.Usable() {
 			return reconcileRetryDelay, nil
 		}
-		for ceremony := range view.OpenCeremonies() {
-			if ceremony.Kind == fsm.CeremonyProvision && ceremony.Approved != 0 { // Approved is a log index, or 0
-				return 0, nil
-			}
+		if isApprovedProvisionOpen(view) {
+			return 0, nil
 		}
 		if !sharesVerified {
-			// The reports can be a day old. Verified has the holders read their shares again now.
-			if !r.survey.CollectVerifiedFacts(ctx, view).Current.Usable() {
+			// The reports can be a day old, so have the holders read their shares again now.
+			verified := r.survey.CollectVerifiedFacts(ctx, view)
+			if !verified.Current.Usable() {
 				return reconcileRetryDelay, nil
 			}
 			sharesVerified = true
@@ -73,4 +72,15 @@ func (r *Reconciler) proposeDropFormerBlobs(ctx context.Context) (time.Duration,
 			return time.Second, err
 		}
 	}
+}
+
+// isApprovedProvisionOpen reports whether any provision ceremony is approved and still open.
+func isApprovedProvisionOpen(view *fsm.View) bool {
+	for ceremony := range view.OpenCeremonies() {
+		approved := ceremony.Approved != 0 // Approved is the log index of the approval
+		if ceremony.Kind == fsm.CeremonyProvision && approved {
+			return true
+		}
+	}
+	return false
 }

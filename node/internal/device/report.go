@@ -17,6 +17,8 @@ import (
 // A probe queries the state of the device, and its result is a [Health]. This file presents that result
 // to two audiences. The cluster receives it as an [fsm.Device], which is stored in the node's row of the
 // replicated member table. An operator receives it as a [Status].
+//
+// Both include a weakness: a text, possibly empty, on why the device protects keys less well than it could.
 
 // These are the device states that are reported in addition to the values of [hsm.State].
 const (
@@ -57,7 +59,7 @@ func (h *Health) state(view *fsm.View) string {
 	return string(h.Info.State)
 }
 
-// failedToLogIn reports whether a problem with the PIN kept the probe from reading the DKEK status.
+// failedToLogIn reports whether a problem with the PIN prevented the probe from reading the DKEK status.
 func (h *Health) failedToLogIn() bool {
 	// h.DKEK is zero if it was not read.
 	return IsPINError(h.Err) && !h.Info.LoggedIn && h.DKEK.Shares == 0
@@ -148,15 +150,20 @@ func (d *Device) ReportIfChanged(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if report := d.pendingReport(h, view); report != nil {
-		_, err = d.node.ProposeAsSelf(ctx, report)
+	report := d.pendingReport(h, view)
+	if report == nil {
+		return nil
 	}
+	_, err = d.node.ProposeAsSelf(ctx, report)
 	return err
 }
 
 // pendingReport returns the command that brings the node's row in view up to date, or nil if the row
-// is up to date or does not exist. Besides the device, the report covers the highest command version
-// that the node supports (ReadsTo), its settings, and any weakness in the storage of its seal secret (SealKept).
+// is up to date or does not exist. Besides the device, the report has these fields:
+//
+//   - ReadsTo is the highest command version that the node supports.
+//   - SealKept is any weakness in the storage of the seal secret, which encrypts the node's secrets on disk.
+//   - Settings is nil unless the node's settings have changed and the command version supports the field.
 func (d *Device) pendingReport(h *Health, view *fsm.View) *fsm.MemberReport {
 	self, ok := view.Member(d.node.ID())
 	if !ok {
@@ -198,8 +205,8 @@ func (d *Device) ProbeStatus(ctx context.Context) (Status, error) {
 	// The order matters: if stateIncomplete is false, a view that is read afterwards is complete.
 	stateIncomplete := d.node.StateMayBeIncomplete()
 	view := d.node.View()
-	// The slot table is filled by a scan, which matches the device's objects to the cluster's keys. Match
-	// them again, because view may contain keys that were unknown at the last scan.
+	// d.slots caches which of the cluster's keys each object in the device is. Classify the objects again,
+	// because view may contain keys that were unknown when the device was last scanned into that cache.
 	d.slots.reclassifyAll(view)
 	capabilities := d.token.Capabilities()
 	status := Status{
@@ -220,22 +227,29 @@ func (d *Device) ProbeStatus(ctx context.Context) (Status, error) {
 		status.Err = h.Err
 	}
 
-	// An unusable device is not scanned, so list it directly. The objects that exist only in this
-	// device count as quarantined.
-	//
-	// While the node is catching up with the replicated state, such an object may still turn out to be
-	// one of the cluster's keys, so it counts as undetermined instead. An object that appears to be
-	// another program's (reasonForeign) counts as quarantined even then.
 	if status.Err != nil {
-		if objects, err := d.listObjects(ctx); err == nil {
-			onlyCopies := d.findOnlyCopies(ctx, view, objects)
-			status.Objects.Quarantined = slices.DeleteFunc(slices.Clone(onlyCopies), func(o QuarantinedObject) bool {
-				return stateIncomplete && o.Why != reasonForeign
-			})
-			status.Objects.Undetermined = len(onlyCopies) - len(status.Objects.Quarantined)
-		}
+		d.summariseUnusableDevice(ctx, view, stateIncomplete, &status.Objects)
 	}
 	return status, nil
+}
+
+// summariseUnusableDevice sets the quarantined and undetermined objects in summary by listing the device,
+// since an unusable device is not scanned into d.slots. If the listing fails, summary is left unchanged.
+//
+// The objects that exist only in this device count as quarantined. If stateIncomplete is true, however,
+// the node is still catching up with the log, and such an object may yet turn out to be one of the
+// cluster's keys. It then counts as undetermined, unless it appears to be another program's.
+func (d *Device) summariseUnusableDevice(
+	ctx context.Context, view *fsm.View, stateIncomplete bool, summary *ObjectSummary,
+) {
+	objects, err := d.listObjects(ctx)
+	if err != nil {
+		return
+	}
+	onlyCopies := d.findOnlyCopies(ctx, view, objects)
+	isUndetermined := func(o QuarantinedObject) bool { return stateIncomplete && o.Why != reasonForeign }
+	summary.Quarantined = slices.DeleteFunc(slices.Clone(onlyCopies), isUndetermined)
+	summary.Undetermined = len(onlyCopies) - len(summary.Quarantined)
 }
 
 // RestoreProgress returns the reconciler's most recent figures on loading keys into the device. If
