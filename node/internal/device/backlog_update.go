@@ -151,11 +151,11 @@ func (l *loader) updateBacklog() *fsm.View {
 
 	inputs := l.currentInputs(view)
 	anyMayHaveChanged := !complete || changedInDevice.all || inputs != l.inputs
-	if anyMayHaveChanged || time.Since(l.lastFullCompare) >= fullCompareInterval {
+	if anyMayHaveChanged || time.Since(l.lastRebuildAt) >= fullCompareInterval {
 		if inputs.eraseCount != l.inputs.eraseCount {
 			// The device was erased, so keys that failed or did not fit deserve another attempt.
 			clear(l.failed)
-			clear(l.full)
+			clear(l.fullFor)
 			l.publishRefused() // empties the published list of versions that the device refused to load
 		}
 		l.inputs = inputs
@@ -227,7 +227,7 @@ func (l *loader) rebuildBacklog(view *fsm.View, isNew map[fsm.VersionRef]bool) {
 
 	previous := l.backlog
 	l.backlog = newBacklog()
-	l.lastFullCompare = time.Now()
+	l.lastRebuildAt = time.Now()
 	l.capabilities = l.device.token.Capabilities()
 	l.wasFull = false // the progress report no longer assumes that the device is still full
 	for v := range view.AllVersions(fsm.VersionRef{} /* from the start */) {
@@ -361,7 +361,7 @@ func (l *loader) needsCopiesUrgently(view *fsm.View, key *fsm.Key, v *fsm.Versio
 	}
 	// Once v has been loaded with permission to evict, it does not get that permission again. Otherwise
 	// a small device would keep evicting new keys for one another.
-	return !l.roomMadeFor[v.Ref()]
+	return !l.evictionGranted[v.Ref()]
 }
 
 // CountLiveVersions returns the number of versions that are not destroyed, and how many of them

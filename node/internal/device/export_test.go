@@ -78,7 +78,7 @@ func TagForTest(request fsm.RequestID, incarnation, index uint64) []byte {
 }
 
 // ComparedAllForTest returns when the reconciler last compared all versions. Call it while the node's goroutines are blocked.
-func ComparedAllForTest(d *Device) time.Time { return d.reconciler.loader.lastFullCompare }
+func ComparedAllForTest(d *Device) time.Time { return d.reconciler.loader.lastRebuildAt }
 
 // InvalidateSlotsForTest marks the slot table as invalid until the next scan.
 func InvalidateSlotsForTest(d *Device) {

@@ -30,7 +30,7 @@ const (
 	fullRetryDelay = time.Hour
 
 	// maxEvictionGrants limits the size of loader.evictionGranted.
-	maxRoomMadeFor = 10_000
+	maxEvictionGrants = 10_000
 
 	// maxReportedRefusals limits how many versions the node reports to other nodes as refused by its
 	// device (see IsKeyRejected).
@@ -66,12 +66,12 @@ type loader struct {
 	*Reconciler
 	startedAt time.Time // the backlog sorts failed versions by their time of failure relative to this
 
-	backlog         backlog
-	inputs          backlogInputs    // values such as the device's KCV; a change causes a rebuild of the backlog
-	capabilities    hsm.Capabilities // of the device when the backlog was last rebuilt
-	lastFullCompare time.Time        // when the backlog was last rebuilt
-	deferral        loadDeferral     // delays loads during a burst of key creations
-	running         bool             // whether loadBacklog is running
+	backlog       backlog
+	inputs        backlogInputs    // values such as the device's KCV; a change causes a rebuild of the backlog
+	capabilities  hsm.Capabilities // of the device when the backlog was last rebuilt
+	lastRebuildAt time.Time        // when the backlog was last rebuilt
+	deferral      loadDeferral     // delays loads during a burst of key creations
+	running       bool             // whether loadBacklog is running
 
 	// failed holds the last failure of each version that could not be loaded. A full device is recorded
 	// in fullFor instead.
@@ -80,10 +80,10 @@ type loader struct {
 	// evictionGranted holds the versions that were successfully loaded with permission to evict. They do
 	// not get that permission again, or else a small device would keep evicting new keys for one another.
 	// See recordEvictionGrant for its size limit.
-	roomMadeFor map[fsm.VersionRef]bool
+	evictionGranted map[fsm.VersionRef]bool
 
 	// fullFor holds the key types that did not fit into the device, or anyKeyType if nothing fits.
-	full map[hsm.KeyType]fullObservation
+	fullFor map[hsm.KeyType]fullObservation
 
 	// wasFull is true if fullFor had entries when this run began. It prevents the progress report from
 	// showing free capacity merely because those entries have expired. It is reset when loadBacklog
@@ -95,12 +95,12 @@ type loader struct {
 
 func newLoader(r *Reconciler) loader {
 	return loader{
-		Reconciler:  r,
-		startedAt:   time.Now(),
-		backlog:     newBacklog(),
-		failed:      make(map[fsm.VersionRef]failedLoad),
-		roomMadeFor: make(map[fsm.VersionRef]bool),
-		full:        make(map[hsm.KeyType]fullObservation),
+		Reconciler:      r,
+		startedAt:       time.Now(),
+		backlog:         newBacklog(),
+		failed:          make(map[fsm.VersionRef]failedLoad),
+		evictionGranted: make(map[fsm.VersionRef]bool),
+		fullFor:         make(map[hsm.KeyType]fullObservation),
 	}
 }
 
@@ -163,7 +163,7 @@ func (l *loader) reconcile(ctx context.Context) (time.Duration, error) {
 	// symmetric keys by a MAC first, so that they are not loaded a second time.
 	mustRetryIdentify := d.slots.identifySymmetricKeys(ctx)
 
-	l.wasFull = len(l.full) > 0
+	l.wasFull = len(l.fullFor) > 0
 	l.expireFullObservations(d.slots.currentChangeSeq())
 	view := l.updateBacklog()
 	l.requeueWaiting(view)
@@ -277,7 +277,7 @@ func (l *loader) loadVersion(ctx context.Context, view *fsm.View, ref fsm.Versio
 		slots.ReleaseKey(loaded) // the key stays in the device
 		l.retryStorageFailures(view)
 		if mayEvict {
-			l.recordRoomMade(ref)
+			l.recordEvictionGrant(ref)
 		}
 	}
 	if !mayEvict {
@@ -307,10 +307,10 @@ func (l *loader) handleLoadError(
 	switch {
 	case errors.Is(err, errDeviceFull):
 		// No key of any type fits, typically because no slot is free.
-		l.full[anyKeyType] = fullObservation{at: time.Now(), changeSeq: seqBefore}
+		l.fullFor[anyKeyType] = fullObservation{at: time.Now(), changeSeq: seqBefore}
 	case errors.Is(err, hsm.ErrFull):
 		// The device is out of memory, but a smaller type of key may still fit.
-		l.full[keyType] = fullObservation{at: time.Now(), changeSeq: seqBefore}
+		l.fullFor[keyType] = fullObservation{at: time.Now(), changeSeq: seqBefore}
 	case isClashError(err):
 		// The device cannot hold this key together with one of its other keys. If the loader evicted that
 		// other key, it would load the two alternately for ever. The eviction is therefore left to an
@@ -351,15 +351,15 @@ func (l *loader) nextRunDelay() time.Duration {
 // expireFullObservations discards the observations that are older than fullRetryDelay or that
 // predate a change of the slots. changeSeq is the current value of the slot table's change counter.
 func (l *loader) expireFullObservations(changeSeq uint64) {
-	maps.DeleteFunc(l.full, func(_ hsm.KeyType, f fullObservation) bool {
+	maps.DeleteFunc(l.fullFor, func(_ hsm.KeyType, f fullObservation) bool {
 		return f.changeSeq != changeSeq || time.Since(f.at) >= fullRetryDelay
 	})
 }
 
 // isFullFor reports whether keys of the given type are known not to fit into the device.
 func (l *loader) isFullFor(keyType hsm.KeyType) bool {
-	_, fullForAll := l.full[anyKeyType]
-	_, fullForType := l.full[keyType]
+	_, fullForAll := l.fullFor[anyKeyType]
+	_, fullForType := l.fullFor[keyType]
 	return fullForAll || fullForType
 }
 
@@ -367,9 +367,9 @@ func (l *loader) isFullFor(keyType hsm.KeyType) bool {
 // nothing. Such a load advances the slot table's change counter from seqBefore to seqAfter, which
 // would expire the observations, although it has freed no capacity.
 func (l *loader) carryFullObservations(seqBefore, seqAfter uint64) {
-	for keyType, f := range l.full {
+	for keyType, f := range l.fullFor {
 		if f.changeSeq == seqBefore {
-			l.full[keyType] = fullObservation{f.at, seqAfter}
+			l.fullFor[keyType] = fullObservation{f.at, seqAfter}
 		}
 	}
 }
@@ -380,7 +380,7 @@ func (l *loader) publishProgress(view *fsm.View) {
 	p := LoadProgress{
 		Failed: counts[backlogFailed],
 		// A device that was full counts as full until a run has shown otherwise.
-		Room: len(l.full) == 0 && !l.wasFull && counts[backlogClash] == 0,
+		Room: len(l.fullFor) == 0 && !l.wasFull && counts[backlogClash] == 0,
 		At:   l.node.Now(),
 	}
 	p.Total, p.Unable = CountLiveVersions(view, l.capabilities, l.inputs.kcv)
@@ -396,11 +396,11 @@ func (l *loader) publishProgress(view *fsm.View) {
 
 // recordEvictionGrant adds ref to l.evictionGranted. If that set is at its limit, it is cleared first. This
 // does little harm, because a version may evict keys only within newKeyEvictionWindow of its creation.
-func (l *loader) recordRoomMade(ref fsm.VersionRef) {
-	if len(l.roomMadeFor) >= maxRoomMadeFor {
-		clear(l.roomMadeFor)
+func (l *loader) recordEvictionGrant(ref fsm.VersionRef) {
+	if len(l.evictionGranted) >= maxEvictionGrants {
+		clear(l.evictionGranted)
 	}
-	l.roomMadeFor[ref] = true
+	l.evictionGranted[ref] = true
 }
 
 // recordFailure records a failed load, and updates the published list of refused versions if the
