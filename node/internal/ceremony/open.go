@@ -6,18 +6,14 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
-	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
-	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
 // This file opens ceremonies. [Manager.Open] does the work that all kinds have in common. Its caller
@@ -27,6 +23,10 @@ import (
 // A create is the ceremony that gives the cluster its first DKEK. The current sharing is the one that
 // [fsm.View.ProvenSharing] returns. A rekey replaces the DKEK, which is then called the former DKEK. A
 // later ceremony, the rewrap, wraps the existing keys under the new DKEK.
+//
+// A recipient is a node that receives secrets in a ceremony. A successor is a reshare that a provision
+// announces, and that the provision's approvals also cover. One round of approvals can thus both provision a
+// replacement node and make it a holder.
 
 // Options holds the settings of a ceremony to be opened. Every field is optional, except for
 // Threshold in an escrow.
@@ -50,11 +50,11 @@ type Options struct {
 
 	// Node is the recipient in a provision, drill or key import. Zero means this node.
 	Node dkek.NodeID
-	// Successor, in a provision, announces a subsequent reshare among Holders, which the same approvals
-	// cover. That reshare replaces the sharing that the provision uses, which must therefore be the
-	// current one. So during a rekey the device gets the new DKEK, as if NewDKEK were set.
+	// Successor, in a provision, announces a successor with the given Holders and Threshold. It implies
+	// NewDKEK: the successor replaces the sharing that the provision uses, which must therefore be the
+	// current one.
 	Successor bool
-	// Replaces, in a provision, is the holder that the subsequent reshare drops. It implies Successor.
+	// Replaces, in a provision, is the holder that the successor drops. It implies Successor.
 	Replaces dkek.NodeID
 
 	// Sharing, in a drill, is the sharing to test. Zero means the current one.
@@ -94,21 +94,6 @@ func (m *Manager) OpenCreate(ctx context.Context, options Options) (*Info, error
 	return m.Open(ctx, fsm.CeremonyCreate, options, fill)
 }
 
-// planGeneratedDKEK returns the dealing plan for a new DKEK, to which every holder contributes a
-// random secret.
-func planGeneratedDKEK(view *fsm.View, options Options) (*dkek.Plan, error) {
-	plan, err := newDealingPlan(view, options)
-	if err != nil {
-		return nil, err
-	}
-	plan.Dealers = plan.Holders
-	plan.Origin = dkek.Dealt // generated jointly, so that no holder knows the DKEK
-	if plan.Threshold == 1 {
-		plan.Origin = dkek.Single // each holder alone has the whole DKEK
-	}
-	return plan, nil
-}
-
 // OpenReshare opens a ceremony that replaces all shares with new shares of the same DKEK.
 func (m *Manager) OpenReshare(ctx context.Context, options Options) (*Info, error) {
 	return m.OpenReshareWithParent(ctx, options, nil /* parent */)
@@ -122,7 +107,7 @@ func (m *Manager) OpenReshareWithParent(ctx context.Context, options Options, pa
 		if err := m.planReshare(ctx, view, req, options); err != nil {
 			return err
 		}
-		req.Cites = parent
+		req.Cites = parent // a request "cites" the ceremony whose approvals it inherits
 		if parent != nil {
 			if provision, ok := view.Ceremony(parent.Ceremony); ok {
 				req.Expires = provision.Expires
@@ -146,7 +131,8 @@ func (m *Manager) planReshare(
 		return err
 	}
 	req.Source = source.Ref()
-	req.Plan.Dealers, err = selectDealers(view, req, source, m.queryAvailableHolders(ctx, source))
+	available := m.queryAvailableHolders(ctx, source)
+	req.Plan.Dealers, err = selectDealers(view, req, source, available)
 	return err
 }
 
@@ -172,7 +158,7 @@ func (m *Manager) planProvision(ctx context.Context, view *fsm.View, req *fsm.Ce
 	wantsNewDKEK := options.NewDKEK || hasSuccessor
 	if former, rekeying := view.FormerSharing(); rekeying && !wantsNewDKEK && view.NeedsFormer() {
 		source = former
-		if m.checkSharesAvailable(ctx, former) != nil {
+		if err := m.checkSharesAvailable(ctx, former); err != nil {
 			return &fsm.Error{
 				Code: fsm.WrongState,
 				Message: "the keys are not rewrapped yet, and too few holders of the former DKEK answer: " +
@@ -320,12 +306,12 @@ func (m *Manager) openWithRecipients(
 	if err != nil {
 		return nil, err
 	}
-	cluster, ok := view.Cluster()
-	if !ok {
+	if _, ok := view.Cluster(); !ok {
 		return nil, local.ErrNoCluster
 	}
 	if _, exists := view.Ceremony(options.ID); exists {
-		// This call is a retry. The first one may have failed before the audit sinks had its record.
+		// This call is a retry. The first call may have failed before its audit record reached the audit
+		// sinks, the external destinations of such records.
 		if err := m.node.AwaitAudit(ctx); err != nil {
 			return nil, err
 		}
@@ -333,36 +319,17 @@ func (m *Manager) openWithRecipients(
 	}
 
 	nodeKey := m.node.CurrentKey()
-	req := &fsm.CeremonyRequest{
-		Format:      fsm.CeremonyRequestFormat,
-		Cluster:     cluster.ID,
-		Incarnation: cluster.Incarnation,
-		Ceremony:    options.ID,
-		Kind:        kind,
-		Purpose:     options.Purpose,
-		Reason:      options.Reason,
-		Opener:      nodeKey.Holder(m.node.ID()),
-		Expires:     m.node.ComputeExpiry(view, cmp.Or(options.Expires, defaultCeremonyTTL), fsm.MaxCeremonyTTL),
-		Govern:      cluster.Operators.Ref(), // the operator set that is to approve the request
-
-		// These two fields are set only from options. An older client instead grants the same permissions
-		// with a marker in Reason, such as "[outage accepted]". Do not derive the fields from such a
-		// marker: that client does not know them, and could not parse the request.
-		AcceptOutage:    options.AcceptOutage,
-		AllowCollection: options.AllowCollection,
-	}
-	if req.Ceremony == (fsm.CeremonyID{}) {
-		rand.Read(req.Ceremony[:])
-	}
+	req := m.newCeremonyRequest(view, kind, options, nodeKey)
 	if err := m.node.Failpoint(ctx, "viewed"); err != nil {
 		return nil, err
 	}
 
 	recipients, err := fill(ctx, view, req)
-	if err != nil && kindSpecs[kind].step != nil {
-		// A kind has a step function if the nodes have work to do in it. For such a kind, fill may have
-		// queried the holders about their shares. If a reshare has completed since view was read, the
-		// holders may have erased those shares, which makes the error spurious. Start again in that case.
+	hasNodeSteps := kindSpecs[kind].step != nil
+	if err != nil && hasNodeSteps {
+		// If the nodes have work to do in the ceremony, fill may have queried the holders about their
+		// shares. If a reshare has completed since view was read, the holders may have erased those
+		// shares, which makes the error spurious. Start again in that case.
 		if _, superseded := m.latestViewIfSuperseded(ctx, view); superseded {
 			return m.openWithRecipients(ctx, kind, options, fill)
 		}
@@ -387,13 +354,42 @@ func (m *Manager) openWithRecipients(
 		return nil, err
 	}
 
-	// The result of Get can include warnings for the approvers, for example during a rekey. Concerns
-	// reports whether this ceremony can have any. If so, poll the members, so that the warnings are up to
-	// date.
+	// The result of Get can include warnings for the approvers, for example during a rekey. Poll the
+	// members, so that those warnings are up to date.
 	if survey.MayHaveWarnings(view, req) {
 		m.survey.Refresh(ctx, view)
 	}
 	return m.Get(ctx, req.Ceremony)
+}
+
+// newCeremonyRequest returns a request with the fields that all kinds of ceremony have in common. view must
+// contain a cluster.
+func (m *Manager) newCeremonyRequest(
+	view *fsm.View, kind fsm.CeremonyKind, options Options, nodeKey *local.NodeKey,
+) *fsm.CeremonyRequest {
+	cluster, _ := view.Cluster()
+	req := &fsm.CeremonyRequest{
+		Format:      fsm.CeremonyRequestFormat,
+		Cluster:     cluster.ID,
+		Incarnation: cluster.Incarnation,
+		Ceremony:    options.ID,
+		Kind:        kind,
+		Purpose:     options.Purpose,
+		Reason:      options.Reason,
+		Opener:      nodeKey.Holder(m.node.ID()),
+		Expires:     m.node.ComputeExpiry(view, cmp.Or(options.Expires, defaultCeremonyTTL), fsm.MaxCeremonyTTL),
+		Govern:      cluster.Operators.Ref(), // the operator set that is to approve the request
+
+		// These two fields are set only from options. An older client instead grants the same permissions
+		// with a marker in Reason, such as "[outage accepted]". Do not derive the fields from such a
+		// marker: that client does not know them, and could not parse the request.
+		AcceptOutage:    options.AcceptOutage,
+		AllowCollection: options.AllowCollection,
+	}
+	if req.Ceremony == (fsm.CeremonyID{}) {
+		rand.Read(req.Ceremony[:])
+	}
+	return req
 }
 
 // commitCeremonyRequest signs and commits req, which was built from view. nodeKey is the key that
@@ -455,207 +451,29 @@ func (m *Manager) prepareRecipients(
 		}
 	}
 	entries, err := m.requestEntries(ctx, prepare, recipients)
-	if err != nil || req.Kind != fsm.CeremonyDrill {
-		return entries, err
-	}
-
-	// A node without a scratch device still provides an entry, since it can take part in a reshare.
-	// It cannot run a drill.
-	var entry fsm.RecipientStatement
-	if err := entries[0].DecodeUnverified(&entry); err != nil {
+	if err != nil {
 		return nil, err
 	}
-	if entry.DeviceKind == fsm.NoDevice {
-		return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"%s has no scratch device that can be used, its log says why: "+
-				"configure one there (scratch), or name a node that has one",
-			m.memberNameOrID(m.node.View(), recipients[0]))}
+	if req.Kind == fsm.CeremonyDrill {
+		if err := m.checkCanRunDrill(recipients[0], entries[0]); err != nil {
+			return nil, err
+		}
 	}
 	return entries, nil
 }
 
-// resolveHoldersAndThreshold returns the holders and the threshold of a new sharing, with the
-// defaults that [Options] describes. The holders are sorted by node ID, as a dealing plan requires.
-func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder, int, error) {
-	cluster, _ := view.Cluster()
-	var holders []dkek.Holder
-	for member := range view.Members() {
-		includedByDefault := len(options.Holders) == 0 && member.ID != options.Replaces
-		if includedByDefault || slices.Contains(options.Holders, member.ID) {
-			holders = append(holders, member.Holder())
-		}
+// checkCanRunDrill returns an error if the entry of a drill's recipient names no scratch device. A node
+// without such a device still provides an entry, since it can take part in a reshare.
+func (m *Manager) checkCanRunDrill(recipient dkek.NodeID, signedEntry fsm.Signed) error {
+	var entry fsm.RecipientStatement
+	if err := signedEntry.DecodeUnverified(&entry); err != nil {
+		return err
 	}
-	if len(options.Holders) > 0 && len(holders) != len(options.Holders) {
-		return nil, 0, &fsm.Error{
-			Code:    fsm.NotFound,
-			Message: "a holder is named that is not a member, or one is named twice",
-		}
+	if entry.DeviceKind == fsm.NoDevice {
+		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+			"%s has no scratch device that can be used, its log says why: "+
+				"configure one there (scratch), or name a node that has one",
+			m.memberNameOrID(m.node.View(), recipient))}
 	}
-	if len(holders) > dkek.MaxHolders {
-		return nil, 0, &fsm.Error{
-			Code:    fsm.TooMany,
-			Message: fmt.Sprintf("%d holders: at most %d: name them", len(holders), dkek.MaxHolders),
-		}
-	}
-
-	threshold := options.Threshold
-	if threshold == 0 {
-		threshold = cluster.Policy.LeastThreshold(len(holders))
-	}
-	return holders, threshold, nil
-}
-
-// newDealingPlan returns a dealing plan with the holders, threshold, epoch and attempt of a new
-// sharing. The caller sets the other fields.
-//
-// A node stores at most one share for each epoch, so the plan normally starts a new epoch. It reuses the
-// latest epoch, with the next attempt number, only if no holder will retain a share of that epoch.
-//
-// A holder erases its share when the sharing is dropped (abandoned before it became current), unless the
-// holder has tested the sharing in a device and signed a report of the result. Those tests begin only
-// when all holders have acknowledged their shares. So the epoch is reused if each of its attempts was
-// dropped with an acknowledgement still missing.
-func newDealingPlan(view *fsm.View, options Options) (*dkek.Plan, error) {
-	cluster, _ := view.Cluster() // has the highest epoch and attempt so far
-	holders, threshold, err := resolveHoldersAndThreshold(view, options)
-	if err != nil {
-		return nil, err
-	}
-	plan := &dkek.Plan{
-		Cluster:   cluster.ID,
-		Epoch:     cluster.Epoch + 1,
-		Attempt:   1,
-		Threshold: threshold,
-		Holders:   holders,
-	}
-
-	// If view no longer contains the last attempt, it is unknown whether shares of it remain.
-	lastAttemptKnown, sharesMayRemain := false, false
-	for sharing := range view.Sharings() {
-		if sharing.Plan.Epoch != cluster.Epoch {
-			continue
-		}
-		if sharing.Plan.Attempt == cluster.Attempt {
-			lastAttemptKnown = true
-		}
-		// Shares may remain if the attempt was not dropped, or if it got far enough to be tested.
-		if sharing.Status != fsm.SharingDropped || len(sharing.Acked) == len(sharing.Plan.Holders) {
-			sharesMayRemain = true
-		}
-	}
-	if lastAttemptKnown && !sharesMayRemain {
-		plan.Epoch, plan.Attempt = cluster.Epoch, cluster.Attempt+1
-	}
-	return plan, nil
-}
-
-// planNextSharing returns the dealing plan of a sharing that replaces source and has the same DKEK.
-// The caller sets the dealers.
-func planNextSharing(view *fsm.View, source *fsm.SharingRow, origin dkek.Origin, options Options) (*dkek.Plan, error) {
-	plan, err := newDealingPlan(view, options)
-	if err != nil {
-		return nil, err
-	}
-	plan.Previous = source.Hash
-	plan.KCV = source.KCV
-	plan.Former = source.Plan.Former // the DKEK that this one replaced in a rekey, if any
-	plan.Origin = origin
-	if plan.Threshold == 1 {
-		plan.Origin = dkek.Single // each holder alone has the whole DKEK
-	}
-	return plan, nil
-}
-
-// suspectDealersRemark is appended to the purpose of a ceremony request to warn its approvers.
-var suspectDealersRemark = marker.Remark("these dealers gave a wrong check value before, and no others are in reach")
-
-// selectDealers chooses the dealers of a reshare or escrow: as many of the available holders as the
-// threshold of source. They are identified by their current node keys, which may differ from those in
-// source.
-//
-// It avoids a combination of dealers whose reshare has produced a wrong check value before. If every
-// combination has, it chooses the one that failed least often, and appends a warning to req.Purpose.
-// It does not give up, because a single member may have reported the wrong value falsely.
-func selectDealers(
-	view *fsm.View, req *fsm.CeremonyRequest, source *fsm.SharingRow, available []dkek.Holder,
-) ([]dkek.Holder, error) {
-	threshold := source.Plan.Threshold
-	var candidates []dkek.Holder
-	for _, holder := range available {
-		if member, ok := view.Member(holder.Node); ok {
-			candidates = append(candidates, member.Holder())
-		}
-	}
-	if len(candidates) < threshold {
-		return nil, local.TooFewSharesError(len(candidates), threshold)
-	}
-
-	suspectSets := suspectDealerSets(view, source)
-	var best []dkek.Holder
-	fewestFailures := 0
-	visitCombinations(candidates, threshold, func(dealers []dkek.Holder) bool {
-		failures := 0
-		for _, suspects := range suspectSets {
-			if slices.EqualFunc(suspects, dealers, sameNode) {
-				failures++
-			}
-		}
-		if best == nil || failures < fewestFailures {
-			best, fewestFailures = slices.Clone(dealers), failures
-		}
-		return fewestFailures == 0 // stop at the first combination that has never failed
-	})
-	if fewestFailures > 0 {
-		req.Purpose = text.Truncate(req.Purpose, fsm.MaxShortTextLen-len(suspectDealersRemark)) + suspectDealersRemark
-	}
-	return best, nil
-}
-
-// suspectDealerSets returns the dealers of each reshare of source that failed with a wrong check
-// value. A set of dealers appears once for each such failure.
-func suspectDealerSets(view *fsm.View, source *fsm.SharingRow) (sets [][]dkek.Holder) {
-	for row := range view.CeremoniesExceptKeyUses() {
-		if row.Kind != fsm.CeremonyReshare || row.Outcome != fsm.OutcomeFailed || !causes.IsWrongKCV(row.Detail) {
-			continue
-		}
-		// Any member can open a reshare and close it with a false claim of a wrong value. So a
-		// failure counts only if the reshare was approved and shares were released.
-		if row.Approved == 0 || len(row.Releases) == 0 { // Approved is a log index, or 0 before the approval
-			continue
-		}
-		req, err := fsm.ParseCeremonyRequest(row.Open) // Open is the encoded request
-		if err != nil || req.Plan == nil || req.Source != source.Ref() {
-			continue
-		}
-		// In a reshare from share files or a rekey, the dealers do not deal from their shares of
-		// source.
-		if len(req.Files) > 0 || req.Plan.IsRekey() {
-			continue
-		}
-		sets = append(sets, req.Plan.Dealers)
-	}
-	return sets
-}
-
-func sameNode(a, b dkek.Holder) bool { return a.Node == b.Node }
-
-// visitCombinations calls visit with each subset of holders that has the given size, in
-// lexicographic order of position, until visit returns true. It reports whether that happened. The
-// slice that is passed to visit is reused between calls.
-func visitCombinations(holders []dkek.Holder, size int, visit func([]dkek.Holder) bool) bool {
-	// extend visits the subsets that consist of chosen and elements of holders[next:].
-	var extend func(chosen []dkek.Holder, next int) bool
-	extend = func(chosen []dkek.Holder, next int) bool {
-		if len(chosen) == size {
-			return visit(chosen)
-		}
-		missing := size - len(chosen)
-		for i := next; i <= len(holders)-missing; i++ {
-			if extend(append(chosen, holders[i]), i+1) {
-				return true
-			}
-		}
-		return false
-	}
-	return extend(make([]dkek.Holder, 0, size), 0)
+	return nil
 }

@@ -14,6 +14,10 @@ import (
 // the meantime. This file prevents such an outage, unless the operators accept it in the ceremony
 // request. The check is made when the provision is opened, and again before the device is erased,
 // because another device may fail in between.
+//
+// A cluster is hosted (facts.Hosted) if its nodes are embedded and store their state in the Raft log of
+// their host program. Such a cluster cannot accept an outage, because that could deadlock: the provision
+// needs the log, and the host program may need one of the unavailable keys to run the log.
 
 // checkProvisionOutage returns an error if provisioning the target node's device would cause an
 // outage that req does not accept. It is called when the provision is opened.
@@ -25,10 +29,8 @@ func (m *Manager) checkProvisionOutage(
 	if _, rekeying := view.FormerSharing(); !rekeying || view.RewrapDue() {
 		return nil
 	}
-	m.node.RefreshReports(ctx, view)
-	facts := m.survey.Facts(view)
-	// facts describes the members' devices and the keys that they serve. DescribeRefillOutage describes the
-	// outage that a provision ("refill") of target would cause.
+	m.node.RefreshReports(ctx, view) // poll the members for their status
+	facts := m.survey.Facts(view)    // a summary of the members' devices and the keys that they serve
 	return checkOutageAccepted(facts, facts.DescribeRefillOutage(target), req)
 }
 
@@ -40,13 +42,7 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRe
 	if !rekeying {
 		return nil
 	}
-	// Determine whether the device has the former DKEK. HasDKEK queries the device, but also returns
-	// false if the query fails. So the cached result of the last probe, HasFormerDKEK, counts as
-	// well. That result is stale if this runner has already begun to erase the device. If neither shows
-	// the former DKEK, the outage check is skipped.
-	hadFormerDKEK := r.manager.device.HasFormerDKEK(r.node.View()) && !r.ownDevice.initialiseStarted
-	hasFormerDKEK := hadFormerDKEK || r.manager.device.HasDKEK(ctx, former.KCV)
-	if !hasFormerDKEK {
+	if !r.ownDeviceHasFormerDKEK(ctx, former.KCV) {
 		return nil
 	}
 
@@ -60,20 +56,26 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRe
 	// that is still loading its keys.
 	err = checkOutageAccepted(facts, facts.DescribeOutageNow(r.node.ID()), req)
 	if outageErr, ok := errors.AsType[*fsm.Error](err); ok && !facts.Hosted {
-		// Unless the nodes use a host program's log (see checkOutageAccepted), the message ends with the
-		// command that accepts the outage. While this ceremony is open, that command would only wait for
-		// it. So add that the operator has to deny the ceremony first.
+		// The message ends with the command that accepts the outage. While this ceremony is open, that
+		// command would only wait for the ceremony, so the operator has to deny the ceremony first.
 		outageErr.Message += ", after nodectl ceremony deny " + r.id.String()
 	}
 	return err
 }
 
+// ownDeviceHasFormerDKEK reports whether a cached or a new query shows that this node's device has the former
+// DKEK. A new query alone is not enough, because HasDKEK also returns false if the query fails.
+func (r *runner) ownDeviceHasFormerDKEK(ctx context.Context, formerKCV dkek.KCV) bool {
+	cachedHasFormer := r.manager.device.HasFormerDKEK(r.node.View())
+	cacheIsStale := r.ownDevice.initialiseStarted // this runner has begun to erase the device
+	if cachedHasFormer && !cacheIsStale {
+		return true
+	}
+	return r.manager.device.HasDKEK(ctx, formerKCV)
+}
+
 // checkOutageAccepted returns an error if there is an outage that is not accepted. outage describes
 // the outage, and is "" if there is none.
-//
-// Embedded nodes may store their state in the Raft log of their host program (facts.Hosted). req then
-// cannot accept an outage, because that could deadlock: the provision needs the log, and the host program
-// may need one of the unavailable keys to run the log.
 func checkOutageAccepted(facts safety.Facts, outage string, req *fsm.CeremonyRequest) error {
 	if outage == "" || (facts.OutageAcceptable() && req.AcceptsOutage()) {
 		return nil

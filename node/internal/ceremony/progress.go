@@ -11,9 +11,11 @@ import (
 // This file derives two descriptions of a ceremony's progress from the replicated state: a list of
 // each node's tasks (see [Step]), and a summary that names the current phase. [kindSpecs] assigns
 // the functions that compute them to the kinds of ceremony.
+// In all of them, row is the ceremony's record in the replicated state, and req is its parsed request.
 //
-// Several kinds measure their progress in reports. A report is a recipient's signed statement of the
-// check value that it obtained from a quorum of shares. Here a quorum is as many shares as the threshold.
+// A recipient is a node that receives shares or keys in a ceremony. Several kinds measure their progress in
+// reports. A report is a recipient's signed statement of the check value that it obtained from a quorum of
+// shares. Here a quorum is as many shares as the threshold.
 //
 // A create is the ceremony that gives the cluster its first DKEK. A rewrap is the ceremony that wraps the
 // keys under the new DKEK in a rekey. A dealing is the public record that a dealer has dealt.
@@ -129,8 +131,8 @@ func hasOwnShare(view *fsm.View, plan *dkek.Plan, id dkek.NodeID) bool {
 	return ok && plan.HolderIndex(id) >= 0 && !member.LostShareOf(plan)
 }
 
-// escrowSteps lists the tasks of an escrow. Each dealer deals, and then each person's file is
-// written by the node that is assigned to that person.
+// escrowSteps lists the tasks of an escrow, which deals shares of the DKEK to people outside the cluster.
+// Each dealer deals, and then each person's file is written by the node that is assigned to that person.
 func escrowSteps(_ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, add addStepFunc) {
 	for _, dealer := range req.Escrow.Plan.Dealers {
 		_, hasDealt := row.DealtBy(dealer.Node)

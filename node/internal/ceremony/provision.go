@@ -19,6 +19,10 @@ import (
 // report, a signed statement of the check value that it obtained, and closes the ceremony. A
 // provision loads the DKEK into the recipient's own device. A drill only tests the shares and some
 // keys, in a scratch device that is erased afterwards.
+//
+// A [runner] performs this work in steps. Each step derives what is left to do from row, the ceremony's
+// record in the replicated state. A step that fails is retried, unless its error is an [approval.AbortError],
+// which makes the ceremony fail.
 
 // stepProvisionOrDrill is the [stepFunc] of an approved provision or drill.
 func (r *runner) stepProvisionOrDrill(
@@ -130,28 +134,33 @@ type provisionRecord struct {
 }
 
 // saveProvisionRecord persists the quorum whose shares are about to be loaded into the device. It
-// must be called while the device is blank or has the former DKEK, so that a DKEK from another
+// must be called before the device has the DKEK of those shares, so that a DKEK from another
 // source is not attributed to the quorum.
 func (r *runner) saveProvisionRecord(quorum []dkek.NodeID) error {
 	content, err := local.WireEncoder.Marshal(provisionRecord{Ceremony: r.id, Quorum: quorum})
-	if err == nil {
-		err = r.node.Files().Write(provisionRecordFile, content)
-	}
 	if err != nil {
 		return fmt.Errorf("node: %s: %w", provisionRecordFile, err)
 	}
+	if err := r.node.Files().Write(provisionRecordFile, content); err != nil {
+		return fmt.Errorf("node: %s: %w", provisionRecordFile, err)
+	}
 	return nil
+}
+
+func (m *Manager) readProvisionRecord() (record provisionRecord, err error) {
+	content, err := m.node.Files().Read(provisionRecordFile)
+	if err != nil {
+		return record, err
+	}
+	err = local.WireDecoder.Unmarshal(content, &record)
+	return record, err
 }
 
 // loadProvisionQuorum returns the quorum that [runner.saveProvisionRecord] persisted in the given
 // ceremony. If there is no valid record for that ceremony, it returns an [approval.AbortError]: the
 // device may have got its DKEK in another way, and then proves nothing about the shares.
 func (m *Manager) loadProvisionQuorum(id fsm.CeremonyID, plan *dkek.Plan) ([]dkek.NodeID, error) {
-	content, err := m.node.Files().Read(provisionRecordFile)
-	var record provisionRecord
-	if err == nil {
-		err = local.WireDecoder.Unmarshal(content, &record)
-	}
+	record, err := m.readProvisionRecord()
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		m.node.Logger().Warn("ceremony: the record of whose shares filled the device cannot be read",
 			"file", provisionRecordFile, "reason", err)
@@ -166,8 +175,9 @@ func (m *Manager) loadProvisionQuorum(id fsm.CeremonyID, plan *dkek.Plan) ([]dke
 // runDrill performs the tests of a drill, unless an earlier step has completed them, and closes the
 // ceremony.
 //
-// The success of a drill can make a staged sharing current, after which the old shares are erased. Such a
-// drill therefore stays open until enough holders confirm that they can read their new shares.
+// A reshare leaves its new sharing staged if a holder has no scratch device in which to prove it. A
+// successful drill can then make that sharing current, after which the old shares are erased. Such a drill
+// therefore stays open until enough holders confirm that they can read their new shares.
 func (r *runner) runDrill(
 	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony, sharingRow *fsm.SharingRow,
 ) error {
@@ -200,7 +210,8 @@ func (r *runner) proveDrillQuorums(
 ) (summary string, err error) {
 	sharing := sharingRow.Sharing()
 	staged := sharingRow.Status == fsm.SharingStaged
-	quorums := [][]dkek.NodeID{nil} // nil stands for any quorum
+	var anyQuorum []dkek.NodeID // nil lets gatherShares choose the holders
+	quorums := [][]dkek.NodeID{anyQuorum}
 	if staged {
 		quorums = dkek.ProofQuorums(&sharing.Plan)
 	}
@@ -219,9 +230,9 @@ func (r *runner) proveDrillQuorums(
 
 		var tests []keyTest
 		if staged {
-			// The sharing may have been dealt from share files that people entered. They could have
-			// entered a different DKEK with the same check value, so require that some key can be
-			// restored.
+			// The sharing may have been dealt from share files, parts of the DKEK that people store outside
+			// the cluster. Those people could have entered a different DKEK with the same check value, so
+			// require that some key can be restored.
 			tests = append(tests, restoreAnyKey)
 		}
 		if i == 0 {
@@ -271,7 +282,8 @@ func (r *runner) stepAfterClose(ctx context.Context, view *fsm.View, row *fsm.Ce
 	for _, holder := range req.Successor.Holders {
 		options.Holders = append(options.Holders, holder.Node)
 	}
-	_, err = r.manager.OpenReshareWithParent(ctx, options, &fsm.Cite{Ceremony: row.ID, Hash: row.Hash})
+	parent := &fsm.Cite{Ceremony: row.ID, Hash: row.Hash} // the reshare inherits this provision's approvals
+	_, err = r.manager.OpenReshareWithParent(ctx, options, parent)
 	return false, err
 }
 

@@ -18,11 +18,11 @@ import (
 
 // This file implements two calls between members that are needed to open a ceremony.
 //
-// With [MethodPrepare], the opener obtains an entry from each recipient, that is, from each node
-// that is to receive shares or keys. An entry is a signed [fsm.RecipientStatement]. It names a new
+// With [MethodPrepare], the node that opens the ceremony (the opener) obtains an entry from each recipient,
+// a node that is to receive shares or keys. An entry is a signed [fsm.RecipientStatement]. It names a new
 // encryption key (the recipient key) and the device that the recipient will use. The entries become part
 // of the ceremony request, so the operators approve exactly where the secrets go. A recipient may refuse
-// to provide an entry, for example if its device cannot take the DKEK.
+// to provide an entry, for example if its device cannot load the DKEK.
 //
 // With [MethodShareState], a node finds out which holders could supply their shares at the moment.
 
@@ -38,8 +38,8 @@ type PrepareRequest struct {
 	Ceremony    fsm.CeremonyID `cbor:"1,keyasint"`
 	Incarnation uint64         `cbor:"2,keyasint"`
 
-	// Epoch and Attempt identify the new sharing in a create or reshare. In other ceremonies, they
-	// identify the sharing whose shares are released, if there is one.
+	// Epoch and Attempt identify the new sharing if the ceremony deals shares to nodes. In other ceremonies,
+	// they identify the sharing whose shares are released, if there is one.
 	Epoch   uint64 `cbor:"3,keyasint"`
 	Attempt uint64 `cbor:"4,keyasint"`
 
@@ -71,7 +71,7 @@ func (m *Manager) handlePrepare(ctx context.Context, _ *fsm.Member, req PrepareR
 // It gets a new entry if the recipient key has been wiped, or if the node key has been rotated.
 func (m *Manager) prepareEntry(ctx context.Context, req PrepareRequest) (fsm.Signed, error) {
 	nodeKey := m.node.CurrentKey()
-	self := nodeKey.Holder(m.node.ID())
+	self := nodeKey.Holder(m.node.ID()) // this node's ID and the fingerprint of its node key
 	statement := fsm.RecipientStatement{
 		Cluster:     m.node.ClusterID(),
 		Incarnation: req.Incarnation,
@@ -131,7 +131,7 @@ func (m *Manager) prepareEntry(ctx context.Context, req PrepareRequest) (fsm.Sig
 }
 
 // selectTargetDevice returns the device that this node's entry is to name. If the ceremony would load
-// the DKEK into the node's own device, it also checks that the device needs the DKEK and can take it.
+// the DKEK into the node's own device, it also checks that the device needs the DKEK and can load it.
 func (m *Manager) selectTargetDevice(ctx context.Context, req PrepareRequest) (hsm.Info, error) {
 	if req.InHostMemory {
 		return hostDeviceInfo, nil // a placeholder that stands for this process's memory
@@ -154,29 +154,36 @@ func (m *Manager) selectTargetDevice(ctx context.Context, req PrepareRequest) (h
 	if req.KeyImport {
 		return info, nil
 	}
+	err = m.checkOwnDeviceCanLoadDKEK(ctx, req, info)
+	return info, err
+}
 
+// checkOwnDeviceCanLoadDKEK returns an error if this node's device, which info describes, does not need the
+// DKEK or cannot safely load it.
+func (m *Manager) checkOwnDeviceCanLoadDKEK(ctx context.Context, req PrepareRequest, info hsm.Info) error {
 	if len(m.device.Capabilities().Types) == 0 { // the device supports no key types
-		return info, m.device.CannotGenerateError()
+		return m.device.CannotGenerateError()
 	}
 	if err := m.checkDeviceNeedsDKEK(ctx); err != nil {
-		return info, err
+		return err
 	}
 	// A device may already have the DKEK that the ceremony imports, along with keys that the cluster is
 	// to take over. Such a device is left as it is, so there is nothing more to check.
-	if len(req.ImportedKCV) == len(dkek.KCV{}) && m.device.IsPreservedByImport(ctx, dkek.KCV(req.ImportedKCV)) {
-		return info, nil
+	hasImportedKCV := len(req.ImportedKCV) == len(dkek.KCV{})
+	if hasImportedKCV && m.device.IsPreservedByImport(ctx, dkek.KCV(req.ImportedKCV)) {
+		return nil
 	}
 	// During a rekey, a software device changes its DKEK without being erased. Check only that the rekey
-	// no longer needs the former DKEK in it.
+	// no longer needs the device's copy of the former DKEK.
 	if m.device.CanRekeyInPlace(ctx) {
-		return info, deviceRefusalError(ctx, m.device.CheckDKEKErasable(ctx, info))
+		return deviceRefusalError(ctx, m.device.CheckDKEKErasable(ctx, info))
 	}
 	// Any other device will be erased. Check that the PINs for that are available, and that nothing would
 	// be lost.
 	if err := m.checkCanInitialise(ctx); err != nil {
-		return info, err
+		return err
 	}
-	return info, deviceRefusalError(ctx, m.device.CheckSafeToErase(ctx))
+	return deviceRefusalError(ctx, m.device.CheckSafeToErase(ctx))
 }
 
 // deviceRefusalError converts the result of a device check into the error, if any, with which the
@@ -244,10 +251,10 @@ func (m *Manager) requestEntries(
 		}
 		if err != nil {
 			name := m.memberNameOrID(m.node.View(), id)
-			if ctx.Err() == nil && !isSelf && !local.IsPeerResponse(err) {
-				// The recipient is unreachable. The argument false omits the warning that the call
-				// may have taken effect, since an unused entry is harmless.
-				err = local.NoResponseError(m.node.View(), id, false, err)
+			unreachable := ctx.Err() == nil && !isSelf && !local.IsPeerResponse(err)
+			if unreachable {
+				const hasSideEffects = false // the call may have created an entry, but an unused one is harmless
+				err = local.NoResponseError(m.node.View(), id, hasSideEffects, err)
 			}
 			return nil, fmt.Errorf("node: open ceremony: %s cannot take part: %w", name, err)
 		}
@@ -353,8 +360,8 @@ func (m *Manager) checkSharesAvailable(ctx context.Context, sharing *fsm.Sharing
 // queries the members again, since the advice depends on whether the shares are lost or only
 // unreachable.
 func (m *Manager) shareShortageAdvice(ctx context.Context) string {
-	// Verified has the holders read their shares again. Shortage is "" if enough of them can by now.
-	if facts := m.survey.CollectVerifiedFacts(ctx, m.node.View()); facts.DescribeShareShortage() != "" {
+	facts := m.survey.CollectVerifiedFacts(ctx, m.node.View()) // the holders read their shares again
+	if stillTooFew := facts.DescribeShareShortage() != ""; stillTooFew {
 		return facts.RecoveryAdvice()
 	}
 	return "try again when more holders answer"
@@ -367,7 +374,7 @@ func (m *Manager) CheckCanReprovision(ctx context.Context) error {
 	var shortageErr *fsm.Error
 	// If a reshare completes during the check, the holders erase the shares that it queries. The check is
 	// then repeated with the new sharing.
-	err := m.retryIfSuperseded(ctx, m.node.View(), func(view *fsm.View) bool {
+	err := m.retryIfSuperseded(ctx, m.node.View(), func(view *fsm.View) (passed bool) {
 		if current, ok := view.ProvenSharing(); ok {
 			shortageErr = m.checkSharesAvailable(ctx, current)
 		}

@@ -37,13 +37,13 @@ import (
 // Many checks use [safety.Facts], a summary of the shares, devices and keys that m.survey builds from the
 // replicated state and the members' status reports. Its methods return messages for operators.
 
-// MethodRekeyCheck is the peer call that asks a member what would prevent its device from being
-// provisioned with a new DKEK, or asks it to run a trial.
+// MethodRekeyCheck is the peer call that queries what would prevent a member's device from being
+// provisioned with a new DKEK. It can instead request a trial.
 const MethodRekeyCheck = "rekey.check"
 
 // rekeyCheckRequest is the request of [MethodRekeyCheck].
 type rekeyCheckRequest struct {
-	// RunTrial asks the member to rehearse a rewrap in its scratch device, instead of checking its
+	// RunTrial makes the member rehearse a rewrap in its scratch device, instead of checking its
 	// own device.
 	RunTrial bool `cbor:"1,keyasint,omitempty"`
 }
@@ -96,8 +96,8 @@ func (c *RekeyCheck) addOutageObstacles(facts safety.Facts, acceptOutage bool) {
 }
 
 // CheckRekey reports what would block a new rekey, or the next step of one that is in progress.
-// writer and checker have the same meaning as in [Manager.OpenRewrap]. The check may erase scratch
-// devices, but does not modify the members' own devices.
+// writer and checker select the members that would rewrap the keys and verify the result; a zero ID is
+// selected automatically. The check may erase scratch devices, but does not modify the members' own devices.
 //
 // Step 5 is not checked. If only that step is left, CheckRekey checks a new rekey instead, and reports
 // the unfinished one as an obstacle.
@@ -108,7 +108,7 @@ func (m *Manager) CheckRekey(ctx context.Context, writer, checker dkek.NodeID) (
 	}
 	// If a reshare completes during the check, holders erase the shares that view refers to, which
 	// would appear as an obstacle. The check is then repeated with a newer view.
-	err = m.retryIfSuperseded(ctx, view, func(view *fsm.View) bool {
+	err = m.retryIfSuperseded(ctx, view, func(view *fsm.View) (passed bool) {
 		check = m.checkNextRekeyStep(ctx, view, writer, checker)
 		return len(check.Obstacles) == 0
 	})
@@ -130,6 +130,7 @@ func (m *Manager) checkNextRekeyStep(
 	_, inProgress := view.FormerSharing()
 	switch {
 	case !inProgress:
+		// Step 1 is next.
 		check = m.checkRekeyStart(ctx, view, acceptOutage)
 	case view.MayDropFormer() && view.RekeyCounts().FormerBlobs == 0:
 		// No device has the former DKEK and no blob is wrapped under it, so only step 5 is left.
@@ -140,8 +141,6 @@ func (m *Manager) checkNextRekeyStep(
 		return m.checkRekeyReprovision(ctx, view)
 	default:
 		// Step 2 is next. Problems with later steps are only warnings, so that they do not delay it.
-		// Stops describes where the rekey would get stuck, and Outages the keys that step 3 would make
-		// unavailable.
 		facts := m.survey.FactsWithKeyNames(view)
 		check.Warnings = append(facts.RekeyBlockers(), facts.PendingRefills().Outages...)
 		if err := m.checkRewrapShares(ctx, view); err != nil {
@@ -164,7 +163,7 @@ func (m *Manager) checkNextRekeyStep(
 }
 
 // checkRekeyReprovision checks steps 3 and 4. It reports what prevents the devices that still have
-// the former DKEK from receiving the new one. Until they have, the leader keeps the former blobs.
+// the former DKEK from receiving the new one. Step 4 waits until no such device is left.
 func (m *Manager) checkRekeyReprovision(ctx context.Context, view *fsm.View) (check RekeyCheck) {
 	current, _ := view.ProvenSharing()
 	if err := m.checkSharesAvailable(ctx, current); err != nil {
@@ -178,15 +177,15 @@ func (m *Manager) checkRekeyReprovision(ctx context.Context, view *fsm.View) (ch
 	check.addOutageObstacles(facts, acceptOutage)
 	if facts.EscrowDue() && !view.MayDropFormer() {
 		// People outside the cluster hold files with shares of the former DKEK, but none of the new one.
-		// EscrowDueWarning is the warning that the rekey will stop for a new escrow.
+		// The rekey will stop until a new escrow has created such files.
 		check.Warnings = []string{safety.EscrowDueWarning}
 	}
 	// Warn of hardware that already fails to load keys, and of devices that are recorded as lost.
 	check.Warnings = slices.Concat(check.Warnings, remaining.DescribeFailing(), remaining.Lost)
 
 	// Have each member with a working device that awaits step 3 check that device.
-	for _, d := range slices.Concat(remaining.Software, remaining.Hardware) {
-		member, _ := view.Member(d.Node)
+	for _, pending := range slices.Concat(remaining.Software, remaining.Hardware) {
+		member, _ := view.Member(pending.Node)
 		callCtx, cancel := context.WithTimeout(ctx, PeerCallTimeout)
 		obstacle := m.queryRekeyCheck(callCtx, member, rekeyCheckRequest{}).Obstacle
 		cancel()
@@ -206,10 +205,14 @@ func (m *Manager) checkRekeyStart(ctx context.Context, view *fsm.View, acceptOut
 		factsAfterDeal := m.survey.FactsWithKeyNames(view).AfterRekeyDeal() // as if step 1 had completed
 		check.addOutageObstacles(factsAfterDeal, acceptOutage)
 		check.Warnings = append(check.Warnings, factsAfterDeal.RekeyBlockers()...)
-	} else if facts := m.survey.Facts(view); facts.DescribeShareLoss() != "" {
-		// A rekey is in progress, so the obstacles advise finishing it first. But too many shares are
-		// lost for that, and Lost describes the loss. Report the loss instead.
-		check.Obstacles = []string{facts.DescribeShareLoss() + ": " + facts.RecoveryAdvice()}
+		return check
+	}
+
+	// A rekey is in progress, so the obstacles advise finishing it first. If too many shares are lost for
+	// that, report the loss instead.
+	facts := m.survey.Facts(view)
+	if loss := facts.DescribeShareLoss(); loss != "" {
+		check.Obstacles = []string{loss + ": " + facts.RecoveryAdvice()}
 	}
 	return check
 }
@@ -267,7 +270,7 @@ func (m *Manager) findRekeyObstacles(
 	return obstacles, missingShares, warnings
 }
 
-// queryDevicesForRekey asks all members whether their devices can be reprovisioned. It returns the
+// queryDevicesForRekey queries whether each member's device can be reprovisioned. It returns the
 // obstacles that they report, and the members grouped by the kind of their scratch device.
 func (m *Manager) queryDevicesForRekey(
 	ctx context.Context, view *fsm.View,
@@ -324,23 +327,31 @@ func (m *Manager) queryRekeyCheck(
 // returns an error only if ctx is done.
 func (m *Manager) handleRekeyCheck(
 	ctx context.Context, from *fsm.Member, request rekeyCheckRequest,
-) (response rekeyCheckResponse, err error) {
+) (rekeyCheckResponse, error) {
 	// Just after a restore, the replicated state may still list a previous device for this node.
 	// If the update fails, it is retried in the background.
 	_ = m.device.ReportIfChanged(ctx)
 
+	var response rekeyCheckResponse
+	var checkErr error
 	if request.RunTrial {
-		response.UntestedTypes, err = m.scratch.runRewrapTrial(ctx, m.node.View())
+		response.UntestedTypes, checkErr = m.scratch.runRewrapTrial(ctx, m.node.View())
 		cluster, ok := m.node.View().Cluster()
 		allCanDecodeTypes := ok && cluster.Version >= untestedTypesSince
 		if from.ID != m.node.ID() && !allCanDecodeTypes {
 			response.UntestedTypes = nil
 		}
 	} else {
-		err = m.device.CheckCanReprovision(ctx)
+		checkErr = m.device.CheckCanReprovision(ctx)
 		response.ScratchKind = m.scratch.configuredTokenKind(ctx)
 	}
+	response.Obstacle = describeRekeyObstacle(checkErr)
+	return response, ctx.Err()
+}
 
+// describeRekeyObstacle converts the error of a device check or trial into a message for operators. err may
+// wrap several of the errors below. The result is "" if err is nil.
+func describeRekeyObstacle(err error) string {
 	var obstacles []string
 	if pinErr, ok := errors.AsType[*device.UnusablePINError](err); ok {
 		obstacles = append(obstacles, fmt.Sprintf("its device could not be initialised: %v: %s", pinErr, pinErr.Hint()))
@@ -348,18 +359,19 @@ func (m *Manager) handleRekeyCheck(
 	if abortErr, ok := errors.AsType[*approval.AbortError](err); ok {
 		obstacles = append(obstacles, abortErr.Detail)
 	}
+	// An OnlyCopiesError means that erasing the device would destroy the only copies of some objects. It
+	// wraps an AbortError, whose detail above names the first object. Others names the rest.
 	if copiesErr, ok := errors.AsType[*device.OnlyCopiesError](err); ok && copiesErr.Others != "" {
 		obstacles = append(obstacles, "the same applies to "+copiesErr.Others)
 	}
 	if err != nil && obstacles == nil {
 		obstacles = append(obstacles, api.Plain(device.RedactPINPath(err).Error()))
 	}
-	response.Obstacle = strings.Join(obstacles, "; ")
-	return response, ctx.Err()
+	return strings.Join(obstacles, "; ")
 }
 
 // configuredTokenKind returns the kind of this node's configured scratch device (its token), for
-// rekeyCheckResponse.ScratchKind. A device that is busy with another proof cannot be queried. It still
+// rekeyCheckResponse.ScratchKind. A device that is in use, for example by a drill, cannot be queried. It still
 // counts as usable if its kind is known from an earlier query.
 func (s *ScratchManager) configuredTokenKind(ctx context.Context) string {
 	if s.openToken == nil {

@@ -115,6 +115,7 @@ func (m *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID)
 		}
 	}
 
+	// Choose a member for each role that the caller left unspecified.
 	for _, member := range local.SortedMembers(view) {
 		vacancy := slices.Index(hosts, unspecified)
 		if vacancy < 0 {
@@ -149,26 +150,28 @@ func (r *runner) stepRewrap(
 	ctx context.Context, view *fsm.View, row *fsm.Ceremony, request *fsm.CeremonyRequest,
 ) error {
 	self, writer := r.node.ID(), request.Rewrap.Writer
-	isWriter := self == writer
-	isChecker := !isWriter || len(row.Recipients) == 1 // meaningful only if this node is a recipient
-	switch {
-	case !slices.Contains(row.Recipients, self):
+	if !slices.Contains(row.Recipients, self) {
 		r.setActivity("waiting for the writer and the checker")
 		return nil
-	case r.hasReported(row) && !isChecker:
+	}
+	isWriter := self == writer
+	isChecker := !isWriter || len(row.Recipients) == 1 // a sole recipient has both roles
+
+	if r.hasReported(row) { // this node has finished its work on the blobs
 		r.wipeSecrets()
-		r.setActivity("waiting for the checker")
-		return nil
-	case r.hasReported(row): // this node is the checker, and has verified the blobs
-		r.wipeSecrets()
+		if !isChecker {
+			r.setActivity("waiting for the checker")
+			return nil
+		}
 		if view.RekeyCounts().NotRewrapped > 0 {
 			// The checker saw no version without a new blob, so one has been added since. That happens
 			// if a key is adopted: a restore had dropped it from the replicated state, and it was added
 			// again from a device. Such a key is still wrapped under the former DKEK.
 			return &approval.AbortError{Detail: "a key was adopted meanwhile: open it again"}
 		}
-		return r.closeCeremony(ctx, fsm.OutcomeSuccess, "")
-	case !isWriter && !hasReportFrom(row.Reports, writer):
+		return r.closeCeremony(ctx, fsm.OutcomeSuccess, "" /* detail */)
+	}
+	if !isWriter && !hasReportFrom(row.Reports, writer) {
 		r.setActivity("waiting for the writer")
 		return nil
 	}
@@ -208,6 +211,8 @@ func (r *runner) withBothDKEKs(
 	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony,
 	use func(formerDKEK, newDKEK *keyblob.Keys) error,
 ) (quorum []dkek.NodeID, err error) {
+	// A DKEK exists only during the callback of withGatheredDKEK, so the two calls are nested. ReleaseFormer
+	// selects the shares of the former DKEK, and ReleaseGather those of the new one.
 	withFormer := func(formerDKEK *keyblob.Keys, _ []dkek.NodeID) error {
 		withNew := func(newDKEK *keyblob.Keys, holders []dkek.NodeID) error {
 			quorum = holders
@@ -259,18 +264,25 @@ func computeRewrappedBlob(
 	if item.Blob, err = keyblob.Rewrap(formerDKEK, newDKEK, formerBlob); err != nil {
 		return item, false, err
 	}
-	// Some imported versions store a hash of the ciphertext in their blob, by which nodes detect a
-	// second import of that key as another type. The ciphertext changes with the DKEK, so the hash is
-	// computed again. WrappedHash returns the stored hash, ShortKeyHash computes the new one, and
-	// item.Wrapped carries the new one to the replicated state. A version that was converted to another
-	// format when it was imported from a backup has no new hash, and retains the stored one.
-	item.Wrapped = version.WrappedHash()
-	if hash := keyblob.ShortKeyHash(item.Blob); item.Wrapped != nil && hash != nil {
-		item.Wrapped = hash
-	}
+	item.Wrapped = ciphertextHashAfterRewrap(version, item.Blob)
 	blobMatches := bytes.Equal(item.Blob, version.BlobUnder(newDKEK.KCV()))
 	hashMatches := bytes.Equal(item.Wrapped, version.WrappedHash())
 	return item, blobMatches && hashMatches, nil
+}
+
+// ciphertextHashAfterRewrap returns the ciphertext hash to store with a version's new blob, or nil if the
+// version stores none.
+//
+// Some imported versions store a hash of their blob's ciphertext, by which nodes detect a second import of
+// that key as another type. The ciphertext changes with the DKEK, so the hash must be computed again.
+func ciphertextHashAfterRewrap(version *fsm.Version, newBlob []byte) []byte {
+	storedHash := version.WrappedHash()
+	newHash := keyblob.ShortKeyHash(newBlob)
+	// newHash is nil if the blob was converted, on import from a backup, to a format without such a hash.
+	if storedHash == nil || newHash == nil {
+		return storedHash
+	}
+	return newHash
 }
 
 // rewrapAndCommitBlobs does the writer's work. It commits, in batches, each new blob that is missing
@@ -279,8 +291,8 @@ func computeRewrappedBlob(
 func (r *runner) rewrapAndCommitBlobs(ctx context.Context, formerDKEK, newDKEK *keyblob.Keys) error {
 	var (
 		failed  failedVersions
-		last    fsm.VersionRef // the next batch starts after this version
-		visited int
+		cursor  fsm.VersionRef // the next batch starts after this version
+		visited int            // the number of versions examined in all batches so far
 	)
 	for done := false; !done; {
 		// Use a new view for each batch. An old one would keep all the replaced rows in memory.
@@ -293,14 +305,14 @@ func (r *runner) rewrapAndCommitBlobs(ctx context.Context, formerDKEK, newDKEK *
 		batch := &fsm.Rewrapped{Ceremony: r.id}
 		batchStart := visited
 		batchBytes := 0
-		done = true
-		for version := range view.AllVersions(last) {
+		done = true // unless the batch fills up before the last version
+		for version := range view.AllVersions(cursor) {
 			batchBytes += len(version.Material.Blob) + rewrapItemOverhead
 			if batchBytes > maxRewrapBatchBytes || visited-batchStart == fsm.MaxBatchItems {
 				done = false // the batch is full
 				break
 			}
-			last = version.Ref()
+			cursor = version.Ref()
 			visited++
 			item, upToDate, err := computeRewrappedBlob(version, formerDKEK, newDKEK)
 			if err != nil {

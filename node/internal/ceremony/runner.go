@@ -71,8 +71,8 @@ func (r *runner) wake() {
 func (r *runner) run(ctx context.Context) {
 	ticker := time.NewTicker(stepInterval)
 	defer ticker.Stop()
-	defer r.manager.removeRunnerAndWipe(r.id) // unregisters r, but cannot wipe the shares that r has gathered
-	defer r.wipeSecrets()                     // wipes those too
+	defer r.manager.removeRunnerAndWipe(r.id)
+	defer r.wipeSecrets() // removeRunnerAndWipe cannot wipe the shares that r has gathered
 
 	var retryAt time.Time // the earliest time for the next step after a failure
 	for {
@@ -143,8 +143,8 @@ func (r *runner) setActivity(activity string) {
 //
 // The work itself is done by a [stepFunc], which depends on the kind of ceremony. An error from that
 // function normally leads to a retry. Two errors are final: an [approval.AbortError] closes the
-// ceremony as failed, and [ErrLost] closes it as lost. Only a node with a role in the ceremony may
-// close it in this way, which is what [fsm.Ceremony.MayGiveUp] tests. Any other node retries.
+// ceremony as failed, and [ErrLost] closes it as lost: a secret that was only in memory is gone. Only a node
+// with a role in the ceremony may close it in this way ([fsm.Ceremony.MayGiveUp]). Any other node retries.
 func (r *runner) step(ctx context.Context) (done bool, err error) {
 	view := r.node.View()
 	row, ok := view.Ceremony(r.id)
@@ -170,8 +170,8 @@ func (r *runner) step(ctx context.Context) (done bool, err error) {
 
 	// The kind selects the work, so take it from the request, which the operators sign. row.Kind is an
 	// unsigned copy. A kind has no stepFunc if it leaves the runners no work to do.
-	if stepKind := kindSpecs[req.Kind].step; stepKind != nil {
-		err = stepKind(r, ctx, view, row, req)
+	if doStep := kindSpecs[req.Kind].step; doStep != nil {
+		err = doStep(r, ctx, view, row, req)
 	}
 	var abortErr *approval.AbortError
 	switch {
@@ -193,10 +193,9 @@ func (r *runner) closeAsExpired(
 	// Wipe first, because a node that is cut off from the cluster cannot close the ceremony.
 	r.wipeSecrets()
 
-	// A wrong clock can make a ceremony expire early. So if a member's clock is wrong, give that as the
-	// reason, and otherwise list the unfinished steps. A clock may have been set a moment ago, so first
-	// query the members' status again. (RefreshReports refers to that status, not to a ceremony's reports.)
-	r.node.RefreshReports(ctx, view)
+	// A wrong clock can make a ceremony expire early. So if a member's clock is wrong, record that as the
+	// reason, and otherwise list the unfinished steps.
+	r.node.RefreshReports(ctx, view) // poll the members' status, since a clock may just have been set
 	detail := cmp.Or(r.node.ClockWarnings(), r.manager.describeUnfinishedSteps(view, row, req))
 	return r.closeCeremony(ctx, fsm.OutcomeExpired, detail)
 }
@@ -210,10 +209,10 @@ func (r *runner) closeAsExpired(
 func onceApproved(next stepFunc) stepFunc {
 	return func(r *runner, ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) error {
 		keyGone := slices.Contains(row.Recipients, r.node.ID()) && r.manager.recipientKeyFor(r.id) == nil
-		switch {
-		case keyGone && !r.hasReported(row) && !r.isAlreadyProvisioned(ctx, row, req):
+		if keyGone && !r.hasReported(row) && !r.isAlreadyProvisioned(ctx, row, req) {
 			return r.confirmKeyLost(ctx) // the node still needs shares
-		case row.Approved == 0: // not approved yet
+		}
+		if row.Approved == 0 {
 			r.setActivity("waiting for approvals")
 			return nil
 		}
@@ -285,7 +284,8 @@ func (r *runner) stepCreateOrReshare(
 
 	// Phase 1: deal.
 	if req.Plan.DealerIndex(self) >= 0 {
-		// If the DKEK is read from share files, an operator must first supply them to the dealer.
+		// The DKEK may be dealt from share files, parts of it that people store outside the cluster. An
+		// operator must then first supply those files to the dealer.
 		// The hint names the nodectl subcommand for this kind of ceremony, such as "dkek import".
 		if r.needsShareFiles(req, sharing) {
 			r.setActivity(fmt.Sprintf(
@@ -422,14 +422,15 @@ func assignedProofQuorum(plan *dkek.Plan, id dkek.NodeID) []dkek.NodeID {
 	if index < 0 {
 		return nil
 	}
-	n, t := len(plan.Holders), plan.Threshold
+	holderCount, threshold := len(plan.Holders), plan.Threshold
 	// Two provers for each quorum would take 2*len(quorums) holders.
-	oneProverShort := n == 2*len(quorums)-1
+	oneProverShort := holderCount == 2*len(quorums)-1
 	if oneProverShort && index == len(quorums) { // the second prover of the first quorum: D
-		// All quorums begin with the same t-1 holders (AB). The extra quorum has all but one of those (A),
-		// the last holder of the first quorum (C), and the last holder of the last quorum (E).
-		extra := slices.Clone(quorums[0][:t-2])
-		return append(extra, plan.Holders[t-1].Node, plan.Holders[n-1].Node)
+		// All quorums begin with the same threshold-1 holders (AB), and differ only in their last holder.
+		commonExceptLast := slices.Clone(quorums[0][:threshold-2]) // A
+		lastOfFirstQuorum := plan.Holders[threshold-1].Node        // C
+		lastOfLastQuorum := plan.Holders[holderCount-1].Node       // E
+		return append(commonExceptLast, lastOfFirstQuorum, lastOfLastQuorum)
 	}
 	return quorums[index%len(quorums)]
 }
