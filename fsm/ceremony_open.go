@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"bytes"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -19,8 +18,9 @@ import (
 //
 // The current sharing has the status [SharingProven], and [View.ProvenSharing] returns it.
 //
-// A [dkek.Holder] in a request identifies a node, whether or not it has a share. It consists of the
-// node's ID and the fingerprint of its node key, as [Member.Holder] returns them.
+// A provision can announce a reshare, so that the operators approve both at once. The provision is then
+// the parent, and the reshare is its successor. The successor's request names the parent in Cites, and
+// inherits the parent's approval instead of collecting its own.
 
 // apply opens the ceremony. The result's Number is the epoch of the sharing that the ceremony deals
 // or, if it deals none, the epoch of its source.
@@ -48,12 +48,12 @@ func (b *CeremonyOpen) apply(t *txn) (Value, *Error) {
 		Time:      t.now,
 		Expires:   req.Expires,
 	}
-	for _, recipient := range recipients {
-		// recipient.Node is a dkek.Holder, and recipient.Node.Node is its node ID.
-		if m, ok := t.Member(recipient.Node.Node); !ok || m.Holder() != recipient.Node {
-			return Value{}, refuse(NotAllowed, "recipient %v is not a member with this key", recipient.Node.Node)
+	for _, statement := range recipients {
+		recipient := statement.Node
+		if !t.isMemberWithKey(recipient) {
+			return Value{}, refuse(NotAllowed, "recipient %v is not a member with this key", recipient.Node)
 		}
-		c.Recipients = append(c.Recipients, recipient.Node.Node)
+		c.Recipients = append(c.Recipients, recipient.Node)
 	}
 	if err := req.Kind.spec().prepare(t, req, c); err != nil {
 		return Value{}, err
@@ -64,6 +64,13 @@ func (b *CeremonyOpen) apply(t *txn) (Value, *Error) {
 	t.auditCeremony("ceremony open", c, req.Kind.String()+": "+req.Purpose, t.ceremonyOpenAttrs(c, req))
 	epoch, _ := req.epochAndAttempt()
 	return Value{Number: epoch}, nil
+}
+
+// isMemberWithKey reports whether identity has the node ID of a member and the fingerprint of that member's
+// current node key. Requests identify every node by such a [dkek.Holder], whether or not it has a share.
+func (t *txn) isMemberWithKey(identity dkek.Holder) bool {
+	member, ok := t.Member(identity.Node)
+	return ok && member.Holder() == identity
 }
 
 // checkCeremonyRequest performs the checks that are common to all kinds of ceremony. req is the
@@ -121,7 +128,7 @@ func (t *txn) checkCeremonyRequest(req *CeremonyRequest, cmd *CeremonyOpen) *Err
 // hasSeparateQuota reports whether ceremonies of the given kind are exempt from [MaxOpenCeremonies]
 // at the cluster's command version.
 func (v *View) hasSeparateQuota(kind CeremonyKind) bool {
-	since := kind.spec().separateQuotaSince
+	since := kind.spec().separateQuotaSince // 0 if the kind is never exempt
 	return since != 0 && v.clusterVersion() >= since
 }
 
@@ -140,7 +147,7 @@ func (t *txn) prepareCreate(req *CeremonyRequest, c *Ceremony) *Error {
 		return refuse(BadRequest, "%v", err)
 	}
 	// Normally all holders deal, so that each contributes to the new DKEK. If the DKEK is instead imported
-	// from share files, the dealers are the nodes that are given the files.
+	// from share files, the dealers are the nodes that read the files.
 	if !slices.Equal(req.Plan.Dealers, req.Plan.Holders) && len(req.Files) == 0 {
 		return refuse(BadRequest, "the first sharing is dealt by all holders")
 	}
@@ -178,7 +185,8 @@ func (t *txn) prepareReshare(req *CeremonyRequest, c *Ceremony) *Error {
 		if err := t.checkParentProvision(req); err != nil {
 			return err
 		}
-		c.Cited, c.Approved = true, t.logIndex
+		c.Cited = true // marks the approval as inherited
+		c.Approved = t.logIndex
 	}
 	return t.startSharing(req, c)
 }
@@ -194,9 +202,8 @@ const parentMustSucceedSince = 3
 // checkParentProvision checks that the reshare req may inherit the approval of its parent, the
 // provision that req.Cites refers to.
 //
-// A provision can announce the reshare that will follow it, called its [Successor], so that the
-// operators approve both at once. The reshare must match that announcement, must be the first to
-// use it, and must not expire later than the provision.
+// The reshare must match the parent's announcement, must be the first to use it, and must not expire
+// later than the parent.
 func (t *txn) checkParentProvision(req *CeremonyRequest) *Error {
 	parent, ok := t.Ceremony(req.Cites.Ceremony)
 	if !ok || parent.Kind != CeremonyProvision || parent.Hash != req.Cites.Hash {
@@ -207,9 +214,10 @@ func (t *txn) checkParentProvision(req *CeremonyRequest) *Error {
 		return err
 	}
 
+	parentApproved := parent.Approved != 0 // the log index of the approval
 	parentFailed := parent.Outcome != OutcomeOpen && parent.Outcome != OutcomeSuccess
 	switch {
-	case parent.Approved == 0 || parentFailed:
+	case !parentApproved || parentFailed:
 		return refuse(NotAllowed, "the cited provision was not approved, or failed")
 	case parentReq.Govern != req.Govern || parentReq.Incarnation != req.Incarnation:
 		return refuse(NotAllowed, "the cited provision was approved by other operators or before a recovery")
@@ -258,8 +266,8 @@ func (v *View) Successor(provision CeremonyID) *Ceremony {
 // node as a holder, and that reshare has yet to be opened. The announcement names each holder's key. If
 // the node rotated its key now, the reshare would no longer match, so the caller refuses the rotation.
 func (t *txn) pendingSuccessorIncludes(c *Ceremony, id dkek.NodeID) bool {
-	// A provision that has succeeded counts. One that is still open counts only from command version
-	// parentMustSucceedSince on.
+	// From parentMustSucceedSince on, a successor has to wait while its parent is open, so the announcement
+	// of an open provision needs the same protection as that of a successful one.
 	eligible := c.Outcome == OutcomeSuccess ||
 		(c.Outcome == OutcomeOpen && t.clusterVersion() >= parentMustSucceedSince)
 	if c.Kind != CeremonyProvision || !eligible || t.now > c.Expires {
@@ -301,7 +309,7 @@ func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 
 	var participants []dkek.NodeID
 	for _, holder := range plan.Holders {
-		if m, ok := t.Member(holder.Node); !ok || m.Holder() != holder {
+		if !t.isMemberWithKey(holder) {
 			return refuse(NotAllowed, "holder %v is not a member with this key", holder.Node)
 		}
 		participants = append(participants, holder.Node)
@@ -312,7 +320,7 @@ func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 		}
 	}
 	for _, dealer := range plan.Dealers {
-		if m, ok := t.Member(dealer.Node); !ok || m.Holder() != dealer {
+		if !t.isMemberWithKey(dealer) {
 			return refuse(NotAllowed, "dealer %v is not a member with this key", dealer.Node)
 		}
 		if !slices.Contains(participants, dealer.Node) {
@@ -337,6 +345,7 @@ func (t *txn) prepareProvisionOrDrill(req *CeremonyRequest, c *Ceremony) *Error 
 	if !t.mayGatherFrom(source, req) {
 		return refuse(Conflict, "sharing %d.%d is %s", req.Source.Epoch, req.Source.Attempt, source.Status)
 	}
+	// Parsing the request has ensured that there is exactly one recipient.
 	for _, other := range t.listOpenCeremonies() {
 		if other.Kind == req.Kind && slices.Contains(other.Recipients, c.Recipients[0]) {
 			return ceremonyInProgressError(other, "shares go to this node")
@@ -383,11 +392,11 @@ func (t *txn) checkSuccessor(successor *Successor, source *SharingRow) *Error {
 		return refuse(BadRequest, "successor: threshold %d of %d holders", successor.Threshold, n)
 	}
 	for i, holder := range successor.Holders {
-		if m, ok := t.Member(holder.Node); !ok || m.Holder() != holder || holder.Node == successor.Replaced {
+		if !t.isMemberWithKey(holder) || holder.Node == successor.Replaced {
 			return refuse(BadRequest,
 				"successor: holder %v is not a member with this key, or the one replaced", holder.Node)
 		}
-		if i > 0 && bytes.Compare(successor.Holders[i-1].Node[:], holder.Node[:]) >= 0 {
+		if i > 0 && compareNodeIDs(successor.Holders[i-1].Node, holder.Node) >= 0 {
 			return refuse(BadRequest, "successor: want holders distinct and ascending by node")
 		}
 	}

@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"bytes"
 	"crypto"
 	"crypto/sha256"
 
@@ -58,9 +57,9 @@ type CeremonyRequest struct {
 	// Sample is the number of wrapped keys to test in a drill.
 	Sample int `cbor:"17,keyasint,omitempty"`
 
-	// Files is set in a create or reshare that reads the DKEK from share files. Files[i] is the
-	// number of files given to Plan.Dealers[i]. Each dealer deals the XOR of the shares in its
-	// files, and the DKEK is the XOR of what all dealers deal. Since version 2.
+	// Files is set in a create or reshare that reads the DKEK from share files, such as those that an
+	// export writes. Files[i] is the number of files that Plan.Dealers[i] reads. Each dealer deals the
+	// XOR of the shares in its files, and the DKEK is the XOR of what all dealers deal. Since version 2.
 	Files []int `cbor:"18,keyasint,omitempty"`
 	// Quorum lists the holders that each write their partial to a file in an export of the DKEK. It
 	// is not a Raft majority: it has as many entries as the threshold of Source, in ascending order.
@@ -68,7 +67,8 @@ type CeremonyRequest struct {
 	Quorum []dkek.NodeID `cbor:"19,keyasint,omitempty"`
 	// Export identifies the wrapped key in a key export. Since version 2.
 	Export *KeyExport `cbor:"20,keyasint,omitempty"`
-	// Escrow names the people who receive shares in an escrow, and the dealers. Since version 2.
+	// Escrow is set in an escrow, which deals shares of the DKEK to people for safekeeping outside the
+	// cluster. It names those people and the dealers. Since version 2.
 	Escrow *Escrow `cbor:"21,keyasint,omitempty"`
 
 	// Rule identifies the newest approval rule of the key that the ceremony is about. It is nil if
@@ -317,40 +317,6 @@ type SharingRef struct {
 	KCV     dkek.KCV  `cbor:"4,keyasint"` // the check value of the shared DKEK
 }
 
-// NoDevice is the DeviceKind and DeviceSerial in the [RecipientStatement] of a node that receives a
-// new share, but has no device in which to prove the sharing.
-const NoDevice = "none"
-
-// A RecipientStatement announces the public key to which secrets for a node are encrypted in one
-// ceremony. The node signs it under [DomainRecipient].
-type RecipientStatement struct {
-	Cluster     dkek.ClusterID `cbor:"1,keyasint"`
-	Incarnation uint64         `cbor:"2,keyasint"`
-	Ceremony    CeremonyID     `cbor:"3,keyasint"`
-
-	// Epoch and Attempt identify the new sharing in a create or reshare, and otherwise the source.
-	Epoch   uint64 `cbor:"4,keyasint"`
-	Attempt uint64 `cbor:"5,keyasint"`
-
-	// Node holds the recipient's node ID and the fingerprint of Public.
-	Node dkek.Holder `cbor:"6,keyasint"`
-	// Public is the node key that signs the statement, as a DER SubjectPublicKeyInfo.
-	Public []byte `cbor:"7,keyasint"`
-
-	// DeviceKind and DeviceSerial identify the device that the node will use, or are [NoDevice].
-	// The serial is a placeholder if there is no persistent device, as in a rewrap.
-	DeviceKind   string `cbor:"8,keyasint,omitempty"`
-	DeviceSerial string `cbor:"9,keyasint,omitempty"`
-	// Certificate is the certificate of that device, if it has one.
-	Certificate []byte `cbor:"10,keyasint,omitempty"`
-
-	// Key is the HPKE encryption key, which the node generates for this ceremony and attempt.
-	Key dkek.PublicKey `cbor:"11,keyasint"`
-}
-
-// KeyHash returns the SHA-256 of the HPKE key, by which a [Release] refers to that key.
-func (r *RecipientStatement) KeyHash() dkek.Hash { return sha256.Sum256(r.Key.Bytes) }
-
 // A Successor describes a reshare that is to follow a provision, typically to make the provisioned
 // node a holder. The approvals of the provision also cover that reshare.
 type Successor struct {
@@ -436,22 +402,6 @@ func SignCeremonyRequest(signer crypto.Signer, req *CeremonyRequest) (*CeremonyO
 	return &CeremonyOpen{Open: encoded, Signature: signature}, err
 }
 
-// Recipient returns the statement of the given recipient. It verifies that the statement was made
-// for this ceremony, and signed with the key whose fingerprint it contains. The caller must still
-// check, against its own records, that this fingerprint belongs to the node.
-func (r *CeremonyRequest) Recipient(node dkek.NodeID) (*RecipientStatement, error) {
-	for _, signed := range r.Recipients {
-		stmt, err := r.verifyRecipient(signed)
-		if err != nil {
-			return nil, err
-		}
-		if stmt.Node.Node == node {
-			return stmt, nil
-		}
-	}
-	return nil, refuse(NotFound, "node %v is no recipient of ceremony %v", node, r.Ceremony)
-}
-
 // epochAndAttempt returns the epoch and attempt of the new sharing if r has a dealing plan, and
 // otherwise those of its source.
 func (r *CeremonyRequest) epochAndAttempt() (epoch, attempt uint64) {
@@ -459,76 +409,4 @@ func (r *CeremonyRequest) epochAndAttempt() (epoch, attempt uint64) {
 		return r.Plan.Epoch, r.Plan.Attempt
 	}
 	return r.Source.Epoch, r.Source.Attempt
-}
-
-// verifyRecipient decodes an element of r.Recipients, and checks that it is correctly self-signed,
-// well formed and made for this ceremony.
-func (r *CeremonyRequest) verifyRecipient(signed Signed) (*RecipientStatement, *Error) {
-	// The key that verifies the signature is inside the statement, so it is decoded first.
-	var stmt RecipientStatement
-	if err := signed.decodeUnverified(&stmt); err != nil {
-		return nil, err
-	}
-	if err := signed.verifyAndDecode(DomainRecipient, stmt.Public, &stmt); err != nil {
-		return nil, err
-	}
-
-	epoch, attempt := r.epochAndAttempt()
-	sameCeremony := stmt.Cluster == r.Cluster && stmt.Incarnation == r.Incarnation && stmt.Ceremony == r.Ceremony
-	sameSharing := stmt.Epoch == epoch && stmt.Attempt == attempt
-	switch {
-	case stmt.Node.Fingerprint != FingerprintOf(stmt.Public):
-		return nil, refuse(NotAllowed, "recipient %v: key and fingerprint differ", stmt.Node.Node)
-	case !sameCeremony || !sameSharing:
-		return nil, refuse(NotAllowed,
-			"recipient %v: entry was signed for another cluster, ceremony or attempt", stmt.Node.Node)
-	case stmt.Key.Suite.Validate() != nil || len(stmt.Key.Bytes) != hpkeKeySize(stmt.Key.Suite):
-		return nil, refuse(BadRequest, "recipient %v: no HPKE key of a known suite", stmt.Node.Node)
-	case len(stmt.Certificate) > MaxDeviceCertBytes:
-		return nil, refuse(BadRequest, "recipient %v: certificate over %d bytes", stmt.Node.Node, MaxDeviceCertBytes)
-	}
-	for _, text := range []string{stmt.DeviceKind, stmt.DeviceSerial} {
-		if err := validateText("device", text, MaxShortTextLen); err != nil {
-			return nil, err
-		}
-	}
-	return &stmt, nil
-}
-
-// hpkeKeySize returns the size in bytes of a public key of the suite, or -1 if the suite is unknown.
-func hpkeKeySize(suite dkek.Suite) int {
-	switch suite {
-	case dkek.HybridSuite():
-		return 1216 // 1184 for ML-KEM-768 and 32 for X25519
-	case dkek.X25519Suite():
-		return 32
-	case dkek.P256Suite():
-		return 65 // an uncompressed point
-	}
-	return -1
-}
-
-// verifyRecipients verifies and returns the statements of all recipients. They must be in strictly
-// ascending order of node ID, and have distinct HPKE keys.
-func (r *CeremonyRequest) verifyRecipients() ([]*RecipientStatement, *Error) {
-	if len(r.Recipients) > MaxRecipients {
-		return nil, refuse(BadRequest, "%d recipients: %d at most", len(r.Recipients), MaxRecipients)
-	}
-	verified := make([]*RecipientStatement, 0, len(r.Recipients))
-	seenKeys := make(map[dkek.Hash]bool)
-	for i, signed := range r.Recipients {
-		stmt, err := r.verifyRecipient(signed)
-		if err != nil {
-			return nil, err
-		}
-		if i > 0 && bytes.Compare(verified[i-1].Node.Node[:], stmt.Node.Node[:]) >= 0 {
-			return nil, refuse(BadRequest, "recipients: want them distinct and ascending by node")
-		}
-		if seenKeys[stmt.KeyHash()] {
-			return nil, refuse(BadRequest, "recipients: two have the same key")
-		}
-		seenKeys[stmt.KeyHash()] = true
-		verified = append(verified, stmt)
-	}
-	return verified, nil
 }

@@ -7,6 +7,10 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
+// This file validates the form of a [CeremonyRequest]. Three of its fields recur below: Plan is the dealing
+// plan of a new sharing, Source is the existing sharing that the ceremony uses or replaces, and Recipients
+// lists the nodes that receive shares.
+
 // validate checks that r has the contents that its kind of ceremony requires, and none that belong
 // to another kind. version is the command version whose rules apply.
 //
@@ -52,7 +56,9 @@ func (r *CeremonyRequest) validateFields(spec *ceremonyKindSpec) *Error {
 	for _, f := range kindSpecificFields {
 		required := spec.requiredFields&f.field != 0 // f.field is the field's bit in these sets
 		optional := spec.optionalFields&f.field != 0
-		if !optional && f.isSet(r) != required {
+		missing := required && !f.isSet(r)
+		unexpected := !required && f.isSet(r)
+		if !optional && (missing || unexpected) {
 			return refuse(BadRequest, "%s", f.message)
 		}
 		if f.validate != nil {
@@ -85,8 +91,8 @@ func (r *CeremonyRequest) validateNoFileRecipients() *Error {
 
 const msgInvalidRewrap = "a writer and a checker belong to rewrap, and only there"
 
-// validateRewrapRecipients checks that a rewrap has at most two recipients: one that writes the new
-// wrapped keys, and one that checks them.
+// validateRewrapRecipients checks the number of recipients of a rewrap, which wraps the keys under the new
+// DKEK after a rekey. There are at most two: one writes the new wrapped keys, and one checks them.
 func (r *CeremonyRequest) validateRewrapRecipients() *Error {
 	if r.Rewrap != nil && len(r.Recipients) > 2 {
 		return refuse(BadRequest, msgInvalidRewrap)
@@ -117,8 +123,8 @@ func (r *CeremonyRequest) minVersion() uint64 {
 	// Former, in a dealing plan, refers to the DKEK that a rekey replaced.
 	require(RekeySince, r.Plan != nil && r.Plan.Former != nil)
 	require(RekeySince, r.Escrow != nil && r.Escrow.Plan.Former != nil)
-	require(RekeySince, r.Retire != dkek.KCV{})
-	require(VersionRangesSince, r.Use != nil && r.Use.Ranges != "")
+	require(RekeySince, r.Retire != dkek.KCV{})                     // a reshare that retires the former DKEK
+	require(VersionRangesSince, r.Use != nil && r.Use.Ranges != "") // Ranges selects versions of a key
 	require(WorkloadsSince, !r.workload().IsZero())
 
 	if proposal := r.Proposal; proposal != nil {
@@ -128,15 +134,16 @@ func (r *CeremonyRequest) minVersion() uint64 {
 	}
 	if permit := r.Permit; permit != nil {
 		require(VersionRangesSince, permit.Delete != nil && permit.Delete.Ranges != "")
-		require(AcceptLossSince, permit.Remove != nil)
+		require(AcceptLossSince, permit.Remove != nil) // the removal of a member despite the loss of its share
+		// Before and Client are a client's permissions before and after the change.
 		require(ClientAuthSince, permit.Client.hasAuthOrExpiry() || permit.Before.hasAuthOrExpiry())
 		require(LoginOptionsSince, permit.Client.hasLoginOptions() || permit.Before.hasLoginOptions())
 	}
 	return version
 }
 
-// validateSharing checks a request to deal a new sharing: a create, which gives the cluster its DKEK, or
-// a reshare. It is the spec.validate of both kinds, and does not need its argument, the command version.
+// validateSharing checks a request to deal a new sharing: a create, which establishes the cluster's DKEK,
+// or a reshare. It is the spec.validate of both kinds, and does not need its argument, the command version.
 func (r *CeremonyRequest) validateSharing(uint64) *Error {
 	if err := r.validateShareFiles(); err != nil {
 		return err
@@ -147,9 +154,10 @@ func (r *CeremonyRequest) validateSharing(uint64) *Error {
 // validateShareFiles checks r.Files, the number of share files for each dealer, against the dealing
 // plan of a create or a reshare.
 //
-// Normally a dealer deals a random secret, or one derived from its own share. Alternatively, all
-// dealers read their secrets from share files. The request must be unambiguous about this, so that
-// the operators approve where the DKEK comes from.
+// Normally a dealer deals a random secret, or one derived from its own share. Alternatively, all dealers
+// read their secrets from share files, which together hold a DKEK outside the cluster. A create then imports
+// that DKEK, and a reshare deals the current DKEK again without using the old shares. The request must be
+// unambiguous about this, so that the operators approve where the DKEK comes from.
 func (r *CeremonyRequest) validateShareFiles() *Error {
 	isFirstSharing := r.Plan.Previous == dkek.Hash{} // Previous is the hash of the same DKEK's preceding sharing
 	importsDKEK := isFirstSharing && r.Plan.Origin == dkek.Imported

@@ -19,7 +19,8 @@ import (
 // selectiveEvictionSince is the first command version that has the safeguards described above.
 const selectiveEvictionSince = 7
 
-// retainFilesSince is the first command version that retains the escrows and exports of a DKEK until it is retired.
+// retainFilesSince is the first command version that retains the ceremonies that wrote shares of a DKEK to
+// files (escrows and exports) until that DKEK is retired.
 const retainFilesSince = 13
 
 // A retentionClass groups ceremonies according to who is able to create many of them.
@@ -99,7 +100,8 @@ func (t *txn) evictOldCeremonies() {
 			if evidence == nil {
 				evidence = t.newEvidenceTracker()
 			}
-			if evidence.visitAndRetain(c) {
+			isEvidence := evidence.visit(c)
+			if isEvidence || t.isNeededByLaterWork(c) {
 				return false
 			}
 		}
@@ -108,9 +110,9 @@ func (t *txn) evictOldCeremonies() {
 	})
 }
 
-// An evidenceTracker identifies the closed ceremonies that nodes still need to read. Most of them are
-// evidence for the current sharing or a staged one: they hold the approvals and the reports that a node
-// verifies. A tracker serves a single call of evictOldCeremonies.
+// An evidenceTracker identifies the closed ceremonies that are evidence for the current sharing or a staged
+// one: they hold the approvals, reports or releases that nodes check. A tracker serves a single call of
+// evictOldCeremonies.
 type evidenceTracker struct {
 	t             *txn
 	referenced    map[CeremonyID]bool      // ceremonies on which the proofs of those sharings rely
@@ -151,7 +153,7 @@ func (t *txn) newEvidenceTracker() *evidenceTracker {
 		}
 		for _, signed := range sharing.Reports {
 			var report ReportStatement
-			if signed.decodeUnverified(&report) == nil {
+			if err := signed.decodeUnverified(&report); err == nil {
 				e.referenced[report.Ceremony] = true
 			}
 		}
@@ -159,66 +161,73 @@ func (t *txn) newEvidenceTracker() *evidenceTracker {
 	return e
 }
 
-// visitAndRetain records the reporters in c, and reports whether c must be retained.
+// visit records the reporters in c, and reports whether c must be retained as evidence. Ceremonies must be
+// visited oldest first.
 //
-// A node that verifies a sharing needs a report from every holder. If the sharing's row lacks one, the
-// node looks for it in other ceremonies, such as drills. One report per node is enough, so only a node's
-// first report on a sharing is a reason to retain a ceremony. Ceremonies must be visited oldest first.
-func (e *evidenceTracker) visitAndRetain(c *Ceremony) bool {
-	needed := e.referenced[c.ID]
+// A node that verifies a sharing needs a report from every holder. If one is missing from the sharing's row,
+// the node searches other ceremonies, such as drills. One report per node is enough, so only a node's first
+// report on a sharing is a reason to retain a ceremony.
+func (e *evidenceTracker) visit(c *Ceremony) (isEvidence bool) {
 	// subjectSharing returns the sharing that c dealt, or else the one whose shares c used.
-	if sharing, err := e.t.subjectSharing(c); err == nil && sharing.isStagedOrProven() {
-		for node := range c.reporters() {
-			reporter := sharingReporter{sharing.Hash, node}
-			if !e.seenReporters[reporter] {
-				e.seenReporters[reporter] = true
-				needed = true
-			}
-		}
-		// Shares that an unsuccessful ceremony released may be unaccounted for. If the sharing becomes
-		// current, findReshareDueReason looks for such ceremonies to tell whether a reshare is due.
-		if sharing.Status == SharingStaged && c.endedUnsuccessfully() && len(c.Releases) > 0 {
-			needed = true
-		}
-	}
-	if needed {
-		return true
+	sharing, err := e.t.subjectSharing(c)
+	if err != nil || !sharing.isStagedOrProven() {
+		return e.referenced[c.ID]
 	}
 
+	hasFirstReport := false
+	for node := range c.reporters() {
+		reporter := sharingReporter{sharing.Hash, node}
+		if !e.seenReporters[reporter] {
+			e.seenReporters[reporter] = true
+			hasFirstReport = true
+		}
+	}
+	// Shares that an unsuccessful ceremony released may be unaccounted for. If the sharing becomes
+	// current, findReshareDueReason searches for such ceremonies to determine whether a reshare is due.
+	mayRequireReshare := sharing.Status == SharingStaged && c.endedUnsuccessfully() && len(c.Releases) > 0
+	return e.referenced[c.ID] || hasFirstReport || mayRequireReshare
+}
+
+// isNeededByLaterWork reports whether a future rebuild or reshare has to read the closed ceremony c.
+func (t *txn) isNeededByLaterWork(c *Ceremony) bool {
 	req, err := parseCeremonyRequest(c.Open)
 	if err != nil {
 		return false
 	}
-	// A rebuild learns from these ceremonies who can assemble the DKEK. The nodes' own lists are in no backup.
-	if c.mayHaveWrittenFiles() && e.t.clusterVersion() >= retainFilesSince {
-		current, ok := e.t.ProvenSharing()
-		return (ok && req.Source.KCV == current.KCV) || e.t.IsFormer(req.Source.KCV)
+	// An escrow or export writes shares of the sharing req.Source to files, whose owners can reconstruct the
+	// DKEK. A rebuild must learn who they are. It has only a backup, which contains the ceremonies but not
+	// the nodes' local records of the files. The ceremony is therefore needed until the DKEK is retired.
+	if c.mayHaveWrittenFiles() && t.clusterVersion() >= retainFilesSince {
+		current, ok := t.ProvenSharing()
+		isCurrentDKEK := ok && req.Source.KCV == current.KCV
+		return isCurrentDKEK || t.IsFormer(req.Source.KCV)
 	}
 	// A provision can announce a reshare (its Successor) that replaces a holder. While the replaced
 	// node is still a member, nodes rely on the provision to leave that node out of new sharings.
 	if req.Successor != nil && c.Outcome == OutcomeSuccess {
-		_, isMember := e.t.Member(req.Successor.Replaced)
+		_, isMember := t.Member(req.Successor.Replaced)
 		return isMember
 	}
 	// A reshare can fail because a dealer's contribution yields a wrong check value. To avoid the same
 	// dealers, the next reshare consults the failed reshares of the current sharing (Cluster.Proven).
 	isFailedReshare := c.Kind == CeremonyReshare && c.Outcome == OutcomeFailed
-	return isFailedReshare && len(c.Releases) > 0 && req.Source == e.t.cluster().Proven
+	return isFailedReshare && len(c.Releases) > 0 && req.Source == t.cluster().Proven
 }
 
 // evictOnActivationSince is the first command version in which old sharings are also evicted when a
 // sharing becomes current, and not only when one is dropped.
 const evictOnActivationSince = 13
 
-// evictOldSharings removes superseded and dropped sharings, oldest first, until
-// [MaxRetainedSharings] sharings remain or no more can be evicted.
+// evictOldSharings removes obsolete sharings, oldest first, until [MaxRetainedSharings] sharings remain or
+// no more can be evicted. A sharing is obsolete if it was superseded by a later one, or was dropped before
+// it became current.
 //
 // Since [selectiveEvictionSince], a sharing is retained while a member has yet to erase its share,
 // because both that member and the cluster status learn of the pending erasure from the row.
 //
 // Since [evictOnActivationSince], the first sharing of each DKEK is retained, and is not counted.
 // [View.isClusterDKEK] needs it to recognise a device with an old DKEK, and [FormerDevice.Exposure] to
-// tell when a DKEK became current.
+// determine when a DKEK became current.
 func (t *txn) evictOldSharings() {
 	var first map[dkek.KCV]SharingRef
 	if t.clusterVersion() >= evictOnActivationSince {

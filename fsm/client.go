@@ -26,11 +26,14 @@ const (
 // Client is a program or person that may call the cluster's API. Operators manage clients with the
 // commands [ClientAdd], [ClientSet], [ClientLimit] and [ClientRemove].
 //
+// A client authenticates with a key, with a client token or, if it is a login, with a JWT. A login has a
+// binding, which specifies the issuer and the claims of the JWTs that are accepted.
+//
 // A Client is a row of [TableClients]. Its primary key, as reported in [Change.Key], is the 32-byte
 // fingerprint.
 type Client struct {
 	// Fingerprint identifies the client. Depending on Auth, it is the hash of the client's public key,
-	// of its client token, or of the binding (see Login) with which it was added.
+	// of its client token, or of the binding with which it was added.
 	Fingerprint dkek.Fingerprint `cbor:"1,keyasint"`
 	Name        string           `cbor:"2,keyasint"` // unique among the clients
 	Role        Role             `cbor:"3,keyasint"`
@@ -59,8 +62,7 @@ type Client struct {
 
 	// Auth is the client's authentication method.
 	Auth ClientAuth `cbor:"10,keyasint,omitempty"`
-	// Login is the client's binding, which specifies which JWTs can log in as the client. It is nil
-	// unless Auth is [AuthLogin].
+	// Login is the client's current binding. It is nil unless Auth is [AuthLogin].
 	Login *LoginBinding `cbor:"11,keyasint,omitempty"`
 	// Ends is the expiry: the log time, in Unix milliseconds, from which the client has no access.
 	// Zero means that the client never expires.
@@ -170,18 +172,19 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 // checkUnique checks that the new client's fingerprint and name are not already in use.
 func (b *ClientAdd) checkUnique(t *txn) *Error {
 	// checkIdentityUnused refuses the fingerprint of any client, operator or member, but its message
-	// speaks of a key. A duplicate client token or login gets a more accurate message here.
+	// refers to a key. A duplicate client token or login gets a more accurate message here.
 	if existing, ok := t.Client(b.Fingerprint); ok && existing.Auth != AuthKey {
+		bindingWasChanged := existing.FirstLogin != nil
 		return refuse(Exists, "client %s has the same %s%s", existing.Name, existing.Auth,
-			valueIf(existing.FirstLogin != nil, ", or was added with it"))
+			valueIf(bindingWasChanged, ", or was added with it"))
 	}
 	if err := t.checkIdentityUnused(b.Fingerprint); err != nil {
 		return err
 	}
-	// An existing login may have been changed to the binding that the new client has. It has kept its
-	// original fingerprint, so the checks above miss it. The new client's fingerprint is passed twice,
-	// because for a new login it is also the hash of the binding.
-	if err := t.checkLoginUnique(b.Fingerprint /* bindingHash */, b.Fingerprint /* self */); err != nil {
+	// An existing login may have been changed to the binding that the new client has. That login still has
+	// its original fingerprint, so the checks above miss it.
+	bindingHash := b.Fingerprint // the two are equal for a new login
+	if err := t.checkLoginUnique(bindingHash, b.Fingerprint); err != nil {
 		return err
 	}
 	for existing := range t.Clients() {
@@ -207,7 +210,15 @@ func (b *ClientAdd) validate(version uint64) *Error {
 	if err := validateExpiry(b.Ends, b.ValidFor); err != nil {
 		return err
 	}
+	return b.validateRoleAndPermissions(version)
+}
 
+// validateRoleAndPermissions checks that the role is known, and that the verbs and prefixes are valid for it.
+//
+// All members must refuse a command with the same error, even those whose build knows only users and
+// auditors. An approver without a public key is therefore refused as an unknown role, and so is a fetcher
+// below [FetchersSince].
+func (b *ClientAdd) validateRoleAndPermissions(version uint64) *Error {
 	switch {
 	case len(b.Public) > 0: // only an approver has a public key
 		return b.validateApprover()
@@ -217,7 +228,7 @@ func (b *ClientAdd) validate(version uint64) *Error {
 		return refuse(BadRequest, "an auditor has no prefixes and no verbs")
 	case b.Role == RoleUser && (len(b.Prefixes) == 0 || b.Verbs == 0):
 		return refuse(BadRequest, "a user needs a prefix and a verb")
-	case b.Role != RoleAuditor && b.Role != RoleUser: // includes an approver without a public key
+	case b.Role != RoleAuditor && b.Role != RoleUser:
 		return refuse(BadRequest, "unknown role %.40q: %s or %s", b.Role, RoleUser, RoleAuditor)
 	case !b.Verbs.isSubsetOf(AllVerbs):
 		return refuse(BadRequest, "unknown verb")

@@ -53,7 +53,8 @@ const (
 // A rebuilt cluster has a new ID, but its clients still have their old tokens. To recognise them, a node
 // also hashes a token with the IDs of the earlier clusters ([Cluster.RebuiltFrom]).
 func TokenFingerprint(cluster dkek.ClusterID, token string) dkek.Fingerprint {
-	input := append(make([]byte, 0, 128), "keycustodian v1 client token\x00"...)
+	const capacity = 128 // enough for a typical token, so that append need not reallocate
+	input := append(make([]byte, 0, capacity), "keycustodian v1 client token\x00"...)
 	input = append(input, cluster[:]...)
 	input = append(input, token...)
 	defer clear(input) // the buffer holds a copy of the secret token
@@ -101,7 +102,7 @@ func (l *LoginBinding) HasOptions() bool {
 }
 
 // Fingerprint returns the hash of the binding. A client that is added with this binding has the
-// hash as its fingerprint, and keeps that fingerprint if the binding is changed later.
+// hash as its fingerprint, and retains that fingerprint if the binding is changed later.
 func (l *LoginBinding) Fingerprint() dkek.Fingerprint {
 	encoded, _ := marshalCanonical(l) // encoding this type cannot fail
 	return sha256.Sum256(append([]byte("keycustodian v1 client login\x00"), encoded...))
@@ -113,8 +114,8 @@ func (l *LoginBinding) ClaimNames() []string { return slices.Sorted(maps.Keys(l.
 // Validate returns an [Error] if the binding is invalid. It is for programs that check a binding before
 // they submit it, and omits the checks that depend on the cluster's state.
 //
-// For claim patterns that are too broad, it returns a message of its own, because the example in the
-// state machine's message ([errPatternsTooBroad]) is out of date.
+// Claim patterns are too broad if they would admit every user of the issuer. For that case Validate replaces
+// the state machine's error, [errPatternsTooBroad], whose example does not suit newer GitHub repositories.
 func (l *LoginBinding) Validate() error {
 	switch err := l.validate(); err {
 	case nil:

@@ -1,10 +1,11 @@
 package fsm
 
-// FetchersSince is the command version that introduced clients with the role [RoleFetcher].
+// FetchersSince is the command version that introduced fetchers. A fetcher is a client with [RoleFetcher],
+// such as a scheduled job, which may download the cluster's backups and do nothing else.
 const FetchersSince = 13
 
-// validateFetcher checks that a new fetcher has no other permissions. Like every client that is not a
-// user, it must also have a key, which [validateClientAuth] checks.
+// validateFetcher checks that a new fetcher has no permissions or limits for keys. A fetcher must also
+// authenticate with a private key, which [validateClientAuth] checks.
 func (b *ClientAdd) validateFetcher() *Error {
 	if len(b.Prefixes) > 0 || b.Verbs != 0 || len(b.Limits) > 0 {
 		return refuse(BadRequest, "a fetcher can only fetch backups: it cannot have prefixes, verbs or limits")

@@ -63,7 +63,9 @@ func (l *UseLimit) Covers(name string) bool {
 // validate checks that the limit is well formed. The command version determines which key names are
 // valid.
 func (l *UseLimit) validate(version uint64) *Error {
-	if prefix := strings.TrimSuffix(l.Keys, "*"); l.Keys != "*" && validateKeyName(version, prefix) != nil {
+	selectsAllKeys := l.Keys == "*"
+	nameOrPrefix := strings.TrimSuffix(l.Keys, "*")
+	if !selectsAllKeys && validateKeyName(version, nameOrPrefix) != nil {
 		return refuse(BadRequest,
 			"keys %.40q: want a key's name without a version, or the beginning of one and *", l.Keys)
 	}
@@ -92,11 +94,17 @@ func (h *UseHours) validate() *Error {
 	case !fromInRange || !untilInRange || h.From == h.Until:
 		return refuse(BadRequest,
 			"hours: want a beginning from 00:00 to 23:59, and another time from 00:01 to 24:00 as the end")
-	case !isValidName(strings.ToLower(h.Zone), maxZoneNameLen, "/_+-" /* also allowed */) || !isASCII(h.Zone):
-		// isASCII is needed because ToLower maps a few non-ASCII letters to ASCII ones.
+	case !isValidZoneName(h.Zone):
 		return refuse(BadRequest, "time zone %.40q: want a name such as Europe/Berlin or UTC", h.Zone)
 	}
 	return nil
+}
+
+// isValidZoneName reports whether name has the syntax of an IANA time zone name.
+func isValidZoneName(name string) bool {
+	const allowedPunctuation = "/_+-"
+	// isASCII is needed because ToLower maps a few non-ASCII letters to ASCII ones.
+	return isValidName(strings.ToLower(name), maxZoneNameLen, allowedPunctuation) && isASCII(name)
 }
 
 // isASCII reports whether text contains no character above '~', the last printable one in ASCII.

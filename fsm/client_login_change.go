@@ -6,9 +6,10 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// LoginChange is the part of a [ClientSet] command that modifies a client's [LoginBinding], for
-// example after the issuer has rotated its keys. Only the source of the issuer's keys and the session
-// length can be changed; the issuer, the audience and the claims cannot.
+// LoginChange is the part of a [ClientSet] command that modifies a login's binding ([LoginBinding]), which
+// specifies the JWTs that can log in as the client. A change is needed, for example, after the issuer has
+// rotated its keys. Only the source of the issuer's keys and the session length can be changed; the issuer,
+// the audience and the claims cannot.
 //
 // A login's fingerprint is the hash of the binding with which it was added, and is not affected by a
 // change. After a change, the hash of the current binding can therefore differ from the fingerprint.
@@ -82,7 +83,9 @@ func (c *Client) applyLoginChange(v *View, change *LoginChange) *Error {
 
 	updated := c.Login.With(change)
 	if updated.effectiveSessionSeconds() < c.Login.effectiveSessionSeconds() {
-		c.Shortenings++ // invalidates the client's existing sessions
+		// Existing sessions could outlast the new length. Each records this counter, so an increment
+		// invalidates them all.
+		c.Shortenings++
 	}
 	if c.FirstLogin == nil {
 		c.FirstLogin = c.Login // retain the binding from which the fingerprint was computed

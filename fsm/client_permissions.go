@@ -10,7 +10,7 @@ import (
 // ClientPermissions holds the fields of a [Client] that define its identity and its access. See
 // Client for their meaning.
 //
-// Under dual control, the operators must approve any change that gives a client more access. The
+// Under dual control, the operators must approve any change that grants a client more access. The
 // state machine compares the permissions before and after a command to detect such a change, and a
 // [Permit] contains both sets so that the operators can see what they approve.
 type ClientPermissions struct {
@@ -24,7 +24,7 @@ type ClientPermissions struct {
 	// The remaining fields require command version 11.
 
 	Auth  ClientAuth    `cbor:"7,keyasint,omitempty"`
-	Login *LoginBinding `cbor:"8,keyasint,omitempty"`
+	Login *LoginBinding `cbor:"8,keyasint,omitempty"` // a login's binding, which specifies the accepted JWTs
 	// Ends is the expiry time in Unix milliseconds, or zero.
 	Ends int64 `cbor:"9,keyasint,omitempty"`
 	// ValidFor is set instead of Ends if the expiry is relative: the client then expires this many
@@ -105,7 +105,7 @@ func (r *ClientPermissions) validate(version uint64, isNew bool) *Error {
 	}
 
 	// validateClientAuth requires a login's fingerprint to be the hash of its binding. That need not
-	// hold for an existing client, which keeps its fingerprint when its binding is changed. For such a
+	// hold for an existing client, which retains its fingerprint when its binding is changed. For such a
 	// client, pass the hash itself, so that this one comparison always succeeds.
 	fingerprint := r.Fingerprint
 	if !isNew && r.Login != nil {

@@ -21,6 +21,10 @@ const maxRemovedClients = 10 * MaxClients
 // happen when an operator adds the same client token again, or restores a backup that still contains the
 // client. Nodes use these records to detect both cases.
 //
+// A login can have two records. Its fingerprint is the hash of the binding (the description of the accepted
+// JWTs) with which it was added. If that binding was changed later, adding the login again with its last
+// binding would yield a different fingerprint, so both are recorded.
+//
 // A RemovedClient is a row of [TableRemovedClients], which was introduced in command version 13. Its
 // primary key, as reported in [Change.Key], is the 32-byte fingerprint.
 type RemovedClient struct {
@@ -77,10 +81,7 @@ func (t *txn) removeClient(c *Client, detail string) {
 	t.removeRow(c)
 	t.audit("client remove", c.Name, detail, c.auditAttrs())
 	t.recordRemovedClient(&RemovedClient{Fingerprint: c.Fingerprint, Name: c.Name, Index: t.logIndex})
-	if c.FirstLogin != nil {
-		// The client is a login whose binding was changed, so its fingerprint is the hash of the
-		// original binding. If it were added again with its last binding, it would get the hash of
-		// that binding as its fingerprint, so that hash is recorded too.
+	if c.FirstLogin != nil { // a login whose binding was changed
 		t.recordRemovedClient(&RemovedClient{Fingerprint: c.Login.Fingerprint(), Name: c.Name, Index: t.logIndex})
 	}
 }

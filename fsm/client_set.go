@@ -40,7 +40,7 @@ type ClientSet struct {
 	ValidFor int64 `cbor:"10,keyasint,omitempty"` // expire this many milliseconds after the command
 	Forever  bool  `cbor:"11,keyasint,omitempty"` // never expire
 
-	// Login changes the binding of a client that logs in with a JWT. The client keeps its
+	// Login changes a login's binding, which specifies the JWTs that are accepted. The client retains its
 	// fingerprint. The field requires command version 12.
 	Login *LoginChange `cbor:"12,keyasint,omitzero"`
 }
@@ -74,7 +74,7 @@ func (b *ClientSet) minVersion() uint64 {
 // Kind implements [Body].
 func (*ClientSet) Kind() Kind { return KindClientSet }
 
-// WidensAccess reports whether the command could give the client access that it does not have in v.
+// WidensAccess reports whether the command could grant the client access that it does not have in v.
 // It returns false if the change is invalid.
 //
 // The time at which the command will be applied is not known yet. WidensAccess therefore assumes a
@@ -143,24 +143,28 @@ func (b *ClientSet) computeUpdate(v *View, now int64) (before, after *Client, er
 		return nil, nil, err
 	}
 
-	// The result must pass the same checks as a new client, so build a ClientAdd just to validate it.
-	// Auth and Login are left out. A new login's fingerprint must be the hash of its binding, which need not
-	// hold once the binding has been changed. applyLoginChange has already validated a changed binding.
-	equivalentAdd := ClientAdd{
-		Name:        before.Name,
-		Fingerprint: before.Fingerprint,
-		Role:        before.Role,
-		Prefixes:    updated.Prefixes,
-		Verbs:       updated.Verbs,
-		Public:      before.Public,
-		Ends:        b.Ends,
-		ValidFor:    b.ValidFor,
-	}
-	if err := equivalentAdd.validate(v.clusterVersion()); err != nil {
+	if err := b.validateUpdated(&updated, v.clusterVersion()); err != nil {
 		return before, &updated, err
 	}
 	err = updated.setLimits(v.clusterVersion(), b.Limits...)
 	return before, &updated, err
+}
+
+// validateUpdated subjects the updated client, with the command's expiry, to the same checks as a new client.
+func (b *ClientSet) validateUpdated(updated *Client, version uint64) *Error {
+	// Auth and Login are left out. A new login's fingerprint must be the hash of its binding, which need not
+	// hold once the binding has been changed. applyLoginChange has already validated a changed binding.
+	equivalentAdd := ClientAdd{
+		Name:        updated.Name,
+		Fingerprint: updated.Fingerprint,
+		Role:        updated.Role,
+		Prefixes:    updated.Prefixes,
+		Verbs:       updated.Verbs,
+		Public:      updated.Public,
+		Ends:        b.Ends,
+		ValidFor:    b.ValidFor,
+	}
+	return equivalentAdd.validate(version)
 }
 
 // updatePrefixesAndVerbs applies the command's replacements, removals and additions to updated, which
@@ -189,7 +193,7 @@ func (b *ClientSet) updatePrefixesAndVerbs(updated *Client) *Error {
 	return nil
 }
 
-// hasAccessBeyond reports whether c may have access that other lacks. That is the case if c has a
+// hasAccessBeyond reports whether c may have access that other does not. That is the case if c has a
 // different login binding, a later expiry, an additional verb, or a prefix that matches additional
 // key names. Usage limits are not compared.
 func (c *Client) hasAccessBeyond(other *Client) bool {

@@ -57,7 +57,8 @@ type Cluster struct {
 	// clusters be recognised. They grant nothing else. It requires command version 12.
 	RebuiltFrom []dkek.ClusterID `cbor:"15,keyasint,omitempty"`
 
-	// Origin is the inherited result of [View.OriginID], or zero. It requires command version 13.
+	// Origin is the ID of the first cluster in a series of rebuilds, if a finished rebuild has carried that
+	// ID over. Otherwise it is zero. Read it through [View.OriginID]. It requires command version 13.
 	Origin dkek.ClusterID `cbor:"16,keyasint,omitzero"`
 }
 
@@ -235,7 +236,7 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 		Fingerprint: member.Fingerprint,
 		Public:      member.Public,
 	})
-	t.audit("cluster init", b.Name, "", t.clusterAttrs())
+	t.audit("cluster init", b.Name, "" /* detail */, t.clusterAttrs())
 	return Value{}, nil
 }
 
@@ -270,7 +271,7 @@ func (b *VersionRaise) apply(t *txn) (Value, *Error) {
 	}
 
 	t.updateCluster(func(c *Cluster) { c.Version = b.Version })
-	t.audit("version raise", t.cluster().Name, "", t.clusterAttrs())
+	t.audit("version raise", t.cluster().Name, "" /* detail */, t.clusterAttrs())
 
 	// Migrate the existing state to the rules of the new version. Each of these steps checks for
 	// itself whether it applies.

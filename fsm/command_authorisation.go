@@ -39,14 +39,13 @@ func (v *View) May(caller dkek.Fingerprint, verb Verbs, name string) error {
 
 // MayUse is like [View.May], but takes a key that has already been looked up.
 func (v *View) MayUse(caller dkek.Fingerprint, verb Verbs, key *Key) error {
-	err := v.authoriseByRole(caller, verb, key.Name)
-	if err == nil {
-		err = v.authoriseByKey(caller, verb, key)
-	}
-	if err != nil {
+	if err := v.authoriseByRole(caller, verb, key.Name); err != nil {
 		return err
 	}
-	return nil // not err: a nil *Error would become a non-nil error
+	if err := v.authoriseByKey(caller, verb, key); err != nil {
+		return err
+	}
+	return nil // a nil *Error would become a non-nil error
 }
 
 // authorise implements [View.May].
@@ -65,12 +64,12 @@ func (v *View) authorise(caller dkek.Fingerprint, verb Verbs, name string) *Erro
 // that its [KeyPolicy] admits the caller. Both restrictions apply only to the cryptographic operations
 // in [KeyVerbs].
 func (v *View) authoriseByKey(caller dkek.Fingerprint, verb Verbs, key *Key) *Error {
-	if operations := verb & KeyVerbs; operations&^key.Usage != 0 { // some operation is not in the usage
+	if operations := verb & KeyVerbs; !operations.isSubsetOf(key.Usage) {
 		return refuse(NotAllowed, "key %s is for %s, not for %s", key.Name, key.Usage, operations)
 	}
 	if verb&KeyVerbs != 0 && !v.Admits(key.Policy, caller) {
 		// The key's policy restricts it to a list of clients. Such a key admits no login, even a listed
-		// one. Any member can create a session for a login, and could thus get around the list.
+		// one. Any member can create a session for a login, and could thus bypass the list.
 		if v.AuthOf(caller) == AuthLogin {
 			return refuse(NotAllowed, "key %s names its clients, so no login can use it", key.Name)
 		}
@@ -139,7 +138,7 @@ func (c *Client) checkPermission(verb Verbs, name string) *Error {
 	switch {
 	case c.Role == RoleAuditor && verb == List:
 		return nil
-	case c.Verbs&verb != verb || verb == 0:
+	case !verb.isSubsetOf(c.Verbs) || verb == 0:
 		return refuse(NotAllowed, "client %s may not %s", c.Name, verb)
 	case verb == Random || startsWithAnyPrefix(name, c.Prefixes):
 		return nil

@@ -1,5 +1,5 @@
-// Package batch supports requests that apply one key operation to many items. It is shared by the Vault Transit
-// handler, the agent and the node.
+// Package batch supports requests that apply one key operation to many items. It is shared by the node, the handler
+// of the Vault Transit API, and the agent, which runs beside an application and forwards its requests to the cluster.
 package batch
 
 import (
@@ -22,8 +22,8 @@ type Operation struct {
 	PSS  bool        // whether RSA signatures use PSS padding
 }
 
-// Custodian is an optional interface that an agent's custodian (its connection to the keys) implements to support
-// batches.
+// Custodian is implemented by backends that can send several items to the cluster in one request. The interface is
+// optional: callers detect it with a type assertion, and otherwise send the items individually.
 type Custodian interface {
 	// UseBatch sends the items in one request, and returns the key version used and the results in order. If there
 	// are fewer results than items, the remaining items were not attempted. If there are no results and err is nil,
@@ -35,11 +35,16 @@ type Custodian interface {
 // returns false, the workers stop claiming new indexes. Run waits for the calls in progress and returns the number
 // of calls made, which covered exactly the indexes from 0 to done-1.
 func Run(count, workers int, do func(i int) (proceed bool)) (done int) {
-	var next atomic.Int64
+	var nextIndex atomic.Int64
 	var stopped atomic.Bool
 	work := func() {
 		for !stopped.Load() {
-			if i := int(next.Add(1) - 1); i >= count || !do(i) {
+			i := int(nextIndex.Add(1) - 1)
+			if i >= count {
+				stopped.Store(true)
+				return
+			}
+			if proceed := do(i); !proceed {
 				stopped.Store(true)
 			}
 		}
@@ -50,5 +55,5 @@ func Run(count, workers int, do func(i int) (proceed bool)) (done int) {
 	}
 	work()
 	wg.Wait()
-	return min(int(next.Load()), count)
+	return min(int(nextIndex.Load()), count) // workers that found no item left have advanced nextIndex beyond count
 }
