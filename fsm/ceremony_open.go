@@ -342,7 +342,7 @@ func (t *txn) prepareProvisionOrDrill(req *CeremonyRequest, c *Ceremony) *Error 
 	if !ok || !source.matchesSourceRef(req.Source) {
 		return refuse(Conflict, "the Open's source is not a sharing of this cluster")
 	}
-	if !t.mayGatherFrom(source, req) {
+	if !t.mayReceiveSharesOf(source, req) {
 		return refuse(Conflict, "sharing %d.%d is %s", req.Source.Epoch, req.Source.Attempt, source.Status)
 	}
 	// Parsing the request has ensured that there is exactly one recipient.
@@ -367,8 +367,8 @@ func (s *SharingRow) matchesSourceRef(ref SharingRef) bool {
 	return s.Ref() == ref || (s.Status == SharingStaged && s.Hash == ref.Hash)
 }
 
-// mayGatherFrom reports whether the single recipient of req may receive shares of source.
-func (t *txn) mayGatherFrom(source *SharingRow, req *CeremonyRequest) bool {
+// mayReceiveSharesOf reports whether the single recipient of req may receive shares of source.
+func (t *txn) mayReceiveSharesOf(source *SharingRow, req *CeremonyRequest) bool {
 	switch source.Status {
 	case SharingProven:
 		return true

@@ -13,10 +13,10 @@ func (b *ClientAdd) validateFetcher() *Error {
 	return nil
 }
 
-// checksPermits reports whether a command can need a [Permit]. Under dual control, any command can.
+// mayNeedPermit reports whether a command can need a [Permit]. Under dual control, any command can.
 // Otherwise only a command that adds or changes a fetcher can: a fetcher receives every wrapped key,
 // unattended and for as long as it exists, so no single operator may grant that access.
-func (v *View) checksPermits(body Body) bool {
+func (v *View) mayNeedPermit(body Body) bool {
 	if v.DualControl() {
 		return true
 	}

@@ -194,7 +194,7 @@ func Validate(v *View, c Command) error {
 	t := newTxn(v, v.Index()+1, c)
 	// validateOnly lets the command save time by omitting its writes. That is not possible under dual
 	// control, which finds out from the written rows whether the command needs a permit.
-	t.validateOnly = !v.checksPermits(c.Body)
+	t.validateOnly = !v.mayNeedPermit(c.Body)
 	if _, repeated := t.previousResult(); repeated {
 		return nil
 	}

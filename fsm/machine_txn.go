@@ -95,7 +95,7 @@ func (t *txn) checkAndApply() (Value, *Error) {
 		return Value{}, err
 	}
 
-	if t.checksPermits(t.command.Body) {
+	if t.mayNeedPermit(t.command.Body) {
 		return t.applyUnderDualControl()
 	}
 	return t.command.Body.apply(t)

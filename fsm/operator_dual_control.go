@@ -19,7 +19,7 @@ import (
 // A signed device command, such as a wipe, is not applied through the log. The device's node consumes
 // the permit for it with a [PermitUsed] command.
 //
-// A client with [RoleFetcher] is under dual control regardless of the policy; see [View.checksPermits].
+// A client with [RoleFetcher] is under dual control regardless of the policy; see [View.mayNeedPermit].
 
 // dualControlSince is the first command version that has [Policy.DualControl].
 const dualControlSince = 8
@@ -131,7 +131,7 @@ func (v *View) Permitting(requested *Permit, now int64) *Ceremony {
 // The command's Time must be set. The result is nil if the command would succeed, if it would fail for
 // another reason, or if v already has a result for its request ID.
 func MissingPermit(v *View, command Command) *Permit {
-	if command.Body == nil || !v.checksPermits(command.Body) {
+	if command.Body == nil || !v.mayNeedPermit(command.Body) {
 		return nil
 	}
 	return dryRun(v, command).missingPermit
