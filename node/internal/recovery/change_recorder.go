@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -19,7 +20,8 @@ import (
 // node therefore records them in files outside its log, and a restore reapplies them to the backup.
 //
 // An operator set is one version of the list of operators and the policy. The sets are numbered, and each
-// change is signed by the operators of the preceding set. The code calls these changes "governs".
+// change is signed by the operators of the preceding set. Package fsm calls these changes "governs".
+// A rotation is the replacement of a member's node key. Governs and rotations are the signed changes.
 
 // SignedChangesFile is the name of the file that holds an [fsm.SignedChanges]: the changes of the
 // operators and the policy, and the rotations of node keys, each with its signatures.
@@ -52,12 +54,14 @@ func readSignedChanges(n *local.Node) (*fsm.SignedChanges, error) {
 type ChangeRecorder struct {
 	node *local.Node
 
-	mu sync.Mutex // guards lastRecorded, and serialises updates of SignedChangesFile
+	mu           sync.Mutex     // guards lastRecorded, and serialises updates of SignedChangesFile
+	lastRecorded changeCounters // counters of the last state whose signed changes were recorded
+}
 
-	// lastRecorded identifies the last state whose signed changes were recorded. It holds the number of
-	// that state's last verified operator set, and its count of membership changes, which include the
-	// rotations of node keys.
-	lastRecorded [2]uint64
+// changeCounters are compared to detect that a state may have new signed changes.
+type changeCounters struct {
+	operatorSet       uint64 // number of the last verified operator set
+	membershipChanges uint64 // count of membership changes, which include rotations
 }
 
 // NewChangeRecorder returns a ChangeRecorder for n. Call [ChangeRecorder.Start] to record continuously.
@@ -84,22 +88,22 @@ func (r *ChangeRecorder) Start(membership *local.Membership, operators *approval
 }
 
 // RecordSignedChanges adds the signed changes in view to [SignedChangesFile]. It logs a failure, and the
-// next call tries again. It omits the operator sets after the number lastVerified, because a forged one
-// would stay in the file permanently.
+// next call tries again. It omits the operator sets whose number exceeds lastVerifiedSet, because a forged
+// set would stay in the file permanently.
 //
 // It must be called before a new operator set is pinned, so the node also installs it as a hook of
 // [approval.PinnedOperators]. A restore has to bring the backup up to the pinned set, by reapplying the
 // recorded changes. If the node pinned a set first and then lost its log, the last change would be missing,
 // and the node could not plan the restore of an earlier backup.
-func (r *ChangeRecorder) RecordSignedChanges(view *fsm.View, lastVerified uint64) {
+func (r *ChangeRecorder) RecordSignedChanges(view *fsm.View, lastVerifiedSet uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	cluster, _ := view.Cluster()
-	current := [2]uint64{lastVerified, cluster.Changes}
+	current := changeCounters{operatorSet: lastVerifiedSet, membershipChanges: cluster.Changes}
 	if r.lastRecorded == current {
 		return
 	}
-	if err := appendSignedChanges(r.node, view, lastVerified); err != nil {
+	if err := appendSignedChanges(r.node, view, lastVerifiedSet); err != nil {
 		r.node.Logger().Error("the changes that a restore of an older backup needs cannot be written", "reason", err)
 		return
 	}
@@ -111,7 +115,7 @@ func (r *ChangeRecorder) RecordSignedChanges(view *fsm.View, lastVerified uint64
 //
 // Recorded changes are retained even if view does not have them, since view may be an old state while the
 // log is being replayed. Only the oldest rotations are dropped, once there are too many.
-func appendSignedChanges(n *local.Node, view *fsm.View, lastVerified uint64) error {
+func appendSignedChanges(n *local.Node, view *fsm.View, lastVerifiedSet uint64) error {
 	needsWrite := false
 	recorded, err := readSignedChanges(n)
 	if err != nil {
@@ -121,7 +125,7 @@ func appendSignedChanges(n *local.Node, view *fsm.View, lastVerified uint64) err
 	}
 	inState := fsm.SignedChangesOf(view)
 	inState.Governs = slices.DeleteFunc(inState.Governs, func(record fsm.OperatorSetRecord) bool {
-		return record.Number > lastVerified
+		return record.Number > lastVerifiedSet
 	})
 
 	// Governs lists all operator changes since the cluster was created, so new ones are at the end.
@@ -155,42 +159,40 @@ func appendSignedChanges(n *local.Node, view *fsm.View, lastVerified uint64) err
 	return n.Files().Write(SignedChangesFile, content)
 }
 
-// applySignedChanges returns a copy of backup with later signed changes applied, and the changes that
-// took effect.
-//
-// It is called in two situations:
-//
-//   - To make a plan. planned and statement are nil, and it applies the changes that this node has recorded.
-//   - To check an existing plan. planned and statement come from that plan, and it applies planned. It fails
-//     if the plan omits a change that this node has recorded, because the restore would then reinstate old
-//     operators, an old policy or an old node key.
-//
-// If this node's record is unreadable, that is logged, and the record counts as empty.
-func (s *StoppedNode) applySignedChanges(
-	backup *fsm.Backup, planned *fsm.SignedChanges, statement *fsm.RecoverStatement,
-) (*fsm.Backup, *fsm.SignedChanges, error) {
+// recordedSignedChanges returns the signed changes that this node has recorded. If [SignedChangesFile] is
+// unreadable, it logs a warning and returns no changes.
+func (s *StoppedNode) recordedSignedChanges() *fsm.SignedChanges {
 	recorded, err := readSignedChanges(s.Node)
 	if err != nil {
 		s.Node.Logger().Warn("this node cannot tell which changes were signed after the backup", "reason", err)
-		recorded = &fsm.SignedChanges{}
+		return &fsm.SignedChanges{}
 	}
-	if statement == nil {
-		return backup.WithSignedChanges(recorded, s.Node.ID())
-	}
+	return recorded
+}
 
-	updated, applied, err := backup.WithSignedChanges(planned, statement.Node)
+// applySignedChanges verifies planned, the signed changes in a restore plan, and returns a copy of backup
+// with those changes applied. planner is the node that made the plan.
+//
+// It fails if the plan omits a change that this node has recorded, because the restore would then reinstate
+// old operators, an old policy or an old node key.
+func (s *StoppedNode) applySignedChanges(
+	backup *fsm.Backup, planned *fsm.SignedChanges, planner dkek.NodeID,
+) (*fsm.Backup, error) {
+	recorded := s.recordedSignedChanges()
+	updated, _, err := backup.WithSignedChanges(planned, planner)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
-	// Any recorded change that still has an effect on the result is one that the plan omits.
-	_, omitted, err := updated.WithSignedChanges(recorded, statement.Node)
+	// The second result holds the changes that took effect. A recorded change that still has an effect on
+	// updated is one that the plan omits.
+	_, omitted, err := updated.WithSignedChanges(recorded, planner)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	if len(omitted.Governs)+len(omitted.Rotations) > 0 {
-		return nil, nil, errors.New(
+		return nil, errors.New(
 			"the plan lacks changes of the operators, of the policy or of a member's key that this node knows: " +
 				"make the plan at this node")
 	}
-	return updated, applied, nil
+	return updated, nil
 }

@@ -19,6 +19,10 @@ import (
 // the differences in the plan. Each member then removes or narrows those clients in the backup. To narrow a
 // client is to reduce its access to what both the backup and its later row allow. A login also gets the
 // issuer keys of its later row, since those in the backup may have been replaced after a theft.
+//
+// Narrowing can thus also widen access, since the login accepts JWTs that the backup's row would reject.
+// [Plan.checkWidenedClients] guards against that. The notes that the functions below return are unsigned
+// messages for the operators who review the plan.
 
 // clientChanges describes how the clients have changed since a given state, as far as this node knows.
 type clientChanges struct {
@@ -36,7 +40,7 @@ type clientChanges struct {
 // clientChangesSince compares view with this node's record of the clients. If the record is unreadable or
 // is not newer than view, the result contains no changes.
 func clientChangesSince(n *local.Node, view *fsm.View) (changes clientChanges) {
-	known, err := readKnownClients(n)
+	known, err := readKnownClients(n) // on error, known is empty and so is not newer than view
 	if err != nil && view.Count(fsm.TableClients) > 0 {
 		changes.warnings = []string{fmt.Sprintf("WARNING: this node cannot tell which clients were removed since, "+
 			"so check nodectl client list afterwards: %v", err)}
@@ -52,12 +56,14 @@ func clientChangesSince(n *local.Node, view *fsm.View) (changes clientChanges) {
 	}
 	for client := range view.Clients() {
 		inState[client.Fingerprint.String()] = true
-		lastLoginHash := known.Logins[client.Fingerprint.String()]
 		if row := known.newerRow(view, client); row != nil {
 			changes.newerRows = append(changes.newerRows, row)
-		} else if lastLoginHash != "" && lastLoginHash != client.Login.Fingerprint().String() {
-			// The record also has a hash of each login's settings. The hash shows that they have changed,
-			// but without a row the change cannot be repeated.
+			continue
+		}
+		// The record has no usable row, for example because an older release wrote it. For a login, the record
+		// also has a hash of the settings. That is enough to detect a change, but not to reapply it.
+		lastLoginHash := known.Logins[client.Fingerprint.String()]
+		if lastLoginHash != "" && lastLoginHash != client.Login.Fingerprint().String() {
 			changes.warnings = append(changes.warnings, fmt.Sprintf("WARNING: login %s was changed since, and gets "+
 				"its former issuer keys and session length back. To change it again afterwards: "+
 				"nodectl client set %[1]s, with the flags of that change", client.Name))
@@ -112,13 +118,13 @@ func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan
 	return plan, notes, nil
 }
 
-// revivedClientWarning returns the warning that a plan undoes the removal of client.
+// undoneRemovalWarning returns the warning that a plan undoes the removal of client.
 func revivedClientWarning(client *fsm.Client) string {
 	return fmt.Sprintf("WARNING: client %s was removed, and comes back with this plan. "+
 		"To remove it again afterwards: nodectl client remove %[1]s", client.Name)
 }
 
-// widenedClientWarning returns the warning that a plan undoes the narrowing of client.
+// undoneNarrowingWarning returns the warning that a plan undoes the narrowing of client.
 func widenedClientWarning(client fsm.NarrowedClient) string {
 	return fmt.Sprintf("WARNING: client %s was changed, and gets its previous permissions or issuer keys back with "+
 		"this plan. Repeat this change afterwards with nodectl client set, limit or remove: %s",
@@ -166,7 +172,7 @@ func (p *Plan) applyClientChanges(backup *fsm.Backup, planner dkek.NodeID) (*fsm
 // an issuer key of its own.
 func (p *Plan) checkWidenedClients(n *local.Node, backup *fsm.Backup, planner dkek.NodeID) error {
 	recordedRows := clientChangesSince(n, backup.Machine.State()).newerRows
-	backup, _ = p.applyClientRemovals(backup, planner)
+	backup, _ = p.applyClientRemovals(backup, planner) // removals come first, as in applyClientChanges
 	for _, client := range backup.Machine.State().NarrowedClients(p.NarrowedClients) {
 		// client.Later is the plan's row for this client.
 		isClientRow := func(row []byte) bool { return bytes.Equal(row, client.Later) }

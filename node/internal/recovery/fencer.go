@@ -29,7 +29,9 @@ const (
 	noticeInterval = 10 * time.Second
 )
 
-// A notice is the evidence that the operators approved a recovery or restore.
+// A notice is the evidence that the operators approved a recovery or restore. Its statement is the signed
+// part of the recovery plan. The statement names the lost members, the node that made the plan, and the log
+// index at which the recovered cluster's log begins.
 type notice struct {
 	Statement []byte         `cbor:"1,keyasint"` // the encoded [fsm.RecoverStatement]
 	Approvals []fsm.Approval `cbor:"2,keyasint"` // the operators' signatures of Statement
@@ -49,8 +51,8 @@ type RunningLostMember struct {
 //
 // Every node runs a Fencer, which has two roles:
 //
-//   - On a survivor, it periodically sends the lost members a notice, which is the signed statement of
-//     the recovery. This file implements that role.
+//   - On a survivor, a member that continues in the recovered cluster, it periodically sends the lost
+//     members a [notice]. This file implements that role.
 //   - On a lost member, it verifies such notices and fences the node, which then refuses key operations
 //     and changes. See [Fencer.handleNotice].
 type Fencer struct {
@@ -153,9 +155,11 @@ func (f *Fencer) deliver(ctx context.Context, view *fsm.View, msg notice) []Runn
 			continue
 		}
 		wg.Go(func() {
-			if err := f.node.CallMember(ctx, m.ID, MethodNotice, msg, &local.Empty{}); err == nil {
-				f.sharedWithSurvivor.Store(key, true)
+			err := f.node.CallMember(ctx, m.ID, MethodNotice, msg, &local.Empty{})
+			if err != nil {
+				return // the next round retries
 			}
+			f.sharedWithSurvivor.Store(key, true)
 		})
 	}
 	results := make([]RunningLostMember, len(lost))
@@ -226,10 +230,13 @@ func storeNotice(n *local.Node, msg notice) error {
 // does not exist, it leaves that value unchanged and returns nil.
 func readCBORFile(n *local.Node, name string, v any) error {
 	content, err := n.Files().Read(name)
-	if err == nil {
-		err = local.WireDecoder.Unmarshal(content, v)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
 	}
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err != nil {
+		return fmt.Errorf("read the file %q: %w", name, err)
+	}
+	if err := local.WireDecoder.Unmarshal(content, v); err != nil {
 		return fmt.Errorf("read the file %q: %w", name, err)
 	}
 	return nil

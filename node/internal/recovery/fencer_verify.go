@@ -39,7 +39,8 @@ func (f *Fencer) handleNotice(ctx context.Context, from dkek.Fingerprint, msg no
 	}
 
 	// If the recovery has taken effect in this node's own state, this node is in the recovered cluster.
-	if len(removedByStatement(view, statement)) > 0 && view.Incarnation() >= statement.Incarnation {
+	inRecoveredCluster := len(removedByStatement(view, statement)) > 0 && view.Incarnation() >= statement.Incarnation
+	if inRecoveredCluster {
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		return storeNotice(f.node, msg)
@@ -47,12 +48,20 @@ func (f *Fencer) handleNotice(ctx context.Context, from dkek.Fingerprint, msg no
 	if err := f.checkStatementApplies(ctx, view, statement); err != nil {
 		return err
 	}
+	return f.fenceIfConfirmed(view, sender.ID, msg, statement)
+}
 
-	// A majority is required, or a single member could fence the others with a plan that was signed
-	// but never carried out.
+// fenceIfConfirmed records that sender has delivered msg, and fences this node if a majority of the survivors
+// has now done so. Otherwise it returns an error. statement is the verified form of msg.Statement.
+//
+// Without the majority, a single member could fence the others with a plan that was signed but never
+// carried out.
+func (f *Fencer) fenceIfConfirmed(
+	view *fsm.View, sender dkek.NodeID, msg notice, statement *fsm.RecoverStatement,
+) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.received[deliveryKey{string(msg.Statement), sender.ID}] = true
+	f.received[deliveryKey{string(msg.Statement), sender}] = true
 	allSurvivors := survivors(view, statement)
 	confirmations := 0
 	for _, m := range allSurvivors {
@@ -81,16 +90,16 @@ func (f *Fencer) handleNotice(ctx context.Context, from dkek.Fingerprint, msg no
 func (f *Fencer) checkStatementApplies(ctx context.Context, view *fsm.View, statement *fsm.RecoverStatement) error {
 	recoveringNode, isMember := view.Member(statement.Node)
 
-	// Query the members' status now. After a start or a network partition, the periodic query may not
-	// have reached the recovering node yet.
+	// Query the members' status now, so that CachedReport below is up to date. After a start or a network
+	// partition, the periodic query may not have reached the recovering node yet.
 	f.node.RefreshReports(ctx, view)
 
 	switch {
 	case !slices.Contains(statement.Lost, f.node.ID()):
 		return noticeRefusedError("the statement does not declare this node lost")
 	case statement.Index == 0:
-		// Only PlanNewIncarnation sets no log index. Its plans are for embedded nodes that use their host
-		// program's Raft log. They continue in that log, instead of starting a new one.
+		// A statement without a log index resumes embedded nodes whose host program was restored from a backup
+		// (see PlanNewIncarnation). Those nodes continue in the host program's Raft log, and start no new log.
 		return noticeRefusedError("the statement resumes a host's log, which cannot create a second cluster")
 	case statement.Incarnation <= view.Incarnation():
 		return noticeRefusedError("the statement begins incarnation %d, and this node is already in incarnation %d",

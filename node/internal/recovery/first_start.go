@@ -21,6 +21,10 @@ import (
 // started with its new log. If the lost members have come back in the meantime, that start would create
 // a second cluster. The node therefore records whom it has to query, and repeats the check at each start
 // until its new log has advanced.
+//
+// The two procedures differ in who has the new log. A recovery replaces the log of one survivor, and the
+// others receive it through Raft after that node has started. A restore replaces the log of each remaining
+// member separately, so the others may already be running with the new log.
 
 // recoveredFile is the name of the file that holds a [recoveryRecord].
 const recoveredFile = "recovered"
@@ -43,9 +47,10 @@ type recoveryRecord struct {
 // readRecoveryRecord reads recoveredFile. If the file does not exist, the error wraps [fs.ErrNotExist].
 func readRecoveryRecord(n *local.Node) (record recoveryRecord, err error) {
 	content, err := n.Files().Read(recoveredFile)
-	if err == nil {
-		err = local.WireDecoder.Unmarshal(content, &record)
+	if err != nil {
+		return recoveryRecord{}, err
 	}
+	err = local.WireDecoder.Unmarshal(content, &record)
 	return record, err
 }
 
@@ -100,7 +105,7 @@ func CheckFirstStart(ctx context.Context, n *local.Node, lastIndex uint64) error
 		return nil
 	case err != nil:
 		return fmt.Errorf("node: the file %q cannot be read; delete it if no lost member runs: %w", recoveredFile, err)
-	case lastIndex != record.Index:
+	case lastIndex != record.Index: // the new log has advanced
 		return n.Files().Remove(recoveredFile)
 	}
 
@@ -108,8 +113,13 @@ func CheckFirstStart(ctx context.Context, n *local.Node, lastIndex uint64) error
 	restoreInEffect := make([]bool, len(record.PreviousMembers))
 	var wg sync.WaitGroup
 	for i, m := range record.PreviousMembers {
-		if m.Node != n.ID() {
-			wg.Go(func() { restoreInEffect[i], splitErrs[i] = record.probeMember(ctx, n, m) })
+		switch {
+		case m.Node == n.ID():
+			continue
+		case slices.Contains(record.Lost, m.Node):
+			wg.Go(func() { splitErrs[i] = probeLostMember(ctx, n, m) })
+		default:
+			wg.Go(func() { restoreInEffect[i], splitErrs[i] = record.probeSurvivor(ctx, n, m) })
 		}
 	}
 	wg.Wait()
@@ -121,29 +131,30 @@ func CheckFirstStart(ctx context.Context, n *local.Node, lastIndex uint64) error
 	return ctx.Err() // if ctx is done, the absence of responses proves nothing
 }
 
-// probeMember contacts the previous member m. restoreInEffect reports whether m's log has advanced
-// beyond the restore that r records. splitErr is non-nil if m shows that the old cluster may have
-// continued. A member that cannot be reached yields false, nil.
-func (r recoveryRecord) probeMember(
+// probeLostMember returns an error if the lost member m is running at its last known address. The transport
+// does not call a node that is no longer a member, so it checks which node key is presented at that address.
+func probeLostMember(ctx context.Context, n *local.Node, m members.MemberIdentity) error {
+	addr := local.NormaliseAddress(m.Addr)
+
+	// ProbeMemberKey returns the presented key only if it belongs to a member. That is the case for m if a
+	// crash left this node's old member list in place. Normally, m's key is reported in a FingerprintError.
+	presented, err := n.Server().ProbeMemberKey(ctx, addr)
+	if keyErr, ok := errors.AsType[*transport.FingerprintError](err); ok {
+		presented = keyErr.Got
+	}
+	if !presented.IsZero() && presented == transport.Fingerprint(m.Fingerprint) {
+		return fmt.Errorf("a member that the plan has removed answers at %s", addr)
+	}
+	return nil
+}
+
+// probeSurvivor queries where the log of m, a member of the new cluster, ends. restoreInEffect reports whether
+// that log has advanced beyond the restore that r records. splitErr is non-nil if the log shows that the old
+// cluster may have continued. A member that cannot be reached yields false, nil.
+func (r recoveryRecord) probeSurvivor(
 	ctx context.Context, n *local.Node, m members.MemberIdentity,
 ) (restoreInEffect bool, splitErr error) {
 	peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.NormaliseAddress(m.Addr)}
-
-	if slices.Contains(r.Lost, m.Node) {
-		// The transport does not call a node that is no longer a member, so check instead which key is
-		// presented at m's address. ProbeMemberKey returns a member's key as its result, and any other key in
-		// the error. m's key is normally in the error. It is the result if a crash left this node's old
-		// member list in place.
-		presented, err := n.Server().ProbeMemberKey(ctx, peer.Addr)
-		if keyErr, ok := errors.AsType[*transport.FingerprintError](err); ok {
-			presented = keyErr.Got
-		}
-		if !presented.IsZero() && presented == peer.Fingerprint {
-			return false, fmt.Errorf("a member that the plan has removed answers at %s", peer.Addr)
-		}
-		return false, nil
-	}
-
 	end, err := queryLogEnd(ctx, n, peer)
 	switch {
 	case err != nil || end.Index < r.Index:

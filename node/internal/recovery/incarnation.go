@@ -27,6 +27,9 @@ import (
 // Two states are involved. The restored state is the one that the log now has. The previous state is the
 // one from before the restore. If the node still has the previous state, [local.Node.View] continues to
 // return that state until the log has caught up with it or the new incarnation begins.
+//
+// The operators approve a [Plan]. Its statement specifies the new incarnation, and is the part that they
+// sign. Its notes are unsigned messages that describe the consequences.
 
 // PlanNewIncarnation returns an unsigned plan for resuming the cluster with the restored state. It fails
 // unless this node has noticed that the host program was restored. It does not modify the state.
@@ -82,23 +85,17 @@ func PlanNewIncarnation(
 		notes = append(notes, remainingHoldersNote(restored, selection.currentPlan, statement.Lost))
 	}
 
-	// statement.Wait restarts the waiting periods of pending key deletions. Whether it can be set depends
-	// on the command versions that the members report.
+	// A discarded entry may have cancelled a key deletion, which is now pending again. Set statement.Wait to
+	// postpone such deletions, provided that the members' status reports show builds that accept the field.
 	n.RefreshReports(ctx, n.View())
 	waitNotes := restartWaitsIfSupported(n, restored, statement)
 	notes = append(notes, waitNotes...)
+	notes = append(notes, resumeWarnings(n, restored, statement)...)
 
-	// Warn of the key versions that devices will erase, and of later changes that the resume undoes.
-	previousCluster, _ := n.View().Cluster()
-	notes = append(notes, destroyedVersionNotes(restored, previousCluster.Incarnation > cluster.Incarnation)...)
-	notes = append(notes, revertedClientWarnings(n, restored)...)
-	notes = append(notes, tokenAndLoginNotes(restored, statement.Time)...)
-	notes = append(notes, undoneRevocationsNote)
-	notes = append(notes, forgottenDeviceWarnings(n, restored, statement)...)
-
-	// If the selected sharing is later than the backup's, record it in the statement and in the plan.
-	// "since" is the word with which the notes refer to the time after the backup.
-	encodedSharing, sharingNotes, err := selection.addToTerms(statement.Restore, restored, statement.Lost, "since")
+	// If the selected sharing is later than the backup's, record it in statement.Restore and in the plan.
+	const afterBackupPhrase = "since" // how the notes refer to the time after the backup
+	encodedSharing, sharingNotes, err := selection.addToTerms(
+		statement.Restore, restored, statement.Lost, afterBackupPhrase)
 	if err != nil {
 		return nil, operr.Wrap(err, op)
 	}
@@ -111,6 +108,21 @@ func PlanNewIncarnation(
 	}
 	plan.Sharing = encodedSharing
 	return plan, nil
+}
+
+// resumeWarnings returns notes on the key versions that devices will erase, and on the later changes of
+// clients, keys and devices that are undone if statement resumes the cluster with the restored state.
+func resumeWarnings(n *local.Node, restored *fsm.View, statement *fsm.RecoverStatement) []string {
+	restoredCluster, _ := restored.Cluster()
+	previousCluster, _ := n.View().Cluster()
+	hadLaterIncarnation := previousCluster.Incarnation > restoredCluster.Incarnation
+	return slices.Concat(
+		destroyedVersionNotes(restored, hadLaterIncarnation),
+		revertedClientWarnings(n, restored),
+		tokenAndLoginNotes(restored, statement.Time),
+		[]string{undoneRevocationsNote},
+		forgottenDeviceWarnings(n, restored, statement),
+	)
 }
 
 // declareRemovedMembersLost adds to statement.Lost the members of the restored state that are reported
@@ -206,8 +218,9 @@ func BeginIncarnation(
 		Header: fsm.Header{Request: fsm.RequestID(hash[:16]), Time: statement.Time, Actor: n.Actor()},
 		Body:   &fsm.Recover{Statement: plan.Statement, Approvals: approvals, Sharing: plan.Sharing},
 	}
-	// The leader appends a Recover command without validating it. A refusal in the log would use up the request ID
-	// and change the state, which invalidates every plan that was signed for that state.
+	// Validate the command here, because the leader appends a Recover command without doing so. Even a refused
+	// log entry would use up the request ID and change the state. A plan is signed for one exact state, so the
+	// operators would then have to sign a new plan.
 	if err := fsm.Validate(restored, command); err != nil {
 		return operr.Wrap(err, op)
 	}
@@ -259,9 +272,11 @@ func restoredHostView(ctx context.Context, n *local.Node) (*fsm.View, *hostlog.H
 		return nil, nil, local.ErrNoCluster
 	}
 
-	// The log reports a restore of the host program by failing the read barrier with this error.
+	// A read barrier normally waits until the state is up to date. After a restore of the host program, it
+	// fails with a HostRestoredError instead, which is the outcome required here.
+	_, err = membership.Log.ReadBarrier(ctx)
 	var rollback *hostlog.HostRestoredError
-	if _, err := membership.Log.ReadBarrier(ctx); !errors.As(err, &rollback) {
+	if !errors.As(err, &rollback) {
 		return nil, nil, errors.Join(&fsm.Error{
 			Code: fsm.WrongState,
 			Message: "this node has detected no rollback of its entries: use a node that refuses changes because " +

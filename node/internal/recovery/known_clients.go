@@ -30,11 +30,15 @@ const maxRemovedClients = 10 * fsm.MaxClients
 // when an older backup is restored, the node can tell which clients were removed or restricted since.
 //
 // If the record and the backup are of the same incarnation, their log indexes show which is later, and the
-// two can be compared directly. A record of a later incarnation is harder to use. Another restore may have
-// happened in between, from a still older backup, so a difference need not be a later change. Removed and
-// [knownClientRow.ChangedIndex] identify the differences that are.
+// two can be compared directly.
 //
-// Clients are identified by their fingerprints, in hexadecimal.
+// A record of a later incarnation is harder to use. Suppose that the cluster was restored to Monday's backup,
+// and is now being restored to Wednesday's. A client that was added on Tuesday is absent from the record,
+// although nobody removed it. A client that was changed on Tuesday has older settings in the record than in
+// the backup. Removed and [knownClientRow.ChangedIndex] distinguish real later changes from such differences.
+//
+// A client's row is its entry in the replicated state, which includes its permissions. Clients are identified
+// by their fingerprints, in hexadecimal.
 type knownClients struct {
 	// Incarnation and Index identify the state from which the record was last updated.
 	Incarnation uint64 `json:"incarnation"`
@@ -76,9 +80,11 @@ func (k *knownClients) updatedRow(view *fsm.View, client *fsm.Client) knownClien
 		// A command has changed the client since k was last updated.
 		row.ChangedIndex = view.Index()
 	case view.NarrowedClients([][]byte{last.Row}) == nil:
-		// A restore has changed the row. NarrowedClients returns nil if applying the last known row would
-		// not restrict the client any further. The restore has then preserved the last change.
+		// A restore has changed the row, but has preserved the last change. NarrowedClients lists the clients
+		// that the given rows would restrict, so nil means that last.Row adds no restriction.
 		row.ChangedIndex = last.ChangedIndex
+	default:
+		// A restore has undone the last change, so the age of the row is unknown.
 	}
 	return row
 }
@@ -168,10 +174,10 @@ func (k *knownClients) removedSince(view *fsm.View) (removed []*fsm.Client) {
 func readKnownClients(n *local.Node) (*knownClients, error) {
 	var known knownClients
 	content, err := n.Files().Read(knownClientsFile)
-	if err == nil {
-		err = json.Unmarshal(content, &known)
-	}
 	if err != nil {
+		return &knownClients{}, fmt.Errorf("the file %q cannot be read: %w", knownClientsFile, err)
+	}
+	if err := json.Unmarshal(content, &known); err != nil {
 		return &knownClients{}, fmt.Errorf("the file %q cannot be read: %w", knownClientsFile, err)
 	}
 	return &known, nil
@@ -234,8 +240,8 @@ func (k *knownClients) addRemoved(fingerprints []string) {
 	}
 }
 
-// recordPlannedRemovals adds the removals in plan to [knownClientsFile]. A restore calls it before it
-// replaces the log. If the restore crashed just after that replacement, the node could be started with the
+// recordPlannedRemovals adds the removals in plan to [knownClientsFile]. A restore calls this function before
+// replacing the log. If the restore crashed just after that replacement, the node could be started with the
 // new log, but would no longer have the plan from which to record the removals. The rest of the record is
 // left unchanged, since the restore may also fail and leave the old log in place.
 //

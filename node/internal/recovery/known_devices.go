@@ -20,6 +20,10 @@ import (
 // Restoring a backup would forget the devices that were provisioned or stolen after the backup was made.
 // To prevent this, each node records the devices in a file outside its log, and a restore plan adds the
 // missing ones to the backup's list.
+//
+// The plan's statement is the part that the operators sign, and its notes are unsigned messages for them.
+// statement.Lost lists the members that the restore removes. That is unrelated to a device's Lost field,
+// which holds the reason that an operator gave when recording the device as lost, and is otherwise empty.
 
 // knownDevicesFile is the name of the file that holds an [fsm.KnownDevices].
 //
@@ -34,14 +38,23 @@ func readKnownDevices(n *local.Node) (*fsm.KnownDevices, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return &fsm.KnownDevices{}, nil
 	}
-	var known *fsm.KnownDevices
-	if err == nil {
-		known, err = fsm.ParseKnownDevices(content)
+	if err != nil {
+		return &fsm.KnownDevices{}, fmt.Errorf("the file %q cannot be read: %w", knownDevicesFile, err)
 	}
+	known, err := fsm.ParseKnownDevices(content)
 	if err != nil {
 		return &fsm.KnownDevices{}, fmt.Errorf("the file %q cannot be read: %w", knownDevicesFile, err)
 	}
 	return known, nil
+}
+
+// writeKnownDevices stores known in [knownDevicesFile].
+func writeKnownDevices(n *local.Node, known *fsm.KnownDevices) error {
+	content, err := known.Encode()
+	if err != nil {
+		return err
+	}
+	return n.Files().Write(knownDevicesFile, content)
 }
 
 // trackDevices starts a goroutine that keeps [knownDevicesFile] up to date until the node closes.
@@ -58,16 +71,15 @@ func trackDevices(n *local.Node, membership *local.Membership) {
 		if slices.Equal(updated.Devices, stored.Devices) {
 			return
 		}
-		content, err := updated.Encode()
-		if err == nil {
-			err = n.Files().Write(knownDevicesFile, content)
+		if err := writeKnownDevices(n, updated); err != nil {
+			if !alreadyFailing {
+				n.Logger().Error("the list of devices that a restore needs cannot be written", "reason", err)
+			}
+			alreadyFailing = true
+			return
 		}
-		if err == nil {
-			stored = updated
-		} else if !alreadyFailing {
-			n.Logger().Error("the list of devices that a restore needs cannot be written", "reason", err)
-		}
-		alreadyFailing = err != nil
+		stored = updated
+		alreadyFailing = false
 	})
 }
 
@@ -91,7 +103,7 @@ func describeDevice(device fsm.FormerDevice) string {
 	// An entry without a serial number stands for the devices that did not fit into the state's list.
 	// Messages and commands refer to it by the name hints.UnlistedDevices.
 	name := "device " + cmp.Or(device.Serial, hints.UnlistedDevices)
-	if device.Lost != "" { // Lost is the reason that an operator gave
+	if device.Lost != "" {
 		return fmt.Sprintf("%s was recorded as lost with the DKEK %v (%s)", name, device.KCV, device.Lost)
 	}
 	return fmt.Sprintf("%s has got the DKEK %v", name, device.KCV)
@@ -108,7 +120,8 @@ func planMissingDevices(
 	if len(missing) == 0 {
 		return nil, notes, nil
 	}
-	if backup, err = backup.WithDevices(missing, statement); err != nil {
+	backup, err = backup.WithDevices(missing, statement)
+	if err != nil {
 		return nil, nil, fmt.Errorf("%w: make the plan at another member, or move the file %q away",
 			err, knownDevicesFile)
 	}
@@ -141,8 +154,9 @@ func (p *Plan) applyDevices(backup *fsm.Backup, statement *fsm.RecoverStatement)
 func forgottenDeviceWarnings(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
 	missing, notes := missingDevices(n, view, statement)
 	for _, device := range missing {
-		// A device that the plan adds may be listed with the log index of the restore, instead of the index
-		// in this node's record. missingDevices then still returns it, although it is not forgotten.
+		// Each entry has the log index at which its device left the cluster. If the plan adds a device that had
+		// not left yet, view lists it with the index of the restore. That differs from this node's record, so
+		// missingDevices still returns the device, although it is not forgotten.
 		if isDeviceAddedByPlan(view, statement, device) {
 			continue
 		}

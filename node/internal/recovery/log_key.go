@@ -14,6 +14,8 @@ import (
 //
 // The way out is a plan of kind [PlanLogKey]. It is signed offline, like the plan of a recovery, and
 // temporarily lets the host program use the key without approvals, and even if it is disabled.
+// The signatures cover the plan's statement, which names the key. It has the same type as the statement of a
+// recovery, [fsm.RecoverStatement].
 
 // PlanLogKeyUse returns an unsigned plan that lets the host program use the named key for its log. If
 // the key's rule requires approvals, its approvers must sign the plan. Otherwise the operators must.

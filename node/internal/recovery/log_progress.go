@@ -17,6 +17,9 @@ import (
 // Restoring a backup discards the log entries that came after it. The operators sign how many entries
 // that is, and the new log must begin beyond all of them. The node's own log may be damaged or missing
 // by then, so the evidence is gathered from several files (see [StoppedNode.ReadLogProgress]).
+//
+// A malicious leader can make its followers store absurdly high numbers. An index or term from
+// [forgedThreshold] upwards, or an incarnation from [fsm.MaxIncarnation] upwards, counts as forged and is ignored.
 type logProgress struct {
 	incarnation uint64 // highest incarnation that this node is known to have reached
 	Index       uint64 // highest log index that this node or another member is known to have reached
@@ -42,8 +45,8 @@ func (s *StoppedNode) ReadLogProgress() (logProgress, error) {
 		indexSource: "this node's mark reaches", // messages call the applied index file "mark"
 	}
 
-	ownLog, err := s.inspectLog()
-	progress.readErr = err
+	ownLog, readErr := s.inspectLog() // even after an error, ownLog has the values that could be read
+	progress.readErr = readErr
 	if ownLog.term >= forgedThreshold || ownLog.incarnation >= fsm.MaxIncarnation {
 		progress.readErr = errors.New("its numbers are forged")
 		ownLog = logProgress{}
@@ -52,6 +55,8 @@ func (s *StoppedNode) ReadLogProgress() (logProgress, error) {
 	progress.term = ownLog.term
 	progress.raiseIndex(ownLog.Index, "this node's log ends at")
 
+	// The member list and the other members' indexes are stored outside the log too. The list has the log
+	// index of the state from which it was written.
 	if memberList := s.Members.Directory.StartupList.Load(); memberList != nil {
 		progress.raiseIndex(memberList.Index, "this node's list of members is of")
 	}
@@ -91,8 +96,8 @@ func (p logProgress) describe() string {
 	return text
 }
 
-// checkStatement checks the statement of a restore against p. It returns an error if restoring backup
-// would discard more entries than the operators have accepted. It also returns an error if the new log
+// checkStatement checks statement, the signed part of a restore plan, against p. It returns an error if restoring
+// backup would discard more entries than the operators have accepted. It also returns an error if the new log
 // would not begin beyond the old one, because a member's old log could then prevail in a Raft election.
 func (p logProgress) checkStatement(statement *fsm.RecoverStatement, backup *fsm.Backup) error {
 	discarded := p.entriesAfter(backup)

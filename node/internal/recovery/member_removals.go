@@ -107,7 +107,7 @@ func collectRemovals(ctx context.Context, n *local.Node) (reporters map[dkek.Nod
 	remaining := 0
 	for _, r := range responses {
 		if reporters[r.Member.ID] != nil {
-			continue
+			continue // this member is itself reported as removed
 		}
 		remaining++
 		if r.Result.err != nil {
@@ -118,6 +118,7 @@ func collectRemovals(ctx context.Context, n *local.Node) (reporters map[dkek.Nod
 		return reporters, nil
 	}
 
+	// Unless a majority responded, all the members that know of a removal may be among the silent ones.
 	note := fmt.Sprintf("%s did not report which members were removed after the backup", strings.Join(silent, ", "))
 	if responded := remaining - len(silent); responded <= remaining/2 {
 		note = "WARNING: " + note + ", and the others are no majority, so a removed member may return: " +

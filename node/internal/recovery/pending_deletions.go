@@ -14,8 +14,9 @@ import (
 //
 // A recovery or restore may discard the log entry that cancelled a deletion. The version would then be
 // pending again, possibly with its waiting period already over, and the devices would erase it right away.
-// To prevent that, the plan restarts the waiting periods (see [fsm.RecoverStatement.Wait]) and names the
-// affected versions in its notes.
+// To prevent that, the recovery plan restarts the waiting periods. Its statement, the part that the operators
+// sign, postpones pending deletions until at least Wait milliseconds after Time, when the plan was made. Its
+// notes, which are unsigned messages for the operators, name the affected versions.
 
 const (
 	// minDeletionWait is the minimum length of a restarted waiting period, whatever the policy specifies.
@@ -69,11 +70,13 @@ func restartDeletionWaits(view *fsm.View, statement *fsm.RecoverStatement) []str
 		formatUnixMilli(statement.Time+statement.Wait), pending)}
 }
 
-// restartWaitsIfSupported is like [restartDeletionWaits], but for [PlanNewIncarnation]. That function's
-// statement is committed to the host program's Raft log, from which every member applies it. A build that
-// predates Wait would reject the statement, and its state would diverge from that of the others. If another
-// member in this node's state may be running such a build, Wait is therefore left unset. A note then warns
-// of any versions that are pending deletion, but not of aborted key creations.
+// restartWaitsIfSupported calls [restartDeletionWaits] if the builds of all other members accept statement.Wait.
+// Otherwise it leaves Wait unset, and returns a warning about any versions that are pending deletion. It does
+// not warn of aborted key creations.
+//
+// It is used to resume embedded nodes after their host program was restored from a backup (see
+// [PlanNewIncarnation]). That statement is committed to the host program's Raft log, from which every member
+// applies it. A build that predates Wait would reject the statement, and its state would diverge.
 func restartWaitsIfSupported(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
 	var outdated []string
 	for _, m := range local.SortedMembers(n.View()) { // normally the state from before the host was restored
@@ -103,9 +106,10 @@ func restartWaitsIfSupported(n *local.Node, view *fsm.View, statement *fsm.Recov
 // have brought erased versions back into the devices, so all destroyed versions are listed.
 func destroyedVersionNotes(view *fsm.View, hadLaterIncarnation bool) []string {
 	names := formatVersionsInState(view, func(state fsm.VersionState) bool {
-		// In DestroyedExcept, an operator has waived some confirmations. Live is false in all destroyed states.
+		// Destroying awaits the devices' confirmations. In DestroyedExcept, an operator has waived some of them.
 		erasureUnconfirmed := state == fsm.Destroying || state == fsm.DestroyedExcept
-		return erasureUnconfirmed || (hadLaterIncarnation && !state.Live())
+		isDestroyed := !state.Live()
+		return erasureUnconfirmed || (hadLaterIncarnation && isDestroyed)
 	})
 	if names == "" {
 		return nil

@@ -100,17 +100,22 @@ func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) 
 	// again, so this call sets statement.Wait, which postpones any pending deletions.
 	waitNotes := restartDeletionWaits(view, statement)
 
-	// destroyedVersionNotes lists the destroyed key versions that devices may still hold. The list is longer
-	// if view is from an earlier incarnation than the cluster has reached, which is not so in a recovery.
-	const hadLaterIncarnation = false
-	notes := slices.Concat(surveyed.notes, waitNotes, destroyedVersionNotes(view, hadLaterIncarnation), aheadNotes)
-	notes = append(notes, currentHoldersNote(view, lost))
+	// List the destroyed key versions that devices may still hold. Unlike the state in a backup, view is from
+	// the latest incarnation.
+	destroyedNotes := destroyedVersionNotes(view, false /* hadLaterIncarnation */)
+	notes := slices.Concat(surveyed.notes, waitNotes, destroyedNotes, aheadNotes, shareHolderNotes(view, lost))
+	return newPlan(statement, notes)
+}
+
+// shareHolderNotes returns notes on whether enough holders of shares remain without the lost members.
+func shareHolderNotes(view *fsm.View, lost []dkek.NodeID) []string {
+	notes := []string{currentHoldersNote(view, lost)}
 	if view.NeedsFormer() { // a rekey is unfinished, and keys still depend on the former DKEK
 		former, _ := view.FormerSharing()
 		const advice = "Bring back a holder of it first, if you can"
 		notes = append(notes, formerHoldersWarning(view, &former.Plan, lost, advice)...)
 	}
-	return newPlan(statement, notes)
+	return notes
 }
 
 // resolveLostMembers returns the IDs of the members that have the given names or hexadecimal IDs.
@@ -393,10 +398,10 @@ func remainingHoldersNote(view *fsm.View, dealingPlan *dkek.Plan, lost []dkek.No
 		return "there is no DKEK yet"
 	}
 
-	// facts summarises which shares and keys the cluster has, according to view. In a restore, however,
-	// view is the backup's state, and the sharing may be newer. Two fields are therefore overwritten from
-	// dealingPlan: Present, the shares of the current DKEK, and the check value of the former DKEK, the one
-	// that a rekey replaced. facts.Advice uses all this to suggest a way out if too few holders remain.
+	// facts summarises which shares and keys the cluster has, according to view. In a restore, view is the
+	// backup's state, and dealingPlan may be from a later reshare or rekey. The shares of the current DKEK and
+	// the check value of the former DKEK are therefore taken from dealingPlan. RecoveryAdvice uses the facts to
+	// suggest what to do if too few holders remain.
 	facts := survey.StoredFacts(view)
 	facts.Current = survey.ShareFacts(view, dealingPlan)
 	if dealingPlan.Former != nil {

@@ -15,8 +15,11 @@ import (
 // This file contains the last steps of both a recovery and a restore. The [fsm.Recover] command cannot
 // be committed through Raft, because there is no quorum. It is applied to a state in memory instead,
 // and the result becomes the first snapshot of a new Raft log.
+//
+// The statement is the part of the recovery plan that the operators signed. It specifies the incarnation,
+// index and term at which the new log begins.
 
-// applyRecoverCommand applies body to machine, at the log index that statement specifies. statement
+// applyRecoverCommand applies the Recover command body to machine, at statement.Index. statement
 // must be the decoded and verified form of body.Statement. Nothing is written to disk, so a refusal by
 // the state machine leaves the node as it was.
 func (s *StoppedNode) applyRecoverCommand(

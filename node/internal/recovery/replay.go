@@ -54,19 +54,7 @@ func (s *StoppedNode) replayLog() (*replayResult, error) {
 		return nil, err
 	}
 	r := &replayResult{state: state.New(s.Node.Identity().Cluster), raftVoters: map[string]bool{}}
-
-	// Replay passes the newest snapshot to the Restore method of its first argument, and each later command
-	// to its Apply method. It passes each Raft configuration to r.setRaftVoters, so the latest one remains.
-	//
-	// The log is replayed twice. The first pass only collects the tail: the commands after the snapshot, which
-	// determine the keys to load. The second pass loads the snapshot and applies the commands. The data
-	// directory is locked, so the log cannot change in between.
-	tail := fsm.Tail{}
-	_, _, err := s.offlineLog().Replay(tailCollector{State: r.state, tail: &tail}, r.setRaftVoters)
-	if err == nil {
-		restorer := partialRestorer{State: r.state, tail: tail, log: s.offlineLog()}
-		r.end, r.highestTerm, err = s.offlineLog().Replay(restorer, r.setRaftVoters)
-	}
+	err := s.replayInto(r)
 	if errors.Is(err, replog.ErrLogMissing) {
 		err = fmt.Errorf("node: replay: %w", errLogGone)
 	}
@@ -80,7 +68,26 @@ func (s *StoppedNode) replayLog() (*replayResult, error) {
 	return r, nil
 }
 
-// A tailCollector is the [replog.Machine] for the first pass of replayLog. It adds the commands that
+// replayInto replays the log in two passes, and stores the outcome in r. The data directory is locked, so the
+// log cannot change between the passes.
+//
+// In each pass, [replog.OfflineLog.Replay] drives a [replog.Machine]: it calls Restore with the newest snapshot,
+// and Apply with each later command. It calls r.setRaftVoters with each Raft configuration, the latest one last.
+func (s *StoppedNode) replayInto(r *replayResult) error {
+	// First collect the tail: the commands after the snapshot, which determine the keys to load.
+	tail := fsm.Tail{}
+	_, _, err := s.offlineLog().Replay(tailCollector{State: r.state, tail: &tail}, r.setRaftVoters)
+	if err != nil {
+		return err
+	}
+
+	// Then load the snapshot with those keys, and apply the commands.
+	restorer := partialRestorer{State: r.state, tail: tail, log: s.offlineLog()}
+	r.end, r.highestTerm, err = s.offlineLog().Replay(restorer, r.setRaftVoters)
+	return err
+}
+
+// A tailCollector is the [replog.Machine] for the first pass of replayInto. It adds the commands that
 // follow the snapshot to tail, and leaves the embedded State unchanged.
 type tailCollector struct {
 	*state.State
@@ -96,7 +103,7 @@ func (t tailCollector) Apply(_ uint64, command []byte) (any, error) {
 	return nil, nil
 }
 
-// A partialRestorer is the [replog.Machine] for the second pass of replayLog. It behaves like the
+// A partialRestorer is the [replog.Machine] for the second pass of replayInto. It behaves like the
 // embedded State, except that it may omit the keys that neither tail nor a recovery can access.
 type partialRestorer struct {
 	*state.State
@@ -107,11 +114,11 @@ type partialRestorer struct {
 // Restore loads the newest snapshot. It ignores the given reader and opens the snapshot through p.log,
 // because a partial state has to read the snapshot several times.
 func (p partialRestorer) Restore(io.Reader) error {
-	// RestoreFor calls this function for each reading. Inspect opens the newest snapshot and passes it to read.
-	return p.RestoreFor(p.tail, func(read func(io.Reader) error) error {
-		_, err := p.log.Inspect(read)
+	withNewestSnapshot := func(read func(snapshot io.Reader) error) error {
+		_, err := p.log.Inspect(read) // opens the snapshot and passes it to read
 		return err
-	})
+	}
+	return p.RestoreFor(p.tail, withNewestSnapshot)
 }
 
 // replayIfIncarnationReached is like replayLog, but returns nil unless the log can be replayed and has

@@ -1,9 +1,10 @@
 // Package state holds this node's copy of the replicated state, applies log entries to it, and notifies other parts
 // of the node when its tables change. Start with [State.State] and [State.Watch].
 //
-// A view is the state at one position in the log. While an embedded node replays its host program's log, the state
-// machine can be behind a view that the node had earlier. That view can be set as a stand-in, which readers see until
-// the state machine has caught up.
+// A view is the state at one position in the log. An embedded node's state machine can be behind a view that the node
+// had earlier: while it replays its host program's log after a start, or after that program was restored from a
+// backup. So that the keys remain usable, the earlier view can be set as a stand-in, which readers see until the state
+// machine has caught up.
 package state
 
 import (
@@ -34,7 +35,7 @@ type State struct {
 	mu              sync.Mutex // guards the following fields
 	watchers        []watcher
 	changedVersions map[fsm.VersionRef]bool // see DrainChangedVersions
-	incomplete      bool                    // whether changes are missing from changedVersions
+	incomplete      bool                    // any version may have changed; changedVersions is then nil
 }
 
 // maxChangedVersions limits how many changed key versions are recorded between calls to DrainChangedVersions.
@@ -56,6 +57,9 @@ func (s *State) SetStandInView(view *fsm.View) {
 // caught up. Without a stand-in, [State.State] may return a very old state while the log is being replayed.
 func (s *State) HasStandInView() bool { return s.standInSet.Load() }
 
+// allTables is the bit set that contains every table.
+const allTables = ^uint64(0)
+
 // A watcher is a subscription created by [State.Watch].
 type watcher struct {
 	tables uint64 // bit 1<<t is set for each watched table t
@@ -66,7 +70,8 @@ type watcher struct {
 // changed. Signals are coalesced. To avoid missing a change, read the state after receiving a signal, not before.
 //
 // A command that creates a key version wakes the watchers of TableKeys, but not those of TableVersions or
-// TableCoverage. Many versions can be created per second, and creating one does not change the existing versions.
+// TableCoverage (the versions' copies in devices). Many versions can be created per second, and creating one does not
+// change the existing versions.
 func (s *State) Watch(tables ...fsm.Table) <-chan struct{} {
 	w := watcher{wake: make(chan struct{}, 1)}
 	for _, table := range tables {
@@ -94,14 +99,18 @@ func (s *State) wakeWatchers(tables uint64) {
 }
 
 // DrainChangedVersions returns the key versions whose rows or coverage (copies in devices) have changed since the
-// previous call. A version maps to true if it is new. If complete is false, refs is nil and any version may have
-// changed. To avoid missing a change, read the state after this call.
+// previous call, so that the caller need not scan all versions. A version maps to true if it is new. To avoid missing
+// a change, read the state after this call.
+//
+// If there were too many changes, or the state was replaced as a whole, complete is false and refs is nil. Any version
+// may then have changed.
 func (s *State) DrainChangedVersions() (refs map[fsm.VersionRef]bool, complete bool) {
-	s.State() // discards an outdated stand-in view, which marks everything as changed
+	s.refreshView() // if this discards the stand-in, all versions count as changed
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	refs, complete = s.changedVersions, !s.incomplete
-	s.changedVersions, s.incomplete = nil, false
+	s.changedVersions = nil
+	s.incomplete = false
 	return refs, complete
 }
 
@@ -111,11 +120,14 @@ func (s *State) recordChangedVersions(changes []fsm.Change, created bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, change := range changes {
-		switch ref, ok := change.Version(); {
-		case !ok || s.incomplete:
-			// The change does not concern a key version, or all versions already count as changed.
+		ref, isKeyVersion := change.Version()
+		if !isKeyVersion || s.incomplete {
+			continue
+		}
+		switch {
 		case len(s.changedVersions) >= maxChangedVersions:
-			s.changedVersions, s.incomplete = nil, true
+			s.changedVersions = nil
+			s.incomplete = true
 		case s.changedVersions == nil:
 			s.changedVersions = map[fsm.VersionRef]bool{ref: created}
 		default:
@@ -128,9 +140,10 @@ func (s *State) recordChangedVersions(changes []fsm.Change, created bool) {
 // see has been replaced as a whole.
 func (s *State) markAllChanged() {
 	s.mu.Lock()
-	s.changedVersions, s.incomplete = nil, true
+	s.changedVersions = nil
+	s.incomplete = true
 	s.mu.Unlock()
-	s.wakeWatchers(^uint64(0))
+	s.wakeWatchers(allTables)
 }
 
 // Apply implements [replog.Machine]. It applies a command and wakes the watchers of the tables that changed.
@@ -165,7 +178,10 @@ const maxSnapshotHeaderSize = 8 << 10
 // another cluster. Other problems, including an unreadable header, are left for [State.Restore] to report.
 func (s *State) CheckSnapshotCluster(r io.Reader) error {
 	h, err := fsm.ReadSnapshotHeader(r)
-	bothKnown := err == nil && s.Cluster != (dkek.ClusterID{}) && h.Cluster != (dkek.ClusterID{})
+	if err != nil {
+		return nil
+	}
+	bothKnown := s.Cluster != (dkek.ClusterID{}) && h.Cluster != (dkek.ClusterID{})
 	if !bothKnown || h.Cluster == s.Cluster {
 		return nil
 	}
@@ -196,7 +212,10 @@ func (s *State) Incarnation() uint64 {
 
 // State returns the state machine's current view, or the stand-in view if that is newer. The first call after the
 // state machine has caught up discards the stand-in and wakes all watchers. This method shadows [fsm.Machine.State].
-func (s *State) State() *fsm.View {
+func (s *State) State() *fsm.View { return s.refreshView() }
+
+// refreshView discards the stand-in if the state machine has caught up, and returns the view that readers see.
+func (s *State) refreshView() *fsm.View {
 	applied := s.Machine.State()
 	standIn := s.standIn.Load()
 	if standIn == nil {
@@ -205,7 +224,8 @@ func (s *State) State() *fsm.View {
 	if ViewPosition(applied).Before(ViewPosition(standIn)) {
 		return standIn
 	}
-	if s.standIn.CompareAndSwap(standIn, nil) {
+	discarded := s.standIn.CompareAndSwap(standIn, nil) // false if a concurrent call discarded or replaced it
+	if discarded {
 		s.markAllChanged()
 	}
 	return applied
