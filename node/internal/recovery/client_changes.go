@@ -91,7 +91,7 @@ func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan
 
 	for _, client := range changes.removed {
 		if slices.Contains(reinstated, client.Name) {
-			notes = append(notes, revivedClientWarning(client))
+			notes = append(notes, undoneRemovalWarning(client))
 		} else {
 			plan.RemovedClients = append(plan.RemovedClients, client.Fingerprint.String())
 		}
@@ -106,7 +106,7 @@ func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan
 	// NarrowedClients returns the clients that the rows would change. It does not modify view.
 	for _, narrowed := range view.NarrowedClients(changes.newerRows) {
 		if slices.Contains(reinstated, narrowed.Name) {
-			notes = append(notes, widenedClientWarning(narrowed))
+			notes = append(notes, undoneNarrowingWarning(narrowed))
 		} else {
 			plan.NarrowedClients = append(plan.NarrowedClients, narrowed.Later) // Later is the newer row
 		}
@@ -119,13 +119,13 @@ func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan
 }
 
 // undoneRemovalWarning returns the warning that a plan undoes the removal of client.
-func revivedClientWarning(client *fsm.Client) string {
+func undoneRemovalWarning(client *fsm.Client) string {
 	return fmt.Sprintf("WARNING: client %s was removed, and comes back with this plan. "+
 		"To remove it again afterwards: nodectl client remove %[1]s", client.Name)
 }
 
 // undoneNarrowingWarning returns the warning that a plan undoes the narrowing of client.
-func widenedClientWarning(client fsm.NarrowedClient) string {
+func undoneNarrowingWarning(client fsm.NarrowedClient) string {
 	return fmt.Sprintf("WARNING: client %s was changed, and gets its previous permissions or issuer keys back with "+
 		"this plan. Repeat this change afterwards with nodectl client set, limit or remove: %s",
 		client.Name, client.Change)
@@ -192,10 +192,10 @@ func revertedClientWarnings(n *local.Node, view *fsm.View) []string {
 	changes := clientChangesSince(n, view)
 	notes := changes.warnings
 	for _, client := range changes.removed {
-		notes = append(notes, revivedClientWarning(client))
+		notes = append(notes, undoneRemovalWarning(client))
 	}
 	for _, client := range view.NarrowedClients(changes.newerRows) {
-		notes = append(notes, widenedClientWarning(client))
+		notes = append(notes, undoneNarrowingWarning(client))
 	}
 	return notes
 }

@@ -29,13 +29,13 @@ type State struct {
 	// that program is responsible for supplying the right cluster's state.
 	Cluster dkek.ClusterID
 
-	standIn    atomic.Pointer[fsm.View] // the stand-in view, or nil
-	standInSet atomic.Bool              // whether SetStandInView has ever been called
+	standIn        atomic.Pointer[fsm.View] // the stand-in view, or nil
+	standInEverSet atomic.Bool              // whether SetStandInView has ever been called
 
-	mu              sync.Mutex // guards the following fields
-	watchers        []watcher
-	changedVersions map[fsm.VersionRef]bool // see DrainChangedVersions
-	incomplete      bool                    // any version may have changed; changedVersions is then nil
+	mu                 sync.Mutex // guards the following fields
+	watchers           []watcher
+	changedVersions    map[fsm.VersionRef]bool // see DrainChangedVersions
+	allVersionsChanged bool                    // any version may have changed; changedVersions is then nil
 }
 
 // maxChangedVersions limits how many changed key versions are recorded between calls to DrainChangedVersions.
@@ -49,13 +49,13 @@ func New(cluster dkek.ClusterID) *State { return &State{Machine: fsm.New(), Clus
 // all watchers.
 func (s *State) SetStandInView(view *fsm.View) {
 	s.standIn.Store(view)
-	s.standInSet.Store(true)
+	s.standInEverSet.Store(true)
 	s.markAllChanged()
 }
 
 // HasStandInView reports whether [State.SetStandInView] has ever been called, even if the state machine has since
 // caught up. Without a stand-in, [State.State] may return a very old state while the log is being replayed.
-func (s *State) HasStandInView() bool { return s.standInSet.Load() }
+func (s *State) HasStandInView() bool { return s.standInEverSet.Load() }
 
 // allTables is the bit set that contains every table.
 const allTables = ^uint64(0)
@@ -108,9 +108,9 @@ func (s *State) DrainChangedVersions() (refs map[fsm.VersionRef]bool, complete b
 	s.refreshView() // if this discards the stand-in, all versions count as changed
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	refs, complete = s.changedVersions, !s.incomplete
+	refs, complete = s.changedVersions, !s.allVersionsChanged
 	s.changedVersions = nil
-	s.incomplete = false
+	s.allVersionsChanged = false
 	return refs, complete
 }
 
@@ -121,13 +121,13 @@ func (s *State) recordChangedVersions(changes []fsm.Change, created bool) {
 	defer s.mu.Unlock()
 	for _, change := range changes {
 		ref, isKeyVersion := change.Version()
-		if !isKeyVersion || s.incomplete {
+		if !isKeyVersion || s.allVersionsChanged {
 			continue
 		}
 		switch {
 		case len(s.changedVersions) >= maxChangedVersions:
 			s.changedVersions = nil
-			s.incomplete = true
+			s.allVersionsChanged = true
 		case s.changedVersions == nil:
 			s.changedVersions = map[fsm.VersionRef]bool{ref: created}
 		default:
@@ -141,7 +141,7 @@ func (s *State) recordChangedVersions(changes []fsm.Change, created bool) {
 func (s *State) markAllChanged() {
 	s.mu.Lock()
 	s.changedVersions = nil
-	s.incomplete = true
+	s.allVersionsChanged = true
 	s.mu.Unlock()
 	s.wakeWatchers(allTables)
 }
