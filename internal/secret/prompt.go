@@ -87,11 +87,12 @@ func promptLine(terminal *os.File, label string) ([]byte, error) {
 // in the middle of such a paste, the shell would display the remaining lines, run them as commands
 // and save them in its history. On Linux, promptKey therefore discards the unread input after an
 // error, and after a first line that it takes for the whole key but that is too short to be one.
-func promptKey(terminal *os.File, secretName string) (accepted []byte, err error) {
+func promptKey(terminal *os.File, secretName string) ([]byte, error) {
 	// Keep echo off between the lines too, because several lines may be pasted at once.
 	restoreEcho := disableEcho(int(terminal.Fd()))
 	defer restoreEcho()
 
+	var accepted []byte // the digits of the lines whose checksums have matched
 	label := secretName + ", in one line or the first of its copy"
 	for line := 0; line < paperCopyLines; {
 		input, err := promptLine(terminal, label)
@@ -132,8 +133,8 @@ func promptKey(terminal *os.File, secretName string) (accepted []byte, err error
 }
 
 // isCommentLine reports whether line is a comment of a paper copy, which begins with '#'. A raw key
-// may begin with '#' too. A line that is [KeySize] bytes long, with or without its surrounding white
-// space, therefore does not count as a comment.
+// (the key's bytes without any encoding) may begin with '#' too. A line that is [KeySize] bytes long,
+// with or without its surrounding white space, therefore does not count as a comment.
 func isCommentLine(line []byte) bool {
 	text := bytes.TrimSpace(line)
 	return bytes.HasPrefix(text, []byte("#")) && len(text) != KeySize && len(line) != KeySize

@@ -3,7 +3,6 @@ package secret
 import (
 	"bytes"
 	"context"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
@@ -175,8 +174,9 @@ func readSecret(r io.Reader, name string) (*Bytes, error) {
 
 // trimFinalNewline removes one trailing "\n", "\r\n" or "\r" from b.
 //
-// One in 256 raw keys happens to end in a newline byte, which must stay. b is therefore returned
-// unchanged if it looks like a raw key: it has [KeySize] bytes, and those before the last are not text.
+// A raw key is a key of [KeySize] random bytes, stored without any encoding. One in 256 raw keys happens
+// to end in a newline byte, which must stay. b is therefore returned unchanged if it has the length of
+// a raw key and the bytes before the last are not text.
 func trimFinalNewline(b []byte) []byte {
 	if len(b) == KeySize && !isText(b[:len(b)-1]) {
 		return b
@@ -199,87 +199,6 @@ func isText(b []byte) bool {
 // StaticSource returns a Source that returns a new copy of b on each call.
 func StaticSource(b *Bytes) Source {
 	return func(context.Context) (*Bytes, error) { return b.Clone(), nil }
-}
-
-// ReadKey fetches a 256-bit key, such as a seal secret, from source. The key may be in the form of
-// 32 raw bytes, 64 hexadecimal digits, or a paper copy as written by [FormatPaperCopy]. The caller
-// must wipe the result.
-//
-// Text of 32 hexadecimal digits has the length of a raw key, but only half the strength, so ReadKey
-// rejects it.
-func ReadKey(ctx context.Context, source Source, secretName string) (*Bytes, error) {
-	// If source prompts, let the user type a paper copy line by line.
-	text, err := source(context.WithValue(ctx, promptContextKey{}, promptFunc(promptKey)))
-	if err != nil {
-		return nil, err
-	}
-	if rawKey := cloneRawKeyAlternative(text); rawKey != nil {
-		text.Wipe()
-		return rawKey, nil
-	}
-
-	switch text.Len() {
-	case KeySize: // raw bytes
-		if isHexAndSeparators(text) {
-			text.Wipe()
-			return nil, fmt.Errorf("%s: 32 characters of hexadecimal digits and blanks are only a part of a secret: "+
-				"give 64 digits, or the %d digits of a copy", secretName, 2*paperCopySize)
-		}
-		return text, nil
-	case 2 * KeySize: // hexadecimal
-		defer text.Wipe()
-		key := New(KeySize)
-		text.With(func(digits []byte) {
-			key.With(func(dst []byte) { _, err = hex.Decode(dst, digits) })
-		})
-		if err != nil {
-			key.Wipe()
-			return nil, fmt.Errorf("%s: 64 characters that are not all hexadecimal digits", secretName)
-		}
-		return key, nil
-	}
-
-	// Text of any other length must be a paper copy.
-	defer text.Wipe()
-	if text.Len() < 2*paperCopySize {
-		return nil, fmt.Errorf("%s: wants 64 hexadecimal digits, 32 raw bytes, or the %d digits of a copy",
-			secretName, 2*paperCopySize)
-	}
-	var key *Bytes
-	text.With(func(p []byte) { key, err = parsePaperCopy(p) })
-	if err != nil {
-		return nil, fmt.Errorf("%s: %w", secretName, err)
-	}
-	return key, nil
-}
-
-// cloneRawKeyAlternative recovers a raw key that a Source mistook for text and normalised, for
-// example because the key happens to begin with a UTF-16 byte-order mark. The original bytes are then
-// among the [Alternatives] of text.
-//
-// It returns a copy of the first alternative that consists of [KeySize] bytes of binary data, or nil
-// if there is none. It also returns nil if normalising produced hexadecimal digits, because the input
-// then really was text.
-func cloneRawKeyAlternative(text *Bytes) *Bytes {
-	for _, alt := range Alternatives(text) {
-		isRawKey := false
-		alt.With(func(p []byte) { isRawKey = len(p) == KeySize && !isText(p) })
-		if isRawKey && !isHexAndSeparators(text) {
-			return alt.Clone()
-		}
-	}
-	return nil
-}
-
-// isHexAndSeparators reports whether text contains only hexadecimal digits, spaces, hyphens and line
-// breaks.
-func isHexAndSeparators(text *Bytes) (ok bool) {
-	text.With(func(p []byte) {
-		ok = !bytes.ContainsFunc(p, func(r rune) bool {
-			return !strings.ContainsRune("0123456789abcdefABCDEF -\r\n", r)
-		})
-	})
-	return ok
 }
 
 // ErrNoCredentials is wrapped by the error of a "credential:" Source if systemd did not pass any

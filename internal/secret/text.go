@@ -13,6 +13,9 @@ import (
 // version of this program did not, and a PIN that it set may include those extra bytes. The original
 // bytes are therefore retained as [Alternatives], which callers can try if the normalised secret is
 // rejected.
+//
+// A file may also contain a raw secret, which consists of random bytes and is not text: a key of
+// [KeySize] bytes, or a password of rawPasswordSize bytes.
 
 // rawPasswordSize is the length in bytes of the password that OpenSC's sc-hsm-tool generates when it
 // splits a password among several custodians. Such a password is binary, so its last byte may happen
@@ -36,23 +39,32 @@ func parseSecretText(input []byte) *Bytes {
 		value = verbatim // the input is binary or blank
 	}
 
-	// Collect the candidates for alternatives. The first undoes the normalisation. The other two are
-	// for a binary secret whose own last byte trimFinalNewline may have mistaken for a line break.
-	candidates := [][]byte{verbatim}
-	if len(input) == rawPasswordSize && !isText(verbatim) {
-		candidates = append(candidates, input) // retain the final newline, if any
-	}
-	isBinary := bytes.Equal(value, verbatim) && !isText(verbatim)
-	if isBinary && mayBeRawSecretEndingInCR(input) {
-		candidates = append(candidates, input[:len(input)-1]) // retain the "\r", and drop only the "\n"
-	}
-	b := Take(bytes.Clone(value))
+	candidates := candidateAlternatives(input, verbatim, value)
+	result := Take(bytes.Clone(value)) // Take wipes its argument
 	for _, candidate := range candidates {
 		if len(candidate) > 0 && !bytes.Equal(candidate, value) {
-			b.alternatives = append(b.alternatives, Take(bytes.Clone(candidate)))
+			result.alternatives = append(result.alternatives, Take(bytes.Clone(candidate)))
 		}
 	}
-	return b
+	return result
+}
+
+// candidateAlternatives returns the subslices of input that the user may have meant instead of value,
+// the most likely first. verbatim is input without normalisation, and normally without its final line break.
+func candidateAlternatives(input, verbatim, value []byte) [][]byte {
+	candidates := [][]byte{verbatim}
+
+	// The last byte of a raw password may have been mistaken for a line break.
+	if len(input) == rawPasswordSize && !isText(verbatim) {
+		candidates = append(candidates, input)
+	}
+
+	// A raw secret that ends in "\r" may have been saved with a "\n" after it. Drop only the "\n".
+	isBinary := bytes.Equal(value, verbatim) && !isText(verbatim)
+	if isBinary && mayBeRawSecretEndingInCR(input) {
+		candidates = append(candidates, input[:len(input)-1])
+	}
+	return candidates
 }
 
 // mayBeRawSecretEndingInCR reports whether the "\r\n" at the end of input may be the last byte of a
