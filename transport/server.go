@@ -43,7 +43,7 @@ type Config struct {
 	// clients are shown the certificate of Identity.
 	APICertificate *tls.Certificate
 
-	// Directory tells the server which keys belong to members and clients.
+	// Directory reports which keys belong to members and clients.
 	Directory Directory
 
 	// RoundTrip is the longest expected round-trip time to a member. Short network timeouts, such as
@@ -83,8 +83,9 @@ func (c *Config) validate() error {
 // for Raft, peer RPC, gossip or the HTTP API, or serves it directly if it is a join request.
 //
 // There are several connection limits, so that a flood from unknown callers cannot lock out members
-// and registered clients. A slot is a connection's place within one limit. When a limit is reached,
-// an existing connection may be evicted (closed) to admit a new one.
+// and registered clients. An API caller without a registered key is called a stranger. A slot is a
+// connection's place within one limit. When a limit is reached, an existing connection may be evicted
+// (closed) to admit a new one.
 //
 // A Server is safe for concurrent use.
 type Server struct {
@@ -361,10 +362,33 @@ func (s *Server) admitAndDispatch(conn *trackedConn, tlsConn *tls.Conn) error {
 	state := tlsConn.ConnectionState()
 	caller, _ := PeerFingerprint(state) // zero for an API caller without a certificate
 	protocol := state.NegotiatedProtocol
+	if err := s.admitConn(conn, tlsConn, protocol, caller); err != nil {
+		return err
+	}
+
+	switch protocol {
+	case protocolRaft:
+		return s.raft.listener.enqueue(tlsConn)
+	case protocolPeer:
+		return s.peers.listener.enqueue(&peerConn{tlsConn, caller})
+	case protocolGossip:
+		return s.gossipListener.enqueue(&peerConn{tlsConn, caller})
+	case protocolJoin:
+		s.serveJoin(conn, tlsConn, caller)
+		return nil
+	case protocolHTTP2, protocolHTTP1, "": // a client without ALPN speaks HTTP/1.1
+		return s.apiListener.enqueue(tlsConn)
+	}
+	return fmt.Errorf("transport: unknown protocol %q", protocol)
+}
+
+// admitConn checks that caller may use protocol, and counts the connection against the limit of its class.
+func (s *Server) admitConn(conn *trackedConn, tlsConn *tls.Conn, protocol string, caller Fingerprint) error {
 	class := s.classifyConn(protocol, caller)
 	// Record whose connection this is, so that Disconnect can find it. setOwner also enforces the
 	// limit on the connections of one member.
-	if !s.tracker.setOwner(conn, caller, class) {
+	withinLimit := s.tracker.setOwner(conn, caller, class)
+	if !withinLimit {
 		return fmt.Errorf("transport: %s from %s: too many connections", protocol, caller)
 	}
 
@@ -378,35 +402,14 @@ func (s *Server) admitAndDispatch(conn *trackedConn, tlsConn *tls.Conn) error {
 		}
 		// Count this host's future handshakes separately, so that a flood from other hosts cannot block them.
 		s.handshakes.memberHosts.add(hostOf(conn.RemoteAddr()))
-		// The caller sends nothing until this byte tells it that it has been admitted.
-		if err := writeAdmissionByte(tlsConn, welcomeByte); err != nil {
-			return err
-		}
+		// The caller sends nothing until it has received this confirmation of its admission.
+		return writeAdmissionByte(tlsConn, welcomeByte)
 	case classClient:
-		if err := s.tracker.acquireSlot(s.ctx, conn, s.clientConns, caller.String()); err != nil {
-			return err
-		}
+		return s.tracker.acquireSlot(s.ctx, conn, s.clientConns, caller.String())
 	case classStranger:
-		if err := s.tracker.acquireSlot(s.ctx, conn, s.strangerConns, hostOf(conn.RemoteAddr())); err != nil {
-			return err
-		}
+		return s.tracker.acquireSlot(s.ctx, conn, s.strangerConns, hostOf(conn.RemoteAddr()))
 	}
-
-	switch protocol {
-	case protocolRaft:
-		return s.raft.listener.enqueue(tlsConn)
-	case protocolPeer:
-		return s.peers.listener.enqueue(&peerConn{tlsConn, caller})
-	case protocolGossip:
-		return s.gossipListener.enqueue(&peerConn{tlsConn, caller})
-	case protocolJoin:
-		// serveJoin applies the limits for classJoiner itself.
-		s.serveJoin(conn, tlsConn, caller)
-		return nil
-	case protocolHTTP2, protocolHTTP1, "": // a client without ALPN speaks HTTP/1.1
-		return s.apiListener.enqueue(tlsConn)
-	}
-	return fmt.Errorf("transport: unknown protocol %q", protocol)
+	return nil // serveJoin applies the limits for classJoiner itself
 }
 
 // rejectNonMember returns an error that matches [ErrNotMember]. If the caller is a removed member,

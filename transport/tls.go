@@ -185,7 +185,8 @@ func (s *Server) dialMemberAs(ctx context.Context, identity *Identity, peer Peer
 		return nil, err
 	}
 	conn := tlsConn.NetConn().(*trackedConn)
-	if !s.tracker.setOwner(conn, peer.Fingerprint, classMember) {
+	withinLimit := s.tracker.setOwner(conn, peer.Fingerprint, classMember)
+	if !withinLimit {
 		conn.Close()
 		return nil, fmt.Errorf("transport: dial %s: too many connections to this peer", peer.Addr)
 	}

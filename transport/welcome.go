@@ -16,11 +16,11 @@ import (
 // the client's certificate. Without it, a rejected caller would send its request and then see a
 // broken connection, with no way to tell whether the request had been processed.
 
-// welcomeByte is the admission byte that tells the caller that it has been admitted as a member.
+// welcomeByte is the admission byte for a caller that has been admitted as a member.
 const welcomeByte = 1
 
-// removedByte is the admission byte that tells the caller that it has been removed from the
-// cluster. Without it, the caller could not tell its removal from a temporary rejection.
+// removedByte is the admission byte for a caller that has been removed from the cluster. Without it,
+// the caller could not distinguish its removal from a temporary rejection.
 const removedByte = 2
 
 // ErrNotAdmitted is returned by a dial if the peer is running and has proven that it holds the
@@ -48,7 +48,8 @@ func awaitWelcome(ctx context.Context, conn *tls.Conn) error {
 	stopAutoClose := context.AfterFunc(ctx, func() { conn.NetConn().Close() })
 	var admission [1]byte
 	_, err := io.ReadFull(conn, admission[:])
-	if !stopAutoClose() {
+	stoppedInTime := stopAutoClose()
+	if !stoppedInTime {
 		return ctx.Err() // conn is being closed, even if the read succeeded
 	}
 
