@@ -21,8 +21,9 @@ import (
 )
 
 const (
-	fetchTimeout = 5 * time.Second
-	maxSetSize   = 256 << 10
+	fetchTimeout  = 5 * time.Second
+	maxSetSize    = 256 << 10
+	maxHeaderSize = 32 << 10
 )
 
 // JWKS specifies the hosts from which the node may fetch JSON Web Key Sets, the public keys of JWT issuers.
@@ -79,14 +80,16 @@ func (j JWKS) LoadRootCAs() (*x509.CertPool, error) {
 // fetch sends a GET request and returns the response body. The caller must have checked that address is allowed.
 // fetch avoids http.Client, so that it does not follow redirects, which could lead to other hosts.
 func (j JWKS) fetch(ctx context.Context, address string) ([]byte, error) {
-	if j.Transport == nil {
+	transport := j.Transport
+	if transport == nil {
 		roots, err := j.LoadRootCAs()
 		if err != nil {
 			return nil, err
 		}
-		j.Transport = &http.Transport{
+		transport = &http.Transport{
 			DialContext: (&net.Dialer{Timeout: fetchTimeout}).DialContext, TLSHandshakeTimeout: fetchTimeout,
-			TLSClientConfig: &tls.Config{RootCAs: roots}, DisableKeepAlives: true, MaxResponseHeaderBytes: 32 << 10,
+			TLSClientConfig: &tls.Config{RootCAs: roots}, DisableKeepAlives: true,
+			MaxResponseHeaderBytes: maxHeaderSize,
 		}
 	}
 
@@ -94,7 +97,7 @@ func (j JWKS) fetch(ctx context.Context, address string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	response, err := j.Transport.RoundTrip(request)
+	response, err := transport.RoundTrip(request)
 	if err != nil {
 		return nil, err
 	}

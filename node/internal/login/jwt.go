@@ -15,6 +15,10 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
 )
 
+// This file checks a JWT against a role, the client that a caller logs in as. The role's binding specifies the issuer,
+// the audience and the required claims. It either contains the issuer's public keys (pinned keys), or has a URL from
+// which each node fetches and caches them (a key set).
+
 const (
 	maxJWTSize    = 16 << 10
 	maxSubjectLen = 256
@@ -41,7 +45,7 @@ func (l *Manager) verify(
 	ctx context.Context, binding *fsm.LoginBinding, signed *jose.JSONWebSignature,
 ) ([]byte, error) {
 	set := l.keySetFor(sourceOf(binding))
-	if set == nil {
+	if set == nil { // the binding has no URL that this node may fetch
 		return l.verifyWith(ctx, pinnedKeys(binding), signed)
 	}
 
@@ -54,7 +58,7 @@ func (l *Manager) verify(
 	if after := set.state.Load(); after != before {
 		return l.verifyWith(ctx, after.keysAt(l.node.Now()), signed)
 	}
-	return nil, err
+	return nil, errUnverified
 }
 
 // pinnedKeys returns the keys that are stored in the binding itself. The state machine does not parse them, so
@@ -85,9 +89,9 @@ func (l *Manager) verifyWith(
 		return nil, ctx.Err()
 	}
 
-	id, tries := signed.Signatures[0].Header.KeyID, 0
+	keyID, tries := signed.Signatures[0].Header.KeyID, 0
 	for _, key := range keys {
-		if tries < fsm.MaxLoginKeys && matchesKeyID(key, id) {
+		if tries < fsm.MaxLoginKeys && matchesKeyID(key, keyID) {
 			if payload, err := signed.Verify(key.Public); err == nil {
 				return payload, nil
 			}
@@ -102,27 +106,28 @@ func (l *Manager) verifyWith(
 //
 // The subject is untruncated and untrusted text. It is also returned with an error, unless the payload is malformed.
 func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subject string, err error) {
-	var c jwt.Claims
-	if json.Unmarshal(payload, &c) != nil {
+	var claims jwt.Claims
+	if err := json.Unmarshal(payload, &claims); err != nil {
 		return "", forbidden("the JWT's claims are malformed: want an object with each name once, " +
 			"strings as iss, sub and jti, and numbers as exp, nbf and iat")
 	}
-	subject = c.Subject
-	clock := ": this node's time is " + formatTime(now)
+	subject = claims.Subject
+	clockHint := ": this node's time is " + formatTime(now)
 	switch {
-	case c.Issuer == "":
+	case claims.Issuer == "":
 		return subject, forbidden("the JWT has no issuer (iss), which every login requires: " +
 			"for SPIRE, set jwt_issuer in the server's configuration to the issuer of the role")
-	case c.Issuer != binding.Issuer:
-		return subject, forbidden(fmt.Sprintf("the JWT's issuer (iss) %.200q is not that of the role", c.Issuer))
-	case !c.Audience.Contains(binding.Audience):
+	case claims.Issuer != binding.Issuer:
+		return subject, forbidden(fmt.Sprintf("the JWT's issuer (iss) %.200q is not that of the role", claims.Issuer))
+	case !claims.Audience.Contains(binding.Audience):
 		return subject, forbidden("the JWT's audience (aud) does not include that of the role")
-	case c.Expiry == nil:
+	case claims.Expiry == nil:
 		return subject, forbidden("the JWT has no expiry (exp)")
-	case int64(*c.Expiry) <= now.Add(-maxClockSkew).Unix():
-		return subject, forbidden("the JWT expired at " + formatTime(c.Expiry.Time()) + clock)
-	case max(c.NotBefore.Time().Unix(), c.IssuedAt.Time().Unix()) > now.Add(maxClockSkew).Unix():
-		return subject, forbidden("the JWT is not valid yet (nbf, iat)" + clock)
+	case int64(*claims.Expiry) <= now.Add(-maxClockSkew).Unix():
+		return subject, forbidden("the JWT expired at " + formatTime(claims.Expiry.Time()) + clockHint)
+	case max(claims.NotBefore.Time().Unix(), claims.IssuedAt.Time().Unix()) > now.Add(maxClockSkew).Unix():
+		// Both claims are optional. Time returns the zero time for an absent one.
+		return subject, forbidden("the JWT is not valid yet (nbf, iat)" + clockHint)
 	}
 
 	for _, name := range binding.ClaimNames() {
@@ -151,7 +156,7 @@ func lookupClaim(value json.RawMessage, name string) json.RawMessage {
 	}
 	for _, step := range path {
 		var object map[string]json.RawMessage
-		if json.Unmarshal(value, &object) != nil || len(object[step]) == 0 {
+		if err := json.Unmarshal(value, &object); err != nil || len(object[step]) == 0 {
 			return nil
 		}
 		value = object[step]

@@ -16,11 +16,20 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
+// This file caches the public keys of JWT issuers in memory and on disk, so that logins continue while an issuer is
+// unreachable. A role is a client that logs in with a JWT. Its binding (fsm.Client.Login) either contains the issuer's
+// keys (pinned keys) or specifies a source: the URL of a key set, or of an OpenID Connect discovery document that
+// links to one. A node fetches only from the hosts that its configuration allows.
+
 const (
 	minFetchInterval = time.Minute     // the minimum time between two fetches from one source
 	refreshAge       = 5 * time.Minute // the age at which a set is refetched, so that revoked keys stop working
 	maxSetAge        = 24 * time.Hour  // the age at which a set expires if it cannot be refreshed
 	keySetDir        = "jwks"          // the subdirectory of the data directory that caches the sets
+
+	pollInterval  = 10 * time.Second // how often the background loop looks for sets to refresh or delete
+	maxFailureLen = 300              // limits setState.failure
+	setFileFormat = 1
 )
 
 // A keySet caches the JSON Web Key Set of one source. Its state is replaced atomically, so a login whose key is
@@ -51,9 +60,9 @@ func (s *setState) keysAt(now time.Time) []issuerkeys.Key {
 // setFile is the on-disk form of the last valid key set from a source. node/DESIGN.md describes the format.
 type setFile struct {
 	Format     int    `cbor:"1,keyasint"`
-	Fetched    int64  `cbor:"2,keyasint"`
+	Fetched    int64  `cbor:"2,keyasint"` // in Unix milliseconds
 	Content    []byte `cbor:"3,keyasint"`
-	Discovered string `cbor:"4,keyasint,omitempty"`
+	Discovered string `cbor:"4,keyasint,omitempty"` // the set's URL, if it came from a discovery document
 }
 
 // keySetFor returns the key set of a source, which it loads from disk on first use. It returns nil if the source
@@ -74,21 +83,26 @@ func (l *Manager) keySetFor(source keySource) *keySet {
 // readSet loads a cached key set from disk. The result is empty if the file is missing or damaged, or if the keys
 // were discovered at a host that is no longer allowed. The next successful fetch replaces the file.
 func (l *Manager) readSet(source keySource) *setState {
-	var file setFile
 	content, err := l.node.Files().Read(source.cacheFile())
-	if err == nil && local.WireDecoder.Unmarshal(content, &file) == nil && file.Format == 1 {
-		allowed := source.issuer == "" || l.jwks.allows(file.Discovered)
-		if keys, _, err := issuerkeys.ParseSet(file.Content); err == nil && allowed {
-			return &setState{keys: keys, fetched: time.UnixMilli(file.Fetched)}
-		}
+	if err != nil {
+		return &setState{}
 	}
-	return &setState{}
+	var file setFile
+	if err := local.WireDecoder.Unmarshal(content, &file); err != nil || file.Format != setFileFormat {
+		return &setState{}
+	}
+	allowed := !source.usesDiscovery() || l.jwks.allows(file.Discovered)
+	keys, _, err := issuerkeys.ParseSet(file.Content)
+	if err != nil || !allowed {
+		return &setState{}
+	}
+	return &setState{keys: keys, fetched: time.UnixMilli(file.Fetched)}
 }
 
 // refresh fetches a key set, unless a fetch was attempted within minFetchInterval. Cancelling ctx only stops the
 // wait for a concurrent fetch. If it cancelled the fetch itself, callers could make every fetch fail by disconnecting.
 func (l *Manager) refresh(ctx context.Context, set *keySet) {
-	if set.fetchLock.Acquire(ctx) != nil {
+	if err := set.fetchLock.Acquire(ctx); err != nil {
 		return
 	}
 	defer set.fetchLock.Release()
@@ -101,8 +115,9 @@ func (l *Manager) refresh(ctx context.Context, set *keySet) {
 	}
 	set.lastAttempt = now
 	next := *set.state.Load()
-	if err := l.fetchInto(&next, set.keySource); err != nil && l.node.Context().Err() == nil {
-		next.failure = text.Truncate(api.OneLine(err.Error()), 300)
+	err := l.fetchInto(&next, set.keySource)
+	if err != nil && l.node.Context().Err() == nil { // a fetch that is aborted by shutdown is not a failure
+		next.failure = text.Truncate(api.OneLine(err.Error()), maxFailureLen)
 		l.node.Logger().Warn("an issuer's keys were not refreshed", "address", set.address, "error", next.failure)
 	}
 	set.state.Store(&next)
@@ -115,23 +130,25 @@ func (l *Manager) fetchInto(state *setState, source keySource) error {
 	if err != nil {
 		return err
 	}
-	keys, skipped, err := issuerkeys.ParseSet(content)
-	for _, line := range skipped {
-		if !slices.Contains(state.skipped, line) {
-			l.node.Logger().Info("a key of an issuer is not used", "address", source.address, "reason", line)
+	// Log the skipped keys even if the set is rejected, since they may be the cause.
+	keys, skipped, parseErr := issuerkeys.ParseSet(content)
+	for _, reason := range skipped {
+		if !slices.Contains(state.skipped, reason) {
+			l.node.Logger().Info("a key of an issuer is not used", "address", source.address, "reason", reason)
 		}
 	}
 	state.skipped = skipped
-	if err != nil {
-		return err
+	if parseErr != nil {
+		return parseErr
 	}
 
 	*state = setState{keys: keys, skipped: skipped, fetched: l.node.Now()}
-	file := setFile{1, state.fetched.UnixMilli(), content, discovered}
-	if content, err = local.WireEncoder.Marshal(file); err != nil {
+	file := setFile{Format: setFileFormat, Fetched: state.fetched.UnixMilli(), Content: content, Discovered: discovered}
+	encoded, err := local.WireEncoder.Marshal(file)
+	if err != nil {
 		return err
 	}
-	return l.node.Files().Write(source.cacheFile(), content)
+	return l.node.Files().Write(source.cacheFile(), encoded)
 }
 
 // activeRoles returns the login clients that have not expired.
@@ -144,15 +161,18 @@ func (l *Manager) activeRoles(view *fsm.View) []*fsm.Client {
 // Start starts a background loop that refreshes the key sets of the active roles, even if nobody logs in, and
 // deletes the sets that no client refers to.
 func (l *Manager) Start() {
-	l.node.StartChangeLoop(nil, 10*time.Second, func(ctx context.Context) {
+	l.node.StartChangeLoop(nil /* only periodically */, pollInterval, func(ctx context.Context) {
 		for _, role := range l.activeRoles(l.node.View()) {
-			if set := l.keySetFor(sourceOf(role.Login)); set != nil {
-				if s := set.state.Load(); s.failure != "" || l.node.Now().Sub(s.fetched).Abs() >= refreshAge {
-					l.refresh(ctx, set)
-				}
+			set := l.keySetFor(sourceOf(role.Login))
+			if set == nil {
+				continue
+			}
+			if s := set.state.Load(); s.failure != "" || l.node.Now().Sub(s.fetched).Abs() >= refreshAge {
+				l.refresh(ctx, set)
 			}
 		}
-		if l.node.ConfirmedSinceStart() { // until then, roles may be missing from the state
+		// Until a quorum has confirmed this node's state, roles may be missing from it.
+		if l.node.ConfirmedSinceStart() {
 			l.deleteUnusedSets()
 		}
 	})
@@ -176,24 +196,28 @@ func (l *Manager) deleteUnusedSets() {
 	}
 }
 
-// Warnings returns messages about the roles that cannot log in at this node, or will soon be unable to, for lack
-// of issuer keys. It maps each message to its cause, which may be empty.
+// Warnings returns messages about the roles that cannot log in at this node, or will soon be unable to, because
+// their issuer's keys are unavailable. Roles with the same problem share a message. The result maps each message to
+// its machine-readable cause, which is empty unless the keys are to be fetched from an HTTPS URL.
 func (l *Manager) Warnings(view *fsm.View) map[string]api.Cause {
-	affected, cause, warnings := map[string][]string{}, map[string]api.Cause{}, map[string]api.Cause{}
+	rolesByProblem := map[string][]string{}
+	causeByProblem := map[string]api.Cause{}
 	for _, role := range l.activeRoles(view) {
 		if problem := l.keyProblem(role.Login); problem != "" {
-			affected[problem] = append(affected[problem], role.Name)
+			rolesByProblem[problem] = append(rolesByProblem[problem], role.Name)
 			if httpsHostPort(sourceOf(role.Login).address) != "" {
-				cause[problem] = api.CauseJWKSFails
+				causeByProblem[problem] = api.CauseJWKSFails
 			}
 		}
 	}
-	for problem, names := range affected {
-		who := slices.Min(names)
+
+	warnings := map[string]api.Cause{}
+	for problem, names := range rolesByProblem {
+		roles := slices.Min(names)
 		if len(names) > 1 {
-			who += fmt.Sprintf(" and %d more", len(names)-1)
+			roles += fmt.Sprintf(" and %d more", len(names)-1)
 		}
-		warnings["logins as "+who+" "+problem] = cause[problem]
+		warnings["logins as "+roles+" "+problem] = causeByProblem[problem]
 	}
 	return warnings
 }
@@ -202,7 +226,8 @@ func (l *Manager) Warnings(view *fsm.View) map[string]api.Cause {
 // if no problem is known.
 func (l *Manager) keyProblem(binding *fsm.LoginBinding) string {
 	source := sourceOf(binding)
-	set, host := l.keySetFor(source), httpsHostPort(source.address)
+	set := l.keySetFor(source)
+	host := httpsHostPort(source.address) // empty unless the address is an HTTPS URL
 	switch {
 	case len(pinnedKeys(binding)) > 0:
 		return ""
@@ -212,10 +237,11 @@ func (l *Manager) keyProblem(binding *fsm.LoginBinding) string {
 		return "fail: the setting jwks-hosts does not allow " + host
 	}
 
-	state, outcome := set.state.Load(), "fail"
+	state := set.state.Load()
 	if state.failure == "" {
 		return ""
 	}
+	outcome := "fail"
 	if state.keysAt(l.node.Now()) != nil {
 		outcome = "will fail from " + formatTime(state.fetched.Add(maxSetAge))
 	}

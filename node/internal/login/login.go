@@ -27,6 +27,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/go-jose/go-jose/v4"
+
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -72,64 +74,100 @@ func New(node *local.Node, jwks JWKS) *Manager {
 	}
 }
 
+// An attempt describes one call of [Manager.Login], for the log, the status and the audit record.
+type attempt struct {
+	role   string // as sent by the caller; untrusted
+	keyID  string // the "kid" in the JWT's header; untrusted
+	source string // the caller's address
+
+	client   *fsm.Client // nil if the role is unknown
+	verified bool        // whether the client's issuer signed the JWT
+	subject  string      // the JWT's "sub" claim, unmodified; empty unless verified
+}
+
 // Login returns a new session if token is a JWT that satisfies the binding of the client named ROLE or MOUNT-ROLE.
 // mount is the name of the Vault auth mount in the request's path. source is the caller's address, for the log and
 // the audit record. A refusal that a stale view could have caused is rechecked against the latest state.
 func (l *Manager) Login(ctx context.Context, view *fsm.View, mount, role, token, source string) (Session, error) {
 	signed, err := parseJWT(token)
 	if err != nil {
-		plain, mounted := clientOfRole(view, role), clientOfRole(view, mount+"-"+role)
-		l.recordRefusal(attempt{role, "", source}, cmp.Or(mounted, plain), Session{}, err)
+		unprefixed, prefixed := clientOfRole(view, role), clientOfRole(view, mount+"-"+role)
+		l.recordRefusal(attempt{role: role, source: source, client: cmp.Or(prefixed, unprefixed)}, err)
 		return Session{}, err
 	}
 
-	var s Session // s.Client is set only after the JWT's signature has been verified
-	var client *fsm.Client
-	var fullSubject string
+	// After a refusal, the callback may run again with a newer view. The last run determines login and view.
+	var login attempt
 	err = l.node.DecideWithRecheck(ctx, view, func(current *fsm.View) error {
-		view, s = current, Session{}
-		client = l.selectClient(ctx, view, mount, role, signed)
-		if client == nil {
-			return errUnverified
-		}
-		payload, err := l.verify(ctx, client.Login, signed)
-		if err != nil {
-			return err
-		}
-		fullSubject, err = checkClaims(client.Login, payload, l.node.Now())
-		s.Client, s.Subject = client, displaySubject(fullSubject)
-		if err != nil {
-			return err
-		}
-		return client.CheckEnd(view.Now(l.node.Now()))
+		view = current
+		login = attempt{role: role, keyID: signed.Signatures[0].Header.KeyID, source: source}
+		login.client = l.selectClient(ctx, view, mount, role, signed)
+		return l.authenticate(ctx, view, &login, signed)
 	})
-	sent := attempt{role, signed.Signatures[0].Header.KeyID, source}
-	if local.IsStateRefusal(err) {
-		l.recordRefusal(sent, client, s, err)
+	if local.IsStateRefusal(err) { // a definite refusal
+		l.recordRefusal(login, err)
+		return Session{}, l.auditRefusal(ctx, login, err)
 	}
-
-	// An attempt is audited only if it has a valid signature and was definitely accepted or refused.
-	if s.Client == nil || (err != nil && !local.IsStateRefusal(err)) {
+	if err != nil { // no decision was reached, for example because there is no quorum
 		return Session{}, err
 	}
-	if auditErr := l.node.AuditErr(); auditErr != nil {
-		return Session{}, auditErr
+
+	if err := l.rateLimitAndAudit(ctx, login); err != nil {
+		return Session{}, err
 	}
-	var outcome api.Code
+	return l.issue(view, login.client, login.subject)
+}
+
+// authenticate checks that a JWT satisfies the binding of login.client, and that the client has not expired. If the
+// signature is valid, it sets login.verified and login.subject, even if a later check fails.
+func (l *Manager) authenticate(
+	ctx context.Context, view *fsm.View, login *attempt, signed *jose.JSONWebSignature,
+) error {
+	client := login.client
+	if client == nil {
+		return errUnverified
+	}
+	payload, err := l.verify(ctx, client.Login, signed)
 	if err != nil {
-		outcome = api.CodeForbidden
-	} else if !l.takeRateToken(s.Client.Fingerprint) {
-		outcome = api.CodeLimited
-		err = &api.Error{Code: outcome, RetryAfterSeconds: 1,
-			Message: "this role logs in too often: use each session until it ends"}
-		l.recordRefusal(sent, client, s, err)
+		return err
 	}
+	login.verified = true
+	login.subject, err = checkClaims(client.Login, payload, l.node.Now())
+	if err != nil {
+		return err
+	}
+	return client.CheckEnd(view.Now(l.node.Now()))
+}
 
-	recordErr := l.auditLogin(ctx, s, source, outcome, err) // refusals are recorded too
-	if err := cmp.Or(err, recordErr); err != nil {
-		return Session{}, err
+// auditRefusal audits a refused login, but only if its JWT has a valid signature. It returns the error for the
+// caller: refusal, or the error of a required audit sink that is already failing or missing.
+func (l *Manager) auditRefusal(ctx context.Context, login attempt, refusal error) error {
+	if !login.verified {
+		return refusal
 	}
-	return l.issue(view, s.Client, fullSubject)
+	if err := l.node.AuditErr(); err != nil {
+		return err
+	}
+	_ = l.auditLogin(ctx, login, api.CodeForbidden, refusal) // the refusal takes precedence
+	return refusal
+}
+
+// rateLimitAndAudit applies the role's rate limit to an authenticated login, and audits the outcome. It returns nil
+// if a session may be issued.
+func (l *Manager) rateLimitAndAudit(ctx context.Context, login attempt) error {
+	if err := l.node.AuditErr(); err != nil { // a required audit sink is failing or missing
+		return err
+	}
+	withinLimit := l.takeRateToken(login.client.Fingerprint)
+	if !withinLimit {
+		refusal := &api.Error{Code: api.CodeLimited, RetryAfterSeconds: 1,
+			Message: "this role logs in too often: use each session until it ends"}
+		l.recordRefusal(login, refusal)
+		_ = l.auditLogin(ctx, login, refusal.Code, refusal) // the refusal takes precedence
+		return refusal
+	}
+	var success api.Code // a success has no error code
+	return l.auditLogin(ctx, login, success, nil)
 }
 
 // clientOfRole returns the login client with the given name, or nil.
@@ -146,29 +184,33 @@ func formatTime(t time.Time) string { return t.UTC().Format(time.RFC3339) }
 
 // takeRateToken consumes a token from the role's bucket, and reports whether one was available. It is called only
 // for valid logins, so that invalid ones cannot exhaust the bucket.
+//
+// A bucket is stored as the time at which it will be full again, and each consumed token postpones that time by
+// loginInterval. A full bucket needs no entry.
 func (l *Manager) takeRateToken(role dkek.Fingerprint) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()
 	maps.DeleteFunc(l.bucketFullAt, func(_ dkek.Fingerprint, at time.Time) bool { return at.Before(now) })
-	used := max(l.bucketFullAt[role].Sub(now), 0) + loginInterval
-	if used > loginBurst*loginInterval {
+	timeUntilFull := max(l.bucketFullAt[role].Sub(now), 0) + loginInterval
+	if timeUntilFull > loginBurst*loginInterval {
 		return false
 	}
-	l.bucketFullAt[role] = now.Add(used)
+	l.bucketFullAt[role] = now.Add(timeUntilFull)
 	return true
 }
 
 // auditLogin sends a login attempt with a verified signature to the audit sinks, where repeated refusals are only
 // counted. It also logs a successful login, at most once a minute for each role.
-func (l *Manager) auditLogin(ctx context.Context, s Session, source string, outcome api.Code, refusal error) error {
+func (l *Manager) auditLogin(ctx context.Context, login attempt, outcome api.Code, refusal error) error {
+	client, subject := login.client, displaySubject(login.subject)
 	op := local.AuditedOperation{IsLogin: true, Outcome: outcome,
-		Caller: local.Caller{Kind: local.CallerClient, Fingerprint: s.Client.Fingerprint, Name: s.Client.Name}}
+		Caller: local.Caller{Kind: local.CallerClient, Fingerprint: client.Fingerprint, Name: client.Name}}
 	if refusal != nil {
 		op.Reason = api.Plain(refusal.Error())
 	}
 	if l.node.IsAuditing() {
-		origin := &local.Origin{Auth: string(fsm.AuthLogin), Source: source, Subject: s.Subject}
+		origin := &local.Origin{Auth: string(fsm.AuthLogin), Source: login.source, Subject: subject}
 		if err := l.node.RecordOperations(local.WithOrigin(ctx, origin), op); err != nil {
 			return err
 		}
@@ -176,8 +218,9 @@ func (l *Manager) auditLogin(ctx context.Context, s Session, source string, outc
 	if refusal != nil {
 		return nil
 	}
-	if due, omitted := l.successLog.Allow(s.Client.Name); due {
-		l.node.Logger().Info("login", "role", s.Client.Name, "subject", s.Subject, "source", source, "omitted", omitted)
+	if due, omitted := l.successLog.Allow(client.Name); due {
+		l.node.Logger().Info("login", "role", client.Name, "subject", subject, "source", login.source,
+			"omitted", omitted)
 	}
 	return nil
 }

@@ -9,22 +9,15 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// checkPatterns checks each claim for which the binding has patterns. The claim must match one of its patterns, or
-// be an array with an element that does.
+// checkPatterns checks the claims in a JWT's payload against the wildcard patterns in binding, which holds a login
+// client's requirements for JWTs. Each claim that has patterns must be present and match one of them.
 func checkPatterns(binding *fsm.LoginBinding, payload []byte) error {
 	for _, name := range binding.PatternNames() {
 		value := lookupClaim(payload, name)
 		if value == nil {
 			return forbidden(fmt.Sprintf("the JWT has no claim %q", name))
 		}
-		var items []json.RawMessage
-		if json.Unmarshal(value, &items) != nil {
-			items = []json.RawMessage{value}
-		}
-		if !slices.ContainsFunc(items, func(item json.RawMessage) bool {
-			text, ok := scalarText(item)
-			return ok && fsm.MatchesClaim(binding.ClaimPatterns[name], text)
-		}) {
+		if !claimMatches(value, binding.ClaimPatterns[name]) {
 			shown, ok := scalarText(value)
 			if !ok {
 				shown = string(value)
@@ -33,4 +26,17 @@ func checkPatterns(binding *fsm.LoginBinding, payload []byte) error {
 		}
 	}
 	return nil
+}
+
+// claimMatches reports whether value is a string, number or boolean that matches one of patterns, or an array with
+// such an element.
+func claimMatches(value json.RawMessage, patterns []string) bool {
+	var items []json.RawMessage
+	if err := json.Unmarshal(value, &items); err != nil {
+		items = []json.RawMessage{value} // not an array
+	}
+	return slices.ContainsFunc(items, func(item json.RawMessage) bool {
+		text, ok := scalarText(item)
+		return ok && fsm.MatchesClaim(patterns, text)
+	})
 }

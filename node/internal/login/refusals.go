@@ -19,12 +19,15 @@ import (
 const (
 	refusalTTL       = 10 * time.Minute
 	maxRefusalsShown = 20 // limits the entries in the status, and the log lines per minute
+	maxReasonLen     = 400
 )
 
-// A refusalLog records recently refused logins, so that operators can see why logins fail.
+// A refusalLog records recently refused logins, so that operators can see in the node's status why logins fail.
+// A role is the name of the client that a caller tries to log in as.
 //
-// Anybody can cause a refusal. Refusals therefore raise no warnings, the number of entries is bounded by the number
-// of clients, and a refusal without the issuer's signature never replaces one that had it.
+// Anybody can cause a refusal, so refusals raise no warnings. They are grouped by client, which bounds the number of
+// entries. JWTs that the client's issuer has signed form a separate group, so that an anonymous caller cannot
+// overwrite the reason why a real workload was refused.
 type refusalLog struct {
 	mu          sync.Mutex
 	newest      map[refusalKey]refusal
@@ -61,7 +64,8 @@ func (r *refusalLog) add(key refusalKey, reason string) (shouldLog bool, omitted
 		return false, 0
 	}
 	r.logged[key] = true
-	omitted, r.omitted = r.omitted, 0
+	omitted = r.omitted
+	r.omitted = 0
 	return true, omitted
 }
 
@@ -86,35 +90,36 @@ func (l *Manager) RecentRefusals() (lines []string) {
 	return lines
 }
 
-// An attempt holds the role and the key ID that a caller sent, both untrusted, and the caller's address.
-type attempt struct{ role, kid, source string }
-
-// recordRefusal records a refusal for the status, and logs it at a limited rate. client is nil for an unknown role.
-// No text from an unauthenticated caller reaches the status.
-func (l *Manager) recordRefusal(a attempt, client *fsm.Client, s Session, err error) {
-	key, reason := refusalKey{signed: s.Client != nil}, text.Truncate(api.OneLine(api.Plain(err.Error())), 400)
-	if client != nil {
-		key.client = client.Name
+// recordRefusal records a refusal for the status, and logs it at a limited rate. No text from an unauthenticated
+// caller reaches the status.
+func (l *Manager) recordRefusal(login attempt, err error) {
+	key := refusalKey{signed: login.verified}
+	if login.client != nil {
+		key.client = login.client.Name
 	}
-	if err == errUnverified {
-		reason = l.explainUnverified(client, a.kid)
+	reason := text.Truncate(api.OneLine(api.Plain(err.Error())), maxReasonLen)
+	if err == errUnverified { // an unknown role or an invalid signature
+		reason = l.explainUnverified(login.client, login.keyID)
 	}
-	if due, omitted := l.refusals.add(key, reason); due {
-		l.node.Logger().Info("login refused", "role", cmp.Or(key.client, sanitiseForLog(a.role)), "subject", s.Subject,
-			"source", a.source, "reason", reason, "kid", sanitiseForLog(a.kid), "omitted", omitted)
+	shouldLog, omitted := l.refusals.add(key, reason)
+	if shouldLog {
+		l.node.Logger().Info("login refused", "role", cmp.Or(key.client, sanitiseForLog(login.role)),
+			"subject", displaySubject(login.subject), "source", login.source, "reason", reason,
+			"kid", sanitiseForLog(login.keyID), "omitted", omitted)
 	}
 }
 
 // explainUnverified returns, for operators, the specific reason that errUnverified hides from the caller.
+// kid is the key ID in the JWT's header.
 func (l *Manager) explainUnverified(client *fsm.Client, kid string) string {
 	if client == nil {
 		return "no login has this name, which is the field role in the node's log"
 	}
 	set := l.keySetFor(sourceOf(client.Login))
 	switch problem := l.keyProblem(client.Login); {
-	case problem != "":
+	case problem != "": // a phrase such as "fail: ..."
 		return "no key verifies the JWT, and logins " + problem
-	case set == nil:
+	case set == nil: // the issuer's keys are stored with the client, not fetched
 		return "no pinned key verifies the JWT's signature: if the issuer has a new key, see nodectl client set --help"
 	case slices.ContainsFunc(set.state.Load().keys, func(key issuerkeys.Key) bool { return matchesKeyID(key, kid) }):
 		return "no key from " + set.address + " verifies the JWT's signature"

@@ -9,24 +9,28 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// selectClient returns the login client named ROLE or MOUNT-ROLE, or nil if neither exists. If both exist, it prefers
-// ROLE whenever that client accepts the JWT, so that adding MOUNT-ROLE does not redirect a working login. The caller
-// must still verify the JWT and check its claims.
+// selectClient returns the login client that a request refers to, or nil if there is none. The caller must still
+// verify the JWT and check its claims.
+//
+// As in Vault, a request has an auth mount in its path and a role in its body. The client may be named ROLE or, so
+// that two mounts can have a role of the same name, MOUNT-ROLE. If both clients exist, selectClient prefers ROLE
+// whenever that client accepts the JWT, so that adding MOUNT-ROLE does not redirect a working login.
 func (l *Manager) selectClient(
 	ctx context.Context, view *fsm.View, mount, role string, signed *jose.JSONWebSignature,
 ) *fsm.Client {
-	plain, mounted := clientOfRole(view, role), clientOfRole(view, mount+"-"+role)
-	if plain == nil || mounted == nil {
-		return cmp.Or(plain, mounted)
+	unprefixed, prefixed := clientOfRole(view, role), clientOfRole(view, mount+"-"+role)
+	if unprefixed == nil || prefixed == nil {
+		return cmp.Or(unprefixed, prefixed)
 	}
 
 	// Check the claims first, so that a JWT from another issuer does not wait for a fetch of this issuer's keys.
-	_, err := checkClaims(plain.Login, signed.UnsafePayloadWithoutVerification(), l.node.Now())
-	if err != nil || plain.Expired(view.Now(l.node.Now())) {
-		return mounted
+	_, err := checkClaims(unprefixed.Login, signed.UnsafePayloadWithoutVerification(), l.node.Now())
+	if err != nil || unprefixed.Expired(view.Now(l.node.Now())) {
+		return prefixed
 	}
-	if _, err := l.verify(ctx, plain.Login, signed); err == errUnverified {
-		return mounted
+	// Any other error means that ctx is done, which is no evidence against the signature.
+	if _, err := l.verify(ctx, unprefixed.Login, signed); err == errUnverified {
+		return prefixed
 	}
-	return plain
+	return unprefixed
 }

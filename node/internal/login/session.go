@@ -15,6 +15,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// Sessions are not stored in the replicated state. The member that handles a login signs a statement with its node
+// key, and the caller presents that signed statement as a bearer token to any member. Each member checks the statement
+// against the client's current binding (fsm.Client.Login), which specifies the acceptable JWTs and the session length.
+
 const (
 	maxSignerAhead    = 45 * time.Minute // how far the signing member's clock may be ahead of this node's
 	maxTokenSize      = 1 << 10          // in bytes
@@ -44,8 +48,9 @@ type statement struct {
 	Index       uint64           `cbor:"5,keyasint"` // the client's log index, which changes if it is re-added
 	Subject     string           `cbor:"6,keyasint"`
 	Ends        int64            `cbor:"7,keyasint"` // the expiry, in Unix milliseconds
-	// Seconds is the client's session length at the time of the login, and Shortenings is how often that had been
-	// reduced. Both are 0 while the cluster can have members of release 0.4.0, which would reject the fields.
+	// Seconds is the client's session length at the time of the login. Shortenings is how often that length had been
+	// reduced: a further reduction invalidates the session, even if the length is later restored.
+	// Both are 0 while the cluster can have members of release 0.4.0, which would reject the fields.
 	Seconds     int64  `cbor:"8,keyasint,omitempty"`
 	Shortenings uint64 `cbor:"9,keyasint,omitempty"`
 	// Workload is the result of newWorkloadID. It is zero below [fsm.WorkloadsSince], since older members refuse it.
@@ -59,13 +64,13 @@ func lifetime(seconds int64) time.Duration {
 
 // session converts the statement to a Session, which expires no later than its client.
 func (s *statement) session(view *fsm.View, token string, client *fsm.Client) Session {
-	ends := s.Ends
-	if client.Ends != 0 {
-		ends = min(ends, client.Ends)
+	expiry := s.Ends
+	if client.Ends != 0 { // 0 means that the client never expires
+		expiry = min(expiry, client.Ends)
 	}
 	issued := time.UnixMilli(s.Ends).Add(-lifetime(s.Seconds))
 	return Session{
-		Token: token, Client: client, Subject: s.Subject, Issued: issued, Expires: time.UnixMilli(ends),
+		Token: token, Client: client, Subject: s.Subject, Issued: issued, Expires: time.UnixMilli(expiry),
 		Workload: s.workload(view, token),
 	}
 }
@@ -105,63 +110,82 @@ func parseSession(token string) (*statement, fsm.Signed) {
 	var s statement
 	signed := fsm.Signed{Signature: content[:ed25519.SignatureSize], Statement: content[ed25519.SignatureSize:]}
 	// Accept only the canonical encoding, because variants of a single token could fill the cache.
-	if encodeSession(signed) != token || signed.DecodeUnverified(&s) != nil {
+	if encodeSession(signed) != token {
+		return nil, fsm.Signed{}
+	}
+	if err := signed.DecodeUnverified(&s); err != nil {
 		return nil, fsm.Signed{}
 	}
 	return &s, signed
 }
 
 // VerifySession verifies a session token against view and returns the session. Call it within
-// [local.Node.DecideWithRecheck], because a stale view may not contain the client or the signing member yet.
+// [local.Node.DecideWithRecheck], which retries a refusal with the latest state, because a stale view may not contain
+// the client or the signing member yet.
 //
 // The checks of the signature and of the binding's fingerprint are cached. All other checks run on every call.
 func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 	hash := sha256.Sum256([]byte(token))
-	s, cached := l.sessions.get(hash)
+	stmt, cached := l.sessions.get(hash)
 	var signed fsm.Signed
 	if !cached {
-		if s, signed = parseSession(token); s == nil {
+		stmt, signed = parseSession(token)
+		if stmt == nil {
 			return Session{}, errInvalidSession
 		}
 	}
 
-	signer, isMember := view.MemberByFingerprint(s.Signer)
-	if !isMember || s.Cluster != l.node.ClusterID() {
+	// Check that a current member of this cluster signed the statement.
+	signer, isMember := view.MemberByFingerprint(stmt.Signer)
+	if !isMember || stmt.Cluster != l.node.ClusterID() {
 		return Session{}, errInvalidSession
 	}
 	if !cached && fsm.VerifyMessage(signer.Public, fsm.DomainSession, signed.Statement, signed.Signature) != nil {
 		return Session{}, errInvalidSession
 	}
 
+	// Check that the session is still valid, and that the signer was entitled to issue it.
 	now := l.node.Now()
-	client, exists := view.Client(s.Client)
+	client, exists := view.Client(stmt.Client)
 	switch {
-	case s.Ends <= now.UnixMilli():
+	case stmt.Ends <= now.UnixMilli():
 		// A newer state cannot revive an expired session. DecideWithRecheck does not recheck this error code, so
 		// the caller receives a 403 even without a quorum.
 		return Session{}, &api.Error{Code: api.CodeUnauthenticated,
-			Message: "the session ended at " + formatTime(time.UnixMilli(s.Ends)) + ": log in again"}
-	case s.Incarnation != view.Incarnation():
+			Message: "the session ended at " + formatTime(time.UnixMilli(stmt.Ends)) + ": log in again"}
+	case stmt.Incarnation != view.Incarnation():
 		return Session{}, forbidden("the cluster was restored or recovered since the login: log in again")
-	case !exists || client.Auth != fsm.AuthLogin || client.Index != s.Index:
+	case !exists || client.Auth != fsm.AuthLogin || client.Index != stmt.Index:
 		return Session{}, forbidden("the session's client was removed")
-	case !cached && cmp.Or(client.FirstLogin, client.Login).Fingerprint() != s.Client:
+	case !cached && originalBinding(client).Fingerprint() != stmt.Client:
 		// A malicious leader's snapshot can mark any client as a login, but only a real login has the hash of its
 		// original binding as its fingerprint.
 		return Session{}, forbidden("the session's client does not have the fingerprint of its binding")
-	case s.Shortenings != client.Shortenings,
-		client.Login == nil || lifetime(s.Seconds) > lifetime(client.Login.SessionSeconds):
+	case stmt.Shortenings != client.Shortenings || stmt.exceedsSessionLength(client.Login):
 		return Session{}, forbidden("the login's sessions were shortened: log in again")
-	case s.Ends > now.Add(lifetime(s.Seconds)+maxSignerAhead).UnixMilli():
-		return Session{}, forbidden("the session would last longer than its login allows: compare the clocks of the nodes")
+	case stmt.Ends > now.Add(lifetime(stmt.Seconds)+maxSignerAhead).UnixMilli():
+		return Session{}, forbidden(
+			"the session would last longer than its login allows: compare the clocks of the nodes")
 	}
+	// The client has an expiry of its own.
 	if err := client.CheckEnd(view.Now(now)); err != nil {
 		return Session{}, err
 	}
+
 	if !cached {
-		l.sessions.put(hash, s)
+		l.sessions.put(hash, stmt)
 	}
-	return s.session(view, token, client), nil
+	return stmt.session(view, token, client), nil
+}
+
+// originalBinding returns the binding with which client was added. FirstLogin is nil until the binding is changed.
+func originalBinding(client *fsm.Client) *fsm.LoginBinding {
+	return cmp.Or(client.FirstLogin, client.Login)
+}
+
+// exceedsSessionLength reports whether s claims a longer session than binding allows. A nil binding allows none.
+func (s *statement) exceedsSessionLength(binding *fsm.LoginBinding) bool {
+	return binding == nil || lifetime(s.Seconds) > lifetime(binding.SessionSeconds)
 }
 
 // A sessionCache holds the statements whose signatures have been verified, keyed by the hash of their token.

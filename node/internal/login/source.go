@@ -14,11 +14,15 @@ import (
 
 const discoveryPath = "/.well-known/openid-configuration"
 
-// A keySource specifies where an issuer's keys are fetched from. It is zero if the binding contains the keys itself.
+// A keySource specifies where a JWT issuer's public keys (its key set) are fetched from. It is derived from a binding,
+// which holds a login client's requirements for JWTs, and is zero if the binding contains the keys itself.
 type keySource struct {
 	address string // the URL of a key set or, if issuer is set, of an OpenID Connect discovery document
 	issuer  string // the issuer that the discovery document must specify
 }
+
+// usesDiscovery reports whether s.address is that of a discovery document, which contains the URL of the key set.
+func (s keySource) usesDiscovery() bool { return s.issuer != "" }
 
 // sourceOf returns a binding's key source. It appends discoveryPath to a discovery URL that does not end with it.
 func sourceOf(binding *fsm.LoginBinding) keySource {
@@ -29,13 +33,13 @@ func sourceOf(binding *fsm.LoginBinding) keySource {
 	if !strings.HasSuffix(strings.TrimRight(u.Path, "/"), discoveryPath) {
 		u = u.JoinPath(discoveryPath)
 	}
-	return keySource{u.String(), binding.Issuer}
+	return keySource{address: u.String(), issuer: binding.Issuer}
 }
 
 // cacheFile returns the path of the source's cached key set, relative to the data directory.
 func (s keySource) cacheFile() string {
 	name := s.address
-	if s.issuer != "" {
+	if s.usesDiscovery() {
 		name += "\n" + s.issuer
 	}
 	return fmt.Sprintf("%s/%x", keySetDir, sha256.Sum256([]byte(name)))
@@ -45,7 +49,8 @@ func (s keySource) cacheFile() string {
 func (j JWKS) fetchSet(ctx context.Context, source keySource) (content []byte, discovered string, err error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, fetchTimeout, errors.New("no answer within 5 seconds"))
 	defer cancel()
-	if content, err = j.fetch(ctx, source.address); err != nil || source.issuer == "" {
+	content, err = j.fetch(ctx, source.address)
+	if err != nil || !source.usesDiscovery() {
 		return content, "", err
 	}
 	if discovered, err = j.parseDiscovery(content, source.issuer); err != nil {
@@ -58,20 +63,21 @@ func (j JWKS) fetchSet(ctx context.Context, source keySource) (content []byte, d
 }
 
 // parseDiscovery returns the key set's URL from a discovery document. It fails if the document belongs to a
-// different issuer, or if the URL is not allowed.
+// different issuer, or if the URL's host is not in j.Hosts.
 func (j JWKS) parseDiscovery(content []byte, issuer string) (string, error) {
 	var document struct {
-		Issuer string `json:"issuer"`
-		Keys   string `json:"jwks_uri"`
+		Issuer    string `json:"issuer"`
+		KeySetURL string `json:"jwks_uri"`
 	}
-	switch err := json.Unmarshal(content, &document); {
-	case err != nil || httpsHostPort(document.Keys) == "":
+	err := json.Unmarshal(content, &document)
+	switch {
+	case err != nil || httpsHostPort(document.KeySetURL) == "":
 		return "", errors.New("not a discovery document: want JSON with an https address as jwks_uri")
 	case document.Issuer != issuer:
 		return "", fmt.Errorf("the document names the issuer %.120q, and the login %.120q", document.Issuer, issuer)
-	case !j.allows(document.Keys):
+	case !j.allows(document.KeySetURL):
 		return "", fmt.Errorf("the setting jwks-hosts does not allow %s, the host of its jwks_uri",
-			httpsHostPort(document.Keys))
+			httpsHostPort(document.KeySetURL))
 	}
-	return document.Keys, nil
+	return document.KeySetURL, nil
 }

@@ -15,12 +15,12 @@ import (
 // A workload is one of the programs that share a login, and is identified by the subject of its JWT. Approvals are
 // bound to the workload, so that one program cannot use an approval that was granted to another.
 
-// displaySubject returns a JWT's subject as sessions, logs and records show it. Different subjects can have the same
-// result, so it must not be used to identify a workload.
+// displaySubject returns a JWT's subject as sessions, logs and records show it: truncated, and with spaces in place of
+// unprintable characters. Different subjects can have the same result, so it must not be used to identify a workload.
 func displaySubject(subject string) string { return text.Truncate(api.OneLine(subject), maxSubjectLen) }
 
-// identifiesWorkload reports whether a decoded subject stands for exactly one value of the claim. The JSON decoder
-// replaces every invalid sequence with U+FFFD, so a subject with that character does not.
+// identifiesWorkload reports whether subject is non-empty and unambiguous. The JSON decoder replaces every invalid
+// sequence with U+FFFD, so a subject with that character could have been decoded from several different claims.
 func identifiesWorkload(subject string) bool {
 	return subject != "" && !strings.ContainsRune(subject, utf8.RuneError)
 }
@@ -35,11 +35,8 @@ func newWorkloadID(subject string) (id dkek.Hash) {
 	return id
 }
 
-// workload returns the session's workload. It is zero while the command version is below [fsm.WorkloadsSince].
-//
-// A session that was issued below that version has no workload ID, only the result of displaySubject. That result
-// may differ from the JWT's subject if it is near the length limit or contains a space. The session then counts as a
-// separate workload, as it does if it has no usable subject.
+// workload returns the workload of a session, given its token and s, the token's signed content. The result is zero
+// while the command version is below [fsm.WorkloadsSince].
 func (s *statement) workload(view *fsm.View, token string) fsm.Workload {
 	if view.CommandVersion() < fsm.WorkloadsSince {
 		return fsm.Workload{}
@@ -48,6 +45,10 @@ func (s *statement) workload(view *fsm.View, token string) fsm.Workload {
 	if w.ID != (dkek.Hash{}) {
 		return w
 	}
+
+	// The session was issued before the upgrade to that version, so it has no ID, only the result of displaySubject.
+	// Derive the ID from that subject, unless it is unusable or displaySubject may have truncated it or replaced a
+	// character. In those cases, hash the token, so that the session is a workload of its own.
 	mayBeAltered := len(s.Subject) > maxSubjectLen-utf8.UTFMax || strings.Contains(s.Subject, " ")
 	if identifiesWorkload(s.Subject) && !mayBeAltered {
 		w.ID = fsm.SubjectID(s.Subject)
