@@ -84,18 +84,18 @@ func TestASlowIssuerDelaysOnlyUnknownKeys(t *testing.T) {
 		wrong, _ := parseJWT(testissuer.New("ES256").Sign(nil))
 		impatient, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		l.verify(impatient, binding, wrong)
-		_, err := l.verify(t.Context(), binding, right)
+		l.verifySignature(impatient, binding, wrong)
+		_, err := l.verifySignature(t.Context(), binding, right)
 		wantError(t, "after a caller hung up", err, "")
 
 		time.Sleep(minFetchInterval)
 		issuer.delay = time.Hour
 		began, done := time.Now(), make(chan error)
 		for range 20 {
-			go func() { _, err := l.verify(t.Context(), binding, wrong); done <- err }()
+			go func() { _, err := l.verifySignature(t.Context(), binding, wrong); done <- err }()
 		}
 		synctest.Wait()
-		if _, err := l.verify(t.Context(), binding, right); err != nil || time.Since(began) != 0 {
+		if _, err := l.verifySignature(t.Context(), binding, right); err != nil || time.Since(began) != 0 {
 			t.Errorf("a known key: %v after %v", err, time.Since(began))
 		}
 		for range 20 {

@@ -39,9 +39,9 @@ func parseJWT(token string) (*jose.JSONWebSignature, error) {
 	return signed, nil
 }
 
-// verify returns the payload of a JWT if one of the binding's keys has signed it, and errUnverified if none has.
-// It may fetch the issuer's key set. Keys and URLs in the JWT's header are ignored.
-func (l *Manager) verify(
+// verifySignature returns the payload of a JWT if one of the binding's keys has signed it, and errUnverified if none
+// has. It may fetch the issuer's key set. Keys and URLs in the JWT's header are ignored.
+func (l *Manager) verifySignature(
 	ctx context.Context, binding *fsm.LoginBinding, signed *jose.JSONWebSignature,
 ) ([]byte, error) {
 	set := l.keySetFor(sourceOf(binding))

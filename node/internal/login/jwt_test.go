@@ -26,7 +26,7 @@ func check(t *testing.T, binding *fsm.LoginBinding, token string, now time.Time)
 	if err != nil {
 		return err
 	}
-	payload, err := New(nil, JWKS{}).verify(t.Context(), binding, signed)
+	payload, err := New(nil, JWKS{}).verifySignature(t.Context(), binding, signed)
 	if err == nil {
 		_, err = checkClaims(binding, payload, now)
 	}

@@ -43,15 +43,15 @@ type keySet struct {
 
 // A setState is a snapshot of a keySet. It is immutable once it has been stored there.
 type setState struct {
-	keys    []issuerkeys.Key
-	skipped []string  // why unusable keys were skipped; retained to avoid logging the reasons again
-	fetched time.Time // the time of the last successful fetch
-	failure string    // the error of the last refresh, or empty
+	keys      []issuerkeys.Key
+	skipped   []string  // why unusable keys were skipped; retained to avoid logging the reasons again
+	fetchedAt time.Time // the time of the last successful fetch
+	failure   string    // the error of the last refresh, or empty
 }
 
 // keysAt returns the keys, or nil if they have expired. They also expire if the clock is set far back.
 func (s *setState) keysAt(now time.Time) []issuerkeys.Key {
-	if now.Sub(s.fetched).Abs() >= maxSetAge {
+	if now.Sub(s.fetchedAt).Abs() >= maxSetAge {
 		return nil
 	}
 	return s.keys
@@ -96,7 +96,7 @@ func (l *Manager) readSet(source keySource) *setState {
 	if err != nil || !allowed {
 		return &setState{}
 	}
-	return &setState{keys: keys, fetched: time.UnixMilli(file.Fetched)}
+	return &setState{keys: keys, fetchedAt: time.UnixMilli(file.Fetched)}
 }
 
 // refresh fetches a key set, unless a fetch was attempted within minFetchInterval. Cancelling ctx only stops the
@@ -142,8 +142,10 @@ func (l *Manager) fetchInto(state *setState, source keySource) error {
 		return parseErr
 	}
 
-	*state = setState{keys: keys, skipped: skipped, fetched: l.node.Now()}
-	file := setFile{Format: setFileFormat, Fetched: state.fetched.UnixMilli(), Content: content, Discovered: discovered}
+	*state = setState{keys: keys, skipped: skipped, fetchedAt: l.node.Now()}
+	file := setFile{
+		Format: setFileFormat, Fetched: state.fetchedAt.UnixMilli(), Content: content, Discovered: discovered,
+	}
 	encoded, err := local.WireEncoder.Marshal(file)
 	if err != nil {
 		return err
@@ -167,7 +169,7 @@ func (l *Manager) Start() {
 			if set == nil {
 				continue
 			}
-			if s := set.state.Load(); s.failure != "" || l.node.Now().Sub(s.fetched).Abs() >= refreshAge {
+			if s := set.state.Load(); s.failure != "" || l.node.Now().Sub(s.fetchedAt).Abs() >= refreshAge {
 				l.refresh(ctx, set)
 			}
 		}
@@ -243,7 +245,7 @@ func (l *Manager) keyProblem(binding *fsm.LoginBinding) string {
 	}
 	outcome := "fail"
 	if state.keysAt(l.node.Now()) != nil {
-		outcome = "will fail from " + formatTime(state.fetched.Add(maxSetAge))
+		outcome = "will fail from " + formatTime(state.fetchedAt.Add(maxSetAge))
 	}
 	return fmt.Sprintf("%s: the keys from %s were not refreshed: %s", outcome, set.address, state.failure)
 }

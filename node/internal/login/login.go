@@ -69,7 +69,7 @@ func New(node *local.Node, jwks JWKS) *Manager {
 	return &Manager{
 		node: node, jwks: jwks, verifySlots: make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/2)),
 		sessions: sessionCache{verified: map[dkek.Hash]*statement{}}, successLog: throttle.Log{Interval: time.Minute},
-		refusals: refusalLog{newest: map[refusalKey]refusal{}},
+		refusals: refusalLog{groups: map[refusalKey]refusal{}},
 		sets:     map[keySource]*keySet{}, bucketFullAt: map[dkek.Fingerprint]time.Time{},
 	}
 }
@@ -115,7 +115,7 @@ func (l *Manager) Login(ctx context.Context, view *fsm.View, mount, role, token,
 	if err := l.rateLimitAndAudit(ctx, login); err != nil {
 		return Session{}, err
 	}
-	return l.issue(view, login.client, login.subject)
+	return l.issueSession(view, login.client, login.subject)
 }
 
 // authenticate checks that a JWT satisfies the binding of login.client, and that the client has not expired. If the
@@ -127,7 +127,7 @@ func (l *Manager) authenticate(
 	if client == nil {
 		return errUnverified
 	}
-	payload, err := l.verify(ctx, client.Login, signed)
+	payload, err := l.verifySignature(ctx, client.Login, signed)
 	if err != nil {
 		return err
 	}

@@ -30,7 +30,7 @@ const (
 // overwrite the reason why a real workload was refused.
 type refusalLog struct {
 	mu          sync.Mutex
-	newest      map[refusalKey]refusal
+	groups      map[refusalKey]refusal
 	windowStart time.Time           // the start of the current one-minute logging window
 	logged      map[refusalKey]bool // the keys that have been logged in this window
 	omitted     int                 // the number of refusals since the last log line
@@ -58,7 +58,7 @@ func (r *refusalLog) add(key refusalKey, reason string) (shouldLog bool, omitted
 		r.windowStart, r.logged = now, map[refusalKey]bool{}
 		r.expireLocked()
 	}
-	r.newest[key] = refusal{reason, now, r.newest[key].count + 1}
+	r.groups[key] = refusal{reason, now, r.groups[key].count + 1}
 	if r.logged[key] || len(r.logged) >= maxRefusalsShown {
 		r.omitted++
 		return false, 0
@@ -70,7 +70,7 @@ func (r *refusalLog) add(key refusalKey, reason string) (shouldLog bool, omitted
 }
 
 func (r *refusalLog) expireLocked() {
-	maps.DeleteFunc(r.newest, func(_ refusalKey, last refusal) bool { return time.Since(last.at) >= refusalTTL })
+	maps.DeleteFunc(r.groups, func(_ refusalKey, last refusal) bool { return time.Since(last.at) >= refusalTTL })
 }
 
 // RecentRefusals describes the logins that this node has recently refused, newest first.
@@ -79,11 +79,11 @@ func (l *Manager) RecentRefusals() (lines []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.expireLocked()
-	all := slices.SortedFunc(maps.Keys(r.newest), func(a, b refusalKey) int {
-		return r.newest[b].at.Compare(r.newest[a].at)
+	all := slices.SortedFunc(maps.Keys(r.groups), func(a, b refusalKey) int {
+		return r.groups[b].at.Compare(r.groups[a].at)
 	})
 	for _, key := range all[:min(len(all), maxRefusalsShown)] {
-		last := r.newest[key]
+		last := r.groups[key]
 		lines = append(lines, fmt.Sprintf("logins as %s: %d refused, the last at %s: %s",
 			cmp.Or(key.client, "an unknown role"), last.count, formatTime(last.at), last.reason))
 	}

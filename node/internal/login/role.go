@@ -29,7 +29,7 @@ func (l *Manager) selectClient(
 		return prefixed
 	}
 	// Any other error means that ctx is done, which is no evidence against the signature.
-	if _, err := l.verify(ctx, unprefixed.Login, signed); err == errUnverified {
+	if _, err := l.verifySignature(ctx, unprefixed.Login, signed); err == errUnverified {
 		return prefixed
 	}
 	return unprefixed

@@ -75,8 +75,8 @@ func (s *statement) session(view *fsm.View, token string, client *fsm.Client) Se
 	}
 }
 
-// issue signs a new session for client. subject is the JWT's subject, unmodified.
-func (l *Manager) issue(view *fsm.View, client *fsm.Client, subject string) (Session, error) {
+// issueSession signs a new session for client. subject is the JWT's subject, unmodified.
+func (l *Manager) issueSession(view *fsm.View, client *fsm.Client, subject string) (Session, error) {
 	key := l.node.CurrentKey()
 	s := &statement{
 		Cluster: l.node.ClusterID(), Incarnation: view.Incarnation(), Signer: key.Fingerprint,

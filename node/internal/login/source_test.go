@@ -62,7 +62,7 @@ func TestDiscoveryLeadsOnlyToAllowedHosts(t *testing.T) {
 	signed, _ := parseJWT(issuer.Sign(nil))
 	fromDisk := func(iss string, hosts []string) error {
 		binding := &fsm.LoginBinding{Issuer: iss, DiscoveryURL: name}
-		_, err := New(node, JWKS{Hosts: hosts, Transport: pages{}}).verify(t.Context(), binding, signed)
+		_, err := New(node, JWKS{Hosts: hosts, Transport: pages{}}).verifySignature(t.Context(), binding, signed)
 		return err
 	}
 	wantError(t, "after a restart", fromDisk(name, hosts), "")
