@@ -104,8 +104,12 @@ func (f *fake) keyHandlers() handlers {
 			if f.keys[r.Name] != nil {
 				return nil, refuse(api.CodeExists, "key "+r.Name+" is there already")
 			}
+			usage := []api.Verb{api.VerbSign}
+			if strings.HasPrefix(r.Type, "rsa-") {
+				usage = append(usage, api.VerbVerify, api.VerbEncrypt, api.VerbDecrypt)
+			}
 			k := &fakeKey{Key: api.Key{
-				Name: r.Name, Type: r.Type, Usage: []api.Verb{api.VerbSign}, Labels: r.Labels,
+				Name: r.Name, Type: r.Type, Usage: usage, Labels: r.Labels,
 				Clients: r.Clients, Copies: 1, CreatedAt: time.Unix(1e9, 0).UTC(),
 			}}
 			k.rotate()

@@ -99,6 +99,11 @@ with NAME@2.`,
 
 // encryptOAEP encrypts plaintext with RSA-OAEP and SHA-256. It runs locally, since it needs only the public key.
 func encryptOAEP(key api.Key, version api.KeyVersion, plaintext []byte, label string) ([]byte, error) {
+	// A key's usage never changes, so the cluster could never decrypt what was encrypted under a signing key.
+	if !slices.Contains(key.Usage, api.VerbEncrypt) && !slices.Contains(key.Usage, api.VerbDecrypt) {
+		return nil, &api.Error{Code: api.CodeNotAllowed,
+			Message: fmt.Sprintf("the usage of key %s permits neither encryption nor decryption", key.Name)}
+	}
 	if version.State != api.VersionEnabled {
 		return nil, &api.Error{Code: api.CodeWrongState,
 			Message: fmt.Sprintf("%s@%d is %s", key.Name, version.Number, version.State)}
