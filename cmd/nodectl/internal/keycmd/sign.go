@@ -269,7 +269,8 @@ const maxSignatureFileSize = 32 << 10
 // there are none. It has to read the input again, so it also returns "" if --in is not a regular file.
 func suggestVerifyFlags(ctx context.Context, i signInput, public crypto.PublicKey, sigData []byte) string {
 	info, err := os.Stat(i.in)
-	canReread := i.digest != "" || (err == nil && info.Mode().IsRegular())
+	isFile := i.in != "-" && err == nil && info.Mode().IsRegular()
+	canReread := i.digest != "" || isFile
 	if !canReread || keytype.FromPublicKey(public).SignsMessages() {
 		return ""
 	}
