@@ -2,6 +2,7 @@ package cli
 
 import (
 	"io"
+	"os"
 
 	"github.com/spf13/cobra"
 
@@ -58,6 +59,7 @@ The key never leaves this machine: nodes see signatures only.`,
 				return err
 			}
 			if err := WriteNew(out+".pub", public, 0o644); err != nil {
+				os.Remove(out) // the unused key would seem to belong to an existing FILE.pub
 				return err
 			}
 			a.Infof("wrote %s (keep it) and %s.pub (give it to the cluster)", out, out)
