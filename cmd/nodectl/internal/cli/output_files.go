@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -18,7 +19,7 @@ const outputFlagAnnotation = "replaces-file"
 
 // MarkOutputFlags marks flags that name a file which the command overwrites. The command then refuses to run if that
 // file is the caller's key, escrow key, cluster or passphrase file, a secret that another flag specifies as file:PATH,
-// or the file of --root, --config, --identity or --escrow.
+// the file of --root, --config, --identity or --escrow, or a .escrow file in the directory of --escrow.
 func MarkOutputFlags(c *cobra.Command, flags ...string) {
 	for _, name := range flags {
 		if err := c.Flags().SetAnnotation(name, outputFlagAnnotation, []string{"true"}); err != nil {
@@ -46,6 +47,9 @@ func (a *App) checkOutputs(flags *pflag.FlagSet) error {
 		if isSameFile(output.Value.String(), a.EscrowKeyPath()) {
 			return UsageErrorf("--%s would replace your escrow key: name another file", output.Name)
 		}
+		if isEscrowFileIn(inputs["escrow"], output.Value.String()) {
+			return UsageErrorf("--%s would replace an escrow file: name another file", output.Name)
+		}
 		for name, path := range inputs {
 			if isSameFile(output.Value.String(), path) {
 				return UsageErrorf("--%s would replace the file of --%s: name another file", output.Name, name)
@@ -53,6 +57,14 @@ func (a *App) checkOutputs(flags *pflag.FlagSet) error {
 		}
 	}
 	return nil
+}
+
+// isEscrowFileIn reports whether path refers to one of the .escrow files in dir.
+func isEscrowFileIn(dir, path string) bool {
+	entries, _ := os.ReadDir(dir) // none if dir is not a directory
+	return slices.ContainsFunc(entries, func(entry fs.DirEntry) bool {
+		return filepath.Ext(entry.Name()) == ".escrow" && isSameFile(path, filepath.Join(dir, entry.Name()))
+	})
 }
 
 // isSameFile reports whether two paths refer to the same regular file.

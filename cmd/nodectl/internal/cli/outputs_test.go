@@ -31,3 +31,23 @@ func TestOutputCannotReplaceEscrowInputs(t *testing.T) {
 		}
 	}
 }
+
+func TestOutputCannotReplaceFileInEscrowDirectory(t *testing.T) {
+	t.Chdir(t.TempDir())
+	app := &App{Getenv: func(string) string { return "" }}
+	for output, protected := range map[string]bool{"alice.escrow": true, "old.plan": false} {
+		if err := os.WriteFile(output, nil, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		c := &cobra.Command{}
+		c.Flags().String("escrow", "", "")
+		c.Flags().String("plan-out", "", "")
+		MarkOutputFlags(c, "plan-out")
+		if err := c.ParseFlags([]string{"--escrow=.", "--plan-out", output}); err != nil {
+			t.Fatal(err)
+		}
+		if err := app.checkOutputs(c.Flags()); (err != nil) != protected {
+			t.Errorf("--plan-out %s: got %v, want refusal: %t", output, err, protected)
+		}
+	}
+}
