@@ -80,6 +80,9 @@ func (s DeviceSummary) checkEligibility(types []hsm.KeyType) Finding {
 	case s.Member == cannotBeMember:
 		f.Verdict, f.What, f.Fix = VerdictBroken, "it cannot be a member's device: "+s.MemberWhy,
 			DeviceHint(hsm.ErrWrapsNothing)
+	case s.Member == partlyMember:
+		f.Verdict, f.What = VerdictWarning, "it can be a member's device for some key types only: "+s.MemberWhy
+		f.Fix = "use another token if the cluster needs the other key types"
 	case s.Member != canBeMember:
 		f.Verdict = VerdictUnchecked
 		f.What = "it is unknown whether it can be a member's device: " + s.MemberWhy
