@@ -195,7 +195,7 @@ func (i *initCmd) loginWithCurrentPIN(ctx context.Context, token hsm.Token) erro
 }
 
 // initialise wipes and initialises the device. If a wrong SO-PIN could cost a try, the call goes through
-// sendGuarded. A blank card does not verify the SO-PIN, but a blank PKCS #11 token may.
+// checkLastTry and sendGuarded. A blank card does not verify the SO-PIN, but a blank PKCS #11 token may.
 func (i *initCmd) initialise(
 	ctx context.Context, token hsm.Token, kind, serial string, blank bool, options hsm.InitOptions,
 ) error {
@@ -205,7 +205,11 @@ func (i *initCmd) initialise(
 	if acceptsAnySOPIN || token.PINDerived || !hsm.NeedsSOPIN(token.Device) {
 		return send()
 	}
-	return i.sendGuarded(ctx, serial, soPIN, readRetryCounter(ctx, token, soPIN), options.SOPIN, send)
+	counter := readRetryCounter(ctx, token, soPIN)
+	if err := i.checkLastTry(kind+" "+serial, soPIN, counter.left); err != nil {
+		return err
+	}
+	return i.sendGuarded(ctx, serial, soPIN, counter, options.SOPIN, send)
 }
 
 // reportResult prints a summary of the initialised device. It returns an error instead if the device turns

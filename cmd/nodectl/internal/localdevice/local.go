@@ -227,16 +227,23 @@ func (l *Local) checkCanTryPIN(ctx context.Context, token hsm.Token, kind pinKin
 	if err != nil {
 		return info, l.WithHint(err)
 	}
-	left, what := tries.User, "PIN"
+	left := tries.User
 	if kind == soPIN {
-		left, what = tries.SO, "SO-PIN"
+		left = tries.SO
 	}
-	if left == 1 && !l.allowLastTry {
-		return info, cli.WithHint(
-			"make sure that it is right, then give --last-try; otherwise set a new PIN: nodectl device pin unblock",
-			fmt.Errorf("%s %s: one try of the %s is left, so none was sent", info.Kind, info.Serial, what))
+	return info, l.checkLastTry(info.Kind+" "+info.Serial, kind, left)
+}
+
+// checkLastTry returns an error if exactly one try is left and --last-try was not given.
+func (l *Local) checkLastTry(device string, kind pinKind, left int) error {
+	if left != 1 || l.allowLastTry {
+		return nil
 	}
-	return info, nil
+	what, hint := "SO-PIN", "make sure that it is right, then give --last-try"
+	if kind != soPIN {
+		what, hint = "PIN", hint+"; otherwise set a new PIN: nodectl device pin unblock"
+	}
+	return cli.WithHint(hint, fmt.Errorf("%s: one try of the %s is left, so none was sent", device, what))
 }
 
 // readPIN reads a PIN from the source that the flag value spec names. If spec is empty, it uses fallback,
