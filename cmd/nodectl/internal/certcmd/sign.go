@@ -5,6 +5,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -115,8 +116,8 @@ func (f *signFlags) validate(c *cobra.Command) error {
 		disallowed[name] = f.crl || (name != "crl-url" && copiedFromOriginal)
 	}
 	disallowed["keep-serial"] = f.renew == ""
-	for name, wrong := range disallowed {
-		if wrong && c.Flags().Changed(name) {
+	for _, name := range slices.Sorted(maps.Keys(disallowed)) {
+		if disallowed[name] && c.Flags().Changed(name) {
 			return cli.UsageErrorf("--%s does not go with this kind of signature: see --help", name)
 		}
 	}
