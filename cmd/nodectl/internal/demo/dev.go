@@ -87,6 +87,9 @@ here. nodectl cluster status warns of this.`,
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
+			if len(kinds) == 0 {
+				return cli.UsageErrorf("--device must be soft or pkcs11")
+			}
 			for _, kind := range kinds {
 				if kind != "soft" && kind != pkcs11.Kind {
 					return cli.UsageErrorf("device %.40q: want soft or pkcs11", kind)
