@@ -296,28 +296,23 @@ func (d *devCluster) stop() {
 	for _, n := range d.nodes {
 		n.signal(unix.SIGTERM)
 	}
-	timer := time.NewTimer(shutdownTimeout)
-	defer timer.Stop()
-	timeout := timer.C
+	ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
+	defer cancel()
 	for _, n := range d.nodes {
 		if n.done == nil {
 			continue
 		}
 		select {
 		case <-n.done:
-		case <-timeout:
-			timeout = closedTimer() // the timer fires once, but the remaining nodes are overdue too
+		case <-ctx.Done():
+		}
+		select { // after the timeout, the select above may ignore that the node has exited
+		case <-n.done:
+		default:
 			d.app.Infof("%s did not shut down in time: killed", n.name)
 			n.signal(unix.SIGKILL)
 			<-n.done
 		}
 		n.cleanUp()
 	}
-}
-
-// closedTimer returns a timer channel that never blocks.
-func closedTimer() <-chan time.Time {
-	over := make(chan time.Time)
-	close(over)
-	return over
 }
