@@ -132,11 +132,7 @@ func (d *Demo) stealDataDir(ctx context.Context) error {
 		return err
 	}
 	guess := filepath.Join(d.dir, "seal", "guess")
-	key := secret.Random(secret.KeySize)
-	defer key.Wipe()
-	var err error
-	key.With(func(p []byte) { err = secret.WriteFile(guess, p) })
-	if err != nil {
+	if err := GenerateSealFile(guess); err != nil {
 		return err
 	}
 	opened, err := d.openNode(ctx, copied, "file:"+guess, deviceURIs{device: "soft:?memory"})

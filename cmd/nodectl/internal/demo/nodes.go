@@ -59,11 +59,7 @@ func (d *Demo) startNode(ctx context.Context, name string) (*demoNode, error) {
 	if err := os.MkdirAll(filepath.Dir(n.seal), 0o700); err != nil {
 		return nil, err
 	}
-	key := secret.Random(secret.KeySize)
-	defer key.Wipe()
-	var err error
-	key.With(func(p []byte) { err = secret.WriteFile(n.seal, p) })
-	if err != nil {
+	if err := GenerateSealFile(n.seal); err != nil {
 		return nil, err
 	}
 	uris, err := d.devices.insert(ctx, n)
