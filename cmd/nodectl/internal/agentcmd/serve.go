@@ -194,6 +194,7 @@ func runStdioAgent(ctx context.Context, a *cli.App, o agentOptions) error {
 	service.IgnoreHUPAndPIPE()
 	requests := newRequestLog(a.Err, slog.LevelWarn)
 	defer requests.flush()
+	go requests.flushLoop(ctx)
 	session, server, err := connectAgent(ctx, a, o, requests)
 	if err != nil {
 		return err
