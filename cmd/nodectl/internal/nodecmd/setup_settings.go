@@ -28,7 +28,11 @@ func (s *setup) readOtherSettings(ctx context.Context) (map[string]string, error
 		return nil, err
 	}
 
-	ownHost, _, _ := net.SplitHostPort(s.cfg.Listen)
+	listen := s.cfg.Listen
+	if listen == "" { // s.cfg holds only the flags so far
+		listen = s.app.Getenv("KEYCUSTODIAN_LISTEN")
+	}
+	ownHost, _, _ := net.SplitHostPort(listen)
 	otherHost, _, _ := net.SplitHostPort(other["listen"])
 	for name, value := range other {
 		host, port, _ := net.SplitHostPort(value)

@@ -109,3 +109,14 @@ func TestEverySettingIsComparedWithTheRunningNode(t *testing.T) {
 		}
 	}
 }
+
+func TestExtraListenersFollowListenVariable(t *testing.T) {
+	getenv := func(name string) string { return map[string]string{"KEYCUSTODIAN_LISTEN": "d:7400"}[name] }
+	s := setup{app: &cli.App{Getenv: getenv}, settingsFrom: filepath.Join(t.TempDir(), "a.yaml")}
+	if err := os.WriteFile(s.settingsFrom, []byte("listen: a:1\ntransit-listen: a:8200"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if got, err := s.readOtherSettings(t.Context()); got["transit-listen"] != "d:8200" {
+		t.Errorf("got %v, %v", got, err)
+	}
+}
