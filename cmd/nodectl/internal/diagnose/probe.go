@@ -156,8 +156,10 @@ func (r *prober) discoverMembers() []api.Endpoint {
 			responded := slices.ContainsFunc(r.probes,
 				func(o *NodeProbe) bool { return o.ID == m.ID && o.status != nil })
 			_, parseErr := client.ParseFingerprint(m.Fingerprint)
-			if !responded && !r.probed[m.Address] && parseErr == nil &&
-				len(r.probes)+len(next) < len(r.seeds)+maxMembers {
+			if responded || r.probed[m.Address] || parseErr != nil {
+				continue
+			}
+			if !slices.Contains(next, m) && len(r.probes)+len(next) < len(r.seeds)+maxMembers {
 				r.pins = append(r.pins, m.Fingerprint)
 				next = append(next, m)
 			}
