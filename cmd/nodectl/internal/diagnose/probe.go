@@ -217,7 +217,7 @@ func (r *prober) probe(parent context.Context, w *NodeProbe) {
 	}
 }
 
-// verifyAndStoreStatus stores status in w, unless it is oversized or is shown to come from an impostor.
+// verifyAndStoreStatus stores status in w, unless it is oversized or may come from an impostor.
 //
 // The probe's connection accepts any member's key, so a malicious member could put the blame on another by using
 // that member's ID. If the status arrived over TCP and claims to be from a member in the cluster file, the function
@@ -240,9 +240,14 @@ func (r *prober) verifyAndStoreStatus(ctx context.Context, w *NodeProbe, status 
 			return err
 		}
 		defer c.Close()
+		_, err = c.Do(ctx, api.HealthState, nil, &api.Health{})
 		var pinErr *client.PinError
-		if _, err := c.Do(ctx, api.HealthState, nil, &api.Health{}); errors.As(err, &pinErr) {
+		var apiErr *api.Error
+		if errors.As(err, &pinErr) {
 			return errImpostor
+		}
+		if err != nil && !errors.As(err, &apiErr) { // only a response proves that the node has the key
+			return err
 		}
 		status.Node.Name = r.seeds[at].Name
 	}
