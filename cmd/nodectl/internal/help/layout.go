@@ -91,7 +91,7 @@ func wrapExample(text string) string {
 			indent := line[:len(line)-len(bare)]
 			command, comment, found := strings.Cut(bare, "  # ")
 			if found {
-				lines = append(lines, wrapText(indent+"# ", comment))
+				lines = append(lines, wrapWords(indent+"# ", indent+"# ", strings.Fields(comment), ""))
 			}
 			line = wrapWords(indent, indent+"    ", splitArguments(command), ` \`)
 		}
