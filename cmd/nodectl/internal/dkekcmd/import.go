@@ -54,6 +54,11 @@ share.`,
   nodectl --addr unix:/run/keycustodian/socket dkek import share.pbe --password-parts 2
   nodectl --addr unix:/run/keycustodian/socket dkek import --escrow alice.escrow --identity alice.key --with alice,bob`,
 		RunE: func(c *cobra.Command, files []string) error {
+			for _, name := range []string{"kcv", "threshold"} {
+				if len(files)+len(escrows.files) > 0 && c.Flags().Changed(name) {
+					a.Infof("warning: --%s is ignored: it applies only when the import is opened with --at", name)
+				}
+			}
 			switch {
 			case len(escrows.files) > 0 && (len(at)+len(files) > 0 || passwords.given()):
 				return cli.UsageErrorf("give --escrow alone: open the import with --at first, " +
@@ -71,6 +76,8 @@ share.`,
 				return enterShareFiles(a, c, fsm.CeremonyCreate, files, passwords)
 			case len(passwords.parts) > 0:
 				return cli.UsageErrorf("--password-parts is for share files: name them")
+			case passwords.given():
+				a.Infof("warning: --password-source is ignored: it applies only to share files")
 			}
 			request.CeremonyTerms = f.Terms()
 			_, err := dkek.ParseKCV(request.KCV)
