@@ -16,18 +16,10 @@ const auditRequired, auditBestEffort = "audit-required", "audit-best-effort"
 
 // SinkURLs returns the URLs of the required audit sinks or, if required is false, of the best-effort ones.
 func (c *Config) SinkURLs(required bool) []string {
-	list := c.AuditBestEffort
 	if required {
-		list = c.AuditRequired
+		return splitList(c.AuditRequired)
 	}
-	if list == "" {
-		return nil
-	}
-	urls := strings.Split(list, ",")
-	for i := range urls {
-		urls[i] = strings.TrimSpace(urls[i])
-	}
-	return urls
+	return splitList(c.AuditBestEffort)
 }
 
 func sinkSetting(required bool) string {
