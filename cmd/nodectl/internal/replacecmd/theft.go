@@ -5,7 +5,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -34,7 +34,7 @@ func (t theft) nextSteps() (next []string) {
 	var newest, undeleted []string
 	for _, key := range t.keys {
 		exposed := slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool {
-			return !v.Older || (v.State != fsm.Enabled.String() && v.State != fsm.Disabled.String())
+			return !v.Older || !describe.IsLiveVersion(v)
 		})
 		if len(exposed) > 0 {
 			undeleted = append(undeleted, key.Name)
@@ -85,6 +85,8 @@ func (t theft) exposedClients() (names []string) {
 	return names
 }
 
+// joinNames lists up to maxListedNames names. A full list ends in "...", because the query for keys stops at that
+// limit, so there may be more.
 func joinNames(names []string) string {
 	if len(names) >= maxListedNames {
 		return strings.Join(names[:maxListedNames], ", ") + ", ..."
