@@ -59,7 +59,7 @@ func (b *build) contents(generated, format string) ([]file, error) {
 
 	examples, err := filepath.Glob(filepath.Join(root, "docs/examples/*"))
 	if err != nil || len(examples) == 0 {
-		return nil, fmt.Errorf("no examples in docs: %w", err)
+		return nil, errors.Join(errors.New("no examples in docs"), err)
 	}
 	for _, example := range examples {
 		name := filepath.Base(example)
