@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"runtime"
 	"strings"
 	"time"
@@ -54,8 +55,21 @@ func builds() []*build {
 	return all
 }
 
-// packAll compiles this checkout and writes all artefacts to the directory out, which it empties first.
+// artefactName matches the files that packAll writes, and the signature that a release adds.
+var artefactName = regexp.MustCompile(`^(SHA256SUMS(\.sig)?|keycustodian.*\.(deb|rpm|tar|tar\.gz|cdx\.json))$`)
+
+// packAll compiles this checkout and writes all artefacts to the directory out. It first removes previous artefacts,
+// and fails if the directory holds anything else.
 func packAll(out string) error {
+	entries, err := os.ReadDir(out)
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+	for _, entry := range entries {
+		if entry.IsDir() || !artefactName.MatchString(entry.Name()) {
+			return fmt.Errorf("cannot empty %s: %s is not a release artefact", out, entry.Name())
+		}
+	}
 	if err := os.RemoveAll(out); err != nil {
 		return err
 	}
