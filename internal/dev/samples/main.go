@@ -49,8 +49,8 @@ func write(folder string) (err error) {
 	}
 	defer os.RemoveAll(work)
 	defer func() {
-		if failed, ok := recover().(error); ok {
-			err = failed
+		if failure := recover(); failure != nil {
+			err = fmt.Errorf("%v", failure)
 		}
 	}()
 	if folder, err = filepath.Abs(folder); err != nil {
