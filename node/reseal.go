@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -60,9 +61,8 @@ func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 	err = n.reseal(ctx, n.newResealer(former, next))
 	if errors.Is(err, hsm.ErrOwnSeal) {
 		// The device, which is the first step, refused. Nothing has been re-encrypted, so undo beginReseal.
-		removeErr := n.local.Files().Remove(resealFile)
-		saveErr := n.saveSealCopyTime(verifiedAt)
-		return fmt.Errorf("node: reseal: nothing was changed: %w", errors.Join(err, removeErr, saveErr))
+		undoErr := n.undoBeginReseal(verifiedAt)
+		return fmt.Errorf("node: reseal: nothing was changed: %w", errors.Join(err, undoErr))
 	}
 	if err != nil {
 		return operr.Wrap(err, "reseal: half done; repeat it, or start the node with the new seal secret")
@@ -98,10 +98,24 @@ func (n *Node) beginReseal(present, next *secret.Bytes) (*secret.Bytes, error) {
 	}
 	content := []byte(resealMagic)
 	present.With(func(p []byte) { content = append(content, box.Seal(p, []byte(resealMagic))...) })
-	if err := errors.Join(n.clearSealCopyTime(), n.local.Files().Write(resealFile, content)); err != nil {
-		return nil, operr.Wrap(err, "reseal: nothing was changed")
+	verifiedAt := n.sealCopyVerifiedAt.Load()
+	if err = n.clearSealCopyTime(); err == nil {
+		err = n.local.Files().Write(resealFile, content)
+	}
+	if err != nil {
+		undoErr := n.undoBeginReseal(verifiedAt) // a write that fails to sync the directory leaves its file behind
+		return nil, operr.Wrap(errors.Join(err, undoErr), "reseal: nothing was changed")
 	}
 	return present.Clone(), nil
+}
+
+// undoBeginReseal removes the reseal file, and then restores the time at which a copy of the present secret was
+// verified. It must not be called once anything has been re-encrypted.
+func (n *Node) undoBeginReseal(verifiedAt *time.Time) error {
+	if err := n.local.Files().Remove(resealFile); err != nil {
+		return fmt.Errorf("the next start may still require the new seal secret: %w", err)
+	}
+	return n.saveSealCopyTime(verifiedAt)
 }
 
 // readFormerSeal decrypts the reseal file with seal and returns the former secret. It returns nil if no reseal
