@@ -24,6 +24,9 @@ func (n *Node) DeleteAside(ctx context.Context, caller Caller, slot hsm.Slot) er
 // again, provided that name is empty, NAME or NAME@VERSION. A key that has an approval rule cannot be adopted
 // under another name. If the whole key is missing from the replicated state, it is recreated with every usage
 // that its type supports, and without labels or clients.
+//
+// An error can occur after the object has been adopted, for example while its certificate is being stored.
+// Repeating the call completes the adoption.
 func (n *Node) AdoptAside(ctx context.Context, caller Caller, slot hsm.Slot, name string) (KeyInfo, error) {
 	key, err := n.keys.Adopt(ctx, caller.toLocal(), slot, name)
 	if err != nil {
@@ -39,8 +42,8 @@ func (n *Node) AdoptAside(ctx context.Context, caller Caller, slot hsm.Slot, nam
 // plan provisions the device with a DKEK that is recorded as lost, the SO-PIN is retained for up to a day so
 // that the device can be provisioned again.
 func (n *Node) EnterSOPIN(soPIN *hsm.Secret) error {
-	if n.Sealed() != nil {
-		return n.Sealed()
+	if err := n.Sealed(); err != nil {
+		return err
 	}
 	return n.device.EnterSOPIN(soPIN)
 }
@@ -48,8 +51,8 @@ func (n *Node) EnterSOPIN(soPIN *hsm.Secret) error {
 // EnterPIN supplies the device's user PIN, which the node holds in locked memory until it stops. A wrong PIN
 // results in a *[hsm.PINError], and consumes one of the device's remaining tries.
 func (n *Node) EnterPIN(ctx context.Context, pin *hsm.Secret) error {
-	if n.device == nil {
-		return n.Sealed()
+	if err := n.Sealed(); err != nil {
+		return err
 	}
 	return n.device.EnterPIN(ctx, pin)
 }
@@ -58,8 +61,8 @@ func (n *Node) EnterPIN(ctx context.Context, pin *hsm.Secret) error {
 // the node will not send the old PIN again. If the PIN is derived from the seal secret, ChangePIN returns
 // [ErrPINDerived] without contacting the device.
 func (n *Node) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
-	if n.device == nil {
-		return n.Sealed()
+	if err := n.Sealed(); err != nil {
+		return err
 	}
 	return n.device.ChangePIN(ctx, old, new)
 }
@@ -71,16 +74,16 @@ func (n *Node) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 // derived from the seal secret and new differs from it, the error is [ErrPINDerived], because the node would
 // lose the new PIN.
 func (n *Node) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
-	if n.device == nil {
-		return n.Sealed()
+	if err := n.Sealed(); err != nil {
+		return err
 	}
 	return n.device.UnblockPIN(ctx, soPIN, new)
 }
 
 // Device probes the node's device and returns its status.
 func (n *Node) Device(ctx context.Context) (DeviceStatus, error) {
-	if n.Sealed() != nil {
-		return DeviceStatus{}, n.Sealed()
+	if err := n.Sealed(); err != nil {
+		return DeviceStatus{}, err
 	}
 	s, err := n.device.ProbeStatus(ctx)
 	return DeviceStatus{Info: s.Info, State: s.State, KCV: s.KCV, Tries: s.Tries, Combines: s.Combines,

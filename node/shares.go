@@ -25,8 +25,8 @@ func (n *Node) Shares() []ShareStatus {
 // Releases returns this node's own journal of the shares that it has sent out, oldest first. It returns an error
 // if the node is sealed or the journal is damaged.
 func (n *Node) Releases() ([]ReleaseNote, error) {
-	if n.Sealed() != nil {
-		return nil, n.Sealed()
+	if err := n.Sealed(); err != nil {
+		return nil, err
 	}
 	notes, err := n.shares.Journal.List()
 	list := make([]ReleaseNote, len(notes))
