@@ -49,7 +49,7 @@ func (n *Node) CreateKey(ctx context.Context, spec KeySpec) (*Key, error) {
 	if err := n.keys.Create(ctx, n.local.SelfCaller(), keys.Spec(spec)); err != nil {
 		return nil, err
 	}
-	return n.Key(ctx, spec.Name+"@1")
+	return n.createdKey(spec.Name, 1)
 }
 
 // RotateKey adds a version to a key, with the same guarantees as [Node.CreateKey]. The new version becomes the
@@ -59,7 +59,7 @@ func (n *Node) RotateKey(ctx context.Context, name string, request RequestID) (*
 	if err != nil {
 		return nil, err
 	}
-	return n.Key(ctx, fmt.Sprintf("%s@%d", name, version))
+	return n.createdKey(name, version)
 }
 
 // ScheduleRotation makes the cluster rotate a key whenever its newest version reaches the age every, which must
@@ -78,7 +78,17 @@ func (n *Node) ImportKey(ctx context.Context, spec ImportSpec) (*Key, error) {
 	if err != nil {
 		return nil, err
 	}
-	return n.Key(ctx, fmt.Sprintf("%s@%d", spec.Name, version))
+	return n.createdKey(spec.Name, version)
+}
+
+// createdKey returns a handle to a version that this node has just committed. Unlike [Node.Key], it succeeds on a
+// node that has since been closed or removed, because an error would imply that no key was created.
+func (n *Node) createdKey(name string, number uint64) (*Key, error) {
+	key, version, err := keys.FindVersion(n.local.View(), fmt.Sprintf("%s@%d", name, number))
+	if err != nil {
+		return nil, operr.Wrap(err, "key")
+	}
+	return n.newKeyHandle(key, version)
 }
 
 func (s *ImportSpec) toInternal() keys.ImportSpec {
