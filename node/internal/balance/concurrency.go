@@ -95,13 +95,11 @@ func (c *concurrencyTuner) recordCompletion(kind OperationKind, usual time.Durat
 
 func (c *concurrencyTuner) startTrial() {
 	limit := min(2*c.limit, maxConcurrency)
-	c.tryLower = c.tryLower && c.limit > 1
+	c.tryLower = (c.tryLower && c.limit > 1) || c.limit == maxConcurrency
 	if c.tryLower {
 		limit = c.limit / 2
 	}
-	if limit != c.limit {
-		c.trial = trial{limit: limit, usual: map[OperationKind]time.Duration{}, phase: trialPhase{completed: -1}}
-	}
+	c.trial = trial{limit: limit, usual: map[OperationKind]time.Duration{}, phase: trialPhase{completed: -1}}
 }
 
 // finishTrial ends the trial and adjusts the limit. ratio is the throughput with the trial limit divided by that
