@@ -129,7 +129,11 @@ func (o *Executor) checkTarget(ctx context.Context, s *fsm.DeviceStatement) erro
 	if s.Node != n.ID() {
 		return refuse("node %v, and this is %s", s.Node, n.Name())
 	}
-	if cluster, ok := n.View().Cluster(); !ok || s.Incarnation != cluster.Incarnation {
+	cluster, ok := n.View().Cluster()
+	if !ok {
+		return refuse("incarnation %d, and this node has not received the cluster's state yet", s.Incarnation)
+	}
+	if s.Incarnation != cluster.Incarnation {
 		return refuse("incarnation %d, and this is %d", s.Incarnation, cluster.Incarnation)
 	}
 	info, err := o.Device.Info(ctx)

@@ -36,3 +36,11 @@ func TestReleasedOrdersAreRead(t *testing.T) {
 		}
 	}
 }
+
+func TestOrderIsRefusedWhileTheStateIsEmpty(t *testing.T) {
+	t.Parallel()
+	n := localtest.New(t)
+	if err := (&Executor{Node: n}).checkTarget(t.Context(), &fsm.DeviceStatement{Node: n.ID()}); !local.IsStateRefusal(err) {
+		t.Errorf("got %v, want a refusal", err)
+	}
+}
