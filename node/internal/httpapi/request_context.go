@@ -19,6 +19,7 @@ type requestContext struct {
 	timed  context.Context    // nil until the first call to Done
 	cancel context.CancelFunc // cancels timed
 	closed bool
+	err    error // the first non-nil result of Err, which later calls must repeat
 }
 
 func newRequestContext(parent context.Context, deadline time.Time) *requestContext {
@@ -46,16 +47,17 @@ func (c *requestContext) Err() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
+	case c.err != nil:
 	case c.timed != nil:
-		return c.timed.Err()
+		c.err = c.timed.Err()
 	case c.closed:
-		return context.Canceled
+		c.err = context.Canceled
 	case c.Context.Err() != nil:
-		return c.Context.Err()
+		c.err = c.Context.Err()
 	case !time.Now().Before(c.deadline):
-		return context.DeadlineExceeded
+		c.err = context.DeadlineExceeded
 	}
-	return nil
+	return c.err
 }
 
 // close cancels the context and releases its timer, if it has one.

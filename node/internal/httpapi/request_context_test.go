@@ -52,3 +52,21 @@ func TestRequestContextEnds(t *testing.T) {
 		}
 	}
 }
+
+func TestRequestContextRetainsItsFirstError(t *testing.T) {
+	t.Parallel()
+	expired := newRequestContext(t.Context(), time.Now())
+	first := expired.Err()
+	expired.close()
+	if err := expired.Err(); err != first {
+		t.Errorf("close changed the error from %v to %v", first, err)
+	}
+
+	closed := newRequestContext(t.Context(), time.Now())
+	closed.close()
+	first = closed.Err()
+	<-closed.Done()
+	if err := closed.Err(); err != first {
+		t.Errorf("Done changed the error from %v to %v", first, err)
+	}
+}
