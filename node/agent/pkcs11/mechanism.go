@@ -91,7 +91,8 @@ func (d *decoder) mechanism(clientVersion byte, flag uint64) (mechanism, error) 
 	if clientVersion >= parameterFlagVersion && d.byte() == 0 {
 		return m, refuse(ckrMechanismParamInvalid, "mechanism %#x needs parameters", uint32(m.kind))
 	}
-	return m, known.params(&m, d)
+	err := known.params(&m, d)
+	return m, err
 }
 
 // hashes lists the hashes that PSS and OAEP parameters may specify, each with the matching MGF1 identifier.

@@ -65,5 +65,6 @@ func (s *Server) queryLoad(ctx context.Context, id dkek.NodeID) (l DeviceLoad, e
 	if id == s.node.ID() {
 		return s.handleLoad(ctx, nil, local.Empty{})
 	}
-	return l, s.node.CallMember(ctx, id, MethodLoad, local.Empty{}, &l)
+	err = s.node.CallMember(ctx, id, MethodLoad, local.Empty{}, &l)
+	return l, err
 }
