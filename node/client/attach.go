@@ -36,9 +36,6 @@ func (k messageSigner) SignMessage(_ io.Reader, message []byte, opts crypto.Sign
 // earlier release rejects the field, and the request works without it.
 func (c *Client) attachMessage(ctx context.Context, first *call, request any) bool {
 	q, ok := request.(api.SignRequest)
-	if pointer, isPointer := request.(*api.SignRequest); isPointer {
-		q, ok = *pointer, true
-	}
 	hash, err := api.HashNamed(q.Hash)
 	if !ok || err != nil || len(q.Inputs) != 1 || q.Message != nil {
 		return false

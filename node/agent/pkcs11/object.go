@@ -7,7 +7,6 @@ import (
 	"crypto/rsa"
 	"crypto/x509"
 	"encoding/asn1"
-	"encoding/binary"
 	"encoding/hex"
 	"math/big"
 	"regexp"
@@ -198,6 +197,6 @@ func secretObject(value []byte) *object {
 		{ckaPrivate, boolean(false)}, {ckaSensitive, boolean(false)}, {ckaExtractable, boolean(true)},
 		{ckaLocal, boolean(false)}, {ckaModifiable, boolean(false)}, {ckaDestroyable, boolean(true)},
 		{ckaKeyGenMechanism, number(unavailable)},
-		{ckaValueLen, binary.BigEndian.AppendUint64(nil, uint64(len(value)))}, {ckaValue, value},
+		{ckaValueLen, number(uint64(len(value)))}, {ckaValue, value},
 	}}
 }

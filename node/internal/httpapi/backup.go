@@ -2,7 +2,6 @@ package httpapi
 
 import (
 	"context"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"net/http"
@@ -69,15 +68,15 @@ func confirmBackup(_ context.Context, r *request, q *api.BackupConfirmRequest) (
 // checkBackup reports whether the caller should fetch a new backup, given the digest of its newest one.
 // It requires a quorum.
 func checkBackup(ctx context.Context, r *request, q *api.BackupCheckRequest) (api.BackupCheck, error) {
-	digest, err := hex.DecodeString(q.Digest)
-	if err != nil || len(digest) != len(dkek.Hash{}) {
+	var digest dkek.Hash
+	if !local.DecodeID(digest[:], q.Digest) {
 		return api.BackupCheck{}, &api.Error{Code: api.CodeBadRequest, Message: "digest must be 64 hexadecimal digits"}
 	}
 	view, err := r.viewForBackup(ctx)
 	if err != nil {
 		return api.BackupCheck{}, err
 	}
-	return api.BackupCheck{Behind: r.server.parts.Backups.IsCopyStale(ctx, view, dkek.Hash(digest))}, nil
+	return api.BackupCheck{Behind: r.server.parts.Backups.IsCopyStale(ctx, view, digest)}, nil
 }
 
 // backupWarnings warns if the newest backup is unconfirmed or outdated, and if a member's scheduled

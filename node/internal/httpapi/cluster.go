@@ -2,7 +2,6 @@ package httpapi
 
 import (
 	"context"
-	"encoding/hex"
 	"errors"
 	"net"
 	"strings"
@@ -389,10 +388,8 @@ func parseNodeID(text string) (dkek.NodeID, error) {
 
 func parseFingerprint(text string) (dkek.Fingerprint, error) {
 	var f dkek.Fingerprint
-	raw, err := hex.DecodeString(text)
-	if err != nil || len(raw) != len(f) {
-		return f, local.Malformed("%.80q is no fingerprint: want 64 hexadecimal digits", text)
+	if !local.DecodeID(f[:], text) {
+		return dkek.Fingerprint{}, local.Malformed("%.80q is no fingerprint: want 64 hexadecimal digits", text)
 	}
-	copy(f[:], raw)
 	return f, nil
 }
