@@ -42,12 +42,14 @@ type Entry struct {
 	Recipients map[string]string `cbor:"4,keyasint,omitempty"`
 }
 
+func (e Entry) hasSameCeremony(other Entry) bool { return e.Record.Ceremony == other.Record.Ceremony }
+
 // merge adds the information in other to l, and reports whether l changed. It copies l's slices before modifying
 // them, because they may be shared.
 func (l *List) merge(other List) (changed bool) {
 	l.Entries = slices.Clone(l.Entries)
 	for _, entry := range other.Entries {
-		i := slices.IndexFunc(l.Entries, func(e Entry) bool { return e.Record.Ceremony == entry.Record.Ceremony })
+		i := slices.IndexFunc(l.Entries, entry.hasSameCeremony)
 		if i < 0 {
 			l.Entries, changed = append(l.Entries, entry), true
 			continue
@@ -73,7 +75,7 @@ func (l *List) merge(other List) (changed bool) {
 }
 
 // updateList merges update into the stored list, ignoring entries for DKEKs that are neither current nor former.
-// A full list first evicts its own entries for such DKEKs. If it is still full, it accepts no more entries.
+// A full list first evicts its own entries for such DKEKs. If it is still full, it only updates existing entries.
 func (e *Tracker) updateList(view *fsm.View, update List) {
 	e.list.Update(func(l *List) (changed bool) {
 		for _, entry := range update.Entries {
@@ -83,7 +85,7 @@ func (e *Tracker) updateList(view *fsm.View, update List) {
 				l.Entries = slices.DeleteFunc(slices.Clone(l.Entries),
 					func(e Entry) bool { return !e.Record.isRelevant(view) })
 			}
-			if len(l.Entries) < maxListed {
+			if len(l.Entries) < maxListed || slices.ContainsFunc(l.Entries, entry.hasSameCeremony) {
 				merged := l.merge(List{Entries: []Entry{entry}})
 				changed = changed || merged
 			}

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/escrows"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -91,5 +92,22 @@ func TestANewAgeKeyRevokesNoShare(t *testing.T) {
 		clustertest.RestoreAll(t, c, c.Members, backup, node.RestoreOptions{AcceptLoss: true})
 		clustertest.AwaitIncarnation(t, c, 2, 3)
 		clustertest.WantProtection(c, c.Add(), api.ProtectionDKEKAccess, api.ProtectionBad, 3)
+	})
+}
+
+func TestFullListStillUpdatesItsEntries(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		m := nodetest.Start(t, 1).Leader()
+		proven, _ := m.View().ProvenSharing()
+		var entries []escrows.Entry
+		for i := range escrows.MaxListed + 1 {
+			entries = append(entries, escrows.Entry{Record: escrows.Record{Ceremony: fsm.CeremonyID{byte(i)}, KCV: proven.KCV}, Unfinished: true})
+		}
+		finished := escrows.Entry{Record: entries[0].Record}
+		got := escrows.New(clustertest.LocalOf(m.Node)).UpdateList(m.View(), append(entries, finished))
+		if len(got) != escrows.MaxListed || got[0].Unfinished {
+			t.Errorf("%d entries, first unfinished: %t; want %d, false", len(got), got[0].Unfinished, escrows.MaxListed)
+		}
 	})
 }
