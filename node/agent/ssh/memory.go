@@ -25,13 +25,16 @@ type Memory struct {
 	hasList   bool         // usable holds a response from the cluster, which may be empty
 	outageErr error        // why the cluster is considered unavailable; nil if it responded last time
 	last      *listRequest // the most recently started request
+	started   uint64       // the number of requests started so far
+	answered  uint64       // the sequence number of the newest request to which the cluster has responded
 }
 
-// listRequest is a background request for the keys. Its other fields are valid once done is closed.
+// listRequest is a background request for the keys. usable and err are valid once done is closed.
 type listRequest struct {
-	done   chan struct{}
-	usable []identity
-	err    error
+	sequence uint64
+	done     chan struct{}
+	usable   []identity
+	err      error
 }
 
 var errListTimeout = errors.New("agent/ssh: the cluster does not answer in time")
@@ -61,7 +64,7 @@ func (m *Memory) list(ctx context.Context, load func(context.Context) ([]identit
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.outageErr == nil && !req.isDone() {
+	if m.outageErr == nil && !req.isDone() && req.sequence > m.answered {
 		m.outageErr = errListTimeout
 	}
 	if !m.hasList {
@@ -88,7 +91,8 @@ func (m *Memory) startLoad(
 		return m.last, timeout
 	}
 
-	req := &listRequest{done: make(chan struct{})}
+	m.started++
+	req := &listRequest{sequence: m.started, done: make(chan struct{})}
 	m.last = req
 	go func() {
 		usable, err := load(ctx)
@@ -96,11 +100,15 @@ func (m *Memory) startLoad(
 		defer m.mu.Unlock()
 		req.usable, req.err = usable, err
 		close(req.done)
+		if req.sequence < m.answered {
+			return // the cache already reflects a newer response
+		}
 		if isOutage(err) {
 			m.outageErr = err
 		} else {
 			// A refusal discards the cached list.
 			m.usable, m.hasList, m.outageErr = usable, err == nil, nil
+			m.answered = req.sequence
 		}
 	}()
 	return req, timeout
