@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -35,7 +36,7 @@ func (c *Client) roundFor(ctx context.Context, call *call, response any, again b
 
 // checkServer returns an error unless the server presented the key of r.only, which must not be nil.
 func (r *round) checkServer(shown Fingerprint) error {
-	if shown.String() != r.only.Fingerprint {
+	if !strings.EqualFold(shown.String(), r.only.Fingerprint) {
 		return fmt.Errorf("the node that answers is not %s", r.only.Name)
 	}
 	return nil

@@ -1,6 +1,7 @@
 package client_test
 
 import (
+	"strings"
 	"testing"
 	"testing/synctest"
 
@@ -29,6 +30,18 @@ func TestWithMemberTakesNoAnswerOfAnother(t *testing.T) {
 			if _, err := config.Client.KeyShow(ctx, api.KeyQuery{Key: "none"}); isCode(err, api.CodeNotFound) {
 				t.Error("the refusal of another member counts")
 			}
+		}
+	})
+}
+
+func TestWithMemberAcceptsAnUpperCaseFingerprint(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		config := nodetest.StartWith(t, 1, nodetest.Options{Blank: true}).OperatorConfig(0)
+		m := config.Cluster.Cluster.Members[0]
+		m.Fingerprint = strings.ToUpper(m.Fingerprint)
+		if _, err := config.Client.ClusterStatus(client.WithMember(t.Context(), m)); err != nil {
+			t.Error(err)
 		}
 	})
 }
