@@ -163,9 +163,11 @@ func (v *Verbs) signOrder(
 	if statement.Cluster, err = trust.ParseClusterID(v.Trust.File.Cluster.ID); err != nil {
 		return order, err
 	}
-	if n, err := hex.Decode(statement.Node[:], []byte(d.Node)); err != nil || n != len(statement.Node) {
+	node, err := hex.DecodeString(d.Node)
+	if err != nil || len(node) != len(statement.Node) {
 		return order, fmt.Errorf("node ID %.40q is not 32 hexadecimal digits", d.Node)
 	}
+	copy(statement.Node[:], node)
 	rand.Read(statement.Request[:])
 	statement.Incarnation = v.Trust.File.Cluster.Incarnation
 	statement.Expires = v.orderStart(ctx).Add(orderLifetime).UnixMilli()
@@ -180,15 +182,16 @@ func (v *Verbs) signOrder(
 
 // orderStart returns the time from which an order's lifetime is counted. The device's node checks the expiry against
 // the later of its clock and the log time. orderStart therefore advances the local time to the log time, and then to
-// the responding node's time, in each case only if that time is ahead by at most v.ClockSkew.
+// the responding node's time, in each case only if that time is ahead of the local time by at most v.ClockSkew.
 func (v *Verbs) orderStart(ctx context.Context) time.Time {
 	start := time.Now()
 	st, err := v.Client.ClusterStatus(v.WithPollTrace(ctx))
 	if err != nil {
 		return start
 	}
+	latest := start.Add(v.ClockSkew)
 	for _, t := range []time.Time{st.LogTime, st.Node.Time} {
-		if t.After(start) && t.Sub(start) <= v.ClockSkew {
+		if t.After(start) && !t.After(latest) {
 			start = t
 		}
 	}
