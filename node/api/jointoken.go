@@ -71,7 +71,9 @@ func (t *JoinToken) Text() (string, error) {
 }
 
 func joinTokenSum(b []byte) []byte {
-	sum := sha256.Sum256(append([]byte(joinTokenPrefix), b...))
+	input := append([]byte(joinTokenPrefix), b...)
+	defer clear(input) // b contains the token's secret
+	sum := sha256.Sum256(input)
 	return sum[:joinTokenSumLen]
 }
 
