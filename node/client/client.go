@@ -76,8 +76,8 @@ type Config struct {
 	DialSocket func(ctx context.Context) (net.Conn, error)
 	// File, if set, is the path of the cluster file from which this Config was created. The client keeps that
 	// file up to date for the program's next start, and trusts the file's members instead of Members.
-	// It also creates files next to it, so the directory must be writable. The client writes nothing
-	// if Key belongs to one of the file's operators, who refresh their files with nodectl.
+	// It also creates files next to it, so the directory must be writable. If Key belongs to one of the
+	// file's operators, the client saves only confirmed removals of members. Operators add members with nodectl.
 	File string
 }
 
