@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
@@ -19,7 +20,7 @@ const outputFlagAnnotation = "replaces-file"
 
 // MarkOutputFlags marks flags that name a file which the command overwrites. The command then refuses to run if that
 // file is the caller's key, escrow key, cluster or passphrase file, a secret that another flag specifies as file:PATH,
-// the file of --root, --config, --identity or --escrow, or a .escrow file in the directory of --escrow.
+// the file of --root, --config, --identity or --escrow, or an escrow file in the directory of --escrow.
 func MarkOutputFlags(c *cobra.Command, flags ...string) {
 	for _, name := range flags {
 		if err := c.Flags().SetAnnotation(name, outputFlagAnnotation, []string{"true"}); err != nil {
@@ -59,8 +60,12 @@ func (a *App) checkOutputs(flags *pflag.FlagSet) error {
 	return nil
 }
 
-// isEscrowFileIn reports whether path refers to one of the .escrow files in dir.
+// isEscrowFileIn reports whether path refers to a file in dir that has the content or the extension of an escrow file.
 func isEscrowFileIn(dir, path string) bool {
+	files, _ := escrowfile.List(dir)
+	if slices.ContainsFunc(files, func(f escrowfile.File) bool { return isSameFile(path, f.Path) }) {
+		return true
+	}
 	entries, _ := os.ReadDir(dir) // none if dir is not a directory
 	return slices.ContainsFunc(entries, func(entry fs.DirEntry) bool {
 		return filepath.Ext(entry.Name()) == ".escrow" && isSameFile(path, filepath.Join(dir, entry.Name()))

@@ -51,3 +51,10 @@ func TestOutputCannotReplaceFileInEscrowDirectory(t *testing.T) {
 		}
 	}
 }
+
+func TestEscrowFileIsRecognisedUnderAnyName(t *testing.T) {
+	const dir = "../../../../internal/caller/escrowfile/testdata"
+	if !isEscrowFileIn(dir, dir+"/alice.txt") {
+		t.Error("the text form of an escrow file is not protected")
+	}
+}
