@@ -16,6 +16,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
+// This file implements AES-GCM, AES-CMAC and HMAC in the helper process that runs the vendor's module. If the
+// token has no mechanism (PKCS#11 algorithm) for an AES mode, the driver computes the mode with tokenCipher.
+
 // These are the sizes of an AES-GCM nonce and tag, in bytes.
 const (
 	nonceSize = 12
@@ -37,12 +40,13 @@ func (b *tokenCipher) Encrypt(dst, src []byte) {
 	if b.err != nil {
 		return
 	}
-	var out []byte
-	out, b.err = b.session.encrypt(b.key, mechanism(pkcs11.CKM_AES_ECB, nil), src[:aes.BlockSize])
-	if b.err == nil && len(out) != aes.BlockSize {
+	out, err := b.session.encrypt(b.key, mechanism(pkcs11.CKM_AES_ECB, nil), src[:aes.BlockSize])
+	switch {
+	case err != nil:
+		b.err = err
+	case len(out) != aes.BlockSize:
 		b.err = fmt.Errorf("the token's answer is no AES block")
-	}
-	if b.err == nil {
+	default:
 		copy(dst, out)
 	}
 }
@@ -79,12 +83,13 @@ func (t *token) seal(slot hsm.Slot, plaintext, additional []byte) (sealed []byte
 		nonce := make([]byte, nonceSize)
 		rand.Read(nonce)
 		if !s.hasMechanism(pkcs11.CKM_AES_GCM) {
-			b := &tokenCipher{session: s, key: h}
-			gcm, err := cipher.NewGCM(b)
-			if err == nil && b.err == nil {
-				sealed = gcm.Seal(nonce, nonce, plaintext, additional)
+			block := &tokenCipher{session: s, key: h}
+			gcm, err := cipher.NewGCM(block)
+			if block.err != nil || err != nil {
+				return firstErr(block.err, err)
 			}
-			return firstErr(b.err, err)
+			sealed = gcm.Seal(nonce, nonce, plaintext, additional)
+			return block.err
 		}
 
 		sealed, err = s.sealGCM(h, nonce, plaintext, additional)
@@ -109,8 +114,8 @@ func (s *session) sealGCM(h keyHandle, nonce, plaintext, additional []byte) ([]b
 	if err != nil {
 		return nil, err
 	}
-	if own := parameters.IV(); len(own) == nonceSize {
-		nonce = own
+	if tokenNonce := parameters.IV(); len(tokenNonce) == nonceSize {
+		nonce = tokenNonce
 	}
 	if bytes.Equal(nonce, make([]byte, nonceSize)) {
 		// The token used the placeholder. Reusing a nonce would expose the plaintexts and the authentication key.
@@ -130,14 +135,16 @@ func (t *token) unseal(slot hsm.Slot, sealed, additional []byte) (plaintext []by
 		}
 		nonce, rest := sealed[:nonceSize], sealed[nonceSize:]
 		if !s.hasMechanism(pkcs11.CKM_AES_GCM) {
-			b := &tokenCipher{session: s, key: h}
-			gcm, err := cipher.NewGCM(b)
-			if err == nil && b.err == nil {
-				if plaintext, err = gcm.Open(nil, nonce, rest, additional); err != nil {
-					err = s.fail(op, hsm.ErrDecryption, "")
-				}
+			block := &tokenCipher{session: s, key: h}
+			gcm, err := cipher.NewGCM(block)
+			if block.err != nil || err != nil {
+				return firstErr(block.err, err)
 			}
-			return firstErr(b.err, err)
+			plaintext, err = gcm.Open(nil, nonce, rest, additional)
+			if err != nil && block.err == nil { // the token worked, so the message is at fault
+				return s.fail(op, hsm.ErrDecryption, "")
+			}
+			return block.err
 		}
 
 		parameters := pkcs11.NewGCMParams(nonce, additional, 8*tagSize)
@@ -157,10 +164,10 @@ func (t *token) cmac(slot hsm.Slot, message []byte) (mac []byte, err error) {
 	const op = "CMAC"
 	err = t.withAESKey(op, slot, len(message), t.capabilities().MaxCMAC, func(s *session, h keyHandle) error {
 		if !s.hasMechanism(pkcs11.CKM_AES_CMAC) {
-			b := &tokenCipher{session: s, key: h}
-			sum := keyblob.CMAC(b, message)
+			block := &tokenCipher{session: s, key: h}
+			sum := keyblob.CMAC(block, message)
 			mac = sum[:]
-			return b.err
+			return block.err
 		}
 		mac, err = s.callSign(h, mechanism(pkcs11.CKM_AES_CMAC, nil), message)
 		return err

@@ -18,6 +18,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 )
 
+// This file derives a key's type and public key from its PKCS#11 attributes. A token stores a key pair as two
+// objects, a private and a public one, which have the same CKA_ID.
+
 // publicObject is the token object that holds the public key of a key pair.
 type publicObject struct {
 	handle pkcs11.ObjectHandle
@@ -27,26 +30,32 @@ type publicObject struct {
 // publicObjects returns the public keys stored in the token, indexed by CKA_ID.
 func (s *session) publicObjects() (map[string]publicObject, error) {
 	byID := map[string]publicObject{}
-	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_PUBLIC_KEY), attribute(pkcs11.CKA_TOKEN, true))
+	found, err := s.find(noLimit, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_PUBLIC_KEY), attribute(pkcs11.CKA_TOKEN, true))
 	if err != nil {
 		return nil, err
 	}
 	for _, object := range found {
 		values, err := s.getAttributes(object, pkcs11.CKA_ID, pkcs11.CKA_KEY_TYPE)
-		var point [][]byte
-		if err == nil {
-			byID[string(values[0])] = publicObject{handle: object}
-			if kind := decodeUint(values[1]); kind == pkcs11.CKK_EC || kind == keyTypeEdwards {
-				point, err = s.getAttributes(object, pkcs11.CKA_EC_POINT)
-			}
+		if isCode(err, pkcs11.CKR_OBJECT_HANDLE_INVALID) {
+			continue // the object was deleted after the search
 		}
-		switch {
-		case isCode(err, pkcs11.CKR_OBJECT_HANDLE_INVALID): // the object was deleted after the search
-		case err != nil:
+		if err != nil {
 			return nil, err
-		case point != nil:
-			byID[string(values[0])] = publicObject{object, point[0]}
 		}
+		id, kind := string(values[0]), decodeUint(values[1])
+		byID[id] = publicObject{handle: object}
+		if kind != pkcs11.CKK_EC && kind != keyTypeEdwards {
+			continue
+		}
+
+		values, err = s.getAttributes(object, pkcs11.CKA_EC_POINT)
+		if isCode(err, pkcs11.CKR_OBJECT_HANDLE_INVALID) {
+			continue
+		}
+		if err != nil {
+			return nil, err
+		}
+		byID[id] = publicObject{handle: object, point: values[0]}
 	}
 	return byID, nil
 }
@@ -58,10 +67,10 @@ func (s *session) describeKey(class uint, handle pkcs11.ObjectHandle, publics ma
 	if err != nil {
 		return nil, err
 	}
-	k := &key{class: class, id: values[0], name: string(values[1]),
-		object: hsm.Object{Attributes: hsm.Attributes{Label: string(values[1])}}}
+	id, label, kind := values[0], string(values[1]), decodeUint(values[2])
+	k := &key{class: class, id: id, name: label, object: hsm.Object{Attributes: hsm.Attributes{Label: label}}}
 
-	kind, detail := decodeUint(values[2]), ""
+	var sizeOrCurve string // for the display name of a type that package hsm does not support
 	switch {
 	case class == pkcs11.CKO_SECRET_KEY && secretFamilies[kind] != "":
 		values, err := s.getAttributes(handle, pkcs11.CKA_VALUE_LEN)
@@ -73,25 +82,29 @@ func (s *session) describeKey(class uint, handle pkcs11.ObjectHandle, publics ma
 			size = s.secretKeySize(handle)
 		}
 		if size > 0 {
-			k.object.Type, detail = typeBySize(secretFamilies[kind], 8*size), strconv.Itoa(8*size)
+			k.object.Type = typeBySize(secretFamilies[kind], 8*size)
+			sizeOrCurve = strconv.Itoa(8 * size)
 		}
 	case class == pkcs11.CKO_PRIVATE_KEY && kind == pkcs11.CKK_RSA:
 		values, err := s.getAttributes(handle, pkcs11.CKA_MODULUS, pkcs11.CKA_PUBLIC_EXPONENT)
 		if err != nil {
 			return nil, err
 		}
-		k.object.Public = rsaPublic(values[0], values[1])
-		k.object.Type, detail = typeOf(k.object.Public), strconv.Itoa(new(big.Int).SetBytes(values[0]).BitLen())
+		modulus, exponent := values[0], values[1]
+		k.object.Public = rsaPublic(modulus, exponent)
+		k.object.Type = typeOf(k.object.Public)
+		sizeOrCurve = strconv.Itoa(new(big.Int).SetBytes(modulus).BitLen())
 	case class == pkcs11.CKO_PRIVATE_KEY && (kind == pkcs11.CKK_EC || kind == keyTypeEdwards):
 		values, err := s.getAttributes(handle, pkcs11.CKA_EC_PARAMS)
 		if err != nil {
 			return nil, err
 		}
-		k.object.Type, detail = typeByCurve(values[0]), curveID(values[0])
+		k.object.Type = typeByCurve(values[0])
+		sizeOrCurve = curveID(values[0])
 		k.object.Public = parsePoint(k.object.Type, publics[string(k.id)].point)
 	}
 	if k.object.Type == "" {
-		k.object.Type = foreignKeyType(kind, detail)
+		k.object.Type = foreignKeyType(kind, sizeOrCurve)
 	}
 	return k, nil
 }
@@ -102,15 +115,15 @@ var secretFamilies = map[uint]hsm.Family{pkcs11.CKK_AES: hsm.FamilyAES, pkcs11.C
 // secretKeySize returns the length of a symmetric key in bytes, computed from the length of its wrapped
 // form. It returns 0 if the key cannot be wrapped.
 func (s *session) secretKeySize(key pkcs11.ObjectHandle) int {
-	under, _, err := s.requireWrappingKey("list")
+	wrapper, _, err := s.requireWrappingKey("list")
 	if err != nil {
 		return 0
 	}
-	wrapped, err := s.module.WrapKey(s.handle, mechanism(under.mechanism, nil), under.key, key)
+	wrapped, err := s.module.WrapKey(s.handle, mechanism(wrapper.mechanism, nil), wrapper.key, key)
 	if err != nil {
 		return 0
 	}
-	return len(wrapped) - keyblob.WrappedSize(0)
+	return len(wrapped) - keyblob.WrappedSize(0) // subtract the fixed overhead of wrapping
 }
 
 // typeBySize returns the key type with the given family and size, or "" if there is none.
@@ -133,8 +146,8 @@ func typeOf(public crypto.PublicKey) hsm.KeyType {
 	return hsm.KeyType(keytype.FromPublicKey(public).Name)
 }
 
-// isDisabled reports whether GODEBUG=fips140=only rules out a type. The setting of the helper process may differ from
-// that of its parent, so the parent applies this to what the helper reports.
+// isDisabled reports whether GODEBUG=fips140=only rules out a type. The helper process that runs the vendor's module
+// may have a different setting from its parent, so the parent filters the types that the helper reports.
 func isDisabled(t hsm.KeyType) bool { return keytype.ByName(t).Disabled() }
 
 // typeByCurve returns the key type for a CKA_EC_PARAMS value, or "" if the curve is unknown. Some tokens

@@ -27,6 +27,9 @@ import (
 // which they get by acquiring all of Device.gate. A method whose name ends in Locked requires that access.
 // A token is "lost" when the helper's connection to it has broken. A parameter named op is the name of the
 // operation, for error messages.
+//
+// The helper reports two errors after which a request can be repeated, because it had no effect: errClosed
+// if the token is lost or not open yet, and errStale if a cached handle for a key has become invalid.
 
 // Device is a connection to one PKCS#11 token. It implements [hsm.Device] and is safe for concurrent use.
 type Device struct {
@@ -140,9 +143,10 @@ func (d *Device) call(ctx context.Context, op string, r request) (parts [][]byte
 		parts, err = d.callOnce(ctx, op, r, frame)
 		switch {
 		case err == errClosed:
-			err := d.reconnect(ctx, op, generation)
-			if err != nil && !(needsNoLogin[r.kind] && errors.Is(err, hsm.ErrNotLoggedIn)) {
-				return nil, err
+			reconnectErr := d.reconnect(ctx, op, generation)
+			canProceedLoggedOut := needsNoLogin[r.kind] && errors.Is(reconnectErr, hsm.ErrNotLoggedIn)
+			if reconnectErr != nil && !canProceedLoggedOut {
+				return nil, reconnectErr
 			}
 		case err == errStale:
 			// A cached handle was invalid. The next attempt looks the key up again.
@@ -191,12 +195,13 @@ func (d *Device) callOnce(ctx context.Context, op string, r request, frame []byt
 	if err := d.gate.Acquire(ctx, 1); err != nil {
 		return nil, err
 	}
-	timeout, call := d.timeout(r.kind), d.helper.CallFor
+	timeout := d.timeout(r.kind)
+	call := d.helper.CallFor // an ordinary call with a timeout
 	switch {
 	case isLong(r.kind):
-		call = d.helper.CallLong
+		call = d.helper.CallLong // extends the timeouts of the calls that this request may block
 	case r.isFast() && IsSoftHSM(d.options.Module):
-		call = d.helper.CallTogether
+		call = d.helper.CallTogether // batches requests to reduce the overhead of each
 	}
 
 	// The callback runs only if the call is abandoned (helper.ErrLeft), once the request has completed.
@@ -213,12 +218,13 @@ func (d *Device) callOnce(ctx context.Context, op string, r request, frame []byt
 
 // decodeResponse converts the result of a helper call to the parts of the response, or to an error.
 func (d *Device) decodeResponse(op string, timeout time.Duration, response []byte, err error) ([][]byte, error) {
+	timedOut := errors.Is(err, helper.ErrLimit) || (errors.Is(err, context.DeadlineExceeded) && response == nil)
 	switch {
 	case errors.Is(err, helper.ErrClosed):
 		return nil, d.fail(op, hsm.ErrGone, "it was closed")
 	case errors.Is(err, helper.ErrNotSent):
 		return nil, d.fail(op, fmt.Errorf("%w: %w", hsm.ErrGone, err), "")
-	case errors.Is(err, helper.ErrLimit) || (errors.Is(err, context.DeadlineExceeded) && response == nil):
+	case timedOut:
 		return nil, fmt.Errorf("hsm: %s: %s: no answer within %v: %w", op, d.name(), words.Duration(timeout), ErrSilent)
 	case err != nil:
 		return nil, fmt.Errorf("hsm: %s: %s: %w", op, d.name(), err)
@@ -349,7 +355,7 @@ func (d *Device) Close() error {
 	if d.closed.Swap(true) {
 		return nil
 	}
-	if d.gate.TryAcquire(maxCalls) {
+	if d.gate.TryAcquire(maxCalls) { // log out explicitly only if no call is in progress
 		frame := request{kind: reqClose}.encode()
 		ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 		_, _ = d.helper.Call(ctx, frame) // if this fails, the login ends when the helper exits

@@ -14,7 +14,8 @@ import (
 )
 
 // This file contains the methods of Device that query the token and operate on keys. They run in the parent
-// process, and service.go handles their requests in the helper.
+// process, and service.go handles their requests in the helper process that runs the vendor's module. A request
+// or response carries a list of byte strings, its parts. A slot is the number by which the caller refers to a key.
 
 // errBadResponse reports a malformed response. It should not occur, since the helper is the same executable.
 var errBadResponse = errors.New("pkcs11: the helper's answer is malformed")
@@ -30,9 +31,10 @@ func decodeJSON(parts [][]byte, into any) error {
 // Info returns the token's identity and state. It does not require a login.
 func (d *Device) Info(ctx context.Context) (info hsm.Info, err error) {
 	parts, err := d.call(ctx, "info", request{kind: reqInfo})
-	if err == nil {
-		err = decodeJSON(parts, &info)
+	if err != nil {
+		return info, err
 	}
+	err = decodeJSON(parts, &info)
 	return info, err
 }
 
@@ -88,7 +90,7 @@ func (d *Device) Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, a h
 
 // List returns the objects in the token, apart from the driver's own bookkeeping. The objects of other
 // programs have slots above Info.Slots and no tag. They can be deleted by slot, and used if they are keys of
-// a type that package hsm supports. With Options.Initialised they are omitted.
+// a type that package hsm supports. They are omitted if the token is managed by its owner (Options.Initialised).
 func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 	parts, err := d.call(ctx, "list", request{kind: reqList})
 	if err != nil {

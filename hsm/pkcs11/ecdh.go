@@ -40,11 +40,8 @@ func (t *token) ecdh(slot hsm.Slot, peer []byte) (shared []byte, err error) {
 			})
 		}
 		derived, err := derive(peer)
-		ambiguous := int(peer[1]) == len(peer)-2 || (peer[1] == 0x81 && int(peer[2]) == len(peer)-3)
-		if err != nil && ambiguous {
-			// An uncompressed point starts with 0x04, which is also the DER tag of an OCTET STRING. In up to
-			// one point in 256, a matching DER length follows, and a token may then misread the point as DER.
-			// SoftHSM2 does so on P-192, P-224 and brainpoolP512r1. The point's real DER encoding is unambiguous.
+		if err != nil && resemblesDER(peer) {
+			// The token may have misread the point. Its real DER encoding is unambiguous.
 			der, _ := asn1.Marshal(peer) // cannot fail for a byte slice
 			derived, err = derive(der)
 		}
@@ -67,10 +64,18 @@ func (t *token) ecdh(slot hsm.Slot, peer []byte) (shared []byte, err error) {
 	return shared, err
 }
 
+// resemblesDER reports whether a valid uncompressed point could be mistaken for a DER OCTET STRING. Both start
+// with 0x04, and in up to one point in 256 a matching DER length follows. SoftHSM2 misreads such points on
+// P-192, P-224 and brainpoolP512r1.
+func resemblesDER(point []byte) bool {
+	const longForm = 0x81 // the length is in the next byte
+	return int(point[1]) == len(point)-2 || (point[1] == longForm && int(point[2]) == len(point)-3)
+}
+
 // random returns n bytes from the token's random number generator.
 func (t *token) random(n int) (out []byte, err error) {
 	const op = "random"
-	err = t.withLogin(op, false, func(s *session) error {
+	err = t.withLogin(op, readOnly, func(s *session) error {
 		for len(out) < n {
 			piece, err := s.module.GenerateRandom(s.handle, min(randomChunkSize, n-len(out)))
 			if err != nil {

@@ -107,37 +107,41 @@ type partialError struct{ error }
 
 func (p partialError) Unwrap() error { return p.error }
 
-// classifyError converts an error from the module to the error that the operation reports. changes
+// classifyError converts an error from the module to the error that the operation reports. modifies
 // specifies whether the operation can modify the token. If the code shows that the connection is broken,
 // classifyError also marks the token as lost, so that it is reopened before its next use.
-func (t *token) classifyError(op string, changes bool, err error) error {
-	var code pkcs11.Error
-	var hsmErr *hsm.Error
-	var partial partialError
-	isPartial := errors.As(err, &partial)
-	switch {
-	case err == nil || err == errClosed:
+func (t *token) classifyError(op string, modifies bool, err error) error {
+	if err == nil || err == errClosed {
 		return err
-	case !errors.As(err, &code):
-		if isPartial && errors.As(err, &hsmErr) {
+	}
+	isPartial := errors.As(err, new(partialError))
+	var code pkcs11.Error
+	if !errors.As(err, &code) { // the error comes from the driver, not from the module
+		if isPartial && errors.As(err, new(*hsm.Error)) {
 			return fmt.Errorf("%v", err) // hide the *hsm.Error, which would claim that nothing was done
 		}
 		return err
-	case !isPartial && isCode(code, pkcs11.CKR_KEY_HANDLE_INVALID, pkcs11.CKR_OBJECT_HANDLE_INVALID,
-		pkcs11.CKR_WRAPPING_KEY_HANDLE_INVALID, pkcs11.CKR_UNWRAPPING_KEY_HANDLE_INVALID):
-		return errStale
+	}
+
+	switch {
 	case lostCodes[code] || deviceFaultCodes[code]:
 		t.lost.Store(true)
-		if isPartial || (changes && deviceFaultCodes[code]) {
+		mayHaveChanged := isPartial || (modifies && deviceFaultCodes[code])
+		if mayHaveChanged { // errClosed would cause a retry
 			return fmt.Errorf("%w: %v", hsm.ErrGone, err)
 		}
 		return errClosed
-	case isPartial || refusals[code] == nil:
+	case isPartial:
 		return err
+	case isCode(code, pkcs11.CKR_KEY_HANDLE_INVALID, pkcs11.CKR_OBJECT_HANDLE_INVALID,
+		pkcs11.CKR_WRAPPING_KEY_HANDLE_INVALID, pkcs11.CKR_UNWRAPPING_KEY_HANDLE_INVALID):
+		return errStale
 	case code == pkcs11.CKR_PIN_EXPIRED:
 		return t.fail(op, refusals[code], "the PIN has expired: change it")
+	case refusals[code] != nil:
+		return t.fail(op, refusals[code], err.Error())
 	}
-	return t.fail(op, refusals[code], err.Error())
+	return err // an unrecognised code, so the outcome is unknown
 }
 
 // wireCauses lists the sentinel errors that a helper can report. They are sent by index, which is safe
@@ -168,43 +172,45 @@ func encodeError(err error) []byte {
 		return []byte{respStale}
 	}
 
-	f := wireError{Done: true, Detail: err.Error()}
+	wire := wireError{Done: true, Detail: err.Error()}
 	var hsmErr *hsm.Error
 	if errors.As(err, &hsmErr) {
-		f = wireError{Op: hsmErr.Op, Device: hsmErr.Device, Detail: hsmErr.Detail}
+		wire = wireError{Op: hsmErr.Op, Device: hsmErr.Device, Detail: hsmErr.Detail}
 	}
-	errors.As(err, &f.PIN)
-	errors.As(err, &f.Clash)
+	errors.As(err, &wire.PIN)
+	errors.As(err, &wire.Clash)
 	for i, cause := range wireCauses {
-		// An error that matches both kinds of blocked PIN is sent as the more specific ErrSOPINBlocked.
-		if errors.Is(err, cause) && (cause != hsm.ErrPINBlocked || !errors.Is(err, hsm.ErrSOPINBlocked)) {
-			f.Cause = i + 1
+		if cause == hsm.ErrPINBlocked && errors.Is(err, hsm.ErrSOPINBlocked) {
+			continue // prefer the more specific ErrSOPINBlocked
+		}
+		if errors.Is(err, cause) {
+			wire.Cause = i + 1
 			break
 		}
 	}
-	out, _ := json.Marshal(f) // cannot fail for these field types
+	out, _ := json.Marshal(wire) // cannot fail for these field types
 	return append([]byte{respError}, out...)
 }
 
 // decodeError rebuilds the error in the body of a respError response.
 func decodeError(op, device string, data []byte) error {
-	var f wireError
-	if err := json.Unmarshal(data, &f); err != nil {
+	var wire wireError
+	if err := json.Unmarshal(data, &wire); err != nil {
 		return fmt.Errorf("hsm: %s: %s: a helper's answer: %w", op, device, err)
 	}
 	var cause error
 	switch {
-	case f.PIN != nil:
-		cause = f.PIN
-	case f.Clash != nil:
-		cause = f.Clash
-	case f.Cause > 0 && f.Cause <= len(wireCauses):
-		cause = wireCauses[f.Cause-1]
+	case wire.PIN != nil:
+		cause = wire.PIN
+	case wire.Clash != nil:
+		cause = wire.Clash
+	case wire.Cause > 0 && wire.Cause <= len(wireCauses):
+		cause = wireCauses[wire.Cause-1]
 	}
-	if !f.Done && cause != nil {
-		return &hsm.Error{Op: f.Op, Device: f.Device, Err: cause, Detail: f.Detail}
+	if !wire.Done && cause != nil {
+		return &hsm.Error{Op: wire.Op, Device: wire.Device, Err: cause, Detail: wire.Detail}
 	}
-	return &unknownOutcomeError{fmt.Sprintf("hsm: %s: %s: %s", op, device, f.Detail), cause}
+	return &unknownOutcomeError{fmt.Sprintf("hsm: %s: %s: %s", op, device, wire.Detail), cause}
 }
 
 // unknownOutcomeError reports a failed operation that may have taken effect. text already describes cause.
@@ -213,6 +219,6 @@ type unknownOutcomeError struct {
 	cause error // may be nil
 }
 
-func (d *unknownOutcomeError) Error() string { return d.text }
+func (e *unknownOutcomeError) Error() string { return e.text }
 
-func (d *unknownOutcomeError) Unwrap() error { return d.cause }
+func (e *unknownOutcomeError) Unwrap() error { return e.cause }

@@ -16,6 +16,9 @@ import (
 // This file lists foreign objects: certificates, data objects and keys that other programs have created.
 // Initialising the token would destroy them, so they are listed even if the driver cannot use them. A type
 // that package hsm does not support is named after its PKCS#11 class or key type.
+//
+// The type key describes any listed object, even one that is not a key. Callers refer to an object by a number,
+// its slot. The driver encodes the slot in the CKA_ID of its own objects, and computes one for foreign objects.
 
 // These object classes are defined in PKCS#11 version 3, but are missing from github.com/miekg/pkcs11.
 const (
@@ -67,13 +70,13 @@ func curveID(params []byte) string {
 // listForeignObjects returns the objects of other programs, except private and secret keys. paired is the
 // set of the keys' CKA_IDs. A public key with such an ID is part of a pair, and is not listed separately.
 func (s *session) listForeignObjects(paired map[string]bool) (list []*key, err error) {
-	found, err := s.find(0, attribute(pkcs11.CKA_TOKEN, true))
+	found, err := s.find(noLimit, attribute(pkcs11.CKA_TOKEN, true))
 	if err != nil {
 		return nil, err
 	}
 	keys := map[pkcs11.ObjectHandle]bool{}
 	for class := range keyClasses {
-		handles, err := s.find(0, attribute(pkcs11.CKA_CLASS, class), attribute(pkcs11.CKA_TOKEN, true))
+		handles, err := s.find(noLimit, attribute(pkcs11.CKA_CLASS, class), attribute(pkcs11.CKA_TOKEN, true))
 		if err != nil {
 			return nil, err
 		}
@@ -93,9 +96,12 @@ func (s *session) listForeignObjects(paired map[string]bool) (list []*key, err e
 		if err != nil {
 			return nil, err
 		}
-		_, _, ours := parseObjectID(k.id)
+		if builtInClasses[k.class] || keyClasses[k.class] {
+			continue
+		}
+		_, _, createdByDriver := parseObjectID(k.id)
 		partOfPair := k.class == pkcs11.CKO_PUBLIC_KEY && len(k.id) > 0 && paired[string(k.id)]
-		if builtInClasses[k.class] || keyClasses[k.class] || ours || partOfPair {
+		if createdByDriver || partOfPair {
 			continue
 		}
 		list = append(list, k)
@@ -103,8 +109,7 @@ func (s *session) listForeignObjects(paired map[string]bool) (list []*key, err e
 	return list, nil
 }
 
-// describeObject describes an object that is not a private or secret key. Data objects have no CKA_ID, so
-// the driver's own metadata record is reported with the wrapping key's ID, to distinguish it from foreign data.
+// describeObject describes an object that is not a private or secret key.
 func (s *session) describeObject(handle pkcs11.ObjectHandle) (*key, error) {
 	values, err := s.getAttributes(handle, pkcs11.CKA_CLASS)
 	if err != nil {
@@ -116,7 +121,8 @@ func (s *session) describeObject(handle pkcs11.ObjectHandle) (*key, error) {
 		return nil, err
 	}
 	k.name, k.object.Label = string(label), string(label)
-	if k.object.Type = classNames[k.class]; k.object.Type == "" {
+	k.object.Type = classNames[k.class]
+	if k.object.Type == "" {
 		k.object.Type = hsm.KeyType(fmt.Sprintf("class-0x%X", k.class))
 	}
 	if k.class != pkcs11.CKO_DATA {
@@ -125,7 +131,9 @@ func (s *session) describeObject(handle pkcs11.ObjectHandle) (*key, error) {
 	}
 	application, err := s.getOptional(handle, pkcs11.CKA_APPLICATION)
 	if string(application) == recordName && k.object.Label == recordName {
-		k.id = objectID(0, nil)
+		// This is the driver's own metadata record. A data object has no CKA_ID, so borrow one that
+		// parseObjectID recognises, or the record would be listed as foreign.
+		k.id = objectID(wrappingKeySlot, nil)
 	}
 	return k, err
 }
@@ -154,16 +162,23 @@ func (k *key) foreignSlot() hsm.Slot {
 }
 
 // withLoginOrBlank is like withLogin, but also works on a token that has no user PIN yet, whose objects are
-// visible without a login. It still returns hsm.ErrNotInitialised if that token is empty or owner-managed.
-func (t *token) withLoginOrBlank(op string, changes bool, do func(*session) error) error {
-	err := t.withLogin(op, changes, do)
+// visible without a login. It still returns hsm.ErrNotInitialised if that token is empty, or if it is managed
+// by its owner (Options.Initialised). modifies specifies whether do can modify the token's objects.
+func (t *token) withLoginOrBlank(op string, modifies bool, do func(*session) error) error {
+	err := t.withLogin(op, modifies, do)
 	if !errors.Is(err, hsm.ErrNotInitialised) || t.options.Initialised {
 		return err
 	}
+	notInitialisedErr := err
+
 	defer t.invalidateKeys() // a listing after a later login may show more objects
-	return t.withSession(op, changes, func(s *session) error {
-		if known, listErr := s.list(); listErr != nil || len(known) == 0 {
-			return firstErr(listErr, err)
+	return t.withSession(op, modifies, func(s *session) error {
+		objects, err := s.list()
+		if err != nil {
+			return err
+		}
+		if len(objects) == 0 {
+			return notInitialisedErr
 		}
 		return do(s)
 	})

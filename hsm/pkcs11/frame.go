@@ -8,7 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// This file defines the wire format between a Device and its helper process.
+// This file defines the wire format between a Device and the helper process that runs the vendor's module.
+// A frame is one encoded request or response.
 
 // These are the kinds of requests. The comments list what each carries in request.parts and request.number.
 const (
@@ -18,7 +19,7 @@ const (
 	reqInspect     = 'F' // checks how well the token currently protects its keys
 	reqTrial       = 'H' // tests whether the token can hold a DKEK
 	reqInit        = 'Z' // parts: SO-PIN, PIN, label; number: share count
-	reqReset       = 'J' // replaces reqInit for an owner-managed token; parts: label; number: share count
+	reqReset       = 'J' // replaces reqInit for a token that must not be wiped; parts: label; number: share count
 	reqProvision   = 'W' // parts: SO-PIN, PIN, wrapping key, key check value; number: share count
 	reqDKEK        = 'K'
 	reqGenerate    = 'G' // parts: key type, label, tag
@@ -52,10 +53,10 @@ const (
 // request is one call to the helper. It is encoded as kind (1 byte), slot (4 bytes), number (4 bytes) and
 // the parts, each prefixed with its length (4 bytes). Integers are big-endian.
 type request struct {
-	kind   byte
-	slot   hsm.Slot
-	number uint32
-	parts  [][]byte
+	kind   byte     // one of the req constants
+	slot   hsm.Slot // the key to operate on, if any
+	number uint32   // the integer argument, if any
+	parts  [][]byte // the other arguments
 }
 
 const requestHeaderSize = 9
@@ -90,7 +91,7 @@ func (r request) part(n int) []byte {
 
 // isFast reports whether a software token completes the request within a fraction of a millisecond.
 func (r request) isFast() bool {
-	scheme := hsm.Scheme(r.part(1))
+	scheme := hsm.Scheme(r.part(1)) // meaningful here only for reqSign
 	return r.kind == reqECDH || (r.kind == reqSign && (scheme == hsm.ECDSA || scheme == hsm.EdDSA))
 }
 
@@ -116,7 +117,8 @@ func splitParts(b []byte) (parts [][]byte, ok bool) {
 			return nil, false
 		}
 		size := int(binary.BigEndian.Uint32(b))
-		if b = b[4:]; size > len(b) {
+		b = b[4:]
+		if size > len(b) {
 			return nil, false
 		}
 		parts = append(parts, b[:size:size])

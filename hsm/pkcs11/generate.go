@@ -15,6 +15,10 @@ import (
 
 // This file generates keys. A template is the list of attributes with which an object is created, and a
 // usage is a boolean attribute, such as CKA_SIGN, that permits an operation.
+//
+// A slot is the number by which the caller refers to a key. An error is wrapped in partialError if objects may
+// have been left in the token. During a trial (session.inTrial), the driver tests the token with temporary
+// keys, possibly without a login.
 
 // allowedUsages lists the usages that are enabled for the private or secret keys of each family.
 var allowedUsages = map[hsm.Family][]uint{
@@ -39,11 +43,11 @@ var usagesByClass = map[uint][]uint{
 // usageAttributes returns an attribute for each usage of class, with the value that allowed returns. Some
 // tokens reject a usage that does not apply to the key type, even if it is false. Those tokens get short
 // templates, which contain only the allowed usages.
-func (t *token) usageAttributes(class uint, allowed func(use uint) bool) (out []*pkcs11.Attribute) {
+func (t *token) usageAttributes(class uint, allowed func(usage uint) bool) (out []*pkcs11.Attribute) {
 	short := t.shortTemplates.Load()
-	for _, use := range usagesByClass[class] {
-		if allowed(use) || !short {
-			out = append(out, attribute(use, allowed(use)))
+	for _, usage := range usagesByClass[class] {
+		if allowed(usage) || !short {
+			out = append(out, attribute(usage, allowed(usage)))
 		}
 	}
 	return out
@@ -76,19 +80,22 @@ func (s *session) withTemplateFallback(id []byte, do func() error, classes ...ui
 // marked as trusted.
 func (s *session) secretTemplate(class uint, family hsm.Family, id []byte, label string,
 	trusted bool) []*pkcs11.Attribute {
+	persistent := !s.inTrial
+	requiresLogin := persistent || s.loggedIn // a trial without a login cannot create private objects
 	out := []*pkcs11.Attribute{
-		attribute(pkcs11.CKA_TOKEN, !s.inTrial), attribute(pkcs11.CKA_PRIVATE, s.loggedIn || !s.inTrial),
+		attribute(pkcs11.CKA_TOKEN, persistent), attribute(pkcs11.CKA_PRIVATE, requiresLogin),
 		attribute(pkcs11.CKA_SENSITIVE, true),
 		attribute(pkcs11.CKA_EXTRACTABLE, true), attribute(pkcs11.CKA_ID, id), attribute(pkcs11.CKA_LABEL, label),
 	}
 	if trusted {
 		out = append(out, attribute(pkcs11.CKA_WRAP_WITH_TRUSTED, true))
 	}
-	return append(out, s.usageAttributes(class, func(use uint) bool {
-		if !s.traits.aesSigns && family == hsm.FamilyAES && (use == pkcs11.CKA_SIGN || use == pkcs11.CKA_VERIFY) {
+	return append(out, s.usageAttributes(class, func(usage uint) bool {
+		isCMACUsage := family == hsm.FamilyAES && (usage == pkcs11.CKA_SIGN || usage == pkcs11.CKA_VERIFY)
+		if isCMACUsage && !s.traits.aesSigns {
 			return false
 		}
-		return slices.Contains(allowedUsages[family], use)
+		return slices.Contains(allowedUsages[family], usage)
 	})...)
 }
 
@@ -99,8 +106,8 @@ func (s *session) publicTemplate(family hsm.Family, id []byte, label string) []*
 		attribute(pkcs11.CKA_TOKEN, !s.inTrial), attribute(pkcs11.CKA_PRIVATE, s.traits.publicKeyObjects && s.loggedIn),
 		attribute(pkcs11.CKA_ID, id), attribute(pkcs11.CKA_LABEL, label),
 	}
-	return append(out, s.usageAttributes(pkcs11.CKO_PUBLIC_KEY, func(use uint) bool {
-		return use == pkcs11.CKA_VERIFY || (use == pkcs11.CKA_ENCRYPT && family == hsm.FamilyRSA)
+	return append(out, s.usageAttributes(pkcs11.CKO_PUBLIC_KEY, func(usage uint) bool {
+		return usage == pkcs11.CKA_VERIFY || (usage == pkcs11.CKA_ENCRYPT && family == hsm.FamilyRSA)
 	})...)
 }
 
@@ -121,30 +128,38 @@ func (s *session) reserveSlot(op string, slot hsm.Slot, keyType hsm.KeyType,
 	case len(a.Label) > hsm.MaxLabel || len(a.Tag) > hsm.MaxTag:
 		return nil, r, s.fail(op, hsm.ErrBadInput, "label or tag too long")
 	}
+	release, err = s.reserveIfEmpty(op, slot)
+	return release, r, err
+}
 
+// reserveIfEmpty prevents concurrent operations from creating a key in slot, until release is called as described
+// for reserveSlot. It returns hsm.ErrSlotUsed if the slot is occupied or already reserved.
+func (s *session) reserveIfEmpty(op string, slot hsm.Slot) (release func(*key), err error) {
+	// s.known caches the object in each slot. It is nil until s.list fills it.
 	s.mu.Lock()
 	listed := s.known != nil
 	s.mu.Unlock()
 	if !listed {
 		if _, err := s.list(); err != nil {
-			return nil, r, err
+			return nil, err
 		}
 	}
 
 	s.mu.Lock()
-	used, orphanID := s.known[slot] != nil || s.reserved[slot], s.orphanPublics[slot]
+	used := s.known[slot] != nil || s.reserved[slot]
+	orphanID := s.orphanPublics[slot]
 	if !used {
 		s.reserved[slot] = true
 	}
 	s.mu.Unlock()
 	if used {
-		return nil, r, s.fail(op, hsm.ErrSlotUsed, "")
+		return nil, s.fail(op, hsm.ErrSlotUsed, "")
 	}
 	release = func(created *key) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		delete(s.reserved, slot)
-		s.changes++
+		s.changes++ // prevents a concurrent listing from caching a stale result
 		if created != nil && s.known != nil {
 			s.known[slot] = created
 		}
@@ -154,26 +169,28 @@ func (s *session) reserveSlot(op string, slot hsm.Slot, keyType hsm.KeyType,
 	if orphanID != nil {
 		if err := s.destroy(pkcs11.CKO_PUBLIC_KEY, orphanID); err != nil {
 			release(nil)
-			return nil, r, err
+			return nil, err
 		}
 	}
-	return release, r, nil
+	return release, nil
 }
 
 // generate generates a key in an empty slot.
 func (t *token) generate(slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) (object hsm.Object, err error) {
 	const op = "generate"
-	err = t.withLogin(op, true, func(s *session) error {
+	err = t.withLogin(op, mayModify, func(s *session) error {
 		release, r, err := s.reserveSlot(op, slot, keyType, a)
 		if err != nil {
 			return err
 		}
 		var created *key
 		defer func() { release(created) }()
-		if created, err = s.vendor.generate(s, slot, keyType, a, r); err == nil {
-			object = created.object
+		created, err = s.vendor.generate(s, slot, keyType, a, r)
+		if err != nil {
+			return err
 		}
-		return err
+		object = created.object
+		return nil
 	})
 	return object, err
 }
@@ -182,7 +199,7 @@ func (t *token) generate(slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) (
 func standardKey(slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) *key {
 	id := objectID(slot, a.Tag)
 	object := hsm.Object{Slot: slot, Type: keyType,
-		Attributes: hsm.Attributes{Label: a.Label, Tag: id[len(idPrefix)+4:]}}
+		Attributes: hsm.Attributes{Label: a.Label, Tag: id[len(idPrefix)+idSlotSize:]}}
 	return &key{class: classOf(keyType), id: id, name: a.Label, object: object}
 }
 
@@ -194,6 +211,7 @@ func classOf(keyType hsm.KeyType) uint {
 	return pkcs11.CKO_PRIVATE_KEY
 }
 
+// generate implements vendor.generate for every token except a YubiHSM.
 func (standardToken) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes,
 	r record) (_ *key, err error) {
 	k := standardKey(slot, keyType, a)
@@ -205,7 +223,8 @@ func (standardToken) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a 
 	return k, nil
 }
 
-// generateKey generates the key that k describes, and records its public key and its flaws in k.
+// generateKey generates the key that k describes. It records in k the public key, and any protective
+// attributes that the token ignored. For trusted, see secretTemplate.
 func (s *session) generateKey(k *key, trusted bool) error {
 	if k.object.Type.Symmetric() {
 		return s.generateSecret(k, trusted)
@@ -218,15 +237,15 @@ func (s *session) generateSecret(k *key, trusted bool) error {
 	template := append(s.secretTemplate(pkcs11.CKO_SECRET_KEY, keyType.Family(), id, label, trusted),
 		attribute(pkcs11.CKA_VALUE_LEN, keyType.Bits()/8))
 	handle, err := s.module.GenerateKey(s.handle, mechanism(generators[keyType.Family()], nil), template)
-	if err == nil {
-		return s.acceptGenerated(keyHandle{k, handle}, 0, trusted)
+	if err != nil {
+		// Retry with a session object, only to find out whether the token's storage caused the failure.
+		return s.diagnoseStorage(err, func() ([]pkcs11.ObjectHandle, error) {
+			temporary, err := s.module.GenerateKey(s.handle,
+				mechanism(generators[keyType.Family()], nil), sessionTemplate(template))
+			return []pkcs11.ObjectHandle{temporary}, err
+		})
 	}
-	// Retry with a session object, only to find out whether the token's storage caused the failure.
-	return s.diagnoseStorage(err, func() ([]pkcs11.ObjectHandle, error) {
-		temporary, err := s.module.GenerateKey(s.handle,
-			mechanism(generators[keyType.Family()], nil), sessionTemplate(template))
-		return []pkcs11.ObjectHandle{temporary}, err
-	})
+	return s.acceptGenerated(keyHandle{k, handle}, noPublicKey, trusted)
 }
 
 func (s *session) generatePair(k *key, trusted bool) error {

@@ -11,27 +11,30 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// This file is the helper's side of Device.Initialise. It uses these terms:
+// This file implements Device.Initialise in the helper process that runs the vendor's module. It uses these terms:
 //
-//   - The SO is the token's security officer. A parameter named so is the SO's PIN.
+//   - The SO is the token's security officer.
 //   - The record is the object in which the driver stores its metadata on the token (see record.go).
 //   - The trial tests with temporary keys whether the token can hold a DKEK (see trial.go).
+//   - The anchor is the session that stays open to maintain the login.
+//   - A token that is marked as lost is reopened before its next use.
 
 // initialise runs the trial, wipes the token, sets the user PIN, and records the number of DKEK shares.
 // An error after the wipe is never an *hsm.Error, which would mean that the token is unchanged.
-func (t *token) initialise(so, pin []byte, label string, shares int) error {
+func (t *token) initialise(soPIN, pin []byte, label string, shares int) error {
 	const op = "initialise"
 	if !t.canWrap() {
 		return t.cannotHoldDKEK(op, "")
 	}
-	if err := t.trialBeforeWipe(op, so); err != nil {
+	if err := t.trialBeforeWipe(op, soPIN); err != nil {
 		return err
 	}
 	before, err := t.info()
 	if err != nil {
 		return err
 	}
-	// The trial need not be repeated if it ran as the user, or if the driver has initialised this token before.
+	// Without a user login the trial may be skipped or inconclusive, so it is repeated after the wipe. That is
+	// unnecessary if it has just run as the user, or if the driver has initialised this token before.
 	skipTrial := t.loggedIn || before.State == hsm.Ready || before.State == hsm.SharesMissing
 	r := record{shares: shares}
 	if t.noSerial { // the label identifies the token and must not change, so the new label goes in the record
@@ -39,16 +42,18 @@ func (t *token) initialise(so, pin []byte, label string, shares int) error {
 		if err != nil {
 			return err
 		}
-		label, r.label = trimPadding(info.Label), label
+		r.label = label
+		label = trimPadding(info.Label)
 	}
 
-	if err := t.wipe(op, so, label); err != nil {
+	if err := t.wipe(op, soPIN, label); err != nil {
 		return err
 	}
-	if err := t.setUpAfterWipe(op, so, pin, r, skipTrial); err != nil {
+	if err := t.setUpAfterWipe(op, soPIN, pin, r, skipTrial); err != nil {
 		t.lost.Store(true)
 		// Use %v, not %w: a wrapped *hsm.Error would claim that nothing was done.
-		if errors.Is(err, hsm.ErrUnsupported) && !errors.Is(err, hsm.ErrWrapsNothing) {
+		needsVendorTool := errors.Is(err, hsm.ErrUnsupported) && !errors.Is(err, hsm.ErrWrapsNothing)
+		if needsVendorTool {
 			return fmt.Errorf("the token was wiped, and then: %v: %s", err, ownerHint)
 		}
 		return fmt.Errorf("the token was wiped, and then: %v", err)
@@ -57,35 +62,39 @@ func (t *token) initialise(so, pin []byte, label string, shares int) error {
 }
 
 // wipe deletes everything on the token.
-func (t *token) wipe(op string, so []byte, label string) error {
+func (t *token) wipe(op string, soPIN []byte, label string) error {
 	if err := t.logOut(op); err != nil {
 		return err
 	}
 	_ = t.module.CloseSession(t.anchor) // C_InitToken fails while a session is open
-	err := t.module.InitToken(t.slot, pinString(so), label)
+	initErr := t.module.InitToken(t.slot, pinString(soPIN), label)
+
+	// Whether or not that succeeded, discard the cached contents and replace the closed session.
 	t.mu.Lock()
 	t.cachedRecord, t.known = nil, nil
 	t.mu.Unlock()
 	var openErr error
-	if t.anchor, openErr = t.openSession(); openErr != nil {
+	t.anchor, openErr = t.openSession()
+	if openErr != nil {
 		t.lost.Store(true)
 	}
-	if refusals[codeOf(err)] == hsm.ErrUnsupported {
-		return t.fail(op, hsm.ErrUnsupported, fmt.Sprintf("%v: %s", err, ownerHint))
+
+	if refusals[codeOf(initErr)] == hsm.ErrUnsupported {
+		return t.fail(op, hsm.ErrUnsupported, fmt.Sprintf("%v: %s", initErr, ownerHint))
 	}
-	return t.classifyPINError(op, true, err)
+	return t.classifyPINError(op, forSOPIN, initErr)
 }
 
 // setUpAfterWipe sets the user PIN of a freshly wiped token, writes the record r, and logs out. Unless
 // skipTrial is set, it runs the trial as the user before it writes the record.
-func (t *token) setUpAfterWipe(op string, so, pin []byte, r record, skipTrial bool) error {
-	err := t.asSO(op, so, func(s pkcs11.SessionHandle) error {
+func (t *token) setUpAfterWipe(op string, soPIN, pin []byte, r record, skipTrial bool) error {
+	err := t.asSO(op, soPIN, func(s pkcs11.SessionHandle) error {
 		if err := t.module.InitPIN(s, pinString(pin)); err != nil {
 			return err
 		}
 		if isCode(t.checkPINExpiry(s), pkcs11.CKR_PIN_EXPIRED) {
-			// With an expired PIN, the SO could not create a trusted wrapping key later.
-			_ = t.module.SetPIN(s, pinString(so), pinString(so))
+			// Renew the SO-PIN by setting it to the same value. Provisioning needs it to create the wrapping key.
+			_ = t.module.SetPIN(s, pinString(soPIN), pinString(soPIN))
 		}
 		return nil
 	})
@@ -97,11 +106,11 @@ func (t *token) setUpAfterWipe(op string, so, pin []byte, r record, skipTrial bo
 		return err
 	}
 	if !skipTrial {
-		if err := t.withSession(op, false, func(s *session) error { return s.trialForInit(op) }); err != nil {
+		if err := t.withSession(op, readOnly, func(s *session) error { return s.trialForInit(op) }); err != nil {
 			return err
 		}
 	}
-	if err := t.withSession(op, true, func(s *session) error { return s.writeRecord(r) }); err != nil {
+	if err := t.withSession(op, mayModify, func(s *session) error { return s.writeRecord(r) }); err != nil {
 		return err
 	}
 	return t.logOut(op)
@@ -111,14 +120,14 @@ func (t *token) setUpAfterWipe(op string, so, pin []byte, r record, skipTrial bo
 // user changes it, in which case firstLogin sets it again to the same value.
 func (t *token) firstLogin(op string, pin []byte) error {
 	err := t.module.Login(t.anchor, pkcs11.CKU_USER, pinString(pin))
-	if err == nil {
+	if err == nil { // the expiry may be reported by the login or only by the next call
 		err = t.checkPINExpiry(t.anchor)
 	}
 	if isCode(err, pkcs11.CKR_PIN_EXPIRED) {
 		err = t.module.SetPIN(t.anchor, pinString(pin), pinString(pin))
 	}
 	if err != nil {
-		return t.classifyPINError(op, false, err)
+		return t.classifyPINError(op, forUserPIN, err)
 	}
 	return t.loginAs(op, pkcs11.CKU_USER, pin)
 }

@@ -18,6 +18,9 @@ import (
 
 // This file maps the token's objects to slots, and caches the mapping in token.known. A slot here is an
 // hsm.Slot, the number by which the host refers to a key. It is unrelated to a PKCS#11 slot.
+//
+// The host is the program that uses the driver, and the objects of other programs are called foreign. Each
+// change to the cache increments token.changes, by which a concurrent listing detects that it may be stale.
 
 // key describes the object in a slot, including the attributes by which a session finds it.
 type key struct {
@@ -25,15 +28,17 @@ type key struct {
 	id     []byte // CKA_ID
 	name   string // CKA_LABEL
 	object hsm.Object
-	flaws  flaws // guarded by token.mu once the key is in token.known
+	flaws  flaws // protections that the token does not enforce; guarded by token.mu once in token.known
 	fresh  bool  // YubiHSM only: generated since the token was opened, and not yet restored from a backup
 }
 
-// idPrefix marks a CKA_ID that this package assigned.
-const idPrefix = "KC\x01"
+const (
+	idPrefix        = "KC\x01" // marks a CKA_ID that this package assigned
+	idSlotSize      = 4        // size of the slot in such a CKA_ID, in bytes
+	wrappingKeySlot = 0        // reserved for the key under which the host's keys are wrapped
+)
 
-// objectID returns the CKA_ID for a key: idPrefix, the slot (4 bytes, big-endian) and the host's tag.
-// Slot 0 denotes the wrapping key.
+// objectID returns the CKA_ID for a key: idPrefix, the slot (big-endian) and a tag that the host chose.
 func objectID(slot hsm.Slot, tag []byte) []byte {
 	return append(binary.BigEndian.AppendUint32([]byte(idPrefix), uint32(slot)), tag...)
 }
@@ -41,18 +46,18 @@ func objectID(slot hsm.Slot, tag []byte) []byte {
 // parseObjectID reverses objectID. ours reports whether id has that form.
 func parseObjectID(id []byte) (slot hsm.Slot, tag []byte, ours bool) {
 	rest, ours := bytes.CutPrefix(id, []byte(idPrefix))
-	if !ours || len(rest) < 4 || len(rest) > 4+hsm.MaxTag {
+	if !ours || len(rest) < idSlotSize || len(rest) > idSlotSize+hsm.MaxTag {
 		return 0, nil, false
 	}
 	slot = hsm.Slot(binary.BigEndian.Uint32(rest))
-	return slot, rest[4:], slot <= lastHostSlot
+	return slot, rest[idSlotSize:], slot <= lastHostSlot
 }
 
 // isHostKey reports whether this package generated or unwrapped the key for the host. In a YubiHSM, such a
 // key is recognised by its label.
 func (k *key) isHostKey() bool {
 	slot, _, ours := parseObjectID(k.id)
-	return (ours && slot > 0) || k.name == labelKey
+	return (ours && slot > wrappingKeySlot) || k.name == labelKey
 }
 
 // sameAs reports whether other, from a later listing of the token, is the same key. k may be nil.
@@ -89,28 +94,26 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 	}
 
 	// Read the private and secret keys. Those whose CKA_ID encodes a slot go straight into known.
-	known, paired := map[hsm.Slot]*key{}, map[string]bool{}
+	known := map[hsm.Slot]*key{}
+	keyIDs := map[string]bool{}
 	var others []*key
 	for _, class := range []uint{pkcs11.CKO_PRIVATE_KEY, pkcs11.CKO_SECRET_KEY} {
-		found, err := s.find(0, attribute(pkcs11.CKA_CLASS, class), attribute(pkcs11.CKA_TOKEN, true))
+		found, err := s.find(noLimit, attribute(pkcs11.CKA_CLASS, class), attribute(pkcs11.CKA_TOKEN, true))
 		if err != nil {
 			return nil, err
 		}
 		for _, handle := range found {
-			k, err := s.describeKey(class, handle, publics)
-			if err == nil && k.isHostKey() {
-				err = s.inspectKey(keyHandle{k, handle}, publics[string(k.id)].handle, r.trusted)
-			}
+			k, err := s.describeAndInspectKey(class, handle, publics, r.trusted)
 			if isCode(err, pkcs11.CKR_OBJECT_HANDLE_INVALID) {
 				continue // the key was deleted after the search
 			}
 			if err != nil {
 				return nil, err
 			}
-			paired[string(k.id)] = true
+			keyIDs[string(k.id)] = true
 			slot, tag, ours := parseObjectID(k.id)
 			switch {
-			case ours && slot == 0: // the wrapping key is not listed
+			case ours && slot == wrappingKeySlot: // not listed
 			case ours && known[slot] == nil:
 				k.object.Slot, k.object.Tag = slot, tag
 				known[slot] = k
@@ -119,26 +122,48 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 			}
 		}
 	}
-	if others, err = s.vendor.assignSlots(s, known, others); err != nil {
+	// A YubiHSM does not encode slots in CKA_IDs, so its host keys are moved from others to known here.
+	others, err = s.vendor.assignSlots(s, known, others)
+	if err != nil {
 		return nil, err
 	}
 
 	if s.options.Initialised { // the other keys belong to the token's owner, and are only counted
-		s.hiddenKeys.Store(int64(len(slices.DeleteFunc(others, s.vendor.isOwn))))
-		others = nil
+		others = slices.DeleteFunc(others, s.vendor.isOwn)
+		s.hiddenKeys.Store(int64(len(others)))
 	} else {
-		more, err := s.listForeignObjects(paired)
+		more, err := s.listForeignObjects(keyIDs)
 		if err != nil {
 			return nil, err
 		}
 		others = slices.DeleteFunc(append(others, more...), s.vendor.isOwn)
+		assignForeignSlots(known, others)
 	}
+	return s.cacheListing(known, publics, changesBefore), nil
+}
+
+// describeAndInspectKey is like describeKey, but also records the flaws of a host key. trusted specifies whether
+// such a key should have CKA_WRAP_WITH_TRUSTED.
+func (s *session) describeAndInspectKey(class uint, handle pkcs11.ObjectHandle, publics map[string]publicObject,
+	trusted bool) (*key, error) {
+	k, err := s.describeKey(class, handle, publics)
+	if err != nil {
+		return nil, err
+	}
+	if k.isHostKey() {
+		err = s.inspectKey(keyHandle{k, handle}, publics[string(k.id)].handle, trusted)
+	}
+	return k, err
+}
+
+// assignForeignSlots adds each foreign object to known, in its preferred slot or the next free one.
+func assignForeignSlots(known map[hsm.Slot]*key, foreign []*key) {
 	// Sort, so that collisions between slots are resolved in the same way in each listing.
-	slices.SortStableFunc(others, func(a, b *key) int {
+	slices.SortStableFunc(foreign, func(a, b *key) int {
 		return cmp.Or(bytes.Compare(a.id, b.id), cmp.Compare(a.class, b.class),
 			cmp.Compare(a.object.Label, b.object.Label))
 	})
-	for _, k := range others {
+	for _, k := range foreign {
 		slot := k.foreignSlot()
 		for known[slot] != nil {
 			slot++
@@ -146,11 +171,16 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 		k.object.Slot, k.object.ID = slot, k.id
 		known[slot] = k
 	}
+}
 
+// cacheListing caches the listing known, unless token.changes no longer equals changesBefore. It also records
+// the driver's public keys whose private key is missing. It returns the listing in a map that the caller owns.
+func (s *session) cacheListing(known map[hsm.Slot]*key, publics map[string]publicObject,
+	changesBefore int) map[hsm.Slot]*key {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.changes != changesBefore { // a key was created or deleted meanwhile, so the list may be stale
-		return known, nil
+		return known
 	}
 	s.orphanPublics = map[hsm.Slot][]byte{}
 	for id := range publics {
@@ -165,7 +195,7 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 		}
 	}
 	s.known = known
-	return maps.Clone(known), nil
+	return maps.Clone(known)
 }
 
 // invalidateKeys discards the cached list of keys, so that the next lookup reads it from the token.
@@ -225,12 +255,15 @@ func (s *session) findObject(op string, slot hsm.Slot) (keyHandle, error) {
 
 // listObjects returns the token's objects in slot order.
 func (t *token) listObjects() (objects []hsm.Object, err error) {
-	err = t.withLoginOrBlank("list", false, func(s *session) error {
+	err = t.withLoginOrBlank("list", readOnly, func(s *session) error {
 		known, err := s.list()
+		if err != nil {
+			return err
+		}
 		for _, slot := range slices.Sorted(maps.Keys(known)) {
 			objects = append(objects, known[slot].object)
 		}
-		return err
+		return nil
 	})
 	return objects, err
 }
@@ -238,7 +271,7 @@ func (t *token) listObjects() (objects []hsm.Object, err error) {
 // remove deletes the object in a slot.
 func (t *token) remove(slot hsm.Slot) error {
 	const op = "delete"
-	return t.withLoginOrBlank(op, true, func(s *session) error {
+	return t.withLoginOrBlank(op, mayModify, func(s *session) error {
 		h, err := s.findObject(op, slot)
 		if err != nil {
 			return err
@@ -247,7 +280,7 @@ func (t *token) remove(slot hsm.Slot) error {
 			return s.vendor.remove(s, slot, h)
 		}
 		// Another program may have created several objects with this label and CKA_ID. Do not guess which is meant.
-		matches, err := s.find(0, h.key.searchTemplate()...)
+		matches, err := s.find(noLimit, h.key.searchTemplate()...)
 		if err != nil {
 			return err
 		}
@@ -298,8 +331,8 @@ func (s *session) destroyPublicKey(k *key) error {
 func (s *session) destroy(class uint, id []byte, filter ...*pkcs11.Attribute) error {
 	filter = append(filter,
 		attribute(pkcs11.CKA_CLASS, class), attribute(pkcs11.CKA_TOKEN, true), attribute(pkcs11.CKA_ID, id))
-	found, err := s.find(0, filter...)
-	for _, object := range found {
+	found, err := s.find(noLimit, filter...)
+	for _, object := range found { // find can return objects together with an error
 		if err := s.module.DestroyObject(s.handle, object); err != nil {
 			return err
 		}

@@ -4,11 +4,12 @@ package pkcs11
 
 import "time"
 
-// These are the driver's limits. Sizes are in bytes.
+// These are the driver's limits. Sizes are in bytes. The host is the program that uses the driver, and a slot is
+// the number by which it refers to an object. The helper is the child process that runs the vendor's module.
 const (
 	lastHostSlot      = MaxSlots        // the host's keys occupy slots 1 to lastHostSlot
 	firstForeignSlot  = 1 << 20         // the objects of other programs are numbered from here
-	maxSessions       = 64              // pooled sessions per helper, not counting token.anchor
+	maxSessions       = 64              // pooled sessions per helper, besides the one that maintains the login
 	helperProcs       = 16              // the helper's GOMAXPROCS, to allow concurrent calls into the module
 	maxSeal           = 256 << 10       // size of an AES-GCM plaintext, and of its additional data
 	maxCMAC           = 256 << 10       // size of a CMAC or HMAC message

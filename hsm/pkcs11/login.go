@@ -17,6 +17,10 @@ import (
 
 // This file is the parent process's side of logging in and changing PINs. A token blocks its PIN after a
 // few wrong tries, so the driver must not use them up by retrying automatically.
+//
+// The vendor's module runs in a helper process. If the connection to the token is lost, any request may reopen
+// the token, which ends the login and increments Device.generation. The driver then logs in again with the cached
+// PIN. A method whose name ends in Locked requires exclusive access, that is, all units of the semaphore Device.gate.
 
 // pinCache holds the PIN of the current login, so that the driver can log in again after a reconnect.
 // It also remembers the last PIN that was rejected during a login that the driver made on its own.
@@ -82,9 +86,8 @@ func (d *Device) reloginLocked(op string) error {
 		return nil
 	}
 	d.pins.user = nil
-	keep := false
 	defer func() {
-		if !keep {
+		if d.pins.user == nil { // the login was not restored
 			pin.Wipe()
 		}
 	}()
@@ -104,7 +107,7 @@ func (d *Device) reloginLocked(op string) error {
 	var pinErr *hsm.PINError
 	switch {
 	case err == nil:
-		d.pins.user, keep = pin, true
+		d.pins.user = pin
 		return nil
 	case errors.As(err, &pinErr):
 		d.pins.rejected = d.pins.hash(pin)
@@ -125,9 +128,10 @@ func (d *Device) reloginIfReopenedLocked(op string, generation uint64) {
 // triesLocked is like [Device.Tries], for a caller that has exclusive access.
 func (d *Device) triesLocked(op string) (tries hsm.PINTries, err error) {
 	parts, err := d.callOrReopenLocked(op, request{kind: reqPINTries})
-	if err == nil {
-		err = decodeJSON(parts, &tries)
+	if err != nil {
+		return tries, err
 	}
+	err = decodeJSON(parts, &tries)
 	return tries, err
 }
 
@@ -136,7 +140,7 @@ func (d *Device) checkNotRejectedLocked(op string, pin *secret.Bytes) error {
 	if d.pins.rejected == [32]byte{} || d.pins.rejected != d.pins.hash(pin) {
 		return nil
 	}
-	return d.fail(op, &hsm.PINError{Left: -1},
+	return d.fail(op, &hsm.PINError{Left: triesUnknown},
 		"the token rejected this PIN when it was logged in again, so it was not sent again")
 }
 
@@ -175,23 +179,28 @@ func wipeAll(secrets []*secret.Bytes) {
 func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 	const op = "login"
 	return d.exclusivelyWith(ctx, op, []*secret.Bytes{pin}, func(copies []*secret.Bytes) error {
-		if formatErr := d.about.PINs.check(copies[0]); formatErr != nil {
-			defer d.reloginIfReopenedLocked(op, d.generation.Load())
+		pin := copies[0]
+		if formatErr := d.about.PINs.check(pin); formatErr != nil {
+			defer d.reloginIfReopenedLocked(op, d.generation.Load()) // infoLocked may reopen the token
+			info, err := d.infoLocked(op)
+			if err != nil {
+				return err
+			}
 			// An uninitialised token has no PIN, so report that instead of the PIN's length.
-			if info, err := d.infoLocked(op); err != nil || info.State == hsm.Blank {
-				return firstErr(err, d.fail(op, hsm.ErrNotInitialised, ""))
+			if info.State == hsm.Blank {
+				return d.fail(op, hsm.ErrNotInitialised, "")
 			}
 			return d.fail(op, formatErr, "")
 		}
 
-		if err := d.checkNotRejectedLocked(op, copies[0]); err != nil {
+		if err := d.checkNotRejectedLocked(op, pin); err != nil {
 			return err
 		}
 		d.pins.wipeUser() // the request ends the current login, whatever its result
-		if err := d.sendSecretsLocked(op, reqLogin, copies[0]); err != nil {
+		if err := d.sendSecretsLocked(op, reqLogin, pin); err != nil {
 			return err
 		}
-		d.pins.user = copies[0].Clone()
+		d.pins.user = pin.Clone()
 		return nil
 	})
 }
@@ -199,9 +208,10 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 // infoLocked is like [Device.Info], for a caller that has exclusive access.
 func (d *Device) infoLocked(op string) (info hsm.Info, err error) {
 	parts, err := d.callOrReopenLocked(op, request{kind: reqInfo})
-	if err == nil {
-		err = decodeJSON(parts, &info)
+	if err != nil {
+		return info, err
 	}
+	err = decodeJSON(parts, &info)
 	return info, err
 }
 
@@ -209,9 +219,10 @@ func (d *Device) infoLocked(op string) (info hsm.Info, err error) {
 // 0 (blocked), 1 (last try) or -1 (unknown).
 func (d *Device) Tries(ctx context.Context) (tries hsm.PINTries, err error) {
 	parts, err := d.call(ctx, "tries", request{kind: reqPINTries})
-	if err == nil {
-		err = decodeJSON(parts, &tries)
+	if err != nil {
+		return tries, err
 	}
+	err = decodeJSON(parts, &tries)
 	return tries, err
 }
 
@@ -219,17 +230,18 @@ func (d *Device) Tries(ctx context.Context) (tries hsm.PINTries, err error) {
 func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change PIN"
 	return d.exclusivelyWith(ctx, op, []*secret.Bytes{old, new}, func(copies []*secret.Bytes) error {
+		oldPIN, newPIN := copies[0], copies[1]
 		if err := d.about.PINs.check(copies...); err != nil {
 			return d.fail(op, err, "")
 		}
-		if err := d.checkNotRejectedLocked(op, copies[0]); err != nil {
+		if err := d.checkNotRejectedLocked(op, oldPIN); err != nil {
 			return err
 		}
 
 		defer d.reloginIfReopenedLocked(op, d.generation.Load())
 		err := d.sendSecretsLocked(op, reqChangePIN, copies...)
 		var hsmErr *hsm.Error
-		if errors.As(err, &hsmErr) { // the PIN was not changed, so the cached one remains valid
+		if errors.As(err, &hsmErr) { // an *hsm.Error means that nothing changed, so the cached PIN remains valid
 			return err
 		}
 		wasLoggedIn := d.pins.user != nil
@@ -237,9 +249,9 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 		if err != nil {
 			return err
 		}
-		d.pins.clearRejection(copies[1])
+		d.pins.clearRejection(newPIN)
 		if wasLoggedIn {
-			d.pins.user = copies[1].Clone()
+			d.pins.user = newPIN.Clone()
 		}
 		return nil
 	})
@@ -256,7 +268,8 @@ func (d *Device) UnblockPIN(ctx context.Context, so, new *hsm.Secret) error {
 		if err := d.sendSecretsLocked(op, reqUnblockPIN, copies...); err != nil {
 			return err
 		}
-		d.pins.clearRejection(copies[1])
+		newPIN := copies[1]
+		d.pins.clearRejection(newPIN)
 		return nil
 	})
 }

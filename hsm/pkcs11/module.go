@@ -84,6 +84,7 @@ func findToken(module *pkcs11.Ctx, o Options) (slot uint, err error) {
 		}
 	}
 
+	// SoftHSM2 finds its tokens through a configuration file, so report which file it read, and why.
 	goneErr, configNote := hsm.ErrGone, ""
 	if IsSoftHSM(o.Module) {
 		path, why := SoftHSMConfiguration(os.Getenv,
@@ -117,12 +118,15 @@ func (o Options) matches(id uint, info pkcs11.TokenInfo) bool {
 	if serial == "" && o.SlotID == nil { // skip the placeholder slot in which SoftHSM creates its next token
 		return false
 	}
-	same := func(want, got string) bool { return want == "" || want == trimPadding(got) }
-	return same(o.Serial, serial) && same(o.Token, info.Label) && same(o.Manufacturer, info.ManufacturerID) &&
-		same(o.Model, info.Model) && (o.SlotID == nil || *o.SlotID == id)
+	if o.SlotID != nil && *o.SlotID != id {
+		return false
+	}
+	selects := func(want, got string) bool { return want == "" || want == trimPadding(got) }
+	return selects(o.Serial, serial) && selects(o.Token, info.Label) &&
+		selects(o.Manufacturer, info.ManufacturerID) && selects(o.Model, info.Model)
 }
 
-// slots returns the effective value of o.Slots.
+// slots returns the effective value of o.Slots, the limit on stored keys. It is unrelated to PKCS#11 slots.
 func (o Options) slots() int {
 	if o.Slots < 1 || o.Slots > lastHostSlot {
 		return lastHostSlot

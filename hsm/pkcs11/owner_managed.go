@@ -10,7 +10,8 @@ import (
 
 // This file supports owner-managed tokens (Options.Initialised). Their owner has initialised them with the
 // vendor's tool and may store other keys in them, so the driver must not wipe them. The record is the
-// object in which the driver stores its metadata on a token (see record.go).
+// object in which the driver stores its metadata on a token (see record.go). The host is the program that uses
+// the driver.
 
 // ownerHint is added to the error for a token that the driver cannot initialise.
 const ownerHint = "its owner initialises it with the vendor's tool, and adds initialised=yes to its URI: then its PIN and its other keys stay"
@@ -21,10 +22,11 @@ func (t *token) allowsPublicData() (allows bool) {
 	if t.implementation == implNSS { // NSS accepts data objects in a session, but does not persist them
 		return false
 	}
-	_ = t.withSession("open", false, func(s *session) error {
+	_ = t.withSession("open", readOnly, func(s *session) error {
 		object, err := s.module.CreateObject(s.handle,
 			append(sessionTemplate(recordTemplate()), attribute(pkcs11.CKA_PRIVATE, false)))
-		if allows = err == nil; allows {
+		allows = err == nil
+		if allows {
 			_ = s.module.DestroyObject(s.handle, object) // if this fails, the object is deleted with the session
 		}
 		return nil
@@ -37,11 +39,11 @@ func (t *token) allowsPublicData() (allows bool) {
 // which prompts the host to log in and learn the real one.
 func (s *session) ownedState(r record) (state hsm.State, hidden bool, err error) {
 	switch {
-	case r.shares > 0:
+	case r.shares > 0: // a record was found
 		return r.state(), false, nil
-	case !s.loggedIn && s.recordsArePublic:
+	case !s.loggedIn && s.recordsArePublic: // a record would be visible, so there is none
 		return hsm.Blank, false, nil
-	case !s.loggedIn:
+	case !s.loggedIn: // a record may exist, but be hidden
 		return hsm.Ready, true, nil
 	}
 	known, err := s.list()
@@ -62,29 +64,36 @@ func (t *token) reset(label string, shares int) error {
 		return t.fail(op, hsm.ErrNotLoggedIn, "")
 	}
 
-	err := t.withSession(op, false, func(s *session) error { return s.trialForInit(op) })
-	if err == nil {
-		err = t.withSession(op, true, func(s *session) error {
-			if err := s.vendor.clear(s); err != nil {
-				return partialError{err}
-			}
-			if err := s.writeRecord(record{shares: shares, label: label}); err != nil {
-				return partialError{err}
-			}
-			return nil
-		})
-	}
+	replaceErr := t.replaceContents(op, record{shares: shares, label: label})
 	t.invalidateKeys()
-	return firstErr(err, t.logOut(op))
+	logoutErr := t.logOut(op)
+	return firstErr(replaceErr, logoutErr)
+}
+
+// replaceContents deletes the driver's keys and writes r, provided that a trial with temporary keys succeeds.
+// An error after the deletion has begun is marked with partialError, because the token may have changed.
+func (t *token) replaceContents(op string, r record) error {
+	if err := t.withSession(op, readOnly, func(s *session) error { return s.trialForInit(op) }); err != nil {
+		return err
+	}
+	return t.withSession(op, mayModify, func(s *session) error {
+		if err := s.vendor.clear(s); err != nil {
+			return partialError{err}
+		}
+		if err := s.writeRecord(r); err != nil {
+			return partialError{err}
+		}
+		return nil
+	})
 }
 
 // clear deletes the wrapping key and then the host's keys. It leaves the record and foreign objects alone.
 func (standardToken) clear(s *session) error {
-	if err := s.destroy(pkcs11.CKO_SECRET_KEY, objectID(0, nil)); err != nil {
+	if err := s.destroy(pkcs11.CKO_SECRET_KEY, objectID(wrappingKeySlot, nil)); err != nil {
 		return err
 	}
 	for _, class := range []uint{pkcs11.CKO_PRIVATE_KEY, pkcs11.CKO_SECRET_KEY, pkcs11.CKO_PUBLIC_KEY} {
-		found, err := s.find(0, attribute(pkcs11.CKA_CLASS, class), attribute(pkcs11.CKA_TOKEN, true))
+		found, err := s.find(noLimit, attribute(pkcs11.CKA_CLASS, class), attribute(pkcs11.CKA_TOKEN, true))
 		if err != nil {
 			return err
 		}
@@ -93,7 +102,7 @@ func (standardToken) clear(s *session) error {
 			if err != nil {
 				return err
 			}
-			if slot, _, ours := parseObjectID(values[0]); !ours || slot == 0 {
+			if slot, _, ours := parseObjectID(values[0]); !ours || slot == wrappingKeySlot {
 				continue
 			}
 			if err := s.module.DestroyObject(s.handle, object); err != nil {

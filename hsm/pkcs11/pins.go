@@ -10,8 +10,20 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// This file is the helper's side of logging in and changing PINs. A token has two roles, each with its own
-// PIN: the user, who works with keys, and the security officer (SO), who can reset the user's PIN.
+// This file logs in and changes PINs, in the helper process that runs the vendor's module. A token has two roles,
+// each with its own PIN: the user, who works with keys, and the security officer (SO), who can reset the user's PIN.
+//
+// The calls use token.anchor, the session that stays open to maintain the login. If the connection is broken
+// (token.lost), they return errClosed, which causes the parent process to reopen the token.
+
+// These are the values for the isSO parameter of classifyPINError.
+const (
+	forUserPIN = false
+	forSOPIN   = true
+)
+
+// triesUnknown replaces a number of PIN tries that the token does not report.
+const triesUnknown = -1
 
 // pinString returns a string that shares pin's memory, because a copy in a string could not be wiped.
 // The binding still copies the PIN for C, and frees that copy without wiping it.
@@ -42,23 +54,23 @@ func (t *token) logOut(op string) error {
 	if isCode(err, pkcs11.CKR_USER_NOT_LOGGED_IN) {
 		return nil
 	}
-	return t.classifyError(op, false, err)
+	return t.classifyError(op, readOnly, err)
 }
 
-// classifyPINError is like classifyError, for a call that was passed a PIN. so specifies whether that was
-// the SO-PIN.
-func (t *token) classifyPINError(op string, so bool, err error) error {
+// classifyPINError converts the module's error from a call that was passed a PIN to an error of package hsm.
+// isSO specifies whether that PIN was the SO-PIN.
+func (t *token) classifyPINError(op string, isSO bool, err error) error {
 	switch {
 	case isCode(err, pkcs11.CKR_PIN_INCORRECT):
-		left := -1 // unknown
+		left := triesUnknown
 		if tries, err := t.tries(); err == nil {
 			left = tries.User
-			if so {
+			if isSO {
 				left = tries.SO
 			}
 		}
-		return t.fail(op, &hsm.PINError{SO: so, Left: left}, "")
-	case isCode(err, pkcs11.CKR_PIN_LOCKED) && so:
+		return t.fail(op, &hsm.PINError{SO: isSO, Left: left}, "")
+	case isCode(err, pkcs11.CKR_PIN_LOCKED) && isSO:
 		return t.fail(op, hsm.ErrSOPINBlocked, "")
 	case isCode(err, pkcs11.CKR_PIN_LOCKED):
 		return t.fail(op, hsm.ErrPINBlocked, "")
@@ -67,11 +79,11 @@ func (t *token) classifyPINError(op string, so bool, err error) error {
 	case isCode(err, pkcs11.CKR_PIN_INVALID, pkcs11.CKR_PIN_LEN_RANGE):
 		return t.fail(op, hsm.ErrBadPINFormat, "the token does not accept a PIN of this form: "+err.Error())
 	}
-	return t.classifyError(op, true, err)
+	return t.classifyError(op, mayModify, err)
 }
 
 // tries derives the remaining tries for each PIN from the token's flags: 0 (blocked), 1 (last try) or
-// -1 (unknown).
+// triesUnknown.
 func (t *token) tries() (hsm.PINTries, error) {
 	info, err := t.tokenInfo()
 	if err != nil {
@@ -84,14 +96,16 @@ func (t *token) tries() (hsm.PINTries, error) {
 		case info.Flags&final != 0:
 			return 1
 		}
-		return -1
+		return triesUnknown
 	}
+	// These flags show that a wrong PIN has been entered since the last correct one.
+	const userFailed = pkcs11.CKF_USER_PIN_COUNT_LOW | pkcs11.CKF_USER_PIN_FINAL_TRY | pkcs11.CKF_USER_PIN_LOCKED
+	const soFailed = pkcs11.CKF_SO_PIN_COUNT_LOW | pkcs11.CKF_SO_PIN_FINAL_TRY | pkcs11.CKF_SO_PIN_LOCKED
 	return hsm.PINTries{
-		User: count(pkcs11.CKF_USER_PIN_LOCKED, pkcs11.CKF_USER_PIN_FINAL_TRY), UserMax: -1,
-		SO: count(pkcs11.CKF_SO_PIN_LOCKED, pkcs11.CKF_SO_PIN_FINAL_TRY), SOMax: -1,
-		UserRight: info.Flags&
-			(pkcs11.CKF_USER_PIN_COUNT_LOW|pkcs11.CKF_USER_PIN_FINAL_TRY|pkcs11.CKF_USER_PIN_LOCKED) == 0,
-		SORight: info.Flags&(pkcs11.CKF_SO_PIN_COUNT_LOW|pkcs11.CKF_SO_PIN_FINAL_TRY|pkcs11.CKF_SO_PIN_LOCKED) == 0,
+		User: count(pkcs11.CKF_USER_PIN_LOCKED, pkcs11.CKF_USER_PIN_FINAL_TRY), UserMax: triesUnknown,
+		SO: count(pkcs11.CKF_SO_PIN_LOCKED, pkcs11.CKF_SO_PIN_FINAL_TRY), SOMax: triesUnknown,
+		UserRight: info.Flags&userFailed == 0,
+		SORight:   info.Flags&soFailed == 0,
 	}, nil
 }
 
@@ -103,6 +117,7 @@ func (t *token) login(pin []byte) error {
 	case err != nil:
 		return err
 	case info.State == hsm.Blank && !t.options.Initialised:
+		// A blank token has no PIN, unless its owner has initialised it with the vendor's tool.
 		return t.fail(op, hsm.ErrNotInitialised, "")
 	}
 	if err := t.loginAs(op, pkcs11.CKU_USER, pin); err != nil {
@@ -119,27 +134,29 @@ func (t *token) changePIN(old, new []byte) error {
 		return errClosed
 	}
 	if err := t.module.SetPIN(t.anchor, pinString(old), pinString(new)); err != nil {
-		return t.classifyPINError(op, false, err)
+		return t.classifyPINError(op, forUserPIN, err)
 	}
 	return nil
 }
 
-// asSO logs in with the SO-PIN so, calls do, and logs out. An error from do takes precedence over one
+// asSO logs in as the SO, calls do, and logs out. An error from do takes precedence over one
 // from the logout.
-func (t *token) asSO(op string, so []byte, do func(pkcs11.SessionHandle) error) error {
-	if err := t.loginAs(op, pkcs11.CKU_SO, so); err != nil {
+func (t *token) asSO(op string, soPIN []byte, do func(pkcs11.SessionHandle) error) error {
+	if err := t.loginAs(op, pkcs11.CKU_SO, soPIN); err != nil {
 		return err
 	}
 	err := do(t.anchor)
-	if logoutErr := t.logOut(op); err == nil {
-		return logoutErr
+	logoutErr := t.logOut(op)
+	if err != nil {
+		return t.classifyPINError(op, forUserPIN, err)
 	}
-	return t.classifyPINError(op, false, err)
+	return logoutErr
 }
 
 // unblockPIN logs in as the SO and sets a new user PIN.
-func (t *token) unblockPIN(so, new []byte) error {
-	return t.asSO("unblock PIN", so, func(s pkcs11.SessionHandle) error { return t.module.InitPIN(s, pinString(new)) })
+func (t *token) unblockPIN(soPIN, new []byte) error {
+	return t.asSO("unblock PIN", soPIN,
+		func(s pkcs11.SessionHandle) error { return t.module.InitPIN(s, pinString(new)) })
 }
 
 // changeSOPIN replaces the SO-PIN.

@@ -16,6 +16,12 @@ import (
 
 // This file verifies that a token really protects its keys. A token may accept a template (the attributes
 // requested for a new object) and silently ignore part of it, so the driver reads the attributes back.
+//
+// The wrapping key is the key under which all others are exported. It is trusted if the security officer has set
+// CKA_TRUSTED on it. An error is wrapped in partialError if a new key may have been left in the token.
+
+// noPublicKey is the handle that is passed for a key without a public key object.
+const noPublicKey pkcs11.ObjectHandle = 0
 
 // protections maps the security-relevant attributes, which are read back, to their names.
 var protections = map[uint]string{
@@ -75,8 +81,9 @@ func protectionsIn(template []*pkcs11.Attribute) map[uint]bool {
 	want := map[uint]bool{}
 	for _, a := range template {
 		set := isSet(a.Value)
-		permits := (set && isUsage(a.Type)) || (!set && (a.Type == pkcs11.CKA_PRIVATE || a.Type == pkcs11.CKA_TOKEN))
-		if protections[a.Type] != "" && !permits {
+		enablesUsage := set && isUsage(a.Type)
+		publicOrTemporary := !set && (a.Type == pkcs11.CKA_PRIVATE || a.Type == pkcs11.CKA_TOKEN)
+		if protections[a.Type] != "" && !enablesUsage && !publicOrTemporary {
 			want[a.Type] = set
 		}
 	}
@@ -131,21 +138,26 @@ func (s *session) readBack(key pkcs11.ObjectHandle, want map[uint]bool, secretPa
 	if f.readable() { // the flaw is already known, and the test would only copy the secret into this process
 		return f, nil
 	}
-	if values, err = s.getAvailable(key, secretPart); err == nil && isSet(values[0]) {
+	values, err = s.getAvailable(key, secretPart)
+	if err != nil {
+		return f, err
+	}
+	if isSet(values[0]) {
 		secret.Wipe(values[0])
 		f.ignored = append(f.ignored, pkcs11.CKA_SENSITIVE)
 	}
-	return f, err
+	return f, nil
 }
 
-// inspectKey sets h.key.flaws. It does not lock token.mu, so the key must not be in token.known yet. public
-// is the handle of the public key, or 0. trusted specifies whether CKA_WRAP_WITH_TRUSTED is expected.
+// inspectKey reads back a key's attributes and sets h.key.flaws. It does not lock token.mu, so the key must not be
+// in the shared cache yet. public may be noPublicKey. trusted specifies whether CKA_WRAP_WITH_TRUSTED is expected.
 func (s *session) inspectKey(h keyHandle, public pkcs11.ObjectHandle, trusted bool) (err error) {
 	k, family := h.key, h.key.object.Type.Family()
 	want := protectionsIn(s.secretTemplate(k.class, family, k.id, k.name, trusted))
-	for _, use := range usagesByClass[k.class] { // also check the forbidden usages that a short template omits
-		if !slices.Contains(allowedUsages[family], use) {
-			want[use] = false
+	// For some tokens, the template omits the forbidden usages. They must be disabled nevertheless.
+	for _, usage := range usagesByClass[k.class] {
+		if !slices.Contains(allowedUsages[family], usage) {
+			want[usage] = false
 		}
 	}
 
@@ -153,12 +165,20 @@ func (s *session) inspectKey(h keyHandle, public pkcs11.ObjectHandle, trusted bo
 	if family == hsm.FamilyRSA {
 		secretPart = pkcs11.CKA_PRIVATE_EXPONENT
 	}
-	if k.flaws, err = s.readBack(h.handle, want, secretPart); err != nil || public == 0 || !s.traits.publicKeyObjects {
+	k.flaws, err = s.readBack(h.handle, want, secretPart)
+	if err != nil {
 		return err
 	}
-	private, err := s.getAvailable(public, pkcs11.CKA_PRIVATE)
-	k.flaws.publicReplaceable = err == nil && !isSet(private[0])
-	return err
+
+	if public == noPublicKey || !s.traits.publicKeyObjects {
+		return nil
+	}
+	values, err := s.getAvailable(public, pkcs11.CKA_PRIVATE)
+	if err != nil {
+		return err
+	}
+	k.flaws.publicReplaceable = !isSet(values[0])
+	return nil
 }
 
 // acceptGenerated inspects a newly generated key. If the key has a serious flaw, acceptGenerated deletes
@@ -170,12 +190,13 @@ func (s *session) acceptGenerated(h keyHandle, public pkcs11.ObjectHandle, trust
 	if !h.key.flaws.serious() {
 		return nil
 	}
-	err := s.module.DestroyObject(s.handle, h.handle)
-	if err == nil && public != 0 && s.traits.publicKeyObjects {
-		err = s.module.DestroyObject(s.handle, public)
-	}
-	if err != nil {
+	if err := s.module.DestroyObject(s.handle, h.handle); err != nil {
 		return partialError{err}
+	}
+	if public != noPublicKey && s.traits.publicKeyObjects {
+		if err := s.module.DestroyObject(s.handle, public); err != nil {
+			return partialError{err}
+		}
 	}
 	return s.fail("generate", hsm.ErrUnsupported, h.key.flaws.describeIgnored("a new key")+", so the key was deleted")
 }
@@ -189,8 +210,11 @@ func (s *session) createWrappingKey(op string, template []*pkcs11.Attribute) (pk
 	}
 	want := protectionsIn(template)
 	f, err := s.readBack(key, want, pkcs11.CKA_VALUE)
-	// A trusted key can be used without the PIN, so it needs every protection.
-	if err == nil && !f.serious() && (!want[pkcs11.CKA_TRUSTED] || len(f.ignored) == 0) {
+	protected := !f.serious()
+	if want[pkcs11.CKA_TRUSTED] { // a trusted key can be used without the PIN, so it needs every protection
+		protected = len(f.ignored) == 0
+	}
+	if err == nil && protected {
 		return key, nil
 	}
 	if destroyErr := s.module.DestroyObject(s.handle, key); destroyErr != nil {

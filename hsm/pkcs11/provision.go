@@ -21,15 +21,17 @@ import (
 //     key. The SO has no access to private objects, so this wrapping key is usable without the PIN.
 //   - A private wrapping key is the fallback. It requires the PIN, but the PIN is then enough to export keys.
 //
-// In this file, value is the wrapping key's secret, and check is the fixed checkKey wrapped under it.
+// In this file, value is the wrapping key's secret, and check is checkKey, a fixed key that is not secret, wrapped
+// under it in software. A token that reproduces check has the right wrapping key and implements RFC 5649.
+// The record is the object in which the driver stores its metadata on the token.
 
 // ckTrue is CK_TRUE, at a fixed address that attributes can point to.
 var ckTrue = [1]byte{1}
 
 // unwrapTemplate returns a CKA_UNWRAP_TEMPLATE attribute for a wrapping key. It forces the given attributes
-// to true on each key that is unwrapped. Its value is a C array of CK_ATTRIBUTE, whose layout entry mirrors.
+// to true on each key that is unwrapped. Its value is a C array of CK_ATTRIBUTE.
 func unwrapTemplate(kinds ...uint) *pkcs11.Attribute {
-	type entry struct {
+	type entry struct { // has the memory layout of CK_ATTRIBUTE
 		kind  uint
 		value unsafe.Pointer
 		size  uint
@@ -38,15 +40,17 @@ func unwrapTemplate(kinds ...uint) *pkcs11.Attribute {
 	for i, kind := range kinds {
 		list[i] = entry{kind, unsafe.Pointer(&ckTrue[0]), 1}
 	}
-	return attribute(pkcs11.CKA_UNWRAP_TEMPLATE,
-		bytes.Clone(unsafe.Slice((*byte)(unsafe.Pointer(&list[0])), len(list)*int(unsafe.Sizeof(list[0])))))
+	size := len(list) * int(unsafe.Sizeof(list[0]))
+	raw := unsafe.Slice((*byte)(unsafe.Pointer(&list[0])), size)
+	return attribute(pkcs11.CKA_UNWRAP_TEMPLATE, bytes.Clone(raw))
 }
 
 // wrappingTemplate returns the template for an AES key that can only wrap and unwrap, followed by more.
 func wrappingTemplate(value []byte, more ...*pkcs11.Attribute) []*pkcs11.Attribute {
 	out := []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES),
-		attribute(pkcs11.CKA_ID, objectID(0, nil)), attribute(pkcs11.CKA_LABEL, "keycustodian wrapping key"),
+		attribute(pkcs11.CKA_ID, objectID(wrappingKeySlot, nil)),
+		attribute(pkcs11.CKA_LABEL, "keycustodian wrapping key"),
 		attribute(pkcs11.CKA_SENSITIVE, true), attribute(pkcs11.CKA_EXTRACTABLE, false),
 		attribute(pkcs11.CKA_WRAP, true), attribute(pkcs11.CKA_UNWRAP, true),
 		attribute(pkcs11.CKA_VALUE, value),
@@ -59,6 +63,7 @@ func wrappingTemplate(value []byte, more ...*pkcs11.Attribute) []*pkcs11.Attribu
 	return append(out, more...)
 }
 
+// wrappingProtections returns the attribute values that the wrapping key of a token with record r must have.
 func (standardToken) wrappingProtections(r record) map[uint]bool {
 	want := protectionsIn(wrappingTemplate(nil, attribute(pkcs11.CKA_PRIVATE, !r.trusted)))
 	if r.trusted {
@@ -68,7 +73,7 @@ func (standardToken) wrappingProtections(r record) map[uint]bool {
 }
 
 // provision stores the wrapping key in the token, and records that the DKEK with check value kcv is complete.
-func (t *token) provision(so, pin, value []byte, kcv hsm.KCV, shares int) error {
+func (t *token) provision(soPIN, pin, value []byte, kcv hsm.KCV, shares int) error {
 	const op = "import share"
 	if !t.loggedIn {
 		return t.fail(op, hsm.ErrNotLoggedIn, "")
@@ -76,13 +81,13 @@ func (t *token) provision(so, pin, value []byte, kcv hsm.KCV, shares int) error 
 	if !slices.Contains([]int{16, 24, 32}, len(value)) { // the sizes of AES keys
 		return t.fail(op, hsm.ErrBadInput, "")
 	}
-	return t.vendor.provision(t, op, so, pin, value, record{shares: shares, complete: true, kcv: kcv})
+	return t.vendor.provision(t, op, soPIN, pin, value, record{shares: shares, complete: true, kcv: kcv})
 }
 
 // provision creates a trusted wrapping key if the token enforces the restrictions that this requires, and
-// a private one otherwise. It then writes the record. Software tokens and owner-managed tokens always get
-// a private wrapping key, without a login as the SO.
-func (v standardToken) provision(t *token, op string, so, pin, value []byte, r record) error {
+// a private one otherwise. It then writes the record. Software tokens, and tokens that are managed by their
+// owner (Options.Initialised), always get a private wrapping key, without a login as the SO.
+func (v standardToken) provision(t *token, op string, soPIN, pin, value []byte, r record) error {
 	block, err := aes.NewCipher(value)
 	if err != nil {
 		return err
@@ -94,12 +99,12 @@ func (v standardToken) provision(t *token, op string, so, pin, value []byte, r r
 	// A software token would store a trusted key, which is a public object, unencrypted in its files. Such a
 	// key would also gain nothing, because an attacker with the files and the PIN has all the keys anyway.
 	if !t.software && !t.options.Initialised {
-		if r.trusted, err = t.provisionTrusted(op, so, pin, value, r.check); err != nil {
+		if r.trusted, err = t.provisionTrusted(op, soPIN, pin, value, r.check); err != nil {
 			return err
 		}
 	}
 
-	return t.withSession(op, true, func(s *session) error {
+	return t.withSession(op, mayModify, func(s *session) error {
 		before, err := s.record()
 		if err != nil {
 			return err
@@ -109,26 +114,28 @@ func (v standardToken) provision(t *token, op string, so, pin, value []byte, r r
 			if err := s.provisionPrivate(op, value, r.check); err != nil {
 				return err
 			}
+			return s.writeRecord(r)
 		}
-		if r.trusted {
-			under, err := v.wrappingKey(s, r)
-			if err != nil {
-				return err
-			}
-			r.confined = !s.unwrapsUnrestricted(under, r.check)
+
+		// Record whether the trusted key really prevents exports under other keys.
+		wrapper, err := v.wrappingKey(s, r)
+		if err != nil {
+			return err
 		}
+		r.confined = !s.unwrapsUnrestricted(wrapper, r.check)
 		return s.writeRecord(r)
 	})
 }
 
 // unwrapsUnrestricted reports whether the token agrees to unwrap a key without CKA_WRAP_WITH_TRUSTED. An
 // attacker with the PIN could then unwrap a copy of a key, and export the copy under a key of their own.
-func (s *session) unwrapsUnrestricted(under wrapping, wrapped []byte) bool {
-	key, err := s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, wrapped, []*pkcs11.Attribute{
+func (s *session) unwrapsUnrestricted(wrapper wrapping, wrapped []byte) bool {
+	unrestricted := []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES),
 		attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, true), attribute(pkcs11.CKA_SENSITIVE, true),
 		attribute(pkcs11.CKA_EXTRACTABLE, true), attribute(pkcs11.CKA_WRAP_WITH_TRUSTED, false),
-	})
+	}
+	key, err := s.module.UnwrapKey(s.handle, mechanism(wrapper.mechanism, nil), wrapper.key, wrapped, unrestricted)
 	if err == nil {
 		_ = s.module.DestroyObject(s.handle, key)
 	}
@@ -137,18 +144,19 @@ func (s *session) unwrapsUnrestricted(under wrapping, wrapped []byte) bool {
 
 // provisionTrusted logs in as the SO, creates a trusted wrapping key, and logs the user in again. If the
 // token fails the test in enforcesTrustedWrap, no key is stored, and the result is false without an error.
-func (t *token) provisionTrusted(op string, so, pin, value, check []byte) (trusted bool, err error) {
-	if err := t.loginAs(op, pkcs11.CKU_SO, so); err != nil {
+func (t *token) provisionTrusted(op string, soPIN, pin, value, check []byte) (trusted bool, err error) {
+	if err := t.loginAs(op, pkcs11.CKU_SO, soPIN); err != nil {
 		return false, err
 	}
-	err = t.withSession(op, true, func(s *session) error {
-		public := []*pkcs11.Attribute{attribute(pkcs11.CKA_PRIVATE, false), attribute(pkcs11.CKA_TRUSTED, true),
+	err = t.withSession(op, mayModify, func(s *session) error {
+		trustedAttrs := []*pkcs11.Attribute{attribute(pkcs11.CKA_PRIVATE, false), attribute(pkcs11.CKA_TRUSTED, true),
 			attribute(pkcs11.CKA_MODIFIABLE, false),
 			unwrapTemplate(pkcs11.CKA_PRIVATE, pkcs11.CKA_SENSITIVE, pkcs11.CKA_WRAP_WITH_TRUSTED)}
-		if !s.enforcesTrustedWrap(op, value, check, public) {
+		if !s.enforcesTrustedWrap(op, value, check, trustedAttrs) {
 			return nil
 		}
-		_, err := s.createWrappingKey(op, wrappingTemplate(value, append(public, attribute(pkcs11.CKA_TOKEN, true))...))
+		template := wrappingTemplate(value, append(trustedAttrs, attribute(pkcs11.CKA_TOKEN, true))...)
+		_, err := s.createWrappingKey(op, template)
 		trusted = err == nil
 		return err
 	})
@@ -159,26 +167,26 @@ func (t *token) provisionTrusted(op string, so, pin, value, check []byte) (trust
 }
 
 // enforcesTrustedWrap reports whether the token enforces the restrictions that make it safe to have a
-// wrapping key that is usable without the PIN. It tests a temporary wrapping key with the attributes in public.
-func (s *session) enforcesTrustedWrap(op string, value, check []byte, public []*pkcs11.Attribute) bool {
-	session := attribute(pkcs11.CKA_TOKEN, false)
-	key, err := s.createWrappingKey(op, wrappingTemplate(value, append(public, session)...))
+// wrapping key that is usable without the PIN. It tests a temporary wrapping key that has trustedAttrs.
+func (s *session) enforcesTrustedWrap(op string, value, check []byte, trustedAttrs []*pkcs11.Attribute) bool {
+	temporary := attribute(pkcs11.CKA_TOKEN, false)
+	key, err := s.createWrappingKey(op, wrappingTemplate(value, append(trustedAttrs, temporary)...))
 	if err != nil {
 		return false
 	}
 	defer s.module.DestroyObject(s.handle, key)
-	m, err := s.findWrapMechanism(key, check)
-	if err != nil || m == 0 {
+	wrapMechanism, err := s.findWrapMechanism(key, check)
+	if err != nil || wrapMechanism == 0 { // 0 means that no mechanism reproduces check
 		return false
 	}
 
 	// The token must refuse to unwrap a key as a readable object.
 	readable := []*pkcs11.Attribute{
-		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES), session,
+		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES), temporary,
 		attribute(pkcs11.CKA_PRIVATE, false), attribute(pkcs11.CKA_SENSITIVE, false),
 		attribute(pkcs11.CKA_EXTRACTABLE, true),
 	}
-	if out, err := s.module.UnwrapKey(s.handle, mechanism(m, nil), key, check, readable); err == nil {
+	if out, err := s.module.UnwrapKey(s.handle, mechanism(wrapMechanism, nil), key, check, readable); err == nil {
 		s.module.DestroyObject(s.handle, out)
 		return false
 	}
@@ -194,8 +202,8 @@ func (s *session) enforcesTrustedWrap(op string, value, check []byte, public []*
 		return false
 	}
 	defer s.module.DestroyObject(s.handle, untrusted)
-	_, trustedErr := s.module.WrapKey(s.handle, mechanism(m, nil), key, restricted)
-	_, untrustedErr := s.module.WrapKey(s.handle, mechanism(m, nil), untrusted, restricted)
+	_, trustedErr := s.module.WrapKey(s.handle, mechanism(wrapMechanism, nil), key, restricted)
+	_, untrustedErr := s.module.WrapKey(s.handle, mechanism(wrapMechanism, nil), untrusted, restricted)
 	return trustedErr == nil && untrustedErr != nil
 }
 
@@ -203,13 +211,14 @@ func (s *session) enforcesTrustedWrap(op string, value, check []byte, public []*
 // optional protections, CKA_MODIFIABLE and CKA_UNWRAP_TEMPLATE, as the token accepts.
 func (s *session) createBestWrappingKey(op string, value []byte,
 	required ...*pkcs11.Attribute) (key pkcs11.ObjectHandle, err error) {
-	readOnly := attribute(pkcs11.CKA_MODIFIABLE, false)
+	immutable := attribute(pkcs11.CKA_MODIFIABLE, false)
 	onUnwrap := unwrapTemplate(pkcs11.CKA_PRIVATE, pkcs11.CKA_SENSITIVE)
-	if !s.loggedIn { // a trial without the user's login can unwrap only public objects
+	if !s.loggedIn { // the token is being tested without the user's login, so it can unwrap only public objects
 		onUnwrap = unwrapTemplate(pkcs11.CKA_SENSITIVE)
 	}
-	for _, more := range [][]*pkcs11.Attribute{{readOnly, onUnwrap}, {onUnwrap}, {readOnly}, nil} {
-		if key, err = s.createWrappingKey(op, wrappingTemplate(value, append(more, required...)...)); !isRefusal(err) {
+	for _, optional := range [][]*pkcs11.Attribute{{immutable, onUnwrap}, {onUnwrap}, {immutable}, nil} {
+		key, err = s.createWrappingKey(op, wrappingTemplate(value, append(optional, required...)...))
+		if !isRefusal(err) {
 			break
 		}
 	}
@@ -223,8 +232,8 @@ func (s *session) provisionPrivate(op string, value, check []byte) error {
 	if err != nil {
 		return err
 	}
-	m, err := s.findWrapMechanism(key, check)
-	if err == nil && m == 0 {
+	wrapMechanism, err := s.findWrapMechanism(key, check)
+	if err == nil && wrapMechanism == 0 { // no mechanism reproduces check
 		_ = s.module.DestroyObject(s.handle, key)
 		return s.fail(op, hsm.ErrUnsupported, "this token does not wrap keys according to RFC 5649")
 	}

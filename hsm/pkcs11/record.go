@@ -11,21 +11,24 @@ import (
 )
 
 // record is the metadata that the driver stores in a token about its DKEK. It is normally a public data
-// object, so that the token's state can be read without a login. An owner-managed token without data
-// objects stores it in the label of a key. A public record can be forged without the PIN, so
-// requireWrappingKey verifies it against the wrapping key.
+// object, so that the token's state can be read without a login. A public record can be forged without the
+// PIN, so requireWrappingKey verifies it against the wrapping key, which is derived from the DKEK.
+//
+// An owner-managed token (Options.Initialised) is one that its owner has initialised with the vendor's tool.
+// If such a token does not support data objects, the record is stored in the label of a dummy key.
 //
 // There are two encodings. Sizes are in bytes, and KCV is the DKEK's key check value.
 //
 //	01 | number of shares (1) | flags (1) | KCV (8) | check, to the end
 //	02 | number of shares (1) | flags (1) | KCV (8) | length (1) | label | check, to the end
 type record struct {
-	label             string // the device's label if the token's own label must not change, otherwise empty
-	shares            int    // the number of DKEK shares; 0 means that the token has no record
-	complete, trusted bool   // all shares were imported; the security officer marked the wrapping key as trusted
-	confined          bool   // even with the PIN, keys cannot be exported under another wrapping key
-	kcv               hsm.KCV
-	check             []byte // checkKey wrapped under the wrapping key; empty in a YubiHSM
+	label    string // the device's label if the token's own label must not change, otherwise empty
+	shares   int    // the number of DKEK shares; 0 means that the token has no record
+	complete bool   // all shares were imported
+	trusted  bool   // the security officer marked the wrapping key as trusted
+	confined bool   // even with the PIN, keys cannot be exported under another wrapping key
+	kcv      hsm.KCV
+	check    []byte // identifies the wrapping key: the constant checkKey wrapped under it; empty in a YubiHSM
 }
 
 const (
@@ -59,20 +62,26 @@ func (r record) encode() []byte {
 
 // parseRecord reverses record.encode. The result's check shares b's memory.
 func parseRecord(b []byte) (r record, ok bool) {
-	if len(b) < recordHeaderSize || (b[0] != recordVersion && b[0] != recordVersionLabelled) || b[1] == 0 {
+	if len(b) < recordHeaderSize {
+		return record{}, false
+	}
+	version, shares, flags := b[0], int(b[1]), b[2]
+	if (version != recordVersion && version != recordVersionLabelled) || shares == 0 {
 		return record{}, false
 	}
 
-	r = record{shares: int(b[1]), complete: b[2]&flagComplete != 0, trusted: b[2]&flagTrusted != 0,
-		confined: b[2]&flagConfined != 0, check: b[recordHeaderSize:]}
+	r = record{shares: shares, complete: flags&flagComplete != 0, trusted: flags&flagTrusted != 0,
+		confined: flags&flagConfined != 0}
 	copy(r.kcv[:], b[3:])
-	if b[0] == recordVersionLabelled {
-		if len(r.check) == 0 || len(r.check) < 1+int(r.check[0]) {
+	rest := b[recordHeaderSize:]
+	if version == recordVersionLabelled {
+		if len(rest) == 0 || len(rest) < 1+int(rest[0]) {
 			return record{}, false
 		}
-		end := 1 + int(r.check[0])
-		r.label, r.check = string(r.check[1:end]), r.check[end:]
+		labelEnd := 1 + int(rest[0])
+		r.label, rest = string(rest[1:labelEnd]), rest[labelEnd:]
 	}
+	r.check = rest
 	return r, true
 }
 
@@ -99,16 +108,21 @@ func recordTemplate() []*pkcs11.Attribute {
 func recordKeyTemplate() []*pkcs11.Attribute {
 	return []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_TOKEN, true),
-		attribute(pkcs11.CKA_ID, objectID(0, []byte(recordName))),
+		attribute(pkcs11.CKA_ID, objectID(wrappingKeySlot, []byte(recordName))),
 	}
+}
+
+// mayStoreRecordInLabel reports whether a key's label is an allowed fallback if the token rejects data objects.
+func (s *session) mayStoreRecordInLabel() bool {
+	return s.options.Initialised && !s.traits.privateRecord
 }
 
 // findRecords returns the objects that hold a record, and the encoded record of each.
 func (s *session) findRecords() (objects []pkcs11.ObjectHandle, contents [][]byte, err error) {
-	add := func(template []*pkcs11.Attribute, value uint) error {
-		found, err := s.find(0, template...)
+	collect := func(template []*pkcs11.Attribute, contentAttribute uint) error {
+		found, err := s.find(noLimit, template...)
 		for _, object := range found {
-			values, err := s.getAttributes(object, value)
+			values, err := s.getAttributes(object, contentAttribute)
 			if err != nil {
 				return err
 			}
@@ -116,14 +130,15 @@ func (s *session) findRecords() (objects []pkcs11.ObjectHandle, contents [][]byt
 		}
 		return err
 	}
-	err = add(recordTemplate(), pkcs11.CKA_VALUE)
-	if !s.options.Initialised || s.traits.privateRecord || (err != nil && !isTemplateError(err)) {
+	err = collect(recordTemplate(), pkcs11.CKA_VALUE)
+	searchFailed := err != nil && !isTemplateError(err) // a token without data objects rejects the template
+	if searchFailed || !s.mayStoreRecordInLabel() {
 		return objects, contents, err
 	}
 
 	// An owner-managed token may store the record in the label of a key instead.
 	dataCount := len(contents)
-	err = add(recordKeyTemplate(), pkcs11.CKA_LABEL)
+	err = collect(recordKeyTemplate(), pkcs11.CKA_LABEL)
 	for i := dataCount; i < len(contents); i++ {
 		contents[i], _ = base64.RawURLEncoding.DecodeString(string(contents[i])) // parseRecord validates it
 	}
@@ -150,7 +165,8 @@ func (s *session) record() (record, error) {
 			best = r // an interrupted writeRecord can leave two records; prefer the complete one
 		}
 	}
-	if (s.loggedIn && !hidden) || best.shares > 0 {
+	found, allVisible := best.shares > 0, s.loggedIn && !hidden
+	if found || allVisible {
 		s.cachedRecord = &best
 	}
 	return best, nil
@@ -166,7 +182,7 @@ func (s *session) writeRecord(r record) error {
 	template := append(recordTemplate(),
 		attribute(pkcs11.CKA_PRIVATE, s.traits.privateRecord), attribute(pkcs11.CKA_VALUE, r.encode()))
 	written, err := s.module.CreateObject(s.handle, template)
-	if s.options.Initialised && !s.traits.privateRecord && isTemplateError(err) {
+	if isTemplateError(err) && s.mayStoreRecordInLabel() {
 		// The token does not support data objects, so fall back to the label of a key.
 		written, err = s.module.CreateObject(s.handle, append(recordKeyTemplate(),
 			attribute(pkcs11.CKA_LABEL, base64.RawURLEncoding.EncodeToString(r.encode())),

@@ -52,6 +52,12 @@ func (t *token) openSession() (pkcs11.SessionHandle, error) {
 	return t.module.OpenSession(t.slot, pkcs11.CKF_SERIAL_SESSION|pkcs11.CKF_RW_SESSION)
 }
 
+// These values specify for withSession and similar methods whether an operation can modify the token.
+const (
+	readOnly  = false
+	mayModify = true
+)
+
 // withSession calls do with a session from the pool, waiting for one if necessary. op names the operation in
 // errors, and changes specifies whether do can modify the token's objects. If do fails, the session is
 // discarded because its state is unknown, and the error is converted by classifyError.
@@ -154,6 +160,9 @@ func (s *session) readLockObjects() (unlock func()) {
 		s.objects.RUnlock()
 	}
 }
+
+// noLimit is the limit with which find returns all matching objects.
+const noLimit = 0
 
 // find returns the objects that match template. It stops once it has at least limit objects, but reads them
 // in batches and so may return more. A limit of 0 means no limit.

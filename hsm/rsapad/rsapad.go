@@ -52,9 +52,10 @@ func PKCS1(size int, hash crypto.Hash, input []byte) ([]byte, error) {
 		if err != nil {
 			return nil, err
 		}
-		// The DER tags are 0x30 for SEQUENCE, 0x05 for NULL and 0x04 for OCTET STRING.
-		algorithm := cvc.Append(nil, 0x30, encodedOID, []byte{0x05, 0x00})
-		info = cvc.Append(nil, 0x30, algorithm, cvc.Append(nil, 0x04, input))
+		// cvc.Append appends a DER element with the given tag and contents.
+		const tagSequence = 0x30
+		algorithm := cvc.Append(nil, tagSequence, encodedOID, []byte{asn1.TagNull, 0})
+		info = cvc.Append(nil, tagSequence, algorithm, cvc.Append(nil, asn1.TagOctetString, input))
 	}
 	paddingLen := size - 3 - len(info)
 	if paddingLen < 8 {
@@ -73,11 +74,11 @@ func PKCS1(size int, hash crypto.Hash, input []byte) ([]byte, error) {
 // the result has as many bytes as the modulus. The salt is random and as long as the hash. The mask generation
 // function MGF1 uses the same hash.
 func PSS(bits int, hash crypto.Hash, digest []byte) ([]byte, error) {
-	size, n := (bits+6)/8, hash.Size() // the encoded message has bits-1 bits
-	if size < 2*n+2 {
+	size, hashLen := (bits+6)/8, hash.Size() // the encoded message has bits-1 bits
+	if size < 2*hashLen+2 {
 		return nil, errors.New("hash and salt do not fit the key")
 	}
-	salt := make([]byte, n)
+	salt := make([]byte, hashLen)
 	rand.Read(salt)
 	h := hash.New()
 	h.Write(make([]byte, 8))
@@ -87,14 +88,14 @@ func PSS(bits int, hash crypto.Hash, digest []byte) ([]byte, error) {
 
 	// The encoded message consists of the masked block (zeros, 01, salt), sum, and the trailer byte BC.
 	out := make([]byte, size)
-	block := out[:size-n-1]
-	block[len(block)-n-1] = 1
-	copy(block[len(block)-n:], salt)
+	block := out[:size-hashLen-1]
+	block[len(block)-hashLen-1] = 1
+	copy(block[len(block)-hashLen:], salt)
 	mgf1XOR(block, hash, sum)
-	block[0] &= 0xFF >> (8*size - (bits - 1))
+	block[0] &= 0xFF >> (8*size - (bits - 1)) // clear the excess leading bits
 	copy(out[len(block):], sum)
 	out[size-1] = 0xBC
-	full := make([]byte, (bits+7)/8)
+	full := make([]byte, (bits+7)/8) // the modulus can be one byte longer than the encoded message
 	copy(full[len(full)-size:], out)
 	return full, nil
 }
@@ -135,20 +136,20 @@ func OpenPKCS1(padded []byte) ([]byte, bool) {
 // OpenOAEP removes OAEP padding (RFC 8017, section 7.1.2), and reports whether it was valid. The check takes constant
 // time. OpenOAEP unmasks padded in place, and returns a subslice of it.
 func OpenOAEP(padded []byte, hash crypto.Hash, label []byte) ([]byte, bool) {
-	n := hash.Size()
-	if len(padded) < 2*n+2 {
+	hashLen := hash.Size()
+	if len(padded) < 2*hashLen+2 {
 		return nil, false
 	}
 	h := hash.New()
 	h.Write(label)
 	labelSum := h.Sum(nil)
-	seed, block := padded[1:1+n], padded[1+n:]
+	seed, block := padded[1:1+hashLen], padded[1+hashLen:]
 	mgf1XOR(seed, hash, block)
 	mgf1XOR(block, hash, seed)
-	valid := subtle.ConstantTimeByteEq(padded[0], 0) & subtle.ConstantTimeCompare(labelSum, block[:n])
+	valid := subtle.ConstantTimeByteEq(padded[0], 0) & subtle.ConstantTimeCompare(labelSum, block[:hashLen])
 
 	// The label's hash must be followed by any number of zeros, the separator 01, and the message.
-	rest := block[n:]
+	rest := block[hashLen:]
 	searching, badPadding, start := 1, 0, 0
 	for i := range rest {
 		zero, one := subtle.ConstantTimeByteEq(rest[i], 0), subtle.ConstantTimeByteEq(rest[i], 1)
