@@ -35,7 +35,7 @@ import (
 type Device struct {
 	options    Options // Open fills in the token's serial
 	helper     *helper.Helper
-	about      tokenSummary        // the token's properties, read when it is first opened
+	summary    tokenSummary        // the token's properties, read when it is first opened
 	gate       *semaphore.Weighted // an ordinary call acquires one unit, an exclusive one all maxCalls
 	closed     atomic.Bool
 	generation atomic.Uint64 // incremented each time the token is opened
@@ -68,7 +68,7 @@ func Open(ctx context.Context, options Options) (*Device, error) {
 		return nil, errors.Join(err, d.helper.Close())
 	}
 	// The label and the slot ID may change, so reconnect by serial from now on.
-	d.options.Serial, d.options.Token, d.options.SlotID = d.about.Serial, "", nil
+	d.options.Serial, d.options.Token, d.options.SlotID = d.summary.Serial, "", nil
 	return d, nil
 }
 
@@ -87,10 +87,10 @@ func newDevice(options Options) (*Device, error) {
 }
 
 func (d *Device) name() string {
-	if d.about.Serial == "" {
+	if d.summary.Serial == "" {
 		return Kind
 	}
-	return Kind + " " + d.about.Serial
+	return Kind + " " + d.summary.Serial
 }
 
 // fail returns an [hsm.Error], which tells the caller that the operation was not performed.
@@ -330,8 +330,8 @@ func (d *Device) reopenLocked() error {
 	if err := json.Unmarshal(parts[0], &found); err != nil {
 		return fmt.Errorf("pkcs11: open: %w", err)
 	}
-	if d.about.Serial == "" { // set only once: the capabilities do not change, and readers hold no lock
-		d.about = found
+	if d.summary.Serial == "" { // set only once: the capabilities do not change, and readers hold no lock
+		d.summary = found
 	}
 	return nil
 }

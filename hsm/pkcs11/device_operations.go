@@ -41,14 +41,14 @@ func (d *Device) Info(ctx context.Context) (info hsm.Info, err error) {
 // Capabilities returns the key types, blob formats and size limits that were determined when the token
 // was opened.
 func (d *Device) Capabilities() hsm.Capabilities {
-	c := d.about.Capabilities
+	c := d.summary.Capabilities
 	c.Types = slices.DeleteFunc(slices.Clone(c.Types), isDisabled)
 	return c
 }
 
 // Weakness returns a warning about how the token fails to protect its keys, for use in [hsm.Token], or ""
 // if no weakness was known when the token was opened. [Device.Inspect] makes a current and fuller check.
-func (d *Device) Weakness() string { return d.about.Weakness }
+func (d *Device) Weakness() string { return d.summary.Weakness }
 
 // Sync only checks that the Device is usable, because a token persists each change before it responds.
 func (d *Device) Sync(ctx context.Context) error { return d.checkUsable(ctx, "sync") }
@@ -108,7 +108,7 @@ func (d *Device) Delete(ctx context.Context, slot hsm.Slot) error {
 // Wrap exports the key in slot as a blob, encrypted under a key derived from the DKEK. kind must be empty or
 // one of the token's BlobKinds. Except in a YubiHSM, wrapping a key again yields the same blob.
 func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, error) {
-	if kinds := d.about.Capabilities.BlobKinds; kind != "" && len(kinds) > 0 && !slices.Contains(kinds, kind) {
+	if kinds := d.summary.Capabilities.BlobKinds; kind != "" && len(kinds) > 0 && !slices.Contains(kinds, kind) {
 		return nil, d.fail("wrap", hsm.ErrUnsupported, fmt.Sprintf("this token wraps no key as %q", kind))
 	}
 	return d.callForBytes(ctx, "wrap", request{kind: reqWrap, slot: slot})

@@ -20,6 +20,6 @@ const (
 	maxPIN            = 1024            // size of a PIN; also applies if the token reports no maximum
 	randomChunkSize   = 1024            // bytes requested per C_GenerateRandom call
 	maxCalls          = 1024            // concurrent calls per Device
-	maxProven         = 4096            // entries in a YubiHSM's cache of verified wrapped keys
+	maxVerifiedBlobs  = 4096            // entries in a YubiHSM's cache of verified wrapped keys
 	closeTimeout      = 2 * time.Second // how long Close waits for the logout
 )

@@ -180,7 +180,7 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 	const op = "login"
 	return d.exclusivelyWith(ctx, op, []*secret.Bytes{pin}, func(copies []*secret.Bytes) error {
 		pin := copies[0]
-		if formatErr := d.about.PINs.check(pin); formatErr != nil {
+		if formatErr := d.summary.PINs.check(pin); formatErr != nil {
 			defer d.reloginIfReopenedLocked(op, d.generation.Load()) // infoLocked may reopen the token
 			info, err := d.infoLocked(op)
 			if err != nil {
@@ -231,7 +231,7 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change PIN"
 	return d.exclusivelyWith(ctx, op, []*secret.Bytes{old, new}, func(copies []*secret.Bytes) error {
 		oldPIN, newPIN := copies[0], copies[1]
-		if err := d.about.PINs.check(copies...); err != nil {
+		if err := d.summary.PINs.check(copies...); err != nil {
 			return d.fail(op, err, "")
 		}
 		if err := d.checkNotRejectedLocked(op, oldPIN); err != nil {
@@ -261,7 +261,7 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 func (d *Device) UnblockPIN(ctx context.Context, so, new *hsm.Secret) error {
 	const op = "unblock PIN"
 	return d.exclusivelyWith(ctx, op, []*secret.Bytes{so, new}, func(copies []*secret.Bytes) error {
-		if err := d.about.PINs.check(copies...); err != nil {
+		if err := d.summary.PINs.check(copies...); err != nil {
 			return d.fail(op, err, "")
 		}
 		d.pins.wipeUser()
@@ -278,7 +278,7 @@ func (d *Device) UnblockPIN(ctx context.Context, so, new *hsm.Secret) error {
 func (d *Device) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change SO-PIN"
 	return d.exclusivelyWith(ctx, op, []*secret.Bytes{old, new}, func(copies []*secret.Bytes) error {
-		if err := d.about.PINs.check(copies...); err != nil {
+		if err := d.summary.PINs.check(copies...); err != nil {
 			return d.fail(op, err, "")
 		}
 		d.pins.wipeUser()

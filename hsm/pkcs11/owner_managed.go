@@ -34,10 +34,10 @@ func (t *token) allowsPublicData() (allows bool) {
 	return allows
 }
 
-// ownedState returns the state of an owner-managed token, given its record, which is zero if none was
+// ownerManagedState returns the state of an owner-managed token, given its record, which is zero if none was
 // found. hidden reports that the state cannot be determined without a login. The state is then hsm.Ready,
 // which prompts the host to log in and learn the real one.
-func (s *session) ownedState(r record) (state hsm.State, hidden bool, err error) {
+func (s *session) ownerManagedState(r record) (state hsm.State, hidden bool, err error) {
 	switch {
 	case r.shares > 0: // a record was found
 		return r.state(), false, nil

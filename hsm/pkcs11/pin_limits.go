@@ -38,7 +38,7 @@ func (l pinLimits) check(pins ...*secret.Bytes) error {
 
 // CheckPIN returns [hsm.ErrBadPINFormat] if the length of pin is outside the range that the token reports.
 // It implements [hsm.PINRules].
-func (d *Device) CheckPIN(pin *hsm.Secret) error { return d.about.PINs.check(pin) }
+func (d *Device) CheckPIN(pin *hsm.Secret) error { return d.summary.PINs.check(pin) }
 
 // CheckSOPIN is like CheckPIN for the security officer's PIN, which is sent to the token verbatim. With
 // [Options.Initialised] it accepts any value, because Initialise then needs no SO-PIN.
@@ -46,5 +46,5 @@ func (d *Device) CheckSOPIN(soPIN *hsm.Secret) error {
 	if d.options.Initialised {
 		return nil
 	}
-	return d.about.PINs.check(soPIN)
+	return d.summary.PINs.check(soPIN)
 }

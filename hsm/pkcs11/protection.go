@@ -23,8 +23,8 @@ import (
 // noPublicKey is the handle that is passed for a key without a public key object.
 const noPublicKey pkcs11.ObjectHandle = 0
 
-// protections maps the security-relevant attributes, which are read back, to their names.
-var protections = map[uint]string{
+// protectionNames maps the security-relevant attributes, which are read back, to their names.
+var protectionNames = map[uint]string{
 	pkcs11.CKA_SENSITIVE: "CKA_SENSITIVE", pkcs11.CKA_PRIVATE: "CKA_PRIVATE", pkcs11.CKA_TOKEN: "CKA_TOKEN",
 	pkcs11.CKA_EXTRACTABLE: "CKA_EXTRACTABLE", pkcs11.CKA_MODIFIABLE: "CKA_MODIFIABLE",
 	pkcs11.CKA_TRUSTED: "CKA_TRUSTED", pkcs11.CKA_WRAP_WITH_TRUSTED: "CKA_WRAP_WITH_TRUSTED",
@@ -70,7 +70,7 @@ func (f flaws) describeIgnored(keys string) string {
 func attributeNames(kinds []uint) string {
 	var names []string
 	for _, kind := range slices.Compact(slices.Sorted(slices.Values(kinds))) {
-		names = append(names, protections[kind])
+		names = append(names, protectionNames[kind])
 	}
 	return strings.Join(names, ", ")
 }
@@ -83,7 +83,7 @@ func protectionsIn(template []*pkcs11.Attribute) map[uint]bool {
 		set := isSet(a.Value)
 		enablesUsage := set && isUsage(a.Type)
 		publicOrTemporary := !set && (a.Type == pkcs11.CKA_PRIVATE || a.Type == pkcs11.CKA_TOKEN)
-		if protections[a.Type] != "" && !enablesUsage && !publicOrTemporary {
+		if protectionNames[a.Type] != "" && !enablesUsage && !publicOrTemporary {
 			want[a.Type] = set
 		}
 	}

@@ -184,7 +184,7 @@ func (d *Device) provisionLocked(op string) error {
 	}
 	defer keys.Wipe()
 	wrapping, kcv := keys.TokenKey(), keys.KCV()
-	if slices.Contains(d.about.Capabilities.BlobKinds, hsm.BlobYubiHSM) {
+	if slices.Contains(d.summary.Capabilities.BlobKinds, hsm.BlobYubiHSM) {
 		wrapping.Wipe()
 		wrapping = keys.YubiHSMKey()
 	}

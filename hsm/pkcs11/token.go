@@ -264,7 +264,7 @@ func (t *token) info() (hsm.Info, error) {
 			out.Label = r.label
 		}
 		if err == nil && s.options.Initialised {
-			out.State, out.StateHidden, err = s.ownedState(r)
+			out.State, out.StateHidden, err = s.ownerManagedState(r)
 		}
 		return err
 	})

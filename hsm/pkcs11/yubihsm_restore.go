@@ -87,7 +87,7 @@ func (s *session) invalidateHandles(k *key) {
 func (y *yubiHSM) markRestored(b keyblob.YubiHSMBlob) {
 	y.mu.Lock()
 	defer y.mu.Unlock()
-	if len(y.proven) >= maxProven {
+	if len(y.proven) >= maxVerifiedBlobs {
 		clear(y.proven)
 	}
 	y.proven[sha256.Sum256(b.Wrapped)] = true
