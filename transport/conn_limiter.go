@@ -22,11 +22,13 @@ type connLimits struct {
 	// The number of connections that may be admitted at once, in total and from one source.
 	maxAdmitted, maxAdmittedPerSource int
 
-	// The length of a full queue of waiting connections, in total and from one source. A full queue
-	// has two effects. Admitted connections lose their grace period, so that idle ones are evicted at
-	// once. If none is idle, further connections are refused (see [connLimiter.hasTooManyWaitersLocked]).
+	// The length at which the queue of waiting connections is full, in total and for one source.
 	//
-	// If both values are zero, there is never a grace period, and any number of connections may wait.
+	// While the queue is full, there is no grace period: a new connection evicts an idle one at once.
+	// If none is idle, the new connection is refused (see [connLimiter.hasTooManyWaitersLocked]).
+	//
+	// A limiter that needs no grace period leaves both values at zero. It always evicts at once. If
+	// no connection is idle, it lets any number of new ones wait.
 	maxWaiting, maxWaitingPerSource int
 
 	// gracePeriod is the longest time for which an idle connection is protected from eviction.
@@ -41,8 +43,8 @@ type connLimits struct {
 // evict (close) the oldest connection that has been idle for the grace period. If the new connection's
 // source is at its own limit, the evicted connection must come from that source.
 //
-// "Idle" only means that a connection may be evicted. The limiter does not observe traffic: by
-// default, every connection is idle from the moment of its admission. See evictOnlyIdle.
+// An admitted connection is either idle, and may be evicted, or busy. The limiter does not observe
+// traffic. Unless admitAsBusy is set, it treats every connection as idle from the moment of admission.
 //
 // The grace period lets a burst of honest clients finish their work. It shrinks as more connections
 // wait, so that a flood cannot build up a long queue (see [connLimiter.evictOldestLocked]). Free
@@ -50,7 +52,7 @@ type connLimits struct {
 type connLimiter struct {
 	connLimits
 
-	// evictOnlyIdle protects requests in progress. If it is set, a connection is admitted as busy, and
+	// admitAsBusy protects requests in progress. If it is set, a connection starts out as busy, and
 	// cannot be evicted until the code that serves it marks it as idle with connSlot.setIdle. The field
 	// must be set before the limiter is used.
 	evictOnlyIdle bool
@@ -127,7 +129,12 @@ func (l *connLimiter) acquire(ctx context.Context, conn net.Conn, sourceName str
 		return nil, errTooManyWaiting
 	}
 	l.unlockAndCloseEvicted()
+	return l.awaitAdmission(ctx, slot)
+}
 
+// awaitAdmission waits until slot has been granted, and returns it. If ctx is done or slotWaitTimeout
+// passes first, it releases the slot and returns errNoSlot.
+func (l *connLimiter) awaitAdmission(ctx context.Context, slot *connSlot) (*connSlot, error) {
 	// Usually the connection is admitted at once, and no timers are needed.
 	select {
 	case <-slot.granted:
@@ -147,7 +154,7 @@ func (l *connLimiter) acquire(ctx context.Context, conn net.Conn, sourceName str
 		case <-time.After(l.gracePeriod):
 			// Nothing signals the expiry of a grace period, so poll for connections to evict.
 			l.mu.Lock()
-			l.admitWaitersLocked(source)
+			l.admitWaitersLocked(slot.source)
 			l.unlockAndCloseEvicted()
 		}
 	}
@@ -158,10 +165,10 @@ func (l *connLimiter) acquire(ctx context.Context, conn net.Conn, sourceName str
 // the queue would deny all others their turn.
 func (l *connLimiter) hasTooManyWaitersLocked(source *connSource) bool {
 	if l.maxWaiting == 0 {
-		return false
+		return false // the queue is unlimited
 	}
-	ofSource := source.waiting.Len()
-	return ofSource > l.maxWaitingPerSource || (l.numWaiting > l.maxWaiting && ofSource > 1)
+	sourceWaiters := source.waiting.Len()
+	return sourceWaiters > l.maxWaitingPerSource || (l.numWaiting > l.maxWaiting && sourceWaiters > 1)
 }
 
 // release frees the slot for a waiting connection, without closing the slot's own connection. It
@@ -200,7 +207,7 @@ func (l *connLimiter) unlockAndCloseEvicted() {
 //
 // A source that is at its own limit is not in l.readySources. It gets there when one of its own
 // connections is released or evicted. admitWaitersLocked attempts such an eviction only for the given
-// source. The waiters of other sources make their own calls, from the polling loop in acquire.
+// source. The waiters of other sources make their own calls, from the polling loop in awaitAdmission.
 func (l *connLimiter) admitWaitersLocked(source *connSource) {
 	for {
 		// A source that is at its own limit can only replace one of its own connections.
@@ -241,7 +248,7 @@ func (l *connLimiter) evictOldestLocked(admitted *list.List, numWaiting, maxWait
 			l.removeLocked(slot)
 			return true
 		}
-		// Without evictOnlyIdle, every grace period starts at admission, so they end in list order.
+		// Without admitAsBusy, every grace period starts at admission, so they expire in list order.
 		if !l.evictOnlyIdle {
 			break // the remaining connections are newer, so they are in their grace period too
 		}

@@ -15,9 +15,11 @@ import (
 // A connection is added before its TLS handshake. After the handshake it is assigned an owner,
 // which is the fingerprint of the key at the other end. It removes itself when it is closed.
 //
-// There are two exceptions. [Peers.CallRemoved] sends a request to a removed member. Its connection
-// never gets an owner, so that disconnecting that member does not interrupt the request. Mere probes
-// of an address, such as [Server.ProbeMemberKey], are not tracked at all.
+// Two kinds of connection are handled differently:
+//
+//   - A connection on which [Peers.CallRemoved] sends a request to a removed member is never assigned
+//     an owner, so that disconnecting that member does not interrupt the request.
+//   - A connection that only probes an address, as in [Server.ProbeMemberKey], is not tracked at all.
 type connTracker struct {
 	mu      sync.Mutex
 	closed  bool // closeAll has been called

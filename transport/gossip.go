@@ -39,7 +39,7 @@ type GossipConfig struct {
 	Logger *slog.Logger
 }
 
-// validate checks the configuration and fills in the default for Logger.
+// validateAndSetDefaults checks the configuration and fills in the default for Logger.
 func (c *GossipConfig) validate() error {
 	switch {
 	case c.Name == "" || len(c.Name) > maxGossipNameLen:
@@ -87,6 +87,9 @@ type GossipEvent struct {
 // Gossip detects which members are reachable, and distributes a small piece of metadata for each of
 // them. It runs hashicorp/memberlist over the authenticated connections of a [Server], so it needs
 // no port or key of its own, and only members can take part.
+//
+// Peers are dialled by name, through [GossipConfig.LookUpPeer]. memberlist nevertheless requires an IP
+// address for each node, so it receives a placeholder that is derived from the node's name.
 type Gossip struct {
 	config    GossipConfig
 	list      *memberlist.Memberlist
@@ -116,13 +119,27 @@ func (s *Server) StartGossip(config GossipConfig) (*Gossip, error) {
 	}
 	g.transport = newGossipTransport(ctx, s, config)
 
+	list, err := memberlist.Create(g.memberlistConfig(s))
+	if err != nil {
+		cancel()
+		g.transport.Shutdown()
+		return nil, fmt.Errorf("transport: gossip: %w", err)
+	}
+	g.list = list
+	g.wg.Go(func() { g.deliverEvents(ctx) })
+	g.wg.Go(func() { runPeriodically(ctx, gossipRejoinInterval, func() { g.rejoinAbsentMembers(ctx) }) })
+	return g, nil
+}
+
+// memberlistConfig returns the configuration that connects memberlist to g and g.transport.
+func (g *Gossip) memberlistConfig(server *Server) *memberlist.Config {
 	listConfig := memberlist.DefaultLANConfig()
-	listConfig.Name = config.Name
+	listConfig.Name = g.config.Name
 	listConfig.Transport = g.transport
 	// scaleTimeout lengthens memberlist's LAN defaults if the server is configured for a slow network.
-	listConfig.ProbeInterval = s.scaleTimeout(listConfig.ProbeInterval)
-	listConfig.ProbeTimeout = s.scaleTimeout(listConfig.ProbeTimeout)
-	listConfig.TCPTimeout = s.scaleTimeout(listConfig.TCPTimeout)
+	listConfig.ProbeInterval = server.scaleTimeout(listConfig.ProbeInterval)
+	listConfig.ProbeTimeout = server.scaleTimeout(listConfig.ProbeTimeout)
+	listConfig.TCPTimeout = server.scaleTimeout(listConfig.TCPTimeout)
 	listConfig.RequireNodeNames = true // gossipTransport finds peers by name
 	listConfig.DeadNodeReclaimTime = gossipReclaimDelay
 	// The messages are small, and decompression would be one more parser that is exposed to peers.
@@ -133,18 +150,8 @@ func (s *Server) StartGossip(config GossipConfig) (*Gossip, error) {
 	listConfig.Events = gossipDelegate{g}
 	listConfig.Alive = gossipDelegate{g}
 	listConfig.LogOutput = nil // memberlist rejects a configuration with both LogOutput and Logger
-	listConfig.Logger = log.New(debugLogWriter{config.Logger}, "" /* prefix */, 0 /* flags */)
-
-	list, err := memberlist.Create(listConfig)
-	if err != nil {
-		cancel()
-		g.transport.Shutdown()
-		return nil, fmt.Errorf("transport: gossip: %w", err)
-	}
-	g.list = list
-	g.wg.Go(func() { g.deliverEvents(ctx) })
-	g.wg.Go(func() { runPeriodically(ctx, gossipRejoinInterval, func() { g.rejoinAbsentMembers(ctx) }) })
-	return g, nil
+	listConfig.Logger = log.New(debugLogWriter{g.config.Logger}, "" /* prefix */, 0 /* flags */)
+	return listConfig
 }
 
 // UpdateMeta replaces the metadata that this node publishes. It does not wait for other members to

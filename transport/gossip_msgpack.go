@@ -74,7 +74,7 @@ func (r *gossipReader) readMap() error {
 	if err := r.readValue(0 /* depth */); err != nil {
 		return err
 	}
-	if _, _, valuesPerItem := parseMsgpackPrefix(r.consumed[start]); valuesPerItem != valuesPerMapItem {
+	if parseMsgpackPrefix(r.consumed[start]).valuesPerItem != valuesPerMapItem {
 		return errInvalidGossipMessage
 	}
 	return nil
@@ -87,14 +87,13 @@ func (r *gossipReader) readValue(depth int) error {
 	if err != nil {
 		return err
 	}
-	// The prefix either implies the value's length, or is followed by lengthBytes bytes that hold it.
-	// A negative lengthBytes marks a format that memberlist does not write.
-	lengthBytes, length, valuesPerItem := parseMsgpackPrefix(prefix[0])
-	if lengthBytes < 0 || depth > maxGossipDepth {
+	format := parseMsgpackPrefix(prefix[0])
+	if format.unsupported || depth > maxGossipDepth {
 		return errInvalidGossipMessage
 	}
-	if lengthBytes > 0 {
-		encodedLength, err := r.readBytes(lengthBytes)
+	length := format.impliedLength
+	if format.lengthFieldSize > 0 {
+		encodedLength, err := r.readBytes(format.lengthFieldSize)
 		if err != nil {
 			return err
 		}
@@ -103,13 +102,12 @@ func (r *gossipReader) readValue(depth int) error {
 		}
 	}
 
-	// The length of an array or map counts its items. The length of any other value counts its bytes.
-	if valuesPerItem == 0 { // neither an array nor a map
+	if format.valuesPerItem == 0 { // neither an array nor a map, so length counts bytes
 		_, err := r.readBytes(length)
 		return err
 	}
 	for range length {
-		for range valuesPerItem {
+		for range format.valuesPerItem {
 			if err := r.readValue(depth + 1); err != nil {
 				return err
 			}
@@ -124,37 +122,45 @@ const (
 	valuesPerMapItem   = 2 // a key and a value
 )
 
+// A msgpackFormat describes what follows the first byte, or prefix, of a MessagePack value. The zero
+// value means that nothing follows.
+//
+// The length of an array or map counts its items, and that of any other value counts its bytes. Either
+// the prefix implies the length, or a big-endian length field follows the prefix.
+type msgpackFormat struct {
+	impliedLength   int  // 0 if there is a length field
+	lengthFieldSize int  // in bytes; 0 if the length is implied
+	valuesPerItem   int  // 0 unless the value is an array or a map
+	unsupported     bool // memberlist does not write this format
+}
+
 // parseMsgpackPrefix interprets the first byte of a MessagePack value. The formats are specified in
 // https://github.com/msgpack/msgpack/blob/master/spec.md.
-//
-// If lengthBytes is positive, that many bytes follow and hold the length in big-endian order. If it
-// is 0, the length is returned directly. It is -1 for floats, extensions and the unused prefix 0xc1,
-// which memberlist does not write. valuesPerItem is 0 unless the value is an array or a map.
-func parseMsgpackPrefix(prefix byte) (lengthBytes, length, valuesPerItem int) {
+func parseMsgpackPrefix(prefix byte) msgpackFormat {
 	// Within a family such as uint 8, 16, 32 and 64, each successive prefix doubles the size.
 	switch {
 	case prefix <= 0x7f, prefix >= 0xe0: // positive and negative fixint
-		return 0, 0, 0
+		return msgpackFormat{}
 	case prefix == 0xc0, prefix == 0xc2, prefix == 0xc3: // nil, false, true
-		return 0, 0, 0
+		return msgpackFormat{}
 	case prefix <= 0x8f: // fixmap
-		return 0, int(prefix & 0x0f), valuesPerMapItem
+		return msgpackFormat{impliedLength: int(prefix & 0x0f), valuesPerItem: valuesPerMapItem}
 	case prefix <= 0x9f: // fixarray
-		return 0, int(prefix & 0x0f), valuesPerArrayItem
+		return msgpackFormat{impliedLength: int(prefix & 0x0f), valuesPerItem: valuesPerArrayItem}
 	case prefix <= 0xbf: // fixstr
-		return 0, int(prefix & 0x1f), 0
+		return msgpackFormat{impliedLength: int(prefix & 0x1f)}
 	case prefix >= 0xc4 && prefix <= 0xc6: // bin 8, 16, 32
-		return 1 << (prefix - 0xc4), 0, 0
+		return msgpackFormat{lengthFieldSize: 1 << (prefix - 0xc4)}
 	case prefix >= 0xcc && prefix <= 0xcf: // uint 8, 16, 32, 64
-		return 0, 1 << (prefix - 0xcc), 0
+		return msgpackFormat{impliedLength: 1 << (prefix - 0xcc)}
 	case prefix >= 0xd0 && prefix <= 0xd3: // int 8, 16, 32, 64
-		return 0, 1 << (prefix - 0xd0), 0
+		return msgpackFormat{impliedLength: 1 << (prefix - 0xd0)}
 	case prefix >= 0xd9 && prefix <= 0xdb: // str 8, 16, 32
-		return 1 << (prefix - 0xd9), 0, 0
+		return msgpackFormat{lengthFieldSize: 1 << (prefix - 0xd9)}
 	case prefix == 0xdc, prefix == 0xdd: // array 16, 32
-		return 2 << (prefix - 0xdc), 0, valuesPerArrayItem
+		return msgpackFormat{lengthFieldSize: 2 << (prefix - 0xdc), valuesPerItem: valuesPerArrayItem}
 	case prefix == 0xde, prefix == 0xdf: // map 16, 32
-		return 2 << (prefix - 0xde), 0, valuesPerMapItem
+		return msgpackFormat{lengthFieldSize: 2 << (prefix - 0xde), valuesPerItem: valuesPerMapItem}
 	}
-	return -1, 0, 0
+	return msgpackFormat{unsupported: true} // floats, extensions and the unused prefix 0xc1
 }

@@ -26,16 +26,16 @@ const (
 	gossipMsgSuspect      = 3
 	gossipMsgAlive        = 4
 	gossipMsgDead         = 5
-	gossipMsgPushPull     = 6 // a header map, then one map for each node
+	gossipMsgPushPull     = 6 // the sender's view of all nodes: a header map, then one map for each node
 	gossipMsgCompound     = 7 // several messages in one packet; see validateCompoundMessage
 	gossipMsgNack         = 11
 	gossipMsgHasCRC       = 12 // a four-byte checksum, then another message
 	gossipMsgError        = 13
 )
 
-// gossipVersionCount is the number of protocol versions in the state of a node: the minimum,
-// maximum and current version of both memberlist and its delegate. When memberlist merges
-// the state from a push/pull message, it assumes that a list which is not empty has all six.
+// gossipVersionCount is the number of protocol versions in the state of a node: the minimum, maximum
+// and current version of memberlist's protocol, and the same three of the application's. When memberlist
+// merges the state from a push/pull message, it assumes that a list which is not empty has all six.
 const gossipVersionCount = 6
 
 var errInvalidGossipMessage = errors.New("transport: gossip: a message that no member sends")
@@ -105,15 +105,16 @@ type validatingStream struct {
 }
 
 func (s *validatingStream) Read(p []byte) (int, error) {
-	if s.message == nil && s.err == nil {
-		var message []byte
-		message, s.err = readStreamMessage(s.Conn)
-		if s.err == nil {
-			s.message = bytes.NewReader(message)
-		}
-	}
 	if s.err != nil {
 		return 0, s.err
+	}
+	if s.message == nil {
+		message, err := readStreamMessage(s.Conn)
+		if err != nil {
+			s.err = err
+			return 0, err
+		}
+		s.message = bytes.NewReader(message)
 	}
 	return s.message.Read(p)
 }

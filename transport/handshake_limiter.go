@@ -14,8 +14,9 @@ import (
 // counted separately from all other hosts. The server adds a host to memberHosts whenever a connection
 // from or to that host has been authenticated as a member's.
 type handshakeLimiter struct {
-	strangers, members handshakeStages // members is for the hosts in memberHosts
-	memberHosts        *hostLRU        // hosts of recent connections with members, in either direction
+	memberHosts *hostLRU        // hosts of recent connections with members, in either direction
+	members     handshakeStages // for the hosts in memberHosts
+	strangers   handshakeStages // for all other hosts
 }
 
 // handshakeStages holds a limiter for each of the two stages of a handshake: before and after the
@@ -31,7 +32,11 @@ func newHandshakeLimiter() *handshakeLimiter {
 	newStages := func() handshakeStages {
 		return handshakeStages{newConnLimiter(preHelloLimits), newConnLimiter(postHelloLimits)}
 	}
-	return &handshakeLimiter{strangers: newStages(), members: newStages(), memberHosts: newHostLRU(maxMemberHosts)}
+	return &handshakeLimiter{
+		strangers:   newStages(),
+		members:     newStages(),
+		memberHosts: newHostLRU(maxMemberHosts),
+	}
 }
 
 // A pendingHandshake is an incoming connection whose handshake is not complete yet.
@@ -62,10 +67,11 @@ func (l *handshakeLimiter) admit(ctx context.Context, conn net.Conn) (*pendingHa
 func (h *pendingHandshake) moveToPostHello(ctx context.Context) error {
 	h.slot.release()
 	slot, err := h.postHello.acquire(ctx, h.conn, h.source)
-	if err == nil {
-		h.slot = slot
+	if err != nil {
+		return err
 	}
-	return err
+	h.slot = slot
+	return nil
 }
 
 // release frees the connection's slot, in whichever stage it is. After a failed moveToPostHello, the

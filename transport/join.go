@@ -18,7 +18,8 @@ import (
 // The joiner has a join token, which contains a secret. It derives an Ed25519 key from the secret,
 // and proves that it has the token by signing its request with that key. The cluster stores only
 // the fingerprint of the public key, so a reader of the replicated log learns nothing that would
-// let it join. A join connection carries one request and one response.
+// let it join. A join connection carries one request and one response, each in a frame (a
+// length-prefixed message).
 
 const (
 	// JoinTokenSecretSize is the length of a join token's secret, in bytes.
@@ -117,8 +118,9 @@ func joinProofMessage(binding []byte, joiner Fingerprint, body []byte) []byte {
 // joinChannelBinding returns 32 bytes that are unique to the TLS session of conn, and that both
 // ends can compute (RFC 8446, section 7.5).
 func joinChannelBinding(conn *tls.Conn) ([]byte, error) {
+	const bindingSize = 32
 	state := conn.ConnectionState()
-	return state.ExportKeyingMaterial(joinExporterLabel, nil /* context */, 32)
+	return state.ExportKeyingMaterial(joinExporterLabel, nil /* context */, bindingSize)
 }
 
 // Join sends a join request to the seed node and returns the body of its response. It verifies the
@@ -164,16 +166,7 @@ func doJoin(ctx context.Context, attempt JoinAttempt) ([]byte, error) {
 		return nil, err
 	}
 
-	binding, err := joinChannelBinding(conn)
-	if err != nil {
-		return nil, err
-	}
-	message := joinProofMessage(binding, attempt.Identity.fingerprint, attempt.Body)
-	request, err := encodeCBOR(wireJoinRequest{
-		TokenPublicKey: key.Public().(ed25519.PublicKey),
-		Signature:      ed25519.Sign(key, message),
-		Body:           attempt.Body,
-	})
+	request, err := signJoinRequest(conn, key, attempt)
 	if err != nil {
 		return nil, err
 	}
@@ -181,7 +174,7 @@ func doJoin(ctx context.Context, attempt JoinAttempt) ([]byte, error) {
 		return nil, err
 	}
 
-	// A frame is one length-prefixed message. The limit allows for both a body and an error.
+	// The limit allows for both a body and an error.
 	frame, err := readFrame(conn, maxJoinFrameSize+maxErrorFrameSize)
 	if ctx.Err() != nil {
 		return nil, ctx.Err() // more informative than the error from the closed connection
@@ -190,6 +183,20 @@ func doJoin(ctx context.Context, attempt JoinAttempt) ([]byte, error) {
 		return nil, err
 	}
 	return parseJoinResponse(frame)
+}
+
+// signJoinRequest returns the encoded request for attempt, with a signature that is valid only on conn.
+func signJoinRequest(conn *tls.Conn, tokenKey ed25519.PrivateKey, attempt JoinAttempt) ([]byte, error) {
+	binding, err := joinChannelBinding(conn)
+	if err != nil {
+		return nil, err
+	}
+	message := joinProofMessage(binding, attempt.Identity.fingerprint, attempt.Body)
+	return encodeCBOR(wireJoinRequest{
+		TokenPublicKey: tokenKey.Public().(ed25519.PublicKey),
+		Signature:      ed25519.Sign(tokenKey, message),
+		Body:           attempt.Body,
+	})
 }
 
 // parseJoinResponse decodes and validates the seed node's response. It returns the body, or a
@@ -215,9 +222,9 @@ func parseJoinResponse(frame []byte) ([]byte, error) {
 func (s *Server) serveJoin(rawConn *trackedConn, conn *tls.Conn, joiner Fingerprint) {
 	defer conn.Close()
 
-	// Anybody can get this far, and a request can be large. To bound the memory that requests take, hold
-	// a slot in unverifiedJoins while reading one. If no slot is free, acquire closes the oldest
-	// connection that has one, so stalled callers cannot block others.
+	// Anybody can get this far, and a request can be large. To bound memory use, unverifiedJoins limits
+	// how many requests are read at once: each needs one of its slots. If no slot is free, acquire closes
+	// the oldest connection that has one, so stalled callers cannot block others.
 	slot, err := s.unverifiedJoins.acquire(s.ctx, rawConn, hostOf(rawConn.RemoteAddr()))
 	if err != nil {
 		return
@@ -225,19 +232,28 @@ func (s *Server) serveJoin(rawConn *trackedConn, conn *tls.Conn, joiner Fingerpr
 	conn.SetDeadline(time.Now().Add(joinStepTimeout))
 	request, err := readJoinRequest(conn, joiner)
 	slot.release()
-
-	var body []byte
-	if err == nil {
-		body, err = s.runJoinHandler(request)
-	}
-	response := wireJoinResponse{Body: body}
 	if err != nil {
-		remoteErr := toRemoteError(err)
-		response = wireJoinResponse{Code: remoteErr.Code, Message: remoteErr.Message}
-		s.config.Logger.Info("join refused",
-			"peer", joiner.String(), "from", rawConn.RemoteAddr().String(), "error", err)
+		s.refuseJoin(conn, joiner, err)
+		return
 	}
 
+	body, err := s.runJoinHandler(request)
+	if err != nil {
+		s.refuseJoin(conn, joiner, err)
+		return
+	}
+	writeJoinResponse(conn, wireJoinResponse{Body: body})
+}
+
+// refuseJoin logs err and sends it to the joiner.
+func (s *Server) refuseJoin(conn *tls.Conn, joiner Fingerprint, err error) {
+	remoteErr := toRemoteError(err)
+	s.config.Logger.Info("join refused", "peer", joiner.String(), "from", conn.RemoteAddr().String(), "error", err)
+	writeJoinResponse(conn, wireJoinResponse{Code: remoteErr.Code, Message: remoteErr.Message})
+}
+
+// writeJoinResponse sends response. It ignores errors, because the connection is closed next in any case.
+func writeJoinResponse(conn *tls.Conn, response wireJoinResponse) {
 	data, err := encodeCBOR(response)
 	if err != nil {
 		return

@@ -5,6 +5,11 @@ import "time"
 // This file collects the size limits, timeouts and connection limits of the package. Sizes are in
 // bytes, and most of them are part of the wire format: see transport/DESIGN.md, "Between nodes".
 // A [Server] lengthens some of the timeouts for a slow network: see [ScaleTimeout].
+//
+// One port carries Raft, peer RPC (HTTP/2 requests between members), gossip (failure detection), joins
+// (requests of new nodes for admission) and, by default, the HTTP API.
+
+// Size limits of messages.
 const (
 	// MaxBodySize is the maximum size of the body of a request or response, in peer RPC and in a
 	// join.
@@ -33,7 +38,10 @@ const (
 	// maxGossipDepth limits how deeply values may be nested in a gossip message. memberlist's own
 	// messages have a depth of one.
 	maxGossipDepth = 4
+)
 
+// Limits on handshakes, dials and requests.
+const (
 	// handshakeTimeout limits each of these steps:
 	//   - the wait for a caller's ClientHello;
 	//   - the rest of the TLS handshake, except for callers of the API (see apiHandshakeTimeout);
@@ -63,7 +71,12 @@ const (
 	pingTimeout  = 2 * time.Second
 	// peerIdleTimeout is how long an outgoing peer RPC connection stays open without requests.
 	peerIdleTimeout = 5 * time.Minute
+)
 
+// Limits on connections and concurrency. A [connLimiter] admits a connection by granting it one of a
+// fixed number of slots. When no slot is free, new connections wait, and old ones are evicted (closed)
+// once their grace period is over.
+const (
 	// slotWaitTimeout is how long a new connection waits for a slot in a full connLimiter. A
 	// longer wait would normally be pointless, because a calling node gives up after dialTimeout.
 	slotWaitTimeout = dialTimeout
@@ -71,7 +84,8 @@ const (
 	// favour of a new one. It is meant to exceed the time that even a busy honest client needs for
 	// its half of a handshake.
 	evictionGracePeriod = time.Second
-	// maxMemberHosts is the capacity of the set of hosts at which a member has been seen.
+	// maxMemberHosts is the capacity of the set of hosts at which a member has been seen. Handshakes from
+	// these hosts are counted separately, so that a flood from other hosts cannot lock the members out.
 	maxMemberHosts = 128
 	// maxConcurrentJoins is how many join handlers may run at once, and maxWaitingJoins is how
 	// many more join requests may wait for their turn.
@@ -91,14 +105,18 @@ const (
 	maxPeerHeaderBytes = 8 << 10
 	// maxRequestsPerConn is how many requests may be in progress on one peer RPC connection.
 	maxRequestsPerConn = 128
+)
 
+// Limits and timing of gossip.
+const (
 	// maxGossipNameLen is the maximum length of GossipConfig.Name.
 	maxGossipNameLen = 128
 	// maxQueuedGossipPackets is how many gossip packets may wait to be sent to one member.
 	maxQueuedGossipPackets = 64
 	// maxQueuedGossipEvents is how many events may wait to be passed to GossipConfig.Notify.
 	maxQueuedGossipEvents = 256
-	// gossipModeTimeout limits the wait for the first byte of an incoming gossip connection.
+	// gossipModeTimeout limits the wait for the first byte of an incoming gossip connection, which
+	// specifies whether the connection carries packets or a stream.
 	gossipModeTimeout = 5 * time.Second
 	// gossipRedialDelay is how long the packets for a member are dropped after a failed dial.
 	gossipRedialDelay = time.Second
@@ -111,9 +129,8 @@ const (
 )
 
 // The limits on incoming handshakes, join connections and API connections. Each value configures a
-// [connLimiter], which admits a connection by granting it a slot. When no slot is free, new connections
-// wait, and old ones are evicted (closed) once their grace period is over. The per-source limits count
-// the connections from one remote host, unless stated otherwise.
+// [connLimiter]. The per-source limits count the connections from one remote host, unless stated
+// otherwise.
 //
 // The two handshake limits apply twice: once to the hosts at which a member has recently been seen, and
 // once to all other hosts.
@@ -194,8 +211,12 @@ func tokenListenerLimits(admitted, waiting int) connLimits {
 
 // capByFileLimit returns connections, or 1/16 of the process's open file limit if that is less.
 //
-// The caps keep a flood of connections from using up the file descriptors. In sixteenths of the open
-// file limit, the capped totals of admitted and waiting connections come to at most 6 for handshakes,
-// 3 for the API and 1.5 for a TokenListener. That leaves about a third of the descriptors for files and
-// for the members' connections.
+// The caps prevent a flood of connections from exhausting the file descriptors. Admitted and waiting
+// connections together use at most these parts of the open file limit:
+//
+//   - 6/16 for handshakes: three capped totals, each for the members' hosts and for all other hosts;
+//   - 3/16 for the API: one capped total in strangerLimits, and two in clientLimits;
+//   - 3/32 for a TokenListener: two capped totals before authentication, and one after.
+//
+// That leaves about a third of the descriptors for files and for the members' connections.
 func capByFileLimit(connections int) int { return min(connections, openFileLimit()/16) }

@@ -72,19 +72,22 @@ func (s *Server) dialAnyAddr(ctx context.Context, peer Peer, protocol string) (*
 				results <- dialResult{addr, conn, err}
 			}()
 		}
-		result, ok := awaitDialResult(results, started < len(addrs) /* hasMoreAddrs */)
+		hasMoreAddrs := started < len(addrs)
+		result, ok := awaitDialResult(results, hasMoreAddrs)
 		if !ok {
 			continue // no result yet, so try the next address too
 		}
 		finished++
-		if result.err == nil {
-			go closeLateConns(results, started-finished)
-			if locator, ok := s.config.Directory.(Locator); ok {
-				locator.RecordAddr(peer.Fingerprint, result.addr)
-			}
-			return result.conn, nil
+		if result.err != nil {
+			dialErr = appendError(dialErr, result.err)
+			continue
 		}
-		dialErr = appendError(dialErr, result.err)
+
+		go closeLateConns(results, started-finished)
+		if locator, ok := s.config.Directory.(Locator); ok {
+			locator.RecordAddr(peer.Fingerprint, result.addr)
+		}
+		return result.conn, nil
 	}
 	return nil, dialErr
 }
@@ -150,11 +153,11 @@ func (s *Server) ProbeMemberKey(ctx context.Context, addr string) (Fingerprint, 
 		presented, _ = PeerFingerprint(state)
 		return errProbeDone
 	}
-	err = tls.Client(rawConn, tlsConfig).HandshakeContext(ctx)
+	handshakeErr := tls.Client(rawConn, tlsConfig).HandshakeContext(ctx) // never nil
 
 	switch {
 	case presented.IsZero(): // the handshake failed before a certificate arrived
-		return Fingerprint{}, fmt.Errorf("transport: dial %s: %w", addr, err)
+		return Fingerprint{}, fmt.Errorf("transport: dial %s: %w", addr, handshakeErr)
 	case !s.config.Directory.IsMember(presented):
 		// The verb %.0w wraps keyErr without adding its text to the message.
 		keyErr := &FingerprintError{Addr: addr, Got: presented}

@@ -43,10 +43,11 @@ func (tcpNetwork) Listen(addr string) (net.Listener, error) {
 
 func (tcpNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
-	if err == nil {
-		deadconn.SetTimeout(conn, deadConnTimeout) // sets socket options; does not wait
+	if err != nil {
+		return nil, err
 	}
-	return conn, err
+	deadconn.SetTimeout(conn, deadConnTimeout) // sets socket options; does not wait
+	return conn, nil
 }
 
 // hostOf returns the host part of addr. It returns the whole address if that is not of the form

@@ -26,8 +26,12 @@ type Handler func(ctx context.Context, from Fingerprint, body []byte) ([]byte, e
 // ([Peers.Call]) and serves them ([Peers.Handle]).
 //
 // A call is an HTTP/2 POST request whose path is the method name. The [Server] dials, accepts and
-// authenticates the TLS connections, and net/http sees them as plain streams. Concurrent calls to
-// one member share a few pooled connections.
+// authenticates the TLS connections. Each is wrapped in a [peerConn], which carries the other node's
+// fingerprint and appears to net/http as a plain stream.
+//
+// Concurrent calls to one member share a few pooled connections. The pool is keyed by the member's
+// fingerprint, which serves as the host in the request's URL. The network address is therefore not
+// part of the request, and is stored separately for the dial.
 //
 // Peers is safe for concurrent use.
 type Peers struct {
@@ -143,7 +147,9 @@ func (p *Peers) CallRemoved(ctx context.Context, peer Peer, method string, body 
 	if err := validateCall(method, body); err != nil {
 		return nil, fmt.Errorf("transport: call %s at %s: %w", method, peer.Addr, err)
 	}
-	// dialAndAwaitWelcome verifies the peer's key but, unlike dialMember, not its membership.
+	// dialAndAwaitWelcome verifies the peer's key and waits until the peer admits this node. Unlike
+	// dialMember, it does not require the peer to be a member. While this node's key is being rotated,
+	// dialWithEitherKey retries a rejected dial with this node's other key.
 	conn, err := p.server.dialWithEitherKey(ctx, peer, protocolPeer, p.server.dialAndAwaitWelcome)
 	if err != nil {
 		return nil, err
@@ -186,8 +192,8 @@ func (p *Peers) checkAndSend(
 	}
 	if via == p.pooledTransport {
 		// If the pool has to open a new connection, dialPooled needs the member's address.
-		if isOpen := p.recordAddr(peer); !isOpen {
-			return nil, ErrClosed
+		if err := p.recordAddr(peer); err != nil {
+			return nil, err
 		}
 	}
 	return roundTrip(ctx, via, peer, method, body)
@@ -262,12 +268,15 @@ func readErrorResponse(response *http.Response) error {
 }
 
 // recordAddr stores peer.Addr for dialPooled, to which net/http passes only the fingerprint. It
-// returns false if p has been closed.
-func (p *Peers) recordAddr(peer Peer) bool {
+// returns ErrClosed if p has been closed.
+func (p *Peers) recordAddr(peer Peer) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.addrs[peer.Fingerprint] = peer.Addr
-	return !p.closed
+	if p.closed {
+		return ErrClosed
+	}
+	return nil
 }
 
 // dialPooled opens a connection for p.pooledTransport. addr is not a network address: it consists of

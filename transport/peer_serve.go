@@ -17,18 +17,22 @@ func (p *Peers) serveHTTP(w http.ResponseWriter, r *http.Request) {
 	// The HTTP server's ConnContext hook stores the fingerprint that the TLS handshake established.
 	from, _ := r.Context().Value(callerContextKey{}).(Fingerprint)
 	response, err := p.dispatch(r, from)
-	if err == nil && len(response) > MaxBodySize {
-		err = &RemoteError{CodeTooLarge, "the answer is larger than 1 MiB"}
-	}
-
 	w.Header().Set("Content-Type", "application/octet-stream")
-	if err == nil {
+	switch {
+	case err != nil:
+		writeErrorResponse(w, err)
+	case len(response) > MaxBodySize:
+		writeErrorResponse(w, &RemoteError{CodeTooLarge, "the answer is larger than 1 MiB"})
+	default:
 		w.Write(response)
-		return
 	}
+}
+
+// writeErrorResponse sends err to the calling member as a [RemoteError].
+func writeErrorResponse(w http.ResponseWriter, err error) {
 	body, encodingErr := encodeError(toRemoteError(err))
 	if encodingErr != nil {
-		body = nil
+		body = nil // the status alone still reports a failure
 	}
 	w.WriteHeader(http.StatusUnprocessableEntity)
 	w.Write(body)
