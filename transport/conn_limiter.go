@@ -55,8 +55,8 @@ type connLimiter struct {
 	// admitAsBusy protects requests in progress. If it is set, a connection starts out as busy, and
 	// cannot be evicted until the code that serves it marks it as idle with connSlot.setIdle. The field
 	// must be set before the limiter is used.
-	evictOnlyIdle bool
-	createdAt     time.Time // the origin for connSlot.idleSince
+	admitAsBusy bool
+	createdAt   time.Time // the origin for connSlot.idleSince
 
 	mu           sync.Mutex             // guards the fields below, and the sources and slots
 	admitted     *list.List             // of *connSlot, oldest first
@@ -249,7 +249,7 @@ func (l *connLimiter) evictOldestLocked(admitted *list.List, numWaiting, maxWait
 			return true
 		}
 		// Without admitAsBusy, every grace period starts at admission, so they expire in list order.
-		if !l.evictOnlyIdle {
+		if !l.admitAsBusy {
 			break // the remaining connections are newer, so they are in their grace period too
 		}
 	}
@@ -261,7 +261,7 @@ func (l *connLimiter) evictOldestLocked(admitted *list.List, numWaiting, maxWait
 func (l *connLimiter) admitNextLocked(source *connSource) {
 	slot := source.waiting.Remove(source.waiting.Front()).(*connSlot)
 	l.numWaiting--
-	slot.setIdle(!l.evictOnlyIdle)
+	slot.setIdle(!l.admitAsBusy)
 	slot.limiterElem = l.admitted.PushBack(slot)
 	slot.sourceElem = source.admitted.PushBack(slot)
 

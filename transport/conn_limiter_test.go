@@ -11,7 +11,7 @@ func TestWaitingConnectionsAreLimited(t *testing.T) {
 		l := newConnLimiter(connLimits{
 			maxAdmitted: 1, maxAdmittedPerSource: 1, maxWaiting: 4, maxWaitingPerSource: 3, gracePeriod: time.Second,
 		})
-		l.evictOnlyIdle = true
+		l.admitAsBusy = true
 		for i, step := range []struct{ source, want string }{
 			{"a", "admitted"},
 			{"a", "waiting"},

@@ -40,7 +40,7 @@ type GossipConfig struct {
 }
 
 // validateAndSetDefaults checks the configuration and fills in the default for Logger.
-func (c *GossipConfig) validate() error {
+func (c *GossipConfig) validateAndSetDefaults() error {
 	switch {
 	case c.Name == "" || len(c.Name) > maxGossipNameLen:
 		return fmt.Errorf("transport: gossip: a name of %d bytes", len(c.Name))
@@ -106,7 +106,7 @@ type Gossip struct {
 // StartGossip starts gossiping with the other members. The caller must not run more than one Gossip
 // on a server at a time, and must close the Gossip before it closes the server.
 func (s *Server) StartGossip(config GossipConfig) (*Gossip, error) {
-	if err := config.validate(); err != nil {
+	if err := config.validateAndSetDefaults(); err != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithCancel(s.ctx)

@@ -14,9 +14,9 @@ import (
 // counted separately from all other hosts. The server adds a host to memberHosts whenever a connection
 // from or to that host has been authenticated as a member's.
 type handshakeLimiter struct {
-	memberHosts *hostLRU        // hosts of recent connections with members, in either direction
-	members     handshakeStages // for the hosts in memberHosts
-	strangers   handshakeStages // for all other hosts
+	memberHosts    *hostLRU        // hosts of recent connections with members, in either direction
+	memberStages   handshakeStages // for the hosts in memberHosts
+	strangerStages handshakeStages // for all other hosts
 }
 
 // handshakeStages holds a limiter for each of the two stages of a handshake: before and after the
@@ -33,9 +33,9 @@ func newHandshakeLimiter() *handshakeLimiter {
 		return handshakeStages{newConnLimiter(preHelloLimits), newConnLimiter(postHelloLimits)}
 	}
 	return &handshakeLimiter{
-		strangers:   newStages(),
-		members:     newStages(),
-		memberHosts: newHostLRU(maxMemberHosts),
+		strangerStages: newStages(),
+		memberStages:   newStages(),
+		memberHosts:    newHostLRU(maxMemberHosts),
 	}
 }
 
@@ -52,9 +52,9 @@ type pendingHandshake struct {
 // older connection is evicted. Unless admit fails, the caller must call [pendingHandshake.release]
 // when the handshake has completed or failed.
 func (l *handshakeLimiter) admit(ctx context.Context, conn net.Conn) (*pendingHandshake, error) {
-	h := &pendingHandshake{handshakeStages: l.strangers, conn: conn, source: hostOf(conn.RemoteAddr())}
+	h := &pendingHandshake{handshakeStages: l.strangerStages, conn: conn, source: hostOf(conn.RemoteAddr())}
 	if l.memberHosts.contains(h.source) {
-		h.handshakeStages = l.members
+		h.handshakeStages = l.memberStages
 	}
 	var err error
 	h.slot, err = h.preHello.acquire(ctx, conn, h.source)

@@ -26,7 +26,7 @@ func NewTokenListener(l net.Listener) *TokenListener {
 		unauthenticated: newConnLimiter(unauthenticatedLimits),
 		authenticated:   newConnLimiter(authenticatedLimits),
 	}
-	t.authenticated.evictOnlyIdle = true
+	t.authenticated.admitAsBusy = true
 	return t
 }
 
