@@ -94,10 +94,9 @@ func (s *SlotTable) stateOf(slot hsm.Slot, tag ObjectTag) slotState {
 func (s *SlotTable) releaseAsDuplicate(version *fsm.Version, slot hsm.Slot, tag ObjectTag) {
 	view := s.device.node.View()
 	s.mu.Lock()
-	// If the device may have been erased or replaced since the claim, checkClaimLocked itself releases the
-	// slot, with unknown content.
-	claimIsValid := s.checkClaimLocked(slot)
-	if claimIsValid {
+	// The claim is stale if the device may have been erased or replaced since it was made. The slot is then
+	// released with unknown content.
+	if stale := s.releaseIfStaleLocked(slot); !stale {
 		content := s.classifyDuplicateLocked(view, SlotContent{
 			state:  slotQuarantined,
 			Tag:    tag,

@@ -1,16 +1,11 @@
 package device
 
 import (
-	"context"
 	"crypto/sha256"
 	"encoding/binary"
-	"errors"
-	"fmt"
 	"maps"
-	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -19,41 +14,16 @@ import (
 )
 
 const (
-	// minReservedSlots and reservationDivisor determine how many slots are reserved at a time: the
-	// device's capacity divided by reservationDivisor, but at least minReservedSlots. Reserving in
-	// batches lets many new keys share one write of the reservation file.
-	minReservedSlots   = 64
-	reservationDivisor = 128
+	// noSlot stands for the absence of a slot. Slot numbers start at 1.
+	noSlot hsm.Slot = 0
 
-	// evictionSampleSize is the number of idle, evictable keys that are compared to choose one.
-	// With no more such keys than this, the choice is exactly the least recently used one.
-	evictionSampleSize = 64
-
-	// maxEvictRetries and evictRetryDelay are the number of attempts and the delay between them when an
-	// eviction has to wait. evictConflicting waits for one particular key to become idle. evictForMemory
-	// waits for any key to be loaded, so that there is one to evict.
-	maxEvictRetries = 20
-	evictRetryDelay = 20 * time.Millisecond
-
-	// maxMemoryEvictions is the number of keys that may be evicted in a row to free memory. The
-	// largest key needs about as much memory as this many small ones. Without a limit, a card in
-	// which a deletion frees no memory would be emptied.
-	maxMemoryEvictions = 16
-
-	// maxProofAttempts is the maximum number of keys that ensureProvenKey tries to prove.
-	maxProofAttempts = 4
-
-	// deleteTimeout limits a deletion, which continues even if its caller's context is cancelled.
-	deleteTimeout = 30 * time.Second
+	// withdrawnRefCount is the loadedKey.refCount of an idle key that was taken out of use.
+	withdrawnRefCount = -1
 
 	// invalidatedBias is subtracted from loadedKey.refCount when a key is invalidated. This makes
 	// the count negative while preserving the number of outstanding references.
 	invalidatedBias = 1 << 30
 )
-
-// errDeviceFull indicates that the device has no room for a key, and that eviction is either not
-// allowed or cannot make room.
-var errDeviceFull = errors.New("node: the device is full")
 
 // A SlotTable tracks what each slot of the device holds, and is the only allocator of slots. It is
 // filled by a scan, which lists the device's objects ([SlotTable.ScanIfNeeded]).
@@ -75,6 +45,9 @@ var errDeviceFull = errors.New("node: the device is full")
 // When the device fails or changes, [SlotTable.Invalidate] discards the table's content until the
 // next scan. Claims and references survive this. Otherwise a slow operation could find a different
 // key in its slot, and delete that key or sign with it.
+//
+// The [Reconciler] is the background worker that loads missing keys and deletes unwanted objects. The
+// table records which key versions the reconciler has to check.
 type SlotTable struct {
 	device        *Device
 	loaded        loadedKeyIndex // the loaded keys; a lookup does not need mu
@@ -133,7 +106,8 @@ type loadedKey struct {
 	// refCount is the number of operations that are using the key. It is negative once the key has
 	// been taken out of use, which happens in two ways:
 	//
-	//   - An idle key is withdrawn, so that it can be deleted (withdrawIfIdleLocked). The count is -1.
+	//   - An idle key is withdrawn, so that it can be deleted (withdrawIfIdleLocked). The count is
+	//     withdrawnRefCount.
 	//   - A key is invalidated, because the device may no longer hold it (invalidateKeyLocked). The count
 	//     is the number of remaining references minus invalidatedBias.
 	refCount atomic.Int32
@@ -302,7 +276,7 @@ func (s *SlotTable) ReleaseKey(key *loadedKey) {
 	refs := key.refCount.Add(-1)
 	switch {
 	case refs == -invalidatedBias:
-		// This was the last reference to an invalidated key.
+		// This was the last reference to an invalidated key, so end the claim that invalidateKeyLocked made.
 		s.releaseUnknown(key.Slot)
 	case refs == 0 && s.waiters.Load() > 0:
 		// The key is idle now, so a waiter may be able to evict it.
@@ -382,240 +356,4 @@ func (s *SlotTable) unsetLocked(slot hsm.Slot) {
 		}
 	}
 	delete(s.otherSlots, slot)
-}
-
-// Allocate claims an empty slot for the caller, who must end the claim later.
-//
-// If no slot is empty and mayEvict is true, Allocate evicts a key, waiting for one to become idle if
-// necessary. ownClaims is the number of slots that the caller has already claimed. Allocate needs
-// it to avoid waiting for slots that only the caller can release.
-func (s *SlotTable) Allocate(ctx context.Context, mayEvict bool, ownClaims int) (hsm.Slot, error) {
-	s.waiters.Add(1)
-	defer s.waiters.Add(-1)
-	for {
-		s.mu.Lock()
-		if !s.valid {
-			s.mu.Unlock()
-			return 0, s.notScannedError()
-		}
-		if len(s.free) > 0 {
-			slot := s.claimFreeLocked()
-			s.mu.Unlock()
-			return slot, nil
-		}
-		canReserve := s.reserved.canGrow(s.capacity)
-		freed := s.slotFreed
-		nothingToWaitFor := s.loaded.count() == 0 && s.countClaimedLocked() <= ownClaims
-		s.mu.Unlock()
-
-		if canReserve {
-			if err := s.reserveMore(ctx); err != nil {
-				return 0, err
-			}
-			continue
-		}
-
-		if !mayEvict {
-			return 0, errDeviceFull
-		}
-		if nothingToWaitFor {
-			// No key is loaded, and no other operation holds a slot. Just after a scan, however, the device
-			// may be full of unproven keys. Only proven keys are evicted, so try to prove one.
-			if ok := s.ensureProvenKey(ctx); !ok {
-				return 0, errDeviceFull
-			}
-		}
-		slot, err := s.evictLRU(ctx)
-		if err != nil || slot != 0 {
-			return slot, err
-		}
-
-		// Slot 0 means that no key is idle. Wait for one, or for a free slot.
-		select {
-		case <-freed:
-		case <-ctx.Done():
-			return 0, fmt.Errorf("node: all slots of the device are in use: %w", context.Cause(ctx))
-		}
-	}
-}
-
-// claimFreeLocked claims the last slot of s.free, which must not be empty.
-func (s *SlotTable) claimFreeLocked() hsm.Slot {
-	last := len(s.free) - 1
-	slot := s.free[last]
-	s.free = s.free[:last]
-	s.setLocked(slot, SlotContent{state: slotClaimed})
-	return slot
-}
-
-// TryAllocatePair claims two free slots without waiting or evicting. A key creation needs one for
-// the key and one to test the key's blob. ok is false if two slots are not available, or if an
-// earlier attempt at request left an orphan, which the caller may want to reuse.
-func (s *SlotTable) TryAllocatePair(request fsm.RequestID) (first, second hsm.Slot, ok bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if !s.valid || len(s.free) < 2 || s.orphanCounts[request] > 0 {
-		return 0, 0, false
-	}
-	first = s.claimFreeLocked()
-	second = s.claimFreeLocked()
-	return first, second, true
-}
-
-// countClaimedLocked returns the number of claimed slots.
-func (s *SlotTable) countClaimedLocked() int {
-	n := 0
-	for _, c := range s.otherSlots {
-		if c.state == slotClaimed {
-			n++
-		}
-	}
-	return n
-}
-
-// notScannedError returns the error for an allocation from an invalid table. If the device is
-// usable, it also requests a probe: a background check of the device, which is followed by a scan.
-func (s *SlotTable) notScannedError() error {
-	if err := s.device.CheckUsable(); err != nil {
-		return err
-	}
-	s.device.RequestProbe()
-	return fmt.Errorf("node: the device's keys are not listed yet: %w", hsm.ErrGone)
-}
-
-// checkClaimLocked reports whether the claim on slot was made after the last Invalidate.
-//
-// The owner of an older claim cannot know what the slot holds, because the device may have been
-// erased or replaced in the meantime. In that case checkClaimLocked ends the claim, marks the slot
-// as unknown and requests a probe.
-func (s *SlotTable) checkClaimLocked(slot hsm.Slot) bool {
-	if c := s.contentLocked(slot); c != nil && c.changeSeq > s.invalidatedSeq {
-		return true
-	}
-	s.setLocked(slot, SlotContent{state: slotUnknown})
-	s.device.RequestProbe()
-	return false
-}
-
-// ReleaseEmpty ends the claim on a slot that the caller has left empty.
-func (s *SlotTable) ReleaseEmpty(slot hsm.Slot) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if !s.checkClaimLocked(slot) {
-		return
-	}
-	s.changeSeq++
-	s.unsetLocked(slot)
-	if s.emptiedDuringScan != nil {
-		s.emptiedDuringScan[slot] = s.changeSeq
-	}
-	if s.reserved.contains(slot) {
-		s.free = append(s.free, slot)
-	}
-	s.wakeWaitersLocked()
-}
-
-// releaseWithContent ends the claim on a slot in which the caller has left the given content.
-func (s *SlotTable) releaseWithContent(slot hsm.Slot, content SlotContent) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.checkClaimLocked(slot) {
-		s.setLocked(slot, content)
-	}
-}
-
-// releaseUnknown ends the claim on a slot whose content the caller does not know. It requests a
-// probe, so that a scan finds out.
-func (s *SlotTable) releaseUnknown(slot hsm.Slot) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.setLocked(slot, SlotContent{state: slotUnknown})
-	s.device.RequestProbe()
-}
-
-// markUnexpectedObjects takes objects that were listed outside a scan, and marks their slots as
-// unknown if the table shows them as empty. Another program may have filled such a slot since the
-// last scan.
-func (s *SlotTable) markUnexpectedObjects(objects []QuarantinedObject) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, object := range objects {
-		if s.valid && s.isEmptyLocked(object.Slot) {
-			s.markUnknownLocked(object.Slot)
-		}
-	}
-}
-
-// markUnknownLocked marks a supposedly empty slot as unknown, which prevents its allocation until a
-// scan has examined it.
-func (s *SlotTable) markUnknownLocked(slot hsm.Slot) {
-	s.free = slices.DeleteFunc(s.free, func(free hsm.Slot) bool { return free == slot })
-	s.setLocked(slot, SlotContent{state: slotUnknown})
-	s.device.RequestProbe()
-}
-
-// RegisterKey ends the claim on a slot in which the caller has left the proven key of version. It
-// returns a reference to the loaded key, which the caller must pass to ReleaseKey. It fails if the
-// table was invalidated after the slot was claimed.
-//
-// The version may already be loaded in another slot, for example if its creation raced with a load of
-// its blob. RegisterKey then returns that key, and the caller's object becomes a spare for the
-// reconciler to delete.
-func (s *SlotTable) RegisterKey(slot hsm.Slot, version *fsm.Version, tag ObjectTag) (*loadedKey, error) {
-	return s.registerKey(slot, version.Ref(), tag, hashMaterial(version))
-}
-
-// registerKey implements RegisterKey.
-func (s *SlotTable) registerKey(
-	slot hsm.Slot, ref fsm.VersionRef, tag ObjectTag, hash materialHash,
-) (*loadedKey, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if !s.checkClaimLocked(slot) {
-		return nil, fmt.Errorf("node: the device was changed meanwhile: %w", hsm.ErrGone)
-	}
-
-	if existing := s.loaded.get(ref); existing != nil && existing.Slot != slot {
-		existing.refCount.Add(1) // not negative: a key leaves s.loaded, under s.mu, when taken out of use
-		existing.lastUsed.Store(s.lruClock.Add(1))
-		s.setLocked(slot, SlotContent{state: slotSpare, Tag: tag, ref: ref, Object: hsm.Object{Slot: slot}})
-		s.device.reconciler.WakeUp()
-		return existing, nil
-	}
-
-	s.setLocked(slot, SlotContent{state: slotLoaded, Tag: tag, ref: ref})
-	if otherSlot, ok := s.unproven[ref]; ok {
-		// Another copy of the key was found in the meantime. It is no longer needed.
-		spare := *s.contentLocked(otherSlot)
-		spare.state = slotSpare
-		s.dropUnprovenLocked(ref)
-		s.setLocked(otherSlot, spare)
-		s.device.reconciler.WakeUp()
-	}
-	key := s.loaded.add(provenKey{ref: ref, Slot: slot, tag: tag, materialHash: hash})
-	key.lastUsed.Store(s.lruClock.Add(1))
-	return key, nil
-}
-
-// withdrawIfIdleLocked takes key out of use and claims its slot for the caller, provided that the
-// key is still loaded and has no references. It reports whether it did so. The object remains in
-// the device.
-func (s *SlotTable) withdrawIfIdleLocked(key *loadedKey) bool {
-	if s.loaded.get(key.ref) != key || !key.refCount.CompareAndSwap(0, -1) {
-		return false
-	}
-	s.loaded.remove(key.ref)
-	s.setLocked(key.Slot, SlotContent{state: slotClaimed})
-	return true
-}
-
-// undoWithdraw puts a withdrawn key back into use, at its previous position in the LRU order, and
-// ends the claim on its slot.
-func (s *SlotTable) undoWithdraw(key *loadedKey) {
-	restored, err := s.registerKey(key.Slot, key.ref, key.tag, key.materialHash)
-	if err != nil {
-		return // the table was invalidated, and the next scan examines the slot
-	}
-	restored.lastUsed.Store(key.lastUsed.Load())
-	s.ReleaseKey(restored)
 }

@@ -34,6 +34,26 @@ import (
 // The reconciler is the background worker that loads keys, and reports to the cluster which ones the
 // device holds.
 
+const (
+	// evictionSampleSize is the number of idle, evictable keys that are compared to choose one.
+	// With no more such keys than this, the choice is exactly the least recently used one.
+	evictionSampleSize = 64
+
+	// maxEvictRetries and evictRetryDelay are the number of attempts and the delay between them when an
+	// eviction has to wait. evictConflicting waits for one particular key to become idle. evictForMemory
+	// waits for any key to be loaded, so that there is one to evict.
+	maxEvictRetries = 20
+	evictRetryDelay = 20 * time.Millisecond
+
+	// maxMemoryEvictions is the number of keys that may be evicted in a row to free memory. The
+	// largest key needs about as much memory as this many small ones. Without a limit, a card in
+	// which a deletion frees no memory would be emptied.
+	maxMemoryEvictions = 16
+
+	// maxProofAttempts is the maximum number of keys that ensureProvenKey tries to prove.
+	maxProofAttempts = 4
+)
+
 // tryMakeRoom tries to evict a key if the device refused an object with deviceErr because it is out of
 // memory or holds a conflicting key. It reports whether it did, in which case the caller should
 // offer the object again.
@@ -47,7 +67,7 @@ func (s *SlotTable) tryMakeRoom(ctx context.Context, deviceErr error) bool {
 }
 
 // evictLRU evicts the key that pickVictimLocked chooses and returns its slot, which is then claimed
-// by the caller. It returns 0 and no error if no key is idle. It returns an error if there are idle keys
+// by the caller. It returns noSlot and no error if no key is idle. It returns an error if there are idle keys
 // but none may be evicted, or if the deletion fails.
 func (s *SlotTable) evictLRU(ctx context.Context) (hsm.Slot, error) {
 	s.mu.Lock()
@@ -66,10 +86,10 @@ func (s *SlotTable) evictLRU(ctx context.Context) (hsm.Slot, error) {
 	s.mu.Unlock()
 
 	if victim == nil {
-		return 0, refusalErr
+		return noSlot, refusalErr
 	}
 	if err := s.deleteWithdrawn(ctx, victim); err != nil {
-		return 0, err
+		return noSlot, err
 	}
 	return victim.Slot, nil
 }
@@ -80,20 +100,25 @@ func (s *SlotTable) evictLRU(ctx context.Context) (hsm.Slot, error) {
 func (s *SlotTable) deleteWithdrawn(ctx context.Context, victim *loadedKey) error {
 	// The card may hold the only copy of the key's attestation (its signed statement that it generated the
 	// key), which would be deleted with the key. Save it to disk first, and do not evict if that fails.
-	err := s.device.attestations.saveFromCard(context.WithoutCancel(ctx), s.device.Serial())
-	if err == nil {
-		err = s.device.deleteObject(ctx, victim.Slot)
+	if err := s.device.attestations.saveFromCard(context.WithoutCancel(ctx), s.device.Serial()); err != nil {
+		return s.abortEviction(victim, err)
 	}
-	if err != nil {
-		if errors.Is(err, errOutcomeUnknown) {
-			s.releaseUnknown(victim.Slot) // ends the claim, and has a scan find out what the slot holds
-		} else {
-			s.undoWithdraw(victim)
-		}
-		return fmt.Errorf("node: evict a key: %w", err)
+	if err := s.device.deleteObject(ctx, victim.Slot); err != nil {
+		return s.abortEviction(victim, err)
 	}
 	s.device.reconciler.recordNotHeld(victim.ref) // queues a report to the cluster
 	return nil
+}
+
+// abortEviction ends the claim on the slot of a victim that could not be deleted, and returns cause with
+// added context.
+func (s *SlotTable) abortEviction(victim *loadedKey, cause error) error {
+	if errors.Is(cause, errOutcomeUnknown) {
+		s.releaseUnknown(victim.Slot) // a scan will determine what the slot holds
+	} else {
+		s.undoWithdraw(victim)
+	}
+	return fmt.Errorf("node: evict a key: %w", cause)
 }
 
 // isClashError reports whether err is an [hsm.ClashError], which is how a device reports a conflict: it
@@ -113,40 +138,43 @@ func (s *SlotTable) evictConflicting(ctx context.Context, deviceErr error) bool 
 		return false
 	}
 	for range maxEvictRetries {
-		// If the conflicting key is loaded and may be evicted, it is the victim. Withdraw it if it is idle.
-		s.mu.Lock()
-		var victim *loadedKey
-		withdrawn := false
-		entry := s.keySlots.Get(clash.Slot)
-		if entry != nil && entry.state == slotLoaded && s.device.isEvictable(entry.ref) {
-			victim = s.loaded.get(entry.ref)
-		}
+		victim, busy := s.tryWithdrawAt(clash.Slot)
 		if victim != nil {
-			withdrawn = s.withdrawIfIdleLocked(victim)
-		}
-
-		// The conflicting key may instead be in the middle of a load, for example by the reconciler. Its slot
-		// is then claimed. keySlots lists only loaded and unproven keys; a claim is recorded in otherSlots.
-		otherEntry := s.otherSlots[clash.Slot]
-		mayBeLoading := otherEntry != nil && otherEntry.state == slotClaimed
-		s.mu.Unlock()
-
-		if withdrawn {
 			if err := s.deleteWithdrawn(ctx, victim); err != nil {
 				return false
 			}
 			s.ReleaseEmpty(victim.Slot)
 			return true
 		}
-		if victim == nil && !mayBeLoading {
+		if !busy {
 			return false // the slot holds nothing that may be evicted
 		}
-		// Wait for the victim to become idle, or for the load to finish.
 		if !wait.Sleep(ctx, evictRetryDelay) {
 			return false // ctx is done
 		}
 	}
 	return false
+}
+
+// tryWithdrawAt withdraws and returns the key in slot, if that key is loaded, evictable and idle.
+// Otherwise it returns nil, and busy reports whether waiting may help, because the key is in use or may
+// be in the middle of a load.
+func (s *SlotTable) tryWithdrawAt(slot hsm.Slot) (victim *loadedKey, busy bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	entry := s.keySlots.Get(slot)
+	if entry != nil && entry.state == slotLoaded && s.device.isEvictable(entry.ref) {
+		victim = s.loaded.get(entry.ref)
+	}
+	if victim == nil {
+		// A load claims its slot. Claims are recorded in otherSlots, not in keySlots.
+		other := s.otherSlots[slot]
+		return nil, other != nil && other.state == slotClaimed
+	}
+	if withdrawn := s.withdrawIfIdleLocked(victim); !withdrawn {
+		return nil, true
+	}
+	return victim, false
 }
 
 // pickVictimLocked returns the least recently used key in a sample of the idle keys. It samples
@@ -229,7 +257,7 @@ func (s *SlotTable) ensureProvenKey(ctx context.Context) bool {
 			break
 		}
 	}
-	return s.countProven() > 0 // s.loaded.count(), with s.mu held
+	return s.countProven() > 0
 }
 
 // resetMemoryEvictions records that a key fitted into the device, which allows evictForMemory to
@@ -253,31 +281,30 @@ func (s *SlotTable) evictForMemory(ctx context.Context) error {
 	s.waiters.Add(1)
 	defer s.waiters.Add(-1)
 
-	// Only the rounds in which no key is loaded count towards the limit.
-	for emptyRounds := 0; emptyRounds < maxEvictRetries; {
+	for roundsWithoutKeys := 0; roundsWithoutKeys < maxEvictRetries; {
 		s.mu.Lock()
 		if s.memoryEvictions >= maxMemoryEvictions {
 			s.mu.Unlock()
 			return errDeviceFull
 		}
 		freed := s.slotFreed // read before the attempt to evict, so that no wake-up is missed
-		noneLoaded := s.loaded.count() == 0
+		anyLoaded := s.loaded.count() > 0
 		s.mu.Unlock()
 
 		// The device may be full of unproven keys, so try to prove one. If that fails, do not try again.
-		if noneLoaded && emptyRounds == 0 {
-			noneLoaded = !s.ensureProvenKey(ctx)
+		if !anyLoaded && roundsWithoutKeys == 0 {
+			anyLoaded = s.ensureProvenKey(ctx)
 		}
-		if noneLoaded {
-			emptyRounds++
+		if !anyLoaded {
+			roundsWithoutKeys++
 		}
 
-		// Try even if noneLoaded is true, since a load may have finished in the meantime.
+		// Try even if no key was loaded, since a load may have finished in the meantime.
 		slot, err := s.evictLRU(ctx)
 		if err != nil {
 			return err
 		}
-		if slot != 0 {
+		if slot != noSlot {
 			s.mu.Lock()
 			s.memoryEvictions++
 			s.mu.Unlock()
@@ -285,7 +312,7 @@ func (s *SlotTable) evictForMemory(ctx context.Context) error {
 			return nil
 		}
 
-		// Slot 0 means that no key is idle. Wait before the next round.
+		// No key is idle. Wait before the next round.
 		timer := time.NewTimer(evictRetryDelay)
 		select {
 		case <-freed:

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -17,6 +18,13 @@ import (
 // object that appears to be the key, the load claims that object's slot instead. In both cases it then
 // proves the key, that is, has the device show that the object is the expected key ([Device.ProveKey]).
 // Finally, it registers the key in the [SlotTable] for other operations to use.
+//
+// A scan lists the device's objects and fills the table. The table is invalidated when the device fails
+// or changes, and then needs another scan. The reconciler is the background worker that loads missing
+// keys and deletes unwanted objects.
+
+// deleteTimeout limits a deletion, which continues even if its caller's context is cancelled.
+const deleteTimeout = 30 * time.Second
 
 // errOutcomeUnknown indicates that a deletion failed, and that the object may or may not still be
 // in its slot.
@@ -42,15 +50,18 @@ func (s *SlotTable) AcquireKey(
 		invalidations = s.invalidations.Load()
 		loaded, err = s.acquireOrLoad(ctx, key, version, mayEvict)
 	}
+	if err != nil {
+		return nil, err
+	}
 
 	// A malicious Raft leader could have changed the version's row since the key was proven, so that
 	// the row now describes a different key.
-	if err == nil && loaded.materialHash != hashMaterial(version) {
+	if loaded.materialHash != hashMaterial(version) {
 		s.ReleaseKey(loaded)
 		return nil, fmt.Errorf("%w: the device holds another key as %s@%d than the log now names",
 			ErrWrongKey, key.Name, version.N)
 	}
-	return loaded, err
+	return loaded, nil
 }
 
 // acquireOrLoad returns a reference to the version's key. If the key is not loaded, it either loads
@@ -75,7 +86,7 @@ func (s *SlotTable) acquireOrLoad(
 			}
 			continue
 		}
-		if loaded := s.loaded.get(ref); loaded != nil && loaded.refCount.Load() >= 0 {
+		if loaded := s.loaded.get(ref); loaded != nil && !loaded.IsInvalidated() {
 			s.mu.Unlock()
 			continue // the key was loaded after the check above
 		}
@@ -90,6 +101,7 @@ func (s *SlotTable) acquireOrLoad(
 		}
 		s.mu.Unlock()
 
+		// Another caller is loading the key. Wait for that load, and then start again.
 		select {
 		case <-pending.done:
 			if ctx.Err() == nil && isFinalLoadError(pending.err, mayEvict) {
@@ -177,10 +189,11 @@ func (s *SlotTable) loadAndProve(
 	}
 
 	loaded, err := s.RegisterKey(slot, version, tag)
-	if err == nil {
-		d.reconciler.RecordHeld(ref) // queues a report to the cluster
+	if err != nil {
+		return nil, err
 	}
-	return loaded, err
+	d.reconciler.RecordHeld(ref) // queues a report to the cluster
+	return loaded, nil
 }
 
 // proveIfLive checks that the version has not been destroyed, and proves that slot holds its key.
@@ -260,10 +273,12 @@ func (s *SlotTable) allocateAndUnwrap(
 	}
 	for {
 		object, err := d.unwrapVersion(ctx, slot, key, version, attributes)
-		if err != nil {
-			if mayEvict && s.tryMakeRoom(ctx, err) {
+		if err != nil && mayEvict {
+			if evicted := s.tryMakeRoom(ctx, err); evicted {
 				continue
 			}
+		}
+		if err != nil {
 			s.releaseAfterError(ctx, slot, err)
 			return 0, operr.Wrap(err, "load %s@%d", key.Name, version.N)
 		}

@@ -12,8 +12,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 )
 
-// slotsFile is the name of the reservation file in the node's data directory.
-const slotsFile = "slots"
+const (
+	// slotsFile is the name of the reservation file in the node's data directory.
+	slotsFile = "slots"
+
+	// minReservedSlots and reservationDivisor determine how many slots are reserved at a time: the
+	// device's capacity divided by reservationDivisor, but at least minReservedSlots. Reserving in
+	// batches lets many new keys share one write of the reservation file.
+	minReservedSlots   = 64
+	reservationDivisor = 128
+)
 
 // ErrSlotReservation indicates that no slot could be allocated because the reservation file could
 // not be written. The device was not changed.
@@ -136,10 +144,11 @@ func parseReservation(content []byte) (slotReservation, error) {
 	return r, nil
 }
 
-// reserveMore reserves another batch of slots and, once the file is written, adds them to s.free.
+// reserveMore reserves another batch of slots and, once the file is written, adds them to s.free, the list
+// from which slots are allocated.
 //
 // A nil error does not guarantee a free slot, so the caller must check again. For example, the rest
-// of the device may be occupied, or the table may have been invalidated in the meantime.
+// of the device may be occupied, or the table may have been invalidated because the device failed or changed.
 func (s *SlotTable) reserveMore(ctx context.Context) error {
 	if err := s.reserveLock.Acquire(ctx); err != nil {
 		return err

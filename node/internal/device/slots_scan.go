@@ -18,7 +18,10 @@ import (
 // one against the replicated state. A node stores an [ObjectTag] with every object that it creates.
 // The tag names the request that created the key, which leads to the key's version in the state. An
 // object that matches a version is only unproven: before its first use, the device must prove that the
-// object really is that key. [slotState] lists the other classes.
+// object really is that key. The key then counts as loaded. [slotState] lists the other classes.
+//
+// A scan only classifies. It then wakes the reconciler, the background worker that loads missing keys and
+// deletes unwanted objects.
 //
 // Listing can be slow, so other operations continue during a scan, and the listing may be stale
 // when it arrives. Each entry of the table therefore carries a sequence number (changeSeq), and a
@@ -62,7 +65,7 @@ func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	objects, keys, err := s.device.listAndMatchKeys(ctx)
+	objects, matchedKeys, err := s.device.listAndMatchKeys(ctx)
 	if err != nil {
 		return fmt.Errorf("node: list the device's keys: %w", err)
 	}
@@ -77,11 +80,12 @@ func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
 	}
 	s.recordFileErrLocked(damageErr)
 	if !s.valid {
+		// This is the first scan since the node started, or since the device failed or changed.
 		s.valid = true
 		s.reserved = reservation
 		s.capacity = health.Info.Slots
 	}
-	s.applyScanLocked(view, objects, keys, untaggedVersions, startSeq)
+	s.applyScanLocked(view, objects, matchedKeys, untaggedVersions, startSeq)
 	s.recordCertificatesLocked(objects)
 	s.wakeWaitersLocked()
 	s.device.reconciler.WakeUp()
@@ -162,7 +166,8 @@ func (d *Device) searchObjects(
 }
 
 // findSymmetricVersion returns the version that the request in tag created. It reports whether that
-// version exists, is a symmetric key of the given type, and can be the key in the tag's object.
+// version exists, is a symmetric key of the given type, and can be the key in the tag's object. It cannot
+// if the object predates the version, that is, was created in an earlier incarnation.
 func findSymmetricVersion(view *fsm.View, tag ObjectTag, keyType hsm.KeyType) (fsm.VersionRef, bool) {
 	version, ok := view.VersionByRequest(tag.request)
 	if !ok || !keyType.Symmetric() || tag.predates(version) {
@@ -178,7 +183,8 @@ func findSymmetricVersion(view *fsm.View, tag ObjectTag, keyType hsm.KeyType) (f
 func (s *SlotTable) applyScanLocked(
 	view *fsm.View, objects []hsm.Object, keys []listedKey, untaggedVersions map[hsm.Slot]*fsm.Version, startSeq uint64,
 ) {
-	// unlisted ends up with the slots that have an entry in the table but are not in the listing.
+	// unlisted ends up with the slots that have an entry in the table but are not in the listing. The
+	// entries are in s.keySlots for loaded and unproven keys, and in s.otherSlots for everything else.
 	unlisted := make(map[hsm.Slot]bool, s.keySlots.Len()+len(s.otherSlots))
 	for slot := range s.keySlots.All {
 		unlisted[slot] = true
@@ -221,7 +227,7 @@ func (s *SlotTable) applyScanLocked(
 	// A certificate can remain in the device after its key was deleted. Its KeySlot is then the empty slot
 	// of that key. A new key in that slot would overwrite the certificate, so block the slot.
 	for _, object := range objects {
-		if object.KeySlot != 0 && s.isEmptyLocked(object.KeySlot) {
+		if object.KeySlot != noSlot && s.isEmptyLocked(object.KeySlot) {
 			s.setLocked(object.KeySlot, SlotContent{state: slotBlocked})
 		}
 	}
@@ -247,7 +253,8 @@ func (s *SlotTable) rebuildFreeListLocked() {
 	// Slots are allocated from the end of s.free, so append the lowest one last.
 	s.free = s.free[:0]
 	for _, run := range slices.Backward(s.reserved.Runs) {
-		for slot := min(run[1], hsm.Slot(s.capacity)); slot >= run[0]; slot-- {
+		first, last := run[0], min(run[1], hsm.Slot(s.capacity))
+		for slot := last; slot >= first; slot-- {
 			if s.isEmptyLocked(slot) {
 				s.free = append(s.free, slot)
 			}
@@ -413,7 +420,8 @@ func (s *SlotTable) Summary() ObjectSummary {
 		}
 	}
 
-	// A certificate that is stored with a key has no entry of its own in the table.
+	// A certificate that is stored with a key has no entry of its own in the table. It counts as a foreign
+	// copy if the cluster has a renewal of it, and as quarantined if the cluster has neither it nor a renewal.
 	for slot := range s.certifiedKeys {
 		certificate, state := s.certificateLocked(slot)
 		if state == slotQuarantined && !stateIncomplete {

@@ -100,7 +100,8 @@ func (d *Device) EnterSOPIN(soPIN *hsm.Secret) error {
 		}
 	}
 	d.soPINRejection.Store(nil)
-	d.enteredSOPIN.Swap(soPIN.Clone()).Wipe()
+	previous := d.enteredSOPIN.Swap(soPIN.Clone())
+	previous.Wipe()
 	return nil
 }
 
@@ -118,7 +119,11 @@ func (d *Device) EnteredSOPIN() *hsm.Secret { return d.enteredSOPIN.Load().Clone
 // RetainSOPIN does nothing if soPIN is empty, or if another SO-PIN has been entered.
 func (d *Device) RetainSOPIN(soPIN *hsm.Secret) {
 	retained := soPIN.Clone()
-	if retained.Len() == 0 || !d.enteredSOPIN.CompareAndSwap(nil, retained) {
+	if retained.Len() == 0 {
+		retained.Wipe()
+		return
+	}
+	if stored := d.enteredSOPIN.CompareAndSwap(nil, retained); !stored {
 		retained.Wipe()
 		return
 	}

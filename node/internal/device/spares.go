@@ -3,13 +3,11 @@ package device
 import (
 	"context"
 	"errors"
-
-	"github.com/keycustodian/keycustodian/fsm"
 )
 
 // A spare is a redundant second copy of a key version in the same device. One is left behind, for
 // example, if a node is interrupted while it tests a new key's blob by unwrapping it into another slot.
-// Spares waste room, so the reconciler deletes them.
+// Spares waste slots, so the [Reconciler] deletes them in the background.
 
 // deleteSpares deletes the spares of the versions that have a proven copy in the device.
 func (r *Reconciler) deleteSpares(ctx context.Context) error {
@@ -32,40 +30,36 @@ func (r *Reconciler) deleteSpares(ctx context.Context) error {
 //   - The object is a different key. It is no longer a spare, and stays in the device for now.
 //   - No proof is possible. The slot is released as unknown, and the next scan classifies it again.
 func (r *Reconciler) deleteSpare(ctx context.Context, spare SlotContent) error {
-	d := r.device
+	d, slot := r.device, spare.Object.Slot
 	view := r.node.View()
-	// ref consists of the key's ID and the version number N. ok is true if view has both version and key.
-	version, ok := view.Version(spare.ref.Key, spare.ref.N)
-	var key *fsm.Key
-	if ok {
-		key, ok = view.KeyByID(spare.ref.Key)
-	}
-	if !ok || !version.State.Live() {
+	version, hasVersion := view.Version(spare.ref.Key, spare.ref.N)
+	key, hasKey := view.KeyByID(spare.ref.Key)
+	if !hasVersion || !hasKey || !version.State.Live() {
 		// The spares of a destroyed version are left to deleteDestroyed.
-		d.slots.releaseUnknown(spare.Object.Slot)
+		d.slots.releaseUnknown(slot)
 		return nil
 	}
-
 	public, err := VersionPublicKey(version)
-	if err == nil {
-		err = d.ProveKey(ctx, spare.Object.Slot, key, version, public)
+	if err != nil {
+		d.slots.releaseUnknown(slot)
+		return err
 	}
+
+	err = d.ProveKey(ctx, slot, key, version, public)
 	switch {
 	case err == nil:
 		r.node.Logger().Info("upkeep: deleting a second copy of a key from one of the node's own slots",
-			"slot", spare.Object.Slot, "key", key.Name, "version", version.N)
-		d.slots.DeleteAndRelease(ctx, spare.Object.Slot)
+			"slot", slot, "key", key.Name, "version", version.N)
+		d.slots.DeleteAndRelease(ctx, slot)
 		return nil
 	case errors.Is(err, ErrWrongKey):
-		// The object is a different key. Typically its creation was retried, and another attempt's key
-		// was committed. Such a losing object is called a duplicate, although it is not a copy, and
-		// deleteDuplicates deletes it later. The tag records the request and the incarnation in which the
-		// object was created. If the object might not be this node's or is from another incarnation,
-		// releaseAsDuplicate quarantines it instead.
-		d.slots.releaseAsDuplicate(version, spare.Object.Slot, spare.Tag)
+		// Typically the key's creation was retried, and another attempt's key was committed.
+		// releaseAsDuplicate marks the losing attempt's object for a later deletion, or quarantines the
+		// object if it might not be this node's or is from another incarnation.
+		d.slots.releaseAsDuplicate(version, slot, spare.Tag)
 		return nil
 	}
-	d.slots.releaseUnknown(spare.Object.Slot)
+	d.slots.releaseUnknown(slot)
 	return err
 }
 

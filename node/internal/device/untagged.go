@@ -27,6 +27,9 @@ import (
 //     the version. It is unrelated to the DKEK's check value.
 //
 // [Device.ComputeCheckValue] computes either of them, depending on the message that it is passed.
+//
+// A match does not show who owns the object. For that, the node relies on its reserved slots, which it
+// set aside for its own objects while they were empty ([slotReservation]).
 
 // An untaggedObject holds what is needed to identify the key in an object that has no tag.
 type untaggedObject struct {
@@ -115,7 +118,7 @@ func (s *SlotTable) classifyUntaggedLocked(view *fsm.View, c SlotContent, match 
 	c.ref = match.Ref()
 	switch {
 	case match.Imported == nil && s.reserved.contains(c.Object.Slot):
-		return s.classifyKeyLocked(c)
+		return s.classifyKeyLocked(c) // as if the object still had its tag
 	case match.State.Live():
 		c.state, c.reason = slotForeignCopy, "it is "+versionName(view, match)
 	default:
@@ -206,8 +209,10 @@ func (s *SlotTable) reclassifySlotLocked(view *fsm.View, slot hsm.Slot, c SlotCo
 // with the log, the device is unavailable or rejects the login, or ctx is done.
 func (s *SlotTable) identifySymmetricKeys(ctx context.Context) (retry bool) {
 	for _, object := range s.untaggedObjects() {
-		if object.public != nil || object.importMAC != nil {
-			continue // a key pair, or already examined
+		isKeyPair := object.public != nil
+		alreadyExamined := object.importMAC != nil
+		if isKeyPair || alreadyExamined {
+			continue
 		}
 
 		s.mu.Lock()
@@ -298,7 +303,7 @@ func (d *Device) matchListedObjects(
 	return matches
 }
 
-// slotsForRequests finds the loaded, unproven and spare copies of the versions that the given requests
+// slotsForRequests finds the node's own copies, proven or not, of the versions that the given requests
 // created, and returns the request for each of their slots. It relies on the table and not on tags, so
 // it also finds objects whose tag was overwritten. anyUntagged reports whether the table has no tag for
 // one of the slots.
@@ -349,6 +354,7 @@ func (d *Device) FinishAdoption(ctx context.Context, object hsm.Object, version 
 		return d.DeleteQuarantined(ctx, object.Slot)
 	}
 
+	// The claim grants exclusive ownership of the slot until releaseWithContent.
 	c, err := d.slots.claimQuarantined(object.Slot, false /* allowForeignCopy */)
 	if err != nil {
 		return err

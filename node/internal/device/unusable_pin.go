@@ -32,31 +32,35 @@ type UnusablePINError struct {
 func (r *RejectedPINs) CheckInitPINs(ctx context.Context, device hsm.Device, pinSource, soPINSource hsm.Source) error {
 	pin, err := pinSource(ctx)
 	defer pin.Wipe()
-	if err == nil {
-		err = hsm.CheckPIN(device, pin)
-	}
-	keepsPIN := !hsm.NeedsSOPIN(device)
 	if err != nil {
-		return &UnusablePINError{UserPINKind, keepsPIN, err}
+		return &UnusablePINError{kind: UserPINKind, keepsPIN: !hsm.NeedsSOPIN(device), err: err}
+	}
+	formatErr := hsm.CheckPIN(device, pin)
+	keepsPIN := !hsm.NeedsSOPIN(device)
+	unusable := func(kind PINKind, cause error) error {
+		return &UnusablePINError{kind: kind, keepsPIN: keepsPIN, err: cause}
+	}
+	if formatErr != nil {
+		return unusable(UserPINKind, formatErr)
 	}
 	if keepsPIN {
 		// The device will verify the user PIN instead of an SO-PIN.
 		if _, err = r.checkMaySend(ctx, device, UserPINKind, pin); IsPINError(err) {
-			return &UnusablePINError{UserPINKind, keepsPIN, err}
+			return unusable(UserPINKind, err)
 		}
 		return err
 	}
 
 	soPIN, err := soPINSource(ctx)
 	defer soPIN.Wipe()
-	if err == nil {
-		err = hsm.CheckSOPIN(device, soPIN)
-	}
 	if err != nil {
-		return &UnusablePINError{SOPINKind, keepsPIN, err}
+		return unusable(SOPINKind, err)
+	}
+	if err := hsm.CheckSOPIN(device, soPIN); err != nil {
+		return unusable(SOPINKind, err)
 	}
 	if _, err = r.checkMaySend(ctx, device, SOPINKind, soPIN); IsPINError(err) {
-		return &UnusablePINError{SOPINKind, keepsPIN, err}
+		return unusable(SOPINKind, err)
 	}
 	return err
 }

@@ -85,8 +85,7 @@ func (d *Device) Utilisation() Utilisation {
 	}
 
 	u.Waiting, u.InFlight, u.Concurrency = end.queue.Waiting, end.queue.InFlight, end.queue.Concurrency
-	// The capacity is the concurrency divided by the mean duration of an operation. Done counts the
-	// operations that the queue has timed, and Took is their total duration.
+	// The capacity is the concurrency divided by the mean duration of an operation.
 	if busyTime := end.queue.TotalDuration - start.queue.TotalDuration; busyTime > 0 {
 		u.Capacity = float64(u.Concurrency) * float64(end.queue.Completed-start.queue.Completed) / busyTime.Seconds()
 	}

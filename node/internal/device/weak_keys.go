@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -35,10 +36,10 @@ func (r *Reconciler) markWeakKeys(ctx context.Context) (time.Duration, error) {
 	if d.health.Load() == nil || !d.IsReported() {
 		return 0, nil // the device has not been probed, or the cluster does not know it yet
 	}
-	capabilities := d.token.Capabilities()
+	weakTypes := d.token.Capabilities().HeldOnly
 	info := d.health.Load().Info
 	scope := weakScanScope{incarnation: cluster.Incarnation, serial: info.Serial, firmware: info.Firmware}
-	if len(capabilities.HeldOnly) == 0 || scope == r.lastCleanWeakScan {
+	if len(weakTypes) == 0 || scope == r.lastCleanWeakScan {
 		return 0, nil
 	}
 
@@ -46,18 +47,7 @@ func (r *Reconciler) markWeakKeys(ctx context.Context) (time.Duration, error) {
 	// cluster's. Check that before reading the view. In the other order, the node could catch up
 	// between the two calls, and the scan of an incomplete view would count as conclusive.
 	isCaughtUp := !r.node.StateMayBeIncomplete()
-	view := r.node.View()
-	var weak []fsm.VersionRef
-	for version := range view.AllVersions(fsm.VersionRef{} /* from the start */) {
-		generatedHere := version.Imported == nil && version.Material.Serial == info.Serial
-		alreadyMarked := version.Weak != ""
-		if !generatedHere || alreadyMarked || !version.State.Live() { // Live means not destroyed
-			continue
-		}
-		if key, ok := view.KeyByID(version.Key); ok && slices.Contains(capabilities.HeldOnly, key.Type) {
-			weak = append(weak, version.Ref())
-		}
-	}
+	weak := findUnmarkedWeakVersions(r.node.View(), info.Serial, weakTypes)
 	if isCaughtUp && len(weak) == 0 {
 		r.lastCleanWeakScan = scope // this release generates no weak keys, so none will appear later
 	}
@@ -76,4 +66,20 @@ func (r *Reconciler) markWeakKeys(ctx context.Context) (time.Duration, error) {
 			"versions", len(batch), "reason", reason)
 	}
 	return 0, nil
+}
+
+// findUnmarkedWeakVersions returns the versions of weakTypes that the device with the given serial number
+// has generated, except those that are destroyed or already marked as weak.
+func findUnmarkedWeakVersions(view *fsm.View, serial string, weakTypes []hsm.KeyType) (weak []fsm.VersionRef) {
+	for version := range view.AllVersions(fsm.VersionRef{} /* from the start */) {
+		generatedHere := version.Imported == nil && version.Material.Serial == serial
+		alreadyMarked := version.Weak != ""
+		if !generatedHere || alreadyMarked || !version.State.Live() {
+			continue
+		}
+		if key, ok := view.KeyByID(version.Key); ok && slices.Contains(weakTypes, key.Type) {
+			weak = append(weak, version.Ref())
+		}
+	}
+	return weak
 }

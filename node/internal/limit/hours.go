@@ -14,6 +14,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// A client can be restricted to permitted hours ([fsm.UseHours]): a span of local time that recurs on certain
+// weekdays. From (inclusive) and Until (exclusive) are minutes after midnight, and Days has one bit for each
+// time.Weekday. The hours are open during the span, and closed otherwise.
+
 // dayNames are in the order of time.Weekday.
 var dayNames = []string{"sun", "mon", "tue", "wed", "thu", "fri", "sat"}
 
@@ -44,11 +48,12 @@ func canonicalZoneName(name string) string {
 func loadZone(name string) (*time.Location, error) {
 	name = canonicalZoneName(name)
 	stored, _ := zoneCache.Load(name)
-	cached, _ := stored.(cachedZone)
+	cached, _ := stored.(cachedZone) // after a cache miss, the zero value counts as expired
 	if time.Since(cached.loadedAt).Abs() < zoneTTL {
 		return cached.Location, nil
 	}
-	if zone, err := time.LoadLocation(name); err == nil && name != "Local" && name != "localtime" {
+	isLocal := name == "Local" || name == "localtime"
+	if zone, err := time.LoadLocation(name); err == nil && !isLocal {
 		cached.Location = zone
 	} else if cached.Location == nil {
 		return nil, fmt.Errorf("unknown time zone %.70q", name)
@@ -61,21 +66,24 @@ func loadZone(name string) (*time.Location, error) {
 // h.From is after h.Until, the span crosses midnight and belongs to the day on which it starts.
 func isOpen(h *fsm.UseHours, t time.Time) bool {
 	hour, minute, _ := t.Clock()
-	now, day := uint16(hour*60+minute), t.Weekday()
-	switch {
-	case h.From < h.Until && (now < h.From || now >= h.Until):
-		return false
-	case h.From > h.Until && now < h.Until:
-		day = (day + 6) % 7 // the span began yesterday
-	case now < h.From:
-		return false
+	now := uint16(hour*60 + minute)
+	startsOn := func(day time.Weekday) bool { return h.Days&(1<<day) != 0 }
+	today := t.Weekday()
+	if h.From < h.Until {
+		return startsOn(today) && h.From <= now && now < h.Until
 	}
-	return h.Days&(1<<day) != 0
+	if h.From > h.Until && now < h.Until { // the part of the span after midnight
+		yesterday := (today + 6) % 7
+		return startsOn(yesterday)
+	}
+	return startsOn(today) && h.From <= now
 }
 
 // nextOpen returns the earliest time at or after t that is within the permitted hours. The hours can begin only
 // when the clock reaches h.From or jumps at a daylight saving transition, so it steps between those instants.
 func nextOpen(h *fsm.UseHours, t time.Time) time.Time {
+	// Only a damaged state has invalid hours. They may never open, so the search ends after one step.
+	invalid := h.Days&everyDay == 0 || h.From >= minutesPerDay || h.Until == 0
 	for !isOpen(h, t) {
 		hour, minute, second := t.Clock()
 		timeOfDay := time.Duration(hour*3600+minute*60+second)*time.Second + time.Duration(t.Nanosecond())
@@ -83,12 +91,12 @@ func nextOpen(h *fsm.UseHours, t time.Time) time.Time {
 		if step <= 0 {
 			step += 24 * time.Hour
 		}
-		if _, end := t.ZoneBounds(); end.After(t) {
-			step = min(step, end.Sub(t))
+		if _, nextTransition := t.ZoneBounds(); nextTransition.After(t) {
+			step = min(step, nextTransition.Sub(t))
 		}
 		t = t.Add(step)
-		if h.Days&everyDay == 0 || h.From >= minutesPerDay || h.Until == 0 {
-			break // never open; only a damaged state has such hours
+		if invalid {
+			break
 		}
 	}
 	return t

@@ -12,6 +12,16 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
+// This file counts key operations against rate limits (quotas), over a sliding window that is divided into time
+// slots. Normally one member counts all operations of a client ([ledger.consume]). The other members copy its
+// counts ([ledger.changes], [ledger.merge]), so that they can take over.
+//
+// A run is the lifetime of one node process, and has a random ID. Each count belongs to the run that created it,
+// so a quota's usage is the sum over all runs and unexpired slots.
+//
+// A client may retry a request at another node. To count such a request only once, the ledger also stores the
+// digests of recent requests.
+
 const (
 	// slotsPerPeriod is the number of time slots in a limit's sliding window. The operations in one slot expire
 	// together, so an operation can count for up to one slot longer than the period.
@@ -48,8 +58,8 @@ type Quota struct {
 type ConsumeRequest struct {
 	Quotas   []Quota `cbor:"1,keyasint"`
 	Uses     uint64  `cbor:"2,keyasint"`
-	Digest   []byte  `cbor:"3,keyasint,omitempty"` // see Operation.digest
-	Repeated bool    `cbor:"4,keyasint,omitempty"` // see Request.IsRetry
+	Digest   []byte  `cbor:"3,keyasint,omitempty"` // hash of the client's request; nil disables deduplication
+	Repeated bool    `cbor:"4,keyasint,omitempty"` // whether the client marked its request as a retry
 }
 
 // ConsumeResponse is the response to a [ConsumeRequest].
@@ -105,9 +115,11 @@ type ledger struct {
 	quotas  map[quotaID][]entry // each slice is sorted by expiry
 	entries int                 // total number of entries in quotas
 	version uint64              // incremented whenever an entry is added or increased
-	// recent holds two generations of requests by digest, the newer one first. The older one is evicted as a whole.
-	recent    [2]map[[sha256.Size]byte]*recentRequest
-	rotatedAt time.Time // when recent[0] was created
+
+	// The counted requests are stored by digest in two generations. When recent is full or older than retryWindow,
+	// it replaces older, whose requests are thereby evicted all at once.
+	recent, older map[[sha256.Size]byte]*recentRequest
+	rotatedAt     time.Time // when recent was created
 }
 
 func newLedger() *ledger { return &ledger{run: rand.Uint64(), quotas: map[quotaID][]entry{}} }
@@ -123,7 +135,8 @@ func (l *ledger) pruneLocked(id quotaID, now time.Time) []entry {
 		return entries
 	}
 	l.entries -= expired
-	if entries = entries[expired:]; len(entries) == 0 {
+	entries = entries[expired:]
+	if len(entries) == 0 {
 		delete(l.quotas, id)
 	} else {
 		l.quotas[id] = entries
@@ -158,32 +171,38 @@ func (l *ledger) isFull() bool {
 }
 
 // consume charges a request to all its quotas if they all have capacity, and otherwise returns how long to wait.
-// via is the node that received the client's request. A duplicate is admitted without being charged.
-func (l *ledger) consume(q ConsumeRequest, via dkek.NodeID, now time.Time) (resp ConsumeResponse) {
+// receiver is the node that received the client's request. A duplicate is admitted without being charged.
+func (l *ledger) consume(req ConsumeRequest, receiver dkek.NodeID, now time.Time) ConsumeResponse {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.claimDuplicateLocked(q, via, now) {
-		return resp
+	admitted := ConsumeResponse{Wait: 0}
+	if isDuplicate := l.claimDuplicateLocked(req, receiver, now); isDuplicate {
+		return admitted
 	}
 
-	// For each quota, find how many of the oldest entries must expire before the request fits.
-	for i, quota := range q.Quotas {
+	// For each quota, find how many of the oldest entries must expire before there is capacity for the request.
+	var longest ConsumeResponse
+	for i, quota := range req.Quotas {
 		entries := l.pruneLocked(quota.ID, now)
-		for used := totalUses(entries); used+q.Uses > quota.Count && len(entries) > 0; entries = entries[1:] {
-			used -= entries[0].uses
-			if wait := ceilMillis(entries[0].expiry.Sub(now)); wait > resp.Wait {
-				resp = ConsumeResponse{wait, uint64(i)}
+		used := totalUses(entries)
+		for _, e := range entries {
+			if used+req.Uses <= quota.Count {
+				break
+			}
+			used -= e.uses
+			if wait := ceilMillis(e.expiry.Sub(now)); wait > longest.Wait {
+				longest = ConsumeResponse{Wait: wait, Quota: uint64(i)}
 			}
 		}
 	}
-	if resp.Wait > 0 {
-		return resp
+	if longest.Wait > 0 {
+		return longest
 	}
-	for _, quota := range q.Quotas {
-		l.addLocked(quota, q.Uses, now)
+	for _, quota := range req.Quotas {
+		l.addLocked(quota, req.Uses, now)
 	}
-	l.recordRequestLocked(q, via, now)
-	return resp
+	l.recordRequestLocked(req, receiver, now)
+	return admitted
 }
 
 // addLocked adds uses to this process's current time slot, or starts a new slot. A slot is current as long as a
@@ -194,39 +213,50 @@ func (l *ledger) addLocked(quota Quota, uses uint64, now time.Time) {
 	entries := l.quotas[quota.ID]
 	for i := len(entries) - 1; i >= 0 && !entries[i].expiry.Before(now.Add(period)); i-- {
 		if e := &entries[i]; e.run == l.run {
-			e.uses, e.version = e.uses+uses, l.version
+			e.uses += uses
+			e.version = l.version
 			return
 		}
 	}
+	// A version number is never reused within a run, so it also serves as the new slot's ID.
 	l.insertLocked(quota.ID, entry{run: l.run, slot: l.version, uses: uses,
 		expiry: now.Add(period + period/slotsPerPeriod), version: l.version})
 }
 
-// claimDuplicateLocked reports whether q was already counted when the client sent it to another node. If so, it
-// records via, so that each node can perform a counted request only once. The original and the retry may arrive
-// in either order, but two originals with the same digest are separate requests.
-func (l *ledger) claimDuplicateLocked(q ConsumeRequest, via dkek.NodeID, now time.Time) bool {
-	if len(q.Digest) != sha256.Size {
+// claimDuplicateLocked reports whether req was already counted when the client sent it to another node. If so, it
+// records receiver, so that each node can perform a counted request only once.
+func (l *ledger) claimDuplicateLocked(req ConsumeRequest, receiver dkek.NodeID, now time.Time) bool {
+	if len(req.Digest) != sha256.Size {
 		return false
 	}
-	digest := [sha256.Size]byte(q.Digest)
-	r := cmp.Or(l.recent[0][digest], l.recent[1][digest])
-	if r == nil || now.Sub(r.at) > retryWindow || (!q.Repeated && !r.repeated) || slices.Contains(r.via, via) {
+	digest := [sha256.Size]byte(req.Digest)
+	counted := cmp.Or(l.recent[digest], l.older[digest])
+	if counted == nil || now.Sub(counted.at) > retryWindow || slices.Contains(counted.via, receiver) {
 		return false
 	}
-	r.via, r.repeated = append(r.via, via), r.repeated && q.Repeated
+	if isOriginal := !req.Repeated; isOriginal {
+		// A slow original may arrive after its retry. A second original, however, is a separate request.
+		if !counted.repeated {
+			return false
+		}
+		counted.repeated = false
+	}
+	counted.via = append(counted.via, receiver)
 	return true
 }
 
-// recordRequestLocked remembers a counted request for claimDuplicateLocked, unless it has no digest.
-func (l *ledger) recordRequestLocked(q ConsumeRequest, via dkek.NodeID, now time.Time) {
-	if len(q.Digest) != sha256.Size {
+// recordRequestLocked stores a counted request for claimDuplicateLocked, unless the request has no digest.
+func (l *ledger) recordRequestLocked(req ConsumeRequest, receiver dkek.NodeID, now time.Time) {
+	if len(req.Digest) != sha256.Size {
 		return
 	}
-	if len(l.recent[0]) >= maxRecent || now.Sub(l.rotatedAt) > retryWindow {
-		l.recent[0], l.recent[1], l.rotatedAt = map[[sha256.Size]byte]*recentRequest{}, l.recent[0], now
+	if len(l.recent) >= maxRecent || now.Sub(l.rotatedAt) > retryWindow {
+		l.older = l.recent
+		l.recent = map[[sha256.Size]byte]*recentRequest{}
+		l.rotatedAt = now
 	}
-	l.recent[0][[sha256.Size]byte(q.Digest)] = &recentRequest{now, []dkek.NodeID{via}, q.Repeated}
+	digest := [sha256.Size]byte(req.Digest)
+	l.recent[digest] = &recentRequest{at: now, via: []dkek.NodeID{receiver}, repeated: req.Repeated}
 }
 
 // merge adds counts from another node or from countsFile. It ignores this process's own counts, for which the
@@ -238,48 +268,55 @@ func (l *ledger) merge(counts []Count, now time.Time) {
 		if c.Run == l.run || c.Left == 0 {
 			continue
 		}
-		entries, uses := l.pruneLocked(c.Quota, now), min(c.Uses, fsm.MaxUseCount)
-		switch i := slices.IndexFunc(entries, func(e entry) bool { return e.run == c.Run && e.slot == c.Slot }); {
+		entries := l.pruneLocked(c.Quota, now)
+		uses := min(c.Uses, fsm.MaxUseCount)
+		i := slices.IndexFunc(entries, func(e entry) bool { return e.run == c.Run && e.slot == c.Slot })
+		switch {
 		case i >= 0 && entries[i].uses < uses:
 			l.version++
 			entries[i].uses, entries[i].version = uses, l.version
 		case i < 0 && l.entries < maxEntries:
 			l.version++
-			l.insertLocked(c.Quota, entry{c.Run, c.Slot, uses, now.Add(clampedDuration(c.Left)), l.version})
+			expiry := now.Add(clampedDuration(c.Left))
+			l.insertLocked(c.Quota, entry{run: c.Run, slot: c.Slot, uses: uses, expiry: expiry, version: l.version})
 		}
 	}
 }
 
-// changes returns up to pageSize counts that have changed since the cursor q. If the cursor was issued by another
+// changes returns up to pageSize counts that have changed since cursor. If the cursor was issued by another
 // process, as happens after this node restarts, it starts from the beginning.
-func (l *ledger) changes(q CountsRequest, pageSize int, now time.Time) CountsResponse {
+func (l *ledger) changes(cursor CountsRequest, pageSize int, now time.Time) CountsResponse {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	resp := CountsResponse{Next: CountsRequest{l.run, l.version}}
-	if q.Run != l.run {
-		q.After = 0
+	resp := CountsResponse{Next: CountsRequest{Run: l.run, After: l.version}}
+	if cursor.Run != l.run {
+		cursor.After = 0
 	}
-	if q.After == l.version {
+	if cursor.After == l.version {
 		return resp
 	}
 	type change struct {
 		quota quotaID
 		entry
 	}
-	var all []change
+	var changed []change
 	for id := range l.quotas {
-		for _, e := range l.pruneLocked(id, now) {
-			if e.version > q.After {
-				all = append(all, change{id, e})
+		unexpired := l.pruneLocked(id, now)
+		for _, e := range unexpired {
+			if e.version > cursor.After {
+				changed = append(changed, change{id, e})
 			}
 		}
 	}
-	if len(all) > pageSize {
-		slices.SortFunc(all, func(a, b change) int { return cmp.Compare(a.version, b.version) })
-		all, resp.More, resp.Next.After = all[:pageSize], true, all[pageSize-1].version
+	if len(changed) > pageSize {
+		slices.SortFunc(changed, func(a, b change) int { return cmp.Compare(a.version, b.version) })
+		changed = changed[:pageSize]
+		resp.More = true
+		resp.Next.After = changed[pageSize-1].version
 	}
-	for _, c := range all {
-		resp.Counts = append(resp.Counts, Count{c.quota, c.run, c.slot, c.uses, ceilMillis(c.expiry.Sub(now))})
+	for _, c := range changed {
+		left := ceilMillis(c.expiry.Sub(now))
+		resp.Counts = append(resp.Counts, Count{Quota: c.quota, Run: c.run, Slot: c.slot, Uses: c.uses, Left: left})
 	}
 	return resp
 }
@@ -292,7 +329,7 @@ func (l *ledger) sweep(now time.Time) uint64 {
 		l.pruneLocked(id, now)
 	}
 	if now.Sub(l.rotatedAt) > 2*retryWindow {
-		clear(l.recent[:])
+		l.recent, l.older = nil, nil
 	}
 	return l.version
 }

@@ -28,9 +28,9 @@ import (
 // Limiter checks key operations against the limits in the replicated state, and maintains their counts.
 type Limiter struct {
 	node   *local.Node
-	ledger *ledger
+	ledger *ledger // the operations that this node and the other members have counted
 
-	mu    sync.Mutex
+	mu    sync.Mutex // protects peers
 	peers map[dkek.NodeID]*peer
 }
 
@@ -56,11 +56,12 @@ func (l *Limiter) Start(m *local.Membership) {
 
 // Operation describes a key operation that has already been authorised.
 type Operation struct {
-	Key               *fsm.Key
-	Version           uint64
-	Verb              fsm.Verbs
-	Input, Additional []byte
-	Parameters        [2]string // any other parameters that affect the result
+	Key        *fsm.Key
+	Version    uint64
+	Verb       fsm.Verbs
+	Input      []byte
+	Additional []byte    // a second input, such as additional authenticated data
+	Parameters [2]string // any other parameters that affect the result
 }
 
 // Request describes the client request to which one or more operations belong.
@@ -69,7 +70,7 @@ type Request struct {
 	IsRetry bool
 	// Inputs holds the inputs of all operations in a batch. Admitting the first operation counts them all.
 	Inputs  [][]byte
-	counted atomic.Bool
+	counted atomic.Bool // set once Admit has allowed the request
 }
 
 type requestKey struct{}
@@ -109,10 +110,10 @@ func (l *Limiter) CheckHours(view *fsm.View, caller local.Caller, key string) er
 		return nil
 	}
 
-	// Among the limits that are closed now, find the one that opens last.
+	// Among the limits whose hours exclude the current time (closed limits), find the one that opens last.
 	now := l.node.Now()
 	var closed *fsm.UseLimit
-	opens := now
+	opensAt := now
 	for i := range client.Limits {
 		limit := &client.Limits[i]
 		if limit.Hours == nil || !limit.Covers(key) {
@@ -124,20 +125,20 @@ func (l *Limiter) CheckHours(view *fsm.View, caller local.Caller, key string) er
 				Message: fmt.Sprintf("the hours of client %s cannot be checked: %v", client.Name, err),
 				Hint:    "update the time zones of this node's machine (tzdata), or ask another node"}
 		}
-		if next := nextOpen(limit.Hours, now.In(zone)); next.After(opens) {
-			closed, opens = limit, next
+		if next := nextOpen(limit.Hours, now.In(zone)); next.After(opensAt) {
+			closed, opensAt = limit, next
 		}
 	}
 	if closed == nil {
 		return nil
 	}
-	return limitedError(now, opens.Sub(now), "client %s may use %s only at these hours: %s",
+	return limitedError(now, opensAt.Sub(now), "client %s may use %s only at these hours: %s",
 		client.Name, closed.Keys, apiform.Hours(closed.Hours))
 }
 
 // Admit checks an operation against the caller's hours and rate limits, and counts it if it is allowed. Only the
 // node that received the request calls Admit, even if another node's device performs the operation.
-func (l *Limiter) Admit(ctx context.Context, view *fsm.View, caller local.Caller, use Operation) error {
+func (l *Limiter) Admit(ctx context.Context, view *fsm.View, caller local.Caller, op Operation) error {
 	client := limitedClient(view, caller)
 	if client == nil {
 		return nil
@@ -149,39 +150,53 @@ func (l *Limiter) Admit(ctx context.Context, view *fsm.View, caller local.Caller
 	if request.counted.Load() {
 		return nil // an earlier operation admitted the whole request
 	}
-	if err := l.CheckHours(view, caller, use.Key.Name); err != nil {
+	if err := l.CheckHours(view, caller, op.Key.Name); err != nil {
 		return err
 	}
-
-	// Collect the rate limits that cover the key. limits[i] corresponds to q.Quotas[i].
-	q := ConsumeRequest{Uses: uint64(max(1, len(request.Inputs))), Repeated: request.IsRetry}
-	var limits []*fsm.UseLimit
-	for i := range client.Limits {
-		limit := &client.Limits[i]
-		if limit.Count == 0 || !limit.Covers(use.Key.Name) {
-			continue
-		}
-		if q.Uses > limit.Count {
-			return &api.Error{Code: api.CodeTooLarge,
-				Message: fmt.Sprintf("the request has %d inputs, and %s", q.Uses, describeLimit(client, limit)),
-				Hint:    fmt.Sprintf("send at most %d at once", limit.Count)}
-		}
-		limits, q.Quotas = append(limits, limit), append(q.Quotas, quotaOf(client, limit))
-	}
-	if len(limits) > 0 {
-		q.Digest = use.digest(client, request.Inputs)
-		resp, err := l.consume(ctx, view, client.Fingerprint, q)
-		if err != nil {
-			return err
-		}
-		if resp.Wait > 0 {
-			exhausted := limits[min(resp.Quota, uint64(len(limits)-1))] // another member's index may be out of range
-			return limitedError(l.node.Now(), clampedDuration(resp.Wait), "%s, and has reached this limit",
-				describeLimit(client, exhausted))
-		}
+	if err := l.chargeRateLimits(ctx, view, client, request, op); err != nil {
+		return err
 	}
 	request.counted.Store(true)
 	return nil
+}
+
+// chargeRateLimits counts all operations of request against each of the client's rate limits that covers the key
+// of op. If that would exceed a limit, it counts nothing and returns an error.
+func (l *Limiter) chargeRateLimits(
+	ctx context.Context, view *fsm.View, client *fsm.Client, request *Request, op Operation,
+) error {
+	charge := ConsumeRequest{Uses: uint64(max(1, len(request.Inputs))), Repeated: request.IsRetry}
+	var limits []*fsm.UseLimit // limits[i] corresponds to charge.Quotas[i]
+	for i := range client.Limits {
+		limit := &client.Limits[i]
+		hoursOnly := limit.Count == 0
+		if hoursOnly || !limit.Covers(op.Key.Name) {
+			continue
+		}
+		if charge.Uses > limit.Count {
+			return &api.Error{Code: api.CodeTooLarge,
+				Message: fmt.Sprintf("the request has %d inputs, and %s", charge.Uses, describeLimit(client, limit)),
+				Hint:    fmt.Sprintf("send at most %d at once", limit.Count)}
+		}
+		limits = append(limits, limit)
+		charge.Quotas = append(charge.Quotas, quotaOf(client, limit))
+	}
+	if len(limits) == 0 {
+		return nil
+	}
+
+	charge.Digest = op.digest(client, request.Inputs)
+	resp, err := l.consume(ctx, view, client.Fingerprint, charge)
+	if err != nil {
+		return err
+	}
+	if resp.Wait == 0 {
+		return nil // admitted
+	}
+	// resp.Quota is the index of the exhausted limit. The response may be another member's, so clamp its values.
+	exhausted := limits[min(resp.Quota, uint64(len(limits)-1))]
+	return limitedError(l.node.Now(), clampedDuration(resp.Wait), "%s, and has reached this limit",
+		describeLimit(client, exhausted))
 }
 
 // Usage returns how many operations currently count against a limit, according to this node's ledger.
@@ -207,8 +222,8 @@ func limitedError(now time.Time, wait time.Duration, format string, args ...any)
 	}
 }
 
-// quotaOf returns the quota for a limit. Its ID depends only on the client, the period and the key pattern, so
-// the counts carry over if the limit's maximum or hours are changed.
+// quotaOf converts a rate limit to a quota, the form in which the ledger counts it. The quota's ID depends only on
+// the client, the period and the key pattern, so the counts carry over if the maximum or the hours are changed.
 func quotaOf(client *fsm.Client, limit *fsm.UseLimit) Quota {
 	sum := sha256.Sum256(append(binary.BigEndian.AppendUint64(client.Fingerprint[:], limit.Seconds), limit.Keys...))
 	return Quota{ID: quotaID(sum[:16]), Count: limit.Count, Seconds: limit.Seconds}
@@ -217,16 +232,16 @@ func quotaOf(client *fsm.Client, limit *fsm.UseLimit) Quota {
 // digest returns a hash of a request's content, so that a retry at another node is not counted again. It returns
 // nil for an encryption or MAC with a key that is restricted to specific clients: the input may be a secret, and
 // the hash would let other members test guesses of it.
-func (u *Operation) digest(client *fsm.Client, inputs [][]byte) []byte {
-	if u.Verb&(fsm.Encrypt|fsm.MAC) != 0 && len(u.Key.Policy.Clients) > 0 {
+func (op *Operation) digest(client *fsm.Client, inputs [][]byte) []byte {
+	if op.Verb&(fsm.Encrypt|fsm.MAC) != 0 && len(op.Key.Policy.Clients) > 0 {
 		return nil
 	}
 	if len(inputs) == 0 {
-		inputs = [][]byte{u.Input}
+		inputs = [][]byte{op.Input}
 	}
 	h := sha256.New()
-	fmt.Fprintf(h, "%s %s %d %d %q", client.Fingerprint, u.Key.ID, u.Version, u.Verb, u.Parameters)
-	for _, part := range append([][]byte{u.Additional}, inputs...) {
+	fmt.Fprintf(h, "%s %s %d %d %q", client.Fingerprint, op.Key.ID, op.Version, op.Verb, op.Parameters)
+	for _, part := range append([][]byte{op.Additional}, inputs...) {
 		h.Write(binary.BigEndian.AppendUint64(nil, uint64(len(part))))
 		h.Write(part)
 	}

@@ -16,6 +16,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
+// A rate limit (quota) applies to the whole cluster, so one member counts all operations of a client in its
+// ledger, an in-memory table. The node that receives the client's request, the receiver, calls that member.
+// Each node also syncs periodically: it copies the counts from every other member's ledger, so that it can take
+// over the counting from a member that becomes unreachable.
+
 const (
 	// MethodConsume is the peer call that charges operations to a client's quotas.
 	MethodConsume = "limit.take"
@@ -34,7 +39,7 @@ type peer struct {
 	next          CountsRequest // the cursor for the next fetch; guarded by syncLock
 	syncAttempted atomic.Bool   // a fetch has succeeded or failed since this node started
 	unreachable   atomic.Bool   // a call to the member failed, and no fetch has succeeded since
-	resyncFailed  atomic.Bool   // consumeLocally has already tried in vain to fetch from the unreachable member
+	resyncFailed  atomic.Bool   // catchUp has already tried in vain to fetch from the unreachable member
 }
 
 func (l *Limiter) peer(id dkek.NodeID) *peer {
@@ -65,10 +70,10 @@ func rankMembers(view *fsm.View, client dkek.Fingerprint) []dkek.NodeID {
 	return ids
 }
 
-// consume sends q to the highest-ranked member that responds. It counts locally if every member that ranks above
+// consume sends req to the highest-ranked member that responds. It counts locally if every member that ranks above
 // this node is unreachable or fails.
 func (l *Limiter) consume(ctx context.Context, view *fsm.View, client dkek.Fingerprint,
-	q ConsumeRequest) (resp ConsumeResponse, err error) {
+	req ConsumeRequest) (resp ConsumeResponse, err error) {
 	for _, id := range rankMembers(view, client) {
 		if id == l.node.ID() {
 			break
@@ -78,104 +83,129 @@ func (l *Limiter) consume(ctx context.Context, view *fsm.View, client dkek.Finge
 			continue
 		}
 		callCtx, cancel := context.WithTimeout(ctx, l.node.ScaleTimeout(consumeTimeout))
-		err = l.node.CallMember(callCtx, id, MethodConsume, q, &resp)
+		err = l.node.CallMember(callCtx, id, MethodConsume, req, &resp)
 		cancel()
 		if err == nil || ctx.Err() != nil {
 			return resp, err
 		}
 		p.unreachable.Store(true)
 	}
-	return l.consumeLocally(ctx, l.node.ID(), q)
+	return l.consumeLocally(ctx, l.node.ID(), req)
 }
 
 // handleConsume serves [MethodConsume].
-func (l *Limiter) handleConsume(ctx context.Context, from *fsm.Member, q ConsumeRequest) (ConsumeResponse, error) {
-	valid := func(quota Quota) bool {
-		return q.Uses <= quota.Count && quota.Count <= fsm.MaxUseCount &&
-			quota.Seconds > 0 && quota.Seconds <= uint64(fsm.MaxUsePeriod/time.Second)
+func (l *Limiter) handleConsume(ctx context.Context, from *fsm.Member, req ConsumeRequest) (ConsumeResponse, error) {
+	isInvalid := func(quota Quota) bool {
+		countInRange := req.Uses <= quota.Count && quota.Count <= fsm.MaxUseCount
+		periodInRange := quota.Seconds > 0 && quota.Seconds <= uint64(fsm.MaxUsePeriod/time.Second)
+		return !countInRange || !periodInRange
 	}
-	if q.Uses == 0 || len(q.Quotas) > fsm.MaxUseLimits ||
-		slices.ContainsFunc(q.Quotas, func(quota Quota) bool { return !valid(quota) }) {
+	if req.Uses == 0 || len(req.Quotas) > fsm.MaxUseLimits || slices.ContainsFunc(req.Quotas, isInvalid) {
 		return ConsumeResponse{}, local.BadRequest("no limit allows such uses")
 	}
 	if l.ledger.isFull() {
 		return ConsumeResponse{}, &fsm.Error{Code: fsm.TooMany, Message: "this node has no room for further counts"}
 	}
-	return l.consumeLocally(ctx, from.ID, q)
+	return l.consumeLocally(ctx, from.ID, req)
 }
 
-// consumeLocally charges q to this node's ledger. via is the node that received the client's request.
-//
-// Other members may have counted operations while this node was down or partitioned. It therefore first fetches
-// the counts of the members that it has not tried since it started, and those of via if via was unreachable.
-func (l *Limiter) consumeLocally(ctx context.Context, via dkek.NodeID, q ConsumeRequest) (ConsumeResponse, error) {
+// consumeLocally charges req to this node's ledger. Other members may have counted operations while this node was
+// down or partitioned, so it first catches up with those members.
+func (l *Limiter) consumeLocally(
+	ctx context.Context, receiver dkek.NodeID, req ConsumeRequest,
+) (ConsumeResponse, error) {
 	var wg sync.WaitGroup
 	for m := range l.node.View().Members() {
 		if m.ID == l.node.ID() {
 			continue
 		}
 		p := l.peer(m.ID)
-		needsSync := func() bool {
-			return !p.syncAttempted.Load() || (m.ID == via && p.unreachable.Load() && !p.resyncFailed.Load())
-		}
-		if needsSync() {
-			wg.Go(func() {
-				if p.syncLock.Acquire(ctx) == nil {
-					defer p.syncLock.Release()
-					if needsSync() { // another goroutine may have fetched the counts in the meantime
-						l.syncFrom(ctx, m.ID, p)
-						// If calls succeed in only one direction, later operations must not wait for another fetch.
-						p.resyncFailed.Store(m.ID == via && p.unreachable.Load())
-					}
-				}
-			})
+		isReceiver := m.ID == receiver
+		if p.needsCatchUp(isReceiver) {
+			wg.Go(func() { l.catchUp(ctx, m.ID, p, isReceiver) })
 		}
 	}
 	wg.Wait()
 	if err := ctx.Err(); err != nil {
 		return ConsumeResponse{}, fmt.Errorf("node: counting the use: %w", err)
 	}
-	return l.ledger.consume(q, via, time.Now()), nil
+	return l.ledger.consume(req, receiver, time.Now()), nil
+}
+
+// needsCatchUp reports whether the member's counts must be fetched before this node counts a request. isReceiver
+// specifies whether the member has forwarded that request.
+func (p *peer) needsCatchUp(isReceiver bool) bool {
+	if !p.syncAttempted.Load() {
+		return true // the member may have counted operations before this node started
+	}
+	// A call from an unreachable member suggests the end of a partition, during which the member counted locally.
+	// If calls succeed in only one direction, however, each fetch would delay an operation, so try only once.
+	return isReceiver && p.unreachable.Load() && !p.resyncFailed.Load()
+}
+
+// catchUp fetches a member's counts, unless another goroutine has done so while this one waited for p.syncLock.
+func (l *Limiter) catchUp(ctx context.Context, id dkek.NodeID, p *peer, isReceiver bool) {
+	if err := p.syncLock.Acquire(ctx); err != nil {
+		return // ctx is done, which the caller reports
+	}
+	defer p.syncLock.Release()
+	if p.needsCatchUp(isReceiver) {
+		l.syncFrom(ctx, id, p)
+		p.resyncFailed.Store(isReceiver && p.unreachable.Load())
+	}
 }
 
 // syncFrom fetches and merges the counts that have changed at a member. Unless ctx is done, it records in p
 // whether the member was reachable. The caller must hold p.syncLock.
 func (l *Limiter) syncFrom(ctx context.Context, id dkek.NodeID, p *peer) {
-	var err error
-	for pages, more := 0, true; more && err == nil && pages <= maxEntries/maxPage; pages++ {
+	err := l.fetchAndMerge(ctx, id, p)
+	if ctx.Err() != nil {
+		return
+	}
+	p.unreachable.Store(err != nil)
+	p.syncAttempted.Store(true)
+	if err == nil {
+		p.resyncFailed.Store(false)
+	}
+}
+
+// fetchAndMerge merges a member's changed counts into the ledger, page by page, and advances p's cursor.
+func (l *Limiter) fetchAndMerge(ctx context.Context, id dkek.NodeID, p *peer) error {
+	const maxPages = maxEntries/maxPage + 1 // enough for a full ledger; a faulty member might never finish
+	for range maxPages {
 		var resp CountsResponse
 		callCtx, cancel := context.WithTimeout(ctx, l.node.ScaleTimeout(syncTimeout))
-		if err = l.node.CallMember(callCtx, id, MethodCounts, p.next, &resp); err == nil {
-			l.ledger.merge(resp.Counts[:min(len(resp.Counts), maxPage)], time.Now())
-			p.next, more = resp.Next, resp.More
-		}
+		err := l.node.CallMember(callCtx, id, MethodCounts, p.next, &resp)
 		cancel()
-	}
-	if ctx.Err() == nil {
-		p.unreachable.Store(err != nil)
-		p.syncAttempted.Store(true)
-		if err == nil {
-			p.resyncFailed.Store(false)
+		if err != nil {
+			return err
+		}
+		l.ledger.merge(resp.Counts[:min(len(resp.Counts), maxPage)], time.Now())
+		p.next = resp.Next
+		if !resp.More {
+			break
 		}
 	}
+	return nil
 }
 
 // syncLoop periodically fetches the members' counts and saves the ledger. It is idle while no client has a rate
 // limit, and saves once more when ctx is done.
-func (l *Limiter) syncLoop(ctx context.Context, changed <-chan struct{}) {
+func (l *Limiter) syncLoop(ctx context.Context, clientsChanged <-chan struct{}) {
 	var saved saveState
 	defer l.save(&saved)
 	ticker := time.NewTicker(syncInterval)
 	defer ticker.Stop()
-	for counting := hasRateLimit(l.node.View()); ; {
-		var tick <-chan time.Time
+	counting := hasRateLimit(l.node.View())
+	for {
+		var tick <-chan time.Time // nil disables its case
 		if counting {
 			tick = ticker.C
 		}
 		select {
 		case <-ctx.Done():
 			return
-		case <-changed:
+		case <-clientsChanged:
 			counting = hasRateLimit(l.node.View())
 		case <-tick:
 			l.startSyncs(ctx)
@@ -204,7 +234,7 @@ func (l *Limiter) startSyncs(ctx context.Context) {
 		}
 		p := l.peer(m.ID)
 		select {
-		case p.syncLock <- struct{}{}:
+		case p.syncLock <- struct{}{}: // acquires the lock, which is a channel, without blocking
 			l.node.Go(func(context.Context) {
 				defer p.syncLock.Release()
 				l.syncFrom(ctx, m.ID, p)
