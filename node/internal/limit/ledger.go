@@ -101,20 +101,20 @@ type entry struct {
 
 // recentRequest records a counted request, so that a retry of it is not counted again.
 type recentRequest struct {
-	at       time.Time
-	via      []dkek.NodeID // the nodes at which the request has been admitted
-	repeated bool          // whether only retries have arrived so far, and not the original
+	countedAt      time.Time
+	receivers      []dkek.NodeID // the nodes at which the request has been admitted
+	awaitsOriginal bool          // whether only retries have arrived so far, and not the original
 }
 
 // ledger holds the operations that this node and the other members have counted. It is safe for concurrent use.
 // The methods whose names end in Locked require mu to be held.
 type ledger struct {
-	run uint64 // random ID of this process, different after each start
+	runID uint64 // random ID of this process, different after each start
 
-	mu      sync.Mutex
-	quotas  map[quotaID][]entry // each slice is sorted by expiry
-	entries int                 // total number of entries in quotas
-	version uint64              // incremented whenever an entry is added or increased
+	mu         sync.Mutex
+	quotas     map[quotaID][]entry // each slice is sorted by expiry
+	entryCount int                 // total number of entries in quotas
+	version    uint64              // incremented whenever an entry is added or increased
 
 	// The counted requests are stored by digest in two generations. When recent is full or older than retryWindow,
 	// it replaces older, whose requests are thereby evicted all at once.
@@ -122,7 +122,7 @@ type ledger struct {
 	rotatedAt     time.Time // when recent was created
 }
 
-func newLedger() *ledger { return &ledger{run: rand.Uint64(), quotas: map[quotaID][]entry{}} }
+func newLedger() *ledger { return &ledger{runID: rand.Uint64(), quotas: map[quotaID][]entry{}} }
 
 // pruneLocked removes the expired entries of a quota, and returns the remaining ones.
 func (l *ledger) pruneLocked(id quotaID, now time.Time) []entry {
@@ -134,7 +134,7 @@ func (l *ledger) pruneLocked(id quotaID, now time.Time) []entry {
 	if expired == 0 {
 		return entries
 	}
-	l.entries -= expired
+	l.entryCount -= expired
 	entries = entries[expired:]
 	if len(entries) == 0 {
 		delete(l.quotas, id)
@@ -148,7 +148,7 @@ func (l *ledger) insertLocked(id quotaID, e entry) {
 	at, _ := slices.BinarySearchFunc(l.quotas[id], e.expiry,
 		func(other entry, expiry time.Time) int { return other.expiry.Compare(expiry) })
 	l.quotas[id] = slices.Insert(l.quotas[id], at, e)
-	l.entries++
+	l.entryCount++
 }
 
 func totalUses(entries []entry) (uses uint64) {
@@ -167,7 +167,7 @@ func (l *ledger) used(id quotaID, now time.Time) uint64 {
 func (l *ledger) isFull() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.entries >= maxEntries
+	return l.entryCount >= maxEntries
 }
 
 // consume charges a request to all its quotas if they all have capacity, and otherwise returns how long to wait.
@@ -212,14 +212,14 @@ func (l *ledger) addLocked(quota Quota, uses uint64, now time.Time) {
 	period := time.Duration(quota.Seconds) * time.Second
 	entries := l.quotas[quota.ID]
 	for i := len(entries) - 1; i >= 0 && !entries[i].expiry.Before(now.Add(period)); i-- {
-		if e := &entries[i]; e.run == l.run {
+		if e := &entries[i]; e.run == l.runID {
 			e.uses += uses
 			e.version = l.version
 			return
 		}
 	}
 	// A version number is never reused within a run, so it also serves as the new slot's ID.
-	l.insertLocked(quota.ID, entry{run: l.run, slot: l.version, uses: uses,
+	l.insertLocked(quota.ID, entry{run: l.runID, slot: l.version, uses: uses,
 		expiry: now.Add(period + period/slotsPerPeriod), version: l.version})
 }
 
@@ -231,17 +231,17 @@ func (l *ledger) claimDuplicateLocked(req ConsumeRequest, receiver dkek.NodeID, 
 	}
 	digest := [sha256.Size]byte(req.Digest)
 	counted := cmp.Or(l.recent[digest], l.older[digest])
-	if counted == nil || now.Sub(counted.at) > retryWindow || slices.Contains(counted.via, receiver) {
+	if counted == nil || now.Sub(counted.countedAt) > retryWindow || slices.Contains(counted.receivers, receiver) {
 		return false
 	}
 	if isOriginal := !req.Repeated; isOriginal {
 		// A slow original may arrive after its retry. A second original, however, is a separate request.
-		if !counted.repeated {
+		if !counted.awaitsOriginal {
 			return false
 		}
-		counted.repeated = false
+		counted.awaitsOriginal = false
 	}
-	counted.via = append(counted.via, receiver)
+	counted.receivers = append(counted.receivers, receiver)
 	return true
 }
 
@@ -256,7 +256,7 @@ func (l *ledger) recordRequestLocked(req ConsumeRequest, receiver dkek.NodeID, n
 		l.rotatedAt = now
 	}
 	digest := [sha256.Size]byte(req.Digest)
-	l.recent[digest] = &recentRequest{at: now, via: []dkek.NodeID{receiver}, repeated: req.Repeated}
+	l.recent[digest] = &recentRequest{countedAt: now, receivers: []dkek.NodeID{receiver}, awaitsOriginal: req.Repeated}
 }
 
 // merge adds counts from another node or from countsFile. It ignores this process's own counts, for which the
@@ -265,7 +265,7 @@ func (l *ledger) merge(counts []Count, now time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, c := range counts {
-		if c.Run == l.run || c.Left == 0 {
+		if c.Run == l.runID || c.Left == 0 {
 			continue
 		}
 		entries := l.pruneLocked(c.Quota, now)
@@ -275,7 +275,7 @@ func (l *ledger) merge(counts []Count, now time.Time) {
 		case i >= 0 && entries[i].uses < uses:
 			l.version++
 			entries[i].uses, entries[i].version = uses, l.version
-		case i < 0 && l.entries < maxEntries:
+		case i < 0 && l.entryCount < maxEntries:
 			l.version++
 			expiry := now.Add(clampedDuration(c.Left))
 			l.insertLocked(c.Quota, entry{run: c.Run, slot: c.Slot, uses: uses, expiry: expiry, version: l.version})
@@ -288,8 +288,8 @@ func (l *ledger) merge(counts []Count, now time.Time) {
 func (l *ledger) changes(cursor CountsRequest, pageSize int, now time.Time) CountsResponse {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	resp := CountsResponse{Next: CountsRequest{Run: l.run, After: l.version}}
-	if cursor.Run != l.run {
+	resp := CountsResponse{Next: CountsRequest{Run: l.runID, After: l.version}}
+	if cursor.Run != l.runID {
 		cursor.After = 0
 	}
 	if cursor.After == l.version {

@@ -48,7 +48,7 @@ func Open(n *local.Node) *Limiter {
 func (l *Limiter) Start(m *local.Membership) {
 	local.Handle(l.node, MethodConsume, l.handleConsume)
 	local.Handle(l.node, MethodCounts, func(_ context.Context, _ *fsm.Member, q CountsRequest) (CountsResponse, error) {
-		return l.ledger.changes(q, maxPage, time.Now()), nil
+		return l.ledger.changes(q, maxPageSize, time.Now()), nil
 	})
 	changed := m.State.Watch(fsm.TableClients)
 	l.node.Go(func(ctx context.Context) { l.syncLoop(ctx, changed) })

@@ -56,8 +56,8 @@ func TestWindowSlides(t *testing.T) {
 			t.Fatalf("%d uses within a minute", within(period))
 		}
 	}
-	if l.sweep(now.Add(2 * period)); refusals == 0 || l.entries != 0 || len(l.quotas) != 0 {
-		t.Errorf("%d refusals; %d entries are left", refusals, l.entries)
+	if l.sweep(now.Add(2 * period)); refusals == 0 || l.entryCount != 0 || len(l.quotas) != 0 {
+		t.Errorf("%d refusals; %d entries are left", refusals, l.entryCount)
 	}
 }
 
@@ -243,7 +243,7 @@ func FuzzAnswers(f *testing.F) {
 		if counts, ok := answer.(*CountsResponse); ok {
 			l := newLedger()
 			l.merge(counts.Counts, began)
-			if l.sweep(began.Add(2 * fsm.MaxUsePeriod)); l.entries != 0 {
+			if l.sweep(began.Add(2 * fsm.MaxUsePeriod)); l.entryCount != 0 {
 				t.Errorf("%+v never expires", counts)
 			}
 		}

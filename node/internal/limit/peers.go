@@ -30,16 +30,16 @@ const (
 	syncInterval   = time.Second // how often a node copies the counts of each member
 	syncTimeout    = time.Second
 	consumeTimeout = 2 * syncTimeout // the member may have to copy counts first
-	maxPage        = 2000            // maximum number of counts in one response
+	maxPageSize    = 2000            // maximum number of counts in one response
 )
 
 // peer is the state of this node's synchronisation with another member.
 type peer struct {
 	syncLock      wait.Lock     // held while the member's counts are being fetched
-	next          CountsRequest // the cursor for the next fetch; guarded by syncLock
+	cursor        CountsRequest // the cursor for the next fetch; guarded by syncLock
 	syncAttempted atomic.Bool   // a fetch has succeeded or failed since this node started
 	unreachable   atomic.Bool   // a call to the member failed, and no fetch has succeeded since
-	resyncFailed  atomic.Bool   // catchUp has already tried in vain to fetch from the unreachable member
+	catchUpFailed atomic.Bool   // catchUp has already tried in vain to fetch from the unreachable member
 }
 
 func (l *Limiter) peer(id dkek.NodeID) *peer {
@@ -140,7 +140,7 @@ func (p *peer) needsCatchUp(isReceiver bool) bool {
 	}
 	// A call from an unreachable member suggests the end of a partition, during which the member counted locally.
 	// If calls succeed in only one direction, however, each fetch would delay an operation, so try only once.
-	return isReceiver && p.unreachable.Load() && !p.resyncFailed.Load()
+	return isReceiver && p.unreachable.Load() && !p.catchUpFailed.Load()
 }
 
 // catchUp fetches a member's counts, unless another goroutine has done so while this one waited for p.syncLock.
@@ -151,7 +151,7 @@ func (l *Limiter) catchUp(ctx context.Context, id dkek.NodeID, p *peer, isReceiv
 	defer p.syncLock.Release()
 	if p.needsCatchUp(isReceiver) {
 		l.syncFrom(ctx, id, p)
-		p.resyncFailed.Store(isReceiver && p.unreachable.Load())
+		p.catchUpFailed.Store(isReceiver && p.unreachable.Load())
 	}
 }
 
@@ -165,23 +165,23 @@ func (l *Limiter) syncFrom(ctx context.Context, id dkek.NodeID, p *peer) {
 	p.unreachable.Store(err != nil)
 	p.syncAttempted.Store(true)
 	if err == nil {
-		p.resyncFailed.Store(false)
+		p.catchUpFailed.Store(false)
 	}
 }
 
 // fetchAndMerge merges a member's changed counts into the ledger, page by page, and advances p's cursor.
 func (l *Limiter) fetchAndMerge(ctx context.Context, id dkek.NodeID, p *peer) error {
-	const maxPages = maxEntries/maxPage + 1 // enough for a full ledger; a faulty member might never finish
+	const maxPages = maxEntries/maxPageSize + 1 // enough for a full ledger; a faulty member might never finish
 	for range maxPages {
 		var resp CountsResponse
 		callCtx, cancel := context.WithTimeout(ctx, l.node.ScaleTimeout(syncTimeout))
-		err := l.node.CallMember(callCtx, id, MethodCounts, p.next, &resp)
+		err := l.node.CallMember(callCtx, id, MethodCounts, p.cursor, &resp)
 		cancel()
 		if err != nil {
 			return err
 		}
-		l.ledger.merge(resp.Counts[:min(len(resp.Counts), maxPage)], time.Now())
-		p.next = resp.Next
+		l.ledger.merge(resp.Counts[:min(len(resp.Counts), maxPageSize)], time.Now())
+		p.cursor = resp.Next
 		if !resp.More {
 			break
 		}

@@ -24,7 +24,7 @@ func TestReleasedCountsAreRead(t *testing.T) {
 			t.Fatal(err)
 		}
 		var uses uint64
-		for _, c := range l.ledger.changes(CountsRequest{}, maxPage, time.Now()).Counts {
+		for _, c := range l.ledger.changes(CountsRequest{}, maxPageSize, time.Now()).Counts {
 			uses += c.Uses
 		}
 		if uses != 2 {
