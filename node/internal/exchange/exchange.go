@@ -1,6 +1,8 @@
 // Package exchange stores records that members share outside the Raft log, such as the record of the
 // latest backup. Each member persists the newest value that it knows, and polls the others for theirs.
 //
+// A member responds to a poll with a report, which it derives from its stored value.
+//
 // Start with [Record]. The package that owns a record decides which value is newer and which reports to
 // trust. [IsInFuture] and [CeremonyRange] help it to reject implausible reports.
 package exchange
@@ -67,11 +69,11 @@ func (r *Record[V, R]) Load() error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	var value V
-	if err == nil {
-		err = local.WireDecoder.Unmarshal(content, &value)
-	}
 	if err != nil {
+		return fmt.Errorf("%s: %w", r.names.File, err)
+	}
+	var value V
+	if err := local.WireDecoder.Unmarshal(content, &value); err != nil {
 		return fmt.Errorf("%s: %w", r.names.File, err)
 	}
 	r.mu.Lock()
@@ -92,16 +94,21 @@ func (r *Record[V, R]) Value() V {
 func (r *Record[V, R]) Update(change func(*V) bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if !change(&r.value) {
+	if changed := change(&r.value); !changed {
 		return
 	}
-	content, err := local.WireEncoder.Marshal(r.value)
-	if err == nil {
-		err = r.node.Files().Write(r.names.File, content)
-	}
-	if err != nil {
+	if err := r.saveLocked(); err != nil {
 		r.node.Logger().Warn(r.names.Subject+" cannot be written", "reason", err)
 	}
+}
+
+// saveLocked writes the value to the file. The caller must hold r.mu.
+func (r *Record[V, R]) saveLocked() error {
+	content, err := local.WireEncoder.Marshal(r.value)
+	if err != nil {
+		return err
+	}
+	return r.node.Files().Write(r.names.File, content)
 }
 
 // QueryMembers requests a report from each of the other members in view, with a timeout of queryTimeout.
@@ -119,31 +126,44 @@ func (r *Record[V, R]) QueryMembers(ctx context.Context, view *fsm.View,
 }
 
 // IsInFuture reports whether at, in Unix milliseconds, is further ahead than clock skew can explain.
-// Accepting a record with such a timestamp would conceal that a newer one is due.
+// A backup record with such a timestamp, for example, would still look recent when the next backup is overdue.
 func IsInFuture(n *local.Node, at int64) bool { return at > n.Now().Add(maxClockSkew).UnixMilli() }
 
+// firstIncarnation is the incarnation of a cluster that has never been recovered or restored.
+const firstIncarnation = 1
+
 // A CeremonyRange describes how much of the history of ceremonies the replicated state covers.
+//
+// Some records describe a finished ceremony, such as the latest drill. The state normally contains that
+// ceremony, and is more trustworthy than a member's report. A report should be trusted only if the state
+// could have lost the ceremony, which can happen in two ways:
+//
+//   - A recovery or restore started a new incarnation from an older state.
+//   - The state reached [fsm.MaxRetainedCeremonies], and evicted old ceremonies.
 type CeremonyRange struct {
-	incarnation, index uint64 // the position of the state
-	complete           bool   // no ceremony has been evicted
+	incarnation uint64 // the state's incarnation; 0 if it has no cluster
+	index       uint64 // the state's log index
+	complete    bool   // the state is below its limit of ceremonies, so none has been evicted
 }
 
 // RetainedCeremonies returns the range that view covers. A state without a cluster counts as complete.
 func RetainedCeremonies(view *fsm.View) CeremonyRange {
-	e := CeremonyRange{index: view.Index(), complete: view.Count(fsm.TableCeremonies) < fsm.MaxRetainedCeremonies}
+	r := CeremonyRange{index: view.Index(), complete: view.Count(fsm.TableCeremonies) < fsm.MaxRetainedCeremonies}
 	if cluster, ok := view.Cluster(); ok {
-		e.incarnation = cluster.Incarnation
+		r.incarnation = cluster.Incarnation
 	}
-	return e
+	return r
 }
 
-// MayOmit reports whether a ceremony that finished at the given position could be missing from the state,
-// because it was evicted or the state was restored from an older backup. Only in that case should a
-// member's report of the ceremony be trusted.
-func (e CeremonyRange) MayOmit(incarnation, index uint64) bool {
-	return incarnation > 0 && incarnation < e.incarnation ||
-		incarnation == e.incarnation && index <= e.index && !e.complete
+// MayOmit reports whether the state could have lost a ceremony that finished in the given incarnation, at the
+// given log index.
+func (r CeremonyRange) MayOmit(incarnation, index uint64) bool {
+	mayBeRolledBack := incarnation >= firstIncarnation && incarnation < r.incarnation
+	mayBeEvicted := incarnation == r.incarnation && index <= r.index && !r.complete
+	return mayBeRolledBack || mayBeEvicted
 }
 
-// MayBeIncomplete reports whether there is a position for which MayOmit is true.
-func (e CeremonyRange) MayBeIncomplete() bool { return e.incarnation > 1 || !e.complete }
+// MayBeIncomplete reports whether the state could have lost any ceremony.
+func (r CeremonyRange) MayBeIncomplete() bool {
+	return r.incarnation > firstIncarnation || !r.complete
+}

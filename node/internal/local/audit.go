@@ -150,11 +150,13 @@ func (n *Node) AuditErr() error {
 // An error wraps [replog.ErrOutcomeUnknown]: the change has taken effect, so it cannot be reported
 // as refused, but without its record it must not be reported as successful either.
 func (n *Node) AwaitAudit(ctx context.Context) error {
-	err := n.CheckRequiredSink()
-	if err == nil && n.auditSinks != nil {
-		err = n.auditSinks.AwaitChangeRecords(ctx)
+	if err := n.CheckRequiredSink(); err != nil {
+		return replog.WrapOutcomeUnknown(err)
 	}
-	if err != nil {
+	if n.auditSinks == nil {
+		return nil
+	}
+	if err := n.auditSinks.AwaitChangeRecords(ctx); err != nil {
 		return replog.WrapOutcomeUnknown(err)
 	}
 	return nil
@@ -181,14 +183,11 @@ func WithLateAudit(ctx context.Context, pending *bool) context.Context {
 // [Node.mayAuditLate] defines the exceptions.
 func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Result, error) {
 	pendingOut, _ := ctx.Value(lateAuditKey{}).(*bool)
-	if n.IsAuditing() && n.mayAuditLate(command, pendingOut != nil) {
-		result, err := n.proposeWithRetry(ctx, command)
-		var auditErr error
-		if err == nil {
-			auditErr = n.AwaitAudit(ctx) // a failure only marks the record as pending
-		}
-		if pendingOut != nil {
-			*pendingOut = auditErr != nil
+	canReportPending := pendingOut != nil
+	if n.IsAuditing() && n.mayAuditLate(command, canReportPending) {
+		result, recordPending, err := n.proposeWithLateAudit(ctx, command)
+		if canReportPending {
+			*pendingOut = recordPending
 		}
 		return result, err
 	}
@@ -201,6 +200,18 @@ func (n *Node) proposeAudited(ctx context.Context, command fsm.Command) (fsm.Res
 		return result, err
 	}
 	return result, n.AwaitAudit(ctx)
+}
+
+// proposeWithLateAudit proposes a command and waits for its audit record, but succeeds even if a
+// required sink does not accept the record. In that case recordPending is true.
+func (n *Node) proposeWithLateAudit(ctx context.Context,
+	command fsm.Command) (result fsm.Result, recordPending bool, err error) {
+	result, err = n.proposeWithRetry(ctx, command)
+	if err != nil {
+		return result, false, err
+	}
+	auditErr := n.AwaitAudit(ctx)
+	return result, auditErr != nil, nil
 }
 
 // mayAuditLate reports whether command may succeed before the required sinks have its record. That

@@ -81,9 +81,9 @@ func (n *Node) Authorise(view *fsm.View, caller Caller, verb fsm.Verbs, keyName 
 func (n *Node) checkMayUseKeys(view *fsm.View, caller Caller) error {
 	switch caller.Kind {
 	case CallerClient:
-		// Ends is the client's expiry time, or 0 if it has none. View.May and View.MayUse compare it only
-		// with the log time, which stands still while the log is idle. An expired client could then
-		// carry on, so check this node's clock too. An unknown client is left for those two to reject.
+		// Ends is the client's expiry time, or 0 if it has none. The permission check that follows
+		// (View.May or View.MayUse) compares Ends only with the log time, which does not advance while the
+		// log is idle. So check this node's clock too. The permission check rejects an unknown client.
 		if client, ok := view.Client(caller.Fingerprint); ok && client.Ends != 0 {
 			return client.CheckEnd(view.Now(n.Now())) // view.Now is the later of the two times
 		}
@@ -107,9 +107,11 @@ func (n *Node) AuthoriseOperation(view *fsm.View, caller Caller, verb fsm.Verbs,
 	return view.MayUse(n.withCurrentFingerprint(caller, view).Fingerprint, verb, key)
 }
 
-// isSelfAllowedFast reports whether a [CallerSelf] is certainly allowed to perform verb with key. A
-// member has all permissions, so only the key's own restrictions matter. A false result is not a
-// refusal: it means that the full check is needed, for example after a rotation of the node key.
+// isSelfAllowedFast reports whether a [CallerSelf] is certainly allowed to perform verb with key. That
+// caller acts as this member, and a member has all permissions, so only the key's own restrictions matter.
+//
+// A false result is not a refusal. It means that the full check is needed, for example after a rotation of
+// the node key.
 func (n *Node) isSelfAllowedFast(view *fsm.View, caller Caller, verb fsm.Verbs, key *fsm.Key) bool {
 	if key.Usage&verb != verb { // Usage is the bit set of the verbs that the key allows
 		return false

@@ -11,9 +11,8 @@ import (
 // The state is known to be complete once a quorum has confirmed it, that is, once a proposal or a
 // linearisable read has succeeded on this node ([Node.ConfirmedSinceStart]).
 //
-// n.membership is set once the node has opened its log. It is thus nil both on a node that is still
-// starting and on one that has never joined a cluster. n.clusterAtStart tells them apart: it is set if the
-// node's identity file named a cluster when the node started.
+// [Node.IsMember] is true once the node has opened its log. It is thus false both on a node that is still
+// starting and on one that has never joined a cluster.
 //
 // An embedded node may receive its state through the log of its host program. There are then two more
 // reasons for an incomplete state:
@@ -62,8 +61,8 @@ func (n *Node) IsHostBackupTooOld() bool {
 	if m == nil || n.HostRestoredErr() == nil {
 		return false
 	}
-	// After the restore, n.View may continue to return the earlier state, so that its keys remain usable.
-	// Only the underlying state machine shows what the backup contained, so look for the cluster there.
+	// The restore rolls back the state machine, but n.View may continue to return a copy of the state from
+	// before the restore, so that the keys remain usable. Only the state machine shows what the backup contained.
 	_, hasCluster := m.State.Machine.State().Cluster()
 	return !hasCluster
 }
@@ -71,7 +70,8 @@ func (n *Node) IsHostBackupTooOld() bool {
 // StateMayBeIncomplete reports whether the node belongs to a cluster, but no quorum has confirmed its
 // state since it started. The state may then be missing commands that were committed before the start.
 func (n *Node) StateMayBeIncomplete() bool {
-	inCluster := n.membership.Load() != nil || n.clusterAtStart.Load() != nil
+	// clusterAtStart is set if the node had already joined a cluster when it started.
+	inCluster := n.IsMember() || n.clusterAtStart.Load() != nil
 	return inCluster && !n.ConfirmedSinceStart()
 }
 
@@ -87,7 +87,7 @@ func (n *Node) IsCatchingUp() bool {
 	if !n.StateMayBeIncomplete() {
 		return false
 	}
-	openingLog := !n.IsMember() // the node belongs to a cluster, but n.membership is still nil
+	openingLog := !n.IsMember() // StateMayBeIncomplete has ruled out that the node is in no cluster
 	return openingLog || n.hasLeader()
 }
 
@@ -96,7 +96,7 @@ func (n *Node) IsCatchingUp() bool {
 // started. Otherwise it comes from [Node.NotJoinedError] or [Node.NotCaughtUpError].
 func (n *Node) ExplainNoDKEK() error {
 	switch {
-	case n.membership.Load() == nil:
+	case !n.IsMember():
 		return n.NotJoinedError() // either "still starting" or "in no cluster"
 	case n.ConfirmedSinceStart():
 		for c := range n.View().OpenCeremonies() {

@@ -89,7 +89,8 @@ func (n *Node) ClockComparison(view *fsm.View) ClockComparison {
 		clock := memberClock{name: m.Name, isLeader: m.ID.String() == leaderID}
 		if m.ID != n.ID() {
 			cached := n.CachedReport(m.ID)
-			if !cached.responded || cached.Report.ClockMillis == 0 {
+			hasClock := cached.responded && cached.Report.ClockMillis != 0
+			if !hasClock {
 				continue
 			}
 			clock.offset = cached.clockOffset
@@ -150,31 +151,19 @@ func (c *ClockComparison) SkewSeconds(name string) *float64 {
 // do. It blames an individual clock only if a majority of the clocks agree, since the median cannot
 // be trusted otherwise.
 func (c *ClockComparison) Warnings() []string {
-	var warnings, offsets []string
-	leaderAhead := time.Duration(0) // the leader's skew, if it is positive
+	var warnings []string
+	if c.majorityAgrees {
+		warnings = c.wrongClockWarnings()
+	} else {
+		warnings = []string{c.disagreementWarning()}
+	}
+
+	var leaderAhead time.Duration // the leader's skew, if it is positive
 	for _, m := range c.members {
 		if m.isLeader {
 			leaderAhead = max(c.skew(m), 0)
 		}
-		offsets = append(offsets, m.name+" "+formatSignedDuration(m.offset))
-		if skew := c.skew(m); c.majorityAgrees && skew.Abs() > clockSkewTolerance {
-			leaderNote := ""
-			if m.isLeader {
-				leaderNote = ", and it leads, so that the log's time follows it"
-			}
-			warnings = append(warnings, fmt.Sprintf("%s's clock is %s most members' clocks%s: "+
-				"set it, and see on %s why its time synchronisation does not (timedatectl)",
-				m.name, describeSkew(skew), leaderNote, m.name))
-		}
 	}
-	if !c.majorityAgrees {
-		warnings = append(warnings, fmt.Sprintf(
-			"the members' clocks differ, and no majority of them agrees "+
-				"(compared with the clock of the node that answers: %s): "+
-				"set the wrong ones, and see why their time synchronisation does not (timedatectl)",
-			strings.Join(offsets, ", ")))
-	}
-
 	// The log time never goes back, so it stays ahead after a leader's fast clock has been
 	// corrected. Warn about that unless the current leader's clock explains the skew.
 	if c.LogTimeSkew-leaderAhead > clockSkewTolerance {
@@ -185,6 +174,38 @@ func (c *ClockComparison) Warnings() []string {
 			describeSkew(c.LogTimeSkew), logTime))
 	}
 	return warnings
+}
+
+// wrongClockWarnings returns a warning for each member whose skew exceeds [clockSkewTolerance].
+func (c *ClockComparison) wrongClockWarnings() []string {
+	var warnings []string
+	for _, m := range c.members {
+		skew := c.skew(m)
+		if skew.Abs() <= clockSkewTolerance {
+			continue
+		}
+		leaderNote := ""
+		if m.isLeader {
+			leaderNote = ", and it leads, so that the log's time follows it"
+		}
+		warnings = append(warnings, fmt.Sprintf("%s's clock is %s most members' clocks%s: "+
+			"set it, and see on %s why its time synchronisation does not (timedatectl)",
+			m.name, describeSkew(skew), leaderNote, m.name))
+	}
+	return warnings
+}
+
+// disagreementWarning returns the warning that no majority of the clocks agrees. It lists every offset.
+func (c *ClockComparison) disagreementWarning() string {
+	var offsets []string
+	for _, m := range c.members {
+		offsets = append(offsets, m.name+" "+formatSignedDuration(m.offset))
+	}
+	return fmt.Sprintf(
+		"the members' clocks differ, and no majority of them agrees "+
+			"(compared with the clock of the node that answers: %s): "+
+			"set the wrong ones, and see why their time synchronisation does not (timedatectl)",
+		strings.Join(offsets, ", "))
 }
 
 // describeSkew formats a skew as a phrase such as "1 hour ahead of" or "20 seconds behind".

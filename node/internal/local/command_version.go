@@ -14,10 +14,11 @@ import (
 // the next one, the leader raises the version, and older builds can no longer run as members.
 //
 // The leader does this automatically only up to the enabled version ([Node.enabledVersion]), which is
-// initially [fsm.MaxAutoUpgradeVersion]. To go further, an operator must call [Node.UpgradeCommandVersion],
-// except in a cluster that has just been created. Each node then records the higher version in
-// [enabledVersionFile], and treats it as enabled. If a restore from an old backup lowers the version,
-// the leader can thus raise it again by itself.
+// initially [fsm.MaxAutoUpgradeVersion]. Higher versions require [Node.UpgradeCommandVersion], which an
+// operator requests. Only in a newly created cluster does the node call it unprompted.
+//
+// After such an upgrade, each node records the new version in [enabledVersionFile], and treats it as
+// enabled. If a restore from an old backup lowers the version, the leader can thus raise it again by itself.
 //
 // A request that depends on a newer format first waits for its version with [Node.AwaitCommandVersion].
 
@@ -144,8 +145,8 @@ func (n *Node) UpgradeNewCluster(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// A host program may call Init, which creates the cluster, at every start. If the node has not applied
-	// its log by then, Init sees no cluster, assumes that its earlier call was interrupted, and gets here.
+	// An existing cluster can reach this point too. A host program may request the creation of the cluster at
+	// every start. Until the node has applied its log, that looks like the retry of an interrupted creation.
 	// A DKEK shows that the cluster is not new after all, so only operators may upgrade it.
 	if _, hasDKEK := view.ProvenSharing(); hasDKEK {
 		return nil

@@ -13,7 +13,7 @@ import (
 // in package replog. The state machine rejects a command with an *fsm.Error, and a device reports a
 // failure with an *hsm.Error.
 var (
-	// ErrSealed indicates that the node cannot operate yet, typically because it lacks its correct
+	// ErrSealed indicates that the node cannot operate yet, typically because it does not have its correct
 	// seal secret, which decrypts its files, or the PIN of its device.
 	ErrSealed = errors.New("node: sealed")
 

@@ -104,7 +104,9 @@ func (n *Node) ViewAge(view *fsm.View) time.Duration {
 	if last := n.freshness.confirmedAt.Load(); last != nil {
 		return last.age(n.freshness.now)
 	}
-	return max(n.freshness.startedAt.age(n.freshness.now), n.Now().Sub(time.UnixMilli(view.Time())))
+	sinceStart := n.freshness.startedAt.age(n.freshness.now)
+	sinceLastCommand := n.Now().Sub(time.UnixMilli(view.Time()))
+	return max(sinceStart, sinceLastCommand)
 }
 
 // ConfirmedSinceStart reports whether a quorum has confirmed the state since the node started.
@@ -128,7 +130,10 @@ func (n *Node) ConfirmStateLoop(ctx context.Context) {
 // AwaitCatchUp waits for the first confirmation since the node started. It gives up if there is no
 // quorum, or after [catchUpTimeout].
 func (n *Node) AwaitCatchUp(ctx context.Context) {
-	if !n.ConfirmedSinceStart() && n.AwaitQuorum(ctx) {
+	if n.ConfirmedSinceStart() {
+		return
+	}
+	if hasQuorum := n.AwaitQuorum(ctx); hasQuorum {
 		_ = n.confirmState(ctx, catchUpTimeout) // a failure shows in the node's health status
 	}
 }
@@ -178,8 +183,8 @@ func (n *Node) StaleErr(view *fsm.View) error {
 	limit := cluster.Policy.StaleTime()
 	age := n.ViewAge(view)
 	barrierErr := n.freshness.barrierErr.Load()
-	// A key operation tries to confirm an old state before it gives up. If the latest confirmation
-	// succeeded, that one probably would too.
+	// An old state alone is no reason to fail: a key operation first attempts a read barrier, which will
+	// probably succeed if the latest barrier did.
 	if barrierErr == nil || age <= limit {
 		return nil
 	}
@@ -277,18 +282,18 @@ func (n *Node) AwaitLoadedView(ctx context.Context) (*fsm.View, error) {
 	}
 
 	n.AwaitQuorum(ctx) // the first election can take longer than quickConfirmTimeout
-	if err := n.confirmState(ctx, quickConfirmTimeout); err != nil {
-		var restoredErr *hostlog.HostRestoredError
-		if errors.As(err, &restoredErr) {
-			// The host program was restored from a backup, and no barrier can succeed until the
-			// operators start a new incarnation. Meanwhile, n.View returns the state from before the
-			// restore, if the node has it. Use that, as if there were no quorum.
-			view = n.View()
-			if _, hasState = view.Cluster(); hasState {
-				return view, nil
-			}
-			return nil, err // not ErrStateNotLoaded, because waiting would not help
+	err := n.confirmState(ctx, quickConfirmTimeout)
+	if _, hostRestored := errors.AsType[*hostlog.HostRestoredError](err); hostRestored {
+		// The host program was restored from a backup, and no barrier can succeed until the
+		// operators start a new incarnation. Meanwhile, n.View returns the state from before the
+		// restore, if the node has it. Use that, as if there were no quorum.
+		previous := n.View()
+		if _, hasPreviousState := previous.Cluster(); hasPreviousState {
+			return previous, nil
 		}
+		return nil, err // not ErrStateNotLoaded, because waiting would not help
+	}
+	if err != nil {
 		if hasState {
 			return nil, fmt.Errorf("%w: %w", ErrCatchingUp, err)
 		}

@@ -8,8 +8,8 @@ import (
 )
 
 // RecentViewForHost returns the view that authorises a key operation of the host program, and the
-// age of that view. It is like [Node.RecentView], which fails if the local state is too old and a
-// read barrier cannot refresh it, but it makes one exception in order to avoid a deadlock.
+// age of that view. It is like [Node.RecentView], which fails if the local state is too old and a read
+// barrier (a linearisable read through the log) cannot refresh it. It makes one exception, to avoid a deadlock.
 //
 // The node may replicate its state through the host program's log, and the program may encrypt that
 // log with one of the cluster's keys. Writing the next log entry then needs a key operation, the
@@ -51,9 +51,9 @@ func (n *Node) hostMayUseStaleState() bool {
 	if !hosted || log.HostLeader() == "" {
 		return false
 	}
-	// While the log is being replayed after a start, the state can be arbitrarily far behind what
-	// this node once knew. It is usable once a quorum has confirmed it, or if a saved copy of the
-	// state stands in for it during the replay, which is what HasStandInView reports.
+	// While the log is being replayed after a start, the state can be arbitrarily far behind what this node
+	// once knew. The replay is known to be complete once a quorum has confirmed the state. Before that, the
+	// node needs a stand-in view: a saved copy of the state, which n.View returns during the replay.
 	m := n.membership.Load()
 	_, hasState := m.State.State().Cluster()
 	return hasState && (n.ConfirmedSinceStart() || m.State.HasStandInView())

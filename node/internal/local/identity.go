@@ -91,9 +91,9 @@ type identityRecord struct {
 // sealedKeys returns pointers to the sealed keys in r, so that the caller can replace them. SealedKey
 // is mandatory and is included even if it is empty. The other two are included only if present.
 func (r *identityRecord) sealedKeys() []*[]byte {
-	var keys []*[]byte
-	for _, key := range []*[]byte{&r.SealedKey, &r.SealedNext, &r.SealedPrevious} {
-		if key == &r.SealedKey || len(*key) > 0 {
+	keys := []*[]byte{&r.SealedKey}
+	for _, key := range []*[]byte{&r.SealedNext, &r.SealedPrevious} {
+		if len(*key) > 0 {
 			keys = append(keys, key)
 		}
 	}
@@ -206,7 +206,7 @@ func (n *Node) UpdateIdentity(update func(identity *Identity) bool) error {
 	n.identityMu.Lock()
 	defer n.identityMu.Unlock()
 	identity := n.identity
-	if !update(&identity) {
+	if changed := update(&identity); !changed {
 		return nil
 	}
 	box, err := n.DeriveBox(NodeKeyPurpose)

@@ -95,7 +95,8 @@ func (n *Node) latestViewWithTimeout(ctx context.Context) (*fsm.View, error) {
 // If a quorum responds promptly, the view is the latest state and barrierErr is nil. Otherwise the
 // view is the local state, which may be stale or empty, and barrierErr says why it is unconfirmed.
 func (n *Node) BestEffortView(ctx context.Context) (view *fsm.View, barrierErr error) {
-	return n.bestEffortView(ctx, n.AwaitQuorum(ctx))
+	hasQuorum := n.AwaitQuorum(ctx)
+	return n.bestEffortView(ctx, hasQuorum)
 }
 
 // BestEffortViewNoWait is like [Node.BestEffortView], but does not wait for the first election
@@ -149,8 +150,8 @@ func IsStateRefusal(err error) bool {
 		code = api.Code(fsmErr.Code)
 	}
 
-	// CodeTooLarge is listed because a batch can have more inputs than the client's rate limit
-	// allows, and that limit is part of the state.
+	// CodeTooLarge is listed because a request for a batch of key operations can have more inputs than the
+	// client's rate limit allows, and that limit is part of the state.
 	switch code {
 	case api.CodeNotFound, api.CodeNotAllowed, api.CodeForbidden, api.CodeWrongState, api.CodeConflict,
 		api.CodeUnapproved, api.CodeLimited, api.CodeTooLarge:
@@ -168,6 +169,6 @@ func UnconfirmedError(refusalErr, barrierErr error) error {
 	if !errors.Is(barrierErr, replog.ErrNoLeader) {
 		barrierErr = replog.WrapNoLeader(barrierErr)
 	}
-	return fmt.Errorf("node: this node's state may be stale; as far as it knows, %s: %w",
-		api.Plain(refusalErr.Error()), barrierErr)
+	refusal := api.Plain(refusalErr.Error()) // without package prefixes such as "fsm: "
+	return fmt.Errorf("node: this node's state may be stale; as far as it knows, %s: %w", refusal, barrierErr)
 }

@@ -19,7 +19,7 @@ import (
 type Membership struct {
 	ID    dkek.ClusterID
 	State *state.State // the local copy of the replicated state
-	Log   replog.Log   // nil until it is open; stays nil if package recovery works on a stopped node
+	Log   replog.Log   // nil until it is open; stays nil if a recovery or restore works on a stopped node
 }
 
 // EnterCluster sets the node's membership. From then on, requests can reach the state and the log.
@@ -90,7 +90,7 @@ func (n *Node) ClusterIDAtStart() (dkek.ClusterID, bool) {
 
 // RecordDeviceHasDKEK records that the node's device holds a DKEK and may hold keys, although the node is
 // in no cluster. The likely cause is that the real data directory is not mounted, and
-// [Node.NotJoinedError] then says so. RecordDeviceHasDKEK must be called before [Node.MarkUnsealed].
+// [Node.NotJoinedError] then reports that. RecordDeviceHasDKEK must be called before [Node.MarkUnsealed].
 func (n *Node) RecordDeviceHasDKEK() { n.deviceHasDKEK = true }
 
 // NotJoinedError returns the error for a request that arrives before [Node.EnterCluster].
@@ -104,7 +104,8 @@ func (n *Node) NotJoinedError() error {
 	}
 	err := ErrNoCluster
 	if cluster, ok := n.HostCluster(); ok {
-		// The verb %.0w omits the text of ErrNoCluster, whose advice to create a cluster cannot work on this log.
+		// The verb %.0w wraps ErrNoCluster but omits its text. That text advises creating a cluster, which
+		// cannot succeed in a log that already contains one.
 		err = fmt.Errorf("node: in no cluster yet, but the host's log has cluster %s: join it or, "+
 			"if all its nodes are lost, see docs/repair/repair-host.md%.0w", cluster.ID, ErrNoCluster)
 	}
@@ -116,7 +117,9 @@ func (n *Node) NotJoinedError() error {
 	return err
 }
 
-// HostCluster returns the cluster that the host program's log has, even if this node is not a member of it.
+// HostCluster returns the cluster that is recorded in the host program's log, or false if there is none. The
+// program applies its log to [Config.HostReplica] regardless of the node's membership, so a node can see a
+// cluster that other instances of the program have created, and that it has not joined.
 func (n *Node) HostCluster() (*fsm.Cluster, bool) {
 	if n.config.HostReplica == nil {
 		return nil, false

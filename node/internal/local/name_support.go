@@ -34,8 +34,8 @@ func (n *Node) AwaitKeyNameSupport(ctx context.Context, names ...string) error {
 // AwaitClientNameSupport is like [Node.AwaitKeyNameSupport] for a client that is about to be added. It
 // considers both the client's name and the key name prefixes to which the client is granted access.
 func (n *Node) AwaitClientNameSupport(ctx context.Context, client *fsm.ClientAdd) error {
-	// ValidateName applies the old rules for a client's name, and ValidateClientName the extended ones.
-	if fsm.ValidateName(client.Name) != nil && fsm.ValidateClientName(client.Role, client.Name) == nil {
+	validByOldRules := fsm.ValidateName(client.Name) == nil
+	if !validByOldRules && fsm.ValidateClientName(client.Role, client.Name) == nil {
 		return n.AwaitCommandVersion(ctx, fsm.ExtendedNamesSince, "_ and . in the names of clients")
 	}
 	return n.AwaitKeyNameSupport(ctx, client.Prefixes...)

@@ -66,7 +66,9 @@ type Config struct {
 
 	Settings fsm.MemberSettings // see [Node.Settings]
 
-	HostReplica *hostlog.Replica // nil if the node has its own log
+	// HostReplica is the copy of the state to which the host program applies the host log. It is nil if
+	// the node has its own log.
+	HostReplica *hostlog.Replica
 }
 
 // Node holds the state that is shared by all components of a running node.
@@ -96,11 +98,12 @@ type Node struct {
 	server        *transport.Server
 	deviceHasDKEK bool // the node is in no cluster, yet its device holds a DKEK and may hold keys
 
-	identityMu        sync.Mutex // guards identity and the identity file
-	identity          Identity
-	currentKey        atomic.Pointer[NodeKey] // identity.Key, readable without identityMu
-	maxCommandVersion atomic.Uint64           // fsm.CommandVersion, unless a test overrides it
-	savedVersion      atomic.Uint64           // command version stored in enabledVersionFile; 0 if none
+	identityMu sync.Mutex // guards identity and the identity file
+	identity   Identity
+	currentKey atomic.Pointer[NodeKey] // identity.Key, readable without identityMu
+
+	maxCommandVersion atomic.Uint64 // highest command version that the node supports; tests can override it
+	savedVersion      atomic.Uint64 // command version stored in enabledVersionFile; 0 if none
 
 	clusterAtStart atomic.Pointer[dkek.ClusterID] // nil if the node was in no cluster when it started
 	membership     atomic.Pointer[Membership]     // nil until EnterCluster
@@ -184,16 +187,17 @@ func (n *Node) ScaleTimeout(timeout time.Duration) time.Duration {
 // [Node.Done] channel. The owner of the node is then expected to close it. Only the first call has
 // an effect.
 func (n *Node) StopWithError(err error) {
-	if n.stopErr.CompareAndSwap(nil, &err) {
-		n.config.Logger.Error("the node stops", "reason", err)
-		// A node that was removed from its cluster must not start again (see RemovedFile). Record a
-		// removal here, so that it does not matter which component stopped the node. Do so before the
-		// channel is closed, because the process may then exit at once.
-		if removed, ok := n.View().Removed(n.ID()); ok {
-			n.recordRemoval(removed.Index)
-		}
-		close(n.stopped)
+	if isFirst := n.stopErr.CompareAndSwap(nil, &err); !isFirst {
+		return
 	}
+	n.config.Logger.Error("the node stops", "reason", err)
+	// A node that was removed from its cluster must not start again (see RemovedFile). Record a
+	// removal here, so that it does not matter which component stopped the node. Do so before the
+	// channel is closed, because the process may then exit at once.
+	if removed, ok := n.View().Removed(n.ID()); ok {
+		n.recordRemoval(removed.Index)
+	}
+	close(n.stopped)
 }
 
 // Err returns the error passed to the first call of [Node.StopWithError], or nil if there was none.

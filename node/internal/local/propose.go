@@ -81,16 +81,11 @@ func (n *Node) proposeWithRetry(ctx context.Context, command fsm.Command) (fsm.R
 		}
 
 		// The leader validates a command before appending it, and may reject it at that point.
-		// If the reason is an expiry, explainRefusal adds warnings about wrong clocks to the error.
 		var fsmErr *fsm.Error
 		if errors.As(err, &fsmErr) {
 			return fsm.Result{}, n.explainRefusal(ctx, fsmErr)
 		}
-		// With a host program's log, the program applies each entry and must hand the state machine's
-		// result back. A ResultError means that it did not, so the outcome is unknown, and the command
-		// would normally be retried. But Init is the cluster's first command. If that fails in this way,
-		// the program has probably been wired up wrongly, and every retry would fail too.
-		if _, isInit := command.Body.(*fsm.Init); isInit && errors.As(err, new(*hostlog.ResultError)) {
+		if isInitResultLost(command, err) {
 			return fsm.Result{}, operr.Wrap(err, "propose")
 		}
 
@@ -109,6 +104,17 @@ func (n *Node) proposeWithRetry(ctx context.Context, command fsm.Command) (fsm.R
 		}
 		return fsm.Result{}, operr.Wrap(err, "propose")
 	}
+}
+
+// isInitResultLost reports whether command creates the cluster, and failed because the host program did not
+// return its result.
+//
+// A host program applies each entry of its log, and must pass the state machine's result back to the node.
+// If it does not, the outcome is unknown, and the command is normally retried. But if that happens to the
+// cluster's very first command, the program probably has a bug, and every retry would fail too.
+func isInitResultLost(command fsm.Command, err error) bool {
+	_, isInit := command.Body.(*fsm.Init)
+	return isInit && errors.As(err, new(*hostlog.ResultError))
 }
 
 // isRetryableProposeError reports whether an attempt that failed with err should be retried. A

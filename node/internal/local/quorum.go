@@ -51,17 +51,20 @@ func (n *Node) HasQuorum() bool {
 // after a start. If the node has had no contact with a majority yet, it waits for the first election, and
 // reports whether there is a leader. [replog.Log.AwaitLeader] limits the wait.
 func (n *Node) AwaitQuorum(ctx context.Context) bool {
-	if m := n.membership.Load(); m != nil && m.Log.LastContact().IsZero() {
-		select {
-		case <-m.Log.Started():
-			return m.Log.AwaitLeader(ctx)
-		default:
-			// The node uses its host program's log, and the program has not started that log yet. Do not
-			// wait: there is no election until then, and the program may need this very request to
-			// complete before it can start the log.
-		}
+	m := n.membership.Load()
+	awaitingFirstContact := m != nil && m.Log.LastContact().IsZero()
+	if !awaitingFirstContact {
+		return n.HasQuorum()
 	}
-	return n.HasQuorum()
+	select {
+	case <-m.Log.Started():
+		return m.Log.AwaitLeader(ctx)
+	default:
+		// The node uses its host program's log, and the program has not started that log yet. Do not
+		// wait: there is no election until then, and the program may need this very request to
+		// complete before it can start the log.
+		return n.HasQuorum()
+	}
 }
 
 // DiskErr returns the storage error that currently keeps this node from taking part in commits. It

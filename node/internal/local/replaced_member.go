@@ -10,14 +10,18 @@ import (
 // When a member's machine is lost, operators run "nodectl device replace --replaces". That opens a
 // provision ceremony, which loads the DKEK into another node's device. A reshare follows, in which
 // that node takes the lost member's place as a holder. The lost member stays in the member table
-// until operators remove it, and messages should advise them to remove it, not to give it a share.
+// until operators remove it. Messages about that member should then advise its removal, not its repair.
 //
 // A replacement is reported only during that time: while id is still a member, but is not a holder of the
-// current sharing. The name comes from the provision ceremony, so the state must still have that.
+// current sharing. The name comes from the provision ceremony, so the result is also "" once that ceremony has
+// been evicted from the state.
 func ReplacementName(view *fsm.View, id dkek.NodeID) (name string) {
 	sharing, hasSharing := view.ProvenSharing()
 	_, isMember := view.Member(id)
-	if !hasSharing || !isMember || sharing.Plan.HolderIndex(id) >= 0 { // the index is negative for a non-holder
+	if !hasSharing || !isMember {
+		return ""
+	}
+	if isHolder := sharing.Plan.HolderIndex(id) >= 0; isHolder {
 		return ""
 	}
 	// CeremoniesExceptKeyUses skips the ceremonies that approve key operations, which can be numerous.

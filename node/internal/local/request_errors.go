@@ -70,8 +70,8 @@ func WithProposeTimeout(ctx context.Context) (context.Context, context.CancelFun
 // NoResponseError returns an [api.Error] for an RPC to member id that failed with err and got no
 // response. The error names the member, and has a hint on what to do.
 //
-// hasSideEffects specifies whether the RPC asked the member to change something. In that case the error
-// is a timeout, which warns that the change may have been made, unless the connection was refused.
+// hasSideEffects specifies whether the RPC requested a change. If so, the member may have made the change, so
+// the error is a timeout that warns of this. The exception is a refused connection, which delivered no request.
 func NoResponseError(view *fsm.View, id dkek.NodeID, hasSideEffects bool, err error) error {
 	name := MemberName(view, id)
 	apiErr := &api.Error{
@@ -86,7 +86,8 @@ func NoResponseError(view *fsm.View, id dkek.NodeID, hasSideEffects bool, err er
 		apiErr.Hint = "start the program that it runs in, or see on its machine why it cannot be reached"
 	}
 	if errors.As(err, new(*transport.FingerprintError)) {
-		// hints.RejoinEmptiedNode gives the advice for a member that has lost its data directory.
+		// The address is served with a different node key. A member that has lost its data directory
+		// generates a new key when it starts, and must then rejoin the cluster.
 		apiErr.Hint = "a node with another key answers at its address; " +
 			hints.RejoinEmptiedNode(name, "nodectl --addr unix:SOCKET ") +
 			"; for other causes see nodectl cluster diagnose"

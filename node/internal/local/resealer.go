@@ -89,16 +89,24 @@ func (r *Resealer) ResealFile(name, purpose string,
 		return nil
 	}
 
-	if err := r.Files.Write(name, resealed); err != nil {
+	if err := r.writeAndVerify(name, resealed); err != nil {
 		return fmt.Errorf("%s: %w", name, err)
 	}
-	// Verify the write now, so that a faulty disk is noticed before the reseal is reported as complete.
+	return nil
+}
+
+// writeAndVerify writes the named file and reads it back, so that a faulty disk is noticed before the reseal
+// is reported as complete.
+func (r *Resealer) writeAndVerify(name string, content []byte) error {
+	if err := r.Files.Write(name, content); err != nil {
+		return err
+	}
 	readBack, err := r.Files.Read(name)
-	if err == nil && !bytes.Equal(readBack, resealed) {
-		err = errors.New("what was read back is not what was written: do not trust this disk")
-	}
 	if err != nil {
-		return fmt.Errorf("%s: %w", name, err)
+		return err
+	}
+	if !bytes.Equal(readBack, content) {
+		return errors.New("what was read back is not what was written: do not trust this disk")
 	}
 	return nil
 }

@@ -45,11 +45,11 @@ func mustMode[M any](mode M, err error) M {
 // wireErrorCodes maps sentinel errors to the codes that represent them in a response. Packages fsm
 // and transport define further codes.
 //
-// An error can match several entries, and the first one is sent. The entries that tell what became
-// of a proposed command therefore come before those that tell why it failed.
+// An error can match several entries, and the first one is sent. The entries for the outcome of a
+// proposed command therefore come before those for the cause of a failure.
 var wireErrorCodes = []struct {
-	code string
-	base error // the sentinel error
+	code     string
+	sentinel error
 }{
 	{"outcome-unknown", replog.ErrOutcomeUnknown},
 	{"not-appended", replog.ErrNotAppended},
@@ -96,7 +96,7 @@ func ToWireError(err error) error {
 		return &PeerError{Code: string(fsmErr.Code), Message: fsmErr.Message}
 	}
 	for _, entry := range wireErrorCodes {
-		if errors.Is(err, entry.base) {
+		if errors.Is(err, entry.sentinel) {
 			return &PeerError{Code: entry.code, Message: err.Error()}
 		}
 	}
@@ -123,7 +123,7 @@ func FromWireError(err error) error {
 	peerErr := &PeerError{Code: remoteErr.Code, Message: message}
 	for _, entry := range wireErrorCodes {
 		if remoteErr.Code == entry.code {
-			peerErr.Sentinel = entry.base
+			peerErr.Sentinel = entry.sentinel
 		}
 	}
 	return peerErr
@@ -181,10 +181,9 @@ func Handle[Req, Resp any](n *Node, method string,
 	HandleAnyPeer(n, method, func(ctx context.Context, from dkek.Fingerprint, request Req) (response Resp, err error) {
 		member, ok := n.awaitMember(ctx, from)
 		if !ok {
-			// The transport accepts some peers that the local state does not list: those that this node
-			// knows only from the response to its join request, or from another member. A node that is
-			// catching up needs such peers to send it the Raft log, but must not serve this method to
-			// them.
+			// A node that is catching up must receive the Raft log from members that its state does not list
+			// yet. The transport therefore also admits peers that were named in the response to this node's
+			// join request, or by another member. Such peers must not call this method.
 			return response, &transport.RemoteError{
 				Code:    transport.CodeNotMember,
 				Message: "this node does not know you yet",
