@@ -71,9 +71,9 @@ func (n *Node) addClockWarnings(err *fsm.Error) *fsm.Error {
 	return &fsm.Error{Code: fsm.Expired, Message: err.Message + ": " + warnings}
 }
 
-// explainRefusal is like [Node.addClockWarnings], but for an [fsm.Expired] error it first polls the
+// addFreshClockWarnings is like [Node.addClockWarnings], but for an [fsm.Expired] error it first polls the
 // members' clocks again, because one of them may have been changed a moment ago.
-func (n *Node) explainRefusal(ctx context.Context, err *fsm.Error) error {
+func (n *Node) addFreshClockWarnings(ctx context.Context, err *fsm.Error) error {
 	if err.Code == fsm.Expired {
 		n.RefreshReports(ctx, n.View())
 	}

@@ -83,7 +83,7 @@ func (n *Node) proposeWithRetry(ctx context.Context, command fsm.Command) (fsm.R
 		// The leader validates a command before appending it, and may reject it at that point.
 		var fsmErr *fsm.Error
 		if errors.As(err, &fsmErr) {
-			return fsm.Result{}, n.explainRefusal(ctx, fsmErr)
+			return fsm.Result{}, n.addFreshClockWarnings(ctx, fsmErr)
 		}
 		if isInitResultLost(command, err) {
 			return fsm.Result{}, operr.Wrap(err, "propose")
@@ -136,7 +136,7 @@ func (n *Node) ResultOf(ctx context.Context, applied replog.AppliedCommand) (fsm
 			replog.ErrOutcomeUnknown, applied.Result)
 	}
 	if result.Err != nil {
-		return result, n.explainRefusal(ctx, result.Err)
+		return result, n.addFreshClockWarnings(ctx, result.Err)
 	}
 	return result, nil
 }
