@@ -19,7 +19,7 @@ type lastingEffect struct {
 	name string
 	// auditActions are the values of [AuditRecord.Action] that indicate the effect.
 	auditActions []string
-	// advice tells the user what to do if the change is unwanted.
+	// advice is shown to the user, and describes what to do if the change is unwanted.
 	advice string
 	// stillApplies reports whether the change in an audit record may still be in effect. If it is nil,
 	// the change is assumed to be.

@@ -96,15 +96,17 @@ const (
 // kindSpecs describes each kind of command. The type argument of newKindSpec is the body type. Its
 // arguments are, in order:
 //
-//   - The command version that introduced the kind. A constant such as ExposureSince is just a
-//     version number. It is named after one feature of that version, which need not be this kind.
+//   - The command version that introduced the kind.
 //   - Whether a node may propose the command while it cannot deliver audit records to a required
 //     audit sink, an external destination for them (see [auditClass]).
 //   - Whether a key's approval rule can apply to the command (see [ruleClass]).
 //   - The command's lasting effects (see [lastingEffect]). After an operator has been removed,
 //     [LastingChanges] lists the effects that the operator has left behind, so that the others can
-//     review them. It lists nothing for effectNone. Nor does it for effectAttributedInRow, which means
-//     that the changed row itself names its author.
+//     review them. Two values cause nothing to be listed: effectNone, and effectAttributedInRow, which
+//     means that the changed row itself names its author.
+//
+// A constant such as ExposureSince is a command version. It is named after one feature of that version,
+// which need not be the kind that uses it here.
 var kindSpecs = map[Kind]kindSpec{
 	KindInit:         newKindSpec[Init](1, exemptMaintenance, noKeyRule, effectNone),
 	KindVersionRaise: newKindSpec[VersionRaise](1, exemptMaintenance, noKeyRule, effectNone),

@@ -32,7 +32,7 @@ func IsProtective(v *View, c Command) bool {
 // are the kinds that [kindSpecs] classifies as [exemptIfProtective].
 type maybeProtective interface{ isProtective(*txn) bool }
 
-// Disabling a key is protective, whichever of these three commands does it.
+// Disabling a key is protective. KeyMarkedState and KeyReasoned are variants that contain a KeyState.
 
 func (b *KeyState) isProtective(*txn) bool       { return b.Disable }
 func (b *KeyMarkedState) isProtective(*txn) bool { return b.Change.Disable }
@@ -53,11 +53,10 @@ func (b *MemberRemove) isProtective(t *txn) bool { return t.requireOperator() ==
 // invalid update, which the state machine will refuse.
 func (b *ClientSet) isProtective(t *txn) bool { return !b.widensAccessAt(&t.View, t.now) }
 
-// isProtective reports whether the ceremony to be opened removes operators, as defined by
-// [View.onlyRemovesOperators]. b.Open is its encoded request.
+// isProtective reports whether the ceremony to be opened only removes operators. b.Open is its encoded request.
 func (b *CeremonyOpen) isProtective(t *txn) bool { return t.onlyRemovesOperators(b.Open) }
 
-// isProtective reports whether the ceremony to be approved removes operators, in the same sense.
+// isProtective reports whether the ceremony to be approved only removes operators.
 func (b *CeremonyApprove) isProtective(t *txn) bool {
 	c, ok := t.Ceremony(b.Ceremony)
 	return ok && t.onlyRemovesOperators(c.Open)
@@ -81,8 +80,11 @@ func (b *ClientLimit) isProtective(t *txn) bool {
 // changing the cluster's [Policy].
 func (v *View) onlyRemovesOperators(encodedReq []byte) bool {
 	req, err := parseCeremonyRequest(encodedReq)
+	if err != nil || req.Proposal == nil { // Proposal holds the new operators and policy, if any
+		return false
+	}
 	cluster, ok := v.Cluster()
-	if err != nil || !ok || req.Proposal == nil {
+	if !ok {
 		return false
 	}
 	current, proposal := cluster.Operators, req.Proposal

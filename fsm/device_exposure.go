@@ -23,7 +23,7 @@ import (
 // report. That report can be out of date, since the device may have been provisioned with a newer DKEK
 // afterwards. In case of doubt, the assessment assumes the newer DKEK, which is the worse case.
 
-// ExposureSince is the first command version in which a cluster can be told of risks to its keys that it
+// ExposureSince is the first command version in which a cluster can record risks to its keys that it
 // has not observed itself:
 //
 //   - [DeviceLost] records a device as lost, even one that the state does not list.
@@ -69,10 +69,15 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 	if uncertain && former != nil && !v.leftBeforeRekeyTo(d, former.KCV) {
 		exposure.KCV = former.KCV
 	}
+	exposure.OpensKeys = v.mayUnwrapLiveVersion(d, current, uncertain)
+	return exposure
+}
 
-	// It remains to decide whether the replaced DKEK has wrapped any key version that still exists. It has
-	// not wrapped a version whose first DKEK (the first one that wrapped the version) is newer.
-	//
+// mayUnwrapLiveVersion reports whether the DKEK of d, which has been replaced, may have wrapped a key version
+// that still exists. A version is safe only if the first DKEK that wrapped it is newer than the device's.
+// current is the current sharing, and uncertain is the result of [View.mayHaveNewerDKEK] for d.
+func (v *View) mayUnwrapLiveVersion(d *FormerDevice, current *SharingRow, uncertain bool) bool {
+	former := current.Plan.Former
 	// predatesFormer means that the device's DKEK is certainly older than the former one.
 	predatesFormer := former != nil && d.KCV != former.KCV && !uncertain
 	// Census groups the key versions into classes with equal properties, so each class is checked once.
@@ -89,16 +94,16 @@ func (d *FormerDevice) Exposure(v *View) Exposure {
 		if predatesFormer && firstKCV == former.KCV && !class.Adopted {
 			continue
 		}
-		exposure.OpensKeys = true
+		return true
 	}
-	return exposure
+	return false
 }
 
 // mayHaveNewerDKEK reports whether the former device d may have a newer DKEK than d.KCV.
 func (v *View) mayHaveNewerDKEK(d *FormerDevice) bool {
-	// The state lists only a limited number of former devices. The rest are merely counted, in one row
-	// without a serial number. That row has a single check value, although its devices may differ.
-	if d.Serial == "" {
+	// The state lists only a limited number of former devices. The rest are merely counted in the overflow
+	// row, which has a single check value although its devices may differ.
+	if d.Serial == overflowSerial {
 		return true
 	}
 	// An incarnation above 1 means that there has been a recovery or a restore. If the device belonged to
@@ -106,7 +111,7 @@ func (v *View) mayHaveNewerDKEK(d *FormerDevice) bool {
 	if v.Incarnation() > 1 && !isZeroNodeID(d.Node) {
 		return true
 	}
-	return v.newestPossibleKCV(d.Node, d.Serial, d.KCV, 0 /* sinceIndex */) != d.KCV
+	return v.newestPossibleKCV(d.Node, d.Serial, d.KCV, sinceLogStart) != d.KCV
 }
 
 // withNewestKCV returns a copy of d. If d was recorded as lost but is in use by a member again, the
@@ -114,26 +119,31 @@ func (v *View) mayHaveNewerDKEK(d *FormerDevice) bool {
 // such a device like any other, but does not update the KCV in its row.
 func (v *View) withNewestKCV(d *FormerDevice) *FormerDevice {
 	updated := *d
-	if d.Lost == "" || d.Serial == "" { // not recorded as lost, or not a single device
+	isLost := d.Lost != "" // Lost holds the operator's reason
+	if !isLost || d.Serial == overflowSerial {
 		return &updated
 	}
 	for m := range v.Members() {
 		if m.Device == nil || m.Device.Serial != d.Serial {
 			continue
 		}
-		if kcv := v.newestPossibleKCV(m.ID, d.Serial, m.Device.KCV, 0); v.dkekRank(kcv) > v.dkekRank(updated.KCV) {
+		kcv := v.newestPossibleKCV(m.ID, d.Serial, m.Device.KCV, sinceLogStart)
+		if v.dkekRank(kcv) > v.dkekRank(updated.KCV) {
 			updated.KCV = kcv
 		}
 	}
 	return &updated
 }
 
+// sinceLogStart is the sinceIndex with which [View.newestPossibleKCV] considers all ceremonies.
+const sinceLogStart = 0
+
 // newestPossibleKCV returns the check value of the newest DKEK that a node's device may have. Normally
 // this is kcv, the value that the node reported. But a provision ceremony may have released shares of a
 // newer DKEK for the device, and the node may have loaded them without reporting it. If the state has such
 // a ceremony, the result is the check value of that newer DKEK.
 //
-// Ceremonies that were closed before the log index sinceIndex are ignored; 0 includes all of them.
+// Ceremonies that were closed before the log index sinceIndex are ignored.
 func (v *View) newestPossibleKCV(node dkek.NodeID, serial string, kcv dkek.KCV, sinceIndex uint64) dkek.KCV {
 	// Approvals of key operations are skipped because they can be numerous.
 	for c := range v.CeremoniesExceptKeyUses() {
@@ -203,14 +213,17 @@ func (v *View) leftBeforeRekeyTo(d *FormerDevice, kcv dkek.KCV) bool {
 // leftBeforeLastRekey reports whether d is known to have left the cluster before the current DKEK
 // replaced its predecessor. It returns false if there has been no rekey.
 func (v *View) leftBeforeLastRekey(d *FormerDevice) bool {
+	currentKCV := v.clusterRow.Proven.KCV
+	departureIndex := d.Index
+
 	// Find the oldest sharing of the current DKEK that took effect and is still in the state. Normally it is
-	// the one that the last rekey dealt. clusterRow.Proven identifies the current sharing, whereas
-	// sharing.Proven is the log index at which a sharing took effect, or 0. d.Index is that at which d left.
+	// the one that the last rekey dealt.
 	for sharing := range v.Sharings() {
-		if sharing.KCV != v.clusterRow.Proven.KCV || sharing.Proven == 0 {
+		activationIndex := sharing.Proven // 0 if the sharing never became current
+		if sharing.KCV != currentKCV || activationIndex == 0 {
 			continue
 		}
-		if d.Index >= sharing.Proven {
+		if departureIndex >= activationIndex {
 			return false
 		}
 		if sharing.Plan.IsRekey() {

@@ -10,6 +10,9 @@ import (
 // formerDevicesSince is the first command version in which the state records former devices.
 const formerDevicesSince = 8
 
+// overflowSerial is the serial number of the overflow row, which is described at [FormerDevice].
+const overflowSerial = ""
+
 // A FormerDevice is the row of a device that left the cluster while it contained a DKEK, because its
 // member was removed or reported a different device. Whoever has such a device may be able to unwrap
 // the cluster's keys (see [FormerDevice.Exposure]). [DeviceLost] and [Backup.WithDevices] add such
@@ -57,7 +60,7 @@ func (v *View) FormerDevices() iter.Seq[*FormerDevice] {
 	return scanRows[*FormerDevice](v, TableFormerDevices, byPrimaryKey, "")
 }
 
-// formerDevice returns the row with the given serial number, or the overflow row if serial is empty.
+// formerDevice returns the row with the given serial number, which may be [overflowSerial].
 func (v *View) formerDevice(serial string) (*FormerDevice, bool) {
 	return getRow[*FormerDevice](v, TableFormerDevices, serial+"\x00")
 }
@@ -102,8 +105,8 @@ func (t *txn) recordFormerDevice(m *Member) {
 		record.Lost = existing.Lost // a recorded loss is permanent
 	} else if !t.canListFormerDevice(m.ID) {
 		// Count the device in the overflow row. Its serial number is preserved in the audit log.
-		record = FormerDevice{}
-		if overflow, ok := t.formerDevice(""); ok {
+		record = FormerDevice{Serial: overflowSerial}
+		if overflow, ok := t.formerDevice(overflowSerial); ok {
 			record = *overflow
 		}
 		record.Open++
@@ -116,21 +119,22 @@ func (t *txn) recordFormerDevice(m *Member) {
 }
 
 // formerDeviceKCV returns the check value to record for a device that has left the given member.
-// rowSerial identifies the row that will be written, and is empty for the overflow row.
+// rowSerial identifies the row that will be written: it is device.Serial or [overflowSerial].
 func (t *txn) formerDeviceKCV(node dkek.NodeID, device *Device, rowSerial string) dkek.KCV {
 	if t.clusterVersion() < ExposureSince {
 		return device.KCV
 	}
-	// The row may already show the current DKEK, whose check value is Proven.KCV. Overwriting that with
-	// an older DKEK would understate what the device can unwrap. The row's value therefore stays, unless
-	// the device has the DKEK of a staged sharing, which is the only kind that can be newer.
+	// The row may already show the current DKEK. Overwriting that with an older DKEK would understate what
+	// the device can unwrap. The row's value therefore stays, unless the device has the DKEK of a staged
+	// sharing, which is the only kind that can be newer.
 	existing, ok := t.formerDevice(rowSerial)
-	if ok && existing.KCV == t.cluster().Proven.KCV && !t.isStagedDKEK(device.KCV) {
+	rowHasCurrentDKEK := ok && existing.KCV == t.cluster().Proven.KCV
+	if rowHasCurrentDKEK && !t.isStagedDKEK(device.KCV) {
 		return existing.KCV
 	}
 	// A provision ceremony may have put a newer DKEK into the device than its member reported. Record
 	// that DKEK now, because the ceremony is eventually evicted from the state.
-	return t.newestPossibleKCV(node, device.Serial, device.KCV, 0 /* sinceIndex: all provisions */)
+	return t.newestPossibleKCV(node, device.Serial, device.KCV, sinceLogStart)
 }
 
 // isClusterDKEK reports whether kcv is the check value of a past, current or upcoming DKEK of the
@@ -160,9 +164,9 @@ func (t *txn) canListFormerDevice(node dkek.NodeID) bool {
 // recordDeviceReturn resolves the former device, if any, that m has just reported as its device.
 // m.Device must not be nil.
 //
-// It does nothing unless the report shows that the device has no DKEK, or which DKEK it has. A device
-// that is locked or does not respond shows neither. If it were resolved, it could leave again
-// unrecorded, because recordFormerDevice would find no check value in the member's row.
+// The report must show either which DKEK the device has or that it has none. A device that is locked or does
+// not respond shows neither, and stays unresolved. Otherwise the device could leave again unrecorded,
+// because recordFormerDevice would find no check value in the member's row.
 func (t *txn) recordDeviceReturn(m *Member) {
 	device := m.Device
 	former, ok := t.formerDevice(device.Serial)
@@ -234,7 +238,7 @@ func (b *DeviceRetire) apply(t *txn) (Value, *Error) {
 	t.resolveFormerDevice(updated)
 
 	target := "unlisted devices"
-	if b.Serial != "" {
+	if b.Serial != overflowSerial {
 		target = device.Serial + " of " + device.Name
 	}
 	t.audit(action, target, b.Reason,

@@ -1,7 +1,8 @@
 package fsm
 
-// onlyCopiesSince is the first command version that has [DeviceKeep], [Device.OnlyCopies], and the
-// fields Kept and OnlyCopies of [FormerDevice].
+// keptDevicesSince is the first command version that has [DeviceKeep] and [FormerDevice.Kept]. It also
+// introduces the OnlyCopies fields of [Device] and [FormerDevice], which list the objects that exist only in
+// that device.
 const onlyCopiesSince = 13
 
 // DeviceKeep is the command that records the decision to keep a [FormerDevice], a device that has

@@ -19,8 +19,9 @@ type KnownDevices struct {
 	Incarnation uint64 `cbor:"1,keyasint,omitempty"`
 	Index       uint64 `cbor:"2,keyasint,omitempty"`
 
-	// Devices lists both the former devices and those that members are using. The entries of the
-	// latter have a zero Index and Time, since they have not left.
+	// Devices lists both the former devices and those that members are using. An entry's Index and Time
+	// are the log index and time at which the device left, so they are zero for a device in use. An
+	// entry's Lost is the reason with which an operator recorded the device as lost, or empty.
 	Devices []FormerDevice `cbor:"3,keyasint,omitempty"`
 }
 
@@ -84,40 +85,47 @@ func (v *View) recordsDeviceAsLost(serial string) bool {
 	return ok && d.Lost != ""
 }
 
-// MissingAfterRestore returns the devices in k whose existence, latest departure or loss the cluster
-// would forget if it were restored to the state v. lostMembers are the members that the restore removes.
+// MissingAfterRestore returns the devices in k whose existence, latest departure or loss would be missing
+// from the cluster if it were restored to the state v. lostMembers are the members that the restore removes.
 //
-// If k is not newer than v, it returns only the devices that k records as lost and v does not. Any other
-// device that is absent from v may have been resolved since k was updated.
+// If k is not newer than v, the result has only the devices that k records as lost and v does not. Any other
+// device may be absent from v for a good reason, such as having been wiped since k was updated.
 func (k *KnownDevices) MissingAfterRestore(v *View, lostMembers []dkek.NodeID) (missing []FormerDevice) {
-	// A device that a member has in v is not forgotten. It either stays with its member, or becomes a
-	// former device when the restore removes the member. Before formerDevicesSince, however, such a
-	// removal records nothing.
-	tracked := map[string]bool{} // by serial number
-	for m := range v.Members() {
-		if m.Device == nil || !v.isClusterDKEK(m.Device.KCV) {
+	tracked := v.memberDevicesTrackedAfterRestore(lostMembers)
+	for _, d := range k.Devices {
+		restored, listed := v.formerDevice(d.Serial)
+		lossMissing := d.Lost != "" && !v.recordsDeviceAsLost(d.Serial)
+		departureRecorded := listed && d.Index == restored.Index
+		deviceMissing := k.newerThan(v) && !tracked[d.Serial] && !departureRecorded
+		if !lossMissing && !deviceMissing {
 			continue
 		}
-		if v.clusterVersion() >= formerDevicesSince || !slices.Contains(lostMembers, m.ID) {
-			tracked[m.Device.Serial] = true
-		}
-	}
 
-	for _, d := range k.Devices {
-		inState, listed := v.formerDevice(d.Serial)
-		lossMissing := d.Lost != "" && !v.recordsDeviceAsLost(d.Serial)
-		departureRecorded := listed && d.Index == inState.Index // Index is the log index of the departure
-		deviceMissing := k.newerThan(v) && !tracked[d.Serial] && !departureRecorded
-		if listed && d.KCV != inState.KCV {
+		if listed && d.KCV != restored.KCV {
 			// k and v show different DKEKs, so the device may have been provisioned again since v. A
 			// zero Index makes [Backup.WithDevices] record it as leaving at the time of the restore.
 			d.Index, d.Time = 0, 0
 		}
-		if lossMissing || deviceMissing {
-			missing = append(missing, d)
-		}
+		missing = append(missing, d)
 	}
 	return missing
+}
+
+// memberDevicesTrackedAfterRestore returns the serial numbers of the members' devices that have a DKEK of the
+// cluster, and that the state will still track after a restore to v. Each of them either stays with its
+// member, or becomes a former device because the member is among lostMembers.
+func (v *View) memberDevicesTrackedAfterRestore(lostMembers []dkek.NodeID) map[string]bool {
+	tracked := map[string]bool{}
+	for m := range v.Members() {
+		if m.Device == nil || !v.isClusterDKEK(m.Device.KCV) {
+			continue
+		}
+		removalRecordsDevice := v.clusterVersion() >= formerDevicesSince
+		if removalRecordsDevice || !slices.Contains(lostMembers, m.ID) {
+			tracked[m.Device.Serial] = true
+		}
+	}
+	return tracked
 }
 
 // WithDevices returns a copy of the backup in which the given devices are recorded as former devices.

@@ -65,29 +65,32 @@ func (d *FormerDevice) validate() *Error {
 // serial number. A merge does not clear a recorded loss, and does not replace the row's DKEK with an
 // older one.
 //
-// d is an operator's report of a loss ([DeviceLost]), an [InheritedRecord] or, during a restore, an entry
-// of a node's record of the devices that have a DKEK ([KnownDevices]).
+// d has one of three sources: an operator's report of a loss ([DeviceLost]), the previous cluster in a rebuild
+// ([InheritedRecord]), or a node's local record of devices in a restore ([KnownDevices]). The last two can
+// also supply a copy of the overflow row, which stands for several devices.
 func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 	if err := d.validate(); err != nil {
 		return err
 	}
-	// A backup that is being restored can predate the command version that has these fields.
+	// A backup that is being restored can predate the fields that record why a device is kept without being
+	// wiped (Kept), and which objects exist only in that device (OnlyCopies).
 	if t.clusterVersion() < onlyCopiesSince {
 		d.Kept, d.OnlyCopies = "", ""
 	}
 
-	var knownUnlisted uint64 // the number of unresolved devices in d, if d is a copy of the overflow row
-	if d.Serial == "" && t.clusterVersion() >= restoreOverflowCountSince {
-		knownUnlisted = d.Open
+	// Open counts a row's unresolved devices: those that have not returned and are not known to be wiped or lost.
+	var copiedOverflowCount uint64
+	if d.Serial == overflowSerial && t.clusterVersion() >= restoreOverflowCountSince {
+		copiedOverflowCount = d.Open
 	}
 
-	// If there is no capacity for a new row, drop the serial number, which selects the overflow row.
+	// If there is no capacity for a new row, count the device in the overflow row.
 	if _, listed := t.formerDevice(d.Serial); !listed && !t.canListFormerDevice(d.Node) {
-		d = FormerDevice{KCV: d.KCV, Index: d.Index, Time: d.Time, Lost: d.Lost}
+		d = FormerDevice{Serial: overflowSerial, KCV: d.KCV, Index: d.Index, Time: d.Time, Lost: d.Lost}
 	}
 
 	merged := d
-	merged.Open = 0
+	var storedOverflowCount uint64 // stays 0 if d has a row of its own
 	if existing, ok := t.formerDevice(d.Serial); ok {
 		merged = *existing
 		merged.Lost = cmp.Or(existing.Lost, d.Lost)
@@ -98,19 +101,19 @@ func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 		if t.dkekRank(d.KCV) > t.dkekRank(existing.KCV) { // a higher rank means a newer DKEK
 			merged.KCV = d.KCV
 		}
+		if d.Serial == overflowSerial {
+			storedOverflowCount = existing.Open
+		}
 	}
 
-	// Compute Open, the number of the row's devices whose fate is unresolved. A row for a single device
-	// starts from zero, and the overflow row from its existing count. An entry for one device then adds
-	// one, unless that device is lost, which resolves it.
-	if d.Serial != "" {
-		merged.Open = 0
-	}
-	if knownUnlisted > 0 {
-		// The node and the backup may have counted the same devices, so do not add the two counts.
-		merged.Open = max(merged.Open, knownUnlisted)
-	} else if d.Lost == "" {
-		merged.Open++
+	switch {
+	case copiedOverflowCount > 0:
+		// The copy and the stored row may have counted the same devices, so do not add the two counts.
+		merged.Open = max(storedOverflowCount, copiedOverflowCount)
+	case d.Lost != "":
+		merged.Open = storedOverflowCount // a lost device is resolved, so d adds nothing
+	default:
+		merged.Open = storedOverflowCount + 1
 	}
 	if merged.Lost != "" {
 		merged.Kept = "" // a lost device cannot also be in safekeeping

@@ -109,6 +109,8 @@
 //   - audit: the hash chain of audit records
 //   - backup: backup files
 //   - recovery: recovering, restoring and rebuilding a cluster
+//   - inheritance: the records that a rebuilt cluster takes over from the previous one
+//   - history: removed operators and members, and past escrows and exports
 //
 // DESIGN.md explains the design decisions and their costs.
 package fsm

@@ -7,13 +7,21 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// This file reports who had access in the past. It combines the cluster's own tables with the records that it
-// inherited in a rebuild.
+// This file reports who had access in the past: removed operators, removed members, and the people who received
+// files from which a DKEK can be assembled.
+//
+// A rebuild creates a new cluster with the same keys, so access to the previous cluster still matters. The
+// queries therefore combine the cluster's own tables with the records that it took over from the previous
+// cluster (see [InheritedRecord]).
 
-// RemovedOperators returns the keys that were operators of this cluster or of one that it was rebuilt from, and
-// are not operators now. A key appears once for each name that it had.
+// initialOperatorSet is the number of the operator set with which a cluster is created. Each change of the
+// operators or the policy adds a set with the next number.
+const initialOperatorSet = 1
+
+// RemovedOperators returns the past operators of this cluster and of those that it was rebuilt from, except
+// those whose public key belongs to a current operator. A public key appears once for each name that it had.
 func (v *View) RemovedOperators() []Operator {
-	all := v.operatorsSince(1)
+	all := v.operatorsSince(initialOperatorSet)
 	for r := range v.inheritedRecords {
 		if r.Operator != nil {
 			all = appendOperator(all, *r.Operator)
@@ -25,9 +33,9 @@ func (v *View) RemovedOperators() []Operator {
 	})
 }
 
-// operatorsSince returns the distinct operators of the operator sets from the given number on.
-func (v *View) operatorsSince(number uint64) (all []Operator) {
-	for record := range v.OperatorChanges(number) {
+// operatorsSince returns the distinct operators of the operator set numbered firstSet and of all later sets.
+func (v *View) operatorsSince(firstSet uint64) (all []Operator) {
+	for record := range v.OperatorChanges(firstSet) {
 		for _, o := range record.Set.Operators {
 			all = appendOperator(all, o)
 		}
@@ -35,7 +43,7 @@ func (v *View) operatorsSince(number uint64) (all []Operator) {
 	return all
 }
 
-// appendOperator appends o unless the list has it already.
+// appendUniqueOperator appends o unless list has an operator with the same name and public key.
 func appendOperator(list []Operator, o Operator) []Operator {
 	same := func(p Operator) bool { return p.Name == o.Name && slices.Equal(p.Public, o.Public) }
 	if slices.ContainsFunc(list, same) {
@@ -58,22 +66,25 @@ func (v *View) RemovedNodeKeys() (keys []dkek.Fingerprint) {
 	return keys
 }
 
-// DKEKFiles describes the files of one escrow or export, from which people can assemble a DKEK.
+// DKEKFiles describes the files that one escrow or export ceremony wrote. The DKEK can be assembled from them
+// outside the cluster. An escrow's files hold shares for named people, and an export's hold the holders' partials.
 type DKEKFiles struct {
 	Ceremony   CeremonyID `cbor:"1,keyasint"`
 	Time       int64      `cbor:"2,keyasint"` // in Unix milliseconds
 	KCV        dkek.KCV   `cbor:"3,keyasint"`
 	Unfinished bool       `cbor:"4,keyasint,omitempty"` // the ceremony did not succeed, so files may be missing
 
-	// Threshold is how many of People can assemble the DKEK. An export has neither.
+	// Threshold is how many of People are needed to assemble the DKEK. Both fields are empty for an export.
 	Threshold int           `cbor:"5,keyasint,omitempty"`
 	People    []dkek.Person `cbor:"6,keyasint,omitempty"`
 
-	// Operators are the operator keys that People have had since the escrow. They show who has left.
+	// Operators lists the operators, at the time of the escrow or later, who have the name of one of People.
+	// A comparison with the current operators shows which of those people have been removed since.
 	Operators []Operator `cbor:"7,keyasint,omitempty"`
 }
 
-// withOperators returns f with those of the operators added who have the name of one of its people.
+// withMatchingOperators returns a copy of f. Each of the given operators whose name is in f.People is added
+// to the copy's Operators.
 func (f DKEKFiles) withOperators(operators []Operator) DKEKFiles {
 	f.Operators = slices.Clone(f.Operators)
 	for _, o := range operators {
@@ -88,21 +99,24 @@ func (f DKEKFiles) withOperators(operators []Operator) DKEKFiles {
 func (v *View) InheritedFiles() (all []DKEKFiles) {
 	for r := range v.inheritedRecords {
 		if r.Files != nil {
-			all = append(all, r.Files.withOperators(v.operatorsSince(1)))
+			all = append(all, r.Files.withOperators(v.operatorsSince(initialOperatorSet)))
 		}
 	}
 	slices.SortStableFunc(all, func(a, b DKEKFiles) int { return cmp.Compare(a.Time, b.Time) })
 	return all
 }
 
-// mayHaveWrittenFiles reports whether c is an escrow or export from which a file can exist.
+// mayHaveWrittenFiles reports whether c is an escrow or export that may have produced a file. Even a ceremony
+// that has recorded no file counts, once a node has dealt or released a share for it.
 func (c *Ceremony) mayHaveWrittenFiles() bool {
 	writesFiles := c.Kind == CeremonyEscrow || c.Kind == CeremonyExport
-	return writesFiles && len(c.Dealings)+len(c.Releases)+len(c.Files) > 0
+	hasProgress := len(c.Dealings) > 0 || len(c.Releases) > 0 || len(c.Files) > 0
+	return writesFiles && hasProgress
 }
 
-// DKEKFiles returns [View.InheritedFiles], followed by the escrows and exports among the retained ceremonies
-// from which a file can exist. Nodes may remember further ones outside the replicated state.
+// DKEKFiles returns [View.InheritedFiles], followed by this cluster's escrows and exports that may have produced
+// a file. Ceremonies that have been evicted from the state are missing, although nodes may have local records
+// of them.
 func (v *View) DKEKFiles() []DKEKFiles {
 	all := v.InheritedFiles()
 	for c := range v.CeremoniesExceptKeyUses() {
@@ -111,17 +125,22 @@ func (v *View) DKEKFiles() []DKEKFiles {
 		}
 		req, err := parseCeremonyRequest(c.Open)
 		if err != nil {
-			continue // the state accepts no such request
+			continue // unreachable: the request was parsed when the ceremony was opened
 		}
-		escrow := cmp.Or(req.Escrow, &Escrow{})
 		files := DKEKFiles{
-			Ceremony: c.ID, Time: cmp.Or(c.ClosedAt, c.Time), KCV: req.Source.KCV,
-			Unfinished: c.Outcome != OutcomeSuccess, Threshold: escrow.Plan.Threshold,
+			Ceremony:   c.ID,
+			Time:       cmp.Or(c.ClosedAt, c.Time), // when it was closed, or else opened
+			KCV:        req.Source.KCV,
+			Unfinished: c.Outcome != OutcomeSuccess,
 		}
-		for _, p := range escrow.People {
-			files.People = append(files.People, dkek.Person{Name: p.Name, Recipient: p.Recipient})
+		if escrow := req.Escrow; escrow != nil {
+			files.Threshold = escrow.Plan.Threshold
+			for _, p := range escrow.People {
+				files.People = append(files.People, dkek.Person{Name: p.Name, Recipient: p.Recipient})
+			}
 		}
-		all = append(all, files.withOperators(v.operatorsSince(req.Govern.Number)))
+		operatorSetAtRequest := req.Govern.Number
+		all = append(all, files.withOperators(v.operatorsSince(operatorSetAtRequest)))
 	}
 	return all
 }

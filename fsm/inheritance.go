@@ -13,16 +13,22 @@ import (
 // A rebuilt cluster inherits the previous cluster's records of what was removed, destroyed or exposed.
 // Without them, a revoked token could be added again and a destroyed key could return.
 //
-// Each operator derives the same records from their own copy of the backup, and encodes them with
-// NewInheritance. One operator sends the batches in Inherit commands. The others approve the end of the
-// rebuild only if View.InheritanceDigest equals their own digest.
+// The records are transferred in three steps:
 //
-// Destroyed versions can be numerous, so they are written to their tables batch by batch. All other records
-// take effect when the rebuild ends. Until then no command can undo them unnoticed, and a new plan can
-// replace them.
+//  1. Each operator derives the same records from their own copy of the backup. NewInheritance divides the
+//     records into batches that each fit into one command, and computes a digest of the batches.
+//  2. One operator sends the batches in Inherit commands, and the state stores them.
+//  3. The operators end the rebuild with a ceremony that changes the policy. Each approves that ceremony only
+//     if View.InheritanceDigest equals their own digest. The stored records then take effect.
+//
+// Because the records take effect last, no command can undo them during the rebuild without changing the
+// digest. It also lets the operators discard the batches and send others, if they revise the rebuild's plan.
+//
+// Destroyed key versions are the exception. They can be numerous, so they are written to the key tables in
+// step 2, batch by batch, and cannot be discarded.
 
-// inheritanceBatchBytes bounds the records of one batch, leaving space for the rest of the command.
-const inheritanceBatchBytes = MaxCommandBytes - 4<<10
+// inheritanceBatchBytes limits the encoded records of one batch, leaving 4 KiB for the rest of the command.
+const inheritanceBatchBytes = MaxCommandBytes - (4 << 10)
 
 // An InheritedRecord is one fact about a previous cluster. One of its fields is set.
 type InheritedRecord struct {
@@ -31,19 +37,42 @@ type InheritedRecord struct {
 	RemovedMember dkek.Fingerprint  `cbor:"3,keyasint,omitzero"`  // a node key that cannot be used again
 	RemovedClient *RemovedClient    `cbor:"4,keyasint,omitempty"` // ignored if the rebuild has added the client
 	Grant         *InheritedGrant   `cbor:"5,keyasint,omitempty"`
-	Device        *FormerDevice     `cbor:"6,keyasint,omitempty"`
-	Files         *DKEKFiles        `cbor:"7,keyasint,omitempty"`
+	Device        *FormerDevice     `cbor:"6,keyasint,omitempty"` // a device that left with a DKEK
+	Files         *DKEKFiles        `cbor:"7,keyasint,omitempty"` // the files of an escrow or export
 	Destroyed     *DestroyedVersion `cbor:"8,keyasint,omitempty"`
 }
 
-// An InheritedGrant records who was responsible for a client before the rebuild added it again.
+// An InheritedGrant records who was responsible for a client in the previous cluster. A rebuild adds the client
+// again, which would otherwise attribute it to the operator who performs the rebuild.
 type InheritedGrant struct {
 	Client dkek.Fingerprint `cbor:"1,keyasint"`
-	Acts   ClientActs       `cbor:"2,keyasint"`
+	Acts   ClientActs       `cbor:"2,keyasint"` // who added the client, and who last extended its access
 }
 
-// validate checks the texts and times that nodes will display, and everything that mergeFormerDevice requires.
+// validate checks the texts and times that nodes will display. It also checks r.Device, so that storing the
+// device at the end of the rebuild cannot fail.
 func (r *InheritedRecord) validate() *Error {
+	if r.Files != nil {
+		if err := validateTime(r.Files.Time); err != nil {
+			return err
+		}
+	}
+	for _, text := range r.displayedTexts() {
+		if err := validateText("inherited record", text, MaxShortTextLen); err != nil {
+			return err
+		}
+	}
+	if r.Device == nil {
+		return nil
+	}
+	if err := r.Device.validate(); err != nil {
+		return err
+	}
+	return validateTime(r.Device.Time)
+}
+
+// displayedTexts returns the names, roles and recipients in r that nodes display, except those of r.Device.
+func (r *InheritedRecord) displayedTexts() []string {
 	var texts []string
 	if r.Operator != nil {
 		texts = append(texts, r.Operator.Name)
@@ -53,28 +82,19 @@ func (r *InheritedRecord) validate() *Error {
 	}
 	if r.Grant != nil {
 		for _, a := range []*Attribution{r.Grant.Acts.Added, r.Grant.Acts.Granted} {
-			if responsible, _ := a.Operator(); a != nil {
-				texts = append(texts, a.By.Name, a.By.Role, responsible.Name, responsible.Role)
+			if a == nil {
+				continue
 			}
+			responsible, _ := a.Operator() // the author, unless an operator has taken over the responsibility
+			texts = append(texts, a.By.Name, a.By.Role, responsible.Name, responsible.Role)
 		}
 	}
 	if r.Files != nil {
-		if err := validateTime(r.Files.Time); err != nil {
-			return err
-		}
 		for _, p := range r.Files.People {
 			texts = append(texts, p.Name, p.Recipient)
 		}
 	}
-	for _, text := range texts {
-		if err := validateText("inherited record", text, MaxShortTextLen); err != nil {
-			return err
-		}
-	}
-	if r.Device != nil {
-		return cmp.Or(r.Device.validate(), validateTime(r.Device.Time))
-	}
-	return nil
+	return texts
 }
 
 // An Inheritance is a list of records in the form in which a rebuild sends and compares them.
@@ -83,8 +103,8 @@ type Inheritance struct {
 	Digest  dkek.Hash // the [View.InheritanceDigest] of a cluster that has exactly these batches
 }
 
-// NewInheritance encodes distinct records in batches. Destroyed versions get batches of their own, which
-// therefore stay the same when a new plan changes other records.
+// NewInheritance encodes the records, which must be distinct, in batches. Destroyed versions get batches of
+// their own. Such batches cannot be discarded, so they must stay the same if the other records are revised.
 func NewInheritance(records []InheritedRecord) (inheritance Inheritance, _ error) {
 	var hashes []dkek.Hash
 	for len(records) > 0 {
@@ -101,14 +121,15 @@ func NewInheritance(records []InheritedRecord) (inheritance Inheritance, _ error
 	return inheritance, nil
 }
 
-// countFirstBatch returns how many of the records form the first batch, which is at least one.
+// firstBatchLen returns how many of the records form the first batch, which is at least one. The batch ends at
+// the size limit, or where it would mix destroyed versions with other records.
 func countFirstBatch(records []InheritedRecord) int {
 	size := 0
 	for i, r := range records {
 		encoded, _ := marshalCanonical(r) // an error recurs when the batch is encoded
 		size += len(encoded)
-		changesKind := (r.Destroyed == nil) != (records[0].Destroyed == nil)
-		if changesKind || size > inheritanceBatchBytes {
+		wouldMix := (r.Destroyed == nil) != (records[0].Destroyed == nil)
+		if wouldMix || size > inheritanceBatchBytes {
 			return max(i, 1)
 		}
 	}
@@ -148,11 +169,15 @@ func (v *View) InheritanceDigest() dkek.Hash {
 	return digestOfBatches(hashes)
 }
 
-// inheritedRecords iterates over the records that took effect at the end of the rebuild.
+// inheritedRecords iterates over the records that took effect at the end of the rebuild. It yields nothing
+// while the rebuild is in progress.
 func (v *View) inheritedRecords(yield func(InheritedRecord) bool) {
+	if v.Rebuilding() {
+		return
+	}
 	for batch := range v.inheritedBatches() {
 		for _, r := range batch.Records {
-			if v.Rebuilding() || !yield(r) {
+			if !yield(r) {
 				return
 			}
 		}
@@ -186,25 +211,34 @@ func (b *Inherit) apply(t *txn) (Value, *Error) {
 	if !t.Rebuilding() {
 		return Value{}, refuse(NotAllowed, "records can be inherited only during a rebuild")
 	}
-	// The records must not change between an approver's comparison and the end of the rebuild.
+	// A ceremony that changes the operators or the policy may be the one that ends the rebuild. The records
+	// must not change after its approvers have compared the digest.
 	for c := range t.OpenCeremonies() {
 		if c.Kind == CeremonyOperatorChange {
 			return Value{}, refuse(WrongState,
 				"records cannot be inherited while a policy change is open: run nodectl ceremony deny %v", c.ID)
 		}
 	}
-	if len(b.Batch) > 0 {
-		return Value{}, t.storeInheritedBatch(b.Batch)
+	if len(b.Batch) == 0 {
+		t.discardInheritedBatches()
+		return Value{}, nil
 	}
+	return Value{}, t.storeInheritedBatch(b.Batch)
+}
+
+// discardInheritedBatches removes the stored batches, except those that had destroyed versions.
+func (t *txn) discardInheritedBatches() {
+	// t.before is the state before this command, which the removals do not modify.
 	for batch := range t.before.inheritedBatches() {
 		if !batch.Final {
 			t.removeRow(batch)
 			t.audit("cluster inherit", batch.Hash.String(), "discarded")
 		}
 	}
-	return Value{}, nil
 }
 
+// storeInheritedBatch validates and stores a batch, unless it is already stored. Its destroyed versions take
+// effect immediately.
 func (t *txn) storeInheritedBatch(encoded []byte) *Error {
 	batch := &inheritedBatch{Hash: sha256.Sum256(encoded)}
 	if _, exists := getRow[*inheritedBatch](&t.View, TableInherited, batch.primaryKey()); exists {
@@ -215,17 +249,17 @@ func (t *txn) storeInheritedBatch(encoded []byte) *Error {
 		return refuse(BadRequest, "malformed batch of inherited records")
 	}
 	for _, r := range records {
-		var err *Error
 		if r.Destroyed != nil {
+			if err := t.storeDestroyedVersion(r.Destroyed); err != nil {
+				return err
+			}
 			batch.Final = true
-			err = t.storeDestroyedVersion(r.Destroyed)
-		} else {
-			batch.Records = append(batch.Records, r)
-			err = r.validate()
+			continue
 		}
-		if err != nil {
+		if err := r.validate(); err != nil {
 			return err
 		}
+		batch.Records = append(batch.Records, r)
 	}
 	t.putRow(batch)
 	t.audit("cluster inherit", batch.Hash.String(), "", newAttrs("records", formatInt(len(records))))
@@ -257,13 +291,15 @@ func (t *txn) enactInheritance() {
 	}
 }
 
-// inheritDevice records a former device. One that a member uses again is omitted, unless it is recorded as lost.
+// inheritDevice records d as a former device. It skips a device that a member of the rebuilt cluster uses,
+// unless the device is recorded as lost.
 func (t *txn) inheritDevice(d FormerDevice) {
 	for m := range t.Members() {
 		if d.Lost == "" && m.Device != nil && m.Device.Serial == d.Serial {
 			return
 		}
 	}
+	// The previous cluster's log indexes mean nothing here, and its clock may have been ahead.
 	d.Index, d.Time = t.logIndex, min(d.Time, t.now)
-	_ = t.mergeFormerDevice(d) // it fails only for a device that Inherit has refused
+	_ = t.mergeFormerDevice(d) // cannot fail: d was validated when its batch was stored
 }

@@ -2,24 +2,30 @@ package fsm
 
 import "cmp"
 
-// A DestroyedVersion is a key version that a previous cluster destroyed, as the rows in that cluster's backup.
+// A DestroyedVersion is a key version that the previous cluster destroyed before a rebuild. It consists of the
+// rows of the key and the version in that cluster's backup.
+//
+// A rebuild imports the live versions, which still have a wrapped key. It also records the destroyed ones, so
+// that their names and numbers are not reused, and so that a later import of their key material is recognised.
 type DestroyedVersion struct {
 	Key     *Key     `cbor:"1,keyasint"`
 	Version *Version `cbor:"2,keyasint"`
 }
 
-// isInherited reports whether a previous cluster destroyed the version. Every other version was generated or
-// imported in some incarnation of this cluster.
+// isInherited reports whether a previous cluster destroyed the version. storeDestroyedVersion leaves the
+// incarnation of such a version at 0. Every other version has the incarnation, 1 or higher, in which this
+// cluster generated or imported it.
 func (v *Version) isInherited() bool { return !v.State.Live() && v.Material.Incarnation == 0 }
 
+// validate checks that the version is not live, and that both rows are well formed and within this cluster's limits.
 func (d *DestroyedVersion) validate(t *txn) *Error {
 	key, version := d.Key, d.Version
 	if key == nil || version == nil {
 		return refuse(BadRequest, "a destroyed version requires a key and a version")
 	}
-	isNumbered := version.N > 0 && max(version.N, key.Newest, key.Reserved) <= t.MaxNumber()
+	numbersInRange := version.N > 0 && max(version.N, key.Newest, key.Reserved) <= t.MaxNumber()
 	isSupported := SupportsKeyType(&t.View, key.Type) && key.Usage.isSubsetOf(SupportedVerbs(key.Type))
-	if version.State.Live() || !isNumbered || !isSupported {
+	if version.State.Live() || !numbersInRange || !isSupported {
 		return refuse(BadRequest, "the destroyed version of key %.128q has an invalid state, number or type", key.Name)
 	}
 	if len(version.Material.Public) > 0 {
@@ -27,40 +33,65 @@ func (d *DestroyedVersion) validate(t *txn) *Error {
 			return err
 		}
 	}
-	return cmp.Or(validateKeyName(t.clusterVersion(), key.Name), validateLabels(key.Labels), key.Policy.validate(),
-		validateTime(key.Created), validateTime(version.Created), validateTime(version.FirstCreated()))
+	return cmp.Or( // the first error, if any
+		validateKeyName(t.clusterVersion(), key.Name),
+		validateLabels(key.Labels),
+		key.Policy.validate(),
+		validateTime(key.Created),
+		validateTime(version.Created),
+		validateTime(version.FirstCreated()),
+	)
 }
 
-// storeDestroyedVersion adds a destroyed version to the key of its name, and creates that key if no live version
-// of it was imported. The version keeps the values by which an import recognises the same key material.
+// storeDestroyedVersion adds d.Version to the key that has the name of d.Key, creating that key if necessary.
 func (t *txn) storeDestroyedVersion(d *DestroyedVersion) *Error {
 	if err := d.validate(t); err != nil {
 		return err
 	}
 	old := d.Version
-	key := *d.Key
-	key.ID, key.Newest = KeyID(old.Request), 0
-	key.Policy.Copies = min(key.Policy.Copies, t.rowCount(TableMembers))
-	if existing, ok := t.Key(key.Name); ok {
-		key = *existing
-	}
+	key := t.keyForDestroyedVersion(d)
 	_, numberTaken := t.Version(key.ID, old.N)
-	_, requestTaken := t.VersionByRequest(old.Request) // this also keeps the IDs of keys unique
+	_, requestTaken := t.VersionByRequest(old.Request) // an unused request ID is also an unused key ID
 	if numberTaken || requestTaken || key.Type != d.Key.Type {
 		return refuse(Exists, "the destroyed version %s conflicts with an existing one", versionName(key.Name, old.N))
 	}
+
+	// Rotations must skip every version number that the previous cluster used or reserved.
+	highestOldNumber := d.Key.Next() - 1
+	key.Reserved = max(key.Reserved, highestOldNumber)
 	key.Newest = max(key.Newest, old.N)
-	key.Reserved = max(key.Reserved, d.Key.Next()-1)
 	t.putRow(&key)
 
+	// A version is Destroyed once all devices have confirmed its erasure. The previous cluster's devices can no
+	// longer do so, so any missing confirmations count as waived, which is the state DestroyedExcept.
 	state := Destroyed
 	if old.State != Destroyed {
-		state = DestroyedExcept // the previous devices can no longer confirm the erasure
+		state = DestroyedExcept
 	}
 	t.putRow(&Version{
-		Key: key.ID, N: old.N, State: state, Request: old.Request, Created: old.Created, Imported: old.Imported,
+		Key:      key.ID,
+		N:        old.N,
+		State:    state,
+		Request:  old.Request,
+		Created:  old.Created,
+		Imported: old.Imported,
+		// Retain only the values by which an import recognises the same key material.
 		Material: Material{Public: old.Material.Public, Check: old.Material.Check, KCV: old.Material.KCV},
 	})
 	t.putRow(&Tombstone{Key: key.ID, N: old.N, Index: t.logIndex, Time: t.now})
 	return nil
+}
+
+// keyForDestroyedVersion returns a copy of this cluster's key with the name of d.Key. If there is none, because
+// the rebuild imported no live version of that key, it returns a new row that is based on d.Key.
+func (t *txn) keyForDestroyedVersion(d *DestroyedVersion) Key {
+	if existing, ok := t.Key(d.Key.Name); ok {
+		return *existing
+	}
+	key := *d.Key
+	key.ID = KeyID(d.Version.Request) // a key has the request ID of the version with which it is created
+	key.Newest = 0                    // no version yet
+	// The rebuilt cluster may have fewer members than the number of copies that the key required.
+	key.Policy.Copies = min(key.Policy.Copies, t.rowCount(TableMembers))
+	return key
 }

@@ -192,8 +192,9 @@ func KeyCheckMessage(id RequestID) []byte {
 // must be well formed, come from the proposing node's device in the current incarnation, and be
 // wrapped under the current DKEK.
 //
-// The exception is an import with [KeyImport.Former], which sets t.importsFormerBlob. Its material must
-// be wrapped under the former DKEK, and a rewrap under the current one must still be possible.
+// The exception is an import from a device that still has the former DKEK after a rekey ([KeyImport.Former]),
+// for which t.importsFormerBlob is set. That material must be wrapped under the former DKEK, and a rewrap
+// under the current one must still be possible.
 func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 	current, ok := t.ProvenSharing()
 	if !ok {
@@ -203,16 +204,16 @@ func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 		if err := t.checkAdoptUnderFormer(m); err != nil {
 			return err
 		}
-	}
-
-	switch {
-	case m.KCV != current.KCV && !t.importsFormerBlob:
+	} else if m.KCV != current.KCV {
 		// During a rekey, some devices still have the former DKEK, and a key from such a device is
 		// refused. A refusal is normally recorded and returned to every retry of the request. This one
 		// is not, so that a retry can succeed on a device with the new DKEK.
 		t.skipResultRecord = t.IsFormer(m.KCV)
 		return refuse(Conflict,
 			"key is wrapped under a DKEK with check value %v, the cluster's is %v", m.KCV, current.KCV)
+	}
+
+	switch {
 	case len(m.Blob) == 0 || len(m.Blob) > MaxBlobBytes:
 		return refuse(BadRequest, "blob of %d bytes: want 1 to %d", len(m.Blob), MaxBlobBytes)
 	case m.Incarnation != t.cluster().Incarnation:

@@ -57,9 +57,10 @@ func (cmd *Abort) apply(t *txn) (Value, *Error) {
 			"the object was made in incarnation %d, this is %d: keep it aside",
 			cmd.Incarnation, t.cluster().Incarnation)
 	}
-	if cmd.Index > t.nextMeta.Index { // during apply, this is the index of the last entry before this command
+	lastAppliedIndex := t.nextMeta.Index // not yet advanced to this command
+	if cmd.Index > lastAppliedIndex {
 		return Value{}, refuse(Conflict,
-			"the object was made at index %d, this state is at %d: keep it aside", cmd.Index, t.nextMeta.Index)
+			"the object was made at index %d, this state is at %d: keep it aside", cmd.Index, lastAppliedIndex)
 	}
 
 	if _, ok := t.VersionByRequest(cmd.Request); ok {

@@ -11,9 +11,12 @@ import (
 // Attestation is the row that stores a statement which a device signed when it generated a key
 // pair, as evidence of where the key version was generated.
 //
-// The state machine trusts no root certificate, so it cannot tell a genuine statement from a forged
-// one. To keep a forgery from displacing the genuine statement, rows are never replaced, and a
+// The state machine trusts no root certificate, so it cannot distinguish a genuine statement from a forged
+// one. To prevent a forgery from displacing the genuine statement, rows are never replaced, and a
 // version can have rows from several members. The rows are removed when the version is destroyed.
+//
+// Who may add a row depends on the version's origin. Its maker is the node whose device generated or imported
+// it. A version is foreign if it was generated outside this cluster (see [Version.Foreign]).
 //
 // Since command version 11.
 type Attestation struct {
@@ -83,10 +86,11 @@ func (v *View) checkCanAttest(version *Version, node dkek.NodeID) *Error {
 // attestationLimitReached reports whether the limits that keep the state bounded prevent node from
 // adding an attestation to version.
 //
-// There are two limits. First, a version accepts [MaxAttestations] in total. Its maker, the node whose
-// device generated or imported it, is exempt, so that other members cannot crowd out the maker's
-// statement. Second, each member may normally add only one attestation. If the version originates
-// outside the cluster ([Version.Foreign]), it may add [MaxAttestationsPerMember].
+// There are two limits:
+//
+//   - A version accepts [MaxAttestations] in total. Its maker is exempt, so that other members cannot
+//     crowd out the maker's statement.
+//   - Each member may add one attestation, or [MaxAttestationsPerMember] if the version is foreign.
 func (v *View) attestationLimitReached(version *Version, node dkek.NodeID) bool {
 	rows := v.attestationRows(version.Ref())
 	if len(rows) >= MaxAttestations && node != version.Material.Maker {

@@ -8,6 +8,9 @@ import (
 
 // This file has the commands that create, rotate, enable, disable and label keys. Each command's
 // apply method runs in a transaction, which is discarded if the method returns an error.
+//
+// Another command can enclose one of these and call its apply method, as a scheduled rotation does with
+// KeyRotate. t.command is then the enclosing command, which may set t.auditReason for the audit record.
 
 // KeyCreate is the command that adds a key with its first version. The proposing node has already
 // generated the key in its device, wrapped it and tested it. The ID of the request becomes the ID
@@ -67,11 +70,11 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 
-	// In a dry run by Validate, all that matters is whether the command is refused, so the writes can
-	// normally be skipped. They are needed if more checks follow that read the new key. That is the case
-	// if a schedule is to be set, and may be if b is only one step of an enclosing command.
-	isWholeCommand := t.command.Body == b
-	if t.validateOnly && isWholeCommand && b.RotateEvery == 0 {
+	// A dry run by Validate only determines whether the command is refused. It can skip the writes unless
+	// further checks may read the new key: those of the rotation schedule, or of an enclosing command.
+	isEnclosed := t.command.Body != b
+	checksMayFollow := b.RotateEvery != 0 || isEnclosed
+	if t.validateOnly && !checksMayFollow {
 		return Value{Number: 1}, nil
 	}
 
@@ -243,11 +246,10 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 
 	count, err := t.updateVersions(key, b.Version, func(version *Version) bool {
 		if version.State.Deleted() {
-			return false
+			return false // leave this version unchanged
 		}
-		// Another caller may have disabled the version with a KeyMarkedState, which leaves a mark by
-		// which that caller can enable it again. Clear the mark, so that doing so cannot undo this
-		// command.
+		// A KeyMarkedState disables versions under a tag, the mark, and can later enable all versions with
+		// that mark. Clear the mark, so that such a later command cannot undo this one.
 		version.State, version.Mark = newState, ""
 		return true
 	})
@@ -255,8 +257,8 @@ func (b *KeyState) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if !b.Disable {
-		// key.Change only describes the operation that must have been approved. If it was not, the
-		// updates above are discarded with the transaction.
+		// If the key has an approval rule, consume the approval for this operation, which key.Change merely
+		// describes. Without an approval, the updates above are discarded with the transaction.
 		operation := key.Change(ActionEnable, b.Version, 0 /* deleteWait */, t.caller())
 		if err := t.consumeRuleApproval(operation); err != nil {
 			return Value{}, err
