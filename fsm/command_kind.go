@@ -130,7 +130,7 @@ var kindSpecs = map[Kind]kindSpec{
 	KindDeviceRetire: newKindSpec[DeviceRetire](formerDevicesSince, exemptIfProtective, noKeyRule,
 		effectDeviceRetired),
 	KindDeviceLost: newKindSpec[DeviceLost](ExposureSince, exemptProtective, noKeyRule, effectDeviceRetired),
-	KindDeviceKeep: newKindSpec[DeviceKeep](onlyCopiesSince, auditRequired, noKeyRule, effectDeviceRetired),
+	KindDeviceKeep: newKindSpec[DeviceKeep](keptDevicesSince, auditRequired, noKeyRule, effectDeviceRetired),
 
 	KindClientAdd:    newKindSpec[ClientAdd](1, auditRequired, noKeyRule, effectAttributedInRow),
 	KindClientRemove: newKindSpec[ClientRemove](1, exemptProtective, noKeyRule, effectClientRemoved),

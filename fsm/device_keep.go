@@ -3,7 +3,7 @@ package fsm
 // keptDevicesSince is the first command version that has [DeviceKeep] and [FormerDevice.Kept]. It also
 // introduces the OnlyCopies fields of [Device] and [FormerDevice], which list the objects that exist only in
 // that device.
-const onlyCopiesSince = 13
+const keptDevicesSince = 13
 
 // DeviceKeep is the command that records the decision to keep a [FormerDevice], a device that has
 // left the cluster, without wiping it. The usual reason is that the device holds objects that exist

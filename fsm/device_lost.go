@@ -74,7 +74,7 @@ func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 	}
 	// A backup that is being restored can predate the fields that record why a device is kept without being
 	// wiped (Kept), and which objects exist only in that device (OnlyCopies).
-	if t.clusterVersion() < onlyCopiesSince {
+	if t.clusterVersion() < keptDevicesSince {
 		d.Kept, d.OnlyCopies = "", ""
 	}
 

@@ -24,7 +24,7 @@ func (v *View) RemovedOperators() []Operator {
 	all := v.operatorsSince(initialOperatorSet)
 	for r := range v.inheritedRecords {
 		if r.Operator != nil {
-			all = appendOperator(all, *r.Operator)
+			all = appendUniqueOperator(all, *r.Operator)
 		}
 	}
 	return slices.DeleteFunc(all, func(o Operator) bool {
@@ -37,14 +37,14 @@ func (v *View) RemovedOperators() []Operator {
 func (v *View) operatorsSince(firstSet uint64) (all []Operator) {
 	for record := range v.OperatorChanges(firstSet) {
 		for _, o := range record.Set.Operators {
-			all = appendOperator(all, o)
+			all = appendUniqueOperator(all, o)
 		}
 	}
 	return all
 }
 
 // appendUniqueOperator appends o unless list has an operator with the same name and public key.
-func appendOperator(list []Operator, o Operator) []Operator {
+func appendUniqueOperator(list []Operator, o Operator) []Operator {
 	same := func(p Operator) bool { return p.Name == o.Name && slices.Equal(p.Public, o.Public) }
 	if slices.ContainsFunc(list, same) {
 		return list
@@ -85,11 +85,11 @@ type DKEKFiles struct {
 
 // withMatchingOperators returns a copy of f. Each of the given operators whose name is in f.People is added
 // to the copy's Operators.
-func (f DKEKFiles) withOperators(operators []Operator) DKEKFiles {
+func (f DKEKFiles) withMatchingOperators(operators []Operator) DKEKFiles {
 	f.Operators = slices.Clone(f.Operators)
 	for _, o := range operators {
 		if slices.ContainsFunc(f.People, func(p dkek.Person) bool { return p.Name == o.Name }) {
-			f.Operators = appendOperator(f.Operators, o)
+			f.Operators = appendUniqueOperator(f.Operators, o)
 		}
 	}
 	return f
@@ -99,7 +99,7 @@ func (f DKEKFiles) withOperators(operators []Operator) DKEKFiles {
 func (v *View) InheritedFiles() (all []DKEKFiles) {
 	for r := range v.inheritedRecords {
 		if r.Files != nil {
-			all = append(all, r.Files.withOperators(v.operatorsSince(initialOperatorSet)))
+			all = append(all, r.Files.withMatchingOperators(v.operatorsSince(initialOperatorSet)))
 		}
 	}
 	slices.SortStableFunc(all, func(a, b DKEKFiles) int { return cmp.Compare(a.Time, b.Time) })
@@ -140,7 +140,7 @@ func (v *View) DKEKFiles() []DKEKFiles {
 			}
 		}
 		operatorSetAtRequest := req.Govern.Number
-		all = append(all, files.withOperators(v.operatorsSince(operatorSetAtRequest)))
+		all = append(all, files.withMatchingOperators(v.operatorsSince(operatorSetAtRequest)))
 	}
 	return all
 }

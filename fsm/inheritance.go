@@ -108,7 +108,7 @@ type Inheritance struct {
 func NewInheritance(records []InheritedRecord) (inheritance Inheritance, _ error) {
 	var hashes []dkek.Hash
 	for len(records) > 0 {
-		n := countFirstBatch(records)
+		n := firstBatchLen(records)
 		batch, err := marshalCanonical(records[:n])
 		if err != nil {
 			return inheritance, err
@@ -123,7 +123,7 @@ func NewInheritance(records []InheritedRecord) (inheritance Inheritance, _ error
 
 // firstBatchLen returns how many of the records form the first batch, which is at least one. The batch ends at
 // the size limit, or where it would mix destroyed versions with other records.
-func countFirstBatch(records []InheritedRecord) int {
+func firstBatchLen(records []InheritedRecord) int {
 	size := 0
 	for i, r := range records {
 		encoded, _ := marshalCanonical(r) // an error recurs when the batch is encoded

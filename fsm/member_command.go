@@ -306,7 +306,7 @@ func (b *MemberReport) minVersion() uint64 {
 		return MemberSettingsSince
 	}
 	if b.Device != nil && b.Device.OnlyCopies != "" {
-		return onlyCopiesSince
+		return keptDevicesSince
 	}
 	return 1
 }
