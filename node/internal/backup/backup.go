@@ -50,9 +50,9 @@ type Manager struct {
 	last          lastFile
 	namesMigrated bool // whether migrateFileNames has completed
 
-	newest *exchange.Record[*Record, Report] // its value is nil if no backup is known
-
-	offsite *exchange.Record[sentRecord, sentRecord] // the zero value means that none is known
+	// An exchange.Record[V, R] persists a value of type V, and serves it to other members as an R.
+	newest  *exchange.Record[*Record, Report]        // the newest backup, or nil if none is known
+	offsite *exchange.Record[sentRecord, sentRecord] // the newest off-site backup, or zero if none is known
 	// offsiteCurrentAt is when this node last saw that the off-site backup had every change, in Unix milliseconds.
 	offsiteCurrentAt atomic.Int64
 
@@ -76,10 +76,10 @@ func (b *Manager) Start(m *local.Membership) {
 	n := b.node
 	b.newest.Start(func(r *Record) Report { return Report{r.forMembers(n.View()), b.LastError(n.ID())} })
 	b.offsite.Start(func(r sentRecord) sentRecord { return r })
-	n.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
+	n.StartChangeLoop(nil /* timer only */, exchange.Interval, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
 	if b.schedule.Dir != "" {
-		// The timer alone would detect every change. Watching these tables only speeds up the backup after a
-		// change of which the status warns.
+		// The timer alone would detect every change. However, after certain changes to these tables, such as a
+		// new member, the cluster status shows a warning until the next backup, so react to them at once.
 		n.StartChangeLoop(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules),
 			min(exchange.Interval, b.schedule.Every), b.runSchedule)
 	}
@@ -89,9 +89,11 @@ func (b *Manager) Start(m *local.Membership) {
 // node with its current node key.
 var ErrKeyRotating = errors.New("this node's key is being rotated: what it signs now would not verify")
 
-// Send writes a backup of view to w, for a caller of the API. If willConfirm is true, the backup is
-// recorded when [Manager.Confirm] is called. Otherwise it is recorded as soon as it has been written
-// completely.
+// Send writes a backup of view to w, for a caller of the API.
+//
+// willConfirm means that the caller will report back once it has stored the backup, which is then recorded
+// by [Manager.Confirm]. Otherwise the backup is recorded as soon as it has been written completely, and is
+// marked as unconfirmed if the command version supports that.
 func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 	record, err := b.write(w, view)
 	if err != nil {
@@ -106,7 +108,8 @@ func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 	sent := sentRecord{Record: *record, Digest: view.BackupDigest(), Versions: view.Count(fsm.TableVersions)}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.pending = append(b.pending, sent); len(b.pending) > maxPending {
+	b.pending = append(b.pending, sent)
+	if len(b.pending) > maxPending {
 		b.pending = b.pending[1:]
 	}
 	return nil
@@ -145,13 +148,16 @@ func (b *Manager) write(w io.Writer, view *fsm.View) (*Record, error) {
 	return record, view.WriteBackup(w, n.ID(), key.Signer, record.Time)
 }
 
-// recordNewest stores r as the newest backup if it sorts after the known one (see [Record.sortKey]). If
-// they sort equally, r is stored only if it adds the Contents that the known record is missing.
+// recordNewest stores r as the newest backup if it sorts after the known one (see [Record.sortKey]).
+//
+// At an old command version, members send records without their Contents. A complete record therefore also
+// replaces an incomplete record of the same backup.
 func (b *Manager) recordNewest(r *Record) {
 	b.newest.Update(func(newest **Record) bool {
 		if old := *newest; old != nil {
 			order := slices.Compare(r.sortKey(), old.sortKey())
-			if addsContents := old.Contents == nil && r.Contents != nil; order < 0 || (order == 0 && !addsContents) {
+			addsContents := old.Contents == nil && r.Contents != nil
+			if order < 0 || (order == 0 && !addsContents) {
 				return false
 			}
 		}
@@ -207,6 +213,10 @@ func (b *Manager) Newest(view *fsm.View) *api.Backup {
 	if r == nil {
 		return nil
 	}
-	return &api.Backup{At: time.UnixMilli(r.Time).UTC(), By: local.MemberName(view, r.By), Index: r.Index,
-		Lacks: r.missingMembers(view), Before: r.urgentChanges(view), Unconfirmed: r.Unconfirmed}
+	return &api.Backup{
+		At: time.UnixMilli(r.Time).UTC(), By: local.MemberName(view, r.By), Index: r.Index,
+		Lacks:       r.missingMembers(view), // the members that joined after the backup
+		Before:      r.urgentChanges(view),  // the important changes that the backup predates
+		Unconfirmed: r.Unconfirmed,
+	}
 }

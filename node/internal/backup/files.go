@@ -50,13 +50,14 @@ func (b *Manager) ownFiles() (files []file, err error) {
 		if parts == nil || !entry.Type().IsRegular() {
 			continue
 		}
-		created, err := time.Parse(fileTimeLayout, parts[2])
-		if err != nil || entry.Name() != b.nameFor(parts[1], created) {
+		member, timestamp := parts[1], parts[2]
+		created, err := time.Parse(fileTimeLayout, timestamp)
+		if err != nil || entry.Name() != b.nameFor(member, created) { // the comparison checks the CLUSTER part
 			continue
 		}
 		if incarnation, own := b.isOwn(entry.Name()); own {
 			files = append(files,
-				file{backuppolicy.File{Name: entry.Name(), Time: created, Incarnation: incarnation}, parts[1]})
+				file{backuppolicy.File{Name: entry.Name(), Time: created, Incarnation: incarnation}, member})
 		}
 	}
 	return files, nil
@@ -71,32 +72,35 @@ func (b *Manager) isOwn(name string) (incarnation uint64, own bool) {
 		return 0, false
 	}
 	defer in.Close()
-	statement, err := fsm.PeekBackup(in)
-	return statement.Incarnation,
-		err == nil && statement.Node == b.node.ID() && statement.Cluster == b.node.ClusterID()
+	header, err := fsm.PeekBackup(in)
+	own = err == nil && header.Node == b.node.ID() && header.Cluster == b.node.ClusterID()
+	return header.Incarnation, own
 }
 
 // list returns this node's scheduled backups under the given member name, oldest first. Files dated
 // after now were created before the clock was set back, so they count as older than the others.
 func (b *Manager) list(member string, now time.Time) (files []backuppolicy.File, err error) {
 	own, err := b.ownFiles() // sorted by name, and so by time
+	if err != nil {
+		return nil, err
+	}
 	for _, f := range own {
 		if f.node == member {
 			files = append(files, f.File)
 		}
 	}
-	if ahead := slices.IndexFunc(files, func(f backuppolicy.File) bool { return f.Time.After(now) }); ahead >= 0 {
-		files = slices.Concat(files[ahead:], files[:ahead])
+	firstFuture := slices.IndexFunc(files, func(f backuppolicy.File) bool { return f.Time.After(now) })
+	if firstFuture >= 0 {
+		files = slices.Concat(files[firstFuture:], files[:firstFuture])
 	}
-	return files, err
+	return files, nil
 }
 
-// migrateFileNames renames this node's backups so that they begin with its member name. Earlier releases
-// named them after the host, whose name may have changed.
+// migrateFileNames renames this node's backups so that they begin with member, the node's name in the
+// replicated state. Earlier releases used the locally configured name, b.node.Name(), which can change with
+// the host's name. If the two names are equal, nothing is renamed.
 //
-// An administrator can rename a backup to exempt it from pruning, and that must not be undone. A file is
-// therefore skipped if its MEMBER part only adds a prefix or a suffix to another name in use, or if it
-// is not newer than every file that already has the member name.
+// An administrator can rename a backup to exempt it from pruning. Such a file is left alone.
 func (b *Manager) migrateFileNames(member string) error {
 	if b.namesMigrated || member == b.node.Name() {
 		return nil
@@ -110,12 +114,7 @@ func (b *Manager) migrateFileNames(member string) error {
 	// renamed ones, so that a later call can continue.
 	slices.SortFunc(files, func(x, y file) int { return x.Time.Compare(y.Time) })
 	for _, f := range files {
-		extends := func(node string) bool {
-			return strings.HasSuffix(f.node, "-"+node) || strings.HasPrefix(f.node, node+"-")
-		}
-		if extends(member) || extends(b.node.Name()) || slices.ContainsFunc(files, func(other file) bool {
-			return extends(other.node) || other.node == member && !other.Time.Before(f.Time)
-		}) {
+		if b.mayBeRenamedByHand(f, files, member) {
 			continue
 		}
 		name := b.nameFor(member, f.Time)
@@ -131,13 +130,33 @@ func (b *Manager) migrateFileNames(member string) error {
 	return nil
 }
 
+// mayBeRenamedByHand reports whether an administrator may have chosen the name of f, which is one of
+// ownFiles. There are two signs of that:
+//
+//   - Its MEMBER part adds a prefix or a suffix to another name in use, as "keep-node-a" does to "node-a".
+//   - A file that is at least as new has the member name. This includes f itself, which then needs no renaming.
+func (b *Manager) mayBeRenamedByHand(f file, ownFiles []file, member string) bool {
+	extends := func(name string) bool {
+		return strings.HasSuffix(f.node, "-"+name) || strings.HasPrefix(f.node, name+"-")
+	}
+	if extends(member) || extends(b.node.Name()) {
+		return true
+	}
+	return slices.ContainsFunc(ownFiles, func(other file) bool {
+		return extends(other.node) || (other.node == member && !other.Time.Before(f.Time))
+	})
+}
+
 // prune deletes the backups that the schedule no longer retains.
 func (b *Manager) prune(member string, now time.Time) error {
 	files, err := b.list(member, now)
+	if err != nil {
+		return err
+	}
 	for _, f := range b.schedule.retention().Expired(files) {
 		if err := os.Remove(b.path(f.Name)); err != nil {
 			return err
 		}
 	}
-	return err
+	return nil
 }

@@ -13,6 +13,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// An off-site backup is one that a remote caller has downloaded and confirmed storing. It is what remains if
+// all nodes are lost. This file tracks the newest one, and estimates which changes it is missing.
+//
+// A backup's digest is a hash of the state in it. The backup is current as long as the replicated state has
+// the same digest.
+
 // overdueDelay is how much longer than [backuppolicy.Delay] a change may wait for an off-site backup
 // before the status warns. It applies if the cluster has a fetcher, a client whose role is to download
 // backups.
@@ -39,7 +45,8 @@ func (b *Manager) recordOffsite(r sentRecord) {
 	})
 }
 
-// refreshOffsite queries the other members for their newest off-site backup.
+// refreshOffsite queries the other members for their newest off-site backup. If the newest one is current, it
+// also records the time in b.offsiteCurrentAt.
 func (b *Manager) refreshOffsite(ctx context.Context, view *fsm.View) {
 	b.offsite.QueryMembers(ctx, view, func(_ dkek.NodeID, r sentRecord, err error) {
 		if err == nil && b.isPlausible(&r.Record) {
@@ -65,32 +72,40 @@ func (b *Manager) IsCopyStale(ctx context.Context, view *fsm.View, digest dkek.H
 }
 
 // OffsiteStatus describes the changes in view that are missing from the newest off-site backup, and
-// would therefore be lost if all nodes were. versions is the number of key versions in view that are not
+// would therefore be lost if all nodes were. liveVersions is the number of key versions in view that are not
 // destroyed.
 //
 // The digest decides whether anything is missing. The audit records only supply the amount and the time.
-func (b *Manager) OffsiteStatus(view *fsm.View, versions int) *api.Offsite {
-	r := b.offsite.Value()
-	loss := &api.Offsite{At: time.UnixMilli(r.Record.Time).UTC(), StoredBy: api.OneLine(r.StoredBy)}
-	isReplayingLog := r.Record.Incarnation >= view.Incarnation() && r.Record.Index > view.Index()
-	if isReplayingLog || r.Digest == view.BackupDigest() {
+func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
+	offsite := b.offsite.Value()
+	record := &offsite.Record
+	loss := &api.Offsite{At: time.UnixMilli(record.Time).UTC(), StoredBy: api.OneLine(offsite.StoredBy)}
+	// While a restarted node replays its log, the backup can be newer than view.
+	isAheadOfView := record.Incarnation >= view.Incarnation() && record.Index > view.Index()
+	if isAheadOfView || offsite.Digest == view.BackupDigest() {
 		return loss
 	}
 
-	if facts := r.Record.safetyFacts(view); r.StoredBy == "" || (!facts.UnderCurrent && !facts.UnderFormer) {
-		// There is no off-site backup, or no remaining DKEK is known to unwrap its keys. Everything would be
-		// lost.
+	exists := offsite.StoredBy != ""
+	facts := record.safetyFacts(view)
+	canUnwrap := facts.UnderCurrent || facts.UnderFormer // a DKEK that the cluster still has unwraps its keys
+	if !exists || !canUnwrap {
+		// Everything since the start of the log would be lost.
 		loss = new(api.Offsite)
-		countChanges(loss, view, 0)
-		loss.Versions = versions
+		countChanges(loss, view, 0 /* afterIndex */)
+		loss.Versions = liveVersions
 	} else {
-		countChanges(loss, view, r.Record.Index)
+		countChanges(loss, view, record.Index)
 		if loss.AtLeast || loss.Since.IsZero() {
-			loss.Since = time.UnixMilli(max(r.Record.Time, b.offsiteCurrentAt.Load())).UTC()
+			// The first missing change may have no audit record. Use the last time at which the backup was
+			// known to be current.
+			loss.Since = time.UnixMilli(max(record.Time, b.offsiteCurrentAt.Load())).UTC()
 		}
 		// A restore can bring back changes with a lower index that the off-site backup does not have.
-		loss.AtLeast = loss.AtLeast || r.Record.Incarnation != view.Incarnation()
-		loss.Versions = min(versions, max(loss.Versions, view.Count(fsm.TableVersions)-r.Versions))
+		loss.AtLeast = loss.AtLeast || record.Incarnation != view.Incarnation()
+		// The growth of the table also reveals new versions whose audit records have been evicted.
+		addedVersions := view.Count(fsm.TableVersions) - offsite.Versions
+		loss.Versions = min(liveVersions, max(loss.Versions, addedVersions))
 	}
 
 	if loss.Versions+loss.Changes == 0 {
@@ -114,20 +129,27 @@ func AddsKeyVersion(r *fsm.AuditRecord) bool {
 	return r.Action == "key create" || r.Action == "key rotate" || r.Action == "key import"
 }
 
-// uncountedActions are the audit actions that do not count as changes. The records of a ceremony's
-// opening, approvals and end are not counted either, because its effect has a record of its own.
+// uncountedActions are the audit actions that do not count as changes: the continuation of a long record
+// ("audit more"), an aborted key creation, and operations with a key.
 var uncountedActions = []string{"audit more", "key abort", "key sign", "key decrypt", "key derive", "key mac"}
 
-// countChanges sets Versions, Changes, Since and AtLeast from the audit records after a log index.
-func countChanges(loss *api.Offsite, view *fsm.View, index uint64) {
-	for oldest := range view.Audit(0) {
-		if oldest.Seq > 1 && oldest.Index > index { // some of the records have been evicted
+// countChanges fills in loss from the audit records whose log index is greater than afterIndex. Versions
+// counts the new key versions, Changes counts all other changes, and Since is the time of the first change.
+//
+// The state retains only the latest audit records. If relevant ones may have been evicted, AtLeast marks the
+// counts as lower bounds, and Since is the time of the oldest remaining record.
+func countChanges(loss *api.Offsite, view *fsm.View, afterIndex uint64) {
+	const fromOldest = 0
+	for oldest := range view.Audit(fromOldest) {
+		if oldest.Seq > 1 && oldest.Index > afterIndex { // records are numbered from 1
 			loss.AtLeast, loss.Since = true, local.FromLogTime(oldest.Time)
 		}
 		break
 	}
-	for r := range view.Audit(0) {
-		if r.Index <= index || slices.Contains(uncountedActions, r.Action) || strings.HasPrefix(r.Action, "ceremony ") {
+	for r := range view.Audit(fromOldest) {
+		// A ceremony's opening, approvals and end do not count, because its effect has a record of its own.
+		isCeremonyStep := strings.HasPrefix(r.Action, "ceremony ")
+		if r.Index <= afterIndex || slices.Contains(uncountedActions, r.Action) || isCeremonyStep {
 			continue
 		}
 		if AddsKeyVersion(r) {

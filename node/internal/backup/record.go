@@ -10,6 +10,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// This file summarises a backup in a [Record], and compares that summary with the current state.
+//
+// A backup contains wrapped keys, so it is useful only while a DKEK that unwraps them exists. A rekey
+// changes which DKEK that is, in three stages:
+//
+//  1. A sharing of the new DKEK is proven. Its Plan.Former identifies the replaced (former) DKEK.
+//  2. A rewrap ceremony wraps the keys under the new DKEK. Until then, [fsm.View.RewrapDue] is true.
+//  3. The former DKEK is retired, and the cluster can no longer unwrap the keys in older backups.
+
 // contentsSince is the first command version at which all members can decode Record.Contents.
 const contentsSince = 7
 
@@ -38,8 +47,8 @@ type Contents struct {
 	Version uint64 `cbor:"1,keyasint"` // command version
 	DKEK    bool   `cbor:"2,keyasint"` // whether the cluster has a DKEK, that is, a proven sharing
 	Rules   int    `cbor:"3,keyasint"` // number of changes to approval rules
-	// Rekeyed is the last epoch of the former DKEK, if the DKEK has been replaced and no key in the state is
-	// wrapped under the former one any more. Otherwise it is 0.
+	// Rekeyed identifies the last rekey by the last epoch of the DKEK that it replaced, so a later rekey has
+	// a greater value. It is 0 if there was no rekey, or while any key is still wrapped under the former DKEK.
 	Rekeyed uint64 `cbor:"4,keyasint,omitempty"`
 	// Rebuilding is true if the cluster was being rebuilt, so that keys and clients of the previous cluster
 	// may be missing. It requires command version 12.
@@ -51,11 +60,13 @@ func contentsOf(view *fsm.View) Contents {
 	if cluster, ok := view.Cluster(); ok {
 		c.Version = cluster.Version
 	}
-	proven, ok := view.ProvenSharing()
-	if counts := view.RekeyCounts(); ok && proven.Plan.Former != nil && counts.NotRewrapped+counts.FormerBlobs == 0 {
+	proven, hasDKEK := view.ProvenSharing()
+	c.DKEK = hasDKEK
+	counts := view.RekeyCounts()
+	versionsUnderFormer := counts.NotRewrapped + counts.FormerBlobs
+	if hasDKEK && proven.Plan.Former != nil && versionsUnderFormer == 0 {
 		c.Rekeyed = proven.Plan.Former.Epoch
 	}
-	c.DKEK = ok
 	return c
 }
 
@@ -107,28 +118,33 @@ func (r *Record) urgentChanges(view *fsm.View) (changes []string) {
 	if !ok {
 		return nil
 	}
-	now := contentsOf(view)
+	current := contentsOf(view)
 
 	// A record without Contents only reveals that it predates contentsSince. Assume the same DKEK and rules.
-	then := Contents{Version: contentsSince - 1, DKEK: now.DKEK, Rules: now.Rules}
+	saved := Contents{Version: contentsSince - 1, DKEK: current.DKEK, Rules: current.Rules}
 	if r.Contents != nil {
-		then = *r.Contents
+		saved = *r.Contents
+	}
+
+	// Rekeyed does not reveal a rewrap while keys remain wrapped under both DKEKs, so detect that separately.
+	predatesRewrap := false
+	if current.Rekeyed == 0 && saved.DKEK && current.DKEK {
+		predatesRewrap = !view.RewrapDue() && !r.safetyFacts(view).UnderCurrent
 	}
 
 	for _, change := range []struct {
-		since bool
-		text  string
+		happened bool
+		text     string
 	}{
-		{now.DKEK && !then.DKEK, BeforeDKEK},
+		{current.DKEK && !saved.DKEK, BeforeDKEK},
 		{cluster.Incarnation > r.Incarnation, "the cluster was recovered or restored"},
-		{now.Rekeyed > then.Rekeyed, "the DKEK was replaced"},
-		{now.Rekeyed == 0 && then.DKEK && now.DKEK && !view.RewrapDue() && !r.safetyFacts(view).UnderCurrent,
-			"the keys were wrapped under the new DKEK"},
-		{then.Rebuilding && !now.Rebuilding, "the rebuild was finished"},
-		{now.Rules > then.Rules, "a rule was changed"},
-		{now.Version > then.Version, "the command version was raised"},
+		{current.Rekeyed > saved.Rekeyed, "the DKEK was replaced"},
+		{predatesRewrap, "the keys were wrapped under the new DKEK"},
+		{saved.Rebuilding && !current.Rebuilding, "the rebuild was finished"},
+		{current.Rules > saved.Rules, "a rule was changed"},
+		{current.Version > saved.Version, "the command version was raised"},
 	} {
-		if change.since {
+		if change.happened {
 			changes = append(changes, change.text)
 		}
 	}
@@ -144,44 +160,56 @@ func (r *Record) safetyFacts(view *fsm.View) safety.Backup {
 	}
 	rekeyed := cmp.Or(r.Contents, &Contents{}).Rekeyed
 	if proven.Plan.Former == nil || rekeyed == proven.Plan.Former.Epoch {
+		// There was no rekey, or the last one was already complete in the backup.
 		return safety.Backup{Known: true, UnderCurrent: true}
 	}
 
 	// The DKEK has been replaced. The backup is under the new one if it was created after the rewrap, which
 	// wraps the keys under that DKEK. An incarnation between that of the rewrap and the current one does not
 	// count, because it may have started from an older backup.
-	end := rewrapEnd(view, proven.KCV)
-	sameHistory := r.Incarnation == end[0] || r.Incarnation == view.Incarnation()
-	b := safety.Backup{Known: true,
-		UnderCurrent: !view.RewrapDue() && sameHistory && slices.Compare(r.sortKey(), end) >= 0}
+	rewrapIncarnation, rewrapIndex := rewrapEnd(view, proven.KCV)
+	sameHistory := r.Incarnation == rewrapIncarnation || r.Incarnation == view.Incarnation()
+	afterRewrap := slices.Compare(r.sortKey(), []uint64{rewrapIncarnation, rewrapIndex}) >= 0
+	facts := safety.Backup{Known: true, UnderCurrent: !view.RewrapDue() && sameHistory && afterRewrap}
+
 	if former, ok := view.FormerSharing(); ok {
-		// After two rekeys, an old backup may be under a DKEK that is even older than the former one.
+		// After two rekeys, an old backup may be under a DKEK that is even older than the former one. Each of
+		// these conditions rules that out.
 		cluster, _ := view.Cluster()
-		b.UnderFormer = former.Plan.Former == nil || rekeyed == former.Plan.Former.Epoch || r.Time >= cluster.Replaced
+		onlyOneRekey := former.Plan.Former == nil
+		hasPreviousRekey := !onlyOneRekey && rekeyed == former.Plan.Former.Epoch
+		createdAfterLastRekey := r.Time >= cluster.Replaced
+		facts.UnderFormer = onlyOneRekey || hasPreviousRekey || createdAfterLastRekey
 	}
-	return b
+	return facts
 }
 
-// rewrapEnd returns the incarnation and the log index, in that order, at which the last successful
-// rewrap under the DKEK with check value kcv ended. If that ceremony has been evicted from the state, it
-// returns a later position.
-func rewrapEnd(view *fsm.View, kcv dkek.KCV) []uint64 {
-	var end []uint64
-	var last uint64
+// rewrapEnd returns the incarnation and the log index at which the last successful rewrap under the DKEK
+// with check value kcv ended.
+//
+// The state retains only recent ceremonies. If the rewrap is not among them, rewrapEnd returns the end of the
+// latest ceremony. That position is later, so a backup is never wrongly taken to follow the rewrap.
+func rewrapEnd(view *fsm.View, kcv dkek.KCV) (incarnation, index uint64) {
+	found := false
+	var lastClosedIndex uint64
 	for c := range view.CeremoniesExceptKeyUses() {
-		last = max(last, c.Closed)
+		lastClosedIndex = max(lastClosedIndex, c.Closed)
 		if c.Kind != fsm.CeremonyRewrap || c.Outcome != fsm.OutcomeSuccess {
 			continue
 		}
-		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && o.Source.KCV == kcv &&
-			(end == nil || c.Closed > end[1]) {
-			end = []uint64{o.Incarnation, c.Closed}
+		request, err := fsm.ParseCeremonyRequest(c.Open)
+		if err != nil || request.Source.KCV != kcv {
+			continue
+		}
+		if !found || c.Closed > index {
+			incarnation, index, found = request.Incarnation, c.Closed, true
 		}
 	}
-	if cluster, _ := view.Cluster(); end == nil {
-		return []uint64{cluster.Incarnation, min(last, view.Index())}
+	if !found {
+		cluster, _ := view.Cluster()
+		return cluster.Incarnation, min(lastClosedIndex, view.Index())
 	}
-	return end
+	return incarnation, index
 }
 
 // SafetyFacts reports which DKEKs of view are known to unwrap the keys in the newest backup.

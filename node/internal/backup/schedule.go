@@ -22,8 +22,8 @@ import (
 // retained.
 type Schedule struct {
 	Dir   string
-	Every time.Duration
-	Keep  int
+	Every time.Duration // the interval between backups if nothing changes
+	Keep  int           // how many of those periodic backups are retained
 }
 
 func (s Schedule) retention() backuppolicy.Retention {
@@ -34,8 +34,8 @@ func (s Schedule) retention() backuppolicy.Retention {
 type lastFile struct {
 	name   string
 	record *Record
-	digest dkek.Hash     // see [fsm.View.BackupDigest]
-	delay  time.Duration // see [backuppolicy.Delay]
+	digest dkek.Hash     // hash of the state in the backup, for detecting changes
+	delay  time.Duration // the age that the file must reach before an ordinary change causes another backup
 }
 
 // runSchedule makes one pass of the schedule and stores its result for [Manager.LastError]. Of
@@ -79,20 +79,27 @@ func (b *Manager) writeIfDue(ctx context.Context) error {
 		return err
 	}
 
+	var writeErr error
 	if b.isDue(view, files, now) {
-		err = b.writeFile(ctx, self.Name, now)
+		writeErr = b.writeFile(ctx, self.Name, now)
 	}
-	if err != nil && len(files) > 0 && b.loadRecord(files[len(files)-1].Name) == nil {
-		return err // the newest file is damaged too, so the older ones must not be pruned
+	if writeErr != nil && len(files) > 0 {
+		newest := b.loadRecord(files[len(files)-1].Name)
+		if newest == nil {
+			return writeErr // the newest file is damaged too, so the older ones must not be pruned
+		}
 	}
-	return errors.Join(err, b.prune(self.Name, now)) // prune even after a failure, since the disk may be full
+	pruneErr := b.prune(self.Name, now) // prune even after a failure, since the disk may be full
+	return errors.Join(writeErr, pruneErr)
 }
 
 // isDue reports whether a backup should be written now: the schedule requires one, the last of files is
 // damaged, or view has changed since that file. Most changes wait until the file is [backuppolicy.Delay]
-// old.
+// old. files must be sorted oldest first.
+//
+// Unless the schedule requires a backup, isDue loads the last file into b.last.
 func (b *Manager) isDue(view *fsm.View, files []backuppolicy.File, now time.Time) bool {
-	if b.schedule.retention().IsDue(files, now) {
+	if b.schedule.retention().IsDue(files, now) { // always true if there are no files
 		return true
 	}
 	last := files[len(files)-1]
@@ -100,7 +107,8 @@ func (b *Manager) isDue(view *fsm.View, files []backuppolicy.File, now time.Time
 	if r == nil {
 		return true
 	}
-	// The status warns of these rare changes until a backup has them, so they do not wait for the delay.
+	// A few rare changes, such as a new member or a rekey, would impair a restore from the file. The cluster
+	// status warns of them until a backup has them, so they do not wait for the delay.
 	isUrgent := len(r.missingMembers(view)) > 0 || len(r.urgentChanges(view)) > 0
 	return isUrgent || (now.Sub(last.Time) >= b.last.delay && b.last.digest != view.BackupDigest())
 }
@@ -124,7 +132,7 @@ func (b *Manager) loadRecord(name string) *Record {
 	}
 	b.last = lastFile{name, recordOf(summary.State, summary.Node, summary.Time),
 		summary.State.BackupDigest(), backuppolicy.Delay(summary.State)}
-	if b.isPlausible(b.last.record) {
+	if b.isPlausible(b.last.record) { // not ahead of this node's state or clock
 		b.recordNewest(b.last.record)
 	}
 	return b.last.record
@@ -155,7 +163,9 @@ func (b *Manager) writeFile(ctx context.Context, member string, now time.Time) e
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(buffered.Flush(), temp.Sync()); err != nil {
+	flushErr := buffered.Flush()
+	syncErr := temp.Sync()
+	if err := errors.Join(flushErr, syncErr); err != nil {
 		return err
 	}
 	if _, err := temp.Seek(0, io.SeekStart); err != nil {

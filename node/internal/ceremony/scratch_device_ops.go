@@ -97,8 +97,9 @@ func (d *scratchDevice) loadDKEK(ctx context.Context, gathered *gatheredShares, 
 		return err
 	}
 	// feedQuorum calls importShare with the partial of each holder or, if combineInHost is set, once
-	// with the DKEK. The zero KCV tells it not to compare the check value, which our caller does.
-	if err := feedQuorum(gathered, quorum, combineInHost, dkek.KCV{}, importShare); err != nil {
+	// with the DKEK.
+	var skipKCVCheck dkek.KCV // the caller of loadDKEK compares the check value
+	if err := feedQuorum(gathered, quorum, combineInHost, skipKCVCheck, importShare); err != nil {
 		return err
 	}
 
@@ -131,10 +132,11 @@ func (d *scratchDevice) initialiseForShares(ctx context.Context, shareCount int)
 	return d.markMayHoldDKEK()
 }
 
-// withPINGuard calls send, which presents pin to the device, unless that could block the device. As
-// with the node's own device, a PIN that the token has rejected is not sent again, and the token's
-// last attempt is not used. The record of rejected PINs belongs to ownDevice, but covers scratch tokens
-// too. A device in memory needs no such protection.
+// withPINGuard calls send, which presents pin to the device, unless that could lock the device.
+//
+// A token locks itself after a few wrong PINs. So a PIN that it has rejected is not sent again, and its
+// last attempt is not used. The node has one record of rejected PINs for all tokens, which is reached through
+// its own device. A device in memory needs no such protection.
 func (d *scratchDevice) withPINGuard(
 	ctx context.Context, kind device.PINKind, pin *hsm.Secret, send func() error,
 ) error {

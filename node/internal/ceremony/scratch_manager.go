@@ -212,31 +212,37 @@ func (s *ScratchManager) lockAndOpen(ctx context.Context) (*scratchDevice, error
 
 // openLocked opens the configured token and checks that it may be used, or else creates a device in
 // memory if that is allowed. The caller must hold s.lock.
-func (s *ScratchManager) openLocked(ctx context.Context) (d *scratchDevice, err error) {
-	d = &scratchDevice{manager: s}
-	openToken := s.openToken
+func (s *ScratchManager) openLocked(ctx context.Context) (*scratchDevice, error) {
+	d := &scratchDevice{manager: s}
 	switch {
-	case openToken != nil:
-		d.Token, err = openToken(ctx)
+	case s.openToken != nil:
+		token, err := s.openToken(ctx)
+		if err != nil {
+			return nil, fmt.Errorf("node: scratch device: %w", err)
+		}
+		d.Token = token
 	case s.ownDevice.ProbeIsSoftware(ctx):
 		d.Token = s.newMemoryToken()
 	default:
 		return nil, errNoScratchDevice
 	}
-	if err != nil {
-		return nil, fmt.Errorf("node: scratch device: %w", err)
-	}
 
-	d.info, err = d.Info(ctx)
-	if err == nil && openToken != nil {
-		s.lastKind.Store(new(d.info.Kind))
-		err = s.checkUsableAsScratch(ctx, d)
-	}
-	if err != nil {
+	if err := s.loadInfoAndCheck(ctx, d); err != nil {
 		closeErr := d.Token.Close()
 		return nil, errors.Join(err, closeErr)
 	}
 	return d, nil
+}
+
+// loadInfoAndCheck sets d.info. For a configured token, it also updates s.lastKind and checks that the token
+// may be used as a scratch device.
+func (s *ScratchManager) loadInfoAndCheck(ctx context.Context, d *scratchDevice) (err error) {
+	d.info, err = d.Info(ctx)
+	if err != nil || s.openToken == nil {
+		return err
+	}
+	s.lastKind.Store(new(d.info.Kind))
+	return s.checkUsableAsScratch(ctx, d)
 }
 
 // newMemoryToken returns a blank software device in memory. Its PINs need not be secret, because only
@@ -286,7 +292,19 @@ func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDev
 			d.name(), d.info.State, d.info.Label, ScratchLabel)
 	}
 
-	// Refuse the own device of this node or of any other member.
+	if err := s.checkNotMemberDevice(ctx, d); err != nil {
+		return err
+	}
+	if err := s.ownDevice.RejectedPINs().CheckInitPINs(ctx, d.Device, d.PIN, d.SOPIN); err != nil {
+		return fmt.Errorf("node: scratch device %s could not be initialised: %w: mend its pin-source and so-pin-source",
+			d.name(), err)
+	}
+	return s.checkNoForeignObjects(ctx, d)
+}
+
+// checkNotMemberDevice returns an error if the token d is, or may be, the own device of this node or of any
+// other member.
+func (s *ScratchManager) checkNotMemberDevice(ctx context.Context, d *scratchDevice) error {
 	view, err := s.viewForOwnerCheck(ctx, d.info.Serial)
 	if err != nil {
 		return fmt.Errorf("node: scratch device %s %w: %w", d.name(), errScratchOwnerUnknown, err)
@@ -304,12 +322,7 @@ func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDev
 		return fmt.Errorf("node: scratch device %s is the device of %s, and is left alone: name another one",
 			d.name(), owner)
 	}
-
-	if err := s.ownDevice.RejectedPINs().CheckInitPINs(ctx, d.Device, d.PIN, d.SOPIN); err != nil {
-		return fmt.Errorf("node: scratch device %s could not be initialised: %w: mend its pin-source and so-pin-source",
-			d.name(), err)
-	}
-	return s.checkNoForeignObjects(ctx, d)
+	return nil
 }
 
 // checkNoForeignObjects returns an error if the token d holds any object. The node erases the token
@@ -379,5 +392,6 @@ func (s *ScratchManager) identifyDevice(ctx context.Context) (hsm.Info, error) {
 	}
 	// Omit the device's certificate, which may change whenever the device is erased.
 	info := hsm.Info{Kind: d.info.Kind, Serial: d.info.Serial}
-	return info, d.eraseAndClose(ctx)
+	closeErr := d.eraseAndClose(ctx)
+	return info, closeErr
 }

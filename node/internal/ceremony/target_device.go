@@ -18,6 +18,9 @@ import (
 // device for each recipient (a node that receives shares). That device is named in the recipient's
 // entry in the ceremony request. By the time of the approval, the device may have been swapped, or
 // its PINs may have become unavailable.
+//
+// The checks are made by a runner, which performs this node's part of one ceremony. The runner retries after
+// an ordinary error, whereas an [approval.AbortError] aborts the ceremony.
 
 // checkDeviceApproved returns an [approval.AbortError] if the device that info describes is not the
 // one that req names for this node. It compares the kind and the serial, and the certificates if
@@ -82,7 +85,7 @@ func (r *runner) checkTargetDevice(ctx context.Context, req *fsm.CeremonyRequest
 // checkMayProvision returns an error if the DKEK may not or cannot be loaded into this node's own
 // device. It is called before shares are requested, since every share that is sent is a risk.
 //
-// It is called again if the runner retries its step. If gathering has begun by then, it checks only
+// It is called again if the runner retries. If the runner has begun to gather shares by then, it checks only
 // that the device is still the right one. Aborting for a missing PIN would waste the shares that were
 // already sent, whereas the PIN can still be corrected.
 func (r *runner) checkMayProvision(ctx context.Context, req *fsm.CeremonyRequest) error {
@@ -109,7 +112,7 @@ func (r *runner) checkMayProvision(ctx context.Context, req *fsm.CeremonyRequest
 	}
 
 	// Any other device is erased and initialised, which requires its PINs. An unusable PIN aborts the
-	// ceremony, so it is reported as an AbortError. After an ordinary error, the runner would retry.
+	// ceremony.
 	err := r.manager.checkCanInitialise(ctx)
 	var refusal *fsm.Error
 	if errors.As(err, &refusal) {

@@ -5,9 +5,7 @@ import (
 	"crypto"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"runtime"
-	"slices"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -46,6 +44,8 @@ const (
 	// keyGenerationEstimate is how long a device may take to generate an RSA key. Most devices do
 	// nothing else in that time.
 	keyGenerationEstimate = time.Minute
+	// noCostLimit is the cost limit that forbids a peer to decline an operation.
+	noCostLimit time.Duration = 0
 )
 
 // A routeTarget is a device to which an operation can be routed.
@@ -181,21 +181,8 @@ func (r *operationRouter) prepareTargets(caller local.Caller, localErr error) er
 			"ask a node whose device works", local.ErrNotHere, localErr, auth.key.Name)
 	}
 
-	// StateIndex lets a peer catch up with the state in which the operation was authorised.
-	r.request = ForwardRequest{Verb: uint32(r.op.Verb), StateIndex: auth.view.Index()}
-	if caller.Kind != local.CallerSelf {
-		r.request.Caller = caller.Fingerprint
-	}
-	if r.op.Verb == fsm.Random {
-		r.request.RandomLen = len(r.op.Input) // for random bytes, only the length of Input matters
-	} else {
-		var err error
-		if r.publicKey, err = device.VersionPublicKey(auth.version); err != nil {
-			return err
-		}
-		r.request.Key, r.request.Version = auth.key.Name, auth.version.N
-		r.request.Input, r.request.Additional = r.op.Input, r.op.Additional
-		r.request.Hash, r.request.Scheme = uint64(r.op.Hash), string(r.op.Scheme)
+	if err := r.buildForwardRequest(caller); err != nil {
+		return err
 	}
 
 	for _, peer := range k.forwardCandidates(auth) {
@@ -213,32 +200,33 @@ func (r *operationRouter) prepareTargets(caller local.Caller, localErr error) er
 	return nil
 }
 
-// isBlockedByRekey reports whether a rekey is all that prevents some member's device from loading the
-// key version. That is so if the device supports the key, and has either the new or the former DKEK,
-// but the version is not wrapped under the one that the device has.
-func (a *authorisedOp) isBlockedByRekey() bool {
-	proven, ok := a.view.ProvenSharing()
-	if !ok || a.key == nil {
-		return false
+// buildForwardRequest sets r.request and, if the operation uses a key, r.publicKey.
+func (r *operationRouter) buildForwardRequest(caller local.Caller) error {
+	// StateIndex lets a peer catch up with the state in which the operation was authorised.
+	r.request = ForwardRequest{Verb: uint32(r.op.Verb), StateIndex: r.auth.view.Index()}
+	if caller.Kind != local.CallerSelf {
+		r.request.Caller = caller.Fingerprint
 	}
-	for m := range a.view.Members() {
-		dev := m.Device
-		if !dev.CanHold(a.key.Type, a.version.Material.BlobKind) { // CanHold is false for a nil dev
-			continue
-		}
-		hasClusterDKEK := dev.KCV == proven.KCV || a.view.IsFormer(dev.KCV)
-		if hasClusterDKEK && a.version.BlobUnder(dev.KCV) == nil {
-			return true
-		}
+	if r.op.Verb == fsm.Random {
+		r.request.RandomLen = len(r.op.Input) // for random bytes, only the length of Input matters
+		return nil
 	}
-	return false
+
+	var err error
+	if r.publicKey, err = device.VersionPublicKey(r.auth.version); err != nil {
+		return err
+	}
+	r.request.Key, r.request.Version = r.auth.key.Name, r.auth.version.N
+	r.request.Input, r.request.Additional = r.op.Input, r.op.Additional
+	r.request.Hash, r.request.Scheme = uint64(r.op.Hash), string(r.op.Scheme)
+	return nil
 }
 
 // nextCall picks the next device, marks it as tried, and returns the call that tries it. It returns
 // false if there is currently no device left to try.
 func (r *operationRouter) nextCall() (hedgedCall[attemptOutcome], bool) {
 	k := r.keys
-	target, load, maxCost := r.pickTarget() // maxCost starts as the cost of the runner-up
+	target, load, runnerUpCost := r.pickTarget()
 	if target == nil {
 		return hedgedCall[attemptOutcome]{}, false
 	}
@@ -261,18 +249,19 @@ func (r *operationRouter) nextCall() (hedgedCall[attemptOutcome], bool) {
 		return call, true
 	}
 
-	// Normally the peer may decline if its device costs more than maxCost, the cost of the best
-	// alternative. If there is no alternative, maxCost is 0, which forbids the peer to decline.
+	// Normally the peer may decline if its device costs more than the best alternative. If there is no
+	// alternative, runnerUpCost is 0, which equals noCostLimit.
+	maxCost := runnerUpCost
 	switch {
 	case target.wasBusy || r.busyResponses >= maxForwardAttempts:
-		maxCost = 0 // the peer must accept the operation, however long it takes
+		maxCost = noCostLimit
 	case !load.Measured:
 		// The peer's speed has not been measured. If it needs longer than the hedge delay, it is better
 		// that it declines and reports its speed than that the operation is performed twice.
 		maxCost = min(maxCost, call.hedgeDelay)
 	}
 	// Add the operation to the peer's estimated load, so that concurrent operations do not all pick
-	// that peer. load.Took is the duration of one such operation, as last measured.
+	// that peer.
 	k.peerLoads.RecordRequest(target.member.ID, load.LastDuration)
 	call.run = r.remoteCall(target, maxCost, call.hedgeDelay)
 	return call, true
@@ -287,7 +276,7 @@ func (r *operationRouter) pickTarget() (best *routeTarget, bestLoad balance.Load
 	k := r.keys
 
 	// A device without a recent measurement is assumed to be as fast as the fastest one, so that it
-	// receives work and is measured again. Takes is a device's time for one operation, or 0 if unknown.
+	// receives work and is measured again. Duration is a device's time for one operation, or 0 if unknown.
 	localWork := r.auth.workFor(r.op.Verb, r.op.Input, k.node.ID())
 	localLoad := k.localDeviceLoad(localWork)
 	fastest := k.peerLoads.MinDuration(localWork, localLoad.Duration)
@@ -346,9 +335,9 @@ func (r *operationRouter) localCall(target *routeTarget) func(context.Context) a
 	}
 }
 
-// remoteCall returns a function that forwards the operation to a peer. Unless maxCost is 0, the peer
-// may decline if its device would cost more than that. A failure that takes at least hedgeDelay marks the
-// peer as slow.
+// remoteCall returns a function that forwards the operation to a peer. Unless maxCost is noCostLimit, the
+// peer may decline if its device would cost more than that. A failure that takes at least hedgeDelay marks
+// the peer as slow.
 func (r *operationRouter) remoteCall(target *routeTarget,
 	maxCost, hedgeDelay time.Duration) func(context.Context) attemptOutcome {
 	return func(ctx context.Context) attemptOutcome {
@@ -373,15 +362,7 @@ func (r *operationRouter) remoteCall(target *routeTarget,
 			var stateErr *fsm.Error
 			outcome.final = errors.As(err, &stateErr) || errors.Is(err, local.ErrForbidden)
 		} else if !busy {
-			outcome.err, outcome.final = r.checkResponse(resp)
-			if outcome.err == nil {
-				outcome.result.Output = resp.Output
-				if r.op.Verb == fsm.Sign { // a faulty peer may have skipped this
-					outcome.result.Output = signature.Normalise(r.auth.key.Type, resp.Output)
-				}
-				outcome.result.Age = time.Duration(resp.StateAgeMillis) * time.Millisecond
-				outcome.final = true
-			}
+			r.recordResponse(&outcome, resp)
 		}
 		if outcome.final {
 			outcome.result.Node = target.member.ID
@@ -390,60 +371,27 @@ func (r *operationRouter) remoteCall(target *routeTarget,
 	}
 }
 
-// checkResponse returns an error if the peer's device rejected the input, or if the peer returned an
-// invalid signature. final is true if every other device would reject the input too.
-func (r *operationRouter) checkResponse(resp ForwardResponse) (err error, final bool) {
+// recordResponse completes outcome from a peer's response. The attempt has failed if the peer's device
+// rejected the input, or if the peer returned an invalid signature.
+func (r *operationRouter) recordResponse(outcome *attemptOutcome, resp ForwardResponse) {
 	if inputErr, ok := inputErrors[resp.InputError]; ok {
-		err = &hsm.Error{Op: r.op.Verb.String(), Device: text.SanitiseLabel(resp.DeviceSerial), Err: inputErr}
-		return err, resp.InputError != inputErrorTooLarge
+		outcome.err = &hsm.Error{Op: r.op.Verb.String(), Device: text.SanitiseLabel(resp.DeviceSerial), Err: inputErr}
+		// Devices differ in their size limits, but all of them would reject an input that is otherwise invalid.
+		outcome.final = resp.InputError != inputErrorTooLarge
+		return
 	}
 	options := hsm.SignOptions{Scheme: r.op.Scheme, Hash: r.op.Hash}
 	if r.op.Verb == fsm.Sign && !device.VerifySignature(r.publicKey, r.op.Input, resp.Output, options) {
-		return errors.New("its signature does not verify"), false
+		outcome.err = errors.New("its signature does not verify")
+		return
 	}
-	return nil, false
-}
 
-// isRestrictedToClients reports whether the policy of key, which may be nil, lists the only clients
-// that may use it. Operations with such a key are not forwarded on a caller's behalf, because any
-// member could falsely claim to act for a listed client.
-func isRestrictedToClients(key *fsm.Key) bool { return key != nil && len(key.Policy.Clients) > 0 }
-
-// forwardCandidates returns the other members whose devices can perform the operation, in random
-// order. It returns nil if the cluster has no DKEK yet.
-func (k *Keys) forwardCandidates(auth *authorisedOp) []*fsm.Member {
-	proven, ok := auth.view.ProvenSharing()
-	if !ok {
-		return nil
+	outcome.result.Output = resp.Output
+	if r.op.Verb == fsm.Sign { // a faulty peer may not have normalised the signature
+		outcome.result.Output = signature.Normalise(r.auth.key.Type, resp.Output)
 	}
-	var candidates []*fsm.Member
-	for m := range auth.view.Members() {
-		if m.ID != k.node.ID() && auth.canRunOn(m, proven.KCV) {
-			candidates = append(candidates, m)
-		}
-	}
-	rand.Shuffle(len(candidates), func(i, j int) { candidates[i], candidates[j] = candidates[j], candidates[i] })
-	return candidates
-}
-
-// canRunOn reports whether the state shows that a member's device can perform the operation.
-// currentKCV is the check value of the cluster's current DKEK.
-func (a *authorisedOp) canRunOn(m *fsm.Member, currentKCV dkek.KCV) bool {
-	// A member reports the keys in its device separately from the description of that device (m.Device).
-	// For a new device, the keys can reach the state first, so check them before relying on m.Device.
-	if a.isHeldBy(m.ID) {
-		return true
-	}
-	if a.key != nil {
-		return m.Device.CanLoad(a.key.Type, a.version)
-	}
-	// Random bytes can come from any device that has the current or the former DKEK.
-	return m.Device != nil && (m.Device.KCV == currentKCV || a.view.IsFormer(m.Device.KCV))
-}
-
-// isHeldBy reports whether the state records that the given node's device holds the key version.
-func (a *authorisedOp) isHeldBy(id dkek.NodeID) bool {
-	return a.version != nil && slices.Contains(a.view.Coverage(a.version.Key, a.version.N), id)
+	outcome.result.Age = time.Duration(resp.StateAgeMillis) * time.Millisecond
+	outcome.final = true
 }
 
 // workFor classifies the operation for the given node's device. Durations are measured separately for
@@ -452,7 +400,7 @@ func (a *authorisedOp) workFor(verb fsm.Verbs, input []byte, id dkek.NodeID) bal
 	if a.key == nil { // a request for random bytes
 		return balance.OperationKind{Verb: verb}
 	}
-	// Load means that the device must first unwrap the key, which takes extra time.
+	// LoadsKey means that the device must first unwrap the key, which takes extra time.
 	work := balance.OperationKind{Verb: verb, Type: a.key.Type, LoadsKey: !a.isHeldBy(id)}
 	if a.key.Type.Symmetric() && verb != fsm.MAC {
 		// A card's time for AES-GCM grows with the length of the input.
@@ -479,7 +427,7 @@ func (k *Keys) parallelism(localOnly bool) int {
 	if !k.device.IsHardware() {
 		return runtime.GOMAXPROCS(0)
 	}
-	total := k.device.Queue().Load(balance.OperationKind{}).Concurrency // operations at a time; independent of the Work
+	total := k.device.Queue().Load(balance.OperationKind{}).Concurrency // the same for every kind of operation
 	if localOnly {
 		return total
 	}

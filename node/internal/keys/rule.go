@@ -20,6 +20,9 @@ import (
 // disks, and propose the dropped ones again, which is called restoring the rule. If a dropped rule
 // requires approvals, the node prepares neither kind of ceremony for its key until it has been restored.
 
+// A fillTermsFunc writes the terms of a ceremony into its request, based on the given view.
+type fillTermsFunc = func(context.Context, *fsm.View, *fsm.CeremonyRequest) error
+
 // A RuleRequest describes the approval rule that a key is to have.
 type RuleRequest struct {
 	Key       string // name of the key
@@ -35,9 +38,7 @@ type RuleRequest struct {
 
 // RuleTerms returns a function that completes the ceremony request for changing a key's rule. That
 // function records the new rule, and a reference to the rule that it replaces.
-func (k *Keys) RuleTerms(
-	ctx context.Context, change RuleRequest,
-) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
+func (k *Keys) RuleTerms(ctx context.Context, change RuleRequest) (fillTermsFunc, error) {
 	if err := k.CheckReady(); err != nil {
 		return nil, err
 	}
@@ -136,7 +137,7 @@ type OperationsRequest struct {
 // That ceremony's ID is returned, or an error if it cannot be reused (see [Keys.findRepeatedCeremony]).
 func (k *Keys) RequestOperationApproval(
 	ctx context.Context, view *fsm.View, caller local.Caller, request OperationsRequest,
-	open func(fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*fsm.CeremonyRequest, error),
+	open func(fill fillTermsFunc) (*fsm.CeremonyRequest, error),
 ) (fsm.CeremonyID, error) {
 	fill, err := k.operationsTerms(caller, request.Key, request.Verb, request.Count)
 	if err != nil {
@@ -153,8 +154,9 @@ func (k *Keys) RequestOperationApproval(
 				return fsm.CeremonyID{}, err
 			}
 			if found {
-				// The ceremony's audit record may still be outstanding, and success requires it.
-				return id, k.node.AwaitAudit(ctx)
+				// Do not report success until the audit record of the existing ceremony has been delivered.
+				auditErr := k.node.AwaitAudit(ctx)
+				return id, auditErr
 			}
 		}
 	}
@@ -174,9 +176,7 @@ func (k *Keys) RequestOperationApproval(
 // operationsTerms returns a function that completes the ceremony request for count operations by
 // caller, with inputs of the caller's choice. ref is NAME or NAME@VERSION. Among other things, the
 // returned function checks that the caller has permission, and that the key requires approvals.
-func (k *Keys) operationsTerms(
-	caller local.Caller, ref string, verb fsm.Verbs, count int,
-) (func(context.Context, *fsm.View, *fsm.CeremonyRequest) error, error) {
+func (k *Keys) operationsTerms(caller local.Caller, ref string, verb fsm.Verbs, count int) (fillTermsFunc, error) {
 	if err := k.CheckReady(); err != nil {
 		return nil, err
 	}

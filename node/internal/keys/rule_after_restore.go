@@ -49,12 +49,14 @@ func (k *Keys) ensureRuleInLog(ctx context.Context, name string) error {
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
 	view, err := k.latestViewForChange(ctx)
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case k.rules.IsRuleMissing(view, name):
+	}
+	if k.rules.IsRuleMissing(view, name) {
 		return k.rules.RestoreIfMissing(ctx, view, name)
-	case k.rules.PeerReportsRuleMissing(ctx, view, name, false /* matchSuffix */):
+	}
+	peerReportsLoss := k.rules.PeerReportsRuleMissing(ctx, view, name, false /* matchSuffix */)
+	if peerReportsLoss {
 		return approval.RuleNotRestoredError(name)
 	}
 
@@ -67,8 +69,10 @@ func (k *Keys) ensureRuleInLog(ctx context.Context, name string) error {
 }
 
 // latestViewForChange returns the latest state, confirmed by a quorum, for a check that precedes a
-// proposal. Its error tells the caller that nothing was changed. That is normally done by wrapping it in
-// [replog.ErrNotAppended]. [replog.ErrHostRestored] needs no wrapping: it means that the host program was
+// proposal. Since nothing has been proposed yet, an error is wrapped in [replog.ErrNotAppended], from which
+// the caller learns that nothing was changed.
+//
+// [replog.ErrHostRestored] implies that already, and is not wrapped. It means that the host program was
 // restored from a backup, and that the node refuses all changes.
 func (k *Keys) latestViewForChange(ctx context.Context) (*fsm.View, error) {
 	ctx, cancel := local.WithProposeTimeout(ctx)

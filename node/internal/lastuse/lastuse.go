@@ -4,6 +4,9 @@
 // a request records it in memory, and saves its records to a file in the background. To report on a key, a node
 // queries all members. The result is only advisory: no safety check depends on it, and tracking never causes an
 // operation to fail.
+//
+// A deleted version is destroyed only after a waiting period, during which its state is [fsm.Pending] and the
+// deletion can be cancelled. Refused requests are tracked too, because they show that a version is still needed.
 package lastuse
 
 import (
@@ -32,25 +35,29 @@ const (
 type Tracker struct {
 	node      *local.Node
 	record    *record
-	refreshed atomic.Pointer[[]Event] // the events collected by the most recent Refresh
+	refreshed atomic.Pointer[[]Event] // the members' refusals of versions pending deletion; see [Tracker.Refresh]
 }
 
 // Open returns a tracker with the events in the node's file. If the file is missing or unreadable, the tracker's
 // history starts at the current time.
 func Open(n *local.Node) *Tracker {
-	t := &Tracker{node: n}
-	content, err := n.Files().Read(fileName)
-	if err == nil {
-		t.record, err = decode(content)
-	}
+	events, err := loadHistory(n)
 	if err != nil {
-		t.record = newRecord(n.Now().UnixMilli())
+		events = newRecord(n.Now().UnixMilli())
 		if !errors.Is(err, fs.ErrNotExist) {
 			n.Logger().Warn("the last uses of keys cannot be read: this node knows only those from now on",
 				"file", fileName, "reason", err)
 		}
 	}
-	return t
+	return &Tracker{node: n, record: events}
+}
+
+func loadHistory(n *local.Node) (*record, error) {
+	content, err := n.Files().Read(fileName)
+	if err != nil {
+		return nil, err
+	}
+	return decode(content)
 }
 
 // Start registers the handlers for other members' queries, and saves the file periodically until the node closes.
@@ -75,9 +82,10 @@ func (t *Tracker) RecordRefusal(caller local.Caller, verb fsm.Verbs, key string,
 	t.record.add(e)
 }
 
-// RecordLookup records a client's lookup as a refusal if the version is pending deletion. An agent looks up a key
-// before it signs and then refuses locally, so the lookup is all that the node sees of the attempt. A lookup by the
-// client that deleted the version is ignored, since that client is only checking the result.
+// RecordLookup records a client's lookup as a refusal if the version is pending deletion. A client such as the SSH
+// agent looks up a key before it signs and then refuses locally, so the node sees only the lookup.
+//
+// A lookup by the client that deleted the version is ignored, since that client is only checking the result.
 func (t *Tracker) RecordLookup(caller local.Caller, key string, version *fsm.Version) {
 	deletedByCaller := version.Deleted != nil && version.Deleted.By.Fingerprint == caller.Fingerprint
 	if version.State == fsm.Pending && !deletedByCaller {
@@ -86,7 +94,7 @@ func (t *Tracker) RecordLookup(caller local.Caller, key string, version *fsm.Ver
 }
 
 func (t *Tracker) newEvent(caller local.Caller, verb fsm.Verbs, key string, version uint64) Event {
-	if caller.Kind == local.CallerSelf { // other nodes display the event too, so name this node
+	if caller.Kind == local.CallerSelf { // the host program; other nodes display the event too, so name this node
 		caller.Kind, caller.Name = local.CallerMember, t.node.Name()
 	}
 	return Event{
@@ -94,36 +102,42 @@ func (t *Tracker) newEvent(caller local.Caller, verb fsm.Verbs, key string, vers
 	}
 }
 
-// saveLoop saves the record periodically if it has changed, and a last time when ctx is cancelled. It logs only the
+// saveLoop saves the history periodically if it has changed, and a last time when ctx is cancelled. It logs only the
 // first of consecutive failures.
 func (t *Tracker) saveLoop(ctx context.Context) {
-	pause, failing := minSaveInterval, false
+	interval := minSaveInterval
+	lastSaveFailed := false
 	for running := true; running; {
-		running = wait.Sleep(ctx, pause)
+		running = wait.Sleep(ctx, interval) // false once ctx is cancelled
 		// Set the flag before encoding, so that an event that arrives during the save clears it again.
-		if t.record.saved.Swap(true) {
+		alreadySaved := t.record.saved.Swap(true)
+		if alreadySaved {
 			continue
 		}
 		size, err := t.save()
 		if err != nil {
 			t.record.saved.Store(false)
-			if !failing {
+			if !lastSaveFailed {
 				t.node.Logger().Warn("the last uses of keys cannot be written: a restart of this node loses them",
 					"file", fileName, "reason", err)
 			}
 		}
-		pause, failing = max(minSaveInterval, time.Duration(size/maxSaveRate)*time.Second), err != nil
+		lastSaveFailed = err != nil
+		interval = max(minSaveInterval, time.Duration(size/maxSaveRate)*time.Second)
 	}
 }
 
-// save writes the record to the file, unless disk space is low. It returns the encoded size even if the write fails.
+// save writes the history to the file, unless disk space is low. It returns the encoded size even if the write fails.
 func (t *Tracker) save() (size int, err error) {
 	content, err := t.record.encode()
-	if dir, onDisk := t.node.Files().(datadir.Dir); err == nil && onDisk {
-		err = datadir.CheckSpace(datadir.DiskUsage(string(dir)), fileName, int64(len(content)))
+	size = len(content)
+	if err != nil {
+		return size, err
 	}
-	if err == nil {
-		err = t.node.Files().Write(fileName, content)
+	if dir, onDisk := t.node.Files().(datadir.Dir); onDisk {
+		if err := datadir.CheckSpace(datadir.DiskUsage(string(dir)), fileName, int64(size)); err != nil {
+			return size, err
+		}
 	}
-	return len(content), err
+	return size, t.node.Files().Write(fileName, content)
 }

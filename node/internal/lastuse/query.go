@@ -12,6 +12,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// Each member records only the requests that it received itself, as events: the last successful operation with each
+// key version, and the last refusal because the version was not enabled. This file merges the events of all members.
+//
+// A version is pending deletion between its deletion and its destruction. A refusal in that period shows that a
+// caller still needs the version, while the deletion can still be cancelled.
+
 const (
 	// MethodQueryKey is the peer RPC that returns a member's latest events for the given versions of a key.
 	MethodQueryKey = "key.last-uses"
@@ -38,7 +44,7 @@ type keyQuery struct {
 
 // keyResponse is the response of MethodQueryKey.
 type keyResponse struct {
-	Since  int64   `cbor:"1,keyasint"` // see record.since
+	Since  int64   `cbor:"1,keyasint"` // the start of the member's complete history, in Unix milliseconds
 	Events []Event `cbor:"2,keyasint,omitempty"`
 }
 
@@ -80,10 +86,11 @@ func (t *Tracker) QueryKey(ctx context.Context, view *fsm.View, key string, vers
 	})
 
 	uses := api.LastUses{Key: key}
-	used, refused, since := latestUses{}, latestUses{}, int64(0)
+	used, refused := latestUses{}, latestUses{}
+	var since int64 // the time from which the histories of all responding members are complete
 	for _, r := range results {
 		switch name := r.Member.Name; {
-		case local.IsUnknownMethod(r.Result.err):
+		case local.IsUnknownMethod(r.Result.err): // the member runs an older release
 			uses.Older = append(uses.Older, name)
 		case r.Result.err != nil:
 			uses.Silent = append(uses.Silent, name)
@@ -98,16 +105,19 @@ func (t *Tracker) QueryKey(ctx context.Context, view *fsm.View, key string, vers
 			}
 		}
 	}
-	uses.Since, uses.Used, uses.Refused = clampTime(since), used.forVersions(versions), refused.forVersions(versions)
+	uses.Since = clampTime(since)
+	uses.Used = used.forVersions(versions)
+	uses.Refused = refused.forVersions(versions)
 	return uses
 }
 
 // latestUses maps the version numbers of one key to their most recent events.
 type latestUses map[uint64]api.LastUse
 
-func (n latestUses) add(e Event, member string) {
-	if at := clampTime(e.At); at.After(n[e.Version].At) {
-		n[e.Version] = api.LastUse{
+// add stores e, which the named member reported, if it is the latest event for its version so far.
+func (latest latestUses) add(e Event, member string) {
+	if at := clampTime(e.At); at.After(latest[e.Version].At) {
+		latest[e.Version] = api.LastUse{
 			Version: uint32(e.Version), At: at, Caller: e.Caller,
 			Role: e.Kind.String(), Verb: api.Verb(e.Verb.String()), Node: member,
 		}
@@ -115,10 +125,10 @@ func (n latestUses) add(e Event, member string) {
 }
 
 // forVersions returns the events of the given versions, newest first.
-func (n latestUses) forVersions(versions []uint64) []api.LastUse {
+func (latest latestUses) forVersions(versions []uint64) []api.LastUse {
 	uses := []api.LastUse{}
 	for _, number := range versions {
-		if use, ok := n[number]; ok {
+		if use, ok := latest[number]; ok {
 			uses = append(uses, use)
 		}
 	}
@@ -143,14 +153,17 @@ func (t *Tracker) Refresh(ctx context.Context, view *fsm.View) {
 	}
 	responses := local.QueryMembers(ctx, t.node, view, queryTimeout,
 		func(ctx context.Context, m *fsm.Member) (events []Event) {
-			if m.ID == t.node.ID() || t.node.CallMember(ctx, m.ID, methodQueryPending, local.Empty{}, &events) != nil {
+			if m.ID == t.node.ID() {
+				return nil
+			}
+			if err := t.node.CallMember(ctx, m.ID, methodQueryPending, local.Empty{}, &events); err != nil {
 				return nil // the status already shows which members are unreachable or run an older version
 			}
 			return events
 		})
 	all := t.PendingDeletionEvents(view) // retain the events of members that have become unreachable
-	for _, a := range responses {
-		all = append(all, a.Result...)
+	for _, response := range responses {
+		all = append(all, response.Result...)
 	}
 	t.refreshed.Store(new(stillPending(view, all)))
 }
@@ -166,8 +179,8 @@ func hasPending(view *fsm.View) bool {
 // It combines this node's events with those cached by [Tracker.Refresh].
 func (t *Tracker) PendingDeletionEvents(view *fsm.View) []Event {
 	all := slices.Collect(t.record.refused.all)
-	if heard := t.refreshed.Load(); heard != nil {
-		all = append(all, *heard...)
+	if cached := t.refreshed.Load(); cached != nil {
+		all = append(all, *cached...)
 	}
 	return stillPending(view, all)
 }
@@ -182,6 +195,7 @@ func stillPending(view *fsm.View, events []Event) []Event {
 		if !ok || e.At < last[name].At {
 			continue
 		}
+		// If the times of destruction differ, the event occurred outside this deletion, such as in a cancelled one.
 		if v, ok := view.Version(key.ID, e.Version); ok && v.State == fsm.Pending && v.DeleteAfter == e.DeleteAfter {
 			last[name] = e
 		}

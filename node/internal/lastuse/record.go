@@ -15,7 +15,8 @@ const (
 	maxRefused = 1 << 12
 )
 
-// record holds the events of one node. Refusals have their own table, so that they cannot evict successful uses.
+// A history holds the latest requests that one node received for each key version: the last successful use, and the
+// last refusal. A full table evicts its oldest events. Refusals have their own table, so that they cannot evict uses.
 type record struct {
 	started       int64 // the start of the history, in Unix milliseconds
 	used, refused *table
@@ -46,13 +47,14 @@ const fileFormat = 1
 // header is the first CBOR item of the file. The events follow it.
 type header struct {
 	Format int   `cbor:"1,keyasint"`
-	Since  int64 `cbor:"2,keyasint"` // see record.since
+	Since  int64 `cbor:"2,keyasint"` // see history.completeSince
 	Events int   `cbor:"3,keyasint"` // the number of events that follow
 }
 
 func (r *record) encode() ([]byte, error) {
 	var events bytes.Buffer
-	encoder, count := local.WireEncoder.NewEncoder(&events), 0
+	encoder := local.WireEncoder.NewEncoder(&events)
+	count := 0
 	for _, t := range []*table{r.used, r.refused} {
 		for e := range t.all {
 			if err := encoder.Encode(e); err != nil {
@@ -61,8 +63,8 @@ func (r *record) encode() ([]byte, error) {
 			count++
 		}
 	}
-	first, err := local.WireEncoder.Marshal(header{fileFormat, r.since(), count})
-	return append(first, events.Bytes()...), err
+	encodedHeader, err := local.WireEncoder.Marshal(header{Format: fileFormat, Since: r.since(), Events: count})
+	return append(encodedHeader, events.Bytes()...), err
 }
 
 func decode(content []byte) (*record, error) {

@@ -36,11 +36,13 @@ type versionName struct {
 // nameHash replaces a versionName as a map key. It has 128 bits and random seeds, so collisions can be ignored.
 type nameHash [2]uint64
 
-// entry is the stored form of an Event. It has no pointers, so the garbage collector need not scan it.
+// entry is the stored form of an Event. A table can be large, so an entry has no pointers for the garbage collector
+// to scan. Instead of strings, it has offsets into the buffer shard.names.
 type entry struct {
-	version          uint64
-	at, deleteAfter  int64
-	key, caller, end uint32 // the key's name is shard.names[key:caller], the caller's is [caller:end]
+	version         uint64
+	at, deleteAfter int64
+	// The key's name is names[keyStart:callerStart], and the caller's name is names[callerStart:callerEnd].
+	key, caller, end uint32
 	verb             fsm.Verbs
 	kind             local.CallerKind
 	refused          bool
@@ -69,6 +71,8 @@ func newTable(capacity int) *table {
 	return t
 }
 
+// shardOf returns the shard for a key version, and the version's map key in that shard. Adding the version number to
+// the hash distinguishes the versions of a key, and spreads them over the shards.
 func (t *table) shardOf(name versionName) (*shard, nameHash) {
 	hash := nameHash{maphash.String(t.seeds[0], name.key) + name.number, maphash.String(t.seeds[1], name.key)}
 	return &t.shards[hash[0]%shardCount], hash
@@ -79,22 +83,32 @@ func (t *table) put(e Event) {
 	s, hash := t.shardOf(versionName{e.Key, e.Version})
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	n, exists := s.events[hash]
+	stored, exists := s.events[hash]
 	if !exists && len(s.events) >= t.perShard {
 		s.evictOldest()
 	}
-	if !exists || string(s.names[n.caller:n.end]) != e.Caller {
+	// If the caller is the same as last time, the stored names are reused, and nothing is allocated.
+	if !exists || string(s.names[stored.caller:stored.end]) != e.Caller {
 		s.growNames(len(e.Key) + len(e.Caller))
-		n.key = uint32(len(s.names))
-		s.names = append(append(s.names, e.Key...), e.Caller...)
-		n.caller, n.end = n.key+uint32(len(e.Key)), uint32(len(s.names))
+		stored.key = uint32(len(s.names))
+		s.names = append(s.names, e.Key...)
+		stored.caller = uint32(len(s.names))
+		s.names = append(s.names, e.Caller...)
+		stored.end = uint32(len(s.names))
 	}
-	s.events[hash] = entry{e.Version, e.At, e.DeleteAfter, n.key, n.caller, n.end, e.Verb, e.Kind, e.Refused}
+	s.events[hash] = entry{
+		version: e.Version, at: e.At, deleteAfter: e.DeleteAfter, verb: e.Verb, kind: e.Kind, refused: e.Refused,
+		key: stored.key, caller: stored.caller, end: stored.end,
+	}
 }
 
-func (s *shard) event(n entry) Event {
-	key, caller := string(s.names[n.key:n.caller]), string(s.names[n.caller:n.end])
-	return Event{key, n.version, n.at, caller, n.kind, n.verb, n.refused, n.deleteAfter}
+// event converts an entry of this shard back to an Event.
+func (s *shard) event(e entry) Event {
+	return Event{
+		Key:     string(s.names[e.key:e.caller]),
+		Caller:  string(s.names[e.caller:e.end]),
+		Version: e.version, At: e.at, DeleteAfter: e.deleteAfter, Verb: e.verb, Kind: e.kind, Refused: e.refused,
+	}
 }
 
 // growNames ensures that s.names has capacity for size more bytes. If it must reallocate, it drops the names that
@@ -103,15 +117,16 @@ func (s *shard) growNames(size int) {
 	if len(s.names)+size <= cap(s.names) {
 		return
 	}
-	for _, n := range s.events {
-		size += int(n.end - n.key)
+	needed := size
+	for _, e := range s.events {
+		needed += int(e.end - e.key)
 	}
-	names := make([]byte, 0, 2*size)
-	for hash, n := range s.events {
-		start := uint32(len(names))
-		names = append(names, s.names[n.key:n.end]...)
-		n.key, n.caller, n.end = start, start+n.caller-n.key, uint32(len(names))
-		s.events[hash] = n
+	names := make([]byte, 0, 2*needed)
+	for hash, e := range s.events {
+		start, keyLen := uint32(len(names)), e.caller-e.key
+		names = append(names, s.names[e.key:e.end]...)
+		e.key, e.caller, e.end = start, start+keyLen, uint32(len(names))
+		s.events[hash] = e
 	}
 	s.names = names
 }
@@ -132,8 +147,8 @@ func (t *table) get(name versionName) (Event, bool) {
 	s, hash := t.shardOf(name)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	n, ok := s.events[hash]
-	return s.event(n), ok
+	stored, ok := s.events[hash]
+	return s.event(stored), ok
 }
 
 // all yields the events in no particular order. It holds no lock while it yields.

@@ -34,10 +34,12 @@ type report struct {
 // Peers exchanges information that is not in the replicated log with the other members: their settings, and the
 // progress of the operators' plans.
 type Peers struct {
-	node    *local.Node
-	own     api.NodeSettings
-	plans   *exchange.Record[[]planProgress, report]
-	started atomic.Bool // Start has loaded the file of plans, which an earlier update would overwrite
+	node *local.Node
+	own  api.NodeSettings
+	// plans persists the progress of plans. It also serves and sends [Method], so the settings travel with it.
+	plans *exchange.Record[[]planProgress, report]
+	// started is set once Start has loaded the file of plans. An update before that would overwrite the file.
+	started atomic.Bool
 
 	mu       sync.Mutex
 	reported map[dkek.NodeID]api.NodeSettings // the settings of the members that responded to the last query
@@ -57,7 +59,9 @@ func NewPeers(n *local.Node, own api.NodeSettings) *Peers {
 func (p *Peers) Start() {
 	p.plans.Start(func(plans []planProgress) report { return report{settings(p.own), plans} })
 	p.started.Store(true)
-	p.node.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) { p.Refresh(ctx, p.node.View()) })
+	p.node.StartChangeLoop(nil /* timer only */, exchange.Interval, func(ctx context.Context) {
+		p.Refresh(ctx, p.node.View())
+	})
 }
 
 // Refresh queries the other members and records their reports. If a query fails, that member's settings become
@@ -67,7 +71,7 @@ func (p *Peers) Refresh(ctx context.Context, view *fsm.View) {
 		return
 	}
 	p.plans.QueryMembers(ctx, view, func(from dkek.NodeID, theirs report, err error) {
-		p.recordPlans(theirs.Plans)
+		p.recordPlans(theirs.Plans) // empty if the query failed
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		if err == nil {
@@ -92,6 +96,7 @@ func (p *Peers) Settings(id dkek.NodeID) *api.NodeSettings {
 }
 
 // CheckRequiredSinks queries the members, and returns an error unless each of them reports a required audit sink.
+// That is a destination for audit records that is configured with the setting audit-required.
 func (p *Peers) CheckRequiredSinks(ctx context.Context, view *fsm.View) error {
 	p.Refresh(ctx, view)
 	var problems []string

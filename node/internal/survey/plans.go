@@ -12,7 +12,8 @@ import (
 )
 
 // A plan is a signed list of steps that an operator's command executes. The members record the progress of each
-// plan, so that they can report a plan that has stopped halfway.
+// plan, so that they can report a plan that has stopped halfway. The author's command posts its progress to a
+// member while it runs. The other members learn of it by polling, and merge it into their own records.
 const (
 	maxPlans    = 200 // the maximum number of plans that are tracked
 	maxPlanText = 300 // the maximum length of each text field of a plan
@@ -22,8 +23,8 @@ const (
 // records in any order.
 type planProgress struct {
 	ID          string `cbor:"1,keyasint"`
-	Author      string `cbor:"2,keyasint"`
-	Intention   string `cbor:"3,keyasint"`
+	Author      string `cbor:"2,keyasint"` // the operator's name
+	Intention   string `cbor:"3,keyasint"` // identifies the author's command, and is the same if that is repeated
 	Incarnation uint64 `cbor:"4,keyasint"`
 	Created     int64  `cbor:"5,keyasint"` // Unix milliseconds, like the other times
 	Deadline    int64  `cbor:"6,keyasint"`
@@ -41,16 +42,21 @@ func (p *Peers) RecordPlanReport(id string, plan plandoc.Summary, posted api.Pla
 		Created: plan.Created.UnixMilli(), Deadline: plan.Deadline.UnixMilli(),
 		Ended: posted.State == api.PlanCancelled,
 	}
-	if posted.Fingerprint == plan.Author {
-		update.Author, update.Done, update.Ended = posted.Name, posted.Done, update.Ended || posted.Done >= plan.Steps
-		update.Reported, update.Running = p.node.Now().UnixMilli(), posted.State == api.PlanRunning
+	isFromAuthor := posted.Fingerprint == plan.Author
+	if isFromAuthor {
+		update.Author = posted.Name
+		update.Done = posted.Done
+		update.Ended = update.Ended || posted.Done >= plan.Steps
+		update.Reported = p.node.Now().UnixMilli()
+		update.Running = posted.State == api.PlanRunning
 	}
-	if p.started.Load() && (posted.Fingerprint == plan.Author || update.Ended) {
+	// Before Start has loaded the stored progress, an update would overwrite it.
+	if p.started.Load() && (isFromAuthor || update.Ended) {
 		p.recordPlans([]planProgress{update})
 	}
 }
 
-// recordPlans merges updates into the stored progress of plans.
+// recordPlans merges updates into the progress of plans, and persists the result if it has changed.
 func (p *Peers) recordPlans(updates []planProgress) {
 	p.plans.Update(func(plans *[]planProgress) bool {
 		before := *plans
@@ -65,21 +71,23 @@ func (p *Peers) recordPlans(updates []planProgress) {
 // mergePlans merges updates into a copy of known. It returns at most maxPlans unexpired plans, newest first.
 func mergePlans(known, updates []planProgress, now time.Time) []planProgress {
 	all := slices.Clone(known)
-	for _, n := range updates {
+	for _, update := range updates {
 		// The update may come from another member, so limit its texts and its timestamp.
-		for _, field := range []*string{&n.ID, &n.Author, &n.Intention} {
+		for _, field := range []*string{&update.ID, &update.Author, &update.Intention} {
 			*field = text.Truncate(api.OneLine(*field), maxPlanText)
 		}
-		n.Reported = min(n.Reported, now.UnixMilli())
-		i := slices.IndexFunc(all, func(p planProgress) bool { return p.ID == n.ID })
+		update.Reported = min(update.Reported, now.UnixMilli())
+		i := slices.IndexFunc(all, func(p planProgress) bool { return p.ID == update.ID })
 		if i < 0 {
-			all = append(all, n)
+			all = append(all, update)
 			continue
 		}
-		p := &all[i]
-		p.Done, p.Ended = max(p.Done, n.Done), p.Ended || n.Ended
-		if n.Reported > p.Reported || (n.Reported == p.Reported && !n.Running) {
-			p.Reported, p.Running = n.Reported, n.Running
+		stored := &all[i]
+		stored.Done = max(stored.Done, update.Done)
+		stored.Ended = stored.Ended || update.Ended
+		// The later report wins. In a tie, "not running" wins, so that the order of merging does not matter.
+		if update.Reported > stored.Reported || (update.Reported == stored.Reported && !update.Running) {
+			stored.Reported, stored.Running = update.Reported, update.Running
 		}
 	}
 	all = slices.DeleteFunc(all, func(p planProgress) bool { return p.isOutsideRetention(now) })
@@ -88,10 +96,10 @@ func mergePlans(known, updates []planProgress, now time.Time) []planProgress {
 	})
 
 	// A plan is superseded once a later plan with the same intention has completed a step.
-	begun := map[string]bool{}
+	laterPlanBegun := map[string]bool{} // by intention; the loop visits later plans first
 	for i, p := range all {
-		all[i].Ended = p.Ended || begun[p.Intention]
-		begun[p.Intention] = begun[p.Intention] || p.Done > 0
+		all[i].Ended = p.Ended || laterPlanBegun[p.Intention]
+		laterPlanBegun[p.Intention] = laterPlanBegun[p.Intention] || p.Done > 0
 	}
 
 	// If there are too many plans, first evict the oldest of those that have ended or have completed no step.
@@ -113,9 +121,10 @@ func (p planProgress) isOutsideRetention(now time.Time) bool {
 func (p *Peers) StoppedPlans(view *fsm.View) (stopped []api.StoppedPlan) {
 	now := p.node.Now()
 	for _, plan := range p.plans.Value() {
-		running := plan.Running && now.Sub(time.UnixMilli(plan.Reported)).Abs() < plandoc.ReportTTL
-		mayHaveBegun := plan.Done > 0 || plan.Running // a program that is killed does not report its last steps
-		interrupted := mayHaveBegun && !running && !plan.Ended
+		// A command that is killed leaves Running set, and may not have reported its last steps.
+		stillRunning := plan.Running && now.Sub(time.UnixMilli(plan.Reported)).Abs() < plandoc.ReportTTL
+		mayHaveBegun := plan.Done > 0 || plan.Running
+		interrupted := mayHaveBegun && !stillRunning && !plan.Ended
 		if interrupted && !plan.isOutsideRetention(now) && plan.Incarnation == view.Incarnation() {
 			stopped = append(stopped, api.StoppedPlan{
 				ID: plan.ID, Author: plan.Author, Intention: plan.Intention, Done: plan.Done, Steps: plan.Steps,

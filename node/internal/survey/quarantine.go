@@ -21,13 +21,13 @@ const MethodQuarantine = "node.quarantine"
 const MaxQuarantined = 1000
 
 const (
-	quarantineTimeout = time.Second
-	inspectionTimeout = 5 * time.Second
+	quarantineTimeout = time.Second     // for a query that a member serves from its cache
+	inspectionTimeout = 5 * time.Second // for a query with [QuarantineRequest.Inspect]
 )
 
 // QuarantineRequest is the request of [MethodQuarantine]. The response is a [safety.Quarantine].
 type QuarantineRequest struct {
-	// Inspect lets the member list its device if it does not have the content in memory.
+	// Inspect lets the member list the objects in its device, which is slow, if it has no cached list.
 	Inspect bool `cbor:"1,keyasint,omitempty"`
 }
 
@@ -38,13 +38,16 @@ func (s *Collector) Start() {
 		func(ctx context.Context, _ *fsm.Member, q QuarantineRequest) (safety.Quarantine, error) {
 			return s.OwnQuarantine(ctx, q.Inspect)
 		})
-	s.Node.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) {
-		s.refreshQuarantines(ctx, s.Node.View(), false)
+	s.Node.StartChangeLoop(nil /* timer only */, exchange.Interval, func(ctx context.Context) {
+		s.refreshQuarantines(ctx, s.Node.View(), false /* inspect */)
 	})
 }
 
 // refreshQuarantines caches the quarantine of each member. If a member cannot report it, its previous report is
 // retained, since the keys are most likely still in the device.
+//
+// inspect is passed on as [QuarantineRequest.Inspect]. It is set before an irreversible step, such as the removal of
+// a member, whose device may hold the only copy of a quarantined key.
 func (s *Collector) refreshQuarantines(ctx context.Context, view *fsm.View, inspect bool) {
 	timeout := quarantineTimeout
 	if inspect {
@@ -67,8 +70,10 @@ func (s *Collector) refreshQuarantines(ctx context.Context, view *fsm.View, insp
 	})
 }
 
-// truncateReport limits the number of keys in a report and the length of their labels. Otherwise a stolen member could
-// inflate the status and the refusal of its removal, both of which nodectl must read to remove that member.
+// truncateReport limits the number of keys in a report and the length of their labels.
+//
+// The keys appear in the cluster status, and in the error that refuses to remove their member. A compromised member
+// could otherwise prevent its own removal, by making those responses too large for nodectl to read.
 func truncateReport(report safety.Quarantine) safety.Quarantine {
 	if len(report.Keys) > MaxQuarantined {
 		report.Keys, report.Truncated = report.Keys[:MaxQuarantined], true
@@ -79,7 +84,8 @@ func truncateReport(report safety.Quarantine) safety.Quarantine {
 	return report
 }
 
-// quarantineOf returns the last report of a member, without the keys that have been adopted.
+// quarantineOf returns the last report of a member, or an empty one. It omits the keys that have been adopted, that
+// is, added to the cluster from a device's quarantine.
 func (s *Collector) quarantineOf(view *fsm.View, id dkek.NodeID) safety.Quarantine {
 	cached, _ := s.quarantines.Load(id)
 	report, _ := cached.(safety.Quarantine)

@@ -5,6 +5,9 @@
 // cached status reports, and [Collector.Facts] adds escrows, backups and quarantined keys. None of these contacts
 // another node. Before an irreversible step, use [Collector.CollectVerifiedFacts], which does.
 //
+// The facts cover two DKEKs: Current and, after a rekey, Former, the DKEK that was replaced. Their sharings are
+// [fsm.View.ProvenSharing] and [fsm.View.FormerSharing].
+//
 // [Peers] separately tracks the members' settings and the progress of plans.
 package survey
 
@@ -49,7 +52,7 @@ func (s *Collector) Refresh(ctx context.Context, view *fsm.View) {
 	var wg sync.WaitGroup
 	wg.Go(func() { s.Backups.Refresh(ctx, view) })
 	wg.Go(func() { s.Escrows.Refresh(ctx, view) })
-	wg.Go(func() { s.refreshQuarantines(ctx, view, false) })
+	wg.Go(func() { s.refreshQuarantines(ctx, view, false /* inspect */) })
 	s.Node.RefreshReports(ctx, view)
 	wg.Wait()
 }
@@ -57,6 +60,7 @@ func (s *Collector) Refresh(ctx context.Context, view *fsm.View) {
 // Facts returns the facts as the members last reported them, without sending any request.
 func (s *Collector) Facts(view *fsm.View) safety.Facts {
 	f := ReportedFacts(s.Node, view)
+	// HasFiles means that people hold files from which the DKEK can be recovered, such as those of an escrow.
 	f.Current.HasFiles = s.Escrows.HasFiles(view, f.Current.KCV)
 	f.Former.HasFiles = s.Escrows.HasFiles(view, f.Former.KCV)
 	f.Backup = s.Backups.SafetyFacts(view)
@@ -66,7 +70,8 @@ func (s *Collector) Facts(view *fsm.View) safety.Facts {
 	return f
 }
 
-// FactsWithKeyNames is Facts with the names of the key versions that devices refuse, for callers who may list all keys.
+// FactsWithKeyNames is like Facts, but also names the key versions that each device failed to load. The result is
+// only for callers who may list all keys.
 func (s *Collector) FactsWithKeyNames(view *fsm.View) safety.Facts {
 	f := s.Facts(view)
 	for i := range f.Devices {
@@ -88,7 +93,7 @@ func (s *Collector) CollectVerifiedFacts(ctx context.Context, view *fsm.View) sa
 	s.refreshQuarantines(ctx, view, true /* inspect */)
 	f := s.Facts(view)
 	if _, err := s.Node.Membership(); err != nil {
-		return f
+		return f // this node has not joined a cluster, so it cannot probe the holders
 	}
 	if proven, ok := view.ProvenSharing(); ok {
 		s.probeShares(ctx, proven, f.Current.Shares)
@@ -108,12 +113,14 @@ func (s *Collector) probeShares(ctx context.Context, sharing *fsm.SharingRow, sh
 			continue
 		}
 		wg.Go(func() {
-			switch readable, err := s.ProbeShare(ctx, sharing, share.Node); {
-			case err == nil && readable:
+			readable, err := s.ProbeShare(ctx, sharing, share.Node)
+			responded := err == nil
+			switch {
+			case responded && readable:
 				share.State, share.Reason = safety.ShareAvailable, ""
-			case err == nil && share.State > safety.ShareDamaged: // a greater state is a better one
+			case responded && share.State > safety.ShareDamaged: // a greater state is a better one
 				share.State, share.Reason = safety.ShareDamaged, reasonUnreadable
-			case share.State == safety.ShareAvailable:
+			case !responded && share.State == safety.ShareAvailable:
 				share.State, share.Reason = safety.ShareUnavailable, reasonNoResponse
 			}
 		})
@@ -135,31 +142,39 @@ func ReportedFacts(n *local.Node, view *fsm.View) safety.Facts {
 		} else if proven != nil && (m.Share == nil || !local.ShareBelongsTo(m.Share, proven)) {
 			downgradeShare(f.Current, m.ID, safety.ShareUnavailable, "has not reported its share")
 		}
-		// If the member is further behind, its report is about the former DKEK of an earlier rekey.
+		// former.Proven is the log index at which the former sharing was proven. A member that has not applied
+		// that index is reporting on the former DKEK of an earlier rekey, so its report is ignored.
 		if status.FormerShareMissing && former != nil && status.AppliedIndex >= min(former.Proven, view.Index()) {
 			downgradeShare(f.Former, m.ID, safety.ShareDamaged, reasonUnreadable)
 		}
-		if m.Device == nil {
-			continue
+		if m.Device != nil {
+			f.Devices = append(f.Devices, deviceFacts(n, view, m, status, lost))
 		}
-		d := safety.Device{Device: *m.Device, Node: m.ID, Name: m.Name, Responsive: n.CanParticipate(m.ID),
-			Refill: ProvisionApprovalIndex(view, m.ID)}
-		if status.State == api.StateSealed { // a sealed member cannot report that its device is out of use
-			d.State = "locked"
-		}
-		d.Lost = slices.Contains(lost, d.Serial)
-		if status.RestoreProgress != nil {
-			d.Loaded = api.Restored(*status.RestoreProgress)
-		}
-		f.Devices = append(f.Devices, d)
 	}
 	return f
+}
+
+// deviceFacts returns the facts about the device of m, which must have one. status is the last report of m.
+func deviceFacts(
+	n *local.Node, view *fsm.View, m *fsm.Member, status local.StatusReport, lost safety.LostDevices,
+) safety.Device {
+	d := safety.Device{Device: *m.Device, Node: m.ID, Name: m.Name, Responsive: n.CanParticipate(m.ID),
+		Refill: ProvisionApprovalIndex(view, m.ID)}
+	// A sealed member, such as one whose seal secret or PIN is missing, cannot report that its device is out of use.
+	if status.State == api.StateSealed {
+		d.State = "locked"
+	}
+	d.Lost = slices.Contains(lost, d.Serial)
+	if status.RestoreProgress != nil { // the progress of loading the keys into the device, unrelated to backups
+		d.Loaded = api.Restored(*status.RestoreProgress)
+	}
+	return d
 }
 
 // unavailableReason returns the reason why a member could not release a share now, or "" if it could.
 func unavailableReason(n *local.Node, m *fsm.Member, status local.StatusReport) string {
 	switch {
-	case n.IsAbsentFromHostLog(m):
+	case n.IsAbsentFromHostLog(m): // an embedded node that is not in its host program's Raft configuration
 		return "its server is not in the host's log"
 	case !n.IsReachable(m.ID):
 		return reasonNoResponse
@@ -208,6 +223,7 @@ func StoredFacts(view *fsm.View) (f safety.Facts) {
 	if proven.Plan.Former != nil {
 		f.Former.KCV = proven.Plan.Former.KCV
 	}
+	// The census groups key versions with the same properties into classes, so no version has to be visited.
 	for class, count := range view.Census() {
 		if class.State.Live() {
 			f.Keys = append(f.Keys,
@@ -243,10 +259,13 @@ func MayHaveWarnings(view *fsm.View, request *fsm.CeremonyRequest) bool {
 		return true
 	}
 	proven, ok := view.ProvenSharing()
-	if !ok || request.Source == (fsm.SharingRef{}) {
+	usesShares := request.Source != (fsm.SharingRef{})
+	if !ok || !usesShares {
 		return false
 	}
-	return proven.Plan.Former != nil || (request.Plan != nil && request.Plan.IsRekey())
+	followsRekey := proven.Plan.Former != nil
+	startsRekey := request.Plan != nil && request.Plan.IsRekey()
+	return followsRekey || startsRekey
 }
 
 // Warnings returns the warnings to show to the approvers of a ceremony, or nil if it is no longer awaiting approval.
@@ -275,15 +294,16 @@ func (s *Collector) Warnings(view *fsm.View, c *fsm.Ceremony, request *fsm.Cerem
 // their current values.
 func IsNoOp(view *fsm.View, request *fsm.CeremonyRequest) bool {
 	switch {
-	case request.Proposal != nil:
+	case request.Proposal != nil: // sets the operators and the policy
 		cluster, ok := view.Cluster()
 		return ok && !request.Proposal.Changes(cluster.Operators, cluster.Policy)
-	case request.Change != nil:
+	case request.Change != nil: // sets a key's approval rule
 		var current fsm.KeyRule
 		if record := view.Rule(request.Change.Name); record != nil {
 			current = record.Rule
 		}
-		_, exists := view.Key(request.Change.Name) // a name without a key or a rule may be mistyped
+		// A name with neither a key nor a rule may be mistyped, so the change is not reported as already made.
+		_, exists := view.Key(request.Change.Name)
 		return (exists || current.Approvals > 0) && request.Change.Rule.Equal(current)
 	}
 	return false
