@@ -25,17 +25,17 @@ var fileNamePattern = regexp.MustCompile(`^([a-z0-9][a-z0-9-]*)-[0-9a-f]{8}-([0-
 // A file is a backup that this node created, and whose name matches fileNamePattern.
 type file struct {
 	backuppolicy.File
-	node string // the MEMBER part of the file name
+	member string // the MEMBER part of the file name
 }
 
 func (b *Manager) path(name string) string { return filepath.Join(b.schedule.Dir, name) }
 
-func (b *Manager) prefix(member string) string {
+func (b *Manager) fileNamePrefix(member string) string {
 	return fmt.Sprintf("%s-%.8s-", member, b.node.ClusterID().String())
 }
 
-func (b *Manager) nameFor(member string, created time.Time) string {
-	return b.prefix(member) + created.UTC().Format(fileTimeLayout) + ".backup"
+func (b *Manager) fileName(member string, created time.Time) string {
+	return b.fileNamePrefix(member) + created.UTC().Format(fileTimeLayout) + ".backup"
 }
 
 // ownFiles returns this node's backups, sorted by file name, regardless of the MEMBER part of their
@@ -52,7 +52,7 @@ func (b *Manager) ownFiles() (files []file, err error) {
 		}
 		member, timestamp := parts[1], parts[2]
 		created, err := time.Parse(fileTimeLayout, timestamp)
-		if err != nil || entry.Name() != b.nameFor(member, created) { // the comparison checks the CLUSTER part
+		if err != nil || entry.Name() != b.fileName(member, created) { // the comparison checks the CLUSTER part
 			continue
 		}
 		if incarnation, own := b.isOwn(entry.Name()); own {
@@ -77,15 +77,15 @@ func (b *Manager) isOwn(name string) (incarnation uint64, own bool) {
 	return header.Incarnation, own
 }
 
-// list returns this node's scheduled backups under the given member name, oldest first. Files dated
+// listFiles returns this node's scheduled backups under the given member name, oldest first. Files dated
 // after now were created before the clock was set back, so they count as older than the others.
-func (b *Manager) list(member string, now time.Time) (files []backuppolicy.File, err error) {
+func (b *Manager) listFiles(member string, now time.Time) (files []backuppolicy.File, err error) {
 	own, err := b.ownFiles() // sorted by name, and so by time
 	if err != nil {
 		return nil, err
 	}
 	for _, f := range own {
-		if f.node == member {
+		if f.member == member {
 			files = append(files, f.File)
 		}
 	}
@@ -117,7 +117,7 @@ func (b *Manager) migrateFileNames(member string) error {
 		if b.mayBeRenamedByHand(f, files, member) {
 			continue
 		}
-		name := b.nameFor(member, f.Time)
+		name := b.fileName(member, f.Time)
 		if _, err := os.Lstat(b.path(name)); !errors.Is(err, fs.ErrNotExist) {
 			continue
 		}
@@ -137,19 +137,19 @@ func (b *Manager) migrateFileNames(member string) error {
 //   - A file that is at least as new has the member name. This includes f itself, which then needs no renaming.
 func (b *Manager) mayBeRenamedByHand(f file, ownFiles []file, member string) bool {
 	extends := func(name string) bool {
-		return strings.HasSuffix(f.node, "-"+name) || strings.HasPrefix(f.node, name+"-")
+		return strings.HasSuffix(f.member, "-"+name) || strings.HasPrefix(f.member, name+"-")
 	}
 	if extends(member) || extends(b.node.Name()) {
 		return true
 	}
 	return slices.ContainsFunc(ownFiles, func(other file) bool {
-		return extends(other.node) || (other.node == member && !other.Time.Before(f.Time))
+		return extends(other.member) || (other.member == member && !other.Time.Before(f.Time))
 	})
 }
 
 // prune deletes the backups that the schedule no longer retains.
 func (b *Manager) prune(member string, now time.Time) error {
-	files, err := b.list(member, now)
+	files, err := b.listFiles(member, now)
 	if err != nil {
 		return err
 	}

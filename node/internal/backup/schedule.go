@@ -74,7 +74,7 @@ func (b *Manager) writeIfDue(ctx context.Context) error {
 	if err := b.migrateFileNames(self.Name); err != nil {
 		return err
 	}
-	files, err := b.list(self.Name, now)
+	files, err := b.listFiles(self.Name, now)
 	if err != nil {
 		return err
 	}
@@ -84,7 +84,7 @@ func (b *Manager) writeIfDue(ctx context.Context) error {
 		writeErr = b.writeFile(ctx, self.Name, now)
 	}
 	if writeErr != nil && len(files) > 0 {
-		newest := b.loadRecord(files[len(files)-1].Name)
+		newest := b.verifyAndRecordFile(files[len(files)-1].Name)
 		if newest == nil {
 			return writeErr // the newest file is damaged too, so the older ones must not be pruned
 		}
@@ -103,7 +103,7 @@ func (b *Manager) isDue(view *fsm.View, files []backuppolicy.File, now time.Time
 		return true
 	}
 	last := files[len(files)-1]
-	r := b.loadRecord(last.Name)
+	r := b.verifyAndRecordFile(last.Name)
 	if r == nil {
 		return true
 	}
@@ -113,10 +113,10 @@ func (b *Manager) isDue(view *fsm.View, files []backuppolicy.File, now time.Time
 	return isUrgent || (now.Sub(last.Time) >= b.last.delay && b.last.digest != view.BackupDigest())
 }
 
-// loadRecord verifies a backup file and returns its record, or nil if the file is unreadable or invalid.
+// verifyAndRecordFile verifies a backup file and returns its record, or nil if the file is unreadable or invalid.
 // It caches a valid file in b.last, so that it is not read on every pass, and records it if it is the
 // newest backup.
-func (b *Manager) loadRecord(name string) *Record {
+func (b *Manager) verifyAndRecordFile(name string) *Record {
 	if b.last.name == name {
 		return b.last.record
 	}
@@ -151,9 +151,10 @@ func (b *Manager) writeFile(ctx context.Context, member string, now time.Time) e
 		return err
 	}
 
-	name := b.nameFor(member, now)
+	name := b.fileName(member, now)
 	path := b.path(name)
-	temp, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600, TempName: "." + b.prefix(member) + "new"})
+	tempName := "." + b.fileNamePrefix(member) + "new"
+	temp, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600, TempName: tempName})
 	if err != nil {
 		return err
 	}

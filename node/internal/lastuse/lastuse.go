@@ -33,9 +33,9 @@ const (
 // Tracker records the key operations requested at this node, and queries the other members for their records.
 // It is safe for concurrent use.
 type Tracker struct {
-	node      *local.Node
-	record    *record
-	refreshed atomic.Pointer[[]Event] // the members' refusals of versions pending deletion; see [Tracker.Refresh]
+	node           *local.Node
+	history        *history
+	cachedRefusals atomic.Pointer[[]Event] // the members' refusals of versions pending deletion; see [Tracker.Refresh]
 }
 
 // Open returns a tracker with the events in the node's file. If the file is missing or unreadable, the tracker's
@@ -43,16 +43,16 @@ type Tracker struct {
 func Open(n *local.Node) *Tracker {
 	events, err := loadHistory(n)
 	if err != nil {
-		events = newRecord(n.Now().UnixMilli())
+		events = newHistory(n.Now().UnixMilli())
 		if !errors.Is(err, fs.ErrNotExist) {
 			n.Logger().Warn("the last uses of keys cannot be read: this node knows only those from now on",
 				"file", fileName, "reason", err)
 		}
 	}
-	return &Tracker{node: n, record: events}
+	return &Tracker{node: n, history: events}
 }
 
-func loadHistory(n *local.Node) (*record, error) {
+func loadHistory(n *local.Node) (*history, error) {
 	content, err := n.Files().Read(fileName)
 	if err != nil {
 		return nil, err
@@ -69,7 +69,7 @@ func (t *Tracker) Start() {
 
 // RecordOperation records a successful key operation.
 func (t *Tracker) RecordOperation(caller local.Caller, verb fsm.Verbs, key string, version uint64) {
-	t.record.add(t.newEvent(caller, verb, key, version))
+	t.history.add(t.newEvent(caller, verb, key, version))
 }
 
 // RecordRefusal records that an authorised caller requested a key version that is not enabled.
@@ -79,7 +79,7 @@ func (t *Tracker) RecordRefusal(caller local.Caller, verb fsm.Verbs, key string,
 	if version.State == fsm.Pending {
 		e.DeleteAfter = version.DeleteAfter
 	}
-	t.record.add(e)
+	t.history.add(e)
 }
 
 // RecordLookup records a client's lookup as a refusal if the version is pending deletion. A client such as the SSH
@@ -110,13 +110,13 @@ func (t *Tracker) saveLoop(ctx context.Context) {
 	for running := true; running; {
 		running = wait.Sleep(ctx, interval) // false once ctx is cancelled
 		// Set the flag before encoding, so that an event that arrives during the save clears it again.
-		alreadySaved := t.record.saved.Swap(true)
+		alreadySaved := t.history.saved.Swap(true)
 		if alreadySaved {
 			continue
 		}
 		size, err := t.save()
 		if err != nil {
-			t.record.saved.Store(false)
+			t.history.saved.Store(false)
 			if !lastSaveFailed {
 				t.node.Logger().Warn("the last uses of keys cannot be written: a restart of this node loses them",
 					"file", fileName, "reason", err)
@@ -129,7 +129,7 @@ func (t *Tracker) saveLoop(ctx context.Context) {
 
 // save writes the history to the file, unless disk space is low. It returns the encoded size even if the write fails.
 func (t *Tracker) save() (size int, err error) {
-	content, err := t.record.encode()
+	content, err := t.history.encode()
 	size = len(content)
 	if err != nil {
 		return size, err

@@ -53,13 +53,13 @@ func (t *Tracker) handleQueryKey(_ context.Context, _ *fsm.Member, q keyQuery) (
 		return response, local.BadRequest("want at most %d versions", maxQueryVersions)
 	}
 	for _, number := range q.Versions {
-		for _, table := range []*table{t.record.used, t.record.refused} {
+		for _, table := range []*table{t.history.used, t.history.refused} {
 			if e, ok := table.get(versionName{q.Key, number}); ok {
 				response.Events = append(response.Events, e)
 			}
 		}
 	}
-	response.Since = t.record.since()
+	response.Since = t.history.completeSince()
 	return response, nil
 }
 
@@ -142,13 +142,13 @@ func clampTime(milliseconds int64) time.Time {
 }
 
 func (t *Tracker) handleQueryPending(context.Context, *fsm.Member, local.Empty) ([]Event, error) {
-	return stillPending(t.node.View(), slices.Collect(t.record.refused.all)), nil
+	return stillPending(t.node.View(), slices.Collect(t.history.refused.all)), nil
 }
 
 // Refresh queries the other members and caches their events for [Tracker.PendingDeletionEvents]. It does nothing if
 // no deletion is pending.
 func (t *Tracker) Refresh(ctx context.Context, view *fsm.View) {
-	if !hasPending(view) {
+	if !hasPendingDeletion(view) {
 		return
 	}
 	responses := local.QueryMembers(ctx, t.node, view, queryTimeout,
@@ -165,10 +165,10 @@ func (t *Tracker) Refresh(ctx context.Context, view *fsm.View) {
 	for _, response := range responses {
 		all = append(all, response.Result...)
 	}
-	t.refreshed.Store(new(stillPending(view, all)))
+	t.cachedRefusals.Store(new(stillPending(view, all)))
 }
 
-func hasPending(view *fsm.View) bool {
+func hasPendingDeletion(view *fsm.View) bool {
 	for range view.PendingVersions() {
 		return true
 	}
@@ -178,8 +178,8 @@ func hasPending(view *fsm.View) bool {
 // PendingDeletionEvents returns the latest requests for versions that are pending deletion, newest first.
 // It combines this node's events with those cached by [Tracker.Refresh].
 func (t *Tracker) PendingDeletionEvents(view *fsm.View) []Event {
-	all := slices.Collect(t.record.refused.all)
-	if cached := t.refreshed.Load(); cached != nil {
+	all := slices.Collect(t.history.refused.all)
+	if cached := t.cachedRefusals.Load(); cached != nil {
 		all = append(all, *cached...)
 	}
 	return stillPending(view, all)

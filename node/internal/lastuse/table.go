@@ -42,17 +42,17 @@ type entry struct {
 	version         uint64
 	at, deleteAfter int64
 	// The key's name is names[keyStart:callerStart], and the caller's name is names[callerStart:callerEnd].
-	key, caller, end uint32
-	verb             fsm.Verbs
-	kind             local.CallerKind
-	refused          bool
+	keyStart, callerStart, callerEnd uint32
+	verb                             fsm.Verbs
+	kind                             local.CallerKind
+	refused                          bool
 }
 
 // table holds the latest event for a bounded number of key versions. A full shard evicts its oldest events.
 type table struct {
-	perShard int
-	seeds    [2]maphash.Seed
-	shards   [shardCount]shard
+	shardCapacity int
+	seeds         [2]maphash.Seed
+	shards        [shardCount]shard
 }
 
 // shard is one part of a table. Callers of its methods must hold mu.
@@ -64,7 +64,7 @@ type shard struct {
 }
 
 func newTable(capacity int) *table {
-	t := &table{perShard: capacity / shardCount, seeds: [2]maphash.Seed{maphash.MakeSeed(), maphash.MakeSeed()}}
+	t := &table{shardCapacity: capacity / shardCount, seeds: [2]maphash.Seed{maphash.MakeSeed(), maphash.MakeSeed()}}
 	for i := range t.shards {
 		t.shards[i].events = map[nameHash]entry{}
 	}
@@ -84,29 +84,29 @@ func (t *table) put(e Event) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	stored, exists := s.events[hash]
-	if !exists && len(s.events) >= t.perShard {
+	if !exists && len(s.events) >= t.shardCapacity {
 		s.evictOldest()
 	}
 	// If the caller is the same as last time, the stored names are reused, and nothing is allocated.
-	if !exists || string(s.names[stored.caller:stored.end]) != e.Caller {
+	if !exists || string(s.names[stored.callerStart:stored.callerEnd]) != e.Caller {
 		s.growNames(len(e.Key) + len(e.Caller))
-		stored.key = uint32(len(s.names))
+		stored.keyStart = uint32(len(s.names))
 		s.names = append(s.names, e.Key...)
-		stored.caller = uint32(len(s.names))
+		stored.callerStart = uint32(len(s.names))
 		s.names = append(s.names, e.Caller...)
-		stored.end = uint32(len(s.names))
+		stored.callerEnd = uint32(len(s.names))
 	}
 	s.events[hash] = entry{
 		version: e.Version, at: e.At, deleteAfter: e.DeleteAfter, verb: e.Verb, kind: e.Kind, refused: e.Refused,
-		key: stored.key, caller: stored.caller, end: stored.end,
+		keyStart: stored.keyStart, callerStart: stored.callerStart, callerEnd: stored.callerEnd,
 	}
 }
 
 // event converts an entry of this shard back to an Event.
 func (s *shard) event(e entry) Event {
 	return Event{
-		Key:     string(s.names[e.key:e.caller]),
-		Caller:  string(s.names[e.caller:e.end]),
+		Key:     string(s.names[e.keyStart:e.callerStart]),
+		Caller:  string(s.names[e.callerStart:e.callerEnd]),
 		Version: e.version, At: e.at, DeleteAfter: e.deleteAfter, Verb: e.verb, Kind: e.kind, Refused: e.refused,
 	}
 }
@@ -119,13 +119,13 @@ func (s *shard) growNames(size int) {
 	}
 	needed := size
 	for _, e := range s.events {
-		needed += int(e.end - e.key)
+		needed += int(e.callerEnd - e.keyStart)
 	}
 	names := make([]byte, 0, 2*needed)
 	for hash, e := range s.events {
-		start, keyLen := uint32(len(names)), e.caller-e.key
-		names = append(names, s.names[e.key:e.end]...)
-		e.key, e.caller, e.end = start, start+keyLen, uint32(len(names))
+		start, keyLen := uint32(len(names)), e.callerStart-e.keyStart
+		names = append(names, s.names[e.keyStart:e.callerEnd]...)
+		e.keyStart, e.callerStart, e.callerEnd = start, start+keyLen, uint32(len(names))
 		s.events[hash] = e
 	}
 	s.names = names

@@ -34,15 +34,15 @@ type report struct {
 // Peers exchanges information that is not in the replicated log with the other members: their settings, and the
 // progress of the operators' plans.
 type Peers struct {
-	node *local.Node
-	own  api.NodeSettings
+	node        *local.Node
+	ownSettings api.NodeSettings
 	// plans persists the progress of plans. It also serves and sends [Method], so the settings travel with it.
 	plans *exchange.Record[[]planProgress, report]
 	// started is set once Start has loaded the file of plans. An update before that would overwrite the file.
 	started atomic.Bool
 
-	mu       sync.Mutex
-	reported map[dkek.NodeID]api.NodeSettings // the settings of the members that responded to the last query
+	mu           sync.Mutex
+	peerSettings map[dkek.NodeID]api.NodeSettings // the settings of the members that responded to the last query
 }
 
 // NewPeers returns a Peers that reports own as this node's settings. It is inactive until Start is called.
@@ -50,14 +50,14 @@ func NewPeers(n *local.Node, own api.NodeSettings) *Peers {
 	names := exchange.Names{File: "plan-progress", Method: Method,
 		Subject: "plan: the record of the progress of plans"}
 	return &Peers{
-		node: n, own: own, plans: exchange.New[[]planProgress, report](n, names),
-		reported: map[dkek.NodeID]api.NodeSettings{},
+		node: n, ownSettings: own, plans: exchange.New[[]planProgress, report](n, names),
+		peerSettings: map[dkek.NodeID]api.NodeSettings{},
 	}
 }
 
 // Start loads the stored progress of plans, serves [Method], and polls the members until the node stops.
 func (p *Peers) Start() {
-	p.plans.Start(func(plans []planProgress) report { return report{settings(p.own), plans} })
+	p.plans.Start(func(plans []planProgress) report { return report{settings(p.ownSettings), plans} })
 	p.started.Store(true)
 	p.node.StartChangeLoop(nil /* timer only */, exchange.Interval, func(ctx context.Context) {
 		p.Refresh(ctx, p.node.View())
@@ -75,9 +75,9 @@ func (p *Peers) Refresh(ctx context.Context, view *fsm.View) {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		if err == nil {
-			p.reported[from] = api.NodeSettings(theirs.Settings)
+			p.peerSettings[from] = api.NodeSettings(theirs.Settings)
 		} else if !errors.Is(ctx.Err(), context.Canceled) {
-			delete(p.reported, from)
+			delete(p.peerSettings, from)
 		}
 	})
 }
@@ -85,11 +85,11 @@ func (p *Peers) Refresh(ctx context.Context, view *fsm.View) {
 // Settings returns the settings of this node or another member, or nil if they are not known.
 func (p *Peers) Settings(id dkek.NodeID) *api.NodeSettings {
 	if id == p.node.ID() {
-		return new(p.own)
+		return new(p.ownSettings)
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if s, ok := p.reported[id]; ok {
+	if s, ok := p.peerSettings[id]; ok {
 		return &s
 	}
 	return nil

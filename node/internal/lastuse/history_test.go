@@ -19,7 +19,7 @@ func TestRecordIsBoundedAndSaysWhatItForgot(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	const keys = 2 * maxUsed
-	r := newRecord(0)
+	r := newHistory(0)
 	for i := range keys {
 		r.add(useOf(i))
 	}
@@ -31,21 +31,21 @@ func TestRecordIsBoundedAndSaysWhatItForgot(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, r := range []*record{r, read} {
-		if kept := len(slices.Collect(r.used.all)); kept > maxUsed || keys-r.since() < 100_000 {
-			t.Errorf("%d uses are kept, and the last %d are known", kept, keys-r.since())
+	for _, r := range []*history{r, read} {
+		if kept := len(slices.Collect(r.used.all)); kept > maxUsed || keys-r.completeSince() < 100_000 {
+			t.Errorf("%d uses are kept, and the last %d are known", kept, keys-r.completeSince())
 		}
-		for i := int(r.since()) + 1; i < keys; i++ {
+		for i := int(r.completeSince()) + 1; i < keys; i++ {
 			want := useOf(i)
 			if got, _ := r.used.get(versionName{want.Key, 1}); got != want {
-				t.Fatalf("uses are known since %d, but that at %d is %+v", r.since(), i, got)
+				t.Fatalf("uses are known since %d, but that at %d is %+v", r.completeSince(), i, got)
 			}
 		}
 	}
 }
 
 func TestChangingCallersTakeNoMoreMemory(t *testing.T) {
-	r, use := newRecord(0), useOf(1)
+	r, use := newHistory(0), useOf(1)
 	name := versionName{use.Key, use.Version}
 	s, _ := r.used.shardOf(name)
 	for i := range 1000 {
@@ -65,8 +65,8 @@ func TestFileFormat(t *testing.T) {
 		t.Fatal(err)
 	}
 	want := Event{Key: "k", Version: 2, At: 7, Caller: "a", Kind: local.CallerClient, Verb: 1, Refused: true, DeleteAfter: 9}
-	if got, _ := r.refused.get(versionName{"k", 2}); got != want || r.since() != 5 {
-		t.Errorf("%+v, since %d", got, r.since())
+	if got, _ := r.refused.get(versionName{"k", 2}); got != want || r.completeSince() != 5 {
+		t.Errorf("%+v, since %d", got, r.completeSince())
 	}
 	for end := range content {
 		if _, err := decode(content[:end]); err == nil {
@@ -76,7 +76,7 @@ func TestFileFormat(t *testing.T) {
 }
 
 func TestRepeatedUseAllocatesNothing(t *testing.T) {
-	r, use := newRecord(0), useOf(1)
+	r, use := newHistory(0), useOf(1)
 	if allocations := testing.AllocsPerRun(100, func() { r.add(use) }); allocations > 0 {
 		t.Errorf("%v allocations", allocations)
 	}
@@ -85,7 +85,7 @@ func TestRepeatedUseAllocatesNothing(t *testing.T) {
 func BenchmarkNote(b *testing.B) {
 	for _, keys := range []int{1, 1_000_000} {
 		b.Run(strconv.Itoa(keys), func(b *testing.B) {
-			r, uses := newRecord(0), make([]Event, keys)
+			r, uses := newHistory(0), make([]Event, keys)
 			for i := range uses {
 				uses[i] = useOf(i)
 			}

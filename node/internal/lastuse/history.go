@@ -17,30 +17,30 @@ const (
 
 // A history holds the latest requests that one node received for each key version: the last successful use, and the
 // last refusal. A full table evicts its oldest events. Refusals have their own table, so that they cannot evict uses.
-type record struct {
+type history struct {
 	started       int64 // the start of the history, in Unix milliseconds
 	used, refused *table
 	saved         atomic.Bool // false if an event was added since the last save started, or that save failed
 }
 
-func newRecord(started int64) *record {
-	return &record{started: started, used: newTable(maxUsed), refused: newTable(maxRefused)}
+func newHistory(started int64) *history {
+	return &history{started: started, used: newTable(maxUsed), refused: newTable(maxRefused)}
 }
 
-func (r *record) add(e Event) {
+func (h *history) add(e Event) {
 	if e.Refused {
-		r.refused.put(e)
+		h.refused.put(e)
 	} else {
-		r.used.put(e)
+		h.used.put(e)
 	}
-	if r.saved.Load() { // avoid a write on most calls, so that CPUs do not contend for the cache line
-		r.saved.Store(false)
+	if h.saved.Load() { // avoid a write on most calls, so that CPUs do not contend for the cache line
+		h.saved.Store(false)
 	}
 }
 
-// since returns the time, in Unix milliseconds, after which no use has been evicted. Call it after reading the
+// completeSince returns the time, in Unix milliseconds, after which no use has been evicted. Call it after reading the
 // events, so that it accounts for concurrent evictions.
-func (r *record) since() int64 { return max(r.started, r.used.newestEvicted()) }
+func (h *history) completeSince() int64 { return max(h.started, h.used.newestEvicted()) }
 
 const fileFormat = 1
 
@@ -51,11 +51,11 @@ type header struct {
 	Events int   `cbor:"3,keyasint"` // the number of events that follow
 }
 
-func (r *record) encode() ([]byte, error) {
+func (h *history) encode() ([]byte, error) {
 	var events bytes.Buffer
 	encoder := local.WireEncoder.NewEncoder(&events)
 	count := 0
-	for _, t := range []*table{r.used, r.refused} {
+	for _, t := range []*table{h.used, h.refused} {
 		for e := range t.all {
 			if err := encoder.Encode(e); err != nil {
 				return nil, err
@@ -63,30 +63,31 @@ func (r *record) encode() ([]byte, error) {
 			count++
 		}
 	}
-	encodedHeader, err := local.WireEncoder.Marshal(header{Format: fileFormat, Since: r.since(), Events: count})
+	head := header{Format: fileFormat, Since: h.completeSince(), Events: count}
+	encodedHeader, err := local.WireEncoder.Marshal(head)
 	return append(encodedHeader, events.Bytes()...), err
 }
 
-func decode(content []byte) (*record, error) {
-	var h header
-	rest, err := local.WireDecoder.UnmarshalFirst(content, &h)
+func decode(content []byte) (*history, error) {
+	var head header
+	rest, err := local.WireDecoder.UnmarshalFirst(content, &head)
 	if err != nil {
 		return nil, err
 	}
-	if h.Format != fileFormat {
-		return nil, fmt.Errorf("it has format %d, and this build reads %d", h.Format, fileFormat)
+	if head.Format != fileFormat {
+		return nil, fmt.Errorf("it has format %d, and this build reads %d", head.Format, fileFormat)
 	}
-	r := newRecord(h.Since)
-	for range h.Events {
+	h := newHistory(head.Since)
+	for range head.Events {
 		var e Event
 		if rest, err = local.WireDecoder.UnmarshalFirst(rest, &e); err != nil {
 			return nil, err
 		}
-		r.add(e)
+		h.add(e)
 	}
 	if len(rest) > 0 {
 		return nil, errors.New("it has data after its last event")
 	}
-	r.saved.Store(true)
-	return r, nil
+	h.saved.Store(true)
+	return h, nil
 }
