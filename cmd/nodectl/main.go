@@ -56,6 +56,7 @@ var releaseFile string
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	// Tune the garbage collector and the number of threads, unless the user has configured them.
 	if os.Getenv("GOGC") == "" {
 		go collector.Tune()
 	}

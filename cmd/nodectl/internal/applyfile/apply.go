@@ -25,6 +25,13 @@ import (
 )
 
 // applyCommand holds the flags and the input file of nodectl apply.
+//
+// A file may be outdated, or exported from another cluster, so three kinds of entry need special treatment:
+//
+//   - A key that awaits its import from a backup is skipped, because a new key would take its name permanently.
+//   - A client with a foreign token, one that was created for another cluster and cannot work here, is skipped.
+//   - A revived client, one whose credential was removed from the cluster, causes a warning. If the credential is a
+//     token, the client must also be named with --revive-token.
 type applyCommand struct {
 	plan            plancmd.Flags
 	onlyDiff, prune bool
@@ -39,10 +46,10 @@ type applyCommand struct {
 type applyResult struct {
 	Changes  []operator.PlanStep `json:"changes"`
 	Warnings []string            `json:"warnings,omitempty"`
-	ToImport []string            `json:"to_import,omitempty"`
+	ToImport []string            `json:"to_import,omitempty"` // the names of the skipped keys
 	Plan     *plancmd.Review     `json:"plan,omitempty"`
 
-	ForeignTokens []string `json:"foreign_tokens,omitempty"`
+	ForeignTokens []string `json:"foreign_tokens,omitempty"` // the names of the skipped clients
 	rebuilding    bool
 }
 
@@ -74,7 +81,8 @@ was removed is refused, unless --revive-token names its client.`,
 		x.path = args[0]
 		if x.file, err = Load(c.Context(), a, x.path); err != nil {
 			return err
-		} else if x.prune && x.file.Clients == nil {
+		}
+		if x.prune && x.file.Clients == nil {
 			return cli.UsageErrorf("--prune needs the section clients in the file; clients: {} removes all clients")
 		}
 		return a.WithSession(c, x.run)
@@ -96,61 +104,75 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	if err != nil {
 		return err
 	}
-	a, result := s.App, applyResult{Changes: []operator.PlanStep{}, ToImport: d.toImport}
-	revived := d.markRevivals(removedFingerprints(ctx, s))
-	result.ForeignTokens, result.rebuilding = d.foreignTokens, describe.IsRebuilding(d.policy)
+	a := s.App
+	removed := removedFingerprints(ctx, s)
+	revived := d.markRevivals(removed)
+	result := applyResult{
+		Changes: []operator.PlanStep{}, ToImport: d.toImport, ForeignTokens: d.foreignTokens,
+		rebuilding: describe.IsRebuilding(d.policy),
+	}
 	for _, change := range d.changes {
 		result.Changes = append(result.Changes, change.Explain())
 	}
 	printUnlisted(a, "clients stay unless you give --prune", d.unlistedClients)
 	printUnlisted(a, "keys stay", d.unlistedKeys)
 
-	result.Warnings = slices.Concat(x.file.unmatchedWarnings(d.cluster), x.file.skipped, x.file.loginWarnings())
-	if len(d.toImport) > 0 && x.skipNewKeys {
-		result.Warnings = append(result.Warnings, "these keys are not created: "+summariseNames(d.toImport))
-	} else if len(d.toImport) > 0 {
-		result.Warnings = append(result.Warnings, "the DKEK was imported, as in a rebuild, so these keys are not "+
-			"created: "+summariseNames(d.toImport))
-	}
-	if len(d.foreignTokens) > 0 {
-		result.Warnings = append(result.Warnings, foreignTokensText(d.foreignTokens))
-	}
-	if len(d.maybeForeignTokens) > 0 {
-		result.Warnings = append(result.Warnings, "these clients' tokens may be for another cluster, and then do "+
-			"not work here: "+summariseNames(d.maybeForeignTokens))
-	}
-	if len(revived) > 0 {
-		result.Warnings = append(result.Warnings, "the keys, tokens or logins of these clients were removed earlier, "+
-			"and this file makes them work again: "+summariseNames(revived))
-	}
-	if names := d.inheritedTokens(); len(names) > 0 {
-		result.Warnings = append(result.Warnings, "the rebuild did not restore the tokens of these clients, and this "+
-			"file makes them work again; check that they were not revoked in the previous cluster: "+
-			summariseNames(names))
-	}
-	if d.mayBlockImport {
-		result.Warnings = append(result.Warnings, "the DKEK was imported, and the cluster has generated no key yet. "+
-			"No key can be imported under the name of one that is created now: if a backup has these keys, "+
-			"add --skip-new-keys and finish the import first")
-	}
-	if x.onlyDiff {
-		if err := operator.CheckOrder(d.changes); err != nil {
-			result.Warnings = append(result.Warnings, err.Error()+"; apply these two changes one after the other")
-		}
-	}
+	result.Warnings = x.warnings(d, revived)
 	for _, warning := range result.Warnings {
 		a.Infof("warning: %s: %s", x.path, warning)
 	}
 	if x.onlyDiff {
 		return result.printDiff(a)
 	}
+	return x.applyChanges(ctx, s, d, result)
+}
 
+// warnings returns the warnings about the file and its changes. revived holds the names of the revived clients.
+func (x *applyCommand) warnings(d *diff, revived []string) []string {
+	warnings := slices.Concat(x.file.unmatchedWarnings(d.cluster), x.file.skipped, x.file.loginWarnings())
+	if len(d.toImport) > 0 && x.skipNewKeys {
+		warnings = append(warnings, "these keys are not created: "+summariseNames(d.toImport))
+	} else if len(d.toImport) > 0 {
+		warnings = append(warnings, "the DKEK was imported, as in a rebuild, so these keys are not "+
+			"created: "+summariseNames(d.toImport))
+	}
+	if len(d.foreignTokens) > 0 {
+		warnings = append(warnings, foreignTokensText(d.foreignTokens))
+	}
+	if len(d.maybeForeignTokens) > 0 {
+		warnings = append(warnings, "these clients' tokens may be for another cluster, and then do "+
+			"not work here: "+summariseNames(d.maybeForeignTokens))
+	}
+	if len(revived) > 0 {
+		warnings = append(warnings, "the keys, tokens or logins of these clients were removed earlier, "+
+			"and this file makes them work again: "+summariseNames(revived))
+	}
+	if names := d.inheritedTokens(); len(names) > 0 {
+		warnings = append(warnings, "the rebuild did not restore the tokens of these clients, and this "+
+			"file makes them work again; check that they were not revoked in the previous cluster: "+
+			summariseNames(names))
+	}
+	if d.mayBlockImport {
+		warnings = append(warnings, "the DKEK was imported, and the cluster has generated no key yet. "+
+			"No key can be imported under the name of one that is created now: if a backup has these keys, "+
+			"add --skip-new-keys and finish the import first")
+	}
+	if x.onlyDiff { // otherwise PlanChanges reports changes that have no safe order
+		if err := operator.CheckOrder(d.changes); err != nil {
+			warnings = append(warnings, err.Error()+"; apply these two changes one after the other")
+		}
+	}
+	return warnings
+}
+
+// planIntention returns the plan's intention, a text that identifies the file and the options. After an interruption,
+// a command with the same intention resumes the unfinished plan instead of creating a new one.
+func (x *applyCommand) planIntention(d *diff) (string, error) {
 	content, err := json.Marshal(x.file)
 	if err != nil {
-		return err
+		return "", err
 	}
-	// The intention identifies the plan, so that repeating the command resumes the plan after an interruption.
-	op, intention := s.Operator(), fmt.Sprintf("apply %.16x", sha256.Sum256(content))
+	intention := fmt.Sprintf("apply %.16x", sha256.Sum256(content))
 	if x.prune {
 		intention += " --prune"
 	}
@@ -160,7 +182,17 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	if len(x.reviveTokens) > 0 { // an unfinished plan that was created without the flag cannot add these tokens
 		intention += " --revive-token"
 	}
-	p, err := op.PlanChanges(ctx, intention, x.plan.Reason, x.plan.Expires, d.changes)
+	return intention, nil
+}
+
+// applyChanges creates or resumes the plan for d.changes, executes the plan, and prints result.
+func (x *applyCommand) applyChanges(ctx context.Context, s *cli.Session, d *diff, result applyResult) error {
+	intention, err := x.planIntention(d)
+	if err != nil {
+		return err
+	}
+	a, op := s.App, s.Operator()
+	plan, err := op.PlanChanges(ctx, intention, x.plan.Reason, x.plan.Expires, d.changes)
 	if errors.Is(err, operator.ErrUnchanged) {
 		return result.printDiff(a)
 	} else if errors.Is(err, operator.ErrInvalid) {
@@ -169,13 +201,15 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		return err
 	}
 
-	resumed := p.Approved
-	if !resumed { // an interrupted plan may itself have removed a token, to add it under a new name
+	resumed := plan.Approved // the caller approved this plan in a previous run
+	// A resumed plan is exempt, because it may itself have removed a token in order to add it under a new name.
+	if !resumed {
 		if err := x.checkRevivals(d); err != nil {
 			return err
 		}
 	}
-	if err := x.plan.Follow(ctx, a, op, p); err != nil || x.plan.DryRun {
+	// Follow prompts for approval and executes the plan. In a dry run, it only prints the plan.
+	if err := x.plan.Follow(ctx, a, op, plan); err != nil || x.plan.DryRun {
 		return err
 	}
 	if slices.ContainsFunc(d.changes, createsKey) {
@@ -184,17 +218,21 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	if resumed { // the cluster may have changed since the plan was created
 		if d, err = x.compare(ctx, s); err != nil {
 			return err
-		} else if len(d.changes) > 0 {
+		}
+		if len(d.changes) > 0 {
 			return cli.WithHint("give the same command again, which makes a new plan",
 				errors.New("the plan is done, but other changes since its start make the cluster differ from the file"))
 		}
 	}
 
-	result.Plan = new(plancmd.NewReview(p))
-	if err := a.PrintResult(result, func(io.Writer) {}); err != nil || result.skippedCount() == 0 {
+	result.Plan = new(plancmd.NewReview(plan))
+	if err := a.PrintResult(result, func(io.Writer) {}); err != nil { // the result has no text form
 		return err
 	}
-	return result.reportDrift(a)
+	if result.skippedCount() > 0 {
+		return result.reportDrift(a)
+	}
+	return nil
 }
 
 // skippedCount returns the number of keys and clients in the file that apply deliberately does not create.
@@ -257,13 +295,16 @@ func (r applyResult) printDiff(a *cli.App) error {
 // compare reads the cluster's configuration and returns how it differs from the file. It fails if a read was stale,
 // unless there are changes and they are only going to be displayed.
 func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, error) {
-	ctx, staleReadErr := retry.TrackStaleReads(ctx)
-	cluster, complete, err := fetchCluster(ctx, s, "", len(x.file.Keys)+maxUnlistedKeys)
-	if err == nil && !complete {
-		err = x.fetchAffectedKeys(ctx, s, cluster)
-	}
+	const allKeys = "" // the prefix that every name has
+	ctx, checkStaleReads := retry.TrackStaleReads(ctx)
+	cluster, hasAllKeys, err := fetchCluster(ctx, s, allKeys, len(x.file.Keys)+maxUnlistedKeys)
 	if err != nil {
 		return nil, err
+	}
+	if !hasAllKeys {
+		if err := x.fetchAffectedKeys(ctx, s, cluster); err != nil {
+			return nil, err
+		}
 	}
 
 	d := &diff{file: x.file, cluster: cluster, prune: x.prune}
@@ -276,41 +317,47 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 		}
 	}
 
-	if err = x.file.checkCaseConflicts(cluster); err == nil {
-		err = d.compute()
+	fileError := func(err error) error {
+		return cli.WithHint("nothing was changed; see docs/tasks/apply.md", fmt.Errorf("%s: %w", x.path, err))
 	}
-	if err != nil {
+	if err := x.file.checkCaseConflicts(cluster); err != nil {
+		return nil, fileError(err)
+	}
+	if err := d.compute(); err != nil {
 		if len(d.foreignTokens) > 0 { // the error may be that a key is restricted to these skipped clients
 			s.App.Infof("warning: %s: %s", x.path, foreignTokensText(d.foreignTokens))
 		}
-		return nil, cli.WithHint("nothing was changed; see docs/tasks/apply.md", fmt.Errorf("%s: %w", x.path, err))
+		return nil, fileError(err)
 	}
 
 	if describe.IsRebuilding(d.policy) || x.skipNewKeys {
 		d.skipNewKeys(func(api.KeyCreateRequest) bool { return true })
 	} else if !x.createKeys && slices.ContainsFunc(d.changes, createsKey) {
-		if imported, err := hasImportedDKEK(ctx, s.Client, dkek.Origin(d.status.DKEK.Origin)); err != nil {
+		// An imported DKEK may mean that the operators are rebuilding the cluster manually.
+		imported, err := hasImportedDKEK(ctx, s.Client, dkek.Origin(d.status.DKEK.Origin))
+		if err != nil {
 			return nil, err
-		} else if imported {
+		}
+		if imported {
 			d.skipKeysAwaitingImport()
 		}
 	}
 	if len(d.changes) > 0 && (x.onlyDiff || x.plan.DryRun) { // fetchCluster has already warned about stale state
 		return d, nil
 	}
-	return d, staleReadErr()
+	return d, checkStaleReads()
 }
 
-// maxUnlistedKeys is the number of keys that apply lists in addition to the number in the file. If the cluster has
-// more, apply looks up the relevant keys individually.
+// maxUnlistedKeys is how many more keys apply fetches than the file contains. If the cluster has even more keys,
+// apply looks up the relevant ones individually.
 const maxUnlistedKeys = 500
 
 // fetchAffectedKeys adds the keys that the file can affect to cluster.Keys, which must hold a non-empty initial part
 // of the cluster's sorted key list.
 func (x *applyCommand) fetchAffectedKeys(ctx context.Context, s *cli.Session, cluster *Cluster) error {
-	last := cluster.Keys[len(cluster.Keys)-1].Name
+	lastFetched := cluster.Keys[len(cluster.Keys)-1].Name
 	for _, want := range x.file.Keys {
-		if want.Name <= last {
+		if want.Name <= lastFetched {
 			continue
 		}
 		if key, err := s.KeyShow(ctx, api.KeyQuery{Key: want.Name}); err == nil {
@@ -321,8 +368,8 @@ func (x *applyCommand) fetchAffectedKeys(ctx context.Context, s *cli.Session, cl
 	}
 
 	// One matching key is enough to prevent the warning that a rule or limit matches nothing.
-	for keys := range x.file.unmatchedPatterns(cluster) {
-		first, err := s.KeyList(ctx, api.KeyListQuery{Prefix: strings.TrimSuffix(keys, "*"), Limit: 1})
+	for pattern := range x.file.unmatchedPatterns(cluster) {
+		first, err := s.KeyList(ctx, api.KeyListQuery{Prefix: strings.TrimSuffix(pattern, "*"), Limit: 1})
 		if err != nil {
 			return err
 		}
@@ -331,7 +378,7 @@ func (x *applyCommand) fetchAffectedKeys(ctx context.Context, s *cli.Session, cl
 
 	// Removing a client can make the keys that are restricted to it unusable.
 	for _, removed := range x.file.clientsToRemove(cluster.Clients, x.prune) {
-		for key, err := range s.Keys(ctx, api.KeyListQuery{After: last, Client: removed.Fingerprint}) {
+		for key, err := range s.Keys(ctx, api.KeyListQuery{After: lastFetched, Client: removed.Fingerprint}) {
 			if err != nil {
 				return fmt.Errorf("cannot find the keys that name client %s: %w", removed.Name, err)
 			}

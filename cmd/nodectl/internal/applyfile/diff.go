@@ -19,18 +19,23 @@ import (
 
 // diff computes the changes that make a cluster match a file. It validates only the entries that differ, so an export
 // of the cluster's current state is always accepted.
+//
+// Entries depend on each other: a rule names its approvers, and a key can be restricted to a list of clients. Removing
+// a client could thus leave a rule that nobody can satisfy, or a key that nobody can use. To detect this in advance,
+// diff indexes the state both before and after the changes. In its methods, want is the file's entry and old is the
+// cluster's. A fingerprint is the hash that identifies the credential of a client, an operator or a member.
 type diff struct {
 	file    *File
 	cluster *Cluster
 	status  api.Status
 	caller  string // the fingerprint of the caller's key, if the session has one
-	prune   bool
+	prune   bool   // remove the clients that the file omits
 
 	// These fields hold the results.
 	changes                       []operator.Change
 	unlistedClients, unlistedKeys []string // names that stay in the cluster although the file omits them
 	toImport                      []string // new keys that are skipped so that they can still be imported
-	mayBlockImport                bool     // creates keys, although the DKEK is imported and no key was generated
+	mayBlockImport                bool     // a new key might take the name of a key that awaits its import
 	foreignTokens                 []string // clients that are skipped because their tokens cannot work here
 	maybeForeignTokens            []string // clients that are added although their tokens may not work here
 
@@ -46,13 +51,16 @@ type diff struct {
 	newRules   map[string]api.KeyRule // the new values of the rules that change
 }
 
+// hasOldClient reports whether a client with the given fingerprint exists before the changes.
+func (d *diff) hasOldClient(fingerprint string) bool { return d.oldClients[fingerprint].Name != "" }
+
 // compute fills in d.changes, or returns an error for the first entry that cannot be applied. The order of its steps
 // matters: rules are validated against the new clients, and keys against the new policy, clients and rules.
 func (d *diff) compute() error {
 	d.oldKeys = indexBy(d.cluster.Keys, func(k api.Key) string { return k.Name })
 	d.oldRules = indexBy(d.cluster.Rules, func(r api.KeyRule) string { return r.Key })
-	for _, part := range []func() error{d.comparePolicy, d.compareClients, d.compareRules, d.compareKeys} {
-		if err := part(); err != nil {
+	for _, compare := range []func() error{d.comparePolicy, d.compareClients, d.compareRules, d.compareKeys} {
+		if err := compare(); err != nil {
 			return err
 		}
 	}
@@ -70,6 +78,7 @@ func indexBy[T any](list []T, name func(T) string) map[string]T {
 // valueOr returns *value, or fallback if value is nil, as it is for a field that the file omits.
 func valueOr[T any](value *T, fallback T) T { return *cmp.Or(value, &fallback) }
 
+// comparePolicy sets d.policy, and adds a change if the policy or the number of required operator approvals differs.
 func (d *diff) comparePolicy() error {
 	want, old, operators := d.file.Policy, d.cluster.Policy, d.cluster.Operators
 	d.policy = api.Policy{
@@ -83,8 +92,10 @@ func (d *diff) comparePolicy() error {
 	if valueOr(want.DualControl, describe.HasDualControl(old)) {
 		d.policy.DualControl = new(true)
 	}
-	if on := valueOr(want.RequireAudit, describe.RequiresAudit(old)); on || describe.RequiresAudit(old) {
-		d.policy.RequireAudit = &on
+	// RequireAudit is an explicit false only if the file turns the setting off.
+	auditWasRequired := describe.RequiresAudit(old)
+	if requireAudit := valueOr(want.RequireAudit, auditWasRequired); requireAudit || auditWasRequired {
+		d.policy.RequireAudit = &requireAudit
 	}
 	if describe.IsRebuilding(old) {
 		d.policy.Rebuilding = new(true)
@@ -129,28 +140,34 @@ func (d *diff) compareRules() error {
 	return nil
 }
 
-// compareRule adds and validates a change if want differs from the key's current rule.
-func (d *diff) compareRule(want Rule) error {
-	old, next := d.oldRules[want.Key], api.KeyRule{Approvals: want.Approvals, ExcludesAsker: want.ExcludesAsker}
-	sameApprover := func(a Approver) bool {
+// matchesRule reports whether want has the same settings and approvers as old. Approvers are compared by fingerprint,
+// or by name if the file specifies no fingerprint and the name no longer belongs to an operator or approver.
+func (d *diff) matchesRule(want Rule, old api.KeyRule) bool {
+	isNewApprover := func(a Approver) bool {
 		resolved, _ := d.resolveApprover(a.Name)
-		return slices.ContainsFunc(old.Approvers, func(o api.OperatorKey) bool {
-			fingerprint := cmp.Or(a.Fingerprint, resolved.Fingerprint)
+		fingerprint := cmp.Or(a.Fingerprint, resolved.Fingerprint)
+		return !slices.ContainsFunc(old.Approvers, func(o api.OperatorKey) bool {
 			return o.Fingerprint == fingerprint || (fingerprint == "" && o.Name == a.Name)
 		})
 	}
-	unchanged := old.Approvals == next.Approvals && old.ExcludesAsker == next.ExcludesAsker &&
-		len(old.Approvers) == len(want.Approvers) &&
-		len(slices.DeleteFunc(slices.Clone(want.Approvers), sameApprover)) == 0
-	if unchanged {
+	sameSettings := old.Approvals == want.Approvals && old.ExcludesAsker == want.ExcludesAsker
+	return sameSettings && len(old.Approvers) == len(want.Approvers) &&
+		!slices.ContainsFunc(want.Approvers, isNewApprover)
+}
+
+// compareRule adds and validates a change if want differs from the key's current rule.
+func (d *diff) compareRule(want Rule) error {
+	old := d.oldRules[want.Key]
+	if d.matchesRule(want, old) {
 		return nil
 	}
 
+	next := api.KeyRule{Approvals: want.Approvals, ExcludesAsker: want.ExcludesAsker}
 	for _, a := range want.Approvers {
 		key, isClient := d.resolveApprover(a.Name)
 		if key.Name == "" {
 			return want.Field("approvers").Errorf("%s is no operator, and no client with the role approver", a.Name)
-		} else if cmp.Or(a.Fingerprint, key.Fingerprint) != key.Fingerprint {
+		} else if a.Fingerprint != "" && a.Fingerprint != key.Fingerprint {
 			return want.Field("approvers").Errorf("%s has another key, %s", a.Name, key.Fingerprint)
 		} else if !d.isApprover(key.Fingerprint) {
 			return want.Field("approvers").Errorf("%s has ended: give that client a later end", a.Name)
@@ -168,7 +185,7 @@ func (d *diff) compareRule(want Rule) error {
 
 	d.newRules[want.Key] = next
 	d.changes = append(d.changes, &operator.RuleChange{Key: want.Key, Before: old, After: next})
-	return d.checkApprovable(want.Place, old)
+	return d.checkApprovable(want.Place, old) // the current rule governs its own replacement
 }
 
 // resolveApprover returns the operator or approver client that has the given name after the changes, or the zero
@@ -184,8 +201,8 @@ func (d *diff) resolveApprover(name string) (_ api.OperatorKey, isClient bool) {
 
 // isApprover reports whether a fingerprint has the role of an operator or an unexpired approver after the changes.
 func (d *diff) isApprover(fingerprint string) bool {
-	ended := d.clients[d.oldClients[fingerprint].Name].Ended
-	return d.roles[fingerprint] == api.Operator || (d.roles[fingerprint] == api.Approver && !ended)
+	expired := d.clients[d.oldClients[fingerprint].Name].Ended // only an existing client can have expired
+	return d.roles[fingerprint] == api.Operator || (d.roles[fingerprint] == api.Approver && !expired)
 }
 
 // wasApprover is like isApprover, but for the state before the changes.
@@ -200,17 +217,24 @@ func (d *diff) isSatisfiable(wire api.KeyRule, canApprove func(fingerprint strin
 	rule := describe.RuleFromWire(wire)
 	available := slices.DeleteFunc(rule.Named(),
 		func(o fsm.Operator) bool { return !canApprove(o.Fingerprint().String()) })
-	// Spare uses only the operators of the set, so the other arguments of NewOperatorSet are placeholders.
+	// Spare returns the number of surplus approvers, which is negative if there are too few. It uses only the
+	// operators of the set, so the other arguments of NewOperatorSet are placeholders.
 	return rule.Spare(available, trust.NewOperatorSet(dkek.ClusterID{}, 1, 1, d.cluster.Operators)) >= 0
 }
 
 // checkApprovable returns an error if the caller cannot obtain the approvals that rule requires for a change.
 func (d *diff) checkApprovable(at Place, rule api.KeyRule) error {
-	if d.isSatisfiable(rule, func(f string) bool {
-		// A removed approver whose key and name are not reused is removed last, and can approve until then.
-		removedLast := d.wasApprover(f) && d.roles[f] == "" && d.clients[d.oldClients[f].Name].Name == ""
-		return (d.isApprover(f) || removedLast) && !(rule.ExcludesAsker && f == d.caller)
-	}) {
+	canApprove := func(fingerprint string) bool {
+		if rule.ExcludesAsker && fingerprint == d.caller {
+			return false
+		}
+		// The plan removes an approver last unless its key or name is reused, so it can still approve this change.
+		keyInUse := d.roles[fingerprint] != ""
+		nameInUse := d.clients[d.oldClients[fingerprint].Name].Name != ""
+		removedLast := d.wasApprover(fingerprint) && !keyInUse && !nameInUse
+		return d.isApprover(fingerprint) || removedLast
+	}
+	if d.isSatisfiable(rule, canApprove) {
 		return nil
 	}
 	return at.Errorf("this change needs the approval of %s, and too few of them could give it to you",
@@ -228,7 +252,8 @@ func (d *diff) compareKeys() error {
 	}
 	for _, name := range slices.Sorted(maps.Keys(d.oldKeys)) {
 		if key := d.oldKeys[name]; !isDeleted(key) {
-			if d.unlistedKeys = append(d.unlistedKeys, name); d.makesUnusable(key, key.Clients) {
+			d.unlistedKeys = append(d.unlistedKeys, name)
+			if d.makesUnusable(key, key.Clients) {
 				return fmt.Errorf("clients: without those that the file removes, nobody could use key %s: "+
 					"give it other clients under keys", name)
 			}
@@ -240,15 +265,17 @@ func (d *diff) compareKeys() error {
 // makesUnusable reports whether the changes leave a key restricted to clients of which none can use it. old is the
 // current key, or the zero value for a new key, and clients holds the key's fingerprints after the changes.
 func (d *diff) makesUnusable(old api.Key, clients []string) bool {
+	// AbsentClients is the subset of old.Clients that cannot use the key at present.
 	if slices.Equal(clients, old.Clients) && len(old.AbsentClients) == len(clients) {
 		return false // the key is unrestricted, or was already unusable
 	}
-	return len(clients) > 0 && !slices.ContainsFunc(clients, func(f string) bool {
+	return len(clients) > 0 && !slices.ContainsFunc(clients, func(fingerprint string) bool {
 		// A fingerprint that the cluster recognises, but that is not a client's, may be a member's previous node key.
-		formerMemberKey := slices.Contains(old.Clients, f) && !slices.Contains(old.AbsentClients, f) &&
-			d.oldClients[f].Name == ""
-		isUser := d.roles[f] == api.User && d.keyless[f].Auth != api.AuthLogin
-		return isUser || d.roles[f] == api.Operator || formerMemberKey
+		recognised := slices.Contains(old.Clients, fingerprint) && !slices.Contains(old.AbsentClients, fingerprint)
+		mayBeMember := recognised && !d.hasOldClient(fingerprint)
+		// A login cannot use a restricted key.
+		isUser := d.roles[fingerprint] == api.User && d.keyless[fingerprint].Auth != api.AuthLogin
+		return isUser || d.roles[fingerprint] == api.Operator || mayBeMember
 	})
 }
 
@@ -263,9 +290,9 @@ func (d *diff) compareKey(want Key) error {
 	// policy's, assume that the key follows the policy, and do not treat the same number in the file as a change
 	// unless the policy's number changes.
 	if old.Copies == d.cluster.Policy.Copies {
-		before.Copies = 0
+		before.Copies = 0 // follows the policy
 		if d.policy.Copies == old.Copies && valueOr(want.Copies, 0) == old.Copies {
-			want.Copies = nil
+			want.Copies = nil // as if the file omitted the field
 		}
 	}
 
@@ -273,78 +300,85 @@ func (d *diff) compareKey(want Key) error {
 	if err != nil {
 		return err
 	}
-	c := &operator.KeyChange{After: want.appliedTo(before), Tokens: tokens}
-	if d.makesUnusable(old, c.After.Clients) {
+	after := want.appliedTo(before)
+	if d.makesUnusable(old, after.Clients) {
 		return want.Field("clients").Errorf("nobody could use the key: it names no user, operator or member")
 	}
-	if n := len(c.After.Labels); n > fsm.MaxLabels {
+	if n := len(after.Labels); n > fsm.MaxLabels {
 		return want.Field("labels").Errorf("with those of Transit and PKCS #11 the key would have %d labels, "+
 			"and %d are possible", n, fsm.MaxLabels)
 	}
 
 	if !exists {
-		d.changes = append(d.changes, c)
-		return d.checkNewKey(want.Place, c.After)
+		d.changes = append(d.changes, &operator.KeyChange{After: after, Tokens: tokens})
+		return d.checkNewKey(want.Place, after)
 	}
-	if err := checkImmutableFields(want.Place, old, c.After); err != nil || reflect.DeepEqual(before, c.After) {
+
+	if err := checkImmutableFields(want.Place, old, after); err != nil {
 		return err
 	}
-	c.Before, c.Rule, c.Rotated = &before, d.oldRules[want.Name], old.Versions[len(old.Versions)-1].CreatedAt
-	d.changes = append(d.changes, c)
-	if before.Copies == c.After.Copies && slices.Equal(before.Clients, c.After.Clients) {
+	if reflect.DeepEqual(before, after) {
 		return nil
-	} else if d.status.CommandVersion < fsm.KeyPolicyChangeSince {
+	}
+	oldRule, newestVersion := d.oldRules[want.Name], old.Versions[len(old.Versions)-1]
+	d.changes = append(d.changes, &operator.KeyChange{
+		Before: &before, After: after, Tokens: tokens, Rule: oldRule, Rotated: newestVersion.CreatedAt,
+	})
+	if before.Copies == after.Copies && slices.Equal(before.Clients, after.Clients) {
+		return nil // only the labels or the rotation schedule change
+	}
+	if d.status.CommandVersion < fsm.KeyPolicyChangeSince {
 		return want.Errorf("to change the clients or copies of a key, first run nodectl cluster upgrade")
 	}
 	// A change of clients or copies must be approvable under both the current rule and the new one.
-	return cmp.Or(d.checkCopies(want.Place, old.Copies, c.After.Copies),
-		d.checkApprovable(want.Place, c.Rule), d.checkApprovable(want.Place, d.newRules[want.Name]))
+	return cmp.Or(d.checkCopies(want.Place, old.Copies, after.Copies),
+		d.checkApprovable(want.Place, oldRule), d.checkApprovable(want.Place, d.newRules[want.Name]))
 }
 
-// appliedTo returns q, with each setting that the file specifies for k replaced by the file's value.
-func (k Key) appliedTo(q api.KeyCreateRequest) api.KeyCreateRequest {
-	q.Copies, q.Legacy = valueOr(k.Copies, q.Copies), valueOr(k.Legacy, q.Legacy)
-	q.RotateEverySeconds = valueOr(k.RotateEverySeconds, q.RotateEverySeconds)
+// appliedTo returns settings, with each field that the file specifies for k replaced by the file's value.
+func (k Key) appliedTo(settings api.KeyCreateRequest) api.KeyCreateRequest {
+	settings.Copies, settings.Legacy = valueOr(k.Copies, settings.Copies), valueOr(k.Legacy, settings.Legacy)
+	settings.RotateEverySeconds = valueOr(k.RotateEverySeconds, settings.RotateEverySeconds)
 	if k.Usage != nil {
-		q.Usage = k.Usage
+		settings.Usage = k.Usage
 	}
 	// The labels that the product itself maintains are retained, unless the file overrides them.
-	labels := maps.Collect(maps.All(q.Labels))
+	labels := maps.Collect(maps.All(settings.Labels))
 	maps.DeleteFunc(labels, func(name, _ string) bool { return !slices.Contains(keylabel.All(), name) })
 	maps.Copy(labels, k.Labels)
-	if k.Labels != nil && !maps.Equal(labels, q.Labels) {
-		q.Labels = labels
+	if k.Labels != nil && !maps.Equal(labels, settings.Labels) {
+		settings.Labels = labels
 	}
-	if k.Clients != nil && !slices.Equal(k.Clients, q.Clients) {
-		q.Clients = k.Clients
+	if k.Clients != nil && !slices.Equal(k.Clients, settings.Clients) {
+		settings.Clients = k.Clients
 	}
-	return q
+	return settings
 }
 
 // checkNewKey checks that the policy, the command version and the number of members allow a key to be created.
-func (d *diff) checkNewKey(at Place, q api.KeyCreateRequest) error {
-	switch keyType := hsm.KeyType(q.Type); {
-	case keyType.Legacy() && (!q.Legacy || !slices.Contains(d.policy.Legacy, q.Type)):
-		return at.Field("type").Errorf("%s needs legacy: true for the key, and must be in policy.legacy", q.Type)
+func (d *diff) checkNewKey(at Place, settings api.KeyCreateRequest) error {
+	switch keyType := hsm.KeyType(settings.Type); {
+	case keyType.Legacy() && (!settings.Legacy || !slices.Contains(d.policy.Legacy, settings.Type)):
+		return at.Field("type").Errorf("%s needs legacy: true for the key, and must be in policy.legacy", settings.Type)
 	case fsm.KeyTypeSince(keyType) > d.status.CommandVersion:
-		return at.Field("type").Errorf("for keys of type %s, first run nodectl cluster upgrade", q.Type)
+		return at.Field("type").Errorf("for keys of type %s, first run nodectl cluster upgrade", settings.Type)
 	}
-	return d.checkCopies(at, 0, q.Copies)
+	return d.checkCopies(at, 0, settings.Copies)
 }
 
-// checkImmutableFields returns an error if old is deleted, or if q differs from it in a setting that could only be
+// checkImmutableFields returns an error if old is deleted, or if settings changes a field that could only be
 // changed by replacing the key.
-func checkImmutableFields(at Place, old api.Key, q api.KeyCreateRequest) error {
+func checkImmutableFields(at Place, old api.Key, settings api.KeyCreateRequest) error {
 	const fixed = "the key has %v, and that cannot be changed: a new key needs a new name"
 	switch {
 	case isDeleted(old):
 		return at.Errorf("the key is deleted, and names are not used again: remove it from the file, " +
 			"or run nodectl key undelete if its deletion is pending")
-	case old.Type != q.Type:
+	case old.Type != settings.Type:
 		return at.Field("type").Errorf(fixed, old.Type)
-	case !slices.Equal(old.Usage, q.Usage):
+	case !slices.Equal(old.Usage, settings.Usage):
 		return at.Field("usage").Errorf(fixed, old.Usage)
-	case old.Legacy != q.Legacy:
+	case old.Legacy != settings.Legacy:
 		return at.Field("legacy").Errorf(fixed, old.Legacy)
 	}
 	return nil

@@ -15,13 +15,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+// A client has a name and a fingerprint, the hash that identifies its credential: a key, a token or a login. Its
+// permissions, expiry and limits (on the rate and hours of key use) are updated in place. A new credential or role
+// replaces the client, by a removal and an addition. Below, want is the file's entry, d.oldClients indexes the clients
+// before the changes by name and by fingerprint, and d.clients and d.roles describe the state after the changes.
+
 // clientsToRemove returns the existing clients that the file lists with a different fingerprint or role, which must
 // be replaced. If prune is set, it also returns the clients that the file omits.
 func (f *File) clientsToRemove(clients []api.Client, prune bool) []api.Client {
 	wanted := indexBy(f.Clients, func(c Client) string { return c.Name })
 	return slices.DeleteFunc(slices.Clone(clients), func(c api.Client) bool {
 		want, listed := wanted[c.Name]
-		return !listed && !prune || want.Fingerprint == c.Fingerprint && want.Role == c.Role
+		sameIdentity := want.Fingerprint == c.Fingerprint && want.Role == c.Role
+		return sameIdentity || (!listed && !prune)
 	})
 }
 
@@ -37,13 +43,15 @@ func permissionsOf(c api.Client) *operator.Rights {
 
 // compareClients adds the changes that remove, add and update clients, and builds d's indexes of clients and roles.
 func (d *diff) compareClients() error {
-	d.clients, d.roles = indexBy(d.cluster.Clients, func(c api.Client) string { return c.Name }), map[string]api.Who{}
+	d.clients = indexBy(d.cluster.Clients, func(c api.Client) string { return c.Name })
 	d.oldClients = indexBy(d.cluster.Clients, func(c api.Client) string { return c.Fingerprint })
 	maps.Copy(d.oldClients, d.clients)
+	// A login that has been updated has one fingerprint in the cluster and another in a file.
 	maps.Copy(d.oldClients, indexBy(d.cluster.Clients, fileFingerprint))
 	d.file = d.withExistingLoginFingerprints()
 	d.findForeignTokens()
 
+	// Remove clients first, so that new clients can reuse their names and fingerprints.
 	for _, c := range d.file.clientsToRemove(d.cluster.Clients, d.prune) {
 		if slices.Contains(d.foreignTokens, c.Name) { // a client that works is not replaced with one that cannot
 			continue
@@ -55,6 +63,8 @@ func (d *diff) compareClients() error {
 		})
 	}
 
+	// Record the fingerprints that remain in use.
+	d.roles = map[string]api.Who{}
 	for _, c := range d.clients {
 		d.roles[c.Fingerprint], d.roles[fileFingerprint(c)] = c.Role, c.Role
 	}
@@ -65,6 +75,7 @@ func (d *diff) compareClients() error {
 		d.roles[m.Fingerprint] = api.Operator
 	}
 
+	// Add and update the clients that the file lists.
 	unlisted := maps.Clone(d.clients)
 	for _, want := range d.file.Clients {
 		delete(unlisted, want.Name)
@@ -89,42 +100,47 @@ func (d *diff) compareClients() error {
 // compareClient adds a change if the client is new or differs from want, and updates d.clients and d.roles. An
 // existing client retains the limits that the file does not mention.
 func (d *diff) compareClient(want Client) error {
-	c := &operator.ClientChange{Name: want.Name, Fingerprint: want.Fingerprint, Role: want.Role}
-	c.Auth, c.Login = want.Auth, want.Login
-	c.After = &operator.Rights{Prefixes: want.Prefixes, Verbs: want.Verbs}
-	if old, stays := d.clients[want.Name]; stays {
-		c.Before, c.After.Limits = permissionsOf(old), permissionsOf(old).Limits
-		c.Login = old.Login
+	change := &operator.ClientChange{
+		Name: want.Name, Fingerprint: want.Fingerprint, Role: want.Role, Auth: want.Auth, Login: want.Login,
+		After: &operator.Rights{Prefixes: want.Prefixes, Verbs: want.Verbs},
+	}
+	if old, exists := d.clients[want.Name]; exists {
+		change.Before = permissionsOf(old)
+		change.After.Limits = permissionsOf(old).Limits // a separate copy, which setLimit modifies
+		change.Login = old.Login
 		if !(*fsm.LoginBinding)(old.Login).Equal((*fsm.LoginBinding)(want.Login)) {
-			c.After.Login = want.Login
+			change.After.Login = want.Login
 		}
-	} else if err := d.checkNewClient(want); err != nil {
-		return err
 	} else {
-		c.Public, d.roles[c.Fingerprint] = want.Public, c.Role
-		d.clients[c.Name] = api.Client{
-			Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role, Public: c.Public, Auth: c.Auth,
+		if err := d.checkNewClient(want); err != nil {
+			return err
+		}
+		change.Public = want.Public
+		d.roles[want.Fingerprint] = want.Role
+		d.clients[want.Name] = api.Client{
+			Name: want.Name, Fingerprint: want.Fingerprint, Role: want.Role, Public: want.Public, Auth: want.Auth,
 		}
 	}
 
-	if err := d.checkAuthAndSetExpiry(want, c); err != nil {
+	if err := d.checkAuthAndSetExpiry(want, change); err != nil {
 		return err
 	}
-	if old := d.clients[want.Name]; old.Ended && !reflect.DeepEqual(old.EndsAt, c.After.EndsAt) {
-		old.Ended = false // checkAuthAndSetExpiry rejects a new expiry that is in the past
+	// A new expiry reactivates an expired client, since checkAuthAndSetExpiry rejects one that is in the past.
+	if old := d.clients[want.Name]; old.Ended && !reflect.DeepEqual(old.EndsAt, change.After.EndsAt) {
+		old.Ended = false
 		d.clients[want.Name] = old
 	}
 
 	for _, l := range want.Limits {
-		if err := setLimit(c.After, l); err != nil {
+		if err := setLimit(change.After, l); err != nil {
 			return err
 		}
 	}
-	if n := len(c.After.Limits); n > fsm.MaxUseLimits {
+	if n := len(change.After.Limits); n > fsm.MaxUseLimits {
 		return want.Field("limits").Errorf("the client would have %d limits, and %d are possible", n, fsm.MaxUseLimits)
 	}
-	if !c.After.Equal(c.Before) {
-		d.changes = append(d.changes, c)
+	if !change.After.Equal(change.Before) {
+		d.changes = append(d.changes, change)
 	}
 	return nil
 }
@@ -135,22 +151,23 @@ const byFingerprintSince = 12
 
 // checkNewClient returns an error if the client cannot be added.
 func (d *diff) checkNewClient(want Client) error {
-	at, sameKey := want.Field("public"), d.oldClients[want.Fingerprint]
+	at, credentialOwner := want.Field("public"), d.oldClients[want.Fingerprint]
 	if want.Auth != api.AuthKey {
 		at = want.Place
 	}
 	// An approver's key must meet the same requirements as an operator's, so it is validated as a set of one.
 	singletonSet := fsm.OperatorSet{Approvals: 1, Operators: []fsm.Operator{{Name: want.Name, Public: want.Public}}}
-	isOlder := func(m api.Member) bool { return max(m.ReadsTo, d.status.CommandVersion) < byFingerprintSince }
+	// ReadsTo is the highest command version that a member supports.
+	needsPublicKey := func(m api.Member) bool { return max(m.ReadsTo, d.status.CommandVersion) < byFingerprintSince }
 	switch role := d.roles[want.Fingerprint]; {
 	case role == api.Operator:
 		return at.Errorf("this is the key of an operator or a member")
 	case role != "":
 		return at.Errorf("client %s has this %s: to rename that client, give --prune",
-			sameKey.Name, cmp.Or(sameKey.Auth, "key"))
+			credentialOwner.Name, cmp.Or(credentialOwner.Auth, "key")) // api.AuthKey is the empty string
 	case want.Public == nil && want.Role == api.Approver:
 		return at.Errorf("the approver has to be added, and that needs its public key")
-	case want.Public == nil && want.Auth == api.AuthKey && slices.ContainsFunc(d.status.Members, isOlder):
+	case want.Public == nil && want.Auth == api.AuthKey && slices.ContainsFunc(d.status.Members, needsPublicKey):
 		return at.Errorf("the client has to be added, and that needs its public key, or auth: token, " +
 			"until all members run release 0.5.0")
 	case want.Role == api.Approver && singletonSet.Validate() != nil:
@@ -160,7 +177,7 @@ func (d *diff) checkNewClient(want Client) error {
 	}
 
 	// Replacing or renaming a user must not silently drop its limits.
-	for _, old := range slices.Concat(sameKey.Limits, d.oldClients[want.Name].Limits) {
+	for _, old := range slices.Concat(credentialOwner.Limits, d.oldClients[want.Name].Limits) {
 		repeated := slices.ContainsFunc(want.Limits, func(l Limit) bool { return l.Keys == old.Keys })
 		if want.Role == api.User && !repeated {
 			return want.Field("limits").Errorf("it replaces a client with a limit on %s: give that limit, or none",
@@ -180,7 +197,7 @@ func setLimit(r *operator.Rights, l Limit) error {
 	switch {
 	case l.Count == 0 && l.Hours == nil:
 		return nil
-	case old.Keys == "" && !r.Reaches(l.Limit):
+	case old.Keys == "" && !r.Reaches(l.Limit): // a new limit that covers none of the permitted keys
 		return l.Errorf("the client may use no such key, so the limit would restrict nothing")
 	case l.Hours != nil && !reflect.DeepEqual(old, l.Limit) && !isIANAZone(l.Hours.Zone):
 		return l.Field("zone").Errorf("unknown time zone %.70q: want a name such as Europe/Berlin or UTC", l.Hours.Zone)
@@ -196,23 +213,29 @@ func isIANAZone(name string) bool {
 	return err == nil && name == path.Clean(name) && name != "Local" && name[0] < 'a'
 }
 
-// checkAuthAndSetExpiry checks that an existing fingerprint keeps its authentication method, and sets c.After.EndsAt.
-// The file must specify the expiry of a new token, and of a client that replaces one with an expiry.
-func (d *diff) checkAuthAndSetExpiry(want Client, c *operator.ClientChange) error {
-	at, same := want.Field("ends"), d.oldClients[want.Fingerprint]
-	oldExpiry, isNew := cmp.Or(same.EndsAt, d.oldClients[want.Name].EndsAt), c.Before == nil
+// checkAuthAndSetExpiry checks that the authentication method of an existing fingerprint is unchanged, and sets
+// change.After.EndsAt, which stays nil if the client never expires.
+//
+// want.Ends is nil if the file omits the expiry, and the zero time for "never". The file must specify the expiry of a
+// new token, and of a client that replaces one with an expiry.
+func (d *diff) checkAuthAndSetExpiry(want Client, change *operator.ClientChange) error {
+	at, credentialOwner := want.Field("ends"), d.oldClients[want.Fingerprint]
+	oldExpiry := cmp.Or(credentialOwner.EndsAt, d.oldClients[want.Name].EndsAt)
+	isNew := change.Before == nil
 	switch {
-	case same.Name != "" && same.Auth != want.Auth:
-		return want.Field("auth").Errorf("the fingerprint is that of a %s", cmp.Or(same.Auth, "key"))
+	case d.hasOldClient(want.Fingerprint) && credentialOwner.Auth != want.Auth:
+		return want.Field("auth").Errorf("the fingerprint is that of a %s", cmp.Or(credentialOwner.Auth, "key"))
 	case want.Ends == nil && isNew && want.Auth == api.AuthToken:
 		return at.Errorf("a new token needs its end: a day, a time or never")
 	case want.Ends == nil && isNew && oldExpiry != nil:
 		return at.Errorf("it replaces a client that ends at %s: give an end, or never",
 			describe.ClientExpiry(oldExpiry))
-	case want.Ends == nil, !isNew && oldExpiry != nil && oldExpiry.Equal(*want.Ends):
-		c.After.EndsAt = oldExpiry
+	case want.Ends == nil:
+		change.After.EndsAt = oldExpiry
+	case !isNew && oldExpiry != nil && oldExpiry.Equal(*want.Ends): // an unchanged expiry may be in the past
+		change.After.EndsAt = oldExpiry
 	case want.Ends.After(time.Now()):
-		c.After.EndsAt = want.Ends
+		change.After.EndsAt = want.Ends
 	case !want.Ends.IsZero():
 		return at.Errorf("that time has passed: give a later one, or remove the client")
 	}
@@ -222,9 +245,9 @@ func (d *diff) checkAuthAndSetExpiry(want Client, c *operator.ClientChange) erro
 // addedTokenNames returns the names of the token clients that want adds to a key's client list, whose current
 // fingerprints are in before. It returns an error if want adds a login client.
 func (d *diff) addedTokenNames(want Key, before []string) (names []string, _ error) {
-	for _, f := range want.Clients {
-		switch c := d.keyless[f]; {
-		case slices.Contains(before, f):
+	for _, fingerprint := range want.Clients {
+		switch c := d.keyless[fingerprint]; {
+		case slices.Contains(before, fingerprint): // already in the list
 		case c.Auth == api.AuthLogin:
 			return nil, want.Field("clients").Errorf("client %s %s", c.Name, describe.LoginClientRefusal)
 		case c.Auth == api.AuthToken:
@@ -239,13 +262,15 @@ func tokenClusters(status api.Status) []string {
 	return append([]string{status.Cluster.ID}, status.RebuiltFrom...)
 }
 
-// findForeignTokens records the new clients whose tokens were, or may have been, created for another cluster.
+// findForeignTokens records the new clients whose tokens were, or may have been, created for another cluster. An
+// export lists in Client.Clusters the IDs of all clusters for which a token may have been created. The token is
+// certainly foreign only if this cluster accepts none of those IDs.
 func (d *diff) findForeignTokens() {
 	ids := tokenClusters(d.status)
 	for _, c := range d.file.Clients {
 		others := slices.DeleteFunc(slices.Clone(c.Clusters), func(id string) bool { return slices.Contains(ids, id) })
 		switch {
-		case len(others) == 0 || d.oldClients[c.Fingerprint].Name != "":
+		case len(others) == 0 || d.hasOldClient(c.Fingerprint): // not foreign, or not new
 		case len(others) == len(c.Clusters):
 			d.foreignTokens = append(d.foreignTokens, c.Name)
 		default:

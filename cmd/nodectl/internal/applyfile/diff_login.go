@@ -7,7 +7,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// A login is a client that authenticates with a JWT. Its binding specifies which JWTs are accepted.
+// A login is a client that authenticates with a JWT. Its binding specifies which JWTs are accepted, and its fingerprint
+// is a hash of that binding. Editing a binding in a file therefore changes the fingerprint, which would normally make
+// apply remove the client and add it again. However, the cluster can update the issuer's keys, their URL and the
+// session length in place.
 
 // fileFingerprint returns the fingerprint that a client has in a file. For a login, this is the hash of its current
 // binding, whereas the cluster continues to identify the login by the hash of its original binding.
@@ -22,18 +25,22 @@ func fileFingerprint(c api.Client) string {
 // unchanged or can be updated in place. A login whose binding is transferred to or from another client keeps the
 // file's fingerprint, so that it is removed and added instead.
 func (d *diff) withExistingLoginFingerprints() *File {
-	f := *d.file
-	f.Clients = slices.Clone(f.Clients)
-	wanted := indexBy(f.Clients, func(c Client) string { return c.Fingerprint })
-	for i, want := range f.Clients {
+	file := *d.file
+	file.Clients = slices.Clone(file.Clients)
+	entries := indexBy(file.Clients, func(c Client) string { return c.Fingerprint })
+	supportsUpdates := d.status.CommandVersion >= fsm.LoginOptionsSince
+	for i, want := range file.Clients {
 		old := d.clients[want.Name]
-		isOther := func(name string) bool { return name != "" && name != want.Name }
-		transferred := isOther(d.oldClients[want.Fingerprint].Name) ||
-			isOther(wanted[old.Fingerprint].Name) || isOther(wanted[fileFingerprint(old)].Name)
-		if d.status.CommandVersion >= fsm.LoginOptionsSince && !transferred &&
-			(*fsm.LoginBinding)(old.Login).ChangeTo((*fsm.LoginBinding)(want.Login)) != nil {
-			f.Clients[i].Fingerprint = old.Fingerprint
+		isOtherClient := func(name string) bool { return name != "" && name != want.Name }
+		fromOther := isOtherClient(d.oldClients[want.Fingerprint].Name)
+		toOther := isOtherClient(entries[old.Fingerprint].Name) || isOtherClient(entries[fileFingerprint(old)].Name)
+		if !supportsUpdates || fromOther || toOther {
+			continue
+		}
+		// ChangeTo only computes the update. It returns nil if none is possible, or if either client is not a login.
+		if update := (*fsm.LoginBinding)(old.Login).ChangeTo((*fsm.LoginBinding)(want.Login)); update != nil {
+			file.Clients[i].Fingerprint = old.Fingerprint
 		}
 	}
-	return &f
+	return &file
 }

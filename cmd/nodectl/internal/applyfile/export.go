@@ -1,7 +1,6 @@
 package applyfile
 
 import (
-	"cmp"
 	"context"
 	_ "embed" // for the schema
 	"encoding/json"
@@ -58,8 +57,11 @@ are left out. docs/tasks/apply.md describes the fields.`,
 		}
 		return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 			cluster, complete, err := fetchCluster(ctx, s, prefix, maxExportKeys)
-			if err != nil || !complete {
-				return cmp.Or(err, errTooLong)
+			if err != nil {
+				return err
+			}
+			if !complete {
+				return errTooLong
 			}
 			status, err := s.ClusterStatus(ctx)
 			if err != nil {
@@ -82,13 +84,13 @@ are left out. docs/tasks/apply.md describes the fields.`,
 
 // Cluster is the part of a cluster's current state that a file describes, as reported by the nodes.
 type Cluster struct {
-	Approvals int
+	Approvals int // the number of operators who must approve a ceremony
 	Operators []api.OperatorKey
 	Policy    api.Policy
 	Clients   []api.Client
 	Keys      []api.Key // includes deleted keys
 	Rules     []api.KeyRule
-	IDs       []string // the result of tokenClusters; set only for an export
+	IDs       []string // the IDs of the clusters whose client tokens work in this one; set only for an export
 }
 
 // fetchCluster reads the cluster's operators, policy and clients, and the keys and rules whose names begin with prefix.
@@ -111,12 +113,15 @@ func fetchCluster(ctx context.Context, s *cli.Session, prefix string,
 		return nil, false, err
 	}
 
-	for key, err := range s.Keys(ctx, api.KeyListQuery{Prefix: prefix, Limit: 1000}) {
+	const pageSize = 1000
+	liveKeys := 0
+	for key, err := range s.Keys(ctx, api.KeyListQuery{Prefix: prefix, Limit: pageSize}) {
 		if err != nil {
 			return nil, false, err
 		}
 		if !isDeleted(key) {
-			if maxKeys--; maxKeys < 0 {
+			liveKeys++
+			if liveKeys > maxKeys {
 				break
 			}
 		}
@@ -124,5 +129,5 @@ func fetchCluster(ctx context.Context, s *cli.Session, prefix string,
 	}
 	rules, err := describe.FetchAllRules(ctx, s.KeyRuleList)
 	c.Rules = slices.DeleteFunc(rules.Rules, func(r api.KeyRule) bool { return !strings.HasPrefix(r.Key, prefix) })
-	return c, maxKeys >= 0, err
+	return c, liveKeys <= maxKeys, err
 }

@@ -35,8 +35,8 @@ type Policy struct {
 	DualControl, RequireAudit           *bool
 }
 
-// Client is a user, auditor, approver or fetcher. A client whose role is defined in the file becomes a user with that
-// role's permissions.
+// Client is a user of keys, an auditor, an approver or a fetcher of backups. A file can also define roles of its own,
+// which are named sets of permissions. A client with such a role becomes a user with those permissions.
 type Client struct {
 	Place
 	Name        string

@@ -47,12 +47,15 @@ func Load(ctx context.Context, a *cli.App, path string) (*File, error) {
 }
 
 // reader holds the state of Parse, mainly the roles and clients that later entries can refer to.
+//
+// The read functions return no errors. Each receives a [value], a node of the syntax tree. Its methods, such as require
+// and check, record the file's first error, which Parse returns at the end.
 type reader struct {
 	readFile     func(path string) ([]byte, error)
 	roles        map[string]Client
 	fingerprints map[string]string // maps a client's name to its fingerprint
 	names        map[string]string // maps a client's fingerprint to its name
-	skipped      []string          // becomes File.skipped
+	skipped      []string          // a warning for each JWT issuer key that was skipped
 }
 
 // Parse parses and validates the content of a file. It calls readFile for each public key that is specified by path.
@@ -61,29 +64,33 @@ func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, e
 	if err != nil {
 		return nil, explainNoBreakSpaces(content, err)
 	}
-	root := value{Place: Place{Line: tree.Line}, node: tree, err: &err}
+	var firstErr error // set through root and the values derived from it
+	root := value{Place: Place{Line: tree.Line}, node: tree, err: &firstErr}
 	checkNotTruncated(root)
 
 	var f File
-	r := reader{readFile, map[string]Client{}, map[string]string{}, map[string]string{}, nil}
+	r := reader{
+		readFile: readFile, roles: map[string]Client{},
+		fingerprints: map[string]string{}, names: map[string]string{},
+	}
 	var clients, keys value // read last: clients refer to roles, and keys to clients
 	root.readObject(fieldReaders{
-		"$schema": func(v value) { v.text() },
+		"$schema": func(v value) { v.text() }, // only editors use the value
 		"policy":  func(v value) { f.Policy = readPolicy(v) },
 		"roles":   func(v value) { readEntries(v, fsm.MaxClients, r.readRole) },
 		"clients": func(v value) { clients = v },
 		"keys":    func(v value) { keys = v },
 		"rules":   func(v value) { f.Rules = readEntries(v, fsm.MaxRuleChanges, readRule) },
 		"version": func(v value) { v.require(v.is("1"), "this nodectl reads only version 1") },
-	}, "version")
+	}, "version") // the required field
 	if clients.node != nil {
 		f.Clients = readEntries(clients, fsm.MaxClients, r.readClient)
 	}
 	if keys.node != nil {
 		f.Keys = readEntries(keys, fsm.MaxKeys, r.readKey)
 	}
-	if err != nil {
-		return nil, explainNoBreakSpaces(content, err)
+	if firstErr != nil {
+		return nil, explainNoBreakSpaces(content, firstErr)
 	}
 	f.skipped = r.skipped
 	return &f, nil
@@ -93,15 +100,19 @@ func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, e
 // could grant more access through a shortened key prefix or a missing limit. A file must therefore end with a closing
 // brace, as JSON does, or with the field "version", which remains last even if a program sorts the fields.
 func checkNotTruncated(root value) {
-	if !root.requireKind(yaml.MappingNode, "sections such as clients and keys") || root.node.Style&yaml.FlowStyle != 0 {
+	if !root.requireKind(yaml.MappingNode, "sections such as clients and keys") {
 		return
 	}
-	// Report the error at the line of the file's last value.
-	for n := root.node; len(n.Content) > 0; root.Line = max(root.Line, n.Line) {
-		n = n.Content[len(n.Content)-1]
+	if root.node.Style&yaml.FlowStyle != 0 {
+		return // the parser has found the closing brace
 	}
-	last := root.node.Content[len(root.node.Content)-2]
-	root.require(last.Value == "version", `the file may be cut off: its last line must be "version: 1"`)
+	// Report the error at the line of the file's last value.
+	for n := root.node; len(n.Content) > 0; {
+		n = n.Content[len(n.Content)-1]
+		root.Line = max(root.Line, n.Line)
+	}
+	lastField := root.node.Content[len(root.node.Content)-2] // Content alternates between names and values
+	root.require(lastField.Value == "version", `the file may be cut off: its last line must be "version: 1"`)
 }
 
 func readPolicy(v value) (p Policy) {
@@ -186,8 +197,8 @@ func (r *reader) readKeyClients(v value) []string {
 		if fingerprint, ok := r.fingerprints[v.text()]; ok {
 			return fingerprint
 		}
-		v.require(fsm.ValidateClientName(fsm.RoleUser, v.text()) != nil,
-			"the file has no client %s: add it, or give its fingerprint", v.text())
+		isClientName := fsm.ValidateClientName(fsm.RoleUser, v.text()) == nil
+		v.require(!isClientName, "the file has no client %s: add it, or give its fingerprint", v.text())
 		return readFingerprint(v, v.text())
 	})
 }
@@ -200,6 +211,7 @@ func readFingerprint(v value, text string) string {
 	return fingerprint.String()
 }
 
+// readRule reads a key's approval rule. For "none", it returns a rule without approvals, which removes the key's rule.
 func readRule(v value) (rule Rule) {
 	v.checkFSMError(fsm.ValidateKeyName(v.name))
 	if !v.is(none) {
@@ -219,9 +231,9 @@ func readRule(v value) (rule Rule) {
 func readApprovers(v value) (approvers []Approver) {
 	fingerprints := map[string]string{}
 	names := v.list(1, fsm.MaxOperators, func(v value) string {
-		name, fingerprint, given := strings.Cut(v.text(), "=")
+		name, fingerprint, hasFingerprint := strings.Cut(v.text(), "=")
 		v.checkFSMError(fsm.ValidateName(name))
-		if given {
+		if hasFingerprint {
 			fingerprints[name] = readFingerprint(v, fingerprint)
 		}
 		return name

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"errors"
-	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -15,9 +14,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// This file reads the fields that specify how a client authenticates. The functions return no errors: v.require and
+// v.check record the file's first error, which [Parse] returns at the end.
+
 func readAuth(v value) api.ClientAuth {
 	v.require(v.is("key") || v.is("token") || v.is("login"), "want key, token or login")
-	return api.ClientAuth(strings.TrimPrefix(v.text(), "key")) // api.AuthKey is the empty string
+	if v.text() == "key" {
+		return api.AuthKey // the empty string
+	}
+	return api.ClientAuth(v.text())
 }
 
 func readClusterID(v value) string {
@@ -43,38 +48,40 @@ func readExpiry(v value) time.Time {
 // readLogin reads a login binding, which specifies the JWTs that a client may log in with. fingerprint is the client's
 // fingerprint as written in the file, or empty.
 func (r *reader) readLogin(v value, fingerprint string) *api.LoginBinding {
-	l := &fsm.LoginBinding{Claims: map[string]string{}}
+	binding := &fsm.LoginBinding{Claims: map[string]string{}}
 	var keys []byte
 	v.readObject(fieldReaders{
-		"issuer":      func(v value) { l.Issuer = v.nonEmpty() },
-		"audience":    func(v value) { l.Audience = v.nonEmpty() },
-		"jwks-url":    func(v value) { l.JWKSURL = v.nonEmpty() },
+		"issuer":      func(v value) { binding.Issuer = v.nonEmpty() },
+		"audience":    func(v value) { binding.Audience = v.nonEmpty() },
+		"jwks-url":    func(v value) { binding.JWKSURL = v.nonEmpty() },
 		"issuer-keys": func(v value) { keys = r.readKeyText(v) },
 		"claims": func(v value) {
 			for _, claim := range v.entries() {
-				l.Claims[claim.name] = claim.nonEmpty()
+				binding.Claims[claim.name] = claim.nonEmpty()
 			}
 		},
-		"claim-patterns": func(v value) { l.ClaimPatterns = readPatterns(v) },
-		"discovery-url":  func(v value) { l.DiscoveryURL = v.nonEmpty() },
+		"claim-patterns": func(v value) { binding.ClaimPatterns = readPatterns(v) },
+		"discovery-url":  func(v value) { binding.DiscoveryURL = v.nonEmpty() },
 		"session-length": func(v value) {
-			l.SessionSeconds = v.seconds(fsm.MinSessionSeconds*time.Second, fsm.MaxSessionSeconds*time.Second)
+			binding.SessionSeconds = v.seconds(fsm.MinSessionSeconds*time.Second, fsm.MaxSessionSeconds*time.Second)
 		},
 	}, "issuer", "audience")
-	v.require(len(l.Claims)+len(l.ClaimPatterns) > 0, "the field claims is missing or empty, and so is claim-patterns")
+	v.require(len(binding.Claims)+len(binding.ClaimPatterns) > 0,
+		"the field claims is missing or empty, and so is claim-patterns")
 
-	// An export lists the issuer's keys as they are stored, and a program may have stored them in a different order
-	// than issuerkeys.Parse returns. Use the keys as written if they yield the expected fingerprint.
+	// A login's fingerprint is a hash of its binding, and depends on the order of the issuer's keys. An export lists
+	// the keys as they are stored, and a program may have stored them in a different order than issuerkeys.Parse
+	// returns. Use the PEM blocks as written if they yield the expected fingerprint.
 	exported, _ := textfile.Blocks(bytes.Clone(keys)) // issuerkeys.Parse reports the error
 	for _, block := range exported.Blocks {
-		l.Keys = append(l.Keys, block.Bytes)
+		binding.Keys = append(binding.Keys, block.Bytes)
 	}
-	if keys != nil && l.Fingerprint().String() != fingerprint {
-		l.Keys = r.parseIssuerKeys(v.at("issuer-keys"), keys)
+	if keys != nil && binding.Fingerprint().String() != fingerprint {
+		binding.Keys = r.parseIssuerKeys(v.at("issuer-keys"), keys)
 	}
-	refusal, _ := errors.AsType[*fsm.Error](l.Validate())
-	v.checkFSMError(refusal)
-	return (*api.LoginBinding)(l)
+	bindingErr, _ := errors.AsType[*fsm.Error](binding.Validate())
+	v.checkFSMError(bindingErr)
+	return (*api.LoginBinding)(binding)
 }
 
 // loginWarnings returns the warnings about the file's logins, including logins that already exist in the cluster.
@@ -108,18 +115,19 @@ func readPatterns(v value) map[string][]string {
 // resolveFingerprint checks that the client has exactly one authentication method: a key, a token or a login. If there
 // is a public key or a login binding, it derives c.Fingerprint from it. A fingerprint in the file must then match.
 func (c *Client) resolveFingerprint(v value) {
-	if c.Login != nil && v.fields["auth"] == 0 {
+	authOmitted := v.fields["auth"] == 0
+	if c.Login != nil && authOmitted {
 		c.Auth = api.AuthLogin
 	}
 	v.require((c.Auth == api.AuthLogin) == (c.Login != nil), "auth: login and the field login go together")
 	v.at("public").require(c.Public == nil || c.Auth == api.AuthKey, "a %s has no public key", c.Auth)
 	v.at("clusters").require(c.Clusters == nil || c.Auth == api.AuthToken, "only a token belongs to a cluster")
 
-	actual, what := c.Fingerprint, "public key"
+	actual, credential := c.Fingerprint, "public key"
 	if c.Public != nil {
 		actual = fsm.FingerprintOf(c.Public).String()
 	} else if c.Login != nil {
-		actual, what = (*fsm.LoginBinding)(c.Login).Fingerprint().String(), "login"
+		actual, credential = (*fsm.LoginBinding)(c.Login).Fingerprint().String(), "login"
 	}
 	c.Fingerprint = cmp.Or(c.Fingerprint, actual)
 	caveat := ""
@@ -128,7 +136,7 @@ func (c *Client) resolveFingerprint(v value) {
 	}
 	v.at("fingerprint").require(c.Fingerprint == actual,
 		"the %s has another fingerprint, %s: if you have changed the %s, delete this line%s",
-		what, actual, what, caveat)
+		credential, actual, credential, caveat)
 	v.require(actual != "" || c.Auth != api.AuthToken, "a token needs the fingerprint from nodectl client new --token")
 	v.require(actual != "", "the field public or fingerprint is missing")
 }

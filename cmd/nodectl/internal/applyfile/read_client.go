@@ -13,6 +13,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// This file reads the sections "roles" and "clients". The functions return no errors: v.require and v.check record the
+// file's first error, which [Parse] returns at the end.
+
 // builtInRoles are the names that a file cannot define under roles. [api.Fetcher] is not among them, because files
 // written for release 0.5.0 may define a role of that name. Such a definition takes precedence.
 var builtInRoles = []api.Who{api.User, api.Auditor, api.Approver}
@@ -49,8 +52,9 @@ func (r *reader) readClient(v value) Client {
 	fields["fingerprint"] = func(v value) { c.Fingerprint = readFingerprint(v, v.text()) }
 	fields["auth"] = func(v value) { c.Auth = readAuth(v) }
 	fields["ends"] = func(v value) { c.Ends = new(readExpiry(v)) }
+	// A token belongs to the exporting cluster, or to one of the clusters from which that cluster was rebuilt.
 	fields["clusters"] = func(v value) { c.Clusters = v.list(1, 1+fsm.MaxRebuiltFrom, readClusterID) }
-	var login value
+	var login value // read last, because readLogin needs the fingerprint
 	fields["login"] = func(v value) { login = v }
 	v.readObject(fields)
 	c.Place = v.Place
@@ -66,6 +70,12 @@ func (r *reader) readClient(v value) Client {
 	if role, ok := r.roles[string(c.Role)]; ok {
 		c.inherit(role)
 	}
+	c.checkRole(v)
+	return c
+}
+
+// checkRole records an error at v if the client's role is unknown, or conflicts with its permissions or credential.
+func (c *Client) checkRole(v value) {
 	v.at("role").require(slices.Contains(builtInRoles, c.Role) || c.Role == api.Fetcher,
 		"want user, auditor, approver, fetcher or a name under roles")
 	if c.Role == api.User {
@@ -76,7 +86,6 @@ func (r *reader) readClient(v value) Client {
 		v.require(!hasPermissions || c.Role != api.Fetcher, "a fetcher has no verbs, prefixes or limits")
 		v.require(!hasPermissions, "an %s has no verbs, prefixes or limits", c.Role)
 	}
-	return c
 }
 
 // inherit makes c a user, and copies from role the verbs, prefixes and limits that c does not set itself.
@@ -122,6 +131,7 @@ func readPrefix(v value) string {
 	return prefix
 }
 
+// readLimit reads a limit on how often or when a client may use the keys that v.name matches.
 func readLimit(v value) (l Limit) {
 	v.require(v.name == "*" || fsm.ValidateKeyName(strings.TrimSuffix(v.name, "*")) == nil,
 		"want a key's name, or a prefix and *")
@@ -149,9 +159,12 @@ func readRate(v value) (count, seconds int64) {
 }
 
 // readHours parses the time window of a limit, if it has one, and normalises it to the form that nodes report.
+// span, days and zone are the texts of the limit's fields "hours", "days" and "zone", or empty if omitted.
 func readHours(limit value, span, days, zone string) *api.Hours {
 	h, err := clientcmd.ParseHours(span, days, zone)
-	if err != nil { // the message begins with a command-line flag, which has the same name as the field
+	if err != nil {
+		// ParseHours also serves the command line, so its message begins with a flag such as --days. Report the error
+		// at the field of the same name.
 		message := strings.ReplaceAll(err.Error(), "--", "")
 		field, _, _ := strings.Cut(message, " ")
 		limit.Line = limit.Field(field).Line
@@ -161,12 +174,16 @@ func readHours(limit value, span, days, zone string) *api.Hours {
 		return nil
 	}
 
+	// time.Parse rejects 24:00, so it is parsed as 00:00. A window that ends at midnight is normalised to 24:00.
 	const clock, midnight = "15:04", "24:00"
 	from, fromErr := time.Parse(clock, h.From)
 	until, untilErr := time.Parse(clock, strings.Replace(h.Until, midnight, "00:00", 1))
-	limit.at("hours").require(fromErr == nil && untilErr == nil && (!from.Equal(until) || h.Until == midnight),
+	hasDuration := !from.Equal(until) || h.Until == midnight
+	limit.at("hours").require(fromErr == nil && untilErr == nil && hasDuration,
 		"want two different times from 00:00 to 24:00, such as 08:00-18:00")
 	h.From, h.Until = from.Format(clock), strings.Replace(until.Format(clock), "00:00", midnight, 1)
+
+	// List the days in the order of the week. A nil list means every day.
 	week := []string{"mon", "tue", "wed", "thu", "fri", "sat", "sun"}
 	h.Days = slices.DeleteFunc(week, func(day string) bool { return !slices.Contains(h.Days, day) })
 	if len(h.Days) == 0 || len(h.Days) == len(week) {

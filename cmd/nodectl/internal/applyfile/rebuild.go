@@ -18,11 +18,13 @@ import (
 
 // hasImportedDKEK reports whether the DKEK came from an escrow or from share files.
 func hasImportedDKEK(ctx context.Context, remote *client.Client, origin dkek.Origin) (imported bool, _ error) {
-	if origin != dkek.Single { // with a threshold of 1, only the audit log records an import
+	if origin != dkek.Single {
 		return origin == dkek.Imported, nil
 	}
-	first, err := remote.AuditList(ctx, api.AuditQuery{Limit: api.MaxPage})
-	for _, record := range first.Records {
+	// Once the threshold has been 1, the origin is Single whether or not the DKEK was imported. Consult the start of
+	// the audit log instead. If there were several attempts to create the DKEK, the last one counts.
+	firstPage, err := remote.AuditList(ctx, api.AuditQuery{Limit: api.MaxPage})
+	for _, record := range firstPage.Records {
 		_, facts := record.Subject()
 		has := func(name, value string) bool { return slices.Contains(facts, api.AuditFact{Name: name, Value: value}) }
 		if record.Action == "ceremony.open" && has("ceremony_kind", fsm.CeremonyCreate.String()) {
@@ -45,14 +47,16 @@ func (k Key) looksExported() bool {
 // skipKeysAwaitingImport skips the creation of the keys that probably still have to be imported, and sets
 // d.mayBlockImport. It is called only if the DKEK was imported.
 func (d *diff) skipKeysAwaitingImport() {
-	entries, generated := indexBy(d.file.Keys, func(k Key) string { return k.Name }), false
+	entries := indexBy(d.file.Keys, func(k Key) string { return k.Name })
+	hasGeneratedKey := false
 	for _, key := range d.cluster.Keys {
-		if !slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Imported != "" }) {
-			if _, listed := entries[key.Name]; listed {
-				return // the file lists a key that was generated here, so it describes this cluster
-			}
-			generated = true
+		if slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Imported != "" }) {
+			continue
 		}
+		if _, listed := entries[key.Name]; listed {
+			return // the file lists a key that was generated here, so the file is not that of a lost cluster
+		}
+		hasGeneratedKey = true
 	}
 
 	// An exported entry shows that its key existed in another cluster. Without one, this cluster may simply be new.
@@ -62,13 +66,18 @@ func (d *diff) skipKeysAwaitingImport() {
 	if awaitsImport {
 		rules := indexBy(d.file.Rules, func(r Rule) string { return r.Key })
 		d.skipNewKeys(func(key api.KeyCreateRequest) bool {
-			// A key with a rule or the legacy flag cannot be imported until the file has been applied.
-			importRefuses := rules[key.Name].Approvals > 0 || key.Legacy
-			// Create no key in an empty cluster, or the next run would conclude that the file describes this cluster.
-			return len(d.cluster.Keys) == 0 || entries[key.Name].looksExported() || (!generated && importRefuses)
+			if len(d.cluster.Keys) == 0 {
+				// If this run generated a key, the next run would return early above and create all the others.
+				return true
+			}
+			// A key with a rule or the legacy flag cannot be imported until the file has been applied, so it may be
+			// missing even though other keys have been imported.
+			importNeedsFile := rules[key.Name].Approvals > 0 || key.Legacy
+			return entries[key.Name].looksExported() || (!hasGeneratedKey && importNeedsFile)
 		})
 	}
-	d.mayBlockImport = !generated && slices.ContainsFunc(d.changes, createsKey)
+	// The remaining new keys are created, but with a warning if this could still be a rebuild.
+	d.mayBlockImport = !hasGeneratedKey && slices.ContainsFunc(d.changes, createsKey)
 }
 
 // skipNewKeys removes from d.changes the key creations for which skip returns true, and lists the keys in d.toImport.

@@ -37,7 +37,7 @@ func removedFingerprints(ctx context.Context, s *cli.Session) map[string]bool {
 func (d *diff) markRevivals(removed map[string]bool) (names []string) {
 	for _, change := range d.changes {
 		c, ok := change.(*operator.ClientChange)
-		if ok && removed[c.Fingerprint] && d.oldClients[c.Fingerprint].Name == "" {
+		if ok && removed[c.Fingerprint] && !d.hasOldClient(c.Fingerprint) {
 			c.Revives = c.Auth == api.AuthToken
 			names = append(names, c.Name)
 		}
@@ -50,9 +50,10 @@ func (d *diff) markRevivals(removed map[string]bool) (names []string) {
 func (d *diff) inheritedTokens() (names []string) {
 	isRebuiltFrom := func(id string) bool { return slices.Contains(d.status.RebuiltFrom, id) }
 	for _, c := range d.file.Clients {
+		// c.Clusters holds the IDs of the cluster that exported the token, and of those from which it was rebuilt.
 		predatesRebuild := slices.ContainsFunc(c.Clusters, isRebuiltFrom) &&
 			!slices.Contains(c.Clusters, d.status.Cluster.ID)
-		if predatesRebuild && d.oldClients[c.Fingerprint].Name == "" {
+		if predatesRebuild && !d.hasOldClient(c.Fingerprint) {
 			names = append(names, c.Name)
 		}
 	}

@@ -24,12 +24,12 @@ const (
 
 // parseTree parses YAML or JSON into a syntax tree in which all aliases are expanded.
 func parseTree(content []byte) (root *yaml.Node, err error) {
-	text := textfile.Plain(bytes.Clone(content))
-	number := 0
+	text := textfile.Plain(bytes.Clone(content)) // removes a byte-order mark, and converts UTF-16
+	lineNumber := 0
 	for line := range bytes.Lines(text) {
-		number++
+		lineNumber++
 		if !utf8.Valid(line) || bytes.ContainsFunc(line, isControl) {
-			return nil, Place{Line: number}.Errorf("it is not UTF-8, or has a control character")
+			return nil, Place{Line: lineNumber}.Errorf("it is not UTF-8, or has a control character")
 		}
 	}
 
@@ -42,7 +42,8 @@ func parseTree(content []byte) (root *yaml.Node, err error) {
 		return nil, err
 	}
 	remaining := MaxBytes
-	return root, expandAliases(root, 1, &remaining)
+	err = expandAliases(root, 1, &remaining)
+	return root, err
 }
 
 func isControl(r rune) bool { return unicode.IsControl(r) && !unicode.IsSpace(r) }
@@ -63,12 +64,18 @@ func parseYAML(text []byte) (*yaml.Node, error) {
 	return first.Content[0], nil
 }
 
+// These patterns match the error messages of the YAML parser.
 var (
 	unknownAnchor = regexp.MustCompile(`unknown anchor '(.*)'`)
-	tabIndent     = regexp.MustCompile(`(?m)^ *\t`)
-	bareStar      = regexp.MustCompile(`(?m)(^|[{,]) *\*:`)
-	noBreakSpace  = regexp.MustCompile(`(?m)^ *(-|[\w./*-]+:)?[\x{a0}\x{2007}\x{202f}]`)
 	parserPrefix  = regexp.MustCompile(`^yaml: (line \d+: )?`)
+)
+
+// These patterns match common mistakes in a file: a tab in the indentation, an unquoted * as a name, and a no-break
+// space in the indentation or after "-" or "name:".
+var (
+	tabIndent    = regexp.MustCompile(`(?m)^ *\t`)
+	bareStar     = regexp.MustCompile(`(?m)(^|[{,]) *\*:`)
+	noBreakSpace = regexp.MustCompile(`(?m)^ *(-|[\w./*-]+:)?[\x{a0}\x{2007}\x{202f}]`)
 )
 
 // syntaxError rewrites an error of the YAML parser, which reports common mistakes without a line number or a remedy.
@@ -77,8 +84,9 @@ func syntaxError(text []byte, err error) error {
 		return placeOf(text, bytes.Index(text, []byte("*"+name[1]))).
 			Errorf("an alias has no anchor: put text with * in quotes")
 	}
-	if bytes.HasPrefix(bytes.TrimSpace(text), []byte("{")) {
-		if err := textfile.JSON(text, new(json.RawMessage), false); err != nil {
+	if bytes.HasPrefix(bytes.TrimSpace(text), []byte("{")) { // probably meant as JSON, so report the JSON error
+		const strict = false
+		if err := textfile.JSON(text, new(json.RawMessage), strict); err != nil {
 			return err
 		}
 	}
@@ -95,12 +103,13 @@ func syntaxError(text []byte, err error) error {
 // lineOfError locates parseErr by searching for the fewest leading lines of text that reproduce it. The parser's own
 // line number is often that of the start of the enclosing mapping.
 func lineOfError(text []byte, parseErr error) int {
-	ends := []int{0}
+	ends := []int{0} // ends[n] is the length of the first n lines
 	for line := range bytes.Lines(text) {
 		ends = append(ends, ends[len(ends)-1]+len(line))
 	}
 	return sort.Search(len(ends)-1, func(lines int) bool {
-		for decoder := yaml.NewDecoder(bytes.NewReader(text[:ends[lines]])); ; {
+		decoder := yaml.NewDecoder(bytes.NewReader(text[:ends[lines]]))
+		for { // until a syntax error or io.EOF
 			if err := decoder.Decode(new(yaml.Node)); err != nil {
 				return err.Error() == parseErr.Error()
 			}
@@ -142,9 +151,11 @@ func parseJSON(text []byte) (*yaml.Node, error) {
 			stack = stack[:len(stack)-1]
 			continue
 		case json.Delim('{'):
-			n.Kind, n.Style, stack = yaml.MappingNode, yaml.FlowStyle, append(stack, n)
+			n.Kind, n.Style = yaml.MappingNode, yaml.FlowStyle
+			stack = append(stack, n)
 		case json.Delim('['):
-			n.Kind, n.Style, stack = yaml.SequenceNode, yaml.FlowStyle, append(stack, n)
+			n.Kind, n.Style = yaml.SequenceNode, yaml.FlowStyle
+			stack = append(stack, n)
 		case nil: // null becomes an empty value
 		default:
 			n.Value = fmt.Sprint(token)
@@ -164,7 +175,8 @@ func expandAliases(n *yaml.Node, depth int, remaining *int) error {
 		*n = *n.Alias
 		n.Line = place.Line
 	}
-	switch *remaining -= len(n.Value) + 1; {
+	*remaining -= len(n.Value) + 1 // a node without a value also counts
+	switch {
 	case *remaining < 0:
 		return place.Errorf("with its aliases written out, the file is longer than %d MiB", MaxBytes>>20)
 	case depth > MaxDepth:

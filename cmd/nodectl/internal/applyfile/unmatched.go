@@ -8,8 +8,11 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
+// An approval rule applies to one key name. A client's limit applies to a pattern: a key name, or a prefix followed
+// by "*". A misspelt name or pattern silently restricts nothing, so apply warns about those that match no key.
+
 // restrictedPatterns returns the key names and patterns on which the file sets a rule or a limit, each with the
-// position of one occurrence.
+// position of one occurrence. It omits the entries that remove a rule or a limit.
 func (f *File) restrictedPatterns() map[string]Place {
 	places := map[string]Place{}
 	for _, c := range f.Clients {
@@ -38,9 +41,10 @@ func (f *File) unmatchedPatterns(cluster *Cluster) map[string]Place {
 	}
 	slices.Sort(names)
 	places := f.restrictedPatterns()
-	maps.DeleteFunc(places, func(keys string, _ Place) bool {
-		i, _ := slices.BinarySearch(names, strings.ToLower(strings.TrimSuffix(keys, "*")))
-		return i < len(names) && (&fsm.UseLimit{Keys: keys}).Covers(names[i])
+	maps.DeleteFunc(places, func(pattern string, _ Place) bool {
+		// If any name matches, so does the first name that sorts at or after the pattern's prefix.
+		i, _ := slices.BinarySearch(names, strings.ToLower(strings.TrimSuffix(pattern, "*")))
+		return i < len(names) && (&fsm.UseLimit{Keys: pattern}).Covers(names[i])
 	})
 	return places
 }
@@ -49,10 +53,11 @@ func (f *File) unmatchedPatterns(cluster *Cluster) map[string]Place {
 // key may be created later.
 func (f *File) unmatchedWarnings(cluster *Cluster) (texts []string) {
 	places := f.unmatchedPatterns(cluster)
-	for _, keys := range slices.Sorted(maps.Keys(places)) {
-		text := places[keys].Errorf("matches no key of the cluster or the file, so it restricts nothing yet").Error()
-		if !strings.HasSuffix(keys, "*") && !strings.HasPrefix(places[keys].Path, "rules.") {
-			text += "; for a prefix, write " + keys + "*"
+	for _, pattern := range slices.Sorted(maps.Keys(places)) {
+		text := places[pattern].Errorf("matches no key of the cluster or the file, so it restricts nothing yet").Error()
+		isLimit := !strings.HasPrefix(places[pattern].Path, "rules.")
+		if isLimit && !strings.HasSuffix(pattern, "*") {
+			text += "; for a prefix, write " + pattern + "*"
 		}
 		texts = append(texts, text)
 	}

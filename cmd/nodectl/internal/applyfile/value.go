@@ -83,16 +83,16 @@ func (v value) seconds(least, most time.Duration) int64 {
 	return int64(d / time.Second)
 }
 
-// list reads a sequence of least to most items. It calls read for each item and returns the results, sorted.
+// list reads a sequence of minItems to maxItems items. It calls read for each item and returns the results, sorted.
 // A duplicate result is an error.
-func (v value) list(least, most int, read func(value) string) []string {
+func (v value) list(minItems, maxItems int, read func(value) string) []string {
 	if !v.requireKind(yaml.SequenceNode, "a list, such as [a, b]") {
 		return nil
 	}
 	count := len(v.node.Content)
-	v.require(least <= count && count <= most, "want %d to %d items, not %d", least, most, count)
+	v.require(minItems <= count && count <= maxItems, "want %d to %d items, not %d", minItems, maxItems, count)
 	texts := []string{}
-	for _, n := range v.node.Content[:min(count, most)] {
+	for _, n := range v.node.Content[:min(count, maxItems)] {
 		item := value{Place: Place{Line: n.Line, Path: v.Path}, node: n, err: v.err}
 		text := read(item)
 		item.require(!slices.Contains(texts, text), "%.130q is given twice", text)
@@ -108,21 +108,23 @@ func (v value) entries() []value {
 		return nil
 	}
 	found := map[string]value{}
-	var merged []*yaml.Node
+	var merged []*yaml.Node // the mappings that "<<" refers to
 	for pair := range slices.Chunk(v.node.Content, 2) {
-		key := value{Place: Place{Line: pair[0].Line, Path: v.Path}, node: pair[0], err: v.err}
-		if key.node.Tag == "!!merge" {
+		keyNode, valueNode := pair[0], pair[1]
+		key := value{Place: Place{Line: keyNode.Line, Path: v.Path}, node: keyNode, err: v.err}
+		if keyNode.Tag == "!!merge" {
 			key.require(merged == nil, "<< is given twice")
-			if merged = pair[1:]; pair[1].Kind == yaml.SequenceNode {
-				merged = pair[1].Content
+			merged = []*yaml.Node{valueNode}
+			if valueNode.Kind == yaml.SequenceNode {
+				merged = valueNode.Content
 			}
 			continue
 		}
 		name := key.text()
 		key.require(len(name) <= 2*fsm.MaxKeyNameLen, "a name of %d bytes is too long", len(name))
-		entry := value{Place: key.Field(name), name: name, node: pair[1], err: v.err}
-		first, twice := found[name]
-		entry.require(!twice, "it is given twice, first on line %d", first.Line)
+		entry := value{Place: key.Field(name), name: name, node: valueNode, err: v.err}
+		first, duplicate := found[name]
+		entry.require(!duplicate, "it is given twice, first on line %d", first.Line)
 		found[name] = entry
 	}
 

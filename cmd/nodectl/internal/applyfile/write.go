@@ -17,7 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// document is the layout of an exported file. Version must be the last field; see checkNotTruncated.
+// document is the layout of an exported file. It is always encoded as JSON, which toYAML can then convert. Version must
+// be the last field, because [Parse] treats a YAML file that ends with another field as truncated.
 type document struct {
 	Policy  policyEntry            `json:"policy"`
 	Clients map[string]clientEntry `json:"clients"`
@@ -98,14 +99,18 @@ type ruleEntry struct {
 }
 
 func (c *Cluster) document() document {
-	d := document{c.policyEntry(), map[string]clientEntry{}, map[string]keyEntry{}, map[string]ruleEntry{}, 1}
-	names := map[string]string{}
+	d := document{
+		Policy: c.policyEntry(), Version: 1,
+		Clients: map[string]clientEntry{}, Keys: map[string]keyEntry{}, Rules: map[string]ruleEntry{},
+	}
+	clientNames := map[string]string{}
 	for _, client := range c.Clients {
-		d.Clients[client.Name], names[client.Fingerprint] = newClientEntry(client, c.IDs), client.Name
+		d.Clients[client.Name] = newClientEntry(client, c.IDs)
+		clientNames[client.Fingerprint] = client.Name
 	}
 	for _, key := range c.Keys {
 		if !isDeleted(key) {
-			d.Keys[key.Name] = c.keyEntry(key, names)
+			d.Keys[key.Name] = c.keyEntry(key, clientNames)
 		}
 	}
 	for _, rule := range c.Rules {
@@ -145,6 +150,8 @@ func publicPEM(keys ...[]byte) (text string) {
 	return text
 }
 
+// newClientEntry returns the entry for a client. clusters holds the IDs of the clusters for which a token may have been
+// created, so that apply can detect a token that cannot work in another cluster.
 func newClientEntry(c api.Client, clusters []string) clientEntry {
 	e := clientEntry{
 		Role: c.Role, Fingerprint: fileFingerprint(c), Prefixes: c.Prefixes, Verbs: c.Verbs,
@@ -154,7 +161,7 @@ func newClientEntry(c api.Client, clusters []string) clientEntry {
 		e.Public = publicPEM(c.Public)
 	}
 	e.Auth = c.Auth
-	if c.EndsAt != nil || c.Auth == api.AuthToken {
+	if c.EndsAt != nil || c.Auth == api.AuthToken { // apply requires the expiry of a new token, even if it is "never"
 		e.Ends = describe.ClientExpiry(c.EndsAt)
 	}
 	if c.Auth == api.AuthToken {
@@ -203,7 +210,11 @@ func (c *Cluster) keyEntry(key api.Key, clientNames map[string]string) keyEntry 
 // Export returns the file that describes the cluster, in YAML or JSON.
 func (c *Cluster) Export(asJSON bool) ([]byte, error) {
 	content, err := json.MarshalIndent(c.document(), "", "  ")
-	if content = append(content, '\n'); err == nil && !asJSON {
+	content = append(content, '\n')
+	if err != nil {
+		return content, err
+	}
+	if !asJSON {
 		content, err = toYAML(content)
 	}
 	if len(content) > MaxBytes {

@@ -16,6 +16,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+// dkekCheck returns the command "nodectl dkek check".
+//
+// An escrow is a sharing of the DKEK among people instead of nodes. Each person has an escrow file, which is encrypted
+// to that person's age key (an "identity"). The file also contains the dealers' commitments, public values against
+// which the decrypted content can be verified without a cluster.
 func dkekCheck(a *cli.App) *cobra.Command {
 	var identity string
 	var paper bool
@@ -55,7 +60,8 @@ with nodectl dkek status.`,
 			info, err := file.Check(ctx)
 			if err != nil {
 				return err
-			} else if paper {
+			}
+			if paper {
 				return showPaper(a, file)
 			}
 			return showEscrow(a, info)
@@ -71,7 +77,8 @@ func showPaper(a *cli.App, file operator.EscrowFile) error {
 	parsed, err := escrowfile.Parse(file.Name, file.Content)
 	if err != nil {
 		return err
-	} else if a.Output == "json" {
+	}
+	if a.Output == "json" {
 		return a.PrintResult(map[string]string{"paper": parsed.PaperText()}, nil)
 	}
 	_, err = io.WriteString(a.Out, parsed.PaperText()) // PrintResult would truncate lines in a narrow terminal
@@ -97,9 +104,12 @@ func showEscrow(a *cli.App, info operator.EscrowInfo) error {
 	})
 }
 
-// escrowFlags holds the flags with which people contribute their escrow shares: the escrow files, the age key for
-// each file, and the names of all participants, including those at other nodes.
-type escrowFlags struct{ files, identities, with []string }
+// escrowFlags holds the flags with which people contribute their escrow shares to "dkek import" or "dkek reshare".
+type escrowFlags struct {
+	files      []string
+	identities []string // the age key file for each of files
+	with       []string // the names of all contributors, including those at other nodes
+}
 
 func (f *escrowFlags) register(c *cobra.Command) {
 	c.Flags().StringArrayVar(&f.files, "escrow", nil,

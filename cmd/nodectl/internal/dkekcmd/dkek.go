@@ -32,7 +32,7 @@ func Command(a *cli.App) *cobra.Command {
 
 func dkekCreate(a *cli.App) *cobra.Command {
 	var request api.CreateDKEKRequest
-	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
+	ceremonyFlags := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
 	c := &cobra.Command{
 		Use: "create", Short: "generate and split the DKEK, and provision every device",
 		Long: `Opens the ceremony that generates the DKEK, splits it among all members and loads it
@@ -45,23 +45,25 @@ nodectl cluster setup includes this step.`,
   nodectl dkek create --threshold 3`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			request.CeremonyTerms = f.Terms()
-			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).CreateDKEK, request)
+			request.CeremonyTerms = ceremonyFlags.Terms()
+			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).CreateDKEK, request)
 		},
 	}
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
 		"how `MANY` holders are needed to reconstruct the DKEK; 0 is the majority")
-	f.Register(c)
+	ceremonyFlags.Register(c)
 	return c
 }
 
+// dkekReshare returns the command "nodectl dkek reshare". Its arguments select one of three actions: entering escrow
+// files or share files into an approved reshare, retiring the former DKEK, or opening a reshare.
 func dkekReshare(a *cli.App) *cobra.Command {
 	var request api.ReshareRequest
-	var holders, at []string
+	var holders, entryNodes []string
 	var passwords passwordFlags
 	var escrows escrowFlags
 	var retire retireFlags
-	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
+	ceremonyFlags := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
 	c := &cobra.Command{
 		Use:   "reshare [--at NODE=COUNT... | FILE.pbe... | --escrow FILE]",
 		Short: "give new shares of the same DKEK to all members, or to those named",
@@ -107,41 +109,49 @@ changed. Afterwards the DKEK counts as imported.`,
   nodectl --addr unix:/run/keycustodian/socket dkek reshare share-a.pbe
   nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with alice,bob`,
 		RunE: func(c *cobra.Command, files []string) error {
-			fromFiles := len(at)+len(files)+len(escrows.files) > 0
-			if err := retire.validate(fromFiles); err != nil {
+			hasEscrowFiles, hasShareFiles := len(escrows.files) > 0, len(files) > 0
+			awaitsFiles := len(entryNodes) > 0
+			if err := retire.validate(awaitsFiles || hasShareFiles || hasEscrowFiles); err != nil {
 				return err
 			}
+
+			// Entering files cannot be combined with the flags that open a ceremony.
+			conflictsWithEscrow := len(entryNodes)+len(files)+len(holders)+request.Threshold > 0 || passwords.given()
+			hasOpeningFlags := awaitsFiles || len(holders) > 0 || request.Threshold != 0
 			switch {
-			case len(escrows.files) > 0 && (len(at)+len(files)+len(holders)+request.Threshold > 0 || passwords.given()):
+			case hasEscrowFiles && conflictsWithEscrow:
 				return cli.UsageErrorf("give --escrow alone: open the reshare with --at first, " +
 					"and type in .pbe files in another run")
-			case len(escrows.files) > 0:
+			case hasEscrowFiles:
 				return enterEscrowFiles(a, c, fsm.CeremonyReshare, escrows)
 			case escrows.given():
 				return cli.UsageErrorf("--identity and --with belong to --escrow FILE")
-			case len(files) > 0 && (len(at) > 0 || len(holders) > 0 || request.Threshold != 0):
+			case hasShareFiles && hasOpeningFlags:
 				return cli.UsageErrorf("open the reshare with --at first; " +
 					"type in the share files on the nodes when it is approved")
-			case len(files) > 0:
+			case hasShareFiles:
 				return enterShareFiles(a, c, fsm.CeremonyReshare, files, passwords)
 			case passwords.given():
 				return cli.UsageErrorf("--password-source and --password-parts are for share files: name them")
 			}
-			request.CeremonyTerms = f.Terms()
+
+			// There are no files to enter, so open a ceremony.
+			request.CeremonyTerms = ceremonyFlags.Terms()
 			request.Holders = holders
 			if retire.enabled {
-				return retire.run(a, c, f, request)
+				return retire.run(a, c, ceremonyFlags, request)
 			}
 			var err error
-			if request.At, err = cli.ParseAtFlag(at); err != nil {
+			if request.At, err = cli.ParseAtFlag(entryNodes); err != nil {
 				return err
 			}
-			f.NoWait = f.NoWait || len(at) > 0 // the ceremony cannot complete until the files are entered
-			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).Reshare, request)
+			// With --at, the ceremony cannot complete until the files are entered.
+			ceremonyFlags.NoWait = ceremonyFlags.NoWait || awaitsFiles
+			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).Reshare, request)
 		},
 	}
 	c.Flags().StringArrayVar(&holders, "holder", nil, "`NODE` that gets a share; repeatable; without it all members")
-	c.Flags().StringArrayVar(&at, "at", nil,
+	c.Flags().StringArrayVar(&entryNodes, "at", nil,
 		"where too few shares are left, `NODE=COUNT`: a node at which share files are typed in, and how many (1); "+
 			"repeatable")
 	passwords.register(c)
@@ -149,13 +159,13 @@ changed. Afterwards the DKEK counts as imported.`,
 		"how `MANY` holders are needed to reconstruct the DKEK; 0 is the majority")
 	escrows.register(c)
 	retire.register(a, c)
-	f.Register(c)
+	ceremonyFlags.Register(c)
 	return c
 }
 
 func dkekDrill(a *cli.App) *cobra.Command {
 	var request api.DrillRequest
-	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
+	ceremonyFlags := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
 	c := &cobra.Command{
 		Use: "drill", Short: "verify the shares and a sample of wrapped keys on a scratch device",
 		Long: `Opens the ceremony that provisions a scratch device as if it replaced a broken one,
@@ -164,8 +174,8 @@ that a restore would work.`,
 		Example: `  nodectl dkek drill --sample 100 --reason "monthly"`,
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			request.CeremonyTerms = f.Terms()
-			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).Drill, request)
+			request.CeremonyTerms = ceremonyFlags.Terms()
+			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).Drill, request)
 		},
 	}
 	c.Flags().StringVar(&request.Node, "node", "",
@@ -173,7 +183,7 @@ that a restore would work.`,
 	c.Flags().IntVar(&request.Sample, "sample", 10, "how `MANY` wrapped keys are verified")
 	c.Flags().BoolVar(&request.InForce, "in-force", false,
 		"drill the active shares, even if newer ones await verification")
-	f.Register(c)
+	ceremonyFlags.Register(c)
 	return c
 }
 
@@ -231,6 +241,7 @@ func PrintDKEK(w io.Writer, d api.DKEK) {
 		escrow = fmt.Sprintf("any %d of %s, made %s", e.Threshold, strings.Join(e.People, ", "), words.Time(e.At))
 	}
 	cli.Row(w, "escrow", escrow)
+	// List the other sets of files, outside the cluster, from which a DKEK can be reconstructed.
 	for _, files := range d.Files {
 		if d.Escrow == nil || files.Ceremony != d.Escrow.Ceremony {
 			cli.Row(w, "  also valid", safety.DescribeFiles(files, d.KCV)+", made "+words.Time(files.At))

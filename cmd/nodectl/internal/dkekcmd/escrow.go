@@ -20,7 +20,7 @@ import (
 func dkekEscrow(a *cli.App) *cobra.Command {
 	var request api.EscrowRequest
 	var people []string
-	var f ceremonycmd.CeremonyFlags
+	var ceremonyFlags ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use:   "escrow ([FILE.person...] [--person NAME=RECIPIENT...] --threshold MANY | FOLDER)",
 		Short: "give people shares of the DKEK, each in a file encrypted to that person's age key",
@@ -45,6 +45,7 @@ change that.`,
   nodectl --addr unix:/run/keycustodian/socket dkek escrow /media/usb`,
 		Args: cobra.ArbitraryArgs,
 		RunE: func(c *cobra.Command, args []string) error {
+			// The second step takes only a directory. Any other arguments open the ceremony.
 			if len(args) == 1 && len(people) == 0 && request.Threshold == 0 {
 				return writeEscrowFiles(a, c, args[0])
 			}
@@ -62,15 +63,15 @@ change that.`,
 			if err := parsePersonFlags(&request, people); err != nil {
 				return err
 			}
-			request.CeremonyTerms = f.Terms()
-			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).Escrow, request)
+			request.CeremonyTerms = ceremonyFlags.Terms()
+			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).Escrow, request)
 		},
 	}
 	c.Flags().StringArrayVar(&people, "person", nil,
 		"`NAME=RECIPIENT[@NODE]`: who gets a share, and the age recipient; repeatable")
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
 		"how `MANY` of the people can reconstruct the DKEK, 2 at least")
-	f.Register(c)
+	ceremonyFlags.Register(c)
 	return c
 }
 

@@ -18,8 +18,8 @@ import (
 func dkekExport(a *cli.App) *cobra.Command {
 	var request api.ExportDKEKRequest
 	var holders []string
-	var password string
-	var f ceremonycmd.CeremonyFlags
+	var passwordSource string
+	var ceremonyFlags ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use: "export [FILE.pbe]", Short: "export the DKEK as share files, each written at another holder",
 		Long: `Takes the DKEK out of the cluster: from its share files (.pbe), sc-hsm-tool provisions
@@ -48,17 +48,17 @@ does not change that.`,
 					return cli.UsageErrorf("open the export with --holder first; " +
 						"write the file on the holder when it is approved")
 				}
-				return writeShareFile(a, c, files[0], password)
+				return writeShareFile(a, c, files[0], passwordSource)
 			}
-			request.CeremonyTerms = f.Terms()
+			request.CeremonyTerms = ceremonyFlags.Terms()
 			request.Holders = holders
-			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).ExportDKEK, request)
+			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).ExportDKEK, request)
 		},
 	}
 	c.Flags().StringArrayVar(&holders, "holder", nil,
 		"`NODE` that writes a file; repeatable, exactly as many as the threshold")
-	c.Flags().StringVar(&password, "password-source", "prompt", "the file's password, "+cli.SourceHelp)
-	f.Register(c)
+	c.Flags().StringVar(&passwordSource, "password-source", "prompt", "the file's password, "+cli.SourceHelp)
+	ceremonyFlags.Register(c)
 	return c
 }
 
@@ -66,8 +66,8 @@ does not change that.`,
 // from the password, not the password itself.
 func writeShareFile(a *cli.App, c *cobra.Command, name, source string) error {
 	return withSocketSession(a, c, func(ctx context.Context, s *cli.Session) error {
-		key := func(ctx context.Context) (*secret.Bytes, error) { return deriveShareKey(ctx, a, name, source) }
-		ceremony, err := s.Operator().WriteShareFile(ctx, name, key)
+		deriveKey := func(ctx context.Context) (*secret.Bytes, error) { return deriveShareKey(ctx, a, name, source) }
+		ceremony, err := s.Operator().WriteShareFile(ctx, name, deriveKey)
 		if err != nil {
 			return err
 		}
@@ -101,7 +101,7 @@ func deriveShareKey(ctx context.Context, a *cli.App, name, source string) (*secr
 		return nil, cli.WithHint("give one that nobody can guess: it alone protects the file",
 			errors.New("the password is empty"))
 	}
-	line := a.ProgressLine()
-	defer line.End()
-	return keyblob.NewShareKey(ctx, password, line.Percent("encrypting "+name))
+	progress := a.ProgressLine()
+	defer progress.End()
+	return keyblob.NewShareKey(ctx, password, progress.Percent("encrypting "+name))
 }

@@ -15,12 +15,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+// dkekImport returns the command "nodectl dkek import". With --at, it opens the ceremony. With share files or escrow
+// files, it enters their shares into the approved ceremony at the local node.
 func dkekImport(a *cli.App) *cobra.Command {
 	var request api.ImportDKEKRequest
-	var at []string
+	var entryNodes []string
 	var passwords passwordFlags
 	var escrows escrowFlags
-	var f ceremonycmd.CeremonyFlags
+	var ceremonyFlags ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use:   "import (--at NODE=COUNT... | FILE.pbe... | --escrow FILE)",
 		Short: "import an existing DKEK, from all its share files or from people's shares",
@@ -54,47 +56,51 @@ share.`,
   nodectl --addr unix:/run/keycustodian/socket dkek import share.pbe --password-parts 2
   nodectl --addr unix:/run/keycustodian/socket dkek import --escrow alice.escrow --identity alice.key --with alice,bob`,
 		RunE: func(c *cobra.Command, files []string) error {
+			hasEscrowFiles, hasShareFiles := len(escrows.files) > 0, len(files) > 0
+			opensCeremony := len(entryNodes) > 0
 			for _, name := range []string{"kcv", "threshold"} {
-				if len(files)+len(escrows.files) > 0 && c.Flags().Changed(name) {
+				if (hasShareFiles || hasEscrowFiles) && c.Flags().Changed(name) {
 					a.Infof("warning: --%s is ignored: it applies only when the import is opened with --at", name)
 				}
 			}
 			switch {
-			case len(escrows.files) > 0 && (len(at)+len(files) > 0 || passwords.given()):
+			case hasEscrowFiles && (opensCeremony || hasShareFiles || passwords.given()):
 				return cli.UsageErrorf("give --escrow alone: open the import with --at first, " +
 					"and type in .pbe files in another run")
-			case len(escrows.files) > 0:
+			case hasEscrowFiles:
 				return enterEscrowFiles(a, c, fsm.CeremonyCreate, escrows)
 			case escrows.given():
 				return cli.UsageErrorf("--identity and --with belong to --escrow FILE")
-			case len(at) == 0 && len(files) == 0:
+			case !opensCeremony && !hasShareFiles:
 				return cli.UsageErrorf("give --at NODE=COUNT to open the import, or the share files to type them in")
-			case len(at) > 0 && len(files) > 0:
+			case opensCeremony && hasShareFiles:
 				return cli.UsageErrorf("open the import with --at first; " +
 					"type in the share files on the nodes when it is approved")
-			case len(files) > 0:
+			case hasShareFiles:
 				return enterShareFiles(a, c, fsm.CeremonyCreate, files, passwords)
 			case len(passwords.parts) > 0:
 				return cli.UsageErrorf("--password-parts is for share files: name them")
 			case passwords.given():
 				a.Infof("warning: --password-source is ignored: it applies only to share files")
 			}
-			request.CeremonyTerms = f.Terms()
+
+			// There are no files to enter, so open the ceremony.
+			request.CeremonyTerms = ceremonyFlags.Terms()
 			_, err := dkek.ParseKCV(request.KCV)
 			if request.KCV != "" && err != nil {
 				return cli.UsageErrorf("--kcv: %v", err)
 			}
-			if request.At, err = cli.ParseAtFlag(at); err != nil {
+			if request.At, err = cli.ParseAtFlag(entryNodes); err != nil {
 				return err
 			}
 			if request.KCV == "" {
 				a.Infof("note: without --kcv nothing shows that a share file is missing or belongs to another DKEK: " +
 					"compare the KCV at the end")
 			}
-			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).ImportDKEK, request)
+			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).ImportDKEK, request)
 		},
 	}
-	c.Flags().StringArrayVar(&at, "at", nil,
+	c.Flags().StringArrayVar(&entryNodes, "at", nil,
 		"`NODE=COUNT`: a node at which share files are typed in, and how many (1); repeatable")
 	c.Flags().StringVar(&request.KCV, "kcv", "",
 		"the check value that the DKEK must have, 16 `HEX` digits, "+
@@ -103,7 +109,7 @@ share.`,
 		"how `MANY` holders are needed to reconstruct the DKEK; 0 is the majority")
 	passwords.register(c)
 	escrows.register(c)
-	f.Register(c)
+	ceremonyFlags.Register(c)
 	return c
 }
 
@@ -136,11 +142,11 @@ func enterAndWait(
 ) error {
 	return withSocketSession(a, c, func(ctx context.Context, s *cli.Session) error {
 		op := s.Operator()
-		entered, err := enter(ctx, op)
+		ceremony, err := enter(ctx, op)
 		if err != nil {
 			return err
 		}
-		if _, err = op.WaitFor(ctx, entered, api.CeremonyDone); err != nil {
+		if _, err = op.WaitFor(ctx, ceremony, api.CeremonyDone); err != nil {
 			return err
 		}
 		var d api.DKEK

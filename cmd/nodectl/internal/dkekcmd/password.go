@@ -15,8 +15,8 @@ import (
 // passwordFlags specifies where the passwords of share files come from. sc-hsm-tool can split such a password into
 // parts, one for each of several people, who are called custodians.
 type passwordFlags struct {
-	sources []string
-	parts   []int // how many custodians have a part of each file's password
+	sources []string // where to read each password or part, such as "prompt"; see [secret.ParseSource]
+	parts   []int    // how many custodians have a part of each file's password
 }
 
 func (f *passwordFlags) register(c *cobra.Command) {
@@ -106,8 +106,8 @@ func readPasswordPart(ctx context.Context, parts *passwordparts.Parts, source, l
 	if err != nil {
 		return &cli.UsageError{Cause: err}
 	}
-	text, err := secret.WithMultilinePrompt(fetch, "type what sc-hsm-tool showed you",
-		passwordparts.Labels, parts.Check)(ctx)
+	fetch = secret.WithMultilinePrompt(fetch, "type what sc-hsm-tool showed you", passwordparts.Labels, parts.Check)
+	text, err := fetch(ctx)
 	if err != nil {
 		return cli.WithSourceHint(source, err)
 	}

@@ -19,8 +19,8 @@ import (
 )
 
 func dkekRekey(a *cli.App) *cobra.Command {
-	var r operator.Rekey
-	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
+	var rekey operator.Rekey
+	ceremonyFlags := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
 	var check bool
 	c := &cobra.Command{
 		Use: "rekey [--check | --before FILE]", Short: "replace the DKEK, or resume its replacement",
@@ -49,18 +49,19 @@ a theft, rotate the keys of nodectl key list --older. See docs/tasks/rekey.md.`,
   nodectl dkek rekey --before before.backup --reason "a card was stolen"
   nodectl dkek rekey --writer node-1 --checker node-2`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			if err := f.Validate(); err != nil {
+			if err := ceremonyFlags.Validate(); err != nil {
 				return err
 			}
-			r.Terms = f.Terms()
+			rekey.Terms = ceremonyFlags.Terms()
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				if check {
-					return showRekeyCheck(ctx, s, r)
+					return showRekeyCheck(ctx, s, rekey)
 				}
-				state, err := runOrStep(ctx, s, f, r)
+				state, err := runOrStep(ctx, s, ceremonyFlags, rekey)
 				if err != nil {
 					return err
 				}
+				// Waiting describes work that the nodes must finish before provisioning can continue.
 				if state.Step == api.RekeyRefill && state.Waiting != "" {
 					return cli.WithHint("run this again later", errors.New(state.Waiting))
 				}
@@ -73,21 +74,22 @@ a theft, rotate the keys of nodectl key list --older. See docs/tasks/rekey.md.`,
 		},
 	}
 	c.Flags().BoolVar(&check, "check", false, "only say what would block it; this changes nothing but scratch devices")
-	c.Flags().StringVar(&r.Before, "before", "", "begin a rekey, and first write a backup to this `FILE`")
-	c.Flags().StringVar(&r.Hosts.Writer, "writer", "",
+	c.Flags().StringVar(&rekey.Before, "before", "", "begin a rekey, and first write a backup to this `FILE`")
+	c.Flags().StringVar(&rekey.Hosts.Writer, "writer", "",
 		"`NODE` whose host rewraps the keys; by default one with a software device")
-	c.Flags().StringVar(&r.Hosts.Checker, "checker", "",
+	c.Flags().StringVar(&rekey.Hosts.Checker, "checker", "",
 		"`NODE` whose host verifies the rewrapped keys; by default one with a software device")
-	c.Flags().BoolVar(&r.WithoutEscrow, "without-escrow", false,
+	c.Flags().BoolVar(&rekey.WithoutEscrow, "without-escrow", false,
 		"provision the devices although only the former DKEK has an escrow or share files")
-	c.Flags().BoolVar(&r.AcceptOutage, "accept-outage", false,
+	c.Flags().BoolVar(&rekey.AcceptOutage, "accept-outage", false,
 		"erase a card or token even if no other device serves its keys meanwhile")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
-	f.Register(c)
+	ceremonyFlags.Register(c)
 	return c
 }
 
-// runOrStep runs a procedure to completion, or performs a single step if the user chose not to wait.
+// runOrStep runs a procedure, a resumable sequence of ceremonies such as a rekey, to completion. If the user chose not
+// to wait, it performs only the next step.
 func runOrStep(
 	ctx context.Context, s *cli.Session, f ceremonycmd.CeremonyFlags, p operator.Procedure,
 ) (operator.State, error) {
@@ -117,7 +119,7 @@ func showRekeyCheck(ctx context.Context, s *cli.Session, r operator.Rekey) error
 	for _, warning := range result.Warnings {
 		s.App.Infof("warning: %s", warning)
 	}
-	err = s.App.PrintResult(result, func(w io.Writer) {
+	printErr := s.App.PrintResult(result, func(w io.Writer) {
 		if status.Step != api.RekeyDone {
 			showRekey(w, status)
 		}
@@ -135,7 +137,7 @@ func showRekeyCheck(ctx context.Context, s *cli.Session, r operator.Rekey) error
 		return cli.WithHint("do what is listed, and check again",
 			fmt.Errorf("%s the rekey", words.Count(len(result.Obstacles), "thing blocks", "things block")))
 	}
-	return err
+	return printErr
 }
 
 // showRekey prints the progress of a rekey. It prints nothing if r is nil.
@@ -143,7 +145,7 @@ func showRekey(w io.Writer, r *api.Rekey) {
 	switch {
 	case r == nil:
 		return
-	case r.Number > 0:
+	case r.Number > 0: // the number of the next step
 		cli.Row(w, "rekey", fmt.Sprintf("step %d of 5 is due: %s", r.Number, r.Step))
 	case r.ReplacedAt != nil:
 		cli.Row(w, "rekey", "done")

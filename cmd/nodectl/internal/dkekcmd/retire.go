@@ -14,6 +14,8 @@ import (
 )
 
 // retireFlags holds the flags of "dkek reshare --retire", which erases the shares of the former DKEK after a rekey.
+// A key that the rekey missed would then be lost, so the command first compares a backup from before the rekey with
+// one from after it.
 type retireFlags struct {
 	enabled, noCompare bool
 	before, after      string
@@ -34,12 +36,14 @@ func (f *retireFlags) register(a *cli.App, c *cobra.Command) {
 // validate returns a usage error for an invalid combination of flags. fromFiles is true if the reshare starts from
 // share files or escrow files.
 func (f *retireFlags) validate(fromFiles bool) error {
+	hasOldBackup := f.before != ""
+	comparisonChosen := hasOldBackup != f.noCompare // exactly one of --before and --no-compare
 	switch {
 	case !f.enabled && *f != retireFlags{}:
 		return cli.UsageErrorf("--before, --backup and --no-compare belong to --retire")
 	case f.enabled && fromFiles:
 		return cli.UsageErrorf("--retire takes no share files: reshare from them first")
-	case f.enabled && (f.after == "" || (f.before == "") != f.noCompare):
+	case f.enabled && (f.after == "" || !comparisonChosen):
 		return cli.UsageErrorf("--retire wants --backup FILE for a new backup, " +
 			"and either --before FILE with the backup from before the rekey, or --no-compare")
 	}
@@ -53,15 +57,18 @@ func (f *retireFlags) run(a *cli.App, c *cobra.Command, flags ceremonycmd.Ceremo
 	}
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 		state, err := runOrStep(ctx, s, flags, operator.Retire{
-			Before: f.before, After: f.after, WithoutComparison: f.noCompare, Again: true,
+			Before: f.before, After: f.after, WithoutComparison: f.noCompare,
 			Holders: q.Holders, Threshold: q.Threshold, Terms: q.CeremonyTerms,
+			Again: true, // reshare even if the DKEK is already retired, for a holder that missed the retirement
 		})
 		if err != nil {
 			return err
 		}
-		if d, err := s.DKEKStatus(ctx); err == nil && state.Done {
-			for _, text := range escrowfile.RetirementAdvice(".", d) {
-				a.Infof("warning: %s", text) // released scripts tolerate only new lines with this prefix
+		// Advise which files in the working directory to destroy. The advice is optional, so an error is ignored.
+		if status, err := s.DKEKStatus(ctx); err == nil && state.Done {
+			for _, text := range escrowfile.RetirementAdvice(".", status) {
+				// Scripts written for older releases tolerate additional lines only if they have this prefix.
+				a.Infof("warning: %s", text)
 			}
 		}
 		return a.PrintResult(state.Ceremonies[0], func(w io.Writer) { cli.Row(w, state.Ceremonies[0].ID) })

@@ -39,6 +39,9 @@ func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
 
 // decryptShareFiles reads each file's password, or its parts, and returns the decrypted shares. The caller must wipe
 // the shares, even after an error.
+//
+// contents[i] and sources[i] belong to files[i]. A file has one password source, unless sc-hsm-tool split its password
+// into parts among several people, called custodians. It then has one source for each custodian.
 func decryptShareFiles(
 	ctx context.Context, a *cli.App, files []string, contents [][]byte, sources [][]string,
 ) ([]*secret.Bytes, error) {
@@ -55,6 +58,7 @@ func decryptShareFiles(
 	for i, name := range files {
 		var share *secret.Bytes
 		if custodians := len(sources[i]); custodians > 1 {
+			// The parts determine the password only modulo a prime, so there can be two candidates.
 			share, err = tryPasswords(ctx, a, name, contents[i], parts[i].Passwords()...)
 			if errors.Is(err, keyblob.ErrWrongPassword) {
 				err = cli.WithHint("compare every share value with what sc-hsm-tool showed; "+
@@ -87,8 +91,9 @@ func decryptWithSource(
 	if err != nil {
 		return nil, err
 	}
-	share, err := tryPasswords(ctx, a, name, content,
-		append([]*secret.Bytes{password}, secret.Alternatives(password)...)...)
+	// The alternatives are other interpretations of the input, for example with its surrounding white space.
+	candidates := append([]*secret.Bytes{password}, secret.Alternatives(password)...)
+	share, err := tryPasswords(ctx, a, name, content, candidates...)
 	if errors.Is(err, keyblob.ErrWrongPassword) {
 		return nil, cli.WithHint("try again; the node was given nothing. If custodians have parts of the password, "+
 			"say how many with --password-parts",
@@ -106,10 +111,10 @@ func tryPasswords(
 			password.Wipe()
 		}
 	}()
-	line := a.ProgressLine()
-	defer line.End()
+	progress := a.ProgressLine()
+	defer progress.End()
 	for _, password := range passwords {
-		share, err = keyblob.OpenShare(ctx, password, content, line.Percent("decrypting "+name))
+		share, err = keyblob.OpenShare(ctx, password, content, progress.Percent("decrypting "+name))
 		if !errors.Is(err, keyblob.ErrWrongPassword) {
 			break
 		}
