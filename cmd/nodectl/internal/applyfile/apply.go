@@ -33,7 +33,7 @@ import (
 //   - A revived client, one whose credential was removed from the cluster, causes a warning. If the credential is a
 //     token, the client must also be named with --revive-token.
 type applyCommand struct {
-	plan            plancmd.Flags
+	planFlags       plancmd.Flags
 	onlyDiff, prune bool
 	createKeys      bool
 	skipNewKeys     bool
@@ -72,7 +72,7 @@ was removed is refused, unless --revive-token names its client.`,
   nodectl apply custodian.yaml --prune`,
 	}
 	c.RunE = func(c *cobra.Command, args []string) (err error) {
-		if x.onlyDiff && (x.plan.DryRun || c.Flags().Changed("plan-out")) {
+		if x.onlyDiff && (x.planFlags.DryRun || c.Flags().Changed("plan-out")) {
 			return cli.UsageErrorf("--diff makes no plan, so it cannot be combined with --dry-run or --plan-out")
 		}
 		if x.createKeys && x.skipNewKeys {
@@ -93,7 +93,7 @@ was removed is refused, unless --revive-token names its client.`,
 	c.Flags().BoolVar(&x.skipNewKeys, "skip-new-keys", false, "create no key, so that all can still be imported")
 	c.Flags().StringSliceVar(&x.reviveTokens, "revive-token", nil,
 		"`NAME` of a client whose token was removed, and is to work again; repeatable")
-	x.plan.Register(a, c)
+	x.planFlags.Register(a, c)
 	return c
 }
 
@@ -129,7 +129,7 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 
 // warnings returns the warnings about the file and its changes. revived holds the names of the revived clients.
 func (x *applyCommand) warnings(d *diff, revived []string) []string {
-	warnings := slices.Concat(x.file.unmatchedWarnings(d.cluster), x.file.skipped, x.file.loginWarnings())
+	warnings := slices.Concat(x.file.unmatchedWarnings(d.cluster), x.file.issuerKeyWarnings, x.file.loginWarnings())
 	if len(d.toImport) > 0 && x.skipNewKeys {
 		warnings = append(warnings, "these keys are not created: "+summariseNames(d.toImport))
 	} else if len(d.toImport) > 0 {
@@ -192,7 +192,7 @@ func (x *applyCommand) applyChanges(ctx context.Context, s *cli.Session, d *diff
 		return err
 	}
 	a, op := s.App, s.Operator()
-	plan, err := op.PlanChanges(ctx, intention, x.plan.Reason, x.plan.Expires, d.changes)
+	plan, err := op.PlanChanges(ctx, intention, x.planFlags.Reason, x.planFlags.Expires, d.changes)
 	if errors.Is(err, operator.ErrUnchanged) {
 		return result.printDiff(a)
 	} else if errors.Is(err, operator.ErrInvalid) {
@@ -209,7 +209,7 @@ func (x *applyCommand) applyChanges(ctx context.Context, s *cli.Session, d *diff
 		}
 	}
 	// Follow prompts for approval and executes the plan. In a dry run, it only prints the plan.
-	if err := x.plan.Follow(ctx, a, op, plan); err != nil || x.plan.DryRun {
+	if err := x.planFlags.Follow(ctx, a, op, plan); err != nil || x.planFlags.DryRun {
 		return err
 	}
 	if slices.ContainsFunc(d.changes, createsKey) {
@@ -342,7 +342,7 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 			d.skipKeysAwaitingImport()
 		}
 	}
-	if len(d.changes) > 0 && (x.onlyDiff || x.plan.DryRun) { // fetchCluster has already warned about stale state
+	if len(d.changes) > 0 && (x.onlyDiff || x.planFlags.DryRun) { // fetchCluster has already warned about stale state
 		return d, nil
 	}
 	return d, checkStaleReads()

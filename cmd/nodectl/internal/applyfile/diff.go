@@ -40,10 +40,10 @@ type diff struct {
 	maybeForeignTokens            []string // clients that are added although their tokens may not work here
 
 	// These fields describe the cluster as it will be after the changes.
-	policy  api.Policy
-	clients map[string]api.Client // indexed by name
-	roles   map[string]api.Who    // indexed by fingerprint; members count as operators
-	keyless map[string]api.Client // token and login clients, indexed by fingerprint
+	policy          api.Policy
+	clients         map[string]api.Client // indexed by name
+	roles           map[string]api.Who    // indexed by fingerprint; members count as operators
+	tokensAndLogins map[string]api.Client // token and login clients, indexed by fingerprint
 
 	oldClients map[string]api.Client  // the current clients, indexed both by name and by fingerprint
 	oldKeys    map[string]api.Key     // the current keys; compareKeys removes those that the file lists
@@ -274,7 +274,7 @@ func (d *diff) makesUnusable(old api.Key, clients []string) bool {
 		recognised := slices.Contains(old.Clients, fingerprint) && !slices.Contains(old.AbsentClients, fingerprint)
 		mayBeMember := recognised && !d.hasOldClient(fingerprint)
 		// A login cannot use a restricted key.
-		isUser := d.roles[fingerprint] == api.User && d.keyless[fingerprint].Auth != api.AuthLogin
+		isUser := d.roles[fingerprint] == api.User && d.tokensAndLogins[fingerprint].Auth != api.AuthLogin
 		return isUser || d.roles[fingerprint] == api.Operator || mayBeMember
 	})
 }

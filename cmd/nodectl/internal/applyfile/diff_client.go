@@ -87,10 +87,10 @@ func (d *diff) compareClients() error {
 		}
 	}
 
-	d.keyless = map[string]api.Client{}
+	d.tokensAndLogins = map[string]api.Client{}
 	for _, c := range d.clients {
 		if c.Auth != api.AuthKey {
-			d.keyless[c.Fingerprint] = c
+			d.tokensAndLogins[c.Fingerprint] = c
 		}
 	}
 	d.unlistedClients = slices.Sorted(maps.Keys(unlisted))
@@ -246,7 +246,7 @@ func (d *diff) checkAuthAndSetExpiry(want Client, change *operator.ClientChange)
 // fingerprints are in before. It returns an error if want adds a login client.
 func (d *diff) addedTokenNames(want Key, before []string) (names []string, _ error) {
 	for _, fingerprint := range want.Clients {
-		switch c := d.keyless[fingerprint]; {
+		switch c := d.tokensAndLogins[fingerprint]; {
 		case slices.Contains(before, fingerprint): // already in the list
 		case c.Auth == api.AuthLogin:
 			return nil, want.Field("clients").Errorf("client %s %s", c.Name, describe.LoginClientRefusal)

@@ -23,7 +23,7 @@ type File struct {
 	Keys    []Key
 	Rules   []Rule
 
-	skipped []string // a warning for each JWT issuer key that was skipped
+	issuerKeyWarnings []string // a warning for each JWT issuer key that was skipped
 }
 
 // Policy holds the cluster-wide settings, which nodectl operator policy also sets.
@@ -87,15 +87,15 @@ type Approver struct {
 
 // Place is the position of an entry or a field in a file.
 type Place struct {
-	Line   int
-	Path   string         // such as clients.app.verbs
-	fields map[string]int // the line of each field
+	Line       int
+	Path       string         // such as clients.app.verbs
+	fieldLines map[string]int // the line of each field
 }
 
 // Field returns the position of one of the entry's fields. For an omitted field, it uses the entry's line.
 func (p Place) Field(name string) Place {
 	field := Place{Line: p.Line, Path: name}
-	if line, ok := p.fields[name]; ok {
+	if line, ok := p.fieldLines[name]; ok {
 		field.Line = line
 	}
 	if p.Path != "" {

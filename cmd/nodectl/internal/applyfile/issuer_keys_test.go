@@ -17,7 +17,7 @@ func TestSkippedKeysOfAnIssuerAreNamed(t *testing.T) {
     login: {issuer: i, audience: a, claims: {sub: s}, issuer-keys: jwks.json}
 version: 1
 `), func(string) ([]byte, error) { return issuer.JWKS(), nil })
-	if err != nil || len(f.skipped) != 1 || !strings.Contains(f.skipped[0], `(kid "unusable") is skipped`) {
+	if err != nil || len(f.issuerKeyWarnings) != 1 || !strings.Contains(f.issuerKeyWarnings[0], `(kid "unusable") is skipped`) {
 		t.Fatalf("%+v, %v", f, err)
 	}
 }

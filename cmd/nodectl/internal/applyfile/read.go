@@ -51,11 +51,11 @@ func Load(ctx context.Context, a *cli.App, path string) (*File, error) {
 // The read functions return no errors. Each receives a [value], a node of the syntax tree. Its methods, such as require
 // and check, record the file's first error, which Parse returns at the end.
 type reader struct {
-	readFile     func(path string) ([]byte, error)
-	roles        map[string]Client
-	fingerprints map[string]string // maps a client's name to its fingerprint
-	names        map[string]string // maps a client's fingerprint to its name
-	skipped      []string          // a warning for each JWT issuer key that was skipped
+	readFile          func(path string) ([]byte, error)
+	roles             map[string]Client
+	fingerprintByName map[string]string // maps a client's name to its fingerprint
+	nameByFingerprint map[string]string // maps a client's fingerprint to its name
+	issuerKeyWarnings []string          // a warning for each JWT issuer key that was skipped
 }
 
 // Parse parses and validates the content of a file. It calls readFile for each public key that is specified by path.
@@ -71,7 +71,7 @@ func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, e
 	var f File
 	r := reader{
 		readFile: readFile, roles: map[string]Client{},
-		fingerprints: map[string]string{}, names: map[string]string{},
+		fingerprintByName: map[string]string{}, nameByFingerprint: map[string]string{},
 	}
 	var clients, keys value // read last: clients refer to roles, and keys to clients
 	root.readObject(fieldReaders{
@@ -92,7 +92,7 @@ func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, e
 	if firstErr != nil {
 		return nil, explainNoBreakSpaces(content, firstErr)
 	}
-	f.skipped = r.skipped
+	f.issuerKeyWarnings = r.issuerKeyWarnings
 	return &f, nil
 }
 
@@ -194,7 +194,7 @@ func (r *reader) readKeyClients(v value) []string {
 	}
 	v.require(len(v.node.Content) > 0, "want a list of one or more clients, or the word %s", anyClient)
 	return v.list(1, fsm.MaxKeyClients, func(v value) string {
-		if fingerprint, ok := r.fingerprints[v.text()]; ok {
+		if fingerprint, ok := r.fingerprintByName[v.text()]; ok {
 			return fingerprint
 		}
 		isClientName := fsm.ValidateClientName(fsm.RoleUser, v.text()) == nil

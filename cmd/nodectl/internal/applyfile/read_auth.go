@@ -99,7 +99,7 @@ func (r *reader) parseIssuerKeys(v value, content []byte) [][]byte {
 	keys, skipped, err := issuerkeys.Parse(content)
 	v.check(err)
 	for _, line := range skipped {
-		r.skipped = append(r.skipped, v.Errorf("%s", line).Error())
+		r.issuerKeyWarnings = append(r.issuerKeyWarnings, v.Errorf("%s", line).Error())
 	}
 	return keys
 }
@@ -115,7 +115,7 @@ func readPatterns(v value) map[string][]string {
 // resolveFingerprint checks that the client has exactly one authentication method: a key, a token or a login. If there
 // is a public key or a login binding, it derives c.Fingerprint from it. A fingerprint in the file must then match.
 func (c *Client) resolveFingerprint(v value) {
-	authOmitted := v.fields["auth"] == 0
+	authOmitted := v.fieldLines["auth"] == 0
 	if c.Login != nil && authOmitted {
 		c.Auth = api.AuthLogin
 	}

@@ -63,9 +63,9 @@ func (r *reader) readClient(v value) Client {
 		c.Login = r.readLogin(login, c.Fingerprint)
 	}
 	c.resolveFingerprint(v)
-	v.require(r.names[c.Fingerprint] == "", "it has the same %s as client %s",
-		cmp.Or(c.Auth, "key"), r.names[c.Fingerprint])
-	r.names[c.Fingerprint], r.fingerprints[c.Name] = c.Name, c.Fingerprint
+	v.require(r.nameByFingerprint[c.Fingerprint] == "", "it has the same %s as client %s",
+		cmp.Or(c.Auth, "key"), r.nameByFingerprint[c.Fingerprint])
+	r.nameByFingerprint[c.Fingerprint], r.fingerprintByName[c.Name] = c.Name, c.Fingerprint
 
 	if role, ok := r.roles[string(c.Role)]; ok {
 		c.inherit(role)

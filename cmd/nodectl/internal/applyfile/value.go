@@ -144,7 +144,7 @@ type fieldReaders map[string]func(value)
 // readObject reads a mapping with a fixed set of fields, and records their line numbers in v.Place. An unknown field
 // or a missing required field is an error.
 func (v *value) readObject(known fieldReaders, required ...string) {
-	v.fields = map[string]int{}
+	v.fieldLines = map[string]int{}
 	for _, entry := range v.entries() {
 		read, ok := known[entry.name]
 		if !ok {
@@ -153,11 +153,11 @@ func (v *value) readObject(known fieldReaders, required ...string) {
 			entry.require(false, "unknown field: want %s", strings.Join(slices.Sorted(maps.Keys(known)), ", "))
 			return
 		}
-		v.fields[entry.name] = entry.Line
+		v.fieldLines[entry.name] = entry.Line
 		read(entry)
 	}
 	for _, name := range required {
-		v.require(v.fields[name] != 0, "the field %s is missing", name)
+		v.require(v.fieldLines[name] != 0, "the field %s is missing", name)
 	}
 }
 

@@ -106,9 +106,9 @@ func showEscrow(a *cli.App, info operator.EscrowInfo) error {
 
 // escrowFlags holds the flags with which people contribute their escrow shares to "dkek import" or "dkek reshare".
 type escrowFlags struct {
-	files      []string
-	identities []string // the age key file for each of files
-	with       []string // the names of all contributors, including those at other nodes
+	files        []string
+	identities   []string // the age key file for each of files
+	participants []string // the names of all contributors, including those at other nodes
 }
 
 func (f *escrowFlags) register(c *cobra.Command) {
@@ -116,11 +116,11 @@ func (f *escrowFlags) register(c *cobra.Command) {
 		"escrow `FILE` of a person who gives a share at this node, or its directory; repeatable")
 	c.Flags().StringArrayVar(&f.identities, "identity", nil,
 		"`KEYFILE` with the age key for each --escrow, in the same order")
-	c.Flags().StringSliceVar(&f.with, "with", nil,
+	c.Flags().StringSliceVar(&f.participants, "with", nil,
 		"`NAMES` of all the people who give a share, also at other nodes: exactly as many as the threshold")
 }
 
-func (f *escrowFlags) given() bool { return len(f.files)+len(f.identities)+len(f.with) > 0 }
+func (f *escrowFlags) anySet() bool { return len(f.files)+len(f.identities)+len(f.participants) > 0 }
 
 // enterEscrowFiles passes the shares in people's escrow files to the local node, for the open ceremony of the given
 // kind. It then waits for the ceremony to complete.
@@ -128,7 +128,7 @@ func enterEscrowFiles(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, f esc
 	switch {
 	case len(f.identities) != len(f.files):
 		return cli.UsageErrorf("%d --identity for %d --escrow: give each its own", len(f.identities), len(f.files))
-	case len(f.with) < 2:
+	case len(f.participants) < 2:
 		return cli.UsageErrorf("name with --with all the people who give a share, as nodectl dkek check shows them")
 	}
 	return enterAndWait(a, c, func(ctx context.Context, op *operator.Operator) (_ api.Ceremony, err error) {
@@ -138,6 +138,6 @@ func enterEscrowFiles(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, f esc
 				return api.Ceremony{}, err
 			}
 		}
-		return op.EnterEscrowFiles(ctx, kind, f.with, files...)
+		return op.EnterEscrowFiles(ctx, kind, f.participants, files...)
 	})
 }

@@ -116,7 +116,7 @@ changed. Afterwards the DKEK counts as imported.`,
 			}
 
 			// Entering files cannot be combined with the flags that open a ceremony.
-			conflictsWithEscrow := len(entryNodes)+len(files)+len(holders)+request.Threshold > 0 || passwords.given()
+			conflictsWithEscrow := len(entryNodes)+len(files)+len(holders)+request.Threshold > 0 || passwords.anySet()
 			hasOpeningFlags := awaitsFiles || len(holders) > 0 || request.Threshold != 0
 			switch {
 			case hasEscrowFiles && conflictsWithEscrow:
@@ -124,14 +124,14 @@ changed. Afterwards the DKEK counts as imported.`,
 					"and type in .pbe files in another run")
 			case hasEscrowFiles:
 				return enterEscrowFiles(a, c, fsm.CeremonyReshare, escrows)
-			case escrows.given():
+			case escrows.anySet():
 				return cli.UsageErrorf("--identity and --with belong to --escrow FILE")
 			case hasShareFiles && hasOpeningFlags:
 				return cli.UsageErrorf("open the reshare with --at first; " +
 					"type in the share files on the nodes when it is approved")
 			case hasShareFiles:
 				return enterShareFiles(a, c, fsm.CeremonyReshare, files, passwords)
-			case passwords.given():
+			case passwords.anySet():
 				return cli.UsageErrorf("--password-source and --password-parts are for share files: name them")
 			}
 

@@ -64,12 +64,12 @@ share.`,
 				}
 			}
 			switch {
-			case hasEscrowFiles && (opensCeremony || hasShareFiles || passwords.given()):
+			case hasEscrowFiles && (opensCeremony || hasShareFiles || passwords.anySet()):
 				return cli.UsageErrorf("give --escrow alone: open the import with --at first, " +
 					"and type in .pbe files in another run")
 			case hasEscrowFiles:
 				return enterEscrowFiles(a, c, fsm.CeremonyCreate, escrows)
-			case escrows.given():
+			case escrows.anySet():
 				return cli.UsageErrorf("--identity and --with belong to --escrow FILE")
 			case !opensCeremony && !hasShareFiles:
 				return cli.UsageErrorf("give --at NODE=COUNT to open the import, or the share files to type them in")
@@ -78,9 +78,9 @@ share.`,
 					"type in the share files on the nodes when it is approved")
 			case hasShareFiles:
 				return enterShareFiles(a, c, fsm.CeremonyCreate, files, passwords)
-			case len(passwords.parts) > 0:
+			case len(passwords.partCounts) > 0:
 				return cli.UsageErrorf("--password-parts is for share files: name them")
-			case passwords.given():
+			case passwords.anySet():
 				a.Infof("warning: --password-source is ignored: it applies only to share files")
 			}
 

@@ -15,32 +15,32 @@ import (
 // passwordFlags specifies where the passwords of share files come from. sc-hsm-tool can split such a password into
 // parts, one for each of several people, who are called custodians.
 type passwordFlags struct {
-	sources []string // where to read each password or part, such as "prompt"; see [secret.ParseSource]
-	parts   []int    // how many custodians have a part of each file's password
+	sources    []string // where to read each password or part, such as "prompt"; see [secret.ParseSource]
+	partCounts []int    // how many custodians have a part of each file's password
 }
 
 func (f *passwordFlags) register(c *cobra.Command) {
 	c.Flags().StringArrayVar(&f.sources, "password-source", nil,
 		"the files' passwords, in their order, or one for all, "+cli.SourceHelp+" (the default)")
-	c.Flags().IntSliceVar(&f.parts, "password-parts", nil,
+	c.Flags().IntSliceVar(&f.partCounts, "password-parts", nil,
 		"how `MANY` custodians give the part of the password that sc-hsm-tool showed them, "+
 			"for all files or for each; 1 is a whole password")
 }
 
-func (f *passwordFlags) given() bool { return len(f.sources)+len(f.parts) > 0 }
+func (f *passwordFlags) anySet() bool { return len(f.sources)+len(f.partCounts) > 0 }
 
 // sourcesPerFile returns the password sources for each of count files: one source for a whole password, or one for
 // each part. A flag with a single value applies to all files.
 func (f *passwordFlags) sourcesPerFile(count int) ([][]string, error) {
-	if len(f.parts) > 1 && len(f.parts) != count {
-		return nil, cli.UsageErrorf("%d numbers of custodians for %s: give one, or one for each", len(f.parts),
+	if len(f.partCounts) > 1 && len(f.partCounts) != count {
+		return nil, cli.UsageErrorf("%d numbers of custodians for %s: give one, or one for each", len(f.partCounts),
 			words.Count(count, "file"))
 	}
 	sources, total := make([][]string, count), 0
 	for i := range sources {
 		parts := 1
-		if len(f.parts) > 0 {
-			parts = f.parts[min(i, len(f.parts)-1)]
+		if len(f.partCounts) > 0 {
+			parts = f.partCounts[min(i, len(f.partCounts)-1)]
 		}
 		if parts < 1 || parts > passwordparts.Max {
 			return nil, cli.UsageErrorf("--password-parts %d: want 1 to %d custodians", parts, passwordparts.Max)

@@ -17,16 +17,16 @@ import (
 // A key that the rekey missed would then be lost, so the command first compares a backup from before the rekey with
 // one from after it.
 type retireFlags struct {
-	enabled, noCompare bool
-	before, after      string
+	enabled, noCompare   bool
+	oldBackup, newBackup string
 }
 
 func (f *retireFlags) register(a *cli.App, c *cobra.Command) {
 	c.Flags().BoolVar(&f.enabled, "retire", false,
 		"also erase the shares of the former DKEK, as the last step of a rekey")
-	c.Flags().StringVar(&f.before, "before", "",
+	c.Flags().StringVar(&f.oldBackup, "before", "",
 		"with --retire, the backup `FILE` from before the rekey, or its directory")
-	c.Flags().StringVar(&f.after, "backup", "",
+	c.Flags().StringVar(&f.newBackup, "backup", "",
 		"with --retire, a backup `FILE` from after the rekey, or its directory; a missing file is written")
 	c.Flags().BoolVar(&f.noCompare, "no-compare", false,
 		"with --retire, compare no backups: the one from before is lost, or an older one was restored")
@@ -36,14 +36,14 @@ func (f *retireFlags) register(a *cli.App, c *cobra.Command) {
 // validate returns a usage error for an invalid combination of flags. fromFiles is true if the reshare starts from
 // share files or escrow files.
 func (f *retireFlags) validate(fromFiles bool) error {
-	hasOldBackup := f.before != ""
+	hasOldBackup := f.oldBackup != ""
 	comparisonChosen := hasOldBackup != f.noCompare // exactly one of --before and --no-compare
 	switch {
 	case !f.enabled && *f != retireFlags{}:
 		return cli.UsageErrorf("--before, --backup and --no-compare belong to --retire")
 	case f.enabled && fromFiles:
 		return cli.UsageErrorf("--retire takes no share files: reshare from them first")
-	case f.enabled && (f.after == "" || !comparisonChosen):
+	case f.enabled && (f.newBackup == "" || !comparisonChosen):
 		return cli.UsageErrorf("--retire wants --backup FILE for a new backup, " +
 			"and either --before FILE with the backup from before the rekey, or --no-compare")
 	}
@@ -57,7 +57,7 @@ func (f *retireFlags) run(a *cli.App, c *cobra.Command, flags ceremonycmd.Ceremo
 	}
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 		state, err := runOrStep(ctx, s, flags, operator.Retire{
-			Before: f.before, After: f.after, WithoutComparison: f.noCompare,
+			Before: f.oldBackup, After: f.newBackup, WithoutComparison: f.noCompare,
 			Holders: q.Holders, Threshold: q.Threshold, Terms: q.CeremonyTerms,
 			Again: true, // reshare even if the DKEK is already retired, for a holder that missed the retirement
 		})
