@@ -1,5 +1,7 @@
 // Package authmount extracts the name of the auth mount from the path of a Vault login request. The Vault API
 // handler and the node's Transit port share it, so that both derive the same name.
+//
+// In Vault, an auth mount is the path under which a login method is enabled, such as "jwt" or "team/k8s".
 package authmount
 
 import "strings"
@@ -8,8 +10,9 @@ import "strings"
 // with hyphens instead of slashes. It returns "" if the path has too few segments.
 func Name(path string) string {
 	segments := strings.FieldsFunc(strings.ToLower(path), func(r rune) bool { return r == '/' })
-	if len(segments) < 4 {
+	const prefixLen, suffixLen = 2, 1 // "v1" and "auth"; "login"
+	if len(segments) <= prefixLen+suffixLen {
 		return ""
 	}
-	return strings.Join(segments[2:len(segments)-1], "-")
+	return strings.Join(segments[prefixLen:len(segments)-suffixLen], "-")
 }

@@ -104,7 +104,7 @@ func (m *Manager) ScheduledRemovalTime(view *fsm.View, id dkek.NodeID) time.Time
 	}
 	removals := m.ScheduledRemovals()
 	if leader.ID != m.node.ID().String() {
-		// Another node leads, so use its report instead of this node's own records.
+		// Another node is the leader, so use its status report instead of this node's own records.
 		removals = nil
 		for member := range view.Members() {
 			if member.ID.String() == leader.ID {
@@ -134,11 +134,9 @@ func (m *Manager) RemovalBlocker(view *fsm.View, facts safety.Facts, member *fsm
 	if err := fsm.Validate(view, command); err != nil {
 		return api.Plain(err.Error()) // the message on one line, without package prefixes
 	}
-	// Removal returns what the cluster would lose together with the member, or nil.
 	if loss := facts.RemovalLoss(member.ID); loss != nil {
 		return "it may be needed: without it " + loss.Description
 	}
-	// DescribeLastCopies describes the quarantined keys of which the member may have the last copy, or returns "".
 	if copies := facts.DescribeLastCopies(member.ID); copies != "" {
 		return "it may have " + copies
 	}

@@ -87,11 +87,11 @@ func openAddressBook(files datadir.Files) (*addressBook, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return b, nil
 	}
-	var entries []*addressEntry
-	if err == nil {
-		err = local.WireDecoder.Unmarshal(content, &entries)
-	}
 	if err != nil {
+		return b, fmt.Errorf("node: the file %q: %w", addressBookFile, err)
+	}
+	var entries []*addressEntry
+	if err := local.WireDecoder.Unmarshal(content, &entries); err != nil {
 		return b, fmt.Errorf("node: the file %q: %w", addressBookFile, err)
 	}
 
@@ -121,10 +121,10 @@ func (b *addressBook) SavePending() error {
 	}
 	slices.SortFunc(entries, func(x, y *addressEntry) int { return slices.Compare(x.Node[:], y.Node[:]) })
 	content, err := local.WireEncoder.Marshal(entries)
-	if err == nil {
-		err = b.files.Write(addressBookFile, content)
-	}
 	if err != nil {
+		return fmt.Errorf("node: the file %q: %w", addressBookFile, err)
+	}
+	if err := b.files.Write(addressBookFile, content); err != nil {
 		return fmt.Errorf("node: the file %q: %w", addressBookFile, err)
 	}
 	b.dirty = false
@@ -141,7 +141,7 @@ func (b *addressBook) ensureEntryLocked(id dkek.NodeID) *addressEntry {
 	return entry
 }
 
-// CandidateAddrs returns the addresses at which to look for a member, the most likely first.
+// CandidateAddrs returns the addresses at which to dial a member, the most likely first.
 //
 // listedAddr is an address that the caller has for the member, usually from the member table, or "".
 // If the book does not have that address yet, CandidateAddrs adds it to the book. It goes last, because
@@ -151,7 +151,8 @@ func (b *addressBook) CandidateAddrs(id dkek.NodeID, listedAddr string) []string
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	entry := b.ensureEntryLocked(id)
-	// The member table can have a port with leading zeros (see uniqueAddress). Remove them.
+	// The member table rejects duplicate addresses, so a member that takes over another's address can be
+	// listed with zeros in front of the port, as in "host:07400". Remove those zeros.
 	listedAddr = local.NormaliseAddress(listedAddr)
 	if listedAddr == "" || slices.Contains(entry.Addrs, listedAddr) {
 		return slices.Clone(entry.Addrs)
@@ -165,7 +166,7 @@ func (b *addressBook) CandidateAddrs(id dkek.NodeID, listedAddr string) []string
 }
 
 // recordAddr records that a member was reached at addr, so that this address is tried first in
-// future. A new address is ignored if [addressEntry.makeRoom] cannot make room for it.
+// future. A new address is ignored if the member's entry is full and no address can be evicted.
 func (b *addressBook) recordAddr(id dkek.NodeID, addr string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -192,7 +193,7 @@ func (e *addressEntry) moveToFront(addr string) bool {
 	return true
 }
 
-// makeRoom ensures that e has room for another address, and reports whether it succeeded. If e is
+// makeRoom ensures that e has a free slot for another address, and reports whether it succeeded. If e is
 // full, it evicts the least likely address that was not added within the last [minAddressTTL].
 func (e *addressEntry) makeRoom() bool {
 	if len(e.Addrs) < maxAddrsPerMember {
@@ -230,8 +231,8 @@ func (b *addressBook) latestStatement(id dkek.NodeID) (addressEntry, bool) {
 // acceptStatement stores a statement as its member's latest, and makes its address the first to be
 // tried. statement is the decoded content of signed, whose signature the caller must have verified.
 //
-// It returns false if the statement is not newer than the stored one, or if there is no room for its
-// address because too many of the member's addresses were added recently.
+// It returns false if the statement is not newer than the stored one, or if its address cannot be added
+// because the member's entry is full of recently added addresses.
 func (b *addressBook) acceptStatement(statement AddressStatement, signed *SignedAddress) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -241,7 +242,7 @@ func (b *addressBook) acceptStatement(statement AddressStatement, signed *Signed
 	}
 	entry.moveToFront(statement.Addr)
 	if entry.Addrs[0] != statement.Addr {
-		return false // there was no room
+		return false // the entry is full
 	}
 	entry.Statement, entry.Sequence = signed, statement.Sequence
 	b.revision++

@@ -47,8 +47,8 @@ type AddressList struct {
 // reaches another.
 //
 // The book's revision is a counter that increases with each statement that the book gains. The node
-// repeats an exchange until the other side has acknowledged the current revision; see
-// [addressExchange.exchangeWith].
+// repeats an exchange until the peer has acknowledged the current revision. The revision itself is not
+// sent. An exchange counts as acknowledged if the response contains this node's own latest statement.
 //
 // The exchange needs neither a leader nor an up-to-date replicated state, because members that
 // cannot find each other can obtain neither.
@@ -76,6 +76,9 @@ type exchangeTarget struct {
 	inFlight      bool          // an attempt is in progress
 	lastErr       error         // the result of the last completed attempt
 }
+
+// isUnconfirmed reports whether the target has never acknowledged an exchange, or the last attempt failed.
+func (t exchangeTarget) isUnconfirmed() bool { return t.ackedRevision == 0 || t.lastErr != nil }
 
 // StartAddressExchange registers the handler for [MethodExchangeAddresses], and starts exchanging
 // addresses in the background. It is called before the Raft log is opened. The node does not
@@ -172,7 +175,7 @@ func (x *addressExchange) ensureOwnStatement(afterSequence uint64) error {
 	if err != nil {
 		return err
 	}
-	// If the book has no room for the address yet, run tries again in its next round.
+	// If the book's limit on new addresses rejects the statement, run tries again in its next round.
 	x.book.acceptStatement(statement, &SignedAddress{signed, key.SPKI})
 	return nil
 }
@@ -230,26 +233,17 @@ func (x *addressExchange) verifyAndMerge(received *SignedAddress, sender dkek.Fi
 
 	signer := fsm.FingerprintOf(received.PublicKey)
 	if statement.Node == x.node.ID() {
-		// The peer has a statement by this node that is newer than the one in the book, for example
-		// because the node has lost its book. Peers go by the highest sequence number, so they would
-		// ignore the node's current address. If the statement is authentic, sign one with a higher number.
-		if !x.mayAnnounce.Load() || !x.node.IsCurrentOrPastKey(signer) {
-			return false
-		}
-		if err := received.Signed.VerifyAndDecode(fsm.DomainAddress, received.PublicKey, &statement); err != nil {
-			return false
-		}
-		err := x.ensureOwnStatement(statement.Sequence)
-		return err == nil
+		return x.supersedeOwnStatement(received, signer)
 	}
 
 	member, ok := x.directory.MemberByID(statement.Node)
 	if !ok {
 		return false
 	}
-	// Normally the statement must be signed with member.Fingerprint, and anybody may relay it. Around a
-	// key rotation, the directory can know a second key of the member. A statement that is signed with
-	// the second key is accepted only first-hand, from a peer that has connected with that same key.
+	// Normally the statement must be signed with member.Fingerprint, and anybody may relay it. If the member
+	// has just rotated its node key, however, the directory can know both the old and the new key, and
+	// member.Fingerprint is only one of them. A statement that is signed with the other key is accepted
+	// only first-hand, from a peer that has connected with that same key.
 	sendingMember, _ := x.directory.memberByFingerprint(sender)
 	isFirstHand := signer == sender && sendingMember.Node == statement.Node
 	if signer != member.Fingerprint && !isFirstHand {
@@ -259,6 +253,22 @@ func (x *addressExchange) verifyAndMerge(received *SignedAddress, sender dkek.Fi
 		return false
 	}
 	return x.book.acceptStatement(statement, received)
+}
+
+// supersedeOwnStatement handles a received statement that names this node and is newer than the one in
+// the book, as happens when the node has lost its book. Peers use the highest sequence number, so they
+// would ignore the node's current address. If the statement is authentic, the node therefore signs one
+// with a higher number. signer is the fingerprint of received.PublicKey. The result reports success.
+func (x *addressExchange) supersedeOwnStatement(received *SignedAddress, signer dkek.Fingerprint) bool {
+	if !x.mayAnnounce.Load() || !x.node.IsCurrentOrPastKey(signer) {
+		return false
+	}
+	var statement AddressStatement
+	if err := received.Signed.VerifyAndDecode(fsm.DomainAddress, received.PublicKey, &statement); err != nil {
+		return false
+	}
+	err := x.ensureOwnStatement(statement.Sequence)
+	return err == nil
 }
 
 // startDueExchanges starts a background exchange with each other member for which one is due.
@@ -273,9 +283,9 @@ func (x *addressExchange) startDueExchanges(ctx context.Context) {
 		if member.Node == x.node.ID() {
 			continue
 		}
-		unconfirmed := x.startExchangeIfDue(ctx, member.Node.String(), revision,
+		progress := x.startExchangeIfDue(ctx, member.Node.String(), revision,
 			func(ctx context.Context) (bool, error) { return x.exchangeWithMember(ctx, member) })
-		anyUnconfirmed = anyUnconfirmed || unconfirmed
+		anyUnconfirmed = anyUnconfirmed || progress.isUnconfirmed()
 	}
 
 	// This node's previous addresses are included because a member may have taken one of them over.
@@ -323,10 +333,9 @@ func (x *addressExchange) exchangeAtAddr(ctx context.Context, addr string) (acke
 // startExchangeIfDue calls exchange in a new goroutine if an attempt with the named target is due.
 // revision is the book's current revision. exchange reports whether the target acknowledged it.
 //
-// The result does not tell whether an attempt was started. It reports whether the target is
-// unconfirmed, which means that it has never acknowledged a revision or that the last attempt failed.
+// It returns a copy of the target's progress, without waiting for the attempt.
 func (x *addressExchange) startExchangeIfDue(ctx context.Context, name string, revision uint64,
-	exchange func(context.Context) (acked bool, err error)) bool {
+	exchange func(context.Context) (acked bool, err error)) exchangeTarget {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	target := x.targets[name]
@@ -337,16 +346,15 @@ func (x *addressExchange) startExchangeIfDue(ctx context.Context, name string, r
 	if target.triedRevision != revision {
 		target.backoff = 0 // the new revision may contain the target's new address
 	}
-	unconfirmed := target.ackedRevision == 0 || target.lastErr != nil
 
 	backingOff := target.triedRevision == revision && time.Now().Before(target.nextAttempt)
 	if target.inFlight || backingOff {
-		return unconfirmed
+		return *target
 	}
 	// A target that is up to date is contacted again only while this node has no quorum, in case the
 	// cause is a member that has moved.
 	if target.ackedRevision == revision && x.node.HasQuorum() {
-		return unconfirmed
+		return *target
 	}
 
 	target.inFlight = true
@@ -366,7 +374,7 @@ func (x *addressExchange) startExchangeIfDue(ctx context.Context, name string, r
 		target.backoff = min(max(2*target.backoff, minExchangeInterval), maxExchangeInterval)
 		target.nextAttempt = time.Now().Add(target.backoff)
 	})
-	return unconfirmed
+	return *target
 }
 
 // A peerCallFunc performs an RPC, like [local.Node.CallPeer].

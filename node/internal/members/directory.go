@@ -15,7 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// seedNodesFile is the file in the data directory that stores the seed nodes as a JSON array.
+// seedNodesFile is the file in the data directory that stores the seed nodes as a JSON array. Its name
+// and the log messages call them sponsors.
 const seedNodesFile = "sponsors"
 
 // A SeedNode is a member that was listed in the authenticated response to this node's join request.
@@ -38,8 +39,8 @@ func (s SeedNode) identity() (MemberIdentity, bool) {
 	return member, ok
 }
 
-// A directory tells the transport which keys belong to members and clients. It implements
-// [transport.Directory], and is safe for concurrent use.
+// A directory looks up which keys belong to members and clients, so that the transport can decide whose
+// connections to admit. It implements [transport.Directory], and is safe for concurrent use.
 //
 // Its main source is the local copy of the replicated state. That copy can be empty or stale, however,
 // and it catches up only if the node admits the leader. Three more sources therefore fill the gap,
@@ -56,9 +57,9 @@ type directory struct {
 	// trustedSeedNodes to decide whom to admit.
 	SeedNodes atomic.Pointer[[]SeedNode]
 
-	// CaughtUpBefore is true if the node caught up with its own join in an earlier run. The evidence is
-	// that MemberListFile, a saved copy of the state's members, lists this node. The field is set only
-	// when that file is loaded, and not when the current process catches up.
+	// CaughtUpBefore is true if, in an earlier run, the node applied the log entry that made it a member.
+	// The evidence is that MemberListFile, a saved copy of the state's members, lists this node. The field
+	// is set only when that file is loaded, and not when the current process catches up.
 	CaughtUpBefore atomic.Bool
 
 	// StartupList is the content of MemberListFile when the node started, or nil if there was none.
@@ -75,8 +76,9 @@ type directory struct {
 	// them. The field is nil on a running node.
 	RemovedVoters atomic.Pointer[[]*fsm.Member]
 
-	// legacyLeaderTerm belongs to PeerLogClient, which has no state of its own; the directory does not
-	// use it. It is the last Raft term whose leader was too old to support the RPC MethodReadIndexInTerm.
+	// legacyLeaderTerm is the last Raft term whose leader ran a release without the RPC MethodReadIndexInTerm.
+	// Only PeerLogClient.ReadIndex uses it, to avoid repeating that call. It is stored here because the
+	// node's PeerLogClient values have no state of their own, but share the directory.
 	legacyLeaderTerm atomic.Uint64
 }
 
@@ -107,12 +109,12 @@ func (d *directory) IsMember(f transport.Fingerprint) bool {
 			return true
 		}
 	}
-	removed := d.RemovedVoters.Load()
+	removedVoters := d.RemovedVoters.Load()
 	if d.isInReportedOrStartupList(f) {
 		return true
 	}
 	hasKey := func(m *fsm.Member) bool { return m.Fingerprint == dkek.Fingerprint(f) }
-	if removed != nil && slices.ContainsFunc(*removed, hasKey) {
+	if removedVoters != nil && slices.ContainsFunc(*removedVoters, hasKey) {
 		return true
 	}
 
@@ -170,6 +172,17 @@ func (d *directory) MemberAt(addr string) (transport.Fingerprint, bool) {
 	return transport.Fingerprint(member.Fingerprint), ok
 }
 
+// startupListIfNewer returns the startup list, or nil if there is none. Once the state has caught up
+// with that list, it discards the list and returns nil.
+func (d *directory) startupListIfNewer() *MemberList {
+	list := d.StartupList.Load()
+	if list != nil && d.node.View().Index() >= list.Index {
+		d.StartupList.CompareAndSwap(list, nil)
+		return nil
+	}
+	return list
+}
+
 // trustedSeedNodes returns the seed nodes until the state lists this node for the first time, and
 // then discards them.
 //
@@ -210,10 +223,10 @@ const MemberListFile = "members"
 // SaveMemberList writes list to [MemberListFile], where it becomes the startup list of the next run.
 func (d *directory) SaveMemberList(list MemberList) error {
 	content, err := local.WireEncoder.Marshal(list)
-	if err == nil {
-		err = d.node.Files().Write(MemberListFile, content)
-	}
 	if err != nil {
+		return fmt.Errorf("node: members: %w", err)
+	}
+	if err := d.node.Files().Write(MemberListFile, content); err != nil {
 		return fmt.Errorf("node: members: %w", err)
 	}
 	d.savedList.Store(&list)
@@ -262,7 +275,11 @@ func (d *directory) Load() error {
 	if err := d.loadMemberList(); err != nil {
 		return err
 	}
+	return d.loadSeedNodes()
+}
 
+// loadSeedNodes sets d.SeedNodes from [seedNodesFile].
+func (d *directory) loadSeedNodes() error {
 	content, err := d.node.Files().Read(seedNodesFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil

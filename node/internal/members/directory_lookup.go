@@ -17,8 +17,9 @@ var _ transport.Locator = (*directory)(nil)
 //
 //  1. The startup list, which the node saved in its previous run, if it is newer than the state.
 //  2. The state.
-//  3. The seed nodes from the node's join response, until the node has caught up.
-//  4. The new members that a majority of the others recently reported, until the state has caught up.
+//  3. The seed nodes, which are the members named in the node's join response, until the node has caught up.
+//  4. The reported list, if it is newer than the state. It has the members whose join this node missed,
+//     as recently reported by a majority of the other members.
 //
 // Each node ID appears once, with the key and address from the first source that lists it.
 func (d *directory) knownMembers() []MemberIdentity {
@@ -68,7 +69,7 @@ func (d *directory) memberByFingerprint(f dkek.Fingerprint) (MemberIdentity, boo
 		return member, true
 	}
 	// After a key rotation, the sources can have different keys for one member. knownMembers returns
-	// only one of those keys, so search the state, the reported list (source 4) and the startup list directly.
+	// only one of those keys, so search the state, the reported list and the startup list directly.
 	return d.findInStateOrNewerLists(f)
 }
 
@@ -94,4 +95,35 @@ func (d *directory) RecordAddr(f transport.Fingerprint, addr string) {
 	if member, ok := d.memberByFingerprint(dkek.Fingerprint(f)); ok {
 		d.AddressBook.recordAddr(member.Node, local.NormaliseAddress(addr))
 	}
+}
+
+// findInStateOrNewerLists returns the member whose node key is f. It searches the replicated state
+// first. Since the state may be stale, it then searches the members that the others have reported and
+// those saved in the previous run; see [directory.findInReportedOrStartupList].
+func (d *directory) findInStateOrNewerLists(f dkek.Fingerprint) (MemberIdentity, bool) {
+	if member, ok := d.node.View().MemberByFingerprint(f); ok {
+		return MemberIdentity{member.ID, member.Fingerprint, member.Addr}, true
+	}
+	return d.findInReportedOrStartupList(func(m MemberIdentity) bool { return m.Fingerprint == f })
+}
+
+// findInReportedOrStartupList returns the first member for which match returns true. It searches the reported
+// list and then the startup list, but each only while it is newer than the state. The startup list has
+// the members that this node saved in its previous run.
+func (d *directory) findInReportedOrStartupList(match func(MemberIdentity) bool) (MemberIdentity, bool) {
+	for _, list := range []*MemberList{d.reportedList.Load(), d.startupListIfNewer()} {
+		if list == nil || d.node.View().Index() >= list.Index {
+			continue
+		}
+		if i := slices.IndexFunc(list.Members, match); i >= 0 {
+			return list.Members[i], true
+		}
+	}
+	return MemberIdentity{}, false
+}
+
+// isInReportedOrStartupList reports whether [directory.findInReportedOrStartupList] finds a member with the key f.
+func (d *directory) isInReportedOrStartupList(f transport.Fingerprint) bool {
+	_, ok := d.findInReportedOrStartupList(func(m MemberIdentity) bool { return m.Fingerprint == dkek.Fingerprint(f) })
+	return ok
 }

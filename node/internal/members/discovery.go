@@ -126,7 +126,27 @@ func MemberListOf(view *fsm.View) MemberList {
 func (m *Manager) discoverMembers(ctx context.Context) MemberList {
 	view := m.node.View()
 	others := m.otherMembers()
-	votes := map[MemberIdentity][]uint64{} // the indexes of the responses that list each member
+	votes := m.pollMemberLists(ctx, others)
+
+	majority := len(others)/2 + 1
+	reported := MemberList{Index: math.MaxUint64} // lowered by each accepted candidate
+	for member, indexes := range votes {
+		if _, known := view.MemberByFingerprint(member.Fingerprint); known || len(indexes) < majority {
+			continue
+		}
+		slices.Sort(indexes)
+		if confirmedIndex := indexes[len(indexes)-majority]; confirmedIndex > view.Index() {
+			reported.Members = append(reported.Members, member)
+			reported.Index = min(reported.Index, confirmedIndex)
+		}
+	}
+	return reported
+}
+
+// pollMemberLists requests the member list from each of others. For each listed member, it returns the
+// log indexes of the responses that list that member. Failed calls and implausibly long lists are ignored.
+func (m *Manager) pollMemberLists(ctx context.Context, others []MemberIdentity) map[MemberIdentity][]uint64 {
+	votes := map[MemberIdentity][]uint64{}
 	for _, other := range others {
 		var list MemberList
 		callCtx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(memberCallTimeout))
@@ -144,46 +164,7 @@ func (m *Manager) discoverMembers(ctx context.Context) MemberList {
 			}
 		}
 	}
-
-	majority := len(others)/2 + 1
-	reported := MemberList{Index: math.MaxUint64}
-	for member, indexes := range votes {
-		if _, known := view.MemberByFingerprint(member.Fingerprint); known || len(indexes) < majority {
-			continue
-		}
-		slices.Sort(indexes)
-		if confirmedIndex := indexes[len(indexes)-majority]; confirmedIndex > view.Index() {
-			reported.Members = append(reported.Members, member)
-			reported.Index = min(reported.Index, confirmedIndex)
-		}
-	}
-	return reported
-}
-
-// findInReportedOrStartupList returns the first member for which match returns true. It searches the reported
-// list and then the startup list, but each only while it is newer than the state. The startup list has
-// the members that this node saved in its previous run.
-func (d *directory) findInReportedOrStartupList(match func(MemberIdentity) bool) (MemberIdentity, bool) {
-	for _, list := range []*MemberList{d.reportedList.Load(), d.startupListIfNewer()} {
-		if list == nil || d.node.View().Index() >= list.Index {
-			continue
-		}
-		if i := slices.IndexFunc(list.Members, match); i >= 0 {
-			return list.Members[i], true
-		}
-	}
-	return MemberIdentity{}, false
-}
-
-// startupListIfNewer returns the startup list, which has the members that this node saved in its
-// previous run. Once the state has caught up with that list, it discards the list and returns nil.
-func (d *directory) startupListIfNewer() *MemberList {
-	list := d.StartupList.Load()
-	if list != nil && d.node.View().Index() >= list.Index {
-		d.StartupList.CompareAndSwap(list, nil)
-		return nil
-	}
-	return list
+	return votes
 }
 
 // SignalUnknownPeer requests a round of member discovery. It does not block.
@@ -192,10 +173,4 @@ func (d *directory) SignalUnknownPeer() {
 	case d.unknownPeerSeen <- struct{}{}:
 	default:
 	}
-}
-
-// isInReportedOrStartupList reports whether [directory.findInReportedOrStartupList] finds a member with the key f.
-func (d *directory) isInReportedOrStartupList(f transport.Fingerprint) bool {
-	_, ok := d.findInReportedOrStartupList(func(m MemberIdentity) bool { return m.Fingerprint == dkek.Fingerprint(f) })
-	return ok
 }

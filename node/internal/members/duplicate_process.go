@@ -7,7 +7,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/transport"
@@ -126,14 +125,4 @@ func (d *directory) selfAtStart() (MemberIdentity, bool) {
 		}
 	}
 	return MemberIdentity{}, false
-}
-
-// findInStateOrNewerLists returns the member whose node key is f. It searches the replicated state
-// first. Since the state may be stale, it then searches the members that the others have reported and
-// those saved in the previous run; see [directory.findInReportedOrStartupList].
-func (d *directory) findInStateOrNewerLists(f dkek.Fingerprint) (MemberIdentity, bool) {
-	if member, ok := d.node.View().MemberByFingerprint(f); ok {
-		return MemberIdentity{member.ID, member.Fingerprint, member.Addr}, true
-	}
-	return d.findInReportedOrStartupList(func(m MemberIdentity) bool { return m.Fingerprint == f })
 }

@@ -9,7 +9,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -59,59 +58,76 @@ func (m *Manager) reconcileWithHostLog(ctx context.Context, log *hostlog.Log) er
 // A memberChange is the removal or the promotion of one member.
 type memberChange struct {
 	node   dkek.NodeID
-	remove bool // if false, the member is promoted to a voter
+	action memberAction
 }
+
+type memberAction int
+
+const (
+	promoteToVoter memberAction = iota
+	removeMember
+)
 
 // command returns the body of the command that carries out c.
 func (c memberChange) command() fsm.Body {
-	if c.remove {
+	if c.action == removeMember {
 		return &fsm.MemberRemove{Node: c.node, Reason: "removed from the host's log"}
 	}
 	return &fsm.MemberPromote{Node: c.node}
 }
 
-// dueMemberChanges updates the record of absences, and returns the set of changes that are due now. A
-// removal is due if the member has been absent for m.removeAfter and [Manager.RemovalBlocker] finds
-// no objection.
+// dueMemberChanges updates the record of absences, and returns the set of changes that are due now.
 func (m *Manager) dueMemberChanges(ctx context.Context, log *hostlog.Log) map[memberChange]bool {
 	view := m.node.View()
 	changes := map[memberChange]bool{}
-	var overdue []*fsm.Member
-	for _, member := range m.updateAbsences(view) {
-		if m.absences.isAbsentFor(member.ID, m.removeAfter) {
-			overdue = append(overdue, member)
-		}
+	absent := m.updateAbsences(view)
+	for _, id := range m.findRemovable(ctx, view, absent) {
+		changes[memberChange{node: id, action: removeMember}] = true
 	}
 
-	// Whether a removal is safe depends on facts about the members' shares and devices. survey.Facts
-	// takes them from the members' cached status reports, which is cheap. survey.Verified has the
-	// reachable holders read their shares again, and a removal must be based on that. However, this
-	// function runs every second, and verifying that often while a removal is blocked would be too
-	// expensive. The facts are therefore verified only if the reports would allow a removal.
-	var facts safety.Facts
-	if len(overdue) > 0 {
-		m.node.RefreshReports(ctx, view)
-		facts = m.survey.Facts(view)
-	}
-	seemsRemovable := func(member *fsm.Member) bool { return m.RemovalBlocker(view, facts, member) == "" }
-	if slices.ContainsFunc(overdue, seemsRemovable) {
-		facts = m.survey.CollectVerifiedFacts(ctx, view)
-	}
-	for _, member := range overdue {
-		if m.RemovalBlocker(view, facts, member) == "" {
-			changes[memberChange{node: member.ID, remove: true}] = true
-		}
-	}
-
-	// Promote each member whose server has become a voter. log.Members returns the host log's servers.
-	for _, server := range log.Members() {
+	// Promote each member whose server has become a voter.
+	servers := log.Members()
+	for _, server := range servers {
 		for member := range view.Members() {
 			if server.Voter && member.Name == server.Name && !member.Voter {
-				changes[memberChange{node: member.ID, remove: false}] = true
+				changes[memberChange{node: member.ID, action: promoteToVoter}] = true
 			}
 		}
 	}
 	return changes
+}
+
+// findRemovable returns the IDs of the members that have been absent for m.removeAfter, and for which
+// [Manager.RemovalBlocker] returns "", meaning that nothing blocks their removal.
+func (m *Manager) findRemovable(ctx context.Context, view *fsm.View, absent []*fsm.Member) []dkek.NodeID {
+	var overdue []*fsm.Member
+	for _, member := range absent {
+		if m.absences.isAbsentFor(member.ID, m.removeAfter) {
+			overdue = append(overdue, member)
+		}
+	}
+	if len(overdue) == 0 {
+		return nil
+	}
+
+	// Whether a removal is safe depends on facts about the members' shares and devices. A removal must be
+	// based on verified facts, for which the reachable holders read their shares again. That is too
+	// expensive to repeat every second while a removal is blocked. So first derive the facts from the
+	// members' status reports, which is cheap, and verify them only if they would allow a removal.
+	m.node.RefreshReports(ctx, view)
+	facts := m.survey.Facts(view)
+	seemsRemovable := func(member *fsm.Member) bool { return m.RemovalBlocker(view, facts, member) == "" }
+	if slices.ContainsFunc(overdue, seemsRemovable) {
+		facts = m.survey.CollectVerifiedFacts(ctx, view)
+	}
+
+	var removable []dkek.NodeID
+	for _, member := range overdue {
+		if m.RemovalBlocker(view, facts, member) == "" {
+			removable = append(removable, member.ID)
+		}
+	}
+	return removable
 }
 
 // updateAbsences records which members are absent now, and returns them. It logs each member that has

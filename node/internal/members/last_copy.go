@@ -27,10 +27,11 @@ type lastCopyContextKey struct{}
 // it may have the last copy of a quarantined key. The caller must have checked that an operator
 // requested this.
 //
-// An operator has two ways to accept the loss. [fsm.MemberRemove.AcceptLoss] also waives the check
-// that enough shares remain, and needs approvals under dual control. WithLastCopyAccepted waives only
-// the check for last copies, and needs no approvals, for two reasons. The removal itself erases nothing.
-// And a stolen node could otherwise delay its own removal by reporting an invented quarantined key.
+// The other way to accept the loss is [fsm.MemberRemove.AcceptLoss], which also waives the check that
+// enough shares remain, and needs approvals under dual control.
+//
+// WithLastCopyAccepted needs no approvals, since the removal itself erases nothing. Moreover, each node
+// reports its own quarantined keys, so a stolen node could invent one to make its removal wait for approvals.
 func WithLastCopyAccepted(ctx context.Context) context.Context {
 	return context.WithValue(ctx, lastCopyContextKey{}, true)
 }
@@ -40,7 +41,8 @@ func WithLastCopyAccepted(ctx context.Context) context.Context {
 // facts describes the members' devices, including their quarantined keys.
 func checkLastCopies(ctx context.Context, facts safety.Facts, leaving *fsm.Member, removal *fsm.MemberRemove) error {
 	description := facts.DescribeLastCopies(leaving.ID) // "" if the member has no last copy
-	if description == "" || removal.AcceptLoss || ctx.Value(lastCopyContextKey{}) != nil {
+	lossAccepted := removal.AcceptLoss || ctx.Value(lastCopyContextKey{}) != nil
+	if description == "" || lossAccepted {
 		return nil
 	}
 	return LastCopyError{&fsm.Error{

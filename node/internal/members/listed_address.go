@@ -22,7 +22,8 @@ import (
 // until ctx is done. It does not return at the first match, because the local state may be stale, and
 // a log entry that is applied later may change the address.
 func (m *Manager) syncListedAddress(ctx context.Context) {
-	startupList := m.Directory.StartupList.Load() // the members as saved by the previous run, or nil
+	// startupList has the members that the node saved in its previous run, or is nil.
+	startupList := m.Directory.StartupList.Load()
 	warnThrottle := throttle.Log{Interval: time.Hour}
 	ticker := time.NewTicker(reconcileInterval)
 	defer ticker.Stop()
@@ -32,9 +33,9 @@ func (m *Manager) syncListedAddress(ctx context.Context) {
 		// shows the address that the node had before it moved.
 		self, isListed := m.Directory.MemberByID(m.node.ID())
 		if isListed && self.Addr != m.node.AdvertiseAddress() {
-			// The table may still list the advertised address for another member. addr is then a
-			// different spelling of that address (see uniqueAddress). If this node is already listed
-			// with that spelling, there is nothing to do until the plain one is free.
+			// The table rejects duplicates, and may still list the advertised address for another member.
+			// addr is then an equivalent spelling, such as "host:07400" for "host:7400". If this node is
+			// already listed with that spelling, there is nothing to do until the plain one is free.
 			addr := uniqueAddress(addressOwners(m.node.View()), m.node.ID().String(), m.node.AdvertiseAddress())
 			if self.Addr != addr {
 				err := m.proposeAddress(ctx, addr, startupList)
@@ -89,7 +90,7 @@ func uniqueAddress(owners map[string]string, id, addr string) string {
 // saved in its previous run, or is nil.
 //
 // A leader whose release predates the address exchange dials only the listed address, so this node
-// may not hear from it at all. If no leader is known and startupList is not nil, proposeAddress
+// may receive nothing from that leader. If no leader is known and startupList is not nil, proposeAddress
 // therefore sends the command to each other member of that list in turn, until one accepts it as the
 // leader. The attempts share one request ID, so the command takes effect at most once.
 func (m *Manager) proposeAddress(ctx context.Context, addr string, startupList *MemberList) error {

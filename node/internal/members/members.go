@@ -131,7 +131,7 @@ func (m *Manager) startTableWatchers(membership *local.Membership) {
 // tries again. removals receives a value when a member may have been removed from the table.
 func (m *Manager) reconcileIfLeader(ctx context.Context, log replog.Log, removals <-chan struct{}) {
 	hostLog, hosted := log.(*hostlog.Log)
-	// HasLeaderRole reports whether the host program names this node as its leader. IsLeader, below,
+	// HasLeaderRole is true as soon as the host program reports this node as its leader. IsLeader, below,
 	// also requires that the node has finished taking over.
 	if hosted && !hostLog.HasLeaderRole() {
 		// Only the leader times absences. If this node leads again, it must start from zero,
@@ -169,10 +169,8 @@ func (m *Manager) reconcileRaftConfig(ctx context.Context, group RaftGroup, remo
 	view := m.node.View()
 
 	var errs []error
-	serversByID, idsByAddr := map[string]replog.Member{}, map[string]string{}
-	for _, server := range group.Stats().Members {
-		serversByID[server.ID] = server
-		idsByAddr[server.Addr] = server.ID
+	servers := group.Stats().Members
+	for _, server := range servers {
 		if _, isMember := view.Member(serverNodeID(server)); isMember {
 			continue
 		}
@@ -181,6 +179,19 @@ func (m *Manager) reconcileRaftConfig(ctx context.Context, group RaftGroup, remo
 		}
 		err := group.RemoveMember(ctx, server.ID)
 		errs = append(errs, err)
+	}
+	addErrs := m.addAndPromoteServers(ctx, group, view, servers, removals)
+	return errors.Join(append(errs, addErrs...)...)
+}
+
+// addAndPromoteServers advances each member in view by one step towards being a voter at its listed
+// address, and returns the steps' errors, which may be nil. servers is the Raft configuration.
+func (m *Manager) addAndPromoteServers(ctx context.Context, group RaftGroup, view *fsm.View,
+	servers []replog.Member, removals <-chan struct{}) []error {
+	serversByID, idsByAddr := map[string]replog.Member{}, map[string]string{}
+	for _, server := range servers {
+		serversByID[server.ID] = server
+		idsByAddr[server.Addr] = server.ID
 	}
 
 	// Cancel the remaining work if another member is removed in the meantime.
@@ -196,6 +207,7 @@ func (m *Manager) reconcileRaftConfig(ctx context.Context, group RaftGroup, remo
 		}
 	})
 
+	var errs []error
 	for member := range view.Members() {
 		id := member.ID.String()
 		server, inRaft := serversByID[id]
@@ -213,7 +225,7 @@ func (m *Manager) reconcileRaftConfig(ctx context.Context, group RaftGroup, remo
 		}
 		errs = append(errs, err)
 	}
-	return errors.Join(errs...)
+	return errs
 }
 
 // serverNodeID returns the node ID of a server in the Raft configuration.
@@ -268,7 +280,7 @@ func (m *Manager) disconnectUnlessDelayed(pending map[dkek.Fingerprint]bool) {
 // its state was stale, and whose removal it never saw as a separate change.
 func (m *Manager) disconnectRemovedLoop(ctx context.Context, changed <-chan struct{}) {
 	tick := wait.AfterAligned(reconcileInterval) // fires once, unlike time.Tick
-	var previous map[dkek.Fingerprint]bool       // the last result of admittedFingerprints
+	var previous map[dkek.Fingerprint]keyOwner   // the last result of admittedFingerprints
 	pending := map[dkek.Fingerprint]bool{}       // removed clients and operators that are yet to be disconnected
 	var sweepAfter time.Time                     // postpones the sweep by disconnectDelay after a member's removal
 	for {
@@ -279,19 +291,20 @@ func (m *Manager) disconnectRemovedLoop(ctx context.Context, changed <-chan stru
 			tick = wait.AfterAligned(reconcileInterval)
 			m.disconnectUnlessDelayed(pending)
 			if time.Now().After(sweepAfter) {
-				m.node.Server().DisconnectRemoved()
+				m.node.Server().DisconnectRemoved() // the sweep
 			}
 			continue
 		case <-changed:
 		}
 
+		// The state has changed. Schedule the disconnection of each key that is no longer admitted.
 		view := m.node.View()
 		current := admittedFingerprints(view)
-		for fingerprint, wasMember := range previous {
+		for fingerprint, owner := range previous {
 			if _, stillAdmitted := current[fingerprint]; stillAdmitted {
 				continue
 			}
-			if wasMember {
+			if owner == ownerMember {
 				sweepAfter = time.Now().Add(disconnectDelay)
 			} else {
 				pending[fingerprint] = true
@@ -310,22 +323,29 @@ func (m *Manager) disconnectRemovedLoop(ctx context.Context, changed <-chan stru
 	}
 }
 
-// admittedFingerprints returns the keys of the members, clients and operators in view. A key is admitted
-// if it is in the map, whatever its value. The value is false for a client or an operator, and otherwise true.
-func admittedFingerprints(view *fsm.View) map[dkek.Fingerprint]bool {
-	isMember := map[dkek.Fingerprint]bool{}
+// A keyOwner is the kind of peer to which an admitted key belongs.
+type keyOwner uint8
+
+const (
+	ownerMember keyOwner = iota
+	ownerClientOrOperator
+)
+
+// admittedFingerprints returns the keys of the members, clients and operators in view.
+func admittedFingerprints(view *fsm.View) map[dkek.Fingerprint]keyOwner {
+	admitted := map[dkek.Fingerprint]keyOwner{}
 	for member := range view.Members() {
-		isMember[member.Fingerprint] = true
+		admitted[member.Fingerprint] = ownerMember
 	}
 	for client := range view.Clients() {
-		isMember[client.Fingerprint] = false
+		admitted[client.Fingerprint] = ownerClientOrOperator
 	}
 	if cluster, ok := view.Cluster(); ok {
 		for _, operator := range cluster.Operators.Operators {
-			isMember[operator.Fingerprint()] = false
+			admitted[operator.Fingerprint()] = ownerClientOrOperator
 		}
 	}
-	return isMember
+	return admitted
 }
 
 // saveMemberListLoop writes the list of members to [MemberListFile] whenever it changes, until ctx

@@ -56,10 +56,10 @@ func OpenPeerIndexes(files datadir.Files) (*peerIndexes, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return p, nil
 	}
-	if err == nil {
-		err = p.decode(content)
-	}
 	if err != nil {
+		return p, fmt.Errorf("node: the file %q: %w", PeerIndexesFile, err)
+	}
+	if err := p.decode(content); err != nil {
 		return p, fmt.Errorf("node: the file %q: %w", PeerIndexesFile, err)
 	}
 	return p, nil

@@ -100,28 +100,28 @@ func (c PeerLogClient) ForwardProposal(ctx context.Context, leader replog.Peer,
 
 // ReadIndex requests a read index from the leader. term is this node's current Raft term, or 0 if it
 // is unknown.
-//
-// If the leader does not support [MethodReadIndexInTerm], ReadIndex falls back to [MethodReadIndex].
-// It remembers that for the rest of the term, so that later reads take only one call.
 func (c PeerLogClient) ReadIndex(ctx context.Context, leader replog.Peer, term uint64) (uint64, error) {
-	var response LogIndex
-	var err error
-	omitTerm := term == 0 || term == c.Directory.legacyLeaderTerm.Load()
-	if !omitTerm {
-		err = c.call(ctx, leader, MethodReadIndexInTerm, LogTerm{term}, &response)
-		if local.IsUnknownMethod(err) {
-			omitTerm = true
-			c.Directory.legacyLeaderTerm.Store(term)
-		}
-	}
-	if omitTerm {
-		err = c.call(ctx, leader, MethodReadIndex, local.Empty{}, &response)
-	}
-
-	// The log must be able to tell an error of the leader from a failure to reach the leader.
+	index, err := c.readIndexWithFallback(ctx, leader, term)
+	// The log must be able to distinguish an error of the leader from a failure to reach the leader.
 	if local.IsPeerResponse(err) {
-		err = replog.MarkRemoteError(err)
+		return index, replog.MarkRemoteError(err)
 	}
+	return index, err
+}
+
+// readIndexWithFallback calls [MethodReadIndexInTerm], and falls back to [MethodReadIndex] if term is 0 or
+// the leader does not support the first method. It records the term of such a leader as legacyLeaderTerm,
+// so that later reads in that term need only one call.
+func (c PeerLogClient) readIndexWithFallback(ctx context.Context, leader replog.Peer, term uint64) (uint64, error) {
+	var response LogIndex
+	if term != 0 && term != c.Directory.legacyLeaderTerm.Load() {
+		err := c.call(ctx, leader, MethodReadIndexInTerm, LogTerm{term}, &response)
+		if !local.IsUnknownMethod(err) {
+			return response.Index, err
+		}
+		c.Directory.legacyLeaderTerm.Store(term)
+	}
+	err := c.call(ctx, leader, MethodReadIndex, local.Empty{}, &response)
 	return response.Index, err
 }
 

@@ -25,7 +25,7 @@ import (
 // recorded with the removal.
 func (m *Manager) Leave(ctx context.Context, reason string) error {
 	if _, err := m.node.Membership(); err != nil {
-		return err
+		return err // the node is in no cluster
 	}
 	removal := &fsm.MemberRemove{Node: m.node.ID(), Reason: reason}
 	_, err := m.Propose(ctx, m.node.NewCommand(m.node.SelfCaller(), local.NewRequestID(), removal))
@@ -37,31 +37,40 @@ func (m *Manager) Leave(ctx context.Context, reason string) error {
 // member itself is the requester.
 func (m *Manager) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
 	if removal, ok := command.Body.(*fsm.MemberRemove); ok {
-		view, err := m.node.LatestView(ctx)
-		if err != nil {
-			// There is probably no quorum. Continue with the local state, since checkRemoval may be
-			// able to give a more helpful reason for the refusal.
-			view = m.node.View()
-		} else if err := m.awaitEarlierRemovals(ctx, view); err != nil {
-			return fsm.Result{}, err
-		}
-		if _, isOperator := view.Operator(command.Actor.Who); removal.AcceptLoss && !isOperator {
-			return fsm.Result{}, &fsm.Error{
-				Code:    fsm.NotAllowed,
-				Message: "only an operator may accept the loss of a share",
-			}
-		}
-		if err := m.checkRemoval(ctx, view, removal); err != nil {
-			return fsm.Result{}, err
-		}
+		return m.proposeRemoval(ctx, command, removal)
+	}
+	return m.node.Propose(ctx, command)
+}
 
-		if removal.AcceptLoss && view.CommandVersion() < fsm.AcceptLossSince {
-			// This command version has no AcceptLoss field, so propose a plain removal.
-			command.Body = &fsm.MemberRemove{Node: removal.Node, Reason: removal.Reason}
-			// The caller may have marked ctx so that a plain removal succeeds even while its audit record
-			// cannot be delivered. A removal that accepts a loss must be audited, so clear that mark.
-			ctx = local.WithLateAudit(ctx, nil)
+// proposeRemoval checks and commits command, whose body is removal.
+func (m *Manager) proposeRemoval(ctx context.Context, command fsm.Command,
+	removal *fsm.MemberRemove) (fsm.Result, error) {
+	view, err := m.node.LatestView(ctx)
+	if err != nil {
+		// There is probably no quorum. Continue with the local state, since checkRemoval may be
+		// able to report a more helpful reason for the refusal.
+		view = m.node.View()
+	} else if err := m.awaitEarlierRemovals(ctx, view); err != nil {
+		return fsm.Result{}, err
+	}
+	requester := command.Actor.Who
+	if _, isOperator := view.Operator(requester); removal.AcceptLoss && !isOperator {
+		return fsm.Result{}, &fsm.Error{
+			Code:    fsm.NotAllowed,
+			Message: "only an operator may accept the loss of a share",
 		}
+	}
+	if err := m.checkRemoval(ctx, view, removal); err != nil {
+		return fsm.Result{}, err
+	}
+
+	if removal.AcceptLoss && view.CommandVersion() < fsm.AcceptLossSince {
+		// This command version has no AcceptLoss field, so propose a plain removal.
+		command.Body = &fsm.MemberRemove{Node: removal.Node, Reason: removal.Reason}
+		// A stolen node must be removable even while audit records cannot be delivered. The caller may
+		// therefore have used WithLateAudit to let a plain removal succeed without its record. A removal
+		// that accepts a loss must not get that exemption, and passing nil revokes it.
+		ctx = local.WithLateAudit(ctx, nil)
 	}
 	return m.node.Propose(ctx, command)
 }
@@ -115,7 +124,7 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 	if !ok {
 		return nil // the state machine rejects the command, or repeats its result if this is a retry
 	}
-	// Verified refreshes the members' status reports, and makes the reachable holders read their shares again.
+	// Refresh the members' status reports, and make the reachable holders read their shares again.
 	facts := m.survey.CollectVerifiedFacts(ctx, view)
 	// loss is nil if the removal does not cost the ability to provision a device or to serve a key.
 	loss := facts.RemovalLoss(leaving.ID)
@@ -131,15 +140,15 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 	// The removal causes a loss, so it is refused unless an operator can accept the loss and has done so.
 	refusal := fmt.Sprintf("without %s %s; %s", leaving.Name, loss.Description, loss.Remedy)
 	// AcceptLoss also gives up the last copies of keys, so the operator must learn of them now.
-	if copies := facts.DescribeLastCopies(leaving.ID); copies != "" { // copies describes them for the message
-		refusal += ". It may also have " + copies
+	if lastCopies := facts.DescribeLastCopies(leaving.ID); lastCopies != "" {
+		refusal += ". It may also have " + lastCopies
 	}
 	switch {
 	case !loss.Acceptable:
 		// Fewer holders than the threshold would remain members, which nobody can override.
 	case view.DualControl() && view.CommandVersion() < fsm.AcceptLossSince:
-		// Under dual control, accepting the loss needs approvals. At this command version, however, Propose
-		// sends a plain removal, for which the state machine would not require them.
+		// Under dual control, accepting the loss needs approvals. At this command version, however,
+		// proposeRemoval sends a plain removal, for which the state machine would not require them.
 		refusal += fmt.Sprintf(
 			". Under dual control, operators can approve --accept-loss only from command version %d on: "+
 				"run nodectl cluster upgrade, or turn dual control off for this removal", fsm.AcceptLossSince)

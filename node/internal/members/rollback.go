@@ -182,8 +182,8 @@ type rollbackPollResult struct {
 }
 
 // CheckRollback runs a rollback check with each member from [directory.OtherMembersAtStart]. It
-// must be called before Raft starts. lastIndex is the end of the node's log. If it is 0, as for a
-// new node, all checks are skipped.
+// must be called before Raft starts. lastIndex is the index of the last entry in the node's log. If the
+// log is empty, as for a new node, this check and all later ones are skipped.
 //
 // It returns an error if a member reports a rollback or a second process.
 //
@@ -213,7 +213,8 @@ func (m *Manager) CheckRollback(ctx context.Context, lastIndex uint64) error {
 	notRunning := map[dkek.NodeID]bool{}
 	for responded < len(others) {
 		mostResponded := responded > len(others)/2
-		if mostResponded && responded+len(notRunning) >= len(others) {
+		restNotRunning := responded+len(notRunning) >= len(others)
+		if mostResponded && restNotRunning {
 			return nil
 		}
 		select {
@@ -242,31 +243,32 @@ func (m *Manager) CheckRollback(ctx context.Context, lastIndex uint64) error {
 // each refused connection, but not during [connRefusedGracePeriod], since the member may be starting too.
 func (m *Manager) pollForRollback(ctx context.Context, member MemberIdentity, lastIndex uint64,
 	results chan<- rollbackPollResult) {
+	send := func(result rollbackPollResult) {
+		select {
+		case results <- result:
+		case <-ctx.Done():
+		}
+	}
 	start := time.Now()
 	for {
 		response, err := m.queryPeerIndex(ctx, member)
-		result := rollbackPollResult{member: member.Node}
 		switch {
 		case err == nil:
 			m.rollbackChecks.markResponded(member.Node)
-			result.startErr = response.checkRollbackAndDuplicate(lastIndex, member.Addr)
+			startErr := response.checkRollbackAndDuplicate(lastIndex, member.Addr)
+			send(rollbackPollResult{member: member.Node, startErr: startErr})
+			return
 		case errors.Is(err, transport.ErrRemoved) && m.node.FencedErr() == nil:
 			// A removed node must not start, unless it is fenced (see CheckRollback).
-			result.startErr = fmt.Errorf(
+			startErr := fmt.Errorf(
 				"node: start refused: %w: %s says so. If this node has run since that one was recovered, "+
 					"wipe nothing, and see docs/repair/repair-quorum.md", replog.ErrRemoved, member.Addr)
-		default:
-			result.connRefused = errors.Is(err, syscall.ECONNREFUSED) && time.Since(start) >= connRefusedGracePeriod
+			send(rollbackPollResult{member: member.Node, startErr: startErr})
+			return
+		case errors.Is(err, syscall.ECONNREFUSED) && time.Since(start) >= connRefusedGracePeriod:
+			send(rollbackPollResult{member: member.Node, connRefused: true})
 		}
-
-		isFinal := err == nil || result.startErr != nil
-		if isFinal || result.connRefused {
-			select {
-			case results <- result:
-			case <-ctx.Done():
-			}
-		}
-		if isFinal || !wait.Sleep(ctx, PollInterval) {
+		if !wait.Sleep(ctx, PollInterval) {
 			return
 		}
 	}
@@ -295,8 +297,8 @@ func (m *Manager) CheckRollbackWith(id raft.ServerID, lastIndex func() uint64) e
 	return response.checkRollbackAndDuplicate(lastIndex(), member.Addr)
 }
 
-// startPeerIndexLoops starts two goroutines. One repeats [Manager.retryRollbackChecks] for as long as
-// that returns true. The other periodically saves the indexes that this node records for its peers.
+// startPeerIndexLoops starts two goroutines. One repeats [Manager.retryRollbackChecks] until the checks
+// are complete. The other periodically saves the indexes that this node records for its peers.
 func (m *Manager) startPeerIndexLoops(log replog.Log) {
 	m.node.Go(func(ctx context.Context) {
 		select {
@@ -320,9 +322,9 @@ func (m *Manager) startPeerIndexLoops(log replog.Log) {
 // stops the node and returns false.
 //
 // Such a late check can miss a rollback, because a leader may already have resent the lost entries.
-func (m *Manager) retryRollbackChecks(ctx context.Context, log replog.Log) bool {
-	// Normally, query the members from every source that this node has. Its state may list none: without a
-	// snapshot, the state is empty until a leader reaches this node.
+func (m *Manager) retryRollbackChecks(ctx context.Context, log replog.Log) (incomplete bool) {
+	// Without a snapshot, the state is empty until a leader reaches this node. knownMembers therefore also
+	// returns members from other sources, such as the list that the node saved in its previous run.
 	members := m.Directory.knownMembers()
 	if _, hasOwnLog := log.(RaftGroup); !hasOwnLog {
 		// The node uses its host program's log. The program may restart with an empty log and refill it, which
@@ -331,7 +333,6 @@ func (m *Manager) retryRollbackChecks(ctx context.Context, log replog.Log) bool 
 		members = MemberListOf(m.node.View()).Members
 	}
 
-	incomplete := false
 	for _, member := range members {
 		if member.Node == m.node.ID() || m.rollbackChecks.canSkip(member.Node) {
 			continue
@@ -366,8 +367,8 @@ func (m *Manager) pruneAndFlushPeerIndexes() {
 }
 
 // OtherMembersAtStart returns the other members from the list that this node saved in its previous
-// run. If there is no such list, it returns the seed nodes, the members that the node was told about when
-// it joined. The directory discards both lists once the state has caught up, so call it before then.
+// run. If there is no such list, it returns the seed nodes, the members named in the node's join
+// response. The directory discards both lists once the state has caught up, so call it before then.
 func (d *directory) OtherMembersAtStart() []MemberIdentity {
 	var others []MemberIdentity
 	if list := d.StartupList.Load(); list != nil {

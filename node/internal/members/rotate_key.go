@@ -49,10 +49,10 @@ type savedKeyResponse struct {
 // It fails while some member has not saved the key of the previous rotation. After an error that
 // wraps [replog.ErrOutcomeUnknown], the node finishes the rotation in the background.
 func (m *Manager) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
-	if err := m.node.SealedErr(); err != nil {
+	if err := m.node.SealedErr(); err != nil { // the node has not unlocked its secrets yet
 		return dkek.Fingerprint{}, err
 	}
-	if _, err := m.node.Membership(); err != nil {
+	if _, err := m.node.Membership(); err != nil { // the node is in no cluster
 		return dkek.Fingerprint{}, err
 	}
 	if err := m.node.AuditErr(); err != nil { // the rotation could not be audited
@@ -61,7 +61,7 @@ func (m *Manager) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
 	m.rotateMu.Lock()
 	defer m.rotateMu.Unlock()
 
-	// The identity has room for only one previous key, so the previous rotation must be complete.
+	// The identity stores only one previous key, so the previous rotation must be complete.
 	if identity := m.node.Identity(); identity.PreviousKey != nil {
 		if err := m.dropPreviousKey(ctx); err != nil {
 			return dkek.Fingerprint{}, &fsm.Error{
@@ -90,19 +90,22 @@ func (m *Manager) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
 		// After a definite failure, discard the new key, or reconcileKey would retry the rotation. But if
 		// the rotation may yet be committed, the node will need that key. That is possible if an earlier
 		// attempt created the key, if the outcome is unknown, or if ctx is done.
-		if isNewRotation && !errors.Is(err, replog.ErrOutcomeUnknown) && ctx.Err() == nil {
+		mayYetCommit := !isNewRotation || errors.Is(err, replog.ErrOutcomeUnknown) || ctx.Err() != nil
+		if !mayYetCommit {
 			discardErr := m.saveNextKey(nil)
 			err = errors.Join(err, discardErr)
 		}
 		return dkek.Fingerprint{}, fmt.Errorf("node: rotate key: %w", err)
 	}
 	// Success is reported only once the rotation's audit record has been delivered.
-	return m.node.Fingerprint(), m.node.AwaitAudit(ctx)
+	fingerprint := m.node.Fingerprint()
+	auditErr := m.node.AwaitAudit(ctx)
+	return fingerprint, auditErr
 }
 
 // saveNextKey persists key as the NextKey of the node's identity. A nil key discards NextKey.
 func (m *Manager) saveNextKey(key *local.NodeKey) error {
-	return m.node.UpdateIdentity(func(identity *local.Identity) bool {
+	return m.node.UpdateIdentity(func(identity *local.Identity) (changed bool) {
 		identity.NextKey = key
 		return true
 	})
@@ -157,13 +160,15 @@ func (m *Manager) adoptNextKeyIfCommitted(view *fsm.View) error {
 	if !ok {
 		return nil
 	}
-	err := m.node.UpdateIdentity(func(identity *local.Identity) bool {
+	err := m.node.UpdateIdentity(func(identity *local.Identity) (changed bool) {
 		if identity.NextKey == nil || identity.NextKey.Fingerprint != self.Fingerprint {
 			return false
 		}
 		// identity is a shallow copy of the current identity, so append must not write to their shared array.
 		identity.PastPublicKeys = append(slices.Clip(identity.PastPublicKeys), identity.Key.SPKI)
-		identity.PreviousKey, identity.Key, identity.NextKey = identity.Key, identity.NextKey, nil
+		identity.PreviousKey = identity.Key
+		identity.Key = identity.NextKey
+		identity.NextKey = nil
 		m.node.Logger().Info("the node's key is rotated", "fingerprint", identity.Key.Fingerprint)
 		return true
 	})
