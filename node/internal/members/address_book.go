@@ -146,7 +146,7 @@ func (b *addressBook) ensureEntryLocked(id dkek.NodeID) *addressEntry {
 // listedAddr is an address that the caller has for the member, usually from the member table, or "".
 // If the book does not have that address yet, CandidateAddrs adds it to the book. It goes last, because
 // nothing shows that it is newer than the others. Adding it may evict another address, and it is left
-// out if none can be evicted (see [addressEntry.makeRoom]).
+// out if none can be evicted (see [addressEntry.evictIfFull]).
 func (b *addressBook) CandidateAddrs(id dkek.NodeID, listedAddr string) []string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -157,7 +157,7 @@ func (b *addressBook) CandidateAddrs(id dkek.NodeID, listedAddr string) []string
 	if listedAddr == "" || slices.Contains(entry.Addrs, listedAddr) {
 		return slices.Clone(entry.Addrs)
 	}
-	if ok := entry.makeRoom(); ok {
+	if ok := entry.evictIfFull(); ok {
 		entry.Addrs = append(entry.Addrs, listedAddr)
 		entry.markAdded(listedAddr)
 		b.dirty = true
@@ -176,7 +176,7 @@ func (b *addressBook) recordAddr(id dkek.NodeID, addr string) {
 }
 
 // moveToFront makes addr the first address of e, and reports whether that changed e. A new address
-// is inserted only if [addressEntry.makeRoom] succeeds.
+// is inserted only if [addressEntry.evictIfFull] succeeds.
 func (e *addressEntry) moveToFront(addr string) bool {
 	if len(e.Addrs) > 0 && e.Addrs[0] == addr {
 		return false
@@ -184,7 +184,7 @@ func (e *addressEntry) moveToFront(addr string) bool {
 	if i := slices.Index(e.Addrs, addr); i >= 0 {
 		e.Addrs = slices.Delete(e.Addrs, i, i+1)
 	} else {
-		if ok := e.makeRoom(); !ok {
+		if ok := e.evictIfFull(); !ok {
 			return false
 		}
 		e.markAdded(addr)
@@ -193,9 +193,9 @@ func (e *addressEntry) moveToFront(addr string) bool {
 	return true
 }
 
-// makeRoom ensures that e has a free slot for another address, and reports whether it succeeded. If e is
+// evictIfFull ensures that e has a free slot for another address, and reports whether it succeeded. If e is
 // full, it evicts the least likely address that was not added within the last [minAddressTTL].
-func (e *addressEntry) makeRoom() bool {
+func (e *addressEntry) evictIfFull() bool {
 	if len(e.Addrs) < maxAddrsPerMember {
 		return true
 	}

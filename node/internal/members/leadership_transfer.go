@@ -48,7 +48,7 @@ func (m *Manager) stepDownIfRefused(ctx context.Context, group RaftGroup) {
 		if member.Added >= self.Added { // Added is the log index of the join
 			continue // the member did not join before this node
 		}
-		responding, refusing := m.roundTrips.memberStatus(member.ID)
+		responding, refusing := m.roundTrips.echoStatus(member.ID)
 		if responding && member.Voter {
 			hasSuccessor = true
 		}
@@ -69,9 +69,9 @@ func (m *Manager) stepDownIfRefused(ctx context.Context, group RaftGroup) {
 	}
 }
 
-// memberStatus reports whether a member responded to the latest echo, and whether it has refused at
+// echoStatus reports whether a member responded to the latest echo, and whether it has refused at
 // least [echoRefusalThreshold] echoes in a row, up to the latest.
-func (r *roundTripTracker) memberStatus(id dkek.NodeID) (responding, refusing bool) {
+func (r *roundTripTracker) echoStatus(id dkek.NodeID) (responding, refusing bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	// The samples are round-trip times. An echo without a response clears them.
