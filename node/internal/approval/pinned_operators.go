@@ -107,7 +107,7 @@ func LoadPinnedOperators(node *local.Node, hooks Hooks) (*PinnedOperators, error
 	if err != nil {
 		return nil, fmt.Errorf("node: pins: %w", err)
 	}
-	if p.sets, err = p.unsealAndParse(content); err != nil {
+	if err := p.loadSealed(content); err != nil {
 		return nil, fmt.Errorf("node: pins: the file %q is damaged, so this node cannot tell who may approve: "+
 			"restore it, or "+hints.Rejoin+": %w", OperatorsFile, err)
 	}
@@ -132,23 +132,23 @@ func (p *PinnedOperators) sealContext() []byte {
 	return append([]byte(operatorsFileMagic), id[:]...)
 }
 
-// unsealAndParse decrypts the contents of the file and returns its operator sets. The file also has the
-// dual control setting, which unsealAndParse stores directly in p.dualControl.
-func (p *PinnedOperators) unsealAndParse(content []byte) ([]fsm.OperatorSet, error) {
+// loadSealed decrypts the contents of the file, and stores its operator sets and dual control setting in p.
+func (p *PinnedOperators) loadSealed(content []byte) error {
 	sealed, ok := bytes.CutPrefix(content, []byte(operatorsFileMagic))
 	if !ok {
-		return nil, errors.New("not a pins file of this version")
+		return errors.New("not a pins file of this version")
 	}
 	plaintext, err := p.box.Open(sealed, p.sealContext())
 	if err != nil {
-		return nil, err
+		return err
 	}
 	var record operatorsRecord
 	if err := local.WireDecoder.Unmarshal(plaintext, &record); err != nil {
-		return nil, err
+		return err
 	}
 	p.dualControl = record.DualControl
-	return parseOperatorSets(plaintext) // decodes the record again, and validates its sets
+	p.sets, err = parseOperatorSets(plaintext) // decodes the record again, and validates its sets
+	return err
 }
 
 // parseOperatorSets decodes an operatorsRecord and returns its operator sets. There must be at least

@@ -1,43 +1,33 @@
 package approval
 
 import (
-	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"maps"
 	"math"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/fxamacker/cbor/v2"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-const (
-	// rulesDir is the directory that has a file for each key with a pinned rule. See ruleFileName and
-	// parsePinnedRule.
-	rulesDir = "rules"
-
-	// ruleSyncInterval is how often syncAllRules runs if no change wakes it. Scaled by
-	// [local.Node.ScaleTimeout], it is also the timeout for reinstating the rules of one key in the
-	// replicated state.
-	ruleSyncInterval = 2 * time.Second
-)
+// rulesDir is the directory that has a file for each key with a pinned rule. See ruleFileName and
+// parsePinnedRule.
+const rulesDir = "rules"
 
 // A pinnedRule holds what this node has verified about one key: its rules and its versions. The exported
 // fields are stored on disk. A pinnedRule is immutable once it has been added to a [PinnedRules].
 type pinnedRule struct {
 	// Chain lists all the rules that the key has had, oldest first. Chain[i] is rule number i+1.
 	Chain []fsm.RuleRecord `cbor:"1,keyasint"`
-	// VersionHashes identifies the key's versions, under whatever name they appear. See versionHashes.
+	// VersionHashes identifies the key's versions, under whatever name they appear. Each version has several
+	// hashes: of its public key, its blob and other fields. See versionHashes.
 	VersionHashes []dkek.Hash `cbor:"2,keyasint,omitempty"`
 
 	// hashSet contains the elements of VersionHashes.
@@ -180,7 +170,8 @@ func (r *PinnedRules) addToIndexes(pinned *pinnedRule) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	rule := pinned.latest()
-	if lower := strings.ToLower(rule.Name); r.byName[rule.Name] == nil {
+	if r.byName[rule.Name] == nil {
+		lower := strings.ToLower(rule.Name)
 		r.namesByLowerCase[lower] = append(r.namesByLowerCase[lower], rule.Name)
 	}
 	r.byName[rule.Name] = pinned
@@ -192,61 +183,6 @@ func (r *PinnedRules) addToIndexes(pinned *pinnedRule) {
 		}
 	}
 	r.anyPinned.Store(true)
-}
-
-// versionHashes returns a hash of each field through which a forged state could make a device use v:
-//
-//   - the key ID and the ID of the creating request, by which a loaded key is found in the device,
-//   - the public key, or the check value of a symmetric key, and
-//   - the blob (wrapped key), and the blob under the former DKEK if there is one.
-//
-// Two versions that have any of these hashes in common are treated as belonging to the same key.
-func versionHashes(v *fsm.Version) []dkek.Hash {
-	hashes := make([]dkek.Hash, 0, 4)
-	var formerBlob []byte
-	if v.Former != nil {
-		formerBlob = v.Former.Blob
-	}
-	fields := [][]byte{
-		v.Key[:], v.Request[:],
-		canonicalPublicKey(v.Material.Public), v.Material.Check,
-		v.Material.Blob, formerBlob,
-	}
-	for _, field := range fields {
-		if len(field) > 0 {
-			hashes = append(hashes, sha256.Sum256(field))
-		}
-	}
-	return hashes
-}
-
-// hasUnverifiedBlob reports whether v's blob may come from a rewrap that has not completed. In a rewrap,
-// one member wraps the keys under a new DKEK, and normally a second member then verifies the new blobs.
-// v.Former holds the blob that the rewrap replaced, and RewrapDue is true until the rewrap has succeeded.
-func hasUnverifiedBlob(view *fsm.View, v *fsm.Version) bool {
-	return v.Former != nil && view.RewrapDue()
-}
-
-// hashesToPin is like versionHashes, but omits an unverified blob. A malicious member could have put the
-// blob of another key there. Pinning its hash would then block that other key.
-func hashesToPin(view *fsm.View, v *fsm.Version) []dkek.Hash {
-	if hasUnverifiedBlob(view, v) {
-		withoutBlob := *v
-		withoutBlob.Material.Blob = nil
-		return versionHashes(&withoutBlob)
-	}
-	return versionHashes(v)
-}
-
-// canonicalPublicKey returns the canonical encoding of a DER SubjectPublicKeyInfo, or spki itself if it
-// cannot be parsed. A forged state could otherwise disguise a key by encoding it differently.
-func canonicalPublicKey(spki []byte) []byte {
-	if public, err := keytype.ParsePublic(spki); err == nil {
-		if encoded, err := keytype.MarshalPublic(public); err == nil {
-			return encoded
-		}
-	}
-	return spki
 }
 
 // RuleFor returns the rule that this node enforces for a version of a key, or nil if the key has none,
@@ -318,12 +254,17 @@ func (r *PinnedRules) verifyAndPin(view *fsm.View, name string) (*pinnedRule, er
 	if !needsPinning(pinned, view, name) {
 		return pinned, nil // another goroutine has done the work
 	}
-	extended, err := r.extendLocked(pinned, view, name)
-	if err == nil && extended.hasMoreThan(pinned) {
-		err = r.save(extended)
+	cannotPin := func(err error) error {
+		return fmt.Errorf("the rule of key %s cannot be pinned, so this node does not use the key: %w", name, err)
 	}
+	extended, err := r.extendLocked(pinned, view, name)
 	if err != nil {
-		return nil, fmt.Errorf("the rule of key %s cannot be pinned, so this node does not use the key: %w", name, err)
+		return nil, cannotPin(err)
+	}
+	if extended.hasMoreThan(pinned) {
+		if err := r.save(extended); err != nil {
+			return nil, cannotPin(err)
+		}
 	}
 	r.addToIndexes(extended)
 	return extended, nil
@@ -347,52 +288,13 @@ func needsPinning(pinned *pinnedRule, view *fsm.View, name string) bool {
 		return true // the versions have not been scanned since the last start, recovery or restore
 	}
 	if pinned.missesOlderVersion(view, key) {
-		return true
+		return true // an import has added a version, or a rekey has replaced a blob
 	}
 
 	// What remains is a rotation, which adds a newest version. Look for that version's hashes and not for
 	// its number, because after a restore the same number can denote a different version.
 	newest, ok := view.Version(key.ID, key.Newest)
 	return ok && !pinned.hasAllHashes(hashesToPin(view, newest))
-}
-
-// missesOlderVersion reports whether a version of key, not necessarily the newest, has hashes that p has
-// yet to pin. Normally only the newest version can have such hashes. An older one can in two cases: an
-// import has filled a gap in the version numbers, or a rekey (the replacement of the DKEK) has given the
-// existing versions new blobs.
-func (p *pinnedRule) missesOlderVersion(view *fsm.View, key *fsm.Key) bool {
-	mayHaveGaps := key.Reserved > 0 // Reserved is set by the commands that can skip version numbers
-	sharing, _ := view.ProvenSharing()
-	wasRekeyed := sharing != nil && sharing.Plan.Former != nil // the current DKEK has a predecessor
-	if !mayHaveGaps && !wasRekeyed {
-		return false
-	}
-
-	// During a rekey, the versions can be at different stages, so all of them are checked. The rekey is
-	// over when the rewrap has succeeded and the blobs under the former DKEK have been dropped. From then
-	// on, and unless there are gaps, the first version that is not destroyed stands for all: if this node
-	// missed the rewrap, it has not pinned the new blob of that version either.
-	rekeyUnderWay := wasRekeyed && (view.RewrapDue() || view.RekeyCounts().FormerBlobs > 0)
-	mustScanAll := mayHaveGaps || rekeyUnderWay
-	for v := range view.Versions(key.ID) {
-		// The gap case: an imported version is recognised by the ID of the request that created it.
-		if v.Imported != nil && !p.hashSet[sha256.Sum256(v.Request[:])] {
-			return true
-		}
-		if !v.State.Live() {
-			continue // a destroyed version has no blob
-		}
-		// The rekey case. Born, if not zero, marks a version that was once wrapped under an earlier DKEK.
-		// A rewrap sets it, as do some imports.
-		hadEarlierDKEK := v.Born != (dkek.KCV{})
-		if hadEarlierDKEK && !hasUnverifiedBlob(view, v) && !p.hashSet[sha256.Sum256(v.Material.Blob)] {
-			return true
-		}
-		if !mustScanAll {
-			break
-		}
-	}
-	return false
 }
 
 // hasMoreThan reports whether p has more rules or versions than original, of which p is an extended
@@ -451,16 +353,6 @@ func (r *PinnedRules) extendLocked(pinned *pinnedRule, view *fsm.View, name stri
 	return extended, nil
 }
 
-// keyHashesToPin returns the hashesToPin of all versions of the named key.
-func keyHashesToPin(view *fsm.View, name string) (hashes []dkek.Hash) {
-	if key, ok := view.Key(name); ok {
-		for v := range view.Versions(key.ID) {
-			hashes = append(hashes, hashesToPin(view, v)...)
-		}
-	}
-	return hashes
-}
-
 // operatorSetFor returns the operator set under which an encoded ceremony request was approved.
 //
 // The set must be pinned, unless it is older than the oldest pinned set. A node cannot verify the sets
@@ -482,100 +374,4 @@ func (r *PinnedRules) operatorSetFor(view *fsm.View, rawRequest []byte) (fsm.Ope
 	}
 	return fsm.OperatorSet{}, fmt.Errorf("this node does not believe operator set %d, which approved it",
 		request.Govern.Number)
-}
-
-// Start registers the peer calls of this package, and starts a goroutine that keeps the pinned rules and
-// the replicated state in step until the node stops. The goroutine pins new rules and versions, and
-// reinstates pinned rules that a restore has removed from the state.
-func (r *PinnedRules) Start(membership *local.Membership) {
-	local.Handle(r.node, MethodRulePinned, r.handleRulePinned)
-	local.Handle(r.node, MethodRuleMissing, r.handleRuleMissing)
-	changed := membership.State.Watch(fsm.TableRules, fsm.TableVersions)
-	r.node.StartChangeLoop(changed, ruleSyncInterval, r.syncAllRules)
-}
-
-// syncAllRules is one pass of the goroutine of Start. It stores its errors in r.syncErrs.
-func (r *PinnedRules) syncAllRules(ctx context.Context) {
-	// Just after the node has started, its state may lack a rule only because it is still catching up. So
-	// no rule is reinstated until a quorum has confirmed the state.
-	caughtUp := r.node.ConfirmedSinceStart()
-	view := r.node.View()
-	if view.Count(fsm.TableRules) == 0 && !r.anyPinned.Load() {
-		return
-	}
-
-	errs := map[string]error{}
-	for _, name := range r.keysWithRules(view) {
-		pinned, err := r.verifyAndPin(view, name)
-		if err == nil && caughtUp {
-			err = r.restoreToLog(ctx, pinned)
-		}
-		if err != nil {
-			errs[name] = err
-		}
-	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.syncErrs = errs
-}
-
-// keysWithRules returns the sorted names of the keys that have a rule, either in view or pinned. It
-// includes rules that require no approval.
-func (r *PinnedRules) keysWithRules(view *fsm.View) []string {
-	r.mu.RLock()
-	names := slices.Collect(maps.Keys(r.byName))
-	r.mu.RUnlock()
-	for rule := range view.NewestRules() {
-		names = append(names, rule.Name)
-	}
-	slices.Sort(names)
-	return slices.Compact(names)
-}
-
-// restoreToLog reinstates the rules in pinned that are missing from the replicated state, as they are
-// after a restore from an older backup. It does nothing if the state has the newest pinned rule, or one
-// with a higher number.
-//
-// It first cancels the deletions of the key's versions that the restored state may have scheduled (see
-// cancelPendingDeletions). It then proposes each missing rule with its original request and signatures.
-func (r *PinnedRules) restoreToLog(ctx context.Context, pinned *pinnedRule) error {
-	newest := pinned.latest()
-	inState := r.node.View().Rule(newest.Name).Ref() // nil if the state has no rule for the key
-	if inState != nil && (inState.Number > newest.Number || *inState == *newest.Ref()) {
-		return nil
-	}
-
-	missingErr := fmt.Errorf("the log lacks rule %d of key %s (%s), which this node has pinned and keeps to",
-		newest.Number, newest.Name, newest.Rule)
-	var numInState uint64
-	if inState != nil {
-		numInState = inState.Number
-	}
-	if numInState == newest.Number {
-		return missingErr // the state has a different rule under this number, which cannot be replaced
-	}
-
-	ctx, cancel := context.WithTimeout(ctx, r.node.ScaleTimeout(ruleSyncInterval))
-	defer cancel()
-	if err := r.cancelPendingDeletions(ctx, newest); err != nil {
-		return fmt.Errorf("%w: %w", missingErr, err)
-	}
-	for _, record := range pinned.Chain[numInState:] {
-		command := &fsm.RuleRestore{Open: record.Open, Approvals: record.Approvals}
-		if _, err := r.node.ProposeAsSelf(ctx, command); err != nil {
-			return fmt.Errorf("%w: %w", missingErr, err)
-		}
-	}
-	return nil
-}
-
-// SyncErrs returns an error for each key whose rules the goroutine of Start could not pin or reinstate
-// in its most recent pass. The errors are sorted by key name.
-func (r *PinnedRules) SyncErrs() (errs []error) {
-	r.mu.RLock()
-	defer r.mu.RUnlock()
-	for _, name := range slices.Sorted(maps.Keys(r.syncErrs)) {
-		errs = append(errs, r.syncErrs[name])
-	}
-	return errs
 }

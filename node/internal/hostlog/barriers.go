@@ -26,14 +26,14 @@ type barrier struct {
 const barrierTimeout = 5 * time.Second
 
 // wait waits for the next barrier to start and complete, and returns its result. If none is queued,
-// wait queues one that calls run.
-func (b *barrierBatcher) wait(ctx context.Context, run func(context.Context) error) error {
+// wait queues one that calls check.
+func (b *barrierBatcher) wait(ctx context.Context, check func(context.Context) error) error {
 	b.mu.Lock()
 	pending := b.next
 	if pending == nil {
 		pending = &barrier{done: make(chan struct{})}
 		b.next = pending
-		go b.run(pending, b.lastDone, run)
+		go b.run(pending, b.lastDone, check)
 		b.lastDone = pending.done
 	}
 	b.mu.Unlock()
@@ -45,8 +45,8 @@ func (b *barrierBatcher) wait(ctx context.Context, run func(context.Context) err
 	}
 }
 
-// run waits for the previous barrier, if any, and then executes pending.
-func (b *barrierBatcher) run(pending *barrier, previousDone <-chan struct{}, run func(context.Context) error) {
+// run waits for the previous barrier, if any, and then calls check and stores its result in pending.
+func (b *barrierBatcher) run(pending *barrier, previousDone <-chan struct{}, check func(context.Context) error) {
 	defer close(pending.done)
 	if previousDone != nil {
 		<-previousDone
@@ -56,5 +56,5 @@ func (b *barrierBatcher) run(pending *barrier, previousDone <-chan struct{}, run
 	b.mu.Unlock()
 	ctx, cancel := context.WithTimeout(context.Background(), barrierTimeout)
 	defer cancel()
-	pending.err = run(ctx)
+	pending.err = check(ctx)
 }

@@ -10,7 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// This file diagnoses mistakes that a host program can make when it integrates a replica.
+// A host program that shares its log with a node has three duties towards the node's [Replica]. It must
+// attach the log, pass the node's commands to Apply unchanged, and return the result of Apply from its own
+// state machine. This file diagnoses a mistake in each of them.
 
 // AttachTimeout is how long a node waits for [Replica.Attach] before it reports a problem.
 const AttachTimeout = 5 * time.Second
@@ -41,7 +43,8 @@ func (e *ResultError) Error() string {
 // Is reports whether target is ErrOutcomeUnknown.
 func (e *ResultError) Is(target error) bool { return target == replog.ErrOutcomeUnknown }
 
-// ErrNotCommand is the result of applying an entry that cannot be a command of any version.
+// ErrNotCommand is the result of applying an entry that cannot be a command of any version. Typically, the
+// host added a tag to distinguish the entry from its own entries, and did not remove that tag.
 var ErrNotCommand = &fsm.Error{Code: fsm.WrongState, Message: "the host's log gave Replica.Apply an entry that is no command: it is skipped. " +
 	"Replica.Apply must get exactly the bytes that RaftOptions.Tag or HostLog.Append was given: the program's state machine has to cut its tag off first"}
 
@@ -60,6 +63,7 @@ func explainNonCommand(result any, entry []byte) any {
 // of an unknown kind, which a later version may have written.
 func isNonCommand(entry []byte) bool {
 	_, err := fsm.Decode(entry)
+	// Commands of every version start with the byte EnvelopeFormat.
 	fromLaterVersion := errors.Is(err, fsm.ErrUnknownKind) && entry[0] == fsm.EnvelopeFormat
 	return err != nil && !fromLaterVersion
 }

@@ -13,18 +13,29 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
+// A host program that embeds nodes (its custodians) includes their state in its own snapshots, as a
+// section. A section starts with sectionMagic. It contains the state, followed by any missed entries: those
+// that were committed, but that the server could not apply. This file finds a section without knowing the
+// host's snapshot format, and converts it to a backup.
+
 // maxListedSections is the maximum number of sections that an error lists.
 const maxListedSections = 8
 
-// ExtractBackup implements node.ExtractBackup. It reads the file once to find the section, and the section three times.
+// ExtractBackup writes the state in the section at offset to w, as an unsigned backup. If offset is
+// negative, it searches file, which must then contain exactly one section.
+//
+// To avoid holding the keys in memory, it reads the section three times, in addition to the search.
 func ExtractBackup(w io.Writer, file io.ReaderAt, offset int64) (_ *fsm.BackupSummary, err error) {
 	if offset < 0 {
 		if offset, err = findOnlySection(file); err != nil {
 			return nil, err
 		}
 	}
+
+	// Verify the section's checksum and measure its two parts before writing anything.
 	var stateSize, missedSize byteCounter
-	switch err := copySection(&stateSize, &missedSize, io.NewSectionReader(file, offset, math.MaxInt64)); {
+	err = copySection(&stateSize, &missedSize, io.NewSectionReader(file, offset, math.MaxInt64))
+	switch {
 	case errors.Is(err, ErrNoSection), errors.Is(err, errSectionAbsent):
 		return nil, fmt.Errorf("no section of the custodians begins at offset %d", offset)
 	case err != nil:
@@ -46,25 +57,13 @@ func openState(file io.ReaderAt, offset int64) io.Reader {
 
 // findOnlySection returns the offset of the section in file, or an error unless there is exactly one.
 //
-// Any user of a database may be able to store a section in a row. Damaged sections therefore count too: otherwise a
-// planted one would be selected whenever the real one is damaged.
+// If the host is a database, its snapshot also contains rows, and any user may be able to store a forged
+// section in one. Damaged sections therefore count too: otherwise the forged section would be selected
+// whenever the real one is damaged.
 func findOnlySection(file io.ReaderAt) (int64, error) {
-	magic := []byte(sectionMagic[:len(sectionMagic)-1]) // of any version
-	window := make([]byte, pieceSize+len(magic)-1)      // windows overlap, so each magic is in exactly one
-	var offsets []int64
-	count := 0
-	for start, atEnd := int64(0), false; !atEnd; start += pieceSize {
-		n, err := file.ReadAt(window, start)
-		if atEnd = err == io.EOF; err != nil && !atEnd {
-			return 0, err
-		}
-		for _, rest, found := bytes.Cut(window[:n], magic); found; _, rest, found = bytes.Cut(rest, magic) {
-			count++
-			offsets = append(offsets, start+int64(n-len(rest)-len(magic)))
-			if count > maxListedSections { // retain the first and last ones: a host writes its own outside the rows
-				offsets = slices.Delete(offsets, maxListedSections/2, maxListedSections/2+1)
-			}
-		}
+	count, offsets, err := scanForSections(file)
+	if err != nil {
+		return 0, err
 	}
 	if count == 0 {
 		return 0, errors.New("the file has no section of the custodians: it is not a snapshot of their host, " +
@@ -74,15 +73,44 @@ func findOnlySection(file io.ReaderAt) (int64, error) {
 	}
 	var list []string
 	for _, offset := range offsets {
-		claim := "unreadable"
-		if h, err := fsm.ReadSnapshotHeader(openState(file, offset)); err == nil {
-			changed := time.UnixMilli(h.Time).UTC().Format(time.RFC3339)
-			claim = fmt.Sprintf("cluster %.8s, index %d, %s", h.Cluster, h.Index, changed)
+		description := "unreadable"
+		if header, err := fsm.ReadSnapshotHeader(openState(file, offset)); err == nil {
+			changedAt := time.UnixMilli(header.Time).UTC().Format(time.RFC3339)
+			description = fmt.Sprintf("cluster %.8s, index %d, %s", header.Cluster, header.Index, changedAt)
 		}
-		list = append(list, fmt.Sprintf("%d (%s)", offset, claim))
+		list = append(list, fmt.Sprintf("%d (%s)", offset, description))
 	}
 	return 0, fmt.Errorf("the file has %d sections of the custodians, and those inside rows may be forged; "+
 		"specify the offset of the host's own: %s", count, strings.Join(list, ", "))
+}
+
+// scanForSections counts the sections in file, and returns the offsets of at most maxListedSections of them.
+// It omits those in the middle, because a host writes the real section before or after its rows.
+func scanForSections(file io.ReaderAt) (count int, offsets []int64, err error) {
+	magic := []byte(sectionMagic[:len(sectionMagic)-1]) // without the last byte, the format version
+	// Consecutive windows overlap by just enough that each magic lies entirely within exactly one.
+	window := make([]byte, pieceSize+len(magic)-1)
+	for start := int64(0); ; start += pieceSize {
+		n, err := file.ReadAt(window, start)
+		if err != nil && err != io.EOF {
+			return 0, nil, err
+		}
+		for pos := 0; ; pos += len(magic) {
+			distance := bytes.Index(window[pos:n], magic)
+			if distance < 0 {
+				break
+			}
+			pos += distance
+			count++
+			offsets = append(offsets, start+int64(pos))
+			if count > maxListedSections {
+				offsets = slices.Delete(offsets, maxListedSections/2, maxListedSections/2+1)
+			}
+		}
+		if err == io.EOF {
+			return count, offsets, nil
+		}
+	}
 }
 
 // A byteCounter counts the bytes that are written to it, and discards them.

@@ -6,8 +6,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// Leader implements replog.Log. It reports no leader while the host's leader has no custodian in
-// this cluster.
+// The host program elects the leader among its own servers. The node that is embedded in a server is called
+// that server's custodian, and has the same name. Only the leader's custodian can append commands. The host
+// may elect a server whose custodian is stopped or has not joined the cluster, so the cluster can be without
+// a working leader even though the host has one.
+
+// Leader implements replog.Log. It returns the custodian of the host's leader, or false if that leader is
+// unknown or has no custodian in this cluster.
 func (l *Log) Leader() (replog.Peer, bool) {
 	name := l.HostLeader()
 	if name == "" {
@@ -33,10 +38,11 @@ func (l *Log) Members() []HostMember {
 	return nil
 }
 
-// HasLeaderRole implements replog.RouterBackend.
+// HasLeaderRole implements replog.RouterBackend. It reports whether this node's server is the host's leader.
 func (l *Log) HasLeaderRole() bool { return l.HostLeader() == l.config.Name }
 
-// IsLeader implements replog.Log.
+// IsLeader implements replog.Log. Unlike HasLeaderRole, it also requires that this node has applied every
+// entry that previous leaders committed.
 func (l *Log) IsLeader() bool { return l.isCaughtUp() && l.HasLeaderRole() }
 
 func (l *Log) notLeaderError() error {
@@ -44,17 +50,20 @@ func (l *Log) notLeaderError() error {
 	return &replog.NotLeaderError{Leader: leader}
 }
 
-// NoLeaderError implements replog.RouterBackend.
+// NoLeaderError implements replog.RouterBackend. It returns the error for a request that reached no leader.
 func (l *Log) NoLeaderError(cause error) error {
-	switch name := l.HostLeader(); {
-	case l.host() == nil:
+	leader := l.HostLeader()
+	if l.host() == nil {
 		return ErrNotAttached
-	// A node without state knows no custodians, so it cannot determine whether the leader has one.
-	case name == "" || name == l.config.Name || l.config.NameInState() == "":
-		return replog.WrapNoLeader(cause)
-	default:
-		return &HostLeaderError{Leader: name, Cause: cause}
 	}
+	if leader == "" || leader == l.config.Name {
+		return replog.WrapNoLeader(cause)
+	}
+	if l.config.NameInState() == "" {
+		// The replicated state does not even list this node, so it cannot show whether the leader has a custodian.
+		return replog.WrapNoLeader(cause)
+	}
+	return &HostLeaderError{Leader: leader, Cause: cause}
 }
 
 // HostLeaderError indicates that a change or a linearisable read failed because the host's leader

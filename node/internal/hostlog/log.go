@@ -22,8 +22,8 @@ import (
 type Config struct {
 	ID, Name    string // the node's ID and name
 	Cluster     dkek.ClusterID
-	Replica     *Replica
-	AppliedFile *replog.AppliedIndexFile
+	Replica     *Replica                 // the state machine to which the host passes committed entries
+	AppliedFile *replog.AppliedIndexFile // records the furthest position that this node has ever applied
 	Files       datadir.Files
 	Peers       replog.PeerClient
 	Logger      *slog.Logger
@@ -43,14 +43,24 @@ type Config struct {
 	Heartbeat time.Duration
 }
 
-// Log implements replog.Log with a host's log.
+// Log implements replog.Log with the replicated log of a host, the program that embeds the node. Each of
+// the host's servers embeds one node, called its custodian. The Router forwards requests to the custodian
+// of the host's leader, where they arrive at AppendAsLeader and ReadIndexAsLeader.
+//
+// A barrier confirms that a node has applied every entry that was committed before the barrier started.
+// ReadIndexAsLeader runs one on the leader, and ReadBarrier on any member.
+//
+// A rollback occurs when the host is restored from a backup, so that the state loses entries that the node
+// had applied. The Log then refuses every command except fsm.Recover, which starts a new incarnation.
 type Log struct {
 	*replog.Router
-	config        Config
-	caughtUpUntil atomic.Pointer[<-chan struct{}] // the host's Changed channel; see isCaughtUp
-	barriers      barrierBatcher
-	appends       appendTracker
-	hostCalls     wait.Gate // tracks the appends and barriers in progress, so that Close can wait for them
+	config Config
+	// caughtUpUntil holds the channel that the host's Changed method returned before this node last caught
+	// up as the leader. The host closes it when the leadership may have changed. See isCaughtUp.
+	caughtUpUntil atomic.Pointer[<-chan struct{}]
+	barriers      barrierBatcher // lets concurrent reads share a barrier
+	appends       appendTracker  // tracks whether every appended entry has been applied
+	hostCalls     wait.Gate      // tracks the appends and barriers in progress, so that Close can wait for them
 	rollback      *rollbackDetector
 
 	errMu  sync.Mutex
@@ -70,8 +80,9 @@ func Open(config Config) (*Log, error) {
 		return nil, err
 	}
 	l := &Log{config: config, rollback: rollback, failed: make(chan struct{})}
+	leaderWaitTimeout := 4 * config.Heartbeat
 	l.Router = replog.NewRouter(l, config.ID, config.Peers,
-		config.Heartbeat, 4*config.Heartbeat, replog.DefaultRequestTimeout(config.Heartbeat))
+		config.Heartbeat, leaderWaitTimeout, replog.DefaultRequestTimeout(config.Heartbeat))
 	if err := config.Replica.setWatcher(l); err != nil {
 		return nil, err
 	}
@@ -88,7 +99,9 @@ func (l *Log) watchLeader(ctx context.Context) {
 	if !l.awaitAttach(ctx) {
 		return
 	}
-	host, leader := l.host(), ""
+	host := l.host()
+	retryDelay := l.config.Heartbeat / 5
+	var lastLeader string
 	ticker := time.NewTicker(replog.AppliedIndexSyncInterval)
 	defer ticker.Stop()
 	for ctx.Err() == nil {
@@ -96,34 +109,41 @@ func (l *Log) watchLeader(ctx context.Context) {
 			return
 		}
 
-		// While the leader's custodian is unknown, any new entry may add it to the state.
-		changed, applied := host.Changed(), l.AppliedChanged()
-		_, leaderKnown := l.Leader()
+		// Subscribe before reading the leader, so that no change is missed.
+		hostChanged, entryApplied := host.Changed(), l.AppliedChanged()
+		_, leaderInState := l.Leader()
 		isLeader := l.HasLeaderRole()
-		if leaderKnown = leaderKnown || isLeader; leaderKnown {
-			applied = nil // there is no need to wake for each entry
+		leaderKnown := leaderInState || isLeader
+		if leaderKnown {
+			entryApplied = nil // entries matter only while one of them may add the leader's custodian to the state
 		}
-		if current := l.HostLeader(); current != leader { // let requests wait briefly for the new custodian
-			leader = current
+
+		// The Router lets requests wait for a limited time after it last knew a leader. Restart that time
+		// whenever the host's leader changes, even if the new leader's custodian is still unknown.
+		if leader := l.HostLeader(); leader != lastLeader {
+			lastLeader = leader
 			l.SetLeaderKnown(true)
 		}
 		l.SetLeaderKnown(leaderKnown)
 		l.NotifyLeaderChanged()
+
+		// A new leader catches up by running a barrier.
 		if isLeader && !l.isCaughtUp() {
 			if _, err := l.ReadIndexAsLeader(ctx, replog.ReadRequester{}); err != nil {
 				l.config.Logger.Info("taking over: the host's log gives no barrier yet", "reason", err)
-				wait.Sleep(ctx, l.config.Heartbeat/5)
+				wait.Sleep(ctx, retryDelay)
 				continue
 			}
 			if l.failIfMisnamed() { // the state is complete only after the barrier
 				return
 			}
-			l.caughtUpUntil.Store(&changed)
+			l.caughtUpUntil.Store(&hostChanged)
 			l.NotifyLeaderChanged()
 		}
+
 		select {
-		case <-changed:
-		case <-applied:
+		case <-hostChanged:
+		case <-entryApplied:
 		case <-ticker.C:
 			if err := l.config.AppliedFile.Sync(); err != nil {
 				l.config.Logger.Error("the applied index could not be marked", "error", err)
@@ -137,12 +157,13 @@ func (l *Log) watchLeader(ctx context.Context) {
 // replicated state. Names map custodians to the host's servers, so a leader that used different
 // names would remove the other custodians.
 func (l *Log) failIfMisnamed() bool {
-	known := l.config.NameInState()
-	if known == "" || known == l.config.Name {
+	joinedAs := l.config.NameInState()
+	if joinedAs == "" || joinedAs == l.config.Name {
 		return false
 	}
 	l.fail(fmt.Errorf("node: Config.Name is %s, but this node joined its cluster as %s, and that name cannot change: "+
-		"set Config.Name to it, and if the host's servers have other IDs, set RaftOptions.Name", l.config.Name, known))
+		"set Config.Name to it, and if the host's servers have other IDs, set RaftOptions.Name",
+		l.config.Name, joinedAs))
 	return true
 }
 
@@ -164,7 +185,8 @@ func (l *Log) isCaughtUp() bool {
 	}
 }
 
-// advanceAppliedFile passes the replica's position to the applied index file. l is nil if no node is open.
+// advanceAppliedFile passes the replica's position to the applied index file. The replica also runs while
+// no node is open, and then calls this method on a nil Log.
 func (l *Log) advanceAppliedFile() {
 	if l != nil {
 		l.config.AppliedFile.Advance(l.config.Replica.state.Position())
@@ -186,9 +208,9 @@ func (l *Log) Started() <-chan struct{} { return l.config.Replica.logAttached }
 func (l *Log) Propose(ctx context.Context, command []byte) (replog.AppliedCommand, error) {
 	if !fsm.IsRecover(command) {
 		current, rolledBackFrom := l.config.Replica.positions()
-		// The replica may merely be lagging, so its position is not compared with the applied index file.
+		// The replica may merely be lagging, so pass a zero position instead of that of the applied index file.
 		if err := l.rollback.check(current, replog.Position{}, rolledBackFrom); err != nil {
-			// Catch up and check again, in case a new incarnation has already been committed.
+			// A new incarnation may already have been committed. ReadBarrier catches up and repeats the check.
 			if _, barrierErr := l.ReadBarrier(ctx); barrierErr != nil {
 				return replog.AppliedCommand{}, wrapStateError(barrierErr)
 			}
@@ -197,15 +219,18 @@ func (l *Log) Propose(ctx context.Context, command []byte) (replog.AppliedComman
 	applied, err := l.Router.Propose(ctx, command)
 	// After a refused connection, nothing was sent. Either the leader's process has exited, and the host
 	// will soon elect another leader, or only its custodian has. A read barrier distinguishes the two.
-	if leaderErr := (*HostLeaderError)(nil); errors.Is(err, syscall.ECONNREFUSED) {
-		if _, barrierErr := l.Router.ReadBarrier(ctx); errors.As(barrierErr, &leaderErr) {
+	if errors.Is(err, syscall.ECONNREFUSED) {
+		_, barrierErr := l.Router.ReadBarrier(ctx)
+		var leaderErr *HostLeaderError
+		if errors.As(barrierErr, &leaderErr) { // the host has a leader, but its custodian is down
 			err = replog.WrapNotAppended(leaderErr)
 		}
 	}
 	return applied, err
 }
 
-// AppendAsLeader implements replog.RouterBackend.
+// AppendAsLeader implements replog.RouterBackend. It validates and timestamps command, appends it to the
+// host's log, and returns the result of applying it.
 func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.AppliedCommand, error) {
 	if err := errors.Join(l.Err(), context.Cause(ctx)); err != nil {
 		return replog.AppliedCommand{}, replog.WrapNotAppended(err)
@@ -231,8 +256,10 @@ func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.Applie
 			Cause: fmt.Errorf("%w: %d bytes, at most %d", replog.ErrTooLarge, len(stamped), replog.MaxCommandSize),
 		}
 	}
+
 	index, result, err := l.appendToHost(ctx, stamped)
-	switch notApplied, isNotApplied := result.(replog.NotAppliedResult); {
+	notApplied, isNotApplied := result.(replog.NotAppliedResult) // committed, but this build cannot apply it
+	switch {
 	case errors.Is(err, replog.ErrNotAppended):
 		return replog.AppliedCommand{}, err
 	case err != nil:
@@ -246,12 +273,12 @@ func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.Applie
 	return replog.AppliedCommand{Index: index, Result: result}, nil
 }
 
-// stamp validates and timestamps a command with Config.Stamp. As in package replog, a refusal is final
-// only if the state contained every committed entry. Otherwise stamp runs a barrier and retries once.
+// stamp validates and timestamps a command with Config.Stamp. Validation can fail merely because the state
+// is stale. So if it fails while entries may be unapplied, stamp runs a barrier and retries once.
 func (l *Log) stamp(ctx context.Context, command []byte) ([]byte, error) {
-	current := l.appends.allApplied(l.period())
+	upToDate := l.appends.allApplied(l.period())
 	stamped, err := l.config.Stamp(command)
-	if err != nil && !current {
+	if err != nil && !upToDate {
 		if _, err := l.ReadIndexAsLeader(ctx, replog.ReadRequester{}); err != nil {
 			return nil, replog.WrapNotAppended(err)
 		}
@@ -284,7 +311,8 @@ func (l *Log) appendToHost(ctx context.Context, entry []byte) (uint64, any, erro
 	go func() {
 		defer l.hostCalls.Leave()
 		index, result, err := l.host().Append(ctx, entry)
-		l.appends.end(err == nil || errors.Is(err, replog.ErrNotAppended))
+		outcomeKnown := err == nil || errors.Is(err, replog.ErrNotAppended)
+		l.appends.end(outcomeKnown)
 		responses <- response{index, result, err}
 	}()
 
@@ -295,8 +323,8 @@ func (l *Log) appendToHost(ctx context.Context, entry []byte) (uint64, any, erro
 			giveUp = time.After(l.config.Heartbeat)
 		}
 		select {
-		case a := <-responses:
-			return a.index, a.result, a.err
+		case resp := <-responses:
+			return resp.index, resp.result, resp.err
 		case <-giveUp:
 			return 0, nil, l.notLeaderError()
 		case <-ctx.Done():
@@ -310,14 +338,17 @@ func (l *Log) appendToHost(ctx context.Context, entry []byte) (uint64, any, erro
 func (l *Log) ReadBarrier(ctx context.Context) (uint64, error) {
 	restores, applied := l.config.Replica.restores.Load(), l.AppliedIndex()
 	index, err := l.Router.ReadBarrier(ctx)
-	if err == nil && index < applied {
+	if err != nil {
+		return index, err
+	}
+	if index < applied {
 		// The leader is behind this member, so the host was rolled back and has yet to restore this replica.
-		err = l.awaitRestore(ctx, restores, &olderLeaderError{leader: index, own: applied})
+		timeoutErr := &olderLeaderError{leader: index, own: applied}
+		if err := l.awaitRestore(ctx, restores, timeoutErr); err != nil {
+			return index, err
+		}
 	}
-	if err == nil {
-		err = l.checkNotRolledBack()
-	}
-	return index, err
+	return index, l.checkNotRolledBack()
 }
 
 // checkNotRolledBack returns a [HostRestoredError] if the state has lost entries that this node once
@@ -393,8 +424,8 @@ func (l *Log) SyncAppliedIndex(index uint64) error {
 
 // LastIndexAtOpen implements replog.Log.
 func (l *Log) LastIndexAtOpen() uint64 {
-	_, opened := l.config.Replica.attached()
-	return opened
+	_, indexAtAttach := l.config.Replica.attached()
+	return indexAtAttach
 }
 
 // LastContact implements replog.Log. A host does not report its last contact with the leader, so the
@@ -463,9 +494,12 @@ func (l *Log) setErr(cause error) bool {
 	return true
 }
 
-// fail stops the node. l is nil if no node is open.
+// fail stops the node, unless the log has already stopped. Like advanceAppliedFile, it accepts a nil Log.
 func (l *Log) fail(cause error) {
-	if l != nil && l.setErr(cause) {
+	if l == nil {
+		return
+	}
+	if isFirst := l.setErr(cause); isFirst {
 		go l.config.Fatal(cause)
 	}
 }

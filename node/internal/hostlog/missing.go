@@ -8,6 +8,10 @@ import (
 
 // errFirstEntriesMissing indicates that the replica has applied entries, but not the one that created
 // the cluster. That entry precedes all others, so it will not arrive later.
+//
+// This can happen while a host program is upgraded to a build that embeds nodes (its custodians). A server
+// with the old build writes snapshots without the custodians' state. An upgraded server that restores such
+// a snapshot receives only the entries that follow it.
 var errFirstEntriesMissing = &fsm.Error{Code: fsm.WrongState,
 	Message: "this member has the custodians' entries, but not those with which their cluster began: " +
 		"its host was restored from a snapshot of a build without custodians. " +
@@ -19,8 +23,14 @@ var errFirstEntriesMissing = &fsm.Error{Code: fsm.WrongState,
 func CheckFirstEntries(r *Replica) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if _, ok := r.state.Machine.State().Cluster(); ok || r.applyErr != nil || r.state.Machine.AppliedIndex() == 0 {
+	if _, ok := r.state.Machine.State().Cluster(); ok {
 		return nil
+	}
+	if r.applyErr != nil {
+		return nil // the first entry may have arrived, but could not be applied
+	}
+	if r.state.Machine.AppliedIndex() == 0 {
+		return nil // the first entry may still arrive
 	}
 	return errFirstEntriesMissing
 }

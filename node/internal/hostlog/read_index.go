@@ -7,9 +7,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// Before a linearisable read, the leader must confirm that its state is current. The host's Barrier
-// method does that, but may add an entry to the host's log. This file avoids the entry where
-// possible, by querying the other custodians for their Raft terms.
+// Before a linearisable read, the leader must confirm that its state is current. That check is called a
+// barrier. The Barrier method of the host program's log performs one, but may add an entry to that log.
+// This file avoids the entry where possible, by querying the other custodians (the nodes embedded in the
+// host's servers) for their Raft terms.
 
 // Term returns the host's Raft term on this member, or 0 if the host does not report one.
 func (l *Log) Term() uint64 {
@@ -39,8 +40,8 @@ func (l *Log) CanReadWithoutAppend(responds func(replog.Peer) bool) bool {
 	return responding > voters/2
 }
 
-// ReadIndexAsLeader implements replog.RouterBackend. Callers that arrive while a barrier is in
-// progress share the next one.
+// ReadIndexAsLeader implements replog.RouterBackend. It runs a barrier, and returns the index that a member
+// must apply before it reads. Callers that arrive while a barrier is in progress share the next one.
 func (l *Log) ReadIndexAsLeader(ctx context.Context, _ replog.ReadRequester) (uint64, error) {
 	if err := l.Err(); err != nil {
 		return 0, err
@@ -64,12 +65,14 @@ func (l *Log) barrier(ctx context.Context) error {
 	if l.confirmWithoutAppend(ctx) {
 		return nil
 	}
-	current, unknown := l.period(), l.appends.unknownCount()
-	err := l.host().Barrier(ctx)
-	if err == nil && l.period() == current {
-		l.appends.recordBarrier(current, unknown)
+	periodAtStart, unknownAtStart := l.period(), l.appends.unknownCount()
+	if err := l.host().Barrier(ctx); err != nil {
+		return err
 	}
-	return err
+	if l.period() == periodAtStart {
+		l.appends.recordBarrier(periodAtStart, unknownAtStart) // enables confirmWithoutAppend for later reads
+	}
+	return nil
 }
 
 // confirmWithoutAppend tries to provide the guarantee of [Log.barrier] without adding an entry to the
@@ -87,28 +90,30 @@ func (l *Log) confirmWithoutAppend(ctx context.Context) bool {
 	defer cancel()
 	members := l.Members()
 	responses := make(chan bool, len(members))
-	voters, votes := 0, 0
+	voters, confirmations, pending := 0, 0, 0
 	for _, m := range members {
-		switch {
-		case !m.Voter:
+		if !m.Voter {
 			continue
-		case m.Name == l.config.Name:
-			votes++
-		default:
-			go func() { responses <- l.knowsNoLaterTerm(ctx, m.Name, current.term) }()
 		}
 		voters++
+		if m.Name == l.config.Name {
+			confirmations++
+			continue
+		}
+		pending++
+		go func() { responses <- l.knowsNoLaterTerm(ctx, m.Name, current.term) }()
 	}
 
-	// Collect responses until a majority is reached or has become impossible.
-	for waiting := voters - votes; votes <= voters/2; waiting-- {
-		if votes+waiting <= voters/2 {
+	majority := voters/2 + 1
+	for confirmations < majority {
+		if confirmations+pending < majority {
 			return false
 		}
 		select {
 		case confirms := <-responses:
+			pending--
 			if confirms {
-				votes++
+				confirmations++
 			}
 		case <-ctx.Done():
 			return false
@@ -123,13 +128,16 @@ func (l *Log) knowsNoLaterTerm(ctx context.Context, name string, term uint64) bo
 	if !ok || l.config.QueryTerm == nil {
 		return false
 	}
-	known, err := l.config.QueryTerm(ctx, peer)
-	return err == nil && known != 0 && known <= term
+	peerTerm, err := l.config.QueryTerm(ctx, peer) // 0 if the peer's host reports no term
+	return err == nil && peerTerm != 0 && peerTerm <= term
 }
 
 // A period identifies a span of time in which the Raft term does not change and no snapshot
-// replaces this member's state.
-type period struct{ term, restores uint64 }
+// replaces this member's state. What a barrier has established holds only within its period.
+type period struct {
+	term     uint64 // the result of Log.Term
+	restores uint64 // the number of snapshots that the replica has restored
+}
 
 func (l *Log) period() period { return period{l.Term(), l.config.Replica.restores.Load()} }
 
@@ -143,44 +151,44 @@ type appendTracker struct {
 	unknown       int    // the total number of Append calls that returned with an unknown outcome
 }
 
-func (e *appendTracker) begin() {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	e.inFlight++
+func (t *appendTracker) begin() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.inFlight++
 }
 
 // end records that an Append call has returned. If its outcome is unknown, the entry may still be
 // applied later, so another barrier is required.
-func (e *appendTracker) end(outcomeKnown bool) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	e.inFlight--
+func (t *appendTracker) end(outcomeKnown bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.inFlight--
 	if !outcomeKnown {
-		e.unknown++
-		e.barrierPeriod = period{}
+		t.unknown++
+		t.barrierPeriod = period{}
 	}
 }
 
-func (e *appendTracker) unknownCount() int {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return e.unknown
+func (t *appendTracker) unknownCount() int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.unknown
 }
 
 // recordBarrier records a successful barrier. unknownAtStart is the result of unknownCount before the
 // barrier. If the count has since increased, the barrier is ignored: it may not cover those entries.
-func (e *appendTracker) recordBarrier(current period, unknownAtStart int) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if e.unknown == unknownAtStart {
-		e.barrierPeriod = current
+func (t *appendTracker) recordBarrier(current period, unknownAtStart int) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.unknown == unknownAtStart {
+		t.barrierPeriod = current
 	}
 }
 
 // allApplied reports whether every entry is known to be applied, assuming that this member is still
 // the leader. It returns false if the host does not report its term.
-func (e *appendTracker) allApplied(current period) bool {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return current.term != 0 && e.barrierPeriod == current && e.inFlight == 0
+func (t *appendTracker) allApplied(current period) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return current.term != 0 && t.barrierPeriod == current && t.inFlight == 0
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -15,8 +16,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// Replica is the custodians' part of the host's state machine. It applies entries whether or not a
-// node is open. The public node.Replica has the same methods, and documents how a host must call them.
+// Replica holds the cluster's state inside the state machine of a host, a program that shares its
+// replicated log with embedded nodes (its custodians). The replica's part of a host's snapshot is called
+// a section. The public node.Replica has the same methods, and documents how a host must call them.
+//
+// A replica applies entries whether or not a node is open. If it cannot apply an entry or use a restored
+// state, typically because a newer build wrote it, the node stops but the host continues. The replica then
+// copies that data into its sections unchanged, so that a newer build can resume from them.
 type Replica struct {
 	state *state.State
 
@@ -25,7 +31,7 @@ type Replica struct {
 	changed  wait.Signal   // signalled when an entry is processed or a snapshot is restored
 
 	mu             sync.Mutex
-	log            HostLog
+	log            HostLog         // nil until Attach is called
 	logAttached    chan struct{}   // closed when log is set
 	indexAtAttach  uint64          // the last index of log when it was attached
 	unusableState  []byte          // the restored state, if it is unreadable or belongs to another cluster
@@ -33,7 +39,7 @@ type Replica struct {
 	missedBytes    int             // the total size of the missed entries
 	applyErr       error           // the reason why entries are no longer applied, or nil
 	rolledBackFrom replog.Position // the position before Restore rolled the state back, or zero
-	watcher        *Log            // the log of the open node, or nil
+	watcher        *Log            // the open node's Log, or nil; its fail and advanceAppliedFile methods accept nil
 }
 
 // A missedEntry is an entry that this build cannot apply, or any entry after it. It is included in
@@ -90,13 +96,13 @@ func (r *Replica) attached() (HostLog, uint64) {
 func (r *Replica) Apply(index uint64, entry []byte) any {
 	r.mu.Lock()
 	result, err := r.applyLocked(index, entry)
-	watcher := r.watcher
+	nodeLog := r.watcher
 	r.mu.Unlock()
 	if err == nil {
-		watcher.advanceAppliedFile()
+		nodeLog.advanceAppliedFile()
 		r.applied.Store(index)
 	} else {
-		watcher.fail(err)
+		nodeLog.fail(err)
 		result = replog.NotAppliedResult{Cause: err}
 	}
 	r.changed.Broadcast()
@@ -113,10 +119,11 @@ func (r *Replica) applyLocked(index uint64, entry []byte) (any, error) {
 		}
 		r.applyErr = fmt.Errorf("node: apply entry %d of the host's log: %w", index, fatal)
 	}
-	if r.missedBytes += len(entry); r.missedBytes > maxMissedBytes {
+	r.missedBytes += len(entry)
+	if r.missedBytes > maxMissedBytes {
 		r.missed, r.applyErr = nil, errEntriesDropped
 	}
-	if !errors.Is(r.applyErr, errEntriesDropped) {
+	if !r.hasDroppedEntriesLocked() {
 		r.missed = append(r.missed, missedEntry{index, append([]byte(nil), entry...)})
 	}
 	return nil, r.applyErr
@@ -126,9 +133,10 @@ func (r *Replica) applyLocked(index uint64, entry []byte) (any, error) {
 func (r *Replica) Snapshot() io.WriterTo {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	s := &section{state: encodedState(nil), missed: r.missed[:len(r.missed):len(r.missed)]}
+	s := &section{missed: slices.Clip(r.missed)}
 	switch {
-	case r.hasDroppedEntriesLocked(): // an empty state stream indicates dropped entries
+	case r.hasDroppedEntriesLocked():
+		s.state = encodedState(nil) // Restore recognises dropped entries by a state of zero bytes
 	case r.unusableState != nil:
 		s.state = encodedState(r.unusableState)
 	default:
@@ -152,47 +160,63 @@ func (r *Replica) Restore(from io.Reader) error {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	before, visible := r.state.Machine.State(), r.state.State()
+	// The two views differ if readers are still served from a stand-in; see detectRollbackLocked.
+	appliedView, servedView := r.state.Machine.State(), r.state.State()
 	if len(content) == 0 { // the replica that wrote the section had dropped entries
 		r.applyErr, r.missed = errEntriesDropped, nil
 		r.watcher.fail(errEntriesDropped)
 		return nil
 	}
-	if err = r.checkClusterLocked(content); err == nil {
-		err = r.state.Restore(bytes.NewReader(content))
-	}
-	// An unusable state stops the node but not the host, whose snapshots continue to contain that state.
-	unusable := errors.Is(err, fsm.ErrUnknownKind) || errors.As(err, new(*replog.ForeignLogError))
-	if err != nil && !unusable {
-		return fmt.Errorf("node: restore a replica: %w", err)
-	}
-	r.applyErr, r.unusableState, r.missed, r.missedBytes = nil, nil, nil, 0
-	if unusable {
+	err = r.restoreStateLocked(content)
+	switch {
+	case err == nil:
+		r.applyErr, r.unusableState = nil, nil
+	case errors.Is(err, fsm.ErrUnknownKind), errors.As(err, new(*replog.ForeignLogError)):
+		// The state is from a newer build or from another cluster. That stops the node, but not the host.
 		r.applyErr, r.unusableState = err, content
+	default:
+		return fmt.Errorf("node: restore a replica: %w", err)
 	}
 
 	// This build may be able to apply the entries that the section's writer could not.
+	r.missed, r.missedBytes = nil, 0
 	last := r.state.Machine.AppliedIndex()
 	for _, m := range missed {
-		_, err = r.applyLocked(m.index, m.entry)
+		_, _ = r.applyLocked(m.index, m.entry) // a failure is recorded in r.applyErr
 		last = m.index
 	}
 
-	// A state that is older than the one it replaces means that the host was rolled back.
-	if previous := state.ViewPosition(before); r.state.Position().Before(previous) {
-		r.state.SetStandInView(visible) // the previous keys remain usable until a new incarnation starts
-		if r.rolledBackFrom.Before(previous) {
-			r.rolledBackFrom = previous
-		}
-	}
-	if err != nil {
-		r.watcher.fail(err)
+	r.detectRollbackLocked(state.ViewPosition(appliedView), servedView)
+	if r.applyErr != nil {
+		r.watcher.fail(r.applyErr)
 	}
 	r.watcher.advanceAppliedFile()
 	r.applied.Store(last)
 	r.restores.Add(1)
 	r.changed.Broadcast()
 	return nil
+}
+
+// restoreStateLocked replaces the state with the encoded state in content. The caller must hold r.mu.
+func (r *Replica) restoreStateLocked(content []byte) error {
+	if err := r.checkClusterLocked(content); err != nil {
+		return err
+	}
+	return r.state.Restore(bytes.NewReader(content))
+}
+
+// detectRollbackLocked records a rollback if the restored state is older than previous, the position
+// (incarnation and log index) before the restore. That happens when the host is restored from a backup.
+//
+// Readers then continue to see servedView, as a stand-in for the older state, so that keys which are missing
+// from the backup remain usable until a new incarnation starts. The caller must hold r.mu.
+func (r *Replica) detectRollbackLocked(previous replog.Position, servedView *fsm.View) {
+	if r.state.Position().Before(previous) {
+		r.state.SetStandInView(servedView)
+		if r.rolledBackFrom.Before(previous) {
+			r.rolledBackFrom = previous
+		}
+	}
 }
 
 // checkClusterLocked returns an error if a node is open and content is the state of another cluster. The node must
@@ -215,6 +239,7 @@ func ForeignStateError(found, own dkek.ClusterID) error {
 	e := &replog.ForeignLogError{
 		Path: "the host's state", Owner: "cluster " + found.String(), Self: "a node of cluster " + own.String(),
 	}
+	// The verb %.0w wraps e without printing its message.
 	return fmt.Errorf("node: %s belongs to %s, and this is %s: keep all data folders, which hold the shares; "+
 		"restore the host from a backup of this node's cluster, restart it, and run nodectl cluster resume "+
 		"(docs/repair/repair-host.md)%.0w", e.Path, e.Owner, e.Self, e)

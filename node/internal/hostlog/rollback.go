@@ -12,13 +12,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
-// Restoring the host from a backup also rolls back the custodians' state. This file detects such a
-// rollback, which error messages describe as the host being "put back". The node then refuses changes
-// until the operators approve a new incarnation, a number that increases with each recovery or restore.
+// An embedded node that shares the log of its host program is called a custodian. The custodians' state is
+// stored as a section of the host's snapshots, so restoring the host from a backup also rolls back that
+// state. This file detects such a rollback, which error messages describe as the host being "put back".
+// The node then refuses changes until the operators approve a new incarnation.
+//
+// Detection compares positions. A position is an incarnation and a log index, compared in that order.
 
-// rollbackFile stores the position that this node had reached before a rollback, in the format of the
-// applied index file. It is retained until a new incarnation starts, because new entries would soon
-// raise the index and make the state look complete again.
+// rollbackFile stores the position that this node had reached before a rollback. It is retained until a new
+// incarnation starts, because new entries would soon raise the index and make the state look complete again.
 const rollbackFile = "put-back"
 
 // HostRestoredError indicates that the host's log was rolled back, for example to a backup. The node
@@ -93,69 +95,79 @@ type rollbackDetector struct {
 }
 
 func openRollbackDetector(files datadir.Files) (*rollbackDetector, error) {
-	p := &rollbackDetector{files: files}
+	d := &rollbackDetector{files: files}
 	content, err := files.Read(rollbackFile)
 	if errors.Is(err, fs.ErrNotExist) {
-		return p, nil
-	}
-	if err == nil {
-		p.from, err = replog.ParsePosition(content)
+		return d, nil
 	}
 	if err != nil {
 		return nil, fmt.Errorf("node: %s: %w", rollbackFile, err)
 	}
-	return p, nil
+	d.from, err = replog.ParsePosition(content)
+	if err != nil {
+		return nil, fmt.Errorf("node: %s: %w", rollbackFile, err)
+	}
+	return d, nil
 }
 
 // check returns a [HostRestoredError] if the state was rolled back and no new incarnation has started.
 // It writes or removes rollbackFile accordingly.
 //
-// current is the replica's position. highest is the furthest position that this node has ever
-// reached, and must be zero unless the replica has caught up with the host's log. rolledBackFrom is
-// the position from which [Replica.Restore] rolled back the running replica, or zero. Without it,
-// new entries would soon advance current beyond highest and hide the rollback.
-func (p *rollbackDetector) check(current, highest, rolledBackFrom replog.Position) error {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.from != (replog.Position{}) && current.Incarnation > p.from.Incarnation {
-		if err := p.files.Remove(rollbackFile); err != nil {
+// current is the replica's position. The other arguments are two kinds of evidence for a rollback:
+//
+//   - highest is the furthest position that this node has ever reached, even before a restart. It must be
+//     zero unless the replica has caught up with the host's log, or lag would look like a rollback.
+//   - rolledBackFrom is the position from which [Replica.Restore] rolled back the running replica, or
+//     zero. It reveals the rollback even after new entries have advanced current beyond highest.
+func (d *rollbackDetector) check(current, highest, rolledBackFrom replog.Position) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	var none replog.Position
+
+	// A new incarnation resolves the recorded rollback.
+	if d.from != none && current.Incarnation > d.from.Incarnation {
+		if err := d.files.Remove(rollbackFile); err != nil {
 			return operr.Wrap(err, "begin a new incarnation")
 		}
-		p.from = replog.Position{}
+		d.from = none
 	}
 
-	// A recorded rollback can be outdated, because a whole incarnation may have passed since the last check.
-	if p.from == (replog.Position{}) || p.from.Incarnation < max(highest.Incarnation, rolledBackFrom.Incarnation) {
-		if rolledBackFrom == (replog.Position{}) && !current.Before(highest) {
-			return nil
-		}
-		// Record the later position. After a restart, the replica may not have reached highest again.
-		if highest.Before(rolledBackFrom) {
-			highest = rolledBackFrom
-		}
-		if err := p.files.Write(rollbackFile, replog.EncodePosition(highest)); err != nil {
-			return operr.Wrap(err, "note that the host was put back")
-		}
-		p.from = highest
+	// The record is outdated if, since the last check, a new incarnation started and was rolled back too.
+	recordOutdated := d.from.Incarnation < max(highest.Incarnation, rolledBackFrom.Incarnation)
+	if d.from != none && !recordOutdated {
+		return newHostRestoredError(d.from)
 	}
-	return newHostRestoredError(p.from)
+
+	isRolledBack := rolledBackFrom != none || current.Before(highest)
+	if !isRolledBack {
+		return nil
+	}
+	// Record the later position. After a restart, the replica may not have reached highest again.
+	if highest.Before(rolledBackFrom) {
+		highest = rolledBackFrom
+	}
+	if err := d.files.Write(rollbackFile, replog.EncodePosition(highest)); err != nil {
+		return operr.Wrap(err, "note that the host was put back")
+	}
+	d.from = highest
+	return newHostRestoredError(d.from)
 }
 
 // recordResult records the result of check for a state that had caught up with the host's log.
-func (p *rollbackDetector) recordResult(result error) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.confirmed = errors.Is(result, replog.ErrHostRestored)
+func (d *rollbackDetector) recordResult(result error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.confirmed = errors.Is(result, replog.ErrHostRestored)
 }
 
 // knownErr returns a [HostRestoredError] if a check of a caught-up state found a rollback and no new
 // incarnation has started, or if rolledBackFrom is set. Unlike check, it writes nothing.
-func (p *rollbackDetector) knownErr(current, rolledBackFrom replog.Position) error {
-	p.mu.Lock()
-	defer p.mu.Unlock()
+func (d *rollbackDetector) knownErr(current, rolledBackFrom replog.Position) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
 	switch {
-	case p.confirmed && current.Incarnation <= p.from.Incarnation:
-		return newHostRestoredError(p.from)
+	case d.confirmed && current.Incarnation <= d.from.Incarnation:
+		return newHostRestoredError(d.from)
 	case rolledBackFrom != replog.Position{}:
 		return newHostRestoredError(rolledBackFrom)
 	}

@@ -14,12 +14,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
-// A section is the part of a host's snapshot that contains a replica. It consists of:
+// A host program that embeds nodes (its custodians) includes their state in its own snapshots. That part of
+// a snapshot is called a section. It consists of:
 //
 //   - sectionMagic;
 //   - a stream with the state, as package fsm encodes it;
-//   - a stream with the entries that are committed but not applied, each preceded by its index
-//     (8 bytes) and its length (4 bytes);
+//   - a stream with the missed entries, which are committed but which the writer's build could not
+//     apply, each preceded by its index (8 bytes) and its length (4 bytes);
 //   - the SHA-256 of all the above.
 //
 // A stream is divided into pieces of at most pieceSize bytes, each preceded by its length (4 bytes),
@@ -29,7 +30,13 @@ import (
 // sectionMagic marks the start of a section. Its last byte is the format version.
 const sectionMagic = "KCHOST\x00\x01"
 
-const pieceSize = 64 << 10
+// These sizes are in bytes.
+const (
+	pieceSize       = 64 << 10
+	indexSize       = 8
+	lengthSize      = 4
+	entryHeaderSize = indexSize + lengthSize
+)
 
 // ErrNoSection indicates that the host's snapshot contains other data where a section was expected.
 var ErrNoSection = errors.New("the host's snapshot has no section of the custodians at this place. " +
@@ -44,7 +51,7 @@ var errSectionAbsent = errors.New("the host's snapshot ends before the custodian
 
 // A section holds the contents of a replica until the host writes them to its snapshot.
 type section struct {
-	state  io.WriterTo // writes nothing if entries were dropped
+	state  io.WriterTo // writes nothing if the replica had too many missed entries and discarded them
 	missed []missedEntry
 }
 
@@ -60,16 +67,16 @@ func (b encodedState) WriteTo(w io.Writer) (int64, error) {
 // WriteTo implements io.WriterTo.
 func (s *section) WriteTo(w io.Writer) (int64, error) {
 	out := &checksumWriter{w: w, sum: sha256.New()}
-	err := s.write(out)
-	if err == nil {
-		_, err = out.Write(out.sum.Sum(nil))
+	if err := s.write(out); err != nil {
+		return out.n, operr.Wrap(err, "write a replica")
 	}
-	if err != nil {
+	if _, err := out.Write(out.sum.Sum(nil)); err != nil {
 		return out.n, operr.Wrap(err, "write a replica")
 	}
 	return out.n, nil
 }
 
+// write writes everything that precedes the checksum.
 func (s *section) write(w io.Writer) error {
 	if _, err := io.WriteString(w, sectionMagic); err != nil {
 		return err
@@ -101,13 +108,17 @@ func readSection(r io.Reader) (state []byte, missed []missedEntry, err error) {
 	}
 	state, entries := stateStream.Bytes(), entryStream.Bytes()
 	for len(entries) > 0 {
-		// The 12-byte header consists of the entry's index (8 bytes) and length (4 bytes).
-		if len(entries) < 12 || uint64(len(entries)-12) < uint64(binary.BigEndian.Uint32(entries[8:])) {
+		if len(entries) < entryHeaderSize {
 			return nil, nil, fmt.Errorf("%w: half an entry", errSectionDamaged)
 		}
-		end := 12 + int(binary.BigEndian.Uint32(entries[8:]))
-		missed = append(missed, missedEntry{binary.BigEndian.Uint64(entries), entries[12:end]})
-		entries = entries[end:]
+		index := binary.BigEndian.Uint64(entries)
+		length := binary.BigEndian.Uint32(entries[indexSize:])
+		entries = entries[entryHeaderSize:]
+		if uint64(len(entries)) < uint64(length) {
+			return nil, nil, fmt.Errorf("%w: half an entry", errSectionDamaged)
+		}
+		missed = append(missed, missedEntry{index, entries[:length]})
+		entries = entries[length:]
 	}
 	return state, missed, nil
 }
@@ -139,16 +150,19 @@ func copySection(state, entries io.Writer, r io.Reader) error {
 func readMagic(r io.Reader) error {
 	magic := make([]byte, len(sectionMagic))
 	n, err := io.ReadFull(r, magic)
-	switch version := len(sectionMagic) - 1; {
+	const versionOffset = len(sectionMagic) - 1
+	switch {
 	case err == io.EOF: // not a single byte was read
 		return errSectionAbsent
-	case err != nil && (!errors.Is(err, io.ErrUnexpectedEOF) || strings.HasPrefix(sectionMagic, string(magic[:n]))):
-		return wrapReadError(err) // an I/O error, or a section that is truncated within the magic
+	case err != nil && !errors.Is(err, io.ErrUnexpectedEOF): // an I/O error
+		return wrapReadError(err)
+	case err != nil && strings.HasPrefix(sectionMagic, string(magic[:n])): // truncated within the magic
+		return wrapReadError(err)
 	case string(magic) == sectionMagic:
 		return nil
-	case string(magic[:version]) == sectionMagic[:version]:
+	case string(magic[:versionOffset]) == sectionMagic[:versionOffset]:
 		return fmt.Errorf("the custodians' section of the host's snapshot has format %d, and this build reads format %d: start the build that wrote it",
-			magic[version], sectionMagic[version])
+			magic[versionOffset], sectionMagic[versionOffset])
 	}
 	return ErrNoSection
 }
@@ -170,7 +184,7 @@ func writeStream(w io.Writer, write func(io.Writer) error) error {
 	if err := stream.Flush(); err != nil {
 		return err
 	}
-	_, err := w.Write(make([]byte, 4))
+	_, err := w.Write(make([]byte, lengthSize))
 	return err
 }
 
@@ -187,7 +201,8 @@ func (p pieceWriter) Write(content []byte) (int, error) {
 			return written, err
 		}
 		n, err := p.w.Write(piece)
-		if written += n; err != nil {
+		written += n
+		if err != nil {
 			return written, err
 		}
 	}
