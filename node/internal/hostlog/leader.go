@@ -91,13 +91,13 @@ func (e *HostLeaderError) Unwrap() error { return e.Cause }
 func (e *HostLeaderError) Is(target error) bool { return target == replog.ErrNoLeader }
 
 // ErrNotAttached indicates that the host has not called [Replica.Attach] yet. It matches ErrNoLeader.
-var ErrNotAttached error = detachedError{}
+var ErrNotAttached error = notAttachedError{}
 
-type detachedError struct{}
+type notAttachedError struct{}
 
-func (detachedError) Error() string {
+func (notAttachedError) Error() string {
 	return "the replica has no log yet: the program that embeds this node gives it one (Replica.Attach)"
 }
 
 // Is reports whether target is ErrNoLeader.
-func (detachedError) Is(target error) bool { return target == replog.ErrNoLeader }
+func (notAttachedError) Is(target error) bool { return target == replog.ErrNoLeader }

@@ -83,7 +83,7 @@ func Open(config Config) (*Log, error) {
 	leaderWaitTimeout := 4 * config.Heartbeat
 	l.Router = replog.NewRouter(l, config.ID, config.Peers,
 		config.Heartbeat, leaderWaitTimeout, replog.DefaultRequestTimeout(config.Heartbeat))
-	if err := config.Replica.setWatcher(l); err != nil {
+	if err := config.Replica.connectNode(l); err != nil {
 		return nil, err
 	}
 	ctx, stop := context.WithCancel(context.Background())
@@ -276,7 +276,7 @@ func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.Applie
 // stamp validates and timestamps a command with Config.Stamp. Validation can fail merely because the state
 // is stale. So if it fails while entries may be unapplied, stamp runs a barrier and retries once.
 func (l *Log) stamp(ctx context.Context, command []byte) ([]byte, error) {
-	upToDate := l.appends.allApplied(l.period())
+	upToDate := l.appends.allApplied(l.currentPeriod())
 	stamped, err := l.config.Stamp(command)
 	if err != nil && !upToDate {
 		if _, err := l.ReadIndexAsLeader(ctx, replog.ReadRequester{}); err != nil {
@@ -343,7 +343,7 @@ func (l *Log) ReadBarrier(ctx context.Context) (uint64, error) {
 	}
 	if index < applied {
 		// The leader is behind this member, so the host was rolled back and has yet to restore this replica.
-		timeoutErr := &olderLeaderError{leader: index, own: applied}
+		timeoutErr := &olderLeaderError{leaderIndex: index, ownIndex: applied}
 		if err := l.awaitRestore(ctx, restores, timeoutErr); err != nil {
 			return index, err
 		}
@@ -508,7 +508,7 @@ func (l *Log) fail(cause error) {
 // pending requests, because the host may shut down its Raft next, which abandons queued requests.
 func (l *Log) Close(ctx context.Context) error {
 	l.setErr(replog.ErrClosed)
-	l.config.Replica.clearWatcher(l)
+	l.config.Replica.disconnectNode(l)
 	l.stop()
 	l.loops.Wait()
 	ctx, cancel := context.WithTimeout(ctx, closeTimeout)

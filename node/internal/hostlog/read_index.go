@@ -65,11 +65,11 @@ func (l *Log) barrier(ctx context.Context) error {
 	if l.confirmWithoutAppend(ctx) {
 		return nil
 	}
-	periodAtStart, unknownAtStart := l.period(), l.appends.unknownCount()
+	periodAtStart, unknownAtStart := l.currentPeriod(), l.appends.unknownCount()
 	if err := l.host().Barrier(ctx); err != nil {
 		return err
 	}
-	if l.period() == periodAtStart {
+	if l.currentPeriod() == periodAtStart {
 		l.appends.recordBarrier(periodAtStart, unknownAtStart) // enables confirmWithoutAppend for later reads
 	}
 	return nil
@@ -82,7 +82,7 @@ func (l *Log) barrier(ctx context.Context) error {
 // anything before the call. Responses to the host's heartbeats would not prove that, because a
 // process that was paused may read responses that were sent long ago.
 func (l *Log) confirmWithoutAppend(ctx context.Context) bool {
-	current := l.period()
+	current := l.currentPeriod()
 	if !l.appends.allApplied(current) {
 		return false
 	}
@@ -119,7 +119,7 @@ func (l *Log) confirmWithoutAppend(ctx context.Context) bool {
 			return false
 		}
 	}
-	return l.HasLeaderRole() && l.period() == current
+	return l.HasLeaderRole() && l.currentPeriod() == current
 }
 
 // knowsNoLaterTerm reports whether the named member confirms that its current term is at most term.
@@ -139,16 +139,16 @@ type period struct {
 	restores uint64 // the number of snapshots that the replica has restored
 }
 
-func (l *Log) period() period { return period{l.Term(), l.config.Replica.restores.Load()} }
+func (l *Log) currentPeriod() period { return period{l.Term(), l.config.Replica.restores.Load()} }
 
 // An appendTracker determines whether the leader has applied all of the custodians' entries in the
 // host's log. Only the leader appends such entries, so after one barrier it is sufficient to track
 // the outcomes of its own Append calls.
 type appendTracker struct {
-	mu            sync.Mutex
-	barrierPeriod period // the period of the last successful barrier; reset by an unknown outcome
-	inFlight      int    // the number of Append calls that have not returned
-	unknown       int    // the total number of Append calls that returned with an unknown outcome
+	mu              sync.Mutex
+	barrierPeriod   period // the period of the last successful barrier; reset by an unknown outcome
+	inFlight        int    // the number of Append calls that have not returned
+	unknownOutcomes int    // the total number of Append calls that returned with an unknown outcome
 }
 
 func (t *appendTracker) begin() {
@@ -164,7 +164,7 @@ func (t *appendTracker) end(outcomeKnown bool) {
 	defer t.mu.Unlock()
 	t.inFlight--
 	if !outcomeKnown {
-		t.unknown++
+		t.unknownOutcomes++
 		t.barrierPeriod = period{}
 	}
 }
@@ -172,7 +172,7 @@ func (t *appendTracker) end(outcomeKnown bool) {
 func (t *appendTracker) unknownCount() int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.unknown
+	return t.unknownOutcomes
 }
 
 // recordBarrier records a successful barrier. unknownAtStart is the result of unknownCount before the
@@ -180,7 +180,7 @@ func (t *appendTracker) unknownCount() int {
 func (t *appendTracker) recordBarrier(current period, unknownAtStart int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.unknown == unknownAtStart {
+	if t.unknownOutcomes == unknownAtStart {
 		t.barrierPeriod = current
 	}
 }

@@ -31,15 +31,15 @@ type Replica struct {
 	changed  wait.Signal   // signalled when an entry is processed or a snapshot is restored
 
 	mu             sync.Mutex
-	log            HostLog         // nil until Attach is called
-	logAttached    chan struct{}   // closed when log is set
-	indexAtAttach  uint64          // the last index of log when it was attached
+	hostLog        HostLog         // nil until Attach is called
+	logAttached    chan struct{}   // closed when hostLog is set
+	indexAtAttach  uint64          // the last index of hostLog when it was attached
 	unusableState  []byte          // the restored state, if it is unreadable or belongs to another cluster
 	missed         []missedEntry   // the committed entries that were not applied, in order
 	missedBytes    int             // the total size of the missed entries
 	applyErr       error           // the reason why entries are no longer applied, or nil
 	rolledBackFrom replog.Position // the position before Restore rolled the state back, or zero
-	watcher        *Log            // the open node's Log, or nil; its fail and advanceAppliedFile methods accept nil
+	nodeLog        *Log            // the open node's Log, or nil; its fail and advanceAppliedFile methods accept nil
 }
 
 // A missedEntry is an entry that this build cannot apply, or any entry after it. It is included in
@@ -67,10 +67,10 @@ func (r *Replica) Attach(log HostLog) {
 	last := log.LastIndex() // called without r.mu, because the host may wait for Apply, which acquires it
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.log != nil {
+	if r.hostLog != nil {
 		panic("node: Replica.Attach was called twice: a replica has only one log")
 	}
-	r.log, r.indexAtAttach = log, last
+	r.hostLog, r.indexAtAttach = log, last
 	close(r.logAttached)
 }
 
@@ -88,7 +88,7 @@ func AttachedLog(r *Replica) HostLog {
 func (r *Replica) attached() (HostLog, uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.log, r.indexAtAttach
+	return r.hostLog, r.indexAtAttach
 }
 
 // Apply applies a committed entry. An entry that this build cannot apply stops the node but not the
@@ -96,7 +96,7 @@ func (r *Replica) attached() (HostLog, uint64) {
 func (r *Replica) Apply(index uint64, entry []byte) any {
 	r.mu.Lock()
 	result, err := r.applyLocked(index, entry)
-	nodeLog := r.watcher
+	nodeLog := r.nodeLog
 	r.mu.Unlock()
 	if err == nil {
 		nodeLog.advanceAppliedFile()
@@ -164,7 +164,7 @@ func (r *Replica) Restore(from io.Reader) error {
 	appliedView, servedView := r.state.Machine.State(), r.state.State()
 	if len(content) == 0 { // the replica that wrote the section had dropped entries
 		r.applyErr, r.missed = errEntriesDropped, nil
-		r.watcher.fail(errEntriesDropped)
+		r.nodeLog.fail(errEntriesDropped)
 		return nil
 	}
 	err = r.restoreStateLocked(content)
@@ -188,9 +188,9 @@ func (r *Replica) Restore(from io.Reader) error {
 
 	r.detectRollbackLocked(state.ViewPosition(appliedView), servedView)
 	if r.applyErr != nil {
-		r.watcher.fail(r.applyErr)
+		r.nodeLog.fail(r.applyErr)
 	}
-	r.watcher.advanceAppliedFile()
+	r.nodeLog.advanceAppliedFile()
 	r.applied.Store(last)
 	r.restores.Add(1)
 	r.changed.Broadcast()
@@ -224,10 +224,10 @@ func (r *Replica) detectRollbackLocked(previous replog.Position, servedView *fsm
 // has a different DKEK. The caller must hold r.mu.
 func (r *Replica) checkClusterLocked(content []byte) error {
 	header, err := fsm.ReadSnapshotHeader(bytes.NewReader(content))
-	if err != nil || r.watcher == nil {
+	if err != nil || r.nodeLog == nil {
 		return nil // restoring the state reports a damaged header
 	}
-	if own := r.watcher.config.Cluster; header.Cluster != own && header.Cluster != (dkek.ClusterID{}) {
+	if own := r.nodeLog.config.Cluster; header.Cluster != own && header.Cluster != (dkek.ClusterID{}) {
 		return ForeignStateError(header.Cluster, own)
 	}
 	return nil
@@ -264,25 +264,25 @@ func (r *Replica) positions() (current, rolledBackFrom replog.Position) {
 	return current, r.rolledBackFrom
 }
 
-// setWatcher connects the replica to an open node. Only one node can be connected at a time.
-func (r *Replica) setWatcher(l *Log) error {
+// connectNode connects the replica to an open node. Only one node can be connected at a time.
+func (r *Replica) connectNode(l *Log) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	switch {
-	case r.watcher != nil:
+	case r.nodeLog != nil:
 		return errors.New("node: a replica belongs to one open node: close the other one")
 	case r.applyErr != nil:
 		return r.applyErr
 	}
-	r.watcher = l
+	r.nodeLog = l
 	l.advanceAppliedFile()
 	return nil
 }
 
-func (r *Replica) clearWatcher(l *Log) {
+func (r *Replica) disconnectNode(l *Log) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.watcher == l {
-		r.watcher = nil
+	if r.nodeLog == l {
+		r.nodeLog = nil
 	}
 }

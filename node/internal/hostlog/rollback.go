@@ -55,11 +55,11 @@ func (e *HostRestoredError) Unwrap() error { return replog.ErrHostRestored }
 
 // olderLeaderError indicates that the leader's confirmed state is older than this member's. The host
 // must have been rolled back, and this member has not received the restored state yet.
-type olderLeaderError struct{ leader, own uint64 }
+type olderLeaderError struct{ leaderIndex, ownIndex uint64 }
 
 func (e *olderLeaderError) Error() string {
 	return fmt.Sprintf("the leader's state ends at entry %d, and this node has applied entry %d: the host was put back, and has not restored this member yet",
-		e.leader, e.own)
+		e.leaderIndex, e.ownIndex)
 }
 
 // Is reports whether target is ErrNoLeader. As without a leader, the current state is unavailable.
@@ -90,7 +90,7 @@ type rollbackDetector struct {
 	files datadir.Files
 
 	mu        sync.Mutex
-	from      replog.Position // the position before the rollback, or zero if there was none
+	recorded  replog.Position // the position before the rollback, or zero if there was none
 	confirmed bool            // the last check of a caught-up state found a rollback; not persisted
 }
 
@@ -103,7 +103,7 @@ func openRollbackDetector(files datadir.Files) (*rollbackDetector, error) {
 	if err != nil {
 		return nil, fmt.Errorf("node: %s: %w", rollbackFile, err)
 	}
-	d.from, err = replog.ParsePosition(content)
+	d.recorded, err = replog.ParsePosition(content)
 	if err != nil {
 		return nil, fmt.Errorf("node: %s: %w", rollbackFile, err)
 	}
@@ -125,17 +125,17 @@ func (d *rollbackDetector) check(current, highest, rolledBackFrom replog.Positio
 	var none replog.Position
 
 	// A new incarnation resolves the recorded rollback.
-	if d.from != none && current.Incarnation > d.from.Incarnation {
+	if d.recorded != none && current.Incarnation > d.recorded.Incarnation {
 		if err := d.files.Remove(rollbackFile); err != nil {
 			return operr.Wrap(err, "begin a new incarnation")
 		}
-		d.from = none
+		d.recorded = none
 	}
 
 	// The record is outdated if, since the last check, a new incarnation started and was rolled back too.
-	recordOutdated := d.from.Incarnation < max(highest.Incarnation, rolledBackFrom.Incarnation)
-	if d.from != none && !recordOutdated {
-		return newHostRestoredError(d.from)
+	recordOutdated := d.recorded.Incarnation < max(highest.Incarnation, rolledBackFrom.Incarnation)
+	if d.recorded != none && !recordOutdated {
+		return newHostRestoredError(d.recorded)
 	}
 
 	isRolledBack := rolledBackFrom != none || current.Before(highest)
@@ -149,8 +149,8 @@ func (d *rollbackDetector) check(current, highest, rolledBackFrom replog.Positio
 	if err := d.files.Write(rollbackFile, replog.EncodePosition(highest)); err != nil {
 		return operr.Wrap(err, "note that the host was put back")
 	}
-	d.from = highest
-	return newHostRestoredError(d.from)
+	d.recorded = highest
+	return newHostRestoredError(d.recorded)
 }
 
 // recordResult records the result of check for a state that had caught up with the host's log.
@@ -166,8 +166,8 @@ func (d *rollbackDetector) knownErr(current, rolledBackFrom replog.Position) err
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	switch {
-	case d.confirmed && current.Incarnation <= d.from.Incarnation:
-		return newHostRestoredError(d.from)
+	case d.confirmed && current.Incarnation <= d.recorded.Incarnation:
+		return newHostRestoredError(d.recorded)
 	case rolledBackFrom != replog.Position{}:
 		return newHostRestoredError(rolledBackFrom)
 	}
