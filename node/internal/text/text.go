@@ -3,6 +3,8 @@ package text
 
 import (
 	"strings"
+	"unicode"
+	"unicode/utf8"
 
 	"github.com/keycustodian/keycustodian/hsm"
 )
@@ -12,7 +14,7 @@ func Truncate(text string, limit int) string {
 	if len(text) <= limit {
 		return text
 	}
-	for limit > 0 && text[limit]&0xC0 == 0x80 { // a UTF-8 continuation byte
+	for limit > 0 && !utf8.RuneStart(text[limit]) {
 		limit--
 	}
 	return text[:limit]
@@ -22,7 +24,7 @@ func Truncate(text string, limit int) string {
 // result to [hsm.MaxLabel] bytes.
 func SanitiseLabel(text string) string {
 	text = strings.Map(func(r rune) rune {
-		if r < 0x20 || (0x7f <= r && r < 0xa0) || r == 0xfffd {
+		if unicode.IsControl(r) || r == utf8.RuneError {
 			return '?'
 		}
 		return r
