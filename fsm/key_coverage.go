@@ -135,8 +135,7 @@ func (b *Cover) apply(t *txn) (Value, *Error) {
 	if err := t.requireNode(b.Node); err != nil {
 		return Value{}, err
 	}
-	refs := slices.Concat(b.Add, b.Drop)
-	if err := validateVersionRefs(refs); err != nil {
+	if err := validateVersionRefs(slices.Concat(b.Add, b.Drop)); err != nil {
 		return Value{}, err
 	}
 	if err := t.checkReportedDevice(b.Node, b.Serial); err != nil {
@@ -146,14 +145,18 @@ func (b *Cover) apply(t *txn) (Value, *Error) {
 	// This command is frequent, so borrowVersion decodes each row into scratch instead of allocating.
 	scratch := new(Version)
 	toAdd := make([]VersionRef, 0, len(b.Add))
-	for i, ref := range refs {
+	for _, ref := range b.Add {
 		version := t.borrowVersion(ref, scratch)
 		if version == nil {
 			return Value{}, refuse(NotFound, "no version %d of key %v", ref.N, ref.Key)
 		}
-		inAdd := i < len(b.Add)
-		if inAdd && version.State.Live() {
+		if version.State.Live() { // not destroyed
 			toAdd = append(toAdd, ref)
+		}
+	}
+	for _, ref := range b.Drop {
+		if version := t.borrowVersion(ref, scratch); version == nil {
+			return Value{}, refuse(NotFound, "no version %d of key %v", ref.N, ref.Key)
 		}
 	}
 	if t.validateOnly {

@@ -4,6 +4,9 @@ package fsm
 // Pending, in which the deletion can be cancelled, and is then destroyed. This file determines what
 // deleted versions mean for the key as a whole: whether it can get new versions, and whether it can
 // have a rotation schedule.
+//
+// A version counts as "deleted" as soon as it is Pending, but remains "live" until it is destroyed.
+// A Pending version is therefore both.
 
 // RotateAfterDeleteSince is the first command version in which a key whose newest version is
 // deleted can still get new versions and keep its rotation schedule, provided that other versions
@@ -29,8 +32,8 @@ func (v *View) KeyDeleted(key *Key) bool {
 // TakesVersions reports whether key can get a new version, as far as deletions are concerned. It does
 // not check the limits on versions; [View.MayRotate] does.
 //
-// Two kinds of [KeyImportAt] do not require this: one that brings back a version which a recovery or
-// restore lost, and one that uses a free number below the newest.
+// The [KeyImportAt] command skips this check if it only supplies a missing version: one whose number
+// is below the newest, or one that was lost in a recovery, restore or rebuild.
 func (v *View) TakesVersions(key *Key) bool {
 	if v.clusterVersion() < RotateAfterDeleteSince {
 		return !v.newestVersionState(key).Deleted()
@@ -53,7 +56,7 @@ func (v *View) canHaveSchedule(key *Key) bool {
 // StalledSchedules omits keys of which all versions are deleted. The time now is in Unix milliseconds.
 func (v *View) StalledSchedules(now int64) (stalled []*Key) {
 	// The secondary key sorts the schedules by due time.
-	for schedule := range scanRows[*Schedule](v, TableSchedules, bySecondaryKey, "") {
+	for schedule := range scanRows[*Schedule](v, TableSchedules, bySecondaryKey, "" /* start */) {
 		if schedule.Due > now {
 			break
 		}

@@ -36,23 +36,26 @@ type Tombstone struct {
 func (*Tombstone) table() Table          { return TableTombstones }
 func (ts *Tombstone) primaryKey() string { return versionRowKey(ts.Key, ts.N) }
 
-// versionName formats version n of the named key as "name@n". If n is 0, which stands for all
-// versions, it returns the name alone.
+// allKeyVersions is passed instead of a version number to select all versions of a key.
+const allKeyVersions = 0
+
+// versionName formats version n of the named key as "name@n". If n is allKeyVersions, it returns the
+// name alone.
 func versionName(name string, n uint64) string {
-	if n == 0 {
+	if n == allKeyVersions {
 		return name
 	}
 	return fmt.Sprintf("%s@%d", name, n)
 }
 
 // updateVersions calls update on a copy of version n of key, or on a copy of each version if n is
-// 0. It stores the copies for which update returns true, and returns their number.
+// allKeyVersions. It stores the copies for which update returns true, and returns their number.
 //
 // The error has the code NotFound if version n does not exist, and WrongState if update returns
 // true for no version.
 func (t *txn) updateVersions(key *Key, n uint64, update func(*Version) bool) (int, *Error) {
 	versions := slices.Collect(t.Versions(key.ID))
-	if n != 0 {
+	if n != allKeyVersions {
 		version, ok := t.Version(key.ID, n)
 		if !ok {
 			return 0, refuse(NotFound, "no version %s", versionName(key.Name, n))
@@ -63,7 +66,8 @@ func (t *txn) updateVersions(key *Key, n uint64, update func(*Version) bool) (in
 	count := 0
 	for _, version := range versions {
 		updated := *version
-		if !update(&updated) {
+		accepted := update(&updated)
+		if !accepted {
 			continue
 		}
 		count++
@@ -102,10 +106,9 @@ func (b *KeyDelete) Operation(key *Key, caller dkek.Fingerprint) *KeyUse {
 	operation := key.Change(ActionDelete, b.Version, b.After, caller)
 	if b.Ranges != "" {
 		operation.Ranges = b.Ranges
-		// b.Version is 0, which key.Change takes to mean all versions. It has therefore recorded the
-		// newest version number, so that the approval cannot extend to a version that a later rotation
-		// adds. Ranges name their versions explicitly, so their approval can remain valid after a
-		// rotation.
+		// An approval to delete all versions is tied to the newest version number, so that it cannot
+		// extend to a version that a later rotation adds. key.Change has set that number, because
+		// b.Version is 0. Clear it: ranges name their versions, so a rotation does not affect them.
 		operation.Newest = 0
 	}
 	return operation
@@ -136,11 +139,13 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 		if version.State.Deleted() {
 			return false
 		}
-		version.Before = version.State
+		version.Before = version.State // the state that KeyUndelete restores
 		version.State = Pending
 		version.DeleteAfter = t.now + waitMillis
-		version.Mark = "" // or a KeyMarkedState with this mark would enable the deleted version
 		version.Deleted = deletedBy
+		// A program that disables a version can tag it with a mark, and later enable all versions with
+		// that mark (see KeyMarkedState). That must not enable a deleted version.
+		version.Mark = ""
 		return true
 	})
 	if err != nil {

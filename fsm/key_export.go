@@ -49,21 +49,29 @@ func (v *View) findExportVersion(export *KeyExport) (*Version, *Error) {
 	}
 
 	version, ok := v.Version(key.ID, export.N)
-	switch {
-	case !ok:
+	if !ok {
 		return nil, refuse(NotFound, "key %s has no version %d: the newest is %d", export.Name, export.N, key.Newest)
-	case !version.State.Live():
+	}
+	switch {
+	case !version.State.Live(): // destroyed
 		return nil, refuse(WrongState, "%s is %s", versionName(export.Name, export.N), version.State)
-	case v.RewrapDue() && (version.Former != nil || v.IsFormer(version.Material.KCV)):
-		// A rewrap is unfinished, and the version's blob is not final for one of two reasons:
-		//   - The blob is new, and may still be unchecked. version.Former then holds the old blob.
-		//   - The blob is still wrapped under the former DKEK, as its KCV shows.
+	case v.awaitsRewrapCompletion(version):
 		return nil, refuse(WrongState, "the DKEK is being replaced, and %s is not rewrapped yet: nodectl dkek rekey",
 			versionName(export.Name, export.N))
 	case sha256.Sum256(version.Material.Blob) != export.Blob:
 		return nil, refuse(Conflict, "%s has another blob than the export names", versionName(export.Name, export.N))
 	}
 	return version, nil
+}
+
+// awaitsRewrapCompletion reports whether a rewrap is unfinished and the blob of version is not final.
+func (v *View) awaitsRewrapCompletion(version *Version) bool {
+	if !v.RewrapDue() {
+		return false
+	}
+	retainsOldBlob := version.Former != nil // the new blob may still be unchecked
+	wrappedUnderFormerDKEK := v.IsFormer(version.Material.KCV)
+	return retainsOldBlob || wrappedUnderFormerDKEK
 }
 
 // checkKeyExportRequest checks a request to open a key export ceremony. The recipient must be an
@@ -94,11 +102,12 @@ func (t *txn) checkKeyExportReady(ceremony *Ceremony) *Error {
 	return nil
 }
 
-// auditKeyExport adds the audit record for one fetch of the exported blob. The request was
-// parsed successfully when the ceremony was opened, so parsing it again is not expected to fail.
+// auditKeyExport adds the audit record for one fetch of the exported blob.
 func (t *txn) auditKeyExport(ceremony *Ceremony, detail string) {
-	if request, err := parseCeremonyRequest(ceremony.Open); err == nil {
-		t.audit("key export", versionName(request.Export.Name, request.Export.N), detail,
-			t.ceremonyAttrs(ceremony.Open).with("approved_by", t.formatSigners(ceremony.Approvals)...))
+	request, err := parseCeremonyRequest(ceremony.Open)
+	if err != nil {
+		return // not expected: the request was parsed when the ceremony was opened
 	}
+	t.audit("key export", versionName(request.Export.Name, request.Export.N), detail,
+		t.ceremonyAttrs(ceremony.Open).with("approved_by", t.formatSigners(ceremony.Approvals)...))
 }

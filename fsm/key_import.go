@@ -9,6 +9,13 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
+// Imports also bring back keys after a failure, which accounts for two special cases in this file:
+//
+//   - A recovery or restore can lose a version from the state while a device still holds it. Importing
+//     that version again is called adopting it. An adopted version counts as the cluster's own.
+//   - A rebuild imports the versions of the previous cluster together with their "history": the
+//     original creation time (Imported.Created) and the tag of a disabled version (KeyImport.Mark).
+
 // KeyImport is the command that adds a key from outside the cluster, either as a new key or as the
 // next version of an existing one. The key arrives as a blob, wrapped under the cluster's DKEK. The
 // proposing node has already unwrapped it in its device, wrapped it again and tested it.
@@ -33,6 +40,7 @@ type KeyImport struct {
 	Policy KeyPolicy `cbor:"5,keyasint"`
 	Legacy bool      `cbor:"6,keyasint,omitempty"`
 
+	// Material contains the blob and the public key, and identifies the importing node and its device.
 	Material Material `cbor:"7,keyasint"`
 
 	// Version is the number of the imported version: 1 to create a key, and otherwise the existing
@@ -51,16 +59,18 @@ type KeyImport struct {
 	// version 10.
 	Former bool `cbor:"11,keyasint,omitempty"`
 
-	// Older indicates that an earlier DKEK wrapped the key at its origin, so that whoever has that
-	// DKEK may be able to obtain the key. See [View.IsOlder]. Since command version 11.
+	// Older indicates that the key was once wrapped under an earlier DKEK, so that whoever has that
+	// DKEK may be able to obtain the key. Unlike Former, it describes the key's past and not the blob
+	// in Material. See [View.IsOlder]. Since command version 11.
 	Older bool `cbor:"12,keyasint,omitempty"`
 
 	// Weak is the known weakness of the key, if its origin recorded one in [Version.Weak].
 	// Since command version 11.
 	Weak string `cbor:"13,keyasint,omitempty"`
 
-	// Mark becomes the [Version.Mark] of a disabled version, so that the program that disabled the version
-	// before a rebuild can still enable it. Only a rebuilt cluster accepts it. Since command version 13.
+	// Mark is the tag that a program attached to the version when disabling it (see [KeyMarkedState]).
+	// Importing the tag lets that program enable the version after a rebuild. Only a rebuilt cluster
+	// accepts this field. Since command version 13.
 	Mark string `cbor:"14,keyasint,omitempty"`
 }
 
@@ -122,8 +132,7 @@ func (b *KeyImport) apply(t *txn) (Value, *Error) {
 // KeyImport and [KeyImportAt], which accept different version numbers.
 //
 // prepareKeyRow performs the checks that are specific to the command, and returns the key's row as
-// it is to be stored. adopted is [KeyImportAt.Adopted]: the version is one of the cluster's own
-// that a recovery or restore had lost.
+// it is to be stored. adopted is [KeyImportAt.Adopted].
 func (b *KeyImport) importVersion(t *txn, prepareKeyRow func(*txn) (*Key, *Error), adopted bool) (Value, *Error) {
 	// The state caches only the results of recent requests. A later retry is recognised by the
 	// version that the request created.
@@ -136,7 +145,8 @@ func (b *KeyImport) importVersion(t *txn, prepareKeyRow func(*txn) (*Key, *Error
 	if err := t.requireMemberOrOperator(); err != nil {
 		return Value{}, err
 	}
-	t.importsFormerBlob = b.Former // read by Material.validate, which prepareKeyRow calls
+	// prepareKeyRow validates b.Material. With this flag, it expects a blob under the former DKEK.
+	t.importsFormerBlob = b.Former
 	key, err := prepareKeyRow(t)
 	if err != nil {
 		return Value{}, err
@@ -178,22 +188,10 @@ func (b *KeyImport) storeVersion(t *txn, key *Key, adopted bool) {
 		Adopted:  adopted,
 		Weak:     b.Weak,
 		Mark:     b.Mark,
+		Born:     b.earliestKCV(t, adopted),
 	}
 	if b.Disabled {
 		version.State = Disabled
-	}
-
-	// Born is the check value of the first DKEK that wrapped the version, and shows whether an old DKEK
-	// can still expose the key. It normally stays zero, which stands for the DKEK of b.Material. The two
-	// cases below are those in which an earlier DKEK may have wrapped the key.
-	current, _ := t.ProvenSharing() // Material.validate has checked that it exists
-	switch {
-	case b.Older:
-		version.Born = unknownOlderKCV // a placeholder, because the command does not name that DKEK
-	case adopted && !b.Former && current.Plan.Former != nil:
-		// Plan.Former is the DKEK that the last rekey replaced. An adopted version existed in this
-		// cluster before it was lost, possibly before that rekey.
-		version.Born = current.Plan.Former.KCV
 	}
 
 	if b.Former {
@@ -202,8 +200,26 @@ func (b *KeyImport) storeVersion(t *txn, key *Key, adopted bool) {
 	t.putRow(version)
 	t.addCoverage(version.Ref(), b.Material.Maker) // the importing device holds the version
 	if b.Version == key.Newest {
-		t.restartSchedule(key.ID)
+		t.restartSchedule(key.ID) // the next automatic rotation counts from now
 	}
+}
+
+// earliestKCV returns the value for [Version.Born]: the check value of the first DKEK that may have
+// wrapped the version. It shows whether an old DKEK can still expose the key. The result is normally
+// zero, which stands for the DKEK of b.Material.
+func (b *KeyImport) earliestKCV(t *txn, adopted bool) dkek.KCV {
+	if b.Older {
+		return unknownOlderKCV // a placeholder, because the command does not name that DKEK
+	}
+	if !adopted || b.Former {
+		return dkek.KCV{}
+	}
+	// An adopted version existed in this cluster before it was lost, possibly before the last rekey.
+	sharing, _ := t.ProvenSharing() // Material.validate has checked that it exists
+	if formerDKEK := sharing.Plan.Former; formerDKEK != nil {
+		return formerDKEK.KCV
+	}
+	return dkek.KCV{}
 }
 
 // auditImport adds the audit record of the import.
@@ -347,15 +363,16 @@ func (v *View) findSameKey(material *Material, origin *Imported) (found *Version
 		if !candidate.isSameKeyAs(material, origin) {
 			return false
 		}
-		key, ok := v.KeyByID(candidate.Key)
-		if ok {
-			keyName = key.Name
-		}
-		return ok
+		_, keyExists := v.KeyByID(candidate.Key)
+		return keyExists
 	}
 	// FindVersion uses the three byte strings to preselect candidates cheaply, and match then decides.
-	found, _ = v.FindVersion(match, material.Public, origin.Source[:], origin.Mark)
-	return found, keyName
+	found, ok := v.FindVersion(match, material.Public, origin.Source[:], origin.Mark)
+	if !ok {
+		return nil, ""
+	}
+	key, _ := v.KeyByID(found.Key) // match has checked that it exists
+	return found, key.Name
 }
 
 // isSameKeyAs reports whether v has the same public key as material, or was imported with the same

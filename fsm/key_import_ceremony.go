@@ -80,11 +80,15 @@ func (v *View) ImportsLeft(terms *ImportTerms) []ImportedKey {
 	})
 }
 
+// importNeedsShares reports whether a key import request names a sharing, from whose shares the
+// recipient reconstructs the DKEK in its host's memory.
+func (r *CeremonyRequest) importNeedsShares() bool { return r.Source != SharingRef{} }
+
 // validateKeyImport performs the checks of a key import request that do not depend on the state.
 func (r *CeremonyRequest) validateKeyImport(commandVersion uint64) *Error {
 	terms := r.Import
 	switch {
-	case terms.Alone && r.Source != (SharingRef{}): // r.Source is the sharing whose shares are released
+	case terms.Alone && r.importNeedsShares():
 		return refuse(BadRequest, "shares move only with approvals")
 	case len(terms.Keys) == 0 || len(terms.Keys) > MaxImportKeys:
 		return refuse(BadRequest, "%d keys in one import: want 1 to %d", len(terms.Keys), MaxImportKeys)
@@ -134,8 +138,8 @@ func (t *txn) prepareKeyImport(request *CeremonyRequest, ceremony *Ceremony) *Er
 		ceremony.Approved = t.logIndex // a non-zero log index marks the ceremony as approved
 	}
 
-	if request.Source == (SharingRef{}) {
-		return nil // the recipient needs no shares
+	if !request.importNeedsShares() {
+		return nil
 	}
 	// The holders release their shares to one node, as they do to provision a device.
 	return t.prepareProvisionOrDrill(request, ceremony)
@@ -160,6 +164,5 @@ func (r *CeremonyRequest) keyImportAttrs() auditAttrs {
 	keys := r.Import.Keys
 	return newAttrs("key_type", string(r.Import.Type)).
 		with("versions", formatInt(keys[0].Version)+"-"+formatInt(keys[len(keys)-1].Version)).
-		// With a Source, the recipient reconstructs the DKEK in its host's memory.
-		with("host_has_dkek", valueIf(r.Source != SharingRef{}, "true"))
+		with("host_has_dkek", valueIf(r.importNeedsShares(), "true"))
 }

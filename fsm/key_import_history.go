@@ -1,9 +1,13 @@
 package fsm
 
-import (
-	"cmp"
-	"time"
-)
+import "time"
+
+// A rebuild imports the key versions of the previous cluster into a new one. Programs that use the keys
+// rely on two properties of a version, its "history", which the import therefore preserves:
+//
+//   - The creation time, which would otherwise become the time of the import.
+//   - The mark, a tag that a program attaches to the versions that it disables, so that it can later
+//     enable only those versions (see KeyMarkedState).
 
 // ImportHistorySince is the first command version in which a rebuild preserves the creation times and marks of
 // key versions. See [Imported.Created] and [KeyImport.Mark].
@@ -36,11 +40,15 @@ func (b *KeyImport) hasHistory() bool { return b.Import.Created != 0 || b.Mark !
 // the old cluster's clock may have been ahead, and that must not prevent the import of a key.
 func (b *KeyImport) validateHistory(t *txn) *Error {
 	cluster, _ := t.Cluster()
+	isRebuilt := len(cluster.RebuiltFrom) > 0
 	switch {
-	case b.hasHistory() && len(cluster.RebuiltFrom) == 0:
+	case b.hasHistory() && !isRebuilt:
 		return refuse(WrongState, "only a rebuilt cluster can import a version with its creation time or mark")
 	case b.Mark != "" && !b.Disabled:
 		return refuse(BadRequest, "a version with a mark must be imported as disabled")
 	}
-	return cmp.Or(validateTime(b.Import.Created), validateText("mark", b.Mark, MaxMarkLen))
+	if err := validateTime(b.Import.Created); err != nil {
+		return err
+	}
+	return validateText("mark", b.Mark, MaxMarkLen)
 }

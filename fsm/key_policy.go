@@ -140,23 +140,28 @@ func (t *txn) enactKeyPolicyChange(approved *CeremonyRequest, ceremony *Ceremony
 		return err
 	}
 
-	t.closeCeremony(ceremony, OutcomeSuccess, "")
+	t.closeCeremony(ceremony, OutcomeSuccess, "" /* detail */)
 	updated := *key
 	updated.Policy = change.After
 	t.putRow(&updated)
 	t.audit("key set", key.Name, "",
 		t.ceremonyAttrs(ceremony.Open).with("approved_by", t.formatSigners(ceremony.Approvals)...))
 
-	for _, other := range t.listOpenCeremonies() {
-		request, err := parseCeremonyRequest(other.Open) // Open is the encoded request
+	t.voidCeremoniesAfterKeyPolicyChange(&updated)
+	return nil
+}
+
+// voidCeremoniesAfterKeyPolicyChange voids the open ceremonies that key's new policy makes obsolete.
+func (t *txn) voidCeremoniesAfterKeyPolicyChange(key *Key) {
+	for _, ceremony := range t.listOpenCeremonies() {
+		request, err := parseCeremonyRequest(ceremony.Open) // Open is the encoded request
 		if err != nil || request.KeyName() != key.Name {
 			continue
 		}
-		if t.isVoidedByKeyPolicy(request, &updated) {
-			t.closeCeremony(other, OutcomeVoid, "the clients or copies of the key were changed")
+		if t.isVoidedByKeyPolicy(request, key) {
+			t.closeCeremony(ceremony, OutcomeVoid, "the clients or copies of the key were changed")
 		}
 	}
-	return nil
 }
 
 // isVoidedByKeyPolicy reports whether an open ceremony about key must be voided because the key's
@@ -166,10 +171,13 @@ func (t *txn) isVoidedByKeyPolicy(request *CeremonyRequest, key *Key) bool {
 	if request.KeyPolicy != nil {
 		return true
 	}
-	// request.Use is nil unless the ceremony approves a key operation, whose requester is By.
-	// authoriseByKey returns an error if the key's usage or client list rules that operation out.
 	operation := request.Use
-	return operation != nil && t.authoriseByKey(operation.By, operation.Action.Verb(), key) != nil
+	if operation == nil {
+		return false // the ceremony does not approve a key operation
+	}
+	requester := operation.By
+	refusal := t.authoriseByKey(requester, operation.Action.Verb(), key) // checks usage and client list
+	return refusal != nil
 }
 
 // keyPolicyAttrs returns the audit attributes that describe policy.

@@ -99,9 +99,9 @@ func isSPKIOfType(spki []byte, keyType hsm.KeyType) bool {
 		return ok && isValidRSAPublicKey(key, keyType.Bits())
 	case hsm.FamilyEC:
 		point, ok := readSubjectPublicKey(spki, encodeAlgorithmID(string(ecPublicKeyOID)+oid))
-		// An uncompressed point is the byte 4, followed by the two coordinates.
+		const uncompressedPrefix = 0x04 // precedes the two coordinates of an uncompressed point
 		coordinateSize := (keyType.Bits() + 7) / 8
-		return ok && len(point) == 1+2*coordinateSize && point[0] == 4
+		return ok && len(point) == 1+2*coordinateSize && point[0] == uncompressedPrefix
 	case hsm.FamilyMLDSA:
 		key, ok := readSubjectPublicKey(spki, encodeAlgorithmID(oid))
 		return ok && 8*len(key) == keyType.Bits() // for ML-DSA, Bits is the size of the public key
@@ -156,10 +156,11 @@ func isValidRSAPublicKey(in []byte, bits int) bool {
 
 	// A DER INTEGER is big-endian and signed. A modulus of the full size has its top bit set, so a
 	// zero byte must precede it.
-	if len(modulus) != 1+bits/8 || modulus[0] != 0 || modulus[1] < 0x80 {
+	const signBit, maxExponentBytes = 0x80, 8
+	if len(modulus) != 1+bits/8 || modulus[0] != 0 || modulus[1]&signBit == 0 {
 		return false
 	}
-	if len(exponent) == 0 || len(exponent) > 8 || exponent[0] >= 0x80 {
+	if len(exponent) == 0 || len(exponent) > maxExponentBytes || exponent[0]&signBit != 0 {
 		return false
 	}
 	isOdd := func(integer []byte) bool { return integer[len(integer)-1]&1 == 1 }

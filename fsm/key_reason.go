@@ -18,7 +18,7 @@ func (b *KeyReasoned) minVersion() uint64 {
 	if b.Delete != nil {
 		return b.Delete.minVersion()
 	}
-	return 1
+	return 1 // every command version supports the fields of a KeyState
 }
 
 // Inner returns the wrapped command, or nil if both or neither of State and Delete are set.

@@ -102,18 +102,26 @@ func (b *KeySchedule) apply(t *txn) (Value, *Error) {
 	case !hasNewest || !t.canHaveSchedule(key):
 		return Value{}, refuse(WrongState, "key %s is deleted", b.Name)
 	default:
-		start := newest.FirstCreated()
-		if t.Rebuilding() {
-			// An immediate rotation would take the number of a version that only a newer backup has.
-			start = newest.Created
-		}
-		// The creation time can be in the future if a recovery has set the log time back.
-		t.putRow(&Schedule{Key: key.ID, Every: b.Every, Due: min(start, t.now) + b.Every})
+		t.putRow(&Schedule{Key: key.ID, Every: b.Every, Due: t.rotationIntervalStart(newest) + b.Every})
 	}
 
 	t.audit("key schedule", b.Name, "",
 		newAttrs("every_ms", formatInt(b.Every)).with("former_every_ms", formatInt(oldInterval)))
 	return Value{}, nil
+}
+
+// rotationIntervalStart returns the time, in Unix milliseconds, from which the first interval of a new
+// schedule counts. Normally that is when the key's newest version was first created, even if that
+// happened in a previous cluster.
+func (t *txn) rotationIntervalStart(newest *Version) int64 {
+	start := newest.FirstCreated()
+	if t.Rebuilding() {
+		// During a rebuild, later versions may yet be imported from a newer backup. An immediate
+		// rotation would use up one of their numbers, so count from when this cluster added the version.
+		start = newest.Created
+	}
+	// The creation time can be in the future if a recovery has set the log time back.
+	return min(start, t.now)
 }
 
 // ValidateRotationInterval checks a rotation interval in milliseconds. It must be between
@@ -178,7 +186,8 @@ func (t *txn) removeScheduleIfObsolete(destroyed VersionRef) {
 // set the log time back.
 func (t *txn) rescheduleAfterRecovery() {
 	earliest := t.now + postRecoveryRotationDelay.Milliseconds()
-	for _, schedule := range slices.Collect(scanRows[*Schedule](&t.View, TableSchedules, byPrimaryKey, "")) {
+	schedules := slices.Collect(scanRows[*Schedule](&t.View, TableSchedules, byPrimaryKey, "" /* start */))
+	for _, schedule := range schedules {
 		latest := t.now + schedule.Every
 		due := min(max(schedule.Due, earliest), latest)
 		if due != schedule.Due {

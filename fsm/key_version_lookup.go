@@ -13,6 +13,9 @@ import (
 //   - Versions that the cluster generated are not in that index, which saves memory, so they are
 //     scanned. The scan skips the subtrees of the version table that contain only imported
 //     versions, so that a bulk import does not slow down as it proceeds.
+//
+// The version table is a copy-on-write B-tree whose leaves hold the rows, usually in encoded form (see
+// storedRow). load decodes such a row into a new value, and borrow decodes it into a reusable one.
 
 // importIdentifiers returns the identifiers of an imported version: the values by which a second
 // import of the same key can be recognised, and under which the version is indexed. Some of them may
@@ -57,7 +60,8 @@ func importedIndexPrefix(identifier []byte) string {
 func (v *View) ImportedWith(identifiers ...[]byte) iter.Seq[*Version] {
 	return func(yield func(*Version) bool) {
 		for _, identifier := range identifiers {
-			for version := range scanIndex[*Version](v, TableVersions, importedIndexPrefix(identifier), "") {
+			prefix := importedIndexPrefix(identifier)
+			for version := range scanIndex[*Version](v, TableVersions, prefix, "" /* start */) {
 				if !yield(version) {
 					return
 				}
@@ -98,12 +102,15 @@ func (v *View) FindVersion(match func(*Version) bool, identifiers ...[]byte) (fo
 	root := v.tables[TableVersions][byPrimaryKey]
 	root.walkGeneratedVersions(new(Version), func(stored storedRow) bool {
 		// mayContain searches the encoded row, which avoids decoding most rows.
-		if slices.ContainsFunc(identifiers, stored.mayContain) {
-			if version := stored.load(TableVersions).(*Version); match(version) {
-				found = version
-			}
+		if !slices.ContainsFunc(identifiers, stored.mayContain) {
+			return true // continue the walk
 		}
-		return found == nil
+		version := stored.load(TableVersions).(*Version)
+		if !match(version) {
+			return true
+		}
+		found = version
+		return false
 	})
 	return found, found != nil
 }
@@ -112,8 +119,7 @@ func (v *View) FindVersion(match func(*Version) bool, identifiers ...[]byte) (fo
 // If yield returns false, the walk stops and returns false. Rows are decoded into scratch to avoid
 // allocations.
 //
-// yield must expect some imported versions too: once the walk has found a generated version in a
-// leaf, it passes on the rest of that leaf without decoding it.
+// yield may also receive imported versions; see [btreeNode.walkLeafFromFirstGenerated].
 //
 // The walk sets allImported in each tree node that has no generated version beneath it, and later
 // walks skip that node. The flag cannot become stale, because a write copies tree nodes instead of
@@ -122,29 +128,40 @@ func (n *btreeNode) walkGeneratedVersions(scratch *Version, yield func(storedRow
 	if n.allImported.Load() {
 		return true
 	}
+	if n.children == nil {
+		return n.walkLeafFromFirstGenerated(scratch, yield)
+	}
 
 	allImported := true
-	if n.children != nil {
-		for i := range n.page.count() {
-			child := n.children[i]
-			if !child.walkGeneratedVersions(scratch, yield) {
-				return false
-			}
-			allImported = allImported && child.allImported.Load()
+	for i := range n.page.count() {
+		child := n.children[i]
+		if !child.walkGeneratedVersions(scratch, yield) {
+			return false
 		}
-	} else {
-		for i := range n.page.count() {
-			stored := n.storedRowAt(i)
-			if allImported && stored.borrow(scratch).(*Version).Imported != nil {
-				continue
-			}
-			// This leaf has a generated version, so its remaining rows need not be decoded here.
-			allImported = false
-			if !yield(stored) {
-				return false
-			}
-		}
+		allImported = allImported && child.allImported.Load()
 	}
 	n.allImported.Store(allImported)
+	return true
+}
+
+// walkLeafFromFirstGenerated implements walkGeneratedVersions for a leaf. It yields the first generated
+// version and every row after it, imported or not. Those later rows cannot affect n.allImported, so
+// it saves the cost of decoding them.
+func (n *btreeNode) walkLeafFromFirstGenerated(scratch *Version, yield func(storedRow) bool) bool {
+	foundGenerated := false
+	for i := range n.page.count() {
+		stored := n.storedRowAt(i)
+		if !foundGenerated {
+			version := stored.borrow(scratch).(*Version)
+			if version.Imported != nil {
+				continue
+			}
+			foundGenerated = true
+		}
+		if !yield(stored) {
+			return false
+		}
+	}
+	n.allImported.Store(!foundGenerated)
 	return true
 }

@@ -7,17 +7,24 @@ import "fmt"
 // restore has lost versions that were already in use. This file has two commands for these cases.
 // KeyImportAt imports a version under its original number, and KeyReserve makes rotations skip the
 // numbers of missing versions. Both can leave gaps in the numbering.
+//
+// Which imports a key accepts depends on the origin of its versions. Two origins are special:
+//
+//   - An adopted version is one of the cluster's own. A recovery or restore lost it from the state, and
+//     it was imported again from a device that still held it.
+//   - An inherited version was destroyed in a previous cluster. A rebuild has copied the record of that
+//     version, which has no wrapped key, into this cluster.
 
 // versionGapsSince is the first command version in which a key's version numbers can have gaps.
 const versionGapsSince = 7
 
-// Next returns the version number that the next rotation of k will assign.
+// Next returns the version number that the next rotation of k will assign. Rotations skip all numbers
+// up to k.Reserved.
 func (k *Key) Next() uint64 { return max(k.Newest, k.Reserved) + 1 }
 
 // Foreign reports whether the version originates outside the cluster. That is true of an imported
-// version unless it was adopted. To adopt a version is to import it again after a recovery or restore
-// has lost it from the state. See [KeyImportAt.Adopted]. A version that was destroyed before a rebuild is
-// foreign too.
+// version unless it was adopted (see [KeyImportAt.Adopted]). It is also true of a destroyed version
+// that a rebuild inherited from the previous cluster.
 func (v *Version) Foreign() bool { return (v.Imported != nil && !v.Adopted) || v.isInherited() }
 
 // KeyReserve is the command that makes rotations of a key skip version numbers. It is used for the
@@ -90,14 +97,16 @@ func (b *KeyImportAt) prepareKeyRow(t *txn) (*Key, *Error) {
 	}
 
 	key, exists := t.Key(keyImport.Name)
-	var err *Error
 	if exists {
-		err = keyImport.Material.validate(t, key.Type)
+		if err := keyImport.Material.validate(t, key.Type); err != nil {
+			return nil, err
+		}
 	} else {
-		key, err = keyImport.prepareNewKeyRow(t)
-	}
-	if err != nil {
-		return nil, err
+		newKey, err := keyImport.prepareNewKeyRow(t) // also validates the material
+		if err != nil {
+			return nil, err
+		}
+		key = newKey
 	}
 
 	updated := *key
@@ -141,9 +150,13 @@ func (v *View) checkImportNumber(b *KeyImportAt) *Error {
 	if b.Adopted {
 		return nil
 	}
+	return v.checkAcceptsForeignVersion(key, keyImport)
+}
 
-	// The version comes from outside the cluster, where others may know it, so it must not become
-	// part of a key that the cluster generated. The key's oldest version shows the key's origin.
+// checkAcceptsForeignVersion checks that an existing key may get a version from outside the cluster.
+func (v *View) checkAcceptsForeignVersion(key *Key, keyImport *KeyImport) *Error {
+	// Others may know such a version, so it must not become part of a key that the cluster generated.
+	// The key's oldest version shows the key's origin.
 	if oldest, ok := v.oldestKeyVersion(key.ID); ok && !oldest.Foreign() {
 		return refuse(WrongState, "key %s was made in this cluster, and takes no version from outside: "+
 			"import the key under a name of its own", keyImport.Name)
@@ -151,8 +164,11 @@ func (v *View) checkImportNumber(b *KeyImportAt) *Error {
 	if keyImport.Version < key.Newest {
 		return nil // the import fills a gap
 	}
+
+	// Suppose that a rebuild has inherited the destroyed version 1, and has reserved number 2 for a
+	// version that it has not imported. The key then appears deleted, but must still accept version 2.
 	if newest, ok := v.Version(key.ID, key.Newest); ok && newest.isInherited() && keyImport.Version <= key.Reserved {
-		return nil // a rebuild has left this version out, and the key may have only its destroyed versions
+		return nil
 	}
 
 	// The import becomes the newest version. That is refused if the key is deleted, or if the version

@@ -115,7 +115,11 @@ func (r VersionRanges) minVersion() uint64 {
 // formatRef formats the versions of the named key that a command selects, either by r or by version
 // number n. The result is "name@ranges" or "name@n", or just the name if r is empty and n is 0.
 func (r VersionRanges) formatRef(name string, n uint64) string {
-	return versionName(name, n) + valueIf(r != "", "@"+string(r))
+	ref := versionName(name, n)
+	if r != "" {
+		ref += "@" + string(r)
+	}
+	return ref
 }
 
 // checkRangesDeletable checks that every number in r belongs to an existing version of key other
@@ -165,8 +169,8 @@ func (t *txn) updateVersionRanges(
 		}
 		return update(version)
 	}
-	if _, err := t.updateVersions(key, 0 /* all versions */, updateIfSelected); err != nil {
-		return refuse(WrongState, "no version of %s is %s", r.formatRef(key.Name, 0), wantState)
+	if _, err := t.updateVersions(key, allKeyVersions, updateIfSelected); err != nil {
+		return refuse(WrongState, "no version of %s is %s", r.formatRef(key.Name, allKeyVersions), wantState)
 	}
 	return nil
 }

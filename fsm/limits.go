@@ -66,9 +66,9 @@ const (
 	MaxChainBytes        = 32 << 10 // all certificates of that chain together, in DER
 	MaxImportKeys        = 100      // key versions that one ceremony can import
 
-	// Attestations, which are a device's signed statements about a key. A member can normally add
-	// only one to a key version. The last limit applies instead if the version originates outside the
-	// cluster.
+	// Attestations, which are a device's signed statements about a key. A member can add only one to a
+	// key version that the cluster generated, and MaxAttestationsPerMember to a version that originates
+	// outside the cluster.
 
 	MaxAttestationBytes      = 4 << 10 // the statement; its certificate chain has the same limit
 	MaxAttestations          = 32      // per key version; the member that created the version is exempt

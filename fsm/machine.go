@@ -12,6 +12,10 @@ import (
 // A Machine is one node's copy of the replicated state. It applies the commands of the log, and
 // publishes the state after each of them as an immutable [View].
 //
+// A command that fails its checks is "refused". A refusal is a normal result, which is the same on every
+// node. Each command has a request ID, under which its result is recorded, so that a retry is not
+// applied twice. Nodes compare digests (hashes) of their states to detect that they have diverged.
+//
 // One goroutine at a time may call Apply, Restore or RestoreFor. The other methods may be called
 // concurrently with them.
 type Machine struct {
@@ -97,13 +101,7 @@ func (m *Machine) applyLocked(index uint64, encoded []byte) (Result, error) {
 		return Result{}, fmt.Errorf("fsm: index %d: %w (command version %d, this build reads %d)",
 			index, ErrUnknownKind, version, CommandVersion)
 	}
-	// Every build must skip the same entries. If a command needs a later command version than the
-	// cluster's, an older build cannot decode it and skips it. This build must therefore skip it too,
-	// even if it knows the command.
-	//
-	// minVersion ignores the settings in an Init, because the first Init may use any of them.
-	// isInitTooNew checks those settings if the cluster exists already.
-	if decodeErr != nil || t.isInitTooNew() || command.minVersion() > version {
+	if decodeErr != nil || t.needsLaterCommandVersion() {
 		return m.skipEntryLocked(t, decodeErr), nil
 	}
 
@@ -113,8 +111,8 @@ func (m *Machine) applyLocked(index uint64, encoded []byte) (Result, error) {
 	}
 
 	value, refusal := t.checkAndApply()
-	// The result is normally recorded under the request ID, so that a retry receives it too. Read the
-	// flag now, because t is replaced after a refusal.
+	// The result is recorded so that a retry receives it too. The exception is a refusal after which the
+	// same request may still succeed on another device. Read that flag before t is replaced below.
 	shouldRecord := !t.skipResultRecord
 	if refusal != nil {
 		// Discard whatever the command wrote before it was refused.
@@ -126,6 +124,15 @@ func (m *Machine) applyLocked(index uint64, encoded []byte) (Result, error) {
 	}
 	m.commitLocked(t)
 	return Result{Index: index, Err: refusal, Value: value, Changes: t.changes}, nil
+}
+
+// needsLaterCommandVersion reports whether the command requires a later command version than the
+// cluster's. An older build cannot decode such a command and skips it. Every build must skip the same
+// entries, so this build must do so too, even if it knows the command.
+func (t *txn) needsLaterCommandVersion() bool {
+	// The Init that creates the cluster also determines its command version, so minVersion ignores the
+	// settings in an Init. isInitTooNew checks them for an Init that arrives when the cluster exists.
+	return t.isInitTooNew() || t.command.minVersion() > t.clusterVersion()
 }
 
 // skipEntryLocked skips a log entry that is not a valid command at the cluster's command version,

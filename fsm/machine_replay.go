@@ -12,6 +12,9 @@ import (
 // the tail. Loading every key could take too much memory, so [Machine.RestoreFor] loads only the
 // keys that the tail may access. It finds them without decoding the commands: a key is loaded if its
 // name, its ID, or the request ID of one of its versions occurs as a string in a command.
+//
+// After the tail, the recovery applies a final command, Recover. That command accesses some keys
+// without naming them, so those keys are always loaded.
 
 // A Tail summarises the commands that follow a snapshot, for [Machine.RestoreFor]. The zero value is
 // an empty tail.
@@ -29,18 +32,24 @@ type Tail struct {
 var partialReplayKinds = []Kind{
 	KindKeyCreate, KindKeyRotate, KindKeyRotateDue, KindKeyState, KindKeyMarkedState, KindKeyReasoned, KindKeyLabels,
 	KindKeyDelete, KindKeyUndelete, KindDestroy, KindDestroyConfirm, KindCover, KindCoverReset, KindMemberReport,
-	KindRecover, // also accesses other keys, but Tail.mayAccess selects those in any case
+	KindRecover, // an exception: the keys that it accesses without naming them are always loaded
 }
 
 // Add adds an encoded command to the tail. Unless the command is of a kind that is known to name the
 // keys that it accesses, [Machine.RestoreFor] will load all keys.
 func (t *Tail) Add(command []byte) {
 	// A command consists of one byte for the format, one for the kind, and a CBOR message.
-	if len(command) < 2 || command[0] != EnvelopeFormat || !slices.Contains(partialReplayKinds, Kind(command[1])) {
+	const headerLen = 2
+	if len(command) < headerLen {
 		t.needsAllKeys = true
 		return
 	}
-	t.addCBORStrings(command[2:])
+	format, kind, message := command[0], Kind(command[1]), command[headerLen:]
+	if format != EnvelopeFormat || !slices.Contains(partialReplayKinds, kind) {
+		t.needsAllKeys = true
+		return
+	}
+	t.addCBORStrings(message)
 }
 
 // addCBORStrings records the checksum of each byte string and text string in the CBOR data. The
@@ -119,7 +128,8 @@ func (m *Machine) RestoreFor(tail Tail, source SnapshotSource) error {
 	if tail.needsAllKeys {
 		return source(m.Restore) // source calls Restore with a reader of the snapshot
 	}
-	neededKeys := map[KeyID]bool{}
+	neededKeys := map[KeyID]bool{} // filled in by the first pass below
+	// backing reads the snapshot repeatedly, and checks by a hash that its content stays the same.
 	backing := &backingSnapshot{
 		source:     source,
 		corruptErr: ErrCorruptSnapshot,
@@ -129,11 +139,9 @@ func (m *Machine) RestoreFor(tail Tail, source SnapshotSource) error {
 		},
 	}
 
-	// The first pass determines the needed keys and counts the versions. readAndCheckHash calls the
-	// function for each row, and loads the row unless the result is true, so this pass loads no rows.
-	// It also ensures that every pass reads the same snapshot.
+	// The first pass determines the needed keys and counts the versions, without loading any row.
 	counter := newVersionCountsBuilder()
-	_, err := backing.readAndCheckHash(func(r row) bool {
+	inspectAndSkip := func(r row) (skip bool) {
 		if ceremony, ok := r.(*Ceremony); ok {
 			// Recover closes open ceremonies, so the keys that a ceremony names are needed too. Add
 			// the strings of its encoded request, ceremony.Open, to the tail. Ceremonies precede keys
@@ -143,9 +151,9 @@ func (m *Machine) RestoreFor(tail Tail, source SnapshotSource) error {
 			neededKeys[id] = true
 		}
 		counter.addRow(r)
-		return true // skip the row
-	})
-	if err != nil {
+		return true
+	}
+	if _, err := backing.readAndCheckHash(inspectAndSkip); err != nil {
 		return fmt.Errorf("fsm: restore: %w", err)
 	}
 	completeCounts := counter.finish()

@@ -10,6 +10,9 @@ import (
 // to which the command writes with putRow and removeRow. The tables are persistent trees, so these
 // writes do not affect any other View. [txn.commit] turns the result into the next View. To roll a
 // transaction back, the caller simply discards it.
+//
+// Besides the rows, every write updates the state's metadata. For each table, the metadata has the row
+// count and the sum of the rows' hashes, from which [View.Digest] is computed.
 type txn struct {
 	// View contains the rows, including those that the command has written so far. Its metadata and
 	// its version counts are not updated, so methods such as Index, Time, Count and LiveKeys still
@@ -119,23 +122,15 @@ func (t *txn) putRow(r row) {
 	t.nextMeta.Sums[table].add(rowHash)
 	t.nextMeta.Counts[table]++
 
-	// hashRow has left the row's encoding in t.scratch, after the domain and the table number. To
-	// save memory, the table stores a copy of that encoding (the packed form) instead of r, provided
-	// that unpackRow can decode it. unpackRow supports only the most numerous types of row.
-	//
-	// unpackRow also rejects the result of a refused command. hashRow has left the error message out
-	// of that encoding, so packing the row would lose the message.
+	// hashRow has left its input in t.scratch: a fixed prefix, a byte for the table, and r's encoding.
 	encoded := t.scratch.Bytes()[len(rowHashDomain)+1:]
-	stored := storedRow{packed: encoded}
-	spare := newRow(table) // a row to decode into, first for this test and then for the old row
-	if !unpackRow(encoded, spare, aliasBytes) {
-		stored = storedRow{decoded: r}
-	}
+	scratchRow := newRow(table)
+	stored := chooseStoredForm(r, encoded, scratchRow)
 
 	var oldRow row
 	replaced := t.tables.put(table, byPrimaryKey, key, stored)
 	if replaced.exists() {
-		oldRow = replaced.borrow(spare)
+		oldRow = replaced.borrow(scratchRow) // decodes the row if necessary
 		t.untrackRow(replaced, oldRow)
 	}
 	if r, ok := r.(secondaryKeyRow); ok {
@@ -148,6 +143,20 @@ func (t *txn) putRow(r row) {
 		t.View.clusterRow = cluster // the view caches this row
 	}
 	t.recordChange(table, key, false /* removed */)
+}
+
+// chooseStoredForm returns the form in which a table stores r. It prefers the packed form, which is the
+// given encoding, because that uses less memory than r itself. It overwrites scratchRow.
+//
+// A row can be packed only if unpackRow can decode it again. unpackRow supports only the most numerous
+// types of row. It also rejects the result of a refused command, because hashRow omits the error
+// message from the encoding, and packing would lose that message.
+func chooseStoredForm(r row, encoded []byte, scratchRow row) storedRow {
+	canUnpack := unpackRow(encoded, scratchRow, aliasBytes)
+	if !canUnpack {
+		return storedRow{decoded: r}
+	}
+	return storedRow{packed: encoded}
 }
 
 // removeRow removes the row that has the table and primary key of r. It does nothing if there is no
