@@ -17,13 +17,18 @@ import (
 // Data keys are reference-counted. A caller acquires a key, calls await, uses the key and releases it. A
 // key is wiped once it has been evicted and has no references. Methods whose names end in Locked require
 // the caller to hold mu.
+//
+// A data key encrypts ("seals") values, and is itself persisted in wrapped form as a row of the [Store].
+// Loading a new key means wrapping and storing it. Loading an existing key means reading and unwrapping it.
+// A restore of the store can remove rows, so the Sealer that generated a key repeatedly runs a row check,
+// which writes the row again if it is missing. See rows.go.
 type cache struct {
 	capacity          int
 	maxAge            time.Duration
 	maxUses, maxBytes uint64
 	now               func() time.Time
 
-	checkRow func(context.Context, *dataKey) error // see Sealer.checkRow
+	checkRow func(context.Context, *dataKey) error // runs a row check; set to Sealer.checkRow
 
 	mu        sync.Mutex
 	byID      map[[16]byte]*dataKey
@@ -33,9 +38,15 @@ type cache struct {
 	closed    bool
 }
 
+// These are the defaults of Config.CacheKeys and Config.KeyAge.
+const (
+	defaultCacheKeys = 1000
+	defaultKeyAge    = time.Hour
+)
+
 func newCache(config Config) *cache {
 	return &cache{
-		capacity: cmp.Or(config.CacheKeys, 1000), maxAge: cmp.Or(config.KeyAge, time.Hour),
+		capacity: cmp.Or(config.CacheKeys, defaultCacheKeys), maxAge: cmp.Or(config.KeyAge, defaultKeyAge),
 		maxUses: cmp.Or(config.KeyUses, MaxUses), maxBytes: cmp.Or(config.KeyBytes, MaxBytes),
 		now: time.Now, byID: map[[16]byte]*dataKey{}, generated: map[*dataKey]struct{}{},
 	}
@@ -60,28 +71,39 @@ func (c *cache) acquireForSeal(n uint64) (d *dataKey, action sealAction, err err
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now := c.now()
-	if d = c.sealing; d != nil && (n > c.maxBytes-d.bytes || c.timeLeft(d, now) <= 0) {
-		c.evictLocked(d)
+	if current := c.sealing; current != nil && (n > c.maxBytes-current.bytes || c.timeLeft(current, now) <= 0) {
+		c.evictLocked(current) // also clears c.sealing
 	}
 	switch {
 	case c.sealing == nil:
+		if err := c.generateSealingKeyLocked(); err != nil {
+			return nil, actionNone, err
+		}
 		action = actionStore
-		key := secret.Random(keySize)
-		id, err := deriveID(key)
-		if err != nil {
-			return nil, actionNone, err
-		}
-		if d, err = c.addLocked(id); err != nil {
-			return nil, actionNone, err
-		}
-		d.key, c.sealing = key, d
-		c.generated[d] = struct{}{}
-	case d.isCheckDue(now):
+	case c.sealing.isCheckDue(now):
 		action = actionCheck
 	}
+	d = c.sealing
 	d.bytes += n
 	c.acquireLocked(d)
 	return d, action, nil
+}
+
+// generateSealingKeyLocked generates a data key, adds it to the cache and sets c.sealing to it.
+func (c *cache) generateSealingKeyLocked() error {
+	key := secret.Random(keySize)
+	id, err := deriveID(key)
+	if err != nil {
+		return err
+	}
+	d, err := c.addLocked(id)
+	if err != nil {
+		return err
+	}
+	d.key = key
+	c.sealing = d
+	c.generated[d] = struct{}{}
+	return nil
 }
 
 // acquireForOpen acquires the data key with the given ID. If missing is true, the key was not cached or had
@@ -139,7 +161,8 @@ func (c *cache) acquireLocked(d *dataKey) {
 		c.lru.MoveToFront(d.lruElement)
 	}
 	d.refs++
-	if d.uses++; d.uses >= c.maxUses {
+	d.uses++
+	if d.uses >= c.maxUses {
 		c.evictLocked(d) // the new reference delays the wipe until this operation has finished
 	}
 }
@@ -159,7 +182,7 @@ func (c *cache) evictLocked(d *dataKey) {
 	if c.sealing == d {
 		c.sealing = nil
 	}
-	c.scheduleCheckLocked(d, 0)
+	c.scheduleCheckLocked(d, 0) // no delay; a scheduled check holds a reference, which postpones the wipe
 	c.wipeIfUnusedLocked(d)
 }
 
@@ -221,13 +244,16 @@ func (c *cache) load(ctx context.Context, d *dataKey, fetch func(context.Context
 	defer close(d.ready)
 	defer c.release(d)
 	key, err := fetch(ctx)
-	if err == nil {
-		d.key = key
-		d.valueAEAD, err = valueCipher(key)
-	}
 	if err != nil {
 		d.err = err
 		c.evict(d) // evict before the waiting callers wake up, so that a retry starts a new load
+		return
+	}
+	d.key = key
+	d.valueAEAD, err = valueCipher(key)
+	if err != nil {
+		d.err = err
+		c.evict(d)
 		return
 	}
 	c.addToLRU(d)

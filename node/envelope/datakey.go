@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// keySize is the length of a data key in bytes.
+// keySize is the length in bytes of a data key, and of the AES-256 keys that are derived from it.
 const keySize = 32
 
 // dataKey is a cache entry: an unwrapped data key, or one that is being loaded.
@@ -32,7 +32,8 @@ type dataKey struct {
 	expiryTimer *time.Timer
 	lruElement  *list.Element // nil until the key is loaded
 
-	// These fields are used only for data keys that this sealer generated. See rows.go.
+	// These fields are used only for data keys that this sealer generated. A restore of the Store can remove such
+	// a key's row, so the sealer runs row checks, which write a missing row again. See rows.go.
 	row        row
 	check      *pendingCheck // the row check in progress, or nil
 	checkTimer *time.Timer   // starts the next scheduled row check, or nil
@@ -71,14 +72,15 @@ func deriveID(key *secret.Bytes) (id [16]byte, err error) {
 func valueCipher(key *secret.Bytes) (aead cipher.AEAD, err error) {
 	secret.Do(func() {
 		var derived []byte
-		if derived, err = derive(key, purposeValue, 32); err != nil {
+		if derived, err = derive(key, purposeValue, keySize); err != nil {
 			return
 		}
 		defer secret.Wipe(derived)
 		var block cipher.Block
-		if block, err = aes.NewCipher(derived); err == nil {
-			aead, err = cipher.NewGCMWithRandomNonce(block)
+		if block, err = aes.NewCipher(derived); err != nil {
+			return
 		}
+		aead, err = cipher.NewGCMWithRandomNonce(block)
 	})
 	return aead, err
 }

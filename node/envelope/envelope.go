@@ -172,8 +172,8 @@ func (s *Sealer) Seal(ctx context.Context, value, additional []byte) ([]byte, er
 		return nil, err
 	}
 	defer s.cache.releaseAfterSeal(d)
-	sealed := make([]byte, 0, Overhead+len(value))
-	return d.valueAEAD.Seal(appendHeader(sealed, formatValue, d.id), nil, value, additional), nil
+	header := appendHeader(make([]byte, 0, Overhead+len(value)), formatValue, d.id)
+	return d.valueAEAD.Seal(header, nil, value, additional), nil // valueAEAD generates the nonce
 }
 
 // Open decrypts a result of [Sealer.Seal], and returns [ErrOpen] if it is not authentic. Open also returns

@@ -27,13 +27,15 @@ func cutHeader(sealed []byte, format byte) (id [16]byte, rest []byte, err error)
 // decodeWrapped parses a wrapped data key. It consists of the format byte, the version of the custodian's
 // key (4 bytes, big-endian), and the custodian's ciphertext of the data key.
 func decodeWrapped(wrapped []byte) (version uint32, ciphertext []byte, err error) {
-	if len(wrapped) < 5 || wrapped[0] != formatWrapped {
+	const prefixSize = 1 + 4 // the format byte and the version
+	if len(wrapped) < prefixSize || wrapped[0] != formatWrapped {
 		return 0, nil, ErrOpen
 	}
-	if version = binary.BigEndian.Uint32(wrapped[1:]); version == 0 {
+	version = binary.BigEndian.Uint32(wrapped[1:])
+	if version == 0 { // key versions start at 1
 		return 0, nil, ErrOpen
 	}
-	return version, wrapped[5:], nil
+	return version, wrapped[prefixSize:], nil
 }
 
 func encodeWrapped(version uint32, ciphertext []byte) []byte {

@@ -22,6 +22,9 @@ import (
 //   - checkDelay after a value was sealed; an open sealer retains the data key until that check succeeds;
 //   - when the data key is evicted;
 //   - when the sealer is closed.
+//
+// Data keys are reference-counted (dataKey.refs), and an evicted key is wiped when its last reference is
+// released. Every scheduled or running check holds a reference, because it may have to wrap the key again.
 const (
 	// checkInterval is how old the last successful check may be when a value is sealed.
 	checkInterval = time.Second
@@ -36,7 +39,7 @@ const (
 	closeTimeout = 5 * time.Second
 )
 
-// row is what a sealer knows about the stored row of a data key that it generated.
+// rowState is what a sealer knows about the stored row of a data key that it generated.
 type row struct {
 	version   uint32    // the version of the custodian's key that wraps the stored data key
 	readable  bool      // Store.Get has returned the row at least once, so this program may read the store
@@ -49,10 +52,13 @@ type pendingCheck struct {
 	err  error
 }
 
+// isStored reports whether this sealer has written the row of d and completed the first check.
+func (d *dataKey) isStored() bool { return !d.row.checkedAt.IsZero() }
+
 // isCheckDue reports whether the row must be checked before another value is sealed under d. It is false
 // for a data key that is not stored yet.
 func (d *dataKey) isCheckDue(now time.Time) bool {
-	return !d.row.checkedAt.IsZero() && elapsed(d.row.checkedAt, now) > checkInterval
+	return d.isStored() && elapsed(d.row.checkedAt, now) > checkInterval
 }
 
 // storeInBackground starts to wrap and store a new data key. Callers must await d before they seal, because
@@ -124,16 +130,7 @@ func (s *Sealer) checkRow(ctx context.Context, d *dataKey) error {
 		pending = &pendingCheck{done: make(chan struct{})}
 		d.check = pending
 		d.refs++
-		go func() {
-			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keyTimeout)
-			defer cancel()
-			pending.err = s.ensureStored(ctx, d)
-			s.cache.mu.Lock()
-			d.check = nil
-			s.cache.mu.Unlock()
-			s.cache.release(d)
-			close(pending.done)
-		}()
+		go s.runCheck(ctx, d, pending)
 	}
 	s.cache.mu.Unlock()
 	select {
@@ -142,6 +139,18 @@ func (s *Sealer) checkRow(ctx context.Context, d *dataKey) error {
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
+}
+
+// runCheck runs ensureStored, releases the check's reference to d, and publishes the result in pending.
+func (s *Sealer) runCheck(ctx context.Context, d *dataKey, pending *pendingCheck) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), keyTimeout)
+	defer cancel()
+	pending.err = s.ensureStored(ctx, d)
+	s.cache.mu.Lock()
+	d.check = nil
+	s.cache.mu.Unlock()
+	s.cache.release(d)
+	close(pending.done)
 }
 
 // checkIfDue checks the row if the last check is too old. A stream writer calls it before writing the final
@@ -172,18 +181,15 @@ func (s *Sealer) Restored(ctx context.Context) error {
 	var errs []error
 	for _, d := range s.cache.acquireGenerated() {
 		if _, err := s.cache.await(ctx, d); err != nil {
+			// await has released d. If ctx is not done, the first attempt to store d failed. Nothing was then
+			// sealed under d, so there is no loss to report.
 			if ctx.Err() != nil {
 				errs = append(errs, err)
 			}
-			continue // unless ctx is done, storing the data key failed, so nothing was sealed under it
+			continue
 		}
 		began := s.cache.now()
-		version, err := s.writeRow(ctx, d)
-		if err != nil { // some stores refuse to overwrite a row, which is fine if the row is there
-			if existing, readErr := s.storedVersion(ctx, d.id); readErr == nil {
-				version, err = existing, nil
-			}
-		}
+		version, err := s.writeOrFindRow(ctx, d)
 		if err != nil {
 			errs = append(errs, err)
 			s.cache.releaseAndStopSealing(d)
@@ -195,6 +201,20 @@ func (s *Sealer) Restored(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
+// writeOrFindRow is like writeRow, but tolerates a failed write if the row exists, because some stores refuse
+// to overwrite a row.
+func (s *Sealer) writeOrFindRow(ctx context.Context, d *dataKey) (version uint32, err error) {
+	version, writeErr := s.writeRow(ctx, d)
+	if writeErr == nil {
+		return version, nil
+	}
+	version, readErr := s.storedVersion(ctx, d.id)
+	if readErr != nil {
+		return 0, writeErr
+	}
+	return version, nil
+}
+
 // Close wipes all data keys, after spending at most five seconds on a final check that the store has those
 // that this sealer generated. A data key that is in use is wiped when its last operation finishes. Existing
 // readers and writers continue to work. Close the sealer before closing its store and custodian.
@@ -204,7 +224,7 @@ func (s *Sealer) Close() {
 	var wg sync.WaitGroup
 	for _, d := range s.cache.close() {
 		wg.Go(func() {
-			s.checkRow(ctx, d)
+			s.checkRow(ctx, d) // best effort: Close returns no error
 			s.cache.release(d)
 		})
 	}
@@ -216,7 +236,7 @@ func (s *Sealer) Close() {
 // if a check is already scheduled, this sealer has not stored d, or the cache is closed. The caller must
 // hold c.mu.
 func (c *cache) scheduleCheckLocked(d *dataKey, delay time.Duration) {
-	if d.checkTimer != nil || d.row.checkedAt.IsZero() || c.closed {
+	if d.checkTimer != nil || !d.isStored() || c.closed {
 		return
 	}
 	d.refs++
@@ -251,7 +271,7 @@ func (c *cache) releaseAndStopSealing(d *dataKey) {
 		c.sealing = nil
 	}
 	c.mu.Unlock()
-	c.releaseAfterSeal(d)
+	c.releaseAfterSeal(d) // schedules a check, since earlier values still depend on the row
 }
 
 func (c *cache) rowOf(d *dataKey) row {
@@ -288,7 +308,7 @@ func (c *cache) close() (toCheck []*dataKey) {
 	}
 	c.closed = true
 	for d := range c.generated {
-		if d.row.checkedAt.IsZero() {
+		if !d.isStored() {
 			continue
 		}
 		d.refs++

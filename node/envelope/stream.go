@@ -38,7 +38,7 @@ const (
 // does not close w. Once w has returned an error, all later calls fail. Close can also fail because the
 // store may have lost the data key. In that case, call Close again later.
 func (s *Sealer) NewWriter(ctx context.Context, w io.Writer, additional []byte) (io.WriteCloser, error) {
-	d, err := s.acquireSealingKey(ctx, 0)
+	d, err := s.acquireSealingKey(ctx, 0) // a stream has its own derived key, so it counts as 0 bytes
 	if err != nil {
 		return nil, err
 	}
@@ -116,18 +116,20 @@ func (s *Sealer) openStream(ctx context.Context, headers, additional []byte) (ci
 func streamCipher(key *secret.Bytes, header, additional []byte) (aead cipher.AEAD, err error) {
 	secret.Do(func() {
 		var baseKey, streamKey []byte
-		if baseKey, err = derive(key, purposeStream, 32); err != nil {
+		if baseKey, err = derive(key, purposeStream, keySize); err != nil {
 			return
 		}
 		defer secret.Wipe(baseKey)
-		if streamKey, err = hkdf.Key(sha256.New, baseKey, header[1:1+saltSize], string(additional), 32); err != nil {
+		salt := header[1 : 1+saltSize]
+		if streamKey, err = hkdf.Key(sha256.New, baseKey, salt, string(additional), keySize); err != nil {
 			return
 		}
 		defer secret.Wipe(streamKey)
 		var block cipher.Block
-		if block, err = aes.NewCipher(streamKey); err == nil {
-			aead, err = cipher.NewGCM(block)
+		if block, err = aes.NewCipher(streamKey); err != nil {
+			return
 		}
+		aead, err = cipher.NewGCM(block)
 	})
 	return aead, err
 }
@@ -172,6 +174,8 @@ func (w *writer) Write(p []byte) (n int, err error) {
 	return n, w.err
 }
 
+// Close writes the final segment and releases the data key. The store may have been restored from a backup
+// while the stream was being written, so Close first checks that it still has the key, unless a check is recent.
 func (w *writer) Close() error {
 	if w.dataKey != nil {
 		if w.err == nil {

@@ -18,12 +18,12 @@ import (
 func (s *Sealer) NewReaderAt(ctx context.Context, r io.ReaderAt, size int64,
 	additional []byte) (*io.SectionReader, error) {
 	headers := make([]byte, headerSize+streamHeaderSize)
-	size -= headerSize
+	bodySize := size - headerSize
 	// Even an empty stream has a header and a tag. Above the upper limit, the 32-bit segment numbers would repeat.
-	if size < streamHeaderSize+tagSize || size > math.MaxUint32*segmentSize {
+	if bodySize < streamHeaderSize+tagSize || bodySize > math.MaxUint32*segmentSize {
 		return nil, ErrOpen
 	}
-	count := (size + segmentSize - 1) / segmentSize
+	segments := (bodySize + segmentSize - 1) / segmentSize
 	if err := readFull(r, headers, 0); err != nil {
 		return nil, err
 	}
@@ -31,20 +31,28 @@ func (s *Sealer) NewReaderAt(ctx context.Context, r io.ReaderAt, size int64,
 	if err != nil {
 		return nil, err
 	}
-	a := &readerAt{r: r, aead: aead, noncePrefix: headers[len(headers)-noncePrefixSize:], size: size, count: count}
-	if _, err := a.readSegment(count - 1); err != nil {
+	noncePrefix := headers[len(headers)-noncePrefixSize:]
+	a := &readerAt{r: r, aead: aead, noncePrefix: noncePrefix, size: bodySize, count: segments}
+	if _, err := a.readSegment(segments - 1); err != nil {
 		return nil, err
 	}
-	return io.NewSectionReader(a, 0, size-streamHeaderSize-count*tagSize), nil
+	plaintextSize := bodySize - streamHeaderSize - segments*tagSize
+	return io.NewSectionReader(a, 0, plaintextSize), nil
 }
 
 // readerAt decrypts the segments of a stream on demand.
+//
+// A stream consists of this package's header (headerSize bytes) and a body in the streaming format of the Tink
+// library. The body is divided into segments of segmentSize bytes, of which the last may be shorter:
+//
+//	first segment:  Tink's header | ciphertext | tag
+//	other segments: ciphertext | tag
 type readerAt struct {
 	r           io.ReaderAt
 	aead        cipher.AEAD
 	noncePrefix []byte
-	size        int64                            // total size of Tink's header and the encrypted segments
-	count       int64                            // number of segments
+	size        int64 // total size of Tink's header and the encrypted segments
+	count       int64
 	last        atomic.Pointer[decryptedSegment] // cached, because small reads often need the same segment again
 }
 

@@ -94,8 +94,8 @@ func (s *Sealer) unwrap(ctx context.Context, wrapped []byte) (key *secret.Bytes,
 }
 
 // acquireSealingKey returns the data key under which to seal a value of the given size. It switches to a
-// new data key if the current one has reached a limit or its row check fails. The caller must release the
-// key, using cache.releaseAfterSeal if it has sealed anything.
+// new data key if the current one has reached a limit, or if checkRow cannot confirm that the store still has
+// it. The caller must release the key, using cache.releaseAfterSeal if it has sealed anything.
 func (s *Sealer) acquireSealingKey(ctx context.Context, bytes uint64) (*dataKey, error) {
 	for {
 		d, action, err := s.cache.acquireForSeal(bytes)
@@ -105,17 +105,21 @@ func (s *Sealer) acquireSealingKey(ctx context.Context, bytes uint64) (*dataKey,
 		if action == actionStore {
 			s.storeInBackground(ctx, d)
 		}
-		if d, err = s.cache.await(ctx, d); err != nil || action != actionCheck {
-			return d, err
+		if _, err := s.cache.await(ctx, d); err != nil {
+			return nil, err // await has released d
 		}
-		if err = s.checkRow(ctx, d); err == nil {
+		if action != actionCheck {
+			return d, nil
+		}
+		err = s.checkRow(ctx, d)
+		if err == nil {
 			return d, nil
 		}
 		if ctx.Err() != nil {
 			s.cache.release(d)
 			return nil, err
 		}
-		s.cache.releaseAndStopSealing(d)
+		s.cache.releaseAndStopSealing(d) // the next iteration gets a new data key
 	}
 }
 
@@ -128,31 +132,22 @@ var errNeedsApprovals = errors.New("envelope: the data key needs approvals")
 // requests them separately, because each has its own reason and deadline. The first caller to obtain the
 // data key adds it to the cache.
 func (s *Sealer) acquireKeyByID(ctx context.Context, id [16]byte) (*dataKey, error) {
-	var approved *secret.Bytes // result of this caller's own fetch in the previous iteration
+	var ownKey *secret.Bytes // result of this caller's own fetch in the previous iteration
 	for {
-		d, missing, err := s.cache.acquireForOpen(id)
-		switch own := approved; {
-		case err == nil && missing && own != nil:
-			s.cache.load(ctx, d, func(context.Context) (*secret.Bytes, error) { return own, nil })
-		case err == nil && missing:
-			go s.cache.load(ctx, d, func(ctx context.Context) (*secret.Bytes, error) {
-				return s.fetchWithoutWaiting(ctx, id)
-			})
-		case own != nil:
-			own.Wipe() // another caller has added the key, or the cache is closed
-		}
+		d, startedLoad, err := s.acquireAndStartLoad(ctx, id, ownKey)
 		if err != nil {
 			return nil, err
 		}
 		d, err = s.cache.await(ctx, d)
-		if !errors.Is(err, errNeedsApprovals) && (missing || !errors.Is(err, &api.Error{Code: api.CodeUnapproved})) {
+		otherCallerUnapproved := !startedLoad && errors.Is(err, &api.Error{Code: api.CodeUnapproved})
+		if !errors.Is(err, errNeedsApprovals) && !otherCallerUnapproved {
 			return d, err
 		}
 
 		// The shared fetch would have waited for approvals, or another caller started it and did not obtain them.
 		// Fetch the key again with this caller's context.
 		fetchCtx, cancel := approvalwait.WithTimeout(ctx, keyTimeout)
-		approved, err = s.fetch(fetchCtx, id)
+		ownKey, err = s.fetch(fetchCtx, id)
 		cancel()
 		if err != nil {
 			return nil, err
@@ -160,14 +155,38 @@ func (s *Sealer) acquireKeyByID(ctx context.Context, id [16]byte) (*dataKey, err
 	}
 }
 
+// acquireAndStartLoad acquires the cache entry for id. If the entry is new, it is loaded from ownKey, or by a
+// shared fetch if ownKey is nil. An ownKey that is not added to the cache is wiped.
+func (s *Sealer) acquireAndStartLoad(
+	ctx context.Context, id [16]byte, ownKey *secret.Bytes,
+) (d *dataKey, startedLoad bool, err error) {
+	d, missing, err := s.cache.acquireForOpen(id)
+	if err != nil || !missing { // the cache is closed, or already has an entry
+		if ownKey != nil {
+			ownKey.Wipe()
+		}
+		return d, false, err
+	}
+	if ownKey != nil {
+		s.cache.load(ctx, d, func(context.Context) (*secret.Bytes, error) { return ownKey, nil })
+		return d, true, nil
+	}
+	go s.cache.load(ctx, d, func(ctx context.Context) (*secret.Bytes, error) {
+		return s.fetchWithoutWaiting(ctx, id)
+	})
+	return d, true, nil
+}
+
 // fetchWithoutWaiting is like fetch, but returns errNeedsApprovals instead of waiting for approvals.
 func (s *Sealer) fetchWithoutWaiting(ctx context.Context, id [16]byte) (*secret.Bytes, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	key, err := s.fetch(approvalwait.WithObserver(ctx, func() func() {
+	// The custodian calls this observer when it starts to wait for approvals.
+	onWaitStart := func() (onWaitEnd func()) {
 		cancel(errNeedsApprovals)
 		return func() {}
-	}), id)
+	}
+	key, err := s.fetch(approvalwait.WithObserver(ctx, onWaitStart), id)
 	if err != nil && context.Cause(ctx) == errNeedsApprovals {
 		return nil, errNeedsApprovals
 	}

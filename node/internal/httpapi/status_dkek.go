@@ -21,49 +21,46 @@ import (
 // A sharing is one division of the DKEK into shares. It is staged once the holders have their shares, and proven
 // once the shares have been shown to work in a device. A key check value (KCV) identifies a DKEK.
 func (s *Server) dkekStatus(view *fsm.View, times *logTimes) api.DKEK {
-	d := api.DKEK{State: "none", Holders: []api.ShareHolder{}, FormerDevices: apiform.FormerDevices(view)}
+	status := api.DKEK{State: "none", Holders: []api.ShareHolder{}, FormerDevices: apiform.FormerDevices(view)}
 	facts := s.parts.Survey.Facts(view)
 	if cluster, ok := view.Cluster(); ok {
-		d.ReshareDue = reshareReasons(view, facts, cluster)
+		status.ReshareDue = reshareReasons(view, facts, cluster)
 	}
 	proven, ok := view.ProvenSharing()
 	if !ok {
 		if s.unknownStateReason() != "" {
-			d.State = "unknown"
+			status.State = "unknown"
 		}
 		for sharing := range view.Sharings() {
 			if sharing.Status == fsm.SharingDealing || sharing.Status == fsm.SharingStaged {
-				d.State = string(sharing.Status)
+				status.State = string(sharing.Status)
 			}
 		}
-		return d
+		return status
 	}
-	d.State, d.Proven, d.Epoch, d.Threshold = "proven", true, proven.Plan.Epoch, proven.Plan.Threshold
-	d.KCV, d.Origin = proven.KCV.String(), string(proven.Plan.Origin)
-	d.Escrow, d.Rekey = s.parts.Escrows.Newest(view), rekeyStatus(view, facts, proven)
-	wrapping := facts.WrappingKCVs()
-	d.Files, d.FilesIncomplete = s.parts.Escrows.Files(view, wrapping)
+	status.State, status.Proven = "proven", true
+	status.Epoch, status.Threshold = proven.Plan.Epoch, proven.Plan.Threshold
+	status.KCV, status.Origin = proven.KCV.String(), string(proven.Plan.Origin)
+	status.Escrow = s.parts.Escrows.Newest(view)
+	status.Rekey = rekeyStatus(view, facts, proven)
+	wrappingKCVs := facts.WrappingKCVs()
+	status.Files, status.FilesIncomplete = s.parts.Escrows.Files(view, wrappingKCVs)
 	for _, o := range view.RemovedOperators() {
-		d.FormerOperators = append(d.FormerOperators, o.Name)
+		status.FormerOperators = append(status.FormerOperators, o.Name)
 	}
-	d.FormerOperators = slices.Compact(slices.Sorted(slices.Values(d.FormerOperators)))
-
-	// d.Files lists the known share files outside the cluster. In these cases there may be others.
-	if former, ok := view.FormerSharing(); ok && len(wrapping) > 1 && mayBeImported(view, former) {
-		d.FilesIncomplete = true // the files from which the former DKEK was imported can still unwrap keys
-	} else if proven.Plan.Origin == dkek.Single && mayBeImported(view, proven) {
-		d.FilesIncomplete = true // d.Origin does not reveal a possible import
-	} else if len(wrapping) > 2 {
-		d.FilesIncomplete = true // members exchange only the records of the last two DKEKs
+	status.FormerOperators = slices.Compact(slices.Sorted(slices.Values(status.FormerOperators)))
+	if mayHaveUnlistedFiles(view, proven, len(wrappingKCVs)) {
+		status.FilesIncomplete = true
 	}
-	d.Recovery = &api.KeyRecovery{Way: facts.RecoveryMethod(), Advice: facts.RecoveryAdvice()}
+	status.Recovery = &api.KeyRecovery{Way: facts.RecoveryMethod(), Advice: facts.RecoveryAdvice()}
 	if kcv, ok := facts.BackupRecoveryKCV(); ok {
-		d.Recovery.RebuildKCV = kcv.String()
+		status.Recovery.RebuildKCV = kcv.String()
 	}
 	if staged, ok := stagedAfter(view, proven); ok {
-		d.Proven, d.Unproven = false, staged.Plan.Epoch
+		status.Proven = false // refers to the newest sharing, whereas State refers to the current one
+		status.Unproven = staged.Plan.Epoch
 		for _, h := range staged.Plan.Holders {
-			d.UnprovenHolders = append(d.UnprovenHolders, h.Node.String())
+			status.UnprovenHolders = append(status.UnprovenHolders, h.Node.String())
 		}
 	}
 	for _, h := range proven.Plan.Holders {
@@ -71,28 +68,47 @@ func (s *Server) dkekStatus(view *fsm.View, times *logTimes) api.DKEK {
 		if m, ok := view.Member(h.Node); ok {
 			holder.Reachable, holder.Share = s.node.IsReachable(h.Node), shareToWire(m.Share, times)
 		}
-		d.Holders = append(d.Holders, holder)
+		status.Holders = append(status.Holders, holder)
 	}
-	slices.SortFunc(d.Holders, func(x, y api.ShareHolder) int { return strings.Compare(x.Name, y.Name) })
-	return d
+	slices.SortFunc(status.Holders, func(x, y api.ShareHolder) int { return strings.Compare(x.Name, y.Name) })
+	return status
 }
 
-// mayBeImported reports whether the DKEK of a sharing may have been imported from share files. The origin "single"
-// overwrites "dealt" and "imported". In that case an import is assumed unless the DKEK's first sharing, or that
-// sharing's ceremony, shows otherwise. A rekey, which sets Plan.Former, always generates its DKEK.
-func mayBeImported(view *fsm.View, s *fsm.SharingRow) bool {
-	if s.Plan.Origin != dkek.Single || s.Plan.Former != nil {
-		return s.Plan.Origin == dkek.Imported
+// mayHaveUnlistedFiles reports whether there may be share files that the status does not list. Share files hold
+// parts of a DKEK outside the cluster. dkekCount is the number of DKEKs that can still unwrap keys, which exceeds
+// 1 during a rekey.
+func mayHaveUnlistedFiles(view *fsm.View, proven *fsm.SharingRow, dkekCount int) bool {
+	if former, ok := view.FormerSharing(); ok && dkekCount > 1 && mayBeImported(view, former) {
+		return true // the files from which the former DKEK was imported can still unwrap keys
 	}
-	for first := range view.Sharings() {
-		if first.KCV != s.KCV || first.Plan.Previous != (dkek.Hash{}) {
+	if proven.Plan.Origin == dkek.Single && mayBeImported(view, proven) {
+		return true // the origin in the status does not reveal the possible import
+	}
+	return dkekCount > 2 // members exchange only the file records of the last two DKEKs
+}
+
+// mayBeImported reports whether the DKEK of a sharing may have been imported from share files.
+//
+// Plan.Origin normally records whether the DKEK was generated (Dealt) or Imported. Once the DKEK has been shared
+// with a threshold of 1, however, the origin is overwritten with Single. An import is then assumed, unless the
+// DKEK's first sharing or that sharing's ceremony shows otherwise.
+func mayBeImported(view *fsm.View, sharing *fsm.SharingRow) bool {
+	if sharing.Plan.Origin != dkek.Single {
+		return sharing.Plan.Origin == dkek.Imported
+	}
+	if sharing.Plan.Former != nil {
+		return false // the DKEK comes from a rekey, which always generates it
+	}
+	for candidate := range view.Sharings() {
+		isFirstSharing := candidate.KCV == sharing.KCV && candidate.Plan.Previous == (dkek.Hash{})
+		if !isFirstSharing {
 			continue
 		}
-		if c, ok := view.Ceremony(first.Ceremony); ok {
-			open, err := fsm.ParseCeremonyRequest(c.Open)
-			return err != nil || len(open.Files) > 0
+		if c, ok := view.Ceremony(candidate.Ceremony); ok {
+			req, err := fsm.ParseCeremonyRequest(c.Open)
+			return err != nil || len(req.Files) > 0
 		}
-		return first.Plan.Origin != dkek.Dealt
+		return candidate.Plan.Origin != dkek.Dealt
 	}
 	return true
 }
@@ -124,10 +140,10 @@ func reshareReasons(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) st
 	if cluster.ReshareDue != "" {
 		reasons = append(reasons, cluster.ReshareDue)
 	}
-	var without, removed, untraceable, unreadable []string
+	var withoutShare, removed, untraceable, unreadable []string
 	for _, m := range local.SortedMembers(view) {
 		if m.Voter && proven.Plan.HolderIndex(m.ID) < 0 && local.ReplacementName(view, m.ID) == "" {
-			without = append(without, m.Name)
+			withoutShare = append(withoutShare, m.Name)
 		}
 	}
 	for _, h := range proven.Plan.Holders {
@@ -147,7 +163,7 @@ func reshareReasons(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) st
 		names []string
 		text  string
 	}{
-		{without, "without a share: "}, {removed, "holders that are no members any more: "},
+		{withoutShare, "without a share: "}, {removed, "holders that are no members any more: "},
 		{untraceable, "holders whose rotations are no longer remembered: "},
 		{unreadable, "shares that cannot be read: "},
 		{membersUnableToErase(view, proven),
@@ -175,27 +191,34 @@ func membersUnableToErase(view *fsm.View, proven *fsm.SharingRow) (names []strin
 			}
 		}
 	}
-	if names == nil || proven.Ceremony == (fsm.CeremonyID{}) { // a sharing installed by a restore has no ceremony
+	if names == nil || !isAnyCeremonyPruned(view, proven) {
 		return nil
 	}
+	return names
+}
 
-	// Verification needs the ceremony that dealt the sharing, the one whose approvals it inherited, and those in
-	// which the shares were proven.
+// isAnyCeremonyPruned reports whether the state is missing a ceremony that is needed to verify a sharing: the one
+// that dealt it, the one whose approvals that ceremony inherited (Cites), or one in which the shares were proven.
+func isAnyCeremonyPruned(view *fsm.View, proven *fsm.SharingRow) bool {
+	if proven.Ceremony == (fsm.CeremonyID{}) {
+		return false // a sharing installed by a restore has no ceremony
+	}
 	isPruned := func(id fsm.CeremonyID) bool { _, ok := view.Ceremony(id); return !ok }
 	dealt, ok := view.Ceremony(proven.Ceremony)
 	if !ok {
-		return names
+		return true
 	}
-	if o, err := fsm.ParseCeremonyRequest(dealt.Open); err == nil && o.Cites != nil && isPruned(o.Cites.Ceremony) {
-		return names
+	req, err := fsm.ParseCeremonyRequest(dealt.Open)
+	if err == nil && req.Cites != nil && isPruned(req.Cites.Ceremony) {
+		return true
 	}
 	for _, signed := range proven.Reports {
 		var report fsm.ReportStatement
-		if signed.DecodeUnverified(&report) == nil && isPruned(report.Ceremony) {
-			return names
+		if err := signed.DecodeUnverified(&report); err == nil && isPruned(report.Ceremony) {
+			return true
 		}
 	}
-	return nil
+	return false
 }
 
 // failureTolerance returns how many more nodes, shares, operator keys and approver keys the cluster can lose.
@@ -214,46 +237,47 @@ func (s *Server) failureTolerance(view *fsm.View) api.CanLose {
 			}
 		}
 	}
-	voters += s.votersWithoutCustodian(view)
-	spare.Voters = max(0, available-(voters/2+1))
+	voters += s.votersWithoutCustodian(view) // servers of a host program that vote, but run no member node
+	majority := voters/2 + 1
+	spare.Voters = max(0, available-majority)
 	spare.Shares = survey.ReportedFacts(s.node, view).SpareShares()
 	spare.Nodes = min(spare.Voters, spare.Shares)
 	return spare
 }
 
 // provisionStatus reports whether the DKEK could be loaded into a blank device now, and which holders could supply
-// the shares. quorum is true if the cluster can commit changes.
+// the shares. The API calls this a Restore. quorum is true if the cluster can commit changes.
 func (s *Server) provisionStatus(view *fsm.View, quorum bool) api.Restore {
-	r := api.Restore{Holders: []string{}}
+	status := api.Restore{Holders: []string{}}
 	cluster, ok := view.Cluster()
 	if !ok {
-		r.Why = cmp.Or(s.unknownStateReason(), "this node is in no cluster")
-		return r
+		status.Why = cmp.Or(s.unknownStateReason(), "this node is in no cluster")
+		return status
 	}
-	r.Approvals = cluster.Operators.Approvals
+	status.Approvals = cluster.Operators.Approvals
 	proven, ok := view.ProvenSharing()
 	if !ok {
-		r.Why = cmp.Or(s.unknownStateReason(), "the cluster has no DKEK yet")
-		return r
+		status.Why = cmp.Or(s.unknownStateReason(), "the cluster has no DKEK yet")
+		return status
 	}
 	facts := survey.ReportedFacts(s.node, view)
-	r.Needed = proven.Plan.Threshold
-	r.Holders = append(r.Holders, facts.Current.Holders(safety.ShareAvailable)...)
-	r.Why = facts.DescribeShareShortage()
-	r.Possible = r.Why == ""
+	status.Needed = proven.Plan.Threshold
+	status.Holders = append(status.Holders, facts.Current.Holders(safety.ShareAvailable)...)
+	status.Why = facts.DescribeShareShortage()
 	switch {
-	case !r.Possible: // r.Why already describes the shortage of shares
+	case status.Why != "": // the shortage of shares takes precedence
 	case !quorum:
-		r.Possible, r.Why = false, "there is no quorum to record a release"
+		status.Why = "there is no quorum to record a release"
 	case s.node.HostRestoredErr() != nil:
-		r.Possible, r.Why = false, "the program around the nodes was restored, and changes are refused"
+		status.Why = "the program around the nodes was restored, and changes are refused"
 	case !s.anyMemberCanAudit(view):
-		r.Possible, r.Why = false, "a required audit sink fails at every member that answers, so none opens a ceremony"
+		status.Why = "a required audit sink fails at every member that answers, so none opens a ceremony"
 		if view.RequiresAudit() {
-			r.Why = "the policy requires auditing, but no member that responds has a working required audit sink"
+			status.Why = "the policy requires auditing, but no member that responds has a working required audit sink"
 		}
 	}
-	return r
+	status.Possible = status.Why == ""
+	return status
 }
 
 // anyMemberCanAudit reports whether some member can take part in the log and has no failing required audit sink.

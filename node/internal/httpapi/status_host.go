@@ -68,16 +68,19 @@ var errUnreachable = errors.New("it is down, or sealed")
 
 // hostWarnings adds the warnings about the host program's log. It adds none if h is nil.
 func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
-	if h != nil && !slices.Contains(w.topics, api.TopicRestored) {
+	if h == nil {
+		return
+	}
+	if !slices.Contains(w.topics, api.TopicRestored) { // the caller may have warned that the backup is too old
 		s.restoredWarning(w, view)
 	}
 	if leaderErr := s.hostLeaderErr(view, h); leaderErr != nil {
-		w.add(api.TopicLeader, true,
+		w.addf(api.TopicLeader,
 			"%v. Until another member leads, nothing can be changed, and no key can be made: %s",
 			leaderErr, hostLeaderHint(leaderErr))
 	}
-	if h != nil && len(h.WithoutCustodian) > 0 {
-		w.add(api.TopicHost, true,
+	if len(h.WithoutCustodian) > 0 {
+		w.addf(api.TopicHost,
 			"members of the host's log have no custodian in this cluster: %s. If one of them leads, nothing can be changed. "+
 				"For each of them: nodectl cluster token, and with that token, on its node, nodectl cluster join",
 			strings.Join(h.WithoutCustodian, ", "))
@@ -88,14 +91,15 @@ func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
 func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 	err := s.node.HostRestoredErr()
 	if err == nil && s.node.StateMayBeIncomplete() {
-		// After a restart without a leader, only the node's own file shows that there was a restore.
+		// After a restart without a leader, the replicated state does not show the restore yet. The node has also
+		// recorded it on disk, in which case the following error matches ErrHostRestored.
 		err = s.node.NotCaughtUpError()
 	}
 	if !errors.Is(err, replog.ErrHostRestored) {
 		return
 	}
 	cluster, _ := view.Cluster()
-	w.add(api.TopicRestored, true,
+	w.addf(api.TopicRestored,
 		"%v. Until then, changes are refused, and clients can use keys for %v at most. "+
 			"To go on, at this node: nodectl cluster resume",
 		err, words.Duration(cluster.Policy.StaleTime()))
@@ -104,7 +108,7 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 // hostLeaderHint returns advice on how to resolve leaderErr.
 func hostLeaderHint(leaderErr *hostlog.HostLeaderError) string {
 	const lead = "make another member lead, by the means of the program around the nodes"
-	if leaderErr.Cause == nil {
+	if leaderErr.Cause == nil { // the leader has no custodian
 		return fmt.Sprintf("%s; then nodectl cluster token, and with that token, on %.63s, nodectl cluster join",
 			lead, leaderErr.Leader)
 	}

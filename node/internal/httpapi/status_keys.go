@@ -22,7 +22,8 @@ type examples struct {
 
 // add counts one key. It calls name only if the name will be retained.
 func (e *examples) add(name func() string) {
-	if e.count++; len(e.names) < maxExamples {
+	e.count++
+	if len(e.names) < maxExamples {
 		e.names = append(e.names, name())
 	}
 }
@@ -49,6 +50,10 @@ func weakVersionExamples(view *fsm.View, count int) examples {
 
 // countKeys returns the key statistics for the status. There may be a million keys, so it uses the counts that the
 // state maintains for each class of similar versions, instead of scanning the keys.
+//
+// A device that is full can still load a key version when it is used. A version with fewer copies than required
+// counts as OnDemand if such devices make up the difference, and otherwise as Short. Independently, it counts as
+// OneHome if at most one device is eligible to hold it. Older counts the versions that predate the current DKEK.
 func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 	counts := api.KeyCounts{Keys: view.Count(fsm.TableKeys), Older: view.RekeyCounts().Older}
 	cluster, ok := view.Cluster()
@@ -60,20 +65,23 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 		if class.State < fsm.Destroyed {
 			counts.Versions += count
 		}
-		if class.State == fsm.Pending {
+		if class.State == fsm.Pending { // pending deletion
 			counts.Pending += count
-			if _, isOperator := view.Operator(class.Deleter); !isOperator && class.Deleter != (dkek.Fingerprint{}) {
+			_, isOperator := view.Operator(class.Deleter)
+			deleterWasRemoved := class.Deleter != (dkek.Fingerprint{}) && !isOperator
+			if deleterWasRemoved {
 				counts.PendingByFormer += count
 			}
 		}
 		if !class.State.Live() {
-			continue
+			continue // the wrapped key has been removed, so no copies are required
 		}
 		held, loadable := countCopies(slices.Collect(class.Holders()), full, func(d *fsm.Device) bool {
-			return d.CanHold(class.Type, class.BlobKind) && class.Under(d.KCV)
+			hasMatchingDKEK := class.Under(d.KCV)
+			return d.CanHold(class.Type, class.BlobKind) && hasMatchingDKEK
 		})
 		switch required := cmp.Or(class.Copies, cluster.Policy.CopiesOrDefault()); {
-		case held >= required:
+		case held >= required: // enough copies
 		case held+loadable >= required:
 			counts.OnDemand += count
 		default:
@@ -83,8 +91,18 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 			counts.OneHome += count
 		}
 	}
+	correctForRefusals(&counts, view, full, refused)
+	for range view.WeakVersions() {
+		counts.Weak++
+	}
+	return counts
+}
 
-	// The loop above assumed that every eligible device accepts a version. Correct the counts for refused versions.
+// correctForRefusals adjusts counts, which assume that every eligible device accepts a version, for the versions
+// that devices have refused to load. full and refused are the results of deviceReports.
+func correctForRefusals(
+	counts *api.KeyCounts, view *fsm.View, full []*fsm.Member, refused map[fsm.VersionRef][]dkek.NodeID,
+) {
 	for ref, refusedBy := range refused {
 		version, ok := view.Version(ref.Key, ref.N)
 		key, hasKey := view.KeyByID(ref.Key)
@@ -100,10 +118,6 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 			counts.Short++
 		}
 	}
-	for range view.WeakVersions() {
-		counts.Weak++
-	}
-	return counts
 }
 
 // deviceReports summarises the members' reports on their devices. full lists the reachable members whose devices
@@ -132,12 +146,12 @@ func isShortByRefusals(
 ) bool {
 	holders, required := view.Coverage(version.Key, version.N), device.RequiredCopies(view, key)
 	canLoad := func(d *fsm.Device) bool { return d.CanLoad(key.Type, version) }
-	held, all := countCopies(holders, full, canLoad)
+	held, loadableIgnoringRefusals := countCopies(holders, full, canLoad)
 	willing := slices.DeleteFunc(slices.Clone(full), func(m *fsm.Member) bool {
 		return slices.Contains(refusing, m.ID)
 	})
 	_, loadable := countCopies(holders, willing, canLoad)
-	return held+all >= required && held+loadable < required
+	return held+loadableIgnoringRefusals >= required && held+loadable < required
 }
 
 // countCopies returns the number of devices that hold a version, and the number of other devices that are full but

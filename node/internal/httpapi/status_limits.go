@@ -18,13 +18,14 @@ func limitWarnings(w *warnings, view *fsm.View) {
 		w.add(api.TopicLimit, fsm.NearLimit(q.Count, q.Limit),
 			"%d of at most %d %s: %s", q.Count, q.Limit, q.What, q.Remedy)
 	}
-	versions := maps.Collect(view.ManyVersions())
-	var keys examples
-	for _, id := range slices.SortedFunc(maps.Keys(versions), func(a, b fsm.KeyID) int {
-		return cmp.Or(versions[b]-versions[a], slices.Compare(a[:], b[:]))
-	}) {
+	versionCounts := maps.Collect(view.ManyVersions()) // only the keys that are near the limit
+	mostVersionsFirst := func(a, b fsm.KeyID) int {
+		return cmp.Or(versionCounts[b]-versionCounts[a], slices.Compare(a[:], b[:]))
+	}
+	var keys examples // counts all keys, but names only the first few
+	for _, id := range slices.SortedFunc(maps.Keys(versionCounts), mostVersionsFirst) {
 		if key, ok := view.KeyByID(id); ok {
-			keys.add(func() string { return fmt.Sprintf("%s (%d)", key.Name, versions[id]) })
+			keys.add(func() string { return fmt.Sprintf("%s (%d)", key.Name, versionCounts[id]) })
 		}
 	}
 	w.add(api.TopicLimit, keys.count > 0, "%s near the limit of %d versions: %s. "+

@@ -1,6 +1,8 @@
 package httpapi
 
 import (
+	"time"
+
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -11,6 +13,7 @@ import (
 )
 
 // addProtections adds the table of protections to status, along with the fields that only this table needs.
+// Each row rates one of the cluster's safeguards, such as its backups, as good, bad or unknown.
 // The table is derived from the other fields of status, so the caller must fill those in first.
 func (s *Server) addProtections(view *fsm.View, status *api.Status) {
 	facts := s.parts.Survey.Facts(view)
@@ -30,39 +33,47 @@ func backupGap(view *fsm.View, newest *api.Backup, live int) *api.BackupGap {
 	if live == 0 {
 		return nil
 	}
-	var gap api.BackupGap
-	times, first := newLogTimes(view), uint64(0)
-	if newest != nil {
-		first = times.firstSeqAfter(newest.Index)
+	if newest == nil {
+		return &api.BackupGap{Versions: live, Since: estimateFirstVersionTime(view)}
 	}
-	for r := range view.Audit(first) {
-		if !backup.AddsKeyVersion(r) {
+	var gap api.BackupGap
+	times := newLogTimes(view) // maps Raft log indexes to audit records and their times
+	for record := range view.Audit(times.firstSeqAfter(newest.Index)) {
+		if !backup.AddsKeyVersion(record) {
 			continue
 		}
-		if gap.Versions++; gap.Versions == 1 {
-			gap.Since = local.FromLogTime(r.Time)
+		if gap.Versions == 0 {
+			gap.Since = local.FromLogTime(record.Time)
 		}
-		if newest == nil {
-			break
-		}
+		gap.Versions++
 	}
 	switch {
-	case newest == nil:
-		gap.Versions = live
-		// The versions may predate all retained audit records, so sample one to improve the estimate.
-		for v := range view.AllVersions(fsm.VersionRef{}) {
-			if created := local.FromLogTime(v.Created); gap.Since.IsZero() || created.Before(gap.Since) {
-				gap.Since = created
-			}
-			break
-		}
-	case times.at(newest.Index).IsZero(): // the audit records do not go back to the backup
+	case times.at(newest.Index).IsZero(): // the audit records do not go back to the backup, so the count may be too low
 		gap.AtLeast, gap.Since = true, newest.At
 	case gap.Versions == 0:
 		return nil
 	}
-	gap.Versions = min(gap.Versions, live)
+	gap.Versions = min(gap.Versions, live) // some of the counted versions may have been destroyed
 	return &gap
+}
+
+// estimateFirstVersionTime estimates when the oldest key version was created, without scanning the versions.
+func estimateFirstVersionTime(view *fsm.View) time.Time {
+	var earliest time.Time
+	for record := range view.Audit(0) { // from the oldest retained record
+		if backup.AddsKeyVersion(record) {
+			earliest = local.FromLogTime(record.Time)
+			break
+		}
+	}
+	// The versions may predate all retained audit records, so sample one to improve the estimate.
+	for v := range view.AllVersions(fsm.VersionRef{}) {
+		if created := local.FromLogTime(v.Created); earliest.IsZero() || created.Before(earliest) {
+			earliest = created
+		}
+		break
+	}
+	return earliest
 }
 
 // protectionWarnings warns about each protection whose state is bad. It skips the row for failure tolerance, which
@@ -82,7 +93,13 @@ func protectionDesc() *prometheus.Desc {
 
 func collectProtections(out chan<- prometheus.Metric, rows []api.Protection) {
 	for _, row := range rows {
-		value := boolToFloat(row.State == api.ProtectionGood) - boolToFloat(row.State == api.ProtectionUnknown)
+		var value float64 // as described in protectionDesc
+		switch row.State {
+		case api.ProtectionGood:
+			value = 1
+		case api.ProtectionUnknown:
+			value = -1
+		}
 		out <- prometheus.MustNewConstMetric(protectionDesc(), prometheus.GaugeValue, value, string(row.Name))
 	}
 }

@@ -22,7 +22,7 @@ func (s *Server) secondClusterWarnings(w *warnings) {
 				lost.Name, lost.Addr, api.Plain(lost.FenceErr.Error()), hints.SecondCluster)
 			continue
 		}
-		w.addCause(topic, "", "%s was declared lost, but runs at %s. It reports that it is fenced, "+
+		w.addf(topic, "%s was declared lost, but runs at %s. It reports that it is fenced, "+
 			"and may have keys that are missing here: %s", lost.Name, lost.Addr, hints.SecondCluster)
 	}
 }

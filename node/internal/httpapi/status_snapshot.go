@@ -31,7 +31,8 @@ func (s *Server) snapshotProgress(id dkek.NodeID) string {
 }
 
 // snapshotWarnings warns about members that are receiving a snapshot. It handles this node separately, because
-// view may be empty until the snapshot arrives.
+// view may be empty until the snapshot arrives. A member that cannot write to its disk is skipped, since it will
+// not catch up by itself.
 func (s *Server) snapshotWarnings(w *warnings, view *fsm.View) {
 	own := s.snapshotProgress(s.node.ID())
 	w.add(api.TopicSnapshot, own != "" && s.node.DiskErr() == nil, "%s is %s", s.node.Name(), own)
@@ -39,7 +40,9 @@ func (s *Server) snapshotWarnings(w *warnings, view *fsm.View) {
 		if m.ID == s.node.ID() {
 			continue
 		}
-		report, text := s.node.MemberStatus(m.ID), s.snapshotProgress(m.ID)
+		// Only the sender and the receiver know the progress. Prefer the receiver's own report.
+		report := s.node.MemberStatus(m.ID)
+		text := s.snapshotProgress(m.ID)
 		if s.node.IsReachable(m.ID) && causes.IsReceivingSnapshot(report.Problem) {
 			text = report.Problem
 		}

@@ -18,6 +18,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// minProductionMembers is the size of the smallest cluster that can tolerate the loss of a member.
+const minProductionMembers = 3
+
 // warnings collects the warnings of a status in the order in which they are added.
 type warnings struct {
 	texts  []string
@@ -25,10 +28,15 @@ type warnings struct {
 	causes map[string]api.Cause // keyed by text; not every warning has a cause
 }
 
-// add appends a warning if the condition when is true.
-func (w *warnings) add(topic api.Topic, when bool, format string, args ...any) {
-	if when {
-		w.addAll(topic, fmt.Sprintf(format, args...))
+// addf appends a formatted warning.
+func (w *warnings) addf(topic api.Topic, format string, args ...any) {
+	w.addAll(topic, fmt.Sprintf(format, args...))
+}
+
+// addIf appends a formatted warning if condition is true.
+func (w *warnings) add(topic api.Topic, condition bool, format string, args ...any) {
+	if condition {
+		w.addf(topic, format, args...)
 	}
 }
 
@@ -43,7 +51,8 @@ func (w *warnings) addCause(topic api.Topic, cause api.Cause, format string, arg
 
 func (w *warnings) addAll(topic api.Topic, texts ...string) {
 	for _, text := range texts {
-		w.texts, w.topics = append(w.texts, text), append(w.topics, topic)
+		w.texts = append(w.texts, text)
+		w.topics = append(w.topics, topic)
 	}
 }
 
@@ -51,32 +60,7 @@ func (w *warnings) addAll(topic api.Topic, texts ...string) {
 // depend on the current time. drillDue is the warning that a drill is due, or "".
 func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) warnings {
 	w := warnings{causes: map[string]api.Cause{}}
-	if err := s.node.Err(); err != nil {
-		w.add(api.TopicStopped, true, "this node has stopped: %s", api.Plain(err.Error()))
-	}
-	s.secondClusterWarnings(&w)
-	for _, err := range s.lifecycle.Distrust() {
-		w.add(api.TopicRecord, true, "on this node: %s", strings.TrimPrefix(err.Error(), "node: "))
-	}
-	s.sinkWarnings(&w)
-	if s.parts.Logins != nil {
-		found := s.parts.Logins.Warnings(view)
-		for _, warning := range slices.Sorted(maps.Keys(found)) {
-			w.addCause(api.TopicLogin, found[warning], "on this node: %s", warning)
-		}
-	}
-	s.distanceWarning(&w, view)
-	s.snapshotWarnings(&w, view)
-	_, unreachable := s.parts.Members.UnreachableMembers()
-	w.add(api.TopicAddress, len(unreachable) > 0, "no quorum, and no member answers at %s: start those that are down. "+
-		"Where they have moved, give this node one present address: nodectl --addr unix:%s cluster reconnect HOST:PORT",
-		strings.Join(unreachable, ", "), cmp.Or(s.settings.Socket, "SOCKET"))
-	certificate := s.lifecycle.CertificateWarning()
-	w.add(api.TopicCertificate, certificate != "", "on this node: the API's certificate %s", certificate)
-	w.add(api.TopicRestored, status.Node.BackupTooOld,
-		"changes are refused: %v. Keep the custodians' data folders and devices", local.ErrBackupTooOld)
-
-	// The remaining warnings need the cluster's state. They start with its availability.
+	s.localWarnings(&w, view, status)
 	cluster, ok := view.Cluster()
 	if !ok {
 		return w
@@ -87,66 +71,16 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		words.Duration(cluster.Policy.StaleTime()))
 	w.add(api.TopicRebuild, view.Rebuilding(),
 		"the rebuild is unfinished, so no key can be used: %s", hints.FinishRebuild)
-	proven, hasDKEK := view.ProvenSharing()
-	facts := s.parts.Survey.Facts(view)
-	lost := facts.DescribeShareLoss()
-	w.add(api.TopicLost, lost != "", "%s: %s", lost, facts.RecoveryAdvice())
-	w.add(api.TopicRestore, hasDKEK && lost == "" && !status.Restore.Possible,
-		"a lost device could not be replaced now: %s", status.Restore.Why)
-	protectionWarnings(&w, status.Protections)
-	memberCount := view.Count(fsm.TableMembers)
-	missing := "bring back or replace those that are missing"
-	if slices.ContainsFunc(status.Members, func(m api.Member) bool { return m.ReplacedBy != "" }) {
-		missing = "remove those that were replaced, and " + missing
-	}
-	// If enough is false, there is no DKEK, or an earlier warning has reported that too many nodes are lost.
-	enough := hasDKEK && status.Quorum && facts.DescribeShareShortage() == ""
-	w.add(api.TopicMargin, memberCount >= 3 && enough && status.CanLose.Nodes == 0,
-		"no further node may be lost: %s", missing)
-	w.addAll(api.TopicShared, device.SharedDeviceWarnings(view)...)
+	facts := s.parts.Survey.Facts(view) // what the members last reported about their shares and devices
+	redundancyWarnings(&w, view, status, facts)
 	s.memberWarnings(&w, view, *status)
 	clocks := s.node.ClockComparison(view)
 	w.addAll(api.TopicClock, clocks.Warnings()...)
-
-	// Warn about ceremonies that are unfinished or due.
-	for _, c := range status.Ceremonies {
-		for _, stuck := range c.Waiting {
-			w.add(api.TopicCeremony, true, "the %s ceremony %s waits for %s: %s", c.Kind, c.ID, stuck.Node, stuck.Why)
-		}
-	}
-	if status.DKEK.Unproven != 0 {
-		staged, _ := stagedAfter(view, proven)
-		w.addAll(api.TopicDrill, s.unprovenWarning(view, staged))
-	}
-	if lost == "" { // otherwise this would repeat the warning about lost shares
-		rekeyWarning(&w, status.DKEK.Rekey)
-	}
-	reshare := "nodectl dkek reshare"
-	if len(status.StoppedPlans) > 0 {
-		reshare = "first finish or cancel the stopped plan, which may include it"
-	}
-	w.add(api.TopicReshare, status.DKEK.ReshareDue != "" && lost == "",
-		"a reshare is due (%s): %s", reshare, status.DKEK.ReshareDue)
+	s.ceremonyWarnings(&w, view, status, facts)
 	w.add(api.TopicDrillDue, drillDue != "", "%s", drillDue)
+	s.keyWarnings(&w, view, status)
 
-	// Warn about keys, backups and access.
-	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. Make a new version of each key: "+
-		"nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
-		words.Count(status.Keys.Weak, "key version"), weakVersionExamples(view, status.Keys.Weak))
-	s.deletedInUseWarning(&w, view)
-	clientDeletionWarning(&w, view)
-	certificateWarnings(&w, view, s.node.Now(), &status.Keys)
-	uncertifiedWarning(&w, view)
-	scheduleWarnings(&w, view, s.node.Now(), &status.Keys)
-	limitWarnings(&w, view)
-	w.add(api.TopicCopies, status.Keys.Short > 0,
-		"%s on fewer devices than the policy wants. If too few devices are left, such keys cannot be rotated: "+
-			"add a node, or ask for fewer copies with nodectl key set NAME --copies or nodectl operator policy --copies",
-		words.Count(status.Keys.Short, "key version is", "key versions are"))
-	w.add(api.TopicCopies, status.Keys.OneHome > 0 && memberCount > 1,
-		"%s no second home: if the only device that can hold a version dies, nobody uses it until another of its kind is provisioned. "+
-			"Have two of that kind, or make new versions at a node whose keys live in more devices: nodectl key list -o json has the homes of each",
-		words.Count(status.Keys.OneHome, "key version has", "key versions have"))
+	// Warn about copies of secrets outside the cluster, and about access.
 	files := facts.FilesWarning()
 	w.add(api.TopicEscrow, files != "", "%s", files)
 	s.backupWarnings(&w, view, status.Backup)
@@ -156,17 +90,117 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	absentClientWarnings(&w, view)
 	formerOperatorWarnings(&w, view, status.Keys)
 
-	// Warn about weaknesses of the configuration.
+	configurationWarnings(&w, view, cluster)
+	return w
+}
+
+// localWarnings adds the warnings that this node can determine even without the cluster's state.
+func (s *Server) localWarnings(w *warnings, view *fsm.View, status *api.Status) {
+	if err := s.node.Err(); err != nil {
+		w.addf(api.TopicStopped, "this node has stopped: %s", api.Plain(err.Error()))
+	}
+	s.secondClusterWarnings(w)
+	for _, err := range s.lifecycle.Distrust() { // local records that are damaged or contradict the log
+		w.addf(api.TopicRecord, "on this node: %s", strings.TrimPrefix(err.Error(), "node: "))
+	}
+	s.sinkWarnings(w)
+	if s.parts.Logins != nil {
+		found := s.parts.Logins.Warnings(view)
+		for _, warning := range slices.Sorted(maps.Keys(found)) {
+			w.addCause(api.TopicLogin, found[warning], "on this node: %s", warning)
+		}
+	}
+	s.distanceWarning(w, view)
+	s.snapshotWarnings(w, view)
+	_, unreachable := s.parts.Members.UnreachableMembers()
+	w.add(api.TopicAddress, len(unreachable) > 0, "no quorum, and no member answers at %s: start those that are down. "+
+		"Where they have moved, give this node one present address: nodectl --addr unix:%s cluster reconnect HOST:PORT",
+		strings.Join(unreachable, ", "), cmp.Or(s.settings.Socket, "SOCKET"))
+	certificate := s.lifecycle.CertificateWarning()
+	w.add(api.TopicCertificate, certificate != "", "on this node: the API's certificate %s", certificate)
+	w.add(api.TopicRestored, status.Node.BackupTooOld,
+		"changes are refused: %v. Keep the custodians' data folders and devices", local.ErrBackupTooOld)
+}
+
+// redundancyWarnings warns if the cluster has lost too many shares, or could not tolerate a further loss.
+func redundancyWarnings(w *warnings, view *fsm.View, status *api.Status, facts safety.Facts) {
+	_, hasDKEK := view.ProvenSharing()
+	shareLoss := facts.DescribeShareLoss()
+	w.add(api.TopicLost, shareLoss != "", "%s: %s", shareLoss, facts.RecoveryAdvice())
+	w.add(api.TopicRestore, hasDKEK && shareLoss == "" && !status.Restore.Possible,
+		"a lost device could not be replaced now: %s", status.Restore.Why)
+	protectionWarnings(w, status.Protections)
+	memberCount := view.Count(fsm.TableMembers)
+	remedy := "bring back or replace those that are missing"
+	if slices.ContainsFunc(status.Members, func(m api.Member) bool { return m.ReplacedBy != "" }) {
+		remedy = "remove those that were replaced, and " + remedy
+	}
+	// A missing quorum or a shortage of shares has already been reported.
+	hasQuorumAndShares := hasDKEK && status.Quorum && facts.DescribeShareShortage() == ""
+	w.add(api.TopicMargin, memberCount >= minProductionMembers && hasQuorumAndShares && status.CanLose.Nodes == 0,
+		"no further node may be lost: %s", remedy)
+	w.addAll(api.TopicShared, device.SharedDeviceWarnings(view)...)
+}
+
+// ceremonyWarnings warns about ceremonies that are unfinished or due.
+func (s *Server) ceremonyWarnings(w *warnings, view *fsm.View, status *api.Status, facts safety.Facts) {
+	for _, c := range status.Ceremonies {
+		for _, stuck := range c.Waiting {
+			w.addf(api.TopicCeremony, "the %s ceremony %s waits for %s: %s", c.Kind, c.ID, stuck.Node, stuck.Why)
+		}
+	}
+	if status.DKEK.Unproven != 0 { // the epoch of a staged sharing
+		proven, _ := view.ProvenSharing()
+		staged, _ := stagedAfter(view, proven)
+		w.addAll(api.TopicDrill, s.unprovenWarning(view, staged))
+	}
+	if facts.DescribeShareLoss() != "" {
+		return // the remaining warnings would repeat the one about lost shares
+	}
+	rekeyWarning(w, status.DKEK.Rekey)
+	reshare := "nodectl dkek reshare"
+	if len(status.StoppedPlans) > 0 {
+		reshare = "first finish or cancel the stopped plan, which may include it"
+	}
+	w.add(api.TopicReshare, status.DKEK.ReshareDue != "", "a reshare is due (%s): %s", reshare, status.DKEK.ReshareDue)
+}
+
+// keyWarnings adds the warnings about keys, and sets the counts in status.Keys that depend on the current time.
+func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
+	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. Make a new version of each key: "+
+		"nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
+		words.Count(status.Keys.Weak, "key version"), weakVersionExamples(view, status.Keys.Weak))
+	s.deletedInUseWarning(w, view)
+	clientDeletionWarning(w, view)
+	certificateWarnings(w, view, s.node.Now(), &status.Keys)
+	uncertifiedWarning(w, view)
+	scheduleWarnings(w, view, s.node.Now(), &status.Keys)
+	limitWarnings(w, view)
+	w.add(api.TopicCopies, status.Keys.Short > 0,
+		"%s on fewer devices than the policy wants. If too few devices are left, such keys cannot be rotated: "+
+			"add a node, or ask for fewer copies with nodectl key set NAME --copies or nodectl operator policy --copies",
+		words.Count(status.Keys.Short, "key version is", "key versions are"))
+	w.add(api.TopicCopies, status.Keys.OneHome > 0 && view.Count(fsm.TableMembers) > 1,
+		"%s no second home: if the only device that can hold a version dies, nobody uses it until another of its kind is provisioned. "+
+			"Have two of that kind, or make new versions at a node whose keys live in more devices: nodectl key list -o json has the homes of each",
+		words.Count(status.Keys.OneHome, "key version has", "key versions have"))
+}
+
+// configurationWarnings warns about weaknesses in the configuration of the members and the cluster.
+func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster) {
 	for _, m := range local.SortedMembers(view) {
 		if m.Device != nil && m.Device.Weakness != "" {
-			w.add(api.TopicWeakness, true, "%s: %s", m.Name, m.Device.Weakness)
+			w.addf(api.TopicWeakness, "%s: %s", m.Name, m.Device.Weakness)
 		}
+		// SealKept lists the weaknesses in how the member stores its seal secret, which encrypts its shares.
 		for _, weakness := range strings.Split(m.SealKept, local.SealWeaknessSeparator) {
 			w.add(api.TopicWeakness, weakness != "", "%s: the seal secret: %s", m.Name, weakness)
 		}
 	}
-	w.add(api.TopicWeakness, memberCount < 3,
+	memberCount := view.Count(fsm.TableMembers)
+	w.add(api.TopicWeakness, memberCount < minProductionMembers,
 		"%d of at least 3 nodes: fewer are for development, since one loss ends them", memberCount)
+	proven, hasDKEK := view.ProvenSharing()
 	w.add(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single, safety.SingleHostWarning)
 	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
 	w.add(api.TopicWeakness, approvals == 1, "one operator can take every key: one approval is enough for a ceremony")
@@ -176,7 +210,6 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		"dual control does not restrain an operator while one approval is enough: nodectl operator policy --approvals 2")
 	w.add(api.TopicWeakness, approvals == operators,
 		"one lost operator key ends all ceremonies: all %d must approve", operators)
-	return w
 }
 
 // unprovenWarning explains how to make a staged sharing current. The drill that proves it needs all its holders.

@@ -2,6 +2,9 @@ package review
 
 // This file explains the ceremonies that handle the DKEK (device key encryption key) and its shares. A rekey
 // replaces the DKEK: it deals a new one, rewraps the keys, provisions the devices and retires the former DKEK.
+//
+// Share files hold parts of a DKEK outside the cluster. An export writes them, and a request with Files set reads
+// them. A line is "unverified" if it comes from a node's status instead of the request that the approver signs.
 
 import (
 	"context"
@@ -19,20 +22,22 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-func createPurpose(o *fsm.CeremonyRequest) string {
-	if len(o.Files) > 0 {
+// createPurpose returns the purpose of a DKEK creation from share files, or "" if the default purpose applies.
+func createPurpose(req *fsm.CeremonyRequest) string {
+	if len(req.Files) > 0 {
 		return "import an existing DKEK, and put it into every device"
 	}
 	return ""
 }
 
-func resharePurpose(o *fsm.CeremonyRequest) string {
+// resharePurpose returns the purpose of a special kind of reshare, or "" if the default purpose applies.
+func resharePurpose(req *fsm.CeremonyRequest) string {
 	switch {
-	case len(o.Files) > 0:
+	case len(req.Files) > 0:
 		return "deal new shares of the same DKEK, from share files that come from outside"
-	case o.Plan.IsRekey():
+	case req.Plan.IsRekey():
 		return "replace the DKEK by a new one, which cannot be taken back"
-	case o.Retire != dkek.KCV{}:
+	case req.Retire != dkek.KCV{}:
 		return "erase the shares of the former DKEK for good, and deal new shares of the present one"
 	}
 	return ""
@@ -40,53 +45,56 @@ func resharePurpose(o *fsm.CeremonyRequest) string {
 
 // explainReshare shows the consequences of a reshare that reads share files or is a step of a rekey.
 func (x *explainer) explainReshare(context.Context) {
-	o := x.request
-	if len(o.Files) > 0 {
+	req := x.request
+	if len(req.Files) > 0 {
 		x.row("what is dealt", "not what the holders have, but what people type in at the nodes below")
 		x.row("the normal way", "nodectl dkek reshare without files, while enough holders have their shares")
 	}
 	switch {
-	case o.Plan.IsRekey():
+	case req.Plan.IsRekey():
 		x.row("what follows", "no key can be made until the keys are rewrapped and devices have the new DKEK; "+
 			"uses go on")
-		if warning := FewerHoldersWarning(x.session, o); warning != "" {
+		if warning := FewerHoldersWarning(x.session, req); warning != "" {
 			x.warn(warning)
 		}
-	case o.Retire != dkek.KCV{}:
-		x.row("erases the former DKEK", o.Retire.String())
+	case req.Retire != dkek.KCV{}:
+		x.row("erases the former DKEK", req.Retire.String())
 		x.warn("no backup from before the rewrap can then be restored, " +
 			"nor such a backup of a program that embeds the nodes")
 	}
 }
 
 func (x *explainer) explainProvision(ctx context.Context) {
-	if isRekeyProvision(ctx, x.session, x.request, x.recipients[0].Node.Node) {
+	target := x.recipients[0].Node // a provision has exactly one recipient
+	if isRekeyProvision(ctx, x.session, x.request, target.Node) {
 		x.unverified("part of (unverified)", "step 3 of a rekey: the device has the former DKEK, and gets the new one")
 	}
 }
 
 // explainRewrap shows which hosts would see both DKEKs in order to wrap the keys under the new one.
+// The writer commits the new wrapped keys, and an optional second recipient checks them.
 func (x *explainer) explainRewrap(context.Context) {
-	o := x.request
+	req := x.request
 	x.warn("the hosts that get shares see both DKEKs and every key, also keys with a rule")
-	x.row("writer", x.session.NodeName(o.Rewrap.Writer))
+	x.row("writer", x.session.NodeName(req.Rewrap.Writer))
 	for _, r := range x.recipients {
-		if r.Node.Node != o.Rewrap.Writer {
+		if r.Node.Node != req.Rewrap.Writer {
 			x.row("checker", x.session.NodeName(r.Node.Node))
 		}
 	}
-	x.row("former DKEK", fmt.Sprintf("epoch %d (KCV %s)", o.Rewrap.Former.Epoch, o.Rewrap.Former.KCV))
+	x.row("former DKEK", fmt.Sprintf("epoch %d (KCV %s)", req.Rewrap.Former.Epoch, req.Rewrap.Former.KCV))
 }
 
 // isRekeyProvision reports whether provisioning the device of node is a step of a rekey in progress. It relies on
 // the unverified DKEK status, and returns false if that is unavailable.
-func isRekeyProvision(ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, node dkek.NodeID) bool {
-	d, err := s.Client.DKEKStatus(s.WithTrace(ctx))
-	if err != nil || d.Rekey == nil || d.KCV != o.Source.KCV.String() {
+func isRekeyProvision(ctx context.Context, s *session.Session, req *fsm.CeremonyRequest, node dkek.NodeID) bool {
+	status, err := s.Client.DKEKStatus(s.WithTrace(ctx))
+	if err != nil || status.Rekey == nil || status.KCV != req.Source.KCV.String() {
 		return false
 	}
+	awaitingNewDKEK := status.Rekey.NotRefilled
 	return slices.ContainsFunc(s.Trust.Members(), func(m api.Endpoint) bool {
-		return m.ID == node.String() && slices.Contains(d.Rekey.NotRefilled, m.Name)
+		return m.ID == node.String() && slices.Contains(awaitingNewDKEK, m.Name)
 	})
 }
 
@@ -112,15 +120,15 @@ func (x *explainer) explainEscrow(ctx context.Context) {
 	for _, d := range e.Plan.Dealers {
 		x.detail("dealt by", x.session.NodeName(d.Node)+" "+words.ShortID(d.Fingerprint.String()))
 	}
-	d, _ := x.session.Client.DKEKStatus(x.session.WithTrace(ctx)) // a warning must not make the review fail
-	for _, text := range RemovedOperatorWarnings(d, people) {
+	status, _ := x.session.Client.DKEKStatus(x.session.WithTrace(ctx)) // a warning must not make the review fail
+	for _, text := range RemovedOperatorWarnings(status, people) {
 		x.warnUnverified(text)
 	}
 }
 
 // explainShareFiles shows the nodes at which an export of the DKEK would write share files.
 func (x *explainer) explainShareFiles(context.Context) {
-	for _, id := range x.request.Quorum {
+	for _, id := range x.request.Quorum { // a threshold of holders, not a Raft quorum
 		x.row("a share file at", x.session.NodeName(id))
 	}
 }
@@ -130,9 +138,9 @@ func (x *explainer) explainDrill(context.Context) {
 }
 
 // FewerHoldersWarning returns a warning if a pinned member would receive no share of the new DKEK, and "" otherwise.
-func FewerHoldersWarning(s *session.Session, o *fsm.CeremonyRequest) string {
+func FewerHoldersWarning(s *session.Session, req *fsm.CeremonyRequest) string {
 	var holders []api.Endpoint
-	for _, h := range o.Plan.Holders {
+	for _, h := range req.Plan.Holders {
 		holders = append(holders, s.HolderEndpoint(h))
 	}
 	others := clusterfile.SubtractMembers(s.Trust.Members(), holders)
@@ -141,7 +149,7 @@ func FewerHoldersWarning(s *session.Session, o *fsm.CeremonyRequest) string {
 	}
 	return fmt.Sprintf("any %d of %s will have the new DKEK, and no share goes to %s: "+
 		"that is right only if you know that they hold none now",
-		o.Plan.Threshold, describe.MemberNames(holders), describe.MemberNames(others))
+		req.Plan.Threshold, describe.MemberNames(holders), describe.MemberNames(others))
 }
 
 // DescribeRewrapExposure describes the secrets that a rewrap exposes to the hosts h.

@@ -17,50 +17,66 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
+// This file explains the ceremonies that concern one key: an operation, a change of its rule or policy, an export
+// and an import. Each explain method appends lines to the review that an approver reads before signing. A line may
+// have a code for programs: LineRoutine if it adds nothing new, or LineUnknownKey if it names a caller's or
+// approver's public key that cannot be identified.
+
 // explainUse shows which key operation an approval would permit, and for which caller.
-func (x *explainer) explainUse(u *fsm.KeyUse, by trust.Caller) {
+func (x *explainer) explainUse(use *fsm.KeyUse, requester trust.Caller) {
+	// The review of a key operation has a summary and an input that repeat these lines. That of a permit to
+	// delete a key, for which request.Use is nil, does not.
 	code := ""
-	if x.request.Use != nil { // the summary and the input repeat these lines
+	if x.request.Use != nil {
 		code = LineRoutine
 	}
-	if u.N == 0 && u.Ranges == "" {
-		x.rowWithCode(code, "key", fmt.Sprintf("%s, all versions up to %d", u.Name, u.Newest))
+	if coversAllVersions(use) {
+		x.rowWithCode(code, "key", fmt.Sprintf("%s, all versions up to %d", use.Name, use.Newest))
 	} else {
-		x.rowWithCode(code, "key", u.Ref())
+		x.rowWithCode(code, "key", use.Ref())
 	}
-	if u.Action.Verb() != fsm.Manage {
-		x.rowWithCode(code, "its fingerprint", u.Material.String())
+	if use.Action.Verb() != fsm.Manage { // enabling and deleting are not bound to the key material
+		x.rowWithCode(code, "its fingerprint", use.Material.String())
 	}
-	x.rowWithCode(code, "asked for by", by.String())
-	x.markLastIf(LineUnknownKey, by.Role == "")
-	if !u.Workload.IsZero() {
-		x.row("only for workload", workloadText(u.Workload))
+	x.rowWithCode(code, "asked for by", requester.String())
+	x.markLastIf(LineUnknownKey, isUnknownCaller(requester))
+	if !use.Workload.IsZero() {
+		x.row("only for workload", workloadText(use.Workload))
 	}
 	switch {
-	case u.Action == fsm.ActionEnable:
+	case use.Action == fsm.ActionEnable:
 		x.row("permits", "to enable it")
-	case u.Ranges != "": // only a deletion has ranges
-		x.row("permits", "to destroy ALL THESE VERSIONS for ever, "+deletionDelayText(u.After))
-	case u.Action == fsm.ActionDelete:
-		x.row("permits", "to destroy it for ever, "+deletionDelayText(u.After))
-	case u.Input == nil:
-		x.row("permits", fmt.Sprintf("to %s %s THAT THE CALLER CHOOSES, until it expires", u.Action,
-			words.Count(u.Count, "input")))
+	case use.Ranges != "": // only a deletion has ranges
+		x.row("permits", "to destroy ALL THESE VERSIONS for ever, "+deletionDelayText(use.After))
+	case use.Action == fsm.ActionDelete:
+		x.row("permits", "to destroy it for ever, "+deletionDelayText(use.After))
+	case use.Input == nil:
+		x.row("permits", fmt.Sprintf("to %s %s THAT THE CALLER CHOOSES, until it expires", use.Action,
+			words.Count(use.Count, "input")))
 	default:
-		x.rowWithCode(code, "permits", fmt.Sprintf("to %s this input, until it expires", u.Action))
-		what, _ := DescribeInput(u)
-		x.rowWithCode(code, what, fmt.Sprintf("%x", u.Input.Digest))
-		if u.Input.Scheme != "" {
-			x.rowWithCode(code, "scheme", u.Input.Scheme+" "+u.Input.Hash)
+		x.rowWithCode(code, "permits", fmt.Sprintf("to %s this input, until it expires", use.Action))
+		digestLabel, _ := DescribeInput(use)
+		x.rowWithCode(code, digestLabel, fmt.Sprintf("%x", use.Input.Digest))
+		if use.Input.Scheme != "" {
+			x.rowWithCode(code, "scheme", use.Input.Scheme+" "+use.Input.Hash)
 		}
-		if len(u.Input.Additional) > 0 {
-			x.row("sha256 of the additional data", fmt.Sprintf("%x", u.Input.Additional))
+		if len(use.Input.Additional) > 0 {
+			x.row("sha256 of the additional data", fmt.Sprintf("%x", use.Input.Additional))
 		}
 	}
 }
 
+// coversAllVersions reports whether u specifies neither a version number nor ranges of versions.
+func coversAllVersions(u *fsm.KeyUse) bool { return u.N == 0 && u.Ranges == "" }
+
+// isUnknownCaller reports whether the caller's key belongs to no known operator, node or client.
+func isUnknownCaller(caller trust.Caller) bool { return caller.Role == "" }
+
 // workloadText describes the workload of a login. The requester may have chosen parts of the subject, such as the name
 // of a branch, so the subject comes last and is quoted in ASCII.
+//
+// w.ID is normally the hash (fsm.SubjectID) of the JWT's complete subject. w.Subject is a copy for display that may
+// have been truncated or sanitised, so it is exact only if it has the same hash.
 func workloadText(w fsm.Workload) string {
 	switch {
 	case w.ID == fsm.SubjectID(""):
@@ -87,7 +103,7 @@ func deletionDelayText(milliseconds int64) string {
 // actionText describes a key operation as a verb phrase, such as "sign with release@1".
 func actionText(u *fsm.KeyUse) string {
 	key := u.Ref()
-	if u.N == 0 && u.Ranges == "" {
+	if coversAllVersions(u) {
 		key = "all versions of " + u.Name
 	}
 	verb := verbOf(u.Action)
@@ -109,18 +125,18 @@ func verbOf(action fsm.KeyAction) string {
 
 // explainRule shows how a key's approval rule would change, and flags operators that differ from the pinned ones.
 func (x *explainer) explainRule(context.Context) {
-	o := x.request
-	x.row("key", o.Change.Name)
+	req := x.request
+	x.row("key", req.Change.Name)
 	current := 0
-	if o.Rule != nil {
-		current = o.Rule.Approvals
+	if req.Rule != nil {
+		current = req.Rule.Approvals
 	}
-	if o.Change.Rule.Approvals == 0 {
+	if req.Change.Rule.Approvals == 0 {
 		x.row("approvals needed", fmt.Sprintf("NONE from then on, now %d", current))
 		return
 	}
-	x.row("approvals needed", fmt.Sprintf("%d from then on, now %d", o.Change.Rule.Approvals, current))
-	for _, approver := range o.Change.Rule.Approvers {
+	x.row("approvals needed", fmt.Sprintf("%d from then on, now %d", req.Change.Rule.Approvals, current))
+	for _, approver := range req.Change.Rule.Approvers {
 		note := ""
 		if pinned, ok := x.operators.Find(approver.Fingerprint()); !ok || pinned.Name != approver.Name {
 			note = "  NOT AS IN YOUR CLUSTER FILE"
@@ -128,11 +144,11 @@ func (x *explainer) explainRule(context.Context) {
 		x.detail("approver", approver.Name+" "+approver.Fingerprint().String()+note)
 		x.markLastIf(LineUnknownKey, note != "")
 	}
-	for _, c := range o.Change.Rule.Clients {
+	for _, c := range req.Change.Rule.Clients {
 		x.detail("approver", c.Name+" "+c.Fingerprint().String()+"  no operator: "+
 			"compare the fingerprint with its owner")
 	}
-	x.row("own requests", describe.SelfApproval(o.Change.Rule.ExcludesAsker))
+	x.row("own requests", describe.SelfApproval(req.Change.Rule.ExcludesAsker))
 }
 
 // explainKeyPolicy shows how a key's permitted clients and its required number of copies would change.
@@ -162,13 +178,13 @@ func (x *explainer) explainKeyPolicy(ctx context.Context) {
 		} else {
 			x.detail("ADDED", who.String()+"  compare the fingerprint with its owner")
 		}
-		x.markLastIf(LineUnknownKey, who.Role == "")
+		x.markLastIf(LineUnknownKey, isUnknownCaller(who))
 	}
 	for _, client := range before.Clients {
 		if !slices.Contains(after.Clients, client) {
 			who := x.session.Trust.LookupCaller(ctx, client.String())
 			x.detail("removed", who.String())
-			x.markLastIf(LineUnknownKey, who.Role == "")
+			x.markLastIf(LineUnknownKey, isUnknownCaller(who))
 		}
 	}
 }
@@ -182,26 +198,26 @@ func copiesText(p fsm.KeyPolicy) string {
 
 // explainExport shows which wrapped key would leave the cluster, and who may fetch it.
 func (x *explainer) explainExport(ctx context.Context) {
-	e := x.request.Export
-	x.row("key", fmt.Sprintf("%s@%d, %s", e.Name, e.N, e.Type))
-	x.unverified("its state (unverified)", stateOfVersion(ctx, x.session, e))
-	if !e.Type.Symmetric() {
+	export := x.request.Export
+	x.row("key", fmt.Sprintf("%s@%d, %s", export.Name, export.N, export.Type))
+	x.unverified("its state (unverified)", stateOfVersion(ctx, x.session, export))
+	if !export.Type.Symmetric() {
 		x.row("what it signs", "a request for itself in the file, even if it is disabled, "+
 			"to be deleted or not for signing")
 	}
 	x.row("what leaves", "its wrapped key: anybody who also has the DKEK then has the key")
-	who, code := describeFetcher(ctx, x.session, e)
+	who, code := describeFetcher(ctx, x.session, export)
 	x.rowWithCode(code, "who fetches it", who)
 }
 
 // stateOfVersion queries a node for the state of the version to export. A failure is described in the result.
-func stateOfVersion(ctx context.Context, s *session.Session, e *fsm.KeyExport) string {
-	key, err := s.Client.KeyShow(s.WithTrace(ctx), api.KeyQuery{Key: e.Name})
+func stateOfVersion(ctx context.Context, s *session.Session, export *fsm.KeyExport) string {
+	key, err := s.Client.KeyShow(s.WithTrace(ctx), api.KeyQuery{Key: export.Name})
 	if err != nil {
 		return "not known: " + err.Error()
 	}
 	for _, v := range key.Versions {
-		if uint64(v.Number) == e.N {
+		if uint64(v.Number) == export.N {
 			return describe.VersionState(v)
 		}
 	}
@@ -210,59 +226,59 @@ func stateOfVersion(ctx context.Context, s *session.Session, e *fsm.KeyExport) s
 
 // describeFetcher identifies the only caller that may fetch the exported file: a pinned operator, or the program
 // that embeds a member node. code is LineUnknownKey if the cluster file shows that the caller is neither.
-func describeFetcher(ctx context.Context, s *session.Session, e *fsm.KeyExport) (who, code string) {
-	to := e.To.String()
-	set, err := s.PinnedOperators(ctx)
+func describeFetcher(ctx context.Context, s *session.Session, export *fsm.KeyExport) (who, code string) {
+	fingerprint := export.To.String()
+	operators, err := s.PinnedOperators(ctx)
 	if err != nil {
-		return "the key " + to + " alone", "" // without pinned operators, the key's owner cannot be named
+		return "the key " + fingerprint + " alone", "" // without pinned operators, the key's owner cannot be named
 	}
-	if operator, ok := set.Find(e.To); ok {
-		return "operator " + operator.Name + " alone, " + to, ""
+	if operator, ok := operators.Find(export.To); ok {
+		return "operator " + operator.Name + " alone, " + fingerprint, ""
 	}
 	for _, m := range s.Trust.File.Cluster.Members {
-		if m.Fingerprint == to {
-			return "the program of node " + m.Name + " alone, " + to, ""
+		if m.Fingerprint == fingerprint {
+			return "the program of node " + m.Name + " alone, " + fingerprint, ""
 		}
 	}
-	return "NOBODY IN YOUR CLUSTER FILE, " + to, LineUnknownKey
+	return "NOBODY IN YOUR CLUSTER FILE, " + fingerprint, LineUnknownKey
 }
 
 // explainImport shows which keys would be imported, and who sees them unencrypted.
 func (x *explainer) explainImport(ctx context.Context) {
-	o, to := x.request, x.recipients[0]
-	i := o.Import
+	terms, recipient := x.request.Import, x.recipients[0] // an import has exactly one recipient
 	label, identity := "who sees them", "SHA-256 of its public key"
-	hostGetsDKEK := o.Source != fsm.SharingRef{}
+	hostGetsDKEK := releasesShares(x.request)
 	if hostGetsDKEK {
 		label = "WARNING"
 	}
-	if i.Type.Symmetric() {
+	if terms.Type.Symmetric() {
 		identity = "identified as"
 	}
-	x.add(Line{Label: label, Text: DescribeImportExposure(x.session, o, to), Warning: hostGetsDKEK})
-	x.row("key", fmt.Sprintf("%s, %s", i.Name, i.Type))
-	for _, k := range i.Keys {
+	x.add(Line{Label: label, Text: DescribeImportExposure(x.session, x.request, recipient), Warning: hostGetsDKEK})
+	x.row("key", fmt.Sprintf("%s, %s", terms.Name, terms.Type))
+	for _, k := range terms.Keys {
 		x.detail(fmt.Sprintf("version %d", k.Version), identity+" "+k.Source.String())
 	}
-	if keytype.ByName(i.Type).Generic {
-		st, _ := x.session.Client.ClusterStatus(x.session.WithTrace(ctx)) // a warning must not make the review fail
-		if text := safety.SoleDeviceWarning(&st, to.Node.Node.String(), string(i.Type)); text != "" {
+	// A generic type has no constant-time implementation in software, so few devices may support it.
+	if keytype.ByName(terms.Type).Generic {
+		status, _ := x.session.Client.ClusterStatus(x.session.WithTrace(ctx)) // a warning must not make the review fail
+		if text := safety.SoleDeviceWarning(&status, recipient.Node.Node.String(), string(terms.Type)); text != "" {
 			x.warnUnverified(text)
 		}
 	}
-	if i.Usage != 0 {
-		x.row("usage", i.Usage.String())
+	if terms.Usage != 0 {
+		x.row("usage", terms.Usage.String())
 	}
-	for _, l := range i.Labels {
+	for _, l := range terms.Labels {
 		x.row("label", l.Key+"="+l.Value)
 	}
-	for _, client := range i.Policy.Clients {
+	for _, client := range terms.Policy.Clients {
 		x.row("only for", client.String())
 	}
-	if i.Policy.Copies != 0 {
-		x.row("copies", strconv.Itoa(i.Policy.Copies))
+	if terms.Policy.Copies != 0 {
+		x.row("copies", strconv.Itoa(terms.Policy.Copies))
 	}
-	if i.Legacy {
+	if terms.Legacy {
 		x.row("legacy", "weak types, SHA-1 and MD5 are permitted")
 	}
 	by := x.requester
@@ -270,9 +286,12 @@ func (x *explainer) explainImport(ctx context.Context) {
 		by.Name+" "+words.ShortID(by.Fingerprint)+", and whoever else has their files: no rule binds them")
 }
 
+// releasesShares reports whether an import sends shares to its recipient. Source is the sharing that supplies them.
+func releasesShares(req *fsm.CeremonyRequest) bool { return req.Source != fsm.SharingRef{} }
+
 // DescribeInput returns a label for the digest in u.Input, and the name of the hash that computes this digest
 // from an input file.
-func DescribeInput(u *fsm.KeyUse) (what, hash string) {
+func DescribeInput(u *fsm.KeyUse) (label, hash string) {
 	switch {
 	case u.Action == fsm.ActionSign && u.Input.Hash != "":
 		return u.Input.Hash + " digest", u.Input.Hash
@@ -286,9 +305,9 @@ func DescribeInput(u *fsm.KeyUse) (what, hash string) {
 
 // DescribeImportExposure describes which host receives the imported keys unencrypted, and whether that host also
 // reconstructs the DKEK to wrap them.
-func DescribeImportExposure(s *session.Session, o *fsm.CeremonyRequest, to *fsm.RecipientStatement) string {
+func DescribeImportExposure(s *session.Session, req *fsm.CeremonyRequest, to *fsm.RecipientStatement) string {
 	name := s.NodeName(to.Node.Node)
-	if o.Source == (fsm.SharingRef{}) {
+	if !releasesShares(req) {
 		return "the keys go to " + name + ", whose software device wraps them; no share moves"
 	}
 	return "the keys go to " + name +

@@ -11,26 +11,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// kind defines the review of one kind of ceremony. Only purpose is required. The functions may assume that the
-// request's fields for their kind are set, because fsm.ParseCeremonyRequest has validated the request.
+// kindSpec defines the review of one kind of ceremony, that is, the lines that an approver reads before signing.
+// Only purpose is required. The functions may assume that the request's fields for their kind are set, because
+// fsm.ParseCeremonyRequest has validated the request.
 type kind struct {
 	// purpose completes the sentence "Operators are asked to ...".
 	purpose string
-	// variant returns a more specific purpose for a request, or "" to use purpose.
+	// specificPurpose returns a more specific purpose for a request, or "" to use purpose.
 	variant func(*fsm.CeremonyRequest) string
 	// summary returns a sentence to use instead of the one built from purpose.
-	summary func(o *fsm.CeremonyRequest, requester string) string
+	summary func(req *fsm.CeremonyRequest, requester string) string
 	// listPurpose returns the purpose to show in a list of ceremonies, where the request is not available.
 	listPurpose func(api.Ceremony) string
-	// effects and terms add the lines that are specific to the kind. effects runs near the start of the
-	// review, and terms at the end, just before the ceremony's progress.
-	effects, terms func(*explainer, context.Context)
-	// needsOperators is set if effects or terms reads explainer.operators.
+	// explainEffects adds the consequences of the ceremony, near the start of the review.
+	effects func(*explainer, context.Context)
+	// explainTerms adds the parameters that are specific to the kind, near the end of the review.
+	terms func(*explainer, context.Context)
+	// needsOperators is set if either of those two functions reads explainer.operators.
 	needsOperators bool
 	// requester returns the fingerprint of the caller that the ceremony would authorise.
 	requester func(*fsm.CeremonyRequest) dkek.Fingerprint
-	// dropUnpinned removes the fingerprints of clients and keys, which cluster files do not pin, so that
-	// unknownKeys ignores them. Its argument is a shallow copy, so it must copy any nested value that it changes.
+	// dropUnpinned prepares a request for explainer.unknownKeys, which flags every fingerprint in it that the
+	// approver's cluster file does not pin. Clients and the cluster's keys are never pinned, so dropUnpinned removes
+	// their fingerprints. Its argument is a shallow copy, so it must copy any nested value that it changes.
 	dropUnpinned func(*fsm.CeremonyRequest)
 }
 
@@ -68,108 +71,114 @@ var kinds = map[fsm.CeremonyKind]kind{
 	fsm.CeremonyKeyImport: {
 		purpose:     "import private keys from outside",
 		terms:       (*explainer).explainImport,
-		requester:   func(o *fsm.CeremonyRequest) dkek.Fingerprint { return o.Import.By },
+		requester:   func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Import.By },
 		listPurpose: func(c api.Ceremony) string { return "import " + c.Key },
-		summary: func(o *fsm.CeremonyRequest, _ string) string {
-			if o.Source != (fsm.SharingRef{}) {
-				return "An operator asks to import " + o.Import.Name + ", for which one host gets the DKEK"
+		summary: func(req *fsm.CeremonyRequest, _ string) string {
+			if releasesShares(req) {
+				return "An operator asks to import " + req.Import.Name + ", for which one host gets the DKEK"
 			}
-			return "An operator asks to import " + o.Import.Name
+			return "An operator asks to import " + req.Import.Name
 		},
-		dropUnpinned: func(o *fsm.CeremonyRequest) {
-			terms := *o.Import
-			terms.Policy.Clients, o.Import = nil, &terms
+		dropUnpinned: func(req *fsm.CeremonyRequest) {
+			terms := *req.Import
+			terms.Policy.Clients = nil
+			req.Import = &terms
 		},
 	},
 	fsm.CeremonyKeyExport: {
 		purpose:     "hand out one wrapped key",
 		terms:       (*explainer).explainExport,
-		requester:   func(o *fsm.CeremonyRequest) dkek.Fingerprint { return o.Export.To },
+		requester:   func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Export.To },
 		listPurpose: func(c api.Ceremony) string { return "export " + c.Key },
 	},
 	fsm.CeremonyKeyUse: {
 		purpose:   "let one caller do something with a key that needs approvals",
 		terms:     func(x *explainer, _ context.Context) { x.explainUse(x.request.Use, x.requester) },
-		requester: func(o *fsm.CeremonyRequest) dkek.Fingerprint { return o.Use.By },
+		requester: func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Use.By },
 		listPurpose: func(c api.Ceremony) string {
 			action := fsm.KeyAction(c.Action)
-			if action.Verb() == fsm.Manage {
+			if action.Verb() == fsm.Manage { // enabling or deleting
 				return verbOf(action) + " " + c.Key
 			}
 			return verbOf(action) + " with " + c.Key
 		},
-		summary:      func(o *fsm.CeremonyRequest, who string) string { return who + " asks to " + actionText(o.Use) },
-		dropUnpinned: func(o *fsm.CeremonyRequest) { o.Use = nil },
+		summary: func(req *fsm.CeremonyRequest, requester string) string {
+			return requester + " asks to " + actionText(req.Use)
+		},
+		dropUnpinned: func(req *fsm.CeremonyRequest) { req.Use = nil },
 	},
 	fsm.CeremonyKeyRule: {
 		purpose:        "change who must approve what is done with a key",
 		terms:          (*explainer).explainRule,
 		needsOperators: true,
 		listPurpose:    func(c api.Ceremony) string { return "change the rule of " + c.Key },
-		summary: func(o *fsm.CeremonyRequest, _ string) string {
-			if o.Change.Rule.Approvals == 0 {
-				return "An operator asks to remove the rule of " + o.Change.Name
+		summary: func(req *fsm.CeremonyRequest, _ string) string {
+			if req.Change.Rule.Approvals == 0 {
+				return "An operator asks to remove the rule of " + req.Change.Name
 			}
-			return fmt.Sprintf("An operator asks that %s needs the approval of %s", o.Change.Name, o.Change.Rule)
+			return fmt.Sprintf("An operator asks that %s needs the approval of %s", req.Change.Name, req.Change.Rule)
 		},
-		dropUnpinned: func(o *fsm.CeremonyRequest) {
-			change := *o.Change
-			change.Rule.Clients, o.Change = nil, &change
+		dropUnpinned: func(req *fsm.CeremonyRequest) {
+			change := *req.Change
+			change.Rule.Clients = nil
+			req.Change = &change
 		},
 	},
 	fsm.CeremonyKeyPolicy: {
 		purpose:     "change who may use a key, or its copies",
 		terms:       (*explainer).explainKeyPolicy,
 		listPurpose: func(c api.Ceremony) string { return "change the clients or copies of " + c.Key },
-		summary: func(o *fsm.CeremonyRequest, _ string) string {
-			return "An operator asks to change the clients or copies of " + o.KeyPolicy.Name
+		summary: func(req *fsm.CeremonyRequest, _ string) string {
+			return "An operator asks to change the clients or copies of " + req.KeyPolicy.Name
 		},
-		dropUnpinned: func(o *fsm.CeremonyRequest) { o.KeyPolicy = nil },
+		dropUnpinned: func(req *fsm.CeremonyRequest) { req.KeyPolicy = nil },
 	},
 	fsm.CeremonyRewrap: {
 		purpose: "let hosts see the former DKEK and the new one, and wrap every key under the new one",
 		effects: (*explainer).explainRewrap,
 	},
 	fsm.CeremonyPermit: {
-		purpose:      "let one caller make one change that dual control guards",
-		terms:        (*explainer).explainPermit,
-		requester:    func(o *fsm.CeremonyRequest) dkek.Fingerprint { return o.Permit.By },
-		summary:      func(o *fsm.CeremonyRequest, who string) string { return who + " asks to " + o.Permit.String() },
-		dropUnpinned: func(o *fsm.CeremonyRequest) { o.Permit = nil },
+		purpose:   "let one caller make one change that dual control guards",
+		terms:     (*explainer).explainPermit,
+		requester: func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Permit.By },
+		summary: func(req *fsm.CeremonyRequest, requester string) string {
+			return requester + " asks to " + req.Permit.String()
+		},
+		dropUnpinned: func(req *fsm.CeremonyRequest) { req.Permit = nil },
 	},
 }
 
-func (k kind) purposeOf(o *fsm.CeremonyRequest) string {
+func (k kind) purposeOf(req *fsm.CeremonyRequest) string {
 	if k.variant == nil {
 		return k.purpose
 	}
-	return cmp.Or(k.variant(o), k.purpose)
+	return cmp.Or(k.variant(req), k.purpose)
 }
 
 // summaryOf summarises a ceremony request in one sentence. The reason comes last because it is untrusted text.
-func (k kind) summaryOf(o *fsm.CeremonyRequest, requester string) string {
-	sentence := "Operators are asked to " + k.purposeOf(o)
+func (k kind) summaryOf(req *fsm.CeremonyRequest, requester string) string {
+	sentence := "Operators are asked to " + k.purposeOf(req)
 	if k.summary != nil {
-		sentence = k.summary(o, cmp.Or(requester, "An unknown caller"))
+		sentence = k.summary(req, cmp.Or(requester, "An unknown caller"))
 	}
-	if o.Reason != "" {
-		sentence += ": " + o.Reason
+	if req.Reason != "" {
+		sentence += ": " + req.Reason
 	}
 	return strings.Join(strings.Fields(api.OneLine(sentence)), " ")
 }
 
 // Purpose describes what c requests, for a list of ceremonies. An example is "to sign with release".
 func Purpose(c api.Ceremony) string {
-	var row kind
-	for id, k := range kinds {
+	var spec kind // stays zero if this build does not know c.Kind
+	for id, candidate := range kinds {
 		if id.String() == c.Kind {
-			row = k
+			spec = candidate
 		}
 	}
-	if row.listPurpose != nil {
-		return "to " + row.listPurpose(c)
+	if spec.listPurpose != nil {
+		return "to " + spec.listPurpose(c)
 	}
-	if purpose := cmp.Or(c.Action, row.purpose); purpose != "" {
+	if purpose := cmp.Or(c.Action, spec.purpose); purpose != "" {
 		return "to " + purpose
 	}
 	return "for a ceremony of the kind " + c.Kind

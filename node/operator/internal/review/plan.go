@@ -13,15 +13,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// Step is one step of a plan, as an approver sees it. operator.PlanStep explains the fields.
+// Step is one step of a plan, as an approver sees it. It mirrors operator.PlanStep.
 type Step struct {
 	Kind     string
 	Text     string
 	Details  []string
-	Ceremony string
-	SeesDKEK []string
-	Final    string
-	Pauses   string
+	Ceremony string   // the kind of ceremony that the step may need, or ""
+	SeesDKEK []string // the hosts that see the DKEK, or pass enough shares of it to their devices
+	Final    string   // describes what cannot be undone
+	Pauses   string   // describes what is unavailable during the step
 	Warnings []string
 }
 
@@ -54,49 +54,60 @@ func ExplainPlan(s *session.Session, p PlanSummary) []Line {
 	if p.Doc.Reason != "" {
 		x.row("reason", p.Doc.Reason)
 	}
-	x.warnOfLostDevices(p.Doc.Reason)
+	x.warnOfLostDevices(p.Doc.Reason) // a marker in the reason can override the record that a device is lost
 	x.row("valid until", words.Time(p.Doc.Deadline))
-	if pinned := s.Trust.File.Cluster; p.Doc.Cluster == "" && pinned.ID != "" && !p.Approved {
+	// A plan that creates a cluster has no cluster ID, so nothing prevents its use on an existing cluster. If the
+	// caller has already approved the plan, however, the pinned cluster may be the one that the plan created.
+	createsCluster := p.Doc.Cluster == ""
+	if pinned := s.Trust.File.Cluster; createsCluster && pinned.ID != "" && !p.Approved {
 		x.warn("the plan says that it creates a cluster, but its steps apply to your existing cluster " + pinned.Name)
 	}
 	x.explainPlanMembers(p.Doc.Members)
-
-	// Combine the risks of all steps, grouped by label and without duplicates.
-	var hosts []string
-	var risks []Line
-	ceremonies, seen := 0, map[Line]bool{}
-	for _, s := range p.Steps {
-		hosts = append(hosts, s.SeesDKEK...)
-		if s.Ceremony != "" {
+	x.explainRisks(p.Steps)
+	for _, line := range p.Effects {
+		x.add(line)
+	}
+	ceremonies := 0
+	for _, step := range p.Steps {
+		if step.Ceremony != "" {
 			ceremonies++
 		}
-		risks = append(risks, Line{Label: "final", Text: s.Final, Warning: true}, Line{Label: "pauses", Text: s.Pauses})
-		for _, text := range s.Warnings {
+	}
+	x.row("you sign", "the plan, and then at most "+words.Count(ceremonies, "ceremony", "ceremonies"))
+	return x.lines
+}
+
+// explainRisks shows the combined risks of all steps, grouped by label and without duplicates.
+func (x *explainer) explainRisks(steps []Step) {
+	var hosts []string
+	var risks []Line
+	for _, step := range steps {
+		hosts = append(hosts, step.SeesDKEK...)
+		risks = append(risks,
+			Line{Label: "final", Text: step.Final, Warning: true}, Line{Label: "pauses", Text: step.Pauses})
+		for _, text := range step.Warnings {
 			risks = append(risks, Line{Label: "WARNING", Text: text, Warning: true})
 		}
 	}
 	slices.Sort(hosts)
 	x.row("sees the DKEK", cmp.Or(strings.Join(slices.Compact(hosts), ", "), "no host"))
 	slices.SortStableFunc(risks, func(a, b Line) int { return cmp.Compare(a.Label, b.Label) })
+	seen := map[Line]bool{}
 	for _, line := range risks {
 		if line.Text != "" && !seen[line] {
 			seen[line] = true
 			x.add(line)
 		}
 	}
-	for _, line := range p.Effects {
-		x.add(line)
-	}
-	x.row("you sign", "the plan, and then at most "+words.Count(ceremonies, "ceremony", "ceremonies"))
-	return x.lines
 }
 
 // explainPlanMembers shows the members that are stolen, leaving or new, and those for which the plan names a device.
 func (x *explainer) explainPlanMembers(members []plandoc.Member) {
-	unaccepted := x.session.Trust.UnacceptedMembers()
+	unaccepted := x.session.Trust.UnacceptedMembers() // listed by a node, but not yet confirmed by the approver
 	for _, m := range members {
 		text := fmt.Sprintf("%s at %s, key %s", m.Name, m.Address, m.Fingerprint)
-		if m.DeviceKind+m.DeviceSerial != "" {
+		namesDevice := m.DeviceKind != "" || m.DeviceSerial != ""
+		if namesDevice {
 			text += strings.TrimRight(", device "+m.DeviceKind+" "+m.DeviceSerial, " ")
 		}
 		switch {
@@ -106,7 +117,7 @@ func (x *explainer) explainPlanMembers(members []plandoc.Member) {
 			x.add(Line{Label: "leaves", Text: text, Warning: true})
 		case m.Joins || clusterfile.ContainsMember(unaccepted, m.Endpoint):
 			x.add(Line{Label: "new member", Text: text + ": compare the key with that machine's own", Warning: true})
-		case m.DeviceKind+m.DeviceSerial != "":
+		case namesDevice:
 			x.row("member", text)
 		}
 	}

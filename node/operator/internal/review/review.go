@@ -36,11 +36,11 @@ type Line struct {
 	Code        string // one of the codes below, or empty
 }
 
-// These codes classify lines for programs. They are documented at operator.LineCode.
+// These codes classify lines for programs that display a review.
 const (
-	LineUnknownKey = "unknown_key"
-	LineRoutine    = "routine"
-	LineQuote      = "quote"
+	LineUnknownKey = "unknown_key" // names a key that is not in the cluster file, or differs from it
+	LineRoutine    = "routine"     // is repeated elsewhere in the review, or cannot be checked
+	LineQuote      = "quote"       // repeats the summary, with text that the requester chose
 )
 
 // Explanation is the human-readable description of a ceremony.
@@ -51,25 +51,25 @@ type Explanation struct {
 	UnknownKeys []string     // fingerprints that should be pinned in the cluster file, but are not
 }
 
-// ExplainCeremony describes the ceremony request o. c is the ceremony's state as a node reports it, and
-// recipients are the statements of the nodes that o names as recipients of shares or keys.
+// ExplainCeremony describes the ceremony request req. reported is the ceremony's state according to a node, and
+// recipients are the statements of the nodes that req names as recipients of shares or keys.
 func ExplainCeremony(
-	ctx context.Context, s *session.Session, c api.Ceremony, o *fsm.CeremonyRequest,
+	ctx context.Context, s *session.Session, reported api.Ceremony, req *fsm.CeremonyRequest,
 	recipients []*fsm.RecipientStatement,
 ) (_ Explanation, err error) {
-	kind := kinds[o.Kind]
-	x := &explainer{session: s, request: o, recipients: recipients}
+	kind := kinds[req.Kind]
+	x := &explainer{session: s, request: req, recipients: recipients}
 	if kind.needsOperators {
 		if x.operators, err = s.PinnedOperators(ctx); err != nil {
 			return Explanation{}, err
 		}
 	}
 	if kind.requester != nil {
-		x.requester = s.Trust.LookupCaller(ctx, kind.requester(o).String())
+		x.requester = s.Trust.LookupCaller(ctx, kind.requester(req).String())
 	}
-	x.explain(ctx, kind, c)
+	x.explain(ctx, kind, reported)
 	return Explanation{
-		Summary: kind.summaryOf(o, x.requester.Name), Lines: x.lines,
+		Summary: kind.summaryOf(req, x.requester.Name), Lines: x.lines,
 		Requester: x.requester, UnknownKeys: x.unknownKeys(kind),
 	}, nil
 }
@@ -80,7 +80,7 @@ type explainer struct {
 	request    *fsm.CeremonyRequest
 	recipients []*fsm.RecipientStatement
 	requester  trust.Caller
-	operators  fsm.OperatorSet // the pinned operators; set only if kind.needsOperators is true
+	operators  fsm.OperatorSet // the pinned operators; set only if kindSpec.needsOperators is true
 	lines      []Line
 }
 
@@ -90,9 +90,9 @@ func (x *explainer) add(l Line) {
 	x.lines = append(x.lines, l)
 }
 
-// markLastIf sets the code of the most recently added line if when is true.
-func (x *explainer) markLastIf(code string, when bool) {
-	if when {
+// markLastIf sets the code of the most recently added line if condition is true.
+func (x *explainer) markLastIf(code string, condition bool) {
+	if condition {
 		x.lines[len(x.lines)-1].Code = code
 	}
 }
@@ -117,118 +117,127 @@ func (x *explainer) warnUnverified(text string) {
 }
 
 // explain adds all lines of a ceremony's review. The terms to be signed come from the ceremony request itself,
-// and the lines that come from c are marked as unverified.
-func (x *explainer) explain(ctx context.Context, kind kind, c api.Ceremony) {
-	o := x.request
-	if o.Use != nil {
-		x.rowWithCode(LineQuote, "request", kind.summaryOf(o, x.requester.Name))
+// and the lines that come from reported are marked as unverified.
+func (x *explainer) explain(ctx context.Context, kind kind, reported api.Ceremony) {
+	req := x.request
+	if req.Use != nil {
+		x.rowWithCode(LineQuote, "request", kind.summaryOf(req, x.requester.Name))
 	}
-	x.rowWithCode(LineRoutine, "ceremony", o.Ceremony.String())
-	x.row("kind", o.Kind.String()+": "+kind.purposeOf(o))
-	x.markLastIf(LineRoutine, len(o.Files) == 0) // with share files, only this line reveals their outside origin
-	if o.AcceptsOutage() {
+	x.rowWithCode(LineRoutine, "ceremony", req.Ceremony.String())
+	x.row("kind", req.Kind.String()+": "+kind.purposeOf(req))
+	// If Files is set, the DKEK is read from share files that people keep outside the cluster. The line above
+	// reveals that origin, so it is then not routine.
+	x.markLastIf(LineRoutine, len(req.Files) == 0)
+	if req.AcceptsOutage() {
 		x.warn("this accepts an outage: a device may be erased although no other one serves its keys meanwhile")
 	}
-	x.warnOfLostDevices(o.Reason)
-	if o.AllowsCollection() {
+	x.warnOfLostDevices(req.Reason)
+	if req.AllowsCollection() {
 		x.warn("each operator who opens or approves this can fetch everybody's encrypted file over the port")
 	}
 	if kind.effects != nil {
 		kind.effects(x, ctx)
 	}
-	for _, warning := range c.Warnings {
+	for _, warning := range reported.Warnings {
 		x.warnUnverified(warning + " (the node's word)")
 	}
 
-	if o.Purpose != "" {
-		x.row("purpose", o.Purpose)
+	if req.Purpose != "" {
+		x.row("purpose", req.Purpose)
 	}
-	x.rowWithCode(LineQuote, "reason", o.Reason)
-	for _, stuck := range c.Waiting {
+	x.rowWithCode(LineQuote, "reason", req.Reason)
+	for _, stuck := range reported.Waiting {
 		x.unverified("waits for", stuck.Node+": "+stuck.Why)
 	}
-	x.rowWithCode(LineRoutine, "opened by", x.session.NodeName(o.Opener.Node))
-	x.rowWithCode(LineRoutine, "expires", words.Time(time.UnixMilli(o.Expires)))
+	x.rowWithCode(LineRoutine, "opened by", x.session.NodeName(req.Opener.Node))
+	x.rowWithCode(LineRoutine, "expires", words.Time(time.UnixMilli(req.Expires)))
 
-	if o.Source.Epoch > 0 {
-		what := "shares of epoch"
-		if len(o.Files) > 0 {
-			what = "instead of epoch"
-		}
-		x.row(what, fmt.Sprintf("%d (KCV %s)", o.Source.Epoch, o.Source.KCV))
-	}
-	for _, r := range x.recipients {
-		device := "device " + r.DeviceKind + " " + r.DeviceSerial
-		if r.DeviceKind == fsm.NoDevice {
-			device = "no device: proves nothing"
-		}
-		what := "shares go to"
-		if o.Rewrap != nil {
-			device = "in the memory of its host"
-		}
-		if o.Import != nil && o.Source.Epoch == 0 {
-			what = "keys go to"
-		}
-		x.row(what, fmt.Sprintf("%s, %s, key %s", x.session.NodeName(r.Node.Node), device,
-			words.ShortID(r.Node.Fingerprint.String())))
-	}
-	x.explainHolders(o)
-	for _, m := range x.session.UnacceptedMembersIn(o) {
+	x.explainRecipients(req)
+	x.explainHolders(req)
+	for _, m := range x.session.UnacceptedMembersIn(req) {
 		x.row("new member", describe.Member(m)+", not accepted yet")
 	}
 
 	if kind.terms != nil {
 		kind.terms(x, ctx)
 	}
-	x.explainProgress(c)
+	x.explainProgress(reported)
+}
+
+// explainRecipients shows the existing sharing (Source) that the ceremony uses or replaces, if any, and the nodes
+// that would receive shares or imported keys.
+func (x *explainer) explainRecipients(req *fsm.CeremonyRequest) {
+	hasSource := req.Source.Epoch > 0
+	if hasSource {
+		label := "shares of epoch"
+		if len(req.Files) > 0 {
+			label = "instead of epoch"
+		}
+		x.row(label, fmt.Sprintf("%d (KCV %s)", req.Source.Epoch, req.Source.KCV))
+	}
+	for _, r := range x.recipients {
+		device := "device " + r.DeviceKind + " " + r.DeviceSerial
+		if r.DeviceKind == fsm.NoDevice {
+			device = "no device: proves nothing"
+		}
+		if req.Rewrap != nil {
+			device = "in the memory of its host"
+		}
+		label := "shares go to"
+		if req.Import != nil && !hasSource { // a software device wraps the keys, which requires no shares
+			label = "keys go to"
+		}
+		x.row(label, fmt.Sprintf("%s, %s, key %s", x.session.NodeName(r.Node.Node), device,
+			words.ShortID(r.Node.Fingerprint.String())))
+	}
 }
 
 // explainProgress shows the state, the approvals and the denials, as the node reports them.
-func (x *explainer) explainProgress(c api.Ceremony) {
-	x.unverified("state (unverified)", describe.CeremonyState(c)+" "+c.Detail)
-	x.markLastIf(LineRoutine, true)
-	if c.EndedAt != nil {
-		x.unverified("ended (unverified)", words.Time(*c.EndedAt))
+func (x *explainer) explainProgress(reported api.Ceremony) {
+	addRoutine := func(label, text string) {
+		x.add(Line{Label: label, Text: text, Unverified: true, Code: LineRoutine})
 	}
-	x.unverified("approvals (unverified)", fmt.Sprintf("%d of %d", len(c.Approvals), c.Needed))
-	x.markLastIf(LineRoutine, true)
-	for _, a := range c.Approvals {
+	addRoutine("state (unverified)", describe.CeremonyState(reported)+" "+reported.Detail)
+	if reported.EndedAt != nil {
+		x.unverified("ended (unverified)", words.Time(*reported.EndedAt))
+	}
+	addRoutine("approvals (unverified)", fmt.Sprintf("%d of %d", len(reported.Approvals), reported.Needed))
+	for _, a := range reported.Approvals {
 		text := a.Name + " " + words.ShortID(a.Operator) + " " + words.Time(a.At)
 		x.add(Line{Text: text, Detail: true, Unverified: true})
 	}
-	for _, d := range c.Denials {
-		x.unverified("denied by (unverified)", strings.TrimSuffix(d.Name+": "+d.Reason, ": "))
-		x.markLastIf(LineRoutine, true)
+	for _, d := range reported.Denials {
+		addRoutine("denied by (unverified)", strings.TrimSuffix(d.Name+": "+d.Reason, ": "))
 	}
 }
 
 // explainHolders shows the sharing that the ceremony or its follow-up reshare would create, and flags each holder
 // that does not match the cluster file.
-func (x *explainer) explainHolders(o *fsm.CeremonyRequest) {
-	if o.Plan != nil {
-		x.row("new epoch", fmt.Sprintf("%d, any %d of %s", o.Plan.Epoch, o.Plan.Threshold,
-			words.Count(len(o.Plan.Holders), "holder")))
+func (x *explainer) explainHolders(req *fsm.CeremonyRequest) {
+	if req.Plan != nil {
+		x.row("new epoch", fmt.Sprintf("%d, any %d of %s", req.Plan.Epoch, req.Plan.Threshold,
+			words.Count(len(req.Plan.Holders), "holder")))
 	}
-	for i, count := range o.Files {
-		x.row("share files at", fmt.Sprintf("%s: %d", x.session.NodeName(o.Plan.Dealers[i].Node), count))
+	for i, count := range req.Files {
+		x.row("share files at", fmt.Sprintf("%s: %d", x.session.NodeName(req.Plan.Dealers[i].Node), count))
 	}
-	if len(o.Files) > 0 && o.Plan.KCV != (dkek.KCV{}) {
-		x.row("KCV must be", o.Plan.KCV.String())
-	} else if len(o.Files) > 0 {
-		x.row("KCV must be", "anything: compare it at the end")
+	if len(req.Files) > 0 {
+		if req.Plan.KCV != (dkek.KCV{}) {
+			x.row("KCV must be", req.Plan.KCV.String())
+		} else {
+			x.row("KCV must be", "anything: compare it at the end")
+		}
+		x.row("origin from then on", fmt.Sprintf("%s: nobody can say who has seen the DKEK", req.Plan.Origin))
 	}
-	if len(o.Files) > 0 {
-		x.row("origin from then on", fmt.Sprintf("%s: nobody can say who has seen the DKEK", o.Plan.Origin))
-	}
-	if o.Successor != nil {
+	if req.Successor != nil { // a reshare that is approved together with this provision
 		x.row("then a reshare",
-			fmt.Sprintf("any %d of %s, no further approval", o.Successor.Threshold,
-				words.Count(len(o.Successor.Holders), "holder")))
-		if o.Successor.Replaced != (dkek.NodeID{}) {
-			x.detail("without", x.session.NodeName(o.Successor.Replaced))
+			fmt.Sprintf("any %d of %s, no further approval", req.Successor.Threshold,
+				words.Count(len(req.Successor.Holders), "holder")))
+		if req.Successor.Replaced != (dkek.NodeID{}) {
+			x.detail("without", x.session.NodeName(req.Successor.Replaced))
 		}
 	}
-	for _, h := range wire.PlannedHolders(o) {
+	for _, h := range wire.PlannedHolders(req) {
 		note := ""
 		if err := x.session.Trust.CheckHolder(h); err != nil {
 			note = "  NOT AS IN YOUR CLUSTER FILE"
@@ -240,13 +249,14 @@ func (x *explainer) explainHolders(o *fsm.CeremonyRequest) {
 
 // unknownKeys returns the fingerprints in the ceremony request that the cluster file should vouch for, and does not.
 func (x *explainer) unknownKeys(kind kind) []string {
-	o := *x.request
+	req := *x.request
 	if kind.dropUnpinned != nil {
-		kind.dropUnpinned(&o)
+		kind.dropUnpinned(&req)
 	}
-	keys := wire.CollectFingerprints(reflect.ValueOf([]any{o, x.recipients}))
-	// A requester with a Source is a client that a node has named. Cluster files do not pin clients.
-	if kind.requester != nil && x.requester.Source == "" {
+	keys := wire.CollectFingerprints(reflect.ValueOf([]any{req, x.recipients}))
+	// Cluster files do not pin clients, so a node has to identify them. Source is then the name of that node.
+	requesterIsClient := x.requester.Source != ""
+	if kind.requester != nil && !requesterIsClient {
 		keys = append(keys, x.requester.Fingerprint)
 	}
 	slices.Sort(keys)
@@ -254,13 +264,14 @@ func (x *explainer) unknownKeys(kind kind) []string {
 }
 
 // filterUnknownKeys returns the fingerprints that belong to neither a pinned operator nor an accepted member.
-// New members are added to a cluster file as a node lists them, so a member's presence in the file is not enough.
+// A new member is added to the cluster file as soon as a node lists it, but is unaccepted until the operator has
+// confirmed it. A member's presence in the file is therefore not enough.
 func filterUnknownKeys(keys []string, file *client.ClusterFile, unaccepted []api.Endpoint) []string {
 	if file == nil {
 		return keys
 	}
 	return slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
-		hasKey := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == key }
+		hasKey := func(operator api.OperatorKey) bool { return fsm.FingerprintOf(operator.Public).String() == key }
 		if file.Operators != nil && slices.ContainsFunc(file.Operators.Operators, hasKey) {
 			return true
 		}
