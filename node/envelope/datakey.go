@@ -34,7 +34,7 @@ type dataKey struct {
 
 	// These fields are used only for data keys that this sealer generated. A restore of the Store can remove such
 	// a key's row, so the sealer runs row checks, which write a missing row again. See rows.go.
-	row        row
+	row        rowState
 	check      *pendingCheck // the row check in progress, or nil
 	checkTimer *time.Timer   // starts the next scheduled row check, or nil
 }

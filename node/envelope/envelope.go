@@ -147,7 +147,7 @@ func (c *Config) validate() error {
 // many, may share a store, because each seals only under data keys that it generated itself.
 type Sealer struct {
 	custodian Custodian
-	key       string
+	keyName   string
 	store     Store
 	cache     *cache
 }
@@ -157,7 +157,7 @@ func New(config Config) (*Sealer, error) {
 	if err := config.validate(); err != nil {
 		return nil, err
 	}
-	s := &Sealer{custodian: config.Custodian, key: config.Key, store: config.Store, cache: newCache(config)}
+	s := &Sealer{custodian: config.Custodian, keyName: config.Key, store: config.Store, cache: newCache(config)}
 	s.cache.checkRow = s.checkRow
 	return s, nil
 }

@@ -40,7 +40,7 @@ const (
 )
 
 // rowState is what a sealer knows about the stored row of a data key that it generated.
-type row struct {
+type rowState struct {
 	version   uint32    // the version of the custodian's key that wraps the stored data key
 	readable  bool      // Store.Get has returned the row at least once, so this program may read the store
 	checkedAt time.Time // the start of the last successful check; zero until the data key is stored
@@ -69,7 +69,7 @@ func (s *Sealer) storeInBackground(ctx context.Context, d *dataKey) {
 		if err != nil {
 			return nil, err
 		}
-		s.cache.setRow(d, row{version: version})
+		s.cache.setRow(d, rowState{version: version})
 		return d.key, s.ensureStored(ctx, d) // the first check also finds out whether the store can be read
 	})
 }
@@ -195,7 +195,7 @@ func (s *Sealer) Restored(ctx context.Context) error {
 			s.cache.releaseAndStopSealing(d)
 			continue
 		}
-		s.cache.setRow(d, row{version: version, readable: s.cache.rowOf(d).readable, checkedAt: began})
+		s.cache.setRow(d, rowState{version: version, readable: s.cache.rowOf(d).readable, checkedAt: began})
 		s.cache.release(d)
 	}
 	return errors.Join(errs...)
@@ -274,13 +274,13 @@ func (c *cache) releaseAndStopSealing(d *dataKey) {
 	c.releaseAfterSeal(d) // schedules a check, since earlier values still depend on the row
 }
 
-func (c *cache) rowOf(d *dataKey) row {
+func (c *cache) rowOf(d *dataKey) rowState {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return d.row
 }
 
-func (c *cache) setRow(d *dataKey, r row) {
+func (c *cache) setRow(d *dataKey, r rowState) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	d.row = r

@@ -22,12 +22,12 @@ import (
 // prefix, the segment number (4 bytes, big-endian), and a byte that is 1 for the final segment and 0
 // otherwise.
 const (
-	segmentSize      = 64 << 10 // size of an encrypted segment; the first segment includes Tink's header
-	tagSize          = 16
-	saltSize         = 32
-	noncePrefixSize  = 7
-	nonceSize        = noncePrefixSize + 4 + 1
-	streamHeaderSize = 1 + saltSize + noncePrefixSize
+	segmentSize     = 64 << 10 // size of an encrypted segment; the first segment includes Tink's header
+	tagSize         = 16
+	saltSize        = 32
+	noncePrefixSize = 7
+	nonceSize       = noncePrefixSize + 4 + 1
+	tinkHeaderSize  = 1 + saltSize + noncePrefixSize
 )
 
 // NewWriter returns a writer that encrypts a stream of up to 256 TiB and writes it to w in segments of 64
@@ -54,8 +54,8 @@ func (s *Sealer) NewWriter(ctx context.Context, w io.Writer, additional []byte) 
 
 // beginStream writes both headers of a stream to w, and returns the writer for its segments.
 func beginStream(w io.Writer, d *dataKey, additional []byte) (*noncebased.Writer, error) {
-	header := make([]byte, streamHeaderSize)
-	header[0] = streamHeaderSize
+	header := make([]byte, tinkHeaderSize)
+	header[0] = tinkHeaderSize
 	rand.Read(header[1:])
 	aead, err := streamCipher(d.key, header, additional)
 	if err != nil {
@@ -66,7 +66,7 @@ func beginStream(w io.Writer, d *dataKey, additional []byte) (*noncebased.Writer
 	}
 	return noncebased.NewWriter(noncebased.WriterParams{
 		W: w, SegmentEncrypter: &segmentCipher{aead: aead}, NonceSize: nonceSize, NoncePrefix: header[1+saltSize:],
-		PlaintextSegmentSize: segmentSize - tagSize, FirstCiphertextSegmentOffset: streamHeaderSize,
+		PlaintextSegmentSize: segmentSize - tagSize, FirstCiphertextSegmentOffset: tinkHeaderSize,
 	})
 }
 
@@ -75,7 +75,7 @@ func beginStream(w io.Writer, d *dataKey, additional []byte) (*noncebased.Writer
 // the stream was modified or truncated, and return [ErrOpen]. The reader is not safe for concurrent use.
 func (s *Sealer) NewReader(ctx context.Context, r io.Reader, additional []byte) (io.Reader, error) {
 	r = sourceReader{r}
-	headers := make([]byte, headerSize+streamHeaderSize)
+	headers := make([]byte, headerSize+tinkHeaderSize)
 	if _, err := io.ReadFull(r, headers); err == io.EOF || err == io.ErrUnexpectedEOF {
 		return nil, ErrOpen
 	} else if err != nil {
@@ -88,7 +88,7 @@ func (s *Sealer) NewReader(ctx context.Context, r io.Reader, additional []byte) 
 	stream, err := noncebased.NewReader(noncebased.ReaderParams{
 		R: r, SegmentDecrypter: &segmentCipher{aead: aead},
 		NonceSize: nonceSize, NoncePrefix: headers[len(headers)-noncePrefixSize:],
-		CiphertextSegmentSize: segmentSize, FirstCiphertextSegmentOffset: streamHeaderSize,
+		CiphertextSegmentSize: segmentSize, FirstCiphertextSegmentOffset: tinkHeaderSize,
 	})
 	return &reader{stream: stream}, err
 }
@@ -99,7 +99,7 @@ func (s *Sealer) openStream(ctx context.Context, headers, additional []byte) (ci
 	if err != nil {
 		return nil, err
 	}
-	if header[0] != streamHeaderSize {
+	if header[0] != tinkHeaderSize {
 		return nil, ErrOpen
 	}
 	d, err := s.acquireKeyByID(ctx, id)

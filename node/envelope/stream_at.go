@@ -17,10 +17,10 @@ import (
 // the most recently decrypted segment is cached. ReadAt may be called concurrently.
 func (s *Sealer) NewReaderAt(ctx context.Context, r io.ReaderAt, size int64,
 	additional []byte) (*io.SectionReader, error) {
-	headers := make([]byte, headerSize+streamHeaderSize)
+	headers := make([]byte, headerSize+tinkHeaderSize)
 	bodySize := size - headerSize
 	// Even an empty stream has a header and a tag. Above the upper limit, the 32-bit segment numbers would repeat.
-	if bodySize < streamHeaderSize+tagSize || bodySize > math.MaxUint32*segmentSize {
+	if bodySize < tinkHeaderSize+tagSize || bodySize > math.MaxUint32*segmentSize {
 		return nil, ErrOpen
 	}
 	segments := (bodySize + segmentSize - 1) / segmentSize
@@ -32,11 +32,11 @@ func (s *Sealer) NewReaderAt(ctx context.Context, r io.ReaderAt, size int64,
 		return nil, err
 	}
 	noncePrefix := headers[len(headers)-noncePrefixSize:]
-	a := &readerAt{r: r, aead: aead, noncePrefix: noncePrefix, size: bodySize, count: segments}
+	a := &readerAt{r: r, aead: aead, noncePrefix: noncePrefix, bodySize: bodySize, segmentCount: segments}
 	if _, err := a.readSegment(segments - 1); err != nil {
 		return nil, err
 	}
-	plaintextSize := bodySize - streamHeaderSize - segments*tagSize
+	plaintextSize := bodySize - tinkHeaderSize - segments*tagSize
 	return io.NewSectionReader(a, 0, plaintextSize), nil
 }
 
@@ -48,12 +48,12 @@ func (s *Sealer) NewReaderAt(ctx context.Context, r io.ReaderAt, size int64,
 //	first segment:  Tink's header | ciphertext | tag
 //	other segments: ciphertext | tag
 type readerAt struct {
-	r           io.ReaderAt
-	aead        cipher.AEAD
-	noncePrefix []byte
-	size        int64 // total size of Tink's header and the encrypted segments
-	count       int64
-	last        atomic.Pointer[decryptedSegment] // cached, because small reads often need the same segment again
+	r            io.ReaderAt
+	aead         cipher.AEAD
+	noncePrefix  []byte
+	bodySize     int64 // total size of Tink's header and the encrypted segments
+	segmentCount int64
+	lastRead     atomic.Pointer[decryptedSegment] // cached, because small reads often need the same segment again
 }
 
 type decryptedSegment struct {
@@ -63,19 +63,19 @@ type decryptedSegment struct {
 
 // readSegment returns the plaintext of segment i. The result is cached, so callers must not modify it.
 func (a *readerAt) readSegment(i int64) ([]byte, error) {
-	if last := a.last.Load(); last != nil && last.number == i {
+	if last := a.lastRead.Load(); last != nil && last.number == i {
 		return last.plain, nil
 	}
-	from, to := i*segmentSize, min((i+1)*segmentSize, a.size)
+	from, to := i*segmentSize, min((i+1)*segmentSize, a.bodySize)
 	if i == 0 {
-		from = streamHeaderSize
+		from = tinkHeaderSize
 	}
 	sealed := make([]byte, to-from)
 	if err := readFull(a.r, sealed, headerSize+from); err != nil {
 		return nil, err
 	}
 	nonce := binary.BigEndian.AppendUint32(append(make([]byte, 0, nonceSize), a.noncePrefix...), uint32(i))
-	if i == a.count-1 {
+	if i == a.segmentCount-1 {
 		nonce = append(nonce, 1) // marks the final segment
 	} else {
 		nonce = append(nonce, 0)
@@ -84,7 +84,7 @@ func (a *readerAt) readSegment(i int64) ([]byte, error) {
 	if err != nil {
 		return nil, ErrOpen
 	}
-	a.last.Store(&decryptedSegment{i, plain})
+	a.lastRead.Store(&decryptedSegment{i, plain})
 	return plain, nil
 }
 
@@ -93,10 +93,10 @@ func (a *readerAt) readSegment(i int64) ([]byte, error) {
 func (a *readerAt) ReadAt(p []byte, offset int64) (n int, err error) {
 	for n < len(p) {
 		// Tink's header occupies the start of the first segment, which therefore holds less plaintext.
-		position := streamHeaderSize + offset + int64(n)
+		position := tinkHeaderSize + offset + int64(n)
 		i, within := position/(segmentSize-tagSize), position%(segmentSize-tagSize)
 		if i == 0 {
-			within -= streamHeaderSize
+			within -= tinkHeaderSize
 		}
 		plain, err := a.readSegment(i)
 		if err != nil {

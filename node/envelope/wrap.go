@@ -61,12 +61,12 @@ func (s *Sealer) wrap(ctx context.Context, key *secret.Bytes) ([]byte, error) {
 	plain := make([]byte, keySize) // a copy, because With's slice is valid only until the key is wiped
 	defer secret.Wipe(plain)
 	key.With(func(p []byte) { copy(plain, p) })
-	response, err := s.custodian.Encrypt(ctx, s.key, plain, []byte(wrapAdditionalData))
+	response, err := s.custodian.Encrypt(ctx, s.keyName, plain, []byte(wrapAdditionalData))
 	if err != nil {
-		return nil, fmt.Errorf("envelope: wrap a data key under %s: %w", s.key, err)
+		return nil, fmt.Errorf("envelope: wrap a data key under %s: %w", s.keyName, err)
 	}
 	if response.Version == 0 {
-		return nil, fmt.Errorf("envelope: wrap a data key under %s: the custodian's answer has no version", s.key)
+		return nil, fmt.Errorf("envelope: wrap a data key under %s: the custodian's answer has no version", s.keyName)
 	}
 	return encodeWrapped(response.Version, response.Ciphertext), nil
 }
@@ -77,7 +77,7 @@ func (s *Sealer) unwrap(ctx context.Context, wrapped []byte) (key *secret.Bytes,
 	if err != nil {
 		return nil, id, err
 	}
-	name := fmt.Sprintf("%s@%d", s.key, version)
+	name := fmt.Sprintf("%s@%d", s.keyName, version)
 	plain, err := s.custodian.Decrypt(ctx, name, ciphertext, []byte(wrapAdditionalData))
 	if errors.Is(err, hsm.ErrDecryption) || errors.Is(err, &api.Error{Code: api.CodeDecryption}) {
 		return nil, id, ErrOpen

@@ -183,7 +183,7 @@ func formerOperatorWarnings(w *warnings, view *fsm.View, counts api.KeyCounts) {
 			clients = append(clients, c.Name)
 		}
 	}
-	w.add(api.TopicFormerOperator, len(clients) > 0,
+	w.addIf(api.TopicFormerOperator, len(clients) > 0,
 		"%s rights from a former operator: %s. See nodectl operator made, "+
 			"and then nodectl client remove NAME or nodectl operator accept --client NAME",
 		words.Count(len(clients), "client has", "clients have"), summariseNames(clients, len(clients)))
@@ -199,7 +199,7 @@ func formerOperatorWarnings(w *warnings, view *fsm.View, counts api.KeyCounts) {
 			}
 		}
 	}
-	w.add(api.TopicFormerOperator, len(deletions) > 0,
+	w.addIf(api.TopicFormerOperator, len(deletions) > 0,
 		"%s will be destroyed at a former operator's request: %s. See nodectl operator made, "+
 			"and then nodectl key undelete KEY or nodectl operator accept --deletion KEY",
 		words.Count(counts.PendingByFormer, "key version"), summariseNames(deletions, counts.PendingByFormer))

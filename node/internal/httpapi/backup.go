@@ -82,16 +82,16 @@ func checkBackup(ctx context.Context, r *request, q *api.BackupCheckRequest) (ap
 // backupWarnings warns if the newest backup is unconfirmed or outdated, and if a member's scheduled
 // backups are failing. newest is nil if no backup is known.
 func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup) {
-	w.add(api.TopicBackup, newest != nil && newest.Unconfirmed,
+	w.addIf(api.TopicBackup, newest != nil && newest.Unconfirmed,
 		"the newest backup may not exist: its caller has not confirmed that it stored the file, "+
 			"and nodectl up to 0.3.0 stores none at this command version. Make one with this release: nodectl cluster backup")
 	if newest != nil && len(newest.Lacks) > 0 {
-		w.add(api.TopicBackup, true,
+		w.addf(api.TopicBackup,
 			"make a backup now (nodectl cluster backup): the newest one, of %s, cannot be restored at members that joined later: %s",
 			newest.At.Format(time.RFC3339), strings.Join(newest.Lacks, ", "))
 	}
 	if newest != nil && len(newest.Before) > 0 {
-		w.add(api.TopicBackup, true,
+		w.addf(api.TopicBackup,
 			"make a backup now (nodectl cluster backup): the newest one, of %s, is from before %s",
 			newest.At.Format(time.RFC3339), strings.Join(newest.Before, ", and before "))
 	}

@@ -57,9 +57,9 @@ func certificateWarnings(w *warnings, view *fsm.View, now time.Time, counts *api
 
 	counts.Expired, counts.Expiring = expired.count, expiring.count
 	const remedy = "Renew with nodectl key csr and nodectl key certificate set, or remove what is not needed: nodectl key certificate remove"
-	w.add(api.TopicKeyCertificate, expired.count > 0, "%s expired: %s. %s",
+	w.addIf(api.TopicKeyCertificate, expired.count > 0, "%s expired: %s. %s",
 		words.Count(expired.count, "certificate has", "certificates have"), expired, remedy)
-	w.add(api.TopicKeyCertificate, expiring.count > 0, "%s soon: %s. %s",
+	w.addIf(api.TopicKeyCertificate, expiring.count > 0, "%s soon: %s. %s",
 		words.Count(expiring.count, "certificate expires", "certificates expire"), expiring, remedy)
 }
 
@@ -73,7 +73,7 @@ func uncertifiedWarning(w *warnings, view *fsm.View) {
 			break
 		}
 	}
-	w.add(api.TopicKeyCertificate, found.count > 0, "the newest version of a certified key has no certificate: %s. "+
+	w.addIf(api.TopicKeyCertificate, found.count > 0, "the newest version of a certified key has no certificate: %s. "+
 		"Add one with nodectl key csr and nodectl key certificate set, or remove the older version's: "+
 		"nodectl key certificate remove NAME@VERSION", found)
 }

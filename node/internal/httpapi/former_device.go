@@ -78,19 +78,19 @@ func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View) {
 		lost := d.Lost != "" && exposure.OpensKeys
 		if d.Serial == "" {
 			subject = "a device that the list had no room for"
-			w.add(api.TopicFormerDevice, d.Open > 0,
+			w.addIf(api.TopicFormerDevice, d.Open > 0,
 				"%s left with the DKEK, and the list had no room: see \"device unlisted\" in nodectl audit. For each, %s",
 				words.Count(int(d.Open), "more device"), s.wipeAdvice(d))
 		} else if d.Kept != "" {
 			wrapsKeys := !exposure.Replaced || (view.IsFormer(exposure.KCV) && view.RewrapDue())
-			w.add(api.TopicFormerDevice, wrapsKeys, "%s is kept (%s) and still has %s: store it as safely as the "+
+			w.addIf(api.TopicFormerDevice, wrapsKeys, "%s is kept (%s) and still has %s: store it as safely as the "+
 				"share files until a rekey has replaced that DKEK (docs/tasks/rekey.md)", subject, d.Kept, whichDKEK)
 		} else if !lost {
 			// A lost device gets only the warning below. It can be unresolved as well, because restoring a backup in
 			// which a member still has the device makes it leave again.
-			w.add(api.TopicFormerDevice, d.Open > 0, "%s still has %s: %s", subject, whichDKEK, s.wipeAdvice(d))
+			w.addIf(api.TopicFormerDevice, d.Open > 0, "%s still has %s: %s", subject, whichDKEK, s.wipeAdvice(d))
 		}
-		w.add(api.TopicWeakness, lost, "%s is lost with %s %v (%s): %s",
+		w.addIf(api.TopicWeakness, lost, "%s is lost with %s %v (%s): %s",
 			subject, whichDKEK, exposure.KCV, d.Lost, remedy)
 	}
 }

@@ -55,10 +55,10 @@ func absentClientWarnings(w *warnings, view *fsm.View) {
 			pluralReason = "gone or are logins, which such a key never admits"
 			singularReason = "a login, which such a key never admits"
 		}
-		w.add(api.TopicKeyClients, locked.count > 0, "nobody can use key %s: all named clients are %s. "+
+		w.addIf(api.TopicKeyClients, locked.count > 0, "nobody can use key %s: all named clients are %s. "+
 			"Name another one: nodectl key set NAME --client CLIENT. To find the keys: nodectl key list --client %v",
 			locked, pluralReason, client)
-		w.add(api.TopicKeyClients, shared.count > 0, "a named client of key %s is %s. "+
+		w.addIf(api.TopicKeyClients, shared.count > 0, "a named client of key %s is %s. "+
 			"Take it out: nodectl key set NAME --remove-client %v", shared, singularReason, client)
 		if locked.count+shared.count > 0 {
 			warned++

@@ -45,7 +45,7 @@ func (s *Server) deletedInUseWarning(w *warnings, view *fsm.View) {
 				e.Key, e.Version, e.Kind, api.OneLine(e.Caller), local.FromLogTime(e.At).Format(time.RFC3339))
 		})
 	}
-	w.add(api.TopicDeletedInUse, requested.count > 0,
+	w.addIf(api.TopicDeletedInUse, requested.count > 0,
 		"deleted, but still asked for: %s. To keep a key, run nodectl key undelete KEY before its wait ends", requested)
 }
 
@@ -67,7 +67,7 @@ func clientDeletionWarning(w *warnings, view *fsm.View) {
 				fmt.Sprintf("%s (deleted by %s)", nameOfVersion(view, v), v.Deleted.By.Name))
 		}
 	}
-	w.add(api.TopicDeletedByClient, deleted.count > 0,
+	w.addIf(api.TopicDeletedByClient, deleted.count > 0,
 		"%s will be destroyed at a client's request: %s. If that is a mistake, run nodectl key undelete KEY",
 		words.Count(deleted.count, "key version"), deleted)
 }

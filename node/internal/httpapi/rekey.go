@@ -195,5 +195,5 @@ func rekeyWarning(w *warnings, r *api.Rekey) {
 	if r == nil || r.Step == api.RekeyDone {
 		return
 	}
-	w.add(api.TopicRekey, true, "the DKEK is being replaced, step %d of 5 (%s): %s", r.Number, r.Step, r.Todo)
+	w.addf(api.TopicRekey, "the DKEK is being replaced, step %d of 5 (%s): %s", r.Number, r.Step, r.Todo)
 }

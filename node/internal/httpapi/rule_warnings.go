@@ -22,18 +22,18 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 		switch left := len(present); {
 		case left < rule.Rule.Approvals && left < len(view.ApproversAt(rule.Rule, operators, 0)):
 			// No approver has expired at time 0, so expiry explains at least part of the shortage.
-			w.add(api.TopicRule, true, "key %s cannot be used: it needs %s, and approvers have ended. "+
+			w.addf(api.TopicRule, "key %s cannot be used: it needs %s, and approvers have ended. "+
 				"Move their end: nodectl client set NAME --valid-for DURATION", rule.Name, rule.Rule)
 		case left < rule.Rule.Approvals && len(rule.Rule.Clients) > 0:
-			w.add(api.TopicRule, true, "key %s cannot be used: it needs %s, and %d of them are left. "+
+			w.addf(api.TopicRule, "key %s cannot be used: it needs %s, and %d of them are left. "+
 				"Add the others again, with their keys: nodectl client add --role approver, or nodectl operator add",
 				rule.Name, rule.Rule, left)
 		case left < rule.Rule.Approvals:
-			w.add(api.TopicRule, true,
+			w.addf(api.TopicRule,
 				"key %s cannot be used: it needs %s, and %d of them are still operators. Add the others again, with their keys: nodectl operator add",
 				rule.Name, rule.Rule, left)
 		case rule.Rule.Spare(present, operators) < 0:
-			w.add(api.TopicRule, true,
+			w.addf(api.TopicRule,
 				"no operator can use key %s or change its rule: it needs %s, and each operator is one of the %d who are left. "+
 					"Add an operator who then asks: nodectl operator add", rule.Name, rule.Rule, left)
 		case rule.RequiresApproval() && left == rule.Rule.Approvals:
@@ -48,12 +48,12 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 		if len(noSpareApprover) > maxListedRules {
 			names += fmt.Sprintf(" and %d more (nodectl key rule list)", len(noSpareApprover)-maxListedRules)
 		}
-		w.add(api.TopicWeakness, true, "one lost approver's key locks key %s for ever: "+
+		w.addf(api.TopicWeakness, "one lost approver's key locks key %s for ever: "+
 			"all approvers who are left must sign, also to change the rule. Name more approvers: nodectl key rule set",
 			names)
 	}
 	if strictest != nil && strictest.Rule.Approvals > operators.Approvals {
-		w.add(api.TopicWeakness, true,
+		w.addf(api.TopicWeakness,
 			"key %s needs %d approvals, but %d can take the DKEK, and with it every key: nodectl operator policy --approvals %[2]d",
 			strictest.Name, strictest.Rule.Approvals, operators.Approvals)
 	}

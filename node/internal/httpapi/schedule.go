@@ -49,18 +49,18 @@ func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.Ke
 	}
 	late := keysDelayedByLogTime(view, now)
 	counts.Overdue = overdue.count + late.count
-	w.add(api.TopicRotation, late.count > 0,
+	w.addIf(api.TopicRotation, late.count > 0,
 		"the scheduled rotation of %s has stopped until %s, because a clock was ahead: %s. "+
 			"Rotate by hand (nodectl key rotate NAME), or set the log's time back: see docs/repair/repair-start.md#correct-a-clock",
 		words.Count(late.count, "key"), local.FromLogTime(view.Time()).Format(time.RFC3339), late)
-	w.add(api.TopicRotation, overdue.count > 0,
+	w.addIf(api.TopicRotation, overdue.count > 0,
 		"the scheduled rotation of %s is overdue: %s. nodectl key rotate NAME says what stands in its way",
 		words.Count(overdue.count, "key"), overdue)
 	var stalled examples
 	for _, key := range view.StalledSchedules(now.UnixMilli()) {
 		stalled.add(func() string { return key.Name })
 	}
-	w.add(api.TopicRotation, stalled.count > 0,
+	w.addIf(api.TopicRotation, stalled.count > 0,
 		"the schedule of %s waits, because the newest version is deleted: %s. It goes on after nodectl key rotate NAME",
 		words.Count(stalled.count, "key"), stalled)
 }

@@ -30,7 +30,7 @@ func (s *Server) sinkWarnings(w *warnings) {
 			w.addCause(api.TopicAudit, api.CauseSinkFails,
 				"on this node: the audit sink %s still lacks %s", sink.Name, sink.GapReason)
 		}
-		w.add(api.TopicAudit, sink.Lost > 0,
+		w.addIf(api.TopicAudit, sink.Lost > 0,
 			"on this node: %s since the node's start will never reach the audit sink %s: nodectl audit verify on its files names them",
 			words.Count(sink.Lost, "record"), sink.Name)
 	}

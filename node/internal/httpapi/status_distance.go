@@ -49,7 +49,7 @@ func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 		hint = fmt.Sprintf("%s cannot be more than %v: move the members closer together",
 			setting, words.Duration(transport.MaxRoundTrip))
 	}
-	w.add(api.TopicDistance, far != nil,
+	w.addIf(api.TopicDistance, far != nil,
 		"on this node: the round trip to %s is longer than the %v for which its timeouts are set: leaders may not last, and changes may fail. %s",
 		strings.Join(far, ", "), words.Duration(s.node.MaxRoundTrip()), hint)
 }

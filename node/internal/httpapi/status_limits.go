@@ -15,7 +15,7 @@ import (
 // the version limit, it names those with the most versions.
 func limitWarnings(w *warnings, view *fsm.View) {
 	for _, q := range view.Quotas() {
-		w.add(api.TopicLimit, fsm.NearLimit(q.Count, q.Limit),
+		w.addIf(api.TopicLimit, fsm.NearLimit(q.Count, q.Limit),
 			"%d of at most %d %s: %s", q.Count, q.Limit, q.What, q.Remedy)
 	}
 	versionCounts := maps.Collect(view.ManyVersions()) // only the keys that are near the limit
@@ -28,7 +28,7 @@ func limitWarnings(w *warnings, view *fsm.View) {
 			keys.add(func() string { return fmt.Sprintf("%s (%d)", key.Name, versionCounts[id]) })
 		}
 	}
-	w.add(api.TopicLimit, keys.count > 0, "%s near the limit of %d versions: %s. "+
+	w.addIf(api.TopicLimit, keys.count > 0, "%s near the limit of %d versions: %s. "+
 		"Delete versions that nothing needs (nodectl key delete NAME@VERSION): each counts until its wait is over",
 		words.Count(keys.count, "key is", "keys are"), fsm.MaxVersionsPerKey, keys)
 }

@@ -80,7 +80,7 @@ func estimateFirstVersionTime(view *fsm.View) time.Time {
 // has separate warnings that include the causes.
 func protectionWarnings(w *warnings, rows []api.Protection) {
 	for _, row := range rows {
-		w.add(api.TopicProtection, row.State == api.ProtectionBad && row.Name != api.ProtectionFailures,
+		w.addIf(api.TopicProtection, row.State == api.ProtectionBad && row.Name != api.ProtectionFailures,
 			"%s: %s", row.Text, row.Remedy)
 	}
 }

@@ -35,7 +35,7 @@ func (s *Server) snapshotProgress(id dkek.NodeID) string {
 // not catch up by itself.
 func (s *Server) snapshotWarnings(w *warnings, view *fsm.View) {
 	own := s.snapshotProgress(s.node.ID())
-	w.add(api.TopicSnapshot, own != "" && s.node.DiskErr() == nil, "%s is %s", s.node.Name(), own)
+	w.addIf(api.TopicSnapshot, own != "" && s.node.DiskErr() == nil, "%s is %s", s.node.Name(), own)
 	for _, m := range local.SortedMembers(view) {
 		if m.ID == s.node.ID() {
 			continue
@@ -46,6 +46,6 @@ func (s *Server) snapshotWarnings(w *warnings, view *fsm.View) {
 		if s.node.IsReachable(m.ID) && causes.IsReceivingSnapshot(report.Problem) {
 			text = report.Problem
 		}
-		w.add(api.TopicSnapshot, text != "" && !report.LogUnwritable, "%s is %.300s", m.Name, text)
+		w.addIf(api.TopicSnapshot, text != "" && !report.LogUnwritable, "%s is %.300s", m.Name, text)
 	}
 }

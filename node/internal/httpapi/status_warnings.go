@@ -34,7 +34,7 @@ func (w *warnings) addf(topic api.Topic, format string, args ...any) {
 }
 
 // addIf appends a formatted warning if condition is true.
-func (w *warnings) add(topic api.Topic, condition bool, format string, args ...any) {
+func (w *warnings) addIf(topic api.Topic, condition bool, format string, args ...any) {
 	if condition {
 		w.addf(topic, format, args...)
 	}
@@ -66,10 +66,10 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		return w
 	}
 	s.hostWarnings(&w, view, status.HostLog)
-	w.add(api.TopicQuorum, !status.Quorum,
+	w.addIf(api.TopicQuorum, !status.Quorum,
 		"no quorum: changes are refused, keys are used under the policy last seen for %v at most",
 		words.Duration(cluster.Policy.StaleTime()))
-	w.add(api.TopicRebuild, view.Rebuilding(),
+	w.addIf(api.TopicRebuild, view.Rebuilding(),
 		"the rebuild is unfinished, so no key can be used: %s", hints.FinishRebuild)
 	facts := s.parts.Survey.Facts(view) // what the members last reported about their shares and devices
 	redundancyWarnings(&w, view, status, facts)
@@ -77,12 +77,12 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	clocks := s.node.ClockComparison(view)
 	w.addAll(api.TopicClock, clocks.Warnings()...)
 	s.ceremonyWarnings(&w, view, status, facts)
-	w.add(api.TopicDrillDue, drillDue != "", "%s", drillDue)
+	w.addIf(api.TopicDrillDue, drillDue != "", "%s", drillDue)
 	s.keyWarnings(&w, view, status)
 
 	// Warn about copies of secrets outside the cluster, and about access.
 	files := facts.FilesWarning()
-	w.add(api.TopicEscrow, files != "", "%s", files)
+	w.addIf(api.TopicEscrow, files != "", "%s", files)
 	s.backupWarnings(&w, view, status.Backup)
 	s.formerDeviceWarnings(&w, view)
 	ruleWarnings(&w, view, cluster.Operators, view.Now(s.node.Now()))
@@ -113,12 +113,13 @@ func (s *Server) localWarnings(w *warnings, view *fsm.View, status *api.Status) 
 	s.distanceWarning(w, view)
 	s.snapshotWarnings(w, view)
 	_, unreachable := s.parts.Members.UnreachableMembers()
-	w.add(api.TopicAddress, len(unreachable) > 0, "no quorum, and no member answers at %s: start those that are down. "+
-		"Where they have moved, give this node one present address: nodectl --addr unix:%s cluster reconnect HOST:PORT",
+	w.addIf(api.TopicAddress, len(unreachable) > 0,
+		"no quorum, and no member answers at %s: start those that are down. "+
+			"Where they have moved, give this node one present address: nodectl --addr unix:%s cluster reconnect HOST:PORT",
 		strings.Join(unreachable, ", "), cmp.Or(s.settings.Socket, "SOCKET"))
 	certificate := s.lifecycle.CertificateWarning()
-	w.add(api.TopicCertificate, certificate != "", "on this node: the API's certificate %s", certificate)
-	w.add(api.TopicRestored, status.Node.BackupTooOld,
+	w.addIf(api.TopicCertificate, certificate != "", "on this node: the API's certificate %s", certificate)
+	w.addIf(api.TopicRestored, status.Node.BackupTooOld,
 		"changes are refused: %v. Keep the custodians' data folders and devices", local.ErrBackupTooOld)
 }
 
@@ -126,8 +127,8 @@ func (s *Server) localWarnings(w *warnings, view *fsm.View, status *api.Status) 
 func redundancyWarnings(w *warnings, view *fsm.View, status *api.Status, facts safety.Facts) {
 	_, hasDKEK := view.ProvenSharing()
 	shareLoss := facts.DescribeShareLoss()
-	w.add(api.TopicLost, shareLoss != "", "%s: %s", shareLoss, facts.RecoveryAdvice())
-	w.add(api.TopicRestore, hasDKEK && shareLoss == "" && !status.Restore.Possible,
+	w.addIf(api.TopicLost, shareLoss != "", "%s: %s", shareLoss, facts.RecoveryAdvice())
+	w.addIf(api.TopicRestore, hasDKEK && shareLoss == "" && !status.Restore.Possible,
 		"a lost device could not be replaced now: %s", status.Restore.Why)
 	protectionWarnings(w, status.Protections)
 	memberCount := view.Count(fsm.TableMembers)
@@ -137,7 +138,7 @@ func redundancyWarnings(w *warnings, view *fsm.View, status *api.Status, facts s
 	}
 	// A missing quorum or a shortage of shares has already been reported.
 	hasQuorumAndShares := hasDKEK && status.Quorum && facts.DescribeShareShortage() == ""
-	w.add(api.TopicMargin, memberCount >= minProductionMembers && hasQuorumAndShares && status.CanLose.Nodes == 0,
+	w.addIf(api.TopicMargin, memberCount >= minProductionMembers && hasQuorumAndShares && status.CanLose.Nodes == 0,
 		"no further node may be lost: %s", remedy)
 	w.addAll(api.TopicShared, device.SharedDeviceWarnings(view)...)
 }
@@ -162,12 +163,13 @@ func (s *Server) ceremonyWarnings(w *warnings, view *fsm.View, status *api.Statu
 	if len(status.StoppedPlans) > 0 {
 		reshare = "first finish or cancel the stopped plan, which may include it"
 	}
-	w.add(api.TopicReshare, status.DKEK.ReshareDue != "", "a reshare is due (%s): %s", reshare, status.DKEK.ReshareDue)
+	w.addIf(api.TopicReshare, status.DKEK.ReshareDue != "",
+		"a reshare is due (%s): %s", reshare, status.DKEK.ReshareDue)
 }
 
 // keyWarnings adds the warnings about keys, and sets the counts in status.Keys that depend on the current time.
 func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
-	w.add(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. Make a new version of each key: "+
+	w.addIf(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. Make a new version of each key: "+
 		"nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
 		words.Count(status.Keys.Weak, "key version"), weakVersionExamples(view, status.Keys.Weak))
 	s.deletedInUseWarning(w, view)
@@ -176,11 +178,11 @@ func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
 	uncertifiedWarning(w, view)
 	scheduleWarnings(w, view, s.node.Now(), &status.Keys)
 	limitWarnings(w, view)
-	w.add(api.TopicCopies, status.Keys.Short > 0,
+	w.addIf(api.TopicCopies, status.Keys.Short > 0,
 		"%s on fewer devices than the policy wants. If too few devices are left, such keys cannot be rotated: "+
 			"add a node, or ask for fewer copies with nodectl key set NAME --copies or nodectl operator policy --copies",
 		words.Count(status.Keys.Short, "key version is", "key versions are"))
-	w.add(api.TopicCopies, status.Keys.OneHome > 0 && view.Count(fsm.TableMembers) > 1,
+	w.addIf(api.TopicCopies, status.Keys.OneHome > 0 && view.Count(fsm.TableMembers) > 1,
 		"%s no second home: if the only device that can hold a version dies, nobody uses it until another of its kind is provisioned. "+
 			"Have two of that kind, or make new versions at a node whose keys live in more devices: nodectl key list -o json has the homes of each",
 		words.Count(status.Keys.OneHome, "key version has", "key versions have"))
@@ -194,21 +196,21 @@ func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster) {
 		}
 		// SealKept lists the weaknesses in how the member stores its seal secret, which encrypts its shares.
 		for _, weakness := range strings.Split(m.SealKept, local.SealWeaknessSeparator) {
-			w.add(api.TopicWeakness, weakness != "", "%s: the seal secret: %s", m.Name, weakness)
+			w.addIf(api.TopicWeakness, weakness != "", "%s: the seal secret: %s", m.Name, weakness)
 		}
 	}
 	memberCount := view.Count(fsm.TableMembers)
-	w.add(api.TopicWeakness, memberCount < minProductionMembers,
+	w.addIf(api.TopicWeakness, memberCount < minProductionMembers,
 		"%d of at least 3 nodes: fewer are for development, since one loss ends them", memberCount)
 	proven, hasDKEK := view.ProvenSharing()
-	w.add(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single, safety.SingleHostWarning)
+	w.addIf(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single, safety.SingleHostWarning)
 	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
-	w.add(api.TopicWeakness, approvals == 1, "one operator can take every key: one approval is enough for a ceremony")
-	w.add(api.TopicWeakness, operators > 1 && !cluster.Policy.DualControl,
+	w.addIf(api.TopicWeakness, approvals == 1, "one operator can take every key: one approval is enough for a ceremony")
+	w.addIf(api.TopicWeakness, operators > 1 && !cluster.Policy.DualControl,
 		"dual control is off: one operator can add clients and nodes, and destroy a key at once: nodectl operator policy --dual-control")
-	w.add(api.TopicWeakness, approvals == 1 && cluster.Policy.DualControl,
+	w.addIf(api.TopicWeakness, approvals == 1 && cluster.Policy.DualControl,
 		"dual control does not restrain an operator while one approval is enough: nodectl operator policy --approvals 2")
-	w.add(api.TopicWeakness, approvals == operators,
+	w.addIf(api.TopicWeakness, approvals == operators,
 		"one lost operator key ends all ceremonies: all %d must approve", operators)
 }
 
@@ -239,7 +241,7 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 			unreachable = append(unreachable, m.Name)
 		}
 	}
-	w.add(api.TopicReach, len(unreachable) > 0, "not reached: %s", strings.Join(unreachable, ", "))
+	w.addIf(api.TopicReach, len(unreachable) > 0, "not reached: %s", strings.Join(unreachable, ", "))
 	for _, m := range status.Members {
 		if m.Removal != nil {
 			w.addAll(api.TopicRemoval, removalWarning(m))
@@ -248,10 +250,10 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 	proven, hasDKEK := view.ProvenSharing()
 	for _, m := range local.SortedMembers(view) {
 		report := s.node.MemberStatus(m.ID)
-		w.add(api.TopicSealed, report.State == api.StateSealed && s.node.IsReachable(m.ID),
+		w.addIf(api.TopicSealed, report.State == api.StateSealed && s.node.IsReachable(m.ID),
 			"%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, report.Problem)
 		writeFailed := causes.IsWriteFailure(report.Problem)
-		w.add(api.TopicDisk, report.State == api.StateOpen && s.node.IsReachable(m.ID) && writeFailed,
+		w.addIf(api.TopicDisk, report.State == api.StateOpen && s.node.IsReachable(m.ID) && writeFailed,
 			"%s has %.300s", m.Name, report.Problem)
 		hasFormerDKEK := m.Device != nil && view.IsFormer(m.Device.KCV)
 		// The check value (KCV) is irrelevant until the cluster has a DKEK: "dkek create" provisions the devices.
@@ -260,8 +262,8 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 		if cannotWrap || wrongDKEK {
 			w.addAll(api.TopicDevice, deviceWarning(m.Name, m.Device))
 		} else if hasDKEK && s.node.IsReachable(m.ID) {
-			w.add(api.TopicUnready, report.State == api.StateUnready, "%s is unready: %.300s", m.Name, report.Problem)
-			w.add(api.TopicUnready, report.State == api.StateOpen && s.node.IsLagging(m.ID),
+			w.addIf(api.TopicUnready, report.State == api.StateUnready, "%s is unready: %.300s", m.Name, report.Problem)
+			w.addIf(api.TopicUnready, report.State == api.StateOpen && s.node.IsLagging(m.ID),
 				"%s has not caught up", m.Name)
 		}
 	}

@@ -47,18 +47,18 @@ func resharePurpose(req *fsm.CeremonyRequest) string {
 func (x *explainer) explainReshare(context.Context) {
 	req := x.request
 	if len(req.Files) > 0 {
-		x.row("what is dealt", "not what the holders have, but what people type in at the nodes below")
-		x.row("the normal way", "nodectl dkek reshare without files, while enough holders have their shares")
+		x.addRow("what is dealt", "not what the holders have, but what people type in at the nodes below")
+		x.addRow("the normal way", "nodectl dkek reshare without files, while enough holders have their shares")
 	}
 	switch {
 	case req.Plan.IsRekey():
-		x.row("what follows", "no key can be made until the keys are rewrapped and devices have the new DKEK; "+
+		x.addRow("what follows", "no key can be made until the keys are rewrapped and devices have the new DKEK; "+
 			"uses go on")
 		if warning := FewerHoldersWarning(x.session, req); warning != "" {
 			x.warn(warning)
 		}
 	case req.Retire != dkek.KCV{}:
-		x.row("erases the former DKEK", req.Retire.String())
+		x.addRow("erases the former DKEK", req.Retire.String())
 		x.warn("no backup from before the rewrap can then be restored, " +
 			"nor such a backup of a program that embeds the nodes")
 	}
@@ -67,7 +67,8 @@ func (x *explainer) explainReshare(context.Context) {
 func (x *explainer) explainProvision(ctx context.Context) {
 	target := x.recipients[0].Node // a provision has exactly one recipient
 	if isRekeyProvision(ctx, x.session, x.request, target.Node) {
-		x.unverified("part of (unverified)", "step 3 of a rekey: the device has the former DKEK, and gets the new one")
+		x.addUnverified("part of (unverified)",
+			"step 3 of a rekey: the device has the former DKEK, and gets the new one")
 	}
 }
 
@@ -76,13 +77,13 @@ func (x *explainer) explainProvision(ctx context.Context) {
 func (x *explainer) explainRewrap(context.Context) {
 	req := x.request
 	x.warn("the hosts that get shares see both DKEKs and every key, also keys with a rule")
-	x.row("writer", x.session.NodeName(req.Rewrap.Writer))
+	x.addRow("writer", x.session.NodeName(req.Rewrap.Writer))
 	for _, r := range x.recipients {
 		if r.Node.Node != req.Rewrap.Writer {
-			x.row("checker", x.session.NodeName(r.Node.Node))
+			x.addRow("checker", x.session.NodeName(r.Node.Node))
 		}
 	}
-	x.row("former DKEK", fmt.Sprintf("epoch %d (KCV %s)", req.Rewrap.Former.Epoch, req.Rewrap.Former.KCV))
+	x.addRow("former DKEK", fmt.Sprintf("epoch %d (KCV %s)", req.Rewrap.Former.Epoch, req.Rewrap.Former.KCV))
 }
 
 // isRekeyProvision reports whether provisioning the device of node is a step of a rekey in progress. It relies on
@@ -110,15 +111,16 @@ func (x *explainer) warnOfLostDevices(reason string) {
 // explainEscrow shows which people would receive a share, and which nodes would deal the shares.
 func (x *explainer) explainEscrow(ctx context.Context) {
 	e := x.request.Escrow
-	x.row("who has the DKEK then", fmt.Sprintf("any %d of these %d people, for ever", e.Plan.Threshold, len(e.People)))
+	x.addRow("who has the DKEK then",
+		fmt.Sprintf("any %d of these %d people, for ever", e.Plan.Threshold, len(e.People)))
 	var people []api.EscrowPerson
 	for _, p := range e.People {
 		people = append(people, api.EscrowPerson{Name: p.Name, Recipient: p.Recipient})
-		x.detail("a share for",
+		x.addDetail("a share for",
 			fmt.Sprintf("%s, %s, file written at %s", p.Name, p.Recipient, x.session.NodeName(p.Writer)))
 	}
 	for _, d := range e.Plan.Dealers {
-		x.detail("dealt by", x.session.NodeName(d.Node)+" "+words.ShortID(d.Fingerprint.String()))
+		x.addDetail("dealt by", x.session.NodeName(d.Node)+" "+words.ShortID(d.Fingerprint.String()))
 	}
 	status, _ := x.session.Client.DKEKStatus(x.session.WithTrace(ctx)) // a warning must not make the review fail
 	for _, text := range RemovedOperatorWarnings(status, people) {
@@ -129,12 +131,12 @@ func (x *explainer) explainEscrow(ctx context.Context) {
 // explainShareFiles shows the nodes at which an export of the DKEK would write share files.
 func (x *explainer) explainShareFiles(context.Context) {
 	for _, id := range x.request.Quorum { // a threshold of holders, not a Raft quorum
-		x.row("a share file at", x.session.NodeName(id))
+		x.addRow("a share file at", x.session.NodeName(id))
 	}
 }
 
 func (x *explainer) explainDrill(context.Context) {
-	x.row("blobs to prove", strconv.Itoa(x.request.Sample))
+	x.addRow("blobs to prove", strconv.Itoa(x.request.Sample))
 }
 
 // FewerHoldersWarning returns a warning if a pinned member would receive no share of the new DKEK, and "" otherwise.

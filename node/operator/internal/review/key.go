@@ -31,37 +31,37 @@ func (x *explainer) explainUse(use *fsm.KeyUse, requester trust.Caller) {
 		code = LineRoutine
 	}
 	if coversAllVersions(use) {
-		x.rowWithCode(code, "key", fmt.Sprintf("%s, all versions up to %d", use.Name, use.Newest))
+		x.addRowWithCode(code, "key", fmt.Sprintf("%s, all versions up to %d", use.Name, use.Newest))
 	} else {
-		x.rowWithCode(code, "key", use.Ref())
+		x.addRowWithCode(code, "key", use.Ref())
 	}
 	if use.Action.Verb() != fsm.Manage { // enabling and deleting are not bound to the key material
-		x.rowWithCode(code, "its fingerprint", use.Material.String())
+		x.addRowWithCode(code, "its fingerprint", use.Material.String())
 	}
-	x.rowWithCode(code, "asked for by", requester.String())
-	x.markLastIf(LineUnknownKey, isUnknownCaller(requester))
+	x.addRowWithCode(code, "asked for by", requester.String())
+	x.setLastCodeIf(LineUnknownKey, isUnknownCaller(requester))
 	if !use.Workload.IsZero() {
-		x.row("only for workload", workloadText(use.Workload))
+		x.addRow("only for workload", workloadText(use.Workload))
 	}
 	switch {
 	case use.Action == fsm.ActionEnable:
-		x.row("permits", "to enable it")
+		x.addRow("permits", "to enable it")
 	case use.Ranges != "": // only a deletion has ranges
-		x.row("permits", "to destroy ALL THESE VERSIONS for ever, "+deletionDelayText(use.After))
+		x.addRow("permits", "to destroy ALL THESE VERSIONS for ever, "+deletionDelayText(use.After))
 	case use.Action == fsm.ActionDelete:
-		x.row("permits", "to destroy it for ever, "+deletionDelayText(use.After))
+		x.addRow("permits", "to destroy it for ever, "+deletionDelayText(use.After))
 	case use.Input == nil:
-		x.row("permits", fmt.Sprintf("to %s %s THAT THE CALLER CHOOSES, until it expires", use.Action,
+		x.addRow("permits", fmt.Sprintf("to %s %s THAT THE CALLER CHOOSES, until it expires", use.Action,
 			words.Count(use.Count, "input")))
 	default:
-		x.rowWithCode(code, "permits", fmt.Sprintf("to %s this input, until it expires", use.Action))
+		x.addRowWithCode(code, "permits", fmt.Sprintf("to %s this input, until it expires", use.Action))
 		digestLabel, _ := DescribeInput(use)
-		x.rowWithCode(code, digestLabel, fmt.Sprintf("%x", use.Input.Digest))
+		x.addRowWithCode(code, digestLabel, fmt.Sprintf("%x", use.Input.Digest))
 		if use.Input.Scheme != "" {
-			x.rowWithCode(code, "scheme", use.Input.Scheme+" "+use.Input.Hash)
+			x.addRowWithCode(code, "scheme", use.Input.Scheme+" "+use.Input.Hash)
 		}
 		if len(use.Input.Additional) > 0 {
-			x.row("sha256 of the additional data", fmt.Sprintf("%x", use.Input.Additional))
+			x.addRow("sha256 of the additional data", fmt.Sprintf("%x", use.Input.Additional))
 		}
 	}
 }
@@ -126,65 +126,65 @@ func verbOf(action fsm.KeyAction) string {
 // explainRule shows how a key's approval rule would change, and flags operators that differ from the pinned ones.
 func (x *explainer) explainRule(context.Context) {
 	req := x.request
-	x.row("key", req.Change.Name)
+	x.addRow("key", req.Change.Name)
 	current := 0
 	if req.Rule != nil {
 		current = req.Rule.Approvals
 	}
 	if req.Change.Rule.Approvals == 0 {
-		x.row("approvals needed", fmt.Sprintf("NONE from then on, now %d", current))
+		x.addRow("approvals needed", fmt.Sprintf("NONE from then on, now %d", current))
 		return
 	}
-	x.row("approvals needed", fmt.Sprintf("%d from then on, now %d", req.Change.Rule.Approvals, current))
+	x.addRow("approvals needed", fmt.Sprintf("%d from then on, now %d", req.Change.Rule.Approvals, current))
 	for _, approver := range req.Change.Rule.Approvers {
 		note := ""
 		if pinned, ok := x.operators.Find(approver.Fingerprint()); !ok || pinned.Name != approver.Name {
 			note = "  NOT AS IN YOUR CLUSTER FILE"
 		}
-		x.detail("approver", approver.Name+" "+approver.Fingerprint().String()+note)
-		x.markLastIf(LineUnknownKey, note != "")
+		x.addDetail("approver", approver.Name+" "+approver.Fingerprint().String()+note)
+		x.setLastCodeIf(LineUnknownKey, note != "")
 	}
 	for _, c := range req.Change.Rule.Clients {
-		x.detail("approver", c.Name+" "+c.Fingerprint().String()+"  no operator: "+
+		x.addDetail("approver", c.Name+" "+c.Fingerprint().String()+"  no operator: "+
 			"compare the fingerprint with its owner")
 	}
-	x.row("own requests", describe.SelfApproval(req.Change.Rule.ExcludesAsker))
+	x.addRow("own requests", describe.SelfApproval(req.Change.Rule.ExcludesAsker))
 }
 
 // explainKeyPolicy shows how a key's permitted clients and its required number of copies would change.
 func (x *explainer) explainKeyPolicy(ctx context.Context) {
 	change := x.request.KeyPolicy
 	before, after := change.Before, change.After
-	x.row("key", change.Name)
+	x.addRow("key", change.Name)
 	if before.Copies != after.Copies {
-		x.row("copies", fmt.Sprintf("%s from then on, now %s", copiesText(after), copiesText(before)))
+		x.addRow("copies", fmt.Sprintf("%s from then on, now %s", copiesText(after), copiesText(before)))
 	}
 	switch {
 	case slices.Equal(before.Clients, after.Clients):
 		return
 	case len(after.Clients) == 0:
-		x.row("who may use it",
+		x.addRow("who may use it",
 			"EVERY OPERATOR, EVERY NODE AND EVERY CLIENT WITH THE RIGHT; now only its named clients")
 		return
 	case len(before.Clients) == 0:
-		x.row("who may use it", "only these; now everybody with the right")
+		x.addRow("who may use it", "only these; now everybody with the right")
 	default:
-		x.row("who may use it", "only its named clients")
+		x.addRow("who may use it", "only its named clients")
 	}
 	for _, client := range after.Clients {
 		who := x.session.Trust.LookupCaller(ctx, client.String())
 		if slices.Contains(before.Clients, client) {
-			x.detail("stays", who.String())
+			x.addDetail("stays", who.String())
 		} else {
-			x.detail("ADDED", who.String()+"  compare the fingerprint with its owner")
+			x.addDetail("ADDED", who.String()+"  compare the fingerprint with its owner")
 		}
-		x.markLastIf(LineUnknownKey, isUnknownCaller(who))
+		x.setLastCodeIf(LineUnknownKey, isUnknownCaller(who))
 	}
 	for _, client := range before.Clients {
 		if !slices.Contains(after.Clients, client) {
 			who := x.session.Trust.LookupCaller(ctx, client.String())
-			x.detail("removed", who.String())
-			x.markLastIf(LineUnknownKey, isUnknownCaller(who))
+			x.addDetail("removed", who.String())
+			x.setLastCodeIf(LineUnknownKey, isUnknownCaller(who))
 		}
 	}
 }
@@ -199,15 +199,15 @@ func copiesText(p fsm.KeyPolicy) string {
 // explainExport shows which wrapped key would leave the cluster, and who may fetch it.
 func (x *explainer) explainExport(ctx context.Context) {
 	export := x.request.Export
-	x.row("key", fmt.Sprintf("%s@%d, %s", export.Name, export.N, export.Type))
-	x.unverified("its state (unverified)", stateOfVersion(ctx, x.session, export))
+	x.addRow("key", fmt.Sprintf("%s@%d, %s", export.Name, export.N, export.Type))
+	x.addUnverified("its state (unverified)", stateOfVersion(ctx, x.session, export))
 	if !export.Type.Symmetric() {
-		x.row("what it signs", "a request for itself in the file, even if it is disabled, "+
+		x.addRow("what it signs", "a request for itself in the file, even if it is disabled, "+
 			"to be deleted or not for signing")
 	}
-	x.row("what leaves", "its wrapped key: anybody who also has the DKEK then has the key")
+	x.addRow("what leaves", "its wrapped key: anybody who also has the DKEK then has the key")
 	who, code := describeFetcher(ctx, x.session, export)
-	x.rowWithCode(code, "who fetches it", who)
+	x.addRowWithCode(code, "who fetches it", who)
 }
 
 // stateOfVersion queries a node for the state of the version to export. A failure is described in the result.
@@ -255,9 +255,9 @@ func (x *explainer) explainImport(ctx context.Context) {
 		identity = "identified as"
 	}
 	x.add(Line{Label: label, Text: DescribeImportExposure(x.session, x.request, recipient), Warning: hostGetsDKEK})
-	x.row("key", fmt.Sprintf("%s, %s", terms.Name, terms.Type))
+	x.addRow("key", fmt.Sprintf("%s, %s", terms.Name, terms.Type))
 	for _, k := range terms.Keys {
-		x.detail(fmt.Sprintf("version %d", k.Version), identity+" "+k.Source.String())
+		x.addDetail(fmt.Sprintf("version %d", k.Version), identity+" "+k.Source.String())
 	}
 	// A generic type has no constant-time implementation in software, so few devices may support it.
 	if keytype.ByName(terms.Type).Generic {
@@ -267,22 +267,22 @@ func (x *explainer) explainImport(ctx context.Context) {
 		}
 	}
 	if terms.Usage != 0 {
-		x.row("usage", terms.Usage.String())
+		x.addRow("usage", terms.Usage.String())
 	}
 	for _, l := range terms.Labels {
-		x.row("label", l.Key+"="+l.Value)
+		x.addRow("label", l.Key+"="+l.Value)
 	}
 	for _, client := range terms.Policy.Clients {
-		x.row("only for", client.String())
+		x.addRow("only for", client.String())
 	}
 	if terms.Policy.Copies != 0 {
-		x.row("copies", strconv.Itoa(terms.Policy.Copies))
+		x.addRow("copies", strconv.Itoa(terms.Policy.Copies))
 	}
 	if terms.Legacy {
-		x.row("legacy", "weak types, SHA-1 and MD5 are permitted")
+		x.addRow("legacy", "weak types, SHA-1 and MD5 are permitted")
 	}
 	by := x.requester
-	x.row("who knows the keys",
+	x.addRow("who knows the keys",
 		by.Name+" "+words.ShortID(by.Fingerprint)+", and whoever else has their files: no rule binds them")
 }
 

@@ -14,19 +14,19 @@ import (
 // kindSpec defines the review of one kind of ceremony, that is, the lines that an approver reads before signing.
 // Only purpose is required. The functions may assume that the request's fields for their kind are set, because
 // fsm.ParseCeremonyRequest has validated the request.
-type kind struct {
+type kindSpec struct {
 	// purpose completes the sentence "Operators are asked to ...".
 	purpose string
 	// specificPurpose returns a more specific purpose for a request, or "" to use purpose.
-	variant func(*fsm.CeremonyRequest) string
+	specificPurpose func(*fsm.CeremonyRequest) string
 	// summary returns a sentence to use instead of the one built from purpose.
 	summary func(req *fsm.CeremonyRequest, requester string) string
 	// listPurpose returns the purpose to show in a list of ceremonies, where the request is not available.
 	listPurpose func(api.Ceremony) string
 	// explainEffects adds the consequences of the ceremony, near the start of the review.
-	effects func(*explainer, context.Context)
+	explainEffects func(*explainer, context.Context)
 	// explainTerms adds the parameters that are specific to the kind, near the end of the review.
-	terms func(*explainer, context.Context)
+	explainTerms func(*explainer, context.Context)
 	// needsOperators is set if either of those two functions reads explainer.operators.
 	needsOperators bool
 	// requester returns the fingerprint of the caller that the ceremony would authorise.
@@ -37,42 +37,42 @@ type kind struct {
 	dropUnpinned func(*fsm.CeremonyRequest)
 }
 
-var kinds = map[fsm.CeremonyKind]kind{
+var kinds = map[fsm.CeremonyKind]kindSpec{
 	fsm.CeremonyCreate: {
-		purpose: "deal the DKEK and put it into every device",
-		variant: createPurpose,
+		purpose:         "deal the DKEK and put it into every device",
+		specificPurpose: createPurpose,
 	},
 	fsm.CeremonyProvision: {
-		purpose: "put the DKEK into one device",
-		effects: (*explainer).explainProvision,
+		purpose:        "put the DKEK into one device",
+		explainEffects: (*explainer).explainProvision,
 	},
 	fsm.CeremonyReshare: {
-		purpose: "deal new shares of the same DKEK",
-		variant: resharePurpose,
-		effects: (*explainer).explainReshare,
+		purpose:         "deal new shares of the same DKEK",
+		specificPurpose: resharePurpose,
+		explainEffects:  (*explainer).explainReshare,
 	},
 	fsm.CeremonyOperatorChange: {
 		purpose:        "change who approves, or the policy",
-		terms:          (*explainer).explainProposal,
+		explainTerms:   (*explainer).explainProposal,
 		needsOperators: true,
 	},
 	fsm.CeremonyDrill: {
-		purpose: "prove shares and blobs on a scratch device",
-		terms:   (*explainer).explainDrill,
+		purpose:      "prove shares and blobs on a scratch device",
+		explainTerms: (*explainer).explainDrill,
 	},
 	fsm.CeremonyEscrow: {
-		purpose: "deal shares of the DKEK to people",
-		terms:   (*explainer).explainEscrow,
+		purpose:      "deal shares of the DKEK to people",
+		explainTerms: (*explainer).explainEscrow,
 	},
 	fsm.CeremonyExport: {
-		purpose: "write the DKEK into share files, all of which are needed",
-		terms:   (*explainer).explainShareFiles,
+		purpose:      "write the DKEK into share files, all of which are needed",
+		explainTerms: (*explainer).explainShareFiles,
 	},
 	fsm.CeremonyKeyImport: {
-		purpose:     "import private keys from outside",
-		terms:       (*explainer).explainImport,
-		requester:   func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Import.By },
-		listPurpose: func(c api.Ceremony) string { return "import " + c.Key },
+		purpose:      "import private keys from outside",
+		explainTerms: (*explainer).explainImport,
+		requester:    func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Import.By },
+		listPurpose:  func(c api.Ceremony) string { return "import " + c.Key },
 		summary: func(req *fsm.CeremonyRequest, _ string) string {
 			if releasesShares(req) {
 				return "An operator asks to import " + req.Import.Name + ", for which one host gets the DKEK"
@@ -86,15 +86,15 @@ var kinds = map[fsm.CeremonyKind]kind{
 		},
 	},
 	fsm.CeremonyKeyExport: {
-		purpose:     "hand out one wrapped key",
-		terms:       (*explainer).explainExport,
-		requester:   func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Export.To },
-		listPurpose: func(c api.Ceremony) string { return "export " + c.Key },
+		purpose:      "hand out one wrapped key",
+		explainTerms: (*explainer).explainExport,
+		requester:    func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Export.To },
+		listPurpose:  func(c api.Ceremony) string { return "export " + c.Key },
 	},
 	fsm.CeremonyKeyUse: {
-		purpose:   "let one caller do something with a key that needs approvals",
-		terms:     func(x *explainer, _ context.Context) { x.explainUse(x.request.Use, x.requester) },
-		requester: func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Use.By },
+		purpose:      "let one caller do something with a key that needs approvals",
+		explainTerms: func(x *explainer, _ context.Context) { x.explainUse(x.request.Use, x.requester) },
+		requester:    func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Use.By },
 		listPurpose: func(c api.Ceremony) string {
 			action := fsm.KeyAction(c.Action)
 			if action.Verb() == fsm.Manage { // enabling or deleting
@@ -109,7 +109,7 @@ var kinds = map[fsm.CeremonyKind]kind{
 	},
 	fsm.CeremonyKeyRule: {
 		purpose:        "change who must approve what is done with a key",
-		terms:          (*explainer).explainRule,
+		explainTerms:   (*explainer).explainRule,
 		needsOperators: true,
 		listPurpose:    func(c api.Ceremony) string { return "change the rule of " + c.Key },
 		summary: func(req *fsm.CeremonyRequest, _ string) string {
@@ -125,22 +125,22 @@ var kinds = map[fsm.CeremonyKind]kind{
 		},
 	},
 	fsm.CeremonyKeyPolicy: {
-		purpose:     "change who may use a key, or its copies",
-		terms:       (*explainer).explainKeyPolicy,
-		listPurpose: func(c api.Ceremony) string { return "change the clients or copies of " + c.Key },
+		purpose:      "change who may use a key, or its copies",
+		explainTerms: (*explainer).explainKeyPolicy,
+		listPurpose:  func(c api.Ceremony) string { return "change the clients or copies of " + c.Key },
 		summary: func(req *fsm.CeremonyRequest, _ string) string {
 			return "An operator asks to change the clients or copies of " + req.KeyPolicy.Name
 		},
 		dropUnpinned: func(req *fsm.CeremonyRequest) { req.KeyPolicy = nil },
 	},
 	fsm.CeremonyRewrap: {
-		purpose: "let hosts see the former DKEK and the new one, and wrap every key under the new one",
-		effects: (*explainer).explainRewrap,
+		purpose:        "let hosts see the former DKEK and the new one, and wrap every key under the new one",
+		explainEffects: (*explainer).explainRewrap,
 	},
 	fsm.CeremonyPermit: {
-		purpose:   "let one caller make one change that dual control guards",
-		terms:     (*explainer).explainPermit,
-		requester: func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Permit.By },
+		purpose:      "let one caller make one change that dual control guards",
+		explainTerms: (*explainer).explainPermit,
+		requester:    func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Permit.By },
 		summary: func(req *fsm.CeremonyRequest, requester string) string {
 			return requester + " asks to " + req.Permit.String()
 		},
@@ -148,15 +148,15 @@ var kinds = map[fsm.CeremonyKind]kind{
 	},
 }
 
-func (k kind) purposeOf(req *fsm.CeremonyRequest) string {
-	if k.variant == nil {
+func (k kindSpec) purposeOf(req *fsm.CeremonyRequest) string {
+	if k.specificPurpose == nil {
 		return k.purpose
 	}
-	return cmp.Or(k.variant(req), k.purpose)
+	return cmp.Or(k.specificPurpose(req), k.purpose)
 }
 
 // summaryOf summarises a ceremony request in one sentence. The reason comes last because it is untrusted text.
-func (k kind) summaryOf(req *fsm.CeremonyRequest, requester string) string {
+func (k kindSpec) summaryOf(req *fsm.CeremonyRequest, requester string) string {
 	sentence := "Operators are asked to " + k.purposeOf(req)
 	if k.summary != nil {
 		sentence = k.summary(req, cmp.Or(requester, "An unknown caller"))
@@ -169,7 +169,7 @@ func (k kind) summaryOf(req *fsm.CeremonyRequest, requester string) string {
 
 // Purpose describes what c requests, for a list of ceremonies. An example is "to sign with release".
 func Purpose(c api.Ceremony) string {
-	var spec kind // stays zero if this build does not know c.Kind
+	var spec kindSpec // stays zero if this build does not know c.Kind
 	for id, candidate := range kinds {
 		if id.String() == c.Kind {
 			spec = candidate

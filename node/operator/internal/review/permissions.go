@@ -42,22 +42,22 @@ const FetcherAccessText = "every backup: all wrapped keys with their names, and 
 // explainProposal shows how the operators and the policy would change.
 func (x *explainer) explainProposal(ctx context.Context) {
 	current, proposal := x.operators, x.request.Proposal
-	x.row("approvals needed", fmt.Sprintf("%d, now %d", proposal.Approvals, current.Approvals))
+	x.addRow("approvals needed", fmt.Sprintf("%d, now %d", proposal.Approvals, current.Approvals))
 	next := fsm.OperatorSet{Operators: proposal.Operators}
 	for _, operator := range proposal.Operators {
 		text := operator.Name + " " + operator.Fingerprint().String()
 		if _, stays := current.Find(operator.Fingerprint()); stays {
-			x.detail("stays", text)
+			x.addDetail("stays", text)
 		} else {
-			x.row("+ comes", text)
+			x.addRow("+ comes", text)
 		}
 	}
 	for _, operator := range current.Operators {
 		if _, stays := next.Find(operator.Fingerprint()); !stays {
-			x.row("- goes", operator.Name+" "+operator.Fingerprint().String())
+			x.addRow("- goes", operator.Name+" "+operator.Fingerprint().String())
 		}
 	}
-	x.row("policy from then on", describe.Policy(apiform.Policy(proposal.Policy)))
+	x.addRow("policy from then on", describe.Policy(apiform.Policy(proposal.Policy)))
 	if proposal.EndsRebuild {
 		x.warn(EndRebuildWarning)
 	}
@@ -75,7 +75,7 @@ func (x *explainer) explainProposal(ctx context.Context) {
 	}
 	removed := describe.RemovedOperators(current, x.request)
 	for _, row := range describe.OperatorRemovalEffects(ctx, x.session.Client, removed) {
-		x.unverified(row[0], row[1]+" (the node's word)")
+		x.addUnverified(row[0], row[1]+" (the node's word)")
 	}
 }
 
@@ -100,9 +100,9 @@ func (x *explainer) explainPermit(ctx context.Context) {
 		x.explainUse(permit.Delete, x.session.Trust.LookupCaller(ctx, permit.Delete.By.String()))
 		return
 	}
-	x.row("asked for by", x.requester.String())
-	x.markLastIf(LineUnknownKey, isUnknownCaller(x.requester))
-	x.row("permits", "to "+permit.String()+", once")
+	x.addRow("asked for by", x.requester.String())
+	x.setLastCodeIf(LineUnknownKey, isUnknownCaller(x.requester))
+	x.addRow("permits", "to "+permit.String()+", once")
 	switch {
 	case permit.Client != nil:
 		x.explainPermissions(permit.Client, permit.Before)
@@ -114,17 +114,18 @@ func (x *explainer) explainPermit(ctx context.Context) {
 		}
 	case permit.Token != nil:
 		lifetime := (time.Duration(permit.Token.Seconds) * time.Second).Round(time.Minute)
-		x.row("token", cmp.Or(permit.Token.Name, "without a name")+", works for "+words.Duration(lifetime))
-		x.row("what it allows", "whoever has it adds one node, which has a vote and can use every key without a rule")
+		x.addRow("token", cmp.Or(permit.Token.Name, "without a name")+", works for "+words.Duration(lifetime))
+		x.addRow("what it allows",
+			"whoever has it adds one node, which has a vote and can use every key without a rule")
 	case permit.Remove != nil:
-		x.row("member", x.session.NodeName(permit.Remove.Node))
-		x.row("what is lost", "its share: it may then be impossible to put the DKEK together, "+
+		x.addRow("member", x.session.NodeName(permit.Remove.Node))
+		x.addRow("what is lost", "its share: it may then be impossible to put the DKEK together, "+
 			"and to fill any device again")
 	case permit.Device != nil:
 		device := permit.Device
-		x.row("device", fmt.Sprintf("%s %s of node %s", device.Kind, device.Serial, x.session.NodeName(device.Node)))
+		x.addRow("device", fmt.Sprintf("%s %s of node %s", device.Kind, device.Serial, x.session.NodeName(device.Node)))
 		if device.Act == fsm.ActDelete {
-			x.row("what is lost", "whatever is quarantined in that slot, which may be the last copy of a key: "+
+			x.addRow("what is lost", "whatever is quarantined in that slot, which may be the last copy of a key: "+
 				"see nodectl device quarantine")
 		}
 		x.explainErasedObjects(ctx)
@@ -138,16 +139,16 @@ func (x *explainer) explainErasedObjects(ctx context.Context) {
 	info, err := x.session.Client.DeviceInfo(ctx, api.DeviceQuery{Node: permit.Node.String()})
 	switch {
 	case err != nil || info.Serial != permit.Serial:
-		x.unverified("objects", "unknown: the node does not report the content of this device now")
+		x.addUnverified("objects", "unknown: the node does not report the content of this device now")
 	case permit.Act == fsm.ActDelete:
-		x.unverified("object", describe.ObjectInSlot(info, permit.Slot)+" (as the node reports)")
+		x.addUnverified("object", describe.ObjectInSlot(info, permit.Slot)+" (as the node reports)")
 	default: // a wipe of the whole device
 		if len(info.Aside) > 0 {
-			x.unverified("quarantined objects", describe.QuarantinedObjects(info)+" (as the node reports); "+
+			x.addUnverified("quarantined objects", describe.QuarantinedObjects(info)+" (as the node reports); "+
 				"the node refuses the wipe while the cluster has no copy of them")
 		}
 		if len(info.Copies) > 0 {
-			x.unverified("objects of other programs", describe.ForeignCopies(info)+" (as the node reports)")
+			x.addUnverified("objects of other programs", describe.ForeignCopies(info)+" (as the node reports)")
 		}
 	}
 }
@@ -177,19 +178,19 @@ func (x *explainer) explainPermissions(after, before *fsm.ClientPermissions) {
 		}},
 	}
 	for _, field := range fields {
-		x.row(field.name, cmp.Or(field.text(after), "none"))
+		x.addRow(field.name, cmp.Or(field.text(after), "none"))
 		if before != nil && field.text(before) != field.text(after) {
-			x.detail("until now", cmp.Or(field.text(before), "none"))
+			x.addDetail("until now", cmp.Or(field.text(before), "none"))
 		}
 	}
 	if after.Role == fsm.RoleFetcher {
-		x.row("can read", FetcherAccessText)
+		x.addRow("can read", FetcherAccessText)
 	}
 	x.explainExpiry(after, before)
 	x.explainAuth(after)
 	if before != nil {
 		for _, row := range describe.LoginChange((*api.LoginBinding)(before.Login), (*api.LoginBinding)(after.Login)) {
-			x.row(row[0], row[1])
+			x.addRow(row[0], row[1])
 		}
 	}
 }
@@ -200,10 +201,10 @@ func (x *explainer) explainPermissions(after, before *fsm.ClientPermissions) {
 func (x *explainer) explainExpiry(after, before *fsm.ClientPermissions) {
 	expiryChanges := (before != nil && before.Ends != after.Ends) || after.ValidFor != 0
 	if expiryChanges || after.Ends != 0 || after.Auth != fsm.AuthKey {
-		x.row("ends", expiryText(after))
+		x.addRow("ends", expiryText(after))
 	}
 	if expiryChanges && before != nil {
-		x.detail("until now", expiryText(before))
+		x.addDetail("until now", expiryText(before))
 	}
 }
 
@@ -222,9 +223,10 @@ func expiryText(p *fsm.ClientPermissions) string {
 func (x *explainer) explainAuth(p *fsm.ClientPermissions) {
 	switch p.Auth {
 	case fsm.AuthToken:
-		x.row("auth", "a token: whoever has seen it has these rights, including its maker and each node it is sent to")
+		x.addRow("auth",
+			"a token: whoever has seen it has these rights, including its maker and each node it is sent to")
 	case fsm.AuthLogin:
-		x.row("auth", "a login: whoever has a JWT that meets these terms has these rights, and so has the issuer")
+		x.addRow("auth", "a login: whoever has a JWT that meets these terms has these rights, and so has the issuer")
 		for _, row := range describe.Login((*api.LoginBinding)(p.Login)) {
 			x.add(Line{Label: row[0], Text: row[1], Warning: row[0] == describe.WarningLabel})
 		}

@@ -49,13 +49,13 @@ type PlanSummary struct {
 // ExplainPlan returns an overview of a plan. The caller must also show the individual steps to the approver.
 func ExplainPlan(s *session.Session, p PlanSummary) []Line {
 	x := &explainer{session: s}
-	x.row("plan", p.ID)
-	x.row("author", p.Author)
+	x.addRow("plan", p.ID)
+	x.addRow("author", p.Author)
 	if p.Doc.Reason != "" {
-		x.row("reason", p.Doc.Reason)
+		x.addRow("reason", p.Doc.Reason)
 	}
 	x.warnOfLostDevices(p.Doc.Reason) // a marker in the reason can override the record that a device is lost
-	x.row("valid until", words.Time(p.Doc.Deadline))
+	x.addRow("valid until", words.Time(p.Doc.Deadline))
 	// A plan that creates a cluster has no cluster ID, so nothing prevents its use on an existing cluster. If the
 	// caller has already approved the plan, however, the pinned cluster may be the one that the plan created.
 	createsCluster := p.Doc.Cluster == ""
@@ -73,7 +73,7 @@ func ExplainPlan(s *session.Session, p PlanSummary) []Line {
 			ceremonies++
 		}
 	}
-	x.row("you sign", "the plan, and then at most "+words.Count(ceremonies, "ceremony", "ceremonies"))
+	x.addRow("you sign", "the plan, and then at most "+words.Count(ceremonies, "ceremony", "ceremonies"))
 	return x.lines
 }
 
@@ -90,7 +90,7 @@ func (x *explainer) explainRisks(steps []Step) {
 		}
 	}
 	slices.Sort(hosts)
-	x.row("sees the DKEK", cmp.Or(strings.Join(slices.Compact(hosts), ", "), "no host"))
+	x.addRow("sees the DKEK", cmp.Or(strings.Join(slices.Compact(hosts), ", "), "no host"))
 	slices.SortStableFunc(risks, func(a, b Line) int { return cmp.Compare(a.Label, b.Label) })
 	seen := map[Line]bool{}
 	for _, line := range risks {
@@ -118,7 +118,7 @@ func (x *explainer) explainPlanMembers(members []plandoc.Member) {
 		case m.Joins || clusterfile.ContainsMember(unaccepted, m.Endpoint):
 			x.add(Line{Label: "new member", Text: text + ": compare the key with that machine's own", Warning: true})
 		case namesDevice:
-			x.row("member", text)
+			x.addRow("member", text)
 		}
 	}
 }

@@ -90,23 +90,23 @@ func (x *explainer) add(l Line) {
 	x.lines = append(x.lines, l)
 }
 
-// markLastIf sets the code of the most recently added line if condition is true.
-func (x *explainer) markLastIf(code string, condition bool) {
+// setLastCodeIf sets the code of the most recently added line if condition is true.
+func (x *explainer) setLastCodeIf(code string, condition bool) {
 	if condition {
 		x.lines[len(x.lines)-1].Code = code
 	}
 }
 
-func (x *explainer) rowWithCode(code, label, text string) {
+func (x *explainer) addRowWithCode(code, label, text string) {
 	x.add(Line{Label: label, Text: text, Code: code})
 }
 
-func (x *explainer) row(label, text string) { x.add(Line{Label: label, Text: text}) }
-func (x *explainer) detail(label, text string) {
+func (x *explainer) addRow(label, text string) { x.add(Line{Label: label, Text: text}) }
+func (x *explainer) addDetail(label, text string) {
 	x.add(Line{Label: label, Text: text, Detail: true})
 }
 
-func (x *explainer) unverified(label, text string) {
+func (x *explainer) addUnverified(label, text string) {
 	x.add(Line{Label: label, Text: text, Unverified: true})
 }
 
@@ -118,16 +118,16 @@ func (x *explainer) warnUnverified(text string) {
 
 // explain adds all lines of a ceremony's review. The terms to be signed come from the ceremony request itself,
 // and the lines that come from reported are marked as unverified.
-func (x *explainer) explain(ctx context.Context, kind kind, reported api.Ceremony) {
+func (x *explainer) explain(ctx context.Context, kind kindSpec, reported api.Ceremony) {
 	req := x.request
 	if req.Use != nil {
-		x.rowWithCode(LineQuote, "request", kind.summaryOf(req, x.requester.Name))
+		x.addRowWithCode(LineQuote, "request", kind.summaryOf(req, x.requester.Name))
 	}
-	x.rowWithCode(LineRoutine, "ceremony", req.Ceremony.String())
-	x.row("kind", req.Kind.String()+": "+kind.purposeOf(req))
+	x.addRowWithCode(LineRoutine, "ceremony", req.Ceremony.String())
+	x.addRow("kind", req.Kind.String()+": "+kind.purposeOf(req))
 	// If Files is set, the DKEK is read from share files that people keep outside the cluster. The line above
 	// reveals that origin, so it is then not routine.
-	x.markLastIf(LineRoutine, len(req.Files) == 0)
+	x.setLastCodeIf(LineRoutine, len(req.Files) == 0)
 	if req.AcceptsOutage() {
 		x.warn("this accepts an outage: a device may be erased although no other one serves its keys meanwhile")
 	}
@@ -135,31 +135,31 @@ func (x *explainer) explain(ctx context.Context, kind kind, reported api.Ceremon
 	if req.AllowsCollection() {
 		x.warn("each operator who opens or approves this can fetch everybody's encrypted file over the port")
 	}
-	if kind.effects != nil {
-		kind.effects(x, ctx)
+	if kind.explainEffects != nil {
+		kind.explainEffects(x, ctx)
 	}
 	for _, warning := range reported.Warnings {
 		x.warnUnverified(warning + " (the node's word)")
 	}
 
 	if req.Purpose != "" {
-		x.row("purpose", req.Purpose)
+		x.addRow("purpose", req.Purpose)
 	}
-	x.rowWithCode(LineQuote, "reason", req.Reason)
+	x.addRowWithCode(LineQuote, "reason", req.Reason)
 	for _, stuck := range reported.Waiting {
-		x.unverified("waits for", stuck.Node+": "+stuck.Why)
+		x.addUnverified("waits for", stuck.Node+": "+stuck.Why)
 	}
-	x.rowWithCode(LineRoutine, "opened by", x.session.NodeName(req.Opener.Node))
-	x.rowWithCode(LineRoutine, "expires", words.Time(time.UnixMilli(req.Expires)))
+	x.addRowWithCode(LineRoutine, "opened by", x.session.NodeName(req.Opener.Node))
+	x.addRowWithCode(LineRoutine, "expires", words.Time(time.UnixMilli(req.Expires)))
 
 	x.explainRecipients(req)
 	x.explainHolders(req)
 	for _, m := range x.session.UnacceptedMembersIn(req) {
-		x.row("new member", describe.Member(m)+", not accepted yet")
+		x.addRow("new member", describe.Member(m)+", not accepted yet")
 	}
 
-	if kind.terms != nil {
-		kind.terms(x, ctx)
+	if kind.explainTerms != nil {
+		kind.explainTerms(x, ctx)
 	}
 	x.explainProgress(reported)
 }
@@ -173,7 +173,7 @@ func (x *explainer) explainRecipients(req *fsm.CeremonyRequest) {
 		if len(req.Files) > 0 {
 			label = "instead of epoch"
 		}
-		x.row(label, fmt.Sprintf("%d (KCV %s)", req.Source.Epoch, req.Source.KCV))
+		x.addRow(label, fmt.Sprintf("%d (KCV %s)", req.Source.Epoch, req.Source.KCV))
 	}
 	for _, r := range x.recipients {
 		device := "device " + r.DeviceKind + " " + r.DeviceSerial
@@ -187,7 +187,7 @@ func (x *explainer) explainRecipients(req *fsm.CeremonyRequest) {
 		if req.Import != nil && !hasSource { // a software device wraps the keys, which requires no shares
 			label = "keys go to"
 		}
-		x.row(label, fmt.Sprintf("%s, %s, key %s", x.session.NodeName(r.Node.Node), device,
+		x.addRow(label, fmt.Sprintf("%s, %s, key %s", x.session.NodeName(r.Node.Node), device,
 			words.ShortID(r.Node.Fingerprint.String())))
 	}
 }
@@ -199,7 +199,7 @@ func (x *explainer) explainProgress(reported api.Ceremony) {
 	}
 	addRoutine("state (unverified)", describe.CeremonyState(reported)+" "+reported.Detail)
 	if reported.EndedAt != nil {
-		x.unverified("ended (unverified)", words.Time(*reported.EndedAt))
+		x.addUnverified("ended (unverified)", words.Time(*reported.EndedAt))
 	}
 	addRoutine("approvals (unverified)", fmt.Sprintf("%d of %d", len(reported.Approvals), reported.Needed))
 	for _, a := range reported.Approvals {
@@ -215,26 +215,26 @@ func (x *explainer) explainProgress(reported api.Ceremony) {
 // that does not match the cluster file.
 func (x *explainer) explainHolders(req *fsm.CeremonyRequest) {
 	if req.Plan != nil {
-		x.row("new epoch", fmt.Sprintf("%d, any %d of %s", req.Plan.Epoch, req.Plan.Threshold,
+		x.addRow("new epoch", fmt.Sprintf("%d, any %d of %s", req.Plan.Epoch, req.Plan.Threshold,
 			words.Count(len(req.Plan.Holders), "holder")))
 	}
 	for i, count := range req.Files {
-		x.row("share files at", fmt.Sprintf("%s: %d", x.session.NodeName(req.Plan.Dealers[i].Node), count))
+		x.addRow("share files at", fmt.Sprintf("%s: %d", x.session.NodeName(req.Plan.Dealers[i].Node), count))
 	}
 	if len(req.Files) > 0 {
 		if req.Plan.KCV != (dkek.KCV{}) {
-			x.row("KCV must be", req.Plan.KCV.String())
+			x.addRow("KCV must be", req.Plan.KCV.String())
 		} else {
-			x.row("KCV must be", "anything: compare it at the end")
+			x.addRow("KCV must be", "anything: compare it at the end")
 		}
-		x.row("origin from then on", fmt.Sprintf("%s: nobody can say who has seen the DKEK", req.Plan.Origin))
+		x.addRow("origin from then on", fmt.Sprintf("%s: nobody can say who has seen the DKEK", req.Plan.Origin))
 	}
 	if req.Successor != nil { // a reshare that is approved together with this provision
-		x.row("then a reshare",
+		x.addRow("then a reshare",
 			fmt.Sprintf("any %d of %s, no further approval", req.Successor.Threshold,
 				words.Count(len(req.Successor.Holders), "holder")))
 		if req.Successor.Replaced != (dkek.NodeID{}) {
-			x.detail("without", x.session.NodeName(req.Successor.Replaced))
+			x.addDetail("without", x.session.NodeName(req.Successor.Replaced))
 		}
 	}
 	for _, h := range wire.PlannedHolders(req) {
@@ -242,13 +242,13 @@ func (x *explainer) explainHolders(req *fsm.CeremonyRequest) {
 		if err := x.session.Trust.CheckHolder(h); err != nil {
 			note = "  NOT AS IN YOUR CLUSTER FILE"
 		}
-		x.detail("holder", x.session.NodeName(h.Node)+" "+words.ShortID(h.Fingerprint.String())+note)
-		x.markLastIf(LineUnknownKey, note != "")
+		x.addDetail("holder", x.session.NodeName(h.Node)+" "+words.ShortID(h.Fingerprint.String())+note)
+		x.setLastCodeIf(LineUnknownKey, note != "")
 	}
 }
 
 // unknownKeys returns the fingerprints in the ceremony request that the cluster file should vouch for, and does not.
-func (x *explainer) unknownKeys(kind kind) []string {
+func (x *explainer) unknownKeys(kind kindSpec) []string {
 	req := *x.request
 	if kind.dropUnpinned != nil {
 		kind.dropUnpinned(&req)
