@@ -115,7 +115,8 @@ func (s *Server) localWarnings(w *warnings, view *fsm.View, status *api.Status) 
 	_, unreachable := s.parts.Members.UnreachableMembers()
 	w.addIf(api.TopicAddress, len(unreachable) > 0,
 		"no quorum, and no member answers at %s: start those that are down. "+
-			"Where they have moved, give this node one present address: nodectl --addr unix:%s cluster reconnect HOST:PORT",
+			"Where they have moved, give this node one present address: "+
+			"nodectl --addr unix:%s cluster reconnect HOST:PORT",
 		strings.Join(unreachable, ", "), cmp.Or(s.settings.Socket, "SOCKET"))
 	certificate := s.lifecycle.CertificateWarning()
 	w.addIf(api.TopicCertificate, certificate != "", "on this node: the API's certificate %s", certificate)
