@@ -40,8 +40,8 @@ var (
 		withReason(reasonToken)
 )
 
-// admit authenticates a request and fills in q.caller. It compares the permanent token by hash, so that timing does
-// not reveal the token's length.
+// authenticateAtAgent authenticates a request and fills in q.caller. It compares the permanent token by hash, so that
+// timing does not reveal the token's length.
 func (s *server) admit(q *request) error {
 	c, path := &q.caller, q.path()
 	if s.token != "" && c.presented == "" && slices.Contains(unauthenticatedPaths, path) {
@@ -55,7 +55,7 @@ func (s *server) admit(q *request) error {
 		return errWrongToken
 	}
 	if !issued {
-		return nil
+		return nil // the owner, who has presented the permanent token or connected through the socket
 	}
 
 	err := s.verifyIssuedToken(q.http, c, path)
@@ -84,7 +84,8 @@ func (s *server) verifyIssuedToken(r *http.Request, c *caller, path string) erro
 	if err != nil {
 		return err
 	}
-	if c.hash = hashOf(c.presented); !s.acceptsToken(all, c.hash) {
+	c.hash = hashOf(c.presented)
+	if !s.acceptsToken(all, c.hash) {
 		return errInactiveToken
 	}
 	c.token = all[c.hash]
@@ -92,7 +93,7 @@ func (s *server) verifyIssuedToken(r *http.Request, c *caller, path string) erro
 		return nil
 	}
 
-	if c.Uses > 0 {
+	if c.Uses > 0 { // the token has a use limit
 		if err := s.tokens.update(r.Context(), func(all tokens) error {
 			return s.consumeTokenUse(all, c)
 		}); err != nil {
@@ -118,6 +119,7 @@ func (s *server) consumeTokenUse(all tokens, c *caller) error {
 	all[c.hash] = c.token
 	if c.Uses == 0 {
 		c.Uses = lastUse
+		// The expiry depends on the token's ancestors, and cannot be computed once the record is deleted.
 		c.EndsAt, _ = all.expiry(c.hash, time.Now())
 		delete(all, c.hash)
 	}
@@ -129,7 +131,9 @@ func (s *server) consumeTokenUse(all tokens, c *caller) error {
 func (s *server) acceptsToken(all tokens, hash string) bool {
 	_, valid := all.expiry(hash, time.Now())
 	t := all[hash]
-	return valid && t.Client == s.client && (s.token == "" || t.Issuer == "" || t.Issuer == s.issuer())
+	// t.Issuer is the hash of the permanent token from which t descends. It is empty if t originated at a socket.
+	issuerMatches := s.token == "" || t.Issuer == "" || t.Issuer == s.issuer()
+	return valid && t.Client == s.client && issuerMatches
 }
 
 // issuer returns the hash of the permanent token, or "" if there is none. Issued tokens record this hash, so that
@@ -141,7 +145,8 @@ func (s *server) issuer() string {
 	return hashOf(s.token)
 }
 
-// checkNamespace returns an error if mount is outside the namespace in which the caller's token was created.
+// checkNamespace returns an error if mount is outside c.Within, the namespace in which the caller's token was created.
+// A Vault namespace is only a prefix of mount paths here.
 func (c caller) checkNamespace(mount string) error {
 	if !strings.HasPrefix(mount+"/", c.Within) {
 		return refuse(http.StatusForbidden, "permission denied: the token is only for the namespace %s", c.Within)

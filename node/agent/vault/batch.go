@@ -2,6 +2,10 @@ package vault
 
 // Several Transit operations accept a list of items in the field batch_input. They treat a request without that field
 // as a single item, so that one implementation serves both forms.
+//
+// The fields beside batch_input are called top-level fields. A payload, such as a plaintext, belongs in each item
+// (perItem). An option either has one value for the whole batch (perRequest), or has a top-level default that an item
+// may override.
 
 import (
 	"cmp"
@@ -50,8 +54,10 @@ func (all items) each(step func(*item) error) {
 }
 
 // processItems passes the items of a request to operate, which must set a result or an error on each, and builds the
-// response. In a batch, the result of a failed item consists of its error message and errorFields. Failed items fail
-// the batch as a whole only if none succeeded and [server.wholeBatchError] finds a cause that is not specific to one.
+// response.
+//
+// In a batch, the result of a failed item consists of its error message and errorFields. If every item has failed,
+// [server.wholeBatchError] decides whether a single error replaces the results.
 func (s *server) processItems(
 	ctx context.Context, q *request, errorFields map[string]any, operate func(items),
 ) (*response, error) {
@@ -65,25 +71,15 @@ func (s *server) processItems(
 	}
 
 	elements := valueOf[[]any](q.fields, "batch_input")
-	if s.host != nil && q.sharedBytes() > MaxBody/len(elements) {
+	atNode := s.host != nil // unlike an agent, a node is shared by many clients
+	if atNode && q.sharedBytes() > MaxBody/len(elements) {
 		return nil, refuse(http.StatusRequestEntityTooLarge, "the fields beside batch_input count for each item, "+
 			"and so have more than %d bytes: send several requests", MaxBody)
 	}
 	all := q.decodeItems(elements)
 	operate(all)
 
-	results, sharedReference := make(batchResults, len(all)), q.fields.text("reference")
-	var failures []*refusal
-	for i, it := range all {
-		if results[i] = it.result; it.failed != nil {
-			failures = append(failures, it.failed)
-			results[i] = map[string]any{"error": it.failed.text}
-			maps.Copy(results[i], errorFields)
-		}
-		own, _ := elements[i].(map[string]any)
-		reference, _ := scalar(own["reference"])
-		results[i]["reference"] = cmp.Or(reference, sharedReference)
-	}
+	results, failures := q.collectResults(all, elements, errorFields)
 	if len(failures) == len(all) {
 		if err := s.wholeBatchError(ctx, q.key, failures); err != nil {
 			return nil, err
@@ -95,6 +91,26 @@ func (s *server) processItems(
 		resp.retryAfter = max(resp.retryAfter, failed.retryAfter)
 	}
 	return resp, nil
+}
+
+// collectResults returns the result of each item, and the errors of the items that have failed. elements are the
+// undecoded items. Each result echoes "reference", a label with which the client matches results to its items.
+func (q *request) collectResults(all items, elements []any, errorFields map[string]any) (batchResults, []*refusal) {
+	results := make(batchResults, len(all))
+	sharedReference := q.fields.text("reference")
+	var failures []*refusal
+	for i, it := range all {
+		results[i] = it.result
+		if it.failed != nil {
+			failures = append(failures, it.failed)
+			results[i] = map[string]any{"error": it.failed.text}
+			maps.Copy(results[i], errorFields)
+		}
+		rawItem, _ := elements[i].(map[string]any)
+		reference, _ := scalar(rawItem["reference"])
+		results[i]["reference"] = cmp.Or(reference, sharedReference)
+	}
+	return results, failures
 }
 
 // sharedBytes returns the total size of the request's top-level scalar fields. Every item may inherit them, which
@@ -123,14 +139,16 @@ func (s *server) wholeBatchError(ctx context.Context, key string, failures []*re
 
 // batchStatus returns the HTTP status of a response with batch results. As in Vault, failed items affect the status
 // only in operations that let the client override it with partial_failure_response_code.
-func (q *request) batchStatus(failures []*refusal, items int) int {
+func (q *request) batchStatus(failures []*refusal, itemCount int) int {
 	const name = "partial_failure_response_code"
 	if _, hasField := q.fields.table[name]; !hasField || len(failures) == 0 {
 		return http.StatusOK
 	}
-	if chosen := q.fields.number(name); q.fields.has(name) && len(failures) < items {
-		if chosen >= 200 && chosen <= 599 && chosen != http.StatusNoContent && chosen != http.StatusNotModified {
-			return chosen
+	if q.fields.has(name) && len(failures) < itemCount {
+		status := q.fields.number(name)
+		allowsBody := status != http.StatusNoContent && status != http.StatusNotModified
+		if status >= 200 && status <= 599 && allowsBody {
+			return status
 		}
 		q.warn("%s is not used: want 200 to 599, and a status whose answer has a body", name)
 	}
@@ -148,7 +166,8 @@ func (q *request) decodeItems(elements []any) items {
 		for _, name := range names {
 			unknown[name] = true
 		}
-		if all[i] = (&item{fields: decoded}); err != nil {
+		all[i] = &item{fields: decoded}
+		if err != nil {
 			all[i].failed = refusalOf(err)
 		}
 	}
@@ -167,28 +186,31 @@ func (q *request) decodeItems(elements []any) items {
 // decodeItem decodes one element of batch_input and adds the top-level fields that it inherits. It also returns the
 // names of the element's unknown fields.
 func (q *request) decodeItem(raw any) (item fields, unknown []string, err error) {
-	own, ok := raw.(map[string]any)
+	rawItem, ok := raw.(map[string]any)
 	if !ok && raw != nil {
 		return item, nil, invalid("batch_input: want an object as each item")
 	}
-	t := q.fields.table
-	if item, unknown, err = q.decode(t, own, true); err != nil {
+	table := q.fields.table
+	if item, unknown, err = q.decode(table, rawItem, inBatchItem); err != nil {
 		return item, nil, err
 	}
 
-	// An item may repeat a per-request field, but must not change its value unless that value is irrelevant.
-	for _, name := range sortedNames(make([]string, 0, 8), item.given) {
-		if t[name].place != perRequest {
+	// An item may repeat a per-request field with the same value. A different value is refused, unless it could not
+	// affect the result, in which case it is dropped with a warning.
+	for _, name := range sortedNames(make([]string, 0, typicalFieldCount), item.given) {
+		if table[name].place != perRequest {
 			continue
 		}
 		value, shared := item.value(name), q.fields.value(name)
-		if !reflect.DeepEqual(value, shared) && !(isZero(value) && isZero(shared)) {
-			err := invalid("%s is not supported in an item: set it beside batch_input, for all items", name)
-			if !t[name].warnIfIrrelevant(occurrence{q, name, own, true}, err) {
-				return item, unknown, err
-			}
-			delete(item.given, name)
+		if reflect.DeepEqual(value, shared) || (isZero(value) && isZero(shared)) {
+			continue
 		}
+		err := invalid("%s is not supported in an item: set it beside batch_input, for all items", name)
+		ignored := table[name].warnIfIrrelevant(occurrence{request: q, name: name, raw: rawItem, inItem: true}, err)
+		if !ignored {
+			return item, unknown, err
+		}
+		delete(item.given, name)
 	}
 
 	for name, value := range q.fields.given {
@@ -200,14 +222,21 @@ func (q *request) decodeItem(raw any) (item fields, unknown []string, err error)
 	return item, unknown, nil
 }
 
-// inherits reports whether an item takes the named field from the top level of the request. A payload is inherited
-// only if the item contains nothing that may be meant as its own, and only if it is not empty, because some clients
-// send an empty payload with every batch.
+// inherits reports whether an item inherits the named top-level field. An option is inherited unless the item sets
+// it. A payload is inherited only if the client cannot have intended the item to have its own.
 func (q *request) inherits(item fields, name string) bool {
 	if item.table[name].place != perItem {
 		return !item.has(name)
 	}
-	_, named := item.raw[name]
-	replaced := (name == "signature" && !isZero(item.raw["hmac"])) || (name == "hmac" && !isZero(item.raw["signature"]))
-	return !named && !replaced && !item.incomplete && !isZero(q.fields.value(name))
+	_, hasOwn := item.raw[name]
+	// An item to verify has either a signature or an HMAC.
+	hasAlternative := (name == "signature" && !isZero(item.raw["hmac"])) ||
+		(name == "hmac" && !isZero(item.raw["signature"]))
+	if hasOwn || hasAlternative {
+		return false
+	}
+	if item.incomplete {
+		return false // an ignored field may be the item's own payload under a misspelt name
+	}
+	return !isZero(q.fields.value(name)) // some clients send an empty top-level payload with every batch
 }

@@ -40,11 +40,11 @@ func createCSR(s *server, ctx context.Context, q *request) (*response, error) {
 
 	var template x509.CertificateRequest
 	if text := q.fields.text("csr"); text != "" {
-		given, err := certs.DecodeRequest([]byte(text))
+		parsed, err := certs.DecodeRequest([]byte(text))
 		if err != nil {
 			return nil, invalid("csr: %v", err)
 		}
-		template.RawSubject, template.ExtraExtensions = given.RawSubject, given.Extensions
+		template.RawSubject, template.ExtraExtensions = parsed.RawSubject, parsed.Extensions
 	}
 
 	signer := &messageSigner{public: public, sign: func(message []byte, hash crypto.Hash) ([]byte, error) {
@@ -87,6 +87,7 @@ func (m *messageSigner) Sign(io.Reader, []byte, crypto.SignerOpts) ([]byte, erro
 	return nil, errors.ErrUnsupported
 }
 
+// certifier returns the custodian's optional interface for certificates, or an error if it is not implemented.
 func (s *server) certifier() (agent.Certifier, error) {
 	if c, ok := s.custodian.(agent.Certifier); ok {
 		return c, nil
@@ -119,13 +120,13 @@ func setCertificate(s *server, ctx context.Context, q *request) (*response, erro
 			return nil, invalid("certificate_chain: %d certificates exceed the limit of %d", len(all), maxCertificates)
 		}
 	}
-	chain, others, err := certs.BuildChain(version.Public, distinct)
+	chain, unused, err := certs.BuildChain(version.Public, distinct)
 	if err != nil {
 		return nil, invalid("certificate_chain: %v", err)
 	}
-	if len(others) > 0 {
+	if len(unused) > 0 {
 		return nil, invalid("certificate_chain: the certificate of %s has not issued another one in it",
-			certs.QuotedSubject(others[0]))
+			certs.QuotedSubject(unused[0]))
 	}
 
 	certifier, err := s.certifier()

@@ -26,25 +26,29 @@ func encode(version uint32, content []byte, encoding *base64.Encoding) encoded {
 
 func (e encoded) appendTo(text []byte) []byte {
 	if e.version > 0 {
-		text = append(strconv.AppendUint(append(text, "vault:v"...), uint64(e.version), 10), ':')
+		text = append(text, "vault:v"...)
+		text = strconv.AppendUint(text, uint64(e.version), 10)
+		text = append(text, ':')
 	}
 	return e.encoding.AppendEncode(text, e.content)
 }
 
 func (e encoded) MarshalText() ([]byte, error) { return e.appendTo(nil), nil }
 
-// decode parses a value that was produced by encode or by Vault itself. Error messages call the value what.
-func decode(what, text string, encoding *base64.Encoding) (version uint32, content []byte, err error) {
-	if !versionPrefix.MatchString(text[:min(len(text), len("vault:v4294967295:"))]) {
-		return 0, nil, invalid("invalid %s: no prefix: want vault:vN: and base64", what)
+// decode parses a value that was produced by encode or by Vault itself. kind, such as "ciphertext", names the value in
+// error messages.
+func decode(kind, text string, encoding *base64.Encoding) (version uint32, content []byte, err error) {
+	const maxPrefixLen = len("vault:v4294967295:")
+	if !versionPrefix.MatchString(text[:min(len(text), maxPrefixLen)]) {
+		return 0, nil, invalid("invalid %s: no prefix: want vault:vN: and base64", kind)
 	}
 	digits, rest, _ := strings.Cut(text[len("vault:v"):], ":")
 	number, err := strconv.ParseUint(digits, 10, 32)
 	if err != nil {
-		return 0, nil, invalid("invalid %s: version %s is too new", what, digits)
+		return 0, nil, invalid("invalid %s: version %s is too new", kind, digits)
 	}
 	if content, err = encoding.DecodeString(rest); err != nil {
-		return 0, nil, invalid("invalid %s: could not decode base64: %v", what, err)
+		return 0, nil, invalid("invalid %s: could not decode base64: %v", kind, err)
 	}
 	return uint32(number), content, nil
 }

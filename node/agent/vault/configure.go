@@ -15,13 +15,14 @@ import (
 
 // These key labels store Vault's per-key settings. See "Vault's ciphertexts and signatures" in docs/format.md.
 const (
-	labelDeletion   = keylabel.VaultDeletion
-	labelDecryption = keylabel.VaultDecryption
-	labelEncryption = keylabel.VaultEncryption
+	labelDeletion   = keylabel.VaultDeletion   // deletion_allowed
+	labelDecryption = keylabel.VaultDecryption // min_decryption_version: the oldest usable version; 0 counts as 1
+	labelEncryption = keylabel.VaultEncryption // min_encryption_version: the oldest version that may encrypt or sign
 )
 
 func deletionAllowed(key api.Key) bool { return key.Labels[labelDeletion] == "true" }
 
+// manager returns the custodian's optional interface for modifying keys, or an error if it is not implemented.
 func (s *server) manager() (agent.Manager, error) {
 	if m, ok := s.custodian.(agent.Manager); ok {
 		return m, nil
@@ -58,7 +59,8 @@ func configureKey(s *server, ctx context.Context, q *request) (*response, error)
 		return nil, err
 	}
 	if q.fields.has("min_decryption_version") {
-		if key, err = s.setMinimum(ctx, q, key, uint32(max(1, q.fields.number("min_decryption_version")))); err != nil {
+		oldest := uint32(max(1, q.fields.number("min_decryption_version")))
+		if key, err = s.setMinimum(ctx, q, key, oldest); err != nil {
 			return nil, err
 		}
 	}
@@ -97,35 +99,38 @@ func updatedLabels(key api.Key, settings fields) (map[string]string, error) {
 	labels := map[string]string{}
 	maps.Copy(labels, key.Labels)
 	set := func(label string, value, defaultValue any) {
-		if labels[label] = fmt.Sprint(value); value == defaultValue {
+		labels[label] = fmt.Sprint(value)
+		if value == defaultValue {
 			delete(labels, label)
 		}
 	}
 	if settings.has("deletion_allowed") {
 		set(labelDeletion, settings.flag("deletion_allowed"), false)
 	}
-	decryption, encryption := minDecryption(key), minEncryption(key)
+	decryptFrom, encryptFrom := minDecryption(key), minEncryption(key)
 	if settings.has("min_decryption_version") {
-		decryption = uint32(max(1, settings.number("min_decryption_version")))
-		set(labelDecryption, decryption, uint32(1))
+		decryptFrom = uint32(max(1, settings.number("min_decryption_version")))
+		set(labelDecryption, decryptFrom, uint32(1))
 	}
 	if settings.has("min_encryption_version") {
-		encryption = uint32(settings.number("min_encryption_version"))
-		set(labelEncryption, encryption, uint32(0))
+		encryptFrom = uint32(settings.number("min_encryption_version"))
+		set(labelEncryption, encryptFrom, uint32(0))
 	}
 
+	// Minimums that already conflict must not block a request that only changes other settings.
 	setsMinimum := settings.has("min_encryption_version") || settings.has("min_decryption_version")
 	switch {
-	case decryption > key.Newest:
+	case decryptFrom > key.Newest:
 		return nil, invalid("min_decryption_version: cannot set min decryption version of %d, latest key version is %d",
-			decryption, key.Newest)
-	case encryption > key.Newest:
+			decryptFrom, key.Newest)
+	case encryptFrom > key.Newest:
 		return nil, invalid("min_encryption_version: cannot set min encryption version of %d, latest key version is %d",
-			encryption, key.Newest)
-	case encryption > 0 && encryption < decryption && setsMinimum:
+			encryptFrom, key.Newest)
+	case encryptFrom > 0 && encryptFrom < decryptFrom && setsMinimum:
 		return nil, invalid("min_encryption_version: want 0, or at least min_decryption_version, which is %d",
-			decryption)
-	case decryption < min(minDecryption(key), oldestAvailable(key)) && !isAvailable(key.Versions[0]):
+			decryptFrom)
+	case decryptFrom < min(minDecryption(key), oldestAvailable(key)) && !isAvailable(key.Versions[0]):
+		// The request lowers the minimum to a version that has been deleted.
 		return nil, invalid("min_decryption_version: want at least min_available_version, which is %d: "+
 			"nodectl key undelete %s@VERSION brings a version back until it is destroyed",
 			oldestAvailable(key), key.Name)

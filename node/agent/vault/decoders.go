@@ -54,12 +54,15 @@ func asOneOf(texts ...string) valueDecoder {
 	}
 }
 
-// orOff extends k to accept false and 0, which clients send to turn off an option of any type. They are treated as not
-// set, unless k itself decodes them to its zero value.
-func orOff(k valueDecoder) valueDecoder {
+// orOff extends decoder to accept false and 0, which clients send to turn off an option of any type. They are treated
+// as not set, unless decoder itself converts them to its zero value.
+func orOff(decoder valueDecoder) valueDecoder {
 	return func(raw any) (any, error) {
-		value, err := k(raw)
-		if text, _ := scalar(raw); (text == "0" || text == "false") && (err != nil || !isZero(value)) {
+		value, err := decoder(raw)
+		text, _ := scalar(raw)
+		meansOff := text == "0" || text == "false"
+		decodedAsZero := err == nil && isZero(value)
+		if meansOff && !decodedAsZero {
 			return nil, nil
 		}
 		return value, err
@@ -122,16 +125,21 @@ func asDuration(raw any) (any, error) {
 		return nil, nil
 	}
 	text, _ := scalar(raw)
+	_, isFlag := raw.(bool) // true and false become "1" and "0", but are not durations
+
+	// time.ParseDuration accepts neither plain seconds nor days.
 	digits, unit := text, time.Second
 	if days, ok := strings.CutSuffix(text, "d"); ok {
 		digits, unit = days, 24*time.Hour
 	}
-	duration, err := time.ParseDuration(text)
-	count, intErr := strconv.ParseInt(digits, 10, 64)
-	if intErr == nil && count >= 0 && count <= int64(math.MaxInt64/unit) {
-		duration, err = time.Duration(count)*unit, nil
+	count, err := strconv.ParseInt(digits, 10, 64)
+	inRange := count >= 0 && count <= int64(math.MaxInt64/unit)
+	if !isFlag && err == nil && inRange {
+		return time.Duration(count) * unit, nil
 	}
-	if _, isFlag := raw.(bool); isFlag || err != nil || duration < 0 {
+
+	duration, err := time.ParseDuration(text)
+	if isFlag || err != nil || duration < 0 {
 		return nil, errors.New("want a number of seconds, or a duration such as 90m")
 	}
 	return duration.Truncate(time.Second), nil

@@ -8,6 +8,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// encrypt serves Vault's encrypt endpoint. Like the other handlers in this file, it processes a list of items: the
+// elements of a batch, or the request itself. It prepares each item, runs all key operations together, and then sets
+// each item's result. An item that fails skips the later steps.
 func encrypt(s *server, ctx context.Context, q *request) (*response, error) {
 	return s.processItems(ctx, q, nil, func(all items) {
 		all.each(func(it *item) error {
@@ -36,8 +39,10 @@ func returnCiphertext(it *item) error {
 	return nil
 }
 
+// decrypt serves Vault's decrypt endpoint.
 func decrypt(s *server, ctx context.Context, q *request) (*response, error) {
-	return s.processItems(ctx, q, map[string]any{"plaintext": ""}, func(all items) {
+	failedItemFields := map[string]any{"plaintext": ""}
+	return s.processItems(ctx, q, failedItemFields, func(all items) {
 		all.each(planDecryption)
 		q.useKey(ctx, all)
 		all.each(func(it *item) error {
@@ -71,8 +76,9 @@ func dataKey(s *server, ctx context.Context, q *request) (*response, error) {
 		all.each(func(it *item) error { return q.planEncryption(it, plaintext) })
 		q.useKey(ctx, all)
 		all.each(returnCiphertext)
-		if all[0].failed == nil && q.pathValue("{kind}") == "plaintext" {
-			all[0].result["plaintext"] = base64.StdEncoding.EncodeToString(plaintext)
+		single := all[0] // this endpoint accepts no batch
+		if single.failed == nil && q.pathValue("{kind}") == "plaintext" {
+			single.result["plaintext"] = base64.StdEncoding.EncodeToString(plaintext)
 		}
 	})
 }

@@ -13,11 +13,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// explain converts an error from the custodian into a refusal with Vault's wording and status code. verb is the
-// permission that the failed call required on key. The status matters because clients retry after a 5xx.
+// explain converts an error from the custodian, the handler's connection to the cluster, into a refusal: an error with
+// Vault's wording and HTTP status. The status matters because clients retry after a 5xx. verb is the permission that
+// the failed call required on key.
 func (s *server) explain(ctx context.Context, err error, verb api.Verb, key string) error {
 	r := *translate(err)
-	if apiErr := (*api.Error)(nil); r.status == http.StatusForbidden && !r.unapproved && errors.As(err, &apiErr) {
+	permissionDenied := r.status == http.StatusForbidden && !r.unapproved
+	if apiErr, ok := errors.AsType[*api.Error](err); ok && permissionDenied {
 		r = *refusalOf(s.explainDenial(ctx, apiErr, verb, key))
 	}
 	r.fromCustodian = true
@@ -86,7 +88,7 @@ func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.
 			return keyError("key type %s does not support this: key %s is for %s, not for %s",
 				typeOf(key), name, joinVerbs(key.Usage), verb)
 		}
-		if len(key.Clients) > 0 {
+		if len(key.Clients) > 0 { // the key is restricted to specific clients, so granting a verb may not help
 			return refuse(http.StatusForbidden, "permission denied: %s", messageWithHint(apiErr))
 		}
 	}
@@ -94,20 +96,22 @@ func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.
 		return translate(apiErr)
 	}
 
+	// The key's restrictions do not explain the denial, so the client is missing the verb or the key's prefix.
 	prefix := cmp.Or(name[:strings.LastIndex(name, "/")+1], name)
-	who, client, also := "The agent's client", "NAME", ""
-	if s.host != nil {
-		who, client = "The client", s.identity.Client
+	subject, clientName := "The agent's client", "NAME"
+	if s.host != nil { // the handler runs in a node, which has authenticated the client by name
+		subject, clientName = "The client", s.identity.Client
 	}
 	if verb == api.VerbList && s.lookupVerb != "" {
 		verb = s.lookupVerb // at a node, the operation's own verb authorises the lookup
 	}
-	if verb == api.VerbList {
-		also = ` To create a key it needs "create" too, to sign "sign", and to change or delete a key "manage".`
+	otherVerbs := ""
+	if verb == api.VerbList { // a lookup is often only the first step of an operation
+		otherVerbs = ` To create a key it needs "create" too, to sign "sign", and to change or delete a key "manage".`
 	}
 	return refuse(http.StatusForbidden, "permission denied: %s. %s needs the right %q for %s.%s "+
 		"An operator gives rights by nodectl client set %s --add-verbs %s, or --add-prefix %s if it lacks the key",
-		apiErr.Message, who, verb, name, also, client, verb, prefix)
+		apiErr.Message, subject, verb, name, otherVerbs, clientName, verb, prefix)
 }
 
 // usageVerbs are the verbs to which a key's usage can be restricted.

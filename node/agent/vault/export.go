@@ -16,7 +16,6 @@ import (
 
 // export returns the public keys or certificate chains of all enabled versions, or of the version in the path.
 func export(s *server, ctx context.Context, q *request) (*response, error) {
-	what := q.pathValue("{type}")
 	key, err := s.lookUpKey(ctx, q.key)
 	if isMissing(err) {
 		return nil, errEmptyNotFound
@@ -27,7 +26,7 @@ func export(s *server, ctx context.Context, q *request) (*response, error) {
 
 	versions := key.Versions
 	if text := q.pathValue("{version}"); text != "" {
-		number, _ := strconv.Atoi(strings.TrimPrefix(text, "v"))
+		number, _ := strconv.Atoi(strings.TrimPrefix(text, "v")) // "latest" yields 0, which selects the newest
 		if number == 0 && text != "latest" {
 			return nil, invalid("invalid version in the path: the first is 1")
 		}
@@ -43,12 +42,7 @@ func export(s *server, ctx context.Context, q *request) (*response, error) {
 		if v.State != api.VersionEnabled {
 			continue
 		}
-		text, err := publicText(v, q.fields.text("format"))
-		if what == "certificate-chain" {
-			if text, err = s.chainText(ctx, key.Name, v); err == nil && text == "" {
-				err = invalid("version %d of key %s has no certificate-chain", v.Number, q.key)
-			}
-		}
+		text, err := s.exportVersion(ctx, q, key, v)
 		if err != nil {
 			return nil, err
 		}
@@ -60,6 +54,22 @@ func export(s *server, ctx context.Context, q *request) (*response, error) {
 	return keyResponse(q, key, "keys", texts), nil
 }
 
+// exportVersion returns the public key or the certificate chain of a version, whichever the path requests.
+func (s *server) exportVersion(ctx context.Context, q *request, key api.Key, v api.KeyVersion) (string, error) {
+	if q.pathValue("{type}") != "certificate-chain" {
+		return publicText(v, q.fields.text("format"))
+	}
+	chain, err := s.chainText(ctx, key.Name, v)
+	if err != nil {
+		return "", err
+	}
+	if chain == "" {
+		return "", invalid("version %d of key %s has no certificate-chain", v.Number, q.key)
+	}
+	return chain, nil
+}
+
+// refuseExport serves the export paths for all other types, such as private keys.
 func refuseExport(_ *server, _ context.Context, q *request) (*response, error) {
 	return nil, invalid("not supported: export of %.40s: %s; public-key and certificate-chain can be exported",
 		q.pathValue("{export}"), noExport)
@@ -80,17 +90,17 @@ func publicText(v api.KeyVersion, format string) (string, error) {
 		raw = public.Bytes()
 	}
 
-	isRaw := raw != nil
+	hasRawFormat := raw != nil
 	switch {
 	case format == "der":
 		return base64.StdEncoding.EncodeToString(v.Public), nil
-	case isRaw && format != "pem":
+	case hasRawFormat && format != "pem":
 		return base64.StdEncoding.EncodeToString(raw), nil
 	case format == "raw":
 		return "", invalid("format: only Ed25519 and ML-DSA keys have the format raw; want pem or der")
 	}
 	text := string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: v.Public}))
-	if isRaw {
+	if hasRawFormat {
 		text = strings.TrimSpace(text)
 	}
 	return text, nil

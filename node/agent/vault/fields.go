@@ -26,7 +26,7 @@ type field struct {
 	irrelevant condition
 }
 
-// place specifies where a field belongs in a request with batch_input.
+// place specifies where a field belongs in a batch, which is a request with a list of items in the field batch_input.
 type place int
 
 const (
@@ -36,25 +36,29 @@ const (
 )
 
 // supported declares a field that the operation reads.
-func supported(k valueDecoder) field { return field{decoder: k} }
+func supported(decoder valueDecoder) field { return field{decoder: decoder} }
 
-// rejected declares a field of an unsupported feature. It is refused with the reason why, unless its value is empty,
-// zero, false or listed in harmless.
-func rejected(k valueDecoder, why string, harmless ...any) field {
-	return field{decoder: orOff(k), place: perRequestOrItem, refusalReason: why, harmless: harmless}
+// rejected declares a field of an unsupported feature. The field is refused with the given reason, unless its value is
+// empty, zero, false or listed in harmless.
+func rejected(decoder valueDecoder, reason string, harmless ...any) field {
+	return field{decoder: orOff(decoder), place: perRequestOrItem, refusalReason: reason, harmless: harmless}
 }
 
 // noEffect declares a field that is accepted because none of its values could change the result here.
-func noEffect(k valueDecoder) field {
-	return field{decoder: k, place: perRequestOrItem, irrelevant: anywhere}
+func noEffect(decoder valueDecoder) field {
+	return field{decoder: decoder, place: perRequestOrItem, irrelevant: anywhere}
 }
 
 // payload declares a field that holds the input of an operation. In a batch, each item has its own.
-func payload(k valueDecoder) field { return field{decoder: k, place: perItem, irrelevant: besideBatch} }
+func payload(decoder valueDecoder) field {
+	return field{decoder: decoder, place: perItem, irrelevant: besideBatch}
+}
 
-func (f field) withDefault(value any) field   { f.defaultValue = value; return f }
-func (f field) in(p place) field              { f.place = p; return f }
-func (f field) lenient(where condition) field { f.irrelevant = where; return f }
+func (f field) withDefault(value any) field { f.defaultValue = value; return f }
+func (f field) in(p place) field            { f.place = p; return f }
+
+// lenient returns a copy of f whose unacceptable values are ignored with a warning if the condition holds.
+func (f field) lenient(when condition) field { f.irrelevant = when; return f }
 
 // with returns the union of two tables. Entries in more take precedence.
 func (t fieldTable) with(more fieldTable) fieldTable {
@@ -67,22 +71,23 @@ func (t fieldTable) with(more fieldTable) fieldTable {
 // value is null is treated as absent.
 func (t fieldTable) decode(raw map[string]any) (decoded fields, unknown []string, err error) {
 	decoded = fields{table: t, raw: raw, given: map[string]any{}}
-	for _, name := range sortedNames(make([]string, 0, 8), raw) {
-		row, known := t[name]
+	for _, name := range sortedNames(make([]string, 0, typicalFieldCount), raw) {
+		spec, known := t[name]
 		if raw[name] == nil {
 			continue
 		}
 		if !known {
-			unknown, decoded.incomplete = append(unknown, name), true
+			unknown = append(unknown, name)
+			decoded.incomplete = true
 			continue
 		}
-		value, err := row.decoder(raw[name])
+		value, err := spec.decoder(raw[name])
 		if err != nil {
 			return decoded, nil, fieldError(name, ": "+err.Error())
 		}
 		equalsValue := func(h any) bool { return reflect.DeepEqual(h, value) }
-		if row.refusalReason != "" && !isZero(value) && !slices.ContainsFunc(row.harmless, equalsValue) {
-			return decoded, nil, fieldError(name, " is not supported: "+row.refusalReason)
+		if spec.refusalReason != "" && !isZero(value) && !slices.ContainsFunc(spec.harmless, equalsValue) {
+			return decoded, nil, fieldError(name, " is not supported: "+spec.refusalReason)
 		}
 		if value != nil {
 			decoded.given[name] = value
@@ -112,14 +117,15 @@ type fields struct {
 	table fieldTable
 	raw   map[string]any // the values before decoding
 	given map[string]any // the decoded values, including those that an item inherits
-	// incomplete is set if the client has sent something that was ignored.
+	// someIgnored is set if a field that the client has sent was ignored, for example because its name is unknown.
 	incomplete bool
 }
 
 // mayBeMisplaced reports whether a field is absent, and something that was ignored may have been meant as that field.
+// For example, a client that misspells "input" must receive an error, and not a signature of the empty message.
 func (f fields) mayBeMisplaced(name string) bool {
-	_, named := f.raw[name]
-	return f.incomplete && !named && !f.has(name)
+	_, sent := f.raw[name]
+	return f.incomplete && !sent && !f.has(name)
 }
 
 // has reports whether the client supplied a value for the field.

@@ -2,6 +2,9 @@ package vault
 
 // An invalid or unsupported field value normally fails its request. This file defines the conditions under which such
 // a value cannot affect the result, and is ignored with a warning instead.
+//
+// For example, an invalid RSA padding is harmless in a batch item for an ECDSA key. The declaration of each
+// field in a [fieldTable] selects the condition that applies to it.
 
 import (
 	"crypto/rsa"
@@ -16,8 +19,11 @@ type occurrence struct {
 	request *request
 	name    string
 	raw     map[string]any // all fields of that request or item
-	inItem  bool
+	inItem  bool           // atTopLevel or inBatchItem
 }
+
+// These constants specify whether fields belong to the request itself or to an element of its list batch_input.
+const atTopLevel, inBatchItem = false, true
 
 // A condition reports whether an occurrence of a field is irrelevant to the result.
 type condition func(occurrence) bool
@@ -26,8 +32,10 @@ func anywhere(occurrence) bool { return true }
 
 func isText(o occurrence) bool { _, ok := o.raw[o.name].(string); return ok }
 
+// besideBatch is true for a top-level field of a request that has a batch.
 func besideBatch(o occurrence) bool { return !o.inItem && o.raw["batch_input"] != nil }
 
+// bytesInPath is true if the path specifies the number of random bytes, which overrides the field.
 func bytesInPath(o occurrence) bool { return o.request.pathValue("{bytes}") != "" }
 
 // forOwner is true if the caller is the agent's owner, who uses the permanent token or the socket.
@@ -37,25 +45,29 @@ func forOwner(o occurrence) bool { return o.request.caller.isOwner() }
 // lookup fails, for example because the client is not permitted to read the key.
 func forKeys(families ...string) condition {
 	return func(o occurrence) bool {
-		key, err := o.request.keyFor(0)
+		key, err := o.request.keyFor(0) // the newest version
 		return err == nil && slices.Contains(families, keytype.ByName(key.Type).Family)
 	}
 }
 
+// inItems restricts a condition to the fields of batch items.
 func inItems(c condition) condition {
 	return func(o occurrence) bool { return o.inItem && c(o) }
 }
 
-// hashIsRedundant is the condition for fields that name a hash algorithm. At the top level, it is true if the path or
-// hash_algorithm takes precedence. In an item, it is true if the value is empty or equals the batch's algorithm, or if
-// the key signs without a separate hash.
+// hashIsRedundant is the condition for the fields that name a hash algorithm: hash_algorithm and algorithm.
 func hashIsRedundant(o occurrence) bool {
-	if o.inItem {
-		return o.raw[o.name] == "" || o.raw[o.name] == o.request.hashName("hash_algorithm", "algorithm") ||
-			forKeys(keytype.Ed25519, keytype.MLDSA)(o)
+	if !o.inItem {
+		// An algorithm in the path takes precedence over both fields, and hash_algorithm over algorithm.
+		preferred, _ := scalar(o.raw["hash_algorithm"])
+		return o.request.pathValue("{hash}") != "" || preferred != ""
 	}
-	preferred, _ := scalar(o.raw["hash_algorithm"])
-	return o.request.pathValue("{hash}") != "" || preferred != ""
+	value := o.raw[o.name]
+	if value == "" || value == o.request.hashName("hash_algorithm", "algorithm") {
+		return true // the item does not contradict the batch's algorithm
+	}
+	signsWithoutHash := forKeys(keytype.Ed25519, keytype.MLDSA)
+	return signsWithoutHash(o)
 }
 
 // withoutPadding is true for keys whose signatures have no padding and no salt.
@@ -65,9 +77,9 @@ var withoutPadding = forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA)
 // signature uses anyway, or if the key uses no salt.
 func saltIsDefault(o occurrence) bool {
 	salt, _ := asSalt(o.raw[o.name])
-	how, _ := o.request.scheme() // sign has already validated the scheme
-	return salt == rsa.PSSSaltLengthAuto || salt == rsa.PSSSaltLengthEqualsHash ||
-		(how.hash != 0 && salt == how.hash.Size()) || withoutPadding(o)
+	params, _ := o.request.scheme() // sign has already validated the signature parameters
+	equalsHashSize := salt == rsa.PSSSaltLengthEqualsHash || (params.hash != 0 && salt == params.hash.Size())
+	return salt == rsa.PSSSaltLengthAuto || equalsHashSize || withoutPadding(o)
 }
 
 // warnIfIrrelevant reports whether an occurrence of f can be ignored instead of being refused with the given reason.
@@ -88,10 +100,15 @@ func (q *request) decode(t fieldTable, raw map[string]any, inItem bool) (fields,
 		return decoded, unknown, nil
 	}
 
+	// Decoding stops at the first error, so decode each field separately to find those that can be dropped.
 	relevant := maps.Clone(raw)
 	for _, name := range slices.Sorted(maps.Keys(raw)) {
 		_, _, err := t.decode(map[string]any{name: raw[name]})
-		if err != nil && t[name].warnIfIrrelevant(occurrence{q, name, raw, inItem}, err) {
+		if err == nil {
+			continue
+		}
+		ignored := t[name].warnIfIrrelevant(occurrence{q, name, raw, inItem}, err)
+		if ignored {
 			delete(relevant, name)
 		}
 	}

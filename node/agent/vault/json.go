@@ -21,7 +21,8 @@ var buffers = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 // releaseBuffer zeroes b, which may hold a plaintext or a token, and returns it to the pool unless it is too large.
 func releaseBuffer(b *bytes.Buffer) {
 	clear(b.Bytes())
-	if b.Reset(); b.Cap() <= maxPooledSize {
+	b.Reset()
+	if b.Cap() <= maxPooledSize {
 		buffers.Put(b)
 	}
 }
@@ -39,13 +40,14 @@ func decodeJSON(content []byte) (object map[string]any, ok bool) {
 func decodeAny(content []byte) (object map[string]any, ok bool) {
 	decoder := json.NewDecoder(bytes.NewReader(content))
 	decoder.UseNumber()
-	ok = decoder.Decode(&object) == nil && decoder.InputOffset() == int64(len(content))
-	return object, ok
+	err := decoder.Decode(&object)
+	return object, err == nil && decoder.InputOffset() == int64(len(content))
 }
 
 // decodeFlat is the fast path of decodeJSON. It accepts only an object of booleans and strings without escapes.
 func decodeFlat(content []byte) (map[string]any, bool) {
-	s, object := plainjson.Scanner(content), map[string]any{}
+	object := map[string]any{}
+	s := plainjson.Scanner(content) // the unread input; each successful Scan or Consume call advances it
 	ok := s.ScanSequence("{", "}", func() bool {
 		name, ok := s.ScanString()
 		switch {
@@ -71,19 +73,20 @@ type jsonWriter struct {
 	err error
 }
 
+// value writes any value, with fast paths for the types that occur in the responses to key operations.
 func (w *jsonWriter) value(value any) {
 	switch v := value.(type) {
 	case nil:
 		w.WriteString("null")
 	case uint32:
 		w.Write(strconv.AppendUint(w.AvailableBuffer(), uint64(v), 10))
-	case encoded:
+	case encoded: // base64 with an optional version prefix, which needs no escaping
 		w.WriteByte('"')
 		w.Write(v.appendTo(w.AvailableBuffer()))
 		w.WriteByte('"')
 	case map[string]any:
 		w.object(v)
-	case batchResults:
+	case batchResults: // never empty, so the loop always writes the opening bracket
 		separator := byte('[')
 		for _, object := range v {
 			w.WriteByte(separator)
@@ -98,13 +101,15 @@ func (w *jsonWriter) value(value any) {
 
 func (w *jsonWriter) marshal(value any) {
 	content, err := json.Marshal(value)
-	if w.Write(content); err != nil {
+	w.Write(content)
+	if err != nil {
 		w.err = err
 	}
 }
 
+// object writes a JSON object with sorted names. It uses encoding/json if the object is empty or a name needs escaping.
 func (w *jsonWriter) object(object map[string]any) {
-	names := sortedNames(make([]string, 0, 8), object)
+	names := sortedNames(make([]string, 0, typicalFieldCount), object)
 	if len(names) == 0 || slices.ContainsFunc(names, func(name string) bool { return !plainjson.IsPlain(name) }) {
 		w.marshal(object)
 		return
@@ -119,6 +124,9 @@ func (w *jsonWriter) object(object map[string]any) {
 	}
 	w.WriteByte('}')
 }
+
+// typicalFieldCount is the capacity of the buffers that are passed to sortedNames.
+const typicalFieldCount = 8
 
 // sortedNames returns the sorted keys of object. It stores them in the empty slice buf, and does not allocate if they
 // fit.

@@ -28,68 +28,72 @@ type cachedKey struct {
 	fetchedAt time.Time
 }
 
-func (r *keyCache) evict(name string) {
-	if r == nil {
+func (c *keyCache) evict(name string) {
+	if c == nil {
 		return
 	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	delete(r.keys, name)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	delete(c.keys, name)
 }
 
-func (r *keyCache) get(name string) (api.Key, bool) {
-	if r == nil {
+func (c *keyCache) get(name string) (api.Key, bool) {
+	if c == nil {
 		return api.Key{}, false
 	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	entry, ok := r.keys[name]
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	entry, ok := c.keys[name]
 	return entry.key, ok && time.Since(entry.fetchedAt) < cacheTTL
 }
 
-func (r *keyCache) put(name string, entry cachedKey) {
-	if r == nil {
+func (c *keyCache) put(name string, entry cachedKey) {
+	if c == nil {
 		return
 	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.keys == nil || len(r.keys) >= maxCachedKeys {
-		r.keys = map[string]cachedKey{}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.keys == nil || len(c.keys) >= maxCachedKeys {
+		c.keys = map[string]cachedKey{}
 	}
-	r.keys[name] = entry
+	c.keys[name] = entry
 }
 
 // keyLookup memoises the lookup of a request's key.
 type keyLookup struct {
-	mu              sync.Mutex
-	key             api.Key
-	err             error
-	cached, fetched bool // whether keyCache had the key, and whether the custodian has been called
+	mu      sync.Mutex
+	key     api.Key
+	err     error
+	cached  bool // the server's keyCache had the key
+	fetched bool // the key has been requested from the cluster, and err is the outcome
 }
 
 // keyFor returns the request's key for an operation with the given version, where 0 means the newest. It looks the key
 // up at most once per request. The server's cache is used only for the newest version, so a change of
 // min_encryption_version applies to older versions immediately.
 func (q *request) keyFor(version uint32) (api.Key, error) {
-	s, l := q.server, &q.keyLookup
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if !l.cached && !l.fetched {
-		l.key, l.cached = s.keyCache.get(q.key)
+	cache, lookup := q.server.keyCache, &q.keyLookup
+	lookup.mu.Lock()
+	defer lookup.mu.Unlock()
+	if !lookup.cached && !lookup.fetched {
+		lookup.key, lookup.cached = cache.get(q.key)
 	}
-	if v, usable := agent.Version(l.key, version); l.cached && usable && v.Number == l.key.Newest {
-		return l.key, nil
+	requested, enabled := agent.Version(lookup.key, version)
+	if lookup.cached && enabled && requested.Number == lookup.key.Newest {
+		return lookup.key, nil
+	}
+	if lookup.fetched {
+		return lookup.key, lookup.err
 	}
 
-	if !l.fetched {
-		now := time.Now()
-		key, err := s.lookUpKey(q.http.Context(), q.key)
-		if l.fetched, l.err = true, err; err != nil {
-			s.keyCache.evict(q.key)
-		} else {
-			l.key = key
-			s.keyCache.put(q.key, cachedKey{key, now})
-		}
+	now := time.Now()
+	key, err := q.server.lookUpKey(q.http.Context(), q.key)
+	lookup.fetched, lookup.err = true, err
+	if err != nil {
+		cache.evict(q.key)
+		return lookup.key, err
 	}
-	return l.key, l.err
+	lookup.key = key
+	cache.put(q.key, cachedKey{key: key, fetchedAt: now})
+	return key, nil
 }

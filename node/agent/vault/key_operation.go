@@ -1,7 +1,8 @@
 package vault
 
-// This file sends the key operations of a request's items to the custodian, in batches where possible and individually
-// otherwise.
+// This file sends the key operations of a request's items to the custodian, the handler's connection to the cluster.
+// An item is one element of the request's batch_input, or the request itself if it has none. Items are sent in batches
+// where possible, and individually otherwise.
 
 import (
 	"context"
@@ -23,7 +24,7 @@ type keyUse struct {
 	verb    api.Verb // empty if the item needs no key operation
 	version uint32   // 0 selects the newest; an encryption replaces it with the version used
 	hash    crypto.Hash
-	pss     bool
+	pss     bool // sign with RSA-PSS padding
 }
 
 func (q *request) operation(u keyUse) batch.Operation {
@@ -51,6 +52,7 @@ func (q *request) useKey(ctx context.Context, all items) {
 		groups[i] = append(groups[i], it)
 	}
 
+	// Send the groups concurrently. Each group shrinks to the items that must be sent individually.
 	batch.Run(len(groups), batch.Concurrency, func(i int) bool {
 		groups[i] = q.useInBatches(ctx, groups[i])
 		return true
@@ -64,8 +66,9 @@ func (q *request) useInBatches(ctx context.Context, rest items) (unprocessed ite
 	custodian, canBatch := q.server.custodian.(batch.Custodian)
 	for canBatch && len(rest) > 1 {
 		inputs := rest.firstInputs()
-		if len(inputs) < 2 {
-			unprocessed, rest = append(unprocessed, rest[0]), rest[1:]
+		if len(inputs) < 2 { // the next two items are too large for one batch
+			unprocessed = append(unprocessed, rest[0])
+			rest = rest[1:]
 			continue
 		}
 		version, results, err := custodian.UseBatch(ctx, q.operation(rest[0].use), inputs)
@@ -75,17 +78,22 @@ func (q *request) useInBatches(ctx context.Context, rest items) (unprocessed ite
 			return unprocessed
 		}
 		for i, result := range results {
-			if it := rest[i]; result.Error == nil {
+			it := rest[i]
+			if result.Error == nil {
 				it.output, it.use.version = result.Output, version
-			} else if r := translate(result.Error); r.unapproved || r.status >= http.StatusInternalServerError {
+				continue
+			}
+			if r := translate(result.Error); r.unapproved || r.status >= http.StatusInternalServerError {
 				// An individual request waits for approvals, and fails over to other nodes.
 				unprocessed = append(unprocessed, it)
 			} else {
 				it.failed = q.explainUse(ctx, it.use, result.Error)
 			}
 		}
-		// A short result means that the custodian did not attempt the remaining items. Stop batching in that case.
-		rest, canBatch = rest[len(results):], len(results) == len(inputs)
+		rest = rest[len(results):]
+		if len(results) != len(inputs) {
+			break // the custodian did not attempt the remaining items
+		}
 	}
 	return append(unprocessed, rest...)
 }
@@ -94,7 +102,8 @@ func (q *request) useInBatches(ctx context.Context, rest items) (unprocessed ite
 func (all items) firstInputs() []api.Item {
 	inputs, size := make([]api.Item, 0, len(all)), 0
 	for _, it := range all {
-		if size += len(it.input.Input) + len(it.input.Additional); size > api.MaxMessage {
+		size += len(it.input.Input) + len(it.input.Additional)
+		if size > api.MaxMessage {
 			break
 		}
 		inputs = append(inputs, it.input)
@@ -102,30 +111,36 @@ func (all items) firstInputs() []api.Item {
 	return inputs
 }
 
-// useOneByOne makes a separate call for each item, several at a time. After [batch.Concurrency] failures with a general
-// cause, such as an outage or a rate limit, and no success between them, further items fail without a call. Failures
-// are counted per key version, because one version's devices can be unavailable while another's still respond.
+// sendIndividually makes a separate call for each item, several at a time.
+//
+// A circuit breaker prevents every item from waiting for the same outage or rate limit. After maxFailures such systemic
+// failures with no success between them, further items fail without a call. Failures are counted per key version,
+// because one version's devices can be unavailable while another's still respond.
 func (q *request) useOneByOne(ctx context.Context, all items) {
+	const maxFailures = batch.Concurrency
 	var mu sync.Mutex
-	failures := map[uint32][]*refusal{} // the general failures of each version since its last success
+	failures := map[uint32][]*refusal{} // the systemic failures of each version since its last success
 	batch.Run(len(all), batch.Concurrency, func(i int) bool {
-		it, use := all[i], all[i].use
+		it := all[i]
+		op := it.use // a copy, because an encryption overwrites the version
 		mu.Lock()
-		before := failures[use.version]
+		recent := failures[op.version]
 		mu.Unlock()
-		if len(before) >= batch.Concurrency {
-			it.failed = before[0]
+		if len(recent) >= maxFailures {
+			it.failed = recent[0]
 			return true
 		}
+
 		if err := q.callCustodian(ctx, it); err != nil {
-			it.failed = q.explainUse(ctx, use, err)
+			it.failed = q.explainUse(ctx, op, err)
 		}
+
 		mu.Lock()
 		defer mu.Unlock()
 		if it.failed == nil {
-			delete(failures, use.version)
+			delete(failures, op.version)
 		} else if it.failed.isGeneral() && !it.failed.unapproved { // each item has its own approvals
-			failures[use.version] = append(failures[use.version], it.failed)
+			failures[op.version] = append(failures[op.version], it.failed)
 		}
 		return true
 	})
@@ -142,7 +157,8 @@ func (q *request) callCustodian(ctx context.Context, it *item) (err error) {
 	case api.VerbDecrypt:
 		it.output, err = custodian.Decrypt(ctx, op.Key, in.Input, in.Additional)
 	case api.VerbMAC:
-		it.output, err = custodian.(agent.HMACer).HMAC(ctx, op.Key, op.Hash, in.Input) // planHMAC has checked the type
+		hmacer := custodian.(agent.HMACer) // prepareHMAC has checked the type
+		it.output, err = hmacer.HMAC(ctx, op.Key, op.Hash, in.Input)
 	case api.VerbSign:
 		var options crypto.SignerOpts = op.Hash
 		if op.PSS {
@@ -159,11 +175,11 @@ func (q *request) callCustodian(ctx context.Context, it *item) (err error) {
 
 // explainUse converts the error of a key operation into a refusal. For a decryption, it mentions
 // min_decryption_version if that setting excludes the version.
-func (q *request) explainUse(ctx context.Context, use keyUse, err error) *refusal {
-	explained := q.server.explain(ctx, err, use.verb, q.key)
-	if use.verb == api.VerbDecrypt && errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
-		if key, err := q.keyFor(use.version); err == nil {
-			explained = explainIfTooOld(explained, key, use.version)
+func (q *request) explainUse(ctx context.Context, op keyUse, err error) *refusal {
+	explained := q.server.explain(ctx, err, op.verb, q.key)
+	if op.verb == api.VerbDecrypt && errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
+		if key, err := q.keyFor(op.version); err == nil {
+			explained = explainIfTooOld(explained, key, op.version)
 		}
 	}
 	return refusalOf(explained)

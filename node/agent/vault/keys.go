@@ -1,5 +1,8 @@
 package vault
 
+// This file serves Vault's endpoints that read, list, create and rotate keys. The handlers reach the cluster through
+// s.custodian. A key's name in the cluster is MOUNT/NAME, where MOUNT is the request's mount path, such as "transit".
+
 import (
 	"cmp"
 	"context"
@@ -45,18 +48,20 @@ func typeOf(key api.Key) string {
 // may still be able to restore it. A quorum must confirm the deletion first.
 func (s *server) lookUpKey(ctx context.Context, name string) (api.Key, error) {
 	key, err := s.fetchKey(ctx, name)
-	if err == nil && isDeleted(key) {
-		if err = unusable.ConfirmWithQuorum(ctx, s.fetchKey, name); err == nil {
-			err = &api.Error{
-				Code: api.CodeNotFound, Message: "key " + name + " is deleted",
-				Hint: "nodectl key undelete " + name + " brings it back until it is destroyed",
-			}
-		}
-	}
 	if err != nil {
 		return key, s.explain(ctx, err, api.VerbList, name)
 	}
-	return key, nil
+	if !isDeleted(key) {
+		return key, nil
+	}
+	if err := unusable.ConfirmWithQuorum(ctx, s.fetchKey, name); err != nil {
+		return key, s.explain(ctx, err, api.VerbList, name)
+	}
+	deletedErr := &api.Error{
+		Code: api.CodeNotFound, Message: "key " + name + " is deleted",
+		Hint: "nodectl key undelete " + name + " brings it back until it is destroyed",
+	}
+	return key, s.explain(ctx, deletedErr, api.VerbList, name)
 }
 
 func isDeleted(key api.Key) bool {
@@ -87,21 +92,18 @@ func readKey(s *server, ctx context.Context, q *request) (*response, error) {
 // listKeys lists the keys directly below the mount. The fields "after" and "limit" paginate the list.
 func listKeys(s *server, ctx context.Context, q *request) (*response, error) {
 	names := []string{}
-	var narrowing agent.Narrowing
+	var filter agent.Narrowing // a custodian may ignore the filter, so the loop checks "after" again
 	if after := q.mount + "/" + q.fields.text("after"); keyname.Valid(after) {
-		narrowing.After = after
+		filter.After = after
 	}
-	for key, err := range s.custodian.Keys(agent.WithNarrowing(ctx, narrowing), q.mount+"/") {
+	for key, err := range s.custodian.Keys(agent.WithNarrowing(ctx, filter), q.mount+"/") {
 		if err != nil {
 			return nil, s.explain(ctx, err, api.VerbList, q.mount+"/")
 		}
-		// In Vault, "keys" always includes "latest_version", and clients that read every listed key rely on that.
-		// describe omits a version that is not enabled, so that no verifier trusts its public key.
-		_, enabled := agent.Version(key, key.Newest)
-		listed := enabled || (isHMAC(key) && !isDeleted(key)) // an HMAC key is described without "keys"
 		name := strings.TrimPrefix(key.Name, q.mount+"/")
-		if listed && name > q.fields.text("after") && !strings.Contains(name, "/") {
-			if names = append(names, name); len(names) == q.fields.number("limit") {
+		if isListable(key) && name > q.fields.text("after") && !strings.Contains(name, "/") {
+			names = append(names, name)
+			if len(names) == q.fields.number("limit") {
 				break
 			}
 		}
@@ -112,7 +114,17 @@ func listKeys(s *server, ctx context.Context, q *request) (*response, error) {
 	return &response{data: map[string]any{"keys": names}}, nil
 }
 
-// describe returns the response that describes a key and its enabled versions. The caller may already have modified
+// isListable reports whether listKeys includes a key.
+//
+// Some clients read every listed key, and expect its description to include the newest version, as it always does in
+// Vault. Here a description omits versions that are not enabled, so that no verifier trusts their public keys. The
+// newest version must therefore be enabled, except for an HMAC key, whose description has no versions at all.
+func isListable(key api.Key) bool {
+	_, newestEnabled := agent.Version(key, key.Newest)
+	return newestEnabled || (isHMAC(key) && !isDeleted(key))
+}
+
+// describeKey returns the response that describes a key and its enabled versions. The caller may already have modified
 // the key, so a failure to fetch a certificate chain only causes a warning.
 func (s *server) describe(ctx context.Context, q *request, key api.Key) *response {
 	versions := map[string]any{}
@@ -155,7 +167,7 @@ func describeVersion(key api.Key, v api.KeyVersion, chain string) any {
 	if curve := keytype.ByName(key.Type).Curve; curve != nil {
 		name = curve.Params().Name
 	}
-	public, _ := publicText(v, "")
+	public, _ := publicText(v, "") // in the key type's default format
 	return map[string]any{
 		"name": name, "public_key": public, "creation_time": v.CreatedAt.UTC().Format(time.RFC3339Nano),
 		"certificate_chain": chain,
@@ -164,20 +176,26 @@ func describeVersion(key api.Key, v api.KeyVersion, chain string) any {
 
 // typeToCreate returns the cluster's name for a requested key type. size is the length of an HMAC key in bytes.
 func typeToCreate(requested string, size int) (string, error) {
-	clusterType, known := keyTypes[cmp.Or(requested, "aes256-gcm96")]
-	switch {
-	case requested == keytype.HMAC:
-		// Clamp size, so that the conversion to bits cannot overflow.
-		if clusterType = keytype.BySize(keytype.HMAC, 8*min(max(size, 0), 1<<10)).Name; clusterType == "" {
+	if requested == keytype.HMAC {
+		bits := 8 * min(max(size, 0), 1<<10) // clamped, so that the multiplication cannot overflow
+		hmacType := keytype.BySize(keytype.HMAC, bits).Name
+		if hmacType == "" {
 			return "", invalid("key_size: an HMAC key has 32, 48 or 64 bytes here, not %d", size)
 		}
-	case size != 0:
+		return hmacType, nil
+	}
+	if size != 0 {
 		return "", invalid("key_size: only HMAC keys have one, and the type of any other key gives its size")
-	case slices.Contains(sameNameTypes, requested):
-		clusterType = requested
-	case keytype.ByName(requested).Generic && !keytype.ByName(requested).Legacy: // Vault has no name for these curves
-		clusterType = requested
-	case !known:
+	}
+
+	// Generic marks the curves that Go's standard library does not implement. Vault has no names for them, so the
+	// cluster's names are accepted, except for the weak (Legacy) curves.
+	keyType := keytype.ByName(requested)
+	if slices.Contains(sameNameTypes, requested) || (keyType.Generic && !keyType.Legacy) {
+		return requested, nil
+	}
+	clusterType, known := keyTypes[cmp.Or(requested, "aes256-gcm96")]
+	if !known {
 		return "", invalid("unknown key type %.40q: one of %s, %s, hmac",
 			requested, strings.Join(slices.Sorted(maps.Keys(keyTypes)), ", "), strings.Join(sameNameTypes, ", "))
 	}
@@ -192,15 +210,11 @@ func createKey(s *server, ctx context.Context, q *request) (*response, error) {
 		return nil, err
 	}
 
-	// A lookup costs a Raft read barrier, so skip it if the node's local state shows the name as unused. CreateKey
-	// makes the authoritative check.
-	var key api.Key
-	local, atNode := s.custodian.(interface{ SeemsFree(name string) bool })
-	free := atNode && local.SeemsFree(q.key)
-	if !free {
-		key, err = s.keyToShow(ctx, q)
+	key, found, err := s.findExistingKey(ctx, q)
+	if err != nil {
+		return nil, err
 	}
-	if free || isMissing(err) || (s.host != nil && isDenied(err)) { // at a node, the create permission is sufficient
+	if !found {
 		spec := api.KeyCreateRequest{
 			Name: q.key, Type: clusterType,
 			RotateEverySeconds: int64(q.fields.duration("auto_rotate_period") / time.Second),
@@ -212,18 +226,35 @@ func createKey(s *server, ctx context.Context, q *request) (*response, error) {
 			return nil, s.explain(ctx, err, api.VerbCreate, q.key)
 		}
 		// The name is taken, either by a deleted key or by one that another request has created.
-		if key, err = s.keyToShow(ctx, q); isMissing(err) {
+		key, err = s.keyToShow(ctx, q)
+		if isMissing(err) {
 			return nil, invalid("there was a key %s, which is deleted: names are not used again; choose another", q.key)
 		}
+		if err != nil {
+			return nil, err
+		}
 	}
-	if err != nil {
-		return nil, err
-	}
+
 	if requested != "" && key.Type != clusterType {
 		return nil, invalid("key %s exists already, and is of type %s", q.key, typeOf(key))
 	}
 	q.warn("key %s already existed", q.key)
 	return s.describe(ctx, q, key), nil
+}
+
+// findExistingKey looks up the key that a request is about to create. If found is false, the name may still be taken:
+// CreateKey makes the authoritative check.
+func (s *server) findExistingKey(ctx context.Context, q *request) (key api.Key, found bool, err error) {
+	// A lookup costs a Raft read barrier, so a node skips it if its local state shows the name as unused.
+	if local, ok := s.custodian.(interface{ SeemsFree(name string) bool }); ok && local.SeemsFree(q.key) {
+		return key, false, nil
+	}
+	key, err = s.keyToShow(ctx, q)
+	atNode := s.host != nil // unlike an agent, a node lets a client create keys that it may not read
+	if isMissing(err) || (atNode && isDenied(err)) {
+		return key, false, nil
+	}
+	return key, err == nil, err
 }
 
 // allDisabled reports whether some of the versions are disabled, and none is enabled.
@@ -252,7 +283,8 @@ func rotateKey(s *server, ctx context.Context, q *request) (*response, error) {
 	}
 
 	isNewest := func(v api.KeyVersion) bool { return v.Number == key.Newest }
-	if allDisabled(slices.DeleteFunc(slices.Clone(key.Versions), isNewest)) {
+	olderVersions := slices.DeleteFunc(slices.Clone(key.Versions), isNewest)
+	if allDisabled(olderVersions) {
 		q.warn("key %s was disabled, and its new version can be used: nodectl key disable %[1]s stops that", q.key)
 	}
 	if warning := describe.MissingCertificateWarning(key); warning != "" {

@@ -3,6 +3,9 @@ package vault
 // This file implements min_decryption_version by disabling the older versions in the cluster. Each such version gets a
 // mark, which records why it was disabled, so that lowering the minimum does not enable a version that an operator has
 // disabled.
+//
+// Marks are optional. The custodian, the handler's connection to the cluster, may not implement them, and an older
+// cluster refuses them. Without marks, the minimum can be raised, but a request to lower it is refused.
 
 import (
 	"context"
@@ -16,8 +19,8 @@ import (
 // minimumMark identifies the versions that were disabled because of min_decryption_version.
 const minimumMark = labelDecryption
 
-// setMinimum enables and disables versions to match a min_decryption_version of oldest, and returns the updated key.
-// It warns about versions at or above oldest that remain disabled, because the client expects them to be usable.
+// applyMinDecryption enables and disables versions to match a min_decryption_version of oldest, and returns the updated
+// key. It warns about versions at or above oldest that remain disabled, because the client expects them to be usable.
 func (s *server) setMinimum(ctx context.Context, q *request, key api.Key, oldest uint32) (api.Key, error) {
 	key, err := s.enableFrom(ctx, key, oldest)
 	if err != nil {
@@ -44,22 +47,28 @@ func (s *server) setMinimum(ctx context.Context, q *request, key api.Key, oldest
 // operator may have disabled a version since the key was read. Versions are enabled from newest to oldest, so that the
 // reported min_decryption_version is still correct if a step fails.
 func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (api.Key, error) {
-	name, previous := key.Name, minDecryption(key)
+	name, previousMin := key.Name, minDecryption(key)
 	refuseLowering := func(why string) error {
 		return invalid("min_decryption_version cannot be lowered from %d here, because an operator may have disabled those versions too (%s): "+
-			"nodectl key enable %s enables one, and lowers it", previous, why, agent.Ref(name, oldest))
+			"nodectl key enable %s enables one, and lowers it", previousMin, why, agent.Ref(name, oldest))
 	}
 	for _, v := range slices.Backward(key.Versions) {
-		if v.Number < oldest || v.State != api.VersionDisabled || (v.Number >= previous && v.Mark != minimumMark) {
+		if v.Number < oldest || v.State != api.VersionDisabled {
 			continue
 		}
+		marked := v.Mark == minimumMark
+		if !marked && v.Number >= previousMin {
+			continue // the previous minimum allowed this version, so it was disabled for another reason
+		}
+		// An unmarked version below the previous minimum is not skipped: the attempt to enable it reveals whether
+		// marks are supported at all.
 		marker, ok := s.custodian.(agent.Marker)
 		if !ok {
 			return key, refuseLowering("the custodian has no marks")
 		}
 		var err error
 		if key, err = marker.EnableMarked(ctx, agent.Ref(name, v.Number), minimumMark); err != nil {
-			if apiErr, noMarks := marksUnsupported(err); noMarks && v.Mark != minimumMark {
+			if apiErr, unsupported := marksUnsupported(err); unsupported && !marked {
 				return key, refuseLowering(api.Plain(apiErr.Message))
 			}
 			return key, s.explain(ctx, err, api.VerbManage, name)
@@ -83,8 +92,9 @@ func (s *server) disableBefore(ctx context.Context, key api.Key, oldest uint32) 
 		}
 		if useMarks {
 			key, err = marker.DisableMarked(ctx, agent.Ref(name, v.Number), minimumMark)
-			_, noMarks := marksUnsupported(err)
-			useMarks = !noMarks
+			if _, unsupported := marksUnsupported(err); unsupported {
+				useMarks = false // retry this version below, and disable the remaining ones without a mark
+			}
 		}
 		if !useMarks {
 			key, err = manager.DisableKey(ctx, agent.Ref(name, v.Number))

@@ -2,6 +2,9 @@ package vault
 
 // In Vault, a mount is the path at which a secrets engine is enabled. Here a path serves the keys whose names begin
 // with it, whether or not it was mounted. An agent records mounts locally for the clients that manage them.
+//
+// Unmounting deletes no keys, but clients expect a path to be empty when it is mounted again. A remounted path
+// therefore maps to a new key prefix, PATH/mount-RANDOM. The record of an unmounted path is retained to detect this.
 
 import (
 	"cmp"
@@ -40,14 +43,18 @@ func (s *server) resolveMount(q *request) error {
 		return err
 	}
 	all, err := s.mounts.read()
-	m, known := all[q.mount]
-	switch {
-	case err != nil || !known:
+	if err != nil {
 		return err
-	case m.Unmounted:
+	}
+	m, known := all[q.mount]
+	if !known {
+		return nil // the path is its own key prefix
+	}
+	if m.Unmounted {
 		return refuse(http.StatusNotFound, "no handler for this path: %s/ was unmounted at this agent. %s",
 			q.mount, m.remountHint(q.mount))
-	case q.key != "":
+	}
+	if q.key != "" {
 		q.key = m.Prefix + strings.TrimPrefix(q.key, q.mount)
 		if !keyname.Valid(q.key) {
 			return invalid("key name %.160q: the cluster's names have 128 characters at most", q.key)
@@ -72,9 +79,12 @@ func (q *request) mountPath() (string, error) {
 	return path, q.caller.checkNamespace(path)
 }
 
+// isValidPrefix reports whether a key below prefix can have a valid name, by testing a one-letter name.
+func isValidPrefix(prefix string) bool { return keyname.Valid(prefix + "/k") }
+
 // hasKeys reports whether the cluster has, or had, a key below a prefix.
 func (s *server) hasKeys(ctx context.Context, prefix string) (bool, error) {
-	if !keyname.Valid(prefix + "/k") { // not even a one-letter key name would be valid
+	if !isValidPrefix(prefix) {
 		return false, nil
 	}
 	for _, err := range s.custodian.Keys(ctx, prefix+"/") {
@@ -98,26 +108,28 @@ func enableMount(s *server, ctx context.Context, q *request) (*response, error) 
 	if err != nil {
 		return nil, err
 	}
-	if !keyname.Valid(path + "/k") {
+	if !isValidPrefix(path) {
 		return nil, invalid("path %.140q: %s", path, keyname.Rule)
 	}
 	settings, err := q.newMountSettings()
 	if err != nil {
 		return nil, err
 	}
-	chosen := strings.TrimSuffix(settings.Options["prefix"], "/")
-	if rest, below := strings.CutPrefix(chosen, path); chosen != "" && !(below && remountSuffix.MatchString(rest)) {
+	requestedPrefix := strings.TrimSuffix(settings.Options["prefix"], "/")
+	suffix, startsWithPath := strings.CutPrefix(requestedPrefix, path)
+	belongsToPath := startsWithPath && remountSuffix.MatchString(suffix)
+	if requestedPrefix != "" && !belongsToPath {
 		return nil, invalid("options.prefix: want %[1]s, or a prefix %[1]s/mount-... that the path has had", path)
 	}
 
-	m := mount{Prefix: cmp.Or(chosen, path), mountSettings: settings}
+	m := mount{Prefix: cmp.Or(requestedPrefix, path), mountSettings: settings}
 	var warnings []string
 	err = s.mounts.update(ctx, func(all mounts) error {
 		previous, known := all[path]
 		if known && !previous.Unmounted {
 			return invalid("path is already in use at %s/", path)
 		}
-		if known && chosen == "" {
+		if known && requestedPrefix == "" {
 			m.Prefix = path + "/mount-" + strings.ToLower(rand.Text()[:8])
 			warnings = []string{fmt.Sprintf("%s/ was unmounted before, and begins empty: its keys are now %s/NAME in the cluster, "+
 				"and other agents serve them at that path. The former keys are still below %s/",
@@ -129,7 +141,7 @@ func enableMount(s *server, ctx context.Context, q *request) (*response, error) 
 		return nil, err
 	}
 
-	if warnings == nil && chosen == "" {
+	if requestedPrefix == "" && m.Prefix == path { // a first mount, which the client expects to be empty
 		if found, _ := s.hasKeys(ctx, path); found { // the mount is already recorded, so ignore an error
 			warnings = []string{"the cluster has keys below " + path + "/ already, and this mount serves them"}
 		}
@@ -152,7 +164,7 @@ func disableMount(s *server, ctx context.Context, q *request) (*response, error)
 	if err != nil {
 		return nil, err
 	}
-	used, err := s.hasKeys(ctx, path)
+	hasKeys, err := s.hasKeys(ctx, path)
 	if err != nil && !isDenied(err) {
 		return nil, err
 	}
@@ -161,7 +173,7 @@ func disableMount(s *server, ctx context.Context, q *request) (*response, error)
 	var warnings []string
 	err = s.mounts.update(ctx, func(all mounts) error {
 		m := mount{Prefix: cmp.Or(all[path].Prefix, path), Unmounted: true}
-		if !used && !listDenied {
+		if !hasKeys && !listDenied {
 			delete(all, path)
 			return nil
 		}
@@ -183,11 +195,13 @@ func (s *server) knownMounts() (mounts, error) {
 // findMount returns the mount at path. A path without a record counts as a mount if it has keys.
 func (s *server) findMount(ctx context.Context, path string) (m mount, found bool, err error) {
 	all, err := s.knownMounts()
-	if m, known := all[path]; known || err != nil {
+	m, known := all[path]
+	if known || err != nil {
 		return m, known && !m.Unmounted, err
 	}
-	if found, err = s.hasKeys(ctx, path); isDenied(err) {
-		err = nil
+	found, err = s.hasKeys(ctx, path)
+	if isDenied(err) {
+		err = nil // to a client that may not list its keys, the path is not a mount
 	}
 	return mount{Prefix: path}, found, err
 }
@@ -199,10 +213,13 @@ func (s *server) requestedMount(ctx context.Context, q *request) (path string, m
 		return path, m, err
 	}
 	m, found, err := s.findMount(ctx, path)
-	if err == nil && !found && !s.identity.mayUseMount(path) {
-		err = noMountError(path)
+	if err != nil {
+		return path, m, err
 	}
-	return path, m, err
+	if !found && !s.identity.mayUseMount(path) {
+		return path, m, noMountError(path)
+	}
+	return path, m, nil
 }
 
 // noMountError returns the message that Terraform's Vault provider matches to detect a removed mount.
@@ -214,7 +231,7 @@ func tuneMount(s *server, ctx context.Context, q *request) (*response, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &response{status: http.StatusNoContent}, s.mounts.update(ctx, func(all mounts) error {
+	err = s.mounts.update(ctx, func(all mounts) error {
 		if current, known := all[path]; known {
 			m = current // a concurrent request may have changed the record
 		}
@@ -224,9 +241,10 @@ func tuneMount(s *server, ctx context.Context, q *request) (*response, error) {
 		if err := m.tune(q, q.fields); err != nil {
 			return err
 		}
-		if chosen := m.Options["prefix"]; chosen != "" && strings.TrimSuffix(chosen, "/") != m.Prefix {
+		if prefix := m.Options["prefix"]; prefix != "" && strings.TrimSuffix(prefix, "/") != m.Prefix {
 			return invalid("options.prefix cannot be changed: unmount %s/, and mount it with that option", path)
 		}
 		return all.put(path, m)
 	})
+	return &response{status: http.StatusNoContent}, err
 }

@@ -1,5 +1,9 @@
 package vault
 
+// This file serves the endpoints that describe mounts. A mount is a path that serves the keys with a certain name
+// prefix. A path that contains keys is an implicit mount, even if no client has mounted it. A Vault namespace is only a
+// prefix of mount paths here.
+
 import (
 	"cmp"
 	"context"
@@ -14,6 +18,7 @@ import (
 // maxScannedKeys limits the number of keys that are listed to discover paths that were never mounted explicitly.
 const maxScannedKeys = 5000
 
+// describe returns the mount's entry in the response to sys/mounts.
 func (m mount) describe() map[string]any {
 	id := hashOf(m.Prefix) // deterministic, so that all agents report the same accessor and UUID
 	config := map[string]any{"default_lease_ttl": m.DefaultTTL, "max_lease_ttl": m.MaxTTL, "force_no_cache": m.NoCache}
@@ -49,6 +54,7 @@ func readMount(s *server, ctx context.Context, q *request) (*response, error) {
 	return legacyResponse(m.describe(), q.warnings), nil
 }
 
+// readTuning returns the settings of a mount. An unset TTL is reported as Vault's default.
 func readTuning(s *server, ctx context.Context, q *request) (*response, error) {
 	_, m, err := s.requestedMount(ctx, q)
 	if err != nil {
@@ -65,42 +71,57 @@ func readTuning(s *server, ctx context.Context, q *request) (*response, error) {
 }
 
 // visibleMounts describes the mounts in the request's namespace, indexed by relative path. It combines the known mounts
-// with the other paths that contain keys.
+// with the implicit ones.
 func (s *server) visibleMounts(ctx context.Context, q *request) (map[string]any, error) {
 	known, err := s.knownMounts()
 	if err != nil {
 		return nil, err
 	}
-
-	all, served, scanned := mounts{}, map[string]bool{}, 0
-	for _, m := range known {
-		served[m.Prefix] = !m.Unmounted || served[m.Prefix]
-	}
-	for key, err := range s.custodian.Keys(ctx, q.caller.namespace) {
-		if err != nil {
-			if err = s.explain(ctx, err, api.VerbList, q.caller.namespace); !isDenied(err) {
-				return nil, err
-			}
-			break
-		}
-		if scanned++; scanned > maxScannedKeys {
-			q.warn("paths that nobody mounted are listed only for the first %d keys", maxScannedKeys)
-			break
-		}
-		if prefix := path.Dir(key.Name); prefix != "." && !served[prefix] && !isDeleted(key) {
-			all[prefix] = mount{Prefix: prefix}
-		}
+	all, err := s.implicitMounts(ctx, q, known)
+	if err != nil {
+		return nil, err
 	}
 	maps.Copy(all, known)
 
 	described := map[string]any{}
-	for at, m := range all {
-		rest, within := strings.CutPrefix(at, q.caller.namespace)
-		if within && !m.Unmounted && q.caller.checkNamespace(at) == nil {
-			described[rest+"/"] = m.describe()
+	for mountPath, m := range all {
+		relativePath, inNamespace := strings.CutPrefix(mountPath, q.caller.namespace)
+		if inNamespace && !m.Unmounted && q.caller.checkNamespace(mountPath) == nil {
+			described[relativePath+"/"] = m.describe()
 		}
 	}
 	return described, nil
+}
+
+// implicitMounts lists the keys in the request's namespace, and returns a mount for each key prefix that no known mount
+// serves.
+func (s *server) implicitMounts(ctx context.Context, q *request, known mounts) (mounts, error) {
+	served := map[string]bool{}
+	for _, m := range known {
+		if !m.Unmounted {
+			served[m.Prefix] = true
+		}
+	}
+
+	implicit, scanned := mounts{}, 0
+	for key, err := range s.custodian.Keys(ctx, q.caller.namespace) {
+		if err != nil {
+			err = s.explain(ctx, err, api.VerbList, q.caller.namespace)
+			if isDenied(err) {
+				break // a client that may not list keys is still shown the known mounts
+			}
+			return nil, err
+		}
+		scanned++
+		if scanned > maxScannedKeys {
+			q.warn("paths that nobody mounted are listed only for the first %d keys", maxScannedKeys)
+			break
+		}
+		if prefix := path.Dir(key.Name); prefix != "." && !served[prefix] && !isDeleted(key) {
+			implicit[prefix] = mount{Prefix: prefix}
+		}
+	}
+	return implicit, nil
 }
 
 func listMounts(s *server, ctx context.Context, q *request) (*response, error) {
@@ -120,17 +141,17 @@ const maxMountDepth = 8
 func mountOfPath(s *server, ctx context.Context, q *request) (*response, error) {
 	segments := splitPath(q.pathValue("{any}"))
 	for n := min(len(segments), maxMountDepth); n > 0; n-- {
-		at := strings.Join(segments[:n], "/")
-		if q.caller.checkNamespace(q.caller.namespace+at) != nil {
+		candidate := strings.Join(segments[:n], "/")
+		if q.caller.checkNamespace(q.caller.namespace+candidate) != nil {
 			break
 		}
-		m, found, err := s.findMount(ctx, q.caller.namespace+at)
+		m, found, err := s.findMount(ctx, q.caller.namespace+candidate)
 		if err != nil {
 			return nil, err
 		}
 		if found {
 			data := m.describe()
-			data["path"] = at + "/"
+			data["path"] = candidate + "/"
 			return &response{data: data}, nil
 		}
 	}

@@ -7,8 +7,11 @@ import (
 	"time"
 )
 
-// mountSettings are stored and reported so that Terraform reads back what it has set. Apart from the option "prefix",
-// they have no effect: Transit has no leases, even in Vault, and here every key is stored in a device.
+// mountSettings are the settings of a mount, the path at which Vault's Transit engine is enabled. Changing them is
+// called tuning. They are stored and reported so that Terraform reads back what it has set.
+//
+// The option "prefix" selects the prefix of the mount's key names. The other settings have no effect: Transit has no
+// leases, even in Vault, and here every key is stored in a device.
 type mountSettings struct {
 	Description string            `json:"description,omitempty"`
 	DefaultTTL  int64             `json:"default_ttl,omitempty"` // in seconds
@@ -29,7 +32,8 @@ const (
 	authOnly   = "it is a setting of auth methods"
 )
 
-// tuneFields declares the fields of a tune request, and of the object "config" in a mount request.
+// tuneFields declares the fields of a tune request, and of the object "config" in a mount request. A rejected field
+// fails the request, unless it is empty or has the value that follows the reason.
 var tuneFields = fieldTable{
 	"description":        supported(asShortText),
 	"default_lease_ttl":  supported(asLeaseTTL),
@@ -51,6 +55,7 @@ var tuneFields = fieldTable{
 	"identity_token_key":           rejected(asText, "there are no identity tokens"),
 }
 
+// mountFields declares the fields of a mount request.
 var mountFields = fieldTable{
 	"type":                    supported(asText),
 	"plugin_name":             supported(asText),
@@ -96,13 +101,15 @@ func (q *request) newMountSettings() (mountSettings, error) {
 		return m, invalid("plugin_name is not supported: %s", noPlugins)
 	}
 
+	// The description and the options may be in "config" or at the top level, which takes precedence.
 	if err := m.tune(q, config); err != nil {
 		return m, err
 	}
-	return m, m.tune(q, f)
+	err = m.tune(q, f)
+	return m, err
 }
 
-// tune applies the settings that are present in f. An option with an empty value is removed.
+// tune applies the settings that are present in f.
 func (m *mountSettings) tune(q *request, f fields) error {
 	for name, setting := range map[string]*string{"description": &m.Description, "listing_visibility": &m.Visibility} {
 		if f.has(name) {
@@ -120,19 +127,23 @@ func (m *mountSettings) tune(q *request, f fields) error {
 	if f.has("force_no_cache") {
 		m.NoCache = f.flag("force_no_cache")
 	}
+	return m.mergeOptions(q, valueOf[map[string]string](f, "options"))
+}
 
+// mergeOptions applies changes to m.Options, and warns about options that have no effect. An empty value removes an
+// option.
+func (m *mountSettings) mergeOptions(q *request, changes map[string]string) error {
 	options := map[string]string{} // a copy, because concurrent requests may be reading m.Options
 	maps.Copy(options, m.Options)
-	maps.Copy(options, valueOf[map[string]string](f, "options"))
+	maps.Copy(options, changes)
 	maps.DeleteFunc(options, func(_, value string) bool { return value == "" })
 	if err := checkMetadataSize(options); err != nil {
 		return invalid("options: %v", err)
 	}
 	m.Options = options
 
-	given := valueOf[map[string]string](f, "options")
-	for _, name := range slices.Sorted(maps.Keys(given)) {
-		if name != "prefix" && given[name] != "" && given[name] != "false" { // a disabled option needs no warning
+	for _, name := range slices.Sorted(maps.Keys(changes)) {
+		if name != "prefix" && changes[name] != "" && changes[name] != "false" { // a disabled option needs no warning
 			q.warn("options: %.80q is kept, but has no effect: the only option is prefix", name)
 		}
 	}

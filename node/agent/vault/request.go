@@ -16,7 +16,7 @@ import (
 type request struct {
 	http      *http.Request
 	server    *server
-	method    string   // see methodOf
+	method    string   // the normalised method, such as opWrite for both PUT and POST
 	segments  []string // the segments of the path below /v1/
 	pattern   string   // the path pattern of the matching endpoint
 	matched   []string // the segments that matched pattern
@@ -50,7 +50,8 @@ func (q *request) warn(format string, args ...any) {
 	}
 }
 
-// headers declares the Vault-specific request headers, under their canonical net/http names.
+// headers declares the Vault-specific request headers, under their canonical net/http names. A rejected header requests
+// an unsupported feature, and fails the request with the stated reason.
 var headers = fieldTable{
 	"X-Vault-Token":     supported(asText),
 	"X-Vault-Request":   supported(asText),
@@ -72,7 +73,7 @@ var headers = fieldTable{
 // readFields validates the headers and decodes the request's fields into q.fields. As in Vault, a write has its fields
 // in the body, and other methods have them in the query. Misplaced fields are ignored with a warning, or refused if
 // they request an unsupported feature.
-func (q *request) readFields(w http.ResponseWriter, r *http.Request, t fieldTable) error {
+func (q *request) readFields(w http.ResponseWriter, r *http.Request, table fieldTable) error {
 	if err := q.readHeaders(r.Header); err != nil {
 		return err
 	}
@@ -85,22 +86,23 @@ func (q *request) readFields(w http.ResponseWriter, r *http.Request, t fieldTabl
 		return err
 	}
 
-	values, misplaced, where := query, body, "query"
+	values, misplaced, source := query, body, "query"
 	if q.method == opWrite {
-		values, misplaced, where = body, query, "body"
+		values, misplaced, source = body, query, "body"
 	}
 	if len(misplaced) > 0 {
-		options := maps.Clone(misplaced)
-		maps.DeleteFunc(options, func(name string, _ any) bool { return t[name].refusalReason == "" })
-		if _, _, err := q.decode(t, options, false); err != nil {
+		unsupported := maps.Clone(misplaced)
+		maps.DeleteFunc(unsupported, func(name string, _ any) bool { return table[name].refusalReason == "" })
+		if _, _, err := q.decode(table, unsupported, atTopLevel); err != nil {
 			return err
 		}
 		q.warn("Endpoint ignored these parameters, because it reads only those in the %s: %.80s",
-			where, slices.Sorted(maps.Keys(misplaced)))
+			source, slices.Sorted(maps.Keys(misplaced)))
 	}
 
 	var unknown []string
-	if q.fields, unknown, err = q.decode(t, values, false); len(unknown) > 0 {
+	q.fields, unknown, err = q.decode(table, values, atTopLevel)
+	if len(unknown) > 0 {
 		q.warn("%s", unknownFieldsWarning(unknown))
 	}
 	q.fields.incomplete = q.fields.incomplete || len(misplaced) > 0
@@ -109,7 +111,7 @@ func (q *request) readFields(w http.ResponseWriter, r *http.Request, t fieldTabl
 
 // queryFields declares the query parameters that select the kind of operation.
 var queryFields = fieldTable{
-	"list": supported(asFlag).lenient(anywhere),
+	"list": supported(asFlag).lenient(anywhere), // an invalid value only causes a warning
 	"scan": rejected(asFlag, "the keys of a mount are not nested; use list"),
 	"help": rejected(asText, "there is no help for paths; see docs/integration/agent-vault.md"),
 }
@@ -120,7 +122,7 @@ func (q *request) readQuery(text string) (map[string]any, error) {
 		return nil, nil
 	}
 	query, _ := parseForm(text) // a malformed parameter is refused by name when it is decoded
-	_, _, err := q.decode(queryFields, query, false)
+	_, _, err := q.decode(queryFields, query, atTopLevel)
 	maps.DeleteFunc(query, func(name string, _ any) bool { return queryFields[name].decoder != nil })
 	return query, err
 }
@@ -129,7 +131,7 @@ func (q *request) readQuery(text string) (map[string]any, error) {
 func (q *request) readHeaders(all http.Header) error {
 	var names []string // the headers that are unknown or may be refused
 	for name := range all {
-		if row, known := headers[name]; strings.HasPrefix(name, "X-Vault-") && (!known || row.refusalReason != "") {
+		if spec, known := headers[name]; strings.HasPrefix(name, "X-Vault-") && (!known || spec.refusalReason != "") {
 			names = append(names, name)
 		}
 	}
@@ -169,7 +171,8 @@ func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]a
 	if len(content) == 0 {
 		return nil, nil
 	}
-	if q.server.host != nil && len(content) > maxValues && countSeparators(content) > maxValues {
+	atNode := q.server.host != nil // unlike an agent, a node is shared by many clients
+	if atNode && len(content) > maxValues && countSeparators(content) > maxValues {
 		return nil, refuse(http.StatusRequestEntityTooLarge, "the request has more than %d values", maxValues)
 	}
 	if content[0] != '{' && content[0] != '[' && bytes.ContainsRune(content, '=') {
@@ -211,13 +214,16 @@ func parseForm(text string) (map[string]any, error) {
 		for i, text := range texts {
 			list[i] = text
 		}
-		if params[name] = list; len(list) == 1 {
+		params[name] = list
+		if len(list) == 1 {
 			params[name] = list[0]
 		}
 	}
 	if err == nil {
 		return params, nil
 	}
+
+	// url.ParseQuery has skipped the malformed parameters. Add their names, so that they are not silently ignored.
 	for pair := range strings.FieldsFuncSeq(text, func(r rune) bool { return r == '&' || r == ';' }) {
 		if name, _, _ := strings.Cut(pair, "="); !values.Has(name) {
 			params[name] = malformed{}

@@ -19,34 +19,34 @@ type response struct {
 	retryAfter int // the Retry-After header in seconds; 0 omits it
 }
 
-// writeBody writes a.body if it is set, and otherwise the envelope. Clients expect even its unused fields.
-func (a *response) writeBody(w *jsonWriter) {
-	if a.body != nil {
-		w.value(a.body)
+// writeBody writes resp.body if it is set, and otherwise the envelope. Clients expect even its unused fields.
+func (resp *response) writeBody(w *jsonWriter) {
+	if resp.body != nil {
+		w.value(resp.body)
 		return
 	}
 	w.WriteString(`{"request_id":"","lease_id":"","renewable":false,"lease_duration":0,"data":`)
-	w.value(a.data)
+	w.value(resp.data)
 	w.WriteString(`,"wrap_info":null,"warnings":`)
-	if a.warnings == nil {
+	if resp.warnings == nil {
 		w.value(nil)
 	} else {
-		w.value(a.warnings)
+		w.value(resp.warnings)
 	}
 	w.WriteString(`,"auth":`)
-	w.value(a.auth)
+	w.value(resp.auth)
 	w.WriteByte('}')
 }
 
 // write sends the response. Status 204 becomes 200 if there are warnings, because those require a body.
-func (a *response) write(w http.ResponseWriter) {
-	status := a.status
-	if status == 0 || (status == http.StatusNoContent && len(a.warnings) > 0) {
+func (resp *response) write(w http.ResponseWriter) {
+	status := resp.status
+	if status == 0 || (status == http.StatusNoContent && len(resp.warnings) > 0) {
 		status = http.StatusOK
 	}
 	w.Header().Set("Cache-Control", "no-store")
-	if a.retryAfter > 0 {
-		w.Header().Set("Retry-After", strconv.Itoa(a.retryAfter))
+	if resp.retryAfter > 0 {
+		w.Header().Set("Retry-After", strconv.Itoa(resp.retryAfter))
 	}
 	if status == http.StatusNoContent {
 		w.WriteHeader(status)
@@ -55,7 +55,7 @@ func (a *response) write(w http.ResponseWriter) {
 
 	body := jsonWriter{Buffer: buffers.Get().(*bytes.Buffer)}
 	defer releaseBuffer(body.Buffer)
-	a.writeBody(&body)
+	resp.writeBody(&body)
 	if body.err != nil {
 		errorResponse(errors.New("the answer cannot be written")).write(w)
 		return
@@ -71,13 +71,15 @@ func (a *response) write(w http.ResponseWriter) {
 type refusal struct {
 	status int
 	text   string
-	// affectsAllItems marks an error with status 400 that applies to every item of a batch. missing means that the
-	// key or version does not exist. unapproved means that the key's approval rule is not satisfied.
-	affectsAllItems, missing, unapproved bool
 
-	fromCustodian bool   // the error originated in the custodian rather than in this package
-	reason, field string // see Refusal; an empty reason is derived from the status
-	retryAfter    int    // the Retry-After header in seconds
+	affectsAllItems bool // the error has status 400, but applies to every item of a batch
+	missing         bool // the key or version does not exist
+	unapproved      bool // the key's approval rule is not satisfied
+	fromCustodian   bool // the error came from a call to the cluster rather than from this package
+
+	reason     string // the category for logs and metrics; if empty, it is derived from the status
+	field      string // the name of the refused field or header, if any
+	retryAfter int    // the Retry-After header in seconds
 }
 
 func (r *refusal) Error() string { return r.text }

@@ -33,39 +33,50 @@ func rewrap(s *server, ctx context.Context, q *request) (*response, error) {
 }
 
 // newestVersion records which key version a quorum has confirmed as the newest, for the duration of one request.
+//
+// Clients rewrap after a rotation, and then disable the old versions. A node that has missed the rotation would encrypt
+// with an old version, and the new ciphertext would become undecryptable.
 type newestVersion struct {
-	checked   bool   // an encryption that requested confirmation has succeeded
-	confirmed uint32 // 0 if no quorum has responded
+	checked   bool   // an encryption that requested confirmation has succeeded, with or without a quorum
+	confirmed uint32 // 0 if no quorum has responded, which lets each node use the newest version that it has
 }
 
-// encrypt is like [request.useKey], but uses the first item without an explicit version to have a quorum confirm the
-// newest version. The remaining such items specify that version, because they may reach nodes that lag behind. If the
-// first item fails, each of them requests its own confirmation.
+// encrypt encrypts the prepared items. Those without an explicit version use the confirmed newest version.
 func (n *newestVersion) encrypt(ctx context.Context, q *request, all items) {
-	var named, unnamed items
+	var unversioned, others items
 	for _, it := range all {
 		if it.failed == nil && it.use.version == 0 {
-			unnamed = append(unnamed, it)
+			unversioned = append(unversioned, it)
 		} else {
-			named = append(named, it)
+			others = append(others, it)
 		}
 	}
-	for count := 1; !n.checked && len(unnamed) > 0; count = len(unnamed) {
-		n.encryptAndConfirm(ctx, q, unnamed[:count])
-		unnamed = unnamed[count:]
+
+	// One encryption is normally enough to confirm the version.
+	if !n.checked && len(unversioned) > 0 {
+		n.encryptAndConfirm(ctx, q, unversioned[:1])
+		unversioned = unversioned[1:]
 	}
-	for _, it := range unnamed {
+	// If that encryption has failed, each remaining item requests its own confirmation.
+	if !n.checked && len(unversioned) > 0 {
+		n.encryptAndConfirm(ctx, q, unversioned)
+		unversioned = nil
+	}
+
+	// Specify the version explicitly, because these items may reach nodes that lag behind.
+	for _, it := range unversioned {
 		it.use.version = n.confirmed
 	}
-	q.useKey(ctx, append(named, unnamed...))
+	q.useKey(ctx, append(others, unversioned...))
 }
 
 // encryptAndConfirm encrypts the items individually and records the version used. If no quorum has confirmed that
 // version, it adds a warning instead.
 func (n *newestVersion) encryptAndConfirm(ctx context.Context, q *request, all items) {
-	confirming, wasStale := stale.WithTracking(ctx)
-	q.useOneByOne(confirming, all)
-	all.each(func(it *item) error {
+	// With a tracked context, an encryption first tries to confirm the newest version with a quorum.
+	trackedCtx, wasStale := stale.WithTracking(ctx)
+	q.useOneByOne(trackedCtx, all)
+	all.each(func(it *item) error { // skips the items that have failed
 		n.checked = true
 		if wasStale() {
 			q.warn("version %d may not be the newest, because no majority has confirmed it: "+

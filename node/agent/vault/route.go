@@ -50,8 +50,11 @@ var segmentPatterns = map[string]*regexp.Regexp{
 	"{source}":  regexp.MustCompile(`^(platform|seal|all)$`),
 }
 
-// route returns the endpoint for the request, and sets q.mount and q.key if the path has them. system lists the
-// endpoints below sys/ and auth/, which belong to no mount.
+// route returns the endpoint for the request, and sets q.mount and q.keyName if the path has them.
+//
+// A Transit path consists of a mount, which is the prefix of key names, and an endpoint's pattern. For example,
+// /v1/team/db/encrypt/tables has the mount team/db, matches encrypt/{key} and names the key team/db/tables. system
+// lists the endpoints below sys/ and auth/, which belong to no mount.
 func (q *request) route(system []endpoint) (*endpoint, error) {
 	if !strings.HasPrefix(q.http.URL.Path, "/v1/") {
 		return nil, refuse(http.StatusNotFound, "all paths begin with /v1/")
@@ -70,7 +73,7 @@ func (q *request) route(system []endpoint) (*endpoint, error) {
 	}
 
 	// A mount path may contain slashes, so try each possible length, starting with the shortest.
-	var bestErr error = errNoPath
+	var bestErr error = errNoPath // replaced by the first more specific error
 	for _, endpoints := range [][]endpoint{transitEndpoints, unsupportedEndpoints} {
 		for i := 1; i < len(path); i++ {
 			e, err := q.findEndpoint(endpoints, path[i:])
@@ -100,7 +103,8 @@ var (
 func (q *request) setMount(mount string) error {
 	q.mount = mount
 	if name := q.pathValue("{key}"); name != "" {
-		if q.key = mount + "/" + name; !keyname.Valid(q.key) {
+		q.key = mount + "/" + name
+		if !keyname.Valid(q.key) {
 			return invalid("key name %.140q: %s", q.key, keyname.Rule)
 		}
 	}
@@ -116,7 +120,7 @@ func (q *request) findEndpoint(endpoints []endpoint, path []string) (*endpoint, 
 		if !ok {
 			continue
 		}
-		q.pattern, q.matched = e.path, path
+		q.pattern, q.matched = e.path, path // also for a near miss, because pathValue reads them below
 		switch {
 		case e.method == q.method && invalidVar == "":
 			return &endpoints[i], nil
@@ -137,10 +141,12 @@ func matchPattern(pattern string, path []string) (ok bool, invalidVar string) {
 	}
 	for _, segment := range path {
 		var want string
-		if want, pattern, _ = strings.Cut(pattern, "/"); want[0] != '{' && want != segment {
+		want, pattern, _ = strings.Cut(pattern, "/")
+		isVariable := want[0] == '{'
+		if !isVariable && want != segment {
 			return false, ""
 		}
-		if texts := segmentPatterns[want]; texts != nil && !texts.MatchString(segment) {
+		if allowed := segmentPatterns[want]; allowed != nil && !allowed.MatchString(segment) {
 			invalidVar = want
 		}
 	}

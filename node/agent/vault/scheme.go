@@ -44,7 +44,8 @@ func (q *request) scheme() (scheme, error) {
 	if q.fields.has("signature_algorithm") {
 		s.padding = q.fields.text("signature_algorithm")
 	}
-	if s.hash = hashes[s.hashName]; s.hash == 0 && s.hashName != "sha1" {
+	s.hash = hashes[s.hashName]
+	if s.hash == 0 && s.hashName != "sha1" {
 		return s, s.invalidHashError()
 	}
 	return s, nil
@@ -62,7 +63,8 @@ func (q *request) hashName(names ...string) string {
 	chosen := q.pathValue("{hash}")
 	for _, name := range names {
 		if text := q.fields.text(name); q.fields.has(name) && text != "" {
-			if chosen = cmp.Or(chosen, text); chosen != text {
+			chosen = cmp.Or(chosen, text)
+			if text != chosen {
 				q.warn("Endpoint ignored %s, because the request also names %.40s", name, chosen)
 			}
 		}
@@ -74,7 +76,8 @@ func (q *request) hashName(names ...string) string {
 // constants of crypto/rsa for those two words.
 func asSalt(raw any) (any, error) {
 	text, ok := scalar(raw)
-	switch text = strings.ToLower(text); {
+	text = strings.ToLower(text)
+	switch {
 	case ok && text == "", text == "auto":
 		return rsa.PSSSaltLengthAuto, nil
 	case text == "hash":
@@ -88,7 +91,10 @@ func asSalt(raw any) (any, error) {
 }
 
 // digest returns the bytes to sign or verify for an item, and the hash function that produced them. Ed25519 and ML-DSA
-// sign the input itself, so their hash is 0. A missing input is the empty message, unless it may have been misplaced.
+// sign the input itself, so their hash is 0.
+//
+// An absent input is the empty message. However, if the request has an ignored field, the client may have misspelt or
+// misplaced "input", so an absent input is then an error.
 func (s *scheme) digest(q *request, item fields, keyType keytype.Type) ([]byte, crypto.Hash, error) {
 	if item.mayBeMisplaced("input") {
 		return nil, 0, invalid("missing input")

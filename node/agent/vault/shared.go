@@ -1,5 +1,8 @@
 package vault
 
+// This file implements the shared handler, with which a node serves Vault's API to many clients. The node is the
+// handler's [Host]: it maps each token to a client, and supplies a [Custodian] with that client's permissions.
+
 import (
 	"context"
 	"net/http"
@@ -71,7 +74,7 @@ func NewShared(host Host) http.Handler {
 		resp, err := s.handleShared(w, r)
 		if err != nil {
 			resp = errorResponse(err)
-			if summary, own := refusalOf(err).report(s.identity.Client); own {
+			if summary, shouldReport := refusalOf(err).report(s.identity.Client); shouldReport {
 				host.Refused(r, summary)
 			}
 		}
@@ -90,14 +93,15 @@ type Route struct {
 // an operation is not supported.
 func SharedRoutes() []Route {
 	var routes []Route
-	add := func(start string, open bool, endpoints []endpoint) {
+	const noToken, needsToken = true, false // the values of Route.Open
+	add := func(prefix string, open bool, endpoints []endpoint) {
 		for _, e := range endpoints {
-			routes = append(routes, Route{e.method, start + e.path, open})
+			routes = append(routes, Route{Method: e.method, Path: prefix + e.path, Open: open})
 		}
 	}
-	add("/v1/", true, nodeOpenEndpoints)
-	add("/v1/", false, nodeEndpoints)
-	add("/v1/{mount}/", false, slices.Concat(transitEndpoints, unsupportedEndpoints))
+	add("/v1/", noToken, nodeOpenEndpoints)
+	add("/v1/", needsToken, nodeEndpoints)
+	add("/v1/{mount}/", needsToken, slices.Concat(transitEndpoints, unsupportedEndpoints))
 	return routes
 }
 
@@ -114,14 +118,15 @@ func (s *server) handleShared(w http.ResponseWriter, r *http.Request) (*response
 		return s.run(w, q, e)
 	}
 	if err := s.authenticate(r, q.caller.presented); err != nil {
-		q.delayRefusedRenewal()
+		q.delayRefusedRenewal() // throttles clients that retry a token renewal in a tight loop
 		return nil, err
 	}
 	e, err := q.route(nodeEndpoints)
 	if err != nil {
 		return nil, err
 	}
-	s.lookupVerb = lookupVerbs[q.matched[0]]
+	operationName := q.matched[0] // the first path segment after the mount, such as "sign"
+	s.lookupVerb = lookupVerbs[operationName]
 	return s.run(w, q, e)
 }
 
