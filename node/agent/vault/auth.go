@@ -42,16 +42,17 @@ var (
 
 // authenticateAtAgent authenticates a request and fills in q.caller. It compares the permanent token by hash, so that
 // timing does not reveal the token's length.
-func (s *server) admit(q *request) error {
+func (s *server) authenticateAtAgent(q *request) error {
 	c, path := &q.caller, q.path()
-	if s.token != "" && c.presented == "" && slices.Contains(unauthenticatedPaths, path) {
+	if s.permanentToken != "" && c.presented == "" && slices.Contains(unauthenticatedPaths, path) {
 		c.anonymous = true
 		return nil
 	}
 
-	permanent := s.token != "" && subtle.ConstantTimeCompare([]byte(hashOf(s.token)), []byte(hashOf(c.presented))) == 1
+	permanent := s.permanentToken != "" &&
+		subtle.ConstantTimeCompare([]byte(hashOf(s.permanentToken)), []byte(hashOf(c.presented))) == 1
 	issued := !permanent && strings.HasPrefix(c.presented, tokenPrefix)
-	if s.token != "" && !permanent && !issued {
+	if s.permanentToken != "" && !permanent && !issued {
 		return errWrongToken
 	}
 	if !issued {
@@ -59,7 +60,7 @@ func (s *server) admit(q *request) error {
 	}
 
 	err := s.verifyIssuedToken(q.http, c, path)
-	if err == errInactiveToken && s.token == "" && isLogin(path) {
+	if err == errInactiveToken && s.permanentToken == "" && isLogin(path) {
 		// Clients still send their old token when they log in again. On the socket, treat them as the owner.
 		*c = caller{namespace: c.namespace}
 		return nil
@@ -132,17 +133,17 @@ func (s *server) acceptsToken(all tokens, hash string) bool {
 	_, valid := all.expiry(hash, time.Now())
 	t := all[hash]
 	// t.Issuer is the hash of the permanent token from which t descends. It is empty if t originated at a socket.
-	issuerMatches := s.token == "" || t.Issuer == "" || t.Issuer == s.issuer()
+	issuerMatches := s.permanentToken == "" || t.Issuer == "" || t.Issuer == s.permanentTokenHash()
 	return valid && t.Client == s.client && issuerMatches
 }
 
-// issuer returns the hash of the permanent token, or "" if there is none. Issued tokens record this hash, so that
-// replacing the permanent token invalidates them.
-func (s *server) issuer() string {
-	if s.token == "" {
+// permanentTokenHash returns the hash of the permanent token, or "" if there is none. Issued tokens record this
+// hash, so that replacing the permanent token invalidates them.
+func (s *server) permanentTokenHash() string {
+	if s.permanentToken == "" {
 		return ""
 	}
-	return hashOf(s.token)
+	return hashOf(s.permanentToken)
 }
 
 // checkNamespace returns an error if mount is outside c.Within, the namespace in which the caller's token was created.

@@ -24,11 +24,11 @@ const maxBatch = api.MaxInputs
 // item holds the fields and the processing state of one element of batch_input, or of a request without a batch.
 type item struct {
 	fields
-	use    keyUse         // the key operation that request.useKey is to perform
-	input  api.Item       // the key operation's input
-	output []byte         // the key operation's output
-	result map[string]any // the item's part of the response
-	failed *refusal       // if set, the remaining steps are skipped
+	op      keyOp          // the key operation that request.runKeyOps is to perform
+	input   api.Item       // the key operation's input
+	output  []byte         // the key operation's output
+	result  map[string]any // the item's part of the response
+	failure *refusal       // if set, the remaining steps are skipped
 }
 
 type items []*item
@@ -38,11 +38,11 @@ type batchResults []map[string]any
 
 // do runs step and records its error, unless the item has already failed.
 func (it *item) do(step func(*item) error) {
-	if it.failed != nil {
+	if it.failure != nil {
 		return
 	}
 	if err := step(it); err != nil {
-		it.failed = refusalOf(err)
+		it.failure = refusalOf(err)
 	}
 }
 
@@ -64,8 +64,8 @@ func (s *server) processItems(
 	if !q.fields.has("batch_input") {
 		single := &item{fields: q.fields}
 		operate(items{single})
-		if single.failed != nil {
-			return nil, single.failed
+		if single.failure != nil {
+			return nil, single.failure
 		}
 		return &response{data: single.result}, nil
 	}
@@ -81,7 +81,7 @@ func (s *server) processItems(
 
 	results, failures := q.collectResults(all, elements, errorFields)
 	if len(failures) == len(all) {
-		if err := s.wholeBatchError(ctx, q.key, failures); err != nil {
+		if err := s.wholeBatchError(ctx, q.keyName, failures); err != nil {
 			return nil, err
 		}
 	}
@@ -101,13 +101,13 @@ func (q *request) collectResults(all items, elements []any, errorFields map[stri
 	var failures []*refusal
 	for i, it := range all {
 		results[i] = it.result
-		if it.failed != nil {
-			failures = append(failures, it.failed)
-			results[i] = map[string]any{"error": it.failed.text}
+		if it.failure != nil {
+			failures = append(failures, it.failure)
+			results[i] = map[string]any{"error": it.failure.text}
 			maps.Copy(results[i], errorFields)
 		}
 		rawItem, _ := elements[i].(map[string]any)
-		reference, _ := scalar(rawItem["reference"])
+		reference, _ := scalarText(rawItem["reference"])
 		results[i]["reference"] = cmp.Or(reference, sharedReference)
 	}
 	return results, failures
@@ -117,7 +117,7 @@ func (q *request) collectResults(all items, elements []any, errorFields map[stri
 // multiplies both the work and the size of the response.
 func (q *request) sharedBytes() (n int) {
 	for _, raw := range q.fields.raw {
-		text, _ := scalar(raw)
+		text, _ := scalarText(raw)
 		n += len(text)
 	}
 	return n
@@ -126,10 +126,10 @@ func (q *request) sharedBytes() (n int) {
 // wholeBatchError returns the error for a batch in which every item has failed. It returns nil if the failures are
 // specific to the items and should be reported individually.
 func (s *server) wholeBatchError(ctx context.Context, key string, failures []*refusal) error {
-	if i := slices.IndexFunc(failures, (*refusal).isGeneral); i >= 0 {
+	if i := slices.IndexFunc(failures, (*refusal).isSystemic); i >= 0 {
 		return failures[i]
 	}
-	if i := slices.IndexFunc(failures, func(r *refusal) bool { return r.missing }); i >= 0 {
+	if i := slices.IndexFunc(failures, func(r *refusal) bool { return r.notFound }); i >= 0 {
 		if _, err := s.lookUpKey(ctx, key); err != nil { // if the key exists, only versions are missing
 			return failures[i]
 		}
@@ -152,7 +152,7 @@ func (q *request) batchStatus(failures []*refusal, itemCount int) int {
 		}
 		q.warn("%s is not used: want 200 to 599, and a status whose answer has a body", name)
 	}
-	if slices.ContainsFunc(failures, func(r *refusal) bool { return !r.isGeneral() }) {
+	if slices.ContainsFunc(failures, func(r *refusal) bool { return !r.isSystemic() }) {
 		return http.StatusBadRequest
 	}
 	return failures[0].status
@@ -168,14 +168,14 @@ func (q *request) decodeItems(elements []any) items {
 		}
 		all[i] = &item{fields: decoded}
 		if err != nil {
-			all[i].failed = refusalOf(err)
+			all[i].failure = refusalOf(err)
 		}
 	}
 
 	if len(unknown) > 0 {
 		q.warn("%s in the items of batch_input", unknownFieldsWarning(slices.Sorted(maps.Keys(unknown))))
 	}
-	for _, name := range slices.Sorted(maps.Keys(q.fields.given)) {
+	for _, name := range slices.Sorted(maps.Keys(q.fields.values)) {
 		if q.fields.table[name].place == perItem && !isZero(q.fields.value(name)) {
 			q.warn("Endpoint ignored %s beside batch_input for the items that have their own", name)
 		}
@@ -197,7 +197,7 @@ func (q *request) decodeItem(raw any) (item fields, unknown []string, err error)
 
 	// An item may repeat a per-request field with the same value. A different value is refused, unless it could not
 	// affect the result, in which case it is dropped with a warning.
-	for _, name := range sortedNames(make([]string, 0, typicalFieldCount), item.given) {
+	for _, name := range sortedNames(make([]string, 0, typicalFieldCount), item.values) {
 		if table[name].place != perRequest {
 			continue
 		}
@@ -210,15 +210,15 @@ func (q *request) decodeItem(raw any) (item fields, unknown []string, err error)
 		if !ignored {
 			return item, unknown, err
 		}
-		delete(item.given, name)
+		delete(item.values, name)
 	}
 
-	for name, value := range q.fields.given {
+	for name, value := range q.fields.values {
 		if name != "batch_input" && q.inherits(item, name) {
-			item.given[name] = value
+			item.values[name] = value
 		}
 	}
-	item.incomplete = item.incomplete || q.fields.incomplete
+	item.someIgnored = item.someIgnored || q.fields.someIgnored
 	return item, unknown, nil
 }
 
@@ -235,7 +235,7 @@ func (q *request) inherits(item fields, name string) bool {
 	if hasOwn || hasAlternative {
 		return false
 	}
-	if item.incomplete {
+	if item.someIgnored {
 		return false // an ignored field may be the item's own payload under a misspelt name
 	}
 	return !isZero(q.fields.value(name)) // some clients send an empty top-level payload with every batch

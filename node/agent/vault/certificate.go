@@ -19,7 +19,7 @@ import (
 
 // requestedKeyPair returns the request's key, the version that the field "version" selects, and its public key.
 func (s *server) requestedKeyPair(ctx context.Context, q *request) (api.Key, api.KeyVersion, crypto.PublicKey, error) {
-	key, err := s.lookUpKey(ctx, q.key)
+	key, err := s.lookUpKey(ctx, q.keyName)
 	if err != nil {
 		return key, api.KeyVersion{}, nil, err
 	}
@@ -49,9 +49,9 @@ func createCSR(s *server, ctx context.Context, q *request) (*response, error) {
 
 	signer := &messageSigner{public: public, sign: func(message []byte, hash crypto.Hash) ([]byte, error) {
 		signature, err := s.custodian.Sign(tobesigned.WithMessage(ctx, message),
-			agent.Ref(q.key, version.Number), tobesigned.SignerInput(hash, message), hash)
+			agent.Ref(q.keyName, version.Number), tobesigned.SignerInput(hash, message), hash)
 		if err != nil {
-			return nil, s.explain(ctx, err, api.VerbSign, q.key)
+			return nil, s.explain(ctx, err, api.VerbSign, q.keyName)
 		}
 		return signature, nil
 	}}
@@ -133,8 +133,8 @@ func setCertificate(s *server, ctx context.Context, q *request) (*response, erro
 	if err != nil {
 		return nil, err
 	}
-	if _, err := certifier.SetCertificate(ctx, agent.Ref(q.key, version.Number), chain.DER()); err != nil {
-		return nil, s.explain(ctx, err, api.VerbManage, q.key)
+	if _, err := certifier.SetCertificate(ctx, agent.Ref(q.keyName, version.Number), chain.DER()); err != nil {
+		return nil, s.explain(ctx, err, api.VerbManage, q.keyName)
 	}
 	return keyResponse(q, key, "certificate_chain", text), nil
 }

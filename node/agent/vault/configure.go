@@ -44,7 +44,7 @@ func (s *server) keyToChange(ctx context.Context, name string) (api.Key, error) 
 // configureKey applies the requested settings that differ from the key's current ones. A request that changes nothing
 // requires only the permission to read the key. The settings are validated before any is changed.
 func configureKey(s *server, ctx context.Context, q *request) (*response, error) {
-	key, err := s.keyToChange(ctx, q.key)
+	key, err := s.keyToChange(ctx, q.keyName)
 	if err != nil {
 		return nil, err
 	}
@@ -52,7 +52,7 @@ func configureKey(s *server, ctx context.Context, q *request) (*response, error)
 	if err != nil {
 		return nil, err
 	}
-	defer s.keyCache.evict(q.key)
+	defer s.keyCache.evict(q.keyName)
 
 	// Update the schedule first, because only the cluster can check the period against its maximum.
 	if key, err = s.updateSchedule(ctx, q, key); err != nil {
@@ -60,7 +60,7 @@ func configureKey(s *server, ctx context.Context, q *request) (*response, error)
 	}
 	if q.fields.has("min_decryption_version") {
 		oldest := uint32(max(1, q.fields.number("min_decryption_version")))
-		if key, err = s.setMinimum(ctx, q, key, oldest); err != nil {
+		if key, err = s.applyMinDecryption(ctx, q, key, oldest); err != nil {
 			return nil, err
 		}
 	}
@@ -69,11 +69,11 @@ func configureKey(s *server, ctx context.Context, q *request) (*response, error)
 		if err != nil {
 			return nil, err
 		}
-		if key, err = manager.LabelKey(ctx, q.key, labels); err != nil {
-			return nil, s.explain(ctx, err, api.VerbManage, q.key)
+		if key, err = manager.LabelKey(ctx, q.keyName, labels); err != nil {
+			return nil, s.explain(ctx, err, api.VerbManage, q.keyName)
 		}
 	}
-	return s.describe(ctx, q, key), nil
+	return s.describeKey(ctx, q, key), nil
 }
 
 // updateSchedule applies auto_rotate_period if it differs from the key's period, and returns the resulting key.
@@ -86,9 +86,9 @@ func (s *server) updateSchedule(ctx context.Context, q *request, key api.Key) (a
 	if !ok {
 		return key, invalid("auto_rotate_period: keys get no schedule here: use nodectl key schedule")
 	}
-	key, err := scheduler.ScheduleRotation(ctx, q.key, period)
+	key, err := scheduler.ScheduleRotation(ctx, q.keyName, period)
 	if err != nil {
-		return key, s.explain(ctx, err, api.VerbRotate, q.key)
+		return key, s.explain(ctx, err, api.VerbRotate, q.keyName)
 	}
 	return key, nil
 }

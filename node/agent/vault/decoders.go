@@ -16,8 +16,8 @@ import (
 // nil for a value that means "not set". Its errors never quote the value, which may be a secret.
 type valueDecoder func(raw any) (any, error)
 
-// scalar converts a string, number or boolean to a string. It returns false for any other type.
-func scalar(raw any) (string, bool) {
+// scalarText converts a string, number or boolean to a string. It returns false for any other type.
+func scalarText(raw any) (string, bool) {
 	switch v := raw.(type) {
 	case string:
 		return v, true
@@ -33,7 +33,7 @@ func scalar(raw any) (string, bool) {
 }
 
 func asText(raw any) (any, error) {
-	text, ok := scalar(raw)
+	text, ok := scalarText(raw)
 	if !ok {
 		return nil, errors.New("want a string")
 	}
@@ -43,7 +43,7 @@ func asText(raw any) (any, error) {
 // asOneOf returns a decoder that accepts the given strings, and treats the empty string as not set.
 func asOneOf(texts ...string) valueDecoder {
 	return func(raw any) (any, error) {
-		text, ok := scalar(raw)
+		text, ok := scalarText(raw)
 		if ok && text == "" {
 			return nil, nil
 		}
@@ -59,7 +59,7 @@ func asOneOf(texts ...string) valueDecoder {
 func orOff(decoder valueDecoder) valueDecoder {
 	return func(raw any) (any, error) {
 		value, err := decoder(raw)
-		text, _ := scalar(raw)
+		text, _ := scalarText(raw)
 		meansOff := text == "0" || text == "false"
 		decodedAsZero := err == nil && isZero(value)
 		if meansOff && !decodedAsZero {
@@ -71,7 +71,7 @@ func orOff(decoder valueDecoder) valueDecoder {
 
 // asData decodes base64 to a []byte.
 func asData(raw any) (any, error) {
-	text, ok := scalar(raw)
+	text, ok := scalarText(raw)
 	if !ok {
 		return nil, errors.New("want a string")
 	}
@@ -87,7 +87,7 @@ func asNumber(raw any) (any, error) {
 	if raw == "" {
 		return nil, nil
 	}
-	text, _ := scalar(raw)
+	text, _ := scalarText(raw)
 	number, err := strconv.ParseInt(text, 0, 0)
 	if err != nil {
 		number, err = strconv.ParseInt(text, 10, 0) // a value such as 08 is not valid octal
@@ -111,7 +111,7 @@ func asFlag(raw any) (any, error) {
 	if raw == "" {
 		return false, nil
 	}
-	text, _ := scalar(raw)
+	text, _ := scalarText(raw)
 	flag, err := strconv.ParseBool(text)
 	if err != nil {
 		return nil, errors.New("want true or false")
@@ -124,7 +124,7 @@ func asDuration(raw any) (any, error) {
 	if raw == "" {
 		return nil, nil
 	}
-	text, _ := scalar(raw)
+	text, _ := scalarText(raw)
 	_, isFlag := raw.(bool) // true and false become "1" and "0", but are not durations
 
 	// time.ParseDuration accepts neither plain seconds nor days.
@@ -149,7 +149,7 @@ func asDuration(raw any) (any, error) {
 func asList(raw any) (any, error) {
 	texts := []string{}
 	members, isList := raw.([]any)
-	if text, ok := scalar(raw); ok {
+	if text, ok := scalarText(raw); ok {
 		for member := range strings.SplitSeq(text, ",") {
 			members = append(members, member)
 		}
@@ -157,7 +157,7 @@ func asList(raw any) (any, error) {
 		return nil, errors.New("want a list of strings")
 	}
 	for _, member := range members {
-		text, ok := scalar(member)
+		text, ok := scalarText(member)
 		if !ok {
 			return nil, errors.New("want a list of strings")
 		}

@@ -13,27 +13,27 @@ import (
 // deleteKey schedules a key for destruction after the cluster's waiting period, and reports the time in a warning.
 // To the client the key appears deleted immediately, because it can no longer be used or read.
 func deleteKey(s *server, ctx context.Context, q *request) (*response, error) {
-	key, err := s.keyToChange(ctx, q.key)
+	key, err := s.keyToChange(ctx, q.keyName)
 	if err != nil {
 		return nil, err
 	}
 	if !deletionAllowed(key) {
 		return nil, invalid("deletion is not allowed for this key: set deletion_allowed at keys/%s/config first",
-			strings.TrimPrefix(q.key, q.mount+"/"))
+			strings.TrimPrefix(q.keyName, q.mount+"/"))
 	}
 
 	manager, err := s.manager()
 	if err != nil {
 		return nil, err
 	}
-	key, err = manager.DeleteKey(ctx, q.key)
-	s.keyCache.evict(q.key)
+	key, err = manager.DeleteKey(ctx, q.keyName)
+	s.keyCache.evict(q.keyName)
 	if err != nil {
-		return nil, s.explain(ctx, err, api.VerbManage, q.key)
+		return nil, s.explain(ctx, err, api.VerbManage, q.keyName)
 	}
 	return &response{warnings: []string{fmt.Sprintf("key %s cannot be used any more, but is not destroyed before %s: "+
 		"until then nodectl key undelete %s brings it back. Its name is not used again",
-		q.key, destroyedAt(key).Format(time.RFC3339), q.key)}}, nil
+		q.keyName, destroyedAt(key).Format(time.RFC3339), q.keyName)}}, nil
 }
 
 // destroyedAt returns the latest time at which a version of key is scheduled for destruction.
@@ -50,7 +50,7 @@ func destroyedAt(key api.Key) time.Time {
 // trimKey deletes the versions below min_available_version, with the same waiting period as deleteKey.
 // None of them is enabled, because they must also be below min_decryption_version.
 func trimKey(s *server, ctx context.Context, q *request) (*response, error) {
-	key, err := s.keyToChange(ctx, q.key)
+	key, err := s.keyToChange(ctx, q.keyName)
 	if err != nil {
 		return nil, err
 	}
@@ -59,7 +59,9 @@ func trimKey(s *server, ctx context.Context, q *request) (*response, error) {
 	case oldest == 0:
 		return nil, invalid("missing min_available_version: want the oldest version to keep")
 	case oldest < oldestAvailable(key):
-		return nil, invalid("min_available_version cannot be lowered: nodectl key undelete %s@VERSION brings a version back until it is destroyed", q.key)
+		return nil, invalid(
+			"min_available_version cannot be lowered: nodectl key undelete %s@VERSION brings a version back until it is destroyed",
+			q.keyName)
 	case oldest > limit:
 		return nil, invalid(
 			"min_available_version: raise min_decryption_version and min_encryption_version to %d first", oldest)
@@ -72,15 +74,15 @@ func trimKey(s *server, ctx context.Context, q *request) (*response, error) {
 	trimmed := false
 	for _, v := range key.Versions {
 		if v.Number < oldest && isAvailable(v) {
-			if key, err = manager.DeleteKey(ctx, agent.Ref(q.key, v.Number)); err != nil {
-				return nil, s.explain(ctx, err, api.VerbManage, q.key)
+			if key, err = manager.DeleteKey(ctx, agent.Ref(q.keyName, v.Number)); err != nil {
+				return nil, s.explain(ctx, err, api.VerbManage, q.keyName)
 			}
 			trimmed = true
 		}
 	}
 	if trimmed {
 		q.warn("the versions before %d are destroyed after the cluster's wait, the last at %s: until then nodectl key undelete %s@VERSION brings one back",
-			oldest, destroyedAt(key).Format(time.RFC3339), q.key)
+			oldest, destroyedAt(key).Format(time.RFC3339), q.keyName)
 	}
-	return s.describe(ctx, q, key), nil
+	return s.describeKey(ctx, q, key), nil
 }

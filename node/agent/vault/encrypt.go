@@ -17,24 +17,25 @@ func encrypt(s *server, ctx context.Context, q *request) (*response, error) {
 			if !it.has("plaintext") {
 				return invalid("missing plaintext to encrypt")
 			}
-			return q.planEncryption(it, it.data("plaintext"))
+			return q.prepareEncryption(it, it.data("plaintext"))
 		})
-		q.useKey(ctx, all)
-		all.each(returnCiphertext)
+		q.runKeyOps(ctx, all)
+		all.each(setCiphertextResult)
 	})
 }
 
-// planEncryption prepares an item so that [request.useKey] encrypts plaintext, and enforces min_encryption_version.
-func (q *request) planEncryption(it *item, plaintext []byte) error {
-	it.use = keyUse{verb: api.VerbEncrypt, version: uint32(it.number("key_version"))}
+// prepareEncryption prepares an item so that [request.runKeyOps] encrypts plaintext, and enforces
+// min_encryption_version.
+func (q *request) prepareEncryption(it *item, plaintext []byte) error {
+	it.op = keyOp{verb: api.VerbEncrypt, version: uint32(it.number("key_version"))}
 	it.input = api.Item{Input: plaintext, Additional: it.data("associated_data")}
 	it.output = nil // during a rewrap, output still holds the decrypted plaintext
-	return q.checkMinimum(it.use.version)
+	return q.checkMinimum(it.op.version)
 }
 
-// returnCiphertext sets the result of an item that has been encrypted.
-func returnCiphertext(it *item) error {
-	version := it.use.version
+// setCiphertextResult sets the result of an item that has been encrypted.
+func setCiphertextResult(it *item) error {
+	version := it.op.version
 	it.result = map[string]any{"ciphertext": encode(version, it.output, base64.StdEncoding), "key_version": version}
 	return nil
 }
@@ -43,8 +44,8 @@ func returnCiphertext(it *item) error {
 func decrypt(s *server, ctx context.Context, q *request) (*response, error) {
 	failedItemFields := map[string]any{"plaintext": ""}
 	return s.processItems(ctx, q, failedItemFields, func(all items) {
-		all.each(planDecryption)
-		q.useKey(ctx, all)
+		all.each(prepareDecryption)
+		q.runKeyOps(ctx, all)
 		all.each(func(it *item) error {
 			it.result = map[string]any{"plaintext": encoded{content: it.output, encoding: base64.StdEncoding}}
 			return nil
@@ -52,14 +53,14 @@ func decrypt(s *server, ctx context.Context, q *request) (*response, error) {
 	})
 }
 
-// planDecryption prepares an item so that [request.useKey] decrypts its ciphertext.
-func planDecryption(it *item) error {
+// prepareDecryption prepares an item so that [request.runKeyOps] decrypts its ciphertext.
+func prepareDecryption(it *item) error {
 	text := it.text("ciphertext")
 	if text == "" {
 		return invalid("missing ciphertext to decrypt")
 	}
 	version, ciphertext, err := decode("ciphertext", text, base64.StdEncoding)
-	it.use = keyUse{verb: api.VerbDecrypt, version: version}
+	it.op = keyOp{verb: api.VerbDecrypt, version: version}
 	it.input = api.Item{Input: ciphertext, Additional: it.data("associated_data")}
 	return err
 }
@@ -73,11 +74,11 @@ func dataKey(s *server, ctx context.Context, q *request) (*response, error) {
 	plaintext := make([]byte, bits/8)
 	rand.Read(plaintext)
 	return s.processItems(ctx, q, nil, func(all items) {
-		all.each(func(it *item) error { return q.planEncryption(it, plaintext) })
-		q.useKey(ctx, all)
-		all.each(returnCiphertext)
+		all.each(func(it *item) error { return q.prepareEncryption(it, plaintext) })
+		q.runKeyOps(ctx, all)
+		all.each(setCiphertextResult)
 		single := all[0] // this endpoint accepts no batch
-		if single.failed == nil && q.pathValue("{kind}") == "plaintext" {
+		if single.failure == nil && q.pathValue("{kind}") == "plaintext" {
 			single.result["plaintext"] = base64.StdEncoding.EncodeToString(plaintext)
 		}
 	})

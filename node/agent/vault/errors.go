@@ -41,7 +41,7 @@ func translate(err error) *refusal {
 		return r
 	case api.CodeNotFound:
 		r := refuse(http.StatusBadRequest, "encryption key not found: %s", messageWithHint(apiErr))
-		r.missing = true
+		r.notFound = true
 		return r
 	case api.CodeDecryption:
 		return refuse(http.StatusBadRequest,

@@ -16,8 +16,8 @@ import (
 
 // export returns the public keys or certificate chains of all enabled versions, or of the version in the path.
 func export(s *server, ctx context.Context, q *request) (*response, error) {
-	key, err := s.lookUpKey(ctx, q.key)
-	if isMissing(err) {
+	key, err := s.lookUpKey(ctx, q.keyName)
+	if isNotFound(err) {
 		return nil, errEmptyNotFound
 	}
 	if err != nil {
@@ -64,7 +64,7 @@ func (s *server) exportVersion(ctx context.Context, q *request, key api.Key, v a
 		return "", err
 	}
 	if chain == "" {
-		return "", invalid("version %d of key %s has no certificate-chain", v.Number, q.key)
+		return "", invalid("version %d of key %s has no certificate-chain", v.Number, q.keyName)
 	}
 	return chain, nil
 }

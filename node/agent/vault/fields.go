@@ -70,7 +70,7 @@ func (t fieldTable) with(more fieldTable) fieldTable {
 // decode decodes the fields of raw that t declares, and returns the names of the others in unknown. A field whose
 // value is null is treated as absent.
 func (t fieldTable) decode(raw map[string]any) (decoded fields, unknown []string, err error) {
-	decoded = fields{table: t, raw: raw, given: map[string]any{}}
+	decoded = fields{table: t, raw: raw, values: map[string]any{}}
 	for _, name := range sortedNames(make([]string, 0, typicalFieldCount), raw) {
 		spec, known := t[name]
 		if raw[name] == nil {
@@ -78,7 +78,7 @@ func (t fieldTable) decode(raw map[string]any) (decoded fields, unknown []string
 		}
 		if !known {
 			unknown = append(unknown, name)
-			decoded.incomplete = true
+			decoded.someIgnored = true
 			continue
 		}
 		value, err := spec.decoder(raw[name])
@@ -90,7 +90,7 @@ func (t fieldTable) decode(raw map[string]any) (decoded fields, unknown []string
 			return decoded, nil, fieldError(name, " is not supported: "+spec.refusalReason)
 		}
 		if value != nil {
-			decoded.given[name] = value
+			decoded.values[name] = value
 		}
 	}
 	return decoded, unknown, nil
@@ -114,27 +114,27 @@ func unknownFieldsWarning(names []string) string {
 
 // fields are the decoded fields of a request, or of one item of a batch.
 type fields struct {
-	table fieldTable
-	raw   map[string]any // the values before decoding
-	given map[string]any // the decoded values, including those that an item inherits
+	table  fieldTable
+	raw    map[string]any // the values before decoding
+	values map[string]any // the decoded values, including those that an item inherits
 	// someIgnored is set if a field that the client has sent was ignored, for example because its name is unknown.
-	incomplete bool
+	someIgnored bool
 }
 
 // mayBeMisplaced reports whether a field is absent, and something that was ignored may have been meant as that field.
 // For example, a client that misspells "input" must receive an error, and not a signature of the empty message.
 func (f fields) mayBeMisplaced(name string) bool {
 	_, sent := f.raw[name]
-	return f.incomplete && !sent && !f.has(name)
+	return f.someIgnored && !sent && !f.has(name)
 }
 
 // has reports whether the client supplied a value for the field.
-func (f fields) has(name string) bool { return f.given[name] != nil }
+func (f fields) has(name string) bool { return f.values[name] != nil }
 
 // value returns the decoded value of a field, or its default if the field is absent.
 func (f fields) value(name string) any {
 	if f.has(name) {
-		return f.given[name]
+		return f.values[name]
 	}
 	return f.table[name].defaultValue
 }

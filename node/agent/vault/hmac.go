@@ -25,19 +25,19 @@ func computeHMAC(s *server, ctx context.Context, q *request) (*response, error) 
 			if err != nil {
 				return err
 			}
-			return q.planHMAC(ctx, it, key, number, hashName)
+			return q.prepareHMAC(ctx, it, key, number, hashName)
 		})
-		q.useKey(ctx, all)
+		q.runKeyOps(ctx, all)
 		all.each(func(it *item) error {
-			it.result = map[string]any{"hmac": encode(it.use.version, it.output, base64.StdEncoding)}
+			it.result = map[string]any{"hmac": encode(it.op.version, it.output, base64.StdEncoding)}
 			return nil
 		})
 	})
 }
 
-// planHMAC prepares an item so that [request.useKey] computes the HMAC of its input. number is the key version, or 0
-// for the newest.
-func (q *request) planHMAC(ctx context.Context, it *item, key api.Key, number uint32, hashName string) error {
+// prepareHMAC prepares an item so that [request.runKeyOps] computes the HMAC of its input. number is the key version,
+// or 0 for the newest.
+func (q *request) prepareHMAC(ctx context.Context, it *item, key api.Key, number uint32, hashName string) error {
 	_, supportsHMAC := q.server.custodian.(agent.HMACer)
 	switch {
 	case !supportsHMAC:
@@ -52,7 +52,7 @@ func (q *request) planHMAC(ctx context.Context, it *item, key api.Key, number ui
 		return invalid("missing input")
 	}
 	version, err := q.enabledVersion(ctx, key, number)
-	it.use = keyUse{verb: api.VerbMAC, version: version.Number, hash: hashes[hashName]}
+	it.op = keyOp{verb: api.VerbMAC, version: version.Number, hash: hashes[hashName]}
 	it.input.Input = it.data("input")
 	return err
 }

@@ -59,7 +59,7 @@ func inItems(c condition) condition {
 func hashIsRedundant(o occurrence) bool {
 	if !o.inItem {
 		// An algorithm in the path takes precedence over both fields, and hash_algorithm over algorithm.
-		preferred, _ := scalar(o.raw["hash_algorithm"])
+		preferred, _ := scalarText(o.raw["hash_algorithm"])
 		return o.request.pathValue("{hash}") != "" || preferred != ""
 	}
 	value := o.raw[o.name]
@@ -113,6 +113,6 @@ func (q *request) decode(t fieldTable, raw map[string]any, inItem bool) (fields,
 		}
 	}
 	decoded, unknown, err = t.decode(relevant)
-	decoded.incomplete = true
+	decoded.someIgnored = true
 	return decoded, unknown, err
 }

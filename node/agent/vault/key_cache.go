@@ -76,7 +76,7 @@ func (q *request) keyFor(version uint32) (api.Key, error) {
 	lookup.mu.Lock()
 	defer lookup.mu.Unlock()
 	if !lookup.cached && !lookup.fetched {
-		lookup.key, lookup.cached = cache.get(q.key)
+		lookup.key, lookup.cached = cache.get(q.keyName)
 	}
 	requested, enabled := agent.Version(lookup.key, version)
 	if lookup.cached && enabled && requested.Number == lookup.key.Newest {
@@ -87,13 +87,13 @@ func (q *request) keyFor(version uint32) (api.Key, error) {
 	}
 
 	now := time.Now()
-	key, err := q.server.lookUpKey(q.http.Context(), q.key)
+	key, err := q.server.lookUpKey(q.http.Context(), q.keyName)
 	lookup.fetched, lookup.err = true, err
 	if err != nil {
-		cache.evict(q.key)
+		cache.evict(q.keyName)
 		return lookup.key, err
 	}
 	lookup.key = key
-	cache.put(q.key, cachedKey{key: key, fetchedAt: now})
+	cache.put(q.keyName, cachedKey{key: key, fetchedAt: now})
 	return key, nil
 }

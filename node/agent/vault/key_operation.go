@@ -19,34 +19,35 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/batch"
 )
 
-// keyUse specifies the key operation for an item. Items with equal values can be sent in one batch.
-type keyUse struct {
+// keyOp specifies the key operation for an item. Items with equal values can be sent in one batch.
+type keyOp struct {
 	verb    api.Verb // empty if the item needs no key operation
 	version uint32   // 0 selects the newest; an encryption replaces it with the version used
 	hash    crypto.Hash
 	pss     bool // sign with RSA-PSS padding
 }
 
-func (q *request) operation(u keyUse) batch.Operation {
-	op := batch.Operation{Verb: u.verb, Key: q.key, Hash: u.hash, PSS: u.pss}
+func (q *request) operation(u keyOp) batch.Operation {
+	op := batch.Operation{Verb: u.verb, Key: q.keyName, Hash: u.hash, PSS: u.pss}
 	if u.version > 0 {
-		op.Key = agent.Ref(q.key, u.version)
+		op.Key = agent.Ref(q.keyName, u.version)
 	}
 	return op
 }
 
-// useKey performs the key operation of each item that has one and has not failed, and sets the item's output or error.
-func (q *request) useKey(ctx context.Context, all items) {
+// runKeyOps performs the key operation of each item that has one and has not failed, and sets the item's output
+// or error.
+func (q *request) runKeyOps(ctx context.Context, all items) {
 	var groups []items
-	groupIndex := map[keyUse]int{}
+	groupIndex := map[keyOp]int{}
 	for _, it := range all {
-		if it.failed != nil || it.use.verb == "" {
+		if it.failure != nil || it.op.verb == "" {
 			continue
 		}
-		i, known := groupIndex[it.use]
+		i, known := groupIndex[it.op]
 		if !known {
 			i = len(groups)
-			groupIndex[it.use] = i
+			groupIndex[it.op] = i
 			groups = append(groups, nil)
 		}
 		groups[i] = append(groups[i], it)
@@ -54,15 +55,15 @@ func (q *request) useKey(ctx context.Context, all items) {
 
 	// Send the groups concurrently. Each group shrinks to the items that must be sent individually.
 	batch.Run(len(groups), batch.Concurrency, func(i int) bool {
-		groups[i] = q.useInBatches(ctx, groups[i])
+		groups[i] = q.sendInBatches(ctx, groups[i])
 		return true
 	})
-	q.useOneByOne(ctx, slices.Concat(groups...))
+	q.sendIndividually(ctx, slices.Concat(groups...))
 }
 
-// useInBatches sends items with the same keyUse in as few requests as their size allows. It returns the items that must
+// sendInBatches sends items with the same keyOp in as few requests as their size allows. It returns the items that must
 // be sent individually, which is all of them if the custodian does not support batches.
-func (q *request) useInBatches(ctx context.Context, rest items) (unprocessed items) {
+func (q *request) sendInBatches(ctx context.Context, rest items) (unprocessed items) {
 	custodian, canBatch := q.server.custodian.(batch.Custodian)
 	for canBatch && len(rest) > 1 {
 		inputs := rest.firstInputs()
@@ -71,23 +72,23 @@ func (q *request) useInBatches(ctx context.Context, rest items) (unprocessed ite
 			rest = rest[1:]
 			continue
 		}
-		version, results, err := custodian.UseBatch(ctx, q.operation(rest[0].use), inputs)
+		version, results, err := custodian.UseBatch(ctx, q.operation(rest[0].op), inputs)
 		if err != nil {
-			failed := q.explainUse(ctx, rest[0].use, err)
+			failed := q.explainKeyOpError(ctx, rest[0].op, err)
 			rest.each(func(*item) error { return failed })
 			return unprocessed
 		}
 		for i, result := range results {
 			it := rest[i]
 			if result.Error == nil {
-				it.output, it.use.version = result.Output, version
+				it.output, it.op.version = result.Output, version
 				continue
 			}
 			if r := translate(result.Error); r.unapproved || r.status >= http.StatusInternalServerError {
 				// An individual request waits for approvals, and fails over to other nodes.
 				unprocessed = append(unprocessed, it)
 			} else {
-				it.failed = q.explainUse(ctx, it.use, result.Error)
+				it.failure = q.explainKeyOpError(ctx, it.op, result.Error)
 			}
 		}
 		rest = rest[len(results):]
@@ -116,31 +117,31 @@ func (all items) firstInputs() []api.Item {
 // A circuit breaker prevents every item from waiting for the same outage or rate limit. After maxFailures such systemic
 // failures with no success between them, further items fail without a call. Failures are counted per key version,
 // because one version's devices can be unavailable while another's still respond.
-func (q *request) useOneByOne(ctx context.Context, all items) {
+func (q *request) sendIndividually(ctx context.Context, all items) {
 	const maxFailures = batch.Concurrency
 	var mu sync.Mutex
 	failures := map[uint32][]*refusal{} // the systemic failures of each version since its last success
 	batch.Run(len(all), batch.Concurrency, func(i int) bool {
 		it := all[i]
-		op := it.use // a copy, because an encryption overwrites the version
+		op := it.op // a copy, because an encryption overwrites the version
 		mu.Lock()
 		recent := failures[op.version]
 		mu.Unlock()
 		if len(recent) >= maxFailures {
-			it.failed = recent[0]
+			it.failure = recent[0]
 			return true
 		}
 
 		if err := q.callCustodian(ctx, it); err != nil {
-			it.failed = q.explainUse(ctx, op, err)
+			it.failure = q.explainKeyOpError(ctx, op, err)
 		}
 
 		mu.Lock()
 		defer mu.Unlock()
-		if it.failed == nil {
+		if it.failure == nil {
 			delete(failures, op.version)
-		} else if it.failed.isGeneral() && !it.failed.unapproved { // each item has its own approvals
-			failures[op.version] = append(failures[op.version], it.failed)
+		} else if it.failure.isSystemic() && !it.failure.unapproved { // each item has its own approvals
+			failures[op.version] = append(failures[op.version], it.failure)
 		}
 		return true
 	})
@@ -148,12 +149,12 @@ func (q *request) useOneByOne(ctx context.Context, all items) {
 
 // callCustodian performs the key operation of a single item and stores its output.
 func (q *request) callCustodian(ctx context.Context, it *item) (err error) {
-	custodian, op, in := q.server.custodian, q.operation(it.use), it.input
+	custodian, op, in := q.server.custodian, q.operation(it.op), it.input
 	switch op.Verb {
 	case api.VerbEncrypt:
 		var resp api.EncryptResponse
 		resp, err = custodian.Encrypt(ctx, op.Key, in.Input, in.Additional)
-		it.output, it.use.version = resp.Ciphertext, resp.Version
+		it.output, it.op.version = resp.Ciphertext, resp.Version
 	case api.VerbDecrypt:
 		it.output, err = custodian.Decrypt(ctx, op.Key, in.Input, in.Additional)
 	case api.VerbMAC:
@@ -173,10 +174,10 @@ func (q *request) callCustodian(ctx context.Context, it *item) (err error) {
 	return err
 }
 
-// explainUse converts the error of a key operation into a refusal. For a decryption, it mentions
+// explainKeyOpError converts the error of a key operation into a refusal. For a decryption, it mentions
 // min_decryption_version if that setting excludes the version.
-func (q *request) explainUse(ctx context.Context, op keyUse, err error) *refusal {
-	explained := q.server.explain(ctx, err, op.verb, q.key)
+func (q *request) explainKeyOpError(ctx context.Context, op keyOp, err error) *refusal {
+	explained := q.server.explain(ctx, err, op.verb, q.keyName)
 	if op.verb == api.VerbDecrypt && errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
 		if key, err := q.keyFor(op.version); err == nil {
 			explained = explainIfTooOld(explained, key, op.version)

@@ -73,20 +73,20 @@ func isAvailable(v api.KeyVersion) bool {
 	return v.State == api.VersionEnabled || v.State == api.VersionDisabled
 }
 
-func isMissing(err error) bool {
+func isNotFound(err error) bool {
 	var r *refusal
-	return errors.As(err, &r) && r.missing
+	return errors.As(err, &r) && r.notFound
 }
 
 func readKey(s *server, ctx context.Context, q *request) (*response, error) {
 	key, err := s.keyToShow(ctx, q)
-	if isMissing(err) {
+	if isNotFound(err) {
 		return nil, errEmptyNotFound
 	}
 	if err != nil {
 		return nil, err
 	}
-	return s.describe(ctx, q, key), nil
+	return s.describeKey(ctx, q, key), nil
 }
 
 // listKeys lists the keys directly below the mount. The fields "after" and "limit" paginate the list.
@@ -126,7 +126,7 @@ func isListable(key api.Key) bool {
 
 // describeKey returns the response that describes a key and its enabled versions. The caller may already have modified
 // the key, so a failure to fetch a certificate chain only causes a warning.
-func (s *server) describe(ctx context.Context, q *request, key api.Key) *response {
+func (s *server) describeKey(ctx context.Context, q *request, key api.Key) *response {
 	versions := map[string]any{}
 	for _, v := range key.Versions {
 		if v.State != api.VersionEnabled {
@@ -216,19 +216,20 @@ func createKey(s *server, ctx context.Context, q *request) (*response, error) {
 	}
 	if !found {
 		spec := api.KeyCreateRequest{
-			Name: q.key, Type: clusterType,
+			Name: q.keyName, Type: clusterType,
 			RotateEverySeconds: int64(q.fields.duration("auto_rotate_period") / time.Second),
 		}
 		if key, err = s.custodian.CreateKey(ctx, spec); err == nil {
-			return s.describe(ctx, q, key), nil
+			return s.describeKey(ctx, q, key), nil
 		}
 		if !errors.Is(err, &api.Error{Code: api.CodeExists}) {
-			return nil, s.explain(ctx, err, api.VerbCreate, q.key)
+			return nil, s.explain(ctx, err, api.VerbCreate, q.keyName)
 		}
 		// The name is taken, either by a deleted key or by one that another request has created.
 		key, err = s.keyToShow(ctx, q)
-		if isMissing(err) {
-			return nil, invalid("there was a key %s, which is deleted: names are not used again; choose another", q.key)
+		if isNotFound(err) {
+			return nil, invalid("there was a key %s, which is deleted: names are not used again; choose another",
+				q.keyName)
 		}
 		if err != nil {
 			return nil, err
@@ -236,22 +237,22 @@ func createKey(s *server, ctx context.Context, q *request) (*response, error) {
 	}
 
 	if requested != "" && key.Type != clusterType {
-		return nil, invalid("key %s exists already, and is of type %s", q.key, typeOf(key))
+		return nil, invalid("key %s exists already, and is of type %s", q.keyName, typeOf(key))
 	}
-	q.warn("key %s already existed", q.key)
-	return s.describe(ctx, q, key), nil
+	q.warn("key %s already existed", q.keyName)
+	return s.describeKey(ctx, q, key), nil
 }
 
 // findExistingKey looks up the key that a request is about to create. If found is false, the name may still be taken:
 // CreateKey makes the authoritative check.
 func (s *server) findExistingKey(ctx context.Context, q *request) (key api.Key, found bool, err error) {
 	// A lookup costs a Raft read barrier, so a node skips it if its local state shows the name as unused.
-	if local, ok := s.custodian.(interface{ SeemsFree(name string) bool }); ok && local.SeemsFree(q.key) {
+	if local, ok := s.custodian.(interface{ SeemsFree(name string) bool }); ok && local.SeemsFree(q.keyName) {
 		return key, false, nil
 	}
 	key, err = s.keyToShow(ctx, q)
 	atNode := s.host != nil // unlike an agent, a node lets a client create keys that it may not read
-	if isMissing(err) || (atNode && isDenied(err)) {
+	if isNotFound(err) || (atNode && isDenied(err)) {
 		return key, false, nil
 	}
 	return key, err == nil, err
@@ -267,36 +268,36 @@ func allDisabled(versions []api.KeyVersion) bool {
 // is best effort: the client may be permitted to rotate the key but not to read it, and an operator may disable the key
 // after the lookup. In those cases the rotation succeeds with a warning.
 func rotateKey(s *server, ctx context.Context, q *request) (*response, error) {
-	key, err := s.lookUpKey(ctx, q.key)
+	key, err := s.lookUpKey(ctx, q.keyName)
 	switch {
 	case err != nil && !isDenied(err):
 		return nil, err
 	case err == nil && allDisabled(key.Versions):
 		return nil, invalid("key %s is disabled, and a new version would make it usable again: an operator enables it with nodectl key enable %s, "+
-			"or rotates it with nodectl key rotate %[1]s", q.key, agent.Ref(q.key, key.Newest))
+			"or rotates it with nodectl key rotate %[1]s", q.keyName, agent.Ref(q.keyName, key.Newest))
 	}
 
-	key, err = s.custodian.RotateKey(ctx, q.key)
-	s.keyCache.evict(q.key)
+	key, err = s.custodian.RotateKey(ctx, q.keyName)
+	s.keyCache.evict(q.keyName)
 	if err != nil {
-		return nil, s.explain(ctx, err, api.VerbRotate, q.key)
+		return nil, s.explain(ctx, err, api.VerbRotate, q.keyName)
 	}
 
 	isNewest := func(v api.KeyVersion) bool { return v.Number == key.Newest }
 	olderVersions := slices.DeleteFunc(slices.Clone(key.Versions), isNewest)
 	if allDisabled(olderVersions) {
-		q.warn("key %s was disabled, and its new version can be used: nodectl key disable %[1]s stops that", q.key)
+		q.warn("key %s was disabled, and its new version can be used: nodectl key disable %[1]s stops that", q.keyName)
 	}
 	if warning := describe.MissingCertificateWarning(key); warning != "" {
 		q.warn("%s", warning)
 	}
-	return s.describe(ctx, q, key), nil
+	return s.describeKey(ctx, q, key), nil
 }
 
 // keyToShow looks up the request's key, and adds a warning if the result may be stale.
 func (s *server) keyToShow(ctx context.Context, q *request) (api.Key, error) {
 	trackedCtx, wasStale := stale.WithTracking(ctx)
-	key, err := s.lookUpKey(trackedCtx, q.key)
+	key, err := s.lookUpKey(trackedCtx, q.keyName)
 	if err == nil && wasStale() {
 		q.warn("this answer may be outdated, because no majority has confirmed it")
 	}

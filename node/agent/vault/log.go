@@ -30,7 +30,7 @@ func (r *refusal) withReason(reason string) *refusal { r.reason = reason; return
 // summarise converts r to the argument of [Config.Refused] or [Host.Refused]. Those callbacks report only the handler's
 // own refusals, so shouldReport is false for an error from the cluster. It is also false for errEmptyNotFound, which
 // only signals an empty list or a missing key.
-func (r *refusal) report(client string) (summary Refusal, shouldReport bool) {
+func (r *refusal) summarise(client string) (summary Refusal, shouldReport bool) {
 	reason := cmp.Or(r.reason, defaultReasons[r.status], "failure")
 	summary = Refusal{Status: r.status, Reason: reason, Field: r.field, Client: client}
 	return summary, !r.fromCustodian && r != errEmptyNotFound

@@ -21,7 +21,7 @@ const minimumMark = labelDecryption
 
 // applyMinDecryption enables and disables versions to match a min_decryption_version of oldest, and returns the updated
 // key. It warns about versions at or above oldest that remain disabled, because the client expects them to be usable.
-func (s *server) setMinimum(ctx context.Context, q *request, key api.Key, oldest uint32) (api.Key, error) {
+func (s *server) applyMinDecryption(ctx context.Context, q *request, key api.Key, oldest uint32) (api.Key, error) {
 	key, err := s.enableFrom(ctx, key, oldest)
 	if err != nil {
 		return key, err
@@ -38,7 +38,7 @@ func (s *server) setMinimum(ctx context.Context, q *request, key api.Key, oldest
 	}
 	if len(disabled) > 0 {
 		q.warn("min_decryption_version enables only what it has disabled itself: the versions %v stay disabled until nodectl key enable %s@VERSION",
-			disabled, q.key)
+			disabled, q.keyName)
 	}
 	return key, nil
 }

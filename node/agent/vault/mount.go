@@ -33,7 +33,7 @@ type mount struct {
 // mounts maps paths, without a trailing slash, to their records.
 type mounts map[string]mount
 
-// resolveMount replaces the mount path in q.mount and q.key with the mount's key prefix. It returns an error if the
+// resolveMount replaces the mount path in q.mount and q.keyName with the mount's key prefix. It returns an error if the
 // path was unmounted or is outside the namespace of the caller's token.
 func (s *server) resolveMount(q *request) error {
 	if q.mount == "" {
@@ -54,10 +54,10 @@ func (s *server) resolveMount(q *request) error {
 		return refuse(http.StatusNotFound, "no handler for this path: %s/ was unmounted at this agent. %s",
 			q.mount, m.remountHint(q.mount))
 	}
-	if q.key != "" {
-		q.key = m.Prefix + strings.TrimPrefix(q.key, q.mount)
-		if !keyname.Valid(q.key) {
-			return invalid("key name %.160q: the cluster's names have 128 characters at most", q.key)
+	if q.keyName != "" {
+		q.keyName = m.Prefix + strings.TrimPrefix(q.keyName, q.mount)
+		if !keyname.Valid(q.keyName) {
+			return invalid("key name %.160q: the cluster's names have 128 characters at most", q.keyName)
 		}
 	}
 	q.mount = m.Prefix

@@ -21,7 +21,7 @@ type request struct {
 	pattern   string   // the path pattern of the matching endpoint
 	matched   []string // the segments that matched pattern
 	mount     string   // the prefix of key names, without a trailing slash
-	key       string   // the key's full name, including the mount; empty if the path names no key
+	keyName   string   // the key's full name, including the mount; empty if the path names no key
 	fields    fields
 	caller    caller
 	keyLookup keyLookup
@@ -105,7 +105,7 @@ func (q *request) readFields(w http.ResponseWriter, r *http.Request, table field
 	if len(unknown) > 0 {
 		q.warn("%s", unknownFieldsWarning(unknown))
 	}
-	q.fields.incomplete = q.fields.incomplete || len(misplaced) > 0
+	q.fields.someIgnored = q.fields.someIgnored || len(misplaced) > 0
 	return err
 }
 

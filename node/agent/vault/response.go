@@ -73,7 +73,7 @@ type refusal struct {
 	text   string
 
 	affectsAllItems bool // the error has status 400, but applies to every item of a batch
-	missing         bool // the key or version does not exist
+	notFound        bool // the key or version does not exist
 	unapproved      bool // the key's approval rule is not satisfied
 	fromCustodian   bool // the error came from a call to the cluster rather than from this package
 
@@ -84,8 +84,8 @@ type refusal struct {
 
 func (r *refusal) Error() string { return r.text }
 
-// isGeneral reports whether the cause lies with the key, the client or the cluster, rather than with the input.
-func (r *refusal) isGeneral() bool {
+// isSystemic reports whether the cause lies with the key, the client or the cluster, rather than with the input.
+func (r *refusal) isSystemic() bool {
 	return r.affectsAllItems || (r.status != http.StatusBadRequest && r.status != http.StatusRequestEntityTooLarge)
 }
 

@@ -19,12 +19,12 @@ func rewrap(s *server, ctx context.Context, q *request) (*response, error) {
 		for size := batch.Concurrency / 2; len(rest) > 0; size *= 2 {
 			round := rest[:min(size, len(rest))]
 			rest = rest[len(round):]
-			round.each(planDecryption)
-			q.useKey(ctx, round)
-			round.each(func(it *item) error { return q.planEncryption(it, it.output) })
+			round.each(prepareDecryption)
+			q.runKeyOps(ctx, round)
+			round.each(func(it *item) error { return q.prepareEncryption(it, it.output) })
 			newest.encrypt(ctx, q, round)
-			round.each(returnCiphertext)
-			if !slices.ContainsFunc(round, func(it *item) bool { return it.failed == nil }) {
+			round.each(setCiphertextResult)
+			if !slices.ContainsFunc(round, func(it *item) bool { return it.failure == nil }) {
 				// The whole round failed. Finish in one round, since each would wait for the same outage.
 				size = len(rest)
 			}
@@ -45,7 +45,7 @@ type newestVersion struct {
 func (n *newestVersion) encrypt(ctx context.Context, q *request, all items) {
 	var unversioned, others items
 	for _, it := range all {
-		if it.failed == nil && it.use.version == 0 {
+		if it.failure == nil && it.op.version == 0 {
 			unversioned = append(unversioned, it)
 		} else {
 			others = append(others, it)
@@ -65,9 +65,9 @@ func (n *newestVersion) encrypt(ctx context.Context, q *request, all items) {
 
 	// Specify the version explicitly, because these items may reach nodes that lag behind.
 	for _, it := range unversioned {
-		it.use.version = n.confirmed
+		it.op.version = n.confirmed
 	}
-	q.useKey(ctx, append(others, unversioned...))
+	q.runKeyOps(ctx, append(others, unversioned...))
 }
 
 // encryptAndConfirm encrypts the items individually and records the version used. If no quorum has confirmed that
@@ -75,14 +75,14 @@ func (n *newestVersion) encrypt(ctx context.Context, q *request, all items) {
 func (n *newestVersion) encryptAndConfirm(ctx context.Context, q *request, all items) {
 	// With a tracked context, an encryption first tries to confirm the newest version with a quorum.
 	trackedCtx, wasStale := stale.WithTracking(ctx)
-	q.useOneByOne(trackedCtx, all)
+	q.sendIndividually(trackedCtx, all)
 	all.each(func(it *item) error { // skips the items that have failed
 		n.checked = true
 		if wasStale() {
 			q.warn("version %d may not be the newest, because no majority has confirmed it: "+
-				"rewrap again before you raise min_decryption_version", it.use.version)
+				"rewrap again before you raise min_decryption_version", it.op.version)
 		} else {
-			n.confirmed = it.use.version
+			n.confirmed = it.op.version
 		}
 		return nil
 	})

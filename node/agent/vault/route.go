@@ -103,9 +103,9 @@ var (
 func (q *request) setMount(mount string) error {
 	q.mount = mount
 	if name := q.pathValue("{key}"); name != "" {
-		q.key = mount + "/" + name
-		if !keyname.Valid(q.key) {
-			return invalid("key name %.140q: %s", q.key, keyname.Rule)
+		q.keyName = mount + "/" + name
+		if !keyname.Valid(q.keyName) {
+			return invalid("key name %.140q: %s", q.keyName, keyname.Rule)
 		}
 	}
 	return nil

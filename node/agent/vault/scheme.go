@@ -75,7 +75,7 @@ func (q *request) hashName(names ...string) string {
 // asSalt decodes a PSS salt length: a number of bytes, "auto" or "hash". Like Vault, it also accepts 0 and -1, the
 // constants of crypto/rsa for those two words.
 func asSalt(raw any) (any, error) {
-	text, ok := scalar(raw)
+	text, ok := scalarText(raw)
 	text = strings.ToLower(text)
 	switch {
 	case ok && text == "", text == "auto":

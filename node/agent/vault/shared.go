@@ -74,7 +74,7 @@ func NewShared(host Host) http.Handler {
 		resp, err := s.handleShared(w, r)
 		if err != nil {
 			resp = errorResponse(err)
-			if summary, shouldReport := refusalOf(err).report(s.identity.Client); shouldReport {
+			if summary, shouldReport := refusalOf(err).summarise(s.identity.Client); shouldReport {
 				host.Refused(r, summary)
 			}
 		}

@@ -89,11 +89,11 @@ func sign(s *server, ctx context.Context, q *request) (*response, error) {
 	}
 	keyType := keytype.ByName(key.Type)
 	return s.processItems(ctx, q, map[string]any{"key_version": 0}, func(all items) {
-		all.each(func(it *item) error { return q.planSignature(ctx, it, &params, keyType) })
-		q.useKey(ctx, all)
+		all.each(func(it *item) error { return q.prepareSignature(ctx, it, &params, keyType) })
+		q.runKeyOps(ctx, all)
 		all.each(func(it *item) error {
 			signature, err := params.marshal(keyType, it.output)
-			it.result["signature"] = encode(it.use.version, signature, params.encoding())
+			it.result["signature"] = encode(it.op.version, signature, params.encoding())
 			return err
 		})
 	})
@@ -110,9 +110,9 @@ func (q *request) keyToSign(it *item) (api.Key, uint32, error) {
 	return key, number, checkMinimum(key, number)
 }
 
-// planSignature prepares an item so that [request.useKey] signs its input. It also fills in the item's result, except
-// for the signature itself.
-func (q *request) planSignature(ctx context.Context, it *item, params *scheme, keyType keytype.Type) error {
+// prepareSignature prepares an item so that [request.runKeyOps] signs its input. It also fills in the item's result,
+// except for the signature itself.
+func (q *request) prepareSignature(ctx context.Context, it *item, params *scheme, keyType keytype.Type) error {
 	key, number, err := q.keyToSign(it)
 	if err != nil {
 		return err
@@ -130,7 +130,7 @@ func (q *request) planSignature(ctx context.Context, it *item, params *scheme, k
 	if pss && explicitSalt && params.salt != hash.Size() {
 		return keyError("salt_length: the devices take a salt that is as long as the hash")
 	}
-	it.use, it.input.Input = keyUse{verb: api.VerbSign, version: version.Number, hash: hash, pss: pss}, digest
+	it.op, it.input.Input = keyOp{verb: api.VerbSign, version: version.Number, hash: hash, pss: pss}, digest
 	it.result = map[string]any{"key_version": version.Number}
 	if keyType.Family == keytype.Ed25519 {
 		it.result["public_key"], err = keytype.ParsePublic(version.Public)

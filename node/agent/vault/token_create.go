@@ -39,7 +39,7 @@ var tokenFields = fieldTable{
 
 // asLifetime is like asDuration, but rounds a positive duration below one second up, because 0 means unlimited.
 func asLifetime(raw any) (any, error) {
-	text, _ := scalar(raw)
+	text, _ := scalarText(raw)
 	if exact, err := time.ParseDuration(text); err == nil && exact > 0 && exact < time.Second {
 		return time.Second, nil
 	}
@@ -48,7 +48,7 @@ func asLifetime(raw any) (any, error) {
 
 // asShortText decodes a string of at most maxMetadataSize bytes.
 func asShortText(raw any) (any, error) {
-	if text, _ := scalar(raw); len(text) > maxMetadataSize {
+	if text, _ := scalarText(raw); len(text) > maxMetadataSize {
 		return nil, fmt.Errorf("want at most %d bytes", maxMetadataSize)
 	}
 	return asText(raw)
@@ -65,7 +65,7 @@ func asMetadata(raw any) (any, error) {
 		}
 		object = map[string]any{}
 		for _, pair := range pairs {
-			text, _ := scalar(pair)
+			text, _ := scalarText(pair)
 			name, value, ok := strings.Cut(text, "=")
 			if !ok {
 				return nil, typeErr
@@ -76,7 +76,7 @@ func asMetadata(raw any) (any, error) {
 
 	meta := map[string]string{}
 	for name, value := range object {
-		text, ok := scalar(value)
+		text, ok := scalarText(value)
 		if !ok && value != nil {
 			return nil, typeErr
 		}
@@ -174,7 +174,7 @@ func (s *server) issueToken(ctx context.Context, q *request, t token, ttl time.D
 	now, text, resp := time.Now().UTC(), tokenPrefix+rand.Text(), &response{}
 	t.Accessor, t.Parent, t.Client, t.Issuer, t.CreatedAt = rand.Text(), c.hash, s.client, c.Issuer, now
 	if c.isOwner() {
-		t.Issuer = s.issuer()
+		t.Issuer = s.permanentTokenHash()
 	}
 	t.CanRenew = t.CanRenew && ttl > 0
 	if ttl > 0 {

@@ -33,7 +33,7 @@ func byToken(s *server, q *request, _ tokens) (target, error) {
 	switch {
 	case text == "":
 		return target{}, invalid("missing token ID: want the field token")
-	case hashOf(text) == s.issuer(), q.caller.isOwner() && text == q.caller.presented:
+	case hashOf(text) == s.permanentTokenHash(), q.caller.isOwner() && text == q.caller.presented:
 		return target{value: text}, nil
 	}
 	return target{hashOf(text), text}, nil
@@ -139,7 +139,8 @@ func revoke(find selector) operation {
 		err := s.tokens.update(ctx, func(all tokens) error {
 			found, err := find(s, q, all)
 			// A socket's handler does not know the permanent token, which could be any value without tokenPrefix.
-			mayBePermanent := s.token == "" && found.value != "" && !strings.HasPrefix(found.value, tokenPrefix)
+			mayBePermanent := s.permanentToken == "" && found.value != "" &&
+				!strings.HasPrefix(found.value, tokenPrefix)
 			if err == nil && (found.hash == "" || mayBePermanent) {
 				return errPermanent
 			}
@@ -156,7 +157,7 @@ func revoke(find selector) operation {
 
 // revokeSelf revokes the caller's token. The socket requires no token, so there may be nothing to revoke.
 func revokeSelf(s *server, ctx context.Context, q *request) (*response, error) {
-	if s.token == "" && q.caller.isOwner() {
+	if s.permanentToken == "" && q.caller.isOwner() {
 		return &response{status: http.StatusNoContent}, nil
 	}
 	return revoke(self)(s, ctx, q)

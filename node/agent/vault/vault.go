@@ -67,20 +67,20 @@ type server struct {
 	lookupVerb api.Verb // the request's entry in lookupVerbs, if any
 
 	// These fields are used only in an agent.
-	token    string
-	client   string
-	tokens   *store[tokens, token]
-	mounts   *store[mounts, mount]
-	keyCache *keyCache
-	probe    probe
-	refused  func(*http.Request, Refusal)
-	failures failureLog
+	permanentToken string
+	client         string
+	tokens         *store[tokens, token]
+	mounts         *store[mounts, mount]
+	keyCache       *keyCache
+	probe          probe
+	refused        func(*http.Request, Refusal)
+	failures       failureLog
 }
 
 // New returns a handler that serves Vault's API below /v1/ with the permissions of config.Custodian.
 func New(config Config) http.Handler {
 	return &server{
-		custodian: config.Custodian, token: config.Token, client: config.Client,
+		custodian: config.Custodian, permanentToken: config.Token, client: config.Client,
 		failures: failureLog{logger: config.Log}, keyCache: &keyCache{}, refused: config.Refused,
 		tokens: newStore[tokens](config.State, "vault-tokens.json",
 			"delete it, which revokes all tokens but the permanent one"),
@@ -94,7 +94,7 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if err != nil {
 		resp = errorResponse(err)
 		s.failures.add(refusalOf(err))
-		if summary, own := refusalOf(err).report(""); own && s.refused != nil {
+		if summary, own := refusalOf(err).summarise(""); own && s.refused != nil {
 			s.refused(r, summary)
 		}
 	}
@@ -104,7 +104,7 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // handle authenticates, routes and runs a request to an agent. [server.handleShared] does the same at a node.
 func (s *server) handle(w http.ResponseWriter, r *http.Request) (*response, error) {
 	q := newRequest(r)
-	if err := s.admit(q); err != nil {
+	if err := s.authenticateAtAgent(q); err != nil {
 		q.delayRefusedRenewal()
 		return nil, err
 	}

@@ -29,7 +29,7 @@ func verify(s *server, ctx context.Context, q *request) (*response, error) {
 	if err != nil {
 		return nil, err
 	}
-	key, err := s.lookUpKey(ctx, q.key)
+	key, err := s.lookUpKey(ctx, q.keyName)
 	if err != nil {
 		return nil, err
 	}
@@ -50,9 +50,9 @@ func verify(s *server, ctx context.Context, q *request) (*response, error) {
 				return err
 			})
 		}
-		q.useKey(ctx, all)
+		q.runKeyOps(ctx, all)
 		batch.Run(len(all), runtime.GOMAXPROCS(0), func(i int) bool {
-			if all[i].failed == nil {
+			if all[i].failure == nil {
 				all[i].result = map[string]any{"valid": checks[i]()}
 			}
 			return true
@@ -60,8 +60,8 @@ func verify(s *server, ctx context.Context, q *request) (*response, error) {
 	})
 }
 
-// hmacCheck prepares an item so that [request.useKey] recomputes its HMAC, which requires the permission to create
-// HMACs. The caller must run useKey before it calls isValid.
+// hmacCheck prepares an item so that [request.runKeyOps] recomputes its HMAC, which requires the permission to create
+// HMACs. The caller must run runKeyOps before it calls isValid.
 func (q *request) hmacCheck(
 	ctx context.Context, it *item, key api.Key, hashName string,
 ) (isValid func() bool, err error) {
@@ -73,7 +73,7 @@ func (q *request) hmacCheck(
 		return nil, err
 	}
 	isValid = func() bool { return len(given) > 0 && hmac.Equal(it.output, given) }
-	return isValid, q.planHMAC(ctx, it, key, number, hashName)
+	return isValid, q.prepareHMAC(ctx, it, key, number, hashName)
 }
 
 // signatureCheck validates an item's fields and returns a function that verifies its signature. The functions of
