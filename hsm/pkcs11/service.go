@@ -18,8 +18,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// This file runs in the helper process. It dispatches the requests of the parent's Device (see frame.go)
-// to the methods of token.
+// The vendor's PKCS#11 library (the module) is loaded in a child process, the helper. This file is the helper's
+// entry point: it dispatches the requests of the parent process's Device to the methods of token.
+//
+// A frame is one encoded request or response. A request carries its arguments as a key slot, one integer
+// (number) and a list of byte strings (parts). A successful response is also a list of parts.
 
 // serviceName identifies this driver to package helper.
 const serviceName = "pkcs11"
@@ -42,7 +45,7 @@ type service struct {
 // tokenSummary is the response to reqOpen.
 type tokenSummary struct {
 	Serial       string
-	Weakness     string
+	Weakness     string // a warning if keys can be extracted from the token
 	Capabilities hsm.Capabilities
 	PINs         pinLimits
 }
@@ -123,7 +126,8 @@ func (s *service) open(options []byte) ([][]byte, error) {
 		return nil, err
 	}
 	s.token = t
-	return asJSON(tokenSummary{t.serial, t.weakness(), t.capabilities(), t.pins}, nil)
+	summary := tokenSummary{Serial: t.serial, Weakness: t.weakness(), Capabilities: t.capabilities(), PINs: t.pins}
+	return asJSON(summary, nil)
 }
 
 // resetModule discards the open token and reinitialises the module. It loads the module from path unless
@@ -157,28 +161,35 @@ var tokenHandlers = map[byte]func(*token, request) ([][]byte, error){
 	reqInspect:  func(t *token, _ request) ([][]byte, error) { return asJSON(t.inspect()) },
 	reqTrial:    func(t *token, _ request) ([][]byte, error) { return nil, t.tryDKEK() },
 	reqInit: func(t *token, r request) ([][]byte, error) {
-		return nil, t.initialise(r.part(0), r.part(1), string(r.part(2)), int(r.number))
+		soPIN, pin, label, shares := r.part(0), r.part(1), string(r.part(2)), int(r.number)
+		return nil, t.initialise(soPIN, pin, label, shares)
 	},
-	reqReset: func(t *token, r request) ([][]byte, error) { return nil, t.reset(string(r.part(0)), int(r.number)) },
+	reqReset: func(t *token, r request) ([][]byte, error) {
+		label, shares := string(r.part(0)), int(r.number)
+		return nil, t.reset(label, shares)
+	},
 	reqProvision: func(t *token, r request) ([][]byte, error) {
+		soPIN, pin, wrappingKey, shares := r.part(0), r.part(1), r.part(2), int(r.number)
 		var kcv hsm.KCV
 		copy(kcv[:], r.part(3))
-		return nil, t.provision(r.part(0), r.part(1), r.part(2), kcv, int(r.number))
+		return nil, t.provision(soPIN, pin, wrappingKey, kcv, shares)
 	},
+	// In these requests, part 0 is the PIN that authenticates the caller, and part 1, if any, is the new PIN.
 	reqLogin:       func(t *token, r request) ([][]byte, error) { return nil, t.login(r.part(0)) },
 	reqChangePIN:   func(t *token, r request) ([][]byte, error) { return nil, t.changePIN(r.part(0), r.part(1)) },
 	reqUnblockPIN:  func(t *token, r request) ([][]byte, error) { return nil, t.unblockPIN(r.part(0), r.part(1)) },
 	reqChangeSOPIN: func(t *token, r request) ([][]byte, error) { return nil, t.changeSOPIN(r.part(0), r.part(1)) },
+
 	reqGenerate: func(t *token, r request) ([][]byte, error) {
 		return encodeObject(t.generate(r.slot, hsm.KeyType(r.part(0)), r.attributes(1)))
 	},
 	reqUnwrap: func(t *token, r request) ([][]byte, error) {
-		a := r.attributes(2)
-		a.Type = hsm.KeyType(r.part(1))
-		return encodeObject(t.unwrap(r.slot, r.part(0), a))
+		blob, attrs := r.part(0), r.attributes(2)
+		attrs.Type = hsm.KeyType(r.part(1))
+		return encodeObject(t.unwrap(r.slot, blob, attrs))
 	},
 	reqList: func(t *token, _ request) ([][]byte, error) {
-		objects, err := t.listObjects()
+		objects, listErr := t.listObjects()
 		var out [][]byte
 		for _, object := range objects {
 			fields, err := encodeObject(object, nil)
@@ -187,12 +198,13 @@ var tokenHandlers = map[byte]func(*token, request) ([][]byte, error){
 			}
 			out = append(out, fields...)
 		}
-		return out, err
+		return out, listErr
 	},
 	reqDelete: func(t *token, r request) ([][]byte, error) { return nil, t.remove(r.slot) },
 }
 
 // cryptoHandlers holds the handlers for cryptographic operations, each of which returns one byte string.
+// Part 0 is the operation's input. For reqSeal and reqUnseal (AES-GCM), part 1 is the additional data.
 var cryptoHandlers = map[byte]func(*token, request) ([]byte, error){
 	reqWrap: func(t *token, r request) ([]byte, error) { return t.wrap(r.slot) },
 	reqSign: func(t *token, r request) ([]byte, error) {
@@ -210,10 +222,10 @@ var cryptoHandlers = map[byte]func(*token, request) ([]byte, error){
 	reqRandom: func(t *token, r request) ([]byte, error) { return t.random(int(r.number)) },
 }
 
-// attributes returns the label in part at and the tag in the next part. It copies them, because the
-// request's frame will be wiped.
-func (r request) attributes(at int) hsm.Attributes {
-	return hsm.Attributes{Label: string(r.part(at)), Tag: append([]byte(nil), r.part(at+1)...)}
+// attributes returns a key's label from the part at index, and its tag from the next part. It copies them,
+// because the request's frame will be wiped.
+func (r request) attributes(index int) hsm.Attributes {
+	return hsm.Attributes{Label: string(r.part(index)), Tag: append([]byte(nil), r.part(index+1)...)}
 }
 
 // objectParts is the number of parts that encode one object: slot, type, public key, label, tag and ID.
@@ -244,17 +256,18 @@ func decodeObjects(parts [][]byte) ([]hsm.Object, error) {
 	}
 	objects := make([]hsm.Object, 0, len(parts)/objectParts)
 	for ; len(parts) > 0; parts = parts[objectParts:] {
-		if len(parts[0]) != 4 {
-			return nil, fmt.Errorf("a slot of %d bytes", len(parts[0]))
+		slot, keyType, public, label, tag, id := parts[0], parts[1], parts[2], parts[3], parts[4], parts[5]
+		if len(slot) != 4 {
+			return nil, fmt.Errorf("a slot of %d bytes", len(slot))
 		}
 		o := hsm.Object{
-			Slot: hsm.Slot(binary.BigEndian.Uint32(parts[0])), Type: hsm.KeyType(parts[1]),
-			Attributes: hsm.Attributes{Label: string(parts[3]), Tag: append([]byte(nil), parts[4]...)},
-			ID:         append([]byte(nil), parts[5]...),
+			Slot: hsm.Slot(binary.BigEndian.Uint32(slot)), Type: hsm.KeyType(keyType),
+			Attributes: hsm.Attributes{Label: string(label), Tag: append([]byte(nil), tag...)},
+			ID:         append([]byte(nil), id...),
 		}
-		if len(parts[2]) > 0 && !isDisabled(o.Type) {
+		if len(public) > 0 && !isDisabled(o.Type) { // FIPS mode may disable the type in this process
 			var err error
-			if o.Public, err = keytype.ParsePublic(parts[2]); err != nil {
+			if o.Public, err = keytype.ParsePublic(public); err != nil {
 				return nil, err
 			}
 		}

@@ -16,9 +16,9 @@ type session struct {
 	*token
 	handle    pkcs11.SessionHandle
 	keys      map[hsm.Slot]keyHandle
-	wrapping  wrapping
-	inTrial   bool // new keys are temporary session objects, and are public unless the user is logged in
-	holdsLock bool // the session holds the token.objects lock
+	wrapping  wrapping // the key under which the token exports keys; zero until first needed
+	inTrial   bool     // the token is being tested: new keys are temporary, and public unless the user is logged in
+	holdsLock bool     // the session holds token.objectsMu
 }
 
 // keyHandle pairs a key with a session's handle for it. A module may reuse the handle of a deleted key, so
@@ -29,6 +29,9 @@ type keyHandle struct {
 }
 
 // pool limits the number of concurrent sessions, and retains idle ones for reuse.
+//
+// A module logs the user out when its last session closes. One session outside the pool, token.anchor,
+// therefore stays open.
 type pool struct {
 	inUse      chan struct{} // a semaphore with one entry for each session in use
 	free       chan *session
@@ -59,9 +62,9 @@ const (
 )
 
 // withSession calls do with a session from the pool, waiting for one if necessary. op names the operation in
-// errors, and changes specifies whether do can modify the token's objects. If do fails, the session is
+// errors, and modifies specifies whether do can modify the token's objects. If do fails, the session is
 // discarded because its state is unknown, and the error is converted by classifyError.
-func (t *token) withSession(op string, changes bool, do func(*session) error) error {
+func (t *token) withSession(op string, modifies bool, do func(*session) error) error {
 	if t.lost.Load() {
 		return errClosed
 	}
@@ -69,26 +72,29 @@ func (t *token) withSession(op string, changes bool, do func(*session) error) er
 	defer func() { <-t.pool.inUse }()
 	s, err := t.acquireSession()
 	if err != nil {
-		return t.classifyError(op, false, err)
+		return t.classifyError(op, readOnly, err) // nothing has been modified yet
 	}
 
-	if err := s.run(changes, do); err != nil {
+	if err := s.run(modifies, do); err != nil {
 		t.discardSession(s, err)
 		var code pkcs11.Error
-		if changes && errors.As(err, &code) { // the token may have changed, whatever the return code
+		if modifies && errors.As(err, &code) { // the token may have changed, whatever the return code
 			t.invalidateKeys()
 		}
-		return t.classifyError(op, changes, err)
+		return t.classifyError(op, modifies, err)
 	}
 	t.pool.free <- s
 	return nil
 }
 
-// run calls do, and holds the token.objects lock meanwhile if the token needs that. In SoftHSM, a change excludes
-// other changes and searches. With traits.exclusiveChanges, a change excludes all other operations.
-func (s *session) run(changes bool, do func(*session) error) error {
+// run calls do. For tokens that mishandle concurrent changes to their objects, it holds token.objectsMu
+// during the call:
+//
+//   - In SoftHSM, a change excludes other changes, and searches (see readLockObjects).
+//   - With traits.exclusiveChanges, a change excludes all other operations.
+func (s *session) run(modifies bool, do func(*session) error) error {
 	switch {
-	case changes && (s.implementation == implSoftHSM || s.traits.exclusiveChanges):
+	case modifies && (s.implementation == implSoftHSM || s.traits.exclusiveChanges):
 		s.objects.Lock()
 		defer s.objects.Unlock()
 	case s.traits.exclusiveChanges:
@@ -109,12 +115,12 @@ func (t *token) acquireSession() (*session, error) {
 		return s, nil
 	default:
 	}
-	handle, err := t.anchor, error(nil)
+	handle := t.anchor
 	if !t.pool.anchorOnly {
-		handle, err = t.openSession()
-	}
-	if err != nil {
-		return nil, err
+		var err error
+		if handle, err = t.openSession(); err != nil {
+			return nil, err
+		}
 	}
 	return &session{token: t, handle: handle, keys: map[hsm.Slot]keyHandle{}}, nil
 }
@@ -165,14 +171,16 @@ func (s *session) readLockObjects() (unlock func()) {
 const noLimit = 0
 
 // find returns the objects that match template. It stops once it has at least limit objects, but reads them
-// in batches and so may return more. A limit of 0 means no limit.
+// in batches and so may return more.
 func (s *session) find(limit int, template ...*pkcs11.Attribute) (found []pkcs11.ObjectHandle, err error) {
-	defer s.readLockObjects()()
+	const batchSize = 64
+	unlock := s.readLockObjects()
+	defer unlock()
 	if err := s.module.FindObjectsInit(s.handle, template); err != nil {
 		return nil, err
 	}
-	for limit == 0 || len(found) < limit {
-		batch, _, err := s.module.FindObjects(s.handle, 64)
+	for limit == noLimit || len(found) < limit {
+		batch, _, err := s.module.FindObjects(s.handle, batchSize)
 		if err != nil {
 			return nil, err
 		}

@@ -15,9 +15,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// This file is the parent process's side of provisioning: Initialise prepares a token, and ImportShare
-// collects the shares of the DKEK (device key encryption key). The token receives only a wrapping key
-// that is derived from the DKEK.
+// This file provisions a token: Initialise prepares it, and ImportShare collects the shares of the DKEK
+// (device key encryption key). The token receives only a wrapping key that is derived from the DKEK.
+//
+// Requests reach the token through a helper process, which returns errClosed if the token must be reopened.
+// Methods with the suffix Locked require exclusive access to the Device (see Device.exclusively).
+//
+// An owner-managed token (Options.Initialised) was initialised with the vendor's tool, and must not be wiped.
 
 // pendingDKEK accumulates the shares of a DKEK, because a token cannot combine them itself. It also
 // retains the PIN of the security officer (SO) until the last share: only the SO can create a trusted
@@ -32,10 +36,10 @@ func newPendingDKEK(soPIN *secret.Bytes, shares int) *pendingDKEK {
 	return &pendingDKEK{soPIN: soPIN, sum: secret.New(hsm.ShareSize), shares: shares, missing: shares}
 }
 
-func (f *pendingDKEK) wipe() {
-	if f != nil {
-		f.soPIN.Wipe()
-		f.sum.Wipe()
+func (p *pendingDKEK) wipe() {
+	if p != nil {
+		p.soPIN.Wipe()
+		p.sum.Wipe()
 	}
 }
 
@@ -61,35 +65,32 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	}
 
 	return d.exclusivelyWith(ctx, op, []*secret.Bytes{o.SOPIN, o.PIN}, func(copies []*secret.Bytes) error {
+		soPIN, pin := copies[0], copies[1]
 		wasLoggedIn := d.pins.user != nil
 		d.pins.wipeUser()
 		d.pending.wipe()
 		d.pending = nil
 		if d.options.Initialised {
-			return d.resetLocked(op, copies[1], wasLoggedIn, o.Label, o.Shares)
+			return d.resetLocked(op, pin, wasLoggedIn, o.Label, o.Shares)
 		}
 		err := withSecretParts(func(parts ...[]byte) error {
 			_, err := d.callOrReopenLocked(op,
 				request{kind: reqInit, number: uint32(o.Shares), parts: append(parts, []byte(o.Label))})
 			return err
-		}, copies...)
+		}, soPIN, pin)
 		if err != nil {
 			return err
 		}
-		d.pins.clearRejection(copies[1])
-		d.pending = newPendingDKEK(copies[0].Clone(), o.Shares)
+		d.pins.clearRejection(pin) // pin is now valid, even if the token rejected it before
+		d.pending = newPendingDKEK(soPIN.Clone(), o.Shares)
 		return nil
 	})
 }
 
-// resetLocked implements Initialise for an owner-managed token. It logs in with pin, which it sends once,
-// and never on the last try. A rejection is not reported as an hsm.PINError, which the caller of
-// Initialise would mistake for a wrong SO-PIN.
-//
-// If the driver's metadata record was deleted but its keys remain, the token can look blank until the user
-// logs in. Unless wasLoggedIn is set, the caller has had no chance to list those keys, so resetLocked
-// refuses to delete them and stays logged in.
-func (d *Device) resetLocked(op string, pin *secret.Bytes, wasLoggedIn bool, label string, shares int) error {
+// loginForResetLocked logs in to an owner-managed token. To avoid blocking the PIN, it never resends a PIN
+// that was just rejected, and never uses the last try. A rejection is not reported as an hsm.PINError, which
+// the caller of Initialise would mistake for a wrong SO-PIN.
+func (d *Device) loginForResetLocked(op string, pin *secret.Bytes) error {
 	if d.checkNotRejectedLocked(op, pin) != nil {
 		return d.fail(op, hsm.ErrNotLoggedIn,
 			"the token rejected this PIN before, so it was not sent again: use the PIN that its owner has set")
@@ -98,7 +99,7 @@ func (d *Device) resetLocked(op string, pin *secret.Bytes, wasLoggedIn bool, lab
 	if err != nil {
 		return err
 	}
-	if tries.User == 0 || tries.User == 1 {
+	if tries.User == 0 || tries.User == 1 { // the count is negative if the token does not report it
 		return d.fail(op, hsm.ErrNotLoggedIn,
 			words.Count(tries.User, "try of the PIN is", "tries of the PIN are")+" left: log in by hand")
 	}
@@ -109,10 +110,18 @@ func (d *Device) resetLocked(op string, pin *secret.Bytes, wasLoggedIn bool, lab
 		d.pins.rejected = d.pins.hash(pin)
 		return d.fail(op, hsm.ErrNotLoggedIn, "the token rejected the PIN: use the one that its owner has set")
 	}
-	if err != nil {
+	return err
+}
+
+// resetLocked implements Initialise for an owner-managed token: it logs in and deletes this package's objects.
+//
+// If the driver's metadata record was deleted but its keys remain (state hsm.NoBackup), the token can look
+// blank until the user logs in. Unless wasLoggedIn is set, the caller has had no chance to list those keys,
+// so resetLocked refuses to delete them and stays logged in.
+func (d *Device) resetLocked(op string, pin *secret.Bytes, wasLoggedIn bool, label string, shares int) error {
+	if err := d.loginForResetLocked(op, pin); err != nil {
 		return err
 	}
-
 	info, err := d.infoLocked(op)
 	if err != nil {
 		return err
@@ -136,6 +145,7 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (status hsm
 	const op = "import share"
 	done := make(chan hsm.DKEKStatus, 1) // a channel, because the callback can outlive this call
 	err = d.exclusivelyWith(ctx, op, []*secret.Bytes{share}, func(copies []*secret.Bytes) error {
+		shareCopy := copies[0]
 		status, err := d.dkekStatusLocked(op)
 		switch {
 		case err != nil:
@@ -144,17 +154,18 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (status hsm
 			return d.fail(op, hsm.ErrNoBackup, "initialise it first")
 		case status.Missing == 0:
 			return d.fail(op, hsm.ErrTooManyShares, "")
-		case copies[0].Len() != hsm.ShareSize:
+		case shareCopy.Len() != hsm.ShareSize:
 			return d.fail(op, hsm.ErrBadInput, fmt.Sprintf("a share has %d bytes", hsm.ShareSize))
-		case d.pending == nil && d.options.Initialised: // the first share for an owner-managed token; no SO-PIN needed
-			d.pending = newPendingDKEK(nil, status.Shares)
-		case d.pending == nil:
+		case d.pending == nil && !d.options.Initialised:
 			return d.fail(op, hsm.ErrWrongState,
 				"the shares were lost with the process that initialised the token: repeat the ceremony or the enrolment")
 		}
+		if d.pending == nil { // the first share for an owner-managed token, which needs no SO-PIN
+			d.pending = newPendingDKEK(nil, status.Shares)
+		}
 
 		d.pending.sum.With(func(sum []byte) {
-			copies[0].With(func(p []byte) { subtle.XORBytes(sum, sum, p) })
+			shareCopy.With(func(p []byte) { subtle.XORBytes(sum, sum, p) })
 		})
 		d.pending.missing--
 		if d.pending.missing == 0 {
@@ -213,9 +224,10 @@ func (d *Device) dkekStatusLocked(op string) (status hsm.DKEKStatus, err error) 
 		}
 		parts, err = d.callOrReopenLocked(op, request{kind: reqDKEK})
 	}
-	if err == nil {
-		err = decodeJSON(parts, &status)
+	if err != nil {
+		return status, err
 	}
+	err = decodeJSON(parts, &status)
 	return d.countPendingLocked(status), err
 }
 
@@ -232,14 +244,21 @@ func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 	const op = "DKEK status"
 	var status hsm.DKEKStatus
 	parts, err := d.call(ctx, op, request{kind: reqDKEK})
-	if err == nil {
-		err = decodeJSON(parts, &status)
-	}
-	if err != nil || status.Missing == 0 {
+	if err != nil {
 		return status, err
 	}
-	done := make(chan hsm.DKEKStatus, 1)
-	if err := d.exclusively(ctx, func() error { done <- d.countPendingLocked(status); return nil }); err != nil {
+	if err := decodeJSON(parts, &status); err != nil {
+		return status, err
+	}
+	if status.Missing == 0 {
+		return status, nil
+	}
+	done := make(chan hsm.DKEKStatus, 1) // a channel, because the callback can outlive this call
+	err = d.exclusively(ctx, func() error {
+		done <- d.countPendingLocked(status)
+		return nil
+	})
+	if err != nil {
 		return hsm.DKEKStatus{}, err
 	}
 	return <-done, nil

@@ -26,9 +26,10 @@ import (
 // hashAvailable reports whether h is a valid hash function that is linked into the program.
 func hashAvailable(h crypto.Hash) bool { return h > 0 && h <= crypto.BLAKE2b_512 && h.Available() }
 
-// withKey calls do with a session and the key in slot. The user must be logged in.
+// withKey calls do with a session and the key in slot. op names the operation in errors. The user must be
+// logged in.
 func (t *token) withKey(op string, slot hsm.Slot, do func(*session, keyHandle) error) error {
-	return t.withLogin(op, false, func(s *session) error {
+	return t.withLogin(op, readOnly, func(s *session) error {
 		h, err := s.findKey(op, slot)
 		if err != nil {
 			return err
@@ -103,20 +104,24 @@ func (s *session) signRSA(op string, h keyHandle, public *rsa.PublicKey, input [
 	default:
 		return nil, s.fail(op, hsm.ErrBadInput, "an RSA key signs with scheme pkcs1v15, or pss and a hash")
 	}
-	switch {
-	case err != nil:
+	if err != nil {
 		return nil, s.fail(op, hsm.ErrBadInput, err.Error())
+	}
+
+	switch {
 	case s.hasMechanism(pkcs11.CKM_RSA_X_509):
 		return s.callSign(h, mechanism(pkcs11.CKM_RSA_X_509, nil), padded)
 	case o.Scheme == hsm.PKCS1v15: // strip the prefix 00 01 FF.. 00, which the token adds itself
-		return s.callSign(h, mechanism(pkcs11.CKM_RSA_PKCS, nil), padded[2+bytes.IndexByte(padded[2:], 0)+1:])
+		separator := 2 + bytes.IndexByte(padded[2:], 0)
+		return s.callSign(h, mechanism(pkcs11.CKM_RSA_PKCS, nil), padded[separator+1:])
 	}
-	names, known := hashMechanisms[o.Hash]
+	// The token applies the PSS padding, so padded has only served to validate the input.
+	ids, known := hashMechanisms[o.Hash]
 	if !known {
 		return nil, s.fail(op, hsm.ErrUnsupported, "this token does not sign with this hash")
 	}
 	return s.callSign(h,
-		mechanism(pkcs11.CKM_RSA_PKCS_PSS, pkcs11.NewPSSParams(names.hash, names.mgf, uint(o.Hash.Size()))), input)
+		mechanism(pkcs11.CKM_RSA_PKCS_PSS, pkcs11.NewPSSParams(ids.hash, ids.mgf, uint(o.Hash.Size()))), input)
 }
 
 // hashMechanisms maps a hash to the PKCS#11 identifiers that PSS and OAEP need: those of the hash itself
@@ -138,7 +143,8 @@ func (t *token) decrypt(slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) 
 			return s.fail(op, hsm.ErrBadInput, "this decryption needs an RSA key")
 		}
 		oaep := o.Scheme == hsm.OAEP && hashAvailable(o.Hash)
-		if !oaep && (o.Scheme != hsm.PKCS1v15 || o.Hash != 0) {
+		pkcs1 := o.Scheme == hsm.PKCS1v15 && o.Hash == 0
+		if !oaep && !pkcs1 {
 			return s.fail(op, hsm.ErrBadInput, "an RSA key decrypts with scheme pkcs1v15, or oaep and a hash")
 		}
 		if len(ciphertext) != public.Size() || bytes.Compare(ciphertext, public.N.Bytes()) >= 0 {
@@ -186,12 +192,12 @@ func (s *session) callDecrypt(h keyHandle, m []*pkcs11.Mechanism, ciphertext []b
 func (s *session) decryptPadded(op string, h keyHandle, ciphertext []byte, o hsm.DecryptOptions) ([]byte, error) {
 	m := mechanism(pkcs11.CKM_RSA_PKCS, nil)
 	if o.Scheme == hsm.OAEP {
-		names, known := hashMechanisms[o.Hash]
+		ids, known := hashMechanisms[o.Hash]
 		if !known {
 			return nil, s.fail(op, hsm.ErrUnsupported, "this token does not decrypt with this hash")
 		}
 		m = mechanism(pkcs11.CKM_RSA_PKCS_OAEP,
-			pkcs11.NewOAEPParams(names.hash, names.mgf, pkcs11.CKZ_DATA_SPECIFIED, o.Label))
+			pkcs11.NewOAEPParams(ids.hash, ids.mgf, pkcs11.CKZ_DATA_SPECIFIED, o.Label))
 	}
 	message, err := s.callDecrypt(h, m, ciphertext)
 	if isCode(err, pkcs11.CKR_GENERAL_ERROR) { // SoftHSM reports invalid padding with this code

@@ -47,8 +47,10 @@ func (i implementation) adjustTraits(t traits) traits {
 	return t
 }
 
-// hasPublicWrappingKey reports whether the record shows a trusted wrapping key, which is a public object.
-// Releases up to 0.3.0 created such a key in openCryptoki, which stores it unencrypted.
+// hasPublicWrappingKey reports whether the wrapping key, under which the token exports keys, is an object
+// without CKA_PRIVATE. That is the case if the driver's metadata record shows that the security officer
+// created the key with CKA_TRUSTED. Releases up to 0.3.0 did so in openCryptoki, which stores such an object
+// unencrypted.
 func (t *token) hasPublicWrappingKey() bool {
 	r, err := t.readRecord("open")
 	return err == nil && r.trusted
@@ -60,15 +62,16 @@ func (t *token) hasPublicWrappingKey() bool {
 // clears CKA_SENSITIVE, which unwrapObject sets again. Until then, anyone with the PIN can read the key.
 // That is acceptable only in a software token, where the PIN also decrypts the token's files.
 func (s *session) unwrapObject(
-	under wrapping, wrapped []byte, template []*pkcs11.Attribute,
+	wrapKey wrapping, wrapped []byte, template []*pkcs11.Attribute,
 ) (pkcs11.ObjectHandle, error) {
-	m := mechanism(under.mechanism, nil)
+	m := mechanism(wrapKey.mechanism, nil)
 	if s.implementation != implOpenCryptoki {
-		return s.module.UnwrapKey(s.handle, m, under.key, wrapped, template)
+		return s.module.UnwrapKey(s.handle, m, wrapKey.key, wrapped, template)
 	}
 
-	refused := func(a *pkcs11.Attribute) bool { return a.Type == pkcs11.CKA_EXTRACTABLE }
-	key, err := s.module.UnwrapKey(s.handle, m, under.key, wrapped, slices.DeleteFunc(slices.Clone(template), refused))
+	isExtractable := func(a *pkcs11.Attribute) bool { return a.Type == pkcs11.CKA_EXTRACTABLE }
+	template = slices.DeleteFunc(slices.Clone(template), isExtractable)
+	key, err := s.module.UnwrapKey(s.handle, m, wrapKey.key, wrapped, template)
 	if err != nil {
 		return 0, err
 	}

@@ -15,19 +15,23 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// token is the helper process's connection to one PKCS#11 token. Its methods may be called
-// concurrently, except those that log in, log out or wipe the token: the Device in the parent process
-// sends such a request only while no other is running.
+// token is a connection to one PKCS#11 token. It lives in the helper, the child process that loads the
+// vendor's library (the module). Its methods may be called concurrently, except those that log in, log out or
+// wipe the token: the Device in the parent process sends such a request only while no other is running.
+//
+// Besides the keys of the host (the program that uses this driver), the token stores a wrapping key, which
+// is derived from the DKEK, and a metadata record, which describes that DKEK. An owner-managed token
+// (Options.Initialised) was initialised with the vendor's tool, and may also hold other programs' keys.
 type token struct {
 	// These fields are set by openToken.
 	options          Options
 	module           *pkcs11.Ctx
 	slot             uint // the PKCS#11 slot ID, not an hsm.Slot
 	serial           string
-	noSerial         bool // the token reports no serial, so it is found by its label
-	implementation   implementation
-	software         bool // the token is known to store its keys in ordinary files
-	recordsArePublic bool // the token is owner-managed, and its record can be read without a login
+	noSerial         bool           // the token reports no serial, so it is found by its label
+	implementation   implementation // the kind of software token, or "" for any other token
+	software         bool           // the token is known to store its keys in ordinary files
+	recordsArePublic bool           // the token is owner-managed, and its record can be read without a login
 	pins             pinLimits
 	mechanisms       map[uint]pkcs11.MechanismInfo
 	types            []hsm.KeyType // the types that the token can both generate and restore from a blob
@@ -38,11 +42,11 @@ type token struct {
 	pool           pool
 	loggedIn       bool
 	lost           atomic.Bool // the connection is broken, and the token must be opened again
-	shortTemplates atomic.Bool // the token rejects templates with forbidden usages; see usageAttributes
+	shortTemplates atomic.Bool // omit usage attributes that are false, because the token rejects them
 
 	hiddenKeys atomic.Int64 // the number of other programs' keys that the last listing omitted
 
-	// objects serialises changes to objects with other calls, for the tokens that need it (see session.run).
+	// objectsMu serialises changes to objects with other calls, for the tokens that need it (see session.run).
 	// For example, SoftHSM 2.6 rereads its directory for each search, and mistakes an object that another
 	// thread is writing for a duplicate or a corrupt one.
 	objects sync.RWMutex
@@ -53,7 +57,7 @@ type token struct {
 	orphanPublics map[hsm.Slot][]byte // CKA_ID of each public key that has no private key
 	reserved      map[hsm.Slot]bool   // slots for which a key is being generated or unwrapped
 	cachedRecord  *record             // nil if the record must be read first
-	changes       int                 // counts changes of known, so that a listing that overlaps one is not cached
+	changes       int                 // counts changes to cachedKeys; a listing that overlaps one is not cached
 }
 
 // openToken finds the token that o selects in a freshly initialised module, and probes its capabilities.
@@ -116,12 +120,17 @@ func (t *token) probe() error {
 // device's enrolment. The same applies to Ed25519, whose keys SoftHSM 2.6 generates but cannot wrap.
 func (t *token) offersType(keyType hsm.KeyType) bool {
 	switch {
-	case t.options.Types != nil:
+	case t.options.Types != nil: // the types that passed the test at enrolment
 		return slices.Contains(t.options.Types, keyType)
 	case keytype.ByName(keyType).Generic:
-		return t.options.UntriedCurves || t.tryCurve(keyType)
+		if t.options.UntriedCurves { // the caller will test each curve itself
+			return true
+		}
+		return t.tryCurve(keyType)
+	case keyType == hsm.Ed25519:
+		return t.tryCurve(keyType)
 	}
-	return keyType != hsm.Ed25519 || t.tryCurve(keyType)
+	return true
 }
 
 func (t *token) hasMechanism(mechanism uint) bool { _, has := t.mechanisms[mechanism]; return has }
@@ -145,9 +154,12 @@ func (t *token) canGenerate(keyType hsm.KeyType) bool {
 		return false
 	}
 	info, has := t.mechanisms[generator]
-	// Symmetric key sizes are not checked, because some modules report them in bytes and others in bits.
-	if !has || keyType.Symmetric() || keyType == hsm.Ed25519 {
-		return has
+	if !has {
+		return false
+	}
+	// Ed25519 has only one size. Some modules report symmetric key sizes in bytes and others in bits.
+	if keyType.Symmetric() || keyType == hsm.Ed25519 {
+		return true
 	}
 	bits := uint(keyType.Bits())
 	return info.MaxKeySize == 0 || (info.MinKeySize <= bits && bits <= info.MaxKeySize)
@@ -159,12 +171,13 @@ func (t *token) tryCurve(keyType hsm.KeyType) (wraps bool) {
 	if t.traits.blobKind != hsm.BlobPKCS11 { // a YubiHSM has no session objects
 		return false
 	}
-	err := t.withSession("open", false, func(s *session) error {
-		under, err := s.createCheckKey(attribute(pkcs11.CKA_WRAP, true))
+	// The callback returns nil even if the test fails, because an error would discard the session.
+	err := t.withSession("open", readOnly, func(s *session) error {
+		wrapKey, err := s.createCheckKey(attribute(pkcs11.CKA_WRAP, true))
 		if err != nil {
 			return nil
 		}
-		defer s.module.DestroyObject(s.handle, under)
+		defer s.module.DestroyObject(s.handle, wrapKey)
 		private := []*pkcs11.Attribute{
 			attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, false),
 			attribute(pkcs11.CKA_SENSITIVE, false), attribute(pkcs11.CKA_EXTRACTABLE, true),
@@ -182,7 +195,7 @@ func (t *token) tryCurve(keyType hsm.KeyType) (wraps bool) {
 		defer s.module.DestroyObject(s.handle, publicKey)
 		defer s.module.DestroyObject(s.handle, key)
 		wraps = slices.ContainsFunc(s.supportedKeyWraps(), func(m uint) bool {
-			_, err := s.module.WrapKey(s.handle, mechanism(m, nil), under, key)
+			_, err := s.module.WrapKey(s.handle, mechanism(m, nil), wrapKey, key)
 			return err == nil
 		})
 		return nil
@@ -197,6 +210,7 @@ func (t *token) capabilities() hsm.Capabilities {
 	if !t.canWrap() {
 		c.BlobKinds = nil
 	}
+	// Without these mechanisms, the driver computes the mode from single AES blocks, and accepts less input.
 	if !t.hasMechanism(pkcs11.CKM_AES_GCM) {
 		c.MaxSeal = maxBlockwiseInput
 	}
@@ -216,9 +230,10 @@ func (t *token) weakness() string {
 			"so replace the DKEK"
 	case t.software:
 		return "the token is software: anyone with its files and its PIN has its keys"
-	case t.options.Initialised: // without a trusted wrapping key, the token wraps under any key
+	case t.options.Initialised: // the driver cannot restrict an owner-managed token to one wrapping key
 		return exports
 	}
+	// The record of a provisioned token shows whether keys are confined to the driver's wrapping key.
 	if r, _ := t.readRecord("open"); r.complete && !r.confined {
 		return exports
 	}
@@ -242,6 +257,7 @@ func (t *token) tokenInfo() (pkcs11.TokenInfo, error) {
 // info returns the token's identity and state.
 func (t *token) info() (hsm.Info, error) {
 	const op = "info"
+	const unknown = -1
 	info, err := t.tokenInfo()
 	if err != nil {
 		return hsm.Info{}, err
@@ -250,20 +266,21 @@ func (t *token) info() (hsm.Info, error) {
 		Kind: Kind, Serial: t.serial, Label: trimPadding(info.Label),
 		Model:    trimPadding(info.ManufacturerID) + " " + trimPadding(info.Model),
 		Firmware: fmt.Sprintf("%d.%d", info.FirmwareVersion.Major, info.FirmwareVersion.Minor),
-		LoggedIn: t.loggedIn, Slots: t.slots(), FreeSlots: -1, FreeBytes: -1, State: hsm.Blank,
+		LoggedIn: t.loggedIn, Slots: t.slots(), FreeSlots: unknown, FreeBytes: unknown, State: hsm.Blank,
 		HiddenKeys: int(t.hiddenKeys.Load()),
 	}
 	const initialised = pkcs11.CKF_TOKEN_INITIALIZED | pkcs11.CKF_USER_PIN_INITIALIZED
-	if info.Flags&initialised != initialised && !t.options.Initialised {
+	ownerManaged := t.options.Initialised
+	if info.Flags&initialised != initialised && !ownerManaged {
 		return out, nil
 	}
-	err = t.withSession(op, false, func(s *session) error {
+	err = t.withSession(op, readOnly, func(s *session) error {
 		r, err := s.record()
 		out.State = r.state()
 		if r.label != "" {
 			out.Label = r.label
 		}
-		if err == nil && s.options.Initialised {
+		if err == nil && ownerManaged {
 			out.State, out.StateHidden, err = s.ownerManagedState(r)
 		}
 		return err
@@ -272,7 +289,7 @@ func (t *token) info() (hsm.Info, error) {
 }
 
 // withLogin is like withSession, but fails if the user is not logged in.
-func (t *token) withLogin(op string, changes bool, do func(*session) error) error {
+func (t *token) withLogin(op string, modifies bool, do func(*session) error) error {
 	if t.lost.Load() {
 		return errClosed
 	}
@@ -286,19 +303,19 @@ func (t *token) withLogin(op string, changes bool, do func(*session) error) erro
 		}
 		return t.fail(op, hsm.ErrNotLoggedIn, "")
 	}
-	return t.withSession(op, changes, do)
+	return t.withSession(op, modifies, do)
 }
 
 // dkekStatus returns the status of the DKEK. It reports either all shares or none as missing, because the
 // Device in the parent process collects the shares, and sends the wrapping key only after the last one.
 func (t *token) dkekStatus() (status hsm.DKEKStatus, err error) {
 	const op = "DKEK status"
-	err = t.withLogin(op, false, func(s *session) error {
+	err = t.withLogin(op, readOnly, func(s *session) error {
 		r, err := s.record()
 		if err != nil {
 			return err
 		}
-		if r.shares == 0 && s.options.Initialised {
+		if r.shares == 0 && s.options.Initialised { // an owner-managed token without a record
 			return s.fail(op, hsm.ErrNotInitialised, "")
 		}
 		status = hsm.DKEKStatus{Shares: r.shares, Missing: r.shares}

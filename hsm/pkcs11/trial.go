@@ -17,8 +17,11 @@ import (
 )
 
 // This file implements the trial, a test with temporary keys of whether a token can hold a DKEK. Running it
-// before an initialisation avoids wiping a token that would turn out to be unusable. The SO is the token's
-// security officer.
+// before an initialisation avoids wiping a token that would turn out to be unusable.
+//
+// A token holds a DKEK in the form of a wrapping key, and of a metadata record that initialisation creates and
+// the last share completes. A refusal is a return code with which a working token declines an operation.
+// The SO is the token's security officer.
 
 // trialKey is the value of the wrapping key in a trial. It is not secret.
 const trialKey = "keycustodian v1 pkcs11 trial key"
@@ -36,7 +39,7 @@ func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
 	}
 	defer s.module.DestroyObject(s.handle, key)
 
-	// Find a mechanism whose output matches this program's implementation of RFC 5649.
+	// Find a mechanism that wraps checkKey, a constant, exactly as this program's implementation of RFC 5649 does.
 	block, err := aes.NewCipher([]byte(trialKey))
 	if err != nil {
 		return err
@@ -51,11 +54,12 @@ func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
 		return s.cannotHoldDKEK(op, fmt.Sprintf("it takes no key from its host: %v", err))
 	case err != nil:
 		return err
-	case m == 0:
+	case m == noMechanism:
 		return s.cannotHoldDKEK(op, "none of its mechanisms wraps keys according to RFC 5649")
 	}
 
-	restored, err := s.unwrapObject(wrapping{key, m}, check, []*pkcs11.Attribute{
+	wrapKey := wrapping{key: key, mechanism: m}
+	restored, err := s.unwrapObject(wrapKey, check, []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES),
 		attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, s.loggedIn),
 		attribute(pkcs11.CKA_SENSITIVE, true), attribute(pkcs11.CKA_EXTRACTABLE, true),
@@ -67,23 +71,23 @@ func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
 		return err
 	}
 	_ = s.module.DestroyObject(s.handle, restored) // if this fails, the key is deleted with the session
-	return s.tryTypes(op, types, func(t hsm.KeyType) (flaws, error) { return s.tryType(wrapping{key, m}, t) })
+	return s.tryTypes(op, types, func(t hsm.KeyType) (flaws, error) { return s.tryType(wrapKey, t) })
 }
 
-// trialForInit runs the trial for an initialisation. It tolerates a key family that fails, because the host
-// may not need that family. It skips the key types if the token already has a record, so that a cluster
-// can provision its existing tokens again.
+// trialForInit runs the trial for an initialisation. It fails if the token cannot hold a DKEK, but tolerates
+// the failure of a key family, such as RSA, which the cluster may not need.
 func (s *session) trialForInit(op string) error {
 	r, err := s.record()
 	if err != nil {
 		return err
 	}
 	if r.shares > 0 {
+		// The token has a record. Test no key types, so that a cluster can provision its existing tokens again.
 		return s.vendor.trial(s, op, nil)
 	}
 	err = s.vendor.trial(s, op, s.trialTypes())
 	if errors.Is(err, hsm.ErrUnsupported) && !errors.Is(err, hsm.ErrWrapsNothing) {
-		return nil
+		return nil // only individual key families failed
 	}
 	return err
 }
@@ -93,19 +97,24 @@ func (s *session) trialForInit(op string) error {
 func (t *token) tryDKEK() error {
 	const op = "try"
 	if !t.canWrap() {
-		return t.cannotHoldDKEK(op, "")
+		return t.cannotHoldDKEK(op, noWrapMechanism)
 	}
 	if t.loggedIn {
-		return t.withSession(op, false, func(s *session) error { return s.vendor.trial(s, op, s.trialTypes()) })
+		return t.withSession(op, readOnly, func(s *session) error { return s.vendor.trial(s, op, s.trialTypes()) })
 	}
 
-	var trialErr error
-	err := t.withSession(op, false,
-		func(s *session) error { trialErr = s.vendor.trial(s, op, s.trialTypes()); return nil })
-	if err == nil && trialErr != nil {
+	var trialErr error // not returned to withSession, which would discard the session
+	err := t.withSession(op, readOnly, func(s *session) error {
+		trialErr = s.vendor.trial(s, op, s.trialTypes())
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	if trialErr != nil {
 		return t.fail(op, hsm.ErrNotLoggedIn, "only its user can find out whether it can hold a DKEK")
 	}
-	return err
+	return nil
 }
 
 // TryDKEK implements [hsm.Trier]. It tests with temporary keys whether the token can hold a DKEK, and leaves
@@ -125,30 +134,38 @@ func (t *token) importHint() string {
 	return " (an nShield allows it if the variable CKNFAST_OVERRIDE_SECURITY_ASSURANCES contains import)"
 }
 
-// cannotHoldDKEK returns an hsm.ErrWrapsNothing error with the reason why. An empty reason means that the
-// token has no wrapping mechanism.
-func (t *token) cannotHoldDKEK(op, why string) error {
-	// For a token without AES, the error's default advice about smart cards is more useful.
-	if why == "" && t.hasMechanism(pkcs11.CKM_AES_KEY_GEN) {
-		why = "it wraps no keys according to RFC 5649: its module lacks the mechanism CKM_AES_KEY_WRAP_KWP"
+// noWrapMechanism is the reason to pass to cannotHoldDKEK if the token has no wrapping mechanism.
+const noWrapMechanism = ""
+
+// cannotHoldDKEK returns an hsm.ErrWrapsNothing error with the given reason.
+func (t *token) cannotHoldDKEK(op, reason string) error {
+	// For a token without AES, the reason stays empty: the error's default advice about smart cards is more useful.
+	if reason == noWrapMechanism && t.hasMechanism(pkcs11.CKM_AES_KEY_GEN) {
+		reason = "it wraps no keys according to RFC 5649: its module lacks the mechanism CKM_AES_KEY_WRAP_KWP"
 	}
-	return t.fail(op, hsm.ErrWrapsNothing, why)
+	return t.fail(op, hsm.ErrWrapsNothing, reason)
 }
 
-// trialBeforeWipe runs the trial as the user if the user is logged in, and otherwise as the SO, whose PIN is
-// so. It returns nil if the wipe may proceed. A token that was never initialised cannot be tested, and passes.
-func (t *token) trialBeforeWipe(op string, so []byte) error {
+// trialBeforeWipe runs the trial as the user if the user is logged in, and otherwise as the SO. It returns nil
+// if the wipe may proceed.
+func (t *token) trialBeforeWipe(op string, soPIN []byte) error {
 	info, err := t.tokenInfo()
-	if err != nil || info.Flags&pkcs11.CKF_TOKEN_INITIALIZED == 0 {
+	if err != nil {
 		return err
 	}
+	if info.Flags&pkcs11.CKF_TOKEN_INITIALIZED == 0 {
+		return nil // a token that was never initialised cannot be tested
+	}
 	if t.loggedIn {
-		return t.withSession(op, false, func(s *session) error { return s.trialForInit(op) })
+		return t.withSession(op, readOnly, func(s *session) error { return s.trialForInit(op) })
 	}
 
-	var trialErr error
-	err = t.asSO(op, so, func(pkcs11.SessionHandle) error {
-		return t.withSession(op, false, func(s *session) error { trialErr = s.trialForInit(op); return nil })
+	var trialErr error // separate from err, which reports a failure to log in or to open a session
+	err = t.asSO(op, soPIN, func(pkcs11.SessionHandle) error {
+		return t.withSession(op, readOnly, func(s *session) error {
+			trialErr = s.trialForInit(op)
+			return nil
+		})
 	})
 	if errors.Is(err, hsm.ErrUnsupported) {
 		return t.fail(op, hsm.ErrUnsupported, "it has no SO for programs: "+ownerHint)
@@ -159,8 +176,12 @@ func (t *token) trialBeforeWipe(op string, so []byte) error {
 	if trialErr == nil || info.Flags&pkcs11.CKF_USER_PIN_INITIALIZED == 0 {
 		return nil // the trial passed, or the token has no user and hence no keys to lose
 	}
-	if r, err := t.readRecord(op); err != nil || (r.shares > 0 && !r.complete) {
-		return err // after an interrupted initialisation there are no keys to lose either
+	r, err := t.readRecord(op)
+	if err != nil {
+		return err
+	}
+	if r.shares > 0 && !r.complete {
+		return nil // after an interrupted initialisation there are no keys to lose either
 	}
 	// The failure is inconclusive, because many tokens do not let the SO use keys.
 	return t.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf("only its user can find out whether the token can hold a DKEK, "+
@@ -169,7 +190,7 @@ func (t *token) trialBeforeWipe(op string, so []byte) error {
 
 // readRecord calls session.record with a session from the pool.
 func (t *token) readRecord(op string) (r record, err error) {
-	err = t.withSession(op, false, func(s *session) error {
+	err = t.withSession(op, readOnly, func(s *session) error {
 		r, err = s.record()
 		return err
 	})

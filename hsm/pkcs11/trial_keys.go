@@ -13,12 +13,17 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
+// This file tests whether a token can restore keys from their backups, as part of the trial that precedes its
+// initialisation. A key's flaws are the protective attributes, such as CKA_SENSITIVE, that the token has
+// ignored or does not report.
+
 // trialTypes returns one supported key type from each family, preferring the most common type.
 func (t *token) trialTypes() (types []hsm.KeyType) {
 	seen := map[hsm.Family]bool{}
 	for _, keyType := range append([]hsm.KeyType{hsm.AES256, hsm.ECDSAP256, hsm.RSA2048}, t.types...) {
 		if slices.Contains(t.types, keyType) && !seen[keyType.Family()] {
-			seen[keyType.Family()], types = true, append(types, keyType)
+			seen[keyType.Family()] = true
+			types = append(types, keyType)
 		}
 	}
 	return types
@@ -30,13 +35,13 @@ func (t *token) trialTypes() (types []hsm.KeyType) {
 func (s *session) tryTypes(op string, types []hsm.KeyType, try func(hsm.KeyType) (flaws, error)) error {
 	var failed []string
 	for _, keyType := range types {
-		restored, err := try(keyType)
+		keyFlaws, err := try(keyType)
 		var hsmErr *hsm.Error
 		switch {
 		case isGone(err):
 			return err
-		case restored.serious():
-			return s.cannotHoldDKEK(op, restored.describeIgnored("an unwrapped "+string(keyType)+" key"))
+		case keyFlaws.serious():
+			return s.cannotHoldDKEK(op, keyFlaws.describeIgnored("an unwrapped "+string(keyType)+" key"))
 		case errors.As(err, &hsmErr):
 			failed = append(failed, fmt.Sprintf("%s (%s)", keyType, hsmErr.Detail))
 		case err != nil:
@@ -49,21 +54,21 @@ func (s *session) tryTypes(op string, types []hsm.KeyType, try func(hsm.KeyType)
 	return s.fail(op, hsm.ErrUnsupported, "it failed to make and restore keys of "+strings.Join(failed, ", "))
 }
 
-// tryType generates, wraps and unwraps a key, as a host does with a new key, but uses session objects. It
-// returns the flaws of the restored key.
-func (s *session) tryType(under wrapping, keyType hsm.KeyType) (flaws, error) {
-	a := hsm.Attributes{Label: labelTrial, Tag: []byte("trial")}
-	id := attribute(pkcs11.CKA_ID, objectID(0, a.Tag))
-	s.inTrial = true
+// tryType generates, wraps and unwraps a temporary key, and returns the flaws of the restored key.
+func (s *session) tryType(wrapKey wrapping, keyType hsm.KeyType) (flaws, error) {
+	const slot = wrappingKeySlot // no ordinary key uses this slot, and the tag makes the ID unique
+	attrs := hsm.Attributes{Label: labelTrial, Tag: []byte("trial")}
+	id := attribute(pkcs11.CKA_ID, objectID(slot, attrs.Tag))
+	s.inTrial = true // create session objects instead of persistent ones
 	defer func() {
 		s.inTrial = false
-		created, _ := s.find(0, id) // if this fails, the objects are deleted with the session
+		created, _ := s.find(noLimit, id) // if this fails, the objects are deleted with the session
 		for _, object := range created {
 			_ = s.module.DestroyObject(s.handle, object)
 		}
 	}()
 
-	k, err := s.vendor.generate(s, 0, keyType, a, record{})
+	k, err := s.vendor.generate(s, slot, keyType, attrs, record{})
 	if err != nil {
 		return flaws{}, err
 	}
@@ -71,9 +76,10 @@ func (s *session) tryType(under wrapping, keyType hsm.KeyType) (flaws, error) {
 	if err != nil || len(found) == 0 {
 		return flaws{}, firstErr(err, hsm.ErrNoKey)
 	}
-	wrapped, err := s.module.WrapKey(s.handle, mechanism(under.mechanism, nil), under.key, found[0])
-	if err == nil {
-		err = s.unwrapKey(k, 0, under, wrapped, false)
+	wrapped, err := s.module.WrapKey(s.handle, mechanism(wrapKey.mechanism, nil), wrapKey.key, found[0])
+	if err != nil {
+		return k.flaws, err
 	}
+	err = s.unwrapKey(k, noPublicKey, wrapKey, wrapped, wrapWithAnyKey) // updates k.flaws
 	return k.flaws, err
 }

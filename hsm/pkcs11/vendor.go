@@ -8,18 +8,23 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// vendor abstracts the differences between kinds of tokens: how they store the wrapping key, the record and
-// the host's keys, and the format of their blobs (wrapped keys). The implementations are standardToken and
-// yubiHSM. A parameter named op is the name of the operation, for use in errors.
+// vendor abstracts how a kind of token stores objects and formats blobs (wrapped keys). The implementations
+// are standardToken and yubiHSM. The driver stores three things in a token:
+//
+//   - the keys of the host (the program that uses the driver), each in a numbered slot;
+//   - the wrapping key, which is derived from the DKEK and encrypts those keys for export;
+//   - the record, which holds metadata such as the DKEK's key check value.
+//
+// A parameter named op is the name of the operation, for use in errors.
 type vendor interface {
 	traits() traits
 
 	// trial tests whether the token can hold a DKEK, and returns hsm.ErrWrapsNothing if it cannot. It also
 	// generates and restores a key of each of the given types (see tryTypes).
 	trial(s *session, op string, types []hsm.KeyType) error
-	// provision stores value as the wrapping key, and then writes the record. so is the security officer's PIN.
-	provision(t *token, op string, so, pin, value []byte, r record) error
-	// wrappingKey finds the wrapping key that matches r. If there is none, the result's mechanism is 0.
+	// provision stores value as the wrapping key, and then writes the record.
+	provision(t *token, op string, soPIN, pin, value []byte, r record) error
+	// wrappingKey finds the wrapping key that matches r. If there is none, it returns the zero value.
 	wrappingKey(s *session, r record) (wrapping, error)
 	// wrappingProtections returns the attribute values that the wrapping key for r must have.
 	wrappingProtections(r record) map[uint]bool
@@ -32,7 +37,7 @@ type vendor interface {
 	// assignSlots receives the keys that a listing could not assign to a slot by their CKA_ID. It adds the
 	// host's keys to known, and returns the others.
 	assignSlots(s *session, known map[hsm.Slot]*key, found []*key) (others []*key, err error)
-	// isOwn reports whether this package created an object whose CKA_ID does not show that.
+	// isOwn reports whether this package created k, a key that assignSlots has left without a slot.
 	isOwn(k *key) bool
 
 	// generate generates a key in a slot that the caller has reserved.

@@ -14,11 +14,14 @@ import (
 // key is derived from the DKEK, and encrypts the keys that the token exports.
 type wrapping struct {
 	key       pkcs11.ObjectHandle
-	mechanism uint // 0 if the key has not been found
+	mechanism uint // noMechanism if the key has not been found
 }
 
+const noMechanism = 0
+
 // checkKey is a fixed AES key that is not secret. The result of wrapping it identifies a wrapping key, and
-// shows whether a mechanism implements RFC 5649 (AES key wrap with padding).
+// shows whether a mechanism implements RFC 5649 (AES key wrap with padding). The driver stores that result in
+// the token, in the check field of a metadata record that describes the DKEK.
 const checkKey = "keycustodian v1 pkcs11 check key"
 
 // keyWrapMechanisms lists the mechanisms that may implement RFC 5649. Vendors disagree about the numbers:
@@ -51,17 +54,17 @@ func (s *session) createCheckKey(more ...*pkcs11.Attribute) (pkcs11.ObjectHandle
 	}, more...))
 }
 
-// findWrapMechanism returns the mechanism with which wrapping checkKey under key yields check, or 0 if there
-// is none. A mechanism that the token refuses to use is skipped without an error.
+// findWrapMechanism returns the mechanism with which wrapping checkKey under key yields check, or
+// noMechanism. A mechanism that the token refuses to use is skipped without an error.
 func (s *session) findWrapMechanism(key pkcs11.ObjectHandle, check []byte) (uint, error) {
-	fixed, err := s.createCheckKey()
+	checkHandle, err := s.createCheckKey()
 	if err != nil {
-		return 0, err
+		return noMechanism, err
 	}
-	defer s.module.DestroyObject(s.handle, fixed)
+	defer s.module.DestroyObject(s.handle, checkHandle)
 	var unexpectedErr error
 	for _, m := range s.supportedKeyWraps() {
-		wrapped, err := s.module.WrapKey(s.handle, mechanism(m, nil), key, fixed)
+		wrapped, err := s.module.WrapKey(s.handle, mechanism(m, nil), key, checkHandle)
 		if err == nil && bytes.Equal(wrapped, check) {
 			return m, nil
 		}
@@ -69,10 +72,11 @@ func (s *session) findWrapMechanism(key pkcs11.ObjectHandle, check []byte) (uint
 			unexpectedErr = err
 		}
 	}
-	return 0, unexpectedErr
+	return noMechanism, unexpectedErr
 }
 
-// isRefusal reports whether err is one of the return codes in refusals. A wrapped code does not count.
+// isRefusal reports whether err is a return code with which a working token declines an operation. An error
+// that merely wraps such a code does not count.
 func isRefusal(err error) bool {
 	code, ok := err.(pkcs11.Error)
 	return ok && refusals[code] != nil
@@ -86,15 +90,16 @@ func (s *session) requireWrappingKey(op string) (wrapping, record, error) {
 	case err != nil:
 		return wrapping{}, r, err
 	case !s.canWrap():
-		return wrapping{}, r, s.cannotHoldDKEK(op, "")
-	case r.shares == 0:
+		return wrapping{}, r, s.cannotHoldDKEK(op, noWrapMechanism)
+	case r.shares == 0: // the token has no record
 		return wrapping{}, r, s.fail(op, hsm.ErrNoBackup, "initialise it with keycustodian")
 	case !r.complete:
 		return wrapping{}, r, s.fail(op, hsm.ErrSharesMissing, "")
-	case s.wrapping.mechanism != 0:
+	case s.wrapping.mechanism != noMechanism: // already cached
 		return s.wrapping, r, nil
 	}
-	if s.wrapping, err = s.vendor.wrappingKey(s, r); err == nil && s.wrapping.mechanism == 0 {
+	s.wrapping, err = s.vendor.wrappingKey(s, r)
+	if err == nil && s.wrapping.mechanism == noMechanism {
 		err = s.fail(op, hsm.ErrWrongState,
 			"its wrapping key is missing or does not match its DKEK: initialise it again")
 	}
@@ -103,18 +108,19 @@ func (s *session) requireWrappingKey(op string) (wrapping, record, error) {
 
 // wrappingKey finds the key under which wrapping checkKey yields r.check.
 func (standardToken) wrappingKey(s *session, r record) (wrapping, error) {
-	// Ignore keys that could have been planted without a PIN, which either of these attributes requires.
+	// Ignore keys that an attacker could have planted. Creating a key with CKA_PRIVATE requires the PIN, and
+	// creating one with CKA_TRUSTED requires the SO-PIN. The record specifies which kind the driver created.
 	protected := attribute(pkcs11.CKA_PRIVATE, true)
 	if r.trusted {
 		protected = attribute(pkcs11.CKA_TRUSTED, true)
 	}
-	found, err := s.find(0,
-		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_ID, objectID(0, nil)), protected)
-	for _, key := range found {
+	found, findErr := s.find(noLimit, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY),
+		attribute(pkcs11.CKA_ID, objectID(wrappingKeySlot, nil)), protected)
+	for _, key := range found { // a search that fails only when it is finalised still has results
 		m, err := s.findWrapMechanism(key, r.check)
-		if err != nil || m != 0 {
+		if err != nil || m != noMechanism {
 			return wrapping{key, m}, err
 		}
 	}
-	return wrapping{}, err
+	return wrapping{}, findErr
 }

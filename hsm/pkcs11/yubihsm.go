@@ -17,6 +17,9 @@ import (
 // yubiHSM is the vendor implementation for a YubiHSM 2, which spans the files yubihsm*.go. A YubiHSM
 // identifies a key by a 16-bit object number, which its module reports as CKA_ID. It wraps keys in Yubico's
 // own format, and unwraps a key only under its original number.
+//
+// Besides the keys, the driver stores a wrapping key that is derived from the DKEK, a metadata record that
+// describes the DKEK, and one entry for each occupied slot: a data object that maps the slot to its key.
 type yubiHSM struct {
 	mu     sync.Mutex
 	stale  map[hsm.Slot]bool          // slots that have an entry (see yubihsm_slots.go) but no key
@@ -69,8 +72,8 @@ func (*yubiHSM) wrappingProtections(record) map[uint]bool {
 
 func wrappingLabel(kcv hsm.KCV) string { return fmt.Sprintf("%s%X", labelWrapping, kcv) }
 
-// wrappingKey finds the wrapping key by its label, which contains the DKEK's key check value. That is as
-// safe as comparing record.check in other tokens, since forging either requires the PIN.
+// wrappingKey finds the wrapping key by its label, which contains the DKEK's key check value. The label can
+// be relied on, since forging it requires the PIN. If there is no such key, the result is the zero value.
 func (*yubiHSM) wrappingKey(s *session, r record) (wrapping, error) {
 	found, err := s.find(1,
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_LABEL, wrappingLabel(r.kcv)))
@@ -80,8 +83,9 @@ func (*yubiHSM) wrappingKey(s *session, r record) (wrapping, error) {
 	return wrapping{found[0], mechanismYubicoWrap}, nil
 }
 
+// provision stores value as the wrapping key and writes the record. It needs neither the SO-PIN nor the PIN.
 func (*yubiHSM) provision(t *token, op string, _, _, value []byte, r record) error {
-	return t.withSession(op, true, func(s *session) error {
+	return t.withSession(op, mayModify, func(s *session) error {
 		before, err := s.record()
 		if err != nil {
 			return err
@@ -94,19 +98,22 @@ func (*yubiHSM) provision(t *token, op string, _, _, value []byte, r record) err
 	})
 }
 
-// trial uses persistent objects and deletes them afterwards, because a YubiHSM has no session objects.
+// trial tests whether the device can hold a DKEK and restore keys of the given types. It uses persistent objects
+// and deletes them afterwards, because a YubiHSM has no session objects.
 func (*yubiHSM) trial(s *session, op string, types []hsm.KeyType) error {
 	if !s.loggedIn {
 		return s.fail(op, hsm.ErrNotLoggedIn, "")
 	}
 	err := s.tryYubiHSM(op, types)
 	cleanupErr := s.deleteByLabel(func(label string) bool { return label == labelTrial })
-	switch code := codeOf(err); {
-	case err == nil:
+	if err == nil {
 		return cleanupErr
-	case code == 0 && err != errKeyMismatch,
-		lostCodes[code], code == pkcs11.CKR_DEVICE_REMOVED, code == pkcs11.CKR_DEVICE_MEMORY:
-		return err // already classified, or the device is unreachable or full
+	}
+	code := codeOf(err) // CKR_OK if the error does not come from the module
+	alreadyClassified := code == pkcs11.CKR_OK && err != errKeyMismatch
+	unreachable := lostCodes[code] || code == pkcs11.CKR_DEVICE_REMOVED
+	if alreadyClassified || unreachable || code == pkcs11.CKR_DEVICE_MEMORY {
+		return err
 	}
 	const hint = "the authentication key in the PIN needs all capabilities and delegated capabilities"
 	return s.cannotHoldDKEK(op, fmt.Sprintf("it does not give a key back that it has wrapped (%s): %v", hint, err))
@@ -117,47 +124,48 @@ func (*yubiHSM) trial(s *session, op string, types []hsm.KeyType) error {
 func (s *session) tryYubiHSM(op string, types []hsm.KeyType) error {
 	value := make([]byte, sha256.Size)
 	rand.Read(value)
-	under, err := s.createWrappingKey(op, yubihsmWrappingTemplate(value, labelTrial))
+	wrapKey, err := s.createWrappingKey(op, yubihsmWrappingTemplate(value, labelTrial))
 	if err != nil {
 		return err
 	}
 	if err := s.putData(labelTrial, []byte(labelTrial)); err != nil {
 		return err
 	}
-	try := func(keyType hsm.KeyType) (flaws, error) { return s.tryYubiHSMType(under, keyType) }
+	try := func(keyType hsm.KeyType) (flaws, error) { return s.tryYubiHSMType(wrapKey, keyType) }
 	if _, err := try(hsm.ECDSAP256); err != nil { // every YubiHSM has this type
 		return err
 	}
 	return s.tryTypes(op, types, try)
 }
 
-// tryYubiHSMType is like tryType, but uses a persistent key. It deletes the key before unwrapping it, to
-// free its object number.
-func (s *session) tryYubiHSMType(under pkcs11.ObjectHandle, keyType hsm.KeyType) (flaws, error) {
+// tryYubiHSMType generates, wraps and unwraps a key, and returns the flaws in the restored key's protective
+// attributes. It deletes the key before unwrapping it, to free its object number.
+func (s *session) tryYubiHSMType(wrapKey pkcs11.ObjectHandle, keyType hsm.KeyType) (flaws, error) {
 	id, err := s.pickObjectNumber(classOf(keyType))
 	if err != nil {
 		return flaws{}, err
 	}
 	k := &key{class: classOf(keyType), id: id, name: labelTrial, object: hsm.Object{Type: keyType}}
-	if err := s.generateKey(k, false); err != nil {
+	if err := s.generateKey(k, wrapWithAnyKey); err != nil {
 		return flaws{}, err
 	}
 	found, err := s.find(1, k.searchTemplate()...)
 	if err != nil || len(found) == 0 {
 		return flaws{}, firstErr(err, errKeyMismatch)
 	}
-	wrapped, err := s.module.WrapKey(s.handle, mechanism(mechanismYubicoWrap, nil), under, found[0])
+	wrapped, err := s.module.WrapKey(s.handle, mechanism(mechanismYubicoWrap, nil), wrapKey, found[0])
 	if err != nil {
 		return flaws{}, err
 	}
 	if err := s.module.DestroyObject(s.handle, found[0]); err != nil {
 		return flaws{}, err
 	}
-	restored, err := s.module.UnwrapKey(s.handle, mechanism(mechanismYubicoWrap, nil), under, wrapped, nil)
+	restored, err := s.module.UnwrapKey(s.handle, mechanism(mechanismYubicoWrap, nil), wrapKey, wrapped, nil)
 	if err != nil {
 		return flaws{}, err
 	}
-	if err = s.inspectKey(keyHandle{k, restored}, 0, false); err == nil && !keyType.Symmetric() {
+	err = s.inspectKey(keyHandle{k, restored}, noPublicKey, wrapWithAnyKey) // sets k.flaws
+	if err == nil && !keyType.Symmetric() {
 		err = s.verifyKeyPair(keyHandle{k, restored})
 	}
 	destroyErr := s.module.DestroyObject(s.handle, restored)
@@ -188,7 +196,7 @@ type labelledObject struct {
 
 // findByLabel returns the objects of a class whose label satisfies match.
 func (s *session) findByLabel(class uint, match func(label string) bool) (list []labelledObject, err error) {
-	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, class))
+	found, findErr := s.find(noLimit, attribute(pkcs11.CKA_CLASS, class))
 	for _, object := range found {
 		values, err := s.getAttributes(object, pkcs11.CKA_LABEL)
 		if err != nil {
@@ -198,7 +206,7 @@ func (s *session) findByLabel(class uint, match func(label string) bool) (list [
 			list = append(list, labelledObject{object, label})
 		}
 	}
-	return list, err
+	return list, findErr
 }
 
 // putData stores a private data object.
@@ -212,13 +220,13 @@ func (s *session) putData(label string, value []byte) error {
 
 // deleteData deletes the data objects with this label.
 func (s *session) deleteData(label string) error {
-	found, err := s.find(0, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_DATA), attribute(pkcs11.CKA_LABEL, label))
+	found, findErr := s.find(noLimit, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_DATA), attribute(pkcs11.CKA_LABEL, label))
 	for _, object := range found {
 		if err := s.module.DestroyObject(s.handle, object); err != nil {
 			return err
 		}
 	}
-	return err
+	return findErr
 }
 
 func (*yubiHSM) isOwn(k *key) bool { return strings.HasPrefix(k.name, yubihsmPrefix) }

@@ -14,58 +14,76 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// restoreInPlace tests the blob b of a key that is already in the token as h. A host tests a backup by
-// unwrapping it into a second slot, but a YubiHSM cannot hold two copies of a key. restoreInPlace therefore
-// deletes the key and restores it from b. Afterwards both the original slot and k's slot refer to the key.
+// A node tests a key's backup by unwrapping it into a second slot. A YubiHSM cannot hold two copies of a key,
+// because it always unwraps a key under its original object number. This file therefore tests the backup by
+// deleting the key and restoring it, and recovers if that is interrupted.
 //
-// The key may be the host's only copy, so it is first wrapped and saved in a data object. It is restored
-// from that saved copy if b is bad, or at the next login if restoreInPlace is interrupted.
-func (y *yubiHSM) restoreInPlace(s *session, op string, k *key, h keyHandle, fingerprint [sha256.Size]byte,
-	under wrapping, b keyblob.YubiHSMBlob) error {
-	saved, err := s.module.WrapKey(s.handle, mechanism(under.mechanism, nil), under.key, h.handle)
+// A slot's entry is the data object that maps the slot to a key. A fingerprint is a hash that identifies a
+// key. A partialError reports that the token may have changed. Setting token.lost forces a new login, at
+// which finishRestores runs.
+
+// restoreInPlace deletes the key existing, whose fingerprint is given, and restores it from blob. target describes
+// the same key in the second slot. Afterwards both slots refer to the key.
+//
+// The key may be the only copy, so it is first wrapped and saved in a data object. It is restored from that
+// saved copy if blob is bad, or at the next login if restoreInPlace is interrupted.
+func (y *yubiHSM) restoreInPlace(s *session, op string, target *key, existing keyHandle, fingerprint [sha256.Size]byte,
+	wrapKey wrapping, blob keyblob.YubiHSMBlob) error {
+	saved, err := s.module.WrapKey(s.handle, mechanism(wrapKey.mechanism, nil), wrapKey.key, existing.handle)
 	if err != nil {
 		return err
 	}
-	if err := s.putData(restoringLabel(k), append(fingerprint[:], saved...)); err != nil {
+	savedLabel := restoringLabel(target)
+	if err := s.putData(savedLabel, append(fingerprint[:], saved...)); err != nil {
 		return err
 	}
-	if err := s.putEntry(k); err != nil {
-		return firstErr(s.deleteData(restoringLabel(k)), err)
+	if err := s.putEntry(target); err != nil {
+		cleanupErr := s.deleteData(savedLabel)
+		return firstErr(cleanupErr, err)
 	}
-	if err := s.module.DestroyObject(s.handle, h.handle); err != nil {
-		s.lost.Store(true) // force a new login, at which finishRestores checks whether the key still exists
+	if err := s.module.DestroyObject(s.handle, existing.handle); err != nil {
+		s.lost.Store(true) // finishRestores will check whether the key still exists
 		return partialError{err}
 	}
 
-	unwrapErr := s.unwrapAndVerify(op, k, under, b)
-	if unwrapErr != nil {
+	blobErr := s.unwrapAndVerify(op, target, wrapKey, blob)
+	if blobErr != nil {
 		// Fall back to the saved copy.
-		_, err := s.unwrapYubiHSMKey(under, saved)
-		if err == errUnwrapRejected && h.key.fresh { // the key is lost, but no host relies on it yet
-			s.invalidateKeys()
-			if err := firstErr(s.deleteData(restoringLabel(k)), s.deleteData(slotLabel(k.object.Slot))); err != nil {
-				return partialError{err}
-			}
-			return s.fail(op, hsm.ErrUnsupported,
-				fmt.Sprintf("it does not restore a key of type %s that it has wrapped", k.object.Type))
+		_, err := s.unwrapYubiHSMKey(wrapKey, saved)
+		if err == errUnwrapRejected && existing.key.fresh {
+			return s.abandonFreshKey(op, target)
 		}
 		if err != nil {
 			s.lost.Store(true)
 			return partialError{fmt.Errorf("%w, and the key that was there is not restored before the next login: %w",
-				unwrapErr, err)}
+				blobErr, err)}
 		}
 	}
 
-	s.invalidateHandles(k)
-	if err := s.deleteData(restoringLabel(k)); err != nil {
+	// The key is in the token again, from either source, so the saved copy is no longer needed.
+	s.invalidateHandles(target)
+	if err := s.deleteData(savedLabel); err != nil {
 		s.lost.Store(true)
 		return partialError{err}
 	}
-	if unwrapErr != nil {
-		return s.rollBackEntry(k, unwrapErr)
+	if blobErr != nil {
+		return s.rollBackEntry(target, blobErr)
 	}
-	y.markRestored(b)
+	y.markRestored(blob)
 	return nil
+}
+
+// abandonFreshKey deletes the saved copy and the entry of a fresh key that the token cannot restore, and returns
+// the error to report. A key is fresh from its generation until it is first restored, so no node relies on it yet.
+func (s *session) abandonFreshKey(op string, k *key) error {
+	s.invalidateKeys()
+	savedErr := s.deleteData(restoringLabel(k))
+	entryErr := s.deleteData(slotLabel(k.object.Slot))
+	if err := firstErr(savedErr, entryErr); err != nil {
+		return partialError{err}
+	}
+	return s.fail(op, hsm.ErrUnsupported,
+		fmt.Sprintf("it does not restore a key of type %s that it has wrapped", k.object.Type))
 }
 
 // invalidateHandles makes sessions look up a restored key again, because its handle has changed. Sessions
@@ -104,7 +122,7 @@ func (y *yubiHSM) isRestored(b keyblob.YubiHSMBlob) bool {
 func restoringLabel(k *key) string { return fmt.Sprintf("%s%d %X", labelRestoring, k.class, k.id) }
 
 func (y *yubiHSM) afterLogin(t *token) {
-	_ = t.withSession("login", true, y.finishRestores) // after a failure, the next login retries
+	_ = t.withSession("login", mayModify, y.finishRestores) // after a failure, the next login retries
 }
 
 // finishRestores restores the keys that an interrupted restoreInPlace has left in data objects.
@@ -113,12 +131,12 @@ func (y *yubiHSM) finishRestores(s *session) error {
 	if err != nil {
 		return err
 	}
-	under, err := y.wrappingKey(s, r)
-	if err != nil || under.mechanism == 0 {
-		return err
+	wrapKey, err := y.wrappingKey(s, r)
+	if err != nil || wrapKey.mechanism == noMechanism {
+		return err // without a wrapping key, nothing can be restored
 	}
 
-	pending, err := s.findByLabel(pkcs11.CKO_DATA,
+	pending, findErr := s.findByLabel(pkcs11.CKO_DATA,
 		func(label string) bool { return strings.HasPrefix(label, labelRestoring) })
 	for _, object := range pending {
 		values, err := s.getAttributes(object.handle, pkcs11.CKA_VALUE)
@@ -130,7 +148,8 @@ func (y *yubiHSM) finishRestores(s *session) error {
 		if err != nil || len(values[0]) < sha256.Size {
 			continue // a malformed object must not prevent the other keys from being restored
 		}
-		err = s.restoreIfMissing(k, under, values[0][:sha256.Size], values[0][sha256.Size:])
+		fingerprint, wrapped := values[0][:sha256.Size], values[0][sha256.Size:]
+		err = s.restoreIfMissing(k, wrapKey, fingerprint, wrapped)
 		if err == errUnwrapRejected {
 			continue // keep the data object, which may be the only copy of the key
 		}
@@ -141,12 +160,12 @@ func (y *yubiHSM) finishRestores(s *session) error {
 			return err
 		}
 	}
-	return err
+	return findErr
 }
 
 // restoreIfMissing unwraps a saved key unless the token already holds it. A different key with the same
 // object number is one that restoreInPlace rejected but failed to delete, and is replaced.
-func (s *session) restoreIfMissing(k *key, under wrapping, fingerprint, wrapped []byte) error {
+func (s *session) restoreIfMissing(k *key, wrapKey wrapping, fingerprint, wrapped []byte) error {
 	found, err := s.find(1, k.searchTemplate()...)
 	if err != nil {
 		return err
@@ -161,13 +180,16 @@ func (s *session) restoreIfMissing(k *key, under wrapping, fingerprint, wrapped 
 			return err
 		}
 		actual, err := s.fingerprint(keyHandle{existing, found[0]})
-		if err != nil || bytes.Equal(actual[:], fingerprint) {
+		if err != nil {
 			return err
+		}
+		if bytes.Equal(actual[:], fingerprint) {
+			return nil
 		}
 		if err := s.module.DestroyObject(s.handle, found[0]); err != nil {
 			return err
 		}
 	}
-	_, err = s.unwrapYubiHSMKey(under, wrapped)
+	_, err = s.unwrapYubiHSMKey(wrapKey, wrapped)
 	return err
 }

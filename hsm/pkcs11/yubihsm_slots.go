@@ -15,10 +15,11 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// This file maps slots to the keys in a YubiHSM. The device stores only an object number and a label with
-// a key, and both are part of the wrapped key, so they cannot encode a slot. Each slot therefore has an
-// entry: a data object that identifies the key and holds the host's label and tag. Two slots may refer to
-// the same key (see restoreInPlace).
+// The host (the program that uses the driver) addresses keys by slot number. This file maps those slots to the
+// keys in a YubiHSM. The device stores only an object number and a label with a key, and both are part of the
+// wrapped key, so they cannot encode a slot. Each slot therefore has an entry: a data object that identifies
+// the key and holds the host's label and tag. Two slots refer to the same key if the host unwraps a key that
+// the device already holds.
 //
 // An entry is written before its key is created, and deleted after the key. Every key thus has an entry. An
 // entry without a key is stale, and counts as an empty slot. The encoding, with sizes in bytes, is:
@@ -50,15 +51,19 @@ func (s *session) putEntry(k *key) error {
 func parseEntry(label string, value []byte) (*key, bool) {
 	var slot hsm.Slot
 	_, err := fmt.Sscanf(label, labelSlot+"%d", &slot)
-	if err != nil || slotLabel(slot) != label || slot < 1 || slot > lastHostSlot {
+	if err != nil || slotLabel(slot) != label {
 		return nil, false
 	}
-	if len(value) < entryHeaderSize || value[0] != entryVersion || len(value) < entryHeaderSize+int(value[4]) {
+	if slot < 1 || slot > lastHostSlot || len(value) < entryHeaderSize {
 		return nil, false
 	}
-	text, tag := value[entryHeaderSize:][:value[4]], value[entryHeaderSize+int(value[4]):]
-	object := hsm.Object{Slot: slot, Attributes: hsm.Attributes{Label: string(text), Tag: tag}}
-	return &key{class: uint(value[1]), id: value[2:4], name: labelKey, object: object}, true
+	version, class, number, labelSize := value[0], value[1], value[2:4], int(value[4])
+	body := value[entryHeaderSize:]
+	if version != entryVersion || len(body) < labelSize {
+		return nil, false
+	}
+	attrs := hsm.Attributes{Label: string(body[:labelSize]), Tag: body[labelSize:]}
+	return &key{class: uint(class), id: number, name: labelKey, object: hsm.Object{Slot: slot, Attributes: attrs}}, true
 }
 
 // hasSameNumber reports whether two keys have the same class and object number, which identify a YubiHSM object.
@@ -66,8 +71,8 @@ func (k *key) hasSameNumber(other *key) bool {
 	return k.class == other.class && string(k.id) == string(other.id)
 }
 
-// assignSlots adds each key to known under the slots whose entries refer to it, and records the stale
-// entries. It returns the keys that are not labelled as the host's.
+// assignSlots adds each key in found to known, under the slots whose entries refer to it, and records the stale
+// entries. It returns the keys without labelKey, the CKA_LABEL that all of the host's keys share.
 func (y *yubiHSM) assignSlots(s *session, known map[hsm.Slot]*key, found []*key) (others []*key, err error) {
 	entries, err := s.findByLabel(pkcs11.CKO_DATA,
 		func(label string) bool { return strings.HasPrefix(label, labelSlot) })
@@ -84,7 +89,7 @@ func (y *yubiHSM) assignSlots(s *session, known map[hsm.Slot]*key, found []*key)
 		if !ok {
 			continue
 		}
-		stale[entry.object.Slot] = true
+		stale[entry.object.Slot] = true // until its key is found
 		for _, k := range found {
 			if k.name == labelKey && k.hasSameNumber(entry) {
 				entry.object.Type, entry.object.Public, entry.flaws = k.object.Type, k.object.Public, k.flaws
@@ -161,11 +166,11 @@ func (y *yubiHSM) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm
 	if err := s.putEntry(k); err != nil {
 		return nil, err
 	}
-	if err := s.generateKey(k, false); err != nil {
+	if err := s.generateKey(k, wrapWithAnyKey); err != nil {
 		s.invalidateKeys() // the entry may be stale
 		return nil, err
 	}
-	k.fresh = true
+	k.fresh = true // not yet restored from a backup
 	return k, nil
 }
 
@@ -178,11 +183,11 @@ func (*yubiHSM) remove(s *session, slot hsm.Slot, h keyHandle) error {
 	}
 	s.mu.Lock()
 	delete(s.known, slot)
-	s.changes++
+	s.changes++ // prevents a concurrent listing from caching the deleted key
 	s.mu.Unlock()
 	if err := s.deleteData(slotLabel(slot)); err != nil {
 		s.invalidateKeys()
-		return partialError{err}
+		return partialError{err} // the key may already have been deleted
 	}
 	return nil
 }
@@ -192,11 +197,12 @@ const checkMessage = "keycustodian v1 yubihsm check value"
 
 // checkValue returns the CMAC of checkMessage. It identifies an AES key, which has no public key to compare.
 func (s *session) checkValue(h keyHandle) ([keyblob.CheckSize]byte, error) {
-	b := &tokenCipher{session: s, key: h}
-	sum := keyblob.CMAC(b, []byte(checkMessage))
-	return sum, b.err
+	block := &tokenCipher{session: s, key: h} // a cipher.Block, which records the token's error in block.err
+	sum := keyblob.CMAC(block, []byte(checkMessage))
+	return sum, block.err
 }
 
+// blob encodes wrapped, the output of C_WrapKey, with the metadata that identifies the key and its DKEK.
 func (*yubiHSM) blob(s *session, _ string, h keyHandle, r record, wrapped []byte) ([]byte, error) {
 	b := keyblob.YubiHSMBlob{
 		KCV: r.kcv, Type: keyblob.TypeOf(h.key.object.Type.Family()), Number: binary.BigEndian.Uint16(h.key.id),

@@ -18,10 +18,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
+// This file imports wrapped keys into a YubiHSM. The device identifies a key by a 16-bit object number, which is
+// part of the wrapped key and cannot change, so it may already be in use. A slot's entry is the data object that
+// maps the slot to an object number. An entry without a key is stale. A partialError reports that the token may
+// have changed.
+
 // unwrap restores a key under its original object number. The blob is tested even if the token already
 // holds the key (see loadIntoSlot).
 func (y *yubiHSM) unwrap(s *session, op string, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error) {
-	under, r, err := s.requireWrappingKey(op)
+	wrapKey, r, err := s.requireWrappingKey(op)
 	if err != nil {
 		return hsm.Object{}, err
 	}
@@ -33,14 +38,14 @@ func (y *yubiHSM) unwrap(s *session, op string, slot hsm.Slot, blob []byte, a hs
 	if err != nil {
 		return hsm.Object{}, err
 	}
-	var created *key
+	var created *key // set on success, so that release adds the key to the cache
 	defer func() { release(created) }()
 	if err := y.deleteStaleEntries(s); err != nil {
 		return hsm.Object{}, err
 	}
 	k := yubihsmKey(slot, keyType, binary.BigEndian.AppendUint16(nil, b.Number), a)
 	k.object.Public = b.Public
-	if err := y.loadIntoSlot(s, op, k, under, b); err != nil {
+	if err := y.loadIntoSlot(s, op, k, wrapKey, b); err != nil {
 		return hsm.Object{}, err
 	}
 	created = k
@@ -72,16 +77,19 @@ func (s *session) parseYubiHSMBlob(op string, blob []byte, r record,
 	return b, keyType, nil
 }
 
-// loadIntoSlot makes the key in b available in k's slot. If the token already holds that key, it tests b
-// with restoreInPlace, unless b has been restored before. If a different key of the host has the same
-// object number, it returns an hsm.ClashError.
-func (y *yubiHSM) loadIntoSlot(s *session, op string, k *key, under wrapping, b keyblob.YubiHSMBlob) error {
+// loadIntoSlot makes the key in b available in k's slot. There are three cases:
+//
+//   - No slot has a key with the same object number. The key is unwrapped.
+//   - Another slot has a different key with that number. The error is an hsm.ClashError.
+//   - Another slot has the same key, which both slots will share. Unless b has been restored before,
+//     restoreInPlace tests b by deleting the key and unwrapping it.
+func (y *yubiHSM) loadIntoSlot(s *session, op string, k *key, wrapKey wrapping, b keyblob.YubiHSMBlob) error {
 	existing := s.slotsOf(k)
 	if len(existing) == 0 {
 		if err := s.putEntry(k); err != nil {
 			return err
 		}
-		if err := s.unwrapAndVerify(op, k, under, b); err != nil {
+		if err := s.unwrapAndVerify(op, k, wrapKey, b); err != nil {
 			return s.rollBackEntry(k, err)
 		}
 		y.markRestored(b)
@@ -92,7 +100,8 @@ func (y *yubiHSM) loadIntoSlot(s *session, op string, k *key, under wrapping, b 
 	if err != nil {
 		return err
 	}
-	if err := s.inspectKey(keyHandle{k, h.handle}, 0, false); err != nil {
+	// Record in k any protective attributes that the existing key is missing.
+	if err := s.inspectKey(keyHandle{k, h.handle}, noPublicKey, wrapWithAnyKey); err != nil {
 		return err
 	}
 	fingerprint, err := s.fingerprint(h)
@@ -104,14 +113,16 @@ func (y *yubiHSM) loadIntoSlot(s *session, op string, k *key, under wrapping, b 
 	case y.isRestored(b):
 		return s.putEntry(k)
 	}
-	return y.restoreInPlace(s, op, k, h, fingerprint, under, b)
+	return y.restoreInPlace(s, op, k, h, fingerprint, wrapKey, b)
 }
 
 // rollBackEntry deletes the entry of a key that could not be unwrapped, and returns cause. It keeps the entry
 // after a partialError, since the key may then exist. If the deletion fails, a stale entry remains.
 func (s *session) rollBackEntry(k *key, cause error) error {
-	var partial partialError
-	if !errors.As(cause, &partial) && s.deleteData(slotLabel(k.object.Slot)) != nil {
+	if errors.As(cause, new(partialError)) {
+		return cause
+	}
+	if err := s.deleteData(slotLabel(k.object.Slot)); err != nil {
 		s.invalidateKeys()
 	}
 	return cause
@@ -121,8 +132,8 @@ var errUnwrapRejected = errors.New("the token does not accept the wrapped key")
 
 // unwrapYubiHSMKey calls C_UnwrapKey. A YubiHSM returns CKR_DEVICE_ERROR both for a real fault and for a
 // wrapped key that it rejects. If the device still responds to another call, the error is errUnwrapRejected.
-func (s *session) unwrapYubiHSMKey(under wrapping, wrapped []byte) (pkcs11.ObjectHandle, error) {
-	handle, err := s.module.UnwrapKey(s.handle, mechanism(under.mechanism, nil), under.key, wrapped, nil)
+func (s *session) unwrapYubiHSMKey(wrapKey wrapping, wrapped []byte) (pkcs11.ObjectHandle, error) {
+	handle, err := s.module.UnwrapKey(s.handle, mechanism(wrapKey.mechanism, nil), wrapKey.key, wrapped, nil)
 	if isCode(err, pkcs11.CKR_DEVICE_ERROR) {
 		if _, probeErr := s.module.GenerateRandom(s.handle, 1); probeErr == nil {
 			return 0, errUnwrapRejected
@@ -131,10 +142,10 @@ func (s *session) unwrapYubiHSMKey(under wrapping, wrapped []byte) (pkcs11.Objec
 	return handle, err
 }
 
-// unwrapAndVerify unwraps a key, verifies that it is the one that b describes, and records its flaws in k.
-// After an error other than a partialError, the key is not in the token.
-func (s *session) unwrapAndVerify(op string, k *key, under wrapping, b keyblob.YubiHSMBlob) error {
-	handle, err := s.unwrapYubiHSMKey(under, b.Wrapped)
+// unwrapAndVerify unwraps a key, verifies that it is the one that b describes, and records in k any protective
+// attributes that it is missing. After an error other than a partialError, the key is not in the token.
+func (s *session) unwrapAndVerify(op string, k *key, wrapKey wrapping, b keyblob.YubiHSMBlob) error {
+	handle, err := s.unwrapYubiHSMKey(wrapKey, b.Wrapped)
 	switch {
 	case isCode(err, pkcs11.CKR_ATTRIBUTE_VALUE_INVALID):
 		const text = "another program's object has the number of this key, %d (hexadecimal %04X): delete it with the vendor's tool"
@@ -147,34 +158,45 @@ func (s *session) unwrapAndVerify(op string, k *key, under wrapping, b keyblob.Y
 		return err
 	}
 
-	if err = s.verifyYubiHSMKey(keyHandle{k, handle}, b); err == nil {
-		err = s.inspectKey(keyHandle{k, handle}, 0, false)
+	if err := s.verifyYubiHSMKey(keyHandle{k, handle}, b); err != nil {
+		return s.discardUnverifiedKey(op, handle, err)
 	}
-	if err == nil {
-		return nil
+	if err := s.inspectKey(keyHandle{k, handle}, noPublicKey, wrapWithAnyKey); err != nil {
+		return s.discardUnverifiedKey(op, handle, err)
 	}
-	if destroyErr := s.module.DestroyObject(s.handle, handle); destroyErr != nil {
-		return partialError{destroyErr}
+	return nil
+}
+
+// discardUnverifiedKey deletes an unwrapped key whose verification failed with cause, and returns the error to
+// report. The blob is at fault if the key does not match it, or if the token refused to use the key.
+func (s *session) discardUnverifiedKey(op string, handle pkcs11.ObjectHandle, cause error) error {
+	if err := s.module.DestroyObject(s.handle, handle); err != nil {
+		return partialError{err}
 	}
-	if err == errKeyMismatch || refusals[codeOf(err)] != nil {
-		return s.fail(op, hsm.ErrBadBlob, err.Error())
+	if cause == errKeyMismatch || refusals[codeOf(cause)] != nil {
+		return s.fail(op, hsm.ErrBadBlob, cause.Error())
 	}
-	return err
+	return cause
 }
 
 // verifyYubiHSMKey checks that an unwrapped key has the object number of its blob, and is the key that the
 // blob describes.
 func (s *session) verifyYubiHSMKey(h keyHandle, b keyblob.YubiHSMBlob) error {
-	values, err := s.getAttributes(h.handle, pkcs11.CKA_ID)
-	if err == nil && !bytes.Equal(values[0], h.key.id) {
-		err = errKeyMismatch
+	values, idErr := s.getAttributes(h.handle, pkcs11.CKA_ID)
+	if idErr == nil && !bytes.Equal(values[0], h.key.id) {
+		idErr = errKeyMismatch
 	}
-	if err != nil || b.Type != keyblob.TypeAES {
-		return firstErr(err, s.verifyKeyPair(h))
+	if b.Type != keyblob.TypeAES {
+		pairErr := s.verifyKeyPair(h)
+		return firstErr(idErr, pairErr)
 	}
+	if idErr != nil {
+		return idErr
+	}
+	// An AES key is identified by its check value, the CMAC of a fixed message.
 	check, err := s.checkValue(h)
 	if err == nil && check != b.Check {
-		err = errKeyMismatch
+		return errKeyMismatch
 	}
 	return err
 }

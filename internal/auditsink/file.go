@@ -22,7 +22,8 @@ type file struct {
 }
 
 func newFile(u *url.URL, opts options) (*file, error) {
-	if u.Host != "" || u.RawQuery != "" || !filepath.IsAbs(u.Path) || strings.HasSuffix(u.Path, "/") {
+	isFilePath := filepath.IsAbs(u.Path) && !strings.HasSuffix(u.Path, "/")
+	if u.Host != "" || u.RawQuery != "" || !isFilePath {
 		return nil, errors.New("want the absolute path of a file, as in file:/var/log/keycustodian/audit.jsonl")
 	}
 	return &file{path: filepath.Clean(u.Path)}, opts.rejectUnknown()
@@ -94,7 +95,7 @@ func (f *file) mayEndMidLine(size int64) bool {
 func (f *file) Check(context.Context) error {
 	info, err := os.Stat(f.path)
 	if errors.Is(err, fs.ErrNotExist) {
-		_, err = os.Stat(filepath.Dir(f.path))
+		_, err = os.Stat(filepath.Dir(f.path)) // Send creates the file, but not its directory
 	} else if err == nil && !info.Mode().IsRegular() {
 		err = f.notRegularError()
 	}

@@ -63,8 +63,10 @@ func ParseAndAppend(sinks []*Sink, text string, required bool, host string) ([]*
 	}
 
 	// Webhooks that differ only in their path or query have the same name, so number them.
-	for name, n := s.Name, 2; slices.ContainsFunc(sinks, func(other *Sink) bool { return other.Name == s.Name }); n++ {
-		s.Name = fmt.Sprintf("%s (%d)", name, n)
+	baseName := s.Name
+	hasSameName := func(other *Sink) bool { return other.Name == s.Name }
+	for n := 2; slices.ContainsFunc(sinks, hasSameName); n++ {
+		s.Name = fmt.Sprintf("%s (%d)", baseName, n)
 	}
 	return append(sinks, s), nil
 }
@@ -171,13 +173,15 @@ func (t tlsFiles) loadConfig() (*tls.Config, error) {
 		if err != nil {
 			return nil, fmt.Errorf("ca: %w", err)
 		}
-		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(textfile.Plain(content)) {
+		config.RootCAs = x509.NewCertPool()
+		if ok := config.RootCAs.AppendCertsFromPEM(textfile.Plain(content)); !ok {
 			return nil, fmt.Errorf("ca: %s has no certificate in PEM", t.ca)
 		}
 	}
 	if t.cert != "" {
 		cert, certErr := os.ReadFile(t.cert)
 		key, keyErr := os.ReadFile(t.key)
+		// The errors must not quote a private key that was supplied in place of a path.
 		certErr = secret.RedactPathError(certErr, secret.RedactKeyPath)
 		keyErr = secret.RedactPathError(keyErr, secret.RedactKeyPath)
 		if err := errors.Join(certErr, keyErr); err != nil {

@@ -55,12 +55,12 @@ type syslog struct {
 
 	conn *syslogConn // nil while disconnected
 	// replay holds the most recent lines written to a stream, because the daemon may exit before reading them.
-	// The lines in replay[:resent] have already been replayed, and the final lastBatch lines are the latest batch.
-	replay            [][]byte
-	resent, lastBatch int
-	replayBytes       int
+	replay      [][]byte
+	resent      int // the number of lines at the start of replay that have already been replayed
+	lastBatch   int // the number of lines at the end of replay that form the latest batch
+	replayBytes int // the total size of the lines in replay
 	// probation is how long a new connection must stay open before lines are written to it.
-	// See backOffIfShortLived.
+	// See extendProbation.
 	probation time.Duration
 }
 
@@ -102,7 +102,8 @@ func newSyslog(u *url.URL, opts options, host string) (name string, _ *syslog, e
 		return "", nil, errors.New("it takes no path")
 	}
 	port, known := "514", []string{"facility"}
-	if s.network = u.Scheme[len("syslog+"):]; s.network == "tls" {
+	s.network = u.Scheme[len("syslog+"):]
+	if s.network == "tls" {
 		port, known = "6514", append(known, "ca", "cert", "key")
 	}
 	if err := opts.rejectUnknown(known...); err != nil {
@@ -116,39 +117,52 @@ func newSyslog(u *url.URL, opts options, host string) (name string, _ *syslog, e
 // Send implements [Destination]. If an established connection fails, Send reconnects once, unless ctx
 // is done or it was a short-lived TCP connection.
 func (s *syslog) Send(ctx context.Context, lines [][]byte) error {
-	if conn := s.conn; conn != nil && conn.used {
-		err := s.write(ctx, lines)
-		if err == nil {
-			s.bufferForReplay(lines)
-			return nil
-		}
-		if ctx.Err() != nil {
-			return err
-		}
-		if s.backOffIfShortLived(conn) {
-			return s.shortLivedError(err)
-		}
-		s.dropDelivered(conn) // the daemon was restarted since the last batch, or has closed an idle connection
+	conn := s.conn
+	if conn == nil || !conn.used {
+		return s.sendOnNewConn(ctx, lines)
 	}
+	err := s.write(ctx, lines) // closes conn on failure
+	if err == nil {
+		s.bufferForReplay(lines)
+		return nil
+	}
+	if ctx.Err() != nil {
+		return err
+	}
+	if s.wasShortLived(conn) {
+		s.extendProbation(conn.lifetime)
+		return s.shortLivedError(err)
+	}
+	// The daemon was restarted since the last batch, or has closed an idle connection.
+	s.dropDelivered(conn)
+	return s.sendOnNewConn(ctx, lines)
+}
 
+// sendOnNewConn sends lines as the first batch of a connection. It connects unless a cancelled call has left
+// such a connection open.
+func (s *syslog) sendOnNewConn(ctx context.Context, lines [][]byte) error {
 	if s.conn == nil {
 		if err := s.connect(ctx); err != nil {
 			return err
 		}
 	}
 	conn := s.conn
-	err := s.sendFirstBatch(ctx, lines)
-	switch {
-	case err == nil:
-		conn.used, s.probation, s.resent = true, 0, len(s.replay)
-		s.bufferForReplay(lines)
-	case ctx.Err() == nil:
+	if err := s.sendFirstBatch(ctx, lines); err != nil {
+		if ctx.Err() != nil {
+			return err
+		}
 		s.Close()
-		if s.backOffIfShortLived(conn) {
+		if s.wasShortLived(conn) {
+			s.extendProbation(conn.lifetime)
 			return s.shortLivedError(err)
 		}
+		return err
 	}
-	return err
+	conn.used = true
+	s.probation = 0
+	s.resent = len(s.replay)
+	s.bufferForReplay(lines)
+	return nil
 }
 
 // usesTCP reports whether the daemon is reached over TCP, with or without TLS.
@@ -170,19 +184,21 @@ func (s *syslog) sendFirstBatch(ctx context.Context, lines [][]byte) error {
 	return conn.sleep(ctx, rejectionWindow)
 }
 
-// backOffIfShortLived reports whether conn, which must be closed, was a TCP connection that lasted less
-// than minHealthyLifetime. If so, it extends the probation beyond that connection's lifetime, because a
-// proxy whose daemon is down accepts every connection and closes it after the same delay.
-func (s *syslog) backOffIfShortLived(conn *syslogConn) bool {
+// wasShortLived reports whether conn, which must be closed, was a TCP connection that lasted less than
+// minHealthyLifetime.
+func (s *syslog) wasShortLived(conn *syslogConn) bool {
 	if !s.usesTCP() {
 		return false
 	}
 	<-conn.done
-	if conn.lifetime >= minHealthyLifetime {
-		return false
-	}
-	s.probation = min(max(s.probation, conn.lifetime*3/2+rejectionWindow), minHealthyLifetime)
-	return true
+	return conn.lifetime < minHealthyLifetime
+}
+
+// extendProbation makes the probation outlast the lifetime of a short-lived connection, up to minHealthyLifetime.
+// A proxy whose daemon is down accepts every connection and closes it after the same delay.
+func (s *syslog) extendProbation(lifetime time.Duration) {
+	withMargin := lifetime*3/2 + rejectionWindow
+	s.probation = min(max(s.probation, withMargin), minHealthyLifetime)
 }
 
 func (s *syslog) shortLivedError(cause error) error {
@@ -205,16 +221,18 @@ func (s *syslog) bufferForReplay(lines [][]byte) {
 }
 
 // dropDelivered removes from the replay buffer the lines that conn, which must be closed, has most likely
-// delivered. A host resets a connection that is closed with unread data, so after an orderly shutdown only
-// the last batch is retained. After any other failure, only the lines that were already replayed are removed.
+// delivered.
 func (s *syslog) dropDelivered(conn *syslogConn) {
 	if !conn.stream {
 		return
 	}
 	<-conn.done
 	if errors.Is(conn.closeErr, errClosed) {
+		// The shutdown was orderly. With unread data, the peer's kernel would have reset the connection
+		// instead. Only the last batch may have arrived too late.
 		s.dropOldest(len(s.replay) - s.lastBatch)
 	} else {
+		// Any line may be unread, so drop only those that have already been replayed.
 		s.dropOldest(s.resent)
 	}
 }
@@ -240,8 +258,8 @@ func (s *syslog) connect(ctx context.Context) error {
 	case s.network == "udp":
 		conn.raw, err = dialer.DialContext(ctx, "udp", s.address)
 	default:
-		// EPROTOTYPE means that the daemon listens on a stream socket.
-		if conn.raw, err = dialer.DialContext(ctx, "unixgram", s.address); errors.Is(err, syscall.EPROTOTYPE) {
+		conn.raw, err = dialer.DialContext(ctx, "unixgram", s.address)
+		if errors.Is(err, syscall.EPROTOTYPE) { // the daemon listens on a stream socket
 			conn.stream = true
 			conn.raw, err = dialer.DialContext(ctx, "unix", s.address)
 		}
@@ -297,7 +315,7 @@ func (s *syslog) write(ctx context.Context, lines [][]byte) (err error) {
 	conn := s.conn
 	stop := context.AfterFunc(ctx, func() { conn.raw.Close() }) // interrupts a blocked write
 	defer func() {
-		if !stop() {
+		if interrupted := !stop(); interrupted {
 			err = context.Cause(ctx)
 		}
 		if err != nil {

@@ -14,9 +14,11 @@ func hasUnackedData(c net.Conn) bool {
 	if err != nil {
 		return true
 	}
-	waiting := 0
-	if raw.Control(func(fd uintptr) { waiting, err = unix.IoctlGetInt(int(fd), unix.SIOCOUTQ) }) != nil {
+	var queuedBytes int
+	var ioctlErr error
+	err = raw.Control(func(fd uintptr) { queuedBytes, ioctlErr = unix.IoctlGetInt(int(fd), unix.SIOCOUTQ) })
+	if err != nil {
 		return true // the connection is closed
 	}
-	return err == nil && waiting != 0 // some sandboxes do not support the ioctl
+	return ioctlErr == nil && queuedBytes != 0 // some sandboxes do not support the ioctl
 }

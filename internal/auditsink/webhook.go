@@ -173,8 +173,9 @@ func (w *webhook) post(ctx context.Context, body []byte) error {
 // redactResponse replaces an error in which net/http quotes a malformed response, because the response
 // may echo the secrets in the request. It returns other errors unchanged.
 func redactResponse(err error) error {
-	if strings.Contains(err.Error(), "malformed") ||
-		(strings.Contains(err.Error(), "transport connection broken") && strings.Contains(err.Error(), `"`)) {
+	text := err.Error()
+	quotesResponse := strings.Contains(text, "transport connection broken") && strings.Contains(text, `"`)
+	if quotesResponse || strings.Contains(text, "malformed") {
 		return errors.New("its answer is not HTTP")
 	}
 	return err
