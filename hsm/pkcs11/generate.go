@@ -123,7 +123,7 @@ func (s *session) reserveSlot(op string, slot hsm.Slot, keyType hsm.KeyType,
 	case keyType != "" && !slices.Contains(s.types, keyType):
 		return nil, r, s.fail(op, hsm.ErrUnsupported,
 			fmt.Sprintf("this token makes no %.20s keys that can come back, only %v", keyType, s.types))
-	case slot < 1 || int(slot) > s.slots():
+	case slot < 1 || int(slot) > s.keyCapacity():
 		return nil, r, s.fail(op, hsm.ErrBadSlot, "")
 	case len(a.Label) > hsm.MaxLabel || len(a.Tag) > hsm.MaxTag:
 		return nil, r, s.fail(op, hsm.ErrBadInput, "label or tag too long")
@@ -135,9 +135,9 @@ func (s *session) reserveSlot(op string, slot hsm.Slot, keyType hsm.KeyType,
 // reserveIfEmpty prevents concurrent operations from creating a key in slot, until release is called as described
 // for reserveSlot. It returns hsm.ErrSlotUsed if the slot is occupied or already reserved.
 func (s *session) reserveIfEmpty(op string, slot hsm.Slot) (release func(*key), err error) {
-	// s.known caches the object in each slot. It is nil until s.list fills it.
+	// s.cachedKeys caches the object in each slot. It is nil until s.list fills it.
 	s.mu.Lock()
-	listed := s.known != nil
+	listed := s.cachedKeys != nil
 	s.mu.Unlock()
 	if !listed {
 		if _, err := s.list(); err != nil {
@@ -146,7 +146,7 @@ func (s *session) reserveIfEmpty(op string, slot hsm.Slot) (release func(*key), 
 	}
 
 	s.mu.Lock()
-	used := s.known[slot] != nil || s.reserved[slot]
+	used := s.cachedKeys[slot] != nil || s.reserved[slot]
 	orphanID := s.orphanPublics[slot]
 	if !used {
 		s.reserved[slot] = true
@@ -160,8 +160,8 @@ func (s *session) reserveIfEmpty(op string, slot hsm.Slot) (release func(*key), 
 		defer s.mu.Unlock()
 		delete(s.reserved, slot)
 		s.changes++ // prevents a concurrent listing from caching a stale result
-		if created != nil && s.known != nil {
-			s.known[slot] = created
+		if created != nil && s.cachedKeys != nil {
+			s.cachedKeys[slot] = created
 		}
 	}
 

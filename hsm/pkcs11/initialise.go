@@ -67,11 +67,11 @@ func (t *token) wipe(op string, soPIN []byte, label string) error {
 		return err
 	}
 	_ = t.module.CloseSession(t.anchor) // C_InitToken fails while a session is open
-	initErr := t.module.InitToken(t.slot, pinString(soPIN), label)
+	initErr := t.module.InitToken(t.slotID, pinString(soPIN), label)
 
 	// Whether or not that succeeded, discard the cached contents and replace the closed session.
 	t.mu.Lock()
-	t.cachedRecord, t.known = nil, nil
+	t.cachedRecord, t.cachedKeys = nil, nil
 	t.mu.Unlock()
 	var openErr error
 	t.anchor, openErr = t.openSession()

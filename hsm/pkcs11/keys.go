@@ -16,7 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// This file maps the token's objects to slots, and caches the mapping in token.known. A slot here is an
+// This file maps the token's objects to slots, and caches the mapping in token.cachedKeys. A slot here is an
 // hsm.Slot, the number by which the host refers to a key. It is unrelated to a PKCS#11 slot.
 //
 // The host is the program that uses the driver, and the objects of other programs are called foreign. Each
@@ -28,7 +28,7 @@ type key struct {
 	id     []byte // CKA_ID
 	name   string // CKA_LABEL
 	object hsm.Object
-	flaws  flaws // protections that the token does not enforce; guarded by token.mu once in token.known
+	flaws  flaws // protections that the token does not enforce; guarded by token.mu once in token.cachedKeys
 	fresh  bool  // YubiHSM only: generated since the token was opened, and not yet restored from a backup
 }
 
@@ -189,12 +189,12 @@ func (s *session) cacheListing(known map[hsm.Slot]*key, publics map[string]publi
 		}
 	}
 	for slot, k := range known {
-		if cached := s.known[slot]; cached.sameAs(k) {
+		if cached := s.cachedKeys[slot]; cached.sameAs(k) {
 			cached.flaws = k.flaws
 			known[slot] = cached // sessions validate their cached handles by comparing this pointer
 		}
 	}
-	s.known = known
+	s.cachedKeys = known
 	return maps.Clone(known)
 }
 
@@ -202,7 +202,7 @@ func (s *session) cacheListing(known map[hsm.Slot]*key, publics map[string]publi
 func (t *token) invalidateKeys() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.known = nil
+	t.cachedKeys = nil
 	t.changes++
 }
 
@@ -220,7 +220,7 @@ func (s *session) findKey(op string, slot hsm.Slot) (keyHandle, error) {
 // It returns hsm.ErrNoKey if the slot is empty.
 func (s *session) findObject(op string, slot hsm.Slot) (keyHandle, error) {
 	s.mu.Lock()
-	listed, k := s.known != nil, s.known[slot]
+	listed, k := s.cachedKeys != nil, s.cachedKeys[slot]
 	s.mu.Unlock()
 	if !listed {
 		known, err := s.list()
@@ -242,8 +242,8 @@ func (s *session) findObject(op string, slot hsm.Slot) (keyHandle, error) {
 		return keyHandle{}, err
 	case len(found) == 0:
 		s.mu.Lock()
-		if s.known[slot] == k {
-			delete(s.known, slot)
+		if s.cachedKeys[slot] == k {
+			delete(s.cachedKeys, slot)
 			s.changes++
 		}
 		s.mu.Unlock()
@@ -299,7 +299,7 @@ func (s *session) removeObject(slot hsm.Slot, h keyHandle) error {
 		return err
 	}
 	s.mu.Lock()
-	delete(s.known, slot)
+	delete(s.cachedKeys, slot)
 	s.changes++
 	s.mu.Unlock()
 	if h.key.class != pkcs11.CKO_PRIVATE_KEY || len(h.key.id) == 0 {

@@ -52,7 +52,7 @@ func newPool(info pkcs11.TokenInfo) pool {
 }
 
 func (t *token) openSession() (pkcs11.SessionHandle, error) {
-	return t.module.OpenSession(t.slot, pkcs11.CKF_SERIAL_SESSION|pkcs11.CKF_RW_SESSION)
+	return t.module.OpenSession(t.slotID, pkcs11.CKF_SERIAL_SESSION|pkcs11.CKF_RW_SESSION)
 }
 
 // These values specify for withSession and similar methods whether an operation can modify the token.
@@ -95,11 +95,11 @@ func (t *token) withSession(op string, modifies bool, do func(*session) error) e
 func (s *session) run(modifies bool, do func(*session) error) error {
 	switch {
 	case modifies && (s.implementation == implSoftHSM || s.traits.exclusiveChanges):
-		s.objects.Lock()
-		defer s.objects.Unlock()
+		s.objectsMu.Lock()
+		defer s.objectsMu.Unlock()
 	case s.traits.exclusiveChanges:
-		s.objects.RLock()
-		defer s.objects.RUnlock()
+		s.objectsMu.RLock()
+		defer s.objectsMu.RUnlock()
 	default:
 		return do(s)
 	}
@@ -159,11 +159,11 @@ func (s *session) readLockObjects() (unlock func()) {
 	if s.implementation != implSoftHSM || s.holdsLock {
 		return func() {}
 	}
-	s.objects.RLock()
+	s.objectsMu.RLock()
 	s.holdsLock = true
 	return func() {
 		s.holdsLock = false
-		s.objects.RUnlock()
+		s.objectsMu.RUnlock()
 	}
 }
 

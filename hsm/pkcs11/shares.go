@@ -228,11 +228,11 @@ func (d *Device) dkekStatusLocked(op string) (status hsm.DKEKStatus, err error) 
 		return status, err
 	}
 	err = decodeJSON(parts, &status)
-	return d.countPendingLocked(status), err
+	return d.adjustForPendingLocked(status), err
 }
 
-// countPendingLocked adjusts status for the shares collected in d.pending, which the token does not know of.
-func (d *Device) countPendingLocked(status hsm.DKEKStatus) hsm.DKEKStatus {
+// adjustForPendingLocked adjusts status for the shares collected in d.pending, which the token does not know of.
+func (d *Device) adjustForPendingLocked(status hsm.DKEKStatus) hsm.DKEKStatus {
 	if d.pending != nil && status.Missing > 0 {
 		status.Missing = d.pending.missing
 	}
@@ -255,7 +255,7 @@ func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 	}
 	done := make(chan hsm.DKEKStatus, 1) // a channel, because the callback can outlive this call
 	err = d.exclusively(ctx, func() error {
-		done <- d.countPendingLocked(status)
+		done <- d.adjustForPendingLocked(status)
 		return nil
 	})
 	if err != nil {

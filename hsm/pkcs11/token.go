@@ -26,7 +26,7 @@ type token struct {
 	// These fields are set by openToken.
 	options          Options
 	module           *pkcs11.Ctx
-	slot             uint // the PKCS#11 slot ID, not an hsm.Slot
+	slotID           uint // the PKCS#11 slot ID, not an hsm.Slot
 	serial           string
 	noSerial         bool           // the token reports no serial, so it is found by its label
 	implementation   implementation // the kind of software token, or "" for any other token
@@ -49,11 +49,11 @@ type token struct {
 	// objectsMu serialises changes to objects with other calls, for the tokens that need it (see session.run).
 	// For example, SoftHSM 2.6 rereads its directory for each search, and mistakes an object that another
 	// thread is writing for a duplicate or a corrupt one.
-	objects sync.RWMutex
+	objectsMu sync.RWMutex
 
 	// mu guards the following fields, which cache the token's contents.
 	mu            sync.Mutex
-	known         map[hsm.Slot]*key   // the object in each slot; nil if the token must be listed first
+	cachedKeys    map[hsm.Slot]*key   // the object in each slot; nil if the token must be listed first
 	orphanPublics map[hsm.Slot][]byte // CKA_ID of each public key that has no private key
 	reserved      map[hsm.Slot]bool   // slots for which a key is being generated or unwrapped
 	cachedRecord  *record             // nil if the record must be read first
@@ -71,7 +71,7 @@ func openToken(module *pkcs11.Ctx, o Options) (*token, error) {
 		return nil, fmt.Errorf("C_GetTokenInfo: %w: %v", hsm.ErrGone, err)
 	}
 	t := &token{
-		options: o, module: module, slot: slot, serial: serialOf(slot, info),
+		options: o, module: module, slotID: slot, serial: serialOf(slot, info),
 		noSerial: trimPadding(info.SerialNumber) == "", implementation: implementationOf(info),
 		pins: pinLimitsOf(info), pool: newPool(info), reserved: map[hsm.Slot]bool{},
 	}
@@ -91,13 +91,13 @@ func openToken(module *pkcs11.Ctx, o Options) (*token, error) {
 
 // probe reads the token's mechanisms (its algorithms), and derives its vendor, traits and key types from them.
 func (t *token) probe() error {
-	list, err := t.module.GetMechanismList(t.slot)
+	list, err := t.module.GetMechanismList(t.slotID)
 	if err != nil {
 		return fmt.Errorf("C_GetMechanismList: %w: %v", hsm.ErrGone, err)
 	}
 	t.mechanisms = map[uint]pkcs11.MechanismInfo{}
 	for _, m := range list {
-		if info, err := t.module.GetMechanismInfo(t.slot, []*pkcs11.Mechanism{m}); err == nil {
+		if info, err := t.module.GetMechanismInfo(t.slotID, []*pkcs11.Mechanism{m}); err == nil {
 			t.mechanisms[m.Mechanism] = info
 		}
 	}
@@ -138,8 +138,8 @@ func (t *token) hasMechanism(mechanism uint) bool { _, has := t.mechanisms[mecha
 // canWrap reports whether the token has a key wrapping mechanism. Without one, keys cannot be backed up.
 func (t *token) canWrap() bool { return slices.ContainsFunc(t.traits.wrapMechanisms, t.hasMechanism) }
 
-// slots returns the maximum number of keys that the host may store in the token.
-func (t *token) slots() int { return min(t.options.slots(), t.traits.maxSlots) }
+// keyCapacity returns the maximum number of keys that the host may store in the token.
+func (t *token) keyCapacity() int { return min(t.options.slots(), t.traits.maxSlots) }
 
 // canGenerate reports whether the token has a mechanism that generates keys of this type and size.
 func (t *token) canGenerate(keyType hsm.KeyType) bool {
@@ -246,7 +246,7 @@ func (t *token) tokenInfo() (pkcs11.TokenInfo, error) {
 	if t.lost.Load() {
 		return pkcs11.TokenInfo{}, errClosed
 	}
-	info, err := t.module.GetTokenInfo(t.slot)
+	info, err := t.module.GetTokenInfo(t.slotID)
 	if err != nil {
 		t.lost.Store(true)
 		return info, errClosed
@@ -266,7 +266,7 @@ func (t *token) info() (hsm.Info, error) {
 		Kind: Kind, Serial: t.serial, Label: trimPadding(info.Label),
 		Model:    trimPadding(info.ManufacturerID) + " " + trimPadding(info.Model),
 		Firmware: fmt.Sprintf("%d.%d", info.FirmwareVersion.Major, info.FirmwareVersion.Minor),
-		LoggedIn: t.loggedIn, Slots: t.slots(), FreeSlots: unknown, FreeBytes: unknown, State: hsm.Blank,
+		LoggedIn: t.loggedIn, Slots: t.keyCapacity(), FreeSlots: unknown, FreeBytes: unknown, State: hsm.Blank,
 		HiddenKeys: int(t.hiddenKeys.Load()),
 	}
 	const initialised = pkcs11.CKF_TOKEN_INITIALIZED | pkcs11.CKF_USER_PIN_INITIALIZED

@@ -108,7 +108,7 @@ func (s *session) weaknessOfKeys(op, tokenWeakness string) (string, error) {
 // flawsOfKeys returns the recorded flaws of each key. It lists the keys first if they are not cached.
 func (s *session) flawsOfKeys() (all []flaws, err error) {
 	s.mu.Lock()
-	known := s.known
+	known := s.cachedKeys
 	s.mu.Unlock()
 	if known == nil {
 		known, err = s.list()

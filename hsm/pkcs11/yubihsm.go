@@ -21,12 +21,12 @@ import (
 // Besides the keys, the driver stores a wrapping key that is derived from the DKEK, a metadata record that
 // describes the DKEK, and one entry for each occupied slot: a data object that maps the slot to its key.
 type yubiHSM struct {
-	mu     sync.Mutex
-	stale  map[hsm.Slot]bool          // slots that have an entry (see yubihsm_slots.go) but no key
-	proven map[[sha256.Size]byte]bool // hashes of the wrapped keys that were successfully restored
+	mu            sync.Mutex
+	staleSlots    map[hsm.Slot]bool          // slots that have an entry (see yubihsm_slots.go) but no key
+	restoredBlobs map[[sha256.Size]byte]bool // hashes of the wrapped keys that were successfully restored
 }
 
-func newYubiHSM() *yubiHSM { return &yubiHSM{proven: map[[sha256.Size]byte]bool{}} }
+func newYubiHSM() *yubiHSM { return &yubiHSM{restoredBlobs: map[[sha256.Size]byte]bool{}} }
 
 func (*yubiHSM) traits() traits {
 	return traits{

@@ -91,11 +91,11 @@ func (s *session) abandonFreshKey(op string, k *key) error {
 func (s *session) invalidateHandles(k *key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for slot, other := range s.known {
+	for slot, other := range s.cachedKeys {
 		if k.hasSameNumber(other) {
 			clone := *other
 			clone.fresh = false
-			s.known[slot] = &clone
+			s.cachedKeys[slot] = &clone
 		}
 	}
 }
@@ -105,16 +105,16 @@ func (s *session) invalidateHandles(k *key) {
 func (y *yubiHSM) markRestored(b keyblob.YubiHSMBlob) {
 	y.mu.Lock()
 	defer y.mu.Unlock()
-	if len(y.proven) >= maxVerifiedBlobs {
-		clear(y.proven)
+	if len(y.restoredBlobs) >= maxVerifiedBlobs {
+		clear(y.restoredBlobs)
 	}
-	y.proven[sha256.Sum256(b.Wrapped)] = true
+	y.restoredBlobs[sha256.Sum256(b.Wrapped)] = true
 }
 
 func (y *yubiHSM) isRestored(b keyblob.YubiHSMBlob) bool {
 	y.mu.Lock()
 	defer y.mu.Unlock()
-	return y.proven[sha256.Sum256(b.Wrapped)]
+	return y.restoredBlobs[sha256.Sum256(b.Wrapped)]
 }
 
 // restoringLabel returns the label of the data object in which restoreInPlace saves k. The object contains

@@ -99,7 +99,7 @@ func (y *yubiHSM) assignSlots(s *session, known map[hsm.Slot]*key, found []*key)
 		}
 	}
 	y.mu.Lock()
-	y.stale = stale
+	y.staleSlots = stale
 	y.mu.Unlock()
 	for _, k := range found {
 		if k.name != labelKey {
@@ -113,14 +113,14 @@ func (y *yubiHSM) assignSlots(s *session, known map[hsm.Slot]*key, found []*key)
 // stale entry could refer to the new key's object number.
 func (y *yubiHSM) deleteStaleEntries(s *session) error {
 	y.mu.Lock()
-	stale := maps.Clone(y.stale)
+	stale := maps.Clone(y.staleSlots)
 	y.mu.Unlock()
 	for slot := range stale {
 		if err := s.deleteData(slotLabel(slot)); err != nil {
 			return err
 		}
 		y.mu.Lock()
-		delete(y.stale, slot)
+		delete(y.staleSlots, slot)
 		y.mu.Unlock()
 	}
 	return nil
@@ -130,7 +130,7 @@ func (y *yubiHSM) deleteStaleEntries(s *session) error {
 func (s *session) slotsOf(k *key) (same []hsm.Slot) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for slot, other := range s.known {
+	for slot, other := range s.cachedKeys {
 		if k.hasSameNumber(other) {
 			same = append(same, slot)
 		}
@@ -182,7 +182,7 @@ func (*yubiHSM) remove(s *session, slot hsm.Slot, h keyHandle) error {
 		}
 	}
 	s.mu.Lock()
-	delete(s.known, slot)
+	delete(s.cachedKeys, slot)
 	s.changes++ // prevents a concurrent listing from caching the deleted key
 	s.mu.Unlock()
 	if err := s.deleteData(slotLabel(slot)); err != nil {

@@ -55,10 +55,10 @@ type syslog struct {
 
 	conn *syslogConn // nil while disconnected
 	// replay holds the most recent lines written to a stream, because the daemon may exit before reading them.
-	replay      [][]byte
-	resent      int // the number of lines at the start of replay that have already been replayed
-	lastBatch   int // the number of lines at the end of replay that form the latest batch
-	replayBytes int // the total size of the lines in replay
+	replay         [][]byte
+	replayedLines  int // the number of lines at the start of replay that have already been replayed
+	lastBatchLines int // the number of lines at the end of replay that form the latest batch
+	replayBytes    int // the total size of the lines in replay
 	// probation is how long a new connection must stay open before lines are written to it.
 	// See extendProbation.
 	probation time.Duration
@@ -73,7 +73,7 @@ type syslogConn struct {
 	closeErr    error         // why the stream ended; valid once done is closed
 	lifetime    time.Duration // how long the stream was open; valid once done is closed
 	connectedAt time.Time
-	used        bool // a batch has been sent successfully
+	established bool // a batch has been sent successfully
 }
 
 // newSyslog returns the destination for a syslog URL, and its name, which is the normalised address.
@@ -118,7 +118,7 @@ func newSyslog(u *url.URL, opts options, host string) (name string, _ *syslog, e
 // is done or it was a short-lived TCP connection.
 func (s *syslog) Send(ctx context.Context, lines [][]byte) error {
 	conn := s.conn
-	if conn == nil || !conn.used {
+	if conn == nil || !conn.established {
 		return s.sendOnNewConn(ctx, lines)
 	}
 	err := s.write(ctx, lines) // closes conn on failure
@@ -158,9 +158,9 @@ func (s *syslog) sendOnNewConn(ctx context.Context, lines [][]byte) error {
 		}
 		return err
 	}
-	conn.used = true
+	conn.established = true
 	s.probation = 0
-	s.resent = len(s.replay)
+	s.replayedLines = len(s.replay)
 	s.bufferForReplay(lines)
 	return nil
 }
@@ -211,11 +211,11 @@ func (s *syslog) bufferForReplay(lines [][]byte) {
 	if !s.conn.stream {
 		return
 	}
-	s.replay, s.lastBatch = append(s.replay, lines...), len(lines)
+	s.replay, s.lastBatchLines = append(s.replay, lines...), len(lines)
 	for _, line := range lines {
 		s.replayBytes += len(line)
 	}
-	for s.replayBytes > maxReplayBytes && len(s.replay) > s.lastBatch {
+	for s.replayBytes > maxReplayBytes && len(s.replay) > s.lastBatchLines {
 		s.dropOldest(1)
 	}
 }
@@ -230,10 +230,10 @@ func (s *syslog) dropDelivered(conn *syslogConn) {
 	if errors.Is(conn.closeErr, errClosed) {
 		// The shutdown was orderly. With unread data, the peer's kernel would have reset the connection
 		// instead. Only the last batch may have arrived too late.
-		s.dropOldest(len(s.replay) - s.lastBatch)
+		s.dropOldest(len(s.replay) - s.lastBatchLines)
 	} else {
 		// Any line may be unread, so drop only those that have already been replayed.
-		s.dropOldest(s.resent)
+		s.dropOldest(s.replayedLines)
 	}
 }
 
@@ -242,7 +242,7 @@ func (s *syslog) dropOldest(count int) {
 	for _, line := range s.replay[:count] {
 		s.replayBytes -= len(line)
 	}
-	s.replay, s.resent = s.replay[count:], max(0, s.resent-count)
+	s.replay, s.replayedLines = s.replay[count:], max(0, s.replayedLines-count)
 }
 
 func (s *syslog) connect(ctx context.Context) error {
