@@ -10,13 +10,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/batch"
 )
 
-// UseBatch implements [batch.Custodian].
+// UseBatch implements [batch.Custodian]. It performs one key operation on each of items in a single request to the
+// cluster, and returns the key version used and the results in order.
+//
+// If there are fewer results than items, the remaining items were not attempted. If there is neither a result nor an
+// error, batching is not supported, and the caller must send the items individually.
 func (r *remote) UseBatch(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
 	version, results, err := r.sendItems(ctx, op, items)
 	switch {
 	case errors.Is(err, &api.Error{Code: api.CodeBadRequest}):
-		// The key requires approvals, or the node runs release 0.4.0 or older. An empty result makes the caller fall
-		// back to individual requests.
+		// A node rejects batches if the key requires approvals, or if the node runs release 0.4.0 or older. The
+		// caller falls back to individual requests.
 		return 0, nil, nil
 	case len(results) > len(items):
 		return 0, nil, fmt.Errorf("agent: %s: %d results for %d items", op.Verb, len(results), len(items))
@@ -36,21 +40,23 @@ func (r *remote) sendItems(ctx context.Context, op batch.Operation, items []api.
 	case api.VerbMAC:
 		response, err := r.KeyMAC(ctx, api.MACRequest{Key: op.Key, Items: items, Hash: api.HashName(op.Hash)})
 		return response.Version, response.Results, err
+	default: // api.VerbSign
+		request := api.SignRequest{Key: op.Key, Items: items, Hash: api.HashName(op.Hash)}
+		if op.PSS {
+			request.Scheme = api.SchemePSS
+		}
+		response, err := r.KeySign(ctx, request)
+		return response.Version, response.Results, err
 	}
-	q := api.SignRequest{Key: op.Key, Items: items, Hash: api.HashName(op.Hash)}
-	if op.PSS {
-		q.Scheme = api.SchemePSS
-	}
-	response, err := r.KeySign(ctx, q)
-	return response.Version, response.Results, err
 }
 
-// UseBatch implements [batch.Custodian]. It reports each result as a separate call with an equal part of the elapsed
-// time. A failure of the whole batch is reported as one call.
+// UseBatch implements [batch.Custodian] for the wrapper that [Recorded] returns. It forwards the batch to the wrapped
+// custodian, and reports each result as a separate call with an equal part of the elapsed time. A failure of the whole
+// batch is reported as one call.
 func (r *recorded) UseBatch(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
 	custodian, ok := r.next.(batch.Custodian)
 	if !ok {
-		return 0, nil, nil
+		return 0, nil, nil // batching is not supported
 	}
 	began := time.Now()
 	version, results, err := custodian.UseBatch(ctx, op, items)

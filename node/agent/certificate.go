@@ -36,14 +36,16 @@ var _ allExtensions = (*remote)(nil)
 
 func (r *remote) ScheduleRotation(ctx context.Context, name string, every time.Duration) (api.Key, error) {
 	seconds := int64(every / time.Second)
-	if seconds == 0 {
-		// A fraction of a second must be rejected as too short. Truncated to 0, it would cancel the schedule.
-		seconds = int64(min(1, every))
+	if seconds == 0 && every != 0 {
+		// Truncated to 0, a fraction of a second would cancel the schedule. Send a value that the cluster rejects
+		// instead: 1 for a positive fraction, which is too short, and a negative number for a negative one.
+		seconds = min(1, int64(every))
 	}
 	return r.updateKey(ctx, api.KeySchedule, api.KeyScheduleRequest{Key: name, RotateEverySeconds: seconds})
 }
 
-// recordedAll is the result of [Recorded] for a custodian that implements allExtensions.
+// recordedAll is the wrapper that [Recorded] returns for a custodian that implements allExtensions. Each method
+// forwards its call to that custodian through record, which reports the call's duration and error.
 type recordedAll struct {
 	*recordedMarker
 	all allExtensions

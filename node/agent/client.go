@@ -17,11 +17,17 @@ import (
 const maxHandles = 10_000
 
 // remote is a [Custodian] that forwards calls to the cluster. The embedded client provides some methods directly.
+//
+// A node that has lost contact with the quorum still responds, but from state that may be stale. The Custodian
+// interface has no result for this. A caller that needs to know passes a context from [stale.WithTracking], in which
+// Key and Encrypt set a flag with [stale.Mark].
 type remote struct {
 	*client.Client
 
-	mu      sync.Mutex
-	handles map[string]*client.Key // by NAME@VERSION; signatures are batched only if they use the same handle
+	// handles caches one handle for each key version, by NAME@VERSION. The client combines concurrent signatures
+	// into one request only if they use the same handle.
+	handles map[string]*client.Key
+	mu      sync.Mutex // guards handles
 }
 
 // FromClient returns a custodian that sends its requests through c, and so has the permissions of c. The caller remains
@@ -31,10 +37,10 @@ func FromClient(c *client.Client) Custodian {
 }
 
 func (r *remote) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
-	n := NarrowingOf(ctx)
-	query := api.KeyListQuery{Prefix: prefix, Label: n.Label, After: n.After, Limit: api.MaxPage}
-	if n.Limit > 0 {
-		query.Limit = min(n.Limit, api.MaxPage) // later pages are fetched only if the caller continues iterating
+	filter := NarrowingOf(ctx)
+	query := api.KeyListQuery{Prefix: prefix, Label: filter.Label, After: filter.After, Limit: api.MaxPage}
+	if filter.Limit > 0 {
+		query.Limit = min(filter.Limit, api.MaxPage) // later pages are fetched only if the caller continues iterating
 	}
 	return r.Client.Keys(ctx, query)
 }
@@ -42,23 +48,32 @@ func (r *remote) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, err
 func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 	var key api.Key
 	response, err := r.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key)
-	if err == nil && response.StateAge != 0 { // no quorum has confirmed the node's state
-		stale.Mark(ctx)
-		err = unusable.CheckStaleVersion(key, name)
+	if err != nil {
+		return key, err
 	}
-	return key, err
+	if isPossiblyStale(response) {
+		stale.Mark(ctx)
+		// If the requested version appears to be disabled, it may have been enabled since. Return a retryable error.
+		return key, unusable.CheckStaleVersion(key, name)
+	}
+	return key, nil
 }
+
+// isPossiblyStale reports whether a node responded from state that no quorum has confirmed.
+func isPossiblyStale(response client.Answer) bool { return response.StateAge != 0 }
 
 // Encrypt implements [Custodian]. Under [stale.WithTracking], the node first tries to confirm the key's newest version
 // with a quorum, and ctx is marked as stale if it could not.
 func (r *remote) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
 	var result api.EncryptResponse
-	q := api.EncryptRequest{Key: key, Plaintext: plaintext, Additional: additional, Confirm: stale.IsTracked(ctx)}
-	response, err := r.Do(ctx, api.KeyEncrypt, q, &result)
-	if q.Confirm && errors.Is(err, &api.Error{Code: api.CodeBadRequest}) { // nodes up to 0.4.0 reject Confirm
+	request := api.EncryptRequest{Key: key, Plaintext: plaintext, Additional: additional, Confirm: stale.IsTracked(ctx)}
+	response, err := r.Do(ctx, api.KeyEncrypt, request, &result)
+	if request.Confirm && errors.Is(err, &api.Error{Code: api.CodeBadRequest}) {
+		// Nodes up to release 0.4.0 reject the Confirm field. Retry without it, leaving the version unconfirmed.
 		stale.Mark(ctx)
 		return r.Client.Encrypt(ctx, key, plaintext, additional)
-	} else if response.StateAge != 0 {
+	}
+	if isPossiblyStale(response) {
 		stale.Mark(ctx)
 	}
 	return result, err

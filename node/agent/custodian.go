@@ -60,7 +60,9 @@ type Custodian interface {
 // which were derived with its help do not change.
 func IsKeyName(name string) bool {
 	for i, c := range name {
-		if (c < 'a' || c > 'z') && (c < '0' || c > '9') && (i == 0 || !strings.ContainsRune("._/-", c)) {
+		isAlphanumeric := ('a' <= c && c <= 'z') || ('0' <= c && c <= '9')
+		isAllowedPunctuation := i > 0 && strings.ContainsRune("._/-", c)
+		if !isAlphanumeric && !isAllowedPunctuation {
 			return false
 		}
 	}
@@ -79,7 +81,7 @@ func ParseRef(ref string) (name string, version uint32, err error) {
 		return name, 0, nil
 	}
 	n, err := strconv.ParseUint(number, 10, 32)
-	if err != nil || n == 0 || strconv.FormatUint(n, 10) != number {
+	if err != nil || n == 0 || strconv.FormatUint(n, 10) != number { // the last test rejects leading zeros
 		return "", 0, fmt.Errorf("agent: %.140q: want NAME or NAME@VERSION", ref)
 	}
 	return name, uint32(n), nil

@@ -57,8 +57,11 @@ func Recorded(c Custodian, report func(Use)) Custodian {
 	return r
 }
 
-// recorded forwards calls to next and reports them. The types that embed it add the optional interfaces, so that the
-// result of [Recorded] does not implement one that the wrapped custodian is missing.
+// recorded forwards the calls of [Custodian] to the wrapped custodian, and reports them.
+//
+// Callers detect optional interfaces by type assertion, so a wrapper must not implement one that the wrapped custodian
+// does not. There are therefore three more wrappers, each embedding the previous one: recordedManager adds [Manager],
+// recordedMarker adds [Marker], and recordedAll adds the rest.
 type recorded struct {
 	next   Custodian
 	report func(Use)

@@ -63,9 +63,9 @@ func (e *SSHAgentError) Unwrap() error { return e.Err }
 
 // SSHAgentKey is an Ed25519 or ECDSA P-256 key in ssh-agent, for use as [Config].Key. It is safe for concurrent use.
 //
-// Each signature may require a touch or a PIN. The agent therefore receives one request at a time, and all clients
-// with this key share one connection to each node, which costs one signature and is kept open until
-// [SSHAgentKey.Close]. These clients do not send a key operation to a second node merely because the first is slow.
+// The key signs once in each TLS handshake, and each signature may require a touch or a PIN. To minimise prompts, all
+// clients with this key share one connection to each node, which stays open until [SSHAgentKey.Close]. For the same
+// reason, they do not send a key operation to a second node merely because the first is slow.
 type SSHAgentKey struct {
 	config SSHAgentConfig
 	sshKey ssh.PublicKey
@@ -73,8 +73,8 @@ type SSHAgentKey struct {
 
 	ctx    context.Context // cancelled by Close
 	cancel context.CancelFunc
-	signMu sync.Mutex
-	links  linkPool
+	signMu sync.Mutex // ensures that the agent receives one signature request at a time
+	links  linkPool   // the shared connections to the nodes
 }
 
 var _ crypto.MessageSigner = (*SSHAgentKey)(nil)
@@ -113,8 +113,11 @@ func (k *SSHAgentKey) callAgent(ctx context.Context, timeout time.Duration, hint
 			&SSHAgentError{err, "start ssh-agent or gpg-agent, and set SSH_AUTH_SOCK to its socket"})
 	}
 	defer conn.Close()
-	defer context.AfterFunc(callCtx, func() { conn.Close() })()
-	switch err := request(agent.NewClient(conn)); {
+	// The agent's client accepts no context, so closing the connection is the only way to interrupt a request.
+	stop := context.AfterFunc(callCtx, func() { conn.Close() })
+	defer stop()
+	err = request(agent.NewClient(conn))
+	switch {
 	case err == nil:
 		return nil
 	case ctx.Err() != nil:
@@ -156,7 +159,8 @@ func (k *SSHAgentKey) Sign(_ io.Reader, message []byte, options crypto.SignerOpt
 // DER. For Ed25519, options must specify no hash. SignMessage allows the agent one minute, and verifies its signature.
 func (k *SSHAgentKey) SignMessage(_ io.Reader, message []byte, options crypto.SignerOpts) ([]byte, error) {
 	hash := crypto.Hash(0)
-	if _, isECDSA := k.public.(*ecdsa.PublicKey); isECDSA {
+	_, isECDSA := k.public.(*ecdsa.PublicKey)
+	if isECDSA {
 		hash = crypto.SHA256
 	}
 	if options.HashFunc() != hash {
@@ -167,7 +171,8 @@ func (k *SSHAgentKey) SignMessage(_ io.Reader, message []byte, options crypto.Si
 	k.signMu.Lock()
 	defer k.signMu.Unlock()
 	if k.config.Waiting != nil {
-		defer time.AfterFunc(touchPromptDelay, k.config.Waiting).Stop()
+		promptTimer := time.AfterFunc(touchPromptDelay, k.config.Waiting)
+		defer promptTimer.Stop()
 	}
 	var signature *ssh.Signature
 	const hint = "touch the key or confirm when asked; ssh-add -l shows whether the agent still has it, and ssh-add -X unlocks the agent"
@@ -183,8 +188,8 @@ func (k *SSHAgentKey) SignMessage(_ io.Reader, message []byte, options crypto.Si
 			"check that the right card is plugged in, and add the key again"}
 	}
 
-	if hash == 0 {
-		return signature.Blob, nil
+	if !isECDSA {
+		return signature.Blob, nil // an Ed25519 signature needs no conversion
 	}
 	var pair struct{ R, S *big.Int } // the SSH encoding of an ECDSA signature: RFC 5656, 3.1.2
 	if err := ssh.Unmarshal(signature.Blob, &pair); err != nil {

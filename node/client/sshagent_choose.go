@@ -51,6 +51,8 @@ func chooseKey(all []*agent.Key, config SSHAgentConfig) (ssh.PublicKey, error) {
 	return key, nil
 }
 
+// matches reports whether c selects key. c.Public takes precedence over c.Name, which may be the key's comment, its
+// SSH fingerprint or its [Fingerprint]. If neither field is set, every key matches.
 func (c *SSHAgentConfig) matches(key *agent.Key) bool {
 	if c.Public != nil {
 		wanted, err := ssh.NewPublicKey(c.Public)
@@ -59,12 +61,12 @@ func (c *SSHAgentConfig) matches(key *agent.Key) bool {
 	if c.Name == "" || c.Name == key.Comment || c.Name == ssh.FingerprintSHA256(key) {
 		return true
 	}
-	parsed, _ := ssh.ParsePublicKey(key.Blob)
-	plain, ok := parsed.(ssh.CryptoPublicKey)
+	parsed, _ := ssh.ParsePublicKey(key.Blob) // nil after an error, so that the assertion fails
+	cryptoKey, ok := parsed.(ssh.CryptoPublicKey)
 	if !ok {
 		return false
 	}
-	fingerprint, err := KeyFingerprint(plain.CryptoPublicKey())
+	fingerprint, err := KeyFingerprint(cryptoKey.CryptoPublicKey())
 	return err == nil && strings.EqualFold(c.Name, fingerprint.String())
 }
 

@@ -39,6 +39,7 @@ func ParseFingerprint(text string) (Fingerprint, error) {
 	return f, nil
 }
 
+// parsePins parses the fingerprints of the members' node keys into the set of server keys that a client trusts.
 func parsePins(members []string) (map[Fingerprint]bool, error) {
 	pins := map[Fingerprint]bool{}
 	for _, text := range members {

@@ -52,6 +52,10 @@ type Options struct {
 
 // Log wraps a program's raft.Node and implements [node.HostLog] for its custodian. The program must call the Node's
 // methods through the Log, which intercepts some of them.
+//
+// On the leader, the custodian appends entries with [Log.Append] and performs linearisable reads with [Log.Barrier].
+// Raft reports the outcome of both only to the program's loop, so they remain pending until the loop passes that
+// outcome to [Log.Observe] and [Log.Applied].
 type Log struct {
 	raft.Node
 	id           uint64
@@ -62,7 +66,7 @@ type Log struct {
 	changed     chan struct{} // closed at the next change of the leader or the members
 	state       raft.SoftState
 	silentTicks int         // ticks since this member last responded to its leader
-	lead        *leadership // nil unless this member is the leader
+	lead        *leadership // the pending appends and reads; nil unless this member is the leader
 	transfer    *transfer   // the most recent leadership transfer; reset when a new leader is known
 	lastIndex   uint64      // index of the last entry
 	applied     uint64      // index of the last entry that was reported to Applied
@@ -139,6 +143,8 @@ func (l *Log) ApplyConfChange(change raftpb.ConfChangeI) *raftpb.ConfState {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.lead != nil && state != nil {
+		// With a single voter, Raft confirms reads without contacting any member. That is unsafe if the voter is
+		// another member, as when this leader has been removed but has not stepped down.
 		l.lead.readsUnsafe = len(state.Voters) == 1 && len(state.VotersOutgoing) == 0 && state.Voters[0] != l.id
 	}
 	l.notifyLocked()
@@ -157,7 +163,8 @@ func (l *Log) Tick() {
 	if l.lead != nil {
 		return
 	}
-	if l.silentTicks++; l.silentTicks == l.timeoutTicks {
+	l.silentTicks++
+	if l.silentTicks == l.timeoutTicks { // the result of Leader changes
 		l.notifyLocked()
 	}
 }
@@ -224,8 +231,9 @@ func (l *Log) LastIndex() uint64 {
 
 // setStateLocked records a change of the leader or of this member's role. The caller must hold l.mu.
 //
-// Two periods of leadership cannot be mistaken for one. Raft always reports a non-leader state between them, because
-// the member must persist its vote for itself before it can win an election.
+// Each period as leader gets a new l.leadership, so no pending request survives into a later period. Even if this
+// member is re-elected at once, Raft reports a non-leader state in between, because the member must persist its vote
+// for itself before it can win.
 func (l *Log) setStateLocked(state raft.SoftState) {
 	if l.lead != nil {
 		l.lead.cancel()
@@ -234,7 +242,8 @@ func (l *Log) setStateLocked(state raft.SoftState) {
 	if state.RaftState == raft.StateLeader {
 		l.lead = newLeadership(l.lastIndex)
 	}
-	if l.transfer != nil && l.transfer.finishIfElected(state.Lead) {
+	if l.transfer != nil && state.Lead != raft.None {
+		l.transfer.finishAfterElection(state.Lead)
 		l.transfer = nil
 	}
 	l.state, l.silentTicks = state, 0

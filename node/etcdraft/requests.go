@@ -14,13 +14,18 @@ import (
 
 // leadership holds the pending requests of one uninterrupted period in which this member is the leader.
 // Log.mu guards its mutable fields.
+//
+// An append completes when the host program has applied its entry. A read, which is a call of Barrier, has two stages.
+// First a quorum confirms that this member is still the leader, and Raft reports the commit index. The read then
+// completes when the host program has applied that index.
 type leadership struct {
 	startIndex uint64          // the last index at the start; no previous leader committed a later entry
 	ctx        context.Context // cancelled when the period ends
 	cancel     context.CancelFunc
 	appends    map[string][]*request // by the content of the entry
 	reads      map[string]*request   // by the request context that was passed to ReadIndex
-	// readsUnsafe is set if the group's only voter is another member. Raft then confirms reads without contacting it.
+	// readsUnsafe is set if another member has become the only voter, but this leader has not stepped down. Raft then
+	// confirms reads without contacting that voter, which may already have elected itself.
 	readsUnsafe bool
 }
 
@@ -137,7 +142,8 @@ func (l *Log) checkReadsSafe(lead *leadership) error {
 	return nil
 }
 
-// Barrier implements node.HostLog. It uses ReadIndex, which costs a round of heartbeats but no log entry.
+// Barrier implements node.HostLog. It waits until the program has applied every entry that was committed before the
+// call. It uses ReadIndex, which costs a round of heartbeats but no log entry.
 func (l *Log) Barrier(ctx context.Context) error {
 	lead, ctx, cancel := l.leadershipContext(ctx)
 	defer cancel()
@@ -151,16 +157,19 @@ func (l *Log) Barrier(ctx context.Context) error {
 	lead.reads[string(id)] = r
 	l.mu.Unlock()
 
-	err := l.ReadIndex(ctx, id)
-	if err == nil {
-		select {
-		case <-r.done:
-			return l.checkReadsSafe(lead)
-		case <-ctx.Done():
-			err = context.Cause(ctx)
-		}
+	if err := l.ReadIndex(ctx, id); err != nil {
+		return l.abandonRead(lead, id, r, err)
 	}
+	select {
+	case <-r.done:
+		return l.checkReadsSafe(lead)
+	case <-ctx.Done():
+		return l.abandonRead(lead, id, r, context.Cause(ctx))
+	}
+}
 
+// abandonRead removes r from the pending reads, and wraps err with the stage that r had reached.
+func (l *Log) abandonRead(lead *leadership, id []byte, r *request, err error) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	delete(lead.reads, string(id))

@@ -58,14 +58,17 @@ func (l *Log) Transfer(ctx context.Context, name string) error {
 		return fmt.Errorf("the program's log has no voter %.63s", name)
 	}
 	l.mu.Lock()
-	leader, err := l.state.Lead, l.checkTransferLocked()
-	if err == nil && leader != t.to {
-		l.transfer = t
-	}
-	l.mu.Unlock()
-	if err != nil || leader == t.to {
+	if err := l.checkTransferLocked(); err != nil {
+		l.mu.Unlock()
 		return err
 	}
+	leader := l.state.Lead
+	if leader == t.to {
+		l.mu.Unlock()
+		return nil
+	}
+	l.transfer = t // from now on, the Raft loop finishes t after an election or a timeout
+	l.mu.Unlock()
 
 	l.TransferLeadership(ctx, leader, t.to)
 	select {
@@ -78,22 +81,19 @@ func (l *Log) Transfer(ctx context.Context, name string) error {
 
 // tick counts one tick, and fails the transfer when it reaches timeoutTicks.
 func (t *transfer) tick(timeoutTicks int) {
-	if t.ticks++; t.ticks == timeoutTicks {
+	t.ticks++
+	if t.ticks == timeoutTicks {
 		t.finish(errors.New("the member did not take the lead within two election timeouts: it cannot be reached, or its log is behind"))
 	}
 }
 
-// finishIfElected finishes the transfer if a leader has been elected, and reports whether one has.
-func (t *transfer) finishIfElected(leader uint64) bool {
-	switch leader {
-	case raft.None:
-		return false
-	case t.to:
+// finishAfterElection finishes the transfer, which has succeeded only if the newly elected leader is its target.
+func (t *transfer) finishAfterElection(leader uint64) {
+	if leader == t.to {
 		t.finish(nil)
-	default:
+	} else {
 		t.finish(errors.New("another member was elected"))
 	}
-	return true
 }
 
 func (t *transfer) finish(err error) {

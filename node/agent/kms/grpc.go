@@ -18,8 +18,15 @@ import (
 // This file implements the subset of gRPC and protobuf that the KMS v2 API needs: uncompressed unary calls whose
 // messages consist of strings and bytes.
 
-// maxMessageBytes limits the size of a request. A seed has 32 bytes, and annotations have at most 32 kB.
+// maxMessageBytes limits the size of a request. The value that kube-apiserver encrypts has only 32 bytes, and the
+// protocol limits the metadata of a ciphertext (its annotations) to 32 kB.
 const maxMessageBytes = 64 << 10
+
+// headerBytes is the size of the header of a gRPC message: a compression flag and a 4-byte big-endian length.
+const headerBytes = 5
+
+// uncompressed is the compression flag of a message that is not compressed.
+const uncompressed = 0
 
 // code is a gRPC status code.
 type code int
@@ -37,7 +44,7 @@ const (
 	unavailable        code = 14
 )
 
-// codes maps the cluster's error codes to gRPC status codes. A code that is not listed maps to internal.
+// grpcCodes maps the cluster's error codes to gRPC status codes. A code that is not listed maps to internal.
 var codes = map[api.Code]code{
 	api.CodeBadRequest: invalidArgument, api.CodeDecryption: invalidArgument, api.CodeTooLarge: invalidArgument,
 	api.CodeNotFound: notFound, api.CodeForbidden: permissionDenied, api.CodeUnauthenticated: permissionDenied,
@@ -73,7 +80,7 @@ func toStatus(err error) *statusError {
 		if !ok {
 			c = internal
 		}
-		text := api.Plain(apiErr.Error())
+		text := api.Plain(apiErr.Error()) // removes package prefixes and line breaks
 		if apiErr.Hint != "" {
 			text += " (" + apiErr.Hint + ")"
 		}
@@ -89,8 +96,8 @@ func toStatus(err error) *statusError {
 	return &statusError{unavailable, api.Plain(err.Error())}
 }
 
-// isTemporary reports whether the error can clear without a change to the key or to permissions. That includes an
-// exhausted limit, and a request outside the client's permitted hours.
+// isTemporary reports whether the error can clear without a change to the key or to permissions. That includes
+// resourceExhausted: the plugin's client has reached a usage limit, or may not use keys at this time of day.
 func (e *statusError) isTemporary() bool {
 	return e.code == unavailable || e.code == deadlineExceeded || e.code == resourceExhausted
 }
@@ -100,21 +107,20 @@ func isGRPC(r *http.Request) bool {
 		strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc")
 }
 
-// readMessage reads the single message of a request. The message follows a 5-byte header: a compression flag, which
-// must be 0, and a 4-byte big-endian length.
+// readMessage reads the single message of a request, and returns the message without its header.
 func readMessage(body io.Reader) ([]byte, error) {
-	framed, err := io.ReadAll(io.LimitReader(body, 5+maxMessageBytes+1))
+	framed, err := io.ReadAll(io.LimitReader(body, headerBytes+maxMessageBytes+1))
 	switch {
 	case err != nil:
 		return nil, statusErrorf(canceled, "the request ended early")
-	case len(framed) > 5+maxMessageBytes:
+	case len(framed) > headerBytes+maxMessageBytes:
 		return nil, statusErrorf(resourceExhausted, "the request is longer than %d bytes", maxMessageBytes)
-	case len(framed) < 5 || uint64(binary.BigEndian.Uint32(framed[1:])) != uint64(len(framed)-5):
+	case len(framed) < headerBytes || uint64(binary.BigEndian.Uint32(framed[1:])) != uint64(len(framed)-headerBytes):
 		return nil, statusErrorf(invalidArgument, "the request is not a single gRPC message")
-	case framed[0] != 0:
+	case framed[0] != uncompressed:
 		return nil, statusErrorf(unimplemented, "compressed messages are not supported")
 	}
-	return framed[5:], nil
+	return framed[headerBytes:], nil
 }
 
 // writeMessage writes a gRPC response. If err is not nil, the response has an error status and no message.
@@ -127,7 +133,8 @@ func writeMessage(w http.ResponseWriter, message []byte, err error) {
 		w.Header().Set("Grpc-Message", escape(status.text))
 		return
 	}
-	w.Write(append(binary.BigEndian.AppendUint32([]byte{0}, uint32(len(message))), message...))
+	header := binary.BigEndian.AppendUint32([]byte{uncompressed}, uint32(len(message)))
+	w.Write(append(header, message...))
 	w.Header().Set("Grpc-Status", "0")
 }
 
@@ -152,17 +159,15 @@ type fields map[protowire.Number][]byte
 func parseFields(message []byte) (fields, error) {
 	all := fields{}
 	for len(message) > 0 {
-		number, kind, n := protowire.ConsumeTag(message)
-		if n >= 0 {
-			message = message[n:]
-			if n = protowire.ConsumeFieldValue(number, kind, message); n >= 0 && kind == protowire.BytesType {
-				all[number], _ = protowire.ConsumeBytes(message)
-			}
-		}
-		if n < 0 {
+		number, wireType, fieldSize := protowire.ConsumeField(message)
+		if fieldSize < 0 {
 			return nil, statusErrorf(invalidArgument, "the request is not a protobuf message")
 		}
-		message = message[n:]
+		if wireType == protowire.BytesType {
+			_, _, tagSize := protowire.ConsumeTag(message)
+			all[number], _ = protowire.ConsumeBytes(message[tagSize:])
+		}
+		message = message[fieldSize:]
 	}
 	return all, nil
 }

@@ -13,7 +13,12 @@ import (
 // statusTimeout leaves time to respond within kube-apiserver's default timeout of three seconds.
 const statusTimeout = 2 * time.Second
 
-// plugin implements the KMS v2 service for one key.
+// plugin implements the Kubernetes KMS v2 service for one key.
+//
+// kube-apiserver derives the keys for its data in etcd from a random seed, which the plugin encrypts. It polls Status
+// for the active version of the key, and generates a new seed when that version changes. The plugin activates a
+// version only after a self-test, in which the version encrypts and decrypts a random value. It never reverts to an
+// older version.
 type plugin struct {
 	custodian agent.Custodian
 	config    Config
@@ -24,9 +29,10 @@ type plugin struct {
 }
 
 // status implements the Status method. keyID identifies the version to encrypt with, and health is either "ok" or the
-// description of a problem. As long as status returns a keyID, kube-apiserver continues to use its current seed,
-// regardless of health, but it does not if status fails. Once there is an active version, a temporary error is
-// therefore reported in health.
+// description of a problem.
+//
+// If status fails, kube-apiserver soon stops writing to etcd. If status only reports a problem in health, writes
+// continue with the current seed. Once a version is active, a temporary error is therefore reported in health.
 //
 // Status is called thousands of times a day, and each key operation counts against the client's limits and produces
 // an audit record. For that reason, status only looks up the key, unless a self-test is due.
@@ -35,26 +41,30 @@ func (p *plugin) status(ctx context.Context) (health, keyID string, err error) {
 	defer cancel()
 	advanceErr, err := p.refreshVersion(ctx)
 	active := p.activeVersion()
-	if err != nil && (active.Number == 0 || !toStatus(err).isTemporary()) {
-		return "", "", err
-	}
-	if err != nil {
-		advanceErr = err
-	}
-	health = "ok"
-	if advanceErr != nil {
+	switch {
+	case err != nil:
+		if active.isZero() || !toStatus(err).isTemporary() {
+			return "", "", err
+		}
+		health = toStatus(err).text
+	case advanceErr != nil:
 		health = toStatus(advanceErr).text
+	default:
+		health = "ok"
 	}
 	return health, agent.Ref(p.config.Key, active.Number), nil
 }
 
-// refreshVersion activates the newest enabled version, or else checks that the active version is still usable. err
-// means that it could not confirm any usable version. advanceErr means that a newer version could not be activated,
-// and that the active version remains in use.
+// refreshVersion activates the newest enabled version, or else checks that the active version is still usable.
+// It returns at most one of two errors:
+//
+//   - advanceErr is a warning: a newer version could not be activated, but the active version remains usable.
+//   - err means that no version could be confirmed as usable.
 func (p *plugin) refreshVersion(ctx context.Context) (advanceErr, err error) {
 	key, err := p.custodian.Key(ctx, p.config.Key)
 	active := p.activeVersion()
-	if err != nil && active.Number != 0 && toStatus(err).code == notFound {
+	if err != nil && !active.isZero() && toStatus(err).code == notFound {
+		// The key once existed, so the cluster may have been restored from a backup that predates it.
 		return nil, statusErrorf(notFound, "%s; %s", toStatus(err).text,
 			restoreHint("make the key again, and rotate it beyond version %d", active.Number))
 	}
@@ -63,21 +73,29 @@ func (p *plugin) refreshVersion(ctx context.Context) (advanceErr, err error) {
 	}
 	if next := newestUsable(key); next.Number > active.Number {
 		advanceErr = p.advance(ctx, next)
-		if advanceErr == nil || active.Number == 0 {
-			return nil, advanceErr
+		if advanceErr == nil {
+			return nil, nil
+		}
+		if active.isZero() {
+			return nil, advanceErr // not just a warning, because there is no version to fall back to
 		}
 	}
+
+	// The active version is unchanged, so check that it still works.
 	if err := active.checkUsable(key); err != nil {
 		return nil, err
 	}
-	if active.Number == 0 {
+	if active.isZero() {
 		return nil, statusErrorf(failedPrecondition,
 			"%s has no usable version: nodectl key enable, or nodectl key rotate", p.config.Key)
 	}
-	if advanceErr != nil || !p.selfTest.needsRetest.Load() {
+	if advanceErr != nil {
 		return advanceErr, nil
 	}
-	return nil, p.runSelfTest(ctx, active)
+	if p.selfTest.needsRetest.Load() { // an Encrypt or Decrypt request has failed
+		return nil, p.runSelfTest(ctx, active)
+	}
+	return nil, nil
 }
 
 // advance makes next the active version, after testing it and saving it in the state file.
@@ -143,7 +161,8 @@ func (p *plugin) verifyDecryption(ctx context.Context, ref string, ciphertext, p
 // kube-apiserver requires.
 func (p *plugin) encrypt(ctx context.Context, plaintext []byte) (ciphertext []byte, keyID string, err error) {
 	defer clear(plaintext)
-	if p.activeVersion().Number == 0 {
+	if p.activeVersion().isZero() {
+		// No Status request has succeeded yet. Calling status activates the first version.
 		if _, _, err := p.status(ctx); err != nil {
 			return nil, "", err
 		}

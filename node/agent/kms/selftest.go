@@ -14,8 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// A key operation counts against the client's limits even if the device then fails, and kube-apiserver polls every few
-// seconds while the plugin is unhealthy. After backoffThreshold such failures, self-tests back off exponentially.
+// The cluster can limit how many key operations a client performs, and an operation counts against that usage limit
+// even if the device then fails. While the plugin is unhealthy, kube-apiserver polls it every few seconds, and each
+// poll can run a self-test. To preserve the limit, self-tests back off exponentially after backoffThreshold failures.
 const (
 	backoffThreshold = 3
 	initialBackoff   = 10 * time.Second
@@ -32,14 +33,27 @@ type selfTestState struct {
 	pending pendingTest
 }
 
-// pendingTest is a self-test that has not passed yet. Retries reuse its ciphertext. Otherwise, whenever a limit allowed
-// one more operation, the retry would spend it on encryption. With an approval rule, each would open a new ceremony.
+// pendingTest is a self-test that has not passed yet. Retries reuse its ciphertext, and repeat only the decryption.
+//
+// If every retry encrypted again, a client at its usage limit would spend each newly allowed operation on encryption,
+// and never reach the decryption. For a key with an approval rule, each retry would also open a new ceremony.
 type pendingTest struct {
 	plaintext, ciphertext []byte
 
 	failures  int
 	err       error // returned instead of a retry until notBefore
 	notBefore time.Time
+}
+
+// recordFailure counts a failed attempt and, from backoffThreshold failures on, delays the next one.
+func (t *pendingTest) recordFailure(err error) {
+	t.failures++
+	if t.failures < backoffThreshold {
+		return
+	}
+	doublings := min(t.failures-backoffThreshold, 10) // capped to prevent an overflow
+	t.err = err
+	t.notBefore = time.Now().Add(min(initialBackoff<<doublings, maxBackoff))
 }
 
 // recordOutcome updates needsRetest with the result of a request from kube-apiserver. It ignores errors about the
@@ -58,37 +72,38 @@ func (s *selfTestState) recordOutcome(err error) {
 // runSelfTest checks that v can encrypt and decrypt a test value. It returns the previous result if v has passed and
 // needs no retest, or during a backoff.
 func (p *plugin) runSelfTest(ctx context.Context, v version) error {
-	s := &p.selfTest
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.version.Number != v.Number || !s.version.CreatedAt.Equal(v.CreatedAt) {
-		s.version, s.passed, s.pending = v, false, pendingTest{}
+	test := &p.selfTest
+	test.mu.Lock()
+	defer test.mu.Unlock()
+	if test.version.Number != v.Number || !test.version.CreatedAt.Equal(v.CreatedAt) {
+		test.version, test.passed, test.pending = v, false, pendingTest{}
 	}
-	if s.passed && !s.needsRetest.Load() { // a concurrent call has tested v, or v passed but could not be saved
+	if test.passed && !test.needsRetest.Load() {
+		// Either a concurrent call has tested v, or the caller is retrying because it could not write the state file.
 		return nil
 	}
-	t := &s.pending
-	if time.Now().Before(t.notBefore) {
-		return t.err
+	if time.Now().Before(test.pending.notBefore) {
+		return test.pending.err
 	}
 
-	var waited atomic.Bool // set if the test had to wait for approvals
-	ctx = approvalwait.WithObserver(ctx, func() func() { waited.Store(true); return func() {} })
-	err := p.tryRoundTrip(ctx, agent.Ref(p.config.Key, v.Number), t)
-	s.passed = err == nil
+	// Missing approvals may surface as an ordinary timeout, so observe whether the operations wait for any.
+	var waitedForApprovals atomic.Bool
+	ctx = approvalwait.WithObserver(ctx, func() (onWaitEnd func()) {
+		waitedForApprovals.Store(true)
+		return func() {}
+	})
+	err := p.tryRoundTrip(ctx, agent.Ref(p.config.Key, v.Number), &test.pending)
+	test.passed = err == nil
 	switch {
 	case err == nil:
-		s.pending = pendingTest{}
-		s.needsRetest.Store(false)
-	case waited.Load() || errors.Is(err, &api.Error{Code: api.CodeUnapproved}):
+		test.pending = pendingTest{}
+		test.needsRetest.Store(false)
+	case waitedForApprovals.Load() || errors.Is(err, &api.Error{Code: api.CodeUnapproved}):
 		return statusErrorf(unavailable, "%s; a key with a rule needs nodectl key request for the uses of Kubernetes",
 			api.Plain(err.Error()))
 	case slices.Contains([]code{unavailable, deadlineExceeded, internal, invalidArgument}, toStatus(err).code):
-		// These failures may have counted against a limit. An operation that was denied does not count.
-		if t.failures++; t.failures >= backoffThreshold {
-			doublings := min(t.failures-backoffThreshold, 10) // capped to prevent an overflow
-			t.err, t.notBefore = err, time.Now().Add(min(initialBackoff<<doublings, maxBackoff))
-		}
+		// These failures may have counted against the usage limit. An operation that was denied does not count.
+		test.pending.recordFailure(err)
 	}
 	return err
 }

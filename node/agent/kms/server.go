@@ -58,15 +58,17 @@ func (p *plugin) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			http.StatusUnsupportedMediaType)
 		return
 	}
-	message, err := readMessage(r.Body)
-	if err == nil {
-		message, err = p.dispatch(r.Context(), r.URL.Path, message)
+	request, err := readMessage(r.Body)
+	if err != nil {
+		writeMessage(w, nil, err)
+		return
 	}
-	writeMessage(w, message, err)
+	response, err := p.dispatch(r.Context(), r.URL.Path, request)
+	writeMessage(w, response, err)
 }
 
-// dispatch runs a gRPC method and returns its encoded response. The methods and field numbers are defined in
-// k8s.io/kms/apis/v2/api.proto.
+// dispatch runs a gRPC method and returns its encoded response. The integer keys below are protobuf field numbers,
+// which are defined with the methods in k8s.io/kms/apis/v2/api.proto.
 func (p *plugin) dispatch(ctx context.Context, method string, request []byte) ([]byte, error) {
 	in, err := parseFields(request)
 	if err != nil {
@@ -77,10 +79,12 @@ func (p *plugin) dispatch(ctx context.Context, method string, request []byte) ([
 		health, keyID, err := p.status(ctx)
 		return fields{1: []byte("v2"), 2: []byte(health), 3: []byte(keyID)}.encode(), err
 	case service + "Encrypt":
-		ciphertext, keyID, err := p.encrypt(ctx, in[1])
+		plaintext := in[1]
+		ciphertext, keyID, err := p.encrypt(ctx, plaintext)
 		return fields{1: ciphertext, 2: []byte(keyID)}.encode(), err
 	case service + "Decrypt":
-		plaintext, err := p.decrypt(ctx, in[1], string(in[3]))
+		ciphertext, keyID := in[1], string(in[3])
+		plaintext, err := p.decrypt(ctx, ciphertext, keyID)
 		return fields{1: plaintext}.encode(), err
 	}
 	return nil, statusErrorf(unimplemented, "%.80q is not a method of KMS v2", method)

@@ -20,10 +20,14 @@ type version struct {
 	CreatedAt time.Time `json:"created_at"`
 }
 
+// isZero reports whether v identifies no version. Version numbers start at 1.
+func (v version) isZero() bool { return v.Number == 0 }
+
 // stateFormat is the format version of the state file.
 const stateFormat = 1
 
-// state is the content of the state file.
+// state is the content of the state file. It records the active version, with which the plugin encrypts, so that a
+// restarted plugin does not revert to an older one.
 type state struct {
 	Format int    `json:"format"`
 	Key    string `json:"key"`
@@ -33,13 +37,13 @@ type state struct {
 // checkUsable returns an error if v is missing from key, has been replaced, or is no longer usable. It accepts
 // the zero version.
 func (v version) checkUsable(key api.Key) error {
-	if v.Number == 0 {
+	if v.isZero() {
 		return nil
 	}
 	ref := agent.Ref(key.Name, v.Number)
 	listed, usable := agent.Version(key, v.Number)
 	switch {
-	case listed.Number == 0:
+	case listed.Number == 0: // key has no such version
 		return statusErrorf(failedPrecondition,
 			"%s is not known to the custodian that answers: its state may be old; %s",
 			ref, restoreHint(rotateHint, v.Number))
@@ -52,8 +56,11 @@ func (v version) checkUsable(key api.Key) error {
 	return nil
 }
 
-// These hints and restoreHint cover the Kubernetes side of a repair. kube-apiserver caches seeds in memory for a day,
-// and re-encrypts a secret only when the secret is written.
+// These hints and restoreHint explain how to save the Kubernetes secrets that depend on an unusable version.
+//
+// kube-apiserver encrypts secrets with keys that it derives from seeds, and the plugin encrypts only the seeds. A
+// running kube-apiserver caches decrypted seeds for a day, so it can still read its secrets after the version is lost.
+// Writing a secret again re-encrypts the secret under the active version.
 const (
 	rotateHint   = "use nodectl key rotate until there is a version beyond %d"
 	disabledHint = "use nodectl key enable, after nodectl key undelete if it is deleted, and do not restart kube-apiserver before that; " +
@@ -88,16 +95,9 @@ func (p *plugin) loadState() error {
 	if p.config.State == "" {
 		return nil
 	}
-	content, err := os.ReadFile(p.config.State)
+	saved, err := readStateFile(p.config.State)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
-	}
-	var saved state
-	if err == nil {
-		err = json.Unmarshal(content, &saved)
-	}
-	if err == nil && saved.Format != stateFormat {
-		err = fmt.Errorf("format %d, this program reads %d", saved.Format, stateFormat)
 	}
 	if err != nil {
 		return fmt.Errorf("kms: state in %s: %w", p.config.State, err)
@@ -106,6 +106,21 @@ func (p *plugin) loadState() error {
 		p.active = saved.version
 	}
 	return nil
+}
+
+func readStateFile(path string) (state, error) {
+	content, err := os.ReadFile(path)
+	if err != nil {
+		return state{}, err
+	}
+	var saved state
+	if err := json.Unmarshal(content, &saved); err != nil {
+		return state{}, err
+	}
+	if saved.Format != stateFormat {
+		return state{}, fmt.Errorf("format %d, this program reads %d", saved.Format, stateFormat)
+	}
+	return saved, nil
 }
 
 // saveState writes v to the state file, if one is configured.

@@ -55,14 +55,15 @@ type Config struct {
 	Memory *Memory
 }
 
-// keyring implements the agent. It can cache versions by their public keys, because those never change.
+// keyring implements the agent. A signature request specifies only a public key, so keyring caches the key version,
+// or identity, to which each public key belongs. That is safe because a version's public key never changes.
 type keyring struct {
 	ctx       context.Context
 	custodian agent.Custodian
 	config    Config
 
 	mu    sync.Mutex
-	known map[string]identity // the result of the last successful load, by public key in SSH wire format
+	known map[string]identity // the versions last fetched from the cluster, by public key in SSH wire format
 }
 
 // New returns an agent that offers the keys which are visible through custodian. The agent is safe for
@@ -100,7 +101,7 @@ func (k *keyring) Sign(key ssh.PublicKey, data []byte) (*ssh.Signature, error) {
 // SignWithFlags signs with any usable version under the prefix. A program that has the public
 // key of an older version can use it even if it is not listed.
 func (k *keyring) SignWithFlags(key ssh.PublicKey, data []byte, flags sshagent.SignatureFlags) (*ssh.Signature, error) {
-	algorithm := ""
+	algorithm := "" // selects the key's default; only RSA has a choice
 	if underlyingKey(key).Type() == ssh.KeyAlgoRSA {
 		switch {
 		case flags&sshagent.SignatureFlagRsaSha256 != 0:

@@ -32,24 +32,27 @@ type identity struct {
 	newest  bool // this is the key's newest usable version
 }
 
-// list returns the identities that the agent offers, sorted by key name. A version's certificates precede the
+// list returns the identities that the agent offers, sorted by key name. During an outage it uses cached versions.
+//
+// SSH servers abort a login after a few rejected keys, so list offers only the newest version of each key, and any
+// version for which Config.Folder contains a public key or a certificate. A version's certificates precede the
 // version itself, because programs try identities in the order listed.
 func (k *keyring) list() ([]identity, error) {
 	usable, err := k.config.Memory.list(k.ctx, k.load)
 	if err != nil {
 		return nil, err
 	}
-	files := k.readKeyDir()
+	fileKeys := k.readKeyDir()
 	var listed []identity
 	for _, id := range usable {
 		include := id.newest
-		for _, file := range files {
-			if !keysEqual(underlyingKey(file), id.public) {
+		for _, fileKey := range fileKeys {
+			if !keysEqual(underlyingKey(fileKey), id.public) {
 				continue
 			}
-			if _, ok := file.(*ssh.Certificate); ok {
+			if _, ok := fileKey.(*ssh.Certificate); ok {
 				certified := id
-				certified.public = file
+				certified.public = fileKey
 				listed = append(listed, certified)
 			}
 			include = true
@@ -61,8 +64,8 @@ func (k *keyring) list() ([]identity, error) {
 	return listed, nil
 }
 
-// load fetches all usable versions of the signing keys, and replaces k.known with them. The result is sorted by
-// key name, with each key's newest version first.
+// load fetches all usable versions of the signing keys, and replaces the cache k.byPublicKey with them. The result is
+// sorted by key name, with each key's newest version first.
 func (k *keyring) load(ctx context.Context) ([]identity, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -112,7 +115,7 @@ func usableIdentities(key api.Key) []identity {
 	return usable
 }
 
-// find returns the version to which a public key or certificate belongs. If the version is not in k.known, find
+// find returns the version to which a public key or certificate belongs. If the version is not cached, find
 // queries the cluster even during a known outage, because sshd signs without listing the keys first.
 func (k *keyring) find(key ssh.PublicKey) (identity, error) {
 	blob := underlyingKey(key).Marshal()
@@ -174,7 +177,8 @@ func readPublicKeyFile(path string) (ssh.PublicKey, error) {
 	if err != nil {
 		return nil, err
 	}
-	key, _, _, _, err := ssh.ParseAuthorizedKey(textfile.Plain(content))
+	content = textfile.Plain(content) // removes a byte-order mark and converts UTF-16
+	key, _, _, _, err := ssh.ParseAuthorizedKey(content)
 	return key, err
 }
 
@@ -188,7 +192,7 @@ type deviceSigner struct {
 func (s deviceSigner) Public() crypto.PublicKey { return s.id.raw }
 
 func (s deviceSigner) Sign(_ io.Reader, digest []byte, options crypto.SignerOpts) ([]byte, error) {
-	ctx, cancel := approvalwait.WithTimeout(s.k.ctx, callTimeout)
+	ctx, cancel := approvalwait.WithTimeout(s.k.ctx, callTimeout) // time spent waiting for approvals does not count
 	defer cancel()
 	return s.k.custodian.Sign(tobesigned.WithMessage(ctx, s.message), s.id.ref, digest, options)
 }

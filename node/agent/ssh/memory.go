@@ -22,11 +22,14 @@ const (
 type Memory struct {
 	mu        sync.Mutex
 	usable    []identity
-	hasList   bool         // usable holds a response from the cluster, which may be empty
-	outageErr error        // why the cluster is considered unavailable; nil if it responded last time
-	last      *listRequest // the most recently started request
-	started   uint64       // the number of requests started so far
-	answered  uint64       // the sequence number of the newest request to which the cluster has responded
+	hasList   bool  // usable holds a response from the cluster, which may be empty
+	outageErr error // why the cluster is considered unavailable; nil if it responded last time
+
+	// Requests run concurrently and can complete out of order. They are numbered, so that the outcome of an old
+	// request does not override the response to a newer one.
+	last     *listRequest // the most recently started request
+	started  uint64       // the number of requests started so far
+	answered uint64       // the sequence number of the newest request to which the cluster has responded
 }
 
 // listRequest is a background request for the keys. usable and err are valid once done is closed.
@@ -45,7 +48,8 @@ func isOutage(err error) bool {
 	if !errors.As(err, &apiErr) {
 		return err != nil
 	}
-	return apiErr.Code.Exit() == api.ExitRetry || apiErr.Code == api.CodeUnavailable || apiErr.Code == api.CodeTimeout
+	isRetryable := apiErr.Code.Exit() == api.ExitRetry // for example, the node is sealed or has no quorum
+	return isRetryable || apiErr.Code == api.CodeUnavailable || apiErr.Code == api.CodeTimeout
 }
 
 // list returns the result of load. If load is too slow or reports an outage, list returns the cached list, or an
@@ -64,7 +68,9 @@ func (m *Memory) list(ctx context.Context, load func(context.Context) ([]identit
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.outageErr == nil && !req.isDone() && req.sequence > m.answered {
+	// A request that is still pending indicates an outage, unless the cluster has responded to a newer one.
+	isUnresponsive := !req.isDone() && req.sequence > m.answered
+	if isUnresponsive && m.outageErr == nil {
 		m.outageErr = errListTimeout
 	}
 	if !m.hasList {
@@ -74,8 +80,10 @@ func (m *Memory) list(ctx context.Context, load func(context.Context) ([]identit
 }
 
 // startLoad runs load in the background. During an outage, it returns the last request instead if that is still
-// pending. timeout fires when the caller should stop waiting. It is nil if there is neither a cached list nor a
-// known outage to respond with.
+// pending.
+//
+// timeout fires when the caller should stop waiting. With neither a cached list nor a known outage, the caller has
+// nothing to fall back to, so timeout is nil and never fires.
 func (m *Memory) startLoad(
 	ctx context.Context, load func(context.Context) ([]identity, error),
 ) (_ *listRequest, timeout <-chan time.Time) {
@@ -96,27 +104,33 @@ func (m *Memory) startLoad(
 	m.last = req
 	go func() {
 		usable, err := load(ctx)
-		m.mu.Lock()
-		defer m.mu.Unlock()
-		req.usable, req.err = usable, err
-		close(req.done)
-		if req.sequence < m.answered {
-			return // the cache already reflects a newer response
-		}
-		if isOutage(err) {
-			m.outageErr = err
-		} else {
-			// A refusal discards the cached list.
-			m.usable, m.hasList, m.outageErr = usable, err == nil, nil
-			m.answered = req.sequence
-		}
+		m.finishLoad(req, usable, err)
 	}()
 	return req, timeout
 }
 
-func (l *listRequest) isDone() bool {
+// finishLoad completes req with the result of its load, and updates the cache.
+func (m *Memory) finishLoad(req *listRequest, usable []identity, err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	req.usable, req.err = usable, err
+	close(req.done)
+	if req.sequence < m.answered {
+		return // the cache already reflects a newer response
+	}
+	if isOutage(err) {
+		m.outageErr = err
+		return
+	}
+	m.usable = usable
+	m.hasList = err == nil // a refusal, such as a denied permission, discards the cached list
+	m.outageErr = nil
+	m.answered = req.sequence
+}
+
+func (r *listRequest) isDone() bool {
 	select {
-	case <-l.done:
+	case <-r.done:
 		return true
 	default:
 		return false

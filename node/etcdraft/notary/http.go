@@ -15,32 +15,38 @@ import (
 	"github.com/keycustodian/keycustodian/node/etcdraft"
 )
 
-// ServeHTTP receives the peers' Raft messages at /raft. At any other path, it registers the request body as a text.
+// ServeHTTP receives the peers' Raft messages at /raft. At any other path, it adds the request body to the notary's
+// replicated register of texts, and responds with the new entry's number and signature.
 func (n *notary) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	body, err := io.ReadAll(r.Body)
-	switch {
-	case err != nil:
-	case r.URL.Path == "/raft":
-		var message raftpb.Message
-		if err = message.Unmarshal(body); err == nil {
-			err = n.log.Step(r.Context(), message)
-		}
-	default:
-		var number int
-		var signature []byte
-		if number, signature, err = n.registerText(r.Context(), body); err == nil {
-			fmt.Fprintf(w, "%d %x\n", number, signature)
-		}
-	}
-	if err != nil {
+	if err := n.handleRequest(w, r); err != nil {
 		http.Error(w, err.Error(), http.StatusServiceUnavailable)
 	}
+}
+
+func (n *notary) handleRequest(w http.ResponseWriter, r *http.Request) error {
+	body, err := io.ReadAll(r.Body)
+	if err != nil {
+		return err
+	}
+	if r.URL.Path == "/raft" {
+		var message raftpb.Message
+		if err := message.Unmarshal(body); err != nil {
+			return err
+		}
+		return n.log.Step(r.Context(), message)
+	}
+	number, signature, err := n.registerText(r.Context(), body)
+	if err != nil {
+		return err
+	}
+	fmt.Fprintf(w, "%d %x\n", number, signature)
+	return nil
 }
 
 // peerClient sends Raft messages to the other processes.
 type peerClient struct {
 	client *http.Client
-	urls   map[uint64]string
+	urls   map[uint64]string // by Raft ID, which starts at 1
 }
 
 func newPeerClient(c config) peerClient {

@@ -99,7 +99,9 @@ func run(ctx context.Context, c config) error {
 }
 
 // open starts the Raft node and the custodian. It does not clean up after an error, so the process must then exit.
-// The replica must exist before log entries are applied, but the custodian may start later.
+//
+// The replica is the custodian's state machine, to which the Raft loop applies the custodians' log entries. The
+// replica must therefore exist before the loop starts, whereas the custodian may start later.
 func open(ctx context.Context, c config) (*notary, error) {
 	// Listen first, so that a second process with the same name fails before it touches the storage.
 	listener, err := c.network.Listen(net.JoinHostPort(c.peerByID(c.self).address, raftPort))
@@ -120,7 +122,8 @@ func open(ctx context.Context, c config) (*notary, error) {
 		ElectionTick: 10, HeartbeatTick: 1, MaxSizePerMsg: 1 << 20, MaxInflightMsgs: 256,
 		CheckQuorum: true, PreVote: true, StepDownOnRemoval: true,
 	}
-	n.log, err = etcdraft.New(startRaft(settings, len(c.peers)), settings, etcdraft.Options{
+	raftNode := startRaft(settings, len(c.peers))
+	n.log, err = etcdraft.New(raftNode, settings, etcdraft.Options{
 		Tag:  tag,
 		Name: func(id uint64) string { return c.peerByID(id).name },
 	})

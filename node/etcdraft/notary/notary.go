@@ -21,7 +21,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/etcdraft"
 )
 
-// notary is one process of the register. Its replicated state consists of the texts and the custodians' replica.
+// notary is one process of a replicated register, which numbers and signs the texts that clients submit.
+//
+// Each process embeds a keycustodian node, its custodian, which provides the signing key. The custodians share the
+// notary's Raft log. The replicated state therefore has two parts: the texts, and the custodians' state machine,
+// which is called the replica.
 type notary struct {
 	log       *etcdraft.Log
 	storage   *storage
@@ -49,6 +53,7 @@ const idSize = 16
 // entriesPerSnapshot is the number of entries from one snapshot to the next.
 const entriesPerSnapshot = 100
 
+// tagCustodyEntry adds the type byte to an entry that the custodian proposes.
 func tag(entry []byte) []byte { return append([]byte{custodyEntry}, entry...) }
 
 // start starts the Raft loop and the HTTP server.
@@ -66,12 +71,12 @@ func (n *notary) start(listener net.Listener) {
 
 // close stops the custodian before the Raft loop, so that the custodian's last requests can complete.
 func (n *notary) close() error {
-	err := n.custodian.Close(context.Background())
+	custodianErr := n.custodian.Close(context.Background())
 	n.stop()
-	err = errors.Join(err, n.server.Close())
+	serverErr := n.server.Close()
 	n.loop.Wait()
 	n.peers.client.CloseIdleConnections()
-	return err
+	return errors.Join(custodianErr, serverErr)
 }
 
 // run is the Raft loop. It returns when ctx is cancelled, or after a fatal error.
@@ -122,8 +127,8 @@ func (n *notary) apply(entry raftpb.Entry) error {
 	case entry.Data[0] == textEntry:
 		id, text := entry.Data[1:1+idSize], entry.Data[1+idSize:]
 		n.texts = append(n.texts, string(text))
-		if sender, ok := n.waiting.LoadAndDelete(string(id)); ok {
-			sender.(chan int) <- len(n.texts)
+		if applied, ok := n.waiting.LoadAndDelete(string(id)); ok { // this process proposed the text
+			applied.(chan int) <- len(n.texts)
 		}
 	}
 	n.log.Applied(entry.Index, replicaEntry, result)
@@ -153,7 +158,8 @@ func (n *notary) restore(snapshot raftpb.Snapshot) error {
 	if raft.IsEmptySnap(snapshot) {
 		return nil
 	}
-	content := bytes.NewReader(snapshot.Data) // gob does not read ahead in an io.ByteReader
+	// gob does not read ahead in an io.ByteReader, so the replica can continue reading where the texts end.
+	content := bytes.NewReader(snapshot.Data)
 	n.texts, n.members = nil, nil
 	if err := gob.NewDecoder(content).Decode(&n.texts); err != nil {
 		return err

@@ -45,8 +45,8 @@ func openStorage(path string) (*storage, raftpb.Snapshot, error) {
 	if err := m.Unmarshal(content); err != nil {
 		return nil, raftpb.Snapshot{}, fmt.Errorf("%s is damaged: %w", path, err)
 	}
-	return s, *m.Snapshot,
-		s.storeInMemory(raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}, m.Entries, *m.Snapshot)
+	err = s.storeInMemory(raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}, m.Entries, *m.Snapshot)
+	return s, *m.Snapshot, err
 }
 
 func (s *storage) storeInMemory(state raftpb.HardState, entries []raftpb.Entry, snapshot raftpb.Snapshot) error {
@@ -99,8 +99,10 @@ func writeFileAtomic(path string, content []byte) error {
 	if err != nil {
 		return err
 	}
-	_, err = file.Write(content)
-	if err = errors.Join(err, file.Sync(), file.Close()); err != nil {
+	_, writeErr := file.Write(content)
+	syncErr := file.Sync()
+	closeErr := file.Close()
+	if err := errors.Join(writeErr, syncErr, closeErr); err != nil {
 		return err
 	}
 	if err := os.Rename(file.Name(), path); err != nil {

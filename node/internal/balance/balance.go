@@ -43,15 +43,17 @@ func (m measurement) isRecent(now time.Time) bool { return now.Sub(m.at) <= meas
 // half, because the device may have been busy with something else.
 func (t durationTable) add(kind OperationKind, sample time.Duration, now time.Time) {
 	last, ok := t[kind]
+	estimate := last.duration
 	switch {
 	case !ok:
-		last.duration = sample
-	case sample > last.duration:
-		last.duration += min((sample-last.duration)/4, last.duration/2+time.Millisecond)
+		estimate = sample
+	case sample > estimate:
+		maxIncrease := estimate/2 + time.Millisecond // the millisecond lets a very small estimate grow
+		estimate += min((sample-estimate)/4, maxIncrease)
 	default:
-		last.duration -= (last.duration - sample) / 4
+		estimate -= (estimate - sample) / 4
 	}
-	t[kind] = measurement{last.duration, now}
+	t[kind] = measurement{estimate, now}
 }
 
 // lookup returns the last estimate for kind, or zero if there is none, and reports whether the estimate is recent.

@@ -8,7 +8,7 @@ import (
 const (
 	// maxConcurrency is the highest concurrency limit of a device.
 	maxConcurrency = 64
-	// trialRounds is the number of operations per slot that each phase of a trial measures.
+	// trialRounds sets the length of a trial's phases: each measures this many operations per unit of concurrency.
 	trialRounds = 8
 	// trialPause is the pause after a trial that changed nothing. It doubles each time, up to
 	// maxTrialPause.
@@ -16,10 +16,13 @@ const (
 	// minRatioToRaise and minRatioToLower are the throughputs, relative to that of the current limit, which a trial
 	// of twice or half the limit must reach for the limit to change.
 	minRatioToRaise, minRatioToLower = 1.1, 0.9
+	// durationsUnchanged is the result of recordCompletion if the limit stays the same.
+	durationsUnchanged = 1.0
 )
 
 // concurrencyTuner discovers how many operations a device can perform concurrently: one for a smart card, several
-// for a network HSM. While the device is saturated, it runs trials with twice or half the current limit.
+// for a network HSM. While the device is saturated, which means that there are enough operations to reach the
+// concurrency limit, the tuner runs trials with twice or half that limit and compares the throughput.
 type concurrencyTuner struct {
 	limit     int
 	trial     trial
@@ -31,19 +34,31 @@ type concurrencyTuner struct {
 // A trial measures the throughput in three phases: with the current limit, with the trial limit, and with the
 // current limit again. The third phase prevents an unrelated speed-up, as when the device has finished loading its
 // keys, from being attributed to the trial limit.
+//
+// The mix of fast and slow operations can differ between phases, so the throughput weights each operation by the
+// usual duration of its kind.
 type trial struct {
 	limit       int                             // the limit under test, or 0 if no trial is running
-	usual       map[OperationKind]time.Duration // the weight of each kind: its usual duration when first seen
+	usual       map[OperationKind]time.Duration // each kind's usual duration when the trial first measured that kind
 	phase       trialPhase
 	throughputs []float64 // the results of the completed phases
 }
 
+// The phases of a trial, as indexes into trial.throughputs.
+const (
+	phaseBefore = iota
+	phaseTrialLimit
+	phaseAfter
+	phaseCount
+)
+
 // trialPhase measures the throughput in one phase. It starts with a warm-up, during which the number of running
 // operations adjusts to the phase's limit.
 type trialPhase struct {
-	startedAt time.Time
-	completed int           // negative during the warm-up
-	work      time.Duration // the total weight of the completed operations
+	warmUpLeft int           // the operations that must still complete before the measurement starts
+	startedAt  time.Time     // the end of the warm-up
+	completed  int           // the operations completed since startedAt
+	work       time.Duration // the total weight of those operations
 }
 
 func newConcurrencyTuner() concurrencyTuner { return concurrencyTuner{limit: 1, pause: trialPause} }
@@ -57,7 +72,7 @@ func (c *concurrencyTuner) effectiveLimit() int {
 }
 
 // usesTrialLimit reports whether a trial is in its second phase.
-func (c *concurrencyTuner) usesTrialLimit() bool { return len(c.trial.throughputs) == 1 }
+func (c *concurrencyTuner) usesTrialLimit() bool { return len(c.trial.throughputs) == phaseTrialLimit }
 
 // recordCompletion starts, advances or abandons a trial after an operation has completed. usual is the usual
 // duration of that kind of operation, and others is the number of other running and waiting operations. It returns
@@ -72,39 +87,51 @@ func (c *concurrencyTuner) recordCompletion(kind OperationKind, usual time.Durat
 		if !now.Before(c.nextTrial) {
 			c.startTrial()
 		}
-	case t.phase.completed < 0:
-		t.phase.completed++
+	case t.phase.warmUpLeft > 0:
+		t.phase.warmUpLeft--
 		t.phase.startedAt = now
 	default:
-		if t.usual[kind] == 0 {
-			t.usual[kind] = usual
+		c.measure(kind, usual, now)
+		if len(t.throughputs) == phaseCount {
+			return c.finishTrial(now)
 		}
-		t.phase.completed++
-		t.phase.work += t.usual[kind]
-		if larger := max(c.limit, t.limit); t.phase.completed < trialRounds*larger {
-			return 1
-		}
-		t.throughputs = append(t.throughputs, float64(t.phase.work)/float64(now.Sub(t.phase.startedAt)))
-		if len(t.throughputs) == 3 {
-			return c.finishTrial(t.throughputs[1]/max(t.throughputs[0], t.throughputs[2]), now)
-		}
-		t.phase = trialPhase{completed: -max(c.limit, t.limit)}
 	}
-	return 1
+	return durationsUnchanged
+}
+
+// measure adds a completed operation to the current phase. Once the phase has enough operations, measure records the
+// throughput and starts the next phase.
+func (c *concurrencyTuner) measure(kind OperationKind, usual time.Duration, now time.Time) {
+	t := &c.trial
+	if t.usual[kind] == 0 {
+		t.usual[kind] = usual
+	}
+	t.phase.completed++
+	t.phase.work += t.usual[kind]
+	if largerLimit := max(c.limit, t.limit); t.phase.completed >= trialRounds*largerLimit {
+		t.throughputs = append(t.throughputs, float64(t.phase.work)/float64(now.Sub(t.phase.startedAt)))
+		t.phase = trialPhase{warmUpLeft: largerLimit}
+	}
 }
 
 func (c *concurrencyTuner) startTrial() {
+	// At either end of the range, only one direction is possible.
+	if c.limit <= 1 {
+		c.tryLower = false
+	} else if c.limit == maxConcurrency {
+		c.tryLower = true
+	}
 	limit := min(2*c.limit, maxConcurrency)
-	c.tryLower = (c.tryLower && c.limit > 1) || c.limit == maxConcurrency
 	if c.tryLower {
 		limit = c.limit / 2
 	}
-	c.trial = trial{limit: limit, usual: map[OperationKind]time.Duration{}, phase: trialPhase{completed: -1}}
+	c.trial = trial{limit: limit, usual: map[OperationKind]time.Duration{}, phase: trialPhase{warmUpLeft: 1}}
 }
 
-// finishTrial ends the trial and adjusts the limit. ratio is the throughput with the trial limit divided by that
-// with the current limit. See recordCompletion for the result.
-func (c *concurrencyTuner) finishTrial(ratio float64, now time.Time) (factor float64) {
+// finishTrial ends the trial and adjusts the limit. It returns the factor by which durations are expected to change.
+func (c *concurrencyTuner) finishTrial(now time.Time) (factor float64) {
+	throughputs := c.trial.throughputs
+	ratio := throughputs[phaseTrialLimit] / max(throughputs[phaseBefore], throughputs[phaseAfter])
 	previous, tried := c.limit, c.trial.limit
 	c.trial = trial{}
 	switch {
@@ -113,12 +140,13 @@ func (c *concurrencyTuner) finishTrial(ratio float64, now time.Time) (factor flo
 	case !c.tryLower && ratio >= minRatioToRaise:
 		// Raise the limit only in proportion to the gain in throughput.
 		c.limit = min(tried, int(math.Ceil(ratio*float64(previous))))
-	default:
+	default: // the limit stays, and the next trial goes in the other direction
 		c.tryLower = !c.tryLower
 		c.nextTrial = now.Add(c.pause)
 		c.pause = min(2*c.pause, maxTrialPause)
-		return 1
+		return durationsUnchanged
 	}
 	c.pause = trialPause
+	// By Little's law, an operation's duration is the concurrency divided by the throughput.
 	return float64(c.limit) / float64(previous) / ratio
 }

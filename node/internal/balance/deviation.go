@@ -14,8 +14,9 @@ const maxDeviation = 100 * time.Millisecond
 
 // Add records that an operation took excess longer than expected. A negative excess counts as zero.
 func (d *Deviation) Add(excess time.Duration) {
+	sample := int64(min(max(excess, 0), maxDeviation))
 	last := d.average.Load()
-	d.average.Store(last + (int64(min(max(excess, 0), maxDeviation))-last)/8) // a lost update does no harm
+	d.average.Store(last + (sample-last)/8) // may overwrite a concurrent Add, which only loses one sample
 }
 
 // Average returns the moving average of the samples, in which the newest has a weight of 1/8.

@@ -19,6 +19,9 @@ const (
 
 // PeerLoads estimates the load on the devices of the other nodes, from the load that each reported in its last
 // response and the requests sent to it since. It is safe for concurrent use.
+//
+// A peer that appears slow receives no requests, so no response would show that it has recovered. The caller
+// therefore polls such a peer for its load, between [PeerLoads.TryBeginPoll] and [PeerLoads.EndPoll].
 type PeerLoads struct {
 	mu    sync.Mutex
 	nodes map[dkek.NodeID]*peer
@@ -32,7 +35,7 @@ type peer struct {
 	timeouts    durationTable // lower bounds on the durations, assumed after requests timed out
 	roundTrip   time.Duration // moving average, excluding the peer's processing time
 
-	overdue       measurement // the Load.Overdue that the peer last reported
+	overdue       measurement // how far the peer's running operations were behind schedule, as last reported
 	lastContact   time.Time   // the time of the last response or poll
 	polling       bool        // a poll is in progress
 	reportsNoLoad bool        // its responses contain no load: it has a software device or runs an older version
@@ -51,18 +54,19 @@ func (p *PeerLoads) peerLocked(id dkek.NodeID) *peer {
 	return n
 }
 
-// MinDuration returns the shortest recently measured duration of an operation in any device, including the local
-// one, whose duration is own. For both own and the result, zero means unknown.
-func (p *PeerLoads) MinDuration(kind OperationKind, own time.Duration) time.Duration {
+// MinDuration returns the shortest recently measured duration of an operation in any device. local is the duration
+// in this node's device. For both local and the result, zero means unknown.
+func (p *PeerLoads) MinDuration(kind OperationKind, local time.Duration) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now := time.Now()
+	shortest := local
 	for _, n := range p.nodes {
-		if duration, ok := n.durations.lookup(kind, now); ok && (own == 0 || duration < own) {
-			own = duration
+		if duration, recent := n.durations.lookup(kind, now); recent && (shortest == 0 || duration < shortest) {
+			shortest = duration
 		}
 	}
-	return own
+	return shortest
 }
 
 // Load returns the estimated load on a peer's device. A device without a recent measurement is assumed to take
@@ -75,7 +79,7 @@ func (p *PeerLoads) Load(id dkek.NodeID, kind OperationKind, fastest time.Durati
 		Concurrency: n.concurrency}
 	if duration, recent := n.durations.lookup(kind, now); recent {
 		l.Duration, l.LastDuration, l.Measured = duration, duration, true
-	} else if duration > 0 {
+	} else if duration > 0 { // the measurement has expired, so it does not replace the assumed Duration
 		l.LastDuration, l.Measured = duration, true
 	}
 	if timeout, recent := n.timeouts.lookup(kind, now); recent {
@@ -112,7 +116,8 @@ func (p *PeerLoads) RecordResponse(id dkek.NodeID, kind OperationKind, l Load, e
 	defer p.mu.Unlock()
 	n, now := p.peerLocked(id), time.Now()
 	n.recordLoad(l, now)
-	n.roundTrip += (max(elapsed-processing, 0) - n.roundTrip) / 4
+	roundTrip := max(elapsed-processing, 0)
+	n.roundTrip += (roundTrip - n.roundTrip) / 4 // the newest sample has a weight of 1/4
 	if l.Duration > 0 {
 		n.durations[kind] = measurement{l.Duration, now}
 	}
@@ -120,9 +125,11 @@ func (p *PeerLoads) RecordResponse(id dkek.NodeID, kind OperationKind, l Load, e
 }
 
 func (n *peer) recordLoad(l Load, now time.Time) {
-	n.idleAt, n.overdue = now.Add(l.Wait), measurement{l.Overdue, now}
+	n.idleAt = now.Add(l.Wait)
+	n.overdue = measurement{l.Overdue, now}
 	n.concurrency = min(max(l.Concurrency, 1), maxConcurrency)
-	n.lastContact, n.reportsNoLoad = now, l.Concurrency == 0
+	n.lastContact = now
+	n.reportsNoLoad = l.Concurrency == 0 // a reported load has a concurrency of at least 1
 }
 
 // isAvoided reports whether the peer is probably receiving no work because of a condition that may have passed: a
@@ -142,7 +149,8 @@ func (p *PeerLoads) TryBeginPoll(id dkek.NodeID) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	n, now := p.peerLocked(id), time.Now()
-	if n.polling || n.reportsNoLoad || now.Sub(n.lastContact) < pollInterval || !n.isAvoided(now) {
+	canPoll := !n.polling && !n.reportsNoLoad && now.Sub(n.lastContact) >= pollInterval
+	if !canPoll || !n.isAvoided(now) {
 		return false
 	}
 	n.polling, n.lastContact = true, now
@@ -172,7 +180,8 @@ func (p *PeerLoads) RecordTimeout(id dkek.NodeID, kind OperationKind, after time
 	defer p.mu.Unlock()
 	n, now := p.peerLocked(id), time.Now()
 	last := n.timeouts[kind]
-	if last.at.Before(now.Add(-after)) { // requests that were in flight together count as one timeout
+	// Requests that were in flight together count as one timeout.
+	if sentAt := now.Add(-after); last.at.Before(sentAt) {
 		last.duration *= 2
 	}
 	n.timeouts[kind] = measurement{max(after, last.duration), now}

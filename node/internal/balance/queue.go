@@ -10,9 +10,12 @@ import (
 // Queue limits the number of concurrent operations in the local device, and measures their durations. Each running
 // operation occupies a slot. The others wait in FIFO order, and can be cancelled while they wait. A Queue is safe
 // for concurrent use.
+//
+// The number of slots, or concurrency limit, is not configured. The tuner discovers it in trials, in which it briefly
+// doubles or halves the limit and compares the throughput.
 type Queue struct {
 	mu            sync.Mutex
-	durations     durationTable
+	durations     durationTable // the usual duration of each kind of operation, as a moving average
 	tuner         concurrencyTuner
 	inFlight      []*Ticket
 	waiting       []*Ticket
@@ -74,19 +77,23 @@ func (t *Ticket) Release(outcome Outcome) {
 	defer q.mu.Unlock()
 	now := time.Now()
 	elapsed := now.Sub(t.startedAt)
-	usual, known := q.durations.lookup(t.kind, now)
-	if !known {
+	usual, hasRecentEstimate := q.durations.lookup(t.kind, now)
+	if !hasRecentEstimate {
 		usual = elapsed
 	}
 
 	// The duration of a cancelled operation is a lower bound, so it must not reduce a recent estimate.
-	if outcome == Succeeded || (outcome == Cancelled && (!known || elapsed > usual)) {
+	wouldReduceEstimate := hasRecentEstimate && elapsed <= usual
+	if outcome == Succeeded || (outcome == Cancelled && !wouldReduceEstimate) {
+		// A duration under a trial's limit is not representative, so only the tuner counts such an operation.
 		if !t.inTrial && !q.tuner.usesTrialLimit() {
 			q.durations.add(t.kind, elapsed, now)
 			q.completed++
 			q.totalDuration += elapsed
 		}
-		if factor := q.tuner.recordCompletion(t.kind, usual, len(q.inFlight)-1+len(q.waiting), now); factor != 1 {
+		otherOperations := len(q.inFlight) - 1 + len(q.waiting)
+		factor := q.tuner.recordCompletion(t.kind, usual, otherOperations, now)
+		if factor != durationsUnchanged { // the tuner has changed the limit, which affects every duration
 			q.durations.scale(factor)
 		}
 	}
