@@ -54,7 +54,7 @@ func (r *remote) sendItems(ctx context.Context, op batch.Operation, items []api.
 // custodian, and reports each result as a separate call with an equal part of the elapsed time. A failure of the whole
 // batch is reported as one call.
 func (r *recorded) UseBatch(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
-	custodian, ok := r.next.(batch.Custodian)
+	custodian, ok := r.wrapped.(batch.Custodian)
 	if !ok {
 		return 0, nil, nil // batching is not supported
 	}

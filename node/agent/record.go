@@ -63,8 +63,8 @@ func Recorded(c Custodian, report func(Use)) Custodian {
 // does not. There are therefore three more wrappers, each embedding the previous one: recordedManager adds [Manager],
 // recordedMarker adds [Marker], and recordedAll adds the rest.
 type recorded struct {
-	next   Custodian
-	report func(Use)
+	wrapped Custodian
+	report  func(Use)
 }
 
 func (r *recorded) reportCall(ctx context.Context, operation, key string, began time.Time, err error) {
@@ -76,7 +76,7 @@ func (r *recorded) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, e
 		began := time.Now()
 		var lastErr error
 		defer func() { r.reportCall(ctx, "list", prefix, began, lastErr) }()
-		for key, err := range r.next.Keys(ctx, prefix) {
+		for key, err := range r.wrapped.Keys(ctx, prefix) {
 			lastErr = err
 			if !yield(key, err) {
 				return
@@ -86,44 +86,44 @@ func (r *recorded) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, e
 }
 
 func (r *recorded) Key(ctx context.Context, name string) (api.Key, error) {
-	return record(r, ctx, "show", name, func() (api.Key, error) { return r.next.Key(ctx, name) })
+	return record(r, ctx, "show", name, func() (api.Key, error) { return r.wrapped.Key(ctx, name) })
 }
 
 func (r *recorded) CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.Key, error) {
-	return record(r, ctx, "create", spec.Name, func() (api.Key, error) { return r.next.CreateKey(ctx, spec) })
+	return record(r, ctx, "create", spec.Name, func() (api.Key, error) { return r.wrapped.CreateKey(ctx, spec) })
 }
 
 func (r *recorded) RotateKey(ctx context.Context, name string) (api.Key, error) {
-	return record(r, ctx, "rotate", name, func() (api.Key, error) { return r.next.RotateKey(ctx, name) })
+	return record(r, ctx, "rotate", name, func() (api.Key, error) { return r.wrapped.RotateKey(ctx, name) })
 }
 
 func (r *recorded) Sign(ctx context.Context, key string, digest []byte, options crypto.SignerOpts) ([]byte, error) {
-	return record(r, ctx, "sign", key, func() ([]byte, error) { return r.next.Sign(ctx, key, digest, options) })
+	return record(r, ctx, "sign", key, func() ([]byte, error) { return r.wrapped.Sign(ctx, key, digest, options) })
 }
 
 func (r *recorded) DecryptRSA(
 	ctx context.Context, key string, ciphertext []byte, options crypto.DecrypterOpts,
 ) ([]byte, error) {
 	return record(r, ctx, "decrypt", key,
-		func() ([]byte, error) { return r.next.DecryptRSA(ctx, key, ciphertext, options) })
+		func() ([]byte, error) { return r.wrapped.DecryptRSA(ctx, key, ciphertext, options) })
 }
 
 func (r *recorded) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
 	return record(r, ctx, "encrypt", key,
-		func() (api.EncryptResponse, error) { return r.next.Encrypt(ctx, key, plaintext, additional) })
+		func() (api.EncryptResponse, error) { return r.wrapped.Encrypt(ctx, key, plaintext, additional) })
 }
 
 func (r *recorded) Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error) {
 	return record(r, ctx, "decrypt", key,
-		func() ([]byte, error) { return r.next.Decrypt(ctx, key, ciphertext, additional) })
+		func() ([]byte, error) { return r.wrapped.Decrypt(ctx, key, ciphertext, additional) })
 }
 
 func (r *recorded) Derive(ctx context.Context, key string, peer []byte) ([]byte, error) {
-	return record(r, ctx, "derive", key, func() ([]byte, error) { return r.next.Derive(ctx, key, peer) })
+	return record(r, ctx, "derive", key, func() ([]byte, error) { return r.wrapped.Derive(ctx, key, peer) })
 }
 
 func (r *recorded) Random(ctx context.Context, n int) ([]byte, error) {
-	return record(r, ctx, "random", "", func() ([]byte, error) { return r.next.Random(ctx, n) })
+	return record(r, ctx, "random", "", func() ([]byte, error) { return r.wrapped.Random(ctx, n) })
 }
 
 type recordedManager struct {

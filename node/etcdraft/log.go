@@ -66,7 +66,7 @@ type Log struct {
 	changed     chan struct{} // closed at the next change of the leader or the members
 	state       raft.SoftState
 	silentTicks int         // ticks since this member last responded to its leader
-	lead        *leadership // the pending appends and reads; nil unless this member is the leader
+	leadership  *leadership // the pending appends and reads; nil unless this member is the leader
 	transfer    *transfer   // the most recent leadership transfer; reset when a new leader is known
 	lastIndex   uint64      // index of the last entry
 	applied     uint64      // index of the last entry that was reported to Applied
@@ -118,9 +118,9 @@ func (l *Log) Observe(ready raft.Ready) {
 	if ready.SoftState != nil {
 		l.setStateLocked(*ready.SoftState)
 	}
-	if l.lead != nil {
-		l.lead.confirmReads(ready.ReadStates)
-		l.lead.completeReads(l.applied)
+	if l.leadership != nil {
+		l.leadership.confirmReads(ready.ReadStates)
+		l.leadership.completeReads(l.applied)
 	}
 }
 
@@ -131,9 +131,9 @@ func (l *Log) Applied(index uint64, entry []byte, result any) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.applied = index
-	if l.lead != nil {
-		l.lead.completeAppends(index, entry, result)
-		l.lead.completeReads(index)
+	if l.leadership != nil {
+		l.leadership.completeAppends(index, entry, result)
+		l.leadership.completeReads(index)
 	}
 }
 
@@ -142,10 +142,10 @@ func (l *Log) ApplyConfChange(change raftpb.ConfChangeI) *raftpb.ConfState {
 	state := l.Node.ApplyConfChange(change)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.lead != nil && state != nil {
+	if l.leadership != nil && state != nil {
 		// With a single voter, Raft confirms reads without contacting any member. That is unsafe if the voter is
 		// another member, as when this leader has been removed but has not stepped down.
-		l.lead.readsUnsafe = len(state.Voters) == 1 && len(state.VotersOutgoing) == 0 && state.Voters[0] != l.id
+		l.leadership.readsUnsafe = len(state.Voters) == 1 && len(state.VotersOutgoing) == 0 && state.Voters[0] != l.id
 	}
 	l.notifyLocked()
 	return state
@@ -160,7 +160,7 @@ func (l *Log) Tick() {
 	if l.transfer != nil {
 		l.transfer.tick(l.timeoutTicks)
 	}
-	if l.lead != nil {
+	if l.leadership != nil {
 		return
 	}
 	l.silentTicks++
@@ -235,12 +235,12 @@ func (l *Log) LastIndex() uint64 {
 // member is re-elected at once, Raft reports a non-leader state in between, because the member must persist its vote
 // for itself before it can win.
 func (l *Log) setStateLocked(state raft.SoftState) {
-	if l.lead != nil {
-		l.lead.cancel()
-		l.lead = nil
+	if l.leadership != nil {
+		l.leadership.cancel()
+		l.leadership = nil
 	}
 	if state.RaftState == raft.StateLeader {
-		l.lead = newLeadership(l.lastIndex)
+		l.leadership = newLeadership(l.lastIndex)
 	}
 	if l.transfer != nil && state.Lead != raft.None {
 		l.transfer.finishAfterElection(state.Lead)

@@ -80,7 +80,7 @@ func (lead *leadership) completeReads(applied uint64) {
 // leadership ends. If this member is not the leader, it returns nil and ctx itself.
 func (l *Log) leadershipContext(ctx context.Context) (*leadership, context.Context, context.CancelFunc) {
 	l.mu.Lock()
-	lead := l.lead
+	lead := l.leadership
 	l.mu.Unlock()
 	if lead == nil {
 		return nil, ctx, func() {}

@@ -37,7 +37,7 @@ func (l *Log) MayTransfer() bool {
 // checkTransferLocked returns an error if this member cannot transfer leadership now. The caller must hold l.mu.
 func (l *Log) checkTransferLocked() error {
 	switch {
-	case l.lead == nil:
+	case l.leadership == nil:
 		return errNotLeader
 	case l.transfer != nil && l.transfer.ticks < transferBackoffFactor*l.timeoutTicks:
 		return errTransferBackoff

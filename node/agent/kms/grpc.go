@@ -45,7 +45,7 @@ const (
 )
 
 // grpcCodes maps the cluster's error codes to gRPC status codes. A code that is not listed maps to internal.
-var codes = map[api.Code]code{
+var grpcCodes = map[api.Code]code{
 	api.CodeBadRequest: invalidArgument, api.CodeDecryption: invalidArgument, api.CodeTooLarge: invalidArgument,
 	api.CodeNotFound: notFound, api.CodeForbidden: permissionDenied, api.CodeUnauthenticated: permissionDenied,
 	api.CodeNotAllowed: failedPrecondition, api.CodeWrongState: failedPrecondition,
@@ -76,7 +76,7 @@ func toStatus(err error) *statusError {
 	case errors.As(err, &statusErr):
 		return statusErr
 	case errors.As(err, &apiErr):
-		c, ok := codes[apiErr.Code]
+		c, ok := grpcCodes[apiErr.Code]
 		if !ok {
 			c = internal
 		}

@@ -62,8 +62,8 @@ type keyring struct {
 	custodian agent.Custodian
 	config    Config
 
-	mu    sync.Mutex
-	known map[string]identity // the versions last fetched from the cluster, by public key in SSH wire format
+	mu          sync.Mutex
+	byPublicKey map[string]identity // the versions last fetched from the cluster, by public key in SSH wire format
 }
 
 // New returns an agent that offers the keys which are visible through custodian. The agent is safe for

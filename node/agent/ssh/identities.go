@@ -25,11 +25,11 @@ const maxFileSize = 64 << 10
 
 // identity is one version of a key, or a certificate for it.
 type identity struct {
-	ref     string // NAME@VERSION
-	comment string
-	public  ssh.PublicKey // the key, or a certificate for it
-	raw     crypto.PublicKey
-	newest  bool // this is the key's newest usable version
+	ref       string // NAME@VERSION
+	comment   string
+	public    ssh.PublicKey // the key, or a certificate for it
+	cryptoKey crypto.PublicKey
+	newest    bool // this is the key's newest usable version
 }
 
 // list returns the identities that the agent offers, sorted by key name. During an outage it uses cached versions.
@@ -82,7 +82,7 @@ func (k *keyring) load(ctx context.Context) ([]identity, error) {
 	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.known = known
+	k.byPublicKey = known
 	return usable, nil
 }
 
@@ -106,7 +106,7 @@ func usableIdentities(key api.Key) []identity {
 			continue
 		}
 		id := identity{ref: agent.Ref(key.Name, version.Number), comment: key.Name,
-			public: public, raw: raw, newest: len(usable) == 0}
+			public: public, cryptoKey: raw, newest: len(usable) == 0}
 		if !id.newest {
 			id.comment = id.ref
 		}
@@ -120,7 +120,7 @@ func usableIdentities(key api.Key) []identity {
 func (k *keyring) find(key ssh.PublicKey) (identity, error) {
 	blob := underlyingKey(key).Marshal()
 	k.mu.Lock()
-	id, ok := k.known[string(blob)]
+	id, ok := k.byPublicKey[string(blob)]
 	k.mu.Unlock()
 	if ok {
 		return id, nil
@@ -130,7 +130,7 @@ func (k *keyring) find(key ssh.PublicKey) (identity, error) {
 	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if id, ok = k.known[string(blob)]; !ok {
+	if id, ok = k.byPublicKey[string(blob)]; !ok {
 		return identity{}, fmt.Errorf("agent/ssh: no usable key under %s has the public key %s",
 			k.config.Prefix, ssh.FingerprintSHA256(underlyingKey(key)))
 	}
@@ -184,22 +184,22 @@ func readPublicKeyFile(path string) (ssh.PublicKey, error) {
 
 // deviceSigner is a crypto.Signer that signs with one key version in the cluster.
 type deviceSigner struct {
-	k       *keyring
+	keyring *keyring
 	id      identity
 	message []byte // the data whose digest is signed, which the key's approvers can inspect
 }
 
-func (s deviceSigner) Public() crypto.PublicKey { return s.id.raw }
+func (s deviceSigner) Public() crypto.PublicKey { return s.id.cryptoKey }
 
 func (s deviceSigner) Sign(_ io.Reader, digest []byte, options crypto.SignerOpts) ([]byte, error) {
-	ctx, cancel := approvalwait.WithTimeout(s.k.ctx, callTimeout) // time spent waiting for approvals does not count
+	ctx, cancel := approvalwait.WithTimeout(s.keyring.ctx, callTimeout) // excludes any wait for approvals
 	defer cancel()
-	return s.k.custodian.Sign(tobesigned.WithMessage(ctx, s.message), s.id.ref, digest, options)
+	return s.keyring.custodian.Sign(tobesigned.WithMessage(ctx, s.message), s.id.ref, digest, options)
 }
 
 // signer returns an SSH signer for id. For an RSA key, it excludes the SHA-1 algorithm ssh-rsa.
 func (k *keyring) signer(id identity) (ssh.MultiAlgorithmSigner, error) {
-	s, err := ssh.NewSignerFromSigner(deviceSigner{k: k, id: id})
+	s, err := ssh.NewSignerFromSigner(deviceSigner{keyring: k, id: id})
 	if err != nil {
 		return nil, err
 	}
@@ -207,7 +207,7 @@ func (k *keyring) signer(id identity) (ssh.MultiAlgorithmSigner, error) {
 	if algorithms[0] == ssh.KeyAlgoRSA {
 		algorithms = []string{ssh.KeyAlgoRSASHA512, ssh.KeyAlgoRSASHA256}
 	}
-	return ssh.NewSignerWithAlgorithms(messageSigner{deviceSigner{k: k, id: id}, s.PublicKey()}, algorithms)
+	return ssh.NewSignerWithAlgorithms(messageSigner{deviceSigner{keyring: k, id: id}, s.PublicKey()}, algorithms)
 }
 
 // messageSigner is an ssh.AlgorithmSigner that passes the whole message to its deviceSigner. It is needed because

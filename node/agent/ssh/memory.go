@@ -21,15 +21,15 @@ const (
 // Agents with the same custodian and prefix can share one. The zero value is ready for use.
 type Memory struct {
 	mu        sync.Mutex
-	usable    []identity
-	hasList   bool  // usable holds a response from the cluster, which may be empty
+	cached    []identity
+	hasList   bool  // cached holds a response from the cluster, which may be empty
 	outageErr error // why the cluster is considered unavailable; nil if it responded last time
 
 	// Requests run concurrently and can complete out of order. They are numbered, so that the outcome of an old
 	// request does not override the response to a newer one.
-	last     *listRequest // the most recently started request
-	started  uint64       // the number of requests started so far
-	answered uint64       // the sequence number of the newest request to which the cluster has responded
+	lastRequest       *listRequest // the most recently started request
+	startedCount      uint64       // the number of requests started so far
+	respondedSequence uint64       // the sequence number of the newest request to which the cluster has responded
 }
 
 // listRequest is a background request for the keys. usable and err are valid once done is closed.
@@ -69,14 +69,14 @@ func (m *Memory) list(ctx context.Context, load func(context.Context) ([]identit
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	// A request that is still pending indicates an outage, unless the cluster has responded to a newer one.
-	isUnresponsive := !req.isDone() && req.sequence > m.answered
+	isUnresponsive := !req.isDone() && req.sequence > m.respondedSequence
 	if isUnresponsive && m.outageErr == nil {
 		m.outageErr = errListTimeout
 	}
 	if !m.hasList {
 		return nil, cmp.Or(m.outageErr, errListTimeout)
 	}
-	return m.usable, nil
+	return m.cached, nil
 }
 
 // startLoad runs load in the background. During an outage, it returns the last request instead if that is still
@@ -95,13 +95,13 @@ func (m *Memory) startLoad(
 	case m.hasList:
 		timeout = time.After(listTimeout)
 	}
-	if m.outageErr != nil && !m.last.isDone() {
-		return m.last, timeout
+	if m.outageErr != nil && !m.lastRequest.isDone() {
+		return m.lastRequest, timeout
 	}
 
-	m.started++
-	req := &listRequest{sequence: m.started, done: make(chan struct{})}
-	m.last = req
+	m.startedCount++
+	req := &listRequest{sequence: m.startedCount, done: make(chan struct{})}
+	m.lastRequest = req
 	go func() {
 		usable, err := load(ctx)
 		m.finishLoad(req, usable, err)
@@ -115,17 +115,17 @@ func (m *Memory) finishLoad(req *listRequest, usable []identity, err error) {
 	defer m.mu.Unlock()
 	req.usable, req.err = usable, err
 	close(req.done)
-	if req.sequence < m.answered {
+	if req.sequence < m.respondedSequence {
 		return // the cache already reflects a newer response
 	}
 	if isOutage(err) {
 		m.outageErr = err
 		return
 	}
-	m.usable = usable
+	m.cached = usable
 	m.hasList = err == nil // a refusal, such as a denied permission, discards the cached list
 	m.outageErr = nil
-	m.answered = req.sequence
+	m.respondedSequence = req.sequence
 }
 
 func (r *listRequest) isDone() bool {

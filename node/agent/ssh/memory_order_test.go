@@ -19,8 +19,8 @@ func TestOlderLoadDoesNotReplaceANewerList(t *testing.T) {
 		close(release)
 		<-older.done
 		m.mu.Lock()
-		if len(m.usable) != 1 || m.outageErr != nil {
-			t.Errorf("older load returned %v: %d cached keys, outage %v; want 1 key and no outage", olderErr, len(m.usable), m.outageErr)
+		if len(m.cached) != 1 || m.outageErr != nil {
+			t.Errorf("older load returned %v: %d cached keys, outage %v; want 1 key and no outage", olderErr, len(m.cached), m.outageErr)
 		}
 		m.mu.Unlock()
 	}

@@ -49,12 +49,12 @@ members, and a storage that does not write the whole log anew for each entry.
 
 // config is the configuration of one process.
 type config struct {
-	dir     string
-	peers   []peer     // all processes, in the order of their Raft IDs, which start at 1
-	self    uint64     // this process's Raft ID
-	seal    hsm.Source // the source of the secret that encrypts the custodian's secrets on disk
-	socket  string     // the path of the custodian's Unix socket
-	network transport.Network
+	dir        string
+	peers      []peer     // all processes, in the order of their Raft IDs, which start at 1
+	selfID     uint64     // this process's Raft ID
+	sealSource hsm.Source // the source of the secret that encrypts the custodian's secrets on disk
+	socket     string     // the path of the custodian's Unix socket
+	network    transport.Network
 }
 
 const (
@@ -104,7 +104,7 @@ func run(ctx context.Context, c config) error {
 // replica must therefore exist before the loop starts, whereas the custodian may start later.
 func open(ctx context.Context, c config) (*notary, error) {
 	// Listen first, so that a second process with the same name fails before it touches the storage.
-	listener, err := c.network.Listen(net.JoinHostPort(c.peerByID(c.self).address, raftPort))
+	listener, err := c.network.Listen(net.JoinHostPort(c.peerByID(c.selfID).address, raftPort))
 	if err != nil {
 		return nil, err
 	}
@@ -118,13 +118,13 @@ func open(ctx context.Context, c config) (*notary, error) {
 	}
 
 	settings := &raft.Config{
-		ID: c.self, Storage: storage, Applied: snapshot.Metadata.Index,
+		ID: c.selfID, Storage: storage, Applied: snapshot.Metadata.Index,
 		ElectionTick: 10, HeartbeatTick: 1, MaxSizePerMsg: 1 << 20, MaxInflightMsgs: 256,
 		CheckQuorum: true, PreVote: true, StepDownOnRemoval: true,
 	}
 	raftNode := startRaft(settings, len(c.peers))
 	n.log, err = etcdraft.New(raftNode, settings, etcdraft.Options{
-		Tag:  tag,
+		Tag:  tagCustodyEntry,
 		Name: func(id uint64) string { return c.peerByID(id).name },
 	})
 	if err != nil {
@@ -141,8 +141,8 @@ func open(ctx context.Context, c config) (*notary, error) {
 func openCustodian(ctx context.Context, c config, replica *node.Replica) (*node.Node, error) {
 	dir := filepath.Join(c.dir, "custodian")
 	custodian, err := node.Open(ctx, node.Config{
-		Replica: replica, Dir: dir, Name: c.peerByID(c.self).name, Seal: c.seal, Logger: slog.Default(),
-		Listen: net.JoinHostPort(c.peerByID(c.self).address, custodianPort), Socket: c.socket, Network: c.network,
+		Replica: replica, Dir: dir, Name: c.peerByID(c.selfID).name, Seal: c.sealSource, Logger: slog.Default(),
+		Listen: net.JoinHostPort(c.peerByID(c.selfID).address, custodianPort), Socket: c.socket, Network: c.network,
 		OpenDevice: func(ctx context.Context, seal *hsm.Secret) (hsm.Token, error) {
 			return drivers.OpenWith(ctx, "soft:"+filepath.Join(dir, "device"), seal)
 		},
@@ -182,14 +182,14 @@ func parseFlags(args []string) (config, error) {
 		}
 		c.peers = append(c.peers, peer{name, address})
 		if name == *self {
-			c.self = uint64(len(c.peers))
+			c.selfID = uint64(len(c.peers))
 		}
 	}
-	if c.dir == "" || c.self == 0 {
+	if c.dir == "" || c.selfID == 0 {
 		return c, errors.New("want --dir, and a --name that is one of --peers")
 	}
 	c.socket = filepath.Join(c.dir, "custodian", "socket")
 	var err error
-	c.seal, err = hsm.ParseSource(*seal, "seal-source")
+	c.sealSource, err = hsm.ParseSource(*seal, "seal-source")
 	return c, err
 }

@@ -27,8 +27,8 @@ func processes(t *testing.T) []config {
 		secret := make([]byte, 32)
 		rand.Read(secret)
 		configs = append(configs, config{
-			dir: filepath.Join(dir, p.name), peers: peers, self: uint64(i + 1), network: network.Host(p.address),
-			seal: func(context.Context) (*hsm.Secret, error) { return hsm.NewSecret(bytes.Clone(secret)), nil },
+			dir: filepath.Join(dir, p.name), peers: peers, selfID: uint64(i + 1), network: network.Host(p.address),
+			sealSource: func(context.Context) (*hsm.Secret, error) { return hsm.NewSecret(bytes.Clone(secret)), nil },
 		})
 	}
 	return configs

@@ -27,14 +27,14 @@ import (
 // notary's Raft log. The replicated state therefore has two parts: the texts, and the custodians' state machine,
 // which is called the replica.
 type notary struct {
-	log       *etcdraft.Log
-	storage   *storage
-	peers     peerClient
-	server    *http.Server
-	custodian *node.Node
-	stop      context.CancelFunc
-	loop      sync.WaitGroup
-	failed    chan error // receives the error that stopped run
+	log        *etcdraft.Log
+	storage    *storage
+	peers      peerClient
+	server     *http.Server
+	custodian  *node.Node
+	stop       context.CancelFunc
+	goroutines sync.WaitGroup
+	failed     chan error // receives the error that stopped run
 
 	replica *node.Replica
 	members *raftpb.ConfState // nil if unchanged since the snapshot that was last restored
@@ -54,19 +54,19 @@ const idSize = 16
 const entriesPerSnapshot = 100
 
 // tagCustodyEntry adds the type byte to an entry that the custodian proposes.
-func tag(entry []byte) []byte { return append([]byte{custodyEntry}, entry...) }
+func tagCustodyEntry(entry []byte) []byte { return append([]byte{custodyEntry}, entry...) }
 
 // start starts the Raft loop and the HTTP server.
 func (n *notary) start(listener net.Listener) {
 	ctx, stop := context.WithCancel(context.Background())
 	n.stop = stop
-	n.loop.Go(func() {
+	n.goroutines.Go(func() {
 		if err := n.run(ctx); err != nil {
 			n.failed <- err
 		}
 	})
 	n.server = &http.Server{Handler: n}
-	n.loop.Go(func() { n.server.Serve(listener) })
+	n.goroutines.Go(func() { n.server.Serve(listener) })
 }
 
 // close stops the custodian before the Raft loop, so that the custodian's last requests can complete.
@@ -74,7 +74,7 @@ func (n *notary) close() error {
 	custodianErr := n.custodian.Close(context.Background())
 	n.stop()
 	serverErr := n.server.Close()
-	n.loop.Wait()
+	n.goroutines.Wait()
 	n.peers.client.CloseIdleConnections()
 	return errors.Join(custodianErr, serverErr)
 }

@@ -39,7 +39,7 @@ type concurrencyTuner struct {
 // usual duration of its kind.
 type trial struct {
 	limit       int                             // the limit under test, or 0 if no trial is running
-	usual       map[OperationKind]time.Duration // each kind's usual duration when the trial first measured that kind
+	weights     map[OperationKind]time.Duration // each kind's usual duration when the trial first measured that kind
 	phase       trialPhase
 	throughputs []float64 // the results of the completed phases
 }
@@ -103,11 +103,11 @@ func (c *concurrencyTuner) recordCompletion(kind OperationKind, usual time.Durat
 // throughput and starts the next phase.
 func (c *concurrencyTuner) measure(kind OperationKind, usual time.Duration, now time.Time) {
 	t := &c.trial
-	if t.usual[kind] == 0 {
-		t.usual[kind] = usual
+	if t.weights[kind] == 0 {
+		t.weights[kind] = usual
 	}
 	t.phase.completed++
-	t.phase.work += t.usual[kind]
+	t.phase.work += t.weights[kind]
 	if largerLimit := max(c.limit, t.limit); t.phase.completed >= trialRounds*largerLimit {
 		t.throughputs = append(t.throughputs, float64(t.phase.work)/float64(now.Sub(t.phase.startedAt)))
 		t.phase = trialPhase{warmUpLeft: largerLimit}
@@ -125,7 +125,7 @@ func (c *concurrencyTuner) startTrial() {
 	if c.tryLower {
 		limit = c.limit / 2
 	}
-	c.trial = trial{limit: limit, usual: map[OperationKind]time.Duration{}, phase: trialPhase{warmUpLeft: 1}}
+	c.trial = trial{limit: limit, weights: map[OperationKind]time.Duration{}, phase: trialPhase{warmUpLeft: 1}}
 }
 
 // finishTrial ends the trial and adjusts the limit. It returns the factor by which durations are expected to change.

@@ -25,11 +25,11 @@ type Queue struct {
 
 // Ticket represents one operation in a [Queue].
 type Ticket struct {
-	queue     *Queue
-	kind      OperationKind
-	ready     chan struct{} // closed when the operation may begin
-	startedAt time.Time
-	inTrial   bool // it started under a trial concurrency limit, so its duration is not representative
+	queue           *Queue
+	kind            OperationKind
+	ready           chan struct{} // closed when the operation may begin
+	startedAt       time.Time
+	underTrialLimit bool // it started under a trial concurrency limit, so its duration is not representative
 }
 
 // NewQueue returns a queue with no measurements and an initial concurrency limit of 1.
@@ -86,7 +86,7 @@ func (t *Ticket) Release(outcome Outcome) {
 	wouldReduceEstimate := hasRecentEstimate && elapsed <= usual
 	if outcome == Succeeded || (outcome == Cancelled && !wouldReduceEstimate) {
 		// A duration under a trial's limit is not representative, so only the tuner counts such an operation.
-		if !t.inTrial && !q.tuner.usesTrialLimit() {
+		if !t.underTrialLimit && !q.tuner.usesTrialLimit() {
 			q.durations.add(t.kind, elapsed, now)
 			q.completed++
 			q.totalDuration += elapsed
@@ -112,7 +112,7 @@ func (q *Queue) admitLocked() {
 		next := q.waiting[0]
 		q.waiting = slices.Delete(q.waiting, 0, 1)
 		q.inFlight = append(q.inFlight, next)
-		next.startedAt, next.inTrial = time.Now(), q.tuner.usesTrialLimit()
+		next.startedAt, next.underTrialLimit = time.Now(), q.tuner.usesTrialLimit()
 		close(next.ready)
 	}
 }
