@@ -34,13 +34,14 @@ func (n *Node) startCertificateReload() {
 		return
 	}
 	lastWarning := ""
-	n.local.StartChangeLoop(nil, certificatePollInterval, func(context.Context) {
-		if n.certificate.ReloadIfChanged() {
-			c := n.certificate.Current()
+	n.local.StartChangeLoop(nil /* poll only */, certificatePollInterval, func(context.Context) {
+		if reloaded := n.certificate.ReloadIfChanged(); reloaded {
+			current := n.certificate.Current()
 			n.local.Logger().Info("the API shows another certificate",
-				"file", n.config.APICertificateFile, "until", c.Leaf.NotAfter)
+				"file", n.config.APICertificateFile, "until", current.Leaf.NotAfter)
 		}
-		// A sealed node has no server to update. Its Transit port looks up the certificate at each handshake.
+		// A node that is still sealed (waiting for its secrets) has not opened the API port, so there is no server to
+		// update. The Transit port needs no update, because it looks up the certificate at each handshake.
 		if n.local.SealedErr() == nil {
 			n.local.Server().SetAPICertificate(n.certificate.Current())
 		}

@@ -39,11 +39,11 @@ func WithApproval(ctx context.Context, options ApprovalOptions) context.Context 
 // If the key already has a rule, that rule determines who approves the ceremony. Otherwise the operators approve it.
 func (n *Node) OpenKeyRule(ctx context.Context, name string, approvals int, approvers []string,
 	options CeremonyOptions) (*CeremonyInfo, error) {
-	terms, err := n.keys.RuleTerms(ctx, keys.RuleRequest{Key: name, Approvals: approvals, Approvers: approvers})
+	fillRequest, err := n.keys.RuleTerms(ctx, keys.RuleRequest{Key: name, Approvals: approvals, Approvers: approvers})
 	if err != nil {
 		return nil, err
 	}
-	return toCeremonyInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyRule, ceremony.Options(options), terms))
+	return toCeremonyInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyRule, ceremony.Options(options), fillRequest))
 }
 
 // KeyPolicyEdit describes a change to a key's policy: the clients to which the key is restricted, and the number
@@ -55,14 +55,15 @@ type KeyPolicyEdit = fsm.KeyPolicyEdit
 // OpenKeyPolicy requires command version 11.
 func (n *Node) OpenKeyPolicy(ctx context.Context, name string, edit KeyPolicyEdit,
 	options CeremonyOptions) (*CeremonyInfo, error) {
-	terms, err := n.keys.PolicyTerms(ctx, name, edit)
+	fillRequest, err := n.keys.PolicyTerms(ctx, name, edit)
 	if err != nil {
 		return nil, err
 	}
-	return toCeremonyInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyPolicy, ceremony.Options(options), terms))
+	return toCeremonyInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyPolicy, ceremony.Options(options), fillRequest))
 }
 
 // openKeyUse opens a ceremony that requests approvals for a key operation. It is the node's [keys.CeremonyOpener].
+// fillRequest adds the details of the operation to the ceremony request.
 func (n *Node) openKeyUse(ctx context.Context, options keys.ApprovalOptions,
 	fillRequest func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) error {
 	_, err := n.ceremonies.Open(ctx, fsm.CeremonyKeyUse,

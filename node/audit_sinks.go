@@ -36,7 +36,8 @@ func (c *Config) parseAuditSinks() (sinks []*auditsink.Sink, err error) {
 
 func (n *Node) initAuditSinks() {
 	sinks, _ := n.config.parseAuditSinks() // validate has already checked that they parse
-	if n.sinks = audit.NewSinks(n.local, sinks); n.sinks != nil {
+	n.sinks = audit.NewSinks(n.local, sinks)
+	if n.sinks != nil {
 		n.local.SetAuditSinks(n.sinks)
 	}
 }

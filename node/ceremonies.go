@@ -16,6 +16,9 @@ import (
 // A ceremony is a sensitive operation, such as moving shares of the DKEK, that needs signed approvals. A method
 // such as [Node.OpenCreate] commits the request and returns. The nodes perform the ceremony once enough
 // approvals have been submitted with [Node.Approve], and [Node.Ceremony] reports its progress.
+//
+// Each kind of ceremony is named after the method that opens it: a create, a reshare, a provision and so on.
+// A provision can have a successor: a reshare that follows automatically, for example to replace a lost holder.
 type CeremonyOptions struct {
 	// ID makes the call idempotent: if a ceremony with this ID has already been opened, it is returned
 	// unchanged. If ID is zero, a new one is generated.
@@ -170,7 +173,8 @@ func (n *Node) ShareWritten(ctx context.Context, id fsm.CeremonyID, file dkek.Ha
 	if _, err := n.local.Membership(); err != nil {
 		return err
 	}
-	return n.ceremonies.RecordFileWritten(ctx, id, "", file)
+	const noPerson = "" // unlike an escrow file, an exported file belongs to no named person
+	return n.ceremonies.RecordFileWritten(ctx, id, noPerson, file)
 }
 
 // OpenImport is like [Node.OpenCreate], but imports an existing DKEK from share files. After the operators have
@@ -217,6 +221,7 @@ func (n *Node) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.Cere
 // Ceremony returns a ceremony by its ID, from this node's state.
 func (n *Node) Ceremony(ctx context.Context, id fsm.CeremonyID) (*CeremonyInfo, error) {
 	if !n.local.IsMember() {
+		// A node that belongs to a cluster but is still starting cannot rule out that the ceremony exists.
 		if n.local.StateMayBeIncomplete() {
 			return nil, n.local.NotJoinedError()
 		}

@@ -20,6 +20,9 @@ import (
 
 // Config configures a node. Dir (or Memory), Name, Listen, Device (or OpenDevice) and
 // Seal are required; every other field has a default.
+//
+// The seal secret, which Seal fetches, encrypts the node's sensitive files. Until the node has that secret, it is
+// sealed and cannot take part in the cluster. In the comments below, "the program" is the one that embeds the node.
 type Config struct {
 	// Dir is the data directory. It is created with mode 0700 if it does not exist. Only one process can use it at
 	// a time. Never restore it from a disk image: the other members detect the rollback.
@@ -99,9 +102,9 @@ type Config struct {
 	// Replica lets the node use the log of the program that embeds it, instead of
 	// its own Raft group.
 	Replica *Replica
-	// LogKeys names the keys that the program needs to read or write its log. See [Node.KeepState]. The node refuses
-	// to give these keys an approval rule, and to disable or delete their newest versions. LogKeys requires Replica,
-	// and should be the same on every member.
+	// LogKeys names the keys with which the program encrypts its own log. See [Node.KeepState]. To avoid locking the
+	// program out of its log, the node refuses to set an approval rule on these keys, and to disable or delete their
+	// newest versions. LogKeys requires Replica, and should be the same on every member.
 	LogKeys []string
 	// RemoveAfter is how long a node remains a member after its server has left the program's Raft group. It applies
 	// only with Replica. If a server with the same name returns in time, the node continues as before. Otherwise
@@ -145,6 +148,12 @@ type BackupSchedule struct {
 	Keep int
 }
 
+const (
+	defaultBackupInterval  = 24 * time.Hour
+	defaultBackupsRetained = 30
+	maxDrillInterval       = 10 * 365 * 24 * time.Hour
+)
+
 // validate checks the schedule and, if backups are enabled, fills in the defaults.
 func (s *BackupSchedule) validate() error {
 	switch {
@@ -155,7 +164,8 @@ func (s *BackupSchedule) validate() error {
 	case s.Every != 0 && s.Every < time.Second, s.Keep < 0:
 		return badConfig("Backups: Every must be a second at least, and Keep must not be negative")
 	}
-	s.Every, s.Keep = cmp.Or(s.Every, 24*time.Hour), cmp.Or(s.Keep, 30)
+	s.Every = cmp.Or(s.Every, defaultBackupInterval)
+	s.Keep = cmp.Or(s.Keep, defaultBackupsRetained)
 	return nil
 }
 
@@ -193,30 +203,8 @@ func (c *Config) validate() error {
 	if c.Seal == nil {
 		return badConfig("Seal is missing: a share and the node key are sealed under it")
 	}
-	if _, _, err := net.SplitHostPort(c.Listen); err != nil {
-		return badConfig("Listen %q: must be HOST:PORT", c.Listen)
-	}
-	hasCertFile, hasKeyFile := c.APICertificateFile != "", c.APICertificateKeyFile != ""
-	if hasCertFile != hasKeyFile || (hasCertFile && c.APICertificate != nil) {
-		return badConfig("set APICertificate, or both APICertificateFile and APICertificateKeyFile")
-	}
-	if c.TransitListen != "" && c.APICertificateFile == "" && c.APICertificate == nil {
-		return badConfig("TransitListen needs APICertificate or APICertificateFile")
-	}
-	if c.Advertise == "" {
-		c.Advertise = c.Listen
-	}
-	host, port, err := net.SplitHostPort(c.Advertise)
-	if err != nil {
-		return badConfig("Advertise %q: must be HOST:PORT", c.Advertise)
-	}
-	if ip := net.ParseIP(host); host == "" || (ip != nil && ip.IsUnspecified()) || port == "0" {
-		return badConfig("Advertise %q: others cannot dial that: give this node's own address", c.Advertise)
-	}
-	for _, addr := range c.Peers {
-		if err := fsm.ValidateAddress(addr); err != nil {
-			return badConfig("Peers: %w", err)
-		}
+	if err := c.validateEndpoints(); err != nil {
+		return err
 	}
 	if err := login.JWKS(c.JWKS).CheckHosts(); err != nil {
 		return badConfig("%w", err)
@@ -227,13 +215,14 @@ func (c *Config) validate() error {
 	if _, err := c.parseAuditSinks(); err != nil {
 		return err
 	}
-	if c.DrillEvery != 0 && (c.DrillEvery < time.Minute || c.DrillEvery > 10*365*24*time.Hour) {
+	if c.DrillEvery != 0 && (c.DrillEvery < time.Minute || c.DrillEvery > maxDrillInterval) {
 		return badConfig("DrillEvery %v: must be between a minute and ten years, or 0 for no scheduled drills",
 			c.DrillEvery)
 	}
 	if trip := c.Timing.RoundTrip; trip < 0 || trip > transport.MaxRoundTrip {
 		return badConfig("Timing.RoundTrip %v: must be between 0 and %v", trip, transport.MaxRoundTrip)
 	}
+
 	if c.Network == nil {
 		c.Network = transport.TCP()
 	}
@@ -242,6 +231,39 @@ func (c *Config) validate() error {
 	}
 	if c.Now == nil {
 		c.Now = time.Now
+	}
+	return nil
+}
+
+// validateEndpoints checks the network addresses and the API certificate, and fills in the default for Advertise.
+func (c *Config) validateEndpoints() error {
+	if _, _, err := net.SplitHostPort(c.Listen); err != nil {
+		return badConfig("Listen %q: must be HOST:PORT", c.Listen)
+	}
+	hasCertFile, hasKeyFile := c.APICertificateFile != "", c.APICertificateKeyFile != ""
+	if hasCertFile != hasKeyFile || (hasCertFile && c.APICertificate != nil) {
+		return badConfig("set APICertificate, or both APICertificateFile and APICertificateKeyFile")
+	}
+	if c.TransitListen != "" && !hasCertFile && c.APICertificate == nil {
+		return badConfig("TransitListen needs APICertificate or APICertificateFile")
+	}
+
+	if c.Advertise == "" {
+		c.Advertise = c.Listen
+	}
+	host, port, err := net.SplitHostPort(c.Advertise)
+	if err != nil {
+		return badConfig("Advertise %q: must be HOST:PORT", c.Advertise)
+	}
+	ip := net.ParseIP(host)
+	wildcardHost := host == "" || (ip != nil && ip.IsUnspecified())
+	if wildcardHost || port == "0" {
+		return badConfig("Advertise %q: others cannot dial that: give this node's own address", c.Advertise)
+	}
+	for _, addr := range c.Peers {
+		if err := fsm.ValidateAddress(addr); err != nil {
+			return badConfig("Peers: %w", err)
+		}
 	}
 	return nil
 }

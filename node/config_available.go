@@ -28,15 +28,15 @@ func (c Config) Available() error {
 			l.Close()
 		}
 	}()
-	for _, a := range []struct{ what, address string }{
+	for _, endpoint := range []struct{ action, address string }{
 		{"listen", c.Listen}, {"listen for the API", c.APIListen}, {"listen for Transit", c.TransitListen},
 	} {
-		if a.address == "" {
+		if endpoint.address == "" {
 			continue
 		}
-		listener, err := network.Listen(a.address)
+		listener, err := network.Listen(endpoint.address)
 		if err != nil {
-			return fmt.Errorf("node: %s on %s: %w", a.what, a.address, err)
+			return fmt.Errorf("node: %s on %s: %w", endpoint.action, endpoint.address, err)
 		}
 		bound = append(bound, listener)
 	}
@@ -53,6 +53,7 @@ func (c Config) checkSocketAvailable() error {
 	if err := unixsocket.CheckPath(c.Socket); err != nil {
 		return err
 	}
+	// A stale socket can be replaced. IsStale fails if the path is a socket in use, or another kind of file.
 	if _, err := unixsocket.IsStale(c.Socket); err != nil {
 		return err
 	}
@@ -61,8 +62,11 @@ func (c Config) checkSocketAvailable() error {
 		return nil // the socket is inside the data directory, which Open creates
 	}
 	info, err := os.Stat(dir)
-	if err == nil && !info.IsDir() {
-		err = errors.New("its folder is a file")
+	if err != nil {
+		return err
 	}
-	return err
+	if !info.IsDir() {
+		return errors.New("its folder is a file")
+	}
+	return nil
 }

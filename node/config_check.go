@@ -14,14 +14,17 @@ import (
 )
 
 // Check is a dry run of [Open]. It returns the error with which Open would reject the configuration or the node's
-// own files in Dir. If the seal secret cannot be fetched or is wrong, the error matches [ErrSealed]. That is checked
-// after the configuration.
+// own files in Dir. If the configuration is valid, but the seal secret (which encrypts those files) cannot be fetched
+// or is wrong, the error matches [ErrSealed].
 //
 // Check changes nothing, and can be called while the node is running. It does not open the device or the log, and
 // does not contact other members. Use [Config.Available] to check the addresses.
 func (c Config) Check(ctx context.Context) error {
-	if err := c.validate(); err != nil || c.Memory != nil {
+	if err := c.validate(); err != nil {
 		return err
+	}
+	if c.Memory != nil {
+		return nil // there is no directory to check
 	}
 	n := newNode(c, datadir.DryRun{Dir: datadir.Dir(c.Dir)})
 	defer n.local.Close()
@@ -29,24 +32,37 @@ func (c Config) Check(ctx context.Context) error {
 		return err
 	}
 
-	if _, err := n.local.Files().Read(local.IdentityFile); errors.Is(err, fs.ErrNotExist) {
-		// This would be the first start, so any well-formed seal secret is acceptable.
-		if err := checkNoNodeFiles(n.local.Files(), approval.OperatorsFile, members.MemberListFile); err != nil {
-			return err
-		}
-		seal, err := secret.ReadKey(ctx, c.Seal, "seal secret")
-		if err != nil {
-			return n.local.MarkSealed(err)
-		}
-		seal.Wipe()
-		return nil
-	} else if err != nil {
+	_, err := n.local.Files().Read(local.IdentityFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		return n.checkNewDataDir(ctx)
+	}
+	if err != nil {
 		return err
 	}
-	defer n.local.WipeSealSecret()
-	pins, err := n.openIdentity(ctx)
+	return n.checkExistingDataDir(ctx)
+}
+
+// checkNewDataDir checks a data directory without an identity file, which a node creates at its first start.
+func (n *Node) checkNewDataDir(ctx context.Context) error {
+	// If a member's other files exist, the identity file was lost, and this is not a first start.
+	if err := checkNoNodeFiles(n.local.Files(), approval.OperatorsFile, members.MemberListFile); err != nil {
+		return err
+	}
+	// Nothing is encrypted yet, so any well-formed seal secret is acceptable.
+	seal, err := secret.ReadKey(ctx, n.config.Seal, "seal secret")
+	if err != nil {
+		return n.local.MarkSealed(err) // wraps err in ErrSealed
+	}
+	seal.Wipe()
+	return nil
+}
+
+// checkExistingDataDir loads the files of a node that has run before, only to find out whether they can be loaded.
+func (n *Node) checkExistingDataDir(ctx context.Context) error {
+	defer n.local.WipeSealSecret() // openIdentity loads the secret
+	operators, err := n.openIdentity(ctx)
 	if errors.Is(err, local.ErrNoCluster) || errors.Is(err, errResealInterrupted) {
-		return nil // neither condition makes Open fail
+		return nil // Open accepts a node that is in no cluster yet, or whose change of seal secret was interrupted
 	}
 	if err != nil {
 		return err
@@ -55,9 +71,9 @@ func (c Config) Check(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if _, err := share.Open(n.local, pins, releases); err != nil {
+	if _, err := share.Open(n.local, operators, releases); err != nil {
 		return err
 	}
-	_, err = approval.LoadPinnedRules(pins)
+	_, err = approval.LoadPinnedRules(operators)
 	return err
 }

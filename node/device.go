@@ -20,10 +20,13 @@ func (n *Node) DeleteAside(ctx context.Context, caller Caller, slot hsm.Slot) er
 // another program created is left in place, because that program looks it up by label and ID. Use
 // [Node.DeleteAside] to delete it.
 //
-// If the object's label shows that it was NAME@VERSION before a restore or a recovery, it becomes that version
-// again, provided that name is empty, NAME or NAME@VERSION. A key that has an approval rule cannot be adopted
-// under another name. If the whole key is missing from the replicated state, it is recreated with every usage
-// that its type supports, and without labels or clients.
+// A restore or a recovery can drop a key version from the replicated state while its object remains in the device.
+// If the object's label shows that it was NAME@VERSION, these rules apply:
+//
+//   - The object becomes that version again, provided that name is empty, NAME or NAME@VERSION.
+//   - If the key has an approval rule, the object cannot be adopted under another name.
+//   - If the whole key is missing from the state, it is recreated with every usage that its type supports, and
+//     without labels or clients.
 //
 // An error can occur after the object has been adopted, for example while its certificate is being stored.
 // Repeating the call completes the adoption.
@@ -70,9 +73,10 @@ func (n *Node) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 // UnblockPIN uses the SO-PIN to set a new user PIN and reset its retry counter.
 //
 // If soPIN is nil, the node uses the SO-PIN from [Node.EnterSOPIN] or from the source in the device's URI. If
-// new is nil, it sets the PIN that its next login will use, so that node and device agree again. If that PIN is
-// derived from the seal secret and new differs from it, the error is [ErrPINDerived], because the node would
-// lose the new PIN.
+// new is nil, the node sets the PIN that its next login will use, so that node and device agree again.
+//
+// If the node derives its PIN from the seal secret ([Config.Seal]), it would lose any other PIN. A different value
+// of new is then rejected with [ErrPINDerived].
 func (n *Node) UnblockPIN(ctx context.Context, soPIN, new *hsm.Secret) error {
 	if err := n.Sealed(); err != nil {
 		return err
@@ -147,13 +151,13 @@ type RestoreProgress struct {
 }
 
 func toDeviceObjects(summary device.ObjectSummary) DeviceObjects {
-	o := DeviceObjects{Slots: summary.Slots, Resident: summary.Loaded, Found: summary.Unproven,
+	objects := DeviceObjects{Slots: summary.Slots, Resident: summary.Loaded, Found: summary.Unproven,
 		Orphans: summary.Orphans, Unknown: summary.Undetermined}
-	for _, aside := range summary.Quarantined {
-		o.Aside = append(o.Aside, AsideObject(aside))
+	for _, object := range summary.Quarantined {
+		objects.Aside = append(objects.Aside, AsideObject(object))
 	}
-	for _, other := range summary.ForeignCopies {
-		o.Copies = append(o.Copies, AsideObject(other))
+	for _, object := range summary.ForeignCopies {
+		objects.Copies = append(objects.Copies, AsideObject(object))
 	}
-	return o
+	return objects
 }

@@ -7,12 +7,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 )
 
-// ExtractBackup writes the custodians' state in a host's snapshot to w, as an unsigned backup from which operators can
-// rebuild the cluster. snapshot may be any file that contains the output of [Replica.Snapshot], called the section,
-// contiguously and unchanged. The keys are not held in memory. After an error, the caller must discard the output.
+// ExtractBackup converts a Raft snapshot of a host program into an unsigned backup, from which operators can rebuild
+// the cluster. It streams the backup to w without holding the keys in memory. After an error, the caller must discard
+// the output.
 //
-// Pass -1 as offset to search for the section. If there are several, as when a row contains another snapshot, the
-// error lists their offsets, and the caller must pass the right one.
+// The host's snapshot contains the host's own data and a section with the cluster's state, written by
+// [Replica.Snapshot]. snapshot may be any file that contains that section contiguously and unchanged.
+//
+// offset is the position of the section, or -1 to search for it. The search can find several sections, for example if
+// the host's data includes another snapshot. The error then lists their offsets, and the caller must pass one of them.
 //
 // ExtractBackup verifies the checksums, and the approvals of each operator set and rule. That does not authenticate
 // the snapshot: rules, clients and key names may be forged. The operators of a rebuild must accept that risk: see

@@ -18,11 +18,18 @@ func Final(err error) bool {
 	if errors.As(err, &errno) {
 		return false // a system error may be temporary: a disk, for example, can recover
 	}
-	var rolledBack *members.RolledBackError
-	var behind *replog.BehindMarkError
+	if errors.Is(err, replog.ErrRemoved) {
+		return true
+	}
+	if errors.Is(err, replog.ErrRestoreAbandoned) || errors.Is(err, recovery.ErrSplitBrain) {
+		return true // other members continued without this node's restore or recovery
+	}
+	var rolledBack *members.RolledBackError // another member knows that the log was once longer
+	var truncated *replog.BehindMarkError   // this node has applied entries that are no longer in its log
+	if errors.As(err, &rolledBack) || errors.As(err, &truncated) {
+		return true
+	}
 	var foreign *replog.ForeignLogError
 	var damaged *replog.DamagedLogError
-	return errors.Is(err, replog.ErrRemoved) || errors.Is(err, replog.ErrRestoreAbandoned) ||
-		errors.Is(err, recovery.ErrSplitBrain) ||
-		errors.As(err, &rolledBack) || errors.As(err, &behind) || errors.As(err, &foreign) || errors.As(err, &damaged)
+	return errors.As(err, &foreign) || errors.As(err, &damaged)
 }

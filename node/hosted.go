@@ -17,7 +17,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// This file runs a node on the Raft log of the program that embeds it, called the host. See [Replica].
+// This file runs a node on the Raft log of the program that embeds it, called the host. Each Raft server of the host
+// embeds one node. The cluster's state is then held in a [Replica], a part of the host's state machine. The host
+// attaches its log to the replica once its Raft is running, which may be after the node has been opened.
 
 // initialState returns the state to which the log will be applied. It is empty, unless it belongs to a host's
 // replica that has already applied entries.
@@ -36,8 +38,7 @@ func (n *Node) hostReplica() *hostlog.Replica {
 	return n.config.Replica.host
 }
 
-// openHostLog connects the node to the host's log. It also loads the on-disk copy of the state, and starts the
-// goroutines that update that copy and watch for a new incarnation.
+// openHostLog connects the node to the host's log, and starts the background tasks that such a node needs.
 func (n *Node) openHostLog(ctx context.Context, m *local.Membership) (*hostlog.Log, error) {
 	if cluster, ok := m.State.State().Cluster(); ok && cluster.ID != m.ID {
 		return nil, hostlog.ForeignStateError(cluster.ID, m.ID)
@@ -45,20 +46,28 @@ func (n *Node) openHostLog(ctx context.Context, m *local.Membership) (*hostlog.L
 	if err := n.members.CheckNoDuplicateProcess(ctx); err != nil {
 		return nil, err
 	}
-	path := ""
+
+	// The applied index file records the highest index that this node has applied. A log that ends before that index
+	// was rolled back. The end is unknown until the host has replayed its whole log, so the check is disabled here.
+	const unknownLastIndex = math.MaxUint64
+	appliedPath := "" // an empty path selects an in-memory file
 	if n.config.Memory == nil {
-		path = filepath.Join(n.config.Dir, "mark")
+		appliedPath = filepath.Join(n.config.Dir, "mark")
 	}
-	// The file records the highest index that this node has applied. A rollback cannot be detected until the host
-	// has replayed its whole log, so MaxUint64 disables the check here.
-	appliedFile, err := replog.OpenAppliedIndexFile(path, n.members.Directory.CaughtUpBefore.Load(), math.MaxUint64)
+	mustExist := n.members.Directory.CaughtUpBefore.Load() // the node has applied the log in an earlier run
+	appliedFile, err := replog.OpenAppliedIndexFile(appliedPath, mustExist, unknownLastIndex)
 	if err != nil {
 		return nil, err
 	}
+
+	// The host may need a key to decrypt its log, so the node serves keys from its own on-disk copy of the state
+	// until the log has been replayed.
 	n.loadStateCopy()
 	n.local.Go(n.saveStateCopyPeriodically)
+
 	changed := m.State.Watch(fsm.TableCluster)
 	n.local.Go(func(ctx context.Context) { n.watchIncarnation(ctx, m.State, changed) })
+
 	peers := members.PeerLogClient{Node: n.local, Directory: n.members.Directory}
 	return hostlog.Open(hostlog.Config{
 		ID: n.local.ID().String(), Name: n.local.Name(), Replica: n.config.Replica.host, AppliedFile: appliedFile,
@@ -81,8 +90,8 @@ func (n *Node) openHostLog(ctx context.Context, m *local.Membership) (*hostlog.L
 	})
 }
 
-// watchIncarnation makes the node list its device again whenever a recovery or restore starts a new incarnation of
-// the cluster. The device may then hold objects from the previous incarnation that belong to no key in the state.
+// watchIncarnation makes the node enumerate the objects in its device again whenever a recovery or restore starts a
+// new incarnation. The device may then hold objects from the previous incarnation that belong to no key in the state.
 func (n *Node) watchIncarnation(ctx context.Context, replicated *state.State, changed <-chan struct{}) {
 	last := state.ViewPosition(replicated.State()).Incarnation
 	for {
@@ -92,7 +101,7 @@ func (n *Node) watchIncarnation(ctx context.Context, replicated *state.State, ch
 		case <-changed:
 		}
 		current := state.ViewPosition(replicated.State()).Incarnation
-		if current > last && last != 0 {
+		if current > last && last != 0 { // 0 means that the state had no cluster yet
 			n.device.Slots().Invalidate()
 			n.device.RequestProbe()
 		}
@@ -107,33 +116,40 @@ func (n *Node) checkHostLeader(ctx context.Context) error {
 	if n.config.Replica == nil {
 		return nil
 	}
-	for start := time.Now(); ; {
-		leader := ""
-		log := hostlog.AttachedLog(n.config.Replica.host)
-		if log != nil {
-			leader = log.Leader()
-		}
-		switch cluster, exists := hostlog.ReplicaState(n.config.Replica.host).Machine.State().Cluster(); {
-		case leader == n.local.Name() && exists:
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log already has the cluster %s: "+
-				"let this node join it or, if all its nodes are lost, see docs/repair/repair-host.md", cluster.ID)}
-		case leader == n.local.Name():
-			return nil
-		case leader != "" && !members.HasHostMember(log.Members(), n.local.Name()):
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-				"the host's log has no member %.63s, and is led by %.63s: add it there first; "+
-					"where it is there under another name, that has to be Config.Name, or what RaftOptions.Name makes of it",
-				n.local.Name(), leader)}
-		case leader != "":
-			return &fsm.Error{
-				Code: fsm.WrongState,
-				Message: fmt.Sprintf(
-					"the host's log is led by %.63s: begin the cluster there, and let this node join it", leader),
+	start := time.Now()
+	for {
+		timeout, timeoutErr := hostlog.AttachTimeout, hostlog.ErrNotAttached
+		if log := hostlog.AttachedLog(n.config.Replica.host); log != nil {
+			if leader := log.Leader(); leader != "" {
+				return n.checkInitUnderLeader(log, leader)
 			}
-		case log == nil && (time.Since(start) > hostlog.AttachTimeout || !wait.Sleep(ctx, members.PollInterval)):
-			return hostlog.ErrNotAttached
-		case log != nil && (time.Since(start) > local.ProposeTimeout || !wait.Sleep(ctx, members.PollInterval)):
-			return replog.ErrNoLeader
+			timeout, timeoutErr = local.ProposeTimeout, replog.ErrNoLeader
 		}
+		if time.Since(start) > timeout {
+			return timeoutErr
+		}
+		if !wait.Sleep(ctx, members.PollInterval) {
+			return timeoutErr // ctx is done
+		}
+	}
+}
+
+// checkInitUnderLeader completes checkHostLeader once the name of the log's leader is known.
+func (n *Node) checkInitUnderLeader(log HostLog, leader string) error {
+	cluster, hasCluster := hostlog.ReplicaState(n.config.Replica.host).Machine.State().Cluster()
+	switch {
+	case leader == n.local.Name() && hasCluster:
+		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log already has the cluster %s: "+
+			"let this node join it or, if all its nodes are lost, see docs/repair/repair-host.md", cluster.ID)}
+	case leader == n.local.Name():
+		return nil
+	case !members.HasHostMember(log.Members(), n.local.Name()):
+		message := fmt.Sprintf("the host's log has no member %.63s, and is led by %.63s: add it there first; "+
+			"where it is there under another name, that has to be Config.Name, or what RaftOptions.Name makes of it",
+			n.local.Name(), leader)
+		return &fsm.Error{Code: fsm.WrongState, Message: message}
+	default:
+		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+			"the host's log is led by %.63s: begin the cluster there, and let this node join it", leader)}
 	}
 }

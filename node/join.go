@@ -17,6 +17,12 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
+// A node enters a cluster by joining one ([Node.Join]) or by creating one ([Node.Init]). Either way, it pins the
+// operators, saves the cluster's ID and then starts as a member.
+//
+// An operator set is a numbered version of the list of operators. Each set is approved by the one before it, so the
+// sets form a chain. A join token names one set, from which the joining node can verify all later ones.
+
 // joinRequest is what a joining node sends in the join protocol.
 type joinRequest struct {
 	Cluster dkek.ClusterID `cbor:"1,keyasint"`
@@ -47,6 +53,7 @@ func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 		return err
 	}
 	if n.config.Replica != nil {
+		// A replica that has missed the cluster's first entries in the host's log cannot build the state.
 		if err := hostlog.CheckFirstEntries(n.config.Replica.host); err != nil {
 			return fmt.Errorf("node: join: %w", err)
 		}
@@ -60,7 +67,8 @@ func (n *Node) Join(ctx context.Context, token *api.JoinToken) error {
 
 	// The member is not trusted. Its chain of operator sets is accepted only if it contains the set whose digest
 	// the operator put in the token.
-	if err := n.pins.PinFromJoinToken(cluster, response.Chain, token.Govern, dkek.Hash(token.Operators)); err != nil {
+	setNumber, setDigest := token.Govern, dkek.Hash(token.Operators)
+	if err := n.pins.PinFromJoinToken(cluster, response.Chain, setNumber, setDigest); err != nil {
 		return fmt.Errorf("node: join: %w", err)
 	}
 	if err := n.members.Directory.SaveSeedNodes(response.Sponsors); err != nil {
@@ -87,7 +95,7 @@ func (n *Node) sendJoinRequest(ctx context.Context, cluster dkek.ClusterID,
 	if err != nil {
 		return joinResponse{}, err
 	}
-	body, err = transport.Join(ctx, transport.JoinAttempt{
+	responseBody, err := transport.Join(ctx, transport.JoinAttempt{
 		Network: n.config.Network, Identity: n.local.CurrentKey().TLS, TokenSecret: token.Secret[:], Body: body,
 		Seed: transport.Peer{Fingerprint: transport.Fingerprint(token.Fingerprint), Addr: token.Address},
 	})
@@ -95,7 +103,7 @@ func (n *Node) sendJoinRequest(ctx context.Context, cluster dkek.ClusterID,
 		return joinResponse{}, fmt.Errorf("node: join: %w", local.FromWireError(err))
 	}
 	var response joinResponse
-	if err := local.WireDecoder.Unmarshal(body, &response); err != nil {
+	if err := local.WireDecoder.Unmarshal(responseBody, &response); err != nil {
 		return joinResponse{}, fmt.Errorf("node: join: the answer cannot be read: %w", err)
 	}
 	return response, nil
@@ -134,6 +142,7 @@ func (n *Node) admitMember(ctx context.Context, request transport.JoinRequest) (
 	if fsm.FingerprintOf(body.Member.Public) != dkek.Fingerprint(request.Peer) {
 		return joinResponse{}, &fsm.Error{Code: fsm.NotAllowed, Message: "the joining node did not name its own key"}
 	}
+	// On a host's log, the joining node's program must already be one of the host's Raft servers.
 	if err := n.members.AwaitInHostLog(ctx, body.Member.Name); err != nil {
 		return joinResponse{}, err
 	}
@@ -141,21 +150,28 @@ func (n *Node) admitMember(ctx context.Context, request transport.JoinRequest) (
 	// A node that missed the response retries, and is then already a member. The retry only has to wait for the
 	// audit record of the admission.
 	member, ok := n.local.View().Member(body.Member.ID)
-	if !ok || member.Fingerprint != dkek.Fingerprint(request.Peer) {
-		if err := n.checkJoinToken(ctx, dkek.Fingerprint(request.TokenFingerprint)); err != nil {
+	if ok && member.Fingerprint == dkek.Fingerprint(request.Peer) {
+		if err := n.local.AwaitAudit(ctx); err != nil {
 			return joinResponse{}, err
 		}
-		if err := n.members.CheckJoinConflict(body.Member); err != nil {
-			return joinResponse{}, err
-		}
-		if _, err := n.local.ProposeAsSelf(ctx, &fsm.MemberAdd{
-			Member: body.Member, Token: dkek.Fingerprint(request.TokenFingerprint), Signed: body.Signed,
-		}); err != nil {
-			return joinResponse{}, err
-		}
-	} else if err := n.local.AwaitAudit(ctx); err != nil {
+		return n.buildJoinResponse(body), nil
+	}
+
+	token := dkek.Fingerprint(request.TokenFingerprint)
+	if err := n.checkJoinToken(ctx, token); err != nil {
 		return joinResponse{}, err
 	}
+	if err := n.members.CheckJoinConflict(body.Member); err != nil {
+		return joinResponse{}, err
+	}
+	command := &fsm.MemberAdd{Member: body.Member, Token: token, Signed: body.Signed}
+	if _, err := n.local.ProposeAsSelf(ctx, command); err != nil {
+		return joinResponse{}, err
+	}
+	return n.buildJoinResponse(body), nil
+}
+
+func (n *Node) buildJoinResponse(body joinRequest) joinResponse {
 	view := n.local.View()
 	var response joinResponse
 	for m := range view.Members() {
@@ -167,7 +183,7 @@ func (n *Node) admitMember(ctx context.Context, request transport.JoinRequest) (
 	for record := range view.OperatorChanges(body.Govern) {
 		response.Chain = append(response.Chain, *record)
 	}
-	return response, nil
+	return response
 }
 
 // checkJoinToken returns an error unless the state contains the join token. Anyone can generate a key and sign a
@@ -214,7 +230,7 @@ func (n *Node) checkCanEnterCluster() error {
 func (n *Node) saveClusterID(cluster dkek.ClusterID) error {
 	return n.local.UpdateIdentity(func(identity *local.Identity) bool {
 		identity.Cluster = cluster
-		return true
+		return true // the identity has changed
 	})
 }
 
@@ -243,29 +259,32 @@ type InitOptions struct {
 // The cluster uses the newest command version of this build, so nodes whose build does not support that version
 // cannot join.
 func (n *Node) Init(ctx context.Context, options InitOptions) (dkek.ClusterID, error) {
-	return n.initCluster(ctx, false, options)
+	return n.initCluster(ctx, false /* hostUpToDate */, options)
 }
 
-// initCluster implements Init. hostChecked indicates that the caller has verified that no server of the host program
+// initCluster implements Init. hostUpToDate indicates that the caller has verified that no server of the host program
 // runs an older build.
-func (n *Node) initCluster(ctx context.Context, hostChecked bool, options InitOptions) (dkek.ClusterID, error) {
+func (n *Node) initCluster(ctx context.Context, hostUpToDate bool, options InitOptions) (dkek.ClusterID, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	resuming := n.isInitInterrupted()
 	if err := n.checkCanEnterCluster(); err != nil && !resuming {
 		return dkek.ClusterID{}, err
 	}
-	command, err := n.buildInitCommand(options, resuming, hostChecked)
+	if err := n.checkInitFeatures(options, hostUpToDate); err != nil {
+		return dkek.ClusterID{}, err
+	}
+	command, err := n.buildInitCommand(options, resuming)
 	if err != nil {
 		return dkek.ClusterID{}, err
 	}
 	if err := n.checkHostLeader(ctx); err != nil { // must precede the writes below, which would prevent a Join
 		return dkek.ClusterID{}, fmt.Errorf("node: init: %w", err)
 	}
+
+	// Set up this node as a member, unless an interrupted Init has already done so.
 	if !resuming {
-		set := fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals,
-			Operators: command.Operators}
-		if err := n.pins.PinInitial(set); err != nil {
+		if err := n.pins.PinInitial(initialOperatorSet(command)); err != nil {
 			return dkek.ClusterID{}, err
 		}
 		if err := n.saveClusterID(command.Cluster); err != nil {
@@ -275,11 +294,13 @@ func (n *Node) initCluster(ctx context.Context, hostChecked bool, options InitOp
 			return dkek.ClusterID{}, err
 		}
 	}
+
+	// Create the cluster in the log. ErrInitialised and Exists mean that an interrupted Init has completed that step.
 	m, err := n.local.Membership()
 	if err != nil {
 		return dkek.ClusterID{}, err
 	}
-	if group, own := m.Log.(members.RaftGroup); own {
+	if group, hasOwnRaft := m.Log.(members.RaftGroup); hasOwnRaft {
 		if err := group.Bootstrap(ctx); err != nil && !errors.Is(err, replog.ErrInitialised) {
 			return dkek.ClusterID{}, fmt.Errorf("node: init: %w", err)
 		}
@@ -301,7 +322,7 @@ func (n *Node) initCluster(ctx context.Context, hostChecked bool, options InitOp
 func (n *Node) Pins() (api.Cluster, api.OperatorSet) { return n.api.ClusterAndPinnedOperators() }
 
 // isInitInterrupted reports whether Init has set up this node, but the state does not contain the cluster yet.
-// A node that has just joined also has no cluster in its state, but it has seed nodes.
+// A node that has just joined also has no cluster in its state, but it has the seed nodes from its joinResponse.
 func (n *Node) isInitInterrupted() bool {
 	if !n.local.IsMember() || n.members.Directory.SeedNodes.Load() != nil {
 		return false
@@ -310,37 +331,45 @@ func (n *Node) isInitInterrupted() bool {
 	return !exists
 }
 
-// buildInitCommand builds the command that creates the cluster, and validates it against an empty state, so that
-// invalid options are rejected before anything is written. If resuming is true, it reuses the cluster ID of the
-// interrupted Init and requires the same operators. See initCluster for hostChecked.
-func (n *Node) buildInitCommand(options InitOptions, resuming, hostChecked bool) (*fsm.Init, error) {
+// checkInitFeatures rejects the features with which this node cannot create a cluster. See initCluster for
+// hostUpToDate.
+func (n *Node) checkInitFeatures(options InitOptions, hostUpToDate bool) error {
 	// A host's replica that runs an older build would skip an Init with dual control, required auditing or a rebuild,
 	// and would continue without the cluster. Turning a feature on later is safe, because such a replica stops when
 	// the command version is raised.
-	if options.Policy.DualControl && n.config.Replica != nil && !hostChecked {
-		return nil, fmt.Errorf("node: init: %w", &fsm.Error{
+	hosted := n.config.Replica != nil
+	mayHaveOlderBuilds := hosted && !hostUpToDate
+	if options.Policy.DualControl && mayHaveOlderBuilds {
+		return fmt.Errorf("node: init: %w", &fsm.Error{
 			Code:    fsm.BadRequest,
 			Message: "a cluster on a host's log begins without dual control: turn it on afterwards, with nodectl operator policy --dual-control",
 		})
 	}
 	if options.Policy.RequireAudit && !n.config.reportedSettings().RequiredSink {
-		return nil, local.BadRequest(
-			"a cluster can start with required auditing only on a node with a required audit sink")
+		return local.BadRequest("a cluster can start with required auditing only on a node with a required audit sink")
 	}
-	if options.Policy.RequireAudit && n.config.Replica != nil && !hostChecked {
-		return nil, local.BadRequest("a cluster on a host's log must start without required auditing: " +
+	if options.Policy.RequireAudit && mayHaveOlderBuilds {
+		return local.BadRequest("a cluster on a host's log must start without required auditing: " +
 			"turn it on afterwards, with nodectl operator policy --require-audit")
 	}
+	logNeedsKey := hosted && len(n.config.LogKeys) > 0 // keys cannot be used during a rebuild
+	if len(options.RebuiltFrom) > 0 && (mayHaveOlderBuilds || logNeedsKey) {
+		return local.BadRequest("a cluster on a host's log cannot begin as a rebuild if the log needs a key, " +
+			"or without a plan for all its servers: import its DKEK and keys one step at a time")
+	}
+	return nil
+}
+
+// buildInitCommand builds the command that creates the cluster, and validates it against an empty state, so that
+// invalid options are rejected before anything is written. If resuming is true, it reuses the cluster ID of the
+// interrupted Init and requires the same operators.
+func (n *Node) buildInitCommand(options InitOptions, resuming bool) (*fsm.Init, error) {
 	command := &fsm.Init{
 		Name: options.Name, Member: n.newMember(), Operators: approval.NormaliseOperators(options.Operators),
 		Approvals: max(options.Approvals, 1), Policy: options.Policy, Hosted: n.config.Replica != nil,
 	}
 	command.RebuiltFrom = options.RebuiltFrom
 	if len(command.RebuiltFrom) > 0 {
-		if command.Hosted && (!hostChecked || len(n.config.LogKeys) > 0) {
-			return nil, local.BadRequest("a cluster on a host's log cannot begin as a rebuild if the log needs a key, " +
-				"or without a plan for all its servers: import its DKEK and keys one step at a time")
-		}
 		command.Policy.Rebuilding = true
 	}
 	if command.Name == "" {
@@ -358,10 +387,13 @@ func (n *Node) buildInitCommand(options InitOptions, resuming, hostChecked bool)
 	if err := fsm.Validate(fsm.New().State(), trial); err != nil {
 		return nil, fmt.Errorf("node: init: %w", err)
 	}
-	set := fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals,
-		Operators: command.Operators}
-	if resuming && n.pins.Current().Digest() != set.Digest() {
+	if resuming && n.pins.Current().Digest() != initialOperatorSet(command).Digest() {
 		return nil, fmt.Errorf("node: init: this node began a cluster with other operators: give the same operators again, or begin with an empty data folder")
 	}
 	return command, nil
+}
+
+func initialOperatorSet(command *fsm.Init) fsm.OperatorSet {
+	return fsm.OperatorSet{Cluster: command.Cluster, Number: 1, Approvals: command.Approvals,
+		Operators: command.Operators}
 }

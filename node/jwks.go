@@ -22,6 +22,7 @@ type JWKS struct {
 // Check validates Hosts and CAFile without sending any request. [Open] is less strict: an unreadable CAFile only
 // causes a warning in the status.
 func (j JWKS) Check() error {
-	_, err := login.JWKS(j).LoadRootCAs()
-	return cmp.Or(login.JWKS(j).CheckHosts(), err)
+	_, caErr := login.JWKS(j).LoadRootCAs()
+	hostsErr := login.JWKS(j).CheckHosts()
+	return cmp.Or(hostsErr, caErr)
 }

@@ -49,7 +49,7 @@ func (n *Node) CreateKey(ctx context.Context, spec KeySpec) (*Key, error) {
 	if err := n.keys.Create(ctx, n.local.SelfCaller(), keys.Spec(spec)); err != nil {
 		return nil, err
 	}
-	return n.createdKey(spec.Name, 1)
+	return n.createdKey(spec.Name, 1 /* version */)
 }
 
 // RotateKey adds a version to a key, with the same guarantees as [Node.CreateKey]. The new version becomes the
@@ -100,11 +100,11 @@ func (s *ImportSpec) toInternal() keys.ImportSpec {
 // NAME@VERSION, or NAME for the newest version. Once the operators have approved the ceremony, and until it
 // expires, [Node.ExportKey] on this node returns the file.
 func (n *Node) OpenKeyExport(ctx context.Context, ref string, options CeremonyOptions) (*CeremonyInfo, error) {
-	terms, err := n.keys.ExportTerms(ctx, n.local.SelfCaller(), ref)
+	fillRequest, err := n.keys.ExportTerms(ctx, n.local.SelfCaller(), ref)
 	if err != nil {
 		return nil, err
 	}
-	return toCeremonyInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyExport, ceremony.Options(options), terms))
+	return toCeremonyInfo(n.ceremonies.Open(ctx, fsm.CeremonyKeyExport, ceremony.Options(options), fillRequest))
 }
 
 // ExportKey returns the file of an approved key export, in the format that sc-hsm-tool --unwrap-key reads. The
@@ -167,8 +167,8 @@ func (n *Node) ListKeys(ctx context.Context, filter KeyFilter) (KeyPage, error) 
 	if err := n.keys.CheckReady(); err != nil {
 		return KeyPage{}, err
 	}
-	view, unconfirmed := n.local.BestEffortView(ctx)
-	found, next, err := n.keys.List(view, unconfirmed, n.local.SelfCaller(), keys.Filter(filter))
+	view, quorumErr := n.local.BestEffortView(ctx) // view is usable, but may be stale, if quorumErr is not nil
+	found, next, err := n.keys.List(view, quorumErr, n.local.SelfCaller(), keys.Filter(filter))
 	if err != nil {
 		return KeyPage{}, err
 	}
@@ -229,11 +229,13 @@ type KeyUsed struct {
 }
 
 // UseKey performs one cryptographic operation on behalf of caller, normally in this node's device. Unless
-// use.Here is set, another node performs it if the local device fails, or is a token that is busier than that
-// node's device.
+// use.Here is set, another node performs it if the local device fails, or is a PKCS #11 token that is busier than
+// that node's device.
 func (n *Node) UseKey(ctx context.Context, caller Caller, use KeyUse) (KeyUsed, error) {
-	used, err := n.keys.Perform(ctx, n.keyOperationCaller(caller), keys.Operation(use))
-	return n.persistUsedVersion(caller, use, used, err)
+	result, err := n.keys.Perform(ctx, n.keyOperationCaller(caller), keys.Operation(use))
+	// A host program may need this key version to decrypt its own log, so the version may have to be saved outside
+	// that log first. persistUsedVersion passes err through.
+	return n.persistUsedVersion(caller, use, result, err)
 }
 
 // Random returns up to 64 KiB of random bytes from this node's device or, if that cannot

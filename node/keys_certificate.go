@@ -23,12 +23,15 @@ func (n *Node) Certificate(ctx context.Context, ref string) (chain [][]byte, err
 	if err := n.keys.CheckReady(); err != nil {
 		return nil, err
 	}
+	// The view is usable even without a quorum. If the lookup fails in a way that a stale view could explain,
+	// DecideWithRecheck repeats it on the latest state.
 	view, _ := n.local.BestEffortView(ctx)
 	err = n.local.DecideWithRecheck(ctx, view, func(view *fsm.View) error {
 		key, version, err := keys.FindVersion(view, ref)
-		if err == nil {
-			chain, err = keys.CertificateChain(view, key, version.N)
+		if err != nil {
+			return err
 		}
+		chain, err = keys.CertificateChain(view, key, version.N)
 		return err
 	})
 	if err != nil {

@@ -97,7 +97,8 @@ type KeyPage struct {
 
 // keyInfo returns the details of key as recorded in view.
 func (n *Node) keyInfo(view *fsm.View, key *fsm.Key) KeyInfo {
-	d := keys.Describe(view, key, 0, n.local.DeviceRefusesVersion)
+	const noRequestedVersion = 0 // any old destroyed version may be omitted
+	d := keys.Describe(view, key, noRequestedVersion, n.local.DeviceRefusesVersion)
 	info := KeyInfo{ID: d.ID, Name: d.Name, Type: d.Type, Usage: d.Usage, Labels: d.Labels, Copies: d.Copies,
 		Clients: d.Clients, Legacy: d.Legacy, Created: d.Created, Newest: d.Newest, Omitted: d.OmittedVersions}
 	for _, version := range d.Versions {

@@ -25,8 +25,9 @@ const (
 // leader and its node is not ready. The log must implement [HostTransfer]. HandOnLead blocks until ctx is done or
 // the node is closed.
 //
-// Every program that sets [Config].Replica should run HandOnLead in its own goroutine after [Open]. If the leader's
-// node is not in a cluster, no member can create keys. If it is not ready, the leading program cannot use its keys.
+// Every program that sets [Config].Replica should run HandOnLead in its own goroutine after [Open]. Each of the
+// program's Raft servers embeds one node, but Raft elects a leader regardless of that node's state. If the leader's
+// node is not in a cluster, no member can create keys. If that node is not ready, the leader cannot use its keys.
 //
 // HandOnLead does nothing while [Node.Ready] returns nil. Otherwise it looks for a voter whose node is in a better
 // state: one that is in the cluster if this node is not, or else one that is ready. If there is none, for example
@@ -37,7 +38,8 @@ const (
 func (n *Node) HandOnLead(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(n.local.Context(), cancel)()
+	stop := context.AfterFunc(n.local.Context(), cancel) // closing the node also cancels ctx
+	defer stop()
 	var unreadySince time.Time // zero unless this program is the leader and its node is not ready
 	for wait.Sleep(ctx, readinessPollInterval) {
 		switch {
@@ -77,21 +79,17 @@ func (n *Node) maybeTransferLeadership(ctx context.Context) {
 	}
 
 	// The replica's state lists the members even if this node is not one of them.
-	own, view := levelMember, hostlog.ReplicaState(n.config.Replica.host).State()
-	switch {
-	case !n.local.IsMember() || n.Err() != nil:
-		own = levelUnavailable
-	case n.api.Health().State == api.StateOpen: // at worst its state is stale, which a new leader would not fix
-		own = levelReady
-	}
-	best, bestLevel, levels := "", own, n.queryServiceLevels(ctx, view, own)
+	view := hostlog.ReplicaState(n.config.Replica.host).State()
+	ownLevel := n.ownServiceLevel()
+	levels := n.queryServiceLevels(ctx, view, ownLevel)
+	best, bestLevel := "", ownLevel
 	for _, m := range log.Members() {
 		if m.Voter && levels[m.Name] > bestLevel {
 			best, bestLevel = m.Name, levels[m.Name]
 		}
 	}
 	if best == "" {
-		return
+		return // no voter would be a better leader
 	}
 	if err := transferer.Transfer(ctx, best); err != nil {
 		n.local.Logger().Error("the program's lead could not be handed on: make another member lead",
@@ -110,6 +108,18 @@ const (
 	levelReady                           // the program can also use its keys
 )
 
+func (n *Node) ownServiceLevel() serviceLevel {
+	if !n.local.IsMember() || n.Err() != nil {
+		return levelUnavailable
+	}
+	// StateOpen is the health state of a working node. Its replicated state may still be stale, so that Ready fails,
+	// but a new leader would not fix that.
+	if n.api.Health().State == api.StateOpen {
+		return levelReady
+	}
+	return levelMember
+}
+
 // queryServiceLevels returns the levels of the other members by name, omitting the unavailable ones. own is this
 // node's level. Members report their status only to other members, so a node at levelUnavailable can only check that
 // they are running.
@@ -121,11 +131,13 @@ func (n *Node) queryServiceLevels(ctx context.Context, view *fsm.View, own servi
 	for m := range view.Members() {
 		switch {
 		case m.Name == n.local.Name():
+			continue
 		case own == levelUnavailable:
 			if n.presentsMemberKey(ctx, m) {
 				levels[m.Name] = levelMember
 			}
 		case !n.local.IsReachable(m.ID):
+			continue
 		case n.local.MemberStatus(m.ID).State == api.StateOpen:
 			levels[m.Name] = levelReady
 		default:
@@ -138,8 +150,8 @@ func (n *Node) queryServiceLevels(ctx context.Context, view *fsm.View, own servi
 // presentsMemberKey reports whether the node at m's address has m's key. An open port is not enough: if all members
 // were replaced by empty nodes, each would transfer the leadership to the next, endlessly.
 //
-// This node may be sealed and have no identity, so it presents no certificate. The member rejects it for that, but in
-// TLS 1.3 only after it has proven its own key.
+// This node may not have been able to decrypt its own key yet, so it presents no certificate. The member therefore
+// rejects the connection, but in TLS 1.3 that happens only after the member has proven possession of its key.
 func (n *Node) presentsMemberKey(ctx context.Context, m *fsm.Member) bool {
 	ctx, cancel := context.WithTimeout(ctx, n.local.ScaleTimeout(readinessPollInterval))
 	defer cancel()
@@ -150,7 +162,7 @@ func (n *Node) presentsMemberKey(ctx context.Context, m *fsm.Member) bool {
 	defer conn.Close()
 	client := tls.Client(conn, &tls.Config{
 		MinVersion:         tls.VersionTLS13,
-		NextProtos:         []string{"kc-peer/1"}, // the API may have another port or certificate
+		NextProtos:         []string{"kc-peer/1"}, // the peer protocol; the API may have another port or certificate
 		InsecureSkipVerify: true,                  // the fingerprint is compared below
 	})
 	if client.HandshakeContext(ctx) != nil {

@@ -18,8 +18,8 @@ func (c *Config) memberSettings() fsm.MemberSettings {
 		APIPort:            portOf(c.APIListen),
 		TransitPort:        portOf(c.TransitListen),
 		HealthPort:         portOf(c.HealthListen),
-		RequiredSinks:      c.sinkKinds(true),
-		BestEffortSinks:    c.sinkKinds(false),
+		RequiredSinks:      c.sinkKinds(true /* required */),
+		BestEffortSinks:    c.sinkKinds(false /* required */),
 		Scratch:            c.OpenScratch != nil,
 		JWKS:               len(c.JWKS.Hosts) > 0,
 	}

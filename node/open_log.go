@@ -34,6 +34,9 @@ type Timing struct {
 	TrailingLogs uint64
 }
 
+// raftTransportTimeout is the I/O timeout of Raft's connections, before it is scaled for [Timing.RoundTrip].
+const raftTransportTimeout = 10 * time.Second
+
 func (n *Node) heartbeatTimeout() time.Duration {
 	return cmp.Or(n.config.Timing.Heartbeat, n.local.ScaleTimeout(replog.DefaultHeartbeatTimeout))
 }
@@ -43,26 +46,20 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 	if n.config.Replica != nil {
 		return n.openHostLog(ctx, m)
 	}
+	// A recovery or restore replaces the log's directory, and may have crashed half-way.
 	if err := replog.RecoverInterruptedReplace(n.logDir()); err != nil {
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
 	streams := members.RaftStreamLayer{RaftLayer: n.local.Server().Raft(), Directory: n.members.Directory}
-	raftTransport := replog.NewTransport(streams, n.local.ScaleTimeout(10*time.Second), n.local.Logger())
+	raftTransport := replog.NewTransport(streams, n.local.ScaleTimeout(raftTransportTimeout), n.local.Logger())
 	peers := members.PeerLogClient{Node: n.local, Directory: n.members.Directory}
 	config := replog.RaftConfig{
 		ID: n.local.ID().String(), ClusterID: m.ID.String(), Dir: n.logDir(), Machine: m.State,
 		Peers: peers, FetchLogEnd: peers.LogEnd, Logger: n.local.Logger(),
 		Transport: raftTransport, ExitDetector: streams,
 		Stamp: func(command []byte, now time.Time) ([]byte, error) { return n.stampAndValidate(m, command) },
-		BeforeStart: func(last uint64) error {
-			if err := n.members.CheckNoDuplicateProcess(ctx); err != nil {
-				return err
-			}
-			if err := recovery.CheckFirstStart(ctx, n.local, last); err != nil {
-				return err
-			}
-			return n.members.CheckRollback(ctx, last)
-		},
+
+		BeforeStart:      func(lastIndex uint64) error { return n.checkRaftMayStart(ctx, lastIndex) },
 		EndsWithRestore:  func(index uint64) bool { return endsWithRestore(m.State.State(), index) },
 		CheckMember:      n.members.CheckRollbackWith,
 		OnPeerIndex:      n.members.PeerIndexes.Advance,
@@ -76,12 +73,30 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 	}
 	log, err := replog.OpenRaft(config)
 	if err != nil {
-		return nil, errors.Join(err, raftTransport.Close())
+		closeErr := raftTransport.Close()
+		return nil, errors.Join(err, closeErr)
 	}
 	return log, nil
 }
 
+// checkRaftMayStart queries the other members before this node votes or acknowledges an entry. lastIndex is the end
+// of this node's log. It returns an error if:
+//
+//   - another process is running with this node's key;
+//   - this is the first start after a recovery or restore, and the old cluster may still be running; or
+//   - the data directory was rolled back.
+func (n *Node) checkRaftMayStart(ctx context.Context, lastIndex uint64) error {
+	if err := n.members.CheckNoDuplicateProcess(ctx); err != nil {
+		return err
+	}
+	if err := recovery.CheckFirstStart(ctx, n.local, lastIndex); err != nil {
+		return err
+	}
+	return n.members.CheckRollback(ctx, lastIndex)
+}
+
 // endsWithRestore reports whether the newest audit record in view is the restore of a backup at the given log index.
+// The log then isolates this node from the members that have not been restored.
 func endsWithRestore(view *fsm.View, index uint64) bool {
 	newest, _ := view.AuditHead()
 	for record := range view.Audit(newest) {

@@ -7,6 +7,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
 )
 
+// Each repair in this file has three steps: a Plan method prepares a [RecoveryPlan], the operators sign it, and a
+// second method executes it. A recovery or restore replaces the log, so it is performed on a [Stopped], which gives
+// access to the data directory of a node that is not running.
+
 // RecoverOptions are the parameters of [Stopped.PlanRecovery].
 type RecoverOptions struct {
 	Lost   []string // names or IDs of the members that are permanently lost
@@ -43,8 +47,8 @@ type RestoreOptions struct {
 	Reason string // for the audit record
 	// AcceptLoss allows the restore even if this node knows of log entries that are not in the backup.
 	AcceptLoss bool
-	// Known is the index of a log entry that another member knows of. That member reports the value when it
-	// rejects a plan that accepts a smaller loss.
+	// Known is the highest log index that another member knows of. Leave it zero at first. A member that knows of
+	// more lost entries than a plan accepts rejects that plan, and reports the value to set here.
 	Known uint64
 	// ClientsBack names the clients to reinstate as they are in the backup, although they were later removed or
 	// restricted. For all other clients, the restore preserves the removals, and the revocations of permissions
@@ -67,9 +71,9 @@ func (s *Stopped) PlanRestore(ctx context.Context, b *fsm.Backup, options Restor
 }
 
 // NotesOn returns this node's additions to the notes of a restore plan, to be shown before it executes the plan.
-// They list the later shares that may or may not have become current, and the lost devices and removed clients
-// that the plan omits. If the notes cannot be computed because the plan is invalid, the result is nil, and
-// [Stopped.Restore] reports the reason.
+// They list the shares that were dealt after the backup and may or may not have become current. They also list the
+// lost devices and removed clients that the plan omits. If the notes cannot be computed because the plan is invalid,
+// the result is nil, and [Stopped.Restore] reports the reason.
 func (s *Stopped) NotesOn(plan *RecoveryPlan, b *fsm.Backup) []string {
 	return s.inner.AdditionalRestoreNotes((*recovery.Plan)(plan), b)
 }

@@ -7,6 +7,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 )
 
+// A rekey replaces the DKEK in a series of ceremonies:
+//
+//  1. [Node.OpenRekey] deals the shares of a new DKEK.
+//  2. [Node.OpenRewrap] wraps every key under the new DKEK. One member, the writer, computes the wrapped keys, and
+//     another, the checker, verifies them.
+//  3. [Node.OpenProvision] loads the new DKEK into each device in turn.
+//  4. [Node.OpenRetire] erases the shares of the former DKEK.
+
 // RekeyCheck is the result of [Node.CheckRekey].
 type RekeyCheck struct {
 	Obstacles []string // problems that would prevent the rekey from completing, with their remedies

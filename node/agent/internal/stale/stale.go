@@ -1,5 +1,8 @@
-// Package stale lets the agent's protocols detect that a custodian's response was not confirmed by a quorum. The flag
-// travels in the context, because other programs implement and wrap the Custodian interface, which cannot change.
+// Package stale lets the agent detect that a response was not confirmed by a quorum, and may therefore be out of date.
+//
+// The agent's protocol handlers reach the cluster through a custodian: an implementation of the agent's Custodian
+// interface. Other programs implement and wrap that interface, so its methods cannot gain a result. The flag travels in
+// the context instead: the handler calls [WithTracking], and the custodian calls [Mark].
 package stale
 
 import (

@@ -1,6 +1,8 @@
-// Package unusable prevents the agent's protocols from reporting a key as missing or disabled on the sole evidence of
-// a node without a quorum, whose state may be stale. The protocols infer this from metadata that they have looked up,
-// so no node has checked and refused the operation itself.
+// Package unusable prevents the agent from reporting a key as missing or disabled on the basis of stale state.
+//
+// The agent serves the cluster's keys to other programs. Its protocol handlers look up a key's metadata at a node, and
+// may refuse a request on that evidence alone. A node without a quorum may not know that the key has since been
+// created or enabled, so the program should receive a retryable error instead of a permanent one.
 package unusable
 
 import (
@@ -25,14 +27,16 @@ func CheckStaleVersion(key api.Key, ref string) error {
 }
 
 // ConfirmWithQuorum should be called before reporting that ref, which is NAME or NAME@VERSION, cannot be used. It looks
-// up the version with getKey, which is Custodian.Key. If that fails with a retryable API error, for example because
-// there is no quorum, it returns the error. Otherwise it returns nil.
+// up the version with getKey, the agent's key lookup, which applies [CheckStaleVersion] if there is no quorum. It
+// returns the lookup's error if that is a retryable API error. Otherwise it returns nil, and the refusal is justified.
 func ConfirmWithQuorum(ctx context.Context, getKey func(context.Context, string) (api.Key, error), ref string) error {
 	key, err := getKey(ctx, ref)
 	if err == nil && !strings.Contains(ref, "@") {
+		// CheckStaleVersion ignores a bare NAME, so repeat the lookup with an explicit version.
 		_, err = getKey(ctx, refOf(key, key.Newest))
 	}
-	if apiErr := (*api.Error)(nil); errors.As(err, &apiErr) && apiErr.Code.Exit() == api.ExitRetry {
+	var apiErr *api.Error
+	if errors.As(err, &apiErr) && apiErr.Code.Exit() == api.ExitRetry {
 		return err
 	}
 	return nil
