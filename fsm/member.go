@@ -150,7 +150,7 @@ type NewMember struct {
 	Name    string      `cbor:"2,keyasint"`
 	Public  []byte      `cbor:"3,keyasint"`
 	Addr    string      `cbor:"4,keyasint"`
-	ReadsTo uint64      `cbor:"5,keyasint"`
+	ReadsTo uint64      `cbor:"5,keyasint"` // highest command version that the node supports
 }
 
 // checkAndBuildRow checks that n can become a member, and returns its row without storing it.
@@ -184,9 +184,9 @@ func (n NewMember) checkAndBuildRow(t *txn) (*Member, *Error) {
 	if err := t.checkAddressUnused(n.Addr, n.ID); err != nil {
 		return nil, err
 	}
-	// The node must support the cluster's command version. For Init, any version from 1 is accepted
-	// here.
-	if cluster, ok := t.Cluster(); (ok && n.ReadsTo < cluster.Version) || n.ReadsTo == 0 {
+	cluster, clusterExists := t.Cluster()
+	isOlderThanCluster := clusterExists && n.ReadsTo < cluster.Version
+	if n.ReadsTo == 0 || isOlderThanCluster { // command versions start at 1
 		return nil, refuse(WrongState, "node reads command versions up to %d only: upgrade it first", n.ReadsTo)
 	}
 
@@ -216,6 +216,7 @@ func (t *txn) checkIdentityUnused(fingerprint dkek.Fingerprint) *Error {
 			return refuse(Exists, "removed member %s had this key", removed.Name)
 		}
 	}
+	// RemovedNodeKeys also covers the clusters from which this one was rebuilt.
 	if slices.Contains(t.RemovedNodeKeys(), fingerprint) {
 		return refuse(Exists, "a member that was removed before the rebuild had this key")
 	}

@@ -47,6 +47,7 @@ func (b *MemberRemove) minVersion() uint64 {
 // checkRequester returns an error unless the command's requester may remove the member.
 func (b *MemberRemove) checkRequester(t *txn) *Error {
 	removesItself := t.requireNode(b.Node) == nil
+	// In a hosted cluster, any member may report that the host program has removed a node.
 	reportsForHost := t.cluster().Hosted && t.requireMember() == nil
 	if (removesItself || reportsForHost) && !b.AcceptLoss {
 		return nil
@@ -72,8 +73,10 @@ func (b *MemberRemove) apply(t *txn) (Value, *Error) {
 	if err := t.checkRemainingHolders(m); err != nil {
 		return Value{}, err
 	}
-	if err := t.checkRemainingShares(m); err != nil && !b.AcceptLoss {
-		return Value{}, err
+	if !b.AcceptLoss {
+		if err := t.checkRemainingShares(m); err != nil {
+			return Value{}, err
+		}
 	}
 
 	t.removeMember(m, b.Reason)
@@ -93,7 +96,7 @@ func (t *txn) checkRemainingHolders(m *Member) *Error {
 			m.Name)
 	}
 
-	current, ok := t.ProvenSharing()
+	current, ok := t.ProvenSharing() // the current sharing, if the cluster has a DKEK
 	if !ok || !current.hasHolder(m.ID) {
 		return nil
 	}
@@ -155,13 +158,13 @@ func (t *txn) removeMember(m *Member, reason string) {
 	t.trimTable(TableRemoved, bySecondaryKey, MaxRemovedMembers, nil /* canRemove */)
 	t.appendMemberChange(MemberChange{Action: MemberChangeRemove, Node: m.ID, Fingerprint: m.Fingerprint})
 
-	// Each member confirms when it has erased a destroyed key version from its device, and the
-	// version's tombstone lists the members that have yet to do so. Similarly, an Aborted row waits
-	// for a member to erase the object that a cancelled key creation left behind. A removed member
-	// can no longer confirm either, so stop waiting for it.
+	// The tombstone of a destroyed key version lists the members that have yet to confirm that they
+	// erased the version from their device. A removed member never will, so confirm on its behalf.
 	for _, tombstone := range slices.Collect(t.TombstonesAwaiting(m.ID)) {
 		t.confirmDestruction(tombstone, m.ID)
 	}
+	// An Aborted row waits for a member to erase the object that a cancelled key creation left in its
+	// device. A removed member will not confirm that either.
 	for _, aborted := range slices.Collect(t.Aborts()) {
 		if aborted.Node == m.ID {
 			t.removeRow(aborted)
@@ -201,9 +204,11 @@ func (b *MemberAddress) apply(t *txn) (Value, *Error) {
 // MemberRotateKey is the command that replaces the node key of the proposing member.
 //
 // Ceremony requests identify their participants by node key, so the command is refused while an open
-// ceremony depends on the member. The approval of a provision can also cover a reshare that is to
-// follow it (see [Successor]). If the member is to be a holder in that reshare, the command is
-// refused while the reshare is waiting to be opened, too.
+// ceremony depends on the member.
+//
+// The request for a provision can also announce a reshare that is to follow it, its [Successor], and
+// name the holders' node keys in advance. Those holders cannot rotate their keys while the reshare is
+// waiting to be opened.
 type MemberRotateKey struct {
 	// Signed is a [RotateStatement], signed with the old key.
 	Signed Signed `cbor:"1,keyasint"`
@@ -272,7 +277,8 @@ func (b *MemberRotateKey) apply(t *txn) (Value, *Error) {
 	}
 
 	for c := range t.Ceremonies() {
-		if (c.Outcome == OutcomeOpen && c.dependsOnNode(m.ID)) || t.pendingSuccessorIncludes(c, m.ID) {
+		neededByOpenCeremony := c.Outcome == OutcomeOpen && c.dependsOnNode(m.ID)
+		if neededByOpenCeremony || t.pendingSuccessorIncludes(c, m.ID) {
 			return Value{}, refuse(WrongState,
 				"member %s takes part in ceremony %v: rotate its key when that is over", m.Name, c.ID)
 		}
@@ -306,7 +312,7 @@ func (b *MemberReport) minVersion() uint64 {
 		return MemberSettingsSince
 	}
 	if b.Device != nil && b.Device.OnlyCopies != "" {
-		return keptDevicesSince
+		return keptDevicesSince // the version that also introduced Device.OnlyCopies
 	}
 	return 1
 }

@@ -6,6 +6,11 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
+// The removal of a member can orphan a ceremony: the ceremony waits for a step that only the removed
+// member could perform. Such a ceremony is voided, that is, closed with [OutcomeVoid], so that the
+// operators can open a new one. Likewise, a staged sharing that has lost a holder is dropped, which
+// means that it can never become current.
+
 // removalVoidsSince is the first command version in which the removal of a member voids the
 // ceremonies and the staged sharings that depend on it.
 const removalVoidsSince = 3
@@ -44,7 +49,11 @@ func (t *txn) voidOrphanedCeremonies() {
 	// too. subjectSharing returns the sharing that a ceremony deals, or else the one whose shares it
 	// uses.
 	for _, c := range t.listOpenCeremonies() {
-		if sharing, err := t.subjectSharing(c); err == nil && sharing.Status == SharingDropped {
+		sharing, err := t.subjectSharing(c)
+		if err != nil {
+			continue // the ceremony has no sharing
+		}
+		if sharing.Status == SharingDropped {
 			t.closeCeremony(c, OutcomeVoid, "a holder of the shares that it was to prove was removed: reshare")
 		}
 	}
@@ -56,12 +65,12 @@ func (t *txn) voidOrphanedCeremonies() {
 //   - the nodes that receive shares (c.Recipients);
 //   - the nodes that contribute shares (c.Holders).
 func (t *txn) requiredNodes(c *Ceremony) []dkek.NodeID {
-	spec := c.Kind.spec()
-	if spec.outlivesOpener || spec.enact != nil {
-		// Two kinds of ceremony need no particular node. If outlivesOpener is set, the ceremony
-		// relies only on the approvers' signatures. If it has an enact function, the state machine
-		// carries it out itself at the final approval.
-		return nil
+	spec := c.Kind.spec() // the fixed properties of this kind of ceremony
+	if spec.outlivesOpener {
+		return nil // the ceremony relies only on the approvers' signatures
+	}
+	if spec.enact != nil {
+		return nil // the state machine performs the ceremony itself, at the final approval
 	}
 
 	required := append([]dkek.NodeID{c.Opener}, c.Recipients...)

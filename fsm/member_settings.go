@@ -16,17 +16,18 @@ const MemberSettingsSince = 13
 //
 // The type has no free text, so it cannot contain a secret, a path or the address of a webhook.
 type MemberSettings struct {
-	BackupEverySeconds int64 `cbor:"1,keyasint,omitempty"`
-	BackupKeep         int64 `cbor:"2,keyasint,omitempty"`
-	DrillEverySeconds  int64 `cbor:"3,keyasint,omitempty"`
-	AuditKeepSeconds   int64 `cbor:"4,keyasint,omitempty"`
+	BackupEverySeconds int64 `cbor:"1,keyasint,omitempty"` // interval between scheduled backups
+	BackupKeep         int64 `cbor:"2,keyasint,omitempty"` // number of backups to retain
+	DrillEverySeconds  int64 `cbor:"3,keyasint,omitempty"` // interval between drills
+	AuditKeepSeconds   int64 `cbor:"4,keyasint,omitempty"` // retention period of audit records
 
 	// These are the ports that the node listens on in addition to that of [Member.Addr].
 	APIPort     uint16 `cbor:"5,keyasint,omitempty"`
 	TransitPort uint16 `cbor:"6,keyasint,omitempty"`
 	HealthPort  uint16 `cbor:"7,keyasint,omitempty"`
 
-	// These are the URL schemes of the node's audit sinks, sorted and without duplicates.
+	// These are the URL schemes of the node's audit sinks, the destinations to which it sends audit records. Each
+	// list is sorted and has no duplicates.
 	RequiredSinks   []string `cbor:"8,keyasint,omitempty"`
 	BestEffortSinks []string `cbor:"9,keyasint,omitempty"`
 

@@ -122,10 +122,12 @@ func (b *Accept) apply(t *txn) (Value, *Error) {
 	if err := t.requireOperator(); err != nil {
 		return Value{}, err
 	}
+	namesKey := b.Key != "" || b.Version != 0
+	namesClient := b.Client != dkek.Fingerprint{}
 	switch {
-	case b.Key == "" && b.Version == 0:
+	case !namesKey:
 		return Value{}, b.acceptClient(t)
-	case b.Client == dkek.Fingerprint{}:
+	case !namesClient:
 		return Value{}, b.acceptDeletion(t)
 	}
 	return Value{}, refuse(BadRequest, "want a client or a key, not both")
@@ -160,18 +162,20 @@ func (b *Accept) acceptDeletion(t *txn) *Error {
 		return err
 	}
 
-	// updateVersions passes a copy of each selected version, and stores it if the function returns
-	// true. If it stores none, it fails with WrongState. v.Deleted records who deleted the version.
+	// updateVersions calls accept with a copy of each selected version, and stores the copy if accept
+	// returns true.
 	var deletedBy []string
-	_, err = t.updateVersions(key, b.Version, func(v *Version) bool {
-		if v.State != Pending || !t.ByFormerOperator(v.Deleted) {
+	accept := func(v *Version) bool {
+		attribution := v.Deleted // who scheduled the deletion
+		if v.State != Pending || !t.ByFormerOperator(attribution) {
 			return false
 		}
-		deletedBy = append(deletedBy, v.Deleted.By.Name+":"+v.Deleted.By.Fingerprint.String())
-		v.Deleted = t.acceptedAttribution(v.Deleted)
+		deletedBy = append(deletedBy, attribution.By.Name+":"+attribution.By.Fingerprint.String())
+		v.Deleted = t.acceptedAttribution(attribution)
 		return true
-	})
-	if err != nil && err.Code == WrongState {
+	}
+	_, err = t.updateVersions(key, b.Version, accept)
+	if err != nil && err.Code == WrongState { // accept returned false for every version
 		return refuse(WrongState, "%s has no pending deletion from a former operator, or that is accepted already",
 			versionName(b.Key, b.Version))
 	}

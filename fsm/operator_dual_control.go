@@ -16,10 +16,11 @@ import (
 //  3. The command is proposed. [txn.applyUnderDualControl] finds the approved ceremony and closes it,
 //     so that each permit is used only once.
 //
-// A signed device command, such as a wipe, is not applied through the log. The device's node consumes
-// the permit for it with a [PermitUsed] command.
+// A device command, such as a wipe, is signed by an operator and executed by the device's node, outside
+// the log. In step 3, that node therefore proposes [PermitUsed] to consume the permit.
 //
-// A client with [RoleFetcher] is under dual control regardless of the policy; see [View.mayNeedPermit].
+// One case needs a permit even if dual control is off: granting access to a client with [RoleFetcher].
+// Such a client downloads backups, and so receives every wrapped key (see [View.mayNeedPermit]).
 
 // dualControlSince is the first command version that has [Policy.DualControl].
 const dualControlSince = 8
@@ -53,11 +54,19 @@ func (t *txn) applyUnderDualControl() (Value, *Error) {
 
 // requiredPermits returns the permits that the command needs. It must be called after the command has
 // been applied successfully.
-func (t *txn) requiredPermits() (permits []*Permit) {
+func (t *txn) requiredPermits() []*Permit {
 	caller := t.caller()
+	permits := t.permitsForGrants(caller)
+	if permit := t.permitForDestruction(caller); permit != nil {
+		permits = append(permits, permit)
+	}
+	return permits
+}
 
-	// Grants of access are detected from the rows that were written and not from the kind of command,
-	// so that no command which writes a client or a join token can be overlooked.
+// permitsForGrants returns a permit for each join token that the command created, and for each client
+// that gained access. It inspects the rows that were written and not the kind of command, so that no
+// command which writes such a row can be overlooked. t.before is the state before the command.
+func (t *txn) permitsForGrants(caller dkek.Fingerprint) (permits []*Permit) {
 	for _, change := range t.changes {
 		if change.Removed {
 			continue
@@ -78,7 +87,12 @@ func (t *txn) requiredPermits() (permits []*Permit) {
 			}
 		}
 	}
+	return permits
+}
 
+// permitForDestruction returns the permit for an early key deletion, or for a member's removal that
+// risks the loss of the DKEK. It returns nil for any other command.
+func (t *txn) permitForDestruction(caller dkek.Fingerprint) *Permit {
 	body := t.command.Body
 	if wrapper, ok := body.(*KeyReasoned); ok {
 		body = wrapper.Inner() // the wrapper only adds a reason for the audit record
@@ -89,14 +103,14 @@ func (t *txn) requiredPermits() (permits []*Permit) {
 		key, _ := t.Key(b.Name)
 		deletion := b.Operation(key, caller) // describes the deletion for the approvers
 		deletion.Workload = t.command.Workload
-		permits = append(permits, &Permit{By: caller, Delete: deletion})
+		return &Permit{By: caller, Delete: deletion}
 	}
 	// Removing a member needs a permit if the command accepts that too few readable shares may remain.
 	if b, ok := body.(*MemberRemove); ok && b.AcceptLoss {
 		member, _ := t.before.Member(b.Node)
-		permits = append(permits, &Permit{By: caller, Remove: &RemoveTerms{Node: member.ID, Name: member.Name}})
+		return &Permit{By: caller, Remove: &RemoveTerms{Node: member.ID, Name: member.Name}}
 	}
-	return permits
+	return nil
 }
 
 // joinTokenTerms describes a join token that was created at the log time now, for use in a permit.
@@ -165,10 +179,13 @@ func (t *txn) checkPermitRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 	case !isOperator:
 		return refuse(NotAllowed, "only an operator may %s", permit)
 	}
+	return t.checkOpenPermits(permit, isOperator)
+}
 
-	// Refuse a duplicate, and enforce two quotas: one for each requester, and one for all
-	// non-operators together. Operators are subject only to the first, so nobody else can exhaust
-	// their quota.
+// checkOpenPermits refuses a request for a permit that an open ceremony already covers. It also enforces
+// two quotas of open requests: one for each requester, and one for all non-operators together. If the
+// requester is an operator, only the first applies, so nobody else can exhaust an operator's quota.
+func (t *txn) checkOpenPermits(permit *Permit, isOperator bool) *Error {
 	byRequester, byNonOperators := 0, 0
 	for _, ceremony := range t.listOpenCeremonies() {
 		if ceremony.Kind != CeremonyPermit || t.now > ceremony.Expires {
@@ -213,12 +230,12 @@ func (t *txn) checkEndsDualControl(proposal *Proposal) *Error {
 // operator may have prepared beforehand: it revokes all join tokens, and postpones pending deletions
 // so that each has at least the policy's full waiting period left.
 func (t *txn) onDualControlEnabled() {
-	// Trimming the table to 0 rows removes every token. The function is called for each of them.
-	t.trimTable(TableTokens, byPrimaryKey, 0, func(r row) bool {
+	auditAndAllowRemoval := func(r row) bool {
 		token := r.(*Token)
 		t.audit("token remove", token.Name, "dual control was turned on", token.auditAttrs())
 		return true
-	})
+	}
+	t.trimTable(TableTokens, byPrimaryKey, 0 /* rows to retain */, auditAndAllowRemoval)
 
 	wait := t.cluster().Policy.DeleteTime()
 	due := t.now + wait.Milliseconds()
@@ -267,8 +284,9 @@ func (b *PermitUsed) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
-// isInitTooNew reports whether the command is an [Init] for a cluster that already exists, with a
-// setting such as dual control that the cluster's command version does not support.
+// isInitTooNew reports whether the command is a redundant [Init] with a setting, such as dual control,
+// that the cluster's command version does not support. Init creates the cluster, so it is redundant if
+// the cluster already exists.
 //
 // Older builds cannot decode such a log entry and skip it. Newer builds must skip it too, because
 // recording a refusal would make their state diverge.

@@ -11,6 +11,9 @@ import (
 // A LastingChange is a change that remains in effect when the operator responsible for it is removed,
 // such as an imported key or a rotation schedule. The remaining operators can review these changes,
 // and undo those that they do not want.
+//
+// A kind of lasting change is called an effect. Each [lastingEffect] lists the actions by which audit
+// records show such a change, and can have a function that checks whether the change still applies.
 type LastingChange struct {
 	Effect string       // the name of the kind of change (see [lastingEffect]), such as "schedule"
 	Target string       // what was changed, such as the name of a key or a client
@@ -38,16 +41,17 @@ func LastingChanges(v *View, matches func(*Attribution) bool) iter.Seq[LastingCh
 		if len(authors) == 0 {
 			return
 		}
-		type changeKey struct {
-			effect *lastingEffect
-			target string
-		}
-		settled := map[changeKey]bool{} // changes whose older records are irrelevant
+		// settled contains the changes whose older records must be skipped, because a newer record was
+		// yielded or has superseded them.
+		settled := map[effectOnTarget]bool{}
 
 		for _, record := range slices.Backward(slices.Collect(v.Audit(0 /* from */))) {
 			effect := effects[record.Action]
-			id := changeKey{effect, record.Target}
-			if effect == nil || effect.name == "" || settled[id] { // effects without a name are not listed
+			if effect == nil || effect.name == "" {
+				continue // only effects with a name are reported
+			}
+			id := effectOnTarget{effect, record.Target}
+			if settled[id] {
 				continue
 			}
 			if effect.newestOnly {
@@ -74,17 +78,27 @@ func LastingChanges(v *View, matches func(*Attribution) bool) iter.Seq[LastingCh
 				return
 			}
 		}
+		v.yieldUnauditedSchedules(settled, yield)
+	}
+}
 
-		// Yield the schedules for which the loop above found no audit record.
-		for schedule := range scanRows[*Schedule](v, TableSchedules, byPrimaryKey, "" /* start */) {
-			key, ok := v.KeyByID(schedule.Key)
-			if !ok || settled[changeKey{effectKeySchedule, key.Name}] {
-				continue
-			}
-			change := LastingChange{Effect: effectKeySchedule.name, Target: key.Name, Advice: effectKeySchedule.advice}
-			if !yield(change) {
-				return
-			}
+// An effectOnTarget identifies a lasting change, such as the rotation schedule of one key.
+type effectOnTarget struct {
+	effect *lastingEffect
+	target string
+}
+
+// yieldUnauditedSchedules yields a change without an author for each rotation schedule that is not in
+// audited, the set of changes for which an audit record was found.
+func (v *View) yieldUnauditedSchedules(audited map[effectOnTarget]bool, yield func(LastingChange) bool) {
+	for schedule := range scanRows[*Schedule](v, TableSchedules, byPrimaryKey, "" /* start */) {
+		key, ok := v.KeyByID(schedule.Key)
+		if !ok || audited[effectOnTarget{effectKeySchedule, key.Name}] {
+			continue
+		}
+		change := LastingChange{Effect: effectKeySchedule.name, Target: key.Name, Advice: effectKeySchedule.advice}
+		if !yield(change) {
+			return
 		}
 	}
 }
@@ -122,12 +136,18 @@ func (v *View) matchingAuthors(matches func(*Attribution) bool) map[string]Autho
 			authors[c.Fingerprint.String()] = Author{Fingerprint: c.Fingerprint, Name: c.Name, Role: AuthorRoleClient}
 		}
 	}
+	v.addRemovedClientAuthors(authors)
+	return authors
+}
 
-	// Removing a client must not hide what it did, so find the removed clients in the audit records,
-	// oldest first. A record in which an author adds or changes a client puts that client in
-	// clientNames. If the client is the actor of a later record and no longer exists, it becomes an
-	// author too.
-	clientNames := map[string]string{} // by hexadecimal fingerprint
+// addRemovedClientAuthors extends authors with the removed clients that one of the authors had added or
+// changed, and that acted afterwards. Otherwise an operator could hide a change by adding a client,
+// making the change as that client, and removing the client again.
+//
+// The rows of those clients are gone, so the function reads the audit records, oldest first.
+func (v *View) addRemovedClientAuthors(authors map[string]Author) {
+	// clientNames has the clients that an author has added or changed so far, by hexadecimal fingerprint.
+	clientNames := map[string]string{}
 	for record := range v.Audit(0 /* from */) {
 		actor := record.Actor.Who.String()
 		// A removed client's key may later have become an operator's. What it did in that role does
@@ -141,5 +161,4 @@ func (v *View) matchingAuthors(matches func(*Attribution) bool) map[string]Autho
 			clientNames[subject.Value(record.Detail, "fingerprint")] = record.Target
 		}
 	}
-	return authors
 }

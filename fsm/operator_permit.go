@@ -75,7 +75,7 @@ type DeviceTerms struct {
 }
 
 // Permit returns the permit that the given operator needs for this device command under dual control.
-// It returns nil for [ActAdopt], which loses no key.
+// It returns nil for [ActAdopt], which imports a quarantined object as a key and so loses nothing.
 func (s *DeviceStatement) Permit(operator dkek.Fingerprint) *Permit {
 	if s.Act == ActAdopt {
 		return nil
@@ -143,16 +143,17 @@ func (p *Permit) String() string {
 
 // changesLogin reports whether the permit changes an existing client's [LoginBinding], which specifies
 // the JWTs that can log in as that client. p.Client and p.Before must not be nil.
-//
-// For a real change, comparing the two bindings would be enough. However, a request can contain an
-// inconsistent permit, for example one in which Client has the original binding and Before has none.
-// Builds from before [LoginOptionsSince] accept such a permit without calling it a change of login.
-// String must return the same text as they do, because the text is stored in the replicated state.
-//
-// The hasChangedLogin calls exclude those permits. They report whether a binding differs from the one
-// with which the client was added, and in a real change at least one of the two does.
 func (p *Permit) changesLogin() bool {
-	return (p.Client.hasChangedLogin() || p.Before.hasChangedLogin()) && !p.Client.Login.Equal(p.Before.Login)
+	// If a binding is changed, the old or the new one must differ from the binding with which the client
+	// was added. hasChangedLogin tests for that difference.
+	if !p.Client.hasChangedLogin() && !p.Before.hasChangedLogin() {
+		// The bindings can still be unequal in an inconsistent permit, for example if Client has the
+		// original binding and Before has none. Builds from before [LoginOptionsSince] accept such a
+		// permit and do not describe it as a change of login. String must return the same text as those
+		// builds, because the text is stored in the replicated state.
+		return false
+	}
+	return !p.Client.Login.Equal(p.Before.Login)
 }
 
 // validate checks that the permit describes exactly one change, and that the change is well formed at

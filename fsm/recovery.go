@@ -40,8 +40,9 @@ type Recover struct {
 	// at every command version, but builds that predate [PrehashedSince] reject them.
 	Approvals []Approval `cbor:"2,keyasint"`
 
-	// Sharing is the sharing whose hash is in [RestoreTerms.Sharing], as encoded by [EncodeSharings].
-	// It must be empty if the statement names no sharing.
+	// Sharing is needed for a restore if there was a reshare or a rekey after the backup. It is the later
+	// sharing, whose hash is in [RestoreTerms.Sharing], as encoded by [EncodeSharings]. It must be empty
+	// if the statement names no sharing.
 	Sharing []byte `cbor:"3,keyasint,omitempty"`
 }
 
@@ -79,14 +80,14 @@ type RecoverStatement struct {
 	// that sets it.
 	Wait int64 `cbor:"11,keyasint,omitempty"`
 
-	// LogKey is empty in every statement that [Recover] accepts. It belongs to a second use of this
-	// type, which has only the offline signing in common with a recovery.
+	// LogKey plays no part in a recovery, and [Recover] refuses a statement that sets it. It turns the
+	// statement into an emergency authorisation to use the named key. That authorisation reuses this
+	// type only because it is signed offline in the same way.
 	//
 	// A host program can encrypt its own log with one of the cluster's keys. If that key is disabled or
 	// gets an approval rule, the log stops working, and without the log the change cannot be undone.
-	// The way out is a statement with the key's name in LogKey. Each node verifies it outside the state
-	// machine, and then temporarily lets its host program use the key. Such a statement differs as
-	// follows:
+	// Each node therefore verifies the authorisation outside the state machine, and then temporarily
+	// lets its host program use the key. In such a statement:
 	//
 	//   - If the key requires approvals, its approvers sign instead of the operators.
 	//   - State is a hash that identifies the key and the signers.
@@ -147,48 +148,57 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	if err := t.requireMemberOrOperator(); err != nil {
 		return Value{}, err
 	}
-	s, err := verifyRecoverStatement(t.cluster().Operators, b.Statement, b.Approvals)
+	statement, err := verifyRecoverStatement(t.cluster().Operators, b.Statement, b.Approvals)
 	if err != nil {
 		return Value{}, err
 	}
-	if s.LogKey != "" {
+	if statement.LogKey != "" {
 		return Value{}, refuse(BadRequest, "the statement is about the key of a log, and begins no incarnation")
 	}
-	if s.Node != t.command.Actor.Node {
-		return Value{}, refuse(NotAllowed, "operators approved that node %v recovers", s.Node)
+	if statement.Node != t.command.Actor.Node {
+		return Value{}, refuse(NotAllowed, "operators approved that node %v recovers", statement.Node)
 	}
 
-	sharings, err := b.sharingsToRestore(t, s)
+	sharings, err := b.sharingsToRestore(t, statement)
 	if err != nil {
 		return Value{}, err
 	}
-	if err := validateText("reason", s.Reason, MaxReasonLen); err != nil {
+	if err := validateText("reason", statement.Reason, MaxReasonLen); err != nil {
 		return Value{}, err
 	}
-	if current := t.cluster().Incarnation; s.Incarnation <= current || s.Incarnation > MaxIncarnation {
-		return Value{}, refuse(Conflict, "incarnation %d does not follow incarnation %d", s.Incarnation, current)
+	if err := t.checkRecoveryMatchesState(statement); err != nil {
+		return Value{}, err
 	}
-	// Nothing has been written yet, so nextMeta still describes the state before the command.
-	if s.State != t.nextMeta.digest() || s.Time != t.command.Time {
-		return Value{}, refuse(Conflict, "operators approved the recovery of another state, or for another time")
-	}
-	lostMembers, err := t.lookupLostMembers(s)
+	lostMembers, err := t.lookupLostMembers(statement)
 	if err != nil {
 		return Value{}, err
 	}
-	if s.Wait < 0 || s.Wait > MaxDeleteWait.Milliseconds() {
+	if statement.Wait < 0 || statement.Wait > MaxDeleteWait.Milliseconds() {
 		return Value{}, refuse(BadRequest, "wait: want up to %v", words.Duration(MaxDeleteWait))
 	}
 
-	t.beginIncarnation(s, lostMembers)
+	t.beginIncarnation(statement, lostMembers)
 
 	action := AuditActionRecover
-	if s.Restore != nil {
+	if statement.Restore != nil {
 		action = AuditActionRestore
-		t.applyRestoreTerms(s.Restore, sharings)
+		t.applyRestoreTerms(statement.Restore, sharings)
 	}
-	t.audit(action, t.cluster().Name, s.Reason, t.recoveryAttrs(s, b.Approvals))
-	return Value{Number: s.Incarnation}, nil
+	t.audit(action, t.cluster().Name, statement.Reason, t.recoveryAttrs(statement, b.Approvals))
+	return Value{Number: statement.Incarnation}, nil
+}
+
+// checkRecoveryMatchesState checks that s starts a later incarnation, and that s was signed for this state
+// and for the command's time. It must be called before the transaction writes anything.
+func (t *txn) checkRecoveryMatchesState(s *RecoverStatement) *Error {
+	if current := t.cluster().Incarnation; s.Incarnation <= current || s.Incarnation > MaxIncarnation {
+		return refuse(Conflict, "incarnation %d does not follow incarnation %d", s.Incarnation, current)
+	}
+	stateDigest := t.nextMeta.digest()
+	if s.State != stateDigest || s.Time != t.command.Time {
+		return refuse(Conflict, "operators approved the recovery of another state, or for another time")
+	}
+	return nil
 }
 
 // beginIncarnation makes the changes that a recovery and a restore have in common. The caller must
@@ -216,10 +226,10 @@ func (t *txn) beginIncarnation(s *RecoverStatement, lostMembers []*Member) {
 	if s.Wait > 0 {
 		t.deferErasures(s.Wait)
 	}
-	// A client can disable key versions with a mark ([KeyMarkedState]), and later enable those that still
-	// have the mark. An operator who disables such a version too removes the mark, so that the version
-	// stays disabled. That log entry may have been discarded, and the client could then enable the
-	// version. Since the affected versions are unknown, all marks are removed.
+	// A client that disables key versions can label them with a string, a mark, in order to re-enable
+	// just those versions later ([KeyMarkedState]). If an operator disables one of them too, it loses
+	// its mark and so stays disabled. The operator's log entry may have been discarded, however. Since
+	// the affected versions are unknown, all marks are removed.
 	t.clearDisableMarks()
 	t.rescheduleAfterRecovery() // adjusts the scheduled key rotations to the new log time
 }

@@ -17,6 +17,9 @@ import (
 // is called the later row here. By default, a restore from a backup file narrows each client: it reduces
 // the client's access to what both the backup and the later row allow.
 //
+// A client's access consists of its verbs, the prefixes of the key names that it may use, its expiry,
+// and its usage limits, which restrict how often and when it may use certain keys ([UseLimit]).
+//
 // Issuer keys and usage limits are not intersected in that way, but can be taken from the later row.
 // Narrowing can therefore also give a client new access, which [NarrowedClient.Widens] reports.
 
@@ -119,9 +122,9 @@ func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 	if prefixesMatchMore(c.Prefixes, later.Prefixes) {
 		narrowed.Prefixes = intersectPrefixes(c.Prefixes, later.Prefixes)
 	}
-	// Use the earlier expiry. An Ends of zero means that the client never expires. EndSet is the time
-	// at which Ends was set.
-	if later.Ends != 0 && (c.Ends == 0 || later.Ends < c.Ends) {
+	// Ends is the expiry, or zero if the client never expires. EndSet is the time at which Ends was set.
+	expiresSooner := later.Ends != 0 && (c.Ends == 0 || later.Ends < c.Ends)
+	if expiresSooner {
 		narrowed.Ends, narrowed.EndSet = later.Ends, later.EndSet
 	}
 	if !limitsAtLeastAsStrict(c.Limits, later.Limits) {
@@ -142,27 +145,33 @@ func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 	case narrowed.minVersion() > v.clusterVersion():
 		return nil, refuse(WrongState, "its change needs a newer command version than the backup has")
 	}
+	if err := narrowed.validateNarrowed(v.clusterVersion()); err != nil {
+		return nil, err
+	}
+	return &narrowed, nil
+}
 
-	// The later row comes from an unsigned file, so the result must pass the same checks as a command
-	// that adds such a client. The command is only validated, not applied.
+// validateNarrowed subjects a narrowed client to the same checks as a command that adds such a client.
+// The checks are needed because the later row comes from an unsigned file.
+func (c *Client) validateNarrowed(commandVersion uint64) *Error {
 	equivalentAdd := ClientAdd{
 		Name:        c.Name,
 		Fingerprint: c.Fingerprint,
 		Role:        c.Role,
 		Public:      c.Public,
-		Prefixes:    narrowed.Prefixes,
-		Verbs:       narrowed.Verbs,
-		Ends:        narrowed.Ends,
+		Prefixes:    c.Prefixes,
+		Verbs:       c.Verbs,
+		Ends:        c.Ends,
 	}
-	if err := equivalentAdd.validate(v.clusterVersion()); err != nil {
-		return nil, err
+	if err := equivalentAdd.validate(commandVersion); err != nil {
+		return err
 	}
-	for _, limit := range narrowed.Limits {
-		if err := limit.validate(v.clusterVersion()); err != nil {
-			return nil, err
+	for _, limit := range c.Limits {
+		if err := limit.validate(commandVersion); err != nil {
+			return err
 		}
 	}
-	return &narrowed, nil
+	return nil
 }
 
 // minVersion returns the lowest command version that supports the client's changed login, expiry and
@@ -234,9 +243,12 @@ func (l *LoginBinding) narrowingChange(later *LoginBinding) *LoginChange {
 // hasSameIssuerKeys reports whether two bindings of the same client have the same source of issuer
 // keys. If l is nil, the result is true. Otherwise other must not be nil.
 func (l *LoginBinding) hasSameIssuerKeys(other *LoginBinding) bool {
-	// Two bindings of one client can differ only in that source and in the session length. With returns
-	// a copy of l with the session length of other, so any remaining difference is in the source.
-	return l == nil || l.With(&LoginChange{SessionSeconds: &other.SessionSeconds}).Equal(other)
+	if l == nil {
+		return true
+	}
+	// Two bindings of one client can differ only in that source and in the session length.
+	withSameSessionLength := l.With(&LoginChange{SessionSeconds: &other.SessionSeconds})
+	return withSameSessionLength.Equal(other)
 }
 
 // describeAttrChanges describes the difference between two lists of audit attributes, as in

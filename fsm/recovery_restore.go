@@ -17,6 +17,11 @@ import (
 // was a reshare or a rekey after the backup, the holders may have erased the shares that the backup
 // refers to. The restore must then reinstate the later sharing, which is possible only if that
 // sharing still gives access to the DKEK under which the backup's keys are wrapped.
+//
+// A rekey does not remove that access at once. The DKEK that it replaces becomes the former DKEK, whose
+// shares the holders retain until the keys are rewrapped under the new DKEK and the operators retire
+// the former one. A dealing plan's Former field identifies the former DKEK and its last sharing, and is
+// nil before the first rekey. A reshare copies the field, or marks it as retired.
 
 // RestoreTerms is the part of a [RecoverStatement] that is specific to a restore. Every member that
 // continues in the restored cluster applies the same statement.
@@ -30,9 +35,9 @@ type RestoreTerms struct {
 	// as far as they are known. A member refuses to restore a backup file if it knows of more entries.
 	Loses uint64 `cbor:"2,keyasint"`
 
-	// Epoch is the highest epoch of which the node that planned the restore has a trace: a share, or a
-	// report or proof that the sharing works. Future sharings get higher epochs, so that no number
-	// identifies two sharings.
+	// Epoch is the highest epoch for which the node that planned the restore has a share, or signed
+	// evidence that a sharing works. Future sharings get higher epochs, so that no number identifies
+	// two sharings.
 	Epoch uint64 `cbor:"3,keyasint"`
 
 	// Sharing, if not nil, is the hash of a sharing that became current after the backup was made.
@@ -109,22 +114,23 @@ func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Erro
 		neededKCV = former.KCV
 	}
 
-	// A dealing plan's Former names the DKEK that the last rekey replaced, and is nil if there was none.
-	// Reshares copy it, or mark it as retired. So sameFormer means that no rekey followed the backup.
-	sameFormer := later.Former.Equal(atBackup.Plan.Former) || later.Former.Equal(atBackup.Plan.Former.AsRetired())
-
-	if laterKCV == neededKCV && sameFormer {
+	formerAtBackup := atBackup.Plan.Former
+	noRekeySinceBackup := later.Former.Equal(formerAtBackup) || later.Former.Equal(formerAtBackup.AsRetired())
+	if laterKCV == neededKCV && noRekeySinceBackup {
 		return nil // the later sharing is of the needed DKEK itself
 	}
 
-	// If a rekey has replaced the needed DKEK, the holders retain its shares until it is retired. That
-	// rekey may have followed the backup, or have been in progress at the time (sameFormer).
-	retainsNeeded := later.Former.RetainsShares() && later.Former.KCV == neededKCV
-	rekeyedSinceBackup := laterKCV != atBackup.KCV
-	if retainsNeeded && (rekeyedSinceBackup || sameFormer) {
-		return nil
+	// The needed DKEK is also available if it is now the former DKEK, and is not retired yet.
+	if later.Former.RetainsShares() && later.Former.KCV == neededKCV {
+		if laterKCV != atBackup.KCV {
+			return nil // a rekey replaced the needed DKEK after the backup
+		}
+		if noRekeySinceBackup {
+			return nil // the backup was made during the rekey that replaced the needed DKEK
+		}
 	}
 
+	// The sharing is refused. If a rekey explains why, the message describes the alternatives.
 	if later.Former == nil || laterKCV == neededKCV {
 		return refuse(Conflict, "the sharing is not of the DKEK in force")
 	}
@@ -172,13 +178,15 @@ func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow,
 			later.Plan.Epoch, later.Plan.Attempt, atBackup.Plan.Epoch, atBackup.Plan.Attempt)
 	}
 
-	// The later sharing is enough if it is of the backup's DKEK, or if a rekey directly replaced the
-	// backup's sharing. Otherwise the backup's DKEK was reshared before it was replaced. Rewrapping the
-	// keys then needs the last sharing of that DKEK, so b must supply it.
-	switch {
-	case laterRow.KCV == atBackup.KCV || formerSharingRef(laterRow.Plan.Former) == atBackup.Ref():
-		return []*SharingRow{laterRow}, nil
-	case former == nil || former.Plan.Epoch <= atBackup.Plan.Epoch || former.Plan.KCV != atBackup.KCV:
+	if laterRow.KCV == atBackup.KCV {
+		return []*SharingRow{laterRow}, nil // only reshares followed the backup
+	}
+	if formerSharingRef(laterRow.Plan.Former) == atBackup.Ref() {
+		return []*SharingRow{laterRow}, nil // a rekey directly replaced the backup's sharing
+	}
+	// The backup's DKEK was first reshared and then replaced. Rewrapping the keys needs the last sharing
+	// of that DKEK, which is not in the backup, so the command must supply it.
+	if former == nil || former.Plan.Epoch <= atBackup.Plan.Epoch || former.Plan.KCV != atBackup.KCV {
 		return nil, refuse(Conflict, "the last sharing of the backup's DKEK is missing")
 	}
 	return []*SharingRow{t.sharingRowFor(former, atBackup.KCV), laterRow}, nil
@@ -228,7 +236,8 @@ func (t *txn) deferErasures(waitMillis int64) {
 		pending = append(pending, *version)
 	}
 	for _, version := range pending {
-		version.DeleteAfter = t.now + max(waitMillis, version.DeleteAfter-t.nextMeta.Time)
+		remainingMillis := version.DeleteAfter - t.nextMeta.Time
+		version.DeleteAfter = t.now + max(waitMillis, remainingMillis)
 		t.putRow(&version)
 	}
 

@@ -23,6 +23,9 @@ import (
 // it is retired. Before the first rekey, Plan.Former is nil. Its method RetainsShares is true only
 // between steps 1 and 5.
 //
+// A sharing has the status "dealing" while its shares are created, and is then staged until it is proven
+// and becomes current. A sharing that is abandoned before that is "dropped".
+//
 // This file has the queries about the progress of a rekey, and the checks that order its steps. The
 // current sharing is called "proven" in names such as ProvenSharing and Cluster.Proven.
 
@@ -91,7 +94,8 @@ func (v *View) RekeyCounts() (counts RekeyCounts) {
 			counts.FormerBlobs += count
 		}
 		// Born is the check value of an earlier DKEK that may have wrapped the versions, or zero.
-		if notRewrapped || class.Born != (dkek.KCV{}) {
+		hadEarlierDKEK := class.Born != dkek.KCV{}
+		if notRewrapped || hadEarlierDKEK {
 			counts.Older += count
 		}
 	}
@@ -105,15 +109,16 @@ func (v *View) IsOlder(version *Version) bool {
 	if !version.State.Live() || v.clusterRow == nil {
 		return false
 	}
-	// Material.KCV identifies the DKEK that wraps the version now. Born is set if an earlier one may
-	// have wrapped it.
-	return version.Born != (dkek.KCV{}) || version.Material.KCV != v.clusterRow.Proven.KCV
+	hadEarlierDKEK := version.Born != dkek.KCV{}
+	notRewrapped := version.Material.KCV != v.clusterRow.Proven.KCV
+	return hadEarlierDKEK || notRewrapped
 }
 
 // validateRekey checks the fields of a ceremony request that replace or retire a DKEK, without
 // consulting the state. Both steps must be ordinary reshares with approvals of their own, and the
 // request that the operators sign must agree with its dealing plan about the DKEK concerned.
 func (r *CeremonyRequest) validateRekey() *Error {
+	// Requests to create a DKEK or an escrow also contain a dealing plan, but are never part of a rekey.
 	createNamesFormer := r.Kind == CeremonyCreate && r.Plan != nil && r.Plan.Former != nil
 	escrowNamesFormer := r.Escrow != nil && r.Escrow.Plan.Former != nil
 	if createNamesFormer || escrowNamesFormer {
@@ -126,8 +131,10 @@ func (r *CeremonyRequest) validateRekey() *Error {
 		return nil
 	}
 
+	// Two special forms of reshare are excluded. One reuses the approvals of the provision that announced
+	// it, which Cites identifies. The other reads the DKEK from share files stored outside the cluster.
 	isReshare := r.Kind == CeremonyReshare && r.Plan != nil
-	inheritsApprovals := r.Cites != nil // from a parent ceremony
+	inheritsApprovals := r.Cites != nil
 	dealsFromFiles := len(r.Files) > 0
 	if !isReshare || inheritsApprovals || dealsFromFiles {
 		return refuse(BadRequest,
@@ -341,7 +348,8 @@ func (v *View) checkAdoptUnderFormer(material *Material) *Error {
 	if !IsRewrappable(material.BlobKind) {
 		return refuse(WrongState, "no host could rewrap this key")
 	}
-	if v.countRemainingHolders(former, dkek.NodeID{}) < former.Plan.Threshold {
+	var excludeNobody dkek.NodeID
+	if v.countRemainingHolders(former, excludeNobody) < former.Plan.Threshold {
 		return refuse(WrongState, "too few shares of the former DKEK are left to rewrap this key")
 	}
 	for sharing := range v.Sharings() {

@@ -65,6 +65,7 @@ func (c VersionClass) Under(kcv dkek.KCV) bool {
 // prepareRewrap checks a request to open a rewrap against the state. It completes the row of the
 // new ceremony with the nodes that may release shares: the holders of either sharing.
 func (t *txn) prepareRewrap(request *CeremonyRequest, ceremony *Ceremony) *Error {
+	const maxRecipients = 2 // the writer and the checker
 	former, ok := t.FormerSharing()
 	switch {
 	case !ok || !t.RewrapDue():
@@ -74,7 +75,7 @@ func (t *txn) prepareRewrap(request *CeremonyRequest, ceremony *Ceremony) *Error
 		return refuse(Conflict, "the Open does not name the sharing in force and the former one")
 	case !slices.Contains(ceremony.Recipients, request.Rewrap.Writer):
 		return refuse(BadRequest, "the writer is no recipient")
-	case len(ceremony.Recipients) != min(2, t.rowCount(TableMembers)):
+	case len(ceremony.Recipients) != min(maxRecipients, t.rowCount(TableMembers)):
 		return refuse(NotAllowed, "a rewrap takes a writer and another member as its checker")
 	}
 	for _, other := range t.listOpenCeremonies() {
@@ -151,8 +152,11 @@ func (t *txn) completeRewrap() {
 	t.updateCluster(func(c *Cluster) { c.RewrapDue = false })
 	for _, ceremony := range t.listOpenCeremonies() {
 		sharing, err := t.subjectSharing(ceremony) // the sharing that the ceremony deals or uses
-		usesFormerShares := err == nil && sharing.Status == SharingFormer
-		if usesFormerShares && t.checkSuccessOutcome(ceremony) != nil { // incomplete or expired
+		if err != nil || sharing.Status != SharingFormer {
+			continue // the ceremony needs no shares of the former DKEK
+		}
+		canCloseAsSuccess := t.checkSuccessOutcome(ceremony) == nil
+		if !canCloseAsSuccess {
 			t.closeCeremony(ceremony, OutcomeVoid,
 				"it takes shares of the former DKEK, and the keys are rewrapped: open it again")
 		}

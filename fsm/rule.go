@@ -168,7 +168,7 @@ func (v *View) NewestRules() iter.Seq[*RuleRecord] {
 		// The rows are sorted by name and then by number, so a key's newest rule is the last row
 		// before the name changes.
 		var previous *RuleRecord
-		for record := range scanRows[*RuleRecord](v, TableRules, byPrimaryKey, "") {
+		for record := range scanRows[*RuleRecord](v, TableRules, byPrimaryKey, "" /* start */) {
 			if previous != nil && previous.Name != record.Name {
 				if !yield(previous) {
 					return
