@@ -10,23 +10,24 @@ import (
 	"encoding/base64"
 )
 
-// special is 1 for each byte that cannot appear in a plain string, and 0 for the others.
-var special = func() (is [256]byte) {
-	for c := range is {
+// notPlain is 1 for each byte that [IsPlain] rejects, and 0 for the others. The entries are numbers so that IsPlain
+// can combine them without branching on each one.
+var notPlain = func() (table [256]byte) {
+	for c := range table {
 		if c < ' ' || c > '~' || c == '\\' || c == '"' {
-			is[c] = 1
+			table[c] = 1
 		}
 	}
-	return is
+	return table
 }()
 
 // IsPlain reports whether text consists of printable ASCII characters that need no escaping in JSON.
 func IsPlain[T string | []byte](text T) bool {
-	var found byte
+	var rejected byte
 	for i := range len(text) {
-		found |= special[text[i]]
+		rejected |= notPlain[text[i]]
 	}
-	return found == 0
+	return rejected == 0
 }
 
 // A Scanner holds the unread remainder of a JSON text. The Scan methods report whether they succeeded, and may
@@ -35,23 +36,35 @@ type Scanner []byte
 
 // Consume skips white space. It then reports whether token comes next, and consumes it if so.
 func (s *Scanner) Consume(token string) (found bool) {
-	if len(*s) > 0 && (*s)[0] <= ' ' {
-		*s = bytes.TrimLeft(*s, " \t\r\n")
+	if len(*s) > 0 && (*s)[0] <= ' ' { // avoids the call for compact JSON
+		s.skipSpace()
 	}
 	*s, found = bytes.CutPrefix(*s, []byte(token))
 	return found
 }
 
-// AtEnd reports whether only white space is left.
-func (s *Scanner) AtEnd() bool { return s.Consume("") && len(*s) == 0 }
+func (s *Scanner) skipSpace() { *s = bytes.TrimLeft(*s, " \t\r\n") }
 
-// ScanSequence reads a non-empty object or array with the given brackets. It calls member to read each element.
-func (s *Scanner) ScanSequence(opening, closing string, member func() bool) bool {
-	ok := s.Consume(opening) && member()
-	for ok && s.Consume(",") {
-		ok = member()
+// AtEnd skips white space, and reports whether the input ends there.
+func (s *Scanner) AtEnd() bool {
+	s.skipSpace()
+	return len(*s) == 0
+}
+
+// ScanSequence reads a non-empty object or array with the given brackets. It calls scanElement to read each element
+// from s.
+func (s *Scanner) ScanSequence(opening, closing string, scanElement func() bool) bool {
+	if !s.Consume(opening) {
+		return false
 	}
-	return ok && s.Consume(closing)
+	for {
+		if !scanElement() {
+			return false
+		}
+		if !s.Consume(",") {
+			return s.Consume(closing)
+		}
+	}
 }
 
 // ScanString reads a string that satisfies [IsPlain]. The result aliases the input.
@@ -63,16 +76,22 @@ func (s *Scanner) ScanString() ([]byte, bool) {
 // ScanBase64 reads a string in standard, padded base64 and returns the decoded bytes.
 func (s *Scanner) ScanBase64() ([]byte, bool) {
 	text, ok := s.scanQuoted()
-	raw := make([]byte, base64.StdEncoding.DecodedLen(len(text)))
-	n, err := base64.StdEncoding.Decode(raw, text)
+	decoded := make([]byte, base64.StdEncoding.DecodedLen(len(text)))
+	n, err := base64.StdEncoding.Decode(decoded, text)
+	if !ok || err != nil {
+		return decoded[:n], false
+	}
 	// Decode skips line breaks, which JSON forbids in a string. Comparing the lengths detects them.
-	return raw[:n], ok && err == nil && base64.StdEncoding.EncodedLen(n) == len(text)
+	hasLineBreaks := base64.StdEncoding.EncodedLen(n) != len(text)
+	return decoded[:n], !hasLineBreaks
 }
 
 // scanQuoted reads the bytes between two quotation marks, without interpreting escapes.
-func (s *Scanner) scanQuoted() (text []byte, ok bool) {
-	if s.Consume(`"`) {
-		text, *s, ok = bytes.Cut(*s, []byte(`"`))
+func (s *Scanner) scanQuoted() ([]byte, bool) {
+	if !s.Consume(`"`) {
+		return nil, false
 	}
+	text, rest, ok := bytes.Cut(*s, []byte(`"`))
+	*s = rest
 	return text, ok
 }
