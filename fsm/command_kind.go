@@ -137,7 +137,7 @@ var kindSpecs = map[Kind]kindSpec{
 	KindClientLimit:  newKindSpec[ClientLimit](6, exemptIfProtective, noKeyRule, effectClientLimit),
 	KindClientSet: newKindSpec[ClientSet](8, exemptIfProtective, noKeyRule,
 		effectAttributedInRow, effectClientPermissions),
-	KindAccept: newKindSpec[Accept](authorsSince, auditRequired, noKeyRule, effectAttributedInRow),
+	KindAccept: newKindSpec[Accept](attributionSince, auditRequired, noKeyRule, effectAttributedInRow),
 
 	KindCeremonyOpen:    newKindSpec[CeremonyOpen](1, exemptIfProtective, noKeyRule, effectNone),
 	KindCeremonyApprove: newKindSpec[CeremonyApprove](1, exemptIfProtective, noKeyRule, effectApprovedChange),

@@ -12,8 +12,8 @@ import (
 // responsibility for it with [Accept]. Join tokens that are attributed to a removed operator are
 // revoked automatically.
 
-// authorsSince is the first command version in which rows record an [Attribution].
-const authorsSince = 8
+// attributionSince is the first command version in which rows record an [Attribution].
+const attributionSince = 8
 
 // The values of [Author.Role].
 const (
@@ -78,7 +78,7 @@ func (v *View) ByFormerOperator(a *Attribution) bool {
 // callerAttribution returns an attribution to the command's caller, or nil if the cluster's command
 // version does not record attributions.
 func (t *txn) callerAttribution() *Attribution {
-	if t.clusterVersion() < authorsSince {
+	if t.clusterVersion() < attributionSince {
 		return nil
 	}
 	author := Author{Fingerprint: t.caller()}
