@@ -76,10 +76,11 @@ func Seal(person dkek.Person, ceremonyID [16]byte, dealt *dkek.SubShares) ([]byt
 		return nil, err
 	}
 	// The dealing plan identifies a person by a derived ID, which takes the place of a node ID.
-	// secret.Do calls its argument and, in builds that support it, wipes the temporary memory used.
+	holderID := person.Holder(ceremonyID).Node
 	var out bytes.Buffer
 	var encryptErr error
-	subShareErr := dealt.WithSubShare(person.Holder(ceremonyID).Node, func(sub []byte) {
+	subShareErr := dealt.WithSubShare(holderID, func(sub []byte) {
+		// secret.Do calls its argument and, in builds that support it, wipes the temporary memory used.
 		secret.Do(func() { encryptErr = encryptSubShare(&out, recipient, sub) })
 	})
 	if err := errors.Join(subShareErr, encryptErr); err != nil {

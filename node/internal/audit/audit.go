@@ -39,8 +39,15 @@ const auditDir = "audit"
 // the time that the state needs to evict one segment.
 const writeInterval = 500 * time.Millisecond
 
-// segmentFile returns the file name of a segment, whose first record is number segment*segmentSize+1.
-// The names sort in numerical order.
+// segmentOf returns the segment that contains record seq. Records are numbered from 1, and segments from 0.
+func segmentOf(seq uint64) uint64 { return (seq - 1) / segmentSize }
+
+// segmentRange returns the sequence numbers of the first and last records of a segment.
+func segmentRange(segment uint64) Range {
+	return Range{First: segment*segmentSize + 1, Last: (segment + 1) * segmentSize}
+}
+
+// segmentFile returns the file name of a segment. The names sort in numerical order.
 func segmentFile(segment uint64) string { return fmt.Sprintf("%s/%012d", auditDir, segment) }
 
 // A FileStore stores change records on this node's disk, so that they outlive their eviction from the state.
@@ -50,60 +57,68 @@ type FileStore struct {
 	Sinks     *Sinks        // if not nil, a file is also retained until all sinks have its records
 }
 
-// Start registers the handler for [MethodRecords], and starts a goroutine that writes each segment
-// once it is complete and deletes expired files.
+// Start registers the handler for [MethodRecords], the RPC with which other members fetch records. It also
+// starts a goroutine that writes each segment once it is complete and deletes expired files.
 func (a *FileStore) Start() {
+	local.Handle(a.Node, MethodRecords, a.handleRecords)
+	a.Node.Go(a.maintain)
+}
+
+// maintain writes and expires segment files until ctx is done. It polls, because watching the state
+// would wake it for every command.
+func (a *FileStore) maintain(ctx context.Context) {
 	n := a.Node
-	local.Handle(n, MethodRecords, a.handleRecords)
-	n.Go(func(ctx context.Context) {
-		written := map[string]bool{}
-		if names, err := n.Files().List(auditDir); err == nil {
-			for _, name := range names {
-				written[name] = true
+	written := map[string]bool{}
+	if names, err := n.Files().List(auditDir); err == nil {
+		for _, name := range names {
+			written[name] = true
+		}
+	}
+	tick := wait.AfterAligned(writeInterval)
+	var lastExpiry time.Time
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick:
+			tick = wait.AfterAligned(writeInterval)
+		}
+		if err := a.writeSegments(n.View(), written); err != nil {
+			n.Logger().Error("audit: records are not written out yet", "reason", err)
+		}
+		// After a restart, the state may be stale until a quorum has confirmed it.
+		if a.Retention > 0 && n.ConfirmedSinceStart() && time.Since(lastExpiry) >= expireInterval {
+			lastExpiry = time.Now()
+			// Use the earlier of local time and log time, so that a jump of the local clock alone deletes nothing.
+			now := min(n.Now().UnixMilli(), n.View().Time())
+			if err := a.expire(n.View(), time.UnixMilli(now)); err != nil {
+				n.Logger().Warn("audit: old records are not deleted yet", "reason", err)
 			}
 		}
-		tick := wait.AfterAligned(writeInterval) // a watch would wake for every command
-		var lastExpiry time.Time
-		for {
-			select {
-			case <-ctx.Done():
-				return
-			case <-tick:
-				tick = wait.AfterAligned(writeInterval)
-			}
-			if err := a.writeSegments(n.View(), written); err != nil {
-				n.Logger().Error("audit: records are not written out yet", "reason", err)
-			}
-			if a.Retention > 0 && n.ConfirmedSinceStart() && time.Since(lastExpiry) >= expireInterval {
-				lastExpiry = time.Now()
-				now := min(n.Now().UnixMilli(), n.View().Time()) // a jump of the local clock alone deletes nothing
-				if err := a.expire(n.View(), time.UnixMilli(now)); err != nil {
-					n.Logger().Warn("audit: old records are not deleted yet", "reason", err)
-				}
-			}
-		}
-	})
+	}
 }
 
 // writeSegments writes each complete segment in view that is not in written, and adds its file name there.
 func (a *FileStore) writeSegments(view *fsm.View, written map[string]bool) error {
-	head, _ := view.AuditHead()
-	first := uint64(1)
-	for r := range view.Audit(0) {
-		first = r.Seq
+	newestSeq, _ := view.AuditHead()
+	oldestSeq := uint64(1)
+	for r := range view.Audit(0) { // starts at the oldest record that has not been evicted
+		oldestSeq = r.Seq
 		break
 	}
 
 	// Round up to the first segment from which no record has been evicted.
-	for segment := (first + segmentSize - 2) / segmentSize; (segment+1)*segmentSize <= head; segment++ {
+	firstSegment := segmentOf(oldestSeq + segmentSize - 1)
+	for segment := firstSegment; segmentRange(segment).Last <= newestSeq; segment++ {
 		name := segmentFile(segment)
 		if written[name] {
 			continue
 		}
 		var content bytes.Buffer
 		lines := json.NewEncoder(&content)
-		for r := range view.Audit(segment*segmentSize + 1) {
-			if r.Seq > (segment+1)*segmentSize {
+		bounds := segmentRange(segment)
+		for r := range view.Audit(bounds.First) {
+			if r.Seq > bounds.Last {
 				break
 			}
 			if err := lines.Encode(auditLine{RecordToWire(r), r.Previous.String()}); err != nil {
@@ -136,22 +151,22 @@ func RecordToWire(r *fsm.AuditRecord) api.AuditRecord {
 // ArchiveDiscardedRecords moves the files that contain records beyond the end of a restored state to the
 // directory audit-before-<incarnation>, because the state will reuse their sequence numbers.
 func ArchiveDiscardedRecords(files datadir.Files, view *fsm.View, incarnation uint64) error {
-	head, _ := view.AuditHead()
+	newestSeq, _ := view.AuditHead()
 	names, err := files.List(auditDir)
 	if err != nil {
 		return fmt.Errorf("audit: %w", err)
 	}
-	from, _ := slices.BinarySearch(names, segmentFile(head/segmentSize))
-	for _, name := range names[from:] {
+	firstDiscarded, _ := slices.BinarySearch(names, segmentFile(segmentOf(newestSeq+1)))
+	for _, name := range names[firstDiscarded:] {
 		content, err := files.Read(name)
-		if err == nil {
-			err = files.Write(
-				fmt.Sprintf("%s-before-%d%s", auditDir, incarnation, strings.TrimPrefix(name, auditDir)), content)
-		}
-		if err == nil {
-			err = files.Remove(name)
-		}
 		if err != nil {
+			return fmt.Errorf("audit: %w", err)
+		}
+		archivedName := fmt.Sprintf("%s-before-%d%s", auditDir, incarnation, strings.TrimPrefix(name, auditDir))
+		if err := files.Write(archivedName, content); err != nil {
+			return fmt.Errorf("audit: %w", err)
+		}
+		if err := files.Remove(name); err != nil {
 			return fmt.Errorf("audit: %w", err)
 		}
 	}

@@ -8,6 +8,10 @@ import (
 	"time"
 )
 
+// Every change to the replicated state has a numbered audit record. The state evicts old records, so the
+// node also stores them in files, one for each segment of segmentSize consecutive records. A sink, which
+// is an external destination such as a webhook, is served from these files if it has fallen far behind.
+
 // expireInterval is how often a node checks for expired files.
 const expireInterval = time.Hour
 
@@ -20,8 +24,8 @@ func (a *FileStore) expire(state history, now time.Time) error {
 		// files may be the only record of what it did.
 		return nil
 	}
-	needed := uint64(1) // the first record that must be retained regardless of its age
-	for r := range state.Audit(0) {
+	needed := uint64(1)             // the first record that must be retained regardless of its age
+	for r := range state.Audit(0) { // only the oldest record in the state matters
 		needed = min(r.Seq, a.Sinks.firstUndelivered())
 		break
 	}
@@ -30,28 +34,29 @@ func (a *FileStore) expire(state history, now time.Time) error {
 	if err != nil {
 		return err
 	}
-	end, _ := slices.BinarySearch(names, segmentFile((needed-1)/segmentSize))
-	var old []string
-	for _, name := range names[:end] {
+	firstNeededFile, _ := slices.BinarySearch(names, segmentFile(segmentOf(needed)))
+	// The age of a damaged file is unknown, so it remains pending and expires with the next readable file.
+	var pending []string
+	for _, name := range names[:firstNeededFile] {
 		content, err := files.Read(name)
 		if err != nil {
 			return err
 		}
-		newest, ok := latestRecordTime(content)
-		old = append(old, name)
-		if !ok { // a damaged file expires together with the next readable one
+		newest, readable := latestRecordTime(content)
+		pending = append(pending, name)
+		if !readable {
 			continue
 		}
 		if now.Sub(newest) < a.Retention {
 			return nil
 		}
-		for _, name := range old {
+		for _, name := range pending {
 			if err := files.Remove(name); err != nil {
 				return err
 			}
 			a.Node.Logger().Info("audit: old records are deleted", "file", name)
 		}
-		old = nil
+		pending = nil
 	}
 	return nil
 }
@@ -77,6 +82,8 @@ func (s *Sinks) firstUndelivered() uint64 {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	// An outlet is the delivery state of one sink. The sink has all records up to o.Sent, except for the
+	// ranges in o.Gaps, each of which starts at g.After+1.
 	for _, o := range s.outlets {
 		first = min(first, o.Sent+1)
 		for _, g := range o.Gaps {

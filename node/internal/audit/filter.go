@@ -12,11 +12,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// minFingerprintDigits is the length of the shortest fingerprint prefix that a search accepts.
-// A complete fingerprint has 64 hexadecimal digits.
-const minFingerprintDigits = 8
+const (
+	fingerprintDigits    = 64 // the length of a complete fingerprint in hexadecimal
+	minFingerprintDigits = 8  // the length of the shortest fingerprint prefix that a search accepts
+)
 
-// A Filter selects the records that a search returns. The zero value matches all records.
+// A Filter selects the audit records that a search returns. The zero value matches all records.
+//
+// A record has an actor (who made the change), an action such as "key.create", a target and a detail.
+// The detail contains name=value attributes, which [subject.Value] looks up. Attributes that do not fit
+// in one record follow in continuation records, whose action is [subject.ActionMore]. A record always has
+// its actor's fingerprint, but older records do not have the actor's name.
 type Filter struct {
 	since, until time.Time
 	actor, key   string
@@ -33,8 +39,9 @@ func ParseFilter(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
 	if f.until, err = parseTime("until", q.Until); err != nil {
 		return f, err
 	}
-	if f.actor = strings.ToLower(q.Actor); f.actor != "" {
-		f.actorIsHex = len(f.actor) >= minFingerprintDigits && len(f.actor) <= 64 &&
+	f.actor = strings.ToLower(q.Actor)
+	if f.actor != "" {
+		f.actorIsHex = len(f.actor) >= minFingerprintDigits && len(f.actor) <= fingerprintDigits &&
 			strings.Trim(f.actor, "0123456789abcdef") == ""
 		if !f.actorIsHex && fsm.ValidateClientName(fsm.RoleUser, f.actor) != nil {
 			return f, local.Malformed("actor %.80q: want a name, or %d to 64 digits of a fingerprint",
@@ -42,7 +49,8 @@ func ParseFilter(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
 		}
 		f.fingerprints = fingerprintsByName(view, f.actor)
 	}
-	if f.key = q.Key; f.key != "" && fsm.ValidateKeyName(f.key) != nil {
+	f.key = q.Key
+	if f.key != "" && fsm.ValidateKeyName(f.key) != nil {
 		return f, local.Malformed("key %.80q: want the name of a key, without a version", q.Key)
 	}
 	if q.Kind != "" {
@@ -70,8 +78,8 @@ func parseTime(name, text string) (time.Time, error) {
 // fingerprintsByName returns the fingerprints of the clients and members with the given name, and of
 // all operators who have ever had that name.
 func fingerprintsByName(view *fsm.View, name string) (found []string) {
-	for set := range view.OperatorChanges(0) {
-		for _, o := range set.Set.Operators {
+	for change := range view.OperatorChanges(0) { // every version of the operator set
+		for _, o := range change.Set.Operators {
 			if o.Name == name {
 				found = append(found, o.Fingerprint().String())
 			}
@@ -97,42 +105,60 @@ func (f *Filter) matches(r *api.AuditRecord) bool {
 	if action == subject.ActionMore { // a continuation record also matches the action that it continues
 		action = subject.Value(r.Detail, subject.ContinuedAction)
 	}
+	switch {
+	case !f.matchesTime(r.At):
+		return false
+	case f.actor != "" && !f.matchesActor(r, action):
+		return false
+	case f.key != "" && !f.matchesKey(r, action):
+		return false
+	}
+	// The appended dots make a kind match whole words only: "key" matches "key.create", but "ke" does not.
+	hasKind := func(kind string) bool { return r.Action == kind || strings.HasPrefix(action+".", kind+".") }
+	return f.kinds == nil || slices.ContainsFunc(f.kinds, hasKind)
+}
+
+// matchesKey reports whether f.key is the target of an action on a key, or is named in the record's detail.
+func (f *Filter) matchesKey(r *api.AuditRecord, action string) bool {
 	target, _, _ := strings.Cut(r.Target, "@") // strip the key version
 	targetsKey := target == f.key && strings.HasPrefix(action, "key.")
-	hasKind := func(kind string) bool { return r.Action == kind || strings.HasPrefix(action+".", kind+".") }
-	return f.matchesTime(r.At) &&
-		(f.actor == "" || f.matchesActor(r, action)) &&
-		(f.key == "" || targetsKey || subject.Value(r.Detail, subject.Key) == f.key) &&
-		(f.kinds == nil || slices.ContainsFunc(f.kinds, hasKind))
+	return targetsKey || subject.Value(r.Detail, subject.Key) == f.key
 }
 
 func (f *Filter) matchesTime(at time.Time) bool {
 	return !at.Before(f.since) && (f.until.IsZero() || at.Before(f.until))
 }
 
-// matchesActor reports whether f.actor is the record's actor, or requested the ceremony that it opens.
+// matchesActor reports whether f.actor is the record's actor. A record that opens a ceremony also matches
+// the ceremony's requester, whom its detail identifies as "NAME:FINGERPRINT".
 func (f *Filter) matchesActor(r *api.AuditRecord, action string) bool {
 	isActor := func(name, fingerprint string) bool {
-		return name == f.actor ||
-			(f.actorIsHex && strings.HasPrefix(fingerprint, f.actor)) ||
-			(name == "" && slices.Contains(f.fingerprints, fingerprint))
+		matchesPrefix := f.actorIsHex && strings.HasPrefix(fingerprint, f.actor)
+		matchesUnnamed := name == "" && slices.Contains(f.fingerprints, fingerprint)
+		return name == f.actor || matchesPrefix || matchesUnnamed
 	}
 	name, fingerprint, _ := strings.Cut(subject.Value(r.Detail, subject.Requester), ":")
 	return isActor(r.ActorName, r.Actor) || (action == "ceremony.open" && isActor(name, fingerprint))
 }
 
-// mayMatch is a prefilter for a line of a segment file, and is much faster than decoding the line.
-// It returns false for most records that do not match. The others must be checked with matches.
+// mayMatch is a prefilter for a record that is stored as a line of JSON, and is much faster than decoding
+// the line. It returns false for most records that do not match. The others must be checked with matches.
 func (f *Filter) mayMatch(line []byte) bool {
-	has := func(text string) bool { return bytes.Contains(line, []byte(text)) }
-	hasSearchTerms := has(f.key) &&
-		(has(f.actor) || slices.ContainsFunc(f.fingerprints, has)) &&
-		(f.kinds == nil || slices.ContainsFunc(f.kinds, has))
-	if !hasSearchTerms {
+	// An unset key or actor is the empty string, which every line contains.
+	contains := func(text string) bool { return bytes.Contains(line, []byte(text)) }
+	switch {
+	case !contains(f.key):
+		return false
+	case !contains(f.actor) && !slices.ContainsFunc(f.fingerprints, contains):
+		return false
+	case f.kinds != nil && !slices.ContainsFunc(f.kinds, contains):
 		return false
 	}
 	_, rest, _ := bytes.Cut(line, []byte(`"at":"`))
-	text, _, _ := bytes.Cut(rest, []byte(`"`))
+	timestamp, _, _ := bytes.Cut(rest, []byte(`"`))
 	var at time.Time
-	return at.UnmarshalText(text) != nil || f.matchesTime(at)
+	if err := at.UnmarshalText(timestamp); err != nil {
+		return true // leave a malformed line to the decoder
+	}
+	return f.matchesTime(at)
 }

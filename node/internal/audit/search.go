@@ -11,6 +11,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// Every change to the replicated state has an audit record, with a sequence number that starts at 1. The
+// state evicts old records, so the node also stores them in files. Each file holds one segment: segmentSize
+// consecutive records, one to a line. A file can be missing because it expired or the node was down.
+
 const (
 	// maxSearched limits the number of records that one request examines. It is checked after each segment.
 	maxSearched = 50_000
@@ -29,7 +33,7 @@ type search struct {
 
 // Search returns a page of the change records that match f. It reads recent records from the state and
 // evicted ones from this node's files. The page also lists the ranges that were found in neither.
-// q.Limit must be positive.
+// q.After and q.Before are exclusive bounds on the sequence number. q.Limit must be positive.
 //
 // Search cannot use a binary search for a time, because a recovery can set the log time back.
 func (a *FileStore) Search(state history, q *api.AuditQuery, f Filter) api.Audit {
@@ -46,31 +50,35 @@ func (a *FileStore) Search(state history, q *api.AuditQuery, f Filter) api.Audit
 	}
 
 	// The records from first to last remain to be searched. Each iteration scans those in the oldest
-	// remaining segment, or in the newest if q.Newest is set.
-	for first := q.After + 1; ; {
-		part := Range{first, min(last, ((first-1)/segmentSize+1)*segmentSize)}
-		if q.Newest {
-			part = Range{max(first, (last-1)/segmentSize*segmentSize+1), last}
-		}
-		reached := s.scan(a.newLoader(state, part, &s), part)
-		if q.Newest {
-			last = reached - 1
+	// remaining segment, or in the newest if s.newestFirst is set.
+	first := q.After + 1
+	for {
+		part := Range{First: first, Last: last}
+		if s.newestFirst {
+			part.First = max(first, segmentRange(segmentOf(last)).First)
 		} else {
-			first = reached + 1
+			part.Last = min(last, segmentRange(segmentOf(first)).Last)
+		}
+		load := a.newLoader(state, part, &s)
+		lastExamined := s.scan(load, part)
+		if s.newestFirst {
+			last = lastExamined - 1
+		} else {
+			first = lastExamined + 1
 		}
 		if first > last {
 			return s.page
 		}
 		if len(s.page.Records) == s.limit || s.cost >= maxSearched {
-			s.page.Next = reached
+			s.page.Next = lastExamined // the cursor for the next page
 			return s.page
 		}
 	}
 }
 
-// A loader returns the record with the given sequence number, and whether the node has it. It may
-// return nil and true for a record that cannot match the filter.
-type loader func(seq uint64) (r *api.AuditRecord, has bool)
+// A loader returns the record with the given sequence number, and whether that record exists on this node.
+// To save decoding, it may return nil and true for a record that exists but cannot match the filter.
+type loader func(seq uint64) (r *api.AuditRecord, exists bool)
 
 // scan adds the matching records in part to the page until the page is full. It returns the sequence
 // number of the last record examined. A nil load means that the whole part is missing.
@@ -89,14 +97,14 @@ func (s *search) scan(load loader, part Range) (seq uint64) {
 			seq = part.Last - i
 		}
 		s.cost++
-		r, has := load(seq)
-		if !has {
+		r, exists := load(seq)
+		if !exists {
 			s.addMissing(seq, seq)
 		}
 		if r == nil {
 			continue
 		}
-		r.ActorName = subject.Value(r.Detail, subject.ActorName)
+		r.ActorName = subject.Value(r.Detail, subject.ActorName) // stored only as an attribute in Detail
 		if s.matches(r) {
 			s.page.Records = append(s.page.Records, *r)
 		}
@@ -118,17 +126,21 @@ func (s *search) addMissing(first, last uint64) {
 // newLoader returns a loader for part, which must lie within one segment. It returns nil if the node
 // has none of the records.
 func (a *FileStore) newLoader(state history, part Range, s *search) loader {
+	// The newer records of part, from oldestInState on, are still in the state.
 	var inState []api.AuditRecord
-	oldest := part.Last + 1
+	oldestInState := part.Last + 1 // beyond part, in case the state has none of them
 	for r := range state.Audit(part.First) {
 		if r.Seq > part.Last {
 			break
 		}
-		inState, oldest = append(inState, RecordToWire(r)), min(oldest, r.Seq)
+		inState = append(inState, RecordToWire(r))
+		oldestInState = min(oldestInState, r.Seq)
 	}
+
+	// Any older records must come from the segment's file.
 	var lines [][]byte
-	if oldest > part.First {
-		name := segmentFile((part.First - 1) / segmentSize)
+	if oldestInState > part.First {
+		name := segmentFile(segmentOf(part.First))
 		content, err := a.Node.Files().Read(name)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			a.Node.Logger().Error("audit: old records cannot be read", "file", name, "reason", err)
@@ -139,19 +151,20 @@ func (a *FileStore) newLoader(state history, part Range, s *search) loader {
 		return nil
 	}
 	return func(seq uint64) (*api.AuditRecord, bool) {
-		if seq >= oldest {
-			return &inState[seq-oldest], true
+		if seq >= oldestInState {
+			return &inState[seq-oldestInState], true
 		}
-		at := int((seq - 1) % segmentSize)
-		if at >= len(lines) {
+		lineIndex := int((seq - 1) % segmentSize)
+		if lineIndex >= len(lines) {
 			return nil, false
 		}
-		// A file with the wrong number of lines is damaged. Decode every line to report the missing records.
-		if len(lines) == segmentSize && !s.mayMatch(lines[at]) {
+		// mayMatch is a fast test on the undecoded line. It is not used for a file with the wrong number of
+		// lines, because only decoding reveals which records such a damaged file is missing.
+		if len(lines) == segmentSize && !s.mayMatch(lines[lineIndex]) {
 			return nil, true
 		}
 		var r api.AuditRecord
-		if json.Unmarshal(lines[at], &r) != nil || r.Seq != seq {
+		if err := json.Unmarshal(lines[lineIndex], &r); err != nil || r.Seq != seq {
 			return nil, false
 		}
 		return &r, true

@@ -18,6 +18,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
+// A sink is an external destination for audit records, such as a file or a webhook. If a sink is required,
+// operations wait until it has accepted their records. This file also uses these terms:
+//
+//   - A change record describes a change to the replicated state, which retains only the newest records.
+//   - A gap is a range of change records that the state evicted before a sink received them.
+//   - A use record describes a key operation, a login or a download on this node, and is queued in memory.
+//   - A run lasts from a start of the node to its stop, and begins and ends with a use record.
+//   - An outlet is a sink together with its delivery state.
+
 const (
 	// sendTimeout is how long a sink may take for one batch.
 	sendTimeout = 5 * time.Second
@@ -31,8 +40,8 @@ const (
 // A history provides the change records in the replicated state. It is implemented by *fsm.View.
 type history interface {
 	Cluster() (*fsm.Cluster, bool)
-	AuditHead() (uint64, dkek.Hash)
-	Audit(from uint64) iter.Seq[*fsm.AuditRecord]
+	AuditHead() (uint64, dkek.Hash)               // the sequence number and hash of the newest record
+	Audit(from uint64) iter.Seq[*fsm.AuditRecord] // the retained records from that number on, in order
 }
 
 // A source gives Sinks access to the change records of this node and of the other members.
@@ -56,10 +65,10 @@ type Sinks struct {
 	delivered wait.Signal  // signalled when a sink makes progress or fails
 	failing   atomic.Int32 // the number of required sinks whose last batch failed
 
-	mu       sync.Mutex // guards the following fields and the delivery state of the outlets
-	uses     useChain
-	refusals refusalCounter
-	dirty    bool // the progress has changed since it was last saved
+	mu       sync.Mutex     // guards the following fields and the delivery state of the outlets
+	uses     useChain       // the queue of use records
+	refusals refusalCounter // aggregates the records of repeatedly refused operations
+	dirty    bool           // the progress has changed since it was last saved
 }
 
 // NewSinks returns a Sinks for the given destinations, or nil if there are none. It does not open them.
@@ -88,11 +97,11 @@ func (s *Sinks) Start(m *local.Membership) {
 	})
 }
 
-func (s *Sinks) start(from source) {
-	s.source = from
-	previous := s.load()
+func (s *Sinks) start(src source) {
+	s.source = src
+	previousRun := s.load()
 	s.mu.Lock()
-	s.beginRun(previous)
+	s.beginRun(previousRun)
 	s.mu.Unlock()
 	if err := s.save(); err != nil {
 		s.node.Logger().Warn("audit: the start of this run cannot be noted in the data folder", "reason", err)
@@ -115,28 +124,34 @@ func (s *Sinks) Close() {
 		return
 	}
 	s.mu.Lock()
-	end := s.endRun()
+	queueEnd := s.endRun()
 	s.mu.Unlock()
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
-	hasChanges := s.changesDeliveredFunc()
-	// A timeout is harmless, because undelivered records are saved below.
+	changesDelivered := s.changesDeliveredFunc()
+	// Wait until each sink is either up to date or failing. A timeout is harmless, because undelivered
+	// records are saved below.
 	_ = s.await(ctx, func(o *outlet) (bool, error) {
-		return o.lastErr != nil || (o.usesSent >= end && hasChanges(o)), nil
+		return o.lastErr != nil || (o.usesSent >= queueEnd && changesDelivered(o)), nil
 	})
+
+	// Limit the wait for the delivery goroutines too, because a write to a file cannot be interrupted.
 	s.stop()
-	ended := make(chan struct{})
-	go func() { s.running.Wait(); close(ended) }()
+	exited := make(chan struct{})
+	go func() { s.running.Wait(); close(exited) }()
 	select {
-	case <-ended:
-	case <-time.After(time.Second): // a write to a file cannot be interrupted
+	case <-exited:
+	case <-time.After(time.Second):
 	}
-	if err := errors.Join(s.saveUnsent(), s.save()); err != nil {
+
+	unsentErr := s.saveUnsent()
+	progressErr := s.save()
+	if err := errors.Join(unsentErr, progressErr); err != nil {
 		s.node.Logger().Error("audit: what the sinks lack cannot be noted in the data folder", "reason", err)
 	}
 }
 
-// Err implements local.AuditSinks.
+// Err returns an error while a required sink is failing. It implements [local.AuditSinks].
 func (s *Sinks) Err() error {
 	if s.failing.Load() > 0 {
 		return local.ErrAuditSink
@@ -144,21 +159,27 @@ func (s *Sinks) Err() error {
 	return nil
 }
 
-// AwaitChangeRecords implements local.AuditSinks.
+// AwaitChangeRecords waits until every required sink has accepted the records of the changes that this node
+// has applied so far. It implements [local.AuditSinks].
 func (s *Sinks) AwaitChangeRecords(ctx context.Context) error {
 	return s.awaitRequired(ctx, s.changesDeliveredFunc())
 }
 
 // changesDeliveredFunc returns a function that reports whether a sink has received the change records
-// up to the present head of the chain, ignoring old gaps. The function must be called with s.mu held.
+// that exist now, ignoring old gaps. The function must be called with s.mu held.
 func (s *Sinks) changesDeliveredFunc() func(*outlet) bool {
 	state := s.source.state()
-	head, _ := state.AuditHead()
-	cluster, ok := state.Cluster()
-	// A recent gap may contain the record for which the caller is waiting. Older gaps must not delay it.
-	recent := func(g gap) bool { return g.Last+fsm.MaxAuditRecords/2 > head }
+	newestSeq, _ := state.AuditHead()
+	cluster, hasCluster := state.Cluster()
+	// A recent gap may contain the record for which the caller is waiting. Older gaps must not delay the caller.
+	const recentRecords = fsm.MaxAuditRecords / 2
+	isRecent := func(g gap) bool { return g.Last+recentRecords > newestSeq }
 	return func(o *outlet) bool {
-		return !ok || (o.Incarnation == cluster.Incarnation && o.Sent >= head && !slices.ContainsFunc(o.Gaps, recent))
+		if !hasCluster {
+			return true // there is nothing to deliver yet
+		}
+		// A restore reuses sequence numbers, so they are comparable only within one incarnation.
+		return o.Incarnation == cluster.Incarnation && o.Sent >= newestSeq && !slices.ContainsFunc(o.Gaps, isRecent)
 	}
 }
 
@@ -181,7 +202,7 @@ func (s *Sinks) awaitRequired(ctx context.Context, isDelivered func(*outlet) boo
 func (s *Sinks) await(ctx context.Context, done func(*outlet) (bool, error)) error {
 	var timeout <-chan time.Time
 	for {
-		next := s.delivered.Next()
+		changed := s.delivered.Next() // subscribe before checking, so that no signal is missed
 		if all, err := s.allDone(done); all || err != nil {
 			return err
 		}
@@ -189,7 +210,7 @@ func (s *Sinks) await(ctx context.Context, done func(*outlet) (bool, error)) err
 			timeout = time.After(requiredTimeout)
 		}
 		select {
-		case <-next:
+		case <-changed:
 		case <-timeout:
 			return local.ErrAuditSink
 		case <-ctx.Done():
@@ -227,14 +248,13 @@ func (s *Sinks) States() (states []SinkState) {
 	if s == nil {
 		return nil
 	}
-	head, _ := s.node.View().AuditHead()
+	newestSeq, _ := s.node.View().AuditHead()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, o := range s.outlets {
-		state := SinkState{
-			Name: o.Name, Required: o.Required, Lost: o.lost,
-			Backlog: s.uses.end() - o.usesSent + head - min(head, o.Sent),
-		}
+		pendingUses := s.uses.end() - o.usesSent
+		pendingChanges := newestSeq - min(newestSeq, o.Sent)
+		state := SinkState{Name: o.Name, Required: o.Required, Lost: o.lost, Backlog: pendingUses + pendingChanges}
 		for _, g := range o.Gaps {
 			state.Backlog += g.Last - g.After
 		}

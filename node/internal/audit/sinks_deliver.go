@@ -15,6 +15,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
+// This file sends audit records in batches to a sink, an external destination such as a file or a webhook.
+// A batch can contain two kinds of record:
+//
+//   - Use records describe operations on this node. They wait in a queue that all sinks share. A record's
+//     position is the number of records that were queued before it.
+//   - Change records come from the replicated state and have sequence numbers. Those that the state evicts
+//     before the sink receives them form a gap, which [Sinks.fillGaps] delivers separately.
+
 const (
 	// maxBatch is the maximum number of records of each kind (use and change) in a batch.
 	maxBatch = 500
@@ -33,7 +41,7 @@ type outlet struct {
 	sendLock wait.Lock     // serialises calls of the sink's Send and Close methods
 
 	// The following fields are guarded by Sinks.mu.
-	progress
+	progress          // which change records the sink has received
 	usesSent   uint64 // the position of the next use record to send; see useChain
 	lost       uint64 // the number of records given up as undeliverable
 	batchLimit uint64 // the current limit for each kind of record; see adjustBatchLimit
@@ -55,7 +63,8 @@ func (s *Sinks) deliver(ctx context.Context, o *outlet) {
 		defer o.sendLock.Release()
 		o.Close()
 	}()
-	for retry := minRetryDelay; ctx.Err() == nil; {
+	retryDelay := minRetryDelay
+	for ctx.Err() == nil {
 		changed := s.source.changed()
 		b := s.nextBatch(o)
 		if len(b.lines) == 0 {
@@ -72,42 +81,44 @@ func (s *Sinks) deliver(ctx context.Context, o *outlet) {
 		}
 		s.recordBatchResult(o, b, err)
 		if err == nil {
-			retry = minRetryDelay
+			retryDelay = minRetryDelay
 			continue
 		}
-		wait.Sleep(ctx, retry)
-		retry = min(2*retry, maxRetryDelay)
+		wait.Sleep(ctx, retryDelay)
+		retryDelay = min(2*retryDelay, maxRetryDelay)
 	}
 }
 
 // nextBatch returns the oldest records that a sink is missing, except those in gaps. It also aligns the
-// sink's progress with the state, which may create a gap.
+// sink's progress with the state: it rewinds after a restore, and adds a gap for evicted records.
 func (s *Sinks) nextBatch(o *outlet) batch {
 	state := s.source.state()
 	s.mu.Lock()
-	from, limit := o.usesSent-s.uses.dropped, o.batchLimit
-	b := batch{
-		usesFrom: o.usesSent,
-		lines:    slices.Clone(s.uses.backlog[from:min(from+limit, uint64(len(s.uses.backlog)))]),
-	}
+	limit := o.batchLimit
+	start := o.usesSent - s.uses.dropped // converts a position to an index in the queue
+	end := min(start+limit, uint64(len(s.uses.backlog)))
+	b := batch{usesFrom: o.usesSent, lines: slices.Clone(s.uses.backlog[start:end])}
 	b.usesTo = b.usesFrom + uint64(len(b.lines))
-	current, altered := o.align(state)
-	sent := o.Sent
-	s.dirty = s.dirty || altered
+
+	stateUsable, progressChanged := o.align(state)
+	lastSentSeq := o.Sent
+	s.dirty = s.dirty || progressChanged
 	s.mu.Unlock()
-	if altered {
+	if progressChanged {
 		notify(o.gapFound)
 		s.delivered.Broadcast()
 	}
-	if !current {
-		return b
+	if !stateUsable {
+		return b // the state is behind the sink, as during log replay, so send only use records
 	}
-	for r := range state.Audit(sent + 1) {
-		if r.Seq > sent+limit {
+
+	for r := range state.Audit(lastSentSeq + 1) {
+		if r.Seq > lastSentSeq+limit {
 			break
 		}
 		record := auditlog.FromChange(s.source.cluster, r)
-		b.lines, b.last = append(b.lines, record.MarshalLine()), checkpoint{r.Seq, r.Hash}
+		b.lines = append(b.lines, record.MarshalLine())
+		b.last = checkpoint{r.Seq, r.Hash}
 	}
 	return b
 }
@@ -115,13 +126,14 @@ func (s *Sinks) nextBatch(o *outlet) batch {
 // adjustBatchLimit halves the batch size after a failure, in case the size was the cause. After a full
 // batch has succeeded, it raises the limit to what the sink can be expected to accept in 80% of
 // sendTimeout, but at most doubles it. The caller must hold Sinks.mu.
-func (o *outlet) adjustBatchLimit(lines int, took time.Duration, err error) {
+func (o *outlet) adjustBatchLimit(lines int, elapsed time.Duration, err error) {
 	const target = sendTimeout * 4 / 5
 	switch count := uint64(lines); {
 	case err != nil && count > 1:
 		o.batchLimit = max(1, min(o.batchLimit, count)/2)
-	case err == nil && count >= o.batchLimit && took < target:
-		estimate := uint64(math.Ceil(float64(o.batchLimit) * float64(target) / float64(max(took, target/2))))
+	case err == nil && count >= o.batchLimit && elapsed < target:
+		elapsed = max(elapsed, target/2) // limits the growth to a factor of 2
+		estimate := uint64(math.Ceil(float64(o.batchLimit) * float64(target) / float64(elapsed)))
 		o.batchLimit = min(estimate, maxBatch)
 	}
 }
@@ -157,35 +169,39 @@ func (s *Sinks) send(ctx context.Context, o *outlet, lines [][]byte) (err error)
 	done := make(chan error, 1)
 	go func() {
 		defer o.sendLock.Release()
-		err := checkReserve(datadir.DiskUsage(o.Dir))
-		if err == nil {
-			err = o.Send(ctx, lines)
+		if err := checkReserve(datadir.DiskUsage(o.Dir)); err != nil {
+			done <- err
+			return
 		}
-		done <- err
+		done <- o.Send(ctx, lines)
 	}()
 	select {
 	case err := <-done:
-		if err == nil || ctx.Err() == nil {
-			return err
+		if err != nil && ctx.Err() != nil {
+			return context.Cause(ctx) // report the timeout or shutdown that interrupted the sink
 		}
+		return err
 	case <-ctx.Done():
+		return context.Cause(ctx)
 	}
-	return context.Cause(ctx)
 }
 
 // checkReserve returns an error if a file sink's disk is nearly full, because the node's Raft log may be
 // on the same disk. disk is nil if the sink has no directory or the free space is unknown.
 func checkReserve(disk *api.Disk) error {
-	if disk != nil && disk.Free < min(disk.Size/16, datadir.MaxReserve) {
+	const reserveDivisor = 16 // a sixteenth of the disk is reserved, up to datadir.MaxReserve
+	if disk != nil && disk.Free < min(disk.Size/reserveDivisor, datadir.MaxReserve) {
 		return fmt.Errorf("its disk is full: the last %d KiB are left for the node's own files", disk.Free>>10)
 	}
 	return nil
 }
 
-// recordBatchResult updates the delivery state after an attempt to send b, and wakes waiting operations.
+// recordBatchResult updates the delivery state after an attempt to send b. It then wakes the operations
+// that are waiting for a required sink, which is one that must accept their records before they complete.
 func (s *Sinks) recordBatchResult(o *outlet, b batch, err error) {
 	s.mu.Lock()
-	wasFailing := o.lastErr != nil
+	startedFailing := err != nil && o.lastErr == nil
+	recovered := err == nil && o.lastErr != nil
 	o.lastErr = err
 	if err == nil {
 		s.markUsesDelivered(o, b.usesFrom, b.usesTo)
@@ -195,19 +211,19 @@ func (s *Sinks) recordBatchResult(o *outlet, b batch, err error) {
 		}
 	}
 	switch {
-	case o.Required && err != nil && !wasFailing:
+	case o.Required && startedFailing:
 		s.failing.Add(1)
-	case o.Required && err == nil && wasFailing:
+	case o.Required && recovered:
 		s.failing.Add(-1)
 	}
 	lost := o.lost
 	s.mu.Unlock()
 	s.delivered.Broadcast()
 	switch {
-	case err != nil && !wasFailing:
+	case startedFailing:
 		s.node.Logger().Error("audit: a sink fails, and is tried again",
 			"sink", o.Name, "required", o.Required, "reason", err)
-	case err == nil && wasFailing:
+	case recovered:
 		s.node.Logger().Info("audit: a sink takes records again", "sink", o.Name, "lost", lost)
 	}
 }

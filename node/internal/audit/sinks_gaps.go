@@ -15,9 +15,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// A gap is a range of change records that were evicted from the replicated state before a sink received
-// them, for example while the sink or the node was down. This file fills gaps from the node's own files
-// and from other members, whose records it verifies against the hash chain.
+// Every change to the replicated state has a numbered audit record, which contains the hash of its
+// predecessor. The node delivers these change records to external destinations, called sinks, and tracks
+// each sink's progress in an outlet. The state evicts old records, which then remain only in the members'
+// segment files, with segmentSize consecutive records in each.
+//
+// A gap g is the range of records from g.After+1 to g.Last that were evicted before a sink received them,
+// for example while the sink or the node was down. This file fills gaps from the node's own files and from
+// other members. It verifies the records against g.Hash, the hash of record g.Last.
 
 const (
 	// MethodRecords is the RPC that fetches change records from a member. Older nodes do not support it.
@@ -49,12 +54,14 @@ type member struct {
 
 func (s *Sinks) otherMembers() (members []member) {
 	for _, m := range local.SortedMembers(s.node.View()) {
-		if m.ID != s.node.ID() {
-			members = append(members, member{m.Name, func(ctx context.Context, q Range) (a RecordsResponse, err error) {
-				err = s.node.CallMember(ctx, m.ID, MethodRecords, q, &a)
-				return a, err
-			}})
+		if m.ID == s.node.ID() {
+			continue
 		}
+		fetch := func(ctx context.Context, wanted Range) (response RecordsResponse, err error) {
+			err = s.node.CallMember(ctx, m.ID, MethodRecords, wanted, &response)
+			return response, err
+		}
+		members = append(members, member{name: m.Name, fetch: fetch})
 	}
 	return members
 }
@@ -73,28 +80,33 @@ func (a *FileStore) handleRecords(_ context.Context, _ *fsm.Member, q Range) (Re
 // readRange returns this node's records in q, in ascending order. For evicted records, it reads only the
 // segment file that contains q.First.
 func (a *FileStore) readRange(state history, q Range) []*fsm.AuditRecord {
-	var older, newer []*fsm.AuditRecord
+	var fromFile, fromState []*fsm.AuditRecord
 	for r := range state.Audit(q.First) {
 		if r.Seq > q.Last {
 			break
 		}
-		newer = append(newer, r)
+		fromState = append(fromState, r)
 	}
-	if len(newer) > 0 {
-		q.Last = newer[0].Seq - 1
+	evicted := q
+	if len(fromState) > 0 {
+		evicted.Last = fromState[0].Seq - 1
 	}
-	if q.Last < q.First {
-		return newer
+	if evicted.Last < evicted.First {
+		return fromState
 	}
-	content, _ := a.Node.Files().Read(segmentFile((q.First - 1) / segmentSize)) // missing if the node was down
+	content, _ := a.Node.Files().Read(segmentFile(segmentOf(evicted.First))) // missing if the node was down
 	for line := range strings.Lines(string(content)) {
-		for found := range auditlog.ParseLine([]byte(line)) {
-			if r, err := found.ToChange(); err == nil && q.First <= r.Seq && r.Seq <= q.Last && len(older) < maxRange {
-				older = append(older, r)
+		for parsed := range auditlog.ParseLine([]byte(line)) {
+			r, err := parsed.ToChange()
+			if err != nil {
+				continue
+			}
+			if evicted.First <= r.Seq && r.Seq <= evicted.Last && len(fromFile) < maxRange {
+				fromFile = append(fromFile, r)
 			}
 		}
 	}
-	return append(older, newer...)
+	return append(fromFile, fromState...)
 }
 
 // verifiedSuffix returns the longest suffix of records that lies within q and forms a valid hash chain
@@ -103,10 +115,15 @@ func verifiedSuffix(records []*fsm.AuditRecord, q Range, hash dkek.Hash) []*fsm.
 	begin := len(records)
 	for seq := q.Last; begin > 0 && seq >= q.First; seq-- {
 		r := records[begin-1]
-		if r == nil || r.Seq != seq || r.Hash != hash || r.Digest() != hash {
+		if r == nil || r.Seq != seq {
 			break
 		}
-		begin, hash = begin-1, r.Previous
+		// Hash is only the record's claim. Digest computes the hash from its content.
+		if r.Hash != hash || r.Digest() != hash {
+			break
+		}
+		begin--
+		hash = r.Previous
 	}
 	return records[begin:]
 }
@@ -126,18 +143,18 @@ func (s *Sinks) fillGaps(ctx context.Context, o *outlet) {
 			continue
 		}
 		var gapErr error
-		stuck := true
+		madeProgress := false
 		for _, g := range gaps {
 			if err := s.fillGapEnd(ctx, o, g); err != nil {
 				gapErr = fmt.Errorf("records %d to %d: %w", g.After+1, g.Last, err)
 			} else {
-				stuck = false
+				madeProgress = true
 			}
 		}
 		s.mu.Lock()
 		o.gapErr = gapErr
 		s.mu.Unlock()
-		if stuck {
+		if !madeProgress {
 			wait.Sleep(ctx, gapRetryDelay)
 		}
 	}
@@ -146,56 +163,72 @@ func (s *Sinks) fillGaps(ctx context.Context, o *outlet) {
 // fillGapEnd sends up to maxRange records from the end of g, and shrinks or removes the gap. If no
 // verifiable copy of the records exists, it counts them as lost instead.
 func (s *Sinks) fillGapEnd(ctx context.Context, o *outlet, g gap) error {
-	q := Range{First: max(g.After, (g.Last-1)/maxRange*maxRange) + 1, Last: g.Last}
-	records, err := s.fetch(ctx, q, g.Hash)
+	// Start after a multiple of maxRange, so that the range lies within one segment file.
+	boundary := (g.Last - 1) / maxRange * maxRange
+	wanted := Range{First: max(g.After, boundary) + 1, Last: g.Last}
+	records, err := s.fetch(ctx, wanted, g.Hash)
 	if err != nil {
 		return err
 	}
-	rest, lost := gap{After: g.After, Last: q.First - 1}, q.Last-q.First+1
-	if len(records) > 0 {
-		lines := make([][]byte, len(records))
-		for i, r := range records {
-			record := auditlog.FromChange(s.source.cluster, r)
-			lines[i] = record.MarshalLine()
-		}
-		if err := s.sendAll(ctx, o, lines); err != nil {
-			return err
-		}
-		rest.Last, rest.Hash, lost = records[0].Seq-1, records[0].Previous, 0
-	} else {
+	if len(records) == 0 {
 		s.node.Logger().Error("audit: records are lost for a sink: no member has them so that the chain proves them",
-			"sink", o.Name, "first", q.First, "last", q.Last)
+			"sink", o.Name, "first", wanted.First, "last", wanted.Last)
+		// The hash of the new last record is lost with its successor, so remaining.Hash is zero.
+		remaining := gap{After: g.After, Last: wanted.First - 1}
+		lost := wanted.Last - wanted.First + 1
+		s.shrinkGap(o, g, remaining, lost)
+		return nil
 	}
+
+	lines := make([][]byte, len(records))
+	for i, r := range records {
+		record := auditlog.FromChange(s.source.cluster, r)
+		lines[i] = record.MarshalLine()
+	}
+	if err := s.sendAll(ctx, o, lines); err != nil {
+		return err
+	}
+	remaining := gap{After: g.After, Last: records[0].Seq - 1, Hash: records[0].Previous}
+	s.shrinkGap(o, g, remaining, 0 /* lost */)
+	return nil
+}
+
+// shrinkGap replaces a sink's gap g with remaining, or removes it if remaining is empty. It adds lost to the
+// sink's count of undeliverable records.
+func (s *Sinks) shrinkGap(o *outlet, g, remaining gap, lost uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	i := slices.Index(o.Gaps, g)
 	if i < 0 {
-		return nil // a restore removed the gap in the meantime
+		return // a restore removed the gap in the meantime
 	}
-	o.Gaps[i] = rest
-	if rest.Last == rest.After {
+	o.Gaps[i] = remaining
+	if remaining.Last == remaining.After {
 		o.Gaps = slices.Delete(o.Gaps, i, i+1)
 	}
-	o.lost, s.dirty = o.lost+lost, true
+	o.lost += lost
+	s.dirty = true
 	s.delivered.Broadcast()
-	return nil
 }
 
 // fetch returns a verified suffix of the records in q, from this node or else from another member. It
 // returns no records and no error if every member has responded and none has such a suffix.
 //
-// hash is the hash of record q.Last. If it is zero, the records of other members cannot be verified,
-// so only this node's own are used.
+// hash is the hash of record q.Last, or zero if the following record is lost. Without the hash, the records
+// of other members cannot be verified, so only this node's own are used.
 func (s *Sinks) fetch(ctx context.Context, q Range, hash dkek.Hash) ([]*fsm.AuditRecord, error) {
 	state := s.source.state()
 	own := (&FileStore{Node: s.node}).readRange(state, q)
 	hashUnknown := hash == dkek.Hash{}
 	if hashUnknown && len(own) > 0 {
-		hash = own[len(own)-1].Hash
+		hash = own[len(own)-1].Hash // this node trusts its own files
 	}
-	if own = verifiedSuffix(own, q, hash); len(own) > 0 || hashUnknown {
+	own = verifiedSuffix(own, q, hash)
+	if len(own) > 0 || hashUnknown {
 		return own, nil
 	}
+
+	// With an incomplete list of members, the records could wrongly be declared lost.
 	if s.source.isCatchingUp() {
 		return nil, errors.New("this node has yet to catch up with its cluster")
 	}

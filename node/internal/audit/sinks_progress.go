@@ -15,6 +15,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
+// This file persists which audit records each sink (external destination) has received, so that delivery
+// resumes in the node's next run, that is, after a restart. An outlet holds a sink's progress in memory.
+//
+//   - Change records form a numbered hash chain in the replicated state, which evicts the oldest ones.
+//     A restore discards the end of that chain, and the sequence numbers are then reused.
+//   - Use records describe operations on this node. They exist only in the backlog, an in-memory queue
+//     that is saved when the node stops. An outlet's usesSent is its position in that queue, counted
+//     from the first record that the queue held in this run.
+
 const (
 	// progressName is the name of the file that contains a progressFile.
 	progressName = "audit-sinks"
@@ -33,8 +42,8 @@ type progressFile struct {
 
 // progress describes the change records that a sink has received: all up to Sent, except those in Gaps.
 type progress struct {
-	Incarnation uint64 `cbor:"1,keyasint"`
-	Sent        uint64 `cbor:"2,keyasint"`
+	Incarnation uint64 `cbor:"1,keyasint"` // the incarnation to which the sequence numbers refer
+	Sent        uint64 `cbor:"2,keyasint"` // a sequence number
 	// Checkpoints is a sample of the records up to Sent, in ascending order and denser towards the end.
 	// After a restore, it shows how much of the sink's chain is also part of the restored chain.
 	Checkpoints []checkpoint `cbor:"3,keyasint,omitempty"`
@@ -57,43 +66,51 @@ type gap struct {
 	Hash  dkek.Hash `cbor:"3,keyasint"` // the hash of record Last, or zero if its successor is lost
 }
 
-// advanceTo advances Sent to m and adds m as a checkpoint. To keep the number of checkpoints logarithmic,
-// it retains only the oldest of those whose distances from m have the same bit length.
-func (p *progress) advanceTo(m checkpoint) {
-	p.Sent = m.Seq
-	p.Checkpoints = append(slices.CompactFunc(p.Checkpoints, func(a, b checkpoint) bool {
-		return bits.Len64(m.Seq-a.Seq) == bits.Len64(m.Seq-b.Seq)
-	}), m)
+// advanceTo advances Sent to newest, and adds newest as a checkpoint.
+//
+// To keep the number of checkpoints logarithmic, it groups them by their distance from newest (1, 2 to 3,
+// 4 to 7 and so on), and retains only the oldest of each group.
+func (p *progress) advanceTo(newest checkpoint) {
+	p.Sent = newest.Seq
+	sameGroup := func(a, b checkpoint) bool {
+		return bits.Len64(newest.Seq-a.Seq) == bits.Len64(newest.Seq-b.Seq)
+	}
+	p.Checkpoints = slices.CompactFunc(p.Checkpoints, sameGroup)
+	p.Checkpoints = append(p.Checkpoints, newest)
 }
 
 // align adjusts p so that either state contains the record after Sent, or Sent is the last record. It
 // rewinds p after a recovery or restore, and adds a gap if undelivered records have been evicted.
 //
-// current is false if state has no cluster or is older than p, as happens while the log is replayed.
-// altered reports whether p was modified.
-func (p *progress) align(state history) (current, altered bool) {
+// stateUsable is false if state has no cluster or is older than p, as happens while the log is replayed.
+func (p *progress) align(state history) (stateUsable, progressChanged bool) {
 	cluster, ok := state.Cluster()
-	head, _ := state.AuditHead()
-	if !ok || cluster.Incarnation < p.Incarnation || (cluster.Incarnation == p.Incarnation && head < p.Sent) {
+	newestSeq, _ := state.AuditHead()
+	if !ok || cluster.Incarnation < p.Incarnation {
+		return false, false
+	}
+	if cluster.Incarnation == p.Incarnation && newestSeq < p.Sent {
 		return false, false
 	}
 	if cluster.Incarnation > p.Incarnation {
 		p.rewind(state)
-		p.Incarnation, altered = cluster.Incarnation, true
+		p.Incarnation = cluster.Incarnation
+		progressChanged = true
 	}
+	// Examine only the first record that the state has after Sent. Any records in between were evicted.
 	for r := range state.Audit(p.Sent + 1) {
 		if r.Seq > p.Sent+1 {
 			p.Gaps = append(p.Gaps, gap{After: p.Sent, Last: r.Seq - 1, Hash: r.Previous})
 			p.advanceTo(checkpoint{r.Seq - 1, r.Previous})
-			altered = true
+			progressChanged = true
 		}
 		break
 	}
-	return true, altered
+	return true, progressChanged
 }
 
 // rewind resets p to the last record that the sink is known to have in common with state, which belongs
-// to a new incarnation. If a gap extends beyond that record, delivery resumes no later than its start.
+// to a new incarnation.
 func (p *progress) rewind(state history) {
 	for len(p.Checkpoints) > 0 && !containsCheckpoint(state, p.Checkpoints[len(p.Checkpoints)-1]) {
 		p.Checkpoints = p.Checkpoints[:len(p.Checkpoints)-1]
@@ -102,16 +119,21 @@ func (p *progress) rewind(state history) {
 	if len(p.Checkpoints) > 0 {
 		p.Sent = p.Checkpoints[len(p.Checkpoints)-1].Seq
 	}
-	if undone := slices.IndexFunc(p.Gaps, func(g gap) bool { return g.Last > p.Sent }); undone >= 0 {
-		p.Sent, p.Gaps = min(p.Sent, p.Gaps[undone].After), p.Gaps[:undone]
-		p.Checkpoints = slices.DeleteFunc(p.Checkpoints, func(m checkpoint) bool { return m.Seq > p.Sent })
+	// A gap that extends beyond the common record may refer to the discarded chain. Remove such gaps, and
+	// resume delivery no later than the start of the first.
+	if firstStale := slices.IndexFunc(p.Gaps, func(g gap) bool { return g.Last > p.Sent }); firstStale >= 0 {
+		p.Sent = min(p.Sent, p.Gaps[firstStale].After)
+		p.Gaps = p.Gaps[:firstStale]
+		p.Checkpoints = slices.DeleteFunc(p.Checkpoints, func(c checkpoint) bool { return c.Seq > p.Sent })
 	}
 }
 
-// containsCheckpoint reports whether state contains the record m, or starts with its direct successor.
-func containsCheckpoint(state history, m checkpoint) bool {
-	for r := range state.Audit(m.Seq) {
-		return (r.Seq == m.Seq && r.Hash == m.Hash) || (r.Seq == m.Seq+1 && r.Previous == m.Hash)
+// containsCheckpoint reports whether state contains the record c, or starts with its direct successor.
+func containsCheckpoint(state history, c checkpoint) bool {
+	for r := range state.Audit(c.Seq) { // only the first record is examined
+		isSame := r.Seq == c.Seq && r.Hash == c.Hash
+		isSuccessor := r.Seq == c.Seq+1 && r.Previous == c.Hash
+		return isSame || isSuccessor
 	}
 	return false
 }
@@ -138,11 +160,14 @@ func (s *Sinks) load() progressFile {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.uses.backlog = bytes.FieldsFunc(unsent, func(r rune) bool { return r == '\n' })
-	s.uses.carriedOver = s.uses.end()
+	s.uses.carriedOver = s.uses.end() // the number of records loaded
 	for _, o := range s.outlets {
 		o.progress = previous.Sinks[o.ID]
+		// The sink still needs the last o.Unsent records. If fewer were loaded, the rest are lost.
 		available := min(o.Unsent, s.uses.carriedOver)
-		o.usesSent, o.lost, o.Unsent = s.uses.carriedOver-available, o.Unsent-available, 0
+		o.usesSent = s.uses.carriedOver - available
+		o.lost = o.Unsent - available
+		o.Unsent = 0
 	}
 	s.dropDelivered()
 	return previous
@@ -151,16 +176,20 @@ func (s *Sinks) load() progressFile {
 // inheritUnsent assigns the undelivered use records of removed sinks to each newly configured sink,
 // because the new sink may be the same destination with a corrected address.
 func (s *Sinks) inheritUnsent(previous *progressFile) {
-	var orphans uint64
+	var orphans uint64 // the number of records that a removed sink had not received
 	for id, p := range previous.Sinks {
 		if !slices.ContainsFunc(s.outlets, func(o *outlet) bool { return o.ID == id }) {
 			orphans = max(orphans, p.Unsent)
 		}
 	}
-	inherited := orphans == 0
+	if orphans == 0 {
+		return
+	}
+	inherited := false
 	for _, o := range s.outlets {
-		if _, known := previous.Sinks[o.ID]; !known && orphans > 0 {
-			previous.Sinks[o.ID], inherited = progress{Unsent: orphans}, true
+		if _, known := previous.Sinks[o.ID]; !known {
+			previous.Sinks[o.ID] = progress{Unsent: orphans}
+			inherited = true
 		}
 	}
 	if !inherited {
@@ -168,15 +197,18 @@ func (s *Sinks) inheritUnsent(previous *progressFile) {
 	}
 }
 
+// readProgress reads and validates the progress file. It returns the zero value if there is no file.
 func (s *Sinks) readProgress() (progressFile, error) {
 	var file progressFile
 	content, err := s.node.Files().Read(progressName)
 	if errors.Is(err, fs.ErrNotExist) {
 		return file, nil
 	}
-	if err == nil {
-		err = local.WireDecoder.Unmarshal(content, &file)
+	if err != nil {
+		return progressFile{}, fmt.Errorf("%s: %w", progressName, err)
 	}
+	// An invalid gap in the part that was decoded takes precedence over a decoding error.
+	err = local.WireDecoder.Unmarshal(content, &file)
 	for _, p := range file.Sinks {
 		if slices.ContainsFunc(p.Gaps, func(g gap) bool { return g.After >= g.Last || g.Last > p.Sent }) {
 			err = errors.New("a gap is impossible")
@@ -199,31 +231,36 @@ func (s *Sinks) saveLoop(ctx context.Context) {
 	}
 }
 
-// save writes the progress file. Its Unsent counts refer to the previous run's file of unsent records
-// while the node is running, and to the file written by saveUnsent once the run has ended.
-func (s *Sinks) save() error {
+// save writes the progress file. After a failure s.dirty is set, so that saveLoop retries.
+func (s *Sinks) save() (err error) {
+	defer func() {
+		if err != nil {
+			s.mu.Lock()
+			s.dirty = true
+			s.mu.Unlock()
+		}
+	}()
 	s.mu.Lock()
-	file, inFile := progressFile{Run: s.uses.run, Sinks: map[string]progress{}}, s.uses.carriedOver
+	file := progressFile{Run: s.uses.run, Sinks: map[string]progress{}}
+	// savedEnd is the position after the last record in the file unsentName. During a run, that file has
+	// only the records carried over from the previous run. Afterwards, saveUnsent writes the whole backlog.
+	savedEnd := s.uses.carriedOver
 	if s.uses.ended {
-		file.Head, inFile = s.uses.head, s.uses.end()
+		file.Head = s.uses.head
+		savedEnd = s.uses.end()
 	}
 	for _, o := range s.outlets {
 		p := o.progress
-		p.Unsent = inFile - min(inFile, o.usesSent)
+		p.Unsent = savedEnd - min(savedEnd, o.usesSent)
 		file.Sinks[o.ID] = p
 	}
 	content, err := local.WireEncoder.Marshal(file)
 	s.dirty = false
 	s.mu.Unlock()
-	if err == nil {
-		err = s.node.Files().Write(progressName, content)
-	}
 	if err != nil {
-		s.mu.Lock()
-		s.dirty = true
-		s.mu.Unlock()
+		return err
 	}
-	return err
+	return s.node.Files().Write(progressName, content)
 }
 
 // saveUnsent persists the backlog at the end of a run. It removes the old file first, so that a failed

@@ -20,10 +20,13 @@ const (
 )
 
 // A refusalCounter aggregates repeated refusals of the same operation, so that an unauthorised caller
-// cannot flood a sink. The first refusal is recorded immediately, and repetitions as a periodic count.
+// cannot flood the audit log. The first refusal is recorded immediately, and repetitions as a periodic count.
+//
+// A refusal is identified by its audit record, before that has a time, a sequence number or a hash. The
+// record's Actor is the caller's fingerprint, and its Target is normally the name of the key.
 type refusalCounter struct {
-	repeated map[auditlog.Record]*repetitions // keyed by the first refusal's record, without the chain fields
-	perActor map[string]int                   // the number of entries in repeated for each actor
+	repeated map[auditlog.Record]*repetitions // the recent refusals
+	perActor map[string]int                   // the number of entries in repeated for each caller
 	timer    *time.Timer                      // nil while repeated is empty
 }
 
@@ -33,30 +36,35 @@ type repetitions struct {
 }
 
 // isRefusal reports whether an operation with this outcome failed without revealing anything that a
-// device computed with the key. An empty outcome means success.
+// device computed with the key. Any other operation needs a record of its own.
 func isRefusal(outcome api.Code) bool {
-	return outcome != "" && outcome != api.CodeDecryption && outcome != api.CodeDevice && outcome != api.CodeInternal
+	succeeded := outcome == ""
+	mayHaveUsedKey := outcome == api.CodeDecryption || outcome == api.CodeDevice || outcome == api.CodeInternal
+	return !succeeded && !mayHaveUsedKey
 }
 
 // countRefusal counts r and returns true if it repeats a recent refusal. Otherwise it starts tracking r
 // and returns false, and the caller must record r. The caller must hold s.mu.
-func (s *Sinks) countRefusal(r auditlog.Record) bool {
-	f := &s.refusals
-	if f.repeated[r] == nil && f.perActor[r.Actor] >= maxRefusals {
-		r.Target, r.Device = "(other keys)", "" // a caller can invent any number of key names
+func (s *Sinks) countRefusal(r auditlog.Record) (isRepeat bool) {
+	counter := &s.refusals
+	if counter.repeated[r] == nil && counter.perActor[r.Actor] >= maxRefusals {
+		// An actor can invent any number of key names, so merge the excess into one entry.
+		r.Target, r.Device = "(other keys)", ""
 	}
-	if seen := f.repeated[r]; seen != nil {
-		if seen.count++; seen.count == 1 {
-			seen.since = s.node.Now()
+	if repeats := counter.repeated[r]; repeats != nil {
+		repeats.count++
+		if repeats.count == 1 {
+			repeats.since = s.node.Now()
 		}
 		return true
 	}
-	if f.timer == nil {
-		f.repeated, f.perActor = map[auditlog.Record]*repetitions{}, map[string]int{}
-		f.timer = time.AfterFunc(refusalInterval, s.flushRefusals)
+	if counter.timer == nil {
+		counter.repeated = map[auditlog.Record]*repetitions{}
+		counter.perActor = map[string]int{}
+		counter.timer = time.AfterFunc(refusalInterval, s.flushRefusals)
 	}
-	f.repeated[r] = &repetitions{}
-	f.perActor[r.Actor]++
+	counter.repeated[r] = &repetitions{}
+	counter.perActor[r.Actor]++
 	return false
 }
 
@@ -64,36 +72,41 @@ func (s *Sinks) countRefusal(r auditlog.Record) bool {
 func (s *Sinks) flushRefusals() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	f := &s.refusals
+	counter := &s.refusals
 	if s.uses.ended {
-		return
+		return // the node is stopping, and has appended its final record
 	}
-	for r, seen := range f.repeated {
-		if seen.count == 0 {
-			delete(f.repeated, r)
-			f.perActor[r.Actor]--
+	for r, repeats := range counter.repeated {
+		if repeats.count == 0 {
+			delete(counter.repeated, r)
+			counter.perActor[r.Actor]--
 		}
 	}
-	if len(f.repeated) == 0 {
-		*f = refusalCounter{}
+	if len(counter.repeated) == 0 {
+		*counter = refusalCounter{}
 		return
 	}
 	s.recordCounts()
-	f.timer.Reset(refusalInterval)
+	counter.timer.Reset(refusalInterval)
 }
 
-// recordCounts appends a summary record for each repeated refusal and resets its count. If the backlog
-// has no capacity, the count keeps accumulating. The caller must hold s.mu.
+// recordCounts queues a summary record for each repeated refusal and resets its count. If the queue of
+// undelivered records has no capacity, the count keeps accumulating. The caller must hold s.mu.
 func (s *Sinks) recordCounts() {
-	all := s.refusals.repeated
-	inOrder := func(a, b auditlog.Record) int {
-		return cmp.Or(all[a].since.Compare(all[b].since), cmp.Compare(a.Target, b.Target))
+	repeated := s.refusals.repeated
+	oldestFirst := func(a, b auditlog.Record) int {
+		return cmp.Or(repeated[a].since.Compare(repeated[b].since), cmp.Compare(a.Target, b.Target))
 	}
-	for _, r := range slices.SortedFunc(maps.Keys(all), inOrder) {
-		if seen := all[r]; seen.count > 0 && s.ensureCapacity() {
-			r.Detail = fmt.Sprintf("%d more since %s", seen.count, auditlog.FormatTime(seen.since))
+	for _, r := range slices.SortedFunc(maps.Keys(repeated), oldestFirst) {
+		repeats := repeated[r]
+		if repeats.count == 0 {
+			continue
+		}
+		hasCapacity := s.ensureCapacity() // may drop the oldest queued record
+		if hasCapacity {
+			r.Detail = fmt.Sprintf("%d more since %s", repeats.count, auditlog.FormatTime(repeats.since))
 			s.appendRecord(r)
-			seen.count = 0
+			repeats.count = 0
 		}
 	}
 }

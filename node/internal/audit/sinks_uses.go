@@ -15,12 +15,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
+// This file creates use records, the audit records of key operations, logins and downloads, and queues
+// them for the sinks (external destinations). Each sink has an outlet, whose field usesSent is the position
+// of the next record to send. If a sink is required, an operation fails unless that sink accepts its
+// record. Any other sink loses records if it falls too far behind.
+
 // maxBacklog limits the number of use records that are queued for delivery. They occupy about 25 MiB.
 const maxBacklog = 50_000
 
-// A useChain is the hash chain of use records (key operations, logins and downloads) for the current run
-// of the node, together with the queue of those that some sink has not received. A record's position is
-// dropped plus its index in backlog, and so does not change when older records are removed.
+// A useChain is the hash chain of use records for the current run of the node, from its start to its stop.
+// It also holds the queue of the records that some sink has not received. A record's position is dropped
+// plus its index in backlog, and so does not change when older records are removed.
 type useChain struct {
 	run, seq uint64    // the ID of the run, and the sequence number of its last record
 	head     dkek.Hash // the hash of the last record
@@ -41,20 +46,23 @@ func (u *useChain) dropBefore(position uint64) {
 	u.backlog, u.dropped = u.backlog[count:], position
 }
 
-// RecordOperations implements local.AuditSinks.
+// RecordOperations queues a record of each operation, and waits until every required sink has accepted
+// them. It implements [local.AuditSinks].
 func (s *Sinks) RecordOperations(ctx context.Context, uses ...local.AuditedOperation) error {
 	origin := formatOrigin(local.OriginFromContext(ctx))
 	s.mu.Lock()
-	begin, recorded := s.uses.end(), true
+	begin := s.uses.end()
+	allRecorded := true
 	for _, use := range uses {
-		recorded = s.addUse(use, origin) && recorded
+		recorded := s.addUse(use, origin)
+		allRecorded = allRecorded && recorded
 	}
 	end := s.uses.end()
 	s.mu.Unlock()
 	switch {
 	case !slices.ContainsFunc(s.outlets, func(o *outlet) bool { return o.Required }):
 		return nil
-	case !recorded:
+	case !allRecorded:
 		return local.ErrAuditSink
 	case end == begin: // repeated refusals were only counted, so there is nothing to wait for
 		return nil
@@ -62,13 +70,13 @@ func (s *Sinks) RecordOperations(ctx context.Context, uses ...local.AuditedOpera
 	return s.awaitRequired(ctx, func(o *outlet) bool { return o.usesSent >= end })
 }
 
-// addUse appends a record for an operation, or counts it if it is a repeated refusal. It returns false if
-// the run has ended or the backlog has no capacity. The caller must hold s.mu.
-func (s *Sinks) addUse(use local.AuditedOperation, origin string) bool {
+// newUseRecord returns the record of an operation, without the details that differ between repetitions.
+func newUseRecord(use local.AuditedOperation) auditlog.Record {
 	r := auditlog.Record{
 		Action: "key." + use.Verb.String(), Target: use.Key, Caller: use.Caller.Kind.String(), Name: use.Caller.Name,
 		Via: use.ForwardedBy, Device: use.ForwardedTo, Outcome: cmp.Or(string(use.Outcome), "ok"),
 	}
+	// Logins and downloads involve no key, so they have their own actions and targets.
 	if use.IsLogin {
 		r.Action, r.Target = "client.login", use.Caller.Name
 	}
@@ -77,27 +85,42 @@ func (s *Sinks) addUse(use local.AuditedOperation, origin string) bool {
 		detail := subject.Append(nil, subject.Attr{Name: "ceremony", Value: f.Ceremony.String()})
 		r.Detail = string(subject.Append(detail, subject.Attr{Name: "file", Value: dkek.Hash(f.SHA256).String()}))
 	}
-	if use.BackupIndex != 0 {
+	if use.BackupIndex != 0 { // a backup was downloaded, and is identified by its log index
 		r.Action, r.Target = "backup.fetch", strconv.FormatUint(use.BackupIndex, 10)
 	}
 	if use.Caller.Fingerprint != (dkek.Fingerprint{}) {
 		r.Actor = use.Caller.Fingerprint.String()
 	}
-	if !s.uses.ended && isRefusal(use.Outcome) && s.countRefusal(r) {
-		return true
+	return r
+}
+
+// addUse appends a record for an operation. If the same operation was recently refused and is now refused
+// again, it is only counted, so that a client cannot flood the sinks. addUse returns false if the run has
+// ended or the backlog has no capacity. The caller must hold s.mu.
+func (s *Sinks) addUse(use local.AuditedOperation, origin string) bool {
+	if s.uses.ended {
+		return false
+	}
+	r := newUseRecord(use)
+	if isRefusal(use.Outcome) {
+		isRepeat := s.countRefusal(r)
+		if isRepeat {
+			return true
+		}
 	}
 
-	// Add the reason only after counting, or a caller could make each refusal distinct by varying it.
+	// The reason is free text from the client. Add it only after counting, or the client could make each
+	// refusal distinct by varying it.
 	if use.Reason != "" {
 		r.Detail = string(subject.Append(nil,
 			subject.Attr{Name: "reason", Value: text.Truncate(api.OneLine(use.Reason), fsm.MaxReasonLen)}))
 	}
 	r.Detail += origin
-	canRecord := !s.uses.ended && s.ensureCapacity()
-	if canRecord {
+	hasCapacity := s.ensureCapacity()
+	if hasCapacity {
 		s.appendRecord(r)
 	}
-	return canRecord
+	return hasCapacity
 }
 
 // formatOrigin formats the origin of a request as attributes for a record's Detail field.
@@ -121,6 +144,7 @@ func (s *Sinks) ensureCapacity() bool {
 	if len(u.backlog) < maxBacklog {
 		return true
 	}
+	// u.dropped is also the position of the oldest queued line.
 	for _, o := range s.outlets {
 		if o.Required && o.usesSent == u.dropped {
 			return false
@@ -142,7 +166,9 @@ func (s *Sinks) appendRecord(r auditlog.Record) {
 	u.seq++
 	r.Format, r.Kind = auditlog.Format, auditlog.KindUse
 	r.Cluster, r.Node = s.source.cluster.String(), s.node.ID().String()
-	r.Run, r.Seq, r.At, r.Previous = u.run, u.seq, auditlog.FormatTime(s.node.Now()), u.head.String()
+	r.Run, r.Seq = u.run, u.seq
+	r.At = auditlog.FormatTime(s.node.Now())
+	r.Previous = u.head.String()
 	u.head = r.UseDigest()
 	r.Hash = u.head.String()
 	u.backlog = append(u.backlog, r.MarshalLine())
@@ -182,9 +208,15 @@ func (s *Sinks) endRun() uint64 {
 // markUsesDelivered records that a sink has accepted the lines at the positions [from, to).
 // The caller must hold s.mu.
 func (s *Sinks) markUsesDelivered(o *outlet, from, to uint64) {
-	o.lost -= min(o.usesSent, to) - from // ensureCapacity may have counted lines in flight as lost
+	// If the backlog overflowed while the lines were in flight, ensureCapacity has advanced usesSent past
+	// some of them and counted them as lost. They have arrived after all.
+	wronglyCounted := min(o.usesSent, to) - from
+	o.lost -= wronglyCounted
 	o.usesSent = max(o.usesSent, to)
-	s.dirty = s.dirty || from < s.uses.carriedOver
+	// Only the lines from previous runs are on disk, so only their delivery changes the saved progress.
+	if from < s.uses.carriedOver {
+		s.dirty = true
+	}
 	s.dropDelivered()
 }
 

@@ -16,9 +16,9 @@ import (
 )
 
 // The journal file is a sequence of records. Each is a 4-byte big-endian length followed by a
-// [Release] in CBOR, sealed under the node's seal secret. The associated data is journalMagic, the
-// node ID and the record's position in the file (8 bytes, big-endian, from 0), so a record that
-// was modified or moved does not decrypt.
+// [Release] in CBOR, sealed (encrypted and authenticated) under the seal secret, which protects the
+// node's files. The associated data is journalMagic, the node ID and the record's position in the file
+// (8 bytes, big-endian, from 0), so a record that was modified or moved does not decrypt.
 //
 // The format cannot reveal every loss. Records may be missing from the end of the file, and a modified
 // last record can pass for an interrupted append. [ReleaseJournal.MissingRecords] detects such losses by
@@ -29,6 +29,7 @@ const (
 	journalMagic       = "KCRELEASE1\n"
 	journalPurpose     = "releases" // selects the key that is derived from the seal secret
 	maxRecordSize      = 4 << 10    // in bytes, sealed, without the length prefix
+	lengthPrefixSize   = 4
 )
 
 // A Release records that this node sent out a share. It is synced to disk before the share leaves
@@ -94,11 +95,11 @@ func (j *ReleaseJournal) load() error {
 	if err != nil {
 		return fmt.Errorf("node: releases: %w", err)
 	}
-	records, validLen, atWorstTorn := parseJournal(j.box, j.node.ID(), content)
+	records, validLen, intactOrTorn := parseJournal(j.box, j.node.ID(), content)
 	switch {
 	case validLen == len(content) && !j.needsReload:
 		// The file is intact.
-	case atWorstTorn:
+	case intactOrTorn:
 		// An append was interrupted or has failed, so drop what it left. Rewrite the file even if every
 		// record is valid: after a failed sync, a later successful sync does not guarantee that the
 		// earlier data is on disk.
@@ -149,26 +150,28 @@ func (j *ReleaseJournal) recreateLostFile() error {
 // parseJournal decodes records up to the first invalid one, and returns them with the number of
 // bytes that they occupy.
 //
-// atWorstTorn is true if no bytes remain, or if the remaining bytes could be a torn (interrupted) append.
+// intactOrTorn is true if no bytes remain, or if the remaining bytes could be a torn (interrupted) append.
 // A torn append leaves either an incomplete length prefix, or a plausible prefix followed by an invalid
 // record that extends to the end of content. Anything else is damage.
-func parseJournal(box *secret.Box, id dkek.NodeID, content []byte) (records []Release, validLen int, atWorstTorn bool) {
+func parseJournal(
+	box *secret.Box, id dkek.NodeID, content []byte,
+) (records []Release, validLen int, intactOrTorn bool) {
 	for rest := content; len(rest) > 0; rest = content[validLen:] {
-		if len(rest) < 4 {
+		if len(rest) < lengthPrefixSize {
 			return records, validLen, true
 		}
 		size := binary.BigEndian.Uint32(rest)
 		if size > maxRecordSize {
 			return records, validLen, false
 		}
-		end := 4 + int(size)
+		end := lengthPrefixSize + int(size)
 		// The content may end before the record does. Decrypt what there is, and test for both faults below.
-		release, err := openRecord(box, id, len(records), rest[4:min(end, len(rest))])
+		release, err := openRecord(box, id, len(records), rest[lengthPrefixSize:min(end, len(rest))])
 		if err != nil || len(rest) < end {
 			// This can be a torn append only if nothing follows the record. Even then, it is damage if a
 			// complete record is there after all, and only its length prefix is wrong.
 			isLast := len(rest) <= end
-			return records, validLen, isLast && !startsWithRecord(box, id, len(records), rest[4:])
+			return records, validLen, isLast && !startsWithRecord(box, id, len(records), rest[lengthPrefixSize:])
 		}
 		records = append(records, release)
 		validLen += end
