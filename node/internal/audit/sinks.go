@@ -60,15 +60,15 @@ type Sinks struct {
 	source  source
 	outlets []*outlet
 
-	stop      context.CancelFunc // nil before Start
-	running   sync.WaitGroup
-	delivered wait.Signal  // signalled when a sink makes progress or fails
-	failing   atomic.Int32 // the number of required sinks whose last batch failed
+	stop            context.CancelFunc // nil before Start
+	running         sync.WaitGroup
+	deliveryChanged wait.Signal  // signalled when a sink makes progress or fails
+	failingRequired atomic.Int32 // the number of required sinks whose last batch failed
 
-	mu       sync.Mutex     // guards the following fields and the delivery state of the outlets
-	uses     useChain       // the queue of use records
-	refusals refusalCounter // aggregates the records of repeatedly refused operations
-	dirty    bool           // the progress has changed since it was last saved
+	mu            sync.Mutex     // guards the following fields and the delivery state of the outlets
+	uses          useChain       // the queue of use records
+	refusals      refusalCounter // aggregates the records of repeatedly refused operations
+	progressDirty bool           // the progress has changed since it was last saved
 }
 
 // NewSinks returns a Sinks for the given destinations, or nil if there are none. It does not open them.
@@ -99,11 +99,11 @@ func (s *Sinks) Start(m *local.Membership) {
 
 func (s *Sinks) start(src source) {
 	s.source = src
-	previousRun := s.load()
+	previousRun := s.loadProgress()
 	s.mu.Lock()
 	s.beginRun(previousRun)
 	s.mu.Unlock()
-	if err := s.save(); err != nil {
+	if err := s.saveProgress(); err != nil {
 		s.node.Logger().Warn("audit: the start of this run cannot be noted in the data folder", "reason", err)
 	}
 
@@ -132,7 +132,7 @@ func (s *Sinks) Close() {
 	// Wait until each sink is either up to date or failing. A timeout is harmless, because undelivered
 	// records are saved below.
 	_ = s.await(ctx, func(o *outlet) (bool, error) {
-		return o.lastErr != nil || (o.usesSent >= queueEnd && changesDelivered(o)), nil
+		return o.lastErr != nil || (o.nextUsePos >= queueEnd && changesDelivered(o)), nil
 	})
 
 	// Limit the wait for the delivery goroutines too, because a write to a file cannot be interrupted.
@@ -145,7 +145,7 @@ func (s *Sinks) Close() {
 	}
 
 	unsentErr := s.saveUnsent()
-	progressErr := s.save()
+	progressErr := s.saveProgress()
 	if err := errors.Join(unsentErr, progressErr); err != nil {
 		s.node.Logger().Error("audit: what the sinks lack cannot be noted in the data folder", "reason", err)
 	}
@@ -153,7 +153,7 @@ func (s *Sinks) Close() {
 
 // Err returns an error while a required sink is failing. It implements [local.AuditSinks].
 func (s *Sinks) Err() error {
-	if s.failing.Load() > 0 {
+	if s.failingRequired.Load() > 0 {
 		return local.ErrAuditSink
 	}
 	return nil
@@ -202,7 +202,7 @@ func (s *Sinks) awaitRequired(ctx context.Context, isDelivered func(*outlet) boo
 func (s *Sinks) await(ctx context.Context, done func(*outlet) (bool, error)) error {
 	var timeout <-chan time.Time
 	for {
-		changed := s.delivered.Next() // subscribe before checking, so that no signal is missed
+		changed := s.deliveryChanged.Next() // subscribe before checking, so that no signal is missed
 		if all, err := s.allDone(done); all || err != nil {
 			return err
 		}
@@ -252,7 +252,7 @@ func (s *Sinks) States() (states []SinkState) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, o := range s.outlets {
-		pendingUses := s.uses.end() - o.usesSent
+		pendingUses := s.uses.end() - o.nextUsePos
 		pendingChanges := newestSeq - min(newestSeq, o.Sent)
 		state := SinkState{Name: o.Name, Required: o.Required, Lost: o.lost, Backlog: pendingUses + pendingChanges}
 		for _, g := range o.Gaps {

@@ -42,7 +42,7 @@ type outlet struct {
 
 	// The following fields are guarded by Sinks.mu.
 	progress          // which change records the sink has received
-	usesSent   uint64 // the position of the next use record to send; see useChain
+	nextUsePos uint64 // the position of the next use record to send; see useChain
 	lost       uint64 // the number of records given up as undeliverable
 	batchLimit uint64 // the current limit for each kind of record; see adjustBatchLimit
 	lastErr    error  // why the last batch failed
@@ -53,7 +53,7 @@ type outlet struct {
 type batch struct {
 	lines            [][]byte
 	usesFrom, usesTo uint64     // the positions of the use records, excluding usesTo
-	last             checkpoint // the last change record, or zero if there is none
+	lastChange       checkpoint // the last change record, or zero if there is none
 }
 
 // deliver sends records to a sink, retrying after failures, until ctx is done. It then closes the sink.
@@ -95,18 +95,18 @@ func (s *Sinks) nextBatch(o *outlet) batch {
 	state := s.source.state()
 	s.mu.Lock()
 	limit := o.batchLimit
-	start := o.usesSent - s.uses.dropped // converts a position to an index in the queue
+	start := o.nextUsePos - s.uses.dropped // converts a position to an index in the queue
 	end := min(start+limit, uint64(len(s.uses.backlog)))
-	b := batch{usesFrom: o.usesSent, lines: slices.Clone(s.uses.backlog[start:end])}
+	b := batch{usesFrom: o.nextUsePos, lines: slices.Clone(s.uses.backlog[start:end])}
 	b.usesTo = b.usesFrom + uint64(len(b.lines))
 
 	stateUsable, progressChanged := o.align(state)
 	lastSentSeq := o.Sent
-	s.dirty = s.dirty || progressChanged
+	s.progressDirty = s.progressDirty || progressChanged
 	s.mu.Unlock()
 	if progressChanged {
 		notify(o.gapFound)
-		s.delivered.Broadcast()
+		s.deliveryChanged.Broadcast()
 	}
 	if !stateUsable {
 		return b // the state is behind the sink, as during log replay, so send only use records
@@ -118,7 +118,7 @@ func (s *Sinks) nextBatch(o *outlet) batch {
 		}
 		record := auditlog.FromChange(s.source.cluster, r)
 		b.lines = append(b.lines, record.MarshalLine())
-		b.last = checkpoint{r.Seq, r.Hash}
+		b.lastChange = checkpoint{r.Seq, r.Hash}
 	}
 	return b
 }
@@ -205,20 +205,20 @@ func (s *Sinks) recordBatchResult(o *outlet, b batch, err error) {
 	o.lastErr = err
 	if err == nil {
 		s.markUsesDelivered(o, b.usesFrom, b.usesTo)
-		if b.last.Seq != 0 {
-			o.advanceTo(b.last)
-			s.dirty = true
+		if b.lastChange.Seq != 0 {
+			o.advanceTo(b.lastChange)
+			s.progressDirty = true
 		}
 	}
 	switch {
 	case o.Required && startedFailing:
-		s.failing.Add(1)
+		s.failingRequired.Add(1)
 	case o.Required && recovered:
-		s.failing.Add(-1)
+		s.failingRequired.Add(-1)
 	}
 	lost := o.lost
 	s.mu.Unlock()
-	s.delivered.Broadcast()
+	s.deliveryChanged.Broadcast()
 	switch {
 	case startedFailing:
 		s.node.Logger().Error("audit: a sink fails, and is tried again",

@@ -207,8 +207,8 @@ func (s *Sinks) shrinkGap(o *outlet, g, remaining gap, lost uint64) {
 		o.Gaps = slices.Delete(o.Gaps, i, i+1)
 	}
 	o.lost += lost
-	s.dirty = true
-	s.delivered.Broadcast()
+	s.progressDirty = true
+	s.deliveryChanged.Broadcast()
 }
 
 // fetch returns a verified suffix of the records in q, from this node or else from another member. It

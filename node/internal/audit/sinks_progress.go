@@ -21,14 +21,14 @@ import (
 //   - Change records form a numbered hash chain in the replicated state, which evicts the oldest ones.
 //     A restore discards the end of that chain, and the sequence numbers are then reused.
 //   - Use records describe operations on this node. They exist only in the backlog, an in-memory queue
-//     that is saved when the node stops. An outlet's usesSent is its position in that queue, counted
+//     that is saved when the node stops. An outlet's nextUsePos is its position in that queue, counted
 //     from the first record that the queue held in this run.
 
 const (
-	// progressName is the name of the file that contains a progressFile.
-	progressName = "audit-sinks"
-	// unsentName is the name of the file with the use records that were undelivered when the node stopped.
-	unsentName = "audit-unsent"
+	// progressFileName is the name of the file that contains a progressFile.
+	progressFileName = "audit-sinks"
+	// unsentFileName is the name of the file with the use records that were undelivered when the node stopped.
+	unsentFileName = "audit-unsent"
 	// saveInterval is how often progress is saved. After a crash, later change records are sent again.
 	saveInterval = 5 * time.Second
 )
@@ -48,7 +48,7 @@ type progress struct {
 	// After a restore, it shows how much of the sink's chain is also part of the restored chain.
 	Checkpoints []checkpoint `cbor:"3,keyasint,omitempty"`
 	Gaps        []gap        `cbor:"4,keyasint,omitempty"`
-	// Unsent is the number of lines at the end of the file unsentName that the sink has not received.
+	// Unsent is the number of lines at the end of the file unsentFileName that the sink has not received.
 	// It is set only in a progressFile.
 	Unsent uint64 `cbor:"5,keyasint,omitempty"`
 }
@@ -138,9 +138,9 @@ func containsCheckpoint(state history, c checkpoint) bool {
 	return false
 }
 
-// load restores the sinks' progress and the backlog of use records, and returns the previous run's
+// loadProgress restores the sinks' progress and the backlog of use records, and returns the previous run's
 // progress file. If that file is missing or unreadable, every sink receives all change records again.
-func (s *Sinks) load() progressFile {
+func (s *Sinks) loadProgress() progressFile {
 	previous, err := s.readProgress()
 	if err != nil {
 		s.node.Logger().Warn("audit: it is not known how far the sinks have come, so they get all changes again",
@@ -153,7 +153,7 @@ func (s *Sinks) load() progressFile {
 	}
 	var unsent []byte
 	if maxUnsent > 0 {
-		if unsent, err = s.node.Files().Read(unsentName); err != nil {
+		if unsent, err = s.node.Files().Read(unsentFileName); err != nil {
 			s.node.Logger().Error("audit: records of uses from before the start are lost", "reason", err)
 		}
 	}
@@ -165,7 +165,7 @@ func (s *Sinks) load() progressFile {
 		o.progress = previous.Sinks[o.ID]
 		// The sink still needs the last o.Unsent records. If fewer were loaded, the rest are lost.
 		available := min(o.Unsent, s.uses.carriedOver)
-		o.usesSent = s.uses.carriedOver - available
+		o.nextUsePos = s.uses.carriedOver - available
 		o.lost = o.Unsent - available
 		o.Unsent = 0
 	}
@@ -200,12 +200,12 @@ func (s *Sinks) inheritUnsent(previous *progressFile) {
 // readProgress reads and validates the progress file. It returns the zero value if there is no file.
 func (s *Sinks) readProgress() (progressFile, error) {
 	var file progressFile
-	content, err := s.node.Files().Read(progressName)
+	content, err := s.node.Files().Read(progressFileName)
 	if errors.Is(err, fs.ErrNotExist) {
 		return file, nil
 	}
 	if err != nil {
-		return progressFile{}, fmt.Errorf("%s: %w", progressName, err)
+		return progressFile{}, fmt.Errorf("%s: %w", progressFileName, err)
 	}
 	// An invalid gap in the part that was decoded takes precedence over a decoding error.
 	err = local.WireDecoder.Unmarshal(content, &file)
@@ -215,7 +215,7 @@ func (s *Sinks) readProgress() (progressFile, error) {
 		}
 	}
 	if err != nil {
-		return progressFile{}, fmt.Errorf("%s: %w", progressName, err)
+		return progressFile{}, fmt.Errorf("%s: %w", progressFileName, err)
 	}
 	return file, nil
 }
@@ -223,26 +223,26 @@ func (s *Sinks) readProgress() (progressFile, error) {
 func (s *Sinks) saveLoop(ctx context.Context) {
 	for wait.Sleep(ctx, saveInterval) {
 		s.mu.Lock()
-		dirty := s.dirty
+		dirty := s.progressDirty
 		s.mu.Unlock()
 		if dirty {
-			_ = s.save() // retried at the next interval; at worst, records are delivered twice
+			_ = s.saveProgress() // retried at the next interval; at worst, records are delivered twice
 		}
 	}
 }
 
-// save writes the progress file. After a failure s.dirty is set, so that saveLoop retries.
-func (s *Sinks) save() (err error) {
+// saveProgress writes the progress file. After a failure s.progressDirty is set, so that saveLoop retries.
+func (s *Sinks) saveProgress() (err error) {
 	defer func() {
 		if err != nil {
 			s.mu.Lock()
-			s.dirty = true
+			s.progressDirty = true
 			s.mu.Unlock()
 		}
 	}()
 	s.mu.Lock()
 	file := progressFile{Run: s.uses.run, Sinks: map[string]progress{}}
-	// savedEnd is the position after the last record in the file unsentName. During a run, that file has
+	// savedEnd is the position after the last record in the file unsentFileName. During a run, that file has
 	// only the records carried over from the previous run. Afterwards, saveUnsent writes the whole backlog.
 	savedEnd := s.uses.carriedOver
 	if s.uses.ended {
@@ -251,16 +251,16 @@ func (s *Sinks) save() (err error) {
 	}
 	for _, o := range s.outlets {
 		p := o.progress
-		p.Unsent = savedEnd - min(savedEnd, o.usesSent)
+		p.Unsent = savedEnd - min(savedEnd, o.nextUsePos)
 		file.Sinks[o.ID] = p
 	}
 	content, err := local.WireEncoder.Marshal(file)
-	s.dirty = false
+	s.progressDirty = false
 	s.mu.Unlock()
 	if err != nil {
 		return err
 	}
-	return s.node.Files().Write(progressName, content)
+	return s.node.Files().Write(progressFileName, content)
 }
 
 // saveUnsent persists the backlog at the end of a run. It removes the old file first, so that a failed
@@ -269,8 +269,8 @@ func (s *Sinks) saveUnsent() error {
 	s.mu.Lock()
 	content := bytes.Join(s.uses.backlog, []byte{'\n'})
 	s.mu.Unlock()
-	if err := s.node.Files().Remove(unsentName); err != nil || len(content) == 0 {
+	if err := s.node.Files().Remove(unsentFileName); err != nil || len(content) == 0 {
 		return err
 	}
-	return s.node.Files().Write(unsentName, append(content, '\n'))
+	return s.node.Files().Write(unsentFileName, append(content, '\n'))
 }

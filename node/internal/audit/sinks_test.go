@@ -398,7 +398,7 @@ func FuzzProgress(f *testing.F) {
 	seed, _ := local.WireEncoder.Marshal(progressFile{Run: 1,
 		Sinks: map[string]progress{"1": {Sent: 9, Checkpoints: []checkpoint{{Seq: 9}}, Gaps: []gap{{After: 1, Last: 3}}}}})
 	state := chain{incarnation: 2}.with(5, "key create")
-	localtest.FuzzFile(f, n, progressName, seed, func(t *testing.T, _ []byte) error {
+	localtest.FuzzFile(f, n, progressFileName, seed, func(t *testing.T, _ []byte) error {
 		file, err := (&Sinks{node: n}).readProgress()
 		for _, p := range file.Sinks {
 			if current, _ := p.align(state); current && p.Sent > 5 {

@@ -16,7 +16,7 @@ import (
 )
 
 // This file creates use records, the audit records of key operations, logins and downloads, and queues
-// them for the sinks (external destinations). Each sink has an outlet, whose field usesSent is the position
+// them for the sinks (external destinations). Each sink has an outlet, whose field nextUsePos is the position
 // of the next record to send. If a sink is required, an operation fails unless that sink accepts its
 // record. Any other sink loses records if it falls too far behind.
 
@@ -67,7 +67,7 @@ func (s *Sinks) RecordOperations(ctx context.Context, uses ...local.AuditedOpera
 	case end == begin: // repeated refusals were only counted, so there is nothing to wait for
 		return nil
 	}
-	return s.awaitRequired(ctx, func(o *outlet) bool { return o.usesSent >= end })
+	return s.awaitRequired(ctx, func(o *outlet) bool { return o.nextUsePos >= end })
 }
 
 // newUseRecord returns the record of an operation, without the details that differ between repetitions.
@@ -146,13 +146,13 @@ func (s *Sinks) ensureCapacity() bool {
 	}
 	// u.dropped is also the position of the oldest queued line.
 	for _, o := range s.outlets {
-		if o.Required && o.usesSent == u.dropped {
+		if o.Required && o.nextUsePos == u.dropped {
 			return false
 		}
 	}
 	for _, o := range s.outlets {
-		if o.usesSent == u.dropped {
-			o.usesSent++
+		if o.nextUsePos == u.dropped {
+			o.nextUsePos++
 			o.lost++
 		}
 	}
@@ -208,14 +208,14 @@ func (s *Sinks) endRun() uint64 {
 // markUsesDelivered records that a sink has accepted the lines at the positions [from, to).
 // The caller must hold s.mu.
 func (s *Sinks) markUsesDelivered(o *outlet, from, to uint64) {
-	// If the backlog overflowed while the lines were in flight, ensureCapacity has advanced usesSent past
+	// If the backlog overflowed while the lines were in flight, ensureCapacity has advanced nextUsePos past
 	// some of them and counted them as lost. They have arrived after all.
-	wronglyCounted := min(o.usesSent, to) - from
+	wronglyCounted := min(o.nextUsePos, to) - from
 	o.lost -= wronglyCounted
-	o.usesSent = max(o.usesSent, to)
+	o.nextUsePos = max(o.nextUsePos, to)
 	// Only the lines from previous runs are on disk, so only their delivery changes the saved progress.
 	if from < s.uses.carriedOver {
-		s.dirty = true
+		s.progressDirty = true
 	}
 	s.dropDelivered()
 }
@@ -224,7 +224,7 @@ func (s *Sinks) markUsesDelivered(o *outlet, from, to uint64) {
 func (s *Sinks) dropDelivered() {
 	oldest := s.uses.end()
 	for _, o := range s.outlets {
-		oldest = min(oldest, o.usesSent)
+		oldest = min(oldest, o.nextUsePos)
 	}
 	s.uses.dropBefore(oldest)
 }
