@@ -30,40 +30,44 @@ func (k *signer) isKeyOf(c *x509.Certificate) bool {
 func (k *signer) certify(
 	ctx context.Context, a *cli.App, out string, chain certs.Chain, build buildFunc, write func(der []byte) error,
 ) (*x509.Certificate, error) {
-	var next *x509.Certificate
-	der, err := k.signDraft(ctx, a, out, build, func(signed []byte) error {
-		warnings, err := checkConstraints(signed, chain)
+	var next *x509.Certificate // the new certificate, without its signature
+	checkBeforeSigning := func(tbs []byte) error {
+		constraintWarnings, err := checkConstraints(tbs, chain)
 		if err != nil {
 			return err
 		}
-		if next, err = parseUnsigned(signed); err != nil {
+		if next, err = parseUnsigned(tbs); err != nil {
 			return err
 		}
-		losses, _, err := checkOverwrite(ctx, out, next, chain)
-		(&identity{warnings: append(warnings, losses...)}).printWarnings(a)
+		overwriteWarnings, _, err := checkOverwrite(ctx, out, next, chain)
+		printWarnings(a, append(constraintWarnings, overwriteWarnings...))
 		return err
-	})
-
-	var keys []byte
-	if err == nil { // Check again, because the file may have changed during hours of waiting for approvals.
-		_, keys, err = checkOverwrite(ctx, out, next, chain)
 	}
-	if err == nil && keys != nil {
-		err = saveKeys(a, out, keys)
-	}
-	if err == nil {
-		err = write(der)
-	}
+	der, err := k.signDraft(ctx, a, out, build, checkBeforeSigning)
 	if err != nil {
 		return nil, err
 	}
-	removeDraft(out)
+
+	// Check again, because the file may have changed during hours of waiting for approvals.
+	_, privateKeys, err := checkOverwrite(ctx, out, next, chain)
+	if err != nil {
+		return nil, err
+	}
+	if privateKeys != nil {
+		if err := saveKeys(a, out, privateKeys); err != nil {
+			return nil, err
+		}
+	}
+	if err := write(der); err != nil {
+		return nil, err
+	}
+	removeDraft(out) // The draft file is needed only to resume an unfinished command.
 	return certs.ParseCertificate(der)
 }
 
-// saveKeys writes the private keys found in out, which is about to be overwritten, to a separate file in the same
-// directory. They are not copied into the new output, because a script may publish it. The file name includes a hash
-// of the keys, so that saving the same keys again creates no further copy.
+// saveKeys writes the private keys found in out, which is about to be overwritten, to a separate file in the
+// same directory. They are not copied into the new output, because a script may publish it. The file name includes a
+// hash of the keys, so that saving the same keys again creates no further copy.
 func saveKeys(a *cli.App, out string, keys []byte) error {
 	path, err := atomicfile.Resolve(out)
 	if err == nil {
@@ -77,29 +81,36 @@ func saveKeys(a *cli.App, out string, keys []byte) error {
 	return nil
 }
 
-// checkOverwrite returns an error unless the certificate next may overwrite the file out. A file that is not empty
-// must contain exactly one certificate, apart from those of the issuer's chain. If next renews that certificate (has
-// the same subject), the file may also contain its previous issuers and private keys.
+// checkOverwrite returns an error unless the certificate next may overwrite the file out. It protects against a wrong
+// --out, such as a bundle of trusted roots. A file that is not empty must contain exactly one certificate, apart from
+// those of the issuer's chain.
 //
-// It returns warnings about what will be lost, and the private keys as PEM, which the caller must save.
+// Servers often store a certificate, its issuers and its private key in one file. Such a file is accepted if next
+// renews its certificate, which here means that both have the same subject.
+//
+// checkOverwrite returns warnings about what will be lost, and the private keys as PEM, which the caller must save.
 func checkOverwrite(
 	ctx context.Context, out string, next *x509.Certificate, chain certs.Chain,
 ) (warnings []string, keys []byte, _ error) {
-	renewed := func(c *x509.Certificate) bool { return bytes.Equal(c.RawSubject, next.RawSubject) }
-	all, keys, err := readReplaceable(ctx, out, "certificate", certs.ParseCertificate, renewed)
-	if len(all) == 0 {
+	isRenewed := func(c *x509.Certificate) bool { return bytes.Equal(c.RawSubject, next.RawSubject) }
+	all, keys, err := readReplaceable(ctx, out, "certificate", certs.ParseCertificate, isRenewed)
+	if err != nil || len(all) == 0 {
 		return nil, nil, err
 	}
 
-	// Disregard the issuer's chain, and then the previous issuers that follow a renewed certificate.
-	own := slices.DeleteFunc(slices.Clone(all), func(c *x509.Certificate) bool {
-		issuer := func(ca *x509.Certificate) bool { return certs.SameSubjectAndKey(c, ca) || certs.IsIssuerOf(c, ca) }
-		return !certs.SameSubjectAndKey(c, next) && slices.ContainsFunc(chain, issuer)
+	// Disregard the CAs in the issuer's chain, and their issuers.
+	remaining := slices.DeleteFunc(slices.Clone(all), func(c *x509.Certificate) bool {
+		return !certs.SameSubjectAndKey(c, next) && slices.ContainsFunc(chain, func(ca *x509.Certificate) bool {
+			return certs.SameSubjectAndKey(c, ca) || certs.IsIssuerOf(c, ca)
+		})
 	})
-	for last := len(own) - 1; last > 0 && renewed(own[0]) && certs.IsIssuerOf(own[last], own[last-1]); last-- {
-		own = own[:last]
+	// A different CA may have issued the certificate that is renewed. Trim that CA's chain from the end.
+	if len(remaining) > 1 && isRenewed(remaining[0]) {
+		for last := len(remaining) - 1; last > 0 && certs.IsIssuerOf(remaining[last], remaining[last-1]); last-- {
+			remaining = remaining[:last]
+		}
 	}
-	if len(own) != 1 {
+	if len(remaining) != 1 {
 		return nil, nil, cli.WithHint("give another --out, or remove the file",
 			fmt.Errorf("%s is not replaced: it has only the issuer's chain, or several other certificates", out))
 	}
@@ -107,19 +118,20 @@ func checkOverwrite(
 	if len(all) > 1 {
 		warnings = append(warnings, out+" is replaced without the issuers' certificates that it had")
 	}
-	if !certs.SameSubjectAndKey(next, own[0]) {
-		warnings = append(warnings, out+" is replaced, and had another name or key: "+certs.Describe(own[0]))
-	} else if own[0].SerialNumber.Cmp(next.SerialNumber) != 0 && own[0].NotAfter.After(next.NotBefore) {
-		warnings = append(warnings, out+" is replaced, and its certificate has not expired "+certs.Details(own[0]))
+	replaced := remaining[0]
+	if !certs.SameSubjectAndKey(next, replaced) {
+		warnings = append(warnings, out+" is replaced, and had another name or key: "+certs.Describe(replaced))
+	} else if replaced.SerialNumber.Cmp(next.SerialNumber) != 0 && replaced.NotAfter.After(next.NotBefore) {
+		warnings = append(warnings, out+" is replaced, and its certificate has not expired "+certs.Details(replaced))
 	}
 	return warnings, keys, nil
 }
 
 // readReplaceable returns the certificates or requests in the output file out, or none if out is missing, empty or a
-// stream. If renewed is non-nil and returns true for the first of them, the file may also contain private keys and
+// stream. If isRenewed is non-nil and returns true for the first of them, the file may also contain private keys and
 // their parameters, which are returned as PEM. Any other content, such as a CRL, is an error.
 func readReplaceable[T x509.Certificate | x509.CertificateRequest](
-	ctx context.Context, out, kind string, parse func(der []byte) (*T, error), renewed func(*T) bool,
+	ctx context.Context, out, kind string, parse func(der []byte) (*T, error), isRenewed func(*T) bool,
 ) (all []*T, keys []byte, _ error) {
 	if !isFileOutput(out) {
 		return nil, nil, nil
@@ -137,18 +149,20 @@ func readReplaceable[T x509.Certificate | x509.CertificateRequest](
 	// The file is not DER, so it must be PEM in which every block is recognised.
 	beginLines := bytes.Count(content, []byte("-----BEGIN")) // this counts damaged blocks too
 	file, err := textfile.Blocks(content)
-	known := 0
+	keyBlocks := 0
 	for _, block := range file.Blocks {
 		if found, err := parse(block.Bytes); err == nil {
-			all, known = append(all, found), known+1
+			all = append(all, found)
 		} else if strings.HasSuffix(block.Type, "PRIVATE KEY") || strings.HasSuffix(block.Type, " PARAMETERS") {
-			keys, known = append(keys, pem.EncodeToMemory(block)...), known+1
+			keys = append(keys, pem.EncodeToMemory(block)...)
+			keyBlocks++
 		}
 	}
-	if renewed == nil || len(all) == 0 || !renewed(all[0]) {
-		known = len(all) // Private keys are tolerated only in a renewal.
+	acceptedBlocks := len(all)
+	if isRenewed != nil && len(all) > 0 && isRenewed(all[0]) {
+		acceptedBlocks += keyBlocks
 	}
-	if err != nil || known < max(1, beginLines, len(file.Blocks)) {
+	if err != nil || acceptedBlocks == 0 || acceptedBlocks < max(beginLines, len(file.Blocks)) {
 		return nil, nil, cli.WithHint("give another --out",
 			fmt.Errorf("%s is not replaced: it has something other than a %s (%s)",
 				out, kind, cmp.Or(file.DescribeTypes(), "no PEM")))

@@ -52,18 +52,18 @@ func checkConstraints(tbs []byte, chain certs.Chain) (warnings []string, err err
 
 	below := certs.Chain{c}
 	for i, ca := range chain {
-		whose := "the issuer's certificate"
+		caDescription := "the issuer's certificate"
 		if i > 0 {
-			whose = "in the issuer's chain, the certificate of " + certs.QuotedSubject(ca)
+			caDescription = "in the issuer's chain, the certificate of " + certs.QuotedSubject(ca)
 		}
-		for _, l := range constraintChecks {
-			if warning, err := l.check(ca, below); err != nil {
+		for _, constraint := range constraintChecks {
+			if warning, err := constraint.check(ca, below); err != nil {
 				if i > 0 {
-					l.hint += "; if verifiers trust a CA below that one, give its chain as --issuer FILE"
+					constraint.hint += "; if verifiers trust a CA below that one, give its chain as --issuer FILE"
 				}
-				return nil, cli.WithHint(l.hint, fmt.Errorf("%s %w", whose, err))
+				return nil, cli.WithHint(constraint.hint, fmt.Errorf("%s %w", caDescription, err))
 			} else if warning != "" {
-				warnings = append(warnings, whose+" "+warning)
+				warnings = append(warnings, caDescription+" "+warning)
 			}
 		}
 		below = append(below, ca)
@@ -88,10 +88,12 @@ func parseUnsigned(tbs []byte) (*x509.Certificate, error) {
 	return certs.ParseCertificate(der)
 }
 
-// isSelfIssued reports whether the subject of c equals its issuer. That is true of roots, and of the link
-// certificates of a rollover that keeps the name.
+// isSelfIssued reports whether the subject of c equals its issuer. That is true of roots, and of a certificate in
+// which one key of a CA certifies another key of the same CA.
 func isSelfIssued(c *x509.Certificate) bool { return certnames.EqualDN(c.RawSubject, c.RawIssuer) }
 
+// checkIsCA checks that ca may sign certificates. Unlike the field IsCA, isCA also accepts some roots that have no
+// basic constraints, as OpenSSL does.
 func checkIsCA(ca *x509.Certificate, _ certs.Chain) (string, error) {
 	if !isCA(ca) {
 		return "", errors.New("does not let its key sign certificates")
@@ -167,21 +169,22 @@ func checkNameConstraints(ca *x509.Certificate, below certs.Chain) (string, erro
 func checkPurposes(ca *x509.Certificate, below certs.Chain) (string, error) {
 	// A CA can certify its OCSP responder without having the OCSP signing purpose itself.
 	const anyPurpose, ocspSigning = "2.5.29.37.0", "1.3.6.1.5.5.7.3.9"
-	wanted := purposesOf(below[0])
-	missingFrom := func(c *x509.Certificate) func(string) bool {
-		has := purposesOf(c)
-		return func(p string) bool { return len(has) > 0 && !slices.Contains(has, p) && p != ocspSigning }
+	remaining := purposesOf(below[0])
+	excludedBy := func(issuer *x509.Certificate) func(string) bool {
+		allowed := purposesOf(issuer) // empty if the issuer is unrestricted
+		return func(p string) bool { return len(allowed) > 0 && !slices.Contains(allowed, p) && p != ocspSigning }
 	}
-	if !slices.ContainsFunc(wanted, missingFrom(ca)) {
+	if !slices.ContainsFunc(remaining, excludedBy(ca)) {
 		return "", nil
 	}
 
-	for _, c := range slices.Concat(below[1:], certs.Chain{ca}) {
-		if !slices.Contains(wanted, anyPurpose) && !slices.Contains(purposesOf(c), anyPurpose) {
-			wanted = slices.DeleteFunc(wanted, missingFrom(c))
+	// The restrictions accumulate, so apply those of every issuer up to ca. anyPurpose on either side excludes nothing.
+	for _, issuer := range slices.Concat(below[1:], certs.Chain{ca}) {
+		if !slices.Contains(remaining, anyPurpose) && !slices.Contains(purposesOf(issuer), anyPurpose) {
+			remaining = slices.DeleteFunc(remaining, excludedBy(issuer))
 		}
 	}
-	if len(wanted) == 0 {
+	if len(remaining) == 0 {
 		return "", errors.New("has an extended key usage that leaves the new certificate none of its purposes")
 	}
 	return "has an extended key usage that does not name every purpose of the new certificate", nil

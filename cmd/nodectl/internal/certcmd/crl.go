@@ -25,10 +25,12 @@ import (
 
 // crlFlags holds the flags that determine the content of a CRL.
 type crlFlags struct {
-	from, reason    string
-	merged, revoked []string
-	allFrom         recordingFlag
-	forImport       bool // suppresses the warning about a first CRL, for which import-ca has its own flag
+	from      string        // the last --from: the file with the previous list
+	allFrom   recordingFlag // every --from, to warn about those that are ignored
+	merged    []string      // --merge
+	revoked   []string      // --revoke: certificate files or serial numbers
+	reason    string        // --revoke-reason
+	forImport bool          // suppresses the warning about a first CRL, for which import-ca has its own flag
 }
 
 // A recordingFlag wraps a single-valued flag and records every value to which it is set.
@@ -47,7 +49,8 @@ func (f *crlFlags) register(c *cobra.Command) {
 	flags.StringVar(&f.from, "from", "",
 		"with --crl: `FILE` with the former CRL or openssl's index.txt, whose entries stay")
 	from := flags.Lookup("from")
-	f.allFrom.Value, from.Value = from.Value, &f.allFrom
+	f.allFrom.Value = from.Value
+	from.Value = &f.allFrom
 	flags.StringArrayVar(&f.merged, "merge", nil,
 		"with --crl: `FILE` with another CRL or index.txt of this CA, whose entries are added; repeatable")
 	flags.StringArrayVar(&f.revoked, "revoke", nil,
@@ -75,6 +78,7 @@ func ReadRevocations(
 }
 
 // read merges the input lists, the CRL already in out and the --revoke arguments into the next CRL of chain[0].
+// versions lists the versions of the CA's key, whose CRLs are also accepted as inputs, and may be nil.
 func (f *crlFlags) read(
 	ctx context.Context, a *cli.App, chain certs.Chain, versions []api.KeyVersion, out string,
 ) (*Revocations, error) {
@@ -83,6 +87,7 @@ func (f *crlFlags) read(
 		return nil, cli.UsageErrorf("--revoke-reason: %v", err)
 	}
 
+	// Read the inputs.
 	r := &Revocations{issuer: chain[0], versions: versions, out: out}
 	for _, path := range f.allFrom.values {
 		if path != "" && path != f.from && !slices.Contains(f.merged, path) {
@@ -105,6 +110,7 @@ func (f *crlFlags) read(
 		revoked = append(revoked, found...)
 	}
 
+	// Merge the previous lists, and add the new revocations.
 	lists, err := r.addOutputCRL(ctx, a, slices.Clone(r.inputs), revoked)
 	if err != nil {
 		return nil, err
@@ -116,7 +122,8 @@ func (f *crlFlags) read(
 		return nil, cli.WithHint("give this CA's complete CRL or its index.txt, and one --out for each scope", err)
 	}
 	for _, c := range revoked {
-		if c.Raw != nil && !r.Covers(c) {
+		isFromFile := c.Raw != nil // otherwise only the serial number is known
+		if isFromFile && !r.Covers(c) {
 			return nil, cli.WithHint(fmt.Sprintf("use its own CRL; --revoke=%#x lists it anyway", c.SerialNumber),
 				fmt.Errorf("the issuing distribution point of this CRL excludes the certificate of %s",
 					certs.QuotedSubject(c)))
@@ -124,7 +131,7 @@ func (f *crlFlags) read(
 		if err := r.Revoke(c.SerialNumber, reason); err != nil {
 			return nil, cli.WithHint("issue a new certificate", err)
 		}
-		if c.Raw != nil {
+		if isFromFile {
 			a.Infof("serial number %#x is the certificate of %s", c.SerialNumber, certs.QuotedSubject(c))
 		}
 	}
@@ -132,11 +139,12 @@ func (f *crlFlags) read(
 	if r.RevokesRoot(r.issuer) {
 		a.Infof("warning: the CRL lists its own root, %s: the CA revokes itself", certs.Describe(r.issuer))
 	}
-	for _, warning := range r.Warnings {
-		a.Infof("warning: %s", warning)
-	}
+	printWarnings(a, r.Warnings)
 	return r, nil
 }
+
+// isIndex reports whether l was read from an index.txt rather than from a CRL.
+func isIndex(l *crl.List) bool { return l.Raw == nil }
 
 // readLists returns the lists in a file that belong to this CA. It skips the CRLs of other signers, and fails if no
 // list remains. An index.txt (a list whose Raw is nil) is unsigned, so it is accepted unless it appears to belong to
@@ -158,7 +166,7 @@ func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (o
 	for i, l := range lists {
 		if !isSelfIssued(r.issuer) && l.HasIndexEntry(r.issuer) {
 			return nil, cli.WithHint(hint, fmt.Errorf("%s is the index of the CA above: it lists this CA", path))
-		} else if l.Raw == nil {
+		} else if isIndex(l) {
 			a.Infof("note: %s is an index.txt, which has no signature and no CRL number: it is taken as this CA's",
 				path)
 			a.Infof("note: its last revoked subjects are %+.100q", l.Subjects[max(0, len(l.Subjects)-5):])
@@ -176,8 +184,8 @@ func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (o
 	return own, nil
 }
 
-// checkSigner returns an error unless l was signed by the CA's key, or by another version of that key under the same
-// CA name. In the second case it sets l.OtherKey.
+// checkSigner returns an error unless l was signed by the CA's key, or by another version of that key under
+// the same CA name. In the second case it sets l.OtherKey.
 func (r *Revocations) checkSigner(l *crl.List) error {
 	err := certs.CheckSignature(l.Raw, r.issuer.PublicKey)
 	l.OtherKey = err != nil && r.hasIssuerName(l) && r.versionOf(l) != 0
@@ -203,7 +211,8 @@ func (r *Revocations) hasIssuerName(l *crl.List) bool {
 }
 
 // warnOfOtherVersions warns about other versions of the key that have an unexpired certificate with the same CA name,
-// but whose CRLs are not among the inputs.
+// but whose CRLs are not among the inputs. GnuTLS's certtool uses only the newest CRL of each CA name, so the new CRL
+// would hide their revocations.
 func (r *Revocations) warnOfOtherVersions(ctx context.Context, s *cli.Session, key *signer) {
 	for _, v := range key.otherCertified() {
 		ref := fmt.Sprintf("%s@%d", key.key.Name, v.Number)
@@ -229,35 +238,52 @@ func (r *Revocations) readOutput(ctx context.Context) ([]byte, error) {
 	return content, err
 }
 
+// parseOldOutput returns the CRL in r.oldOutput, which must be a single CRL signed by this key version. As an
+// exception, it prints a warning and returns nil, nil for an empty CRL with the same CA name from an unrelated key,
+// because overwriting that CRL loses no revocation.
+func (r *Revocations) parseOldOutput(a *cli.App) (*crl.List, error) {
+	lists, err := crl.Read(r.oldOutput)
+	if err != nil {
+		return nil, err
+	}
+	old := lists[0]
+	if isIndex(old) || old.Bundled {
+		return nil, errors.New("it is not a single CRL")
+	}
+	if err := r.checkSigner(old); err != nil {
+		if r.hasIssuerName(old) && len(old.Entries) == 0 {
+			a.Infof("warning: %s is replaced: it is an empty CRL of this name, but %v", r.out, err)
+			return nil, nil
+		}
+		return nil, err
+	}
+	if old.OtherKey {
+		return nil, fmt.Errorf("it is the CRL of version %d, whose certificates need it: NAME@%[1]d signs the next one",
+			r.versionOf(old))
+	}
+	return old, nil
+}
+
 // addOutputCRL appends the CRL in the output file, if any, to lists, so that its number, times and extensions are
-// merged too. It records the file's content in r.oldOutput, and removes a leftover draft of that CRL.
+// merged too. It fails if that CRL has a serial number that is in neither lists nor revoked.
 //
-// It fails if the CRL has a serial number that is in neither lists nor revoked, or if the file is not a single CRL
-// signed by this key version. As an exception, an empty CRL with the same CA name from an unrelated key is ignored
-// with a warning.
+// It also records the file's content in r.oldOutput, and removes any draft file left by the run that wrote the CRL.
 func (r *Revocations) addOutputCRL(
 	ctx context.Context, a *cli.App, lists []*crl.List, revoked []*x509.Certificate,
 ) (_ []*crl.List, err error) {
-	if r.oldOutput, err = r.readOutput(ctx); err != nil || len(bytes.TrimSpace(r.oldOutput)) == 0 {
+	r.oldOutput, err = r.readOutput(ctx)
+	if err != nil || len(bytes.TrimSpace(r.oldOutput)) == 0 {
 		return lists, err
 	}
-	found, err := crl.Read(r.oldOutput)
-	if err == nil && (found[0].Raw == nil || found[0].Bundled) {
-		err = errors.New("it is not a single CRL")
-	} else if err == nil {
-		if err = r.checkSigner(found[0]); err != nil && r.hasIssuerName(found[0]) && len(found[0].Entries) == 0 {
-			a.Infof("warning: %s is replaced: it is an empty CRL of this name, but %v", r.out, err)
-			return lists, nil
-		} else if found[0].OtherKey {
-			err = fmt.Errorf("it is the CRL of version %d, whose certificates need it: NAME@%[1]d signs the next one",
-				r.versionOf(found[0]))
-		}
-	}
+	old, err := r.parseOldOutput(a)
 	if err != nil {
 		return nil, cli.WithHint("give another --out", fmt.Errorf("%s is not replaced: %w", r.out, err))
 	}
+	if old == nil {
+		return lists, nil
+	}
 
-	old, listed := found[0], map[string]bool{}
+	listed := map[string]bool{} // keyed by hexadecimal serial number
 	for _, c := range revoked {
 		listed[c.SerialNumber.Text(16)] = true
 	}
@@ -275,5 +301,7 @@ func (r *Revocations) addOutputCRL(
 		a.Infof("warning: %s is from another CA name, whose certificates still need their own CRL", r.out)
 	}
 	removeCompletedDraft(ctx, r.out, old.Raw)
-	return append(slices.DeleteFunc(lists, func(l *crl.List) bool { return bytes.Equal(l.Raw, old.Raw) }), old), nil
+	// The output file is often an input too, and must be merged only once.
+	lists = slices.DeleteFunc(lists, func(l *crl.List) bool { return bytes.Equal(l.Raw, old.Raw) })
+	return append(lists, old), nil
 }

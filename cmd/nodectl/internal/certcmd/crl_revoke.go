@@ -28,17 +28,21 @@ func resolveRevokeArg(ctx context.Context, a *cli.App, arg string, chain certs.C
 	if _, err := os.Lstat(arg); err == nil || parts == nil {
 		return readIssued(ctx, a, arg, chain)
 	}
-	serial, _ := new(big.Int).SetString(strings.ReplaceAll(parts[2], ":", ""), 16)
-	if strings.Contains(parts[1], "-") {
+	prefix, digits := parts[1], parts[2]
+	serial, _ := new(big.Int).SetString(strings.ReplaceAll(digits, ":", ""), 16)
+	if strings.Contains(prefix, "-") {
 		serial.Neg(serial)
 	}
 
-	// A short bare number may be a mistyped file name, such as db01 for db01.crt.
-	if parts[1] == "" && !strings.Contains(arg, ":") && len(arg) < 8 {
+	// A short bare number may be a mistyped file name, such as db01 for db01.crt. Reject the argument if it looks like
+	// a name and such a file has a certificate with a different serial number.
+	const minUnambiguousDigits = 8
+	if prefix == "" && !strings.Contains(digits, ":") && len(digits) < minUnambiguousDigits {
+		startsWithLowerCase := arg[0] >= 'a'
 		similar, _ := filepath.Glob(arg + ".*")
 		for _, path := range similar {
 			found, err := ReadCertificates(ctx, a, path)
-			if err == nil && arg[0] >= 'a' && found[0].SerialNumber.Cmp(serial) != 0 {
+			if err == nil && startsWithLowerCase && found[0].SerialNumber.Cmp(serial) != 0 {
 				return nil, cli.WithHint("give "+path+", or write 0x"+arg, fmt.Errorf("there is no file %s", arg))
 			}
 		}
@@ -56,18 +60,19 @@ func readIssued(ctx context.Context, a *cli.App, path string, chain certs.Chain)
 	}
 
 	// Extend the CA's chain with the renewals and further issuers that the file contains.
-	issuer, own := chain[0], slices.Clone(chain)
-	for i := 0; i < len(own); i++ {
+	// The outer loop also visits the certificates that are appended.
+	issuer, caChain := chain[0], slices.Clone(chain)
+	for i := 0; i < len(caChain); i++ {
 		for _, c := range found {
-			if !own.Contains(c) && (certs.SameSubjectAndKey(c, own[i]) || certs.IsIssuerOf(c, own[i])) {
-				own = append(own, c)
+			if !caChain.Contains(c) && (certs.SameSubjectAndKey(c, caChain[i]) || certs.IsIssuerOf(c, caChain[i])) {
+				caChain = append(caChain, c)
 			}
 		}
 	}
 
 	for _, c := range found {
-		// A link certificate or a certificate of the CA itself is revoked only if it is alone in its file.
-		if own.Contains(c) && len(found) > 1 {
+		// A file such as fullchain.pem includes the CA's own chain, which the user does not intend to revoke.
+		if caChain.Contains(c) && len(found) > 1 {
 			a.Infof("warning: %s: the certificate of %s is in the CA's own chain: not revoked",
 				path, certs.QuotedSubject(c))
 			continue

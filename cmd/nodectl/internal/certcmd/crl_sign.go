@@ -26,27 +26,32 @@ func (r *Revocations) SignAndWrite(ctx context.Context, s *cli.Session, ref stri
 	return r.sign(ctx, s.App, key, validFor)
 }
 
-// sign signs and writes the CRL. The CRL number is the draft's Unix time, unless a previous list has already reached
-// that number.
+// sign signs and writes the CRL. The CRL number is the Unix time, unless a previous list has already reached that
+// number.
+//
+// If the key has an approval rule, the signature requires a ceremony, which approves exact bytes. The time therefore
+// comes from a [draft], which is saved next to the output file so that a later run can build the same CRL.
 func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFor time.Duration) error {
 	algorithm := certs.AlgorithmFor(key.public)
+	signsWholeMessage := algorithm.Hash == 0 // Ed25519
 	build := func(d draft, key crypto.Signer) ([]byte, error) {
-		signed, err := r.MarshalTBS(r.issuer, algorithm.DER,
-			d.Time.Unix(), d.Time.Add(-clockSkew), d.Time.Add(validFor))
-		if algorithm.Hash == 0 && len(signed) > api.MaxMessage {
-			err = fmt.Errorf("the CRL has %d bytes, and an Ed25519 key signs at most %d", len(signed), api.MaxMessage)
+		number, thisUpdate, nextUpdate := d.Time.Unix(), d.Time.Add(-clockSkew), d.Time.Add(validFor)
+		tbs, err := r.MarshalTBS(r.issuer, algorithm.DER, number, thisUpdate, nextUpdate)
+		if signsWholeMessage && len(tbs) > api.MaxMessage {
+			err = fmt.Errorf("the CRL has %d bytes, and an Ed25519 key signs at most %d", len(tbs), api.MaxMessage)
 		}
 		if err != nil {
 			return nil, cli.WithHint("give an index.txt without the expired certificates, and a new --out", err)
 		}
-		return certs.Sign(key, signed)
+		return certs.Sign(key, tbs)
 	}
-	der, err := key.signDraft(ctx, a, r.out, build, func(signed []byte) error {
-		if key.key.Rule == nil || len(signed) <= api.MaxAttached {
+	prepareReview := func(tbs []byte) error {
+		if key.key.Rule == nil || len(tbs) <= api.MaxAttached {
 			return nil
 		}
-		return r.writeForApprovers(a, crl.MarshalUnsigned(signed, algorithm.DER))
-	})
+		return r.writeForApprovers(a, crl.MarshalUnsigned(tbs, algorithm.DER))
+	}
+	der, err := key.signDraft(ctx, a, r.out, build, prepareReview)
 	if err != nil {
 		return err
 	}
@@ -85,11 +90,11 @@ func (r *Revocations) writeForApprovers(a *cli.App, der []byte) error {
 	return nil
 }
 
-// removeCompletedDraft removes the draft for out if it is the draft of the CRL written. Such a draft remains when a
+// removeCompletedDraft removes the draft for out if signedCRL was built from that draft. Such a draft remains when a
 // run is killed just after writing its CRL.
-func removeCompletedDraft(ctx context.Context, out string, written []byte) {
-	signed, _ := tobesigned.SignedPart(written)
-	sum := sha256.Sum256(signed)
+func removeCompletedDraft(ctx context.Context, out string, signedCRL []byte) {
+	tbs, _ := tobesigned.SignedPart(signedCRL)
+	sum := sha256.Sum256(tbs)
 	if saved, ok := loadDraft(ctx, out); ok && bytes.Equal(saved.Digest, sum[:]) {
 		removeCRLDraft(out)
 	}

@@ -13,7 +13,7 @@ import (
 
 // CSRCommand returns the command nodectl key csr, which writes a certificate signing request.
 func CSRCommand(a *cli.App) *cobra.Command {
-	var n nameFlags
+	var flags nameFlags
 	var out string
 	var asDER bool
 	c := &cobra.Command{
@@ -29,21 +29,22 @@ succeeds once it is approved.`,
 			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
-			if n.subject == "" && !n.hasAlternatives() {
+			if flags.subject == "" && !flags.hasAlternatives() {
 				return cli.UsageErrorf("want --subject, or a name such as --dns")
 			}
 
-			h, err := n.parse()
+			names, err := flags.parse()
 			if err != nil {
 				return err
 			}
-			request := x509.CertificateRequest{RawSubject: h.subject}
-			if request.ExtraExtensions, err = h.extensions(); err != nil {
+			request := x509.CertificateRequest{RawSubject: names.subject}
+			if request.ExtraExtensions, err = names.extensions(); err != nil {
 				return err
 			}
-			h.printWarnings(a)
+			printWarnings(a, names.warnings)
 
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+				// Refuse to overwrite a file that contains anything but requests, such as a private key.
 				if _, _, err := readReplaceable(ctx, out,
 					"certificate request", publickey.ParseRequest, nil); err != nil {
 					return err
@@ -61,7 +62,7 @@ succeeds once it is approved.`,
 			})
 		},
 	}
-	n.register(c)
+	flags.register(c)
 	c.Flags().StringVar(&out, "out", "-", "`FILE` for the request; - is stdout")
 	c.Flags().BoolVar(&asDER, "der", false, "write DER instead of PEM")
 	cli.MarkOutputFlags(c, "out")

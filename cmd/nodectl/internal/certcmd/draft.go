@@ -30,8 +30,9 @@ type draft struct {
 	Serial []byte    `json:"serial"`
 	Digest []byte    `json:"sha256"` // the hash of the to-be-signed bytes
 
-	// legacyNames, if non-nil, selects the encoding of release 0.3.0 and supplies the alternative names for it. That
-	// release let package x509 choose the order of the names and the authority key ID.
+	// legacyNames is non-nil only when resuming a draft that release 0.3.0 may have saved. That release let package
+	// x509 choose the order of the alternative names and the authority key ID. To reproduce the approved bytes, the
+	// buildFunc then does the same, with the alternative names of this certificate.
 	legacyNames *x509.Certificate
 }
 
@@ -50,16 +51,16 @@ func isFileOutput(out string) bool { return out != "-" && !atomicfile.IsStream(o
 // approval rule and out is a file, it saves the draft first. prepare receives the to-be-signed bytes before any
 // signature or approval is requested, and can reject them.
 func (k *signer) signDraft(
-	ctx context.Context, a *cli.App, out string, build buildFunc, prepare func(signed []byte) error,
+	ctx context.Context, a *cli.App, out string, build buildFunc, prepare func(tbs []byte) error,
 ) ([]byte, error) {
-	d, signed, err := loadOrCreateDraft(ctx, out, k, build)
-	if err == nil {
-		err = prepare(signed)
-	}
+	d, tbs, err := loadOrCreateDraft(ctx, out, k, build)
 	if err != nil {
 		return nil, err
 	}
-	if err := a.PrintTable(a.Err, func(w io.Writer) { describe(w, "signing", signed) }); err != nil {
+	if err := prepare(tbs); err != nil {
+		return nil, err
+	}
+	if err := a.PrintTable(a.Err, func(w io.Writer) { describe(w, "signing", tbs) }); err != nil {
 		return nil, err
 	}
 	if k.key.Rule != nil && isFileOutput(out) {
@@ -107,16 +108,17 @@ func loadOrCreateDraft(ctx context.Context, out string, key *signer, build build
 
 // captureTBS returns the to-be-signed bytes of a draft without contacting the cluster. It runs build with a signer
 // that records its input and then fails.
-func captureTBS(d draft, key *signer, build buildFunc) (signed []byte, err error) {
-	trial := *key
-	trial.sign = func(message []byte, _ crypto.Hash) ([]byte, error) {
-		signed = message
+func captureTBS(d draft, key *signer, build buildFunc) (tbs []byte, err error) {
+	recorder := *key
+	recorder.sign = func(message []byte, _ crypto.Hash) ([]byte, error) {
+		tbs = message
 		return nil, errors.ErrUnsupported
 	}
-	if _, err = build(d, &trial); signed != nil {
-		return signed, nil
+	_, err = build(d, &recorder)
+	if tbs == nil { // build failed before it called the signer
+		return nil, err
 	}
-	return nil, err
+	return tbs, nil
 }
 
 func (d draft) save(out string) error {

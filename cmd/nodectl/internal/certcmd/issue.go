@@ -23,6 +23,9 @@ import (
 // clockSkew is how far certificates and CRLs are backdated, so that verifiers with slow clocks accept them.
 const clockSkew = time.Minute
 
+// noPathLimit is the path length that allows any number of CAs below a CA.
+const noPathLimit = -1
+
 var (
 	emptySubject = []byte{0x30, 0} // an empty DER SEQUENCE
 
@@ -41,7 +44,9 @@ type issueFlags struct {
 	ca, allNames                 bool
 	pathLength                   int
 	permitted, purposes, crlURLs []string
-	predecessor                  *x509.Certificate // a CA certificate of the same name and key, or nil
+
+	// predecessor is not a flag. If an existing CA is certified again, it is that CA's stored certificate.
+	predecessor *x509.Certificate
 }
 
 func (f *issueFlags) register(c *cobra.Command) {
@@ -49,7 +54,7 @@ func (f *issueFlags) register(c *cobra.Command) {
 	flags := c.Flags()
 	flags.BoolVar(&f.allNames, "all-names", false, "with --csr: also take names such as a UPN or a directory name")
 	flags.BoolVar(&f.ca, "ca", false, "the certificate may sign certificates and CRLs")
-	flags.IntVar(&f.pathLength, "path-length", -1,
+	flags.IntVar(&f.pathLength, "path-length", noPathLimit,
 		"with --ca or --cross: how `MANY` CAs may be below it; -1 is any number")
 	flags.StringSliceVar(&f.permitted, "permit-dns", nil, "with --ca or --cross: `DOMAINS` to which it is confined")
 	flags.StringSliceVar(&f.purposes, "for", nil, "`PURPOSES` to which the certificate is confined: "+purposeNames())
@@ -64,7 +69,7 @@ func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 		return cli.UsageErrorf("--path-length and --permit-dns go with --ca or --cross")
 	case f.allNames && !c.Flags().Changed("csr"):
 		return cli.UsageErrorf("--all-names goes with --csr")
-	case f.pathLength < -1:
+	case f.pathLength < noPathLimit:
 		return cli.UsageErrorf("--path-length is 0 or more")
 	case self && f.subject == "":
 		return cli.UsageErrorf("--self wants --subject")
@@ -90,6 +95,9 @@ func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 
 // builder returns the function that builds the certificate for request. If issuer is nil, the certificate is
 // self-signed.
+//
+// The serial number and the time come from a [draft], so that a command that resumes after approvals builds the bytes
+// that were approved. For a draft from release 0.3.0 (d.legacyNames is set), that requires the release's encoding.
 func (f *issueFlags) builder(
 	issuer *x509.Certificate, request *x509.CertificateRequest, validFor time.Duration,
 ) (buildFunc, error) {
@@ -112,10 +120,12 @@ func (f *issueFlags) builder(
 		c.SerialNumber, c.NotBefore, c.NotAfter = d.serial(), d.Time.Add(-clockSkew), d.Time.Add(validFor)
 		if parent == nil {
 			parent = &c
-		} else if !bytes.Equal(request.RawSubjectPublicKeyInfo, parent.RawSubjectPublicKeyInfo) &&
-			(d.legacyNames == nil || bytes.Equal(c.RawSubject, parent.RawSubject)) {
-			// Package x509 sets no authority key ID if the names are equal or the issuer has no key ID.
-			c.AuthorityKeyId = keyID(parent)
+		} else if !bytes.Equal(request.RawSubjectPublicKeyInfo, parent.RawSubjectPublicKeyInfo) {
+			// Package x509 sets no authority key ID if the names are equal or the issuer has no key ID, so set it
+			// here. The legacy encoding does so only if the names are equal.
+			if d.legacyNames == nil || bytes.Equal(c.RawSubject, parent.RawSubject) {
+				c.AuthorityKeyId = keyID(parent)
+			}
 		}
 		if c.NotAfter.After(parent.NotAfter) {
 			return nil, cli.WithHint("give a shorter --valid-for, or renew the issuer's certificate with --renew",
@@ -123,6 +133,7 @@ func (f *issueFlags) builder(
 					words.Time(parent.NotAfter)))
 		}
 		if n := d.legacyNames; n != nil && !f.allNames {
+			// In the legacy encoding, package x509 builds the extension with the alternative names.
 			c.DNSNames, c.EmailAddresses, c.IPAddresses, c.URIs = n.DNSNames, n.EmailAddresses, n.IPAddresses, n.URIs
 			c.ExtraExtensions = nil
 		}
@@ -133,18 +144,18 @@ func (f *issueFlags) builder(
 // template returns the certificate template for request. Only the names are copied from the request, unless flags
 // override them. Other requested extensions are ignored.
 func (f *issueFlags) template(request *x509.CertificateRequest) (*x509.Certificate, error) {
-	h, err := f.chooseNames(request)
+	names, err := f.chooseNames(request)
 	if err != nil {
 		return nil, err
 	}
 	c := &x509.Certificate{
-		RawSubject: h.subject, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageDigitalSignature,
+		RawSubject: names.subject, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageDigitalSignature,
 		CRLDistributionPoints: f.crlURLs,
 	}
-	if c.ExtraExtensions, err = h.extensions(); err != nil {
+	if c.ExtraExtensions, err = names.extensions(); err != nil {
 		return nil, err
 	}
-	if bytes.Equal(h.subject, emptySubject) && (f.ca || len(h.alternatives) == 0) {
+	if bytes.Equal(names.subject, emptySubject) && (f.ca || len(names.alternatives) == 0) {
 		return nil, cli.WithHint("give --subject, or --all-names if it has only names such as a UPN",
 			errors.New("the request has no subject"))
 	}
@@ -152,11 +163,11 @@ func (f *issueFlags) template(request *x509.CertificateRequest) (*x509.Certifica
 	for _, name := range f.purposes {
 		c.ExtKeyUsage = append(c.ExtKeyUsage, purposes[name])
 	}
-	if _, isRSA := request.PublicKey.(*rsa.PublicKey); f.ca {
+	if f.ca {
 		c.IsCA, c.MaxPathLen, c.MaxPathLenZero = true, f.pathLength, f.pathLength == 0
 		c.KeyUsage |= x509.KeyUsageCertSign | x509.KeyUsageCRLSign
 		c.PermittedDNSDomains, c.PermittedDNSDomainsCritical = f.permitted, len(f.permitted) > 0
-	} else if isRSA {
+	} else if _, isRSA := request.PublicKey.(*rsa.PublicKey); isRSA {
 		c.KeyUsage |= x509.KeyUsageKeyEncipherment
 	}
 	return c, nil

@@ -44,33 +44,34 @@ type identity struct {
 
 // extensions returns the subject alternative name (SAN) extension, or nil if there are no alternative names. The
 // extension is critical if the subject is empty, as RFC 5280 requires.
-func (h *identity) extensions() ([]pkix.Extension, error) {
-	if len(h.alternatives) == 0 {
+func (names *identity) extensions() ([]pkix.Extension, error) {
+	if len(names.alternatives) == 0 {
 		return nil, nil
 	}
-	e, err := certnames.SANExtension(h.alternatives, bytes.Equal(h.subject, emptySubject))
+	e, err := certnames.SANExtension(names.alternatives, bytes.Equal(names.subject, emptySubject))
 	if err != nil {
 		return nil, cli.WithHint("give other names", err)
 	}
 	return []pkix.Extension{e}, nil
 }
 
-func (h *identity) printWarnings(a *cli.App) {
-	for _, warning := range h.warnings {
+func printWarnings(a *cli.App, warnings []string) {
+	for _, warning := range warnings {
 		a.Infof("warning: %s", warning)
 	}
 }
 
 // parse validates the flags and returns the names that they specify. The subject is nil without --subject.
 func (n *nameFlags) parse() (*identity, error) {
-	h := new(identity)
+	names := new(identity)
 	if n.subject != "" {
 		subject, warning, err := certnames.ParseSubject(n.subject)
 		if err != nil {
 			return nil, cli.UsageErrorf("--subject: %v", err)
 		}
-		if h.subject = subject; warning != "" {
-			h.warnings = []string{"--subject: " + warning}
+		names.subject = subject
+		if warning != "" {
+			names.warnings = []string{"--subject: " + warning}
 		}
 	}
 
@@ -79,13 +80,13 @@ func (n *nameFlags) parse() (*identity, error) {
 			return nil, cli.UsageErrorf(
 				"--dns %.80q is no host name in ASCII: an address goes with --ip, and other letters as xn--", name)
 		}
-		h.alternatives = append(h.alternatives, certnames.Name{Kind: certnames.DNS, Value: name})
+		names.alternatives = append(names.alternatives, certnames.Name{Kind: certnames.DNS, Value: name})
 	}
 	for _, text := range n.emails {
 		if address, err := mail.ParseAddress(text); err != nil || address.Address != text {
 			return nil, cli.UsageErrorf("--email %.80q is no mail address", text)
 		}
-		h.alternatives = append(h.alternatives, certnames.Name{Kind: certnames.Email, Value: text})
+		names.alternatives = append(names.alternatives, certnames.Name{Kind: certnames.Email, Value: text})
 	}
 	for _, text := range n.ips {
 		ip := net.ParseIP(text)
@@ -94,14 +95,14 @@ func (n *nameFlags) parse() (*identity, error) {
 		} else if ip.To4() != nil {
 			ip = ip.To4()
 		}
-		h.alternatives = append(h.alternatives, certnames.Name{Kind: certnames.IP, Value: string(ip)})
+		names.alternatives = append(names.alternatives, certnames.Name{Kind: certnames.IP, Value: string(ip)})
 	}
 	for _, text := range n.uris {
 		uri, err := url.Parse(text)
 		if err != nil || !uri.IsAbs() {
 			return nil, cli.UsageErrorf("--uri %.80q is no URI with a scheme", text)
 		}
-		h.alternatives = append(h.alternatives, certnames.Name{Kind: certnames.URI, Value: uri.String()})
+		names.alternatives = append(names.alternatives, certnames.Name{Kind: certnames.URI, Value: uri.String()})
 	}
-	return h, nil
+	return names, nil
 }

@@ -41,6 +41,12 @@ type extension struct {
 	Value    []byte
 }
 
+// The OID of each of these extensions is 2.5.29 followed by the constant.
+const (
+	extSubjectKeyID, extKeyUsage, extBasicConstraints               = 14, 15, 19
+	extNameConstraints, extCRLDistributionPoints, extAuthorityKeyID = 30, 31, 35
+)
+
 // These extensions, keyed by OID, describe one particular certificate, issuer or key. They are dropped when the thing
 // that they describe changes.
 var (
@@ -58,30 +64,41 @@ var (
 
 // A reissue derives a certificate from an existing one: a renewal, a cross-certificate, or the root for a new key. It
 // preserves the original encoding, except for the validity period and the changes that remarks reports to the user.
+//
+// The serial number may have to be preserved too. Some certificates identify their issuer by its serial number, and
+// stop verifying if that number changes. See [namedBySerial].
 type reissue struct {
 	original    *x509.Certificate
-	tbs         tbsCertificate
+	tbs         tbsCertificate // the to-be-signed part of the new certificate
 	keepSerial  bool
-	maxNotAfter time.Time // zero for a root
+	maxNotAfter time.Time // the latest allowed expiry; zero for a root
 	remarks     []string
 }
 
 // newReissue prepares a copy of original that has the name, public key and key ID of subject, and is issued by
-// issuer. The arguments are compared as pointers: pass original as subject to keep the key, and subject as issuer for
-// a self-signed root. keepSerial takes effect only if the issuer's name is unchanged.
+// issuer. The arguments are compared as pointers:
+//
+//   - If subject == original, the certified key is unchanged.
+//   - If subject == issuer, the result is a self-signed root.
+//
+// keepSerial takes effect only if the issuer's name is unchanged.
 func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*reissue, error) {
 	r := &reissue{original: original}
 	if _, err := asn1.Unmarshal(original.RawTBSCertificate, &r.tbs); err != nil {
 		return nil, cli.WithHint("make a new one with --csr or --self", fmt.Errorf("the former certificate: %w", err))
 	}
 
+	selfSigned, sameKey := subject == issuer, subject == original
+	sameIssuerName := certnames.EqualDN(original.RawIssuer, issuer.RawSubject)
+	renewsRoot := selfSigned && sameKey
 	// In a renewal, the issuer has the same name and key as the issuer of the original.
-	self, sameName := subject == issuer, certnames.EqualDN(original.RawIssuer, issuer.RawSubject)
-	renewal := (self && subject == original) ||
-		(sameName && certs.CheckSignature(original.Raw, issuer.PublicKey) == nil)
-	r.tbs.Subject.FullBytes, r.tbs.Key.FullBytes = subject.RawSubject, subject.RawSubjectPublicKeyInfo
-	r.tbs.Issuer.FullBytes, r.keepSerial = issuer.RawSubject, keepSerial && sameName
-	if !self {
+	renewal := renewsRoot || (sameIssuerName && certs.CheckSignature(original.Raw, issuer.PublicKey) == nil)
+
+	r.tbs.Subject.FullBytes = subject.RawSubject
+	r.tbs.Key.FullBytes = subject.RawSubjectPublicKeyInfo
+	r.tbs.Issuer.FullBytes = issuer.RawSubject
+	r.keepSerial = keepSerial && sameIssuerName
+	if !selfSigned {
 		r.maxNotAfter = issuer.NotAfter
 	}
 	if !renewal || !bytes.Equal(original.RawIssuer, issuer.RawSubject) {
@@ -90,48 +107,70 @@ func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*
 
 	r.dropExtensions(certificateExtensions, "certificate")
 	if !renewal {
-		r.dropExtensions(issuerExtensions, "issuer")
-		if r.tbs.IssuerID.FullBytes != nil {
-			r.tbs.IssuerID = asn1.RawValue{}
-			r.addRemark("note: the former issuer's unique ID is left out")
-		}
-		if isCA(original) && !original.IsCA {
-			r.setCA(-1)
-		}
-		if isCA(original) && original.KeyUsage == 0 { // digitalSignature, keyCertSign, cRLSign
-			r.setExtension(15, "key usage", true, encode(tags.BIT_STRING, []byte{1, 0x86}))
-		}
+		r.adaptToNewIssuer()
 	}
-	if subject != original {
+	if !sameKey {
 		r.addRemark("note: the key is new")
 		r.dropExtensions(keyExtensions, "key")
-		r.setExtension(14, "subject key ID", false, encode(tags.OCTET_STRING, keyID(subject)))
+		r.setExtension(extSubjectKeyID, "subject key ID", encode(tags.OCTET_STRING, keyID(subject)))
+	}
+	if !renewal || r.hasStaleAuthorityKeyID(issuer, selfSigned) {
+		const tagKeyIdentifier = 0x80
+		identifier := encode(tagKeyIdentifier, keyID(issuer))
+		r.setExtension(extAuthorityKeyID, "authority key ID", encode(tags.SEQUENCE, identifier))
 	}
 
-	// An authority key ID may include the issuer's serial number, which a renewal of the issuer can change.
-	serial := certs.AuthoritySerial(original)
-	staleSerial := renewal && serial != nil && (serial.Cmp(issuer.SerialNumber) != 0 || (self && !r.keepSerial))
-	if !renewal || staleSerial || (!self && !bytes.Equal(original.AuthorityKeyId, keyID(issuer))) {
-		r.setExtension(35, "authority key ID", false, encode(tags.SEQUENCE, encode(0x80, keyID(issuer))))
+	r.addSerialRemark(sameKey, renewal)
+	if algorithm := certs.AlgorithmFor(issuer.PublicKey).DER; !bytes.Equal(algorithm, r.tbs.Algorithm.FullBytes) {
+		r.tbs.Algorithm.FullBytes = algorithm
+		r.addRemark("note: the signature algorithm differs")
 	}
+	return r, nil
+}
 
+// adaptToNewIssuer removes whatever describes the previous issuer. For a CA, it also adds the basic constraints and
+// the key usage if they are missing, as they can be in an old root.
+func (r *reissue) adaptToNewIssuer() {
+	r.dropExtensions(issuerExtensions, "issuer")
+	if r.tbs.IssuerID.FullBytes != nil {
+		r.tbs.IssuerID = asn1.RawValue{}
+		r.addRemark("note: the former issuer's unique ID is left out")
+	}
+	if isCA(r.original) && !r.original.IsCA {
+		r.setCA(noPathLimit)
+	}
+	if isCA(r.original) && r.original.KeyUsage == 0 {
+		const unusedBits, caUsages = 1, 0x86 // digitalSignature, keyCertSign and cRLSign
+		r.setExtension(extKeyUsage, "key usage", encode(tags.BIT_STRING, []byte{unusedBits, caUsages}))
+	}
+}
+
+// hasStaleAuthorityKeyID reports whether the original's authority key ID would not identify issuer after a renewal.
+// That extension may include the issuer's serial number, which can change when the issuer is renewed.
+func (r *reissue) hasStaleAuthorityKeyID(issuer *x509.Certificate, selfSigned bool) bool {
+	issuerGetsNewSerial := selfSigned && !r.keepSerial
+	serial := certs.AuthoritySerial(r.original)
+	if serial != nil && (serial.Cmp(issuer.SerialNumber) != 0 || issuerGetsNewSerial) {
+		return true
+	}
+	return !selfSigned && !bytes.Equal(r.original.AuthorityKeyId, keyID(issuer))
+}
+
+// addSerialRemark explains how the serial number affects the certificates that were issued under the original.
+func (r *reissue) addSerialRemark(sameKey, renewal bool) {
 	const dependents = "certificates that name their issuer by serial number, as easy-rsa's do,"
+	isExistingCA := sameKey && isCA(r.original)
 	switch {
 	case r.keepSerial:
 		r.addRemark("note: the serial number is kept, so that %s still verify. A CRL entry revokes both certificates, "+
 			"and NSS does not import both", dependents)
-	case subject != original || !isCA(original) || (!renewal && !namedBySerial(original)):
+	case !isExistingCA || (!renewal && !namedBySerial(r.original)):
 		r.addRemark("note: the serial number is new")
 	case renewal:
 		r.addRemark("note: the serial number is new; %s need --keep-serial", dependents)
 	default:
 		r.addRemark("warning: the serial number is new, so %s do not verify through this one in OpenSSL", dependents)
 	}
-	if algorithm := certs.AlgorithmFor(issuer.PublicKey).DER; !bytes.Equal(algorithm, r.tbs.Algorithm.FullBytes) {
-		r.tbs.Algorithm.FullBytes = algorithm
-		r.addRemark("note: the signature algorithm differs")
-	}
-	return r, nil
 }
 
 func (r *reissue) addRemark(format string, args ...any) {
@@ -151,11 +190,13 @@ func (r *reissue) dropExtensions(names map[string]string, owner string) {
 
 // setExtension adds the extension with the OID 2.5.29.number, or replaces it if its value differs. Extensions require
 // X.509 version 3, which is encoded as 2.
-func (r *reissue) setExtension(number int, name string, critical bool, value []byte) {
+func (r *reissue) setExtension(number int, name string, value []byte) {
+	const version3 = 2
+	critical := number == extKeyUsage || number == extBasicConstraints || number == extNameConstraints
 	e := extension{ID: asn1.ObjectIdentifier{2, 5, 29, number}, Critical: critical, Value: value}
-	if r.tbs.Version != 2 {
+	if r.tbs.Version != version3 {
 		r.addRemark("note: version %d becomes version 3", r.tbs.Version+1)
-		r.tbs.Version = 2
+		r.tbs.Version = version3
 	}
 	if at := slices.IndexFunc(r.tbs.Extensions, func(has extension) bool { return has.ID.Equal(e.ID) }); at < 0 {
 		r.tbs.Extensions = append(r.tbs.Extensions, e)
@@ -173,7 +214,7 @@ func (r *reissue) setCA(pathLength int) {
 	if pathLength >= 0 {
 		b.AddASN1Int64(int64(pathLength))
 	}
-	r.setExtension(19, "basic constraints", true, encode(tags.SEQUENCE, b.BytesOrPanic()))
+	r.setExtension(extBasicConstraints, "basic constraints", encode(tags.SEQUENCE, b.BytesOrPanic()))
 }
 
 // builder prints how the certificate differs from the original, and returns the function that builds it.
@@ -190,12 +231,13 @@ func (r *reissue) builder(a *cli.App, validFor time.Duration) buildFunc {
 		if !r.keepSerial {
 			c.Serial = d.serial()
 		}
-		c.Validity.From, c.Validity.Until = d.Time.Add(-clockSkew), minTime(end, cmp.Or(r.maxNotAfter, end))
-		signed, err := asn1.Marshal(c)
+		c.Validity.From = d.Time.Add(-clockSkew)
+		c.Validity.Until = minTime(end, cmp.Or(r.maxNotAfter, end))
+		tbs, err := asn1.Marshal(c)
 		if err != nil {
 			return nil, err
 		}
-		return certs.Sign(key, signed)
+		return certs.Sign(key, tbs)
 	}
 }
 
@@ -218,11 +260,12 @@ func keyID(c *x509.Certificate) []byte {
 	return sum[:]
 }
 
+// isCA reports whether c may sign certificates. Unlike c.IsCA, it accepts some roots without basic constraints.
 func isCA(c *x509.Certificate) bool { return certs.IsCAWithUsage(c, x509.KeyUsageCertSign) }
 
-// namedBySerial reports whether the certificates that ca has issued probably refer to it by serial number. easy-rsa
-// writes that number into the authority key ID of all certificates, including the CA's own, and OpenSSL falls back to
-// it if the CA has no key ID.
+// namedBySerial reports whether the certificates that ca has issued probably refer to it by serial number.
+// easy-rsa writes that number into the authority key ID of all certificates, including the CA's own, and OpenSSL falls
+// back to it if the CA has no key ID.
 func namedBySerial(ca *x509.Certificate) bool {
 	return isCA(ca) && (certs.AuthoritySerial(ca) != nil || len(ca.SubjectKeyId) == 0)
 }

@@ -19,8 +19,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// renewOrCrossSign implements --renew and --cross. A renewal of the key's own root is also stored, unless the key has
-// an unrelated certificate.
+// renewOrCrossSign implements --renew and --cross. Both reissue an existing certificate, the original: they copy it
+// with a new validity period and sign the copy with key. A renewal of the key's own root is also stored in the
+// cluster, unless the key has an unrelated certificate.
 func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *signer) error {
 	original, err := f.readOriginal(ctx, s, key)
 	if err != nil {
@@ -28,32 +29,38 @@ func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *s
 	}
 	var chain certs.Chain
 	issuer := original
-	if !key.isKeyOf(original) || !isSelfIssued(original) {
+	isOwnRoot := key.isKeyOf(original) && isSelfIssued(original)
+	if !isOwnRoot {
 		if chain, err = f.issuerChain(ctx, s, key); err != nil {
 			return err
 		}
 		issuer = chain[0]
 	}
 
-	r, err := newReissue(original, original, issuer, f.keepSerial || (f.autoKeepSerial && namedBySerial(original)))
+	keepSerial := f.keepSerial || (f.autoKeepSerial && namedBySerial(original))
+	subject := original // the name and the key are unchanged
+	r, err := newReissue(original, subject, issuer, keepSerial)
 	if err != nil {
 		return err
 	}
 	if err := f.amend(r); err != nil {
 		return err
 	}
-	c, err := f.certify(ctx, s.App, key, chain, r.builder(s.App, f.validFor))
+	build := r.builder(s.App, f.validFor)
+	renewed, err := f.certify(ctx, s.App, key, chain, build)
 	if err != nil || f.cross != "" {
 		return err
 	}
 
-	defer warnOfStaleChains(ctx, s, c)
-	ref, stored := findStored(ctx, s, key, c.RawSubjectPublicKeyInfo)
-	if issuer == original {
-		renewsStored := stored != nil && certs.SameSubjectAndKey(stored, c) && certs.IsIssuerOf(c, stored)
-		return storeSelfSigned(ctx, s, key, c.Raw, renewsStored)
+	// The cluster may still store the previous certificate, with its own key or in the chains of other keys.
+	defer warnOfStaleChains(ctx, s, renewed)
+	ref, stored := findStored(ctx, s, key, renewed.RawSubjectPublicKeyInfo)
+	matchesStored := stored != nil && certs.SameSubjectAndKey(stored, renewed)
+	if isOwnRoot {
+		renewsStored := matchesStored && certs.IsIssuerOf(renewed, stored)
+		return storeSelfSigned(ctx, s, key, renewed.Raw, renewsStored)
 	}
-	if stored != nil && certs.SameSubjectAndKey(stored, c) && certs.IsIssuerOf(issuer, stored) {
+	if matchesStored && certs.IsIssuerOf(issuer, stored) {
 		s.App.Infof("note: %s still has a former certificate; store the new one with "+
 			"nodectl key certificate show %s | nodectl key certificate set %[1]s RENEWED.crt -", ref, key.ref())
 	}
@@ -68,35 +75,40 @@ func (f *signFlags) readOriginal(ctx context.Context, s *cli.Session, key *signe
 	if err != nil {
 		return nil, err
 	}
-	which, hint := "that "+key.ref()+" has signed", "name the key version that issued it; --cross signs another CA's"
-	eligible := func(c *x509.Certificate) bool {
-		if err := certs.CheckSignature(c.Raw, key.public); !errors.Is(err, certs.ErrUnsupportedAlgorithm) {
-			return err == nil
-		}
-		// The signature cannot be verified, so accept only the root that is stored with the key.
-		which = "whose signature by " + key.ref() + " can be checked"
-		hint = "with an algorithm such as MD5 only the stored root is renewed: see nodectl key certificate show"
-		_, stored := findStored(ctx, s, key, key.version.Public)
-		return c.Equal(stored) && certs.IsIssuerOf(c, c)
-	}
+
+	// criterion and hint describe the eligible certificates in an error.
+	criterion := "that " + key.ref() + " has signed"
+	hint := "name the key version that issued it; --cross signs another CA's"
 	if f.cross != "" {
-		which, hint = "of a CA with another key", "--renew signs the key's own root again, and --csr signs a request"
-		eligible = func(c *x509.Certificate) bool { return isCA(c) && !key.isKeyOf(c) }
+		criterion = "of a CA with another key"
+		hint = "--renew signs the key's own root again, and --csr signs a request"
 	}
 
 	var found certs.Chain
 	for _, c := range all {
-		if eligible(c) && !found.Contains(c) {
+		var eligible bool
+		if f.cross != "" {
+			eligible = isCA(c) && !key.isKeyOf(c)
+		} else if err := certs.CheckSignature(c.Raw, key.public); errors.Is(err, certs.ErrUnsupportedAlgorithm) {
+			// The signature cannot be verified, so accept only the root that is stored with the key.
+			criterion = "whose signature by " + key.ref() + " can be checked"
+			hint = "with an algorithm such as MD5 only the stored root is renewed: see nodectl key certificate show"
+			_, stored := findStored(ctx, s, key, key.version.Public)
+			eligible = c.Equal(stored) && certs.IsIssuerOf(c, c)
+		} else {
+			eligible = err == nil
+		}
+		if eligible && !found.Contains(c) {
 			found = append(found, c)
 		} else if len(all) > 1 {
 			s.App.Infof("note: the certificate of %s is left out", certs.Describe(c))
 		}
 	}
 	if len(found) == 0 {
-		return nil, cli.WithHint(hint, fmt.Errorf("%s has no certificate %s", path, which))
+		return nil, cli.WithHint(hint, fmt.Errorf("%s has no certificate %s", path, criterion))
 	} else if len(found) > 1 {
 		return nil, cli.WithHint("give a file with only one",
-			fmt.Errorf("%s has %d certificates %s", path, len(found), which))
+			fmt.Errorf("%s has %d certificates %s", path, len(found), criterion))
 	}
 	return found[0], nil
 }
@@ -104,13 +116,14 @@ func (f *signFlags) readOriginal(ctx context.Context, s *cli.Session, key *signe
 // amend applies --crl-url, --path-length and --permit-dns to r. The last two can only narrow the original
 // constraints.
 func (f *issueFlags) amend(r *reissue) error {
-	var points, permitted [][]byte
+	const tagDistributionPoint, tagFullName, tagURI = 0xa0, 0xa0, 0x86 // RFC 5280, section 4.2.1.13
+	var points [][]byte
 	for _, url := range f.crlURLs {
-		// The tags are distributionPoint [0], fullName [0] and uniformResourceIdentifier [6].
-		points = append(points, encode(tags.SEQUENCE, encode(0xa0, encode(0xa0, encode(0x86, []byte(url))))))
+		name := encode(tagFullName, encode(tagURI, []byte(url)))
+		points = append(points, encode(tags.SEQUENCE, encode(tagDistributionPoint, name)))
 	}
 	if points != nil {
-		r.setExtension(31, "CRL distribution points", false, encode(tags.SEQUENCE, points...))
+		r.setExtension(extCRLDistributionPoints, "CRL distribution points", encode(tags.SEQUENCE, points...))
 	}
 
 	if c := r.original; c.IsCA && c.MaxPathLen >= 0 && f.pathLength > c.MaxPathLen {
@@ -118,16 +131,23 @@ func (f *issueFlags) amend(r *reissue) error {
 	} else if f.pathLength >= 0 {
 		r.setCA(f.pathLength)
 	}
+	return r.narrowPermittedDomains(f.permitted)
+}
 
-	for _, domain := range f.permitted {
-		covers := func(has string) bool {
-			return has == "" || strings.EqualFold(has, domain) ||
-				strings.HasSuffix(strings.ToLower(domain), "."+strings.ToLower(strings.TrimPrefix(has, ".")))
+// narrowPermittedDomains replaces the permitted DNS domains in the name constraints, unless domains is empty. It fails
+// if a domain is outside the original's permitted domains.
+func (r *reissue) narrowPermittedDomains(domains []string) error {
+	const tagPermittedSubtrees, tagDNSName = 0xa0, 0x82 // RFC 5280, section 4.2.1.10
+	var permitted [][]byte
+	for _, domain := range domains {
+		covers := func(parent string) bool {
+			return parent == "" || strings.EqualFold(parent, domain) ||
+				strings.HasSuffix(strings.ToLower(domain), "."+strings.ToLower(strings.TrimPrefix(parent, ".")))
 		}
-		if has := r.original.PermittedDNSDomains; len(has) > 0 && !slices.ContainsFunc(has, covers) {
-			return cli.UsageErrorf("--permit-dns can only narrow the certificate's own domains, which are %q", has)
+		if allowed := r.original.PermittedDNSDomains; len(allowed) > 0 && !slices.ContainsFunc(allowed, covers) {
+			return cli.UsageErrorf("--permit-dns can only narrow the certificate's own domains, which are %q", allowed)
 		}
-		permitted = append(permitted, encode(tags.SEQUENCE, encode(0x82, []byte(domain)))) // 0x82 is dNSName [2]
+		permitted = append(permitted, encode(tags.SEQUENCE, encode(tagDNSName, []byte(domain))))
 	}
 	if permitted == nil {
 		return nil
@@ -146,12 +166,12 @@ func (f *issueFlags) amend(r *reissue) error {
 		}
 	}
 	for _, subtree := range original.Permitted {
-		if !bytes.HasPrefix(subtree.Bytes, []byte{0x82}) { // not a dNSName
+		if !bytes.HasPrefix(subtree.Bytes, []byte{tagDNSName}) {
 			permitted = append(permitted, subtree.FullBytes)
 		}
 	}
-	r.setExtension(30, "name constraints", true,
-		encode(tags.SEQUENCE, encode(0xa0, permitted...), original.Excluded.FullBytes))
+	r.setExtension(extNameConstraints, "name constraints",
+		encode(tags.SEQUENCE, encode(tagPermittedSubtrees, permitted...), original.Excluded.FullBytes))
 	return nil
 }
 
@@ -162,6 +182,7 @@ func (f *issueFlags) amend(r *reissue) error {
 func findStored(ctx context.Context, s *cli.Session, key *signer, public []byte) (string, *x509.Certificate) {
 	page := api.Keys{Keys: []api.Key{key.key}}
 	keyPrefix := key.key.Name[:strings.Index(key.key.Name, "/")+1]
+	// Each iteration searches page, and then fetches the page for the next prefix: for ca/root, "ca/" and then "".
 	for prefixes := slices.Compact([]string{keyPrefix, ""}); ; prefixes = prefixes[1:] {
 		for _, k := range page.Keys {
 			for _, v := range k.Versions {

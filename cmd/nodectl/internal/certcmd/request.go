@@ -11,71 +11,74 @@ import (
 )
 
 // printOmissions prints which parts of the request r will not be copied into the certificate. It ignores errors,
-// which template reports later.
+// which [issueFlags.template] reports later.
 func (f *issueFlags) printOmissions(a *cli.App, r *x509.CertificateRequest) {
-	_, present := certnames.RequestedExtensions(r)
-	if slices.ContainsFunc(present, func(e pkix.Extension) bool { return !e.Id.Equal(certnames.OIDSubjectAltName) }) {
+	_, all := certnames.RequestedExtensions(r)
+	if slices.ContainsFunc(all, func(e pkix.Extension) bool { return !e.Id.Equal(certnames.OIDSubjectAltName) }) {
 		a.Infof("note: the request asks for extensions; only its names are taken, and --ca and --for decide the rest")
 	}
-	if h, err := f.chooseNames(r); err == nil {
-		h.printWarnings(a)
+	if names, err := f.chooseNames(r); err == nil {
+		printWarnings(a, names.warnings)
 	}
 }
 
 // chooseNames combines the flags and the request r into the subject and the alternative names of the certificate. The
 // result includes a warning for each requested name that is omitted.
 func (f *issueFlags) chooseNames(r *x509.CertificateRequest) (*identity, error) {
-	h, err := f.parse()
+	names, err := f.parse()
 	if err != nil {
 		return nil, err
 	}
-	if h.subject == nil {
-		h.subject = r.RawSubject
-	} else if len(r.RawSubject) > len(emptySubject) && !certnames.EqualDN(h.subject, r.RawSubject) {
-		h.warnings = append(h.warnings, fmt.Sprintf("--subject replaces the request's subject %+.200q", r.Subject))
+	if names.subject == nil {
+		names.subject = r.RawSubject
+	} else if len(r.RawSubject) > len(emptySubject) && !certnames.EqualDN(names.subject, r.RawSubject) {
+		names.warnings = append(names.warnings,
+			fmt.Sprintf("--subject replaces the request's subject %+.200q", r.Subject))
 	}
 
-	extensions, present := certnames.RequestedExtensions(r)
-	requested, err := certnames.ParseSANs(extensions)
+	// A request can contain several lists of extensions, such as the standard one and Microsoft's. Only one applies.
+	effectiveExtensions, allExtensions := certnames.RequestedExtensions(r)
+	requested, err := certnames.ParseSANs(effectiveExtensions)
 	if err != nil {
 		return nil, cli.WithHint("make the request again", err)
 	}
-	seen := map[certnames.Name]bool{}
-	for _, n := range h.alternatives {
+	seen := map[certnames.Name]bool{} // the names that are already included or reported
+	for _, n := range names.alternatives {
 		seen[n] = true
 	}
 	warnOmitted := func(n certnames.Name, why string) {
 		if !seen[n] {
-			h.warnings = append(h.warnings, fmt.Sprintf("the request's %s is left out: %s", n, why))
+			names.warnings = append(names.warnings, fmt.Sprintf("the request's %s is left out: %s", n, why))
 		}
 	}
 	for _, n := range requested {
-		usual := n.Kind == certnames.DNS || n.Kind == certnames.IP ||
+		kindHasFlag := n.Kind == certnames.DNS || n.Kind == certnames.IP ||
 			n.Kind == certnames.Email || n.Kind == certnames.URI
 		switch {
-		case usual && f.hasAlternatives():
+		case kindHasFlag && f.hasAlternatives():
 			warnOmitted(n, "any of --dns, --ip, --email and --uri replaces the names of all four kinds")
-		case !usual && !f.allNames:
+		case !kindHasFlag && !f.allNames:
 			warnOmitted(n, "this kind of name needs --all-names")
 		default:
-			h.alternatives = append(h.alternatives, n)
+			names.alternatives = append(names.alternatives, n)
 		}
 		seen[n] = true
 	}
 
-	// A request can contain more than one list of extensions. Names in the additional lists are only reported.
-	further, err := certnames.ParseSANs(present)
+	// Report the names that occur only in the ignored lists.
+	allRequested, err := certnames.ParseSANs(allExtensions)
 	if err != nil {
-		h.warnings = append(h.warnings, "the request's second list of names is damaged, and is left out")
+		names.warnings = append(names.warnings, "the request's second list of names is damaged, and is left out")
 	}
-	for _, n := range further {
+	for _, n := range allRequested {
 		warnOmitted(n, "it is in a second list of extensions")
 	}
 
-	hasHost := certnames.HasKind(h.alternatives, certnames.DNS) || certnames.HasKind(h.alternatives, certnames.IP)
+	hasHost := certnames.HasKind(names.alternatives, certnames.DNS) ||
+		certnames.HasKind(names.alternatives, certnames.IP)
 	if slices.Contains(f.purposes, "server") && !f.ca && !hasHost {
-		h.warnings = append(h.warnings, "the certificate has no DNS name or IP address, "+
+		names.warnings = append(names.warnings, "the certificate has no DNS name or IP address, "+
 			"and many TLS clients ignore the CN: give --dns or --ip")
 	}
-	return h, nil
+	return names, nil
 }

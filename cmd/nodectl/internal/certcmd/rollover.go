@@ -21,7 +21,7 @@ import (
 
 // A rollover moves a root CA to a new key, and writes these three files: the new root and two link certificates. In a
 // link certificate, one root certifies the other's key, so that verifiers need to trust only one of the roots.
-const newRoot, newWithOld, oldWithNew = "new.crt", "new-with-old.crt", "old-with-new.crt"
+const newRootFile, newWithOldFile, oldWithNewFile = "new.crt", "new-with-old.crt", "old-with-new.crt"
 
 // rolloverFlags holds the flags of nodectl key certificate rollover.
 type rolloverFlags struct {
@@ -51,13 +51,13 @@ where it stopped: it keeps the files that are there, and a stored new root.`,
 				return cli.UsageErrorf(
 					"want the old version, such as ca/root@1, --dir, and --valid-for of a minute or more")
 			}
-			h, err := f.parse()
+			names, err := f.parse()
 			if err != nil {
 				return err
 			}
-			h.printWarnings(a)
+			printWarnings(a, names.warnings)
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				return f.run(ctx, s, args[0], h.subject)
+				return f.run(ctx, s, args[0], names.subject)
 			})
 		},
 	}
@@ -71,38 +71,42 @@ where it stopped: it keeps the files that are there, and a stored new root.`,
 // run performs or resumes the rollover from the key version ref. subject is the DER name of the new root, or nil to
 // keep the existing name.
 func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, subject []byte) error {
-	oldKey, old, err := findRoot(ctx, s, ref)
+	oldKey, oldRoot, err := findRoot(ctx, s, ref)
 	if err != nil {
 		return err
-	} else if old == nil {
+	} else if oldRoot == nil {
 		return cli.WithHint("store its root with nodectl key certificate set", fmt.Errorf("%s has no certificate", ref))
 	}
 
+	// The new key already exists if --to specifies it or the key was rotated, for example by an interrupted run.
+	// That key may also have a stored root.
 	var newKey *signer
-	var root *x509.Certificate
+	var newRoot *x509.Certificate
 	if newest := oldKey.key.Newest; f.to == "" && newest > oldKey.version.Number+1 {
 		return cli.UsageErrorf("%s has several later versions: name the new one with --to", ref)
 	} else if f.to != "" || newest > oldKey.version.Number {
-		if newKey, root, err = findRoot(ctx, s, cmp.Or(f.to, oldKey.key.Name)); err != nil {
+		if newKey, newRoot, err = findRoot(ctx, s, cmp.Or(f.to, oldKey.key.Name)); err != nil {
 			return err
 		}
 	}
 
+	// Choose the new name, and check that the two roots can be linked.
 	if subject == nil {
-		subject = cmp.Or(root, old).RawSubject
+		subject = cmp.Or(newRoot, oldRoot).RawSubject
 	}
-	switch sameName := certnames.EqualDN(subject, old.RawSubject); {
-	case newKey != nil && newKey.isKeyOf(old):
+	switch sameName := certnames.EqualDN(subject, oldRoot.RawSubject); {
+	case newKey != nil && newKey.isKeyOf(oldRoot):
 		return cli.UsageErrorf("%s is the old key: nodectl key certificate sign --renew keeps the key", newKey.ref())
-	case root != nil && !certnames.EqualDN(subject, root.RawSubject):
+	case newRoot != nil && !certnames.EqualDN(subject, newRoot.RawSubject):
 		return cli.UsageErrorf("%s already has a root with another name than --subject", newKey.ref())
-	case sameName && (len(old.SubjectKeyId) == 0 || (root != nil && len(root.SubjectKeyId) == 0)):
+	case sameName && (len(oldRoot.SubjectKeyId) == 0 || (newRoot != nil && len(newRoot.SubjectKeyId) == 0)):
 		return cli.UsageErrorf(
 			"a root has no key ID, so OpenSSL could not tell the two apart: give a new name with --subject")
-	case !sameName && (old.MaxPathLenZero || (root != nil && root.MaxPathLenZero)):
+	case !sameName && (oldRoot.MaxPathLenZero || (newRoot != nil && newRoot.MaxPathLenZero)):
 		return cli.UsageErrorf("a root has path length 0, so a link to another name could not verify")
 	}
 
+	// Create whatever is missing: the new key, the new root, and then the two links.
 	if err := os.MkdirAll(f.dir, 0o755); err != nil {
 		return cli.WithHint("give another --dir", err)
 	}
@@ -111,26 +115,27 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 			return err
 		}
 	}
-	stored := root
-	if stored == nil {
+	storedRoot := newRoot
+	if storedRoot == nil {
 		// Until the new root is signed, a placeholder supplies its name and key.
-		root = &x509.Certificate{RawSubject: subject, RawSubjectPublicKeyInfo: newKey.version.Public}
-		root.PublicKey = newKey.public
+		newRoot = &x509.Certificate{RawSubject: subject, RawSubjectPublicKeyInfo: newKey.version.Public}
+		newRoot.PublicKey = newKey.public
 	}
-	if root, err = f.loadOrCreate(ctx, s.App, newRoot, newKey, old, root, root); err == nil && stored == nil {
-		err = storeSelfSigned(ctx, s, newKey, root.Raw, false)
+	newRoot, err = f.loadOrCreate(ctx, s.App, newRootFile, newKey, oldRoot, newRoot, newRoot)
+	if err == nil && storedRoot == nil {
+		err = storeSelfSigned(ctx, s, newKey, newRoot.Raw, keepExisting)
 	}
 	if err != nil {
 		return err
 	}
-	if _, err := f.loadOrCreate(ctx, s.App, newWithOld, oldKey, root, root, old); err != nil {
+	if _, err := f.loadOrCreate(ctx, s.App, newWithOldFile, oldKey, newRoot, newRoot, oldRoot); err != nil {
 		return err
 	}
-	if _, err := f.loadOrCreate(ctx, s.App, oldWithNew, newKey, old, old, root); err != nil {
+	if _, err := f.loadOrCreate(ctx, s.App, oldWithNewFile, newKey, oldRoot, oldRoot, newRoot); err != nil {
 		return err
 	}
 
-	if certnames.EqualDN(subject, old.RawSubject) {
+	if certnames.EqualDN(subject, oldRoot.RawSubject) {
 		advice := "give the other key's CRL as --merge for each new one"
 		if newKey.key.Name != oldKey.key.Name {
 			advice = "list each revoked serial number in both CRLs"
@@ -139,7 +144,7 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 			"%s, or it accepts revoked certificates", advice)
 	}
 	return s.App.ReportSuccess(
-		api.Certificate{Key: newKey.key.Name, Version: newKey.version.Number, Chain: [][]byte{root.Raw}},
+		api.Certificate{Key: newKey.key.Name, Version: newKey.version.Number, Chain: [][]byte{newRoot.Raw}},
 		"%s is the new root, and %s has its certificate and both links. Go on signing CRLs with %s too, for all "+
 			"that it has issued", newKey.ref(), f.dir, ref)
 }
@@ -172,7 +177,7 @@ func findRoot(ctx context.Context, s *cli.Session, ref string) (*signer, *x509.C
 // rotate creates the next version of the key. It fails if one of the output files exists: since the new version does
 // not exist yet, that file must belong to another rollover.
 func (f *rolloverFlags) rotate(ctx context.Context, s *cli.Session, name string) (*signer, error) {
-	for _, file := range []string{newRoot, newWithOld, oldWithNew} {
+	for _, file := range []string{newRootFile, newWithOldFile, oldWithNewFile} {
 		if _, err := os.Stat(filepath.Join(f.dir, file)); err == nil {
 			return nil, errOtherRollover(filepath.Join(f.dir, file))
 		}
@@ -191,7 +196,8 @@ func errOtherRollover(path string) error {
 
 // loadOrCreate returns the certificate in one file of the rollover. An existing file must match subject and be signed
 // by key. A missing file is created, from the stored root if that is the certificate required, and otherwise by
-// signing a new certificate. See [newReissue] for original, subject and issuer.
+// signing a new certificate. That certificate has the extensions of original, and the name and public key of subject.
+// It is the new root if subject == issuer, and otherwise a link.
 func (f *rolloverFlags) loadOrCreate(
 	ctx context.Context, a *cli.App, file string, key *signer, original, subject, issuer *x509.Certificate,
 ) (*x509.Certificate, error) {
@@ -208,11 +214,12 @@ func (f *rolloverFlags) loadOrCreate(
 		return found[0], nil
 	}
 
-	if subject == issuer && subject.Raw != nil {
+	if subject == issuer && subject.Raw != nil { // a stored root, not the placeholder
 		a.Infof("note: %s keeps the root that it has: %s", key.ref(), certs.Describe(subject))
 		return subject, a.WriteOutput(path, certs.EncodePEM([][]byte{subject.Raw}), 0o644)
 	}
 
+	// A link substitutes for a root, so it needs the root's serial number if issued certificates refer to that number.
 	r, err := newReissue(original, subject, issuer, subject == original && namedBySerial(original))
 	if err != nil {
 		return nil, err

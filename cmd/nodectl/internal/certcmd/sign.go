@@ -19,12 +19,15 @@ import (
 
 // signFlags holds the flags of nodectl key certificate sign.
 type signFlags struct {
-	self, crl, der       bool
-	request, issuer, out string
-	renew, cross         string
-	keepSerial           bool
-	autoKeepSerial       bool // --keep-serial is absent, so namedBySerial decides
-	validFor             time.Duration
+	// Exactly one of these five flags selects the mode. The strings are file names.
+	self, crl             bool
+	request, renew, cross string
+
+	issuer, out    string
+	der            bool
+	keepSerial     bool
+	autoKeepSerial bool // --keep-serial is absent, so its default depends on the certificate
+	validFor       time.Duration
 	issueFlags
 	crlFlags
 }
@@ -64,12 +67,13 @@ same command resumes with the same bytes. If it has no such file, it waits.`,
 			if err := f.validate(c); err != nil {
 				return err
 			}
-			if noWait, _ := c.Flags().GetBool("no-wait"); noWait && c.Flags().Changed("no-wait") &&
-				!isFileOutput(f.out) {
+			// A later run can resume only from the draft, FILE.pending. Without an output file there is no draft, so
+			// this run must wait for the approvals.
+			noWait, _ := c.Flags().GetBool("no-wait")
+			if noWait && c.Flags().Changed("no-wait") && !isFileOutput(f.out) {
 				return cli.UsageErrorf(
 					"--no-wait needs --out FILE: the draft for the next run is kept beside that file")
 			}
-			// Without a draft file, a later run cannot resume, so this run must wait for the approvals.
 			a.Approval.Wait = a.Approval.Wait || !isFileOutput(f.out)
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return f.run(ctx, s, args[0]) })
 		},
@@ -110,6 +114,8 @@ func (f *signFlags) validate(c *cobra.Command) error {
 	disallowed := map[string]bool{
 		"issuer": f.self, "revoke": !f.crl, "from": !f.crl, "merge": !f.crl, "revoke-reason": f.revoked == nil,
 	}
+	// The flags for a certificate's content do not apply to a CRL. --renew and --cross copy the content from the
+	// original certificate, but both accept --crl-url, and --cross can narrow the constraints.
 	for _, name := range issueFlagNames {
 		narrows := name == "path-length" || name == "permit-dns"
 		copiedFromOriginal := f.renew != "" || (f.cross != "" && !narrows)
@@ -124,6 +130,7 @@ func (f *signFlags) validate(c *cobra.Command) error {
 	return f.issueFlags.validate(c, f.self)
 }
 
+// run signs with the key version ref, in the mode that the flags select.
 func (f *signFlags) run(ctx context.Context, s *cli.Session, ref string) error {
 	a := s.App
 	key, err := findSigner(ctx, s, ref)
@@ -158,9 +165,10 @@ func (f *signFlags) run(ctx context.Context, s *cli.Session, ref string) error {
 	if err != nil || !f.self {
 		return err
 	}
-	return storeSelfSigned(ctx, s, key, c.Raw, false)
+	return storeSelfSigned(ctx, s, key, c.Raw, keepExisting)
 }
 
+// certify signs the certificate that build creates, and writes it to --out.
 func (f *signFlags) certify(
 	ctx context.Context, a *cli.App, key *signer, chain certs.Chain, build buildFunc,
 ) (*x509.Certificate, error) {
@@ -170,7 +178,8 @@ func (f *signFlags) certify(
 }
 
 // builder reads the request, unless --self is set, and returns the function that builds the certificate. If it finds
-// a stored certificate of a CA that is being certified again, it sets f.predecessor.
+// a stored certificate of a CA that is being certified again, it sets f.predecessor, so that the new certificate
+// retains the subject and key ID to which the CA's issued certificates refer.
 func (f *signFlags) builder(
 	ctx context.Context, s *cli.Session, key *signer, chain certs.Chain,
 ) (_ buildFunc, err error) {
@@ -184,9 +193,11 @@ func (f *signFlags) builder(
 		}
 	}
 	f.printOmissions(s.App, request)
-	if h, err := f.chooseNames(request); err == nil && f.ca {
-		switch ref, stored := findStored(ctx, s, key, request.RawSubjectPublicKeyInfo); {
-		case stored != nil && isCA(stored) && certnames.EqualDN(stored.RawSubject, h.subject):
+	// An error from chooseNames is reported by f.issueFlags.builder below.
+	if names, err := f.chooseNames(request); err == nil && f.ca {
+		ref, stored := findStored(ctx, s, key, request.RawSubjectPublicKeyInfo)
+		switch {
+		case stored != nil && isCA(stored) && certnames.EqualDN(stored.RawSubject, names.subject):
 			f.predecessor = stored
 			s.App.Infof("note: %s has a certificate of this name, of which only the subject and the key ID are kept; "+
 				"--renew also keeps the extensions, and the serial number if it is needed", ref)
@@ -233,10 +244,13 @@ func (f *signFlags) issuerChain(ctx context.Context, s *cli.Session, key *signer
 	return chain, nil
 }
 
+// keepExisting is a value for the replace parameter of storeSelfSigned.
+const keepExisting = false
+
 // storeSelfSigned stores a self-signed certificate with the key version. If the version already has a certificate,
-// that certificate is replaced only if renews is true.
-func storeSelfSigned(ctx context.Context, s *cli.Session, key *signer, der []byte, renews bool) error {
-	if key.version.Certificate != nil && !renews {
+// that certificate is replaced only if replace is true.
+func storeSelfSigned(ctx context.Context, s *cli.Session, key *signer, der []byte, replace bool) error {
+	if key.version.Certificate != nil && !replace {
 		s.App.Infof("note: %s keeps the certificate that it has; nodectl key certificate set replaces it", key.ref())
 		return nil
 	}

@@ -46,7 +46,9 @@ func warnOfStaleChains(ctx context.Context, s *cli.Session, renewed *x509.Certif
 // key of renewed. On an error, it also returns the refs found so far.
 func findStaleChains(renewed *x509.Certificate, list func(after string) (api.Keys, error),
 	fetch func(ref string) (api.Certificate, error)) (refs []string, err error) {
-	isStale := func(der []byte) bool { // A root and its link certificate do not replace each other.
+	// A root can also have a cross-certificate, with the same subject and key. Neither replaces the other, so a
+	// certificate is stale only if it and renewed are both self-signed, or neither is.
+	isStale := func(der []byte) bool {
 		c, err := certs.ParseCertificate(der)
 		return err == nil && certs.SameSubjectAndKey(c, renewed) && !c.Equal(renewed) &&
 			certs.IsIssuerOf(c, c) == certs.IsIssuerOf(renewed, renewed)
