@@ -20,8 +20,8 @@ import (
 const (
 	// DefaultReconnectTimeout is a value for Config.ReconnectTimeout that is long enough for the agent to restart.
 	DefaultReconnectTimeout = 5 * time.Second
-	// startupTimeoutFactor multiplies the reconnect timeout for an identity or a list that is not cached yet.
-	// A server typically exits if its first query of the PKCS #11 token fails.
+	// startupTimeoutFactor multiplies the reconnect timeout for the first [Client.Identity] and for an uncached list.
+	// A program such as a web server typically exits if its first query of the PKCS #11 token fails.
 	startupTimeoutFactor = 6
 
 	// redialDelay is the pause between two connection attempts.
@@ -53,6 +53,10 @@ type Config struct {
 
 // Client is the relay's side of the protocol. It implements [agent.Custodian] by forwarding calls to an agent.
 // It waits for an unreachable agent, and resends a request that received no response if its method is safe to retry.
+//
+// A relay is a process that holds a program's PKCS #11 sessions, so that they survive a restart of the agent. Each
+// call uses a new connection: the agent sends a greeting, the client sends one request, and the agent sends
+// heartbeats and results until its final response.
 type Client struct {
 	config Config
 
@@ -117,14 +121,17 @@ func (c *Client) exchange(
 
 	idleTimeout := max(c.config.ReconnectTimeout, minIdleTimeout)
 	lastSeen = time.Now()
-	if err = conn.SetDeadline(lastSeen.Add(idleTimeout)); err == nil {
-		_, err = conn.Write(message)
+	if err := conn.SetDeadline(lastSeen.Add(idleTimeout)); err != nil {
+		return nil, lastSeen, err
+	}
+	if _, err := conn.Write(message); err != nil {
+		return nil, lastSeen, err
 	}
 
-	for err == nil {
+	for {
 		var resp response
-		if err = receive(conn, &resp); err != nil {
-			break
+		if err := receive(conn, &resp); err != nil {
+			return nil, lastSeen, err
 		}
 		lastSeen = time.Now()
 		if resp.Key != nil || resp.Data != nil {
@@ -136,6 +143,7 @@ func (c *Client) exchange(
 		case resp.Done:
 			return responses, lastSeen, nil
 		case resp.WantsMessage:
+			// The signature needs approvals, so send the data behind the digest for the approvers to review.
 			// Ignore a write error. If the agent has stopped waiting and closed the connection, its response can
 			// still be read.
 			_ = (&sender{conn: conn}).write(attachment{tobesigned.FromContext(ctx)})
@@ -143,7 +151,6 @@ func (c *Client) exchange(
 		// SetDeadline fails only if the connection is closed, which the next read reports.
 		_ = conn.SetDeadline(lastSeen.Add(idleTimeout))
 	}
-	return nil, lastSeen, err
 }
 
 // receive reads and decodes one message. It ignores unknown fields, because the agent may be newer than the relay.
@@ -187,8 +194,8 @@ func (c *Client) connect(ctx context.Context, timeout time.Duration) (net.Conn, 
 
 var errOlderAgent = errors.New("the agent is of an older release, which knows no relays: restart it")
 
-// handshake dials the agent, exchanges the marker byte and reads the greeting. On success it stores the greeting and
-// ends the current outage.
+// handshake dials the agent, exchanges the marker byte that identifies the relay protocol, and reads the greeting.
+// On success it stores the greeting and ends the current outage.
 func (c *Client) handshake(ctx context.Context, timeout time.Duration) (_ net.Conn, err error) {
 	conn, err := c.config.Dial(ctx)
 	if err != nil {

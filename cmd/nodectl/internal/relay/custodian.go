@@ -1,5 +1,8 @@
 package relay
 
+// This file implements agent.Custodian for a relay, the process that holds a program's PKCS #11 sessions. Calls are
+// forwarded to the agent, which begins each connection with a greeting that identifies the cluster.
+
 import (
 	"context"
 	"crypto"
@@ -37,7 +40,7 @@ func (c *Client) lastGreeting() *greeting {
 // listID holds the parameters of a list request, and is the key of the list cache.
 type listID struct {
 	method, prefix, label string
-	count                 int
+	count                 int // the maximum number of keys, or 0 for all
 }
 
 // maxCachedLists is the cache size at which the results of lookups of a single key or label are evicted.
@@ -54,7 +57,7 @@ func (c *Client) list(ctx context.Context, id listID) ([]response, error) {
 	if !isCached {
 		timeout *= startupTimeoutFactor
 	}
-	// BLANK
+
 	responses, err := c.roundTrip(ctx,
 		request{Method: id.method, Key: id.prefix, Label: id.label, Count: id.count}, timeout)
 	if err == nil {
@@ -80,11 +83,14 @@ func isOutage(err error) bool {
 // Keys implements agent.Custodian.
 func (c *Client) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
 	return func(yield func(api.Key, error) bool) {
-		n := agent.NarrowingOf(ctx)
-		if n.After != "" {
-			n.Limit = 0 // the limit is relative to After, which a request cannot express
+		// The filter in ctx is only an optimisation, so the result may include more keys. The protocol has no field
+		// for filter.After, and the limit counts from that name, so the two are ignored together.
+		filter := agent.NarrowingOf(ctx)
+		if filter.After != "" {
+			filter.Limit = 0
 		}
-		responses, err := c.list(ctx, listID{methodKeys, prefix, n.Label, n.Limit})
+		id := listID{method: methodKeys, prefix: prefix, label: filter.Label, count: filter.Limit}
+		responses, err := c.list(ctx, id)
 		if err != nil {
 			yield(api.Key{}, err)
 		}
@@ -173,7 +179,8 @@ func (c *Client) Random(ctx context.Context, n int) ([]byte, error) {
 
 // Report asks the agent to log a call that the relay itself rejected. It does not retry if the agent is unreachable.
 func (c *Client) Report(ctx context.Context, key, text string) error {
-	_, err := c.roundTrip(ctx, request{Method: methodReport, Key: key, Text: truncate(text, maxReport)}, 0)
+	const noWait = 0
+	_, err := c.roundTrip(ctx, request{Method: methodReport, Key: key, Text: truncate(text, maxReport)}, noWait)
 	return err
 }
 

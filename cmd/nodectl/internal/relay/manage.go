@@ -1,7 +1,8 @@
 package relay
 
 // This file implements the client and server sides of the methods that manage a key's certificate chain, set its
-// labels and delete it.
+// labels and delete it. The Client runs in a relay, the process that holds a program's PKCS #11 sessions. The Server
+// runs in the agent, and executes each request on its custodian, which provides the cluster's keys.
 
 import (
 	"context"

@@ -10,7 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// call is a request that the agent is working on.
+// call is a request that the agent is handling for a relay, the process that holds a program's PKCS #11 sessions.
 type call struct {
 	request
 	program agent.Program
@@ -36,8 +36,8 @@ func (c *call) sendKey(key api.Key, err error) error {
 // method describes a protocol method to both the server and the client.
 type method struct {
 	handle func(*Server, context.Context, *call) error
-	// anyKey exempts the method from the check that request.Key begins with the agent's prefix. It is set if that
-	// field does not name a key to operate on.
+	// anyKey exempts the method from the check that request.Key begins with the agent's prefix. It is set
+	// if that field does not name a key to operate on.
 	anyKey bool
 	// retryable means that a relay may resend the request if it received no response.
 	retryable bool
@@ -80,6 +80,7 @@ func (s *Server) prefixError(code api.Code, key string) error {
 
 // keys sends the keys whose names match both the request's prefix and the agent's prefix.
 func (s *Server) keys(ctx context.Context, c *call) error {
+	// Use the longer prefix. If neither prefix extends the other, no key matches both.
 	prefix := c.Key
 	if strings.HasPrefix(s.Prefix, prefix) {
 		prefix = s.Prefix
@@ -87,14 +88,16 @@ func (s *Server) keys(ctx context.Context, c *call) error {
 		return nil
 	}
 
-	left := c.Count // a count of 0 means no limit
+	sent := 0
 	ctx = agent.WithNarrowing(ctx, agent.Narrowing{Label: c.Label, Limit: c.Count})
 	for key, err := range s.Custodian.Keys(ctx, prefix) {
 		if err := c.sendKey(key, err); err != nil {
 			return err
 		}
-		// The custodian may ignore a label filter, so with a label the keys sent so far may not be matches.
-		if left--; left == 0 && c.Label == "" {
+		sent++
+		// c.Count limits the matching keys, or is 0 for no limit. The custodian may ignore the filter in ctx, so with
+		// a label the keys sent so far may not be matches, and the limit cannot be enforced here.
+		if sent == c.Count && c.Label == "" {
 			break
 		}
 	}
@@ -164,10 +167,12 @@ func (s *Server) create(ctx context.Context, c *call) error {
 // express to the cluster's policy. An unknown type is also accepted, so that the cluster can report the error.
 func isPKCS11KeySpec(spec *api.KeyCreateRequest) bool {
 	family := keytype.ByName(spec.Type).Family
-	pair := family == keytype.RSA || family == keytype.EC || family == ""
-	return pair && !spec.Legacy && spec.Copies == 0 && len(spec.Clients) == 0 && spec.RotateEverySeconds == 0
+	isAcceptedType := family == keytype.RSA || family == keytype.EC || family == ""
+	hasDefaultOptions := !spec.Legacy && spec.Copies == 0 && len(spec.Clients) == 0 && spec.RotateEverySeconds == 0
+	return isAcceptedType && hasDefaultOptions
 }
 
+// report passes on the relay's report of a PKCS #11 call that the relay itself rejected.
 func (s *Server) report(_ context.Context, c *call) error {
 	s.Report(c.program, fmt.Sprintf("%.140s", api.OneLine(c.Key)), api.OneLine(c.Text))
 	return nil

@@ -19,6 +19,10 @@ import (
 const ioTimeout = 30 * time.Second
 
 // Server is the agent's side of the protocol. It executes the requests of relays on a custodian.
+//
+// A relay is a process that holds a program's PKCS #11 sessions, so that they survive a restart of the agent. It opens
+// one connection for each request. Both sides first send a marker byte that identifies the protocol. The agent then
+// sends a greeting, reads the request, and sends heartbeats and results until its final response.
 type Server struct {
 	Custodian  agent.Custodian
 	Cluster    func() string // returns the ID from which the token's serial number is derived
@@ -72,6 +76,7 @@ func (s *Server) Serve(ctx context.Context, conn net.Conn, peer agent.Program) e
 		if r.PID != 0 { // attribute the call to the program instead of its relay
 			peer.Name, peer.PID = api.OneLine(r.Program), r.PID
 		}
+		// If a signature needs approvals, the custodian obtains the message for the approvers through ctx.
 		ctx := tobesigned.WithSource(ctx, sync.OnceValue(out.requestAttachment))
 		err = s.dispatch(agent.WithProgram(ctx, peer), &call{request: r, program: peer, send: out.send})
 	}
@@ -153,7 +158,7 @@ func (s *sender) sendHeartbeats(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-ticker.C:
-			if s.send(response{}) != nil {
+			if err := s.send(response{}); err != nil {
 				return
 			}
 		}

@@ -72,16 +72,16 @@ type request struct {
 	Program string `json:"program,omitempty"`
 	PID     int    `json:"pid,omitempty"`
 
-	Key        string                `json:"key,omitempty"` // NAME, NAME@VERSION, or the prefix of a list
-	Data       []byte                `json:"data,omitempty"`
-	Additional []byte                `json:"additional,omitempty"`
+	Key        string                `json:"key,omitempty"`        // NAME, NAME@VERSION, or the prefix of a list
+	Data       []byte                `json:"data,omitempty"`       // a digest, ciphertext or peer's public key
+	Additional []byte                `json:"additional,omitempty"` // additional authenticated data
 	Scheme     *scheme               `json:"scheme,omitempty"`
-	Count      int                   `json:"count,omitempty"`
+	Count      int                   `json:"count,omitempty"` // the number of random bytes, or a list's limit
 	Create     *api.KeyCreateRequest `json:"create,omitempty"`
 	Chain      [][]byte              `json:"chain,omitempty"`
 	Labels     map[string]string     `json:"labels,omitempty"`
 	Label      string                `json:"label,omitempty"` // filters a key list by NAME=VALUE
-	Text       string                `json:"text,omitempty"`
+	Text       string                `json:"text,omitempty"`  // the log message of methodReport
 }
 
 // response is one of the messages that the agent sends after a request. An empty response is a heartbeat.
@@ -94,7 +94,8 @@ type response struct {
 	WantsMessage bool `json:"wants_message,omitempty"`
 }
 
-// attachment carries the message whose digest is being signed. It is empty if the relay does not have the message.
+// attachment carries the message whose digest is being signed, for approvers to review. It is empty if the relay does
+// not have the message.
 type attachment struct {
 	Message []byte `json:"message,omitempty"`
 }
