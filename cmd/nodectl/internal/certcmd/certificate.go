@@ -178,7 +178,7 @@ func showCommand(a *cli.App) *cobra.Command {
 				}
 				return a.PrintResult(found, func(w io.Writer) {
 					for i, c := range chain {
-						describe(w, fmt.Sprintf("certificate %d", i+1), c.RawTBSCertificate)
+						printTBS(w, fmt.Sprintf("certificate %d", i+1), c.RawTBSCertificate)
 					}
 				})
 			})
@@ -210,8 +210,8 @@ func fetchChain(ctx context.Context, s *cli.Session, ref string) (found api.Cert
 	return found, chain, nil
 }
 
-// describe prints to-be-signed bytes in the decoded form that approvers see.
-func describe(w io.Writer, label string, signed []byte) {
+// printTBS prints to-be-signed bytes in the decoded form that approvers see.
+func printTBS(w io.Writer, label string, signed []byte) {
 	d := tobesigned.Describe(signed)
 	cli.Row(w, label, d.Title)
 	for _, line := range d.Lines {

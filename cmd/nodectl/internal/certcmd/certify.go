@@ -54,7 +54,7 @@ func (k *signer) certify(
 		return nil, err
 	}
 	if privateKeys != nil {
-		if err := saveKeys(a, out, privateKeys); err != nil {
+		if err := savePrivateKeys(a, out, privateKeys); err != nil {
 			return nil, err
 		}
 	}
@@ -65,10 +65,10 @@ func (k *signer) certify(
 	return certs.ParseCertificate(der)
 }
 
-// saveKeys writes the private keys found in out, which is about to be overwritten, to a separate file in the
+// savePrivateKeys writes the private keys found in out, which is about to be overwritten, to a separate file in the
 // same directory. They are not copied into the new output, because a script may publish it. The file name includes a
 // hash of the keys, so that saving the same keys again creates no further copy.
-func saveKeys(a *cli.App, out string, keys []byte) error {
+func savePrivateKeys(a *cli.App, out string, keys []byte) error {
 	path, err := atomicfile.Resolve(out)
 	if err == nil {
 		path = fmt.Sprintf("%s.%.8x.key", path, sha256.Sum256(keys))

@@ -25,12 +25,12 @@ import (
 
 // crlFlags holds the flags that determine the content of a CRL.
 type crlFlags struct {
-	from      string        // the last --from: the file with the previous list
-	allFrom   recordingFlag // every --from, to warn about those that are ignored
-	merged    []string      // --merge
-	revoked   []string      // --revoke: certificate files or serial numbers
-	reason    string        // --revoke-reason
-	forImport bool          // suppresses the warning about a first CRL, for which import-ca has its own flag
+	from       string        // the last --from: the file with the previous list
+	allFrom    recordingFlag // every --from, to warn about those that are ignored
+	mergeFiles []string      // --merge
+	revokeArgs []string      // --revoke: certificate files or serial numbers
+	reason     string        // --revoke-reason
+	forImport  bool          // suppresses the warning about a first CRL, for which import-ca has its own flag
 }
 
 // A recordingFlag wraps a single-valued flag and records every value to which it is set.
@@ -51,9 +51,9 @@ func (f *crlFlags) register(c *cobra.Command) {
 	from := flags.Lookup("from")
 	f.allFrom.Value = from.Value
 	from.Value = &f.allFrom
-	flags.StringArrayVar(&f.merged, "merge", nil,
+	flags.StringArrayVar(&f.mergeFiles, "merge", nil,
 		"with --crl: `FILE` with another CRL or index.txt of this CA, whose entries are added; repeatable")
-	flags.StringArrayVar(&f.revoked, "revoke", nil,
+	flags.StringArrayVar(&f.revokeArgs, "revoke", nil,
 		"with --crl: a `CERTIFICATE`, by its file or its serial number in hexadecimal; repeatable")
 	flags.StringVar(&f.reason, "revoke-reason", "",
 		"with --revoke: `REASON`, such as keyCompromise or superseded; removeFromCRL ends a certificateHold")
@@ -74,7 +74,7 @@ type Revocations struct {
 func ReadRevocations(
 	ctx context.Context, a *cli.App, issuer *x509.Certificate, files []string, out string,
 ) (*Revocations, error) {
-	return (&crlFlags{merged: files, forImport: true}).read(ctx, a, certs.Chain{issuer}, nil, out)
+	return (&crlFlags{mergeFiles: files, forImport: true}).read(ctx, a, certs.Chain{issuer}, nil, out)
 }
 
 // read merges the input lists, the CRL already in out and the --revoke arguments into the next CRL of chain[0].
@@ -90,11 +90,11 @@ func (f *crlFlags) read(
 	// Read the inputs.
 	r := &Revocations{issuer: chain[0], versions: versions, out: out}
 	for _, path := range f.allFrom.values {
-		if path != "" && path != f.from && !slices.Contains(f.merged, path) {
+		if path != "" && path != f.from && !slices.Contains(f.mergeFiles, path) {
 			a.Infof("warning: only the last --from is read: give --merge %s to keep its revocations", path)
 		}
 	}
-	for _, path := range append([]string{f.from}, f.merged...) {
+	for _, path := range append([]string{f.from}, f.mergeFiles...) {
 		found, err := r.readLists(ctx, a, path)
 		if err != nil {
 			return nil, err
@@ -102,7 +102,7 @@ func (f *crlFlags) read(
 		r.inputs = append(r.inputs, found...)
 	}
 	var revoked []*x509.Certificate
-	for _, arg := range f.revoked {
+	for _, arg := range f.revokeArgs {
 		found, err := resolveRevokeArg(ctx, a, arg, chain)
 		if err != nil {
 			return nil, err
@@ -170,7 +170,7 @@ func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (o
 			a.Infof("note: %s is an index.txt, which has no signature and no CRL number: it is taken as this CA's",
 				path)
 			a.Infof("note: its last revoked subjects are %+.100q", l.Subjects[max(0, len(l.Subjects)-5):])
-		} else if err = r.checkSigner(l); err != nil {
+		} else if err = r.checkAndMarkSigner(l); err != nil {
 			if len(lists) > 1 {
 				a.Infof("warning: %s: CRL %d is left out: %v", path, i+1, err)
 			}
@@ -184,9 +184,9 @@ func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (o
 	return own, nil
 }
 
-// checkSigner returns an error unless l was signed by the CA's key, or by another version of that key under
+// checkAndMarkSigner returns an error unless l was signed by the CA's key, or by another version of that key under
 // the same CA name. In the second case it sets l.OtherKey.
-func (r *Revocations) checkSigner(l *crl.List) error {
+func (r *Revocations) checkAndMarkSigner(l *crl.List) error {
 	err := certs.CheckSignature(l.Raw, r.issuer.PublicKey)
 	l.OtherKey = err != nil && r.hasIssuerName(l) && r.versionOf(l) != 0
 	if err != nil && !l.OtherKey {
@@ -214,7 +214,7 @@ func (r *Revocations) hasIssuerName(l *crl.List) bool {
 // but whose CRLs are not among the inputs. GnuTLS's certtool uses only the newest CRL of each CA name, so the new CRL
 // would hide their revocations.
 func (r *Revocations) warnOfOtherVersions(ctx context.Context, s *cli.Session, key *signer) {
-	for _, v := range key.otherCertified() {
+	for _, v := range key.otherCertifiedVersions() {
 		ref := fmt.Sprintf("%s@%d", key.key.Name, v.Number)
 		_, chain, err := fetchChain(ctx, s, ref)
 		signed := func(l *crl.List) bool { return certs.CheckSignature(l.Raw, chain[0].PublicKey) == nil }
@@ -250,7 +250,7 @@ func (r *Revocations) parseOldOutput(a *cli.App) (*crl.List, error) {
 	if isIndex(old) || old.Bundled {
 		return nil, errors.New("it is not a single CRL")
 	}
-	if err := r.checkSigner(old); err != nil {
+	if err := r.checkAndMarkSigner(old); err != nil {
 		if r.hasIssuerName(old) && len(old.Entries) == 0 {
 			a.Infof("warning: %s is replaced: it is an empty CRL of this name, but %v", r.out, err)
 			return nil, nil

@@ -65,7 +65,7 @@ func (ca *revoker) expect(want, from, revoke, out string) (list *x509.Revocation
 		ca.waiting()
 		return crypto.SignMessage(ca.private, rand.Reader, m, hash)
 	}}
-	f := crlFlags{merged: strings.Fields(from), revoked: strings.Fields(revoke), reason: ca.reason}
+	f := crlFlags{mergeFiles: strings.Fields(from), revokeArgs: strings.Fields(revoke), reason: ca.reason}
 	r, err := f.read(ca.t.Context(), a, certs.Chain{ca.root}, ca.key.Versions, out)
 	if err == nil {
 		err = r.sign(ca.t.Context(), a, key, time.Hour)

@@ -60,7 +60,7 @@ func (k *signer) signDraft(
 	if err := prepare(tbs); err != nil {
 		return nil, err
 	}
-	if err := a.PrintTable(a.Err, func(w io.Writer) { describe(w, "signing", tbs) }); err != nil {
+	if err := a.PrintTable(a.Err, func(w io.Writer) { printTBS(w, "signing", tbs) }); err != nil {
 		return nil, err
 	}
 	if k.key.Rule != nil && isFileOutput(out) {

@@ -41,9 +41,9 @@ var (
 // issueFlags holds the flags that determine the content of a certificate.
 type issueFlags struct {
 	nameFlags
-	ca, allNames                 bool
-	pathLength                   int
-	permitted, purposes, crlURLs []string
+	ca, allNames                    bool
+	pathLength                      int
+	permittedDNS, purposes, crlURLs []string
 
 	// predecessor is not a flag. If an existing CA is certified again, it is that CA's stored certificate.
 	predecessor *x509.Certificate
@@ -56,7 +56,7 @@ func (f *issueFlags) register(c *cobra.Command) {
 	flags.BoolVar(&f.ca, "ca", false, "the certificate may sign certificates and CRLs")
 	flags.IntVar(&f.pathLength, "path-length", noPathLimit,
 		"with --ca or --cross: how `MANY` CAs may be below it; -1 is any number")
-	flags.StringSliceVar(&f.permitted, "permit-dns", nil, "with --ca or --cross: `DOMAINS` to which it is confined")
+	flags.StringSliceVar(&f.permittedDNS, "permit-dns", nil, "with --ca or --cross: `DOMAINS` to which it is confined")
 	flags.StringSliceVar(&f.purposes, "for", nil, "`PURPOSES` to which the certificate is confined: "+purposeNames())
 	flags.StringArrayVar(&f.crlURLs, "crl-url", nil, "`URL` of the issuer's CRL; repeatable")
 }
@@ -65,7 +65,7 @@ func purposeNames() string { return strings.Join(slices.Sorted(maps.Keys(purpose
 
 func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 	switch {
-	case !f.ca && !c.Flags().Changed("cross") && (c.Flags().Changed("path-length") || len(f.permitted) > 0):
+	case !f.ca && !c.Flags().Changed("cross") && (c.Flags().Changed("path-length") || len(f.permittedDNS) > 0):
 		return cli.UsageErrorf("--path-length and --permit-dns go with --ca or --cross")
 	case f.allNames && !c.Flags().Changed("csr"):
 		return cli.UsageErrorf("--all-names goes with --csr")
@@ -79,7 +79,7 @@ func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 			return cli.UsageErrorf("--for %.40q: want %s", name, purposeNames())
 		}
 	}
-	for _, domain := range f.permitted {
+	for _, domain := range f.permittedDNS {
 		if !hostNamePattern.MatchString(strings.TrimPrefix(domain, ".")) || strings.Contains(domain, "*") {
 			return cli.UsageErrorf("--permit-dns %.80q is no domain: example.org includes all names below it", domain)
 		}
@@ -166,7 +166,7 @@ func (f *issueFlags) template(request *x509.CertificateRequest) (*x509.Certifica
 	if f.ca {
 		c.IsCA, c.MaxPathLen, c.MaxPathLenZero = true, f.pathLength, f.pathLength == 0
 		c.KeyUsage |= x509.KeyUsageCertSign | x509.KeyUsageCRLSign
-		c.PermittedDNSDomains, c.PermittedDNSDomainsCritical = f.permitted, len(f.permitted) > 0
+		c.PermittedDNSDomains, c.PermittedDNSDomainsCritical = f.permittedDNS, len(f.permittedDNS) > 0
 	} else if _, isRSA := request.PublicKey.(*rsa.PublicKey); isRSA {
 		c.KeyUsage |= x509.KeyUsageKeyEncipherment
 	}

@@ -66,7 +66,7 @@ var (
 // preserves the original encoding, except for the validity period and the changes that remarks reports to the user.
 //
 // The serial number may have to be preserved too. Some certificates identify their issuer by its serial number, and
-// stop verifying if that number changes. See [namedBySerial].
+// stop verifying if that number changes. See [isReferencedBySerial].
 type reissue struct {
 	original    *x509.Certificate
 	tbs         tbsCertificate // the to-be-signed part of the new certificate
@@ -112,12 +112,12 @@ func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*
 	if !sameKey {
 		r.addRemark("note: the key is new")
 		r.dropExtensions(keyExtensions, "key")
-		r.setExtension(extSubjectKeyID, "subject key ID", encode(tags.OCTET_STRING, keyID(subject)))
+		r.setExtension(extSubjectKeyID, "subject key ID", encodeDER(tags.OCTET_STRING, keyID(subject)))
 	}
 	if !renewal || r.hasStaleAuthorityKeyID(issuer, selfSigned) {
 		const tagKeyIdentifier = 0x80
-		identifier := encode(tagKeyIdentifier, keyID(issuer))
-		r.setExtension(extAuthorityKeyID, "authority key ID", encode(tags.SEQUENCE, identifier))
+		identifier := encodeDER(tagKeyIdentifier, keyID(issuer))
+		r.setExtension(extAuthorityKeyID, "authority key ID", encodeDER(tags.SEQUENCE, identifier))
 	}
 
 	r.addSerialRemark(sameKey, renewal)
@@ -141,7 +141,7 @@ func (r *reissue) adaptToNewIssuer() {
 	}
 	if isCA(r.original) && r.original.KeyUsage == 0 {
 		const unusedBits, caUsages = 1, 0x86 // digitalSignature, keyCertSign and cRLSign
-		r.setExtension(extKeyUsage, "key usage", encode(tags.BIT_STRING, []byte{unusedBits, caUsages}))
+		r.setExtension(extKeyUsage, "key usage", encodeDER(tags.BIT_STRING, []byte{unusedBits, caUsages}))
 	}
 }
 
@@ -164,7 +164,7 @@ func (r *reissue) addSerialRemark(sameKey, renewal bool) {
 	case r.keepSerial:
 		r.addRemark("note: the serial number is kept, so that %s still verify. A CRL entry revokes both certificates, "+
 			"and NSS does not import both", dependents)
-	case !isExistingCA || (!renewal && !namedBySerial(r.original)):
+	case !isExistingCA || (!renewal && !isReferencedBySerial(r.original)):
 		r.addRemark("note: the serial number is new")
 	case renewal:
 		r.addRemark("note: the serial number is new; %s need --keep-serial", dependents)
@@ -214,7 +214,7 @@ func (r *reissue) setCA(pathLength int) {
 	if pathLength >= 0 {
 		b.AddASN1Int64(int64(pathLength))
 	}
-	r.setExtension(extBasicConstraints, "basic constraints", encode(tags.SEQUENCE, b.BytesOrPanic()))
+	r.setExtension(extBasicConstraints, "basic constraints", encodeDER(tags.SEQUENCE, b.BytesOrPanic()))
 }
 
 // builder prints how the certificate differs from the original, and returns the function that builds it.
@@ -245,7 +245,7 @@ func minTime(a, b time.Time) time.Time {
 	return slices.MinFunc([]time.Time{a, b}, time.Time.Compare).UTC()
 }
 
-var encode = crl.EncodeDER
+var encodeDER = crl.EncodeDER
 
 // keyID returns the subject key ID of c. If c has none, it derives one as OpenSSL does (RFC 5280, section 4.2.1.2).
 func keyID(c *x509.Certificate) []byte {
@@ -263,9 +263,9 @@ func keyID(c *x509.Certificate) []byte {
 // isCA reports whether c may sign certificates. Unlike c.IsCA, it accepts some roots without basic constraints.
 func isCA(c *x509.Certificate) bool { return certs.IsCAWithUsage(c, x509.KeyUsageCertSign) }
 
-// namedBySerial reports whether the certificates that ca has issued probably refer to it by serial number.
+// isReferencedBySerial reports whether the certificates that ca has issued probably refer to it by serial number.
 // easy-rsa writes that number into the authority key ID of all certificates, including the CA's own, and OpenSSL falls
 // back to it if the CA has no key ID.
-func namedBySerial(ca *x509.Certificate) bool {
+func isReferencedBySerial(ca *x509.Certificate) bool {
 	return isCA(ca) && (certs.AuthoritySerial(ca) != nil || len(ca.SubjectKeyId) == 0)
 }

@@ -85,7 +85,7 @@ func FuzzRenewal(f *testing.F) {
 	f.Add(issuer.Raw)
 	f.Fuzz(func(t *testing.T, der []byte) {
 		if former, err := certs.ParseCertificate(der); err == nil {
-			c, _ := reissued(t, former, issuer, true, issueFlags{permitted: []string{"example.org"}})
+			c, _ := reissued(t, former, issuer, true, issueFlags{permittedDNS: []string{"example.org"}})
 			if c != nil && !certs.SameSubjectAndKey(c, former) {
 				t.Error("the name or the key differs")
 			}
@@ -95,9 +95,9 @@ func FuzzRenewal(f *testing.F) {
 
 func TestARenewedRootNamesNoOtherSerialNumber(t *testing.T) {
 	root := formerRoot(t, 0, x509.Certificate{ExtraExtensions: []pkix.Extension{{
-		Id: asn1.ObjectIdentifier{2, 5, 29, 35}, Value: encode(tags.SEQUENCE, []byte{0x80, 1, 0, 0x82, 1, 7}),
+		Id: asn1.ObjectIdentifier{2, 5, 29, 35}, Value: encodeDER(tags.SEQUENCE, []byte{0x80, 1, 0, 0x82, 1, 7}),
 	}}})
-	c, said := reissued(t, root, root, namedBySerial(root), issueFlags{pathLength: -1})
+	c, said := reissued(t, root, root, isReferencedBySerial(root), issueFlags{pathLength: -1})
 	if c.SerialNumber.Int64() != 7 || !reflect.DeepEqual(c.Extensions, root.Extensions) {
 		t.Error(said)
 	}
@@ -111,15 +111,15 @@ func TestACrossCertificateOnlyNarrows(t *testing.T) {
 		MaxPathLen: 1, PermittedDNSDomains: []string{"example.org"}, ExcludedDNSDomains: []string{"x.a.example.org"},
 		PermittedEmailAddresses: []string{"example.org"}, OCSPServer: []string{"http://example.org"},
 	})
-	f := issueFlags{permitted: []string{"a.example.org"}, crlURLs: []string{"http://example.org/crl"}}
+	f := issueFlags{permittedDNS: []string{"a.example.org"}, crlURLs: []string{"http://example.org/crl"}}
 	c, said := reissued(t, theirs, ours, false, f)
-	if !c.MaxPathLenZero || !slices.Equal(c.PermittedDNSDomains, f.permitted) || len(c.ExcludedDNSDomains) != 1 ||
+	if !c.MaxPathLenZero || !slices.Equal(c.PermittedDNSDomains, f.permittedDNS) || len(c.ExcludedDNSDomains) != 1 ||
 		len(c.PermittedEmailAddresses) != 1 || !slices.Equal(c.CRLDistributionPoints, f.crlURLs) ||
 		c.OCSPServer != nil || !strings.Contains(said, "authority information access") ||
 		!bytes.Equal(c.AuthorityKeyId, ours.SubjectKeyId) || !c.NotAfter.Equal(ours.NotAfter) {
 		t.Errorf("%+v\n%s", c, said)
 	}
-	for _, wider := range []issueFlags{{pathLength: 2}, {permitted: []string{"anexample.org"}}} {
+	for _, wider := range []issueFlags{{pathLength: 2}, {permittedDNS: []string{"anexample.org"}}} {
 		if _, said := reissued(t, theirs, ours, false, wider); !strings.Contains(said, "only narrow") {
 			t.Errorf("%+v: %s", wider, said)
 		}

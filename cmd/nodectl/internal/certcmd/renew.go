@@ -37,7 +37,7 @@ func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *s
 		issuer = chain[0]
 	}
 
-	keepSerial := f.keepSerial || (f.autoKeepSerial && namedBySerial(original))
+	keepSerial := f.keepSerial || (f.autoKeepSerial && isReferencedBySerial(original))
 	subject := original // the name and the key are unchanged
 	r, err := newReissue(original, subject, issuer, keepSerial)
 	if err != nil {
@@ -119,11 +119,11 @@ func (f *issueFlags) amend(r *reissue) error {
 	const tagDistributionPoint, tagFullName, tagURI = 0xa0, 0xa0, 0x86 // RFC 5280, section 4.2.1.13
 	var points [][]byte
 	for _, url := range f.crlURLs {
-		name := encode(tagFullName, encode(tagURI, []byte(url)))
-		points = append(points, encode(tags.SEQUENCE, encode(tagDistributionPoint, name)))
+		name := encodeDER(tagFullName, encodeDER(tagURI, []byte(url)))
+		points = append(points, encodeDER(tags.SEQUENCE, encodeDER(tagDistributionPoint, name)))
 	}
 	if points != nil {
-		r.setExtension(extCRLDistributionPoints, "CRL distribution points", encode(tags.SEQUENCE, points...))
+		r.setExtension(extCRLDistributionPoints, "CRL distribution points", encodeDER(tags.SEQUENCE, points...))
 	}
 
 	if c := r.original; c.IsCA && c.MaxPathLen >= 0 && f.pathLength > c.MaxPathLen {
@@ -131,7 +131,7 @@ func (f *issueFlags) amend(r *reissue) error {
 	} else if f.pathLength >= 0 {
 		r.setCA(f.pathLength)
 	}
-	return r.narrowPermittedDomains(f.permitted)
+	return r.narrowPermittedDomains(f.permittedDNS)
 }
 
 // narrowPermittedDomains replaces the permitted DNS domains in the name constraints, unless domains is empty. It fails
@@ -147,7 +147,7 @@ func (r *reissue) narrowPermittedDomains(domains []string) error {
 		if allowed := r.original.PermittedDNSDomains; len(allowed) > 0 && !slices.ContainsFunc(allowed, covers) {
 			return cli.UsageErrorf("--permit-dns can only narrow the certificate's own domains, which are %q", allowed)
 		}
-		permitted = append(permitted, encode(tags.SEQUENCE, encode(tagDNSName, []byte(domain))))
+		permitted = append(permitted, encodeDER(tags.SEQUENCE, encodeDER(tagDNSName, []byte(domain))))
 	}
 	if permitted == nil {
 		return nil
@@ -171,7 +171,7 @@ func (r *reissue) narrowPermittedDomains(domains []string) error {
 		}
 	}
 	r.setExtension(extNameConstraints, "name constraints",
-		encode(tags.SEQUENCE, encode(tagPermittedSubtrees, permitted...), original.Excluded.FullBytes))
+		encodeDER(tags.SEQUENCE, encodeDER(tagPermittedSubtrees, permitted...), original.Excluded.FullBytes))
 	return nil
 }
 

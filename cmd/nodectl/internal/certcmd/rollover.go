@@ -220,7 +220,7 @@ func (f *rolloverFlags) loadOrCreate(
 	}
 
 	// A link substitutes for a root, so it needs the root's serial number if issued certificates refer to that number.
-	r, err := newReissue(original, subject, issuer, subject == original && namedBySerial(original))
+	r, err := newReissue(original, subject, issuer, subject == original && isReferencedBySerial(original))
 	if err != nil {
 		return nil, err
 	}

@@ -20,8 +20,8 @@ import (
 // signFlags holds the flags of nodectl key certificate sign.
 type signFlags struct {
 	// Exactly one of these five flags selects the mode. The strings are file names.
-	self, crl             bool
-	request, renew, cross string
+	self, crl         bool
+	csr, renew, cross string
 
 	issuer, out    string
 	der            bool
@@ -80,7 +80,7 @@ same command resumes with the same bytes. If it has no such file, it waits.`,
 	}
 	flags := c.Flags()
 	flags.BoolVar(&f.self, "self", false, "make the key's own certificate")
-	flags.StringVar(&f.request, "csr", "", "sign the request in `FILE`; - is stdin")
+	flags.StringVar(&f.csr, "csr", "", "sign the request in `FILE`; - is stdin")
 	flags.StringVar(&f.renew, "renew", "", "sign the certificate in `FILE` again, with a new validity")
 	flags.StringVar(&f.cross, "cross", "", "cross-sign another CA's certificate in `FILE`")
 	flags.BoolVar(&f.keepSerial, "keep-serial", false,
@@ -100,19 +100,19 @@ same command resumes with the same bytes. If it has no such file, it waits.`,
 // validate checks that the flags select exactly one mode and apply to that mode. It also sets f.autoKeepSerial.
 func (f *signFlags) validate(c *cobra.Command) error {
 	f.autoKeepSerial = !c.Flags().Changed("keep-serial")
-	modes := []bool{f.self, f.request != "", f.renew != "", f.cross != "", f.crl}
+	modes := []bool{f.self, f.csr != "", f.renew != "", f.cross != "", f.crl}
 	if len(slices.DeleteFunc(modes, func(given bool) bool { return !given })) != 1 {
 		return cli.UsageErrorf("want one of --self, --csr FILE and --crl, or --renew FILE or --cross FILE")
 	}
 	if f.validFor < time.Minute {
 		return cli.UsageErrorf("want --valid-for, a minute or more, such as 365d")
 	}
-	if f.out != "-" && slices.Contains(append([]string{f.request, f.issuer, f.cross}, f.revoked...), f.out) {
+	if f.out != "-" && slices.Contains(append([]string{f.csr, f.issuer, f.cross}, f.revokeArgs...), f.out) {
 		return cli.UsageErrorf("--out would overwrite %s", f.out)
 	}
 
 	disallowed := map[string]bool{
-		"issuer": f.self, "revoke": !f.crl, "from": !f.crl, "merge": !f.crl, "revoke-reason": f.revoked == nil,
+		"issuer": f.self, "revoke": !f.crl, "from": !f.crl, "merge": !f.crl, "revoke-reason": f.revokeArgs == nil,
 	}
 	// The flags for a certificate's content do not apply to a CRL. --renew and --cross copy the content from the
 	// original certificate, but both accept --crl-url, and --cross can narrow the constraints.
@@ -187,7 +187,7 @@ func (f *signFlags) builder(
 	request := &x509.CertificateRequest{PublicKey: key.public, RawSubjectPublicKeyInfo: key.version.Public}
 	if !f.self {
 		issuer = chain[0]
-		request, err = readFile(ctx, s.App, f.request, "give a certificate request in PEM or DER", certs.DecodeRequest)
+		request, err = readFile(ctx, s.App, f.csr, "give a certificate request in PEM or DER", certs.DecodeRequest)
 		if err != nil {
 			return nil, err
 		}
@@ -221,7 +221,7 @@ func (f *signFlags) issuerChain(ctx context.Context, s *cli.Session, key *signer
 		}
 	case key.version.Certificate == nil:
 		hint := "store one with nodectl key certificate set, or give --issuer FILE; for a new root, make one with --self --ca"
-		if others := key.otherCertified(); len(others) > 0 {
+		if others := key.otherCertifiedVersions(); len(others) > 0 {
 			hint = fmt.Sprintf("sign with %s@%d, which has one, or repeat an unfinished rollover; otherwise %s",
 				key.key.Name, others[0].Number, hint)
 		}

@@ -73,8 +73,8 @@ func (k *signer) Sign(io.Reader, []byte, crypto.SignerOpts) ([]byte, error) {
 	return nil, errors.New("only whole messages are signed here")
 }
 
-// otherCertified returns up to ten other enabled versions of the key that have a certificate, the newest first.
-func (k *signer) otherCertified() (found []api.KeyVersion) {
+// otherCertifiedVersions returns up to ten other enabled versions that have a certificate, the newest first.
+func (k *signer) otherCertifiedVersions() (found []api.KeyVersion) {
 	for _, v := range slices.Backward(k.key.Versions) {
 		if v.Number != k.version.Number && v.State == api.VersionEnabled && v.Certificate != nil && len(found) < 10 {
 			found = append(found, v)

@@ -155,7 +155,7 @@ func (c *Client) exchange(
 
 // receive reads and decodes one message. It ignores unknown fields, because the agent may be newer than the relay.
 func receive(from io.Reader, message any) error {
-	body, err := readMessage(from, maxAnswer)
+	body, err := readMessage(from, maxResponse)
 	if err != nil {
 		return err
 	}

@@ -36,29 +36,29 @@ func (c *call) sendKey(key api.Key, err error) error {
 // method describes a protocol method to both the server and the client.
 type method struct {
 	handle func(*Server, context.Context, *call) error
-	// anyKey exempts the method from the check that request.Key begins with the agent's prefix. It is set
+	// skipPrefixCheck exempts the method from the check that request.Key begins with the agent's prefix. It is set
 	// if that field does not name a key to operate on.
-	anyKey bool
+	skipPrefixCheck bool
 	// retryable means that a relay may resend the request if it received no response.
 	retryable bool
 }
 
 // methods contains only the operations that PKCS #11 requires, so that the socket grants a relay no other permissions.
 var methods = map[string]method{
-	methodKeys:         {handle: (*Server).keys, anyKey: true, retryable: true},
-	methodCertificates: {handle: (*Server).certificates, anyKey: true, retryable: true},
-	methodRandom:       {handle: (*Server).random, anyKey: true, retryable: true},
+	methodKeys:         {handle: (*Server).keys, skipPrefixCheck: true, retryable: true},
+	methodCertificates: {handle: (*Server).certificates, skipPrefixCheck: true, retryable: true},
+	methodRandom:       {handle: (*Server).random, skipPrefixCheck: true, retryable: true},
 	methodKey:          {handle: (*Server).key, retryable: true},
 	methodSign:         {handle: (*Server).sign, retryable: true},
 	methodDecryptRSA:   {handle: (*Server).decryptRSA, retryable: true},
 	methodDecrypt:      {handle: (*Server).decrypt, retryable: true},
 	methodDerive:       {handle: (*Server).derive, retryable: true},
-	methodCreate:       {handle: (*Server).create, anyKey: true},
+	methodCreate:       {handle: (*Server).create, skipPrefixCheck: true},
 	methodChain:        {handle: (*Server).chain, retryable: true},
 	methodSetChain:     {handle: (*Server).setChain, retryable: true},
 	methodLabel:        {handle: (*Server).label, retryable: true},
 	methodDelete:       {handle: (*Server).delete},
-	methodReport:       {handle: (*Server).report, anyKey: true},
+	methodReport:       {handle: (*Server).report, skipPrefixCheck: true},
 }
 
 // dispatch enforces the agent's key name prefix and calls the handler of the request's method.
@@ -67,7 +67,7 @@ func (s *Server) dispatch(ctx context.Context, c *call) error {
 	if !known {
 		return unsupported("the method %.40q", c.Method)
 	}
-	if !m.anyKey && !strings.HasPrefix(c.Key, s.Prefix) {
+	if !m.skipPrefixCheck && !strings.HasPrefix(c.Key, s.Prefix) {
 		return s.prefixError(api.CodeNotFound, c.Key)
 	}
 	return m.handle(s, ctx, c)

@@ -88,7 +88,7 @@ func (s *Server) Serve(ctx context.Context, conn net.Conn, peer agent.Program) e
 
 // handshake exchanges the marker byte, sends the greeting and returns the body of the request.
 func (s *Server) handshake(conn net.Conn) ([]byte, error) {
-	hello, err := encode(greeting{Version: version, Cluster: s.Cluster(), Prefix: s.Prefix}, maxAnswer)
+	hello, err := encode(greeting{Version: version, Cluster: s.Cluster(), Prefix: s.Prefix}, maxResponse)
 	if err != nil {
 		return nil, err
 	}
@@ -136,7 +136,7 @@ func (s *sender) requestAttachment() []byte {
 }
 
 func (s *sender) write(v any) error {
-	message, err := encode(v, maxAnswer)
+	message, err := encode(v, maxResponse)
 	if err != nil {
 		return err
 	}

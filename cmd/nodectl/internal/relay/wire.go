@@ -29,10 +29,10 @@ const (
 	version = 1
 
 	// These size limits are in bytes.
-	maxRequest = 2 * api.MaxBody // a request or an attachment
-	maxAnswer  = 16 << 20        // one message from the agent; enough for a key with all its versions
-	maxName    = 64              // request.Program
-	maxReport  = 1024            // request.Text
+	maxRequest  = 2 * api.MaxBody // a request or an attachment
+	maxResponse = 16 << 20        // one message from the agent; enough for a key with all its versions
+	maxName     = 64              // request.Program
+	maxReport   = 1024            // request.Text
 
 	// heartbeatInterval is how often the agent signals that it is still working on a request.
 	heartbeatInterval = time.Second
