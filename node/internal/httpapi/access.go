@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"context"
+	"math"
 	"slices"
 	"strings"
 
@@ -33,7 +34,7 @@ func accessEndpoints() map[string]endpoint {
 
 // listOperators returns the pinned operators, after updating them from the replicated state if possible.
 func listOperators(ctx context.Context, r *request) (api.OperatorSet, error) {
-	if r.refreshAnyView(ctx) == nil {
+	if err := r.refreshAnyView(ctx); err == nil {
 		r.server.pins.Sync(r.view)
 	}
 	return r.server.pinnedOperators(), nil
@@ -67,17 +68,21 @@ func (s *Server) pinnedOperators() api.OperatorSet {
 	return wire
 }
 
-// showOperatorChain returns a page of the signed changes of the operator set. The chain starts at number 2,
-// because the first set is unsigned and must be pinned manually.
+// firstSignedSet is the number of the first operator set that results from a signed change. Set 1 is unsigned,
+// and must be pinned manually.
+const firstSignedSet = 2
+
+// showOperatorChain returns a page of the signed changes of the operator set that follow set number q.After.
+// Each record has the encoded ceremony request (Open) and its approvals, so that the caller can verify the change.
 func showOperatorChain(ctx context.Context, r *request, q *api.ChainQuery) (api.GovernChain, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.GovernChain{}, err
 	}
 	chain := api.GovernChain{Records: []api.GovernRecord{}}
-	if q.After == ^uint64(0) {
+	if q.After == math.MaxUint64 {
 		return chain, nil // q.After+1 would overflow
 	}
-	for record := range r.view.OperatorChanges(max(q.After+1, 2)) {
+	for record := range r.view.OperatorChanges(max(q.After+1, firstSignedSet)) {
 		if err := r.checkCanDecodeOpen(record.Open); err != nil {
 			return api.GovernChain{}, err
 		}
@@ -98,72 +103,34 @@ func listClients(ctx context.Context, r *request) (api.Clients, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Clients{}, err
 	}
-	clients, at := []api.Client{}, newLogTimes(r.view)
+	clients, times := []api.Client{}, newLogTimes(r.view)
 	for c := range r.view.Clients() {
-		clients = append(clients, r.clientToWire(c, at))
+		clients = append(clients, r.clientToWire(c, times))
 	}
 	slices.SortFunc(clients, func(x, y api.Client) int { return strings.Compare(x.Name, y.Name) })
 	return api.Clients{Clients: clients}, r.rejectUnconfirmedEmpty(len(clients), "clients")
 }
 
-func (r *request) clientToWire(c *fsm.Client, at *logTimes) api.Client {
+// clientToWire converts c to its API form, including who added it, who last extended its access, and the current
+// usage of its limits.
+func (r *request) clientToWire(c *fsm.Client, times *logTimes) api.Client {
 	wire := apiform.Client(c)
 	wire.Fingerprint = r.listedFingerprint(c).String()
 	wire.Added, wire.Granted = attributionToWire(r.view, c.Acts.Added), attributionToWire(r.view, c.Acts.Granted)
-	wire.AddedAt, wire.Ended = at.at(c.Index), c.Expired(r.view.Now(r.node.Now()))
+	wire.AddedAt = times.at(c.Index)
+	wire.Ended = c.Expired(r.view.Now(r.node.Now()))
 	for i := range c.Limits {
 		wire.Limits[i].Used = int64(r.server.keys.Limits.Usage(c, &c.Limits[i]))
 	}
 	return wire
 }
 
+// addClient adds a client and returns it. A client token that was removed may have been stolen, so adding it
+// again requires q.Revive.
 func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Client, error) {
-	verbs, err := verbsFromWire(q.Verbs)
+	body, err := r.buildClientAdd(ctx, q)
 	if err != nil {
 		return api.Client{}, err
-	}
-	fingerprint, err := newClientFingerprint(q)
-	if err != nil {
-		return api.Client{}, err
-	}
-	body := &fsm.ClientAdd{
-		Name: q.Name, Fingerprint: fingerprint, Role: fsm.Role(q.Role),
-		Prefixes: slices.Compact(slices.Sorted(slices.Values(q.Prefixes))), Verbs: verbs,
-		Auth: fsm.ClientAuth(q.Auth), Login: (*fsm.LoginBinding)(q.Login),
-	}
-	if body.Ends, body.ValidFor, err = expiryFromWire(q.EndsAt, q.ValidForSeconds); err != nil {
-		return api.Client{}, err
-	}
-
-	// Each newer feature requires a command version that shows that all members support it.
-	if body.Login.HasOptions() {
-		const what = "logins with a discovery address, a session length or claim patterns"
-		if err := r.node.AwaitCommandVersion(ctx, fsm.LoginOptionsSince, what); err != nil {
-			return api.Client{}, err
-		}
-	}
-	if body.Auth != fsm.AuthKey || body.Ends != 0 || body.ValidFor != 0 {
-		err := r.node.AwaitCommandVersion(ctx, fsm.ClientAuthSince, "tokens, logins and clients with an end")
-		if err != nil {
-			return api.Client{}, err
-		}
-	}
-	if err := r.node.AwaitClientNameSupport(ctx, body); err != nil {
-		return api.Client{}, err
-	}
-	if body.Limits, err = r.parseInlineLimits(ctx, q.Limits); err != nil {
-		return api.Client{}, err
-	}
-	if q.Role == api.Approver {
-		body.Public = q.Public
-		if err := r.node.AwaitCommandVersion(ctx, fsm.ApproversSince, "the role approver"); err != nil {
-			return api.Client{}, err
-		}
-	}
-	if q.Role == api.Fetcher {
-		if err := r.node.AwaitCommandVersion(ctx, fsm.FetchersSince, "the role fetcher"); err != nil {
-			return api.Client{}, err
-		}
 	}
 
 	if body.Auth == fsm.AuthToken && !q.Revive {
@@ -179,6 +146,58 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 		return api.Client{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}
 	}
 	return r.clientToWire(client, newLogTimes(r.view)), nil
+}
+
+// buildClientAdd converts q to a command. For each newer feature that q uses, it waits for the command version
+// which shows that all members support the feature.
+func (r *request) buildClientAdd(ctx context.Context, q *api.ClientAddRequest) (*fsm.ClientAdd, error) {
+	verbs, err := verbsFromWire(q.Verbs)
+	if err != nil {
+		return nil, err
+	}
+	fingerprint, err := newClientFingerprint(q)
+	if err != nil {
+		return nil, err
+	}
+	body := &fsm.ClientAdd{
+		Name: q.Name, Fingerprint: fingerprint, Role: fsm.Role(q.Role),
+		Prefixes: slices.Compact(slices.Sorted(slices.Values(q.Prefixes))), Verbs: verbs,
+		Auth: fsm.ClientAuth(q.Auth), Login: (*fsm.LoginBinding)(q.Login),
+	}
+	if body.Ends, body.ValidFor, err = expiryFromWire(q.EndsAt, q.ValidForSeconds); err != nil {
+		return nil, err
+	}
+
+	if body.Login.HasOptions() {
+		const feature = "logins with a discovery address, a session length or claim patterns"
+		if err := r.node.AwaitCommandVersion(ctx, fsm.LoginOptionsSince, feature); err != nil {
+			return nil, err
+		}
+	}
+	if body.Auth != fsm.AuthKey || body.Ends != 0 || body.ValidFor != 0 {
+		err := r.node.AwaitCommandVersion(ctx, fsm.ClientAuthSince, "tokens, logins and clients with an end")
+		if err != nil {
+			return nil, err
+		}
+	}
+	if err := r.node.AwaitClientNameSupport(ctx, body); err != nil {
+		return nil, err
+	}
+	if body.Limits, err = r.parseInlineLimits(ctx, q.Limits); err != nil {
+		return nil, err
+	}
+	if q.Role == api.Approver {
+		body.Public = q.Public
+		if err := r.node.AwaitCommandVersion(ctx, fsm.ApproversSince, "the role approver"); err != nil {
+			return nil, err
+		}
+	}
+	if q.Role == api.Fetcher {
+		if err := r.node.AwaitCommandVersion(ctx, fsm.FetchersSince, "the role fetcher"); err != nil {
+			return nil, err
+		}
+	}
+	return body, nil
 }
 
 func removeClient(ctx context.Context, r *request, q *api.ClientRemoveRequest) (api.Ack, error) {

@@ -28,7 +28,8 @@ func showAttestation(ctx context.Context, r *request, q *api.KeyQuery) (api.Atte
 	return wire, nil
 }
 
+// addAttestation stores an attestation for a key version, and returns the key.
 func addAttestation(ctx context.Context, r *request, q *api.KeyAttestationRequest) (api.Key, error) {
-	return r.keyResponse(q.Key,
-		r.server.keys.AddAttestation(ctx, r.asCaller(), r.id, q.Key, hsm.Attestation(q.Attestation)))
+	err := r.server.keys.AddAttestation(ctx, r.asCaller(), r.id, q.Key, hsm.Attestation(q.Attestation))
+	return r.keyResponse(q.Key, err)
 }

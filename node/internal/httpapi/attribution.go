@@ -17,6 +17,9 @@ import (
 // This file reports which operator is responsible for a client, a join token, a pending deletion or
 // another lasting change. Such changes stay in effect when their author is removed, so the remaining
 // operators need to review them, and then undo or accept each one.
+//
+// An [fsm.Attribution], called an "act" in the API, records the author of a change and any operator who has
+// accepted it since. It is nil for a change from before command version 8.
 
 // maxNamesInWarning limits the number of clients or deletions that a warning lists by name.
 const maxNamesInWarning = 5
@@ -49,14 +52,14 @@ func operatorMatcher(view *fsm.View, operator string) (func(*fsm.Attribution) bo
 	if operator == "" {
 		return view.ByFormerOperator, nil
 	}
-	for record := range view.OperatorChanges(1) {
-		if slices.ContainsFunc(record.Set.Operators, func(o fsm.Operator) bool {
-			return o.Name == operator || o.Fingerprint().String() == operator
-		}) {
-			return func(act *fsm.Attribution) bool {
-				author, ok := act.Operator()
-				return ok && (author.Name == operator || author.Fingerprint.String() == operator)
-			}, nil
+	isNamed := func(o fsm.Operator) bool { return o.Name == operator || o.Fingerprint().String() == operator }
+	isResponsible := func(act *fsm.Attribution) bool {
+		author, ok := act.Operator()
+		return ok && (author.Name == operator || author.Fingerprint.String() == operator)
+	}
+	for record := range view.OperatorChanges(1) { // every operator set since the first
+		if slices.ContainsFunc(record.Set.Operators, isNamed) {
+			return isResponsible, nil
 		}
 	}
 	return nil, &api.Error{Code: api.CodeNotFound,
@@ -75,73 +78,80 @@ func listOperatorChanges(ctx context.Context, r *request, q *api.MadeQuery) (api
 	if err != nil {
 		return api.Made{}, err
 	}
-	made := api.Made{Clients: []api.Client{}, Tokens: []api.Token{}, Deletions: []api.Deletion{},
+	report := api.Made{Clients: []api.Client{}, Tokens: []api.Token{}, Deletions: []api.Deletion{},
 		Members: []api.Invited{}}
-	countAndMatch := func(act *fsm.Attribution) bool {
+	countIfUnattributed := func(act *fsm.Attribution) {
 		if act == nil {
-			made.NotKnown++
+			report.NotKnown++
 		}
-		return matches(act)
 	}
 
-	at := newLogTimes(r.view)
+	times := newLogTimes(r.view)
 	for c := range r.view.Clients() {
-		if countAndMatch(c.Acts.Added) || matches(c.Acts.Granted) {
-			made.Clients = append(made.Clients, r.clientToWire(c, at))
+		countIfUnattributed(c.Acts.Added)
+		if matches(c.Acts.Added) || matches(c.Acts.Granted) {
+			report.Clients = append(report.Clients, r.clientToWire(c, times))
 		}
 	}
 	for t := range r.view.Tokens() {
-		if t.Expires >= r.view.Time() && countAndMatch(t.Made) {
-			made.Tokens = append(made.Tokens, tokenToWire(r.view, t))
+		if t.Expires < r.view.Time() {
+			continue
+		}
+		countIfUnattributed(t.Made)
+		if matches(t.Made) {
+			report.Tokens = append(report.Tokens, tokenToWire(r.view, t))
 		}
 	}
-	for v := range r.view.PendingVersions() {
-		switch {
-		case !countAndMatch(v.Deleted):
-		case len(made.Deletions) == api.MaxPage:
-			made.MoreDeletions++
-		default:
-			deletion := api.Deletion{Key: nameOfVersion(r.view, v), DeleteAt: local.FromLogTime(v.DeleteAfter),
-				Deleted: attributionToWire(r.view, v.Deleted)}
-			made.Deletions = append(made.Deletions, deletion)
+	for v := range r.view.PendingVersions() { // key versions that are pending deletion
+		countIfUnattributed(v.Deleted)
+		if !matches(v.Deleted) {
+			continue
 		}
+		if len(report.Deletions) == api.MaxPage {
+			report.MoreDeletions++
+			continue
+		}
+		deletion := api.Deletion{Key: nameOfVersion(r.view, v), DeleteAt: local.FromLogTime(v.DeleteAfter),
+			Deleted: attributionToWire(r.view, v.Deleted)}
+		report.Deletions = append(report.Deletions, deletion)
 	}
 	for _, m := range local.SortedMembers(r.view) {
-		if matches(m.Invited) {
-			made.Members = append(made.Members, api.Invited{Name: m.Name, Token: attributionToWire(r.view, m.Invited)})
+		if matches(m.Invited) { // the attribution of the member's join token
+			report.Members = append(report.Members,
+				api.Invited{Name: m.Name, Token: attributionToWire(r.view, m.Invited)})
 		}
 	}
 
-	slices.SortFunc(made.Clients, func(x, y api.Client) int { return strings.Compare(x.Name, y.Name) })
-	slices.SortFunc(made.Deletions, func(x, y api.Deletion) int { return strings.Compare(x.Key, y.Key) })
-	addLastingChanges(&made, r.view, matches)
-	return made, nil
+	slices.SortFunc(report.Clients, func(x, y api.Client) int { return strings.Compare(x.Name, y.Name) })
+	slices.SortFunc(report.Deletions, func(x, y api.Deletion) int { return strings.Compare(x.Key, y.Key) })
+	addLastingChanges(&report, r.view, matches)
+	return report, nil
 }
 
-// addLastingChanges adds to made the changes whose author can only be found in the audit records. It
+// addLastingChanges adds to report the changes whose author can only be found in the audit records. It
 // lists up to api.MaxPage changes of each kind, and counts the rest.
-func addLastingChanges(made *api.Made, view *fsm.View, matches func(*fsm.Attribution) bool) {
-	listed := map[string]int{}
-	made.MoreChanges = map[string]int{}
+func addLastingChanges(report *api.Made, view *fsm.View, matches func(*fsm.Attribution) bool) {
+	countByKind := map[string]int{}
+	report.MoreChanges = map[string]int{}
 	for lasting := range fsm.LastingChanges(view, matches) {
-		listed[lasting.Effect]++
-		if listed[lasting.Effect] > api.MaxPage {
-			made.MoreChanges[lasting.Effect]++
+		countByKind[lasting.Effect]++
+		if countByKind[lasting.Effect] > api.MaxPage {
+			report.MoreChanges[lasting.Effect]++
 			continue
 		}
 		change := api.LastingChange{Kind: lasting.Effect, Target: lasting.Target, Advice: lasting.Advice}
 		if lasting.Record != nil {
 			record := audit.RecordToWire(lasting.Record)
-			change.Made, change.Action, change.At = attributionToWire(view, &fsm.Attribution{By: lasting.By}),
-				record.Action, &record.At
+			change.Made = attributionToWire(view, &fsm.Attribution{By: lasting.By})
+			change.Action, change.At = record.Action, &record.At
 		}
-		made.Changes = append(made.Changes, change)
+		report.Changes = append(report.Changes, change)
 	}
 
 	// If older audit records have been evicted, report how far back the list goes.
 	for oldest := range view.Audit(0) {
 		if oldest.Seq > 1 {
-			made.ChangesSince = new(local.FromLogTime(oldest.Time))
+			report.ChangesSince = new(local.FromLogTime(oldest.Time))
 		}
 		break
 	}

@@ -21,6 +21,9 @@ const backupWriteTimeout = 30 * time.Second
 
 // serveBackup streams a backup of the latest state. It requires a quorum, because the state of a node in
 // a minority could be missing changes that were acknowledged long ago.
+//
+// A caller can announce in a header that it will call [confirmBackup] after storing the file. The node then
+// does not count the backup until that confirmation arrives.
 func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	if err := r.rejectQuery(); err != nil {
 		return err
@@ -29,18 +32,22 @@ func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	if err != nil {
 		return err
 	}
-	endFetch, err := r.beginFetch(ctx, view)
+	endFetch, err := r.beginFetch(ctx, view) // rate-limits and audits the download of a fetcher client
 	if err != nil {
 		return err
 	}
 	defer endFetch()
 
-	r.server.setNodeHeaders(w, 0)
+	r.server.setNodeHeaders(w, 0 /* age of the state */)
 	w.Header().Set("Content-Type", api.TypeBackup)
 	out := &deadlineWriter{w: w, control: http.NewResponseController(w), headOnly: r.http.Method == http.MethodHead}
-	switch err = r.server.parts.Backups.Send(out, view, r.http.Header.Get(api.HeaderWillConfirm) != ""); {
-	case err == nil || (out.started && out.headOnly):
+	willConfirm := r.http.Header.Get(api.HeaderWillConfirm) != ""
+	err = r.server.parts.Backups.Send(out, view, willConfirm)
+	switch {
+	case err == nil:
 		return nil
+	case out.started && out.headOnly:
+		return nil // the first write for a HEAD request fails by design
 	case errors.Is(err, backup.ErrKeyRotating):
 		return &api.Error{Code: api.CodeUnavailable, Message: err.Error(),
 			Hint: "try again in a moment, or ask another node"}
@@ -54,7 +61,7 @@ func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 // confirmBackup records that the caller has stored a backup that this node sent. The backup counts as
 // off-site unless the caller uses the node's Unix socket.
 func confirmBackup(_ context.Context, r *request, q *api.BackupConfirmRequest) (api.Ack, error) {
-	remoteCaller := r.caller.Name
+	remoteCaller := r.caller.Name // empty for a backup that stays on this host
 	if r.caller.Role == api.Socket {
 		remoteCaller = ""
 	}
@@ -115,11 +122,12 @@ type deadlineWriter struct {
 	headOnly bool
 }
 
-func (p *deadlineWriter) Write(content []byte) (int, error) {
-	if p.started = true; p.headOnly {
+func (d *deadlineWriter) Write(content []byte) (int, error) {
+	d.started = true
+	if d.headOnly {
 		return 0, http.ErrBodyNotAllowed
 	}
 	// If the deadline cannot be set, the server's own timeout applies.
-	_ = p.control.SetWriteDeadline(time.Now().Add(backupWriteTimeout))
-	return p.w.Write(content)
+	_ = d.control.SetWriteDeadline(time.Now().Add(backupWriteTimeout))
+	return d.w.Write(content)
 }

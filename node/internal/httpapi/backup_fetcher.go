@@ -40,7 +40,8 @@ func (r *request) beginFetch(ctx context.Context, view *fsm.View) (end func(), _
 
 	stored, _ := r.server.fetchLimits.LoadOrStore(r.caller.Fingerprint, new(fetchLimit))
 	limit := stored.(*fetchLimit)
-	if !limit.acquire(backuppolicy.Delay(view) / 2) {
+	refillInterval := backuppolicy.Delay(view) / 2
+	if !limit.acquire(refillInterval) {
 		return nil, &api.Error{
 			Code:    api.CodeUnavailable,
 			Message: "fetcher " + r.caller.Name + " is downloading a backup already, or has downloaded too many",
@@ -48,9 +49,9 @@ func (r *request) beginFetch(ctx context.Context, view *fsm.View) (end func(), _
 		}
 	}
 
-	err := r.node.RecordOperations(ctx, local.AuditedOperation{Caller: r.asCaller(), BackupIndex: view.Index()})
+	auditErr := r.node.RecordOperations(ctx, local.AuditedOperation{Caller: r.asCaller(), BackupIndex: view.Index()})
 	r.node.Logger().Info("backup: sending to a fetcher", "name", r.caller.Name, "fingerprint", r.caller.Fingerprint,
-		"index", view.Index(), "audit_pending", err != nil)
+		"index", view.Index(), "audit_pending", auditErr != nil)
 	return limit.downloading.Unlock, nil
 }
 
@@ -60,7 +61,7 @@ const fetchBurst = 3
 // fetchLimit bounds the work that one fetcher can cause at this node. Each download encodes the whole state, and
 // holds that version of the state in memory until the fetcher has read it.
 type fetchLimit struct {
-	downloading sync.Mutex // held during a download; guards refilled
+	downloading sync.Mutex // held during a download; guards fullAt
 	refilled    time.Time  // when the full burst is available again
 }
 

@@ -40,12 +40,12 @@ func decodeBody(content []byte, q any) error {
 		return errors.New("it is not UTF-8") // encoding/json would silently replace the invalid bytes
 	}
 
-	body := json.NewDecoder(bytes.NewReader(content))
-	body.DisallowUnknownFields()
-	if err := body.Decode(q); err != nil {
+	decoder := json.NewDecoder(bytes.NewReader(content))
+	decoder.DisallowUnknownFields()
+	if err := decoder.Decode(q); err != nil {
 		return err
 	}
-	if _, end := body.Token(); end != io.EOF {
+	if _, err := decoder.Token(); err != io.EOF {
 		return errors.New("something follows the body")
 	}
 	return rejectDuplicateNames(content, reflect.TypeOf(q))
@@ -79,12 +79,13 @@ func isValidUnicode(content []byte) bool {
 // parseEscape returns the UTF-16 code unit and the length of the \uXXXX escape at the start of text. For
 // anything else, it returns 0 and the length of a short escape such as \n, limited to len(text).
 func parseEscape(text []byte) (unit rune, length int) {
-	if len(text) < 6 || text[0] != '\\' || text[1] != 'u' {
-		return 0, min(2, len(text))
+	const shortLen, unicodeLen = 2, 6
+	if len(text) < unicodeLen || text[0] != '\\' || text[1] != 'u' {
+		return 0, min(shortLen, len(text))
 	}
-	value, err := strconv.ParseUint(string(text[2:6]), 16, 16)
+	value, err := strconv.ParseUint(string(text[2:unicodeLen]), 16, 16)
 	if err != nil {
-		return 0, 2
+		return 0, shortLen
 	}
-	return rune(value), 6
+	return rune(value), unicodeLen
 }

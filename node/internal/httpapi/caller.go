@@ -67,24 +67,36 @@ func (r *request) authorise(ctx context.Context) error {
 		switch r.route.Name {
 		case api.HealthAlive, api.HealthReady, api.HealthState, api.OpenAPI, api.ClusterStatus, api.SecretSeal,
 			api.NodeProfile:
+			// These routes work while the node is sealed.
 		default:
 			return r.node.SealedErr()
 		}
 	}
 
-	// The local state may be stale, so a refusal of a key is checked again against the latest state. For a
-	// caller without a key, no state would change the result.
 	refusal := r.checkAccess()
-	switch {
-	case refusal == nil || r.caller.Fingerprint == dkek.Fingerprint{}:
-		return refusal
-	case r.admitSetupOperator(): // an operator whom the local administrator has named for the set-up
+	hasKey := r.caller.Fingerprint != dkek.Fingerprint{}
+	if refusal == nil || !hasKey {
+		return refusal // for a caller without a key, no other state would change the result
+	}
+	return r.recheckRefusal(ctx, refusal)
+}
+
+// recheckRefusal makes the final decision on a key that was refused according to the local state, which may be
+// missing or stale. It returns nil if the caller may use the route after all, and may update r.caller and r.view.
+func (r *request) recheckRefusal(ctx context.Context, refusal error) error {
+	// The local administrator can name operators who may set up a new node remotely.
+	if admitted := r.admitSetupOperator(); admitted {
 		return nil
-	case !r.node.IsMember():
+	}
+	if !r.node.IsMember() {
 		return r.node.NotJoinedError()
-	case r.admitPinnedOperator():
+	}
+	if admitted := r.admitPinnedOperator(); admitted {
 		return nil
-	case !r.node.AwaitQuorum(ctx):
+	}
+
+	// The key may have just been added at another node. Only a quorum can rule that out.
+	if !r.node.AwaitQuorum(ctx) {
 		if r.caller.Role == api.Anyone {
 			return fmt.Errorf("%w: this node has yet to catch up, and does not know the caller's key %s",
 				replog.ErrNoLeader, r.caller.Fingerprint)
@@ -92,7 +104,8 @@ func (r *request) authorise(ctx context.Context) error {
 		return local.UnconfirmedError(refusal, replog.ErrNoLeader)
 	}
 	return r.node.DecideWithRecheck(ctx, r.view, func(view *fsm.View) error {
-		r.view, r.caller = view, r.identify(r.http, view)
+		r.caller = r.identify(r.http, view)
+		r.view = view
 		return r.checkAccess()
 	})
 }
@@ -101,7 +114,8 @@ func (r *request) authorise(ctx context.Context) error {
 // only the routes that are open to anyone, and for those checkAccess demotes r.caller to [api.Anyone].
 func (r *request) checkAccess() error {
 	if c := r.caller.client; c != nil && c.Ends != 0 {
-		if expiryErr, ok := errors.AsType[*fsm.Error](c.CheckEnd(r.view.Now(r.node.Now()))); ok {
+		now := r.view.Now(r.node.Now())
+		if expiryErr, expired := errors.AsType[*fsm.Error](c.CheckEnd(now)); expired {
 			if !r.route.May(api.Anyone) {
 				return &api.Error{Code: api.CodeForbidden, Message: expiryErr.Message,
 					Hint: "an operator moves its end: nodectl client set " + c.Name + " --valid-for DURATION"}

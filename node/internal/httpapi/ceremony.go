@@ -18,7 +18,8 @@ import (
 
 // A ceremony is an operation that waits for signed approvals before it runs, such as the creation of the
 // DKEK (device key encryption key) or a change of operators. Its field Open holds the encoded ceremony
-// request, which is what the approvers sign.
+// request, which is what the approvers sign. Its fields Opened and Approved are log indexes, and Approved is 0
+// until there are enough approvals. The outcome [fsm.OutcomeOpen] means that the ceremony has not ended.
 
 func ceremonyEndpoints() map[string]endpoint {
 	return map[string]endpoint{
@@ -53,13 +54,13 @@ func showDKEK(ctx context.Context, r *request) (api.DKEK, error) {
 	return r.server.dkekStatus(r.view, newLogTimes(r.view)), nil
 }
 
-// openCeremonies returns the ceremonies that have not ended, for the status. It omits their encoded
+// unfinishedCeremonies returns the ceremonies that have not ended, for the status. It omits their encoded
 // requests.
 func (s *Server) openCeremonies(view *fsm.View) []api.Ceremony {
 	var open []api.Ceremony
-	at := newLogTimes(view)
+	times := newLogTimes(view)
 	for c := range view.OpenCeremonies() {
-		wire := s.ceremonyToWire(view, c, at)
+		wire := s.ceremonyToWire(view, c, times)
 		wire.Open = []byte{}
 		open = append(open, wire)
 	}
@@ -84,39 +85,50 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 		return api.Ceremony{}, err
 	}
 
-	// Warnings for the approvers depend on a survey of the members. Otherwise their status reports suffice.
-	if open, err := fsm.ParseCeremonyRequest(row.Open); err == nil &&
-		row.Approved == 0 && survey.MayHaveWarnings(r.view, open) {
+	// Some ceremonies, such as a rekey, show safety warnings to their approvers. These require a survey, which
+	// queries the members in more detail. For any other ceremony, the members' status reports suffice.
+	req, parseErr := fsm.ParseCeremonyRequest(row.Open)
+	if parseErr == nil && row.Approved == 0 && survey.MayHaveWarnings(r.view, req) {
 		r.server.parts.Survey.Refresh(ctx, r.view)
 	} else {
 		r.node.RefreshReports(ctx, r.view)
 	}
 
-	waitCtx, cancel := context.WithTimeout(ctx, wait)
-	defer cancel()
-	m, err := r.node.Membership()
+	row, err = r.awaitRevision(ctx, row, q.After, wait)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
+	return r.server.ceremonyToWire(r.view, row, newLogTimes(r.view)), nil
+}
+
+// awaitRevision waits until the ceremony's [revision] exceeds after, wait elapses, ctx is done or the server
+// closes. In each case it updates r.view and returns the ceremony's newest row.
+func (r *request) awaitRevision(ctx context.Context, row *fsm.Ceremony, after uint64,
+	wait time.Duration) (*fsm.Ceremony, error) {
+	waitCtx, cancel := context.WithTimeout(ctx, wait)
+	defer cancel()
+	membership, err := r.node.Membership()
+	if err != nil {
+		return nil, err
+	}
 	for {
-		changed := m.Log.AppliedChanged()
+		changed := membership.Log.AppliedChanged()
 		r.view = r.node.View()
 		if newer, ok := r.view.Ceremony(row.ID); ok {
 			row = newer
 		}
-		if revision(r.view, row) > q.After {
-			break
+		if revision(r.view, row) > after {
+			return row, nil
 		}
 		select {
 		case <-changed:
-			continue
 		case <-waitCtx.Done():
-			r.node.RefreshReports(ctx, r.view)
+			r.node.RefreshReports(ctx, r.view) // the reports show which members are blocking the ceremony
+			return row, nil
 		case <-r.server.closing:
+			return row, nil
 		}
-		break
 	}
-	return r.server.ceremonyToWire(r.view, row, newLogTimes(r.view)), nil
 }
 
 // findCeremony looks up a ceremony by its ID or a unique prefix of it, among those that the caller may
@@ -146,7 +158,7 @@ func (r *request) findCeremony(text string) (*fsm.Ceremony, error) {
 }
 
 // ceremonyToWire converts c to its API form, including its approvals, warnings and progress.
-func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *logTimes) api.Ceremony {
+func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, times *logTimes) api.Ceremony {
 	wire := api.Ceremony{
 		ID: c.ID.String(), Kind: c.Kind.String(), State: ceremonyState(c), Outcome: string(c.Outcome), Detail: c.Detail,
 		OpenedBy: local.MemberName(view, c.Opener), OpenedAt: local.FromLogTime(c.Time),
@@ -158,37 +170,40 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, at *logTimes) a
 		wire.EndedAt = &ended
 	}
 
-	open, err := fsm.ParseCeremonyRequest(c.Open)
+	req, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return wire // unreachable: the state machine accepts only requests that parse
 	}
-	wire.Reason, wire.Key, wire.Warnings = open.Reason, open.KeyName(), s.parts.Survey.Warnings(view, c, open)
+	wire.Reason, wire.Key = req.Reason, req.KeyName()
+	wire.Warnings = s.parts.Survey.Warnings(view, c, req)
 	wire.WarningCauses = safety.WarningCauses(wire.Warnings)
 	switch {
-	case open.Use != nil:
-		wire.Action = string(open.Use.Action)
-	case open.Permit != nil:
-		wire.Action = open.Permit.String()
-	case open.Plan != nil && open.Plan.IsRekey():
+	case req.Use != nil:
+		wire.Action = string(req.Use.Action)
+	case req.Permit != nil:
+		wire.Action = req.Permit.String()
+	case req.Plan != nil && req.Plan.IsRekey():
 		wire.Action, wire.ReplacesDKEK = "replace the DKEK", true
-	case open.Retire != dkek.KCV{}:
+	case req.Retire != dkek.KCV{}:
 		wire.Action = "erase the shares of the former DKEK"
 	}
 
-	set := operatorSetByNumber(view, open.Govern.Number)
-	wire.Needed = view.Needed(c, open, set)
-	wire.AskedBy, wire.Denials = requesterToWire(view, open, set), denialsToWire(view, c, open, set)
+	// Signers are looked up in the operator set to which the request refers, which may have been replaced since.
+	set := operatorSetByNumber(view, req.Govern.Number)
+	wire.Needed = view.Needed(c, req, set)
+	wire.AskedBy, wire.Denials = requesterToWire(view, req, set), denialsToWire(view, c, req, set)
 	for _, approval := range c.Approvals {
-		operator, _ := view.Signer(open, set, approval.Operator)
+		operator, _ := view.Signer(req, set, approval.Operator)
 		wire.Approvals = append(wire.Approvals, api.Approval{
 			Operator: approval.Operator.String(), Name: operator.Name, Signature: approval.Signature,
-			At: approvedAt(at, c, operator.Name),
+			At: approvedAt(times, c, operator.Name),
 		})
 	}
 
 	if c.Outcome == fsm.OutcomeOpen && c.Approved != 0 {
-		wire.Progress, wire.Waiting = ceremony.Progress(view, c, open), s.blockedMembers(view, c)
+		wire.Progress, wire.Waiting = ceremony.Progress(view, c, req), s.blockedMembers(view, c)
 	}
+	// A provision can have a successor: a reshare that is approved with it and follows it.
 	if c.Kind == fsm.CeremonyProvision {
 		if successor := view.Successor(c.ID); successor != nil {
 			wire.Successor = successor.ID.String()
@@ -243,9 +258,9 @@ func operatorSetByNumber(view *fsm.View, number uint64) fsm.OperatorSet {
 
 // approvedAt returns the time at which the named operator approved c, according to the audit records. It
 // returns the zero time if the record is not found.
-func approvedAt(at *logTimes, c *fsm.Ceremony, operator string) time.Time {
+func approvedAt(times *logTimes, c *fsm.Ceremony, operator string) time.Time {
 	id := c.ID.String()
-	for r := range at.view.Audit(at.firstSeqAfter(c.Opened)) {
+	for r := range times.view.Audit(times.firstSeqAfter(c.Opened)) {
 		if r.Action == "ceremony approve" && r.Target == id && subject.Text(r.Detail) == operator {
 			return local.FromLogTime(r.Time)
 		}
@@ -256,30 +271,35 @@ func approvedAt(at *logTimes, c *fsm.Ceremony, operator string) time.Time {
 // revision returns a counter that grows as the ceremony progresses. Clients use it to wait for the next
 // change.
 func revision(view *fsm.View, c *fsm.Ceremony) uint64 {
-	n := 1 + len(c.Approvals) + len(c.Denials) + len(c.Releases) + len(c.Reports) +
+	// The first event is the opening of the ceremony.
+	events := 1 + len(c.Approvals) + len(c.Denials) + len(c.Releases) + len(c.Reports) +
 		len(c.Files) + len(c.Dealings) + len(c.Used)
 	if c.Approved != 0 {
-		n++
+		events++
 	}
 	if c.Outcome != fsm.OutcomeOpen {
-		n++
+		events++
 	}
+
+	// A rewrap wraps the key versions under the new DKEK after a rekey. Its revision includes the percentage done.
 	if c.Kind == fsm.CeremonyRewrap {
-		// A rewrap also counts its progress, from 0 to 100 percent. Every other event counts as 101, so that it
-		// outweighs any change in the percentage.
-		progress := view.RekeyCounts().FormerBlobs * 100 / max(1, view.Count(fsm.TableVersions))
+		const eventWeight = 101 // outweighs any change in the percentage
+		rewrapped := view.RekeyCounts().FormerBlobs
+		percent := rewrapped * 100 / max(1, view.Count(fsm.TableVersions))
 		if c.Outcome != fsm.OutcomeOpen {
-			progress = 100
+			percent = 100
 		}
-		return uint64(n*101 + progress)
+		return uint64(events*eventWeight + percent)
 	}
-	if open, err := fsm.ParseCeremonyRequest(c.Open); err == nil {
-		if s := ceremony.DealtSharing(view, open); s != nil {
-			n += len(s.Dealings) + len(s.Acked)
+
+	// The progress of a new sharing or a key import is recorded outside the ceremony's row.
+	if req, err := fsm.ParseCeremonyRequest(c.Open); err == nil {
+		if sharing := ceremony.DealtSharing(view, req); sharing != nil {
+			events += len(sharing.Dealings) + len(sharing.Acked)
 		}
-		if open.Import != nil {
-			n += len(open.Import.Keys) - len(view.ImportsLeft(open.Import))
+		if req.Import != nil {
+			events += len(req.Import.Keys) - len(view.ImportsLeft(req.Import))
 		}
 	}
-	return uint64(n)
+	return uint64(events)
 }

@@ -32,20 +32,21 @@ func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ceremonies{}, err
 	}
-	if wait > 0 && !r.fresh { // another node may know of newer ceremonies
+	if wait > 0 && !r.fresh { // no quorum has confirmed the view, so another node may have newer ceremonies
 		return api.Ceremonies{}, local.UnconfirmedError(local.NotFound("there is no newer ceremony"), r.refreshErr)
 	}
 
-	rows := r.selectCeremonies(q, 0)
-	list, at := api.Ceremonies{Ceremonies: []api.Ceremony{}}, newLogTimes(r.view)
+	rows := r.selectCeremonies(q, 0 /* after */)
+	list, times := api.Ceremonies{Ceremonies: []api.Ceremony{}}, newLogTimes(r.view)
 	var size pageSize
 	for _, row := range rows[:min(limit, len(rows))] {
-		wire := r.server.ceremonyToWire(r.view, row, at)
+		wire := r.server.ceremonyToWire(r.view, row, times)
 		wire.Open = []byte{} // a list omits the encoded requests
 		if !size.tryAdd(wire, largePageBytes) {
 			break
 		}
-		list.Ceremonies, list.Newest = append(list.Ceremonies, wire), max(list.Newest, row.Opened)
+		list.Ceremonies = append(list.Ceremonies, wire)
+		list.Newest = max(list.Newest, row.Opened)
 	}
 	list.More = len(list.Ceremonies) < len(rows)
 	return list, r.rejectUnconfirmedEmpty(len(rows), "such ceremonies")
@@ -62,8 +63,10 @@ func parseWait(seconds int) (time.Duration, error) {
 // It also returns if wait elapses, the node has no quorum, ctx is done or the server closes. It updates
 // r.view.
 func (r *request) awaitCeremony(ctx context.Context, q *api.CeremonyListQuery, wait time.Duration) {
-	for end := time.Now().Add(wait); time.Now().Before(end) && r.node.HasQuorum(); {
-		if r.view = r.node.View(); len(r.selectCeremonies(q, q.After)) > 0 {
+	deadline := time.Now().Add(wait)
+	for time.Now().Before(deadline) && r.node.HasQuorum() {
+		r.view = r.node.View()
+		if len(r.selectCeremonies(q, q.After)) > 0 {
 			return
 		}
 		select {
@@ -77,7 +80,8 @@ func (r *request) awaitCeremony(ctx context.Context, q *api.CeremonyListQuery, w
 }
 
 // selectCeremonies returns the ceremonies that match q, are visible to the caller and were opened after
-// the given log index, newest first.
+// the given log index, newest first. q.Open selects the ceremonies that have not ended, and q.Mine those
+// that the caller can still approve.
 func (r *request) selectCeremonies(q *api.CeremonyListQuery, after uint64) (rows []*fsm.Ceremony) {
 	now := max(r.view.Time(), r.node.Now().UnixMilli())
 	all := r.view.Ceremonies()
@@ -85,10 +89,13 @@ func (r *request) selectCeremonies(q *api.CeremonyListQuery, after uint64) (rows
 		all = r.view.OpenCeremonies()
 	}
 	for c := range all {
-		switch {
-		case c.Opened <= after:
-		case q.Mine && (now > c.Expires || !r.view.Awaits(c, r.caller.Fingerprint)):
-		case r.canSeeCeremony(c):
+		if c.Opened <= after {
+			continue
+		}
+		if q.Mine && (now > c.Expires || !r.view.Awaits(c, r.caller.Fingerprint)) {
+			continue
+		}
+		if r.canSeeCeremony(c) {
 			rows = append(rows, c)
 		}
 	}
@@ -102,37 +109,38 @@ func (r *request) canSeeCeremony(c *fsm.Ceremony) bool {
 	if r.caller.Role != api.Approver {
 		return true
 	}
-	o, err := fsm.ParseCeremonyRequest(c.Open)
-	return err == nil && r.canSeeRule(r.view.RuleOf(o))
+	req, err := fsm.ParseCeremonyRequest(c.Open)
+	return err == nil && r.canSeeRule(r.view.RuleOf(req))
 }
 
 func (r *request) canSeeRule(rule *fsm.RuleRecord) bool {
 	return r.caller.Role != api.Approver || rule.Names(r.caller.Fingerprint)
 }
 
-// requesterToWire identifies who requested a ceremony, or returns nil if o has no requester. set is the
-// operator set to which o refers.
-func requesterToWire(view *fsm.View, o *fsm.CeremonyRequest, set fsm.OperatorSet) *api.Asker {
-	f := o.Requester(set)
-	if f == (dkek.Fingerprint{}) {
+// requesterToWire identifies who requested a ceremony, or returns nil if req has no requester. set is the
+// operator set to which req refers.
+func requesterToWire(view *fsm.View, req *fsm.CeremonyRequest, set fsm.OperatorSet) *api.Asker {
+	fingerprint := req.Requester(set)
+	if fingerprint == (dkek.Fingerprint{}) {
 		return nil
 	}
-	requester := &api.Asker{Fingerprint: f.String()}
-	if operator, ok := set.Find(f); ok {
+	requester := &api.Asker{Fingerprint: fingerprint.String()}
+	if operator, ok := set.Find(fingerprint); ok {
 		requester.Name, requester.Role = operator.Name, "operator"
-	} else if client, ok := view.Client(f); ok {
+	} else if client, ok := view.Client(fingerprint); ok {
 		requester.Name, requester.Role = client.Name, "client"
-	} else if member, ok := view.MemberByFingerprint(f); ok {
+	} else if member, ok := view.MemberByFingerprint(fingerprint); ok {
 		requester.Name, requester.Role = member.Name, "node"
 	}
 	return requester
 }
 
-func denialsToWire(view *fsm.View, c *fsm.Ceremony, o *fsm.CeremonyRequest,
+// denialsToWire lists who has denied c. c.Objections holds their reasons in the same order, but may be shorter.
+func denialsToWire(view *fsm.View, c *fsm.Ceremony, req *fsm.CeremonyRequest,
 	set fsm.OperatorSet) (denials []api.Denial) {
 	for i, denial := range c.Denials {
-		by, _ := view.Signer(o, set, denial.Operator)
-		denials = append(denials, api.Denial{Name: by.Name, Fingerprint: denial.Operator.String()})
+		signer, _ := view.Signer(req, set, denial.Operator)
+		denials = append(denials, api.Denial{Name: signer.Name, Fingerprint: denial.Operator.String()})
 		if i < len(c.Objections) {
 			denials[i].Reason = c.Objections[i]
 		}

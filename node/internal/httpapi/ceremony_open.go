@@ -16,13 +16,16 @@ import (
 
 // This file contains handlers that open, approve and deny ceremonies. A ceremony is a sensitive operation
 // that runs only after enough approvers have signed its request.
+//
+// Some handlers use [request.withLateAudit], which lets a protective change succeed before its audit record
+// has been delivered.
 
 // ceremonyOptions validates the terms that all ceremonies have in common, and converts them to options. The
 // request ID becomes the ceremony ID, so that a retry does not open a second ceremony.
 func (r *request) ceremonyOptions(t api.CeremonyTerms) (ceremony.Options, error) {
-	if t.ExpiresSeconds != 0 && (t.ExpiresSeconds < 60 || t.ExpiresSeconds > int64(fsm.MaxCeremonyTTL/time.Second)) {
-		return ceremony.Options{}, local.Malformed("expires_seconds: want 60 to %d",
-			int64(fsm.MaxCeremonyTTL/time.Second))
+	const minSeconds, maxSeconds = 60, int64(fsm.MaxCeremonyTTL / time.Second)
+	if t.ExpiresSeconds != 0 && (t.ExpiresSeconds < minSeconds || t.ExpiresSeconds > maxSeconds) {
+		return ceremony.Options{}, local.Malformed("expires_seconds: want 60 to %d", maxSeconds)
 	}
 	if _, err := r.node.Membership(); err != nil {
 		return ceremony.Options{}, err
@@ -61,7 +64,8 @@ func openDKEKCreate(ctx context.Context, r *request, q *api.CreateDKEKRequest) (
 }
 
 // openReshare opens a ceremony that replaces all shares of the DKEK. With q.Retire, the ceremony also erases
-// the shares of the former DKEK. With q.At, it starts from share files.
+// the shares of the former DKEK. If q.At lists members, the DKEK comes from share files that are entered at
+// those members.
 func openReshare(ctx context.Context, r *request, q *api.ReshareRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
@@ -193,42 +197,61 @@ func openOperatorChange(ctx context.Context, r *request, q *api.GovernRequest) (
 		proposal.Approvals = q.Approvals
 	}
 	if q.Policy != nil {
-		if proposal.Policy, err = policyFromWire(*q.Policy); err != nil {
+		if err := setProposedPolicy(&proposal, cluster.Policy, q.Policy); err != nil {
 			return api.Ceremony{}, err
 		}
-		// These three settings retain their current values if the request omits them. Turning one off is
-		// recorded explicitly in the proposal.
-		proposal.Policy.DualControl = *cmp.Or(q.Policy.DualControl, &cluster.Policy.DualControl)
-		proposal.EndsDualControl = cluster.Policy.DualControl && !proposal.Policy.DualControl
-		proposal.Policy.Rebuilding = *cmp.Or(q.Policy.Rebuilding, &cluster.Policy.Rebuilding)
-		proposal.EndsRebuild = cluster.Policy.Rebuilding && !proposal.Policy.Rebuilding
-		proposal.Policy.RequireAudit = *cmp.Or(q.Policy.RequireAudit, &cluster.Policy.RequireAudit)
-		proposal.EndsRequireAudit = cluster.Policy.RequireAudit && !proposal.Policy.RequireAudit
 	}
 	if err := r.checkCanDecodeProposal(&proposal); err != nil {
 		return api.Ceremony{}, err
 	}
-
-	for _, text := range q.Remove {
-		f, err := parseFingerprint(text)
-		if err != nil {
-			return api.Ceremony{}, err
-		}
-		if _, ok := cluster.Operators.Find(f); !ok {
-			return api.Ceremony{}, local.NotFound("%s is no operator", f)
-		}
-	}
-	for _, o := range cluster.Operators.Operators {
-		if !slices.Contains(q.Remove, o.Fingerprint().String()) {
-			proposal.Operators = append(proposal.Operators, o)
-		}
-	}
-	for _, o := range q.Add {
-		proposal.Operators = append(proposal.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
+	proposal.Operators, err = proposedOperators(cluster.Operators, q)
+	if err != nil {
+		return api.Ceremony{}, err
 	}
 
 	options.IfChanged = q.IfChanged
 	return r.openedResponse(r.server.ceremonies.OpenOperatorChange(r.withLateAudit(ctx), proposal, options))
+}
+
+// setProposedPolicy stores the requested policy in proposal. DualControl, Rebuilding and RequireAudit retain their
+// current values if the request omits them. Turning one of them off is recorded explicitly in the proposal.
+func setProposedPolicy(proposal *fsm.Proposal, current fsm.Policy, requested *api.Policy) error {
+	policy, err := policyFromWire(*requested)
+	if err != nil {
+		return err
+	}
+	policy.DualControl = *cmp.Or(requested.DualControl, &current.DualControl)
+	policy.Rebuilding = *cmp.Or(requested.Rebuilding, &current.Rebuilding)
+	policy.RequireAudit = *cmp.Or(requested.RequireAudit, &current.RequireAudit)
+
+	proposal.Policy = policy
+	proposal.EndsDualControl = current.DualControl && !policy.DualControl
+	proposal.EndsRebuild = current.Rebuilding && !policy.Rebuilding
+	proposal.EndsRequireAudit = current.RequireAudit && !policy.RequireAudit
+	return nil
+}
+
+// proposedOperators returns the current operators without those in q.Remove, followed by those in q.Add.
+func proposedOperators(current fsm.OperatorSet, q *api.GovernRequest) ([]fsm.Operator, error) {
+	for _, text := range q.Remove {
+		f, err := parseFingerprint(text)
+		if err != nil {
+			return nil, err
+		}
+		if _, ok := current.Find(f); !ok {
+			return nil, local.NotFound("%s is no operator", f)
+		}
+	}
+	var operators []fsm.Operator
+	for _, o := range current.Operators {
+		if !slices.Contains(q.Remove, o.Fingerprint().String()) {
+			operators = append(operators, o)
+		}
+	}
+	for _, o := range q.Add {
+		operators = append(operators, fsm.Operator{Name: o.Name, Public: o.Public})
+	}
+	return operators, nil
 }
 
 func approveCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
@@ -237,7 +260,8 @@ func approveCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest
 	}
 	return r.submitSignature(ctx, q, func(id fsm.CeremonyID, approval fsm.Approval) error {
 		// This approval may remove the calling operator, who should still receive the response.
-		defer r.server.parts.Members.DelayDisconnect(r.caller.Fingerprint)()
+		allowDisconnect := r.server.parts.Members.DelayDisconnect(r.caller.Fingerprint)
+		defer allowDisconnect()
 		return r.server.ceremonies.Approve(r.withLateAudit(ctx), r.asCaller(), r.id, id, approval)
 	})
 }

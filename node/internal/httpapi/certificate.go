@@ -28,7 +28,8 @@ func setCertificate(ctx context.Context, r *request, q *api.KeyCertificateReques
 	if q.Chain == nil {
 		return api.Key{}, local.Malformed("chain: want the certificates, or an empty list to remove them")
 	}
-	return r.keyResponse(q.Key, r.server.keys.SetCertificate(ctx, r.asCaller(), r.id, q.Key, q.Chain))
+	err := r.server.keys.SetCertificate(ctx, r.asCaller(), r.id, q.Key, q.Chain)
+	return r.keyResponse(q.Key, err)
 }
 
 func certificateToWire(view *fsm.View, key *fsm.Key, number uint64) *api.CertificateSummary {
@@ -42,7 +43,7 @@ func certificateToWire(view *fsm.View, key *fsm.Key, number uint64) *api.Certifi
 // certificateWarnings warns of key certificates that have expired or will expire soon, and stores their
 // numbers in counts.
 func certificateWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.KeyCounts) {
-	var expired, expiring examples
+	var expired, expiring examples // each counts its certificates, and prints as the names of the first few
 	for c := range view.Expiring(now.UnixMilli()) {
 		group := &expiring
 		if c.Expires < now.UnixMilli() {

@@ -13,34 +13,42 @@ import (
 // newClientFingerprint validates the credential of a new client and returns its fingerprint. The
 // credential is a public key, the fingerprint of one, the hash of a token, or a login, which accepts
 // JWTs from an issuer. A public key is normalised in q.Public.
-func newClientFingerprint(q *api.ClientAddRequest) (f dkek.Fingerprint, err error) {
+func newClientFingerprint(q *api.ClientAddRequest) (dkek.Fingerprint, error) {
+	hasPublic, hasFingerprint, hasLogin := len(q.Public) > 0, q.Fingerprint != "", q.Login != nil
+	hasOnlyLogin := hasLogin && !hasPublic && !hasFingerprint
 	switch {
-	case q.Auth == api.AuthKey && q.Fingerprint == "" && q.Login == nil:
-		if q.Public = publickey.NormaliseSPKI(q.Public); len(q.Public) == 0 || len(q.Public) > fsm.MaxPublicKeyBytes {
-			return f, local.Malformed("public: want a DER SubjectPublicKeyInfo of up to %d bytes",
+	case q.Auth == api.AuthKey && !hasFingerprint && !hasLogin: // a public key
+		q.Public = publickey.NormaliseSPKI(q.Public)
+		if len(q.Public) == 0 || len(q.Public) > fsm.MaxPublicKeyBytes {
+			return dkek.Fingerprint{}, local.Malformed("public: want a DER SubjectPublicKeyInfo of up to %d bytes",
 				fsm.MaxPublicKeyBytes)
 		}
-		_, err = parseClientKey(q.Public)
+		_, err := parseClientKey(q.Public)
 		return fsm.FingerprintOf(q.Public), err
-	case q.Auth == api.AuthKey && len(q.Public) == 0 && q.Login == nil:
-		if f, err = parseFingerprint(q.Fingerprint); err != nil || q.Role == api.Approver {
+
+	case q.Auth == api.AuthKey && !hasPublic && !hasLogin: // the fingerprint of a public key
+		f, err := parseFingerprint(q.Fingerprint)
+		if err != nil || q.Role == api.Approver { // verifying an approver's signatures requires the key itself
 			return f, local.Malformed("fingerprint: want 64 hexadecimal digits; an approver needs public instead")
 		}
 		return f, nil
-	case q.Auth == api.AuthToken && len(q.Public) == 0 && q.Login == nil:
-		if f, err = parseFingerprint(q.Fingerprint); err != nil { // err would echo a token that was sent by mistake
+
+	case q.Auth == api.AuthToken && !hasPublic && !hasLogin: // the hash of a token
+		f, err := parseFingerprint(q.Fingerprint)
+		if err != nil { // err would echo a token that was sent by mistake
 			return f, local.Malformed("fingerprint: want the token's hash in 64 hexadecimal digits, not the token")
 		}
 		return f, nil
-	case q.Auth == api.AuthLogin && len(q.Public) == 0 && q.Fingerprint == "" && q.Login != nil:
+
+	case q.Auth == api.AuthLogin && hasOnlyLogin:
 		login := (*fsm.LoginBinding)(q.Login)
 		if err := checkIssuerKeys(login.Keys); err != nil {
-			return f, err
+			return dkek.Fingerprint{}, err
 		}
-		// The state machine validates the login too, but this error has more recent advice.
+		// The state machine validates the login too, but Validate has better advice for overly broad claim patterns.
 		return login.Fingerprint(), login.Validate()
 	}
-	return f, local.Malformed(
+	return dkek.Fingerprint{}, local.Malformed(
 		`want only one of: public; auth "token" with fingerprint; auth "login" with login; fingerprint`)
 }
 
@@ -60,7 +68,8 @@ func expiryFromWire(at *time.Time, seconds int64) (ends, validFor int64, err err
 		return 0, 0, local.Malformed("valid_for_seconds: want 1 second to %s", api.FormatSeconds(limit))
 	}
 	if at != nil {
-		if ends = at.UnixMilli(); ends <= 0 {
+		ends = at.UnixMilli()
+		if ends <= 0 {
 			return 0, 0, local.Malformed("ends_at: want a time after the beginning of 1970")
 		}
 	}

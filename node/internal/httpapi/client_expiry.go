@@ -18,15 +18,23 @@ const maxExpiryNotice = 30 * 24 * time.Hour
 // expired less than that period ago. The period is a sixth of the client's validity period, up to
 // maxExpiryNotice. Both lists are sorted by expiry time.
 //
-// The second list includes clients that expired early because the log time is ahead of clock.
+// Expiry is judged by the later of the log time and clock, this node's time. If a wrong clock has pushed
+// the log time ahead, clients expire early. The end of the notice period is therefore judged by clock
+// alone, so that those clients are still listed.
 func clientsNearExpiry(view *fsm.View, clock time.Time) (expiring, expired []*fsm.Client) {
 	now := view.Now(clock)
 	for c := range view.Clients() {
-		switch notice := min((c.Ends-c.EndSet)/6, maxExpiryNotice.Milliseconds()); {
-		case c.Ends == 0 || now < c.Ends-notice || clock.UnixMilli() >= c.Ends+notice:
-		case c.Expired(now):
+		if c.Ends == 0 {
+			continue // the client never expires
+		}
+		validity := c.Ends - c.EndSet // in milliseconds, from the time at which the expiry was set
+		notice := min(validity/6, maxExpiryNotice.Milliseconds())
+		if now < c.Ends-notice || clock.UnixMilli() >= c.Ends+notice {
+			continue
+		}
+		if c.Expired(now) {
 			expired = append(expired, c)
-		default:
+		} else {
 			expiring = append(expiring, c)
 		}
 	}

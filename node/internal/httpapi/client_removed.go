@@ -22,6 +22,8 @@ func listRemovedClients(ctx context.Context, r *request) (api.RemovedClients, er
 
 // checkTokenNotRemoved refuses to add a token that was removed, since it may have been stolen. The check is here and
 // not in the state machine, so that it also protects a cluster below command version 13.
+//
+// There is one exception: nodectl up to 0.5.0 renames a client by removing its token and adding it again.
 func (r *request) checkTokenNotRemoved(ctx context.Context, add *fsm.ClientAdd) error {
 	view, err := r.node.BatchedLatestView(ctx) // a follower may not have applied the removal yet
 	if err != nil {

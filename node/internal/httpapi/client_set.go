@@ -65,14 +65,20 @@ func clientSetFromWire(q *api.ClientSetRequest) (body *fsm.ClientSet, err error)
 	if body.Ends, body.ValidFor, err = expiryFromWire(q.EndsAt, q.ValidForSeconds); err != nil {
 		return nil, err
 	}
-	if body.Login = (*fsm.LoginChange)(q.Login); q.Login != nil {
+	body.Login = (*fsm.LoginChange)(q.Login)
+	if q.Login != nil {
 		if err := checkIssuerKeys(q.Login.Keys); err != nil {
 			return nil, err
 		}
-	} else if len(slices.Concat(q.Prefixes, q.AddPrefixes, q.RemovePrefixes))+
-		len(slices.Concat(q.Verbs, q.AddVerbs, q.RemoveVerbs))+len(q.Limits) == 0 && !body.ChangesExpiry() {
+	}
+
+	changesPrefixes := len(q.Prefixes)+len(q.AddPrefixes)+len(q.RemovePrefixes) > 0
+	changesVerbs := len(q.Verbs)+len(q.AddVerbs)+len(q.RemoveVerbs) > 0
+	changesAccess := changesPrefixes || changesVerbs || len(q.Limits) > 0
+	if q.Login == nil && !changesAccess && !body.ChangesExpiry() {
 		return nil, local.Malformed("want prefixes or verbs to replace, to add or to remove, or an end")
 	}
+
 	if body.Verbs, err = verbsFromWire(q.Verbs); err != nil {
 		return nil, err
 	}

@@ -65,7 +65,7 @@ func showCluster(ctx context.Context, r *request) (api.Cluster, error) {
 // a quorum it uses the latest state, so that it does not recommend a step that has just been taken at
 // another node.
 func showStatus(ctx context.Context, r *request) (api.Status, error) {
-	if r.refreshAnyView(ctx) != nil {
+	if err := r.refreshAnyView(ctx); err != nil {
 		r.view = r.node.View()
 	}
 	status := r.server.Status(ctx, r.view, r.fresh)
@@ -105,9 +105,12 @@ func (r *request) createCluster(ctx context.Context, q *api.InitRequest, command
 // the settings and operators that q requests. If so, q is treated as a retry.
 func (r *request) matchesExistingCluster(q *api.InitRequest, operators []fsm.Operator) bool {
 	cluster, ok := r.node.View().Cluster()
-	if !ok || cluster.Operators.Number != 1 || cluster.Name != q.Name ||
-		cluster.Operators.Approvals != max(q.Approvals, 1) ||
-		len(cluster.Operators.Operators) != len(operators) || cluster.Policy.DualControl != q.DualControl {
+	if !ok || cluster.Operators.Number != 1 {
+		return false
+	}
+	sameSettings := cluster.Name == q.Name && cluster.Policy.DualControl == q.DualControl &&
+		cluster.Operators.Approvals == max(q.Approvals, 1)
+	if !sameSettings || len(cluster.Operators.Operators) != len(operators) {
 		return false
 	}
 	for _, o := range operators {
@@ -189,20 +192,23 @@ func showMembers(ctx context.Context, r *request) (api.Members, error) {
 	return api.Members{Members: r.server.memberRows(r.view, newLogTimes(r.view))}, nil
 }
 
+// removeMember removes a member from the cluster. Two flags override safety checks: q.AcceptLoss accepts that too
+// few shares of the DKEK may remain, and q.AcceptLastCopy that the member's device may hold the only copy of a
+// quarantined key.
 func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (api.Ack, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
 	}
 
-	// A retry finds that the member has already been removed, and succeeds. If the request accepts a loss of
-	// shares, a missing audit record is an error. Otherwise the record is reported as pending.
+	// A retry finds that the member has already been removed, and only waits for the delivery of the audit
+	// record. An ordinary removal succeeds even if that delivery fails, but one that risks the DKEK does not.
 	if id, err := parseNodeID(q.Node); err == nil {
 		if removed, ok := r.view.Removed(id); ok {
-			err := r.node.AwaitAudit(ctx)
+			auditErr := r.node.AwaitAudit(ctx)
 			if q.AcceptLoss {
-				return api.Ack{Index: removed.Index}, err
+				return api.Ack{Index: removed.Index}, auditErr
 			}
-			return api.Ack{Index: removed.Index, AuditPending: err != nil}, nil
+			return api.Ack{Index: removed.Index, AuditPending: auditErr != nil}, nil
 		}
 	}
 
@@ -242,8 +248,8 @@ func leaveCluster(ctx context.Context, r *request, q *api.MemberLeaveRequest) (a
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err
 	}
-	if err := r.propose(ctx, &fsm.MemberRemove{Node: r.node.ID(),
-		Reason: "left at the request of " + r.caller.Name}); err != nil {
+	removal := &fsm.MemberRemove{Node: r.node.ID(), Reason: "left at the request of " + r.caller.Name}
+	if err := r.propose(ctx, removal); err != nil {
 		return api.Ack{}, err
 	}
 	return api.Ack{Index: r.view.Index()}, nil
@@ -299,6 +305,7 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 	if !ok {
 		return api.Token{}, &fsm.Error{Code: fsm.NotFound, Message: "the token was used or removed meanwhile"}
 	}
+	// A retry has skipped the proposal, but must still wait for the delivery of the audit record.
 	return tokenToWire(r.view, token), r.node.AwaitAudit(ctx)
 }
 
@@ -313,12 +320,11 @@ func removeToken(ctx context.Context, r *request, q *api.TokenRemoveRequest) (ap
 			found = append(found, t)
 		}
 	}
-	switch len(found) {
-	case 0:
+	if len(found) == 0 {
 		return api.Ack{}, &fsm.Error{Code: fsm.NotFound,
 			Message: "no join token begins with that: it was used, has expired or was removed"}
-	case 1:
-	default:
+	}
+	if len(found) > 1 {
 		return api.Ack{}, local.Malformed("%d join tokens begin with %.64s: give the whole fingerprint",
 			len(found), q.Fingerprint)
 	}
@@ -328,8 +334,8 @@ func removeToken(ctx context.Context, r *request, q *api.TokenRemoveRequest) (ap
 	return api.Ack{Index: r.view.Index()}, nil
 }
 
-// enterSeal unseals the node with the seal secret in secrets[0]. If the node is already unsealed, it
-// checks that the secret is correct.
+// enterSeal unseals the node with secrets[0], the seal secret under which the node's secrets are encrypted
+// on disk. If the node is already unsealed, enterSeal only checks that the secret is correct.
 func enterSeal(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Health, error) {
 	seal, err := secret.ReadKey(ctx, secret.StaticSource(secrets[0]), "seal secret")
 	if err != nil {

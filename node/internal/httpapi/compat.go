@@ -11,7 +11,8 @@ import (
 
 // This file keeps the API compatible with "old programs": nodectl and the Go client up to release 0.5.0.
 
-// renameTimeout is how long an old program has to finish renaming a token. It is the default lifetime of a plan.
+// renameTimeout is the longest time between the two steps in which an old program renames a client token (see
+// [request.mayBeRenameByOldProgram]). It equals the default lifetime of a plan.
 const renameTimeout = 24 * time.Hour
 
 // isFromOldProgram reports whether the request may be from nodectl or the Go client of release 0.5.0 or earlier, which
@@ -44,11 +45,14 @@ func (r *request) checkCanDecodeOpen(encoded []byte) error {
 
 // listedFingerprint returns the fingerprint under which a client appears in the response.
 //
-// A login retains its fingerprint when its binding changes. Release 0.4.0 assumes that the fingerprint is the hash
-// of the current binding, so its "apply --diff" would miss the change, and its "export" would be invalid. An auditor
-// with an old program therefore receives that hash, with which both commands also work in 0.5.0. An operator must
-// receive the real fingerprint, because the plans of 0.5.0 require a login to have the same fingerprint before a
-// step, after it, and in the step's ceremony.
+// A login's fingerprint is the hash of its first binding, the settings that determine which JWTs it accepts. If
+// the binding changes, the fingerprint stays the same, and c.FirstLogin is set. Old programs disagree about such
+// a login:
+//
+//   - Release 0.4.0 expects the hash of the current binding. Otherwise its "apply --diff" misses the change, and
+//     its "export" is invalid. Both commands also work with that hash in 0.5.0, so an auditor receives it.
+//   - The plans of release 0.5.0 require the same fingerprint before a step, after it, and in the step's ceremony.
+//     An operator, who can run plans, therefore receives the real fingerprint.
 func (r *request) listedFingerprint(c *fsm.Client) dkek.Fingerprint {
 	if c.FirstLogin != nil && r.caller.Role == api.Auditor && r.isFromOldProgram() {
 		return c.Login.Fingerprint()
@@ -56,15 +60,19 @@ func (r *request) listedFingerprint(c *fsm.Client) dkek.Fingerprint {
 	return c.Fingerprint
 }
 
-// mayBeRenameByOldProgram reports whether adding a removed token looks like the second step of a rename by
-// apply --prune of an old program: the same operator has recently removed it under another name. Such a program cannot
-// set Revive, and a refusal would leave the client removed.
+// mayBeRenameByOldProgram reports whether the calling operator uses an old program, and has recently removed the
+// token in add under another name.
+//
+// That is how "apply --prune" renames a client: it removes the token and adds it again. Adding a removed token
+// normally requires [api.ClientAddRequest.Revive], which an old program cannot set, so a refusal would leave the
+// client removed.
 func (r *request) mayBeRenameByOldProgram(view *fsm.View, removed *fsm.RemovedClient, add *fsm.ClientAdd) bool {
 	if !r.isFromOldProgram() || removed.Name == add.Name {
 		return false
 	}
 	for record := range view.Audit(0) {
-		// A restore records its removals in a node's name, at the index of the backup's last command.
+		// The index alone is ambiguous: a restore records its own removals at the index of the backup's last
+		// command. Their actor is a node, so they never count as a rename.
 		if record.Index == removed.Index && record.Action == "client remove" && record.Target == removed.Name {
 			isRecent := view.Now(r.node.Now())-record.Time < renameTimeout.Milliseconds()
 			return isRecent && record.Actor.Who == r.caller.Fingerprint

@@ -62,13 +62,15 @@ func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 		}
 		return s
 	}
-	err := r.server.device.UnblockPIN(ctx, nilIfEmpty(secrets[0]), nilIfEmpty(secrets[1]))
+	soPIN, newPIN := nilIfEmpty(secrets[0]), nilIfEmpty(secrets[1])
+	err := r.server.device.UnblockPIN(ctx, soPIN, newPIN)
 
-	// A device whose PINs are derived from the seal secret needs different advice for a wrong PIN.
+	// A node can derive its device's PINs from its seal secret. Nobody has chosen such PINs, so the usual
+	// advice to enter the correct one does not apply.
 	if d := r.server.device; d != nil && d.HasDerivedPINs() && device.IsPINError(err) {
 		apiErr := r.server.ToAPIError(err)
 		apiErr.Hint = "nodectl device pin unblock, without a source: the node knows its device's SO-PIN"
-		if secrets[0].Len() == 0 {
+		if secrets[0].Len() == 0 { // the derived SO-PIN was used
 			apiErr.Hint = "the device has other PINs than those of its seal secret: " +
 				"stop the node, delete the device's file, start it, then " +
 				"nodectl device replace --node NODE --reason TEXT: the keys come back from the cluster"
@@ -78,7 +80,8 @@ func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 	return api.Ack{}, err
 }
 
-// resealNode replaces the node's seal secret. The secrets are the current one and the new one.
+// resealNode replaces the seal secret, under which the node's secrets are encrypted on disk. secrets holds
+// the current seal secret and the new one.
 func resealNode(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ack, error) {
 	var keys [2]*secret.Bytes
 	for i, what := range []string{"present seal secret", "new seal secret"} {
@@ -105,8 +108,8 @@ func listDevices(ctx context.Context, r *request) (api.Devices, error) {
 
 	devices := r.server.deviceRows(r.view, newLogTimes(r.view))
 	for i, d := range devices {
-		load, answered := loads[d.Node]
-		devices[i].Load, devices[i].Silent = load, !answered
+		load, responded := loads[d.Node]
+		devices[i].Load, devices[i].Silent = load, !responded
 	}
 	return api.Devices{Devices: devices}, nil
 }
@@ -128,7 +131,8 @@ func callOnMember[Q, A any](ctx context.Context, r *request, id dkek.NodeID, met
 		apiErr.Node = name // attribute the error to the member that has the device
 		return response, apiErr
 	default:
-		return response, local.NoResponseError(r.view, id, method == orders.Method /* hasSideEffects */, err)
+		hasSideEffects := method == orders.Method // an operator's signed order, such as a wipe
+		return response, local.NoResponseError(r.view, id, hasSideEffects, err)
 	}
 }
 
@@ -144,7 +148,8 @@ func deviceInfo(ctx context.Context, r *request, q *api.DeviceQuery) (api.Device
 	id := r.node.ID()
 	_, hasState := r.view.Cluster()
 	// A node without a state cannot look up members, but it still recognises its own name and ID.
-	if isSelf := q.Node == r.node.Name() || q.Node == id.String(); q.Node != "" && (hasState || !isSelf) {
+	isSelf := q.Node == r.node.Name() || q.Node == id.String()
+	if q.Node != "" && (hasState || !isSelf) {
 		m, err := findMember(r.view, q.Node)
 		if err != nil {
 			return api.DeviceDetails{}, err
@@ -168,6 +173,7 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 	}
 
 	view := n.View()
+	// apiform.Device converts a member's row, so build one from the result of the probe.
 	row := &fsm.Member{ID: n.ID(), Name: n.Name(), Device: &fsm.Device{
 		Kind: status.Info.Kind, Serial: status.Info.Serial, State: status.State, KCV: status.KCV, Types: status.Types,
 		BlobKinds: status.BlobKinds, Slots: uint32(max(status.Info.Slots, 0)), Combines: status.Combines,
@@ -193,7 +199,7 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 	d.UnknownObjects = status.Objects.Undetermined
 	d.Aside = quarantinedToWire(status.Objects.Quarantined)
 	truncateQuarantined(&d, maxQuarantined)
-	if local.CanSendV4Fields(view) {
+	if local.CanSendV4Fields(view) { // below command version 4, a member may be unable to decode Copies
 		d.Copies = quarantinedToWire(status.Objects.ForeignCopies)
 	}
 	return d, nil
@@ -229,8 +235,8 @@ func quarantinedToWire(objects []device.QuarantinedObject) (list []api.AsideObje
 	return list
 }
 
-// wipeDevice erases a member's device. An operator must supply a signed order. The local administrator
-// needs none, but can only erase this node's device.
+// wipeDevice erases a member's device. An operator must supply a signed order to do so, in q.OperatorWord.
+// The local administrator needs none, but can only erase this node's device.
 func wipeDevice(ctx context.Context, r *request, q *api.WipeRequest) (api.Ack, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err

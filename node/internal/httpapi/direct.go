@@ -21,8 +21,8 @@ type Direct struct {
 	// Workload identifies the program that owns the request's session, if the client is a login.
 	Workload fsm.Workload
 
-	// refused is set once Call or a key lookup has failed. A later KeyToUse only serves to explain that
-	// failure, and does not record another refusal.
+	// refused is set once Call or KeyToUse has failed. The Transit port may then look up the key to explain
+	// the failure, and the same request must not be audited as refused a second time.
 	refused atomic.Bool
 }
 
@@ -42,32 +42,36 @@ func (d *Direct) identifyCaller(_ *http.Request, view *fsm.View) Caller {
 
 // Call is like [Server.HandleRequest], but without HTTP and JSON. The route's endpoint must have been
 // created by [withBody]. query must have the route's request type, and response must point to its
-// response type. age is the age of the state that was used, as an HTTP response reports it in a header.
+// response type. age is how stale the state that was used may be, in seconds.
 func (d *Direct) Call(ctx context.Context, route string, query, response any) (age float64, err error) {
 	s, started := d.Server, time.Now()
 	callCtx := newRequestContext(local.WithOrigin(ctx, &d.Origin), started.Add(requestTimeout))
 	defer callCtx.close()
 
-	e := s.routesByName[route]
-	r := &request{server: s, node: s.node, route: e.route, http: &emptyHTTPRequest, identify: d.identifyCaller,
+	handler := s.routesByName[route]
+	r := &request{server: s, node: s.node, route: handler.route, http: &emptyHTTPRequest, identify: d.identifyCaller,
 		view: s.node.View()}
 	r.caller = d.identifyCaller(nil, r.view)
-	if e.route.Changes {
+	if handler.route.Changes {
 		r.id = local.NewRequestID()
 	}
 
-	if err = r.authorise(callCtx); err != nil {
-		r.recordRefusal(callCtx, err)
-	} else {
-		err = r.wrapIfUnconfirmed(e.call(callCtx, r, query, response))
-	}
-	if err != nil {
+	fail := func(err error) error {
 		d.refused.Store(true)
 		apiErr := s.TranslateAndLogError(err)
 		s.Metrics.observeRequest(route, string(apiErr.Code), time.Since(started))
-		return 0, apiErr
+		return apiErr
 	}
-	s.Metrics.observeRequest(route, "", time.Since(started))
+	if err := r.authorise(callCtx); err != nil {
+		r.recordRefusal(callCtx, err)
+		return 0, fail(err)
+	}
+	callErr := handler.call(callCtx, r, query, response)
+	// A refusal that is based on a possibly stale state becomes a retryable error.
+	if err := r.wrapIfUnconfirmed(callErr); err != nil {
+		return 0, fail(err)
+	}
+	s.Metrics.observeRequest(route, "" /* error code */, time.Since(started))
 	return r.stateAge(), nil
 }
 
@@ -98,9 +102,13 @@ func (d *Direct) KeyToUse(ctx context.Context, ref string, verb api.Verb) (api.K
 	caller := d.caller()
 	key, versions, err := s.keys.LookUpForOperation(ctx, caller, ref, permission)
 	if err != nil {
-		if name, number, _ := keys.SplitVersion(ref); !d.refused.Swap(true) && s.node.AuditErr() == nil {
-			s.keys.OperationLog.Record(ctx, caller, nil, name, number, permission, err)
-			_, err = s.keys.AuditResult(local.WithOrigin(ctx, &d.Origin), caller, nil, name, number, permission,
+		name, version, _ := keys.SplitVersion(ref)
+		alreadyRefused := d.refused.Swap(true)
+		if !alreadyRefused && s.node.AuditErr() == nil {
+			s.keys.OperationLog.Record(ctx, caller, nil /* forwardedBy */, name, version, permission, err)
+			// If the audit record cannot be written, that failure replaces err.
+			auditCtx := local.WithOrigin(ctx, &d.Origin)
+			_, err = s.keys.AuditResult(auditCtx, caller, nil /* forwardedBy */, name, version, permission,
 				keys.OperationResult{}, err)
 		}
 		return api.Key{}, s.TranslateAndLogError(err)

@@ -57,13 +57,14 @@ func enterShares(ctx context.Context, r *request, secrets []*secret.Bytes) (api.
 	}()
 
 	validLength := true
-	secrets[0].With(func(p []byte) {
-		if validLength = len(p) > 0 && len(p)%dkek.Size == 0; !validLength {
+	secrets[0].With(func(concatenated []byte) {
+		validLength = len(concatenated) > 0 && len(concatenated)%dkek.Size == 0
+		if !validLength {
 			return
 		}
-		for offset := 0; offset < len(p); offset += dkek.Size {
+		for offset := 0; offset < len(concatenated); offset += dkek.Size {
 			share := secret.New(dkek.Size)
-			share.With(func(q []byte) { copy(q, p[offset:]) })
+			share.With(func(dst []byte) { copy(dst, concatenated[offset:]) })
 			shares = append(shares, share)
 		}
 	})

@@ -121,42 +121,7 @@ func errorMappings() []errorMapping {
 // ToAPIError converts a non-nil error to the form in which the API reports it. An unrecognised error
 // gets the code [api.CodeInternal]. The result is a new value, which the caller may modify.
 func (s *Server) ToAPIError(err error) *api.Error {
-	apiErr := &api.Error{Code: api.CodeInternal, Message: err.Error(), Hint: hints.Default(api.CodeInternal)}
-	var known *api.Error
-	var stateErr *fsm.Error
-	var pinErr *hsm.PINError
-	var abortErr *approval.AbortError
-	var peerErr *local.PeerError
-	switch {
-	case errors.As(err, &known):
-		copied := *known
-		apiErr = &copied
-	case errors.As(err, &stateErr) && !errors.Is(err, replog.ErrOutcomeUnknown):
-		apiErr.Code, apiErr.Message, apiErr.Hint = api.Code(stateErr.Code), stateErr.Message, ""
-		if causes.IsAlteredEntry(stateErr.Message) { // match the text, since the error may be from another node
-			apiErr.Hint = hintHostProgram
-		}
-		if fsm.IsClientNotListed(stateErr) {
-			apiErr.Hint = hintClientNotListed
-		}
-	case errors.As(err, &peerErr) && peerErr.Sentinel == nil && api.Code(peerErr.Code).Known() &&
-		!errors.Is(err, local.ErrNotHere):
-		// ErrNotHere is excluded because it wraps the errors of several nodes.
-		apiErr.Code, apiErr.Message, apiErr.Hint = api.Code(peerErr.Code), peerErr.Message, ""
-	case errors.As(err, &peerErr) && peerErr.Code == transport.CodeNotMember &&
-		!errors.Is(err, replog.ErrOutcomeUnknown):
-		apiErr.Code, apiErr.Hint = api.CodeUnavailable,
-			"the other node has yet to catch up, or this one was removed: try again, or ask another node"
-	case errors.As(err, &abortErr):
-		apiErr.Code, apiErr.Message, apiErr.Hint = api.CodeWrongState, abortErr.Detail, ""
-	case errors.As(err, &pinErr) && !errors.Is(err, hsm.ErrPINBlocked):
-		apiErr.Code, apiErr.Hint = api.CodeWrongPIN, hints.Default(api.CodeWrongPIN)
-		if pinErr.Left >= 0 {
-			apiErr.TriesLeft = &pinErr.Left
-		}
-	default:
-		s.applyErrorMapping(apiErr, err)
-	}
+	apiErr, mustInferCause := s.classifyError(err)
 
 	// Identify the device, the share holder and the node that the error concerns.
 	var deviceErr *hsm.Error
@@ -173,20 +138,67 @@ func (s *Server) ToAPIError(err error) *api.Error {
 	apiErr.Message = api.Plain(apiErr.Message)
 
 	// The cause lets programs distinguish between errors that have the same code.
-	if errors.Is(err, local.ErrRebuilding) || errors.Is(err, local.ErrDKEKNotImported) {
+	switch {
+	case errors.Is(err, local.ErrRebuilding) || errors.Is(err, local.ErrDKEKNotImported):
 		apiErr.Cause = api.CauseRebuilding
-	} else if errors.Is(err, local.ErrFenced) {
+	case errors.Is(err, local.ErrFenced):
 		apiErr.Cause = api.CauseFenced
-	} else if errors.Is(err, local.ErrSinkMissing) {
+	case errors.Is(err, local.ErrSinkMissing):
 		apiErr.Cause = api.CauseSinkMissing
-	} else if errors.As(err, new(members.LastCopyError)) {
+	case errors.As(err, new(members.LastCopyError)):
 		apiErr.Cause = api.CauseLastCopy
-	} else if stateErr != nil || peerErr != nil { // neither type carries a cause, so it must be inferred
+	case mustInferCause:
 		apiErr.Cause = causes.FromError(apiErr)
-	} else if errors.Is(err, local.ErrNoDKEK) && !errors.As(err, new(local.DKEKBeingCreatedError)) {
+	case errors.Is(err, local.ErrNoDKEK) && !errors.As(err, new(local.DKEKBeingCreatedError)):
 		apiErr.Cause = api.CauseDKEKNotCreated
 	}
 	return apiErr
+}
+
+// classifyError returns a new API error with the code, message and hint for err. mustInferCause is true if
+// err comes from the state machine or from another node, since such errors carry no cause.
+func (s *Server) classifyError(err error) (apiErr *api.Error, mustInferCause bool) {
+	apiErr = &api.Error{Code: api.CodeInternal, Message: err.Error(), Hint: hints.Default(api.CodeInternal)}
+	if wrapped, ok := errors.AsType[*api.Error](err); ok {
+		*apiErr = *wrapped
+		return apiErr, false
+	}
+
+	stateErr, isStateErr := errors.AsType[*fsm.Error](err)
+	peerErr, isPeerErr := errors.AsType[*local.PeerError](err)
+	abortErr, isAbortErr := errors.AsType[*approval.AbortError](err)
+	pinErr, isPINErr := errors.AsType[*hsm.PINError](err)
+	peerSentAPICode := isPeerErr && peerErr.Sentinel == nil && api.Code(peerErr.Code).Known()
+	// A change that may have been committed must not be reported as refused.
+	outcomeUnknown := errors.Is(err, replog.ErrOutcomeUnknown)
+
+	switch {
+	case isStateErr && !outcomeUnknown:
+		apiErr.Code, apiErr.Message, apiErr.Hint = api.Code(stateErr.Code), stateErr.Message, ""
+		if causes.IsAlteredEntry(stateErr.Message) { // match the text, since the error may be from another node
+			apiErr.Hint = hintHostProgram
+		}
+		if fsm.IsClientNotListed(stateErr) {
+			apiErr.Hint = hintClientNotListed
+		}
+	case peerSentAPICode && !errors.Is(err, local.ErrNotHere):
+		// ErrNotHere means that no node with the key could serve the request. It wraps the errors of several
+		// nodes, so the code of one of them would mislead.
+		apiErr.Code, apiErr.Message, apiErr.Hint = api.Code(peerErr.Code), peerErr.Message, ""
+	case isPeerErr && peerErr.Code == transport.CodeNotMember && !outcomeUnknown:
+		apiErr.Code, apiErr.Hint = api.CodeUnavailable,
+			"the other node has yet to catch up, or this one was removed: try again, or ask another node"
+	case isAbortErr:
+		apiErr.Code, apiErr.Message, apiErr.Hint = api.CodeWrongState, abortErr.Detail, ""
+	case isPINErr && !errors.Is(err, hsm.ErrPINBlocked):
+		apiErr.Code, apiErr.Hint = api.CodeWrongPIN, hints.Default(api.CodeWrongPIN)
+		if pinErr.Left >= 0 { // negative if unknown
+			apiErr.TriesLeft = &pinErr.Left
+		}
+	default:
+		s.applyErrorMapping(apiErr, err)
+	}
+	return apiErr, isStateErr || isPeerErr
 }
 
 // applyErrorMapping sets the code and the hint of apiErr from the first of the [errorMappings] that
@@ -195,7 +207,8 @@ func (s *Server) ToAPIError(err error) *api.Error {
 func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 	for _, m := range errorMappings() {
 		if errors.Is(err, m.sentinel) {
-			apiErr.Code, apiErr.Hint, apiErr.NoCluster = m.code, m.hint, m.sentinel == local.ErrNoCluster
+			apiErr.Code, apiErr.Hint = m.code, m.hint
+			apiErr.NoCluster = m.sentinel == local.ErrNoCluster
 			break
 		}
 	}
@@ -211,13 +224,15 @@ func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 		apiErr.Hint = "if the cluster still has working nodes: nodectl cluster join, over this node's socket"
 	}
 	var hostLeaderErr *hostlog.HostLeaderError
-	switch isStale := apiErr.Code == api.CodeStale; {
+	isStale := apiErr.Code == api.CodeStale
+	hostRestored := errors.Is(err, replog.ErrHostRestored) // the host program was restored from its own backup
+	blockedByRestore := hostRestored && (isStale || apiErr.Code == api.CodeWrongState)
+	switch {
 	case (isStale || apiErr.Code == api.CodeNoQuorum) && errors.As(err, &hostLeaderErr):
 		apiErr.Hint = hostLeaderHint(hostLeaderErr)
-	case (isStale || apiErr.Code == api.CodeWrongState) && errors.Is(err, replog.ErrHostRestored) &&
-		s.node.IsHostBackupTooOld():
+	case blockedByRestore && s.node.IsHostBackupTooOld():
 		apiErr.Hint = "the backup is from before the custodians had a cluster: " + hints.RestoreLaterBackup
-	case isStale && errors.Is(err, replog.ErrHostRestored):
+	case isStale && hostRestored:
 		apiErr.Hint = "to go on, at this node: nodectl cluster resume"
 	case apiErr.Hint == hints.Default(api.CodeNoQuorum) && s.node.IsCatchingUp():
 		apiErr.Hint = "this node is starting or catching up: try again, or ask another node; nodectl cluster status --wait waits for it"

@@ -10,6 +10,7 @@ import (
 
 // openEscrow opens an escrow ceremony, which gives each of several people an encrypted file with a share
 // of the DKEK. A threshold of these files can recover the DKEK if all nodes are lost.
+// Each person's file is produced by one holder, called its writer, which the request may specify.
 func openEscrow(ctx context.Context, r *request, q *api.EscrowRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
@@ -43,9 +44,11 @@ func fetchEscrowFile(ctx context.Context, r *request, q *api.EscrowFileRequest) 
 	return api.EscrowFile{File: file}, err
 }
 
-// collectEscrowFile lets an operator do remotely what otherwise requires the node's Unix socket. It
-// returns a person's escrow file or, if q.SHA256 is set, records that the file has been saved. The
-// escrow must allow collection, and the caller must have requested or approved it.
+// collectEscrowFile serves the two steps of collection, in which an operator retrieves an escrow file over the
+// network instead of the writer's Unix socket. The first request returns the file. The second has the file's
+// hash in q.SHA256, records that the file has been saved, and returns an empty response.
+//
+// The escrow must allow collection, and the caller must have requested or approved it.
 func collectEscrowFile(ctx context.Context, r *request, q *api.EscrowCollectRequest) (none api.EscrowFile, _ error) {
 	id, err := parseCeremonyID(q.Ceremony)
 	if err != nil {

@@ -34,19 +34,24 @@ func plainFieldsOf(t reflect.Type) plainFields {
 // only known names, each at most once, and ASCII strings without escapes. If it returns false, the struct is
 // zero again, and the caller must fall back to encoding/json, since the body may still be valid.
 func (f plainFields) decode(body []byte, q any) bool {
-	into := reflect.ValueOf(q).Elem()
-	s, seen := plainjson.Scanner(body), 0 // seen is a bit set of field indexes
-	ok := s.ScanSequence("{", "}", func() bool {
-		name, isText := s.ScanString()
-		field, known := f[string(name)]
-		isNew := seen&(1<<field) == 0
-		seen |= 1 << field
-		return isText && known && isNew && s.Consume(":") && scanPlainValue(&s, into.Field(field))
+	target := reflect.ValueOf(q).Elem()
+	scanner := plainjson.Scanner(body)
+	seen := 0                                          // bit set of field indexes
+	ok := scanner.ScanSequence("{", "}", func() bool { // called for each member of the object
+		name, isString := scanner.ScanString()
+		index, known := f[string(name)]
+		isDuplicate := seen&(1<<index) != 0
+		seen |= 1 << index
+		if !isString || !known || isDuplicate {
+			return false
+		}
+		return scanner.Consume(":") && scanPlainValue(&scanner, target.Field(index))
 	})
-	if ok = ok && s.AtEnd(); !ok {
-		into.SetZero()
+	if !ok || !scanner.AtEnd() {
+		target.SetZero()
+		return false
 	}
-	return ok
+	return true
 }
 
 // scanPlainValue reads the next JSON value into field, and reports whether it succeeded.

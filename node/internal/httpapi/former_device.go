@@ -17,6 +17,10 @@ import (
 // A former device is one that left the cluster while it still had a DKEK, with which it can unwrap keys.
 // The replicated state lists these devices. If the list is full, one overflow row without a serial
 // number counts the rest.
+//
+// A device is unresolved until an operator records it as wiped, destroyed or lost. A row's field Open counts
+// its unresolved devices. An operator can also record that a device is kept, that is, deliberately stored
+// without being wiped. The fields Lost and Kept hold the operator's reason, and are otherwise empty.
 
 // retireDevice records what became of a former device: it was wiped or destroyed, is kept, or is lost.
 // With q.KCV, the check value of its DKEK, a lost device does not have to be in the list.
@@ -53,50 +57,64 @@ func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ac
 // destroyed.
 func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View) {
 	for d := range view.FormerDevices() {
-		whichDKEK, remedy := "the DKEK", "replace the DKEK and rotate the keys, see docs/repair/stolen.md"
-		exposure := d.Exposure(view)
-		if exposure.KCV != d.KCV && !exposure.Replaced {
-			remedy = fmt.Sprintf("it last reported %v, but may have been refilled since: "+
-				"replace the DKEK again and rotate the keys, see docs/repair/stolen.md", d.KCV)
-		} else if exposure.Replaced {
-			whichDKEK, remedy = "a former DKEK",
-				"with an old backup it gives keys of nodectl key list --older: rotate those whose newest version is older, "+
-					"encrypt stored data again, and only then delete the old versions (docs/repair/stolen.md)"+
-					"; this warning ends when those are destroyed, after the wait of their deletion"
-		}
-		for m := range view.Members() {
-			if d.Serial != "" && m.Device != nil && m.Device.Serial == d.Serial {
-				remedy = m.Name +
-					" still uses it, so a rekey gives it the new DKEK too: replace that device or node first; " + remedy
-			}
+		exposure := d.Exposure(view) // which DKEK the device is assumed to have, and what it can unwrap
+		whichDKEK := "the DKEK"
+		if exposure.Replaced {
+			whichDKEK = "a former DKEK"
 		}
 
 		subject := fmt.Sprintf("device %s %s, which %s had,", d.Kind, d.Serial, d.Name)
 		if d.Name == "" {
 			subject = "device " + d.Serial
 		}
-		lost := d.Lost != "" && exposure.OpensKeys
-		if d.Serial == "" {
+		lostWithKeys := d.Lost != "" && exposure.OpensKeys
+		switch {
+		case d.Serial == "": // the overflow row
 			subject = "a device that the list had no room for"
 			w.addIf(api.TopicFormerDevice, d.Open > 0,
 				"%s left with the DKEK, and the list had no room: see \"device unlisted\" in nodectl audit. For each, %s",
 				words.Count(int(d.Open), "more device"), s.wipeAdvice(d))
-		} else if d.Kept != "" {
+		case d.Kept != "":
+			// After a rekey, the former DKEK stays in use until the keys have been wrapped under the new one.
 			wrapsKeys := !exposure.Replaced || (view.IsFormer(exposure.KCV) && view.RewrapDue())
 			w.addIf(api.TopicFormerDevice, wrapsKeys, "%s is kept (%s) and still has %s: store it as safely as the "+
 				"share files until a rekey has replaced that DKEK (docs/tasks/rekey.md)", subject, d.Kept, whichDKEK)
-		} else if !lost {
-			// A lost device gets only the warning below. It can be unresolved as well, because restoring a backup in
-			// which a member still has the device makes it leave again.
+		case lostWithKeys:
+			// The device gets only the warning below, even if it is also unresolved. That happens after the
+			// restore of a backup in which a member still has the device, which then leaves a second time.
+		default:
 			w.addIf(api.TopicFormerDevice, d.Open > 0, "%s still has %s: %s", subject, whichDKEK, s.wipeAdvice(d))
 		}
-		w.addIf(api.TopicWeakness, lost, "%s is lost with %s %v (%s): %s",
-			subject, whichDKEK, exposure.KCV, d.Lost, remedy)
+		w.addIf(api.TopicWeakness, lostWithKeys, "%s is lost with %s %v (%s): %s",
+			subject, whichDKEK, exposure.KCV, d.Lost, lostDeviceRemedy(view, d, exposure))
 	}
 }
 
-// wipeAdvice returns what to do about a former device. It does not advise a wipe if the device may belong to a second
-// cluster that runs, because the device may then have the only copy of an acknowledged key.
+// lostDeviceRemedy returns advice on how to protect the keys from whoever has the lost device d.
+func lostDeviceRemedy(view *fsm.View, d *fsm.FormerDevice, exposure fsm.Exposure) string {
+	remedy := "replace the DKEK and rotate the keys, see docs/repair/stolen.md"
+	if exposure.Replaced {
+		remedy =
+			"with an old backup it gives keys of nodectl key list --older: rotate those whose newest version is older, " +
+				"encrypt stored data again, and only then delete the old versions (docs/repair/stolen.md)" +
+				"; this warning ends when those are destroyed, after the wait of their deletion"
+	} else if exposure.KCV != d.KCV {
+		remedy = fmt.Sprintf("it last reported %v, but may have been refilled since: "+
+			"replace the DKEK again and rotate the keys, see docs/repair/stolen.md", d.KCV)
+	}
+	for m := range view.Members() {
+		if d.Serial != "" && m.Device != nil && m.Device.Serial == d.Serial {
+			remedy = m.Name +
+				" still uses it, so a rekey gives it the new DKEK too: replace that device or node first; " + remedy
+		}
+	}
+	return remedy
+}
+
+// wipeAdvice returns what to do about a former device.
+//
+// Members that a recovery declared lost may have continued to run as a second cluster. A device of the other
+// cluster may have the only copy of an acknowledged key, so the advice is then to rescue the keys first.
 func (s *Server) wipeAdvice(d *fsm.FormerDevice) string {
 	unlisted := d.Serial == "" // the overflow row counts the devices of any member
 	mayHaveDevice := func(m recovery.RunningLostMember) bool { return unlisted || m.ID == d.Node }

@@ -3,6 +3,7 @@ package httpapi
 import (
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -11,7 +12,7 @@ import (
 )
 
 // Health returns the node's health and readiness. It needs no quorum, and the result may be shown to
-// unauthenticated callers.
+// unauthenticated callers. If the node is not ready, the field Missing holds the reason.
 func (s *Server) Health() api.Health {
 	n := s.node
 	h := api.Health{State: api.StateOpen, Version: buildVersion(), Quorum: n.HasQuorum()}
@@ -20,6 +21,7 @@ func (s *Server) Health() api.Health {
 	case err == nil:
 		h.Ready = true
 	case errors.Is(err, local.ErrStale):
+		// A node whose only problem is a stale state is not ready, but remains in StateOpen.
 		h.Missing = api.Plain(err.Error())
 	case errors.Is(err, local.ErrSealed):
 		h.State, h.Missing = api.StateSealed, api.Plain(err.Error())
@@ -73,19 +75,28 @@ func (s *Server) ReadinessErr(view *fsm.View) error {
 	if err := n.AuditErr(); err != nil {
 		return err
 	}
-	age, ok := n.ReplicationAge()
-	if !ok || (age > cluster.Policy.StaleTime() && age > n.ScaleTimeout(local.QuorumTimeout)) {
+	return s.freshnessErr(view, cluster.Policy.StaleTime())
+}
+
+// freshnessErr returns an error if view may be too old for key operations. maxAge is how long the policy lets
+// a node serve them without contact with a quorum.
+func (s *Server) freshnessErr(view *fsm.View, maxAge time.Duration) error {
+	n := s.node
+	age, hasReplicated := n.ReplicationAge()
+	if !hasReplicated || age > max(maxAge, n.ScaleTimeout(local.QuorumTimeout)) {
 		return local.ErrStale
 	}
-	// After the host program has been restored from a backup, no quorum confirms the state, but the node
-	// serves key operations nevertheless.
+
+	// The state may be missing changes from the node's downtime until a quorum has confirmed it. An embedded
+	// node whose host program was restored from a backup gets no confirmation, but serves key operations anyway.
 	if n.ConfirmedSinceStart() || n.HostRestoredErr() != nil {
 		return n.StaleErr(view)
 	}
-	if err := n.NotCaughtUpError(); err != local.ErrStateNotLoaded {
-		return err
+	reason := n.NotCaughtUpError() // never nil
+	if reason == local.ErrStateNotLoaded {
+		return local.ErrStale // that default reason would mislead: the state is loaded, but unconfirmed
 	}
-	return local.ErrStale
+	return reason
 }
 
 // deviceReadinessErr returns the reason why this node's device cannot perform key operations, or nil.

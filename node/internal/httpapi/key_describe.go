@@ -28,7 +28,7 @@ func (s *Server) ListKeys(ctx context.Context, q api.KeyListQuery) (iter.Seq[api
 	if err := r.refreshView(ctx); err != nil {
 		return nil, err
 	}
-	q.Limit = 1
+	q.Limit = 1 // affects only the call of List below
 	filter, err := parseKeyFilter(q)
 	if err != nil {
 		return nil, err
@@ -40,7 +40,7 @@ func (s *Server) ListKeys(ctx context.Context, q api.KeyListQuery) (iter.Seq[api
 	}
 	return func(yield func(api.Key) bool) {
 		for key := range s.keys.Visible(r.view, caller, filter) {
-			if !yield(r.keyToWire(key, 0)) {
+			if !yield(r.keyToWire(key, 0 /* includeVersion: none */)) {
 				return
 			}
 		}
