@@ -18,7 +18,7 @@ func accessEndpoints() map[string]endpoint {
 	return map[string]endpoint{
 		api.OperatorList:   withoutBody(listOperators),
 		api.OperatorChain:  withBody(showOperatorChain),
-		api.OperatorMade:   withBody(listOperatorChanges),
+		api.OperatorMade:   withBody(listChangesByOperator),
 		api.OperatorAccept: withBody(acceptChange),
 		api.PolicyShow:     withoutBody(showPolicy),
 		api.ClientList:     withoutBody(listClients),
@@ -83,7 +83,7 @@ func showOperatorChain(ctx context.Context, r *request, q *api.ChainQuery) (api.
 		return chain, nil // q.After+1 would overflow
 	}
 	for record := range r.view.OperatorChanges(max(q.After+1, firstSignedSet)) {
-		if err := r.checkCanDecodeOpen(record.Open); err != nil {
+		if err := r.checkCanDecodeCeremony(record.Open); err != nil {
 			return api.GovernChain{}, err
 		}
 		wire := api.GovernRecord{Number: record.Number, Open: record.Open}

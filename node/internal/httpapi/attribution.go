@@ -67,10 +67,10 @@ func operatorMatcher(view *fsm.View, operator string) (func(*fsm.Attribution) bo
 		Hint:    "see nodectl operator list"}
 }
 
-// listOperatorChanges lists the changes that are still in effect and for which q.Operator is responsible
+// listChangesByOperator lists the changes that are still in effect and for which q.Operator is responsible
 // (see [operatorMatcher]). It also counts the clients, join tokens and deletions that have no recorded
 // author.
-func listOperatorChanges(ctx context.Context, r *request, q *api.MadeQuery) (api.Made, error) {
+func listChangesByOperator(ctx context.Context, r *request, q *api.MadeQuery) (api.Made, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Made{}, err
 	}

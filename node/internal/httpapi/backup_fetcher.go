@@ -62,7 +62,7 @@ const fetchBurst = 3
 // holds that version of the state in memory until the fetcher has read it.
 type fetchLimit struct {
 	downloading sync.Mutex // held during a download; guards fullAt
-	refilled    time.Time  // when the full burst is available again
+	fullAt      time.Time  // when the full burst is available again
 }
 
 // acquire reports whether a download may begin, and if so locks l.downloading. After the burst, it allows one
@@ -72,11 +72,11 @@ func (l *fetchLimit) acquire(interval time.Duration) bool {
 		return false
 	}
 	// This is a token bucket: debt is how long the bucket would take to refill after this download.
-	debt := max(time.Until(l.refilled), 0) + interval
+	debt := max(time.Until(l.fullAt), 0) + interval
 	if debt > fetchBurst*interval {
 		l.downloading.Unlock()
 		return false
 	}
-	l.refilled = time.Now().Add(debt)
+	l.fullAt = time.Now().Add(debt)
 	return true
 }

@@ -56,7 +56,7 @@ func showDKEK(ctx context.Context, r *request) (api.DKEK, error) {
 
 // unfinishedCeremonies returns the ceremonies that have not ended, for the status. It omits their encoded
 // requests.
-func (s *Server) openCeremonies(view *fsm.View) []api.Ceremony {
+func (s *Server) unfinishedCeremonies(view *fsm.View) []api.Ceremony {
 	var open []api.Ceremony
 	times := newLogTimes(view)
 	for c := range view.OpenCeremonies() {
@@ -81,7 +81,7 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	if err := r.checkCanDecodeOpen(row.Open); err != nil {
+	if err := r.checkCanDecodeCeremony(row.Open); err != nil {
 		return api.Ceremony{}, err
 	}
 

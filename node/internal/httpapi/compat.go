@@ -35,8 +35,8 @@ func (r *request) checkCanDecodeProposal(p *fsm.Proposal) error {
 	}
 }
 
-// checkCanDecodeOpen is [request.checkCanDecodeProposal] for an encoded [fsm.CeremonyRequest].
-func (r *request) checkCanDecodeOpen(encoded []byte) error {
+// checkCanDecodeCeremony is [request.checkCanDecodeProposal] for an encoded [fsm.CeremonyRequest].
+func (r *request) checkCanDecodeCeremony(encoded []byte) error {
 	if open, err := fsm.ParseCeremonyRequest(encoded); err == nil {
 		return r.checkCanDecodeProposal(open.Proposal)
 	}

@@ -60,7 +60,7 @@ func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 	status.DKEK = s.dkekStatus(view, times)
 	status.Devices = s.deviceRows(view, times)
 	status.Keys = s.countKeys(view)
-	status.Ceremonies = s.openCeremonies(view)
+	status.Ceremonies = s.unfinishedCeremonies(view)
 	if cluster, ok := view.Cluster(); ok {
 		status.CommandVersion, status.UpgradeTo = cluster.Version, s.node.AvailableUpgrade(view)
 		status.Operators, status.Approvals = len(cluster.Operators.Operators), cluster.Operators.Approvals
