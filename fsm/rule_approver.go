@@ -10,6 +10,9 @@ import (
 // role [RoleApprover]. The rule stores both kinds as [Operator] values, which hold a name and a
 // public key. A rule is not updated when one of its approvers is removed or expires, so this file
 // determines which of the named approvers can still sign.
+//
+// Operators and clients are identified by their public keys. The parameter named set is always an
+// operator set of the cluster, against which the rule is evaluated.
 
 // ApproversSince is the command version that introduced clients with the role [RoleApprover], and
 // rules that do not count the requester's own approval ([KeyRule.ExcludesAsker]).
@@ -63,9 +66,9 @@ func (v *View) isActiveApprover(fingerprint dkek.Fingerprint, now int64) bool {
 	return ok && client.Role == RoleApprover && !client.Expired(now)
 }
 
-// Spare returns the number of approvers that the rule has to spare. That many of the active approvers
-// (see [View.Approvers]) can be lost, and some operator in set can still get a request approved, such
-// as a request to change the rule. The result is negative if there are already too few.
+// Spare returns how many more active approvers (see [View.Approvers]) the rule has than it needs. If
+// that many are lost, at least one operator in set can still get a request approved, such as a request
+// to change the rule. The result is negative if there are already too few.
 func (r KeyRule) Spare(active []Operator, set OperatorSet) int {
 	spare := len(active) - r.Approvals
 	if !r.ExcludesAsker {
@@ -105,10 +108,13 @@ func (b *ClientAdd) validateApprover() *Error {
 		return refuse(BadRequest, "only an approver has a public key, and it has no prefixes and no verbs")
 	}
 	fingerprint, err := validateIdentityKey(b.Public)
-	if err == nil && fingerprint != b.Fingerprint {
+	if err != nil {
+		return err
+	}
+	if fingerprint != b.Fingerprint {
 		return refuse(BadRequest, "the approver's key and fingerprint differ")
 	}
-	return err
+	return nil
 }
 
 // voidApproverCeremonies voids the open ceremonies that a removed client has approved, and those

@@ -9,10 +9,13 @@ import (
 // This file checks ceremonies against the approval rule of their key ([KeyRule]), and changes that
 // rule. The rules of a key form an append-only chain of [RuleRecord] values. A rule is appended when a
 // ceremony of kind [CeremonyKeyRule] gets its last approval, or by a [RuleRestore] command.
+//
+// A rule's approvers are operators, or clients with the role [RoleApprover]. The rule continues to name
+// an approver who has been removed or has expired. The remaining approvers are called active.
 
 // checkRequestAgainstRule checks a ceremony request about a key before the ceremony is opened. The
-// request must refer to the key's newest rule, and enough of that rule's approvers must be active, that
-// is, neither removed nor expired. Requests that are not about a key always pass.
+// request must refer to the key's newest rule, and enough of that rule's approvers must be active.
+// Requests that are not about a key always pass.
 func (t *txn) checkRequestAgainstRule(request *CeremonyRequest) *Error {
 	keyName := request.KeyName()
 	if keyName == "" {
@@ -44,7 +47,8 @@ func (t *txn) checkRequestAgainstRule(request *CeremonyRequest) *Error {
 // tooFewApproversError returns the error for a rule that has fewer active approvers than it requires.
 // The remedy in the message depends on whether the approvers have expired or were removed.
 func (t *txn) tooFewApproversError(rule KeyRule, set OperatorSet) *Error {
-	includingExpired := t.ApproversAt(rule, set, 0) // no client has expired at time 0
+	const beforeAnyExpiry = 0 // a log time
+	includingExpired := t.ApproversAt(rule, set, beforeAnyExpiry)
 	switch {
 	case len(includingExpired) >= rule.Approvals:
 		return refuse(WrongState, "approvers of the key have ended (nodectl client set --valid-for): it needs %s", rule)
@@ -95,13 +99,15 @@ func (t *txn) checkKeyRuleRequest(request *CeremonyRequest, _ *Ceremony) *Error 
 // The caller must already have checked that signer is an operator or one of the rule's clients.
 func (t *txn) checkApproverEligible(request *CeremonyRequest, signer Operator) *Error {
 	record := t.RuleOf(request)
-	switch {
-	case request.NeedsOperators(record):
+	if request.NeedsOperators(record) {
 		return nil // operators count even if the rule does not name them
-	case !signer.keyIsIn(record.Rule.Named()): // Named returns all of the rule's approvers
+	}
+	approvers := record.Rule.Named()
+	if !signer.keyIsIn(approvers) {
 		return refuse(NotAllowed, "%s is no approver of key %s, which needs %s", signer.Name, record.Name, record.Rule)
+	}
 	// strictRequester returns the fingerprint of whoever made the request, or zero if that is unknown.
-	case record.Rule.ExcludesAsker && request.strictRequester(t.cluster().Operators) == signer.Fingerprint():
+	if record.Rule.ExcludesAsker && request.strictRequester(t.cluster().Operators) == signer.Fingerprint() {
 		return refuse(NotAllowed, "%s cannot approve their own request: key %s needs %s",
 			signer.Name, record.Name, record.Rule)
 	}
@@ -202,6 +208,7 @@ func (b *RuleRestore) apply(t *txn) (Value, *Error) {
 	if len(b.Approvals) > maxApprovals {
 		return Value{}, refuse(BadRequest, "%d approvals at most", maxApprovals)
 	}
+	// A form of signature that the cluster's command version does not support yet must fail to verify.
 	approvals := t.stripUnsupportedSignatures(b.Approvals)
 	return Value{}, t.verifyAndAppendRule(operators.Set, request.KeyName(), b.Open, approvals)
 }

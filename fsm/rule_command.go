@@ -13,8 +13,9 @@ func RuleKeyName(body Body) string {
 	return body.(ruleGuardedBody).ruleKeyName()
 }
 
-// ruleGuardedBody is implemented by the body of each kind of command that [kindSpecs] marks with
-// keyRuleApplies. Its method implements [RuleKeyName].
+// ruleGuardedBody is the body of a command that can be subject to a key's approval rule. The table
+// [kindSpecs] describes each kind of command. If its ruleClass for a kind is keyRuleApplies, the body
+// must implement this interface. ruleKeyName returns the result of [RuleKeyName] for that body.
 type ruleGuardedBody interface{ ruleKeyName() string }
 
 func (b *KeyDelete) ruleKeyName() string { return b.Name }
@@ -41,5 +42,6 @@ func MissingRuleApproval(v *View, command Command) *KeyUse {
 	if name := RuleKeyName(command.Body); name == "" || !v.Rule(name).RequiresApproval() {
 		return nil
 	}
+	// A command that is refused for a missing approval records the action in its transaction.
 	return dryRun(v, command).unapprovedKeyUse
 }

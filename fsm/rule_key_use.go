@@ -18,8 +18,9 @@ import (
 //     input with a [KeyUsed] command. A command that enables or deletes the key consumes the approval
 //     itself, by calling [txn.consumeRuleApproval].
 //
-// A host program may need one of these keys to encrypt its own log, in which it would also have to
-// record the approval. For that case, the approvers can sign an exemption: see [RecoverStatement.LogKey].
+// There is one exception, which this file does not implement. A host program may encrypt its Raft log
+// with such a key, and then cannot record an approval before using the key. For that case, the
+// approvers can sign an exemption: see [RecoverStatement.LogKey].
 
 // KeyAction is an action on a key that a [KeyUse] can permit.
 type KeyAction string
@@ -51,8 +52,14 @@ func (a KeyAction) Verb() Verbs {
 	return 0
 }
 
+// isManagement reports whether a enables or deletes a key, as opposed to operating with the key.
+func (a KeyAction) isManagement() bool { return a.Verb() == Manage }
+
 // KeyUse describes an action by one caller on one key. An approved ceremony of kind [CeremonyKeyUse]
 // permits that action until the approval is used up, or the ceremony expires or is closed.
+//
+// The key versions are selected in one of three ways: N selects one version, Newest selects all
+// versions, and Ranges selects several versions for deletion.
 type KeyUse struct {
 	// Key and Name identify the key.
 	Key  KeyID  `cbor:"1,keyasint"`
@@ -107,10 +114,9 @@ func (i *UseInput) Sum() dkek.Hash {
 }
 
 // Fingerprint returns the hash by which people identify a key version. It is the SHA-256 of the public
-// key or, for a symmetric key, of [Material.Check], the key's MAC of a fixed message. A version has only
-// one of the two, so the concatenation is just that one.
+// key or, for a symmetric key, of [Material.Check], the key's MAC of a fixed message.
 func (m *Material) Fingerprint() dkek.Fingerprint {
-	return FingerprintOf(slices.Concat(m.Public, m.Check))
+	return FingerprintOf(slices.Concat(m.Public, m.Check)) // only one of the two is set
 }
 
 // Covers reports whether an approval of u permits the requested action. If u has no Input, it covers
@@ -157,16 +163,14 @@ func (u *KeyUse) validate() *Error {
 		}
 	}
 
-	verb := u.Action.Verb()
-	if verb == 0 {
+	if u.Action.Verb() == 0 {
 		return refuse(BadRequest, "unknown action %.40q", u.Action)
 	}
 	waitInRange := 0 <= u.After && u.After <= MaxDeleteWait.Milliseconds()
 	if !waitInRange || (u.After != 0 && u.Action != ActionDelete) {
 		return refuse(BadRequest, "a wait belongs to a deletion: up to %v", words.Duration(MaxDeleteWait))
 	}
-	// Enabling and deleting are the actions that need the verb Manage.
-	if verb == Manage {
+	if u.Action.isManagement() {
 		if u.Count != 0 || u.Input != nil || u.Material != (dkek.Fingerprint{}) {
 			return refuse(BadRequest, "to %s takes no input and no count", u.Action)
 		}
@@ -211,7 +215,7 @@ func (t *txn) checkKeyUseRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 	if !t.Rule(use.Name).RequiresApproval() {
 		return refuse(WrongState, "key %s needs no approvals", use.Name)
 	}
-	if use.Action.Verb() != Manage {
+	if !use.Action.isManagement() {
 		version, ok := t.Version(key.ID, use.N)
 		if !ok || version.Material.Fingerprint() != use.Material {
 			return refuse(NotFound, "no version %s as the Open names it", versionName(use.Name, use.N))
@@ -259,7 +263,8 @@ type KeyUsed struct {
 func (*KeyUsed) Kind() Kind { return KindKeyUsed }
 
 func (b *KeyUsed) apply(t *txn) (Value, *Error) {
-	// A retry must succeed even if the ceremony has since been closed because it was used up.
+	// Ceremony.Used lists the hashes of the inputs recorded so far. A retry must succeed even if the
+	// ceremony has since been closed because its approval was used up.
 	inputSum := b.Input.Sum()
 	if c, ok := t.Ceremony(b.Ceremony); ok && c.Outcome == OutcomeSuccess && slices.Contains(c.Used, inputSum) {
 		return Value{}, nil
@@ -273,7 +278,7 @@ func (b *KeyUsed) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	if request.Use == nil || request.Use.Action.Verb() == Manage {
+	if request.Use == nil || request.Use.Action.isManagement() {
 		return Value{}, refuse(BadRequest, "ceremony %v permits no use of a key", ceremony.ID)
 	}
 
@@ -281,7 +286,7 @@ func (b *KeyUsed) apply(t *txn) (Value, *Error) {
 	actual := *request.Use
 	actual.By = t.caller()
 	actual.Workload = t.command.Workload
-	actual.Count = 0
+	actual.Count = 0 // a KeyUse with an Input must have no Count
 	actual.Input = &b.Input
 	if err := actual.validate(); err != nil {
 		return Value{}, err
@@ -290,7 +295,7 @@ func (b *KeyUsed) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(NotAllowed, "ceremony %v is for another caller or input", ceremony.ID)
 	}
 	if slices.Contains(ceremony.Used, inputSum) {
-		return Value{}, nil
+		return Value{}, nil // a retry while the ceremony is still open
 	}
 
 	updated := *ceremony

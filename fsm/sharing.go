@@ -10,7 +10,7 @@ import (
 // A sharing is one division of the DKEK into shares. The replicated state holds only its public
 // description and tracks its progress:
 //
-//  1. Opening a create or a reshare ceremony adds a [SharingRow].
+//  1. Opening a ceremony that creates the DKEK (a "create") or reshares it adds a [SharingRow].
 //  2. Each dealer splits a secret into one sub-share for each holder, and publishes its dealing (the
 //     commitments to those sub-shares) with a [DealingRecord].
 //  3. Each holder builds its share from the sub-shares, stores it, and confirms this with a
@@ -107,7 +107,7 @@ func (t *txn) sharingDealtBy(c *Ceremony) (*SharingRow, *Error) {
 }
 
 // DealingRecord is the command that records one dealer's dealing in a create, a reshare or an escrow.
-// A dealer may repeat its statement, but not change it.
+// An escrow deals shares to people instead of nodes. A dealer may repeat its statement, but not change it.
 type DealingRecord struct {
 	Signed Signed `cbor:"1,keyasint"` // a [DealingStatement], signed under [DomainDealing]
 }
@@ -279,38 +279,21 @@ func (cmd *OldShareErased) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
-// activateSharing makes s the current sharing. It demotes the sharing that s replaces, drops other
-// staged sharings, and closes the ceremonies that still need shares of another sharing. It does not
-// check that s is proven.
+// activateSharing makes s the current sharing. It demotes the other sharings, and closes the
+// ceremonies that still need their shares. It does not check that s is proven.
 func (t *txn) activateSharing(s *SharingRow) {
 	previous, _ := t.ProvenSharing() // the current sharing so far; nil if s is the first
-	for _, other := range slices.Collect(t.Sharings()) {
-		demoted := *other
-		switch {
-		case other.Plan.Epoch == s.Plan.Epoch && other.Plan.Attempt == s.Plan.Attempt:
-			continue
-		case s.Plan.Former.RetainsShares() && other.Ref() == formerSharingRef(s.Plan.Former):
-			// After a rekey, the shares of the former DKEK are retained until it is retired.
-			demoted.Status = SharingFormer
-		case other.Status == SharingProven, other.Status == SharingFormer:
-			demoted.Status = SharingSuperseded
-		case other.Status == SharingStaged:
-			demoted.Status = SharingDropped
-		default:
-			continue
-		}
-		t.putRow(&demoted)
-	}
+	t.demoteOtherSharings(s)
 
 	current := *s
 	current.Status, current.Proven = SharingProven, t.logIndex
 	t.putRow(&current)
 	t.closeSupersededCeremonies(&current)
 
-	// A ceremony that fails after shares were released leaves those shares unaccounted for, and
-	// Cluster.ReshareDue then records why they should be replaced. Shares of older sharings cannot be
-	// combined with those of s, so any earlier reason no longer applies. But shares of s itself may have
-	// been released in such a ceremony while s was staged. If not, reason is empty.
+	// Cluster.ReshareDue is a warning that the shares should be replaced, because a failed ceremony left
+	// some of them unaccounted for. A warning about older shares is now obsolete, since they cannot be
+	// combined with those of s. The new reason is empty unless such a ceremony released shares of s
+	// while s was staged.
 	reason := t.findReshareDueReason(&current)
 	t.updateCluster(func(c *Cluster) { c.Proven, c.ReshareDue = current.Ref(), reason })
 
@@ -322,6 +305,29 @@ func (t *txn) activateSharing(s *SharingRow) {
 
 	if t.clusterVersion() >= evictOnActivationSince {
 		t.evictOldSharings()
+	}
+}
+
+// demoteOtherSharings updates the status of the other sharings when s is about to become current.
+//
+// After a rekey, s.Plan.Former identifies the last sharing of the former DKEK. That sharing has the
+// status SharingFormer, which protects its shares from erasure, until a plan marks the DKEK as retired.
+func (t *txn) demoteOtherSharings(s *SharingRow) {
+	for _, other := range slices.Collect(t.Sharings()) {
+		demoted := *other
+		switch {
+		case other.Plan.Epoch == s.Plan.Epoch && other.Plan.Attempt == s.Plan.Attempt:
+			continue
+		case s.Plan.Former.RetainsShares() && other.Ref() == formerSharingRef(s.Plan.Former):
+			demoted.Status = SharingFormer
+		case other.Status == SharingProven, other.Status == SharingFormer:
+			demoted.Status = SharingSuperseded
+		case other.Status == SharingStaged:
+			demoted.Status = SharingDropped
+		default:
+			continue
+		}
+		t.putRow(&demoted)
 	}
 }
 

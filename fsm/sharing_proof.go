@@ -20,14 +20,16 @@ import (
 // ceremony's recipients, the nodes to which shares are released. A duplicate changes nothing.
 //
 // A report about a staged sharing is also added to the sharing's row, where it counts towards the
-// proof. That is skipped if the row already has an equivalent report, or has no room for another.
+// proof. That is skipped if the row already has an equivalent report, or has reached its limit.
 type DeviceProof struct {
 	Signed Signed `cbor:"1,keyasint"` // a [ReportStatement], signed under [DomainReport]
 }
 
 // A ReportStatement is a node's statement that the shares of a quorum yielded a DKEK with a certain
-// check value. The shares are normally combined in the device that the statement names. A rewrap
-// ceremony combines them in the node's memory instead, and its reports name a placeholder device.
+// check value. The shares are normally combined in the device that the statement names.
+//
+// The exception is a rewrap, the ceremony that wraps all keys under the new DKEK after a rekey. It
+// combines the shares in the node's memory, and its reports name a placeholder device.
 type ReportStatement struct {
 	Cluster      dkek.ClusterID `cbor:"1,keyasint"`
 	Ceremony     CeremonyID     `cbor:"2,keyasint"`
@@ -97,7 +99,7 @@ func isDuplicateReport(recorded []Signed, report *ReportStatement) bool {
 	})
 }
 
-// reportLimitReached reports whether recorded has no room for another report by the given node.
+// reportLimitReached reports whether another report by the given node would exceed a limit on recorded.
 // Besides the overall limit, each node has its own, so that one node cannot crowd out the others.
 func reportLimitReached(recorded []Signed, id dkek.NodeID) bool {
 	count := 0
@@ -148,6 +150,8 @@ func (t *txn) verifyReport(signed Signed, report *ReportStatement, c *Ceremony) 
 	if sharing.Plan.Former != nil && report.KCV == sharing.Plan.Former.KCV {
 		return nil, refuse(Conflict, "%s's device has the former DKEK, not a new one", reporter.Name)
 	}
+	// In a rewrap, one node writes the new wrapped keys and another checks them. The writer must report
+	// first, or it could still replace a wrapped key that has been checked.
 	if c.Kind == CeremonyRewrap {
 		if err := checkRewrapReportOrder(c, report.Node); err != nil {
 			return nil, err
@@ -191,8 +195,9 @@ func (t *txn) memberNameOrID(id dkek.NodeID) string {
 	return id.String()
 }
 
-// subjectSharing returns the sharing that c is about: the new sharing of a create or a reshare, and
-// otherwise the source of its shares. It returns an error if the state contains no such sharing.
+// subjectSharing returns the sharing that c is about. If c creates or reshares the DKEK, that is the
+// new sharing. Otherwise it is the request's Source, the existing sharing whose shares c uses. It
+// returns an error if the state contains no such sharing.
 func (t *txn) subjectSharing(c *Ceremony) (*SharingRow, *Error) {
 	if c.Kind.dealsSharing() {
 		return t.sharingDealtBy(c)
@@ -232,6 +237,7 @@ func validateHolderQuorum(quorum []dkek.NodeID, plan *dkek.Plan) *Error {
 // This suffices because the DKEK and the core's shares determine the Shamir polynomial. Each of those
 // quorums shows that one more share lies on it.
 func QuorumsProveSharing(plan *dkek.Plan, quorums [][]dkek.NodeID) bool {
+	// A core is part of some quorum, so try each quorum with each of its holders omitted.
 	for _, quorum := range quorums {
 		for omit := range quorum {
 			core := slices.Delete(slices.Clone(quorum), omit, omit+1)

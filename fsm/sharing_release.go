@@ -6,6 +6,12 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
+// A holder sends its share to a recipient outside the Raft log. Before sending the share,
+// the holder commits a [Release], which this file checks against the approved ceremony request.
+//
+// A ceremony's source is the existing sharing whose shares it uses. A create, the ceremony that deals
+// the first sharing, has no source. An escrow deals shares to people, who receive them as files.
+
 // A ReleasePurpose identifies what a holder sends in a [Release], and why.
 type ReleasePurpose string
 
@@ -102,20 +108,8 @@ func (t *txn) checkRelease(release *Release, c *Ceremony) *Error {
 		return t.checkEscrowRelease(release, c, req)
 	}
 
-	// The request contains a signed statement by each recipient. Its field Node identifies the
-	// recipient by a node ID (Node.Node) and the fingerprint of its node key.
-	recipients, err := req.verifyRecipients()
-	if err != nil {
+	if err := t.checkReleaseRecipient(release, c, req); err != nil {
 		return err
-	}
-	i := slices.IndexFunc(recipients, func(r *RecipientStatement) bool { return r.Node.Node == release.Recipient })
-	if i < 0 || recipients[i].KeyHash() != release.KeyHash {
-		return refuse(NotAllowed, "node %v with this key is no recipient of ceremony %v", release.Recipient, c.ID)
-	}
-	// m.Holder returns the member's ID and current fingerprint, whether or not it holds a share. The
-	// comparison fails if the recipient has rotated its node key since it signed the statement.
-	if m, ok := t.Member(release.Recipient); !ok || m.Holder() != recipients[i].Node {
-		return refuse(NotAllowed, "recipient %v is not a member with its key any more", release.Recipient)
 	}
 
 	// This is the new sharing of a create or a reshare, and otherwise the source of the ceremony's shares.
@@ -145,6 +139,27 @@ func (t *txn) checkRelease(release *Release, c *Ceremony) *Error {
 			return t.checkFormerShareRelease(release, c)
 		}
 		return refuse(BadRequest, "unknown purpose %.40q", release.Purpose)
+	}
+	return nil
+}
+
+// checkReleaseRecipient checks that req, the request of c, contains a signed statement by the recipient
+// of a release, and that the statement announces the encryption key of the release. The recipient must
+// still be a member, and must not have rotated its node key since it signed.
+func (t *txn) checkReleaseRecipient(release *Release, c *Ceremony, req *CeremonyRequest) *Error {
+	recipients, err := req.verifyRecipients()
+	if err != nil {
+		return err
+	}
+	// RecipientStatement.Node and Member.Holder are both a node's identity: its ID (in the field Node)
+	// and the fingerprint of its node key.
+	i := slices.IndexFunc(recipients, func(r *RecipientStatement) bool { return r.Node.Node == release.Recipient })
+	if i < 0 || recipients[i].KeyHash() != release.KeyHash {
+		return refuse(NotAllowed, "node %v with this key is no recipient of ceremony %v", release.Recipient, c.ID)
+	}
+	approvedIdentity := recipients[i].Node
+	if m, ok := t.Member(release.Recipient); !ok || m.Holder() != approvedIdentity {
+		return refuse(NotAllowed, "recipient %v is not a member with its key any more", release.Recipient)
 	}
 	return nil
 }

@@ -23,11 +23,18 @@ import (
 // A chunk is a 4-byte big-endian length, followed by that many bytes of CBOR. Data that is derived
 // from the rows (secondary key orders, indexes and version counts) is not written. It is rebuilt
 // when the snapshot is read.
+//
+// In memory, a table stores each row in one of two forms (see [storedRow]): packed, which is the
+// row's CBOR encoding, or decoded, which is a Go value. Both are written as CBOR.
+//
+// Two hashes are verified on reading. The trailer covers the bytes of the snapshot. The digest in the
+// header covers the state itself, and is computed from each table's row count and sum of row hashes.
 
 const (
 	snapshotMagic          = "KCSTATE\n"
 	snapshotFormat         = 1
 	maxSnapshotHeaderBytes = 4096
+	snapshotBufferBytes    = 64 << 10
 )
 
 // A SnapshotHeader describes the state that a snapshot contains.
@@ -89,7 +96,7 @@ func (s *Snapshot) Header() SnapshotHeader {
 // than once.
 func (s *Snapshot) WriteTo(w io.Writer) (int64, error) {
 	out := &hashingWriter{w: w, hash: sha256.New()}
-	buffered := bufio.NewWriterSize(out, 64<<10)
+	buffered := bufio.NewWriterSize(out, snapshotBufferBytes)
 	if err := s.writeContents(buffered); err != nil {
 		return out.n, fmt.Errorf("fsm: snapshot: %w", err)
 	}
@@ -142,7 +149,7 @@ func (s *Snapshot) writeContents(w *bufio.Writer) error {
 
 // writeTable writes one chunk for each row of a table.
 func writeTable(w *bufio.Writer, scratch *bytes.Buffer, v *View, table Table) error {
-	for _, stored := range v.tables.scanFrom(table, byPrimaryKey, "") {
+	for _, stored := range v.tables.scanFrom(table, byPrimaryKey, "" /* start */) {
 		if err := writeStoredRow(w, scratch, stored); err != nil {
 			return err
 		}
@@ -150,8 +157,7 @@ func writeTable(w *bufio.Writer, scratch *bytes.Buffer, v *View, table Table) er
 	return nil
 }
 
-// writeStoredRow writes a row as one chunk. A packed row, which the table stores as CBOR, is
-// written as it is.
+// writeStoredRow writes a row as one chunk. A packed row needs no encoding.
 func writeStoredRow(w *bufio.Writer, scratch *bytes.Buffer, stored storedRow) error {
 	if stored.decoded != nil {
 		return writeChunk(w, scratch, stored.decoded)
@@ -296,7 +302,7 @@ func areValidTableCounts(counts []uint64) bool {
 // If shouldSkip is not nil, it is called with each row, which it must not retain. A row for which
 // it returns true is not loaded, but is still included in the row counts and the digest.
 func readSnapshot(r io.Reader, shouldSkip func(row) bool) (*View, error) {
-	s := &snapshotReader{r: bufio.NewReaderSize(r, 64<<10), hash: sha256.New()}
+	s := &snapshotReader{r: bufio.NewReaderSize(r, snapshotBufferBytes), hash: sha256.New()}
 	header, err := s.readHeader()
 	if err != nil {
 		return nil, err
@@ -358,11 +364,26 @@ type viewBuilder struct {
 // finish returns the View, after all tables have been read.
 func (b *viewBuilder) finish() *View {
 	v := &View{tables: b.tables, meta: new(b.meta), versionCounts: b.versionCounts.finish()}
+	// The index of keys that need a certificate depends on several tables, so readTable cannot build it.
 	b.addUncertifiedEntries(v)
 	// Duplicate keys are not an error here, because one row can yield the same index entry twice.
 	v.tables[tableIndexes][byPrimaryKey], _ = b.indexes.finish()
 	v.clusterRow, _ = getRow[*Cluster](v, TableCluster, clusterRowKey)
 	return v
+}
+
+// addToDigest adds a row to the count and the sum of hashes of its table. encoded is the row's chunk,
+// and stored is the form that decodeRow returned for it. It may overwrite scratch.
+func (b *viewBuilder) addToDigest(table Table, encoded []byte, stored storedRow, scratch *bytes.Buffer) {
+	// decodeRow accepts only the canonical encoding, so the row need not be encoded again for hashing.
+	toHash := storedRow{packed: encoded}
+	if table == TableRequests {
+		// This table stores the results of recent commands. The digest omits their error messages, so
+		// that builds can word them differently. hash needs the stored form to remove the message.
+		toHash = stored
+	}
+	b.meta.Counts[table]++
+	b.meta.Sums[table].add(toHash.hash(table, scratch))
 }
 
 // readTable reads the count rows of a table into b. Their primary keys must be strictly ascending,
@@ -390,18 +411,7 @@ func (s *snapshotReader) readTable(b *viewBuilder, table Table, count uint64) er
 		}
 		previousKey = key
 
-		// Add the row's hash to the state's digest. decodeRow accepts only the canonical encoding, so
-		// the chunk can normally be hashed as it is, without encoding the row again.
-		//
-		// TableRequests stores the results of recent commands, and a result can contain an error
-		// message. The digest omits that message, so that builds can word it differently. These rows
-		// are therefore passed in their stored form, from which hash removes the message.
-		toHash := storedRow{packed: encoded}
-		if table == TableRequests {
-			toHash = stored
-		}
-		b.meta.Counts[table]++
-		b.meta.Sums[table].add(toHash.hash(table, &scratch))
+		b.addToDigest(table, encoded, stored, &scratch)
 		if b.shouldSkip != nil && b.shouldSkip(r) {
 			continue
 		}
@@ -429,8 +439,9 @@ func (s *snapshotReader) readTable(b *viewBuilder, table Table, count uint64) er
 // decodeRow decodes a row of the same type as spare. It returns the form in which a table stores
 // the row, and the row itself.
 //
-// Most rows of the large tables are stored packed, that is, as CBOR. Such a row is decoded into spare,
-// and both results alias encoded. Any other row is stored decoded, in newly allocated memory.
+// Most rows of the large tables are stored packed, and unpackRow reports whether this is such a row.
+// If so, it is decoded into spare, and both results alias encoded. Any other row is stored decoded, in
+// newly allocated memory.
 func decodeRow(encoded []byte, spare row) (storedRow, row, error) {
 	if unpackRow(encoded, spare, aliasBytes) {
 		return storedRow{packed: encoded}, spare, nil

@@ -56,7 +56,7 @@ func (s *backingSnapshot) readAndCheckHash(skip func(row) bool) (view *View, err
 	sum := dkek.Hash(hash.Sum(nil))
 	if s.hash == (dkek.Hash{}) { // this is the first read
 		s.hash = sum
-		return view, err
+		return view, err // not wrapped, because the snapshot has never been verified
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: it cannot be read again: %w", s.corruptErr, err)
@@ -67,38 +67,44 @@ func (s *backingSnapshot) readAndCheckHash(skip func(row) bool) (view *View, err
 	return view, nil
 }
 
-// writeMergedRows writes the rows of the partial view v to w, together with the rows that v omits.
-// Both sequences are sorted by table and primary key, and so is the output. buffer is scratch space
-// for encoding. After an error, the output must be discarded.
-func (s *backingSnapshot) writeMergedRows(w *bufio.Writer, buffer *bytes.Buffer, v *View) (mergeErr error) {
-	// nextLoaded returns the rows that v has in memory (the loaded rows), one at a time.
-	nextLoaded, stop := iter.Pull(func(yield func(row) bool) {
+// allLoadedRows returns an iterator over the rows that v has in memory, sorted by table and primary key.
+func (v *View) allLoadedRows() iter.Seq[row] {
+	return func(yield func(row) bool) {
 		for table := Table(1); table <= lastTable; table++ {
-			for r := range scanRows[row](v, table, byPrimaryKey, "") {
+			for r := range scanRows[row](v, table, byPrimaryKey, "" /* start */) {
 				if !yield(r) {
 					return
 				}
 			}
 		}
-	})
+	}
+}
+
+// writeMergedRows writes the loaded rows of the partial view v to w, together with the rows that v
+// omits. Both sequences are sorted by table and primary key, and so is the output. scratch is
+// overwritten during encoding. After an error, the output must be discarded.
+func (s *backingSnapshot) writeMergedRows(w *bufio.Writer, scratch *bytes.Buffer, v *View) error {
+	nextLoaded, stop := iter.Pull(v.allLoadedRows())
 	defer stop()
 
 	// The callback below cannot abort the read, so an error only suppresses further writes.
+	var mergeErr error
 	write := func(r row) {
 		if mergeErr == nil {
-			mergeErr = writeChunk(w, buffer, r)
+			mergeErr = writeChunk(w, scratch, r)
 		}
 	}
-	loaded, haveLoaded := nextLoaded()
+	loaded, haveLoaded := nextLoaded() // the first loaded row that has not been written
 	compareLoadedTo := func(r row) int {
 		return cmp.Or(cmp.Compare(loaded.table(), r.table()), cmp.Compare(loaded.primaryKey(), r.primaryKey()))
 	}
 
 	// Read the snapshot again. For each omitted row r, write the loaded rows that sort before r, and
-	// then r. The callback always returns true (skip), so that the read retains no rows in memory.
+	// then r. The callback skips every row, so that the read retains none in memory.
+	const skipRow = true
 	_, readErr := s.readAndCheckHash(func(r row) bool {
 		if !s.isOmitted(r) {
-			return true // v has the current form of this row, unless a command has removed it
+			return skipRow // v has the current form of this row, unless a command has removed it
 		}
 		for haveLoaded && compareLoadedTo(r) < 0 {
 			write(loaded)
@@ -109,7 +115,7 @@ func (s *backingSnapshot) writeMergedRows(w *bufio.Writer, buffer *bytes.Buffer,
 			mergeErr = fmt.Errorf("a command has replaced a row of table %s that was not in memory", r.table())
 		}
 		write(r)
-		return true
+		return skipRow
 	})
 	for haveLoaded {
 		write(loaded)

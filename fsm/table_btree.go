@@ -29,9 +29,9 @@ type btreeNode struct {
 	// if it is packed. The slice itself may be nil if all rows are packed.
 	decodedRows []row
 
-	// allImported is the only mutable field, and is used only in TableVersions. When a search for
-	// generated key versions finds only imported ones in this subtree, it sets allImported so that
-	// later searches can skip the subtree. See [btreeNode.walkGeneratedVersions].
+	// allImported is the only mutable field. It is a cache for the table of key versions, each of which
+	// was either generated or imported. [btreeNode.walkGeneratedVersions] sets it after finding only
+	// imported versions in this subtree, so that later searches can skip the subtree.
 	allImported atomic.Bool
 }
 
@@ -50,9 +50,13 @@ const (
 	maxLeafBytes    = 8192 // the size of a leaf's page
 )
 
-// emptyTree is the only node without entries. Its page consists of a single offset, which marks the
-// end of the page.
+// emptyTree is the only node without entries. Its page consists of a single little-endian offset, which
+// marks the end of the page.
 var emptyTree = &btreeNode{page: btreePage{pageOffsetSize, 0, 0, 0}}
+
+// newBtreeNode returns a node with its own copy of the entries, or emptyTree if there are none. The
+// result is an inner node if the entries have children, and otherwise a leaf.
+func newBtreeNode(entries []btreeEntry) *btreeNode { return emptyTree.splice(0, 0, entries...) }
 
 // storedRowAt returns the row of entry i in a leaf.
 func (n *btreeNode) storedRowAt(i int) storedRow {
@@ -62,7 +66,8 @@ func (n *btreeNode) storedRowAt(i int) storedRow {
 	return storedRow{packed: n.page.value(i)}
 }
 
-// childIndex returns the index of the child of an inner node in which key belongs.
+// childIndex returns the index of the child of an inner node in which key belongs: the child before
+// the first whose lower bound is greater than key. The search starts at 1, because key 0 is ignored.
 func (n *btreeNode) childIndex(key string) int { return n.page.upperBound(1, key) - 1 }
 
 // find returns the row that is stored under key, and reports whether there is one.
@@ -70,6 +75,7 @@ func (n *btreeNode) find(key string) (storedRow, bool) {
 	for n.children != nil {
 		n = n.children[n.childIndex(key)]
 	}
+	// locate returns the range of entries with this key, which is empty if the key is absent.
 	if from, to := n.page.locate(key); from < to {
 		return n.storedRowAt(from), true
 	}
@@ -107,7 +113,7 @@ func (n *btreeNode) withEntry(key string, value storedRow) (*btreeNode, storedRo
 	root, old := n.replaceEntry(key, btreeEntry{key: []byte(key), storedRow: value})
 	if root.isOverfull() {
 		// The tree grows by one level: the two halves become the children of a new root.
-		root = emptyTree.splice(0, 0, root.split(nil /* lowerBound */)...)
+		root = newBtreeNode(root.split(nil /* lowerBound */))
 	}
 	return root, old
 }
@@ -138,7 +144,7 @@ func (n *btreeNode) replaceEntry(key string, replacement ...btreeEntry) (next *b
 	child, old := n.children[i].replaceEntry(key, replacement...)
 	switch {
 	case child == emptyTree:
-		return n.splice(i, i+1), old
+		return n.splice(i, i+1), old // remove the child
 	case len(replacement) > 0 && child.isOverfull():
 		// Split only when a row is written. A removal can meet an overfull child too, because a leaf
 		// with large rows may remain overfull after a split. Splitting that leaf would add an entry to
@@ -165,10 +171,9 @@ func (n *btreeNode) isOverfull() bool {
 // in its parent. lowerBound is the key that n has in its parent, or nil if n is a root.
 func (n *btreeNode) split(lowerBound []byte) []btreeEntry {
 	half := n.page.count() / 2
-	return []btreeEntry{
-		{key: lowerBound, child: n.splice(half, n.page.count())}, // without the upper half
-		{key: n.page.key(half), child: n.splice(0, half)},        // without the lower half
-	}
+	lower := n.splice(half, n.page.count()) // removes the upper half
+	upper := n.splice(0, half)              // removes the lower half
+	return []btreeEntry{{key: lowerBound, child: lower}, {key: n.page.key(half), child: upper}}
 }
 
 // splice returns a copy of n in which the entries in the range [from, to) are replaced by the given

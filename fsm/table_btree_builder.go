@@ -20,8 +20,8 @@ type btreeBuilder struct {
 // add appends a row. It copies the bytes of a packed (CBOR-encoded) row, so the caller may reuse its
 // buffer.
 func (b *btreeBuilder) add(key string, stored storedRow) {
-	// Start a new leaf if the entry would make the current one too large. See [btreePage] for the
-	// layout from which the size follows.
+	// Start a new leaf if the entry would make the current one too large. A leaf's [btreePage] consists
+	// of one slot of offsets for each entry, a final offset, and the keys and packed rows.
 	pageSize := pageOffsetSize + (len(b.entries)+1)*pageSlotSize + len(b.data) + len(key) + len(stored.packed)
 	if len(b.entries) == maxBtreeEntries || (len(b.entries) > 0 && pageSize > maxLeafBytes) {
 		b.flushLeaf()
@@ -35,10 +35,10 @@ func (b *btreeBuilder) add(key string, stored storedRow) {
 	b.entries = append(b.entries, btreeEntry{key: b.data[keyStart:valueStart], storedRow: stored})
 }
 
-// flushLeaf turns the pending entries into a leaf. Splicing entries into emptyTree creates a new node
-// with its own copy of their bytes, so the buffers can be reused.
+// flushLeaf turns the pending entries into a leaf. The leaf has its own copy of their bytes, so the
+// buffers can be reused.
 func (b *btreeBuilder) flushLeaf() {
-	b.leaves = append(b.leaves, emptyTree.splice(0, 0, b.entries...))
+	b.leaves = append(b.leaves, newBtreeNode(b.entries))
 	b.entries, b.data = b.entries[:0], b.data[:0]
 }
 
@@ -53,7 +53,7 @@ func (b *btreeBuilder) finish() *btreeNode {
 			for _, child := range children {
 				b.entries = append(b.entries, btreeEntry{key: child.page.key(0), child: child})
 			}
-			parents = append(parents, emptyTree.splice(0, 0, b.entries...))
+			parents = append(parents, newBtreeNode(b.entries))
 		}
 		level = parents
 	}

@@ -113,27 +113,44 @@ func (c versionCounts) withChanges(changes []Change, before, after *View) versio
 	c.byClass = classes
 
 	oldCutoffs, newCutoffs := before.holdingsValidAfter(), after.holdingsValidAfter()
-	c.dropObsoleteHolders(oldCutoffs, newCutoffs)
+	if !maps.Equal(oldCutoffs, newCutoffs) {
+		// A member that was removed, or whose cutoff has changed, stops being a holder of all versions at
+		// once, although no coverage row changes. Remove it from every class. Remove it from oldCutoffs
+		// too, so that the loop below finds the class in which each version is now counted.
+		maps.DeleteFunc(oldCutoffs, func(id dkek.NodeID, oldCutoff uint64) bool {
+			newCutoff, isMember := newCutoffs[id]
+			return !isMember || newCutoff != oldCutoff
+		})
+		c.retainHolders(oldCutoffs)
+	}
 
-	// Move each affected version from its old class to its new one. The tables are copy-on-write
-	// trees, so an unchanged root means an unchanged table. If neither keys nor versions changed, the
-	// two classes can differ only in their holders, and the first lookup serves for both.
+	// The tables are copy-on-write trees, so an unchanged root means an unchanged table. If neither keys
+	// nor versions changed, a version's old and new class can differ only in their holders, and one
+	// lookup serves for both.
 	onlyHoldersChanged := before.tables[TableKeys] == after.tables[TableKeys] &&
 		before.tables[TableVersions] == after.tables[TableVersions]
+
+	// Move each affected version from its old class to its new one.
 	liveDelta := map[KeyID]int{} // the change in the number of live versions of each key
 	spare := new(Version)        // scratch space for decoding
 	for ref := range affected {
 		class, exists := before.lookUpVersionClass(ref, spare)
 		if exists {
 			oldClass := class.withHolders(before.recordedHoldings(ref), oldCutoffs)
-			liveDelta[ref.Key] += c.addToClass(oldClass, -1)
+			c.addToClass(oldClass, -1)
+			if oldClass.State.Live() {
+				liveDelta[ref.Key]--
+			}
 		}
 		if !onlyHoldersChanged {
 			class, exists = after.lookUpVersionClass(ref, spare)
 		}
 		if exists {
 			newClass := class.withHolders(after.recordedHoldings(ref), newCutoffs)
-			liveDelta[ref.Key] += c.addToClass(newClass, 1)
+			c.addToClass(newClass, 1)
+			if newClass.State.Live() {
+				liveDelta[ref.Key]++
+			}
 		}
 	}
 
@@ -161,27 +178,6 @@ func addAffectedVersions(affected map[VersionRef]bool, changes []Change, before,
 	}
 }
 
-// dropObsoleteHolders removes from all classes the members that a command has removed, or whose
-// device it has recorded as wiped or replaced. Such a member stops being a holder of all versions
-// at once, although no coverage row changes. The arguments are the results of
-// [View.holdingsValidAfter] before and after the command.
-//
-// It also deletes those members from oldCutoffs. The caller goes on to use oldCutoffs to find the
-// class in which a version is counted, and that class no longer has them among its holders.
-func (c *versionCounts) dropObsoleteHolders(oldCutoffs, newCutoffs map[dkek.NodeID]uint64) {
-	if maps.Equal(oldCutoffs, newCutoffs) {
-		return
-	}
-	maps.DeleteFunc(oldCutoffs, func(id dkek.NodeID, oldCutoff uint64) bool {
-		newCutoff, isMember := newCutoffs[id]
-		return !isMember || newCutoff != oldCutoff
-	})
-	c.retainHolders(func(id dkek.NodeID) bool {
-		_, unchanged := oldCutoffs[id]
-		return unchanged
-	})
-}
-
 // keyWithChangedCopies reports whether change altered the number of copies in the policy of an
 // existing key, which affects the class of all its versions. If so, it returns the ID of that key.
 func keyWithChangedCopies(change Change, before, after *View) (KeyID, bool) {
@@ -196,27 +192,23 @@ func keyWithChangedCopies(change Change, before, after *View) (KeyID, bool) {
 	return oldKey.ID, exists && newKey.Policy.Copies != oldKey.Policy.Copies
 }
 
-// addToClass adds delta to the count of a class, and returns the resulting change in the number of
-// live versions. It modifies c.byClass, which the caller must have copied.
-func (c *versionCounts) addToClass(class VersionClass, delta int) int {
+// addToClass adds delta to the count of a class. It modifies c.byClass, which the caller must have
+// copied.
+func (c *versionCounts) addToClass(class VersionClass, delta int) {
 	c.byClass[class] += delta
 	if c.byClass[class] == 0 {
 		delete(c.byClass, class)
 	}
-	if !class.State.Live() {
-		return 0
-	}
-	return delta
 }
 
-// retainHolders removes the nodes for which keep returns false from the holders of every class, and
-// merges the classes that become equal.
-func (c *versionCounts) retainHolders(keep func(dkek.NodeID) bool) {
+// retainHolders removes the nodes that are not in cutoffs from the holders of every class, and merges
+// the classes that become equal.
+func (c *versionCounts) retainHolders(cutoffs map[dkek.NodeID]uint64) {
 	classes := make(map[VersionClass]int, len(c.byClass))
 	for class, count := range c.byClass {
 		var holders []byte
 		for id := range class.Holders() {
-			if keep(id) {
+			if _, ok := cutoffs[id]; ok {
 				holders = append(holders, id[:]...)
 			}
 		}
@@ -243,9 +235,8 @@ func (c *versionCounts) updateLiveCount(id KeyID, before, after int) {
 	c.nearLimit = nearLimit
 }
 
-// holdingsValidAfter returns the cutoff of each member: the log index at which the member joined or
-// its device was last wiped or replaced. A [Holding], which records that a member's device holds a
-// version, is valid only if it was recorded after that index.
+// holdingCutoffs returns the cutoff of each member: the log index after which a [Holding] must have
+// been recorded to be valid.
 func (v *View) holdingsValidAfter() map[dkek.NodeID]uint64 {
 	cutoffs := make(map[dkek.NodeID]uint64)
 	for m := range v.Members() {
@@ -302,8 +293,7 @@ func versionClassOf(version *Version, key keyClassFields) VersionClass {
 }
 
 // withHolders returns a copy of c whose holders are the nodes of the valid holdings. A holding is
-// valid if its node is in cutoffs and it was recorded after that node's cutoff. See
-// [View.holdingsValidAfter].
+// valid if its node is in cutoffs and it was recorded after that node's cutoff.
 func (c VersionClass) withHolders(holdings []Holding, cutoffs map[dkek.NodeID]uint64) VersionClass {
 	holders := make([]byte, 0, 5*len(dkek.NodeID{})) // enough for a typical cluster
 	for _, h := range holdings {

@@ -7,15 +7,17 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// A versionCountsBuilder computes the [versionCounts] of a state, which are the numbers of key
-// versions in each [VersionClass], while a snapshot is being read. It sees each row once, so that
-// no row has to be decoded a second time.
+// A versionCountsBuilder computes the [versionCounts] of a state while a snapshot is being read, so
+// that no row has to be decoded a second time. Key versions are counted by [VersionClass], which is a
+// combination of properties such as the key type, the state and the holders. Here, a version's holders
+// are the nodes whose devices hold it. Its [Coverage] row has a [Holding] for each of them.
 //
-// The class of a version depends on four tables, which a snapshot contains in this order: members,
-// keys, versions and coverage (the record of which devices hold each version). The builder records
-// what it needs from the members and keys. It cannot count a version before it knows the version's
-// holders, so it queues the versions. The coverage rows then arrive in the same order as the queue,
-// and the builder counts each version when its coverage row arrives or turns out to be missing.
+// The class of a version depends on four tables, which a snapshot contains in this order:
+//
+//  1. Members and keys. The builder records the fields that affect the class.
+//  2. Versions. The builder queues them, because their holders are not known yet.
+//  3. Coverage. These rows arrive in the same order as the queue. The builder counts each version when
+//     its coverage row arrives or turns out to be missing.
 type versionCountsBuilder struct {
 	versionCounts // the result so far
 
@@ -92,8 +94,8 @@ func (b *versionCountsBuilder) countNext(holdings []Holding) {
 		b.liveVersions++
 	}
 	if len(b.awaitingCoverage) == 0 || b.awaitingCoverage[0].Key != next.Key {
-		// This was the last version of its key.
-		b.updateLiveCount(next.Key, 0, b.liveVersions)
+		// This was the last version of its key, so add the key to the totals of live keys.
+		b.updateLiveCount(next.Key, 0 /* before */, b.liveVersions)
 		b.liveVersions = 0
 	}
 }

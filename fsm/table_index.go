@@ -49,8 +49,8 @@ const (
 	indexUncertifiedKeys  = "x" // keys whose newest version needs a certificate, by ID; see key_uncertified.go
 )
 
-// indexKeysOf returns the keys of all index entries for r, which may be nil. The result can contain
-// duplicates.
+// indexKeysOf returns the keys of the index entries for r, which may be nil. The result can contain
+// duplicates. It omits indexUncertifiedKeys, whose entries depend on the rows of several tables.
 func indexKeysOf(r row) (keys []string) {
 	add := func(indexPrefix string) { keys = append(keys, indexPrefix+indexSortKey(r)) }
 	switch r := r.(type) {
@@ -91,6 +91,7 @@ func indexKeysOf(r row) (keys []string) {
 			add(indexTombstonesByNode + string(node[:]))
 		}
 	case *RuleRecord:
+		// An approval rule is stored under a key name, so it needs the same index as a Key (see below).
 		// A rule has one record for each of its changes. Only the first record is indexed.
 		if r.Number == 1 && hasUpperCase(r.Name) {
 			add(caseVariantIndexPrefix(TableRules, r.Name))
@@ -131,7 +132,9 @@ func labelIndexPrefix(label Label) string {
 // updateIndexes updates the indexes after the row with the given primary key has changed from
 // before to after. before is nil for an insertion, and after is nil for a removal.
 func (t *txn) updateIndexes(primaryKey string, before, after row) {
-	t.updateUncertifiedIndex(cmp.Or(after, before))
+	changed := cmp.Or(after, before)
+	t.updateUncertifiedIndex(changed) // the one index that indexKeysOf does not cover
+
 	oldKeys, newKeys := indexKeysOf(before), indexKeysOf(after)
 	if slices.Equal(oldKeys, newKeys) {
 		return
@@ -207,8 +210,8 @@ func (v *View) TombstonesAwaiting(node dkek.NodeID) iter.Seq[*Tombstone] {
 	return scanIndex[*Tombstone](v, TableTombstones, indexTombstonesByNode+string(node[:]), "")
 }
 
-// KeysWith is like [View.Keys], but yields only the keys that have the given label, with the same
-// value.
+// KeysWith returns an iterator over the keys that have the given label, with the same value. Like
+// [View.Keys], it yields only the keys whose names begin with prefix and are greater than after.
 func (v *View) KeysWith(label Label, prefix, after string) iter.Seq[*Key] {
 	return func(yield func(*Key) bool) {
 		for k := range scanIndex[*Key](v, TableKeys, labelIndexPrefix(label), scanStartName(prefix, after)) {
