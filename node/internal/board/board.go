@@ -2,8 +2,11 @@
 // A plan is a signed list of steps, and a report is one caller's statement of its progress. A [Board] holds both in
 // memory only, and does not verify the content of a plan.
 //
-// Each caller has a fixed quota of reports, and a plan is retained while any operator has a report on it. No caller
-// can therefore remove, replace or hide what another operator has posted.
+// An operator's report lists the approvers who may see the plan. Those approvers can then post reports of their own,
+// which are dropped when no operator's report lists them any more. A plan is dropped with its last report.
+//
+// Each caller has a fixed quota of reports, and exceeding it evicts only one of that caller's own. No caller can
+// therefore remove, replace or hide what another operator has posted.
 package board
 
 import (
@@ -45,8 +48,11 @@ type report struct {
 	approvers []string // the fingerprints of the approvers who may see the plan, if poster is an operator
 }
 
-// Post stores the caller's report on a plan, and returns the plan without its document. The report replaces the
-// caller's previous one, unless that cancelled the plan. The first post of a plan must include its document.
+// Post stores the caller's report on a plan, and returns the plan without its document, the encoded steps. The first
+// post of a plan must include the document.
+//
+// The report replaces the caller's previous one. However, a cancellation is final: if the previous report cancelled
+// the plan, the new one is ignored.
 func (b *Board) Post(caller Caller, req api.PlanPostRequest, now time.Time) (api.PostedPlan, error) {
 	if err := validatePost(req); err != nil {
 		return api.PostedPlan{}, err
@@ -61,11 +67,12 @@ func (b *Board) Post(caller Caller, req api.PlanPostRequest, now time.Time) (api
 	if p == nil || !p.visibleTo(caller) {
 		return api.PostedPlan{}, notFound(req.ID)
 	}
-	last, repeated := p.reports[caller.Fingerprint]
-	if !repeated {
+
+	previous, hasReported := p.reports[caller.Fingerprint]
+	if !hasReported {
 		b.evictIfAtLimitLocked(caller)
 	}
-	if last.State != api.PlanCancelled {
+	if previous.State != api.PlanCancelled {
 		req.Detail = api.OneLine(req.Detail)
 		p.reports[caller.Fingerprint] = report{PlanProgress: req.PlanProgress, poster: caller, postedAt: now,
 			approvers: req.Approvers}
@@ -74,7 +81,7 @@ func (b *Board) Post(caller Caller, req api.PlanPostRequest, now time.Time) (api
 		b.plans = map[string]*plan{}
 	}
 	b.plans[req.ID] = p
-	b.dropOrphansLocked()
+	b.dropOrphansLocked() // the eviction or a shorter list of approvers may have left some
 	return p.toWire(req.ID, now), nil
 }
 
@@ -91,6 +98,7 @@ func (b *Board) Summary(id string) plandoc.Summary {
 
 func validatePost(req api.PlanPostRequest) error {
 	states := []api.PlanState{api.PlanRunning, api.PlanStopped, api.PlanDone, api.PlanCancelled}
+	malformedFingerprint := func(f string) bool { return len(f) != 2*sha256.Size } // a SHA-256 in hex
 	switch {
 	case len(req.Document) > api.MaxPlan:
 		return apiError(api.CodeTooLarge, "the plan has %d bytes, and the limit is %d", len(req.Document), api.MaxPlan)
@@ -100,32 +108,32 @@ func validatePost(req api.PlanPostRequest) error {
 		return apiError(api.CodeBadRequest, "the state must be one of %q, and done must not be negative", states)
 	case max(len(req.Detail), len(req.Signature)) > api.MaxPlanReport:
 		return apiError(api.CodeBadRequest, "detail and signature may have %d bytes each", api.MaxPlanReport)
-	case len(req.Approvers) > api.MaxPlanApprovers,
-		slices.ContainsFunc(req.Approvers, func(f string) bool { return len(f) != 2*sha256.Size }):
+	case len(req.Approvers) > api.MaxPlanApprovers || slices.ContainsFunc(req.Approvers, malformedFingerprint):
 		return apiError(api.CodeBadRequest, "approvers must be at most %d fingerprints", api.MaxPlanApprovers)
 	}
 	return nil
 }
 
 // evictIfAtLimitLocked evicts one report of a caller whose quota is full: the oldest that is done or cancelled, or
-// otherwise the oldest of all. The caller must hold b.mu.
+// otherwise the oldest of all. b.mu must be held.
 func (b *Board) evictIfAtLimitLocked(caller Caller) {
-	var own, ended []*plan
+	var reported, finished []*plan
 	for _, p := range b.plans {
 		if r, ok := p.reports[caller.Fingerprint]; ok {
-			own = append(own, p)
+			reported = append(reported, p)
 			if r.State == api.PlanDone || r.State == api.PlanCancelled {
-				ended = append(ended, p)
+				finished = append(finished, p)
 			}
 		}
 	}
-	if len(own) < api.MaxPlansPerCaller {
+	if len(reported) < api.MaxPlansPerCaller {
 		return
 	}
-	if len(ended) > 0 {
-		own = ended
+	candidates := reported
+	if len(finished) > 0 {
+		candidates = finished
 	}
-	oldest := slices.MinFunc(own, func(p, q *plan) int {
+	oldest := slices.MinFunc(candidates, func(p, q *plan) int {
 		return p.reports[caller.Fingerprint].postedAt.Compare(q.reports[caller.Fingerprint].postedAt)
 	})
 	delete(oldest.reports, caller.Fingerprint)
@@ -144,12 +152,14 @@ func (b *Board) Expire(now time.Time, hasRole func(Caller) bool) {
 }
 
 // dropOrphansLocked drops the reports of approvers who may no longer see their plan, and then the plans that have no
-// report left. The caller must hold b.mu.
+// report left. b.mu must be held.
 func (b *Board) dropOrphansLocked() {
-	maps.DeleteFunc(b.plans, func(_ string, p *plan) bool {
+	for id, p := range b.plans {
 		maps.DeleteFunc(p.reports, func(_ string, r report) bool { return !p.visibleTo(r.poster) })
-		return len(p.reports) == 0
-	})
+		if len(p.reports) == 0 {
+			delete(b.plans, id)
+		}
+	}
 }
 
 // List returns the plans that the caller may see, without their documents.
@@ -157,7 +167,7 @@ func (b *Board) List(caller Caller, now time.Time) api.PostedPlans {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	list := api.PostedPlans{Plans: []api.PostedPlan{}}
-	for _, id := range b.matchingIDsLocked(caller, "") {
+	for _, id := range b.matchingIDsLocked(caller, "" /* prefix */) {
 		list.Plans = append(list.Plans, b.plans[id].toWire(id, now))
 	}
 	return list
@@ -200,6 +210,7 @@ func (p *plan) visibleTo(c Caller) bool {
 	return false
 }
 
+// toWire returns the API form of the plan, without its document.
 func (p *plan) toWire(id string, now time.Time) api.PostedPlan {
 	wire := api.PostedPlan{ID: id}
 	for _, r := range p.reports {
