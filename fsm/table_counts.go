@@ -112,7 +112,7 @@ func (c versionCounts) withChanges(changes []Change, before, after *View) versio
 	maps.Copy(classes, c.byClass)
 	c.byClass = classes
 
-	oldCutoffs, newCutoffs := before.holdingsValidAfter(), after.holdingsValidAfter()
+	oldCutoffs, newCutoffs := before.holdingCutoffs(), after.holdingCutoffs()
 	if !maps.Equal(oldCutoffs, newCutoffs) {
 		// A member that was removed, or whose cutoff has changed, stops being a holder of all versions at
 		// once, although no coverage row changes. Remove it from every class. Remove it from oldCutoffs
@@ -237,7 +237,7 @@ func (c *versionCounts) updateLiveCount(id KeyID, before, after int) {
 
 // holdingCutoffs returns the cutoff of each member: the log index after which a [Holding] must have
 // been recorded to be valid.
-func (v *View) holdingsValidAfter() map[dkek.NodeID]uint64 {
+func (v *View) holdingCutoffs() map[dkek.NodeID]uint64 {
 	cutoffs := make(map[dkek.NodeID]uint64)
 	for m := range v.Members() {
 		cutoffs[m.ID] = m.holdingsValidAfter()
