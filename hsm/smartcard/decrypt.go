@@ -25,15 +25,16 @@ func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, 
 		return nil, d.fail(op, hsm.ErrBadInput, "this decryption needs an RSA key")
 	}
 	oaep := o.Scheme == hsm.OAEP && hashAvailable(o.Hash)
-	if !oaep && (o.Scheme != hsm.PKCS1v15 || o.Hash != 0) {
+	pkcs1 := o.Scheme == hsm.PKCS1v15 && o.Hash == 0
+	if !oaep && !pkcs1 {
 		return nil, d.fail(op, hsm.ErrBadInput, "an RSA key decrypts with scheme pkcs1v15, or oaep and a hash")
 	}
 	if len(ciphertext) != public.Size() || bytes.Compare(ciphertext, public.N.Bytes()) >= 0 {
 		return nil, d.fail(op, hsm.ErrDecryption, "")
 	}
 
-	command := apdu{ // DECIPHER
-		class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmRSADecrypt,
+	command := apdu{
+		class: classVendor, instruction: insDecipher, p1: byte(slot), p2: algorithmRSADecrypt,
 		data: ciphertext, expected: anyLength, readOnly: true,
 	}
 	padded, err := d.executeRSA(ctx, op, slot, command, public.Size())
@@ -70,8 +71,8 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 		return nil, d.fail(op, hsm.ErrBadInput, "the peer's point is not on the key's curve")
 	}
 
-	command := apdu{ // DECIPHER
-		class: 0x80, instruction: 0x62, p1: byte(slot), p2: algorithmECDH,
+	command := apdu{
+		class: classVendor, instruction: insDecipher, p1: byte(slot), p2: algorithmECDH,
 		data: peer, expected: anyLength, readOnly: true,
 	}
 	response, err := d.executeWithKey(ctx, op, slot, command)
@@ -79,7 +80,8 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 		return nil, err
 	}
 	defer wipe(response)
-	x, ok := parseSharedSecret(response, (public.Curve.Params().BitSize+7)/8)
+	fieldSize := (public.Curve.Params().BitSize + 7) / 8
+	x, ok := parseSharedSecret(response, fieldSize)
 	if !ok {
 		return nil, d.fail(op, hsm.ErrUnsupported, "the card's answer is not a point")
 	}

@@ -8,14 +8,23 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// This file encodes and parses the PKCS #15 structures that describe a card and its keys. They are in DER, with
-// the tags 02 (INTEGER), 03 (BIT STRING), 04 (OCTET STRING), 0C (UTF8String) and 30 (SEQUENCE).
-var (
-	errShareCount = errors.New("the card's count of shares makes no sense")
-	errFormat     = errors.New("does not read")
-)
+// This file encodes and parses the PKCS #15 structures that describe a card and its keys. They are in DER, which
+// consists of tag-length-value elements. cvc.Append encodes an element, cvc.Take parses the first one, and cvc.Split
+// parses a series of them.
 
-func isCause(err, cause error) bool { return errors.Is(err, cause) }
+var errFormat = errors.New("does not read")
+
+// These are the DER tags in PKCS #15 structures.
+const (
+	tagInteger            = 0x02
+	tagBitString          = 0x03
+	tagOctetString        = 0x04
+	tagUTF8String         = 0x0C
+	tagSequence           = 0x30
+	tagTokenLabel         = 0x80
+	tagSubclassAttributes = 0xA0
+	tagTypeAttributes     = 0xA1
+)
 
 // The outer tag of a PKCS #15 key description identifies the key family.
 const (
@@ -25,7 +34,11 @@ const (
 )
 
 // description is the PKCS #15 description of a key, which is stored in file C4xx, where xx is the key's slot.
-// It contains the label and tag that the host assigned to the key, and other software displays it.
+// It contains the key's label and the host's tag (hsm.Attributes.Tag, which is unrelated to DER tags). Other software
+// displays the description.
+//
+// The encoding has up to four groups of attributes, in this order: common (label and flags), class (identifier, usage
+// and slot), subclass (the size of an AES key) and type (an empty path, and the size of a key pair).
 type description struct {
 	family hsm.Family
 	bits   int // size of the RSA modulus, EC field or AES key; 0 if unknown
@@ -61,28 +74,34 @@ func (d description) isUnfinished(slot hsm.Slot) bool {
 func (d description) encode(slot hsm.Slot) []byte {
 	var common []byte
 	if d.label != "" {
-		common = cvc.Append(common, 0x0C, []byte(d.label))
+		common = cvc.Append(common, tagUTF8String, []byte(d.label))
 	}
-	common = append(common, 0x03, 0x02, 0x06, 0xC0, // private, modifiable
-		0x04, 0x01, 0x01) // the user PIN's identifier
-	class := cvc.Append(nil, 0x04, d.id)
-	bits := []byte{0x02, 0x02, byte(d.bits >> 8), byte(d.bits)}
-	path := cvc.Append(nil, 0x30, []byte{0x04, 0x00})
+	common = append(common, tagBitString, 2, 0x06, 0xC0) // flags: private, modifiable
+	common = append(common, tagOctetString, 1, 0x01)     // the user PIN's identifier
 
-	// The default is an RSA key, whose usage is decrypt, sign, and sign with recovery.
-	tag, usage, subclass := uint32(descriptionRSA), []byte{0x03, 0x02, 0x04, 0x70}, []byte(nil)
+	size := []byte{tagInteger, 2, byte(d.bits >> 8), byte(d.bits)}
+	var outerTag uint32
+	var usage, subclass, keyPairSize []byte
 	switch d.family {
 	case hsm.FamilyEC:
-		tag, usage = descriptionEC, []byte{0x03, 0x03, 0x07, 0x30, 0x80} // sign, sign with recovery, derive
+		outerTag, keyPairSize = descriptionEC, size
+		usage = []byte{tagBitString, 3, 0x07, 0x30, 0x80} // sign, sign with recovery, derive
 	case hsm.FamilyAES:
-		tag, usage = descriptionAES, []byte{0x03, 0x02, 0x06, 0xC0} // encrypt, decrypt
-		subclass = cvc.Append(nil, 0xA0, cvc.Append(nil, 0x30, bits))
-		bits = nil
+		outerTag = descriptionAES
+		usage = []byte{tagBitString, 2, 0x06, 0xC0} // encrypt, decrypt
+		subclass = cvc.Append(nil, tagSubclassAttributes, cvc.Append(nil, tagSequence, size))
+	default:
+		outerTag, keyPairSize = descriptionRSA, size
+		usage = []byte{tagBitString, 2, 0x04, 0x70} // decrypt, sign, sign with recovery
 	}
+
+	class := cvc.Append(nil, tagOctetString, d.id)
 	class = append(class, usage...)
-	class = cvc.Append(class, 0x02, encodeKeyReference(slot))
-	value := cvc.Append(nil, 0xA1, cvc.Append(nil, 0x30, path, bits))
-	return cvc.Append(nil, tag, cvc.Append(nil, 0x30, common), cvc.Append(nil, 0x30, class), subclass, value)
+	class = cvc.Append(class, tagInteger, encodeKeyReference(slot))
+	emptyPath := cvc.Append(nil, tagSequence, []byte{tagOctetString, 0})
+	typeAttributes := cvc.Append(nil, tagTypeAttributes, cvc.Append(nil, tagSequence, emptyPath, keyPairSize))
+	return cvc.Append(nil, outerTag,
+		cvc.Append(nil, tagSequence, common), cvc.Append(nil, tagSequence, class), subclass, typeAttributes)
 }
 
 // encodeKeyReference returns the slot number as the content of a positive INTEGER.
@@ -104,7 +123,8 @@ func parseDescription(data []byte) (description, error) {
 	}
 	d := description{family: families[outer.Tag]}
 	parts, err := cvc.Split(outer.Value)
-	if err != nil || d.family == "" || len(parts) < 3 || parts[0].Tag != 0x30 || parts[1].Tag != 0x30 {
+	wellFormed := len(parts) >= 3 && parts[0].Tag == tagSequence && parts[1].Tag == tagSequence
+	if err != nil || d.family == "" || !wellFormed {
 		return description{}, errFormat
 	}
 	common, err := cvc.Split(parts[0].Value)
@@ -115,14 +135,13 @@ func parseDescription(data []byte) (description, error) {
 	if err != nil {
 		return description{}, err
 	}
-	label, _ := cvc.Find(common, 0x0C)
-	id, _ := cvc.Find(class, 0x04)
+	label, _ := cvc.Find(common, tagUTF8String)
+	id, _ := cvc.Find(class, tagOctetString)
 	d.label, d.id = string(label), append([]byte(nil), id...)
 
-	// The size of a key pair is in the type attributes (A1), and that of an AES key in the subclass attributes (A0).
-	sizeTag := uint32(0xA1)
+	sizeTag := uint32(tagTypeAttributes)
 	if d.family == hsm.FamilyAES {
-		sizeTag = 0xA0
+		sizeTag = tagSubclassAttributes
 	}
 	if inner, found := cvc.Find(parts[2:], sizeTag); found {
 		d.bits = parseKeySize(inner)
@@ -133,14 +152,14 @@ func parseDescription(data []byte) (description, error) {
 // parseKeySize returns the INTEGER in the SEQUENCE that inner starts with, or 0 if it is missing or invalid.
 func parseKeySize(inner []byte) int {
 	sequence, _, err := cvc.Take(inner)
-	if err != nil || sequence.Tag != 0x30 {
+	if err != nil || sequence.Tag != tagSequence {
 		return 0
 	}
 	fields, err := cvc.Split(sequence.Value)
 	if err != nil {
 		return 0
 	}
-	value, _ := cvc.Find(fields, 0x02)
+	value, _ := cvc.Find(fields, tagInteger)
 	if len(value) > 3 {
 		return 0
 	}
@@ -159,20 +178,21 @@ func keyTypeBySize(family hsm.Family, bits int) hsm.KeyType {
 
 // encodeTokenInfo returns the content of file 2F03 (PKCS #15 TokenInfo) for a card with the given label.
 func encodeTokenInfo(label string) []byte {
-	inner := append([]byte{0x02, 0x01, 0x00}, cvc.Append(nil, 0x80, []byte(label))...)
-	return cvc.Append(nil, 0x30, append(inner, 0x03, 0x02, 0x05, 0x20)) // the token generates random numbers
+	version := []byte{tagInteger, 1, 0}
+	flags := []byte{tagBitString, 2, 0x05, 0x20} // the token generates random numbers
+	return cvc.Append(nil, tagSequence, version, cvc.Append(nil, tagTokenLabel, []byte(label)), flags)
 }
 
 // parseTokenLabel returns the label in the content of file 2F03, or "" if there is none.
 func parseTokenLabel(data []byte) string {
 	outer, _, err := cvc.Take(data)
-	if err != nil || outer.Tag != 0x30 {
+	if err != nil || outer.Tag != tagSequence {
 		return ""
 	}
 	fields, err := cvc.Split(outer.Value)
 	if err != nil {
 		return ""
 	}
-	label, _ := cvc.Find(fields, 0x80)
+	label, _ := cvc.Find(fields, tagTokenLabel)
 	return string(label)
 }

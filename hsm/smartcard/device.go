@@ -3,8 +3,9 @@
 // which are imported one by one. This package is for package drivers and for nodectl. Its API may change in any
 // release. Other programs open devices with package drivers, whose URIs are stable.
 //
-// Start with [Open], which selects the SmartCard-HSM application and identifies the card. It returns a [Device],
-// which implements [hsm.Device].
+// A card can host several applications, and commands go to the one that was selected last. Selecting an application
+// ends any login. Start with [Open], which selects the SmartCard-HSM application and identifies the card. It returns a
+// [Device], which implements [hsm.Device].
 //
 // The driver guarantees the following:
 //
@@ -15,9 +16,9 @@
 //     later sets the same PIN itself. An automatic login never uses the last try.
 //   - A public key that Generate or Unwrap returns has been verified with a signature of its private key.
 //
-// List reads public keys from the card's files, and does not verify that they match the private keys. A key whose
-// algorithm list was chosen by another program may be impossible to wrap. The Card is responsible for interrupting
-// a call when the card does not respond. DESIGN.md lists the assumptions that are untested on hardware.
+// List reads public keys from the card's files, and does not verify that they match the private keys. A key that
+// another program created may not permit wrapping. The Card is responsible for interrupting a call when the card does
+// not respond. DESIGN.md lists the assumptions that are untested on hardware.
 //
 //	device, err := smartcard.Open(ctx, card, smartcard.Options{})
 //	err = device.Login(ctx, pin)
@@ -56,8 +57,9 @@ var ErrReset = errors.New("smartcard: the card was reset")
 
 // Options configures the driver for a card and its reader. The zero value is suitable for USB devices.
 type Options struct {
-	// Types lists the key types to support, out of [AllTypes]. Normally these are the types that the card restored
-	// from a backup during its enrolment (see package enrol). If Types is nil, [DefaultTypes] is used.
+	// Types lists the key types to support, out of [AllTypes]. Normally these are the types that passed the card's
+	// enrolment, which tests that the card can restore keys from a backup (see package enrol). If Types is nil,
+	// [DefaultTypes] is used.
 	Types []hsm.KeyType
 	// ShortOnly is for a reader that does not support extended-length APDUs, with a card that supports command
 	// chaining. It sets Chains, and sets Answer to [ShortAnswer], so that long responses are fetched in chunks.
@@ -82,13 +84,13 @@ func (o *Options) normalise() error {
 		o.Buffer = DefaultBuffer
 	}
 	if o.Answer == 0 {
-		o.Answer = maxResponse + 2 // two bytes for the status word
+		o.Answer = maxResponse + statusSize
 	}
 	if o.Types == nil {
 		o.Types = DefaultTypes()
 	}
 	for _, t := range o.Types {
-		if _, err := generateParamsFor(t, ""); err != nil {
+		if err := checkKeyType(t); err != nil {
 			return err
 		}
 	}
@@ -119,7 +121,7 @@ func DefaultTypes() []hsm.KeyType {
 func AllTypes() []hsm.KeyType {
 	types := DefaultTypes()
 	for _, t := range hsm.KeyTypes() {
-		if _, err := generateParamsFor(t, ""); err == nil && !slices.Contains(types, t) {
+		if checkKeyType(t) == nil && !slices.Contains(types, t) {
 			types = append(types, t)
 		}
 	}
@@ -142,9 +144,10 @@ type Device struct {
 	dkekComplete bool // the card is known to have all DKEK shares; reset by restoreSession, Initialise and ClearDKEK
 	keyCache     map[hsm.Slot]hsm.Object
 	memory       memory
-	// keepsDescription is true for each key-creating instruction that was seen to leave the key's description intact.
-	keepsDescription map[byte]bool
-	mayHaveJournal   bool // this Device may have left a journal in the card; see journal.go
+	// Some cards overwrite a key's description, the file with its label, when they create the key. The driver therefore
+	// first copies the description to a second file, the journal (see journal.go).
+	keepsDescription map[byte]bool // true for each instruction that was seen to leave the description intact
+	mayHaveJournal   bool          // this Device may have left a journal in the card
 	pins             pinState
 }
 
@@ -198,22 +201,28 @@ func (d *Device) beginLoggedIn(ctx context.Context, op string) (done func(), err
 		return nil, err
 	}
 	if d.pins.user == nil {
-		// Query the state of the PIN to choose the right error.
-		_, word, err := d.sendWithRetry(ctx, op, verifyCommand(userPIN, nil))
-		blank := false
-		if err == nil {
-			blank, err = d.hasNoPIN(ctx, op, word, d.sendWithRetry)
-		}
+		err := d.diagnoseMissingLogin(ctx, op)
 		done()
-		switch {
-		case err != nil:
-			return nil, err
-		case blank:
-			return nil, d.fail(op, hsm.ErrNotInitialised, "")
-		}
-		return nil, d.fail(op, hsm.ErrNotLoggedIn, "")
+		return nil, err
 	}
 	return done, nil
+}
+
+// diagnoseMissingLogin returns the error for a Device that is not logged in. It queries the state of the user PIN to
+// distinguish a blank card from one that only needs a login. The result is never nil.
+func (d *Device) diagnoseMissingLogin(ctx context.Context, op string) error {
+	_, word, err := d.sendWithRetry(ctx, op, verifyCommand(userPIN, nil))
+	if err != nil {
+		return err
+	}
+	blank, err := d.hasNoPIN(ctx, op, word, d.sendWithRetry)
+	switch {
+	case err != nil:
+		return err
+	case blank:
+		return d.fail(op, hsm.ErrNotInitialised, "")
+	}
+	return d.fail(op, hsm.ErrNotLoggedIn, "")
 }
 
 // Capabilities returns the card's key types and limits, which depend on its firmware and on the [Options].
@@ -222,7 +231,7 @@ func (d *Device) Capabilities() hsm.Capabilities {
 	switch {
 	case d.options.Chains: // the command size does not limit the input
 	case d.options.shortLengthsOnly():
-		c.MaxCMAC = 255
+		c.MaxCMAC = maxShortData
 	default:
 		c.MaxCMAC = min(c.MaxCMAC, d.options.Buffer-commandOverhead)
 	}
@@ -268,7 +277,7 @@ func (d *Device) name() string {
 	return "smartcard-hsm " + d.serial
 }
 
-// fail returns an *hsm.Error, which tells the caller that the operation was not performed.
+// fail returns an *hsm.Error, which means that the operation was not performed. detail may be empty.
 func (d *Device) fail(op string, cause error, detail string) error {
 	return &hsm.Error{Op: op, Device: d.name(), Err: cause, Detail: detail}
 }

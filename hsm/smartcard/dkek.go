@@ -2,13 +2,23 @@ package smartcard
 
 import (
 	"context"
+	"errors"
 
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
 // The card wraps keys under its DKEK (device key encryption key), which the key check value (KCV) identifies.
-// Instruction 52 manages the DKEK. With data, it imports a share. Without data, it returns the DKEK's status or,
-// if P1 is 04, clears the DKEK.
+// One instruction, insDKEK, manages the DKEK. With data, it imports a share. Without data, it returns the DKEK's status
+// or, with the parameter p1ClearDKEK, clears the DKEK.
+
+const (
+	p1ClearDKEK     = 0x04
+	dkekStatusSize  = 10 // see parseDKEKStatus
+	keyDomainIDSize = 32 // see usesAgreedKey
+)
+
+var errShareCount = errors.New("the card's count of shares makes no sense")
+
 // ImportShare imports one DKEK share, which the card XORs with the previous ones, and returns the new status.
 func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
 	const op = "import share"
@@ -32,15 +42,11 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKSt
 	if err := d.ensureLoggedIn(ctx, op); err != nil {
 		return hsm.DKEKStatus{}, err
 	}
-	var response []byte
-	word, err := sendSecrets(func(data []byte) (_ []byte, word status, err error) {
-		response, word, err = d.sendOnce(ctx, op, apdu{class: 0x80, instruction: 0x52, data: data, expected: 256})
-		return nil, word, err
-	}, share)
-	if err == nil {
-		err = d.statusError(op, word)
-	}
+	response, word, err := d.sendSecrets(ctx, op, dkekCommand(), share)
 	if err != nil {
+		return hsm.DKEKStatus{}, err
+	}
+	if err := d.statusError(op, word); err != nil {
 		return hsm.DKEKStatus{}, err
 	}
 	after, ok := parseDKEKStatus(response)
@@ -48,6 +54,10 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKSt
 		return hsm.DKEKStatus{}, d.outcomeUnknown(op, errShareCount)
 	}
 	return after, nil
+}
+
+func dkekCommand() apdu {
+	return apdu{class: classVendor, instruction: insDKEK, expected: maxShortResponse}
 }
 
 // ClearDKEK requests that the card erase its DKEK but retain its keys, and reports whether the card did so.
@@ -63,13 +73,15 @@ func (d *Device) ClearDKEK(ctx context.Context) (bool, error) {
 		return false, err
 	}
 	d.dkekComplete = false // the card may clear the DKEK even if its response is lost
-	_, word, err := d.sendOnce(ctx, op, apdu{class: 0x80, instruction: 0x52, p1: 0x04, expected: 256})
+	command := dkekCommand()
+	command.p1 = p1ClearDKEK
+	_, word, err := d.sendOnce(ctx, op, command)
 	if err != nil {
 		return false, err
 	}
 	switch word {
 	case statusBadParameters, statusUnsupported, statusBadInstruction, statusConditions:
-		return false, nil
+		return false, nil // the card does not support or permit the command
 	}
 	return word == statusOK, d.statusError(op, word)
 }
@@ -78,7 +90,7 @@ func (d *Device) ClearDKEK(ctx context.Context) (bool, error) {
 // shares and stores them unencrypted until the next login.
 func (d *Device) ensureLoggedIn(ctx context.Context, op string) error {
 	left, err := d.triesLeft(ctx, op, userPIN, d.sendWithRetry)
-	if err != nil || left < 0 { // a negative number of tries means that the card is logged in
+	if err != nil || left == triesLoggedIn {
 		return err
 	}
 	return d.restoreSession(ctx, op)
@@ -95,14 +107,15 @@ func (d *Device) DKEK(ctx context.Context) (hsm.DKEKStatus, error) {
 	if err := d.ensureLoggedIn(ctx, op); err != nil { // without a login, one firmware reports a KCV of zeros
 		return hsm.DKEKStatus{}, err
 	}
-	state, _, err := d.readDKEKStatus(ctx, op)
-	return state, err
+	dkekStatus, _, err := d.readDKEKStatus(ctx, op)
+	return dkekStatus, err
 }
 
-// readDKEKStatus returns the status of the DKEK and the resulting device state. Without a login, as in Info, the KCV
-// may be wrong.
+// readDKEKStatus returns the status of the DKEK and the resulting device state. The state is hsm.NoBackup if the card
+// is not set up for DKEK shares. Without a login, as in Info, the KCV may be wrong.
 func (d *Device) readDKEKStatus(ctx context.Context, op string) (hsm.DKEKStatus, hsm.State, error) {
-	command := apdu{class: 0x80, instruction: 0x52, expected: 256, mayBeUnsupported: true}
+	command := dkekCommand()
+	command.mayBeUnsupported = true
 	data, word, err := d.sendWithRetry(ctx, op, command)
 	if err == nil && word == statusBadInstruction {
 		// Either the card was initialised without shares, or another application is selected. In the second case
@@ -135,13 +148,13 @@ func (d *Device) readDKEKStatus(ctx context.Context, op string) (hsm.DKEKStatus,
 }
 
 // usesAgreedKey reports whether a DKEK status shows that the card wraps keys under a key that it has agreed with
-// other cards. The usual 10 bytes are then followed by the identifier of that key domain, which is a public key.
-func usesAgreedKey(data []byte) bool { return len(data) >= 10+32 }
+// other cards, instead of a DKEK. Such a group of cards is a key domain, and its identifier follows the usual status.
+func usesAgreedKey(data []byte) bool { return len(data) >= dkekStatusSize+keyDomainIDSize }
 
 // parseDKEKStatus parses the number of shares (1 byte), the number of missing shares (1 byte) and the KCV (8 bytes).
 // It ignores anything that newer firmware may append.
 func parseDKEKStatus(data []byte) (hsm.DKEKStatus, bool) {
-	if len(data) < 10 || data[1] > data[0] {
+	if len(data) < dkekStatusSize || data[1] > data[0] {
 		return hsm.DKEKStatus{}, false
 	}
 	status := hsm.DKEKStatus{Shares: int(data[0]), Missing: int(data[1])}

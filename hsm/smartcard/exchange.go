@@ -9,7 +9,8 @@ import (
 // apdu is a command to a card (an application protocol data unit, ISO 7816-4) before it is encoded.
 //
 // The short encoding holds up to 255 bytes of data, and requests a response of up to 256 bytes. Longer commands need
-// either the extended encoding or command chaining, and not every card and reader supports these.
+// either the extended encoding or command chaining, which splits the data over several short commands. Not every card
+// and reader supports these.
 type apdu struct {
 	class, instruction, p1, p2 byte
 	data                       []byte
@@ -19,34 +20,66 @@ type apdu struct {
 	readOnly                   bool // the command does not change the card's state
 }
 
-// anyLength, as the value of apdu.expected, requests all available data.
-const anyLength = -1
+const (
+	anyLength        = -1  // as the value of apdu.expected, requests all available data
+	maxShortData     = 255 // bytes of data in a short command
+	maxShortResponse = 256 // bytes of data in the response to a short command
+
+	classVendor  = 0x80 // the class of the commands that are specific to the SmartCard-HSM
+	classChained = 0x10 // set in the class of every command in a chain except the last
+)
+
+// These are values of apdu.instruction.
+const (
+	insVerify          = 0x20
+	insChangePIN       = 0x24 // CHANGE REFERENCE DATA
+	insUnblockPIN      = 0x2C // RESET RETRY COUNTER
+	insGenerateKeyPair = 0x46
+	insGenerateAES     = 0x48
+	insInitialise      = 0x50 // INITIALIZE DEVICE
+	insDKEK            = 0x52
+	insEnumerate       = 0x58
+	insDecipher        = 0x62
+	insSign            = 0x68
+	insAES             = 0x78
+	insGetChallenge    = 0x84
+	insSelect          = 0xA4
+	insReadBinary      = 0xB1
+	insGetResponse     = 0xC0
+	insUpdateBinary    = 0xD7
+	insDelete          = 0xE4
+)
 
 // exchange sends a command in an encoding that the card and reader support, and returns the complete response. If the
 // card rejects the command, the status word shows this and the error is nil.
 func (d *Device) exchange(ctx context.Context, a apdu) ([]byte, status, error) {
-	fitsShort := len(a.data) <= 255 && a.expected <= 256 && (a.expected != anyLength || d.options.shortLengthsOnly())
+	shortOnly := d.options.shortLengthsOnly()
+	dataFitsShort := len(a.data) <= maxShortData
+	// For a response of unknown length, the extended encoding is preferred if it is available.
+	preferShortResponse := a.expected <= maxShortResponse && (a.expected != anyLength || shortOnly)
+
 	// The extended encoding has a 4-byte header, 3 bytes for the first length, and 2 for the second, if any.
-	size, limit := 4+3+len(a.data), d.options.Buffer
+	extendedSize := 4 + 3 + len(a.data)
 	if len(a.data) > 0 && a.expected != 0 {
-		size += 2
+		extendedSize += 2
 	}
-	if d.options.shortLengthsOnly() {
+	limit := d.options.Buffer
+	if shortOnly {
 		limit = min(limit, ShortCommand)
 	}
 	switch {
-	case fitsShort:
+	case dataFitsShort && preferShortResponse:
 		return d.roundTrip(ctx, a, apdu.encodeShort)
-	case len(a.data) > 255 && ctx.Value(chainsKey{}) != nil: // see WithChains
+	case !dataFitsShort && ctx.Value(chainsKey{}) != nil: // the caller forces chaining with WithChains
 		return d.sendChained(ctx, a)
-	case size <= limit && !d.options.shortLengthsOnly():
+	case extendedSize <= limit && !shortOnly:
 		return d.roundTrip(ctx, a, apdu.encodeExtended)
-	case len(a.data) <= 255 && a.expected == anyLength: // the response can be fetched in chunks
+	case dataFitsShort && a.expected == anyLength: // the response can be fetched in chunks
 		return d.roundTrip(ctx, a, apdu.encodeShort)
 	case d.options.Chains:
 		return d.sendChained(ctx, a)
 	}
-	return nil, 0, tooLongError{size, limit}
+	return nil, 0, tooLongError{extendedSize, limit}
 }
 
 // tooLongError means that a command was not sent because it exceeds the size limit of the card or reader.
@@ -83,24 +116,27 @@ func (a apdu) encodeExtended() []byte {
 	return out
 }
 
-// sendChained sends a command as a chain of short commands. Bit 0x10 of the class is set in all but the last.
+// sendChained sends a command as a chain of short commands. After an error, the card may have retained a chunk, to
+// which it would append the next command. sendChained then sets d.needsReselect, so that the session is reset first.
 func (d *Device) sendChained(ctx context.Context, a apdu) ([]byte, status, error) {
-	const chunkSize = 255
-	for len(a.data) > chunkSize {
-		part := apdu{class: a.class | 0x10, instruction: a.instruction, p1: a.p1, p2: a.p2, data: a.data[:chunkSize]}
+	for len(a.data) > maxShortData {
+		chunk := a.data[:maxShortData]
+		part := apdu{class: a.class | classChained, instruction: a.instruction, p1: a.p1, p2: a.p2, data: chunk}
 		_, word, err := d.roundTrip(ctx, part, apdu.encodeShort)
-		// After an error, the card may have retained a chunk, to which it would append the next command.
-		d.needsReselect = d.needsReselect || err != nil
-		if err != nil || word != statusOK {
+		if err != nil {
+			d.needsReselect = true
 			return nil, word, err
 		}
-		a.data = a.data[chunkSize:]
+		if word != statusOK {
+			return nil, word, nil
+		}
+		a.data = a.data[maxShortData:]
 	}
-	if a.expected > 256 {
-		a.expected = 256 // roundTrip fetches the rest
-	}
+	a.expected = min(a.expected, maxShortResponse) // roundTrip fetches the rest
 	data, word, err := d.roundTrip(ctx, a, apdu.encodeShort)
-	d.needsReselect = d.needsReselect || err != nil
+	if err != nil {
+		d.needsReselect = true
+	}
 	return data, word, err
 }
 
@@ -112,28 +148,37 @@ var errResetMidResponse = errors.New("the card was reset before the rest of its 
 // correct response length (status 6Cxx), roundTrip repeats the command once with that length.
 func (d *Device) roundTrip(ctx context.Context, a apdu, encode func(apdu) []byte) ([]byte, status, error) {
 	data, word, err := d.transmit(ctx, a, encode(a))
-	if err == nil && word&0xFF00 == statusWrongLength && a.expected != 0 && len(data) == 0 {
-		if a.expected = int(word & 0xFF); a.expected == 0 {
-			a.expected = 256
+	if err != nil {
+		return nil, 0, err
+	}
+	if word&0xFF00 == statusWrongLength && a.expected != 0 && len(data) == 0 {
+		a.expected = int(word & 0xFF)
+		if a.expected == 0 {
+			a.expected = maxShortResponse
 		}
-		data, word, err = d.transmit(ctx, a, encode(a))
+		if data, word, err = d.transmit(ctx, a, encode(a)); err != nil {
+			return nil, 0, err
+		}
 	}
 
-	// Status 61xx means that more data is available, which GET RESPONSE (C0) fetches.
-	for err == nil && word&0xFF00 == statusMore {
+	// Status 61xx means that xx more bytes are available, which GET RESPONSE fetches.
+	for word&0xFF00 == statusMore {
+		getResponse := []byte{0, insGetResponse, 0, 0, byte(word)}
 		var more []byte
-		more, word, err = d.transmit(ctx, apdu{instruction: 0xC0}, []byte{0, 0xC0, 0, 0, byte(word)})
-		switch {
-		case errors.Is(err, ErrReset): // GET RESPONSE was not sent, but the command itself was
-			err = errResetMidResponse
-		case err == nil:
-			if (len(more) == 0 && word&0xFF00 == statusMore) || len(data)+len(more) > maxResponse {
-				return nil, 0, fmt.Errorf("the card's answer does not end")
-			}
-			data = concatAndWipe(data, more)
+		more, word, err = d.transmit(ctx, apdu{instruction: insGetResponse}, getResponse)
+		if errors.Is(err, ErrReset) { // GET RESPONSE was not sent, but the command itself was
+			return data, word, errResetMidResponse
 		}
+		if err != nil {
+			return data, word, err
+		}
+		stalled := len(more) == 0 && word&0xFF00 == statusMore
+		if stalled || len(data)+len(more) > maxResponse {
+			return nil, 0, fmt.Errorf("the card's answer does not end")
+		}
+		data = concatAndWipe(data, more)
 	}
-	return data, word, err
+	return data, word, nil
 }
 
 // concatAndWipe concatenates two parts of a response into a new slice. It wipes the parts, which may be secret.
@@ -152,7 +197,7 @@ func (d *Device) transmit(ctx context.Context, a apdu, command []byte) ([]byte, 
 	if err != nil {
 		return nil, 0, err
 	}
-	n := len(response) - 2
+	n := len(response) - statusSize
 	if n < 0 || n > maxResponse {
 		return nil, 0, fmt.Errorf("the card's answer has %d bytes", len(response))
 	}

@@ -30,6 +30,17 @@ const (
 
 func fileID(prefix int, slot hsm.Slot) int { return prefix<<8 | int(slot) }
 
+// splitFileID is the inverse of fileID.
+func splitFileID(id int) (prefix int, slot hsm.Slot) { return id >> 8, hsm.Slot(id & 0xFF) }
+
+// readCommand returns the command that reads size bytes of a file. Tag 54 holds the two-byte offset.
+func readCommand(id, offset, size int) apdu {
+	return apdu{
+		instruction: insReadBinary, p1: byte(id >> 8), p2: byte(id),
+		data: []byte{0x54, 0x02, byte(offset >> 8), byte(offset)}, expected: size,
+	}
+}
+
 // errNoFile means that a file does not exist.
 var errNoFile = errors.New("no such file")
 
@@ -38,7 +49,20 @@ func isNoFile(err error) bool { return errors.Is(err, errNoFile) }
 // readFile reads a whole file. If the file does not exist, the error wraps errNoFile. If the card rejects the
 // command, the error names the file.
 func (d *Device) readFile(ctx context.Context, op string, id int) ([]byte, error) {
-	return d.readFileWith(ctx, op, id, min(readChunkSize, d.options.Answer-2), d.sendWithRetry)
+	chunkSize := min(readChunkSize, d.options.Answer-statusSize) // Answer is the reader's maximum response size
+	return d.readFileWith(ctx, op, id, chunkSize, d.sendWithRetry)
+}
+
+// readListedFile is like readFile, but returns nil, nil if the file is not in listed or does not exist.
+func (d *Device) readListedFile(ctx context.Context, op string, id int, listed inventory) ([]byte, error) {
+	if !listed.files[id] {
+		return nil, nil
+	}
+	content, err := d.readFile(ctx, op, id)
+	if isNoFile(err) {
+		return nil, nil
+	}
+	return content, err
 }
 
 // readFileWith is like readFile, but reads chunkSize bytes at a time and sends the commands with send. A short
@@ -47,21 +71,19 @@ func (d *Device) readFileWith(ctx context.Context, op string, id, chunkSize int,
 	var content []byte
 	for len(content) < maxFile {
 		offset := len(content)
-		data, word, err := send(ctx, op, apdu{ // READ BINARY; tag 54 holds the offset
-			instruction: 0xB1, p1: byte(id >> 8), p2: byte(id),
-			data: []byte{0x54, 0x02, byte(offset >> 8), byte(offset)}, expected: chunkSize,
-		})
+		data, word, err := send(ctx, op, readCommand(id, offset, chunkSize))
+		failed := word != statusOK && word != statusEndOfFile
 		switch {
 		case err != nil:
 			return nil, err
 		case word == statusNoFile || word == statusNotFound:
 			return nil, fmt.Errorf("file %04X: %w", id, errNoFile)
-		case word == statusBadOffset && offset > 0:
+		case word == statusBadOffset && offset > 0: // the previous chunk was the last
 			return content, nil
-		case word != statusOK && word != statusEndOfFile && chunkSize > ShortAnswer-2:
-			chunkSize = ShortAnswer - 2 // the reader may have dropped the status word, so retry with less
+		case failed && chunkSize > maxShortResponse:
+			chunkSize = maxShortResponse // the reader may have dropped the status word, so retry with less
 			continue
-		case word != statusOK && word != statusEndOfFile:
+		case failed:
 			return nil, d.statusErrorFor(op, fmt.Sprintf("file %04X", id), word)
 		}
 		content = append(content, data...)
@@ -86,11 +108,12 @@ func (d *Device) writeFile(ctx context.Context, op string, id int, content []byt
 	if d.options.shortLengthsOnly() {
 		chunkSize = ShortCommand - commandOverhead
 	}
+	// The loop runs at least once, so that an empty file is created too.
 	for offset := 0; offset == 0 || offset < len(content); offset += chunkSize {
 		part := content[offset:min(offset+chunkSize, len(content))]
 		// In UPDATE BINARY (D7), tag 54 holds the offset and tag 53 the data.
 		data := cvc.Append([]byte{0x54, 0x02, byte(offset >> 8), byte(offset)}, 0x53, part)
-		command := apdu{instruction: 0xD7, p1: byte(id >> 8), p2: byte(id), data: data}
+		command := apdu{instruction: insUpdateBinary, p1: byte(id >> 8), p2: byte(id), data: data}
 		if _, err := d.execute(ctx, op, command); err != nil {
 			return err
 		}
@@ -101,18 +124,22 @@ func (d *Device) writeFile(ctx context.Context, op string, id int, content []byt
 // deleteObject deletes a file or key, and reports whether it existed.
 func (d *Device) deleteObject(ctx context.Context, op string, id int) (bool, error) {
 	d.memory.known = false
-	_, word, err := d.sendWithRetry(ctx, op, apdu{instruction: 0xE4, p1: 0x02, data: []byte{byte(id >> 8), byte(id)}})
+	command := apdu{instruction: insDelete, p1: 0x02, data: []byte{byte(id >> 8), byte(id)}}
+	_, word, err := d.sendWithRetry(ctx, op, command)
 	if err != nil {
 		return false, err
 	}
-	d.mayHaveJournal = d.mayHaveJournal && id != fileJournal
+	if id == fileJournal {
+		d.mayHaveJournal = false
+	}
 	if word == statusNoFile || word == statusNotFound {
 		return false, nil
 	}
 	return true, d.statusError(op, word)
 }
 
-// inventory lists the keys and files in a card.
+// inventory lists the keys and files in a card. Some card readers silently truncate long responses. enumerate fails if
+// the list reaches the reader's configured limit, but a reader may have a lower limit that is not configured.
 type inventory struct {
 	keys           []hsm.Slot
 	files          map[int]bool // the set of file identifiers
@@ -124,12 +151,12 @@ func (i inventory) hasKey(slot hsm.Slot) bool { return slices.Contains(i.keys, s
 // mayBeTruncated reports whether a response, with its status word, reaches the reader's configured limit. With short
 // lengths this is not a concern, because responses are fetched in chunks.
 func (d *Device) mayBeTruncated(data []byte) bool {
-	return !d.options.shortLengthsOnly() && len(data)+2 >= d.options.Answer
+	return !d.options.shortLengthsOnly() && len(data)+statusSize >= d.options.Answer
 }
 
 // enumerate lists the card's keys and files, apart from the card's own key (reference 0).
 func (d *Device) enumerate(ctx context.Context, op string) (inventory, error) {
-	data, err := d.execute(ctx, op, apdu{class: 0x80, instruction: 0x58, expected: anyLength})
+	data, err := d.execute(ctx, op, apdu{class: classVendor, instruction: insEnumerate, expected: anyLength})
 	if err != nil {
 		return inventory{}, err
 	}
@@ -137,26 +164,26 @@ func (d *Device) enumerate(ctx context.Context, op string) (inventory, error) {
 		return inventory{}, d.fail(op, hsm.ErrTooLarge,
 			"the card has more objects than its reader can list: use another reader")
 	}
-	all := parseInventory(data)
-	all.mayBeTruncated = len(data) >= minTruncatedList
-	return all, nil
+	listed := parseInventory(data)
+	listed.mayBeTruncated = len(data) >= minTruncatedList
+	return listed, nil
 }
 
 // parseInventory parses the response to ENUMERATE OBJECTS, which is a list of two-byte identifiers.
 func parseInventory(data []byte) inventory {
-	all := inventory{files: map[int]bool{}}
+	listed := inventory{files: map[int]bool{}}
 	seen := [maxSlots + 1]bool{}
 	for ; len(data) >= 2; data = data[2:] {
 		if data[0] != prefixKey && data[0] != prefixOtherKey {
-			all.files[int(data[0])<<8|int(data[1])] = true
+			listed.files[int(data[0])<<8|int(data[1])] = true
 			continue
 		}
 		seen[data[1]] = true
 	}
 	for slot := 1; slot <= maxSlots; slot++ {
 		if seen[slot] {
-			all.keys = append(all.keys, hsm.Slot(slot))
+			listed.keys = append(listed.keys, hsm.Slot(slot))
 		}
 	}
-	return all
+	return listed
 }

@@ -9,7 +9,8 @@ import (
 )
 
 // The vendor's Key Manager warns about these two versions. Both generate AES keys with little or no entropy, which
-// was fixed in 3.3. Version 3.1 also cannot unwrap an RSA or EC key that has an algorithm list, which was fixed in 3.2.
+// was fixed in 3.3. Version 3.1 also cannot unwrap an RSA or EC key that has a list of permitted algorithms, as all
+// keys of this driver do. That was fixed in 3.2.
 const (
 	firmware31 = "3.1"
 	firmware32 = "3.2"
@@ -43,8 +44,8 @@ func CapabilitiesOf(firmware string, types []hsm.KeyType) hsm.Capabilities {
 		types = slices.DeleteFunc(types, func(t hsm.KeyType) bool { return !t.Symmetric() })
 	}
 	c := hsm.Capabilities{
-		Types: types, BlobKinds: []string{hsm.BlobSmartCardHSM}, Combines: true,
-		MaxSeal: maxSeal, MaxCMAC: maxCMAC,
+		Types: types, BlobKinds: []string{hsm.BlobSmartCardHSM}, MaxSeal: maxSeal, MaxCMAC: maxCMAC,
+		Combines: true, // the card combines the DKEK shares itself
 	}
 	for _, t := range types {
 		if OnlyHolds(firmware, t) {
@@ -61,9 +62,9 @@ func (d *Device) Firmware() string { return d.firmware }
 func (d *Device) checkCanGenerate(op string, t hsm.KeyType) error {
 	c := CapabilitiesOf(d.version, d.options.Types)
 	switch {
-	case c.Makes(t):
+	case c.Makes(t): // the card may generate this type
 		return nil
-	case c.Supports(t):
+	case c.Supports(t): // the card may only store and use this type; see OnlyHolds
 		return d.fail(op, hsm.ErrUnsupported,
 			fmt.Sprintf("AES keys that are made in firmware %s can be guessed: make the key in another device, and %s",
 				d.version, firmwareUpdateHint))

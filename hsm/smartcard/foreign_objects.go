@@ -2,6 +2,7 @@ package smartcard
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"slices"
 
@@ -11,9 +12,12 @@ import (
 )
 
 // Foreign objects are the certificates and data that other programs store in a card's files. They are lost when the
-// card is initialised, so the driver lists them along with the keys. The slot of such an object is its file
-// identifier, which is greater than any key's slot. The high byte of an identifier, its prefix, is the kind of file.
-// The low byte links the file to its description or key.
+// card is initialised, so the driver lists them along with the keys. The hsm.Slot of such an object is its two-byte
+// file identifier, which is greater than any key's slot.
+//
+// The high byte of an identifier, its prefix, is the kind of file. The low byte is an index. An object's label is in a
+// second file with the same index, its description. A file with prefixPublic belongs to the key whose slot is the
+// index. It holds either an X.509 certificate or the card verifiable (CV) request that the driver stores for a key.
 
 // foreignFileKinds maps the prefix of a foreign object's file to the object's type and the prefix of its description.
 var foreignFileKinds = map[int]struct {
@@ -28,10 +32,10 @@ var foreignFileKinds = map[int]struct {
 
 // listForeignObjects lists the certificates and data of other programs. It omits the certificate of a key that is in
 // the card, which is reported with that key.
-func (d *Device) listForeignObjects(ctx context.Context, op string, all inventory) (objects []hsm.Object, err error) {
-	files := maps.Clone(all.files)
-	for descriptionID := range all.files {
-		described, err := d.describedFiles(ctx, op, descriptionID, all)
+func (d *Device) listForeignObjects(ctx context.Context, op string, listed inventory) ([]hsm.Object, error) {
+	files := maps.Clone(listed.files)
+	for descriptionID := range listed.files {
+		described, err := d.describedFiles(ctx, op, descriptionID, listed)
 		if err != nil {
 			return nil, err
 		}
@@ -39,61 +43,74 @@ func (d *Device) listForeignObjects(ctx context.Context, op string, all inventor
 			files[id] = true
 		}
 	}
+	var objects []hsm.Object
 	for _, id := range slices.Sorted(maps.Keys(files)) {
-		kind, known := foreignFileKinds[id>>8]
-		if !known || (id>>8 == prefixPublic && all.hasKey(hsm.Slot(id&0xFF))) {
+		foreign, err := d.isForeignFile(ctx, op, id, listed)
+		if err != nil {
+			return nil, err
+		}
+		if !foreign {
 			continue
 		}
-		if id == fileJournal || id>>8 == prefixPublic {
-			content, err := d.readFile(ctx, op, id)
-			if err != nil && !isNoFile(err) {
-				return nil, err
-			}
-			_, isJournal := parseJournal(content)
-			if isJournal || (id>>8 == prefixPublic && (!startsWithTLV(content) || isCV(content))) {
-				continue // this driver's journal, or a leftover of a deleted key
-			}
+		prefix, index := splitFileID(id)
+		kind := foreignFileKinds[prefix]
+		description, err := d.readListedFile(ctx, op, fileID(kind.descriptionPrefix, index), listed)
+		if err != nil {
+			return nil, err
 		}
 		object := hsm.Object{Slot: hsm.Slot(id), Type: kind.name}
-		if id>>8 == prefixPublic {
-			object.KeySlot = hsm.Slot(id & 0xFF)
-		}
-		if descriptionID := kind.descriptionPrefix<<8 | id&0xFF; all.files[descriptionID] {
-			content, err := d.readFile(ctx, op, descriptionID)
-			if err != nil && !isNoFile(err) {
-				return nil, err
-			}
-			object.Label = parseObjectLabel(content)
+		object.Label = parseObjectLabel(description)
+		if prefix == prefixPublic {
+			object.KeySlot = index
 		}
 		objects = append(objects, object)
 	}
 	return objects, nil
 }
 
+// isForeignFile reports whether a file holds a foreign object. It reads the file only if the driver may have written
+// it, either as a key's CV request or as the journal, which is a temporary file of Generate.
+func (d *Device) isForeignFile(ctx context.Context, op string, id int, listed inventory) (bool, error) {
+	prefix, index := splitFileID(id)
+	_, known := foreignFileKinds[prefix]
+	if !known || (prefix == prefixPublic && listed.hasKey(index)) {
+		return false, nil
+	}
+	if id != fileJournal && prefix != prefixPublic {
+		return true, nil
+	}
+	content, err := d.readFile(ctx, op, id)
+	if err != nil && !isNoFile(err) {
+		return false, err
+	}
+	_, isJournal := parseJournal(content)
+	leftByDeletedKey := prefix == prefixPublic && (!startsWithTLV(content) || isCV(content))
+	return !isJournal && !leftByDeletedKey, nil
+}
+
 // describedFiles returns the existing files to which a description may belong, except for the certificate of a key.
 // Some firmware enumerates only the descriptions, so files that are not listed are probed.
 func (d *Device) describedFiles(
-	ctx context.Context, op string, descriptionID int, all inventory,
+	ctx context.Context, op string, descriptionID int, listed inventory,
 ) (found []int, _ error) {
-	slot := hsm.Slot(descriptionID & 0xFF)
+	descriptionPrefix, index := splitFileID(descriptionID)
 	for _, prefix := range []int{prefixCACert, prefixPublic, prefixData, prefixSecretData} {
-		id := fileID(prefix, slot)
-		if foreignFileKinds[prefix].descriptionPrefix != descriptionID>>8 ||
-			(prefix == prefixPublic && all.hasKey(slot)) {
+		id := fileID(prefix, index)
+		belongsToKey := prefix == prefixPublic && listed.hasKey(index)
+		if foreignFileKinds[prefix].descriptionPrefix != descriptionPrefix || belongsToKey {
 			continue
 		}
-		if all.files[id] {
+		if listed.files[id] {
 			found = append(found, id)
 			continue
 		}
-		// Probe with a READ BINARY of one byte at offset 0.
-		probe := apdu{instruction: 0xB1, p1: byte(prefix), p2: byte(slot), data: []byte{0x54, 2, 0, 0}, expected: 1}
+		probe := readCommand(id, 0 /* offset */, 1 /* size */)
 		_, word, err := d.sendWithRetry(ctx, op, probe)
 		if err != nil {
 			return nil, err
 		}
 		// Without a login, a card may refuse to read private data whether or not it exists. It is then assumed
-		// to exist, unless the description is already accounted for.
+		// to exist, unless another file has already been found for the description.
 		missing := word == statusNoFile || word == statusNotFound || (word == statusLoginRequired && len(found) > 0)
 		if !missing {
 			found = append(found, id)
@@ -105,10 +122,10 @@ func (d *Device) describedFiles(
 // readKeyCertificate returns the X.509 certificate that is stored with a key, or nil. If the card lists the key's
 // certificate file, the caller passes its content. Otherwise the file is read here, because some firmware hides it.
 func (d *Device) readKeyCertificate(
-	ctx context.Context, op string, key hsm.Object, all inventory, content []byte,
+	ctx context.Context, op string, key hsm.Object, listed inventory, content []byte,
 ) (_ *hsm.StoredCertificate, err error) {
 	id := fileID(prefixPublic, key.Slot)
-	if !all.files[id] && !key.Type.Symmetric() {
+	if !listed.files[id] && !key.Type.Symmetric() {
 		if content, err = d.readFile(ctx, op, id); err != nil && !isNoFile(err) {
 			return nil, err
 		}
@@ -142,16 +159,21 @@ func (d *Device) InspectKey(ctx context.Context, slot hsm.Slot) (details hsm.Key
 	}
 	details.Certificate = extractX509(content)
 
-	// SELECT returns the key's control information (tag 62). The vendor's scripts read the counter from tag 90 inside
-	// tag A5. A value of all ones means that there is no limit.
+	// SELECT returns the key's control information. The counter is in these nested elements, where the vendor's scripts
+	// read it.
+	const tagControlInfo, tagProprietary, tagUseCounter = 0x62, 0xA5, 0x90
+	const unlimited = "\xFF\xFF\xFF\xFF"
 	value, _, err := d.sendWithRetry(ctx, op,
-		apdu{instruction: 0xA4, p2: 4, data: []byte{prefixKey, byte(slot)}, expected: 256})
-	for _, tag := range []uint32{0x62, 0xA5, 0x90} {
+		apdu{instruction: insSelect, p2: 4, data: []byte{prefixKey, byte(slot)}, expected: maxShortResponse})
+	if err != nil {
+		return details, err
+	}
+	for _, tag := range []uint32{tagControlInfo, tagProprietary, tagUseCounter} {
 		fields, _ := cvc.Split(value)
 		value, _ = cvc.Find(fields, tag)
 	}
-	details.Counted = len(value) > 0 && string(value) != "\xFF\xFF\xFF\xFF"
-	return details, err
+	details.Counted = len(value) > 0 && string(value) != unlimited
+	return details, nil
 }
 
 // parseObjectLabel returns the label in a PKCS#15 description of any kind, or "".
@@ -168,7 +190,7 @@ func parseObjectLabel(description []byte) string {
 	if err != nil {
 		return ""
 	}
-	label, _ := cvc.Find(fields, 0x0C) // UTF8String
+	label, _ := cvc.Find(fields, tagUTF8String)
 	return string(label)
 }
 
@@ -176,15 +198,16 @@ func parseObjectLabel(description []byte) string {
 // unless another file shares it: with some firmware, that file could no longer be found.
 func (d *Device) deleteForeignObject(ctx context.Context, op string, slot hsm.Slot) error {
 	id := int(slot)
-	kind, known := foreignFileKinds[id>>8]
+	prefix, index := splitFileID(id)
+	kind, known := foreignFileKinds[prefix]
 	if !known {
 		return d.fail(op, hsm.ErrNoKey, "")
 	}
-	all, err := d.enumerate(ctx, op)
+	listed, err := d.enumerate(ctx, op)
 	if err != nil {
 		return err
 	}
-	if key := hsm.Slot(id & 0xFF); id>>8 == prefixPublic && all.hasKey(key) {
+	if prefix == prefixPublic && listed.hasKey(index) {
 		content, err := d.readFile(ctx, op, id)
 		if err != nil && !isNoFile(err) {
 			return err
@@ -192,22 +215,23 @@ func (d *Device) deleteForeignObject(ctx context.Context, op string, slot hsm.Sl
 		if extractX509(content) == nil {
 			return d.fail(op, hsm.ErrNoKey, "")
 		}
-		delete(d.keyCache, key)
+		delete(d.keyCache, index)
 	}
 	found, err := d.deleteObject(ctx, op, id)
-	if err == nil && !found {
-		err = d.fail(op, hsm.ErrNoKey, "")
-	}
 	if err != nil {
 		return err
 	}
-	delete(all.files, id)
-	descriptionID := kind.descriptionPrefix<<8 | id&0xFF
-	if remaining, err := d.describedFiles(ctx, op, descriptionID, all); err != nil || len(remaining) > 0 {
+	if !found {
+		return d.fail(op, hsm.ErrNoKey, "")
+	}
+	delete(listed.files, id)
+
+	descriptionID := fileID(kind.descriptionPrefix, index)
+	if remaining, err := d.describedFiles(ctx, op, descriptionID, listed); err != nil || len(remaining) > 0 {
 		return err
 	}
 	_, err = d.deleteObject(ctx, op, descriptionID)
-	if isCause(err, hsm.ErrUnsupported) { // the object is gone, even if the card keeps its description
+	if errors.Is(err, hsm.ErrUnsupported) { // the object is gone, even if its description remains
 		return nil
 	}
 	return err

@@ -10,15 +10,17 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// These values of P2 select the algorithm of an AES command.
+// These values of the command parameter P2 select the algorithm of an AES command.
 const (
 	algorithmCBCEncrypt = 0x10
 	algorithmCMAC       = 0x18
 )
 
-// cardBlock implements cipher.Block with an AES key in the card. It encrypts each block separately in CBC mode, with
-// a zero initialisation vector. A cipher.Block cannot return errors, so the caller must check err afterwards. After
-// the first error, no more commands are sent and the output is invalid.
+// cardBlock implements cipher.Block with an AES key in the card, so that the driver can build GCM on the card's CBC
+// command. CBC of a single block with a zero initialisation vector is plain AES.
+//
+// A cipher.Block cannot return errors, so the caller must check err afterwards. After the first error, no more commands
+// are sent and the output is invalid.
 type cardBlock struct {
 	device *Device
 	ctx    context.Context // the context of the single call that uses this block
@@ -33,13 +35,14 @@ func (b *cardBlock) Encrypt(dst, src []byte) {
 	if b.err != nil {
 		return
 	}
-	var out []byte
-	out, b.err = b.device.executeWithKey(b.ctx, b.op, b.slot,
-		cipherCommand(b.slot, algorithmCBCEncrypt, src[:aes.BlockSize]))
-	if b.err == nil && len(out) != aes.BlockSize {
+	command := cipherCommand(b.slot, algorithmCBCEncrypt, src[:aes.BlockSize])
+	out, err := b.device.executeWithKey(b.ctx, b.op, b.slot, command)
+	switch {
+	case err != nil:
+		b.err = err
+	case len(out) != aes.BlockSize:
 		b.err = b.device.fail(b.op, hsm.ErrUnsupported, "the card's answer is not an AES block")
-	}
-	if b.err == nil {
+	default:
 		copy(dst, out)
 	}
 }
@@ -51,22 +54,21 @@ func (b *cardBlock) Decrypt(_, _ []byte) {
 
 func cipherCommand(slot hsm.Slot, algorithm byte, data []byte) apdu {
 	return apdu{
-		class: 0x80, instruction: 0x78, p1: byte(slot), p2: algorithm, data: data, expected: 256, readOnly: true,
+		class: classVendor, instruction: insAES, p1: byte(slot), p2: algorithm,
+		data: data, expected: maxShortResponse, readOnly: true,
 	}
 }
 
-// beginSymmetric is like beginLoggedIn, but also checks that slot holds an AES key and that the input size is within
-// limit. It returns the key as a block cipher.
+// beginSymmetric locks the card, and checks that slot holds an AES key and that the input size is within limit. It
+// returns the key as a block cipher. On success, the caller must call done to unlock the card.
 func (d *Device) beginSymmetric(
 	ctx context.Context, op string, slot hsm.Slot, size, limit int,
 ) (done func(), block *cardBlock, err error) {
-	done, err = d.beginLoggedIn(ctx, op)
+	object, done, err := d.beginWithKey(ctx, op, slot)
 	if err != nil {
 		return nil, nil, err
 	}
-	object, err := d.lookupKey(ctx, op, slot)
 	switch {
-	case err != nil:
 	case !object.Type.Symmetric():
 		err = d.fail(op, hsm.ErrBadInput, "this needs an AES key")
 	case size > limit:

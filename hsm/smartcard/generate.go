@@ -4,12 +4,19 @@ import (
 	"bytes"
 	"context"
 	"crypto"
+	"errors"
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
+
+// The driver stores up to two files with each key. The description has the key's label and the host's tag. The public
+// key file of a key pair has the certificate request with which the card responded to the GENERATE command.
+//
+// Two defects complicate key generation. Some cards overwrite the description, so the driver first copies it to a
+// temporary file, the journal (see journal.go). Some card readers silently truncate long responses.
 
 // A key's algorithm list specifies which operations the card permits with it. These are the lists of the keys that
 // the driver generates, with the same algorithms as in hsm/keyblob. Each includes 92 (wrap), without which a key can
@@ -26,6 +33,12 @@ type generateParams struct {
 	data            []byte
 }
 
+// checkKeyType returns an error if the driver has no command that generates keys of type t.
+func checkKeyType(t hsm.KeyType) error {
+	_, err := generateParamsFor(t, "" /* holder */)
+	return err
+}
+
 // generateParamsFor returns the parameters that generate a key of type t. For a key pair, the card responds with a
 // certificate request (see package cvc), in which it includes holder as the name of the certificate holder.
 func generateParamsFor(t hsm.KeyType, holder string) (generateParams, error) {
@@ -34,7 +47,7 @@ func generateParamsFor(t hsm.KeyType, holder string) (generateParams, error) {
 		data := cvc.Append([]byte{0x5F, 0x29, 1, 0}, 0x42, []byte("UTCA00001"))
 		data = cvc.Append(data, 0x7F49, public)
 		data = cvc.Append(data, 0x5F20, []byte(holder))
-		return generateParams{instruction: 0x46, data: cvc.Append(data, 0x91, []byte(list))}
+		return generateParams{instruction: insGenerateKeyPair, data: cvc.Append(data, 0x91, []byte(list))}
 	}
 	switch t.Family() {
 	case hsm.FamilyRSA:
@@ -42,9 +55,9 @@ func generateParamsFor(t hsm.KeyType, holder string) (generateParams, error) {
 	case hsm.FamilyEC:
 		return pair(cvc.RequestCurve(keytype.ByName(t).Curve), algorithmListEC), nil
 	case hsm.FamilyAES:
-		sizes := map[int]byte{128: 0xB0, 192: 0xB1, 256: 0xB2}
+		p2ByBits := map[int]byte{128: 0xB0, 192: 0xB1, 256: 0xB2}
 		return generateParams{
-			instruction: 0x48, p2: sizes[t.Bits()], data: cvc.Append(nil, 0x91, []byte(algorithmListAES)),
+			instruction: insGenerateAES, p2: p2ByBits[t.Bits()], data: cvc.Append(nil, 0x91, []byte(algorithmListAES)),
 		}, nil
 	}
 	return generateParams{}, fmt.Errorf("a SmartCard-HSM makes no %s keys", t)
@@ -66,39 +79,41 @@ func (d *Device) prepareSlot(
 			return inventory{}, err
 		}
 	}
-	all, err := d.enumerate(ctx, op)
-	if err == nil {
-		err = d.replayJournal(ctx, op, all)
+	listed, err := d.enumerate(ctx, op)
+	if err != nil {
+		return inventory{}, err
+	}
+	if err := d.replayJournal(ctx, op, listed); err != nil {
+		return inventory{}, err
 	}
 	switch {
-	case err != nil:
-		return inventory{}, err
-	case all.hasKey(slot):
+	case listed.hasKey(slot):
 		return inventory{}, d.fail(op, hsm.ErrSlotUsed, "")
-	case len(all.keys) >= maxSlots:
+	case len(listed.keys) >= maxSlots:
 		return inventory{}, d.fail(op, hsm.ErrFull, "")
 	}
-	if err := d.checkUnlistedSlot(ctx, op, slot, all); err != nil {
+	if err := d.checkUnlistedSlot(ctx, op, slot, listed); err != nil {
 		return inventory{}, err
 	}
 	for _, prefix := range []int{prefixDescription, prefixPublic} {
-		if id := fileID(prefix, slot); all.files[id] {
+		if id := fileID(prefix, slot); listed.files[id] {
 			if _, err := d.deleteObject(ctx, op, id); err != nil {
 				return inventory{}, err
 			}
 		}
 	}
-	return all, nil
+	return listed, nil
 }
 
 // checkUnlistedSlot returns an error if slot only appears to be empty because the reader truncated the inventory.
 // If the slot has a description that is not listed, it may have an unlisted key too, which some cards would overwrite.
-func (d *Device) checkUnlistedSlot(ctx context.Context, op string, slot hsm.Slot, all inventory) error {
+func (d *Device) checkUnlistedSlot(ctx context.Context, op string, slot hsm.Slot, listed inventory) error {
 	id := fileID(prefixDescription, slot)
-	if !all.mayBeTruncated || all.files[id] {
+	if !listed.mayBeTruncated || listed.files[id] {
 		return nil
 	}
-	switch _, err := d.readFile(ctx, op, id); {
+	_, err := d.readFile(ctx, op, id)
+	switch {
 	case isNoFile(err):
 		return nil
 	case err != nil:
@@ -141,49 +156,59 @@ func (d *Device) Generate(
 	if err := d.checkCanGenerate(op, t); err != nil {
 		return hsm.Object{}, err
 	}
-	p, err := generateParamsFor(t, entry.holder)
+	params, err := generateParamsFor(t, entry.holder)
 	if err != nil {
 		return hsm.Object{}, d.fail(op, hsm.ErrUnsupported, err.Error())
 	}
-	all, err := d.prepareSlot(ctx, op, slot, attributes)
+	listed, err := d.prepareSlot(ctx, op, slot, attributes)
 	if err != nil {
 		return hsm.Object{}, err
 	}
-	if err := d.writeDescriptionAndJournal(ctx, op, p.instruction, entry, all); err != nil {
+	if err := d.writeDescriptionAndJournal(ctx, op, params.instruction, entry, listed); err != nil {
 		return hsm.Object{}, d.rollBack(ctx, op, slot, false /* keyCreated */, err)
 	}
 	response, err := d.execute(ctx, op, apdu{
-		instruction: p.instruction, p1: byte(slot), p2: p.p2,
-		data: p.data, expected: generateResponseLength(t), createsKey: true,
+		instruction: params.instruction, p1: byte(slot), p2: params.p2,
+		data: params.data, expected: generateResponseLength(t), createsKey: true,
 	})
 	if err != nil {
 		return hsm.Object{}, d.rollBack(ctx, op, slot, false /* keyCreated */, err)
 	}
-	if err := d.confirmDescription(ctx, op, p.instruction, slot, entry.description); err != nil {
+
+	// The key now exists. Complete its files.
+	if err := d.confirmDescription(ctx, op, params.instruction, slot, entry.description); err != nil {
 		return hsm.Object{}, d.rollBack(ctx, op, slot, true /* keyCreated */, err)
 	}
 	object := hsm.Object{Slot: slot, Type: t, Attributes: cloneAttributes(attributes)}
-	var statement []byte
+	var statement []byte // the full response, with which the card attests that it generated the key pair
 	if !t.Symmetric() {
 		if statement, err = d.completeResponse(ctx, op, slot, response); err != nil {
 			return hsm.Object{}, d.rollBack(ctx, op, slot, true /* keyCreated */, err)
 		}
-		if object.Public, err = verifyKeyRequest(response, t); err == nil {
-			err = d.storeKeyRequest(ctx, op, slot, response)
-		} else { // the reader may have truncated the response, so compute the public key from signatures
-			object.Public, err = d.completeKeyPairOfType(ctx, op, slot, t, attributes)
-		}
-		if err != nil {
+		if object.Public, err = d.storePublicKey(ctx, op, slot, t, attributes, response); err != nil {
 			return hsm.Object{}, d.rollBack(ctx, op, slot, true /* keyCreated */, err)
 		}
 	}
 	d.keyCache[slot] = object
-	if startsWithTLV(statement) { // return a complete statement even if the driver cannot parse it
+	if startsWithTLV(statement) { // the statement is not truncated, so return it even if the driver cannot parse it
 		object.Attestation = &hsm.Attestation{
 			Format: hsm.AttestationCVC, Statement: bytes.Clone(statement), Chain: bytes.Clone(d.certificate),
 		}
 	}
 	return object, nil
+}
+
+// storePublicKey writes the public key file of a new key pair, given the response to GENERATE, and returns the
+// verified public key.
+func (d *Device) storePublicKey(
+	ctx context.Context, op string, slot hsm.Slot, t hsm.KeyType, attributes hsm.Attributes, response []byte,
+) (crypto.PublicKey, error) {
+	public, err := verifyKeyRequest(response, t)
+	if err != nil {
+		// The reader may have truncated the response, so compute the public key from signatures and store that.
+		return d.completeKeyPairOfType(ctx, op, slot, t, attributes)
+	}
+	return public, d.storeKeyRequest(ctx, op, slot, response)
 }
 
 // completeResponse returns the full response to GENERATE if the reader truncated it and the card stored a copy in the
@@ -244,7 +269,7 @@ func (d *Device) storeKeyRequest(ctx context.Context, op string, slot hsm.Slot, 
 	if bytes.Equal(stored, request) {
 		return nil
 	}
-	if err == nil {
+	if !isNoFile(err) { // the file exists, with different content
 		if _, err := d.deleteObject(ctx, op, id); err != nil {
 			return err
 		}
@@ -259,7 +284,7 @@ func (d *Device) storeKeyRequest(ctx context.Context, op string, slot hsm.Slot, 
 // Otherwise the key may remain, so such a failure is reported as an unknown outcome.
 func (d *Device) rollBack(ctx context.Context, op string, slot hsm.Slot, keyCreated bool, cause error) error {
 	var hsmErr *hsm.Error
-	if !asError(cause, &hsmErr) {
+	if !errors.As(cause, &hsmErr) {
 		return cause
 	}
 	ids := []int{fileID(prefixDescription, slot), fileID(prefixPublic, slot)}

@@ -14,8 +14,10 @@ import (
 // applicationID is the application identifier (AID) of the SmartCard-HSM.
 const applicationID = "\xE8\x2B\x06\x01\x04\x01\x81\xC3\x1F\x02\x01"
 
+// selectApplication returns the SELECT command, which directs later commands to the SmartCard-HSM application.
 func selectApplication() apdu {
-	return apdu{instruction: 0xA4, p1: 0x04, data: []byte(applicationID), expected: 256}
+	const selectByName = 0x04
+	return apdu{instruction: insSelect, p1: selectByName, data: []byte(applicationID), expected: maxShortResponse}
 }
 
 // Serial returns the serial number of a card without opening it as a Device. It selects the application, which logs
@@ -37,13 +39,16 @@ type identity struct {
 	allowsPINReset bool   // the security officer's PIN (SO-PIN) can set a new user PIN
 }
 
+// optionPINReset is the card's option bit that allows the SO-PIN to set a new user PIN.
+const optionPINReset = 0x01
+
 // identify selects the application, which logs the card out, and reads the card's certificate.
 func (d *Device) identify(ctx context.Context) (identity, error) {
 	const op = "open"
 	control, word, err := d.sendOnce(ctx, op, selectApplication())
 	// SELECT is idempotent and does not depend on the card's state, so it can be retried after a reset.
 	if errors.Is(err, ErrReset) || errors.Is(err, errResetMidResponse) {
-		d.needsReselect = false
+		d.needsReselect = false // the failed sendOnce has set it
 		control, word, err = d.sendOnce(ctx, op, selectApplication())
 	}
 	if err != nil {
@@ -55,7 +60,7 @@ func (d *Device) identify(ctx context.Context) (identity, error) {
 	options, version := parseControlInfo(control)
 
 	// Use short responses, which every reader supports.
-	certificate, err := d.readFileWith(ctx, op, fileIdentity, ShortAnswer-2, d.sendOnce)
+	certificate, err := d.readFileWith(ctx, op, fileIdentity, maxShortResponse, d.sendOnce)
 	if isNoFile(err) {
 		return identity{}, d.fail(op, hsm.ErrUnsupported, "the card has no certificate of its own: "+err.Error())
 	}
@@ -67,11 +72,14 @@ func (d *Device) identify(ctx context.Context) (identity, error) {
 		return identity{}, d.fail(op, hsm.ErrUnsupported,
 			"the card's certificate, file 2F02, is malformed: "+err.Error())
 	}
-	return identity{serial, certificate, version, options&1 != 0}, nil
+	return identity{
+		serial: serial, certificate: certificate, version: version, allowsPINReset: options&optionPINReset != 0,
+	}, nil
 }
 
 // parseControlInfo returns the card's option bits and firmware version from the response to SELECT, or 0 and "unknown".
-// They are in data object 85, whose last five bytes are the options (2 bytes), a type, and the version (2 bytes).
+// The response is a template with tag 6F or 62. The last five bytes of its element with tag 85 are the options
+// (2 bytes), a type, and the version (2 bytes).
 func parseControlInfo(control []byte) (options int, version string) {
 	version = "unknown"
 	outer, _, err := cvc.Take(control)
@@ -91,7 +99,7 @@ func parseControlInfo(control []byte) (options int, version string) {
 }
 
 // parseSerial returns the card's serial number, given the content of its certificate file. The serial number is the
-// holder name in the first certificate or request, without the trailing sequence number.
+// holder (subject) name in the first certificate or request, without the trailing sequence number.
 func parseSerial(certificate []byte) (string, error) {
 	c, _, err := cvc.Parse(certificate)
 	if err != nil {
@@ -170,11 +178,12 @@ func (d *Device) reselect(ctx context.Context, op string) error {
 }
 
 // readLoginState reports whether the card is logged in with the user PIN, by any program, and whether it is blank.
-// A blank card has neither a user PIN nor an SO-PIN.
+// A blank card has neither a user PIN nor an SO-PIN, so the SO-PIN is queried only if the user PIN may be missing.
 func (d *Device) readLoginState(ctx context.Context, op string) (loggedIn, blank bool, err error) {
 	for _, reference := range []byte{userPIN, soPIN} {
 		_, word, err := d.sendWithRetry(ctx, op, verifyCommand(reference, nil))
-		_, counted := word.tries()
+		_, hasTries := word.tries()
+		pinExists := hasTries || word == statusBlocked || word == statusInvalid || word == statusPublicKeyAuth
 		switch {
 		case err != nil:
 			return false, false, err
@@ -184,7 +193,7 @@ func (d *Device) readLoginState(ctx context.Context, op string) (loggedIn, blank
 			continue
 		case word == statusOK:
 			return reference == userPIN, false, nil
-		case counted || word == statusBlocked || word == statusInvalid || word == statusPublicKeyAuth:
+		case pinExists:
 			return false, false, nil
 		}
 		return false, false, d.statusErrorFor(op, fmt.Sprintf("PIN %02X", reference), word)
@@ -202,7 +211,7 @@ func (d *Device) Info(ctx context.Context) (hsm.Info, error) {
 	defer done()
 	info := hsm.Info{
 		Kind: "smartcard-hsm", Serial: d.serial, Model: "SmartCard-HSM", Firmware: d.version,
-		Certificate: bytes.Clone(d.certificate), Slots: maxSlots, FreeSlots: -1, FreeBytes: -1,
+		Certificate: bytes.Clone(d.certificate), Slots: maxSlots, FreeSlots: unknownCount, FreeBytes: unknownCount,
 	}
 	loggedIn, blank, err := d.readLoginState(ctx, op)
 	switch {
@@ -221,11 +230,11 @@ func (d *Device) Info(ctx context.Context) (hsm.Info, error) {
 		return hsm.Info{}, err
 	}
 	info.Label = parseTokenLabel(tokenInfo)
-	all, err := d.enumerate(ctx, op)
+	listed, err := d.enumerate(ctx, op)
 	if err != nil {
 		return hsm.Info{}, err
 	}
-	if len(all.keys) >= maxSlots {
+	if len(listed.keys) >= maxSlots {
 		info.FreeSlots = 0
 	}
 	if !d.memory.known {

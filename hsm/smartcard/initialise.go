@@ -2,6 +2,7 @@ package smartcard
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/hsm"
@@ -19,51 +20,18 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 		return err
 	}
 	defer done()
-	so := hsm.SOPINBytes(o.SOPIN)
-	defer so.Wipe()
-	if err := d.validateInitOptions(op, o, so); err != nil {
+	rawSOPIN := hsm.SOPINBytes(o.SOPIN)
+	defer rawSOPIN.Wipe()
+	if err := d.validateInitOptions(op, o, rawSOPIN); err != nil {
 		return err
 	}
 	if o.Tries == 0 {
-		o.Tries = 3
+		o.Tries = defaultTries
 	}
-
-	// Read how many tries the security officer's PIN (SO-PIN) has left. If the card rejects the command, a drop in
-	// this number shows that the SO-PIN was wrong.
-	blank := false
-	left, err := d.triesLeft(ctx, op, soPIN, d.sendWithRetry)
-	switch {
-	case isBlank(err): // a blank card accepts any SO-PIN
-		blank = true
-	case isCause(err, errTransportPIN): // the number of tries is known only afterwards
-		left = -1
-	case err != nil:
-		return err
-	case left == 0:
-		return d.fail(op, hsm.ErrSOPINBlocked, "")
-	}
-	d.pins.dropLogin()
-	d.dkekComplete, d.memory = false, memory{}
-	clear(d.keyCache)
-	command := apdu{class: 0x80, instruction: 0x50, data: encodeInitData(o, so)} // INITIALIZE DEVICE
-	word, wiped, err := d.sendInit(ctx, op, command)
-	wipe(command.data)
-	switch {
-	case err != nil:
-	case blank:
-		err = d.pinStatusError(op, word, true /* SO-PIN */)
-	default:
-		err = d.checkSOPINStatus(ctx, op, word, left, true /* initialise */)
-	}
-	switch {
-	case isContextError(err):
-		return err
-	case err != nil && wiped:
-		return d.partialFailure(op, fmt.Sprintf("the card may have been wiped, and then this failed: %v", err), err)
-	case err != nil:
+	if err := d.eraseAndSetPINs(ctx, op, o, rawSOPIN); err != nil {
 		return err
 	}
-	d.pins.clearSuspect(o.PIN)
+	d.pins.clearSuspect(o.PIN) // the PIN is now valid, even if the card rejected it before
 	d.pins.maxUserTries = o.Tries
 	if err := d.finishInit(ctx, op, o); err != nil {
 		d.needsReselect = true
@@ -73,6 +41,42 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 		return d.outcomeUnknown(op, fmt.Errorf("the card was wiped and initialised, but then this failed: %v", err))
 	}
 	return nil
+}
+
+// eraseAndSetPINs discards the Device's login and caches, sends INITIALIZE DEVICE, and interprets the response.
+func (d *Device) eraseAndSetPINs(ctx context.Context, op string, o hsm.InitOptions, rawSOPIN *secret.Bytes) error {
+	// Read how many tries the security officer's PIN (SO-PIN) has left. If the card rejects the command, a drop in
+	// this number shows that the SO-PIN was wrong.
+	triesBefore, err := d.triesLeft(ctx, op, soPIN, d.sendWithRetry)
+	blank := errors.Is(err, hsm.ErrNotInitialised)
+	switch {
+	case blank: // a blank card accepts any SO-PIN
+	case errors.Is(err, errTransportPIN): // a temporary initial PIN, whose tries the card does not report
+		triesBefore = unknownCount
+	case err != nil:
+		return err
+	case triesBefore == 0:
+		return d.fail(op, hsm.ErrSOPINBlocked, "")
+	}
+
+	d.pins.dropLogin()
+	d.dkekComplete, d.memory = false, memory{}
+	clear(d.keyCache)
+	command := apdu{class: classVendor, instruction: insInitialise, data: encodeInitData(o, rawSOPIN)}
+	word, mayBeErased, err := d.sendInit(ctx, op, command)
+	wipe(command.data)
+	switch {
+	case err != nil: // there is no status word to interpret
+	case blank:
+		err = d.pinStatusError(op, word, soPIN)
+	default:
+		err = d.checkSOPINStatus(ctx, op, insInitialise, word, triesBefore)
+	}
+	// A full card may erase itself and still fail, so the error must not imply that the card is unchanged.
+	if err != nil && mayBeErased && !isContextError(err) {
+		return d.partialFailure(op, fmt.Sprintf("the card may have been wiped, and then this failed: %v", err), err)
+	}
+	return err
 }
 
 // finishInit writes the label to a newly initialised card and logs out. The caller must not return or wrap an
@@ -86,8 +90,8 @@ func (d *Device) finishInit(ctx context.Context, op string, o hsm.InitOptions) e
 	return d.reselect(ctx, op) // also reads the card's new option bits
 }
 
-// validateInitOptions checks o against the card's limits. so is the decoded SO-PIN, or nil if that is malformed.
-func (d *Device) validateInitOptions(op string, o hsm.InitOptions, so *secret.Bytes) error {
+// validateInitOptions checks o against the card's limits. rawSOPIN is the decoded SO-PIN, or nil if that is malformed.
+func (d *Device) validateInitOptions(op string, o hsm.InitOptions, rawSOPIN *secret.Bytes) error {
 	switch {
 	case o.Shares < 1 || o.Shares > maxShares:
 		return d.fail(op, hsm.ErrBadInput,
@@ -98,7 +102,7 @@ func (d *Device) validateInitOptions(op string, o hsm.InitOptions, so *secret.By
 		return d.fail(op, hsm.ErrBadInput, "a label has up to 32 bytes")
 	case !validPINLength(o.PIN):
 		return d.pinFormatError(op)
-	case so == nil:
+	case rawSOPIN == nil:
 		return d.soPINFormatError(op)
 	case o.Tries > maxTriesForLength(o.PIN.Len()):
 		return d.fail(op, hsm.ErrBadInput,
@@ -109,13 +113,14 @@ func (d *Device) validateInitOptions(op string, o hsm.InitOptions, so *secret.By
 }
 
 // encodeInitData encodes the data of INITIALIZE DEVICE. The result contains both PINs, so the caller must wipe it.
-func encodeInitData(o hsm.InitOptions, so *secret.Bytes) []byte {
-	const allowPINReset = 0x01 // the option bit that allows the SO-PIN to set a new user PIN
-	out := append(make([]byte, 0, 64), 0x80, 2, 0, allowPINReset)
-	o.PIN.With(func(p []byte) { out = cvc.Append(out, 0x81, p) })
-	so.With(func(p []byte) { out = cvc.Append(out, 0x82, p) })
-	out = cvc.Append(out, 0x91, []byte{byte(o.Tries)})
-	return cvc.Append(out, 0x92, []byte{byte(o.Shares)})
+func encodeInitData(o hsm.InitOptions, rawSOPIN *secret.Bytes) []byte {
+	const tagOptions, tagUserPIN, tagSOPIN, tagTries, tagShares = 0x80, 0x81, 0x82, 0x91, 0x92
+	// The capacity suffices for all the data, so that append leaves no copy of a PIN behind.
+	out := append(make([]byte, 0, 64), tagOptions, 2, 0, optionPINReset)
+	o.PIN.With(func(p []byte) { out = cvc.Append(out, tagUserPIN, p) })
+	rawSOPIN.With(func(p []byte) { out = cvc.Append(out, tagSOPIN, p) })
+	out = cvc.Append(out, tagTries, []byte{byte(o.Tries)})
+	return cvc.Append(out, tagShares, []byte{byte(o.Shares)})
 }
 
 // writeLabel logs in with the new PIN and writes the card's label. The Device does not retain the PIN.
@@ -127,5 +132,3 @@ func (d *Device) writeLabel(ctx context.Context, op string, o hsm.InitOptions) e
 	d.pins.dropLogin()
 	return err
 }
-
-func isBlank(err error) bool { return isCause(err, hsm.ErrNotInitialised) }

@@ -23,29 +23,33 @@ const journalMagic = "keycustodian"
 // journal records a key that is being generated.
 type journal struct {
 	slot        hsm.Slot
-	holder      string // the holder name in a key pair's certificate request; empty for an AES key
+	holder      string // the random subject name in a key pair's certificate request; empty for an AES key
 	description []byte
 }
 
+// encode returns a DER sequence of four elements: journalMagic, the slot, the holder name and the description.
 func (j journal) encode() []byte {
-	inner := cvc.Append(nil, 0x0C, []byte(journalMagic))
-	inner = cvc.Append(inner, 0x02, encodeKeyReference(j.slot))
-	inner = cvc.Append(inner, 0x0C, []byte(j.holder))
-	return cvc.Append(nil, 0x30, inner, j.description)
+	inner := cvc.Append(nil, tagUTF8String, []byte(journalMagic))
+	inner = cvc.Append(inner, tagInteger, encodeKeyReference(j.slot))
+	inner = cvc.Append(inner, tagUTF8String, []byte(j.holder))
+	return cvc.Append(nil, tagSequence, inner, j.description)
 }
 
 // parseJournal decodes a journal. It returns false for other content, such as a file of another program.
 func parseJournal(content []byte) (journal, bool) {
 	outer, _, err := cvc.Take(content)
-	if err != nil || outer.Tag != 0x30 {
+	if err != nil || outer.Tag != tagSequence {
 		return journal{}, false
 	}
 	parts, err := cvc.Split(outer.Value)
-	if err != nil || len(parts) != 4 || string(parts[0].Value) != journalMagic || len(parts[1].Value) == 0 {
+	if err != nil || len(parts) != 4 {
 		return journal{}, false
 	}
-	number := parts[1].Value
-	return journal{hsm.Slot(number[len(number)-1]), string(parts[2].Value), parts[3].Whole}, true
+	magic, slot, holder, description := parts[0].Value, parts[1].Value, parts[2].Value, parts[3].Whole
+	if string(magic) != journalMagic || len(slot) == 0 {
+		return journal{}, false
+	}
+	return journal{slot: hsm.Slot(slot[len(slot)-1]), holder: string(holder), description: description}, true
 }
 
 // newHolder returns a random holder name for the certificate request of a new key pair. The name is short enough
@@ -53,14 +57,16 @@ func parseJournal(content []byte) (journal, bool) {
 func newHolder() string { return fmt.Sprintf("UTKC%05d", rand.IntN(100000)) }
 
 // writeDescriptionAndJournal writes the description of a key that is about to be generated. It also writes the journal,
-// unless the card is known to preserve descriptions or another program is using the journal's file.
+// unless instruction, the command that will create the key, is known to preserve descriptions on this card, or another
+// program is using the journal's file.
 func (d *Device) writeDescriptionAndJournal(
-	ctx context.Context, op string, instruction byte, entry journal, all inventory,
+	ctx context.Context, op string, instruction byte, entry journal, listed inventory,
 ) error {
 	if err := d.writeFile(ctx, op, fileID(prefixDescription, entry.slot), entry.description); err != nil {
 		return err
 	}
-	if d.keepsDescription[instruction] || all.files[fileJournal] { // replayJournal has deleted any journal of ours
+	usedByOtherProgram := listed.files[fileJournal] // replayJournal has already deleted any journal of this driver
+	if d.keepsDescription[instruction] || usedByOtherProgram {
 		return nil
 	}
 	d.mayHaveJournal = true
@@ -94,8 +100,8 @@ func (d *Device) deleteJournal(ctx context.Context, op string) error {
 
 // replayJournal restores the description that an interrupted Generate left in the journal, and then deletes the
 // journal from the card and from the inventory. If the file belongs to another program, it stays in both.
-func (d *Device) replayJournal(ctx context.Context, op string, all inventory) error {
-	if !all.files[fileJournal] {
+func (d *Device) replayJournal(ctx context.Context, op string, listed inventory) error {
+	if !listed.files[fileJournal] {
 		return nil
 	}
 	content, err := d.readFile(ctx, op, fileJournal)
@@ -106,13 +112,13 @@ func (d *Device) replayJournal(ctx context.Context, op string, all inventory) er
 	if !ours {
 		return nil
 	}
-	if all.hasKey(entry.slot) {
+	if listed.hasKey(entry.slot) {
 		if err := d.restoreDescription(ctx, op, entry); err != nil {
 			return err
 		}
 	}
 	_, err = d.deleteObject(ctx, op, fileJournal)
-	delete(all.files, fileJournal)
+	delete(listed.files, fileJournal)
 	return err
 }
 
@@ -127,8 +133,8 @@ func (d *Device) restoreDescription(ctx context.Context, op string, entry journa
 }
 
 // keyMatchesJournal reports whether the key in the journal's slot is the one that was being generated. A key pair
-// must have the journal's holder name in its certificate request. An AES key must have its algorithm list in an order
-// that only this driver uses.
+// must have the journal's holder name in its certificate request. An AES key must list its permitted algorithms in an
+// order that only this driver uses.
 func (d *Device) keyMatchesJournal(ctx context.Context, op string, entry journal) (bool, error) {
 	if entry.holder != "" {
 		content, err := d.readFile(ctx, op, fileID(prefixPublic, entry.slot))

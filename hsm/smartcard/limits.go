@@ -25,12 +25,16 @@ const (
 	maxCMAC      = 1024 // input size of CMAC, which sends a single command
 	maxLabel     = 32   // size of a device label
 	maxTries     = 10   // tries of the user PIN
+	defaultTries = 3    // tries of the user PIN if Initialise is not given a number
 	maxShares    = 255
 	closeTimeout = 3 * time.Second
 	lastTry      = 1  // number of PIN tries that an automatic login leaves unused
 	maxZeros     = 16 // leading zeros that a card may leave out of an RSA result
 	maxAttempts  = 8  // limits the signatures from which a public key is computed
 )
+
+// unknownCount stands for a number of tries, slots or bytes that the card does not report.
+const unknownCount = -1
 
 // readerHint is added to errors that a reader may have caused. Some readers drop long commands and responses in a
 // way that the driver cannot detect.

@@ -20,21 +20,28 @@ const (
 	soPIN   = 0x88
 )
 
-// pinState retains the user PIN so that the driver can log in again after the card has lost the login. To avoid
-// wasting tries, it also tracks suspect PINs: those that the card rejected during such an automatic login, and those
-// that were sent with an unknown outcome.
+// pinState retains the user PIN so that the driver can log in again after the card has lost the login, for example
+// through a reset.
+//
+// To avoid wasting tries, it also tracks suspect PINs, which are not sent again. A PIN becomes suspect in two ways:
+//
+//   - The card rejected it during an automatic login. It stays suspect until this Device sets the same PIN.
+//   - It was sent, but the outcome is unknown. It stays suspect while the card has fewer tries left than before.
 type pinState struct {
 	user         *secret.Bytes // nil if not logged in
 	hashKey      [32]byte
 	suspect      map[[32]byte]int // maps a PIN's keyed hash to the tries left before it was sent, or to pinRejected
-	maxUserTries int              // -1 (unknown) unless this Device initialised the card
+	maxUserTries int              // unknownCount unless this Device initialised the card
 }
 
 // pinRejected marks a PIN that stays suspect however many tries are left. A card reports at most 15.
 const pinRejected = 16
 
+// triesLoggedIn is the result of triesLeft while the card is logged in, when it does not report the number of tries.
+const triesLoggedIn = -1
+
 func newPINState() pinState {
-	p := pinState{suspect: map[[32]byte]int{}, maxUserTries: -1}
+	p := pinState{suspect: map[[32]byte]int{}, maxUserTries: unknownCount}
 	rand.Read(p.hashKey[:])
 	return p
 }
@@ -68,16 +75,16 @@ func (p *pinState) checkSuspect(pin *secret.Bytes, left int) bool {
 // markSuspect marks a PIN that is about to be sent. The caller then passes the result to recordOutcome.
 func (p *pinState) markSuspect(pin *secret.Bytes, left int) (pinHash [32]byte) {
 	pinHash = p.hash(pin)
-	if left < 0 { // without a count to compare with, checkSuspect must not clear the suspicion
+	if left == triesLoggedIn { // without a count to compare with, checkSuspect must not clear the suspicion
 		left = pinRejected
 	}
 	p.suspect[pinHash] = left
 	return pinHash
 }
 
-// recordOutcome clears the mark of markSuspect if err shows a definite outcome, even a rejection (loginAgain marks a
-// rejected PIN again). If the outcome is unknown, the PIN may have been rejected, so it stays suspect and the login
-// is dropped.
+// recordOutcome clears the mark of markSuspect if err shows a definite outcome: success, a rejection (*hsm.Error) or a
+// command that was never sent (ErrReset). Otherwise the card may have rejected the PIN, so the PIN stays suspect and
+// the login is dropped.
 func (p *pinState) recordOutcome(pinHash [32]byte, err error) {
 	var hsmErr *hsm.Error
 	if err == nil || errors.As(err, &hsmErr) || errors.Is(err, ErrReset) {
@@ -92,23 +99,33 @@ func (p *pinState) clearSuspect(pin *secret.Bytes) { delete(p.suspect, p.hash(pi
 
 // verifyCommand returns the VERIFY command, which checks a PIN. With nil data, it queries the number of tries left.
 func verifyCommand(reference byte, data []byte) apdu {
-	return apdu{instruction: 0x20, p2: reference, data: data}
+	return apdu{instruction: insVerify, p2: reference, data: data}
 }
 
-// sendSecrets calls send with the concatenation of parts, and then wipes that copy.
-func sendSecrets(send func(data []byte) ([]byte, status, error), parts ...*secret.Bytes) (status, error) {
-	var data []byte
-	n := 0
-	for _, p := range parts {
-		n += p.Len()
+// sendSecrets sends command once, with the concatenation of secrets as its data, and then wipes that copy.
+func (d *Device) sendSecrets(
+	ctx context.Context, op string, command apdu, secrets ...*secret.Bytes,
+) ([]byte, status, error) {
+	size := 0
+	for _, s := range secrets {
+		size += s.Len()
 	}
-	data = make([]byte, 0, n)
-	for _, p := range parts {
-		p.With(func(b []byte) { data = append(data, b...) })
+	data := make([]byte, 0, size)
+	for _, s := range secrets {
+		s.With(func(b []byte) { data = append(data, b...) })
 	}
 	defer wipe(data[:cap(data)])
-	_, word, err := send(data)
-	return word, err
+	command.data = data
+	return d.sendOnce(ctx, op, command)
+}
+
+// sendUserPIN sends a command that checks the user PIN, with pins as its data, and converts the status to an error.
+func (d *Device) sendUserPIN(ctx context.Context, op string, instruction byte, pins ...*secret.Bytes) error {
+	_, word, err := d.sendSecrets(ctx, op, apdu{instruction: instruction, p2: userPIN}, pins...)
+	if err != nil {
+		return err
+	}
+	return d.pinStatusError(op, word, userPIN)
 }
 
 // errTransportPIN means that the card still has the temporary PIN that its owner must replace before use. The card
@@ -119,8 +136,8 @@ var errTransportPIN = fmt.Errorf("%w: the PIN is still the transport PIN", hsm.E
 var errPublicKeyAuth = fmt.Errorf("%w: the card wants an authentication by public keys in addition to the PIN",
 	hsm.ErrUnsupported)
 
-// hasNoPIN reports whether word, the response to a query of the user PIN, means that the card has no PIN. A blank
-// card with firmware 1 responds as if it had a transport PIN, and is recognised by having no SO-PIN.
+// hasNoPIN reports whether the status word from a query of the user PIN means that the card has no PIN. A blank card
+// with firmware 1 responds with statusInvalid, as if it had a transport PIN, and is recognised by having no SO-PIN.
 func (d *Device) hasNoPIN(ctx context.Context, op string, word status, send sendFunc) (bool, error) {
 	if word != statusInvalid {
 		return word == statusNotFound, nil
@@ -129,24 +146,24 @@ func (d *Device) hasNoPIN(ctx context.Context, op string, word status, send send
 	return word == statusNotFound, err
 }
 
-// triesLeft queries how many tries a PIN has left. It returns -1 if the card is logged in with that PIN.
+// triesLeft queries how many tries a PIN has left. It returns triesLoggedIn if the card is logged in with that PIN.
 func (d *Device) triesLeft(ctx context.Context, op string, reference byte, send sendFunc) (int, error) {
 	_, word, err := send(ctx, op, verifyCommand(reference, nil))
 	if err != nil {
 		return 0, err
 	}
-	noPIN, err := word == statusNotFound, error(nil)
+	noPIN := word == statusNotFound
 	if reference == userPIN {
 		if noPIN, err = d.hasNoPIN(ctx, op, word, send); err != nil {
 			return 0, err
 		}
 	}
-	left, counted := word.tries()
+	left, hasTries := word.tries()
 	switch {
-	case counted:
+	case hasTries:
 		return left, nil
 	case word == statusOK:
-		return -1, nil
+		return triesLoggedIn, nil
 	case word == statusBlocked:
 		return 0, nil
 	case noPIN:
@@ -163,7 +180,7 @@ func (d *Device) triesLeft(ctx context.Context, op string, reference byte, send 
 // in, so any login on the card is first ended by selecting the application.
 func (d *Device) logOutAndReadTries(ctx context.Context, op string) (int, error) {
 	left, err := d.triesLeft(ctx, op, userPIN, d.sendWithRetry)
-	if err != nil || left >= 0 {
+	if err != nil || left != triesLoggedIn {
 		return left, err
 	}
 	if err := d.reselect(ctx, op); err != nil {
@@ -199,7 +216,9 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 		return d.fail(op, hsm.ErrPINBlocked, "")
 	case !validPINLength(pin):
 		return d.pinFormatError(op)
-	case d.pins.checkSuspect(pin, left):
+	}
+	suspect := d.pins.checkSuspect(pin, left)
+	if suspect {
 		return d.suspectPINError(op, left)
 	}
 	return d.verifyUserPIN(ctx, op, pin, left)
@@ -209,12 +228,7 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 // of tries before this attempt.
 func (d *Device) verifyUserPIN(ctx context.Context, op string, pin *secret.Bytes, left int) error {
 	pinHash := d.pins.markSuspect(pin, left)
-	word, err := sendSecrets(func(data []byte) ([]byte, status, error) {
-		return d.sendOnce(ctx, op, verifyCommand(userPIN, data))
-	}, pin)
-	if err == nil {
-		err = d.pinStatusError(op, word, false)
-	}
+	err := d.sendUserPIN(ctx, op, insVerify, pin)
 	d.pins.recordOutcome(pinHash, err)
 	if err != nil {
 		return err
@@ -225,13 +239,13 @@ func (d *Device) verifyUserPIN(ctx context.Context, op string, pin *secret.Bytes
 }
 
 // pinStatusError converts the status of a command that checked a PIN to an error, or to nil on success.
-// so specifies that the PIN was the SO-PIN.
-func (d *Device) pinStatusError(op string, word status, so bool) error {
-	if left, counted := word.tries(); counted {
-		return d.fail(op, &hsm.PINError{SO: so, Left: left}, "")
+// reference is userPIN or soPIN.
+func (d *Device) pinStatusError(op string, word status, reference byte) error {
+	if left, hasTries := word.tries(); hasTries {
+		return d.fail(op, &hsm.PINError{SO: reference == soPIN, Left: left}, "")
 	}
 	if word == statusBlocked { // the PIN was not blocked before, so this was its last try
-		return d.fail(op, &hsm.PINError{SO: so, Left: 0}, "")
+		return d.fail(op, &hsm.PINError{SO: reference == soPIN, Left: 0}, "")
 	}
 	return d.statusError(op, word)
 }
@@ -248,7 +262,7 @@ func (d *Device) loginAgain(ctx context.Context, op string) error {
 	if err != nil {
 		return err
 	}
-	if left >= 0 && left <= lastTry {
+	if left != triesLoggedIn && left <= lastTry {
 		d.pins.dropLogin()
 		return d.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf(
 			"the card has lost the login, and %s left: log in by hand", words.Count(left, "try is", "tries are")))

@@ -3,6 +3,7 @@ package smartcard
 import (
 	"context"
 	"crypto/aes"
+	"errors"
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/hsm"
@@ -23,7 +24,8 @@ func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byt
 		return mac[:], block.err
 	}
 	mac, err := d.executeWithKey(ctx, op, slot, cipherCommand(slot, algorithmCMAC, message))
-	if isCause(err, hsm.ErrBadInput) && len(message)+commandOverhead > safeCommandSize {
+	// Some card readers silently truncate a long command, which the card then rejects as malformed.
+	if errors.Is(err, hsm.ErrBadInput) && len(message)+commandOverhead > safeCommandSize {
 		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("some readers carry no message of %d bytes", len(message)))
 	}
 	if err == nil && len(mac) != aes.BlockSize {
@@ -46,11 +48,11 @@ func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 	case n > hsm.MaxRandom:
 		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", hsm.MaxRandom))
 	}
-	chunkSize := min(readChunkSize, d.options.Answer-2) // two bytes for the status word
+	chunkSize := min(readChunkSize, d.options.Answer-statusSize) // Answer is the reader's maximum response size
 	out := make([]byte, 0, n)
 	for len(out) < n {
 		want := min(chunkSize, n-len(out))
-		data, err := d.execute(ctx, op, apdu{instruction: 0x84, expected: want, readOnly: true}) // GET CHALLENGE
+		data, err := d.execute(ctx, op, apdu{instruction: insGetChallenge, expected: want, readOnly: true})
 		if err != nil {
 			return nil, err
 		}

@@ -3,6 +3,7 @@ package smartcard
 import (
 	"context"
 	"crypto"
+	"errors"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/hsm"
@@ -13,6 +14,9 @@ import (
 // A card stores up to two files with each key: a PKCS #15 description, which has the label and size, and a certificate
 // file, which has the public key. The latter holds an X.509 certificate, or a card verifiable (CV) certificate or
 // certificate request (see package cvc).
+//
+// The driver reads a public key only from that file. If the file is missing, for example because Unwrap was
+// interrupted, the driver computes the public key from signatures of the private key (see recover.go).
 
 // List returns the card's keys, followed by the certificates and data objects of other programs. It reads each key's
 // files from the card, which takes several commands per key. It also computes missing public keys, and repairs the
@@ -24,25 +28,27 @@ func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 		return nil, err
 	}
 	defer done()
-	all, err := d.enumerate(ctx, op)
-	if err == nil {
-		err = d.replayJournal(ctx, op, all)
-	}
+	listed, err := d.enumerate(ctx, op)
 	if err != nil {
 		return nil, err
 	}
-	objects := make([]hsm.Object, 0, len(all.keys))
+	// Restore any description that was lost in an interrupted Generate.
+	if err := d.replayJournal(ctx, op, listed); err != nil {
+		return nil, err
+	}
+	objects := make([]hsm.Object, 0, len(listed.keys))
 	clear(d.keyCache)
-	for _, slot := range all.keys {
-		object, err := d.readKey(ctx, op, slot, all)
+	for _, slot := range listed.keys {
+		object, err := d.readKey(ctx, op, slot, listed)
 		if err != nil {
 			return nil, err
 		}
 		d.keyCache[slot] = object
+		// The caller must not be able to modify the cached tag and identifier.
 		object.Attributes, object.ID = cloneAttributes(object.Attributes), slices.Clone(object.ID)
 		objects = append(objects, object)
 	}
-	others, err := d.listForeignObjects(ctx, op, all)
+	others, err := d.listForeignObjects(ctx, op, listed)
 	return append(objects, others...), err
 }
 
@@ -55,54 +61,52 @@ func (d *Device) Peek(ctx context.Context) ([]hsm.Object, error) {
 		return nil, err
 	}
 	defer done()
-	all, err := d.enumerate(ctx, op)
+	listed, err := d.enumerate(ctx, op)
 	if err != nil {
 		return nil, err
 	}
-	objects := make([]hsm.Object, 0, len(all.keys))
-	for _, slot := range all.keys {
-		object, err := d.peekKey(ctx, op, slot, all)
+	objects := make([]hsm.Object, 0, len(listed.keys))
+	for _, slot := range listed.keys {
+		object, err := d.peekKey(ctx, op, slot, listed)
 		if err != nil {
 			return nil, err
 		}
 		objects = append(objects, object)
 	}
-	others, err := d.listForeignObjects(ctx, op, all)
+	others, err := d.listForeignObjects(ctx, op, listed)
 	return append(objects, others...), err
 }
 
 // peekKey describes a key from its files alone, without checking that they match the private key.
-func (d *Device) peekKey(ctx context.Context, op string, slot hsm.Slot, all inventory) (hsm.Object, error) {
-	contents := map[int][]byte{}
-	for _, prefix := range []int{prefixDescription, prefixPublic} {
-		if id := fileID(prefix, slot); all.files[id] {
-			content, err := d.readFile(ctx, op, id)
-			if err != nil && !isNoFile(err) {
-				return hsm.Object{}, err
-			}
-			contents[prefix] = content
-		}
+func (d *Device) peekKey(ctx context.Context, op string, slot hsm.Slot, listed inventory) (hsm.Object, error) {
+	descriptionFile, err := d.readListedFile(ctx, op, fileID(prefixDescription, slot), listed)
+	if err != nil {
+		return hsm.Object{}, err
 	}
-	described, _ := parseDescription(contents[prefixDescription])
+	certificateFile, err := d.readListedFile(ctx, op, fileID(prefixPublic, slot), listed)
+	if err != nil {
+		return hsm.Object{}, err
+	}
+	described, _ := parseDescription(descriptionFile) // empty if the file is missing or malformed
 	object := hsm.Object{
 		Slot: slot, Type: keyTypeBySize(described.family, described.bits), Attributes: described.attributes(slot),
 	}
-	object.ID, object.Public = described.id, parsePublicKeyFile(contents[prefixPublic])
-	object.Type = inferKeyType(object, contents[prefixPublic])
-	var err error
-	object.Certificate, err = d.readKeyCertificate(ctx, op, object, all, contents[prefixPublic])
+	object.ID, object.Public = described.id, parsePublicKeyFile(certificateFile)
+	object.Type = inferKeyType(object, certificateFile)
+	object.Certificate, err = d.readKeyCertificate(ctx, op, object, listed, certificateFile)
 	return object, err
 }
 
 // inferKeyType returns a key's type, given what was parsed from its files and the content of its certificate file.
-// Without a public key, it returns "" (unknown) for an EC key, whose description has the curve's size but not its
-// name, and for a key with an unsupported certificate.
+// It returns "" if the type is unknown.
 func inferKeyType(described hsm.Object, certificate []byte) hsm.KeyType {
 	switch {
 	case described.Public != nil:
 		return publicKeyType(described.Public)
-	case described.Type.Family() == hsm.FamilyEC || (startsWithTLV(certificate) && !isCV(certificate)):
-		return ""
+	case described.Type.Family() == hsm.FamilyEC:
+		return "" // the description has the curve's size, but not its name
+	case startsWithTLV(certificate) && !isCV(certificate):
+		return "" // the certificate is complete, but its format or key type is unsupported
 	}
 	return described.Type
 }
@@ -112,14 +116,14 @@ func (d *Device) lookupKey(ctx context.Context, op string, slot hsm.Slot) (hsm.O
 	if object, found := d.keyCache[slot]; found {
 		return object, nil
 	}
-	all, err := d.enumerate(ctx, op)
+	listed, err := d.enumerate(ctx, op)
 	if err != nil {
 		return hsm.Object{}, err
 	}
-	if !all.hasKey(slot) {
+	if !listed.hasKey(slot) {
 		return hsm.Object{}, d.fail(op, hsm.ErrNoKey, "")
 	}
-	object, err := d.readKey(ctx, op, slot, all)
+	object, err := d.readKey(ctx, op, slot, listed)
 	if err == nil {
 		d.keyCache[slot] = object
 	}
@@ -128,10 +132,10 @@ func (d *Device) lookupKey(ctx context.Context, op string, slot hsm.Slot) (hsm.O
 
 // readKey describes a key from its files, and tries to compute the public key if it is missing. Type is empty if it
 // cannot be determined, which can happen for a key that another program created.
-func (d *Device) readKey(ctx context.Context, op string, slot hsm.Slot, all inventory) (hsm.Object, error) {
+func (d *Device) readKey(ctx context.Context, op string, slot hsm.Slot, listed inventory) (hsm.Object, error) {
 	object := hsm.Object{Slot: slot}
 	var described description
-	if id := fileID(prefixDescription, slot); all.files[id] {
+	if id := fileID(prefixDescription, slot); listed.files[id] {
 		content, err := d.readFile(ctx, op, id)
 		if err != nil && !isNoFile(err) {
 			return hsm.Object{}, err
@@ -143,23 +147,18 @@ func (d *Device) readKey(ctx context.Context, op string, slot hsm.Slot, all inve
 	if described.family == hsm.FamilyAES {
 		return object, nil
 	}
-	var content []byte
-	if id := fileID(prefixPublic, slot); all.files[id] {
-		var err error
-		if content, err = d.readFile(ctx, op, id); err != nil && !isNoFile(err) {
-			return hsm.Object{}, err
-		}
+	certificateFile, err := d.readListedFile(ctx, op, fileID(prefixPublic, slot), listed)
+	if err != nil {
+		return hsm.Object{}, err
 	}
-	object.Public = parsePublicKeyFile(content)
+	object.Public = parsePublicKeyFile(certificateFile)
 	if object.Public == nil && described.family != "" {
-		var err error
-		if object.Public, err = d.recoverMissingPublicKey(ctx, op, slot, described, content); err != nil {
+		if object.Public, err = d.recoverMissingPublicKey(ctx, op, slot, described, certificateFile); err != nil {
 			return hsm.Object{}, err
 		}
 	}
-	object.Type = inferKeyType(object, content)
-	var err error
-	object.Certificate, err = d.readKeyCertificate(ctx, op, object, all, content)
+	object.Type = inferKeyType(object, certificateFile)
+	object.Certificate, err = d.readKeyCertificate(ctx, op, object, listed, certificateFile)
 	return object, err
 }
 
@@ -171,17 +170,17 @@ func (d *Device) recoverMissingPublicKey(
 	ctx context.Context, op string, slot hsm.Slot, described description, content []byte,
 ) (public crypto.PublicKey, err error) {
 	switch {
-	case described.isUnfinished(slot):
+	case described.isUnfinished(slot): // Unwrap was interrupted
 		public, err = d.completeKeyPair(ctx, op, slot, described.family, described.attributes(slot))
-		if isCause(err, hsm.ErrFull) { // the files stay incomplete
-			public, err = d.recoverPublicKey(ctx, op, slot, described.family, nil)
+		if errors.Is(err, hsm.ErrFull) { // the files cannot be written, so only compute the key
+			public, err = d.recoverPublicKey(ctx, op, slot, described.family, nil /* expected */)
 		}
 	case startsWithTLV(content) && !isCVCertificate(content): // an unsupported or forged certificate
 		return nil, nil
-	default:
-		public, err = d.recoverPublicKey(ctx, op, slot, described.family, nil)
+	default: // the file is missing or truncated, or holds a CV certificate that cannot be verified
+		public, err = d.recoverPublicKey(ctx, op, slot, described.family, nil /* expected */)
 	}
-	if isCause(err, hsm.ErrUnsupported) || isCause(err, hsm.ErrBadInput) {
+	if errors.Is(err, hsm.ErrUnsupported) || errors.Is(err, hsm.ErrBadInput) {
 		return nil, nil
 	}
 	return public, err
@@ -241,19 +240,17 @@ func (d *Device) Delete(ctx context.Context, slot hsm.Slot) error {
 	}
 	delete(d.keyCache, slot)
 	found, err := d.deleteObject(ctx, op, fileID(prefixKey, slot))
-	if err == nil && !found {
-		err = d.fail(op, hsm.ErrNoKey, "")
-	}
 	if err != nil {
 		return err
 	}
+	if !found {
+		return d.fail(op, hsm.ErrNoKey, "")
+	}
 	for _, prefix := range []int{prefixDescription, prefixPublic} {
-		if _, err := d.deleteObject(ctx, op, fileID(prefix, slot)); err != nil {
-			// The key is gone, even if the card refuses to delete its files.
-			var hsmErr *hsm.Error
-			if asError(err, &hsmErr) {
-				continue
-			}
+		_, err := d.deleteObject(ctx, op, fileID(prefix, slot))
+		// The key is gone, so it is not an error if the card refuses to delete its files.
+		var refusal *hsm.Error
+		if err != nil && !errors.As(err, &refusal) {
 			return err
 		}
 	}

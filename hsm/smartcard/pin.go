@@ -2,6 +2,7 @@ package smartcard
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/hsm"
@@ -16,20 +17,20 @@ func (d *Device) Tries(ctx context.Context) (hsm.PINTries, error) {
 		return hsm.PINTries{}, err
 	}
 	defer done()
-	tries := hsm.PINTries{UserMax: d.pins.maxUserTries, SOMax: -1}
+	tries := hsm.PINTries{UserMax: d.pins.maxUserTries, SOMax: unknownCount}
 	tries.User, err = d.triesLeft(ctx, op, userPIN, d.sendWithRetry)
 	switch {
-	case isCause(err, errTransportPIN) || isCause(err, errPublicKeyAuth):
-		tries.User = -1
+	case errors.Is(err, errTransportPIN) || errors.Is(err, errPublicKeyAuth):
+		tries.User = unknownCount
 	case err != nil:
 		return hsm.PINTries{}, err
-	case tries.User < 0: // a successful login has reset the count to the maximum, which may be unknown
+	case tries.User == triesLoggedIn: // a successful login has reset the count to the maximum, which may be unknown
 		tries.User = d.pins.maxUserTries
 	}
 	tries.SO, err = d.triesLeft(ctx, op, soPIN, d.sendWithRetry)
 	switch {
-	case isCause(err, errTransportPIN):
-		tries.SO = -1
+	case errors.Is(err, errTransportPIN):
+		tries.SO = unknownCount
 	case err != nil:
 		return hsm.PINTries{}, err
 	}
@@ -37,6 +38,9 @@ func (d *Device) Tries(ctx context.Context) (hsm.PINTries, error) {
 }
 
 // ChangePIN replaces the user PIN. If old is wrong, a try is used up and the Device is logged out.
+//
+// To avoid wasting tries, ChangePIN does not send old if it is suspect: the card rejected it during an automatic login,
+// or an attempt with an unknown outcome appears to have used up a try (see pinState).
 func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change PIN"
 	done, err := d.begin(ctx, op)
@@ -52,18 +56,15 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 		return d.pinFormatError(op)
 	case left == 0:
 		return d.fail(op, hsm.ErrPINBlocked, "")
-	case d.pins.checkSuspect(old, left):
+	}
+	suspect := d.pins.checkSuspect(old, left)
+	if suspect {
 		return d.suspectPINError(op, left)
 	}
 	wasLoggedIn := d.pins.user != nil
 	d.pins.dropLogin() // if the outcome turns out to be unknown, neither PIN may be sent automatically
 	pinHash := d.pins.markSuspect(old, left)
-	word, err := sendSecrets(func(data []byte) ([]byte, status, error) {
-		return d.sendOnce(ctx, op, apdu{instruction: 0x24, p2: userPIN, data: data}) // CHANGE REFERENCE DATA
-	}, old, new)
-	if err == nil {
-		err = d.pinStatusError(op, word, false)
-	}
+	err = d.sendUserPIN(ctx, op, insChangePIN, old, new)
 	d.pins.recordOutcome(pinHash, err)
 	if err != nil {
 		return err
@@ -101,13 +102,11 @@ func (d *Device) UnblockPIN(ctx context.Context, so, new *hsm.Secret) error {
 		return d.fail(op, hsm.ErrUnsupported, "the card was initialised so that the SO-PIN cannot set a user PIN")
 	}
 	d.pins.dropLogin()
-	word, err := sendSecrets(func(data []byte) ([]byte, status, error) {
-		return d.sendOnce(ctx, op, apdu{instruction: 0x2C, p2: userPIN, data: data}) // RESET RETRY COUNTER
-	}, raw, new)
+	_, word, err := d.sendSecrets(ctx, op, apdu{instruction: insUnblockPIN, p2: userPIN}, raw, new)
 	if err != nil {
 		return err
 	}
-	if err := d.checkSOPINStatus(ctx, op, word, left, false /* initialise */); err != nil {
+	if err := d.checkSOPINStatus(ctx, op, insUnblockPIN, word, left); err != nil {
 		return err
 	}
 	d.pins.clearSuspect(new)
@@ -136,38 +135,35 @@ func (d *Device) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	case left == 0:
 		return d.fail(op, hsm.ErrSOPINBlocked, "")
 	}
-	word, err := sendSecrets(func(data []byte) ([]byte, status, error) {
-		return d.sendOnce(ctx, op, apdu{instruction: 0x24, p2: soPIN, data: data}) // CHANGE REFERENCE DATA
-	}, from, to)
+	_, word, err := d.sendSecrets(ctx, op, apdu{instruction: insChangePIN, p2: soPIN}, from, to)
 	if err != nil {
 		return err
 	}
-	return d.checkSOPINStatus(ctx, op, word, left, false /* initialise */)
+	return d.checkSOPINStatus(ctx, op, insChangePIN, word, left)
 }
 
 // checkSOPINStatus converts the status of a command that sent the SO-PIN to an error, or to nil on success. The card
-// must not be blank. before is the number of tries before the command, or -1 if unknown, and initialise specifies
-// that the command was INITIALIZE.
+// must not be blank. before is the number of tries before the command, or unknownCount.
 //
 // The status for a wrong SO-PIN is not known for every command, so an ambiguous status is resolved by reading the
 // number of tries again. If that cannot be read or has grown, the outcome is unknown.
-func (d *Device) checkSOPINStatus(ctx context.Context, op string, word status, before int, initialise bool) error {
-	if _, counted := word.tries(); word == statusOK || word == statusBlocked || counted {
-		return d.pinStatusError(op, word, true)
+func (d *Device) checkSOPINStatus(ctx context.Context, op string, instruction byte, word status, before int) error {
+	if _, hasTries := word.tries(); word == statusOK || word == statusBlocked || hasTries {
+		return d.pinStatusError(op, word, soPIN)
 	}
 	left, err := d.triesLeft(ctx, op, soPIN, d.sendOnce)
 	// OpenSC treats "not allowed" from INITIALIZE as a wrong SO-PIN.
-	wrong := initialise && (word == statusConditions || word == statusLoginRequired)
+	meansWrongPIN := instruction == insInitialise && (word == statusConditions || word == statusLoginRequired)
 	switch {
 	case isContextError(err):
 		return err
 	case err != nil:
 		return d.outcomeUnknown(op,
 			fmt.Errorf("the card answered with %v, and its SO-PIN's tries cannot be read: %v", word, err))
-	case left < 0 || left > before:
+	case left == triesLoggedIn || left > before:
 		return d.outcomeUnknown(op,
 			fmt.Errorf("the card answered with %v, and its SO-PIN's tries went from %d to %d", word, before, left))
-	case left < before || wrong:
+	case left < before || meansWrongPIN:
 		return d.fail(op, &hsm.PINError{SO: true, Left: left}, "the card answered with "+word.String())
 	}
 	return d.statusError(op, word)

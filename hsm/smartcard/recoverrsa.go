@@ -4,22 +4,26 @@ import (
 	"context"
 	"crypto"
 	"crypto/rsa"
+	"errors"
 	"math"
 	"math/big"
 
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// recoverRSA computes the public key (n, e) from the private operation f(x) = x^d mod n. It returns expected if that
-// key maps f(2) back to 2. Otherwise it finds n as the greatest common divisor of several numbers f(a)*f(b) - f(a*b),
-// each of which is a multiple of n, and then searches for e.
+// recoverRSA computes the public key (n, e) of the RSA key in slot, which a card does not return after an unwrap. It
+// uses only the card's private operation f(x) = x^d mod n.
+//
+// expected is an optional hint, which is returned if it maps f(2) back to 2. Otherwise recoverRSA finds n as the
+// greatest common divisor of several numbers f(a)*f(b) - f(a*b), each of which is a multiple of n, and then searches
+// for e.
 func (d *Device) recoverRSA(ctx context.Context, op string, slot hsm.Slot,
 	expected crypto.PublicKey) (crypto.PublicKey, error) {
 	private, size, err := d.privateOperation(ctx, op, slot)
 	if err != nil {
 		return nil, err
 	}
-	root, err := private(2)
+	root, err := private(2) // the e-th root of 2, modulo n
 	if err != nil {
 		return nil, err
 	}
@@ -45,7 +49,7 @@ func (d *Device) recoverRSA(ctx context.Context, op string, slot hsm.Slot,
 		n.GCD(nil, nil, n, multiple)
 		removeSmallFactors(n)
 		if n.BitLen() != 8*size {
-			continue
+			continue // n is not yet the modulus
 		}
 		if e, found := findExponent(root, n); found {
 			return &rsa.PublicKey{N: n, E: e}, nil
@@ -63,23 +67,28 @@ func isRootOfTwo(root *big.Int, e int, n *big.Int) bool {
 // giant-step algorithm: e = i*step - j if root^(i*step) = 2*root^j. The search takes up to 100,000 multiplications
 // and does not use the card.
 func findExponent(root, n *big.Int) (e int, found bool) {
-	const common, step, limit = 65537, 1 << 15, 1 << 31
-	if isRootOfTwo(root, common, n) {
-		return common, true
+	const usualExponent, step, limit = 65537, 1 << 15, 1 << 31
+	if isRootOfTwo(root, usualExponent, n) {
+		return usualExponent, true
 	}
-	steps, x := make(map[uint64]int64, step), big.NewInt(2) // maps the low 64 bits of 2*root^j to j
-	low, mask := new(big.Int), new(big.Int).SetUint64(math.MaxUint64)
+	scratch, mask := new(big.Int), new(big.Int).SetUint64(math.MaxUint64)
+	low64 := func(x *big.Int) uint64 { return scratch.And(x, mask).Uint64() }
+
+	babySteps := make(map[uint64]int64, step) // maps the low 64 bits of 2*root^j to j
+	x := big.NewInt(2)
 	for j := range int64(step) {
-		steps[low.And(x, mask).Uint64()] = j
+		babySteps[low64(x)] = j
 		x.Mul(x, root).Mod(x, n)
 	}
-	giant := new(big.Int).Exp(root, big.NewInt(step), n)
-	x.Set(giant)
+
+	giantStep := new(big.Int).Exp(root, big.NewInt(step), n)
+	x.Set(giantStep) // from here on, x is root^power
 	for power := int64(step); power <= limit; power += step {
-		if j, ok := steps[low.And(x, mask).Uint64()]; ok {
-			return int(power - j), isRootOfTwo(root, int(power-j), n)
+		if j, ok := babySteps[low64(x)]; ok {
+			e = int(power - j)
+			return e, isRootOfTwo(root, e, n) // only 64 bits have been compared so far
 		}
-		x.Mul(x, giant).Mod(x, n)
+		x.Mul(x, giantStep).Mod(x, n)
 	}
 	return 0, false
 }
@@ -90,11 +99,11 @@ func removeSmallFactors(n *big.Int) {
 	if n.Sign() == 0 {
 		return
 	}
-	rest, quotient := new(big.Int), new(big.Int)
+	remainder := new(big.Int)
 	for _, prime := range []int64{2, 3, 5, 7, 11, 13, 17, 19, 23, 29, 31, 37, 41, 43, 47} {
 		p := big.NewInt(prime)
-		for quotient.QuoRem(n, p, rest); rest.Sign() == 0; quotient.QuoRem(n, p, rest) {
-			n.Set(quotient)
+		for remainder.Rem(n, p).Sign() == 0 {
+			n.Quo(n, p)
 		}
 	}
 }
@@ -109,9 +118,9 @@ func (d *Device) privateOperation(
 		return signCommand(slot, algorithmRSARaw, big.NewInt(number).FillBytes(make([]byte, size)))
 	}
 	detail := "this RSA key does not work without padding, whatever its size: " + readerHint
-	for _, size := range []int{256, 128, 384, 512} {
+	for _, size := range []int{2048 / 8, 1024 / 8, 3072 / 8, 4096 / 8} {
 		out, word, err := d.sendWithRetry(ctx, op, command(2, size))
-		if isCause(err, hsm.ErrTooLarge) { // too large for the reader, but the key may be smaller
+		if errors.Is(err, hsm.ErrTooLarge) { // too large for the reader, but the key may be smaller
 			detail = "the reader carries too little to use this RSA key: use another reader, or another device"
 			continue
 		}

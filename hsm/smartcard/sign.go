@@ -10,6 +10,7 @@ import (
 	_ "crypto/sha256"
 	_ "crypto/sha3"
 	_ "crypto/sha512"
+	"errors"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
@@ -29,7 +30,8 @@ func hashAvailable(h crypto.Hash) bool { return h > 0 && h <= crypto.BLAKE2b_512
 
 func signCommand(slot hsm.Slot, algorithm byte, input []byte) apdu {
 	return apdu{
-		class: 0x80, instruction: 0x68, p1: byte(slot), p2: algorithm, data: input, expected: anyLength, readOnly: true,
+		class: classVendor, instruction: insSign, p1: byte(slot), p2: algorithm,
+		data: input, expected: anyLength, readOnly: true,
 	}
 }
 
@@ -38,15 +40,16 @@ func signCommand(slot hsm.Slot, algorithm byte, input []byte) apdu {
 // because a card may not do so. A digest shorter than SHA-1's is padded with leading zeros, because a card may
 // reject it.
 func ecdsaCommand(slot hsm.Slot, public *ecdsa.PublicKey, digest []byte) apdu {
-	field := (public.Curve.Params().BitSize + 7) / 8
-	digest = digest[:min(len(digest), field)]
-	if short := sha1.Size - len(digest); short > 0 {
-		digest = append(make([]byte, short), digest...)
+	fieldSize := (public.Curve.Params().BitSize + 7) / 8
+	digest = digest[:min(len(digest), fieldSize)]
+	if padding := sha1.Size - len(digest); padding > 0 {
+		digest = append(make([]byte, padding), digest...)
 	}
 	return signCommand(slot, algorithmECDSA, digest)
 }
 
-// beginWithKey is like beginLoggedIn, and also looks up the key in slot. On success, the caller must call done.
+// beginWithKey locks the card, checks the login and looks up the key in slot. On success, the caller must call done to
+// unlock the card.
 func (d *Device) beginWithKey(
 	ctx context.Context, op string, slot hsm.Slot,
 ) (object hsm.Object, done func(), err error) {
@@ -100,7 +103,7 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.Si
 // executeWithKey is like execute, but evicts the key in slot from the cache if the card no longer has it.
 func (d *Device) executeWithKey(ctx context.Context, op string, slot hsm.Slot, a apdu) ([]byte, error) {
 	data, err := d.execute(ctx, op, a)
-	if isCause(err, hsm.ErrNoKey) {
+	if errors.Is(err, hsm.ErrNoKey) {
 		delete(d.keyCache, slot)
 	}
 	return data, err
@@ -131,7 +134,7 @@ func (d *Device) selfSign(
 		if err != nil {
 			return nil, err
 		}
-		return cvc.Plain(p.Curve, der)
+		return cvc.Plain(p.Curve, der) // converts DER to r || s
 	}
 	size := public.(*rsa.PublicKey).Size()
 	padded, err := rsapad.PKCS1(size, crypto.SHA256, digest)

@@ -8,8 +8,14 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
+// The driver's session with a card consists of the selected application and the login. The card loses the session
+// when it is reset or when another program selects an application. If the driver cannot be sure of the session, it sets
+// Device.needsReselect, and the next sendWithRetry restores the session first.
+
 // status is a status word: the last two bytes of a response, which report the command's result (ISO 7816-4).
 type status uint16
+
+const statusSize = 2 // the size of a status word in bytes
 
 const (
 	statusOK             status = 0x9000
@@ -21,7 +27,7 @@ const (
 	statusLength         status = 0x6700 // the command has the wrong length
 	statusLoginRequired  status = 0x6982
 	statusBlocked        status = 0x6983
-	statusInvalid        status = 0x6984 // a transport PIN, data of another DKEK, or an exhausted use counter
+	statusInvalid        status = 0x6984 // a temporary initial PIN, data of another DKEK, or a key's use limit reached
 	statusConditions     status = 0x6985 // the conditions of use are not satisfied
 	statusBadData        status = 0x6A80
 	statusUnsupported    status = 0x6A81
@@ -52,20 +58,22 @@ func (d *Device) sendOnce(ctx context.Context, op string, a apdu) ([]byte, statu
 	return data, word, nil
 }
 
-// handleExchangeError returns the error for a command that received no valid response, and usually arranges for the
-// application to be selected again before the next command. That is unnecessary if the command was too long to be
-// sent. It is also unnecessary if ctx interrupted a read-only command, because the next Transmit reports whether the
-// card has lost its state.
+// handleExchangeError returns the error for a command that received no valid response, and sets d.needsReselect if the
+// session may have been affected.
 func (d *Device) handleExchangeError(ctx context.Context, op string, a apdu, err error) error {
-	var long tooLongError
-	if errors.As(err, &long) {
-		return d.fail(op, hsm.ErrTooLarge, long.Error())
+	var tooLong tooLongError
+	if errors.As(err, &tooLong) { // the command was not sent
+		return d.fail(op, hsm.ErrTooLarge, tooLong.Error())
 	}
 	if ctx.Err() == nil {
 		d.needsReselect = true
 		return d.outcomeUnknown(op, err)
 	}
-	d.needsReselect = d.needsReselect || !isContextError(err) || !a.readOnly
+	// Interrupting a read-only command is harmless, because the next Transmit reports whether the card was reset.
+	interruptedRead := isContextError(err) && a.readOnly
+	if !interruptedRead {
+		d.needsReselect = true
+	}
 	return ctx.Err()
 }
 
@@ -87,12 +95,7 @@ func (d *Device) sendWithRetry(ctx context.Context, op string, a apdu) ([]byte, 
 		return nil, 0, err
 	}
 	data, word, err := d.exchange(ctx, a)
-	stateLost := errors.Is(err, ErrReset)
-	if err == nil {
-		stateLost = (word == statusBadInstruction && !a.mayBeUnsupported) || word == statusBadClass ||
-			(word == statusLoginRequired && d.pins.user != nil)
-	}
-	if stateLost {
+	if d.isSessionLost(a, word, err) {
 		if err := d.restoreSession(ctx, op); err != nil {
 			return nil, 0, err
 		}
@@ -105,13 +108,23 @@ func (d *Device) sendWithRetry(ctx context.Context, op string, a apdu) ([]byte, 
 		return nil, 0, d.handleExchangeError(ctx, op, a, err)
 	}
 	if word == statusFull {
-		if err := d.readFreeMemory(ctx, op); err != nil {
+		if err := d.readFreeMemory(ctx, op); err != nil { // this query makes the card reclaim memory
 			return nil, 0, err
 		}
 		d.memory.known = false // the command will consume memory
 		return d.sendOnce(ctx, op, a)
 	}
 	return data, word, nil
+}
+
+// isSessionLost reports whether a result shows that the card did not execute a command because the session was lost.
+func (d *Device) isSessionLost(a apdu, word status, err error) bool {
+	if err != nil {
+		return errors.Is(err, ErrReset)
+	}
+	otherApplication := word == statusBadClass || (word == statusBadInstruction && !a.mayBeUnsupported)
+	loggedOut := word == statusLoginRequired && d.pins.user != nil
+	return otherApplication || loggedOut
 }
 
 // checkKeyCreation rejects a command that creates a key unless the DKEK is complete, because the key would have no
@@ -129,6 +142,8 @@ func (d *Device) execute(ctx context.Context, op string, a apdu) ([]byte, error)
 	if err != nil {
 		return nil, err
 	}
+	// Another program can create a key with a counter that limits its operations. For a read-only command, such as a
+	// signature, statusInvalid means that this limit has been reached.
 	if word == statusInvalid && a.readOnly {
 		return nil, d.fail(op, errConditions,
 			"the key's use counter has run out: the program that made the key has set it")
@@ -145,13 +160,13 @@ var errConditions = fmt.Errorf("%w: %w", hsm.ErrUnsupported, hsm.ErrWrongState)
 // also drops the retained PIN.
 func (d *Device) statusError(op string, word status) error { return d.statusErrorFor(op, "", word) }
 
-// statusErrorFor is like statusError, but the error names what the command applied to, such as a file.
-func (d *Device) statusErrorFor(op, what string, word status) error {
-	if what != "" {
-		what += ": "
+// statusErrorFor is like statusError, but the error names the command's target, such as a file, unless that is empty.
+func (d *Device) statusErrorFor(op, target string, word status) error {
+	detail := "the card answered with " + word.String()
+	if target != "" {
+		detail = target + ": " + detail
 	}
-	what += "the card answered with " + word.String()
-	cause := error(nil)
+	var cause error
 	switch word {
 	case statusOK:
 		return nil
@@ -173,7 +188,7 @@ func (d *Device) statusErrorFor(op, what string, word status) error {
 	case statusExists:
 		cause = hsm.ErrSlotUsed
 	default:
-		return d.outcomeUnknown(op, errors.New(what))
+		return d.outcomeUnknown(op, errors.New(detail))
 	}
-	return d.fail(op, cause, what)
+	return d.fail(op, cause, detail)
 }

@@ -34,13 +34,13 @@ func WithChains(ctx context.Context) context.Context {
 func (a apdu) traceEntry(word status, received int) Exchange {
 	e := Exchange{fmt.Sprintf("%02X %02X", a.class, a.instruction), uint16(word), len(a.data), received}
 	switch a.instruction {
-	case 0x20, 0x62, 0x68, 0x78: // VERIFY, DECIPHER, SIGN and the AES command
+	case insVerify, insDecipher, insSign, insAES: // P2 selects the PIN or the algorithm
 		e.Command += fmt.Sprintf(" %02X", a.p2)
-	case 0x52, 0xB1, 0xD7: // the DKEK command, READ BINARY and UPDATE BINARY
+	case insDKEK, insReadBinary, insUpdateBinary: // P1 selects the action or the kind of file
 		e.Command += fmt.Sprintf(" %02X", a.p1)
 	}
 	switch a.instruction {
-	case 0x20, 0x24, 0x2C, 0x50: // these carry PINs
+	case insVerify, insChangePIN, insUnblockPIN, insInitialise: // these carry PINs
 		e.Sent = 0
 	}
 	if len(a.data) == 0 {

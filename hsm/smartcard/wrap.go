@@ -19,8 +19,6 @@ const (
 	insUnwrap = 0x74
 )
 
-func asError(err error, target **hsm.Error) bool { return errors.As(err, target) }
-
 // Wrap returns the key in slot as a blob, that is, encrypted under the DKEK. Only the card's native format is
 // supported, so kind must be empty or [hsm.BlobSmartCardHSM].
 func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, error) {
