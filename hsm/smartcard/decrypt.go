@@ -35,7 +35,7 @@ func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, 
 
 	command := apdu{
 		class: classVendor, instruction: insDecipher, p1: byte(slot), p2: algorithmRSADecrypt,
-		data: ciphertext, expected: anyLength, readOnly: true,
+		data: ciphertext, responseLen: anyLength, readOnly: true,
 	}
 	padded, err := d.executeRSA(ctx, op, slot, command, public.Size())
 	if err != nil {
@@ -73,7 +73,7 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 
 	command := apdu{
 		class: classVendor, instruction: insDecipher, p1: byte(slot), p2: algorithmECDH,
-		data: peer, expected: anyLength, readOnly: true,
+		data: peer, responseLen: anyLength, readOnly: true,
 	}
 	response, err := d.executeWithKey(ctx, op, slot, command)
 	if err != nil {

@@ -135,7 +135,7 @@ type Device struct {
 	lock      chan struct{} // a semaphore, held by the call that is using the card
 	closeCard func() error  // calls card.Close at most once
 
-	firmware string // the firmware version when the card was opened
+	firmwareAtOpen string // the firmware version when the card was opened
 
 	// The remaining fields are guarded by lock.
 	closed        bool
@@ -146,9 +146,9 @@ type Device struct {
 	memory       memory
 	// Some cards overwrite a key's description, the file with its label, when they create the key. The driver therefore
 	// first copies the description to a second file, the journal (see journal.go).
-	keepsDescription map[byte]bool // true for each instruction that was seen to leave the description intact
-	mayHaveJournal   bool          // this Device may have left a journal in the card
-	pins             pinState
+	preservesDescription map[byte]bool // true for each instruction that was seen to leave the description intact
+	mayHaveJournal       bool          // this Device may have left a journal in the card
+	pins                 pinState
 }
 
 var (
@@ -166,13 +166,13 @@ func Open(ctx context.Context, card Card, options Options) (*Device, error) {
 	}
 	d := &Device{
 		card: card, options: options, lock: make(chan struct{}, 1), closeCard: sync.OnceValue(card.Close),
-		keyCache: map[hsm.Slot]hsm.Object{}, keepsDescription: map[byte]bool{}, pins: newPINState(),
+		keyCache: map[hsm.Slot]hsm.Object{}, preservesDescription: map[byte]bool{}, pins: newPINState(),
 	}
 	var err error
 	if d.identity, err = d.identify(ctx); err != nil {
 		return nil, err
 	}
-	d.firmware = d.version
+	d.firmwareAtOpen = d.version
 	return d, nil
 }
 
@@ -200,7 +200,7 @@ func (d *Device) beginLoggedIn(ctx context.Context, op string) (done func(), err
 	if err != nil {
 		return nil, err
 	}
-	if d.pins.user == nil {
+	if d.pins.retained == nil {
 		err := d.diagnoseMissingLogin(ctx, op)
 		done()
 		return nil, err
@@ -211,7 +211,7 @@ func (d *Device) beginLoggedIn(ctx context.Context, op string) (done func(), err
 // diagnoseMissingLogin returns the error for a Device that is not logged in. It queries the state of the user PIN to
 // distinguish a blank card from one that only needs a login. The result is never nil.
 func (d *Device) diagnoseMissingLogin(ctx context.Context, op string) error {
-	_, word, err := d.sendWithRetry(ctx, op, verifyCommand(userPIN, nil))
+	_, word, err := d.sendWithRetry(ctx, op, pinQuery(userPIN))
 	if err != nil {
 		return err
 	}
@@ -227,7 +227,7 @@ func (d *Device) diagnoseMissingLogin(ctx context.Context, op string) error {
 
 // Capabilities returns the card's key types and limits, which depend on its firmware and on the [Options].
 func (d *Device) Capabilities() hsm.Capabilities {
-	c := CapabilitiesOf(d.firmware, d.options.Types)
+	c := CapabilitiesOf(d.firmwareAtOpen, d.options.Types)
 	switch {
 	case d.options.Chains: // the command size does not limit the input
 	case d.options.shortLengthsOnly():

@@ -57,7 +57,7 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKSt
 }
 
 func dkekCommand() apdu {
-	return apdu{class: classVendor, instruction: insDKEK, expected: maxShortResponse}
+	return apdu{class: classVendor, instruction: insDKEK, responseLen: maxShortResponse}
 }
 
 // ClearDKEK requests that the card erase its DKEK but retain its keys, and reports whether the card did so.
@@ -120,7 +120,7 @@ func (d *Device) readDKEKStatus(ctx context.Context, op string) (hsm.DKEKStatus,
 	if err == nil && word == statusBadInstruction {
 		// Either the card was initialised without shares, or another application is selected. In the second case
 		// the card rejects VERIFY too, which makes the driver select its application again.
-		if _, _, err := d.sendWithRetry(ctx, op, verifyCommand(userPIN, nil)); err != nil {
+		if _, _, err := d.sendWithRetry(ctx, op, pinQuery(userPIN)); err != nil {
 			return hsm.DKEKStatus{}, "", err
 		}
 		data, word, err = d.sendWithRetry(ctx, op, command)

@@ -14,14 +14,14 @@ import (
 type apdu struct {
 	class, instruction, p1, p2 byte
 	data                       []byte
-	expected                   int  // length of the response data (Le); 0 for none, or anyLength
+	responseLen                int  // length of the response data (Le); 0 for none, or anyLength
 	createsKey                 bool // the command must not be sent unless the DKEK is complete
 	mayBeUnsupported           bool // status 6D00 (unknown instruction) is valid in some states: do not retry
 	readOnly                   bool // the command does not change the card's state
 }
 
 const (
-	anyLength        = -1  // as the value of apdu.expected, requests all available data
+	anyLength        = -1  // as the value of apdu.responseLen, requests all available data
 	maxShortData     = 255 // bytes of data in a short command
 	maxShortResponse = 256 // bytes of data in the response to a short command
 
@@ -56,11 +56,11 @@ func (d *Device) exchange(ctx context.Context, a apdu) ([]byte, status, error) {
 	shortOnly := d.options.shortLengthsOnly()
 	dataFitsShort := len(a.data) <= maxShortData
 	// For a response of unknown length, the extended encoding is preferred if it is available.
-	preferShortResponse := a.expected <= maxShortResponse && (a.expected != anyLength || shortOnly)
+	preferShortResponse := a.responseLen <= maxShortResponse && (a.responseLen != anyLength || shortOnly)
 
 	// The extended encoding has a 4-byte header, 3 bytes for the first length, and 2 for the second, if any.
 	extendedSize := 4 + 3 + len(a.data)
-	if len(a.data) > 0 && a.expected != 0 {
+	if len(a.data) > 0 && a.responseLen != 0 {
 		extendedSize += 2
 	}
 	limit := d.options.Buffer
@@ -74,7 +74,7 @@ func (d *Device) exchange(ctx context.Context, a apdu) ([]byte, status, error) {
 		return d.sendChained(ctx, a)
 	case extendedSize <= limit && !shortOnly:
 		return d.roundTrip(ctx, a, apdu.encodeExtended)
-	case dataFitsShort && a.expected == anyLength: // the response can be fetched in chunks
+	case dataFitsShort && a.responseLen == anyLength: // the response can be fetched in chunks
 		return d.roundTrip(ctx, a, apdu.encodeShort)
 	case d.options.Chains:
 		return d.sendChained(ctx, a)
@@ -97,8 +97,8 @@ func (a apdu) encodeShort() []byte {
 	if len(a.data) > 0 {
 		out = append(append(out, byte(len(a.data))), a.data...)
 	}
-	if a.expected != 0 {
-		out = append(out, byte(max(a.expected, 0))) // anyLength and 256 are both encoded as 00
+	if a.responseLen != 0 {
+		out = append(out, byte(max(a.responseLen, 0))) // anyLength and 256 are both encoded as 00
 	}
 	return out
 }
@@ -109,8 +109,8 @@ func (a apdu) encodeExtended() []byte {
 	if len(a.data) > 0 {
 		out = append(append(out, byte(len(a.data)>>8), byte(len(a.data))), a.data...)
 	}
-	if a.expected != 0 {
-		n := max(a.expected, 0)
+	if a.responseLen != 0 {
+		n := max(a.responseLen, 0)
 		out = append(out, byte(n>>8), byte(n))
 	}
 	return out
@@ -132,7 +132,7 @@ func (d *Device) sendChained(ctx context.Context, a apdu) ([]byte, status, error
 		}
 		a.data = a.data[maxShortData:]
 	}
-	a.expected = min(a.expected, maxShortResponse) // roundTrip fetches the rest
+	a.responseLen = min(a.responseLen, maxShortResponse) // roundTrip fetches the rest
 	data, word, err := d.roundTrip(ctx, a, apdu.encodeShort)
 	if err != nil {
 		d.needsReselect = true
@@ -151,10 +151,10 @@ func (d *Device) roundTrip(ctx context.Context, a apdu, encode func(apdu) []byte
 	if err != nil {
 		return nil, 0, err
 	}
-	if word&0xFF00 == statusWrongLength && a.expected != 0 && len(data) == 0 {
-		a.expected = int(word & 0xFF)
-		if a.expected == 0 {
-			a.expected = maxShortResponse
+	if word&0xFF00 == statusBadResponseLen && a.responseLen != 0 && len(data) == 0 {
+		a.responseLen = int(word & 0xFF)
+		if a.responseLen == 0 {
+			a.responseLen = maxShortResponse
 		}
 		if data, word, err = d.transmit(ctx, a, encode(a)); err != nil {
 			return nil, 0, err

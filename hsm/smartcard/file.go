@@ -37,7 +37,7 @@ func splitFileID(id int) (prefix int, slot hsm.Slot) { return id >> 8, hsm.Slot(
 func readCommand(id, offset, size int) apdu {
 	return apdu{
 		instruction: insReadBinary, p1: byte(id >> 8), p2: byte(id),
-		data: []byte{0x54, 0x02, byte(offset >> 8), byte(offset)}, expected: size,
+		data: []byte{0x54, 0x02, byte(offset >> 8), byte(offset)}, responseLen: size,
 	}
 }
 
@@ -156,7 +156,7 @@ func (d *Device) mayBeTruncated(data []byte) bool {
 
 // enumerate lists the card's keys and files, apart from the card's own key (reference 0).
 func (d *Device) enumerate(ctx context.Context, op string) (inventory, error) {
-	data, err := d.execute(ctx, op, apdu{class: classVendor, instruction: insEnumerate, expected: anyLength})
+	data, err := d.execute(ctx, op, apdu{class: classVendor, instruction: insEnumerate, responseLen: anyLength})
 	if err != nil {
 		return inventory{}, err
 	}

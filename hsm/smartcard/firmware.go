@@ -56,7 +56,7 @@ func CapabilitiesOf(firmware string, types []hsm.KeyType) hsm.Capabilities {
 }
 
 // Firmware returns the version of the card's firmware when the card was opened.
-func (d *Device) Firmware() string { return d.firmware }
+func (d *Device) Firmware() string { return d.firmwareAtOpen }
 
 // checkCanGenerate returns an error if the card must not generate keys of type t.
 func (d *Device) checkCanGenerate(op string, t hsm.KeyType) error {

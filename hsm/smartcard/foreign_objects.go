@@ -164,7 +164,7 @@ func (d *Device) InspectKey(ctx context.Context, slot hsm.Slot) (details hsm.Key
 	const tagControlInfo, tagProprietary, tagUseCounter = 0x62, 0xA5, 0x90
 	const unlimited = "\xFF\xFF\xFF\xFF"
 	value, _, err := d.sendWithRetry(ctx, op,
-		apdu{instruction: insSelect, p2: 4, data: []byte{prefixKey, byte(slot)}, expected: maxShortResponse})
+		apdu{instruction: insSelect, p2: 4, data: []byte{prefixKey, byte(slot)}, responseLen: maxShortResponse})
 	if err != nil {
 		return details, err
 	}

@@ -55,7 +55,7 @@ func (b *cardBlock) Decrypt(_, _ []byte) {
 func cipherCommand(slot hsm.Slot, algorithm byte, data []byte) apdu {
 	return apdu{
 		class: classVendor, instruction: insAES, p1: byte(slot), p2: algorithm,
-		data: data, expected: maxShortResponse, readOnly: true,
+		data: data, responseLen: maxShortResponse, readOnly: true,
 	}
 }
 

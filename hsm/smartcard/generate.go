@@ -169,14 +169,14 @@ func (d *Device) Generate(
 	}
 	response, err := d.execute(ctx, op, apdu{
 		instruction: params.instruction, p1: byte(slot), p2: params.p2,
-		data: params.data, expected: generateResponseLength(t), createsKey: true,
+		data: params.data, responseLen: generateResponseLength(t), createsKey: true,
 	})
 	if err != nil {
 		return hsm.Object{}, d.rollBack(ctx, op, slot, false /* keyCreated */, err)
 	}
 
 	// The key now exists. Complete its files.
-	if err := d.confirmDescription(ctx, op, params.instruction, slot, entry.description); err != nil {
+	if err := d.ensureDescription(ctx, op, params.instruction, slot, entry.description); err != nil {
 		return hsm.Object{}, d.rollBack(ctx, op, slot, true /* keyCreated */, err)
 	}
 	object := hsm.Object{Slot: slot, Type: t, Attributes: cloneAttributes(attributes)}

@@ -17,7 +17,7 @@ const applicationID = "\xE8\x2B\x06\x01\x04\x01\x81\xC3\x1F\x02\x01"
 // selectApplication returns the SELECT command, which directs later commands to the SmartCard-HSM application.
 func selectApplication() apdu {
 	const selectByName = 0x04
-	return apdu{instruction: insSelect, p1: selectByName, data: []byte(applicationID), expected: maxShortResponse}
+	return apdu{instruction: insSelect, p1: selectByName, data: []byte(applicationID), responseLen: maxShortResponse}
 }
 
 // Serial returns the serial number of a card without opening it as a Device. It selects the application, which logs
@@ -181,7 +181,7 @@ func (d *Device) reselect(ctx context.Context, op string) error {
 // A blank card has neither a user PIN nor an SO-PIN, so the SO-PIN is queried only if the user PIN may be missing.
 func (d *Device) readLoginState(ctx context.Context, op string) (loggedIn, blank bool, err error) {
 	for _, reference := range []byte{userPIN, soPIN} {
-		_, word, err := d.sendWithRetry(ctx, op, verifyCommand(reference, nil))
+		_, word, err := d.sendWithRetry(ctx, op, pinQuery(reference))
 		_, hasTries := word.tries()
 		pinExists := hasTries || word == statusBlocked || word == statusInvalid || word == statusPublicKeyAuth
 		switch {
@@ -221,7 +221,7 @@ func (d *Device) Info(ctx context.Context) (hsm.Info, error) {
 		info.State = hsm.Blank
 		return info, nil
 	}
-	info.LoggedIn = loggedIn && d.pins.user != nil
+	info.LoggedIn = loggedIn && d.pins.retained != nil
 	if _, info.State, err = d.readDKEKStatus(ctx, op); err != nil {
 		return hsm.Info{}, err
 	}

@@ -66,26 +66,26 @@ func (d *Device) writeDescriptionAndJournal(
 		return err
 	}
 	usedByOtherProgram := listed.files[fileJournal] // replayJournal has already deleted any journal of this driver
-	if d.keepsDescription[instruction] || usedByOtherProgram {
+	if d.preservesDescription[instruction] || usedByOtherProgram {
 		return nil
 	}
 	d.mayHaveJournal = true
 	return d.writeFile(ctx, op, fileJournal, entry.encode())
 }
 
-// confirmDescription rewrites the description of a new key if the card has replaced it, and deletes the journal.
+// ensureDescription rewrites the description of a new key if the card has replaced it, and deletes the journal.
 // Once an instruction has been seen to preserve the description, the check is skipped for that instruction.
-func (d *Device) confirmDescription(
+func (d *Device) ensureDescription(
 	ctx context.Context, op string, instruction byte, slot hsm.Slot, description []byte,
 ) error {
-	if d.keepsDescription[instruction] {
+	if d.preservesDescription[instruction] {
 		return nil
 	}
 	replaced, err := d.rewriteDescription(ctx, op, slot, description)
 	if err != nil {
 		return err
 	}
-	d.keepsDescription[instruction] = !replaced
+	d.preservesDescription[instruction] = !replaced
 	return d.deleteJournal(ctx, op)
 }
 

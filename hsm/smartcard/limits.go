@@ -21,16 +21,16 @@ const (
 	readChunkSize    = 1000 // how much of a file or of random data is requested at a time
 	minTruncatedList = 470  // a reader may have truncated an object list of at least this size
 
-	maxSeal      = 2048 // input size of Seal, which sends one command for every 16 bytes
-	maxCMAC      = 1024 // input size of CMAC, which sends a single command
-	maxLabel     = 32   // size of a device label
-	maxTries     = 10   // tries of the user PIN
-	defaultTries = 3    // tries of the user PIN if Initialise is not given a number
-	maxShares    = 255
-	closeTimeout = 3 * time.Second
-	lastTry      = 1  // number of PIN tries that an automatic login leaves unused
-	maxZeros     = 16 // leading zeros that a card may leave out of an RSA result
-	maxAttempts  = 8  // limits the signatures from which a public key is computed
+	maxSeal               = 2048 // input size of Seal, which sends one command for every 16 bytes
+	maxCMAC               = 1024 // input size of CMAC, which sends a single command
+	maxLabel              = 32   // size of a device label
+	maxTries              = 10   // tries of the user PIN
+	defaultTries          = 3    // tries of the user PIN if Initialise is not given a number
+	maxShares             = 255
+	closeTimeout          = 3 * time.Second
+	reservedTries         = 1  // number of PIN tries that an automatic login leaves unused
+	maxZeros              = 16 // leading zeros that a card may leave out of an RSA result
+	maxRecoverySignatures = 8  // limits the signatures from which a public key is computed
 )
 
 // unknownCount stands for a number of tries, slots or bytes that the card does not report.

@@ -28,7 +28,7 @@ const (
 //   - The card rejected it during an automatic login. It stays suspect until this Device sets the same PIN.
 //   - It was sent, but the outcome is unknown. It stays suspect while the card has fewer tries left than before.
 type pinState struct {
-	user         *secret.Bytes // nil if not logged in
+	retained     *secret.Bytes // nil if not logged in
 	hashKey      [32]byte
 	suspect      map[[32]byte]int // maps a PIN's keyed hash to the tries left before it was sent, or to pinRejected
 	maxUserTries int              // unknownCount unless this Device initialised the card
@@ -48,8 +48,8 @@ func newPINState() pinState {
 
 // dropLogin wipes the retained PIN, which disables automatic logins. It sends nothing to the card.
 func (p *pinState) dropLogin() {
-	p.user.Wipe()
-	p.user = nil
+	p.retained.Wipe()
+	p.retained = nil
 }
 
 // hash returns the keyed hash of a PIN.
@@ -60,9 +60,9 @@ func (p *pinState) hash(pin *secret.Bytes) (sum [32]byte) {
 	return sum
 }
 
-// checkSuspect reports whether pin is suspect and must not be sent. left is the current number of tries. If that
-// shows that an attempt with an unknown outcome did not use up a try, checkSuspect clears the suspicion.
-func (p *pinState) checkSuspect(pin *secret.Bytes, left int) bool {
+// refreshSuspicion reports whether pin is suspect and must not be sent. left is the current number of tries. If that
+// shows that an attempt with an unknown outcome did not use up a try, refreshSuspicion clears the suspicion.
+func (p *pinState) refreshSuspicion(pin *secret.Bytes, left int) bool {
 	pinHash := p.hash(pin)
 	before, suspect := p.suspect[pinHash]
 	if suspect && left >= before {
@@ -75,7 +75,7 @@ func (p *pinState) checkSuspect(pin *secret.Bytes, left int) bool {
 // markSuspect marks a PIN that is about to be sent. The caller then passes the result to recordOutcome.
 func (p *pinState) markSuspect(pin *secret.Bytes, left int) (pinHash [32]byte) {
 	pinHash = p.hash(pin)
-	if left == triesLoggedIn { // without a count to compare with, checkSuspect must not clear the suspicion
+	if left == triesLoggedIn { // without a count to compare with, refreshSuspicion must not clear the suspicion
 		left = pinRejected
 	}
 	p.suspect[pinHash] = left
@@ -97,9 +97,9 @@ func (p *pinState) recordOutcome(pinHash [32]byte, err error) {
 // clearSuspect clears the suspicion of a PIN that was just set.
 func (p *pinState) clearSuspect(pin *secret.Bytes) { delete(p.suspect, p.hash(pin)) }
 
-// verifyCommand returns the VERIFY command, which checks a PIN. With nil data, it queries the number of tries left.
-func verifyCommand(reference byte, data []byte) apdu {
-	return apdu{instruction: insVerify, p2: reference, data: data}
+// pinQuery returns the VERIFY command without data, which queries the state of a PIN and does not use up a try.
+func pinQuery(reference byte) apdu {
+	return apdu{instruction: insVerify, p2: reference}
 }
 
 // sendSecrets sends command once, with the concatenation of secrets as its data, and then wipes that copy.
@@ -142,13 +142,13 @@ func (d *Device) hasNoPIN(ctx context.Context, op string, word status, send send
 	if word != statusInvalid {
 		return word == statusNotFound, nil
 	}
-	_, word, err := send(ctx, op, verifyCommand(soPIN, nil))
+	_, word, err := send(ctx, op, pinQuery(soPIN))
 	return word == statusNotFound, err
 }
 
 // triesLeft queries how many tries a PIN has left. It returns triesLoggedIn if the card is logged in with that PIN.
 func (d *Device) triesLeft(ctx context.Context, op string, reference byte, send sendFunc) (int, error) {
-	_, word, err := send(ctx, op, verifyCommand(reference, nil))
+	_, word, err := send(ctx, op, pinQuery(reference))
 	if err != nil {
 		return 0, err
 	}
@@ -217,7 +217,7 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 	case !validPINLength(pin):
 		return d.pinFormatError(op)
 	}
-	suspect := d.pins.checkSuspect(pin, left)
+	suspect := d.pins.refreshSuspicion(pin, left)
 	if suspect {
 		return d.suspectPINError(op, left)
 	}
@@ -234,7 +234,7 @@ func (d *Device) verifyUserPIN(ctx context.Context, op string, pin *secret.Bytes
 		return err
 	}
 	d.pins.dropLogin()
-	d.pins.user = pin.Clone()
+	d.pins.retained = pin.Clone()
 	return nil
 }
 
@@ -254,7 +254,7 @@ func (d *Device) pinStatusError(op string, word status, reference byte) error {
 // another program has changed it, so loginAgain marks it as rejected. The error then wraps both hsm.ErrNotLoggedIn
 // and an *hsm.PINError.
 func (d *Device) loginAgain(ctx context.Context, op string) error {
-	pin := d.pins.user
+	pin := d.pins.retained
 	if pin == nil {
 		return nil
 	}
@@ -262,12 +262,12 @@ func (d *Device) loginAgain(ctx context.Context, op string) error {
 	if err != nil {
 		return err
 	}
-	if left != triesLoggedIn && left <= lastTry {
+	if left != triesLoggedIn && left <= reservedTries {
 		d.pins.dropLogin()
 		return d.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf(
 			"the card has lost the login, and %s left: log in by hand", words.Count(left, "try is", "tries are")))
 	}
-	sent := pin.Clone() // verifyUserPIN may wipe d.pins.user
+	sent := pin.Clone() // verifyUserPIN may wipe d.pins.retained
 	defer sent.Wipe()
 	err = d.verifyUserPIN(ctx, op, sent, left)
 	var pinErr *hsm.PINError

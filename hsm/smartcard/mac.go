@@ -52,7 +52,7 @@ func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 	out := make([]byte, 0, n)
 	for len(out) < n {
 		want := min(chunkSize, n-len(out))
-		data, err := d.execute(ctx, op, apdu{instruction: insGetChallenge, expected: want, readOnly: true})
+		data, err := d.execute(ctx, op, apdu{instruction: insGetChallenge, responseLen: want, readOnly: true})
 		if err != nil {
 			return nil, err
 		}

@@ -17,18 +17,18 @@ type memory struct {
 // readFreeMemory updates d.memory. It sends INITIALIZE without data, which is a query and does not erase the card.
 // The query also makes the card reclaim the memory of deleted objects. Until then, the card may report that it is full.
 func (d *Device) readFreeMemory(ctx context.Context, op string) error {
-	query := apdu{class: classVendor, instruction: insInitialise, expected: maxShortResponse, readOnly: true}
+	query := apdu{class: classVendor, instruction: insInitialise, responseLen: maxShortResponse, readOnly: true}
 	data, word, err := d.sendOnce(ctx, op, query)
 	if err != nil {
 		return err
 	}
-	d.memory = memory{known: true, free: parseMemory(data, word)}
+	d.memory = memory{known: true, free: parseFreeMemory(data, word)}
 	return nil
 }
 
-// parseMemory returns the number of free bytes, which is in the first four of the last seven bytes of data. It
+// parseFreeMemory returns the number of free bytes, which is in the first four of the last seven bytes of data. It
 // returns unknownCount if the query failed, or if the number is missing or does not fit in an int32.
-func parseMemory(data []byte, word status) int {
+func parseFreeMemory(data []byte, word status) int {
 	at := len(data) - 7
 	if word != statusOK || at < 0 || data[at] > 0x7F {
 		return unknownCount

@@ -118,7 +118,7 @@ func FuzzParsers(f *testing.F) {
 			t.Error("an empty serial")
 		}
 		parseDKEKStatus(data)
-		parseMemory(data, statusOK)
+		parseFreeMemory(data, statusOK)
 		if j, ours := parseJournal(data); ours && (len(j.description) == 0 || j.slot > maxSlots) {
 			t.Errorf("%+v", j)
 		}

@@ -57,11 +57,11 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	case left == 0:
 		return d.fail(op, hsm.ErrPINBlocked, "")
 	}
-	suspect := d.pins.checkSuspect(old, left)
+	suspect := d.pins.refreshSuspicion(old, left)
 	if suspect {
 		return d.suspectPINError(op, left)
 	}
-	wasLoggedIn := d.pins.user != nil
+	wasLoggedIn := d.pins.retained != nil
 	d.pins.dropLogin() // if the outcome turns out to be unknown, neither PIN may be sent automatically
 	pinHash := d.pins.markSuspect(old, left)
 	err = d.sendUserPIN(ctx, op, insChangePIN, old, new)
@@ -71,7 +71,7 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	}
 	d.pins.clearSuspect(new)
 	if wasLoggedIn {
-		d.pins.user = new.Clone() // if the card is not logged in, the driver logs in when needed
+		d.pins.retained = new.Clone() // if the card is not logged in, the driver logs in when needed
 	}
 	return nil
 }

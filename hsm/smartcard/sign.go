@@ -31,7 +31,7 @@ func hashAvailable(h crypto.Hash) bool { return h > 0 && h <= crypto.BLAKE2b_512
 func signCommand(slot hsm.Slot, algorithm byte, input []byte) apdu {
 	return apdu{
 		class: classVendor, instruction: insSign, p1: byte(slot), p2: algorithm,
-		data: input, expected: anyLength, readOnly: true,
+		data: input, responseLen: anyLength, readOnly: true,
 	}
 }
 

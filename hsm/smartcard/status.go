@@ -23,8 +23,8 @@ const (
 	statusEndOfFile      status = 0x6282 // the file ended before the requested length
 	statusPublicKeyAuth  status = 0x6300 // from VERIFY: the card also requires public-key authentication
 	statusTries          status = 0x63C0 // the low four bits are the number of tries left
-	statusWrongLength    status = 0x6C00 // wrong response length requested; the low byte is the right one
-	statusLength         status = 0x6700 // the command has the wrong length
+	statusBadResponseLen status = 0x6C00 // wrong response length requested; the low byte is the right one
+	statusBadCommandLen  status = 0x6700 // the command has the wrong length
 	statusLoginRequired  status = 0x6982
 	statusBlocked        status = 0x6983
 	statusInvalid        status = 0x6984 // a temporary initial PIN, data of another DKEK, or a key's use limit reached
@@ -123,7 +123,7 @@ func (d *Device) isSessionLost(a apdu, word status, err error) bool {
 		return errors.Is(err, ErrReset)
 	}
 	otherApplication := word == statusBadClass || (word == statusBadInstruction && !a.mayBeUnsupported)
-	loggedOut := word == statusLoginRequired && d.pins.user != nil
+	loggedOut := word == statusLoginRequired && d.pins.retained != nil
 	return otherApplication || loggedOut
 }
 
@@ -175,7 +175,7 @@ func (d *Device) statusErrorFor(op, target string, word status) error {
 		cause = hsm.ErrNotLoggedIn
 	case statusBlocked:
 		cause = hsm.ErrPINBlocked
-	case statusLength, statusBadData, statusBadParameters:
+	case statusBadCommandLen, statusBadData, statusBadParameters:
 		cause = hsm.ErrBadInput
 	case statusConditions:
 		cause = errConditions

@@ -59,7 +59,10 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 }
 
 func wrapCommand(slot hsm.Slot) apdu {
-	return apdu{class: 0x80, instruction: 0x72, p1: byte(slot), p2: algorithmWrap, expected: anyLength, readOnly: true}
+	return apdu{
+		class: classVendor, instruction: 0x72, p1: byte(slot), p2: algorithmWrap,
+		responseLen: anyLength, readOnly: true,
+	}
 }
 
 // Unwrap imports a wrapped key into an empty slot. A card does not return the public key, so Unwrap computes it from
@@ -99,7 +102,7 @@ func (d *Device) Unwrap(
 	// The key now exists, so a rollback must delete it too.
 	object := hsm.Object{Slot: slot, Type: keyTypeBySize(family, bits), Attributes: cloneAttributes(attributes)}
 	if family == hsm.FamilyAES {
-		if err := d.confirmDescription(ctx, op, insUnwrap, slot, description); err != nil {
+		if err := d.ensureDescription(ctx, op, insUnwrap, slot, description); err != nil {
 			return hsm.Object{}, d.rollBack(ctx, op, slot, true, err)
 		}
 	} else {
@@ -147,7 +150,7 @@ func (d *Device) unwrapStatusError(op string, word status) error {
 	switch word {
 	case statusBadData, statusInvalid:
 		return d.fail(op, hsm.ErrBadBlob, "the card answered with "+word.String())
-	case statusLength:
+	case statusBadCommandLen:
 		return d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("the card answered with %s: %s", word, readerHint))
 	}
 	return d.statusError(op, word)
