@@ -44,11 +44,11 @@ const (
 	// HeaderRepeated, with any value, indicates that the client has just sent the same key operation
 	// to another node. The two requests then count only once against the client's limits.
 	HeaderRepeated = "X-Custodian-Repeated"
-	// HeaderNotPassedOn is set in the response to a key operation that was queued for the node's device
-	// and could not be forwarded. The client may then spread such operations over the nodes itself.
+	// HeaderNotPassedOn is set in the response to a key operation that had to queue for the node's device,
+	// and that the node could not forward to another node. The client may then balance the load itself.
 	HeaderNotPassedOn = "X-Custodian-Not-Passed-On"
-	// HeaderWillConfirm, with any value in a backup request, prevents the node from counting the
-	// backup until the caller confirms it with [ClusterBackupConfirm].
+	// HeaderWillConfirm, with any value in a backup request, announces that the caller will confirm with
+	// [ClusterBackupConfirm] that the file is stored. Until then, the node does not regard the backup as made.
 	HeaderWillConfirm = "X-Custodian-Will-Confirm"
 )
 
@@ -88,7 +88,7 @@ const (
 type Ack struct {
 	// Index is the log index at which the change was applied, or 0 if it was not written to the log.
 	Index uint64 `json:"index"`
-	// AuditPending is true if the change was made although a required audit sink is failing. The
-	// sink receives the record when it recovers.
+	// AuditPending is true if the change was made although a required audit sink (a destination for audit records
+	// whose failure normally blocks changes) is failing. The sink receives the record when it recovers.
 	AuditPending bool `json:"audit_pending,omitempty"`
 }

@@ -2,6 +2,10 @@ package api
 
 import "github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 
+// A key's approval rule can require approvals for each signature, which a ceremony collects. The ceremony request
+// contains only a digest, from which approvers cannot see what would be signed. The requester can therefore attach
+// the message itself.
+
 // MaxAttached is the maximum size in bytes of the message that a sign request can attach for its approvers.
 const MaxAttached = tobesigned.MaxSize
 
@@ -25,8 +29,13 @@ func (a Attach) Permits(message []byte) bool {
 	if len(message) == 0 || len(message) > MaxAttached {
 		return false
 	}
-	knownOnly := a == AttachKnown || a == ""
-	return a == AttachAll || (knownOnly && tobesigned.Describe(message).Kind != tobesigned.Other)
+	switch a {
+	case AttachAll:
+		return true
+	case AttachKnown, "":
+		return tobesigned.Describe(message).Kind != tobesigned.Other
+	}
+	return false
 }
 
 // AttachedQuery requests the message that was attached to a sign request.
@@ -36,7 +45,7 @@ type AttachedQuery struct {
 }
 
 // Attached is the message that the requester of a ceremony wants to sign, as the node reports it. Verify it by
-// comparing its digest with the digest in the ceremony's Open field.
+// comparing its digest with the digest in the ceremony request (the Open field of Ceremony).
 type Attached struct {
 	// Message is omitted if the requester attached nothing, the ceremony has ended, or no reachable
 	// node has the message.

@@ -9,7 +9,8 @@ type Attestation struct {
 	Version uint32 `json:"version"`
 	// Public is the version's SubjectPublicKeyInfo in DER. A symmetric key has none.
 	Public []byte `json:"public,omitempty"`
-	// Serial identifies the device that generated the version. It is empty for an imported or adopted version.
+	// Serial identifies the device that generated the version. It is empty if the version was imported, or adopted
+	// from an object that was already in a device.
 	Serial string `json:"serial,omitempty"`
 	// Statements normally has one entry, or none. If members have stored different statements, it has all of
 	// them, and one that verifies is enough.

@@ -28,7 +28,8 @@ type AuditRecord struct {
 	// Detail is a human-readable description. From command version 8, it is followed by facts, each written as a
 	// tab and name=value. A value that begins with a quotation mark is a JSON string.
 	Detail string `json:"detail,omitempty"`
-	// Hash is the value of the hash chain at this record, as 64 hexadecimal digits.
+	// Hash covers this record and the previous record's hash, so the records form a chain. It has 64 hexadecimal
+	// digits.
 	Hash string `json:"hash"`
 }
 

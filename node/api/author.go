@@ -2,6 +2,10 @@ package api
 
 import "time"
 
+// Removing an operator does not undo their lasting changes: for example, a client that they added retains its access.
+// The cluster therefore records the author of such changes, so that the remaining operators can review them. An
+// operator then either undoes a change or accepts it, which means taking over the responsibility for it.
+
 // Author identifies who requested a change.
 type Author struct {
 	// Name is the name that the operator, client or member had at that time.
@@ -106,8 +110,8 @@ type Invited struct {
 	Token *Act `json:"token"`
 }
 
-// AcceptRequest accepts a client that a former operator added, or a deletion that a former operator requested.
-// Exactly one field must be set.
+// AcceptRequest makes the caller responsible for a client that a former operator added, or for a deletion that a
+// former operator requested. Exactly one field must be set.
 type AcceptRequest struct {
 	// Client is a name or a fingerprint.
 	Client string `json:"client,omitempty"`

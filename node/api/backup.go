@@ -2,9 +2,13 @@ package api
 
 import "time"
 
+// A backup on a node's own disk is lost with that node. A remote caller, typically a client with the role fetcher,
+// therefore stores backups elsewhere. The caller checks whether its newest backup is out of date, fetches a new one if
+// so, and then confirms to the node that the file is stored.
+
 // BackupCheckRequest describes the newest backup that the caller has stored.
 type BackupCheckRequest struct {
-	// Digest is the result of fsm.View.BackupDigest for the backup's state, in hexadecimal.
+	// Digest is the hexadecimal digest of the replicated state in the backup, as computed by fsm.View.BackupDigest.
 	Digest string `json:"digest"`
 }
 
@@ -14,8 +18,8 @@ type BackupCheck struct {
 	Behind bool `json:"behind"`
 }
 
-// Offsite describes what a loss of all nodes would lose: the changes after the newest backup that a
-// remote caller has confirmed. Files that were copied from a node's backup directory are not known.
+// Offsite describes what would be lost together with all nodes: the changes after the newest backup that a remote
+// caller has confirmed. Files that were copied from a node's backup directory are not taken into account.
 type Offsite struct {
 	// At is when that backup was made. It is absent if none is known, or if its DKEK has been retired.
 	At time.Time `json:"at,omitzero"`
@@ -25,11 +29,13 @@ type Offsite struct {
 	Versions int `json:"versions"`
 	// Changes is the number of other changes that would be lost, such as the removal of a client.
 	Changes int `json:"changes"`
-	// AtLeast is true if the audit records are not sufficient to count everything.
+	// AtLeast is true if Versions and Changes are lower bounds, because the audit records from which they are counted
+	// are incomplete.
 	AtLeast bool `json:"at_least,omitempty"`
 	// Since is the time of the first change that would be lost, or an estimate if that has no audit record.
 	// It is absent if nothing would be lost.
 	Since time.Time `json:"since,omitzero"`
-	// Overdue is true if a client has the role fetcher, and should have stored that change by now.
+	// Overdue is true if the cluster has a client with the role fetcher, which should by now have stored a backup that
+	// includes the first of these changes.
 	Overdue bool `json:"overdue,omitempty"`
 }

@@ -9,11 +9,11 @@ const (
 	CauseUnknownRoute     Cause = "unknown_route"     // the node does not have the route
 	CauseUnknownParameter Cause = "unknown_parameter" // the route does not support a query parameter
 	CauseDKEKNotCreated   Cause = "dkek_not_created"  // the cluster has no DKEK, and is not known to be creating one
-	CauseKeyForbids       Cause = "key_forbids"       // the key forbids it, for example by its usage or clients
-	CauseKeyUnchanged     Cause = "key_unchanged"     // the key already has these clients and copies
-	CauseLastCopy         Cause = "last_copy"         // the member may have the last copy of a quarantined key
+	CauseKeyForbids       Cause = "key_forbids"       // a key setting, such as usage or clients, forbids the operation
+	CauseKeyUnchanged     Cause = "key_unchanged"     // the key already has the requested clients and copies
+	CauseLastCopy         Cause = "last_copy"         // a member to remove may have a quarantined key's last copy
 	CauseRebuilding       Cause = "rebuilding"        // no key is used or generated until the rebuild is finished
-	CauseTokenRemoved     Cause = "token_removed"     // the token was removed: see ClientAddRequest.Revive
+	CauseTokenRemoved     Cause = "token_removed"     // the client token was removed: see ClientAddRequest.Revive
 )
 
 // Causes of the state of a node or a device.
@@ -22,12 +22,12 @@ const (
 	CauseDeviceInUse   Cause = "device_in_use"  // another program is using the device
 	CauseDeviceStorage Cause = "device_storage" // the device cannot read or write its storage
 	// CauseFenced means that a recovery declared the node lost, and that it refuses key operations and changes.
-	// It is also the cause of those errors, and of the node's warning about it.
+	// It accompanies the node's state, the errors for the refused requests, and the node's warning.
 	CauseFenced Cause = "fenced"
 )
 
 // CauseSinkMissing is the cause of an error, of a node's state and of a warning when the policy requires auditing and
-// the node has no required audit sink.
+// the node has no required audit sink. Such a sink is a destination for audit records whose failure blocks requests.
 const CauseSinkMissing Cause = "sink_missing"
 
 // Causes of warnings.

@@ -14,8 +14,8 @@ type CeremonyTerms struct {
 const (
 	CeremonyOpen     = "open"     // waiting for approvals
 	CeremonyApproved = "approved" // shares may be released, or the wrapped key may be fetched
-	CeremonyDone     = "done"     // ended in success, or unproven (a drill may still prove it)
-	CeremonyFailed   = "failed"   // ended without success: failed, denied, lost, expired, void
+	CeremonyDone     = "done"     // ended with the outcome "success" or "unproven"; see Ceremony.Outcome
+	CeremonyFailed   = "failed"   // ended with any other outcome
 )
 
 // Ceremony is a recorded operation that operators approve by signing the exact bytes of its request.
@@ -36,6 +36,9 @@ type Ceremony struct {
 	// State is "open", "approved", "done" or "failed".
 	State string `json:"state"`
 	// Outcome is how the ceremony ended: "success", "unproven", "failed", "denied", "lost", "expired" or "void".
+	// "unproven" means that a reshare delivered all shares, but a drill has yet to prove them. "lost" means that a node
+	// lost a secret that it had only in memory, for example by restarting. "void" means that another change, such as
+	// a change of operators, invalidated the ceremony.
 	Outcome string `json:"outcome,omitempty"`
 	// Detail explains the outcome.
 	Detail string `json:"detail,omitempty"`
@@ -55,7 +58,8 @@ type Ceremony struct {
 	Open []byte `json:"open"`
 	// TakesPrehashed is true if an Ed25519 key may sign a hash of Open. See "Signed statements" in docs/format.md.
 	TakesPrehashed bool `json:"takes_prehashed,omitempty"`
-	// Needed is the number of required approvals. It is 0 for a reshare that is the successor of a provision.
+	// Needed is the number of required approvals. It is 0 for a reshare that was approved together with a preceding
+	// provision (see Successor).
 	Needed int `json:"needed"`
 	// Approvals are the approvals received so far.
 	Approvals []Approval `json:"approvals"`
@@ -70,12 +74,13 @@ type Ceremony struct {
 	Warnings []string `json:"warnings,omitempty"`
 	// WarningCauses maps some of the Warnings to a machine-readable cause, such as "escrow_due".
 	WarningCauses map[string]Cause `json:"warning_causes,omitzero"`
-	// Successor is the ID of the reshare that followed a provision.
+	// Successor is the ID of the reshare that followed this provision, typically to make the provisioned node a
+	// holder. The provision's approvals also cover that reshare.
 	Successor string `json:"successor,omitempty"`
 	// Revision increases with every change. Pass it as After to wait for the next change.
 	Revision uint64 `json:"revision"`
-	// AuditPending is true in the response to a change that was made although a required audit sink
-	// is failing. The sink receives the record when it recovers.
+	// AuditPending is true in the response to a change that was made although a required audit sink (a destination for
+	// audit records whose failure normally blocks changes) is failing. The sink receives the record when it recovers.
 	AuditPending bool `json:"audit_pending,omitempty"`
 }
 
@@ -128,7 +133,7 @@ type Progress struct {
 	Total int `json:"total"`
 }
 
-// Ceremonies is a list of ceremonies, newest first. Their Open fields are empty.
+// Ceremonies is a list of ceremonies, newest first. Their ceremony requests (the Open fields) are empty.
 type Ceremonies struct {
 	Ceremonies []Ceremony `json:"ceremonies"`
 	// Newest is the log index of the first ceremony in the list. Pass it as After to wait for a newer ceremony.
@@ -167,7 +172,8 @@ type CeremonySignRequest struct {
 	ID string `json:"id"`
 	// Operator is the fingerprint of the signing key.
 	Operator string `json:"operator"`
-	// Signature covers the exact bytes of Open, in the signature domain for approvals or for denials.
+	// Signature covers the ceremony request (Open). Approvals and denials use different signature domains, so that
+	// neither can be passed off as the other.
 	Signature []byte `json:"signature"`
 	// Reason explains a denial to the requester, in up to 1024 bytes. An approval has no reason.
 	Reason string `json:"reason,omitempty"`

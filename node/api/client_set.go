@@ -2,8 +2,9 @@ package api
 
 import "time"
 
-// ClientSetRequest changes a user's permissions. Limits that it does not mention are unchanged. The cluster applies
-// replacements first, then removals, then additions. At least one prefix and one verb must remain.
+// ClientSetRequest changes a client's permissions or expiry. Only a client with the role user has permissions: verbs
+// (actions), which apply to the keys whose names start with one of its prefixes. The cluster applies replacements
+// first, then removals, then additions. At least one prefix and one verb must remain.
 type ClientSetRequest struct {
 	// Client is a name or a fingerprint.
 	Client string `json:"client"`
@@ -19,8 +20,9 @@ type ClientSetRequest struct {
 	RemovePrefixes []string `json:"remove_prefixes,omitempty"`
 	// RemoveVerbs are the verbs to revoke.
 	RemoveVerbs []Verb `json:"remove_verbs,omitempty"`
-	// Limits are set in the same change. Each entry replaces the limit with the same Keys, and an entry with neither
-	// a count nor hours removes that limit. The field requires command version 11.
+	// Limits restrict how often and when the client uses keys. Each entry replaces the limit with the same Keys, and an
+	// entry with neither a count nor hours removes that limit. Other limits are unchanged. The field requires command
+	// version 11.
 	Limits []Limit `json:"limits,omitempty"`
 	// EndsAt sets the expiry of a client of any role, even if it has already expired. It requires command version 11.
 	EndsAt *time.Time `json:"ends_at,omitempty"`

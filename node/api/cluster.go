@@ -1,9 +1,6 @@
 package api
 
-import (
-	"cmp"
-	"time"
-)
+import "time"
 
 // Cluster identifies a cluster and its members. A client stores it in its cluster file.
 type Cluster struct {
@@ -23,7 +20,10 @@ type Cluster struct {
 // OlderThan reports whether c has an older member list than other. If neither list is older,
 // their addresses may still differ.
 func (c Cluster) OlderThan(other Cluster) bool {
-	return cmp.Or(cmp.Compare(c.Incarnation, other.Incarnation), cmp.Compare(c.Changes, other.Changes)) < 0
+	if c.Incarnation != other.Incarnation {
+		return c.Incarnation < other.Incarnation
+	}
+	return c.Changes < other.Changes
 }
 
 // Endpoint contains what a client needs to connect to a member.
@@ -109,7 +109,7 @@ type Member struct {
 	Share *ShareHealth `json:"share,omitempty"`
 	// JoinedAt is when the member joined.
 	JoinedAt time.Time `json:"joined_at"`
-	// Removal is set if the log of the program that embeds the nodes no longer has a server with this name.
+	// Removal is set for an embedded node that is due to be removed because its server left the host program's cluster.
 	Removal *Removal `json:"removal,omitempty"`
 	// ReplacedBy is the node whose device was provisioned to replace this member's device, if any. A
 	// replaced member no longer holds a share, and should be removed.
@@ -118,8 +118,9 @@ type Member struct {
 	Settings *NodeSettings `json:"settings,omitempty"`
 }
 
-// Removal describes the pending removal of a member whose server is missing from the log of the program
-// that embeds the nodes. If the server returns, the member is not removed.
+// Removal describes the pending removal of an embedded node. Such nodes can use the Raft log of their host program, in
+// which each member corresponds to the server with the same name. A member whose server has left is removed after a
+// delay, unless the server returns.
 type Removal struct {
 	// At is when the member will be removed. It is omitted if the leader has not reported a time.
 	At *time.Time `json:"at,omitempty"`
@@ -132,8 +133,9 @@ type Members struct {
 	Members []Member `json:"members"`
 }
 
-// IncarnationPlanRequest requests a recovery plan for resuming operation after the program that
-// embeds the node has restored its log to an earlier state.
+// IncarnationPlanRequest requests a recovery plan for embedded nodes that use the Raft log of their host program. If
+// that program restores its log to an earlier state, the cluster's state is rolled back too. To resume operation, the
+// operators sign the plan, which starts a new incarnation.
 type IncarnationPlanRequest struct {
 	// Reason is the reason to record.
 	Reason string `json:"reason,omitempty"`
@@ -149,7 +151,7 @@ type IncarnationPlan struct {
 type IncarnationRequest struct {
 	// Plan is the unmodified file from the IncarnationPlan.
 	Plan []byte `json:"plan"`
-	// Approvals are operators' signatures over the plan's statement, without names and times.
+	// Approvals are the operators' signatures that approve the plan. Their Name and At fields are not set.
 	Approvals []Approval `json:"approvals"`
 }
 
@@ -157,8 +159,8 @@ type IncarnationRequest struct {
 type MemberRemoveRequest struct {
 	// Node is the member's full name or ID.
 	Node string `json:"node"`
-	// AcceptLoss removes the member even if too few other holders respond and have a readable share. Under dual
-	// control, this requires approvals.
+	// AcceptLoss removes the member even if too few other holders respond and have a readable share, which risks the
+	// loss of the DKEK. Under dual control, this requires approvals.
 	AcceptLoss bool `json:"accept_loss,omitempty"`
 	// AcceptLastCopy removes the member even if its device may have the last copy of a quarantined key. AcceptLoss
 	// implies it. Nodes before release 0.6.0 reject the field, so set it after an error with the cause "last_copy".

@@ -15,7 +15,9 @@ type Device struct {
 	Kind string `json:"kind"`
 	// Serial is the device's serial number.
 	Serial string `json:"serial"`
-	// State is "blank", "shares missing", "ready", "no backup", "gone", "locked", "foreign DKEK" or "former DKEK".
+	// State is "blank", "shares missing" (the DKEK is incomplete), "ready", "no backup" (initialised without a DKEK),
+	// "gone" (not responding), "locked" (the node cannot log in), "foreign DKEK" (not this cluster's) or "former DKEK"
+	// (being replaced by a rekey).
 	State string `json:"state"`
 	// KCV is the key check value of the device's DKEK, if it has one.
 	KCV string `json:"kcv,omitempty"`
@@ -34,7 +36,7 @@ type Device struct {
 	Weakness string `json:"weakness,omitempty"`
 	// OnlyCopies is a human-readable list of the objects of which the cluster had no copy when the node last
 	// reported. It is recorded from command version 13.
-	OnlyCopies string `json:"only_copies,omitempty" cbor:"-"` // members refuse unknown fields
+	OnlyCopies string `json:"only_copies,omitempty" cbor:"-"` // not sent to peers: older ones reject unknown fields
 	// Combines is true if the device itself reconstructs the DKEK from shares, and false if its host does.
 	Combines bool `json:"combines"`
 	// ReportedAt is when the device's node last reported its state. It is the zero time (year 1) if
@@ -101,7 +103,7 @@ type DeviceDetails struct {
 	// Why, if set, explains why the device's keys cannot be used now.
 	Why string `json:"why,omitempty"`
 	// Cause is the machine-readable form of Why: "device_in_use", "device_storage", or empty.
-	Cause Cause `json:"cause,omitempty" cbor:"-"` // members refuse unknown fields
+	Cause Cause `json:"cause,omitempty" cbor:"-"` // not sent to peers: older ones reject unknown fields
 	// LoggedIn is true if the device has accepted the PIN.
 	LoggedIn bool `json:"logged_in"`
 	// FreeSlots is a lower bound on how many more keys the device can hold, or -1 if unknown.
@@ -114,15 +116,16 @@ type DeviceDetails struct {
 	Aside []AsideObject `json:"aside,omitempty"`
 	// MoreAside is the number of further quarantined objects, in higher slots, that do not fit into the response.
 	MoreAside int `json:"more_aside,omitempty"`
-	// Copies are other programs' objects whose keys the cluster also has, for example after an
-	// adoption. They are retained for those programs.
+	// Copies are objects that other programs created in the device, and whose keys the cluster also has, for example
+	// because it adopted them. They are retained for those programs.
 	Copies []AsideObject `json:"copies,omitempty"`
 	// UnknownObjects is the number of further objects that may belong to no key. The node can
 	// classify them only once it has the cluster's state.
 	UnknownObjects int `json:"unknown_objects,omitempty"`
 }
 
-// AsideObject is a quarantined object in a device. It is left untouched until an operator adopts or deletes it.
+// AsideObject is a quarantined object in a device. It is left untouched until an operator deletes it, or adopts it as
+// a key of the cluster.
 type AsideObject struct {
 	// Slot is the object's slot in the device.
 	Slot uint32 `json:"slot"`
@@ -140,8 +143,8 @@ type AsideObject struct {
 type ReplaceRequest struct {
 	// Node is a name, an ID or a unique prefix (at least 4 characters for an ID).
 	Node string `json:"node"`
-	// Replaces is the name, ID or unique prefix of a lost member, whose share the subsequent reshare
-	// drops. Leave it empty if the node itself survived.
+	// Replaces is the name, ID or unique prefix of a lost member that Node takes over from. The reshare that follows
+	// the provision removes that member from the holders. Leave the field empty if only the device was lost.
 	Replaces string `json:"replaces,omitempty"`
 	// NewDKEK applies only during a rekey, before the keys are rewrapped. If it is true, the device receives the new
 	// DKEK and can generate keys. Otherwise the device receives the former DKEK and loads the existing keys.

@@ -10,7 +10,8 @@ type DKEK struct {
 	State string `json:"state"`
 	// KCV is the DKEK's key check value, as 16 upper-case hexadecimal digits.
 	KCV string `json:"kcv,omitempty"`
-	// Origin is "dealt", "imported" or "single".
+	// Origin is "dealt" (generated jointly by the holders), "imported" (entered from share files) or "single" (shared
+	// with a threshold of 1 at some time).
 	Origin string `json:"origin,omitempty"`
 	// Epoch is the number of the newest proven sharing, or 0 if there is none.
 	Epoch uint64 `json:"epoch"`
@@ -39,7 +40,7 @@ type DKEK struct {
 	Files []DKEKFiles `json:"files,omitempty"`
 	// FilesIncomplete is true if older entries may be missing from Files.
 	FilesIncomplete bool `json:"files_incomplete,omitempty"`
-	// FormerOperators are the names of all removed operator keys. The review of an escrow warns of these people.
+	// FormerOperators are the names of all removed operators. Approvers are warned if an escrow includes one of them.
 	FormerOperators []string `json:"former_operators,omitempty"`
 }
 
@@ -72,7 +73,7 @@ type ShareHolder struct {
 type ShareHealth struct {
 	// Epoch is the number of the sharing to which the share belongs.
 	Epoch uint64 `json:"epoch"`
-	// OK is true if the share could be unsealed and matched its commitments.
+	// OK is true if the holder could decrypt the share, and verify it against the sharing's public commitments.
 	OK bool `json:"ok"`
 	// Text describes the problem, if there is one.
 	Text string `json:"text,omitempty"`
@@ -87,8 +88,8 @@ type CreateDKEKRequest struct {
 	CeremonyTerms
 }
 
-// ImportDKEKRequest opens a create ceremony for an existing DKEK. The nodes at which its share
-// files are entered deal new shares to all members.
+// ImportDKEKRequest opens a create ceremony for a DKEK that already exists as share files, such as the .pbe files of
+// sc-hsm-tool. People enter those files at one or more nodes, which deal new shares to all members.
 type ImportDKEKRequest struct {
 	// At specifies the nodes at which share files are entered, and the number of files at each.
 	At []ImportPart `json:"at"`
@@ -108,7 +109,8 @@ type ImportPart struct {
 	Files int `json:"files"`
 }
 
-// ExportDKEKRequest opens an export ceremony.
+// ExportDKEKRequest opens an export ceremony, in which a threshold of holders each write an encrypted share file.
+// Together, the files reconstruct the DKEK outside the cluster.
 type ExportDKEKRequest struct {
 	// Holders selects a threshold of holders by name, ID or unique prefix. Empty means the first
 	// holders that can release their shares.
@@ -124,7 +126,7 @@ type ShareFile struct {
 	File []byte `json:"file"`
 }
 
-// EscrowRequest opens an escrow ceremony.
+// EscrowRequest opens an escrow ceremony, which deals shares of the DKEK to people, as one encrypted file each.
 type EscrowRequest struct {
 	// Threshold is the number of people required to reconstruct the DKEK. It must be at least 2.
 	Threshold int `json:"threshold"`

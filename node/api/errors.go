@@ -12,7 +12,7 @@ import (
 // Code is a machine-readable error code. Codes are stable.
 type Code string
 
-// The replicated state machine rejects changes with these codes. Every node returns the same code for such a change.
+// A node returns these codes when the replicated state machine rejects a change. Every node returns the same code.
 const (
 	CodeBadRequest Code = "bad_request" // the request is malformed or out of range; do not retry it
 	CodeNotFound   Code = "not_found"
@@ -35,7 +35,7 @@ const (
 	CodeForbidden       Code = "forbidden"       // the caller does not have the permission
 	CodeTooLarge        Code = "too_large"
 	CodeTimeout         Code = "timeout" // the outcome is unknown; retry with the same request ID
-	CodeSealed          Code = "sealed"
+	CodeSealed          Code = "sealed"  // the node cannot operate, for example until it receives its seal secret
 	CodeNoQuorum        Code = "no_quorum"
 	CodeStale           Code = "stale"   // the node has had no quorum for longer than the policy allows
 	CodeNoDKEK          Code = "no_dkek" // the cluster or the device has no DKEK yet
@@ -49,7 +49,8 @@ const (
 	// CodeLimited means that one of the client's limits forbids the operation now. Other nodes would
 	// reject it too. Error.RetryAfterSeconds specifies when to retry.
 	CodeLimited Code = "limited"
-	// CodeUnchanged means that a request with IfChanged would change nothing, so no ceremony was opened.
+	// CodeUnchanged means that no ceremony was opened, because the request sets IfChanged (see [GovernRequest]) and
+	// would change nothing.
 	CodeUnchanged Code = "unchanged"
 )
 
@@ -112,16 +113,16 @@ func (c Code) Known() bool { _, ok := codeInfo[c]; return ok }
 
 // Status returns the HTTP status for the code, or 500 if the code is unknown.
 func (c Code) Status() int {
-	if m, ok := codeInfo[c]; ok {
-		return m.status
+	if info, ok := codeInfo[c]; ok {
+		return info.status
 	}
 	return http.StatusInternalServerError
 }
 
 // Exit returns nodectl's exit code for the code, or [ExitFailed] if the code is unknown.
 func (c Code) Exit() int {
-	if m, ok := codeInfo[c]; ok {
-		return m.exit
+	if info, ok := codeInfo[c]; ok {
+		return info.exit
 	}
 	return ExitFailed
 }
@@ -157,7 +158,7 @@ type Error struct {
 }
 
 // packagePrefixes matches prefixes such as "fsm: " at the start of an error message, or of a wrapped
-// or joined error within it. Package names mean nothing to users.
+// or joined error within it. Package names mean nothing to users. Group 1 is the separator before the prefixes.
 var packagePrefixes = regexp.MustCompile(`(^|: |; |\n|\()(?:(?:node|fsm|dkek|hsm|soft|keyblob|drivers|smartcard|pkcs11|transport|secret|client|api): )+`)
 
 // Plain prepares an error message for display. It removes package prefixes such as "fsm: ", and joins lines with "; ".
@@ -203,5 +204,6 @@ func (e *Error) Error() string {
 // Is lets errors.Is(err, &api.Error{Code: c}) match by code. The target must have no other field set.
 func (e *Error) Is(target error) bool {
 	t, ok := target.(*Error)
-	return ok && *t == Error{Code: t.Code} && t.Code == e.Code
+	isCodeOnly := ok && *t == Error{Code: t.Code}
+	return isCodeOnly && t.Code == e.Code
 }

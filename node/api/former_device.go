@@ -2,10 +2,11 @@ package api
 
 import "time"
 
-// FormerDevice is a device that left the cluster with the DKEK in it.
+// FormerDevice is a device that left the cluster with the DKEK in it. Such a device can still load the cluster's
+// wrapped keys, so the cluster tracks it, and an operator records what became of it with a RetireRequest.
+// The list of former devices has a limited length. Devices that do not fit are only counted, in one overflow entry.
 type FormerDevice struct {
-	// Serial is the device's serial number. It is empty in the overflow entry, which counts the devices that did not
-	// fit into the list.
+	// Serial is the device's serial number. It is empty in the overflow entry.
 	Serial string `json:"serial,omitempty"`
 	// Kind is the kind of device.
 	Kind string `json:"kind,omitempty"`
@@ -28,7 +29,7 @@ type FormerDevice struct {
 	// Kept is the operator's reason, if the device was recorded as kept by its owner. Such a device still has the
 	// DKEK, so Open is 1.
 	Kept string `json:"kept,omitempty"`
-	// OnlyCopies is a human-readable list of the objects of which the cluster had no copy when the node last
+	// OnlyCopies is a human-readable list of the device's objects of which the cluster had no copy when the node last
 	// reported. It is recorded from command version 13.
 	OnlyCopies string `json:"only_copies,omitempty"`
 }
@@ -45,7 +46,7 @@ type RetireRequest struct {
 	Kept bool `json:"kept,omitempty"`
 	// Reason is stored in the audit record.
 	Reason string `json:"reason"`
-	// KCV, together with Lost, records the loss of a device that need not have an entry. It is the key check value of
-	// the newest DKEK that the device may have. Index is then ignored. The field requires command version 11.
+	// KCV, together with Lost, reports the loss of a device even if it has no FormerDevice entry. It is the key check
+	// value of the newest DKEK that the device may have. Index is then ignored. The field requires command version 11.
 	KCV string `json:"kcv,omitempty"`
 }

@@ -2,7 +2,8 @@ package api
 
 import "time"
 
-// Health states.
+// These are the values of Health.State. The seal secret encrypts a node's secrets on disk, and the PIN unlocks its
+// device.
 const (
 	StateOpen    = "open"    // the node is operational
 	StateSealed  = "sealed"  // the seal secret or PIN is missing, or the log has an unsupported command
@@ -40,8 +41,9 @@ type Identity struct {
 	Prefixes []string `json:"prefixes,omitempty"`
 	// Verbs are what a user may do under its prefixes.
 	Verbs []Verb `json:"verbs,omitempty"`
-	// ClusterOrigin is the ID of the earlier cluster whose identity this rebuilt cluster continues. The agent derives
-	// the serial number of its PKCS #11 token from it. It is absent if that is the cluster's own ID.
+	// ClusterOrigin is set in a rebuilt cluster, and is the ID of the original cluster. The agent, which offers the
+	// cluster's keys to local programs as a PKCS #11 token, derives the token's serial number from it, so that a
+	// rebuild does not change that number. The field is absent if it would equal the cluster's own ID.
 	ClusterOrigin string `json:"cluster_origin,omitempty"`
 	// Rebuilding is true until a rebuild has ended. ClusterOrigin is not known before that.
 	Rebuilding bool `json:"rebuilding,omitempty"`

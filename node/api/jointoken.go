@@ -23,7 +23,8 @@ type JoinToken struct {
 	Address string
 	// Fingerprint identifies that member's node key.
 	Fingerprint [32]byte
-	// Govern is the sequence number of the operator set, and Operators is the set's digest.
+	// Govern and Operators identify the operator set that the joining node is to trust. Govern is the set's sequence
+	// number, and Operators is its digest.
 	Govern    uint64
 	Operators [32]byte
 	// Secret is the seed from which the token's key is derived.
@@ -50,7 +51,7 @@ func (JoinToken) MarshalJSON() ([]byte, error) {
 
 // Text encodes the token, including its secret, as "kcjoin1." followed by the unpadded base64url of
 //
-//	cluster (16) || fingerprint (32) || govern number (8, big-endian)
+//	cluster (16) || fingerprint (32) || operator set number (8, big-endian)
 //	|| operator set digest (32) || secret (32) || length of the address (1)
 //	|| address || first 8 bytes of the SHA-256 of the prefix and all preceding fields
 func (t *JoinToken) Text() (string, error) {
@@ -70,6 +71,7 @@ func (t *JoinToken) Text() (string, error) {
 	return joinTokenPrefix + base64.RawURLEncoding.EncodeToString(b), nil
 }
 
+// joinTokenSum returns the checksum of the encoded fields b, which detects a mistyped token.
 func joinTokenSum(b []byte) []byte {
 	input := append([]byte(joinTokenPrefix), b...)
 	defer clear(input) // b contains the token's secret
@@ -85,26 +87,28 @@ func ParseJoinToken(text string) (*JoinToken, error) {
 	if !ok || len(text) > maxJoinTokenText {
 		return nil, ErrJoinToken
 	}
-	b, err := base64.RawURLEncoding.Strict().DecodeString(rest)
-	if err != nil || len(b) < joinTokenFixedLen+joinTokenSumLen {
+	decoded, err := base64.RawURLEncoding.Strict().DecodeString(rest)
+	if err != nil || len(decoded) < joinTokenFixedLen+joinTokenSumLen {
 		return nil, ErrJoinToken
 	}
-	defer clear(b)
-	b, sum := b[:len(b)-joinTokenSumLen], b[len(b)-joinTokenSumLen:]
-	if !bytes.Equal(joinTokenSum(b), sum) {
+	defer clear(decoded)
+	sumOffset := len(decoded) - joinTokenSumLen
+	fields, sum := decoded[:sumOffset], decoded[sumOffset:]
+	if !bytes.Equal(joinTokenSum(fields), sum) {
 		return nil, ErrJoinToken
 	}
 
 	t := &JoinToken{}
-	next := func(n int) []byte { part := b[:n]; b = b[n:]; return part }
-	copy(t.Cluster[:], next(16))
-	copy(t.Fingerprint[:], next(32))
-	t.Govern = binary.BigEndian.Uint64(next(8))
-	copy(t.Operators[:], next(32))
-	copy(t.Secret[:], next(32))
-	if n := int(next(1)[0]); n == 0 || n != len(b) {
+	unread := bytes.NewBuffer(fields) // shares the memory of decoded, so the secret is still cleared
+	copy(t.Cluster[:], unread.Next(16))
+	copy(t.Fingerprint[:], unread.Next(32))
+	t.Govern = binary.BigEndian.Uint64(unread.Next(8))
+	copy(t.Operators[:], unread.Next(32))
+	copy(t.Secret[:], unread.Next(32))
+	addressLen := int(unread.Next(1)[0])
+	if addressLen == 0 || addressLen != unread.Len() {
 		return nil, ErrJoinToken
 	}
-	t.Address = string(b)
+	t.Address = unread.String()
 	return t, nil
 }

@@ -14,8 +14,9 @@ type Key struct {
 	Labels map[string]string `json:"labels,omitempty"`
 	// Copies is how many devices must hold a version before it is acknowledged.
 	Copies int `json:"copies"`
-	// Clients restricts cryptographic operations with the key to the callers with these fingerprints. A login is
-	// refused even if it is listed. Empty means every client whose permissions cover the key.
+	// Clients restricts cryptographic operations with the key to the callers with these fingerprints. Empty means every
+	// client whose permissions cover the key. A login is refused even if it is listed, because any member can create a
+	// session for a login.
 	Clients []string `json:"clients,omitempty"`
 	// AbsentClients are the entries of Clients that match no user, operator or member, or that belong to a login.
 	AbsentClients []string `json:"absent_clients,omitempty"`
@@ -39,8 +40,8 @@ type Key struct {
 	Versions []KeyVersion `json:"versions"`
 	// Omitted is the number of omitted versions.
 	Omitted int `json:"omitted,omitempty"`
-	// AuditPending is true in the response to a change that was made although a required audit sink
-	// is failing. The sink receives the record when it recovers.
+	// AuditPending is true in the response to a change that was made although a required audit sink (a destination for
+	// audit records whose failure normally blocks changes) is failing. The sink receives the record when it recovers.
 	AuditPending bool `json:"audit_pending,omitempty"`
 }
 
@@ -100,17 +101,17 @@ type KeyVersion struct {
 	// BlobHash is the hexadecimal SHA-256 of a symmetric version's wrapped key, which identifies the version in a
 	// backup. A rekey changes it. It is omitted for a destroyed version, and by nodes of release 0.5.0 or earlier.
 	BlobHash string `json:"blob_hash,omitempty"`
-	// Imported is set for a version that was generated outside the cluster. It is the SHA-256 of the
-	// imported wrapped key, or the source hash of an imported private key, in hexadecimal. The cluster
+	// Imported is set for a version that was generated outside the cluster. It is the hexadecimal SHA-256 of the
+	// imported wrapped key or, for a key imported in plaintext, the Source of its ImportedKey. The cluster
 	// does not know who used such a version before, and there may be backups of it elsewhere.
 	Imported string `json:"imported,omitempty"`
 	// Weak explains why the version can be guessed, and is empty if no weakness is known. If it is
 	// set, create a new version, and delete this one once nothing needs it.
 	Weak string `json:"weak,omitempty"`
-	// Older is true if the version predates the DKEK. Anyone with a former DKEK and a backup from that time can
-	// obtain the key.
+	// Older is true if the version was created before a rekey introduced the current DKEK. Anyone with a former DKEK
+	// and a backup from that time can obtain the key.
 	Older bool `json:"older,omitempty"`
-	// Mark is the tag with which the version was disabled, unless it has since been disabled in another way.
+	// Mark is the tag of the KeyMarkRequest that disabled the version. Disabling the version in another way clears it.
 	Mark string `json:"mark,omitempty"`
 	// Certificate is set for a version that has a certificate chain.
 	Certificate *CertificateSummary `json:"certificate,omitempty"`
@@ -143,7 +144,7 @@ type KeyListQuery struct {
 	Limit int `query:"limit"`
 	// Label selects the keys that have a label, specified as NAME or NAME=VALUE.
 	Label string `query:"label"`
-	// Older selects the keys with a version that is older than the DKEK.
+	// Older selects the keys with a version that was created before a rekey introduced the current DKEK.
 	Older bool `query:"older"`
 	// Client selects the keys whose Clients include this fingerprint.
 	Client string `query:"client"`
@@ -197,8 +198,9 @@ type KeyImportRequest struct {
 	// Mark is the mark with which the version was disabled in the cluster that this one was rebuilt from. It requires
 	// command version 13.
 	Mark string `json:"mark,omitempty"`
-	// WrappedHash is the SHA-256 that a backup records for the ciphertext of a key that was first imported in
-	// plaintext. Nodes then refuse that ciphertext as a key of another type. It requires command version 13.
+	// WrappedHash is the SHA-256 of the wrapped key's ciphertext, as a backup records it for a key that was first
+	// imported in plaintext. A PKCS #11 wrapped key does not authenticate its key type, so nodes use the hash to refuse
+	// a second import of that ciphertext as another type. The field requires command version 13.
 	WrappedHash []byte `json:"wrapped_hash,omitempty"`
 	// Type is the key type. It may be omitted if the file specifies it.
 	Type string `json:"type,omitempty"`
@@ -275,8 +277,9 @@ type KeyRequest struct {
 	Key string `json:"key"`
 }
 
-// KeyMarkRequest disables versions and tags them with a mark, or enables the versions that have
-// the mark. It requires command version 8.
+// KeyMarkRequest disables versions and tags them with a mark, or enables the versions that have the mark. A program can
+// thus re-enable the versions that it disabled, without enabling those that somebody else disabled. The request
+// requires command version 8.
 type KeyMarkRequest struct {
 	// Key is NAME for all versions or NAME@VERSION for one.
 	Key string `json:"key"`

@@ -81,9 +81,10 @@ type SignRequest struct {
 	// Here requires the receiving node to sign with its own device. Otherwise the node forwards the request if
 	// another node's device is expected to finish sooner, or if its own device fails.
 	Here bool `json:"here,omitempty"`
-	// Message is the message whose digest is the request's single input. For Ed25519, it repeats the input.
-	// While approvals are pending, the approvers can read it, unless it exceeds 262144 bytes. Send it only
-	// after a response with "wants_message", because older releases reject the field.
+	// Message shows approvers what would be signed, if the key requires approvals. It is the message whose digest is
+	// the request's single input or, for Ed25519, the input itself. Approvers can read it while approvals are pending,
+	// unless it exceeds 262144 bytes. Send it only after an error response with "wants_message", because older releases
+	// reject the field.
 	Message []byte `json:"message,omitempty"`
 	// Items is a batch in which each input has its own result or error. If it is set, Inputs must be empty.
 	Items []Item `json:"items,omitempty"`
@@ -134,9 +135,10 @@ type EncryptRequest struct {
 	Additional []byte `json:"additional,omitempty"`
 	// Hash is the hash function for OAEP. The default is "sha256".
 	Hash string `json:"hash,omitempty"`
-	// Confirm makes the node first try, for about a second, to confirm the newest key version with a quorum.
-	// The node encrypts even if that fails. If it succeeds, the response's state age is 0. Releases up to 0.4.0
-	// reject the field with the code "bad_request".
+	// Confirm guards against encrypting with an old version on a node that has missed a rotation. The node first tries,
+	// for about a second, to confirm the newest version with a quorum, but encrypts even if that fails. After a
+	// confirmation, the response header X-Custodian-State-Age is 0. Releases up to 0.4.0 reject the field with the code
+	// "bad_request".
 	Confirm bool `json:"confirm,omitempty"`
 	// Items is a batch in which each input has its own result or error. If it is set, Plaintext and Additional
 	// must be empty.

@@ -23,7 +23,8 @@ type OperatorSet struct {
 	Operators []OperatorKey `json:"operators"`
 }
 
-// GovernChain is the sequence of signed changes that led from one operator set to another.
+// GovernChain is the sequence of signed changes that led from one operator set to another. Each change is signed by
+// operators of the previous set, so a caller that has pinned an older set can verify the current one.
 type GovernChain struct {
 	Records []GovernRecord `json:"records"`
 }
@@ -134,10 +135,13 @@ type ClientAddRequest struct {
 	Limits []Limit `json:"limits,omitempty"`
 	// Auth is "token" or "login". It is omitted for a client that authenticates with a key.
 	Auth ClientAuth `json:"auth,omitempty"`
-	// Fingerprint identifies a client token. It is the hexadecimal SHA-256 of the concatenation of
-	// "keycustodian v1 client token", a zero byte, the 16-byte cluster ID and the token. The caller generates
-	// the token, which has 256 random bits after the prefix "kct1.". For a user or auditor with a key,
-	// Fingerprint can be sent instead of Public, and is then the SHA-256 of Public.
+	// Fingerprint identifies the client's token or key.
+	//
+	// For a token, it is the hexadecimal SHA-256 of the concatenation of "keycustodian v1 client token", a zero byte,
+	// the 16-byte cluster ID and the token. The caller generates the token, which has 256 random bits after the prefix
+	// "kct1.".
+	//
+	// For a user or auditor with a key, it is the SHA-256 of Public, and can be sent instead of Public.
 	Fingerprint string `json:"fingerprint,omitempty"`
 	// Login specifies which JWTs authenticate as this client.
 	Login *LoginBinding `json:"login,omitempty"`

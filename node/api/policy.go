@@ -17,12 +17,13 @@ type Policy struct {
 	// DualControl requires changes that grant access or are destructive to be approved by as many operators as
 	// a ceremony. A response omits it if it is off. A request that omits it leaves it unchanged.
 	DualControl *bool `json:"dual_control,omitempty"`
-	// Rebuilding is true in a cluster that was created by a rebuild, until the operators finish the rebuild. No
-	// key is used or generated until then. A response omits it if it is off. A request that omits it leaves it
-	// unchanged, and false finishes the rebuild. It cannot be turned on.
+	// Rebuilding is true in a cluster that was created by a rebuild, until the operators finish the rebuild by setting
+	// the field to false. No key is used or generated until then. Responses omit the field if it is false. A request
+	// can omit the field to leave it unchanged, but cannot turn it on.
 	Rebuilding *bool `json:"rebuilding,omitempty"`
-	// RequireAudit makes a node without a required audit sink refuse key operations and audited changes. A response
-	// omits it if it is off. A request that omits it leaves it unchanged. It requires command version 13, and can be
-	// turned on only while every member reports a required sink.
+	// RequireAudit obliges every node to have a required audit sink: a destination for audit records whose failure
+	// blocks requests. A node without one refuses key operations and audited changes. The setting requires command
+	// version 13, and can be turned on only while every member reports such a sink. Responses omit the field if it is
+	// false. A request can omit the field to leave it unchanged.
 	RequireAudit *bool `json:"require_audit,omitempty"`
 }

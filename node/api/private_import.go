@@ -32,7 +32,7 @@ type PrivateImportRequest struct {
 type ImportedKey struct {
 	// Version is the version number to assign to the key. The number must be unused.
 	Version uint32 `json:"version"`
-	// Source identifies the key, in hexadecimal: see "Private keys of an import" in docs/format.md.
+	// Source is the hexadecimal hash that identifies the key: see "Private keys of an import" in docs/format.md.
 	Source string `json:"source"`
 }
 
@@ -40,6 +40,6 @@ type ImportedKey struct {
 type PrivateKeysRequest struct {
 	// Ceremony is the full ID of the import ceremony.
 	Ceremony string `json:"ceremony"`
-	// Sealed contains the private keys, encrypted to the recipient key that the ceremony specifies.
+	// Sealed contains the private keys, encrypted to the importing node's public key from the ceremony request.
 	Sealed []byte `json:"sealed"`
 }

@@ -22,9 +22,11 @@ type Protection struct {
 // ProtectionName identifies a row of the protections table. Later releases may add rows.
 type ProtectionName string
 
-// These are the rows of the protections table. Each comment describes what the row's Count and Names refer
-// to. Members without a required audit sink or a Transit port are reported only if another member has one
-// or, in the case of the sink, if the policy requires it.
+// These are the rows of the protections table. Each comment describes what the row's Count and Names refer to.
+//
+// A required audit sink is a destination for audit records whose failure blocks requests. The Transit port serves
+// Vault's Transit API. Both are optional, so a member without one is reported only if another member has one. A
+// missing sink is also reported if the policy requires auditing.
 const (
 	ProtectionPlans          ProtectionName = "plans"           // plans that stopped partway, by ID
 	ProtectionKeyDevices     ProtectionName = "key_devices"     // key versions without a working device

@@ -12,10 +12,12 @@ const (
 	RekeyDone   = "done"
 )
 
-// OutageAccepted is a prefix for a ceremony's reason, which the approvers sign. It accepts that some keys
-// are unavailable while a device is provisioned with the new DKEK (a refill). Without it, nodes refuse to
-// refill the last device that serves a key, and to start a rekey that would require this. From command
-// version 12, a request's AcceptOutage field has the same effect.
+// OutageAccepted is a prefix for a ceremony's reason. By signing such a reason, the approvers accept that some keys are
+// temporarily unavailable during a rekey.
+//
+// The refill step erases each device, which causes an outage if no other device serves one of its keys. Unless the
+// outage is accepted, nodes refuse to refill such a device, and to start a rekey that would require it. From command
+// version 12, a request's AcceptOutage field has the same effect as the prefix.
 const OutageAccepted = "[outage accepted]"
 
 // Rekey reports the progress of a rekey, the replacement of the DKEK.
@@ -58,7 +60,7 @@ type RekeyHosts struct {
 
 // RekeyRequest opens the ceremony for one step of a rekey.
 type RekeyRequest struct {
-	// Step is "deal" or "rewrap". Request a device replacement for the refill step, and a reshare for the retire step.
+	// Step is "deal" or "rewrap". The refill step uses a ReplaceRequest instead, and the retire step a ReshareRequest.
 	Step string `json:"step"`
 	// RekeyHosts applies only to the rewrap step.
 	RekeyHosts

@@ -2,7 +2,8 @@ package api
 
 import "slices"
 
-// Who is the role of a caller.
+// Who is the role of a caller. A client with the role [User] is further restricted to certain actions ([Verb]), and to
+// the keys whose names start with one of its prefixes.
 type Who string
 
 const (

@@ -23,6 +23,11 @@ const (
 	CeremonyAttached = "ceremony.attached"
 )
 
+// ceremonyRoutes returns the routes for the DKEK and for ceremonies. See [Route] for the fields.
+//
+// A ceremony is an operation that runs only after enough people have signed its request, which the summaries call
+// Open. A route that opens a ceremony therefore only proposes the operation, and [CeremonyApprove] submits each
+// signature. The routes in this table that carry shares are served only on the node's Unix socket.
 func ceremonyRoutes() []Route {
 	return []Route{
 		{Name: DKEKStatus, Method: get, Path: "/v1/dkek", Who: readers(), Response: DKEK{},

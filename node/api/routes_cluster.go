@@ -29,6 +29,10 @@ const (
 	ClusterInheritance = "cluster.inheritance"
 )
 
+// clusterRoutes returns the routes for membership, backups, recovery and a node's secrets. See [Route] for the fields.
+//
+// The seal secret encrypts a node's secrets on disk, and a node that is waiting for it is called sealed. A succession
+// is a statement in which a member's previous node key signs its replacement.
 func clusterRoutes() []Route {
 	return []Route{
 		{Name: ClusterShow, Method: get, Path: "/v1/cluster", Who: append(usersAndReaders(), Approver, Fetcher),

@@ -13,6 +13,10 @@ const (
 	DevicePINUnblock = "device.pin-unblock"
 )
 
+// deviceRoutes returns the routes for the members' devices. See [Route] for the fields.
+//
+// In the summaries, an order is an operator's signed authorisation of one action on one device ([OperatorWord]). To
+// adopt an object is to make it a key of the cluster. The seal secret encrypts a node's secrets on disk.
 func deviceRoutes() []Route {
 	return []Route{
 		{Name: DeviceList, Method: get, Path: "/v1/devices", Who: readers(), Response: Devices{},

@@ -30,6 +30,10 @@ const (
 	KeyImportSend      = "key.import-send"
 )
 
+// keyRoutes returns the routes for managing keys and their versions. See [Route] for the fields.
+//
+// In the summaries, a key's named clients are the clients to which the key is restricted. A mark is a tag that lets a
+// program re-enable only the versions that it disabled itself.
 func keyRoutes() []Route {
 	return []Route{
 		{Name: KeyList, Method: get, Path: "/v1/keys", Who: listers(), Verb: VerbList,

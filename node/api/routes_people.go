@@ -18,6 +18,10 @@ const (
 	AuditList      = "audit.list"
 )
 
+// peopleRoutes returns the routes for operators, the policy, clients and audit records. See [Route] for the fields.
+//
+// A removed operator's clients and pending deletions remain in effect, and the cluster's status warns about them.
+// [OperatorMade] lists them for review, and [OperatorAccept] makes the caller responsible for one of them.
 func peopleRoutes() []Route {
 	return []Route{
 		{Name: OperatorList, Method: get, Path: "/v1/operators", Who: append(readers(), Approver),

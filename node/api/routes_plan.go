@@ -7,6 +7,9 @@ const (
 	PlanPost = "plan.post"
 )
 
+// planRoutes returns the routes through which operators and approvers exchange plans and progress reports. A plan's
+// document is its signed list of steps. The node only relays plans, so callers must verify them. See [Route] for the
+// fields.
 func planRoutes() []Route {
 	return []Route{
 		{Name: PlanList, Method: get, Path: "/v1/plans", Who: append(readers(), Approver), Response: PostedPlans{},

@@ -9,6 +9,11 @@ const (
 	EscrowSend    = "dkek.escrow-send"
 )
 
+// setupRoutes returns the routes that let operators perform steps remotely which otherwise require a node's Unix
+// socket. See [Route] for the fields.
+//
+// A node outside a cluster has no operators to trust. It is therefore prepared first: a caller on its socket specifies
+// the operators, who can then check the node and make it create or join a cluster.
 func setupRoutes() []Route {
 	return []Route{
 		{Name: SetupPrepare, Method: post, Path: "/v1/setup/prepare", Who: socketOnly(),
