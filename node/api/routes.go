@@ -21,12 +21,12 @@ func Routes() []Route {
 
 // These functions return the sets of roles that several routes share. Each returns a new slice, so a route
 // can append to it.
-func usersAndReaders() []Who { return []Who{Operator, User, Auditor, Socket} }
-func readers() []Who         { return []Who{Operator, Auditor, Socket} }
-func operators() []Who       { return []Who{Operator} }
-func users() []Who           { return []Who{Operator, User} }
-func listers() []Who         { return []Who{Operator, User, Auditor, Approver} }
-func socketOnly() []Who      { return []Who{Socket} }
+func userAndReaderRoles() []Who { return []Who{Operator, User, Auditor, Socket} }
+func readerRoles() []Who        { return []Who{Operator, Auditor, Socket} }
+func operatorRoles() []Who      { return []Who{Operator} }
+func userRoles() []Who          { return []Who{Operator, User} }
+func keyListerRoles() []Who     { return []Who{Operator, User, Auditor, Approver} }
+func socketOnly() []Who         { return []Who{Socket} }
 
 // The names of the routes for health, the OpenAPI document, metrics, profiles and the caller's identity.
 const (
@@ -50,13 +50,13 @@ func healthRoutes() []Route {
 			Doc: "The node's state; always answers 200."},
 		{Name: OpenAPI, Method: get, Path: "/openapi.json", Who: anyone,
 			Doc: "This document."},
-		{Name: Metrics, Method: get, Path: "/metrics", Who: readers(),
+		{Name: Metrics, Method: get, Path: "/metrics", Who: readerRoles(),
 			Doc: "Metrics in the text format of Prometheus."},
 		{Name: NodeProfile, Method: post, Path: "/v1/node/profile", Who: socketOnly(),
 			Request: ProfileRequest{}, Response: Profile{},
 			Doing: "taking the profile",
 			Doc:   "Takes a CPU or goroutine profile of the node's process, also while the node is sealed."},
-		{Name: WhoAmI, Method: get, Path: "/v1/whoami", Who: append(usersAndReaders(), Approver, Fetcher),
+		{Name: WhoAmI, Method: get, Path: "/v1/whoami", Who: append(userAndReaderRoles(), Approver, Fetcher),
 			Response: Identity{}, Doing: "asking who you are",
 			Doc: "What the cluster knows about the caller."},
 	}

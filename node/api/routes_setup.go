@@ -22,14 +22,14 @@ func setupRoutes() []Route {
 		{Name: SetupCheck, Method: post, Path: "/v1/setup/check", Who: []Who{Operator, Socket},
 			Request: SetupCheckRequest{}, Response: SetupState{}, Doing: "checking the node",
 			Doc: "Says whether a prepared node can enter a cluster. Changes nothing."},
-		{Name: SetupEnter, Method: post, Path: "/v1/setup/enter", Who: operators(), Changes: true,
+		{Name: SetupEnter, Method: post, Path: "/v1/setup/enter", Who: operatorRoles(), Changes: true,
 			Request: SetupEnterRequest{}, Response: Ack{}, Doing: "bringing the node into the cluster",
 			Doc: "Makes a prepared node begin or join a cluster, by a plan that enough of its operators have signed."},
-		{Name: EscrowCollect, Method: post, Path: "/v1/dkek/escrow/collect", Who: operators(), Changes: true,
+		{Name: EscrowCollect, Method: post, Path: "/v1/dkek/escrow/collect", Who: operatorRoles(), Changes: true,
 			Request: EscrowCollectRequest{}, Response: EscrowFile{}, Doing: "fetching the escrow file",
 			Doc: "Answers with a person's encrypted file of an approved escrow that is a step of a plan " +
 				"or has allow_collection, or records that the file is stored. Ask the node that writes the file."},
-		{Name: EscrowSend, Method: post, Path: "/v1/dkek/escrow/send", Who: operators(), Changes: true,
+		{Name: EscrowSend, Method: post, Path: "/v1/dkek/escrow/send", Who: operatorRoles(), Changes: true,
 			Request: EscrowSendRequest{}, Response: Ack{}, Doing: "sending the share",
 			Doc: "Delivers one encrypted share to a node that waits for it in the approved import of a rebuild."},
 	}
