@@ -10,6 +10,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/authmount"
 )
 
+// This file declares the endpoints below sys/ and auth/ of a node's handler, which all clients share.
+//
+// In Vault, a mount is the path at which an engine or an auth method is enabled. A node stores no mounts. It treats an
+// engine's mount as a prefix of key names, so the mount "db" contains the key "db/tables".
+
 // nodeOpenEndpoints lists the endpoints that a node serves without a token.
 var nodeOpenEndpoints = slices.Concat(statusEndpoints, []endpoint{
 	{opRead, "sys/health", health, healthFields.with(fieldTable{"quorum": supported(asFlag)})},
@@ -44,36 +49,46 @@ var nodeEndpoints = slices.Concat(commonEndpoints, []endpoint{
 
 // joinLoginMount joins the segments of MOUNT in auth/MOUNT/login, so that a mount with slashes matches one variable.
 func joinLoginMount(path []string) []string {
-	if last := len(path) - 1; last > 2 && path[0] == "auth" && path[last] == "login" {
+	last := len(path) - 1
+	hasMountSegments := last > 2 // at least two segments lie between the first and the last
+	if hasMountSegments && path[0] == "auth" && path[last] == "login" {
 		return []string{"auth", strings.Join(path[1:last], "/"), "login"}
 	}
 	return path
 }
 
 // loginAtNode implements Vault's auth methods jwt, kubernetes and approle. The fields select the method, regardless of
-// the mount. For AppRole, the role ID is a client's name and the secret ID is its token.
+// the mount.
 func loginAtNode(s *server, _ context.Context, q *request) (*response, error) {
 	role, jwt := q.fields.text("role"), strings.TrimSpace(q.fields.text("jwt")) // files often end with a line break
 	roleID, secretID := q.fields.text("role_id"), strings.TrimSpace(q.fields.text("secret_id"))
 	switch {
 	case jwt != "" && secretID == "":
-		text, id, err := s.host.Login(q.http, cmp.Or(role, authmount.Name(q.http.URL.Path)), jwt)
+		clientName := cmp.Or(role, authmount.Name(q.http.URL.Path)) // without a role, the mount names the client
+		sessionToken, identity, err := s.host.Login(q.http, clientName, jwt)
 		if err != nil {
 			return nil, translate(err).withReason(reasonLogin)
 		}
-		return id.lease(text), nil
+		return identity.lease(sessionToken), nil
 	case roleID != "" && secretID != "" && jwt == "":
-		err := s.authenticate(q.http, secretID)
-		if isDenied(err) || err == nil && s.identity.Client != roleID {
-			err = refuse(http.StatusForbidden, "permission denied: invalid role or secret ID: "+
-				"want the name of a client that has not ended, and its token").withReason(reasonLogin)
-		}
-		if err != nil {
-			return nil, err
-		}
-		return s.identity.lease(secretID), nil
+		return s.loginWithAppRole(q.http, roleID, secretID)
 	}
 	return nil, invalid("missing credentials: want either role and jwt, or role_id and secret_id")
+}
+
+// loginWithAppRole checks that roleID is a client's name and that secretID is that client's token. It creates no
+// session: the response contains the same token.
+func (s *server) loginWithAppRole(r *http.Request, roleID, secretID string) (*response, error) {
+	err := s.authenticate(r, secretID) // sets s.identity
+	isOtherClient := err == nil && s.identity.Client != roleID
+	if isDenied(err) || isOtherClient {
+		return nil, refuse(http.StatusForbidden, "permission denied: invalid role or secret ID: "+
+			"want the name of a client that has not ended, and its token").withReason(reasonLogin)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return s.identity.lease(secretID), nil
 }
 
 // mounts derives the client's mounts from its permitted prefixes, by cutting each at its last slash.
@@ -89,8 +104,8 @@ func (id Identity) mounts() mounts {
 
 // mayUseMount reports whether path is one of the client's mounts, or lies within one of its permitted prefixes.
 func (id Identity) mayUseMount(path string) bool {
-	_, named := id.mounts()[path]
-	return named || slices.ContainsFunc(id.Prefixes, func(p string) bool { return strings.HasPrefix(path+"/", p) })
+	_, isMount := id.mounts()[path]
+	return isMount || slices.ContainsFunc(id.Prefixes, func(p string) bool { return strings.HasPrefix(path+"/", p) })
 }
 
 // acceptMount validates a mount request but stores nothing, because a node serves paths without mounting. It exists for

@@ -14,18 +14,25 @@ import (
 // This file implements a node's responses about tokens, which clients use to schedule renewals and logins. A token is
 // either a client's own token or a session, which a JWT login creates.
 
-// token returns the record that describes the identity's token, whose value is text. An expiring token is reported as
-// renewable, like a Vault token that has reached its maximum TTL. Otherwise some clients would never log in again, and
-// others would do so in a tight loop. NoKeys restricts nothing here: it reports the policy "default" instead of "root".
-func (id Identity) token(text string) token {
+// accessorLen is the number of hexadecimal digits in an accessor, which is Vault's non-secret identifier of a token.
+const accessorLen = 24
+
+// token builds the record from which responses describe the identity's token. The record is not stored, and plays no
+// part in authorisation.
+//
+// An expiring token is reported as renewable, like a Vault token that has reached its maximum TTL. Otherwise some
+// clients would never log in again, and others would do so in a tight loop.
+func (id Identity) token(tokenValue string) token {
 	t := token{
-		Accessor: hashOf("accessor " + text)[:24], Path: "auth/token/create", Name: id.Client, Meta: id.metadata(),
-		Orphan: true, NoKeys: true, CanRenew: !id.Ends.IsZero(), CreatedAt: id.Issued.UTC(), EndsAt: id.Ends.UTC(),
+		Accessor: hashOf("accessor " + tokenValue)[:accessorLen],
+		Path:     "auth/token/create", Name: id.Client, Meta: id.metadata(), Orphan: true,
+		NoKeys:   true, // reports the policy "default" instead of "root"
+		CanRenew: !id.Ends.IsZero(), CreatedAt: id.Issued.UTC(), EndsAt: id.Ends.UTC(),
 	}
 	if t.CanRenew && !id.Issued.IsZero() {
-		t.TTL = min(wholeSeconds(id.Ends.Sub(id.Issued)), math.MaxInt32)
+		t.TTL = min(wholeSeconds(id.Ends.Sub(id.Issued)), math.MaxInt32) // some clients parse only 32 bits
 	}
-	if strings.HasPrefix(text, api.SessionPrefix) {
+	if strings.HasPrefix(tokenValue, api.SessionPrefix) {
 		t.Path = "auth/jwt/login" // a session does not record its mount
 	}
 	return t
@@ -37,6 +44,7 @@ func (id Identity) metadata() map[string]string {
 	if id.Subject != "" {
 		meta["subject"] = id.Subject
 	}
+	// The subject of a Kubernetes JWT is system:serviceaccount:NAMESPACE:NAME.
 	if account, ok := strings.CutPrefix(id.Subject, "system:serviceaccount:"); ok {
 		meta["service_account_namespace"], meta["service_account_name"], _ = strings.Cut(account, ":")
 		meta["service_account_uid"], meta["service_account_secret_name"] = "", ""
@@ -50,20 +58,22 @@ const maxSessionLease = 15 * time.Minute
 
 // lease returns the response to a login or renewal. It reports the remaining lifetime without extending it. A token
 // that never expires is reported with longestTTL, because clients treat a lease of 0 as expired.
-func (id Identity) lease(text string) *response {
+func (id Identity) lease(tokenValue string) *response {
 	if id.Ends.IsZero() {
 		id.Ends = time.Now().Add(longestTTL)
 	}
-	if strings.HasPrefix(text, api.SessionPrefix) && time.Until(id.Ends) > maxSessionLease {
+	if strings.HasPrefix(tokenValue, api.SessionPrefix) && time.Until(id.Ends) > maxSessionLease {
 		id.Ends = time.Now().Add(maxSessionLease)
 	}
-	return &response{auth: id.token(text).auth(text)}
+	return &response{auth: id.token(tokenValue).auth(tokenValue)}
 }
 
+// lookupIdentity handles auth/token/lookup-self.
 func lookupIdentity(s *server, _ context.Context, q *request) (*response, error) {
 	return &response{data: s.identity.token(q.caller.presented).describe(q.caller.presented)}, nil
 }
 
+// renewIdentity handles auth/token/renew-self. A node never extends a token's lifetime.
 func renewIdentity(s *server, _ context.Context, q *request) (*response, error) {
 	return s.identity.lease(q.caller.presented), nil
 }

@@ -14,6 +14,7 @@ import (
 )
 
 // enabledVersion returns a version of key, or an error if that version is not enabled. Number 0 selects the newest.
+// If key does not list the version as enabled, the cluster is queried, and the result is cached for this request.
 func (q *request) enabledVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
 	if version, usable := agent.Version(key, number); usable {
 		return version, nil
@@ -34,27 +35,32 @@ type versionOrError struct {
 	err     error
 }
 
-// fetchVersion queries the custodian about a version that key does not list as enabled. At a node, this may find the
-// version. Without a lookupVerb it always fails, with a retryable error if no quorum confirms the version's state.
+// fetchVersion queries the cluster about a version that key does not list as enabled. There are two cases:
+//
+//   - If s.lookupVerb is set, a node has looked up key for a single operation, and key may list only the newest
+//     version. The requested version is then fetched, and may turn out to be enabled.
+//   - Otherwise key lists every version, but may be stale. The query then only selects the error, which is retryable
+//     if no quorum confirms the version's state.
 func (s *server) fetchVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
 	version, _ := agent.Version(key, number)
-	ref := agent.Ref(key.Name, max(number, version.Number))
-	var err error
-	if s.lookupVerb == "" {
-		err = unusable.ConfirmWithQuorum(ctx, s.fetchKey, ref)
-	} else { // KeyToUse may have returned only the newest version
-		var fetched api.Key
-		fetched, err = s.fetchKey(ctx, ref)
-		if found, usable := agent.Version(fetched, number); err == nil && usable {
+	resolvedNumber := max(number, version.Number) // replaces 0 with the number of the newest version
+	ref := agent.Ref(key.Name, resolvedNumber)
+	lookupError := func(err error) error {
+		return explainIfTooOld(s.explain(ctx, err, api.VerbList, key.Name), key, number)
+	}
+	if s.lookupVerb != "" {
+		fetched, err := s.fetchKey(ctx, ref)
+		if err != nil {
+			return version, lookupError(err)
+		}
+		if found, enabled := agent.Version(fetched, number); enabled {
 			return found, nil
 		}
+	} else if err := unusable.ConfirmWithQuorum(ctx, s.fetchKey, ref); err != nil {
+		return version, lookupError(err)
 	}
-	if err != nil {
-		return version, explainIfTooOld(s.explain(ctx, err, api.VerbList, key.Name), key, number)
-	}
-	return version, explainIfTooOld(
-		invalid("key %s: version %d does not exist or is not enabled", key.Name, max(number, version.Number)),
-		key, number)
+	err := invalid("key %s: version %d does not exist or is not enabled", key.Name, resolvedNumber)
+	return version, explainIfTooOld(err, key, number)
 }
 
 // signingVersion is like [request.enabledVersion], but also requires the version to have a public key.
@@ -78,6 +84,8 @@ func (q *request) publicKeyOf(
 	return version, public, err
 }
 
+// sign handles Transit's sign endpoint. A request consists of items: one for each element of batch_input, or a single
+// item if there is no batch. An item that fails is skipped in the remaining phases.
 func sign(s *server, ctx context.Context, q *request) (*response, error) {
 	params, err := q.scheme()
 	if err != nil {
@@ -88,9 +96,10 @@ func sign(s *server, ctx context.Context, q *request) (*response, error) {
 		return nil, err
 	}
 	keyType := keytype.ByName(key.Type)
-	return s.processItems(ctx, q, map[string]any{"key_version": 0}, func(all items) {
+	failedItemFields := map[string]any{"key_version": 0}
+	return s.processItems(ctx, q, failedItemFields, func(all items) {
 		all.each(func(it *item) error { return q.prepareSignature(ctx, it, &params, keyType) })
-		q.runKeyOps(ctx, all)
+		q.runKeyOps(ctx, all) // sets each item's output to its signature
 		all.each(func(it *item) error {
 			signature, err := params.marshal(keyType, it.output)
 			it.result["signature"] = encode(it.op.version, signature, params.encoding())
@@ -130,7 +139,8 @@ func (q *request) prepareSignature(ctx context.Context, it *item, params *scheme
 	if pss && explicitSalt && params.salt != hash.Size() {
 		return keyError("salt_length: the devices take a salt that is as long as the hash")
 	}
-	it.op, it.input.Input = keyOp{verb: api.VerbSign, version: version.Number, hash: hash, pss: pss}, digest
+	it.op = keyOp{verb: api.VerbSign, version: version.Number, hash: hash, pss: pss}
+	it.input.Input = digest
 	it.result = map[string]any{"key_version": version.Number}
 	if keyType.Family == keytype.Ed25519 {
 		it.result["public_key"], err = keytype.ParsePublic(version.Public)
@@ -149,8 +159,8 @@ func (s *scheme) marshal(keyType keytype.Type, signature []byte) ([]byte, error)
 		return nil, err
 	}
 	size := (keyType.Curve.Params().BitSize + 7) / 8
-	both := make([]byte, 2*size)
-	parts.R.FillBytes(both[:size])
-	parts.S.FillBytes(both[size:])
-	return both, nil
+	concatenated := make([]byte, 2*size)
+	parts.R.FillBytes(concatenated[:size])
+	parts.S.FillBytes(concatenated[size:])
+	return concatenated, nil
 }

@@ -27,8 +27,8 @@ const (
 	lockTimeout, lockRetryDelay = 10 * time.Second, 5 * time.Millisecond
 )
 
-// store holds a map, either in memory or in a file that several agents may share. The file is read on every access, so
-// that completed updates by other processes are visible immediately.
+// store holds an agent's issued tokens or its mounts as a map, either in memory or in a file that several agents may
+// share. The file is read on every access, so that completed updates by other processes are visible immediately.
 type store[M ~map[string]T, T any] struct {
 	path       string        // empty for an in-memory store
 	repairHint string        // tells the user what to do about a damaged file
@@ -47,8 +47,9 @@ type storeFile struct {
 	Entries json.RawMessage `json:"entries"`
 }
 
-func newStore[M ~map[string]T, T any](dir, name, repair string) *store[M, T] {
-	s := &store[M, T]{repairHint: repair, semaphore: make(chan struct{}, 1)}
+// newStore returns a store that uses the named file in dir, or an in-memory store if dir is empty.
+func newStore[M ~map[string]T, T any](dir, name, repairHint string) *store[M, T] {
+	s := &store[M, T]{repairHint: repairHint, semaphore: make(chan struct{}, 1)}
 	if dir != "" {
 		s.path = filepath.Join(dir, name)
 	}
@@ -100,10 +101,11 @@ func (s *store[M, T]) update(ctx context.Context, edit func(entries M) error) er
 	var content []byte
 	if s.path != "" {
 		atomicfile.RemoveUnfinished(s.path) // safe, because the lock excludes other writers
-		if content, err = encodeEntries(entries); err == nil {
-			err = secret.WriteFile(s.path, content)
-		}
+		content, err = encodeEntries(entries)
 		if err != nil {
+			return stateWriteError(err)
+		}
+		if err := secret.WriteFile(s.path, content); err != nil {
 			return stateWriteError(err)
 		}
 	}
@@ -150,9 +152,11 @@ func awaitLock(ctx context.Context, path string) (*os.File, error) {
 		return nil, stateWriteError(err)
 	}
 	for {
-		if file, err := tryLock(path); err != nil {
+		file, err := tryLock(path)
+		if err != nil {
 			return nil, stateWriteError(err)
-		} else if file != nil {
+		}
+		if file != nil { // nil means that the file is locked already
 			return file, nil
 		}
 		select {
@@ -164,23 +168,31 @@ func awaitLock(ctx context.Context, path string) (*os.File, error) {
 }
 
 func encodeEntries(entries any) ([]byte, error) {
-	table, err := json.Marshal(entries)
+	encoded, err := json.Marshal(entries)
 	if err != nil {
 		return nil, err
 	}
-	content, err := json.Marshal(storeFile{storeFormat, hashOf(string(table)), table})
+	content, err := json.Marshal(storeFile{Format: storeFormat, SHA256: hashOf(string(encoded)), Entries: encoded})
 	return append(content, '\n'), err
 }
 
+var errStoreDamaged = errors.New("it is damaged")
+
+// decodeEntries parses a [storeFile], verifies its format and checksum, and returns its entries.
 func decodeEntries[M any](content []byte) (entries M, err error) {
 	var file storeFile
-	if json.Unmarshal(content, &file) == nil && file.Format > storeFormat {
+	parseErr := json.Unmarshal(content, &file)
+	if parseErr == nil && file.Format > storeFormat {
 		return entries, fmt.Errorf("it has format %d, and this program reads %d", file.Format, storeFormat)
 	}
-	table := json.NewDecoder(bytes.NewReader(file.Entries))
-	table.DisallowUnknownFields()
-	if file.Format != storeFormat || file.SHA256 != hashOf(string(file.Entries)) || table.Decode(&entries) != nil {
-		return entries, errors.New("it is damaged")
+	// Invalid JSON leaves file empty, so it fails this check too.
+	if file.Format != storeFormat || file.SHA256 != hashOf(string(file.Entries)) {
+		return entries, errStoreDamaged
+	}
+	decoder := json.NewDecoder(bytes.NewReader(file.Entries))
+	decoder.DisallowUnknownFields()
+	if err := decoder.Decode(&entries); err != nil {
+		return entries, errStoreDamaged
 	}
 	return entries, nil
 }

@@ -10,7 +10,12 @@ import (
 	"time"
 )
 
-// This file declares an agent's endpoints below sys/ and auth/, and implements the health checks.
+// This file declares the endpoints below sys/ and auth/ of an agent, the process that serves Vault's API on a client's
+// machine. It also implements the health checks, which nodes serve too.
+//
+// Each endpoint consists of a method, a path pattern, a handler and the table of its request fields, or nil if it has
+// none. The handler reads a "supported" field and ignores a "noEffect" field. With lenient(condition), an invalid value
+// causes only a warning if the condition holds.
 
 // version is the Vault version that the handler reports. Terraform's provider uses it to detect supported features.
 const version = "1.15.0+keycustodian"
@@ -97,15 +102,17 @@ var agentEndpoints = slices.Concat(statusEndpoints, commonEndpoints, []endpoint{
 // joinMountPath joins the segments of MOUNT in sys/mounts/MOUNT, sys/mounts/MOUNT/tune and
 // sys/internal/ui/mounts/MOUNT, so that a mount with slashes matches one variable.
 func joinMountPath(path []string) []string {
-	for _, start := range [][]string{{"sys", "mounts"}, {"sys", "internal", "ui", "mounts"}} {
-		n, end := len(start), len(path)
-		if end <= n || !slices.Equal(path[:n], start) {
+	for _, prefix := range [][]string{{"sys", "mounts"}, {"sys", "internal", "ui", "mounts"}} {
+		start, end := len(prefix), len(path) // MOUNT is path[start:end]
+		if end <= start || !slices.Equal(path[:start], prefix) {
 			continue
 		}
-		if start[1] == "mounts" && end > n+1 && path[end-1] == "tune" {
+		isSysMounts := prefix[1] == "mounts"
+		hasTuneSuffix := end > start+1 && path[end-1] == "tune" // a lone "tune" is the name of a mount
+		if isSysMounts && hasTuneSuffix {
 			end--
 		}
-		return slices.Concat(start, []string{strings.Join(path[n:end], "/")}, path[end:])
+		return slices.Concat(prefix, []string{strings.Join(path[start:end], "/")}, path[end:])
 	}
 	return path
 }
@@ -134,8 +141,10 @@ type probe struct {
 // probeTimeout limits the duration of the request that refreshes a probe.
 const probeTimeout = 5 * time.Second
 
+// health returns the state that the status endpoints report. A node reports its own state, whereas an agent probes the
+// cluster.
 func (s *server) health(ctx context.Context, q *request) Health {
-	if s.host != nil {
+	if s.host != nil { // at a node
 		return s.host.Health()
 	}
 	if !q.caller.anonymous {
@@ -149,12 +158,14 @@ func (s *server) health(ctx context.Context, q *request) Health {
 		// Other callers share the result, so this caller's cancellation must not affect it.
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeTimeout)
 		defer cancel()
-		s.probe.sealed, s.probe.at = s.isSealed(ctx), time.Now()
+		s.probe.sealed = s.isSealed(ctx)
+		s.probe.at = time.Now()
 	}
 	return Health{Sealed: s.probe.sealed, Ready: !s.probe.sealed}
 }
 
-// describe returns the combined response fields of sys/health and sys/seal-status.
+// describe returns the combined response fields of sys/health and sys/seal-status. The constant values imitate a
+// single, initialised Vault server.
 func (h Health) describe() map[string]any {
 	return map[string]any{
 		"type": "keycustodian", "initialized": true, "sealed": h.Sealed, "standby": false, "performance_standby": false,
@@ -183,16 +194,18 @@ func asStatus(raw any) (any, error) {
 	return value, nil
 }
 
+// health handles sys/health. As in Vault, the caller can choose the HTTP status of each outcome.
 func health(s *server, ctx context.Context, q *request) (*response, error) {
 	h := s.health(ctx, q)
 	state := h.describe()
-	if s.host != nil {
+	if s.host != nil { // at a node
 		state["ready"], state["quorum"] = h.Ready, h.Quorum
 	}
 	if len(q.warnings) > 0 { // this response has no envelope to carry the warnings
 		state["warnings"] = q.warnings
 	}
-	if h.Sealed || !h.Ready || (q.fields.flag("quorum") && !h.Quorum) {
+	missesRequiredQuorum := q.fields.flag("quorum") && !h.Quorum
+	if h.Sealed || !h.Ready || missesRequiredQuorum {
 		return &response{status: q.fields.number("sealedcode"), body: state}, nil
 	}
 	return &response{status: q.fields.number("activecode"), body: state}, nil

@@ -6,8 +6,9 @@ import (
 	"time"
 )
 
-// The tokens that an agent issues form a tree. Its root is the agent's owner: whoever presents the permanent token or
-// connects through the Unix socket. Each token is a child of the caller that created it.
+// An agent serves Vault's API on a client's machine, and issues its own tokens to local programs. These tokens form a
+// tree. Its root is the agent's owner: whoever presents the permanent token ([Config.Token]) or connects through the
+// Unix socket. Each token is a child of the caller that created it.
 
 const (
 	// tokenPrefix starts every token that the agent issues. On a socket, it distinguishes an expired or revoked token,
@@ -25,7 +26,7 @@ type token struct {
 	Accessor string `json:"accessor"`          // a non-secret identifier
 	Parent   string `json:"parent,omitempty"`  // the hash of the parent token; empty for a child of the owner
 	Orphan   bool   `json:"orphan,omitempty"`  // for display only; revocation follows Parent
-	Client   string `json:"client,omitempty"`  // Config.Client
+	Client   string `json:"client,omitempty"`  // the cluster client as which the issuing agent acts
 	Issuer   string `json:"issuer,omitempty"`  // the hash of the originating permanent token; empty for a socket
 	Path     string `json:"path"`              // the path of the request that created the token
 	Name     string `json:"name"`              // display_name
@@ -57,7 +58,8 @@ func (t *token) setExpiry(now time.Time, ttl time.Duration) (warnings []string) 
 	if explicit := t.CreatedAt.Add(seconds(t.MaxTTL)); t.MaxTTL > 0 && explicit.Before(limit) {
 		limit = explicit
 	}
-	if t.EndsAt = now.Add(ttl); t.EndsAt.After(limit) {
+	t.EndsAt = now.Add(ttl)
+	if t.EndsAt.After(limit) {
 		t.EndsAt = limit
 		return []string{fmt.Sprintf("TTL of %s exceeded the effective max_ttl: the token ends after %s",
 			ttl, limit.Sub(now).Round(time.Second))}
@@ -80,9 +82,10 @@ func (all tokens) expiry(hash string, now time.Time) (end time.Time, valid bool)
 		if !t.EndsAt.IsZero() && (end.IsZero() || t.EndsAt.Before(end)) {
 			end = t.EndsAt
 		}
-		if hash = t.Parent; hash == "" {
+		if t.Parent == "" { // a child of the owner ends the chain
 			return end, end.IsZero() || now.Before(end)
 		}
+		hash = t.Parent
 	}
 	return time.Time{}, false
 }
@@ -107,25 +110,37 @@ func (all tokens) prune(now time.Time) {
 // evictIfFull enforces maxTokens before t is added. At the limit, it deletes the same caller's least recently renewed
 // login token, because programs log in at every start and seldom log out. If there is none, it returns an error.
 func (all tokens) evictIfFull(t token) error {
-	count, oldest := 0, ""
-	for hash, other := range all {
+	count := 0
+	for _, other := range all {
 		if (other.Parent == "") == (t.Parent == "") { // both count against the same limit
 			count++
 		}
-		sibling := other.Parent == t.Parent && other.Client == t.Client && other.Issuer == t.Issuer
-		if sibling && isLogin(other.Path) && (oldest == "" || other.lastRenewal().Before(all[oldest].lastRenewal())) {
-			oldest = hash
-		}
 	}
-	if count >= maxTokens && oldest == "" {
+	if count < maxTokens {
+		return nil
+	}
+	oldestHash, found := all.oldestSiblingLogin(t)
+	if !found {
 		return invalid(
 			"there are %d tokens already: revoke some, which auth/token/accessors lists, and give new ones a ttl",
 			maxTokens)
 	}
-	if count >= maxTokens {
-		delete(all, oldest)
-	}
+	delete(all, oldestHash)
 	return nil
+}
+
+// oldestSiblingLogin finds the least recently renewed token that the creator of t obtained from a login endpoint.
+func (all tokens) oldestSiblingLogin(t token) (oldestHash string, found bool) {
+	for hash, other := range all {
+		isSibling := other.Parent == t.Parent && other.Client == t.Client && other.Issuer == t.Issuer
+		if !isSibling || !isLogin(other.Path) {
+			continue
+		}
+		if oldestHash == "" || other.lastRenewal().Before(all[oldestHash].lastRenewal()) {
+			oldestHash = hash
+		}
+	}
+	return oldestHash, oldestHash != ""
 }
 
 func (t token) lastRenewal() time.Time {

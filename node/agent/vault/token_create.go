@@ -12,9 +12,17 @@ import (
 	"time"
 )
 
+// This file issues the tokens of an agent, the process that serves Vault's API on a client's machine.
+//
+// A new token is a child of the caller's token, and is valid only as long as its parent. The root of this tree is the
+// agent's owner: whoever presents the permanent token ([Config.Token]) or connects through the Unix socket. Only the
+// owner may create an orphan, which is Vault's term for a token without a parent.
+
 // maxMetadataSize limits the size, in bytes, of a descriptive string or map that a client supplies.
 const maxMetadataSize = 1024
 
+// tokenFields declares the fields of auth/token/create. A rejected field is refused with the given reason, unless its
+// value is empty or is listed after the reason.
 var tokenFields = fieldTable{
 	"ttl":               supported(asLifetime),
 	"lease":             supported(asLifetime), // Vault's older name for ttl
@@ -102,6 +110,7 @@ var (
 		"only the permanent token and the socket make an orphan token, because it would outlive the token that asks")
 )
 
+// createToken handles auth/token/create and auth/token/create-orphan.
 func createToken(s *server, ctx context.Context, q *request) (*response, error) {
 	f := q.fields
 	t := token{
@@ -119,7 +128,7 @@ func createToken(s *server, ctx context.Context, q *request) (*response, error) 
 		return nil, err
 	}
 	ttl := cmp.Or(f.duration("ttl"), f.duration("lease"), seconds(t.Period), seconds(t.MaxTTL))
-	if ttl == 0 && t.NoKeys {
+	if ttl == 0 && t.NoKeys { // only a token with the policy "root" may be valid indefinitely
 		ttl = longestTTL
 	}
 	return s.issueToken(ctx, q, t, ttl)
@@ -134,12 +143,12 @@ func hasOnlyDefaultPolicy(f fields) (bool, error) {
 			return false, invalid("policies: %.40q is not supported: %s", policy, noPolicies)
 		}
 	}
-	only := len(policies) > 0 && !slices.Contains(policies, "root")
-	if only && f.flag("no_default_policy") {
+	onlyDefault := len(policies) > 0 && !slices.Contains(policies, "root")
+	if onlyDefault && f.flag("no_default_policy") {
 		return false, invalid(
 			"no_default_policy is not supported with the policy default alone: the token could do nothing")
 	}
-	return only, nil
+	return onlyDefault, nil
 }
 
 // login issues a token to a program that insists on logging in. It checks no credentials, because the caller has
@@ -151,8 +160,9 @@ func login(s *server, ctx context.Context, q *request) (*response, error) {
 	}
 	q.warn("the agent has no auth methods: it has not checked the credentials, and the token has all rights of the agent, whatever the role")
 
-	// The token is periodic, or else the program would lose access after longestTTL. Logging in again would not help:
-	// the program would present this token, and receive a child that expires with it.
+	// The token is periodic, which means that it can be renewed indefinitely. Otherwise the program would lose access
+	// after longestTTL. Logging in again would not help: the program would present this token, and receive a child
+	// that expires with it.
 	t := token{Path: "auth/" + method + "/login", Name: method, CanRenew: true, Period: wholeSeconds(longestTTL)}
 	return s.issueToken(ctx, q, t, longestTTL)
 }
@@ -160,38 +170,47 @@ func login(s *server, ctx context.Context, q *request) (*response, error) {
 // issueToken completes t, stores it as a child of the caller, and returns a response with the new secret value. If ttl
 // is 0, the token has no expiry of its own.
 func (s *server) issueToken(ctx context.Context, q *request, t token, ttl time.Duration) (*response, error) {
-	c := q.caller
-	if c.Uses != 0 {
+	parent := q.caller
+	if parent.Uses != 0 { // 0 means unlimited
 		return nil, invalid("restricted use token cannot generate child tokens: they would have more uses")
 	}
-	if t.Within = cmp.Or(c.namespace, c.Within); len(t.Within) > maxMetadataSize {
+	// The token is confined to the Vault namespace of the request, or else to that of its parent.
+	t.Within = cmp.Or(parent.namespace, parent.Within)
+	if len(t.Within) > maxMetadataSize {
 		return nil, invalid("X-Vault-Namespace: want at most %d bytes", maxMetadataSize)
 	}
-	if err := c.checkNamespace(t.Within); err != nil {
+	if err := parent.checkNamespace(t.Within); err != nil {
 		return nil, err
 	}
 
-	now, text, resp := time.Now().UTC(), tokenPrefix+rand.Text(), &response{}
-	t.Accessor, t.Parent, t.Client, t.Issuer, t.CreatedAt = rand.Text(), c.hash, s.client, c.Issuer, now
-	if c.isOwner() {
+	now := time.Now().UTC()
+	tokenValue := tokenPrefix + rand.Text()
+	t.Accessor = rand.Text()
+	t.CreatedAt = now
+	t.Parent, t.Client = parent.hash, s.client
+	t.Issuer = parent.Issuer // identifies the permanent token from which t descends
+	if parent.isOwner() {
 		t.Issuer = s.permanentTokenHash()
 	}
 	t.CanRenew = t.CanRenew && ttl > 0
+	resp := &response{}
 	if ttl > 0 {
 		resp.warnings = t.setExpiry(now, ttl)
 		t.TTL = wholeSeconds(t.EndsAt.Sub(now))
 	}
-	return resp, s.tokens.update(ctx, func(all tokens) error {
+
+	err := s.tokens.update(ctx, func(all tokens) error {
 		all.prune(now)
 		// The parent may have expired or been revoked since the request was admitted.
-		if !c.isOwner() && !s.acceptsToken(all, c.hash) {
+		if !parent.isOwner() && !s.acceptsToken(all, parent.hash) {
 			return errInactiveToken
 		}
 		if err := all.evictIfFull(t); err != nil {
 			return err
 		}
-		all[hashOf(text)] = t
-		resp.auth = all.effective(hashOf(text)).auth(text)
+		all[hashOf(tokenValue)] = t
+		resp.auth = all.effective(hashOf(tokenValue)).auth(tokenValue)
 		return nil
 	})
+	return resp, err
 }

@@ -5,7 +5,10 @@ import (
 	"time"
 )
 
-// effective returns the record of a valid token, with EndsAt set to its effective expiry, which may be an ancestor's.
+// This file converts token records into the JSON objects of Vault's token API.
+
+// effective returns the record of a valid token, with EndsAt set to its effective expiry. A token expires no later
+// than the token that created it, so that expiry may be an ancestor's.
 func (all tokens) effective(hash string) token {
 	t := all[hash]
 	t.EndsAt, _ = all.expiry(hash, time.Now())
@@ -29,19 +32,19 @@ func (t token) secondsLeft() int64 {
 	return min(max(1, wholeSeconds(time.Until(t.EndsAt).Round(time.Second))), math.MaxInt32)
 }
 
-// auth returns the "auth" object of the response to a token creation, login or renewal. id is the token's value.
-func (t token) auth(id string) map[string]any {
+// auth returns the "auth" object of the response to a token creation, login or renewal.
+func (t token) auth(tokenValue string) map[string]any {
 	return map[string]any{
-		"client_token": id, "accessor": t.Accessor, "policies": t.policies(), "token_policies": t.policies(),
+		"client_token": tokenValue, "accessor": t.Accessor, "policies": t.policies(), "token_policies": t.policies(),
 		"metadata": t.Meta, "lease_duration": t.secondsLeft(), "renewable": t.CanRenew, "entity_id": "",
 		"token_type": "service", "orphan": t.Orphan, "mfa_requirement": nil, "num_uses": t.Uses,
 	}
 }
 
-// describe returns the "data" object of the response to a token lookup. id is the token's value, if known.
-func (t token) describe(id string) map[string]any {
+// describe returns the "data" object of the response to a token lookup. tokenValue is empty if it is unknown.
+func (t token) describe(tokenValue string) map[string]any {
 	data := map[string]any{
-		"id": id, "accessor": t.Accessor, "creation_time": 0, "creation_ttl": t.TTL, "ttl": t.secondsLeft(),
+		"id": tokenValue, "accessor": t.Accessor, "creation_time": 0, "creation_ttl": t.TTL, "ttl": t.secondsLeft(),
 		"explicit_max_ttl": t.MaxTTL, "expire_time": nil, "num_uses": t.Uses, "display_name": t.Name, "entity_id": "",
 		"path": t.Path, "policies": t.policies(), "meta": t.Meta, "orphan": t.Orphan, "renewable": t.CanRenew,
 		"type": "service", "issue_time": time.Unix(0, 0).UTC(),

@@ -11,6 +11,10 @@ import (
 
 // This file looks up, renews and revokes an agent's tokens. Each operation has variants that act on the caller's own
 // token, on a token given by value, or on a token given by its accessor (a non-secret identifier).
+//
+// The tokens form a tree, in which each token is a child of its creator. The root is the agent's owner: whoever
+// presents the permanent token ([Config.Token]) or connects through the Unix socket, which requires no token. The
+// server for the socket has an empty permanentToken.
 
 // target identifies the token that a request acts on.
 type target struct {
@@ -18,25 +22,30 @@ type target struct {
 	value string // the token's secret value, if the request contains it
 }
 
+func (t target) isOwner() bool { return t.hash == "" }
+
 // A selector returns the target of a request. The target may be an unknown or expired token.
 type selector func(s *server, q *request, all tokens) (target, error)
 
 // self selects the caller's own token.
 func self(_ *server, q *request, _ tokens) (target, error) {
-	return target{q.caller.hash, q.caller.presented}, nil
+	return target{hash: q.caller.hash, value: q.caller.presented}, nil
 }
 
 // byToken selects the token in the field "token". It checks no permission, because a caller who knows a token could
 // just as well authenticate with it.
 func byToken(s *server, q *request, _ tokens) (target, error) {
-	text := q.fields.text("token")
-	switch {
-	case text == "":
+	value := q.fields.text("token")
+	if value == "" {
 		return target{}, invalid("missing token ID: want the field token")
-	case hashOf(text) == s.permanentTokenHash(), q.caller.isOwner() && text == q.caller.presented:
-		return target{value: text}, nil
 	}
-	return target{hashOf(text), text}, nil
+	isPermanent := hashOf(value) == s.permanentTokenHash()
+	// On the socket, the owner may present a token that the agent did not issue.
+	presentedByOwner := q.caller.isOwner() && value == q.caller.presented
+	if isPermanent || presentedByOwner {
+		return target{value: value}, nil // the owner
+	}
+	return target{hash: hashOf(value), value: value}, nil
 }
 
 // byTokenOrSelf is like byToken, but falls back to the caller's own token.
@@ -71,6 +80,7 @@ var errNoAccessor = invalid("invalid accessor: no token has it, or the token has
 // ownerToken is the placeholder that is reported as the token of a socket request that carries none.
 const ownerToken = "keycustodian-agent"
 
+// id returns the token value to report in a response.
 func (t target) id() string {
 	if t == (target{}) {
 		return ownerToken
@@ -88,7 +98,7 @@ func lookup(find selector) operation {
 		all, readErr := s.tokens.read()
 		found, err := find(s, q, all)
 		switch {
-		case err == nil && found.hash == "":
+		case err == nil && found.isOwner():
 			return &response{data: owner.describe(found.id())}, nil
 		case readErr != nil || err != nil:
 			return nil, cmp.Or(readErr, err)
@@ -105,16 +115,19 @@ func lookup(find selector) operation {
 // renew returns an operation that resets the expiry of the selected token, by default using its initial TTL.
 func renew(find selector) operation {
 	return func(s *server, ctx context.Context, q *request) (*response, error) {
-		if found, err := find(s, q, nil); err == nil && found.hash == "" {
-			return &response{auth: owner.auth(found.id())}, nil // the owner's access never expires
+		// The owner's access never expires, and a selector recognises the owner without the stored tokens.
+		// If the selector fails here, it is retried with those tokens below.
+		if found, err := find(s, q, nil); err == nil && found.isOwner() {
+			return &response{auth: owner.auth(found.id())}, nil
 		}
 		renewed := &response{}
-		return renewed, s.tokens.update(ctx, func(all tokens) error {
+		err := s.tokens.update(ctx, func(all tokens) error {
 			found, err := find(s, q, all)
+			if err != nil {
+				return err
+			}
 			t := all[found.hash]
 			switch {
-			case err != nil:
-				return err
 			case !s.acceptsToken(all, found.hash):
 				return invalid("token not found: it is unknown, or has ended")
 			case !t.CanRenew:
@@ -126,6 +139,7 @@ func renew(find selector) operation {
 			renewed.auth = all.effective(found.hash).auth(found.value)
 			return nil
 		})
+		return renewed, err
 	}
 }
 
@@ -138,15 +152,18 @@ func revoke(find selector) operation {
 	return func(s *server, ctx context.Context, q *request) (*response, error) {
 		err := s.tokens.update(ctx, func(all tokens) error {
 			found, err := find(s, q, all)
+			if err != nil {
+				return err
+			}
 			// A socket's handler does not know the permanent token, which could be any value without tokenPrefix.
 			mayBePermanent := s.permanentToken == "" && found.value != "" &&
 				!strings.HasPrefix(found.value, tokenPrefix)
-			if err == nil && (found.hash == "" || mayBePermanent) {
+			if found.isOwner() || mayBePermanent {
 				return errPermanent
 			}
 			delete(all, found.hash)
-			all.prune(time.Now())
-			return err
+			all.prune(time.Now()) // deletes the descendants
+			return nil
 		})
 		if err == errNoAccessor {
 			return &response{warnings: []string{"No token found with this accessor"}}, nil
@@ -168,12 +185,12 @@ func revokeOrphan(s *server, ctx context.Context, q *request) (*response, error)
 	if !q.caller.isOwner() {
 		return nil, errOrphan
 	}
-	return &response{status: http.StatusNoContent}, s.tokens.update(ctx, func(all tokens) error {
+	err := s.tokens.update(ctx, func(all tokens) error {
 		found, err := byToken(s, q, all)
 		switch {
 		case err != nil:
 			return err
-		case found.hash == "":
+		case found.isOwner():
 			return errPermanent
 		case !s.acceptsToken(all, found.hash):
 			return invalid("token to revoke not found: it is unknown, or has ended")
@@ -187,6 +204,7 @@ func revokeOrphan(s *server, ctx context.Context, q *request) (*response, error)
 		delete(all, found.hash)
 		return nil
 	})
+	return &response{status: http.StatusNoContent}, err
 }
 
 // listAccessors lists the accessors of the valid tokens in the caller's subtree.
@@ -210,8 +228,9 @@ func listAccessors(s *server, _ context.Context, q *request) (*response, error) 
 
 // tidy removes the records of tokens that are no longer valid.
 func tidy(s *server, ctx context.Context, _ *request) (*response, error) {
-	return &response{status: http.StatusAccepted}, s.tokens.update(ctx, func(all tokens) error {
+	err := s.tokens.update(ctx, func(all tokens) error {
 		all.prune(time.Now())
 		return nil
 	})
+	return &response{status: http.StatusAccepted}, err
 }

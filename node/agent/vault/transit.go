@@ -2,7 +2,18 @@ package vault
 
 import "github.com/keycustodian/keycustodian/internal/keys/keytype"
 
-// This file declares the endpoints of the Transit engine and their request fields. See [field] for the notation.
+// This file declares the endpoints of Vault's Transit engine. Each has a method, a path pattern, a handler and a table
+// of request fields. A pattern is relative to the mount: the leading part of the path, which prefixes the key's name.
+//
+// In the tables, asText, asFlag and the like are decoders, and orOff extends a decoder to accept false and 0:
+//
+//   - supported(decoder) is a field that the handler reads.
+//   - payload(decoder) is the operation's input. In a batch, each item of batch_input has its own.
+//   - noEffect(decoder) is accepted, but cannot change the result.
+//   - rejected(decoder, reason, harmless...) is refused, unless its value is zero or one of harmless.
+//   - in(perRequestOrItem) also accepts the field inside an item.
+//   - lenient(condition) ignores an unacceptable value with a warning if the condition holds. For example,
+//     forKeys(keytype.AES) holds for AES keys, and inItems limits a condition to fields inside items.
 
 // These are the reasons given for refusing unsupported operations and fields.
 const (
@@ -52,8 +63,9 @@ var transitEndpoints = []endpoint{
 	{opRead, "cache-config", configureCache, nil},
 	{opWrite, "cache-config", configureCache, fieldTable{"size": supported(asCount)}},
 
-	// Unlike unsupportedEndpoints, these take precedence over longer mounts. If such a path were routed to another
-	// operation, its success would make the client assume that its key had been stored.
+	// A mount may contain slashes, so one path can match several patterns. Unlike unsupportedEndpoints, these refusals
+	// take precedence over a match with a longer mount. If such a path were routed to another operation, its success
+	// would make the client assume that its key had been stored.
 	{opWrite, "restore", notSupported("restore: the custodians bring their keys back by themselves"), nil},
 	{opWrite, "restore/{key}", notSupported("restore: the custodians bring their keys back by themselves"), nil},
 	{opWrite, "keys/{key}/import", notSupported("import: " + noImport), nil},

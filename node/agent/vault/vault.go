@@ -62,17 +62,17 @@ type server struct {
 	custodian agent.Custodian
 
 	// These fields are used only at a node.
-	host       Host
-	identity   Identity
-	lookupVerb api.Verb // the request's entry in lookupVerbs, if any
+	host       Host     // the node; nil in an agent
+	identity   Identity // the authenticated client
+	lookupVerb api.Verb // if set, the verb that authorises this request's key lookups instead of "list"
 
 	// These fields are used only in an agent.
-	permanentToken string
-	client         string
+	permanentToken string // Config.Token
+	client         string // Config.Client
 	tokens         *store[tokens, token]
 	mounts         *store[mounts, mount]
 	keyCache       *keyCache
-	probe          probe
+	probe          probe // caches the cluster's health
 	refused        func(*http.Request, Refusal)
 	failures       failureLog
 }
@@ -94,7 +94,8 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if err != nil {
 		resp = errorResponse(err)
 		s.failures.add(refusalOf(err))
-		if summary, own := refusalOf(err).summarise(""); own && s.refused != nil {
+		const noClientName = "" // only a node distinguishes between clients
+		if summary, shouldReport := refusalOf(err).summarise(noClientName); shouldReport && s.refused != nil {
 			s.refused(r, summary)
 		}
 	}
@@ -125,13 +126,15 @@ func (s *server) run(w http.ResponseWriter, q *request, e *endpoint) (*response,
 	if err := q.readFields(w, r, e.fields); err != nil {
 		return nil, err
 	}
-	var ignored []string
-	if e.fields != nil { // a misspelt field cannot be the cause of an error if the operation has no fields
-		ignored = slices.Clone(q.warnings)
+	// The warnings so far name the fields that were ignored. They are attached to an error, because a misspelt field
+	// may be its cause, unless the operation has no fields.
+	var fieldWarnings []string
+	if e.fields != nil {
+		fieldWarnings = slices.Clone(q.warnings)
 	}
 	resp, err := e.handler(s, r.Context(), q)
 	if err != nil {
-		return nil, withIgnoredFields(err, ignored)
+		return nil, withIgnoredFields(err, fieldWarnings)
 	}
 	resp.warnings = append(resp.warnings, q.warnings...)
 	return resp, nil

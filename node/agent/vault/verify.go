@@ -23,7 +23,7 @@ import (
 const maxGenericBatch = 32
 
 // verify checks signatures and HMACs. Signatures are verified locally with the public key, whereas HMACs have to be
-// recomputed by the custodian.
+// recomputed by the cluster.
 func verify(s *server, ctx context.Context, q *request) (*response, error) {
 	params, err := q.scheme()
 	if err != nil {
@@ -38,25 +38,33 @@ func verify(s *server, ctx context.Context, q *request) (*response, error) {
 		return nil, invalid("batch_input: a request can verify at most %d signatures of type %s, not %d: "+
 			"send several requests", maxGenericBatch, key.Type, count)
 	}
-	return s.processItems(ctx, q, map[string]any{"valid": false}, func(all items) {
-		checks := make([]func() bool, len(all))
-		for i, it := range all {
-			it.do(func(it *item) (err error) {
-				if it.text("hmac") != "" {
-					checks[i], err = q.hmacCheck(ctx, it, key, params.hashName)
-				} else {
-					checks[i], err = q.signatureCheck(ctx, it, key, &params)
-				}
-				return err
-			})
-		}
-		q.runKeyOps(ctx, all)
-		batch.Run(len(all), runtime.GOMAXPROCS(0), func(i int) bool {
-			if all[i].failure == nil {
-				all[i].result = map[string]any{"valid": checks[i]()}
+	failedItemFields := map[string]any{"valid": false}
+	return s.processItems(ctx, q, failedItemFields, func(all items) { q.verifyItems(ctx, all, key, &params) })
+}
+
+// verifyItems sets the result or the failure of each item. An item is one element of batch_input, or the whole request
+// if there is no batch.
+func (q *request) verifyItems(ctx context.Context, all items, key api.Key, params *scheme) {
+	// Validate the items, and prepare a check for each. An error becomes the failure of that item alone.
+	checks := make([]func() bool, len(all))
+	for i, it := range all {
+		it.do(func(it *item) (err error) {
+			if it.text("hmac") != "" {
+				checks[i], err = q.hmacCheck(ctx, it, key, params.hashName)
+			} else {
+				checks[i], err = q.signatureCheck(ctx, it, key, params)
 			}
-			return true
+			return err
 		})
+	}
+
+	// Have the cluster recompute the HMACs, and then run the checks in parallel.
+	q.runKeyOps(ctx, all)
+	batch.Run(len(all), runtime.GOMAXPROCS(0), func(i int) (proceed bool) {
+		if all[i].failure == nil {
+			all[i].result = map[string]any{"valid": checks[i]()}
+		}
+		return true
 	})
 }
 
@@ -68,12 +76,12 @@ func (q *request) hmacCheck(
 	if it.text("signature") != "" {
 		return nil, invalid("give only one of signature and hmac")
 	}
-	number, given, err := decode("hmac", it.text("hmac"), base64.StdEncoding)
+	keyVersion, presentedMAC, err := decode("hmac", it.text("hmac"), base64.StdEncoding)
 	if err != nil {
 		return nil, err
 	}
-	isValid = func() bool { return len(given) > 0 && hmac.Equal(it.output, given) }
-	return isValid, q.prepareHMAC(ctx, it, key, number, hashName)
+	isValid = func() bool { return len(presentedMAC) > 0 && hmac.Equal(it.output, presentedMAC) }
+	return isValid, q.prepareHMAC(ctx, it, key, keyVersion, hashName)
 }
 
 // signatureCheck validates an item's fields and returns a function that verifies its signature. The functions of
@@ -84,11 +92,11 @@ func (q *request) signatureCheck(
 	if !it.has("signature") {
 		return nil, invalid("missing signature")
 	}
-	number, signature, err := decode("signature", it.text("signature"), params.encoding())
+	keyVersion, signature, err := decode("signature", it.text("signature"), params.encoding())
 	if err != nil {
 		return nil, err
 	}
-	_, public, err := q.publicKeyOf(ctx, key, number)
+	_, public, err := q.publicKeyOf(ctx, key, keyVersion)
 	if err != nil {
 		return nil, err
 	}
@@ -97,10 +105,11 @@ func (q *request) signatureCheck(
 		return nil, err
 	}
 
-	// The PSS encoding must hold the salt, the digest and two further bytes.
-	if key, ok := public.(*rsa.PublicKey); ok && params.padding != "pkcs1v15" &&
-		params.salt > key.Size()-params.hash.Size()-2 {
-		q.warn("salt_length: a PSS signature of this key has no room for %d bytes", params.salt)
+	if rsaKey, ok := public.(*rsa.PublicKey); ok && params.padding != "pkcs1v15" {
+		// The PSS encoding must hold the salt, the digest and two further bytes.
+		if maxSalt := rsaKey.Size() - params.hash.Size() - 2; params.salt > maxSalt {
+			q.warn("salt_length: a PSS signature of this key has no room for %d bytes", params.salt)
+		}
 	}
 	return func() bool { return params.verify(public, digest, signature) }, nil
 }
@@ -116,6 +125,7 @@ func (s *scheme) verify(public crypto.PublicKey, digest, signature []byte) bool 
 		if !s.jws {
 			return ecdsa.VerifyASN1(key, digest, signature)
 		}
+		// A JSON Web Signature is the concatenation of r and s, each padded to the size of the curve.
 		size := (key.Curve.Params().BitSize + 7) / 8
 		return len(signature) == 2*size &&
 			ecdsa.Verify(key, digest, new(big.Int).SetBytes(signature[:size]), new(big.Int).SetBytes(signature[size:]))
@@ -123,8 +133,10 @@ func (s *scheme) verify(public crypto.PublicKey, digest, signature []byte) bool 
 		// If the request specifies no padding, both are accepted, because cosign signs with pkcs1v15 but omits the
 		// padding when it verifies.
 		options := &rsa.PSSOptions{SaltLength: min(s.salt, key.Size()), Hash: s.hash}
-		pss := s.padding != "pkcs1v15" && rsa.VerifyPSS(key, s.hash, digest, signature, options) == nil
-		return pss || (s.padding != "pss" && rsa.VerifyPKCS1v15(key, s.hash, digest, signature) == nil)
+		if s.padding != "pkcs1v15" && rsa.VerifyPSS(key, s.hash, digest, signature, options) == nil {
+			return true
+		}
+		return s.padding != "pss" && rsa.VerifyPKCS1v15(key, s.hash, digest, signature) == nil
 	}
 	return false
 }

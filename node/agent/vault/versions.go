@@ -8,6 +8,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// Vault restricts the usable versions of a key with minimum version numbers, whereas the cluster has a state for each
+// version. This file derives Vault's minimums from those states and from the key's labels, which store the configured
+// min_decryption_version and min_encryption_version. In a request, version 0 selects the newest version.
+
 // oldestAvailable returns Vault's min_available_version: the oldest version that is not deleted. It returns 0 if that
 // is version 1, or if every version is deleted.
 func oldestAvailable(key api.Key) uint32 {
@@ -47,6 +51,7 @@ func explainIfTooOld(err error, key api.Key, version uint32) error {
 	return &r
 }
 
+// minEncryption returns the key's min_encryption_version, or 0 if it has none.
 func minEncryption(key api.Key) uint32 { return versionFromLabel(key, labelEncryption) }
 
 // versionFromLabel returns the version number in a label, capped at the newest version, or 0 if the label is missing or
@@ -75,12 +80,12 @@ func (q *request) checkMinimum(version uint32) error {
 		return nil
 	}
 	key, err := q.keyFor(version)
-	if err == nil {
-		return checkMinimum(key, version)
+	if isDenied(err) {
+		q.warn("key_version was not compared with min_encryption_version: the client lacks the right %q", api.VerbList)
+		return nil
 	}
-	if !isDenied(err) {
+	if err != nil {
 		return err
 	}
-	q.warn("key_version was not compared with min_encryption_version: the client lacks the right %q", api.VerbList)
-	return nil
+	return checkMinimum(key, version)
 }

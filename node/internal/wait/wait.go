@@ -104,7 +104,8 @@ func (g *Gate) Enter() bool {
 func (g *Gate) Leave() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.active--; g.active == 0 && g.empty != nil {
+	g.active--
+	if g.active == 0 && g.empty != nil {
 		close(g.empty)
 		g.empty = nil
 	}

@@ -27,9 +27,10 @@ func (s *Adopt) AdoptedObjects() []CardObject {
 	return slices.DeleteFunc(slices.Clone(s.Objects), func(o CardObject) bool { return o.Name == "" })
 }
 
+// Describe implements [Terms]. It lists each adopted key for the approvers, and warns about every other object.
 func (s *Adopt) Describe(step *Step) (Facts, error) {
-	m, err := step.Plan.Member(s.Node)
-	card := "the card of " + m.Name
+	member, memberErr := step.Plan.Member(s.Node) // an invalid key name takes precedence over memberErr
+	card := "the card of " + member.Name
 	facts := Facts{
 		Text: fmt.Sprintf("adopt %s from %s, which is not initialised",
 			words.Count(len(s.AdoptedObjects()), "key"), card),
@@ -43,10 +44,12 @@ func (s *Adopt) Describe(step *Step) (Facts, error) {
 	for _, o := range s.Objects {
 		text := fmt.Sprintf("slot %d, %s, %q", o.Slot, cmp.Or(o.Type, "unknown type"), o.Label)
 		if o.Name == "" {
-			facts.Warnings = append(facts.Warnings, fmt.Sprintf("not adopted at %s: %s: %s", m.Name, text, o.Obstacle))
+			facts.Warnings = append(facts.Warnings,
+				fmt.Sprintf("not adopted at %s: %s: %s", member.Name, text, o.Obstacle))
 			continue
-		} else if nameErr := fsm.ValidateKeyName(o.Name); nameErr != nil {
-			return facts, nameErr
+		}
+		if err := fsm.ValidateKeyName(o.Name); err != nil {
+			return facts, err
 		}
 		text += " -> " + o.Name
 		if o.Certificate {
@@ -61,5 +64,5 @@ func (s *Adopt) Describe(step *Step) (Facts, error) {
 		facts.Warnings = append(facts.Warnings,
 			"what is only in "+card+" is in no backup, and blocks a rekey until you delete it or replace the card")
 	}
-	return facts, err
+	return facts, memberErr
 }

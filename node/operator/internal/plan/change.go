@@ -1,7 +1,6 @@
 package plan
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -16,7 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Change is a [*PolicyChange], [*ClientChange], [*KeyChange] or [*RuleChange].
+// Change holds the terms (parameters) of a step that edits the cluster's configuration, including the state before and
+// after the step. It is a [*PolicyChange], [*ClientChange], [*KeyChange] or [*RuleChange].
 type Change interface {
 	// Explain describes the change as a whole. A plan may need several steps for it.
 	Explain() review.Step
@@ -27,8 +27,11 @@ type Change interface {
 }
 
 // Sequence is the position of a change among the steps of a plan.
+//
+// Changes are ordered in rounds. The steps of one round are independent of each other, so adjacent steps of a round
+// form a group, which may run concurrently.
 type Sequence struct {
-	// Round is set by PlanChanges. The steps of one round are independent of each other.
+	// Round is assigned when the plan is drafted.
 	Round int `json:"round"`
 
 	later []Change // the following steps with the same subject; set by Parse
@@ -73,13 +76,14 @@ func linkChanges(steps []*Step) {
 	}
 }
 
-// ConflictError returns the error for a step whose subject, named by what, has changed since the plan was created.
-func (step *Step) ConflictError(what string) error {
+// ConflictError returns the error for a step whose subject has changed since the plan was created.
+func (step *Step) ConflictError(subject string) error {
 	hint := fmt.Sprintf("run nodectl plan cancel %.16s, and give the same command again", step.Plan.ID)
-	if FindTerms[*Import](step.Plan.Steps) != nil { // a new plan would have the same step
+	isRebuild := FindTerms[*Import](step.Plan.Steps) != nil
+	if isRebuild { // cancelling would not help, because a new plan from the backup would have the same step
 		hint = "give the backup and the flags with which the rebuild began, or begin again on wiped nodes"
 	}
-	return hints.Wrap(hint, fmt.Errorf("%s has changed since the plan was made", what))
+	return hints.Wrap(hint, fmt.Errorf("%s has changed since the plan was made", subject))
 }
 
 // PolicyChange changes the policy, or how many operators must approve.
@@ -127,26 +131,32 @@ func (c *PolicyChange) DisablesDualControl() bool {
 	return describe.HasDualControl(c.Before) && !describe.HasDualControl(c.After)
 }
 
+// OperatorsAfter returns set with the new number of required approvals.
 func (c *PolicyChange) OperatorsAfter(set fsm.OperatorSet) fsm.OperatorSet {
 	set.Approvals = c.ApprovalsAfter
 	return set
 }
 
+// Describe implements [Terms]. It validates the change, and adds to the text of Explain how the step is approved.
 func (c *PolicyChange) Describe(step *Step) (Facts, error) {
 	facts := c.facts(step, c.Explain())
-	facts.Ceremony, facts.Fields = fsm.CeremonyOperatorChange, []string{"Proposal"}
-	facts.Group = "" // a policy change aborts all other open ceremonies, so it runs alone
+	facts.Ceremony = fsm.CeremonyOperatorChange
+	facts.Fields = []string{"Proposal"} // the optional fields that the ceremony request may have
+	facts.Group = ""                    // a policy change aborts all other open ceremonies, so it runs alone
 	if c.ApprovalsAfter > 1 && c.ApprovalsAfter == len(step.Operators.Operators) {
 		facts.Warnings = append(facts.Warnings, review.AllMustApproveWarning)
 	}
+	// These two settings are optional. While one is on, the new policy must specify it explicitly.
 	if describe.IsRebuilding(c.Before) && c.After.Rebuilding == nil {
 		return facts, errors.New("the cluster is being rebuilt, and the new policy does not say whether that goes on")
 	}
 	if describe.RequiresAudit(c.Before) && c.After.RequireAudit == nil {
 		return facts, errors.New("auditing is required, and the new policy must specify whether that continues")
 	}
-	return facts, cmp.Or(c.OperatorsAfter(step.Operators).Validate(),
-		verify.Equal("present number of approvals", c.ApprovalsBefore, step.Operators.Approvals))
+	if err := c.OperatorsAfter(step.Operators).Validate(); err != nil {
+		return facts, err
+	}
+	return facts, verify.Equal("present number of approvals", c.ApprovalsBefore, step.Operators.Approvals)
 }
 
 // IsApplied reports whether the responding member has the new policy and the new number of approvals.

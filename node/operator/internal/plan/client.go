@@ -15,18 +15,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// ClientChange adds, changes or removes a client. Package operator explains the fields.
+// ClientChange is the step that adds, changes or removes a client.
+//
+// A client authenticates with one kind of credential, which Auth selects: a key, a token or a login. A login is defined
+// by its binding, which specifies the issuer and the claims of the JWTs to accept.
 type ClientChange struct {
 	Sequence
 	Name        string            `json:"name"`
 	Fingerprint string            `json:"fingerprint"`
 	Role        api.Who           `json:"role"`
-	Public      []byte            `json:"public,omitempty"`
+	Public      []byte            `json:"public,omitempty"` // an added client's public key; required for an approver
 	Auth        api.ClientAuth    `json:"auth,omitempty"`
-	Login       *api.LoginBinding `json:"login,omitempty"`
-	Before      *Permissions      `json:"before,omitempty"` // nil if the client is added
-	After       *Permissions      `json:"after,omitempty"`  // nil if it is removed
-	Revives     bool              `json:"revives,omitempty"`
+	Login       *api.LoginBinding `json:"login,omitempty"`   // the current binding, or that of an added client
+	Before      *Permissions      `json:"before,omitempty"`  // nil if the client is added
+	After       *Permissions      `json:"after,omitempty"`   // nil if it is removed
+	Revives     bool              `json:"revives,omitempty"` // permits adding a token that was removed before the plan
 }
 
 func (c *ClientChange) Subject() string { return "client " + c.Fingerprint }
@@ -45,7 +48,7 @@ func (c *ClientChange) Explain() review.Step {
 
 	// AddField shows equal values once, so an added or removed client gets the same permissions on both sides.
 	old, next := cmp.Or(c.Before, c.After, &Permissions{}), cmp.Or(c.After, c.Before, &Permissions{})
-	prefix := func(text string) string { return cmp.Or(text, "EVERY KEY") }
+	formatPrefix := func(prefix string) string { return cmp.Or(prefix, "EVERY KEY") }
 	s.AddField(string(c.Role), c.Fingerprint, c.Fingerprint)
 	s.AddField("auth", string(c.Auth), string(c.Auth))
 	if c.Role == api.Fetcher {
@@ -53,7 +56,8 @@ func (c *ClientChange) Explain() review.Step {
 	}
 	login := cmp.Or(next.Login, c.Login)
 	for _, row := range append(describe.Login(login), describe.LoginChange(c.Login, login)...) {
-		s.AddField(row[0], row[1], row[1])
+		name, value := row[0], row[1]
+		s.AddField(name, value, value)
 	}
 	if c.After != nil {
 		for _, warning := range describe.LoginWarnings(login) {
@@ -63,7 +67,7 @@ func (c *ClientChange) Explain() review.Step {
 	if c.HasAuthOrExpiry() {
 		s.AddField("ends", describe.ClientExpiry(old.EndsAt), describe.ClientExpiry(next.EndsAt))
 	}
-	s.AddField("prefixes", wire.JoinFunc(old.Prefixes, prefix), wire.JoinFunc(next.Prefixes, prefix))
+	s.AddField("prefixes", wire.JoinFunc(old.Prefixes, formatPrefix), wire.JoinFunc(next.Prefixes, formatPrefix))
 	s.AddField("verbs", wire.VerbSet(old.Verbs).String(), wire.VerbSet(next.Verbs).String())
 	for _, keys := range limitKeys(old, next) {
 		s.AddField("limit on "+keys, wire.FormatLimitTerms(old.Limit(keys)), wire.FormatLimitTerms(next.Limit(keys)))
@@ -96,7 +100,8 @@ func (c *ClientChange) Validate() error {
 	}
 	changesLogin := c.After != nil && c.After.Login != nil
 	invalidLoginChange := changesLogin && (c.Before == nil || c.LoginChange() == nil)
-	if invalidLoginChange || (c.Before != nil && c.Before.Login != nil) {
+	misplacedLogin := c.Before != nil && c.Before.Login != nil // the current binding belongs in c.Login
+	if invalidLoginChange || misplacedLogin {
 		return errors.New("only the issuer's keys and the session length of an existing login can be changed")
 	}
 	return c.checkCredential()
@@ -104,8 +109,9 @@ func (c *ClientChange) Validate() error {
 
 // LoginChange returns what the step changes in a login, or nil.
 func (c *ClientChange) LoginChange() *api.LoginChange {
-	next := cmp.Or(c.After, &Permissions{}).Login
-	return (*api.LoginChange)((*fsm.LoginBinding)(c.Login).ChangeTo((*fsm.LoginBinding)(next)))
+	current := (*fsm.LoginBinding)(c.Login)
+	next := (*fsm.LoginBinding)(orEmpty(c.After).Login)
+	return (*api.LoginChange)(current.ChangeTo(next))
 }
 
 func sameLogin(a, b *api.LoginBinding) bool {
@@ -115,31 +121,40 @@ func sameLogin(a, b *api.LoginBinding) bool {
 // checkCredential verifies that the client has exactly one kind of credential: a key, a token or a login. If the client
 // is added with a public key or a login, Fingerprint must match that credential.
 func (c *ClientChange) checkCredential() error {
+	isAdded := c.Before == nil
 	isLogin := c.Auth == api.AuthLogin
-	switch {
-	case isLogin != (c.Login != nil),
-		isLogin && c.Before == nil && (*fsm.LoginBinding)(c.Login).Fingerprint().String() != c.Fingerprint:
+	hasBinding := c.Login != nil
+	if isLogin != hasBinding || (isLogin && isAdded && !c.bindingMatchesFingerprint()) {
 		return errors.New("a login is given with its own binding, and no other client has one")
-	case c.Auth == api.AuthKey:
+	}
+	switch c.Auth {
+	case api.AuthKey:
 		needsKey := len(c.Public) > 0 || c.Role == api.Approver
-		if c.Before == nil && needsKey && fsm.FingerprintOf(c.Public).String() != c.Fingerprint {
+		if isAdded && needsKey && fsm.FingerprintOf(c.Public).String() != c.Fingerprint {
 			return errors.New("a client is added with its own public key")
 		}
 		return nil
-	case (isLogin || c.Auth == api.AuthToken) && c.Role == api.User && c.Public == nil:
-		return nil
+	case api.AuthLogin, api.AuthToken:
+		if c.Role == api.User && c.Public == nil {
+			return nil
+		}
 	}
 	return errors.New("a token or login is a user without a key, and there is no other kind")
+}
+
+func (c *ClientChange) bindingMatchesFingerprint() bool {
+	return (*fsm.LoginBinding)(c.Login).Fingerprint().String() == c.Fingerprint
 }
 
 // NeedsInlineLimits reports whether the step changes several limits, or one limit together with other permissions.
 // Such a step requires the command version [fsm.InlineLimitsSince].
 func (c *ClientChange) NeedsInlineLimits() bool {
-	before := cmp.Or(c.Before, &Permissions{})
-	n := len(ChangedLimits(before, cmp.Or(c.After, before)))
-	return n > 1 || n == 1 && !before.sameAccess(c.After)
+	before := orEmpty(c.Before)
+	changed := len(ChangedLimits(before, cmp.Or(c.After, before)))
+	return changed > 1 || (changed == 1 && !before.sameAccess(c.After))
 }
 
+// Describe implements [Terms]. A change that grants access needs a permit under dual control.
 func (c *ClientChange) Describe(step *Step) (Facts, error) {
 	if err := c.Validate(); err != nil {
 		return Facts{}, err
@@ -163,26 +178,31 @@ func (c *ClientChange) Describe(step *Step) (Facts, error) {
 	if err := last.Validate(); err != nil {
 		return facts, err
 	}
-	if c.After.Exceeds(cmp.Or(c.Before, &Permissions{})) && c.After.Exceeds(cmp.Or(last.After, &Permissions{})) {
+	if c.After.Exceeds(orEmpty(c.Before)) && c.After.Exceeds(orEmpty(last.After)) {
 		facts.Warnings = append(facts.Warnings,
 			"client "+c.Name+" first gets a prefix, verb or end that it does not keep")
 	}
 	return facts, nil
 }
 
-// Matches reports whether client is the subject of the change and has exactly the permissions r. A nil client
+// Matches reports whether client is the subject of the change and has exactly the expected permissions. A nil client
 // matches nil permissions.
-func (c *ClientChange) Matches(client *api.Client, r *Permissions) bool {
-	if client == nil || r == nil {
-		return client == nil && r == nil
+func (c *ClientChange) Matches(client *api.Client, expected *Permissions) bool {
+	if client == nil || expected == nil {
+		return client == nil && expected == nil
 	}
-	return client.Name == c.Name && client.Fingerprint == c.Fingerprint && client.Role == c.Role &&
-		sameLogin(client.Login, cmp.Or(r.Login, c.Login)) &&
-		client.Auth == c.Auth &&
-		r.Equal(&Permissions{client.Prefixes, client.Verbs, client.Limits, client.EndsAt, r.Login})
+	sameIdentity := client.Name == c.Name && client.Fingerprint == c.Fingerprint && client.Role == c.Role
+	sameCredential := sameLogin(client.Login, cmp.Or(expected.Login, c.Login)) && client.Auth == c.Auth
+	actual := &Permissions{
+		Prefixes: client.Prefixes, Verbs: client.Verbs, Limits: client.Limits, EndsAt: client.EndsAt,
+		Login: expected.Login, // compared above
+	}
+	return sameIdentity && sameCredential && expected.Equal(actual)
 }
 
-// Permissions are what a client may do, and until when.
+// Permissions are what a client may do, and until when. The client may apply Verbs to the keys whose names start with
+// one of Prefixes. Each limit restricts how often, or during which hours, the client may use the keys that match the
+// limit's Keys pattern, such as "db/*". That pattern also identifies the limit.
 type Permissions struct {
 	Prefixes []string    `json:"prefixes,omitempty"`
 	Verbs    []api.Verb  `json:"verbs,omitempty"`
@@ -191,6 +211,9 @@ type Permissions struct {
 	// Login, if set, replaces ClientChange.Login. It is valid only in ClientChange.After.
 	Login *api.LoginBinding `json:"login,omitempty"`
 }
+
+// orEmpty returns r, or empty permissions if r is nil.
+func orEmpty(r *Permissions) *Permissions { return cmp.Or(r, &Permissions{}) }
 
 // Equal reports whether r and other have the same prefixes, verbs, limits, expiry and login, or are both nil.
 func (r *Permissions) Equal(other *Permissions) bool {
@@ -202,8 +225,10 @@ func (r *Permissions) Equal(other *Permissions) bool {
 
 // OverlapsLimit reports whether l applies to any key that r permits the client to use.
 func (r *Permissions) OverlapsLimit(l api.Limit) bool {
-	return wire.VerbSet(r.Verbs)&fsm.KeyVerbs != 0 && slices.ContainsFunc(r.Prefixes, func(prefix string) bool {
-		return strings.HasPrefix(strings.ToLower(l.Keys), strings.ToLower(prefix)) || LimitCovers(l, prefix)
+	mayUseKeys := wire.VerbSet(r.Verbs)&fsm.KeyVerbs != 0
+	return mayUseKeys && slices.ContainsFunc(r.Prefixes, func(prefix string) bool {
+		prefixCoversLimit := strings.HasPrefix(strings.ToLower(l.Keys), strings.ToLower(prefix))
+		return prefixCoversLimit || LimitCovers(l, prefix)
 	})
 }
 
@@ -230,20 +255,24 @@ func (r *Permissions) CoversKey(name string) bool {
 // Exceeds reports whether r permits a verb or key that other does not, expires later, or changes the login. It ignores
 // limits.
 func (r *Permissions) Exceeds(other *Permissions) bool {
-	return wire.VerbSet(r.Verbs)&^wire.VerbSet(other.Verbs) != 0 || r.expiresAfter(other) || r.Login != nil ||
-		slices.ContainsFunc(r.Prefixes, func(prefix string) bool { return !other.CoversKey(prefix) })
+	addsVerbs := wire.VerbSet(r.Verbs)&^wire.VerbSet(other.Verbs) != 0
+	addsKeys := slices.ContainsFunc(r.Prefixes, func(prefix string) bool { return !other.CoversKey(prefix) })
+	changesLogin := r.Login != nil
+	return addsVerbs || addsKeys || changesLogin || r.expiresAfter(other)
 }
 
 // ExceedsForKey reports whether r may permit an operation with key that other denies, taking limits into account.
 func (r *Permissions) ExceedsForKey(key string, other *Permissions) bool {
-	stricter := func(l api.Limit) bool { return LimitCovers(l, key) && !limitWithin(r.Limit(l.Keys), l) }
-	onKey := &Permissions{Prefixes: []string{key}, Verbs: r.Verbs, EndsAt: r.EndsAt}
-	return r.CoversKey(key) && (onKey.Exceeds(other) || slices.ContainsFunc(other.Limits, stricter))
+	loosens := func(l api.Limit) bool { return LimitCovers(l, key) && !limitWithin(r.Limit(l.Keys), l) }
+	onlyThisKey := &Permissions{Prefixes: []string{key}, Verbs: r.Verbs, EndsAt: r.EndsAt}
+	return r.CoversKey(key) && (onlyThisKey.Exceeds(other) || slices.ContainsFunc(other.Limits, loosens))
 }
 
-// RestrictedBy returns r with only the restrictions of next applied, and none of its grants. It returns r unchanged
-// if nodes would reject the result for having no verbs, no prefixes or too many prefixes. It omits a new limit that
-// applies to none of the remaining keys, or would exceed the maximum number of limits.
+// RestrictedBy returns r with only the restrictions of next applied, and none of its grants. A plan uses the result to
+// withdraw access in one step, before it grants new access in another.
+//
+// It returns r unchanged if nodes would reject the result for having no verbs, no prefixes or too many prefixes. It
+// omits a new limit that applies to none of the remaining keys, or would exceed the maximum number of limits.
 func (r *Permissions) RestrictedBy(next *Permissions) *Permissions {
 	commonVerbs := wire.VerbList(wire.VerbSet(r.Verbs) & wire.VerbSet(next.Verbs))
 	kept := &Permissions{Verbs: commonVerbs, Limits: slices.Clone(r.Limits)}

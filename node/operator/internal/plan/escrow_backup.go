@@ -13,7 +13,7 @@ import (
 )
 
 // Escrow is the step that deals shares of the DKEK to people, as encrypted files for disaster recovery. Approvers
-// fetch and verify their own files, and the author fetches the rest.
+// fetch and verify their own files, and the plan's author fetches the rest.
 type Escrow struct {
 	Threshold int                `json:"threshold"`
 	People    []api.EscrowPerson `json:"people"`
@@ -29,6 +29,8 @@ func (s *Escrow) Request() api.EscrowRequest {
 	return q
 }
 
+// Describe implements [Terms]. It validates the escrow and describes it to the approvers. Each person's Recipient is
+// the age public key to which that person's file is encrypted.
 func (s *Escrow) Describe(step *Step) (Facts, error) {
 	facts := Facts{Ceremony: fsm.CeremonyEscrow, Fields: []string{"Escrow"}}
 	writer, err := step.Plan.Member(s.Writer)
@@ -42,10 +44,11 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 
 	var names []string
 	for i, p := range s.People {
-		same := func(o api.EscrowPerson) bool { return o.Name == p.Name || o.Recipient == p.Recipient }
 		if err := escrow.CheckRecipient(dkek.Person{Name: p.Name, Recipient: p.Recipient}); err != nil {
 			return facts, err
-		} else if slices.ContainsFunc(s.People[:i], same) {
+		}
+		isDuplicate := func(o api.EscrowPerson) bool { return o.Name == p.Name || o.Recipient == p.Recipient }
+		if slices.ContainsFunc(s.People[:i], isDuplicate) {
 			return facts, fmt.Errorf("the name or the age key of %s is given twice", p.Name)
 		}
 		names = append(names, p.Name)
@@ -63,6 +66,7 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 // Backup is the step that writes a verified backup to the author's directory.
 type Backup struct{}
 
+// Describe implements [Terms]. Only the author can verify that the step is complete.
 func (*Backup) Describe(step *Step) (Facts, error) {
 	return Facts{Text: "write the backup " + step.BackupName() + " on the author's machine", Evidence: ByAuthor}, nil
 }

@@ -19,6 +19,7 @@ func (s *Export) Ref() string { return fmt.Sprintf("%s@%d", s.Key, s.Version) }
 // FileName returns the name of the exported file. Each slash is replaced by "+", which key names cannot contain.
 func (s *Export) FileName() string { return strings.ReplaceAll(s.Ref(), "/", "+") + ".wrapped" }
 
+// Describe implements [Terms]. It validates the key's name, and warns the approvers that an export is irreversible.
 func (s *Export) Describe(*Step) (Facts, error) {
 	if err := fsm.ValidateKeyName(s.Key); err != nil {
 		return Facts{}, err

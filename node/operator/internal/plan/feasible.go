@@ -11,7 +11,8 @@ import (
 )
 
 // FeasibilityChecker is implemented by steps that rely on the shares or devices that the cluster had when the plan
-// was created.
+// was created. An operator may reshare, rekey or replace a device while the plan is open, after which such a step can
+// never succeed.
 type FeasibilityChecker interface {
 	// CheckFeasible returns an error if a change in the cluster has made the step impossible. The caller must
 	// ignore the error if the step is already complete.
@@ -20,7 +21,8 @@ type FeasibilityChecker interface {
 
 var errReshared = errors.New("the shares were replaced outside the plan")
 
-// checkEpoch returns an error after an unplanned reshare, since gate.CheckSourceSharing would then refuse the step.
+// checkEpoch returns an error if the cluster has a newer sharing than the plan records, although no earlier step deals
+// one. Approvers would then refuse to sign the step's ceremony.
 func (step *Step) checkEpoch(st api.Status) error {
 	if st.DKEK.Epoch > step.Plan.Doc.Epoch && !step.AfterNewSharing {
 		return errReshared
@@ -41,9 +43,11 @@ func hostCombines(kind string) bool {
 	return kind == "" || traits.Software || traits.HostKeepsShares
 }
 
+// CheckFeasible fails after an unplanned reshare, or if a holder's device now exposes the DKEK to its host, although
+// the planned device did not.
 func (s ShareTerms) CheckFeasible(st api.Status, step *Step) error {
 	for _, holder := range s.Holders {
-		m, _ := step.Plan.Member(holder)
+		m, _ := step.Plan.Member(holder) // Parse has validated the ID
 		if kind := wire.MemberDevice(st, holder).Kind; kind != "" && ExposesDKEKToHost(m.DeviceKind, kind) {
 			return fmt.Errorf("%s has another kind of device than the plan names", m.Name)
 		}
@@ -54,16 +58,20 @@ func (s ShareTerms) CheckFeasible(st api.Status, step *Step) error {
 func (*Rewrap) CheckFeasible(st api.Status, step *Step) error { return step.checkEpoch(st) }
 func (*Escrow) CheckFeasible(st api.Status, step *Step) error { return step.checkEpoch(st) }
 
+// CheckFeasible checks the first step of a rekey, which deals a new DKEK to the current holders with the current
+// threshold. Even after a planned reshare, these must match the step, and the DKEK must be the one to be replaced.
 func (s *Deal) CheckFeasible(st api.Status, step *Step) error {
-	// A deal keeps the current holders and threshold, so they must match its terms even after a planned reshare.
-	if st.DKEK.Epoch > step.Plan.Doc.Epoch && (!s.MatchesSharing(st.DKEK) || st.DKEK.KCV != s.Former) {
+	wasReshared := st.DKEK.Epoch > step.Plan.Doc.Epoch
+	matchesStep := s.MatchesSharing(st.DKEK) && st.DKEK.KCV == s.Former
+	if wasReshared && !matchesStep {
 		return errReshared
 	}
 	return s.ShareTerms.CheckFeasible(st, step)
 }
 
+// CheckFeasible fails after an unplanned reshare, or if the member's device is known to have been replaced.
 func (s *Provision) CheckFeasible(st api.Status, step *Step) error {
-	m, _ := step.Plan.Member(s.Node)
+	m, _ := step.Plan.Member(s.Node) // Parse has validated the ID
 	serial := wire.MemberDevice(st, s.Node).Serial
 	if serial != "" && m.DeviceSerial != "" && serial != m.DeviceSerial {
 		return fmt.Errorf("%s has another device than the plan names", m.Name)
@@ -71,12 +79,17 @@ func (s *Provision) CheckFeasible(st api.Status, step *Step) error {
 	return step.checkEpoch(st)
 }
 
+// CheckFeasible checks the step of a rekey that waits until no key is wrapped under the former DKEK, whose check value
+// is s.Former. Each remaining device with that DKEK needs a Refill step, which provisions it with the new DKEK.
 func (s *Drop) CheckFeasible(st api.Status, step *Step) error {
-	if rekey := st.DKEK.Rekey; rekey != nil && rekey.FormerKCV != s.Former && st.DKEK.KCV != s.Former {
+	hasOtherRekey := st.DKEK.Rekey != nil && st.DKEK.Rekey.FormerKCV != s.Former
+	alreadyReplaced := st.DKEK.KCV != s.Former
+	if hasOtherRekey && alreadyReplaced {
 		return errors.New("a later rekey has begun outside the plan")
 	}
 	for _, m := range step.Plan.Doc.Members {
-		if !m.Leaves && wire.MemberDevice(st, m.ID).KCV == s.Former && !step.Plan.refills(m.ID) {
+		hasFormerDKEK := wire.MemberDevice(st, m.ID).KCV == s.Former
+		if !m.Leaves && hasFormerDKEK && !step.Plan.refills(m.ID) {
 			return fmt.Errorf("the device of %s has the DKEK to be replaced, and the plan does not refill it", m.Name)
 		}
 	}

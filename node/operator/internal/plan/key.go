@@ -20,9 +20,11 @@ import (
 
 // NoClient is a fingerprint that no client has. Making it a key's only client denies access to everyone. An empty
 // list cannot express that, because it means that the key is not restricted to specific clients.
+// A plan uses NoClient to block a key temporarily while both its rule and its clients change.
 var NoClient = strings.Repeat("f", 64)
 
-// KeyChange creates a key, or changes its labels, schedule, clients or copies.
+// KeyChange is the step that creates a key, or changes its labels, rotation schedule, clients or copies. Before and
+// After each hold all settings of the key, in the form of the request that would create it.
 type KeyChange struct {
 	Sequence
 	Before  *api.KeyCreateRequest `json:"before,omitempty"` // nil if the key is created
@@ -51,12 +53,14 @@ func (c *KeyChange) explain(deadline time.Time) review.Step {
 	}
 	before, after := keySettings(old), keySettings(next)
 	for _, name := range slices.Sorted(maps.Keys(after)) {
-		if before[name] != after[name] || (c.Before == nil && after[name] != defaultKeySettings[name]) {
+		isCustomOnNewKey := c.Before == nil && after[name] != defaultKeySettings[name]
+		if before[name] != after[name] || isCustomOnNewKey {
 			s.AddField(name, before[name], after[name])
 		}
 	}
-	every := time.Duration(next.RotateEverySeconds) * time.Second
-	if due := c.Rotated.Add(every); every != 0 && old.RotateEverySeconds != next.RotateEverySeconds {
+	interval := time.Duration(next.RotateEverySeconds) * time.Second
+	if interval != 0 && old.RotateEverySeconds != next.RotateEverySeconds {
+		due := c.Rotated.Add(interval)
 		if due.Before(time.Now()) {
 			s.Final = fmt.Sprintf("a rotation of key %s falls due at once", next.Name)
 		} else if due.Before(deadline) {
@@ -98,16 +102,19 @@ func EffectiveUsage(k *api.KeyCreateRequest) fsm.Verbs {
 	return cmp.Or(wire.VerbSet(k.Usage), fsm.DefaultUsage(hsm.KeyType(k.Type)))
 }
 
+// Describe implements [Terms]. It validates the change, and adds to its description how the step is approved.
 func (c *KeyChange) Describe(step *Step) (Facts, error) {
 	facts := c.facts(step, c.explain(step.Plan.Doc.Deadline))
 	old, next := cmp.Or(c.Before, &c.After), &c.After
-	if old.Name != next.Name || old.Type != next.Type || EffectiveUsage(old) != EffectiveUsage(next) ||
-		old.Legacy != next.Legacy {
+	sameKey := old.Name == next.Name && old.Type == next.Type
+	sameOperations := EffectiveUsage(old) == EffectiveUsage(next) && old.Legacy == next.Legacy
+	if !sameKey || !sameOperations {
 		return facts, errors.New("the name, type, usage and legacy permission of a key cannot change")
 	}
 	if c.ChangesPolicy() {
-		facts.Ceremony, facts.Fields, facts.Approvers =
-			fsm.CeremonyKeyPolicy, []string{"KeyPolicy"}, ClientApprovers(c.Rule)
+		facts.Ceremony = fsm.CeremonyKeyPolicy
+		facts.Fields = []string{"KeyPolicy"} // the optional fields that the ceremony request may have
+		facts.Approvers = ClientApprovers(c.Rule)
 	}
 	if slices.Equal(next.Clients, []string{NoClient}) {
 		facts.Pauses = fmt.Sprintf("nobody can use key %s until it has its new rule and clients", next.Name)
@@ -125,7 +132,8 @@ func (c *KeyChange) Request(step *Step) api.KeySetRequest {
 	return q
 }
 
-// RuleChange sets or removes the approval rule of a key.
+// RuleChange is the step that sets or removes the approval rule of a key. A rule's approvers can be operators or
+// clients. A rule that requires zero approvals stands for no rule.
 type RuleChange struct {
 	Sequence
 	Key    string      `json:"key"`
@@ -167,27 +175,31 @@ func ClientApprovers(rule api.KeyRule) (fingerprints []string) {
 	return fingerprints
 }
 
+// Describe implements [Terms]. It rejects a rule that names an unknown operator, or that could never be satisfied.
 func (c *RuleChange) Describe(step *Step) (Facts, error) {
 	facts := c.facts(step, c.Explain())
-	rule := describe.RuleFromWire(c.After)
-	facts.Ceremony, facts.Fields, facts.Approvers = fsm.CeremonyKeyRule, []string{"Change"}, ClientApprovers(c.Before)
+	oldRule, newRule := describe.RuleFromWire(c.Before), describe.RuleFromWire(c.After)
+	facts.Ceremony, facts.Fields = fsm.CeremonyKeyRule, []string{"Change"}
+	facts.Approvers = ClientApprovers(c.Before) // the old rule's approvers must approve its replacement
+
 	// Compare approvers by fingerprint, because the new rule may have the same name with a different key.
-	for _, a := range describe.RuleFromWire(c.Before).Named() {
-		if _, stays := (fsm.OperatorSet{Operators: rule.Named()}).Find(a.Fingerprint()); !stays {
+	oldApprovers, newApprovers := oldRule.Named(), newRule.Named() // both operators and clients
+	for _, a := range oldApprovers {
+		if _, stays := (fsm.OperatorSet{Operators: newApprovers}).Find(a.Fingerprint()); !stays {
 			facts.Details = append(facts.Details, fmt.Sprintf("no longer an approver: %s, %s", a.Name, a.Fingerprint()))
 		}
 	}
-	if rule.Approvals > 0 {
-		facts.Details = append(facts.Details, "own requests: "+describe.SelfApproval(rule.ExcludesAsker))
+	if newRule.Approvals > 0 {
+		facts.Details = append(facts.Details, "own requests: "+describe.SelfApproval(newRule.ExcludesAsker))
 	}
 
-	for _, a := range rule.Approvers {
+	for _, a := range newRule.Approvers { // only the operators
 		if pinned, ok := step.Operators.Find(a.Fingerprint()); !ok || pinned.Name != a.Name {
 			return facts, fmt.Errorf("no operator has the name %.63q and the key %s", a.Name, a.Fingerprint())
 		}
 	}
-	if rule.Spare(rule.Named(), step.Operators) < 0 {
-		return facts, fmt.Errorf("no operator could get the approval of %.200q", rule)
+	if surplusApprovers := newRule.Spare(newApprovers, step.Operators); surplusApprovers < 0 {
+		return facts, fmt.Errorf("no operator could get the approval of %.200q", newRule)
 	}
 	return facts, nil
 }

@@ -14,6 +14,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
+// This file defines the steps that change the members, their devices and their shares. Each type holds the terms
+// (parameters) that the plan's author wrote, and identifies members by ID. Its Describe method validates the terms and
+// derives the step's [Facts]: the texts that approvers review, the kind of ceremony, and the optional Fields that the
+// ceremony request may have.
+
 // joinTokenSeconds is the lifetime of a join token. It is short, since the token is delivered as soon as it is created.
 const joinTokenSeconds = 600
 
@@ -24,15 +29,19 @@ type Join struct {
 
 func (s *Join) Describe(step *Step) (Facts, error) {
 	m, err := step.Plan.Member(s.Node)
-	if err == nil && !m.Joins {
-		err = fmt.Errorf("%s is not a new member", m.Name)
+	facts := Facts{Text: "let " + m.Name + " join", Ceremony: fsm.CeremonyPermit, Fields: []string{"Permit"}}
+	if err != nil {
+		return facts, err
 	}
-	return Facts{Text: "let " + m.Name + " join", Ceremony: fsm.CeremonyPermit, Fields: []string{"Permit"}}, err
+	if !m.Joins {
+		return facts, fmt.Errorf("%s is not a new member", m.Name)
+	}
+	return facts, nil
 }
 
 // TokenRequest returns the API request that creates the join token.
 func (s *Join) TokenRequest(step *Step) api.TokenCreateRequest {
-	m, _ := step.Plan.Member(s.Node)
+	m, _ := step.Plan.Member(s.Node) // Describe has validated the ID
 	return api.TokenCreateRequest{Name: m.Name, ExpiresSeconds: joinTokenSeconds}
 }
 
@@ -50,12 +59,15 @@ func (s *Remove) Describe(step *Step) (Facts, error) {
 	if s.AcceptLoss {
 		facts.Warnings = []string{m.Name + " is removed even if no other working device can hold its keys"}
 	}
-	if m.Stolen {
+	switch {
+	case err != nil:
+		return facts, err
+	case m.Stolen: // implies m.Leaves
 		facts.Text += ", and record its device as lost"
-	} else if err == nil && !m.Leaves {
-		err = fmt.Errorf("the plan does not say that %s leaves", m.Name)
+	case !m.Leaves:
+		return facts, fmt.Errorf("the plan does not say that %s leaves", m.Name)
 	}
-	return facts, err
+	return facts, nil
 }
 
 // AcceptsLoss reports whether a plan may remove the last working device of a key.
@@ -79,9 +91,9 @@ func (s *Provision) Describe(step *Step) (Facts, error) {
 	}, err
 }
 
-// exposedHosts returns the names for Facts.SeesDKEK, given the members that receive enough shares to rebuild the DKEK.
-// It includes members with a card: the host can retain the shares, and only the author and that host claim that the
-// device is a card.
+// exposedHosts returns the names of the hosts that could see the DKEK, given the members that receive enough shares to
+// reconstruct it. That is all of them, even those with a card, which combines the shares internally. The host could
+// copy the shares as it passes them on, and approvers cannot verify the claim that the device is a card.
 func exposedHosts(members []plandoc.Member) (names []string) {
 	for _, m := range members {
 		names = append(names, m.Name)
@@ -98,8 +110,11 @@ type ShareTerms struct {
 // facts validates the holders and the threshold, and returns the facts of a reshare whose summary starts with action.
 func (s ShareTerms) facts(step *Step, action string) (Facts, error) {
 	members, err := step.Plan.StayingMembers(s.Holders...)
-	if n := len(s.Holders); err != nil || s.Threshold <= n/2 || s.Threshold > n {
-		return Facts{}, cmp.Or(err, fmt.Errorf("the threshold %d is no majority of %d holders", s.Threshold, n))
+	if err != nil {
+		return Facts{}, err
+	}
+	if n := len(s.Holders); s.Threshold <= n/2 || s.Threshold > n {
+		return Facts{}, fmt.Errorf("the threshold %d is no majority of %d holders", s.Threshold, n)
 	}
 	holders := MemberEndpoints(members)
 	facts := Facts{
@@ -129,14 +144,15 @@ func (s ShareTerms) MatchesSharing(current api.DKEK) bool {
 // Reshare is the step that deals new shares of the current DKEK.
 type Reshare struct {
 	ShareTerms
-	From *Source `json:"from,omitempty"` // if nil, the DKEK comes from the current shares
+	From *Source `json:"from,omitempty"` // the files that supply the DKEK; if nil, the current shares do
 }
 
 func (s *Reshare) Describe(step *Step) (Facts, error) {
-	facts, err := s.facts(step, "replace the shares of the DKEK")
+	facts, holdersErr := s.facts(step, "replace the shares of the DKEK")
 	if s.From == nil {
-		return facts, err
+		return facts, holdersErr
 	}
 	sourceErr := s.From.describe(step, &facts)
-	return facts, cmp.Or(err, sourceErr, verify.Equal("DKEK", s.From.KCV, step.Plan.Doc.KCV))
+	kcvErr := verify.Equal("DKEK", s.From.KCV, step.Plan.Doc.KCV) // the files must contain the cluster's DKEK
+	return facts, cmp.Or(holdersErr, sourceErr, kcvErr)
 }

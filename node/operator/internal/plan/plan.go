@@ -11,9 +11,7 @@
 package plan
 
 import (
-	"cmp"
 	"fmt"
-	"reflect"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -31,7 +29,10 @@ type Plan struct {
 	Content []byte
 	Doc     *plandoc.Document
 	Steps   []*Step
-	Sets    []fsm.OperatorSet // the operators at the start and after each governingStep, without the cluster's ID
+
+	// Sets holds the initial operator set, followed by the set after each step that changes the operators or the
+	// policy. The cluster's ID is zero in all of them.
+	Sets []fsm.OperatorSet
 }
 
 // Parse decodes and validates the document of a plan.
@@ -56,29 +57,32 @@ func (p *Plan) decodeSteps() error {
 			return session.Invalidf("step %d has the unknown kind %.40q: it may be from a newer release",
 				i+1, encoded.Kind)
 		}
-		s := reflect.New(reflect.TypeOf(prototype).Elem()).Interface().(Terms)
-		if err := plandoc.DecodeCanonical(encoded.Terms, s); err != nil {
+		terms := newTerms(prototype)
+		if err := plandoc.DecodeCanonical(encoded.Terms, terms); err != nil {
 			return session.Invalidf("step %d (%s): %w", i+1, encoded.Kind, err)
 		}
-		p.Steps = append(p.Steps, &Step{Terms: s, Plan: p, Index: i, GroupStart: i})
+		p.Steps = append(p.Steps, &Step{Terms: terms, Plan: p, Index: i, GroupStart: i})
 	}
 	linkChanges(p.Steps)
 	return p.describeSteps()
 }
 
-// describeSteps derives the facts of each step from its terms and from the steps before it.
+// describeSteps derives the facts of each step from its terms and from the steps before it. It also extends p.Sets.
 func (p *Plan) describeSteps() (err error) {
 	previous := &Step{}
 	for i, step := range p.Steps {
 		step.Operators = p.Sets[len(p.Sets)-1]
 		step.AfterNewDKEK = previous.AfterNewDKEK || previous.NewDKEK
 		step.AfterNewSharing = previous.AfterNewSharing || previous.reshares || step.AfterNewDKEK
-		if step.Facts, err = step.Describe(step); err != nil {
+		step.Facts, err = step.Terms.Describe(step)
+		if err != nil {
 			return session.Invalidf("step %d (%s): %w", i+1, p.Doc.Steps[i].Kind, err)
 		}
+		// Adjacent steps with the same Group may run concurrently.
 		if step.Group != "" && step.Group == previous.Group {
 			step.GroupStart = previous.GroupStart
 		}
+		// A change of the operators or the policy creates the next operator set, which approves the later steps.
 		if s, ok := step.Terms.(governingStep); ok {
 			next := s.OperatorsAfter(step.Operators)
 			next.Number = step.Operators.Number + 1
@@ -90,7 +94,7 @@ func (p *Plan) describeSteps() (err error) {
 }
 
 // OperatorsWithoutClusterID converts an operator set from its API form. It leaves the cluster's ID zero, because a
-// plan for a new cluster cannot know it.
+// plan for a new cluster cannot know it. Sets are numbered from 1, which is also the default.
 func OperatorsWithoutClusterID(wire api.OperatorSet) fsm.OperatorSet {
 	return trust.NewOperatorSet(dkek.ClusterID{}, max(wire.Number, 1), wire.Approvals, wire.Operators)
 }
@@ -118,8 +122,11 @@ func (p *Plan) Member(id string) (plandoc.Member, error) {
 func (p *Plan) StayingMembers(ids ...string) (members []plandoc.Member, _ error) {
 	for _, id := range ids {
 		m, err := p.Member(id)
-		if err != nil || m.Leaves || slices.Contains(members, m) {
-			return nil, cmp.Or(err, fmt.Errorf("%s is named twice, or leaves", m.Name))
+		if err != nil {
+			return nil, err
+		}
+		if m.Leaves || slices.Contains(members, m) {
+			return nil, fmt.Errorf("%s is named twice, or leaves", m.Name)
 		}
 		members = append(members, m)
 	}

@@ -19,7 +19,7 @@ func ProjectProtections(st api.Status, steps []*Step,
 				after.Join(m.Endpoint, m.DeviceKind, setupState(m))
 			}
 		}
-		step.project(stepProjection{after, step, join})
+		step.project(stepProjection{Projection: after, step: step, join: join})
 	}
 	return after
 }
@@ -31,6 +31,9 @@ type stepProjection struct {
 	join func(id string) // adds a node of the plan, unless it is already a member
 }
 
+// Each kind of step has a project method, which simulates the step on the projection. Nothing changes in the cluster.
+// In the steps of a rekey, Former is the check value of the DKEK that is replaced.
+
 func (s *Join) project(p stepProjection)      { p.join(s.Node) }
 func (s *Remove) project(p stepProjection)    { p.Remove(s.Node) }
 func (s *Provision) project(p stepProjection) { p.Provision(s.Node) }
@@ -39,13 +42,16 @@ func (s *Retire) project(p stepProjection)    { p.Deal(s.Holders, s.Threshold) }
 func (s *Drop) project(p stepProjection)      { p.Rekey(s.Former) }
 func (s *Escrow) project(p stepProjection)    { p.Escrow(s.People, s.Threshold) }
 func (*Backup) project(p stepProjection)      { p.Backup() }
-func (*Import) project(stepProjection)        {}
 func (s *Resume) project(p stepProjection)    { p.SetRequireAudit(describe.RequiresAudit(s.Policy)) }
-func (*Export) project(stepProjection)        {}
-func (*Rewrap) project(stepProjection)        {}
-func (*Refill) project(stepProjection)        {}
-func (*ClientChange) project(stepProjection)  {}
-func (*RuleChange) project(stepProjection)    {}
+
+// These steps have no effect on the projection.
+
+func (*Import) project(stepProjection)       {}
+func (*Export) project(stepProjection)       {}
+func (*Rewrap) project(stepProjection)       {}
+func (*Refill) project(stepProjection)       {}
+func (*ClientChange) project(stepProjection) {}
+func (*RuleChange) project(stepProjection)   {}
 
 func (s *Init) project(p stepProjection) {
 	p.join(s.Node)
@@ -71,7 +77,7 @@ func (c *PolicyChange) project(p stepProjection) {
 }
 
 func (c *KeyChange) project(p stepProjection) {
-	if c.Before == nil {
+	if c.Before == nil { // the step creates the key
 		p.AddKey()
 	}
 }

@@ -12,15 +12,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 )
 
-// This file defines the steps of a rebuild, which creates a new cluster from a backup and the escrow.
+// This file defines the steps of a rebuild, which creates a new cluster from a backup and the escrow. Each Describe
+// method returns the step's [Facts]: the texts that approvers review, and how the step is approved and verified.
 
 // Import is the step that imports the keys of the author's backup. Approvers verify the result before they sign the
 // [Resume] step.
 type Import struct {
-	Backup   string    `json:"backup"` // the backup's hash
-	Made     time.Time `json:"made"`
-	Versions int       `json:"versions"`
-	Digest   string    `json:"digest"` // the digest of the key versions; see verify.KeyVersionSet
+	Backup   string    `json:"backup"`   // the backup's hash
+	Made     time.Time `json:"made"`     // when the backup was created
+	Versions int       `json:"versions"` // the number of key versions to import
+	Digest   string    `json:"digest"`   // the digest of the key versions; see verify.KeyVersionSet
 
 	// Unsigned records that the approvers accept a backup that no member has signed.
 	Unsigned bool `json:"unsigned,omitempty"`
@@ -29,7 +30,8 @@ type Import struct {
 	Records *Records `json:"records,omitempty"`
 }
 
-// Records counts the records that the new cluster inherits from the backup. See [fsm.InheritedRecord].
+// Records counts the records that the new cluster inherits from the backup. They preserve what the old cluster has
+// destroyed or removed, and who else has the DKEK. See [fsm.InheritedRecord].
 type Records struct {
 	Digest    string `json:"digest"`    // see [fsm.Inheritance]
 	Destroyed int    `json:"destroyed"` // destroyed key versions
@@ -90,6 +92,7 @@ func (s *Resume) Request() api.Policy {
 	return policy
 }
 
+// OperatorsAfter marks Resume as a step that changes the policy. The operators stay the same.
 func (s *Resume) OperatorsAfter(set fsm.OperatorSet) fsm.OperatorSet { return set }
 
 func (s *Resume) Describe(step *Step) (Facts, error) {
@@ -104,7 +107,8 @@ func (s *Resume) Describe(step *Step) (Facts, error) {
 	if describe.DisablesRequireAudit(s.Policy) {
 		facts.Warnings = []string{review.RequireAuditOffWarning}
 	}
-	if FindTerms[*Import](step.Plan.Steps[:step.Index]) == nil || s.Policy.Rebuilding != nil {
+	followsImport := FindTerms[*Import](step.Plan.Steps[:step.Index]) != nil
+	if !followsImport || s.Policy.Rebuilding != nil { // only Request may set Rebuilding
 		return facts, errors.New("the import of a backup must come first, and the policy must end the rebuild")
 	}
 	return facts, nil

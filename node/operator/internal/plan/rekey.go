@@ -16,6 +16,11 @@ import (
 
 // This file defines the steps of a rekey, which replaces the DKEK. In order, they are Deal, Rewrap, a Refill for each
 // device, Drop and Retire.
+//
+// Each type holds the terms (parameters) that the plan's author wrote. Its Describe method validates them and derives
+// the step's [Facts]. Among those, Final describes what is irreversible, and Pauses what is temporarily unavailable.
+// Fields lists the optional fields of the ceremony request. Answers lists the confirmation prompts that approvers are
+// spared, because their review of the plan covers them.
 
 // RekeyTerms identify a rekey by the key check value (KCV) of the former DKEK, which it replaces.
 type RekeyTerms struct {
@@ -42,13 +47,14 @@ type Deal struct {
 }
 
 func (s *Deal) Describe(step *Step) (Facts, error) {
-	facts, err := s.facts(step, "generate a new DKEK")
+	facts, holdersErr := s.ShareTerms.facts(step, "generate a new DKEK")
 	facts.Details = []string{"the author first writes the backup " + s.BackupName()}
 	facts.Final = "the DKEK " + s.Former + " is replaced"
 	facts.Pauses = "no key can be created, rotated or imported until devices have the new DKEK"
 	facts.NewDKEK = true
 	facts.Answers = []session.Topic{session.TopicRekey, session.TopicFewerHolders}
-	return facts, cmp.Or(err, s.validate(), verify.Equal("DKEK", s.Former, step.Plan.Doc.KCV))
+	kcvErr := verify.Equal("DKEK", s.Former, step.Plan.Doc.KCV) // the step must replace the cluster's DKEK
+	return facts, cmp.Or(holdersErr, s.validate(), kcvErr)
 }
 
 // Rewrap is the step that wraps every key under the new DKEK.
@@ -78,14 +84,14 @@ type Refill struct {
 }
 
 func (s *Refill) Describe(step *Step) (Facts, error) {
-	facts, err := s.Provision.Describe(step)
-	m, _ := step.Plan.Member(s.Node)
+	facts, memberErr := s.Provision.Describe(step)
+	m, _ := step.Plan.Member(s.Node) // memberErr covers an unknown ID
 	facts.Text = "load the new DKEK into the device of " + m.Name
 	if !devicekind.Named(m.DeviceKind).Software {
 		facts.Text = "erase the device of " + m.Name + ", and load the new DKEK and the keys"
 		facts.Pauses = "one card or token at a time is out of service while it is erased and filled"
 	}
-	return facts, cmp.Or(err, s.validate())
+	return facts, cmp.Or(memberErr, s.validate())
 }
 
 // Drop is the step that waits until the leader has deleted the copies of keys that are wrapped under the former DKEK.
@@ -93,7 +99,7 @@ type Drop struct{ RekeyTerms }
 
 func (s *Drop) Describe(step *Step) (Facts, error) {
 	facts := Facts{Text: "wait until no key is wrapped under the former DKEK any more"}
-	// The warning is omitted after a theft, because the thief has the keys even without such files.
+	// If a member was stolen, the warning is omitted: the thief has the keys even without escrow or share files.
 	if !slices.ContainsFunc(step.Plan.Doc.Members, func(m plandoc.Member) bool { return m.Stolen }) {
 		facts.Warnings = []string{"old escrow and share files still open old backups, with all keys that exist now"}
 	}
@@ -107,12 +113,12 @@ type Retire struct {
 }
 
 func (s *Retire) Describe(step *Step) (Facts, error) {
-	facts, err := s.facts(step,
+	facts, holdersErr := s.ShareTerms.facts(step,
 		"erase the shares of the former DKEK "+s.Former+", and replace those of the present one")
 	facts.Details = []string{"the author first checks that a new backup has every key version of " + s.BackupName()}
 	facts.Final = "no backup from before the DKEK was replaced can be restored into this cluster afterwards, " +
 		"nor such a backup of a program that embeds the nodes; key versions that were destroyed since are lost"
 	facts.Fields = append(facts.Fields, "Retire")
 	facts.Answers = []session.Topic{session.TopicRetire}
-	return facts, cmp.Or(err, s.validate())
+	return facts, cmp.Or(holdersErr, s.validate())
 }

@@ -14,16 +14,23 @@ import (
 // Init is the step that creates a cluster whose only member is one prepared node.
 type Init plandoc.Init
 
+// Describe implements [Terms]. It checks that the step starts a plan for a new cluster.
 func (s *Init) Describe(step *Step) (Facts, error) {
-	m, err := step.Plan.Member(s.Node)
-	if step.Index > 0 || step.Plan.Doc.Cluster != "" {
-		err = errors.New("only the first step of a plan for a new cluster can begin it")
-	} else if nameErr := fsm.ValidateName(s.Name); nameErr != nil {
-		err = nameErr
+	member, memberErr := step.Plan.Member(s.Node)
+	facts := s.facts(step.Operators, member.Name)
+	clusterExists := step.Plan.Doc.Cluster != ""
+	if step.Index > 0 || clusterExists {
+		return facts, errors.New("only the first step of a plan for a new cluster can begin it")
 	}
+	if err := fsm.ValidateName(s.Name); err != nil {
+		return facts, err
+	}
+	return facts, memberErr
+}
 
-	set := step.Operators
-	facts := Facts{Evidence: ByCaller, Text: fmt.Sprintf("begin the cluster %s at %s", s.Name, m.Name)}
+// facts describes the new cluster's operators and policy to the approvers.
+func (s *Init) facts(set fsm.OperatorSet, memberName string) Facts {
+	facts := Facts{Evidence: ByCaller, Text: fmt.Sprintf("begin the cluster %s at %s", s.Name, memberName)}
 	for _, o := range set.Operators {
 		facts.Details = append(facts.Details, fmt.Sprintf("operator %s, key %s", o.Name, o.Fingerprint()))
 	}
@@ -37,6 +44,7 @@ func (s *Init) Describe(step *Step) (Facts, error) {
 	}
 	if s.Policy != nil {
 		policy := *s.Policy
+		// These three settings of s.Policy are ignored, because Init has its own fields for them.
 		policy.DualControl, policy.Rebuilding, policy.RequireAudit = nil, nil, nil
 		facts.Details = append(facts.Details, "policy: "+describe.Policy(policy))
 	}
@@ -44,7 +52,7 @@ func (s *Init) Describe(step *Step) (Facts, error) {
 		facts.Details = append(facts.Details, "no key can be used until the operators end the rebuild",
 			"clients can be added with their tokens of cluster "+strings.Join(s.RebuiltFrom, ", "))
 	}
-	return facts, err
+	return facts
 }
 
 // Create is the step that generates or imports the DKEK, deals a share to every member of the plan, and provisions
@@ -57,37 +65,45 @@ type Create struct {
 	RequireAudit bool `json:"require_audit,omitempty"`
 }
 
-func (s *Create) Describe(step *Step) (_ Facts, err error) {
-	n, verb := len(step.Plan.Doc.Members), "generate"
+// Describe implements [Terms]. It checks the source of the DKEK, and that the threshold is a majority of the members.
+// It also warns the approvers about each safeguard that the new cluster will not have.
+func (s *Create) Describe(step *Step) (Facts, error) {
+	holders := len(step.Plan.Doc.Members)
+	verb := "generate"
 	if s.From != nil {
 		verb = "import"
 	}
 	facts := Facts{
-		Text:     fmt.Sprintf("%s the DKEK, shared %d of %d, and provision the devices", verb, s.Threshold, n),
+		Text:     fmt.Sprintf("%s the DKEK, shared %d of %d, and provision the devices", verb, s.Threshold, holders),
 		Final:    "the devices are initialised, which erases a DKEK that is on them",
 		Ceremony: fsm.CeremonyCreate, Fields: []string{"Plan"}, reshares: true, NewDKEK: true,
 	}
-	if slices.ContainsFunc(step.Plan.Doc.Steps, func(s plandoc.Step) bool { return s.Kind == "adopt" }) {
+	if step.Plan.hasStepOfKind("adopt") { // a card whose existing keys the cluster adopts is not initialised
 		facts.Final += ", except for cards that have this DKEK and keys"
 	}
 	if s.RequireAudit {
 		facts.Details = []string{"each approver first checks that the policy requires auditing"}
 	}
 	facts.SeesDKEK = exposedHosts(step.Plan.Doc.Members)
-	if s.Threshold == n {
+	if s.Threshold == holders {
 		facts.Warnings = []string{"after the loss of one node, only an escrow can provision a device again"}
 	}
+	var sourceErr error
 	if s.From != nil {
-		err = s.From.describe(step, &facts)
+		sourceErr = s.From.describe(step, &facts)
 		facts.Warnings = append(facts.Warnings, "the files and devices that have this DKEK now can also open new keys")
-	} else if !slices.ContainsFunc(step.Plan.Doc.Steps, func(s plandoc.Step) bool { return s.Kind == "escrow" }) {
+	} else if !step.Plan.hasStepOfKind("escrow") {
 		facts.Warnings = append(facts.Warnings, "without an escrow, no backup helps once too many nodes are lost")
 	}
 	if !s.DualControl || step.Operators.Approvals < 2 {
 		facts.Warnings = append(facts.Warnings, "one operator alone can add clients and nodes, and destroy keys")
 	}
-	if s.Threshold <= n/2 || s.Threshold > n {
-		return facts, fmt.Errorf("the threshold must be from %d to %d", n/2+1, n)
+	if s.Threshold <= holders/2 || s.Threshold > holders {
+		return facts, fmt.Errorf("the threshold must be from %d to %d", holders/2+1, holders)
 	}
-	return facts, err
+	return facts, sourceErr
+}
+
+func (p *Plan) hasStepOfKind(kind string) bool {
+	return slices.ContainsFunc(p.Doc.Steps, func(step plandoc.Step) bool { return step.Kind == kind })
 }

@@ -14,7 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// Source specifies that a step obtains the DKEK from share files or escrow files, which people enter at nodes.
+// Source specifies that a step obtains the DKEK from files, which people enter at nodes by running nodectl there. The
+// files are either share files (the .pbe files of sc-hsm-tool) or escrow files, each of which belongs to one person.
 type Source struct {
 	KCV string           `json:"kcv"` // the key check value that the resulting DKEK must have
 	At  []api.ImportPart `json:"at"`  // how many files are entered at each member, identified by its ID
@@ -50,14 +51,17 @@ func (s *Source) describe(step *Step, facts *Facts) error {
 	var ids []string
 	total := 0
 	for _, part := range s.At {
-		m, _ := step.Plan.Member(part.Node)
+		m, _ := step.Plan.Member(part.Node) // the IDs are validated below
 		facts.Details = append(facts.Details, words.Count(part.Files, "file is", "files are")+" entered at "+m.Name)
 		if part.Files < 1 || part.Files > fsm.MaxShareFiles {
 			return fmt.Errorf("from 1 to %d files can be entered at a node", fsm.MaxShareFiles)
-		} else if len(s.At) == 1 && !slices.Contains(facts.SeesDKEK, m.Name) {
+		}
+		// A host at which all files are entered sees the whole DKEK.
+		if len(s.At) == 1 && !slices.Contains(facts.SeesDKEK, m.Name) {
 			facts.SeesDKEK = append(facts.SeesDKEK, m.Name)
 		}
-		ids, total = append(ids, part.Node), total+part.Files
+		ids = append(ids, part.Node)
+		total += part.Files
 	}
 	if total == 0 || (len(s.People) > 0 && total != len(s.People)) {
 		return fmt.Errorf("%s entered, and %d people take part", words.Count(total, "file is", "files are"),
@@ -68,39 +72,50 @@ func (s *Source) describe(step *Step, facts *Facts) error {
 			return fmt.Errorf("%.64q is not the name of a person", name)
 		}
 	}
-	_, err := step.Plan.StayingMembers(ids...)
-	return cmp.Or(err, checkKCV(s.KCV))
+	if _, err := step.Plan.StayingMembers(ids...); err != nil {
+		return err
+	}
+	return checkKCV(s.KCV)
 }
 
 // checkKCV returns an error unless text is a non-zero key check value in canonical form.
 func checkKCV(text string) error {
 	kcv, err := dkek.ParseKCV(text)
-	if err == nil && kcv == (dkek.KCV{}) { // a node would accept any DKEK
+	if err != nil {
+		return err
+	}
+	if kcv == (dkek.KCV{}) { // a node would accept any DKEK
 		return errors.New("the check value is zero")
 	}
-	return cmp.Or(err, verify.Equal("check value", text, kcv.String()))
+	return verify.Equal("check value", text, kcv.String())
 }
 
-// Commands returns what people have to run on each node, once the ceremony is approved. fileNames has the name of
-// each person's escrow file. For a person who is not in it, the command picks the file from the current directory.
-// Each command starts with nodectl, which is the program's name and the address of the socket.
-func (s *Source) Commands(step *Step, nodectl string, fileNames map[string]string) (lines []string) {
-	verb, people := "import", s.People
+// Commands returns what people have to run on each node, once the ceremony is approved. commandPrefix is the program's
+// name and the address of the socket. fileNames maps people to their escrow files.
+func (s *Source) Commands(step *Step, commandPrefix string, fileNames map[string]string) (lines []string) {
+	subcommand := "import"
 	if step.Ceremony == fsm.CeremonyReshare {
-		verb = "reshare"
+		subcommand = "reshare"
 	}
+	remainingPeople := s.People
 	for _, part := range s.At {
-		files := strings.Repeat(" FILE.pbe", part.Files)
-		if len(people) > 0 {
-			files = ""
-			for _, name := range people[:part.Files] {
-				file := words.ShellQuote(cmp.Or(fileNames[name], "."))
-				files += fmt.Sprintf(" --escrow %s --identity %s.key", file, name)
-			}
-			files, people = files+" --with "+strings.Join(s.People, ","), people[part.Files:]
+		args := strings.Repeat(" FILE.pbe", part.Files)
+		if len(remainingPeople) > 0 {
+			args = s.escrowArgs(remainingPeople[:part.Files], fileNames)
+			remainingPeople = remainingPeople[part.Files:]
 		}
 		m, _ := step.Plan.Member(part.Node)
-		lines = append(lines, fmt.Sprintf("on %s, run: %s dkek %s%s", m.Name, nodectl, verb, files))
+		lines = append(lines, fmt.Sprintf("on %s, run: %s dkek %s%s", m.Name, commandPrefix, subcommand, args))
 	}
 	return lines
+}
+
+// escrowArgs returns the arguments with which people enter their escrow files at one node. For a person who is not in
+// fileNames, the command picks the file from the current directory.
+func (s *Source) escrowArgs(people []string, fileNames map[string]string) (args string) {
+	for _, name := range people {
+		file := words.ShellQuote(cmp.Or(fileNames[name], "."))
+		args += fmt.Sprintf(" --escrow %s --identity %s.key", file, name)
+	}
+	return args + " --with " + strings.Join(s.People, ",")
 }

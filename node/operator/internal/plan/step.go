@@ -51,12 +51,18 @@ var stepKinds = map[string]Terms{
 func EmptyTerms() map[string]Terms {
 	all := map[string]Terms{}
 	for kind, prototype := range stepKinds {
-		all[kind] = reflect.New(reflect.TypeOf(prototype).Elem()).Interface().(Terms)
+		all[kind] = newTerms(prototype)
 	}
 	return all
 }
 
-// Terms holds the parameters that the author has written for one step. A step has at most one ceremony.
+// newTerms allocates empty terms of the same type as prototype, which is an entry of stepKinds.
+func newTerms(prototype Terms) Terms {
+	return reflect.New(reflect.TypeOf(prototype).Elem()).Interface().(Terms)
+}
+
+// Terms holds the parameters of one step, as written by the author, the operator who created the plan. A step has at
+// most one ceremony.
 type Terms interface {
 	// Describe checks the terms, which an untrusted author wrote, and derives the facts from them. All steps of the
 	// plan are decoded by then, and the earlier ones have their facts.
@@ -83,7 +89,7 @@ type Facts struct {
 	Headline string // what an approver must know before reading the plan
 
 	Ceremony  fsm.CeremonyKind // 0 if the step never needs approvals
-	Fields    []string         // the optional fields of fsm.CeremonyRequest that package gate permits and compares
+	Fields    []string         // the optional fields of fsm.CeremonyRequest that the step's ceremony may set
 	Approvers []string         // fingerprints of the approver clients who may have to sign
 	Answers   []session.Topic  // the confirmation prompts that the review of the plan has already answered
 	reshares  bool             // whether the step creates a new sharing
@@ -98,9 +104,13 @@ type Facts struct {
 type Evidence int
 
 const (
-	ByMajority Evidence = iota // a majority of the members must report the result
-	ByCaller                   // the caller checks the result without a majority
-	ByAuthor                   // only the author can check; others skip it, or await the author if it is last
+	// ByMajority means that a majority of the members must report the result.
+	ByMajority Evidence = iota
+	// ByCaller means that whoever runs the plan checks the result, without requiring a majority.
+	ByCaller
+	// ByAuthor means that only the author can check the result, such as a file on the author's machine. Other
+	// operators skip the step, or wait for the author if it is the plan's last step.
+	ByAuthor
 )
 
 // WaitingError means that a step must be retried later. Its message states who has to do what.
@@ -149,8 +159,10 @@ func (step *Step) CeremonyTerms() api.CeremonyTerms {
 
 // StepForReason returns the step that a ceremony's reason identifies, or nil if it identifies no step of this plan.
 func (p *Plan) StepForReason(reason string) *Step {
-	if id, n, ok := marker.ParseStep(reason); ok && id == p.ID[:32] && n <= len(p.Steps) {
-		return p.Steps[n-1]
+	const idPrefixLen = 32 // the number of digits of the plan's ID that a reason contains
+	idPrefix, stepNumber, ok := marker.ParseStep(reason)
+	if !ok || idPrefix != p.ID[:idPrefixLen] || stepNumber > len(p.Steps) {
+		return nil
 	}
-	return nil
+	return p.Steps[stepNumber-1] // ParseStep accepts only numbers from 1
 }
