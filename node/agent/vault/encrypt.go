@@ -30,7 +30,7 @@ func (q *request) prepareEncryption(it *item, plaintext []byte) error {
 	it.op = keyOp{verb: api.VerbEncrypt, version: uint32(it.number("key_version"))}
 	it.input = api.Item{Input: plaintext, Additional: it.data("associated_data")}
 	it.output = nil // during a rewrap, output still holds the decrypted plaintext
-	return q.checkMinimum(it.op.version)
+	return q.checkMinEncryption(it.op.version)
 }
 
 // setCiphertextResult sets the result of an item that has been encrypted.

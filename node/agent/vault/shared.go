@@ -99,7 +99,7 @@ func SharedRoutes() []Route {
 			routes = append(routes, Route{Method: e.method, Path: prefix + e.path, Open: open})
 		}
 	}
-	add("/v1/", noToken, nodeOpenEndpoints)
+	add("/v1/", noToken, nodeAnonymousEndpoints)
 	add("/v1/", needsToken, nodeEndpoints)
 	add("/v1/{mount}/", needsToken, slices.Concat(transitEndpoints, unsupportedEndpoints))
 	return routes
@@ -113,7 +113,7 @@ var errNoToken = refuse(http.StatusForbidden, "permission denied: missing client
 func (s *server) handleShared(w http.ResponseWriter, r *http.Request) (*response, error) {
 	q := newRequest(r)
 	// The open endpoints ignore the token, because clients still send their old one when they log in again.
-	if e, _ := q.findEndpoint(nodeOpenEndpoints, joinLoginMount(q.segments)); e != nil {
+	if e, _ := q.findEndpoint(nodeAnonymousEndpoints, joinLoginMount(q.segments)); e != nil {
 		q.caller.anonymous = true
 		return s.run(w, q, e)
 	}

@@ -15,8 +15,8 @@ import (
 // In Vault, a mount is the path at which an engine or an auth method is enabled. A node stores no mounts. It treats an
 // engine's mount as a prefix of key names, so the mount "db" contains the key "db/tables".
 
-// nodeOpenEndpoints lists the endpoints that a node serves without a token.
-var nodeOpenEndpoints = slices.Concat(statusEndpoints, []endpoint{
+// nodeAnonymousEndpoints lists the endpoints that a node serves without a token.
+var nodeAnonymousEndpoints = slices.Concat(statusEndpoints, []endpoint{
 	{opRead, "sys/health", health, healthFields.with(fieldTable{"quorum": supported(asFlag)})},
 	{opWrite, "auth/{any}/login", loginAtNode, fieldTable{
 		"role": supported(asShortText), "jwt": supported(asText),
@@ -69,7 +69,7 @@ func loginAtNode(s *server, _ context.Context, q *request) (*response, error) {
 		if err != nil {
 			return nil, translate(err).withReason(reasonLogin)
 		}
-		return identity.lease(sessionToken), nil
+		return identity.leaseResponse(sessionToken), nil
 	case roleID != "" && secretID != "" && jwt == "":
 		return s.loginWithAppRole(q.http, roleID, secretID)
 	}
@@ -88,7 +88,7 @@ func (s *server) loginWithAppRole(r *http.Request, roleID, secretID string) (*re
 	if err != nil {
 		return nil, err
 	}
-	return s.identity.lease(secretID), nil
+	return s.identity.leaseResponse(secretID), nil
 }
 
 // mounts derives the client's mounts from its permitted prefixes, by cutting each at its last slash.

@@ -56,9 +56,9 @@ func (id Identity) metadata() map[string]string {
 // example when its node is removed. Clients continue to use it until the lease expires, so the cap bounds their outage.
 const maxSessionLease = 15 * time.Minute
 
-// lease returns the response to a login or renewal. It reports the remaining lifetime without extending it. A token
-// that never expires is reported with longestTTL, because clients treat a lease of 0 as expired.
-func (id Identity) lease(tokenValue string) *response {
+// leaseResponse returns the response to a login or renewal. Its lease is the remaining lifetime, which is not extended.
+// A token that never expires is reported with longestTTL, because clients treat a lease of 0 as expired.
+func (id Identity) leaseResponse(tokenValue string) *response {
 	if id.Ends.IsZero() {
 		id.Ends = time.Now().Add(longestTTL)
 	}
@@ -75,7 +75,7 @@ func lookupIdentity(s *server, _ context.Context, q *request) (*response, error)
 
 // renewIdentity handles auth/token/renew-self. A node never extends a token's lifetime.
 func renewIdentity(s *server, _ context.Context, q *request) (*response, error) {
-	return s.identity.lease(q.caller.presented), nil
+	return s.identity.leaseResponse(q.caller.presented), nil
 }
 
 // tokenRefusal translates an error from [Host.Authenticate]. Vault's agent and proxy log in again immediately only if

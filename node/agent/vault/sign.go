@@ -116,7 +116,7 @@ func (q *request) keyToSign(it *item) (api.Key, uint32, error) {
 	if err != nil {
 		return key, 0, err
 	}
-	return key, number, checkMinimum(key, number)
+	return key, number, checkMinEncryption(key, number)
 }
 
 // prepareSignature prepares an item so that [request.runKeyOps] signs its input. It also fills in the item's result,

@@ -133,9 +133,9 @@ func (s *server) isSealed(ctx context.Context) bool {
 
 // probe caches the result of [server.isSealed] for cacheTTL, so that anonymous callers cannot flood the cluster.
 type probe struct {
-	mu     sync.Mutex
-	at     time.Time
-	sealed bool
+	mu        sync.Mutex
+	checkedAt time.Time
+	sealed    bool
 }
 
 // probeTimeout limits the duration of the request that refreshes a probe.
@@ -154,12 +154,12 @@ func (s *server) health(ctx context.Context, q *request) Health {
 
 	s.probe.mu.Lock()
 	defer s.probe.mu.Unlock()
-	if time.Since(s.probe.at) >= cacheTTL {
+	if time.Since(s.probe.checkedAt) >= cacheTTL {
 		// Other callers share the result, so this caller's cancellation must not affect it.
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeTimeout)
 		defer cancel()
 		s.probe.sealed = s.isSealed(ctx)
-		s.probe.at = time.Now()
+		s.probe.checkedAt = time.Now()
 	}
 	return Health{Sealed: s.probe.sealed, Ready: !s.probe.sealed}
 }

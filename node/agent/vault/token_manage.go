@@ -77,13 +77,13 @@ func byAccessor(s *server, q *request, all tokens) (target, error) {
 
 var errNoAccessor = invalid("invalid accessor: no token has it, or the token has ended")
 
-// ownerToken is the placeholder that is reported as the token of a socket request that carries none.
-const ownerToken = "keycustodian-agent"
+// placeholderToken is the placeholder that is reported as the token of a socket request that carries none.
+const placeholderToken = "keycustodian-agent"
 
 // id returns the token value to report in a response.
 func (t target) id() string {
 	if t == (target{}) {
-		return ownerToken
+		return placeholderToken
 	}
 	return t.value
 }

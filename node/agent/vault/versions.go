@@ -64,8 +64,8 @@ func versionFromLabel(key api.Key, label string) uint32 {
 	return min(uint32(number), key.Newest)
 }
 
-// checkMinimum returns an error if version is below min_encryption_version. Version 0, the newest, always passes.
-func checkMinimum(key api.Key, version uint32) error {
+// checkMinEncryption returns an error if version is below min_encryption_version. Version 0, the newest, always passes.
+func checkMinEncryption(key api.Key, version uint32) error {
 	if version != 0 && version < minEncryption(key) {
 		return invalid("key_version: version %d is less than the key's min_encryption_version, which is %d",
 			version, minEncryption(key))
@@ -73,9 +73,9 @@ func checkMinimum(key api.Key, version uint32) error {
 	return nil
 }
 
-// checkMinimum enforces min_encryption_version for the request's key, which it looks up only for an explicit version.
+// checkMinEncryption enforces min_encryption_version. It looks up the request's key only for an explicit version.
 // An agent's client may be permitted to encrypt but not to read the key. The check is then skipped with a warning.
-func (q *request) checkMinimum(version uint32) error {
+func (q *request) checkMinEncryption(version uint32) error {
 	if version == 0 {
 		return nil
 	}
@@ -87,5 +87,5 @@ func (q *request) checkMinimum(version uint32) error {
 	if err != nil {
 		return err
 	}
-	return checkMinimum(key, version)
+	return checkMinEncryption(key, version)
 }

@@ -163,7 +163,7 @@ func (c *ClientChange) Describe(step *Step) (Facts, error) {
 	if c.After == nil { // dual control applies only to changes that grant access
 		return facts, nil
 	}
-	loosens := func(l api.Limit) bool { return !limitWithin(l, c.Before.Limit(l.Keys)) }
+	loosens := func(l api.Limit) bool { return !isAtLeastAsStrict(l, c.Before.Limit(l.Keys)) }
 	if c.Before == nil || c.After.Exceeds(c.Before) || slices.ContainsFunc(ChangedLimits(c.Before, c.After), loosens) {
 		facts.Ceremony, facts.Fields = fsm.CeremonyPermit, []string{"Permit"}
 	}
@@ -263,7 +263,7 @@ func (r *Permissions) Exceeds(other *Permissions) bool {
 
 // ExceedsForKey reports whether r may permit an operation with key that other denies, taking limits into account.
 func (r *Permissions) ExceedsForKey(key string, other *Permissions) bool {
-	loosens := func(l api.Limit) bool { return LimitCovers(l, key) && !limitWithin(r.Limit(l.Keys), l) }
+	loosens := func(l api.Limit) bool { return LimitCovers(l, key) && !isAtLeastAsStrict(r.Limit(l.Keys), l) }
 	onlyThisKey := &Permissions{Prefixes: []string{key}, Verbs: r.Verbs, EndsAt: r.EndsAt}
 	return r.CoversKey(key) && (onlyThisKey.Exceeds(other) || slices.ContainsFunc(other.Limits, loosens))
 }
@@ -287,7 +287,7 @@ func (r *Permissions) RestrictedBy(next *Permissions) *Permissions {
 	}
 	for _, l := range next.Limits {
 		i := slices.IndexFunc(kept.Limits, func(old api.Limit) bool { return old.Keys == l.Keys })
-		if i >= 0 && limitWithin(l, kept.Limits[i]) {
+		if i >= 0 && isAtLeastAsStrict(l, kept.Limits[i]) {
 			kept.Limits[i] = l
 		} else if i < 0 && kept.OverlapsLimit(l) && len(kept.Limits) < fsm.MaxUseLimits {
 			kept.Limits = append(kept.Limits, l)
@@ -317,7 +317,8 @@ func limitKeys(a, b *Permissions) (keys []string) {
 // ChangedLimits returns the new value of each limit that differs. A removed limit has only its Keys field set.
 func ChangedLimits(before, after *Permissions) (changed []api.Limit) {
 	for _, keys := range limitKeys(before, after) {
-		if old, next := before.Limit(keys), after.Limit(keys); !limitWithin(old, next) || !limitWithin(next, old) {
+		old, next := before.Limit(keys), after.Limit(keys)
+		if !isAtLeastAsStrict(old, next) || !isAtLeastAsStrict(next, old) {
 			changed = append(changed, next)
 		}
 	}
@@ -327,9 +328,9 @@ func ChangedLimits(before, after *Permissions) (changed []api.Limit) {
 // LimitCovers reports whether l applies to the named key.
 func LimitCovers(l api.Limit, key string) bool { return (&fsm.UseLimit{Keys: l.Keys}).Covers(key) }
 
-// limitWithin reports whether l is known to be at least as strict as other. Limits with different periods or different
-// hours are not comparable, so the result for them is false.
-func limitWithin(l, other api.Limit) bool {
+// isAtLeastAsStrict reports whether l is known to be at least as strict as other. Limits with different periods or
+// different hours are not comparable, so the result for them is false.
+func isAtLeastAsStrict(l, other api.Limit) bool {
 	noMoreUses := l.Count != 0 && l.Count <= other.Count && l.PerSeconds == other.PerSeconds
 	if other.Count != 0 && !noMoreUses {
 		return false

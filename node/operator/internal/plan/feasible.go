@@ -33,12 +33,12 @@ func (step *Step) checkEpoch(st api.Status) error {
 // ExposesDKEKToHost reports whether the actual kind of device exposes the DKEK to its host, although the planned
 // kind would have combined the shares inside the device.
 func ExposesDKEKToHost(planned, actual string) bool {
-	return hostCombines(actual) && !hostCombines(planned)
+	return hostCombinesShares(actual) && !hostCombinesShares(planned)
 }
 
-// hostCombines reports whether even an honest host sees the whole DKEK when it provisions a device of the given kind.
+// hostCombinesShares reports whether even an honest host sees the whole DKEK when it provisions this kind of device.
 // An empty kind stands for any device, so the result is then true.
-func hostCombines(kind string) bool {
+func hostCombinesShares(kind string) bool {
 	traits := devicekind.Named(kind)
 	return kind == "" || traits.Software || traits.HostKeepsShares
 }

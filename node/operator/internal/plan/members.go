@@ -119,7 +119,7 @@ func (s ShareTerms) facts(step *Step, action string) (Facts, error) {
 	holders := MemberEndpoints(members)
 	facts := Facts{
 		Text:     fmt.Sprintf("%s: any %d of %s", action, s.Threshold, describe.MemberNames(holders)),
-		SeesDKEK: exposedHosts(members), Ceremony: fsm.CeremonyReshare, Fields: []string{"Plan"}, reshares: true,
+		SeesDKEK: exposedHosts(members), Ceremony: fsm.CeremonyReshare, Fields: []string{"Plan"}, createsSharing: true,
 	}
 	for _, m := range step.Plan.Doc.Members {
 		if !m.Leaves && !clusterfile.ContainsMember(holders, m.Endpoint) {
@@ -152,7 +152,7 @@ func (s *Reshare) Describe(step *Step) (Facts, error) {
 	if s.From == nil {
 		return facts, holdersErr
 	}
-	sourceErr := s.From.describe(step, &facts)
+	sourceErr := s.From.validateAndAddFacts(step, &facts)
 	kcvErr := verify.Equal("DKEK", s.From.KCV, step.Plan.Doc.KCV) // the files must contain the cluster's DKEK
 	return facts, cmp.Or(holdersErr, sourceErr, kcvErr)
 }

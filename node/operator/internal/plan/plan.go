@@ -73,7 +73,7 @@ func (p *Plan) describeSteps() (err error) {
 	for i, step := range p.Steps {
 		step.Operators = p.Sets[len(p.Sets)-1]
 		step.AfterNewDKEK = previous.AfterNewDKEK || previous.NewDKEK
-		step.AfterNewSharing = previous.AfterNewSharing || previous.reshares || step.AfterNewDKEK
+		step.AfterNewSharing = previous.AfterNewSharing || previous.createsSharing || step.AfterNewDKEK
 		step.Facts, err = step.Terms.Describe(step)
 		if err != nil {
 			return session.Invalidf("step %d (%s): %w", i+1, p.Doc.Steps[i].Kind, err)

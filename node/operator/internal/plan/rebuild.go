@@ -41,8 +41,8 @@ type Records struct {
 	Files     int    `json:"files"`     // escrows and exports
 }
 
-// describe adds the records to the facts of their step, or a warning if r is nil.
-func (r *Records) describe(facts *Facts) {
+// addFacts adds the records to the facts of their step, or a warning if r is nil.
+func (r *Records) addFacts(facts *Facts) {
 	if r == nil {
 		facts.Warnings = append(facts.Warnings, "the new cluster will forget destroyed keys, removed clients and "+
 			"operators, and who else has the DKEK: to keep these records, all nodes and the plan's author need a "+
@@ -76,7 +76,7 @@ func (s *Import) Describe(step *Step) (Facts, error) {
 			"removals"
 		facts.Warnings = append(facts.Warnings, facts.Headline)
 	}
-	s.Records.describe(&facts)
+	s.Records.addFacts(&facts)
 	return facts, nil
 }
 

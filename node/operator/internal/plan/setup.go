@@ -76,7 +76,7 @@ func (s *Create) Describe(step *Step) (Facts, error) {
 	facts := Facts{
 		Text:     fmt.Sprintf("%s the DKEK, shared %d of %d, and provision the devices", verb, s.Threshold, holders),
 		Final:    "the devices are initialised, which erases a DKEK that is on them",
-		Ceremony: fsm.CeremonyCreate, Fields: []string{"Plan"}, reshares: true, NewDKEK: true,
+		Ceremony: fsm.CeremonyCreate, Fields: []string{"Plan"}, createsSharing: true, NewDKEK: true,
 	}
 	if step.Plan.hasStepOfKind("adopt") { // a card whose existing keys the cluster adopts is not initialised
 		facts.Final += ", except for cards that have this DKEK and keys"
@@ -90,7 +90,7 @@ func (s *Create) Describe(step *Step) (Facts, error) {
 	}
 	var sourceErr error
 	if s.From != nil {
-		sourceErr = s.From.describe(step, &facts)
+		sourceErr = s.From.validateAndAddFacts(step, &facts)
 		facts.Warnings = append(facts.Warnings, "the files and devices that have this DKEK now can also open new keys")
 	} else if !step.Plan.hasStepOfKind("escrow") {
 		facts.Warnings = append(facts.Warnings, "without an escrow, no backup helps once too many nodes are lost")

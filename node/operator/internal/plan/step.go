@@ -88,12 +88,12 @@ type Facts struct {
 	Warnings []string
 	Headline string // what an approver must know before reading the plan
 
-	Ceremony  fsm.CeremonyKind // 0 if the step never needs approvals
-	Fields    []string         // the optional fields of fsm.CeremonyRequest that the step's ceremony may set
-	Approvers []string         // fingerprints of the approver clients who may have to sign
-	Answers   []session.Topic  // the confirmation prompts that the review of the plan has already answered
-	reshares  bool             // whether the step creates a new sharing
-	NewDKEK   bool             // whether that sharing is of a new DKEK
+	Ceremony       fsm.CeremonyKind // 0 if the step never needs approvals
+	Fields         []string         // the optional fields of fsm.CeremonyRequest that the step's ceremony may set
+	Approvers      []string         // fingerprints of the approver clients who may have to sign
+	Answers        []session.Topic  // the confirmation prompts that the review of the plan has already answered
+	createsSharing bool             // whether the step creates a new sharing
+	NewDKEK        bool             // whether that sharing is of a new DKEK
 
 	// Group, if set, lets adjacent steps with the same group run concurrently and in any order.
 	Group    string
