@@ -70,39 +70,48 @@ const approvalPollInterval = time.Second
 
 // runUntilApproved sends a call with runRound. If approvals are missing and call.approval.Wait is set, it repeats
 // the call until the call succeeds or fails permanently, the ceremony is about to expire, or ctx is done.
+//
+// The first request opens the ceremony. A node rejects each repetition with an [api.Pending], which describes the
+// ceremony's progress, until there are enough approvals. request is the value from which call was encoded.
 func (c *Client) runUntilApproved(ctx context.Context, call *call, request, response any) (Answer, error) {
-	var last api.Pending // zero until the wait starts
+	var last api.Pending // the most recent progress; zero until the wait starts
 	var expiry time.Time
 	resumeTimeouts := func() {}
 	defer func() { resumeTimeouts() }()
-	for mayAttach := true; ; {
-		answer, err := c.runRound(ctx, call, response, false)
+	mayAttach := true // cleared if there is no message that the approvers may read
+	for {
+		answer, err := c.runRound(ctx, call, response, firstRound)
 		if err == nil {
 			return answer, nil
 		}
 
 		var apiErr *api.Error
-		refused := errors.As(err, &apiErr)
-		if mayAttach && refused && apiErr.Pending != nil && apiErr.Pending.WantsMessage {
+		rejected := errors.As(err, &apiErr)
+		needsApprovals := rejected && apiErr.Pending != nil
+		if needsApprovals && apiErr.Pending.WantsMessage && mayAttach {
+			// The node has requested the message that is being signed, so that the approvers can read it.
 			mayAttach = c.attachMessage(ctx, call, request)
 		}
+		waitStarted := last.Ceremony != ""
 		switch {
 		case !call.approval.Wait:
 			return answer, err
-		case refused && apiErr.Pending != nil:
-			if last.Ceremony == "" {
+		case needsApprovals:
+			if !waitStarted {
+				// Approvers may need hours, so suspend the timeouts that approvalwait.WithTimeout has set on ctx.
 				resumeTimeouts = approvalwait.Begin(ctx)
 			}
 			pending := *apiErr.Pending
 			expiry = time.Now().Add(time.Duration(pending.SecondsLeft) * time.Second)
-			if call.approval.Progress != nil && ctx.Err() == nil &&
-				(pending.Ceremony != last.Ceremony || pending.Approvals != last.Approvals) {
+			progressed := pending.Ceremony != last.Ceremony || pending.Approvals != last.Approvals
+			if call.approval.Progress != nil && ctx.Err() == nil && progressed {
 				call.approval.Progress(pending)
 			}
 			last = pending
-		case last.Ceremony == "", refused && !isRetryable(apiErr.Code) && apiErr.Code != api.CodeTimeout:
-			// Transient errors are tolerated only once the wait has started.
-			return answer, err
+		case !waitStarted:
+			return answer, err // transient errors are tolerated only during the wait
+		case rejected && !isRetryable(apiErr.Code) && apiErr.Code != api.CodeTimeout:
+			return answer, err // a permanent failure
 		}
 
 		// Give up shortly before the expiry, because a request after it would open another ceremony.

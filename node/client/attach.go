@@ -20,6 +20,8 @@ func (k *Key) MessageSigner() crypto.MessageSigner { return messageSigner{k} }
 
 type messageSigner struct{ *Key }
 
+// SignMessage implements crypto.MessageSigner. Key.Sign receives only the digest, so SignMessage stores the message
+// in the context, where attachMessage finds it.
 func (k messageSigner) SignMessage(_ io.Reader, message []byte, opts crypto.SignerOpts) ([]byte, error) {
 	if opts == nil || opts.HashFunc() == 0 {
 		return k.Sign(nil, message, opts)
@@ -34,27 +36,29 @@ func (k messageSigner) SignMessage(_ io.Reader, message []byte, opts crypto.Sign
 // attachMessage resends a signing request together with the unhashed message, which a node has requested for the
 // approvers. It returns false if there is no message that it may attach. The response is ignored, because a node of an
 // earlier release rejects the field, and the request works without it.
-func (c *Client) attachMessage(ctx context.Context, first *call, request any) bool {
-	q, ok := request.(api.SignRequest)
-	hash, err := api.HashNamed(q.Hash)
-	if !ok || err != nil || len(q.Inputs) != 1 || q.Message != nil {
+func (c *Client) attachMessage(ctx context.Context, original *call, request any) bool {
+	signing, ok := request.(api.SignRequest)
+	hash, err := api.HashNamed(signing.Hash)
+	if !ok || err != nil || len(signing.Inputs) != 1 || signing.Message != nil {
 		return false
 	}
 
-	// Without a hash function, the input is the message itself.
-	q.Message = q.Inputs[0]
+	// Without a hash function, the input is the message itself. Otherwise the input must be the message's digest.
+	input := signing.Inputs[0]
+	message := input
 	if hash != 0 {
-		q.Message = tobesigned.FromContext(ctx)
+		message = tobesigned.FromContext(ctx)
 	}
-	if !first.approval.Attach.Permits(q.Message) || !bytes.Equal(tobesigned.SignerInput(hash, q.Message), q.Inputs[0]) {
+	if !original.approval.Attach.Permits(message) || !bytes.Equal(tobesigned.SignerInput(hash, message), input) {
 		return false
 	}
 
-	withMessage, err := newCall(ctx, first.route, q)
+	signing.Message = message
+	withMessage, err := newCall(ctx, original.route, signing)
 	if err != nil {
 		return false
 	}
-	withMessage.approval = first.approval
-	_, _ = c.runRound(ctx, withMessage, nil, false)
+	withMessage.approval = original.approval
+	_, _ = c.runRound(ctx, withMessage, nil, firstRound)
 	return true
 }

@@ -22,6 +22,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// This file sends a call (an encoded API request) to one node. From the outermost layer inwards, tryAddress retries
+// after a lost connection, tryOnce builds the HTTP request, send adds its headers, and exchange transmits it.
+//
+// A change is a call that modifies the cluster's state. Its outcome is unknown if it may have reached the node but no
+// response reported the result. A direct connection is one that bypasses http.Transport for speed; see directPool.
+
 // tryAddress sends a call to one address, and reports its progress to hooks. It returns the response body or, if read
 // is set, streams the body to read.
 //
@@ -36,12 +42,13 @@ func (c *Client) tryAddress(ctx context.Context, address string, call *call, rea
 	}
 	for backoff := initialBackoff; ; backoff *= 4 {
 		answer, body, err := c.tryOnce(ctx, address, call, read, hooks)
-		dead := errors.Is(err, syscall.ETIMEDOUT)
-		if dead {
+		tcpTimedOut := errors.Is(err, syscall.ETIMEDOUT)
+		if tcpTimedOut {
 			c.closeIdle() // a firewall that has dropped one connection has probably dropped the others too
 		}
-		if backoff > maxBackoff || read != nil || hooks.noRetry || !isConnectionLost(err) ||
-			call.route.Changes && call.outcomeUnknown.Load() && !dead {
+		mayRetry := backoff <= maxBackoff && read == nil && !hooks.noRetry
+		mayBeApplied := call.route.Changes && call.outcomeUnknown.Load()
+		if !mayRetry || !isConnectionLost(err) || (mayBeApplied && !tcpTimedOut) {
 			return answer, body, err
 		}
 		hooks.repeated = true
@@ -109,20 +116,21 @@ func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error,
 	}
 	call.approval.setHeaders(req.Header)
 	if call.usesKey() && c.mayTakeLong(call) {
-		req.Header.Set(api.HeaderInterim, "1")
+		req.Header.Set(api.HeaderInterim, "1") // request 1xx responses with a time estimate
 	}
 	if call.usesKey() && hooks.repeated {
-		req.Header.Set(api.HeaderRepeated, "1")
+		req.Header.Set(api.HeaderRepeated, "1") // count the operation only once against the client's limits
 	}
 	if call.route.Name == api.ClusterBackup && req.Context().Value(willConfirmKey{}) != nil {
-		req.Header.Set(api.HeaderWillConfirm, "1")
+		req.Header.Set(api.HeaderWillConfirm, "1") // see WithBackupConfirmation
 	}
 
 	connected := false
 	hooks.connected = func() { connected = true }
 	answer, body, err := c.exchange(req, call, read, hooks)
 	var apiErr *api.Error
-	if err != nil && connected && (!errors.As(err, &apiErr) || apiErr.Code == api.CodeTimeout) {
+	definitelyRejected := errors.As(err, &apiErr) && apiErr.Code != api.CodeTimeout
+	if err != nil && connected && !definitelyRejected {
 		call.outcomeUnknown.Store(true)
 	}
 	return answer, body, err
@@ -155,15 +163,16 @@ func readBody(resp *http.Response) ([]byte, error) {
 // liveness probes. It converts an error status to an *api.Error. The response may trigger a refresh of the members.
 func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) error,
 	hooks requestHooks) (Answer, []byte, error) {
-	ctx, done := c.whileAlive(req, hooks.probeLate)
-	defer done()
+	ctx, stopProbes := c.whileAlive(req, hooks.probeLate)
+	defer stopProbes()
 	var resp *http.Response
 	var body []byte
 	var err error
-	if ctx.Err() == nil && c.direct.dial != nil && call.usesKey() && read == nil && len(call.body) <= maxDirectBody {
+	smallKeyOperation := call.usesKey() && read == nil && len(call.body) <= maxDirectBody
+	if ctx.Err() == nil && c.direct.enabled() && smallKeyOperation {
 		resp, body, err = c.direct.do(ctx, req, hooks)
 	}
-	if resp == nil && err == nil {
+	if resp == nil && err == nil { // no direct connection was tried, or none was idle
 		resp, err = c.sendByTransport(ctx, req, hooks)
 	}
 	if err != nil {
@@ -174,21 +183,17 @@ func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) er
 	}
 	defer resp.Body.Close()
 
-	a := Answer{Node: resp.Header.Get(api.HeaderNode), StateAge: -1}
+	answer := Answer{Node: resp.Header.Get(api.HeaderNode), StateAge: parseStateAge(resp.Header)}
 	if hooks.serverKey != nil && resp.TLS != nil {
 		*hooks.serverKey = sha256.Sum256(resp.TLS.PeerCertificates[0].RawSubjectPublicKeyInfo)
 	}
 	if resp.Header.Get(api.HeaderNotPassedOn) != "" && hooks.notForwarded != nil {
 		hooks.notForwarded()
 	}
-	seconds, parseErr := strconv.ParseFloat(resp.Header.Get(api.HeaderStateAge), 64)
-	if parseErr == nil && seconds >= 0 && seconds < 1e9 { // the upper bound prevents an overflow
-		a.StateAge = time.Duration(seconds * float64(time.Second))
-	}
-	c.refreshIfDue(call, resp, a.StateAge)
+	c.refreshIfDue(call, resp, answer.StateAge)
 
 	if read != nil && resp.StatusCode/100 == 2 {
-		return a, nil, read(resp.Body)
+		return answer, nil, read(resp.Body)
 	}
 	if body == nil { // a direct connection has already read the body
 		if body, err = readBody(resp); err != nil {
@@ -198,9 +203,18 @@ func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) er
 	// A node that is not ready responds to the readiness check with status 503 and a regular body.
 	notReady := call.route.Name == api.HealthReady && resp.StatusCode == http.StatusServiceUnavailable
 	if resp.StatusCode/100 != 2 && !notReady {
-		return a, nil, parseError(resp.StatusCode, body)
+		return answer, nil, parseError(resp.StatusCode, body)
 	}
-	return a, body, nil
+	return answer, body, nil
+}
+
+// parseStateAge returns the time since the node's last contact with a quorum, or -1 if header has no valid value.
+func parseStateAge(header http.Header) time.Duration {
+	seconds, err := strconv.ParseFloat(header.Get(api.HeaderStateAge), 64)
+	if err == nil && seconds >= 0 && seconds < 1e9 { // the upper bound prevents an overflow
+		return time.Duration(seconds * float64(time.Second))
+	}
+	return -1
 }
 
 // parse decodes body into response. If that fails, it marks the outcome of the call as unknown.

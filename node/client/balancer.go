@@ -9,15 +9,17 @@ import (
 )
 
 // balanceTTL is how long operations with a key are balanced after a node reported that it could not forward one.
-// The period restarts whenever two of them are in flight at the same node.
+// The period restarts whenever two such operations are in flight at the same node.
 const balanceTTL = 10 * time.Second
 
 // penaltyTTL is how long the balancer avoids a node after an attempt failed there, or was cancelled as too slow.
 const penaltyTTL = 750 * time.Millisecond
 
-// balancer distributes the key operations that nodes cannot forward to each other, because the key is restricted to
-// specific clients. It picks the node that is expected to finish first, judging only by this client's own requests.
-// The kind of an operation is its call.latencyKey.
+// balancer distributes key operations over the nodes. A busy node normally forwards operations to other nodes itself,
+// but cannot do so if the key is restricted to specific clients. The node reports that in its response, and the
+// balancer then picks the node that is expected to finish first, judging only by this client's own requests.
+//
+// Each kind of operation is balanced separately. A kind is a route together with a key name (call.latencyKey).
 type balancer struct {
 	mu     sync.Mutex
 	byKind map[string]*balanceState // the kinds that are or have been balanced
@@ -29,9 +31,10 @@ type balanceState struct {
 	nodes map[string]*nodeLoad // by address
 }
 
+// nodeLoad is the load that this client has observed at one node, for one kind of operation.
 type nodeLoad struct {
 	inFlight    int
-	serviceTime time.Duration // the moving average for one operation, excluding the wait for this client's others
+	serviceTime time.Duration // the moving average for one operation, excluding time queued behind this client's others
 	penalty     time.Duration // the assumed service time after failures; 0 if the last attempt succeeded
 	failedAt    time.Time     // the time of the last failure
 }
@@ -43,7 +46,7 @@ func (b *balancer) enable(kind string) {
 	state := b.byKind[kind]
 	if state == nil {
 		if b.byKind == nil || len(b.byKind) == maxTrackedKeys {
-			b.byKind = map[string]*balanceState{}
+			b.byKind = map[string]*balanceState{} // a full map is discarded, to bound memory use
 		}
 		state = &balanceState{nodes: map[string]*nodeLoad{}}
 		b.byKind[kind] = state
@@ -61,11 +64,12 @@ func (b *balancer) order(kind string, addresses []string) ([]string, bool) {
 		return addresses, false
 	}
 	cost := func(address string) time.Duration {
-		l := state.nodes[address]
-		if l == nil || (l.penalty > 0 && l.inFlight == 0 && now.Sub(l.failedAt) >= penaltyTTL) {
+		load := state.nodes[address]
+		if load == nil || (load.penalty > 0 && load.inFlight == 0 && now.Sub(load.failedAt) >= penaltyTTL) {
 			return 0 // try a node that is new, or whose penalty has expired
 		}
-		return time.Duration(l.inFlight+1) * max(l.serviceTime, l.penalty, 1)
+		// The lower bound makes inFlight count even before the first service time has been measured.
+		return time.Duration(load.inFlight+1) * max(load.serviceTime, load.penalty, time.Nanosecond)
 	}
 	addresses = slices.Clone(addresses)
 	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
@@ -81,27 +85,29 @@ func (b *balancer) trackRequest(kind, address string) (done func(took time.Durat
 	if state == nil {
 		return func(time.Duration, error) {}
 	}
-	l := state.nodes[address]
-	if l == nil {
-		l = &nodeLoad{}
-		state.nodes[address] = l
+	load := state.nodes[address]
+	if load == nil {
+		load = &nodeLoad{}
+		state.nodes[address] = load
 	}
-	l.inFlight++
-	queueLen := l.inFlight
+	load.inFlight++
+	queueLen := load.inFlight
 	if queueLen > 1 {
 		state.until = time.Now().Add(balanceTTL)
 	}
 	return func(latency time.Duration, err error) {
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		l.inFlight--
+		load.inFlight--
 		switch {
-		case err != nil: // prefer other nodes for a while
-			l.penalty, l.failedAt = min(max(2*l.serviceTime, 2*l.penalty, latency), time.Hour), time.Now()
-		case l.penalty > 0: // discard the sample, which may include the wait for the node to recover
-			l.penalty = 0
-		default:
-			l.serviceTime += (latency/time.Duration(queueLen) - l.serviceTime) / 4
+		case err != nil: // prefer other nodes for a while; consecutive failures double the penalty
+			load.penalty = min(max(2*load.serviceTime, 2*load.penalty, latency), time.Hour)
+			load.failedAt = time.Now()
+		case load.penalty > 0: // discard the sample, which may include the wait for the node to recover
+			load.penalty = 0
+		default: // move the average a quarter of the way towards the sample
+			sample := latency / time.Duration(queueLen)
+			load.serviceTime += (sample - load.serviceTime) / 4
 		}
 	}
 }

@@ -51,6 +51,9 @@ func (b *batcherSet) get(client *Client, key string, kind signKind) *batcher {
 // batcher combines signing calls of one kind into one request while they arrive faster than the node
 // responds, like group commit in a database. Apart from the signature itself, nearly all of a node's cost
 // is per request and not per signature.
+//
+// A batch is sent when an earlier request completes. If none completes within maxBatchDelay, or the node has become
+// slow, the batch is dissolved: each of its callers sends a separate request instead.
 type batcher struct {
 	client *Client
 	key    string
@@ -83,7 +86,7 @@ type batch struct {
 
 // sign signs one input, either in a separate request or as part of a batch.
 func (b *batcher) sign(ctx context.Context, input []byte) ([]byte, error) {
-	if contextApproval(ctx) != nil { // a batch could not carry this caller's reason
+	if contextApproval(ctx) != nil { // a batch could not carry the settings that this caller passed to WithApproval
 		return b.signAlone(ctx, input)
 	}
 	joined, i, inFlight := b.join(input)
@@ -134,12 +137,15 @@ func (b *batcher) requestSignatures(ctx context.Context, inputs [][]byte) ([][]b
 //
 // A digest of the wrong length is never batched. It would make the node reject the whole batch, and the other
 // inputs would be signed twice.
-func (b *batcher) join(input []byte) (joined *batch, i, inFlight int) {
-	hash, _ := api.HashNamed(b.kind.hash)
+func (b *batcher) join(input []byte) (joined *batch, index, inFlight int) {
+	hash, _ := api.HashNamed(b.kind.hash) // zero if the inputs are whole messages
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if !b.fast || b.inFlight < batchThreshold || len(input) > maxBatchBytes || (hash != 0 && len(input) != hash.Size()) {
-		return nil, 0, b.addInFlightLocked(1)
+	worthBatching := b.fast && b.inFlight >= batchThreshold
+	wrongDigestLength := hash != 0 && len(input) != hash.Size()
+	if !worthBatching || len(input) > maxBatchBytes || wrongDigestLength {
+		b.inFlight++
+		return nil, 0, b.inFlight
 	}
 
 	last := len(b.waiting) - 1
@@ -156,46 +162,40 @@ func (b *batcher) join(input []byte) (joined *batch, i, inFlight int) {
 	return joined, len(joined.inputs) - 1, 0
 }
 
-// addInFlightLocked counts the signatures of a new request, and returns the total. The caller must hold b.mu.
-func (b *batcher) addInFlightLocked(signatures int) int {
-	b.inFlight += signatures
-	return b.inFlight
-}
-
 func (b *batcher) newBatch() *batch {
-	joined := &batch{done: make(chan struct{})}
-	joined.ctx, joined.cancel = context.WithCancel(context.Background())
-	joined.timer = time.AfterFunc(maxBatchDelay, func() {
+	group := &batch{done: make(chan struct{})}
+	group.ctx, group.cancel = context.WithCancel(context.Background())
+	group.timer = time.AfterFunc(maxBatchDelay, func() {
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		b.dissolveLocked(joined)
+		b.dissolveLocked(group)
 	})
-	return joined
+	return group
 }
 
 // dissolveLocked discards a waiting batch, so that its callers send separate requests. It does nothing if the
 // batch has already been sent or dissolved. The caller must hold b.mu.
-func (b *batcher) dissolveLocked(joined *batch) {
-	if i := slices.Index(b.waiting, joined); i >= 0 {
+func (b *batcher) dissolveLocked(group *batch) {
+	if i := slices.Index(b.waiting, group); i >= 0 {
 		b.waiting = slices.Delete(b.waiting, i, i+1)
-		joined.timer.Stop()
-		joined.cancel()
-		joined.unbatched = true
-		close(joined.done)
+		group.timer.Stop()
+		group.cancel()
+		group.unbatched = true
+		close(group.done)
 	}
 }
 
 // leave removes the caller of input i from a batch. When the last caller leaves, the batch is cancelled.
-func (b *batcher) leave(joined *batch, i int) {
+func (b *batcher) leave(group *batch, i int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	joined.callers--
-	if !joined.sent {
-		joined.inputs[i] = nil
+	group.callers--
+	if !group.sent {
+		group.inputs[i] = nil
 	}
-	if joined.callers == 0 {
-		joined.cancel()
-		b.dissolveLocked(joined)
+	if group.callers == 0 {
+		group.cancel()
+		b.dissolveLocked(group)
 	}
 }
 
@@ -220,7 +220,8 @@ func (b *batcher) finishRequest(signatures, inFlight int, elapsed time.Duration,
 			b.waiting = slices.Delete(b.waiting, 0, 1)
 			first.timer.Stop()
 			first.sent = true
-			first.inFlight = b.addInFlightLocked(first.callers)
+			b.inFlight += first.callers
+			first.inFlight = b.inFlight
 			go b.send(first)
 		default:
 			return
@@ -230,11 +231,11 @@ func (b *batcher) finishRequest(signatures, inFlight int, elapsed time.Duration,
 
 // send sends a batch and wakes its callers. If the node rejects the request itself, a single input may be the
 // cause, so each caller then retries separately.
-func (b *batcher) send(joined *batch) {
-	defer joined.cancel()
+func (b *batcher) send(group *batch) {
+	defer group.cancel()
 	var inputs [][]byte
-	var positions []int // the index of each input in joined.inputs
-	for i, input := range joined.inputs {
+	var positions []int // the index of each input in group.inputs
+	for i, input := range group.inputs {
 		if input != nil {
 			inputs, positions = append(inputs, input), append(positions, i)
 		}
@@ -243,14 +244,14 @@ func (b *batcher) send(joined *batch) {
 	began := time.Now()
 	approval := b.client.approval
 	approval.Wait = false // each caller waits for approvals in its separate retry
-	signatures, err := b.requestSignatures(WithApproval(joined.ctx, approval), inputs)
-	b.finishRequest(len(inputs), joined.inFlight, time.Since(began), err)
+	signatures, err := b.requestSignatures(WithApproval(group.ctx, approval), inputs)
+	b.finishRequest(len(inputs), group.inFlight, time.Since(began), err)
 
-	joined.signatures, joined.err = make([][]byte, len(joined.inputs)), err
+	group.signatures, group.err = make([][]byte, len(group.inputs)), err
 	for i, signature := range signatures {
-		joined.signatures[positions[i]] = signature
+		group.signatures[positions[i]] = signature
 	}
 	var apiErr *api.Error
-	joined.unbatched = errors.As(err, &apiErr) && !isRetryable(apiErr.Code) && !isNodeFailure(apiErr.Code)
-	close(joined.done)
+	group.unbatched = errors.As(err, &apiErr) && !isRetryable(apiErr.Code) && !isNodeFailure(apiErr.Code)
+	close(group.done)
 }

@@ -143,105 +143,131 @@ func (c *Client) doUntraced(ctx context.Context, name string, request, response 
 	return answer, err
 }
 
-// runRound sends a call to one address after another until it has a final response. again is set for the second
-// round of a key operation, which runs if connections broke during the first and no node performed the operation.
-func (c *Client) runRound(ctx context.Context, call *call, response any, again bool) (Answer, error) {
+// These are the values of a parameter isSecondRound.
+const firstRound, secondRound = false, true
+
+// runRound performs a round: it sends a call to one address after another until it has a final response. A key
+// operation gets a second round if connections broke during the first and no node performed the operation.
+func (c *Client) runRound(ctx context.Context, call *call, response any, isSecondRound bool) (Answer, error) {
 	roundCtx, cancel := context.WithCancel(ctx)
-	r := c.roundFor(ctx, call, response, again)
-	decide := sync.OnceValues(func() (Answer, error) { return r.decide(ctx, roundCtx, cancel, response) })
+	r := c.roundFor(ctx, call, response, isSecondRound)
+	awaitResultOnce := sync.OnceValues(func() (Answer, error) { return r.decide(ctx, roundCtx, cancel, response) })
 
 	// To save a goroutine, a key operation is sent to the first node on the caller's goroutine. If that node is slow,
-	// a timer's goroutine continues the round and finally cancels the first request. This is not done with
+	// onSlow continues the round on a timer's goroutine, and finally cancels the first request. This is not done with
 	// Config.Dial, because closing one of its connections might block the caller.
-	if call.usesKey() && c.direct.dial != nil {
-		r.prepare(roundCtx, func() { decide() })()
+	if call.usesKey() && c.direct.enabled() {
+		onSlow := func() { awaitResultOnce() }
+		runFirstAttempt := r.prepare(roundCtx, onSlow)
+		runFirstAttempt()
 	}
-	return decide()
+	return awaitResultOnce()
 }
 
-// decide receives the outcomes of a round until one is final. If none is, it returns the most useful one. ctx is the
-// caller's context. The requests run under roundCtx, which decide cancels when it returns.
+// fallbacks holds the results of a round's attempts that were not final, from the most useful to the least.
+type fallbacks struct {
+	stale       *outcome   // the first response to a lookup that no quorum has confirmed
+	nodeFailure outcome    // the first failure of a node or its device, or a rejection due to a limit
+	retryable   *api.Error // a rejection after which another node may succeed
+	addressErrs []error    // the failures without a usable response, by index of the address
+}
+
+// awaitResult receives the outcomes of a round's attempts until one is final. If none is, it returns the most useful
+// one. ctx is the caller's context. The requests run under roundCtx, which awaitResult cancels when it returns.
 func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc, response any) (Answer, error) {
 	defer cancel()
 	c, call := r.client, r.call
-	var refused *api.Error  // a rejection after which another node may succeed
-	var stale *outcome      // the first response to a lookup that no quorum has confirmed
-	var nodeFailure outcome // the first failure of a node or its device, or a rejection due to a limit
-	tries := make([]error, len(r.addresses))
-	for o, ok := r.next(roundCtx); ok; o, ok = r.next(roundCtx) {
-		address, err := r.addresses[o.index], o.err
-		prefersQuorum := r.read == nil && r.only == nil && call.isLookup()
-		if err == nil && prefersQuorum && o.answer.StateAge != 0 && (stale != nil || c.shouldSeekQuorum()) {
-			// Hold the response as a fallback, and allow the other nodes a short time to give a current one.
-			if stale == nil {
-				stale = &o
+	fallback := fallbacks{addressErrs: make([]error, len(r.addresses))}
+	prefersQuorum := r.read == nil && r.only == nil && call.isLookup()
+	for attempt, ok := r.next(roundCtx); ok; attempt, ok = r.next(roundCtx) {
+		address, err := r.addresses[attempt.index], attempt.err
+		staleLookup := err == nil && prefersQuorum && attempt.answer.StateAge != 0
+		if staleLookup && (fallback.stale != nil || c.shouldSeekQuorum()) {
+			// Hold the response as a fallback, and allow the other nodes a short time to return a current one.
+			if fallback.stale == nil {
+				fallback.stale = &attempt
 				defer time.AfterFunc(2*c.probeDelay, cancel).Stop()
 			}
 			continue
 		}
 		if err == nil && r.read == nil {
-			err = call.parse(o.body, response)
+			err = call.parse(attempt.body, response)
 		}
 		if err == nil {
 			if !r.balanced && r.only == nil {
 				c.Prefer(address)
 			}
-			c.recordLatency(call, o.latency)
-			return o.answer, nil
+			c.recordLatency(call, attempt.latency)
+			return attempt.answer, nil
 		}
 
 		if ctx.Err() != nil {
 			return Answer{}, fmt.Errorf("client: %s: %w", call.route.Name, ctx.Err())
 		}
-		if errors.As(err, new(*SSHAgentError)) { // the next node would prompt the same person again
-			if stale != nil {
+		if errors.As(err, new(*SSHAgentError)) { // connecting to the next node would prompt the key's user again
+			if fallback.stale != nil {
 				break
 			}
 			return Answer{}, err
 		}
 		var apiErr *api.Error
 		if !errors.As(err, &apiErr) {
-			tries[o.index] = withAddress(address, err)
+			fallback.addressErrs[attempt.index] = withAddress(address, err)
 			continue
 		}
-		switch {
-		case r.only != nil: // the caller has selected one member, so there is no failover
-			return o.answer, apiErr
-		case stale != nil: // ignore it: a node of an earlier release may reject based on an even older state
-		case apiErr.Code == api.CodeLimited:
-			// Wait for the outstanding requests. An earlier node may have counted the operation, and still perform it.
-			c.Prefer(address)
-			r.skipRemaining()
-			nodeFailure.answer, nodeFailure.err = o.answer, apiErr
-		case isRetryable(apiErr.Code), apiErr.NoCluster:
-			if refused == nil || refused.NoCluster { // a member's error is more informative
-				refused = apiErr
-			}
-		case isNodeFailure(apiErr.Code) && len(r.inFlight) > 0,
-			(call.createsKey() || call.usesKey()) && isDeviceFailure(apiErr.Code):
-			if nodeFailure.err == nil {
-				nodeFailure.answer, nodeFailure.err = o.answer, apiErr
-			}
-		default:
-			c.Prefer(address)
-			return o.answer, apiErr
+		if final := r.handleRejection(address, attempt.answer, apiErr, &fallback); final {
+			return attempt.answer, apiErr
 		}
 	}
+	return r.fallBack(ctx, &fallback, response)
+}
 
-	if stale != nil {
-		c.recordNoQuorum(r.addresses[stale.index])
-		return stale.answer, call.parse(stale.body, response)
+// handleRejection processes an error response from the node at address, and reports whether it ends the round. If the
+// round continues, the error may be recorded in fallback.
+func (r *round) handleRejection(address string, answer Answer, apiErr *api.Error, fallback *fallbacks) (final bool) {
+	runningAttemptMaySucceed := isNodeFailure(apiErr.Code) && len(r.inFlight) > 0
+	otherDeviceMaySucceed := (r.call.createsKey() || r.call.usesKey()) && isDeviceFailure(apiErr.Code)
+	switch {
+	case r.only != nil: // the caller has selected one member, so there is no failover
+		return true
+	case fallback.stale != nil:
+		// Prefer the stale response: a node of an earlier release may reject based on an even older state.
+	case apiErr.Code == api.CodeLimited:
+		// Wait for the outstanding requests. An earlier node may have counted the operation, and still perform it.
+		r.client.Prefer(address)
+		r.skipRemaining()
+		fallback.nodeFailure = outcome{answer: answer, err: apiErr}
+	case isRetryable(apiErr.Code), apiErr.NoCluster:
+		// A member's error is more informative than that of a node that is in no cluster.
+		if fallback.retryable == nil || fallback.retryable.NoCluster {
+			fallback.retryable = apiErr
+		}
+	case runningAttemptMaySucceed, otherDeviceMaySucceed:
+		if fallback.nodeFailure.err == nil {
+			fallback.nodeFailure = outcome{answer: answer, err: apiErr}
+		}
+	default:
+		r.client.Prefer(address)
+		return true
 	}
-	if nodeFailure.err != nil {
-		return nodeFailure.answer, nodeFailure.err
+	return false
+}
+
+// fallBack completes a round without a final outcome. It returns the most useful fallback, or runs a second round.
+func (r *round) fallBack(ctx context.Context, fallback *fallbacks, response any) (Answer, error) {
+	switch {
+	case fallback.stale != nil:
+		r.client.recordNoQuorum(r.addresses[fallback.stale.index])
+		return fallback.stale.answer, r.call.parse(fallback.stale.body, response)
+	case fallback.nodeFailure.err != nil:
+		return fallback.nodeFailure.answer, fallback.nodeFailure.err
+	case r.noRetry && slices.ContainsFunc(fallback.addressErrs, isConnectionLost):
+		// This round moved on after a lost connection. The second round reconnects to the same node.
+		return r.client.runRound(ctx, r.call, response, secondRound)
+	case fallback.retryable != nil:
+		return Answer{}, fallback.retryable
 	}
-	if r.noRetry && slices.ContainsFunc(tries, isConnectionLost) {
-		return c.runRound(ctx, call, response, true)
-	}
-	if refused != nil { // a node's rejection is more informative than connection errors
-		return Answer{}, refused
-	}
-	return Answer{}, &UnreachableError{Tries: tries}
+	return Answer{}, &UnreachableError{Tries: fallback.addressErrs}
 }
 
 // withAddress adds the address to the error of one attempt.
@@ -319,7 +345,8 @@ func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
 	if want == nil {
 		want = route.Query
 	}
-	if reflect.TypeOf(request) != reflect.TypeOf(want) && (request != nil || route.Request != nil) {
+	queryOmitted := request == nil && route.Request == nil // a query is optional, but a body is not
+	if reflect.TypeOf(request) != reflect.TypeOf(want) && !queryOmitted {
 		return nil, fmt.Errorf("client: %s: the request must be a %T, not a %T", route.Name, want, request)
 	}
 	if c.usesKey() && request != nil {

@@ -6,7 +6,7 @@
 // the name of its constant, such as [Client.KeyRotate]. [Client.Do] describes their retries and errors.
 //
 //	file, err := client.ReadClusterFile("cluster.json")
-//	c, err := client.New(file.Config(own))
+//	c, err := client.New(file.Config(clientKey))
 //	key, err := c.Key(ctx, "tables-2026")
 //	signature, err := key.Sign(rand.Reader, digest, crypto.SHA256)
 //
@@ -115,30 +115,34 @@ func withoutBlanks(addresses []string) []string {
 
 // Client sends requests to a cluster. It is safe for concurrent use.
 type Client struct {
-	socket       string // the path of the Unix socket, or empty
-	cluster      string
-	timeout      time.Duration
-	http         *http.Client
-	direct       directPool         // enabled only for TCP on Linux, and not for a key in ssh-agent
-	probe        *http.Client       // sends liveness probes
+	socket    string // the path of the Unix socket, or empty
+	cluster   string
+	timeout   time.Duration
+	routes    map[string]api.Route
+	approval  Approval
+	config    Config  // as passed to New
+	inProcess Handler // set only by InProcess
+
+	http     *http.Client
+	direct   directPool // faster connections that bypass http; only for TCP on Linux, and not for a key in ssh-agent
+	links    *linkPool  // the shared connections of a key in ssh-agent; nil for other keys
+	balancer balancer   // spreads key operations over the nodes
+
+	// While a request waits for its response, liveness probes check that the node is still running.
+	probe        *http.Client
 	probeGroup   singleflight.Group // allows one probe at a time for each address
-	probeDelay   time.Duration      // see the constant; tests override it
-	probeTimeout time.Duration      // see the constant; tests override it
-	routes       map[string]api.Route
-	balancer     balancer
-	links        *linkPool // the connections of a key in ssh-agent; nil for other keys
-	approval     Approval
-	file         string // path of the cluster file, or empty
-	writesFile   bool
-	refresher    refresher
-	config       Config  // as given to New
-	inProcess    Handler // set only by InProcess
+	probeDelay   time.Duration      // the wait before the first probe; tests override it
+	probeTimeout time.Duration      // how long a node has to respond to a probe; tests override it
+
+	file       string    // path of the cluster file, or empty
+	writesFile bool      // every refresh is saved to file; false for an operator, whose client saves only removals
+	refresher  refresher // refreshes members in the background
 
 	mu             sync.Mutex // guards the fields below
 	members        Pins
 	fixedAddresses bool // the user chose the addresses, so membership changes do not update them
 	addresses      []string
-	pins           map[Fingerprint]bool     // the members' keys and their verified successors
+	pins           map[Fingerprint]bool     // the trusted server keys: the members', and their verified rotations
 	noMajorityAt   time.Time                // when a lookup last found no node with a quorum
 	current        int                      // the index of the address to try first
 	meanLatency    map[string]time.Duration // a moving average, by route
@@ -192,7 +196,7 @@ func New(config Config) (*Client, error) {
 	c.http = &http.Client{Transport: transport, CheckRedirect: refuseRedirect}
 	c.probe = &http.Client{Transport: d.probeTransport(), CheckRedirect: refuseRedirect}
 	if config.Dial == nil && c.links == nil && runtime.GOOS == "linux" {
-		c.direct.dial = d.dial
+		c.direct.dial = d.dial // enables direct connections
 	}
 	return c, nil
 }
@@ -239,7 +243,8 @@ func refuseRedirect(*http.Request, []*http.Request) error { return http.ErrUseLa
 // client is refreshing [Config].File, Close first waits for the refresh, which times out after five seconds.
 func (c *Client) Close() {
 	if c.inProcess == nil {
-		c.refresher.wait(c.file != "")
+		finishRefresh := c.file != "" // without a file to save, the refresh is cancelled
+		c.refresher.wait(finishRefresh)
 		c.closeIdle()
 	}
 }

@@ -36,7 +36,8 @@ type ClusterFile struct {
 // ParseClusterFile decodes and validates the content of a cluster file. It rejects unknown fields.
 func ParseClusterFile(content []byte) (*ClusterFile, error) {
 	f := &ClusterFile{}
-	if err := textfile.JSON(content, f, true); err != nil {
+	const rejectUnknownFields = true
+	if err := textfile.JSON(content, f, rejectUnknownFields); err != nil {
 		return nil, fmt.Errorf("client: cluster file: %w", err)
 	}
 	if f.Format != ClusterFormat {

@@ -32,7 +32,8 @@ const (
 // present its node key instead of an ordinary certificate for its host name.
 const protocolPinned = "keycustodian-pinned"
 
-// dialer opens TLS connections to nodes.
+// dialer opens TLS connections to nodes. It trusts a server by the pinned fingerprint of its node key. A node can
+// rotate that key, in which case the old key signs the new one, called its successor.
 type dialer struct {
 	connect     func(ctx context.Context, address string) (net.Conn, error)
 	pinned      func(Fingerprint) bool
@@ -54,6 +55,7 @@ func (d *dialer) dial(ctx context.Context, _, address string) (net.Conn, error) 
 		// requests a server name in that certificate. Retry without a name.
 		conn, err = d.dialTLS(ctx, address, "")
 	}
+	// If the key is still not pinned, the node may have rotated it. Pin the successor and reconnect.
 	if errors.As(err, &pinErr) && d.pinRotatedKey(ctx, address, pinErr.Fingerprint) {
 		return d.dialTLS(ctx, address, "")
 	}

@@ -30,10 +30,13 @@ type directPool struct {
 
 	mu        sync.Mutex
 	conns     map[string][]*directConn // by address, including connections that are still being opened
-	misses    int
+	misses    int                      // the number of requests that found no idle connection
 	idleTimer *time.Timer
 }
 
+func (d *directPool) enabled() bool { return d.dial != nil }
+
+// directConn is a connection in a directPool. Its fields are zero while it is being opened.
 type directConn struct {
 	idle  bool // guarded by directPool.mu
 	tcp   net.Conn
@@ -48,7 +51,8 @@ func (d *directPool) acquire(address string) *directConn {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.idleTimer == nil {
-		d.conns, d.idleTimer = map[string][]*directConn{}, time.AfterFunc(directTimeout, d.close)
+		d.conns = map[string][]*directConn{}
+		d.idleTimer = time.AfterFunc(directTimeout, d.close)
 	}
 	d.idleTimer.Reset(directTimeout)
 	for _, conn := range d.conns[address] {
@@ -57,7 +61,8 @@ func (d *directPool) acquire(address string) *directConn {
 			return conn
 		}
 	}
-	if d.misses++; d.misses%missesPerDial == 0 && len(d.conns[address]) < maxDirect {
+	d.misses++
+	if d.misses%missesPerDial == 0 && len(d.conns[address]) < maxDirect {
 		conn := &directConn{}
 		d.conns[address] = append(d.conns[address], conn)
 		go d.connect(address, conn)
@@ -65,13 +70,17 @@ func (d *directPool) acquire(address string) *directConn {
 	return nil
 }
 
+// connect opens conn, which acquire has added to the pool. It discards a dial error, because the requests that use
+// http.Transport report the same problem.
 func (d *directPool) connect(address string, conn *directConn) {
 	dialed, err := d.dial(context.Background(), "tcp", address)
-	if err == nil { // otherwise the requests through http.Transport report the reason
+	opened := err == nil
+	if opened {
 		conn.tcp, conn.state = dialed.(*tls.Conn).NetConn(), dialed.(*tls.Conn).ConnectionState()
-		conn.limit.R, conn.in, conn.out = dialed, bufio.NewReader(&conn.limit), bufio.NewWriterSize(dialed, writeBuffer)
+		conn.limit.R = dialed
+		conn.in, conn.out = bufio.NewReader(&conn.limit), bufio.NewWriterSize(dialed, writeBuffer)
 	}
-	d.release(address, conn, err == nil)
+	d.release(address, conn, opened)
 }
 
 // release marks conn as idle. It closes conn instead if reusable is false or conn is no longer in the pool.
@@ -105,37 +114,44 @@ func (d *directPool) close() {
 
 // do sends a request, and returns the response and its body. If no usable connection is idle, all results are nil.
 func (d *directPool) do(ctx context.Context, req *http.Request,
-	w requestHooks) (resp *http.Response, body []byte, err error) {
+	hooks requestHooks) (resp *http.Response, body []byte, err error) {
 	conn := d.acquire(req.URL.Host)
 	if conn == nil {
 		return nil, nil, nil
 	}
-	if !deadconn.IsIdle(conn.tcp) { // the node has closed it
-		d.release(req.URL.Host, conn, false)
+	if reusable := deadconn.IsIdle(conn.tcp); !reusable { // the node has closed the connection
+		d.release(req.URL.Host, conn, reusable)
 		return nil, nil, nil
 	}
 
-	w.connected()
+	hooks.connected()
 	stopClose := context.AfterFunc(ctx, func() { conn.tcp.Close() })
 	defer func() {
 		stillOpen := stopClose()
-		d.release(req.URL.Host, conn, stillOpen && err == nil && !resp.Close && conn.in.Buffered() == 0)
+		endedCleanly := err == nil && !resp.Close && conn.in.Buffered() == 0
+		d.release(req.URL.Host, conn, stillOpen && endedCleanly)
 	}()
-	err = req.Write(conn.out)
+	writeErr := req.Write(conn.out)
 	flushErr := conn.out.Flush()
-	err = cmp.Or(flushErr, err) // Write may hide the connection's error
+	// Report the most specific cause: cancelling ctx closes the connection, and Write may hide the connection's error.
+	if writeErr != nil || flushErr != nil {
+		return nil, nil, cmp.Or(context.Cause(ctx), flushErr, writeErr)
+	}
 
 	// Read any interim (1xx) responses, and then the final one.
-	for conn.limit.N = maxResponseBytes + http.DefaultMaxHeaderBytes; err == nil; {
+	conn.limit.N = maxResponseBytes + http.DefaultMaxHeaderBytes
+	for {
 		if resp, err = http.ReadResponse(conn.in, req); err != nil {
+			return nil, nil, cmp.Or(context.Cause(ctx), err)
+		}
+		if resp.StatusCode >= http.StatusOK {
 			break
 		}
-		resp.TLS = &conn.state
-		if resp.StatusCode < http.StatusOK {
-			w.handleInterim(resp.Header)
-		} else if body, err = readBody(resp); err == nil {
-			return resp, body, nil
-		}
+		hooks.handleInterim(resp.Header)
 	}
-	return nil, nil, cmp.Or(context.Cause(ctx), err)
+	resp.TLS = &conn.state
+	if body, err = readBody(resp); err != nil {
+		return nil, nil, cmp.Or(context.Cause(ctx), err)
+	}
+	return resp, body, nil
 }

@@ -20,11 +20,14 @@ import (
 // A node can rotate the key that identifies it. The old key then signs the new one, in an [api.Succession]. This
 // file verifies chains of these signatures, so that a client that has pinned an old key can trust its successor.
 
+// idBytes is the length of a decoded cluster ID or node ID.
+const idBytes = 16
+
 // pinRotatedKey pins the key shown by a server if it is a successor of a pinned key, and reports whether it is. It
 // fetches the rotations from that untrusted server, without presenting the client's key, and verifies their signatures.
 func (c *Client) pinRotatedKey(ctx context.Context, d *dialer, address string, shown Fingerprint) bool {
 	cluster, err := hex.DecodeString(c.cluster)
-	if err != nil || len(cluster) != 16 {
+	if err != nil || len(cluster) != idBytes {
 		return false // without the cluster's ID, a rotation could belong to any cluster
 	}
 
@@ -69,10 +72,10 @@ func (c *Client) pinRotatedKey(ctx context.Context, d *dialer, address string, s
 func (c *Client) FollowKeys(ctx context.Context, known, claimed []api.Endpoint) []api.Endpoint {
 	followed := slices.Clone(known)
 	cluster, err := hex.DecodeString(c.cluster)
-	if err != nil || len(cluster) != 16 {
+	if err != nil || len(cluster) != idBytes {
 		return followed
 	}
-	var rotations *api.Successions
+	var rotations *api.Successions // fetched when the first changed key is found
 	for i, m := range known {
 		at := slices.IndexFunc(claimed, func(other api.Endpoint) bool { return other.ID == m.ID })
 		if at < 0 || claimed[at].Fingerprint == m.Fingerprint {
@@ -86,8 +89,8 @@ func (c *Client) FollowKeys(ctx context.Context, known, claimed []api.Endpoint) 
 		}
 		from, errFrom := ParseFingerprint(m.Fingerprint)
 		to, errTo := ParseFingerprint(claimed[at].Fingerprint)
-		own := slices.DeleteFunc(slices.Clone(rotations.Steps), func(s api.Succession) bool { return s.Node != m.ID })
-		if errFrom == nil && errTo == nil && hasRotationChain(map[Fingerprint]bool{from: true}, cluster, own, to) {
+		steps := slices.DeleteFunc(slices.Clone(rotations.Steps), func(s api.Succession) bool { return s.Node != m.ID })
+		if errFrom == nil && errTo == nil && hasRotationChain(map[Fingerprint]bool{from: true}, cluster, steps, to) {
 			followed[i].Fingerprint = claimed[at].Fingerprint
 		}
 	}
@@ -107,31 +110,32 @@ func (u untraced) Value(key any) any {
 	return value
 }
 
-// hasRotationChain reports whether an unbroken chain of one node's rotations leads from a pinned key to the key
-// with the fingerprint to. It walks backwards from that key, so that it verifies few signatures even in a long list.
-func hasRotationChain(pins map[Fingerprint]bool, cluster []byte, steps []api.Succession, to Fingerprint) bool {
-	node := ""
+// hasRotationChain reports whether an unbroken chain of one node's rotations leads from a pinned key to the target
+// key. It walks backwards from the target, so that it verifies few signatures even in a long list.
+func hasRotationChain(pins map[Fingerprint]bool, cluster []byte, steps []api.Succession, target Fingerprint) bool {
+	node := "" // the ID of the chain's node, once a step has matched
 	for i := len(steps) - 1; i >= 0; i-- {
 		s := steps[i]
-		if sha256.Sum256(s.New) != to || (node != "" && s.Node != node) {
+		if sha256.Sum256(s.New) != target || (node != "" && s.Node != node) {
 			continue
 		}
 		if !isSignedRotation(cluster, s) {
 			return false
 		}
-		node, to = s.Node, sha256.Sum256(s.Old)
-		if pins[to] {
+		node, target = s.Node, sha256.Sum256(s.Old)
+		if pins[target] {
 			return true
 		}
 	}
 	return false
 }
 
-// isSignedRotation verifies the old key's signature over the RotateStatement. The statement's deterministic CBOR
-// is a map of four byte strings: the cluster ID, the node ID, the fingerprint of the old key, and the new key.
+// isSignedRotation reports whether the old key has signed the rotation. The signed message is a fixed prefix and a
+// deterministic CBOR map of four byte strings: the cluster ID, the node ID, the old key's fingerprint and the new key.
 func isSignedRotation(cluster []byte, s api.Succession) bool {
 	node, err := hex.DecodeString(s.Node)
-	if err != nil || len(node) != 16 || len(s.New) < 24 || len(s.New) > 255 {
+	encodable := len(node) == idBytes && 24 <= len(s.New) && len(s.New) <= 255 // the lengths supported below
+	if err != nil || !encodable {
 		return false
 	}
 

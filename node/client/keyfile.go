@@ -22,7 +22,7 @@ import (
 func ParseKey(content []byte) (crypto.Signer, error) {
 	content = bytes.Clone(content)
 	defer func() { clear(content) }()
-	content = textfile.Plain(content)
+	content = textfile.Plain(content) // removes a byte-order mark and converts UTF-16
 	file, err := textfile.Blocks(content)
 	if err != nil {
 		return nil, fmt.Errorf("client: not a private key: %w", err)

@@ -81,7 +81,7 @@ type linkTransport struct {
 	*linkPool
 	dialer    dialer // checks this client's pins, and has no client certificate
 	cert      tls.Certificate
-	alivePath string
+	alivePath string // the URL path that a ping requests
 }
 
 // RoundTrip implements http.RoundTripper.
@@ -94,8 +94,9 @@ func (l *linkTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 		trace.GotConn(httptrace.GotConnInfo{Conn: ln.conn})
 	}
 	resp, err := ln.RoundTrip(req)
-	if err != nil && req.Context().Err() == nil && ln.Available() == 0 && ln.InFlight() == 0 {
-		ln.Close() // the node has announced that it is closing the connection
+	failed := err != nil && req.Context().Err() == nil
+	if failed && ln.Available() == 0 && ln.InFlight() == 0 {
+		ln.Close() // idle, yet accepting no request: the node has announced that it is closing the connection
 	}
 	return resp, err
 }
@@ -144,7 +145,8 @@ func (l *linkTransport) connect(address string) (*link, error) {
 		return nil, l.refusal
 	}
 	ln, err := l.handshake(address, serverName)
-	if errors.Is(err, errSignedLate) { // the agent may now have cached the PIN, or the card the touch
+	if errors.Is(err, errSignedLate) {
+		// A second signature may be faster: the agent may have cached the PIN, or the hardware key the touch.
 		ln, err = l.handshake(address, serverName)
 	}
 	if errors.As(err, new(*SSHAgentError)) {

@@ -44,7 +44,7 @@ type requestHooks struct {
 	probeLate func() // called when the node has not responded to a probe within probeDelay
 	// gotEstimate, if set, is called when the node announces how long its response will take.
 	gotEstimate func(time.Duration)
-	// notForwarded, if set, is called if the response has api.HeaderNotPassedOn.
+	// notForwarded, if set, is called if the node had to queue a key operation that it could not forward to another.
 	notForwarded func()
 	// serverKey, if set, receives the fingerprint of the server that responds.
 	serverKey *Fingerprint
@@ -55,10 +55,11 @@ type requestHooks struct {
 }
 
 // handleInterim passes the time estimate of a 1xx response to gotEstimate. It ignores implausible values.
-func (w requestHooks) handleInterim(head http.Header) {
-	seconds, err := strconv.ParseFloat(head.Get(api.HeaderExpected), 64)
-	if err == nil && w.gotEstimate != nil && seconds > 0 && seconds < 1e6 {
-		w.gotEstimate(time.Duration(seconds * float64(time.Second)))
+func (h requestHooks) handleInterim(header http.Header) {
+	seconds, err := strconv.ParseFloat(header.Get(api.HeaderExpected), 64)
+	plausible := err == nil && seconds > 0 && seconds < 1e6
+	if plausible && h.gotEstimate != nil {
+		h.gotEstimate(time.Duration(seconds * float64(time.Second)))
 	}
 }
 
@@ -115,7 +116,7 @@ func (c *Client) awaitAlive(ctx context.Context, req *http.Request) error {
 func (c *Client) sendProbe(ctx context.Context, req *http.Request) error {
 	ctx, cancel := context.WithTimeout(ctx, c.probeTimeout)
 	defer cancel()
-	next := time.After(c.probeDelay)
+	earliestRetry := time.After(c.probeDelay)
 	probeURL := *req.URL
 	probeURL.Path, probeURL.RawQuery = c.routes[api.HealthAlive].Path, ""
 	probe, err := http.NewRequestWithContext(ctx, http.MethodGet, probeURL.String(), nil)
@@ -124,7 +125,7 @@ func (c *Client) sendProbe(ctx context.Context, req *http.Request) error {
 	}
 	resp, err := c.probe.Do(probe)
 	if err != nil {
-		<-next
+		<-earliestRetry
 		return err
 	}
 	return resp.Body.Close()

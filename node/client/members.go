@@ -12,6 +12,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// This file maintains the list of members that a client trusts. A refresh polls the nodes for their lists. Since one
+// node may be malicious, a list replaces the client's own only if enough known members return it. Such a list is
+// called confirmed; see [Client.Refresh]. If the user chose the client's addresses (Client.fixedAddresses), only an
+// explicit refresh replaces them.
+
 const (
 	// maxUnconfirmed limits how many unconfirmed members a client stores, since a single node can invent them.
 	maxUnconfirmed = 64
@@ -82,6 +87,11 @@ func findByKey(members []api.Endpoint, fingerprint string) (api.Endpoint, bool) 
 	return api.Endpoint{}, false
 }
 
+func containsKey(members []api.Endpoint, fingerprint string) bool {
+	_, found := findByKey(members, fingerprint)
+	return found
+}
+
 // mergeAddresses returns a copy of addresses, followed by those of the members' addresses that it did not contain.
 func mergeAddresses(addresses []string, members []api.Endpoint) []string {
 	addresses = slices.Clone(addresses)
@@ -121,7 +131,12 @@ func (c *Client) setMembers(p Pins) {
 //
 // If all lists are older than the client's own, Refresh changes nothing and returns [ErrOlder]. A client on a Unix
 // socket pins no keys, so Refresh only returns the list.
-func (c *Client) Refresh(ctx context.Context) (api.Cluster, error) { return c.refresh(ctx, false) }
+func (c *Client) Refresh(ctx context.Context) (api.Cluster, error) {
+	return c.refresh(ctx, explicitRefresh)
+}
+
+// These are the values of the parameter automatic. An automatic refresh is one that runs in the background.
+const explicitRefresh, automaticRefresh = false, true
 
 // refresh implements Refresh. An automatic refresh preserves the addresses that the user chose, but also polls the
 // other known members if the responses from those addresses are inconclusive.
@@ -129,13 +144,15 @@ func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, erro
 	c.loadNewerFile()
 	known, addresses := c.Pins(), c.Addresses()
 	p, err := c.poll(ctx, known, addresses)
-	all := mergeAddresses(addresses, known.all())
-	canPollMore := automatic && len(all) > len(addresses)
-	if err == nil && canPollMore && !p.decided() && !p.unchanged() {
-		p, err = c.poll(ctx, known, all)
-	}
 	if err != nil {
 		return api.Cluster{}, err
+	}
+	allAddresses := mergeAddresses(addresses, known.all())
+	canPollMore := automatic && len(allAddresses) > len(addresses)
+	if canPollMore && !p.decided() && !p.unchanged() {
+		if p, err = c.poll(ctx, known, allAddresses); err != nil {
+			return api.Cluster{}, err
+		}
 	}
 
 	list, confirmed := p.confirmed()
@@ -144,7 +161,7 @@ func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, erro
 			return api.Cluster{}, err
 		}
 	} else if automatic {
-		list = p.keepTunnelAddresses(list)
+		list = p.keepTunnelAddresses(list) // behind a tunnel, the advertised addresses may be unreachable
 	}
 	if c.socket != "" {
 		return list, nil
@@ -180,13 +197,13 @@ func (c *Client) applyPoll(p *poll, list api.Cluster, confirmed, automatic bool)
 		}
 		next.Warning = stillPinnedWarning(next, list)
 	}
-	if slices.ContainsFunc(c.members.all(),
-		func(m api.Endpoint) bool { _, stays := findByKey(next.all(), m.Fingerprint); return !stays }) {
-		defer c.closeIdle() // a key was dropped, and pins are checked only when a connection is opened
+	isDropped := func(m api.Endpoint) bool { return !containsKey(next.all(), m.Fingerprint) }
+	if slices.ContainsFunc(c.members.all(), isDropped) {
+		defer c.closeIdle() // pins are checked only when a connection is opened
 	}
 
 	c.fixedAddresses = c.fixedAddresses && automatic
-	previous := slices.Concat(c.addresses[c.current:], c.addresses[:c.current])
+	previous := slices.Concat(c.addresses[c.current:], c.addresses[:c.current]) // in the order of preference
 	c.setMembers(next)
 	if automatic && !c.fixedAddresses { // preserve the order: the program may have put its nearest node first
 		kept := slices.DeleteFunc(previous, func(address string) bool { return !slices.Contains(c.addresses, address) })
@@ -199,7 +216,7 @@ func (c *Client) applyPoll(p *poll, list api.Cluster, confirmed, automatic bool)
 func stillPinnedWarning(p Pins, list api.Cluster) error {
 	var names []string
 	for _, m := range p.all() {
-		if _, listed := findByKey(list.Members, m.Fingerprint); !listed {
+		if !containsKey(list.Members, m.Fingerprint) {
 			names = append(names, strings.TrimSpace(fmt.Sprintf("%s %.12s", m.Name, m.Fingerprint)))
 		}
 	}

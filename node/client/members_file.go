@@ -12,12 +12,24 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// This file synchronises a client's members with its cluster file, which several programs may share. A member list
+// is confirmed if enough known members have returned it; see [Client.Refresh].
+//
+// Two sidecar files are stored next to the cluster file. One lists the accepted members, which an operator has
+// reviewed. The other holds a clusterfile.Pending:
+//
+//   - Unconfirmed: members that too few others have reported.
+//   - Dropped: members whose removal an operator has yet to acknowledge.
+//   - Announced: the list version for which the nodes were last polled. Nodes announce their version in responses,
+//     and a different version triggers a refresh.
+
 // initMembers sets the members of a new client from config or its cluster file, and schedules the first refresh.
 func (c *Client) initMembers(config Config) error {
 	if _, err := parsePins(config.Members); err != nil {
 		return err
 	}
-	known, pending, refreshed := c.members, clusterfile.Pending{}, time.Now()
+	known, pending, lastRefresh := c.members, clusterfile.Pending{}, time.Now()
+	// Addresses that do not correspond to the members were chosen by the user, so automatic refreshes preserve them.
 	c.fixedAddresses = len(config.Addresses) != len(config.Members)
 	for i, fingerprint := range config.Members {
 		m := api.Endpoint{Fingerprint: fingerprint}
@@ -37,20 +49,24 @@ func (c *Client) initMembers(config Config) error {
 		if err != nil {
 			return err
 		}
-		if file.Cluster.Version() == known.Cluster.Version() { // otherwise another program has just refreshed it
+		// If the versions differ, another program has just refreshed the file, so its addresses cannot be compared.
+		if file.Cluster.Version() == known.Cluster.Version() {
 			c.fixedAddresses = !slices.Equal(config.Addresses, file.Addresses())
 		}
 		pending, _ = clusterfile.ReadPending(c.file, file.Cluster) // saveFile reports a failure
 		known = Pins{Cluster: file.Cluster, Unconfirmed: pending.Unconfirmed}
-		if c.writesFile = !file.HasOperator(config.Key); c.writesFile {
-			refreshed = info.ModTime()
+		c.writesFile = !file.HasOperator(config.Key) // an operator's client saves only removals
+		if c.writesFile {
+			lastRefresh = info.ModTime()
 		}
 	}
 
 	c.setMembers(known)
-	_, inAgent := config.Key.(*SSHAgentKey) // prompt the user for a refresh only if its result will be saved
-	c.refresher.enabled = config.Key != nil && known.Cluster.Incarnation != 0 && (c.writesFile || !inAgent)
-	c.refresher.due = refreshed.Add(refreshInterval)
+	// A key in ssh-agent may prompt the user, which is justified only if the result of the refresh will be saved.
+	_, mayPrompt := config.Key.(*SSHAgentKey)
+	canRefresh := config.Key != nil && known.Cluster.Incarnation != 0
+	c.refresher.enabled = canRefresh && (c.writesFile || !mayPrompt)
+	c.refresher.due = lastRefresh.Add(refreshInterval)
 	c.refresher.announced = cmp.Or(pending.Announced, known.Cluster.Version())
 	return nil
 }
@@ -84,42 +100,47 @@ func (c *Client) loadNewerFile() {
 }
 
 // saveFile writes the client's members to the cluster file and its sidecar files, unless the file has a newer list.
-// confirmed specifies whether the refresh found a confirmed list. An operator may use the same file, so saveFile first
-// records which changes the operator has yet to review. With an operator's own key, it saves only removals.
+// confirmed specifies whether the refresh found a confirmed list. An operator's client saves only confirmed removals.
 func (c *Client) saveFile(confirmed bool) error {
 	if c.file == "" || (!c.writesFile && !confirmed) {
 		return nil
 	}
 	defer clusterfile.Lock(c.file)()
-	own := c.Pins()
+	trusted := c.Pins()
 	file, err := c.readFile()
-	if err != nil || own.Cluster.OlderThan(file.Cluster) {
-		return err
+	if err != nil || trusted.Cluster.OlderThan(file.Cluster) {
+		return err // nil if the file has a newer list
 	}
 	pending, err := clusterfile.ReadPending(c.file, file.Cluster)
 	if err != nil {
 		return err
 	}
 	if !c.writesFile {
-		return c.dropRemoved(file, pending, own.Cluster)
+		return c.dropRemoved(file, pending, trusted.Cluster)
 	}
-	if !confirmed && !file.Cluster.OlderThan(own.Cluster) { // keep what other programs have stored
-		own = Pins{Cluster: file.Cluster, Unconfirmed: pending.Unconfirmed}.withUnconfirmed(own.Unconfirmed)
+
+	if !confirmed && !file.Cluster.OlderThan(trusted.Cluster) { // merge with what other programs have stored
+		trusted = Pins{Cluster: file.Cluster, Unconfirmed: pending.Unconfirmed}.withUnconfirmed(trusted.Unconfirmed)
 	}
-	pending.Unconfirmed, pending.Announced = own.Unconfirmed, ""
-	if announced := c.refresher.lastAnnounced(); !confirmed && announced != own.Cluster.Version() {
-		pending.Announced = announced
+	pending.Unconfirmed, pending.Announced = trusted.Unconfirmed, ""
+	if announced := c.refresher.lastAnnounced(); !confirmed && announced != trusted.Cluster.Version() {
+		pending.Announced = announced // the next program need not poll again for this version
 	}
-	changed := !reflect.DeepEqual(file.Cluster, own.Cluster)
+	return c.writeMembers(file, pending, trusted.Cluster)
+}
+
+// writeMembers stores pending, and replaces the list in the cluster file. An operator may use the same file, so
+// writeMembers first records which changes the operator has yet to review. The caller holds the file's lock.
+func (c *Client) writeMembers(file *ClusterFile, pending clusterfile.Pending, list api.Cluster) error {
+	changed := !reflect.DeepEqual(file.Cluster, list)
 	if changed && file.Operators != nil {
 		pending.Dropped = clusterfile.SubtractMembers(
-			slices.Concat(pending.Dropped, file.Cluster.Members), own.Cluster.Members)
-		if err := clusterfile.WriteAccepted(c.file, c.cluster,
-			clusterfile.ReadAccepted(c.file, file.Cluster)); err != nil {
+			slices.Concat(pending.Dropped, file.Cluster.Members), list.Members)
+		if err := c.persistAccepted(file.Cluster); err != nil {
 			return err
 		}
 	}
-	if err := pending.Write(c.file, own.Cluster); err != nil {
+	if err := pending.Write(c.file, list); err != nil {
 		return err
 	}
 
@@ -129,8 +150,14 @@ func (c *Client) saveFile(confirmed bool) error {
 		os.Chtimes(c.file, now, now) // if this fails, the next program refreshes again
 		return nil
 	}
-	file.Cluster = own.Cluster
+	file.Cluster = list
 	return file.Write(c.file)
+}
+
+// persistAccepted writes the sidecar file of accepted members before stored, the list in the cluster file, is replaced.
+// Without that sidecar file, every member of the cluster file counts as accepted, including any that is added later.
+func (c *Client) persistAccepted(stored api.Cluster) error {
+	return clusterfile.WriteAccepted(c.file, c.cluster, clusterfile.ReadAccepted(c.file, stored))
 }
 
 // dropRemoved removes the members that are missing from a confirmed list from an operator's cluster file, so that no
@@ -144,7 +171,7 @@ func (c *Client) dropRemoved(file *ClusterFile, pending clusterfile.Pending, con
 	if len(removed) == 0 || len(next.Members) == 0 { // a file without members could not be read
 		return nil
 	}
-	if err := clusterfile.WriteAccepted(c.file, c.cluster, clusterfile.ReadAccepted(c.file, previous)); err != nil {
+	if err := c.persistAccepted(previous); err != nil {
 		return err
 	}
 	pending.Dropped = append(clusterfile.SubtractMembers(pending.Dropped, removed), removed...)

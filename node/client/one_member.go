@@ -19,22 +19,22 @@ func WithMember(ctx context.Context, member api.Endpoint) context.Context {
 	return context.WithValue(ctx, memberKey{}, member)
 }
 
-// roundFor returns the round for a request, which [WithMember] may restrict.
-func (c *Client) roundFor(ctx context.Context, call *call, response any, again bool) *round {
+// roundFor returns a round, that is, one pass of call over the addresses. [WithMember] may restrict it to one member.
+func (c *Client) roundFor(ctx context.Context, call *call, response any, isSecondRound bool) *round {
 	addresses := c.Addresses()
 	member, ok := ctx.Value(memberKey{}).(api.Endpoint)
 	if !ok || c.socket != "" {
-		return c.newRound(call, addresses, response, again)
+		return c.newRound(call, addresses, response, isSecondRound)
 	}
 	if slices.Contains(addresses, member.Address) {
-		addresses = nil
+		addresses = nil // only the member's own address is needed
 	}
-	r := c.newRound(call, append(addresses, member.Address), response, again)
+	r := c.newRound(call, append(addresses, member.Address), response, isSecondRound)
 	r.only = &member
 	return r
 }
 
-// checkServer returns an error unless the server presented the key of r.only, which must not be nil.
+// checkServer returns an error unless the server presented the key of r.onlyMember, which must not be nil.
 func (r *round) checkServer(shown Fingerprint) error {
 	if !strings.EqualFold(shown.String(), r.only.Fingerprint) {
 		return fmt.Errorf("the node that answers is not %s", r.only.Name)

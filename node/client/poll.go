@@ -18,8 +18,12 @@ const maxFreshAge = time.Second
 
 var errDisputed = errors.New("client: the nodes that answer deny that the others are members: ask only an address that you trust")
 
-// poll collects the member lists that the nodes return, and decides which one to trust. Each confirmed member
-// has one vote. In this file, "voter" means such a member, and not a Raft voter.
+// poll collects the member lists that the nodes return, and decides which one to trust. A single node may be malicious
+// or partitioned, so the nodes vote.
+//
+// Only confirmed members have a vote: those that the client was configured with, or that an earlier vote established.
+// In this file, "voter" means such a member, and not a Raft voter. A reply is fresh if its node was in contact with a
+// quorum within maxFreshAge, and stale otherwise.
 type poll struct {
 	known   Pins    // the client's members when the poll started
 	replies []reply // none is older than the known list
@@ -46,44 +50,41 @@ func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*pol
 	}
 	pollCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	p, r := &poll{known: known}, c.newRound(call, addresses, nil, false)
-	r.parallel = c.links == nil
+	p := &poll{known: known}
+	r := c.newRound(call, addresses, nil, firstRound)
+	r.parallel = c.links == nil // only a key in ssh-agent has links
 	r.identify = func(ctx context.Context, address string, shown Fingerprint) string {
 		return c.voterOf(ctx, known.Confirmed(), address, shown)
 	}
-	// An operator verifies the keys of new members personally, so only a removal justifies further prompts.
-	byOperator := c.file != "" && !c.writesFile
 
-	var unusable, refused error
-	tries := make([]error, len(addresses))
-	for o, ok := r.next(pollCtx); ok; o, ok = r.next(pollCtx) {
-		received := reply{address: addresses[o.index], server: o.server.String(), voter: o.voter,
-			age: o.answer.StateAge}
-		if o.err == nil {
-			o.err = call.parse(o.body, &received.list)
+	var invalidListErr, rejectionErr error
+	addressErrs := make([]error, len(addresses))
+	for attempt, ok := r.next(pollCtx); ok; attempt, ok = r.next(pollCtx) {
+		received := reply{address: addresses[attempt.index], server: attempt.server.String(), voter: attempt.voter,
+			age: attempt.answer.StateAge}
+		err := attempt.err
+		if err == nil {
+			err = call.parse(attempt.body, &received.list)
 		}
-		if errors.As(o.err, new(*SSHAgentError)) { // the next node would prompt the same person again
-			refused = o.err
+		if errors.As(err, new(*SSHAgentError)) { // connecting to the next node would prompt the user again
+			rejectionErr = err
 			break
 		}
-		if o.err != nil {
-			tries[o.index] = withAddress(received.address, o.err)
-			var refusal *api.Error
-			if errors.As(o.err, &refusal) && (refused == nil || !isRetryable(refusal.Code)) {
-				refused = refusal
+		if err != nil {
+			addressErrs[attempt.index] = withAddress(received.address, err)
+			var apiErr *api.Error
+			if errors.As(err, &apiErr) && (rejectionErr == nil || !isRetryable(apiErr.Code)) {
+				rejectionErr = apiErr // a permanent rejection replaces any earlier one
 			}
 			continue
 		}
 		if err := c.checkList(received.list, known.Cluster); err != nil {
-			unusable = err
+			invalidListErr = err
 			continue
 		}
+
 		p.replies = append(p.replies, received)
-		noneRemoved := func() bool { return received.isFresh() && stillPinnedWarning(known, received.list) == nil }
-		if p.decided() {
-			break
-		}
-		if !r.parallel && (p.unchanged() || (byOperator && noneRemoved())) {
+		if p.decided() || (!r.parallel && c.canStopPrompting(p, received)) {
 			break
 		}
 		if r.parallel && received.isFresh() {
@@ -95,9 +96,18 @@ func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*pol
 	case ctx.Err() != nil:
 		return nil, fmt.Errorf("client: %s: %w", call.route.Name, ctx.Err())
 	case len(p.replies) == 0:
-		return nil, cmp.Or(unusable, refused, error(&UnreachableError{Tries: tries}))
+		return nil, cmp.Or(invalidListErr, rejectionErr, error(&UnreachableError{Tries: addressErrs}))
 	}
 	return p, nil
+}
+
+// canStopPrompting reports whether a poll with a key in ssh-agent has nothing to confirm after the latest reply. An
+// operator verifies the keys of new members personally, so for an operator only a removal needs confirmation.
+func (c *Client) canStopPrompting(p *poll, latest reply) bool {
+	isOperator := c.file != "" && !c.writesFile
+	isRemoved := func(m api.Endpoint) bool { return !containsKey(latest.list.Members, m.Fingerprint) }
+	noneRemoved := latest.isFresh() && !slices.ContainsFunc(p.known.all(), isRemoved)
+	return p.unchanged() || (isOperator && noneRemoved)
 }
 
 // checkList returns an error if list is not a valid replacement for the known list.
@@ -172,12 +182,13 @@ func (p *poll) decided() bool {
 func (p *poll) unchanged() bool {
 	known := p.known.all()
 	isNew := func(m api.Endpoint) bool {
-		o, found := findByKey(known, m.Fingerprint)
-		return !found || (o.Address != "" && o.Address != m.Address)
+		knownMember, found := findByKey(known, m.Fingerprint)
+		return !found || (knownMember.Address != "" && knownMember.Address != m.Address)
 	}
 	return !slices.ContainsFunc(p.replies, func(r reply) bool {
 		newer := p.known.Cluster.Incarnation != 0 && p.known.Cluster.OlderThan(r.list)
-		return !r.isFresh() || newer || len(r.list.Members) != len(known) || slices.ContainsFunc(r.list.Members, isNew)
+		membersDiffer := len(r.list.Members) != len(known) || slices.ContainsFunc(r.list.Members, isNew)
+		return !r.isFresh() || newer || membersDiffer
 	})
 }
 
@@ -187,6 +198,7 @@ func (p *poll) confirmed() (api.Cluster, bool) {
 	current := func(r reply) bool {
 		return r.isFresh() || !slices.ContainsFunc(p.replies, func(o reply) bool { return r.list.OlderThan(o.list) })
 	}
+	// A list needs a majority of the votes cast, and at least two unless the client knows only one voter.
 	needed := max(min(2, len(p.known.Confirmed())), len(p.votes(current))/2+1)
 	for _, r := range p.replies {
 		votes := p.votes(func(o reply) bool { return current(o) && sameMembers(o.list, r.list) })
@@ -207,14 +219,15 @@ func (p *poll) confirmed() (api.Cluster, bool) {
 // member itself reports, and then the one with the most votes. The address that the client already knows has half
 // a vote, which breaks ties.
 func (p *poll) addressOf(votes []reply, i int) string {
+	const halfVote, fullVote = 1, 2
 	known, _ := findByKey(p.known.Cluster.Members, votes[0].list.Members[i].Fingerprint)
-	best, weights := votes[0].list.Members[i].Address, map[string]int{known.Address: 1}
+	best, weights := votes[0].list.Members[i].Address, map[string]int{known.Address: halfVote}
 	for _, r := range votes {
 		m := r.list.Members[i]
 		if !isUsable(m) {
 			continue
 		}
-		weights[m.Address] += 2
+		weights[m.Address] += fullVote
 		if r.server == m.Fingerprint {
 			return m.Address
 		}
@@ -229,10 +242,9 @@ func (p *poll) addressOf(votes []reply, i int) string {
 // a quorum, and that appears in its own list.
 func (p *poll) newest() (api.Cluster, error) {
 	undisputed := slices.DeleteFunc(slices.Clone(p.replies), func(r reply) bool {
-		return slices.ContainsFunc(p.replies, func(o reply) bool {
-			_, claims := findByKey(o.list.Members, o.server)
-			_, listed := findByKey(r.list.Members, o.server)
-			return o.voter != "" && o.age == 0 && claims && !listed
+		return slices.ContainsFunc(p.replies, func(other reply) bool {
+			isActiveVoter := other.voter != "" && other.age == 0 && containsKey(other.list.Members, other.server)
+			return isActiveVoter && !containsKey(r.list.Members, other.server)
 		})
 	})
 	if len(undisputed) == 0 {
@@ -252,18 +264,20 @@ func (p *poll) newest() (api.Cluster, error) {
 // unreachable. It modifies list.Members in place.
 func (p *poll) keepTunnelAddresses(list api.Cluster) api.Cluster {
 	known, advertised := mergeAddresses(nil, p.known.Cluster.Members), mergeAddresses(nil, list.Members)
-	if !slices.ContainsFunc(p.replies, func(r reply) bool {
-		_, member := findByKey(list.Members, r.server)
-		return member && slices.Contains(known, r.address) && !slices.Contains(advertised, r.address)
-	}) {
+	viaTunnel := func(r reply) bool {
+		isMember := containsKey(list.Members, r.server)
+		return isMember && slices.Contains(known, r.address) && !slices.Contains(advertised, r.address)
+	}
+	if !slices.ContainsFunc(p.replies, viaTunnel) {
 		return list
 	}
 	for i, m := range list.Members {
-		for _, o := range p.known.Cluster.Members {
-			rotated := slices.ContainsFunc(p.replies,
-				func(r reply) bool { return r.voter == o.Fingerprint && r.server == m.Fingerprint })
-			if o.Fingerprint == m.Fingerprint || (o.ID != "" && o.ID == m.ID) || rotated {
-				list.Members[i].Address = o.Address
+		for _, old := range p.known.Cluster.Members {
+			sameID := old.ID != "" && old.ID == m.ID
+			rotatedKey := slices.ContainsFunc(p.replies,
+				func(r reply) bool { return r.voter == old.Fingerprint && r.server == m.Fingerprint })
+			if old.Fingerprint == m.Fingerprint || sameID || rotatedKey {
+				list.Members[i].Address = old.Address
 			}
 		}
 	}

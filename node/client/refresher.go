@@ -39,10 +39,12 @@ type refresher struct {
 
 // refreshIfDue starts a background refresh if resp announces a new version of the member list, or if refreshInterval
 // has passed. It ignores the routes that a refresh itself uses, and responses that deny access.
+// stateAge is the time since the responding node's last contact with a quorum.
 func (c *Client) refreshIfDue(call *call, resp *http.Response, stateAge time.Duration) {
 	r := &c.refresher
-	if !r.enabled || call.route.Name == api.ClusterShow || call.route.Name == api.ClusterSuccessions ||
-		resp.StatusCode == http.StatusUnauthorized || resp.StatusCode == http.StatusForbidden {
+	partOfRefresh := call.route.Name == api.ClusterShow || call.route.Name == api.ClusterSuccessions
+	accessDenied := resp.StatusCode == http.StatusUnauthorized || resp.StatusCode == http.StatusForbidden
+	if !r.enabled || partOfRefresh || accessDenied {
 		return
 	}
 	announced, now := resp.Header.Get(api.HeaderMembers), time.Now()
@@ -55,29 +57,38 @@ func (c *Client) refreshIfDue(call *call, resp *http.Response, stateAge time.Dur
 	if r.done != nil || now.Before(r.notBefore) {
 		return
 	}
-	if now.Before(r.due) && (announced == "" || announced == r.announced || c.knowsNewerThan(announced)) {
+	nothingNew := announced == "" || announced == r.announced
+	if now.Before(r.due) && (nothingNew || c.knowsNewerThan(announced)) {
 		return
 	}
+	// This timeout is suspended while a key in ssh-agent waits for its user.
 	ctx, cancel := approvalwait.WithTimeout(context.Background(), refreshTimeout)
-	previous := r.announced
-	r.due, r.announced, r.done, r.cancel = now.Add(refreshInterval), announced, make(chan struct{}), cancel
+	previouslyAnnounced := r.announced
+	r.due, r.announced = now.Add(refreshInterval), announced
+	r.done, r.cancel = make(chan struct{}), cancel
 	r.inOutage = !reply{age: stateAge}.isFresh()
-	go func() {
-		defer cancel()
-		before := c.Pins()
-		_, err := c.refresh(ctx, true)
-		after := c.Pins()
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		if err != nil {
-			r.announced = previous // retry at the next announcement
-		}
-		if !before.Cluster.OlderThan(after.Cluster) && len(before.Unconfirmed) == len(after.Unconfirmed) {
-			r.notBefore = time.Now().Add(refreshRetryDelay)
-		}
-		close(r.done)
-		r.done = nil
-	}()
+	go c.runAutomaticRefresh(ctx, cancel, previouslyAnnounced)
+}
+
+// runAutomaticRefresh performs the refresh that refreshIfDue has registered, and marks it as complete.
+func (c *Client) runAutomaticRefresh(ctx context.Context, cancel context.CancelFunc, previouslyAnnounced string) {
+	defer cancel()
+	before := c.Pins()
+	_, err := c.refresh(ctx, automaticRefresh)
+	after := c.Pins()
+
+	r := &c.refresher
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if err != nil {
+		r.announced = previouslyAnnounced // retry at the next announcement
+	}
+	membersChanged := before.Cluster.OlderThan(after.Cluster) || len(before.Unconfirmed) != len(after.Unconfirmed)
+	if !membersChanged {
+		r.notBefore = time.Now().Add(refreshRetryDelay)
+	}
+	close(r.done)
+	r.done = nil
 }
 
 // knowsNewerThan reports whether the client's list is newer than an announced one. A node that was restarted

@@ -21,12 +21,12 @@ const maxHedgeDelay = 5 * time.Second
 // maxTrackedKeys limits the size of Client.peakLatency and balancer.byKind. A map that is full is cleared.
 const maxTrackedKeys = 10_000
 
-// round is one pass of a request over the client's addresses.
+// round is one pass of a request over the client's addresses. Sending the request to one address is an attempt.
 //
 // A read-only request is hedged: if a node is slow, the request is also sent to the next address, and either node
 // may supply the response. A hung node therefore causes only a short delay, and a slow node's work is not discarded.
-// A change moves on only after its node has responded or been given up, so that the client does not have two nodes
-// work on it at once. A request with a streamed response is not hedged either.
+// A request that changes the cluster's state moves on only after its attempt has ended, so that the client does not
+// have two nodes work on it at once. A request with a streamed response is not hedged either.
 type round struct {
 	only *api.Endpoint // if set, the only member whose response is accepted; see WithMember
 
@@ -39,10 +39,14 @@ type round struct {
 	inFlight  map[int]bool // the running attempts, by index; true if the next attempt need not wait for this one
 	slow      chan int     // receives the index of an attempt that has become slow
 	outcomes  chan outcome
-	// noRetry prevents a retry at the same node after a lost connection. A key operation would count twice against
-	// a limit at the same node, but not at the next one. again marks the second round, which allows such retries
-	// if no other node has performed the operation.
-	noRetry, again bool
+	// noReconnect makes the round move on after a lost connection, instead of retrying at the same node. A key
+	// operation would count twice against the client's limits at the same node, but not at the next one.
+	noRetry bool
+	// isSecondRound marks the round that follows if no node has then performed the operation. It does reconnect.
+	again bool
+
+	// The remaining fields are set only when the client polls the nodes for their member lists.
+
 	// parallel starts the attempts at all addresses at once.
 	parallel bool
 	// identify, if set, returns the fingerprint of the member that owns the key which a server presented.
@@ -56,15 +60,16 @@ type outcome struct {
 	body    []byte
 	err     error
 	latency time.Duration
-	server  Fingerprint // set only on success, and if round.identify is set
-	voter   string      // the result of round.identify
+	// The remaining fields are set only on success, and if round.identify is set.
+	server Fingerprint // the key that the server presented
+	voter  string      // the result of round.identify
 }
 
-func (c *Client) newRound(call *call, addresses []string, response any, again bool) *round {
-	r := &round{client: c, call: call, again: again, addresses: addresses, inFlight: map[int]bool{}}
+func (c *Client) newRound(call *call, addresses []string, response any, isSecondRound bool) *round {
+	r := &round{client: c, call: call, again: isSecondRound, addresses: addresses, inFlight: map[int]bool{}}
 	if call.usesKey() {
 		r.addresses, r.balanced = c.balancer.order(call.latencyKey, r.addresses)
-		r.noRetry = !again && len(r.addresses) > 1
+		r.noRetry = !isSecondRound && len(r.addresses) > 1
 	}
 	r.read, _ = response.(func(io.Reader) error)
 	r.slow, r.outcomes = make(chan int, len(r.addresses)), make(chan outcome, len(r.addresses))
@@ -83,7 +88,8 @@ func (r *round) next(ctx context.Context) (outcome, bool) {
 		}
 		select {
 		case i := <-r.slow:
-			if _, running := r.inFlight[i]; running && !r.call.route.Changes && r.read == nil {
+			mayHedge := !r.call.route.Changes && r.read == nil
+			if _, running := r.inFlight[i]; running && mayHedge {
 				r.inFlight[i] = true
 			}
 		case o := <-r.outcomes:
@@ -99,29 +105,32 @@ func (r *round) skipRemaining() { r.started = len(r.addresses) }
 // startNext starts an attempt at the next address, if there is one. It does nothing while an attempt that is not
 // yet slow is in flight.
 func (r *round) startNext(ctx context.Context) {
-	for _, slow := range r.inFlight {
-		if !slow {
+	for _, nextMayStart := range r.inFlight {
+		if !nextMayStart {
 			return
 		}
 	}
 	if r.started < len(r.addresses) {
-		go r.prepare(ctx, func() {})()
+		runAttempt := r.prepare(ctx, func() {})
+		go runAttempt()
 	}
 }
 
-// prepare registers an attempt at the next address, and returns a function that runs the attempt and sends its result
-// to r.outcomes. If the node is slow, onSlow is called once, on another goroutine.
+// prepareAttempt registers an attempt at the next address, and returns a function that runs the attempt and sends its
+// result to r.outcomes. If the node is slow, onSlow is called once, on another goroutine.
 func (r *round) prepare(ctx context.Context, onSlow func()) func() {
 	i := r.started
 	r.started++
 	r.inFlight[i] = r.parallel
 	markSlow := sync.OnceFunc(func() { r.slow <- i; onSlow() })
-	done := func(time.Duration, error) {}
+	reportToBalancer := func(time.Duration, error) {}
 	if r.balanced {
-		done = r.client.balancer.trackRequest(r.call.latencyKey, r.addresses[i])
+		reportToBalancer = r.client.balancer.trackRequest(r.call.latencyKey, r.addresses[i])
 	}
 	return func() {
-		start, hooks := time.Now(), requestHooks{probeLate: markSlow, repeated: i > 0 || r.again, noRetry: r.noRetry}
+		start := time.Now()
+		// An attempt becomes slow when a liveness probe is late or, for a key operation, when hedgeTimer fires.
+		hooks := requestHooks{probeLate: markSlow, repeated: i > 0 || r.again, noRetry: r.noRetry}
 		if r.call.usesKey() && r.client.links == nil { // with ssh-agent, hedging would cost another signature
 			hooks.notForwarded = func() { r.client.balancer.enable(r.call.latencyKey) }
 			delay := r.client.hedgeDelay(r.call)
@@ -134,12 +143,14 @@ func (r *round) prepare(ctx context.Context, onSlow func()) func() {
 		}
 		answer, body, err := r.client.tryAddress(ctx, r.addresses[i], r.call, r.read, hooks)
 		if r.only != nil && (err == nil || errors.As(err, new(*api.Error))) {
+			// A server has responded. Discard its response, even a rejection, unless it is the selected member.
 			err = cmp.Or(r.checkServer(*hooks.serverKey), err)
 		}
 		o := outcome{index: i, answer: answer, body: body, err: err, latency: time.Since(start)}
-		done(o.latency, err)
+		reportToBalancer(o.latency, err)
 		if r.identify != nil && err == nil {
-			o.server, o.voter = *hooks.serverKey, r.identify(ctx, r.addresses[i], *hooks.serverKey)
+			o.server = *hooks.serverKey
+			o.voter = r.identify(ctx, r.addresses[i], o.server)
 		}
 		r.outcomes <- o
 	}

@@ -55,8 +55,8 @@ func (c *Client) enterUntraced(ctx context.Context, name string, response any, s
 	}
 	var apiErr *api.Error
 	switch {
-	case err == nil || errors.As(err, &apiErr):
-	case call.outcomeUnknown.Load():
+	case err == nil || errors.As(err, &apiErr): // the node has responded
+	case call.outcomeUnknown.Load(): // the request may have reached the node
 		err = fmt.Errorf("client: it is unknown whether the node accepted the secrets: %w", err)
 	default:
 		err = &UnreachableError{Tries: []error{err}}
