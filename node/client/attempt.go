@@ -31,7 +31,7 @@ import (
 // tryAddress sends a call to one address, and reports its progress to hooks. It returns the response body or, if read
 // is set, streams the body to read.
 //
-// If the connection is lost, tryAddress retries up to three times, unless read or hooks.noRetry is set. It retries a
+// If the connection is lost, tryAddress retries up to three times, unless read or hooks.noReconnect is set. It retries a
 // change only if the change cannot have been applied yet, or if the connection timed out at the TCP level.
 func (c *Client) tryAddress(ctx context.Context, address string, call *call, read func(io.Reader) error,
 	hooks requestHooks) (Answer, []byte, error) {
@@ -46,7 +46,7 @@ func (c *Client) tryAddress(ctx context.Context, address string, call *call, rea
 		if tcpTimedOut {
 			c.closeIdle() // a firewall that has dropped one connection has probably dropped the others too
 		}
-		mayRetry := backoff <= maxBackoff && read == nil && !hooks.noRetry
+		mayRetry := backoff <= maxBackoff && read == nil && !hooks.noReconnect
 		mayBeApplied := call.route.Changes && call.outcomeUnknown.Load()
 		if !mayRetry || !isConnectionLost(err) || (mayBeApplied && !tcpTimedOut) {
 			return answer, body, err

@@ -59,10 +59,10 @@ type batcher struct {
 	key    string
 	kind   signKind
 
-	mu       sync.Mutex
-	fast     bool     // set by a fast success and cleared by a slow request; batching requires it
-	inFlight int      // the number of signatures in outstanding requests
-	waiting  []*batch // unsent batches, oldest first; new inputs go into the last one
+	mu         sync.Mutex
+	nodeIsFast bool     // set by a fast success and cleared by a slow request; batching requires it
+	inFlight   int      // the number of signatures in outstanding requests
+	waiting    []*batch // unsent batches, oldest first; new inputs go into the last one
 }
 
 // batch holds the calls that share one request.
@@ -72,11 +72,11 @@ type batch struct {
 	timer  *time.Timer // dissolves the batch after maxBatchDelay
 	done   chan struct{}
 
-	inputs   [][]byte // nil where the caller stopped waiting before the batch was sent
-	bytes    int
-	callers  int
-	sent     bool
-	inFlight int // the signatures in flight when the batch was sent, including its own
+	inputs         [][]byte // nil where the caller stopped waiting before the batch was sent
+	bytes          int
+	callers        int
+	sent           bool
+	inFlightAtSend int // the signatures in flight when the batch was sent, including its own
 
 	// The remaining fields hold the result. They are valid once done is closed.
 	signatures [][]byte // in the order of inputs
@@ -141,7 +141,7 @@ func (b *batcher) join(input []byte) (joined *batch, index, inFlight int) {
 	hash, _ := api.HashNamed(b.kind.hash) // zero if the inputs are whole messages
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	worthBatching := b.fast && b.inFlight >= batchThreshold
+	worthBatching := b.nodeIsFast && b.inFlight >= batchThreshold
 	wrongDigestLength := hash != 0 && len(input) != hash.Size()
 	if !worthBatching || len(input) > maxBatchBytes || wrongDigestLength {
 		b.inFlight++
@@ -207,21 +207,21 @@ func (b *batcher) finishRequest(signatures, inFlight int, elapsed time.Duration,
 	defer b.mu.Unlock()
 	b.inFlight -= signatures
 	if elapsed > fastRequestTime+time.Duration(inFlight)*fastSignatureTime {
-		b.fast = false
+		b.nodeIsFast = false
 	} else if err == nil {
-		b.fast = true
+		b.nodeIsFast = true
 	}
 
 	for len(b.waiting) > 0 {
 		switch first := b.waiting[0]; {
-		case !b.fast:
+		case !b.nodeIsFast:
 			b.dissolveLocked(first)
 		case b.inFlight < batchThreshold:
 			b.waiting = slices.Delete(b.waiting, 0, 1)
 			first.timer.Stop()
 			first.sent = true
 			b.inFlight += first.callers
-			first.inFlight = b.inFlight
+			first.inFlightAtSend = b.inFlight
 			go b.send(first)
 		default:
 			return
@@ -245,7 +245,7 @@ func (b *batcher) send(group *batch) {
 	approval := b.client.approval
 	approval.Wait = false // each caller waits for approvals in its separate retry
 	signatures, err := b.requestSignatures(WithApproval(group.ctx, approval), inputs)
-	b.finishRequest(len(inputs), group.inFlight, time.Since(began), err)
+	b.finishRequest(len(inputs), group.inFlightAtSend, time.Since(began), err)
 
 	group.signatures, group.err = make([][]byte, len(group.inputs)), err
 	for i, signature := range signatures {

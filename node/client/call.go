@@ -151,14 +151,14 @@ const firstRound, secondRound = false, true
 func (c *Client) runRound(ctx context.Context, call *call, response any, isSecondRound bool) (Answer, error) {
 	roundCtx, cancel := context.WithCancel(ctx)
 	r := c.roundFor(ctx, call, response, isSecondRound)
-	awaitResultOnce := sync.OnceValues(func() (Answer, error) { return r.decide(ctx, roundCtx, cancel, response) })
+	awaitResultOnce := sync.OnceValues(func() (Answer, error) { return r.awaitResult(ctx, roundCtx, cancel, response) })
 
 	// To save a goroutine, a key operation is sent to the first node on the caller's goroutine. If that node is slow,
 	// onSlow continues the round on a timer's goroutine, and finally cancels the first request. This is not done with
 	// Config.Dial, because closing one of its connections might block the caller.
 	if call.usesKey() && c.direct.enabled() {
 		onSlow := func() { awaitResultOnce() }
-		runFirstAttempt := r.prepare(roundCtx, onSlow)
+		runFirstAttempt := r.prepareAttempt(roundCtx, onSlow)
 		runFirstAttempt()
 	}
 	return awaitResultOnce()
@@ -174,11 +174,11 @@ type fallbacks struct {
 
 // awaitResult receives the outcomes of a round's attempts until one is final. If none is, it returns the most useful
 // one. ctx is the caller's context. The requests run under roundCtx, which awaitResult cancels when it returns.
-func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc, response any) (Answer, error) {
+func (r *round) awaitResult(ctx, roundCtx context.Context, cancel context.CancelFunc, response any) (Answer, error) {
 	defer cancel()
 	c, call := r.client, r.call
 	fallback := fallbacks{addressErrs: make([]error, len(r.addresses))}
-	prefersQuorum := r.read == nil && r.only == nil && call.isLookup()
+	prefersQuorum := r.readStream == nil && r.onlyMember == nil && call.isLookup()
 	for attempt, ok := r.next(roundCtx); ok; attempt, ok = r.next(roundCtx) {
 		address, err := r.addresses[attempt.index], attempt.err
 		staleLookup := err == nil && prefersQuorum && attempt.answer.StateAge != 0
@@ -190,11 +190,11 @@ func (r *round) decide(ctx, roundCtx context.Context, cancel context.CancelFunc,
 			}
 			continue
 		}
-		if err == nil && r.read == nil {
+		if err == nil && r.readStream == nil {
 			err = call.parse(attempt.body, response)
 		}
 		if err == nil {
-			if !r.balanced && r.only == nil {
+			if !r.balanced && r.onlyMember == nil {
 				c.Prefer(address)
 			}
 			c.recordLatency(call, attempt.latency)
@@ -228,7 +228,7 @@ func (r *round) handleRejection(address string, answer Answer, apiErr *api.Error
 	runningAttemptMaySucceed := isNodeFailure(apiErr.Code) && len(r.inFlight) > 0
 	otherDeviceMaySucceed := (r.call.createsKey() || r.call.usesKey()) && isDeviceFailure(apiErr.Code)
 	switch {
-	case r.only != nil: // the caller has selected one member, so there is no failover
+	case r.onlyMember != nil: // the caller has selected one member, so there is no failover
 		return true
 	case fallback.stale != nil:
 		// Prefer the stale response: a node of an earlier release may reject based on an even older state.
@@ -261,7 +261,7 @@ func (r *round) fallBack(ctx context.Context, fallback *fallbacks, response any)
 		return fallback.stale.answer, r.call.parse(fallback.stale.body, response)
 	case fallback.nodeFailure.err != nil:
 		return fallback.nodeFailure.answer, fallback.nodeFailure.err
-	case r.noRetry && slices.ContainsFunc(fallback.addressErrs, isConnectionLost):
+	case r.noReconnect && slices.ContainsFunc(fallback.addressErrs, isConnectionLost):
 		// This round moved on after a lost connection. The second round reconnects to the same node.
 		return r.client.runRound(ctx, r.call, response, secondRound)
 	case fallback.retryable != nil:

@@ -142,9 +142,9 @@ type Client struct {
 	members        Pins
 	fixedAddresses bool // the user chose the addresses, so membership changes do not update them
 	addresses      []string
-	pins           map[Fingerprint]bool     // the trusted server keys: the members', and their verified rotations
-	noMajorityAt   time.Time                // when a lookup last found no node with a quorum
-	current        int                      // the index of the address to try first
+	trustedKeys    map[Fingerprint]bool     // the trusted server keys: the members', and their verified rotations
+	noQuorumAt     time.Time                // when a lookup last found no node with a quorum
+	preferred      int                      // the index of the address to try first
 	meanLatency    map[string]time.Duration // a moving average, by route
 	peakLatency    map[string]time.Duration // a decaying maximum, by call.latencyKey; only for slow calls
 }
@@ -258,7 +258,7 @@ func (c *Client) closeIdle() {
 func (c *Client) Addresses() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	addresses := append(append([]string(nil), c.addresses[c.current:]...), c.addresses[:c.current]...)
+	addresses := append(append([]string(nil), c.addresses[c.preferred:]...), c.addresses[:c.preferred]...)
 	if c.links != nil {
 		return c.links.openFirst(addresses)
 	}
@@ -272,7 +272,7 @@ func (c *Client) Prefer(address string) {
 	defer c.mu.Unlock()
 	for i, a := range c.addresses {
 		if a == address {
-			c.current = i
+			c.preferred = i
 		}
 	}
 }

@@ -55,14 +55,14 @@ func (c *Client) pinRotatedKey(ctx context.Context, d *dialer, address string, s
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !hasRotationChain(c.pins, cluster, rotations.Steps, shown) {
+	if !hasRotationChain(c.trustedKeys, cluster, rotations.Steps, shown) {
 		return false
 	}
 	pins := map[Fingerprint]bool{shown: true}
-	for f := range c.pins {
+	for f := range c.trustedKeys {
 		pins[f] = true
 	}
-	c.pins = pins
+	c.trustedKeys = pins
 	return true
 }
 

@@ -54,8 +54,8 @@ type linkPool struct {
 // link is an authenticated connection to one node.
 type link struct {
 	*http.ClientConn
-	conn   net.Conn
-	server Fingerprint
+	conn      net.Conn
+	serverKey Fingerprint
 }
 
 // get returns the open link to an address, or nil.
@@ -104,12 +104,12 @@ func (l *linkTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 // getOrConnect returns a link to a server whose key this client has pinned. If ctx is cancelled, the handshake
 // continues in the background, so that the user's touch is not wasted.
 func (l *linkTransport) getOrConnect(ctx context.Context, address string) (*link, error) {
-	if ln := l.get(address); ln != nil && l.dialer.pinned(ln.server) {
+	if ln := l.get(address); ln != nil && l.dialer.pinned(ln.serverKey) {
 		return ln, nil
 	}
 	defer approvalwait.PauseTimeouts(ctx)() // a person may have to touch the key
 	results := l.dialGroup.DoChan(address, func() (any, error) {
-		if ln := l.get(address); ln != nil && l.dialer.pinned(ln.server) {
+		if ln := l.get(address); ln != nil && l.dialer.pinned(ln.serverKey) {
 			return ln, nil
 		}
 		return l.connect(address)
@@ -122,8 +122,8 @@ func (l *linkTransport) getOrConnect(ctx context.Context, address string) (*link
 			return nil, result.Err
 		}
 		ln := result.Val.(*link)
-		if !l.dialer.pinned(ln.server) { // a client with different pins opened the link
-			return nil, &PinError{Address: address, Fingerprint: ln.server}
+		if !l.dialer.pinned(ln.serverKey) { // a client with different pins opened the link
+			return nil, &PinError{Address: address, Fingerprint: ln.serverKey}
 		}
 		return ln, nil
 	}

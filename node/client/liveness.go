@@ -50,8 +50,8 @@ type requestHooks struct {
 	serverKey *Fingerprint
 	// repeated is set if the request has been tried before, at this or another address.
 	repeated bool
-	// noRetry prevents a retry at this address if the connection breaks.
-	noRetry bool
+	// noReconnect prevents a retry at this address if the connection breaks.
+	noReconnect bool
 }
 
 // handleInterim passes the time estimate of a 1xx response to gotEstimate. It ignores implausible values.

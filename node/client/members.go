@@ -103,17 +103,17 @@ func mergeAddresses(addresses []string, members []api.Endpoint) []string {
 	return addresses
 }
 
-// setMembers replaces the client's trusted keys and, unless they are fixed, its addresses. The caller must hold c.mu.
-func (c *Client) setMembers(p Pins) {
-	c.members, c.pins = p, map[Fingerprint]bool{}
+// setMembersLocked replaces the trusted keys and, unless they are fixed, the addresses. The caller must hold c.mu.
+func (c *Client) setMembersLocked(p Pins) {
+	c.members, c.trustedKeys = p, map[Fingerprint]bool{}
 	for _, m := range p.all() {
 		if f, err := ParseFingerprint(m.Fingerprint); err == nil {
-			c.pins[f] = true
+			c.trustedKeys[f] = true
 		}
 	}
 	addresses := mergeAddresses(nil, p.all())
 	if !c.fixedAddresses && len(addresses) > 0 && !slices.Equal(addresses, c.addresses) {
-		c.addresses, c.current = addresses, 0
+		c.addresses, c.preferred = addresses, 0
 	}
 }
 
@@ -143,21 +143,21 @@ const explicitRefresh, automaticRefresh = false, true
 func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, error) {
 	c.loadNewerFile()
 	known, addresses := c.Pins(), c.Addresses()
-	p, err := c.poll(ctx, known, addresses)
+	p, err := c.pollMembers(ctx, known, addresses)
 	if err != nil {
 		return api.Cluster{}, err
 	}
 	allAddresses := mergeAddresses(addresses, known.all())
 	canPollMore := automatic && len(allAddresses) > len(addresses)
-	if canPollMore && !p.decided() && !p.unchanged() {
-		if p, err = c.poll(ctx, known, allAddresses); err != nil {
+	if canPollMore && !p.hasMajority() && !p.unchanged() {
+		if p, err = c.pollMembers(ctx, known, allAddresses); err != nil {
 			return api.Cluster{}, err
 		}
 	}
 
-	list, confirmed := p.confirmed()
+	list, confirmed := p.confirmedList()
 	if !confirmed {
-		if list, err = p.newest(); err != nil {
+		if list, err = p.newestUndisputed(); err != nil {
 			return api.Cluster{}, err
 		}
 	} else if automatic {
@@ -203,11 +203,11 @@ func (c *Client) applyPoll(p *poll, list api.Cluster, confirmed, automatic bool)
 	}
 
 	c.fixedAddresses = c.fixedAddresses && automatic
-	previous := slices.Concat(c.addresses[c.current:], c.addresses[:c.current]) // in the order of preference
-	c.setMembers(next)
+	previous := slices.Concat(c.addresses[c.preferred:], c.addresses[:c.preferred]) // in the order of preference
+	c.setMembersLocked(next)
 	if automatic && !c.fixedAddresses { // preserve the order: the program may have put its nearest node first
 		kept := slices.DeleteFunc(previous, func(address string) bool { return !slices.Contains(c.addresses, address) })
-		c.addresses, c.current = mergeAddresses(kept, next.all()), 0
+		c.addresses, c.preferred = mergeAddresses(kept, next.all()), 0
 	}
 	return nil
 }

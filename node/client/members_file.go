@@ -61,7 +61,7 @@ func (c *Client) initMembers(config Config) error {
 		}
 	}
 
-	c.setMembers(known)
+	c.setMembersLocked(known)
 	// A key in ssh-agent may prompt the user, which is justified only if the result of the refresh will be saved.
 	_, mayPrompt := config.Key.(*SSHAgentKey)
 	canRefresh := config.Key != nil && known.Cluster.Incarnation != 0
@@ -94,7 +94,7 @@ func (c *Client) loadNewerFile() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if err == nil && c.members.Cluster.OlderThan(file.Cluster) {
-		c.setMembers(Pins{Cluster: file.Cluster, Unconfirmed: pending.Unconfirmed})
+		c.setMembersLocked(Pins{Cluster: file.Cluster, Unconfirmed: pending.Unconfirmed})
 		c.closeIdle()
 	}
 }

@@ -30,14 +30,14 @@ func (c *Client) roundFor(ctx context.Context, call *call, response any, isSecon
 		addresses = nil // only the member's own address is needed
 	}
 	r := c.newRound(call, append(addresses, member.Address), response, isSecondRound)
-	r.only = &member
+	r.onlyMember = &member
 	return r
 }
 
 // checkServer returns an error unless the server presented the key of r.onlyMember, which must not be nil.
 func (r *round) checkServer(shown Fingerprint) error {
-	if !strings.EqualFold(shown.String(), r.only.Fingerprint) {
-		return fmt.Errorf("the node that answers is not %s", r.only.Name)
+	if !strings.EqualFold(shown.String(), r.onlyMember.Fingerprint) {
+		return fmt.Errorf("the node that answers is not %s", r.onlyMember.Name)
 	}
 	return nil
 }

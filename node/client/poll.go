@@ -31,19 +31,19 @@ type poll struct {
 
 // reply is one node's member list, with its origin.
 type reply struct {
-	list    api.Cluster
-	address string
-	server  string        // the fingerprint of the key that the node presented
-	voter   string        // the node's fingerprint among the confirmed members, or empty
-	age     time.Duration // the Answer.StateAge of the response
+	list      api.Cluster
+	address   string
+	serverKey string        // the fingerprint of the key that the node presented
+	voter     string        // the node's fingerprint among the confirmed members, or empty
+	age       time.Duration // the Answer.StateAge of the response
 }
 
 func (r reply) isFresh() bool { return 0 <= r.age && r.age <= maxFreshAge }
 
-// poll requests the member list from all addresses in parallel, and stops early once the result is decided. After
+// pollMembers requests the member list from all addresses in parallel, and stops early once a majority agrees. After
 // the first fresh reply, the other nodes have two seconds to respond. With a key in ssh-agent, each further node may
 // prompt the user, so the nodes are queried in turn, and a fresh reply that shows no change ends the poll.
-func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*poll, error) {
+func (c *Client) pollMembers(ctx context.Context, known Pins, addresses []string) (*poll, error) {
 	call, err := newCall(ctx, c.routes[api.ClusterShow], nil)
 	if err != nil {
 		return nil, err
@@ -60,8 +60,8 @@ func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*pol
 	var invalidListErr, rejectionErr error
 	addressErrs := make([]error, len(addresses))
 	for attempt, ok := r.next(pollCtx); ok; attempt, ok = r.next(pollCtx) {
-		received := reply{address: addresses[attempt.index], server: attempt.server.String(), voter: attempt.voter,
-			age: attempt.answer.StateAge}
+		received := reply{address: addresses[attempt.index], serverKey: attempt.serverKey.String(),
+			voter: attempt.voter, age: attempt.answer.StateAge}
 		err := attempt.err
 		if err == nil {
 			err = call.parse(attempt.body, &received.list)
@@ -84,7 +84,7 @@ func (c *Client) poll(ctx context.Context, known Pins, addresses []string) (*pol
 		}
 
 		p.replies = append(p.replies, received)
-		if p.decided() || (!r.parallel && c.canStopPrompting(p, received)) {
+		if p.hasMajority() || (!r.parallel && c.canStopPrompting(p, received)) {
 			break
 		}
 		if r.parallel && received.isFresh() {
@@ -168,8 +168,8 @@ func sameMembers(a, b api.Cluster) bool {
 		})
 }
 
-// decided reports whether a majority of the confirmed members have sent fresh replies with identical lists.
-func (p *poll) decided() bool {
+// hasMajority reports whether a majority of the confirmed members have sent fresh replies with identical lists.
+func (p *poll) hasMajority() bool {
 	return slices.ContainsFunc(p.replies, func(r reply) bool {
 		same := p.votes(func(o reply) bool {
 			return o.isFresh() && sameMembers(o.list, r.list) && slices.Equal(o.list.Members, r.list.Members)
@@ -192,9 +192,9 @@ func (p *poll) unchanged() bool {
 	})
 }
 
-// confirmed returns the list that has enough votes, if there is one; see [Client.Refresh]. A stale reply does not
+// confirmedList returns the list that has enough votes, if there is one; see [Client.Refresh]. A stale reply does not
 // count if another reply has a newer list, because the cluster may have continued without the stale member.
-func (p *poll) confirmed() (api.Cluster, bool) {
+func (p *poll) confirmedList() (api.Cluster, bool) {
 	current := func(r reply) bool {
 		return r.isFresh() || !slices.ContainsFunc(p.replies, func(o reply) bool { return r.list.OlderThan(o.list) })
 	}
@@ -228,7 +228,7 @@ func (p *poll) addressOf(votes []reply, i int) string {
 			continue
 		}
 		weights[m.Address] += fullVote
-		if r.server == m.Fingerprint {
+		if r.serverKey == m.Fingerprint {
 			return m.Address
 		}
 		if weights[m.Address] > weights[best] {
@@ -238,13 +238,13 @@ func (p *poll) addressOf(votes []reply, i int) string {
 	return best
 }
 
-// newest returns the newest undisputed list. A list is disputed if it omits a confirmed member that claims to have
-// a quorum, and that appears in its own list.
-func (p *poll) newest() (api.Cluster, error) {
+// newestUndisputed returns the newest undisputed list. A list is disputed if it omits a confirmed member that claims
+// to have a quorum, and that appears in its own list.
+func (p *poll) newestUndisputed() (api.Cluster, error) {
 	undisputed := slices.DeleteFunc(slices.Clone(p.replies), func(r reply) bool {
 		return slices.ContainsFunc(p.replies, func(other reply) bool {
-			isActiveVoter := other.voter != "" && other.age == 0 && containsKey(other.list.Members, other.server)
-			return isActiveVoter && !containsKey(r.list.Members, other.server)
+			isActiveVoter := other.voter != "" && other.age == 0 && containsKey(other.list.Members, other.serverKey)
+			return isActiveVoter && !containsKey(r.list.Members, other.serverKey)
 		})
 	})
 	if len(undisputed) == 0 {
@@ -265,7 +265,7 @@ func (p *poll) newest() (api.Cluster, error) {
 func (p *poll) keepTunnelAddresses(list api.Cluster) api.Cluster {
 	known, advertised := mergeAddresses(nil, p.known.Cluster.Members), mergeAddresses(nil, list.Members)
 	viaTunnel := func(r reply) bool {
-		isMember := containsKey(list.Members, r.server)
+		isMember := containsKey(list.Members, r.serverKey)
 		return isMember && slices.Contains(known, r.address) && !slices.Contains(advertised, r.address)
 	}
 	if !slices.ContainsFunc(p.replies, viaTunnel) {
@@ -275,7 +275,7 @@ func (p *poll) keepTunnelAddresses(list api.Cluster) api.Cluster {
 		for _, old := range p.known.Cluster.Members {
 			sameID := old.ID != "" && old.ID == m.ID
 			rotatedKey := slices.ContainsFunc(p.replies,
-				func(r reply) bool { return r.voter == old.Fingerprint && r.server == m.Fingerprint })
+				func(r reply) bool { return r.voter == old.Fingerprint && r.serverKey == m.Fingerprint })
 			if old.Fingerprint == m.Fingerprint || sameID || rotatedKey {
 				list.Members[i].Address = old.Address
 			}

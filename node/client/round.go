@@ -28,22 +28,22 @@ const maxTrackedKeys = 10_000
 // A request that changes the cluster's state moves on only after its attempt has ended, so that the client does not
 // have two nodes work on it at once. A request with a streamed response is not hedged either.
 type round struct {
-	only *api.Endpoint // if set, the only member whose response is accepted; see WithMember
+	onlyMember *api.Endpoint // if set, the only member whose response is accepted; see WithMember
 
-	client    *Client
-	call      *call
-	read      func(io.Reader) error // if set, consumes the response as a stream
-	addresses []string
-	balanced  bool         // the balancer has ordered the addresses for this call
-	started   int          // the index of the next address to try
-	inFlight  map[int]bool // the running attempts, by index; true if the next attempt need not wait for this one
-	slow      chan int     // receives the index of an attempt that has become slow
-	outcomes  chan outcome
+	client     *Client
+	call       *call
+	readStream func(io.Reader) error // if set, consumes the response as a stream
+	addresses  []string
+	balanced   bool         // the balancer has ordered the addresses for this call
+	nextIndex  int          // the index of the next address to try
+	inFlight   map[int]bool // the running attempts, by index; true if the next attempt need not wait for this one
+	slow       chan int     // receives the index of an attempt that has become slow
+	outcomes   chan outcome
 	// noReconnect makes the round move on after a lost connection, instead of retrying at the same node. A key
 	// operation would count twice against the client's limits at the same node, but not at the next one.
-	noRetry bool
+	noReconnect bool
 	// isSecondRound marks the round that follows if no node has then performed the operation. It does reconnect.
-	again bool
+	isSecondRound bool
 
 	// The remaining fields are set only when the client polls the nodes for their member lists.
 
@@ -61,17 +61,17 @@ type outcome struct {
 	err     error
 	latency time.Duration
 	// The remaining fields are set only on success, and if round.identify is set.
-	server Fingerprint // the key that the server presented
-	voter  string      // the result of round.identify
+	serverKey Fingerprint // the key that the server presented
+	voter     string      // the result of round.identify
 }
 
 func (c *Client) newRound(call *call, addresses []string, response any, isSecondRound bool) *round {
-	r := &round{client: c, call: call, again: isSecondRound, addresses: addresses, inFlight: map[int]bool{}}
+	r := &round{client: c, call: call, isSecondRound: isSecondRound, addresses: addresses, inFlight: map[int]bool{}}
 	if call.usesKey() {
 		r.addresses, r.balanced = c.balancer.order(call.latencyKey, r.addresses)
-		r.noRetry = !isSecondRound && len(r.addresses) > 1
+		r.noReconnect = !isSecondRound && len(r.addresses) > 1
 	}
-	r.read, _ = response.(func(io.Reader) error)
+	r.readStream, _ = response.(func(io.Reader) error)
 	r.slow, r.outcomes = make(chan int, len(r.addresses)), make(chan outcome, len(r.addresses))
 	return r
 }
@@ -80,7 +80,7 @@ func (c *Client) newRound(call *call, addresses []string, response any, isSecond
 func (r *round) next(ctx context.Context) (outcome, bool) {
 	for {
 		r.startNext(ctx)
-		for r.parallel && r.started < len(r.addresses) {
+		for r.parallel && r.nextIndex < len(r.addresses) {
 			r.startNext(ctx)
 		}
 		if len(r.inFlight) == 0 {
@@ -88,7 +88,7 @@ func (r *round) next(ctx context.Context) (outcome, bool) {
 		}
 		select {
 		case i := <-r.slow:
-			mayHedge := !r.call.route.Changes && r.read == nil
+			mayHedge := !r.call.route.Changes && r.readStream == nil
 			if _, running := r.inFlight[i]; running && mayHedge {
 				r.inFlight[i] = true
 			}
@@ -100,7 +100,7 @@ func (r *round) next(ctx context.Context) (outcome, bool) {
 }
 
 // skipRemaining prevents further attempts. Those in flight continue.
-func (r *round) skipRemaining() { r.started = len(r.addresses) }
+func (r *round) skipRemaining() { r.nextIndex = len(r.addresses) }
 
 // startNext starts an attempt at the next address, if there is one. It does nothing while an attempt that is not
 // yet slow is in flight.
@@ -110,17 +110,17 @@ func (r *round) startNext(ctx context.Context) {
 			return
 		}
 	}
-	if r.started < len(r.addresses) {
-		runAttempt := r.prepare(ctx, func() {})
+	if r.nextIndex < len(r.addresses) {
+		runAttempt := r.prepareAttempt(ctx, func() {})
 		go runAttempt()
 	}
 }
 
 // prepareAttempt registers an attempt at the next address, and returns a function that runs the attempt and sends its
 // result to r.outcomes. If the node is slow, onSlow is called once, on another goroutine.
-func (r *round) prepare(ctx context.Context, onSlow func()) func() {
-	i := r.started
-	r.started++
+func (r *round) prepareAttempt(ctx context.Context, onSlow func()) func() {
+	i := r.nextIndex
+	r.nextIndex++
 	r.inFlight[i] = r.parallel
 	markSlow := sync.OnceFunc(func() { r.slow <- i; onSlow() })
 	reportToBalancer := func(time.Duration, error) {}
@@ -130,7 +130,7 @@ func (r *round) prepare(ctx context.Context, onSlow func()) func() {
 	return func() {
 		start := time.Now()
 		// An attempt becomes slow when a liveness probe is late or, for a key operation, when hedgeTimer fires.
-		hooks := requestHooks{probeLate: markSlow, repeated: i > 0 || r.again, noRetry: r.noRetry}
+		hooks := requestHooks{probeLate: markSlow, repeated: i > 0 || r.isSecondRound, noReconnect: r.noReconnect}
 		if r.call.usesKey() && r.client.links == nil { // with ssh-agent, hedging would cost another signature
 			hooks.notForwarded = func() { r.client.balancer.enable(r.call.latencyKey) }
 			delay := r.client.hedgeDelay(r.call)
@@ -138,19 +138,19 @@ func (r *round) prepare(ctx context.Context, onSlow func()) func() {
 			defer hedgeTimer.Stop()
 			hooks.gotEstimate = func(estimate time.Duration) { hedgeTimer.Reset(max(delay, minHedgeDelay+2*estimate)) }
 		}
-		if r.identify != nil || r.only != nil {
+		if r.identify != nil || r.onlyMember != nil {
 			hooks.serverKey = new(Fingerprint)
 		}
-		answer, body, err := r.client.tryAddress(ctx, r.addresses[i], r.call, r.read, hooks)
-		if r.only != nil && (err == nil || errors.As(err, new(*api.Error))) {
+		answer, body, err := r.client.tryAddress(ctx, r.addresses[i], r.call, r.readStream, hooks)
+		if r.onlyMember != nil && (err == nil || errors.As(err, new(*api.Error))) {
 			// A server has responded. Discard its response, even a rejection, unless it is the selected member.
 			err = cmp.Or(r.checkServer(*hooks.serverKey), err)
 		}
 		o := outcome{index: i, answer: answer, body: body, err: err, latency: time.Since(start)}
 		reportToBalancer(o.latency, err)
 		if r.identify != nil && err == nil {
-			o.server = *hooks.serverKey
-			o.voter = r.identify(ctx, r.addresses[i], o.server)
+			o.serverKey = *hooks.serverKey
+			o.voter = r.identify(ctx, r.addresses[i], o.serverKey)
 		}
 		r.outcomes <- o
 	}
@@ -196,7 +196,7 @@ func (c *Client) recordLatency(call *call, latency time.Duration) {
 func (c *Client) shouldSeekQuorum() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return len(c.addresses) > 1 && time.Since(c.noMajorityAt) > 2*c.probeTimeout
+	return len(c.addresses) > 1 && time.Since(c.noQuorumAt) > 2*c.probeTimeout
 }
 
 // recordNoQuorum records that a lookup found no node with a quorum, and prefers the address whose response was used.
@@ -204,5 +204,5 @@ func (c *Client) recordNoQuorum(address string) {
 	c.Prefer(address)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.noMajorityAt = time.Now()
+	c.noQuorumAt = time.Now()
 }

@@ -65,7 +65,7 @@ func (e *PinError) Error() string {
 func (c *Client) pinned(f Fingerprint) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.pins[f]
+	return c.trustedKeys[f]
 }
 
 // certificateFor creates a client certificate for key. Only the public key identifies the caller, and the handshake
