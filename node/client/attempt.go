@@ -31,8 +31,8 @@ import (
 // tryAddress sends a call to one address, and reports its progress to hooks. It returns the response body or, if read
 // is set, streams the body to read.
 //
-// If the connection is lost, tryAddress retries up to three times, unless read or hooks.noReconnect is set. It retries a
-// change only if the change cannot have been applied yet, or if the connection timed out at the TCP level.
+// If the connection is lost, tryAddress retries up to three times, unless read or hooks.noReconnect is set. It retries
+// a change only if the change cannot have been applied yet, or if the connection timed out at the TCP level.
 func (c *Client) tryAddress(ctx context.Context, address string, call *call, read func(io.Reader) error,
 	hooks requestHooks) (Answer, []byte, error) {
 	if read == nil {
