@@ -19,8 +19,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/share"
 )
 
-// The reseal file makes a change of the seal secret safe against crashes: with it, the new secret alone is
-// enough to finish the change. It is written before anything is re-encrypted, and removed afterwards.
+// A node encrypts ("seals") its private files under its seal secret. A reseal changes that secret and re-encrypts
+// the files one at a time, so a crash can leave some under the former secret and some under the new one.
+//
+// The reseal file makes such a crash safe: with that file, the new secret alone is enough to finish the change.
+// The file is written before anything is re-encrypted, and removed afterwards.
 //
 // It contains resealMagic, followed by the former secret (32 bytes) encrypted under the new one. The
 // [secret.Box] has the purpose resealPurpose, and authenticates resealMagic as its context.
@@ -51,16 +54,22 @@ func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 		return local.Malformed("the new seal secret is the same as the present one")
 	}
 
-	verifiedAt := n.sealCopyVerifiedAt.Load() // beginReseal clears it
+	// The node records when an operator last verified a backup copy of the secret. beginReseal clears that time,
+	// so save it in case the change has to be undone.
+	verifiedAt := n.sealCopyVerifiedAt.Load()
 	former, err := n.beginReseal(present, next)
-	if err != nil || former == nil {
+	if err != nil {
 		return err
+	}
+	if former == nil {
+		return nil // an earlier call has completed the change
 	}
 	defer former.Wipe()
 	n.local.Logger().Info("reseal: the seal secret changes")
 	err = n.reseal(ctx, n.newResealer(former, next))
 	if errors.Is(err, hsm.ErrOwnSeal) {
-		// The device, which is the first step, refused. Nothing has been re-encrypted, so undo beginReseal.
+		// The device reads its secret from a separate source, and has refused the change. The device is the
+		// first step, so nothing has been re-encrypted yet.
 		undoErr := n.undoBeginReseal(verifiedAt)
 		return fmt.Errorf("node: reseal: nothing was changed: %w", errors.Join(err, undoErr))
 	}
@@ -83,30 +92,48 @@ func (n *Node) beginReseal(present, next *secret.Bytes) (*secret.Bytes, error) {
 	if err != nil {
 		return nil, err
 	}
-	switch {
-	case former != nil && !former.Equal(present),
-		former == nil && !n.local.SealSecretEquals(next) && !n.local.SealSecretEquals(present):
-		former.Wipe()
-		return nil, &fsm.Error{Code: fsm.NotAllowed,
-			Message: "the present seal secret is another one: nothing was changed"}
-	case former != nil || n.local.SealSecretEquals(next):
-		return former, nil // a retry of an unfinished or completed change
+	wrongSecretErr := &fsm.Error{Code: fsm.NotAllowed,
+		Message: "the present seal secret is another one: nothing was changed"}
+	if former != nil { // a retry of an unfinished change
+		if !former.Equal(present) {
+			former.Wipe()
+			return nil, wrongSecretErr
+		}
+		return former, nil
 	}
+	if n.local.SealSecretEquals(next) { // a retry of a completed change
+		return nil, nil
+	}
+	if !n.local.SealSecretEquals(present) {
+		return nil, wrongSecretErr
+	}
+	if err := n.writeResealFile(present, next); err != nil {
+		return nil, err
+	}
+	return present.Clone(), nil
+}
+
+// writeResealFile clears the time at which a copy of present was verified, and then writes the reseal file.
+// If either step fails, it tries to undo both.
+func (n *Node) writeResealFile(present, next *secret.Bytes) error {
 	box, err := secret.NewBox(next, resealPurpose)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	content := []byte(resealMagic)
 	present.With(func(p []byte) { content = append(content, box.Seal(p, []byte(resealMagic))...) })
 	verifiedAt := n.sealCopyVerifiedAt.Load()
-	if err = n.clearSealCopyTime(); err == nil {
-		err = n.local.Files().Write(resealFile, content)
+	rollBack := func(cause error) error {
+		undoErr := n.undoBeginReseal(verifiedAt)
+		return operr.Wrap(errors.Join(cause, undoErr), "reseal: nothing was changed")
 	}
-	if err != nil {
-		undoErr := n.undoBeginReseal(verifiedAt) // a write that fails to sync the directory leaves its file behind
-		return nil, operr.Wrap(errors.Join(err, undoErr), "reseal: nothing was changed")
+	if err := n.clearSealCopyTime(); err != nil {
+		return rollBack(err)
 	}
-	return present.Clone(), nil
+	if err := n.local.Files().Write(resealFile, content); err != nil {
+		return rollBack(err) // a write that fails to sync the directory leaves its file behind
+	}
+	return nil
 }
 
 // undoBeginReseal removes the reseal file, and then restores the time at which a copy of the present secret was
@@ -152,7 +179,8 @@ func (n *Node) reseal(ctx context.Context, r *local.Resealer) error {
 		return err
 	}
 	for _, step := range []func(*local.Resealer) error{
-		n.pins.Reseal, n.shares.Journal.Reseal, n.shares.Reseal, n.device.RejectedPINs().Reseal,
+		n.pins.Reseal, // the pinned operators
+		n.shares.Journal.Reseal, n.shares.Reseal, n.device.RejectedPINs().Reseal,
 	} {
 		if err := step(r); err != nil {
 			return err
@@ -174,8 +202,8 @@ func (n *Node) resealDevice(ctx context.Context, r *local.Resealer) error {
 	return nil
 }
 
-// resumeReseal opens the identity and the device of a node whose reseal was interrupted, and finishes the
-// reseal. The components do not exist yet, so it works directly on their files.
+// resumeReseal finishes an interrupted reseal from former to seal while the node starts. It opens the device,
+// and returns the node's identity (its ID and node key).
 func (n *Node) resumeReseal(ctx context.Context, former, seal *secret.Bytes) (local.Identity, error) {
 	identity, err := readIdentityDuringReseal(n.local.Files(), former, seal)
 	if err != nil {
@@ -189,22 +217,29 @@ func (n *Node) resumeReseal(ctx context.Context, former, seal *secret.Bytes) (lo
 	}
 	r := n.newResealer(former, seal)
 	r.NodeID = identity.Node
+	if err := n.resealAtStartup(ctx, r); err != nil {
+		closeErr := n.closeOpenedDevice()
+		return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), closeErr)
+	}
+	n.local.Logger().Info("reseal: a change of the seal secret that was interrupted is finished")
+	return identity, nil
+}
+
+// resealAtStartup is like [Node.reseal], but works directly on the files, because the components that own them
+// do not exist yet.
+func (n *Node) resealAtStartup(ctx context.Context, r *local.Resealer) error {
 	if err := n.resealDevice(ctx, r); err != nil {
-		return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.closeOpenedDevice())
+		return err
 	}
 	for _, step := range []func(*local.Resealer) error{
 		approval.ResealOperatorsFile, share.ResealReleases, share.ResealShares, device.ResealRejectedPINs,
 		(*local.Resealer).ResealIdentity,
 	} {
 		if err := step(r); err != nil {
-			return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.closeOpenedDevice())
+			return err
 		}
 	}
-	if err := n.local.Files().Remove(resealFile); err != nil {
-		return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), n.closeOpenedDevice())
-	}
-	n.local.Logger().Info("reseal: a change of the seal secret that was interrupted is finished")
-	return identity, nil
+	return n.local.Files().Remove(resealFile)
 }
 
 // readIdentityDuringReseal decrypts the identity file with the new secret, and falls back to the former one.
@@ -216,7 +251,8 @@ func readIdentityDuringReseal(f datadir.Files, former, seal *secret.Bytes) (loca
 		if boxErr != nil {
 			return local.Identity{}, boxErr
 		}
-		if identity, err = local.ReadIdentity(f, box); err == nil || !errors.Is(err, local.ErrSealed) {
+		identity, err = local.ReadIdentity(f, box)
+		if !errors.Is(err, local.ErrSealed) {
 			break
 		}
 	}

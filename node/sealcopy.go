@@ -15,13 +15,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
+// A node encrypts its private files under its seal secret. If only the node's machine stores that secret, losing
+// the machine makes the files unreadable, so operators store a backup copy elsewhere. This file verifies such a
+// copy, and produces the status warning for a node whose copy has never been verified.
+
 // sealCopyFile records when [Node.CheckSeal] last verified a copy of the seal secret. The file is removed
 // before the secret changes.
 const sealCopyFile = "seal-copy"
 
 // CheckSeal verifies a backup copy of the seal secret. It compares the copy with the node's secret in constant
 // time and, if they match, records the time of the check: see [Config.SealCopyWanted]. It fails if the node is
-// sealed or a reseal is unfinished.
+// sealed or a reseal (a change of the secret) is unfinished.
 func (n *Node) CheckSeal(copied *hsm.Secret) error {
 	n.mu.Lock() // the secret must not change meanwhile
 	defer n.mu.Unlock()
@@ -36,7 +40,7 @@ func (n *Node) CheckSeal(copied *hsm.Secret) error {
 			Hint:    "to seal it under a new one: nodectl device reseal"}
 	}
 
-	// During an unfinished reseal, a matching copy may be of the secret that is being replaced.
+	// resealFile exists during an unfinished reseal. A matching copy may then be of the secret that is being replaced.
 	if _, err := n.local.Files().Read(resealFile); !errors.Is(err, fs.ErrNotExist) {
 		return &api.Error{Code: api.CodeConflict,
 			Message: "a change of the seal secret was begun and is not finished: the date of this copy was not noted",
@@ -47,7 +51,8 @@ func (n *Node) CheckSeal(copied *hsm.Secret) error {
 		return operr.Wrap(err, "this is the node's seal secret, but the date of the check could not be stored")
 	}
 	n.local.Logger().Info("a copy of the seal secret was checked")
-	n.device.RequestProbe() // the device report that follows the probe publishes sealWeaknesses
+	// Update the status warning. The node publishes sealWeaknesses in the report that follows a probe of its device.
+	n.device.RequestProbe()
 	return nil
 }
 
@@ -99,5 +104,6 @@ func (n *Node) sealWeaknesses() string {
 		parts = append(parts, n.config.SealWeakness)
 	}
 	joined := strings.Join(parts, local.SealWeaknessSeparator)
-	return strings.ToValidUTF8(joined[:min(len(joined), fsm.MaxShortTextLen)], "") // the state rejects a longer text
+	// The replicated state rejects a longer text. ToValidUTF8 drops a character that the truncation has split.
+	return strings.ToValidUTF8(joined[:min(len(joined), fsm.MaxShortTextLen)], "")
 }

@@ -37,21 +37,30 @@ func (n *Node) Releases() ([]ReleaseNote, error) {
 }
 
 // Distrust returns the integrity problems in this node's local records: whatever is damaged or contradicts the
-// replicated log. It covers the pinned operators and approval rules, the release journal, the reports on shares,
-// the proofs and the slot reservations. The errors are worded for status output. The result is empty if there is
-// no problem or the node is sealed.
+// replicated log. The errors are worded for status output. The result is empty if there is no problem or the node
+// is sealed. Distrust covers these records:
+//
+//   - the pinned operators and approval rules
+//   - the journal of released shares: see [Node.Releases]
+//   - the list of sharings that the node has tested in a device and signed a report on
+//   - the proofs, which are the signed evidence that a sharing works
+//   - the reservations of key slots in the device
 func (n *Node) Distrust() []error {
 	if n.Sealed() != nil {
 		return nil
 	}
 	_, releasesErr := n.Releases()
-	list := append([]error{n.pins.SyncErr(), releasesErr, n.shares.ReportedFileErr(),
-		n.device.Slots().ReservationFileErr()}, n.shares.DamagedProofs()...)
-	list = append(list, n.keys.Rules().SyncErrs()...)
-	if m, err := n.local.Membership(); err == nil {
-		list = append(list, n.shares.Journal.MissingRecords(m.State.State(), m.Log.LastIndexAtOpen())...)
+	problems := []error{
+		n.pins.SyncErr(), releasesErr, n.shares.ReportedFileErr(), n.device.Slots().ReservationFileErr(),
 	}
-	return slices.DeleteFunc(list, func(err error) bool { return err == nil })
+	problems = append(problems, n.shares.DamagedProofs()...)
+	problems = append(problems, n.keys.Rules().SyncErrs()...)
+	if m, err := n.local.Membership(); err == nil {
+		// Find the releases that are in the log but not in the journal. Those since the log was opened are
+		// skipped, because they may still be in progress.
+		problems = append(problems, n.shares.Journal.MissingRecords(m.State.State(), m.Log.LastIndexAtOpen())...)
+	}
+	return slices.DeleteFunc(problems, func(err error) bool { return err == nil })
 }
 
 // ShareStatus describes one of this node's shares, as of the most recent check.
@@ -77,7 +86,7 @@ type ReleaseNote struct {
 	Attempt   uint64             `cbor:"7,keyasint"`
 	Index     uint64             `cbor:"8,keyasint"` // log index of the Release command
 	Time      int64              `cbor:"9,keyasint"` // by this node's clock, Unix milliseconds
-	// Cites, if not zero, is the provision whose approvals allowed the release.
+	// Cites, if not zero, is an earlier provision ceremony whose approvals also covered this release.
 	Cites fsm.CeremonyID `cbor:"10,keyasint"`
 }
 

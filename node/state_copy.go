@@ -40,8 +40,8 @@ type stateCopy struct {
 }
 
 // position returns the log position of the copy, or zero if there is no copy.
-func (k *stateCopy) position() replog.Position {
-	if written := k.written.Load(); written != nil {
+func (c *stateCopy) position() replog.Position {
+	if written := c.written.Load(); written != nil {
 		return state.ViewPosition(written)
 	}
 	return replog.Position{}
@@ -62,7 +62,9 @@ func (k *stateCopy) position() replog.Position {
 //   - [HostLog].Leader must report a new leader before that leader's first entry is stored, as [OnRaft] does.
 //   - Before deleting a key version, wait for every absent member to return, and rewrap its data keys.
 //
-// For the program itself, but not for clients or other nodes, the limit on stale state then works as follows:
+// A node normally refuses key operations unless its state was recently confirmed to be current. A read barrier, a
+// round trip through the log, confirms that. For the program itself, but not for clients or other nodes, this limit
+// on stale state is relaxed as follows:
 //   - Until the log is attached, the program may use keys however old the state is.
 //   - After that, a key operation first confirms the state with a read barrier, if no barrier has succeeded since
 //     the start or within the time that the policy allows.
@@ -73,6 +75,7 @@ func (k *stateCopy) position() replog.Position {
 //     partitioned or removed stops using keys.
 func (n *Node) KeepState(context.Context) error {
 	if n.config.Replica != nil && n.local.IsMember() {
+		// The call suggests that the host's log needs a key. See [keys.HostLogKeys].
 		n.keys.HostLogKeys.KeepStateCalled.Store(true)
 	}
 	return n.saveStateCopy()
@@ -94,24 +97,33 @@ func (n *Node) saveStateCopy() error {
 	if !n.stateCopy.position().Before(current) {
 		return nil
 	}
+	// A higher incarnation means that the cluster was restored or recovered after the copy was saved.
 	if saved := n.stateCopy.position(); saved.Incarnation != 0 && saved.Incarnation < current.Incarnation {
 		if err := n.archiveStateCopy(saved.Incarnation); err != nil {
 			return operr.Wrap(err, "keep the state")
 		}
 	}
+	return n.writeStateCopyLocked(view)
+}
+
+// writeStateCopyLocked writes view to [stateCopyFile], and records the outcome of the write in n.stateCopy.
+// The caller must hold n.stateCopy.mu.
+func (n *Node) writeStateCopyLocked(view *fsm.View) error {
 	var content bytes.Buffer
 	if _, err := view.Snapshot().WriteTo(&content); err != nil {
 		return operr.Wrap(err, "keep the state")
 	}
-	const what = "the copy of the state"
-	err = datadir.CheckSpace(datadir.DiskUsage(n.config.Dir), what, int64(content.Len()))
-	if err == nil {
-		err = n.local.Files().Write(stateCopyFile, content.Bytes())
-	}
-	if err != nil {
-		writeErr := datadir.WrapWriteError(what, err)
+	const description = "the copy of the state"
+	recordFailure := func(err error) error {
+		writeErr := datadir.WrapWriteError(description, err)
 		n.stateCopy.writeErr.Store(&writeErr)
 		return operr.Wrap(err, "keep the state")
+	}
+	if err := datadir.CheckSpace(datadir.DiskUsage(n.config.Dir), description, int64(content.Len())); err != nil {
+		return recordFailure(err)
+	}
+	if err := n.local.Files().Write(stateCopyFile, content.Bytes()); err != nil {
+		return recordFailure(err)
 	}
 	n.stateCopy.written.Store(view)
 	n.stateCopy.writeErr.Store(nil)
@@ -123,11 +135,12 @@ func (n *Node) saveStateCopy() error {
 // version to read its log, so it is not enough that the version is in the log.
 func (n *Node) persistUsedVersion(caller Caller, use KeyUse, result keys.OperationResult, err error) (KeyUsed, error) {
 	neededLater := use.Verb&(fsm.Encrypt|fsm.Derive|fsm.MAC) != 0
-	if err != nil || !neededLater || n.config.Replica == nil || caller.Kind != CallerSelf {
+	calledByHost := n.config.Replica != nil && caller.Kind == CallerSelf
+	if err != nil || !neededLater || !calledByHost {
 		return KeyUsed(result), err
 	}
 	if saved := n.stateCopy.written.Load(); saved != nil {
-		name, _, _ := strings.Cut(use.Key, "@")
+		name, _, _ := strings.Cut(use.Key, "@") // NAME or NAME@VERSION
 		if key, ok := saved.Key(name); ok {
 			if _, ok = saved.Version(key.ID, result.Version); ok {
 				return KeyUsed(result), nil
@@ -144,10 +157,10 @@ func (n *Node) persistUsedVersion(caller Caller, use KeyUse, result keys.Operati
 // that a restore has undone. The node never reads the archived file.
 func (n *Node) archiveStateCopy(incarnation uint64) error {
 	content, err := n.local.Files().Read(stateCopyFile)
-	if err == nil {
-		err = n.local.Files().Write(fmt.Sprintf("%s-before-%d", stateCopyFile, incarnation+1), content)
+	if err != nil {
+		return err
 	}
-	return err
+	return n.local.Files().Write(fmt.Sprintf("%s-before-%d", stateCopyFile, incarnation+1), content)
 }
 
 // loadStateCopy makes the replica serve the saved copy of the state until the host's log has caught up with it.
@@ -186,8 +199,8 @@ func (n *Node) persistCurrentState() error {
 	if err != nil {
 		return err
 	}
-	if own, ok := m.Log.(*replog.Raft); ok {
-		if err := own.TakeSnapshot(); !errors.Is(err, raft.ErrNothingNewToSnapshot) {
+	if ownRaft, ok := m.Log.(*replog.Raft); ok {
+		if err := ownRaft.TakeSnapshot(); !errors.Is(err, raft.ErrNothingNewToSnapshot) {
 			return err
 		}
 	}
@@ -197,18 +210,20 @@ func (n *Node) persistCurrentState() error {
 // startFormerBlobPurge starts a goroutine that rewrites the snapshot, or the copy of the state, once a rekey has
 // dropped the last key that was wrapped under the former DKEK. The old file still contains such wrapped keys.
 func (n *Node) startFormerBlobPurge(m *local.Membership) {
-	needsPurge := false
+	needsPurge := false // whether the file may contain keys under the former DKEK
 	n.local.StartChangeLoop(m.State.Watch(fsm.TableVersions), stateCopyInterval, func(context.Context) {
 		counts := m.State.State().RekeyCounts()
-		if counts.NotRewrapped+counts.FormerBlobs > 0 {
+		if underFormerDKEK := counts.NotRewrapped + counts.FormerBlobs; underFormerDKEK > 0 {
 			needsPurge = true
-		} else if needsPurge {
-			err := n.persistCurrentState()
-			needsPurge = err != nil
-			if err != nil {
-				n.local.Logger().Warn("no snapshot without the keys under the former DKEK was written yet",
-					"reason", err)
-			}
+			return
 		}
+		if !needsPurge {
+			return
+		}
+		if err := n.persistCurrentState(); err != nil {
+			n.local.Logger().Warn("no snapshot without the keys under the former DKEK was written yet", "reason", err)
+			return // the next iteration retries
+		}
+		needsPurge = false
 	})
 }

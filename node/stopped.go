@@ -32,12 +32,16 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Stopped{recovery.StoppedNode{Node: n.local, Members: n.members, LogDir: n.logDir(),
-		Network: config.Network, ListenAddress: config.Listen}, n.unlockDir}
-	if config.Memory != nil {
+	s := &Stopped{
+		inner: recovery.StoppedNode{Node: n.local, Members: n.members, LogDir: n.logDir(),
+			Network: config.Network, ListenAddress: config.Listen},
+		unlockDir: n.unlockDir,
+	}
+	if config.Memory != nil { // the node stores its data in memory instead of a directory
 		s.inner.MemoryStores = &config.Memory.log
 	} else {
-		// If the recovery runs as root, the node's own user could not read the files that it creates.
+		// If the recovery runs as root, it creates files that the node's own user cannot read. Restore their
+		// owner before unlocking.
 		s.unlockDir = func() {
 			defer n.unlockDir()
 			if err := datadir.RestoreOwner(config.Dir); err != nil {
@@ -53,6 +57,7 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 	if s.inner.PinnedOperators, err = n.openIdentity(ctx); err != nil {
 		return nil, err
 	}
+	// A recovery replaces the log directory, and an earlier one may have crashed partway through that.
 	return s, replog.RecoverInterruptedReplace(n.logDir())
 }
 
@@ -67,6 +72,8 @@ func (n *Node) openIdentity(ctx context.Context) (*approval.PinnedOperators, err
 		return nil, fmt.Errorf("%w: %w", local.ErrSealed, err)
 	}
 	n.local.SetSealSecret(seal)
+	// A former secret exists only while a reseal (a change of the seal secret) is unfinished. The files may then
+	// be encrypted under either secret.
 	former, err := readFormerSeal(n.local.Files(), seal)
 	if err != nil {
 		return nil, err

@@ -19,6 +19,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 )
 
+// A backup consists of a line of JSON with the raft.SnapshotMeta, a Raft snapshot, and the SHA-256 of both.
+// The snapshot has three parts: the state of the host (the program that embeds the nodes), the wrapped data keys that
+// encrypt the host's values, and the nodes' own replicated state.
+
 const (
 	// restoreTimeout limits how long a restore waits for a place in Raft's queues.
 	restoreTimeout = time.Minute
@@ -82,7 +86,7 @@ func (f *FSM) RestoreBackup(ctx context.Context, r io.Reader) error {
 	if err != nil {
 		return err
 	}
-	cluster, err := hostlog.SectionCluster(bytes.NewReader(b.Replica))
+	backupCluster, err := hostlog.SectionCluster(bytes.NewReader(b.Replica)) // Replica is the nodes' state
 	if err != nil {
 		return err
 	}
@@ -91,12 +95,14 @@ func (f *FSM) RestoreBackup(ctx context.Context, r io.Reader) error {
 	if err := f.log.Barrier(ctx); err != nil {
 		return err
 	}
-	own, err := f.clusterID()
+	ownCluster, err := f.clusterID()
 	if err != nil {
 		return err
 	}
-	if none := (dkek.ClusterID{}); own != none && cluster != own {
-		if cluster == none { // operators could not resume the cluster from that state
+	var noCluster dkek.ClusterID // the ID before a cluster has been set up
+	if ownCluster != noCluster && backupCluster != ownCluster {
+		if backupCluster == noCluster { // operators could not resume the cluster from that state
+			// %.0w wraps the error without printing its text.
 			return fmt.Errorf("raftfsm: the backup is older than the cluster, so restoring it would discard every "+
 				"key; load only its data instead (docs/repair/repair-host.md)%.0w", ErrOtherCluster)
 		}
@@ -141,13 +147,23 @@ func (f *FSM) LoadBackup(ctx context.Context, r io.Reader) error {
 	}
 	keys := f.keys.clone()
 	for id, wrapped := range b.DataKeys {
-		if keys[id], err = f.sealer.Rewrap(ctx, wrapped); err != nil {
+		rewrapped, err := f.sealer.Rewrap(ctx, wrapped)
+		if err != nil {
 			return fmt.Errorf("raftfsm: the backup was not loaded because its data key %x is unusable: %w", id, err)
 		}
+		keys[id] = rewrapped
 	}
+	return f.restoreHostState(b, keys, term)
+}
+
+// restoreHostState makes Raft restore a snapshot that combines the host's part of b, keys, and a copy of the nodes'
+// current state. If an entry is appended meanwhile, that copy may be stale, so the attempt is aborted and repeated.
+// It fails once Raft's term differs from term. The caller must hold f.restoreMu.
+func (f *FSM) restoreHostState(b backup, keys wrappedKeys, term uint64) error {
 	for attempt := 0; ; attempt++ {
-		// The barrier also follows the last attempt, so that Raft applies the entries whose futures it has aborted.
-		guard := &indexGuard{raft: f.raft, index: f.raft.LastIndex() + 1}
+		guard := &indexGuard{raft: f.raft, index: f.raft.LastIndex() + 1} // the barrier appends one entry
+		// The barrier waits until all earlier entries are applied. It also runs after the last attempt, because an
+		// aborted restore fails the futures of pending entries, and Raft must still apply those entries.
 		if err := f.raft.Barrier(restoreTimeout).Error(); err != nil {
 			return err
 		}
@@ -184,10 +200,11 @@ func (g *indexGuard) Read([]byte) (int, error) {
 	return 0, io.EOF
 }
 
+// A backup is the decoded content of a backup file.
 type backup struct {
 	meta     raft.SnapshotMeta
 	snapshot []byte
-	Parts    // of snapshot
+	Parts    // snapshot, split into its three parts
 }
 
 // readBackup reads a backup and verifies its length and checksum. It fails if there is no node to restore it for.
@@ -206,6 +223,8 @@ func (f *FSM) readBackup(r io.Reader) (b backup, err error) {
 		return b, errors.New("raftfsm: the file is a Raft snapshot without its size and checksum; " +
 			"put its meta.json before it: cat meta.json state.bin > FILE")
 	}
+
+	// Split the file into the metadata, the snapshot and the trailer.
 	var meta struct {
 		raft.SnapshotMeta
 		CRC []byte // only in the meta.json of a raft.FileSnapshotStore
@@ -214,18 +233,28 @@ func (f *FSM) readBackup(r io.Reader) (b backup, err error) {
 	if err := json.Unmarshal(line, &meta); err != nil || uint64(meta.Size) > uint64(len(rest)) {
 		return b, errDamaged
 	}
-	b.meta, b.snapshot, rest = meta.SnapshotMeta, rest[:meta.Size], rest[meta.Size:]
-	// A backup in the host's previous format has no checksum. SplitSnapshot validates it instead.
-	isLegacy := len(rest) == 0 && f.config.SplitSnapshot != nil && !bytes.HasPrefix(b.snapshot, []byte(snapshotMagic))
+	b.meta = meta.SnapshotMeta
+	b.snapshot = rest[:meta.Size]
+	trailer := rest[meta.Size:]
+
+	// Verify the checksum. A snapshot from a raft.FileSnapshotStore has a CRC and no trailer, and the output of
+	// FSM.Backup has a SHA-256 as its trailer. A legacy backup, which the host wrote before it used this package,
+	// has no checksum. Config.SplitSnapshot validates it instead.
+	hasMagic := bytes.HasPrefix(b.snapshot, []byte(snapshotMagic))
+	isLegacy := len(trailer) == 0 && f.config.SplitSnapshot != nil && !hasMagic
 	if meta.CRC != nil {
 		crc := crc64.New(crc64.MakeTable(crc64.ECMA))
 		crc.Write(b.snapshot)
-		if len(rest) > 0 || !bytes.Equal(meta.CRC, crc.Sum(nil)) {
+		if len(trailer) > 0 || !bytes.Equal(meta.CRC, crc.Sum(nil)) {
 			return b, errDamaged
 		}
-	} else if sum := sha256.Sum256(file[:len(file)-len(rest)]); !isLegacy && !bytes.Equal(rest, sum[:]) {
-		return b, errDamaged
+	} else if !isLegacy {
+		sum := sha256.Sum256(file[:len(file)-len(trailer)])
+		if !bytes.Equal(trailer, sum[:]) {
+			return b, errDamaged
+		}
 	}
+
 	var host io.Reader
 	if b.Parts, host, err = f.splitSnapshot(bytes.NewReader(b.snapshot)); err != nil {
 		return b, fmt.Errorf("%w: %w", errDamaged, err)

@@ -12,6 +12,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/envelope"
 )
 
+// Values are encrypted locally under data keys, which f.sealer generates. Each data key is wrapped (encrypted) by the
+// cluster's key, Config.Key, and replicated through the Raft log. Restoring a backup can remove a data key, or a
+// version of the cluster's key, that the sealer is still using. Seal and keyStore.Put guard against that.
+
+// idSize is the length of a data key's ID, in bytes.
 const idSize = 16
 
 type (
@@ -19,6 +24,7 @@ type (
 	wrappedKeys = map[keyID][]byte
 )
 
+// dataKeyID returns the ID of the data key that encrypted a value. The ID follows the value's format byte.
 func dataKeyID(sealed []byte) keyID { return keyID(sealed[1:]) }
 
 // Seal encrypts a value, as [envelope.Sealer.Seal] does. additional identifies where the value is stored, such as its
@@ -29,11 +35,14 @@ func (f *FSM) Seal(ctx context.Context, value, additional []byte) ([]byte, error
 		return nil, errNoNode
 	}
 	sealed, err := f.sealer.Seal(ctx, value, additional)
-	if err == nil && f.keys.get(dataKeyID(sealed)) == nil { // a restore has removed the current data key
-		err = f.sealer.Restored(ctx)
-	}
 	if err != nil {
 		return nil, err
+	}
+	if f.keys.get(dataKeyID(sealed)) == nil {
+		// A restore has removed the current data key. Restored makes the sealer store it again.
+		if err := f.sealer.Restored(ctx); err != nil {
+			return nil, err
+		}
 	}
 	return sealed, nil
 }
@@ -57,10 +66,11 @@ func (f *FSM) Rewrap(ctx context.Context) (count int, err error) {
 		return 0, err
 	}
 	for id, wrapped := range f.keys.clone() {
-		if wrapped, err = f.sealer.Rewrap(ctx, wrapped); err != nil {
+		rewrapped, err := f.sealer.Rewrap(ctx, wrapped)
+		if err != nil {
 			return count, err
 		}
-		if err := (keyStore{f}).Put(ctx, id, wrapped); err != nil {
+		if err := (keyStore{f}).Put(ctx, id, rewrapped); err != nil {
 			return count, err
 		}
 		count++
@@ -73,9 +83,11 @@ type keyStore struct{ *FSM }
 
 // Put implements envelope.Store.
 //
-// The data key may have been wrapped just before a restore, under a key version that the restore discarded. Storing
-// it would lose its values, so Put checks which version encrypts now. No restore can come between that check and the
-// entry: restoreMu excludes one on this server, and the term in the entry excludes one by another leader.
+// The data key may have been wrapped just before a restore, under a key version that the restore discarded. Nobody
+// could unwrap such a data key, so Put rejects a version that is newer than the current one.
+//
+// No restore can come between that check and the log entry. restoreMu excludes a restore on this server. A restore by
+// another leader changes the Raft term, and the entry is rejected unless it is appended in the term that it records.
 func (s keyStore) Put(ctx context.Context, id keyID, wrapped []byte) error {
 	s.restoreMu.RLock()
 	defer s.restoreMu.RUnlock()
@@ -83,6 +95,7 @@ func (s keyStore) Put(ctx context.Context, id keyID, wrapped []byte) error {
 	if err := s.log.Barrier(ctx); err != nil {
 		return err
 	}
+	// Encrypt a dummy byte to find the current version of the cluster's key.
 	probe, err := s.node.Encrypt(ctx, s.config.Key, []byte{0}, []byte("keycustodian raftfsm version probe"))
 	if err != nil {
 		return err

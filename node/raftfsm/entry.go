@@ -13,11 +13,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/envelope"
 )
 
-// The prefixes of this package's log entries. docs/format.md describes what follows each.
+// The host program and its embedded nodes share one Raft log. These prefixes distinguish the kinds of entry.
+// Numbers are big-endian. See also docs/format.md.
 const (
+	// replicaTag precedes a command for the nodes' own state machine, the replica.
 	replicaTag = "\x00KCFSM\x01c"
+	// dataKeyTag precedes a data key, which encrypts the host's values: a Raft term, the key's ID and the wrapped key.
 	dataKeyTag = "\x00KCFSM\x01k"
-	hostTag    = "\x00KCFSM\x01h"
+	// hostTag precedes a count, that many IDs of data keys, and an entry of the host whose values need those keys.
+	hostTag = "\x00KCFSM\x01h"
+
+	termSize  = 8 // bytes of the term after dataKeyTag
+	countSize = 4 // bytes of the count after hostTag
 )
 
 // rejection is the result of an entry that changed nothing. Its type distinguishes it from the host's results.
@@ -48,6 +55,7 @@ func (f *FSM) Propose(ctx context.Context, entry []byte, sealed ...[]byte) (any,
 	return f.commit(ctx, append(data, entry...))
 }
 
+// commit appends data to the log and returns the result of applying it. It converts a rejection to an error.
 func (f *FSM) commit(ctx context.Context, data []byte) (any, error) {
 	_, result, err := f.log.Append(ctx, data)
 	if rejected, ok := result.(rejection); ok {
@@ -59,21 +67,27 @@ func (f *FSM) commit(ctx context.Context, data []byte) (any, error) {
 // Apply implements raft.FSM.
 func (f *FSM) Apply(entry *raft.Log) any { return f.ApplyBatch([]*raft.Log{entry})[0] }
 
-// ApplyBatch implements raft.BatchingFSM.
+// ApplyBatch implements raft.BatchingFSM. It applies this package's entries itself, and passes the others to the host,
+// as one batch if the host supports that.
 func (f *FSM) ApplyBatch(entries []*raft.Log) []any {
 	results := make([]any, len(entries))
 	batcher, isBatcher := f.host.(raft.BatchingFSM)
 	store, storesConfiguration := f.host.(raft.ConfigurationStore)
 	var batch []*raft.Log
-	var positions []int // of the batch's entries in results
+	var resultIndexes []int // resultIndexes[j] is the index in results for batch[j]
 	for i, entry := range entries {
 		if entry.Type == raft.LogCommand {
-			entry, results[i] = f.applyOrUnwrap(*entry)
+			hostEntry, result := f.applyOrUnwrap(*entry)
+			if hostEntry == nil { // already applied or rejected
+				results[i] = result
+				continue
+			}
+			entry = hostEntry
 		}
 		switch {
-		case entry == nil:
 		case isBatcher:
-			batch, positions = append(batch, entry), append(positions, i)
+			batch = append(batch, entry)
+			resultIndexes = append(resultIndexes, i)
 		case entry.Type == raft.LogCommand:
 			results[i] = f.host.Apply(entry)
 		case entry.Type == raft.LogConfiguration && storesConfiguration:
@@ -81,8 +95,8 @@ func (f *FSM) ApplyBatch(entries []*raft.Log) []any {
 		}
 	}
 	if len(batch) > 0 {
-		for i, result := range batcher.ApplyBatch(batch) {
-			results[positions[i]] = result
+		for j, result := range batcher.ApplyBatch(batch) {
+			results[resultIndexes[j]] = result
 		}
 	}
 	return results
@@ -107,29 +121,33 @@ func (f *FSM) applyOrUnwrap(entry raft.Log) (forHost *raft.Log, result any) {
 	return nil, result
 }
 
-// splitEntry decodes a command, and returns an error if its precondition does not hold. Anything that is not a
-// well-formed entry of this package belongs to the host.
+// splitEntry decodes a command. It returns an error if a restore may have invalidated the command since it was
+// prepared. Anything that is not a well-formed entry of this package belongs to the host.
 func (f *FSM) splitEntry(entry *raft.Log) (Parts, error) {
 	if body, ok := bytes.CutPrefix(entry.Data, []byte(replicaTag)); ok {
 		return Parts{Replica: body}, nil
 	}
-	if body, ok := bytes.CutPrefix(entry.Data, []byte(dataKeyTag)); ok && len(body) > 8+idSize {
+	if body, ok := bytes.CutPrefix(entry.Data, []byte(dataKeyTag)); ok && len(body) > termSize+idSize {
+		// The proposer checked the data key in the recorded term. If the term has changed, another leader may
+		// have restored a backup without the key version that wraps the data key.
 		if binary.BigEndian.Uint64(body) != entry.Term { // see keyStore.Put
 			return Parts{}, raft.ErrLeadershipLost
 		}
-		return Parts{DataKeys: wrappedKeys{keyID(body[8:]): body[8+idSize:]}}, nil
+		id, wrapped := keyID(body[termSize:]), body[termSize+idSize:]
+		return Parts{DataKeys: wrappedKeys{id: wrapped}}, nil
 	}
-	if body, ok := bytes.CutPrefix(entry.Data, []byte(hostTag)); ok && len(body) >= 4 {
-		if end := 4 + idSize*int64(binary.BigEndian.Uint32(body)); end <= int64(len(body)) {
-			for id := range slices.Chunk(body[4:end], idSize) {
+	if body, ok := bytes.CutPrefix(entry.Data, []byte(hostTag)); ok && len(body) >= countSize {
+		idCount := int64(binary.BigEndian.Uint32(body))
+		if idsEnd := countSize + idSize*idCount; idsEnd <= int64(len(body)) {
+			for id := range slices.Chunk(body[countSize:idsEnd], idSize) {
 				if f.keys.get(keyID(id)) == nil {
 					return Parts{}, errKeyRemoved
 				}
 			}
-			return Parts{Host: body[end:]}, nil
+			return Parts{Host: body[idsEnd:]}, nil
 		}
 	}
-	if f.config.SplitEntry != nil {
+	if f.config.SplitEntry != nil { // decodes the format that the host used before it adopted this package
 		return f.config.SplitEntry(entry.Data), nil
 	}
 	return Parts{Host: entry.Data}, nil

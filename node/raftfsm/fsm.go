@@ -59,9 +59,12 @@ type Parts struct {
 type FSM struct {
 	host    raft.FSM
 	config  Config
-	replica *node.Replica
-	keys    keyTable
-	inUse   bool // whether there is any state besides the host's; accessed only by Raft's calls
+	replica *node.Replica // the state of the embedded nodes
+	keys    keyTable      // the wrapped data keys
+
+	// needsSnapshotHeader is set once there may be state besides the host's, which snapshots must then include.
+	// Only Raft's calls access it.
+	inUse bool
 
 	// Start sets these fields. If it fails, node and sealer remain nil.
 	raft   *raft.Raft
@@ -80,16 +83,19 @@ var errNoNode = errors.New("raftfsm: the embedded node has not started")
 func New(host raft.FSM, config Config) *FSM {
 	return &FSM{
 		host: host, config: config, replica: node.NewReplica(), keys: keyTable{rows: wrappedKeys{}},
-		inUse: config.SplitSnapshot != nil,
+		inUse: config.SplitSnapshot != nil, // a snapshot without a header would be mistaken for the old format
 	}
 }
 
-// Start opens the embedded node on r, which must have been created with f, and runs [node.Node.HandOnLead] until the
-// node closes. It sets config.Replica, and does not wait for a cluster to be set up. Call it only once.
+// Start opens the embedded node on r, which must have been created with f. Until the node closes,
+// [node.Node.HandOnLead] transfers leadership away from this server whenever the node is not ready.
+// Start sets config.Replica, and does not wait for a cluster to be set up. Call it only once.
 //
 // If Start fails, f still applies the log, so the host can serve requests that need no key.
 func (f *FSM) Start(ctx context.Context, r *raft.Raft, config node.Config) (*node.Node, error) {
-	f.raft, f.log = r, node.OnRaft(r, node.RaftOptions{})
+	f.raft = r
+	f.log = node.OnRaft(r, node.RaftOptions{})
+	// The node appends to the same log, but with a prefix by which Apply routes its entries to the replica.
 	f.replica.Attach(node.OnRaft(r, node.RaftOptions{Tag: encodeReplicaEntry, Name: f.config.Name}))
 	config.Replica = f.replica
 	n, err := node.Open(ctx, config)

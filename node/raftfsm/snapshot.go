@@ -11,8 +11,15 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// A snapshot begins with snapshotMagic and snapshotVersion. The host's part comes last, so the host's decoder may read
-// ahead, and its Persist may close the sink. docs/format.md describes the format.
+// A snapshot consists of a header, which this package writes, and the host program's own snapshot. In the header,
+// a field is a 64-bit big-endian length followed by that many bytes. The header contains:
+//
+//   - snapshotMagic and snapshotVersion
+//   - a field for each data key (a key that encrypts the host's values), with its ID and the wrapped key
+//   - an empty field, which ends the data keys
+//   - a field with the replicated state of the embedded nodes, called their section
+//
+// The host's part comes last, so the host's decoder may read ahead, and its Persist may close the sink.
 const (
 	snapshotMagic   = "\x00KCSNAP"
 	snapshotVersion = 1
@@ -28,6 +35,7 @@ func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
 	return snapshot{host, f.replica.Snapshot(), f.keys.clone()}, nil
 }
 
+// A snapshot adds the header to the host's snapshot.
 type snapshot struct {
 	raft.FSMSnapshot // the host's
 	section          io.WriterTo
@@ -45,7 +53,7 @@ func (s snapshot) Persist(sink raft.SnapshotSink) error {
 
 // writeHeader writes everything that precedes the host's part of a snapshot.
 func writeHeader(w io.Writer, section io.WriterTo, keys wrappedKeys) error {
-	size, err := section.WriteTo(io.Discard) // encoding it twice avoids a copy of the state in memory
+	sectionSize, err := section.WriteTo(io.Discard) // encoding it twice avoids a copy of the state in memory
 	if err != nil {
 		return err
 	}
@@ -54,8 +62,9 @@ func writeHeader(w io.Writer, section io.WriterTo, keys wrappedKeys) error {
 		header = binary.BigEndian.AppendUint64(header, uint64(idSize+len(wrapped)))
 		header = append(header, slices.Concat(id[:], wrapped)...)
 	}
-	header = binary.BigEndian.AppendUint64(header, 0)
-	if _, err := w.Write(binary.BigEndian.AppendUint64(header, uint64(size))); err != nil {
+	header = binary.BigEndian.AppendUint64(header, 0) // the end of the data keys
+	header = binary.BigEndian.AppendUint64(header, uint64(sectionSize))
+	if _, err := w.Write(header); err != nil {
 		return err
 	}
 	_, err = section.WriteTo(w)
@@ -88,11 +97,11 @@ func (f *FSM) splitSnapshot(content io.Reader) (parts Parts, host io.Reader, err
 	case string(magic) == snapshotMagic:
 		parts, err = readHeader(r)
 		return parts, r, err
-	case f.config.SplitSnapshot != nil:
+	case f.config.SplitSnapshot != nil: // the host has previously stored the nodes' state in a format of its own
 		parts, err = f.config.SplitSnapshot(r)
 		return parts, bytes.NewReader(parts.Host), err
 	}
-	return Parts{}, r, nil
+	return Parts{}, r, nil // the whole snapshot is the host's
 }
 
 // readHeader reads what writeHeader wrote. The caller has checked the magic.
@@ -107,7 +116,7 @@ func readHeader(r *bufio.Reader) (Parts, error) {
 		switch {
 		case err != nil:
 			return Parts{}, err
-		case len(field) == 0:
+		case len(field) == 0: // the end of the data keys
 			section, err := readField(r)
 			return Parts{Replica: section, DataKeys: keys}, err
 		case len(field) <= idSize:
@@ -117,14 +126,21 @@ func readHeader(r *bufio.Reader) (Parts, error) {
 	}
 }
 
+var errTruncated = fmt.Errorf("raftfsm: read a snapshot: %w", io.ErrUnexpectedEOF)
+
 // readField reads a length and that many bytes. It allocates memory only for the bytes that are present.
 func readField(r io.Reader) (field []byte, err error) {
 	var size uint64
-	if err = binary.Read(r, binary.BigEndian, &size); err == nil {
-		field, err = io.ReadAll(io.LimitReader(r, int64(size)))
+	err = binary.Read(r, binary.BigEndian, &size)
+	if err == io.EOF {
+		return nil, errTruncated
 	}
-	if err == io.EOF || (err == nil && uint64(len(field)) != size) {
-		err = fmt.Errorf("raftfsm: read a snapshot: %w", io.ErrUnexpectedEOF)
+	if err != nil {
+		return nil, err
+	}
+	field, err = io.ReadAll(io.LimitReader(r, int64(size)))
+	if err == nil && uint64(len(field)) != size {
+		return field, errTruncated
 	}
 	return field, err
 }

@@ -42,9 +42,10 @@ type Identity struct {
 	Connect func(context.Context) (agent.Custodian, error)
 }
 
-// Unwrap returns the file key, given the stanzas of a file's header. It contacts the cluster only if
-// there is a stanza for a tagged P-256 recipient. If the file is for another key, the error matches
-// age.ErrIncorrectIdentity.
+// Unwrap returns the file key, given the stanzas of a file's header. Each stanza holds the file key, encrypted
+// to one recipient. A stanza for an age1tag1... recipient is "tagged" with a short hash that identifies that
+// recipient, and Unwrap contacts the cluster only if there is such a stanza. If the file is for another key, the
+// error matches age.ErrIncorrectIdentity.
 //
 // If the cluster or the key cannot be used, the error is an [UnusableError], and age tries its next
 // identity.
@@ -101,7 +102,7 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 			if !s.isFor(recipient) {
 				continue
 			}
-			fileKey, err := s.open(&exchanger{ctx, custodian, ref, public})
+			fileKey, err := s.open(&exchanger{ctx: ctx, custodian: custodian, ref: ref, public: public})
 			if err == nil {
 				return fileKey, nil
 			}
@@ -127,7 +128,8 @@ func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 	if err != nil {
 		return nil, err
 	}
-	version, usable := agent.Version(key, 0)
+	const newestVersion = 0
+	version, usable := agent.Version(key, newestVersion)
 	if !usable {
 		return nil, fmt.Errorf("age: %s is %s", agent.Ref(key.Name, key.Newest), version.State)
 	}
@@ -138,12 +140,17 @@ func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 // lookupKey fetches the key's metadata, and checks that its type and usage are suitable for age.
 func (i *Identity) lookupKey(ctx context.Context, custodian agent.Custodian) (api.Key, error) {
 	key, err := custodian.Key(ctx, i.Key)
-	if err == nil && (key.Type != "ecdsa-p256" || !slices.Contains(key.Usage, api.VerbDerive)) {
-		err = fmt.Errorf("age: %s cannot be used: make a key with nodectl key create NAME --type ecdsa-p256 --usage derive", i.Key)
+	if err != nil {
+		return key, err
 	}
-	return key, err
+	if key.Type != "ecdsa-p256" || !slices.Contains(key.Usage, api.VerbDerive) {
+		return key, fmt.Errorf(
+			"age: %s cannot be used: make a key with nodectl key create NAME --type ecdsa-p256 --usage derive", i.Key)
+	}
+	return key, nil
 }
 
+// recipientOf returns the public key of a key version, both as an age recipient and as an ECDSA key.
 func recipientOf(version api.KeyVersion) (*tag.Recipient, *ecdsa.PublicKey, error) {
 	public, err := x509.ParsePKIXPublicKey(version.Public)
 	if err != nil {
@@ -159,6 +166,7 @@ func recipientOf(version api.KeyVersion) (*tag.Recipient, *ecdsa.PublicKey, erro
 	}
 
 	// raw is 0x04 || X || Y. age expects the compressed point: 0x02 or 0x03 for the parity of Y, then X.
-	recipient, err := tag.NewClassicRecipient(append([]byte{2 + raw[64]&1}, raw[1:33]...))
+	x, yParity := raw[1:33], raw[64]&1
+	recipient, err := tag.NewClassicRecipient(append([]byte{0x02 + yParity}, x...))
 	return recipient, point, err
 }

@@ -24,6 +24,11 @@ import (
 // Other lengths are rejected, so that an attacker cannot craft a body that decrypts under two keys.
 const wrappedSize = 32
 
+const (
+	tagSize   = 4  // bytes of a recipient's tag
+	pointSize = 65 // bytes of an uncompressed P-256 point
+)
+
 // The labels of the stanza types that age 1.3 and age 1.4 write.
 const (
 	labelPrefix = "age-encryption.org/"
@@ -34,10 +39,10 @@ const (
 // A stanza is an entry in an age file's header. It holds the file key, encrypted to a P-256 key with
 // HPKE (hybrid public key encryption, RFC 9180).
 type stanza struct {
-	label   string
-	tag     []byte // a 4-byte hash that identifies the recipient
-	sender  []byte // the ephemeral public key, as an uncompressed point of 65 bytes
-	wrapped []byte
+	label   string // labelV1 or labelV2
+	tag     []byte // a short hash that identifies the recipient
+	sender  []byte // the ephemeral public key, as an uncompressed point
+	wrapped []byte // the encrypted file key
 }
 
 // parseStanzas parses the stanzas of type p256tag or p256tagv2, and ignores all others.
@@ -50,9 +55,12 @@ func parseStanzas(all []*age.Stanza) (tagged []stanza, err error) {
 		if len(s.Args) != 2 || len(s.Body) != wrappedSize {
 			return nil, errMalformed
 		}
-		keyTag, err1 := base64.RawStdEncoding.Strict().DecodeString(s.Args[0])
-		sender, err2 := base64.RawStdEncoding.Strict().DecodeString(s.Args[1])
-		if err1 != nil || err2 != nil || len(keyTag) != 4 || len(sender) != 65 {
+		keyTag, err := base64.RawStdEncoding.Strict().DecodeString(s.Args[0])
+		if err != nil || len(keyTag) != tagSize {
+			return nil, errMalformed
+		}
+		sender, err := base64.RawStdEncoding.Strict().DecodeString(s.Args[1])
+		if err != nil || len(sender) != pointSize {
 			return nil, errMalformed
 		}
 		tagged = append(tagged, stanza{label, keyTag, sender, s.Body})
@@ -64,10 +72,10 @@ var errMalformed = errors.New("age: a stanza of the file's header is malformed")
 
 // isFor reports whether the stanza's tag matches recipient. Tags are short, so false matches can occur.
 func (s stanza) isFor(recipient *tag.Recipient) bool {
-	if s.label == labelV2 { // go.mod allows age 1.3, which lacks Recipient.TagV2
+	if s.label == labelV2 { // compute the tag here, because go.mod allows age 1.3, which has no Recipient.TagV2
 		digest := sha256.Sum256(recipient.Bytes())
 		expected, err := hkdf.Extract(sha256.New, slices.Concat(s.sender, digest[:]), []byte(s.label))
-		return err == nil && bytes.Equal(expected[:4], s.tag)
+		return err == nil && bytes.Equal(expected[:tagSize], s.tag)
 	}
 	expected, err := recipient.Tag(s.sender)
 	return err == nil && bytes.Equal(expected, s.tag)
@@ -95,7 +103,7 @@ func (s stanza) open(private *exchanger) ([]byte, error) {
 type exchanger struct {
 	ctx       context.Context
 	custodian agent.Custodian
-	ref       string
+	ref       string // the key version, as NAME@VERSION
 	public    *ecdsa.PublicKey
 }
 

@@ -20,12 +20,14 @@ import (
 )
 
 // WriteBackup writes a backup of the cluster to a new file with mode 0600. The file appears at path only after it has
-// been verified. A failure to confirm the backup to the cluster only causes a warning.
+// been verified. WriteBackup then sends a confirmation, so that the cluster's status shows the backup as taken.
+// A failure of that confirmation only causes a warning.
 func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.BackupSummary, error) {
 	if path == "" {
 		return nil, errors.New("the backup's file name is empty")
 	}
-	// Refuse an existing file. If the path cannot be examined, Create returns a more useful error below.
+	// Refuse an existing file. IsAbsent is also true if the path cannot be examined, in which case Create returns
+	// a more useful error below.
 	if err := backupfile.CheckAbsent(path); err != nil && !IsAbsent(path) {
 		return nil, err
 	}
@@ -41,20 +43,20 @@ func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.Bac
 	}
 	defer temp.Discard()
 
-	name := temp.Name()
+	tempPath := temp.Name()
 	err = download(ctx, s, temp)
-	if pathErr, ok := errors.AsType[*fs.PathError](err); ok && pathErr.Path == name { // a local disk error
+	if pathErr, ok := errors.AsType[*fs.PathError](err); ok && pathErr.Path == tempPath { // a local disk error
 		return nil, fmt.Errorf("%s cannot be written: %w", path, pathErr.Err)
 	}
 	if err != nil {
 		return nil, err
 	}
 
-	b, err := backupfile.Verify(ctx, s.StartProgress, path, name)
+	summary, err := backupfile.Verify(ctx, s.StartProgress, path, tempPath)
 	if err != nil {
 		return nil, err
 	}
-	checks, err := backupfile.CheckOrigin(b, s.Trust.File)
+	checks, err := backupfile.CheckOrigin(summary, s.Trust.File) // compares the backup with the cluster file
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
@@ -72,11 +74,11 @@ func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.Bac
 
 	// The client tries the node that responded last, so the confirmation normally reaches the sender of the backup.
 	// Nodes up to 0.3.0 do not have this route.
-	stored := api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}
+	stored := api.BackupConfirmRequest{Index: summary.Index, At: time.UnixMilli(summary.Time).UTC()}
 	if _, err := s.Client.ClusterBackupConfirm(ctx, stored); err != nil && !retry.IsUnknownRoute(err) {
 		s.Warnf("%s is stored and verified, but the status may not show it: the confirmation failed: %v", path, err)
 	}
-	return b, nil
+	return summary, nil
 }
 
 // download stores a backup in file, and syncs it.
@@ -93,5 +95,7 @@ func download(ctx context.Context, s *session.Session, file *atomicfile.File) er
 		_, err := io.Copy(file, r)
 		return err
 	}
-	return errors.Join(s.Client.ClusterBackup(client.WithBackupConfirmation(s.WithTrace(ctx)), receive), file.Sync())
+	downloadErr := s.Client.ClusterBackup(client.WithBackupConfirmation(s.WithTrace(ctx)), receive)
+	syncErr := file.Sync()
+	return errors.Join(downloadErr, syncErr)
 }

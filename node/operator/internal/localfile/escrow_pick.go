@@ -17,40 +17,51 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// plannedSharing returns the sharing hash of the escrow specified by the plan step that opened ceremony o, or "" if
-// that step cannot be found. The plan is not verified, because it only helps to choose among the user's own files.
-func plannedSharing(ctx context.Context, s *session.Session, o *fsm.CeremonyRequest) string {
-	id, step, ok := marker.ParseStep(o.Reason)
+// An escrow is a sharing of the DKEK among people, each of whom has one file. One DKEK can have several escrows,
+// which differ in their sharing hash, and combining shares of different escrows fails the whole ceremony. A user may
+// pass a directory that has files of several escrows. The functions here select the right file from it.
+
+// plannedSharing returns the sharing hash of the escrow specified by the plan step that opened req, or "" if that
+// step cannot be found. The plan is not verified, and errors are ignored, because the plan only helps to choose among
+// the user's own files.
+func plannedSharing(ctx context.Context, s *session.Session, req *fsm.CeremonyRequest) string {
+	// If a plan opened the ceremony, the reason begins with "[plan ID step N]". Steps are numbered from 1.
+	planIDPrefix, step, ok := marker.ParseStep(req.Reason)
 	if !ok {
 		return ""
 	}
 	list, _ := s.Client.PlanList(ctx)
-	for _, posted := range list.Plans {
-		if !strings.HasPrefix(posted.ID, id) {
+	for _, listed := range list.Plans {
+		if !strings.HasPrefix(listed.ID, planIDPrefix) {
 			continue
 		}
-		posted, _ = s.Client.PlanShow(ctx, api.PlanQuery{ID: posted.ID})
-		doc, err := plandoc.Parse(posted.Document)
-		var terms struct{ From plan.Source }
-		if err == nil && step <= len(doc.Steps) && json.Unmarshal(doc.Steps[step-1].Terms, &terms) == nil {
+		details, _ := s.Client.PlanShow(ctx, api.PlanQuery{ID: listed.ID})
+		doc, err := plandoc.Parse(details.Document)
+		if err != nil || step > len(doc.Steps) {
+			continue
+		}
+		var terms struct{ From plan.Source } // the step's source of the DKEK
+		if err := json.Unmarshal(doc.Steps[step-1].Terms, &terms); err == nil {
 			return terms.From.Sharing
 		}
 	}
 	return ""
 }
 
-// resolveEscrowFiles replaces each directory in files with the escrow file in it that best matches ceremony o. The
-// argument with names all participants.
+// resolveEscrowFiles replaces each directory in files with the escrow file in it that best matches req.
+// participants names everyone who contributes a file, at this node or another.
 //
-// One DKEK can have several escrows, and combining their shares would fail the whole ceremony. If some participants use
-// other nodes, it is therefore an error if a selected file belongs to a different escrow of the DKEK than the plan's.
-// An explicitly named file only causes a warning, since the ceremony succeeds if everyone uses that same escrow.
+// If some participants use other nodes, their files cannot be compared here, so everyone should use the plan's escrow.
+// A file of another escrow of the same DKEK is then an error if it was selected from a directory. An explicitly named
+// file only causes a warning, since the ceremony succeeds if everyone uses that same escrow.
 func resolveEscrowFiles(
-	ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, with []string, files []EscrowFile,
+	ctx context.Context, s *session.Session, req *fsm.CeremonyRequest, participants []string, files []EscrowFile,
 ) (resolved []EscrowFile, _ error) {
-	sharing := plannedSharing(ctx, s, o)
-	hasDKEK, isPlanned := escrowfile.PreferDKEK(o.Plan.KCV.String()), escrowfile.PreferSharing(sharing)
-	mustBePlanned := sharing != "" && len(files) < len(with)
+	sharing := plannedSharing(ctx, s, req)
+	// Each Prefer function returns a predicate on files. Select applies them in order to narrow its candidates.
+	hasDKEK := escrowfile.PreferDKEK(req.Plan.KCV.String())
+	isPlanned := escrowfile.PreferSharing(sharing)
+	mustBePlanned := sharing != "" && len(files) < len(participants)
 	for _, file := range files {
 		isDirectory := file.Content == nil && file.Identities != nil && userfile.IsDir(file.Name)
 		if isDirectory {
@@ -59,7 +70,7 @@ func resolveEscrowFiles(
 				return nil, err
 			}
 			picked, err := escrowfile.Select(s.Infof, file.Name,
-				escrowfile.PreferEncryptedTo(keys), hasDKEK, isPlanned, escrowfile.PreferHolders(with))
+				escrowfile.PreferEncryptedTo(keys), hasDKEK, isPlanned, escrowfile.PreferHolders(participants))
 			if err != nil {
 				return nil, err
 			}
@@ -68,7 +79,8 @@ func resolveEscrowFiles(
 		parsed, err := escrowfile.Parse(file.Name, file.Content)
 		if err != nil {
 			return nil, err
-		} else if mustBePlanned && hasDKEK(parsed) && !isPlanned(parsed) {
+		}
+		if mustBePlanned && hasDKEK(parsed) && !isPlanned(parsed) {
 			err := fmt.Errorf("%v is of another escrow of this DKEK: the plan uses the sharing %.16s", parsed, sharing)
 			if isDirectory {
 				return nil, hints.Wrap("use your file with that sharing; if you have none, "+

@@ -18,6 +18,8 @@ import (
 )
 
 // EscrowFile is one person's escrow file, together with a function that returns the age keys to decrypt it.
+// An escrow is a sharing of the DKEK among people. Each file holds one share, encrypted to its owner, and the dealers'
+// commitments: public values against which the share can be verified.
 type EscrowFile struct {
 	Name       string // identifies the file in messages; usually its path
 	Content    []byte
@@ -61,41 +63,41 @@ func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Share, error)
 	return f.File, share, nil
 }
 
-// EnterEscrowFiles is like [EnterShares], but derives the shares from escrow files. The argument with names everyone
-// who contributes a file at any node.
+// EnterEscrowFiles decrypts files and sends their partials to the local node, for the approved ceremony of the given
+// kind: see [EnterShares]. participants names everyone who contributes a file at any node.
 func EnterEscrowFiles(
-	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, with []string, files ...EscrowFile,
+	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, participants []string, files ...EscrowFile,
 ) (api.Ceremony, error) {
-	return EnterShares(ctx, s, kind, len(files), func(o *fsm.CeremonyRequest) ([]*dkek.Secret, error) {
+	return EnterShares(ctx, s, kind, len(files), func(req *fsm.CeremonyRequest) ([]*dkek.Secret, error) {
 		total := 0
-		for _, n := range o.Files {
-			total += n
+		for _, filesAtNode := range req.Files {
+			total += filesAtNode
 		}
-		if total != len(with) {
+		if total != len(participants) {
 			return nil, hints.Wrap("open the ceremony for one file of each of these people",
-				fmt.Errorf("%d people are named, and the open ceremony takes %d files", len(with), total))
+				fmt.Errorf("%d people are named, and the open ceremony takes %d files", len(participants), total))
 		}
-		files, err := resolveEscrowFiles(ctx, s, o, with, files)
+		resolved, err := resolveEscrowFiles(ctx, s, req, participants, files) // selects a file from each directory
 		if err != nil {
 			return nil, err
 		}
-		return computePartials(ctx, files, slices.Sorted(slices.Values(with)), o.Plan.KCV)
+		return computePartials(ctx, resolved, slices.Sorted(slices.Values(participants)), req.Plan.KCV)
 	})
 }
 
 // computePartials returns each file's partial: its contribution to the DKEK, which is the XOR of the partials of all
-// people named in with. The files must belong to different people and to one escrow of the DKEK whose key check value
+// participants. The files must belong to different people and to one escrow of the DKEK whose key check value
 // is kcv. The caller must wipe the results, even after an error.
 func computePartials(
-	ctx context.Context, files []EscrowFile, with []string, kcv dkek.KCV,
-) (shares []*dkek.Secret, err error) {
+	ctx context.Context, files []EscrowFile, participants []string, kcv dkek.KCV,
+) (partials []*dkek.Secret, err error) {
 	var first *escrow.File
-	seen := map[string]string{} // maps a person to the name of their file
-	for _, given := range files {
-		name := given.Name
-		file, share, err := given.open(ctx)
+	fileNameByPerson := map[string]string{}
+	for _, encrypted := range files {
+		name := encrypted.Name
+		file, share, err := encrypted.open(ctx)
 		if err != nil {
-			return shares, err
+			return partials, err
 		}
 		defer share.Wipe()
 
@@ -103,32 +105,32 @@ func computePartials(
 		case first == nil:
 			first = file
 		case first.SharingHash() != file.SharingHash():
-			return shares, hints.Wrap("compare the files with nodectl dkek check: "+
+			return partials, hints.Wrap("compare the files with nodectl dkek check: "+
 				"the line sharing is the same in all files of one escrow",
 				fmt.Errorf("%s is of another escrow than %s", name, files[0].Name))
 		}
-		if other, twice := seen[file.PersonName]; twice {
-			return shares, hints.Wrap("give each person's file once: the same share twice cancels itself out",
+		if other, isDuplicate := fileNameByPerson[file.PersonName]; isDuplicate {
+			return partials, hints.Wrap("give each person's file once: the same share twice cancels itself out",
 				fmt.Errorf("%s is %s's, as is %s", name, file.PersonName, other))
 		}
-		seen[file.PersonName] = name
+		fileNameByPerson[file.PersonName] = name
 		if file.Sharing.Plan.KCV != kcv {
 			wanted := kcv.String()
-			if kcv == (dkek.KCV{}) {
+			if kcv == (dkek.KCV{}) { // the ceremony was opened without a check value, which escrow files require
 				wanted = "any"
 			}
-			return shares, hints.Wrap("after a rekey, give the newer escrow file; "+
+			return partials, hints.Wrap("after a rekey, give the newer escrow file; "+
 				"without a plan, open an import from an escrow with the --kcv of its files",
 				fmt.Errorf("%s is of a DKEK with check value %v, and the open ceremony wants %v",
 					name, file.Sharing.Plan.KCV, wanted))
 		}
 
-		partial, err := file.ComputePartial(share, with)
+		partial, err := file.ComputePartial(share, participants)
 		if err != nil {
-			return shares, hints.Wrap("name with --with everybody who gives a share, the same names at each node",
+			return partials, hints.Wrap("name with --with everybody who gives a share, the same names at each node",
 				fmt.Errorf("%s: %w", name, err))
 		}
-		shares = append(shares, partial)
+		partials = append(partials, partial)
 	}
-	return shares, nil
+	return partials, nil
 }

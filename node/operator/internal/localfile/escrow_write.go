@@ -22,6 +22,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
+// An escrow ceremony deals shares of the DKEK to people, as one encrypted file for each. It assigns each file to a
+// node, its writer. A user on that node's machine fetches the file from the local node, saves it, and reports its hash.
+// The cluster then records the file as written.
+
 // WriteEscrowFiles writes the files that the approved escrow assigns to the local node, as NAME.escrow in dir. It skips
 // files that the cluster has already recorded, and returns the paths of the newly recorded ones, even after an error.
 func WriteEscrowFiles(ctx context.Context, s *session.Session, dir string) (
@@ -40,11 +44,11 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, dir string) (
 			people = append(people, p.Name)
 		}
 	}
-	err = c.checkReady("escrow", people != nil, "this node writes no file in the escrow that is open")
-	if err == nil {
-		err = CheckDir(dir) // fail before any holder releases a share
+	const notWriterMessage = "this node writes no file in the escrow that is open"
+	if err := c.checkReady("escrow", len(people) > 0, notWriterMessage); err != nil {
+		return c.Ceremony, nil, err
 	}
-	if err != nil {
+	if err := CheckDir(dir); err != nil { // fail before any holder releases a share
 		return c.Ceremony, nil, err
 	}
 
@@ -54,22 +58,22 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, dir string) (
 			s.Infof("%s: no file written: %v", name, err)
 			continue
 		}
-		path := filepath.Join(dir, name+".escrow")
-		if err == nil {
-			err = SaveEscrowFile(c.request, name, path, content)
-		}
 		if err != nil {
+			return c.Ceremony, paths, err
+		}
+		path := filepath.Join(dir, name+".escrow")
+		if err := SaveEscrowFile(c.request, name, path, content); err != nil {
 			return c.Ceremony, paths, err
 		}
 
 		hash := sha256.Sum256(content)
 		request := api.WrittenRequest{Ceremony: c.request.Ceremony.String(), Person: name, SHA256: hash[:]}
-		after, err := recordFile(ctx, s, path, request, "delete it and run this again while the escrow is open")
+		updated, err := recordFile(ctx, s, path, request, "delete it and run this again while the escrow is open")
 		if err != nil {
 			return c.Ceremony, paths, err
 		}
 		s.Infof("wrote %s: give it to %s, who checks it with nodectl dkek check", path, name)
-		c.Ceremony = after
+		c.Ceremony = updated
 		paths = append(paths, path)
 	}
 	return c.Ceremony, paths, nil
@@ -77,26 +81,31 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, dir string) (
 
 // fetchEscrowFile fetches the named person's file from the node. It retries for up to fileRetryTimeout while the
 // dealers, the nodes that contribute to the person's share, have not finished.
-func fetchEscrowFile(ctx context.Context, s *session.Session, o *fsm.CeremonyRequest, name string) ([]byte, error) {
-	for began := time.Now(); ; {
-		request := api.EscrowFileRequest{Ceremony: o.Ceremony.String(), Person: name}
-		file, err := s.Client.EscrowFetch(s.WithTrace(ctx), request)
-		if !errors.Is(err, &api.Error{Code: api.CodeWrongState}) || time.Since(began) > fileRetryTimeout ||
-			retry.Sleep(ctx, time.Second) != nil {
-			return file.File, err
+func fetchEscrowFile(ctx context.Context, s *session.Session, req *fsm.CeremonyRequest, name string) ([]byte, error) {
+	for start := time.Now(); ; {
+		query := api.EscrowFileRequest{Ceremony: req.Ceremony.String(), Person: name}
+		resp, err := s.Client.EscrowFetch(s.WithTrace(ctx), query)
+		notReady := errors.Is(err, &api.Error{Code: api.CodeWrongState})
+		if !notReady || time.Since(start) > fileRetryTimeout {
+			return resp.File, err
+		}
+		if ctxErr := retry.Sleep(ctx, time.Second); ctxErr != nil {
+			return resp.File, err
 		}
 	}
 }
 
-// SaveEscrowFile checks that content is the named person's file for escrow ceremony o, and writes it to a new file.
-func SaveEscrowFile(o *fsm.CeremonyRequest, name, path string, content []byte) error {
-	verify := func(read []byte) error {
-		f, err := escrow.Parse(read)
-		if err == nil && (f.PersonName != name || f.Ceremony != o.Ceremony ||
-			f.Sharing.Plan.Hash() != o.Escrow.Plan.Hash()) {
-			err = fmt.Errorf("it is a file of %s in escrow %x", f.PersonName, f.Ceremony)
+// SaveEscrowFile checks that content is the named person's file for the escrow req, and writes it to a new file.
+func SaveEscrowFile(req *fsm.CeremonyRequest, name, path string, content []byte) error {
+	verify := func(data []byte) error {
+		f, err := escrow.Parse(data)
+		if err != nil {
+			return err
 		}
-		return err
+		if f.PersonName != name || f.Ceremony != req.Ceremony || f.Sharing.Plan.Hash() != req.Escrow.Plan.Hash() {
+			return fmt.Errorf("it is a file of %s in escrow %x", f.PersonName, f.Ceremony)
+		}
+		return nil
 	}
 	if err := verify(content); err != nil {
 		return fmt.Errorf("the node returned the wrong file for %s, so none was written: %w", name, err)
@@ -116,60 +125,63 @@ func SaveEscrowFile(o *fsm.CeremonyRequest, name, path string, content []byte) e
 
 // noEscrowError returns the error to report when no escrow is open. It describes how the last one ended, if any.
 func noEscrowError(ctx context.Context, s *session.Session) error {
-	const open = "nodectl dkek escrow --person NAME=RECIPIENT..."
+	const openCommand = "nodectl dkek escrow --person NAME=RECIPIENT..."
 	list, err := s.ListCeremonies(ctx, api.CeremonyListQuery{})
 	if err != nil {
 		return err
 	}
+	// The list has the newest ceremony first.
 	last := slices.IndexFunc(list, func(c api.Ceremony) bool {
 		return c.Kind == fsm.CeremonyEscrow.String() && c.EndedAt != nil
 	})
 	if last < 0 {
-		return hints.Wrap("an operator opens one first: "+open, errors.New("no escrow is open"))
+		return hints.Wrap("an operator opens one first: "+openCommand, errors.New("no escrow is open"))
 	}
 	ended := words.Time(*list[last].EndedAt)
 	c, err := s.Client.CeremonyShow(s.WithTrace(ctx), api.CeremonyQuery{ID: list[last].ID})
 	if err != nil {
 		return err
 	}
-	o, err := fsm.ParseCeremonyRequest(c.Open)
+	req, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return err
 	}
-	if c.State != api.CeremonyDone || o.Escrow == nil {
-		return hints.Wrap("destroy the files that were written, and ask an operator to open another: "+open,
+	if c.State != api.CeremonyDone || req.Escrow == nil {
+		return hints.Wrap("destroy the files that were written, and ask an operator to open another: "+openCommand,
 			fmt.Errorf("no escrow is open: the last one, %s, ended at %s: %s", c.ID, ended,
 				strings.TrimSpace(describe.CeremonyState(c)+" "+c.Detail)))
 	}
 
+	// The last escrow succeeded, so report where its files are.
 	cluster, err := s.Client.ClusterShow(s.WithTrace(ctx))
 	if err != nil {
 		return err
 	}
 	var written []string
-	for node, people := range describe.EscrowWriters(o.Escrow, cluster.Members) {
+	for node, people := range describe.EscrowWriters(req.Escrow, cluster.Members) {
 		written = append(written, "at "+node+" of "+strings.Join(people, ", "))
 	}
 	slices.Sort(written)
 	return hints.Wrap("a copy of a file is as good as the file; "+
-		"if one is lost, ask an operator to open another escrow: "+open,
+		"if one is lost, ask an operator to open another escrow: "+openCommand,
 		fmt.Errorf("no escrow is open: the last one, %s, was done at %s. Its files were written %s",
 			c.ID, ended, strings.Join(written, "; ")))
 }
 
-// FindEscrowFile looks in dir for the named person's file of escrow ceremony o, and returns its path, content and
+// FindEscrowFile searches dir for the named person's file of the escrow req, and returns its path, content and
 // parsed form. If there is none, it returns only the path at which to create it: NAME.escrow, or NAME-CEREMONY.escrow
 // if that name is taken.
-func FindEscrowFile(dir string, o *fsm.CeremonyRequest, name string) (path string, _ []byte, _ *escrow.File) {
-	for _, base := range []string{fmt.Sprintf("%s-%.8s", name, o.Ceremony.String()), name} {
-		candidate := filepath.Join(dir, base+".escrow")
-		content, _ := os.ReadFile(candidate)
-		if f, err := escrow.Parse(content); err == nil && f.Ceremony == o.Ceremony && f.PersonName == name {
+func FindEscrowFile(dir string, req *fsm.CeremonyRequest, name string) (path string, _ []byte, _ *escrow.File) {
+	shortPath := filepath.Join(dir, name+".escrow")
+	longPath := filepath.Join(dir, fmt.Sprintf("%s-%.8s", name, req.Ceremony.String())+".escrow")
+	for _, candidate := range []string{longPath, shortPath} {
+		content, _ := os.ReadFile(candidate) // a missing file fails to parse
+		if f, err := escrow.Parse(content); err == nil && f.Ceremony == req.Ceremony && f.PersonName == name {
 			return candidate, content, f
 		}
-		if path == "" || IsAbsent(candidate) { // the short name comes last, and wins if it is free
-			path = candidate
-		}
 	}
-	return path, nil, nil
+	if IsAbsent(shortPath) {
+		return shortPath, nil, nil
+	}
+	return longPath, nil, nil
 }

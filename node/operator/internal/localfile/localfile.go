@@ -54,10 +54,13 @@ func CheckDir(path string) error {
 func MkdirAll(path string) error {
 	if !IsAbsent(path) {
 		return nil
-	} else if err := MkdirAll(filepath.Dir(path)); err != nil {
+	}
+	if err := MkdirAll(filepath.Dir(path)); err != nil {
 		return err
 	}
-	return errors.Join(os.MkdirAll(path, 0o700), atomicfile.SyncDir(filepath.Dir(path)))
+	mkdirErr := os.MkdirAll(path, 0o700)
+	syncErr := atomicfile.SyncDir(filepath.Dir(path))
+	return errors.Join(mkdirErr, syncErr)
 }
 
 // writeVerified durably writes a new file with mode 0600, reads it back, and checks the result with verify and against
@@ -66,14 +69,23 @@ func writeVerified(path string, content []byte, verify func(read []byte) error) 
 	if err := secret.WriteNewFile(path, content, 0o600); err != nil {
 		return err
 	}
-	read, err := os.ReadFile(path)
-	if err == nil {
-		if err = verify(read); err == nil && bytes.Equal(read, content) {
-			return nil
-		}
-		err = fmt.Errorf("%s does not read as it was written: %w", path, errors.Join(err, keyblob.ErrMalformed))
+	if err := checkWritten(path, content, verify); err != nil {
+		removeErr := os.Remove(path)
+		return errors.Join(err, removeErr)
 	}
-	return errors.Join(err, os.Remove(path))
+	return nil
+}
+
+// checkWritten returns an error unless the file at path passes verify and equals content.
+func checkWritten(path string, content []byte, verify func(read []byte) error) error {
+	read, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	if err := verify(read); err != nil || !bytes.Equal(read, content) {
+		return fmt.Errorf("%s does not read as it was written: %w", path, errors.Join(err, keyblob.ErrMalformed))
+	}
+	return nil
 }
 
 // fileRetryTimeout limits how long a request to fetch or record a file is retried.
@@ -88,15 +100,15 @@ type localCeremony struct {
 
 func (c *localCeremony) isLocal(id dkek.NodeID) bool { return id.String() == c.node }
 
-// checkReady returns an error unless the local node takes part and the operators have approved the ceremony. what names
-// the ceremony in messages, and uninvolved is the message to use if takesPart is false.
-func (c *localCeremony) checkReady(what string, takesPart bool, uninvolved string) error {
+// checkReady returns an error unless the local node takes part and the operators have approved the ceremony.
+// ceremonyName names the ceremony in messages, and uninvolvedMessage is the error's text if takesPart is false.
+func (c *localCeremony) checkReady(ceremonyName string, takesPart bool, uninvolvedMessage string) error {
 	if !takesPart {
-		return hints.Wrap("nodectl ceremony show "+c.ID+" shows which nodes do", errors.New(uninvolved))
+		return hints.Wrap("nodectl ceremony show "+c.ID+" shows which nodes do", errors.New(uninvolvedMessage))
 	}
-	if c.State == api.CeremonyOpen {
+	if c.State == api.CeremonyOpen { // still collecting approvals
 		return hints.Wrap(fmt.Sprintf("%d of %d operators have approved; others run nodectl ceremony approve %s",
-			len(c.Approvals), c.Needed, c.ID), fmt.Errorf("the %s is not approved yet", what))
+			len(c.Approvals), c.Needed, c.ID), fmt.Errorf("the %s is not approved yet", ceremonyName))
 	}
 	return nil
 }
@@ -112,17 +124,22 @@ func findFileCeremony(ctx context.Context, s *session.Session, kind fsm.Ceremony
 		if c.Kind != kind.String() || c.Outcome != "" {
 			continue
 		}
+		// Fetch the details into c. Do also reports which node responded, and that is the local node.
 		resp, err := s.Client.Do(ctx, api.CeremonyShow, api.CeremonyQuery{ID: c.ID}, &c)
 		if err != nil {
 			return nil, err
 		}
-		switch o, err := fsm.ParseCeremonyRequest(c.Open); {
-		case err != nil:
+		req, err := fsm.ParseCeremonyRequest(c.Open)
+		if err != nil {
 			return nil, err
-		case o.Kind != kind:
-			return nil, fmt.Errorf("the node shows ceremony %s as of kind %s, and it is a %s", c.ID, kind, o.Kind)
-		case o.Plan == nil || len(o.Files) > 0: // an escrow or export, or a create or reshare from files
-			return &localCeremony{Ceremony: c, request: o, node: resp.Node}, nil
+		}
+		if req.Kind != kind {
+			return nil, fmt.Errorf("the node shows ceremony %s as of kind %s, and it is a %s", c.ID, kind, req.Kind)
+		}
+		// An escrow or export has no req.Plan, and always writes files. A ceremony that deals shares to nodes has
+		// one, and reads files only if req.Files is set.
+		if req.Plan == nil || len(req.Files) > 0 {
+			return &localCeremony{Ceremony: c, request: req, node: resp.Node}, nil
 		}
 	}
 	return nil, nil
@@ -146,22 +163,27 @@ func enterSecrets[T any](
 
 // recordFile reports to the cluster that the file at path has been written. The request is idempotent, so it is retried
 // even if its outcome is unknown. remedy tells the user what to do with a file that was not recorded.
-func recordFile(ctx context.Context, s *session.Session, path string, q api.WrittenRequest, remedy string) (
+func recordFile(ctx context.Context, s *session.Session, path string, req api.WrittenRequest, remedy string) (
 	api.Ceremony, error,
 ) {
-	for began := time.Now(); ; {
-		after, err := s.Client.DKEKWritten(s.WithTrace(ctx), q)
+	notRecordedError := func(cause error) error {
+		hint := fmt.Sprintf("keep the file until the nodes answer: if nodectl audit -o wide then shows "+
+			"file.written with %x, the file counts; if not, %s", req.SHA256, remedy)
+		// Use %v rather than %w, or the generic hint for an unknown outcome would replace this one.
+		return hints.Wrap(hint, fmt.Errorf("%s is written, but the cluster may not have recorded it: %v", path, cause))
+	}
+	for start := time.Now(); ; {
+		ceremony, err := s.Client.DKEKWritten(s.WithTrace(ctx), req)
 		if err == nil {
-			return after, nil
+			return ceremony, nil
 		}
 		apiErr, ok := errors.AsType[*api.Error](err)
-		refused := ok && apiErr.Code.Exit() != api.ExitRetry
-		if refused || time.Since(began) > fileRetryTimeout || retry.Sleep(ctx, time.Second) != nil {
-			hint := fmt.Sprintf("keep the file until the nodes answer: if nodectl audit -o wide then shows "+
-				"file.written with %x, the file counts; if not, %s", q.SHA256, remedy)
-			// Use %v rather than %w, or the generic hint for an unknown outcome would replace this one.
-			err = fmt.Errorf("%s is written, but the cluster may not have recorded it: %v", path, err)
-			return after, hints.Wrap(hint, err)
+		isPermanent := ok && apiErr.Code.Exit() != api.ExitRetry
+		if isPermanent || time.Since(start) > fileRetryTimeout {
+			return ceremony, notRecordedError(err)
+		}
+		if ctxErr := retry.Sleep(ctx, time.Second); ctxErr != nil {
+			return ceremony, notRecordedError(err)
 		}
 	}
 }

@@ -1,7 +1,6 @@
 package localfile
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -19,6 +18,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
+// An export ceremony writes the DKEK as password-protected share files, all of which are needed to reconstruct it.
+// An import, or a reshare from files, reads such files back. Each file is written or entered on the machine of one
+// node, the local node. The cluster records the hash of each written file in its audit log.
+
 // WriteShareFile writes the local node's share file (.pbe) for the approved export. newKey must return the file's
 // encryption key, which is wiped after use. If path exists, the call succeeds only if the cluster has recorded it.
 func WriteShareFile(
@@ -26,9 +29,9 @@ func WriteShareFile(
 ) (api.Ceremony, error) {
 	const advice = "keep it and its password apart from the others"
 	if _, err := os.Lstat(path); err == nil {
-		if after, ok := findRecorded(ctx, s, path); ok {
+		if ceremony, ok := findRecorded(ctx, s, path); ok {
 			s.Infof("%s was written before, and the cluster has recorded it: %s", path, advice)
-			return after, nil
+			return ceremony, nil
 		}
 		return api.Ceremony{}, hints.Wrap("give another name; a file that an interrupted run left is a share too: "+
 			"destroy it, unless nodectl audit -o wide shows file.written with its SHA-256",
@@ -36,15 +39,19 @@ func WriteShareFile(
 	}
 
 	c, err := findFileCeremony(ctx, s, fsm.CeremonyExport)
-	if c == nil {
-		return api.Ceremony{}, cmp.Or(err,
-			hints.Wrap("an operator opens one first: nodectl dkek export", errors.New("no export is open")))
+	if err != nil {
+		return api.Ceremony{}, err
 	}
-	writes := slices.ContainsFunc(c.request.Quorum, c.isLocal)
-	if err := c.checkReady("export", writes, "this node writes no file in the export that is open"); err != nil {
+	if c == nil {
+		return api.Ceremony{},
+			hints.Wrap("an operator opens one first: nodectl dkek export", errors.New("no export is open"))
+	}
+	isWriter := slices.ContainsFunc(c.request.Quorum, c.isLocal) // Quorum lists the holders that write a file
+	if err := c.checkReady("export", isWriter, "this node writes no file in the export that is open"); err != nil {
 		return c.Ceremony, err
 	}
 
+	// Send the key to the node, which responds with the encrypted file. Save the file, and check that it decrypts.
 	key, err := newKey(ctx)
 	if err != nil {
 		return c.Ceremony, err
@@ -68,11 +75,12 @@ func WriteShareFile(
 
 	hash := sha256.Sum256(resp.File)
 	request := api.WrittenRequest{Ceremony: resp.Ceremony, SHA256: hash[:]}
-	after, err := recordFile(ctx, s, path, request, "destroy it and run this again while the export is open")
-	if err == nil {
-		s.Infof("wrote %s, one of several files that are all needed: %s", path, advice)
+	updated, err := recordFile(ctx, s, path, request, "destroy it and run this again while the export is open")
+	if err != nil {
+		return updated, err
 	}
-	return after, err
+	s.Infof("wrote %s, one of several files that are all needed: %s", path, advice)
+	return updated, nil
 }
 
 // findRecorded searches the audit log for the share file at path, and returns the ceremony that recorded it. A previous
@@ -112,26 +120,27 @@ func EnterShares(
 	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int,
 	decrypt func(*fsm.CeremonyRequest) ([]*dkek.Secret, error),
 ) (api.Ceremony, error) {
-	o, err := findAwaitingShares(ctx, s, kind, count)
+	req, err := findAwaitingShares(ctx, s, kind, count)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	shares, err := decrypt(o)
+	shares, err := decrypt(req)
 	for _, share := range shares {
 		defer share.Wipe()
 	}
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	entered, err := enterSecrets(s.WithTrace(ctx), s.Client.SecretShares, shares...)
+	ceremony, err := enterSecrets(s.WithTrace(ctx), s.Client.SecretShares, shares...)
 	if errors.Is(err, &api.Error{Code: api.CodeExists}) {
 		s.Infof("the node has its shares from an earlier run; waiting for those that are typed in at other nodes")
-		return s.Client.CeremonyShow(s.WithTrace(ctx), api.CeremonyQuery{ID: o.Ceremony.String()})
+		return s.Client.CeremonyShow(s.WithTrace(ctx), api.CeremonyQuery{ID: req.Ceremony.String()})
 	}
-	if err == nil {
-		s.Infof("the node has dealt its shares; waiting for those that are typed in at other nodes")
+	if err != nil {
+		return ceremony, err
 	}
-	return entered, err
+	s.Infof("the node has dealt its shares; waiting for those that are typed in at other nodes")
+	return ceremony, nil
 }
 
 // findAwaitingShares returns the request of the approved ceremony of the given kind. It returns an error unless that
@@ -139,22 +148,32 @@ func EnterShares(
 func findAwaitingShares(
 	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int,
 ) (*fsm.CeremonyRequest, error) {
-	what, command := "import", "import"
-	if kind == fsm.CeremonyReshare {
-		what, command = "reshare from share files", "reshare"
-	} else if kind != fsm.CeremonyCreate {
+	var kindName, command string // for messages
+	switch kind {
+	case fsm.CeremonyCreate:
+		kindName, command = "import", "import"
+	case fsm.CeremonyReshare:
+		kindName, command = "reshare from share files", "reshare"
+	default:
 		return nil, session.Invalidf("a ceremony of kind %s takes no shares", kind)
 	}
 	const planHint = "with a plan, wait until that asks for the files"
 	c, err := findFileCeremony(ctx, s, kind)
 	if refusal, ok := errors.AsType[*api.Error](err); ok && refusal.NoCluster {
 		return nil, hints.Wrap(refusal.Hint+"; "+planHint, err)
-	} else if c == nil {
-		return nil, cmp.Or(err, hints.Wrap("an operator opens one first: nodectl dkek "+command+" --at NODE=COUNT; "+
-			"nodectl dkek status shows whether it is already done; "+planHint, fmt.Errorf("no %s is open", what)))
 	}
+	if err != nil {
+		return nil, err
+	}
+	if c == nil {
+		return nil, hints.Wrap("an operator opens one first: nodectl dkek "+command+" --at NODE=COUNT; "+
+			"nodectl dkek status shows whether it is already done; "+planHint, fmt.Errorf("no %s is open", kindName))
+	}
+
+	// Files are entered at the dealers. Files[i] is the number of files that Dealers[i] expects.
 	i := slices.IndexFunc(c.request.Plan.Dealers, func(d dkek.Holder) bool { return c.isLocal(d.Node) })
-	if err := c.checkReady(what, i >= 0, "the "+what+" that is open wants no share files at this node"); err != nil {
+	notDealerMessage := "the " + kindName + " that is open wants no share files at this node"
+	if err := c.checkReady(kindName, i >= 0, notDealerMessage); err != nil {
 		return nil, err
 	}
 	if approved := c.request.Files[i]; approved != count {

@@ -125,7 +125,7 @@ func credentialMatches(client *fsm.ClientPermissions, req api.ClientAddRequest) 
 		// the fingerprint of a new login is derived from it.
 		return client.Fingerprint == (*fsm.LoginBinding)(req.Login).Fingerprint()
 	}
-	// Standard normalises the encoding of an elliptic curve key, on which the fingerprint depends.
+	// An elliptic curve key has several encodings, and the fingerprint is that of the normalised one.
 	return client.Fingerprint == fsm.FingerprintOf(publickey.NormaliseSPKI(req.Public))
 }
 
