@@ -59,8 +59,8 @@ func (n *Node) checkNewDataDir(ctx context.Context) error {
 
 // checkExistingDataDir loads the files of a node that has run before, only to find out whether they can be loaded.
 func (n *Node) checkExistingDataDir(ctx context.Context) error {
-	defer n.local.WipeSealSecret() // openIdentity loads the secret
-	operators, err := n.openIdentity(ctx)
+	defer n.local.WipeSealSecret() // loadForRecovery loads the secret
+	operators, err := n.loadForRecovery(ctx)
 	if errors.Is(err, local.ErrNoCluster) || errors.Is(err, errResealInterrupted) {
 		return nil // Open accepts a node that is in no cluster yet, or whose change of seal secret was interrupted
 	}

@@ -54,7 +54,7 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 			s.Close()
 		}
 	}()
-	if s.inner.PinnedOperators, err = n.openIdentity(ctx); err != nil {
+	if s.inner.PinnedOperators, err = n.loadForRecovery(ctx); err != nil {
 		return nil, err
 	}
 	// A recovery replaces the log directory, and an earlier one may have crashed partway through that.
@@ -64,9 +64,9 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 var errResealInterrupted = errors.New(
 	"node: a reseal was interrupted: start the node, which finishes it, and stop it again")
 
-// openIdentity loads what offline recovery needs: the seal secret, the node's identity, the member list and the
+// loadForRecovery loads what offline recovery needs: the seal secret, the node's identity, the member list and the
 // pinned operators, which it returns.
-func (n *Node) openIdentity(ctx context.Context) (*approval.PinnedOperators, error) {
+func (n *Node) loadForRecovery(ctx context.Context) (*approval.PinnedOperators, error) {
 	seal, err := secret.ReadKey(ctx, n.config.Seal, "seal secret")
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", local.ErrSealed, err)

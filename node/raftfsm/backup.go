@@ -36,8 +36,9 @@ var ErrOtherCluster = errors.New("the backup is of another cluster of custodians
 	"with it; if this cluster was rebuilt from that one, use LoadBackup (docs/repair/repair-host.md)")
 
 var (
-	errDamaged = errors.New("raftfsm: the file is damaged, or is not a backup")
-	errLogGrew = errors.New("raftfsm: the backup was not loaded because of concurrent writes; stop them and try again")
+	errDamaged          = errors.New("raftfsm: the file is damaged, or is not a backup")
+	errConcurrentWrites = errors.New(
+		"raftfsm: the backup was not loaded because of concurrent writes; stop them and try again")
 )
 
 // Backup writes a backup of the host's state, the wrapped data keys and the nodes' state. Call it on the leader.
@@ -168,7 +169,7 @@ func (f *FSM) restoreHostState(b backup, keys wrappedKeys, term uint64) error {
 			return err
 		}
 		if attempt == maxLoadAttempts || f.raft.CurrentTerm() != term {
-			return errLogGrew
+			return errConcurrentWrites
 		}
 		var header bytes.Buffer
 		if err := writeHeader(&header, f.replica.Snapshot(), keys); err != nil {
@@ -195,7 +196,7 @@ type indexGuard struct {
 func (g *indexGuard) Read([]byte) (int, error) {
 	if g.raft.LastIndex() != g.index {
 		g.failed.Store(true)
-		return 0, errLogGrew
+		return 0, errConcurrentWrites
 	}
 	return 0, io.EOF
 }

@@ -77,7 +77,7 @@ func (f *FSM) ApplyBatch(entries []*raft.Log) []any {
 	var resultIndexes []int // resultIndexes[j] is the index in results for batch[j]
 	for i, entry := range entries {
 		if entry.Type == raft.LogCommand {
-			hostEntry, result := f.applyOrUnwrap(*entry)
+			hostEntry, result := f.applyOrExtractHostEntry(*entry)
 			if hostEntry == nil { // already applied or rejected
 				results[i] = result
 				continue
@@ -102,9 +102,9 @@ func (f *FSM) ApplyBatch(entries []*raft.Log) []any {
 	return results
 }
 
-// applyOrUnwrap applies a command of this package and returns its result, or returns the entry that the host must
-// apply. It modifies a copy of the entry, because Raft may still be replicating the original.
-func (f *FSM) applyOrUnwrap(entry raft.Log) (forHost *raft.Log, result any) {
+// applyOrExtractHostEntry applies a command of this package and returns its result, or returns the entry that the
+// host must apply. It modifies a copy of the entry, because Raft may still be replicating the original.
+func (f *FSM) applyOrExtractHostEntry(entry raft.Log) (forHost *raft.Log, result any) {
 	parts, err := f.splitEntry(&entry)
 	switch {
 	case err != nil:
@@ -117,7 +117,7 @@ func (f *FSM) applyOrUnwrap(entry raft.Log) (forHost *raft.Log, result any) {
 		entry.Data = parts.Host
 		return &entry, nil
 	}
-	f.inUse = true
+	f.needsSnapshotHeader = true
 	return nil, result
 }
 

@@ -64,7 +64,7 @@ type FSM struct {
 
 	// needsSnapshotHeader is set once there may be state besides the host's, which snapshots must then include.
 	// Only Raft's calls access it.
-	inUse bool
+	needsSnapshotHeader bool
 
 	// Start sets these fields. If it fails, node and sealer remain nil.
 	raft   *raft.Raft
@@ -83,7 +83,8 @@ var errNoNode = errors.New("raftfsm: the embedded node has not started")
 func New(host raft.FSM, config Config) *FSM {
 	return &FSM{
 		host: host, config: config, replica: node.NewReplica(), keys: keyTable{rows: wrappedKeys{}},
-		inUse: config.SplitSnapshot != nil, // a snapshot without a header would be mistaken for the old format
+		// SplitSnapshot would mistake a snapshot without a header for one in the host's previous format.
+		needsSnapshotHeader: config.SplitSnapshot != nil,
 	}
 }
 

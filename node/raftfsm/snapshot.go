@@ -29,7 +29,7 @@ const (
 // that servers can adopt this package one at a time. That does not apply if Config.SplitSnapshot is set.
 func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
 	host, err := f.host.Snapshot()
-	if err != nil || !f.inUse {
+	if err != nil || !f.needsSnapshotHeader {
 		return host, err
 	}
 	return snapshot{host, f.replica.Snapshot(), f.keys.clone()}, nil
@@ -83,7 +83,7 @@ func (f *FSM) Restore(content io.ReadCloser) error {
 		return err
 	}
 	f.keys.replace(parts.DataKeys)
-	f.inUse = f.inUse || len(parts.Replica) > 0
+	f.needsSnapshotHeader = f.needsSnapshotHeader || len(parts.Replica) > 0
 	return f.replica.Restore(bytes.NewReader(parts.Replica))
 }
 

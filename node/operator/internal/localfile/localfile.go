@@ -94,11 +94,11 @@ const fileRetryTimeout = 20 * time.Second
 // localCeremony is an unfinished ceremony, as reported by the local node: the one whose Unix socket the session uses.
 type localCeremony struct {
 	api.Ceremony
-	request *fsm.CeremonyRequest
-	node    string // the ID of the local node
+	request     *fsm.CeremonyRequest
+	localNodeID string
 }
 
-func (c *localCeremony) isLocal(id dkek.NodeID) bool { return id.String() == c.node }
+func (c *localCeremony) isLocal(id dkek.NodeID) bool { return id.String() == c.localNodeID }
 
 // checkReady returns an error unless the local node takes part and the operators have approved the ceremony.
 // ceremonyName names the ceremony in messages, and uninvolvedMessage is the error's text if takesPart is false.
@@ -139,14 +139,14 @@ func findFileCeremony(ctx context.Context, s *session.Session, kind fsm.Ceremony
 		// An escrow or export has no req.Plan, and always writes files. A ceremony that deals shares to nodes has
 		// one, and reads files only if req.Files is set.
 		if req.Plan == nil || len(req.Files) > 0 {
-			return &localCeremony{Ceremony: c, request: req, node: resp.Node}, nil
+			return &localCeremony{Ceremony: c, request: req, localNodeID: resp.Node}, nil
 		}
 	}
 	return nil, nil
 }
 
-// enterSecrets calls send with the concatenation of secrets, and then wipes that copy.
-func enterSecrets[T any](
+// sendSecrets calls send with the concatenation of secrets, and then wipes that copy.
+func sendSecrets[T any](
 	ctx context.Context, send func(context.Context, []byte) (T, error), secrets ...*dkek.Secret,
 ) (T, error) {
 	size := 0

@@ -29,7 +29,7 @@ func WriteShareFile(
 ) (api.Ceremony, error) {
 	const advice = "keep it and its password apart from the others"
 	if _, err := os.Lstat(path); err == nil {
-		if ceremony, ok := findRecorded(ctx, s, path); ok {
+		if ceremony, ok := findCeremonyOfFile(ctx, s, path); ok {
 			s.Infof("%s was written before, and the cluster has recorded it: %s", path, advice)
 			return ceremony, nil
 		}
@@ -57,7 +57,7 @@ func WriteShareFile(
 		return c.Ceremony, err
 	}
 	defer key.Wipe()
-	resp, err := enterSecrets(s.WithTrace(ctx), s.Client.SecretShareKey, key)
+	resp, err := sendSecrets(s.WithTrace(ctx), s.Client.SecretShareKey, key)
 	if err != nil {
 		return c.Ceremony, err
 	}
@@ -83,9 +83,9 @@ func WriteShareFile(
 	return updated, nil
 }
 
-// findRecorded searches the audit log for the share file at path, and returns the ceremony that recorded it. A previous
-// run may have been interrupted before it could report its success. Any error is treated as "not found".
-func findRecorded(ctx context.Context, s *session.Session, path string) (api.Ceremony, bool) {
+// findCeremonyOfFile searches the audit log for the share file at path, and returns the ceremony that recorded it.
+// A previous run may have been interrupted before it could report its success. Any error is treated as "not found".
+func findCeremonyOfFile(ctx context.Context, s *session.Session, path string) (api.Ceremony, bool) {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() || info.Size() != keyblob.ShareFile {
 		return api.Ceremony{}, false
 	}
@@ -131,7 +131,7 @@ func EnterShares(
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	ceremony, err := enterSecrets(s.WithTrace(ctx), s.Client.SecretShares, shares...)
+	ceremony, err := sendSecrets(s.WithTrace(ctx), s.Client.SecretShares, shares...)
 	if errors.Is(err, &api.Error{Code: api.CodeExists}) {
 		s.Infof("the node has its shares from an earlier run; waiting for those that are typed in at other nodes")
 		return s.Client.CeremonyShow(s.WithTrace(ctx), api.CeremonyQuery{ID: req.Ceremony.String()})
