@@ -38,9 +38,10 @@ type Streams struct {
 	Out, Err io.Writer
 }
 
-// DeviceOpener opens a device by its URI. If enrols is true, the device is about to be enrolled, and is opened for all
-// key types that it may support, regardless of any existing enrolment.
-type DeviceOpener func(ctx context.Context, uri string, seal *hsm.Secret, enrols bool) (hsm.Token, error)
+// DeviceOpener opens a device by its URI. seal is the node's seal secret. If enrolling is true, the device is about to
+// be enrolled (registered with a node), and is opened for all key types that it may support, regardless of any existing
+// enrolment.
+type DeviceOpener func(ctx context.Context, uri string, seal *hsm.Secret, enrolling bool) (hsm.Token, error)
 
 // App holds the streams, environment and shared flags of one invocation of nodectl.
 type App struct {
@@ -76,16 +77,17 @@ func (a *App) Run(ctx context.Context, args []string) int {
 	root.SetIn(a.In)
 	root.SetErr(a.Err)
 	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
-		if hasJSONOutputFlag(args) {
+		if hasJSONOutputFlag(args) { // the parser may have stopped before it reached --output
 			a.Output = "json"
 		}
 		return flagUsageError(c, err)
 	})
 	c, err := root.ExecuteContextC(ctx)
 	if err == nil {
+		// A request for help on an unknown command is reported, but the exit code remains 0.
 		a.ReportError(checkHelpTopic(c))
 	}
-	if errors.Is(err, operator.ErrInvalid) {
+	if errors.Is(err, operator.ErrInvalid) { // package operator rejected the command's arguments
 		err = &UsageError{Cause: err}
 	}
 	var usageErr *UsageError
@@ -161,20 +163,21 @@ func GroupCommand(use, short string, verbs ...*cobra.Command) *cobra.Command {
 // if a group's verb is missing or unknown.
 func installUsageErrors(c *cobra.Command) {
 	if validate := c.Args; validate != nil {
-		c.Args = func(c *cobra.Command, given []string) error {
-			if err := validate(c, given); err != nil && c.HasSubCommands() && len(given) > 0 {
-				return unknownVerbError(c, given[0])
-			} else if err != nil {
-				return UsageErrorf("want %s", strings.TrimSuffix(c.UseLine(), " [flags]"))
+		c.Args = func(c *cobra.Command, args []string) error {
+			if err := validate(c, args); err == nil {
+				return nil
 			}
-			return nil
+			if c.HasSubCommands() && len(args) > 0 {
+				return unknownVerbError(c, args[0])
+			}
+			return UsageErrorf("want %s", strings.TrimSuffix(c.UseLine(), " [flags]"))
 		}
 	}
 	if c.HasSubCommands() && c.RunE == nil {
 		c.Args = cobra.ArbitraryArgs
-		c.RunE = func(c *cobra.Command, given []string) error {
-			if len(given) > 0 {
-				return unknownVerbError(c, given[0])
+		c.RunE = func(c *cobra.Command, args []string) error {
+			if len(args) > 0 {
+				return unknownVerbError(c, args[0])
 			}
 			return UsageErrorf("want one of %s", strings.Join(verbNames(c), ", "))
 		}
@@ -208,7 +211,7 @@ func (a *App) WithRequestIDFlag(c *cobra.Command) *cobra.Command {
 // ParseRequestID parses the value of --request-id, which must be 32 hexadecimal digits that are not all zero.
 func ParseRequestID(text string) (id [16]byte, err error) {
 	raw, err := hex.DecodeString(text)
-	if err != nil || len(raw) != len(id) || [16]byte(raw) == id {
+	if err != nil || len(raw) != len(id) || [16]byte(raw) == [16]byte{} {
 		return id, UsageErrorf("--request-id %.40q is not the ID of a request: 32 hexadecimal digits", text)
 	}
 	return [16]byte(raw), nil

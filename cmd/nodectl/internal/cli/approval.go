@@ -13,6 +13,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// A request that needs approvals is not executed immediately. The cluster opens a ceremony to collect the approvals,
+// and responds with an error that describes the ceremony in an [api.Pending]. With --wait, the command waits for the
+// approvers. Otherwise it fails, and the user repeats it once they have approved.
+
 // AddWaitFlags adds the mutually exclusive flags --wait and --no-wait, and replaces c.PreRunE to validate them.
 // --wait=false is equivalent to --no-wait. If neither flag is given, both variables are false.
 func AddWaitFlags(c *cobra.Command, wait, noWait *bool, usage string) {
@@ -32,7 +36,8 @@ func AddWaitFlags(c *cobra.Command, wait, noWait *bool, usage string) {
 func (a *App) WithApprovalFlags(c *cobra.Command) *cobra.Command {
 	f := c.Flags()
 	f.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the audit log, and for the approvers if any are needed")
-	AddWaitFlags(c, &a.Approval.Wait, new(bool), "wait for the approvals that are needed, with progress")
+	var noWait bool // not read, because these commands do not wait by default
+	AddWaitFlags(c, &a.Approval.Wait, &noWait, "wait for the approvals that are needed, with progress")
 	if f.Lookup("expires") == nil { // the command that creates a join token defines its own --expires
 		SecondsVar(f, &a.Approval.Expires, "expires", 0,
 			"the approvals can be given and used for `DURATION`, 24h at most; by default 1h. It does not "+
@@ -53,18 +58,20 @@ func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 			return UsageErrorf("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
 		}
 
-		var last api.Pending
-		var lastAt time.Time
+		var pending api.Pending // the latest progress report
+		var reportedAt time.Time
 		a.Approval.Progress = func(p api.Pending) {
-			last, lastAt = p, time.Now()
+			pending, reportedAt = p, time.Now()
 			a.LogPending(p)
 		}
 		err := run(c, args)
-		if last.Ceremony != "" && (errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)) {
-			last.SecondsLeft = max(0, last.SecondsLeft-int64(time.Since(lastAt)/time.Second))
-			return &approvalPendingError{err, last}
+		interrupted := errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)
+		if interrupted && pending.Ceremony != "" {
+			pending.SecondsLeft = max(0, pending.SecondsLeft-int64(time.Since(reportedAt)/time.Second))
+			return &approvalPendingError{err, pending}
 		}
-		if apiErr := (*api.Error)(nil); errors.As(err, &apiErr) && apiErr.Pending != nil {
+		var apiErr *api.Error
+		if errors.As(err, &apiErr) && apiErr.Pending != nil {
 			return WithHint("approvers run nodectl ceremony approve "+apiErr.Pending.Ceremony+
 				"; then repeat this command, or add --wait to it", err)
 		}

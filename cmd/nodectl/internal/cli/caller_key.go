@@ -19,12 +19,13 @@ type keyCache struct {
 	loaded map[string]crypto.Signer
 }
 
-func (o *keyCache) close() {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	for _, key := range o.loaded {
-		if inAgent, ok := key.(*client.SSHAgentKey); ok {
-			inAgent.Close()
+// close closes the connections to ssh-agent.
+func (c *keyCache) close() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, key := range c.loaded {
+		if agentKey, ok := key.(*client.SSHAgentKey); ok {
+			agentKey.Close()
 		}
 	}
 }
@@ -53,7 +54,7 @@ func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
 		return a.openAgentKey(ctx, name, nil)
 	}
 	content, err := readKeyFile(ctx, name)
-	err = SecretFileError("--key or NODECTL_KEY", err, secret.RedactKeyPath)
+	err = SecretFileError("--key or NODECTL_KEY", err, secret.RedactKeyPath) // name may be the key itself, by mistake
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, WithHint(
@@ -71,7 +72,7 @@ func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
 
 // openAgentKey opens a key in ssh-agent. public is the content of its public key file, or nil for ssh-agent:NAME.
 func (a *App) openAgentKey(ctx context.Context, name string, public []byte) (crypto.Signer, error) {
-	if a.NoPrompt {
+	if a.NoPrompt { // ssh-agent may block until the user touches a hardware key
 		return nil, errors.New("a key in ssh-agent may have to be touched")
 	}
 	if a.SSHAgentErr != nil {

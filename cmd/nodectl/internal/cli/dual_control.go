@@ -12,29 +12,31 @@ import (
 
 // send sends a request. In a command wrapped by [App.WithDualControl], it also signs the caller's own approval if dual
 // control requires approvals for the request and the caller's key is loaded.
-func (s *Session) send(ctx context.Context, name string, request, response any) (client.Answer, error) {
+func (s *Session) send(ctx context.Context, route string, request, response any) (client.Answer, error) {
 	if s.App.selfApprove && s.Signer != nil {
-		switch q := request.(type) {
+		// The cases cannot be merged, because each instantiates sendGuarded with a different type.
+		switch request := request.(type) {
 		case api.ClientAddRequest:
-			return sendGuarded(ctx, s, name, q, response)
+			return sendGuarded(ctx, s, route, request, response)
 		case api.ClientSetRequest:
-			return sendGuarded(ctx, s, name, q, response)
+			return sendGuarded(ctx, s, route, request, response)
 		case api.ClientLimitRequest:
-			return sendGuarded(ctx, s, name, q, response)
+			return sendGuarded(ctx, s, route, request, response)
 		case api.ClientUnlimitRequest:
-			return sendGuarded(ctx, s, name, q, response)
+			return sendGuarded(ctx, s, route, request, response)
 		case api.KeyDeleteRequest:
-			return sendGuarded(ctx, s, name, q, response)
+			return sendGuarded(ctx, s, route, request, response)
 		}
 	}
-	return s.Do(ctx, name, request, response)
+	return s.Do(ctx, route, request, response)
 }
 
-// sendGuarded adapts the session's untyped Do method to [operator.SendGuarded].
+// sendGuarded sends a guarded request, which is one that is subject to dual control. It adapts the session's untyped Do
+// method to [operator.SendGuarded], which adds the caller's approval.
 func sendGuarded[R operator.GuardedRequest](
-	ctx context.Context, s *Session, name string, request R, response any,
+	ctx context.Context, s *Session, route string, request R, response any,
 ) (client.Answer, error) {
-	send := func(ctx context.Context, q R) (client.Answer, error) { return s.Do(ctx, name, q, response) }
+	send := func(ctx context.Context, req R) (client.Answer, error) { return s.Do(ctx, route, req, response) }
 	return operator.SendGuarded(ctx, s.Operator(), send, request)
 }
 

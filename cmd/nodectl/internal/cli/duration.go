@@ -22,13 +22,13 @@ type durationFlag struct {
 // DurationVar defines a flag that accepts durations such as 90s, 36h, 30d, 1w and "2 days".
 func DurationVar(flags *pflag.FlagSet, value *time.Duration, name string, defaultValue time.Duration, help string) {
 	*value = defaultValue
-	flags.Var(durationFlag{value, false}, name, help)
+	flags.Var(durationFlag{value: value}, name, help)
 }
 
 // SecondsVar is like [DurationVar], but the flag rejects a duration that is not a whole number of seconds.
 func SecondsVar(flags *pflag.FlagSet, value *time.Duration, name string, defaultValue time.Duration, help string) {
 	*value = defaultValue
-	flags.Var(durationFlag{value, true}, name, help)
+	flags.Var(durationFlag{value: value, wholeSeconds: true}, name, help)
 }
 
 func (d durationFlag) Type() string { return "duration" }

@@ -34,7 +34,7 @@ func UsageErrorf(format string, args ...any) error {
 	return &UsageError{Cause: fmt.Errorf(format, args...)}
 }
 
-// WithHint wraps err with a hint that tells the user what to do.
+// WithHint wraps err with a hint, which is advice for the user that is printed below the error message.
 func WithHint(hint string, err error) error { return &hints.Error{Cause: err, Hint: hint} }
 
 // ReportError prints err and its hint on stderr, and returns the exit code. If err is nil, it prints nothing.
@@ -71,7 +71,7 @@ func ExitCode(err error) int {
 	var usageErr *UsageError
 	var apiErr *api.Error
 	var unreachableErr *client.UnreachableError
-	var pinErr *client.PinError
+	var untrustedKeyErr *client.PinError
 	var outcomeErr *client.OutcomeUnknownError
 	var permanentErr *PermanentError
 	switch {
@@ -83,7 +83,7 @@ func ExitCode(err error) int {
 		return api.ExitFailed
 	case errors.As(err, &apiErr):
 		return apiErr.Code.Exit()
-	case errors.As(err, &unreachableErr) && !errors.As(err, &pinErr) && !errors.Is(err, fs.ErrPermission):
+	case errors.As(err, &unreachableErr) && !errors.As(err, &untrustedKeyErr) && !errors.Is(err, fs.ErrPermission):
 		// Retrying does not help if the server's key matches no pinned member, or the user may not open the socket.
 		return api.ExitRetry
 	}
@@ -97,7 +97,7 @@ func (a *App) HintFor(err error) string {
 	var usageErr *UsageError
 	var apiErr *api.Error
 	var unreachableErr *client.UnreachableError
-	var pinErr *client.PinError
+	var untrustedKeyErr *client.PinError
 	var outcomeErr *client.OutcomeUnknownError
 	var agentErr *client.SSHAgentError
 	var blockedErr *atomicfile.BlockedError
@@ -126,7 +126,7 @@ func (a *App) HintFor(err error) string {
 			return hints.Default(apiErr.Code)
 		}
 		return apiErr.Hint
-	case errors.As(err, &pinErr):
+	case errors.As(err, &untrustedKeyErr):
 		return "the cluster file may be old, or this is another host: compare fingerprints with nodectl cluster members -o wide on a node you trust"
 	case errors.As(err, &unreachableErr) && slices.ContainsFunc(unreachableErr.Tries, IsPeerPortError):
 		return PeerPortHint

@@ -40,11 +40,15 @@ func (a *App) printJSONError(err error, message, hint string) {
 	case apiErr == nil && errors.As(err, new(*client.UnreachableError)):
 		output.Code = CodeUnreachable
 	}
-	output.Code, output.Message, output.Hint = cmp.Or(output.Code, CodeFailed), message, hint
-	if pendingErr := (*approvalPendingError)(nil); errors.As(err, &pendingErr) && outcomeErr == nil {
+	output.Code = cmp.Or(output.Code, CodeFailed)
+	output.Message, output.Hint = message, hint
+
+	// An interrupted wait for approvals is reported as unapproved, unless the change may already have been made.
+	var pendingErr *approvalPendingError
+	if errors.As(err, &pendingErr) && outcomeErr == nil {
 		output.Code, output.Pending = api.CodeUnapproved, &pendingErr.pending
 	}
-	writeJSON(a.Err, output, "") // there is nowhere to report a failure
+	writeJSON(a.Err, output, singleLine) // there is nowhere to report a failure
 }
 
 // hasJSONOutputFlag reports whether args contain --output json or an equivalent form. It is needed because the flag

@@ -18,18 +18,20 @@ import (
 
 // SecretFileError sanitises an error from reading a secret file. If the file was not found, the user may have passed
 // the secret itself instead of a path, so the path is filtered through redact. If that hides the path, the error names
-// input instead, which is the flag, environment variable or argument that supplied it.
-func SecretFileError(input string, err error, redact func(path string) string) error {
+// origin instead, which is the flag, environment variable or argument that supplied the path.
+func SecretFileError(origin string, err error, redact func(path string) string) error {
 	if _, isPathErr := err.(*fs.PathError); !isPathErr {
 		return err
 	}
-	if err = secret.RedactPathError(err, redact); strings.Contains(err.Error(), secret.Redacted) {
-		return fmt.Errorf("%s takes the path of a file: %w", input, err)
+	err = secret.RedactPathError(err, redact)
+	if strings.Contains(err.Error(), secret.Redacted) {
+		return fmt.Errorf("%s takes the path of a file: %w", origin, err)
 	}
 	return err
 }
 
-// ReadInputFunc is like [userfile.Read], but the path "-" means stdin.
+// ReadInputFunc calls read with the file at path, or with stdin if path is "-". Opening or reading a pipe can block
+// indefinitely, so it uses package userfile, which stops waiting when ctx is done.
 func ReadInputFunc[T any](ctx context.Context, a *App, path string, read func(io.Reader) (T, error)) (T, error) {
 	if path == "-" {
 		return userfile.Await(ctx, "stdin", func() (T, error) { return read(a.In) })

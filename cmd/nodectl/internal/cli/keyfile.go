@@ -27,6 +27,9 @@ import (
 // MaxKeyFile is the maximum size of a key file, in bytes.
 const MaxKeyFile = callerkey.MaxSize
 
+// worldPermissions are the permission bits that apply to all users.
+const worldPermissions fs.FileMode = 0o007
+
 // readPrivateKeyFile is like readKeyFile, but rejects a public key.
 func readPrivateKeyFile(ctx context.Context, path string) ([]byte, error) {
 	content, err := readKeyFile(ctx, path)
@@ -45,8 +48,9 @@ func readKeyFile(ctx context.Context, path string) ([]byte, error) {
 		if err != nil || callerkey.IsPublic(content) {
 			return content, err
 		}
-		if info, err := file.Stat(); err == nil && info.Mode().Perm()&0o007 != 0 &&
-			!callerkey.IsVisiblyEncrypted(content) {
+		info, err := file.Stat()
+		worldAccessible := err == nil && info.Mode().Perm()&worldPermissions != 0
+		if worldAccessible && !callerkey.IsVisiblyEncrypted(content) {
 			secret.Wipe(content)
 			return nil, WithHint("chmod 600 it, or if that changes nothing, "+privateMountHint+
 				"; if others had the time to read it, replace the key", fmt.Errorf("%s is open to every user", path))
@@ -68,21 +72,24 @@ func (a *App) ReadSecretKey(ctx context.Context, path string) (content []byte, e
 	if err != nil {
 		return nil, err
 	}
-	return unlockKeyFile(a, ctx, path, "", func(passphrases func() ([]string, error)) ([]byte, error) {
+	const noHint = ""
+	return unlockKeyFile(a, ctx, path, noHint, func(passphrases func() ([]string, error)) ([]byte, error) {
 		return callerkey.DecryptIfNeeded(content, passphrases)
 	})
 }
 
-// unlockKeyFile calls decode with a function that obtains the passphrase, followed by its [secret.Alternatives]. Once
-// it has the passphrase, it shows progress, because the key derivation is deliberately slow. It prefixes errors with
-// path. hint, which may be empty, is the hint for a file that contains no valid key.
+// unlockKeyFile decodes a key file that may be encrypted. If it is, decode calls its argument to obtain the passphrases
+// to try: the user's passphrase, followed by variants that differ in white space (see [secret.Alternatives]). Progress
+// is shown from then on, because the key derivation is deliberately slow.
+//
+// Errors are prefixed with path. hint, which may be empty, is the hint for a file that contains no valid key.
 func unlockKeyFile[T any](
-	a *App, ctx context.Context, path, hint string, decode func(ask func() ([]string, error)) (T, error),
+	a *App, ctx context.Context, path, hint string, decode func(passphrases func() ([]string, error)) (T, error),
 ) (T, error) {
-	done := func() {}
-	defer func() { done() }()
+	stopProgress := func() {}
+	defer func() { stopProgress() }()
 	key, err := decode(func() ([]string, error) {
-		source, err := a.PassphraseSource(false)
+		source, err := a.PassphraseSource(promptOnce)
 		if err != nil {
 			return nil, err
 		}
@@ -90,7 +97,7 @@ func unlockKeyFile[T any](
 		if err != nil {
 			return nil, WithHint("give the passphrase with --passphrase-file, or on a terminal", err)
 		}
-		done = a.StartProgress("unlocking the key file")
+		stopProgress = a.StartProgress("unlocking the key file")
 		return passphrases, nil
 	})
 	if err == nil {
@@ -107,11 +114,18 @@ func unlockKeyFile[T any](
 	return key, WithHint(hint, err)
 }
 
+// These are the values of the confirm argument of [App.PassphraseSource].
+const (
+	promptOnce  = false
+	promptTwice = true
+)
+
 // PassphraseSource returns the source of a key file's passphrase: the passphrase file if the user specified one, and
 // otherwise a prompt. If confirm is true, a passphrase that is typed must be typed twice.
 func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
 	if path := a.FlagOrEnv(a.Passphrase, "NODECTL_PASSPHRASE_FILE", ""); path != "" {
-		if secret.RedactPath(path) != path { // errors will hide this path, so name the flag instead
+		// Errors hide a path that may be the passphrase itself, so they must name the flag instead.
+		if secret.RedactPath(path) != path {
 			return secret.ParseSource("file:"+path,
 				"--passphrase-file or NODECTL_PASSPHRASE_FILE takes the path of a file")
 		}
@@ -204,7 +218,9 @@ func encryptKey(ctx context.Context, plain []byte, passphrase secret.Source) ([]
 	if _, err := w.Write(plain); err != nil {
 		return nil, err
 	}
-	if err := errors.Join(w.Close(), armoured.Close()); err != nil {
+	encryptErr := w.Close()
+	armourErr := armoured.Close()
+	if err := errors.Join(encryptErr, armourErr); err != nil {
 		return nil, err
 	}
 	return out.Bytes(), nil
@@ -250,7 +266,7 @@ func WritePrivate(path string, content []byte) error {
 		return err
 	}
 	info, err := os.Stat(path)
-	if err == nil && info.Mode().IsRegular() && info.Mode().Perm()&0o007 != 0 {
+	if err == nil && info.Mode().IsRegular() && info.Mode().Perm()&worldPermissions != 0 {
 		exposedErr := fmt.Errorf("every user of this machine can read %s: it was removed", path)
 		removeErr := os.Remove(path)
 		return errors.Join(WithHint(privateMountHint+", and repeat this", exposedErr), removeErr)

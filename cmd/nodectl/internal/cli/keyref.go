@@ -16,16 +16,18 @@ func CheckKeyRef(key string) error {
 	if err := fsm.ValidateKeyName(name); err != nil {
 		return &UsageError{Cause: err}
 	}
-	if versioned {
-		if n, err := strconv.ParseUint(version, 10, 32); err != nil || n == 0 || strconv.FormatUint(n, 10) != version {
-			usageErr := UsageErrorf("version %.40q of %s is not a number from 1", version, name)
-			if strings.IndexAny(version, "-,") > 0 {
-				return WithHint("give one version at a time: only key delete and key undelete take several", usageErr)
-			}
-			return usageErr
-		}
+	if !versioned {
+		return nil
 	}
-	return nil
+	n, err := strconv.ParseUint(version, 10, 32)
+	if err == nil && n > 0 && strconv.FormatUint(n, 10) == version { // the round trip rejects leading zeros
+		return nil
+	}
+	usageErr := UsageErrorf("version %.40q of %s is not a number from 1", version, name)
+	if strings.IndexAny(version, "-,") > 0 { // a range or a list, such as 1-3 or 1,2
+		return WithHint("give one version at a time: only key delete and key undelete take several", usageErr)
+	}
+	return usageErr
 }
 
 // KeyVersion fetches the key and version that NAME@VERSION refers to. NAME alone refers to the newest version.

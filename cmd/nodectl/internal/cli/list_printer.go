@@ -28,24 +28,27 @@ func (a *App) NewListPrinter(field string) *ListPrinter {
 // AddPage adds a page of entries. JSON is printed immediately, and so is a table on a terminal, where each page has its
 // own headings. In a pipe, all pages form one table, which [ListPrinter.Finish] prints.
 func AddPage[T any](l *ListPrinter, entries []T, headings []any, row func(io.Writer, T)) error {
-	a := l.app
 	l.pages++
-	if a.Output != "json" {
-		render := func(w io.Writer) {
-			if l.pages == 1 || l.piped == nil {
-				Header(w, headings...)
-			}
-			for _, entry := range entries {
-				row(w, entry)
-			}
-		}
-		if l.piped != nil {
-			return l.piped.add(render)
-		}
-		return a.PrintTable(a.Out, render)
+	if l.app.Output == "json" {
+		return printJSONPage(l, entries)
 	}
+	render := func(w io.Writer) {
+		if l.pages == 1 || l.piped == nil {
+			Header(w, headings...)
+		}
+		for _, entry := range entries {
+			row(w, entry)
+		}
+	}
+	if l.piped != nil {
+		return l.piped.add(render)
+	}
+	return l.app.PrintTable(l.app.Out, render)
+}
 
-	// Write the enclosing object by hand, and indent each entry to its depth in that object.
+// printJSONPage prints entries as elements of the JSON list, indented to their depth in the enclosing object. The first
+// page opens that object, and [ListPrinter.Finish] closes it.
+func printJSONPage[T any](l *ListPrinter, entries []T) error {
 	var out, encoded bytes.Buffer
 	if l.pages == 1 {
 		fmt.Fprintf(&out, "{\n  %q: [", l.field)
@@ -62,7 +65,7 @@ func AddPage[T any](l *ListPrinter, entries []T, headings []any, row func(io.Wri
 		}
 		out.Write(bytes.ReplaceAll(bytes.TrimRight(encoded.Bytes(), "\n"), []byte("\n"), []byte("\n    ")))
 	}
-	_, err := out.WriteTo(a.Out)
+	_, err := out.WriteTo(l.app.Out)
 	return err
 }
 
@@ -83,7 +86,7 @@ func (l *ListPrinter) Finish(next string) error {
 		out.WriteString("]\n")
 	} else {
 		out.WriteString("],\n  \"next\": ")
-		if err := writeJSON(&out, next, ""); err != nil {
+		if err := writeJSON(&out, next, singleLine); err != nil {
 			return err
 		}
 	}

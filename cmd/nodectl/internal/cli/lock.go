@@ -22,22 +22,27 @@ func LockFile(ctx context.Context, path string, timeout time.Duration) (*os.File
 	if err != nil {
 		return nil, err
 	}
-	for start := time.Now(); ; {
-		err = unix.Flock(int(file.Fd()), unix.LOCK_EX|unix.LOCK_NB)
-		if err == nil {
-			return file, nil
-		}
-		if errors.Is(err, unix.EWOULDBLOCK) {
-			err = ErrLocked
-			if time.Since(start) < timeout {
-				ctxErr := retry.Sleep(ctx, 20*time.Millisecond)
-				if ctxErr == nil {
-					continue
-				}
-				err = fmt.Errorf("%w: %w", ErrLocked, ctxErr)
-			}
-		}
+	if err := awaitLock(ctx, file, timeout); err != nil {
 		file.Close()
 		return nil, err
+	}
+	return file, nil
+}
+
+// awaitLock locks file exclusively. It polls, because ctx could not cancel a blocking flock call.
+func awaitLock(ctx context.Context, file *os.File, timeout time.Duration) (err error) {
+	const pollInterval = 20 * time.Millisecond
+	start := time.Now()
+	for {
+		err = unix.Flock(int(file.Fd()), unix.LOCK_EX|unix.LOCK_NB)
+		if !errors.Is(err, unix.EWOULDBLOCK) {
+			return err // nil if the lock was acquired
+		}
+		if time.Since(start) >= timeout {
+			return ErrLocked
+		}
+		if ctxErr := retry.Sleep(ctx, pollInterval); ctxErr != nil {
+			return fmt.Errorf("%w: %w", ErrLocked, ctxErr)
+		}
 	}
 }

@@ -13,7 +13,7 @@ import (
 // NewKeyCommand returns the command "operator new" or "client new", depending on noun. acceptedBy names, for the help
 // text, the commands that accept the public key.
 func (a *App) NewKeyCommand(noun, short, acceptedBy, example string) *cobra.Command {
-	var out, name, prompt string
+	var out, name, passphraseFlag string
 	c := &cobra.Command{
 		Use:   "new --out FILE",
 		Short: short,
@@ -38,15 +38,16 @@ The key never leaves this machine: nodes see signatures only.`,
 			if nameErr != nil {
 				return &UsageError{Cause: nameErr}
 			}
-			if prompt != "" && prompt != "prompt" {
+			// --passphrase accepts only the word "prompt", because other users can see a command line.
+			if passphraseFlag != "" && passphraseFlag != "prompt" {
 				return WithHint("--passphrase prompt asks; --passphrase-file FILE reads",
 					UsageErrorf("a passphrase is never given as a flag"))
 			}
 
-			var source secret.Source
-			if prompt != "" || a.FlagOrEnv(a.Passphrase, "NODECTL_PASSPHRASE_FILE", "") != "" {
+			var source secret.Source // nil leaves the key unencrypted
+			if passphraseFlag != "" || a.FlagOrEnv(a.Passphrase, "NODECTL_PASSPHRASE_FILE", "") != "" {
 				var err error
-				if source, err = a.PassphraseSource(true); err != nil {
+				if source, err = a.PassphraseSource(promptTwice); err != nil {
 					return err
 				}
 			}
@@ -70,6 +71,6 @@ The key never leaves this machine: nodes see signatures only.`,
 	}
 	c.Flags().StringVar(&out, "out", "", "`FILE` of the private key; the public one is FILE.pub")
 	c.Flags().StringVar(&name, "name", "", "`NAME` of its owner; by default taken from the file's name")
-	c.Flags().StringVar(&prompt, "passphrase", "", "`prompt` asks for a passphrase to encrypt it with")
+	c.Flags().StringVar(&passphraseFlag, "passphrase", "", "`prompt` asks for a passphrase to encrypt it with")
 	return c
 }

@@ -8,6 +8,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+// Package operator implements the operators' tasks, but has no user interface. It reports progress through events, and
+// requests confirmation through questions. This file connects both to the terminal.
+
 // TrustStore returns the store that validates and saves updates to the session's cluster file.
 func (s *Session) TrustStore() *trust.Store {
 	if a := s.App; s.trust == nil {
@@ -37,20 +40,20 @@ func (s *Session) OperatorConfig() operator.Config {
 
 // confirmQuestion handles a request for confirmation from package operator. It returns nil to proceed.
 func (a *App) confirmQuestion(ctx context.Context, q operator.Question) error {
-	if q.Topic == operator.TopicNewMembers { // nodectl marks new members in reviews and notes instead of prompting
+	switch q.Topic {
+	case operator.TopicNewMembers: // nodectl points out new members in its output instead of prompting
 		return nil
-	}
-	if q.Topic == operator.TopicRepeatStep {
+	case operator.TopicRepeatStep:
 		return a.confirmRetry(ctx, q.Text)
-	}
-	if q.Topic == operator.TopicRetireDevice { // the text doubles as the success message, so it reads as a fact
+	case operator.TopicRetireDevice: // q.Text is also the success message, so it is worded as if already done
 		q.Text = "if you confirm, " + q.Text
 	}
 	return a.Confirm(ctx, q.Text)
 }
 
-// confirmRetry confirms that a plan step may be signed again. It consumes one of --retries, or prompts if none is left.
-// It ignores --yes, because a node that reports false failures could otherwise collect any number of signatures.
+// confirmRetry confirms that the caller may sign another ceremony for a plan step whose previous ceremony is reported
+// to have failed. It consumes one of --retries, or prompts if none is left. It ignores --yes, because a node that
+// reports false failures could otherwise collect any number of signatures.
 func (a *App) confirmRetry(ctx context.Context, text string) error {
 	if a.StepRetries > 0 {
 		a.StepRetries--
@@ -59,7 +62,7 @@ func (a *App) confirmRetry(ctx context.Context, text string) error {
 	}
 	prompter := *a
 	prompter.Yes = false
-	if prompter.Confirm(ctx, text) != nil {
+	if err := prompter.Confirm(ctx, text); err != nil {
 		return WithHint("see why the earlier one ended with nodectl ceremony show; "+
 			"then give the same command on a terminal, or with --retries 1",
 			fmt.Errorf("%s: %w", text, operator.ErrNotConfirmed))
@@ -70,7 +73,7 @@ func (a *App) confirmRetry(ctx context.Context, text string) error {
 // eventPrinter returns a function that prints an Operator's events on stderr. It is not safe for concurrent use.
 func (a *App) eventPrinter() func(operator.Event) {
 	line := a.ProgressLine()
-	var endBusy func()
+	var endBusy func() // stops the progress display of an EventBusy, which lasts until the next event
 	return func(e operator.Event) {
 		if endBusy != nil {
 			endBusy()

@@ -36,13 +36,16 @@ func (a *App) PrintResult(data any, render func(w io.Writer)) error {
 // PrintResultLine prints one of a stream of results on a single line: data with --output json, and text otherwise.
 func (a *App) PrintResultLine(data any, text string) error {
 	if a.Output == "json" {
-		return writeJSON(a.Out, data, "")
+		return writeJSON(a.Out, data, singleLine)
 	}
 	_, err := fmt.Fprintln(a.Out, api.OneLine(text))
 	return err
 }
 
-// writeJSON writes data as one JSON document. If indent is empty, the document is a single line.
+// singleLine is the indent with which writeJSON writes a document on one line.
+const singleLine = ""
+
+// writeJSON writes data as one JSON document, followed by a newline.
 func writeJSON(w io.Writer, data any, indent string) error {
 	var content bytes.Buffer
 	encoder := json.NewEncoder(&content)
@@ -106,14 +109,15 @@ func (a *App) Confirm(ctx context.Context, action string) error {
 		return WithHint("read what that does, then give --yes", UsageErrorf("%s: not done without --yes", action))
 	}
 	fmt.Fprintf(a.Err, "%s\ntype yes to go on: ", api.OneLine(action))
-	answer, err := secret.Await(ctx, func() (answer string, _ error) {
-		fmt.Fscanln(a.In, &answer)
-		return answer, nil
+	// Await stops waiting for the blocking read when ctx is done. A failed read counts as a refusal.
+	response, err := secret.Await(ctx, func() (word string, _ error) {
+		fmt.Fscanln(a.In, &word)
+		return word, nil
 	})
 	if err != nil { // Ctrl-C leaves the cursor on the prompt's line
 		fmt.Fprintln(a.Err)
 	}
-	if answer != "yes" {
+	if response != "yes" {
 		return WithHint("nothing was changed", errors.New("not confirmed"))
 	}
 	return nil

@@ -18,9 +18,13 @@ import (
 
 const outputFlagAnnotation = "replaces-file"
 
-// MarkOutputFlags marks flags that name a file which the command overwrites. The command then refuses to run if that
-// file is the caller's key, escrow key, cluster or passphrase file, a secret that another flag specifies as file:PATH,
-// the file of --root, --config, --identity or --escrow, or an escrow file in the directory of --escrow.
+// MarkOutputFlags marks flags that name a file which the command overwrites. So that a mistyped path cannot destroy a
+// key, the command then refuses to run if such a flag names one of these protected input files:
+//
+//   - the caller's key, escrow key, cluster file or passphrase file
+//   - a secret that another flag specifies as file:PATH
+//   - the file that --root, --config, --identity or --escrow specifies
+//   - an escrow file in the directory that --escrow specifies
 func MarkOutputFlags(c *cobra.Command, flags ...string) {
 	for _, name := range flags {
 		if err := c.Flags().SetAnnotation(name, outputFlagAnnotation, []string{"true"}); err != nil {

@@ -13,6 +13,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// A cluster file becomes outdated as members join and leave. A refresh fetches the member list from the nodes and
+// saves it in the file. For a caller who is not an operator, the session's client normally does that in the background.
+// Otherwise nodectl does it through the session's trust store, which validates the change first.
+//
+// The client's "pins" are the members that it currently trusts, and a warning if its last refresh had a problem.
+
 const (
 	// RefreshInterval is the age at which a cluster file is refreshed by the next command that reaches the cluster.
 	RefreshInterval = 10 * time.Minute
@@ -80,31 +86,32 @@ func (s *Session) UpdatePinnedOperators(ctx context.Context) {
 }
 
 // RefreshLoop keeps the member list and the cluster file up to date until ctx is done. It refreshes them immediately,
-// and then on the first tick after each [RefreshInterval]. It also refreshes on any tick if the client has accepted a
-// change to the cluster or the file could not be saved. Retries of a failed save do not log the failure again.
+// and then on the first tick after each [RefreshInterval]. In between, it refreshes on any tick if the client's member
+// list has changed or the file could not be saved.
 func (s *Session) RefreshLoop(ctx context.Context, ticks <-chan time.Time, log *slog.Logger) {
-	var last time.Time
-	var version string
-	var unsaved bool
+	var lastScheduled time.Time
+	var listVersion string // the version of the member list after the previous refresh
+	var saveFailed bool    // the previous refresh could not save the file
 	for {
-		pins, due := s.Pins(), time.Since(last) >= RefreshInterval
-		if due || unsaved || isSaveError(pins.Warning) || pins.Cluster.Version() != version {
-			cluster, err := s.Refresh(ctx)
-			if err == nil && s.File != nil {
-				err = s.TrustStore().Save(ctx, cluster)
-			}
+		pins := s.Pins()
+		due := time.Since(lastScheduled) >= RefreshInterval
+		fileOutdated := saveFailed || isSaveError(pins.Warning) || pins.Cluster.Version() != listVersion
+		if due || fileOutdated {
+			err := s.refreshAndSave(ctx)
+			isRetry := saveFailed && !due // a retry runs on every tick, so its failure is not logged
 			switch {
 			case ctx.Err() != nil:
 				return
-			case err != nil && (due || !unsaved):
+			case err != nil && !isRetry:
 				log.Warn("the list of the cluster's nodes was not refreshed", "error", api.Plain(err.Error()))
-			case err == nil && unsaved:
+			case err == nil && saveFailed:
 				log.Info("the cluster file is up to date again")
 			}
-			version, unsaved = s.Pins().Cluster.Version(), isSaveError(err) || isSaveError(s.Pins().Warning)
+			listVersion = s.Pins().Cluster.Version()
+			saveFailed = isSaveError(err) || isSaveError(s.Pins().Warning)
 		}
 		if due {
-			last = time.Now()
+			lastScheduled = time.Now()
 		}
 		select {
 		case <-ctx.Done():
@@ -112,6 +119,15 @@ func (s *Session) RefreshLoop(ctx context.Context, ticks <-chan time.Time, log *
 		case <-ticks:
 		}
 	}
+}
+
+// refreshAndSave fetches the member list, and saves it if the session has a cluster file.
+func (s *Session) refreshAndSave(ctx context.Context) error {
+	cluster, err := s.Refresh(ctx)
+	if err != nil || s.File == nil {
+		return err
+	}
+	return s.TrustStore().Save(ctx, cluster)
 }
 
 // isSaveError reports whether a refresh failed while accessing the cluster file, rather than while querying the nodes.

@@ -77,7 +77,8 @@ func (a *App) WarnIfAccessChanged(path string, old fs.FileInfo) {
 		return
 	}
 	oldOwner, newOwner := atomicfile.OwnerOf(old), atomicfile.OwnerOf(current)
-	if oldOwner != newOwner || old.Mode()&^current.Mode() != 0 {
+	lostModeBits := old.Mode() &^ current.Mode()
+	if oldOwner != newOwner || lostModeBits != 0 {
 		a.Infof("warning: %s had owner %d:%d and mode %o, and now has %d:%d and %o: check who must read it", path,
 			oldOwner.User, oldOwner.Group, old.Mode().Perm(), newOwner.User, newOwner.Group, current.Mode().Perm())
 	}
@@ -86,8 +87,10 @@ func (a *App) WarnIfAccessChanged(path string, old fs.FileInfo) {
 	}
 }
 
-// WriteOutput is like [atomicfile.WriteOutput], but with clearer errors. Unless mode is 0600, use [App.WriteOutput],
-// which warns the user: a file whose owner cannot be preserved gets this mode, which may be wider than its old one.
+// WriteOutput is like [atomicfile.WriteOutput], but with clearer errors.
+//
+// If the owner of a replaced file cannot be preserved, the file gets the given mode, which may be more permissive than
+// its old one. Unless mode is 0600, use [App.WriteOutput], which warns the user of that.
 func WriteOutput(path string, content []byte, mode fs.FileMode) error {
 	err := atomicfile.WriteOutput(path, content, mode)
 	var pathErr *fs.PathError // its path is that of the temporary file, which would confuse the user

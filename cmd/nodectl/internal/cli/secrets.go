@@ -21,22 +21,24 @@ type SecretInput struct {
 
 // SendSecrets reads secrets and sends them to route over the node's Unix socket.
 //
-// It retries in only one case. The first release trimmed secret files differently (see [secret.Alternatives]). If the
-// node reports a wrong PIN, and the first input has such an alternative, the alternative is sent once. This cannot lock
-// the device, because the node never uses the last PIN attempt.
+// It retries in only one case. The first version of nodectl removed only the final line break from a secret file, so a
+// PIN that it set may include white space that is now trimmed. If the node reports a wrong PIN and the first input has
+// such an untrimmed form (see [secret.Alternatives]), that form is sent once. This cannot lock the device, because the
+// node never uses the last PIN attempt.
 func (a *App) SendSecrets(ctx context.Context, route string, response any, inputs ...SecretInput) error {
 	socket, err := a.SocketClient()
 	if err != nil {
 		return err
 	}
 	defer socket.Close()
-	var bodies, fallbacks [][]byte
+	var bodies [][]byte    // one for each input
+	var fallbacks [][]byte // at most one element: the untrimmed form of the first input
 	defer func() {
 		for _, b := range append(bodies, fallbacks...) {
 			secret.Wipe(b)
 		}
 	}()
-	for _, input := range inputs {
+	for i, input := range inputs {
 		if input.Source == "" { // an empty body makes the node use its own source
 			bodies = append(bodies, nil)
 			continue
@@ -55,7 +57,7 @@ func (a *App) SendSecrets(ctx context.Context, route string, response any, input
 			return WithSourceHint(input.Source, err)
 		}
 		s.With(func(p []byte) { bodies = append(bodies, bytes.Clone(p)) })
-		if alternatives := secret.Alternatives(s); len(bodies) == 1 && len(alternatives) > 0 {
+		if alternatives := secret.Alternatives(s); i == 0 && len(alternatives) > 0 {
 			alternatives[0].With(func(p []byte) { fallbacks = append(fallbacks, bytes.Clone(p)) })
 		}
 		s.Wipe()
@@ -64,7 +66,7 @@ func (a *App) SendSecrets(ctx context.Context, route string, response any, input
 	defer a.StartProgress(describe.RouteActivity(route))()
 	_, err = socket.Enter(ctx, route, response, bodies...)
 	if len(fallbacks) > 0 && errors.Is(err, &api.Error{Code: api.CodeWrongPIN}) {
-		_, err = socket.Enter(ctx, route, response, append(fallbacks[:1:1], bodies[1:]...)...)
+		_, err = socket.Enter(ctx, route, response, append([][]byte{fallbacks[0]}, bodies[1:]...)...)
 	}
 	return err
 }

@@ -70,9 +70,9 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 	isSocket := len(addresses) == 1 && strings.HasPrefix(addresses[0], "unix:")
 	switch {
 	case err == nil:
-		s.File, config = file, file.Config(nil)
-	case isSocket && errors.Is(err, fs.ErrNotExist):
-	// A socket needs no cluster file.
+		s.File = file
+		config = file.Config(nil) // the key is added below
+	case isSocket && errors.Is(err, fs.ErrNotExist): // a socket needs no cluster file
 	case isSocket && errors.Is(err, fs.ErrPermission) && a.ClusterPath() == a.configPath("cluster.json"):
 		// The default file is unreadable if HOME belongs to another user. Continue without it.
 	case errors.Is(err, fs.ErrNotExist):
@@ -90,10 +90,13 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 			return nil, err
 		}
 		config.Key = s.Signer
-		// The client keeps the cluster file up to date for a caller who is not an operator. Shell completion, which
-		// sets NoPrompt, must not wait for that update.
-		if info, err := os.Stat(a.ClusterPath()); err == nil && info.Mode().IsRegular() && !a.NoPrompt {
-			config.File, clientUpdatesFile = a.ClusterPath(), !file.HasOperator(s.Signer)
+		// With config.File set, the client saves membership changes in the cluster file, unless the caller is an
+		// operator. Shell completion, which sets NoPrompt, must not wait for that update.
+		info, err := os.Stat(a.ClusterPath())
+		isRegularFile := err == nil && info.Mode().IsRegular()
+		if isRegularFile && !a.NoPrompt {
+			config.File = a.ClusterPath()
+			clientUpdatesFile = !file.HasOperator(s.Signer)
 		}
 	}
 	if s.Client, err = client.New(config); err != nil {
@@ -127,31 +130,31 @@ func (s *Session) OperatorKey(ctx context.Context) (crypto.Signer, error) {
 
 // Call sends a request to the named route. On stderr, it shows progress if the response is slow, and prints any
 // warnings about the response.
-func (s *Session) Call(ctx context.Context, name string, request, response any) error {
+func (s *Session) Call(ctx context.Context, route string, request, response any) error {
 	if s.App.Approval.Wait { // the wait for approvals prints its own progress
-		return s.CallNoProgress(ctx, name, request, response)
+		return s.CallNoProgress(ctx, route, request, response)
 	}
-	done := s.App.StartProgress(describe.RouteActivity(name))
-	answer, err := s.send(ctx, name, request, response)
-	done()
-	s.LogResponseWarnings(answer, err)
+	stopProgress := s.App.StartProgress(describe.RouteActivity(route))
+	metadata, err := s.send(ctx, route, request, response)
+	stopProgress()
+	s.LogResponseWarnings(metadata, err)
 	return err
 }
 
 // CallNoProgress is like [Session.Call], but leaves it to the calling code to show progress.
-func (s *Session) CallNoProgress(ctx context.Context, name string, request, response any) error {
-	answer, err := s.send(ctx, name, request, response)
-	s.LogResponseWarnings(answer, err)
+func (s *Session) CallNoProgress(ctx context.Context, route string, request, response any) error {
+	metadata, err := s.send(ctx, route, request, response)
+	s.LogResponseWarnings(metadata, err)
 	return err
 }
 
 // LogResponseWarnings prints a note if a response may be stale, or if its audit record has not reached a required
 // sink. It does nothing if err is not nil.
-func (s *Session) LogResponseWarnings(answer client.Answer, err error) {
+func (s *Session) LogResponseWarnings(metadata client.Answer, err error) {
 	if err != nil {
 		return
 	}
-	for _, text := range describe.ResponseNotes(answer, s.File != nil) {
+	for _, text := range describe.ResponseNotes(metadata, s.File != nil) {
 		s.App.Infof("note: %s", text)
 	}
 }
@@ -183,13 +186,13 @@ func (a *App) WithSession(c *cobra.Command, work func(ctx context.Context, s *Se
 }
 
 // Call opens a session, sends one request, and closes the session.
-func (a *App) Call(ctx context.Context, name string, request, response any) error {
+func (a *App) Call(ctx context.Context, route string, request, response any) error {
 	s, err := a.Connect(ctx)
 	if err != nil {
 		return err
 	}
 	defer s.RefreshAndClose(ctx)
-	return s.Call(ctx, name, request, response)
+	return s.Call(ctx, route, request, response)
 }
 
 // SocketClient returns a client without credentials for the Unix socket that --addr or NODECTL_ADDR specifies.

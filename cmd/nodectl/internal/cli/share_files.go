@@ -39,45 +39,46 @@ func ParseAtFlag(values []string) (parts []api.ImportPart, err error) {
 	return parts, nil
 }
 
-// ReadEscrow reads a person's escrow file. If name is a directory, the result has no content. identity is the path of
-// the age key file, which is read once, on the first call to file.Identities.
-func (a *App) ReadEscrow(ctx context.Context, name, identity string) (file operator.EscrowFile, err error) {
-	keys := sync.OnceValues(func() ([]*age.X25519Identity, error) { return a.ReadIdentities(ctx, identity) })
-	file.Name, file.Identities = name, func(context.Context) ([]*age.X25519Identity, error) { return keys() }
-	if userfile.IsDir(name) {
+// ReadEscrow reads a person's escrow file. path may also be a directory from which a file is selected later, in which
+// case file.Content is nil. The age key file at keyPath is read once, on the first call to file.Identities.
+func (a *App) ReadEscrow(ctx context.Context, path, keyPath string) (file operator.EscrowFile, err error) {
+	readKeys := sync.OnceValues(func() ([]*age.X25519Identity, error) { return a.ReadIdentities(ctx, keyPath) })
+	file.Name = path
+	file.Identities = func(context.Context) ([]*age.X25519Identity, error) { return readKeys() }
+	if userfile.IsDir(path) {
 		return file, nil
 	}
-	content, err := ReadFile(ctx, name, escrow.MaxFileSize, "nodectl dkek escrow writes such files, NAME.escrow")
+	content, err := ReadFile(ctx, path, escrow.MaxFileSize, "nodectl dkek escrow writes such files, NAME.escrow")
 	if err != nil {
 		return file, SecretFileError("FILE", err, secret.RedactKeyPath)
 	}
-	parsed, err := escrowfile.Parse(name, content)
+	parsed, err := escrowfile.Parse(path, content)
 	file.Content = parsed.Content
 	return file, err
 }
 
-// PickEscrow is like [App.ReadEscrow], for offline checks. If name is a directory, it selects a file in it, preferring
-// one that is encrypted to identity. It warns if local files, including the backups in backupDirs, show that the escrow
-// file is outdated.
+// PickEscrow is like [App.ReadEscrow], for offline checks. If path is a directory, it selects a file in it, preferring
+// one that the key at keyPath can decrypt. It warns if local files, including the backups in backupDirs, show that the
+// escrow file is outdated.
 func (a *App) PickEscrow(
-	ctx context.Context, name, identity string, preferences []escrowfile.Preference, backupDirs ...string,
+	ctx context.Context, path, keyPath string, preferences []escrowfile.Preference, backupDirs ...string,
 ) (operator.EscrowFile, error) {
-	file, err := a.ReadEscrow(ctx, name, identity)
+	file, err := a.ReadEscrow(ctx, path, keyPath)
 	if err != nil {
 		return file, err
 	}
 
-	// Read the keys first, because verifying a large backup next to the file may use up the timeout.
+	// Read the keys first, because OutdatedWarning may use up the timeout by verifying a large backup.
 	keys, err := file.Identities(ctx)
 	if err != nil {
 		return file, err
 	}
-	parsed, _ := escrowfile.Parse(name, file.Content) // fails only for a directory
-	if file.Content == nil {
+	parsed, _ := escrowfile.Parse(path, file.Content) // fails only for a directory
+	if isDir := file.Content == nil; isDir {
 		current := a.ClusterID(ctx)
 		preferences = slices.Insert(preferences, 0, escrowfile.PreferEncryptedTo(keys))
 		preferences = append(preferences, escrowfile.PreferCluster(current))
-		if parsed, err = escrowfile.Select(a.Infof, name, preferences...); err != nil {
+		if parsed, err = escrowfile.Select(a.Infof, path, preferences...); err != nil {
 			return file, err
 		}
 		file.Name, file.Content = parsed.Path, parsed.Content
@@ -95,14 +96,19 @@ func (a *App) ClusterID(ctx context.Context) string {
 	return cmp.Or(file, &client.ClusterFile{}).Cluster.ID
 }
 
-// SuccessorClusterID returns the ID of the cluster that was rebuilt from the given cluster, or "" if none is known. It
-// detects a rebuild by the old cluster file that is preserved next to the current one. --cluster may name either file.
-func (a *App) SuccessorClusterID(cluster string) string {
-	path := strings.TrimSuffix(a.ClusterPath(), clusterfile.FormerPath("", cluster))
-	if _, err := os.Stat(clusterfile.FormerPath(path, cluster)); err != nil {
+// SuccessorClusterID returns the ID of the cluster that was rebuilt from the cluster oldID, or "" if none is known.
+//
+// A rebuild replaces the cluster file PATH, and preserves the old one as PATH.former-ID. The existence of that file is
+// the evidence of a rebuild. --cluster may name either file.
+func (a *App) SuccessorClusterID(oldID string) string {
+	formerSuffix := clusterfile.FormerPath("", oldID)
+	currentPath := strings.TrimSuffix(a.ClusterPath(), formerSuffix)
+	if _, err := os.Stat(clusterfile.FormerPath(currentPath, oldID)); err != nil {
 		return ""
-	} else if current, err := client.ReadClusterFile(path); err == nil && current.Cluster.ID != cluster {
-		return current.Cluster.ID
 	}
-	return ""
+	current, err := client.ReadClusterFile(currentPath)
+	if err != nil || current.Cluster.ID == oldID {
+		return ""
+	}
+	return current.Cluster.ID
 }

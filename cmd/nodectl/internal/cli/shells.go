@@ -26,9 +26,9 @@ func addBuiltinCommands(root *cobra.Command) {
 			c.Short, c.Long = "print a script that completes commands in a shell", ""
 			c.Example = "  " + shellExamples["bash"]
 			c.Args = cobra.ArbitraryArgs
-			c.RunE = func(c *cobra.Command, given []string) error {
-				if len(given) > 0 {
-					return unknownVerbError(c, given[0])
+			c.RunE = func(c *cobra.Command, args []string) error {
+				if len(args) > 0 {
+					return unknownVerbError(c, args[0])
 				}
 				return c.Help()
 			}

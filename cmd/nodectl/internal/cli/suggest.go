@@ -11,6 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
+// Commands have the form "nodectl NOUN VERB", so in this file a noun is a command group and a verb is a subcommand.
+
 // maxEditDistance is the largest Levenshtein distance at which a word counts as a misspelling of a name.
 const maxEditDistance = 2
 
@@ -35,8 +37,8 @@ var guessedCommands = map[string]string{
 func checkHelpTopic(c *cobra.Command) error {
 	words := c.Flags().Args()
 	if c.Name() == "help" {
-		c, words, _ = c.Root().Find(words)
-	} else if asked, _ := c.Flags().GetBool("help"); !asked {
+		c, words, _ = c.Root().Find(words) // the last known command of the topic, and the words after it
+	} else if hasHelpFlag, _ := c.Flags().GetBool("help"); !hasHelpFlag {
 		return nil
 	}
 	if c == nil || !c.HasAvailableSubCommands() || len(words) == 0 {
@@ -122,7 +124,7 @@ func flagUsageError(c *cobra.Command, err error) error {
 	c.InheritedFlags().VisitAll(add)
 	word := unknown.GetSpecifiedName()
 	suggestions := similarNames(word, names)
-	if word == "json" {
+	if word == "json" { // other programs have --json
 		suggestions = []string{"output json"}
 	}
 	if len(suggestions) == 0 { // try the flags that are a prefix of word, such as --in for --input
@@ -142,6 +144,7 @@ func redactFlagError(err error) error {
 	case errors.As(err, new(*pflag.InvalidSyntaxError)):
 		return errors.New("bad flag syntax: " + secret.Redacted + ": give the path of a file, not its content")
 	case !errors.As(err, &unknown):
+		return err
 	case len(unknown.GetSpecifiedShortnames()) > 1:
 		return errors.New("unknown shorthand flag in -" + secret.Redacted + ": the name of a flag has two dashes before it")
 	case secret.RedactName(unknown.GetSpecifiedName()) == secret.Redacted:

@@ -28,7 +28,8 @@ type Column struct {
 	// ID allows hexadecimal IDs to be shortened with [words.ShortID]. It must not be set if a command accepts
 	// these IDs only in full.
 	ID bool
-	// Optional, if positive, allows the column to be omitted. Columns with lower values are given space first.
+	// Optional is 0 for a required column. A positive value allows the column to be omitted on a narrow terminal, and
+	// is its rank: columns with lower values are allotted space first.
 	Optional int
 }
 
@@ -104,9 +105,10 @@ func (a *App) printFitted(out io.Writer, width int, render func(w io.Writer)) er
 	for _, t := range s.tables {
 		if a.Output == "wide" {
 			t.write(&page, t.allColumns(), unlimitedWidth)
-		} else {
-			shortened = t.writeFitted(&page, width) || shortened
+			continue
 		}
+		tableShortened := t.writeFitted(&page, width)
+		shortened = shortened || tableShortened
 	}
 	_, err := io.WriteString(out, page.String())
 	if shortened {

@@ -25,21 +25,26 @@ func wrap(prefix, text string, width int) string {
 	}
 	var lines strings.Builder
 	line, separator := prefix, ""
-	breakLine := func(indent int) {
-		lines.WriteString(strings.TrimRight(line, " ") + "\n")
-		line, separator = strings.Repeat(" ", indent), ""
+	flushLine := func() { lines.WriteString(strings.TrimRight(line, " ") + "\n") }
+	// breakBefore starts a new line. If next would not fit, the line is indented less, but by at least columnGap.
+	breakBefore := func(next string) {
+		flushLine()
+		spaces := max(columnGap, min(indent, width-displayWidth(next)))
+		line, separator = strings.Repeat(" ", spaces), ""
 	}
 	if width-indent < minWrapWidth {
 		indent = 2 * columnGap
-		breakLine(max(columnGap, min(indent, width-displayWidth(text))))
+		breakBefore(text)
 	}
 	for _, word := range splitWords(text) {
-		if size := displayWidth(word); displayWidth(line+separator)+size > width && strings.TrimSpace(line) != "" {
-			breakLine(max(columnGap, min(indent, width-size)))
+		overflows := displayWidth(line+separator)+displayWidth(word) > width
+		if overflows && strings.TrimSpace(line) != "" {
+			breakBefore(word)
 		}
-		line, separator = line+separator+word, " "
+		line += separator + word
+		separator = " "
 	}
-	breakLine(0)
+	flushLine()
 	return lines.String()
 }
 
@@ -53,13 +58,16 @@ func splitWords(text string) (parts []string) {
 		} else {
 			parts = append(parts, word)
 		}
-		inCommand = (inCommand || word == "nodectl") && !strings.ContainsAny(word[len(word)-1:], ".,;:")
+		endsClause := strings.ContainsAny(word[len(word)-1:], ".,;:")
+		inCommand = (inCommand || word == "nodectl") && !endsClause
 	}
 	return parts
 }
 
 // looksBlank reports whether r is white space, or is displayed like it: a Hangul filler or the blank Braille pattern.
-// If such characters could pad a word, wrap would move that word left, where it could imitate a label and its value.
+//
+// The text may come from an attacker, who could otherwise use these characters to make several words count as one long
+// word. wrap would indent that word less, into the column of labels, where it could pass for a row of its own.
 func looksBlank(r rune) bool {
 	return unicode.IsSpace(r) || strings.ContainsRune("\u115f\u1160\u2800\u3164\uffa0", r)
 }

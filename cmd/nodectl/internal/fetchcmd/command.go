@@ -1,6 +1,9 @@
 // Package fetchcmd implements nodectl cluster backup fetch, which keeps a directory on another machine supplied with
 // the cluster's newest backup. Start with fetcher.poll.
 //
+// Each backup is signed by the member that created it, and any single member may be malicious. To confirm a backup is
+// to notify the cluster that it has been stored. The retention is the policy that selects the old backups to delete.
+//
 // The package maintains these invariants:
 //
 //   - A download gets its final name only after it has been verified, and is confirmed only once it is durable.

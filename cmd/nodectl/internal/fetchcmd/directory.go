@@ -22,18 +22,22 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// nameLayout is the part of a backup's name after [namePrefix]. The retention uses the time in the name, which is from
-// this machine's clock, so that a node cannot expire the history by sending false times.
+// nameLayout is the time layout of a backup's name after [namePrefix]. The time in the name determines when the backup
+// expires. It is from this machine's clock, so that a node cannot expire older backups by sending false times.
 const nameLayout = "20060102T150405.000Z.backup"
 
-// maxUnconfirmedRestores is how many incarnations beyond that of the cluster file the retention distinguishes. (The
-// incarnation increases with each recovery or restore.) A file of each incarnation is retained, so without this limit
-// a member could fill the disk by inventing incarnations.
+// maxUnconfirmedRestores limits how far a backup's incarnation may exceed that of the cluster file and still count as
+// a separate incarnation. The last backup of each incarnation is retained, so without this limit a member could fill
+// the disk by inventing incarnations.
 const maxUnconfirmedRestores = 3
 
 func namePrefix(trusted client.ClusterFile) string { return fmt.Sprintf("%.8s-", trusted.Cluster.ID) }
 
 // A directory holds fetched backups. It ignores files with other names, so renaming a backup preserves it.
+//
+// A backup is signed by a single member, which may be malicious. The directory therefore tracks each signer's newest
+// backup separately. Backups are compared by log position, that is, by incarnation and then by Raft index. In all
+// methods, trusted is the cluster file against which backups are verified.
 type directory struct {
 	path      string
 	retention backuppolicy.Retention
@@ -43,7 +47,7 @@ type directory struct {
 	checked        map[fileVersion]*storedBackup // nil for a file that failed verification
 	history        []backuppolicy.File           // the verified backups, in the order in which they were fetched
 	newest         *storedBackup                 // the last of history, or nil
-	newestBySigner map[string]*storedBackup      // the most advanced state from each node key, by its fingerprint
+	newestBySigner map[string]*storedBackup      // the backup with the highest log position, by signerOf
 }
 
 // fileVersion identifies a file's content well enough to avoid verifying it at every poll.
@@ -55,10 +59,10 @@ type fileVersion struct {
 // storedBackup describes a verified file.
 type storedBackup struct {
 	file      backuppolicy.File
-	statement fsm.BackupStatement
-	signer    string    // see [signerOf]
-	digest    dkek.Hash // see [fsm.View.BackupDigest]
-	operators fsm.OperatorSet
+	statement fsm.BackupStatement // the signed header, which includes the log position
+	signer    string              // the fingerprint of the signer's node key
+	digest    dkek.Hash           // a hash of the state, from which a node can detect that the backup is outdated
+	operators fsm.OperatorSet     // the operators at the time of the backup
 }
 
 // signerOf returns the fingerprint of the node key that signed a verified backup.
@@ -66,6 +70,9 @@ func signerOf(b *fsm.BackupSummary) string {
 	member, _ := b.State.Member(b.Node)
 	return fsm.FingerprintOf(member.Public).String()
 }
+
+// latestOperators returns the last of a backup's chain of operator sets, in which each set has signed the next.
+func latestOperators(b *fsm.BackupSummary) fsm.OperatorSet { return b.Sets[len(b.Sets)-1] }
 
 // scanAndPrune verifies the trusted cluster's new and modified files, and deletes expired and unfinished ones.
 func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile) error {
@@ -79,7 +86,7 @@ func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile
 	for _, entry := range entries {
 		name := entry.Name()
 		if strings.HasPrefix(name, "."+namePrefix(trusted)) && strings.HasSuffix(name, ".new") {
-			d.remove(name) // left by a process that was killed
+			d.remove(name) // the temporary file of a process that was killed during a download
 		}
 		rest, hasPrefix := strings.CutPrefix(name, namePrefix(trusted))
 		fetched, err := time.Parse(nameLayout, rest)
@@ -104,23 +111,32 @@ func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile
 		return ctx.Err()
 	}
 
-	// The names are sorted by time. Files from the future were fetched before the clock was set back.
+	d.checked = checked
+	d.rebuildHistory(verified)
+	d.prune(trusted.Cluster.Members)
+	return nil
+}
+
+// rebuildHistory sets d.history, d.newest and d.newestBySigner. verified must be sorted by the time in the file names.
+func (d *directory) rebuildHistory(verified []*storedBackup) {
+	// Files with a future time were fetched before the clock was set back, so they move to the front.
 	if i := slices.IndexFunc(verified, func(b *storedBackup) bool { return b.file.Time.After(time.Now()) }); i >= 0 {
 		verified = slices.Concat(verified[i:], verified[:i])
 	}
-	d.checked, d.history, d.newest, d.newestBySigner = checked, nil, nil, map[string]*storedBackup{}
+	d.history, d.newest = nil, nil
+	d.newestBySigner = map[string]*storedBackup{}
 	for _, stored := range verified {
-		d.history, d.newest = append(d.history, stored.file), stored
+		d.history = append(d.history, stored.file)
+		d.newest = stored
 		old := d.newestBySigner[stored.signer]
 		if old == nil || backupfile.ComparePositions(stored.statement, old.statement) >= 0 {
 			d.newestBySigner[stored.signer] = stored
 		}
 	}
-	d.prune(trusted.Cluster.Members)
-	return nil
 }
 
-// prune deletes the expired backups, except each member's newest: only its signer vouches for a backup's content.
+// prune deletes the expired backups. It retains each member's newest, so that forged backups from one member cannot
+// displace all the genuine ones.
 func (d *directory) prune(members []api.Endpoint) {
 	for _, file := range d.retention.Expired(d.history) {
 		isNewestOf := func(m api.Endpoint) bool {
@@ -149,14 +165,18 @@ func (d *directory) load(ctx context.Context, name string, at time.Time, trusted
 	}
 	incarnation := min(b.Incarnation, trusted.Cluster.Incarnation+maxUnconfirmedRestores)
 	file := backuppolicy.File{Name: name, Time: at, Incarnation: incarnation}
-	return &storedBackup{file, b.BackupStatement, signerOf(b), b.State.BackupDigest(), b.Sets[len(b.Sets)-1]}
+	return &storedBackup{
+		file: file, statement: b.BackupStatement, signer: signerOf(b),
+		digest: b.State.BackupDigest(), operators: latestOperators(b),
+	}
 }
 
 // verifyFile checks that a file is an intact backup which does not contradict the cluster file.
 func verifyFile(
 	ctx context.Context, path string, trusted client.ClusterFile,
 ) (*fsm.BackupSummary, backupfile.OriginChecks, error) {
-	b, err := backupfile.Verify(ctx, func(string) func() { return func() {} }, "the backup", path)
+	noProgress := func(string) (done func()) { return func() {} }
+	b, err := backupfile.Verify(ctx, noProgress, "the backup", path)
 	if err != nil {
 		return nil, backupfile.OriginChecks{}, err
 	}
@@ -181,6 +201,7 @@ func (d *directory) verifyAndStore(
 		return nil, err
 	}
 
+	// Reject a download that has an unknown signer, or that would roll back the state or the operators.
 	b, checks, err := verifyFile(ctx, temp.Name(), trusted)
 	switch {
 	case err != nil:
@@ -199,7 +220,7 @@ func (d *directory) verifyAndStore(
 		if signer == signerOf(b) {
 			return nil, fmt.Errorf("the backup has an older state than %s", stored.file.Name)
 		}
-		// Either member may be lying. A refusal would let one false index block all later backups.
+		// Either member may be malicious. A rejection would let one inflated Raft index block all later backups.
 		d.log.Warn("the backups of two members contradict each other", "file", path, "older_than", stored.file.Name)
 	}
 
@@ -210,6 +231,6 @@ func (d *directory) verifyAndStore(
 		return nil, err
 	}
 	d.log.Info("backup stored", "file", path, "index", b.Index, "keys", b.State.Count(fsm.TableKeys))
-	trusted.Operators = new(trust.OperatorSetToWire(b.Sets[len(b.Sets)-1]))
+	trusted.Operators = new(trust.OperatorSetToWire(latestOperators(b)))
 	return b, trusted.Write(prefix + "cluster.json")
 }

@@ -26,7 +26,8 @@ const (
 	warningInterval = time.Minute
 )
 
-// A fetcher downloads backups into a directory. It is not safe for concurrent use.
+// A fetcher downloads backups into a directory, and confirms each one, so that the cluster records it as stored. It is
+// not safe for concurrent use.
 type fetcher struct {
 	dir         *directory
 	clusterPath string
@@ -41,15 +42,17 @@ type fetcher struct {
 // run polls until ctx is done. It retries after any failure, since the cause can be repaired while it runs.
 func (f *fetcher) run(ctx context.Context) {
 	f.dir.log.Info("fetching backups", "cluster", f.file.Cluster.ID, "dir", f.dir.path)
-	var warned time.Time
+	var lastWarning time.Time
 	for ctx.Err() == nil {
-		delay, err := f.poll(ctx)
-		err = errors.Join(err, f.client.Pins().Warning)
-		if err != nil && ctx.Err() == nil && time.Since(warned) >= warningInterval {
+		delay, pollErr := f.poll(ctx)
+		refreshErr := f.client.Pins().Warning // from the client's last refresh of the member list
+		err := errors.Join(pollErr, refreshErr)
+		if err != nil && ctx.Err() == nil && time.Since(lastWarning) >= warningInterval {
 			f.dir.log.Warn("poll failed, will retry", "error", err)
-			warned = time.Now()
+			lastWarning = time.Now()
 		}
-		// Poll the members in turn, so that a single stale or malicious one cannot hide changes.
+		// Poll the members in turn, so that a single stale or malicious one cannot hide changes. The list starts with
+		// the address that is currently in use.
 		if addresses := f.client.Addresses(); len(addresses) > 1 {
 			f.client.Prefer(addresses[1])
 		}
@@ -91,7 +94,8 @@ func (f *fetcher) close() {
 	}
 }
 
-// trusted returns the cluster file with all the members whose keys the client accepts now.
+// trustedClusterFile returns a copy of the cluster file that lists all the members whose keys the client now accepts.
+// These include unconfirmed members, which too few other members have reported so far.
 func (f *fetcher) trusted() client.ClusterFile {
 	file, pins := *f.file, f.client.Pins()
 	file.Cluster = pins.Cluster
@@ -108,6 +112,8 @@ func (f *fetcher) poll(ctx context.Context) (delay time.Duration, _ error) {
 	if err := f.dir.scanAndPrune(ctx, f.trusted()); err != nil {
 		return 0, err
 	}
+	// Between scheduled backups, download only if the state has changed. A backup is always due if the history is
+	// empty, so f.dir.newest is not nil here.
 	if !f.dir.retention.IsDue(f.dir.history, time.Now()) {
 		check, err := f.client.ClusterBackupCheck(ctx, api.BackupCheckRequest{Digest: f.dir.newest.digest.String()})
 		if err != nil || !check.Behind {
@@ -119,10 +125,10 @@ func (f *fetcher) poll(ctx context.Context) (delay time.Duration, _ error) {
 	if err != nil {
 		return 0, err
 	}
-	// The client first calls the node that responded last, which sent the backup. If the confirmation is lost, the next
-	// check reports that the directory is behind.
-	stored := api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}
-	_, confirmErr := f.client.ClusterBackupConfirm(ctx, stored)
+	// The confirmation goes to the node that sent the backup, because the client prefers the node that responded last.
+	// If the confirmation is lost, the next check reports that the directory is behind.
+	confirmation := api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}
+	_, confirmErr := f.client.ClusterBackupConfirm(ctx, confirmation)
 	scanErr := f.dir.scanAndPrune(ctx, f.trusted())
 	return backuppolicy.Delay(b.State), errors.Join(confirmErr, scanErr)
 }
@@ -134,7 +140,8 @@ func (f *fetcher) download(ctx context.Context) (b *fsm.BackupSummary, _ error) 
 	var diskErr error
 	err := f.client.ClusterBackup(ctx, func(body io.Reader) (err error) {
 		b, err = f.dir.verifyAndStore(ctx, body, f.trusted())
-		if errors.As(err, new(*fs.PathError)) { // another node's backup could not be stored either
+		if errors.As(err, new(*fs.PathError)) {
+			// The local disk failed. Returning the error would make the client try the next node in vain.
 			diskErr = err
 			return nil
 		}
