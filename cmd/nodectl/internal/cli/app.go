@@ -52,7 +52,7 @@ type App struct {
 	// Commands adds all commands and their shell completion to root.
 	Commands func(a *App, root *cobra.Command)
 
-	Addr, cluster, Key, Passphrase string // --addr, --cluster, --key and --passphrase-file
+	Addr, clusterFlag, Key, Passphrase string // --addr, --cluster, --key and --passphrase-file
 
 	Output           string          // --output: "text", "wide" or "json"
 	timeout          time.Duration   // --timeout; 0 means no limit
@@ -123,7 +123,7 @@ func (a *App) RootCommand() *cobra.Command {
 
 	flags := root.PersistentFlags()
 	flags.StringVar(&a.Addr, "addr", "", "addresses `HOST:PORT,...` or unix:/path (env NODECTL_ADDR)")
-	flags.StringVar(&a.cluster, "cluster", "", "cluster `FILE` (env NODECTL_CLUSTER)")
+	flags.StringVar(&a.clusterFlag, "cluster", "", "cluster `FILE` (env NODECTL_CLUSTER)")
 	flags.StringVar(&a.Key, "key", "",
 		"key `FILE` of an operator or client; for ssh-agent its public key, or ssh-agent:NAME (env NODECTL_KEY)")
 	flags.StringVar(&a.Passphrase, "passphrase-file", "",

@@ -9,18 +9,18 @@ import (
 // ListPrinter prints a list page by page, so that the decoded list need not fit in memory. Its JSON output is the same
 // as that of [App.PrintResult] for an object that contains the list and an optional field "next".
 type ListPrinter struct {
-	app     *App
-	field   string     // the name of the list in JSON
-	pages   int        // the number of pages added so far
-	entries int        // the number of entries printed as JSON so far
-	piped   *longTable // buffers the rows; nil for JSON and on a terminal
+	app        *App
+	field      string     // the name of the list in JSON
+	pageCount  int        // the number of pages added so far
+	entryCount int        // the number of entries printed as JSON so far
+	pipeTable  *longTable // buffers the rows; nil for JSON and on a terminal
 }
 
 // NewListPrinter returns a printer for a list with the given JSON field name. It prints nothing yet.
 func (a *App) NewListPrinter(field string) *ListPrinter {
 	l := &ListPrinter{app: a, field: field}
 	if _, terminal := terminalWidth(a.Out); !terminal && a.Output != "json" {
-		l.piped = newLongTable()
+		l.pipeTable = newLongTable()
 	}
 	return l
 }
@@ -28,20 +28,20 @@ func (a *App) NewListPrinter(field string) *ListPrinter {
 // AddPage adds a page of entries. JSON is printed immediately, and so is a table on a terminal, where each page has its
 // own headings. In a pipe, all pages form one table, which [ListPrinter.Finish] prints.
 func AddPage[T any](l *ListPrinter, entries []T, headings []any, row func(io.Writer, T)) error {
-	l.pages++
+	l.pageCount++
 	if l.app.Output == "json" {
 		return printJSONPage(l, entries)
 	}
 	render := func(w io.Writer) {
-		if l.pages == 1 || l.piped == nil {
+		if l.pageCount == 1 || l.pipeTable == nil {
 			Header(w, headings...)
 		}
 		for _, entry := range entries {
 			row(w, entry)
 		}
 	}
-	if l.piped != nil {
-		return l.piped.add(render)
+	if l.pipeTable != nil {
+		return l.pipeTable.add(render)
 	}
 	return l.app.PrintTable(l.app.Out, render)
 }
@@ -50,12 +50,12 @@ func AddPage[T any](l *ListPrinter, entries []T, headings []any, row func(io.Wri
 // page opens that object, and [ListPrinter.Finish] closes it.
 func printJSONPage[T any](l *ListPrinter, entries []T) error {
 	var out, encoded bytes.Buffer
-	if l.pages == 1 {
+	if l.pageCount == 1 {
 		fmt.Fprintf(&out, "{\n  %q: [", l.field)
 	}
 	for _, entry := range entries {
-		l.entries++
-		if l.entries > 1 {
+		l.entryCount++
+		if l.entryCount > 1 {
 			out.WriteByte(',')
 		}
 		encoded.Reset()
@@ -72,14 +72,14 @@ func printJSONPage[T any](l *ListPrinter, entries []T) error {
 // Finish completes the output. At least one page must have been added. next is the cursor from which the listing can be
 // continued, or "" if it is complete.
 func (l *ListPrinter) Finish(next string) error {
-	if l.piped != nil {
-		return l.piped.print(l.app.Out)
+	if l.pipeTable != nil {
+		return l.pipeTable.print(l.app.Out)
 	}
 	if l.app.Output != "json" {
 		return nil
 	}
 	var out bytes.Buffer
-	if l.entries > 0 {
+	if l.entryCount > 0 {
 		out.WriteString("\n  ")
 	}
 	if next == "" {

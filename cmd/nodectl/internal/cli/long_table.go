@@ -16,12 +16,12 @@ import (
 type longTable struct {
 	widths     []int
 	compressed bytes.Buffer
-	rows       *gzip.Writer
+	compressor *gzip.Writer
 }
 
 func newLongTable() *longTable {
 	t := new(longTable)
-	t.rows = gzip.NewWriter(&t.compressed)
+	t.compressor = gzip.NewWriter(&t.compressed)
 	return t
 }
 
@@ -37,13 +37,13 @@ func (t *longTable) add(render func(io.Writer)) error {
 			t.widths[column] = max(t.widths[column], utf8.RuneCountInString(cell))
 		}
 	}
-	_, err := io.WriteString(t.rows, part.String())
+	_, err := io.WriteString(t.compressor, part.String())
 	return err
 }
 
 // print writes the aligned table to out. The table cannot be used afterwards.
 func (t *longTable) print(out io.Writer) error {
-	if err := t.rows.Close(); err != nil {
+	if err := t.compressor.Close(); err != nil {
 		return err
 	}
 	rows, err := gzip.NewReader(&t.compressed)

@@ -16,10 +16,10 @@ import (
 // progressLine shows progress on stderr. On a terminal it rewrites one line, and elsewhere it prints a new line for
 // each change.
 type progressLine struct {
-	app      *App
-	Terminal bool
-	last     string
-	open     bool // the cursor is at the end of the text
+	app          *App
+	Terminal     bool
+	lastText     string
+	needsNewline bool // the cursor is at the end of the text
 }
 
 // ProgressLine returns a line on standard error that shows the progress of a long command.
@@ -31,13 +31,13 @@ func (a *App) ProgressLine() *progressLine {
 // Show displays text, unless it is the same as the previous text.
 func (p *progressLine) Show(text string) {
 	text = api.OneLine(text)
-	if text == p.last {
+	if text == p.lastText {
 		return
 	}
-	p.last = text
+	p.lastText = text
 	if p.Terminal {
 		fmt.Fprintf(p.app.Err, "\r\x1b[K%s", text) // return to the start of the line and erase it
-		p.open = text != ""
+		p.needsNewline = text != ""
 		if width, ok := terminalWidth(p.app.Err); ok && displayWidth(text) > width {
 			p.End() // the text has wrapped, so the next text would overwrite only its last row
 		}
@@ -48,8 +48,8 @@ func (p *progressLine) Show(text string) {
 
 // End terminates the current line, if any, so that other output can follow.
 func (p *progressLine) End() {
-	if p.open {
-		p.open = false
+	if p.needsNewline {
+		p.needsNewline = false
 		fmt.Fprintln(p.app.Err)
 	}
 }

@@ -51,7 +51,7 @@ func (f *sharedFile) must(err error) {
 }
 
 func (f *sharedFile) session(who string) *Session {
-	a := &App{Streams: Streams{Err: io.Discard}, Getenv: func(string) string { return "" }, cluster: f.path, Key: who, keys: f.keys}
+	a := &App{Streams: Streams{Err: io.Discard}, Getenv: func(string) string { return "" }, clusterFlag: f.path, Key: who, keys: f.keys}
 	s, err := a.Connect(f.t.Context())
 	f.must(err)
 	f.t.Cleanup(s.Close)

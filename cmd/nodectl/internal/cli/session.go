@@ -40,7 +40,7 @@ func (a *App) configPath(name string) string {
 
 // ClusterPath returns the path of the cluster file. --cluster overrides NODECTL_CLUSTER, which overrides the default.
 func (a *App) ClusterPath() string {
-	return a.FlagOrEnv(a.cluster, "NODECTL_CLUSTER", a.configPath("cluster.json"))
+	return a.FlagOrEnv(a.clusterFlag, "NODECTL_CLUSTER", a.configPath("cluster.json"))
 }
 
 func (a *App) keyPath() string { return a.FlagOrEnv(a.Key, "NODECTL_KEY", a.configPath("key.pem")) }

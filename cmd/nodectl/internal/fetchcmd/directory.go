@@ -44,7 +44,7 @@ type directory struct {
 	log       *slog.Logger
 
 	// The results of the last scan.
-	checked        map[fileVersion]*storedBackup // nil for a file that failed verification
+	verifyCache    map[fileVersion]*storedBackup // nil for a file that failed verification
 	history        []backuppolicy.File           // the verified backups, in the order in which they were fetched
 	newest         *storedBackup                 // the last of history, or nil
 	newestBySigner map[string]*storedBackup      // the backup with the highest log position, by signerOf
@@ -98,7 +98,7 @@ func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile
 			return err
 		}
 		version := fileVersion{name, info.Size(), info.ModTime().UnixNano()}
-		stored, cached := d.checked[version]
+		stored, cached := d.verifyCache[version]
 		if !cached {
 			stored = d.load(ctx, name, fetched, trusted)
 		}
@@ -111,7 +111,7 @@ func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile
 		return ctx.Err()
 	}
 
-	d.checked = checked
+	d.verifyCache = checked
 	d.rebuildHistory(verified)
 	d.prune(trusted.Cluster.Members)
 	return nil

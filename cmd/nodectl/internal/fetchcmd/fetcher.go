@@ -96,7 +96,7 @@ func (f *fetcher) close() {
 
 // trustedClusterFile returns a copy of the cluster file that lists all the members whose keys the client now accepts.
 // These include unconfirmed members, which too few other members have reported so far.
-func (f *fetcher) trusted() client.ClusterFile {
+func (f *fetcher) trustedClusterFile() client.ClusterFile {
 	file, pins := *f.file, f.client.Pins()
 	file.Cluster = pins.Cluster
 	file.Cluster.Members = append(pins.Confirmed(), pins.Unconfirmed...)
@@ -109,7 +109,7 @@ func (f *fetcher) poll(ctx context.Context) (delay time.Duration, _ error) {
 	if err := f.reloadClusterFile(); err != nil {
 		return 0, err
 	}
-	if err := f.dir.scanAndPrune(ctx, f.trusted()); err != nil {
+	if err := f.dir.scanAndPrune(ctx, f.trustedClusterFile()); err != nil {
 		return 0, err
 	}
 	// Between scheduled backups, download only if the state has changed. A backup is always due if the history is
@@ -129,7 +129,7 @@ func (f *fetcher) poll(ctx context.Context) (delay time.Duration, _ error) {
 	// If the confirmation is lost, the next check reports that the directory is behind.
 	confirmation := api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}
 	_, confirmErr := f.client.ClusterBackupConfirm(ctx, confirmation)
-	scanErr := f.dir.scanAndPrune(ctx, f.trusted())
+	scanErr := f.dir.scanAndPrune(ctx, f.trustedClusterFile())
 	return backuppolicy.Delay(b.State), errors.Join(confirmErr, scanErr)
 }
 
@@ -139,7 +139,7 @@ func (f *fetcher) download(ctx context.Context) (b *fsm.BackupSummary, _ error) 
 	defer cancel()
 	var diskErr error
 	err := f.client.ClusterBackup(ctx, func(body io.Reader) (err error) {
-		b, err = f.dir.verifyAndStore(ctx, body, f.trusted())
+		b, err = f.dir.verifyAndStore(ctx, body, f.trustedClusterFile())
 		if errors.As(err, new(*fs.PathError)) {
 			// The local disk failed. Returning the error would make the client try the next node in vain.
 			diskErr = err

@@ -209,11 +209,11 @@ func TestRejectedDownloadsDisplaceNothing(t *testing.T) {
 				t.Errorf("want %q, got %v and the files %v", want, err, after)
 			}
 		}
-		reject(good[:len(good)-1], f.trusted(), "damaged")
-		reject(stale, f.trusted(), "older state than "+f.dir.newest.file.Name)
+		reject(good[:len(good)-1], f.trustedClusterFile(), "damaged")
+		reject(stale, f.trustedClusterFile(), "older state than "+f.dir.newest.file.Name)
 		foreign := &site{t: t, Cluster: nodetest.Start(t, 1)}
-		reject(foreign.backup(), f.trusted(), "a backup of cluster")
-		otherKey, recovered := f.trusted(), f.trusted()
+		reject(foreign.backup(), f.trustedClusterFile(), "a backup of cluster")
+		otherKey, recovered := f.trustedClusterFile(), f.trustedClusterFile()
 		otherKey.Cluster.Members[0].Fingerprint = foreign.Leader().Fingerprint().String()
 		reject(good, otherKey, "not signed by a member")
 		recovered.Cluster.Incarnation++
@@ -221,11 +221,11 @@ func TestRejectedDownloadsDisplaceNothing(t *testing.T) {
 		s.addOperator()
 		reject(good, *s.OperatorConfig(0).Cluster, "older state than the cluster file")
 		f.dir.newest.operators.Approvals++
-		reject(good, f.trusted(), "operators do not derive")
+		reject(good, f.trustedClusterFile(), "operators do not derive")
 
 		s.must(os.Remove(s.files("*.backup")[0]))
-		s.must(f.dir.scanAndPrune(t.Context(), f.trusted()))
-		_, err := f.dir.verifyAndStore(t.Context(), bytes.NewReader(stale), f.trusted())
+		s.must(f.dir.scanAndPrune(t.Context(), f.trustedClusterFile()))
+		_, err := f.dir.verifyAndStore(t.Context(), bytes.NewReader(stale), f.trustedClusterFile())
 		s.must(err)
 	})
 }
@@ -248,7 +248,7 @@ func TestFetchSettlesAfterTheClockIsSetBack(t *testing.T) {
 	inSite(t, 1, func(t *testing.T, s *site) {
 		f := s.newFetcher()
 		s.poll(f)
-		future := namePrefix(f.trusted()) + time.Now().AddDate(1, 0, 0).Format(nameLayout)
+		future := namePrefix(f.trustedClusterFile()) + time.Now().AddDate(1, 0, 0).Format(nameLayout)
 		s.must(os.Rename(s.files("*.backup")[0], filepath.Join(s.dir, future)))
 		s.poll(f)
 		if delay, err := f.poll(t.Context()); delay != 0 || err != nil {
@@ -261,7 +261,7 @@ func TestFetchKeepsTheFilesOfAFormerCluster(t *testing.T) {
 	inSite(t, 1, func(t *testing.T, s *site) {
 		f := s.newFetcher()
 		s.poll(f)
-		pattern, before := namePrefix(f.trusted())+"*", s.files("*")
+		pattern, before := namePrefix(f.trustedClusterFile())+"*", s.files("*")
 		s.CrashAll()
 		s.startCluster(1)
 		f.dial, f.dir.retention.Interval = s.Network.Host("127.0.3.1").Dial, time.Second
@@ -320,7 +320,7 @@ func TestFetchUsesTheMembersInTurn(t *testing.T) {
 		}
 		stop()
 		f := s.newFetcher()
-		s.must(f.dir.scanAndPrune(t.Context(), f.trusted()))
+		s.must(f.dir.scanAndPrune(t.Context(), f.trustedClusterFile()))
 		if signers := len(f.dir.newestBySigner); signers != len(s.Members) {
 			t.Errorf("the directory has backups from %d members, want %d", signers, len(s.Members))
 		}
