@@ -106,7 +106,7 @@ func listDevices(ctx context.Context, r *request) (api.Devices, error) {
 	r.node.RefreshReports(ctx, r.view)
 	queries.Wait()
 
-	devices := r.server.deviceRows(r.view, newLogTimes(r.view))
+	devices := r.server.deviceRows(r.view)
 	for i, d := range devices {
 		load, responded := loads[d.Node]
 		devices[i].Load, devices[i].Silent = load, !responded

@@ -13,11 +13,11 @@ const hintClientNotListed = "nodectl key show lists the key's clients; operators
 
 // openKeyPolicy opens a ceremony that changes a key's number of copies or its list of allowed clients.
 func openKeyPolicy(ctx context.Context, r *request, q *api.KeySetRequest) (api.Ceremony, error) {
-	options, err := r.ceremonyOptions(q.CeremonyTerms)
+	options, optionsErr := r.ceremonyOptions(q.CeremonyTerms)
 	clients, clientsErr := parseFingerprints(q.Clients)
 	add, addErr := parseFingerprints(q.AddClients)
 	remove, removeErr := parseFingerprints(q.RemoveClients)
-	if err := cmp.Or(err, clientsErr, addErr, removeErr); err != nil {
+	if err := cmp.Or(optionsErr, clientsErr, addErr, removeErr); err != nil {
 		return api.Ceremony{}, err
 	}
 	edit := fsm.KeyPolicyEdit{Copies: q.Copies, Clients: clients, AddClients: add, RemoveClients: remove,
@@ -45,22 +45,23 @@ func parseFingerprints(texts []string) (all []dkek.Fingerprint, err error) {
 const maxKeysPerAbsentClient = 1000
 
 // absentClientWarnings warns of keys whose list of allowed clients contains an absent client: one that was
-// removed, was never added, or is a login. It reports only the first few such clients.
+// removed, was never added, or is a login. A login counts as absent because a key with such a list never
+// accepts logins. Only the first few absent clients are reported.
 func absentClientWarnings(w *warnings, view *fsm.View) {
 	warned := 0
 	for _, client := range view.AbsentClients(view.NamedClients()) {
-		locked, shared := keysOfAbsentClient(view, client)
+		unusable, usable := keysOfAbsentClient(view, client)
 		pluralReason, singularReason := "gone, or were never added", "gone, or was never added"
 		if view.AuthOf(client) == fsm.AuthLogin {
 			pluralReason = "gone or are logins, which such a key never admits"
 			singularReason = "a login, which such a key never admits"
 		}
-		w.addIf(api.TopicKeyClients, locked.count > 0, "nobody can use key %s: all named clients are %s. "+
+		w.addIf(api.TopicKeyClients, unusable.count > 0, "nobody can use key %s: all named clients are %s. "+
 			"Name another one: nodectl key set NAME --client CLIENT. To find the keys: nodectl key list --client %v",
-			locked, pluralReason, client)
-		w.addIf(api.TopicKeyClients, shared.count > 0, "a named client of key %s is %s. "+
-			"Take it out: nodectl key set NAME --remove-client %v", shared, singularReason, client)
-		if locked.count+shared.count > 0 {
+			unusable, pluralReason, client)
+		w.addIf(api.TopicKeyClients, usable.count > 0, "a named client of key %s is %s. "+
+			"Take it out: nodectl key set NAME --remove-client %v", usable, singularReason, client)
+		if unusable.count+usable.count > 0 {
 			warned++
 		}
 		if warned == maxExamples {
@@ -69,20 +70,20 @@ func absentClientWarnings(w *warnings, view *fsm.View) {
 	}
 }
 
-// keysOfAbsentClient returns the keys that list an absent client, apart from deleted keys. The keys in
-// locked list only absent clients, and those in shared also list a client that is present.
-func keysOfAbsentClient(view *fsm.View, client dkek.Fingerprint) (locked, shared examples) {
-	for key := range view.KeysNaming(client, "", "") {
+// keysOfAbsentClient counts the keys that list an absent client, and collects the first few names. An unusable key
+// lists only absent clients, whereas a usable key also lists a client that is present.
+func keysOfAbsentClient(view *fsm.View, client dkek.Fingerprint) (unusable, usable examples) {
+	for key := range view.KeysNaming(client, "" /* prefix */, "" /* after */) {
 		name := func() string { return key.Name }
 		switch {
-		case locked.count+shared.count == maxKeysPerAbsentClient:
-			return locked, shared
-		case view.KeyDeleted(key):
+		case unusable.count+usable.count == maxKeysPerAbsentClient:
+			return unusable, usable
+		case view.KeyDeleted(key): // needs no warning
 		case len(view.AbsentClients(key.Policy.Clients)) == len(key.Policy.Clients):
-			locked.add(name)
+			unusable.add(name)
 		default:
-			shared.add(name)
+			usable.add(name)
 		}
 	}
-	return locked, shared
+	return unusable, usable
 }

@@ -17,6 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// keyEndpoints returns the endpoints that manage keys. A key has a name and numbered versions, each with its own
+// key material. The handlers convert between the API's JSON types (the wire form) and those of package keys.
 func keyEndpoints() map[string]endpoint {
 	return map[string]endpoint{
 		api.KeyList:          withBody(listKeys),
@@ -75,7 +77,7 @@ func listKeys(ctx context.Context, r *request, q *api.KeyListQuery) (api.Keys, e
 	page := api.Keys{Keys: []api.Key{}, Next: next}
 	var size pageSize
 	for i, key := range found {
-		wire := r.keyToWire(key, 0)
+		wire := r.keyToWire(key, 0 /* includeVersion */)
 		if !size.tryAdd(wire, api.MaxPageBytes) {
 			page.Next = found[i-1].Name // i > 0, because the first entry always fits
 			break
@@ -103,8 +105,8 @@ func (r *request) keyToWire(key *fsm.Key, includeVersion uint64) api.Key {
 		Newest: uint32(info.Newest), Versions: []api.KeyVersion{}, Omitted: info.OmittedVersions,
 	}
 	wire.Rule = r.ruleToWire(r.view.Rule(key.Name))
-	if s, ok := r.view.Schedule(key.ID); ok {
-		wire.RotateEverySeconds, wire.RotateAt = s.Every/1000, new(local.FromLogTime(s.Due))
+	if schedule, ok := r.view.Schedule(key.ID); ok {
+		wire.RotateEverySeconds, wire.RotateAt = schedule.Every/1000, new(local.FromLogTime(schedule.Due))
 	}
 
 	for _, client := range info.Clients {
@@ -132,6 +134,9 @@ func (r *request) keyToWire(key *fsm.Key, includeVersion uint64) api.Key {
 	return wire
 }
 
+// versionToWire converts a key version to its API form, with member names instead of node IDs. Homes are the nodes
+// with an eligible device, and LaterHomes become eligible after a rekey. When the version is destroyed, the nodes in
+// Awaiting have yet to confirm its erasure, and those in Except have been exempted by [destroyExcept].
 func (r *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
 	wire := api.KeyVersion{
 		Number: uint32(v.Number), State: versionStateToWire(v.State), Public: v.Public, CreatedAt: v.Created.UTC(),
@@ -213,7 +218,8 @@ func createKey(ctx context.Context, r *request, q *api.KeyCreateRequest) (api.Ke
 	if err := parseRestrictions(&spec, q.Usage, q.Clients); err != nil {
 		return api.Key{}, err
 	}
-	return r.keyResponse(q.Name, r.server.keys.Create(ctx, r.asCaller(), spec))
+	err := r.server.keys.Create(ctx, r.asCaller(), spec)
+	return r.keyResponse(q.Name, err)
 }
 
 // parseRestrictions parses a new key's allowed operations and clients, and stores them in s.
@@ -225,6 +231,8 @@ func parseRestrictions(s *keys.Spec, usage []api.Verb, clients []string) (err er
 	return err
 }
 
+// importKey imports a wrapped key as a key version. The request can carry over the attributes that the version had
+// at its origin, such as its number and creation time. [keys.ImportSpec] describes them.
 func importKey(ctx context.Context, r *request, q *api.KeyImportRequest) (api.Key, error) {
 	spec := keys.ImportSpec{File: q.File, Version: uint64(q.Version), Disabled: q.Disabled, KeepNumber: q.KeepNumber,
 		Reserved: uint64(q.Reserved)}
@@ -285,26 +293,34 @@ func (r *request) keyResponse(ref string, err error) (api.Key, error) {
 }
 
 func enableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-	return r.keyResponse(q.Key, r.server.keys.SetDisabled(ctx, r.asCaller(), r.id, q.Key, false))
+	err := r.server.keys.SetDisabled(ctx, r.asCaller(), r.id, q.Key, false /* disabled */)
+	return r.keyResponse(q.Key, err)
 }
 
+// disableKey disables key versions. Like other protective changes, it uses [request.withLateAudit], so that a
+// failing audit sink cannot block it.
 func disableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-	return r.keyResponse(q.Key, r.server.keys.SetDisabled(r.withLateAudit(ctx), r.asCaller(), r.id, q.Key, true))
+	err := r.server.keys.SetDisabled(r.withLateAudit(ctx), r.asCaller(), r.id, q.Key, true /* disabled */)
+	return r.keyResponse(q.Key, err)
 }
 
 // enableMarked enables only the versions that [disableMarked] has disabled with the same mark.
 func enableMarked(ctx context.Context, r *request, q *api.KeyMarkRequest) (api.Key, error) {
-	return r.keyResponse(q.Key, r.server.keys.SetDisabledWithMark(ctx, r.asCaller(), r.id, q.Key, q.Mark, false))
+	err := r.server.keys.SetDisabledWithMark(ctx, r.asCaller(), r.id, q.Key, q.Mark, false /* disabled */)
+	return r.keyResponse(q.Key, err)
 }
 
-// disableMarked disables versions, and tags those that were enabled with the caller's mark.
+// disableMarked disables versions, and tags those that were enabled with a mark, a string that the caller chooses.
+// The caller can then undo its own change without enabling a version that somebody else has disabled.
 func disableMarked(ctx context.Context, r *request, q *api.KeyMarkRequest) (api.Key, error) {
-	return r.keyResponse(q.Key,
-		r.server.keys.SetDisabledWithMark(r.withLateAudit(ctx), r.asCaller(), r.id, q.Key, q.Mark, true))
+	ctx = r.withLateAudit(ctx)
+	err := r.server.keys.SetDisabledWithMark(ctx, r.asCaller(), r.id, q.Key, q.Mark, true /* disabled */)
+	return r.keyResponse(q.Key, err)
 }
 
 func undeleteKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-	return r.keyResponse(q.Key, r.server.keys.CancelDeletion(r.withLateAudit(ctx), r.asCaller(), r.id, q.Key))
+	err := r.server.keys.CancelDeletion(r.withLateAudit(ctx), r.asCaller(), r.id, q.Key)
+	return r.keyResponse(q.Key, err)
 }
 
 // deleteKey schedules a deletion, which [undeleteKey] can cancel during the waiting period.
@@ -319,11 +335,13 @@ func deleteKey(ctx context.Context, r *request, q *api.KeyDeleteRequest) (api.Ke
 		seconds := min(*q.AfterSeconds, math.MaxInt64/int64(time.Second))
 		after = max(time.Millisecond, time.Duration(seconds)*time.Second)
 	}
-	return r.keyResponse(q.Key, r.server.keys.ScheduleDeletion(ctx, r.asCaller(), r.id, q.Key, after))
+	err := r.server.keys.ScheduleDeletion(ctx, r.asCaller(), r.id, q.Key, after)
+	return r.keyResponse(q.Key, err)
 }
 
 func labelKey(ctx context.Context, r *request, q *api.KeyLabelsRequest) (api.Key, error) {
-	return r.keyResponse(q.Key, r.server.keys.SetLabels(ctx, r.asCaller(), r.id, q.Key, q.Labels))
+	err := r.server.keys.SetLabels(ctx, r.asCaller(), r.id, q.Key, q.Labels)
+	return r.keyResponse(q.Key, err)
 }
 
 // destroyExcept stops waiting for the given nodes to confirm that they have erased a key version.

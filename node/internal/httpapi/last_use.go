@@ -19,14 +19,17 @@ func showLastUses(ctx context.Context, r *request, q *api.KeyQuery) (api.LastUse
 	}
 	uses, err := r.server.keys.QueryLastUses(ctx, r.view, r.asCaller(), r.caller.Role, q.Key)
 	if errors.Is(err, fsm.NotAllowed) {
-		// Treat this refusal as final even without a quorum. A client that may only list keys receives it on
-		// every "nodectl key show", and would otherwise wait for the nodes that are down.
+		// If refreshView has reached no quorum, r.refreshErr makes a refusal retryable, since the state may be
+		// stale. Make this refusal final instead. A client that may only list keys receives it on every
+		// "nodectl key show", and would otherwise wait for the nodes that are down.
 		r.refreshErr = nil
 	}
 	return uses, err
 }
 
-// refreshDeletedInUse queries the members for attempts to use keys whose deletion is pending.
+// refreshDeletedInUse queries the members for attempts to use keys whose deletion is pending, and caches the
+// results for deletedInUseWarning. A deleted key is destroyed only after a waiting period, and an attempt to use
+// it during that period suggests that it is still needed.
 func (s *Server) refreshDeletedInUse(ctx context.Context, view *fsm.View) {
 	if s.node.SealedErr() == nil && s.keys.CheckReady() == nil {
 		s.keys.LastUses.Refresh(ctx, view)
@@ -52,6 +55,7 @@ func (s *Server) deletedInUseWarning(w *warnings, view *fsm.View) {
 // clientDeletionWarning warns of pending deletions that clients have requested, because a program may
 // delete a key by accident.
 func clientDeletionWarning(w *warnings, view *fsm.View) {
+	// Take the total from the view's counters, so that the scan below can stop once it has enough names.
 	var deleted examples
 	for class, count := range view.Census() {
 		if class.DeletedByClient {

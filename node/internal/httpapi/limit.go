@@ -34,7 +34,7 @@ func limitFromWire(l api.Limit) (fsm.UseLimit, error) {
 func (r *request) parseInlineLimits(ctx context.Context, wire []api.Limit) (limits []fsm.UseLimit, err error) {
 	if len(wire) == 0 {
 		return nil, nil
-	} else if len(wire) > 2*fsm.MaxUseLimits {
+	} else if len(wire) > 2*fsm.MaxUseLimits { // enough to remove every limit and add a full set of new ones
 		return nil, local.Malformed("limits: want at most %d", 2*fsm.MaxUseLimits)
 	}
 	limits = make([]fsm.UseLimit, len(wire))
@@ -54,7 +54,7 @@ func unlimitClient(ctx context.Context, r *request, q *api.ClientUnlimitRequest)
 }
 
 // setLimit proposes a limit for a client and returns the updated client. A newLimit in which only Keys is
-// set removes the limit for those keys.
+// set removes the limit for those keys. It fails if the cluster's command version does not support the limit.
 func (r *request) setLimit(ctx context.Context, name string, newLimit fsm.UseLimit) (api.Client, error) {
 	client, err := r.findClient(ctx, name)
 	if err != nil {
@@ -78,8 +78,8 @@ func (r *request) setLimit(ctx context.Context, name string, newLimit fsm.UseLim
 	return wire, nil
 }
 
-// withLimitRequest returns a context in which the key operations of this request count against the client's
-// limits together, and only once. inputs holds the inputs of a request that can be a batch.
+// withLimitRequest returns a context that groups the key operations of this request, so that they are charged to
+// the client's limits together, and only once. inputs lists the inputs of a batch of signatures, and is otherwise nil.
 func (r *request) withLimitRequest(ctx context.Context, inputs [][]byte) context.Context {
 	if r.caller.client == nil || len(r.caller.client.Limits) == 0 {
 		return ctx

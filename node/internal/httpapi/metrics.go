@@ -80,11 +80,12 @@ func (m *metrics) ObserveOperation(operation string, failed bool, took time.Dura
 
 // KeyOperationTotals implements device.Metrics. It returns the number of successful key operations, and the
 // total duration of all key operations, including failed ones.
-func (m *metrics) KeyOperationTotals() (done float64, took time.Duration) {
+func (m *metrics) KeyOperationTotals() (succeeded float64, took time.Duration) {
 	families, err := m.deviceRegistry.Gather()
 	if err != nil {
 		return 0, 0 // not expected: the registry validated both metrics when they were registered
 	}
+	// Each metric is either a counter or a histogram. The getter for the other type yields 0.
 	for _, family := range families {
 		for _, metric := range family.GetMetric() {
 			labels := map[string]string{}
@@ -93,13 +94,13 @@ func (m *metrics) KeyOperationTotals() (done float64, took time.Duration) {
 			}
 			if slices.Contains(keyOperations, labels["operation"]) {
 				if labels["failed"] == "false" {
-					done += metric.GetCounter().GetValue()
+					succeeded += metric.GetCounter().GetValue()
 				}
 				took += time.Duration(metric.GetHistogram().GetSampleSum() * float64(time.Second))
 			}
 		}
 	}
-	return done, took
+	return succeeded, took
 }
 
 // keyOperations lists the device operations that use a key or generate random bytes.
@@ -118,17 +119,17 @@ type gauge struct {
 type gaugeInput struct {
 	view         *fsm.View
 	log          replog.Stats
-	stateAge     float64 // in seconds; -1 if the node has had no contact with a quorum
-	backupAge    float64 // in seconds; -1 if no backup is known, or if the newest predates the DKEK
-	offsite      api.Offsite
+	stateAge     float64     // in seconds; -1 if the node has had no contact with a quorum
+	backupAge    float64     // in seconds; -1 if no backup is known, or if the newest predates the DKEK
+	offsite      api.Offsite // the changes since the newest backup that is stored outside the cluster
 	status       api.Status
 	maxRoundTrip time.Duration
 	health       api.Health
 	keys         api.KeyCounts
-	rekey        api.Rekey   // zero if no rekey has begun
-	self         *fsm.Member // nil if the view does not contain this node
-	restore      device.LoadProgress
-	quarantined  int
+	rekey        api.Rekey           // zero if no rekey has begun
+	self         *fsm.Member         // nil if the view does not contain this node
+	restore      device.LoadProgress // progress of loading the wrapped keys into this node's device
+	quarantined  int                 // number of quarantined objects in the device
 	load         device.Utilisation
 	clocks       local.ClockComparison
 	device       *device.Health // nil before the first health check
@@ -148,6 +149,7 @@ func boolToFloat(b bool) float64 {
 	return 0
 }
 
+// gaugeTable returns the gauges that have no labels. Where 0 is a valid measurement, -1 means "no value".
 func gaugeTable() []gauge {
 	return []gauge{
 		{"keycustodian_ready", "1 where the node can use keys.",
@@ -377,6 +379,8 @@ func coverageDesc() *prometheus.Desc {
 // Collect implements prometheus.Collector. It uses the members' cached reports instead of querying them.
 func (g *gaugeCollector) Collect(out chan<- prometheus.Metric) {
 	s, n := g.server, g.server.node
+
+	// Gather the data for this scrape.
 	in := &gaugeInput{view: n.View(), health: s.Health(), stateAge: s.stateAge(false /* fresh */),
 		disk: datadir.DiskUsage(s.settings.Dir), gossip: n.GossipScore()}
 	in.status, in.maxRoundTrip = s.cachedStatus(in.view, false /* fresh */), s.longestRoundTrip()
@@ -403,7 +407,7 @@ func (g *gaugeCollector) Collect(out chan<- prometheus.Metric) {
 			in.reachable++
 		}
 		switch {
-		case m.ID == n.ID():
+		case m.ID == n.ID(): // only other members are counted
 		case n.IsAliveInGossip(m.ID):
 			gossipCounts["alive"]++
 		default:
@@ -411,6 +415,7 @@ func (g *gaugeCollector) Collect(out chan<- prometheus.Metric) {
 		}
 	}
 
+	// Emit the metrics.
 	for state, count := range gossipCounts {
 		out <- prometheus.MustNewConstMetric(gossipDesc(), prometheus.GaugeValue, float64(count), state)
 	}

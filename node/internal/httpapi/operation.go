@@ -29,7 +29,7 @@ func useEndpoints() map[string]endpoint {
 // performOne performs a single key operation as a batch of one item.
 func (r *request) performOne(ctx context.Context, op keys.Operation) (keys.OperationResult, error) {
 	items := []api.Item{{Input: op.Input, Additional: op.Additional}}
-	results, err := r.performBatch(r.withLimitRequest(ctx, nil), keys.Batch{Operation: op, Items: items})
+	results, err := r.performBatch(r.withLimitRequest(ctx, nil /* inputs */), keys.Batch{Operation: op, Items: items})
 	if err != nil {
 		return keys.OperationResult{}, err
 	}
@@ -71,18 +71,22 @@ func handleVerify(ctx context.Context, r *request, q *api.VerifyRequest) (api.Ve
 	return api.VerifyResponse{Valid: result.Valid, Version: uint32(result.Version)}, err
 }
 
+// handleEncrypt encrypts one plaintext, or each of q.Items. A node with a stale state may have missed a rotation,
+// and would then use an old key version. A caller can set q.Confirm to have the node confirm its state with a
+// quorum first. If that succeeds, r.fresh is set, and the response reports a state age of 0.
 func handleEncrypt(ctx context.Context, r *request, q *api.EncryptRequest) (api.EncryptResponse, error) {
 	hash, err := parseHash(q.Hash)
 	if err != nil {
 		return api.EncryptResponse{}, err
 	}
 	if q.Confirm {
-		// Try to catch up, so that the newest key version is used. The encryption proceeds even if that fails.
+		// The encryption proceeds even if the confirmation fails.
 		_, confirmErr := r.node.BestEffortViewNoWait(ctx)
 		r.fresh = confirmErr == nil
 	}
 	if r.fresh {
-		// This node chooses the version even if it forwards the operation, so the other node's state age is irrelevant.
+		// Forwarding the operation records the other node's state age. Discard that age afterwards, because this
+		// node has chosen the key version.
 		defer func() { r.remoteStateAge = 0 }()
 	}
 	op := keys.Operation{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash}
@@ -146,8 +150,9 @@ func parseClientKey(spki []byte) (crypto.PublicKey, error) {
 	return public, nil
 }
 
-// stateAge returns the value of the response's [api.HeaderStateAge], in seconds. If another node performed the
-// operation, the older of the two nodes' states counts.
+// stateAge returns the value of the response's [api.HeaderStateAge]: how stale the replicated state may be, in
+// seconds, or -1 if the node has never had a state. If another node performed the operation, the older of the two
+// nodes' states counts.
 func (r *request) stateAge() float64 {
 	age := r.server.stateAge(r.fresh)
 	if r.remoteStateAge > 0 && age >= 0 {

@@ -24,8 +24,10 @@ func (r *request) performItems(ctx context.Context, op keys.Operation, items []a
 	for i, result := range results {
 		if result.Err != nil {
 			wire[i].Error = r.server.TranslateAndLogError(result.Err)
-		} else if wire[i].Output = result.Output; result.Output == nil {
+		} else if result.Output == nil {
 			wire[i].Output = []byte{} // nil would omit an empty plaintext from the JSON
+		} else {
+			wire[i].Output = result.Output
 		}
 	}
 	return uint32(results[0].Version), wire, nil
@@ -33,8 +35,11 @@ func (r *request) performItems(ctx context.Context, op keys.Operation, items []a
 
 var errInputBesideItems = local.Malformed("a request with items has no input, message or additional data beside them")
 
-// performBatch validates the items of b and performs the operations. For the response headers, it records whether
-// forwarding was impossible and how old the state of any other node involved was.
+// performBatch validates the items of b and performs the operations.
+//
+// An operation may be forwarded to a node whose device is expected to finish sooner. The age of that node's
+// replicated state is then recorded in r, for the response. If an operation had to queue here and could not be
+// forwarded, a response header reports that, so that the client can spread its requests over the nodes itself.
 func (r *request) performBatch(ctx context.Context, b keys.Batch) ([]keys.ItemResult, error) {
 	if len(b.Items) == 0 || len(b.Items) > api.MaxInputs {
 		return nil, local.Malformed("%d inputs: want 1 to %d", len(b.Items), api.MaxInputs)

@@ -18,8 +18,8 @@ import (
 // registerPeerHandlers registers the RPCs with which other members query this node's status and device,
 // and forward operators' commands to it.
 func (s *Server) registerPeerHandlers() {
-	// The status report is also served to members that this node's state does not contain yet, because a
-	// node that cannot catch up must be able to report why.
+	// "node.word" is the RPC for the status report. It is also served to members that this node's state does not
+	// contain yet, because a node that cannot catch up must be able to report why.
 	local.HandleAnyPeer(s.node, "node.word",
 		func(context.Context, dkek.Fingerprint, struct{}) (local.StatusReport, error) {
 			return s.statusReport(), nil
@@ -33,27 +33,32 @@ func (s *Server) registerPeerHandlers() {
 // returned to that member with its API error code.
 func handleForwarded[Q, A any](s *Server, method string, handle func(ctx context.Context, q Q) (A, error)) {
 	local.Handle(s.node, method, func(ctx context.Context, _ *fsm.Member, q Q) (A, error) {
-		a, err := handle(ctx, q)
-		if err != nil {
-			apiErr := s.ToAPIError(err)
-			text := apiErr.Message
-			// The calling member can derive only the default hint, so any other is sent in the message.
-			if apiErr.Hint != "" && apiErr.Hint != hints.Default(apiErr.Code) {
-				text += ": " + apiErr.Hint
-			}
-			err = &local.PeerError{Code: string(apiErr.Code), Message: text}
+		response, err := handle(ctx, q)
+		if err == nil {
+			return response, nil
 		}
-		return a, err
+		apiErr := s.ToAPIError(err)
+		message := apiErr.Message
+		// A PeerError has no field for a hint. The calling member derives the default hint from the code, so any
+		// other hint must be sent in the message.
+		if apiErr.Hint != "" && apiErr.Hint != hints.Default(apiErr.Code) {
+			message += ": " + apiErr.Hint
+		}
+		return response, &local.PeerError{Code: string(apiErr.Code), Message: message}
 	})
 }
 
 // statusReport returns the status that this node reports to other members. Some fields are set only if
-// the cluster's command version allows them.
+// the cluster's command version shows that every member can decode them.
 func (s *Server) statusReport() local.StatusReport {
 	n, health := s.node, s.Health()
 	report := local.StatusReport{
 		LogUnwritable: n.DiskErr() != nil, State: health.State, Problem: health.Missing, BuildVersion: buildVersion(),
 		APIAddress: n.APIAddress(), ClockMillis: n.Now().UnixMilli(), MaxCommandVersion: n.MaxCommandVersion()}
+
+	// The report carries only one problem, normally the reason why the node is not ready (health.Missing). A shortage
+	// of disk space has a lower priority. A snapshot transfer has a higher one, unless the node is sealed or cannot
+	// write its log.
 	if err := s.lifecycle.SpaceErr(); err != nil && report.State == api.StateOpen && report.Problem == "" {
 		report.Problem = api.Plain(err.Error())
 	}
@@ -65,6 +70,7 @@ func (s *Server) statusReport() local.StatusReport {
 		report.AppliedIndex = m.Log.AppliedIndex()
 	}
 
+	// The device and the ceremonies exist only once the node is unsealed, that is, can decrypt its files.
 	if n.SealedErr() == nil {
 		if local.CanSendV4Fields(n.View()) {
 			report.BlockedCeremonies = s.blockedCeremonies()

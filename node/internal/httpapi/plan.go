@@ -23,6 +23,7 @@ func planEndpoints() map[string]endpoint {
 			by := r.boardCaller()
 			posted, err := r.prunedBoard().Post(by, *q, r.node.Now())
 			if err == nil && by.Role == api.Operator {
+				// An operator's post can report the plan's progress or its cancellation.
 				report := api.PlanReport{Name: by.Name, Fingerprint: by.Fingerprint, PlanProgress: q.PlanProgress}
 				r.server.parts.Peers.RecordPlanReport(q.ID, r.server.plans.Summary(q.ID), report)
 			}
@@ -34,13 +35,14 @@ func planEndpoints() map[string]endpoint {
 // prunedBoard returns the node's board, after deleting expired posts and the posts of callers who have been
 // removed or now have a different role.
 func (r *request) prunedBoard() *board.Board {
-	r.server.plans.Expire(r.node.Now(), func(c board.Caller) bool {
-		var f dkek.Fingerprint
-		local.DecodeID(f[:], c.Fingerprint)
+	hasSameRole := func(poster board.Caller) bool {
+		var fingerprint dkek.Fingerprint
+		local.DecodeID(fingerprint[:], poster.Fingerprint)
 		view := r.node.View()
-		_, known := view.Cluster() // without a state, the node cannot tell who was removed
-		return !known || callerWithKey(view, f).Role == c.Role
-	})
+		_, hasState := view.Cluster() // without a state, the node cannot determine who was removed
+		return !hasState || callerWithKey(view, fingerprint).Role == poster.Role
+	}
+	r.server.plans.Expire(r.node.Now(), hasSameRole)
 	return &r.server.plans
 }
 

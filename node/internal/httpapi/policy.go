@@ -34,6 +34,7 @@ func policyFromWire(q api.Policy) (fsm.Policy, error) {
 		return fsm.Policy{}, local.Malformed("policy: delete_after_seconds: want 1 to %d", maxDeleteWait)
 	}
 
+	// fsm.Policy stores durations in milliseconds.
 	p := fsm.Policy{
 		Copies: q.Copies, StaleFor: q.StaleForSeconds * 1000, DeleteWait: q.DeleteAfterSeconds * 1000,
 		Threshold: q.Threshold,

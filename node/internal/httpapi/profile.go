@@ -26,7 +26,7 @@ func takeProfile(ctx context.Context, r *request, q *api.ProfileRequest) (_ api.
 }
 
 func (s *Server) profileCPU(ctx context.Context, file *bytes.Buffer, duration time.Duration) error {
-	if pprof.StartCPUProfile(file) != nil {
+	if err := pprof.StartCPUProfile(file); err != nil {
 		return &api.Error{Code: api.CodeWrongState, Message: "another CPU profile of this process is running",
 			Hint: "try again when it has ended"}
 	}

@@ -20,6 +20,8 @@ func reconnect(ctx context.Context, r *request, q *api.ReconnectRequest) (api.Re
 			return api.ReconnectResponse{}, local.Malformed("%v", err)
 		}
 	}
+	// A member that is still starting can already reconnect, because it begins to exchange addresses with the
+	// other members before it opens its Raft log.
 	if !r.node.IsMember() && r.server.parts.Members.AddressExchange.Load() == nil {
 		return api.ReconnectResponse{}, r.node.NotJoinedError()
 	}

@@ -43,7 +43,8 @@ func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremo
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	return r.openedResponse(r.server.ceremonies.OpenRewrap(ctx, hosts[0], hosts[1], options))
+	writer, checker := hosts[0], hosts[1]
+	return r.openedResponse(r.server.ceremonies.OpenRewrap(ctx, writer, checker, options))
 }
 
 // checkRekey reports what would block a rekey and which outages it would cause, without starting one.
@@ -52,7 +53,7 @@ func checkRekey(ctx context.Context, r *request, q *api.RekeyHosts) (api.RekeyCh
 	if err != nil {
 		return api.RekeyCheck{}, err
 	}
-	check, err := r.server.ceremonies.CheckRekey(ctx, hosts[0], hosts[1])
+	check, err := r.server.ceremonies.CheckRekey(ctx, hosts[0] /* writer */, hosts[1] /* checker */)
 	wire := api.RekeyCheck{
 		Obstacles: append([]string{}, check.Obstacles...), Outages: check.Outages, MissingShares: check.MissingShares,
 		Warnings: check.Warnings, WarningCauses: safety.WarningCauses(check.Warnings),
@@ -94,15 +95,16 @@ var rekeySteps = []string{
 }
 
 // rekeyStatus returns the progress of the most recent rekey, or nil if none has begun. proven is the current sharing.
+// facts describes the condition of the members' shares and devices. The result's Todo is advice for the operators.
 func rekeyStatus(view *fsm.View, facts safety.Facts, proven *fsm.SharingRow) *api.Rekey {
 	r := &api.Rekey{Step: api.RekeyDeal, FormerKCV: proven.KCV.String(),
 		Todo: "the holders deal a new DKEK; nothing has changed yet"}
-	staged, unproven := stagedAfter(view, proven)
-	switch dealing := openCeremoniesOfStep(view, api.RekeyDeal); {
-	case dealing != nil: // r already describes an open deal
-	case unproven && staged.Plan.IsRekey():
+	staged, hasStaged := stagedAfter(view, proven)
+	switch openDeals := openCeremoniesOfStep(view, api.RekeyDeal); {
+	case openDeals != nil: // r already describes an open deal
+	case hasStaged && staged.Plan.IsRekey():
 		r.Todo = "a new DKEK is dealt, and comes into force when each holder has proven it: nodectl dkek drill --node NODE"
-	case proven.Plan.Former == nil:
+	case proven.Plan.Former == nil: // the DKEK has never been replaced
 		return nil
 	default:
 		r = rekeyStatusAfterDeal(view, facts, proven.Plan.Former)
@@ -118,6 +120,7 @@ func rekeyStatusAfterDeal(view *fsm.View, facts safety.Facts, former *dkek.Forme
 	r := &api.Rekey{
 		FormerKCV: former.KCV.String(), ReplacedAt: new(local.FromLogTime(cluster.Replaced)),
 		NotRewrapped: counts.NotRewrapped, FormerBlobs: counts.FormerBlobs, EscrowDue: facts.EscrowDue(),
+		// Holders takes a minimum state: a share counts even if it is temporarily unavailable, but not if damaged.
 		FormerHolders: facts.Former.Holders(safety.ShareUnavailable), FormerThreshold: facts.Former.Threshold,
 	}
 	for _, m := range view.MembersWithFormerDKEK() {
@@ -177,11 +180,12 @@ func openCeremoniesOfStep(view *fsm.View, step string) (ids []string) {
 		case fsm.CeremonyProvision:
 			belongs = step == api.RekeyRefill
 		case fsm.CeremonyReshare:
-			o, err := fsm.ParseCeremonyRequest(c.Open)
+			terms, err := fsm.ParseCeremonyRequest(c.Open)
 			if err != nil {
 				continue
 			}
-			belongs = (step == api.RekeyDeal && o.Plan.IsRekey()) || (step == api.RekeyRetire && o.Retire != dkek.KCV{})
+			retiresDKEK := terms.Retire != dkek.KCV{}
+			belongs = (step == api.RekeyDeal && terms.Plan.IsRekey()) || (step == api.RekeyRetire && retiresDKEK)
 		}
 		if belongs {
 			ids = append(ids, c.ID.String())

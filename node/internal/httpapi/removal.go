@@ -8,8 +8,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// removalStatus reports when an absent member will be removed automatically, or what prevents that. A member
-// is absent if its server has left the host program's Raft group. The result is nil for other members.
+// An embedded node (a custodian) can share the Raft log of its host program. Each member then runs inside one of
+// that program's Raft servers. A member is absent if its server has left the Raft group.
+
+// removalStatus reports when an absent member will be removed automatically, or what prevents that. The result is
+// nil for other members.
 func (s *Server) removalStatus(view *fsm.View, m *fsm.Member) *api.Removal {
 	if !s.node.IsAbsentFromHostLog(m) {
 		return nil

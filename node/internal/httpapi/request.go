@@ -19,6 +19,10 @@ import (
 )
 
 // A request holds the state of one API request while it is being served.
+//
+// Handlers read the replicated state from a view, which is a snapshot of this node's copy and may be stale.
+// [request.refreshView] tries to have a quorum confirm that the view is the latest. If that fails, the request is
+// still served, but from an unconfirmed view.
 type request struct {
 	server *Server
 	node   *local.Node
@@ -32,7 +36,7 @@ type request struct {
 	id       fsm.RequestID // the idempotency key of a request that modifies the state
 
 	view           *fsm.View     // the local state at the request's arrival, until a refresh or a proposal replaces it
-	fresh          bool          // whether view is linearisable
+	fresh          bool          // whether a quorum has confirmed view, which makes reads from it linearisable
 	refreshErr     error         // why the last refresh could not obtain the latest state
 	remoteStateAge time.Duration // the age of another node's state, if that node performed the operation
 
@@ -49,7 +53,7 @@ type endpoint struct {
 	Secrets           int
 	serve             func(ctx context.Context, w http.ResponseWriter, r *request) (any, error)
 	// call replaces serve for in-process calls through [Direct]. Only [withBody] sets it.
-	call func(ctx context.Context, r *request, query, answer any) error
+	call func(ctx context.Context, r *request, input, output any) error
 }
 
 // withBody returns an endpoint whose input is decoded from the query string or a JSON body.
@@ -63,10 +67,10 @@ func withBody[Q, A any](serve func(ctx context.Context, r *request, q *Q) (A, er
 			}
 			return serve(ctx, r, q)
 		},
-		call: func(ctx context.Context, r *request, query, answer any) error {
-			result, err := serve(ctx, r, new(query.(Q)))
+		call: func(ctx context.Context, r *request, input, output any) error {
+			result, err := serve(ctx, r, new(input.(Q)))
 			if err == nil {
-				*answer.(*A) = result
+				*output.(*A) = result
 			}
 			return err
 		}}
@@ -96,6 +100,7 @@ func withSecrets[A any](
 				return nil, err
 			}
 			raw, err := api.ReadSecrets(http.MaxBytesReader(w, r.http.Body, api.MaxBody), count)
+			// Schedule the wiping before checking err, so that no return path skips it.
 			var secrets []*secret.Bytes
 			for _, b := range raw {
 				s := secret.Take(b)
@@ -116,8 +121,8 @@ func withRawResponse(serve func(ctx context.Context, w http.ResponseWriter, r *r
 	}}
 }
 
-// decodeInput strictly decodes the query string or the JSON body, depending on the route, into q. plain is the
-// result of [plainFieldsOf] for the type to which q points.
+// decodeInput strictly decodes the query string or the JSON body, depending on the route, into q. plain lists the
+// string and byte fields of q, for a fast path that decodes most bodies without encoding/json.
 func (r *request) decodeInput(w http.ResponseWriter, q any, plain plainFields) error {
 	if r.route.Query != nil {
 		values, err := url.ParseQuery(r.http.URL.RawQuery) // URL.Query would silently drop malformed pairs
@@ -139,6 +144,7 @@ func (r *request) decodeInput(w http.ResponseWriter, q any, plain plainFields) e
 	body := getBuffer(r.http.ContentLength)
 	defer putBuffer(body)
 	_, err := body.ReadFrom(http.MaxBytesReader(w, r.http.Body, api.MaxBody))
+	// plain.decode fills in q, or returns false if the body needs the general decoder.
 	if err == nil && !plain.decode(body.Bytes(), q) {
 		err = decodeBody(body.Bytes(), q)
 	}

@@ -24,7 +24,9 @@ func ruleEndpoints() map[string]endpoint {
 	}
 }
 
-// withApprovalOptions returns ctx with the approval options from the request's headers, if it has any.
+// withApprovalOptions returns ctx with the approval options from the request's headers, if it has any. They apply
+// if an operation needs approval: the reason to show to the approvers, when the approval request expires, and how
+// long to wait for the approvals.
 func (r *request) withApprovalOptions(ctx context.Context) (context.Context, error) {
 	h := r.http.Header
 	if h[api.HeaderReason] == nil && h[api.HeaderExpires] == nil && h[api.HeaderWait] == nil {
@@ -60,6 +62,9 @@ func (r *request) parseSecondsHeader(header string, minimum, maximum time.Durati
 }
 
 // ruleToWire converts a rule to its API form. It returns nil if the rule is nil or requires no approval.
+//
+// An approver is an operator or a client, and a rule continues to name approvers who are no longer active. In the
+// result, Former lists those who were removed or have expired, and Ended lists only the expired ones.
 func (r *request) ruleToWire(rule *fsm.RuleRecord) *api.KeyRule {
 	if !rule.RequiresApproval() {
 		return nil
@@ -69,17 +74,17 @@ func (r *request) ruleToWire(rule *fsm.RuleRecord) *api.KeyRule {
 	}
 	cluster, _ := r.view.Cluster() // a rule cannot exist without a cluster
 	now := r.view.Now(r.node.Now())
-	present := fsm.OperatorSet{Operators: r.view.ApproversAt(rule.Rule, cluster.Operators, now)}
-	for _, o := range rule.Rule.Clients {
-		wire.Clients = append(wire.Clients, o.Name)
+	active := fsm.OperatorSet{Operators: r.view.ApproversAt(rule.Rule, cluster.Operators, now)}
+	for _, client := range rule.Rule.Clients {
+		wire.Clients = append(wire.Clients, client.Name)
 	}
-	for _, o := range rule.Rule.Named() {
+	for _, approver := range rule.Rule.Named() {
 		wire.Approvers = append(wire.Approvers,
-			api.OperatorKey{Name: o.Name, Public: o.Public, Fingerprint: o.Fingerprint().String()})
-		if _, ok := present.Find(o.Fingerprint()); !ok {
-			wire.Former = append(wire.Former, o.Name)
-			if c, ok := r.view.Client(o.Fingerprint()); ok && c.Role == fsm.RoleApprover && c.Expired(now) {
-				wire.Ended = append(wire.Ended, o.Name)
+			api.OperatorKey{Name: approver.Name, Public: approver.Public, Fingerprint: approver.Fingerprint().String()})
+		if _, ok := active.Find(approver.Fingerprint()); !ok {
+			wire.Former = append(wire.Former, approver.Name)
+			if c, ok := r.view.Client(approver.Fingerprint()); ok && c.Role == fsm.RoleApprover && c.Expired(now) {
+				wire.Ended = append(wire.Ended, approver.Name)
 			}
 		}
 	}
@@ -151,6 +156,7 @@ func openKeyUseCeremony(ctx context.Context, r *request, q *api.KeyUsesRequest) 
 	operations := keys.OperationsRequest{
 		Ceremony: options.ID, Key: q.Key, Verb: verb, Count: q.Count, Options: approvalOptions,
 	}
+	// The callback opens the ceremony, unless one is reused. fill adds the operations to the ceremony request.
 	id, err := r.server.keys.RequestOperationApproval(ctx, r.view, r.asCaller(), operations,
 		func(fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) error) (*fsm.CeremonyRequest, error) {
 			info, err := r.server.ceremonies.Open(ctx, fsm.CeremonyKeyUse, options, fill)

@@ -18,13 +18,14 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 	var strictest *fsm.RuleRecord
 	var noSpareApprover []string
 	for rule := range view.NewestRules() {
-		present := view.ApproversAt(rule.Rule, operators, now)
-		switch left := len(present); {
+		active := view.ApproversAt(rule.Rule, operators, now) // the approvers who are neither removed nor expired
+		switch left := len(active); {
 		case left < rule.Rule.Approvals && left < len(view.ApproversAt(rule.Rule, operators, 0)):
 			// No approver has expired at time 0, so expiry explains at least part of the shortage.
 			w.addf(api.TopicRule, "key %s cannot be used: it needs %s, and approvers have ended. "+
 				"Move their end: nodectl client set NAME --valid-for DURATION", rule.Name, rule.Rule)
 		case left < rule.Rule.Approvals && len(rule.Rule.Clients) > 0:
+			// The rule's approvers include clients as well as operators, so the advice covers both.
 			w.addf(api.TopicRule, "key %s cannot be used: it needs %s, and %d of them are left. "+
 				"Add the others again, with their keys: nodectl client add --role approver, or nodectl operator add",
 				rule.Name, rule.Rule, left)
@@ -32,7 +33,8 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 			w.addf(api.TopicRule,
 				"key %s cannot be used: it needs %s, and %d of them are still operators. Add the others again, with their keys: nodectl operator add",
 				rule.Name, rule.Rule, left)
-		case rule.Rule.Spare(present, operators) < 0:
+		case rule.Rule.Spare(active, operators) < 0:
+			// The rule excludes the requester from approving, and too few approvers remain without the requester.
 			w.addf(api.TopicRule,
 				"no operator can use key %s or change its rule: it needs %s, and each operator is one of the %d who are left. "+
 					"Add an operator who then asks: nodectl operator add", rule.Name, rule.Rule, left)

@@ -25,20 +25,26 @@ func rotationPeriod(seconds int64) time.Duration {
 
 // keysDelayedByLogTime returns the keys whose next rotation is more than one period away because the log time is
 // ahead of now. The log time follows the leader's clock, but does not go back when that clock is corrected.
-func keysDelayedByLogTime(view *fsm.View, now time.Time) (late examples) {
+func keysDelayedByLogTime(view *fsm.View, now time.Time) (delayed examples) {
 	tolerated := now.Add(keys.RotationGracePeriod).UnixMilli()
 	if view.Time() <= tolerated {
-		return late
+		return delayed
 	}
-	for key, s := range view.DueRotations(math.MaxInt64) {
-		if s.Due-s.Every > tolerated {
-			late.add(func() string { return key.Name })
+	for key, schedule := range view.DueRotations(math.MaxInt64) { // however far in the future
+		if periodStart := schedule.Due - schedule.Every; periodStart > tolerated {
+			delayed.add(func() string { return key.Name })
 		}
 	}
-	return late
+	return delayed
 }
 
-// scheduleWarnings warns about scheduled rotations that are overdue, delayed or stalled. It sets counts.Overdue.
+// scheduleWarnings warns about three kinds of scheduled rotation that are not taking place:
+//
+//   - An overdue rotation was due more than a grace period ago.
+//   - A delayed rotation was scheduled while a clock was ahead; see [keysDelayedByLogTime].
+//   - A stalled rotation is suspended because the key's newest version is deleted.
+//
+// It also sets counts.Overdue to the number of overdue and delayed rotations.
 func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.KeyCounts) {
 	if view.Rebuilding() { // scheduled rotation is suspended during a rebuild
 		return
@@ -47,12 +53,12 @@ func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.Ke
 	for key := range view.DueRotations(now.Add(-keys.RotationGracePeriod).UnixMilli()) {
 		overdue.add(func() string { return key.Name })
 	}
-	late := keysDelayedByLogTime(view, now)
-	counts.Overdue = overdue.count + late.count
-	w.addIf(api.TopicRotation, late.count > 0,
+	delayed := keysDelayedByLogTime(view, now)
+	counts.Overdue = overdue.count + delayed.count
+	w.addIf(api.TopicRotation, delayed.count > 0,
 		"the scheduled rotation of %s has stopped until %s, because a clock was ahead: %s. "+
 			"Rotate by hand (nodectl key rotate NAME), or set the log's time back: see docs/repair/repair-start.md#correct-a-clock",
-		words.Count(late.count, "key"), local.FromLogTime(view.Time()).Format(time.RFC3339), late)
+		words.Count(delayed.count, "key"), local.FromLogTime(view.Time()).Format(time.RFC3339), delayed)
 	w.addIf(api.TopicRotation, overdue.count > 0,
 		"the scheduled rotation of %s is overdue: %s. nodectl key rotate NAME says what stands in its way",
 		words.Count(overdue.count, "key"), overdue)

@@ -101,8 +101,9 @@ type Components struct {
 
 // Lifecycle provides the operations that involve the whole node. Package node implements it.
 type Lifecycle interface {
-	// InitCluster creates a cluster, after filling in the Cluster, Member and Hosted fields of first. hostChecked
-	// is true if all servers of the host program are known to be able to decode the command.
+	// InitCluster creates a cluster, after filling in the Cluster, Member and Hosted fields of first, the
+	// cluster's first command. If the node shares its host program's Raft log, that command reaches all of the
+	// program's servers. hostChecked is true if they are all known to be able to decode it.
 	InitCluster(ctx context.Context, first fsm.Init, hostChecked bool) error
 	Join(ctx context.Context, token *api.JoinToken) error
 	Unseal(ctx context.Context, seal *hsm.Secret) error
@@ -217,17 +218,7 @@ func (s *Server) HandleRequest(
 		w.Header().Set(api.HeaderMembers, api.Cluster{Incarnation: row.Incarnation, Changes: row.Changes}.Version())
 	}
 
-	var reply any
-	if err = r.authorise(ctx); err != nil {
-		r.recordRefusal(ctx, err)
-	} else if err = r.parseRequestID(); err == nil {
-		var approvalCtx context.Context
-		if approvalCtx, err = r.withApprovalOptions(ctx); err == nil {
-			reply, err = e.serve(approvalCtx, w, r)
-			err = r.wrapIfUnconfirmed(err)
-		}
-	}
-
+	reply, err := r.authoriseAndServe(ctx, e)
 	code := ""
 	if err != nil {
 		code = string(s.writeError(w, err))
@@ -235,6 +226,23 @@ func (s *Server) HandleRequest(
 		s.writeResponse(w, r, reply)
 	}
 	s.Metrics.observeRequest(e.route.Name, code, time.Since(started))
+}
+
+// authoriseAndServe authorises the caller for the route, parses the headers that all routes share, and calls e.
+func (r *request) authoriseAndServe(ctx context.Context, e endpoint) (any, error) {
+	if err := r.authorise(ctx); err != nil {
+		r.recordRefusal(ctx, err)
+		return nil, err
+	}
+	if err := r.parseRequestID(); err != nil {
+		return nil, err
+	}
+	ctx, err := r.withApprovalOptions(ctx)
+	if err != nil {
+		return nil, err
+	}
+	reply, err := e.serve(ctx, r.writer, r)
+	return reply, r.wrapIfUnconfirmed(err)
 }
 
 // findEndpoint returns the endpoint for r's method and path. HEAD uses the endpoint for GET, and package http

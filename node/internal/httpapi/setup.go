@@ -38,7 +38,7 @@ func setupEndpoints() map[string]endpoint {
 // preparation holds the local administrator's description of the cluster that this node may create or join.
 type preparation struct {
 	api.SetupPrepareRequest
-	set fsm.OperatorSet // the operators of the request; set.Cluster is zero
+	set fsm.OperatorSet // the operators of the request; its Cluster field is zero
 }
 
 // prepareNode stores a preparation in memory, replacing any previous one. If the new cluster is to adopt the keys
@@ -61,12 +61,13 @@ func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (a
 	if q.Adopt && q.Cluster != "" {
 		return api.Ack{}, local.BadRequest("only a new cluster adopts the keys of a card")
 	}
-	err := r.server.device.RemoveInventory()
-	if err == nil && q.Adopt {
-		err = r.server.device.TakeInventory(ctx)
-	}
-	if err != nil {
+	if err := r.server.device.RemoveInventory(); err != nil { // a previous preparation may have left one
 		return api.Ack{}, err
+	}
+	if q.Adopt {
+		if err := r.server.device.TakeInventory(ctx); err != nil {
+			return api.Ack{}, err
+		}
 	}
 	r.server.prepared.Store(&preparation{*q, set})
 	return api.Ack{}, nil
@@ -75,6 +76,7 @@ func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (a
 // hasCluster reports whether the node has created a cluster or been admitted to one. An interrupted initialisation
 // does not count.
 func (s *Server) hasCluster() bool {
+	// A node that has just joined may have no replicated state yet, but it has the seed nodes from its join.
 	admitted := s.node.IsMember() && s.parts.Members.Directory.SeedNodes.Load() != nil
 	_, known := s.node.View().Cluster()
 	return admitted || known
@@ -112,7 +114,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		return api.SetupState{}, err
 	} else if p == nil && !r.server.hasCluster() {
 		return api.SetupState{}, r.node.NotJoinedError()
-	} else if p == nil {
+	} else if p == nil { // the node already has a cluster
 		set, state := r.server.pinnedOperators(), api.SetupState{Member: true, Time: r.node.Now(), Card: card}
 		state.Operators, state.Approvals, state.Cluster = set.Operators, set.Approvals, r.node.ClusterID().String()
 		r.server.addCapabilities(&state)
@@ -123,28 +125,15 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		return api.SetupState{}, local.Malformed("peers: %d at most", maxSetupPeers)
 	}
 
-	// problems[0] is for this node, and problems[i+1] for peer i. A peer that is not a member yet counts as reachable.
-	problems := make([]error, len(q.Peers)+1)
-	var dialling sync.WaitGroup
-	for i, peer := range q.Peers {
-		dialling.Go(func() {
-			_, err := r.node.Server().ProbeMemberKey(ctx, peer)
-			if err != nil && !errors.Is(err, transport.ErrNotMember) {
-				problems[i+1] = fmt.Errorf("it reaches no node at %.255s: check the address and the firewalls", peer)
-			}
-		})
-	}
-	if problems[0] = r.node.CheckNotRemoved(); problems[0] == nil {
-		problems[0] = r.server.device.CheckReadyForSetup(ctx)
-	}
-	dialling.Wait()
+	problems := r.checkNodeAndPeers(ctx, q.Peers)
 	state := api.SetupState{
 		SetupPrepareRequest: p.SetupPrepareRequest, Time: r.node.Now(), DeviceSerial: r.server.device.Serial(),
 		SOState: r.server.device.SOPINState(ctx), Card: card,
 		APIAddress: r.node.APIAddress(), HostLog: r.server.describeHost(),
 	}
 	r.server.addCapabilities(&state)
-	for _, sink := range r.server.parts.Sinks.States() { // checked here, because only this process sees its sandbox
+	// A systemd unit can make a path read-only for this process alone, so no other program can check the sinks.
+	for _, sink := range r.server.parts.Sinks.States() {
 		path, isFile := strings.CutPrefix(sink.Name, "file:")
 		if sink.Required && isFile && isReadOnly(path) {
 			problems = append(problems,
@@ -157,6 +146,27 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		}
 	}
 	return state, nil
+}
+
+// checkNodeAndPeers checks that this node is ready for set-up and can reach the given addresses. It returns the
+// result for this node, followed by one for each peer. A peer that is not a member yet counts as reachable.
+func (r *request) checkNodeAndPeers(ctx context.Context, peers []string) []error {
+	peerErrs := make([]error, len(peers))
+	var dialling sync.WaitGroup
+	for i, peer := range peers {
+		dialling.Go(func() {
+			_, err := r.node.Server().ProbeMemberKey(ctx, peer)
+			if err != nil && !errors.Is(err, transport.ErrNotMember) {
+				peerErrs[i] = fmt.Errorf("it reaches no node at %.255s: check the address and the firewalls", peer)
+			}
+		})
+	}
+	nodeErr := r.node.CheckNotRemoved()
+	if nodeErr == nil {
+		nodeErr = r.server.device.CheckReadyForSetup(ctx)
+	}
+	dialling.Wait()
+	return append([]error{nodeErr}, peerErrs...)
 }
 
 // addCapabilities adds the node's highest command version, its settings and its device's capabilities to state.
@@ -177,6 +187,7 @@ func isReadOnly(path string) bool {
 	return errors.Is(err, syscall.EROFS) || (errors.Is(err, syscall.ENOENT) && isReadOnly(filepath.Dir(path)))
 }
 
+// receiveEscrowShare accepts an encrypted share of the escrowed DKEK, which an operator sends during a rebuild.
 func receiveEscrowShare(ctx context.Context, r *request, q *api.EscrowSendRequest) (api.Ack, error) {
 	id, err := r.server.ceremonies.EnterSealedShare(ctx, q.Sealed)
 	if err == nil {

@@ -17,8 +17,11 @@ func notAllowed(format string, args ...any) error {
 	return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf(format, args...)}
 }
 
-// enterByPlan makes a prepared node create or join a cluster, as an approved plan specifies. If q.TransferLead is
-// set, it only transfers the leadership of the host program's log.
+// enterByPlan makes a prepared node create or join a cluster, as an approved plan specifies. A node is prepared once
+// its local administrator has named the operators whom it should trust; see [preparation].
+//
+// If q.TransferLead is set, the node enters no cluster yet. It only transfers the leadership of its host program's
+// Raft log to the node that will create the cluster.
 func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api.Ack, error) {
 	p := r.server.preparation()
 	if p == nil {
@@ -27,18 +30,23 @@ func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api
 	doc, err := p.verifyPlan(r, q)
 	if err != nil {
 		return api.Ack{}, err
-	} else if q.TransferLead {
+	}
+	if q.TransferLead {
 		return api.Ack{}, r.server.transferLeadership(ctx, doc)
 	}
 	if first, ok := doc.InitTerms(); ok && first.Node == r.node.ID().String() {
 		err = p.initCluster(ctx, r, first, r.server.planCoversHostServers(doc))
-	} else if err = p.checkToken(doc, q.Token); err == nil {
-		_, err = joinCluster(ctx, r, &api.JoinRequest{Token: q.Token})
+		return api.Ack{}, err
 	}
+	if err := p.checkToken(doc, q.Token); err != nil {
+		return api.Ack{}, err
+	}
+	_, err = joinCluster(ctx, r, &api.JoinRequest{Token: q.Token})
 	return api.Ack{}, err
 }
 
-// initCluster creates the cluster with the terms of a plan's first step. For hostChecked, see [Lifecycle].
+// initCluster creates the cluster with the terms of a plan's first step. hostChecked is true if the node shares its
+// host program's Raft log, and all servers on that log are known to be able to decode the cluster's first command.
 func (p *preparation) initCluster(ctx context.Context, r *request, terms plandoc.Init, hostChecked bool) (err error) {
 	var first fsm.Init
 	if terms.Policy != nil {
@@ -65,12 +73,14 @@ func (p *preparation) initCluster(ctx context.Context, r *request, terms plandoc
 // the caller must be its author. The plan must add this node, be unexpired, and match the preparation's cluster ID
 // if there is one.
 func (p *preparation) verifyPlan(r *request, q *api.SetupEnterRequest) (*plandoc.Document, error) {
-	id, signers := []byte(api.PlanID(q.Plan)), 0
+	planID, signers := []byte(api.PlanID(q.Plan)), 0
+	// Ignore surplus signatures, to bound the cost of verification.
+	signatures := q.Signatures[:min(len(q.Signatures), len(p.Operators))]
 	for _, o := range p.set.Operators {
-		// Ignore surplus signatures, to bound the cost of verification.
-		if slices.ContainsFunc(q.Signatures[:min(len(q.Signatures), len(p.Operators))], func(signature []byte) bool {
-			return fsm.VerifyMessage(o.Public, plandoc.DomainApproval, id, signature) == nil
-		}) {
+		isByOperator := func(signature []byte) bool {
+			return fsm.VerifyMessage(o.Public, plandoc.DomainApproval, planID, signature) == nil
+		}
+		if slices.ContainsFunc(signatures, isByOperator) {
 			signers++
 		}
 	}
@@ -96,14 +106,17 @@ func (p *preparation) verifyPlan(r *request, q *api.SetupEnterRequest) (*plandoc
 	}
 }
 
-// checkToken returns an error unless the join token in text has the preparation's operators and leads to a member
-// of the plan's cluster that is not marked as stolen.
+// checkToken verifies the join token in text. The token must name the same operators as the preparation. Its
+// sponsor, the member through which the node will join, must be in the plan's cluster and not be marked as stolen.
 func (p *preparation) checkToken(doc *plandoc.Document, text string) error {
 	token, err := api.ParseJoinToken(text)
 	if err != nil {
 		return local.Malformed("%v", err)
 	}
-	clear(token.Secret[:])
+	clear(token.Secret[:]) // not needed for these checks
+
+	// token.Operators is the digest of an operator set. The digest also covers the cluster ID and the set's sequence
+	// number (token.Govern), so take those two from the token.
 	set := p.set
 	set.Cluster, set.Number = token.Cluster, token.Govern
 	isSponsor := func(m plandoc.Member) bool {

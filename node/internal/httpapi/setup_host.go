@@ -10,6 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
+// An embedded node can share the Raft log of its host program instead of running its own. The participants in that
+// log are the host's servers, and a node has the same name as the server in which it runs.
+
 // describeHost describes the Raft log of the host program, which is the program that embeds this node. It works
 // even before the node has a cluster. It returns nil if the node has its own log.
 func (s *Server) describeHost() *api.HostLog {
@@ -33,19 +36,23 @@ func (s *Server) describeHost() *api.HostLog {
 // operators have checked the builds of all servers.
 func (s *Server) planCoversHostServers(doc *plandoc.Document) bool {
 	h := s.describeHost()
-	return h != nil && len(h.Servers) > 0 && !slices.ContainsFunc(h.Servers, func(server api.HostServer) bool {
+	isUnplanned := func(server api.HostServer) bool {
 		return !slices.ContainsFunc(doc.Members, func(m plandoc.Member) bool { return m.Name == server.Name })
-	})
+	}
+	return h != nil && len(h.Servers) > 0 && !slices.ContainsFunc(h.Servers, isUnplanned)
 }
 
 // transferLeadership transfers the leadership of the host program's log to the node that creates the plan's
 // cluster. It does nothing if this node is not the leader or a transfer is already in progress.
 func (s *Server) transferLeadership(ctx context.Context, doc *plandoc.Document) error {
-	first, createsCluster := doc.InitTerms()
-	i := slices.IndexFunc(doc.Members, func(m plandoc.Member) bool { return createsCluster && m.ID == first.Node })
-	if h := s.describeHost(); i < 0 || h == nil || h.Cluster != "" {
+	terms, createsCluster := doc.InitTerms()
+	creator := slices.IndexFunc(doc.Members, func(m plandoc.Member) bool { return m.ID == terms.Node })
+	host := s.describeHost()
+	hostAwaitsCluster := host != nil && host.Cluster == ""
+	if !createsCluster || creator < 0 || !hostAwaitsCluster {
 		return notAllowed("the leadership is transferred only to begin a cluster on a host's log")
-	} else if h.Leader != s.node.Name() {
+	}
+	if host.Leader != s.node.Name() {
 		return nil
 	}
 	if !s.transferMu.TryLock() {
@@ -59,5 +66,5 @@ func (s *Server) transferLeadership(ctx context.Context, doc *plandoc.Document) 
 	// A host program may allow only one attempt, so an operator who interrupts the command must not cancel it.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), local.ProposeTimeout)
 	defer cancel()
-	return log.Transfer(ctx, doc.Members[i].Name)
+	return log.Transfer(ctx, doc.Members[creator].Name)
 }

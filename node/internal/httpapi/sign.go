@@ -11,14 +11,15 @@ import (
 )
 
 // handleSign signs all inputs of a request with the same key version, even if the key is rotated meanwhile. The
-// first signature determines the version. If one of q.Inputs fails, the whole request fails, whereas each of
-// q.Items has its own result.
+// first signature determines the version.
+//
+// A request has either q.Items, each of which has its own result, or q.Inputs, which succeed or fail together.
 func handleSign(ctx context.Context, r *request, q *api.SignRequest) (api.SignResponse, error) {
 	hash, err := parseHash(q.Hash)
 	if err != nil {
 		return api.SignResponse{}, err
 	}
-	name, _, _ := strings.Cut(q.Key, "@")
+	name, _, _ := strings.Cut(q.Key, "@") // NAME or NAME@VERSION
 	response := api.SignResponse{Key: name, Signatures: make([][]byte, len(q.Inputs))}
 	op := keys.Operation{Key: q.Key, Verb: fsm.Sign, Hash: hash, Scheme: hsm.Scheme(q.Scheme), Here: q.Here}
 	if q.Items != nil {
@@ -28,6 +29,8 @@ func handleSign(ctx context.Context, r *request, q *api.SignRequest) (api.SignRe
 		response.Version, response.Results, err = r.performItems(ctx, op, q.Items)
 		return response, err
 	}
+
+	// Attach q.Message, if any, so that approvers can inspect the message instead of its digest.
 	if ctx, err = withAttachment(ctx, q, hash); err != nil {
 		return api.SignResponse{}, err
 	}

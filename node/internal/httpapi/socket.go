@@ -49,11 +49,13 @@ type singleConnListener struct{ conn net.Conn }
 func (l *singleConnListener) Close() error   { return nil }
 func (l *singleConnListener) Addr() net.Addr { return &net.UnixAddr{Net: "unix"} }
 
-func (l *singleConnListener) Accept() (conn net.Conn, err error) {
-	if conn, l.conn = l.conn, nil; conn == nil {
-		err = net.ErrClosed
+func (l *singleConnListener) Accept() (net.Conn, error) {
+	conn := l.conn
+	if conn == nil {
+		return nil, net.ErrClosed
 	}
-	return conn, err
+	l.conn = nil
+	return conn, nil
 }
 
 // ownerListener accepts connections only from root and this process's user. The socket's file mode should already

@@ -31,6 +31,9 @@ func (s *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Sta
 func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 	n := s.node
 	health := s.Health()
+
+	// Describe this node. Quorum means that changes can be committed, so reaching a majority is not enough: the
+	// majority must also be able to write its logs.
 	status := api.Status{
 		Cluster: s.clusterInfo(view), Quorum: health.Quorum && s.node.MajorityCanWrite(view),
 		StateAgeSeconds: s.stateAge(fresh),
@@ -52,13 +55,15 @@ func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 		}
 	}
 	status.HostLog, status.Node.BackupTooOld = s.hostLog(view), n.IsHostBackupTooOld()
+	// On a Raft log shared with a host program, changes also require a reachable node in that log's leader.
 	status.Quorum = status.Quorum && s.hostLeaderErr(view, status.HostLog) == nil
 	status.Node.Silent, _ = s.parts.Members.UnreachableMembers()
 
+	// Describe the cluster.
 	times := newLogTimes(view)
 	status.Members = s.memberRows(view, times)
 	status.DKEK = s.dkekStatus(view, times)
-	status.Devices = s.deviceRows(view, times)
+	status.Devices = s.deviceRows(view)
 	status.Keys = s.countKeys(view)
 	status.Ceremonies = s.unfinishedCeremonies(view)
 	if cluster, ok := view.Cluster(); ok {
@@ -78,6 +83,8 @@ func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 	if s.parts.Logins != nil {
 		status.RefusedLogins = s.parts.Logins.RecentRefusals()
 	}
+
+	// The warnings come last, because they are derived from the rest of the status.
 	w := s.warnings(view, &status, drillDue)
 	status.Warnings, status.Topics, status.WarningCauses = w.texts, w.topics, w.causes
 	return status
@@ -90,8 +97,8 @@ func (s *Server) clusterInfo(view *fsm.View) api.Cluster {
 		c.ID, c.Name, c.Incarnation, c.Changes = row.ID.String(), row.Name, row.Incarnation, row.Changes
 	} else if id := s.node.ClusterID(); id != (dkek.ClusterID{}) {
 		c.ID = id.String() // the state has not arrived yet
-	} else if entering, ok := s.node.ClusterIDAtStart(); ok {
-		c.ID = entering.String()
+	} else if storedID, ok := s.node.ClusterIDAtStart(); ok {
+		c.ID = storedID.String() // the node is still starting, so use the ID from its identity file
 	}
 	for _, m := range local.SortedMembers(view) {
 		c.Members = append(c.Members, api.Endpoint{
@@ -149,12 +156,12 @@ func shareToWire(share *fsm.ShareHealth, times *logTimes) *api.ShareHealth {
 	return &api.ShareHealth{Epoch: share.Epoch, OK: share.OK, Text: share.Text, CheckedAt: times.at(share.Index)}
 }
 
-func (s *Server) deviceRows(view *fsm.View, times *logTimes) []api.Device {
+func (s *Server) deviceRows(view *fsm.View) []api.Device {
 	devices := []api.Device{}
-	covered := view.VersionsPerNode()
+	versionCounts := view.VersionsPerNode()
 	for _, m := range local.SortedMembers(view) {
 		if m.Device != nil {
-			wire := apiform.Device(m, covered[m.ID])
+			wire := apiform.Device(m, versionCounts[m.ID])
 			wire.Restored = (*api.Restored)(s.node.MemberStatus(m.ID).RestoreProgress)
 			wire.ReportedAt, wire.Silent = s.deviceReportedAt(m.ID), !s.node.IsReachable(m.ID)
 			devices = append(devices, wire)
@@ -176,7 +183,8 @@ func (s *Server) deviceReportedAt(id dkek.NodeID) time.Time {
 	return time.Time{}
 }
 
-// logTimes maps log indexes to times by searching the audit records, which contain both.
+// logTimes maps Raft log indexes to times by searching the audit records, which contain both. The state retains
+// only the most recent records, which have consecutive sequence numbers.
 type logTimes struct{ view *fsm.View }
 
 func newLogTimes(view *fsm.View) *logTimes { return &logTimes{view} }

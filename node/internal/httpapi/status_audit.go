@@ -9,6 +9,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 )
 
+// An audit sink is a destination for a node's audit records, such as a file or a webhook. While a required sink is
+// failing, the node refuses key operations and changes. Other sinks are best-effort.
+
 // sinkWarnings warns if one of this node's audit sinks is failing or is missing records, or if the policy requires
 // a sink that the node does not have.
 func (s *Server) sinkWarnings(w *warnings) {
@@ -81,7 +84,7 @@ func (c sinkMetrics) Collect(out chan<- prometheus.Metric) {
 	}
 }
 
-// withAuditPending returns reply with AuditPending set, if its type has that field. The flag tells the caller that
+// withAuditPending returns reply with AuditPending set, if its type has that field. The flag reports that
 // a revocation has taken effect, but that its record has not reached a required audit sink.
 func withAuditPending(reply any) any {
 	switch r := reply.(type) {

@@ -29,7 +29,7 @@ type brokenBuild struct {
 var brokenBuilds = []brokenBuild{
 	{
 		name: "a create is acknowledged before it is committed", file: "httpapi/keys.go",
-		lines: "\treturn r.keyResponse(q.Name, r.server.keys.Create(ctx, r.asCaller(), spec))\n",
+		lines: "\terr := r.server.keys.Create(ctx, r.asCaller(), spec)\n\treturn r.keyResponse(q.Name, err)\n",
 		then: `	made := make(chan error, 1)
 	go func() { made <- r.server.keys.Create(context.WithoutCancel(ctx), r.asCaller(), spec) }()
 	second, stop := context.WithTimeout(ctx, 1e9)

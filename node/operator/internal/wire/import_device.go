@@ -17,16 +17,17 @@ func ChooseImportDevice(devices []api.Device, keyType, blobKind string) (best ap
 		return slices.Contains(d.Types, keyType) && slices.Contains(d.BlobKinds, kind)
 	}
 	for _, importer := range devices {
-		for _, kind := range importer.BlobKinds {
-			var names []string
+		for _, outputKind := range importer.BlobKinds {
+			var names []string // the nodes that would be eligible with this importer and format
 			for _, d := range devices {
-				if supports(d, kind) {
+				if supports(d, outputKind) {
 					names = append(names, d.Name)
 				}
 			}
 			faster := devicekind.Named(importer.Kind).Software && !devicekind.Named(best.Kind).Software
-			preferred := len(names) == len(eligible) && !importer.Silent && (best.Silent || faster)
-			if supports(importer, blobKind) && (len(names) > len(eligible) || preferred) {
+			winsTie := !importer.Silent && (best.Silent || faster) // Silent: the node is not responding
+			isBetter := len(names) > len(eligible) || (len(names) == len(eligible) && winsTie)
+			if isBetter && supports(importer, blobKind) {
 				best, eligible = importer, names
 			}
 		}

@@ -62,14 +62,15 @@ func IsApprovedBy(c api.Ceremony, fingerprint string) bool {
 	return slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == fingerprint })
 }
 
-// PlannedHolders returns the share holders in a request's dealing plan and successor plan. A node may appear twice.
-func PlannedHolders(o *fsm.CeremonyRequest) []dkek.Holder {
+// PlannedHolders returns the share holders in a request's dealing plan, and those of its successor, the reshare that
+// may follow a provision. A node may appear twice.
+func PlannedHolders(request *fsm.CeremonyRequest) []dkek.Holder {
 	var holders []dkek.Holder
-	if o.Plan != nil {
-		holders = append(holders, o.Plan.Holders...)
+	if request.Plan != nil {
+		holders = append(holders, request.Plan.Holders...)
 	}
-	if o.Successor != nil {
-		holders = append(holders, o.Successor.Holders...)
+	if request.Successor != nil {
+		holders = append(holders, request.Successor.Holders...)
 	}
 	return holders
 }
