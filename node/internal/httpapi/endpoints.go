@@ -13,7 +13,7 @@ func Endpoints() map[string]endpoint {
 	all := map[string]endpoint{}
 	for _, part := range []map[string]endpoint{
 		healthEndpoints(), clusterEndpoints(), accessEndpoints(), deviceEndpoints(), ceremonyEndpoints(),
-		keyEndpoints(), useEndpoints(), ruleEndpoints(),
+		keyEndpoints(), operationEndpoints(), ruleEndpoints(),
 		planEndpoints(), setupEndpoints(),
 	} {
 		maps.Copy(all, part)

@@ -128,18 +128,18 @@ type gaugeInput struct {
 	keys         api.KeyCounts
 	rekey        api.Rekey           // zero if no rekey has begun
 	self         *fsm.Member         // nil if the view does not contain this node
-	restore      device.LoadProgress // progress of loading the wrapped keys into this node's device
+	keyLoading   device.LoadProgress // progress of loading the wrapped keys into this node's device
 	quarantined  int                 // number of quarantined objects in the device
-	load         device.Utilisation
+	utilisation  device.Utilisation
 	clocks       local.ClockComparison
 	device       *device.Health // nil before the first health check
 	disk         *api.Disk      // nil if the disk usage is unavailable
-	usable       bool
+	deviceUsable bool
 	drills       api.Drills
 	now          time.Time
 	ceremonies   int // number of open ceremonies
 	reachable    int // number of reachable members, including this node
-	gossip       int // the gossip protocol's health score for this node; 0 is healthy
+	gossipScore  int // the gossip protocol's health score for this node; 0 is healthy
 }
 
 func boolToFloat(b bool) float64 {
@@ -255,28 +255,28 @@ func gaugeTable() []gauge {
 		{"keycustodian_drill_waiting", "1 while a scheduled drill waits for approvals.",
 			func(g *gaugeInput) float64 { return boolToFloat(g.drills.Waiting != "") }},
 		{"keycustodian_restore_wanted", "Key versions that this node's device should hold.",
-			func(g *gaugeInput) float64 { return float64(g.restore.Total - g.restore.Unable) }},
+			func(g *gaugeInput) float64 { return float64(g.keyLoading.Total - g.keyLoading.Unable) }},
 		{"keycustodian_restore_done",
 			"Key versions that this node's device holds, and that were proven since the start.",
-			func(g *gaugeInput) float64 { return float64(g.restore.Done) }},
+			func(g *gaugeInput) float64 { return float64(g.keyLoading.Done) }},
 		{"keycustodian_restore_failed", "Key versions that this node's device could not load or prove yet.",
-			func(g *gaugeInput) float64 { return float64(g.restore.Failed) }},
+			func(g *gaugeInput) float64 { return float64(g.keyLoading.Failed) }},
 		{"keycustodian_device_usable", "1 where keys can be used in this node's device.",
-			func(g *gaugeInput) float64 { return boolToFloat(g.usable) }},
+			func(g *gaugeInput) float64 { return boolToFloat(g.deviceUsable) }},
 		{"keycustodian_device_waiting", "Uses of keys that wait for the device.",
-			func(g *gaugeInput) float64 { return float64(g.load.Waiting) }},
+			func(g *gaugeInput) float64 { return float64(g.utilisation.Waiting) }},
 		{"keycustodian_device_under_way",
 			"Uses of keys in the device; for a software device the average of the last seconds.",
-			func(g *gaugeInput) float64 { return float64(g.load.InFlight) }},
+			func(g *gaugeInput) float64 { return float64(g.utilisation.InFlight) }},
 		{"keycustodian_device_at_once", "How many uses of keys the device does at a time.",
-			func(g *gaugeInput) float64 { return float64(g.load.Concurrency) }},
+			func(g *gaugeInput) float64 { return float64(g.utilisation.Concurrency) }},
 		{"keycustodian_device_capacity",
 			"How many uses of keys the device can do a second, of the kinds that it did lately; -1 if unknown.",
 			func(g *gaugeInput) float64 {
-				if g.load.Capacity == 0 {
+				if g.utilisation.Capacity == 0 {
 					return -1
 				}
-				return g.load.Capacity
+				return g.utilisation.Capacity
 			}},
 		{"keycustodian_device_free_slots", "How many more keys fit into the device at least; -1 where it cannot tell.",
 			func(g *gaugeInput) float64 {
@@ -309,7 +309,7 @@ func gaugeTable() []gauge {
 			}},
 		{"keycustodian_gossip_score", "How badly this node takes part in gossip, by its own measure: 0 is good; " +
 			"it grows if others do not answer or consider the node dead.", func(g *gaugeInput) float64 {
-			return float64(g.gossip)
+			return float64(g.gossipScore)
 		}},
 		{"keycustodian_device_aside", "Objects in the device that belong to no key.",
 			func(g *gaugeInput) float64 { return float64(g.quarantined) }},
@@ -382,7 +382,7 @@ func (g *gaugeCollector) Collect(out chan<- prometheus.Metric) {
 
 	// Gather the data for this scrape.
 	in := &gaugeInput{view: n.View(), health: s.Health(), stateAge: s.stateAge(false /* fresh */),
-		disk: datadir.DiskUsage(s.settings.Dir), gossip: n.GossipScore()}
+		disk: datadir.DiskUsage(s.settings.Dir), gossipScore: n.GossipScore()}
 	in.status, in.maxRoundTrip = s.cachedStatus(in.view, false /* fresh */), s.longestRoundTrip()
 	in.clocks, in.backupAge = n.ClockComparison(in.view), -1
 	if newest := in.status.Backup; newest != nil && !slices.Contains(newest.Before, backup.BeforeDKEK) {
@@ -396,9 +396,9 @@ func (g *gaugeCollector) Collect(out chan<- prometheus.Metric) {
 	if m, err := n.Membership(); err == nil {
 		in.log = m.Log.Stats()
 		in.self, _ = in.view.Member(n.ID())
-		in.restore, in.quarantined = s.device.RestoreProgress(), len(s.device.Slots().Summary().Quarantined)
-		in.load = s.device.Utilisation()
-		in.device, in.usable = s.device.Health(), s.device.CheckUsableIn(in.view) == nil
+		in.keyLoading, in.quarantined = s.device.RestoreProgress(), len(s.device.Slots().Summary().Quarantined)
+		in.utilisation = s.device.Utilisation()
+		in.device, in.deviceUsable = s.device.Health(), s.device.CheckUsableIn(in.view) == nil
 	}
 
 	gossipCounts := map[string]int{"alive": 0, "dead": 0}

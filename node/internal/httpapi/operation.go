@@ -13,8 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// useEndpoints returns the endpoints for cryptographic operations.
-func useEndpoints() map[string]endpoint {
+// operationEndpoints returns the endpoints for cryptographic operations.
+func operationEndpoints() map[string]endpoint {
 	return map[string]endpoint{
 		api.KeySign:    withBody(handleSign),
 		api.KeyVerify:  withBody(handleVerify),

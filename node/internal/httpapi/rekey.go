@@ -39,7 +39,7 @@ func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremo
 	if q.Step != api.RekeyRewrap {
 		return api.Ceremony{}, local.Malformed(`step: want "rewrap", or "deal" without a writer and a checker`)
 	}
-	hosts, err := r.resolveRekeyHosts(ctx, q.RekeyHosts)
+	hosts, err := r.resolveWriterAndChecker(ctx, q.RekeyHosts)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -49,7 +49,7 @@ func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremo
 
 // checkRekey reports what would block a rekey and which outages it would cause, without starting one.
 func checkRekey(ctx context.Context, r *request, q *api.RekeyHosts) (api.RekeyCheck, error) {
-	hosts, err := r.resolveRekeyHosts(ctx, *q)
+	hosts, err := r.resolveWriterAndChecker(ctx, *q)
 	if err != nil {
 		return api.RekeyCheck{}, err
 	}
@@ -67,9 +67,9 @@ func checkRekey(ctx context.Context, r *request, q *api.RekeyHosts) (api.RekeyCh
 	return wire, err
 }
 
-// resolveRekeyHosts returns the IDs of the writer and the checker, in that order. An ID is zero if the
+// resolveWriterAndChecker returns the IDs of the writer and the checker, in that order. An ID is zero if the
 // request leaves the choice to the node.
-func (r *request) resolveRekeyHosts(ctx context.Context, q api.RekeyHosts) (hosts [2]dkek.NodeID, err error) {
+func (r *request) resolveWriterAndChecker(ctx context.Context, q api.RekeyHosts) (hosts [2]dkek.NodeID, err error) {
 	if _, err := r.node.Membership(); err != nil {
 		return hosts, err
 	}

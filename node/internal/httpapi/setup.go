@@ -38,7 +38,7 @@ func setupEndpoints() map[string]endpoint {
 // preparation holds the local administrator's description of the cluster that this node may create or join.
 type preparation struct {
 	api.SetupPrepareRequest
-	set fsm.OperatorSet // the operators of the request; its Cluster field is zero
+	operatorSet fsm.OperatorSet // the operators of the request; its Cluster field is zero
 }
 
 // prepareNode stores a preparation in memory, replacing any previous one. If the new cluster is to adopt the keys
@@ -98,7 +98,7 @@ func (r *request) admitSetupOperator() bool {
 	if p == nil || !slices.Contains(routes, r.route.Name) {
 		return false
 	}
-	operator, named := p.set.Find(r.caller.Fingerprint)
+	operator, named := p.operatorSet.Find(r.caller.Fingerprint)
 	if named {
 		r.caller.Role, r.caller.Name = api.Operator, operator.Name
 	}

@@ -76,7 +76,7 @@ func (p *preparation) verifyPlan(r *request, q *api.SetupEnterRequest) (*plandoc
 	planID, signers := []byte(api.PlanID(q.Plan)), 0
 	// Ignore surplus signatures, to bound the cost of verification.
 	signatures := q.Signatures[:min(len(q.Signatures), len(p.Operators))]
-	for _, o := range p.set.Operators {
+	for _, o := range p.operatorSet.Operators {
 		isByOperator := func(signature []byte) bool {
 			return fsm.VerifyMessage(o.Public, plandoc.DomainApproval, planID, signature) == nil
 		}
@@ -117,7 +117,7 @@ func (p *preparation) checkToken(doc *plandoc.Document, text string) error {
 
 	// token.Operators is the digest of an operator set. The digest also covers the cluster ID and the set's sequence
 	// number (token.Govern), so take those two from the token.
-	set := p.set
+	set := p.operatorSet
 	set.Cluster, set.Number = token.Cluster, token.Govern
 	isSponsor := func(m plandoc.Member) bool {
 		return !m.Stolen && m.Fingerprint == dkek.Fingerprint(token.Fingerprint).String()
