@@ -43,8 +43,7 @@ func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremo
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	writer, checker := hosts[0], hosts[1]
-	return r.openedResponse(r.server.ceremonies.OpenRewrap(ctx, writer, checker, options))
+	return r.openedResponse(r.server.ceremonies.OpenRewrap(ctx, hosts[0] /* writer */, hosts[1] /* checker */, options))
 }
 
 // checkRekey reports what would block a rekey and which outages it would cause, without starting one.

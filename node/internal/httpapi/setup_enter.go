@@ -35,8 +35,7 @@ func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api
 		return api.Ack{}, r.server.transferLeadership(ctx, doc)
 	}
 	if first, ok := doc.InitTerms(); ok && first.Node == r.node.ID().String() {
-		err = p.initCluster(ctx, r, first, r.server.planCoversHostServers(doc))
-		return api.Ack{}, err
+		return api.Ack{}, p.initCluster(ctx, r, first, r.server.planCoversHostServers(doc))
 	}
 	if err := p.checkToken(doc, q.Token); err != nil {
 		return api.Ack{}, err

@@ -49,12 +49,11 @@ type singleConnListener struct{ conn net.Conn }
 func (l *singleConnListener) Close() error   { return nil }
 func (l *singleConnListener) Addr() net.Addr { return &net.UnixAddr{Net: "unix"} }
 
-func (l *singleConnListener) Accept() (net.Conn, error) {
-	conn := l.conn
-	if conn == nil {
+func (l *singleConnListener) Accept() (conn net.Conn, err error) {
+	if l.conn == nil {
 		return nil, net.ErrClosed
 	}
-	l.conn = nil
+	conn, l.conn = l.conn, nil
 	return conn, nil
 }
 
