@@ -3,7 +3,6 @@ package smartcard
 import (
 	"context"
 	"crypto"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 
@@ -12,11 +11,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
+// These are the instruction bytes and the P2 parameters of the WRAP and UNWRAP commands.
 const (
-	algorithmWrap   = 0x92
-	algorithmUnwrap = 0x93
-
-	insUnwrap = 0x74
+	insWrap, algorithmWrap     = 0x72, 0x92
+	insUnwrap, algorithmUnwrap = 0x74, 0x93
 )
 
 // Wrap returns the key in slot as a blob, that is, encrypted under the DKEK. Only the card's native format is
@@ -34,17 +32,17 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 	case slot < 1 || slot > maxSlots:
 		return nil, d.fail(op, hsm.ErrNoKey, "")
 	}
-	blob, word, err := d.sendWithRetry(ctx, op, wrapCommand(slot))
+	blob, statusWord, err := d.sendWithRetry(ctx, op, wrapCommand(slot))
 	switch {
 	case err != nil:
 		return nil, err
-	case word == statusNotFound || word == statusNoFile:
-		delete(d.keyCache, slot)
-	case word == statusConditions:
+	case statusWord == statusNotFound || statusWord == statusNoFile:
+		delete(d.keyCache, slot) // the slot is empty; statusError reports that below
+	case statusWord == statusConditions:
 		return nil, d.fail(op, hsm.ErrUnsupported,
 			"this key cannot leave the card: its algorithm list lacks the wrap (92), or the card makes no backups")
 	}
-	if err := d.statusError(op, word); err != nil {
+	if err := d.statusError(op, statusWord); err != nil {
 		return nil, err
 	}
 	if d.mayBeTruncated(blob) {
@@ -60,7 +58,7 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 
 func wrapCommand(slot hsm.Slot) apdu {
 	return apdu{
-		class: classVendor, instruction: 0x72, p1: byte(slot), p2: algorithmWrap,
+		class: classVendor, instruction: insWrap, p1: byte(slot), p2: algorithmWrap,
 		responseLen: anyLength, readOnly: true,
 	}
 }
@@ -86,32 +84,36 @@ func (d *Device) Unwrap(
 		return hsm.Object{}, err
 	}
 
-	// Write the description first, so that an interruption does not leave a key without its label and tag.
+	// The description is the PKCS #15 file on the card that holds the key's label and tag. Write it first, so that an
+	// interruption does not leave a key without them.
+	keyCreated := false
 	description := newDescription(slot, family, bits, attributes).encode(slot)
 	if err := d.writeFile(ctx, op, fileID(prefixDescription, slot), description); err != nil {
-		return hsm.Object{}, d.rollBack(ctx, op, slot, false /* keyCreated */, err)
+		return hsm.Object{}, d.rollBack(ctx, op, slot, keyCreated, err)
 	}
-	word, err := d.sendBlob(ctx, op, slot, blob)
-	if err == nil {
-		err = d.unwrapStatusError(op, word)
-	}
+	statusWord, err := d.sendBlob(ctx, op, slot, blob)
 	if err != nil {
-		return hsm.Object{}, d.rollBack(ctx, op, slot, false, err)
+		return hsm.Object{}, d.rollBack(ctx, op, slot, keyCreated, err)
+	}
+	if err := d.unwrapStatusError(op, statusWord); err != nil {
+		return hsm.Object{}, d.rollBack(ctx, op, slot, keyCreated, err)
 	}
 
-	// The key now exists, so a rollback must delete it too.
+	keyCreated = true // from here on, a rollback must delete the key too
 	object := hsm.Object{Slot: slot, Type: keyTypeBySize(family, bits), Attributes: cloneAttributes(attributes)}
 	if family == hsm.FamilyAES {
+		// Some cards replace the description when they create a key.
 		if err := d.ensureDescription(ctx, op, insUnwrap, slot, description); err != nil {
-			return hsm.Object{}, d.rollBack(ctx, op, slot, true, err)
+			return hsm.Object{}, d.rollBack(ctx, op, slot, keyCreated, err)
 		}
 	} else {
 		if object.Public, err = d.completeKeyPair(ctx, op, slot, family, attributes); err != nil {
-			return hsm.Object{}, d.rollBack(ctx, op, slot, true, err)
+			return hsm.Object{}, d.rollBack(ctx, op, slot, keyCreated, err)
 		}
 		object.Type = publicKeyType(object.Public)
 		if attributes.Type != "" && attributes.Type != object.Type {
-			return hsm.Object{}, d.rollBack(ctx, op, slot, true, d.typeMismatchError(op, object.Type, attributes.Type))
+			err := d.typeMismatchError(op, object.Type, attributes.Type)
+			return hsm.Object{}, d.rollBack(ctx, op, slot, keyCreated, err)
 		}
 	}
 	d.keyCache[slot] = object
@@ -121,23 +123,23 @@ func (d *Device) Unwrap(
 // sendBlob sends the UNWRAP command. A blob that is too long for one command is first written to a file in chunks, as
 // the vendor's scripts and OpenSC do.
 func (d *Device) sendBlob(ctx context.Context, op string, slot hsm.Slot, blob []byte) (status, error) {
-	command := apdu{class: 0x80, instruction: insUnwrap, p1: byte(slot), p2: algorithmUnwrap, createsKey: true}
-	fits := len(blob)+commandOverhead <= min(d.options.Buffer, safeCommandSize) &&
+	command := apdu{class: classVendor, instruction: insUnwrap, p1: byte(slot), p2: algorithmUnwrap, createsKey: true}
+	fitsOneCommand := len(blob)+commandOverhead <= min(d.options.Buffer, safeCommandSize) &&
 		(!d.options.shortLengthsOnly() || len(blob) <= 255)
-	if fits || ctx.Value(chainsKey{}) != nil {
+	if fitsOneCommand || ctx.Value(chainsKey{}) != nil { // WithChains forces command chaining instead of the file
 		command.data = blob
-		_, word, err := d.sendWithRetry(ctx, op, command)
-		return word, err
+		_, statusWord, err := d.sendWithRetry(ctx, op, command)
+		return statusWord, err
 	}
 	if err := d.writeFile(ctx, op, fileBlob, blob); err != nil {
 		return 0, err
 	}
-	_, word, err := d.sendWithRetry(ctx, op, command)
+	_, statusWord, err := d.sendWithRetry(ctx, op, command)
 	if err == nil {
 		// A failure to delete the file only wastes memory, and the next long blob replaces it.
 		_, _ = d.deleteObject(ctx, op, fileBlob)
 	}
-	return word, err
+	return statusWord, err
 }
 
 // typeMismatchError returns the error for a blob whose key does not have the type that the caller specified.
@@ -146,14 +148,14 @@ func (d *Device) typeMismatchError(op string, got, want hsm.KeyType) error {
 }
 
 // unwrapStatusError converts the status of UNWRAP to an error, or to nil on success.
-func (d *Device) unwrapStatusError(op string, word status) error {
-	switch word {
+func (d *Device) unwrapStatusError(op string, statusWord status) error {
+	switch statusWord {
 	case statusBadData, statusInvalid:
-		return d.fail(op, hsm.ErrBadBlob, "the card answered with "+word.String())
+		return d.fail(op, hsm.ErrBadBlob, "the card answered with "+statusWord.String())
 	case statusBadCommandLen:
-		return d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("the card answered with %s: %s", word, readerHint))
+		return d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("the card answered with %s: %s", statusWord, readerHint))
 	}
-	return d.statusError(op, word)
+	return d.statusError(op, statusWord)
 }
 
 // validateBlob checks that a blob suits this card and its DKEK, and is consistent with want unless that is empty. It
@@ -178,6 +180,7 @@ func (d *Device) validateBlob(ctx context.Context, op string, blob []byte, want 
 		return "", 0, d.fail(op, hsm.ErrWrongDKEK,
 			fmt.Sprintf("its check value is %x, the card's is %x", header.KCV, state.KCV))
 	}
+
 	family, bits := hsm.Family(""), 0
 	switch header.Type {
 	case keyblob.TypeRSA, keyblob.TypeRSACRT:
@@ -191,11 +194,13 @@ func (d *Device) validateBlob(ctx context.Context, op string, blob []byte, want 
 	default:
 		return "", 0, d.fail(op, hsm.ErrBadBlob, "a SmartCard-HSM has no keys of "+header.Type.String())
 	}
+	// Firmware 3.1 cannot unwrap a key pair that is restricted to a list of algorithms.
 	if d.version == firmware31 && family != hsm.FamilyAES && len(header.Algorithms) > 0 {
 		return "", 0, d.fail(op, hsm.ErrUnsupported,
 			fmt.Sprintf("firmware %s takes back no %s key that has an algorithm list: %s",
 				d.version, header.Type, firmwareUpdateHint))
 	}
+
 	switch {
 	case want == "" || (want.Family() == family && bits == 0):
 		return family, bits, nil
@@ -227,8 +232,11 @@ func ciphertextLength(blob []byte, h keyblob.Header) int {
 	return len(blob) - fixed - len(h.DefaultAlgorithm) - len(h.Algorithms) - len(h.AccessConditions) - len(h.KeyOID)
 }
 
-// completeKeyPair computes the public key of the key in slot, stores it in the card as a certificate request, and
-// writes the full description. The key itself creates both of the request's signatures, so no card attests it.
+// completeKeyPair computes the public key of the key in slot, stores it in the card, and rewrites the description
+// with the key's size.
+//
+// A card stores a public key as a card-verifiable certificate (CVC) request. Such a request has an inner signature by
+// the key, and an outer one with which a card normally attests the key. Here the key itself creates both.
 func (d *Device) completeKeyPair(
 	ctx context.Context, op string, slot hsm.Slot, family hsm.Family, attributes hsm.Attributes,
 ) (crypto.PublicKey, error) {
@@ -276,10 +284,4 @@ func (d *Device) signerError(err error) error {
 		return inner
 	}
 	return err
-}
-
-// recoveryDigest returns the nth digest that recoverEC signs.
-func recoveryDigest(n int) []byte {
-	sum := sha256.Sum256([]byte{byte(n)})
-	return sum[:20] // shorter than every curve's order, so it is never truncated
 }

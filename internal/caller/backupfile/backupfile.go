@@ -4,6 +4,9 @@
 // Start with [Verify], which shows only that a backup is intact and consistent with itself. [CheckOrigin] then
 // compares it with the user's cluster file, which lists the trusted members and may pin the operators.
 // [SelectNewest] chooses among the backups in a directory.
+//
+// A backup consists of a header, called its statement, and a snapshot of the replicated state. The member that writes
+// a backup signs it. An unsigned backup was instead extracted from a host program's snapshot.
 package backupfile
 
 import (
@@ -29,32 +32,33 @@ import (
 // A ProgressFunc shows the user that a slow task is running, until done is called.
 type ProgressFunc func(what string) (done func())
 
-// Open passes a backup file to open, which must verify it. The result of open may continue to read from the file
+// Open passes a backup file to parse, which must verify it. The result of parse may continue to read from the file
 // until closeFile is called. A file that can be read only once, such as a pipe, is buffered in memory.
 func Open[T any](
-	ctx context.Context, progress ProgressFunc, path string, open func(io.ReaderAt) (*T, error),
-) (b *T, closeFile func(), err error) {
+	ctx context.Context, progress ProgressFunc, path string, parse func(io.ReaderAt) (*T, error),
+) (backup *T, closeFile func(), err error) {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
-		b, err = readBackup(ctx, progress, path, path, func(r io.Reader, _ int64) (*T, error) {
+		backup, err = readBackup(ctx, progress, path, path, func(r io.Reader, _ int64) (*T, error) {
 			var content bytes.Buffer
 			// Verifying while reading stops early on input that is not a backup, and that might be endless.
 			if _, err := fsm.VerifyBackup(io.TeeReader(r, &content)); err != nil {
 				return nil, err
 			}
-			return open(bytes.NewReader(content.Bytes()))
+			return parse(bytes.NewReader(content.Bytes()))
 		})
-		return b, func() {}, err
+		return backup, func() {}, err
 	}
+	// readBackup closes its own handle, so parse needs a second one that stays open.
 	file, err := os.Open(path)
 	if err != nil {
 		return nil, nil, err
 	}
-	read := func(_ io.Reader, size int64) (*T, error) { return open(io.NewSectionReader(file, 0, size)) }
-	if b, err = readBackup(ctx, progress, path, path, read); err != nil {
+	read := func(_ io.Reader, size int64) (*T, error) { return parse(io.NewSectionReader(file, 0, size)) }
+	if backup, err = readBackup(ctx, progress, path, path, read); err != nil {
 		file.Close()
 		return nil, nil, err
 	}
-	return b, func() { file.Close() }, nil
+	return backup, func() { file.Close() }, nil
 }
 
 // Verify verifies the backup at path without holding its keys in memory. Verification errors refer to the file as name.
@@ -84,7 +88,7 @@ func ScanAllowUnsigned(
 }
 
 // readBackup calls read with the backup in a file, and with the size that its header declares. It tolerates line ends
-// after the backup, which editors and some transfers append.
+// after the backup, which editors and some transfers append. Verification errors refer to the file as name.
 func readBackup[T any](
 	ctx context.Context, progress ProgressFunc, name, path string, read func(r io.Reader, size int64) (*T, error),
 ) (*T, error) {
@@ -146,7 +150,10 @@ type OriginChecks struct {
 }
 
 // CheckOrigin compares a backup with a cluster file, which may be nil. It returns an error if they
-// contradict each other. For an unsigned backup, only the flags of the result are meaningful.
+// contradict each other. For an unsigned backup, only Older and UnknownSigner in the result are meaningful.
+//
+// It compares the cluster ID, the signer and the operators. An operator set is a numbered version of the list of
+// operators. A backup contains a chain of sets, each signed by the previous one, and a cluster file pins at most one.
 func CheckOrigin(b *fsm.BackupSummary, known *client.ClusterFile) (OriginChecks, error) {
 	c := OriginChecks{Checked: []string{
 		"it is complete, a member that it names signed it, and each of its operator sets signed the next",
@@ -159,6 +166,7 @@ func CheckOrigin(b *fsm.BackupSummary, known *client.ClusterFile) (OriginChecks,
 		return c, hints.Wrap("name the cluster file of that cluster, or the right backup",
 			fmt.Errorf("it is a backup of cluster %s, and the cluster file is of %s", b.Cluster, known.Cluster.ID))
 	}
+
 	signer, _ := b.State.Member(b.Node) // fsm.VerifyBackup verified the signature with this member's key
 	c.UnknownSigner = b.Unsigned() || !slices.ContainsFunc(known.Cluster.Members, func(m api.Endpoint) bool {
 		return m.ID == b.Node.String() && m.Fingerprint == fsm.FingerprintOf(signer.Public).String()
@@ -169,6 +177,7 @@ func CheckOrigin(b *fsm.BackupSummary, known *client.ClusterFile) (OriginChecks,
 	} else {
 		c.Checked = append(c.Checked, "the key that signed it is that of a member in the cluster file")
 	}
+
 	if known.Operators == nil {
 		c.Unchecked = append(c.Unchecked, "whether its operators are yours: the cluster file pins none")
 		return c, nil

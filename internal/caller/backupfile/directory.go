@@ -27,7 +27,7 @@ type Reporter interface {
 	StartProgress(what string) (done func())
 }
 
-// A File is a backup in a directory. Its statement is not verified.
+// A File is a backup in a directory, with its unverified header.
 type File struct {
 	Path string
 	fsm.BackupStatement
@@ -73,8 +73,10 @@ type Query struct {
 // is not a directory, it is returned unchanged. SelectNewest verifies at most one file per cluster, and the caller
 // must still call [CheckOrigin] on the result.
 //
-// A rebuilt cluster supersedes its predecessors. SelectNewest fails rather than return an older backup if the newest
-// is damaged, if a file's age cannot be read, or if several clusters or histories remain to choose from.
+// A rebuild creates a cluster with a new ID, the successor, whose backups supersede those of the original cluster.
+//
+// SelectNewest fails rather than return an older backup if the newest is damaged, or if a file's header cannot be read.
+// It also fails if the choice is ambiguous: several clusters remain, or two copies of one cluster have diverged.
 func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (string, error) {
 	if !userfile.IsDir(path) {
 		return path, nil
@@ -87,6 +89,7 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 	if q.Match != nil && slices.ContainsFunc(files, q.Match) {
 		files = slices.DeleteFunc(files, func(f File) bool { return !q.Match(f) })
 	}
+
 	candidates := map[File]*fsm.BackupSummary{}
 	for _, f := range newestPerCluster(files) {
 		b, err := Verify(ctx, out.StartProgress, f.Path, f.Path)
@@ -103,9 +106,11 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 		return "", hints.Wrap("name a backup, or the directory that contains it: subdirectories are not searched",
 			fmt.Errorf("%s: is a directory without a usable backup", path))
 	}
+	chosen := choices[0]
+
 	// A backup that is behind in the log but was written later shows that two copies of the cluster have run.
 	diverges := func(f File) bool {
-		return f.Cluster == choices[0].Cluster && f.Time > choices[0].Time+maxClockSkew.Milliseconds()
+		return f.Cluster == chosen.Cluster && f.Time > chosen.Time+maxClockSkew.Milliseconds()
 	}
 	if i := slices.IndexFunc(files, diverges); i >= 0 {
 		choices = append(choices, files[i])
@@ -114,17 +119,20 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 		return "", hints.Wrap("name one of these files; nodectl cluster backup inspect shows what each contains",
 			fmt.Errorf("%s has backups of several clusters or histories: %v", path, choices))
 	}
+
+	// Unless the caller specified the chosen cluster, it was chosen only as the successor of the other candidates.
+	// If that rebuild was a rehearsal, the user needs the original cluster's backup instead.
 	for f := range candidates {
-		if f != choices[0] && choices[0].Cluster.String() != q.Cluster { // no cluster file confirms the successor
+		if f != chosen && chosen.Cluster.String() != q.Cluster {
 			out.Infof(
 				"warning: passing over %v, whose cluster was rebuilt; if that was only a drill, name this file", f)
 		}
 	}
-	out.Infof("using the backup %v", choices[0])
-	for _, warning := range SubdirectoryWarnings(path, choices[0].Time) {
+	out.Infof("using the backup %v", chosen)
+	for _, warning := range SubdirectoryWarnings(path, chosen.Time) {
 		out.Infof("warning: %s", warning)
 	}
-	return choices[0].Path, nil
+	return chosen.Path, nil
 }
 
 // SubdirectoryWarnings returns warnings about backups one level below dir that were created after the given time in
@@ -142,8 +150,9 @@ func SubdirectoryWarnings(dir string, after int64) (warnings []string) {
 	return warnings
 }
 
-// currentClusters returns the candidates that no other supersedes. If the preferred cluster is among the candidates,
-// it returns that and its successors: a successor may be the real cluster or only a drill, so the user must choose.
+// currentClusters returns the candidates, one file per cluster, whose cluster has no successor with a backup that is
+// at least as recent. If the preferred cluster is among the candidates, the result is instead its file and those of
+// such successors: a successor may be the real cluster or only a rehearsal, so the user must choose.
 func currentClusters(candidates map[File]*fsm.BackupSummary, preferred string) (current []File) {
 	files := slices.SortedFunc(maps.Keys(candidates), func(a, b File) int { return cmp.Compare(a.Path, b.Path) })
 	for _, f := range files {

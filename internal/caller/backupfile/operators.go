@@ -22,7 +22,9 @@ func ConfirmedOperators(b *fsm.BackupSummary, known *client.ClusterFile) (none f
 	} else if err := checks.Err(); err != nil {
 		return none, err
 	} else if checks.Older {
+		// The pinned set is newer than every set in the backup.
 		return trust.OperatorSetFromWire(known.Cluster.ID, *known.Operators)
 	}
+	// The backup's chain of sets, each signed by the previous one, contains the pinned set.
 	return b.Sets[len(b.Sets)-1], nil
 }

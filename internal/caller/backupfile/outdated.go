@@ -40,6 +40,8 @@ func OutdatedWarnings(
 		}
 	}
 	if known != nil && known.Cluster.ID == b.Cluster.String() {
+		// checks.Older shows a later change of the operators or the policy. The incarnation and the count of
+		// membership changes show a later restore or change of the members.
 		cluster, _ := b.State.Cluster()
 		checks, _ := CheckOrigin(b, known)
 		atBackup := api.Cluster{Incarnation: b.Incarnation, Changes: cluster.Changes}

@@ -56,6 +56,7 @@ func Parse(path string, content []byte) (File, error) {
 			return File{parsed, path, content[:size]}, nil
 		}
 	}
+	// The content is not a valid binary file, but may be the text form.
 	if text := normalise(content[:min(len(content), escrow.MaxFileSize)]); paperStart.MatchString(text) {
 		decoded, err := decodePaper(text)
 		if len(content) > escrow.MaxFileSize {
@@ -79,7 +80,9 @@ func Parse(path string, content []byte) (File, error) {
 
 // List returns the escrow files in dir, newest first, and an error for each one that cannot be read.
 func List(dir string) (files []File, unreadable []error) {
-	var mistyped []error // text forms that ReadDir does not report, because they have another extension
+	// ReadDir tries files of any name, but reports a parse error only for *.escrow. A text form with a typing error
+	// must be reported whatever its name, so those errors are collected here.
+	var mistyped []error
 	files, unreadable = userfile.ReadDir(dir, ".escrow", func(file *os.File) (File, error) {
 		content, err := io.ReadAll(io.LimitReader(file, escrow.MaxFileSize+1))
 		if err != nil {

@@ -20,13 +20,18 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// The text form of an escrow file is specified in docs/format.md. Its data consists of the version (1 byte), the number
-// of lines (2), the start of the binary file's checksum (8), and the rest of that file, compressed with DEFLATE.
+// The text form of an escrow file is for storage on paper, and is specified in docs/format.md. Each line consists of a
+// three-digit number, data in base32, and a four-character checksum that locates typing errors.
+//
+// The data starts with a header: the version (1 byte), the number of lines (2 bytes), and a prefix of the SHA-256
+// checksum that ends the binary file. The binary file follows, without its checksum and compressed with DEFLATE.
 const (
-	paperVersion    = 1
-	paperHeaderSize = 11
-	bytesPerLine    = 30
-	maxLines        = 999
+	paperVersion       = 1
+	checksumOffset     = 3
+	checksumPrefixSize = 8
+	paperHeaderSize    = checksumOffset + checksumPrefixSize
+	bytesPerLine       = 30
+	maxLines           = 999
 )
 
 const paperHeading = `keycustodian escrow share of %[1]s; %[2]d of %[3]d shares are needed
@@ -63,7 +68,7 @@ func (f File) PaperText() string {
 	header := binary.BigEndian.AppendUint16([]byte{paperVersion}, uint16(count))
 	heading := fmt.Sprintf(paperHeading, f.PersonName, f.Sharing.Plan.Threshold, len(f.People), f.KCV(),
 		f.SharingHash(), words.Time(time.UnixMilli(f.Time)), f.Person().Recipient)
-	return heading + formatLines(slices.Concat(header, f.Content[end:end+8], body.Bytes()))
+	return heading + formatLines(slices.Concat(header, f.Content[end:end+checksumPrefixSize], body.Bytes()))
 }
 
 // formatLines returns data as numbered lines with checksums.
@@ -93,13 +98,15 @@ func normalise(content []byte) string {
 // parseLines returns the data of the lines with a correct checksum, by their numbers. It skips all other lines, because
 // a mistyped line cannot be distinguished from a heading or from a printer's footer.
 func parseLines(text string) (map[int][]byte, error) {
+	// In a match m, m[1] is the line's number, m[2] its data, and m[3] its checksum.
 	matches := dataLine.FindAllStringSubmatch(text, -1)
 	isFirst := func(m []string) bool { return m[1] == "001" && m[3] == lineChecksum(m[2], 1, m[2]) }
-	first := slices.IndexFunc(matches, isFirst)
+	first := slices.IndexFunc(matches, isFirst) // without a correct first line, no other line can be checked
 	lines, previous := map[int][]byte{}, 0
 	for _, m := range matches {
 		number, _ := strconv.Atoi(m[1])
 		data, err := crockford.DecodeString(m[2])
+		// The first line of a second sheet also counts as correct, so that it is reported as a duplicate.
 		isCorrect := first >= 0 && (isFirst(m) || m[3] == lineChecksum(matches[first][2], number, m[2]))
 		switch {
 		case err != nil || !isCorrect: // skip the line
@@ -127,7 +134,8 @@ func decodePaper(text string) ([]byte, error) {
 		return nil, fmt.Errorf("it has version %d, which requires a later release", data[0])
 	}
 	var faulty []string
-	for number := 2; number <= min(int(binary.BigEndian.Uint16(data[1:])), maxLines); number++ {
+	lineCount := min(int(binary.BigEndian.Uint16(data[1:])), maxLines)
+	for number := 2; number <= lineCount; number++ {
 		if lines[number] == nil {
 			faulty = append(faulty, fmt.Sprintf("line %03d", number))
 		}
@@ -139,7 +147,7 @@ func decodePaper(text string) ([]byte, error) {
 	body := flate.NewReader(bytes.NewReader(data[paperHeaderSize:]))
 	content, err := io.ReadAll(io.LimitReader(body, escrow.MaxFileSize))
 	sum := sha256.Sum256(content)
-	if err != nil || !bytes.HasPrefix(sum[:], data[3:paperHeaderSize]) {
+	if err != nil || !bytes.HasPrefix(sum[:], data[checksumOffset:paperHeaderSize]) {
 		return nil, errors.New("each line matches its checksum, but the whole file does not")
 	}
 	return append(content, sum[:]...), nil

@@ -10,24 +10,26 @@ import (
 // OffsiteAdvice is the first advice after a rekey, and after the retirement of a DKEK.
 const OffsiteAdvice = "take the new backup off site, or check that your fetcher has stored one since"
 
-// RetirementAdvice lists the files to destroy and to retain once the former DKEK of d has been retired. It names
-// those that are in dir, and returns nil while the cluster still needs that DKEK.
+// RetirementAdvice returns messages that explain which escrow files to destroy and which to retain after a rekey, once
+// the former DKEK has been retired. The messages include the paths of such files in dir. The result is nil if there
+// was no rekey, or if the cluster still needs the former DKEK.
 //
-// d is the unverified report of one node, so a file is named for destruction only if dir has a newer one to keep.
+// d is the DKEK status as one node reports it, and is not verified. A file is therefore listed for destruction only
+// if dir has a newer file of the current DKEK.
 func RetirementAdvice(dir string, d api.DKEK) []string {
-	// A follower can still report the step that has just ended.
+	// RekeyRetire, the last step, is accepted too, because a lagging follower may still report it after it has ended.
 	if d.Rekey == nil || (d.Rekey.Step != api.RekeyDone && d.Rekey.Step != api.RekeyRetire) {
 		return nil
 	}
 	caution := "keys that were wrapped outside the cluster, as with sc-hsm-tool, may need the old files"
 	for _, device := range d.FormerDevices {
-		if device.OnlyCopies != "" {
+		if device.OnlyCopies != "" { // a list of the device's objects of which the cluster has no copy
 			caution += ", and when the nodes last reported, the cluster had no copy of " +
 				device.OnlyCopies + " in device " + device.Serial
 		}
 	}
 	files, _ := List(dir)
-	var keep, destroy string
+	var keep, destroy string  // lists of files, formatted for the end of a message
 	for _, f := range files { // newest first
 		entry := fmt.Sprintf("; %s (sharing %.16s, cluster %.8s)",
 			words.ShellQuote(f.Path), f.SharingHash(), f.clusterID())
@@ -37,6 +39,7 @@ func RetirementAdvice(dir string, d api.DKEK) []string {
 			destroy += entry
 		}
 	}
+	// identification ends a format whose arguments are a KCV, which it prints a second time, and a list of files.
 	const identification = `nodectl dkek check prints "KCV %[1]s" for those escrow files%s`
 	return []string{
 		OffsiteAdvice,

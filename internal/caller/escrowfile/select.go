@@ -11,7 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 )
 
-// A Preference reports whether a file is to be preferred to others.
+// A Preference reports whether [Select] should prefer a file to others. An escrow is one sharing of a DKEK among
+// people, with a file for each person, and a directory may contain the files of several escrows.
 type Preference func(File) bool
 
 // PreferSharing prefers the files of the escrow whose sharing has this hash.
@@ -49,7 +50,7 @@ func PreferencesForBackup(b *fsm.BackupSummary) []Preference {
 	}
 	mayBeComplete := func(f File) bool { // a backup omits very old ceremonies, and those that started after it
 		c, recorded := b.State.Ceremony(f.Ceremony)
-		return !recorded || c.Outcome == fsm.OutcomeOpen
+		return !recorded || c.Outcome == fsm.OutcomeOpen // still running when the backup was created
 	}
 	return []Preference{PreferDKEK(backupfile.RequiredKCV(b)), isComplete, mayBeComplete}
 }
@@ -93,8 +94,8 @@ func relatedClusters(files []File, ids ...string) map[string]bool {
 	for _, id := range ids {
 		clusters[id] = true
 	}
-	for known := 0; known < len(clusters)+len(dkeks); {
-		known = len(clusters) + len(dkeks)
+	for previousSize := 0; previousSize < len(clusters)+len(dkeks); { // until neither set grows
+		previousSize = len(clusters) + len(dkeks)
 		for _, f := range files {
 			if clusters[f.clusterID()] || dkeks[f.KCV()] {
 				clusters[f.clusterID()], dkeks[f.KCV()] = true, true

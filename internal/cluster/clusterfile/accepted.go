@@ -12,8 +12,11 @@ import (
 
 const acceptedSuffix = ".accepted"
 
-// acceptedFile lists the members that an operator has accepted. Listing the unaccepted members instead would be unsafe:
-// a release that does not know this file could add a member, which would then count as accepted.
+// acceptedFile is the content of FILE.accepted, a sidecar file next to the cluster file FILE. A new member can be added
+// to a cluster file before the operator has accepted its fingerprint, so the sidecar lists the accepted members.
+//
+// Listing the unaccepted members instead would be unsafe: an older program that ignores the sidecar could add a
+// member, which would then count as accepted.
 type acceptedFile struct {
 	Format  int            `json:"format"`
 	Cluster string         `json:"cluster"`

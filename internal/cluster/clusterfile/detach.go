@@ -12,8 +12,9 @@ import (
 // DetachSymlink replaces the symbolic link at path with a private copy of the cluster file that it points to, and
 // returns the link's target. It returns an error if path is not a symbolic link.
 //
-// The accepted and pending members are copied first. Without them, every member of the copy would count as accepted
-// and confirmed, and dropped members would be forgotten.
+// It first copies the sidecar files, which lie next to the link's target and record how far each member is trusted
+// (see [ReadAccepted] and [Pending]). Without them, every member of the copy would count as accepted by the operator
+// and confirmed by other members, and the record of removed members would be lost.
 func DetachSymlink(path string) (target string, err error) {
 	if target, err = os.Readlink(path); err != nil {
 		return "", err

@@ -13,24 +13,30 @@ import (
 
 const pendingSuffix = ".pending"
 
-// Pending holds the membership changes that await confirmation.
+// Pending holds the membership changes that await confirmation. It is stored in FILE.pending, a sidecar file next to
+// the cluster file FILE.
+//
+// A client learns of changes from the member lists that nodes report. One malicious node could report a false list,
+// so a change is confirmed only when enough members have reported it.
 type Pending struct {
 	// Unconfirmed lists the members that too few other members have reported. A client sends requests to them, but
 	// does not count their member lists as confirmation. An operator's command may also have added them to the
 	// cluster file.
 	Unconfirmed []api.Endpoint `json:"unconfirmed,omitempty"`
-	// Dropped lists the members that were removed from a cluster file with pinned operators because other members
-	// confirmed their removal. Clients no longer connect to them, but an operator signs nothing without them until
-	// nodectl cluster refresh has been run.
+	// Dropped lists the members whose removal other members have confirmed, but the operator has not. It is used only
+	// for a cluster file with pinned operators. Clients no longer connect to these members. However, a malicious leader
+	// can remove honest members, so the checks before an operator signs still count them, until the operator runs
+	// nodectl cluster refresh.
 	Dropped []api.Endpoint `json:"dropped,omitempty"`
-	// Announced is the version of the member list (see api.HeaderMembers) for which the members were last queried.
+	// Announced is the version of the member list that last caused the client to query the members. Nodes announce
+	// their version in the response header api.HeaderMembers.
 	Announced string `json:"announced,omitempty"`
 }
 
 type pendingFile struct {
-	Format  int    `json:"format"`
-	Cluster string `json:"cluster"`
-	List    string `json:"list"` // the version of the list in the cluster file
+	Format      int    `json:"format"`
+	Cluster     string `json:"cluster"`
+	ListVersion string `json:"list"` // the version of the member list in the cluster file
 	Pending
 }
 
@@ -44,13 +50,15 @@ func ReadPending(path string, cluster api.Cluster) (Pending, error) {
 		return Pending{}, err
 	}
 	var file pendingFile
+	err = textfile.JSON(content, &file, true /* strict */)
 	switch {
-	case textfile.JSON(content, &file, true /* strict */) != nil || file.Format != format:
+	case err != nil || file.Format != format:
 		return Pending{}, fmt.Errorf("%s is damaged: nodectl cluster refresh removes it",
 			sidecarPath(path, pendingSuffix))
-	case file.Cluster != cluster.ID:
+	case file.Cluster != cluster.ID: // the sidecar is left over from a previous cluster
 		return Pending{}, nil
-	case file.List != cluster.Version(): // somebody has replaced the cluster file, perhaps to get rid of a stolen key
+	case file.ListVersion != cluster.Version():
+		// Somebody has replaced the cluster file, perhaps to remove a stolen key, which Unconfirmed must not restore.
 		return Pending{Dropped: file.Dropped}, nil
 	}
 	return file.Pending, nil
@@ -66,7 +74,8 @@ func (p Pending) Write(path string, cluster api.Cluster) error {
 	return nil
 }
 
-// isStored reports whether ReadPending returns p. It ignores a leftover Announced, which names no member.
+// isStored reports whether ReadPending returns p. If p.Announced is empty, the stored value of that field is ignored,
+// because it adds or removes no member.
 func (p Pending) isStored(path string, cluster api.Cluster) bool {
 	stored, err := ReadPending(path, cluster)
 	return err == nil && (p.Announced == "" || p.Announced == stored.Announced) &&

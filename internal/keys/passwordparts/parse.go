@@ -20,7 +20,11 @@ var Labels = []string{"Prime", "Share ID", "Share value"}
 // lineNames are the names of those lines in error messages.
 var lineNames = []string{"prime", "share ID", "share value"}
 
-// A part holds the values parsed from one custodian's text, which may be incomplete.
+// These are the positions of the lines in a part, in Labels and in lineNames.
+const primeLine, idLine, valueLine = 0, 1, 2
+
+// A part is one person's (custodian's) Shamir share of the password of a DKEK share file: the point (id, value) of a
+// polynomial modulo prime. It may be incomplete, because the lines are checked as they are typed.
 type part struct {
 	lines     int // the number of lines parsed
 	prime     field
@@ -43,11 +47,11 @@ func (p *Parts) parsePart(text []byte) (part, error) {
 		line = bytes.TrimPrefix(line, label)
 		var err error
 		switch parsed.lines {
-		case 0:
+		case primeLine:
 			err = p.parsePrime(line, &parsed)
-		case 1:
+		case idLine:
 			err = p.parseID(line, &parsed)
-		case 2:
+		case valueLine:
 			err = p.parseValue(line, &parsed)
 		}
 		if err != nil {
@@ -59,7 +63,7 @@ func (p *Parts) parsePart(text []byte) (part, error) {
 }
 
 func (p *Parts) parsePrime(digits []byte, parsed *part) error {
-	number, err := parseHex(digits, lineNames[0])
+	number, err := parseHex(digits, lineNames[primeLine])
 	parsed.prime = field(number)
 	switch {
 	case err != nil:
@@ -80,7 +84,7 @@ func (p *Parts) parseID(digits []byte, parsed *part) error {
 		digits, base = rest, 16
 	}
 	if len(digits) <= 3 { // longer text may be a secret share value, and a string cannot be wiped
-		parsed.id, _ = strconv.ParseUint(string(digits), base, 16)
+		parsed.id, _ = strconv.ParseUint(string(digits), base, 16) // invalid text yields 0, which is rejected below
 	}
 	switch {
 	case parsed.id == 0 || parsed.id > Max:
@@ -92,7 +96,7 @@ func (p *Parts) parseID(digits []byte, parsed *part) error {
 }
 
 func (p *Parts) parseValue(digits []byte, parsed *part) (err error) {
-	parsed.value, err = parseHex(digits, lineNames[2])
+	parsed.value, err = parseHex(digits, lineNames[valueLine])
 	if err == nil && parsed.value >= uint64(parsed.prime) {
 		err = errors.New(
 			"the share value is larger than the prime: a digit is wrong, or it belongs to another share file")
@@ -125,10 +129,10 @@ func normalise(text []byte) []byte {
 		case r == '\n' || r == '\r':
 			out = append(out, '\n')
 		case text[0] >= 0xFE, r == 0: // skip the byte-order mark and the zero bytes of UTF-16
-		case unicode.IsSpace(r), strings.ContainsRune(":-\uFEFF", r):
+		case unicode.IsSpace(r), strings.ContainsRune(":-\uFEFF", r): // skip
 		case r < utf8.RuneSelf:
 			out = append(out, byte(unicode.ToLower(r)))
-		default:
+		default: // not ASCII: substitute a character that the parsers reject
 			out = append(out, '?')
 		}
 		text = text[length:]

@@ -66,6 +66,7 @@ func (p *Parts) Passwords() []*secret.Bytes {
 	remainder := secret.New(valueSize)
 	passwords := []*secret.Bytes{remainder}
 	remainder.With(func(sum []byte) {
+		// Lagrange interpolation at 0. With exposes a secret's bytes, so the sum accumulates in remainder itself.
 		for i, value := range p.values {
 			value.With(func(y []byte) {
 				term := p.prime.mul(binary.BigEndian.Uint64(y), p.prime.lagrangeCoefficient(p.ids, i))

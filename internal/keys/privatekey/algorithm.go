@@ -22,23 +22,29 @@ var unsupportedNames = map[string]string{
 // DescribeUnsupported describes an unsupported PKCS #8 or SEC 1 key for an error message. It returns "" if der is in
 // neither format, or if the key is supported: RSA, Ed25519, or EC on one of the named curves P-224 to P-521.
 func DescribeUnsupported(der []byte) string {
+	// Both formats are a sequence that starts with a version:
+	//
+	//	PKCS #8: version, algorithm (whose parameters are the curve of an EC key), private key
+	//	SEC 1:   version, private key, [0] curve
 	var parts []asn1.RawValue // they point into der, so no secret is copied
 	if _, err := asn1.Unmarshal(der, &parts); err != nil || len(parts) < 3 || parts[0].Tag != asn1.TagInteger {
 		return ""
 	}
 	var id pkix.AlgorithmIdentifier
 	var curve []byte
-	switch _, err := asn1.Unmarshal(parts[1].FullBytes, &id); {
-	case err == nil && id.Algorithm.String() == "1.2.840.10045.2.1": // id-ecPublicKey
+	_, pkcs8Err := asn1.Unmarshal(parts[1].FullBytes, &id)
+	switch {
+	case pkcs8Err == nil && id.Algorithm.String() == "1.2.840.10045.2.1": // id-ecPublicKey
 		curve = id.Parameters.FullBytes
 	case parts[2].Class == asn1.ClassContextSpecific && parts[2].Tag == 0: // SEC 1
 		curve = parts[2].Bytes
-	case err != nil:
+	case pkcs8Err != nil:
 		return ""
 	}
-	// For an EC key, look up the curve's OID instead of the algorithm's.
-	if _, err := asn1.Unmarshal(curve, &id.Algorithm); curve != nil && err != nil {
-		return "an EC key with explicit parameters: openssl ec -param_enc named_curve converts it"
+	if curve != nil { // for an EC key, the curve's OID replaces the algorithm's
+		if _, err := asn1.Unmarshal(curve, &id.Algorithm); err != nil {
+			return "an EC key with explicit parameters: openssl ec -param_enc named_curve converts it"
+		}
 	}
 	name, known := unsupportedNames[id.Algorithm.String()]
 	switch {

@@ -31,22 +31,22 @@ const (
 type encryptedKey struct {
 	Scheme struct {
 		Algorithm asn1.ObjectIdentifier
-		Values    struct{ Derivation, Cipher pkix.AlgorithmIdentifier }
+		Params    struct{ KDF, Cipher pkix.AlgorithmIdentifier }
 	}
-	Sealed []byte
+	Ciphertext []byte
 }
 
 type pbkdf2Params struct {
-	Salt   []byte
-	Rounds *big.Int
-	Size   int                      `asn1:"optional"`
-	Random pkix.AlgorithmIdentifier `asn1:"optional"` // the pseudorandom function; HMAC-SHA-1 by default
+	Salt    []byte
+	Rounds  *big.Int
+	KeySize int                      `asn1:"optional"`
+	PRF     pkix.AlgorithmIdentifier `asn1:"optional"` // the pseudorandom function; HMAC-SHA-1 by default
 }
 
 type scryptParams struct {
 	Salt    []byte
 	N, R, P int64
-	Size    int `asn1:"optional"`
+	KeySize int `asn1:"optional"`
 }
 
 var (
@@ -58,8 +58,8 @@ var (
 		"1.2.840.113549.2.10": sha512.New384, "1.2.840.113549.2.11": sha512.New,
 	}
 	ciphersByID = map[string]struct {
-		size int
-		new  func([]byte) (cipher.Block, error)
+		keySize int
+		new     func([]byte) (cipher.Block, error)
 	}{
 		"2.16.840.1.101.3.4.1.2": {16, aes.NewCipher}, "2.16.840.1.101.3.4.1.22": {24, aes.NewCipher},
 		"2.16.840.1.101.3.4.1.42": {32, aes.NewCipher}, "1.2.840.113549.3.7": {24, des.NewTripleDESCipher},
@@ -78,16 +78,17 @@ func DecryptPKCS8(der []byte, passphrases PassphraseFunc) ([]byte, error) {
 // of parse. For each passphrase that is tried, parse takes ownership of the plaintext, including its padding. It must
 // return [ErrPassphrase] if the plaintext shows that the passphrase was wrong.
 func DecryptPBES2(der []byte, passphrases PassphraseFunc, parse func(plain []byte) ([]byte, error)) ([]byte, error) {
-	var sealed encryptedKey
-	if _, err := asn1.Unmarshal(der, &sealed); err != nil || !sealed.Scheme.Algorithm.Equal(pbes2) {
+	var info encryptedKey
+	if _, err := asn1.Unmarshal(der, &info); err != nil || !info.Scheme.Algorithm.Equal(pbes2) {
 		return nil, errScheme
 	}
-	cipherSpec, known := ciphersByID[sealed.Scheme.Values.Cipher.Algorithm.String()]
+	params, ciphertext := info.Scheme.Params, info.Ciphertext
+	cipherSpec, known := ciphersByID[params.Cipher.Algorithm.String()]
 	var iv []byte
-	if _, err := asn1.Unmarshal(sealed.Scheme.Values.Cipher.Parameters.FullBytes, &iv); err != nil || !known {
+	if _, err := asn1.Unmarshal(params.Cipher.Parameters.FullBytes, &iv); err != nil || !known {
 		return nil, errScheme
 	}
-	derive, err := parseKDF(sealed.Scheme.Values.Derivation, cipherSpec.size)
+	derive, err := parseKDF(params.KDF, cipherSpec.keySize)
 	if err != nil {
 		return nil, err
 	}
@@ -98,11 +99,11 @@ func DecryptPBES2(der []byte, passphrases PassphraseFunc, parse func(plain []byt
 		}
 		defer secret.Wipe(key)
 		block, err := cipherSpec.new(key)
-		if err != nil || len(iv) != block.BlockSize() || len(sealed.Sealed) == 0 || len(sealed.Sealed)%len(iv) != 0 {
+		if err != nil || len(iv) != block.BlockSize() || len(ciphertext) == 0 || len(ciphertext)%len(iv) != 0 {
 			return nil, errScheme
 		}
-		plain := make([]byte, len(sealed.Sealed))
-		cipher.NewCBCDecrypter(block, iv).CryptBlocks(plain, sealed.Sealed)
+		plain := make([]byte, len(ciphertext))
+		cipher.NewCBCDecrypter(block, iv).CryptBlocks(plain, ciphertext)
 		return parse(plain)
 	})
 }
@@ -125,7 +126,7 @@ func parseKDF(kdf pkix.AlgorithmIdentifier, size int) (func(passphrase string) (
 	case kdf.Algorithm.Equal(pbkdf2ID):
 		var v pbkdf2Params
 		_, err := asn1.Unmarshal(kdf.Parameters.FullBytes, &v)
-		prf := hashesByID[v.Random.Algorithm.String()]
+		prf := hashesByID[v.PRF.Algorithm.String()]
 		if err != nil || prf == nil || v.Rounds.Sign() < 0 {
 			return nil, errScheme
 		}
@@ -137,6 +138,7 @@ func parseKDF(kdf pkix.AlgorithmIdentifier, size int) (func(passphrase string) (
 		if _, err := asn1.Unmarshal(kdf.Parameters.FullBytes, &v); err != nil || v.N < 2 || v.R < 1 || v.P < 1 {
 			return nil, errScheme
 		}
+		// The first two limits are tested by division, so that the product in the third cannot overflow.
 		if v.N > maxScryptMemory/128/v.R || v.P > maxScryptBlocks/v.R || v.N*v.R*v.P > maxScryptWork {
 			return nil, fmt.Errorf("it asks for scrypt with N=%d, r=%d, p=%d, and the limits are %d MiB of memory, "+
 				"%d for r*p and %d for N*r*p", v.N, v.R, v.P, maxScryptMemory>>20, maxScryptBlocks, maxScryptWork)

@@ -52,7 +52,7 @@ func DecryptPEM(block *pem.Block, passphrases PassphraseFunc) ([]byte, error) {
 		if err != nil && !errors.Is(err, x509.IncorrectPasswordError) {
 			return nil, errScheme
 		}
-		return extractKey(plain)
+		return extractKey(plain) // after IncorrectPasswordError, plain is nil, which yields ErrPassphrase
 	})
 }
 
@@ -85,7 +85,7 @@ func ParseOpenSSH(block *pem.Block, passphrases PassphraseFunc) (crypto.PrivateK
 		case err != nil:
 			return nil, fmt.Errorf("its key of OpenSSH cannot be read (%.100v): RSA, ECDSA and Ed25519 can, unless "+
 				"the key is in a FIDO token; ssh-keygen -p -a 16 -Z aes256-ctr changes its rounds and cipher", err)
-		case isEdwards:
+		case isEdwards: // package ssh returns a pointer, whereas the standard library expects a value
 			return *edwards, nil
 		}
 		return key, nil

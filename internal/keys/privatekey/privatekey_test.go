@@ -34,14 +34,14 @@ func TestOnlyTheRightPassphraseDecrypts(t *testing.T) {
 	only := func(p string) PassphraseFunc { return func() ([]string, error) { return []string{p}, nil } }
 	for i := range 1200 {
 		key, salt, iv := must(x509.MarshalPKCS8PrivateKey(ed25519.NewKeyFromSeed(draw(32)))), draw(8), draw(16)
-		file := encryptedKey{Sealed: append(bytes.Clone(key), draw(16)...)}
-		v := &file.Scheme.Values
-		file.Scheme.Algorithm, v.Derivation.Algorithm = pbes2, pbkdf2ID
-		v.Derivation.Parameters.FullBytes = must(asn1.Marshal(pbkdf2Params{Salt: salt, Rounds: big.NewInt(2)}))
+		file := encryptedKey{Ciphertext: append(bytes.Clone(key), draw(16)...)}
+		v := &file.Scheme.Params
+		file.Scheme.Algorithm, v.KDF.Algorithm = pbes2, pbkdf2ID
+		v.KDF.Parameters.FullBytes = must(asn1.Marshal(pbkdf2Params{Salt: salt, Rounds: big.NewInt(2)}))
 		v.Cipher.Algorithm = asn1.ObjectIdentifier{2, 16, 840, 1, 101, 3, 4, 1, 2 + i%3*20 + i%2*4}
 		v.Cipher.Parameters.FullBytes = must(asn1.Marshal(iv))
 		block := must(aes.NewCipher(must(pbkdf2.Key(sha1.New, "right", salt, 2, 16+i%3*8))))
-		cipher.NewCBCEncrypter(block, iv).CryptBlocks(file.Sealed, file.Sealed)
+		cipher.NewCBCEncrypter(block, iv).CryptBlocks(file.Ciphertext, file.Ciphertext)
 		der := append(must(asn1.Marshal(file)), draw(i%5)...)
 		if plain, err := DecryptPKCS8(der, only("right")); !bytes.Equal(plain, key) || DescribeUnsupported(plain) != "" {
 			t.Fatalf("file %d: %v", i, err)

@@ -30,11 +30,11 @@ func ReplaceSPKI(tbs, spki []byte) (rewritten, previous []byte, err error) {
 	}
 	var spkiIndex int
 	switch {
-	case len(fields) == 4: // a request
+	case len(fields) == 4: // a request: version, subject, key, attributes
 		spkiIndex = 2
 	case len(fields) > 5 && fields[0].Class == asn1.ClassUniversal: // a version 1 certificate omits its version
 		spkiIndex = 5
-	case len(fields) > 6:
+	case len(fields) > 6: // a certificate: version, serial number, algorithm, issuer, validity, subject, key
 		spkiIndex = 6
 	default:
 		return nil, nil, errors.New("neither a certificate nor a request")
@@ -67,7 +67,8 @@ func parseAnyKey[T any](
 	if parseErr == nil {
 		return parsed, nil
 	}
-	var parts []asn1.RawValue
+	// Unless der turns out to contain a supported EC key, the original error is returned.
+	var parts []asn1.RawValue // the signed part, the algorithm and the signature
 	if rest, err := asn1.Unmarshal(der, &parts); err != nil || len(rest) > 0 || len(parts) == 0 {
 		return nil, parseErr
 	}

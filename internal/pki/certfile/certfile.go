@@ -27,7 +27,7 @@ type Pair struct {
 	failures    int   // number of consecutive failed reloads
 }
 
-// Open loads the files at the given paths. If that fails, Current returns nil and Warning gives the reason.
+// Open loads the files at the given paths. If that fails, Current returns nil and Warning returns the reason.
 func Open(cert, key string) *Pair {
 	p := &Pair{certPath: cert, keyPath: key}
 	p.ReloadIfChanged()
@@ -47,24 +47,31 @@ func (p *Pair) ReloadIfChanged() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	// Stat before reading, so that the next call detects a write that happens during the read.
-	infos, err := p.stat()
-	if err == nil && p.current != nil && sameFiles(infos, p.loadedInfos) {
-		p.err, p.failures = nil, 0
-		return false
-	}
-
-	var loaded tls.Certificate
-	if err == nil {
-		loaded, err = load(p.certPath, p.keyPath)
-	}
+	replaced, err := p.reloadLocked()
 	if err != nil {
 		p.err = err
 		p.failures++
 		return false
 	}
-	p.loadedInfos, p.current, p.err, p.failures = infos, &loaded, nil, 0
-	return true
+	p.err, p.failures = nil, 0
+	return replaced
+}
+
+func (p *Pair) reloadLocked() (replaced bool, err error) {
+	// Stat before reading, so that the next call detects a write that happens during the read.
+	infos, err := p.stat()
+	if err != nil {
+		return false, err
+	}
+	if p.current != nil && sameFiles(infos, p.loadedInfos) {
+		return false, nil
+	}
+	loaded, err := load(p.certPath, p.keyPath)
+	if err != nil {
+		return false, err
+	}
+	p.loadedInfos, p.current = infos, &loaded
+	return true, nil
 }
 
 func (p *Pair) stat() (infos [2]os.FileInfo, err error) {

@@ -14,6 +14,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 )
 
+// One set of certificates can contain several chains for a key, because a CA may have been renewed, or certified by
+// several other CAs (cross-signed). This file searches for the best chain. A root is a self-signed certificate.
+//
+// Signatures are checked through a [verifier], which caches the results. Checks on some curves are slow, so a
+// verifier performs only maxSlowLinks of those. It is then exhausted, and fails every check that is not cached.
+
 const (
 	// maxAlternatives bounds a search, since cross-signatures allow exponentially many chains.
 	maxAlternatives = 64
@@ -32,8 +38,8 @@ func IsCAWithUsage(c *x509.Certificate, usage x509.KeyUsage) bool {
 }
 
 func (v *verifier) isCAWithUsage(c *x509.Certificate, usage x509.KeyUsage) bool {
-	oldRoot := !c.BasicConstraintsValid && (c.Version < 3 || c.KeyUsage != 0) && v.issued(c, c)
-	return (c.IsCA || oldRoot) && (c.KeyUsage == 0 || c.KeyUsage&usage != 0)
+	isLegacyRoot := !c.BasicConstraintsValid && (c.Version < 3 || c.KeyUsage != 0) && v.isSelfSigned(c)
+	return (c.IsCA || isLegacyRoot) && (c.KeyUsage == 0 || c.KeyUsage&usage != 0)
 }
 
 // SameSubjectAndKey reports whether two certificates have the same subject and the same key.
@@ -61,10 +67,11 @@ func BuildChain(public []byte, all []*x509.Certificate) (chain Chain, others []*
 
 	s := newSearch(all)
 	isValidNow := func(c *x509.Certificate) bool { return Chain{c}.Problems(s.now) == nil }
-	first := leaves[max(0, slices.IndexFunc(leaves, isValidNow))]
-	chain = s.bestChain(nil, func(c *x509.Certificate) bool {
-		return SameSubjectAndKey(c, first) && s.sameIssuer(c, first) && !c.NotBefore.Before(first.NotBefore)
-	})
+	leaf := leaves[max(0, slices.IndexFunc(leaves, isValidNow))] // leaves[0] if none is valid
+	isLeafOrRenewal := func(c *x509.Certificate) bool {
+		return SameSubjectAndKey(c, leaf) && s.sameIssuer(c, leaf) && !c.NotBefore.Before(leaf.NotBefore)
+	}
+	chain = s.bestChain(nil, isLeafOrRenewal)
 	if s.isExhausted() {
 		return nil, nil, errTooManyLinks
 	}
@@ -74,7 +81,7 @@ func BuildChain(public []byte, all []*x509.Certificate) (chain Chain, others []*
 // sameIssuer reports whether two certificates with the same subject and key name the same issuing CA.
 func (v *verifier) sameIssuer(a, b *x509.Certificate) bool {
 	return certnames.EqualDN(a.RawIssuer, b.RawIssuer) && !keyIDsConflict(a.AuthorityKeyId, b.AuthorityKeyId) &&
-		v.issued(a, a) == v.issued(b, b)
+		v.isSelfSigned(a) == v.isSelfSigned(b)
 }
 
 // Contains reports whether a certificate is in the chain.
@@ -86,13 +93,15 @@ func (chain Chain) Extend(all []*x509.Certificate) Chain { return newSearch(all)
 
 // CanExtend reports whether c can be appended to chain, which must not be empty. c must have issued the last
 // certificate, which must not be a root. c must also not lead back into the chain, as happens when two CA keys
-// have certified each other with link certificates.
+// have certified each other.
 func CanExtend(chain Chain, c *x509.Certificate) bool { return new(verifier).canExtend(chain, c) }
 
 func (v *verifier) canExtend(chain Chain, c *x509.Certificate) bool {
 	last := chain[len(chain)-1]
 	loops := func(existing *x509.Certificate) bool { return SameSubjectAndKey(existing, c) || v.issued(existing, c) }
-	return v.issued(c, last) && !v.issued(last, last) && !slices.ContainsFunc(chain, loops) && !v.isExhausted()
+	continuesChain := v.issued(c, last) && !v.isSelfSigned(last)
+	// Exhaustion is tested last, because an exhausted verifier may have missed a loop.
+	return continuesChain && !slices.ContainsFunc(chain, loops) && !v.isExhausted()
 }
 
 // search holds the state of a depth-first search for the best chain.
@@ -104,8 +113,8 @@ type search struct {
 }
 
 func newSearch(all []*x509.Certificate) *search {
-	return &search{all: slices.CompactFunc(slices.SortedStableFunc(slices.Values(all), newestFirst),
-		(*x509.Certificate).Equal), now: time.Now()}
+	sorted := slices.SortedStableFunc(slices.Values(all), newestFirst)
+	return &search{all: slices.CompactFunc(sorted, (*x509.Certificate).Equal), now: time.Now()}
 }
 
 func newestFirst(a, b *x509.Certificate) int {
@@ -119,16 +128,17 @@ func (s *search) extend(chain Chain) Chain {
 // bestChain returns the best chain that continues start with a certificate for which isCandidate is true, or start
 // if there is none. Once the search has explored maxAlternatives, it follows only the first candidate.
 func (s *search) bestChain(start Chain, isCandidate func(*x509.Certificate) bool) Chain {
-	best, n := start, len(start)
+	best := start
 	for _, c := range s.all {
-		if (len(best) > n && s.alternatives >= maxAlternatives) || !isCandidate(c) {
+		isAlternative := len(best) > len(start) // an earlier candidate has already continued start
+		if (isAlternative && s.alternatives >= maxAlternatives) || !isCandidate(c) {
 			continue
 		}
-		if len(best) > n {
+		if isAlternative {
 			s.alternatives++
 		}
 		next := s.extend(append(slices.Clip(start), c))
-		if len(best) == n || slices.Compare(s.rank(next, n), s.rank(best, n)) < 0 {
+		if !isAlternative || slices.Compare(s.rank(next, len(start)), s.rank(best, len(start))) < 0 {
 			best = next
 		}
 	}
@@ -139,7 +149,7 @@ func (s *search) bestChain(start Chain, isCandidate func(*x509.Certificate) bool
 // common, so the expiry of those certificates is ignored.
 func (s *search) rank(chain Chain, shared int) []int64 {
 	var rootless int64
-	if last := chain[len(chain)-1]; !s.issued(last, last) {
+	if !s.isSelfSigned(chain[len(chain)-1]) {
 		rootless = 1
 	}
 	expires, _ := chain[shared:].Expiry()
@@ -151,14 +161,14 @@ func (s *search) rank(chain Chain, shared int) []int64 {
 // from a different CA, which would change who trusts the chain, or if the result has more [Chain.Problems].
 func (chain Chain) ReplaceIssuer(c *x509.Certificate) (Chain, error) {
 	at := slices.IndexFunc(chain, func(existing *x509.Certificate) bool { return SameSubjectAndKey(existing, c) })
-	if at < 1 || c.Equal(chain[at]) {
+	if at < 1 || c.Equal(chain[at]) { // index 0 is the leaf, which is never replaced
 		return nil, nil
 	}
 	old, renewed, now := chain[at], slices.Clone(chain), time.Now()
 	renewed[at] = c
 	var v verifier
 	sameCA := v.sameIssuer(c, old)
-	if at+1 < len(chain) {
+	if at+1 < len(chain) { // the chain contains old's issuer, so check the signature instead of the names
 		sameCA = v.issued(chain[at+1], c)
 	}
 	switch problems := v.problems(renewed, now); {
@@ -172,7 +182,7 @@ func (chain Chain) ReplaceIssuer(c *x509.Certificate) (Chain, error) {
 	return renewed, nil
 }
 
-// Problems returns the reasons why verifiers may reject the chain at time now. It does not check name constraints.
+// Problems returns the reasons why other programs may reject the chain at time now. It does not check name constraints.
 func (chain Chain) Problems(now time.Time) []error { return new(verifier).problems(chain, now) }
 
 func (v *verifier) problems(chain Chain, now time.Time) (problems []error) {

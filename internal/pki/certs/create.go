@@ -23,6 +23,7 @@ import (
 func CreateRequest(template x509.CertificateRequest, key crypto.Signer) ([]byte, error) {
 	template.SignatureAlgorithm = x509.UnknownSignatureAlgorithm
 	recorder := &tbsRecorder{public: keyOrPlaceholder(key.Public())}
+	// The recorder always makes the call fail, so the error matters only if nothing was recorded.
 	if _, err := x509.CreateCertificateRequest(rand.Reader, &template, recorder); recorder.tbs == nil {
 		return nil, err
 	}
@@ -48,7 +49,7 @@ func Create(template, parent x509.Certificate, subject crypto.PublicKey, key cry
 	recorder := &tbsRecorder{public: keyOrPlaceholder(key.Public())}
 	parent.PublicKey, template.SignatureAlgorithm = recorder.public, AlgorithmFor(key.Public()).id
 	_, err := x509.CreateCertificate(rand.Reader, &template, &parent, keyOrPlaceholder(subject), recorder)
-	if recorder.tbs == nil {
+	if recorder.tbs == nil { // as in CreateRequest, err is otherwise the recorder's own
 		return nil, err
 	}
 	return signWithSubjectKey(key, recorder.tbs, subject)
@@ -104,6 +105,7 @@ func AlgorithmFor(public crypto.PublicKey) Algorithm {
 	// These are AlgorithmIdentifiers in DER. ecdsaWithSHA2 omits the last byte, which selects the hash.
 	const ecdsaWithSHA2 = "\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03"
 	const sha256WithRSA = "\x30\x0d\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0b\x05\x00"
+	const pureEd25519 = "\x30\x05\x06\x03\x2b\x65\x70"
 	switch public := public.(type) {
 	case *rsa.PublicKey:
 		return Algorithm{[]byte(sha256WithRSA), crypto.SHA256, x509.SHA256WithRSA}
@@ -116,7 +118,7 @@ func AlgorithmFor(public crypto.PublicKey) Algorithm {
 		}
 		return Algorithm{[]byte(ecdsaWithSHA2 + "\x02"), crypto.SHA256, x509.ECDSAWithSHA256}
 	}
-	return Algorithm{[]byte("\x30\x05\x06\x03\x2b\x65\x70"), 0, x509.PureEd25519}
+	return Algorithm{DER: []byte(pureEd25519), id: x509.PureEd25519}
 }
 
 // Sign returns the certificate, request or CRL whose signed part is tbs. It verifies the new signature.
@@ -126,9 +128,8 @@ func Sign(key crypto.Signer, tbs []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	der, err := asn1.Marshal([]asn1.RawValue{
-		{FullBytes: tbs}, {FullBytes: algorithm.DER}, {Tag: asn1.TagBitString, Bytes: append([]byte{0}, signature...)},
-	})
+	bitString := asn1.RawValue{Tag: asn1.TagBitString, Bytes: append([]byte{0}, signature...)} // 0 unused bits
+	der, err := asn1.Marshal([]asn1.RawValue{{FullBytes: tbs}, {FullBytes: algorithm.DER}, bitString})
 	if err != nil {
 		return nil, err
 	}

@@ -33,6 +33,7 @@ func Decode(content []byte) ([]*x509.Certificate, error) {
 	if certificate, err := ParseCertificate(content); err == nil {
 		return []*x509.Certificate{certificate}, nil
 	}
+	// PKCS #7 bundles are not supported. They are detected, here in DER and below in PEM, only for a better error.
 	isBundle := bytes.Contains(content[:min(len(content), 20)], signedDataOID)
 	file, err := textfile.Blocks(content)
 	if err != nil {
@@ -72,7 +73,7 @@ func Decode(content []byte) ([]*x509.Certificate, error) {
 // of content, and may overwrite it.
 func DecodeRequest(content []byte) (*x509.CertificateRequest, error) {
 	request, err := publickey.ParseRequest(content)
-	if err != nil {
+	if err != nil { // not DER, so try PEM
 		var der []byte
 		der, err = singlePEMBlock(content, "certificate request", "CERTIFICATE REQUEST", "NEW CERTIFICATE REQUEST")
 		if err != nil {

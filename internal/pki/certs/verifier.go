@@ -8,8 +8,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// maxSlowLinks limits the links that a verifier checks on generic curves (see [keytype.Type]), where one signature
-// can take tens of milliseconds. A chain of CAs with distinct names has one link for each certificate.
+// maxSlowLinks limits the links that a verifier checks on the generic curves (Brainpool, secp256k1 and P-192), where
+// one check can take tens of milliseconds. The limit suffices for an ordinary chain: if its CAs have distinct names, it
+// has one link for each certificate.
 const maxSlowLinks = 32
 
 var errTooManyLinks = fmt.Errorf("more than %d signatures on Brainpool curves, secp256k1 or P-192 would have to "+
@@ -19,22 +20,24 @@ var errTooManyLinks = fmt.Errorf("more than %d signatures on Brainpool curves, s
 // visits each link many times. The zero value is ready to use.
 type verifier struct {
 	results   map[link]linkResult
-	slowLinks int
+	slowLinks int // the number of checks on generic curves, including those rejected because of the limit
 }
 
-// link is a certificate with the subject and the key of a possible issuer.
+// A link pairs a certificate with the subject and the key, both in DER, of a possible issuer.
 type link struct {
 	child        *x509.Certificate
 	subject, key string
 }
 
 type linkResult struct {
-	issued       bool  // see IsIssuerOf
+	issued       bool  // the names match, and the signature is valid or uses an unsupported algorithm
 	signatureErr error // from CheckSignature
 }
 
 // isExhausted reports whether the verifier has rejected a link without checking it.
 func (v *verifier) isExhausted() bool { return v.slowLinks > maxSlowLinks }
+
+func (v *verifier) isSelfSigned(c *x509.Certificate) bool { return v.issued(c, c) }
 
 func (v *verifier) issued(issuer, c *x509.Certificate) bool {
 	return issuerNameMatches(c, issuer) && v.checkLink(issuer, c).issued
@@ -58,6 +61,7 @@ func (v *verifier) checkLink(issuer, c *x509.Certificate) linkResult {
 	}
 	err := CheckSignature(c.Raw, issuer.PublicKey)
 	mayBeValid := err == nil || errors.Is(err, ErrUnsupportedAlgorithm)
-	v.results[l] = linkResult{mayBeValid && mayFollow(issuer, c), err}
+	// mayFollow is the check that ParseChain applies. Requiring it too ensures that a built chain can be parsed again.
+	v.results[l] = linkResult{issued: mayBeValid && mayFollow(issuer, c), signatureErr: err}
 	return v.results[l]
 }

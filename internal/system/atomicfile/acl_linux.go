@@ -21,21 +21,21 @@ const (
 func (f *File) copyACL(source string, groupLimit fs.FileMode) (copied bool, err error) {
 	acl := make([]byte, maxAttributeSize)
 	size, err := unix.Getxattr(source, aclAttribute, acl)
-	if err == nil {
+	switch err {
+	case nil:
 		for entry := aclHeaderSize; entry+aclEntrySize <= size; entry += aclEntrySize {
 			if acl[entry] == aclTagOwningGroup {
-				acl[entry+2] &= byte(groupLimit)
+				acl[entry+2] &= byte(groupLimit) // the low byte of the permissions
 			}
 		}
 		return true, unix.Fsetxattr(int(f.Fd()), aclAttribute, acl[:size], 0)
-	}
-	if err == unix.ENODATA {
-		// Some sandboxes forbid the removal, so it is only attempted if there is an ACL.
+	case unix.ENODATA: // source has no ACL
+		// Some sandboxes forbid the removal, so it is only attempted if f has an ACL.
 		if _, err = unix.Fgetxattr(int(f.Fd()), aclAttribute, nil); err == nil {
 			return false, unix.Fremovexattr(int(f.Fd()), aclAttribute)
 		}
 	}
-	if err == unix.ENODATA || err == unix.ENOTSUP {
+	if err == unix.ENODATA || err == unix.ENOTSUP { // neither file has an ACL, or the file system supports none
 		return false, nil
 	}
 	return false, err

@@ -33,9 +33,9 @@ type Owner struct{ User, Group int }
 
 // A File is a temporary file in the same directory as its target. [File.Commit] renames it over the target.
 type File struct {
-	*handle
-	path   string // as the caller passed it
-	target string // path with its symbolic links resolved
+	*handle        // an os.File, or a wrapper that injects faults in test builds
+	path    string // as the caller passed it
+	target  string // path with its symbolic links resolved
 }
 
 // Create opens a temporary file that will replace the file at path. It follows symbolic links as [Resolve] does.
@@ -63,7 +63,8 @@ func Create(path string, o Options) (*File, error) {
 		f.setOwner(OwnerOf(reference))
 		f.setAccess(o.ReferencePath, OwnerOf(reference).Group, reference.Mode().Perm())
 	} else if old != nil {
-		f.inheritAttributes(old, o.Mode&0o077 == 0)
+		private := o.Mode&0o077 == 0
+		f.inheritAttributes(old, private)
 	}
 	return f, nil
 }
@@ -81,7 +82,8 @@ func (f *File) inheritAttributes(old fs.FileInfo, private bool) {
 	// A directory counts as shared if it is sticky or, for private content, writable by its group or by everybody.
 	sharedDirBits := fs.ModeSticky
 	if private {
-		mode, sharedDirBits = mode&0o600|0o400, sharedDirBits|0o022
+		mode = mode&0o600 | 0o400 // the owner can always read, and can write only if the old mode allowed it
+		sharedDirBits |= 0o022
 	}
 	if hasUntrustedOwner(old) {
 		dir, err := os.Stat(filepath.Dir(f.target))
@@ -93,26 +95,26 @@ func (f *File) inheritAttributes(old fs.FileInfo, private bool) {
 	// An empty file with mode 0600 probably comes from mktemp, so its mode is not the user's choice.
 	fromMktemp := old.Size() == 0 && mode == 0o600
 	// If the owner cannot be preserved, a mode that is not world-readable would lock out the file's readers.
-	if ownerSet := f.setOwner(owner); (ownerSet || mode&0o004 != 0) && !fromMktemp {
+	ownerPreserved := f.setOwner(owner)
+	if worldReadable := mode&0o004 != 0; (ownerPreserved || worldReadable) && !fromMktemp {
 		f.setAccess(f.target, owner.Group, mode)
 	}
 }
 
 // setAccess sets the mode, and copies the ACL of the file at source, which belongs to sourceGroup. If f belongs to
 // another group, that group gets no more permissions than everybody has.
-//
-// If a file has an ACL, the group bits of its mode are the ACL's mask, which limits all named users and groups.
-// Without the ACL, the same bits would grant access to the file's group, so they are cleared if the copy fails. A mode
-// without group and other bits disables an ACL, which is therefore never copied to a private file.
 func (f *File) setAccess(source string, sourceGroup int, mode fs.FileMode) {
-	groupLimit := mode & 0o007
+	groupLimit := mode & 0o007 // the most that f's group may get, as three rwx bits
 	if info, err := f.Stat(); err == nil && OwnerOf(info).Group == sourceGroup {
 		groupLimit = 0o007
 	}
+	// A mode without group and other bits disables an ACL, which is therefore never copied to a private file.
 	if mode&0o077 != 0 {
 		if copied, err := f.copyACL(source, groupLimit); err != nil {
+			// If source has an ACL, the group bits are the ACL's mask, which limits all named users and groups.
+			// Without the ACL, the same bits would grant access to f's group, so clear them.
 			mode &^= 0o070
-		} else if !copied {
+		} else if !copied { // there is no ACL, so the limit applies to the group bits
 			mode &= 0o707 | groupLimit<<3
 		}
 	}
@@ -125,7 +127,9 @@ func (f *File) setOwner(o Owner) bool {
 	if info, err := f.Stat(); err == nil && OwnerOf(info) == o { // some sandboxes kill a process that calls chown
 		return true
 	}
-	return errors.Join(f.Chown(-1, o.Group), f.Chown(o.User, -1)) == nil
+	groupErr := f.Chown(-1, o.Group)
+	userErr := f.Chown(o.User, -1)
+	return groupErr == nil && userErr == nil
 }
 
 // Commit syncs and closes the temporary file, and renames it over the target. To make the rename durable, the caller

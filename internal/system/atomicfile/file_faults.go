@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -30,7 +31,7 @@ import (
 // SEED determines the random choices, such as the size of the part.
 const faultFileEnv = "KEYCUSTODIAN_TORN"
 
-// A WriteFault is a fault that a test has asked this process to inject.
+// A WriteFault is a fault to inject. See faultFileEnv for its modes.
 type WriteFault struct {
 	Mode   string
 	Random *rand.Rand
@@ -52,15 +53,13 @@ func ConsumeFault(names ...string) *WriteFault {
 	}
 	var mode, target string
 	var seed uint64
-	if _, err := fmt.Sscan(string(fault), &mode, &target, &seed); err != nil {
+	if _, err := fmt.Sscan(string(fault), &mode, &target, &seed); err != nil || !slices.Contains(names, target) {
 		return nil
 	}
-	for _, name := range names {
-		if name == target && os.Remove(path) == nil {
-			return &WriteFault{mode, rand.New(rand.NewPCG(seed, 0))}
-		}
+	if err := os.Remove(path); err != nil { // a concurrent write may have consumed the fault
+		return nil
 	}
-	return nil
+	return &WriteFault{mode, rand.New(rand.NewPCG(seed, 0))}
 }
 
 // KillProcess terminates the process without any cleanup, to simulate a power cut.
@@ -78,12 +77,13 @@ var tracked struct {
 // A faultyFile is a file that injects faults into its writes, and tracks how much of its content is durable.
 type faultyFile struct {
 	*os.File
-	target      string
+	target      string      // the path that a temporary file will replace, or else the file's own path
 	fault       *WriteFault // the fault to inject at the sync or the rename, or nil
 	initialSize int64       // the size when the file was opened
 	synced      bool        // whether the most recent Sync succeeded
 }
 
+// handle is the type that [File] embeds. Without the build tag "faults", it is os.File.
 type handle = faultyFile
 
 func openFile(path string, flags int, mode fs.FileMode) (*faultyFile, error) {
@@ -115,6 +115,8 @@ func targetOf(path string) string {
 	return filepath.Join(dir, name)
 }
 
+// Write consumes any fault for the file or its directory. A "cut" fault and half of the "fail" faults cause a partial
+// write. The other faults let the write succeed, and stay in f.fault until Sync or renameFile injects them.
 func (f *faultyFile) Write(content []byte) (int, error) {
 	f.fault = ConsumeFault(filepath.Base(f.target), filepath.Base(filepath.Dir(f.target)))
 	if f.fault == nil || f.fault.Mode == "lost" || (f.fault.Mode == "fail" && f.fault.Random.IntN(2) == 0) {
@@ -133,7 +135,7 @@ func (f *faultyFile) Sync() error {
 		f.fault = nil
 		return ErrInjectedFault
 	}
-	if f.fault != nil && f.File.Name() == f.target { // no rename follows
+	if f.fault != nil && f.File.Name() == f.target { // a "lost" fault, in a file that will not be renamed
 		f.truncateUnsynced()
 		KillProcess()
 	}

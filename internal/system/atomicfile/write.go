@@ -16,13 +16,14 @@ import (
 // Write replaces or creates a file, atomically and durably. mode is [Options.Mode].
 func Write(path string, content []byte, mode fs.FileMode) error {
 	f, err := Create(path, Options{Mode: mode})
-	if err == nil {
-		defer f.Discard()
-		if _, err = f.Write(content); err == nil {
-			err = f.Commit()
-		}
-	}
 	if err != nil {
+		return fmt.Errorf("write %s: %w", path, err)
+	}
+	defer f.Discard()
+	if _, err := f.Write(content); err != nil {
+		return fmt.Errorf("write %s: %w", path, err)
+	}
+	if err := f.Commit(); err != nil {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
 	return SyncDir(filepath.Dir(f.target))
