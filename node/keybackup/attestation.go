@@ -8,23 +8,30 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// importAttestations copies the attestation statements of the versions that have been imported. Adding a statement is
-// idempotent, so a repeated import does it again. A key-specific refusal is only noted in the report.
+// importAttestations copies the attestation statements of the backup's versions to target, the same key in the
+// cluster. Such a statement is a device's evidence that it generated the version. Adding one is idempotent, so a
+// repeated import sends it again.
+//
+// If the cluster refuses a statement, the report gets a note. An error is returned only for a failure that aborts the
+// whole import, such as a lost connection.
 func (im *importer) importAttestations(
 	ctx context.Context, name string, versions []*fsm.Version, target api.Key,
 ) error {
 	for _, v := range versions {
 		stored, ok := findVersion(target, v)
-		if !ok || stored.Gone() || stored.Imported == "" || checkMatchesBackup(v, stored) != nil {
+		wasImported := ok && stored.Imported != "" // the hash is empty if the cluster generated the version
+		if !wasImported || stored.Gone() || checkMatchesBackup(v, stored) != nil {
 			continue
 		}
 		for _, a := range im.keys.Attestations(v.Ref()) {
 			q := api.KeyAttestationRequest{
 				Key: fmt.Sprintf("%s@%d", name, v.N), Attestation: api.AttestationStatement(a),
 			}
-			if err := im.call(ctx, api.KeyAttestationAdd, q, new(api.Key)); im.aborted {
+			err := im.call(ctx, api.KeyAttestationAdd, q, new(api.Key)) // may set im.aborted
+			if im.aborted {
 				return fmt.Errorf("the attestation of %s: %w", q.Key, err)
-			} else if err != nil {
+			}
+			if err != nil {
 				im.note(name, v.N, "its attestation is not imported: %v", err)
 			}
 		}

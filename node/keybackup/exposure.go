@@ -1,7 +1,13 @@
 package keybackup
 
 // This file carries over what the backup records about exposure, that is, the ways in which an outsider might obtain a
-// key: devices that left the cluster with a DKEK, weak versions, and versions that a former DKEK has wrapped.
+// key:
+//
+//   - A former device left the backup's cluster with a DKEK. An operator may since have recorded it as lost, or as
+//     kept by its owner without being wiped.
+//   - A weak version is known to be guessable.
+//   - A version that is "older than the DKEK" was once wrapped under a former DKEK, so that DKEK and a backup from its
+//     time still reveal the version.
 
 import (
 	"cmp"
@@ -22,39 +28,42 @@ func (im *importer) warn(format string, args ...any) {
 // weak or older than the DKEK.
 func (im *importer) canRecordExposure() bool { return im.status.CommandVersion >= fsm.ExposureSince }
 
-// reportFormerDevices warns about the devices that left the backup's cluster and may be able to unwrap its keys, and
+// importFormerDevices warns about the devices that left the backup's cluster and may be able to unwrap its keys, and
 // records the lost ones in the target cluster. It also warns if the target's DKEK was being replaced.
 // It runs before the first key is imported, so that an interrupted import leaves no key without these warnings.
 func (im *importer) reportFormerDevices(ctx context.Context) error {
-	wasReplaced := im.view.IsFormer(im.kcv)
-	if wasReplaced {
+	// This is true if the backup was taken during a rekey, and the target cluster has the DKEK from before that rekey.
+	hasFormerDKEK := im.view.IsFormer(im.kcv)
+	if hasFormerDKEK {
 		im.warn("this cluster has the DKEK %v, which the former cluster was replacing. If it was stolen, it gives every key here, "+
 			"also new ones: replace it with nodectl dkek rekey, and rotate the keys only then", im.kcv)
 	}
 
 	for d := range im.view.FormerDevices() {
-		e, name := d.Exposure(im.view), cmp.Or(d.Serial, "without a listed serial")
-		if !e.OpensKeys {
-			continue
+		exposure := d.Exposure(im.view)
+		if !exposure.OpensKeys {
+			continue // the device's DKEK unwraps no remaining key
 		}
-		if wasReplaced {
-			e.KCV = im.kcv
+		name, deviceKCV := cmp.Or(d.Serial, "without a listed serial"), exposure.KCV
+		if hasFormerDKEK {
+			deviceKCV = im.kcv // assume the worst: that the device has the target cluster's DKEK
 		}
+		// Kept and Lost are the reasons that an operator recorded, if any. Only a loss is carried over.
 		switch {
 		case d.Kept != "":
-			im.warn("device %s left the former cluster with the DKEK %v, and is kept (%s)", name, e.KCV, d.Kept)
+			im.warn("device %s left the former cluster with the DKEK %v, and is kept (%s)", name, deviceKCV, d.Kept)
 			continue
 		case d.Lost == "":
 			im.warn("device %s left the former cluster with the DKEK %v, and nobody recorded what became of it: "+
-				"%swipe it, or see docs/repair/stolen.md", name, e.KCV, hints.BeforeWiping(d.Kind, d.OnlyCopies))
+				"%swipe it, or see docs/repair/stolen.md", name, deviceKCV, hints.BeforeWiping(d.Kind, d.OnlyCopies))
 			continue
-		case e.KCV == im.kcv:
+		case deviceKCV == im.kcv:
 			im.warn("device %s is lost with the DKEK of this cluster (%s): replace the DKEK and rotate the keys, see docs/repair/stolen.md", name, d.Lost)
 		default:
 			im.warn("device %s is lost with the former DKEK %v (%s): rotate the keys that are older than the DKEK",
-				name, e.KCV, d.Lost)
+				name, deviceKCV, d.Lost)
 		}
-		loss := api.RetireRequest{Serial: d.Serial, KCV: e.KCV.String(), Lost: true, Reason: d.Lost}
+		loss := api.RetireRequest{Serial: d.Serial, KCV: deviceKCV.String(), Lost: true, Reason: d.Lost}
 		if err := im.recordLoss(ctx, loss); err != nil {
 			return fmt.Errorf("the lost device %s: %w", name, err)
 		}
@@ -76,8 +85,8 @@ func (im *importer) recordLoss(ctx context.Context, q api.RetireRequest) error {
 	return im.call(ctx, api.DeviceRetire, q, new(api.Ack))
 }
 
-// noteExposure adds a note if a version is weak or older than the DKEK. It is also called for versions that were
-// imported earlier, so that the report of a repeated import does not hide the risk.
+// noteExposure adds a note if the backup's version v, which the cluster has as target, is weak or older than the DKEK.
+// It is also called for versions that were imported earlier, so that a repeated import does not hide the risk.
 func (im *importer) noteExposure(name string, v *fsm.Version, target api.KeyVersion) {
 	if target.Gone() {
 		return

@@ -18,6 +18,7 @@ func (im *importer) call(ctx context.Context, route string, request, response an
 	return err
 }
 
+// isKeySpecific reports whether err is a refusal by the cluster after which the other keys can still be imported.
 func isKeySpecific(err error) bool {
 	refused, ok := errors.AsType[*api.Error](err)
 	if !ok {
@@ -31,19 +32,29 @@ func isKeySpecific(err error) bool {
 	return false
 }
 
-// recordFailure records an error for version n of a key, or for the whole key if n is 0. im.failure retains the first
-// error, unless a later one is an ErrForged or aborts the import.
-func (im *importer) recordFailure(name string, n uint64, err error) {
+// wholeKey replaces the version number in an [Item] that concerns a key rather than one of its versions.
+const wholeKey = 0
+
+// recordFailure records an error for one version of a key, or for [wholeKey].
+//
+// The report lists the version as left out, with two exceptions. A forged version ([ErrForged]) is already in the
+// cluster, and gets a note instead. A failure that aborts the import is not listed.
+//
+// im.failure, which the import returns, retains the first error, unless a later one is one of those exceptions.
+func (im *importer) recordFailure(name string, version uint64, err error) {
 	forged := errors.Is(err, ErrForged)
-	if im.kcv == (dkek.KCV{}) && errors.Is(err, &api.Error{Code: api.CodeConflict}) { // the cluster has another DKEK
+	// If nothing in the backup is wrapped under the cluster's DKEK, a conflict means that the DKEKs differ, so the
+	// cluster would refuse every other key too.
+	noMatchingDKEK := im.kcv == (dkek.KCV{})
+	if noMatchingDKEK && errors.Is(err, &api.Error{Code: api.CodeConflict}) {
 		im.aborted = true
 	}
 	if forged {
-		im.note(name, n, "do not use it: %v", err)
+		im.note(name, version, "do not use it: %v", err)
 	} else if !im.aborted {
-		im.leaveOut(name, n, "%v", err)
+		im.leaveOut(name, version, "%v", err)
 	}
 	if im.failure == nil || forged || im.aborted {
-		im.failure = fmt.Errorf("%s of the backup: %w", Item{Key: name, Version: n}.name(), err)
+		im.failure = fmt.Errorf("%s of the backup: %w", Item{Key: name, Version: version}.name(), err)
 	}
 }

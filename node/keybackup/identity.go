@@ -10,11 +10,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// PKCS #11 applications find a key by its ID or label, here called its identity. Both are stored among the key's
+// labels, and the key's name also counts as a PKCS #11 label. If an imported key had the identity of an existing key,
+// an application could select the wrong one.
+
 // clearIdentityInUse clears the PKCS #11 ID or label in q if another key of the cluster owns that value, and notes
 // this in the report. Keys that already shared a value in the backup continue to share it.
 func (im *importer) clearIdentityInUse(ctx context.Context, q *api.KeyImportRequest) error {
 	if im.options.Resume || im.status.Keys.Keys == 0 {
-		return nil // all keys come from the backup
+		// Only this import has modified the cluster (Resume), or the cluster had no keys before it. All keys
+		// therefore come from the backup.
+		return nil
 	}
 	list := func(ctx context.Context, query api.KeyListQuery) (page api.Keys, err error) {
 		err = im.call(ctx, api.KeyList, query, &page)
@@ -25,20 +31,24 @@ func (im *importer) clearIdentityInUse(ctx context.Context, q *api.KeyImportRequ
 		if attribute.Value == "" {
 			continue
 		}
-		owner, err := keyidentity.FindOwner(ctx, list, attribute, func(other api.Key) bool {
-			return im.ownedInBackup(other, attribute)
-		})
+		ignore := func(other api.Key) bool { return im.ownedInBackup(other, attribute) }
+		owner, err := keyidentity.FindOwner(ctx, list, attribute, ignore)
 		if err != nil {
 			return err
-		} else if owner != "" {
+		}
+		if owner != "" {
 			q.Labels[label] = ""
-			im.note(q.Name, 0, "it does not get the %v: it stays with key %s", attribute, owner)
+			im.note(q.Name, wholeKey, "it does not get the %v: it stays with key %s", attribute, owner)
 		}
 	}
 	return nil
 }
 
-// ownedInBackup reports whether a key of the cluster is also in the current part of the backup, with the attribute.
+// ownedInBackup reports whether target, a key of the cluster, already had the attribute in the backup. The key of the
+// same name in the backup counts only if it has a version in common with target.
+//
+// A large backup is read in parts, and only the current part is searched. The result is always false for an import
+// under a new name ([Options.As]), because no key of that name shared the attribute in the backup.
 func (im *importer) ownedInBackup(target api.Key, attribute keylabel.Attribute) bool {
 	key, ok := im.keys.Key(target.Name)
 	if !ok || (key.Name != attribute.Value && !slices.Contains(key.Labels, fsm.Label(attribute))) {

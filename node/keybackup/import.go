@@ -11,20 +11,18 @@
 // attestations and rotation schedule. Approval rules are not imported, because they were signed by the
 // operators of another cluster.
 //
-// Versions that were weak or older than the DKEK remain flagged, and lost devices remain on record. All
-// versions are recorded as imported. They retain their creation times only in a cluster that was rebuilt
-// from the backup's cluster. The [Report] lists the other differences, and the keys and versions that
-// were left out.
+// Versions remain flagged if they are weak (guessable) or older than the DKEK (once wrapped under a former
+// DKEK), and lost devices remain on record. All versions are recorded as imported. They retain their
+// creation times only in a cluster that was rebuilt from the backup's cluster. The [Report] lists the
+// other differences, and the keys and versions that were left out.
 //
 // Only live versions can be imported. A version is live if it is enabled, disabled or pending deletion.
 // The backup then contains its blob, which is the key material wrapped under the DKEK.
 package keybackup
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 	"io"
@@ -32,12 +30,9 @@ import (
 	"math"
 	"slices"
 	"sync/atomic"
-	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -144,7 +139,8 @@ func Import(ctx context.Context, call Call, b *fsm.Backup, options Options) (Rep
 		return Report{}, err
 	}
 	view := b.Machine.State()
-	return (&File{view, func(yield func(*fsm.View, error) bool) { yield(view, nil) }, options}).Import(ctx, call)
+	singlePart := func(yield func(*fsm.View, error) bool) { yield(view, nil) }
+	return (&File{view: view, parts: singlePart, options: options}).Import(ctx, call)
 }
 
 // versionsPerPart is roughly how many versions of a [File] are held in memory at once, unless the file is very large.
@@ -152,8 +148,8 @@ const versionsPerPart = 10_000
 
 // File is a verified backup whose keys are read as they are imported.
 type File struct {
-	view    *fsm.View
-	parts   iter.Seq2[*fsm.View, error]
+	view    *fsm.View                   // the backup's state, possibly without its keys
+	parts   iter.Seq2[*fsm.View, error] // yields the keys in batches, called parts
 	options Options
 }
 
@@ -167,6 +163,7 @@ func Open(file io.ReaderAt, options Options) (*File, error) {
 	if options.AcceptUnsigned {
 		scan = fsm.ScanBackupOrUnsigned
 	}
+	// This scan only verifies the file, so the callbacks discard the keys and versions.
 	b, err := scan(io.NewSectionReader(file, 0, math.MaxInt64), func(*fsm.Key) {}, func(*fsm.Version) {})
 	if err != nil {
 		return nil, err
@@ -177,11 +174,11 @@ func Open(file io.ReaderAt, options Options) (*File, error) {
 
 	parts := b.Parts(file, versionsPerPart, options.Names...)
 	if len(options.Names) > 0 {
-		for keys, err := range parts {
-			if err == nil {
-				err = checkNames(keys, options)
-			}
+		for part, err := range parts { // there is a single part, with just the named keys
 			if err != nil {
+				return nil, err
+			}
+			if err := checkNames(part, options); err != nil {
 				return nil, err
 			}
 		}
@@ -197,21 +194,21 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 		return im.report, err
 	}
 	if slices.ContainsFunc(im.status.Devices, func(d api.Device) bool { return !devicekind.Named(d.Kind).Software }) {
-		im.options.Parallel = 1
+		im.options.Parallel = 1 // requests that queue for a hardware device would time out
 	}
-	if im.kcv != (dkek.KCV{}) {
+	if im.kcv != (dkek.KCV{}) { // the cluster can unwrap keys of the backup
 		if err := im.reportFormerDevices(ctx); err != nil {
 			return im.report, err
 		}
 	}
 
-	hasRule := map[string]bool{}
-	for keys, err := range f.parts {
+	keysWithRule := map[string]bool{} // filled by importPart
+	for part, err := range f.parts {
 		if err != nil {
 			return im.report, errors.Join(err, im.failure)
 		}
-		im.keys = keys
-		im.importPart(ctx, hasRule)
+		im.keys = part
+		im.importPart(ctx, keysWithRule)
 		if im.aborted {
 			return im.report, im.failure
 		}
@@ -219,8 +216,8 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 
 	// Report the approval rules for which the backup has no key.
 	for rule := range im.view.NewestRules() {
-		if !hasRule[rule.Name] && rule.RequiresApproval() && len(f.options.Names) == 0 {
-			im.leaveOut(rule.Name, 0, "the backup has its rule (%s), but no such key", rule.Rule)
+		if !keysWithRule[rule.Name] && rule.RequiresApproval() && len(f.options.Names) == 0 {
+			im.leaveOut(rule.Name, wholeKey, "the backup has its rule (%s), but no such key", rule.Rule)
 		}
 	}
 	return im.report, cmp.Or(im.failure, im.ruleErr)
@@ -272,7 +269,7 @@ type outcome struct {
 	report   Report
 	versions int   // see Options.Progress
 	ruleErr  error // ErrNeedsRule, if a key was left out for that reason
-	failure  error // see recordFailure
+	failure  error // the error that the import returns; see recordFailure
 	aborted  bool  // a failure occurred that would affect all remaining keys
 }
 
@@ -285,6 +282,7 @@ func (im *importer) readCluster(ctx context.Context) error {
 	}
 	// A missing DKEK is not an error here, because the cluster then refuses the first key with a helpful message.
 	if kcv, err := dkek.ParseKCV(current.KCV); err == nil {
+		// Census groups the backup's versions into classes, by properties such as the DKEKs that wrap them.
 		for class := range im.view.Census() {
 			if class.Under(kcv) {
 				im.kcv = kcv
@@ -304,255 +302,10 @@ func (im *importer) readCluster(ctx context.Context) error {
 // matches that DKEK, it returns the version's current blob and leaves the refusal to the cluster.
 func (im *importer) blobOf(v *fsm.Version) []byte { return v.BlobUnder(cmp.Or(im.kcv, v.Material.KCV)) }
 
-func (im *importer) note(name string, n uint64, format string, args ...any) {
-	im.report.Notes = append(im.report.Notes, Item{name, n, fmt.Sprintf(format, args...)})
+func (im *importer) note(name string, version uint64, format string, args ...any) {
+	im.report.Notes = append(im.report.Notes, Item{name, version, fmt.Sprintf(format, args...)})
 }
 
-func (im *importer) leaveOut(name string, n uint64, format string, args ...any) {
-	im.report.LeftOut = append(im.report.LeftOut, Item{name, n, fmt.Sprintf(format, args...)})
-}
-
-// importKey imports those of the given live versions that are missing from the cluster, and then the key's metadata.
-// The failure of an individual version is recorded in im.outcome rather than returned.
-func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm.Version) error {
-	if len(versions) == 0 {
-		im.leaveOut(key.Name, 0, "it was destroyed")
-		return nil
-	}
-	var target api.Key
-	err := im.call(ctx, api.KeyShow, api.KeyQuery{Key: key.Name}, &target)
-	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
-		return err
-	}
-
-	inCluster := func(v *fsm.Version) bool { _, ok := findVersion(target, v); return ok }
-	// If a rebuild has left the key out, the cluster has only its destroyed versions.
-	isInherited := func(stored api.KeyVersion) bool {
-		v, ok := im.keys.Version(key.ID, uint64(stored.Number))
-		return ok && im.preservesHistory() && !v.State.Live() && stored.CreatedAt.UnixMilli() == v.FirstCreated()
-	}
-	isSameKey := slices.ContainsFunc(versions, inCluster) || slices.ContainsFunc(target.Versions, isInherited)
-	if len(target.Versions) > 0 && !isSameKey {
-		return &api.Error{Code: api.CodeExists, Message: "the cluster has another key of this name"}
-	}
-	anyMissing := slices.ContainsFunc(versions, func(v *fsm.Version) bool { return !inCluster(v) })
-	if err := im.checkRule(ctx, key.Name, anyMissing); err != nil {
-		return err
-	}
-
-	complete := true
-	gaps := uint64(len(versions)) != key.Next()-1 ||
-		slices.ContainsFunc(versions, func(v *fsm.Version) bool { return im.blobOf(v) == nil })
-	for v := range im.keys.Versions(key.ID) {
-		if !v.State.Live() {
-			im.leaveOut(key.Name, v.N, "it was destroyed")
-		} else if !slices.ContainsFunc(versions, func(wanted *fsm.Version) bool { return wanted.N == v.N }) {
-			continue
-		} else if im.blobOf(v) == nil {
-			im.leaveOut(key.Name, v.N, "the backup was made during a rekey, and has it only under the other DKEK")
-		} else if err := im.importVersion(ctx, key, v, gaps, &target); err != nil {
-			im.recordFailure(key.Name, v.N, err)
-			if im.aborted {
-				return nil
-			}
-			complete = false
-		}
-	}
-	if len(target.Versions) == 0 {
-		return nil
-	}
-
-	if err := im.notePolicyDifferences(ctx, key, target); err != nil {
-		return err
-	}
-	if err := im.importAttestations(ctx, key.Name, versions, target); err != nil {
-		return err
-	}
-	// Apply no settings to an incomplete key: a scheduled rotation could take the number of a missing version.
-	return im.importSettings(ctx, key, versions, target, complete && (im.options.Resume || im.report.Imported > 0))
-}
-
-// importSettings copies the certificates and the rotation schedule that are missing from target. If apply is false, it
-// only notes their absence, because they may have been removed deliberately. A setting that the cluster refuses as
-// invalid or inapplicable is also noted, and does not fail the import.
-func (im *importer) importSettings(
-	ctx context.Context, key *fsm.Key, versions []*fsm.Version, target api.Key, apply bool,
-) error {
-	set := func(n uint64, what, route string, request any) error {
-		if !apply {
-			im.note(key.Name, n, "it had a %s, and has none here", what)
-			return nil
-		}
-		err := im.call(ctx, route, request, new(api.Key))
-		var refused *api.Error
-		if errors.As(err, &refused) &&
-			slices.Contains([]api.Code{api.CodeBadRequest, api.CodeWrongState, api.CodeNotFound}, refused.Code) {
-			im.note(key.Name, n, "its %s is not imported: %s", what, refused.Message)
-		} else if err != nil {
-			return fmt.Errorf("the %s of %s: %w", what, key.Name, err)
-		}
-		return nil
-	}
-	for _, v := range versions {
-		chain := im.keys.Chain(key.ID, v.N)
-		if stored, _ := findVersion(target, v); chain == nil || stored.Certificate != nil || stored.Gone() {
-			continue
-		}
-		q := api.KeyCertificateRequest{Key: fmt.Sprintf("%s@%d", key.Name, v.N), Chain: chain}
-		if err := set(v.N, "certificate", api.KeyCertificateSet, q); err != nil {
-			return err
-		}
-	}
-	if s, ok := im.keys.Schedule(key.ID); ok && target.RotateEverySeconds == 0 {
-		return set(0, "schedule", api.KeySchedule,
-			api.KeyScheduleRequest{Key: key.Name, RotateEverySeconds: s.Every / 1000}) // Every is in milliseconds
-	}
-	return nil
-}
-
-// checkRule compares a key's approval rule in the backup with its rule in the cluster, and notes if fewer approvals
-// are required. It returns ErrNeedsRule if the rule is absent and there are versions to import (anyMissing), unless
-// [Options.WithoutRules] is set.
-func (im *importer) checkRule(ctx context.Context, name string, anyMissing bool) error {
-	old := im.view.Rule(im.options.nameInBackup(name))
-	if !old.RequiresApproval() {
-		return nil
-	}
-	var current api.KeyRules
-	if err := im.call(ctx, api.KeyRuleList, api.KeyRuleQuery{Key: name}, &current); err != nil {
-		return fmt.Errorf("the rule of %s: %w", name, err)
-	}
-	switch {
-	case len(current.Rules) > 0 && current.Rules[0].Approvals < old.Rule.Approvals:
-		im.note(name, 0, "it needed the approval of %s, and needs only %d here", old.Rule, current.Rules[0].Approvals)
-	case len(current.Rules) > 0:
-	case im.options.WithoutRules || !anyMissing:
-		im.note(name, 0, "it needed the approval of %s, and needs none here", old.Rule)
-	default:
-		im.leaveOut(name, 0, "it needed the approval of %s, and has no rule here", old.Rule)
-		return ErrNeedsRule
-	}
-	return nil
-}
-
-// findVersion returns the version of target that corresponds to the backup's version v. It matches by blob hash or
-// public key, not by version number.
-func findVersion(target api.Key, v *fsm.Version) (api.KeyVersion, bool) {
-	sources := []string{dkek.Hash(sha256.Sum256(v.Material.Blob)).String()}
-	if v.Former != nil {
-		sources = append(sources, dkek.Hash(sha256.Sum256(v.Former.Blob)).String())
-	}
-	for _, stored := range target.Versions {
-		if slices.Contains(sources, stored.Imported) ||
-			(len(stored.Public) > 0 && bytes.Equal(stored.Public, v.Material.Public)) {
-			return stored, true
-		}
-		if slices.Contains(sources, stored.BlobHash) { // the backup is from this cluster
-			return stored, true
-		}
-	}
-	return api.KeyVersion{}, false
-}
-
-// importVersion imports v unless the cluster already has it, and updates *target. gaps specifies whether some of the
-// key's version numbers will not be imported. Consecutive versions of a key without gaps are sent without KeepNumber,
-// so that clusters of every command version accept them.
-func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Version, gaps bool, target *api.Key) error {
-	if stored, ok := findVersion(*target, v); ok {
-		im.report.Here++
-		im.noteExposure(key.Name, v, stored)
-		return checkMatchesBackup(v, stored)
-	}
-
-	q, err := newImportRequest(key, v, im.blobOf(v), len(target.Versions) == 0)
-	if err != nil {
-		return err
-	}
-	if err := im.clearIdentityInUse(ctx, &q); err != nil {
-		return err
-	}
-	if gaps || uint64(target.Newest)+1 != v.N {
-		q.KeepNumber, q.Reserved = true, uint32(key.Next()-1)
-	}
-	if im.canRecordExposure() {
-		q.Older, q.Weak = im.view.IsOlder(v), v.Weak
-	}
-	if im.status.CommandVersion >= fsm.ImportHistorySince {
-		q.WrappedHash = v.WrappedHash()
-	}
-	if im.preservesHistory() {
-		q.CreatedAt = new(time.UnixMilli(v.FirstCreated()).UTC())
-		if v.State == fsm.Disabled { // a mark would let a program enable a version whose deletion was pending
-			q.Mark = v.Mark
-		}
-	}
-
-	updated, err := im.sendImport(ctx, q, v.Material.BlobKind, len(target.Versions) == 0)
-	if err != nil {
-		return err
-	}
-	*target = updated
-	im.report.Imported++
-
-	if v.State == fsm.Pending {
-		im.note(key.Name, v.N, "it waited for its deletion, and is disabled here: enable it, or delete it again")
-	}
-	if v.Mark != q.Mark {
-		im.note(key.Name, v.N, "it was disabled with the mark %q, and has none here: the program that set it will not enable it", v.Mark)
-	}
-	if !bytes.Equal(v.WrappedHash(), q.WrappedHash) {
-		im.note(key.Name, v.N, "it was first imported in the clear, so an operator may know it, and this cluster does not record that")
-	}
-	stored, ok := findVersion(updated, v)
-	if !ok {
-		return errors.New("the node does not show what it has imported")
-	}
-	im.noteExposure(key.Name, v, stored)
-	return checkMatchesBackup(v, stored)
-}
-
-// preservesHistory reports whether versions retain their creation times and marks. They do if the cluster was rebuilt
-// from the backup's cluster, whose programs must recognise their versions.
-func (im *importer) preservesHistory() bool {
-	source, _ := im.view.Cluster() // every verified backup has one
-	isSuccessor := slices.Contains(im.status.RebuiltFrom, source.ID.String())
-	return isSuccessor && im.status.CommandVersion >= fsm.ImportHistorySince
-}
-
-// newImportRequest builds the request that imports v from the blob wrapped. If first is true, the request creates the
-// key, and therefore includes the key's attributes.
-func newImportRequest(key *fsm.Key, v *fsm.Version, wrapped []byte, first bool) (q api.KeyImportRequest, err error) {
-	q = api.KeyImportRequest{
-		Name: key.Name, File: wrapped, Version: uint32(v.N), Type: string(key.Type), Disabled: v.State != fsm.Enabled,
-	}
-	if first {
-		q.Copies, q.Legacy, q.Labels = key.Policy.Copies, key.Legacy, map[string]string{}
-		for _, l := range key.Labels {
-			q.Labels[l.Key] = l.Value
-		}
-		for _, verb := range key.Usage.Names() {
-			q.Usage = append(q.Usage, api.Verb(verb))
-		}
-		for _, c := range key.Policy.Clients {
-			q.Clients = append(q.Clients, c.String())
-		}
-	}
-
-	blob, err := keyfile.Read(q.File)
-	if err == nil && blob.Type == "" && key.Type.Family() == hsm.FamilyAES {
-		// A card cannot determine the type from the blob alone, so send a key file that specifies it.
-		q.File, err = keyfile.Write(keyfile.Key{Blob: blob.Blob, Type: key.Type}, nil)
-	}
-	return q, err
-}
-
-// checkMatchesBackup returns an error if target has a different public key or number than the backup's version v.
-func checkMatchesBackup(v *fsm.Version, target api.KeyVersion) error {
-	if !bytes.Equal(target.Public, v.Material.Public) {
-		return ErrForged
-	}
-	if uint64(target.Number) != v.N {
-		return fmt.Errorf("it is here as version %d", target.Number)
-	}
-	return nil
+func (im *importer) leaveOut(name string, version uint64, format string, args ...any) {
+	im.report.LeftOut = append(im.report.LeftOut, Item{name, version, fmt.Sprintf(format, args...)})
 }

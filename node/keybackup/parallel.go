@@ -9,18 +9,21 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// importPart imports the selected keys of im.keys, and adds the names of those that require approval to hasRule.
-// No request is in flight when it returns.
-func (im *importer) importPart(ctx context.Context, hasRule map[string]bool) {
+// importPart imports the selected keys of im.part, the batch of the backup's keys that is currently in memory. It adds
+// the names of those that require approval to keysWithRule.
+//
+// Up to [Options.Parallel] keys are imported at once. No request is in flight when importPart returns.
+func (im *importer) importPart(ctx context.Context, keysWithRule map[string]bool) {
 	var running []chan outcome // in key order, which makes the report's order deterministic
-	for key := range im.keys.Keys("", "") {
+	for key := range im.keys.Keys("" /* prefix */, "" /* after */) {
 		if len(im.options.Names) > 0 && !slices.Contains(im.options.Names, key.Name) {
 			continue
 		}
 		if im.view.Rule(key.Name).RequiresApproval() {
-			hasRule[key.Name] = true
+			keysWithRule[key.Name] = true
 		}
 		versions := liveVersions(im.keys, key)
+		// A key without live versions is never skipped, so that importKey reports it as destroyed.
 		if skip := im.options.Skip; skip != nil && len(versions) > 0 {
 			versions = slices.DeleteFunc(versions, func(v *fsm.Version) bool { return skip(key, v) })
 			if len(versions) == 0 {
@@ -30,7 +33,7 @@ func (im *importer) importPart(ctx context.Context, hasRule map[string]bool) {
 
 		running = append(running, im.startImport(ctx, key, versions))
 		if len(running) >= im.options.Parallel {
-			im.mergeOutcome(<-running[0])
+			im.mergeOutcome(<-running[0]) // wait for the oldest import before starting another
 			running = running[1:]
 		}
 		if im.aborted {
@@ -55,7 +58,7 @@ func (im *importer) startImport(ctx context.Context, key *fsm.Key, versions []*f
 		if err := importKey(ctx, key, versions); errors.Is(err, ErrNeedsRule) {
 			worker.ruleErr = err
 		} else if err != nil {
-			worker.recordFailure(key.Name, 0, err)
+			worker.recordFailure(key.Name, wholeKey, err)
 		}
 		done <- worker.outcome
 	}
@@ -68,18 +71,22 @@ func (im *importer) startImport(ctx context.Context, key *fsm.Key, versions []*f
 }
 
 // mergeOutcome adds the outcome of one key to that of the import, and reports progress.
-func (im *importer) mergeOutcome(key outcome) {
-	im.report.Imported += key.report.Imported
-	im.report.Here += key.report.Here
-	im.report.Notes = append(im.report.Notes, key.report.Notes...)
-	im.report.LeftOut = append(im.report.LeftOut, key.report.LeftOut...)
-	im.ruleErr = cmp.Or(im.ruleErr, key.ruleErr)
-	takesPrecedence := key.aborted || errors.Is(key.failure, ErrForged)
-	if im.failure == nil || (!im.aborted && takesPrecedence) {
-		im.failure = key.failure
+func (im *importer) mergeOutcome(result outcome) {
+	im.report.Imported += result.report.Imported
+	im.report.Here += result.report.Here // versions that the cluster already had
+	im.report.Notes = append(im.report.Notes, result.report.Notes...)
+	im.report.LeftOut = append(im.report.LeftOut, result.report.LeftOut...)
+	im.ruleErr = cmp.Or(im.ruleErr, result.ruleErr)
+
+	// The import returns its first failure, unless a later one is more serious. The failure that aborted the import
+	// is never replaced.
+	isSerious := result.aborted || errors.Is(result.failure, ErrForged)
+	if im.failure == nil || (!im.aborted && isSerious) {
+		im.failure = result.failure
 	}
-	im.aborted = im.aborted || key.aborted
-	im.versions += key.versions
+	im.aborted = im.aborted || result.aborted
+
+	im.versions += result.versions
 	if im.options.Progress != nil && !im.aborted {
 		im.options.Progress(im.versions)
 	}

@@ -11,12 +11,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// sendImport sends an import request for a blob of the given kind. If the request that creates the key (first) is
-// refused, and more copies are required than there are eligible devices, it retries with that lower number of copies.
-func (im *importer) sendImport(ctx context.Context, q api.KeyImportRequest, kind string, first bool) (api.Key, error) {
+// A key's policy is its number of copies and the clients that may use it. Zero copies means the default in the
+// cluster's policy. This file handles a target cluster that has too few devices for a key's policy, or other clients.
+//
+// A blob kind is a format of wrapped key. Each device supports certain blob kinds and certain key types.
+
+// sendImport sends an import request for a blob of the given kind. The cluster may refuse to create a key (isNew) that
+// requires more copies than there are eligible devices. sendImport then retries with one copy for each such device.
+func (im *importer) sendImport(ctx context.Context, q api.KeyImportRequest, kind string, isNew bool) (api.Key, error) {
 	var key api.Key
 	err := im.call(ctx, api.KeyImport, q, &key)
-	if first && errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
+	if isNew && errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
 		eligible := countEligibleDevices(&im.status, q.Type, kind)
 		if 0 < eligible && eligible < cmp.Or(q.Copies, im.copies) {
 			q.Copies = eligible
@@ -27,37 +32,46 @@ func (im *importer) sendImport(ctx context.Context, q api.KeyImportRequest, kind
 }
 
 // countEligibleDevices returns how many devices can hold a key after it is imported from a blob of the given kind.
-// The importing device rewraps the key, in whichever of its blob kinds the most devices can read. That device is the
-// responding node's own if it can read the blob. Otherwise the result is the maximum over all devices that can.
-func countEligibleDevices(status *api.Status, keyType, kind string) (most int) {
-	readers := func(kind string) []api.Device {
+//
+// One device imports the blob and wraps the key again for the others, in whichever of its blob kinds the most devices
+// can read.
+func countEligibleDevices(status *api.Status, keyType, importedKind string) (most int) {
+	devicesThatRead := func(kind string) []api.Device {
 		return slices.DeleteFunc(slices.Clone(status.Devices), func(d api.Device) bool {
 			return !slices.Contains(d.Types, keyType) || !slices.Contains(d.BlobKinds, kind)
 		})
 	}
-	importers := readers(kind)
-	if i := slices.IndexFunc(importers, func(d api.Device) bool { return d.Node == status.Node.ID }); i >= 0 {
-		importers = importers[i : i+1]
+	// The node that reported status imports the blob in its own device if possible. Otherwise any device that can
+	// read the blob is a candidate, and the best case is assumed.
+	candidates := devicesThatRead(importedKind)
+	if i := slices.IndexFunc(candidates, func(d api.Device) bool { return d.Node == status.Node.ID }); i >= 0 {
+		candidates = candidates[i : i+1]
 	}
-	for _, d := range importers {
-		for _, written := range d.BlobKinds {
-			most = max(most, len(readers(written)))
+	for _, d := range candidates {
+		for _, rewrappedKind := range d.BlobKinds {
+			most = max(most, len(devicesThatRead(rewrappedKind)))
 		}
 	}
 	return most
 }
 
-// notePolicyDifferences adds a note if target has fewer copies than intended, or is restricted to clients that the
-// cluster does not know. Such clients are never removed from the list, because an empty list lifts the restriction.
-func (im *importer) notePolicyDifferences(ctx context.Context, key *fsm.Key, target api.Key) error {
+// noteFewerCopies adds a note to the report if target, the cluster's key, has fewer copies than the backup's key
+// requires.
+func (im *importer) noteFewerCopies(key *fsm.Key, target api.Key) {
 	if target.Copies < key.Policy.Copies {
-		im.note(key.Name, 0, "it had %d copies, and has %d here: once there are enough devices, run nodectl key set %s --copies %d",
+		im.note(key.Name, wholeKey,
+			"it had %d copies, and has %d here: once there are enough devices, run nodectl key set %s --copies %d",
 			key.Policy.Copies, target.Copies, key.Name, key.Policy.Copies)
 	} else if key.Policy.Copies == 0 && target.Copies < im.copies {
-		im.note(key.Name, 0, "the cluster's policy wants %d copies, and it has %d: once enough devices can hold it, "+
-			"run nodectl key set with --copies 0", im.copies, target.Copies)
+		im.note(key.Name, wholeKey,
+			"the cluster's policy wants %d copies, and it has %d: once enough devices can hold it, "+
+				"run nodectl key set with --copies 0", im.copies, target.Copies)
 	}
+}
 
+// noteUnknownClients adds a note to the report if target is restricted to clients of the backup's key that the cluster
+// does not know. Such clients are never removed from the list, because an empty list lifts the restriction.
+func (im *importer) noteUnknownClients(ctx context.Context, key *fsm.Key, target api.Key) error {
 	if len(target.Clients) == 0 {
 		return nil
 	}
@@ -79,7 +93,7 @@ func (im *importer) notePolicyDifferences(ctx context.Context, key *fsm.Key, tar
 		missing = append(missing, name)
 	}
 	if len(missing) > 0 {
-		im.note(key.Name, 0, "only the clients that it names can use it, and this cluster lacks %s: "+
+		im.note(key.Name, wholeKey, "only the clients that it names can use it, and this cluster lacks %s: "+
 			"name others with nodectl key set, or add them with the same public keys unless they were revoked",
 			strings.Join(missing, ", "))
 	}

@@ -22,7 +22,7 @@ func (im *importer) importRenamedKey(ctx context.Context, key *fsm.Key, versions
 		_, found := findVersion(original, v)
 		return found
 	})
-	im.report.Here += len(versions) - len(missing)
+	im.report.Here += len(versions) - len(missing) // versions that the cluster already has
 	if len(missing) == 0 {
 		return nil
 	}

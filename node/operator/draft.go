@@ -12,6 +12,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
+// This file has the methods that draft a [Plan] from a description of the desired result. Its types mirror those of
+// the internal packages draft and plan, which do the work.
+//
+// A machine is "prepared" once nodectl node setup has run on it. That command prints a "node code", a string that
+// identifies the machine. An escrow is a sharing of the DKEK among people, each of whom holds an escrow file that is
+// encrypted to their age key. Share files (.pbe) are password-protected shares in the format of SmartCard-HSM cards.
+
 // Setup describes a new cluster, for [Operator.PlanSetup].
 type Setup struct {
 	// Name is the cluster's name. The default is "keycustodian".
@@ -27,8 +34,9 @@ type Setup struct {
 	// Threshold and EscrowThreshold are the numbers of nodes and of people required to reconstruct the DKEK. Zero
 	// means a majority, except that a rebuild takes the previous thresholds into account.
 	Threshold, EscrowThreshold int
-	NoEscrow, NoDualControl    bool
-	Reason                     string
+	// NoEscrow omits the escrow, and NoDualControl leaves dual control off.
+	NoEscrow, NoDualControl bool
+	Reason                  string
 	// Lifetime is how long the plan is valid. Zero means one day.
 	Lifetime time.Duration
 	// NoWait creates a plan instead of waiting for the first operator's plan.
@@ -39,13 +47,16 @@ type Setup struct {
 	// cluster then has the backup's name, and dual control only if the backup has it.
 	From *Rebuild
 	// RequireAudit specifies whether the policy requires auditing. Every node must then have a required audit sink.
-	// If it is nil, a rebuild retains the backup's setting, and a plan that adds required auditing also matches.
+	// If RequireAudit is nil, a rebuild retains the backup's setting, and the caller also accepts an existing plan
+	// that turns the requirement on.
 	RequireAudit *bool
 	// OfferAudit, if set, is called to decide on required auditing when RequireAudit is nil, the caller is about to
 	// create the plan for a new cluster, and every node has a required audit sink.
 	OfferAudit func(context.Context) (bool, error)
-	// EscrowKeys, if set, returns the caller's age keys, which identify their own escrow file in a rebuild. People and
-	// Escrow may then both be empty, to keep the operators that [Config].Cluster confirms and the people in that file.
+	// EscrowKeys, if set, returns the caller's age keys, which identify their own escrow file in a rebuild.
+	//
+	// People and Escrow may then both be empty. People defaults to the operators that [Config].Cluster confirms, and
+	// Escrow to the people named in the caller's escrow file.
 	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
 }
 
@@ -58,12 +69,12 @@ type Rebuild struct {
 	WithoutKeys, WithoutClients []string
 	// AcceptLoss omits the keys that no new device can import, or that the DKEK cannot unwrap.
 	AcceptLoss bool
-	// Readmit names the operators and escrow holders who may have the operator key or escrow key of a removed
-	// operator. For anybody else, such a key is refused if the backup or the cluster file shows the removal.
+	// Readmit names the people who are exempt from the check for removed operators. That check refuses an operator
+	// key or escrow key whose owner was removed, according to the backup or the cluster file.
 	Readmit []string
-	// AcceptUnsigned allows Backup to be a file that node.ExtractBackup wrote. Whoever could write to the snapshot can
-	// have forged its content. The plan states this, every approver must set the field, and [Setup] must name the
-	// people.
+	// AcceptUnsigned allows Backup to be an unsigned file that node.ExtractBackup has extracted from a snapshot.
+	// Anyone with write access to the snapshot could have forged the content, and the plan states this.
+	// Every approver must set the field, and [Setup] must name the people.
 	AcceptUnsigned bool
 }
 
@@ -124,7 +135,8 @@ type Replacement struct {
 	// EscrowThreshold is the number of people required to reconstruct the DKEK. Zero means the threshold of the
 	// current escrow, or else a majority.
 	EscrowThreshold int
-	// Retire requests the second plan after a theft, which erases the shares of the former DKEK.
+	// Retire requests a plan that erases the shares of the former DKEK. After a theft, that plan follows the one
+	// that replaces the member and the DKEK.
 	Retire bool
 
 	Reason string
@@ -201,7 +213,7 @@ type Change interface {
 }
 
 // PlanChanges returns a plan that applies changes, of which there may be at most one for each client, key and rule.
-// A lifetime of 0 means one day.
+// intention and reason are free texts for the approvers. A lifetime of 0 means one day.
 //
 // The steps are ordered so that no client temporarily gains access that it has neither before nor after the plan.
 // PlanChanges returns an error if there is no such order. Before command version 11, it also rejects changes that

@@ -27,8 +27,8 @@ var (
 // Hint returns advice on how to resolve an error from this package, or "" if there is none.
 func Hint(err error) string { return session.Hint(err) }
 
-// Blocked is the error of a procedure or a plan that a guard has stopped. Find it with errors.As, as a
-// *Blocked. [Hint] returns the remedy. Its fields are:
+// Blocked is the error of a [Procedure] or [Plan] that has failed a safety check, called a guard. Find it with
+// errors.As, as a *Blocked. [Hint] returns the remedy. Its fields are:
 //
 //	Guard Guard // the check that failed
 //	Err   error // the cause, which Unwrap returns
@@ -41,7 +41,7 @@ const (
 	GuardObstacle   Guard = session.GuardObstacle   // the nodes report something that prevents the next steps
 	GuardOrder      Guard = session.GuardOrder      // an earlier step, ceremony or rekey must end first
 	GuardBackup     Guard = session.GuardBackup     // a file is not the backup that the step needs
-	GuardEscrow     Guard = session.GuardEscrow     // people have files for the former DKEK only
-	GuardDevices    Guard = session.GuardDevices    // a device cannot be provisioned, lacks keys, or has an only copy
+	GuardEscrow     Guard = session.GuardEscrow     // only the former DKEK has escrow files or share files
+	GuardDevices    Guard = session.GuardDevices    // a device cannot be provisioned, misses keys, or has a sole copy
 	GuardComparison Guard = session.GuardComparison // the new backup is missing a key version of the old backup
 )

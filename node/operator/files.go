@@ -13,8 +13,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 )
 
+// This file handles backups, exported keys, and the two kinds of file that hold a share of the DKEK outside the
+// cluster. An escrow file is encrypted to one person's age key, and a share file (.pbe) is protected by a password.
+// To "enter" such a file is to decrypt it and pass the share to a node, during a ceremony that imports the DKEK.
+
 // Backup writes a backup of the cluster to a new file with mode 0600. The file appears at path only after it has been
-// read back, verified and checked against the cluster file. Only then does the cluster count the backup.
+// read back, verified and checked against the cluster file. Only then does the cluster record that a backup was made.
 func (op *Operator) Backup(ctx context.Context, path string) (*fsm.BackupSummary, error) {
 	return localfile.WriteBackup(ctx, op.session, path)
 }
@@ -71,18 +75,21 @@ func (e EscrowFile) Check(ctx context.Context) (EscrowInfo, error) {
 	}, nil
 }
 
-// EnterEscrowFiles is like [Operator.EnterShares], but accepts escrow files. The argument with names everyone who
-// contributes a share at any node, and its length must equal the escrow's threshold. The ceremony must expect that
-// many files, and the escrow's key check value. If a file has no Content and its Name is a directory, the owner's file
-// that matches the ceremony is selected from that directory.
+// EnterEscrowFiles is like [Operator.EnterShares], but accepts escrow files.
+//
+// contributors names everyone who enters a share at any node, and its length must equal the escrow's threshold. The
+// ceremony must expect that many files, and the escrow's key check value.
+//
+// If a file has no Content and its Name is a directory, the owner's file that matches the ceremony is selected from
+// that directory.
 func (op *Operator) EnterEscrowFiles(
-	ctx context.Context, kind fsm.CeremonyKind, with []string, files ...EscrowFile,
+	ctx context.Context, kind fsm.CeremonyKind, contributors []string, files ...EscrowFile,
 ) (api.Ceremony, error) {
 	var all []localfile.EscrowFile
 	for _, f := range files {
 		all = append(all, localfile.EscrowFile(f))
 	}
-	return localfile.EnterEscrowFiles(ctx, op.session, kind, with, all...)
+	return localfile.EnterEscrowFiles(ctx, op.session, kind, contributors, all...)
 }
 
 // WriteShareFile writes a holder's share file (.pbe) for the approved DKEK export. The client must be connected to the

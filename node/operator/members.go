@@ -16,15 +16,16 @@ func (op *Operator) AcceptMembers(ctx context.Context, fingerprints ...string) e
 	if op.session.Trust.File == nil {
 		return session.Invalidf("there is no cluster file")
 	}
-	for _, key := range fingerprints {
-		if slices.Contains(op.session.Trust.File.Fingerprints(), key) {
+	for _, fingerprint := range fingerprints {
+		if slices.Contains(op.session.Trust.File.Fingerprints(), fingerprint) {
 			continue
 		}
+		// The member may have joined since the cluster file was last updated.
 		if err := op.session.Trust.Refresh(ctx); err != nil {
 			return err
 		}
-		if !slices.Contains(op.session.Trust.File.Fingerprints(), key) {
-			return fmt.Errorf("no member has the key %.64q", key)
+		if !slices.Contains(op.session.Trust.File.Fingerprints(), fingerprint) {
+			return fmt.Errorf("no member has the key %.64q", fingerprint)
 		}
 	}
 	return op.session.Trust.AcceptMembers(op.session.UnacceptedMembersByKey(fingerprints))
@@ -34,9 +35,12 @@ func (op *Operator) AcceptMembers(ctx context.Context, fingerprints ...string) e
 // trusts the responding nodes, even a single one, to report which members were removed. Call it only after a removal
 // that you know of, and check the result: a node that can hide members can have all shares dealt to itself.
 func (op *Operator) RefreshMembers(ctx context.Context) (dropped []api.Endpoint, err error) {
-	before, updatesFile := op.session.Trust.Members(), op.session.Trust.ClientUpdatesFile
+	before := op.session.Trust.Members()
+	// TrustRemovals applies to this call only. It also makes Refresh clear ClientUpdatesFile, the setting that
+	// leaves updates of the cluster file to the client, so that setting is restored too.
+	clientUpdatesFile := op.session.Trust.ClientUpdatesFile
 	op.session.Trust.TrustRemovals = true
-	defer func() { op.session.Trust.TrustRemovals, op.session.Trust.ClientUpdatesFile = false, updatesFile }()
+	defer func() { op.session.Trust.TrustRemovals, op.session.Trust.ClientUpdatesFile = false, clientUpdatesFile }()
 	err = op.session.Trust.Refresh(ctx)
 	return clusterfile.SubtractMembers(before, op.session.Trust.Members()), err
 }

@@ -49,8 +49,9 @@ type Config struct {
 	// Cluster pins the members and operators. The Operator updates it in place. Without pinned operators, no ceremony
 	// can be opened or approved.
 	Cluster *client.ClusterFile
-	// Path is the file from which Cluster was read. New pins are saved there, and accepted members in a file next to
-	// it. If Path is empty, both are held in memory, and the initial members of Cluster count as accepted.
+	// Path is the file from which Cluster was read. New pins are saved there, and a file next to it records which
+	// members the caller has verified (see [Operator.AcceptMembers]). If Path is empty, both are held in memory,
+	// and the initial members of Cluster count as verified.
 	Path string
 	// ClockSkew is how far the cluster's clocks may differ from this machine's. A node can keep a ceremony open for
 	// that much longer than requested. Zero means [DefaultClockSkew], and a negative value allows no difference.
@@ -65,10 +66,10 @@ type Config struct {
 // Operator acts on a cluster with one person's key. It is not safe for concurrent use. Several Operators may share a
 // Client and a Path, but each needs its own [Config].Cluster.
 type Operator struct {
-	session *session.Session
-	verbs   *verbs.Verbs // requests that the user approves directly, outside a plan
-	engine  *engine.Engine
-	drafter *draft.Drafter
+	session *session.Session // the client, the pins, the signing key and the callbacks
+	verbs   *verbs.Verbs     // sends the requests that the user approves directly, outside a plan
+	engine  *engine.Engine   // reviews, approves and follows plans
+	drafter *draft.Drafter   // creates plans
 }
 
 // New returns an Operator. It sends no request.
@@ -109,7 +110,7 @@ func Dial(config Config) (*Operator, error) {
 	return New(config), nil
 }
 
-// Client returns the client, for requests that need no signature.
+// Client returns the client, for requests that need no signature. It returns nil for the zero Operator.
 func (op *Operator) Client() *client.Client { return cmp.Or(op.session, &session.Session{}).Client }
 
 // Close closes the client.

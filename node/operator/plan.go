@@ -16,6 +16,9 @@ import (
 // Plan is a list of steps that each approver reviews once. Show it to the user, call [Operator.ApprovePlan], and then
 // call [Operator.FollowPlan]. The caller's decisions and progress are recorded in a local journal.
 //
+// The operator who creates a plan is its author. Everyone who follows the plan posts reports of their progress to the
+// members, from which the other approvers read them.
+//
 // Unless stated otherwise, the fields are derived locally from the signed plan. Changing a field does not change what
 // is signed.
 type Plan struct {
@@ -80,8 +83,9 @@ func (p *Plan) update(inner *engine.ReviewedPlan) *Plan {
 		State: inner.State, Done: inner.Done, Reports: inner.Reports, Refusal: inner.Refusal,
 		Lines: publicLines(inner.Lines), Steps: make([]PlanStep, len(inner.StepReviews)), inner: inner,
 	}
-	for i, s := range inner.StepReviews {
-		p.Steps[i], p.Headline = PlanStep(s), cmp.Or(p.Headline, inner.Steps[i].Headline)
+	for i, stepReview := range inner.StepReviews {
+		p.Steps[i] = PlanStep(stepReview)
+		p.Headline = cmp.Or(p.Headline, inner.Steps[i].Headline) // the first headline of any step
 	}
 	return p
 }
@@ -89,7 +93,7 @@ func (p *Plan) update(inner *engine.ReviewedPlan) *Plan {
 // internal returns a shallow copy of p.inner for the engine to modify, because copies of a Plan share that pointer.
 // The copy has p.Reports, which the caller may have changed and which the engine verifies again.
 func (p *Plan) internal() *engine.ReviewedPlan {
-	inner := *cmp.Or(p.inner, &engine.ReviewedPlan{Plan: &plan.Plan{}})
+	inner := *cmp.Or(p.inner, &engine.ReviewedPlan{Plan: &plan.Plan{}}) // nil if the caller constructed p
 	inner.Reports = p.Reports
 	return &inner
 }
@@ -152,6 +156,7 @@ func (op *Operator) FollowPlan(ctx context.Context, p *Plan, options PlanOptions
 	inner := p.internal()
 	defer p.update(inner)
 	progress := options.Progress
+	// The engine modifies only inner. Copy its progress to p before each callback, which may read p.
 	options.Progress = func(done int, detail string) {
 		p.State, p.Done, p.Reports = inner.State, inner.Done, inner.Reports
 		p.Mine, p.Approved, p.Refusal = inner.Mine, inner.Approved, inner.Refusal

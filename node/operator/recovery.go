@@ -11,16 +11,22 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 )
 
-// RecoveryReview describes a node's recovery plan, which authorises it to recover from a lost quorum, restore a backup,
-// resume after its host program was restored, or use a log key. The fields are derived from the exact bytes that would
-// be signed. Changing a field does not change what is signed.
+// RecoveryReview describes a node's recovery plan, which authorises the node to do one of the following:
+//
+//   - recover from a lost quorum
+//   - restore a backup
+//   - resume after its host program was restored
+//   - use a log key, the key of the cluster with which a host program protects its Raft log
+//
+// The fields are derived from the statement, that is, the exact bytes that would be signed. Changing a field does not
+// change what is signed.
 type RecoveryReview struct {
 	// Terms is the parsed statement. Make sure that none of the members in Terms.Lost ever comes back.
 	Terms *fsm.RecoverStatement
 	// Summary describes what a signature approves. It shows pinned members by name, and others by ID.
 	Summary string
 
-	reviewed []byte
+	reviewed []byte // a private copy of the statement
 }
 
 // ReviewRecovery explains the Statement of a node.RecoveryPlan. If [Config].Cluster is set, it rejects a plan for a
@@ -35,7 +41,8 @@ func (op *Operator) ReviewRecovery(statement []byte, backup *fsm.Backup) (*Recov
 		return nil, hints.Wrap("name the cluster file of that cluster",
 			fmt.Errorf("the plan is for cluster %s, and the cluster file is of %s", terms.Cluster, file.Cluster.ID))
 	}
-	if backup != nil && (terms.LogKey != "" || terms.Restore == nil || terms.Restore.Backup != backup.Hash) {
+	isRestore := terms.Restore != nil && terms.LogKey == "" // a plan with a LogKey only permits the use of that key
+	if backup != nil && (!isRestore || terms.Restore.Backup != backup.Hash) {
 		return nil, fmt.Errorf("the plan does not restore the backup with the hash %s", backup.Hash)
 	}
 	summary := api.OneLine(review.DescribeRecovery(terms, op.session.NodeName))
@@ -45,7 +52,8 @@ func (op *Operator) ReviewRecovery(statement []byte, backup *fsm.Backup) (*Recov
 // ApproveRecovery signs the bytes that were reviewed, and sends no request. Once enough operators have approved, pass
 // their approvals to a method such as node.Stopped.Recover, node.Stopped.Restore or node.Node.BeginIncarnation.
 func (op *Operator) ApproveRecovery(ctx context.Context, r *RecoveryReview) (fsm.Approval, error) {
-	if _, err := op.ReviewRecovery(r.reviewed, nil); err != nil { // r may come from an Operator of another cluster
+	// Check the cluster ID again, because r may come from an Operator of another cluster.
+	if _, err := op.ReviewRecovery(r.reviewed, nil /* backup */); err != nil {
 		return fsm.Approval{}, err
 	}
 	return op.session.SignStatement(ctx, fsm.DomainRecover, r.reviewed)

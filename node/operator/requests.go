@@ -7,6 +7,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
+// A method that "opens and approves" a ceremony has a node create the ceremony, checks it against the request q, and
+// signs the caller's own approval. The ceremony runs once enough operators have approved it: see [Operator.Wait].
+
 // CreateDKEK opens the ceremony that generates the DKEK, shares it among all members and provisions their devices,
 // and approves it.
 func (op *Operator) CreateDKEK(ctx context.Context, q api.CreateDKEKRequest) (api.Ceremony, error) {
@@ -106,9 +109,11 @@ func SendGuarded[R GuardedRequest, A any](
 	return verbs.SendGuarded(ctx, op.verbs, send, request)
 }
 
-// Wait waits for a ceremony to end, and for its successor reshare if it has one. Then it allows the nodes a few
-// seconds to report the result. Any outcome other than success is an error. Wait also fails if no node responds for a
-// minute, which does not stop the ceremony.
+// Wait waits for a ceremony to end. If the ceremony has a successor, a reshare that was approved along with it, Wait
+// waits for that too. Then it allows the nodes a few seconds to report the result.
+//
+// Any outcome other than success is an error. Wait also fails if no node responds for a minute, which does not stop
+// the ceremony.
 func (op *Operator) Wait(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
 	return op.verbs.Wait(ctx, c)
 }

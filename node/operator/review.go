@@ -53,7 +53,7 @@ type Review struct {
 	// Lines explain the ceremony to a person.
 	Lines []Line
 
-	reviewed    api.Ceremony // has a private copy of Open, which the caller cannot modify
+	reviewed    api.Ceremony // has a private copy of Open, the encoded request, which the caller cannot modify
 	mismatchErr error        // set if the node returned the wrong ceremony or input
 }
 
@@ -188,6 +188,10 @@ func (op *Operator) Deny(ctx context.Context, r *Review, reason string) (api.Cer
 func Purpose(c api.Ceremony) string { return review.Purpose(c) }
 
 // Input is the one input for which a ceremony permits the use of a key.
+//
+// The ceremony request contains only the input's digest. For a signature, the requester may also attach the message,
+// so that approvers can see what would be signed. The nodes store that attachment, so it is trusted only if it
+// matches the digest.
 type Input struct {
 	What   string // describes Digest, for example as "sha256 digest" or "sha256 of the ciphertext"
 	Hash   string // the hash function that produces Digest from a file, such as "sha256"
@@ -223,7 +227,8 @@ func (op *Operator) fetchInput(ctx context.Context, c api.Ceremony) (*Input, err
 		in.Missing = "the node does not give the bytes: " + api.OneLine(api.Plain(err.Error()))
 		return in, nil
 	}
-	return in, in.verifyAndSetMessage(attached.Message)
+	mismatchErr := in.verifyAndSetMessage(attached.Message)
+	return in, mismatchErr
 }
 
 // verifyAndSetMessage stores and describes message if it matches in.Digest. Otherwise it sets in.Missing, and returns
@@ -235,13 +240,15 @@ func (in *Input) verifyAndSetMessage(message []byte) error {
 			api.MaxAttached>>10)
 		return nil
 	}
-	if len(message) > api.MaxAttached || !in.Match(message) {
-		in.Missing = "THE NODE GAVE OTHER BYTES than those that would be signed"
-		return hints.Wrap("nothing was signed. No honest node does that: tell the other operators, "+
-			"and ask another node",
-			errors.New("the bytes that the node gives do not have the digest that the ceremony names"))
+	if len(message) <= api.MaxAttached {
+		if stored := in.Match(message); stored {
+			return nil
+		}
 	}
-	return nil
+	in.Missing = "THE NODE GAVE OTHER BYTES than those that would be signed"
+	return hints.Wrap("nothing was signed. No honest node does that: tell the other operators, "+
+		"and ask another node",
+		errors.New("the bytes that the node gives do not have the digest that the ceremony names"))
 }
 
 // Match reports whether message matches the digest of the input to be signed. If so, it sets Message, describes the

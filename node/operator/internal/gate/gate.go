@@ -66,8 +66,9 @@ type Gate struct {
 	// Announce is called to tell the approver that a ceremony is about to be signed. It must not
 	// be nil.
 	Announce func(*plan.Step, api.Ceremony)
-	// LeftOut is the set of live key versions in the approver's backup that a rebuild leaves out, by their
-	// [api.KeyVersion.Imported]. An earlier plan may have imported them.
+	// LeftOut applies to a rebuild, whose plan may omit some key versions that the backup could restore. It is the
+	// set of those versions, by the hash in [api.KeyVersion.Imported]. An earlier plan may have imported them, so
+	// [Gate.diffKeys] tolerates them if they are pending deletion.
 	LeftOut map[string]bool
 
 	// precheckedAt holds the ceremonies that passed the most recent call to Precheck, each with
@@ -248,16 +249,22 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 			fmt.Errorf("your cluster file has a member that the plan lacks: %s", describe.Member(notInPlan[0])))
 	case len(notInFile) > 0:
 		err = fmt.Errorf("the plan has a member that your cluster file lacks: %s", describe.Member(notInFile[0]))
-	}
-
-	// The approver reviews the plan with the member names that it contains, so a wrong name would mislead them.
-	for _, m := range s.Trust.Members() {
-		if planned, _ := p.Member(m.ID); err == nil && planned.Name != m.Name {
-			err = fmt.Errorf("the plan gives member %s the name %s", m.Name, planned.Name)
-		}
+	default:
+		err = checkMemberNames(p, s.Trust.Members())
 	}
 	if err != nil {
 		return hints.Wrap("its author gives the command again, which makes a new plan for what is left", err)
+	}
+	return nil
+}
+
+// checkMemberNames checks that p uses the pinned name of each member. The approver reviews the plan with the names
+// that it contains, so a wrong name would mislead them.
+func checkMemberNames(p *plan.Plan, pinned []api.Endpoint) error {
+	for _, m := range pinned {
+		if planned, _ := p.Member(m.ID); planned.Name != m.Name {
+			return fmt.Errorf("the plan gives member %s the name %s", m.Name, planned.Name)
+		}
 	}
 	return nil
 }

@@ -140,7 +140,7 @@ func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, rea
 		device := wire.MemberDevice(status, terms.Node)
 		// During a rekey, NotRefilled names the members whose devices still have the former DKEK.
 		if rekey := status.DKEK.Rekey; rekey != nil && slices.Contains(rekey.NotRefilled, device.Name) {
-			// Block labels the error with the safeguard that refused, and adds a hint for the approver.
+			// NewBlocked labels the error with the safeguard that refused, and adds a hint for the approver.
 			return session.NewBlocked(session.GuardOrder, "nodectl dkek rekey refills it",
 				fmt.Errorf("the device of %s has the former DKEK", device.Name))
 		}

@@ -25,6 +25,9 @@ import (
 // only if the cluster is in that mode. They end the mode only when every key is present under its own
 // name. The same key cannot be imported twice, so it cannot be added under another name afterwards.
 //
+// The new cluster also inherits "records" from the backup. They list the key versions that the old cluster
+// destroyed, the clients, operators and members that it removed, and the devices and files that have its DKEK.
+//
 // "A majority" is a majority of the cluster's members. [Environment.MajorityConfirms] calls a function
 // once for each member that it consults. The ctx that it passes directs the requests of
 // g.Session.Client to that member.
@@ -82,9 +85,10 @@ func (g *Gate) checkRebuildComplete(ctx context.Context, step *plan.Step) error 
 // diffKeys describes how one member's key versions differ from those that the plan imports, or
 // returns "" if they match. The digest covers only enabled and disabled versions.
 //
-// Until the cluster has inherited the destroyed versions, one operator can import any of them from an older backup.
-// They could hide it as a pending deletion, and cancel the deletion after the rebuild. If the backup has destroyed
-// versions, only versions that the plan leaves out may therefore be pending.
+// A version that is pending deletion is not in the digest, and so could hide a destroyed key. Before the cluster has
+// inherited the records, one operator could import a destroyed version from an older backup, schedule its deletion,
+// and cancel the deletion after the rebuild. If the backup has destroyed versions, a pending deletion therefore counts
+// as a difference, unless the version is one that the plan omits from the backup (g.LeftOut).
 func (g *Gate) diffKeys(ctx context.Context) (string, error) {
 	planned := plan.FindTerms[*plan.Import](g.Plan.Steps)
 	hasDestroyed := planned.Records != nil && planned.Records.Destroyed > 0
@@ -94,9 +98,11 @@ func (g *Gate) diffKeys(ctx context.Context) (string, error) {
 			return "", err
 		}
 		for _, version := range key.Versions {
-			if describe.IsLiveVersion(version) { // enabled or disabled
+			switch {
+			case describe.IsLiveVersion(version): // enabled or disabled
 				actual.Add(&key, &version)
-			} else if hasDestroyed && !version.Gone() && !g.LeftOut[version.Imported] {
+			case version.Gone(): // irreversibly destroyed, and so harmless
+			case hasDestroyed && !g.LeftOut[version.Imported]: // Imported is a hash of the imported key
 				return fmt.Sprintf("version %d of key %.128q is pending deletion, and could be a destroyed key: "+
 					"cancel the deletion if the plan imports that version, or else wait for it",
 					version.Number, key.Name), nil

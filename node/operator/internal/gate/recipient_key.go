@@ -9,16 +9,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// RecipientKey returns the key to which a share for a member is encrypted in the ceremony c. The key is signed with
-// the node key that the plan has for that member. The error wraps [ErrPlanDiffers] if c does not match step: other
-// operators may have approved c, and the member would deal the share to whichever holders c names.
-func (g *Gate) RecipientKey(c api.Ceremony, step *plan.Step, memberID string) (none dkek.PublicKey, _ error) {
+// RecipientKey returns the public key to which an approver encrypts their share of the DKEK, in order to send it to a
+// member during the ceremony c. The member has signed that key with the node key that the plan lists for it.
+//
+// The member deals the share on to whichever holders c names, and other operators may have approved c without this
+// approver. RecipientKey therefore first checks that c matches step. If not, the error wraps [ErrPlanDiffers].
+func (g *Gate) RecipientKey(c api.Ceremony, step *plan.Step, memberID string) (dkek.PublicKey, error) {
 	_, req, err := g.checkAgainstPlan(c, step)
 	if err != nil {
-		return none, err
+		return dkek.PublicKey{}, err
 	}
 	if err := CheckStepTerms(step, req); err != nil {
-		return none, g.planDiffersError(c, err)
+		return dkek.PublicKey{}, g.planDiffersError(c, err)
 	}
 	recipients, _ := trust.VerifiedRecipients(req) // checkAgainstPlan has verified them
 	for _, recipient := range recipients {
@@ -26,5 +28,5 @@ func (g *Gate) RecipientKey(c api.Ceremony, step *plan.Step, memberID string) (n
 			return recipient.Key, nil
 		}
 	}
-	return none, g.planDiffersError(c, fmt.Errorf("it has no key for member %s", memberID))
+	return dkek.PublicKey{}, g.planDiffersError(c, fmt.Errorf("it has no key for member %s", memberID))
 }

@@ -1,0 +1,290 @@
+package keybackup
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// This file imports a single key. Each key has its own copy of the importer, so im.report covers only that key.
+// key and v come from the backup, and v.N is the version number. target and stored are their counterparts as the
+// cluster reports them.
+//
+// A version is live if it is enabled, disabled or pending deletion, and so still has a blob. A mark is a tag that a
+// program attaches when it disables versions, so that it can later enable just those versions.
+
+// importKey imports those of the given live versions that are missing from the cluster, and then the key's metadata.
+// The failure of an individual version is recorded in im.outcome rather than returned.
+func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm.Version) error {
+	if len(versions) == 0 {
+		im.leaveOut(key.Name, wholeKey, "it was destroyed")
+		return nil
+	}
+	var target api.Key
+	err := im.call(ctx, api.KeyShow, api.KeyQuery{Key: key.Name}, &target)
+	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+		return err
+	}
+
+	// If the cluster has a key of this name, it must have a version in common with the backup's key.
+	inCluster := func(v *fsm.Version) bool { _, ok := findVersion(target, v); return ok }
+	// A rebuilt cluster inherits the records of destroyed versions, even for a key that the rebuild left out.
+	// Such versions have no blob, so they are matched by number and creation time.
+	isInherited := func(stored api.KeyVersion) bool {
+		v, ok := im.keys.Version(key.ID, uint64(stored.Number))
+		return ok && im.preservesHistory() && !v.State.Live() && stored.CreatedAt.UnixMilli() == v.FirstCreated()
+	}
+	isSameKey := slices.ContainsFunc(versions, inCluster) || slices.ContainsFunc(target.Versions, isInherited)
+	if len(target.Versions) > 0 && !isSameKey {
+		return &api.Error{Code: api.CodeExists, Message: "the cluster has another key of this name"}
+	}
+	anyMissing := slices.ContainsFunc(versions, func(v *fsm.Version) bool { return !inCluster(v) })
+	if err := im.checkRule(ctx, key.Name, anyMissing); err != nil {
+		return err
+	}
+
+	complete := im.importVersions(ctx, key, versions, &target)
+	if im.aborted || len(target.Versions) == 0 {
+		return nil
+	}
+
+	im.noteFewerCopies(key, target)
+	if err := im.noteUnknownClients(ctx, key, target); err != nil {
+		return err
+	}
+	if err := im.importAttestations(ctx, key.Name, versions, target); err != nil {
+		return err
+	}
+	// Apply no settings to an incomplete key: a scheduled rotation could take the number of a missing version.
+	apply := complete && (im.options.Resume || im.report.Imported > 0)
+	return im.importSettings(ctx, key, versions, target, apply)
+}
+
+// importVersions imports the selected versions of key, updates *target, and lists the versions that cannot be imported
+// in the report. It returns false if an attempt to import a version has failed.
+func (im *importer) importVersions(ctx context.Context, key *fsm.Key, selected []*fsm.Version, target *api.Key) bool {
+	complete := true
+	// Versions are numbered from 1 to key.Next()-1. Each one that is not imported leaves a gap.
+	gaps := uint64(len(selected)) != key.Next()-1 ||
+		slices.ContainsFunc(selected, func(v *fsm.Version) bool { return im.blobOf(v) == nil })
+	for v := range im.keys.Versions(key.ID) {
+		switch {
+		case !v.State.Live():
+			im.leaveOut(key.Name, v.N, "it was destroyed")
+		case !slices.ContainsFunc(selected, func(wanted *fsm.Version) bool { return wanted.N == v.N }):
+			// A version that was skipped deliberately is not reported.
+		case im.blobOf(v) == nil:
+			im.leaveOut(key.Name, v.N, "the backup was made during a rekey, and has it only under the other DKEK")
+		default:
+			if err := im.importVersion(ctx, key, v, gaps, target); err != nil {
+				im.recordFailure(key.Name, v.N, err)
+				if im.aborted {
+					return false
+				}
+				complete = false
+			}
+		}
+	}
+	return complete
+}
+
+// importSettings copies the certificates and the rotation schedule that are missing from target. If apply is false, it
+// only notes their absence, because they may have been removed deliberately. A setting that the cluster refuses as
+// invalid or inapplicable is also noted, and does not fail the import.
+func (im *importer) importSettings(
+	ctx context.Context, key *fsm.Key, versions []*fsm.Version, target api.Key, apply bool,
+) error {
+	applyOrNote := func(version uint64, setting, route string, request any) error {
+		if !apply {
+			im.note(key.Name, version, "it had a %s, and has none here", setting)
+			return nil
+		}
+		err := im.call(ctx, route, request, new(api.Key))
+		var refused *api.Error
+		if errors.As(err, &refused) &&
+			slices.Contains([]api.Code{api.CodeBadRequest, api.CodeWrongState, api.CodeNotFound}, refused.Code) {
+			im.note(key.Name, version, "its %s is not imported: %s", setting, refused.Message)
+		} else if err != nil {
+			return fmt.Errorf("the %s of %s: %w", setting, key.Name, err)
+		}
+		return nil
+	}
+	for _, v := range versions {
+		chain := im.keys.Chain(key.ID, v.N)
+		if stored, _ := findVersion(target, v); chain == nil || stored.Certificate != nil || stored.Gone() {
+			continue
+		}
+		q := api.KeyCertificateRequest{Key: fmt.Sprintf("%s@%d", key.Name, v.N), Chain: chain}
+		if err := applyOrNote(v.N, "certificate", api.KeyCertificateSet, q); err != nil {
+			return err
+		}
+	}
+	if s, ok := im.keys.Schedule(key.ID); ok && target.RotateEverySeconds == 0 {
+		return applyOrNote(wholeKey, "schedule", api.KeySchedule,
+			api.KeyScheduleRequest{Key: key.Name, RotateEverySeconds: s.Every / 1000}) // Every is in milliseconds
+	}
+	return nil
+}
+
+// checkRule compares a key's approval rule in the backup with its rule in the cluster, and notes if fewer approvals
+// are required. It returns ErrNeedsRule if the rule is absent and there are versions to import (anyMissing), unless
+// [Options.WithoutRules] is set.
+func (im *importer) checkRule(ctx context.Context, name string, anyMissing bool) error {
+	old := im.view.Rule(im.options.nameInBackup(name))
+	if !old.RequiresApproval() {
+		return nil
+	}
+	var current api.KeyRules
+	if err := im.call(ctx, api.KeyRuleList, api.KeyRuleQuery{Key: name}, &current); err != nil {
+		return fmt.Errorf("the rule of %s: %w", name, err)
+	}
+	switch {
+	case len(current.Rules) > 0 && current.Rules[0].Approvals < old.Rule.Approvals:
+		im.note(name, wholeKey, "it needed the approval of %s, and needs only %d here",
+			old.Rule, current.Rules[0].Approvals)
+	case len(current.Rules) > 0: // the cluster requires at least as many approvals
+	case im.options.WithoutRules || !anyMissing:
+		im.note(name, wholeKey, "it needed the approval of %s, and needs none here", old.Rule)
+	default:
+		im.leaveOut(name, wholeKey, "it needed the approval of %s, and has no rule here", old.Rule)
+		return ErrNeedsRule
+	}
+	return nil
+}
+
+// findVersion returns the version of target that corresponds to the backup's version v. It matches by blob hash or
+// public key, not by version number.
+func findVersion(target api.Key, v *fsm.Version) (api.KeyVersion, bool) {
+	blobHashes := []string{dkek.Hash(sha256.Sum256(v.Material.Blob)).String()}
+	if v.Former != nil { // during a rekey, v also has a blob under the former DKEK
+		blobHashes = append(blobHashes, dkek.Hash(sha256.Sum256(v.Former.Blob)).String())
+	}
+	for _, stored := range target.Versions {
+		samePublicKey := len(stored.Public) > 0 && bytes.Equal(stored.Public, v.Material.Public)
+		if slices.Contains(blobHashes, stored.Imported) || samePublicKey { // Imported is the imported blob's hash
+			return stored, true
+		}
+		if slices.Contains(blobHashes, stored.BlobHash) { // the backup is from this cluster
+			return stored, true
+		}
+	}
+	return api.KeyVersion{}, false
+}
+
+// importVersion imports v unless the cluster already has it, and updates *target. gaps specifies whether some of the
+// key's version numbers will not be imported.
+func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Version, gaps bool, target *api.Key) error {
+	if stored, ok := findVersion(*target, v); ok {
+		im.report.Here++
+		im.noteExposure(key.Name, v, stored)
+		return checkMatchesBackup(v, stored)
+	}
+
+	createsKey := len(target.Versions) == 0
+	q, err := newImportRequest(key, v, im.blobOf(v), createsKey)
+	if err != nil {
+		return err
+	}
+	if err := im.clearIdentityInUse(ctx, &q); err != nil {
+		return err
+	}
+	// KeepNumber permits a version out of sequence, and Reserved stops rotations from reusing the backup's numbers.
+	// They are set only if necessary, because clusters of older command versions reject them.
+	if gaps || uint64(target.Newest)+1 != v.N {
+		q.KeepNumber, q.Reserved = true, uint32(key.Next()-1)
+	}
+
+	// Carry over as much of the version's history as the cluster can record.
+	if im.canRecordExposure() {
+		q.Older, q.Weak = im.view.IsOlder(v), v.Weak
+	}
+	if im.status.CommandVersion >= fsm.ImportHistorySince {
+		q.WrappedHash = v.WrappedHash() // set if v was originally imported in plaintext
+	}
+	if im.preservesHistory() {
+		q.CreatedAt = new(time.UnixMilli(v.FirstCreated()).UTC())
+		if v.State == fsm.Disabled { // a mark would let a program enable a version whose deletion was pending
+			q.Mark = v.Mark
+		}
+	}
+
+	updated, err := im.sendImport(ctx, q, v.Material.BlobKind, createsKey)
+	if err != nil {
+		return err
+	}
+	*target = updated
+	im.report.Imported++
+
+	// Report how the imported version differs from the backup's.
+	if v.State == fsm.Pending {
+		im.note(key.Name, v.N, "it waited for its deletion, and is disabled here: enable it, or delete it again")
+	}
+	if v.Mark != q.Mark {
+		im.note(key.Name, v.N, "it was disabled with the mark %q, and has none here: the program that set it will not enable it", v.Mark)
+	}
+	if !bytes.Equal(v.WrappedHash(), q.WrappedHash) {
+		im.note(key.Name, v.N, "it was first imported in the clear, so an operator may know it, and this cluster does not record that")
+	}
+	stored, ok := findVersion(updated, v)
+	if !ok {
+		return errors.New("the node does not show what it has imported")
+	}
+	im.noteExposure(key.Name, v, stored)
+	return checkMatchesBackup(v, stored)
+}
+
+// preservesHistory reports whether versions retain their creation times and marks. They do if the cluster was rebuilt
+// from the backup's cluster, whose programs must recognise their versions.
+func (im *importer) preservesHistory() bool {
+	source, _ := im.view.Cluster() // every verified backup has one
+	isSuccessor := slices.Contains(im.status.RebuiltFrom, source.ID.String())
+	return isSuccessor && im.status.CommandVersion >= fsm.ImportHistorySince
+}
+
+// newImportRequest builds the request that imports v from the blob wrapped. If createsKey is true, the request also
+// includes the key's attributes.
+func newImportRequest(key *fsm.Key, v *fsm.Version, wrapped []byte, createsKey bool) (api.KeyImportRequest, error) {
+	q := api.KeyImportRequest{
+		Name: key.Name, File: wrapped, Version: uint32(v.N), Type: string(key.Type), Disabled: v.State != fsm.Enabled,
+	}
+	if createsKey {
+		q.Copies, q.Legacy, q.Labels = key.Policy.Copies, key.Legacy, map[string]string{}
+		for _, l := range key.Labels {
+			q.Labels[l.Key] = l.Value
+		}
+		for _, verb := range key.Usage.Names() {
+			q.Usage = append(q.Usage, api.Verb(verb))
+		}
+		for _, c := range key.Policy.Clients {
+			q.Clients = append(q.Clients, c.String())
+		}
+	}
+
+	blob, err := keyfile.Read(q.File)
+	if err == nil && blob.Type == "" && key.Type.Family() == hsm.FamilyAES {
+		// A card cannot determine the type from the blob alone, so send a key file that specifies it.
+		q.File, err = keyfile.Write(keyfile.Key{Blob: blob.Blob, Type: key.Type}, nil)
+	}
+	return q, err
+}
+
+// checkMatchesBackup returns an error if target has a different public key or number than the backup's version v.
+func checkMatchesBackup(v *fsm.Version, target api.KeyVersion) error {
+	if !bytes.Equal(target.Public, v.Material.Public) {
+		return ErrForged
+	}
+	if uint64(target.Number) != v.N {
+		return fmt.Errorf("it is here as version %d", target.Number)
+	}
+	return nil
+}
