@@ -23,7 +23,7 @@ func (im *importer) importAttestations(
 		if !wasImported || stored.Gone() || checkMatchesBackup(v, stored) != nil {
 			continue
 		}
-		for _, a := range im.keys.Attestations(v.Ref()) {
+		for _, a := range im.part.Attestations(v.Ref()) {
 			q := api.KeyAttestationRequest{
 				Key: fmt.Sprintf("%s@%d", name, v.N), Attestation: api.AttestationStatement(a),
 			}
@@ -32,7 +32,7 @@ func (im *importer) importAttestations(
 				return fmt.Errorf("the attestation of %s: %w", q.Key, err)
 			}
 			if err != nil {
-				im.note(name, v.N, "its attestation is not imported: %v", err)
+				im.addNote(name, v.N, "its attestation is not imported: %v", err)
 			}
 		}
 	}

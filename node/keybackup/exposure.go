@@ -31,22 +31,22 @@ func (im *importer) canRecordExposure() bool { return im.status.CommandVersion >
 // importFormerDevices warns about the devices that left the backup's cluster and may be able to unwrap its keys, and
 // records the lost ones in the target cluster. It also warns if the target's DKEK was being replaced.
 // It runs before the first key is imported, so that an interrupted import leaves no key without these warnings.
-func (im *importer) reportFormerDevices(ctx context.Context) error {
+func (im *importer) importFormerDevices(ctx context.Context) error {
 	// This is true if the backup was taken during a rekey, and the target cluster has the DKEK from before that rekey.
-	hasFormerDKEK := im.view.IsFormer(im.kcv)
+	hasFormerDKEK := im.backup.IsFormer(im.clusterKCV)
 	if hasFormerDKEK {
 		im.warn("this cluster has the DKEK %v, which the former cluster was replacing. If it was stolen, it gives every key here, "+
-			"also new ones: replace it with nodectl dkek rekey, and rotate the keys only then", im.kcv)
+			"also new ones: replace it with nodectl dkek rekey, and rotate the keys only then", im.clusterKCV)
 	}
 
-	for d := range im.view.FormerDevices() {
-		exposure := d.Exposure(im.view)
+	for d := range im.backup.FormerDevices() {
+		exposure := d.Exposure(im.backup)
 		if !exposure.OpensKeys {
 			continue // the device's DKEK unwraps no remaining key
 		}
 		name, deviceKCV := cmp.Or(d.Serial, "without a listed serial"), exposure.KCV
 		if hasFormerDKEK {
-			deviceKCV = im.kcv // assume the worst: that the device has the target cluster's DKEK
+			deviceKCV = im.clusterKCV // assume the worst: that the device has the target cluster's DKEK
 		}
 		// Kept and Lost are the reasons that an operator recorded, if any. Only a loss is carried over.
 		switch {
@@ -57,7 +57,7 @@ func (im *importer) reportFormerDevices(ctx context.Context) error {
 			im.warn("device %s left the former cluster with the DKEK %v, and nobody recorded what became of it: "+
 				"%swipe it, or see docs/repair/stolen.md", name, deviceKCV, hints.BeforeWiping(d.Kind, d.OnlyCopies))
 			continue
-		case deviceKCV == im.kcv:
+		case deviceKCV == im.clusterKCV:
 			im.warn("device %s is lost with the DKEK of this cluster (%s): replace the DKEK and rotate the keys, see docs/repair/stolen.md", name, d.Lost)
 		default:
 			im.warn("device %s is lost with the former DKEK %v (%s): rotate the keys that are older than the DKEK",
@@ -92,12 +92,12 @@ func (im *importer) noteExposure(name string, v *fsm.Version, target api.KeyVers
 		return
 	}
 	if v.Weak != "" {
-		im.note(name, v.N, "it was known to be weak: replace it")
+		im.addNote(name, v.N, "it was known to be weak: replace it")
 	}
 	if target.Older {
-		im.note(name, v.N,
+		im.addNote(name, v.N,
 			"it is older than the DKEK, so a former DKEK and an old backup give it: after a theft, rotate the key")
-	} else if im.view.IsOlder(v) {
-		im.note(name, v.N, "a former DKEK and an old backup give it, and nodectl key list --older does not show that here: after a theft, rotate the key")
+	} else if im.backup.IsOlder(v) {
+		im.addNote(name, v.N, "a former DKEK and an old backup give it, and nodectl key list --older does not show that here: after a theft, rotate the key")
 	}
 }

@@ -11,7 +11,7 @@ import (
 
 // call sends a request to the cluster. It sets im.aborted after a failure that would affect the other keys too.
 func (im *importer) call(ctx context.Context, route string, request, response any) error {
-	err := im.cluster(ctx, route, request, response)
+	err := im.send(ctx, route, request, response)
 	if err != nil && !isKeySpecific(err) {
 		im.aborted = true
 	}
@@ -45,14 +45,14 @@ func (im *importer) recordFailure(name string, version uint64, err error) {
 	forged := errors.Is(err, ErrForged)
 	// If nothing in the backup is wrapped under the cluster's DKEK, a conflict means that the DKEKs differ, so the
 	// cluster would refuse every other key too.
-	noMatchingDKEK := im.kcv == (dkek.KCV{})
+	noMatchingDKEK := im.clusterKCV == (dkek.KCV{})
 	if noMatchingDKEK && errors.Is(err, &api.Error{Code: api.CodeConflict}) {
 		im.aborted = true
 	}
 	if forged {
-		im.note(name, version, "do not use it: %v", err)
+		im.addNote(name, version, "do not use it: %v", err)
 	} else if !im.aborted {
-		im.leaveOut(name, version, "%v", err)
+		im.addLeftOut(name, version, "%v", err)
 	}
 	if im.failure == nil || forged || im.aborted {
 		im.failure = fmt.Errorf("%s of the backup: %w", Item{Key: name, Version: version}.name(), err)

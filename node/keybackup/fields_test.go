@@ -49,10 +49,10 @@ func CheckEveryField(t *testing.T, view *fsm.View) {
 		Version: fsm.Version{N: 1, State: fsm.Enabled, Material: fsm.Material{Blob: blob}, Imported: &fsm.Imported{}},
 	}
 	outcome := func() (sent string) {
-		im := importer{view: view, status: api.Status{CommandVersion: fsm.CommandVersion}}
+		im := importer{backup: view, status: api.Status{CommandVersion: fsm.CommandVersion}}
 		source, _ := view.Cluster()
 		im.status.RebuiltFrom = []string{source.ID.String()}
-		im.cluster = func(_ context.Context, _ string, request, response any) error {
+		im.send = func(_ context.Context, _ string, request, response any) error {
 			sent += fmt.Sprint(request)
 			response.(*api.Key).Versions = []api.KeyVersion{{Number: 1, Imported: fmt.Sprintf("%x", sha256.Sum256(blob))}}
 			return nil

@@ -38,7 +38,7 @@ func (im *importer) clearIdentityInUse(ctx context.Context, q *api.KeyImportRequ
 		}
 		if owner != "" {
 			q.Labels[label] = ""
-			im.note(q.Name, wholeKey, "it does not get the %v: it stays with key %s", attribute, owner)
+			im.addNote(q.Name, wholeKey, "it does not get the %v: it stays with key %s", attribute, owner)
 		}
 	}
 	return nil
@@ -50,10 +50,10 @@ func (im *importer) clearIdentityInUse(ctx context.Context, q *api.KeyImportRequ
 // A large backup is read in parts, and only the current part is searched. The result is always false for an import
 // under a new name ([Options.As]), because no key of that name shared the attribute in the backup.
 func (im *importer) ownedInBackup(target api.Key, attribute keylabel.Attribute) bool {
-	key, ok := im.keys.Key(target.Name)
+	key, ok := im.part.Key(target.Name)
 	if !ok || (key.Name != attribute.Value && !slices.Contains(key.Labels, fsm.Label(attribute))) {
 		return false
 	}
 	inCluster := func(v *fsm.Version) bool { _, found := findVersion(target, v); return found }
-	return im.options.As == "" && slices.ContainsFunc(liveVersions(im.keys, key), inCluster)
+	return im.options.As == "" && slices.ContainsFunc(liveVersions(im.part, key), inCluster)
 }

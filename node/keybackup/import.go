@@ -189,15 +189,15 @@ func Open(file io.ReaderAt, options Options) (*File, error) {
 // Import is like the function [Import], but reads the keys in parts to limit memory use. If it finds that the file has
 // changed since [Open], it imports none of the new content and fails with [fsm.ErrBackup].
 func (f *File) Import(ctx context.Context, call Call) (Report, error) {
-	im := importer{cluster: call, view: f.view, options: f.options, callers: new(atomic.Pointer[map[string]bool])}
+	im := importer{send: call, backup: f.view, options: f.options, callers: new(atomic.Pointer[map[string]bool])}
 	if err := im.readCluster(ctx); err != nil {
 		return im.report, err
 	}
 	if slices.ContainsFunc(im.status.Devices, func(d api.Device) bool { return !devicekind.Named(d.Kind).Software }) {
 		im.options.Parallel = 1 // requests that queue for a hardware device would time out
 	}
-	if im.kcv != (dkek.KCV{}) { // the cluster can unwrap keys of the backup
-		if err := im.reportFormerDevices(ctx); err != nil {
+	if im.clusterKCV != (dkek.KCV{}) { // the cluster can unwrap keys of the backup
+		if err := im.importFormerDevices(ctx); err != nil {
 			return im.report, err
 		}
 	}
@@ -207,7 +207,7 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 		if err != nil {
 			return im.report, errors.Join(err, im.failure)
 		}
-		im.keys = part
+		im.part = part
 		im.importPart(ctx, keysWithRule)
 		if im.aborted {
 			return im.report, im.failure
@@ -215,9 +215,9 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 	}
 
 	// Report the approval rules for which the backup has no key.
-	for rule := range im.view.NewestRules() {
+	for rule := range im.backup.NewestRules() {
 		if !keysWithRule[rule.Name] && rule.RequiresApproval() && len(f.options.Names) == 0 {
-			im.leaveOut(rule.Name, wholeKey, "the backup has its rule (%s), but no such key", rule.Rule)
+			im.addLeftOut(rule.Name, wholeKey, "the backup has its rule (%s), but no such key", rule.Rule)
 		}
 	}
 	return im.report, cmp.Or(im.failure, im.ruleErr)
@@ -253,24 +253,24 @@ func liveVersions(view *fsm.View, key *fsm.Key) []*fsm.Version {
 // importer holds the state of an import. Each key is imported by a copy of the importer that has its own outcome, so
 // that keys can be imported concurrently. In its methods, target is a key or version as the target cluster reports it.
 type importer struct {
-	cluster Call
-	status  api.Status                       // the cluster's status before the import
-	copies  int                              // the number of copies that the cluster's policy requires
-	callers *atomic.Pointer[map[string]bool] // the cache of listCallers, shared between all keys
-	view    *fsm.View                        // the backup's state, possibly without its keys
-	keys    *fsm.View                        // the part of the backup that is being imported
-	kcv     dkek.KCV                         // the cluster's DKEK check value; zero if no blob matches it
-	options Options
+	send          Call
+	status        api.Status                       // the cluster's status before the import
+	defaultCopies int                              // the number of copies that the cluster's policy requires
+	callers       *atomic.Pointer[map[string]bool] // the cache of listCallers, shared between all keys
+	backup        *fsm.View                        // the backup's state, possibly without its keys
+	part          *fsm.View                        // the part of the backup that is being imported
+	clusterKCV    dkek.KCV                         // the cluster's DKEK check value; zero if no blob matches it
+	options       Options
 	outcome
 }
 
 // outcome is the result of importing one key, or the accumulated result of the import.
 type outcome struct {
-	report   Report
-	versions int   // see Options.Progress
-	ruleErr  error // ErrNeedsRule, if a key was left out for that reason
-	failure  error // the error that the import returns; see recordFailure
-	aborted  bool  // a failure occurred that would affect all remaining keys
+	report       Report
+	numProcessed int   // see Options.Progress
+	ruleErr      error // ErrNeedsRule, if a key was left out for that reason
+	failure      error // the error that the import returns; see recordFailure
+	aborted      bool  // a failure occurred that would affect all remaining keys
 }
 
 // readCluster fetches the cluster's policy and status, and determines which blobs the cluster can unwrap.
@@ -283,9 +283,9 @@ func (im *importer) readCluster(ctx context.Context) error {
 	// A missing DKEK is not an error here, because the cluster then refuses the first key with a helpful message.
 	if kcv, err := dkek.ParseKCV(current.KCV); err == nil {
 		// Census groups the backup's versions into classes, by properties such as the DKEKs that wrap them.
-		for class := range im.view.Census() {
+		for class := range im.backup.Census() {
 			if class.Under(kcv) {
-				im.kcv = kcv
+				im.clusterKCV = kcv
 			}
 		}
 	}
@@ -294,18 +294,20 @@ func (im *importer) readCluster(ctx context.Context) error {
 	if err := im.call(ctx, api.PolicyShow, nil, &policy); err != nil {
 		return err
 	}
-	im.copies = policy.Copies
+	im.defaultCopies = policy.Copies
 	return im.call(ctx, api.ClusterStatus, nil, &im.status)
 }
 
 // blobOf returns the blob of a live version under the cluster's DKEK, or nil if there is none. If no blob in the backup
 // matches that DKEK, it returns the version's current blob and leaves the refusal to the cluster.
-func (im *importer) blobOf(v *fsm.Version) []byte { return v.BlobUnder(cmp.Or(im.kcv, v.Material.KCV)) }
+func (im *importer) blobOf(v *fsm.Version) []byte {
+	return v.BlobUnder(cmp.Or(im.clusterKCV, v.Material.KCV))
+}
 
-func (im *importer) note(name string, version uint64, format string, args ...any) {
+func (im *importer) addNote(name string, version uint64, format string, args ...any) {
 	im.report.Notes = append(im.report.Notes, Item{name, version, fmt.Sprintf(format, args...)})
 }
 
-func (im *importer) leaveOut(name string, version uint64, format string, args ...any) {
+func (im *importer) addLeftOut(name string, version uint64, format string, args ...any) {
 	im.report.LeftOut = append(im.report.LeftOut, Item{name, version, fmt.Sprintf(format, args...)})
 }

@@ -27,7 +27,7 @@ import (
 // The failure of an individual version is recorded in im.outcome rather than returned.
 func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm.Version) error {
 	if len(versions) == 0 {
-		im.leaveOut(key.Name, wholeKey, "it was destroyed")
+		im.addLeftOut(key.Name, wholeKey, "it was destroyed")
 		return nil
 	}
 	var target api.Key
@@ -41,7 +41,7 @@ func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm
 	// A rebuilt cluster inherits the records of destroyed versions, even for a key that the rebuild left out.
 	// Such versions have no blob, so they are matched by number and creation time.
 	isInherited := func(stored api.KeyVersion) bool {
-		v, ok := im.keys.Version(key.ID, uint64(stored.Number))
+		v, ok := im.part.Version(key.ID, uint64(stored.Number))
 		return ok && im.preservesHistory() && !v.State.Live() && stored.CreatedAt.UnixMilli() == v.FirstCreated()
 	}
 	isSameKey := slices.ContainsFunc(versions, inCluster) || slices.ContainsFunc(target.Versions, isInherited)
@@ -77,14 +77,14 @@ func (im *importer) importVersions(ctx context.Context, key *fsm.Key, selected [
 	// Versions are numbered from 1 to key.Next()-1. Each one that is not imported leaves a gap.
 	gaps := uint64(len(selected)) != key.Next()-1 ||
 		slices.ContainsFunc(selected, func(v *fsm.Version) bool { return im.blobOf(v) == nil })
-	for v := range im.keys.Versions(key.ID) {
+	for v := range im.part.Versions(key.ID) {
 		switch {
 		case !v.State.Live():
-			im.leaveOut(key.Name, v.N, "it was destroyed")
+			im.addLeftOut(key.Name, v.N, "it was destroyed")
 		case !slices.ContainsFunc(selected, func(wanted *fsm.Version) bool { return wanted.N == v.N }):
 			// A version that was skipped deliberately is not reported.
 		case im.blobOf(v) == nil:
-			im.leaveOut(key.Name, v.N, "the backup was made during a rekey, and has it only under the other DKEK")
+			im.addLeftOut(key.Name, v.N, "the backup was made during a rekey, and has it only under the other DKEK")
 		default:
 			if err := im.importVersion(ctx, key, v, gaps, target); err != nil {
 				im.recordFailure(key.Name, v.N, err)
@@ -106,21 +106,21 @@ func (im *importer) importSettings(
 ) error {
 	applyOrNote := func(version uint64, setting, route string, request any) error {
 		if !apply {
-			im.note(key.Name, version, "it had a %s, and has none here", setting)
+			im.addNote(key.Name, version, "it had a %s, and has none here", setting)
 			return nil
 		}
 		err := im.call(ctx, route, request, new(api.Key))
 		var refused *api.Error
 		if errors.As(err, &refused) &&
 			slices.Contains([]api.Code{api.CodeBadRequest, api.CodeWrongState, api.CodeNotFound}, refused.Code) {
-			im.note(key.Name, version, "its %s is not imported: %s", setting, refused.Message)
+			im.addNote(key.Name, version, "its %s is not imported: %s", setting, refused.Message)
 		} else if err != nil {
 			return fmt.Errorf("the %s of %s: %w", setting, key.Name, err)
 		}
 		return nil
 	}
 	for _, v := range versions {
-		chain := im.keys.Chain(key.ID, v.N)
+		chain := im.part.Chain(key.ID, v.N)
 		if stored, _ := findVersion(target, v); chain == nil || stored.Certificate != nil || stored.Gone() {
 			continue
 		}
@@ -129,7 +129,7 @@ func (im *importer) importSettings(
 			return err
 		}
 	}
-	if s, ok := im.keys.Schedule(key.ID); ok && target.RotateEverySeconds == 0 {
+	if s, ok := im.part.Schedule(key.ID); ok && target.RotateEverySeconds == 0 {
 		return applyOrNote(wholeKey, "schedule", api.KeySchedule,
 			api.KeyScheduleRequest{Key: key.Name, RotateEverySeconds: s.Every / 1000}) // Every is in milliseconds
 	}
@@ -140,7 +140,7 @@ func (im *importer) importSettings(
 // are required. It returns ErrNeedsRule if the rule is absent and there are versions to import (anyMissing), unless
 // [Options.WithoutRules] is set.
 func (im *importer) checkRule(ctx context.Context, name string, anyMissing bool) error {
-	old := im.view.Rule(im.options.nameInBackup(name))
+	old := im.backup.Rule(im.options.nameInBackup(name))
 	if !old.RequiresApproval() {
 		return nil
 	}
@@ -150,13 +150,13 @@ func (im *importer) checkRule(ctx context.Context, name string, anyMissing bool)
 	}
 	switch {
 	case len(current.Rules) > 0 && current.Rules[0].Approvals < old.Rule.Approvals:
-		im.note(name, wholeKey, "it needed the approval of %s, and needs only %d here",
+		im.addNote(name, wholeKey, "it needed the approval of %s, and needs only %d here",
 			old.Rule, current.Rules[0].Approvals)
 	case len(current.Rules) > 0: // the cluster requires at least as many approvals
 	case im.options.WithoutRules || !anyMissing:
-		im.note(name, wholeKey, "it needed the approval of %s, and needs none here", old.Rule)
+		im.addNote(name, wholeKey, "it needed the approval of %s, and needs none here", old.Rule)
 	default:
-		im.leaveOut(name, wholeKey, "it needed the approval of %s, and has no rule here", old.Rule)
+		im.addLeftOut(name, wholeKey, "it needed the approval of %s, and has no rule here", old.Rule)
 		return ErrNeedsRule
 	}
 	return nil
@@ -206,7 +206,7 @@ func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Vers
 
 	// Carry over as much of the version's history as the cluster can record.
 	if im.canRecordExposure() {
-		q.Older, q.Weak = im.view.IsOlder(v), v.Weak
+		q.Older, q.Weak = im.backup.IsOlder(v), v.Weak
 	}
 	if im.status.CommandVersion >= fsm.ImportHistorySince {
 		q.WrappedHash = v.WrappedHash() // set if v was originally imported in plaintext
@@ -227,13 +227,15 @@ func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Vers
 
 	// Report how the imported version differs from the backup's.
 	if v.State == fsm.Pending {
-		im.note(key.Name, v.N, "it waited for its deletion, and is disabled here: enable it, or delete it again")
+		im.addNote(key.Name, v.N, "it waited for its deletion, and is disabled here: enable it, or delete it again")
 	}
 	if v.Mark != q.Mark {
-		im.note(key.Name, v.N, "it was disabled with the mark %q, and has none here: the program that set it will not enable it", v.Mark)
+		im.addNote(key.Name, v.N,
+			"it was disabled with the mark %q, and has none here: the program that set it will not enable it", v.Mark)
 	}
 	if !bytes.Equal(v.WrappedHash(), q.WrappedHash) {
-		im.note(key.Name, v.N, "it was first imported in the clear, so an operator may know it, and this cluster does not record that")
+		im.addNote(key.Name, v.N,
+			"it was first imported in the clear, so an operator may know it, and this cluster does not record that")
 	}
 	stored, ok := findVersion(updated, v)
 	if !ok {
@@ -246,7 +248,7 @@ func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Vers
 // preservesHistory reports whether versions retain their creation times and marks. They do if the cluster was rebuilt
 // from the backup's cluster, whose programs must recognise their versions.
 func (im *importer) preservesHistory() bool {
-	source, _ := im.view.Cluster() // every verified backup has one
+	source, _ := im.backup.Cluster() // every verified backup has one
 	isSuccessor := slices.Contains(im.status.RebuiltFrom, source.ID.String())
 	return isSuccessor && im.status.CommandVersion >= fsm.ImportHistorySince
 }

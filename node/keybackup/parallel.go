@@ -15,14 +15,14 @@ import (
 // Up to [Options.Parallel] keys are imported at once. No request is in flight when importPart returns.
 func (im *importer) importPart(ctx context.Context, keysWithRule map[string]bool) {
 	var running []chan outcome // in key order, which makes the report's order deterministic
-	for key := range im.keys.Keys("" /* prefix */, "" /* after */) {
+	for key := range im.part.Keys("" /* prefix */, "" /* after */) {
 		if len(im.options.Names) > 0 && !slices.Contains(im.options.Names, key.Name) {
 			continue
 		}
-		if im.view.Rule(key.Name).RequiresApproval() {
+		if im.backup.Rule(key.Name).RequiresApproval() {
 			keysWithRule[key.Name] = true
 		}
-		versions := liveVersions(im.keys, key)
+		versions := liveVersions(im.part, key)
 		// A key without live versions is never skipped, so that importKey reports it as destroyed.
 		if skip := im.options.Skip; skip != nil && len(versions) > 0 {
 			versions = slices.DeleteFunc(versions, func(v *fsm.Version) bool { return skip(key, v) })
@@ -49,7 +49,7 @@ func (im *importer) importPart(ctx context.Context, keysWithRule map[string]bool
 // a new goroutine if [Options.Parallel] is above 1.
 func (im *importer) startImport(ctx context.Context, key *fsm.Key, versions []*fsm.Version) chan outcome {
 	worker, done := *im, make(chan outcome, 1)
-	worker.outcome = outcome{versions: len(versions)}
+	worker.outcome = outcome{numProcessed: len(versions)}
 	importKey := worker.importKey
 	if im.options.As != "" {
 		importKey = worker.importRenamedKey
@@ -86,8 +86,8 @@ func (im *importer) mergeOutcome(result outcome) {
 	}
 	im.aborted = im.aborted || result.aborted
 
-	im.versions += result.versions
+	im.numProcessed += result.numProcessed
 	if im.options.Progress != nil && !im.aborted {
-		im.options.Progress(im.versions)
+		im.options.Progress(im.numProcessed)
 	}
 }

@@ -23,7 +23,7 @@ func (im *importer) sendImport(ctx context.Context, q api.KeyImportRequest, kind
 	err := im.call(ctx, api.KeyImport, q, &key)
 	if isNew && errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
 		eligible := countEligibleDevices(&im.status, q.Type, kind)
-		if 0 < eligible && eligible < cmp.Or(q.Copies, im.copies) {
+		if 0 < eligible && eligible < cmp.Or(q.Copies, im.defaultCopies) {
 			q.Copies = eligible
 			err = im.call(ctx, api.KeyImport, q, &key)
 		}
@@ -59,13 +59,13 @@ func countEligibleDevices(status *api.Status, keyType, importedKind string) (mos
 // requires.
 func (im *importer) noteFewerCopies(key *fsm.Key, target api.Key) {
 	if target.Copies < key.Policy.Copies {
-		im.note(key.Name, wholeKey,
+		im.addNote(key.Name, wholeKey,
 			"it had %d copies, and has %d here: once there are enough devices, run nodectl key set %s --copies %d",
 			key.Policy.Copies, target.Copies, key.Name, key.Policy.Copies)
-	} else if key.Policy.Copies == 0 && target.Copies < im.copies {
-		im.note(key.Name, wholeKey,
+	} else if key.Policy.Copies == 0 && target.Copies < im.defaultCopies {
+		im.addNote(key.Name, wholeKey,
 			"the cluster's policy wants %d copies, and it has %d: once enough devices can hold it, "+
-				"run nodectl key set with --copies 0", im.copies, target.Copies)
+				"run nodectl key set with --copies 0", im.defaultCopies, target.Copies)
 	}
 }
 
@@ -85,7 +85,7 @@ func (im *importer) noteUnknownClients(ctx context.Context, key *fsm.Key, target
 		if known[name] || !slices.Contains(target.Clients, name) {
 			continue
 		}
-		if c, ok := im.view.Client(fingerprint); ok {
+		if c, ok := im.backup.Client(fingerprint); ok {
 			name = c.Name + " (" + name + ")"
 		} else {
 			name += " (no client in the backup either: it may have been removed after a theft)"
@@ -93,7 +93,7 @@ func (im *importer) noteUnknownClients(ctx context.Context, key *fsm.Key, target
 		missing = append(missing, name)
 	}
 	if len(missing) > 0 {
-		im.note(key.Name, wholeKey, "only the clients that it names can use it, and this cluster lacks %s: "+
+		im.addNote(key.Name, wholeKey, "only the clients that it names can use it, and this cluster lacks %s: "+
 			"name others with nodectl key set, or add them with the same public keys unless they were revoked",
 			strings.Join(missing, ", "))
 	}
