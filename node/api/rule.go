@@ -89,8 +89,8 @@ type KeyRuleRequest struct {
 	// ExcludesAsker prevents an approver's approval of their own request from counting.
 	ExcludesAsker bool `json:"excludes_asker,omitempty"`
 	// IfChanged makes the request fail with the code "unchanged", without opening a ceremony, if the key
-	// already has this rule. Otherwise such a ceremony invalidates the key's open requests, as a real change
-	// does.
+	// already has this rule. Without IfChanged, setting the same rule again invalidates the key's open requests,
+	// as a real change does.
 	IfChanged bool `json:"if_changed,omitempty"`
 }
 

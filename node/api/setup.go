@@ -2,6 +2,10 @@ package api
 
 import "time"
 
+// Operators can set up a node remotely, in three steps. The node is first prepared with the operators' public keys.
+// It then checks its device and its peers. Finally it enters a cluster, that is, creates or joins one, when it receives
+// a plan that those operators have signed.
+
 // SetupPrepareRequest prepares a node that is not yet in a cluster, by specifying the operators who may
 // make it create or join one.
 type SetupPrepareRequest struct {

@@ -66,7 +66,7 @@ type Status struct {
 	Quarantine []QuarantinedKeys `json:"quarantine,omitempty"`
 	// BackupGap describes the key versions that are not in any backup. It is omitted if there are none.
 	BackupGap *BackupGap `json:"backup_gap,omitempty"`
-	// Offsite describes what a loss of all nodes would lose. Releases up to 0.5.0 omit it.
+	// Offsite describes what could not be recovered if all nodes were lost. Releases up to 0.5.0 omit it.
 	Offsite *Offsite `json:"offsite,omitempty"`
 	// StoppedPlans are the plans that stopped partway.
 	StoppedPlans []StoppedPlan `json:"stopped_plans,omitempty"`
@@ -104,8 +104,8 @@ type BackupConfirmRequest struct {
 	At time.Time `json:"at"`
 }
 
-// HostLog describes the replicated log of the host programs that embed the nodes. The host programs decide
-// which of its servers is the leader.
+// HostLog describes the replicated log of the host programs that embed the nodes. Embedded nodes can store their
+// commands in that log instead of running Raft themselves. The host programs then decide which server is the leader.
 type HostLog struct {
 	// Leader is the name of the log's leader, even if that server has no node in this cluster. It is empty if
 	// no leader is known.
@@ -193,7 +193,8 @@ type NodeStatus struct {
 	Name string `json:"name"`
 	// Address is the host:port at which other members reach the node. Older releases omit it.
 	Address string `json:"address,omitempty"`
-	// State is "open", "sealed" or "unready".
+	// State is "open" if the node is operational, "sealed" if it is waiting for a secret or cannot read the log, or
+	// "unready" if it cannot use keys for another reason.
 	State string `json:"state"`
 	// Missing describes what a sealed or unready node is waiting for.
 	Missing string `json:"missing,omitempty"`
@@ -220,7 +221,8 @@ type NodeStatus struct {
 	Silent []string `json:"silent,omitempty"`
 	// Disk describes the disk that holds the node's data directory. It is omitted if that cannot be determined.
 	Disk *Disk `json:"disk,omitempty"`
-	// SealCopyChecked is when the node last verified a copy of its seal secret. It is omitted if the node never has.
+	// SealCopyChecked is when the node last verified a copy of its seal secret, under which it encrypts its shares.
+	// It is omitted if the node never has.
 	SealCopyChecked *time.Time `json:"seal_copy_checked,omitempty"`
 	// SettingDigests maps the name of each setting with which nodectl started the node to a short digest of its value.
 	// It is only reported on the node's socket, and not by releases up to 0.5.0.

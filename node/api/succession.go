@@ -15,6 +15,6 @@ type Succession struct {
 	Old []byte `json:"old"`
 	// New is the DER SubjectPublicKeyInfo of the key that replaced it.
 	New []byte `json:"new"`
-	// Signature is the previous key's signature over the RotateStatement for the two keys.
+	// Signature is the previous key's signature over the statement that names both keys (fsm.RotateStatement).
 	Signature []byte `json:"signature"`
 }
