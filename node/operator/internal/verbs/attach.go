@@ -17,13 +17,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// attach makes a repeated command idempotent. It looks for an unfinished ceremony that the caller opened for the same
-// request, verifies it, and adds the caller's approval if that is still needed. It never denies a ceremony.
+// attach makes a repeated command idempotent, for example after an interruption. It looks for an unfinished ceremony
+// that the caller opened and that matches want, the description of the requested ceremony. It verifies that ceremony
+// against the pinned operators, and adds the caller's approval if that is still needed. It never denies a ceremony.
 //
 // If none matches, attach returns a zero Ceremony, and differences maps the ID of each compared ceremony to the reason
 // why it was rejected.
 func (v *Verbs) attach(
-	ctx context.Context, set fsm.OperatorSet, want intent,
+	ctx context.Context, operators fsm.OperatorSet, want intent,
 ) (_ api.Ceremony, differences map[string]error, _ error) {
 	list, err := v.Client.CeremonyList(v.WithTrace(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	// If the caller may not list ceremonies, the request itself will produce a clearer error.
@@ -44,7 +45,7 @@ func (v *Verbs) attach(
 		}
 		c, err := v.Client.CeremonyShow(v.WithTrace(ctx), api.CeremonyQuery{ID: listed.ID})
 		if err == nil {
-			err = v.checkReusable(ctx, set, c, want, caller)
+			err = v.checkReusable(ctx, operators, c, want, caller)
 		}
 		// If a query failed, the ceremony may still match. Fail rather than open a duplicate.
 		if session.IsQueryFailure(ctx, err) && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
@@ -56,15 +57,17 @@ func (v *Verbs) attach(
 
 		v.Infof("attached to ceremony %s (%s), which you opened before, until %s",
 			c.ID, c.Kind, words.Time(c.ExpiresAt))
-		if err := v.verifyAndConfirm(ctx, set, c, want); err != nil {
+		if err := v.verifyAndConfirm(ctx, operators, c, want); err != nil {
 			return c, nil, hints.Wrap(stillOpenHint(c), err)
 		}
-		signed := wire.IsApprovedBy(c, caller)
-		if c.State == api.CeremonyOpen && !signed {
-			c, err = v.ApproveOpened(ctx, c)
-		} else if c.State == api.CeremonyOpen {
-			v.reportMissingApprovals(c)
+		if c.State != api.CeremonyOpen { // the ceremony already has enough approvals
+			return c, nil, nil
 		}
+		if wire.IsApprovedBy(c, caller) {
+			v.reportMissingApprovals(c)
+			return c, nil, nil
+		}
+		c, err = v.ApproveOpened(ctx, c)
 		return c, nil, err
 	}
 	return api.Ceremony{}, differences, nil
@@ -73,15 +76,15 @@ func (v *Verbs) attach(
 // checkReusable returns an error unless c is unfinished and equivalent to the ceremony that a node would open for want
 // now. caller is the fingerprint of the caller's key.
 func (v *Verbs) checkReusable(
-	ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent, caller string,
+	ctx context.Context, operators fsm.OperatorSet, c api.Ceremony, want intent, caller string,
 ) error {
-	o, err := v.matchIntent(ctx, set, c, want)
+	request, err := v.matchIntent(ctx, operators, c, want)
 	if err != nil {
 		return err
 	}
-	expires := time.UnixMilli(o.Expires)
+	expires := time.UnixMilli(request.Expires)
 	switch lifetime := expires.Sub(c.OpenedAt); {
-	case o.Requester(set).String() != caller:
+	case request.Requester(operators).String() != caller:
 		return errors.New("somebody else asked for it: to agree, run nodectl ceremony approve " + c.ID)
 	case wire.HasEnded(c) || time.Now().After(expires):
 		return errors.New("it has ended or expired")
@@ -89,12 +92,13 @@ func (v *Verbs) checkReusable(
 		return fmt.Errorf("it lasts %s, until %s, and %s was asked for", words.Duration(lifetime.Round(time.Minute)),
 			words.Time(expires), words.Duration(want.lifetime()))
 	case want.checkReuse != nil:
-		return want.checkReuse(o)
+		return want.checkReuse(request)
 	}
 	return nil
 }
 
-// checkRespondingNode returns an error unless id is the responding node, the default for a request that names no node.
+// checkRespondingNode returns an error unless id identifies the node that responds to the client. If a request names no
+// node, the responding node chooses itself, so an earlier ceremony that chose a different node is not equivalent.
 func (v *Verbs) checkRespondingNode(ctx context.Context, id dkek.NodeID) error {
 	status, err := v.Client.ClusterStatus(v.WithTrace(ctx))
 	return cmp.Or(err, verify.Equal("node", v.NodeName(id), status.Node.Name))

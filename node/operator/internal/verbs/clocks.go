@@ -18,19 +18,19 @@ const minReportedSkew = 10 * time.Second
 // added to errors about a ceremony's expiry.
 func (v *Verbs) describeClocks(ctx context.Context) string {
 	start := time.Now()
-	st, err := v.Client.ClusterStatus(v.WithPollTrace(ctx))
+	status, err := v.Client.ClusterStatus(v.WithPollTrace(ctx))
 	if err != nil {
 		return "not known, because no node answered: " + api.Plain(err.Error())
 	}
 	local := start.Add(time.Since(start) / 2) // approximately when the node read its clock
 	parts := []string{"here it is " + words.Time(local)}
-	if !st.Node.Time.IsZero() {
-		parts = append(parts, fmt.Sprintf("at %.63s %s", st.Node.Name, describeRemoteTime(st.Node.Time, local)))
+	if !status.Node.Time.IsZero() {
+		parts = append(parts, fmt.Sprintf("at %.63s %s", status.Node.Name, describeRemoteTime(status.Node.Time, local)))
 	}
-	if !st.LogTime.IsZero() {
-		parts = append(parts, "by the log's time "+describeRemoteTime(st.LogTime, local))
+	if !status.LogTime.IsZero() {
+		parts = append(parts, "by the log's time "+describeRemoteTime(status.LogTime, local))
 	}
-	for _, m := range st.Members {
+	for _, m := range status.Members {
 		if off := m.ClockAheadSeconds; off != nil && math.Abs(*off) > minReportedSkew.Seconds() &&
 			math.Abs(*off) < math.MaxInt32 { // an absurd report could overflow a Duration
 			parts = append(parts, fmt.Sprintf("%.63s's clock is %s most members'", m.Name,

@@ -20,16 +20,20 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// ReplaceDevice opens and approves the ceremony that provisions a member's blank device with the DKEK. If q.Replaces
-// names a member, the ceremony has a successor: a reshare that invalidates that member's share.
-func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ceremony, error) {
+// The commands that open a ceremony describe it to Verbs.open as an intent. A node composes the ceremony request and
+// may be malicious, so intent.check compares that request with the caller's parameters. If the command is repeated,
+// intent.checkReuse also checks that the earlier ceremony has the defaults that a node would choose now.
+
+// ReplaceDevice opens and approves the ceremony that provisions a member's blank device with the DKEK. If
+// params.Replaces names a member, the ceremony has a successor: a reshare that invalidates that member's share.
+func (v *Verbs) ReplaceDevice(ctx context.Context, params api.ReplaceRequest) (api.Ceremony, error) {
 	var target, replaced api.Endpoint
 	c, err := v.open(ctx, func(fsm.OperatorSet) (_ intent, err error) {
-		if target, err = v.FindMember(q.Node); err != nil {
+		if target, err = v.FindMember(params.Node); err != nil {
 			return intent{}, err
 		}
-		if q.Replaces != "" {
-			if replaced, err = v.FindMember(q.Replaces); err != nil {
+		if params.Replaces != "" {
+			if replaced, err = v.FindMember(params.Replaces); err != nil {
 				return intent{}, err
 			}
 		}
@@ -37,23 +41,24 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 			v.Infof("%s", text)
 		}
 		v.warnOfLoweredProtections(ctx, (*safety.Projection).Provision, target.ID)
-		q.Node, q.Replaces = target.ID, replaced.ID
-		check := func(o *fsm.CeremonyRequest) error {
-			return cmp.Or(verify.Recipients(o, target), verify.SuccessorReshare(o, v.Trust.Members(), replaced))
+		params.Node, params.Replaces = target.ID, replaced.ID
+		check := func(got *fsm.CeremonyRequest) error {
+			return cmp.Or(verify.Recipients(got, target), verify.SuccessorReshare(got, v.Trust.Members(), replaced))
 		}
-		checkReuse := func(o *fsm.CeremonyRequest) error {
+		checkReuse := func(request *fsm.CeremonyRequest) error {
 			status, err := v.Client.DKEKStatus(v.WithTrace(ctx))
-			// Until the keys are rewrapped, a device needs the former DKEK to load them, so a node chooses that DKEK.
-			wantKCV, r := status.KCV, status.Rekey
-			needsFormer := r != nil && r.Step == api.RekeyRewrap && r.NotRewrapped+r.FormerBlobs > 0
-			if needsFormer && !q.NewDKEK && q.Replaces == "" {
-				wantKCV = r.FormerKCV
+			// During a rekey, a node provisions the former DKEK by default while keys are still wrapped under that
+			// DKEK, because the device could not load them otherwise.
+			wantKCV, rekey := status.KCV, status.Rekey
+			needsFormer := rekey != nil && rekey.Step == api.RekeyRewrap && rekey.NotRewrapped+rekey.FormerBlobs > 0
+			if needsFormer && !params.NewDKEK && params.Replaces == "" {
+				wantKCV = rekey.FormerKCV
 			}
-			return cmp.Or(err, verify.Equal("DKEK", o.Source.KCV.String(), wantKCV))
+			return cmp.Or(err, verify.Equal("DKEK", request.Source.KCV.String(), wantKCV))
 		}
-		send := bindRequest(v.Client.DeviceReplace, q)
+		send := bindRequest(v.Client.DeviceReplace, params)
 		return intent{
-			kind: fsm.CeremonyProvision, terms: q.CeremonyTerms, acceptOutage: q.AcceptOutage,
+			kind: fsm.CeremonyProvision, terms: params.CeremonyTerms, acceptOutage: params.AcceptOutage,
 			send: send, check: check, checkReuse: checkReuse,
 		}, nil
 	})
@@ -62,22 +67,24 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (api.Ce
 	}
 
 	// The node may have refused because an earlier call has already provisioned the device.
-	if c.ID == "" && (errors.Is(err, &api.Error{Code: api.CodeWrongState}) ||
-		errors.Is(err, &api.Error{Code: api.CodeNotFound})) {
+	refused := errors.Is(err, &api.Error{Code: api.CodeWrongState}) ||
+		errors.Is(err, &api.Error{Code: api.CodeNotFound})
+	if c.ID == "" && refused {
 		c, err = v.resumeReplacement(ctx, target, replaced, err)
 	}
-	if err == nil {
-		st, _ := v.Client.ClusterStatus(v.WithTrace(ctx)) // after an error, the advice below is generic
-		old := wire.MemberDevice(st, replaced.ID)
-		v.Infof("the device of %s still has the DKEK, which no reshare changes: %swipe or destroy it",
-			replaced.Name, hints.BeforeWiping(old.Kind, old.OnlyCopies))
+	if err != nil {
+		return c, err
 	}
-	return c, err
+	status, _ := v.Client.ClusterStatus(v.WithTrace(ctx)) // after an error, the advice below is generic
+	old := wire.MemberDevice(status, replaced.ID)
+	v.Infof("the device of %s still has the DKEK, which no reshare changes: %swipe or destroy it",
+		replaced.Name, hints.BeforeWiping(old.Kind, old.OnlyCopies))
+	return c, nil
 }
 
-// resumeReplacement returns the provision that the caller completed earlier, if target's device still has the DKEK and
-// the successor reshare has completed or still can. If there is nothing to resume, it returns sendErr, the node's
-// refusal to open a new provision, unless it has a more specific error.
+// resumeReplacement handles a repeated ReplaceDevice after the node has refused, with sendErr, to open a new provision.
+// It returns the provision that the caller completed earlier, if target's device still has the DKEK and the successor
+// reshare has completed or still can. Otherwise it returns sendErr or a more specific error.
 func (v *Verbs) resumeReplacement(
 	ctx context.Context, target, replaced api.Endpoint, sendErr error,
 ) (none api.Ceremony, _ error) {
@@ -130,9 +137,9 @@ func (v *Verbs) findReplacement(
 		if err != nil {
 			return provision, successor, err
 		}
-		o, err := fsm.ParseCeremonyRequest(c.Open)
-		dropsReplaced := err == nil && o.Successor != nil && o.Successor.Replaced.String() == replaced.ID
-		if dropsReplaced && verify.Recipients(o, target) == nil && o.Requester(set).String() == caller {
+		request, err := fsm.ParseCeremonyRequest(c.Open)
+		dropsReplaced := err == nil && request.Successor != nil && request.Successor.Replaced.String() == replaced.ID
+		if dropsReplaced && verify.Recipients(request, target) == nil && request.Requester(set).String() == caller {
 			provision = c
 			break
 		}
@@ -147,58 +154,60 @@ func (v *Verbs) findReplacement(
 const defaultSample = 10
 
 // Drill opens and approves the ceremony that tests the shares and a sample of the wrapped keys on a scratch device.
-func (v *Verbs) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony, error) {
+func (v *Verbs) Drill(ctx context.Context, params api.DrillRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		check := func(*fsm.CeremonyRequest) error { return nil } // any member may be chosen
-		if q.Node != "" {
-			target, err := v.FindMember(q.Node)
+		if params.Node != "" {
+			target, err := v.FindMember(params.Node)
 			if err != nil {
 				return intent{}, err
 			}
-			q.Node = target.ID
-			check = func(o *fsm.CeremonyRequest) error { return verify.Recipients(o, target) }
+			params.Node = target.ID
+			check = func(request *fsm.CeremonyRequest) error { return verify.Recipients(request, target) }
 		}
-		checkReuse := func(o *fsm.CeremonyRequest) error {
+		checkReuse := func(request *fsm.CeremonyRequest) error {
 			status, err := v.Client.DKEKStatus(v.WithTrace(ctx))
 			wantEpoch := status.Epoch
-			if !q.InForce && status.Unproven != 0 { // by default, unproven shares take priority
+			if !params.InForce && status.Unproven != 0 { // a drill tests the staged sharing by default, if there is one
 				wantEpoch = status.Unproven
 			}
 			// verifyRequest has already verified the recipients, so the error can be ignored.
-			if recipients, _ := trust.VerifiedRecipients(o); err == nil && q.Node == "" {
+			if recipients, _ := trust.VerifiedRecipients(request); err == nil && params.Node == "" {
 				err = v.checkRespondingNode(ctx, recipients[0].Node.Node)
 			}
-			return cmp.Or(err, verify.Equal("epoch", o.Source.Epoch, wantEpoch),
-				verify.Equal("sample", o.Sample, cmp.Or(q.Sample, defaultSample)))
+			return cmp.Or(err, verify.Equal("epoch", request.Source.Epoch, wantEpoch),
+				verify.Equal("sample", request.Sample, cmp.Or(params.Sample, defaultSample)))
 		}
-		send := bindRequest(v.Client.DKEKDrill, q)
+		send := bindRequest(v.Client.DKEKDrill, params)
 		return intent{
-			kind: fsm.CeremonyDrill, terms: q.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
+			kind: fsm.CeremonyDrill, terms: params.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
 		}, nil
 	})
 }
 
 // RetireDevice records that a former device, which left the cluster with the DKEK, is wiped, lost or kept. It prompts
 // with [session.TopicRetireDevice] first.
-func (v *Verbs) RetireDevice(ctx context.Context, q api.RetireRequest) (api.FormerDevice, api.Ack, error) {
-	d, err := v.deviceToRetire(ctx, q)
+func (v *Verbs) RetireDevice(ctx context.Context, params api.RetireRequest) (api.FormerDevice, api.Ack, error) {
+	d, err := v.deviceToRetire(ctx, params)
 	if err != nil {
 		return d, api.Ack{}, err
 	}
-	if err := v.Approver.Confirm(ctx, session.TopicRetireDevice, describe.DeviceRetirement(d, q)); err != nil {
+	if err := v.Approver.Confirm(ctx, session.TopicRetireDevice, describe.DeviceRetirement(d, params)); err != nil {
 		return d, api.Ack{}, err
 	}
-	q.Serial, q.Index = d.Serial, d.Index
-	ack, err := v.Client.DeviceRetire(v.WithTrace(ctx), q)
+	params.Serial, params.Index = d.Serial, d.Index
+	ack, err := v.Client.DeviceRetire(v.WithTrace(ctx), params)
 	return d, ack, err
 }
 
-// deviceToRetire validates q, and returns the cluster's entry for the former device. If q specifies a key check value
-// (KCV), the device does not need an entry, and the result contains at most a serial number.
-func (v *Verbs) deviceToRetire(ctx context.Context, q api.RetireRequest) (d api.FormerDevice, err error) {
-	if q.Kept { // an older node would only report an unknown field
-		st, err := v.Client.ClusterStatus(v.WithTrace(ctx))
-		if need := fsm.MinCommandVersion(fsm.KindDeviceKeep); err == nil && st.CommandVersion < need {
+// deviceToRetire validates params, and returns the cluster's entry for the former device.
+//
+// To record a lost device of which the cluster has no entry, the operator specifies the key check value (KCV) of the
+// device's DKEK. The result then contains at most a serial number.
+func (v *Verbs) deviceToRetire(ctx context.Context, params api.RetireRequest) (d api.FormerDevice, err error) {
+	if params.Kept { // an older node would only report an unknown field
+		status, err := v.Client.ClusterStatus(v.WithTrace(ctx))
+		if need := fsm.MinCommandVersion(fsm.KindDeviceKeep); err == nil && status.CommandVersion < need {
 			return d, hints.Wrap("upgrade every member, and run nodectl cluster upgrade", &api.Error{
 				Code:    api.CodeWrongState,
 				Message: fmt.Sprintf("recording a device as kept requires command version %d", need),
@@ -209,30 +218,32 @@ func (v *Verbs) deviceToRetire(ctx context.Context, q api.RetireRequest) (d api.
 	if err != nil {
 		return d, err
 	}
-	if q.KCV == "" {
-		return findFormerDevice(status.FormerDevices, q.Serial, q.Index)
+	if params.KCV == "" {
+		return findFormerDevice(status.FormerDevices, params.Serial, params.Index)
 	}
 
 	// The cluster would mistake a mistyped KCV for that of a long-replaced DKEK, and would not warn about the device.
-	isFormer := status.Rekey != nil && strings.EqualFold(q.KCV, status.Rekey.FormerKCV)
-	if !isFormer && !strings.EqualFold(q.KCV, status.KCV) {
+	isFormer := status.Rekey != nil && strings.EqualFold(params.KCV, status.Rekey.FormerKCV)
+	if !isFormer && !strings.EqualFold(params.KCV, status.KCV) {
 		return d, hints.Wrap("nodectl dkek status shows both; "+
 			"for a still older DKEK give the former one, and if in doubt the one in force",
-			fmt.Errorf("%s is the check value of neither the DKEK in force nor the former one", q.KCV))
+			fmt.Errorf("%s is the check value of neither the DKEK in force nor the former one", params.KCV))
 	}
-	if q.Serial != hints.UnlistedDevices {
-		d.Serial = q.Serial
+	if params.Serial != hints.UnlistedDevices {
+		d.Serial = params.Serial
 	}
 	return d, nil
 }
 
-// findFormerDevice finds an unretired device by its serial number, by SERIAL@INDEX or by its node's name. A non-zero
-// index must match too. A member can report any serial number, so an ambiguous name is an error.
+// findFormerDevice finds an unretired device by its serial number, by SERIAL@INDEX or by its node's name. INDEX is the
+// log index at which the device left the cluster. If index is not zero, it must match too. A member can report any
+// serial number, so an ambiguous name is an error.
 func findFormerDevice(all []api.FormerDevice, name string, index uint64) (found api.FormerDevice, err error) {
 	var names []string
 	for _, d := range all {
-		serial := cmp.Or(d.Serial, hints.UnlistedDevices)
+		serial := cmp.Or(d.Serial, hints.UnlistedDevices) // an entry without a serial number only counts devices
 		numbered := fmt.Sprintf("%s@%d", serial, d.Index)
+		// A rebuilt cluster appends a suffix to the node names in the entries that it inherits.
 		isNodeName := name != "" && (name == d.Name || name+wire.PreviousMemberSuffix == d.Name)
 		named := name == serial || name == numbered || isNodeName
 		indexMatches := index == 0 || index == d.Index

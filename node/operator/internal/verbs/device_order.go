@@ -24,7 +24,8 @@ import (
 )
 
 // This file sends orders. An order is an operator's signed instruction to wipe a device, or to adopt or delete a
-// quarantined object: an unknown object in a device, which the cluster leaves untouched. The API calls those "aside".
+// quarantined object: an unknown object in a device, which the cluster leaves untouched. The API calls an order an
+// OperatorWord, and lists quarantined objects as Aside.
 
 // orderLifetime is how long an order is valid. It allows for clock skew between this machine and the node.
 const orderLifetime = 15 * time.Minute
@@ -37,7 +38,7 @@ func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetail
 	prompt := fmt.Sprintf("device %s %s of node %s is erased, with its DKEK and %s: "+
 		"those that no other device holds cannot be used until device replace has filled it again",
 		d.Kind, d.Serial, d.Name, words.Count(d.Keys, "key version"))
-	if n := len(d.Copies); n > 0 {
+	if n := len(d.Copies); n > 0 { // objects that other programs created
 		prompt += "; " + words.Count(n, "object that another program made is erased too, and does not come back",
 			"objects that other programs made are erased too, and do not come back") + ": " + describe.ForeignCopies(d)
 	}
@@ -49,16 +50,19 @@ func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetail
 	if err := v.Approver.Confirm(ctx, session.TopicWipeDevice, prompt); err != nil {
 		return d, ack, err
 	}
-	q := api.WipeRequest{Node: d.Node, Serial: d.Serial}
-	if q.OperatorWord, err = v.signOrder(ctx, d, fsm.DeviceStatement{Act: fsm.ActWipe}); err != nil {
+	request := api.WipeRequest{Node: d.Node, Serial: d.Serial}
+	if request.OperatorWord, err = v.signOrder(ctx, d, fsm.DeviceStatement{Act: fsm.ActWipe}); err != nil {
 		return d, ack, err
 	}
-	ack, err = SendGuarded(v.WithTrace(ctx), v, v.Client.DeviceWipe, q)
+	ack, err = SendGuarded(v.WithTrace(ctx), v, v.Client.DeviceWipe, request)
 	return d, ack, err
 }
 
 // AdoptObject turns a quarantined object in a member's device into a key of the cluster. name is NAME or NAME@VERSION.
 // It warns of the settings, certificates and identifiers that the adoption may not preserve.
+//
+// The object has one of two origins. Either a node created it as a key version that the cluster no longer knows, for
+// example after a restore, or another program created it. Only the first kind records an incarnation.
 func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name string) (api.Ack, error) {
 	d, err := v.fetchDevice(ctx, node)
 	if err != nil {
@@ -67,7 +71,8 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 	key, _, _ := strings.Cut(name, "@")
 	keyLost := false // the object was a key version, but the cluster has no key with this name
 	i := slices.IndexFunc(d.Aside, func(o api.AsideObject) bool { return o.Slot == slot && o.Incarnation > 0 })
-	if i >= 0 { // an object that has an incarnation was created by a node, not by another program
+	createdByNode := i >= 0
+	if createdByNode {
 		_, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: key})
 		keyLost = errors.Is(err, &api.Error{Code: api.CodeNotFound})
 	}
@@ -78,6 +83,7 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 	}
 	if keyLost {
 		usage := "every usage of its type"
+		// A node labels its objects NAME@VERSION, and the label may contain only the end of a long name.
 		if label, _, _ := strings.Cut(d.Aside[i].Label, "@"); !strings.HasSuffix(key, label) {
 			usage = "the default usage of its type" // under another name it is an ordinary import
 		}
@@ -85,12 +91,12 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 			"no labels and no list of clients, so only the rights of clients and a rule restrict its use; "+
 			"see nodectl key show %[1]s", key, usage)
 	}
-	if i >= 0 && !hsm.KeyType(d.Aside[i].Type).Symmetric() {
+	if createdByNode && !hsm.KeyType(d.Aside[i].Type).Symmetric() {
 		v.Warnf("an adoption brings back no certificate: if this version had one and now lacks it, "+
 			"run nodectl key certificate set %s FILE", name)
 	}
 	for _, object := range d.Aside {
-		if object.Slot == slot && object.Incarnation == 0 {
+		if object.Slot == slot && object.Incarnation == 0 { // created by another program
 			v.warnOfLostIdentity(v.WithTrace(ctx), key, object.Label)
 		}
 	}
@@ -104,12 +110,13 @@ func (v *Verbs) warnOfLostIdentity(ctx context.Context, name, label string) {
 		v.Warnf("check the PKCS #11 ID and label, which only version 1 retains: nodectl key show %s", name)
 		return
 	}
-	// Nodes do not report an object's ID, but they leave the key label empty if they cannot store it.
+	// key.Labels is the key's metadata, in which a node stores the object's ID. An empty entry means that the node
+	// could not preserve the ID. Nodes do not report the ID of an object, so it cannot be compared directly.
 	if id, ok := key.Labels[keylabel.PKCS11ID]; ok && id == "" {
 		v.Warnf("key %s does not get its PKCS #11 ID: it stays with another key, or is reserved or too long", name)
 	}
-	for _, text := range keyidentity.Warnings(ctx, v.Client.KeyList, key,
-		keylabel.IdentityAttributes(name, nil, label)) {
+	wantAttributes := keylabel.IdentityAttributes(name, nil, label) // nil, because the ID is unknown
+	for _, text := range keyidentity.Warnings(ctx, v.Client.KeyList, key, wantAttributes) {
 		v.Warnf("%s", text)
 	}
 }
@@ -185,12 +192,12 @@ func (v *Verbs) signOrder(
 // the responding node's time, in each case only if that time is ahead of the local time by at most v.ClockSkew.
 func (v *Verbs) orderStart(ctx context.Context) time.Time {
 	start := time.Now()
-	st, err := v.Client.ClusterStatus(v.WithPollTrace(ctx))
+	status, err := v.Client.ClusterStatus(v.WithPollTrace(ctx))
 	if err != nil {
 		return start
 	}
 	latest := start.Add(v.ClockSkew)
-	for _, t := range []time.Time{st.LogTime, st.Node.Time} {
+	for _, t := range []time.Time{status.LogTime, status.Node.Time} {
 		if t.After(start) && !t.After(latest) {
 			start = t
 		}

@@ -21,18 +21,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// KeyImport describes private keys to import as the versions of one key. Package operator explains the fields.
+// KeyImport describes private keys to import as the versions of one key.
 type KeyImport struct {
-	Request  api.PrivateImportRequest
-	Versions []PrivateVersion
-	NoWait   bool
+	Request  api.PrivateImportRequest // the key's name and settings, and the ceremony terms; Keys is ignored
+	Versions []PrivateVersion         // in ascending order
+	NoWait   bool                     // return once the keys of one ceremony are sent
 }
 
-// PrivateVersion is one version of a [KeyImport]. Package operator explains the fields.
+// PrivateVersion is one version of a [KeyImport].
 type PrivateVersion struct {
 	Number uint32
-	Key    crypto.PrivateKey
-	Chain  []*x509.Certificate
+	Key    crypto.PrivateKey   // the caller is responsible for wiping it
+	Chain  []*x509.Certificate // optional; the key's own certificate comes first
 }
 
 // plainVersion is a [PrivateVersion] whose plaintext key has been converted to the form that is sealed for a node.
@@ -42,7 +42,8 @@ type plainVersion struct {
 	chain  certs.Chain
 }
 
-// findIn returns the version of key that has v's number and was imported from the same source, or the zero value.
+// findIn returns the version of key that has v's number and key material, or the zero value. The material is compared
+// by its Source, a hash that identifies it without revealing it.
 func (v plainVersion) findIn(key api.Key) api.KeyVersion {
 	return wire.FindFirst(key.Versions, func(stored api.KeyVersion) bool {
 		return stored.Number == v.number && stored.Imported == v.Source.String()
@@ -50,16 +51,16 @@ func (v plainVersion) findIn(key api.Key) api.KeyVersion {
 }
 
 // ImportKey imports the versions that the cluster does not have yet, up to [fsm.MaxImportKeys] per ceremony. With
-// q.NoWait, it returns a pending ceremony instead of the key for as long as a version is missing.
-func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending *api.Ceremony, _ error) {
-	request := q.Request
-	if len(q.Versions) == 0 {
+// params.NoWait, it returns a pending ceremony instead of the key for as long as a version is missing.
+func (v *Verbs) ImportKey(ctx context.Context, params KeyImport) (_ api.Key, pending *api.Ceremony, _ error) {
+	request := params.Request
+	if len(params.Versions) == 0 {
 		return api.Key{}, nil, session.Invalidf("there is no version to import")
 	}
 	var versions []plainVersion
-	for _, version := range q.Versions {
+	for _, version := range params.Versions {
 		plain, release, err := plainkey.Borrow(version.Key, hsm.KeyType(request.Type))
-		defer release()
+		defer release() // wipes any copy of the key, and is required even after an error
 		if err != nil {
 			return api.Key{}, nil, session.Invalidf("version %d: %w", version.Number, err)
 		}
@@ -76,7 +77,8 @@ func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending 
 		return api.Key{}, nil, retry.StaleReadError()
 	}
 	imported := func(version plainVersion) bool {
-		return !version.findIn(key).Gone() && version.findIn(key).Number != 0
+		stored := version.findIn(key)
+		return !stored.Gone() && stored.Number != 0
 	}
 	missing := slices.DeleteFunc(slices.Clone(versions), imported)
 	followUp := api.PrivateImportRequest{ // only the ceremony that creates the key carries its settings
@@ -91,7 +93,7 @@ func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending 
 		if err != nil {
 			return api.Key{}, nil, err
 		}
-		if q.NoWait {
+		if params.NoWait {
 			return api.Key{}, &opened, nil
 		}
 		if _, err := v.WaitFor(ctx, opened, api.CeremonyDone); err != nil {
@@ -103,8 +105,8 @@ func (v *Verbs) ImportKey(ctx context.Context, q KeyImport) (_ api.Key, pending 
 	return key, nil, err
 }
 
-// sendKeys opens an import ceremony for batch, and sends the keys encrypted to the ceremony's recipient. OpenKeyImport
-// verifies the recipient's node key against the pins.
+// sendKeys opens an import ceremony for batch, and sends the keys encrypted to the ceremony's recipient, the node that
+// will wrap them. OpenKeyImport verifies that the recipient has the node key that the caller has pinned.
 func (v *Verbs) sendKeys(ctx context.Context, q api.PrivateImportRequest, batch []plainVersion) (api.Ceremony, error) {
 	keys := make([]plainkey.Key, len(batch))
 	q.Keys = make([]api.ImportedKey, len(batch))
@@ -116,11 +118,11 @@ func (v *Verbs) sendKeys(ctx context.Context, q api.PrivateImportRequest, batch 
 	if err != nil {
 		return opened, err
 	}
-	o, err := fsm.ParseCeremonyRequest(opened.Open)
+	request, err := fsm.ParseCeremonyRequest(opened.Open)
 	if err != nil {
 		return opened, err
 	}
-	recipients, err := trust.VerifiedRecipients(o)
+	recipients, err := trust.VerifiedRecipients(request)
 	if err != nil {
 		return opened, err
 	}

@@ -20,61 +20,64 @@ import (
 )
 
 // SetKeyRule opens the ceremony that sets or removes the approval rule of a key, and approves it if the caller may.
-func (v *Verbs) SetKeyRule(ctx context.Context, q api.KeyRuleRequest) (api.Ceremony, error) {
+//
+// With params.IfChanged, no ceremony is needed if the key already has the requested rule. SetKeyRule compares the rules
+// itself, and skips the review if they are equal. It still sends the request, so that a node confirms the comparison.
+func (v *Verbs) SetKeyRule(ctx context.Context, params api.KeyRuleRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(set fsm.OperatorSet) (intent, error) {
-		setsRule := q.Approvals > 0
+		setsRule := params.Approvals > 0
 		var want fsm.KeyRule // the zero value removes the rule
 		if setsRule {
 			var err error
-			if want, err = v.buildRule(ctx, set, q); err != nil {
+			if want, err = v.buildRule(ctx, set, params); err != nil {
 				return intent{}, err
 			}
 		}
-		q.Approvers = slices.Clone(q.Approvers)
-		for i, text := range q.Approvers {
-			q.Approvers[i], _, _ = strings.Cut(text, "=") // a node accepts names without fingerprints
+		params.Approvers = slices.Clone(params.Approvers)
+		for i, text := range params.Approvers {
+			params.Approvers[i], _, _ = strings.Cut(text, "=") // a node accepts names without fingerprints
 		}
-		check := func(o *fsm.CeremonyRequest) error {
-			if got := o.Change.Rule; o.Change.Name != q.Key || !wire.SameRule(got, want) {
+		check := func(request *fsm.CeremonyRequest) error {
+			if got := request.Change.Rule; request.Change.Name != params.Key || !wire.SameRule(got, want) {
 				return fmt.Errorf("the node proposes another rule than you asked for: %.200s for key %.128s",
-					got, o.Change.Name)
+					got, request.Change.Name)
 			}
 			return nil
 		}
 		unchanged := false
-		if q.IfChanged {
-			current, err := v.CurrentRule(ctx, q.Key)
+		if params.IfChanged {
+			current, err := v.CurrentRule(ctx, params.Key)
 			if err != nil {
 				return intent{}, err
 			}
 			unchanged = current.Equal(want)
 		}
-		if !setsRule && unchanged { // there is no rule to remove, so the name may be mistyped
-			if _, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: q.Key}); err != nil {
-				return intent{}, err
-			}
-		}
-		if setsRule && !unchanged {
-			if err := v.reviewRule(set, q.Key, want); err != nil {
-				return intent{}, err
-			}
-		}
 		if setsRule {
-			_, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: q.Key})
+			if !unchanged {
+				if err := v.reviewRule(set, params.Key, want); err != nil {
+					return intent{}, err
+				}
+			}
+			_, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: params.Key})
 			if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
-				v.Notef("there is no key %s yet: the rule holds for the key that gets this name", q.Key)
+				v.Notef("there is no key %s yet: the rule holds for the key that gets this name", params.Key)
+			}
+		} else if unchanged { // there is no rule to remove, so the name may be mistyped
+			if _, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: params.Key}); err != nil {
+				return intent{}, err
 			}
 		}
+		// confirm runs once a node has opened the ceremony and it has passed check.
 		confirm := func(context.Context, *fsm.CeremonyRequest) error {
 			if setsRule && unchanged { // the node opened a ceremony anyway, so run the review that was skipped
-				return v.reviewRule(set, q.Key, want)
+				return v.reviewRule(set, params.Key, want)
 			}
 			return nil
 		}
-		q.IfChanged = unchanged // the node may respond "unchanged" only if the local comparison agrees
-		send := bindRequest(v.Client.KeyRuleSet, q)
+		params.IfChanged = unchanged // the node may respond "unchanged" only if the local comparison agrees
+		send := bindRequest(v.Client.KeyRuleSet, params)
 		return intent{
-			kind: fsm.CeremonyKeyRule, terms: q.CeremonyTerms, send: send, check: check, unchanged: unchanged,
+			kind: fsm.CeremonyKeyRule, terms: params.CeremonyTerms, send: send, check: check, unchanged: unchanged,
 			confirm: confirm,
 		}, nil
 	})
@@ -91,6 +94,8 @@ func (v *Verbs) CurrentRule(ctx context.Context, key string) (rule fsm.KeyRule, 
 
 // buildRule returns the rule that request describes. Each approver is an operator or a client, specified as NAME or
 // NAME=FINGERPRINT. If request names no approvers, the rule's approvers are all the operators.
+//
+// In the result, Approvers holds only the operators, Clients holds the clients, and Named returns both.
 func (v *Verbs) buildRule(ctx context.Context, set fsm.OperatorSet, request api.KeyRuleRequest) (fsm.KeyRule, error) {
 	rule := fsm.KeyRule{Approvals: request.Approvals, ExcludesAsker: request.ExcludesAsker}
 	if len(request.Approvers) == 0 {
@@ -98,18 +103,19 @@ func (v *Verbs) buildRule(ctx context.Context, set fsm.OperatorSet, request api.
 	}
 	for _, text := range request.Approvers {
 		name, fingerprint, hasFingerprint := strings.Cut(text, "=")
-		named := func(o fsm.Operator) bool { return o.Name == name }
+		named := func(approver fsm.Operator) bool { return approver.Name == name }
 		if slices.ContainsFunc(rule.Named(), named) {
 			return rule, session.Invalidf("approver %s is named twice", name)
 		}
 		var approver fsm.Operator
-		var err error
 		if i := slices.IndexFunc(set.Operators, named); i >= 0 {
 			approver = set.Operators[i]
 			rule.Approvers = append(rule.Approvers, approver)
-		} else if approver, err = v.findClientApprover(ctx, name); err != nil {
-			return rule, err
 		} else {
+			var err error
+			if approver, err = v.findClientApprover(ctx, name); err != nil {
+				return rule, err
+			}
 			rule.Clients = append(rule.Clients, approver)
 			if !hasFingerprint {
 				v.Notef("by the node's word, approver %s has the key %s: --approvers %[1]s=FINGERPRINT checks that",
@@ -139,7 +145,7 @@ func (v *Verbs) findClientApprover(ctx context.Context, name string) (fsm.Operat
 			return fsm.Operator{Name: name, Public: c.Public}, nil
 		}
 	}
-	if response.StateAge != 0 {
+	if response.StateAge != 0 { // the node has no quorum, so its list may be stale
 		return fsm.Operator{}, hints.Wrap("try again, or bring the other nodes back", &api.Error{
 			Code:    api.CodeNoQuorum,
 			Message: fmt.Sprintf("the node knows no approver %.80q, but no majority confirms its state", name),
@@ -185,16 +191,16 @@ func (v *Verbs) reviewRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) er
 }
 
 // SetKeyPolicy opens and approves the ceremony that changes a key's allowed clients or required number of copies.
-func (v *Verbs) SetKeyPolicy(ctx context.Context, q api.KeySetRequest) (api.Ceremony, error) {
+func (v *Verbs) SetKeyPolicy(ctx context.Context, params api.KeySetRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		check := func(o *fsm.CeremonyRequest) error { return verify.KeyPolicyChange(o, q) }
+		check := func(request *fsm.CeremonyRequest) error { return verify.KeyPolicyChange(request, params) }
 		send := func(ctx context.Context) (api.Ceremony, error) {
-			c, err := v.Client.KeySet(ctx, q)
+			c, err := v.Client.KeySet(ctx, params)
 			if causes.FromError(err) == api.CauseKeyUnchanged {
 				return c, session.ErrUnchanged
 			}
 			return c, err
 		}
-		return intent{kind: fsm.CeremonyKeyPolicy, terms: q.CeremonyTerms, send: send, check: check}, nil
+		return intent{kind: fsm.CeremonyKeyPolicy, terms: params.CeremonyTerms, send: send, check: check}, nil
 	})
 }

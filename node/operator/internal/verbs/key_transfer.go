@@ -19,28 +19,32 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
+// ExportKey and OpenKeyImport describe their ceremonies to Verbs.open as an intent. A node composes the ceremony
+// request and may be malicious, so intent.check compares that request with the caller's parameters. If the command is
+// repeated, intent.checkReuse decides whether the earlier ceremony is still usable.
+
 // ExportKey opens and approves the ceremony that allows the caller to fetch one wrapped key with [Verbs.FetchKey].
-func (v *Verbs) ExportKey(ctx context.Context, q api.KeyExportRequest) (api.Ceremony, error) {
+func (v *Verbs) ExportKey(ctx context.Context, params api.KeyExportRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		_, caller, err := v.Signer(ctx)
 		if err != nil {
 			return intent{}, err
 		}
-		check := func(o *fsm.CeremonyRequest) error { return verify.KeyExport(o, q.Key, caller) }
-		checkReuse := func(o *fsm.CeremonyRequest) error {
-			if err := v.checkNoRekeySince(ctx, o.Ceremony); err != nil {
+		check := func(request *fsm.CeremonyRequest) error { return verify.KeyExport(request, params.Key, caller) }
+		checkReuse := func(request *fsm.CeremonyRequest) error {
+			if err := v.checkNoRekeySince(ctx, request.Ceremony); err != nil {
 				return err
 			}
-			if strings.Contains(q.Key, "@") {
+			if strings.Contains(params.Key, "@") {
 				return nil // check has already compared the explicit version
 			}
 			// A name without a version refers to the newest, and the key may have been rotated since.
-			key, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: q.Key})
-			return cmp.Or(err, verify.Equal("version", o.Export.N, uint64(key.Newest)))
+			key, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: params.Key})
+			return cmp.Or(err, verify.Equal("version", request.Export.N, uint64(key.Newest)))
 		}
-		send := bindRequest(v.Client.KeyExport, q)
+		send := bindRequest(v.Client.KeyExport, params)
 		return intent{
-			kind: fsm.CeremonyKeyExport, terms: q.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
+			kind: fsm.CeremonyKeyExport, terms: params.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
 		}, nil
 	})
 }
@@ -65,16 +69,16 @@ func (v *Verbs) checkNoRekeySince(ctx context.Context, id fsm.CeremonyID) error 
 // FetchKey returns the wrapped key file of an approved export. It verifies that the pinned operators approved the
 // export of exactly this wrapped key, and warns of certificates that the file omits.
 func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
-	set, err := v.PinnedOperators(ctx)
+	operators, err := v.PinnedOperators(ctx)
 	if err != nil {
 		return nil, err
 	}
-	o, err := v.verifyRequest(ctx, set, c)
+	req, err := v.verifyRequest(ctx, operators, c)
 	if err != nil {
 		return nil, err
 	}
-	if o.Export == nil {
-		return nil, fmt.Errorf("ceremony %s is a %s and exports no key", c.ID, o.Kind)
+	if req.Export == nil {
+		return nil, fmt.Errorf("ceremony %s is a %s and exports no key", c.ID, req.Kind)
 	}
 	file, err := v.Client.KeyFetch(v.WithTrace(ctx), api.KeyFileRequest{Ceremony: c.ID})
 	if err != nil {
@@ -82,7 +86,7 @@ func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 	}
 	approvals, err := trust.ApprovalsFromWire(c.Approvals)
 	if err == nil {
-		err = fsm.VerifyApprovals(set, c.Open, approvals)
+		err = fsm.VerifyApprovals(operators, c.Open, approvals)
 	}
 	if err != nil {
 		return nil, hints.Wrap("ask another node with --addr, and check the one that answered",
@@ -92,12 +96,12 @@ func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if dkek.Hash(sha256.Sum256(key.Blob)) != o.Export.Blob || key.Type != o.Export.Type {
+	if dkek.Hash(sha256.Sum256(key.Blob)) != req.Export.Blob || key.Type != req.Export.Type {
 		return nil, hints.Wrap("ask another node with --addr, and check the one that answered",
 			errors.New("the node gave another key than the one that was approved: nothing is written"))
 	}
-	if key.Public != nil {
-		v.warnOfOmittedCertificates(ctx, fmt.Sprintf("%s@%d", o.Export.Name, o.Export.N), key.Certificate != nil)
+	if key.Public != nil { // a symmetric key has no certificates
+		v.warnOfOmittedCertificates(ctx, fmt.Sprintf("%s@%d", req.Export.Name, req.Export.N), key.Certificate != nil)
 	}
 	return file.File, nil
 }
@@ -118,28 +122,29 @@ func (v *Verbs) warnOfOmittedCertificates(ctx context.Context, ref string, fileH
 
 // OpenKeyImport opens and approves the ceremony that imports private keys. It prompts with [session.TopicDKEKHost] if
 // the import exposes the DKEK to a host that the caller did not choose.
-func (v *Verbs) OpenKeyImport(ctx context.Context, q api.PrivateImportRequest) (api.Ceremony, error) {
+func (v *Verbs) OpenKeyImport(ctx context.Context, params api.PrivateImportRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		if q.Node != "" {
-			host, err := v.FindMember(q.Node)
+		if params.Node != "" {
+			host, err := v.FindMember(params.Node)
 			if err != nil {
 				return intent{}, err
 			}
-			q.Node = host.ID
+			params.Node = host.ID
 		}
-		confirm := func(ctx context.Context, o *fsm.CeremonyRequest) error {
-			recipients, _ := trust.VerifiedRecipients(o) // verify.KeyImport has already checked the error
-			v.Infof("%s", review.DescribeImportExposure(v.Session, o, recipients[0]))
-			if getsDKEK := o.Source != (fsm.SharingRef{}); getsDKEK && q.Node == "" {
+		confirm := func(ctx context.Context, request *fsm.CeremonyRequest) error {
+			recipients, _ := trust.VerifiedRecipients(request) // verify.KeyImport has already checked the error
+			v.Infof("%s", review.DescribeImportExposure(v.Session, request, recipients[0]))
+			// Source is set only if the recipient needs shares of the DKEK in order to wrap the keys.
+			if getsDKEK := request.Source != (fsm.SharingRef{}); getsDKEK && params.Node == "" {
 				return v.Approver.Confirm(ctx, session.TopicDKEKHost,
 					"that host gets the DKEK, and --node would choose another")
 			}
 			return nil
 		}
-		check := func(o *fsm.CeremonyRequest) error { return verify.KeyImport(o, q) }
-		send := bindRequest(v.Client.KeyImportOpen, q)
+		check := func(request *fsm.CeremonyRequest) error { return verify.KeyImport(request, params) }
+		send := bindRequest(v.Client.KeyImportOpen, params)
 		return intent{
-			kind: fsm.CeremonyKeyImport, terms: q.CeremonyTerms, send: send, check: check, confirm: confirm,
+			kind: fsm.CeremonyKeyImport, terms: params.CeremonyTerms, send: send, check: check, confirm: confirm,
 		}, nil
 	})
 }

@@ -50,7 +50,7 @@ func (v *Verbs) CreateJoinToken(ctx context.Context, q api.TokenCreateRequest, v
 		return "", api.Token{}, err
 	}
 	q.Fingerprint = registered.String()
-	q.ExpiresSeconds = cmp.Or(q.ExpiresSeconds, 3600)
+	q.ExpiresSeconds = cmp.Or(q.ExpiresSeconds, int64(time.Hour/time.Second))
 	created, err := SendGuarded(v.WithTrace(ctx), v, v.Client.TokenCreate, q)
 	if err != nil {
 		return "", api.Token{}, err
@@ -99,17 +99,17 @@ func (v *Verbs) chooseSponsor(ctx context.Context, via string) (api.Endpoint, st
 }
 
 // RemoveMember permanently removes a member, and unpins only that member.
-func (v *Verbs) RemoveMember(ctx context.Context, q api.MemberRemoveRequest) (api.Ack, error) {
-	m, err := v.FindMember(q.Node)
-	if err != nil || m.ID != q.Node { // a pinned ID needs no refresh
-		m, err = v.Trust.ResolveMemberExact(ctx, q.Node)
+func (v *Verbs) RemoveMember(ctx context.Context, params api.MemberRemoveRequest) (api.Ack, error) {
+	m, err := v.FindMember(params.Node)
+	if err != nil || m.ID != params.Node { // anything but the full ID of a pinned member is resolved again, strictly
+		m, err = v.Trust.ResolveMemberExact(ctx, params.Node)
 	}
 	if err != nil {
 		return api.Ack{}, err
 	}
-	q.Node = m.ID
+	params.Node = m.ID
 	v.warnOfLoweredProtections(ctx, (*safety.Projection).Remove, m.ID)
-	ack, err := SendGuarded(v.WithTrace(ctx), v, v.Client.MemberRemove, q)
+	ack, err := SendGuarded(v.WithTrace(ctx), v, v.Client.MemberRemove, params)
 	if err != nil {
 		return ack, err
 	}
@@ -125,40 +125,22 @@ func (v *Verbs) RemoveMember(ctx context.Context, q api.MemberRemoveRequest) (ap
 
 // RemoveStolen removes the stolen member m and records its device as lost, skipping whatever is already done. It sends
 // its requests to the other members, since the thief may control m.
+//
+// Embedded nodes may use the Raft log of their host programs, which the status then describes in HostLog. Removing the
+// member does not remove its server from that Raft group, so the stolen server may even remain the leader.
 func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string) error {
-	st, other, err := v.StatusFromOtherMember(ctx, m)
+	status, other, err := v.StatusFromOtherMember(ctx, m)
 	if err != nil {
 		return err
 	}
 	ctx = client.WithMember(ctx, other)
-	if wire.IsMember(st, m.ID) {
-		_, err := v.Client.MemberRemove(v.WithTrace(ctx), api.MemberRemoveRequest{Node: m.ID})
-		if causes.FromError(err) == api.CauseLastCopy { // the removal protects the cluster, so warn and force it
-			after := safety.NewProjection(st)
-			after.Remove(m.ID)
-			v.Warnf("%s may have %s", m.Name, cmp.Or(after.DescribeLastCopies(), "the last copy of quarantined keys"))
-			_, err = v.Client.MemberRemove(v.WithTrace(ctx), api.MemberRemoveRequest{Node: m.ID, AcceptLastCopy: true})
-		}
-		if err != nil {
-			return hints.WrapIfCode(api.CodeWrongState, m.Name+" is still a member: block it in the firewall, "+
-				"do what the error says, and give the same command again (docs/repair/stolen.md)", err)
-		}
-		v.Infof("removed %s: the other members no longer accept its key", m.Name)
-		if st.CommandVersion < fsm.MinCommandVersion(fsm.KindDeviceRetire) {
-			v.Warnf("the device of %s is not recorded as lost, because the cluster is at command version %d. "+
-				"The status will not warn of the keys that the thief has: see docs/repair/stolen.md",
-				m.Name, st.CommandVersion)
-		}
-		if st.HostLog != nil { // the nodes share a host program's Raft log; a rekey does not wait for its administrator
-			v.Warnf("the host's administrator must shut the stolen server %s out of the host's Raft group: "+
-				"until then it gets the log, and may lead it", m.Name)
-		}
-		for _, text := range describe.RestrictedKeyWarnings(ctx, v.Client, m.Name, m.Fingerprint) {
-			v.Warnf("%s", text)
+	if wire.IsMember(status, m.ID) {
+		if err := v.removeStolenMember(ctx, status, m); err != nil {
+			return err
 		}
 	}
 	v.Trust.Unpin(ctx, m)
-	if st.HostLog != nil { // if m was the leader, nothing can be committed until its host gives up leadership
+	if status.HostLog != nil { // if m was the leader, nothing can be committed until its host gives up leadership
 		if _, other, err = v.StatusFromOtherMember(ctx, m); err != nil {
 			return fmt.Errorf("the device of %s could not be recorded as lost: %w", m.Name, err)
 		}
@@ -166,55 +148,91 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 	}
 
 	// Fetch the status again, because the removal has added m's device to the former devices.
-	st.DKEK, err = v.Client.DKEKStatus(v.WithTrace(ctx))
-	if d := wire.LastFormerDevice(st, m.ID); err == nil && d.Open > 0 { // not retired yet
-		q := api.RetireRequest{Serial: d.Serial, Index: d.Index, Lost: true, Reason: cmp.Or(reason, "machine stolen")}
-		if _, err = v.Client.DeviceRetire(v.WithTrace(ctx), q); err == nil {
-			v.Infof("recorded the device %s %s as lost", d.Kind, d.Serial)
-		}
+	status.DKEK, err = v.Client.DKEKStatus(v.WithTrace(ctx))
+	if err != nil {
+		return err
 	}
-	return err
+	d := wire.LastFormerDevice(status, m.ID)
+	if d.Open == 0 { // no device of m awaits retirement
+		return nil
+	}
+	lost := api.RetireRequest{Serial: d.Serial, Index: d.Index, Lost: true, Reason: cmp.Or(reason, "machine stolen")}
+	if _, err := v.Client.DeviceRetire(v.WithTrace(ctx), lost); err != nil {
+		return err
+	}
+	v.Infof("recorded the device %s %s as lost", d.Kind, d.Serial)
+	return nil
+}
+
+// removeStolenMember removes m, even if its device has the last copy of a key, and warns of the risks that remain.
+func (v *Verbs) removeStolenMember(ctx context.Context, status api.Status, m api.Endpoint) error {
+	_, err := v.Client.MemberRemove(v.WithTrace(ctx), api.MemberRemoveRequest{Node: m.ID})
+	if causes.FromError(err) == api.CauseLastCopy { // the removal protects the cluster, so warn and force it
+		after := safety.NewProjection(status)
+		after.Remove(m.ID)
+		v.Warnf("%s may have %s", m.Name, cmp.Or(after.DescribeLastCopies(), "the last copy of quarantined keys"))
+		_, err = v.Client.MemberRemove(v.WithTrace(ctx), api.MemberRemoveRequest{Node: m.ID, AcceptLastCopy: true})
+	}
+	if err != nil {
+		return hints.WrapIfCode(api.CodeWrongState, m.Name+" is still a member: block it in the firewall, "+
+			"do what the error says, and give the same command again (docs/repair/stolen.md)", err)
+	}
+	v.Infof("removed %s: the other members no longer accept its key", m.Name)
+	if status.CommandVersion < fsm.MinCommandVersion(fsm.KindDeviceRetire) {
+		v.Warnf("the device of %s is not recorded as lost, because the cluster is at command version %d. "+
+			"The status will not warn of the keys that the thief has: see docs/repair/stolen.md",
+			m.Name, status.CommandVersion)
+	}
+	if status.HostLog != nil { // only a warning, so that the rekey that follows does not wait for the administrator
+		v.Warnf("the host's administrator must shut the stolen server %s out of the host's Raft group: "+
+			"until then it gets the log, and may lead it", m.Name)
+	}
+	for _, text := range describe.RestrictedKeyWarnings(ctx, v.Client, m.Name, m.Fingerprint) {
+		v.Warnf("%s", text)
+	}
+	return nil
 }
 
 // electionTimeout is how long StatusFromOtherMember retries members that have no quorum. The excluded member may have
 // been their leader, in which case they need time to elect another.
 const electionTimeout = 10 * time.Second
 
-// StatusFromOtherMember finds a member other than old that has a quorum, and returns its status and its endpoint.
-func (v *Verbs) StatusFromOtherMember(ctx context.Context, old api.Endpoint) (st api.Status, at api.Endpoint, _ error) {
+// StatusFromOtherMember finds a member other than excluded that has a quorum, and returns its status and its endpoint.
+// If there is none, the error's cause and remedy are derived from the last response.
+func (v *Verbs) StatusFromOtherMember(ctx context.Context, excluded api.Endpoint) (api.Status, api.Endpoint, error) {
 	const noMajority = "no majority of the members is working"
 	remedy := "no other member answers: if their logs are lost, restore a backup (docs/repair/repair-logs.md), " +
 		"and if their machines are lost, rebuild the cluster (docs/repair/repair-everything.md)"
 	cause := noMajority
 	for began := time.Now(); ; {
-		answered := false
+		anyResponded := false
 		for _, m := range v.Trust.Members() {
-			if m.ID == old.ID {
+			if m.ID == excluded.ID {
 				continue
 			}
-			switch st, err := v.Client.ClusterStatus(client.WithMember(v.WithTrace(ctx), m)); {
-			case err == nil && st.Quorum && st.StateAgeSeconds == 0:
-				return st, m, nil
-			case err == nil && st.HostLog != nil && slices.Contains(st.Topics, api.TopicLeader):
-				answered = true
-				cause = api.OneLine(st.HostLog.Leader) + " leads the host's log without a working custodian"
+			switch status, err := v.Client.ClusterStatus(client.WithMember(v.WithTrace(ctx), m)); {
+			case err == nil && status.Quorum && status.StateAgeSeconds == 0:
+				return status, m, nil
+			case err == nil && status.HostLog != nil && slices.Contains(status.Topics, api.TopicLeader):
+				anyResponded = true
+				cause = api.OneLine(status.HostLog.Leader) + " leads the host's log without a working custodian"
 				remedy = "have the host's administrator make another member lead, and give the same command again"
 			case err == nil:
-				answered, cause = true, noMajority
+				anyResponded, cause = true, noMajority
 				remedy = "bring other members back; if they are lost, recover the quorum at " + m.Name +
 					" with nodectl cluster recover (docs/repair/repair-quorum.md)"
 			case ctx.Err() != nil || (errors.As(err, new(*api.Error)) && !retry.IsTransient(err)):
-				return st, m, err
+				return status, m, err // cancelled, or refused permanently
 			}
 		}
-		if !answered || time.Since(began) > electionTimeout {
+		if !anyResponded || time.Since(began) > electionTimeout {
 			break
 		}
 		if err := retry.Sleep(ctx, time.Second); err != nil {
-			return st, at, err
+			return api.Status{}, api.Endpoint{}, err
 		}
 	}
-	return st, at, hints.Wrap(remedy+"; nodectl cluster diagnose says more", &api.Error{
+	return api.Status{}, api.Endpoint{}, hints.Wrap(remedy+"; nodectl cluster diagnose says more", &api.Error{
 		Code: api.CodeNoQuorum, Message: cause + ", so nothing was changed",
 	})
 }

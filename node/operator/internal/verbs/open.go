@@ -21,11 +21,15 @@ import (
 )
 
 // intent describes the ceremony that the caller wants: how to request it, and how to verify what a node has opened.
+//
+// A node composes the ceremony request that operators sign (api.Ceremony.Open), and that node may be malicious. The
+// caller therefore signs only a request that matches both the intent and the pins: the operators and members that the
+// caller has verified and stored locally.
 type intent struct {
-	kind  fsm.CeremonyKind
-	terms api.CeremonyTerms
-	// acceptOutage and allowCollection are copies of the request's fields with the same names.
-	acceptOutage, allowCollection bool
+	kind            fsm.CeremonyKind
+	terms           api.CeremonyTerms
+	acceptOutage    bool // a rekey may erase the last device that serves a key
+	allowCollection bool // operators may download the files of an escrow through the API
 	// send sends the request that opens the ceremony.
 	send func(context.Context) (api.Ceremony, error)
 	// check returns an error if a ceremony of the right kind differs from the caller's request. It has no side effects.
@@ -35,7 +39,8 @@ type intent struct {
 	// checkReuse, if set, returns an error if an existing ceremony that passed check must not be reused. For example,
 	// the defaults that a node chose for that ceremony may differ from those that it would choose now.
 	checkReuse func(*fsm.CeremonyRequest) error
-	// unchanged is true if the request has IfChanged and, judging by the pins and a node's state, changes nothing.
+	// unchanged is true if the caller wants a ceremony only for a real change (IfChanged), and a local comparison found
+	// none. The request is still sent, so that a node confirms the comparison.
 	unchanged bool
 }
 
@@ -44,15 +49,16 @@ func (i intent) lifetime() time.Duration {
 	return cmp.Or(time.Duration(i.terms.ExpiresSeconds)*time.Second, time.Hour)
 }
 
-// checkPermissions returns an error unless o grants exactly the requested permissions. Each can be granted by a field
-// or by a marker phrase in the reason. The two are equivalent, so a ceremony from before an upgrade matches too.
-func (i intent) checkPermissions(o *fsm.CeremonyRequest) error {
+// checkPermissions returns an error unless request agrees with i.acceptOutage and i.allowCollection. An older cluster
+// has no fields for these permissions, and relies on a phrase in the reason, such as "[outage accepted]". Both forms
+// count, so that a ceremony from before an upgrade matches too.
+func (i intent) checkPermissions(request *fsm.CeremonyRequest) error {
 	requested := fsm.CeremonyRequest{
 		Kind: i.kind, Reason: i.terms.Reason, AcceptOutage: i.acceptOutage, AllowCollection: i.allowCollection,
 	}
 	return cmp.Or(
-		verify.Equal("acceptance of an outage", o.AcceptsOutage(), requested.AcceptsOutage()),
-		verify.Equal("permission to collect files", o.AllowsCollection(), requested.AllowsCollection()),
+		verify.Equal("acceptance of an outage", request.AcceptsOutage(), requested.AcceptsOutage()),
+		verify.Equal("permission to collect files", request.AllowsCollection(), requested.AllowsCollection()),
 	)
 }
 
@@ -68,22 +74,22 @@ func bindRequest[R any](
 //
 // prepare builds the intent from the pinned operators. It is called after the pins have been refreshed.
 func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent, error)) (api.Ceremony, error) {
-	set, err := v.PinnedOperators(ctx)
+	operators, err := v.PinnedOperators(ctx)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
 	if err := v.Approver.RefreshPins(ctx); err != nil {
 		return api.Ceremony{}, err
 	}
-	want, err := prepare(set)
+	want, err := prepare(operators)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
 
-	var differences map[string]error
+	var differences map[string]error // by ceremony ID, the reason why an existing ceremony could not be reused
 	if !want.unchanged {
 		var attached api.Ceremony
-		if attached, differences, err = v.attach(ctx, set, want); err != nil {
+		if attached, differences, err = v.attach(ctx, operators, want); err != nil {
 			return attached, err
 		}
 		if attached.ID != "" {
@@ -113,7 +119,7 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 	if opened.Needed == 0 && want.kind != fsm.CeremonyKeyImport && want.kind != fsm.CeremonyKeyExport {
 		return opened, nil
 	}
-	if err := v.verifyAndConfirm(ctx, set, opened, want); err != nil {
+	if err := v.verifyAndConfirm(ctx, operators, opened, want); err != nil {
 		return opened, v.withdraw(ctx, id, opened, err)
 	}
 	if opened.Needed == 0 {
@@ -154,48 +160,49 @@ func (v *Verbs) checkQuorum(ctx context.Context) error {
 
 // matchIntent parses and verifies the request of c, and returns an error if it differs from want. It does not prompt.
 func (v *Verbs) matchIntent(
-	ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent,
+	ctx context.Context, operators fsm.OperatorSet, c api.Ceremony, want intent,
 ) (*fsm.CeremonyRequest, error) {
-	o, err := v.verifyRequest(ctx, set, c)
+	request, err := v.verifyRequest(ctx, operators, c)
 	if err != nil {
 		return nil, err
 	}
-	if o.Reason != want.terms.Reason {
-		return nil, fmt.Errorf("the node gave the reason %.80q", o.Reason)
+	if request.Reason != want.terms.Reason {
+		return nil, fmt.Errorf("the node gave the reason %.80q", request.Reason)
 	}
-	if o.Kind != want.kind {
+	if request.Kind != want.kind {
 		article := "a"
 		if strings.ContainsAny(want.kind.String()[:1], "aeiou") {
 			article = "an"
 		}
-		return nil, fmt.Errorf("the node opened a %s ceremony, not %s %s", o.Kind, article, want.kind)
+		return nil, fmt.Errorf("the node opened a %s ceremony, not %s %s", request.Kind, article, want.kind)
 	}
-	if err := want.checkPermissions(o); err != nil {
+	if err := want.checkPermissions(request); err != nil {
 		return nil, err
 	}
-	return o, want.check(o)
+	return request, want.check(request)
 }
 
-// verifyAndConfirm returns an error if c differs from want, or if the approver declines a prompt about it or rejects
+// verifyAndConfirm returns an error if c differs from want, or if the approver declines a prompt about c or rejects
 // its members or expiry.
-func (v *Verbs) verifyAndConfirm(ctx context.Context, set fsm.OperatorSet, c api.Ceremony, want intent) error {
-	o, err := v.matchIntent(ctx, set, c, want)
+func (v *Verbs) verifyAndConfirm(ctx context.Context, operators fsm.OperatorSet, c api.Ceremony, want intent) error {
+	request, err := v.matchIntent(ctx, operators, c, want)
 	if err != nil {
 		return err
 	}
 	if want.confirm != nil {
-		if err := want.confirm(ctx, o); err != nil {
+		if err := want.confirm(ctx, request); err != nil {
 			return err
 		}
 	}
-	return v.Approver.CheckMembersAndExpiry(ctx, o, want.lifetime())
+	return v.Approver.CheckMembersAndExpiry(ctx, request, want.lifetime())
 }
 
 // withdraw denies a ceremony that the caller opened but will not approve, so that nobody approves it by mistake and it
 // does not block the next attempt. It returns cause, the error from verifyAndConfirm, wrapped with a hint.
 //
-// The ceremony stays open if cause is merely a failed query, if it already has approvals, or if its ID is not id, which
-// the caller generated. A node could otherwise trick the caller into denying another operator's ceremony.
+// The ceremony stays open if cause is merely a failed query. It also stays open if it already has approvals, or does
+// not have the id that the caller generated: a node could otherwise trick the caller into denying another operator's
+// ceremony.
 func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony, cause error) error {
 	if session.IsQueryFailure(ctx, cause) {
 		return hints.Wrap(stillOpenHint(c), cause)
@@ -211,8 +218,9 @@ func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony,
 	case errors.As(cause, &hintErr):
 		hint = hintErr.Hint
 	}
-	o, err := fsm.ParseCeremonyRequest(c.Open)
-	if err != nil || o.Ceremony != id || c.ID != id.String() || len(c.Approvals) > 0 {
+	request, err := fsm.ParseCeremonyRequest(c.Open)
+	hasOwnID := err == nil && request.Ceremony == id && c.ID == id.String()
+	if !hasOwnID || len(c.Approvals) > 0 {
 		return hints.Wrap(stillOpenHint(c), cause)
 	}
 	if _, err := v.SignDenial(ctx, c, ""); err != nil {
@@ -259,15 +267,15 @@ func (v *Verbs) reportMissingApprovals(c api.Ceremony) {
 
 // verifyRequest parses the ceremony request of c, refreshes the pins, and verifies the request against them.
 func (v *Verbs) verifyRequest(ctx context.Context, set fsm.OperatorSet, c api.Ceremony) (*fsm.CeremonyRequest, error) {
-	o, err := fsm.ParseCeremonyRequest(c.Open)
+	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return nil, err
 	}
 	if err := v.Approver.RefreshPins(ctx); err != nil {
 		return nil, err
 	}
-	if err := verify.AgainstClusterFile(v.Trust, set, c.ID, o); err != nil {
+	if err := verify.AgainstClusterFile(v.Trust, set, c.ID, request); err != nil {
 		return nil, err
 	}
-	return o, nil
+	return request, nil
 }

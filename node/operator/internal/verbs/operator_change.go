@@ -21,57 +21,66 @@ import (
 )
 
 // Govern opens and approves the ceremony that changes the operators, the number of approvals or the policy.
-func (v *Verbs) Govern(ctx context.Context, q api.GovernRequest) (api.Ceremony, error) {
+// A node composes the ceremony request and may be malicious, so Govern computes the expected result itself and
+// compares the two.
+//
+// With params.IfChanged, no ceremony is needed if that result equals the current state. Govern then announces nothing,
+// but still sends the request, so that a node confirms the comparison.
+func (v *Verbs) Govern(ctx context.Context, params api.GovernRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(set fsm.OperatorSet) (intent, error) {
 		current, err := retry.FetchConfirmedPolicy(v.WithTrace(ctx), v.Client)
 		if err != nil {
 			return intent{}, err
 		}
+		// The optional settings are pointers: nil leaves a setting unchanged, and false requests that it be turned off.
+		// The expected policy inherits them from current, so a false value from a node must not become such a request.
 		if !describe.IsRebuilding(current) {
-			current.Rebuilding = nil // a false value from a node must not become a request to end a rebuild
+			current.Rebuilding = nil
 		}
 		if !describe.RequiresAudit(current) {
-			current.RequireAudit = nil // likewise, it must not become a request to turn required auditing off
+			current.RequireAudit = nil
 		}
 		policy := current
-		if q.Policy != nil {
-			policy = *q.Policy
+		if params.Policy != nil {
+			policy = *params.Policy
 			policy.DualControl = cmp.Or(policy.DualControl, current.DualControl)
 			policy.Rebuilding = cmp.Or(policy.Rebuilding, current.Rebuilding)
 			policy.RequireAudit = cmp.Or(policy.RequireAudit, current.RequireAudit)
 		}
-		next, err := prepareOperatorChange(set, &q) // also modifies q
+		next, err := prepareOperatorChange(set, &params) // also modifies params
 		if err != nil {
 			return intent{}, err
 		}
-		check := func(o *fsm.CeremonyRequest) error {
-			if o.Govern.Number != q.Number {
-				return fmt.Errorf("the node would change operator set %d, not %d", o.Govern.Number, q.Number)
+		check := func(request *fsm.CeremonyRequest) error {
+			if request.Govern.Number != params.Number {
+				return fmt.Errorf("the node would change operator set %d, not %d", request.Govern.Number, params.Number)
 			}
 			got := next
-			got.Approvals, got.Operators = o.Proposal.Approvals, o.Proposal.Operators
+			got.Approvals, got.Operators = request.Proposal.Approvals, request.Proposal.Operators
 			if got.Digest() != next.Digest() {
 				return errors.New("the node proposes other operators or approvals than you asked for")
 			}
-			return verify.ProposedPolicy(policy, o.Proposal)
+			return verify.ProposedPolicy(policy, request.Proposal)
 		}
-		renumbered := set // the digest includes the set's number, which changes even if nothing else does
+		// Operator sets are numbered, and each ceremony increments the number. The digest includes it, so the sets
+		// are compared under the same number.
+		renumbered := set
 		renumbered.Number = next.Number
-		unchanged := q.IfChanged && renumbered.Digest() == next.Digest() && wire.SamePolicy(policy, current)
+		unchanged := params.IfChanged && renumbered.Digest() == next.Digest() && wire.SamePolicy(policy, current)
 		if !unchanged {
-			v.announceProposal(ctx, set, next, q.Remove, policy)
+			v.announceProposal(ctx, set, next, params.Remove, policy)
 		}
 		confirm := func(ctx context.Context, _ *fsm.CeremonyRequest) error {
 			if unchanged { // the node opened a ceremony anyway, so make the announcement that was skipped
-				v.announceProposal(ctx, set, next, q.Remove, policy)
+				v.announceProposal(ctx, set, next, params.Remove, policy)
 			}
 			return nil
 		}
-		q.IfChanged = unchanged // the node may respond "unchanged" only if the local comparison agrees
-		send := bindRequest(v.Client.OperatorGovern, q)
+		params.IfChanged = unchanged // the node may respond "unchanged" only if the local comparison agrees
+		send := bindRequest(v.Client.OperatorGovern, params)
 		return intent{
-			kind: fsm.CeremonyOperatorChange, terms: q.CeremonyTerms, send: send, check: check, unchanged: unchanged,
-			confirm: confirm,
+			kind: fsm.CeremonyOperatorChange, terms: params.CeremonyTerms, send: send, check: check,
+			unchanged: unchanged, confirm: confirm,
 		}, nil
 	})
 }
@@ -83,7 +92,7 @@ func (v *Verbs) announceProposal(ctx context.Context, set, next fsm.OperatorSet,
 			v.Warnf("%s", warning)
 		}
 		for _, row := range describe.OperatorRemovalEffects(ctx, v.Client, removed) {
-			v.Infof("%s: %s", row[0], row[1])
+			v.Infof("%s: %s", row[0], row[1]) // label and text
 		}
 	}
 	v.Approver.WarnIfUnseen(func() []string { return review.ReturningOperatorWarnings(ctx, v.Session, set, next) })
@@ -99,9 +108,11 @@ func (v *Verbs) announceProposal(ctx context.Context, set, next fsm.OperatorSet,
 	v.Infof("policy from then on: %s", describe.Policy(policy))
 }
 
-// prepareOperatorChange returns the operator set that results from applying request to set. It also normalises request
-// for the node: it resolves the names in Remove to fingerprints, fills in the default Number and, with IfChanged, drops
-// from Add the operators who are already in the set.
+// prepareOperatorChange returns the operator set that results from applying request to set. It also modifies request
+// for the node:
+//   - The names in Remove become fingerprints.
+//   - With IfChanged, operators who are already in the set are dropped from Add.
+//   - Number, which identifies the set to be changed, defaults to that of set.
 func prepareOperatorChange(set fsm.OperatorSet, request *api.GovernRequest) (fsm.OperatorSet, error) {
 	next := fsm.OperatorSet{Cluster: set.Cluster, Number: set.Number + 1, Approvals: set.Approvals}
 	if request.Approvals != 0 {

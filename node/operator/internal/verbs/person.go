@@ -45,49 +45,55 @@ func (interactiveApprover) AcceptsLifetime(got, want time.Duration) bool {
 }
 
 func (p interactiveApprover) CheckMembersAndExpiry(
-	ctx context.Context, o *fsm.CeremonyRequest, lifetime time.Duration,
+	ctx context.Context, request *fsm.CeremonyRequest, lifetime time.Duration,
 ) error {
-	p.Trust.ReportUnaccepted(p.UnacceptedMembersIn(o))
-	if err := p.ConfirmNewMembers(ctx, o); err != nil {
+	p.Trust.ReportUnaccepted(p.UnacceptedMembersIn(request))
+	if err := p.ConfirmNewMembers(ctx, request); err != nil {
 		return err
 	}
-	return verify.Expiry(o, lifetime, p.ClockSkew) // checked last, so an expiry error implies that the rest matches
+	// The expiry is checked last, so that an expiry error implies that the rest matches.
+	return verify.Expiry(request, lifetime, p.ClockSkew)
 }
 
 func (p interactiveApprover) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
 	return p.SignApproval(ctx, c)
 }
 
-// SendGuarded implements [Approver]. If the request waits for approvals, its progress callback supplies the ceremony's
-// ID. Otherwise the request's error supplies the ID, and the request is sent again once the caller has approved.
+// SendGuarded calls send, whose request may need a permit under dual control. A node then opens a ceremony for that
+// permit, and SendGuarded adds the caller's own approval if matches accepts the permit.
+//
+// The ceremony's ID arrives in one of two ways. If the client waits for approvals, it passes the ID to its progress
+// callback. Otherwise the request fails with an error that contains the ID, and is sent again after the approval.
 func (p interactiveApprover) SendGuarded(
 	ctx context.Context, send func(context.Context) error, matches func(*fsm.Permit) bool,
 ) error {
-	approval := p.Client.ApprovalFor(ctx)
-	var lastSeen string // the ID of the last ceremony passed to approve
-	approve := func(pending api.Pending) (signed bool) {
+	options := p.Client.ApprovalFor(ctx)
+	var lastSeen string // the ID of the last ceremony passed to approveOnce
+	approveOnce := func(pending api.Pending) (signed bool) {
 		if pending.Ceremony == lastSeen {
 			return false
 		}
 		lastSeen = pending.Ceremony
-		signed, err := NewInteractive(p.Session).approvePermit(ctx, matches, pending.Ceremony, approval.Expires)
+		signed, err := NewInteractive(p.Session).approvePermit(ctx, matches, pending.Ceremony, options.Expires)
 		if err != nil {
 			p.Warnf("you have not approved: %v", err)
 		}
 		return signed
 	}
-	progress := approval.Progress
-	approval.Progress = func(pending api.Pending) {
-		if approve(pending) {
+	showProgress := options.Progress
+	options.Progress = func(pending api.Pending) {
+		if signed := approveOnce(pending); signed {
 			pending.Approvals++
 		}
-		if pending.Approvals < pending.Needed && progress != nil {
-			progress(pending)
+		if pending.Approvals < pending.Needed && showProgress != nil {
+			showProgress(pending)
 		}
 	}
-	err := send(client.WithApproval(ctx, approval))
-	if apiErr, ok := errors.AsType[*api.Error](err); ok && apiErr.Pending != nil && approve(*apiErr.Pending) {
-		return send(ctx) // the caller's approval may have been the last one needed
+	err := send(client.WithApproval(ctx, options))
+	if apiErr, ok := errors.AsType[*api.Error](err); ok && apiErr.Pending != nil {
+		if signed := approveOnce(*apiErr.Pending); signed {
+			return send(ctx) // the caller's approval may have been the last one needed
+		}
 	}
 	return err
 }
@@ -98,7 +104,7 @@ func (v *Verbs) approvePermit(
 	ctx context.Context, matches func(*fsm.Permit) bool, id string, lifetime time.Duration,
 ) (bool, error) {
 	if v.Trust.File == nil || v.Trust.File.Operators == nil {
-		return false, nil
+		return false, nil // without pinned operators, the ceremony cannot be verified
 	}
 	_, caller, err := v.Signer(ctx)
 	if err != nil {
@@ -113,19 +119,20 @@ func (v *Verbs) approvePermit(
 	if c.Kind != fsm.CeremonyPermit.String() || wire.IsApprovedBy(c, caller) {
 		return false, nil
 	}
-	set, err := v.PinnedOperators(ctx)
+	operators, err := v.PinnedOperators(ctx)
 	if err != nil {
 		return false, err
 	}
-	o, err := v.verifyRequest(ctx, set, c)
+	request, err := v.verifyRequest(ctx, operators, c)
 	if err != nil {
 		return false, err
 	}
-	if o.Permit == nil || o.Permit.By.String() != caller || !matches(o.Permit) {
+	if request.Permit == nil || request.Permit.By.String() != caller || !matches(request.Permit) {
 		return false, fmt.Errorf("ceremony %s could not be matched with your request: "+
 			"read it with nodectl ceremony approve %[1]s", c.ID)
 	}
-	if time.Until(time.UnixMilli(o.Expires)) > max(lifetime, time.Hour)+v.ClockSkew {
+	// A ceremony's default lifetime of one hour is always acceptable.
+	if time.Until(time.UnixMilli(request.Expires)) > max(lifetime, time.Hour)+v.ClockSkew {
 		return false, fmt.Errorf("ceremony %s is open for longer than you asked: "+
 			"read it with nodectl ceremony approve %[1]s", c.ID)
 	}
@@ -138,11 +145,11 @@ func (v *Verbs) CheckApproval(ctx context.Context, c api.Ceremony) (*fsm.Ceremon
 	if err := verify.CeremonyNotEnded(c); err != nil {
 		return nil, err
 	}
-	set, err := v.PinnedOperators(ctx)
+	operators, err := v.PinnedOperators(ctx)
 	if err != nil {
 		return nil, err
 	}
-	o, err := v.verifyRequest(ctx, set, c)
+	request, err := v.verifyRequest(ctx, operators, c)
 	if errors.Is(err, trust.ErrMemberGone) {
 		return nil, hints.Wrap("ask the other operators whether that is right; if so: nodectl cluster refresh, "+
 			"and repeat", err)
@@ -150,9 +157,9 @@ func (v *Verbs) CheckApproval(ctx context.Context, c api.Ceremony) (*fsm.Ceremon
 	if err != nil {
 		return nil, hints.Wrap("do not approve it; ask the other operators", err)
 	}
-	if err := verify.NotExpired(o, v.ClockSkew); err != nil {
+	if err := verify.NotExpired(request, v.ClockSkew); err != nil {
 		return nil, hints.Wrap("open another one; if this one should have time left, set the clock that is wrong",
 			fmt.Errorf("%w. Clocks: %s", err, v.describeClocks(ctx)))
 	}
-	return o, nil
+	return request, nil
 }

@@ -21,7 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Rekey is the [Procedure] that replaces the DKEK. Package operator explains the fields. The steps are:
+// Rekey is the [Procedure] that replaces the DKEK. The steps are:
 //
 //  1. Deal: generate a new DKEK and distribute its shares.
 //  2. Rewrap: wrap every key under the new DKEK.
@@ -29,12 +29,14 @@ import (
 //  4. Drop: wait for the leader to discard the keys that are wrapped under the former DKEK.
 //  5. Retire: erase the shares of the former DKEK. This step is the separate procedure [Retire].
 type Rekey struct {
+	// Before is the path of the backup that precedes the rekey. Setting it requests a new rekey. If it is empty, the
+	// procedure only continues a rekey that is in progress.
 	Before        string
-	Resume        bool
-	Hosts         api.RekeyHosts
-	WithoutEscrow bool
-	AcceptOutage  bool
-	Terms         api.CeremonyTerms
+	Resume        bool              // a previous call used the same Before, and may have started the rekey already
+	Hosts         api.RekeyHosts    // the members that rewrap the keys; a node chooses any that are not specified
+	WithoutEscrow bool              // refill the devices even if only the former DKEK has an escrow
+	AcceptOutage  bool              // erase a device even if no other device serves its keys in the meantime
+	Terms         api.CeremonyTerms // apply to each ceremony
 }
 
 // rekeyer is the execution of a [Rekey]. It reads the rekey's progress from the cluster before each step.
@@ -57,40 +59,42 @@ func (p Rekey) start(v *Verbs) execution {
 }
 
 // outageField returns the value for a request's AcceptOutage field. An older cluster does not support the field, and
-// relies on the marker phrase in the reason instead.
-func (r *rekeyer) outageField(st api.Status) bool {
-	return r.AcceptOutage && st.CommandVersion >= fsm.RequestFlagsSince
+// relies instead on the phrase that Rekey.start adds to the ceremony's reason.
+func (r *rekeyer) outageField(status api.Status) bool {
+	return r.AcceptOutage && status.CommandVersion >= fsm.RequestFlagsSince
 }
 
 // CheckRekey returns what would block a rekey with these options.
 func (v *Verbs) CheckRekey(ctx context.Context, p Rekey) (api.RekeyCheck, error) {
 	r := rekeyer{Rekey: p, Verbs: v}
-	st, err := r.RekeyStatus(ctx)
+	status, err := r.RekeyStatus(ctx)
 	if err != nil {
 		return api.RekeyCheck{}, err
 	}
-	found, err := r.findObstacles(ctx, st.DKEK.Rekey)
-	if lostErr := r.checkLostDevices(st); lostErr != nil {
+	found, err := r.findObstacles(ctx, status.DKEK.Rekey)
+	if lostErr := r.checkLostDevices(status); lostErr != nil {
 		found.Obstacles = append(found.Obstacles, lostErr.Error()+": "+session.Hint(lostErr))
 	}
 	return found, err
 }
 
-// checkLostDevices returns an error if the nodes would refuse the next deal or refill because of a lost device. Their
-// own check reports that only as a warning, since it does not receive the reason that can override the refusal.
-func (r *rekeyer) checkLostDevices(st api.Status) error {
-	return verify.NoLostDeviceGetsDKEK(st, r.Terms.Reason, func(id string) bool {
-		switch rekey := st.DKEK.Rekey; rekey.Step {
+// checkLostDevices returns an error if the next deal or refill would pass the new DKEK to a member whose device is
+// recorded as lost. The nodes refuse that unless a phrase in the ceremony's reason overrides the refusal. Their rekey
+// check does not receive the reason, and so can only warn.
+func (r *rekeyer) checkLostDevices(status api.Status) error {
+	return verify.NoLostDeviceGetsDKEK(status, r.Terms.Reason, func(id string) (getsDKEK bool) {
+		switch rekey := status.DKEK.Rekey; rekey.Step {
 		case api.RekeyDone, api.RekeyDeal:
 			return true
 		case api.RekeyRefill:
-			return slices.Contains(rekey.NotRefilled, wire.MemberDevice(st, id).Name)
+			return slices.Contains(rekey.NotRefilled, wire.MemberDevice(status, id).Name)
 		}
 		return false
 	})
 }
 
 // findObstacles runs a node's rekey check, and reclassifies its obstacles and warnings according to r's options.
+// An obstacle blocks the rekey, whereas a warning does not.
 func (r *rekeyer) findObstacles(ctx context.Context, rekey *api.Rekey) (api.RekeyCheck, error) {
 	found, err := r.Client.DKEKRekeyCheck(r.WithTrace(ctx), r.Hosts)
 	if retry.IsUnknownRoute(err) {
@@ -102,25 +106,29 @@ func (r *rekeyer) findObstacles(ctx context.Context, rekey *api.Rekey) (api.Reke
 		found.Obstacles = slices.DeleteFunc(found.Obstacles, isOutage)
 		found.Warnings, found.Outages = append(found.Warnings, found.Outages...), nil
 	}
-	// The warning of a missing escrow is dropped if the caller waives it, and is an obstacle once the refill is next.
-	at := slices.IndexFunc(found.Warnings, verify.EscrowDueMatcher(found))
-	if at >= 0 && (r.WithoutEscrow || verify.IsRekeyAwaitingEscrow(rekey)) {
-		if !r.WithoutEscrow {
-			found.Obstacles = append(found.Obstacles, found.Warnings[at])
+	// A node warns if the rekey will pause before the refill, until the new DKEK has an escrow.
+	if i := slices.IndexFunc(found.Warnings, verify.EscrowDueMatcher(found)); i >= 0 {
+		if r.WithoutEscrow { // the caller has waived the escrow
+			found.Warnings = slices.Delete(found.Warnings, i, i+1)
+		} else if verify.IsRekeyAwaitingEscrow(rekey) { // the rekey has reached that pause
+			found.Obstacles = append(found.Obstacles, found.Warnings[i])
+			found.Warnings = slices.Delete(found.Warnings, i, i+1)
 		}
-		found.Warnings = slices.Delete(found.Warnings, at, at+1)
 	}
 	return found, err
 }
 
 // step starts a rekey, or advances the one in progress.
+//
+// The status shows api.RekeyDone both before a rekey starts and after it ends. To avoid starting a second rekey, step
+// starts one only for a new request: the first step of an execution that does not resume a previous call.
 func (r *rekeyer) step(ctx context.Context) (state State, err error) {
-	st, err := r.RekeyStatus(ctx)
+	status, err := r.RekeyStatus(ctx)
 	if err != nil {
 		return state, err
 	}
-	rekey := st.DKEK.Rekey
-	newRequest := !r.hasStepped && !r.isResuming(ctx, st) // if so, any rekey in st belongs to an earlier request
+	rekey := status.DKEK.Rekey
+	newRequest := !r.hasStepped && !r.isResuming(ctx, status)
 	state.Step = rekey.Step
 	r.hasStepped, r.refilling = true, nil
 	if newRequest {
@@ -132,33 +140,33 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 	// The retire step is a separate procedure, so reaching it completes this one.
 	state.Done = rekey.Step == api.RekeyRetire || (rekey.Step == api.RekeyDone && !startsRekey)
 	if state.Done {
-		if st.StateAgeSeconds != 0 { // a stale node may have missed a later rekey
+		if status.StateAgeSeconds != 0 { // a stale node may have missed a later rekey
 			return State{}, retry.StaleReadError()
 		}
 		return state, nil
 	}
-	if err := verify.SharesNotLost(st); err != nil {
+	if err := verify.SharesNotLost(status); err != nil {
 		return state, err
 	}
 	if startsRekey {
-		c, err := r.deal(ctx, st)
+		c, err := r.deal(ctx, status)
 		return stateOf(api.RekeyDeal, c), err
 	}
 	r.Infof("step %d of 5: %s", rekey.Number, rekey.Step)
 	switch {
 	case len(rekey.Ceremonies) > 0:
-		state.Ceremonies, err = r.resumeCeremonies(ctx, st)
-	case rekey.Step == api.RekeyDeal:
+		state.Ceremonies, err = r.resumeCeremonies(ctx, status)
+	case rekey.Step == api.RekeyDeal: // the deal's ceremony has ended, but left the new shares unproven
 		err = session.NewBlocked(session.GuardObstacle,
 			"run nodectl dkek drill --node NODE for each holder with a scratch device, then this again",
-			fmt.Errorf("the new DKEK of epoch %d waits for its proof", st.DKEK.Unproven))
+			fmt.Errorf("the new DKEK of epoch %d waits for its proof", status.DKEK.Unproven))
 	case rekey.Step == api.RekeyRewrap:
-		c, err := r.rewrap(ctx, st)
+		c, err := r.rewrap(ctx, status)
 		return stateOf(rekey.Step, c), err
 	case rekey.Step == api.RekeyRefill:
-		return r.refill(ctx, st)
+		return r.refill(ctx, status)
 	case rekey.Step == api.RekeyDrop:
-		state.Waiting, err = dropProgress(st)
+		state.Waiting, err = dropProgress(status)
 	default:
 		err = fmt.Errorf("the rekey is at the unknown step %.40q", rekey.Step)
 	}
@@ -200,8 +208,8 @@ func (r *rekeyer) wait(ctx context.Context, state *State) error {
 }
 
 // dropProgress describes how many former wrapped keys the leader has yet to drop. Outside the drop step it returns "".
-func dropProgress(st api.Status) (string, error) {
-	if rekey := st.DKEK.Rekey; rekey.Step == api.RekeyDrop {
+func dropProgress(status api.Status) (string, error) {
+	if rekey := status.DKEK.Rekey; rekey.Step == api.RekeyDrop {
 		return fmt.Sprintf("dropping the former wrapped keys: %d left", rekey.FormerBlobs), nil
 	}
 	return "", nil
@@ -214,12 +222,12 @@ const StallTimeout = 2 * time.Minute
 // the text does not change for StallTimeout, poll returns an error with stallHint.
 func (r *rekeyer) poll(ctx context.Context, stallHint string, progress func(api.Status) (string, error)) error {
 	defer r.ShowIdle()
-	last, changed := "", time.Now()
+	lastText, lastChange := "", time.Now()
 	for pause := 50 * time.Millisecond; ; pause = min(2*pause, time.Second) {
 		text := "waiting for a node that answers"
-		st, err := r.RekeyStatus(ctx)
+		status, err := r.RekeyStatus(ctx)
 		if err == nil {
-			if text, err = progress(st); err != nil {
+			if text, err = progress(status); err != nil {
 				return err
 			}
 			if text == "" {
@@ -229,9 +237,9 @@ func (r *rekeyer) poll(ctx context.Context, stallHint string, progress func(api.
 			return err
 		}
 		r.ShowProgress(text)
-		if text != last {
-			last, changed = text, time.Now()
-		} else if time.Since(changed) > StallTimeout {
+		if text != lastText {
+			lastText, lastChange = text, time.Now()
+		} else if time.Since(lastChange) > StallTimeout {
 			return hints.Wrap(stallHint+": see nodectl cluster status, and run this again",
 				fmt.Errorf("no progress for %s: %s", words.Duration(StallTimeout), text))
 		}
@@ -243,9 +251,9 @@ func (r *rekeyer) poll(ctx context.Context, stallHint string, progress func(api.
 
 // RekeyStatus returns the cluster's status, in which DKEK.Rekey is never nil.
 func (v *Verbs) RekeyStatus(ctx context.Context) (api.Status, error) {
-	st, err := v.Client.ClusterStatus(v.WithPollTrace(ctx))
-	st.DKEK.Rekey = cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone})
-	return st, err
+	status, err := v.Client.ClusterStatus(v.WithPollTrace(ctx))
+	status.DKEK.Rekey = cmp.Or(status.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone})
+	return status, err
 }
 
 // rekeyFailureHint explains how to continue a rekey after its ceremony c has failed.

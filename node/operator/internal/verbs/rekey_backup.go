@@ -13,15 +13,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// This file manages Rekey.Before, the backup under the DKEK that is being replaced. Retire later compares it with a new
-// backup, to check that the rekey lost no key.
+// This file manages the backup under the DKEK that is being replaced, whose path is Rekey.Before. Retire later compares
+// it with a new backup, to check that the rekey lost no key. Setting Before also requests a new rekey, whereas an empty
+// Before only continues one.
+//
+// The steps of a rekey are deal (share a new DKEK), rewrap (wrap the keys under it), refill (provision the devices),
+// drop (discard the old wrapped keys) and retire (erase the old shares). api.RekeyDone means that none is in progress.
 
 // isResuming reports whether r.Resume is set and r.Before is this cluster's backup under the former DKEK.
 func (r *rekeyer) isResuming(ctx context.Context, st api.Status) bool {
 	if !r.Resume || st.DKEK.Rekey.FormerKCV == "" {
 		return false
 	}
-	b, err := backupfile.Verify(ctx, r.StartProgress, r.Before, r.Before)
+	b, err := backupfile.Verify(ctx, r.StartProgress, r.Before, r.Before) // the path is also the name for errors
 	return err == nil && b.Cluster.String() == st.Cluster.ID && backupfile.RequiredKCV(b) == st.DKEK.Rekey.FormerKCV
 }
 
@@ -42,7 +46,8 @@ func (r *rekeyer) checkPreviousRekey(ctx context.Context, rekey *api.Rekey) erro
 	case rekey.Step == api.RekeyRetire:
 		r.Warnf("%v; %s", notBegunErr, retire)
 	case r.Before == "": // the caller only wants to continue the rekey
-	case rekey.Step != api.RekeyRewrap && localfile.IsAbsent(r.Before): // too late to write that backup
+	case rekey.Step != api.RekeyRewrap && localfile.IsAbsent(r.Before):
+		// After the rewrap, it is too late to write a backup under the former DKEK.
 		return session.NewBlocked(session.GuardOrder,
 			"run nodectl dkek rekey without --before: it says what is left of that one", notBegunErr)
 	default:
@@ -54,11 +59,11 @@ func (r *rekeyer) checkPreviousRekey(ctx context.Context, rekey *api.Rekey) erro
 
 // ensureInitialBackup writes the backup r.Before ahead of the deal. An existing file is reused if it has all current
 // keys. If it does not, that is an error unless r.addsBackups is set.
-func (r *rekeyer) ensureInitialBackup(ctx context.Context, st api.Status) error {
+func (r *rekeyer) ensureInitialBackup(ctx context.Context, status api.Status) error {
 	if localfile.IsAbsent(r.Before) || r.addsBackups {
-		return r.addBackup(ctx, st, st.DKEK.KCV)
+		return r.addBackup(ctx, status, status.DKEK.KCV)
 	}
-	complete, err := r.hasAllKeys(ctx, r.Before, st, st.DKEK.KCV)
+	complete, err := r.hasAllKeys(ctx, r.Before, status, status.DKEK.KCV)
 	if err != nil {
 		return err
 	}
@@ -72,23 +77,23 @@ func (r *rekeyer) ensureInitialBackup(ctx context.Context, st api.Status) error 
 
 // backUpNewKeys writes an additional backup ahead of the rewrap, if keys were created while the deal was pending. It
 // never overwrites a file. Without r.Before, it only prints a reminder.
-func (r *rekeyer) backUpNewKeys(ctx context.Context, st api.Status) error {
+func (r *rekeyer) backUpNewKeys(ctx context.Context, status api.Status) error {
 	if r.Before == "" {
 		r.Infof("if keys were made since the backup from before the rekey, " +
 			"make another one before step 3: nodectl cluster backup")
 		return nil
 	}
-	return r.addBackup(ctx, st, st.DKEK.Rekey.FormerKCV)
+	return r.addBackup(ctx, status, status.DKEK.Rekey.FormerKCV)
 }
 
 // addBackup writes a backup to the first unused path among Before, Before.2, Before.3 and so on, unless it first finds
 // one that has all keys under the DKEK whose check value is kcv.
-func (r *rekeyer) addBackup(ctx context.Context, st api.Status, kcv string) error {
+func (r *rekeyer) addBackup(ctx context.Context, status api.Status, kcv string) error {
 	for n, path := 2, r.Before; ; n, path = n+1, fmt.Sprintf("%s.%d", r.Before, n) {
 		if localfile.IsAbsent(path) {
 			return r.writeBackup(ctx, path)
 		}
-		if complete, err := r.hasAllKeys(ctx, path, st, kcv); err != nil {
+		if complete, err := r.hasAllKeys(ctx, path, status, kcv); err != nil {
 			return err
 		} else if complete {
 			return nil
@@ -106,10 +111,10 @@ func (r *rekeyer) writeBackup(ctx context.Context, path string) error {
 
 // hasAllKeys reports whether the file at path is a backup of this cluster that has every live key version, under the
 // DKEK whose check value is kcv.
-func (r *rekeyer) hasAllKeys(ctx context.Context, path string, st api.Status, kcv string) (bool, error) {
+func (r *rekeyer) hasAllKeys(ctx context.Context, path string, status api.Status, kcv string) (bool, error) {
 	index := newBackupIndex()
 	b, err := backupfile.Scan(ctx, r.StartProgress, path, index.addKey, index.addVersion)
-	if err != nil || b.Cluster.String() != st.Cluster.ID || backupfile.RequiredKCV(b) != kcv {
+	if err != nil || b.Cluster.String() != status.Cluster.ID || backupfile.RequiredKCV(b) != kcv {
 		return false, ctx.Err() // an unreadable file is not an error, unless the scan was interrupted
 	}
 	defer r.StartProgress(describe.RouteActivity(api.KeyList))()

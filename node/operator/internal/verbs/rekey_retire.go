@@ -21,14 +21,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Retire is the [Procedure] that completes a rekey with a reshare that erases the shares of the former DKEK. Package
-// operator explains the fields.
+// Retire is the [Procedure] that completes a rekey with a reshare that erases the shares of the former DKEK. Backups
+// under that DKEK can then no longer be restored, so it first compares two backups to check that the rekey lost no key.
 type Retire struct {
-	Before            string
-	After             string
-	WithoutComparison bool
-	Again             bool // reshares even if the former DKEK is already retired
-	Holders           []string
+	Before            string   // the path of a backup from before the rekey
+	After             string   // the path of a backup from after the rekey, which is written if it does not exist
+	WithoutComparison bool     // set instead of Before, for example if that backup is lost
+	Again             bool     // reshare even if the former DKEK is already retired, for a holder that missed that
+	Holders           []string // the holders of the new shares
 	Threshold         int
 	Terms             api.CeremonyTerms
 }
@@ -50,6 +50,7 @@ func (v *Verbs) RetireDKEK(ctx context.Context, p Retire) (State, error) {
 
 // step compares the backups, prompts for confirmation, and opens the reshare that retires the former DKEK.
 func (r retirer) step(ctx context.Context) (none State, err error) {
+	// Exactly one of Before and WithoutComparison must be set.
 	if r.After == "" || (r.Before == "") != r.WithoutComparison {
 		return none, session.Invalidf("a retire needs After, and either Before or WithoutComparison")
 	}
@@ -61,9 +62,9 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 			return none, err
 		}
 	}
-	var d api.DKEK
-	response, err := r.Client.Do(r.WithTrace(ctx), api.DKEKStatus, nil, &d)
-	switch rekey := d.Rekey; {
+	var status api.DKEK
+	response, err := r.Client.Do(r.WithTrace(ctx), api.DKEKStatus, nil, &status)
+	switch rekey := status.Rekey; {
 	case err != nil:
 		return none, err
 	case response.StateAge != 0 && (rekey == nil || rekey.Step == api.RekeyDone):
@@ -82,16 +83,16 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 			return State{Step: api.RekeyRetire, Ceremonies: []api.Ceremony{c}}, err
 		}
 	}
-	if err := r.compareBackups(ctx, d); err != nil {
+	if err := r.compareBackups(ctx, status); err != nil {
 		return none, err
 	}
 	prompt := fmt.Sprintf("the shares of the former DKEK %s are erased: no backup from before the rewrap can then be "+
-		"restored, nor such a backup of a program that embeds the nodes", d.Rekey.FormerKCV)
+		"restored, nor such a backup of a program that embeds the nodes", status.Rekey.FormerKCV)
 	if err := r.Approver.Confirm(ctx, session.TopicRetire, prompt); err != nil {
 		return none, err
 	}
 	c, err := r.reshare(ctx, api.ReshareRequest{
-		Retire: d.Rekey.FormerKCV, Holders: r.Holders, Threshold: r.Threshold, CeremonyTerms: r.Terms,
+		Retire: status.Rekey.FormerKCV, Holders: r.Holders, Threshold: r.Threshold, CeremonyTerms: r.Terms,
 	})
 	return State{Step: api.RekeyRetire, Ceremonies: []api.Ceremony{c}}, err
 }
@@ -106,15 +107,15 @@ func (r retirer) wait(ctx context.Context, state *State) (err error) {
 // compareBackups returns an error unless the backup r.After requires only the new DKEK, and has every key version of
 // r.Before that was not destroyed since. It writes r.After if that file does not exist. If either path is a directory,
 // it uses the newest suitable backup there.
-func (r retirer) compareBackups(ctx context.Context, d api.DKEK) (err error) {
+func (r retirer) compareBackups(ctx context.Context, status api.DKEK) (err error) {
 	cluster := cmp.Or(r.Trust.File, &client.ClusterFile{}).Cluster.ID
 	var oldVersions backupVersions // stays empty without a comparison, so nothing is missing
 	if !r.WithoutComparison {
 		predatesRekey := func(f backupfile.File) bool {
-			return d.Rekey.ReplacedAt != nil && f.Time <= d.Rekey.ReplacedAt.UnixMilli()
+			return status.Rekey.ReplacedAt != nil && f.Time <= status.Rekey.ReplacedAt.UnixMilli()
 		}
-		q := backupfile.Query{Cluster: cluster, Match: predatesRekey}
-		if r.Before, err = backupfile.SelectNewest(ctx, r, r.Before, q); err != nil {
+		query := backupfile.Query{Cluster: cluster, Match: predatesRekey}
+		if r.Before, err = backupfile.SelectNewest(ctx, r, r.Before, query); err != nil {
 			return err
 		}
 		before, err := oldVersions.read(ctx, r.Verbs, r.Before)
@@ -125,14 +126,16 @@ func (r retirer) compareBackups(ctx context.Context, d api.DKEK) (err error) {
 		if err != nil {
 			return err
 		}
-		if kcv := backupfile.RequiredKCV(before); kcv != d.Rekey.FormerKCV {
+		if kcv := backupfile.RequiredKCV(before); kcv != status.Rekey.FormerKCV {
 			return session.NewBlocked(session.GuardBackup,
 				"give --before the file that nodectl dkek rekey --before wrote, "+
 					"or another backup from before the rekey",
 				fmt.Errorf("%s is a backup under the DKEK %s, and the former one is %s",
-					r.Before, cmp.Or(kcv, "none"), d.Rekey.FormerKCV))
+					r.Before, cmp.Or(kcv, "none"), status.Rekey.FormerKCV))
 		}
 	}
+
+	// Find or write the new backup, and check that no key in it depends on the former DKEK.
 	if r.After, err = backupfile.SelectNewest(ctx, r, r.After, backupfile.Query{Cluster: cluster}); err != nil {
 		return err
 	}
@@ -150,10 +153,17 @@ func (r retirer) compareBackups(ctx context.Context, d api.DKEK) (err error) {
 		return err
 	}
 	counts := after.State.RekeyCounts()
-	if backupfile.RequiredKCV(after) != d.KCV || after.State.RewrapDue() || counts.NotRewrapped+counts.FormerBlobs > 0 {
+	hasFormerWrappedKeys := counts.NotRewrapped+counts.FormerBlobs > 0
+	if backupfile.RequiredKCV(after) != status.KCV || after.State.RewrapDue() || hasFormerWrappedKeys {
 		return session.NewBlocked(session.GuardBackup, "give --backup the name of a new file",
 			fmt.Errorf("%s is from before the former wrapped keys were dropped", r.After))
 	}
+	return r.compareVersions(ctx, oldVersions, newVersions)
+}
+
+// compareVersions returns an error if a key version of r.Before is missing or changed in r.After. It also reports the
+// versions that were destroyed between the two backups, because the retirement makes them unrecoverable.
+func (r retirer) compareVersions(ctx context.Context, oldVersions, newVersions backupVersions) error {
 	missing, destroyed := oldVersions.missingFrom(newVersions)
 	if missing != nil {
 		return session.NewBlocked(session.GuardComparison,

@@ -20,21 +20,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
+// This file opens the ceremonies for the first three steps of a rekey: deal (share a new DKEK), rewrap (wrap the keys
+// under it) and refill (provision the devices with it). Rekey.Before is the path of the backup that precedes them.
+// A step can be repeated after an interruption, because Verbs.open attaches to a matching ceremony that is still open.
+
 // DealDKEK opens only the first step of a rekey. If keys are missing from p.Before, it writes another backup beside
 // that file. If escrowFollows is false, it refuses a rekey that would later pause for an escrow of the new DKEK.
-func (v *Verbs) DealDKEK(ctx context.Context, p Rekey, st api.Status, escrowFollows bool) (api.Ceremony, error) {
+func (v *Verbs) DealDKEK(ctx context.Context, p Rekey, status api.Status, escrowFollows bool) (api.Ceremony, error) {
 	r := &rekeyer{Rekey: p, Verbs: v, addsBackups: true, noEscrowFollows: !escrowFollows}
-	return r.deal(ctx, st)
+	return r.deal(ctx, status)
 }
 
 // RewrapKeys opens only the second step of a rekey.
-func (v *Verbs) RewrapKeys(ctx context.Context, p Rekey, st api.Status) (api.Ceremony, error) {
-	return (&rekeyer{Rekey: p, Verbs: v}).rewrap(ctx, st)
+func (v *Verbs) RewrapKeys(ctx context.Context, p Rekey, status api.Status) (api.Ceremony, error) {
+	return (&rekeyer{Rekey: p, Verbs: v}).rewrap(ctx, status)
 }
 
 // preflight is like findObstacles, but also returns an error if there is an obstacle.
-func (r *rekeyer) preflight(ctx context.Context, st api.Status) (api.RekeyCheck, error) {
-	found, err := r.findObstacles(ctx, st.DKEK.Rekey)
+func (r *rekeyer) preflight(ctx context.Context, status api.Status) (api.RekeyCheck, error) {
+	found, err := r.findObstacles(ctx, status.DKEK.Rekey)
 	if err == nil && len(found.Obstacles) > 0 {
 		err = session.NewBlocked(session.GuardObstacle, "nothing was changed: do what that says, and run this again",
 			errors.New("the rekey is blocked: "+strings.Join(found.Obstacles, "; ")))
@@ -44,63 +48,68 @@ func (r *rekeyer) preflight(ctx context.Context, st api.Status) (api.RekeyCheck,
 
 // deal prompts for confirmation, writes the backup, and opens the reshare that generates a new DKEK for the current
 // holders.
-func (r *rekeyer) deal(ctx context.Context, st api.Status) (none api.Ceremony, err error) {
-	if err := r.checkLostDevices(st); err != nil { // fail before prompting or writing the backup
+func (r *rekeyer) deal(ctx context.Context, status api.Status) (none api.Ceremony, err error) {
+	if err := r.checkLostDevices(status); err != nil { // fail before prompting or writing the backup
 		return none, err
 	}
-	found, err := r.preflight(ctx, st)
-	if err == nil && r.noEscrowFollows {
-		err = verify.NoEscrowDue(found, "former")
-	}
+	found, err := r.preflight(ctx, status)
 	if err != nil {
 		return none, err
 	}
+	if r.noEscrowFollows {
+		if err := verify.NoEscrowDue(found, "former"); err != nil { // the adjective names the DKEK in the error
+			return none, err
+		}
+	}
 	r.ShowWarnings(found.Warnings, found.WarningCauses)
-	for _, device := range st.Devices {
+	for _, device := range status.Devices {
 		if text := describe.RekeyErasureWarning(r.WithTrace(ctx), r.Client, device); text != "" {
 			r.Warnf("%s", text)
 		}
 	}
 	prompt := fmt.Sprintf("the DKEK %s is replaced, which cannot be taken back; "+
 		"no key can be made until devices have the new one; %s",
-		st.DKEK.KCV, review.DescribeRewrapExposure(found.RekeyHosts))
+		status.DKEK.KCV, review.DescribeRewrapExposure(found.RekeyHosts))
 	if err := r.Approver.Confirm(ctx, session.TopicRekey, prompt); err != nil {
 		return none, err
 	}
 	r.confirmed = found.RekeyHosts
 
-	if st.DKEK.Rekey.Step == api.RekeyDeal { // an interrupted call has already opened the ceremony
-		err = r.backUpNewKeys(ctx, st)
-	} else if err = r.ensureInitialBackup(ctx, st); err == nil {
+	if status.DKEK.Rekey.Step == api.RekeyDeal { // an interrupted call has already opened the ceremony
+		if err := r.backUpNewKeys(ctx, status); err != nil {
+			return none, err
+		}
+	} else {
+		if err := r.ensureInitialBackup(ctx, status); err != nil {
+			return none, err
+		}
 		r.Infof("step 1 of 5: %s", api.RekeyDeal)
 	}
-	if err != nil {
-		return none, err
-	}
 
-	st, err = r.RekeyStatus(ctx) // a reshare may have completed during the check, the prompt or the backup
+	status, err = r.RekeyStatus(ctx) // a reshare may have completed during the check, the prompt or the backup
 	if err != nil {
 		return none, err
 	}
-	want := verify.SharingSpec{Holders: []api.Endpoint{}, MinThreshold: st.DKEK.Threshold} // nil would be all members
+	// Holders must not be nil, which would mean all members.
+	want := verify.SharingSpec{Holders: []api.Endpoint{}, MinThreshold: status.DKEK.Threshold}
 	want.Change.Rekey = true
-	for _, h := range st.DKEK.Holders {
+	for _, h := range status.DKEK.Holders {
 		want.Holders = append(want.Holders, api.Endpoint{ID: h.Node, Name: h.Name})
 	}
 	return r.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		q := api.RekeyRequest{Step: api.RekeyDeal, AcceptOutage: r.outageField(st), CeremonyTerms: r.Terms}
+		params := api.RekeyRequest{Step: api.RekeyDeal, AcceptOutage: r.outageField(status), CeremonyTerms: r.Terms}
 		return intent{
-			kind: fsm.CeremonyReshare, terms: r.Terms, acceptOutage: q.AcceptOutage, confirm: r.confirmHolders,
-			send:  bindRequest(r.Client.DKEKRekey, q),
-			check: func(o *fsm.CeremonyRequest) error { return verify.DealingPlan(o, r.Trust.Members(), want) },
+			kind: fsm.CeremonyReshare, terms: r.Terms, acceptOutage: params.AcceptOutage, confirm: r.confirmHolders,
+			send:  bindRequest(r.Client.DKEKRekey, params),
+			check: func(got *fsm.CeremonyRequest) error { return verify.DealingPlan(got, r.Trust.Members(), want) },
 		}, nil
 	})
 }
 
 // confirmHolders prompts if the holders of the new DKEK omit pinned members. The list of current holders comes from a
 // node and is unverified. An omitted holder takes no part in the deal, so it cannot object itself.
-func (v *Verbs) confirmHolders(ctx context.Context, o *fsm.CeremonyRequest) error {
-	warning := review.FewerHoldersWarning(v.Session, o)
+func (v *Verbs) confirmHolders(ctx context.Context, request *fsm.CeremonyRequest) error {
+	warning := review.FewerHoldersWarning(v.Session, request)
 	if warning == "" {
 		return nil
 	}
@@ -110,12 +119,12 @@ func (v *Verbs) confirmHolders(ctx context.Context, o *fsm.CeremonyRequest) erro
 
 // rewrap opens the ceremony that wraps every key under the new DKEK. One host, the writer, rewraps the keys, and an
 // optional second host, the checker, verifies them. rewrap returns a zero Ceremony if no key is left to rewrap.
-func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony, err error) {
-	found, err := r.preflight(ctx, st)
+func (r *rekeyer) rewrap(ctx context.Context, status api.Status) (none api.Ceremony, err error) {
+	found, err := r.preflight(ctx, status)
 	if err != nil {
 		return none, err
 	}
-	if err := r.backUpNewKeys(ctx, st); err != nil {
+	if err := r.backUpNewKeys(ctx, status); err != nil {
 		return none, err
 	}
 	if found.Writer == "" { // the check names no host once every key is rewrapped
@@ -127,6 +136,7 @@ func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony,
 	if chosen.Checker != "" {
 		names = append(names, chosen.Checker)
 	}
+	// The rewrap exposes the DKEK to these hosts, so the caller must have named or confirmed them.
 	namedByCaller := chosen == r.Hosts
 	confirmedAtDeal := found.RekeyHosts == r.confirmed
 	if !namedByCaller && !confirmedAtDeal {
@@ -140,34 +150,34 @@ func (r *rekeyer) rewrap(ctx context.Context, st api.Status) (none api.Ceremony,
 		if err != nil {
 			return intent{}, err
 		}
-		q := api.RekeyRequest{Step: api.RekeyRewrap, CeremonyTerms: r.Terms}
-		q.Writer = ids[0]
+		params := api.RekeyRequest{Step: api.RekeyRewrap, CeremonyTerms: r.Terms}
+		params.Writer = ids[0]
 		if len(ids) > 1 {
-			q.Checker = ids[1]
+			params.Checker = ids[1]
 		}
-		check := func(o *fsm.CeremonyRequest) error { return verify.Rewrap(o, hosts) }
-		send := bindRequest(r.Client.DKEKRekey, q)
+		check := func(request *fsm.CeremonyRequest) error { return verify.Rewrap(request, hosts) }
+		send := bindRequest(r.Client.DKEKRekey, params)
 		return intent{kind: fsm.CeremonyRewrap, terms: r.Terms, send: send, check: check}, nil
 	})
 }
 
 // resumeCeremonies returns the ceremonies that are already open for the current step. It approves only those that the
 // caller opened with the same reason and has not signed. The others require a separate review.
-func (r *rekeyer) resumeCeremonies(ctx context.Context, st api.Status) (all []api.Ceremony, err error) {
-	for _, id := range st.DKEK.Rekey.Ceremonies {
+func (r *rekeyer) resumeCeremonies(ctx context.Context, status api.Status) (all []api.Ceremony, err error) {
+	for _, id := range status.DKEK.Rekey.Ceremonies {
 		c, err := r.Client.CeremonyShow(r.WithTrace(ctx), api.CeremonyQuery{ID: id})
 		if err != nil {
 			return nil, err
 		}
-		o, err := fsm.ParseCeremonyRequest(c.Open)
+		request, err := fsm.ParseCeremonyRequest(c.Open)
 		if err != nil {
 			return nil, err
 		}
-		if err := r.checkHosts(o, st.Cluster.Members); err != nil {
+		if err := r.checkHosts(request, status.Cluster.Members); err != nil {
 			return nil, err
 		}
-		if o.Reason == r.Terms.Reason && r.needsOwnApproval(ctx, c) {
-			if c, err = r.repeatStep(ctx, st, c); err != nil {
+		if request.Reason == r.Terms.Reason && r.needsOwnApproval(ctx, c) {
+			if c, err = r.repeatStep(ctx, status, c); err != nil {
 				return nil, err
 			}
 			if c.ID == "" { // the step has ended meanwhile
@@ -186,12 +196,12 @@ func (r *rekeyer) resumeCeremonies(ctx context.Context, st api.Status) (all []ap
 // needsOwnApproval reports whether c awaits approvals, and the caller requested it but has not signed it. It returns
 // false if that cannot be determined.
 func (v *Verbs) needsOwnApproval(ctx context.Context, c api.Ceremony) bool {
-	o, err := fsm.ParseCeremonyRequest(c.Open)
+	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || c.State != api.CeremonyOpen {
 		return false
 	}
 	set, err := v.PinnedOperators(ctx)
-	requester := o.Requester(set).String()
+	requester := request.Requester(set).String()
 	if err != nil || wire.IsApprovedBy(c, requester) {
 		return false
 	}
@@ -201,36 +211,36 @@ func (v *Verbs) needsOwnApproval(ctx context.Context, c api.Ceremony) bool {
 
 // repeatStep reruns the step that opened c, so that the request attaches to c and approves it. All checks and prompts
 // run again, because only a node claims that the caller opened c. If the step would not open c, c is returned as is.
-func (r *rekeyer) repeatStep(ctx context.Context, st api.Status, c api.Ceremony) (api.Ceremony, error) {
-	switch step := st.DKEK.Rekey.Step; {
+func (r *rekeyer) repeatStep(ctx context.Context, status api.Status, c api.Ceremony) (api.Ceremony, error) {
+	switch step := status.DKEK.Rekey.Step; {
 	case step == api.RekeyDeal && r.Before != "":
-		return r.deal(ctx, st)
+		return r.deal(ctx, status)
 	case step == api.RekeyRewrap:
-		return r.rewrap(ctx, st)
+		return r.rewrap(ctx, status)
 	case step == api.RekeyRefill:
-		due, _, _ := verify.NextToReprovision(st, r.WithoutEscrow) // empty if a safety check blocks the refill
+		due, _, _ := verify.NextToReprovision(status, r.WithoutEscrow) // empty if a safety check blocks the refill
 		targets, _ := provisionTargets(c)
 		for _, d := range due {
 			if m, err := r.FindMember(d.Name); err == nil && slices.Contains(targets, m.ID) {
-				return r.provision(ctx, st, d)
+				return r.provision(ctx, status, d)
 			}
 		}
 	}
 	return c, nil
 }
 
-// checkHosts returns an error if o is a rewrap whose writer or checker differs from the one that the caller specified.
-func (r *rekeyer) checkHosts(o *fsm.CeremonyRequest, members []api.Endpoint) error {
-	if o.Rewrap == nil {
+// checkHosts returns an error if req is a rewrap whose writer or checker differs from the caller's choice.
+func (r *rekeyer) checkHosts(req *fsm.CeremonyRequest, members []api.Endpoint) error {
+	if req.Rewrap == nil {
 		return nil
 	}
-	recipients, err := trust.VerifiedRecipients(o)
+	recipients, err := trust.VerifiedRecipients(req)
 	if err != nil {
 		return err
 	}
 	for _, host := range recipients {
 		role, named := "checker", r.Hosts.Checker
-		if host.Node.Node == o.Rewrap.Writer {
+		if host.Node.Node == req.Rewrap.Writer {
 			role, named = "writer", r.Hosts.Writer
 		}
 		if named == "" {
@@ -239,7 +249,7 @@ func (r *rekeyer) checkHosts(o *fsm.CeremonyRequest, members []api.Endpoint) err
 		if m, err := trust.FindMember(members, named); err != nil {
 			return err
 		} else if m.ID != host.Node.Node.String() {
-			return session.NewBlocked(session.GuardOrder, "end it first: nodectl ceremony deny "+o.Ceremony.String(),
+			return session.NewBlocked(session.GuardOrder, "end it first: nodectl ceremony deny "+req.Ceremony.String(),
 				fmt.Errorf("a rewrap is open, and its %s is not %s", role, m.Name))
 		}
 	}
@@ -247,31 +257,31 @@ func (r *rekeyer) checkHosts(o *fsm.CeremonyRequest, members []api.Endpoint) err
 }
 
 // refill opens a provision for each device that should receive the new DKEK next.
-func (r *rekeyer) refill(ctx context.Context, st api.Status) (State, error) {
-	due, waiting, err := verify.NextToReprovision(st, r.WithoutEscrow)
-	state := State{Step: api.RekeyRefill, Waiting: waiting}
+func (r *rekeyer) refill(ctx context.Context, status api.Status) (State, error) {
+	due, waitReason, blockedErr := verify.NextToReprovision(status, r.WithoutEscrow)
+	state := State{Step: api.RekeyRefill, Waiting: waitReason}
 	for _, d := range due {
-		c, err := r.provision(ctx, st, d)
+		c, err := r.provision(ctx, status, d)
 		if err != nil {
 			return state, err
 		}
 		state.Ceremonies = append(state.Ceremonies, c)
 	}
-	return state, err
+	return state, blockedErr
 }
 
-func (r *rekeyer) provision(ctx context.Context, st api.Status, d safety.Device) (api.Ceremony, error) {
+func (r *rekeyer) provision(ctx context.Context, status api.Status, d safety.Device) (api.Ceremony, error) {
 	r.Infof("refilling device %s %s of %s", d.Kind, d.Serial, d.Name)
 	r.refilling = append(r.refilling, d.Name)
-	q := api.ReplaceRequest{Node: d.Name, AcceptOutage: r.outageField(st), CeremonyTerms: r.Terms}
-	return r.ReplaceDevice(ctx, q)
+	params := api.ReplaceRequest{Node: d.Name, AcceptOutage: r.outageField(status), CeremonyTerms: r.Terms}
+	return r.ReplaceDevice(ctx, params)
 }
 
 // refillProgress names a member that has yet to report the new DKEK in its device. It returns "" once all members in
 // r.refilling have reported it.
-func (r *rekeyer) refillProgress(st api.Status) (string, error) {
+func (r *rekeyer) refillProgress(status api.Status) (string, error) {
 	for _, name := range r.refilling {
-		if slices.Contains(st.DKEK.Rekey.NotRefilled, name) {
+		if slices.Contains(status.DKEK.Rekey.NotRefilled, name) {
 			return "waiting for the report of " + name, nil
 		}
 	}

@@ -15,80 +15,85 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
+// Each command in this file describes its ceremony to Verbs.open as an intent. A node composes the ceremony request and
+// may be malicious, so intent.check compares that request with the caller's parameters. If the command is repeated,
+// intent.checkReuse also checks that the earlier ceremony has the defaults that a node would choose now.
+
 // CreateDKEK opens and approves the ceremony that generates the DKEK, shares it among all members and provisions their
 // devices.
-func (v *Verbs) CreateDKEK(ctx context.Context, q api.CreateDKEKRequest) (api.Ceremony, error) {
+func (v *Verbs) CreateDKEK(ctx context.Context, params api.CreateDKEKRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		check := func(o *fsm.CeremonyRequest) error {
-			return verify.DealingPlan(o, v.Trust.Members(), verify.SharingSpec{MinThreshold: q.Threshold})
+		check := func(request *fsm.CeremonyRequest) error {
+			return verify.DealingPlan(request, v.Trust.Members(), verify.SharingSpec{MinThreshold: params.Threshold})
 		}
-		checkReuse := v.exactThresholdCheck(ctx, q.Threshold)
-		send := bindRequest(v.Client.DKEKCreate, q)
+		checkReuse := v.exactThresholdCheck(ctx, params.Threshold)
+		send := bindRequest(v.Client.DKEKCreate, params)
 		return intent{
-			kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
+			kind: fsm.CeremonyCreate, terms: params.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
 		}, nil
 	})
 }
 
 // ImportDKEK opens and approves the ceremony that imports a DKEK from share files.
-func (v *Verbs) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (api.Ceremony, error) {
+// params.At lists the nodes at which the files are entered.
+func (v *Verbs) ImportDKEK(ctx context.Context, params api.ImportDKEKRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		var kcv dkek.KCV // the expected key check value, or zero if it is unknown
 		var err error
-		if q.KCV != "" {
-			if kcv, err = dkek.ParseKCV(q.KCV); err != nil {
+		if params.KCV != "" {
+			if kcv, err = dkek.ParseKCV(params.KCV); err != nil {
 				return intent{}, session.Invalidf("KCV: %w", err)
 			}
 		}
-		if q.At, err = v.resolveParts(q.At); err != nil {
+		if params.At, err = v.resolveParts(params.At); err != nil {
 			return intent{}, err
 		}
-		check := func(o *fsm.CeremonyRequest) error {
-			want := verify.SharingSpec{MinThreshold: q.Threshold, ShareFiles: q.At}
-			if err := verify.DealingPlan(o, v.Trust.Members(), want); err != nil {
+		check := func(request *fsm.CeremonyRequest) error {
+			want := verify.SharingSpec{MinThreshold: params.Threshold, ShareFiles: params.At}
+			if err := verify.DealingPlan(request, v.Trust.Members(), want); err != nil {
 				return err
 			}
-			if o.Plan.KCV != kcv {
-				return fmt.Errorf("the node wants the check value %v", o.Plan.KCV)
+			if request.Plan.KCV != kcv {
+				return fmt.Errorf("the node wants the check value %v", request.Plan.KCV)
 			}
 			return nil
 		}
-		checkReuse := v.exactThresholdCheck(ctx, q.Threshold)
-		send := bindRequest(v.Client.DKEKImport, q)
+		checkReuse := v.exactThresholdCheck(ctx, params.Threshold)
+		send := bindRequest(v.Client.DKEKImport, params)
 		return intent{
-			kind: fsm.CeremonyCreate, terms: q.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
+			kind: fsm.CeremonyCreate, terms: params.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
 		}, nil
 	})
 }
 
 // Reshare opens and approves the ceremony that replaces all shares with new shares of the same DKEK.
-func (v *Verbs) Reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony, error) {
-	if q.Retire != "" {
+func (v *Verbs) Reshare(ctx context.Context, params api.ReshareRequest) (api.Ceremony, error) {
+	if params.Retire != "" {
 		return api.Ceremony{}, session.Invalidf(
 			"only the procedure Retire retires a DKEK, after it has compared the backups")
 	}
-	return v.reshare(ctx, q)
+	return v.reshare(ctx, params)
 }
 
-// reshare is like Reshare, but allows q.Retire.
-func (v *Verbs) reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony, error) {
+// reshare is like Reshare, but allows params.Retire, the check value of a former DKEK whose shares are to be erased.
+func (v *Verbs) reshare(ctx context.Context, params api.ReshareRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		holders, ids, err := v.FindMembers(q.Holders)
+		holders, ids, err := v.FindMembers(params.Holders)
 		if err != nil {
 			return intent{}, err
 		}
-		files, err := v.resolveParts(q.At)
+		files, err := v.resolveParts(params.At)
 		if err != nil {
 			return intent{}, err
 		}
-		q.Holders, q.At = ids, files
-		want := verify.SharingSpec{Holders: holders, MinThreshold: q.Threshold, ShareFiles: files}
-		want.Change.RetiredKCV = q.Retire
-		check := func(o *fsm.CeremonyRequest) error { return verify.DealingPlan(o, v.Trust.Members(), want) }
-		checkReuse := v.exactThresholdCheck(ctx, q.Threshold)
-		send := bindRequest(v.Client.DKEKReshare, q)
+		params.Holders, params.At = ids, files
+		want := verify.SharingSpec{Holders: holders, MinThreshold: params.Threshold, ShareFiles: files}
+		want.Change.RetiredKCV = params.Retire
+		check := func(got *fsm.CeremonyRequest) error { return verify.DealingPlan(got, v.Trust.Members(), want) }
+		checkReuse := v.exactThresholdCheck(ctx, params.Threshold)
+		send := bindRequest(v.Client.DKEKReshare, params)
 		return intent{
-			kind: fsm.CeremonyReshare, terms: q.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
+			kind: fsm.CeremonyReshare, terms: params.CeremonyTerms, send: send, check: check, checkReuse: checkReuse,
 		}, nil
 	})
 }
@@ -96,14 +101,14 @@ func (v *Verbs) reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony
 // exactThresholdCheck returns an intent.checkReuse function that requires exactly the given threshold. A threshold of
 // 0 means the lowest that the policy allows.
 func (v *Verbs) exactThresholdCheck(ctx context.Context, threshold int) func(*fsm.CeremonyRequest) error {
-	return func(o *fsm.CeremonyRequest) error {
+	return func(request *fsm.CeremonyRequest) error {
 		policy, err := v.Client.PolicyShow(v.WithTrace(ctx))
-		least := fsm.Policy{Threshold: policy.Threshold}.LeastThreshold(len(o.Plan.Holders))
-		return cmp.Or(err, verify.Equal("threshold", o.Plan.Threshold, cmp.Or(threshold, least)))
+		least := fsm.Policy{Threshold: policy.Threshold}.LeastThreshold(len(request.Plan.Holders))
+		return cmp.Or(err, verify.Equal("threshold", request.Plan.Threshold, cmp.Or(threshold, least)))
 	}
 }
 
-// resolveParts returns a copy of parts that names members by their IDs.
+// resolveParts returns a copy of parts, the members at which share files are entered, with IDs in place of names.
 func (v *Verbs) resolveParts(parts []api.ImportPart) ([]api.ImportPart, error) {
 	var names []string
 	for _, part := range parts {
@@ -118,57 +123,57 @@ func (v *Verbs) resolveParts(parts []api.ImportPart) ([]api.ImportPart, error) {
 }
 
 // Escrow opens and approves the ceremony that splits the DKEK into shares for people, encrypted to their public keys.
-func (v *Verbs) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, error) {
+func (v *Verbs) Escrow(ctx context.Context, params api.EscrowRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		if n := len(q.People); q.Threshold < 2 || q.Threshold > n {
+		if n := len(params.People); params.Threshold < 2 || params.Threshold > n {
 			return intent{}, session.Invalidf("threshold %d of %d people: it must be from 2 to their number",
-				q.Threshold, n)
+				params.Threshold, n)
 		}
-		q.People = slices.Clone(q.People)
-		for i, p := range q.People {
+		params.People = slices.Clone(params.People)
+		for i, p := range params.People {
 			// Validate locally: a secret key that was supplied as the recipient by mistake must not reach a node.
 			if err := escrow.CheckRecipient(dkek.Person{Name: p.Name, Recipient: p.Recipient}); err != nil {
 				return intent{}, session.Invalidf("person %d: %w", i+1, err)
 			}
-			if p.Node != "" {
+			if p.Node != "" { // the node that writes this person's escrow file
 				writer, err := v.FindMember(p.Node)
 				if err != nil {
 					return intent{}, err
 				}
-				q.People[i].Node = writer.ID
+				params.People[i].Node = writer.ID
 			}
 		}
 		v.Approver.WarnIfUnseen(func() []string {
 			d, _ := v.Client.DKEKStatus(v.WithTrace(ctx)) // a warning must not make the command fail
-			return review.RemovedOperatorWarnings(d, q.People)
+			return review.RemovedOperatorWarnings(d, params.People)
 		})
-		check := func(o *fsm.CeremonyRequest) error { return verify.Escrow(o.Escrow, q) }
-		checkReuse := func(o *fsm.CeremonyRequest) (err error) {
-			for _, p := range q.People {
-				if got, _ := o.Escrow.Person(p.Name); err == nil && p.Node == "" {
-					err = v.checkRespondingNode(ctx, got.Writer)
+		check := func(request *fsm.CeremonyRequest) error { return verify.Escrow(request.Escrow, params) }
+		checkReuse := func(request *fsm.CeremonyRequest) (err error) {
+			for _, p := range params.People {
+				if got, _ := request.Escrow.Person(p.Name); err == nil && p.Node == "" {
+					err = v.checkRespondingNode(ctx, got.Writer) // the default writer
 				}
 			}
 			return err
 		}
-		send := bindRequest(v.Client.DKEKEscrow, q)
+		send := bindRequest(v.Client.DKEKEscrow, params)
 		return intent{
-			kind: fsm.CeremonyEscrow, terms: q.CeremonyTerms, allowCollection: q.AllowCollection,
+			kind: fsm.CeremonyEscrow, terms: params.CeremonyTerms, allowCollection: params.AllowCollection,
 			send: send, check: check, checkReuse: checkReuse,
 		}, nil
 	})
 }
 
 // ExportDKEK opens and approves the ceremony that exports the DKEK as share files.
-func (v *Verbs) ExportDKEK(ctx context.Context, q api.ExportDKEKRequest) (api.Ceremony, error) {
+func (v *Verbs) ExportDKEK(ctx context.Context, params api.ExportDKEKRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		holders, ids, err := v.FindMembers(q.Holders)
+		holders, ids, err := v.FindMembers(params.Holders)
 		if err != nil {
 			return intent{}, err
 		}
-		q.Holders = ids
-		check := func(o *fsm.CeremonyRequest) error { return verify.ExportHolders(o, holders) }
-		send := bindRequest(v.Client.DKEKExport, q)
-		return intent{kind: fsm.CeremonyExport, terms: q.CeremonyTerms, send: send, check: check}, nil
+		params.Holders = ids
+		check := func(request *fsm.CeremonyRequest) error { return verify.ExportHolders(request, holders) }
+		send := bindRequest(v.Client.DKEKExport, params)
+		return intent{kind: fsm.CeremonyExport, terms: params.CeremonyTerms, send: send, check: check}, nil
 	})
 }

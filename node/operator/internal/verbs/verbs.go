@@ -42,7 +42,7 @@ type Approver interface {
 	AcceptsLifetime(got, want time.Duration) bool
 
 	// CheckMembersAndExpiry checks the members and expiry of a ceremony that otherwise matches the caller's request.
-	CheckMembersAndExpiry(ctx context.Context, o *fsm.CeremonyRequest, lifetime time.Duration) error
+	CheckMembersAndExpiry(ctx context.Context, request *fsm.CeremonyRequest, lifetime time.Duration) error
 	// Approve signs the caller's approval, or returns an error that explains why it did not.
 	Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error)
 	// SendGuarded calls send, and approves the ceremony that dual control may open for that request.
@@ -67,6 +67,7 @@ func SendGuarded[R verify.GuardedRequest, A any](
 }
 
 // warnOfLoweredProtections warns of the protections that the cluster would lose if change were applied to node.
+// A protection is a safeguard that the status assesses. change is the method that simulates the command.
 func (v *Verbs) warnOfLoweredProtections(ctx context.Context, change func(*safety.Projection, string), node string) {
 	v.Approver.WarnIfUnseen(func() []string {
 		return describe.LoweredProtections(v.WithTrace(ctx), v.Client, change, node)
@@ -86,12 +87,12 @@ type execution interface {
 	wait(context.Context, *State) error
 }
 
-// State is the progress of a [Procedure], as a node reports it. Package operator explains the fields.
+// State is the progress of a [Procedure], as a node reports it.
 type State struct {
 	Done       bool
-	Step       string
-	Ceremonies []api.Ceremony
-	Waiting    string
+	Step       string         // the current or next step, such as api.RekeyRewrap
+	Ceremonies []api.Ceremony // the step's ceremonies
+	Waiting    string         // describes the work that the nodes must finish first, if the step has no ceremonies
 }
 
 // Step advances a procedure without waiting for approvals or for the nodes.
@@ -100,11 +101,15 @@ func (v *Verbs) Step(ctx context.Context, p Procedure) (State, error) {
 }
 
 // Run executes a procedure to completion, waiting for each step. It stops at the first error.
-func (v *Verbs) Run(ctx context.Context, p Procedure) (state State, err error) {
-	for e := p.start(v); err == nil && !state.Done; {
-		if state, err = e.step(ctx); err == nil && !state.Done {
-			err = e.wait(ctx, &state)
+func (v *Verbs) Run(ctx context.Context, p Procedure) (State, error) {
+	run := p.start(v)
+	for {
+		state, err := run.step(ctx)
+		if err != nil || state.Done {
+			return state, err
+		}
+		if err := run.wait(ctx, &state); err != nil || state.Done {
+			return state, err
 		}
 	}
-	return state, err
 }

@@ -23,7 +23,8 @@ import (
 // longPollSeconds is how long a node may delay its response while it waits for a ceremony to change.
 const longPollSeconds = 20
 
-// FollowTimeout limits how long a wait continues while no node responds, or while a successor has yet to be opened.
+// FollowTimeout limits how long a wait continues while no node responds, or while a successor (see [Verbs.Wait]) has
+// yet to be opened.
 const FollowTimeout = time.Minute
 
 // Wait waits for a ceremony to end, and then for its successor, the reshare that may follow a provision. Finally it
@@ -59,6 +60,7 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 			}
 			continue
 		}
+		// Open is the ceremony request, which never changes. It is nil if the caller knows only the ceremony's ID.
 		if next.ID != c.ID || (c.Open != nil && !bytes.Equal(next.Open, c.Open)) {
 			return c, trust.ErrCeremonyMismatch
 		}
@@ -67,7 +69,8 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 	v.ShowProgress(c.Kind + ": " + describe.CeremonyState(c))
 	if c.State == api.CeremonyFailed {
 		hint := "see nodectl ceremony show " + c.ID
-		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && len(o.Files) > 0 && causes.IsWrongKCV(c.Detail) {
+		// Extend the hint if share files yielded the wrong DKEK.
+		if r, err := fsm.ParseCeremonyRequest(c.Open); err == nil && len(r.Files) > 0 && causes.IsWrongKCV(c.Detail) {
 			hint += "; escrow files also fail like this if they belong to two escrows of one DKEK, or if --with " +
 				"differs between nodes: nodectl dkek check must print the same sharing for all of them"
 		}
@@ -139,15 +142,15 @@ func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
 	done := v.StartProgress("waiting for the nodes' reports")
 	var missing []string
 	for began := time.Now(); ; {
-		st, err := v.Client.ClusterStatus(ctx)
+		status, err := v.Client.ClusterStatus(ctx)
 		if err != nil {
 			break
 		}
-		missing = missingReports(st, targets, kcv)
+		missing = missingReports(status, targets, kcv)
 		if len(missing) == 0 || time.Since(began) > reportTimeout {
 			break
 		}
-		if retry.Sleep(ctx, 100*time.Millisecond) != nil {
+		if err := retry.Sleep(ctx, 100*time.Millisecond); err != nil {
 			break
 		}
 	}
@@ -179,22 +182,22 @@ func provisionTargets(c api.Ceremony) (ids []string, kcv string) {
 
 // missingReports lists what the reachable nodes have yet to report: their shares of the current sharing and, for the
 // nodes in targets, a ready device with the DKEK that kcv identifies. An empty kcv means the current DKEK.
-func missingReports(st api.Status, targets []string, kcv string) []string {
-	if st.DKEK.State != "proven" {
+func missingReports(status api.Status, targets []string, kcv string) []string {
+	if status.DKEK.State != "proven" {
 		return nil // the responding node has not seen the sharing yet, or the sharing is already replaced
 	}
 	var missing []string
-	for _, h := range st.DKEK.Holders {
-		if h.Reachable && (h.Share == nil || h.Share.Epoch != st.DKEK.Epoch) {
+	for _, h := range status.DKEK.Holders {
+		if h.Reachable && (h.Share == nil || h.Share.Epoch != status.DKEK.Epoch) {
 			missing = append(missing, "the share of "+h.Name)
 		}
 	}
 	for _, id := range targets {
-		m := slices.IndexFunc(st.Members, func(m api.Member) bool { return m.ID == id && m.Reachable })
-		d := slices.IndexFunc(st.Devices, func(d api.Device) bool { return d.Node == id })
-		hasDKEK := d >= 0 && st.Devices[d].KCV == cmp.Or(kcv, st.DKEK.KCV)
-		if m >= 0 && (!hasDKEK || !hasReportedReady(st, st.Members[m], st.Devices[d])) {
-			missing = append(missing, "the device of "+st.Members[m].Name)
+		member := slices.IndexFunc(status.Members, func(m api.Member) bool { return m.ID == id && m.Reachable })
+		device := slices.IndexFunc(status.Devices, func(d api.Device) bool { return d.Node == id })
+		hasDKEK := device >= 0 && status.Devices[device].KCV == cmp.Or(kcv, status.DKEK.KCV)
+		if member >= 0 && (!hasDKEK || !hasReportedReady(status, status.Members[member], status.Devices[device])) {
+			missing = append(missing, "the device of "+status.Members[member].Name)
 		}
 	}
 	return missing
@@ -202,7 +205,7 @@ func missingReports(st api.Status, targets []string, kcv string) []string {
 
 // hasReportedReady reports whether m has published that its device d works and, if the cluster has any keys, how many
 // the device should hold.
-func hasReportedReady(st api.Status, m api.Member, d api.Device) bool {
-	counted := st.Keys.Versions == 0 || (d.Restored != nil && d.Restored.Total > 0)
+func hasReportedReady(status api.Status, m api.Member, d api.Device) bool {
+	counted := status.Keys.Versions == 0 || (d.Restored != nil && d.Restored.Total > 0)
 	return m.State != api.StateUnready && counted
 }
