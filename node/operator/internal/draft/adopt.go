@@ -18,22 +18,27 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// draftAdoptions returns an Adopt step for each card that was prepared with existing keys, which the cluster will take
-// over. It sets s.DKEK.KCV to the cards' key check value, and stores each card's warnings in warnings, by node ID.
+// A node can be prepared with a card that already holds keys. The set-up then adopts those keys: the cluster imports
+// the card's DKEK, and registers each key under a name derived from its label. Applications find a key by its PKCS #11
+// ID or label, so the key retains both unless they are invalid or belong to another key.
+
+// draftAdoptions returns an Adopt step for each card that was prepared with existing keys. It sets s.DKEK.KCV to the
+// cards' key check value, and stores each card's warnings in warnings, by node ID.
 func (dr *Drafter) draftAdoptions(
 	ctx context.Context, s *Setup, codes []nodecode.Code, warnings map[string][]string,
 ) (steps []plan.Terms, _ error) {
 	names, owners := keyNames{}, identityOwners{}
 	for _, code := range codes {
 		if traits := devicekind.Named(code.DeviceKind); traits.Software || traits.Module {
-			continue
+			continue // not a card
 		}
 		state, err := dr.QuerySetupState(ctx, joiningMember(code).Endpoint, nil)
 		switch card := state.Card; {
-		case err != nil && s.DKEK != nil: // otherwise checkPrepared reports it, if the node is still needed
+		case err != nil && s.DKEK != nil:
+			// Without an imported DKEK nothing can be adopted, so the error is then left to checkPrepared.
 			return nil, err
 		case card == nil: // nothing to adopt
-		case s.From != nil: // an adopted key could get a new name, to which its restored rule would not apply
+		case s.From != nil: // in a rebuild, an adopted key could get a name to which its restored rule does not apply
 			return nil, fmt.Errorf("a rebuild adopts no keys: set up %s with a blank device", code.Name)
 		case s.DKEK == nil:
 			return nil, hints.Wrap("say with --at where its share files are entered: see docs/tasks/existing-card.md",
@@ -65,11 +70,13 @@ func (owners identityOwners) assign(objects []plan.CardObject, ids [][]byte) (wa
 		if o.Name == "" {
 			continue // the object is not adopted
 		}
-		name := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: o.Name}
-		if owners[name] = cmp.Or(owners[name], o.Name); owners[name] != o.Name {
+		// A key's name also serves as a label, which a key that is adopted earlier may already own.
+		nameLabel := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: o.Name}
+		owners[nameLabel] = cmp.Or(owners[nameLabel], o.Name)
+		if owners[nameLabel] != o.Name {
 			warnings = append(warnings, fmt.Sprintf("the %v stays with key %s: key %s has only the label %[3]s@1",
-				name, owners[name], o.Name))
-			o.Label = ""
+				nameLabel, owners[nameLabel], o.Name))
+			o.Label = "" // the key loses its label from the card too
 		}
 		for _, attribute := range keylabel.IdentityAttributes(o.Name, ids[i], o.Label) {
 			if obstacle, owner := attribute.RejectionReason(), owners[attribute]; obstacle != "" || owner != "" {
@@ -96,7 +103,8 @@ func nameFromLabel(label string) string {
 }
 
 // assign names keys after their labels. If several labels yield the same name, each key's slot number is appended, so
-// that no application finds the wrong key under the plain name. Duplicates and objects with an Obstacle stay unnamed.
+// that no application finds the wrong key under the plain name. Duplicates stay unnamed, as do the objects that cannot
+// be adopted, whose Obstacle field holds the reason.
 func (names keyNames) assign(objects []api.CardObject) (named []plan.CardObject) {
 	for _, o := range objects {
 		entry := plan.CardObject{CardObject: o}
@@ -110,7 +118,8 @@ func (names keyNames) assign(objects []api.CardObject) (named []plan.CardObject)
 		if first, ok := names[o.Fingerprint]; ok {
 			entry.Obstacle = "it is the same key as " + first
 		} else if o.Obstacle == "" {
-			for entry.Name = nameFromLabel(o.Label); entry.Name == "" || isTaken(entry.Name); {
+			entry.Name = nameFromLabel(o.Label)
+			for entry.Name == "" || isTaken(entry.Name) {
 				entry.Name = fmt.Sprintf("%s-%d", cmp.Or(entry.Name, "key"), o.Slot)
 			}
 			names[o.Fingerprint] = entry.Name

@@ -14,20 +14,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
+// If the policy requires auditing, every member must have a required audit sink: a destination for audit records that
+// the node's audit-required setting makes mandatory. This file adds that policy to a set-up, and checks the sinks.
+
 // withRequiredAudit returns a copy of the draft of a set-up in which the cluster requires auditing from its start.
 func withRequiredAudit(d engine.Draft) engine.Draft {
 	d.Steps = slices.Clone(d.Steps)
 	for i, step := range d.Steps {
 		switch s := step.(type) {
 		case *plan.Init:
-			first := *s
-			first.RequireAudit = true
-			d.Steps[i] = &first
+			initStep := *s
+			initStep.RequireAudit = true
+			d.Steps[i] = &initStep
 		case *plan.Create:
 			create := *s
 			create.RequireAudit = true
 			d.Steps[i] = &create
-		case *plan.Resume:
+		case *plan.Resume: // completes a rebuild and sets its final policy
 			resume := *s
 			resume.Policy.RequireAudit = new(true)
 			d.Steps[i] = &resume
@@ -44,6 +47,7 @@ func planRequiresAudit(p *engine.ReviewedPlan) bool {
 
 // sinkProblem describes why a prepared node cannot be a member of a cluster that requires auditing, or returns "".
 func sinkProblem(state api.SetupState) string {
+	// ReadsTo is the highest command version that the node supports. Old releases report no Settings.
 	switch {
 	case state.ReadsTo < fsm.RequireAuditSince || state.Settings == nil:
 		return "its release does not support required auditing: upgrade it"
@@ -54,10 +58,11 @@ func sinkProblem(state api.SetupState) string {
 	return ""
 }
 
-// chooseAudit completes the draft of a set-up that is about to become a new plan. If the caller has not decided on
-// required auditing, an existing cluster retains its policy, and for a new one the caller may be prompted.
+// chooseAudit decides whether the draft of a set-up requires auditing, and returns the resulting draft. If
+// s.RequireAudit is true, d already requires it. If s.RequireAudit is nil, an existing cluster retains its policy. For
+// a new cluster, s.OfferAudit then prompts the operator, provided that every node has a required sink.
 func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (engine.Draft, error) {
-	if dr.Trust.File.Cluster.ID != "" {
+	if dr.Trust.File.Cluster.ID != "" { // an earlier run of the set-up has created the cluster
 		policy, err := dr.Client.PolicyShow(ctx)
 		on := describe.RequiresAudit(policy)
 		canTurnOn := !on && describe.IsRebuilding(policy) // the last step of a rebuild sets the policy

@@ -15,8 +15,9 @@ import (
 )
 
 // PlanChanges returns a plan that applies changes, which may contain at most one change for each client, key and rule.
-// It resumes the caller's unfinished plan with the same intention if possible. Otherwise, if changes is empty, it
-// returns [session.ErrUnchanged].
+// The intention is a string that identifies the command. If the caller has an unfinished plan with the same intention
+// that can be resumed, PlanChanges returns that plan. Otherwise, if changes is empty, it returns
+// [session.ErrUnchanged].
 func (dr *Drafter) PlanChanges(
 	ctx context.Context, intention, reason string, lifetime time.Duration, changes []plan.Change,
 ) (*engine.ReviewedPlan, error) {
@@ -35,31 +36,37 @@ func (dr *Drafter) PlanChanges(
 	status, err := dr.Client.ClusterStatus(ctx)
 	if err != nil {
 		return nil, err
-	}
-	for _, s := range steps {
-		c, ok := s.(*plan.ClientChange)
-		if ok && status.CommandVersion < fsm.InlineLimitsSince && c.NeedsInlineLimits() {
-			return nil, hints.Wrap("nothing was changed; first run nodectl cluster upgrade",
-				fmt.Errorf("setting the rights and limits of client %s in one step needs command version %d",
-					c.Name, fsm.InlineLimitsSince))
-		} else if ok && status.CommandVersion < fsm.ClientAuthSince && c.HasAuthOrExpiry() {
-			return nil, hints.Wrap("nothing was changed; first run nodectl cluster upgrade",
-				fmt.Errorf("the token, login or end of client %s needs command version %d",
-					c.Name, fsm.ClientAuthSince))
-		} else if ok && status.CommandVersion < fsm.LoginOptionsSince &&
-			((*fsm.LoginBinding)(c.Login).HasOptions() || c.LoginChange() != nil) {
-			return nil, hints.Wrap("nothing was changed; first run nodectl cluster upgrade",
-				fmt.Errorf("the change of keys, discovery address, session length or claim pattern of %s "+
-					"needs command version %d", c.Name, fsm.LoginOptionsSince))
-		} else if ok && status.CommandVersion < fsm.FetchersSince && c.Role == api.Fetcher {
-			return nil, hints.Wrap("nothing was changed; first run nodectl cluster upgrade",
-				fmt.Errorf("the role fetcher of client %s needs command version %d", c.Name, fsm.FetchersSince))
-		}
-	}
-	if err := checkNames(status.CommandVersion, steps); err != nil {
+	} else if err := checkClientFeatures(status.CommandVersion, steps); err != nil {
+		return nil, err
+	} else if err := checkNames(status.CommandVersion, steps); err != nil {
 		return nil, err
 	}
 	return dr.NewPlan(ctx, engine.Draft{Intention: intention, Reason: reason, Lifetime: lifetime, Steps: steps})
+}
+
+// checkClientFeatures returns an error if a client change uses a feature that the given command version does not allow.
+func checkClientFeatures(version uint64, steps []plan.Terms) error {
+	const hint = "nothing was changed; first run nodectl cluster upgrade"
+	for _, s := range steps {
+		switch c, ok := s.(*plan.ClientChange); {
+		case !ok: // not a client change
+		case version < fsm.InlineLimitsSince && c.NeedsInlineLimits():
+			return hints.Wrap(hint,
+				fmt.Errorf("setting the rights and limits of client %s in one step needs command version %d",
+					c.Name, fsm.InlineLimitsSince))
+		case version < fsm.ClientAuthSince && c.HasAuthOrExpiry():
+			return hints.Wrap(hint, fmt.Errorf("the token, login or end of client %s needs command version %d",
+				c.Name, fsm.ClientAuthSince))
+		case version < fsm.LoginOptionsSince && ((*fsm.LoginBinding)(c.Login).HasOptions() || c.LoginChange() != nil):
+			return hints.Wrap(hint,
+				fmt.Errorf("the change of keys, discovery address, session length or claim pattern of %s "+
+					"needs command version %d", c.Name, fsm.LoginOptionsSince))
+		case version < fsm.FetchersSince && c.Role == api.Fetcher:
+			return hints.Wrap(hint,
+				fmt.Errorf("the role fetcher of client %s needs command version %d", c.Name, fsm.FetchersSince))
+		}
+	}
+	return nil
 }
 
 // A phase determines when a step runs. The steps of a plan are not applied atomically, so they are ordered such that no
@@ -68,6 +75,9 @@ func (dr *Drafter) PlanChanges(
 // A key operation must be allowed by the client's permissions, its limits, the key's client list and the key's rule.
 // For each pair of client and key, the steps that only restrict access therefore come first, then at most one step
 // that both restricts and grants, and then the steps that only grant.
+//
+// In this file, a user is any client that is not an approver. The subject of a step is the client, key, rule or policy
+// that the step changes.
 type phase int
 
 const (
@@ -86,6 +96,7 @@ const (
 )
 
 // An ordering splits changes into steps of one request or ceremony each, and assigns each step to a round.
+// Rounds run in ascending order, and the steps of one round may run concurrently.
 type ordering struct {
 	steps           []plan.Terms
 	rounds          map[subjectPhase]int        // the number of rounds used so far
@@ -170,7 +181,7 @@ func (o *ordering) markApproversNeeded(rule api.KeyRule) {
 
 // addKey adds the steps of a key change. Their phases depend on how the key's client list changes.
 func (o *ordering) addKey(c plan.KeyChange) {
-	if !c.ChangesPolicy() {
+	if !c.ChangesPolicy() { // the client list is part of the key's policy
 		c.Rule = api.KeyRule{}
 		o.add(phaseKeys, &c)
 		return
@@ -208,10 +219,12 @@ func (o *ordering) addKey(c plan.KeyChange) {
 	}
 }
 
+// addClient adds the steps of a client change. c.Before is nil for a new client, and c.After for a removed one.
 func (o *ordering) addClient(c plan.ClientChange) error {
+	identityReused := o.newClients[c.Name] || o.newClients[c.Fingerprint] // a new client needs c's name or key
 	switch {
-	case c.After == nil && o.neededApprovers[c.Fingerprint] && !o.newClients[c.Name] && !o.newClients[c.Fingerprint]:
-		o.add(phaseCleanUp, &c) // the client may still have to approve, and no new client needs its name or key
+	case c.After == nil && o.neededApprovers[c.Fingerprint] && !identityReused:
+		o.add(phaseCleanUp, &c) // the client may still have to approve a step
 	case c.After == nil:
 		o.add(phaseRevoke, &c)
 	case c.Role == api.Approver:

@@ -24,18 +24,18 @@ import (
 // A ClusterChange is a request to change the members, the shares or the DKEK. The fields are documented in package
 // operator.
 type ClusterChange struct {
-	Add, Remove     []string
-	Threshold       int
-	DKEK            *DKEKSource
-	Rekey           bool
-	Hosts           api.RekeyHosts
-	Escrow          []api.EscrowPerson
+	Add, Remove     []string           // Add holds the codes of new nodes, or the names of members
+	Threshold       int                // zero selects the default of chooseThreshold
+	DKEK            *DKEKSource        // files that replace the shares if too few remain
+	Rekey           bool               // replace the DKEK
+	Hosts           api.RekeyHosts     // the members that rewrap the keys in a rekey
+	Escrow          []api.EscrowPerson // the people who receive escrow files of the new DKEK
 	EscrowThreshold int
-	Retire          bool
+	Retire          bool // erase the shares of the former DKEK
 
 	Reason     string
 	Expires    time.Duration
-	AcceptLoss bool
+	AcceptLoss bool // remove a member even if a key loses its last device
 }
 
 var errNoMemberRemains = session.Invalidf("one of the present members must stay: remove it with a second command")
@@ -73,7 +73,7 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 		return nil, session.Invalidf("a change of the cluster needs a cluster file")
 	}
 	q.Escrow = sortedPeople(q.Escrow)
-	st, _, err := dr.Verbs.StatusFromOtherMember(ctx, api.Endpoint{})
+	st, _, err := dr.Verbs.StatusFromOtherMember(ctx, api.Endpoint{}) // no member is excluded
 	if err != nil {
 		return nil, err
 	}
@@ -110,7 +110,8 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 }
 
 // describeLostVersions lists, for an error message, the key versions of the given classes that no remaining member
-// holds. The list is truncated if it grows too long, or if the search fails or times out.
+// holds. A class is a key type with a wrapping format. The list is truncated if it grows too long, or if the search
+// fails or times out.
 func (r *changer) describeLostVersions(ctx context.Context, classes []api.KeyClass) string {
 	const maxNames, searchTimeout = 20, 30 * time.Second
 	ctx, cancel := context.WithTimeout(ctx, searchTimeout)
@@ -153,7 +154,7 @@ func (r *changer) resolveLeaving(ctx context.Context) error {
 			// Record the member now, because draftMembers unpins it even if the draft then fails.
 			r.RecordRemovedMember(ctx, plandoc.Member{Endpoint: old})
 		case gone && r.previousDone():
-			continue
+			continue // the previous plan has completed this removal
 		}
 		r.leaving = append(r.leaving, old)
 	}
@@ -212,14 +213,15 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 	// An unfinished rewrap also needs the shares of the former DKEK, which a reshare cannot restore.
 	formerLost := rekey.Step == api.RekeyRewrap && rekey.NotRewrapped+rekey.FormerBlobs > 0 &&
 		len(rekey.FormerHolders) < rekey.FormerThreshold
+	enoughShares := len(r.status.Restore.Holders) >= d.Threshold
+	needsRebuild := d.Recovery != nil && d.Recovery.Way == api.ByRebuild
 	switch {
-	case r.status.Restore.Possible:
+	case r.status.Restore.Possible: // the holders' shares can provision a device
 		if r.DKEK != nil && r.Previous == nil {
 			r.Notef("enough holders have their shares, so no files are needed")
 		}
 		return nil
-	case r.DKEK == nil, len(r.status.Restore.Holders) >= d.Threshold, formerLost,
-		d.Recovery != nil && d.Recovery.Way == api.ByRebuild:
+	case r.DKEK == nil, enoughShares, formerLost, needsRebuild:
 		return r.cannotProvisionErr() // no files were specified, or they would not help
 	}
 
@@ -275,23 +277,28 @@ func (r *changer) checkEarlyRemovals() error {
 }
 
 // chooseRekey decides whether the request starts a new rekey or refers to the most recent one, in which case it sets
-// r.rekeyed. An identical command starts a new rekey once its plan is done and has expired. chooseRekey returns an
-// error if a new rekey is needed but the most recent one must first be finished or retired.
+// r.rekeyed. It returns an error if a new rekey is needed but the most recent one must first be finished or retired.
+//
+// A rekey deals a new DKEK, rewraps the keys, provisions the devices again, and drops the keys that are wrapped under
+// the former DKEK. Its plan ends there. The rekey is done once a second plan has retired the former DKEK.
 func (r *changer) chooseRekey() error {
-	d, rekey, p := r.status.DKEK, r.status.DKEK.Rekey, r.Previous
+	d, rekey, previous := r.status.DKEK, r.status.DKEK.Rekey, r.Previous
 	if !r.Rekey || rekey.ReplacedAt == nil {
 		return nil
 	}
-	ownRekey := p != nil && (p.Doc.KCV == rekey.FormerKCV || p.Doc.KCV == d.KCV)
+	// The rekey is attributed to the caller's previous plan if that plan was drafted under either of its DKEKs.
+	ownRekey := previous != nil && (previous.Doc.KCV == rekey.FormerKCV || previous.Doc.KCV == d.KCV)
 	dropDone, suffices := wire.IsRekeyStepDone(r.status, rekey.FormerKCV, api.RekeyDrop), r.currentDKEKSuffices()
 	when := words.Time(*rekey.ReplacedAt)
 	alreadyDone := suffices && dropDone && ownRekey && r.previousDone()
+	interrupted := !dropDone || (ownRekey && !r.previousDone())
 	switch {
-	case alreadyDone && p.Doc.Reason == r.Draft.Reason && time.Now().Before(p.Doc.Deadline):
+	case alreadyDone && previous.Doc.Reason == r.Draft.Reason && time.Now().Before(previous.Doc.Deadline):
+		// Until its plan expires, an identical command counts as a retry and starts no new rekey.
 		r.Notef("the DKEK was replaced at %s; to replace it again, give another --reason", when)
 	case rekey.Step == api.RekeyDone:
-		return nil
-	case suffices && (!dropDone || ownRekey && !r.previousDone()):
+		return nil // start a new rekey
+	case suffices && interrupted:
 		r.Warnf("this plan generates no DKEK: it finishes the rekey of %s", when)
 	case dropDone:
 		return session.NewBlocked(session.GuardOrder,
@@ -314,7 +321,7 @@ func (r *changer) currentDKEKSuffices() bool {
 	if files == nil && d.Escrow != nil { // nodes older than 0.5.0 report only the newest escrow
 		files = []api.DKEKFiles{{KCV: d.KCV, People: d.Escrow.People, Threshold: d.Escrow.Threshold}}
 	}
-	differs := func(f api.DKEKFiles) bool {
+	differs := func(f api.DKEKFiles) bool { // a recipient or threshold that is not specified matches any value
 		isMissing := func(p api.EscrowPerson) bool {
 			return !slices.Contains(f.People, p.Name) || cmp.Or(f.Recipients[p.Name], p.Recipient) != p.Recipient
 		}

@@ -55,13 +55,15 @@ func sortedPeople(people []api.EscrowPerson) []api.EscrowPerson {
 	return slices.SortedFunc(slices.Values(people), byName)
 }
 
-// checkPrepared queries the prepared nodes, and returns an error that lists the problems that would prevent them from
-// becoming working members. It has no side effects.
+// checkPrepared queries the nodes that "nodectl node setup" has prepared, and returns an error that lists the problems
+// that would prevent them from becoming working members. It has no side effects.
 // With requireAudit, or if the cluster's policy requires auditing, each node must also have a required audit sink.
 func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes ...nodecode.Code) error {
 	var peers, problems []string
 	clockOffsets := map[string]time.Duration{} // how far each node is ahead of the local clock, by name
-	states, hosted := map[string]api.SetupState{}, false
+	states, usesHostLog := map[string]api.SetupState{}, false
+
+	// If the cluster already exists, the new nodes are also checked against one of its members.
 	if dr.Trust.File.Cluster.ID != "" {
 		status, err := dr.Client.ClusterStatus(ctx)
 		if err != nil {
@@ -69,12 +71,12 @@ func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes .
 		}
 		peers = strings.Fields(status.Node.Address) // one address, or none if it is empty
 		clockOffsets[status.Node.Name] = time.Until(status.Node.Time)
-		hosted = status.HostLog != nil
+		usesHostLog = status.HostLog != nil // the cluster uses the replicated log of a host program
 		requireAudit = requireAudit || status.RequireAudit
 	}
 
 	for _, code := range codes {
-		others := slices.Clone(peers)
+		others := slices.Clone(peers) // the addresses that this node must be able to reach
 		for _, other := range codes {
 			if other != code {
 				others = append(others, other.Address)
@@ -94,7 +96,7 @@ func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes .
 		}
 	}
 
-	problems = slices.Concat(problems, dr.clockProblems(clockOffsets), dr.hostLogProblems(hosted, codes, states))
+	problems = slices.Concat(problems, dr.clockProblems(clockOffsets), dr.hostLogProblems(usesHostLog, codes, states))
 	if len(problems) > 0 {
 		return cmp.Or(ctx.Err(), hints.Wrap("the plan has not begun: correct that, and give the same command again",
 			errors.New(strings.Join(problems, "; "))))
@@ -107,6 +109,7 @@ func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes .
 func (dr *Drafter) nodeProblems(code nodecode.Code, state api.SetupState) []string {
 	file := dr.Trust.File
 	prepared := api.OperatorSet{Number: file.Operators.Number, Approvals: state.Approvals, Operators: state.Operators}
+	deviceChanged := code.DeviceSerial != "" && state.DeviceSerial != code.DeviceSerial
 	switch {
 	case state.Cluster != "" && state.Cluster != file.Cluster.ID:
 		return []string{"it belongs to cluster " + state.Cluster}
@@ -117,8 +120,7 @@ func (dr *Drafter) nodeProblems(code nodecode.Code, state api.SetupState) []stri
 				"and repeat nodectl node setup --cluster FILE"
 		}
 		return []string{problem}
-	case !state.Member && len(state.Problems) == 0 &&
-		code.DeviceSerial != "" && state.DeviceSerial != code.DeviceSerial:
+	case !state.Member && len(state.Problems) == 0 && deviceChanged:
 		return []string{"its device is not the one in its code: nodectl node setup prints the new code"}
 	}
 	return state.Problems

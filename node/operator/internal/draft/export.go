@@ -72,17 +72,17 @@ func (dr *Drafter) PlanExport(
 // shouldExport reports whether the plan should export v to path, and warns if the plan cannot export a live version.
 // An existing file is not overwritten. It causes an error if it is invalid, or has a different DKEK or public key.
 func (dr *Drafter) shouldExport(key api.Key, v api.KeyVersion, path string) (bool, error) {
-	switch content, err := os.ReadFile(path); {
-	case v.Gone():
+	switch content, readErr := os.ReadFile(path); {
+	case v.Gone(): // a destroyed version needs no warning
 	case v.BlobKind != hsm.BlobSmartCardHSM || !keyblob.TypeOf(hsm.KeyType(key.Type).Family()).OfVendor():
 		dr.Warnf("%s@%d is left out: no card reads its type or format", key.Name, v.Number)
-	case !errors.Is(err, fs.ErrNotExist):
+	case !errors.Is(readErr, fs.ErrNotExist): // the file exists; an unreadable one is reported as invalid
 		file, err := keyfile.Read(content)
 		if err != nil || dkek.KCV(file.KCV).String() != v.KCV {
 			return false, hints.Wrap("name another folder", fmt.Errorf("%s is no key under the present DKEK", path))
 		} else if public, _ := keytype.MarshalPublic(file.Public); !bytes.Equal(public, v.Public) {
 			return false, hints.Wrap("name another folder", fmt.Errorf("%s has another key of that name", path))
-		} else if v.Public == nil {
+		} else if v.Public == nil { // a symmetric key has no public key to compare
 			dr.Notef("%s exists, and is kept: nothing shows whether it has this cluster's key", path)
 		}
 	case v.State != api.VersionEnabled:
@@ -92,7 +92,7 @@ func (dr *Drafter) shouldExport(key api.Key, v api.KeyVersion, path string) (boo
 	case v.Weak != "":
 		dr.Warnf("%s@%d is left out: it is weak; use nodectl key export", key.Name, v.Number)
 	default:
-		if v.Older {
+		if v.Older { // the version predates the current DKEK
 			dr.Warnf("a former DKEK and an old backup give %s@%d, and its file does not say so", key.Name, v.Number)
 		}
 		return true, nil

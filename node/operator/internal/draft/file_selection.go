@@ -19,6 +19,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
+// An operator can name a directory instead of a backup file or an escrow file. This file selects from such a directory,
+// so that all operators, and repeated runs of a command, arrive at the same plan. Escrow files are selected by a list
+// of preferences: each in turn narrows the candidates, but is skipped if no candidate satisfies it.
+
 // pickBackup resolves path, which may be a directory, to the backup for a rebuild whose first node is first. Once the
 // new cluster exists, it prefers the backup of the plan that the caller has approved, so that a repeated command
 // resumes that plan even if newer files have appeared.
@@ -41,6 +45,7 @@ func (dr *Drafter) pickBackup(ctx context.Context, path string, first api.Endpoi
 			if step != nil {
 				return f.Hash.String() == step.Backup && f.Time == step.Made.UnixMilli()
 			}
+			// There is no such plan, so match the backups of this cluster's direct predecessor.
 			return slices.Index(status.RebuiltFrom, f.Cluster.String()) == 0
 		}
 	}
@@ -67,15 +72,16 @@ func (dr *Drafter) plannedSteps(ctx context.Context, selects func(*engine.Review
 	return steps, err
 }
 
-// pickSetupEscrow calls pickEscrow with the preferences of a set-up. backup is nil unless the set-up is a rebuild.
+// pickSetupEscrow calls pickEscrow with the preferences of a set-up. rebuild is nil unless the set-up is a rebuild.
 func (dr *Drafter) pickSetupEscrow(
-	ctx context.Context, s Setup, first api.Endpoint, backup *rebuilder,
+	ctx context.Context, s Setup, first api.Endpoint, rebuild *rebuilder,
 ) (*DKEKSource, error) {
-	if backup == nil {
+	if rebuild == nil {
 		return dr.pickEscrow(ctx, s.DKEK, isSetupOf(first))
 	}
-	preferences := escrowfile.PreferencesForBackup(backup.backup)
-	if s.EscrowKeys != nil && s.DKEK.Escrow == nil { // the author of a set-up also receives other people's files
+	preferences := escrowfile.PreferencesForBackup(rebuild.backup)
+	if s.EscrowKeys != nil && s.DKEK.Escrow == nil {
+		// Prefer the caller's own file. The author of a set-up also receives the other people's files.
 		keys, err := s.EscrowKeys(ctx)
 		if err != nil {
 			return nil, err
@@ -93,9 +99,12 @@ func (dr *Drafter) pickChangeEscrow(ctx context.Context, s *DKEKSource, d api.DK
 	})
 }
 
-// pickEscrow returns s with Escrow filled in, if EscrowPath is a directory. The escrow of a selected plan takes
-// precedence over the preferences, so that a second operator and a repeated command arrive at the same plan.
-// It also converts a given Escrow to the binary form, and sets dr.EscrowDir.
+// pickEscrow returns s, or a copy whose Escrow field holds the binary content of an escrow file. If s.EscrowPath is
+// set, it stores the file's directory in dr.EscrowDir. s is nil if the command imports no DKEK.
+//
+//   - If s.Escrow is set, the operator has named a file, which may be in the printable text form.
+//   - If only s.EscrowPath is set, it is a directory to select from. The escrow of an existing plan for which selects
+//     is true takes precedence over the preferences.
 func (dr *Drafter) pickEscrow(
 	ctx context.Context, s *DKEKSource, selects func(*engine.ReviewedPlan) bool, preferences ...escrowfile.Preference,
 ) (*DKEKSource, error) {
@@ -118,14 +127,15 @@ func (dr *Drafter) pickEscrow(
 	if err != nil {
 		return nil, err
 	}
-	required := []escrowfile.Preference{escrowfile.PreferDKEK(strings.ToUpper(s.KCV)), escrowfile.PreferHolders(s.With)}
+	priority := []escrowfile.Preference{escrowfile.PreferDKEK(strings.ToUpper(s.KCV)), escrowfile.PreferHolders(s.With)}
 	for _, step := range steps {
 		if source := plan.StepSource(step); source != nil {
-			required = append(required, escrowfile.PreferSharing(source.Sharing))
+			priority = append(priority, escrowfile.PreferSharing(source.Sharing))
 		}
 	}
-	file, err := escrowfile.Select(dr.Infof, s.EscrowPath, append(required, preferences...)...)
+	file, err := escrowfile.Select(dr.Infof, s.EscrowPath, append(priority, preferences...)...)
+	dr.EscrowDir = s.EscrowPath
 	picked := *s
-	picked.Escrow, picked.EscrowPath, dr.EscrowDir = file.Content, file.Path, s.EscrowPath
+	picked.Escrow, picked.EscrowPath = file.Content, file.Path
 	return &picked, err
 }

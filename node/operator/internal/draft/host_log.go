@@ -8,32 +8,36 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// hostLogProblems checks that either all nodes use the replicated log of a host program, or none does. hosted reports
-// whether the existing cluster uses such a log. states holds the responses of the new nodes, by name.
+// hostLogProblems checks that either all nodes use a host log, or none does. A host log is the replicated log of a host
+// program, which embedded nodes can use instead of their own Raft log.
+//
+// usesHostLog reports whether the existing cluster uses a host log. A new cluster uses one if any of its nodes does.
+// codes identifies the new nodes, and states holds their responses, by name.
 func (dr *Drafter) hostLogProblems(
-	hosted bool, codes []nodecode.Code, states map[string]api.SetupState,
+	usesHostLog bool, codes []nodecode.Code, states map[string]api.SetupState,
 ) (all []string) {
-	cluster := dr.Trust.File.Cluster.ID
+	clusterID := dr.Trust.File.Cluster.ID // empty for a new cluster
 	for _, state := range states {
-		hosted = hosted || (cluster == "" && state.HostLog != nil)
+		usesHostLog = usesHostLog || (clusterID == "" && state.HostLog != nil)
 	}
 	for name, state := range states {
-		switch h := state.HostLog; {
-		case state.Member, cluster != "" && state.Settings == nil: // a node older than 0.5.0 does not report its log
-		case h == nil && hosted:
+		switch hostLog := state.HostLog; {
+		case state.Member, clusterID != "" && state.Settings == nil:
+			// Nothing can be checked: members do not report their log, nor do nodes older than 0.5.0 (no Settings).
+		case hostLog == nil && usesHostLog:
 			all = append(all, "node "+name+": unlike others, it is not on a host's log, or is older than 0.5.0")
-		case h == nil:
-		case !hosted:
+		case hostLog == nil: // neither the node nor the cluster uses a host log
+		case !usesHostLog:
 			all = append(all, "node "+name+": it is on a host's log, and the cluster has its own")
-		case h.Cluster != "" && h.Cluster != cluster:
+		case hostLog.Cluster != "" && hostLog.Cluster != clusterID:
 			all = append(all, fmt.Sprintf("the host's log already has the cluster %.32q, and cannot have a second: "+
-				"see docs/repair/repair-host.md", h.Cluster))
-		case cluster == "":
-			all = append(all, missingServerProblems(h, codes)...)
+				"see docs/repair/repair-host.md", hostLog.Cluster))
+		case clusterID == "":
+			all = append(all, missingServerProblems(hostLog, codes)...)
 		}
 	}
 	slices.Sort(all)
-	return slices.Compact(all)
+	return slices.Compact(all) // nodes that share a host log yield the same problems
 }
 
 // missingServerProblems returns a problem for each server of the host program that is missing from codes. Such a

@@ -24,9 +24,10 @@ import (
 // A changer drafts the steps that change the members, the shares and the DKEK. It works from the status reported by a
 // single node, which may be malicious, so everything derived from that status is subject to the approvers' review.
 type changer struct {
-	ClusterChange
-	engine.Draft
+	ClusterChange // the request: Add, Remove, DKEK, Rekey, Retire, AcceptLoss and others
+	engine.Draft  // the resulting Members and Steps, and Previous, the caller's last plan for the same request
 	*Drafter
+
 	status       api.Status
 	leaving      []api.Endpoint   // the members to remove; Fingerprint is empty if one has left and its key is unknown
 	newHolders   []plandoc.Member // the nodes specified in Add
@@ -47,7 +48,8 @@ func (dr *Drafter) newChanger(
 	return &changer{ClusterChange: q, Draft: draft, Drafter: dr, status: st}
 }
 
-// canResume reports whether the previous plan is unfinished and still valid for this request.
+// canResume reports whether the previous plan is unfinished and still valid for this request. A plan that retires a
+// DKEK is obsolete once another rekey has changed the check value.
 func (r *changer) canResume() bool {
 	p := r.Previous
 	if p == nil || p.State == api.PlanDone || p.Refusal != nil || (r.Retire && p.Doc.KCV != r.status.DKEK.KCV) {
@@ -106,7 +108,7 @@ func (r *changer) draftMembers(ctx context.Context, flag string) error {
 		}
 	}
 	if r.Retire {
-		return nil
+		return nil // retiring a DKEK neither adds nor removes members
 	}
 	for _, old := range r.leaving {
 		if old.Fingerprint != "" {
@@ -123,7 +125,7 @@ func (r *changer) draftNewHolders(ctx context.Context, flag string) error {
 	canAdmit := slices.ContainsFunc(r.Members,
 		func(m plandoc.Member) bool { return !m.Leaves && r.supportsPlans(m.ID) })
 	for _, text := range r.Add {
-		code, err := nodecode.Parse(text)
+		code, parseErr := nodecode.Parse(text) // fails for a member's name, which is matched first
 		i := slices.IndexFunc(r.Members, func(m plandoc.Member) bool {
 			return !m.Leaves && (m.Name == text || m.Fingerprint == code.Fingerprint.String())
 		})
@@ -132,9 +134,9 @@ func (r *changer) draftNewHolders(ctx context.Context, flag string) error {
 			return session.Invalidf("%s is named twice", r.Members[i].Name)
 		case i >= 0: // already a member, but shown as new in the review because approvers may not have pinned it
 			r.Members[i].Joins = true
-		case err != nil:
+		case parseErr != nil:
 			return session.Invalidf("the new node is neither a member nor the code that nodectl node setup printed: %w",
-				err)
+				parseErr)
 		case !canAdmit:
 			return session.NewBlocked(session.GuardObstacle,
 				"upgrade a member, or let the new node join with a token (docs/tasks/members.md) "+
@@ -177,7 +179,8 @@ func (r *changer) addStepIf(condition bool, s plan.Terms) {
 // draftSteps adds the steps that remain to be done. A rekey deals the new DKEK to the existing holders, so it comes
 // after the membership changes.
 func (r *changer) draftSteps(ctx context.Context, shares plan.ShareTerms) (err error) {
-	r.draftRemovals(true)
+	const early, late = true, false // see isRemovedEarly
+	r.draftRemovals(early)
 	for _, m := range r.newHolders {
 		r.addStepIf(!wire.IsMember(r.status, m.ID), &plan.Join{Node: m.ID})
 	}
@@ -188,7 +191,7 @@ func (r *changer) draftSteps(ctx context.Context, shares plan.ShareTerms) (err e
 	}
 	needsReshare := r.source == nil && (r.forceReshare || !shares.MatchesSharing(r.status.DKEK))
 	r.addStepIf(needsReshare, &plan.Reshare{ShareTerms: shares})
-	r.draftRemovals(false)
+	r.draftRemovals(late)
 	if r.Rekey {
 		err = r.draftRekey(ctx, shares)
 	}
@@ -229,7 +232,8 @@ func (r *changer) isRemovedEarly(old api.Endpoint) bool {
 }
 
 // checkLostDevices returns an error if the plan would provision a lost device, or begin a rekey while a member uses
-// one. After a theft, the removal and the reshare must not wait for that, so only the later steps are refused.
+// one. The check is skipped after a theft, because the removal and the reshare are urgent. Such a plan is refused only
+// when it reaches the later steps.
 func (r *changer) checkLostDevices() error {
 	if r.stolen {
 		return nil

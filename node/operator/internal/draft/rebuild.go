@@ -30,23 +30,26 @@ import (
 // A Rebuild specifies the backup from which a set-up recreates a lost cluster. The fields are documented in package
 // operator.
 type Rebuild struct {
-	Backup                      string
+	Backup                      string // a file, or a directory of backups
 	WithoutKeys, WithoutClients []string
-	AcceptLoss                  bool
-	Readmit                     []string
-	AcceptUnsigned              bool
+	AcceptLoss                  bool     // omit the keys that cannot be restored
+	Readmit                     []string // the people who may have a key of a removed operator
+	AcceptUnsigned              bool     // accept a backup that was extracted from a snapshot
 }
 
 // A rebuilder converts a backup into plan steps. The member that signed the backup could have forged any of it.
 // Each client and rule therefore becomes a step that the operators review, and the backup alone never determines the
 // operators or the escrow holders.
+//
+// A rebuild is a set-up with additional steps. Init starts the new cluster, the other nodes join, and Create imports
+// the DKEK. The clients and rules follow. Import then restores the keys, and Resume sets the final policy.
 type rebuilder struct {
 	Rebuild
 	backup *fsm.BackupSummary
 	former *fsm.Cluster       // the lost cluster, as recorded in the backup
 	local  engine.LocalBackup // what the engine needs to review and import the backup
 
-	hasOldNodes bool                // the new cluster's command version will be too old to inherit records
+	hasOldNodes bool                // the new cluster's command version is too old for addRecords
 	formerFile  *client.ClusterFile // the caller's cluster file for the lost cluster, or nil
 }
 
@@ -81,8 +84,10 @@ func (dr *Drafter) openBackup(ctx context.Context, q Rebuild) (*rebuilder, error
 }
 
 // beginRebuild opens the backup in s.From and verifies it against the caller's cluster file for the lost cluster, if
-// there is one. It returns nil if s is not a rebuild. If that file is still the active cluster file, beginRebuild drops
-// its pins from the session, and the plan later renames the file.
+// there is one. first is the first node of the new cluster. The result is nil if s is not a rebuild.
+//
+// On the first run, the active cluster file still describes the lost cluster. beginRebuild then drops its pins from the
+// session, and the plan later renames the file to [clusterfile.FormerPath], where a repeated command finds it.
 func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint) (*rebuilder, error) {
 	if s.From == nil {
 		return nil, nil
@@ -101,17 +106,18 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 		return nil, session.Invalidf("an unsigned backup cannot confirm the escrow keys: name everybody's .person file")
 	}
 
-	id := r.backup.Cluster.String()
-	known, _ := client.ReadClusterFile(clusterfile.FormerPath(dr.Trust.Path, id)) // without it, the review warns
-	if file := dr.Trust.File; file != nil && file.Cluster.ID != "" &&
-		!clusterfile.ContainsMember(file.Cluster.Members, first) {
-		if known != nil && file.Cluster.ID != id {
+	lostID := r.backup.Cluster.String()
+	formerFile, _ := client.ReadClusterFile(clusterfile.FormerPath(dr.Trust.Path, lostID)) // if nil, the review warns
+	active := dr.Trust.File
+	if active != nil && active.Cluster.ID != "" && !clusterfile.ContainsMember(active.Cluster.Members, first) {
+		// The active file describes a cluster other than the new one.
+		if formerFile != nil && active.Cluster.ID != lostID {
 			return nil, hints.Wrap("to give up that cluster and begin again, move "+dr.Trust.Path+" away",
 				fmt.Errorf("your cluster file is of an earlier rebuild, and does not have the node %s", first.Name))
 		}
-		known = file
+		formerFile = active
 	}
-	checks, err := backupfile.CheckOrigin(r.backup, known)
+	checks, err := backupfile.CheckOrigin(r.backup, formerFile)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", r.Backup, err)
 	} else if err := checks.Err(); err != nil {
@@ -119,27 +125,28 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 			fmt.Errorf("%s: %w", r.Backup, err))
 	}
 
-	r.formerFile = known
-	r.warnOfOrigin(checks, known)
+	r.formerFile = formerFile
+	r.warnOfOrigin(checks, formerFile)
 	r.local.Warnings = append(r.local.Warnings,
 		backupfile.OutdatedWarnings(ctx, dr.StartProgress, r.Backup, r.backup, nil)...)
 	r.local.Warnings = append(r.local.Warnings, backupfile.SubdirectoryWarnings(s.From.Backup, r.backup.Time)...)
-	if known != nil && known == dr.Trust.File {
+	if formerFile != nil && formerFile == dr.Trust.File {
 		if dr.AnyMemberResponds(ctx) {
 			r.warn("a node of the former cluster still runs, and this plan does not stop it; " +
 				"to repair that cluster instead, see docs/repair/repair.md")
 		}
-		dr.Trust.File, dr.ReplacedClusterID = nil, id
+		dr.Trust.File, dr.ReplacedClusterID = nil, lostID
 	}
 	return r, nil
 }
 
-func (r *rebuilder) warnOfOrigin(checks backupfile.OriginChecks, known *client.ClusterFile) {
+// warnOfOrigin warns if formerFile, which may be nil, cannot confirm the backup or shows that the backup is outdated.
+func (r *rebuilder) warnOfOrigin(checks backupfile.OriginChecks, formerFile *client.ClusterFile) {
 	if r.backup.Unsigned() {
-		if known == nil || known.Operators == nil {
+		if formerFile == nil || formerFile.Operators == nil {
 			r.warn("no cluster file of yours confirms the operators who approved the backup's rules")
 		}
-	} else if known == nil || checks.UnknownSigner {
+	} else if formerFile == nil || checks.UnknownSigner {
 		r.warn("no cluster file of yours confirms the member that signed the backup: " +
 			"check each client and rule, and that no rule is missing")
 	}
@@ -159,7 +166,7 @@ func (r *rebuilder) kcv() string {
 // addRebuild appends the steps that restore the backup to d, which must start with Init and end with Create. It also
 // adapts those two steps and s.EscrowThreshold to the settings of the lost cluster.
 func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *engine.Draft) error {
-	first, create := d.Steps[0].(*plan.Init), d.Steps[len(d.Steps)-1].(*plan.Create)
+	initStep, create := d.Steps[0].(*plan.Init), d.Steps[len(d.Steps)-1].(*plan.Create)
 	set := plan.OperatorsWithoutClusterID(*dr.Trust.File.Operators)
 	if err := r.checkRemovedKeys(s, set); err != nil {
 		return err
@@ -168,6 +175,7 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 		r.warn("the operators differ from the backup's: %s", strings.Join(differences, "; "))
 	}
 
+	// Determine what is restored: the keys, the records of what was removed or exposed, the clients and the rules.
 	devices, err := dr.queryNewDevices(ctx, r, d.Members)
 	if err != nil {
 		return err
@@ -184,19 +192,21 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 		return err
 	}
 
+	// Carry over the lost cluster's name, policy and thresholds.
 	policy := r.adaptPolicy(s, len(d.Members))
-	first.Name, first.RebuiltFrom = cmp.Or(s.Name, r.former.Name), r.formerIDs()
+	initStep.Name, initStep.RebuiltFrom = cmp.Or(s.Name, r.former.Name), r.formerIDs()
 	// Until the Resume step, an interim policy allows every key type in the backup and requires only one copy.
 	interim := policy
 	interim.Copies, interim.Legacy = 1, keys.legacyTypes()
-	first.Policy = new(apiform.Policy(interim))
-	first.DualControl, create.DualControl = policy.DualControl, policy.DualControl
+	initStep.Policy = new(apiform.Policy(interim))
+	initStep.DualControl, create.DualControl = policy.DualControl, policy.DualControl
 	proven, _ := r.backup.State.ProvenSharing()
 	create.Threshold = max(r.chooseThreshold("nodes", proven.Plan, s.Threshold, len(d.Members)), policy.Threshold)
 	if file, err := escrow.Parse(s.DKEK.Escrow); err == nil && !s.NoEscrow {
 		s.EscrowThreshold = r.chooseThreshold("people", file.Sharing.Plan, s.EscrowThreshold, len(s.Escrow))
 	}
 
+	// Attach the data for the review, and append the steps.
 	kcv, _ := dkek.ParseKCV(create.From.KCV) // scanKeys has checked it
 	stored, imported := keys.importedClasses(devices)
 	status := safety.StatusFromBackup(r.backup, kcv, stored)
@@ -210,9 +220,12 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	return nil
 }
 
-// isSuperseded reports whether the policy was changed outside the plan of an unfinished rebuild, for example to turn
-// required auditing off. The new operator set has the number that the plan expects after its own last change, so the
-// plan still matches the pins, although none of its remaining ceremonies can be signed.
+// isSuperseded reports whether the policy was changed outside p, the plan of an unfinished rebuild, for example to turn
+// required auditing off. None of p's remaining ceremonies can then be signed.
+//
+// A policy change increments the number of the operator set, which was p.Sets[0] when p was drafted. The number alone
+// does not reveal an outside change, because p's own Resume step increments it too. But Resume also completes the
+// rebuild, so a higher number in a cluster that is still rebuilding must have another cause.
 func (dr *Drafter) isSuperseded(ctx context.Context, p *engine.ReviewedPlan) bool {
 	if plan.FindTerms[*plan.Resume](p.Steps) == nil || dr.Trust.File.Operators.Number <= p.Sets[0].Number {
 		return false
@@ -243,7 +256,7 @@ func (dr *Drafter) queryNewDevices(
 		switch st, err := dr.Client.ClusterStatus(ctx); {
 		case err != nil:
 			return nil, err
-		case slices.Index(st.RebuiltFrom, r.backup.Cluster.String()) != 0:
+		case slices.Index(st.RebuiltFrom, r.backup.Cluster.String()) != 0: // the direct predecessor is listed first
 			return nil, hints.Wrap("a rebuild needs nodes that are in no cluster; nodectl key import-backup adds keys",
 				fmt.Errorf("%s is in a cluster that was not begun from a backup of cluster %s",
 					members[0].Name, r.backup.Cluster))

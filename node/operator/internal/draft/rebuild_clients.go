@@ -17,8 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// draftClientsAndRules returns the steps that restore the backup's clients and rules in a cluster whose operators are
-// set. It returns an error if too few approvers remain for a rule, unless its key is left out.
+// draftClientsAndRules returns the steps that restore the backup's clients and rules. set holds the operators of the
+// new cluster. It returns an error if too few approvers remain for a rule, unless the rule's key is left out.
 func (r *rebuilder) draftClientsAndRules(set fsm.OperatorSet) ([]plan.Terms, error) {
 	var changes []plan.Change
 	byName := func(a, b *fsm.Client) int { return cmp.Compare(a.Name, b.Name) }
@@ -61,8 +61,10 @@ func (r *rebuilder) draftClientsAndRules(set fsm.OperatorSet) ([]plan.Terms, err
 	return OrderChanges(changes)
 }
 
-// includesClient reports whether the plan has a step that adds c, and may add a warning. A user that has expired since
-// the backup is included, so that the operators' drafts do not depend on the time. The plan skips that step.
+// includesClient reports whether the plan has a step that adds c, and may add a warning.
+//
+// The operators draft the plan at different times, and must get the same steps. A client that has expired since the
+// backup therefore still gets a step, unless it is an approver. The step is skipped when the plan runs.
 func (r *rebuilder) includesClient(c *fsm.Client, set fsm.OperatorSet) bool {
 	isApprover := c.Role == fsm.RoleApprover
 	isOperator := slices.ContainsFunc(set.Operators, func(o fsm.Operator) bool {
@@ -73,7 +75,7 @@ func (r *rebuilder) includesClient(c *fsm.Client, set fsm.OperatorSet) bool {
 		r.warn("left out: client %s; keys that name only this client cannot be used until nodectl key set", c.Name)
 	case isOperator:
 		r.warn("left out: client %s, who is now an operator", c.Name)
-	case c.Expired(r.backup.Time):
+	case c.Expired(r.backup.Time): // it was already unusable in the lost cluster, so no warning is needed
 	case c.Expired(time.Now().UnixMilli()):
 		r.warn("left out: client %s, which has ended at %s", c.Name, words.Time(time.UnixMilli(c.Ends)))
 		return !isApprover // a new rule must not name an expired approver
@@ -86,7 +88,9 @@ func (r *rebuilder) includesClient(c *fsm.Client, set fsm.OperatorSet) bool {
 // clientAddition returns the change that adds c. It omits limits that have no effect, because nodes reject them.
 func clientAddition(c *fsm.Client) *plan.ClientChange {
 	client := apiform.Client(c)
-	if c.Login != nil { // a login is added with its current binding, so its fingerprint differs if it was changed
+	if c.Login != nil {
+		// A login's fingerprint is derived from its JWT settings when it is added, and remains if they are changed.
+		// The new cluster derives the fingerprint from the current settings.
 		client.Fingerprint = c.Login.Fingerprint().String()
 	}
 	permissions := &plan.Permissions{Prefixes: client.Prefixes, Verbs: client.Verbs, EndsAt: client.EndsAt}
@@ -109,7 +113,8 @@ func (r *rebuilder) adaptRule(
 	old := record.Rule
 	rule = fsm.KeyRule{Approvals: old.Approvals, ExcludesAsker: old.ExcludesAsker}
 	for _, a := range old.Clients {
-		if a.Name = clients[a.Fingerprint()]; a.Name != "" {
+		a.Name = clients[a.Fingerprint()]
+		if a.Name != "" { // the client is restored
 			rule.Clients = append(rule.Clients, a)
 		}
 	}
@@ -122,11 +127,13 @@ func (r *rebuilder) adaptRule(
 		}
 	}
 
+	// Spare is the number of approvers beyond those that the rule needs. It is negative if there are too few.
 	if rule.Spare(rule.Named(), set) < 0 {
 		rule.Approvers = set.Operators
 	}
-	switch ok = rule.Spare(rule.Named(), set) >= 0; {
-	case !ok || wire.SameRule(rule, old):
+	ok = rule.Spare(rule.Named(), set) >= 0
+	switch {
+	case !ok || wire.SameRule(rule, old): // no warning
 	case rule.String() == old.String():
 		r.warn("key %s still needs %s, but some of them have new keys", record.Name, rule)
 	default:

@@ -30,17 +30,20 @@ import (
 // A keyClass holds the properties of a key version that determine which devices can hold it.
 type keyClass struct {
 	keyType  hsm.KeyType
-	blobKind string
+	blobKind string // the format of the wrapped key
 }
 
-// backupKeys is the result of scanning the key versions in a backup. Versions are named NAME@VERSION.
+// backupKeys is the result of scanning the key versions in a backup. Versions are named NAME@VERSION. The requested
+// versions are the live ones that [Rebuild.WithoutKeys] does not omit.
+//
+// A rebuild imports one DKEK. If the backup was made during a rekey, some versions may be wrapped only under the other.
 type backupKeys struct {
-	step      *plan.Import
+	step      *plan.Import          // the step that imports the versions
 	classes   map[keyClass][]string // the requested versions that the chosen DKEK can unwrap
 	otherDKEK []string              // the requested versions that it cannot unwrap
-	destroyed []fsm.InheritedRecord
-	leftOut   map[string]bool  // the hashes of the wrapped keys that WithoutKeys omits
-	copies    map[keyClass]int // the highest number of copies that a key of the class requires
+	destroyed []fsm.InheritedRecord // records of the destroyed versions, for the new cluster
+	leftOut   map[string]bool       // the hashes of the wrapped keys that WithoutKeys omits
+	copies    map[keyClass]int      // the highest number of copies that a key of the class requires
 }
 
 func (k *backupKeys) sortedClasses() []keyClass {
@@ -94,13 +97,13 @@ func (r *rebuilder) scanKeys(
 		return r.omits(key, v) || v.BlobUnder(kcv) == nil || (devices != nil && homes == nil)
 	}
 
-	var wanted verify.KeyVersionSet
+	var toImport verify.KeyVersionSet
 	found := &backupKeys{classes: map[keyClass][]string{}, copies: map[keyClass]int{}, leftOut: map[string]bool{}}
-	byID, unknown := map[fsm.KeyID]*fsm.Key{}, slices.Clone(r.WithoutKeys)
-	var coverage ruleCoverage
+	unknown := slices.Clone(r.WithoutKeys) // the entries that have not matched a key or version yet
+	var coverage ruleCoverage              // which versions have a rule, for the review of an unsigned backup
+	byID := map[fsm.KeyID]*fsm.Key{}
 	addKey := func(key *fsm.Key) { byID[key.ID] = key }
-	// The signature need not be required again, because the hash is compared with that of the first scan below.
-	rescanned, err := backupfile.ScanAllowUnsigned(ctx, progress, r.Backup, addKey, func(v *fsm.Version) {
+	classifyVersion := func(v *fsm.Version) {
 		key := cmp.Or(byID[v.Key], &fsm.Key{})
 		name, class := versionName(key, v), keyClass{key.Type, v.Material.BlobKind}
 		unknown = slices.DeleteFunc(unknown, func(given string) bool { return given == key.Name || given == name })
@@ -120,19 +123,22 @@ func (r *rebuilder) scanKeys(
 			found.copies[class] = max(found.copies[class], key.Policy.Copies)
 			found.classes[class] = append(found.classes[class], name)
 			if !r.local.Options.Skip(key, v) {
-				wanted.Add(asImported(key, v, kcv))
+				toImport.Add(asImported(key, v, kcv))
 				if r.backup.Unsigned() {
 					coverage.add(r.backup.State, key, v)
 				}
 			}
 		}
-	})
+	}
 
-	// WithoutKeys may also name a rule that has no key.
-	unknown = slices.DeleteFunc(unknown, func(name string) bool { return r.backup.State.Rule(name).RequiresApproval() })
+	// The signature need not be required again, because the hash must equal the one that openBackup computed.
+	rescanned, err := backupfile.ScanAllowUnsigned(ctx, progress, r.Backup, addKey, classifyVersion)
 	if err != nil || rescanned.Hash != r.backup.Hash {
 		return nil, cmp.Or(err, fmt.Errorf("%s has changed while it was read", r.Backup))
-	} else if len(unknown) > 0 {
+	}
+	// WithoutKeys may also name a rule that has no key.
+	unknown = slices.DeleteFunc(unknown, func(name string) bool { return r.backup.State.Rule(name).RequiresApproval() })
+	if len(unknown) > 0 {
 		return nil, session.Invalidf("the backup has no key %.200q to leave out", unknown[0])
 	}
 
@@ -142,7 +148,7 @@ func (r *rebuilder) scanKeys(
 	r.warnOfCoverage(coverage)
 	found.step = &plan.Import{
 		Backup: r.backup.Hash.String(), Made: time.UnixMilli(r.backup.Time).UTC(),
-		Versions: wanted.Len(), Digest: wanted.Digest(), Unsigned: r.backup.Unsigned(),
+		Versions: toImport.Len(), Digest: toImport.Digest(), Unsigned: r.backup.Unsigned(),
 	}
 	return found, r.checkLosses(found, devices)
 }
@@ -177,6 +183,8 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 		matches = matches || class.Under(kcv)
 	}
 
+	// Check the escrow file against the ceremony that wrote it, and choose the wording for a mismatch of the DKEK.
+	// Parsing fails if the DKEK comes from share files.
 	what, hint := "the share files are", "give the files of that DKEK, or another backup"
 	if file, err := escrow.Parse(escrowFile); err == nil {
 		what = "the escrow file of " + words.Time(time.UnixMilli(file.Time)) + " is"
@@ -200,7 +208,7 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 			fmt.Errorf("%s for the DKEK %v, and %s needs the DKEK %s", what, kcv, r.Backup, r.kcv()))
 	}
 
-	exposed := kcv != proven.KCV
+	exposed := kcv != proven.KCV // a rekey was replacing this DKEK, possibly after a theft
 	if exposed && view.RekeyCounts().NotRewrapped == 0 {
 		r.warn("the newer DKEK %v opens every key too: if you have its escrow files, use those", proven.KCV)
 	}
@@ -229,7 +237,7 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 			r.warn("keys of type %s wanted up to %d copies, and will want %d", class.keyType, most, len(homes))
 		}
 		switch {
-		case len(homes) == len(devices):
+		case len(homes) == len(devices): // every device is eligible
 		case homes == nil:
 			hint = "add a node whose device can, such as a temporary one with a software device, " +
 				"which sees the DKEK and converts keys (docs/repair/repair-everything.md)"

@@ -15,6 +15,10 @@ import (
 
 // checkRemovedKeys returns an error if an operator or an escrow holder has a key of a removed operator. If
 // [Rebuild.Readmit] names that person, it adds a warning instead. set is the operator set of the new nodes.
+//
+// A person has two keys: an operator key that signs approvals, and an escrow key (an age recipient) to which their
+// escrow file is encrypted. An operator may have been removed because these were stolen, so a rebuild from outdated
+// .person files must not trust them again unnoticed.
 func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 	var refused, problems []string
 	report := func(name, kind, owner string) {
@@ -64,9 +68,9 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 		fmt.Errorf("a removed key would be trusted again: %s", api.OneLine(strings.Join(problems, "; "))))
 }
 
-// removedEscrowKeys maps the age recipients of removed operators to their names. Both keys of a person are usually
-// stored together, and so are stolen together. A recipient that the operators included in an escrow after the removal
-// is omitted.
+// removedEscrowKeys maps the age recipients of removed operators to their names. last is the lost cluster's newest
+// operator set. A recipient is omitted if the operators included it in a completed escrow after the removal, and so
+// chose to trust it again.
 func (r *rebuilder) removedEscrowKeys(last fsm.OperatorSet) map[string]string {
 	owners := map[string]string{}
 	for _, record := range r.backup.State.DKEKFiles() { // oldest first

@@ -35,10 +35,9 @@ func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, 
 		return hints.Wrap(hint, errors.New("a rebuild without .person files requires your escrow file and escrow key"))
 	}
 	file, err := localfile.EscrowFile{Name: "--escrow", Content: s.DKEK.Escrow, Identities: s.EscrowKeys}.Verify(ctx)
-	if err == nil {
-		err = r.checkHoldersCurrent(file, s.People)
-	}
 	if err != nil {
+		return hints.Wrap(hint, err)
+	} else if err := r.checkHoldersCurrent(file, s.People); err != nil {
 		return hints.Wrap(hint, err)
 	}
 	if differences := operatorDifferences(confirmed, prepared); differences != nil {
@@ -47,6 +46,7 @@ func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, 
 	}
 
 	// The first person in s.People runs the plan, so choose one who must be present anyway to enter a share.
+	// s.DKEK.With names those people, if it is set. Every operator picks the alphabetically first name.
 	present := file.Names()
 	if len(s.DKEK.With) > 0 {
 		present = s.DKEK.With
@@ -61,6 +61,7 @@ func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, 
 }
 
 // checkHoldersCurrent returns an error if anything suggests that a person in file has left or has another age key.
+// current lists the confirmed operators of the lost cluster.
 func (r *rebuilder) checkHoldersCurrent(file *escrow.File, current []api.OperatorKey) error {
 	if file.Sharing.Plan.Cluster != r.backup.Cluster {
 		return fmt.Errorf("the escrow file (DKEK %v) is from another cluster than the backup (DKEK %s), "+
@@ -75,7 +76,7 @@ func (r *rebuilder) checkHoldersCurrent(file *escrow.File, current []api.Operato
 		isReplaced := func(o fsm.Operator) bool {
 			return o.Name == name && !bytes.Equal(o.Public, current[i].Public)
 		}
-		for _, set := range r.backup.Sets {
+		for _, set := range r.backup.Sets { // the history of the operator set
 			if slices.ContainsFunc(set.Operators, isReplaced) {
 				return fmt.Errorf("the operator key of %s was replaced, so their escrow key may be outdated too", name)
 			}

@@ -30,6 +30,7 @@ func (r *rebuilder) addRecords(keys *backupKeys, checkValue string, escrowFile [
 	}
 	kcv, _ := dkek.ParseKCV(checkValue) // scanKeys has checked it
 	view := r.backup.State
+	// The lost cluster's last operators are recorded with the removed ones, because the rebuild may leave some out.
 	identities := []fsm.InheritedRecord{{Origin: view.OriginID()}}
 	for _, o := range slices.Concat(view.RemovedOperators(), r.former.Operators.Operators) {
 		identities = append(identities, fsm.InheritedRecord{Operator: &o})
@@ -61,38 +62,41 @@ func (r *rebuilder) clientRecords() (grants, removals []fsm.InheritedRecord) {
 	for c := range r.backup.State.Clients() {
 		current := c.Fingerprint
 		if c.Login != nil {
-			current = c.Login.Fingerprint() // it differs if the login was changed; see clientAddition
+			current = c.Login.Fingerprint() // a changed login is restored under the fingerprint of its current settings
 		}
 		removed = append(removed, &fsm.RemovedClient{Fingerprint: current, Name: c.Name})
 		if current != c.Fingerprint && slices.Contains(r.WithoutClients, c.Name) {
 			removed = append(removed, &fsm.RemovedClient{Fingerprint: c.Fingerprint, Name: c.Name})
 		}
-		if c.Acts != (fsm.ClientActs{}) {
+		if c.Acts != (fsm.ClientActs{}) { // Acts records who added the client and who granted its permissions
 			grants = append(grants, fsm.InheritedRecord{Grant: &fsm.InheritedGrant{Client: current, Acts: c.Acts}})
 		}
 	}
-	// The new cluster records all removals at one log index, so it could not tell which are the oldest to evict.
+	// Retain only the newest removals. The new cluster records them all at one log index, so it could not determine
+	// which are the oldest to evict.
 	for _, c := range removed[max(0, len(removed)-maxRemovedClients):] {
 		removals = append(removals, fsm.InheritedRecord{RemovedClient: c})
 	}
 	return grants, removals
 }
 
-// deviceRecords returns a record for each former device in the backup, and for each member's device that is not blank.
-// The latter become former devices, and are assumed to still hold the DKEK kcv.
+// deviceRecords returns a record for each former device in the backup, which is a device that left the lost cluster.
+// The members' devices that are not blank become former devices too, and are assumed to still hold the DKEK kcv.
 func (r *rebuilder) deviceRecords(kcv dkek.KCV) (records []fsm.InheritedRecord) {
 	view := r.backup.State
 	for former := range view.FormerDevices() {
 		d, exposure := *former, former.Exposure(view)
-		if d.Name != "" {
+		if d.Name != "" { // the suffix distinguishes the member from a new node of the same name
 			d.Name = strings.TrimSuffix(d.Name, wire.PreviousMemberSuffix) + wire.PreviousMemberSuffix
 		}
 		d.KCV = exposure.KCV
 		if !exposure.Replaced {
-			d.KCV = kcv // during a rekey, it may have had either DKEK
+			// The device's DKEK was still in use. During a rekey two are in use, so assume that it has kcv.
+			d.KCV = kcv
 		}
 		if d.KCV != kcv {
-			d.Node = dkek.NodeID{} // after a restore, a member's device would be assumed to have the current DKEK
+			// Detach the device from its member, or a later restore would assume that it has the current DKEK.
+			d.Node = dkek.NodeID{}
 		}
 		records = append(records, fsm.InheritedRecord{Device: &d})
 	}

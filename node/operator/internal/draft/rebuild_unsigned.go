@@ -8,7 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// A ruleCoverage lists the key versions of an unsigned backup by whether a rule protects them.
+// A ruleCoverage lists the key versions of an unsigned backup by whether a rule protects them. Such a backup is
+// extracted from a snapshot, so anyone who could write to the snapshot can have forged it.
 //
 // A forger can free a key from its rule by omitting the rule, or by giving the wrapped key another name. No step of
 // the plan reveals either, so the review lists the versions without a rule, and the public keys of the others. The

@@ -36,7 +36,7 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 		return nil, err
 	}
 	sharing := file.Sharing.Plan
-	keys, err := r.scanKeys(ctx, dr.StartProgress, sharing.KCV.String(), content, nil)
+	keys, err := r.scanKeys(ctx, dr.StartProgress, sharing.KCV.String(), content, nil) // no devices to check
 	if err != nil {
 		return nil, err
 	}
@@ -68,6 +68,7 @@ func (r *rebuilder) describeContents(keys *backupKeys, steps []plan.Terms) (text
 			words.Count(len(names), "key version"), class.keyType, class.blobKind, wire.JoinTruncated(names)))
 	}
 
+	// Group the clients and the keys with rules by their description, and estimate the size of the encoded plan.
 	names, size := map[string][]string{}, planReserve
 	for _, step := range steps {
 		switch c := step.(type) {
@@ -79,7 +80,7 @@ func (r *rebuilder) describeContents(keys *backupKeys, steps []plan.Terms) (text
 			names[kind] = append(names[kind], c.Name)
 		}
 		encoded, _ := plan.EncodeStep(step)
-		size += len(`{"kind":"client","terms":},`) + len(encoded.Terms)
+		size += len(`{"kind":"client","terms":},`) + len(encoded.Terms) // the JSON envelope and its content
 	}
 	for _, kind := range slices.Sorted(maps.Keys(names)) {
 		texts = append(texts, kind+" "+wire.JoinTruncated(names[kind]))

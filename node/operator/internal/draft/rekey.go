@@ -23,6 +23,8 @@ import (
 // A rekey replaces the DKEK in stages. The holders deal a new DKEK, two hosts rewrap every key under it, each device is
 // provisioned again (Refill), and the keys wrapped under the former DKEK are dropped. A separate plan later retires
 // the former DKEK, which erases its shares.
+//
+// Of the two hosts, the writer commits the rewrapped keys, and the checker recomputes them as a verification.
 
 // draftRekey adds the remaining steps of a rekey, up to and including Drop.
 func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error {
@@ -31,11 +33,13 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	case r.rekeyed:
 		rekey.Former = progress.FormerKCV // an earlier plan has dealt the new DKEK
 	case progress.Step == api.RekeyDeal && len(progress.Ceremonies) > 0:
+		// Another operator may have started the same rekey. Finish the draft, so that preferWaitingPlan can compare
+		// the two plans. It returns this error if they differ.
 		r.openRekeyErr = session.NewBlocked(session.GuardOrder,
 			"end it (nodectl ceremony deny "+progress.Ceremonies[0]+"), and give the same command again",
 			errors.New("the first ceremony of another rekey is open"))
 		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
-	case progress.Step != api.RekeyDone && !r.stolen: // the DKEK of that rekey is waiting for drills
+	case progress.Step != api.RekeyDone && !r.stolen: // another rekey's DKEK is dealt, but has yet to be proven
 		return session.NewBlocked(session.GuardOrder, progress.Todo, errors.New("an earlier rekey has not ended"))
 	case progress.Step != api.RekeyDone:
 		return session.NewBlocked(session.GuardOrder,
@@ -62,11 +66,12 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 		return err
 	}
 
+	// Add a Refill step for each remaining member whose device has the former DKEK.
 	for _, software := range []bool{true, false} { // software devices first
 		for _, m := range r.Members {
 			// A device that this plan provisions before the deal will have the former DKEK too.
-			hasFormer := wire.MemberDevice(r.status, m.ID).KCV == rekey.Former ||
-				((m.Joins || r.provisions(m)) && !r.rekeyed)
+			getsFormer := (m.Joins || r.provisions(m)) && !r.rekeyed
+			hasFormer := wire.MemberDevice(r.status, m.ID).KCV == rekey.Former || getsFormer
 			if hasFormer && !m.Leaves && devicekind.Named(m.DeviceKind).Software == software {
 				r.Steps = append(r.Steps, &plan.Refill{RekeyTerms: rekey, Provision: plan.Provision{Node: m.ID}})
 				if text := describe.RekeyErasureWarning(ctx, r.Client, wire.MemberDevice(r.status, m.ID)); text != "" {
@@ -104,7 +109,7 @@ func (r *changer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) err
 // draftEscrow adds an escrow of the new DKEK and a backup, if the request names escrow holders. It returns an error if
 // they are required but missing. Recipients come only from the request, because a node could substitute its own keys.
 func (r *changer) draftEscrow(shares plan.ShareTerms, check api.RekeyCheck) error {
-	current, which := r.status.DKEK.Escrow, "former"
+	current, which := r.status.DKEK.Escrow, "former" // which describes the replaced DKEK in error messages
 	if r.stolen {
 		which = "stolen"
 	}
@@ -148,7 +153,8 @@ func (r *changer) checkRekey(ctx context.Context) (api.RekeyCheck, error) {
 	return r.Verbs.CheckRekey(ctx, verbs.Rekey{Hosts: hosts, WithoutEscrow: len(r.Escrow) > 0})
 }
 
-// checkOutages returns an error if the plan would stop at its first step, because a plan cannot accept an outage.
+// checkOutages returns an error if the rekey would make keys temporarily unavailable and the deal is the plan's first
+// step. A plan cannot accept such an outage, so it would stop immediately.
 // A plan with steps before the deal, or one that follows a theft, only gets a warning: see warnOfObstacles.
 func (r *changer) checkOutages(check api.RekeyCheck) error {
 	beginsRekey := !r.rekeyed && r.openRekeyErr == nil

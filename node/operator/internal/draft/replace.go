@@ -16,11 +16,14 @@ import (
 )
 
 // A Replacement is a request to replace one member. The fields are documented in package operator.
+//
+// A stolen member takes two plans. The first removes the member and replaces the DKEK. The second, requested with
+// Retire, erases the shares of the stolen DKEK.
 type Replacement struct {
-	Node            string
-	With            string
+	Node            string // the name or ID of the old member
+	With            string // the successor's node code or member name; optional after a theft
 	Stolen          bool
-	Hosts           api.RekeyHosts
+	Hosts           api.RekeyHosts // the members that rewrap the keys after a theft
 	Escrow          []api.EscrowPerson
 	EscrowThreshold int
 	Retire          bool
@@ -54,7 +57,8 @@ func (q Replacement) toClusterChange() ClusterChange {
 	return c
 }
 
-// A replacer is a changer for one leaving member, old, and at most one successor.
+// A replacer drafts the steps for one leaving member, old, and at most one successor. The embedded changer holds the
+// request, the cluster status and the draft.
 type replacer struct {
 	*changer
 	old api.Endpoint
@@ -81,10 +85,13 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 	}
 
 	previous, err := dr.FindPlan(ctx, q.intention())
+	if err != nil {
+		return previous, err
+	}
 	r := &replacer{dr.newChanger(q.toClusterChange(), q.intention(), st, previous), old}
 	r.leaving, r.stolen, r.rekeyed = []api.Endpoint{old}, q.Stolen, r.isRekeyed()
-	if err != nil || r.isStillEffective(previous) {
-		return previous, err
+	if r.isStillEffective(previous) {
+		return previous, nil
 	} else if r.canResume() {
 		return r.preferWaitingPlan(ctx, previous)
 	} else if findErr != nil {
@@ -105,6 +112,7 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 // isStillEffective reports whether p, the previous plan, is done and its results still hold. They may not, because a
 // new member can reuse the name, and a restore can undo the plan.
 func (r *replacer) isStillEffective(p *engine.ReviewedPlan) bool {
+	// p.Doc.KCV identifies the DKEK at the time when p was drafted. If it differs now, there has been a rekey since.
 	if !r.previousDone() || (r.Retire && p.Doc.KCV != r.status.DKEK.KCV) {
 		return false
 	}
@@ -114,7 +122,7 @@ func (r *replacer) isStillEffective(p *engine.ReviewedPlan) bool {
 	return p.Doc.Incarnation == r.status.Cluster.Incarnation && !wire.IsMember(r.status, r.old.ID) && noRekeyDue
 }
 
-// isRekeyed reports whether the current DKEK was created after the old member left, so that it cannot have seen it.
+// isRekeyed reports whether the current DKEK was created after the old member left, and so is unknown to that member.
 func (r *replacer) isRekeyed() bool {
 	d := wire.LastFormerDevice(r.status, r.old.ID)
 	replacedAt := r.status.DKEK.Rekey.ReplacedAt
@@ -124,7 +132,7 @@ func (r *replacer) isRekeyed() bool {
 
 // draft validates the replacement against the cluster status, and fills in the draft's members and steps.
 func (r *replacer) draft(ctx context.Context) error {
-	if !r.status.Restore.Possible {
+	if !r.status.Restore.Possible { // the holders' shares cannot provision a device
 		return r.cannotProvisionErr()
 	}
 	if err := r.draftMembers(ctx, "--with"); err != nil {
@@ -137,7 +145,7 @@ func (r *replacer) draft(ctx context.Context) error {
 	}
 
 	shares, _, err := r.newShareTerms(ctx)
-	switch current := r.status.DKEK; {
+	switch {
 	case err != nil:
 		return err
 	case shares.Threshold > len(shares.Holders):
@@ -149,13 +157,20 @@ func (r *replacer) draft(ctx context.Context) error {
 			return err
 		}
 		return r.draftSteps(ctx, shares)
-	case r.removesMember() || wire.LastFormerDevice(r.status, r.old.ID).KCV == current.KCV ||
-		current.Rekey.FormerKCV == "" || !wire.IsRekeyStepDone(r.status, current.Rekey.FormerKCV, api.RekeyDrop):
+	case !r.isStolenDKEKReplaced():
 		return session.NewBlocked(session.GuardOrder,
 			"see nodectl dkek status, and give the command without --retire first",
 			fmt.Errorf("the DKEK that %s has is not replaced yet, or a rekey is under way", r.old.Name))
 	}
 	return r.draftRetire(shares)
+}
+
+// isStolenDKEKReplaced reports whether the old member has left without the current DKEK, and a rekey has dropped the
+// keys that were wrapped under the former DKEK.
+func (r *replacer) isStolenDKEKReplaced() bool {
+	currentKCV, formerKCV := r.status.DKEK.KCV, r.status.DKEK.Rekey.FormerKCV
+	exposed := r.removesMember() || wire.LastFormerDevice(r.status, r.old.ID).KCV == currentKCV
+	return !exposed && formerKCV != "" && wire.IsRekeyStepDone(r.status, formerKCV, api.RekeyDrop)
 }
 
 // successorAlreadyHolder reports whether the successor holds a share that it did not receive through this replacement.

@@ -22,7 +22,8 @@ func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 	if err != nil {
 		return err
 	}
-	if wire.IsMember(st, old.ID) || wire.LastFormerDevice(st, old.ID).Open > 0 { // otherwise both are done
+	// Open is positive until an operator has recorded what became of the device.
+	if wire.IsMember(st, old.ID) || wire.LastFormerDevice(st, old.ID).Open > 0 {
 		text := fmt.Sprintf("%s (%s) will be removed permanently, and its device will be recorded as lost",
 			old.Name, old.ID)
 		if err := dr.AskToConfirm(ctx, session.TopicRemoveStolen, text); err != nil {
@@ -34,8 +35,13 @@ func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 }
 
 // findReplaced resolves q.Node to a current or former member, and fetches the cluster status from another member.
-// A former member has a Fingerprint only if it is in the caller's journal of removed members, or is still pinned.
-// The nodes whose codes are q.With or newCodes are ignored, because they may have taken over the name.
+//
+// A successor can reuse the name, and a command can be repeated after the removal. There are therefore three
+// candidates: a member pinned in the cluster file, a member that has joined since, and a former member. The successors,
+// whose node codes are q.With and newCodes, are ignored. q.Retire follows the removal, so it matches only a former
+// member.
+//
+// A former member has a Fingerprint only if it is in the caller's local journal of removed members, or is still pinned.
 func (dr *Drafter) findReplaced(
 	ctx context.Context, q Replacement, newCodes ...string,
 ) (old api.Endpoint, st api.Status, err error) {
@@ -46,7 +52,7 @@ func (dr *Drafter) findReplaced(
 	if _, err := nodecode.Parse(q.With); err != nil && q.With != "" && fsm.ValidateName(q.With) != nil {
 		return old, st, session.Invalidf("%w", err)
 	}
-	isOld := func(m api.Endpoint) bool { // false with Retire, which refers to a former member
+	isOld := func(m api.Endpoint) bool {
 		isCode := func(text string) bool { code, _ := nodecode.Parse(text); return code.ID.String() == m.ID }
 		isNew := isCode(q.With) || slices.ContainsFunc(newCodes, isCode)
 		return (m.Name == q.Node || m.ID == q.Node) && !isNew && !q.Retire
@@ -66,6 +72,7 @@ func (dr *Drafter) findReplaced(
 	case pinned.ID != "" && joined.ID != "":
 		return old, st, reusedNameErr(pinned, joined)
 	case q.Stolen && exposed && wire.IsMember(st, old.ID):
+		// The theft may refer to the former member, whose device can still hold a DKEK, or to its successor.
 		return old, st, reusedNameErr(former, old)
 	case old.ID != "": // ignore formerErr: an unreadable journal must not delay a removal
 		return old, st, nil
@@ -91,6 +98,7 @@ func (dr *Drafter) findFormer(ctx context.Context, st api.Status, name string) (
 	if err == nil {
 		m, err = journal.Read[plandoc.Member](j, "member-"+name)
 	}
+	// Ignore the devices that current members have replaced: they do not identify a former member.
 	ofMember := func(d api.FormerDevice) bool { return wire.IsMember(st, d.Node) }
 	st.DKEK.FormerDevices = slices.DeleteFunc(slices.Clone(st.DKEK.FormerDevices), ofMember)
 	d := wire.LastFormerDevice(st, name)

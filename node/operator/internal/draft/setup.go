@@ -33,7 +33,7 @@ import (
 // A Setup describes a new cluster for [Drafter.PlanSetup]. The fields are documented in package operator.
 type Setup struct {
 	Name                       string
-	Nodes                      []string
+	Nodes                      []string // the codes that "nodectl node setup" printed when it prepared each node
 	People                     []api.OperatorKey
 	Escrow                     []api.EscrowPerson
 	Threshold, EscrowThreshold int
@@ -41,9 +41,9 @@ type Setup struct {
 	Reason                     string
 	Lifetime                   time.Duration
 	NoWait                     bool
-	DKEK                       *DKEKSource
-	From                       *Rebuild
-	RequireAudit               *bool
+	DKEK                       *DKEKSource // nil generates a DKEK instead of importing one
+	From                       *Rebuild    // nil unless the set-up is a rebuild
+	RequireAudit               *bool       // nil if the operator has not decided
 	OfferAudit                 func(context.Context) (bool, error)
 	EscrowKeys                 func(context.Context) ([]*age.X25519Identity, error)
 }
@@ -58,24 +58,29 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 	if err != nil {
 		return nil, err
 	}
-	backup, err := dr.beginRebuild(ctx, s, joiningMember(codes[0]).Endpoint)
-	inheritsPeople := s.inheritsPeople()
-	var confirmed fsm.OperatorSet
-	if err == nil && inheritsPeople {
-		confirmed, err = backupfile.ConfirmedOperators(backup.backup, backup.formerFile)
-		s.People = trust.OperatorSetToWire(confirmed).Operators
-	}
+	firstNode := joiningMember(codes[0]).Endpoint
+	rebuild, err := dr.beginRebuild(ctx, s, firstNode) // nil unless s.From is set
 	if err != nil {
 		return nil, err
 	}
-	if s.RequireAudit == nil && backup != nil && backup.former.Policy.RequireAudit {
+	// A rebuild that names no people inherits the operators and the escrow holders of the lost cluster.
+	inheritsPeople := s.inheritsPeople()
+	var confirmed fsm.OperatorSet
+	if inheritsPeople {
+		if confirmed, err = backupfile.ConfirmedOperators(rebuild.backup, rebuild.formerFile); err != nil {
+			return nil, err
+		}
+		s.People = trust.OperatorSetToWire(confirmed).Operators
+	}
+	if s.RequireAudit == nil && rebuild != nil && rebuild.former.Policy.RequireAudit {
 		s.RequireAudit = new(true)
 	}
 	requireAudit := s.RequireAudit != nil && *s.RequireAudit
 
+	// Pin the first node and the operators. The cluster file has a cluster ID only once the cluster exists.
 	if file := dr.Trust.File; file == nil || file.Cluster.ID == "" {
 		err = dr.pinPrepared(ctx, codes[0], s.People)
-	} else if !clusterfile.ContainsMember(file.Cluster.Members, joiningMember(codes[0]).Endpoint) {
+	} else if !clusterfile.ContainsMember(file.Cluster.Members, firstNode) {
 		err = hints.Wrap("name a new file with --cluster or NODECTL_CLUSTER",
 			fmt.Errorf("the cluster file %s exists, and does not have the node %s", dr.Trust.Path, codes[0].Name))
 	}
@@ -87,15 +92,17 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 		return nil, err
 	}
 
-	s.DKEK, err = dr.pickSetupEscrow(ctx, s, joiningMember(codes[0]).Endpoint, backup)
-	if err == nil && inheritsPeople {
-		err = backup.fillEscrowHolders(ctx, &s, confirmed, plan.OperatorsWithoutClusterID(*dr.Trust.File.Operators))
-	}
-	if err != nil {
+	// Draft the steps.
+	if s.DKEK, err = dr.pickSetupEscrow(ctx, s, firstNode, rebuild); err != nil {
 		return nil, err
 	}
-
-	draft, err := dr.draftSetup(ctx, s, codes, backup)
+	if inheritsPeople {
+		prepared := plan.OperatorsWithoutClusterID(*dr.Trust.File.Operators)
+		if err := rebuild.fillEscrowHolders(ctx, &s, confirmed, prepared); err != nil {
+			return nil, err
+		}
+	}
+	draft, err := dr.draftSetup(ctx, s, codes, rebuild)
 	if err != nil {
 		return nil, err
 	}
@@ -108,24 +115,32 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 	// Poll for a matching plan. If there is none, the author creates it.
 	for firstTry := true; ; firstTry = false {
 		p, err := dr.findSetupPlan(ctx, draft, s.RequireAudit == nil)
-		notBegun := p == nil || !p.Approved || dr.Trust.File.Cluster.ID == ""
-		if err == nil && firstTry && notBegun {
-			err = dr.checkPrepared(ctx, requireAudit, codes...)
-			unpinned := err != nil && dr.Trust.File.Cluster.ID == ""
-			if unpinned && dr.pinPrepared(ctx, codes[0], s.People) == nil && dr.Trust.File.Cluster.ID != "" {
-				return dr.PlanSetup(ctx, s) // the author has created the cluster in the meantime
-			}
-		}
-		if p != nil && err == nil {
-			p.Backup = draft.Backup
-			dr.AddForecast(ctx, p)
-		}
-		if p == nil && err == nil && isAuthor {
-			p, err = dr.newSetupPlan(ctx, s, draft)
-		}
 		if err != nil {
 			return p, err
-		} else if p != nil {
+		}
+		notBegun := p == nil || !p.Approved || dr.Trust.File.Cluster.ID == ""
+		if firstTry && notBegun {
+			if err := dr.checkPrepared(ctx, requireAudit, codes...); err != nil {
+				if dr.Trust.File.Cluster.ID != "" {
+					return p, err
+				}
+				// The check also fails if the author has created the cluster in the meantime. If so, start again.
+				if pinErr := dr.pinPrepared(ctx, codes[0], s.People); pinErr != nil || dr.Trust.File.Cluster.ID == "" {
+					return p, err
+				}
+				return dr.PlanSetup(ctx, s)
+			}
+		}
+
+		if p != nil {
+			p.Backup = draft.Backup
+			dr.AddForecast(ctx, p)
+		} else if isAuthor {
+			if p, err = dr.newSetupPlan(ctx, s, draft); err != nil {
+				return p, err
+			}
+		}
+		if p != nil {
 			dr.AddCardWarnings(p, draft.CardWarnings)
 			return p, dr.checkRebuildOmissions(s.From, p)
 		} else if firstTry && inheritsPeople {
@@ -166,10 +181,10 @@ func (s Setup) parseNodeCodes() (codes []nodecode.Code, _ error) {
 	return codes, nil
 }
 
-// draftSetup returns a draft with all steps of a set-up, including any that are already done. backup is nil unless the
-// set-up is a rebuild.
+// draftSetup returns a draft with all steps of a set-up, including any that are already done. Init starts the cluster
+// on the first node, the others join, and Create generates or imports the DKEK. rebuild is nil unless s.From is set.
 func (dr *Drafter) draftSetup(
-	ctx context.Context, s Setup, codes []nodecode.Code, backup *rebuilder,
+	ctx context.Context, s Setup, codes []nodecode.Code, rebuild *rebuilder,
 ) (_ engine.Draft, err error) {
 	first := codes[0].ID.String()
 	d := engine.Draft{Intention: "cluster setup", Reason: s.Reason, Lifetime: s.Lifetime}
@@ -187,19 +202,19 @@ func (dr *Drafter) draftSetup(
 		return d, err
 	}
 	create := &plan.Create{Threshold: cmp.Or(s.Threshold, len(codes)/2+1), DualControl: !s.NoDualControl}
-	if create.From, err = s.DKEK.resolve(d.Members, dr.Trust.File.Operators.Operators, backup.kcv()); err != nil {
+	if create.From, err = s.DKEK.resolve(d.Members, dr.Trust.File.Operators.Operators, rebuild.kcv()); err != nil {
 		return d, err
 	}
 	d.Steps = append(d.Steps, create)
-	if backup != nil {
+	if rebuild != nil {
 		// Check for lost devices here, because the new nodes inherit those records only after they have the DKEK.
-		lost := safety.LostDevicesFromView(backup.backup.State)
+		lost := safety.LostDevicesFromView(rebuild.backup.State)
 		for _, m := range d.Members {
 			if err := verify.DeviceNotLost(lost, m.Name, m.DeviceSerial, s.Reason); err != nil {
 				return d, err
 			}
 		}
-		if err := dr.addRebuild(ctx, backup, &s, &d); err != nil {
+		if err := dr.addRebuild(ctx, rebuild, &s, &d); err != nil {
 			return d, err
 		}
 	}
@@ -255,6 +270,7 @@ func (dr *Drafter) firstOperator(people []api.OperatorKey) fsm.Operator {
 // findSetupPlan returns an existing plan that matches draft, or nil. If several match, it returns the oldest of those
 // with the most approvals. If none matches but another operator is running a conflicting set-up, it returns an error.
 // With anyAudit, a plan also matches if it adds required auditing, which its author may have chosen at a prompt.
+// The first error in listing or synchronising the plans does not stop the search, and is returned with the result.
 func (dr *Drafter) findSetupPlan(
 	ctx context.Context, draft engine.Draft, anyAudit bool,
 ) (found *engine.ReviewedPlan, _ error) {
@@ -324,7 +340,7 @@ func setupDifference(p *engine.ReviewedPlan, draft engine.Draft) string {
 
 // remainingSteps returns the steps of draft without those that a cancelled or expired plan has already completed.
 // cluster is the cluster ID and kcv is the DKEK's check value; each is empty if it does not exist yet. rebuilding
-// reports whether a rebuild is still in progress.
+// reports whether a rebuild is still in progress, which it is until its Resume step has run.
 func remainingSteps(draft engine.Draft, cluster, kcv string, rebuilding bool) []plan.Terms {
 	resume := slices.IndexFunc(draft.Steps, func(s plan.Terms) bool { _, ok := s.(*plan.Resume); return ok })
 	switch {
@@ -350,8 +366,8 @@ func (dr *Drafter) newSetupPlan(ctx context.Context, s Setup, draft engine.Draft
 			return nil, err
 		}
 		named := plan.MemberEndpoints(draft.Members)
-		if len(clusterfile.SubtractMembers(cluster.Members, named)) > 0 ||
-			sharing.KCV != "" && len(named) > len(cluster.Members) {
+		tooLateToJoin := sharing.KCV != "" && len(named) > len(cluster.Members)
+		if len(clusterfile.SubtractMembers(cluster.Members, named)) > 0 || tooLateToJoin {
 			hint := "nodectl cluster members lists them; nodectl cluster change --add adds one"
 			if sharing.KCV == "" {
 				hint = "it has no DKEK and no keys yet: wipe its nodes, move the cluster files away, and begin again"

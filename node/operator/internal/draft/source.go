@@ -15,15 +15,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// A DKEKSource specifies the escrow files or share files from which a plan imports the DKEK. The fields are documented
-// in package operator.
+// A DKEKSource specifies the files from which a plan imports the DKEK. People enter these files at the nodes while the
+// plan runs. An escrow file holds one person's share, and describes the whole escrow in unencrypted form. Without one,
+// the source is a set of share files, for which the operator must specify the nodes.
 type DKEKSource struct {
-	KCV    string
-	Escrow []byte
-	With   []string
-	At     []api.ImportPart
+	KCV    string           // the key check value that the files must produce
+	Escrow []byte           // the content of any one of the escrow files; nil for share files
+	With   []string         // the people who enter their escrow files
+	At     []api.ImportPart // how many files are entered at each node
 
-	EscrowPath string
+	EscrowPath string // the path of Escrow, or a directory from which to select it
 }
 
 // String returns the form of s that is hashed into a plan's intention. It omits the local path, and must not change, or
@@ -62,6 +63,7 @@ func (s *DKEKSource) resolve(members []plandoc.Member, operators []api.OperatorK
 	}
 	if len(s.At) == 0 { // spread the files evenly, so that each node sees as few as possible
 		for i, m := range members[:min(len(members), len(from.People))] {
+			// As in a round-robin distribution, the first nodes get one more file if there is a remainder.
 			files := (len(from.People) - i + len(members) - 1) / len(members)
 			from.At = append(from.At, api.ImportPart{Node: m.ID, Files: files})
 		}

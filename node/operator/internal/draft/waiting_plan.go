@@ -16,8 +16,11 @@ import (
 )
 
 // preferWaitingPlan returns another operator's running plan if it makes the same changes as own, the plan that the
-// caller is about to start or resume. Otherwise it returns own, or r.openRekeyErr. Without this, two operators who run
-// the same command would each wait for the other to approve a different plan.
+// caller is about to start or resume. Without this, two operators who run the same command would each wait for the
+// other to approve a different plan.
+//
+// If there is no such plan, it returns own, with a hook that repeats the search just before the caller signs. If own
+// would start a rekey while another one awaits approval, it returns r.openRekeyErr instead.
 func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.ReviewedPlan) (*engine.ReviewedPlan, error) {
 	if len(own.Steps) == 0 || !own.Mine {
 		return own, nil
@@ -47,8 +50,9 @@ func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.ReviewedPla
 
 // findWaitingPlan returns another operator's running plan that makes the same changes as own, or nil.
 //
-// The caller may approve the result without reading it, as with --yes. An equal intention is therefore not enough,
-// because a plan's author can combine any intention with any steps. It only causes a warning that names the plan.
+// The caller may approve the result without reading it, as with --yes. The plan must therefore not remain valid for
+// longer than the caller requested. Nor is it enough that the plan has the same intention (the string that identifies
+// the command), because an author can combine any intention with any steps. Such a plan only causes a warning.
 func (r *changer) findWaitingPlan(ctx context.Context, own *engine.ReviewedPlan) (*engine.ReviewedPlan, error) {
 	plans, err := r.ListPlans(ctx)
 	if err != nil {
@@ -58,7 +62,7 @@ func (r *changer) findWaitingPlan(ctx context.Context, own *engine.ReviewedPlan)
 	for _, p := range slices.Backward(plans) { // oldest first, so that all operators choose the same plan
 		expiresInTime := p.Doc.Deadline.Sub(latestDeadline) <= r.ClockSkew
 		switch {
-		case p.Mine || p.State != api.PlanRunning || p.Refusal != nil:
+		case p.Mine || p.State != api.PlanRunning || p.Refusal != nil: // not a plan that the caller can join
 		case expiresInTime && reflect.DeepEqual(r.remainingChanges(p), r.remainingChanges(own)):
 			return p, nil
 		case p.Doc.Intention == own.Doc.Intention:
@@ -69,10 +73,12 @@ func (r *changer) findWaitingPlan(ctx context.Context, own *engine.ReviewedPlan)
 	return nil, nil
 }
 
-// remainingChanges returns the parts of p's document that determine what an approval authorises. These include the
-// reason, in which a phrase can override a check such as that for a lost device, and the epoch, which decides whether
-// a reshare counts as done. Members that have already been removed are omitted, because an author removes a dead member
-// without waiting for the other operators.
+// remainingChanges returns the parts of p's document that determine what an approval authorises. The reason is included
+// because a phrase in it can override a check, such as that for a lost device. The epoch decides whether a reshare
+// counts as done.
+//
+// Members that have already been removed are omitted. An author removes a dead member without waiting for the other
+// operators, whose later drafts must still match.
 func (r *changer) remainingChanges(p *engine.ReviewedPlan) plandoc.Document {
 	changes := plandoc.Document{Epoch: p.Doc.Epoch, KCV: p.Doc.KCV, Reason: p.Doc.Reason}
 	for _, m := range p.Doc.Members {

@@ -44,9 +44,9 @@ func (s Store) Journal(fingerprint, id string) Journal {
 
 // Plans returns the plans in a person's journals whose IDs begin with prefix, indexed by ID.
 func (s Store) Plans(fingerprint, prefix string) (map[string]api.PostedPlan, error) {
-	root, ids := s.Journal(fingerprint, ""), map[string]bool{} // root is the parent directory of the journals
+	root, isDirByID := s.Journal(fingerprint, ""), map[string]bool{} // root is the parent directory of the journals
 	for path := range root.memory {
-		ids[filepath.Base(filepath.Dir(path))] = true
+		isDirByID[filepath.Base(filepath.Dir(path))] = true
 	}
 	if root.memory == nil {
 		entries, err := os.ReadDir(root.dir)
@@ -54,18 +54,18 @@ func (s Store) Plans(fingerprint, prefix string) (map[string]api.PostedPlan, err
 			return nil, err
 		}
 		for _, entry := range entries {
-			ids[entry.Name()] = entry.IsDir()
+			isDirByID[entry.Name()] = entry.IsDir()
 		}
 	}
 
 	plans := map[string]api.PostedPlan{}
-	for id, isDir := range ids {
+	for id, isDir := range isDirByID {
 		if !isDir || !strings.HasPrefix(id, prefix) {
 			continue
 		}
 		if posted, err := Read[api.PostedPlan](s.Journal(fingerprint, id), RecordPlan); err != nil {
 			return nil, err
-		} else if posted.ID == id {
+		} else if posted.ID == id { // the ID is empty if the journal has no plan record
 			plans[id] = posted
 		}
 	}
@@ -133,26 +133,28 @@ func Read[T any](j Journal, name string) (value T, err error) {
 
 // Write creates or replaces the named record. Unless the journal is in memory, it syncs the record to disk.
 func Write[T any](j Journal, name string, value T) (err error) {
-	path := filepath.Join(j.dir, name)
 	if j.memory != nil {
-		j.memory[path], err = json.Marshal(value)
+		j.memory[filepath.Join(j.dir, name)], err = json.Marshal(value)
 		return err
 	}
 
-	if name == RecordPlan { // a plan's first record
-		err = localfile.MkdirAll(j.dir)
-	}
-	if err == nil {
-		err = clusterfile.Write(path, "", value)
-	}
-	if err == nil {
-		err = atomicfile.SyncDir(j.dir)
-	}
-	if err != nil {
+	if err := j.writeFile(name, value); err != nil {
 		return hints.Wrap("keep the cluster file in a folder that you can write to, with free space",
 			fmt.Errorf("cannot write the journal of the plan: %w", err))
 	}
 	return nil
+}
+
+func (j Journal) writeFile(name string, value any) error {
+	if name == RecordPlan { // a plan's first record
+		if err := localfile.MkdirAll(j.dir); err != nil {
+			return err
+		}
+	}
+	if err := clusterfile.Write(filepath.Join(j.dir, name), "", value); err != nil { // no file name suffix
+		return err
+	}
+	return atomicfile.SyncDir(j.dir)
 }
 
 // CompareAndSwap replaces the record's value old with next. It does nothing if the value is already next. Otherwise it
