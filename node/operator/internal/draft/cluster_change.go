@@ -277,7 +277,7 @@ func (r *changer) checkEarlyRemovals() error {
 }
 
 // chooseRekey decides whether the request starts a new rekey or refers to the most recent one, in which case it sets
-// r.rekeyed. It returns an error if a new rekey is needed but the most recent one must first be finished or retired.
+// r.newDKEKDealt. It returns an error if a new rekey is needed before the most recent one is finished and retired.
 //
 // A rekey deals a new DKEK, rewraps the keys, provisions the devices again, and drops the keys that are wrapped under
 // the former DKEK. Its plan ends there. The rekey is done once a second plan has retired the former DKEK.
@@ -309,7 +309,7 @@ func (r *changer) chooseRekey() error {
 			"finish that rekey and retire its former DKEK (docs/tasks/rekey.md), and give the same command again",
 			errors.New("an earlier rekey has not ended, and other people or devices may have its new DKEK"))
 	}
-	r.rekeyed = true
+	r.newDKEKDealt = true
 	return nil
 }
 

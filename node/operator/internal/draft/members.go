@@ -33,7 +33,7 @@ type changer struct {
 	newHolders   []plandoc.Member // the nodes specified in Add
 	source       *plan.Source     // non-nil if the DKEK is imported from files
 	stolen       bool             // the leaving members were stolen
-	rekeyed      bool             // the current DKEK is already the result of the requested rekey
+	newDKEKDealt bool             // the current DKEK is already the result of the requested rekey
 	forceReshare bool             // reshare even if the holders and the threshold are unchanged
 
 	// openRekeyErr is set if another rekey waits for its first approvals. The draft can then only join that plan.
@@ -238,7 +238,7 @@ func (r *changer) checkLostDevices() error {
 	if r.stolen {
 		return nil
 	}
-	beginsRekey := r.Rekey && !r.rekeyed
+	beginsRekey := r.Rekey && !r.newDKEKDealt
 	for _, m := range r.Members {
 		getsDKEK := beginsRekey || r.provisions(m)
 		if m.Leaves || !getsDKEK {

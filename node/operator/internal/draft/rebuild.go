@@ -45,9 +45,9 @@ type Rebuild struct {
 // the DKEK. The clients and rules follow. Import then restores the keys, and Resume sets the final policy.
 type rebuilder struct {
 	Rebuild
-	backup *fsm.BackupSummary
-	former *fsm.Cluster       // the lost cluster, as recorded in the backup
-	local  engine.LocalBackup // what the engine needs to review and import the backup
+	backup     *fsm.BackupSummary
+	oldCluster *fsm.Cluster       // the lost cluster, as recorded in the backup
+	local      engine.LocalBackup // what the engine needs to review and import the backup
 
 	hasOldNodes bool                // the new cluster's command version is too old for addRecords
 	formerFile  *client.ClusterFile // the caller's cluster file for the lost cluster, or nil
@@ -78,7 +78,7 @@ func (dr *Drafter) openBackup(ctx context.Context, q Rebuild) (*rebuilder, error
 		return nil, hints.Wrap("take a newer backup", fmt.Errorf("%s was made before the cluster had a DKEK", q.Backup))
 	}
 	r := &rebuilder{Rebuild: q, backup: b}
-	r.former, _ = b.State.Cluster() // every verified backup has one
+	r.oldCluster, _ = b.State.Cluster() // every verified backup has one
 	r.local.Path, r.local.Options.Hash, r.local.Options.AcceptUnsigned = q.Backup, b.Hash, b.Unsigned()
 	return r, nil
 }
@@ -171,7 +171,7 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	if err := r.checkRemovedKeys(s, set); err != nil {
 		return err
 	}
-	if differences := operatorDifferences(r.former.Operators, set); differences != nil {
+	if differences := operatorDifferences(r.oldCluster.Operators, set); differences != nil {
 		r.warn("the operators differ from the backup's: %s", strings.Join(differences, "; "))
 	}
 
@@ -194,7 +194,7 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 
 	// Carry over the lost cluster's name, policy and thresholds.
 	policy := r.adaptPolicy(s, len(d.Members))
-	initStep.Name, initStep.RebuiltFrom = cmp.Or(s.Name, r.former.Name), r.formerIDs()
+	initStep.Name, initStep.RebuiltFrom = cmp.Or(s.Name, r.oldCluster.Name), r.formerIDs()
 	// Until the Resume step, an interim policy allows every key type in the backup and requires only one copy.
 	interim := policy
 	interim.Copies, interim.Legacy = 1, keys.legacyTypes()
@@ -213,10 +213,10 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	r.local.Summary, r.local.Status, r.local.Imported = r.backup, status, imported
 	d.Backup, r.local.Escrow = &r.local, s.DKEK.Escrow
 	resume := &plan.Resume{Policy: apiform.Policy(policy)}
-	if r.former.Policy.RequireAudit {
+	if r.oldCluster.Policy.RequireAudit {
 		resume.Policy.RequireAudit = s.RequireAudit // false is explicit, so that the review warns of it
 	}
-	d.Steps = slices.Concat(d.Steps, changes, []plan.Terms{keys.step, resume})
+	d.Steps = slices.Concat(d.Steps, changes, []plan.Terms{keys.importStep, resume})
 	return nil
 }
 
@@ -280,7 +280,7 @@ func (dr *Drafter) queryNewDevices(
 
 // adaptPolicy returns the backup's policy, relaxed with a warning where s or the number of nodes requires it.
 func (r *rebuilder) adaptPolicy(s *Setup, nodes int) fsm.Policy {
-	policy := r.former.Policy
+	policy := r.oldCluster.Policy
 	policy.Rebuilding = false
 	policy.RequireAudit = false // withRequiredAudit adds it to all steps that specify it
 	if policy.Copies > nodes {
@@ -315,7 +315,7 @@ func (r *rebuilder) chooseThreshold(who string, former dkek.Plan, given, holders
 // formerIDs returns the IDs of the previous clusters whose client tokens remain valid, newest first.
 func (r *rebuilder) formerIDs() []string {
 	ids := []string{r.backup.Cluster.String()}
-	for _, id := range r.former.RebuiltFrom {
+	for _, id := range r.oldCluster.RebuiltFrom {
 		ids = append(ids, id.String())
 	}
 	if len(ids) > fsm.MaxRebuiltFrom {

@@ -38,16 +38,16 @@ type keyClass struct {
 //
 // A rebuild imports one DKEK. If the backup was made during a rekey, some versions may be wrapped only under the other.
 type backupKeys struct {
-	step      *plan.Import          // the step that imports the versions
-	classes   map[keyClass][]string // the requested versions that the chosen DKEK can unwrap
-	otherDKEK []string              // the requested versions that it cannot unwrap
-	destroyed []fsm.InheritedRecord // records of the destroyed versions, for the new cluster
-	leftOut   map[string]bool       // the hashes of the wrapped keys that WithoutKeys omits
-	copies    map[keyClass]int      // the highest number of copies that a key of the class requires
+	importStep *plan.Import          // the step that imports the versions
+	byClass    map[keyClass][]string // the requested versions that the chosen DKEK can unwrap
+	otherDKEK  []string              // the requested versions that it cannot unwrap
+	destroyed  []fsm.InheritedRecord // records of the destroyed versions, for the new cluster
+	leftOut    map[string]bool       // the hashes of the wrapped keys that WithoutKeys omits
+	maxCopies  map[keyClass]int      // the highest number of copies that a key of the class requires
 }
 
 func (k *backupKeys) sortedClasses() []keyClass {
-	return slices.SortedFunc(maps.Keys(k.classes), func(a, b keyClass) int {
+	return slices.SortedFunc(maps.Keys(k.byClass), func(a, b keyClass) int {
 		return cmp.Or(cmp.Compare(a.keyType, b.keyType), cmp.Compare(a.blobKind, b.blobKind))
 	})
 }
@@ -56,7 +56,7 @@ func (k *backupKeys) sortedClasses() []keyClass {
 // before and after the import. A software device converts a key if more devices can then hold it.
 func (k *backupKeys) importedClasses(devices []api.Device) (before, after []api.KeyClass) {
 	for _, c := range k.sortedClasses() {
-		class := api.KeyClass{Type: string(c.keyType), BlobKind: c.blobKind, Versions: len(k.classes[c])}
+		class := api.KeyClass{Type: string(c.keyType), BlobKind: c.blobKind, Versions: len(k.byClass[c])}
 		importer, homes := wire.ChooseImportDevice(devices, class.Type, class.BlobKind)
 		if homes == nil {
 			continue
@@ -98,7 +98,7 @@ func (r *rebuilder) scanKeys(
 	}
 
 	var toImport verify.KeyVersionSet
-	found := &backupKeys{classes: map[keyClass][]string{}, copies: map[keyClass]int{}, leftOut: map[string]bool{}}
+	found := &backupKeys{byClass: map[keyClass][]string{}, maxCopies: map[keyClass]int{}, leftOut: map[string]bool{}}
 	unknown := slices.Clone(r.WithoutKeys) // the entries that have not matched a key or version yet
 	var coverage ruleCoverage              // which versions have a rule, for the review of an unsigned backup
 	byID := map[fsm.KeyID]*fsm.Key{}
@@ -120,8 +120,8 @@ func (r *rebuilder) scanKeys(
 		case v.BlobUnder(kcv) == nil:
 			found.otherDKEK = append(found.otherDKEK, name)
 		default:
-			found.copies[class] = max(found.copies[class], key.Policy.Copies)
-			found.classes[class] = append(found.classes[class], name)
+			found.maxCopies[class] = max(found.maxCopies[class], key.Policy.Copies)
+			found.byClass[class] = append(found.byClass[class], name)
 			if !r.local.Options.Skip(key, v) {
 				toImport.Add(asImported(key, v, kcv))
 				if r.backup.Unsigned() {
@@ -142,11 +142,11 @@ func (r *rebuilder) scanKeys(
 		return nil, session.Invalidf("the backup has no key %.200q to leave out", unknown[0])
 	}
 
-	for _, names := range found.classes {
+	for _, names := range found.byClass {
 		slices.Sort(names)
 	}
 	r.warnOfCoverage(coverage)
-	found.step = &plan.Import{
+	found.importStep = &plan.Import{
 		Backup: r.backup.Hash.String(), Made: time.UnixMilli(r.backup.Time).UTC(),
 		Versions: toImport.Len(), Digest: toImport.Digest(), Unsigned: r.backup.Unsigned(),
 	}
@@ -231,9 +231,9 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 	}
 	for _, class := range found.sortedClasses() {
 		keys := fmt.Sprintf("%s (%s, format %s)",
-			wire.JoinTruncated(found.classes[class]), class.keyType, class.blobKind)
+			wire.JoinTruncated(found.byClass[class]), class.keyType, class.blobKind)
 		_, homes := wire.ChooseImportDevice(devices, string(class.keyType), class.blobKind)
-		if most := found.copies[class]; homes != nil && most > len(homes) {
+		if most := found.maxCopies[class]; homes != nil && most > len(homes) {
 			r.warn("keys of type %s wanted up to %d copies, and will want %d", class.keyType, most, len(homes))
 		}
 		switch {

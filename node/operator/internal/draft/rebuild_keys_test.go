@@ -8,7 +8,7 @@ import (
 )
 
 func TestImportedClassesFollowAConversion(t *testing.T) {
-	keys := backupKeys{classes: map[keyClass][]string{{"aes-256", "card"}: {"a@1"}, {"ed25519", "card"}: {"b@1"}}}
+	keys := backupKeys{byClass: map[keyClass][]string{{"aes-256", "card"}: {"a@1"}, {"ed25519", "card"}: {"b@1"}}}
 	before, after := keys.importedClasses([]api.Device{
 		{Name: "temp", Types: []string{"aes-256"}, BlobKinds: []string{"card", "token"}},
 		{Name: "node-a", Types: []string{"aes-256"}, BlobKinds: []string{"token"}},

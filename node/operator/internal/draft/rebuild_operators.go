@@ -30,11 +30,12 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 		}
 	}
 
-	last := r.former.Operators // the newest set of the lost cluster that the caller knows of
+	// last is the newest operator set of the lost cluster that the caller knows of.
+	last, removed := r.oldCluster.Operators, r.backup.State.RemovedOperators()
 	if r.formerFile != nil && r.formerFile.Operators != nil && r.formerFile.Operators.Number > last.Number {
 		last = plan.OperatorsWithoutClusterID(*r.formerFile.Operators)
 	}
-	all := fsm.OperatorSet{Operators: slices.Concat(r.backup.State.RemovedOperators(), r.former.Operators.Operators)}
+	all := fsm.OperatorSet{Operators: slices.Concat(removed, r.oldCluster.Operators.Operators)}
 	checkKey := func(name string, public []byte) {
 		old, wasOperator := all.Find(fsm.FingerprintOf(public))
 		if _, isOperator := last.Find(fsm.FingerprintOf(public)); wasOperator && !isOperator {

@@ -32,7 +32,7 @@ func (r *rebuilder) addRecords(keys *backupKeys, checkValue string, escrowFile [
 	view := r.backup.State
 	// The lost cluster's last operators are recorded with the removed ones, because the rebuild may leave some out.
 	identities := []fsm.InheritedRecord{{Origin: view.OriginID()}}
-	for _, o := range slices.Concat(view.RemovedOperators(), r.former.Operators.Operators) {
+	for _, o := range slices.Concat(view.RemovedOperators(), r.oldCluster.Operators.Operators) {
 		identities = append(identities, fsm.InheritedRecord{Operator: &o})
 	}
 	for _, key := range view.RemovedNodeKeys() {
@@ -45,7 +45,7 @@ func (r *rebuilder) addRecords(keys *backupKeys, checkValue string, escrowFile [
 	r.local.Records = engine.InheritedRecords{
 		Batches: all.Batches, Access: slices.Concat(devices, files), LeftOut: keys.leftOut,
 	}
-	keys.step.Records = &plan.Records{
+	keys.importStep.Records = &plan.Records{
 		Digest: all.Digest.String(), Destroyed: len(keys.destroyed), Devices: len(devices), Files: len(files),
 		Clients: len(view.RemovedClients()) + len(slices.Compact(slices.Sorted(slices.Values(r.WithoutClients)))),
 		Keys:    len(view.RemovedOperators()) + len(view.RemovedNodeKeys()),
@@ -120,7 +120,7 @@ func (r *rebuilder) fileRecords(kcv dkek.KCV, escrowFile []byte) (records []fsm.
 		all = append(all, fsm.DKEKFiles{
 			Ceremony: file.Ceremony, Time: file.Time, KCV: kcv, Threshold: file.Sharing.Plan.Threshold,
 			People:    file.People,
-			Operators: slices.Concat(r.backup.State.RemovedOperators(), r.former.Operators.Operators),
+			Operators: slices.Concat(r.backup.State.RemovedOperators(), r.oldCluster.Operators.Operators),
 		})
 	}
 	for _, files := range all {
@@ -149,9 +149,9 @@ func (dr *Drafter) checkHasRecords(p *engine.ReviewedPlan, draft engine.Draft) e
 		fmt.Errorf("the plan of %s omits the records of what was removed, destroyed or exposed", p.Author))
 }
 
-// withRecordsAsIn prepares a drafted step for comparison with p: if p's Import step has no records, it strips them from
-// a drafted Import step too. [Drafter.checkHasRecords] decides whether p may omit them.
-func withRecordsAsIn(p *engine.ReviewedPlan, step plan.Terms) plan.Terms {
+// stripRecordsIfOmitted prepares a drafted step for comparison with p: if p's Import step has no records, it strips
+// them from a drafted Import step too. [Drafter.checkHasRecords] decides whether p may omit them.
+func stripRecordsIfOmitted(p *engine.ReviewedPlan, step plan.Terms) plan.Terms {
 	drafted, isImport := step.(*plan.Import)
 	if planned := plan.FindTerms[*plan.Import](p.Steps); !isImport || planned == nil || planned.Records != nil {
 		return step

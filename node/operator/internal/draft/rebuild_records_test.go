@@ -13,7 +13,7 @@ func TestAPlanMayHaveNoRecordsButNotOtherOnes(t *testing.T) {
 	for records, want := range map[*plan.Records]bool{nil: true, {Digest: "own"}: true, {Digest: "other"}: false} {
 		planned := &plan.Import{Records: records}
 		p := &engine.ReviewedPlan{Plan: &plan.Plan{Steps: []*plan.Step{{Terms: planned}}}}
-		if got := reflect.DeepEqual(withRecordsAsIn(p, drafted), planned); got != want {
+		if got := reflect.DeepEqual(stripRecordsIfOmitted(p, drafted), planned); got != want {
 			t.Errorf("a plan with the records %+v matches: %t", records, got)
 		}
 	}

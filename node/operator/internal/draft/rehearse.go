@@ -40,7 +40,7 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 	if err != nil {
 		return nil, err
 	}
-	steps, err := r.draftClientsAndRules(r.former.Operators)
+	steps, err := r.draftClientsAndRules(r.oldCluster.Operators)
 	if err != nil {
 		return nil, err
 	}
@@ -63,7 +63,7 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 // the steps may exceed the maximum size of a plan.
 func (r *rebuilder) describeContents(keys *backupKeys, steps []plan.Terms) (texts []string) {
 	for _, class := range keys.sortedClasses() {
-		names := keys.classes[class]
+		names := keys.byClass[class]
 		texts = append(texts, fmt.Sprintf("%s of type %s, for devices that read the format %s: %s",
 			words.Count(len(names), "key version"), class.keyType, class.blobKind, wire.JoinTruncated(names)))
 	}
@@ -88,5 +88,5 @@ func (r *rebuilder) describeContents(keys *backupKeys, steps []plan.Terms) (text
 	if size > api.MaxPlan {
 		r.warn("the clients and rules may not fit into one plan: see docs/repair/repair-everything.md")
 	}
-	return append(texts, "the policy: "+describe.Policy(apiform.Policy(r.former.Policy)))
+	return append(texts, "the policy: "+describe.Policy(apiform.Policy(r.oldCluster.Policy)))
 }

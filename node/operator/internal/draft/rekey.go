@@ -30,7 +30,7 @@ import (
 func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error {
 	progress, rekey := r.status.DKEK.Rekey, plan.RekeyTerms{Former: r.status.DKEK.KCV}
 	switch {
-	case r.rekeyed:
+	case r.newDKEKDealt:
 		rekey.Former = progress.FormerKCV // an earlier plan has dealt the new DKEK
 	case progress.Step == api.RekeyDeal && len(progress.Ceremonies) > 0:
 		// Another operator may have started the same rekey. Finish the draft, so that preferWaitingPlan can compare
@@ -70,7 +70,7 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	for _, software := range []bool{true, false} { // software devices first
 		for _, m := range r.Members {
 			// A device that this plan provisions before the deal will have the former DKEK too.
-			getsFormer := (m.Joins || r.provisions(m)) && !r.rekeyed
+			getsFormer := (m.Joins || r.provisions(m)) && !r.newDKEKDealt
 			hasFormer := wire.MemberDevice(r.status, m.ID).KCV == rekey.Former || getsFormer
 			if hasFormer && !m.Leaves && devicekind.Named(m.DeviceKind).Software == software {
 				r.Steps = append(r.Steps, &plan.Refill{RekeyTerms: rekey, Provision: plan.Provision{Node: m.ID}})
@@ -114,7 +114,7 @@ func (r *changer) draftEscrow(shares plan.ShareTerms, check api.RekeyCheck) erro
 		which = "stolen"
 	}
 	switch {
-	case current != nil && r.rekeyed: // the new DKEK already has an escrow
+	case current != nil && r.newDKEKDealt: // the new DKEK already has an escrow
 		return nil
 	case len(r.Escrow) == 0 && current != nil:
 		return verify.EscrowRequiredError(strings.Join(current.People, ", "), which)
@@ -157,7 +157,7 @@ func (r *changer) checkRekey(ctx context.Context) (api.RekeyCheck, error) {
 // step. A plan cannot accept such an outage, so it would stop immediately.
 // A plan with steps before the deal, or one that follows a theft, only gets a warning: see warnOfObstacles.
 func (r *changer) checkOutages(check api.RekeyCheck) error {
-	beginsRekey := !r.rekeyed && r.openRekeyErr == nil
+	beginsRekey := !r.newDKEKDealt && r.openRekeyErr == nil
 	if len(check.Outages) == 0 || r.stolen || !beginsRekey {
 		return nil
 	}

@@ -89,7 +89,7 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 		return previous, err
 	}
 	r := &replacer{dr.newChanger(q.toClusterChange(), q.intention(), st, previous), old}
-	r.leaving, r.stolen, r.rekeyed = []api.Endpoint{old}, q.Stolen, r.isRekeyed()
+	r.leaving, r.stolen, r.newDKEKDealt = []api.Endpoint{old}, q.Stolen, r.isRekeyed()
 	if r.isStillEffective(previous) {
 		return previous, nil
 	} else if r.canResume() {
@@ -117,7 +117,7 @@ func (r *replacer) isStillEffective(p *engine.ReviewedPlan) bool {
 		return false
 	}
 	m, _ := p.Member(r.old.ID)
-	rekeyed := r.rekeyed || (m.Stolen && p.Doc.KCV != r.status.DKEK.KCV)
+	rekeyed := r.newDKEKDealt || (m.Stolen && p.Doc.KCV != r.status.DKEK.KCV)
 	noRekeyDue := !r.stolen || r.Retire || rekeyed
 	return p.Doc.Incarnation == r.status.Cluster.Incarnation && !wire.IsMember(r.status, r.old.ID) && noRekeyDue
 }

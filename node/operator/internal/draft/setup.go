@@ -72,7 +72,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 		}
 		s.People = trust.OperatorSetToWire(confirmed).Operators
 	}
-	if s.RequireAudit == nil && rebuild != nil && rebuild.former.Policy.RequireAudit {
+	if s.RequireAudit == nil && rebuild != nil && rebuild.oldCluster.Policy.RequireAudit {
 		s.RequireAudit = new(true)
 	}
 	requireAudit := s.RequireAudit != nil && *s.RequireAudit
@@ -328,7 +328,7 @@ func setupDifference(p *engine.ReviewedPlan, draft engine.Draft) string {
 		return "the backup, which was made at " + words.Time(s.Made)
 	}
 	for i, s := range steps[:min(len(steps), len(p.Steps))] {
-		if encoded, _ := plan.EncodeStep(withRecordsAsIn(p, s)); !reflect.DeepEqual(encoded, p.Doc.Steps[i]) {
+		if encoded, _ := plan.EncodeStep(stripRecordsIfOmitted(p, s)); !reflect.DeepEqual(encoded, p.Doc.Steps[i]) {
 			return p.Steps[i].String()
 		}
 	}
