@@ -16,8 +16,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
-// stepApprover is the [verbs.Approver] for one step of the author's plan. It approves the ceremonies that the step's
-// verbs open, and signs only through the gate.
+// stepApprover is the [verbs.Approver] with which a plan's author executes one step.
+//
+// A verb here is an operator action from package verbs, such as a reshare. It opens a ceremony and passes it to an
+// Approver. The author has already reviewed the plan, so stepApprover leaves the decision to the run's gate, which
+// signs a ceremony only if it matches the step. A ceremony's reason text identifies its plan and step.
 type stepApprover struct {
 	run  *Run
 	step *plan.Step
@@ -64,8 +67,8 @@ func (a stepApprover) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony
 }
 
 // SendGuarded calls send, and approves the ceremony that dual control may open for the request. It does not wait for
-// other approvals, but returns the node's error, whose Pending field identifies the ceremony. The last parameter is
-// unused because the gate compares the permit with the step.
+// other approvals, but returns the node's error, whose Pending field identifies the ceremony. The last parameter, a
+// check of the ceremony's permit, is unused because the gate compares the permit with the step.
 func (a stepApprover) SendGuarded(
 	ctx context.Context, send func(context.Context) error, _ func(*fsm.Permit) bool,
 ) error {
@@ -82,13 +85,16 @@ func (a stepApprover) SendGuarded(
 
 	// The request requires approvals.
 	c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: apiErr.Pending.Ceremony})
-	if err == nil && c.Reason != a.step.CeremonyTerms().Reason {
+	if err != nil {
+		return err
+	} else if c.Reason != a.step.CeremonyTerms().Reason {
 		const hint = "run nodectl ceremony approve %.32[1]s or nodectl ceremony deny %.32[1]s, " +
 			"and give the same command again"
 		id := api.OneLine(c.ID)
-		err = hints.Wrap(fmt.Sprintf(hint, id),
+		return hints.Wrap(fmt.Sprintf(hint, id),
 			fmt.Errorf("ceremony %.32s already asks for the same change outside this plan", id))
-	} else if err == nil && !r.hasSigned(c) {
+	}
+	if !r.hasSigned(c) {
 		_, err = r.verbsFor(a.step).ApproveOpened(ctx, c)
 	}
 	return cmp.Or(err, sendErr)

@@ -16,6 +16,9 @@ import (
 // This file speeds up plans with many changes. A Raft follower learns of a commit up to 100 ms after the leader, and
 // delays its responses until then, so alternating between writes and reads would be slow. Instead, the author opens
 // several ceremonies, checks all of them, and then signs all of them. Keys are also read and created in batches.
+//
+// The author is the operator whose program executes the plan. The gate checks each ceremony against the plan before
+// signing it. A group is a sequence of steps that may run in any order.
 
 const (
 	// maxParallelKeyCreates limits how many keys are created concurrently.
@@ -26,7 +29,8 @@ const (
 	fastCreationLimit = 500 * time.Millisecond
 )
 
-// preferLeader sends the requests of a long plan of changes to the leader, which learns of commits first.
+// preferLeader directs requests to the leader, which learns of commits first. It does so only for a long plan: one in
+// which a batchable change follows the next maxOpenSteps steps.
 func (r *Run) preferLeader(ctx context.Context) {
 	if rest := r.plan.Steps[r.next:]; len(rest) <= maxOpenSteps || !rest[maxOpenSteps].IsBatchableChange() {
 		return
@@ -43,7 +47,8 @@ func (r *Run) preferLeader(ctx context.Context) {
 func (r *Run) tryPostpone(step *plan.Step, c api.Ceremony) bool {
 	// Postponing is safe only if the other approvers wait for the author, so that they cannot complete c meanwhile.
 	req, err := fsm.ParseCeremonyRequest(c.Open)
-	if err != nil || r.postponed == nil || !step.IsBatchableChange() || !gate.NeedsAuthorApproval(step, c, req) {
+	batching := r.postponed != nil && step.IsBatchableChange()
+	if err != nil || !batching || !gate.NeedsAuthorApproval(step, c, req) {
 		return false
 	}
 	r.postponed[step] = c
@@ -64,7 +69,7 @@ func (r *Run) signPostponed(ctx context.Context, open []startedStep) (*plan.Step
 	r.precheck(ctx, ceremonies)
 	defer r.muteVerbs()()
 	for i, step := range steps {
-		ceremonies[i].Warnings = nil // the verb has already shown the warnings
+		ceremonies[i].Warnings = nil // already shown when the ceremony was opened
 		_, err := r.Poll(ctx, noTimeout, func() (bool, error) {
 			_, err := r.verbsFor(step).ApproveOpened(ctx, ceremonies[i])
 			return true, err // Poll is used only to retry transient errors
@@ -98,7 +103,7 @@ type keyResults map[*plan.Step]keyResult
 // That saves requests when the steps are sorted by key name.
 func (v *memberView) showKey(ctx context.Context, step *plan.Step) (api.Key, error) {
 	name := step.Terms.(*plan.KeyChange).After.Name
-	if step.Ceremony != 0 || name == "" {
+	if hasCeremony := step.Ceremony != 0; hasCeremony || name == "" {
 		return v.Client.KeyShow(ctx, api.KeyQuery{Key: name})
 	} else if known, ok := v.cachedKeys[step]; ok {
 		return known.key, known.err
@@ -112,25 +117,26 @@ func (v *memberView) showKey(ctx context.Context, step *plan.Step) (api.Key, err
 	if err != nil {
 		return api.Key{}, err
 	}
-	for _, s := range step.Plan.Steps[step.Index:] {
-		c, ok := s.Terms.(*plan.KeyChange)
-		if !ok || s.GroupStart != step.GroupStart {
+	for _, candidate := range step.Plan.Steps[step.Index:] {
+		change, ok := candidate.Terms.(*plan.KeyChange)
+		if !ok || candidate.GroupStart != step.GroupStart {
 			break
 		}
-		offPage := c.After.Name < name || (page.Next != "" && c.After.Name > page.Next)
-		if s != step && offPage {
+		offPage := change.After.Name < name || (page.Next != "" && change.After.Name > page.Next)
+		if candidate != step && offPage {
 			break
 		}
-		v.cachedKeys[s] = keyResult{err: &api.Error{Code: api.CodeNotFound}}
-		if i := slices.IndexFunc(page.Keys, func(k api.Key) bool { return k.Name == c.After.Name }); i >= 0 {
-			v.cachedKeys[s] = keyResult{key: page.Keys[i]}
+		// The name is within the page's range, so the key exists only if the page lists it.
+		v.cachedKeys[candidate] = keyResult{err: &api.Error{Code: api.CodeNotFound}}
+		if i := slices.IndexFunc(page.Keys, func(k api.Key) bool { return k.Name == change.After.Name }); i >= 0 {
+			v.cachedKeys[candidate] = keyResult{key: page.Keys[i]}
 		}
 	}
 	return v.cachedKeys[step].key, v.cachedKeys[step].err
 }
 
-// createKey creates the key of the step r.due[0]. It may create the keys of the following steps concurrently, and
-// stores those results in r.created until it is called for their steps.
+// createKey creates the key of the current step, r.unstarted[0]. It may create the keys of the following steps
+// concurrently, and stores those results in r.createdAhead until it is called for their steps.
 func (r *Run) createKey(ctx context.Context) error {
 	if result, sent := r.created[r.due[0]]; sent {
 		delete(r.created, r.due[0]) // a retry must send the request again
@@ -150,7 +156,7 @@ func (r *Run) createKey(ctx context.Context) error {
 	return results[0].err
 }
 
-// nextKeyBatch returns the due steps whose keys are to be created together. Requests that queue at a slow device could
+// nextKeyBatch returns the steps whose keys are to be created together. Requests that queue at a slow device could
 // time out, so a batch has several steps only if the previous batch was fast. An RSA key is always created alone.
 func (r *Run) nextKeyBatch() []*plan.Step {
 	steps := r.due[:min(len(r.due), maxParallelKeyCreates)]

@@ -17,6 +17,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
+// This file stops plans that are cancelled or infeasible. A cancellation is a signed report, which the members relay
+// to everyone who follows the plan. A plan is infeasible if a change in the cluster, such as an unplanned reshare, has
+// made one of its remaining steps impossible.
+
 // ErrPlanCancelled means that the caller or an operator has cancelled the plan.
 var ErrPlanCancelled = errors.New("the plan was cancelled")
 
@@ -31,8 +35,9 @@ func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string)
 	if err != nil {
 		return err
 	}
+	// recordDecision has added the signed cancellation to p.Reports.
 	decision.Signature, decision.Done = reportOf(p.Reports, own).Signature, p.Done
-	if p.post(ctx, e.Client, e.remainingMembers(p), decision) == nil {
+	if received := p.post(ctx, e.Client, e.remainingMembers(p), decision); received == nil {
 		e.Warnf("no node has taken the cancellation: tell the other approvers yourself")
 	}
 	if e.Trust.File.Cluster.ID == "" {
@@ -41,7 +46,8 @@ func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string)
 	list, err := e.Client.CeremonyList(e.WithTrace(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	for _, c := range list.Ceremonies {
 		if step := p.StepForReason(c.Reason); step != nil {
-			err = errors.Join(err, e.denyStep(ctx, step, c.ID, decision.Detail))
+			denyErr := e.denyStep(ctx, step, c.ID, decision.Detail)
+			err = errors.Join(err, denyErr)
 		}
 	}
 	return err
@@ -54,7 +60,7 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 		return err
 	}
 	if req, err := fsm.ParseCeremonyRequest(c.Open); err != nil || step.Plan.StepForReason(req.Reason) != step {
-		return err // nil if the list, which is not signed, attributed the ceremony to the wrong step
+		return err // nil if the node's unsigned ceremony list attributed the ceremony to the wrong step
 	} else if c.State == api.CeremonyApproved && req.Permit == nil { // an approved permit can still be denied
 		e.Notef("%s is already approved, and goes on: nodectl ceremony show %s", step, c.ID)
 		return nil
@@ -82,14 +88,15 @@ func cancellationErr(r api.PlanReport) error {
 }
 
 // detectInfeasible sets r.plan.infeasibleErr if a majority of the members shows that a remaining step cannot be
-// executed. If too few members respond, the plan stays valid. That is safe because the gate also refuses such a step.
+// executed. If too few members respond, the plan stays valid. That is safe because package gate, which checks each
+// ceremony before it is signed, also refuses such a step.
 func (r *Run) detectInfeasible(ctx context.Context) {
 	var infeasibleErr error
 	confirmed, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *memberView) (bool, error) {
 		ctx, cancel := approvalwait.WithTimeout(ctx, gate.LagTimeout)
 		defer cancel()
 		for _, step := range r.plan.Steps[r.next:] {
-			s, ok := step.Terms.(plan.FeasibilityChecker)
+			checker, ok := step.Terms.(plan.FeasibilityChecker)
 			if !ok {
 				continue
 			}
@@ -97,7 +104,7 @@ func (r *Run) detectInfeasible(ctx context.Context) {
 			if err != nil {
 				return false, err
 			}
-			if stepErr := s.CheckFeasible(st, step); stepErr != nil {
+			if stepErr := checker.CheckFeasible(st, step); stepErr != nil {
 				// A step that is done need not be feasible any more.
 				if done, err := r.plan.runners[step.Index].done(ctx, v, step); err != nil || !done {
 					infeasibleErr = cmp.Or(infeasibleErr, stepErr)
@@ -115,7 +122,9 @@ func (r *Run) detectInfeasible(ctx context.Context) {
 // refuseInfeasible sets the Refusal of each unfinished plan that detectInfeasible finds to be infeasible.
 func (e *Engine) refuseInfeasible(ctx context.Context, plans ...*ReviewedPlan) {
 	for _, p := range plans {
-		if p.Refusal == nil && p.State != api.PlanDone && p.Doc.Cluster != "" { // a set-up may have no cluster yet
+		// A plan without a cluster ID creates the cluster, so there may be no members to query yet.
+		if p.Refusal == nil && p.State != api.PlanDone && p.Doc.Cluster != "" {
+			// This temporary run executes nothing. It only holds the cache of the members' responses.
 			r := &Run{Engine: e, plan: p, next: max(p.Done, 0), failures: map[string]int{}}
 			r.invalidateViews()
 			r.detectInfeasible(ctx)

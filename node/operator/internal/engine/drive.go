@@ -17,7 +17,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// This file is the author's side of a run. It starts each step, waits for the step's ceremony, and confirms the result.
+// This file executes a plan for its author. It starts each step, waits for the step's ceremony, and confirms that a
+// majority of the members shows the result.
+//
+// Consecutive steps that may run in any order form a group, whose ceremonies are opened in batches. Each step has a
+// [runner], which calls a verb: an operator action from package verbs, such as a reshare.
 
 // maxOpenSteps limits how many ceremonies a plan has open at a time, which leaves capacity for unrelated ceremonies.
 const maxOpenSteps = fsm.MaxOpenCeremonies / 2
@@ -37,7 +41,7 @@ func (r *Run) drive(ctx context.Context) error {
 			end++
 		}
 		if _, ok := steps[r.next].Terms.(plan.FeasibilityChecker); ok {
-			r.detectInfeasible(ctx)
+			r.detectInfeasible(ctx) // stores its finding in r.plan, which makes CheckPlanStillValid fail
 		}
 		if step, err := r.driveGroup(ctx, steps[r.next:end]); err != nil {
 			return withResumeHint(fmt.Errorf("%s: %w", step, err))
@@ -77,7 +81,7 @@ func (r *Run) driveGroup(ctx context.Context, group []*plan.Step) (*plan.Step, e
 			return step, err
 		}
 	}
-	for r.due = due; len(r.due) > 0; {
+	for r.due = due; len(r.due) > 0; { // driveBatch removes the steps that it starts
 		if step, err := r.driveBatch(ctx); err != nil {
 			return step, err
 		}
@@ -85,11 +89,11 @@ func (r *Run) driveGroup(ctx context.Context, group []*plan.Step) (*plan.Step, e
 	return nil, nil
 }
 
-// driveBatch starts steps from r.due until maxOpenSteps of them have a ceremony or none is left, and then completes
-// them. On error, it also returns the step that failed.
+// driveBatch starts steps from r.unstarted until maxOpenSteps of them have a ceremony or none is left, and then
+// completes them. On error, it also returns the step that failed.
 func (r *Run) driveBatch(ctx context.Context) (*plan.Step, error) {
 	var open []startedStep
-	r.postponed = map[*plan.Step]api.Ceremony{}
+	r.postponed = map[*plan.Step]api.Ceremony{} // collects the ceremonies that signPostponed signs together
 	for ; len(r.due) > 0 && len(open) < maxOpenSteps; r.due = r.due[1:] {
 		started, err := r.resumeStep(ctx, r.due[0])
 		if err == nil && started.ceremonyID == "" {
@@ -123,14 +127,16 @@ func (r *Run) resumeStep(ctx context.Context, step *plan.Step) (none startedStep
 	c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: signed.Ceremony})
 	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return none, nil
+	} else if err != nil {
+		return none, err
 	}
 
 	// If the ceremony ended long ago and the step is still not done, its result was lost, unless it awaits a proof.
-	recent := c.EndedAt == nil || time.Since(*c.EndedAt) < verbs.StallTimeout ||
+	resultExpected := c.EndedAt == nil || time.Since(*c.EndedAt) < verbs.StallTimeout ||
 		c.Outcome == string(fsm.OutcomeUnproven)
 	unsigned := c.State == api.CeremonyOpen && !r.hasSigned(c)
-	if err != nil || c.State == api.CeremonyFailed || unsigned || !recent {
-		return none, err
+	if c.State == api.CeremonyFailed || unsigned || !resultExpected {
+		return none, nil
 	}
 	return startedStep{Step: step, ceremonyID: c.ID}, nil
 }
@@ -155,6 +161,7 @@ func (r *Run) startStep(ctx context.Context, step *plan.Step) (started startedSt
 			r.reportProgress(fmt.Sprintf("%s: %s", step, waitErr))
 			return false, nil
 		} else if apiErr, ok := errors.AsType[*api.Error](err); ok && apiErr.Pending != nil {
+			// Dual control has opened a ceremony instead of executing the request.
 			started = startedStep{Step: step, ceremonyID: apiErr.Pending.Ceremony, isPermit: true}
 			return true, nil
 		} else if err == nil || errors.Is(err, session.ErrUnchanged) {
@@ -167,6 +174,8 @@ func (r *Run) startStep(ctx context.Context, step *plan.Step) (started startedSt
 	return started, err
 }
 
+// participateIfValid checks that the plan may continue, and then does the author's local work for the step, such as
+// collecting escrow files.
 func (r *Run) participateIfValid(ctx context.Context, step *plan.Step) error {
 	if err := r.CheckPlanStillValid(ctx); err != nil {
 		return err
@@ -203,7 +212,7 @@ func (r *Run) completeStep(ctx context.Context, started startedStep) error {
 	default:
 		_, err = r.verbsFor(started.Step).Wait(ctx, c)
 	}
-	if plan.StepSource(started.Step) != nil && c.State == api.CeremonyFailed {
+	if readsDKEKFromFiles := plan.StepSource(started.Step) != nil; readsDKEKFromFiles && c.State == api.CeremonyFailed {
 		return hints.Wrap("give the same command again, and enter the files and --with names that it prints", err)
 	}
 	return err
@@ -218,8 +227,8 @@ func (r *Run) awaitProof(ctx context.Context, step *plan.Step) error {
 		if err := r.CheckPlanStillValid(ctx); err != nil {
 			return false, err
 		}
-		now, err := r.Client.DKEKStatus(ctx)
-		return now.Unproven == 0, err
+		status, err := r.Client.DKEKStatus(ctx)
+		return status.Unproven == 0, err
 	})
 	return err
 }

@@ -10,7 +10,7 @@
 //
 // The package maintains these invariants:
 //
-//   - Every approval of a ceremony goes through package gate.
+//   - Every approval of a ceremony goes through package gate, which checks the ceremony against the plan.
 //   - A step counts as done only when a majority of the members shows its result, because a single node may be
 //     malicious. [Run.hasState] has the exceptions.
 //   - The caller's decisions and progress are recorded in a local journal, so that an interrupted run can be resumed.
@@ -48,22 +48,23 @@ func New(s *session.Session) *Engine {
 	return &Engine{Session: s, journals: journal.Open(s.Trust.Path)}
 }
 
-// ReviewedPlan is a plan together with its review and its state, as known to the caller. The fields from Author to
-// Refusal are documented at the type Plan of package operator.
+// ReviewedPlan is a plan together with its state, as known to the caller, and its review: the explanation that the
+// caller reads before approving.
 type ReviewedPlan struct {
 	*plan.Plan
 
-	Author         string
-	Mine, Approved bool
-	Lines          []review.Line
-	StepReviews    []review.Step
-	State          api.PlanState
-	Done           int
-	Reports        []api.PlanReport
-	Refusal        error
+	Author      string        // the author's name
+	Mine        bool          // the caller is the author
+	Approved    bool          // the journal records the caller's approval
+	Lines       []review.Line // the review of the plan as a whole
+	StepReviews []review.Step
+	State       api.PlanState
+	Done        int              // the number of finished steps
+	Reports     []api.PlanReport // each person's approval or cancellation, and their progress
+	Refusal     error            // why the plan cannot be approved or continued; nil if it can
 
 	Backup        *LocalBackup       // the backup for a rebuild; nil if the caller has not supplied it
-	After         *safety.Projection // the protections after the plan; nil if they are not known
+	After         *safety.Projection // the predicted state of the cluster after the plan; nil if unknown
 	forecast      []review.Line      // the review lines that AddForecast computes
 	drafted       bool               // NewPlan created this plan, so its author may not have signed it yet
 	previous      *ReviewedPlan      // the author's last plan with the same intention, if this one is a draft
@@ -83,26 +84,27 @@ func parseForReview(content []byte) (*ReviewedPlan, error) {
 	p := &ReviewedPlan{Plan: parsed}
 	rebuilds := plan.FindTerms[*plan.Import](p.Steps) != nil
 	for _, step := range p.Steps {
-		next := newRunner(step.Terms)
-		if rebuilds && step.IsBatchableChange() {
-			next = restoreRunner{next}
+		stepRunner := newRunner(step.Terms)
+		if rebuilds && step.IsBatchableChange() { // the step restores a client or a rule from the backup
+			stepRunner = restoreRunner{stepRunner}
 		}
-		p.runners = append(p.runners, next)
+		p.runners = append(p.runners, stepRunner)
 	}
 	return p, nil
 }
 
 // Draft is the input from which [Engine.NewPlan] creates a plan.
 type Draft struct {
-	Intention, Reason string
-	Lifetime          time.Duration    // 0 means 24 hours
-	Members           []plandoc.Member // NewPlan adds any other pinned members
-	Steps             []plan.Terms
-	Previous          *ReviewedPlan // the caller's last plan with the same intention, or nil
-	Backup            *LocalBackup
+	Intention string // what the plan is to achieve; a repeated command finds its plan by this text
+	Reason    string
+	Lifetime  time.Duration    // 0 means 24 hours
+	Members   []plandoc.Member // NewPlan adds any other pinned members
+	Steps     []plan.Terms
+	Previous  *ReviewedPlan // the caller's last plan with the same intention, or nil
+	Backup    *LocalBackup
 
-	// CardWarnings are added to the review of each node's adoption, by node ID. They are not signed: every operator
-	// derives them from the node's inventory.
+	// CardWarnings are added to the review of each step that adopts the existing keys on a node's card, by node ID.
+	// They are not signed: every operator derives them from the node's inventory.
 	CardWarnings map[string][]string
 }
 
@@ -179,16 +181,16 @@ func (e *Engine) FindPlan(ctx context.Context, intention string) (*ReviewedPlan,
 	if err != nil {
 		return nil, err
 	}
-	plans, err := e.reviewAll(stored, own)
+	plans, err := e.reviewAll(stored, own) // plans is empty on error
 	for _, p := range plans {
 		ofThisCluster := p.Doc.Cluster == "" || p.Doc.Cluster == e.Trust.File.Cluster.ID // a set-up has no cluster ID
 		if p.Doc.Intention == intention && p.Approved && ofThisCluster {
-			err := e.SyncPlan(ctx, p)
+			syncErr := e.SyncPlan(ctx, p)
 			e.refuseInfeasible(ctx, p)
 			if p.infeasibleErr != nil {
 				e.Notef("plan %.16s is not resumed: %v", p.ID, p.infeasibleErr)
 			}
-			return p, err
+			return p, syncErr
 		}
 	}
 	return nil, err

@@ -28,10 +28,14 @@ import (
 // This file exchanges plans and reports between the people who follow a plan. Their programs post both to the members,
 // which hold them only in memory. A report contains a person's signature of their approval or cancellation, and their
 // progress, which is not signed.
+//
+// The author is the operator whose program executes the plan. The caller is the person whose program this is, and the
+// journal is the caller's local record of their plans and decisions.
 
 const (
 	memberTimeout = 3 * time.Second // how long queryMembers waits for a member
 	PostInterval  = time.Second     // how often a run posts its progress
+	unknownAge    = -1              // the AgeSeconds of a stored report
 )
 
 // queryMembers calls query concurrently for each member, with a context that directs requests to that member and times
@@ -88,6 +92,8 @@ func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*Reviewe
 	if err != nil {
 		return nil, err
 	}
+
+	// List each member's plans, and download the documents that are missing from the journal.
 	perMember := queryMembers(ctx, e.Trust.Members(), func(ctx context.Context) (found []api.PostedPlan, _ error) {
 		list, err := e.Client.PlanList(ctx)
 		for _, posted := range list.Plans {
@@ -102,6 +108,8 @@ func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*Reviewe
 		}
 		return found, err
 	})
+
+	// Merge all copies of each plan.
 	for _, posted := range slices.Concat(perMember...) {
 		if api.PlanID(posted.Document) != posted.ID { // a missing or forged document must not replace a valid one
 			posted.Document = byID[posted.ID].Document
@@ -147,8 +155,8 @@ func (p *ReviewedPlan) verifyReports(operators []api.OperatorKey, reports []api.
 		signer, ok := plandoc.VerifySigner(operators, signatureDomain(r.PlanProgress), p.ID, r.Fingerprint, r.Signature)
 		if ok {
 			r.Name = signer.Name
-		} else if signer.Name != "" || !slices.Contains(clients, r.Fingerprint) {
-			continue // the report is forged, or is not from an approver
+		} else if namesOperator := signer.Name != ""; namesOperator || !slices.Contains(clients, r.Fingerprint) {
+			continue // the operator's signature is forged, or the report is not from an approver
 		} else {
 			r.Signature = nil
 		}
@@ -160,6 +168,7 @@ func (p *ReviewedPlan) verifyReports(operators []api.OperatorKey, reports []api.
 		}
 		r.Name, r.Detail = api.OneLine(r.Name), api.OneLine(r.Detail)
 		r.Done = min(max(r.Done, 0), len(p.Steps))
+
 		other, known := newest[r.Fingerprint]
 		supersedes := r.State == api.PlanCancelled || (other.State != api.PlanCancelled && isNewer(r, other))
 		if !known || supersedes {
@@ -178,7 +187,7 @@ func isNewer(a, b api.PlanReport) bool {
 
 // forStorage returns r without its age and progress, which would become stale.
 func forStorage(r api.PlanReport) api.PlanReport {
-	r.AgeSeconds, r.Done = -1, 0
+	r.AgeSeconds, r.Done = unknownAge, 0
 	if r.State != api.PlanCancelled {
 		r.State, r.Detail = api.PlanStopped, ""
 	}
@@ -216,7 +225,8 @@ func (e *Engine) SyncPlan(ctx context.Context, p *ReviewedPlan) error {
 	own, members := p.Doc.Author, e.remainingMembers(p)
 	j := e.journals.Journal(own, p.ID)
 	cancellation, err := journal.Read[api.PlanReport](j, journal.RecordCancel)
-	if err != nil || cancellation.Signature != nil || !p.Mine || !p.Approved {
+	approvedAsAuthor := p.Mine && p.Approved
+	if err != nil || cancellation.Signature != nil || !approvedAsAuthor {
 		return err
 	}
 	for _, list := range queryMembers(ctx, members, e.Client.PlanList) {
@@ -283,18 +293,19 @@ func missingApprovers(step *plan.Step, c api.Ceremony) (people []fsm.Operator) {
 	case *plan.KeyChange:
 		rule = describe.RuleFromWire(s.Rule)
 	}
-	add := func(needed int, candidates []fsm.Operator) {
-		rest := slices.DeleteFunc(slices.Clone(candidates), func(o fsm.Operator) bool {
+	addIfTooFewApproved := func(needed int, candidates []fsm.Operator) {
+		pending := slices.DeleteFunc(slices.Clone(candidates), func(o fsm.Operator) bool {
 			return wire.IsApprovedBy(c, o.Fingerprint().String())
 		})
-		if len(candidates)-len(rest) < needed {
-			people = append(people, rest...)
+		if approved := len(candidates) - len(pending); approved < needed {
+			people = append(people, pending...)
 		}
 	}
 	if (&fsm.CeremonyRequest{Kind: step.Ceremony}).NeedsOperators(&fsm.RuleRecord{Rule: rule}) {
-		add(step.Operators.Approvals, step.Operators.Operators)
+		addIfTooFewApproved(step.Operators.Approvals, step.Operators.Operators)
 	}
-	add(rule.Approvals, slices.DeleteFunc(rule.Named(), func(o fsm.Operator) bool {
+	// A rule may forbid approval by the requester, who in a plan is the author.
+	addIfTooFewApproved(rule.Approvals, slices.DeleteFunc(rule.Named(), func(o fsm.Operator) bool {
 		return rule.ExcludesAsker && o.Fingerprint().String() == step.Plan.Doc.Author
 	}))
 	return people

@@ -16,21 +16,28 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// AddForecast adds the plan's expected effects to its review, such as which of the cluster's protections get weaker.
+// AddForecast adds the plan's expected effects to its review, the explanation that the caller reads before approving.
+// The main effects are changes to the cluster's protections, which state what failures the cluster can survive.
 // The forecast relies on what the nodes report, so it is not signed and replaces no check.
 func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
-	if p.Refusal != nil || p.Approved || p.State == api.PlanDone || len(p.Steps) == 0 {
+	decided := p.Refusal != nil || p.Approved || p.State == api.PlanDone
+	if decided || len(p.Steps) == 0 {
 		return // the caller has nothing to decide
 	}
-	defer func() { p.Lines = e.explainPlan(p) }()
-	st, err := e.statusForForecast(ctx, p)
-	p.forecast = e.forecastSOPINs(ctx, p, st) // queries each node, so it works even without a status
+	defer func() { p.Lines = e.explainPlan(p) }() // regenerates the review, which includes p.forecast
+	st, statusErr := e.statusForForecast(ctx, p)
+
+	// The warnings about SO-PINs and about re-added client credentials use their own queries, so they are available
+	// even without a status.
+	p.forecast = e.forecastSOPINs(ctx, p, st)
 	p.forecast = append(p.forecast, e.forecastRevivals(ctx, p)...)
-	if err != nil {
-		text := "the effect on the cluster's protections is not known: " + api.Plain(err.Error())
+	if statusErr != nil {
+		text := "the effect on the cluster's protections is not known: " + api.Plain(statusErr.Error())
 		p.forecast = append(p.forecast, review.Line{Label: "afterwards", Text: text, Unverified: true})
 		return
 	}
+
+	// Add the tasks for the administrator of a host program, and the warnings about each planned escrow.
 	p.forecast = append(p.forecast, forecastHost(p.Plan, st)...)
 	for _, step := range p.Steps {
 		if s, ok := step.Terms.(*plan.Escrow); ok {
@@ -40,6 +47,8 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 			}
 		}
 	}
+
+	// Predict the protections. A rebuild is compared with its backup, and any other plan with the current status.
 	var effects []safety.Effect
 	if p.Backup != nil && plan.FindTerms[*plan.Import](p.Steps) != nil {
 		p.After, effects = e.projectRebuild(ctx, p, st)
@@ -73,7 +82,7 @@ func (e *Engine) statusForForecast(ctx context.Context, p *ReviewedPlan) (api.St
 	return st, nil
 }
 
-// project predicts the cluster's protections after steps, starting from the status st.
+// projectProtections predicts the cluster's protections after steps, starting from the status st.
 func (e *Engine) project(ctx context.Context, st api.Status, steps []*plan.Step) *safety.Projection {
 	return plan.ProjectProtections(st, steps,
 		func(m plandoc.Member) api.SetupState { return e.setupStateOrZero(ctx, m) })
@@ -128,7 +137,7 @@ func (p *ReviewedPlan) stepsThatInitialise(st api.Status, member string) (number
 		switch s := step.Terms.(type) {
 		case *plan.Provision:
 			due = s.Node == member && wire.MemberDevice(st, member).KCV == "" // the device has no DKEK yet
-		case *plan.Refill:
+		case *plan.Refill: // provisions the device again during a rekey; s.Former is the KCV of the DKEK to be replaced
 			due = s.Node == member && (st.DKEK.KCV == s.Former || !wire.IsProvisioned(st, member))
 		}
 		if due {

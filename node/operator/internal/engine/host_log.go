@@ -14,6 +14,9 @@ import (
 
 // This file handles embedded nodes that share the Raft log of their host program. The host controls the membership of
 // that Raft group, so a plan may have to wait for the host's administrator.
+//
+// A server is a participant in the host's Raft group. A member of the cluster corresponds to the server with the same
+// name. A [plan.WaitingError] makes the run show its message and retry the step.
 
 // hostTask describes the change to the host's Raft group that m needs in order to join or leave. It returns "" if no
 // change is known to be needed.
@@ -21,7 +24,9 @@ func hostTask(h *api.HostLog, p *plan.Plan, m plandoc.Member) string {
 	if h == nil || h.Servers == nil { // the nodes have their own log, or are too old to list the servers
 		return ""
 	}
-	server := wire.FindFirst(h.Servers, func(s api.HostServer) bool { return s.Name == m.Name })
+	server := wire.FindFirst(h.Servers, func(s api.HostServer) bool { return s.Name == m.Name }) // zero if absent
+
+	// If a replacement node has the name of the member that leaves, it still needs the server.
 	reused := slices.ContainsFunc(p.Doc.Members, func(o plandoc.Member) bool { return o.Name == m.Name && !o.Leaves })
 	switch {
 	case m.Leaves && server.Name != "" && !reused:
@@ -48,15 +53,16 @@ func (r *Run) checkHostReady(ctx context.Context, m plandoc.Member) error {
 	var task string
 	ready, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *memberView) (bool, error) {
 		st, err := v.status(ctx)
-		due := hostTask(st.HostLog, r.plan.Plan, m)
-		if h := st.HostLog; due == "" && h != nil && slices.Contains(h.WithoutCustodian, h.Leader) {
-			due = fmt.Sprintf("transfer the leadership from %s to %s, unless the host does so itself",
+		reportedTask := hostTask(st.HostLog, r.plan.Plan, m)
+		// The cluster accepts no changes while the leader is a server that has no node in the cluster.
+		if h := st.HostLog; reportedTask == "" && h != nil && slices.Contains(h.WithoutCustodian, h.Leader) {
+			reportedTask = fmt.Sprintf("transfer the leadership from %s to %s, unless the host does so itself",
 				h.Leader, st.Node.Name)
 		}
-		if due != "" {
-			task = due
+		if reportedTask != "" {
+			task = reportedTask
 		}
-		return due == "", err
+		return reportedTask == "", err
 	})
 	if ready {
 		return nil
@@ -79,7 +85,7 @@ func (r *Run) ensureFirstNodeLeads(ctx context.Context, first plandoc.Member, re
 	}
 	task := fmt.Sprintf("transfer the leadership from %s to %s", h.Leader, first.Name)
 	leader := wire.FindFirst(r.plan.Doc.Members, func(m plandoc.Member) bool { return m.Name == h.Leader })
-	if leader.ID == "" {
+	if leader.ID == "" { // the leader is not one of the plan's nodes
 		return waitingForHost(task)
 	}
 	node, err := r.Client.For(api.Cluster{Members: []api.Endpoint{leader.Endpoint}})
@@ -87,7 +93,7 @@ func (r *Run) ensureFirstNodeLeads(ctx context.Context, first plandoc.Member, re
 		return err
 	}
 	defer node.Close()
-	request.TransferLead = true
+	request.TransferLead = true // turns the request to create the cluster into one to transfer the leadership
 	if _, err := node.SetupEnter(ctx, request); err != nil {
 		return waitingForHost(fmt.Sprintf("%s (%s)", task, api.Plain(explainSetupErr(leader.Endpoint, err).Error())))
 	}

@@ -19,12 +19,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
+// This file builds a plan's review, the explanation that the caller reads before approving, and records the caller's
+// decision in their local journal. A report contains one person's signed approval or cancellation, and their unsigned
+// progress. A posted plan is a plan's document with its reports, as exchanged through the members or in a file.
+
 // ReadPlan is like [Engine.ReviewPlan], but reads the plan from the content of a plan file.
 func (e *Engine) ReadPlan(ctx context.Context, content []byte) (*ReviewedPlan, error) {
+	const rejectUnknownFields = true
 	var posted api.PostedPlan
 	if len(content) > 2*api.MaxPlan {
 		return nil, session.Invalidf("this is not a plan: it has more than %d bytes", 2*api.MaxPlan)
-	} else if err := textfile.JSON(content, &posted, true); err != nil {
+	} else if err := textfile.JSON(content, &posted, rejectUnknownFields); err != nil {
 		return nil, session.Invalidf("this is not a plan: %w", err)
 	}
 	own, err := e.RefreshPinsAndIdentify(ctx)
@@ -51,9 +56,9 @@ func (e *Engine) reviewPosted(posted api.PostedPlan, own string) (*ReviewedPlan,
 	return p, e.reviewPlan(p, own, posted.Reports)
 }
 
-// reviewPlan sets the fields of p from Author to Refusal, based on its document, the pins, the journal and reports,
-// which may be unverified. own is the caller's fingerprint. A reason to reject the plan is stored in p.Refusal. An
-// error means that the journal could not be read.
+// reviewPlan computes the author, state, reports and review of p from its document, the cluster file, the journal and
+// reports, which may be unverified. own is the caller's fingerprint. A reason to reject the plan is stored in
+// p.Refusal. An error means that the journal could not be read.
 func (e *Engine) reviewPlan(p *ReviewedPlan, own string, reports []api.PlanReport) error {
 	j, doc := e.journals.Journal(own, p.ID), p.Doc
 	approval, approvalErr := journal.Read[api.PlanReport](j, journal.RecordApproval)
@@ -62,6 +67,8 @@ func (e *Engine) reviewPlan(p *ReviewedPlan, own string, reports []api.PlanRepor
 	if err := cmp.Or(approvalErr, cancelErr, doneErr); err != nil {
 		return err
 	}
+
+	// Verify the reports, and find the author's report and any cancellation among them.
 	operators := e.Trust.File.Operators.Operators
 	p.Mine, p.Approved = doc.Author == own, approval.Signature != nil
 	p.Reports = p.verifyReports(operators, append(slices.Clone(reports), approval, recordedCancel))
@@ -82,7 +89,7 @@ func (e *Engine) reviewPlan(p *ReviewedPlan, own string, reports []api.PlanRepor
 	}
 	p.Refusal = gate.CheckPlan(e.Session, p.Plan, p.infeasibleErr)
 	switch {
-	case author.Name == "" || authorReport.Signature == nil && !p.drafted:
+	case author.Name == "" || (authorReport.Signature == nil && !p.drafted): // the caller's own draft is not signed yet
 		p.Refusal = hints.Wrap("its author must be an operator, and give the command again",
 			errors.New("the plan does not have the signature of its author"))
 	case cancel.Signature != nil && confirmedDone < len(p.Steps):
@@ -129,7 +136,8 @@ func (p *ReviewedPlan) ToPostedPlan() api.PostedPlan {
 }
 
 // ApprovePlan checks a plan again, signs it, and records the approval in the caller's journal, unless the journal
-// already has one. It returns p.Refusal if the check fails. If p replaces an infeasible plan, that plan is cancelled.
+// already has one. It returns p.Refusal if the check fails. If p replaces a plan that a change in the cluster has made
+// impossible, that plan is cancelled.
 func (e *Engine) ApprovePlan(ctx context.Context, p *ReviewedPlan) error {
 	own, err := e.RefreshPinsAndIdentify(ctx)
 	if err != nil {
@@ -146,6 +154,7 @@ func (e *Engine) ApprovePlan(ctx context.Context, p *ReviewedPlan) error {
 		}
 	}
 	e.cancelPreviousIfInfeasible(ctx, p)
+	// An approval has no state of its own. The caller's program is not following the plan yet, so it reports "stopped".
 	return e.recordDecision(ctx, p, journal.RecordApproval, api.PlanProgress{State: api.PlanStopped})
 }
 

@@ -14,6 +14,9 @@ import (
 
 // A revival adds a client's key, token or login again after it was removed. The credential may have been removed
 // because it was stolen, so a revival must be deliberate.
+//
+// A plan renames a token's client in two steps, which remove the token and add it again. The local journal records
+// that the plan itself made the removal, so that the second step is allowed.
 
 // isRemovedToken reports whether a node refused to add a token because the token was removed earlier.
 func isRemovedToken(err error) bool {
@@ -32,15 +35,17 @@ func (c *clientRunner) recordRemoval(r *Run, step *plan.Step) error {
 	return nil
 }
 
-// mayRevive reports whether the step may add a removed token: the plan states the revival, or has itself removed the
-// token to rename it. An earlier step that removes the token is no proof of that, because the step also counts as done
-// if somebody else has removed the token, for example after a theft.
+// mayRevive reports whether the step may add a removed token: the plan declares the revival, or has itself removed the
+// token to rename it.
+//
+// Only the journal proves the second case. A removal step also counts as done if somebody else has removed the token,
+// for example after a theft.
 func (c *clientRunner) mayRevive(r *Run, step *plan.Step) bool {
 	removedByPlan, _ := journal.Read[bool](r.journal, journal.RenamedTokenRecordName(step.Index)) // false if unreadable
 	return c.Revives || removedByPlan
 }
 
-// forecastRevivals warns of the steps that add a removed key, token or login without stating that.
+// forecastRevivals returns a warning for each step that adds a removed credential without declaring the revival.
 func (e *Engine) forecastRevivals(ctx context.Context, p *ReviewedPlan) (lines []review.Line) {
 	if e.Trust.File.Cluster.ID == "" {
 		return nil // the plan sets up a new cluster
@@ -48,7 +53,8 @@ func (e *Engine) forecastRevivals(ctx context.Context, p *ReviewedPlan) (lines [
 	removed := sync.OnceValue(func() map[string]bool { return describe.FetchRemovedClients(ctx, e.Client) })
 	for _, step := range p.Steps {
 		c, ok := step.Terms.(*plan.ClientChange)
-		if ok && c.Before == nil && !c.Revives && removed()[c.Fingerprint] {
+		addsClient := ok && c.Before == nil
+		if addsClient && !c.Revives && removed()[c.Fingerprint] {
 			text := review.ReaddedClientWarning(c.Name, c.Auth)
 			lines = append(lines, review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true})
 		}

@@ -23,15 +23,24 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Options are the caller's own settings for following a plan. Package operator explains the fields.
+// Options are the caller's own settings for following a plan.
 type Options struct {
-	Progress   func(done int, detail string)
-	Folder     string
+	// Progress, if set, is called when the number of finished steps or the reason for waiting changes.
+	Progress func(done int, detail string)
+	// Folder is the directory for backups and escrow files.
+	Folder string
+	// EscrowKeys, if set, returns the keys that decrypt the caller's escrow file.
 	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
-	SendShare  bool
+	// SendShare makes a rebuild send the caller's escrow share to a node, so that nobody has to enter the file there.
+	SendShare bool
 }
 
-// Run holds the state of one call to [Engine.FollowPlan]. It is the [gate.Environment] of its Gate.
+// Run holds the state of one call to [Engine.FollowPlan]. It is the [gate.Environment] of its Gate, which checks each
+// ceremony against the plan and signs it.
+//
+// The plan's author and each approver have their own run. The runs communicate by posting reports to the members. A
+// report contains a person's signed approval or cancellation, and their progress. Each run also records its progress
+// in a local journal, so that it can be resumed.
 type Run struct {
 	*Engine
 	Gate       *gate.Gate
@@ -43,11 +52,12 @@ type Run struct {
 
 	next             int                    // all steps before this index are done
 	performed        map[int]bool           // the steps whose runner's do method has succeeded in this run, by index
-	views            map[string]*memberView // by member ID
+	views            map[string]*memberView // each member's cached responses, by member ID
 	viewsExpire      time.Time
 	promptedCeremony string         // the ID of the last ceremony that promptForFiles handled
 	failures         map[string]int // the number of failed queries, by member ID
 
+	// These fields support batching within a group, which is a sequence of steps that may run in any order.
 	due            []*plan.Step                // the steps of the current group that the author has yet to start
 	postponed      map[*plan.Step]api.Ceremony // opened but not yet signed; nil if approvals are signed immediately
 	leaderChecked  bool                        // preferLeader has run
@@ -87,7 +97,7 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	defer unmute()
 	defer e.ShowIdle()
 	r.reportProgress("")
-	if r.post(ctx) == 0 {
+	if received := r.post(ctx); received == 0 {
 		e.Notef("no node has taken the plan, as those up to 0.3.0 cannot: " +
 			"upgrade a node, or the other approvers need it as a file, which the author writes with --plan-out FILE")
 	}
@@ -109,6 +119,8 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	}
 	stop()
 	poster.Wait()
+
+	// A change of the policy creates a new operator set, which the caller's cluster file must record.
 	changesPolicy := func(s *plan.Step) bool { return s.Ceremony == fsm.CeremonyOperatorChange }
 	if err == nil && r.isOperator && slices.ContainsFunc(p.Steps, changesPolicy) {
 		e.PinOperatorChange(ctx)
@@ -139,6 +151,8 @@ func (e *Engine) StartPlan(ctx context.Context, p *ReviewedPlan, options Options
 	if err := e.reviewPlan(p, own, p.Reports); err != nil {
 		return nil, err
 	}
+
+	// Find the step at which to resume, and check that the caller may continue.
 	r.next, err = journal.Read[int](r.journal, journal.RecordDone)
 	r.next = min(max(r.next, 0), len(p.Steps))
 	switch {
@@ -225,7 +239,8 @@ func (r *Run) reports() []api.PlanReport {
 	return slices.Clone(r.shared.reports)
 }
 
-// acceptMembers accepts the pinned members whose keys the review has shown as new.
+// acceptMembers records that the caller has verified the node keys of the members that the plan retains or adds. The
+// caller saw any new key when reviewing the plan.
 func (r *Run) acceptMembers() error {
 	var keys []string
 	for _, m := range r.plan.Doc.Members {
@@ -252,6 +267,7 @@ func (r *Run) approveSteps(ctx context.Context) error {
 				return found, err
 			}
 			before := r.next
+			// Nothing is waiting for a signature, so check whether the author has completed more steps.
 			if r.plan.Steps[before].Group != "" && time.Now().Before(r.viewsExpire) {
 				return false, nil // a group can be long, so its state is not read again after each signature
 			}
@@ -274,7 +290,7 @@ func (r *Run) approveSteps(ctx context.Context) error {
 // adds those of the ceremonies that need no further attention, and reports whether it has added any.
 func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found bool, _ error) {
 	if r.Trust.File.Cluster.ID == "" {
-		return false, nil
+		return false, nil // the plan has not created the cluster yet
 	}
 	list, err := r.Client.CeremonyList(ctx, api.CeremonyListQuery{Mine: true, Limit: api.MaxPage})
 	if err != nil {
@@ -316,10 +332,10 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 func (r *Run) approve(ctx context.Context, c api.Ceremony, expected *plan.Step) (api.Ceremony, error) {
 	after, err := r.Gate.Approve(ctx, c, expected)
 	if errors.Is(err, gate.ErrApprovalsClosed) || errors.As(err, new(*api.Error)) {
-		now, showErr := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: c.ID})
-		needsNoSignature := showErr == nil && (now.State != api.CeremonyOpen || r.hasSigned(now))
+		latest, showErr := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: c.ID})
+		needsNoSignature := showErr == nil && (latest.State != api.CeremonyOpen || r.hasSigned(latest))
 		if errors.Is(err, gate.ErrApprovalsClosed) || needsNoSignature {
-			c.State, c.Outcome, c.Detail, c.Approvals = now.State, now.Outcome, now.Detail, now.Approvals
+			c.State, c.Outcome, c.Detail, c.Approvals = latest.State, latest.Outcome, latest.Detail, latest.Approvals
 			return c, showErr
 		}
 	}
@@ -333,7 +349,7 @@ func withResumeHint(err error) error {
 	return hints.Wrap(cmp.Or(session.Hint(err), "give the same command again: it goes on with this step"), err)
 }
 
-// announce shows a ceremony that is about to be signed. It does nothing for the author, whose verb shows the ceremony.
+// announce shows a ceremony that is about to be signed. It does nothing for the author, who saw it when it was opened.
 func (r *Run) announce(step *plan.Step, c api.Ceremony) {
 	if !r.isAuthor() {
 		r.reportProgress("signing " + step.String())

@@ -15,7 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// adoptRunner imports the existing keys on a member's card into the cluster.
+// adoptRunner is the [runner] for an adoption, which imports the existing keys on a member's card into the cluster.
 type adoptRunner struct{ *plan.Adopt }
 
 func (s *adoptRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
@@ -36,12 +36,13 @@ func (e *Engine) isAdopted(ctx context.Context, o plan.CardObject) (bool, error)
 	} else if err != nil {
 		return false, err
 	}
-	v := wire.FindFirst(key.Versions, func(v api.KeyVersion) bool { return v.Number == 1 })
-	same := hsm.KeyType(o.Type).Symmetric() || fsm.FingerprintOf(v.Public).String() == o.Fingerprint
-	if !same || key.Type != o.Type || v.Imported == "" {
+	first := wire.FindFirst(key.Versions, func(v api.KeyVersion) bool { return v.Number == 1 })
+	publicKeyMatches := hsm.KeyType(o.Type).Symmetric() || fsm.FingerprintOf(first.Public).String() == o.Fingerprint
+	if !publicKeyMatches || key.Type != o.Type || first.Imported == "" {
 		return false, hints.Wrap(adoptionHint, fmt.Errorf("key %s is not the one from slot %d", o.Name, o.Slot))
 	}
-	return !o.Certificate || v.Certificate != nil || v.Gone(), nil
+	// If the object has a certificate, that must be stored too, unless the key version has since been destroyed.
+	return !o.Certificate || first.Certificate != nil || first.Gone(), nil
 }
 
 const adoptionHint = "the card still has all its keys: see docs/tasks/existing-card.md#if-it-fails"

@@ -16,6 +16,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
+// This file has the runners that change the policy, a client, a key or a rule. A runner's done method reports whether
+// one member shows the step's result, and its do method executes the step for the plan's author.
+//
+// Each change records the state Before and After the step. If the cluster shows neither, somebody has made a
+// conflicting change since the plan was created, and the step fails.
+
 // policyRunner changes the cluster's policy, or the number of operators who must approve.
 type policyRunner struct{ *plan.PolicyChange }
 
@@ -74,39 +80,51 @@ func (c *clientRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 }
 
 // send sends the request that makes the change. A nil After removes the client, and a nil Before adds it.
-func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) (err error) {
-	v, fingerprint := r.verbsFor(step), c.Fingerprint
+func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) error {
+	v := r.verbsFor(step)
 	if c.After == nil {
-		_, err = v.Client.ClientRemove(ctx, api.ClientRemoveRequest{Client: fingerprint})
-		if err == nil {
-			err = c.recordRemoval(r, step)
+		if _, err := v.Client.ClientRemove(ctx, api.ClientRemoveRequest{Client: c.Fingerprint}); err != nil {
+			return err
 		}
-	} else if c.Before == nil {
+		return c.recordRemoval(r, step)
+	}
+	if c.Before == nil {
 		q := api.ClientAddRequest{
 			Name: c.Name, Public: c.Public, Role: c.Role, Prefixes: c.After.Prefixes, Verbs: c.After.Verbs,
 			Limits: c.After.Limits, Auth: c.Auth, Login: c.Login, EndsAt: c.After.EndsAt,
 		}
 		if len(c.Public) == 0 && c.Login == nil {
-			q.Fingerprint = fingerprint
+			q.Fingerprint = c.Fingerprint
 		}
-		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
-		// Revive is set only after a refusal, because nodes of release 0.5.0 reject the field.
+		_, err := verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
+		// Revive allows a token that was removed earlier to be added again. It is set only after a refusal, because
+		// nodes of release 0.5.0 reject the field.
 		if isRemovedToken(err) && c.mayRevive(r, step) {
 			q.Revive = true
 			_, err = verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
 		}
-	} else if limits := plan.ChangedLimits(c.Before, c.After); len(limits) == 0 || c.NeedsInlineLimits() {
+		return err
+	}
+	return c.sendUpdate(ctx, v)
+}
+
+// sendUpdate changes an existing client. A change of one limit and nothing else has its own requests. Any other change
+// uses ClientSet, with the changed limits inline.
+func (c *clientRunner) sendUpdate(ctx context.Context, v *verbs.Verbs) (err error) {
+	switch fingerprint, limits := c.Fingerprint, plan.ChangedLimits(c.Before, c.After); {
+	case len(limits) == 0 || c.NeedsInlineLimits():
 		q := api.ClientSetRequest{Client: fingerprint, Prefixes: c.After.Prefixes, Verbs: c.After.Verbs, Limits: limits}
 		q.Login = c.LoginChange()
 		if !c.Before.SameExpiry(c.After) {
 			q.EndsAt, q.Forever = c.After.EndsAt, c.After.EndsAt == nil
 		}
 		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientSet, q)
-	} else if l := limits[0]; wire.LimitHasEffect(l) { // without inline limits, this limit is the only change
-		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientLimit, api.ClientLimitRequest{Client: fingerprint, Limit: l})
-	} else {
-		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientUnlimit,
-			api.ClientUnlimitRequest{Client: fingerprint, Keys: l.Keys})
+	case wire.LimitHasEffect(limits[0]):
+		q := api.ClientLimitRequest{Client: fingerprint, Limit: limits[0]}
+		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientLimit, q)
+	default:
+		q := api.ClientUnlimitRequest{Client: fingerprint, Keys: limits[0].Keys}
+		_, err = verbs.SendGuarded(ctx, v, v.Client.ClientUnlimit, q)
 	}
 	return err
 }
@@ -172,24 +190,26 @@ func keyMatches(key api.Key, a, b *api.KeyCreateRequest) bool {
 }
 
 func (c *keyRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, err error) {
-	remote, next := r.Client, c.After
+	want := c.After
 	if c.Before == nil {
 		// If the new key already exists, an earlier attempt may have created it, so it is compared below.
 		if err = r.createKey(ctx); !errors.Is(err, &api.Error{Code: api.CodeExists}) {
 			return none, err
 		}
 	}
-	key, err := remote.KeyShow(ctx, api.KeyQuery{Key: next.Name})
-	if err != nil || !keyMatches(key, cmp.Or(c.Before, &next), &next) {
+	key, err := r.Client.KeyShow(ctx, api.KeyQuery{Key: want.Name})
+	if err != nil || !keyMatches(key, cmp.Or(c.Before, &want), &want) {
 		return none, cmp.Or(err, step.ConflictError(c.Subject()))
 	}
-	if !maps.Equal(key.Labels, next.Labels) {
-		_, err = remote.KeyLabels(ctx, api.KeyLabelsRequest{Key: next.Name, Labels: next.Labels})
+	if !maps.Equal(key.Labels, want.Labels) {
+		if _, err := r.Client.KeyLabels(ctx, api.KeyLabelsRequest{Key: want.Name, Labels: want.Labels}); err != nil {
+			return none, err
+		}
 	}
-	if every := next.RotateEverySeconds; err == nil && key.RotateEverySeconds != every {
-		_, err = remote.KeySchedule(ctx, api.KeyScheduleRequest{Key: next.Name, RotateEverySeconds: every})
+	if interval := want.RotateEverySeconds; key.RotateEverySeconds != interval {
+		_, err = r.Client.KeySchedule(ctx, api.KeyScheduleRequest{Key: want.Name, RotateEverySeconds: interval})
 	}
-	if err != nil || !c.ChangesPolicy() {
+	if err != nil || !c.ChangesPolicy() { // a key's policy is its clients and copies, which need a ceremony
 		return none, err
 	}
 	return r.verbsFor(step).SetKeyPolicy(ctx, c.Request(step))
@@ -200,7 +220,9 @@ type ruleRunner struct{ *plan.RuleChange }
 
 func (c *ruleRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	rule, err := v.verbsFor(step).CurrentRule(ctx, c.Key)
-	if err == nil && !v.isOperator && rule.Approvals == 0 { // an approver sees only the rules that name them
+	// An approver who is not an operator sees only the rules that name them. If they see none, assume that this step
+	// has removed them from the rule.
+	if err == nil && !v.isOperator && rule.Approvals == 0 {
 		return true, nil
 	}
 	return err == nil && rule.Equal(describe.RuleFromWire(c.After)), err

@@ -12,11 +12,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// exportRunner writes a wrapped key to the author's directory.
+// exportRunner is the [runner] that writes a wrapped key to the directory of the plan's author. Its do method opens
+// the export ceremony. The run then calls participate repeatedly, which fetches the file after the approval.
 type exportRunner struct{ *plan.Export }
 
 // done reports whether the step's ceremony has completed, which happens when its file is fetched. For the author, only
-// the ceremony in the journal counts.
+// the ceremony that they last signed for the step counts, because participate fetches the file from that ceremony.
 func (s *exportRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	signed, err := v.signedFor(step)
 	if err != nil {
@@ -40,7 +41,8 @@ func (s *exportRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 func (s *exportRunner) participate(ctx context.Context, r *Run, step *plan.Step) error {
 	path := filepath.Join(r.options.Folder, s.FileName())
 	signed, err := r.signedFor(step)
-	if err != nil || !r.isAuthor() || signed.Ceremony == "" || !localfile.IsAbsent(path) {
+	signedAsAuthor := r.isAuthor() && signed.Ceremony != ""
+	if err != nil || !signedAsAuthor || !localfile.IsAbsent(path) {
 		return err
 	}
 	c, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: signed.Ceremony})

@@ -23,15 +23,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
+// This file handles the steps that write or read the operators' files: escrows, backups, and imports of the DKEK. Only
+// the plan's author calls a runner's do method. Every operator's program calls participate repeatedly while it waits
+// for the step, and done to check the result at one member.
+
 // ownerCollectTimeout is how long the author waits for an approver to collect their own escrow file.
 const ownerCollectTimeout = 30 * time.Second
 
 // escrowRunner deals shares of the DKEK to people as encrypted files. One member, the writer, produces the files, and
-// the operators' programs collect them from it.
+// the operators' programs collect them from it: they download each file, store it, and confirm that to the cluster.
 type escrowRunner struct {
 	*plan.Escrow
 	openedID     string    // the ceremony that this process has opened
-	collectingID string    // the ceremony to which approvedAt and stored apply
+	collectingID string    // the ceremony to which approvedAt and collected apply
 	approvedAt   time.Time // when this process first saw that ceremony approved
 	stored       []string  // the people whose files are known to be collected
 }
@@ -40,8 +44,8 @@ func (s *escrowRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	if err := localfile.CheckDir(cmp.Or(r.options.Folder, ".")); err != nil {
 		return api.Ceremony{}, err
 	}
-	// AllowCollection is not set, because the step's reason already allows the collection. Approvers that run release
-	// 0.4.0 cannot parse the field, and would stop in the middle of a rekey.
+	// The request's AllowCollection field is not set, because the reason text of a plan's ceremony already allows the
+	// collection. Approvers that run release 0.4.0 cannot parse the field, and would stop in the middle of a rekey.
 	q := s.Request()
 	q.CeremonyTerms = step.CeremonyTerms()
 	c, err := r.verbsFor(step).Escrow(ctx, q)
@@ -82,7 +86,8 @@ func (s *escrowRunner) fetchCeremony(
 		return c, nil, err
 	}
 	req, err := fsm.ParseCeremonyRequest(c.Open)
-	if err != nil || req.Ceremony.String() != id || req.Escrow == nil || verify.Escrow(req.Escrow, s.Request()) != nil {
+	isRequestedEscrow := err == nil && req.Ceremony.String() == id && req.Escrow != nil
+	if !isRequestedEscrow || verify.Escrow(req.Escrow, s.Request()) != nil {
 		return c, nil, err
 	}
 	return c, req, nil
@@ -98,14 +103,15 @@ func (s *escrowRunner) participate(ctx context.Context, r *Run, step *plan.Step)
 	}
 	c, req, err := s.fetchCeremony(ctx, r.Engine, id)
 	self := reportOf(r.reports(), r.own).Name
-	if req != nil && c.State == api.CeremonyDone && !slices.Contains(s.stored, self) {
-		return r.checkOwnEscrow(ctx, req, self) // an earlier run may have stopped at this check
-	}
-	mayCollect := r.isAuthor() || r.hasSigned(c)
-	if req == nil || c.State != api.CeremonyApproved || !mayCollect {
+	switch {
+	case req == nil:
 		return err
+	case c.State == api.CeremonyDone && !slices.Contains(s.stored, self):
+		return r.checkOwnEscrow(ctx, req, self) // an earlier run may have stopped at this check
+	case c.State == api.CeremonyApproved && (r.isAuthor() || r.hasSigned(c)):
+		return s.collectDue(ctx, r, c, req, self)
 	}
-	return s.collectDue(ctx, r, c, req, self)
+	return nil
 }
 
 // collectDue collects the files of an approved ceremony for which the caller, whose name is self, is now responsible.
@@ -117,8 +123,9 @@ func (s *escrowRunner) collectDue(
 	}
 	for _, p := range s.People {
 		own := p.Name == self
-		approves := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Name == p.Name })
-		leftToAuthor := r.isAuthor() && (!approves || time.Since(s.approvedAt) > ownerCollectTimeout)
+		// An owner who has approved is probably following the plan, and gets time to collect their own file.
+		ownerApproved := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Name == p.Name })
+		leftToAuthor := r.isAuthor() && (!ownerApproved || time.Since(s.approvedAt) > ownerCollectTimeout)
 		if slices.Contains(s.stored, p.Name) || (!own && !leftToAuthor) {
 			continue
 		}
@@ -228,7 +235,7 @@ func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 			r.promptedCeremony = c.ID
 			r.Infof("the nodes wait for the files of the DKEK %s; leave this command running", source.KCV)
 			if sent && !slices.ContainsFunc(source.People, isNotOperator) {
-				continue // an operator who sends no share gets the commands from their own run
+				continue // every other owner is an operator, whose own program prints the commands if necessary
 			}
 			status, _ := r.Client.ClusterStatus(ctx) // without a status, assume the packaged service
 			nodectl := hints.SocketCommand(status.Node.Embedded)

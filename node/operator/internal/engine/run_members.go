@@ -14,7 +14,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// removeRunner removes a member from the cluster.
+// This file has the runners that remove a member, provision a device and reshare. A runner's done method reports
+// whether one member shows the step's result, and its do method executes the step for the plan's author.
+
+// removeRunner removes a member from the cluster. If the member was stolen, its device is also recorded as lost.
 type removeRunner struct {
 	*plan.Remove
 	pinUpdater
@@ -32,6 +35,7 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	if m.Stolen {
 		return none, r.verbsFor(step).RemoveStolen(ctx, m.Endpoint, step.Plan.Doc.Reason)
 	}
+	// Unless the plan accepts the loss of keys, simulate the remaining steps and check that none would be lost.
 	if !s.AcceptLoss { // checked here because the step has no ceremony for the gate to check
 		err = r.Gate.AwaitMajorityStatus(ctx, func(st api.Status) error {
 			return verify.NoKeyLost(r.project(ctx, st, step.Plan.Steps[step.Index:]), m.Name)
@@ -40,7 +44,9 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 			return none, err
 		}
 	}
-	r.RecordRemovedMember(ctx, m) // record first, because a host may remove the member together with its server
+	// Record the member before waiting: the host program of an embedded node may remove the member itself, together
+	// with its Raft server.
+	r.RecordRemovedMember(ctx, m)
 	if err := r.checkHostReady(ctx, m); err != nil {
 		return none, err
 	}
@@ -54,7 +60,7 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 // pinUpdater implements [participatoryRunner] for the runners that add or remove a member.
 type pinUpdater struct{}
 
-// participate updates the pins, so that they are current before the journal records the step as done.
+// participate updates the pinned members, so that they are current before the local journal records the step as done.
 func (pinUpdater) participate(ctx context.Context, r *Run, _ *plan.Step) error {
 	if _, err := r.RefreshPinsAndIdentify(ctx); err != nil {
 		return err
@@ -68,20 +74,20 @@ type provisionRunner struct{ *plan.Provision }
 func (s *provisionRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	st, err := v.status(ctx)
 	if wire.MemberDevice(st, s.Node).State == api.DeviceFormer {
-		return true, err // the device has the former DKEK, and only a Refill step may erase it
+		return true, err // the device has the former DKEK, and only the Refill step of a rekey may erase it
 	}
-	// After a later Deal step the device no longer has the current DKEK, but this step must stay done.
-	refilledLater := !step.AfterNewDKEK && step.Plan.Steps[len(step.Plan.Steps)-1].AfterNewDKEK
+	// If the plan later deals a new DKEK, the device stops counting as provisioned, but this step must stay done.
+	rekeyFollows := !step.AfterNewDKEK && step.Plan.Steps[len(step.Plan.Steps)-1].AfterNewDKEK
 	return wire.IsProvisioned(st, s.Node) ||
-		(refilledLater && wire.IsRekeyStepDone(st, step.Plan.Doc.KCV, api.RekeyDeal)), err
+		(rekeyFollows && wire.IsRekeyStepDone(st, step.Plan.Doc.KCV, api.RekeyDeal)), err
 }
 
 func (s *provisionRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
-	now, err := r.Client.DKEKStatus(ctx)
+	status, err := r.Client.DKEKStatus(ctx)
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	q := api.ReplaceRequest{Node: s.Node, NewDKEK: now.Rekey != nil, CeremonyTerms: step.CeremonyTerms()}
+	q := api.ReplaceRequest{Node: s.Node, NewDKEK: status.Rekey != nil, CeremonyTerms: step.CeremonyTerms()}
 	return r.verbsFor(step).ReplaceDevice(ctx, q)
 }
 
@@ -95,7 +101,7 @@ func (s *reshareRunner) done(ctx context.Context, v *memberView, step *plan.Step
 
 func (s *reshareRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
 	q := api.ReshareRequest{Holders: s.Holders, Threshold: s.Threshold, CeremonyTerms: step.CeremonyTerms()}
-	q.At = s.From.Parts()
+	q.At = s.From.Parts() // the nodes at which files are entered, if the DKEK comes from files
 	return r.verbsFor(step).Reshare(ctx, q)
 }
 
@@ -112,18 +118,24 @@ func (e *Engine) RemovedMembersJournal(ctx context.Context) (journal.Journal, er
 // RecordRemovedMember writes m to the [Engine.RemovedMembersJournal]. A failure only causes a warning, because a full
 // disk must not delay the removal.
 func (e *Engine) RecordRemovedMember(ctx context.Context, m plandoc.Member) {
-	j, err := e.RemovedMembersJournal(ctx)
-	if nameErr := cmp.Or(fsm.ValidateName(m.Name), fsm.ValidateName(m.ID)); nameErr != nil {
-		err = nameErr // the name and ID come from a node, which must not be able to choose the file's path
-	} else if err == nil {
-		err = j.CreateDir()
-	}
-	for _, name := range []string{m.Name, m.ID} {
-		if err == nil {
-			err = journal.Write(j, "member-"+name, m)
-		}
-	}
-	if err != nil {
+	if err := e.writeRemovedMember(ctx, m); err != nil {
 		e.Warnf("%v; the other operators may have to run nodectl cluster refresh", err)
 	}
+}
+
+func (e *Engine) writeRemovedMember(ctx context.Context, m plandoc.Member) error {
+	j, openErr := e.RemovedMembersJournal(ctx)
+	// The name and ID come from a node, which must not be able to choose the file's path.
+	if err := cmp.Or(fsm.ValidateName(m.Name), fsm.ValidateName(m.ID)); err != nil {
+		return err
+	} else if openErr != nil {
+		return openErr
+	}
+	if err := j.CreateDir(); err != nil {
+		return err
+	}
+	if err := journal.Write(j, "member-"+m.Name, m); err != nil {
+		return err
+	}
+	return journal.Write(j, "member-"+m.ID, m)
 }

@@ -24,6 +24,9 @@ import (
 )
 
 // This file runs the steps of a rebuild, which creates a new cluster from a backup and the escrow.
+//
+// The new cluster's policy marks it as rebuilding, and its keys cannot be used until resumeRunner clears that mark. A
+// runner's done method reports whether one member shows the step's result, and its do method executes the step.
 
 // parallelImports is how many keys are imported concurrently if all devices are software devices.
 const parallelImports = 32
@@ -34,7 +37,7 @@ type LocalBackup struct {
 	Escrow   []byte            // the content of the escrow file with which the caller drafted the plan
 	Options  keybackup.Options // the backup's hash, and the key versions to leave out
 	Warnings []string          // review warnings about what the rebuild cannot restore unchanged
-	Records  InheritedRecords
+	Records  InheritedRecords  // facts to copy to the new cluster, such as removed clients and former devices
 	Summary  *fsm.BackupSummary
 	Status   api.Status     // the status of the cluster that wrote the backup, for comparison in the review
 	Imported []api.KeyClass // the key versions as the new cluster will store them
@@ -92,6 +95,7 @@ func (s restoreRunner) done(ctx context.Context, v *memberView, step *plan.Step)
 // importRunner imports the keys of the author's backup.
 type importRunner struct{ *plan.Import }
 
+// done treats the import as unfinished until the whole rebuild has ended. Repeating do resumes the import.
 func (*importRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
 	return v.rebuildHasEnded(ctx)
 }
@@ -102,11 +106,11 @@ func (s *importRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	if err != nil {
 		return none, err
 	}
-	options, reported := backup.Options, time.Now()
+	options, lastProgress := backup.Options, time.Now()
 	options.Resume, options.Parallel = true, parallelImports
 	options.Progress = func(versions int) {
-		if time.Since(reported) > PostInterval {
-			reported = time.Now()
+		if time.Since(lastProgress) > PostInterval {
+			lastProgress = time.Now()
 			r.reportProgress(fmt.Sprintf("%s: %d done", step, versions))
 		}
 	}
@@ -133,8 +137,8 @@ func (s *importRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 // importRouter returns a function that sends each key import to a member whose device can read the key, preferably the
 // leader. It also makes r.Client prefer the leader for other requests.
 func (r *Run) importRouter(st api.Status) keybackup.Call {
-	devices := append([]api.Device{wire.MemberDevice(st, st.Leader)},
-		slices.DeleteFunc(slices.Clone(st.Devices), func(d api.Device) bool { return d.Node == st.Leader })...)
+	otherDevices := slices.DeleteFunc(slices.Clone(st.Devices), func(d api.Device) bool { return d.Node == st.Leader })
+	devices := append([]api.Device{wire.MemberDevice(st, st.Leader)}, otherDevices...)
 	if leader, err := r.plan.Member(st.Leader); err == nil {
 		r.Client.Prefer(leader.Address)
 	}
@@ -158,15 +162,16 @@ func (r *Run) showImportReport(report keybackup.Report) {
 	for _, text := range report.Warnings {
 		r.Warnf("%s", text)
 	}
-	keys := map[string][]string{}
+	keysByReason := map[string][]string{}
 	for i, item := range slices.Concat(report.LeftOut, report.Notes) {
 		if i < len(report.LeftOut) {
 			item.Why = "not imported: " + item.Why
 		}
-		keys[item.Why] = append(keys[item.Why], strings.TrimSuffix(fmt.Sprintf("%s@%d", item.Key, item.Version), "@0"))
+		ref := strings.TrimSuffix(fmt.Sprintf("%s@%d", item.Key, item.Version), "@0") // version 0 means the whole key
+		keysByReason[item.Why] = append(keysByReason[item.Why], ref)
 	}
-	for _, why := range slices.Sorted(maps.Keys(keys)) {
-		r.Notef("%s: %s", wire.JoinTruncated(keys[why]), why)
+	for _, reason := range slices.Sorted(maps.Keys(keysByReason)) {
+		r.Notef("%s: %s", wire.JoinTruncated(keysByReason[reason]), reason)
 	}
 }
 

@@ -18,7 +18,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// This file runs the steps of a rekey, which replaces the DKEK. The runners appear in the order of their steps.
+// This file runs the steps of a rekey, which replaces the DKEK. The runners appear in the order of their steps: deal,
+// rewrap, refill, drop and retire. A runner's done method reports whether one member shows the step's result, and its
+// do method executes the step.
+//
+// A rekey is identified by the field Former of its terms, the KCV of the DKEK that it replaces. A backup is written
+// before the rekey, and is compared with a second backup before the former DKEK is retired.
 
 // isRekeyStageDone reports whether the member shows that the rekey s has completed the given stage.
 func (v *memberView) isRekeyStageDone(ctx context.Context, s plan.RekeyTerms, stage string) (bool, error) {
@@ -39,14 +44,15 @@ func (r *Run) newestBackup(s plan.RekeyTerms) string {
 
 // rekeyFor returns the rekey procedure for a step, with no safety check waived, and the cluster's status.
 func (r *Run) rekeyFor(ctx context.Context, step *plan.Step, s plan.RekeyTerms) (verbs.Rekey, api.Status, error) {
-	p := verbs.Rekey{Before: filepath.Join(r.options.Folder, s.BackupName()), Terms: step.CeremonyTerms()}
+	rekey := verbs.Rekey{Before: filepath.Join(r.options.Folder, s.BackupName()), Terms: step.CeremonyTerms()}
 	for _, other := range step.Plan.Steps {
 		if rewrap, ok := other.Terms.(*plan.Rewrap); ok {
-			p.Hosts = api.RekeyHosts{Writer: rewrap.Writer, Checker: rewrap.Checker}
+			// One member, the writer, rewraps the keys, and the checker verifies the result.
+			rekey.Hosts = api.RekeyHosts{Writer: rewrap.Writer, Checker: rewrap.Checker}
 		}
 	}
 	st, err := r.verbsFor(step).RekeyStatus(ctx)
-	return p, st, cmp.Or(err, verify.SharesNotLost(st))
+	return rekey, st, cmp.Or(err, verify.SharesNotLost(st))
 }
 
 // dealRunner generates the new DKEK and deals its shares.
@@ -76,6 +82,7 @@ func (s *dealRunner) checkRefills(st api.Status) error {
 	st.DKEK.KCV, st.DKEK.Rekey = "", &api.Rekey{FormerKCV: s.Former, FormerThreshold: s.Threshold}
 	refills := verify.ClassifyForReprovision(st)
 	blockers := slices.Concat(refills.Unavailable, refills.Failures)
+	// Hardware devices are erased one at a time, so one that fails to load its keys would block the next.
 	if len(refills.Hardware) > 1 {
 		blockers = append(blockers, refills.DescribeFailing()...)
 	}

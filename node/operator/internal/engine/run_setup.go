@@ -20,6 +20,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
+// This file has the runners that create a cluster, join nodes to it and create its DKEK. A runner's done method reports
+// whether one member shows the step's result, and its do method executes the step. A [plan.WaitingError] from do
+// causes a retry.
+//
+// A prepared node has been configured with the operators' keys, but is not a member yet. It creates or joins a cluster
+// when it receives a SetupEnter request with a plan that enough operators have signed.
+
 // initRunner creates the cluster on its first node.
 type initRunner struct{ *plan.Init }
 
@@ -42,6 +49,7 @@ func (s *initRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cerem
 		return api.Ceremony{}, err
 	}
 	first, _ := step.Plan.Member(s.Node)
+	// An embedded node that shares its host program's Raft log can create the cluster only while it leads that log.
 	if err := r.ensureFirstNodeLeads(ctx, first, request); err != nil {
 		return api.Ceremony{}, err
 	}
@@ -65,15 +73,17 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 		return err
 	}
 	file := *e.Trust.File
+	// A new cluster begins with operator set number 1 and incarnation 1.
 	set := trust.OperatorSetToWire(trust.NewOperatorSet(id, 1, file.Operators.Approvals, file.Operators.Operators))
 	file.Operators, file.Cluster.ID, file.Cluster.Name, file.Cluster.Incarnation = &set, id.String(), shown.Name, 1
 
-	// The policy may have changed since the cluster was created, as it does at the end of a rebuild. The initial
-	// operators must have signed that change. Otherwise the file retains the initial set, and the digests differ.
+	// A change of the policy, as at the end of a rebuild, creates a new operator set. RefreshOperators updates file in
+	// memory if the initial operators have signed that change. Otherwise file retains the initial set, and the
+	// comparison of the digests fails.
 	unsaved := trust.Store{Client: e.Client, File: &file, Infof: e.Infof}
 	if _, err := unsaved.RefreshOperators(ctx); session.IsQueryFailure(ctx, err) {
 		return err
-	} else if pinned, err := e.Client.OperatorList(ctx); err != nil || pinned.Digest != file.Operators.Digest {
+	} else if current, err := e.Client.OperatorList(ctx); err != nil || current.Digest != file.Operators.Digest {
 		return cmp.Or(err, errors.New("the node is in a cluster with other operators: "+
 			"get the cluster file from one of its operators"))
 	}
@@ -97,17 +107,19 @@ func (e *Engine) writeNewClusterFile(path string, file *client.ClusterFile) erro
 		return file.Write(path)
 	}
 	existing, err := client.ReadClusterFile(path)
-	if err == nil && existing.Cluster.ID == e.ReplacedClusterID {
+	if err != nil {
+		return err
+	} else if existing.Cluster.ID == e.ReplacedClusterID {
 		former := clusterfile.FormerPath(path, e.ReplacedClusterID)
 		if err := existing.Write(former); err != nil {
 			return err
 		}
 		e.Infof("the file of the former cluster is kept as %s", former)
 		return file.Write(path)
-	} else if err == nil && existing.Cluster.ID != file.Cluster.ID {
+	} else if existing.Cluster.ID != file.Cluster.ID {
 		return fmt.Errorf("%s belongs to another cluster, and is not overwritten", path)
 	}
-	return err
+	return nil
 }
 
 // enterRequest returns the request with which a prepared node creates or joins the cluster. It contains the plan and
@@ -164,6 +176,8 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 		return none, err
 	}
 	defer node.Close()
+
+	// An earlier attempt may already have delivered a token.
 	catchingUpErr := plan.WaitingError("waiting until " + m.Name + " has caught up, and votes")
 	switch state, err := node.SetupCheck(ctx, api.SetupCheckRequest{}); {
 	case state.Member && state.Cluster != r.Trust.File.Cluster.ID:
@@ -173,6 +187,7 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	case err != nil:
 		return none, explainSetupErr(m.Endpoint, err)
 	}
+
 	if s.token == "" {
 		s.token, _, err = r.verbsFor(step).CreateJoinToken(ctx, s.TokenRequest(step), r.sponsorFor(ctx, m.ID))
 		if err != nil {
@@ -186,7 +201,8 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	return none, cmp.Or(err, error(catchingUpErr)) // even after a success, wait until the node is a voter
 }
 
-// sponsorFor returns the ID of a remaining member, other than joining, that responds. It returns "" if there is none.
+// sponsorFor chooses the member through which a node joins. It returns the ID of another member that responds and
+// that the plan does not remove, or "" if there is none.
 func (r *Run) sponsorFor(ctx context.Context, joining string) string {
 	for _, m := range r.remainingMembers(r.plan) {
 		if m.ID != joining && len(queryMembers(ctx, []api.Endpoint{m}, r.Client.WhoAmI)) > 0 {
@@ -233,7 +249,7 @@ func (s *createRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (b
 }
 
 func (s *createRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
-	if s.From != nil {
+	if s.From != nil { // people enter share files or escrow files at the nodes
 		return r.verbsFor(step).ImportDKEK(ctx, api.ImportDKEKRequest{
 			At: s.From.At, KCV: s.From.KCV, Threshold: s.Threshold, CeremonyTerms: step.CeremonyTerms(),
 		})

@@ -7,19 +7,21 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// A runner executes one step of a plan and recognises its result.
+// A runner executes one step of a plan and recognises its result. Only the program of the plan's author executes
+// steps. The other approvers' programs sign the steps' ceremonies and check the results.
 type runner interface {
 	// done reports whether the step's result is present. It must keep returning true while later steps are executed.
 	// Requests that use ctx go to the member that v represents.
 	done(ctx context.Context, v *memberView, step *plan.Step) (bool, error)
 
-	// do executes the step for the author, using the verbs from [Run.verbsFor]. It does not wait for approvals, but
-	// returns the ceremony to wait for, if any.
+	// do executes the step for the author, using the operator actions from [Run.verbsFor]. It does not wait for
+	// approvals, but returns the ceremony to wait for, if any.
 	//
 	// do must be safe to repeat. It is called again after an interruption and after a [plan.WaitingError]. If it
 	// returns an [api.Error] with Pending set, it is called again once that ceremony is approved.
 	//
-	// ctx carries the terms for requests under dual control. Other verbs must be passed the step's CeremonyTerms.
+	// Each ceremony must have the reason and lifetime from step.CeremonyTerms. A request under dual control gets them
+	// from ctx. Any other request that opens a ceremony must include them explicitly.
 	do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error)
 }
 
@@ -29,7 +31,8 @@ type participatoryRunner interface {
 	participate(ctx context.Context, r *Run, step *plan.Step) error
 }
 
-// newRunner returns the runner for the terms of a step. TestEveryKindOfStepHasItsRunner checks that none is missing.
+// newRunner returns the runner for a step's terms, which are its kind and parameters.
+// TestEveryKindOfStepHasItsRunner checks that no kind is missing.
 func newRunner(terms plan.Terms) runner {
 	switch s := terms.(type) {
 	case *plan.Init:

@@ -16,6 +16,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
+// A rebuild imports the DKEK from escrow files, each of which contains one person's share. People normally enter their
+// files at the nodes. This file lets an operator send their share from their own machine instead.
+
 // sendShareIfRequested sends the caller's escrow share for the approved DKEK import of a rebuild, if Options.SendShare
 // is set. sent reports whether the node has a share. A permanent failure other than [gate.ErrPlanDiffers] only causes a
 // warning, because the file can still be entered at the node.
@@ -45,7 +48,7 @@ func (r *Run) sendShare(ctx context.Context, step *plan.Step, ceremony string) (
 	if err != nil {
 		return "", err
 	}
-	source := plan.StepSource(step)
+	source := plan.StepSource(step) // source.People[i] enters their file at the node source.At[i]
 	i := slices.Index(source.People, file.PersonName)
 	if i < 0 {
 		return "", fmt.Errorf("the plan does not use the share of %s", file.PersonName)
@@ -62,8 +65,9 @@ func (r *Run) sendShare(ctx context.Context, step *plan.Step, ceremony string) (
 	if err != nil {
 		return "", err
 	}
-	own := localfile.EscrowFile{Name: "escrow file", Content: r.plan.Backup.Escrow, Identities: r.options.EscrowKeys}
-	sealed, err := own.SealPartial(ctx, source.People, key, fsm.HashCeremonyRequest(c.Open))
+	// The node receives the partial that the share contributes for this set of people, bound to this ceremony.
+	share := localfile.EscrowFile{Name: "escrow file", Content: r.plan.Backup.Escrow, Identities: r.options.EscrowKeys}
+	sealed, err := share.SealPartial(ctx, source.People, key, fsm.HashCeremonyRequest(c.Open))
 	if err == nil {
 		_, err = r.Client.EscrowSend(ctx, api.EscrowSendRequest{Sealed: sealed})
 	}

@@ -17,7 +17,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
-// This file determines from the members' responses which steps are done, and implements [gate.Environment].
+// This file determines from the members' responses which steps are done. A single member may be malicious, so most
+// results need a majority. Confirmed progress is recorded in the caller's local journal.
+//
+// The file also implements [gate.Environment], through which the gate reads that state before it signs a ceremony.
 
 // memberView briefly caches the responses of one member, so that the checks of many steps share one request.
 type memberView struct {
@@ -102,6 +105,7 @@ func (r *Run) majorityOfViews(
 	return false, firstErr
 }
 
+// stepState is the state that hasState confirms. A failure to confirm one state does not imply the other.
 type stepState bool
 
 const stepDone, stepNotDone stepState = true, false
@@ -131,6 +135,7 @@ func (r *Run) assumedState(step *plan.Step) (_ stepState, skipsCheck bool) {
 		// enforced by the operators who also sign.
 		skipsCheck = !r.isOperator && !slices.Contains(step.Approvers, r.own)
 		return stepDone, skipsCheck
+	// In the remaining cases only the plan's author can verify the result, such as a file on the author's machine.
 	case r.isAuthor():
 		skipsCheck = r.performed[step.Index]
 		return stepDone, skipsCheck
@@ -140,8 +145,8 @@ func (r *Run) assumedState(step *plan.Step) (_ stepState, skipsCheck bool) {
 	return stepDone, true // the author signs the next ceremony only after this step
 }
 
-// advance queries the state again, and moves r.next past the steps that are done, but not beyond end. It records that
-// progress in the journal even if the check of a later step fails.
+// advance queries the state again, and moves r.nextStep past the steps that are done, but not beyond end. It also calls
+// participate for each step that it checks. It records the progress in the journal even if a later step's check fails.
 func (r *Run) advance(ctx context.Context, end int) (err error) {
 	r.invalidateViews()
 	start := r.next
@@ -198,7 +203,8 @@ func (r *Run) MajorityConfirms(ctx context.Context, confirms func(context.Contex
 	return r.majorityOfViews(ctx, func(ctx context.Context, _ *memberView) (bool, error) { return confirms(ctx) })
 }
 
-// SyncCompletedSteps implements [gate.Environment].
+// SyncCompletedSteps returns the number of consecutive steps that are done. If fewer than want are known to be done,
+// it first queries the members.
 func (r *Run) SyncCompletedSteps(ctx context.Context, want int) (done int, err error) {
 	if r.next < want {
 		err = r.advance(ctx, want)
@@ -206,21 +212,21 @@ func (r *Run) SyncCompletedSteps(ctx context.Context, want int) (done int, err e
 	return r.next, err
 }
 
-// IsStepPending implements [gate.Environment].
+// IsStepPending reports whether both the members and the run's own progress show that step is not done.
 func (r *Run) IsStepPending(ctx context.Context, step *plan.Step) (bool, error) {
 	if step.Group == "" || time.Now().After(r.viewsExpire) { // the steps of a group share cached responses
 		r.invalidateViews()
 	}
-	due, err := r.hasState(ctx, step, stepNotDone)
-	return due && step.Index >= r.next, err
+	notDone, err := r.hasState(ctx, step, stepNotDone)
+	return notDone && step.Index >= r.next, err
 }
 
-// signedFor returns the journal's record of the last ceremony that the caller signed for a step, or the zero value.
+// readSignedStep returns the journal's record of the last ceremony that the caller signed for step, or the zero value.
 func (r *Run) signedFor(step *plan.Step) (journal.SignedStep, error) {
 	return journal.Read[journal.SignedStep](r.journal, journal.StepRecordName(step.Index))
 }
 
-// RecordSignedStep implements [gate.Environment].
+// RecordSignedStep records next as the ceremony that is signed for step, unless accept rejects the existing record.
 func (r *Run) RecordSignedStep(step *plan.Step, next journal.SignedStep, accept func(journal.SignedStep) error) error {
 	before, err := r.signedFor(step)
 	if err != nil {
@@ -232,7 +238,7 @@ func (r *Run) RecordSignedStep(step *plan.Step, next journal.SignedStep, accept 
 	return journal.CompareAndSwap(r.journal, journal.StepRecordName(step.Index), before, next)
 }
 
-// RecordNewKCV implements [gate.Environment].
+// RecordNewKCV records the check value of the plan's new DKEK. It fails if the journal already has a different one.
 func (r *Run) RecordNewKCV(kcv string) error {
 	return journal.CompareAndSwap(r.journal, journal.RecordKCV, "", kcv)
 }
@@ -259,7 +265,8 @@ func (r *Run) checkNotCancelled() error {
 	if cancel.Signature != nil {
 		return cancellationErr(cancel)
 	} else if cancel = findCancellation(r.reports()); cancel.Signature != nil {
-		return errors.Join(cancellationErr(cancel), journal.Write(r.journal, journal.RecordCancel, forStorage(cancel)))
+		writeErr := journal.Write(r.journal, journal.RecordCancel, forStorage(cancel))
+		return errors.Join(cancellationErr(cancel), writeErr)
 	}
 	return err
 }
