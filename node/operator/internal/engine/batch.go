@@ -32,7 +32,7 @@ const (
 // preferLeader directs requests to the leader, which learns of commits first. It does so only for a long plan: one in
 // which a batchable change follows the next maxOpenSteps steps.
 func (r *Run) preferLeader(ctx context.Context) {
-	if rest := r.plan.Steps[r.next:]; len(rest) <= maxOpenSteps || !rest[maxOpenSteps].IsBatchableChange() {
+	if rest := r.plan.Steps[r.nextStep:]; len(rest) <= maxOpenSteps || !rest[maxOpenSteps].IsBatchableChange() {
 		return
 	}
 	status, _ := r.Client.ClusterStatus(ctx) // a failure only makes the plan slower
@@ -138,8 +138,8 @@ func (v *memberView) showKey(ctx context.Context, step *plan.Step) (api.Key, err
 // createKey creates the key of the current step, r.unstarted[0]. It may create the keys of the following steps
 // concurrently, and stores those results in r.createdAhead until it is called for their steps.
 func (r *Run) createKey(ctx context.Context) error {
-	if result, sent := r.created[r.due[0]]; sent {
-		delete(r.created, r.due[0]) // a retry must send the request again
+	if result, sent := r.createdAhead[r.unstarted[0]]; sent {
+		delete(r.createdAhead, r.unstarted[0]) // a retry must send the request again
 		return result.err
 	}
 	steps, start := r.nextKeyBatch(), time.Now()
@@ -150,7 +150,7 @@ func (r *Run) createKey(ctx context.Context) error {
 	}
 	requests.Wait()
 	for i := 1; i < len(steps); i++ {
-		r.created[steps[i]] = results[i]
+		r.createdAhead[steps[i]] = results[i]
 	}
 	r.createsQuickly = results[0].err == nil && time.Since(start) < fastCreationLimit
 	return results[0].err
@@ -159,9 +159,9 @@ func (r *Run) createKey(ctx context.Context) error {
 // nextKeyBatch returns the steps whose keys are to be created together. Requests that queue at a slow device could
 // time out, so a batch has several steps only if the previous batch was fast. An RSA key is always created alone.
 func (r *Run) nextKeyBatch() []*plan.Step {
-	steps := r.due[:min(len(r.due), maxParallelKeyCreates)]
+	steps := r.unstarted[:min(len(r.unstarted), maxParallelKeyCreates)]
 	endsBatch := func(s *plan.Step) bool {
-		_, sent := r.created[s]
+		_, sent := r.createdAhead[s]
 		return !r.createsQuickly || sent || s.KeyCreateRequest() == nil ||
 			strings.HasPrefix(s.KeyCreateRequest().Type, "rsa")
 	}

@@ -95,7 +95,7 @@ func (r *Run) detectInfeasible(ctx context.Context) {
 	confirmed, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *memberView) (bool, error) {
 		ctx, cancel := approvalwait.WithTimeout(ctx, gate.LagTimeout)
 		defer cancel()
-		for _, step := range r.plan.Steps[r.next:] {
+		for _, step := range r.plan.Steps[r.nextStep:] {
 			checker, ok := step.Terms.(plan.FeasibilityChecker)
 			if !ok {
 				continue
@@ -125,7 +125,7 @@ func (e *Engine) refuseInfeasible(ctx context.Context, plans ...*ReviewedPlan) {
 		// A plan without a cluster ID creates the cluster, so there may be no members to query yet.
 		if p.Refusal == nil && p.State != api.PlanDone && p.Doc.Cluster != "" {
 			// This temporary run executes nothing. It only holds the cache of the members' responses.
-			r := &Run{Engine: e, plan: p, next: max(p.Done, 0), failures: map[string]int{}}
+			r := &Run{Engine: e, plan: p, nextStep: max(p.Done, 0), failedQueries: map[string]int{}}
 			r.invalidateViews()
 			r.detectInfeasible(ctx)
 			p.Refusal = gate.CheckPlan(e.Session, p.Plan, p.infeasibleErr)

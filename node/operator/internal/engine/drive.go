@@ -35,30 +35,30 @@ type startedStep struct {
 
 // drive executes the remaining steps, one group at a time. It confirms a group's results before it starts the next.
 func (r *Run) drive(ctx context.Context) error {
-	for steps := r.plan.Steps; r.next < len(steps); {
-		end := r.next + 1
-		for end < len(steps) && steps[end].GroupStart == steps[r.next].GroupStart {
+	for steps := r.plan.Steps; r.nextStep < len(steps); {
+		end := r.nextStep + 1
+		for end < len(steps) && steps[end].GroupStart == steps[r.nextStep].GroupStart {
 			end++
 		}
-		if _, ok := steps[r.next].Terms.(plan.FeasibilityChecker); ok {
+		if _, ok := steps[r.nextStep].Terms.(plan.FeasibilityChecker); ok {
 			r.detectInfeasible(ctx) // stores its finding in r.plan, which makes CheckPlanStillValid fail
 		}
-		if step, err := r.driveGroup(ctx, steps[r.next:end]); err != nil {
+		if step, err := r.driveGroup(ctx, steps[r.nextStep:end]); err != nil {
 			return withResumeHint(fmt.Errorf("%s: %w", step, err))
 		}
 		confirmed, err := r.Poll(ctx, verbs.StallTimeout, func() (bool, error) {
 			err := r.advance(ctx, end)
-			if r.next < end {
-				r.reportProgress("waiting for the members to confirm " + steps[r.next].String())
+			if r.nextStep < end {
+				r.reportProgress("waiting for the members to confirm " + steps[r.nextStep].String())
 			}
-			return r.next == end, err
+			return r.nextStep == end, err
 		})
 		if err != nil {
 			return withResumeHint(err)
 		} else if !confirmed {
 			return withResumeHint(fmt.Errorf(
 				"%s was carried out, but after %s no majority of the members shows its result",
-				steps[r.next], words.Duration(verbs.StallTimeout)))
+				steps[r.nextStep], words.Duration(verbs.StallTimeout)))
 		}
 	}
 	return nil
@@ -81,7 +81,7 @@ func (r *Run) driveGroup(ctx context.Context, group []*plan.Step) (*plan.Step, e
 			return step, err
 		}
 	}
-	for r.due = due; len(r.due) > 0; { // driveBatch removes the steps that it starts
+	for r.unstarted = due; len(r.unstarted) > 0; { // driveBatch removes the steps that it starts
 		if step, err := r.driveBatch(ctx); err != nil {
 			return step, err
 		}
@@ -94,13 +94,13 @@ func (r *Run) driveGroup(ctx context.Context, group []*plan.Step) (*plan.Step, e
 func (r *Run) driveBatch(ctx context.Context) (*plan.Step, error) {
 	var open []startedStep
 	r.postponed = map[*plan.Step]api.Ceremony{} // collects the ceremonies that signPostponed signs together
-	for ; len(r.due) > 0 && len(open) < maxOpenSteps; r.due = r.due[1:] {
-		started, err := r.resumeStep(ctx, r.due[0])
+	for ; len(r.unstarted) > 0 && len(open) < maxOpenSteps; r.unstarted = r.unstarted[1:] {
+		started, err := r.resumeStep(ctx, r.unstarted[0])
 		if err == nil && started.ceremonyID == "" {
-			started, err = r.startStep(ctx, r.due[0])
+			started, err = r.startStep(ctx, r.unstarted[0])
 		}
 		if err != nil {
-			return r.due[0], err
+			return r.unstarted[0], err
 		} else if started.ceremonyID != "" {
 			open = append(open, started)
 		}
@@ -120,7 +120,7 @@ func (r *Run) driveBatch(ctx context.Context) (*plan.Step, error) {
 // progress, has recently succeeded or awaits a proof. Otherwise it returns the zero value and the step must be started
 // again. The step's verb then finds any other reusable ceremony itself.
 func (r *Run) resumeStep(ctx context.Context, step *plan.Step) (none startedStep, _ error) {
-	signed, err := r.signedFor(step)
+	signed, err := r.readSignedStep(step)
 	if err != nil || signed.Ceremony == "" || step.Ceremony == fsm.CeremonyPermit { // a permit's request is resent
 		return none, err
 	}

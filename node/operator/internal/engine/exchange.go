@@ -255,10 +255,10 @@ func (r *Run) authorWaitMessage(lastSigned time.Time) string {
 	}
 	// Show the author's own message unless it may be outdated: it could concern an earlier step, or still request the
 	// signature that the caller has just made.
-	if report.Detail != "" && report.Done >= r.next && time.Since(lastSigned) > 4*PostInterval {
+	if report.Detail != "" && report.Done >= r.nextStep && time.Since(lastSigned) > 4*PostInterval {
 		return report.Detail
 	}
-	return fmt.Sprintf("waiting for %s to carry out %s", r.plan.Author, r.plan.Steps[r.next])
+	return fmt.Sprintf("waiting for %s to carry out %s", r.plan.Author, r.plan.Steps[r.nextStep])
 }
 
 // checkAuthorNotFinished returns an error if the author finished the plan more than [plandoc.ReportTTL] ago. Nobody
@@ -270,7 +270,7 @@ func (r *Run) checkAuthorNotFinished() error {
 	}
 	return hints.Wrap("there is nothing more to approve; if that result is wanted, the author gives the command again",
 		fmt.Errorf("%s has finished the plan, but the cluster does not show the result of %s: "+
-			"it may have been undone since", report.Name, r.plan.Steps[r.next]))
+			"it may have been undone since", report.Name, r.plan.Steps[r.nextStep]))
 }
 
 // authorHasFinished reports whether an approver can stop waiting for a last step that only the author can verify. If no

@@ -53,7 +53,7 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 	if p.Backup != nil && plan.FindTerms[*plan.Import](p.Steps) != nil {
 		p.After, effects = e.projectRebuild(ctx, p, st)
 	} else {
-		p.After = e.project(ctx, st, p.Steps)
+		p.After = e.projectProtections(ctx, st, p.Steps)
 	}
 	for _, effect := range append(effects, p.After.Effects()...) {
 		line := review.Line{Label: "afterwards", Text: effect.Text, Warning: effect.Bad, Unverified: true}
@@ -83,7 +83,7 @@ func (e *Engine) statusForForecast(ctx context.Context, p *ReviewedPlan) (api.St
 }
 
 // projectProtections predicts the cluster's protections after steps, starting from the status st.
-func (e *Engine) project(ctx context.Context, st api.Status, steps []*plan.Step) *safety.Projection {
+func (e *Engine) projectProtections(ctx context.Context, st api.Status, steps []*plan.Step) *safety.Projection {
 	return plan.ProjectProtections(st, steps,
 		func(m plandoc.Member) api.SetupState { return e.setupStateOrZero(ctx, m) })
 }

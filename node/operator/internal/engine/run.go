@@ -43,25 +43,25 @@ type Options struct {
 // in a local journal, so that it can be resumed.
 type Run struct {
 	*Engine
-	Gate       *gate.Gate
-	plan       *ReviewedPlan
-	options    Options
-	journal    journal.Journal
-	own        string // the caller's fingerprint
-	isOperator bool
+	Gate           *gate.Gate
+	plan           *ReviewedPlan
+	options        Options
+	journal        journal.Journal
+	ownFingerprint string // the caller's fingerprint
+	isOperator     bool
 
-	next             int                    // all steps before this index are done
+	nextStep         int                    // all steps before this index are done
 	performed        map[int]bool           // the steps whose runner's do method has succeeded in this run, by index
 	views            map[string]*memberView // each member's cached responses, by member ID
 	viewsExpire      time.Time
 	promptedCeremony string         // the ID of the last ceremony that promptForFiles handled
-	failures         map[string]int // the number of failed queries, by member ID
+	failedQueries    map[string]int // the number of failed queries, by member ID
 
 	// These fields support batching within a group, which is a sequence of steps that may run in any order.
-	due            []*plan.Step                // the steps of the current group that the author has yet to start
+	unstarted      []*plan.Step                // the steps of the current group that the author has yet to start
 	postponed      map[*plan.Step]api.Ceremony // opened but not yet signed; nil if approvals are signed immediately
 	leaderChecked  bool                        // preferLeader has run
-	created        keyResults                  // the results for keys that were created ahead of their steps
+	createdAhead   keyResults                  // the results for keys that were created ahead of their steps
 	createsQuickly bool                        // the last batch of keys took less than fastCreationLimit
 
 	mu     sync.Mutex // guards shared while the posting goroutine runs
@@ -83,7 +83,7 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	r, err := e.StartPlan(ctx, p, options)
 	if err != nil {
 		return err
-	} else if r.next == len(p.Steps) {
+	} else if r.nextStep == len(p.Steps) {
 		return nil
 	}
 	if err := r.checkOwnRecipient(ctx); err != nil {
@@ -135,8 +135,8 @@ func (e *Engine) StartPlan(ctx context.Context, p *ReviewedPlan, options Options
 		return nil, err
 	}
 	r := &Run{
-		Engine: e, plan: p, options: options, journal: e.journals.Journal(own, p.ID), own: own,
-		performed: map[int]bool{}, failures: map[string]int{}, created: keyResults{},
+		Engine: e, plan: p, options: options, journal: e.journals.Journal(own, p.ID), ownFingerprint: own,
+		performed: map[int]bool{}, failedQueries: map[string]int{}, createdAhead: keyResults{},
 	}
 	r.invalidateViews()
 	isOwn := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == own }
@@ -153,10 +153,10 @@ func (e *Engine) StartPlan(ctx context.Context, p *ReviewedPlan, options Options
 	}
 
 	// Find the step at which to resume, and check that the caller may continue.
-	r.next, err = journal.Read[int](r.journal, journal.RecordDone)
-	r.next = min(max(r.next, 0), len(p.Steps))
+	r.nextStep, err = journal.Read[int](r.journal, journal.RecordDone)
+	r.nextStep = min(max(r.nextStep, 0), len(p.Steps))
 	switch {
-	case err != nil || r.next == len(p.Steps): // a finished plan is not refused, even after its deadline
+	case err != nil || r.nextStep == len(p.Steps): // a finished plan is not refused, even after its deadline
 		return r, err
 	case p.Refusal != nil:
 		return nil, p.Refusal
@@ -176,7 +176,7 @@ func (e *Engine) StartPlan(ctx context.Context, p *ReviewedPlan, options Options
 	return r, nil
 }
 
-func (r *Run) isAuthor() bool { return r.own == r.plan.Doc.Author }
+func (r *Run) isAuthor() bool { return r.ownFingerprint == r.plan.Doc.Author }
 
 // finish posts the final report of a run that ended with err, and returns the error for FollowPlan. If the run failed
 // and the plan was cancelled, the cancellation replaces err. The posting goroutine must have exited.
@@ -192,7 +192,7 @@ func (r *Run) finish(ctx context.Context, err error) error {
 	} else if cancelErr := r.checkNotCancelled(); cancelErr != nil {
 		err = cancelErr
 	}
-	reviewErr := r.reviewPlan(r.plan, r.own, r.reports()) // the caller sees the final state after an error too
+	reviewErr := r.reviewPlan(r.plan, r.ownFingerprint, r.reports()) // updates r.plan even after an error
 	return cmp.Or(err, reviewErr)
 }
 
@@ -201,13 +201,13 @@ func (r *Run) reportProgress(detail string) {
 	detail = api.OneLine(detail)
 	r.mu.Lock()
 	s := &r.shared
-	changed := s.progress.State == "" || s.progress.Done != r.next || s.progress.Detail != detail
+	changed := s.progress.State == "" || s.progress.Done != r.nextStep || s.progress.Detail != detail
 	s.client, s.members, s.operators = r.Client, r.remainingMembers(r.plan), r.Trust.File.Operators.Operators
-	s.progress.State, s.progress.Done, s.progress.Detail = api.PlanRunning, r.next, detail
-	r.plan.State, r.plan.Done, r.plan.Reports = api.PlanRunning, r.next, slices.Clone(s.reports)
+	s.progress.State, s.progress.Done, s.progress.Detail = api.PlanRunning, r.nextStep, detail
+	r.plan.State, r.plan.Done, r.plan.Reports = api.PlanRunning, r.nextStep, slices.Clone(s.reports)
 	r.mu.Unlock()
 	if changed && r.options.Progress != nil {
-		r.options.Progress(r.next, detail)
+		r.options.Progress(r.nextStep, detail)
 	}
 	if changed && detail != "" {
 		r.ShowProgress(detail)
@@ -257,7 +257,7 @@ func (r *Run) acceptMembers() error {
 // approveSteps signs the ceremonies that the author opens, until all steps are done.
 func (r *Run) approveSteps(ctx context.Context) error {
 	handled, lastSigned := map[string]bool{}, time.Now()
-	for r.next < len(r.plan.Steps) {
+	for r.nextStep < len(r.plan.Steps) {
 		_, err := r.Poll(ctx, noTimeout, func() (bool, error) {
 			if err := r.CheckPlanStillValid(ctx); err != nil {
 				return false, err
@@ -266,12 +266,12 @@ func (r *Run) approveSteps(ctx context.Context) error {
 				lastSigned = time.Now()
 				return found, err
 			}
-			before := r.next
+			before := r.nextStep
 			// Nothing is waiting for a signature, so check whether the author has completed more steps.
 			if r.plan.Steps[before].Group != "" && time.Now().Before(r.viewsExpire) {
 				return false, nil // a group can be long, so its state is not read again after each signature
 			}
-			if err := r.advance(ctx, len(r.plan.Steps)); err != nil || r.next > before {
+			if err := r.advance(ctx, len(r.plan.Steps)); err != nil || r.nextStep > before {
 				return true, err
 			}
 			r.reportProgress(r.authorWaitMessage(lastSigned))
@@ -342,7 +342,7 @@ func (r *Run) approve(ctx context.Context, c api.Ceremony, expected *plan.Step) 
 	return after, err
 }
 
-func (r *Run) hasSigned(c api.Ceremony) bool { return wire.IsApprovedBy(c, r.own) }
+func (r *Run) hasSigned(c api.Ceremony) bool { return wire.IsApprovedBy(c, r.ownFingerprint) }
 
 // withResumeHint adds a hint to repeat the command, unless err already has a hint.
 func withResumeHint(err error) error {

@@ -231,7 +231,7 @@ func (c *ruleRunner) done(ctx context.Context, v *memberView, step *plan.Step) (
 func (c *ruleRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
 	// The rule's approvers can complete the ceremony of an earlier attempt at any moment, without the author. Look for
 	// that ceremony before reading the rule, so that a completion between the two queries is not missed.
-	if signed, err := r.signedFor(step); err == nil && signed.Ceremony != "" {
+	if signed, err := r.readSignedStep(step); err == nil && signed.Ceremony != "" {
 		earlier, err := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: signed.Ceremony})
 		if err == nil && earlier.State == api.CeremonyOpen {
 			return r.verbsFor(step).ApproveOpened(ctx, earlier)

@@ -19,7 +19,7 @@ type exportRunner struct{ *plan.Export }
 // done reports whether the step's ceremony has completed, which happens when its file is fetched. For the author, only
 // the ceremony that they last signed for the step counts, because participate fetches the file from that ceremony.
 func (s *exportRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
-	signed, err := v.signedFor(step)
+	signed, err := v.readSignedStep(step)
 	if err != nil {
 		return false, err
 	}
@@ -40,7 +40,7 @@ func (s *exportRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 // an earlier run may have been interrupted between fetching and writing.
 func (s *exportRunner) participate(ctx context.Context, r *Run, step *plan.Step) error {
 	path := filepath.Join(r.options.Folder, s.FileName())
-	signed, err := r.signedFor(step)
+	signed, err := r.readSignedStep(step)
 	signedAsAuthor := r.isAuthor() && signed.Ceremony != ""
 	if err != nil || !signedAsAuthor || !localfile.IsAbsent(path) {
 		return err

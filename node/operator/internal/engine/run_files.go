@@ -37,7 +37,7 @@ type escrowRunner struct {
 	openedID     string    // the ceremony that this process has opened
 	collectingID string    // the ceremony to which approvedAt and collected apply
 	approvedAt   time.Time // when this process first saw that ceremony approved
-	stored       []string  // the people whose files are known to be collected
+	collected    []string  // the people whose files are known to be collected
 }
 
 func (s *escrowRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
@@ -95,18 +95,18 @@ func (s *escrowRunner) fetchCeremony(
 
 // participate collects the caller's own file. The author also collects the files that their owners do not collect.
 func (s *escrowRunner) participate(ctx context.Context, r *Run, step *plan.Step) error {
-	signed, err := r.signedFor(step)
+	signed, err := r.readSignedStep(step)
 	id := cmp.Or(s.openedID, signed.Ceremony)
 	storesNothing := r.options.Folder == "" && !r.isAuthor()
 	if err != nil || id == "" || storesNothing {
 		return err
 	}
 	c, req, err := s.fetchCeremony(ctx, r.Engine, id)
-	self := reportOf(r.reports(), r.own).Name
+	self := reportOf(r.reports(), r.ownFingerprint).Name
 	switch {
 	case req == nil:
 		return err
-	case c.State == api.CeremonyDone && !slices.Contains(s.stored, self):
+	case c.State == api.CeremonyDone && !slices.Contains(s.collected, self):
 		return r.checkOwnEscrow(ctx, req, self) // an earlier run may have stopped at this check
 	case c.State == api.CeremonyApproved && (r.isAuthor() || r.hasSigned(c)):
 		return s.collectDue(ctx, r, c, req, self)
@@ -119,14 +119,14 @@ func (s *escrowRunner) collectDue(
 	ctx context.Context, r *Run, c api.Ceremony, req *fsm.CeremonyRequest, self string,
 ) error {
 	if id := req.Ceremony.String(); s.collectingID != id {
-		s.collectingID, s.approvedAt, s.stored = id, time.Now(), nil
+		s.collectingID, s.approvedAt, s.collected = id, time.Now(), nil
 	}
 	for _, p := range s.People {
 		own := p.Name == self
 		// An owner who has approved is probably following the plan, and gets time to collect their own file.
 		ownerApproved := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Name == p.Name })
 		leftToAuthor := r.isAuthor() && (!ownerApproved || time.Since(s.approvedAt) > ownerCollectTimeout)
-		if slices.Contains(s.stored, p.Name) || (!own && !leftToAuthor) {
+		if slices.Contains(s.collected, p.Name) || (!own && !leftToAuthor) {
 			continue
 		}
 		switch err := s.collect(ctx, r, req, p.Name, own); {
@@ -135,7 +135,7 @@ func (s *escrowRunner) collectDue(
 		case err != nil && !errors.Is(err, &api.Error{Code: api.CodeExists}): // CodeExists means already collected
 			return err
 		}
-		s.stored = append(s.stored, p.Name)
+		s.collected = append(s.collected, p.Name)
 	}
 	return nil
 }
@@ -180,8 +180,8 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyReq
 // checkOwnRecipient rejects a plan that encrypts the caller's share to a key other than their escrow keys, if they have
 // supplied any. Verifying the file would detect this too late, because the author may have fetched the file by then.
 func (r *Run) checkOwnRecipient(ctx context.Context) error {
-	self := reportOf(r.reports(), r.own).Name
-	for _, step := range r.plan.Steps[r.next:] {
+	self := reportOf(r.reports(), r.ownFingerprint).Name
+	for _, step := range r.plan.Steps[r.nextStep:] {
 		s, ok := step.Terms.(*plan.Escrow)
 		if !ok || r.options.EscrowKeys == nil {
 			continue

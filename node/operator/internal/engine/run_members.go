@@ -38,7 +38,7 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	// Unless the plan accepts the loss of keys, simulate the remaining steps and check that none would be lost.
 	if !s.AcceptLoss { // checked here because the step has no ceremony for the gate to check
 		err = r.Gate.AwaitMajorityStatus(ctx, func(st api.Status) error {
-			return verify.NoKeyLost(r.project(ctx, st, step.Plan.Steps[step.Index:]), m.Name)
+			return verify.NoKeyLost(r.projectProtections(ctx, st, step.Plan.Steps[step.Index:]), m.Name)
 		})
 		if err != nil {
 			return none, err

@@ -87,11 +87,11 @@ func (r *Run) majorityOfViews(
 	ctx context.Context, confirms func(context.Context, *memberView) (bool, error),
 ) (_ bool, firstErr error) {
 	members := r.remainingMembers(r.plan)
-	slices.SortStableFunc(members, func(a, b api.Endpoint) int { return r.failures[a.ID] - r.failures[b.ID] })
+	slices.SortStableFunc(members, func(a, b api.Endpoint) int { return r.failedQueries[a.ID] - r.failedQueries[b.ID] })
 	yes, no, needed := 0, 0, len(members)/2+1
 	for _, m := range members {
 		if ok, err := confirms(client.WithMember(ctx, m), r.viewOf(m.ID)); err != nil {
-			r.failures[m.ID]++
+			r.failedQueries[m.ID]++
 			firstErr = cmp.Or(firstErr, fmt.Errorf("member %s: %w", m.Name, err))
 		} else if ok {
 			yes++
@@ -133,7 +133,7 @@ func (r *Run) assumedState(step *plan.Step) (_ stepState, skipsCheck bool) {
 	case step.Evidence != plan.ByAuthor:
 		// An approver who is not an operator checks only the steps that they approve. The order of the steps is
 		// enforced by the operators who also sign.
-		skipsCheck = !r.isOperator && !slices.Contains(step.Approvers, r.own)
+		skipsCheck = !r.isOperator && !slices.Contains(step.Approvers, r.ownFingerprint)
 		return stepDone, skipsCheck
 	// In the remaining cases only the plan's author can verify the result, such as a file on the author's machine.
 	case r.isAuthor():
@@ -149,9 +149,9 @@ func (r *Run) assumedState(step *plan.Step) (_ stepState, skipsCheck bool) {
 // participate for each step that it checks. It records the progress in the journal even if a later step's check fails.
 func (r *Run) advance(ctx context.Context, end int) (err error) {
 	r.invalidateViews()
-	start := r.next
-	for ; r.next < end; r.next++ {
-		step, done := r.plan.Steps[r.next], false
+	start := r.nextStep
+	for ; r.nextStep < end; r.nextStep++ {
+		step, done := r.plan.Steps[r.nextStep], false
 		if done, err = r.hasState(ctx, step, stepDone); err == nil {
 			err = r.participate(ctx, step)
 		}
@@ -159,11 +159,11 @@ func (r *Run) advance(ctx context.Context, end int) (err error) {
 			break
 		}
 	}
-	if r.next == start {
+	if r.nextStep == start {
 		return err
 	}
 	r.reportProgress("")
-	writeErr := journal.Write(r.journal, journal.RecordDone, r.next)
+	writeErr := journal.Write(r.journal, journal.RecordDone, r.nextStep)
 	return cmp.Or(writeErr, err)
 }
 
@@ -206,10 +206,10 @@ func (r *Run) MajorityConfirms(ctx context.Context, confirms func(context.Contex
 // SyncCompletedSteps returns the number of consecutive steps that are done. If fewer than want are known to be done,
 // it first queries the members.
 func (r *Run) SyncCompletedSteps(ctx context.Context, want int) (done int, err error) {
-	if r.next < want {
+	if r.nextStep < want {
 		err = r.advance(ctx, want)
 	}
-	return r.next, err
+	return r.nextStep, err
 }
 
 // IsStepPending reports whether both the members and the run's own progress show that step is not done.
@@ -218,17 +218,17 @@ func (r *Run) IsStepPending(ctx context.Context, step *plan.Step) (bool, error) 
 		r.invalidateViews()
 	}
 	notDone, err := r.hasState(ctx, step, stepNotDone)
-	return notDone && step.Index >= r.next, err
+	return notDone && step.Index >= r.nextStep, err
 }
 
 // readSignedStep returns the journal's record of the last ceremony that the caller signed for step, or the zero value.
-func (r *Run) signedFor(step *plan.Step) (journal.SignedStep, error) {
+func (r *Run) readSignedStep(step *plan.Step) (journal.SignedStep, error) {
 	return journal.Read[journal.SignedStep](r.journal, journal.StepRecordName(step.Index))
 }
 
 // RecordSignedStep records next as the ceremony that is signed for step, unless accept rejects the existing record.
 func (r *Run) RecordSignedStep(step *plan.Step, next journal.SignedStep, accept func(journal.SignedStep) error) error {
-	before, err := r.signedFor(step)
+	before, err := r.readSignedStep(step)
 	if err != nil {
 		return err
 	}

@@ -21,7 +21,7 @@ func TestOneMemberIsNoMajority(t *testing.T) {
 		"y-n": "unknown", "ly-": "unknown",
 	} {
 		file, doc := &client.ClusterFile{}, &plandoc.Document{}
-		r := &Run{Engine: New(session.New(nil, file, "", 0, session.User{})), failures: map[string]int{}}
+		r := &Run{Engine: New(session.New(nil, file, "", 0, session.User{})), failedQueries: map[string]int{}}
 		r.plan = &ReviewedPlan{Plan: &plan.Plan{Doc: doc}}
 		r.invalidateViews()
 		says := map[*memberView]rune{}
