@@ -45,7 +45,7 @@ func (t attributeType) encoding() valueEncoding {
 	case ckaWrapTemplate, ckaUnwrapTemplate, ckaDeriveTemplate:
 		return encodingTemplate
 	}
-	if t >= ckaPixelX && t <= ckaBitsPerPixel {
+	if t >= ckaPixelX && t <= ckaBitsPerPixel { // the numeric properties of a token's display
 		return encodingNumber
 	}
 	return encodingBytes
@@ -86,6 +86,7 @@ func (d *decoder) nestedTemplate(depth int) template {
 	return t
 }
 
+// attribute reads one attribute: its type, an availability flag, a length and the value.
 func (d *decoder) attribute(depth int) attribute {
 	a := attribute{kind: attributeType(d.uint32())}
 	if d.byte() == 0 {

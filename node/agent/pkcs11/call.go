@@ -44,7 +44,8 @@ type exchange struct {
 	subject     string // passed to Config.Report
 }
 
-// markForReport records that the call uses the cluster. subject names the key, if there is one.
+// markForReport records that the call uses the cluster, so that its outcome is logged through
+// Config.Report. subject names the key, if there is one.
 func (x *exchange) markForReport(subject string) { x.usesCluster, x.subject = true, subject }
 
 // endRequest returns an error if the request was malformed or has trailing bytes. A handler calls
@@ -63,10 +64,10 @@ func (a *application) handleRequest(ctx context.Context, body []byte, readErr er
 	number := x.in.uint32()
 	function := calls[number]
 	signature := string(x.in.bytes())
-	err := readErr
+	var err error
 	switch {
-	case err != nil:
-		err = &refusal{ckrDataLenRange, err}
+	case readErr != nil:
+		err = &refusal{ckrDataLenRange, readErr}
 	case function.handler == nil:
 		err = refuse(ckrFunctionNotSupported, "the agent does not have this function")
 	case signature != function.request:
@@ -77,8 +78,8 @@ func (a *application) handleRequest(ctx context.Context, body []byte, readErr er
 		err = function.run(a, x)
 	}
 
-	// A bare return value has no reason to log beyond what the application receives.
-	if _, bare := err.(returnValue); x.usesCluster || (err != nil && !bare) {
+	// An error that is only a CKR_ constant has no reason to log beyond what the application receives.
+	if _, isBareValue := err.(returnValue); x.usesCluster || (err != nil && !isBareValue) {
 		a.config.report(cmp.Or(function.name, "unknown"), x.subject, err)
 		a.lastReported.Store(uint64(returnValueOf(err)))
 	}

@@ -1,5 +1,10 @@
 package pkcs11
 
+// This file converts X.509 certificates into PKCS #11 objects. Programs pair a certificate with its private
+// key by CKA_ID or CKA_LABEL, so a certificate copies both from the key version with the same public key.
+// By default, a version's original label is NAME. A rotation moves that label to the new version, and the
+// old version's current label becomes NAME@VERSION. Duplicates (extra objects for one private key) are ignored.
+
 import (
 	"crypto/sha256"
 	"crypto/x509"
@@ -76,7 +81,7 @@ func certificateObjects(
 			byPublic[string(info)] = key
 		}
 	}
-	aliased := newestCertified(certificates, keys, warn)
+	aliasOwners := newestCertified(certificates, keys, warn)
 
 	var objects []*object
 	seen := map[[sha256.Size]byte]bool{}
@@ -91,7 +96,7 @@ func certificateObjects(
 		if key := byPublic[string(c.RawSubjectPublicKeyInfo)]; key != nil {
 			id, _ = key.value(ckaID)
 			label, labels = []byte(key.labels.current()), key.labels
-			if aliased[labels.name] == key {
+			if aliasOwners[labels.name] == key {
 				label = []byte(labels.original())
 			}
 		}
@@ -128,12 +133,13 @@ func newestCertified(
 	}
 	newest := map[string]*object{}
 	for _, key := range keys {
-		info, _ := key.value(ckaPublicKeyInfo)
-		switch older := newest[key.labels.name]; {
-		case key.class() != ckoPrivateKey || key.duplicate:
-		case certified[string(info)]:
+		if key.class() != ckoPrivateKey || key.duplicate {
+			continue
+		}
+		publicKey, _ := key.value(ckaPublicKeyInfo)
+		if certified[string(publicKey)] {
 			newest[key.labels.name] = key
-		case key.labels.newest && older != nil:
+		} else if older := newest[key.labels.name]; key.labels.newest && older != nil {
 			warn(key.ref, fmt.Errorf(
 				"pkcs11: the label %s alone now finds a version without a certificate: add one, or let programs use the ID %s",
 				key.labels.name, printableID(older)))

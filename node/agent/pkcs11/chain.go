@@ -1,7 +1,9 @@
 package pkcs11
 
 // This file reads and changes the certificate chains that the cluster stores with key versions. A chain begins
-// with the version's own certificate (the leaf), which is followed by its issuers.
+// with the version's own certificate (the leaf), which is followed by its issuers. PKCS #11 has no chains, so
+// programs create and destroy single certificates, which the token translates into changes of whole chains.
+// A ref identifies a key version as NAME@VERSION.
 
 import (
 	"bytes"
@@ -24,9 +26,9 @@ type storedChain struct {
 // fetchChains adds the chains of key's enabled versions to chains, from the cache where possible. A chain that
 // cannot be parsed is reported, but does not cause an error.
 func (t *token) fetchChains(ctx context.Context, key api.Key, chains map[string]storedChain) error {
-	certifier, ok := t.config.Custodian.(agent.Certifier)
+	certifier, storesChains := t.config.Custodian.(agent.Certifier)
 	for _, v := range key.Versions {
-		if !ok || v.Certificate == nil || v.State != api.VersionEnabled {
+		if !storesChains || v.Certificate == nil || v.State != api.VersionEnabled {
 			continue
 		}
 		ref := agent.Ref(key.Name, v.Number)
@@ -76,28 +78,35 @@ func (a *application) setChain(ctx context.Context, ref string, chain certs.Chai
 	return mapClusterError(err, changeReturnValues)
 }
 
-// storeCertificate stores the certificate in wanted and returns its handle. The effect on each key version is:
+// storeCertificate validates the template of C_CreateObject, stores its certificate and returns the new handle.
+func (a *application) storeCertificate(x *exchange, attributes template) (uint64, error) {
+	switch {
+	case objectClass(attributes.numberOr(ckaClass, 0)) != ckoCertificate:
+		return 0, refuse(ckrFunctionNotSupported,
+			"programs can create only certificates: import keys with nodectl key import")
+	case !attributes.boolOr(ckaToken, false) || attributes.boolOr(ckaTrusted, false):
+		return 0, refuse(ckrTemplateInconsistent,
+			"a certificate for one session, or a trusted one: the token keeps only the chains of its keys")
+	}
+	der, _ := attributes.value(ckaValue)
+	added, err := certs.ParseCertificate(bytes.Clone(der))
+	if err != nil {
+		return 0, refuse(ckrAttributeValueInvalid, "CKA_VALUE: %v", err)
+	}
+	return a.addToChains(x, added, attributes)
+}
+
+// addToChains adds a certificate to every chain in which it belongs, and returns the certificate's handle.
+// The effect on each key version is:
 //
-//   - If the certificate is for the version's public key, it becomes the leaf of a new chain.
+//   - If the certificate is for the version's public key, it becomes the leaf of a new chain. A key that
+//     was generated without an ID or label also receives the CKA_LABEL in attributes.
 //   - If it is the issuer of the last certificate in the version's chain, it is appended.
 //   - If it renews an issuer in the chain, it replaces the older certificate.
 //
 // Programs can therefore write a chain one certificate at a time, starting with the leaf. A certificate that
 // belongs in no chain is refused.
-func (a *application) storeCertificate(x *exchange, wanted template) (uint64, error) {
-	der, _ := wanted.value(ckaValue)
-	added, err := certs.ParseCertificate(bytes.Clone(der))
-	switch {
-	case objectClass(wanted.numberOr(ckaClass, 0)) != ckoCertificate:
-		return 0, refuse(ckrFunctionNotSupported,
-			"programs can create only certificates: import keys with nodectl key import")
-	case !wanted.boolOr(ckaToken, false) || wanted.boolOr(ckaTrusted, false):
-		return 0, refuse(ckrTemplateInconsistent,
-			"a certificate for one session, or a trusted one: the token keeps only the chains of its keys")
-	case err != nil:
-		return 0, refuse(ckrAttributeValueInvalid, "CKA_VALUE: %v", err)
-	}
-
+func (a *application) addToChains(x *exchange, added *x509.Certificate, attributes template) (uint64, error) {
 	list, err := a.token.listUncached(x)
 	if err != nil {
 		return 0, err
@@ -110,44 +119,46 @@ func (a *application) storeCertificate(x *exchange, wanted template) (uint64, er
 		}
 	}
 
-	used := false
-	unusedErr := refuse(ckrAttributeValueInvalid,
+	stored := false
+	notStoredErr := refuse(ckrAttributeValueInvalid,
 		"the certificate of %s is for no key of the token, and continues no chain: write the key's own first",
 		certs.QuotedSubject(added))
 	for _, key := range list.objects {
 		if key.class() != ckoPrivateKey || key.duplicate {
-			continue
+			continue // visit each key version only once
 		}
 		public, _ := key.value(ckaPublicKeyInfo)
-		current, isLeaf := list.chains[key.ref].chain, bytes.Equal(public, added.RawSubjectPublicKeyInfo)
-		if isLeaf {
-			current = nil
-		} else if len(current) == 0 || !certs.CanExtend(current, added) {
+		chain := list.chains[key.ref].chain
+		switch {
+		case bytes.Equal(public, added.RawSubjectPublicKeyInfo): // a new leaf
+			x.markForReport(key.ref)
+			if err := a.setChain(x, key.ref, certs.Chain{added}.Extend(known)); err != nil {
+				return 0, err
+			}
+			if err := a.adoptCertificateLabel(x, key, attributes); err != nil {
+				return 0, err
+			}
+			stored = true
+		case len(chain) > 0 && certs.CanExtend(chain, added): // the next issuer
+			x.markForReport(key.ref)
+			if err := a.setChain(x, key.ref, append(slices.Clip(chain), added).Extend(known)); err != nil {
+				return 0, err
+			}
+			stored = true
+		default: // a renewed issuer, or a certificate that does not change this chain
+			inChain, err := a.renewIssuer(x, key.ref, chain, added)
 			// If one chain's renewal is refused, for example for lack of permission, continue with the others.
-			inChain, err := a.renewIssuer(x, key.ref, current, added)
 			if value := returnValueOf(err); value == ckrActionProhibited || value == ckrAttributeValueInvalid {
 				a.config.report("certificates", key.ref, err)
-				unusedErr = err
+				notStoredErr = err
 			} else if err != nil {
 				return 0, err
 			}
-			used = used || inChain
-			continue
-		}
-		x.markForReport(key.ref)
-		chain := append(slices.Clip(current), added).Extend(known)
-		if err := a.setChain(x, key.ref, chain); err != nil {
-			return 0, err
-		}
-		used = true
-		if isLeaf {
-			if err := a.adoptCertificateLabel(x, key, wanted); err != nil {
-				return 0, err
-			}
+			stored = stored || inChain
 		}
 	}
-	if !used {
-		return 0, unusedErr
+	if !stored {
+		return 0, notStoredErr
 	}
 	return a.token.handleOf(x, added)
 }
@@ -161,7 +172,7 @@ func (a *application) renewIssuer(x *exchange, ref string, chain certs.Chain, c 
 			"the certificate of %s does not renew the chain of %s: %v; nodectl key certificate set replaces a chain",
 			certs.Describe(c), ref, err)
 	}
-	if renewed == nil {
+	if renewed == nil { // there is nothing to replace
 		return chain.Contains(c), nil
 	}
 	x.markForReport(ref)
@@ -171,17 +182,20 @@ func (a *application) renewIssuer(x *exchange, ref string, chain certs.Chain, c 
 
 // handleOf returns the handle of a certificate that has just been stored.
 func (t *token) handleOf(ctx context.Context, c *x509.Certificate) (uint64, error) {
-	found, err := t.find(ctx, template{{ckaValue, c.Raw}}, t.invalidateCache())
-	if err == nil && len(found) == 0 {
-		err = refuse(ckrDeviceError, "the certificate of %s was stored, and is not there now", certs.QuotedSubject(c))
-	}
+	invalidatedAt := t.invalidateCache()
+	found, err := t.find(ctx, template{{ckaValue, c.Raw}}, invalidatedAt)
 	if err != nil {
 		return 0, err
+	}
+	if len(found) == 0 {
+		return 0, refuse(ckrDeviceError,
+			"the certificate of %s was stored, and is not there now", certs.QuotedSubject(c))
 	}
 	return found[0], nil
 }
 
-// removeCertificate removes the chain whose leaf is o, and records the removal for withRollback.
+// removeCertificate removes the chain whose leaf is o. It records the removal, so that withRollback can restore
+// the chain if the program's next change fails.
 //
 // Destroying an issuer succeeds without effect, because keytool does so in the middle of a renewal. An issuer
 // disappears with the last chain or file that contains it.
@@ -200,10 +214,14 @@ func (a *application) removeCertificate(x *exchange, o *object) error {
 			return nil
 		}
 	}
+
+	// o is no chain's leaf. It counts as an issuer if it is for no key of the token (and so has no labels), or
+	// if it was an issuer in a chain that the application has just removed.
 	wasIssuer := func(r *removedChain) bool { return r.chain[1:].Contains(o.certificate) }
 	if o.labels == nil || slices.ContainsFunc(a.recentRemovals(), wasIssuer) {
 		return nil
 	}
+	// If a key's certificate is still listed, it has another source, such as a file. Otherwise it is already gone.
 	if slices.ContainsFunc(list.objects, func(other *object) bool { return other.identity == o.identity }) {
 		return refuse(ckrActionProhibited,
 			"programs cannot destroy a key's certificate that is not stored with the key")

@@ -5,8 +5,8 @@ package pkcs11
 // makes any number of Update calls and a Final call (multi-part).
 
 // readInitRequest decodes and validates the arguments of an Init call, and returns the session, the
-// mechanism and the key. The mechanism must have flag, and the key's permission attribute must be
-// true. A request with a null mechanism cancels the operation, and yields a nil key.
+// mechanism and the key. The mechanism must have flag, such as ckfSign, and the key's permission attribute,
+// such as ckaSign, must be true. A request with a null mechanism cancels the operation, and yields a nil key.
 func (a *application) readInitRequest(
 	x *exchange, flag uint64, permission attributeType,
 ) (*session, mechanism, *object, error) {
@@ -16,6 +16,7 @@ func (a *application) readInitRequest(
 	}
 	m, err := x.in.mechanism(a.clientVersion, flag)
 	if err != nil && m.kind == ckmRSAX509 {
+		// OpenSSL's engine falls back to raw RSA after a failure. Repeat that failure's return value.
 		err = a.refuseRawRSA(err)
 	}
 	if err != nil {
@@ -30,6 +31,7 @@ func (a *application) readInitRequest(
 	}
 	key, err := a.keyFor(handle, m, permission)
 	if err == nil && permission == ckaSign {
+		// After a rotation, a label may have selected a key that does not match the program's certificate.
 		err = a.checkPair(handle, key)
 	}
 	return s, m, key, err
@@ -69,9 +71,12 @@ func beginSigning(operation **signing, m mechanism, key *object) error {
 	return nil
 }
 
-func (a *application) sign(x *exchange) error { return a.finishSign(x, true) }
+// These are the values of the singlePart argument of finishSign, finishVerify and finishDecrypt.
+const singlePartCall, multiPartFinal = true, false
 
-func (a *application) signFinal(x *exchange) error { return a.finishSign(x, false) }
+func (a *application) sign(x *exchange) error { return a.finishSign(x, singlePartCall) }
+
+func (a *application) signFinal(x *exchange) error { return a.finishSign(x, multiPartFinal) }
 
 // finishSign implements C_Sign if singlePart is true, and C_SignFinal otherwise. If the caller's
 // buffer is missing or too small, it responds with the required length and leaves the operation active.
@@ -105,7 +110,7 @@ func (a *application) finishSign(x *exchange, singlePart bool) error {
 		return err
 	}
 	signature, err := operation.sign(x, a.config.Custodian)
-	x.out.data(signature, buffer)
+	x.out.data(signature, buffer) // the output is discarded if the handler returns an error
 	return err
 }
 
@@ -140,9 +145,9 @@ func (a *application) updateSigning(x *exchange, field func(*session) **signing)
 	return nil
 }
 
-func (a *application) verify(x *exchange) error { return a.finishVerify(x, true) }
+func (a *application) verify(x *exchange) error { return a.finishVerify(x, singlePartCall) }
 
-func (a *application) verifyFinal(x *exchange) error { return a.finishVerify(x, false) }
+func (a *application) verifyFinal(x *exchange) error { return a.finishVerify(x, multiPartFinal) }
 
 // finishVerify implements C_Verify if singlePart is true, and C_VerifyFinal otherwise.
 func (a *application) finishVerify(x *exchange, singlePart bool) error {
@@ -190,9 +195,9 @@ func (a *application) decryptInit(x *exchange) error {
 	return nil
 }
 
-func (a *application) decrypt(x *exchange) error { return a.finishDecrypt(x, true) }
+func (a *application) decrypt(x *exchange) error { return a.finishDecrypt(x, singlePartCall) }
 
-func (a *application) decryptFinal(x *exchange) error { return a.finishDecrypt(x, false) }
+func (a *application) decryptFinal(x *exchange) error { return a.finishDecrypt(x, multiPartFinal) }
 
 // finishDecrypt implements C_Decrypt if singlePart is true, and C_DecryptFinal otherwise. If the
 // caller's buffer is missing or too small, it responds with a length and leaves the operation
@@ -253,7 +258,7 @@ func (a *application) decryptUpdate(x *exchange) error {
 	if s.decrypting == nil {
 		return ckrOperationNotInitialized
 	}
-	if buffer == noBuffer {
+	if buffer == noBuffer { // the caller only queries the length, and will send the data again
 		x.out.length(0)
 		return nil
 	}

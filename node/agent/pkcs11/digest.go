@@ -19,7 +19,7 @@ func (a *application) digestInit(x *exchange) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch {
-	case m.kind == noMechanism:
+	case m.kind == noMechanism: // a null mechanism cancels the operation
 		s.digesting = nil
 	case s.digesting != nil:
 		return ckrOperationActive

@@ -22,7 +22,7 @@ func (a *application) encryptInit(x *exchange) error {
 }
 
 // refuseRawRSA returns the error for CKM_RSA_X_509, which libp11 tries after PSS or OAEP has failed. It
-// repeats the return value of the application's last reported call, if that was a failure.
+// repeats the return value of the application's last logged call, unless that is zero (CKR_OK).
 func (a *application) refuseRawRSA(reason error) error {
 	return &refusal{cmp.Or(returnValue(a.lastReported.Load()), ckrMechanismInvalid), reason}
 }

@@ -2,7 +2,7 @@ package pkcs11
 
 // This file translates C_GenerateKeyPair into the creation of a key in the cluster. Programs identify
 // a key by CKA_ID and CKA_LABEL, whereas the cluster requires a name. The name is derived from these
-// attributes, whose values are stored as labels of the cluster's key.
+// attributes, whose values are stored in the key's cluster labels (the metadata in api.Key.Labels).
 
 import (
 	"bytes"
@@ -78,16 +78,16 @@ func checkTemplates(public, private template) error {
 // sharedAttribute returns the value of an attribute from either template, or nil if neither has it.
 // It fails if the templates have different values.
 func sharedAttribute(kind attributeType, public, private template) ([]byte, error) {
-	a, inPublic := public.value(kind)
-	b, inPrivate := private.value(kind)
+	publicValue, inPublic := public.value(kind)
+	privateValue, inPrivate := private.value(kind)
 	switch {
-	case inPublic && inPrivate && !bytes.Equal(a, b):
+	case inPublic && inPrivate && !bytes.Equal(publicValue, privateValue):
 		return nil, refuse(ckrTemplateInconsistent,
 			"the public and the private key have different values of attribute %#x", uint32(kind))
 	case inPrivate:
-		return b, nil
+		return privateValue, nil
 	}
-	return a, nil
+	return publicValue, nil
 }
 
 // requestedKeyType returns the cluster's name for the requested type of key, such as "rsa-2048".
@@ -125,11 +125,13 @@ func requestedKeyType(m mechanism, public template) (string, error) {
 // and requests only an unsupported operation, that operation is returned so that the cluster rejects it.
 func requestedUsage(kind keyType, private template) []api.Verb {
 	decrypt, derive := private.boolOr(ckaDecrypt, false), private.boolOr(ckaDerive, false)
-	if private.boolOr(ckaSign, true) || (decrypt && derive) {
+	// A template without CKA_SIGN neither forbids nor requests signing.
+	maySign, requestsSign := private.boolOr(ckaSign, true), private.boolOr(ckaSign, false)
+	if maySign || (decrypt && derive) { // a supported operation remains, so drop the unsupported one
 		decrypt, derive = decrypt && kind == ckkRSA, derive && kind == ckkEC
 	}
 	var verbs []api.Verb
-	if private.boolOr(ckaSign, false) {
+	if requestsSign {
 		verbs = append(verbs, api.VerbSign, api.VerbVerify)
 	}
 	if decrypt {
@@ -200,42 +202,49 @@ var createReturnValues = map[api.Code]returnValue{
 // same ID, even at different agents, then either the later request sees the other's key, or both
 // choose the same name and the cluster accepts only one.
 func (s *Server) createKey(x *exchange, request api.KeyCreateRequest) (key api.Key, err error) {
-	base := request.Name
-	if tried, ok := s.uncertainCreates.Load(base); ok {
-		request.Name = tried.(string)
-	} else if request.Name, err = s.token.findUnusedName(x, base); err != nil {
+	baseName := request.Name
+	if attemptedName, ok := s.uncertainCreates.Load(baseName); ok {
+		request.Name = attemptedName.(string)
+	} else if request.Name, err = s.token.findUnusedName(x, baseName); err != nil {
 		return key, mapClusterError(err, createReturnValues)
 	}
 	x.markForReport(request.Name)
 
-	// The label has to be unique only if the key has no ID.
-	if err := s.token.claimIDAndLabel(x, request.Name, request.Labels, request.Labels[labelID] == ""); err != nil {
+	uniqueLabel := request.Labels[labelID] == "" // without an ID, only the label identifies the key
+	if err := s.token.claimIDAndLabel(x, request.Name, request.Labels, uniqueLabel); err != nil {
 		return key, mapClusterError(err, createReturnValues)
 	}
 	key, err = s.config.Custodian.CreateKey(x, request)
 	var apiErr *api.Error
 	switch {
 	case err == nil:
-		s.uncertainCreates.Delete(base)
+		s.uncertainCreates.Delete(baseName)
 	case !errors.As(err, &apiErr) || apiErr.Code == api.CodeTimeout || apiErr.Code == api.CodeUnavailable:
 		// The key may have been created, so a retry must use the same name.
-		s.uncertainCreates.Store(base, request.Name)
+		s.uncertainCreates.Store(baseName, request.Name)
 	case apiErr.Code == api.CodeUnsupported && keytype.ByName(request.Type).Generic:
+		// A generic curve is one that Go's standard library does not implement.
 		return key, &refusal{ckrCurveNotSupported, err}
 	case apiErr.Code == api.CodeExists:
-		if _, ours := s.uncertainCreates.LoadAndDelete(base); ours {
-			if key, err = s.config.Custodian.Key(x, request.Name); err == nil && !matchesRequest(key, request) {
-				err = refuse(ckrAttributeValueInvalid,
-					"key %s exists already, and is not like the request", request.Name)
-			}
+		_, isRetry := s.uncertainCreates.LoadAndDelete(baseName)
+		if isRetry { // the previous attempt may have created the existing key
+			key, err = s.fetchMatchingKey(x, request)
 		}
 	}
 	return key, mapClusterError(err, createReturnValues)
 }
 
-// matchesRequest reports whether key has the requested type, CKA_ID and CKA_LABEL.
-func matchesRequest(key api.Key, request api.KeyCreateRequest) bool {
-	return key.Type == request.Type &&
+// fetchMatchingKey fetches the key that request names. It fails unless the key has the requested type,
+// CKA_ID and CKA_LABEL.
+func (s *Server) fetchMatchingKey(x *exchange, request api.KeyCreateRequest) (api.Key, error) {
+	key, err := s.config.Custodian.Key(x, request.Name)
+	if err != nil {
+		return key, err
+	}
+	if key.Type == request.Type &&
 		key.Labels[labelID] == request.Labels[labelID] &&
-		key.Labels[labelLabel] == request.Labels[labelLabel]
+		key.Labels[labelLabel] == request.Labels[labelLabel] {
+		return key, nil
+	}
+	return key, refuse(ckrAttributeValueInvalid, "key %s exists already, and is not like the request", request.Name)
 }

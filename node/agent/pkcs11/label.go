@@ -11,14 +11,18 @@ import (
 
 // labels holds the CKA_LABEL values by which a search finds the objects of one key version.
 //
-// A rotation moves the label NAME to the new version. However, programs still search for the old
-// version by the label that they read earlier, as libp11 does in each forked process. NAME therefore
-// continues to match the old version if the search also identifies that version, for example by its ID.
+// By default, a key's newest version has the label NAME, and older versions have NAME@VERSION. A rotation
+// therefore moves the label NAME. However, programs still search for the old version by the label that
+// they read earlier, as OpenSSL's engine libp11 does in each forked process. NAME therefore continues to
+// match the old version if the search also identifies that version, for example by its ID.
+//
+// There are two exceptions to the default. A program may choose the label of version 1. And a key that
+// is pending deletion may release its name, so that another key can use NAME as its label.
 type labels struct {
-	name   string // the key's name; on its own, it selects the newest version
-	chosen string // the label that a program set on version 1, or ref if the name is released; survives rotation
+	name   string
+	chosen string // if set, replaces the default label: a program's choice, or ref if the name is released
 	ref    string // NAME@VERSION
-	newest bool   // this is the newest version, and the name is not released
+	newest bool   // NAME alone selects this version: it is the newest, and the name is not released
 }
 
 func labelsOf(key api.Key, version uint32) *labels {
@@ -32,8 +36,8 @@ func labelsOf(key api.Key, version uint32) *labels {
 	return l
 }
 
-// isNameReleased reports whether a key's name was released, after the key's deletion was scheduled,
-// for use as another key's label. All versions of such a key have the label NAME@VERSION.
+// isNameReleased reports whether a key has released its name, in which case all its versions have the
+// label NAME@VERSION. releaseAttribute marks such a key by storing NAME@1 as its CKA_LABEL.
 func isNameReleased(key api.Key) bool { return key.Labels[labelLabel] == agent.Ref(key.Name, 1) }
 
 // original returns the CKA_LABEL that the version would have if the key had not been rotated since.
@@ -57,7 +61,8 @@ func selectsVersion(wanted template) bool {
 
 // match reports whether label, which is the CKA_LABEL in the search wanted, matches this version.
 func (l *labels) match(label string, wanted template) bool {
-	return label == l.ref || label == l.current() || label == l.name && (l.newest || selectsVersion(wanted))
+	nameApplies := label == l.name && (l.newest || selectsVersion(wanted))
+	return nameApplies || label == l.ref || label == l.current()
 }
 
 // withLabel returns a copy of an object with another CKA_LABEL.
@@ -79,11 +84,12 @@ func (o *object) withLabel(label []byte) *object {
 // label therefore still selects the newest version, which is listed later.
 func (o *object) duplicateWithKeyName() *object {
 	dup := o.withLabel([]byte(o.labels.name))
-	dup.identity, dup.duplicate = "second "+o.identity, true
+	dup.identity, dup.duplicate = "second "+o.identity, true // a distinct identity yields a distinct handle
 	return dup
 }
 
 // duplicateWithDefaultID is like duplicateWithKeyName, but the object also has the ID NAME@VERSION.
+// It is for a key that was imported with another ID or label, but which programs refer to by its name.
 func (o *object) duplicateWithDefaultID() *object {
 	dup := o.duplicateWithKeyName()
 	dup.identity = "default " + o.identity
@@ -94,7 +100,9 @@ func (o *object) duplicateWithDefaultID() *object {
 
 // recordSearch records the label by which the application found each object. The object then shows
 // that label to the application, because programs compare a result with what they searched for.
-// recordSearch also exempts the objects from checkPair if the search selected a version.
+//
+// If the search identified one version, its results are exempt from checkPair, which guards against
+// signing with the wrong version of a key that was selected by its label alone.
 func (a *application) recordSearch(found []uint64, wanted template) {
 	label, byLabel := wanted.value(ckaLabel)
 	a.mu.Lock()

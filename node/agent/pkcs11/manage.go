@@ -1,13 +1,17 @@
 package pkcs11
 
-// This file lets programs delete a key, or change its CKA_ID or CKA_LABEL.
+// This file lets programs delete a key, or change its CKA_ID or CKA_LABEL. The cluster stores both
+// attributes in the key's cluster labels (the metadata in api.Key.Labels), and they apply only to version 1.
+//
+// The special cases are for Java and its keytool. Java generates a key without an ID or label, so the key
+// receives a random name. Java then assigns an alias (the name of a key store entry), which it writes as
+// the key's ID and as the certificate's label.
 
 import (
 	"bytes"
 	"context"
 	"encoding/hex"
 	"maps"
-	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/node/agent"
@@ -49,37 +53,44 @@ func (a *application) deleteKey(x *exchange, o *object) error {
 // rename implements C_SetAttributeValue, which can change only the CKA_ID and CKA_LABEL of a key's
 // first version. The change applies to both halves of the pair and to their certificate.
 func (a *application) rename(x *exchange, o *object, wanted template) error {
-	labels := map[string]string{}
-	for _, w := range wanted {
-		current, _ := o.value(w.kind)
+	isClusterKey := o.ref != ""    // not a certificate or a derived secret
+	changes := map[string]string{} // the cluster labels to set
+	for _, attr := range wanted {
+		current, _ := o.value(attr.kind)
 		switch {
-		case bytes.Equal(current, w.value): // unchanged
-		case o.ref == "" || (w.kind != ckaID && w.kind != ckaLabel):
+		case bytes.Equal(current, attr.value): // unchanged
+		case !isClusterKey || (attr.kind != ckaID && attr.kind != ckaLabel):
 			return refuse(ckrAttributeReadOnly,
-				"attribute %#x: programs can change only CKA_ID and CKA_LABEL of a key", uint32(w.kind))
-		case w.kind == ckaID && string(w.value) == o.labels.original() && !a.hasPlaceholderID(o):
-			// Java sets the ID to the alias whenever it stores a certificate. Ignore that change,
-			// because other programs still use the existing ID.
-		case !strings.HasSuffix(o.ref, "@1") || len(w.value) == 0:
+				"attribute %#x: programs can change only CKA_ID and CKA_LABEL of a key", uint32(attr.kind))
+		case attr.kind == ckaID && string(attr.value) == o.labels.original() && !a.hasPlaceholderID(o):
+			// Java sets the ID to the alias, which is the key's original label, whenever it stores a
+			// certificate. Ignore that change, because other programs still use the existing ID.
+		case !o.isFirstVersion() || len(attr.value) == 0:
 			return refuse(ckrAttributeReadOnly,
 				"%s: only version 1 can get another ID or label, and no empty one", o.ref)
-		case w.kind == ckaID:
-			labels[labelID] = hex.EncodeToString(w.value)
+		case attr.kind == ckaID:
+			changes[labelID] = hex.EncodeToString(attr.value)
 		default:
-			labels[labelLabel] = string(w.value)
+			changes[labelLabel] = string(attr.value)
 		}
 	}
-	if len(labels) == 0 {
+	if len(changes) == 0 {
 		return nil
 	}
+	return a.storeIDAndLabel(x, o, changes)
+}
 
-	if labels[labelLabel] == "" { // only the ID changes
+func (o *object) isFirstVersion() bool { return strings.HasSuffix(o.ref, "@1") }
+
+// storeIDAndLabel validates the new ID and label in changes, and merges them into the cluster labels of o's key.
+func (a *application) storeIDAndLabel(x *exchange, o *object, changes map[string]string) error {
+	if changes[labelLabel] == "" { // only the ID changes
 		if err := a.checkNoCertificate(x, o); err != nil {
 			return err
 		}
 	}
-	id, _ := hex.DecodeString(labels[labelID])
-	if err := validateIDAndLabel(id, []byte(labels[labelLabel])); err != nil {
+	id, _ := hex.DecodeString(changes[labelID])
+	if err := validateIDAndLabel(id, []byte(changes[labelLabel])); err != nil {
 		return err
 	}
 	return a.changeKey(x, o, func(m manager) (api.Key, error) {
@@ -87,17 +98,18 @@ func (a *application) rename(x *exchange, o *object, wanted template) error {
 		if err != nil {
 			return key, err
 		}
-		// The ID must be unique, but the label may be shared with other keys.
-		if err := a.token.claimIDAndLabel(x, key.Name, labels, false); err != nil {
+		const uniqueLabel = false // the ID must be unique, but the label may be shared with other keys
+		if err := a.token.claimIDAndLabel(x, key.Name, changes, uniqueLabel); err != nil {
 			return key, err
 		}
 		merged := map[string]string{}
 		maps.Copy(merged, key.Labels)
-		maps.Copy(merged, labels)
-		if key, err = m.LabelKey(x, key.Name, merged); err == nil {
-			a.token.registerKey(key)
+		maps.Copy(merged, changes)
+		if key, err = m.LabelKey(x, key.Name, merged); err != nil {
+			return key, err
 		}
-		return key, err
+		a.token.registerKey(key) // existing handles now show the new attributes
+		return key, nil
 	})
 }
 
@@ -106,16 +118,18 @@ func (a *application) rename(x *exchange, o *object, wanted template) error {
 // the ID, fails to find the certificate under the old ID, and deletes whatever has the old label.
 func (a *application) checkNoCertificate(x *exchange, key *object) error {
 	list, err := a.token.listUncached(x)
-	id, _ := key.value(ckaID)
-	if err == nil && slices.ContainsFunc(list.objects, func(o *object) bool {
-		otherID, _ := o.value(ckaID)
-		return o.certificate != nil && bytes.Equal(otherID, id)
-	}) {
-		return refuse(ckrAttributeReadOnly,
-			"%s has a certificate, and gets another ID only with another label: to change Java's alias, "+
-				"set the label %s with nodectl key labels", key.ref, labelLabel)
+	if err != nil {
+		return err
 	}
-	return err
+	id, _ := key.value(ckaID)
+	for _, o := range list.objects {
+		if otherID, _ := o.value(ckaID); o.certificate != nil && bytes.Equal(otherID, id) {
+			return refuse(ckrAttributeReadOnly,
+				"%s has a certificate, and gets another ID only with another label: to change Java's alias, "+
+					"set the label %s with nodectl key labels", key.ref, labelLabel)
+		}
+	}
+	return nil
 }
 
 // hasPlaceholderID reports whether a key was generated without an ID or label, and still has the default ID NAME@1.
@@ -128,8 +142,8 @@ func (a *application) hasPlaceholderID(o *object) bool {
 // This applies only to version 1 of a key that has a random name and no chosen label yet.
 func (a *application) adoptCertificateLabel(x *exchange, key *object, certificate template) error {
 	label, _ := certificate.value(ckaLabel)
-	if len(label) == 0 || key.labels.chosen != "" ||
-		!isRandomName(key.labels.name) || !strings.HasSuffix(key.ref, "@1") {
+	needsLabel := key.labels.chosen == "" && isRandomName(key.labels.name) && key.isFirstVersion()
+	if len(label) == 0 || !needsLabel {
 		return nil
 	}
 	return a.rename(x, key, template{{ckaLabel, label}})

@@ -21,7 +21,7 @@ type mechanism struct {
 // mechanismInfo describes a mechanism without its parameters.
 type mechanismInfo struct {
 	key   keyType
-	flags uint64
+	flags uint64      // the CKF_ flags, which include the supported operations
 	hash  crypto.Hash // the hash that the agent applies to the data, or 0 if it applies none
 	// params reads and validates the mechanism's parameters. It is nil if the mechanism has none.
 	params func(*mechanism, *decoder) error
@@ -63,7 +63,7 @@ func mechanismList() []uint64 {
 	return list
 }
 
-// parameterFlagVersion is the protocol version that changed the encoding of mechanism parameters.
+// parameterFlagVersion is the version of p11-kit's protocol that changed the encoding of mechanism parameters.
 // From this version on, clients precede the parameters with a presence flag, and write nothing if
 // the mechanism has no parameters. The encoding depends on the client's own version, not on the
 // negotiated one.
@@ -88,7 +88,7 @@ func (d *decoder) mechanism(clientVersion byte, flag uint64) (mechanism, error) 
 		}
 		return m, nil
 	}
-	if clientVersion >= parameterFlagVersion && d.byte() == 0 {
+	if clientVersion >= parameterFlagVersion && d.byte() == 0 { // consumes the presence flag
 		return m, refuse(ckrMechanismParamInvalid, "mechanism %#x needs parameters", uint32(m.kind))
 	}
 	err := known.params(&m, d)
@@ -106,11 +106,11 @@ var hashes = map[mechanismType]struct {
 	ckmSHA512: {crypto.SHA512, ckgMGF1SHA512},
 }
 
-// readHashAndMGF reads the first two fields of the PSS or OAEP parameters, and sets m.digest.
+// readHashAndMGF reads the first two fields of the PSS or OAEP parameters, and sets m.paddingHash.
 func (m *mechanism) readHashAndMGF(d *decoder) error {
 	kind, mgf := d.uint64(), d.uint64()
 	h, ok := hashes[mechanismType(kind)]
-	if !ok || kind > uint64(noMechanism) || h.mgf != mgf {
+	if !ok || kind > 0xFFFFFFFF || h.mgf != mgf { // the conversion to mechanismType truncates to 32 bits
 		return refuse(ckrMechanismParamInvalid,
 			"hash %#x with mask function %#x: want SHA-256, SHA-384 or SHA-512, and MGF1 with the same", kind, mgf)
 	}
@@ -120,7 +120,7 @@ func (m *mechanism) readHashAndMGF(d *decoder) error {
 
 func (m *mechanism) readPSS(d *decoder) error {
 	err := m.readHashAndMGF(d)
-	salt := d.uint64()
+	saltSize := d.uint64()
 	if err != nil {
 		return err
 	}
@@ -128,9 +128,9 @@ func (m *mechanism) readPSS(d *decoder) error {
 		return refuse(ckrMechanismParamInvalid,
 			"the data is hashed with %v, and the parameters of PSS say %v", m.hash, m.digest)
 	}
-	if salt != uint64(m.digest.Size()) {
+	if saltSize != uint64(m.digest.Size()) {
 		return refuse(ckrMechanismParamInvalid,
-			"PSS with a salt of %d bytes: it must be as long as the hash, %d", salt, m.digest.Size())
+			"PSS with a salt of %d bytes: it must be as long as the hash, %d", saltSize, m.digest.Size())
 	}
 	return nil
 }

@@ -1,5 +1,12 @@
 package pkcs11
 
+// This file converts the cluster's keys into PKCS #11 objects. By default, a version has the CKA_ID
+// NAME@VERSION. Its CKA_LABEL is originally NAME, and becomes NAME@VERSION when the key is rotated.
+// A program or an import may choose other values for version 1.
+//
+// A search can match an object under several such values. Some programs instead list all private keys and
+// compare the attributes themselves. For them, the token adds duplicates: copies with the alternative values.
+
 import (
 	"bytes"
 	"crypto"
@@ -18,7 +25,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// These labels of a key in the cluster store the attribute values that an application has chosen.
+// These entries of api.Key.Labels (a key's cluster labels) store the attribute values that a program has chosen.
 const (
 	labelID    = keylabel.PKCS11ID    // CKA_ID, in hexadecimal
 	labelLabel = keylabel.PKCS11Label // CKA_LABEL
@@ -62,6 +69,7 @@ func (o *object) matches(wanted template) bool {
 
 // isSensitive reports whether attribute t of o is secret key material, which is never returned.
 func (o *object) isSensitive(t attributeType) bool {
+	// The range covers the private components of an RSA key.
 	private := o.class() == ckoPrivateKey && t >= ckaPrivateExponent && t <= ckaCoefficient
 	return (t == ckaValue && o.boolOr(ckaSensitive, false)) || private
 }
@@ -75,24 +83,26 @@ func keyObjects(key api.Key) []*object {
 		if _, usable := agent.Version(key, v.Number); !usable {
 			continue
 		}
-		own := versionObjects(key, v)
-		objects = append(objects, own...)
+		added := versionObjects(key, v)
+		objects = append(objects, added...)
 
-		// Add duplicates of the private key for programs that list all keys instead of searching.
-		if len(own) == 0 || own[0].class() != ckoPrivateKey || !newestUsable {
+		// Duplicates have the label NAME, which must not select an older version if the newest is unusable.
+		if len(added) == 0 || added[0].class() != ckoPrivateKey || !newestUsable {
 			continue
 		}
-		if own[0].labels.current() != own[0].labels.original() {
-			objects = append(objects, own[0].duplicateWithKeyName())
+		private := added[0]
+		if private.labels.current() != private.labels.original() { // a rotation has changed the label
+			objects = append(objects, private.duplicateWithKeyName())
 		}
 		if importedWithIDOrLabel(key, v) {
-			objects = append(objects, own[0].duplicateWithDefaultID())
+			objects = append(objects, private.duplicateWithDefaultID())
 		}
 	}
 	return objects
 }
 
-// derivedName matches a name that nameFor derives from an ID or a hash, or generates. It captures the ID.
+// derivedName matches the names that nameFor creates for keys that programs generate: id-HEX, label-HASH or
+// unnamed-RANDOM, with an optional numeric suffix. It captures HEX, which is the key's CKA_ID.
 var derivedName = regexp.MustCompile(`\b(?:id-([0-9a-f]+)|label-[0-9a-f]{32}|unnamed-[a-z2-7]{26})(?:\.\d+)?$`)
 
 // importedWithIDOrLabel reports whether a version was imported with its own ID or label, and programs
@@ -101,10 +111,12 @@ var derivedName = regexp.MustCompile(`\b(?:id-([0-9a-f]+)|label-[0-9a-f]{32}|unn
 func importedWithIDOrLabel(key api.Key, v api.KeyVersion) bool {
 	id, label := key.Labels[labelID], key.Labels[labelLabel]
 	usesDefaults := id == "" && (label == "" || label == key.Name)
-	if v.Number != 1 || v.Imported == "" || isNameReleased(key) || usesDefaults {
+	importedFirst := v.Number == 1 && v.Imported != ""
+	if !importedFirst || isNameReleased(key) || usesDefaults { // a released name is now another key's label
 		return false
 	}
 	match := derivedName.FindStringSubmatch(key.Name)
+	// A name of the form id-HEX counts as derived only if HEX is the key's ID.
 	return match == nil || (match[1] != "" && match[1] != id)
 }
 
@@ -120,6 +132,7 @@ func versionObjects(key api.Key, v api.KeyVersion) []*object {
 		return boolean(slices.ContainsFunc(key.Usage, func(verb api.Verb) bool { return slices.Contains(anyOf, verb) }))
 	}
 
+	// All key objects have the attributes in common. AES keys and private keys also have those in secret.
 	common := template{
 		{ckaToken, boolean(true)}, {ckaPrivate, boolean(false)}, {ckaModifiable, boolean(v.Number == 1)},
 		{ckaCopyable, boolean(false)}, {ckaDestroyable, boolean(true)}, {ckaLabel, []byte(labels.current())},

@@ -1,6 +1,10 @@
 package pkcs11
 
 // This file contains the handlers of the PKCS #11 functions that find, read, create, change and destroy objects.
+//
+// A handler decodes its arguments from x.in and encodes its results to x.out, which is discarded if it fails.
+// A capacity describes the caller's output buffer: it is a size, noBuffer (zero, for a null pointer), or
+// emptyBuffer (a marker for a buffer of size zero).
 
 // findInit handles C_FindObjectsInit. It runs the whole search, and stores the result in the session for findNext.
 func (a *application) findInit(x *exchange) error {
@@ -30,7 +34,7 @@ func (a *application) findNext(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	to := x.in.capacity()
+	buffer := x.in.capacity()
 	if err := x.endRequest(); err != nil {
 		return err
 	}
@@ -40,10 +44,11 @@ func (a *application) findNext(x *exchange) error {
 		return ckrOperationNotInitialized
 	}
 	n := 0
-	if to != emptyBuffer {
-		n = min(int(to), len(s.found))
+	if buffer != emptyBuffer {
+		n = min(int(buffer), len(s.found))
 	}
-	x.out.numbers(s.found[:n], max(to, 1)) // max makes the response an array, not a length, even without a buffer
+	// For noBuffer, numbers would encode only a length, but this response must always be an array.
+	x.out.numbers(s.found[:n], max(buffer, 1))
 	s.found = s.found[n:]
 	return nil
 }
@@ -79,7 +84,7 @@ func (a *application) getAttributes(x *exchange) error {
 	x.out.uint32(count)
 	outcome := ckrOK
 	for range count {
-		kind, to := attributeType(x.in.uint32()), x.in.capacity()
+		kind, buffer := attributeType(x.in.uint32()), x.in.capacity()
 		value, ok := o.value(kind)
 		switch {
 		case o.isSensitive(kind):
@@ -91,9 +96,9 @@ func (a *application) getAttributes(x *exchange) error {
 		default:
 			x.out.attribute(attribute{kind, value})
 			if kind == ckaValue {
-				a.recordCertificateRead(o)
+				a.recordCertificateRead(o) // C_SignInit later checks that its key matches this certificate
 			}
-			if to != noBuffer && !to.holds(len(value)) {
+			if buffer != noBuffer && !buffer.holds(len(value)) {
 				outcome = ckrBufferTooSmall
 			}
 		}
@@ -190,7 +195,7 @@ func (a *application) generateKeyPair(x *exchange) error {
 		return ckrSessionReadOnly
 	}
 
-	config, err := a.config.withOriginIdentity(x)
+	config, err := a.config.withOriginIdentity(x) // another process may supply the prefix of the key's name
 	if err != nil {
 		return err
 	}
@@ -280,17 +285,17 @@ func truncateSecret(secret []byte, wanted template) ([]byte, error) {
 	return secret[uint64(len(secret))-size:], nil
 }
 
-// keyFor returns the key with the given handle if its type matches m and its usage attribute use, such as
+// keyFor returns the key with the given handle if its type matches m and its permission attribute, such as
 // CKA_SIGN, is true. A public key can be used only to verify.
-func (a *application) keyFor(handle uint64, m mechanism, use attributeType) (*object, error) {
+func (a *application) keyFor(handle uint64, m mechanism, permission attributeType) (*object, error) {
 	o, err := a.object(handle)
-	if err != nil || o.ref == "" {
+	if err != nil || o.ref == "" { // only the cluster's keys have a ref (NAME@VERSION)
 		return nil, ckrKeyHandleInvalid
 	}
 	if kind, ok := o.value(ckaKeyType); !ok || string(kind) != string(number(m.key)) {
 		return nil, refuse(ckrKeyTypeInconsistent, "mechanism %#x is not for the type of key %s", uint32(m.kind), o.ref)
 	}
-	if !o.boolOr(use, false) || o.class() == ckoPublicKey && use != ckaVerify {
+	if !o.boolOr(permission, false) || (o.class() == ckoPublicKey && permission != ckaVerify) {
 		return nil, refuse(ckrKeyFunctionNotPermitted,
 			"key %s does not allow this: its usage lacks it, or the other half of the pair is needed", o.ref)
 	}

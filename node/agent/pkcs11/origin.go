@@ -1,5 +1,9 @@
 package pkcs11
 
+// This file collects the token's certificates from three sources: a local directory, the chains that the
+// cluster stores with its keys, and an optional Origin. The sources are read again whenever the token
+// refreshes a list of objects, so warnings about them are deduplicated.
+
 import (
 	"context"
 	"crypto/x509"
@@ -42,6 +46,7 @@ func (s *Server) Certificates() [][]byte {
 // readCertificateDir reads the directory Config.Certificates. If no file descriptors are available, it returns
 // the previous result instead of an incomplete one, because programs cache the objects that they find.
 func (t *token) readCertificateDir() (found []*x509.Certificate) {
+	// rescan holds the lock that guards t.lastRead, the previous result.
 	t.fileWarnings.rescan(&t.config, func(warn func(string, error)) {
 		outOfDescriptors := false
 		found = readCertificates(t.config.Certificates, func(file string, err error) {
@@ -78,8 +83,10 @@ func (t *token) fetchCertificates(
 		}
 	}
 	if !allKeys {
+		// A partial list cannot show that other keys' problems are resolved, so only add warnings.
 		objects = certificateObjects(found, keys,
 			func(subject string, err error) { t.versionWarnings.reportOnce(&t.config, subject, err) })
+		// A certificate has labels only if it belongs to one of keys.
 		return slices.DeleteFunc(objects, func(o *object) bool { return o.labels == nil }), nil
 	}
 	t.versionWarnings.rescan(&t.config,

@@ -1,9 +1,10 @@
 package pkcs11
 
 // After a rotation, a key's label selects the new private key, while the previous version's certificate
-// keeps that label as Java's alias. A program that selects both by the label, and does not compare them,
-// would produce a signature that its certificate cannot verify. This file detects such programs from
-// what they read and search for.
+// retains that label, because Java uses it as the name of a key store entry. A program that selects both by
+// the label, and does not compare them, would produce a signature that its certificate cannot verify. The
+// token therefore records which certificate a program has read under each label, and compares that
+// certificate with the key before signing.
 
 import "bytes"
 
@@ -22,22 +23,25 @@ func (a *application) recordCertificateRead(o *object) {
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	// If the chosen label of version 1 equals the key's name, the certificates of two versions can have it
-	// at the same time. Programs then use the one that expires last, which is also listed first.
+	// The most recent read normally replaces the previous one. The exception is a key whose version 1 has a
+	// label override that equals the key's name. Its certificate then has the same label as that of a later
+	// version, which has no override. Programs use the certificate that expires last, which is listed first.
 	previous := a.certificatesRead[pairLabelOf(o)]
-	sharesLabel := previous != nil && previous.labels.chosen != o.labels.chosen
-	if !sharesLabel || o.certificate.NotAfter.After(previous.certificate.NotAfter) {
+	labelIsAmbiguous := previous != nil && previous.labels.chosen != o.labels.chosen
+	if !labelIsAmbiguous || o.certificate.NotAfter.After(previous.certificate.NotAfter) {
 		a.certificatesRead[pairLabelOf(o)] = o
 	}
 }
 
 // checkPair refuses to sign with a key that the application may have selected by its label alone, if the
-// certificate that it read under that label belongs to a different version.
+// certificate that the application read under that label belongs to a different version. A handle is exempt
+// if a search identified its version, for example by ID, or if it has matched a certificate before.
 func (a *application) checkPair(handle uint64, key *object) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	read := a.certificatesRead[pairLabelOf(key)]
-	// libp11 lists all private keys and compares the labels itself, which leads it to the newest version.
+	// OpenSSL's engine libp11 lists all private keys and compares the labels itself. The newest version, which
+	// owns the key's name as a label, may therefore have been selected by label without any such search.
 	byLabel := key.labels.newest || a.foundAs[handle] != nil
 	if read == nil || !byLabel || a.pairExempt[handle] {
 		return nil

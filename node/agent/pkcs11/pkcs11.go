@@ -74,8 +74,8 @@ func (c *Config) report(operation, subject string, err error) {
 type Server struct {
 	config Config
 	token  *token
-	// uncertainCreates records key generations whose outcome is unknown. It maps a result of nameFor to
-	// the name of the key that the failed request may have created.
+	// uncertainCreates records key generations whose outcome is unknown, so that a retry does not create a
+	// second key. It maps the name derived from a CKA_ID or CKA_LABEL to the name that the failed request used.
 	uncertainCreates *sync.Map
 }
 
@@ -102,7 +102,8 @@ func (s *Server) WithReport(report func(operation, subject string, err error)) *
 // Serve may be called concurrently for any number of applications.
 func (s *Server) Serve(ctx context.Context, conn io.ReadWriteCloser) error {
 	ctx, cancel := context.WithCancel(ctx)
-	defer context.AfterFunc(ctx, func() { conn.Close() })()
+	stopCloseOnCancel := context.AfterFunc(ctx, func() { conn.Close() }) // interrupts a blocked read
+	defer stopCloseOnCancel()
 	defer conn.Close()
 	var handlers sync.WaitGroup
 	defer handlers.Wait()
@@ -123,14 +124,16 @@ func (s *Server) Serve(ctx context.Context, conn io.ReadWriteCloser) error {
 	var writeMu sync.Mutex
 	inFlight := make(chan struct{}, maxRequests)
 	for {
-		request, err := readMessage(conn)
-		if err != nil && !errors.Is(err, errTooLong) {
-			return ignoreClosed(ctx, err)
+		request, readErr := readMessage(conn)
+		// An oversized request leaves the connection usable, and handleRequest responds to it with an error.
+		if readErr != nil && !errors.Is(readErr, errTooLong) {
+			return ignoreClosed(ctx, readErr)
 		}
 		inFlight <- struct{}{}
 		handlers.Go(func() {
 			defer func() { <-inFlight }()
-			response := appendMessage(nil, message{request.number, a.handleRequest(ctx, request.body, err)})
+			body := a.handleRequest(ctx, request.body, readErr)
+			response := appendMessage(nil, message{request.number, body})
 			writeMu.Lock()
 			defer writeMu.Unlock()
 			if _, err := conn.Write(response); err != nil {

@@ -1,6 +1,11 @@
 package pkcs11
 
-// This file lets programs reuse an ID or a label, although the cluster never reuses a key's name.
+// This file lets a program destroy a key and then generate another with the same CKA_ID or CKA_LABEL.
+//
+// There are two obstacles. A key's name is derived from these attributes, but the cluster never reuses a
+// name, so the new name receives a numeric suffix. And the destroyed key is only pending deletion, so it
+// would compete with the new key if it were undeleted. The old key therefore releases the attribute: the
+// value is overwritten in its cluster labels (the metadata in api.Key.Labels).
 
 import (
 	"context"
@@ -27,7 +32,7 @@ func ignoreForbidden(err error) error {
 // NAME if the client is not permitted to list that key.
 func (t *token) findUnusedName(ctx context.Context, name string) (string, error) {
 	keys, err := t.fetchKeys(ctx, name, agent.Narrowing{Limit: 1})
-	if len(keys) == 0 || keys[0].Name != name {
+	if err != nil || len(keys) == 0 || keys[0].Name != name {
 		return name, ignoreForbidden(err)
 	}
 	if keys, err = t.fetchKeys(ctx, name+".", agent.Narrowing{}); err != nil {
@@ -44,12 +49,13 @@ func (t *token) findUnusedName(ctx context.Context, name string) (string, error)
 	}
 }
 
-// claimIDAndLabel prepares to assign the CKA_ID and CKA_LABEL in labels to the named key. It refuses an ID that
-// another key has and, if uniqueLabel is set, such a label too. A key that is pending deletion loses the value
-// instead, so that programs do not find it in place of its successor if it is undeleted.
+// claimIDAndLabel prepares to assign the CKA_ID and CKA_LABEL in the cluster labels to the named key. It
+// refuses an ID that another key has. If uniqueLabel is set, it also refuses a label that another key has.
+// A key that is pending deletion does not cause a conflict, but releases the value.
 func (t *token) claimIDAndLabel(ctx context.Context, name string, labels map[string]string, uniqueLabel bool) error {
+	const uniqueID = true
 	id, _ := hex.DecodeString(labels[labelID])
-	if err := t.claimAttribute(ctx, name, attribute{ckaID, id}, true); err != nil {
+	if err := t.claimAttribute(ctx, name, attribute{ckaID, id}, uniqueID); err != nil {
 		return err
 	}
 	return t.claimAttribute(ctx, name, attribute{ckaLabel, []byte(labels[labelLabel])}, uniqueLabel)
@@ -66,6 +72,8 @@ func (t *token) claimAttribute(ctx context.Context, name string, wanted attribut
 		return ignoreForbidden(err)
 	}
 	keys = slices.DeleteFunc(keys, func(key api.Key) bool { return key.Name == name })
+
+	// Check for a conflict with a live key before changing anything.
 	for _, key := range keys {
 		if !anyVersionHas(key, wanted, api.VersionEnabled, api.VersionDisabled) {
 			continue
@@ -75,19 +83,23 @@ func (t *token) claimAttribute(ctx context.Context, name string, wanted attribut
 		}
 		return refuse(ckrAttributeValueInvalid, "key %s has this ID or label already: choose another", key.Name)
 	}
+
+	// Release the value from the keys that are pending deletion.
 	for _, key := range keys {
 		if !anyVersionHas(key, wanted, api.VersionPending) {
 			continue
 		}
-		if err := t.releaseAttribute(ctx, key, wanted); err != nil && (unique || ignoreForbidden(err) != nil) {
+		err := t.releaseAttribute(ctx, key, wanted)
+		if mayStayShared := !unique && ignoreForbidden(err) == nil; err != nil && !mayStayShared {
 			return fmt.Errorf("pkcs11: take the ID or label from %s, which can still be undeleted: %w", key.Name, err)
 		}
 	}
 	return nil
 }
 
-// anyVersionHas reports whether a version of key in one of the given states has the ID or label wanted. Until the
-// key's name is released, it counts as a label of every version, because it matches together with the version's ID.
+// anyVersionHas reports whether a version of key in one of the given states has the ID or label wanted.
+// The key's name counts as a label of every version, because a search for that label and a version's ID
+// finds the version. This no longer applies once the key has released its name.
 func anyVersionHas(key api.Key, wanted attribute, states ...string) bool {
 	return slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool {
 		objects := versionObjects(key, v)
@@ -112,7 +124,8 @@ func (t *token) releaseAttribute(ctx context.Context, key api.Key, held attribut
 	case held.kind == ckaID:
 		labels[labelID] = ""
 	case string(held.value) == key.Name:
-		labels[labelLabel] = agent.Ref(key.Name, 1) // see isNameReleased
+		// An empty label would default to the name. NAME@1 instead marks the name as released.
+		labels[labelLabel] = agent.Ref(key.Name, 1)
 	default:
 		labels[labelLabel] = ""
 	}

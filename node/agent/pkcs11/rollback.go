@@ -44,7 +44,8 @@ func (a *application) recentRemovals() []*removedChain {
 // withRollback wraps a handler that changes objects, so that its failure restores the recently removed chains.
 func withRollback(change func(*application, *exchange) error) func(*application, *exchange) error {
 	return func(a *application, x *exchange) error {
-		removed := a.recentRemovals() // before the change, which may wait for approvals
+		// Collect the removals first. They could expire during the change, which may wait for approvals.
+		removed := a.recentRemovals()
 		err := change(a, x)
 		if err == nil {
 			return nil
@@ -73,10 +74,10 @@ func (a *application) restoreChain(ctx context.Context, r *removedChain) error {
 	name, number, _ := agent.ParseRef(r.ref)
 	key, err := a.config.Custodian.Key(ctx, name)
 	version, _ := agent.Version(key, number)
-	if err != nil || version.Certificate != nil {
+	if hasNewChain := version.Certificate != nil; err != nil || hasNewChain {
 		return err
 	}
-	if version.DeleteAt != nil {
+	if version.DeleteAt != nil { // the rollback does not cancel a scheduled deletion, so log a warning
 		a.config.report("certificates", r.ref, fmt.Errorf("pkcs11: a change failed after this version was deleted: "+
 			"to keep it, run nodectl key undelete %s", r.ref))
 	}

@@ -2,6 +2,9 @@ package pkcs11
 
 // This file fetches the keys that a search needs. A small token serves all searches from one list of its
 // keys. That list is slow to fetch for a large token, which looks keys up by ID or label where it can.
+//
+// By default, a key's CKA_ID and CKA_LABEL are NAME or NAME@VERSION. Values that a program has chosen are
+// stored in the key's cluster labels (the metadata in api.Key.Labels), by which an agent.Narrowing can filter.
 
 import (
 	"context"
@@ -41,9 +44,9 @@ func selectionOf(wanted template) (selection, bool) {
 }
 
 // fetchSelectedKeys returns the keys that sel selects, sorted by name. Unless sel has an ID or a label, it
-// also updates t.large.
+// also records in t.large whether the token is large.
 func (t *token) fetchSelectedKeys(ctx context.Context, sel selection) ([]api.Key, error) {
-	if sel.kind != 0 {
+	if hasIDOrLabel := sel.kind != 0; hasIDOrLabel {
 		return t.lookUpKeys(ctx, sel)
 	}
 	var narrowing agent.Narrowing
@@ -70,29 +73,33 @@ func (t *token) lookUpKeys(ctx context.Context, sel selection) ([]api.Key, error
 	if err != nil {
 		return nil, err
 	}
-	var named, chosen []api.Key
-	var namedErr, chosenErr error
+
+	// Query by name. The errors of both queries are evaluated together below.
+	var byName, byLabel []api.Key
+	var nameErr, labelErr error
 	name, _, err := agent.ParseRef(sel.value)
 	if err == nil && keyname.Valid(name) && strings.HasPrefix(name, config.Prefix) {
 		// A name sorts before all other names that have it as a prefix, so one result is enough.
-		named, namedErr = t.fetchKeys(ctx, name, agent.Narrowing{Limit: 1})
-		named = slices.DeleteFunc(named, func(key api.Key) bool { return key.Name != name })
+		byName, nameErr = t.fetchKeys(ctx, name, agent.Narrowing{Limit: 1})
+		byName = slices.DeleteFunc(byName, func(key api.Key) bool { return key.Name != name })
 	}
 
-	label, value := labelLabel, sel.value
+	// Query by cluster label, unless no cluster label can have the value.
+	clusterLabel, value := labelLabel, sel.value
 	if sel.kind == ckaID {
-		label, value = labelID, hex.EncodeToString([]byte(sel.value))
+		clusterLabel, value = labelID, hex.EncodeToString([]byte(sel.value))
 	}
 	if value != "" && len(value) <= maxLabel && utf8.ValidString(value) {
-		chosen, chosenErr = t.fetchKeysWithLabel(ctx, label, value)
-		notFound := len(named)+len(chosen) == 0 && chosenErr == nil
+		byLabel, labelErr = t.fetchKeysWithLabel(ctx, clusterLabel, value)
+		notFound := len(byName)+len(byLabel) == 0 && labelErr == nil
+		// A person who set the ID by hand may have entered upper-case hexadecimal.
 		if upper := strings.ToUpper(value); sel.kind == ckaID && upper != value && notFound {
-			chosen, chosenErr = t.fetchKeysWithLabel(ctx, label, upper) // a person may have entered upper-case hex
+			byLabel, labelErr = t.fetchKeysWithLabel(ctx, clusterLabel, upper)
 		}
 	}
 
-	keys := slices.Concat(named, chosen)
-	for _, err := range []error{namedErr, chosenErr} {
+	keys := slices.Concat(byName, byLabel)
+	for _, err := range []error{nameErr, labelErr} {
 		// A node without a quorum returns an error instead of an empty list. Ignore that error if the
 		// other query found a key.
 		if err != nil && (len(keys) == 0 || !errors.Is(err, &api.Error{Code: api.CodeNoQuorum})) {
@@ -116,7 +123,8 @@ func (t *token) fetchKeys(ctx context.Context, prefix string, narrowing agent.Na
 		if err != nil {
 			return nil, err
 		}
-		if keys = append(keys, key); len(keys) == narrowing.Limit {
+		keys = append(keys, key)
+		if len(keys) == narrowing.Limit {
 			break
 		}
 	}

@@ -21,7 +21,7 @@ type application struct {
 	clientVersion byte // the newest protocol version that the client supports
 	connected     time.Time
 
-	lastReported atomic.Uint64 // return value of the last call that was reported
+	lastReported atomic.Uint64 // the CKR_ value of the last call that was passed to Config.Report
 
 	mu         sync.Mutex // guards the fields below
 	loggedIn   bool
@@ -30,9 +30,11 @@ type application struct {
 	foundAs    map[uint64][]byte // for each handle, the label by which a search found it; see recordSearch
 	lastHandle uint64            // the counter for the handles of sessions and secrets
 
-	pairExempt       map[uint64]bool       // handles that were selected by version, or matched in checkPair
-	certificatesRead map[pairLabel]*object // see recordCertificateRead
-	removed          []*removedChain       // see withRollback
+	// checkPair uses these fields to prevent signing with a key version that does not match the program's certificate.
+	pairExempt       map[uint64]bool       // handles that were selected by version, or have passed the check
+	certificatesRead map[pairLabel]*object // the certificate that the program has read under each label
+
+	removed []*removedChain // certificate chains that withRollback restores if a subsequent change fails
 }
 
 // derivedSecret is a result of C_DeriveKey. It exists until it is destroyed or its session is closed.
@@ -143,7 +145,8 @@ func (a *application) addSecret(secret *object, owner *session) (uint64, error) 
 }
 
 // object returns the derived secret or token object with the given handle. If the application last found the
-// object by a label, the result has that label.
+// object by a label, the result has that label: several labels can match one object, and programs compare a
+// result with what they searched for.
 func (a *application) object(handle uint64) (*object, error) {
 	a.mu.Lock()
 	secret, ok := a.secrets[handle]
@@ -175,7 +178,9 @@ func (a *application) find(ctx context.Context, wanted template) ([]uint64, erro
 		return nil, err
 	}
 	a.recordSearch(found, wanted)
-	if found = a.appendMatchingSecrets(found, wanted); len(found) == 0 {
+	found = a.appendMatchingSecrets(found, wanted)
+	if len(found) == 0 {
+		// The node's state may be stale, so a quorum must confirm that a key sought by label is missing.
 		return nil, a.token.confirmMissing(ctx, wanted)
 	}
 	return found, nil

@@ -6,7 +6,8 @@ import (
 )
 
 // This file contains the handlers for initialisation, slot and token information, sessions, login
-// and random numbers. The Info handlers write the fields of a PKCS #11 structure in order.
+// and random numbers. A handler decodes its arguments from x.in and encodes its results to x.out. The Info
+// handlers write the fields of a PKCS #11 structure in order, padding each text to the field's fixed width.
 
 const (
 	handshake    = "PRIVATE-GNOME-KEYRING-PKCS11-PROTOCOL-V-1" // sent by p11-kit in C_Initialize
@@ -111,15 +112,15 @@ func (a *application) mechanismInfo(x *exchange) error {
 	}
 	kind := x.in.uint64()
 	known, ok := mechanisms[mechanismType(kind)]
-	if !ok || kind > uint64(noMechanism) { // reject values that the conversion truncated
+	if !ok || kind > 0xFFFFFFFF { // reject values that the conversion truncated
 		return ckrMechanismInvalid
 	}
 	sizes, flags := keySizes[known.key], known.flags|ckfHW
 	if known.flags == ckfDigest { // a digest has no key, and is not computed in hardware
 		sizes, flags = [2]uint64{}, ckfDigest
 	}
-	x.out.uint64(sizes[0])
-	x.out.uint64(sizes[1])
+	x.out.uint64(sizes[0]) // minimum key size
+	x.out.uint64(sizes[1]) // maximum key size
 	x.out.uint64(flags)
 	return x.endRequest()
 }
@@ -174,23 +175,23 @@ func (a *application) sessionInfo(x *exchange) error {
 // login accepts any PIN, because any program that can connect may use the keys. Some programs
 // insist on a login.
 func (a *application) login(x *exchange) error {
-	return a.acceptLogin(x, 1)
+	return a.acceptLogin(x, 1) // skip the PIN
 }
 
 func (a *application) loginUser(x *exchange) error {
-	return a.acceptLogin(x, 2)
+	return a.acceptLogin(x, 2) // skip the PIN and the user name
 }
 
 // acceptLogin logs the application in without checking credentials. stringArgs is the number of
 // strings to skip: the PIN and, for C_LoginUser, the user name.
 func (a *application) acceptLogin(x *exchange, stringArgs int) error {
-	_, err := a.session(x.in.uint64())
+	_, sessionErr := a.session(x.in.uint64())
 	x.in.uint64() // skip the user type
 	for range stringArgs {
 		x.in.data()
 	}
-	if readErr := x.endRequest(); readErr != nil || err != nil {
-		return firstError(readErr, err)
+	if err := firstError(x.endRequest(), sessionErr); err != nil {
+		return err
 	}
 	a.setLogin(true)
 	return nil
@@ -225,14 +226,14 @@ func (a *application) random(x *exchange) error {
 	if err := x.endRequest(); err != nil {
 		return err
 	}
-	if size == emptyBuffer {
+	if size == emptyBuffer { // the protocol's marker for a buffer of size zero
 		size = 0
 	}
 	if size > maxSize {
 		return refuse(ckrArgumentsBad, "%d random bytes: %d at most", size, maxSize)
 	}
 
-	x.markForReport("")
+	x.markForReport("") // log the call, which concerns no key
 	var random []byte
 	for len(random) < int(size) {
 		chunk, err := a.config.Custodian.Random(x, min(int(size)-len(random), chunkSize))

@@ -71,7 +71,7 @@ func (s *signing) digest() ([]byte, crypto.SignerOpts, error) {
 	case s.mechanism.kind == ckmRSAPKCS:
 		return parseDigestInfo(digest)
 	}
-	return ecdsaDigest(digest, signatureSize(s.key.public)/2)
+	return ecdsaDigest(digest, signatureSize(s.key.public)/2) // CKM_ECDSA, whose signature is twice the curve's size
 }
 
 // ecdsaDigest converts the input of CKM_ECDSA, which may have any length, to an equivalent digest with the
@@ -87,7 +87,8 @@ func ecdsaDigest(data []byte, size int) ([]byte, crypto.SignerOpts, error) {
 	for _, hashFunc := range []crypto.Hash{crypto.SHA1, crypto.SHA256, crypto.SHA384, crypto.SHA512} {
 		if len(data) > 0 && len(data) <= hashFunc.Size() {
 			digest := make([]byte, hashFunc.Size())
-			copy(digest[max(0, min(size, len(digest))-len(data)):], data)
+			leadingZeros := max(0, min(size, len(digest))-len(data))
+			copy(digest[leadingZeros:], data)
 			return digest, hashFunc, nil
 		}
 	}
@@ -130,14 +131,14 @@ type ecdsaSignature struct{ R, S *big.Int }
 // rawSignature converts a DER-encoded ECDSA signature to the format of PKCS #11: r followed by s, each padded
 // to size bytes.
 func rawSignature(der []byte, size int) ([]byte, error) {
-	var p ecdsaSignature
+	var sig ecdsaSignature
 	inRange := func(n *big.Int) bool { return n.Sign() >= 0 && n.BitLen() <= 8*size }
-	if rest, err := asn1.Unmarshal(der, &p); err != nil || len(rest) > 0 || !inRange(p.R) || !inRange(p.S) {
+	if rest, err := asn1.Unmarshal(der, &sig); err != nil || len(rest) > 0 || !inRange(sig.R) || !inRange(sig.S) {
 		return nil, errors.New("pkcs11: the cluster's answer is no ECDSA signature")
 	}
 	raw := make([]byte, 2*size)
-	p.R.FillBytes(raw[:size])
-	p.S.FillBytes(raw[size:])
+	sig.R.FillBytes(raw[:size])
+	sig.S.FillBytes(raw[size:])
 	return raw, nil
 }
 
