@@ -81,7 +81,7 @@ func (a *application) handleRequest(ctx context.Context, body []byte, readErr er
 	// An error that is only a CKR_ constant has no reason to log beyond what the application receives.
 	if _, isBareValue := err.(returnValue); x.usesCluster || (err != nil && !isBareValue) {
 		a.config.report(cmp.Or(function.name, "unknown"), x.subject, err)
-		a.lastReported.Store(uint64(returnValueOf(err)))
+		a.lastReportedValue.Store(uint64(returnValueOf(err)))
 	}
 	if err == nil {
 		return x.out.body

@@ -92,11 +92,11 @@ func certificateObjects(
 		}
 		seen[fingerprint] = true
 		id, label := c.SubjectKeyId, []byte(c.Subject.CommonName)
-		var labels *labels
+		var labels *versionLabels
 		if key := byPublic[string(c.RawSubjectPublicKeyInfo)]; key != nil {
 			id, _ = key.value(ckaID)
 			label, labels = []byte(key.labels.current()), key.labels
-			if aliasOwners[labels.name] == key {
+			if aliasOwners[labels.keyName] == key {
 				label = []byte(labels.original())
 			}
 		}
@@ -138,11 +138,11 @@ func newestCertified(
 		}
 		publicKey, _ := key.value(ckaPublicKeyInfo)
 		if certified[string(publicKey)] {
-			newest[key.labels.name] = key
-		} else if older := newest[key.labels.name]; key.labels.newest && older != nil {
+			newest[key.labels.keyName] = key
+		} else if older := newest[key.labels.keyName]; key.labels.ownsName && older != nil {
 			warn(key.ref, fmt.Errorf(
 				"pkcs11: the label %s alone now finds a version without a certificate: add one, or let programs use the ID %s",
-				key.labels.name, printableID(older)))
+				key.labels.keyName, printableID(older)))
 		}
 	}
 	return newest

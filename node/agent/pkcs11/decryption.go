@@ -59,7 +59,7 @@ func (d *decryption) decrypt(ctx context.Context, custodian agent.Custodian) ([]
 	//lint:ignore SA1019 some programs have such ciphertexts
 	var options crypto.DecrypterOpts = &rsa.PKCS1v15DecryptOptions{}
 	if d.mechanism.kind == ckmRSAOAEP {
-		options = &rsa.OAEPOptions{Hash: d.mechanism.digest, Label: d.mechanism.label}
+		options = &rsa.OAEPOptions{Hash: d.mechanism.paddingHash, Label: d.mechanism.label}
 	}
 	plain, err := custodian.DecryptRSA(ctx, d.key.ref, d.data, options)
 	return plain, mapClusterError(err, decryptReturnValues)

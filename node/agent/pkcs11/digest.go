@@ -24,7 +24,7 @@ func (a *application) digestInit(x *exchange) error {
 	case s.digesting != nil:
 		return ckrOperationActive
 	default:
-		s.digesting = m.hash.New()
+		s.digesting = m.dataHash.New()
 	}
 	return nil
 }

@@ -24,5 +24,5 @@ func (a *application) encryptInit(x *exchange) error {
 // refuseRawRSA returns the error for CKM_RSA_X_509, which libp11 tries after PSS or OAEP has failed. It
 // repeats the return value of the application's last logged call, unless that is zero (CKR_OK).
 func (a *application) refuseRawRSA(reason error) error {
-	return &refusal{cmp.Or(returnValue(a.lastReported.Load()), ckrMechanismInvalid), reason}
+	return &refusal{cmp.Or(returnValue(a.lastReportedValue.Load()), ckrMechanismInvalid), reason}
 }

@@ -52,10 +52,10 @@ func (c *Config) newCreateRequest(m mechanism, public, private template) (api.Ke
 	request.Usage = requestedUsage(m.key, private)
 	request.Labels = map[string]string{}
 	if len(id) > 0 {
-		request.Labels[labelID] = hex.EncodeToString(id)
+		request.Labels[storedCKAID] = hex.EncodeToString(id)
 	}
 	if len(label) > 0 {
-		request.Labels[labelLabel] = string(label)
+		request.Labels[storedCKALabel] = string(label)
 	}
 	return request, nil
 }
@@ -210,7 +210,7 @@ func (s *Server) createKey(x *exchange, request api.KeyCreateRequest) (key api.K
 	}
 	x.markForReport(request.Name)
 
-	uniqueLabel := request.Labels[labelID] == "" // without an ID, only the label identifies the key
+	uniqueLabel := request.Labels[storedCKAID] == "" // without an ID, only the label identifies the key
 	if err := s.token.claimIDAndLabel(x, request.Name, request.Labels, uniqueLabel); err != nil {
 		return key, mapClusterError(err, createReturnValues)
 	}
@@ -242,8 +242,8 @@ func (s *Server) fetchMatchingKey(x *exchange, request api.KeyCreateRequest) (ap
 		return key, err
 	}
 	if key.Type == request.Type &&
-		key.Labels[labelID] == request.Labels[labelID] &&
-		key.Labels[labelLabel] == request.Labels[labelLabel] {
+		key.Labels[storedCKAID] == request.Labels[storedCKAID] &&
+		key.Labels[storedCKALabel] == request.Labels[storedCKALabel] {
 		return key, nil
 	}
 	return key, refuse(ckrAttributeValueInvalid, "key %s exists already, and is not like the request", request.Name)

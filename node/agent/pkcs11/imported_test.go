@@ -13,7 +13,7 @@ func TestAnImportedKeyIsFoundByItsIdentityAndItsName(t *testing.T) {
 	for _, count := range []int{1, 2 * smallTokenLimit} {
 		custodian := newCrowded(t)
 		custodian.keys = custodian.keys[:count]
-		custodian.keys[0].Labels = map[string]string{labelID: "00ab", labelLabel: "Schlüssel Müller"}
+		custodian.keys[0].Labels = map[string]string{storedCKAID: "00ab", storedCKALabel: "Schlüssel Müller"}
 		custodian.keys[0].Versions[0].Imported = "hash"
 		c, session := connect(t, serverOf(t, Config{Custodian: custodian}), 2)
 		handle := c.one(session, private, attribute{ckaID, []byte{0, 0xab}})

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// labels holds the CKA_LABEL values by which a search finds the objects of one key version.
+// versionLabels holds the CKA_LABEL values by which a search finds the objects of one key version.
 //
 // By default, a key's newest version has the label NAME, and older versions have NAME@VERSION. A rotation
 // therefore moves the label NAME. However, programs still search for the old version by the label that
@@ -18,37 +18,37 @@ import (
 //
 // There are two exceptions to the default. A program may choose the label of version 1. And a key that
 // is pending deletion may release its name, so that another key can use NAME as its label.
-type labels struct {
-	name   string
-	chosen string // if set, replaces the default label: a program's choice, or ref if the name is released
-	ref    string // NAME@VERSION
-	newest bool   // NAME alone selects this version: it is the newest, and the name is not released
+type versionLabels struct {
+	keyName  string
+	override string // if set, replaces the default label: a program's choice, or ref if the name is released
+	ref      string // NAME@VERSION
+	ownsName bool   // NAME alone selects this version: it is the newest, and the name is not released
 }
 
-func labelsOf(key api.Key, version uint32) *labels {
-	l := &labels{name: key.Name, ref: agent.Ref(key.Name, version), newest: version == key.Newest}
+func labelsOf(key api.Key, version uint32) *versionLabels {
+	l := &versionLabels{keyName: key.Name, ref: agent.Ref(key.Name, version), ownsName: version == key.Newest}
 	if version == 1 {
-		l.chosen = key.Labels[labelLabel]
+		l.override = key.Labels[storedCKALabel]
 	}
 	if isNameReleased(key) {
-		l.chosen, l.newest = l.ref, false
+		l.override, l.ownsName = l.ref, false
 	}
 	return l
 }
 
 // isNameReleased reports whether a key has released its name, in which case all its versions have the
 // label NAME@VERSION. releaseAttribute marks such a key by storing NAME@1 as its CKA_LABEL.
-func isNameReleased(key api.Key) bool { return key.Labels[labelLabel] == agent.Ref(key.Name, 1) }
+func isNameReleased(key api.Key) bool { return key.Labels[storedCKALabel] == agent.Ref(key.Name, 1) }
 
 // original returns the CKA_LABEL that the version would have if the key had not been rotated since.
-func (l *labels) original() string { return cmp.Or(l.chosen, l.name) }
+func (l *versionLabels) original() string { return cmp.Or(l.override, l.keyName) }
 
 // current returns the CKA_LABEL of the version's keys.
-func (l *labels) current() string {
-	if l.newest {
+func (l *versionLabels) current() string {
+	if l.ownsName {
 		return l.original()
 	}
-	return cmp.Or(l.chosen, l.ref)
+	return cmp.Or(l.override, l.ref)
 }
 
 // versionAttributes are the attributes whose values differ between the versions of a key, or their certificates.
@@ -60,8 +60,8 @@ func selectsVersion(wanted template) bool {
 }
 
 // match reports whether label, which is the CKA_LABEL in the search wanted, matches this version.
-func (l *labels) match(label string, wanted template) bool {
-	nameApplies := label == l.name && (l.newest || selectsVersion(wanted))
+func (l *versionLabels) match(label string, wanted template) bool {
+	nameApplies := label == l.keyName && (l.ownsName || selectsVersion(wanted))
 	return nameApplies || label == l.ref || label == l.current()
 }
 
@@ -83,7 +83,7 @@ func (o *object) withLabel(label []byte) *object {
 // libp11 lists all private keys and uses the last one whose ID and label match. A URI with only a
 // label therefore still selects the newest version, which is listed later.
 func (o *object) duplicateWithKeyName() *object {
-	dup := o.withLabel([]byte(o.labels.name))
+	dup := o.withLabel([]byte(o.labels.keyName))
 	dup.identity, dup.duplicate = "second "+o.identity, true // a distinct identity yields a distinct handle
 	return dup
 }
@@ -107,17 +107,17 @@ func (a *application) recordSearch(found []uint64, wanted template) {
 	label, byLabel := wanted.value(ckaLabel)
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.foundAs == nil {
-		a.foundAs = map[uint64][]byte{}
+	if a.foundByLabel == nil {
+		a.foundByLabel = map[uint64][]byte{}
 	}
 	for _, handle := range found {
 		if selectsVersion(wanted) {
-			a.pairExempt[handle] = true
+			a.pairCheckExempt[handle] = true
 		}
 		if byLabel {
-			a.foundAs[handle] = bytes.Clone(label)
+			a.foundByLabel[handle] = bytes.Clone(label)
 		} else {
-			delete(a.foundAs, handle)
+			delete(a.foundByLabel, handle)
 		}
 	}
 }

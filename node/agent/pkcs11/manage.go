@@ -69,9 +69,9 @@ func (a *application) rename(x *exchange, o *object, wanted template) error {
 			return refuse(ckrAttributeReadOnly,
 				"%s: only version 1 can get another ID or label, and no empty one", o.ref)
 		case attr.kind == ckaID:
-			changes[labelID] = hex.EncodeToString(attr.value)
+			changes[storedCKAID] = hex.EncodeToString(attr.value)
 		default:
-			changes[labelLabel] = string(attr.value)
+			changes[storedCKALabel] = string(attr.value)
 		}
 	}
 	if len(changes) == 0 {
@@ -84,17 +84,17 @@ func (o *object) isFirstVersion() bool { return strings.HasSuffix(o.ref, "@1") }
 
 // storeIDAndLabel validates the new ID and label in changes, and merges them into the cluster labels of o's key.
 func (a *application) storeIDAndLabel(x *exchange, o *object, changes map[string]string) error {
-	if changes[labelLabel] == "" { // only the ID changes
+	if changes[storedCKALabel] == "" { // only the ID changes
 		if err := a.checkNoCertificate(x, o); err != nil {
 			return err
 		}
 	}
-	id, _ := hex.DecodeString(changes[labelID])
-	if err := validateIDAndLabel(id, []byte(changes[labelLabel])); err != nil {
+	id, _ := hex.DecodeString(changes[storedCKAID])
+	if err := validateIDAndLabel(id, []byte(changes[storedCKALabel])); err != nil {
 		return err
 	}
 	return a.changeKey(x, o, func(m manager) (api.Key, error) {
-		key, err := a.config.Custodian.Key(x, o.labels.name)
+		key, err := a.config.Custodian.Key(x, o.labels.keyName)
 		if err != nil {
 			return key, err
 		}
@@ -126,7 +126,7 @@ func (a *application) checkNoCertificate(x *exchange, key *object) error {
 		if otherID, _ := o.value(ckaID); o.certificate != nil && bytes.Equal(otherID, id) {
 			return refuse(ckrAttributeReadOnly,
 				"%s has a certificate, and gets another ID only with another label: to change Java's alias, "+
-					"set the label %s with nodectl key labels", key.ref, labelLabel)
+					"set the label %s with nodectl key labels", key.ref, storedCKALabel)
 		}
 	}
 	return nil
@@ -135,14 +135,14 @@ func (a *application) checkNoCertificate(x *exchange, key *object) error {
 // hasPlaceholderID reports whether a key was generated without an ID or label, and still has the default ID NAME@1.
 func (a *application) hasPlaceholderID(o *object) bool {
 	id, _ := o.value(ckaID)
-	return isRandomName(o.labels.name) && string(id) == agent.Ref(o.labels.name, 1)
+	return isRandomName(o.labels.keyName) && string(id) == agent.Ref(o.labels.keyName, 1)
 }
 
 // adoptCertificateLabel copies the label of a new certificate, which is Java's alias, to its key.
 // This applies only to version 1 of a key that has a random name and no chosen label yet.
 func (a *application) adoptCertificateLabel(x *exchange, key *object, certificate template) error {
 	label, _ := certificate.value(ckaLabel)
-	needsLabel := key.labels.chosen == "" && isRandomName(key.labels.name) && key.isFirstVersion()
+	needsLabel := key.labels.override == "" && isRandomName(key.labels.keyName) && key.isFirstVersion()
 	if len(label) == 0 || !needsLabel {
 		return nil
 	}

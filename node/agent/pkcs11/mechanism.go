@@ -11,18 +11,18 @@ type mechanism struct {
 	kind mechanismType
 	mechanismInfo
 
-	digest crypto.Hash // the PSS or OAEP hash, also used by the mask generation function MGF1
-	label  []byte      // the OAEP label
-	peer   []byte      // the ECDH peer's public point
-	nonce  []byte      // the AES-GCM nonce
-	aad    []byte      // the AES-GCM additional authenticated data
+	paddingHash crypto.Hash // the PSS or OAEP hash, also used by the mask generation function MGF1
+	label       []byte      // the OAEP label
+	peer        []byte      // the ECDH peer's public point
+	nonce       []byte      // the AES-GCM nonce
+	aad         []byte      // the AES-GCM additional authenticated data
 }
 
 // mechanismInfo describes a mechanism without its parameters.
 type mechanismInfo struct {
-	key   keyType
-	flags uint64      // the CKF_ flags, which include the supported operations
-	hash  crypto.Hash // the hash that the agent applies to the data, or 0 if it applies none
+	key      keyType
+	flags    uint64      // the CKF_ flags, which include the supported operations
+	dataHash crypto.Hash // the hash that the agent applies to the data, or 0 if it applies none
 	// params reads and validates the mechanism's parameters. It is nil if the mechanism has none.
 	params func(*mechanism, *decoder) error
 }
@@ -34,25 +34,25 @@ var keySizes = map[keyType][2]uint64{ckkRSA: {2048, 4096}, ckkEC: {224, 521}, ck
 var mechanisms = map[mechanismType]mechanismInfo{
 	ckmRSAKeyPairGen: {key: ckkRSA, flags: ckfGenerateKeyPair},
 	ckmRSAPKCS:       {key: ckkRSA, flags: ckfSign | ckfVerify | ckfDecrypt},
-	ckmSHA256RSAPKCS: {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA256},
-	ckmSHA384RSAPKCS: {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA384},
-	ckmSHA512RSAPKCS: {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA512},
+	ckmSHA256RSAPKCS: {key: ckkRSA, flags: ckfSign | ckfVerify, dataHash: crypto.SHA256},
+	ckmSHA384RSAPKCS: {key: ckkRSA, flags: ckfSign | ckfVerify, dataHash: crypto.SHA384},
+	ckmSHA512RSAPKCS: {key: ckkRSA, flags: ckfSign | ckfVerify, dataHash: crypto.SHA512},
 	ckmRSAPSS:        {key: ckkRSA, flags: ckfSign | ckfVerify, params: (*mechanism).readPSS},
-	ckmSHA256RSAPSS:  {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA256, params: (*mechanism).readPSS},
-	ckmSHA384RSAPSS:  {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA384, params: (*mechanism).readPSS},
-	ckmSHA512RSAPSS:  {key: ckkRSA, flags: ckfSign | ckfVerify, hash: crypto.SHA512, params: (*mechanism).readPSS},
+	ckmSHA256RSAPSS:  {key: ckkRSA, flags: ckfSign | ckfVerify, dataHash: crypto.SHA256, params: (*mechanism).readPSS},
+	ckmSHA384RSAPSS:  {key: ckkRSA, flags: ckfSign | ckfVerify, dataHash: crypto.SHA384, params: (*mechanism).readPSS},
+	ckmSHA512RSAPSS:  {key: ckkRSA, flags: ckfSign | ckfVerify, dataHash: crypto.SHA512, params: (*mechanism).readPSS},
 	ckmRSAOAEP:       {key: ckkRSA, flags: ckfDecrypt, params: (*mechanism).readOAEP},
 	ckmECKeyPairGen:  {key: ckkEC, flags: ckfGenerateKeyPair | ckfCurves},
 	ckmECDSA:         {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves},
-	ckmECDSASHA256:   {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves, hash: crypto.SHA256},
-	ckmECDSASHA384:   {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves, hash: crypto.SHA384},
-	ckmECDSASHA512:   {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves, hash: crypto.SHA512},
+	ckmECDSASHA256:   {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves, dataHash: crypto.SHA256},
+	ckmECDSASHA384:   {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves, dataHash: crypto.SHA384},
+	ckmECDSASHA512:   {key: ckkEC, flags: ckfSign | ckfVerify | ckfCurves, dataHash: crypto.SHA512},
 	ckmECDH1Derive:   {key: ckkEC, flags: ckfDerive | ckfCurves | ckfCompressed, params: (*mechanism).readECDH},
 	ckmAESGCM:        {key: ckkAES, flags: ckfDecrypt, params: (*mechanism).readGCM},
-	ckmSHA1:          {flags: ckfDigest, hash: crypto.SHA1},
-	ckmSHA256:        {flags: ckfDigest, hash: crypto.SHA256},
-	ckmSHA384:        {flags: ckfDigest, hash: crypto.SHA384},
-	ckmSHA512:        {flags: ckfDigest, hash: crypto.SHA512},
+	ckmSHA1:          {flags: ckfDigest, dataHash: crypto.SHA1},
+	ckmSHA256:        {flags: ckfDigest, dataHash: crypto.SHA256},
+	ckmSHA384:        {flags: ckfDigest, dataHash: crypto.SHA384},
+	ckmSHA512:        {flags: ckfDigest, dataHash: crypto.SHA512},
 }
 
 func mechanismList() []uint64 {
@@ -114,7 +114,7 @@ func (m *mechanism) readHashAndMGF(d *decoder) error {
 		return refuse(ckrMechanismParamInvalid,
 			"hash %#x with mask function %#x: want SHA-256, SHA-384 or SHA-512, and MGF1 with the same", kind, mgf)
 	}
-	m.digest = h.hash
+	m.paddingHash = h.hash
 	return nil
 }
 
@@ -124,13 +124,13 @@ func (m *mechanism) readPSS(d *decoder) error {
 	if err != nil {
 		return err
 	}
-	if m.hash != 0 && m.hash != m.digest {
+	if m.dataHash != 0 && m.dataHash != m.paddingHash {
 		return refuse(ckrMechanismParamInvalid,
-			"the data is hashed with %v, and the parameters of PSS say %v", m.hash, m.digest)
+			"the data is hashed with %v, and the parameters of PSS say %v", m.dataHash, m.paddingHash)
 	}
-	if saltSize != uint64(m.digest.Size()) {
+	if saltSize != uint64(m.paddingHash.Size()) {
 		return refuse(ckrMechanismParamInvalid,
-			"PSS with a salt of %d bytes: it must be as long as the hash, %d", saltSize, m.digest.Size())
+			"PSS with a salt of %d bytes: it must be as long as the hash, %d", saltSize, m.paddingHash.Size())
 	}
 	return nil
 }

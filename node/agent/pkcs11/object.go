@@ -27,8 +27,8 @@ import (
 
 // These entries of api.Key.Labels (a key's cluster labels) store the attribute values that a program has chosen.
 const (
-	labelID    = keylabel.PKCS11ID    // CKA_ID, in hexadecimal
-	labelLabel = keylabel.PKCS11Label // CKA_LABEL
+	storedCKAID    = keylabel.PKCS11ID    // CKA_ID, in hexadecimal
+	storedCKALabel = keylabel.PKCS11Label // CKA_LABEL
 )
 
 // object is an immutable PKCS #11 object: a secret key, one half of a key pair, or a certificate.
@@ -37,7 +37,7 @@ type object struct {
 	identity string           // determines the handle, and is stable across listings; empty for a derived secret
 	ref      string           // NAME@VERSION of the key in the cluster; empty for other objects
 	public   crypto.PublicKey // set for both halves of a key pair
-	labels   *labels          // set for the cluster's keys and for their certificates
+	labels   *versionLabels   // set for the cluster's keys and for their certificates
 	// certificate is set for a certificate.
 	certificate *x509.Certificate
 	// duplicate marks a copy of a private key under another label or ID. Only a search by class
@@ -109,7 +109,7 @@ var derivedName = regexp.MustCompile(`\b(?:id-([0-9a-f]+)|label-[0-9a-f]{32}|unn
 // may also refer to it by the key's name. Names that the agent derived are excluded: a rebuild of
 // the cluster imports those keys too, but no program uses their names.
 func importedWithIDOrLabel(key api.Key, v api.KeyVersion) bool {
-	id, label := key.Labels[labelID], key.Labels[labelLabel]
+	id, label := key.Labels[storedCKAID], key.Labels[storedCKALabel]
 	usesDefaults := id == "" && (label == "" || label == key.Name)
 	importedFirst := v.Number == 1 && v.Imported != ""
 	if !importedFirst || isNameReleased(key) || usesDefaults { // a released name is now another key's label
@@ -125,7 +125,7 @@ func importedWithIDOrLabel(key api.Key, v api.KeyVersion) bool {
 func versionObjects(key api.Key, v api.KeyVersion) []*object {
 	ref := agent.Ref(key.Name, v.Number)
 	id, labels := []byte(ref), labelsOf(key, v.Number)
-	if chosen, err := hex.DecodeString(key.Labels[labelID]); v.Number == 1 && err == nil && len(chosen) > 0 {
+	if chosen, err := hex.DecodeString(key.Labels[storedCKAID]); v.Number == 1 && err == nil && len(chosen) > 0 {
 		id = chosen
 	}
 	allows := func(anyOf ...api.Verb) []byte {

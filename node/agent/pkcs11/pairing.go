@@ -9,11 +9,11 @@ package pkcs11
 import "bytes"
 
 // pairLabel combines a key's name with the CKA_LABEL of one of its objects.
-type pairLabel struct{ key, label string }
+type pairLabel struct{ keyName, label string }
 
 func pairLabelOf(o *object) pairLabel {
 	label, _ := o.value(ckaLabel)
-	return pairLabel{o.labels.name, string(label)}
+	return pairLabel{o.labels.keyName, string(label)}
 }
 
 // recordCertificateRead records that the application has read the value of o, if o is a key's certificate.
@@ -27,7 +27,7 @@ func (a *application) recordCertificateRead(o *object) {
 	// label override that equals the key's name. Its certificate then has the same label as that of a later
 	// version, which has no override. Programs use the certificate that expires last, which is listed first.
 	previous := a.certificatesRead[pairLabelOf(o)]
-	labelIsAmbiguous := previous != nil && previous.labels.chosen != o.labels.chosen
+	labelIsAmbiguous := previous != nil && previous.labels.override != o.labels.override
 	if !labelIsAmbiguous || o.certificate.NotAfter.After(previous.certificate.NotAfter) {
 		a.certificatesRead[pairLabelOf(o)] = o
 	}
@@ -42,12 +42,12 @@ func (a *application) checkPair(handle uint64, key *object) error {
 	read := a.certificatesRead[pairLabelOf(key)]
 	// OpenSSL's engine libp11 lists all private keys and compares the labels itself. The newest version, which
 	// owns the key's name as a label, may therefore have been selected by label without any such search.
-	byLabel := key.labels.newest || a.foundAs[handle] != nil
-	if read == nil || !byLabel || a.pairExempt[handle] {
+	byLabel := key.labels.ownsName || a.foundByLabel[handle] != nil
+	if read == nil || !byLabel || a.pairCheckExempt[handle] {
 		return nil
 	}
 	if public, _ := key.value(ckaPublicKeyInfo); bytes.Equal(public, read.certificate.RawSubjectPublicKeyInfo) {
-		a.pairExempt[handle] = true // a server keeps using this pair, even after it has read a newer certificate
+		a.pairCheckExempt[handle] = true // a server keeps using this pair, even after it has read a newer certificate
 		return nil
 	}
 	return refuse(ckrKeyFunctionNotPermitted, "the label %q gave the program the certificate of %s and the private "+

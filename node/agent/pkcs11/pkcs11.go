@@ -118,9 +118,9 @@ func (s *Server) Serve(ctx context.Context, conn io.ReadWriteCloser) error {
 		return ignoreClosed(ctx, err)
 	}
 
-	a := &application{Server: s, clientVersion: offered[0], connected: time.Now(),
+	a := &application{Server: s, clientVersion: offered[0], connectedAt: time.Now(),
 		sessions: map[uint64]*session{}, secrets: map[uint64]derivedSecret{}}
-	a.pairExempt, a.certificatesRead = map[uint64]bool{}, map[pairLabel]*object{}
+	a.pairCheckExempt, a.certificatesRead = map[uint64]bool{}, map[pairLabel]*object{}
 	var writeMu sync.Mutex
 	inFlight := make(chan struct{}, maxRequests)
 	for {

@@ -106,7 +106,7 @@ func newComparedKey(t *testing.T, released *agenttest.Released, keyType keytype.
 
 // parameters returns what writes the parameters of a mechanism, or nil if it has none.
 func (k comparedKey) parameters(kind mechanismType) func(*encoder) {
-	hash := cmp.Or(mechanisms[kind].hash, crypto.SHA256)
+	hash := cmp.Or(mechanisms[kind].dataHash, crypto.SHA256)
 	hashAndMGF := func(e *encoder) {
 		for name, h := range hashes {
 			if h.hash == hash {

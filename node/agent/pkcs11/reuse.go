@@ -54,11 +54,11 @@ func (t *token) findUnusedName(ctx context.Context, name string) (string, error)
 // A key that is pending deletion does not cause a conflict, but releases the value.
 func (t *token) claimIDAndLabel(ctx context.Context, name string, labels map[string]string, uniqueLabel bool) error {
 	const uniqueID = true
-	id, _ := hex.DecodeString(labels[labelID])
+	id, _ := hex.DecodeString(labels[storedCKAID])
 	if err := t.claimAttribute(ctx, name, attribute{ckaID, id}, uniqueID); err != nil {
 		return err
 	}
-	return t.claimAttribute(ctx, name, attribute{ckaLabel, []byte(labels[labelLabel])}, uniqueLabel)
+	return t.claimAttribute(ctx, name, attribute{ckaLabel, []byte(labels[storedCKALabel])}, uniqueLabel)
 }
 
 // claimAttribute implements claimIDAndLabel for one attribute. Unless unique is set, the value may remain shared
@@ -122,12 +122,12 @@ func (t *token) releaseAttribute(ctx context.Context, key api.Key, held attribut
 	maps.Copy(labels, key.Labels)
 	switch {
 	case held.kind == ckaID:
-		labels[labelID] = ""
+		labels[storedCKAID] = ""
 	case string(held.value) == key.Name:
 		// An empty label would default to the name. NAME@1 instead marks the name as released.
-		labels[labelLabel] = agent.Ref(key.Name, 1)
+		labels[storedCKALabel] = agent.Ref(key.Name, 1)
 	default:
-		labels[labelLabel] = ""
+		labels[storedCKALabel] = ""
 	}
 	_, err := m.LabelKey(ctx, key.Name, labels)
 	return err

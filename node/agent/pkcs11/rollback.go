@@ -30,15 +30,15 @@ type removedChain struct {
 func (a *application) recordRemoval(ref string, chain certs.Chain) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.removed = append(a.removed, &removedChain{ref, chain, time.Now()})
+	a.removals = append(a.removals, &removedChain{ref, chain, time.Now()})
 }
 
 // recentRemovals returns the chains that the application removed within rollbackTTL, and evicts the others.
 func (a *application) recentRemovals() []*removedChain {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.removed = slices.DeleteFunc(a.removed, func(r *removedChain) bool { return time.Since(r.at) > rollbackTTL })
-	return slices.Clone(a.removed)
+	a.removals = slices.DeleteFunc(a.removals, func(r *removedChain) bool { return time.Since(r.at) > rollbackTTL })
+	return slices.Clone(a.removals)
 }
 
 // withRollback wraps a handler that changes objects, so that its failure restores the recently removed chains.
@@ -58,7 +58,7 @@ func withRollback(change func(*application, *exchange) error) func(*application,
 		a.mu.Lock()
 		defer a.mu.Unlock()
 		// Another session may have removed a chain meanwhile, whose record must stay.
-		a.removed = slices.DeleteFunc(a.removed, func(r *removedChain) bool { return slices.Contains(removed, r) })
+		a.removals = slices.DeleteFunc(a.removals, func(r *removedChain) bool { return slices.Contains(removed, r) })
 		return err
 	}
 }

@@ -46,7 +46,7 @@ func (c *caller) read(session, object uint64, kind attributeType) attribute {
 // A program finds its version by what it has read before a rotation, also at an agent that was started since.
 func TestARememberedObjectIsFoundAfterARotation(t *testing.T) {
 	t.Parallel()
-	for label, chosen := range map[string]map[string]string{"www": nil, "zone": {labelID: "77", labelLabel: "zone"}} {
+	for label, chosen := range map[string]map[string]string{"www": nil, "zone": {storedCKAID: "77", storedCKALabel: "zone"}} {
 		custodian := &rotating{fake: newFake(t)}
 		custodian.labels = chosen
 		running := serverOf(t, Config{Custodian: custodian})

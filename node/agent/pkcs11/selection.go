@@ -85,9 +85,9 @@ func (t *token) lookUpKeys(ctx context.Context, sel selection) ([]api.Key, error
 	}
 
 	// Query by cluster label, unless no cluster label can have the value.
-	clusterLabel, value := labelLabel, sel.value
+	clusterLabel, value := storedCKALabel, sel.value
 	if sel.kind == ckaID {
-		clusterLabel, value = labelID, hex.EncodeToString([]byte(sel.value))
+		clusterLabel, value = storedCKAID, hex.EncodeToString([]byte(sel.value))
 	}
 	if value != "" && len(value) <= maxLabel && utf8.ValidString(value) {
 		byLabel, labelErr = t.fetchKeysWithLabel(ctx, clusterLabel, value)

@@ -27,8 +27,8 @@ func newCrowded(t *testing.T) *crowded {
 	for i := range 3 * smallTokenLimit {
 		c.keys = append(c.keys, c.shown(fmt.Sprintf("k%03d", i)))
 	}
-	c.keys[200].Labels = map[string]string{labelID: "beef", labelLabel: "My Key"}
-	c.keys[201].Labels = map[string]string{labelID: "CAFE", labelLabel: "k007"}
+	c.keys[200].Labels = map[string]string{storedCKAID: "beef", storedCKALabel: "My Key"}
+	c.keys[201].Labels = map[string]string{storedCKAID: "CAFE", storedCKALabel: "k007"}
 	return c
 }
 

@@ -19,22 +19,22 @@ const (
 type application struct {
 	*Server
 	clientVersion byte // the newest protocol version that the client supports
-	connected     time.Time
+	connectedAt   time.Time
 
-	lastReported atomic.Uint64 // the CKR_ value of the last call that was passed to Config.Report
+	lastReportedValue atomic.Uint64 // the CKR_ value of the last call that was passed to Config.Report
 
-	mu         sync.Mutex // guards the fields below
-	loggedIn   bool
-	sessions   map[uint64]*session
-	secrets    map[uint64]derivedSecret
-	foundAs    map[uint64][]byte // for each handle, the label by which a search found it; see recordSearch
-	lastHandle uint64            // the counter for the handles of sessions and secrets
+	mu           sync.Mutex // guards the fields below
+	loggedIn     bool
+	sessions     map[uint64]*session
+	secrets      map[uint64]derivedSecret
+	foundByLabel map[uint64][]byte // for each handle, the label by which a search found it; see recordSearch
+	lastHandle   uint64            // the counter for the handles of sessions and secrets
 
 	// checkPair uses these fields to prevent signing with a key version that does not match the program's certificate.
-	pairExempt       map[uint64]bool       // handles that were selected by version, or have passed the check
+	pairCheckExempt  map[uint64]bool       // handles that were selected by version, or have passed the check
 	certificatesRead map[pairLabel]*object // the certificate that the program has read under each label
 
-	removed []*removedChain // certificate chains that withRollback restores if a subsequent change fails
+	removals []*removedChain // certificate chains that withRollback restores if a subsequent change fails
 }
 
 // derivedSecret is a result of C_DeriveKey. It exists until it is destroyed or its session is closed.
@@ -150,7 +150,7 @@ func (a *application) addSecret(secret *object, owner *session) (uint64, error) 
 func (a *application) object(handle uint64) (*object, error) {
 	a.mu.Lock()
 	secret, ok := a.secrets[handle]
-	label, byLabel := a.foundAs[handle]
+	label, byLabel := a.foundByLabel[handle]
 	a.mu.Unlock()
 	if ok {
 		return secret.object, nil
@@ -173,7 +173,7 @@ func (a *application) removeSecret(handle uint64) {
 
 // find returns the handles of the token's objects and the application's derived secrets that match wanted.
 func (a *application) find(ctx context.Context, wanted template) ([]uint64, error) {
-	found, err := a.token.find(ctx, wanted, a.connected)
+	found, err := a.token.find(ctx, wanted, a.connectedAt)
 	if err != nil {
 		return nil, err
 	}

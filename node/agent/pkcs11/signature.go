@@ -31,8 +31,8 @@ type signing struct {
 
 func newSigning(m mechanism, key *object) *signing {
 	s := &signing{mechanism: m, key: key}
-	if m.hash != 0 {
-		s.hash = m.hash.New()
+	if m.dataHash != 0 {
+		s.hash = m.dataHash.New()
 	}
 	return s
 }
@@ -56,16 +56,16 @@ func (s *signing) update(data []byte) error {
 
 // digest returns the digest to sign, and the options for a crypto.Signer.
 func (s *signing) digest() ([]byte, crypto.SignerOpts, error) {
-	digest, hashFunc := s.data, s.mechanism.hash
+	digest, hashFunc := s.data, s.mechanism.dataHash
 	if s.hash != nil {
 		digest = s.hash.Sum(nil)
 	}
 	switch {
-	case s.mechanism.digest != 0: // PSS
-		if len(digest) != s.mechanism.digest.Size() {
-			return nil, nil, refuse(ckrDataLenRange, "%d bytes are no digest of %v", len(digest), s.mechanism.digest)
+	case s.mechanism.paddingHash != 0: // PSS
+		if pssHash := s.mechanism.paddingHash; len(digest) != pssHash.Size() {
+			return nil, nil, refuse(ckrDataLenRange, "%d bytes are no digest of %v", len(digest), pssHash)
 		}
-		return digest, &rsa.PSSOptions{Hash: s.mechanism.digest, SaltLength: rsa.PSSSaltLengthEqualsHash}, nil
+		return digest, &rsa.PSSOptions{Hash: s.mechanism.paddingHash, SaltLength: rsa.PSSSaltLengthEqualsHash}, nil
 	case hashFunc != 0:
 		return digest, hashFunc, nil
 	case s.mechanism.kind == ckmRSAPKCS:

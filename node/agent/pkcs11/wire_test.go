@@ -54,7 +54,7 @@ func busy(t testing.TB, offered byte) *application {
 	m := mechanism{kind: ckmECDSASHA256, mechanismInfo: mechanisms[ckmECDSASHA256]}
 	s.searching, s.found = true, found
 	s.signing, s.verifying = newSigning(m, key), newSigning(m, key)
-	s.digesting = m.hash.New()
+	s.digesting = m.dataHash.New()
 	return a
 }
 
