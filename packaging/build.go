@@ -29,12 +29,12 @@ var programs = []string{"./cmd/nodectl", "./cmd/" + agePlugin}
 // A build is one variant of the programs, compiled for one operating system and architecture.
 type build struct {
 	name, system, arch string
-	hardware           bool   // includes the hardware drivers, which require cgo
-	uncompressed       bool   // for tests, where compression would take most of the time
-	dir                string // the directory of the compiled programs
-	version            string // the version, in the form that dpkg and rpm compare
-	time               time.Time
-	parts              []*part
+	hardware           bool      // includes the hardware drivers, which require cgo
+	uncompressed       bool      // for tests, where compression would take most of the time
+	dir                string    // the directory of the compiled programs
+	version            string    // the version, in the form that dpkg and rpm compare
+	time               time.Time // the commit time, used for all timestamps so that the artefacts are reproducible
+	parts              []*part   // the modules that are linked in, with their licences
 }
 
 func (b *build) program(name string) string { return filepath.Join(b.dir, name) }
@@ -59,6 +59,7 @@ func (b *build) goCommand(args ...string) *exec.Cmd {
 
 // flags returns the flags that go build and go list share, so that go list reports the packages that are compiled.
 func (b *build) flags() []string {
+	// go.mod lists the oldest supported versions of the dependencies. Releases use the newest, from newest.mod.
 	flags := []string{"-modfile=internal/dev/newest/newest.mod", "-trimpath"}
 	if b.hardware {
 		return append(flags, "-tags=pkcs11", "-buildmode=pie", "-ldflags=-s -extldflags=-Wl,-z,relro,-z,now")
@@ -161,7 +162,8 @@ func (b *build) writeGenerated(dir string) error {
 	return nil
 }
 
-// pluginPage converts the age plugin's help text into a man page. Indented lines are examples, and keep their breaks.
+// pluginPage converts the age plugin's help text into a man page. Indented lines are examples, whose line breaks are
+// preserved with .br. Each line starts with the zero-width \&, so that roff cannot mistake it for a command.
 func (b *build) pluginPage(help string) []byte {
 	escape := strings.NewReplacer(`\`, `\e`, "-", `\-`).Replace
 	page := fmt.Appendf(nil,

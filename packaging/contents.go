@@ -23,10 +23,14 @@ type file struct {
 // doc returns the path of a file in the package's documentation directory.
 func (b *build) doc(name string) string { return "share/doc/" + b.name + "/" + name }
 
-// contents returns the files of a package, sorted by path. generated is the output directory of writeGenerated, or ""
-// to omit those files. format is "deb", "rpm" or "tar".
-func (b *build) contents(generated, format string) ([]file, error) {
+// noGeneratedFiles is passed instead of a directory to omit the man pages and completion scripts.
+const noGeneratedFiles = ""
+
+// contents returns the files of a package, sorted by path. generatedDir contains the man pages and completion
+// scripts, or is noGeneratedFiles. format is "deb", "rpm" or "tar".
+func (b *build) contents(generatedDir, format string) ([]file, error) {
 	all := []file{{b.doc(noticesFile), notices(b.parts, nil), 0o644}}
+	// add reads source into the package at path. Its first error is stored in readErr and returned at the end.
 	var readErr error
 	add := func(path, source string, mode os.FileMode) {
 		content, err := os.ReadFile(source)
@@ -57,6 +61,7 @@ func (b *build) contents(generated, format string) ([]file, error) {
 		return nil, err
 	}
 
+	// Examples that are systemd units are installed as units. The other examples are documentation.
 	examples, err := filepath.Glob(filepath.Join(root, "docs/examples/*"))
 	if err != nil || len(examples) == 0 {
 		return nil, errors.Join(errors.New("no examples in docs"), err)
@@ -84,8 +89,8 @@ func (b *build) contents(generated, format string) ([]file, error) {
 		}
 	}
 
-	if generated != "" {
-		more, err := generatedFiles(generated, format)
+	if generatedDir != noGeneratedFiles {
+		more, err := generatedFiles(generatedDir, format)
 		all, readErr = append(all, more...), errors.Join(readErr, err)
 	}
 	if format == "deb" {

@@ -15,6 +15,8 @@ import (
 )
 
 // This file writes a container image in the Open Container Initiative (OCI) format, without a container engine.
+// An OCI layout stores files ("blobs", unrelated to wrapped keys) under their digests. Its index refers to the image
+// manifest, which refers to the configuration and to the single layer, a tar archive of the root file system.
 
 const (
 	// imageName includes a host, so that a container engine does not pull a missing image from a public registry.
@@ -82,6 +84,7 @@ func (b *build) writeImage(out string) error {
 	if err != nil {
 		return err
 	}
+	// The configuration needs the digest of the uncompressed layer, and the manifest that of the compressed one.
 	var layer, packed bytes.Buffer
 	packer := b.compressor(&packed)
 	if err := errors.Join(b.writeTar(io.MultiWriter(&layer, packer), "", contents), packer.Close()); err != nil {
@@ -100,7 +103,7 @@ func (b *build) writeImage(out string) error {
 		Layers: []descriptor{addBlob(ociType+"layer.v1.tar+gzip", packed.Bytes())},
 	}
 
-	tag := strings.NewReplacer("~", "-", "+", "_").Replace(b.version)
+	tag := strings.NewReplacer("~", "-", "+", "_").Replace(b.version) // A tag cannot contain "~" or "+".
 	name := imageName + ":" + tag
 	tagged := addBlob(image.MediaType, encode(image))
 	tagged.Annotations = map[string]string{"org.opencontainers.image.ref.name": tag, "io.containerd.image.name": name}
@@ -148,7 +151,7 @@ func (b *build) imageContents() ([]file, error) {
 	all = append(all,
 		file{"etc/group", fmt.Appendf(nil, "keycustodian:x:%d:\n", imageUser), 0o644},
 		file{"etc/passwd", fmt.Appendf(nil, "keycustodian:x:%d:%[1]d::%s:\n", imageUser, imageVolume), 0o644})
-	packaged, err := b.contents("", "tar")
+	packaged, err := b.contents(noGeneratedFiles, "tar")
 	for _, f := range packaged {
 		if slices.Contains([]string{"bin/nodectl", b.doc("LICENSE"), b.doc("NOTICE"), b.doc(noticesFile)}, f.path) {
 			all = append(all, file{"usr/" + f.path, f.content, f.mode})

@@ -12,6 +12,13 @@ import (
 	"github.com/google/licensecheck"
 )
 
+// This file finds and checks the licences of each part, which is a module that is linked into the programs, or Go's
+// standard library. Only the files that are compiled or embedded count. Each is covered by the licence files in the
+// nearest directory at or above it, so a subdirectory can have a different licence from its module.
+//
+// Two other kinds of text must also be shipped: notices, such as NOTICE files, and grants, which are licences inside
+// a source comment or a README. Paths are relative to the root of the part, which is ".".
+
 const (
 	ownLicence = "Apache-2.0"
 	mozilla    = "MPL-2.0"
@@ -51,16 +58,16 @@ type text struct{ file, content string }
 // readLicences collects the licences and notices that apply to the used files of p. It fails if a licence is missing,
 // unknown or not allowed.
 func (p *part) readLicences() error {
-	var licensed []string
+	var licenceDirs []string
 	for _, dir := range slices.Compact(slices.Sorted(slices.Values(p.dirs))) {
 		nearest, err := p.readUpwards(dir)
 		if err != nil {
 			return err
 		}
-		licensed = append(licensed, nearest)
+		licenceDirs = append(licenceDirs, nearest)
 	}
-	if !p.own && !slices.Contains(licensed, ".") {
-		p.licensedDirs = slices.Compact(slices.Sorted(slices.Values(licensed)))
+	if !p.own && !slices.Contains(licenceDirs, ".") { // The module's root licence covers none of the used files.
+		p.licensedDirs = slices.Compact(slices.Sorted(slices.Values(licenceDirs)))
 	}
 
 	for _, file := range slices.Concat(p.sources, p.embedded) {
@@ -71,6 +78,7 @@ func (p *part) readLicences() error {
 
 	slices.Sort(p.licences)
 	p.licences = slices.Compact(p.licences)
+	// List the texts nearest to the root first.
 	slices.SortStableFunc(p.texts, func(a, b text) int {
 		return strings.Count(a.file, "/") - strings.Count(b.file, "/")
 	})
@@ -91,10 +99,13 @@ func (p *part) readUpwards(start string) (nearest string, err error) {
 		}
 		for _, entry := range entries {
 			name := entry.Name()
+			isBoringCrypto := p.path == standardLibrary && dir == boringDir
 			switch file := filepath.Join(dir, name); {
-			case entry.IsDir() || filepath.Ext(name) == ".go" || (p.path == standardLibrary && dir == boringDir):
+			case entry.IsDir() || filepath.Ext(name) == ".go" || isBoringCrypto:
+				// Skip the entry, even if it has a name such as license.go.
 			case licenceFile.MatchString(name) && (nearest == "" || nearest == dir):
-				nearest, err = dir, p.readFile(file, p.addLicenceFile)
+				nearest = dir
+				err = p.readFile(file, p.addLicenceFile)
 			case noticeFile.MatchString(name):
 				err = p.readFile(file, p.addText)
 			case name == "README" && dir != ".":
@@ -112,11 +123,11 @@ func (p *part) readUpwards(start string) (nearest string, err error) {
 	}
 }
 
-// checkEmbedded rejects a third-party file in dir, such as a script or font of the console, that is embedded without
-// its licence. licensed is the directory whose licence file covers dir, or "" if there is none.
-func (p *part) checkEmbedded(dir, licensed string) error {
+// checkEmbedded rejects a third-party file in dir, such as a script or font of the web console, that is embedded
+// without its licence. licenceDir is the directory whose licence file covers dir, or "" if there is none.
+func (p *part) checkEmbedded(dir, licenceDir string) error {
 	for _, file := range p.embedded {
-		if licensed != "" || filepath.Dir(file) != dir {
+		if licenceDir != "" || filepath.Dir(file) != dir {
 			continue
 		}
 		content, err := os.ReadFile(filepath.Join(p.dir, file))

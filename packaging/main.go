@@ -82,24 +82,31 @@ func packAll(out string) error {
 	}
 	defer os.RemoveAll(work)
 
-	manual := filepath.Join(work, "manual")
+	generatedDir := filepath.Join(work, "manual")
 	for i, b := range builds() {
 		b.dir = filepath.Join(work, fmt.Sprint(i))
-		err := b.findParts()
-		if err == nil {
-			err = b.compile()
-		}
-		if err == nil && i == 0 {
-			err = b.writeGenerated(manual)
-		}
-		if err == nil {
-			err = b.pack(out, manual)
-		}
-		if err != nil {
+		if err := b.compileAndPack(out, generatedDir, i == 0); err != nil {
 			return fmt.Errorf("%s for %s/%s: %w", b.name, b.system, b.arch, err)
 		}
 	}
 	return writeSums(out)
+}
+
+// compileAndPack checks the licences of b, compiles b and writes its artefacts to out. The first build also writes the
+// man pages and completion scripts to generatedDir, which the later builds reuse.
+func (b *build) compileAndPack(out, generatedDir string, isFirst bool) error {
+	if err := b.findParts(); err != nil {
+		return err
+	}
+	if err := b.compile(); err != nil {
+		return err
+	}
+	if isFirst {
+		if err := b.writeGenerated(generatedDir); err != nil {
+			return err
+		}
+	}
+	return b.pack(out, generatedDir)
 }
 
 // packPrebuilt packages an existing nodectl binary for installation tests: as a container image if image is true, and
@@ -115,13 +122,13 @@ func packPrebuilt(out, program, version string, image bool) error {
 		version: cmp.Or(version, "0"), time: time.Now(), uncompressed: true,
 	}
 	content, err := os.ReadFile(program)
-	if err == nil {
-		err = os.WriteFile(b.program("nodectl"), content, 0o755)
-	}
-	if err == nil {
-		err = os.MkdirAll(out, 0o755)
-	}
 	if err != nil {
+		return err
+	}
+	if err := os.WriteFile(b.program("nodectl"), content, 0o755); err != nil {
+		return err
+	}
+	if err := os.MkdirAll(out, 0o755); err != nil {
 		return err
 	}
 
@@ -130,7 +137,10 @@ func packPrebuilt(out, program, version string, image bool) error {
 	}
 	hardware := b // This variant has the same binary, under another name and with other package relations.
 	hardware.name, hardware.hardware = "keycustodian-hardware", true
-	return errors.Join(b.writePackage(out, "deb", ""), hardware.writePackage(out, "deb", ""), b.writeArchive(out, ""))
+	debErr := b.writePackage(out, "deb", noGeneratedFiles)
+	hardwareErr := hardware.writePackage(out, "deb", noGeneratedFiles)
+	archiveErr := b.writeArchive(out, noGeneratedFiles)
+	return errors.Join(debErr, hardwareErr, archiveErr)
 }
 
 // writeSums writes the checksums of all files in out to SHA256SUMS, in the format of sha256sum.

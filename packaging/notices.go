@@ -11,8 +11,9 @@ import (
 // noticesFile is the name of the file with the third-party licences. NOTICE refers to it.
 const noticesFile = "THIRD-PARTY-NOTICES"
 
-// notices returns the content of noticesFile. A repeated text is replaced with a reference to its first occurrence.
-// If shorten is non-nil, each text is passed through it first.
+// notices returns the content of noticesFile: a list of the parts (the linked modules and Go's standard library),
+// followed by their licence texts. A repeated text is replaced with a reference to its first occurrence.
+// If shorten is non-nil, it is applied to each text first.
 func notices(parts []*part, shorten func(content string) string) []byte {
 	out := []byte("The programs of this package contain code of others. This file is generated from the\n" +
 		"modules that are linked in. It lists them, and then gives their licences and notices.\n\n")

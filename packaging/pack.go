@@ -18,23 +18,26 @@ import (
 
 const homepage = "https://github.com/keycustodian/keycustodian"
 
-// pack writes the artefacts of a build to the directory out. generated is the output directory of writeGenerated.
-func (b *build) pack(out, generated string) error {
-	err := b.writeSBOM(out)
+// pack writes the artefacts of a build to the directory out, and continues if one of them fails. generatedDir contains
+// the man pages and completion scripts. The variant with the hardware drivers has no archive or container image.
+func (b *build) pack(out, generatedDir string) error {
+	var debErr, rpmErr, archiveErr, imageErr error
+	sbomErr := b.writeSBOM(out)
 	if b.system == "linux" {
-		err = errors.Join(err, b.writePackage(out, "deb", generated), b.writePackage(out, "rpm", generated))
+		debErr = b.writePackage(out, "deb", generatedDir)
+		rpmErr = b.writePackage(out, "rpm", generatedDir)
 	}
 	if !b.hardware {
-		err = errors.Join(err, b.writeArchive(out, generated))
+		archiveErr = b.writeArchive(out, generatedDir)
 	}
 	if b.system == "linux" && !b.hardware {
-		err = errors.Join(err, b.writeImage(out))
+		imageErr = b.writeImage(out)
 	}
-	return err
+	return errors.Join(sbomErr, debErr, rpmErr, archiveErr, imageErr)
 }
 
 // writePackage writes a package in the given format, "deb" or "rpm", to the directory out.
-func (b *build) writePackage(out, format, generated string) error {
+func (b *build) writePackage(out, format, generatedDir string) error {
 	info := nfpm.WithDefaults(&nfpm.Info{
 		Name: b.name, Arch: b.arch, Platform: "linux",
 		Version: b.version, VersionSchema: "none", Release: revision, MTime: b.time,
@@ -57,7 +60,7 @@ func (b *build) writePackage(out, format, generated string) error {
 		return err
 	}
 	defer os.RemoveAll(stage)
-	all, err := b.contents(generated, format)
+	all, err := b.contents(generatedDir, format)
 	if err != nil {
 		return err
 	}
@@ -100,7 +103,7 @@ func (b *build) setRelations(info *nfpm.Info, format string) error {
 	}
 	info.Conflicts, info.Replaces = []string{other}, []string{other}
 
-	library, err := minGlibcVersion(b.program("nodectl"))
+	glibcVersion, err := minGlibcVersion(b.program("nodectl")) // "" for a statically linked program
 	if err != nil {
 		return err
 	}
@@ -110,8 +113,8 @@ func (b *build) setRelations(info *nfpm.Info, format string) error {
 		if b.hardware {
 			info.Depends = append(info.Depends, "pcsc-lite-libs")
 		}
-		if library != "" {
-			info.Depends = append(info.Depends, "glibc >= "+library)
+		if glibcVersion != "" {
+			info.Depends = append(info.Depends, "glibc >= "+glibcVersion)
 		}
 		info.Recommends = []string{"tpm2-tss"}
 		return nil
@@ -122,15 +125,15 @@ func (b *build) setRelations(info *nfpm.Info, format string) error {
 		info.Depends = append(info.Depends, "libpcsclite1")
 		info.Recommends = append(info.Recommends, "pcscd")
 	}
-	if library != "" {
-		info.Depends = append(info.Depends, "libc6 (>= "+library+")")
+	if glibcVersion != "" {
+		info.Depends = append(info.Depends, "libc6 (>= "+glibcVersion+")")
 	}
 	return nil
 }
 
 // writeArchive writes a tar.gz archive whose top directory has the layout of /usr/local.
-func (b *build) writeArchive(out, generated string) error {
-	all, err := b.contents(generated, "tar")
+func (b *build) writeArchive(out, generatedDir string) error {
+	all, err := b.contents(generatedDir, "tar")
 	if err != nil {
 		return err
 	}
@@ -161,7 +164,7 @@ func (b *build) writeTar(w io.Writer, prefix string, all []file) error {
 		if f.mode.IsDir() {
 			header.Typeflag, header.Name = tar.TypeDir, header.Name+"/"
 		}
-		if f.mode == nodeDirMode {
+		if f.mode == nodeDirMode { // This mode marks the directories of a container image that the node writes to.
 			header.Uid, header.Gid, header.Uname, header.Gname = imageUser, imageUser, "", ""
 		}
 		if err := archive.WriteHeader(header); err != nil {

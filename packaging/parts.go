@@ -21,14 +21,14 @@ const standardLibrary = "std"
 type part struct {
 	path, version string
 	dir           string
-	own           bool     // whether this is the main module
+	own           bool     // whether this is keycustodian itself
 	dirs          []string // the directories of the used files, relative to dir
 	sources       []string // the files that are compiled, relative to dir
 	embedded      []string // the files that are embedded, relative to dir
 
 	// readLicences sets the following fields.
 	licences     []string // SPDX identifiers, sorted
-	texts        []text
+	texts        []text   // the licences and notices to ship
 	licensedDirs []string // the separately licensed directories, if nothing else in the module is used
 }
 
@@ -61,6 +61,7 @@ func linkedParts(goCommand func(args ...string) *exec.Cmd, flagsAndPrograms ...s
 		return nil, err
 	}
 
+	// Group the listed packages by module.
 	byPath := map[string]*part{}
 	for in := json.NewDecoder(bytes.NewReader(list)); ; {
 		var listed listedPackage
@@ -73,7 +74,8 @@ func linkedParts(goCommand func(args ...string) *exec.Cmd, flagsAndPrograms ...s
 		if !listed.Standard {
 			m = listed.Module
 		}
-		if m.Replace != nil && m.Replace.Version != "" { // A replacement by a local directory has no module path.
+		// Report the target of a replace directive, unless it is a local directory, which has no version.
+		if m.Replace != nil && m.Replace.Version != "" {
 			m = m.Replace
 		}
 		if byPath[m.Path] == nil {

@@ -11,7 +11,8 @@ import (
 	cdx "github.com/CycloneDX/cyclonedx-go"
 )
 
-// writeSBOM writes a software bill of materials in CycloneDX format: the build's parts, their versions and licences.
+// writeSBOM writes a software bill of materials in CycloneDX format to the directory out. It lists the build's parts
+// (the linked modules and Go's standard library) with their versions and licences.
 func (b *build) writeSBOM(out string) error {
 	info, err := buildinfo.ReadFile(b.program("nodectl"))
 	if err != nil {
@@ -23,7 +24,7 @@ func (b *build) writeSBOM(out string) error {
 	main.Type = cdx.ComponentTypeApplication
 	var components []cdx.Component
 	for _, p := range b.parts {
-		if p.own {
+		if p.own { // Third-party files inside keycustodian add their licences to the main component.
 			main.Licenses = licenceChoices(append([]string{ownLicence}, p.licences...))
 		} else {
 			components = append(components, component(p))
@@ -39,7 +40,9 @@ func (b *build) writeSBOM(out string) error {
 
 func component(p *part) cdx.Component {
 	url := "pkg:golang/" + p.path + "@" + strings.ReplaceAll(p.version, "+", "%2B")
-	if len(p.licensedDirs) == 1 { // A package URL can have only one subpath.
+	// licensedDirs is set if only separately licensed subdirectories of the module are used. A package URL can name
+	// at most one of them, as its subpath.
+	if len(p.licensedDirs) == 1 {
 		url += "#" + p.licensedDirs[0]
 	}
 	return cdx.Component{

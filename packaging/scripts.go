@@ -11,6 +11,7 @@ import (
 // with a copy of the common shell functions and those of its format, because it may run while none of the package's
 // files is installed.
 func addScripts(info *nfpm.Info, format, dir string) error {
+	// scripts maps the name of each script to the field of info that receives its path.
 	scripts := map[string]*string{
 		"postinst": &info.Scripts.PostInstall, "prerm": &info.Scripts.PreRemove, "postrm": &info.Scripts.PostRemove,
 	}
