@@ -11,6 +11,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// clusterAccept returns the "cluster accept" command. New members enter the caller's cluster file automatically, from
+// a node's member list, which a compromised node could forge. Accepting a member records locally that the caller has
+// verified the member's key.
 func clusterAccept(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "accept [NODE...]", Short: "accept new members of your cluster file, after you have checked them",

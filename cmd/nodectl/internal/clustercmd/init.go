@@ -21,6 +21,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
+// firstOperatorSetNumber is the sequence number of a new cluster's operator set, which consists of the operators'
+// keys and the number of approvals required.
+const firstOperatorSetNumber = 1
+
 func clusterInit(a *cli.App) *cobra.Command {
 	var operators []string
 	var approvals int
@@ -52,7 +56,8 @@ with dual control, an escrow and a backup.`,
 			if request.Operators, err = operatorcmd.ReadOperators(ctx, a, operators); err != nil {
 				return err
 			}
-			set := trust.NewOperatorSet(dkek.ClusterID{}, 1, request.Approvals, request.Operators)
+			// The cluster has no ID yet, so validate the set with the zero ID.
+			set := trust.NewOperatorSet(dkek.ClusterID{}, firstOperatorSetNumber, request.Approvals, request.Operators)
 			if err := set.Validate(); err != nil {
 				return &cli.UsageError{Cause: err}
 			}
@@ -64,10 +69,8 @@ with dual control, an escrow and a backup.`,
 				return cli.WithHint("name another file with --out, or move it away",
 					fmt.Errorf("%s is there already: it belongs to a cluster", out))
 			}
-			if dualControl {
-				if request.Approvals == 1 {
-					a.Infof("warning: " + describe.SingleApprovalWarning)
-				}
+			if dualControl && request.Approvals == 1 {
+				a.Infof("warning: " + describe.SingleApprovalWarning)
 			}
 			return initCluster(ctx, a, request, out)
 		},
@@ -97,7 +100,7 @@ func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out s
 	}
 
 	// Pin the operators from the command line instead of trusting those that the node returned.
-	set := trust.NewOperatorSet(id, 1, request.Approvals, request.Operators)
+	set := trust.NewOperatorSet(id, firstOperatorSetNumber, request.Approvals, request.Operators)
 	if digest := set.Digest().String(); digest != response.Operators.Digest {
 		return cli.WithHint("do not use this cluster", fmt.Errorf("the node pinned other operators than were given"))
 	}

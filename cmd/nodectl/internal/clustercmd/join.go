@@ -33,13 +33,13 @@ it before they run nodectl cluster accept.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if (file == "") == (len(args) == 0) {
+			if (file == "") == (len(args) == 0) { // exactly one source of the token is required
 				return cli.UsageErrorf("cluster join wants a token: --token-file FILE, or the token itself")
 			}
 
 			var text string
 			if file != "" {
-				content, err := a.ReadText(ctx, file, 4096,
+				content, err := a.ReadText(ctx, file, 4096, // the size limit, in bytes
 					"that is no join token: give the file with what nodectl cluster token printed")
 				if err != nil {
 					return cli.SecretFileError("--token-file", err, secret.RedactKeyPath)
@@ -65,15 +65,15 @@ it before they run nodectl cluster accept.`,
 			}
 
 			status := printNodeKey(ctx, a)
-			if joined.Before {
+			if wasMember := joined.Before; wasMember {
 				a.Infof("node %s was a member of cluster %s already, and used no token", joined.Node, joined.Cluster.ID)
 				return a.PrintResult(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
 			}
 			next := "nodectl dkek create; if there is a DKEK already, " +
 				"nodectl dkek reshare gives the node a share, and nodectl device replace fills its device"
-			if slices.Contains(status.Topics, api.TopicRebuild) {
+			if slices.Contains(status.Topics, api.TopicRebuild) { // the status warns of an unfinished rebuild
 				next = hints.FinishRebuild
-			} else if status.DKEK.KCV == "" {
+			} else if status.DKEK.KCV == "" { // no DKEK is known
 				next += "; " + hints.OrImportDKEK
 			}
 			a.Infof("node %s joined cluster %s. next: %s", joined.Node, joined.Cluster.ID, next)

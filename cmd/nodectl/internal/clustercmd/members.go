@@ -26,6 +26,7 @@ func clusterMembers(a *cli.App) *cobra.Command {
 	}
 }
 
+// printMembers writes the member table. A narrow terminal may omit the Optional columns, the highest number first.
 func printMembers(w io.Writer, members []api.Member) {
 	cli.Header(w, "NAME", cli.Column{Name: "ID", ID: true, Optional: 1}, "ADDRESS",
 		cli.Column{Name: "SUFFRAGE", TerminalName: "ROLE"}, "STATE",
@@ -71,7 +72,8 @@ those addresses.`,
 				a.Infof("gone from the cluster file: %s", describe.Member(m))
 			}
 			s.TrustStore().ReportUnaccepted(s.TrustStore().UnacceptedMembers())
-			if s.File.Operators != nil && !s.TrustStore().ClientUpdatesFile { // most clients may not list the operators
+			// ClientUpdatesFile means that the caller is not an operator. Most such callers may not list the operators.
+			if s.File.Operators != nil && !s.TrustStore().ClientUpdatesFile {
 				s.UpdatePinnedOperators(ctx)
 			}
 			return a.PrintResult(s.File.Cluster, func(w io.Writer) {

@@ -11,6 +11,7 @@ import (
 // shows that a removed person or a lost device can still obtain the DKEK, the line contains the command to run.
 // Otherwise, for a rebuilt cluster, it lists the reasons for a rekey that the status cannot detect.
 func rekeyAdvice(status api.Status) []string {
+	// A protection is the node's assessment of one safeguard, here of who has access to the DKEK.
 	isExposed := func(row api.Protection) bool {
 		return row.Name == api.ProtectionDKEKAccess && row.State == api.ProtectionBad
 	}
@@ -26,6 +27,7 @@ func rekeyAdvice(status api.Status) []string {
 	if status.DKEK.Escrow == nil {
 		return []string{text}
 	}
+	// The new DKEK needs a new escrow, so add the file with the public keys of each current escrow holder.
 	for _, name := range status.DKEK.Escrow.People {
 		text += " " + words.ShellQuote(name+".person")
 	}

@@ -93,48 +93,19 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 				return err
 			}
 			m, err := s.TrustStore().ResolveMemberExact(ctx, node)
-			others := otherAddresses(s.Members(), m)
-			if err == nil {
-				printRemovalWarnings(ctx, s, m)
-			}
-			s.RefreshAndClose(ctx)
+			remainingAddresses := otherAddresses(s.Members(), m)
 			if err != nil {
+				s.RefreshAndClose(ctx)
 				return err
 			}
+			printRemovalWarnings(ctx, s, m)
+			s.RefreshAndClose(ctx) // requestLeave opens its own connections
+
 			what := fmt.Sprintf("member %s (%s) leaves for ever, with its share", m.Name, m.ID)
 			if err := a.Confirm(ctx, what); err != nil {
 				return err
 			}
-			// BLANK
-			// Send the request to the leaving node only.
-			target := *a
-			target.Addr = m.Address
-			var ack api.Ack
-			var unknownErr *client.OutcomeUnknownError
-			leaveErr := target.Call(ctx, api.MemberLeave, api.MemberLeaveRequest{Node: m.ID}, &ack)
-			if leaveErr != nil && !errors.As(leaveErr, &unknownErr) {
-				return leaveErr
-			}
-
-			// The other members may have disconnected the node before it learnt that it had left.
-			// If the outcome is unknown, their member list determines it.
-			target.Addr = others
-			if s, err = target.Connect(ctx); err != nil {
-				return errors.Join(leaveErr, err)
-			}
-			defer s.Close()
-			refreshAfterRemoval(ctx, s, m)
-			if leaveErr != nil && slices.Contains(s.Members(), m) {
-				return leaveErr
-			}
-
-			for _, text := range describe.RemovedMemberDevices(ctx, s.Client, m) {
-				a.Infof("%s", text)
-			}
-			for _, text := range describe.RestrictedKeyWarnings(ctx, s.Client, m.Name, m.Fingerprint) {
-				a.Infof("warning: %s", text)
-			}
-			return a.ReportSuccess(ack, "%s has left", m.Name)
+			return requestLeave(ctx, a, m, remainingAddresses)
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "`NODE` that leaves")
@@ -143,7 +114,43 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 	return c
 }
 
-// printRemovalWarnings prints a warning for each of the cluster's protections that removing m would weaken.
+// requestLeave sends the leave request to the member itself, and then refreshes the cluster file from the other
+// members, whose addresses are the comma-separated remainingAddresses.
+//
+// The other members may disconnect the leaving node before that node learns that its removal was committed. The
+// outcome of the request is then unknown, and the refreshed member list determines whether the command succeeds.
+func requestLeave(ctx context.Context, a *cli.App, leaving api.Endpoint, remainingAddresses string) error {
+	target := *a // a copy in which --addr is overridden
+	target.Addr = leaving.Address
+	var ack api.Ack
+	var unknownErr *client.OutcomeUnknownError
+	leaveErr := target.Call(ctx, api.MemberLeave, api.MemberLeaveRequest{Node: leaving.ID}, &ack)
+	if leaveErr != nil && !errors.As(leaveErr, &unknownErr) {
+		return leaveErr
+	}
+
+	target.Addr = remainingAddresses
+	s, err := target.Connect(ctx)
+	if err != nil {
+		return errors.Join(leaveErr, err)
+	}
+	defer s.Close()
+	refreshAfterRemoval(ctx, s, leaving)
+	if leaveErr != nil && slices.Contains(s.Members(), leaving) {
+		return leaveErr
+	}
+
+	for _, text := range describe.RemovedMemberDevices(ctx, s.Client, leaving) {
+		a.Infof("%s", text)
+	}
+	for _, text := range describe.RestrictedKeyWarnings(ctx, s.Client, leaving.Name, leaving.Fingerprint) {
+		a.Infof("warning: %s", text)
+	}
+	return a.ReportSuccess(ack, "%s has left", leaving.Name)
+}
+
+// printRemovalWarnings prints a warning for each of the cluster's protections (safeguards that the status assesses)
+// that removing m would weaken. The removal is only simulated, on a [safety.Projection].
 func printRemovalWarnings(ctx context.Context, s *cli.Session, m api.Endpoint) {
 	for _, text := range describe.LoweredProtections(ctx, s.Client, (*safety.Projection).Remove, m.ID) {
 		s.App.Infof("warning: %s", text)

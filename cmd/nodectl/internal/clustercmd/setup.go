@@ -27,10 +27,13 @@ import (
 const auditOffer = "Every node has a required audit sink. If the policy requires auditing, " +
 	"a replaced or rebuilt node cannot use keys without one.\nRequire auditing?"
 
+// clusterSetup returns the "cluster setup" command, which creates a cluster, or rebuilds one from a backup, in a
+// single plan. Every operator runs the same command. The first operator creates and executes the plan, and the others
+// wait for the plan and approve it.
 func clusterSetup(a *cli.App) *cobra.Command {
 	var setup operator.Setup
 	var rebuild operator.Rebuild
-	var source plancmd.SourceFlags
+	var dkekSource plancmd.SourceFlags
 	var requireAudit bool
 	flags := plancmd.Flags{ApproverHint: "the other operators give the same command, with their own keys"}
 	c := &cobra.Command{
@@ -59,16 +62,18 @@ See docs/repair/repair-everything.md.`,
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			ctx, cancel := a.Context(c)
 			defer cancel()
+			// A dry run does not wait for the first operator's plan.
 			setup.Reason, setup.Lifetime, setup.NoWait = flags.Reason, flags.Expires, flags.DryRun
-			if err := parseSetupArgs(ctx, a, args, &setup, rebuild.Backup != ""); err != nil {
+			isRebuild := rebuild.Backup != ""
+			if err := parseSetupArgs(ctx, a, args, &setup, isRebuild); err != nil {
 				return err
 			}
-			if rebuild.Backup != "" {
+			if isRebuild {
 				setup.From = &rebuild
 				if !c.Flags().Changed("name") {
-					setup.Name = ""
+					setup.Name = "" // use the name in the backup instead of the flag's default
 				}
-			} else if c.Flags().Changed("from") || !reflect.ValueOf(rebuild).IsZero() {
+			} else if c.Flags().Changed("from") || !reflect.ValueOf(rebuild).IsZero() { // any rebuild flag is set
 				return cli.UsageErrorf("a rebuild needs the file of a backup: --from FILE")
 			}
 
@@ -78,7 +83,7 @@ See docs/repair/repair-everything.md.`,
 				setup.OfferAudit = func(ctx context.Context) (bool, error) { return a.PromptYesNo(ctx, auditOffer) }
 			}
 
-			if setup.DKEK, err = source.Read(ctx, a, &flags); err != nil {
+			if setup.DKEK, err = dkekSource.Read(ctx, a, &flags); err != nil {
 				return err
 			}
 			setup.EscrowKeys = flags.EscrowKeyLoader(a)
@@ -109,7 +114,7 @@ See docs/repair/repair-everything.md.`,
 		"accept that the people with these `NAMES` have keys of removed operators")
 	f.BoolVar(&flags.Options.SendShare, "send-share", false,
 		"in a rebuild, send your escrow share to its node, encrypted, instead of entering the file there")
-	source.Register(c)
+	dkekSource.Register(c)
 	flags.Register(a, c)
 	flags.RegisterFileFlags(c)
 	return c
@@ -159,17 +164,23 @@ func runSetup(ctx context.Context, a *cli.App, setup operator.Setup, flags *plan
 	op := s.Operator()
 	defer op.Close()
 
-	p, err := op.PlanSetup(ctx, setup)
-	if err == nil && !flags.DryRun && p.State != api.PlanDone {
-		err = checkEscrowKey(ctx, s, setup, flags)
-	}
-	if err == nil {
-		err = flags.Follow(ctx, a, op, p)
-	}
-	if err != nil || flags.DryRun {
+	plan, err := op.PlanSetup(ctx, setup)
+	if err != nil {
 		return err
 	}
-	return printSetupResult(ctx, a, op.Client(), p, flags.Options.SendShare)
+	if flags.DryRun {
+		return flags.Follow(ctx, a, op, plan) // only prints the plan
+	}
+	if plan.State != api.PlanDone {
+		if err := checkEscrowKey(ctx, s, setup, flags); err != nil {
+			return err
+		}
+	}
+	// Follow prompts for approval, and then performs the caller's part of the plan until the plan ends.
+	if err := flags.Follow(ctx, a, op, plan); err != nil {
+		return err
+	}
+	return printSetupResult(ctx, a, op.Client(), plan, flags.Options.SendShare)
 }
 
 // connectToNode opens a session using the cluster file. If that file does not exist yet, it connects to the address
@@ -200,9 +211,9 @@ func checkEscrowKey(ctx context.Context, s *cli.Session, setup operator.Setup, f
 	if err != nil {
 		return err
 	}
-	own, err := trust.SignerFingerprint(key)
+	callerFingerprint, err := trust.SignerFingerprint(key)
 	i := slices.IndexFunc(setup.People, func(p api.OperatorKey) bool {
-		return fsm.FingerprintOf(p.Public).String() == own
+		return fsm.FingerprintOf(p.Public).String() == callerFingerprint
 	})
 	if err != nil || setup.NoEscrow || i < 0 {
 		return err

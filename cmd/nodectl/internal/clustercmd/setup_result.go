@@ -21,7 +21,7 @@ type setupResult struct {
 	ClusterFile string      `json:"cluster_file"`
 	KCV         string      `json:"kcv"` // the key check value, which identifies the DKEK
 	Escrow      *api.Escrow `json:"escrow,omitempty"`
-	Sharing     string      `json:"escrow_sharing,omitempty"`
+	Sharing     string      `json:"escrow_sharing,omitempty"` // the hash that identifies the escrow's sharing
 	CanLose     api.CanLose `json:"can_lose"`
 	Keep        []string    `json:"keep"`     // who must store which files and secrets
 	Survives    []string    `json:"survives"` // the losses that the cluster tolerates
@@ -58,7 +58,7 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 	r.Next = append(r.Next, rekeyAdvice(status)...)
 	r.addLossTolerance(status)
 	if r.Escrow != nil {
-		// The error is ignored because the cluster prunes old ceremonies.
+		// The cluster prunes old ceremonies. If the one that created the escrow cannot be read, omit the hash.
 		ceremony, _ := c.CeremonyShow(ctx, api.CeremonyQuery{ID: r.Escrow.Ceremony})
 		r.Sharing = causes.EscrowSharingHash(ceremony)
 	}
@@ -109,11 +109,11 @@ func (r *setupResult) addLossTolerance(status api.Status) {
 	}
 
 	add(status.CanLose.Nodes, len(status.Members), "node", "the cluster needs a recovery")
-	blocked := "no ceremony can be approved"
-	if status.Operators > status.Approvals {
-		blocked = "a key's rule may lack an approver"
+	consequence := "no ceremony can be approved"
+	if status.Operators > status.Approvals { // ceremonies have a spare operator, but an approval rule may not
+		consequence = "a key's rule may lack an approver"
 	}
-	add(status.CanLose.Operators, status.Operators, "operator key", blocked)
+	add(status.CanLose.Operators, status.Operators, "operator key", consequence)
 	if e := r.Escrow; e == nil {
 		r.Risks = append(r.Risks, "after the loss of all nodes, every key is lost: there is no escrow")
 	} else {

@@ -20,6 +20,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// clusterStatus returns the "cluster status" command. The status includes the protections: the node's assessments of
+// the cluster's safeguards, such as its backups.
+//
+// Scripts parse the table, so some texts differ between a pipe and a terminal. A [cli.Cell] holds both forms, and its
+// For method selects one. A form that is not set is empty.
 func clusterStatus(a *cli.App) *cobra.Command {
 	var wait bool
 	c := &cobra.Command{
@@ -92,7 +97,7 @@ func onlyCopyWarnings(ctx context.Context, s *cli.Session, st api.Status) (warni
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	for _, m := range st.Members {
-		if !m.Reachable || m.SilentSeconds != 0 || m.State == "sealed" {
+		if !m.Reachable || m.SilentSeconds != 0 || m.State == "sealed" { // SilentSeconds is 0 if m is responsive
 			continue
 		}
 		d, err := s.DeviceInfo(ctx, api.DeviceQuery{Node: m.ID})
@@ -130,19 +135,7 @@ func printStatus(w io.Writer, st api.Status) {
 	}
 	cli.Row(w, "quorum", quorum)
 
-	leader := "none known"
-	for _, m := range st.Members {
-		if m.ID == st.Leader {
-			leader = m.Name
-		}
-	}
-	switch {
-	case st.HostLog != nil && slices.Contains(st.HostLog.WithoutCustodian, st.HostLog.Leader):
-		leader = st.HostLog.Leader + ", which has no custodian in this cluster"
-	case !st.Quorum && leader != "none known":
-		leader = "was " + leader
-	}
-	cli.Row(w, "leader", leader)
+	cli.Row(w, "leader", describeLeader(st))
 
 	// stateRow prints a row whose value comes from the replicated state.
 	stateRow := func(name, value string) {
@@ -180,39 +173,7 @@ func printStatus(w io.Writer, st api.Status) {
 		words.Count(st.CanLose.Shares, "share"),
 		words.Count(st.CanLose.Operators, "operator's key", "operators' keys"), approvers))
 
-	restore := "works now"
-	if !st.Restore.Possible {
-		restore = "WOULD NOT WORK: " + st.Restore.Why
-	}
-	cli.Row(w, "a restore", restore)
-	if st.Restore.Needed > 0 {
-		holders := "the holders, of whom none answers"
-		if len(st.Restore.Holders) > 0 {
-			holders = strings.Join(st.Restore.Holders, ", ")
-		}
-		cli.Row(w, "  needs",
-			fmt.Sprintf("%d of %s, and %s", st.Restore.Needed, holders, words.Count(st.Restore.Approvals, "operator")))
-	}
-
-	if st.Backup != nil {
-		row := words.Time(st.Backup.At) + " by " + st.Backup.By
-		if len(st.Backup.Lacks)+len(st.Backup.Before) > 0 {
-			row += ", OUTDATED"
-		}
-		if st.Backup.Unconfirmed {
-			row += ", sent but not confirmed"
-		}
-		cli.Row(w, "newest backup", row)
-	} else {
-		cli.Row(w, "newest backup", "none known")
-	}
-	if gap := st.BackupGap; gap != nil && !gap.AtLeast {
-		cli.Row(w, "  in no backup", words.Count(gap.Versions, "key version"))
-	}
-	if text := (cli.Cell{Terminal: describeOffsite(st.Offsite)}).For(w); text != "" {
-		cli.Row(w, "off-site", text)
-	}
-
+	printRestoreAndBackups(w, st)
 	printDrills(w, st.Drills)
 	for _, c := range st.Ceremonies {
 		cli.Row(w, "open ceremony",
@@ -232,7 +193,62 @@ func printStatus(w io.Writer, st api.Status) {
 	devicecmd.PrintDevices(w, st.Devices)
 }
 
-// printUnknownProtections lists the protections (the cluster's safety checks) that the node cannot evaluate.
+// describeLeader returns the leader's name, with a remark if the cluster cannot accept changes through that leader.
+func describeLeader(st api.Status) string {
+	// Embedded nodes may use their host programs' Raft log, whose leader can be a server that runs no node.
+	if st.HostLog != nil && slices.Contains(st.HostLog.WithoutCustodian, st.HostLog.Leader) {
+		return st.HostLog.Leader + ", which has no custodian in this cluster"
+	}
+	leader := "none known"
+	for _, m := range st.Members {
+		if m.ID == st.Leader {
+			leader = m.Name
+		}
+	}
+	if !st.Quorum && leader != "none known" {
+		return "was " + leader
+	}
+	return leader
+}
+
+// printRestoreAndBackups prints whether a blank device could be provisioned now, which the status calls a restore,
+// and how current the backups are.
+func printRestoreAndBackups(w io.Writer, st api.Status) {
+	restore := "works now"
+	if !st.Restore.Possible {
+		restore = "WOULD NOT WORK: " + st.Restore.Why
+	}
+	cli.Row(w, "a restore", restore)
+	if st.Restore.Needed > 0 {
+		holders := "the holders, of whom none answers"
+		if len(st.Restore.Holders) > 0 {
+			holders = strings.Join(st.Restore.Holders, ", ")
+		}
+		cli.Row(w, "  needs",
+			fmt.Sprintf("%d of %s, and %s", st.Restore.Needed, holders, words.Count(st.Restore.Approvals, "operator")))
+	}
+
+	if st.Backup != nil {
+		row := words.Time(st.Backup.At) + " by " + st.Backup.By
+		if laterMembers, laterChanges := st.Backup.Lacks, st.Backup.Before; len(laterMembers)+len(laterChanges) > 0 {
+			row += ", OUTDATED"
+		}
+		if st.Backup.Unconfirmed {
+			row += ", sent but not confirmed"
+		}
+		cli.Row(w, "newest backup", row)
+	} else {
+		cli.Row(w, "newest backup", "none known")
+	}
+	if gap := st.BackupGap; gap != nil && !gap.AtLeast { // omit a count that is only a lower bound
+		cli.Row(w, "  in no backup", words.Count(gap.Versions, "key version"))
+	}
+	if text := (cli.Cell{Terminal: describeOffsite(st.Offsite)}).For(w); text != "" {
+		cli.Row(w, "off-site", text)
+	}
+}
+
+// printUnknownProtections lists the protections that the node cannot evaluate.
 // Failed protections are already included in st.Warnings.
 func printUnknownProtections(w io.Writer, st api.Status) {
 	switch {
@@ -278,7 +294,7 @@ func printDrills(w io.Writer, d *api.Drills) {
 func describeCommandVersion(st api.Status) string {
 	row, upgraded, behind := fmt.Sprint(st.CommandVersion), []string{}, []string{}
 	for _, m := range st.Members {
-		if m.ReadsTo > st.CommandVersion {
+		if m.ReadsTo > st.CommandVersion { // ReadsTo is the highest version that m supports
 			upgraded = append(upgraded, fmt.Sprintf("%s to %d", m.Name, m.ReadsTo))
 		} else {
 			behind = append(behind, m.Name)
@@ -290,9 +306,9 @@ func describeCommandVersion(st api.Status) string {
 	}
 
 	switch {
-	case len(upgraded) == 0 || st.UpgradeTo > 0:
+	case len(upgraded) == 0 || st.UpgradeTo > 0: // printStatus reports an available upgrade in a separate row
 		return row
-	case st.CommandVersion >= fsm.MaxAutoUpgradeVersion:
+	case st.CommandVersion >= fsm.MaxAutoUpgradeVersion: // an operator must enable any higher version
 		return row + ", can be raised when all read more: " + members
 	}
 	return row + ", raised when all read more: " + members

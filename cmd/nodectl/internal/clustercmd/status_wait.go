@@ -36,7 +36,7 @@ func awaitStatus(ctx context.Context, s *cli.Session) (api.Status, error) {
 		}
 
 		line.Show("waiting: " + api.OneLine(reason))
-		if retry.Sleep(ctx, pollInterval) != nil {
+		if err := retry.Sleep(ctx, pollInterval); err != nil {
 			if !errors.Is(ctx.Err(), context.DeadlineExceeded) {
 				return api.Status{}, ctx.Err()
 			}
@@ -51,11 +51,11 @@ func awaitStatus(ctx context.Context, s *cli.Session) (api.Status, error) {
 // unconfirmedReason returns the reason why st may be stale, or "" if st reflects the cluster's latest state.
 func unconfirmedReason(st api.Status) string {
 	switch {
-	case st.Cluster.ID == "":
+	case st.Cluster.ID == "": // the node knows no cluster yet
 		return fmt.Sprintf("%s is %s", st.Node.Name, cli.FormatNodeState(st.Node.State, st.Node.Missing))
 	case !st.Quorum:
 		return st.Node.Name + " has no quorum"
-	case st.StateAgeSeconds != 0 || len(st.Members) == 0:
+	case st.StateAgeSeconds != 0 || len(st.Members) == 0: // the age is the time since the last contact with a quorum
 		return st.Node.Name + " is catching up"
 	}
 	return ""

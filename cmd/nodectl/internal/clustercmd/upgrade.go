@@ -31,7 +31,7 @@ machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.`,
 
 				newest := status.CommandVersion
 				for _, m := range status.Members {
-					newest = max(newest, m.ReadsTo)
+					newest = max(newest, m.ReadsTo) // ReadsTo is the highest command version that m supports
 				}
 				result := api.Upgrade{CommandVersion: newest}
 				// A stale status could hide an available upgrade, so only a current one can rule it out.

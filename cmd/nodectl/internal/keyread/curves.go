@@ -45,7 +45,7 @@ func convertSEC1(der []byte) []byte {
 	// Allocate enough in advance: growing the buffer would leave an unwiped copy of the key in memory.
 	b := cryptobyte.NewBuilder(make([]byte, 0, 2*len(der)+64))
 	b.AddASN1(tags.SEQUENCE, func(b *cryptobyte.Builder) {
-		b.AddASN1Int64(0)
+		b.AddASN1Int64(0) // the version
 		b.AddASN1(tags.SEQUENCE, func(b *cryptobyte.Builder) {
 			b.AddASN1ObjectIdentifier(asn1.ObjectIdentifier{1, 2, 840, 10045, 2, 1}) // id-ecPublicKey
 			b.AddASN1ObjectIdentifier(key.Curve)

@@ -3,6 +3,7 @@
 //
 // Start with [Read], which tries the formats in turn. A parser returns [ErrUnknownFormat] to pass the input on to
 // the next parser. Any other error means that it recognised the format but could not read the key.
+// In error messages, "it" is the file, which the caller names.
 package keyread
 
 import (
@@ -64,7 +65,7 @@ func (o Options) passphrases() ([]string, error) {
 
 // Read detects the format of content and parses its keys. It does not modify content, which the caller must wipe.
 func Read(content []byte, o Options) (f *File, err error) {
-	secret.Do(func() { f, err = read(content, o) })
+	secret.Do(func() { f, err = read(content, o) }) // wipes temporary copies of the key, where the build supports that
 	if errors.Is(err, privatekey.ErrPassphrase) {
 		return nil, ErrPassphrase
 	}
@@ -80,7 +81,7 @@ func read(content []byte, o Options) (_ *File, readErr error) {
 		return f, err
 	}
 
-	text := textfile.Plain(bytes.Clone(content))
+	text := textfile.Plain(bytes.Clone(content)) // UTF-8 without a byte-order mark
 	defer secret.Wipe(text)
 	if f, err := fromVault(text, o.Type); !errors.Is(err, ErrUnknownFormat) {
 		return f, err
@@ -134,14 +135,15 @@ func fromDER(der []byte, o Options) (*File, error) {
 		return singleKeyFile("SEC 1", key)
 	}
 
-	// An input of up to 32 bytes may be a raw key that resembles a key store or DER by chance.
-	if len(der) > 32 &&
+	// A short input may be a raw key that resembles a key store or DER by chance.
+	const maxAESKeySize = 32
+	if len(der) > maxAESKeySize &&
 		slices.ContainsFunc(javaKeyStoreMagics, func(magic []byte) bool { return bytes.HasPrefix(der, magic) }) {
 		return nil, errors.New(
 			"it is a key store of Java: convert it with keytool -importkeystore -deststoretype pkcs12")
 	}
 	var parts []asn1.RawValue
-	if _, err := asn1.Unmarshal(der, &parts); err != nil || len(parts) < 2 || len(der) <= 32 {
+	if _, err := asn1.Unmarshal(der, &parts); err != nil || len(parts) < 2 || len(der) <= maxAESKeySize {
 		return nil, ErrUnknownFormat
 	}
 
@@ -151,7 +153,7 @@ func fromDER(der []byte, o Options) (*File, error) {
 		return fromEncryptedPKCS8(der, o)
 	case first.Tag == asn1.TagInteger && bytes.Equal(first.Bytes, []byte{3}): // PKCS #12 begins with version 3
 		return fromPKCS12(der, o)
-	case first.Tag == asn1.TagInteger:
+	case first.Tag == asn1.TagInteger: // the version of a private key that all parsers above have rejected
 		what := cmp.Or(privatekey.DescribeUnsupported(der), "its key is damaged, or is a DSA key")
 		return nil, fmt.Errorf("%w: %s", plainkey.ErrUnsupported, what)
 	case first.Tag == asn1.TagSequence:
@@ -174,7 +176,7 @@ func fromEncryptedPKCS8(der []byte, o Options) (*File, error) {
 }
 
 func fromPEM(text []byte, o Options) (*File, error) {
-	copied := bytes.Clone(text)
+	copied := bytes.Clone(text) // textfile.Blocks takes ownership of its input
 	defer secret.Wipe(copied)
 	if bytes.Contains(text, []byte("-----BEGIN PGP ")) {
 		return nil, errors.New(
@@ -201,6 +203,7 @@ func fromBlocks(file textfile.PEM, o Options) (*File, error) {
 		} else if strings.HasSuffix(block.Type, "CERTIFICATE") {
 			found, err := certs.Decode(pem.EncodeToMemory(&pem.Block{Type: block.Type, Bytes: block.Bytes}))
 			certificates = append(certificates, found...)
+			// An unreadable standard certificate is an error. A variant, such as TRUSTED CERTIFICATE, is skipped.
 			if block.Type == "CERTIFICATE" {
 				certErr = cmp.Or(certErr, err)
 			} else if err != nil {
@@ -251,7 +254,7 @@ func fromBlock(block *pem.Block, o Options) (*File, error) {
 
 // fromBytes parses a raw symmetric key in binary, hexadecimal or base64. It also accepts DER in hexadecimal or base64.
 func fromBytes(content []byte, o Options) (*File, error) {
-	decoded := textfile.DecodeCandidates(content, "key")
+	decoded := textfile.DecodeCandidates(content, "key") // most likely first; "key" is the field to read from JSON
 	defer func() {
 		for _, raw := range decoded {
 			secret.Wipe(raw)

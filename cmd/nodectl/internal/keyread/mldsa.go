@@ -36,21 +36,23 @@ func fromMLDSA(der []byte) (*File, error) {
 		return nil, ErrUnknownFormat
 	}
 
-	var both struct{ Seed, Expanded asn1.RawValue }
-	if _, err := asn1.Unmarshal(info.Key.Bytes, &both); err != nil {
-		if _, err := asn1.Unmarshal(info.Key.Bytes, &both.Seed); err != nil {
+	// The private key is either a SEQUENCE of the seed and the expanded key, or a single value. A single value is
+	// assumed to be the seed. If it is the expanded key instead, the length check rejects it.
+	var private struct{ Seed, Expanded asn1.RawValue }
+	if _, err := asn1.Unmarshal(info.Key.Bytes, &private); err != nil {
+		if _, err := asn1.Unmarshal(info.Key.Bytes, &private.Seed); err != nil {
 			return nil, errors.New("its ML-DSA key is damaged")
 		}
 	}
-	if len(both.Seed.Bytes) != mldsa.PrivateKeySize {
+	if len(private.Seed.Bytes) != mldsa.PrivateKeySize {
 		return nil, fmt.Errorf("%w: its ML-DSA key lacks the seed, which cannot be computed from an expanded key",
 			plainkey.ErrUnsupported)
 	}
 
-	key := keyblob.MLDSA{Parameters: parameters, Seed: bytes.Clone(both.Seed.Bytes)}
+	key := keyblob.MLDSA{Parameters: parameters, Seed: bytes.Clone(private.Seed.Bytes)}
 	// Check that the seed belongs to the expanded key: an expanded key and its public key both begin with the same
 	// 32-byte value ρ (FIPS 204, algorithms 22 and 24).
-	if expanded := both.Expanded.Bytes; expanded != nil &&
+	if expanded := private.Expanded.Bytes; expanded != nil &&
 		!bytes.HasPrefix(expanded, key.Public().(*mldsa.PublicKey).Bytes()[:32]) {
 		key.Wipe()
 		return nil, errors.New("its ML-DSA key is damaged: the seed is not that of the expanded key")

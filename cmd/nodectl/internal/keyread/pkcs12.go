@@ -18,6 +18,9 @@ import (
 
 // A PKCS #12 file specifies the iteration counts (rounds) of its own key derivations, and go-pkcs12 does not limit
 // them. So that a crafted file cannot hang nodectl, the counts are checked before the library sees the file.
+//
+// The file stores each key or certificate in a "bag" (RFC 7292), and groups the bags into parts, which may be
+// encrypted. The file's MAC, each encrypted part and each encrypted key bag has its own iteration count.
 
 // bundle is a PKCS #12 file together with what scan has found in it.
 type bundle struct {
@@ -48,6 +51,7 @@ func fromPKCS12(der []byte, o Options) (*File, error) {
 			Rounds       *big.Int
 		}
 	}
+	// The MAC and its iteration count are optional, so a parse error is left for the library to judge.
 	if _, err := asn1.Unmarshal(der, &pfx); err == nil {
 		if err := privatekey.CheckRounds(pfx.MAC.Rounds); err != nil {
 			return nil, err
@@ -69,12 +73,13 @@ func fromPKCS12(der []byte, o Options) (*File, error) {
 
 // scan walks der recursively and checks the iteration count of each key derivation that is visible without
 // decryption. It records the encrypted parts and the encrypted key in b.
-func (b *bundle) scan(der []byte, depth int) (err error) {
-	for depth > 0 && err == nil {
+func (b *bundle) scan(der []byte, remainingDepth int) (err error) {
+	for remainingDepth > 0 {
 		var element asn1.RawValue
 		if der, err = asn1.Unmarshal(der, &element); err != nil {
 			return nil // the end of the input, or a value that is not DER
 		}
+		// Identify the element by trial parsing. A parse error only means that the element has another type.
 		var part encryptedPart
 		if _, partErr := asn1.Unmarshal(element.FullBytes, &part); partErr == nil {
 			b.parts = append(b.parts, part)
@@ -90,13 +95,17 @@ func (b *bundle) scan(der []byte, depth int) (err error) {
 				Rounds *big.Int
 			}
 			if _, parseErr := asn1.Unmarshal(typed.Parameters.FullBytes, &values); parseErr == nil {
-				err = privatekey.CheckRounds(values.Rounds)
+				if err := privatekey.CheckRounds(values.Rounds); err != nil {
+					return err
+				}
 				continue
 			}
 		}
-		err = b.scan(element.Bytes, depth-1)
+		if err := b.scan(element.Bytes, remainingDepth-1); err != nil {
+			return err
+		}
 	}
-	return err
+	return nil
 }
 
 // decrypt returns the bundle's key and certificates, or [privatekey.ErrPassphrase] if the passphrase is wrong.
@@ -110,8 +119,10 @@ func (b *bundle) decrypt(passphrase string) (f *File, err error) {
 
 	// An encrypted part can contain further key derivations, so decrypt and scan each part first.
 	for _, part := range b.parts {
-		asKey, _ := asn1.Marshal([]any{part.Scheme, part.Sealed})
-		plain, _ := privatekey.DecryptPBES2(asKey, opts.Passphrases, func(p []byte) ([]byte, error) { return p, nil })
+		// A part uses either PBES2 or a legacy scheme, so try both. The one that does not apply yields no plaintext.
+		// DecryptPBES2 requires the structure of an encrypted PKCS #8 key.
+		asPKCS8, _ := asn1.Marshal([]any{part.Scheme, part.Sealed})
+		plain, _ := privatekey.DecryptPBES2(asPKCS8, opts.Passphrases, func(p []byte) ([]byte, error) { return p, nil })
 		for _, content := range append(part.decryptLegacy(passphrase), plain) {
 			defer secret.Wipe(content)
 			if err := new(bundle).scan(content, scanDepth); err != nil {
@@ -120,17 +131,18 @@ func (b *bundle) decrypt(passphrase string) (f *File, err error) {
 		}
 	}
 
-	key, first, others, err := pkcs12.DecodeChain(b.der, passphrase)
-	if errors.Is(err, pkcs12.ErrIncorrectPassword) || errors.Is(err, pkcs12.ErrDecryption) {
+	key, leaf, chain, decodeErr := pkcs12.DecodeChain(b.der, passphrase)
+	if errors.Is(decodeErr, pkcs12.ErrIncorrectPassword) || errors.Is(decodeErr, pkcs12.ErrDecryption) {
 		return nil, privatekey.ErrPassphrase
 	}
-	if err == nil {
+	if decodeErr == nil {
 		if f, err = singleKeyFile("PKCS #12", key); err == nil {
-			f.Certificates = append(append(f.Certificates, first), others...)
+			f.Certificates = append(append(f.Certificates, leaf), chain...)
 		}
 		return f, err
 	}
 
+	// DecodeChain may have failed because of a certificate, so fall back to converting the file to PEM.
 	//lint:ignore SA1019 only this function returns certificates that crypto/x509 refuses, as for a negative serial
 	if blocks, err := pkcs12.ToPEM(b.der, passphrase); err == nil {
 		if f, err = fromBlocks(textfile.PEM{Blocks: blocks}, opts); err == nil {
@@ -145,5 +157,5 @@ func (b *bundle) decrypt(passphrase string) (f *File, err error) {
 	} else if err == nil {
 		plainkey.Wipe(f.Keys...)
 	}
-	return nil, fmt.Errorf(unreadablePKCS12, err)
+	return nil, fmt.Errorf(unreadablePKCS12, decodeErr)
 }

@@ -16,9 +16,14 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
+// A crafted PKCS #12 file could hang nodectl with a huge iteration count for a key derivation, and could hide that
+// count inside an encrypted part. go-pkcs12 neither limits the counts nor exposes the plaintext, so this file decrypts
+// such parts itself, solely so that the counts can be checked. No key is imported from the result.
+
+// The values of the ID byte in RFC 7292, appendix B.3, which selects what deriveLegacy derives.
+const purposeKey, purposeIV = 1, 2
+
 // legacySchemes are the encryption schemes of RFC 7292, appendix C, that go-pkcs12 supports, by object identifier.
-// The library does not expose the plaintext, so this file implements the schemes again, solely to check the iteration
-// counts inside. No key is imported from the result.
 var legacySchemes = map[string]struct {
 	keySize int
 	cipher  func(key []byte) (cipher.Block, error)
@@ -49,10 +54,11 @@ func (p encryptedPart) decryptLegacy(passphrase string) (contents [][]byte) {
 		passwords = append(passwords, nil) // some programs leave out the terminator
 	}
 	for _, password := range passwords {
-		key := deriveLegacy(1, values.Salt, password, values.Rounds, scheme.keySize)
+		key := deriveLegacy(purposeKey, values.Salt, password, values.Rounds, scheme.keySize)
 		defer secret.Wipe(key)
 		if block, err := scheme.cipher(key); err == nil {
-			content, iv := make([]byte, len(p.Sealed)), deriveLegacy(2, values.Salt, password, values.Rounds, 8)
+			content := make([]byte, len(p.Sealed))
+			iv := deriveLegacy(purposeIV, values.Salt, password, values.Rounds, block.BlockSize())
 			cipher.NewCBCDecrypter(block, iv).CryptBlocks(content, p.Sealed)
 			contents = append(contents, content)
 		}
@@ -60,7 +66,7 @@ func (p encryptedPart) decryptLegacy(passphrase string) (contents [][]byte) {
 	return contents
 }
 
-// deriveLegacy derives size bytes as specified in RFC 7292, appendix B.2. purpose is 1 for a key and 2 for an IV.
+// deriveLegacy derives size bytes of a key or IV, as specified in RFC 7292, appendix B.2.
 func deriveLegacy(purpose byte, salt, password []byte, rounds int64, size int) (derived []byte) {
 	input := bytes.Repeat([]byte{purpose}, sha1.BlockSize)
 	for _, value := range [][]byte{salt, password} {
@@ -104,6 +110,7 @@ const rc2Permutation = "" +
 	"\xd3\x00\xe6\xcf\xe1\x9e\xa8\x2c\x63\x16\x01\x3f\x58\xe2\x89\xa9\x0d\x38\x34\x1b\xab\x33\xff\xb0\xbb\x48" +
 	"\x0c\x5f\xb9\xb1\xcd\x2e\xc5\xf3\xdb\x47\xe5\xa5\x9c\x77\x0a\xa6\x20\x68\xfe\x7f\xc1\xad"
 
+// newRC2 expands key as specified in RFC 2268, section 2.
 func newRC2(key []byte) (cipher.Block, error) {
 	var k rc2
 	size := copy(k[:], key)
@@ -120,7 +127,8 @@ func newRC2(key []byte) (cipher.Block, error) {
 func (*rc2) BlockSize() int      { return 8 }
 func (*rc2) Encrypt(_, _ []byte) { panic("RC2 is only for decryption") }
 
-// Decrypt decrypts one block by reversing RC2's 16 mixing rounds and the two mashing rounds between them.
+// Decrypt decrypts one block by reversing RC2's 16 mixing rounds and its two mashing rounds, which precede rounds 5
+// and 11. The terms and the four 16-bit words r are those of RFC 2268, section 4.
 func (k *rc2) Decrypt(dst, src []byte) {
 	word := func(b []byte, i int) uint16 { return binary.LittleEndian.Uint16(b[2*i:]) }
 	r := [4]uint16{word(src, 0), word(src, 1), word(src, 2), word(src, 3)}

@@ -31,33 +31,35 @@ type exportResponse struct {
 // fromVault parses the versions of a key exported by Vault or OpenBao.
 //
 // Every Transit key has an associated HMAC key, whose export shows the type of the main key. The user must therefore
-// identify such an export by specifying an HMAC type, which is passed as given.
-func fromVault(text []byte, given hsm.KeyType) (*File, error) {
-	var e exportResponse
-	if err := json.Unmarshal(text, &e); errors.As(err, new(*json.SyntaxError)) {
+// identify such an export by specifying an HMAC type. specifiedType is the user's type, or empty.
+func fromVault(text []byte, specifiedType hsm.KeyType) (*File, error) {
+	// Tolerate JSON type errors. Vault's description of a key has other values in "keys" than an export does, and is
+	// rejected below with a more helpful message.
+	var export exportResponse
+	if err := json.Unmarshal(text, &export); errors.As(err, new(*json.SyntaxError)) {
 		return nil, ErrUnknownFormat
-	} else if e.Data != nil {
-		e = *e.Data
+	} else if export.Data != nil {
+		export = *export.Data
 	}
-	if e.Type == "" {
+	if export.Type == "" {
 		return nil, ErrUnknownFormat
 	}
-	if given.Family() == hsm.FamilyHMAC {
-		e.Type = "hmac"
+	if specifiedType.Family() == hsm.FamilyHMAC {
+		export.Type = "hmac"
 	}
 
-	f := &File{Format: "an export of Vault", Versions: slices.Sorted(maps.Keys(e.Keys))}
-	for _, n := range f.Versions {
-		key, err := parseVaultKey(e.Type, e.Keys[n])
+	f := &File{Format: "an export of Vault", Versions: slices.Sorted(maps.Keys(export.Keys))}
+	for _, version := range f.Versions {
+		key, err := parseVaultKey(export.Type, export.Keys[version])
 		if err == nil {
-			f.Keys = append(f.Keys, key)
-			if n == 0 || key.Type != f.Keys[0].Type {
+			f.Keys = append(f.Keys, key) // before the check, so that a rejected key is wiped too
+			if version == 0 || key.Type != f.Keys[0].Type {
 				err = errors.New("its number is 0, or its type differs from that of the others")
 			}
 		}
 		if err != nil {
 			plainkey.Wipe(f.Keys...)
-			return nil, fmt.Errorf("version %d of Vault's key: %w", n, err)
+			return nil, fmt.Errorf("version %d of Vault's key: %w", version, err)
 		}
 	}
 	if len(f.Keys) == 0 {
@@ -116,19 +118,21 @@ func malformedExportErr(text []byte) error {
 // parseVaultKey parses one version of an exported key. kind is Vault's name for the key type.
 func parseVaultKey(kind, text string) (plainkey.Key, error) {
 	raw, err := base64.StdEncoding.DecodeString(text)
-	switch row := keytype.ByName(kind); {
+	isBase64 := err == nil
+	isAES := (kind == "aes128-gcm96" && len(raw) == 16) || (kind == "aes256-gcm96" && len(raw) == 32)
+	switch keyType := keytype.ByName(kind); {
 	case text == "":
 		return plainkey.Key{}, errors.New(
 			"it has no private key: read export/encryption-key/NAME or export/signing-key/NAME")
-	case err == nil && ((kind == "aes128-gcm96" && len(raw) == 16) || (kind == "aes256-gcm96" && len(raw) == 32)):
+	case isBase64 && isAES:
 		return plainkey.New(raw)
-	case err == nil && kind == "ed25519" && len(raw) == ed25519.PrivateKeySize:
+	case isBase64 && kind == "ed25519" && len(raw) == ed25519.PrivateKeySize:
 		return plainkey.New(ed25519.PrivateKey(raw))
-	case err == nil && kind == "hmac":
+	case isBase64 && kind == "hmac":
 		return plainkey.New(keyblob.HMAC{Key: raw})
-	case err == nil && row.Family == keytype.MLDSA && len(raw) == mldsa.PrivateKeySize:
-		return plainkey.New(keyblob.MLDSA{Parameters: row.Parameters, Seed: raw})
-	case row.Name == "" || row.Symmetric():
+	case isBase64 && keyType.Family == keytype.MLDSA && len(raw) == mldsa.PrivateKeySize:
+		return plainkey.New(keyblob.MLDSA{Parameters: keyType.Parameters, Seed: raw})
+	case keyType.Name == "" || keyType.Symmetric(): // an unknown type, or a symmetric key that no case above accepts
 		secret.Wipe(raw)
 		return plainkey.Key{}, fmt.Errorf("%w: a key of type %.40q and this size", plainkey.ErrUnsupported, kind)
 	}
@@ -138,12 +142,13 @@ func parseVaultKey(kind, text string) (plainkey.Key, error) {
 	copied := []byte(text)
 	defer secret.Wipe(copied)
 	noPassphrase := Options{Passphrases: func() ([]string, error) {
-		return nil, errors.New("an export of Vault never is")
+		return nil, errors.New("an export of Vault never is") // follows the prefix "it is encrypted: "
 	}}
 	f, err := fromPEM(copied, noPassphrase)
 	if errors.Is(err, ErrUnknownFormat) {
 		f, err = fromBytes(copied, noPassphrase)
 	}
+	// Ed25519 keys are normally exported as raw bytes, so a PEM or DER error would be misleading for them.
 	if errors.Is(err, ErrUnknownFormat) || (err != nil && kind == "ed25519") {
 		err = errors.New("it is no private key")
 	}
