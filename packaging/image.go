@@ -113,7 +113,7 @@ func (b *build) writeImage(out string) error {
 		file{"index.json", encode(index), 0o644},
 		file{"manifest.json", encode(docker), 0o644},
 		file{"oci-layout", []byte(`{"imageLayoutVersion":"1.0.0"}`), 0o644})
-	return create(filepath.Join(out, b.fileName()+".image.tar"), func(w io.Writer) error {
+	return createFile(filepath.Join(out, b.fileName()+".image.tar"), func(w io.Writer) error {
 		return b.writeTar(w, "", all)
 	})
 }

@@ -20,8 +20,8 @@ import (
 // a source comment or a README. Paths are relative to the root of the part, which is ".".
 
 const (
-	ownLicence = "Apache-2.0"
-	mozilla    = "MPL-2.0"
+	ownLicence     = "Apache-2.0"
+	mozillaLicence = "MPL-2.0"
 	// boringDir has a licence file that applies only with GOEXPERIMENT=boringcrypto, which these builds do not use.
 	boringDir = "src/crypto/internal/boring"
 )
@@ -29,7 +29,7 @@ const (
 // allowedLicences lists the SPDX identifiers of the licences whose conditions the packages meet. These licences
 // require their text to be shipped with the program, and MPL-2.0 also requires a pointer to the source code. Read a
 // licence before you add it.
-var allowedLicences = []string{ownLicence, "BSD-1-Clause", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", mozilla}
+var allowedLicences = []string{ownLicence, "BSD-1-Clause", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", mozillaLicence}
 
 // reviewedHashes lists the SHA-256 hashes of licence files whose additional text was read and adds no condition.
 var reviewedHashes = []string{
@@ -38,12 +38,12 @@ var reviewedHashes = []string{
 }
 
 var (
-	licenceFile    = regexp.MustCompile(`(?i)^((un)?licen[cs]e|copying)([-_.].*)?$`)
-	noticeFile     = regexp.MustCompile(`(?i)^(notice|copyright|patents)(\.(txt|md))?$`)
-	titleOnly      = regexp.MustCompile(`^\s*(The )?((MIT|ISC|BSD \d-Clause) License( \(MIT\))?)?\s*$`)
-	comment        = regexp.MustCompile(`(?m)(?:^[ \t]*//.*\n)+|(?s:/\*.*?\*/)`)
-	licenceTag     = regexp.MustCompile(`SPDX-License-Identifier:[ \t]*([\w.+() -]*[\w+)])`)
-	copyrightClaim = regexp.MustCompile(`(?i)copyright\s+(\(c\)|©|\d{4})|@license|SPDX-License-Identifier`)
+	licenceFilePattern = regexp.MustCompile(`(?i)^((un)?licen[cs]e|copying)([-_.].*)?$`)
+	noticeFilePattern  = regexp.MustCompile(`(?i)^(notice|copyright|patents)(\.(txt|md))?$`)
+	titleOnly          = regexp.MustCompile(`^\s*(The )?((MIT|ISC|BSD \d-Clause) License( \(MIT\))?)?\s*$`)
+	commentPattern     = regexp.MustCompile(`(?m)(?:^[ \t]*//.*\n)+|(?s:/\*.*?\*/)`)
+	licenceTag         = regexp.MustCompile(`SPDX-License-Identifier:[ \t]*([\w.+() -]*[\w+)])`)
+	copyrightClaim     = regexp.MustCompile(`(?i)copyright\s+(\(c\)|©|\d{4})|@license|SPDX-License-Identifier`)
 )
 
 // grantPhrases identify a comment or README that contains a licence of its own, as is common in copied code.
@@ -66,7 +66,7 @@ func (p *part) readLicences() error {
 		}
 		licenceDirs = append(licenceDirs, nearest)
 	}
-	if !p.own && !slices.Contains(licenceDirs, ".") { // The module's root licence covers none of the used files.
+	if !p.isMainModule && !slices.Contains(licenceDirs, ".") { // The root licence covers none of the used files.
 		p.licensedDirs = slices.Compact(slices.Sorted(slices.Values(licenceDirs)))
 	}
 
@@ -90,7 +90,7 @@ func (p *part) readLicences() error {
 // skipped, so the result can be "" for that module.
 func (p *part) readUpwards(start string) (nearest string, err error) {
 	for dir := start; ; dir = filepath.Dir(dir) {
-		if p.own && dir == "." { // The packages already include the project's LICENSE and NOTICE.
+		if p.isMainModule && dir == "." { // The packages already include the project's LICENSE and NOTICE.
 			return nearest, p.checkEmbedded(start, nearest)
 		}
 		entries, err := os.ReadDir(filepath.Join(p.dir, dir))
@@ -103,10 +103,10 @@ func (p *part) readUpwards(start string) (nearest string, err error) {
 			switch file := filepath.Join(dir, name); {
 			case entry.IsDir() || filepath.Ext(name) == ".go" || isBoringCrypto:
 				// Skip the entry, even if it has a name such as license.go.
-			case licenceFile.MatchString(name) && (nearest == "" || nearest == dir):
+			case licenceFilePattern.MatchString(name) && (nearest == "" || nearest == dir):
 				nearest = dir
 				err = p.readFile(file, p.addLicenceFile)
-			case noticeFile.MatchString(name):
+			case noticeFilePattern.MatchString(name):
 				err = p.readFile(file, p.addText)
 			case name == "README" && dir != ".":
 				err = p.readFile(file, p.addIfGrant)
@@ -166,7 +166,7 @@ func (p *part) readComments(file string) error {
 		if !hasGrant(t.content) {
 			return nil
 		}
-		for _, c := range comment.FindAllString(t.content, -1) {
+		for _, c := range commentPattern.FindAllString(t.content, -1) {
 			if err := p.addIfGrant(text{file, c}); err != nil {
 				return err
 			}

@@ -65,7 +65,7 @@ func (p *part) scopeNote() string {
 // sourceNote returns directions to the source code of a third-party module under MPL-2.0, whose section 3.2 requires
 // them. It returns "" for other parts.
 func (p *part) sourceNote() string {
-	if !slices.Contains(p.licences, mozilla) || p.own {
+	if !slices.Contains(p.licences, mozillaLicence) || p.isMainModule {
 		return ""
 	}
 	repository, _, _ := module.SplitPathVersion(p.path)

@@ -89,7 +89,7 @@ func (b *build) writePackage(out, format, generatedDir string) error {
 	if err != nil {
 		return err
 	}
-	return create(filepath.Join(out, packager.ConventionalFileName(info)), func(w io.Writer) error {
+	return createFile(filepath.Join(out, packager.ConventionalFileName(info)), func(w io.Writer) error {
 		return packager.Package(info, w)
 	})
 }
@@ -138,7 +138,7 @@ func (b *build) writeArchive(out, generatedDir string) error {
 		return err
 	}
 	name := b.fileName()
-	return create(filepath.Join(out, name+".tar.gz"), func(w io.Writer) error {
+	return createFile(filepath.Join(out, name+".tar.gz"), func(w io.Writer) error {
 		packed := b.compressor(w)
 		return errors.Join(b.writeTar(packed, name+"/", all), packed.Close())
 	})
@@ -177,7 +177,7 @@ func (b *build) writeTar(w io.Writer, prefix string, all []file) error {
 	return archive.Close()
 }
 
-func create(path string, write func(io.Writer) error) error {
+func createFile(path string, write func(io.Writer) error) error {
 	f, err := os.Create(path)
 	if err != nil {
 		return err

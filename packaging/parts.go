@@ -21,7 +21,7 @@ const standardLibrary = "std"
 type part struct {
 	path, version string
 	dir           string
-	own           bool     // whether this is keycustodian itself
+	isMainModule  bool     // whether this is keycustodian itself
 	dirs          []string // the directories of the used files, relative to dir
 	sources       []string // the files that are compiled, relative to dir
 	embedded      []string // the files that are embedded, relative to dir
@@ -79,7 +79,7 @@ func linkedParts(goCommand func(args ...string) *exec.Cmd, flagsAndPrograms ...s
 			m = m.Replace
 		}
 		if byPath[m.Path] == nil {
-			byPath[m.Path] = &part{path: m.Path, version: m.Version, dir: m.Dir, own: m.Main}
+			byPath[m.Path] = &part{path: m.Path, version: m.Version, dir: m.Dir, isMainModule: m.Main}
 		}
 		if err := byPath[m.Path].add(&listed); err != nil {
 			return nil, err
@@ -92,7 +92,7 @@ func linkedParts(goCommand func(args ...string) *exec.Cmd, flagsAndPrograms ...s
 		p := byPath[path]
 		if err := p.readLicences(); err != nil {
 			licenceErr = errors.Join(licenceErr, fmt.Errorf("%s: %w", path, err))
-		} else if !p.own || len(p.texts) > 0 {
+		} else if !p.isMainModule || len(p.texts) > 0 {
 			parts = append(parts, p)
 		}
 	}

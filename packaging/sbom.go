@@ -24,7 +24,7 @@ func (b *build) writeSBOM(out string) error {
 	main.Type = cdx.ComponentTypeApplication
 	var components []cdx.Component
 	for _, p := range b.parts {
-		if p.own { // Third-party files inside keycustodian add their licences to the main component.
+		if p.isMainModule { // Third-party files inside keycustodian add their licences to the main component.
 			main.Licenses = licenceChoices(append([]string{ownLicence}, p.licences...))
 		} else {
 			components = append(components, component(p))
@@ -33,7 +33,7 @@ func (b *build) writeSBOM(out string) error {
 
 	bom.Metadata = &cdx.Metadata{Timestamp: b.time.UTC().Format(time.RFC3339), Component: &main}
 	bom.Components = &components
-	return create(filepath.Join(out, b.fileName()+".cdx.json"), func(w io.Writer) error {
+	return createFile(filepath.Join(out, b.fileName()+".cdx.json"), func(w io.Writer) error {
 		return cdx.NewBOMEncoder(w, cdx.BOMFileFormatJSON).SetPretty(true).Encode(bom)
 	})
 }
