@@ -7,7 +7,7 @@ const tokenStorageKey = "token";
 export const events = new EventTarget();
 
 // callAPI posts a request to the named endpoint and returns the decoded response. The error that it throws may have
-// the properties hint and pending, which errorNotice displays.
+// the properties hint (advice for the user) and pending (set if the requested change is waiting for approvals).
 export async function callAPI(name, request = {}, secret = sessionStorage.getItem(tokenStorageKey)) {
   let response, result;
   try {
@@ -29,7 +29,8 @@ export async function callAPI(name, request = {}, secret = sessionStorage.getIte
   throw error;
 }
 
-// logIn exchanges the secret in the URL, if there is one, for a session token. It removes the secret from the URL.
+// logIn exchanges the secret in the URL that "nodectl console" prints for a session token, and removes the secret
+// from the address bar. It does nothing if the URL has no secret, as after a reload.
 export async function logIn() {
   const secret = location.hash.match(/^#secret=(\w+)/)?.[1];
   if (!secret) return;
@@ -43,7 +44,7 @@ export const updates = { paused: false };
 // The timer skips its turn while updates are paused or the tab is hidden.
 // The returned function refreshes immediately, and discards the result of any load that is still in flight.
 export function poll({ intervalMs, enabled, load, render, onError }) {
-  let latest = 0;
+  let latest = 0; // the generation of the most recent refresh
   let timer;
   async function refresh() {
     const generation = ++latest;

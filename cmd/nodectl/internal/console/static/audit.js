@@ -1,4 +1,8 @@
-// The page of audit records, newest first.
+// The page of audit records, newest first. A record has an actor, an action and a target. Its "facts" are further
+// name-value pairs, which depend on the action.
+//
+// h(tag, attributes, ...children) creates an element, and show(parent, ...children) replaces the content of one.
+// Both skip children that are false or undefined.
 
 import { callAPI, poll } from "./api.js";
 import { $, definitionRow, errorNotice, formatTime, h, notice, onFilter, Paginator, sanitise, show } from "./dom.js";
@@ -11,7 +15,7 @@ const msPerDay = 86400 * 1000;
 const startOfDay = (field, offsetDays) =>
   (field.value ? new Date(field.valueAsNumber + offsetDays * msPerDay).toISOString() : "");
 
-// abbreviate shortens the fingerprints and IDs in text, and shows the full text as a tooltip.
+// abbreviate shortens the IDs (32 hex digits) and fingerprints (64) in text to 12 digits. A tooltip has the full text.
 function abbreviate(text = "") {
   const short = text.replace(/\b([0-9a-f]{12})([0-9a-f]{20}|[0-9a-f]{52})\b/g, "$1…");
   return h("bdi", { title: short !== text && sanitise(text) }, short);
@@ -54,28 +58,35 @@ const phrases = {
   "device.kept": "declared a device kept: $", "audit.more": "(more fields of an earlier record)",
 };
 
-const factValue = (r, name) => r.facts?.find((f) => f.name === name)?.value;
+const factValue = (record, name) => record.facts?.find((f) => f.name === name)?.value;
 
 // actorName returns who performed an action. A node opens a ceremony on behalf of its requester, who is shown
 // instead. The record stores the requester as NAME:FINGERPRINT.
 const actorName = (r) => (r.action === "ceremony.open" && factValue(r, "asker")?.replace(/:[0-9a-f]+$/, "")) || r.who;
 
-function describeAction(r) {
-  const [kind, ceremony, key, change, result, reason] =
-    ["ceremony_kind", "ceremony", "key", "change", "result", "reason"].map((name) => factValue(r, name));
-  const use = factValue(r, "use");
-  const about = !use ? " for key " : ["enable", "delete"].includes(use) ? ` to ${use} key ` : ` to ${use} with key `;
-  const target = kind && ceremony === r.target
-    ? [
-      `${kind} ceremony ${ceremony.slice(0, 8)}`,
-      change ? [" to ", abbreviate(change)] : key && [about, abbreviate(key)],
-    ]
-    : h("strong", {}, abbreviate(r.target));
-  const [before, after] = (phrases[r.action] ?? `${r.action} $`).split("$");
-  const ownReason = (!kind || r.action === "ceremony.open") ? reason : factValue(r, "denial_reason");
+// describeTarget returns a record's target. If the target is a ceremony, it adds the ceremony's kind and purpose.
+function describeTarget(record) {
+  const [kind, ceremony, key, change, use] =
+    ["ceremony_kind", "ceremony", "key", "change", "use"].map((name) => factValue(record, name));
+  if (!kind || ceremony !== record.target) return h("strong", {}, abbreviate(record.target));
+
+  const title = `${kind} ceremony ${ceremony.slice(0, 8)}`;
+  if (change) return [title, " to ", abbreviate(change)];
+  if (!key) return title;
+  if (!use) return [title, " for key ", abbreviate(key)];
+  return [title, ["enable", "delete"].includes(use) ? ` to ${use} key ` : ` to ${use} with key `, abbreviate(key)];
+}
+
+// describeAction returns the sentence that follows the actor's name: the action, its result and the actor's reason.
+function describeAction(record) {
+  const [beforeTarget, afterTarget] = (phrases[record.action] ?? `${record.action} $`).split("$");
+  const result = factValue(record, "result");
+  // In the later records of a ceremony, "reason" is still the requester's, and must not be attributed to the actor.
+  const continuesCeremony = factValue(record, "ceremony_kind") && record.action !== "ceremony.open";
+  const actorReason = factValue(record, continuesCeremony ? "denial_reason" : "reason");
   return [
-    before, after !== undefined && [target, after], result && `: ${result}`,
-    ownReason && [" ", h("q", { class: "quiet" }, abbreviate(ownReason))],
+    beforeTarget, afterTarget !== undefined && [describeTarget(record), afterTarget], result && `: ${result}`,
+    actorReason && [" ", h("q", { class: "quiet" }, abbreviate(actorReason))],
   ];
 }
 
@@ -95,9 +106,10 @@ export const refreshAudit = poll({
   enabled: () => !$("#audit-page").hidden,
   load() {
     const { actor, key, kind, since, until } = filter.elements;
+    // The range includes the whole of the day "until". The cursor is sent as "before", since pages go back in time.
     return callAPI("audit", {
       actor: actor.value.trim(), key: key.value.trim(), kind: kind.value.trim(),
-      since: startOfDay(since, 0), until: startOfDay(until, 1), before: Number(paginator.after),
+      since: startOfDay(since, 0), until: startOfDay(until, 1), before: Number(paginator.cursor),
     });
   },
   render: ({ records, next, missing }) =>

@@ -1,4 +1,8 @@
 // The backups page, which shows the state of disaster recovery: the newest backup, the escrow and the last drill.
+// A "protection" is the server's assessment of one safeguard. It has a state, a text and, if it is bad, a remedy.
+//
+// h(tag, attributes, ...children) creates an element, and show(parent, ...children) replaces the content of one.
+// Both skip children that are false or undefined.
 
 import { $, badge, button, definitionRow, formatDuration, formatTime, h, notice, show } from "./dom.js";
 
@@ -7,22 +11,26 @@ const command = (text) => h("code", {}, `nodectl ${text}`);
 const protectionBadge = (protection) =>
   (protection?.state === "bad" ? badge("warn", "needs attention") : badge("good", "made"));
 
-function backupRows(b, protection) {
-  if (!b) return [badge("warn", "none known"), definitionRow("make one", command("cluster backup --out FILE"))];
-  const outdated = [...(b.before ?? []), ...(b.lacks ?? []).map((name) => `${name} joined, and cannot restore it`)];
+// backupRows, escrowRows and drillRows each return the content of a panel: a status badge, followed by the rows.
+
+function backupRows(backup, protection) {
+  if (!backup) return [badge("warn", "none known"), definitionRow("make one", command("cluster backup --out FILE"))];
+  // "before" lists the changes that the backup predates, and "lacks" names the members that joined after it.
+  const outdated = [...(backup.before ?? []), ...(backup.lacks ?? []).map((n) => `${n} joined, and cannot restore it`)];
   return [
     outdated.length ? badge("warn", "outdated") : protectionBadge(protection),
-    definitionRow("made", formatTime(b.at)), definitionRow("by node", b.by), definitionRow("last log entry", b.index),
+    definitionRow("made", formatTime(backup.at)), definitionRow("by node", backup.by),
+    definitionRow("last log entry", backup.index),
     outdated.length > 0 && definitionRow("since then", outdated.join("; ")),
     definitionRow("make another", command("cluster backup --out FILE")),
   ];
 }
 
-function escrowRows(e, protection) {
-  if (!e) return [badge("warn", "none known"), definitionRow("make one", command("dkek escrow --help"))];
+function escrowRows(escrow, protection) {
+  if (!escrow) return [badge("warn", "none known"), definitionRow("make one", command("dkek escrow --help"))];
   return [
-    protectionBadge(protection), definitionRow("made", formatTime(e.at)),
-    definitionRow("needs", `${e.threshold} of ${e.people.join(", ")}`),
+    protectionBadge(protection), definitionRow("made", formatTime(escrow.at)),
+    definitionRow("needs", `${escrow.threshold} of ${escrow.people.join(", ")}`),
   ];
 }
 
@@ -36,28 +44,27 @@ const drillRows = ({ last, every_seconds: every, nodes, waiting }) => [
   waiting && definitionRow("waits for approvals", button("Review the drill", "review", waiting, { class: "link" })),
 ];
 
-const panel = (title, about, [state, ...facts], warnings) =>
+const panel = (title, subtitle, [statusBadge, ...rows], warnings) =>
   h("section", { class: "panel", "aria-label": title },
-    h("div", { class: "bar" }, h("h2", {}, title, " ", state), h("p", { class: "quiet" }, about)),
-    h("div", {}, warnings.map((text) => notice("warn", text)), h("dl", { class: "lines" }, facts)));
+    h("div", { class: "bar" }, h("h2", {}, title, " ", statusBadge), h("p", { class: "quiet" }, subtitle)),
+    h("div", {}, warnings.map((text) => notice("warn", text)), h("dl", { class: "lines" }, rows)));
 
 export function renderBackups(status) {
-  const about = (...topics) => (status.warnings ?? []).filter((_, i) => topics.includes(status.topics?.[i]));
-  const protection = (name) => status.protections?.find((p) => p.name === name);
+  // status.topics[i] is the category of status.warnings[i].
+  const warningsAbout = (...topics) => (status.warnings ?? []).filter((_, i) => topics.includes(status.topics?.[i]));
+  const backupProtection = status.protections?.find((p) => p.name === "backups");
+  const dkekProtection = status.protections?.find((p) => p.name === "dkek_access");
   // A protection in the state "bad" is shown as a warning in its panel. Any other is shown as an ordinary row.
   const protectionRow = (label, p) => p && p.state !== "bad" && definitionRow(label, p.text);
   const protectionWarnings = (p) => (p?.state === "bad" ? [`${p.text}: ${p.remedy}`] : []);
   show($("#backups"),
     panel("Newest backup", "The cluster's state, with its keys encrypted under the DKEK",
-      [...backupRows(status.backup, protection("backups")), protectionRow("keys", protection("backups"))],
-      [...protectionWarnings(protection("backups")), ...about("backup")]),
+      [...backupRows(status.backup, backupProtection), protectionRow("keys", backupProtection)],
+      [...protectionWarnings(backupProtection), ...warningsAbout("backup")]),
     panel("Escrow", "Shares of the DKEK that people keep, for when too many machines are lost",
-      [
-        ...escrowRows(status.dkek.escrow, protection("dkek_access")),
-        protectionRow("access", protection("dkek_access")),
-      ],
-      [...protectionWarnings(protection("dkek_access")), ...about("escrow")]),
+      [...escrowRows(status.dkek.escrow, dkekProtection), protectionRow("access", dkekProtection)],
+      [...protectionWarnings(dkekProtection), ...warningsAbout("escrow")]),
     panel("Last drill", "A test of a restore, on a spare device", drillRows(status.drills ?? {}),
-      about("drill", "drill_due")),
+      warningsAbout("drill", "drill_due")),
     h("p", { class: "quiet" }, "The nodes know what was written. They do not know whether the files still exist."));
 }

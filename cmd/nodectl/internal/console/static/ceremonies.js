@@ -1,5 +1,9 @@
 // The ceremonies page, and the list of open ceremonies on the overview. A ceremony is an operation that needs
-// signed approvals. Its property "mine" is true if it is waiting for the user's approval.
+// signed approvals. Its property "who" names the requester, "what" describes the request, and "mine" is true if the
+// ceremony is waiting for the user's approval.
+//
+// h(tag, attributes, ...children) creates an element, and show(parent, ...children) replaces the content of one.
+// Both skip children that are false or undefined.
 
 import { callAPI, poll } from "./api.js";
 import { $, badge, button, count, errorNotice, formatTime, h, onFilter, show, table, timeUntil } from "./dom.js";
@@ -10,11 +14,11 @@ export const hasEnded = (c) => c.state === "done" || c.state === "failed";
 export function ceremonyBadge(c) {
   if (c.state === "open") return badge("warn", `${c.approvals?.length ?? 0} of ${count(c.needed, "approval")}`);
   if (hasEnded(c)) {
-    return badge({ success: "good", unproven: "warn", failed: "bad", lost: "bad" }[c.outcome] ?? "idle",
-      c.outcome || c.state);
+    const outcomeTones = { success: "good", unproven: "warn", failed: "bad", lost: "bad" };
+    return badge(outcomeTones[c.outcome] ?? "idle", c.outcome || c.state);
   }
-  const p = c.progress;
-  return badge("warn", !p ? "under way" : p.total > 0 ? `${p.step}, ${p.done} of ${p.total}` : p.step);
+  if (c.progress?.total > 0) return badge("warn", `${c.progress.step}, ${c.progress.done} of ${c.progress.total}`);
+  return badge("warn", c.progress ? c.progress.step : "under way");
 }
 
 const reviewButton = (c, text, style) =>

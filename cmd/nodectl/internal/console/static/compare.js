@@ -1,5 +1,8 @@
 // Lets an approver check that a local file matches the input of a requested key operation, such as the data to be
 // signed. The file is hashed in the browser and is never uploaded.
+//
+// h(tag, attributes, ...children) creates an element, and show(parent, ...children) replaces the content of one.
+// Both skip children that are false or undefined.
 
 import { $, h, notice, show } from "./dom.js";
 import { digestOf, hashes } from "./hash.js";
@@ -10,7 +13,12 @@ const chooser = $("input", dropZone);
 // maxEncodedSize is the size in bytes of the largest file that decodedForms tries to decode.
 const maxEncodedSize = 4 << 20;
 
-let input; // the request's input, with its hash name and digest; undefined if there is nothing to compare
+// input describes the request's input, or is undefined if there is nothing to compare. Its properties are:
+//   - hash, digest: the name of the hash algorithm, and the digest that a file must match
+//   - signed: the input is to be signed
+//   - encoded: the input is a ciphertext or a public key, which a file may hold as text
+//   - title: a description of the input's bytes, if the requester attached them
+let input;
 let notifyChange; // called when the result of mayApprove may have changed
 let chosen; // { matches } for the most recently chosen file; undefined if none was chosen
 
@@ -38,18 +46,18 @@ const fromHex = (text) =>
 // signedPart returns the first element of a DER SEQUENCE, which is the signed part of a certificate, a CRL or a
 // certificate request. It returns an empty array if der does not have that structure.
 function signedPart(der) {
-  function sequenceAt(at) {
-    // The tag of a SEQUENCE is 0x30. A length byte of 0x80 + n means that the length is in the next n bytes.
-    const lengthBytes = der[at + 1] > 0x80 ? der[at + 1] - 0x80 : 0;
-    const start = at + 2 + lengthBytes;
-    return der[at] === 0x30 && {
-      start,
-      end: start + (lengthBytes ? der.subarray(at + 2, start).reduce((n, byte) => n * 256 + byte, 0) : der[at + 1]),
-    };
+  // sequenceAt returns the offsets of the content of the SEQUENCE at offset, or undefined if there is none.
+  function sequenceAt(offset) {
+    if (der[offset] !== 0x30) return undefined; // not the tag of a SEQUENCE
+    // A length byte of 0x80 + n means that the length is in the next n bytes.
+    const lengthBytes = der[offset + 1] > 0x80 ? der[offset + 1] - 0x80 : 0;
+    const start = offset + 2 + lengthBytes;
+    const longLength = der.subarray(offset + 2, start).reduce((n, byte) => n * 256 + byte, 0);
+    return { start, end: start + (lengthBytes ? longLength : der[offset + 1]) };
   }
   const whole = sequenceAt(0);
-  const first = whole.end === der.length && sequenceAt(whole.start);
-  return first.end < der.length ? der.subarray(whole.start, first.end) : [];
+  const first = whole?.end === der.length && sequenceAt(whole.start);
+  return first && first.end < der.length ? der.subarray(whole.start, first.end) : [];
 }
 
 // decodedForms returns other byte strings that a small file may represent: its signed part, or its content decoded
@@ -61,6 +69,7 @@ async function decodedForms(file, { signed, encoded }) {
   const pem = text.split("-----BEGIN").length === 2
     ? text.match(/-----BEGIN [^-]+-----([^-]+)-----END/)?.[1]
     : undefined;
+  // The encoded text is the PEM block, or else the ciphertext field of a JSON file, or else the whole file.
   const compact = (pem ?? text.match(/"ciphertexts?"[\s:[]+"([^"]+)"/)?.[1] ?? text).replace(/[\s"]/g, "");
   const readers = signed
     ? [() => signedPart(pem ? fromBase64(compact) : bytes)]
@@ -75,14 +84,21 @@ async function decodedForms(file, { signed, encoded }) {
   });
 }
 
+// compare hashes a file and shows whether it matches the input. Choosing another file makes the comparison obsolete.
 async function compare(file) {
   if (!file || !input) return;
   const expected = input;
   const { hash, digest } = expected;
-  const comparison = (chosen = { matches: false });
+  const comparison = { matches: false };
+  chosen = comparison;
   const name = h("bdi", {}, file.name);
   // report shows a status and returns true, unless this comparison is obsolete. Returning false stops digestOf.
-  const report = (...what) => comparison === chosen && (show($("#compared"), what), notifyChange(), true);
+  function report(...content) {
+    if (comparison !== chosen) return false;
+    show($("#compared"), content);
+    notifyChange();
+    return true;
+  }
   const reportProgress = (done) =>
     report(h("p", {}, "Reading ", name.cloneNode(true), "…"),
       h("progress", { max: file.size || 1, value: done, "aria-label": "Part of the file that was read" }));

@@ -34,13 +34,13 @@ export const show = (parent, ...children) => patchChildren(parent, toNodes(child
 const identity = (node) => `${node.nodeName} ${node.dataset?.key ?? ""}`;
 
 function patchChildren(parent, wanted) {
-  const present = new Map();
+  const present = new Map(); // the existing children that have not been reused yet, by identity
   for (const node of parent.childNodes) {
     if (!present.has(identity(node))) present.set(identity(node), []);
     present.get(identity(node)).push(node);
   }
   const next = wanted.map((node) => patchNode(present.get(identity(node))?.shift(), node));
-  for (const left of present.values()) left.forEach((node) => node.remove());
+  for (const unused of present.values()) unused.forEach((node) => node.remove());
   const focused = document.activeElement;
   next.forEach((node, i) => {
     if (parent.childNodes[i] !== node) parent.insertBefore(node, parent.childNodes[i] ?? null);
@@ -76,8 +76,9 @@ document.addEventListener("click", (event) => {
   if (pressed) actions[pressed.dataset.do](pressed.dataset.on, pressed);
 });
 
-export const button = (text, action, on = "", more = {}) =>
-  h("button", { type: "button", "data-do": action, "data-on": on, "data-key": `${action} ${on}`, ...more }, text);
+// button returns a button that calls actions[action] with arg when it is clicked.
+export const button = (text, action, arg = "", attrs = {}) =>
+  h("button", { type: "button", "data-do": action, "data-on": arg, "data-key": `${action} ${arg}`, ...attrs }, text);
 
 // badge returns a status label. The tone is "good", "warn", "bad" or "idle", and sets a shape as well as a colour.
 export const badge = (tone, text) => h("span", { class: `badge ${tone}` }, text);
@@ -96,11 +97,12 @@ export const errorNotice = ({ message, hint, pending }) =>
 // definitionRow returns a name and a value as a row for a <dl class="lines">.
 export const definitionRow = (name, ...value) => h("div", {}, h("dt", {}, name), h("dd", {}, value));
 
-const reviewLine = (l) =>
-  h("div", { class: ["detail", "alarm", "warning", "strong"].filter((name) => l[name]).join(" ") },
-    h("dt", {}, l.label),
-    h("dd", {}, l.alarm && [badge("bad", "unknown"), " "], l.warning && [badge("warn", "check"), " "],
-      h("bdi", {}, l.text)));
+// reviewLine renders one line of a review. "alarm" marks an unknown key, and "warning" marks unusual privileges.
+const reviewLine = (line) =>
+  h("div", { class: ["detail", "alarm", "warning", "strong"].filter((name) => line[name]).join(" ") },
+    h("dt", {}, line.label),
+    h("dd", {}, line.alarm && [badge("bad", "unknown"), " "], line.warning && [badge("warn", "check"), " "],
+      h("bdi", {}, line.text)));
 
 // reviewLines returns the labelled lines of a ceremony's or plan's review as a list, or false if there are none.
 export const reviewLines = (list) => list.length > 0 && h("dl", { class: "lines" }, list.map(reviewLine));
@@ -113,23 +115,26 @@ export const table = (name, headings, rows) =>
       h("tr", { "data-key": key },
         cells.map((cell, i) => h("td", { "data-heading": headings[i] }, h("div", {}, cell)))))));
 
-// Paginator provides the Previous and Next buttons of a list. It keeps a stack with the cursor of each page visited.
+// Paginator provides the Previous and Next buttons of a list.
 export class Paginator {
-  #starts = [];
+  #cursors = []; // a stack with the cursor of each page visited after the first
 
   constructor(name, refresh) {
     this.name = name;
-    actions[`${name} next`] = (after) => (after !== this.after && this.#starts.push(after), refresh());
-    actions[`${name} previous`] = () => (this.#starts.pop(), refresh());
+    // A double click on Next passes the same cursor twice, which must be pushed only once.
+    actions[`${name} next`] = (cursor) => { if (cursor !== this.cursor) this.#cursors.push(cursor); refresh(); };
+    actions[`${name} previous`] = () => { this.#cursors.pop(); refresh(); };
   }
 
-  get after() { return this.#starts.at(-1) ?? ""; }
+  // cursor is the position after which the current page starts, or "" on the first page.
+  get cursor() { return this.#cursors.at(-1) ?? ""; }
 
-  reset() { this.#starts = []; }
+  reset() { this.#cursors = []; }
 
+  // buttons returns both buttons, or false if there is only one page. next is the cursor of the next page, if any.
   buttons(next) {
-    return Boolean(next || this.after) && h("div", { class: "buttons", "data-key": "pages" },
-      button("Previous", `${this.name} previous`, "", { disabled: !this.after }),
+    return Boolean(next || this.cursor) && h("div", { class: "buttons", "data-key": "pages" },
+      button("Previous", `${this.name} previous`, "", { disabled: !this.cursor }),
       button("Next", `${this.name} next`, next, { disabled: !next, "data-key": "next" }));
   }
 }
@@ -143,12 +148,11 @@ export const formatClock = (time) => formatTime(time).slice(11);
 // timeUntil returns a <time> element with the time remaining, according to the browser's clock.
 export function timeUntil(time) {
   const minutes = Math.floor((new Date(time) - Date.now()) / 60000);
-  const left = minutes < 1
-    ? "now"
-    : minutes < 120 ? `in ${count(minutes, "minute")}` : `in ${count(Math.floor(minutes / 60), "hour")}`;
-  return h("time", { datetime: time, title: formatTime(time) }, left);
+  const remaining = minutes < 120 ? count(minutes, "minute") : count(Math.floor(minutes / 60), "hour");
+  return h("time", { datetime: time, title: formatTime(time) }, minutes < 1 ? "now" : `in ${remaining}`);
 }
 
+// formatDuration formats a duration in the largest unit that divides it exactly.
 export function formatDuration(seconds) {
   const [size, unit] =
     [[86400, "day"], [3600, "hour"], [60, "minute"]].find(([s]) => seconds > 0 && seconds % s === 0) ?? [1, "second"];

@@ -1,6 +1,7 @@
 // Streaming implementations of the hashes that key operations use (FIPS 180-4, RFC 1321). The browser's
 // crypto.subtle has no MD5, and needs the whole file at once, which may not fit in memory.
 
+// The constants of SHA-2 are computed from the first 80 primes, as FIPS 180-4 defines them.
 const primes = [];
 for (let n = 2; primes.length < 80; n++) if (primes.every((p) => n % p)) primes.push(n);
 
@@ -9,6 +10,7 @@ for (let n = 2; primes.length < 80; n++) if (primes.every((p) => n % p)) primes.
 function rootFraction(prime, degree) {
   const scaled = BigInt(prime) << (64n * degree);
   let root = 0n;
+  // Find the integer root bit by bit, starting above the highest bit that can be set.
   for (let bit = 1n << 68n; bit; bit >>= 1n) if ((root | bit) ** degree <= scaled) root |= bit;
   return [root >> 32n, root].map((word) => Number(BigInt.asIntN(32, word)));
 }
@@ -26,6 +28,7 @@ const rotl = (x, n) => (x << n) | (x >>> (32 - n));
 const rotr = (half, other, n) => (half >>> n) | (other << (32 - n));
 
 // md5, sha1, sha256 and sha512 are compression functions: each mixes the block at the start of w into the state s.
+// Variable names follow the standards. "| 0" truncates a sum to 32 bits, and ">>> 0" reads a word as unsigned.
 
 function md5(s, w) {
   let a = s[0], b = s[1], c = s[2], d = s[3];
@@ -70,11 +73,13 @@ function store64(words, at, high, low) {
   words[at + 1] = low;
 }
 
-// The eight working variables of SHA-512 are a window into v, which slides down by one variable in each round.
-const v = new Int32Array(176);
+// v holds the working variables a to h of SHA-512, as a window of 16 words. In each of the 80 rounds the window slides
+// down by one variable, which turns a into b, b into c and so on without copying.
+const v = new Int32Array(2 * (80 + 8));
 
 // sha512 represents each 64-bit word as two 32-bit words, the high half first.
 function sha512(s, w) {
+  // Expand the block into the message schedule.
   for (let i = 32; i < 160; i += 2) {
     const xh = w[i - 30], xl = w[i - 29], yh = w[i - 4], yl = w[i - 3];
     store64(w, i,
@@ -83,13 +88,17 @@ function sha512(s, w) {
       (w[i - 31] >>> 0) + (w[i - 13] >>> 0) + ((rotr(xl, xh, 1) ^ rotr(xl, xh, 8) ^ rotr(xl, xh, 7)) >>> 0) +
         ((rotr(yl, yh, 19) ^ rotr(yh, yl, 29) ^ rotr(yl, yh, 6)) >>> 0));
   }
+
+  // Run the rounds. The window starts at the index a, so b is at a + 2, e at a + 8 and h at a + 14.
   v.set(s, 160);
   for (let i = 0, a = 160; i < 160; i += 2, a -= 2) {
     const ah = v[a], al = v[a + 1], eh = v[a + 8], el = v[a + 9];
+    // high and low are the halves of T1.
     const high = v[a + 14] + (rotr(eh, el, 14) ^ rotr(eh, el, 18) ^ rotr(el, eh, 9)) +
       ((eh & v[a + 10]) ^ (~eh & v[a + 12])) + cubeRoots[i] + w[i];
     const low = (v[a + 15] >>> 0) + ((rotr(el, eh, 14) ^ rotr(el, eh, 18) ^ rotr(eh, el, 9)) >>> 0) +
       (((el & v[a + 11]) ^ (~el & v[a + 13])) >>> 0) + (cubeRoots[i + 1] >>> 0) + (w[i + 1] >>> 0);
+    // The next e is d + T1, and the next a is T1 + T2.
     store64(v, a + 6, v[a + 6] + high, (v[a + 7] >>> 0) + low);
     store64(v, a - 2,
       high + (rotr(ah, al, 28) ^ rotr(al, ah, 2) ^ rotr(al, ah, 7)) +
@@ -137,6 +146,8 @@ export async function digestOf(file, name, onProgress = () => true) {
   const last = new DataView(padded.buffer);
   last.setBigUint64(padded.length - 8, BigInt(file.size) * 8n, littleEndian);
   hashBlocks(last);
+
+  // Reuse the buffer of the padding to serialise the state.
   state.forEach((word, i) => last.setInt32(4 * i, word, littleEndian));
   return Array.from(padded.subarray(0, size), (byte) => byte.toString(16).padStart(2, "0")).join("");
 }

@@ -1,4 +1,8 @@
-// The keys page, and the dialogs that create, show and change a key.
+// The keys page, and the dialogs that create, show and change a key. A "ref" is either NAME, which refers to a whole
+// key, or NAME@VERSION. A version's "homes" are the nodes whose devices can hold it.
+//
+// h(tag, attributes, ...children) creates an element, and show(parent, ...children) replaces the content of one.
+// Both skip children that are false or undefined. actions.NAME handles clicks on the buttons whose action is NAME.
 
 import { callAPI, poll } from "./api.js";
 import {
@@ -13,15 +17,16 @@ export const isDestroyed = (version) => version.state.startsWith("destroy");
 const labelsOf = (key) =>
   Object.entries(key.labels ?? {}).map(([name, value]) => [h("bdi", { class: "label" }, `${name}=${value}`), " "]);
 
+// toneOf returns the colour category of the badge for a key with the given versions.
 function toneOf(versions) {
   if (versions.every(isDestroyed)) return "idle";
   if (versions.some((v) => v.state === "pending deletion" || (v.weak && !isDestroyed(v)))) return "bad";
   return versions.some((v) => v.state === "enabled") ? "good" : "warn";
 }
 
-const row = (k) => [
-  k.name, button(k.name, "key", k.name, { class: "link name" }), k.type, k.versions.length,
-  badge(toneOf(k.versions), k.states), h("bdi", {}, k.rule_text), labelsOf(k),
+const row = (key) => [
+  key.name, button(key.name, "key", key.name, { class: "link name" }), key.type, key.versions.length,
+  badge(toneOf(key.versions), key.states), h("bdi", {}, key.rule_text), labelsOf(key),
 ];
 
 const search = $("#search");
@@ -29,10 +34,11 @@ const search = $("#search");
 export const refreshKeys = poll({
   intervalMs: 5000,
   enabled: () => !$("#keys-page").hidden,
-  load: () => callAPI("keys",
-    { prefix: search.elements.prefix.value.trim(), label: search.elements.label.value.trim(), after: paginator.after }),
+  load: () => callAPI("keys", {
+    prefix: search.elements.prefix.value.trim(), label: search.elements.label.value.trim(), after: paginator.cursor,
+  }),
   render({ keys, next }) {
-    show($("#found"), count(keys.length, "key"), Boolean(next || paginator.after) && " on this page");
+    show($("#found"), count(keys.length, "key"), Boolean(next || paginator.cursor) && " on this page");
     show($("#key-list"),
       keys.length
         ? table("Keys", ["Name", "Type", "Versions", "State", "Rule", "Labels"], keys.map(row))
@@ -75,21 +81,22 @@ onSubmit(createDialog, async ({ name, type, labels, copies }) => {
 });
 
 // changes describes the actions on a key or a version. "from" lists the states in which an action is offered, and
-// "what" explains its effect. Rotate is offered separately, and the explanation of Delete comes from the server.
+// "effect" explains the action. Rotate is offered separately, and the explanation of Delete comes from the server.
 const changes = {
   rotate: {
     title: "Rotate", from: [],
-    what: (ref) => `${ref} gets a new version, which is used from then on. The versions before it stay as they are. Whoever has its public key needs the new one.`,
+    effect: (ref) => `${ref} gets a new version, which is used from then on. The versions before it stay as they are. Whoever has its public key needs the new one.`,
   },
   disable: {
     title: "Disable", from: ["enabled"], danger: true,
-    what: (ref) => `Nobody can sign, decrypt or do anything else with ${ref} until it is enabled again. Programs that use it fail. The key itself is kept.`,
+    effect: (ref) => `Nobody can sign, decrypt or do anything else with ${ref} until it is enabled again. Programs that use it fail. The key itself is kept.`,
   },
-  enable: { title: "Enable", from: ["disabled"], what: (ref) => `Clients can use ${ref} again.` },
-  undelete: { title: "Undelete", from: ["pending deletion"], what: (ref) => `The deletion of ${ref} is called off.` },
+  enable: { title: "Enable", from: ["disabled"], effect: (ref) => `Clients can use ${ref} again.` },
+  undelete: { title: "Undelete", from: ["pending deletion"], effect: (ref) => `The deletion of ${ref} is called off.` },
   delete: { title: "Delete", from: ["enabled", "disabled"], danger: true },
 };
 
+// changeButton returns the button for a change. The class "manages" hides it from users who may not manage keys.
 const changeButton = (verb, ref, style) =>
   button(changes[verb].title, verb, ref, {
     class: ["manages", style, changes[verb].danger && "danger"].filter(Boolean).join(" "),
@@ -105,11 +112,11 @@ let shownName; // the name of the key in the dialog
 
 let shownKey; // the key that the dialog rendered most recently
 
-const publicKey = (k) =>
-  k.public_pem && h("div", { class: "public", "data-key": "public" },
-    h("p", { class: "pair" }, h("span", { class: "quiet" }, `Public key of version ${k.public_of}`),
+const publicKey = (key) =>
+  key.public_pem && h("div", { class: "public", "data-key": "public" },
+    h("p", { class: "pair" }, h("span", { class: "quiet" }, `Public key of version ${key.public_of}`),
       button("Copy", "copyPublic", "", { class: "link", "aria-label": "Copy the public key" })),
-    h("pre", {}, k.public_pem.trim().split("\n").map((line) => h("span", {}, line))));
+    h("pre", {}, key.public_pem.trim().split("\n").map((line) => h("span", {}, line))));
 
 actions.copyPublic = () => navigator.clipboard.writeText(shownKey.public_pem).then(
   () => show($("#key-news"), notice("good", "The public key was copied.")),
@@ -117,29 +124,34 @@ actions.copyPublic = () => navigator.clipboard.writeText(shownKey.public_pem).th
 
 const useLines = ({ lines }) => lines?.map((line) => h("div", {}, h("bdi", {}, line)));
 
+// userRow describes one identity's access to the key. "named" is set if the key's list of clients includes the
+// identity, and "obstacle" is the reason why it has no verbs.
 const userRow = (u) => [
   u.fingerprint, [h("bdi", {}, u.name), " ", h("span", { class: "quiet" }, u.role, u.named && ", named")],
   prefixList(u), u.verbs?.join(", ") ?? badge("idle", `none: ${u.obstacle}`), u.expiry ? formatTime(u.expiry) : "never",
 ];
 
-const usersSection = (k, { users, error }) =>
+// usersSection lists who may use a key. Identities without any verbs come last.
+const usersSection = (key, { users, error }) =>
   h("section", { id: "key-users", class: "stack" }, h("h3", {}, "Who may use it"),
-    !k.versions.some((v) => v.state === "enabled") &&
+    !key.versions.some((v) => v.state === "enabled") &&
       notice("warn", "No version is enabled, so these rights have no effect now."),
     error ? errorNotice(error) : !users ? h("p", {}, "Only operators and auditors can list them.")
       : table("Who may use it", ["Who", "Rights on", "Verbs", "Expiry"],
         users.toSorted((a, b) => !a.verbs - !b.verbs).map(userRow)),
     h("p", { class: "quiet" },
-      k.rule && ["Except to verify or encrypt, they need approval by ", h("bdi", {}, k.rule_text), ". "],
+      key.rule && ["Except to verify or encrypt, they need approval by ", h("bdi", {}, key.rule_text), ". "],
       "Clients' limits apply too. A program that embeds a node may also use the key",
-      k.clients?.length > 0 && ", if the key names that node", "."));
+      key.clients?.length > 0 && ", if the key names that node", "."));
 
+// loadUsers resolves to { users } or { error }, or to {} if the user's role may not list clients.
 const loadUsers = (key) =>
   (session.me?.pages.includes("clients") ? callAPI("key/users", { key }).catch((error) => ({ error })) : {});
 
-const namedClients = (k, { users }) =>
-  k.clients.map((c) =>
-    users?.find((u) => u.fingerprint === c)?.name ?? (k.absent_clients?.includes(c) ? `${c} (gone)` : c)).join(", ");
+// namedClients lists the clients to which a key is restricted, by name if known and otherwise by fingerprint.
+const namedClients = (key, { users }) =>
+  key.clients.map((c) =>
+    users?.find((u) => u.fingerprint === c)?.name ?? (key.absent_clients?.includes(c) ? `${c} (gone)` : c)).join(", ");
 
 const refreshKey = poll({
   intervalMs: 3000,
@@ -147,29 +159,29 @@ const refreshKey = poll({
   load: () => Promise.all([
     callAPI("key/show", { key: shownName }), callAPI("key/uses", { key: shownName }), loadUsers(shownName),
   ]),
-  render([k, uses, access]) {
-    shownKey = k;
-    const newest = k.versions.at(-1);
+  render([key, uses, access]) {
+    shownKey = key;
+    const newest = key.versions.at(-1);
     show($("#key-body"),
       h("dl", { class: "lines" },
-        definitionRow("type", k.type), definitionRow("usage", k.usage?.join(", ")),
-        k.labels && definitionRow("labels", labelsOf(k)),
-        definitionRow("rule", k.rule_text ?? "none: no approvals are needed"),
-        k.rotate_at && definitionRow("next rotation", formatTime(k.rotate_at)),
-        k.clients?.length > 0 && definitionRow("clients", `only ${namedClients(k, access)}`),
-        definitionRow("copies", `at least ${count(k.copies, "device")} must hold a new version`),
-        definitionRow("created", formatTime(k.created_at)), uses.lines && definitionRow("last use", useLines(uses))),
+        definitionRow("type", key.type), definitionRow("usage", key.usage?.join(", ")),
+        key.labels && definitionRow("labels", labelsOf(key)),
+        definitionRow("rule", key.rule_text ?? "none: no approvals are needed"),
+        key.rotate_at && definitionRow("next rotation", formatTime(key.rotate_at)),
+        key.clients?.length > 0 && definitionRow("clients", `only ${namedClients(key, access)}`),
+        definitionRow("copies", `at least ${count(key.copies, "device")} must hold a new version`),
+        definitionRow("created", formatTime(key.created_at)), uses.lines && definitionRow("last use", useLines(uses))),
       newest?.homes?.length === 1 && !newest.delete_at &&
         notice("warn",
           `Only the device of ${newest.homes[0]} can hold the newest version. If it dies, the key comes back only into one of its kind.`),
-      publicKey(k),
-      table("Versions", ["Version", "State", "Actions"], k.versions.map((v, i) => [
-        v.number, v.number, h("bdi", {}, k.version_texts[i]),
-        h("div", { class: "links" }, changeButtons(`${k.name}@${v.number}`, [v], "link")),
+      publicKey(key),
+      table("Versions", ["Version", "State", "Actions"], key.versions.map((v, i) => [
+        v.number, v.number, h("bdi", {}, key.version_texts[i]),
+        h("div", { class: "links" }, changeButtons(`${key.name}@${v.number}`, [v], "link")),
       ]).reverse()),
-      usersSection(k, access));
+      usersSection(key, access));
     show($("#key-buttons"), button("Close", "close", "", { class: "first" }),
-      !k.versions.every(isDestroyed) && changeButton("rotate", k.name), changeButtons(k.name, k.versions));
+      !key.versions.every(isDestroyed) && changeButton("rotate", key.name), changeButtons(key.name, key.versions));
   },
   onError: (error) => show($("#key-body"), errorNotice(error)),
 });
@@ -188,6 +200,7 @@ const changeDialog = $("#change");
 const delaySelect = $("select", changeDialog);
 let pendingChange; // the change that the user is being asked to confirm
 
+// showDeletionEffect shows the server's description of what is lost by a deletion with the selected delay.
 function showDeletionEffect() {
   const loss = delaySelect.value === "0" ? pendingChange.terms.loss_at_once : pendingChange.terms.loss;
   show($("#change-what"), `${loss[0].toUpperCase()}${loss.slice(1)}.`);
@@ -203,11 +216,12 @@ async function showRecentUses(thisChange) {
   if (thisChange === pendingChange) show($("#change-uses"), content);
 }
 
+// confirmChange opens the dialog in which the user confirms a change.
 async function confirmChange(verb, ref) {
-  const { title, what, danger } = changes[verb];
-  const thisChange = (pendingChange = { verb, ref });
+  const { title, effect, danger } = changes[verb];
+  pendingChange = { verb, ref };
   show($("#change-title"), `${title} ${ref}?`);
-  show($("#change-what"), what?.(ref.includes("@") || verb === "rotate" ? ref : `${ref} (all versions)`),
+  show($("#change-what"), effect?.(ref.includes("@") || verb === "rotate" ? ref : `${ref} (all versions)`),
     verb === "rotate" && shownKey.versions.some((v) => v.certificate) &&
       h("strong", {}, " The new version will have no certificate, and the present one will not match it."),
     verb === "rotate" && !shownKey.versions.some((v) => v.state === "enabled") &&
@@ -219,11 +233,15 @@ async function confirmChange(verb, ref) {
   $("#deleting").hidden = $("#deleting").disabled = verb !== "delete";
   show($("#change-uses"));
   openDialog(changeDialog);
-  if (danger) showRecentUses(thisChange);
-  if (verb !== "delete") return;
+  if (danger) showRecentUses(pendingChange);
+  if (verb === "delete") await loadDeletionTerms(pendingChange);
+}
+
+// loadDeletionTerms requests the delay that the policy sets and the effects of the deletion, and shows them.
+async function loadDeletionTerms(thisChange) {
   try {
-    thisChange.terms = await callAPI("key/deletion", { key: ref });
-    if (thisChange !== pendingChange) return;
+    thisChange.terms = await callAPI("key/deletion", { key: thisChange.ref });
+    if (thisChange !== pendingChange) return; // the dialog has been reopened for another change
     const seconds = thisChange.terms.after_seconds;
     show(delaySelect, h("option", { value: seconds }, `After ${formatDuration(seconds)}, by policy`),
       h("option", { value: 0 }, "At once"));

@@ -1,5 +1,8 @@
 // The entry point of the web console. It logs in, switches between the pages, and polls the cluster's status.
 // The other modules build on api.js, which sends requests, and dom.js, which renders elements.
+//
+// h(tag, attributes, ...children) creates an element, and show(parent, ...children) replaces the content of one.
+// Both skip children that are false or undefined. actions.NAME handles clicks on the buttons whose action is NAME.
 
 import { callAPI, events, logIn, poll, updates } from "./api.js";
 import { refreshAudit } from "./audit.js";
@@ -28,12 +31,14 @@ let lastStatusAt;
 // nodes are sealed, that is only the overview.
 const allowedPages = () => (cluster ? session.me?.pages ?? ["overview"] : []);
 
+// loadRole stores the user's identity and permissions in session.me. "manages" permits changes to keys, and "decides"
+// permits approvals. The class "reads" on the body hides the buttons that require "manages".
 async function loadRole() {
   session.me = await callAPI("whoami").catch(() => undefined);
   if (!session.me) return;
   show($("#me"), [session.me.name, session.me.role].filter(Boolean).join(", "));
   document.body.classList.toggle("reads", !session.me.manages);
-  showPage(false);
+  showPage();
 }
 
 const refreshStatus = poll({
@@ -52,8 +57,8 @@ const refreshStatus = poll({
     lastStatusAt = Date.now();
     show($("#trouble"));
     document.body.classList.remove("stale");
-    const { plans, others } = renderWaitingPlans(open?.ceremonies ?? []);
-    const waiting = plans + renderOpenCeremonies(others);
+    const { planCount, ungrouped } = renderWaitingPlans(open?.ceremonies ?? []);
+    const waiting = planCount + renderOpenCeremonies(ungrouped);
     document.title = sanitise(`${waiting ? `(${waiting}) ` : ""}${cluster.name} – console`);
     if (!status) return;
     renderOverview(status);
@@ -67,7 +72,7 @@ const refreshStatus = poll({
 });
 
 // showPage shows the page named in the URL, or else the first allowed one. If focus is true, it focuses the heading.
-function showPage(focus) {
+function showPage({ focus = false } = {}) {
   const name = allowedPages().find((page) => page === location.hash.slice(1)) ?? allowedPages()[0];
   for (const page of Object.keys(pages)) {
     const link = $(`nav a[href="#${page}"]`);
@@ -81,10 +86,11 @@ function showPage(focus) {
   pages[name]();
 }
 
+// lock hides all pages and dialogs, and shows the error for which this tab has no access.
 function lock(error) {
   cluster = undefined;
   document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
-  showPage(false);
+  showPage();
   show($("#trouble"), errorNotice(error));
 }
 
@@ -99,7 +105,7 @@ async function start() {
   show($("#cluster"), h("bdi", {}, cluster.name), " ",
     h("code", { class: "quiet", title: "The beginning of the cluster's ID" }, cluster.id.slice(0, 8)));
   await refreshStatus();
-  if (!session.me) showPage(false);
+  if (!session.me) showPage(); // otherwise loadRole has shown the page
 }
 
 actions.pause = (_, pressed) => {
@@ -109,5 +115,5 @@ actions.pause = (_, pressed) => {
 };
 
 events.addEventListener("locked", (event) => lock(event.detail));
-addEventListener("hashchange", () => (location.hash.startsWith("#secret=") ? start() : showPage(true)));
+addEventListener("hashchange", () => location.hash.startsWith("#secret=") ? start() : showPage({ focus: true }));
 start();

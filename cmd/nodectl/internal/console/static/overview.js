@@ -1,16 +1,21 @@
 // The overview page: the cluster's main figures, its diagram, and the findings of the health diagnosis.
+//
+// h(tag, attributes, ...children) creates an element, and show(parent, ...children) replaces the content of one.
+// Both skip children that are false or undefined.
 
 import { callAPI, poll } from "./api.js";
 import { $, badge, count, errorNotice, formatClock, h, show } from "./dom.js";
 import { renderDiagram } from "./picture.js";
 
-const figure = (name, tone, value, more) =>
+// figure returns a tile with one headline value. The tone is "good", "warn" or "bad".
+const figure = (name, tone, value, detail) =>
   h("div", { class: `figure ${tone}` }, h("dt", {}, name), h("dd", { class: "value" }, value),
-    h("dd", { class: "quiet" }, more));
+    h("dd", { class: "quiet" }, detail));
 
 function quorumFigure(status) {
   const members = status.members ?? [];
   const reachable = members.filter((m) => m.reachable).length;
+  // host_log is set if the cluster uses a host program's replicated log.
   const leader = members.find((m) => m.id === status.leader)?.name ?? status.host_log?.leader;
   const nodes = `${reachable} of ${count(members.length, "node")}`;
   if (!status.quorum) return figure("Quorum", "bad", "None", `Changes are refused. ${nodes} in reach.`);
@@ -18,35 +23,35 @@ function quorumFigure(status) {
     leader ? `the leader is ${leader}` : "no leader is known");
 }
 
-const faultToleranceFigure = ({ can_lose: can }) =>
-  figure("Can still be lost", can.nodes > 0 ? "good" : "warn", count(can.nodes, "node"),
-    `${count(can.voters, "voter")}, ${count(can.shares, "share")}, ${count(can.operators, "operator's key", "operators' keys")}`);
+const faultToleranceFigure = ({ can_lose: spare }) =>
+  figure("Can still be lost", spare.nodes > 0 ? "good" : "warn", count(spare.nodes, "node"),
+    `${count(spare.voters, "voter")}, ${count(spare.shares, "share")}, ${count(spare.operators, "operator's key", "operators' keys")}`);
 
-const restoreFigure = ({ restore: r }) =>
-  r.possible
+const restoreFigure = ({ restore }) =>
+  restore.possible
     ? figure("A restore", "good", "Works now",
-      `needs ${r.needed} of ${count(r.holders.length, "holder")}, ${count(r.approvals, "approval")}`)
-    : figure("A restore", "bad", "Would not work", r.why);
+      `needs ${restore.needed} of ${count(restore.holders.length, "holder")}, ${count(restore.approvals, "approval")}`)
+    : figure("A restore", "bad", "Would not work", restore.why);
 
-function keysFigure({ keys: k, protections, backup_gap: gap }) {
+function keysFigure({ keys, protections, backup_gap: gap }) {
   const unusable = protections?.find((p) => p.name === "key_devices")?.count;
   const problems = [
     unusable && `${unusable} without a working device`,
-    k.short && `${k.short} on too few devices`, k.one_home && `${k.one_home} that only one device can hold`,
-    k.weak && `${k.weak} weak`, k.expired && `${count(k.expired, "certificate")} expired`,
-    k.expiring && `${count(k.expiring, "certificate")} about to expire`,
-    k.overdue && `${k.overdue} overdue for rotation`,
+    keys.short && `${keys.short} on too few devices`, keys.one_home && `${keys.one_home} that only one device can hold`,
+    keys.weak && `${keys.weak} weak`, keys.expired && `${count(keys.expired, "certificate")} expired`,
+    keys.expiring && `${count(keys.expiring, "certificate")} about to expire`,
+    keys.overdue && `${keys.overdue} overdue for rotation`,
   ].filter(Boolean);
   const more = [
-    count(k.versions, "version"), k.pending && `${k.pending} pending deletion`,
+    count(keys.versions, "version"), keys.pending && `${keys.pending} pending deletion`,
     gap?.versions && `${gap.at_least ? "at least " : ""}${gap.versions} in no backup file`, ...problems,
   ].filter(Boolean);
-  return figure("Keys", unusable ? "bad" : problems.length ? "warn" : "good", k.keys.toLocaleString("en"),
+  return figure("Keys", unusable ? "bad" : problems.length ? "warn" : "good", keys.keys.toLocaleString("en"),
     more.join(", "));
 }
 
 let lastSummary; // the parts of the last status that affect the findings, as JSON
-let changed = false; // whether those parts have changed since the last diagnosis started
+let findingsStale = false; // whether those parts have changed since the last diagnosis started
 let diagnosesInFlight = 0;
 
 export function renderOverview(status) {
@@ -58,9 +63,9 @@ export function renderOverview(status) {
     status.quorum, status.topics, status.protections?.map((p) => p.state), status.ceremonies?.map((c) => c.state),
     status.members?.map((m) => [m.reachable, m.state]), status.devices?.map((d) => d.state),
   ]);
-  changed ||= lastSummary !== undefined && summary !== lastSummary;
+  if (lastSummary !== undefined && summary !== lastSummary) findingsStale = true;
   lastSummary = summary;
-  if (changed && !diagnosesInFlight) refreshFindings();
+  if (findingsStale && diagnosesInFlight === 0) refreshFindings();
 }
 
 const tones = { ok: "good", warning: "warn", broken: "bad" };
@@ -77,7 +82,7 @@ export const refreshFindings = poll({
   intervalMs: 15000,
   enabled: () => !$("#overview-page").hidden,
   load() {
-    changed = false;
+    findingsStale = false;
     diagnosesInFlight++;
     return callAPI("diagnosis").finally(() => diagnosesInFlight--);
   },

@@ -1,4 +1,7 @@
 // The clients page, with the dialog that revokes a client, and the operators page.
+//
+// h(tag, attributes, ...children) creates an element, and show(parent, ...children) replaces the content of one.
+// Both skip children that are false or undefined. actions.NAME handles clicks on the buttons whose action is NAME.
 
 import { callAPI, poll } from "./api.js";
 import {
@@ -19,14 +22,16 @@ export const prefixList = (client) =>
   (client.prefixes ?? []).map((prefix) =>
     h("p", {}, prefix ? ["prefix ", h("code", { class: "prefix" }, prefix)] : h("strong", {}, "all keys")));
 
+// limitOf describes one of a client's limits: a number of key operations in a period, permitted hours, or both.
 const limitOf = (l) =>
   h("p", {}, h("code", {}, l.keys), ": ", [
     l.count && `${(l.used ?? 0).toLocaleString("en")} of ${count(l.count, "use")} in ${formatDuration(l.per_seconds)}`,
     l.hours && `${(l.hours.days ?? []).join(",")} ${l.hours.from}-${l.hours.until} ${l.hours.zone}`.trim(),
   ].filter(Boolean).join(", "));
 
-const labelledLine = (words, who) => who && h("p", { class: "quiet" }, words, h("bdi", {}, who));
+const labelledLine = (label, value) => value && h("p", { class: "quiet" }, label, h("bdi", {}, value));
 
+// authOf describes a client's credential and its expiry. "auth" is absent if the client authenticates with a key.
 const authOf = (c) => [
   h("p", {}, c.auth ?? "key", c.ended && [" ", badge("bad", "expired")]),
   (c.binding ?? []).map(([label, value]) => labelledLine(`${label} `, value)),
@@ -52,8 +57,8 @@ export const refreshClients = poll({
   load: () => callAPI("clients"),
   render(clients) {
     const text = $("#client-filter").elements.text.value.trim().toLowerCase();
-    const words = (c) => [c.name, c.fingerprint, c.role, c.auth, c.binding, c.added_by, c.granted_by, c.prefixes];
-    const found = clients.filter((c) => words(c).flat(2).join(" ").toLowerCase().includes(text));
+    const fields = (c) => [c.name, c.fingerprint, c.role, c.auth, c.binding, c.added_by, c.granted_by, c.prefixes];
+    const found = clients.filter((c) => fields(c).flat(2).join(" ").toLowerCase().includes(text));
     show($("#clients-found"), found.length > maxClientRows && `the first ${maxClientRows} of `,
       count(found.length, "client"));
     show($("#client-list"), found.length
@@ -78,7 +83,7 @@ actions.revoke = async (fingerprint, pressed) => {
   // A check that fails must not prevent a revocation.
   const content = await callAPI("client/revocation", target)
     .then(({ warnings }) => warnings?.map((text) => notice("warn", text)), errorNotice);
-  if (target !== clientToRevoke) return;
+  if (target !== clientToRevoke) return; // the dialog has been reopened meanwhile
   show($("#revoke-warnings"), fingerprintOf(target), content);
   $("#revoke-go").disabled = false;
 };

@@ -1,5 +1,8 @@
 // The cluster diagram on the overview. It shows the DKEK (device key encryption key) as a ring of shares, and each
 // node with its device and its share.
+//
+// h(tag, attributes, ...children) creates an element, and show(parent, ...children) replaces the content of one.
+// Both skip children that are false or undefined.
 
 import { $, badge, button, count, h, show, svg } from "./dom.js";
 
@@ -21,6 +24,8 @@ function shareState(holder, dkek) {
     : ["warn", holder.share.epoch < dkek.epoch ? "outdated" : "not yet in use"];
 }
 
+// ring draws one arc for each holder, coloured by the state of its share. An arc is a circle with a single dash.
+// pathLength scales the circumference to one unit for each holder, and the gap between arcs is 1.2% of it.
 function ring(dkek) {
   const holders = dkek.holders ?? [];
   const tones = holders.map((holder) => shareState(holder, dkek)[0]);
@@ -52,6 +57,7 @@ const renderDKEK = (dkek) => [
     dkek.reshare_due && h("p", {}, badge("warn", "reshare due"))),
 ];
 
+// icons holds SVG path data on a 16 by 16 grid.
 const icons = {
   node: "M2 2.5h12v4.5H2zM2 9h12v4.5H2zM4.5 4.75h1M4.5 11.25h1",
   device: "M4 4h8v8H4zM6.5 1.5V4M9.5 1.5V4M6.5 12v2.5M9.5 12v2.5M1.5 6.5H4M1.5 9.5H4M12 6.5h2.5M12 9.5h2.5",
@@ -67,12 +73,13 @@ function nodeState(m) {
 }
 
 function deviceState(d, dkek) {
-  if (d.silent) return ["idle", "no answer"];
+  if (d.silent) return ["idle", "no answer"]; // the device's node is not responding
   if (d.state === "ready" && dkek.kcv && d.kcv && d.kcv !== dkek.kcv) return ["bad", "another DKEK"];
   return [{ ready: "good", gone: "bad" }[d.state] ?? "warn", d.state];
 }
 
-// expectedVersions returns how many key versions a device should hold.
+// expectedVersions returns how many key versions a device should hold. restored.unable counts the versions whose key
+// type or wrapping format the device does not support.
 export const expectedVersions = (d, status) =>
   (d.restored?.total ? d.restored.total - d.restored.unable : status.keys.versions);
 
@@ -80,6 +87,7 @@ const formatRate = (x) => (x >= 10 || x === 0 ? Math.round(x).toLocaleString("en
 
 // chart draws a device's recent rates. All devices use the same maxRate, so that their charts can be compared.
 function chart(values, maxRate) {
+  // The chart is 26 units high. A rate of 0 is at y = 25, and maxRate at y = 2. The newest sample is on the right.
   const points = values.map((v, i) => `${maxSamples - values.length + i},${(25 - (v / maxRate) * 23).toFixed(1)}`);
   const first = maxSamples - values.length;
   return svg("svg",
@@ -94,7 +102,7 @@ function renderDevice(m, d, status, maxRate) {
   if (!d) return h("div", { class: "part idle" }, h("p", { class: "title" }, icon("device"), "No device reported"));
   const [tone, state] = deviceState(d, status.dkek);
   const expected = expectedVersions(d, status);
-  // A newly enrolled card has a foreign DKEK: the temporary one of its enrolment.
+  // "Fill" means provision. A newly enrolled card is included: its temporary DKEK is reported as foreign.
   const fillable = !d.silent && status.dkek.kcv && ["blank", "shares missing", "foreign DKEK"].includes(d.state);
   return h("div", { class: `part ${tone}` },
     h("p", { class: "title" }, icon("device"), h("span", {}, "Device"), badge(tone, state)),
@@ -124,6 +132,7 @@ function renderNode(m, status, maxRate) {
       holder?.share?.text && h("p", { class: "quiet" }, holder.share.text)));
 }
 
+// renderDiagram stores status in session, records a sample of each device's rate, and redraws the diagram.
 export function renderDiagram(status) {
   session.status = status;
   const members = status.members ?? [];

@@ -1,6 +1,11 @@
 // The plans page, and the dialog in which a plan is reviewed, approved or cancelled. A plan is a signed list of steps
-// that each approver reviews once. Its property "mine" is true if the user is the author, and "here" describes this
-// console's part in signing the steps.
+// that each approver reviews once. After the user's approval, the console process signs the ceremony of each step.
+//
+// A plan's property "mine" is true if the user is the author, and "refused" is the reason why it cannot be approved.
+// "here" is the state of this console's signing: whether it is "active", and any "question" that the user must confirm.
+//
+// h(tag, attributes, ...children) creates an element, and show(parent, ...children) replaces the content of one.
+// Both skip children that are false or undefined. actions.NAME handles clicks on the buttons whose action is NAME.
 
 import { callAPI, poll } from "./api.js";
 import {
@@ -47,7 +52,11 @@ export const refreshPlans = poll({
   onError: (error) => show($("#plan-list"), errorNotice(error)),
 });
 
-// waiting maps the ID of each plan that is waiting for the user to an entry, whose "plan" is the review once loaded.
+// waiting maps the ID of each plan that is waiting for the user to an entry with these properties:
+//   - id: the plan's ID
+//   - request: the promise of the request for its review; deleted on failure, so that the next poll retries
+//   - plan: the review, once loaded
+//   - ceremonies: the open ceremonies that are grouped under the plan
 let waiting = new Map();
 
 // loadWaitingPlans updates waiting, and requests each review that is neither loaded nor in flight.
@@ -55,8 +64,11 @@ let waiting = new Map();
 export async function loadWaitingPlans() {
   const ids = await callAPI("plans/waiting").catch(() => []); // nodes up to 0.3.0 have no plans
   waiting = new Map(ids.map((id) => [id, waiting.get(id) ?? { id }]));
-  const reviews = [...waiting.values()].map((w) =>
-    (w.asked ??= callAPI("plan/review", { id: w.id }).then((plan) => (w.plan = plan), () => delete w.asked)));
+  for (const entry of waiting.values()) {
+    entry.request ??= callAPI("plan/review", { id: entry.id })
+      .then((plan) => { entry.plan = plan; }, () => { delete entry.request; });
+  }
+  const reviews = [...waiting.values()].map((entry) => entry.request);
   await Promise.race([Promise.all(reviews), new Promise((resolve) => setTimeout(resolve, 1000))]);
 }
 
@@ -69,12 +81,13 @@ function ceremoniesOfPlan(p, open) {
   const byAuthor = (c) => (c.asked_by
     ? c.asked_by.role === "operator" && c.asked_by.name === p.author
     : c.approvals?.some((a) => a.name === p.author));
-  const matching = open.filter((c) => c.claimed_plan === p.id.slice(0, 32) && c.claimed_step > p.done &&
-    p.steps[c.claimed_step - 1]?.ceremony === c.kind && byAuthor(c));
+  // A claim consists of the first 32 digits of the plan's ID, and a step number that starts at 1.
+  const claimsStep = (c) => c.claimed_plan === p.id.slice(0, 32) && c.claimed_step > p.done;
+  const matching = open.filter((c) => claimsStep(c) && p.steps[c.claimed_step - 1]?.ceremony === c.kind && byAuthor(c));
   return matching.filter((c) => !matching.some((other) => other !== c && other.claimed_step === c.claimed_step));
 }
 
-const planNotice = ({ id, plan: p, steps }) =>
+const planNotice = ({ id, plan: p, ceremonies }) =>
   h("div", { class: "notice attention", "data-key": id },
     h("div", {},
       h("p", {},
@@ -82,13 +95,13 @@ const planNotice = ({ id, plan: p, steps }) =>
           ? [h("bdi", {}, p.author), ` asks to run a plan with ${count(p.total, "step")}`]
           : `Plan ${id.slice(0, 8)} waits for you`),
         p && [": ", h("bdi", {}, p.reason || p.intention)]),
-      h("p", { class: "quiet" }, "One review covers all its steps.", steps.map((c, i) =>
+      h("p", { class: "quiet" }, "One review covers all its steps.", ceremonies.map((c, i) =>
         [i ? ", " : " Requested so far: ", button(h("bdi", {}, c.what), "review", c.id, { class: "link" })]))),
     reviewButton(id, "Review plan", "primary"));
 
 // linkToPlan returns a link to the waiting plan under which a ceremony is grouped, or undefined if there is none.
 export function linkToPlan(c) {
-  const found = [...waiting.values()].find((w) => w.steps?.some((step) => step.id === c.id));
+  const found = [...waiting.values()].find((entry) => entry.ceremonies?.some(({ id }) => id === c.id));
   return found &&
     h("p", {}, "Approving this ceremony does not approve its plan. ", reviewButton(found.id, "Review plan", "link"));
 }
@@ -97,11 +110,11 @@ export function linkToPlan(c) {
 // that are not grouped under any of them.
 export function renderWaitingPlans(open) {
   const plans = [...waiting.values()];
-  for (const w of plans) w.steps = ceremoniesOfPlan(w.plan, open);
+  for (const entry of plans) entry.ceremonies = ceremoniesOfPlan(entry.plan, open);
   show($("#plan-attention"), plans.map(planNotice));
   show($("#plans-waiting"), plans.length, h("span", { class: "unseen" }, " waiting for you"));
   $("#plans-waiting").hidden = plans.length === 0;
-  return { plans: plans.length, others: open.filter((c) => !plans.some((w) => w.steps.includes(c))) };
+  return { planCount: plans.length, ungrouped: open.filter((c) => !plans.some((p) => p.ceremonies.includes(c))) };
 }
 
 // renderStep marks no step as done until the user has approved the plan: progress is only the author's claim, and
@@ -121,10 +134,10 @@ function renderButtons(p) {
   const canDecide = p && session.me?.decides;
   const gap = () => h("span", { class: "gap" });
   const canCancel = canDecide && (p.here.active || isUnfinished(p) || p.status === "invalid");
+  const canApprove = canDecide && isUnfinished(p) && !p.mine && !p.here.active;
   show($("#plan-buttons"), button("Close", "close", "", { class: "first" }),
     canCancel ? button("Cancel plan", "cancelPlan", p.id, { class: "danger" }) : gap(),
-    canDecide && isUnfinished(p) && !p.mine && !p.here.active
-      ? button(p.approved ? "Resume" : "Approve", "approvePlan", p.id, { class: "primary" }) : gap());
+    canApprove ? button(p.approved ? "Resume" : "Approve", "approvePlan", p.id, { class: "primary" }) : gap());
 }
 
 function renderPlan(p) {
@@ -153,6 +166,7 @@ const refreshPlan = poll({
   render: renderPlan,
   onError(error) {
     $("#plan-body .empty")?.remove();
+    // Preserve the "Stop signing" button, so that the user can stop even while the review cannot be loaded.
     show($("#plan-state"), errorNotice(error), $("#plan-state [data-do=stopPlan]")?.cloneNode(true));
   },
 });

@@ -1,4 +1,7 @@
 // The dialogs that provision ("fill") a device and show which keys have been restored into it.
+//
+// h(tag, attributes, ...children) creates an element, and show(parent, ...children) replaces the content of one.
+// Both skip children that are false or undefined. actions.NAME handles clicks on the buttons whose action is NAME.
 
 import { callAPI, poll } from "./api.js";
 import { ceremonyBadge, hasEnded } from "./ceremonies.js";
@@ -24,6 +27,7 @@ actions.fill = (name) => {
     h("strong", {}, `${device.kind} ${device.serial}`), ". Then every key is restored into it.",
     device.state === "foreign DKEK" && h("strong", {},
       " The device has another DKEK, as a newly enrolled one does. Filling it erases that DKEK and all its keys."));
+  // The user can select an unreachable member that this node replaces.
   show($("select", fillDialog), h("option", { value: "" }, "No: only its device is new"),
     members.filter((m) => m.name !== name && !m.reachable).map((m) => h("option", { value: m.name }, m.name)));
   openDialog(fillDialog);
@@ -36,10 +40,10 @@ onSubmit(fillDialog, async ({ reason, replaces }) => {
   openRestoreDialog(node, opened);
 });
 
-let followed; // the name of the node in the restore dialog, and the ceremony if this tab opened it
+let shown; // the name of the node in the restore dialog, and the ceremony if this tab opened it
 
 function openRestoreDialog(name, ceremony) {
-  followed = { name, ceremony };
+  shown = { name, ceremony };
   paginator.reset();
   show($("#restore-title"), `Keys in the device of ${name}`);
   show($("#restore-state"));
@@ -50,6 +54,7 @@ function openRestoreDialog(name, ceremony) {
 
 actions.follow = (name) => openRestoreDialog(name);
 
+// versionBadge shows whether the named node's device holds a version. "homes" lists the nodes whose devices could.
 function versionBadge(version, name) {
   if (version.held_by?.includes(name)) return badge("good", "in the device");
   return version.homes?.includes(name) ? badge("warn", "not loaded") : badge("idle", "cannot be held");
@@ -66,15 +71,15 @@ const refreshRestore = poll({
   intervalMs: 1000,
   enabled: () => restoreDialog.open,
   async load() {
-    let { ceremony } = followed;
+    let { ceremony } = shown;
     if (ceremony && !hasEnded(ceremony)) {
       ceremony = (await callAPI("ceremonies")).ceremonies.find((c) => c.id === ceremony.id) ?? ceremony;
     }
-    return [ceremony, await callAPI("keys", { after: paginator.after })];
+    return [ceremony, await callAPI("keys", { after: paginator.cursor })];
   },
   render([ceremony, page]) {
-    const { name } = followed;
-    followed.ceremony = ceremony;
+    const { name } = shown;
+    shown.ceremony = ceremony;
     const device = session.status.devices?.find((d) => d.name === name) ?? { keys: 0 };
     const expected = expectedVersions(device, session.status);
     show($("#restore-state"), ceremony && renderCeremony(ceremony),

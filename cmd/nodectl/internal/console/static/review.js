@@ -1,4 +1,7 @@
 // The dialog in which a ceremony is approved or denied. The ceremony's description comes from nodectl.
+//
+// h(tag, attributes, ...children) creates an element, and show(parent, ...children) replaces the content of one.
+// Both skip children that are false or undefined. actions.NAME handles clicks on the buttons whose action is NAME.
 
 import { callAPI, poll } from "./api.js";
 import { ceremonyBadge, hasEnded } from "./ceremonies.js";
@@ -12,10 +15,18 @@ import { linkToPlan } from "./plans.js";
 const dialog = $("#review");
 const denyDialog = $("#denial");
 
-// shown is the state of the review in the dialog. Its digest is taken from the first response and never changes,
-// so that the approver signs exactly what they have read.
+// shown is the state of the review in the dialog:
+//   - id: the ceremony's ID
+//   - digest: the digest of the bytes to sign. It comes from the first response and never changes, so that the
+//     approver signs exactly what they have read.
+//   - notes: the warnings of all responses so far
+//   - approved: the user has approved the ceremony
+//   - buttons: whether Approve and Deny are available
+//   - pollingStopped: the ceremony has ended, or a response had a different digest
 let shown;
 
+// renderInput describes the input of a key operation. "title" describes the bytes that the requester attached, and
+// "missing" is the reason why there is no such description.
 const renderInput = (input) => [
   input.title && h("h3", {}, "To be signed: ", h("bdi", {}, input.title)),
   reviewLines([...(input.lines ?? []), { label: input.what, text: input.digest, strong: true }]),
@@ -24,28 +35,31 @@ const renderInput = (input) => [
   input.missing && h("p", { class: "quiet" }, "What would be signed is not shown: ", input.missing, "."),
 ];
 
-function renderReview(r) {
-  const c = r.ceremony;
-  show($("#review-title"), h("bdi", {}, r.sentence));
+// renderReview fills in the dialog and updates shown. Lines marked "folded" belong in the collapsed details.
+function renderReview(review) {
+  const c = review.ceremony;
+  show($("#review-title"), h("bdi", {}, review.sentence));
   show($("#review-body"),
-    r.refusal && !hasEnded(c) &&
-      errorNotice({ message: `It cannot be approved: ${r.refusal.message}`, hint: r.refusal.hint }),
-    r.unknown?.length > 0 && notice("bad",
+    review.refusal && !hasEnded(c) &&
+      errorNotice({ message: `It cannot be approved: ${review.refusal.message}`, hint: review.refusal.hint }),
+    review.unknown?.length > 0 && notice("bad",
       h("p", {}, h("strong", {}, "Unknown keys. "), "Compare these fingerprints with their owners before you approve."),
-      r.unknown.map((key) => h("p", {}, h("mark", {}, h("code", {}, key))))),
+      review.unknown.map((key) => h("p", {}, h("mark", {}, h("code", {}, key))))),
     [...shown.notes].map((note) => notice("warn", note)),
-    reviewLines(r.lines.filter((l) => !l.folded)),
-    r.input && renderInput(r.input));
+    reviewLines(review.lines.filter((l) => !l.folded)),
+    review.input && renderInput(review.input));
   show($("#review-more"),
     h("p", { class: "quiet" },
       "The review is read from the exact bytes that you would sign, and checked against your cluster file. ",
       "Lines marked unverified are as one node reports them."),
-    reviewLines([...r.lines.filter((l) => l.folded), { label: "sha256 of the ceremony", text: r.digest }]));
+    reviewLines([...review.lines.filter((l) => l.folded), { label: "sha256 of the ceremony", text: review.digest }]));
   $("details", dialog).hidden = false;
+
+  // session.me.decides is true if the user's role may approve and deny ceremonies.
   shown.approved = c.approvals?.some((a) => a.operator === session.me?.fingerprint);
-  shown.offers = {
+  shown.buttons = {
     deny: session.me?.decides && !hasEnded(c),
-    approve: session.me?.decides && c.state === "open" && !r.refusal && !shown.approved,
+    approve: session.me?.decides && c.state === "open" && !review.refusal && !shown.approved,
   };
   show($("#review-state"),
     h("p", {}, ceremonyBadge(c), !hasEnded(c) && [" Expires ", timeUntil(c.expires_at), "."],
@@ -54,13 +68,13 @@ function renderReview(r) {
     linkToPlan(c),
     (c.denials ?? []).map((d) =>
       h("p", {}, "Denied by ", h("bdi", {}, d.name), d.reason && [": ", h("bdi", {}, d.reason)])));
-  offerComparison(hasEnded(c) ? undefined : r.input, renderButtons);
+  offerComparison(hasEnded(c) ? undefined : review.input, renderButtons);
   renderButtons();
 }
 
 // renderButtons leaves a gap for each unavailable button, so that a different button cannot move under the pointer.
 function renderButtons() {
-  const { deny, approve } = shown.offers;
+  const { deny, approve } = shown.buttons;
   const gap = () => h("span", { class: "gap" });
   show($("#review-buttons"), button("Close", "close", "", { class: "first" }),
     deny ? button("Deny", "deny", "", { class: "danger" }) : gap(),
@@ -69,12 +83,12 @@ function renderButtons() {
 
 const refreshReview = poll({
   intervalMs: 3000,
-  enabled: () => dialog.open && !shown.over,
+  enabled: () => dialog.open && !shown.pollingStopped,
   load: () => callAPI("ceremony/review", { id: shown.id }),
-  render(r) {
-    shown.digest ??= r.digest;
-    if (r.digest !== shown.digest) {
-      Object.assign(shown, { over: true, offers: {} });
+  render(review) {
+    shown.digest ??= review.digest;
+    if (review.digest !== shown.digest) {
+      Object.assign(shown, { pollingStopped: true, buttons: {} });
       renderButtons();
       show($(".problem", dialog), errorNotice({
         message: "the node now gives other bytes to sign than those above",
@@ -82,9 +96,9 @@ const refreshReview = poll({
       }));
       return;
     }
-    shown.over = hasEnded(r.ceremony);
-    r.notes?.forEach((note) => shown.notes.add(note));
-    renderReview(r);
+    shown.pollingStopped = hasEnded(review.ceremony);
+    review.notes?.forEach((note) => shown.notes.add(note));
+    renderReview(review);
   },
   onError(error) {
     if (!shown.digest) show($("#review-body"));
@@ -93,7 +107,7 @@ const refreshReview = poll({
 });
 
 actions.review = (id) => {
-  shown = { id, notes: new Set(), offers: {} };
+  shown = { id, notes: new Set(), buttons: {} };
   show($("#review-title"), "Review ceremony");
   show($("#review-body"), h("p", { class: "empty" }, "Checking the ceremony…"));
   show($("#review-state"));
@@ -104,7 +118,8 @@ actions.review = (id) => {
   refreshReview();
 };
 
-dialog.addEventListener("close", () => dialog.open || offerComparison()); // stops hashing any chosen file
+// Stop hashing any chosen file, unless the dialog was reopened before the event arrived.
+dialog.addEventListener("close", () => { if (!dialog.open) offerComparison(); });
 
 async function refreshAfterDecision() {
   $("#review-title").focus({ preventScroll: true }); // the focused button is about to disappear
