@@ -60,7 +60,7 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 	if err != nil {
 		return err
 	}
-	backup, err := backupfile.Verify(ctx, a.StartProgress, path, path)
+	backup, err := backupfile.Verify(ctx, a.StartProgress, path /* name in errors */, path)
 	if err != nil {
 		return err
 	}
@@ -92,8 +92,9 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 // a setting that contains it.
 const placeholder = "FILL-IN"
 
-// formatSetupCommand returns the shell command that prepares the machine at address to replace m. The host never
-// comes from the backup, because the command sends it the certificate's private key.
+// formatSetupCommand returns the shell command that prepares the machine at address to replace m. If address has no
+// port, the port of m is used. The host never comes from the backup: the command may send the TLS private key over
+// SSH, and a forged backup must not be able to choose the recipient.
 func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address, sshUser string) string {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {
@@ -107,12 +108,13 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address, sshUs
 			command += " --" + flag + " " + words.ShellQuote(api.OneLine(fmt.Sprint(value)))
 		}
 	}
+	addFlag := func(flag string, value any) { addFlagIf(true, flag, value) }
 	hostPort := func(port any) string { return net.JoinHostPort(host, fmt.Sprint(port)) }
 
 	s := cmp.Or(m.ValidSettings(), &fsm.MemberSettings{})
-	addFlagIf(true, "name", m.Name)
-	addFlagIf(true, "listen", hostPort(port))
-	addFlagIf(true, "seal-copy", "/media/usb")
+	addFlag("name", m.Name)
+	addFlag("listen", hostPort(port))
+	addFlag("seal-copy", "/media/usb")
 	addFlagIf(m.Device != nil && !devicekind.Named(m.Device.Kind).Software, "device", placeholder+"-URI")
 	addFlagIf(s.Scratch, "scratch", placeholder+"-URI")
 	addFlagIf(s.APIPort != 0, "api-listen", hostPort(s.APIPort))
@@ -125,9 +127,9 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address, sshUs
 	addFlagIf(s.BackupEverySeconds > 0, "backup-every", time.Duration(s.BackupEverySeconds)*time.Second)
 	addFlagIf(s.BackupKeep > 0, "backup-keep", s.BackupKeep)
 	addFlagIf(s.DrillEverySeconds > 0, "drill-every", time.Duration(s.DrillEverySeconds)*time.Second)
-	addFlagIf(true, "approvals", operators.Approvals)
+	addFlag("approvals", operators.Approvals)
 	for _, o := range operators.Operators {
-		addFlagIf(true, "operator-key", formatOperatorKey(o))
+		addFlag("operator-key", formatOperatorKey(o))
 	}
 
 	if sshUser != "" { // the remote shell parses the command a second time
@@ -139,7 +141,8 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address, sshUs
 	return command
 }
 
-// sinkURLs returns the setting for audit sinks with the given URL schemes.
+// sinkURLs returns a comma-separated list with an audit sink URL for each scheme. A backup records only the schemes,
+// so local sinks use their default location, and remote sinks have a placeholder as their address.
 func sinkURLs(schemes []string, fileName string) string {
 	local := map[string]string{"file": "file:" + serviceLogs + "/" + fileName, "syslog": "syslog:"}
 	var urls []string

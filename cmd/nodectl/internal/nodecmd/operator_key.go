@@ -18,12 +18,13 @@ func formatOperatorKey(o fsm.Operator) string {
 // parseOperatorKey is the inverse of formatOperatorKey. Its error omits the text, which could be a private key.
 func parseOperatorKey(text string) (api.OperatorKey, error) {
 	name, encoded, _ := strings.Cut(text, ":")
+	invalidErr := cli.UsageErrorf("--operator-key must be NAME:KEY, as nodectl node commands prints it")
 	public, err := base64.RawURLEncoding.DecodeString(encoded)
-	if err == nil {
-		_, err = x509.ParsePKIXPublicKey(public)
+	if err != nil {
+		return api.OperatorKey{}, invalidErr
 	}
-	if err != nil || fsm.ValidateName(name) != nil {
-		return api.OperatorKey{}, cli.UsageErrorf("--operator-key must be NAME:KEY, as nodectl node commands prints it")
+	if _, err := x509.ParsePKIXPublicKey(public); err != nil || fsm.ValidateName(name) != nil {
+		return api.OperatorKey{}, invalidErr
 	}
 	return api.OperatorKey{Name: name, Public: public, Fingerprint: fsm.FingerprintOf(public).String()}, nil
 }

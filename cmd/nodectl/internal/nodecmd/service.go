@@ -41,12 +41,12 @@ func findService(configPath, startCommand string) (s service, err error) {
 	if configPath != serviceConfig {
 		return s, nil
 	}
-	_, err = os.Stat("/run/systemd/system")
+	_, err = os.Stat("/run/systemd/system") // exists only if the machine was booted with systemd
 	s.systemd = err == nil && startCommand == ""
 
 	account, err := user.Lookup(serviceName)
 	if err != nil || os.Geteuid() != 0 {
-		return s, nil
+		return s, nil // run as the current user; under systemd, checkInstalled rejects that
 	}
 	groups, err := account.GroupIds()
 	if err != nil {
@@ -80,24 +80,28 @@ func (s *service) createDir(dir string, ownedByNode bool) error {
 	if _, err := os.Stat(dir); !errors.Is(err, os.ErrNotExist) {
 		return err
 	}
-	if err := s.createDir(filepath.Dir(dir), false); err != nil {
+	if err := s.createDir(filepath.Dir(dir), false /* ownedByNode */); err != nil {
 		return err
 	}
 
 	// Rename the directory into place last, so that a crash cannot leave dir with the wrong owner or mode.
 	unfinished := dir + ".unfinished"
-	err := os.MkdirAll(unfinished, 0o700)
-	if err == nil && ownedByNode {
-		err = s.chownToNode(unfinished)
-	} else if err == nil {
-		err = os.Chmod(unfinished, 0o755)
-	}
-	if err != nil {
+	if err := s.mkdirWithOwner(unfinished, ownedByNode); err != nil {
 		return cli.WithHint("run this as root, or name folders of your own with --config and --dir",
 			fmt.Errorf("make %s: %w", dir, errors.Unwrap(err)))
 	}
 	s.createdDirs = append(s.createdDirs, dir)
 	return errors.Join(os.Rename(unfinished, dir), atomicfile.SyncDir(filepath.Dir(dir)))
+}
+
+func (s *service) mkdirWithOwner(dir string, ownedByNode bool) error {
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	if ownedByNode {
+		return s.chownToNode(dir)
+	}
+	return os.Chmod(dir, 0o755)
 }
 
 // removeCreatedDirs removes the directories that createDir created, if they are still empty.

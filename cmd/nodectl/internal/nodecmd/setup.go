@@ -21,19 +21,23 @@ import (
 
 // setup holds the state of one run of node setup or node prepare. There is no record of completed steps: each step
 // inspects the machine to find out whether it is still needed.
+//
+// The seal secret encrypts the node's secrets on disk, and a node is "sealed" until it has received that secret. The
+// result of a run is the node code: the public description by which operators add the node to a plan.
 type setup struct {
 	app      *cli.App
 	embedded bool // set for node prepare: a host program runs and configures the node
 
+	// The values of flags.
 	configPath, sealCopyDir, soPINSource, startCommand, settingsFrom string
 	operatorFiles, operatorKeys                                      []string
 
-	request   api.SetupPrepareRequest
+	request   api.SetupPrepareRequest // specifies the operators whose plan the node will accept
 	cfg       settings.Config
 	newConfig bool // the configuration file does not exist yet
 	service   service
-	socket    *client.Client
-	changed   bool // this run has installed, started or unsealed the node
+	socket    *client.Client // a client for the node's Unix socket
+	changed   bool           // this run has installed, started or unsealed the node
 
 	tlsFiles map[string][]byte // the certificate chain and private key of --api-cert-stdin, by path
 
@@ -72,6 +76,7 @@ or else as a background process.`,
 			if err := s.readOperators(ctx, c.Flags().Changed("cluster")); err != nil {
 				return err
 			}
+			// The command lines that nodectl node commands prints have placeholders, which the user must replace.
 			for _, setting := range s.cfg.Settings() {
 				if strings.Contains(setting.Value(), placeholder) {
 					return cli.UsageErrorf("replace the placeholder %s in --%s", placeholder, setting.Name)
@@ -112,7 +117,8 @@ or else as a background process.`,
 // if hasCluster is set, and otherwise from --operator and --operator-key.
 func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) {
 	r, count := &s.request, len(s.operatorFiles)+len(s.operatorKeys)
-	if hasCluster == (count > 0) || (hasCluster && r.Approvals != 0) {
+	hasNewClusterFlags := count > 0 || r.Approvals != 0
+	if (hasCluster && hasNewClusterFlags) || (!hasCluster && count == 0) {
 		return cli.UsageErrorf("give either --operator and --approvals for a new cluster, or --cluster for an existing one")
 	}
 	if hasCluster && r.Adopt {
@@ -185,7 +191,8 @@ func (s *setup) run(ctx context.Context, waitReady func(context.Context) (api.St
 	default:
 		// A node that has just started does not know the cluster's name yet.
 		s.app.Infof("%s is already a member of cluster %s", s.cfg.Name, status.Cluster.ID)
-		err = s.enterSOPIN(ctx, device) // the node may have restarted in the middle of the plan
+		// A node that restarted after it joined, but before its device was initialised, needs the SO-PIN again.
+		err = s.enterSOPIN(ctx, device)
 	}
 	if err != nil {
 		return err
@@ -239,9 +246,9 @@ func (s *setup) createDirs() error {
 		nodeDirs = append(nodeDirs, serviceLogs)
 	}
 	for _, dir := range slices.DeleteFunc(nodeDirs, func(dir string) bool { return dir == "" }) {
-		if err := s.service.createDir(dir, true); err != nil {
+		if err := s.service.createDir(dir, true /* ownedByNode */); err != nil {
 			return err
 		}
 	}
-	return s.service.createDir(filepath.Dir(s.configPath), false)
+	return s.service.createDir(filepath.Dir(s.configPath), false /* ownedByNode */)
 }

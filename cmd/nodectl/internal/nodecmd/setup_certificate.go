@@ -18,8 +18,9 @@ import (
 
 const maxCertificateSize = 1 << 20
 
-// readCertificate reads the API's certificate chain and private key from stdin, and sets api-cert and api-cert-key
-// to the files in which install will store them. The file names match those in the manual's renewal hook.
+// readCertificate reads the API's certificate chain and private key from stdin into s.tlsFiles. It sets the flags
+// api-cert and api-cert-key to the paths at which writeTLSFilesAndCheck will store them. The file names are those that
+// the documented hook for certificate renewal uses.
 func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error {
 	const hint = "pipe in the certificate chain and its key: cat fullchain.pem privkey.pem | nodectl node setup ..."
 	if flags.Changed("api-cert") || flags.Changed("api-cert-key") {
@@ -38,16 +39,16 @@ func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error
 		return cli.WithHint(hint, fmt.Errorf("--api-cert-stdin: %w", err))
 	}
 
-	chain, key := filepath.Join(dir, "fullchain.pem"), filepath.Join(dir, "privkey.pem")
+	chainPath, keyPath := filepath.Join(dir, "fullchain.pem"), filepath.Join(dir, "privkey.pem")
 	s.tlsFiles = map[string][]byte{}
 	for _, block := range parsed.Blocks {
-		path := key
+		path := keyPath
 		if block.Type == "CERTIFICATE" {
-			path = chain
+			path = chainPath
 		}
 		s.tlsFiles[path] = append(s.tlsFiles[path], pem.EncodeToMemory(block)...)
 	}
-	if _, err := tls.X509KeyPair(s.tlsFiles[chain], s.tlsFiles[key]); err != nil {
+	if _, err := tls.X509KeyPair(s.tlsFiles[chainPath], s.tlsFiles[keyPath]); err != nil {
 		return cli.WithHint(hint, fmt.Errorf("--api-cert-stdin: %w", err))
 	}
 
@@ -57,7 +58,7 @@ func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error
 				fmt.Errorf("%s exists with other content, and is not overwritten", path))
 		}
 	}
-	return errors.Join(flags.Set("api-cert", chain), flags.Set("api-cert-key", key))
+	return errors.Join(flags.Set("api-cert", chainPath), flags.Set("api-cert-key", keyPath))
 }
 
 // writeTLSFilesAndCheck writes the missing TLS files and calls checkMachine, which needs them. On failure it removes
@@ -67,7 +68,7 @@ func (s *setup) writeTLSFilesAndCheck(ctx context.Context, seal sealPlan) (err e
 		if !cli.IsMissingOrEmpty(path) {
 			continue
 		}
-		if err := s.createFile(path, content, 0o600, true); err != nil {
+		if err := s.createFile(path, content, 0o600, true /* ownedByNode */); err != nil {
 			return err
 		}
 		defer func() {

@@ -23,11 +23,15 @@ import (
 )
 
 // checkMachine returns the first problem that would prevent the node from working. It leaves no files behind.
+//
+// seal specifies where the seal secret, which encrypts the node's secrets on disk, is about to be written. A machine
+// that already has such "sealed data" belongs to an existing node, whose device is not checked.
 func (s *setup) checkMachine(ctx context.Context, seal sealPlan) error {
 	if err := s.service.checkInstalled(ctx); err != nil {
 		return err
 	}
 	if s.service.systemd {
+		// The unit's sandbox must not hide any configured path from the node.
 		unit, err := commandOutput(exec.CommandContext(ctx, "systemctl", "show", serviceName,
 			"--property=PrivateTmp,ProtectHome,BindPaths,BindReadOnlyPaths"))
 		if err == nil {
@@ -41,13 +45,13 @@ func (s *setup) checkMachine(ctx context.Context, seal sealPlan) error {
 	}
 
 	if seal.writeCopy {
-		if err := s.checkPrivateDir(s.sealCopyDir, false); err != nil {
+		if err := s.checkPrivateDir(s.sealCopyDir, false /* ownedByNode */); err != nil {
 			return err
 		}
 	}
 	args := []string{"run", "--check"}
 	if seal.writeFile {
-		if err := s.checkPrivateDir(filepath.Dir(s.sealPath()), true); err != nil {
+		if err := s.checkPrivateDir(filepath.Dir(s.sealPath()), true /* ownedByNode */); err != nil {
 			return err
 		}
 		args = append(args, "--seal-source", "prompt") // the seal file has not been written yet
@@ -75,7 +79,8 @@ func (s *setup) runAsNode(ctx context.Context, args ...string) ([]byte, error) {
 	for _, setting := range s.cfg.Settings() {
 		c.Env = append(c.Environ(), setting.EnvVar()+"="+setting.Value())
 	}
-	if slices.Contains(args, "--device") { // the flag may name the scratch device, and the two settings must differ
+	// --device may name the scratch device. Clear the scratch setting, which must differ from the device setting.
+	if slices.Contains(args, "--device") {
 		c.Env = append(c.Env, "KEYCUSTODIAN_SCRATCH=")
 	}
 
@@ -95,9 +100,10 @@ func (s *setup) runAsNode(ctx context.Context, args ...string) ([]byte, error) {
 // inspectDevice describes a card or PKCS #11 token. It sends no PIN, because a wrong one would use up an attempt.
 func (s *setup) inspectDevice(ctx context.Context, uri string) (info localdevice.DeviceSummary, err error) {
 	out, err := s.runAsNode(ctx, "device", "info", "--device", uri)
-	if err == nil {
-		err = json.Unmarshal(out, &info)
+	if err != nil {
+		return info, err
 	}
+	err = json.Unmarshal(out, &info)
 	return info, err
 }
 
@@ -113,10 +119,12 @@ func (s *setup) checkHardware(ctx context.Context) error {
 	if err := info.CheckUsable(); err != nil {
 		return err
 	}
-	if !strings.Contains(s.cfg.Device, "serial=") && devicekind.Named(info.Kind).Module {
+	isPKCS11 := devicekind.Named(info.Kind).Module
+	if isPKCS11 && !strings.Contains(s.cfg.Device, "serial=") {
 		return cli.UsageErrorf("name the token with serial=%s, since its label changes when it gets the DKEK", info.Serial)
 	}
-	if !devicekind.Named(info.Kind).Module && s.deviceParameter("enrolment") == "" {
+	// A card generates keys only with an enrolment, the file that nodectl device enroll writes.
+	if !isPKCS11 && s.deviceParameter("enrolment") == "" {
 		return cli.WithHint("run nodectl device enroll, and add enrolment=FILE to the URI: docs/tasks/smartcard-hsm.md",
 			errors.New("the card has no enrolment, so it would make no keys"))
 	}
@@ -152,6 +160,7 @@ func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
 		return cli.WithHint("see docs/tasks/existing-card.md; for a blank device, leave out --adopt",
 			fmt.Errorf("the device %s has no complete DKEK from share files, so no key can leave it", serial))
 	}
+	// initialised=yes marks a PKCS #11 token that its owner initialises. The cluster leaves existing objects in it.
 	inUse := hasDKEK || (objects > 0 && s.deviceParameter("initialised") != "yes")
 	if !s.request.Adopt && inUse {
 		uri := strings.ReplaceAll(cmp.Or(drivers.Redact(s.cfg.Device), "URI"), "'", `'\''`)

@@ -20,7 +20,7 @@ import (
 )
 
 // loadConfig sets s.service and s.cfg. If the configuration file exists, it is loaded and the flags must agree with it.
-// Otherwise the settings come from the flags, the environment, --settings-from and the defaults, in that order.
+// Otherwise a new configuration is built, for which --settings-from can name another node's file as a template.
 func (s *setup) loadConfig(ctx context.Context, c *cobra.Command) (err error) {
 	if s.configPath, err = filepath.Abs(s.configPath); err != nil {
 		return err
@@ -28,33 +28,43 @@ func (s *setup) loadConfig(ctx context.Context, c *cobra.Command) (err error) {
 	if s.service, err = findService(s.configPath, s.startCommand); err != nil {
 		return err
 	}
-	other, err := s.readOtherSettings(ctx)
+	template, err := s.readTemplate(ctx)
 	if err != nil {
 		return fmt.Errorf("--settings-from: %w", err)
 	}
 
-	if s.newConfig = cli.IsMissingOrEmpty(s.configPath); s.newConfig {
-		defaults, copied := s.defaults(), s.copiedSettings(other)
-		maps.Copy(defaults, copied)
-		s.defaulted = map[string]bool{}
-		for _, setting := range s.cfg.Settings() { // only the flags have set values so far
-			given := cmp.Or(setting.Value(), s.app.Getenv(setting.EnvVar()), copied[setting.EnvVar()])
-			s.defaulted[setting.Name] = given == ""
-		}
-		err = s.cfg.Load(ctx, c, func(name string) string { return cmp.Or(s.app.Getenv(name), defaults[name]) }, "")
+	s.newConfig = cli.IsMissingOrEmpty(s.configPath)
+	if s.newConfig {
+		err = s.buildNewConfig(ctx, c, template)
 	} else {
-		err = s.loadExistingConfig(ctx, c, other)
+		err = s.loadExistingConfig(ctx, c, template)
 	}
-	if err == nil {
-		s.warnOfUncopiedSettings(c, other)
+	if err != nil {
+		return err
 	}
-	return err
+	s.warnOfUncopiedSettings(c, template)
+	return nil
+}
+
+// buildNewConfig fills in s.cfg from the flags, the environment, the template and the defaults, in that order of
+// precedence. It records in s.defaulted which settings fell back to a default.
+func (s *setup) buildNewConfig(ctx context.Context, c *cobra.Command, template map[string]string) error {
+	defaults, copied := s.defaults(), s.copiedSettings(template)
+	maps.Copy(defaults, copied)
+	s.defaulted = map[string]bool{}
+	for _, setting := range s.cfg.Settings() { // only the flags have set values so far
+		given := cmp.Or(setting.Value(), s.app.Getenv(setting.EnvVar()), copied[setting.EnvVar()])
+		s.defaulted[setting.Name] = given == ""
+	}
+	getenvOrDefault := func(name string) string { return cmp.Or(s.app.Getenv(name), defaults[name]) }
+	return s.cfg.Load(ctx, c, getenvOrDefault, "" /* no file */)
 }
 
 // loadExistingConfig reads the configuration file. It returns an error if the file contradicts a flag, or is missing
-// a required setting that is among other, the settings of --settings-from.
-func (s *setup) loadExistingConfig(ctx context.Context, c *cobra.Command, other map[string]string) error {
+// a required setting that the template has.
+func (s *setup) loadExistingConfig(ctx context.Context, c *cobra.Command, template map[string]string) error {
 	var existing settings.Config
+	// The empty command has no flags, so that none overrides the file.
 	if err := existing.Load(ctx, &cobra.Command{}, s.app.Getenv, s.configPath); err != nil {
 		return err
 	}
@@ -62,7 +72,7 @@ func (s *setup) loadExistingConfig(ctx context.Context, c *cobra.Command, other 
 		if flag := c.Flags().Lookup(setting.Name); flag.Changed && flag.Value.String() != setting.Value() {
 			return cli.WithHint("edit "+flag.Name+" in the file, and restart the node: the file is never overwritten",
 				fmt.Errorf("%s exists with another %s: %q", s.configPath, flag.Name, existing.Redacted()[flag.Name]))
-		} else if setting.Scope == settings.Required && other[setting.Name] != "" && setting.Value() == "" {
+		} else if setting.Scope == settings.Required && template[setting.Name] != "" && setting.Value() == "" {
 			return cli.WithHint("edit the file, and restart the node if it runs: the file is never overwritten",
 				fmt.Errorf("%s exists without %s, which --settings-from has", s.configPath, setting.Name))
 		}
@@ -87,15 +97,16 @@ func (s *setup) defaults() map[string]string {
 	return defaults
 }
 
+// writeConfig writes the configuration file if it is new. It is not world-readable: an audit sink's URL may be secret.
 func (s *setup) writeConfig() error {
-	if s.newConfig {
-		content, err := s.cfg.YAML()
-		if err != nil {
-			return err
-		}
-		return s.createFile(s.configPath, content, 0o640, false) // the URL of an audit sink may be secret
+	if !s.newConfig {
+		return nil
 	}
-	return nil
+	content, err := s.cfg.YAML()
+	if err != nil {
+		return err
+	}
+	return s.createFile(s.configPath, content, 0o640, false /* ownedByNode */)
 }
 
 // createFile durably writes a file that must be missing or empty. If ownedByNode is set, the node's user owns the file;
@@ -115,6 +126,7 @@ func (s *setup) createFile(path string, content []byte, mode os.FileMode, ownedB
 	if err == nil {
 		_, err = file.Write(content)
 	}
+	// Close the file even after a failure, and remove it if any step failed.
 	if err := errors.Join(err, file.Sync(), file.Close(), atomicfile.SyncDir(filepath.Dir(path))); err != nil {
 		return errors.Join(err, os.Remove(path))
 	}

@@ -14,6 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
+// The packaged systemd unit runs the node in a sandbox, in which most of the file system is read-only and some
+// directories are hidden. This file makes the configured paths writable, and rejects those that would be hidden.
+
 // dropIn returns the text of a systemd drop-in file that adapts the packaged unit to this configuration.
 func (s *setup) dropIn() string {
 	line := func(setting, path string) string {
@@ -48,6 +51,7 @@ func (s *setup) extraWritableDirs() []string {
 		paths = append(paths, strings.TrimPrefix(sink.Name, "file:"))
 	}
 
+	// Replace each file with its directory. A path that does not exist counts as a file, except the backup directory.
 	for i, path := range paths {
 		if info, err := os.Stat(path); path != s.cfg.Backups.Dir && (err != nil || !info.IsDir()) {
 			paths[i] = filepath.Dir(path)
@@ -72,7 +76,8 @@ func (s *setup) checkSandbox(unit string) error {
 	for _, setting := range s.cfg.Settings() {
 		for _, found := range pathInSetting.FindAllStringSubmatch(setting.Value(), -1) {
 			for dir := filepath.Clean(found[1]); dir != "/"; dir = filepath.Dir(dir) {
-				if strings.Contains(unit, ":"+dir+":") { // the target of a bind mount is visible
+				// systemctl prints a bind mount as SOURCE:TARGET:OPTIONS. Its target is visible to the node.
+				if strings.Contains(unit, ":"+dir+":") {
 					break
 				}
 				if property := hiddenBy[dir]; property != "" && strings.Contains(unit, property) {

@@ -51,8 +51,8 @@ func (s *setup) sealPath() string {
 }
 
 // planSeal chooses the seal secret without writing anything. It prefers the secret stored on the machine, then the one
-// in the copy, and otherwise generates one. The plan is empty if the machine already has sealed data. The caller must
-// wipe p.secret, even after an error.
+// in the copy, and otherwise generates one. The plan is empty if the machine already has data that is encrypted with a
+// seal secret. The caller must wipe p.secret, even after an error.
 func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 	if s.hasSealedData() {
 		return p, nil
@@ -71,16 +71,11 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 	if !cli.IsMissingOrEmpty(s.sealPath()) {
 		copied := p.secret
 		defer copied.Wipe()
-		if p.secret, err = s.readMachineSeal(ctx); err == nil && !p.writeCopy && !p.secret.Equal(copied) {
-			err = cli.WithHint("use another folder for the copy",
-				fmt.Errorf("%s and %s have different seal secrets", s.sealCopyPath(), s.sealPath()))
-		} else if err == nil && s.checkOwnCopy(p.secret) != nil {
-			s.app.Infof("warning: the node gets the existing seal secret in %s: no other node may have had it",
-				s.sealPath())
-		}
+		p.secret, err = s.reuseMachineSeal(ctx, copied)
 		return p, err
 	}
 
+	// The machine stores no secret yet. An existing copy is used only if an earlier run on this machine wrote it.
 	if p.writeCopy {
 		p.secret = secret.Random(secret.KeySize)
 	} else if err := s.checkOwnCopy(p.secret); err != nil {
@@ -92,6 +87,24 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 		p.writeFile = s.sealPath() != ""
 	}
 	return p, err
+}
+
+// reuseMachineSeal returns the secret that the machine already stores, which must equal copied unless that is nil.
+// It warns if node setup has no record of the secret. The caller must wipe the result, even after an error.
+func (s *setup) reuseMachineSeal(ctx context.Context, copied *secret.Bytes) (*secret.Bytes, error) {
+	stored, err := s.readMachineSeal(ctx)
+	if err != nil {
+		return stored, err
+	}
+	if copied != nil && !stored.Equal(copied) {
+		return stored, cli.WithHint("use another folder for the copy",
+			fmt.Errorf("%s and %s have different seal secrets", s.sealCopyPath(), s.sealPath()))
+	}
+	if s.checkOwnCopy(stored) != nil {
+		s.app.Infof("warning: the node gets the existing seal secret in %s: no other node may have had it",
+			s.sealPath())
+	}
+	return stored, nil
 }
 
 // sealRecordPath returns the file that holds the hash of the secret whose copy was written on this machine. The file
@@ -228,7 +241,8 @@ func (s *setup) writeSeal(p sealPlan) error {
 	}
 
 	if p.credential != nil {
-		return s.createFile(s.sealPath(), p.credential, 0o644, false) // the node inspects its encryption method
+		// The credential is encrypted. It is readable so that the node can inspect its encryption method.
+		return s.createFile(s.sealPath(), p.credential, 0o644, false /* ownedByNode */)
 	}
 	if !p.writeFile {
 		return nil
@@ -239,6 +253,6 @@ func (s *setup) writeSeal(p sealPlan) error {
 		return err
 	}
 	defer text.Wipe()
-	text.With(func(content []byte) { err = s.createFile(s.sealPath(), content, 0o600, true) })
+	text.With(func(content []byte) { err = s.createFile(s.sealPath(), content, 0o600, true /* ownedByNode */) })
 	return err
 }

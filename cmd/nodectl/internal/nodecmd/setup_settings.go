@@ -13,9 +13,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// readOtherSettings returns the settings in the --settings-from file, keyed by name, or nil without that flag. If an
-// extra listener uses the host of the other node's listen address, the host of this node's --listen is substituted.
-func (s *setup) readOtherSettings(ctx context.Context) (map[string]string, error) {
+// With --settings-from, another node's configuration is the template for a new one. A setting's scope determines
+// whether it is copied: PerNode settings never are, Preferred settings are if possible, and Required settings always.
+
+// readTemplate returns the settings in the --settings-from file, keyed by name, or nil without that flag.
+//
+// Extra listeners on the template's main host move to this node's host. For example, if listen changes from
+// 10.0.0.1:7400 to 10.0.0.4:7400, then api-listen changes from 10.0.0.1:7401 to 10.0.0.4:7401.
+func (s *setup) readTemplate(ctx context.Context) (map[string]string, error) {
 	if s.settingsFrom == "" {
 		return nil, nil
 	}
@@ -23,7 +28,7 @@ func (s *setup) readOtherSettings(ctx context.Context) (map[string]string, error
 	if err != nil {
 		return nil, err
 	}
-	other, err := s.cfg.Parse(content)
+	template, err := s.cfg.Parse(content)
 	if err != nil {
 		return nil, err
 	}
@@ -33,25 +38,25 @@ func (s *setup) readOtherSettings(ctx context.Context) (map[string]string, error
 		listen = s.app.Getenv("KEYCUSTODIAN_LISTEN")
 	}
 	ownHost, _, _ := net.SplitHostPort(listen)
-	otherHost, _, _ := net.SplitHostPort(other["listen"])
-	for name, value := range other {
+	templateHost, _, _ := net.SplitHostPort(template["listen"])
+	for name, value := range template {
 		host, port, _ := net.SplitHostPort(value)
-		atOwnAddress := isExtraListener(name) && host != "" && host == otherHost
-		if atOwnAddress && ownHost != "" {
-			other[name] = net.JoinHostPort(ownHost, port)
+		onTemplateHost := isExtraListener(name) && host != "" && host == templateHost
+		if onTemplateHost && ownHost != "" {
+			template[name] = net.JoinHostPort(ownHost, port)
 		}
 	}
-	return other, nil
+	return template, nil
 }
 
 // isExtraListener reports whether a setting is a listening address other than the main one, for example api-listen.
 func isExtraListener(name string) bool { return strings.HasSuffix(name, "-listen") }
 
-// copiedSettings returns the settings that a new configuration inherits from other, keyed by environment variable.
-func (s *setup) copiedSettings(other map[string]string) map[string]string {
+// copiedSettings returns the settings that a new configuration inherits from template, keyed by environment variable.
+func (s *setup) copiedSettings(template map[string]string) map[string]string {
 	copied := map[string]string{}
 	for _, setting := range s.cfg.Settings() {
-		value := other[setting.Name]
+		value := template[setting.Name]
 		if value == "" || setting.Scope == settings.PerNode {
 			continue
 		}
@@ -71,12 +76,12 @@ func canListen(address string) bool {
 	return err == nil
 }
 
-// warnOfUncopiedSettings warns of the settings for which other has a non-empty value that differs from this node's,
+// warnOfUncopiedSettings warns of the settings for which template has a non-empty value that differs from this node's,
 // unless a flag has set them.
-func (s *setup) warnOfUncopiedSettings(c *cobra.Command, other map[string]string) {
+func (s *setup) warnOfUncopiedSettings(c *cobra.Command, template map[string]string) {
 	var names []string
 	for _, setting := range s.cfg.Settings() {
-		value := strings.TrimSpace(other[setting.Name])
+		value := strings.TrimSpace(template[setting.Name])
 		if value != "" && value != setting.Value() && !c.Flags().Changed(setting.Name) {
 			names = append(names, setting.Name)
 		}
@@ -91,8 +96,10 @@ func (s *setup) warnOfUncopiedSettings(c *cobra.Command, other map[string]string
 //
 // It returns an error if a node that is not a member yet runs without a configured value, because the node would enter
 // the cluster without it. Other differences are warnings: a member's restart has to be planned, and a service manager
-// may add settings of its own. Without a configuration file, as in a container, only the settings that the user gave
-// are compared, because the defaults of node setup are not those of the running node.
+// may add settings of its own.
+//
+// Without a configuration file, as in a container, only the settings that the user specified are compared, because
+// the defaults of node setup are not those of the running node.
 func (s *setup) checkRunningSettings(status api.Status) error {
 	running, configured := status.Node.SettingDigests, s.cfg.Digests()
 	if running == nil {
@@ -101,7 +108,7 @@ func (s *setup) checkRunningSettings(status api.Status) error {
 	}
 
 	var names []string
-	var valueIgnored bool
+	var valueIgnored bool // the node runs without a configured value that is not a default
 	for _, setting := range s.cfg.Settings() {
 		if setting.Name == "socket" {
 			continue // the node has responded on it, although its own container may use another path
@@ -118,7 +125,8 @@ func (s *setup) checkRunningSettings(status api.Status) error {
 	}
 
 	err := fmt.Errorf("the node runs with other settings than those configured: %s", strings.Join(names, ", "))
-	if !valueIgnored || status.Cluster.ID != "" {
+	isMember := status.Cluster.ID != ""
+	if !valueIgnored || isMember {
 		s.app.Infof("warning: %v. Restart the node to apply %s", err, s.configPath)
 		return nil
 	}

@@ -54,7 +54,7 @@ func TestTransitIsCarriedOverToTheNewAddress(t *testing.T) {
 		if err := os.WriteFile(s.settingsFrom, fmt.Appendf(nil, "listen: a:1\ntransit-listen: %q", theirs), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if got, err := s.readOtherSettings(t.Context()); got["transit-listen"] != want {
+		if got, err := s.readTemplate(t.Context()); got["transit-listen"] != want {
 			t.Errorf("%s: %v, %v", theirs, got, err)
 		}
 	}
@@ -116,7 +116,7 @@ func TestExtraListenersFollowListenVariable(t *testing.T) {
 	if err := os.WriteFile(s.settingsFrom, []byte("listen: a:1\ntransit-listen: a:8200"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := s.readOtherSettings(t.Context()); got["transit-listen"] != "d:8200" {
+	if got, err := s.readTemplate(t.Context()); got["transit-listen"] != "d:8200" {
 		t.Errorf("got %v, %v", got, err)
 	}
 }

@@ -53,23 +53,24 @@ func (s *setup) pollUntil(ctx context.Context, done func() bool) error {
 func (s *setup) start(ctx context.Context) (err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	log := "the node's log"
+	logName := "the node's log"
 	switch {
 	case s.service.systemd:
-		log, err = "journalctl -u "+serviceName, s.startUnit(ctx)
+		logName = "journalctl -u " + serviceName
+		err = s.startUnit(ctx)
 	case s.startCommand != "":
 		c := exec.CommandContext(ctx, "sh", "-c", s.startCommand)
 		c.Stdout, c.Stderr = s.app.Err, s.app.Err
 		err = c.Run()
 	default:
-		log = filepath.Join(s.cfg.Dir, "node.log")
-		err = s.startProcess(log, cancel)
+		logName = filepath.Join(s.cfg.Dir, "node.log")
+		err = s.startProcess(logName, cancel) // if the process exits, the wait below is cancelled
 	}
 	if err == nil {
 		err = s.pollUntil(ctx, s.isListening)
 	}
 	if err != nil {
-		return cli.WithHint("see "+log+", and then run this command again", fmt.Errorf("start the node: %w", err))
+		return cli.WithHint("see "+logName+", and then run this command again", fmt.Errorf("start the node: %w", err))
 	}
 	return nil
 }
@@ -78,10 +79,10 @@ func (s *setup) start(ctx context.Context) (err error) {
 func (s *setup) startUnit(ctx context.Context) error {
 	if !s.hasSealedData() {
 		os.Remove(serviceDropIn) // a previous attempt may have used other settings
-		if err := s.service.createDir(filepath.Dir(serviceDropIn), false); err != nil {
+		if err := s.service.createDir(filepath.Dir(serviceDropIn), false /* ownedByNode */); err != nil {
 			return err
 		}
-		if err := s.createFile(serviceDropIn, []byte(s.dropIn()), 0o644, false); err != nil {
+		if err := s.createFile(serviceDropIn, []byte(s.dropIn()), 0o644, false /* ownedByNode */); err != nil {
 			return err
 		}
 	}
@@ -127,8 +128,11 @@ func (s *setup) waitForStartup(ctx context.Context) (status api.Status, err erro
 	return status, cmp.Or(err, waitErr)
 }
 
-// unseal sends the node the copy of its seal secret, if there is one, and returns the node's status. A node that
-// already has its secret compares the two. unseal also checks that the running node matches the configuration.
+// unseal unseals the node, checks that it runs with the configured settings, and returns its status.
+//
+// A node is sealed until it has the seal secret, which encrypts its secrets on disk. If the --seal-copy directory has
+// a backup copy of that secret, the copy is sent to the node. A sealed node unseals with it, and an unsealed node
+// verifies it against the secret that it already has.
 func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 	status, err := s.waitForStartup(ctx)
 	if err != nil {
@@ -140,6 +144,7 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 	}
 
 	if path := s.sealCopyPath(); !cli.IsMissingOrEmpty(path) {
+		// Two nodes must not share a secret, so a new node is sent only a copy that was written on this machine.
 		if !s.hasSealedData() { // a new node would accept any secret
 			copied, err := readSeal(ctx, path)
 			if err != nil {
@@ -154,7 +159,7 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 		if _, err := sealcmd.CheckCopy(ctx, s.app, "file:"+path); err != nil {
 			return status, err
 		}
-		os.Remove(s.sealRecordPath())
+		os.Remove(s.sealRecordPath()) // checkOwnCopy's record is obsolete now that the node has accepted the secret
 		s.app.Infof("checked %s: take it away from this machine, and keep it apart from other nodes' copies", path)
 		if daemon.SameDisk(s.cfg.Dir, path) {
 			s.app.Infof("warning: %s is on the disk that holds the node's data, which it decrypts", path)
@@ -164,14 +169,15 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 	if status, err = s.requireUnsealed(ctx); err != nil {
 		return status, err
 	}
-	return status, s.checkRunningSettings(status) // a sealed node does not know whether it is a member
+	// This check comes last, because it depends on membership, which a sealed node cannot report.
+	return status, s.checkRunningSettings(status)
 }
 
 // prepare authorises a node that is not a member to accept the operators' plan, and checks that it can join.
 func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
-	// Repeat the check, because some PKCS #11 tokens reveal their contents only after the node has logged in.
+	// checkHardware inspects the device without a PIN, but some PKCS #11 tokens reveal their DKEK only after a login.
 	hasDKEK := d.KCV != "" || d.State == string(hsm.Ready)
-	if err := s.checkUnused(d.Serial, hasDKEK, 0); err != nil {
+	if err := s.checkUnused(d.Serial, hasDKEK, 0 /* objects */); err != nil {
 		return err
 	}
 
@@ -189,6 +195,7 @@ func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 		return cli.WithHint("correct that (docs/repair/repair-device.md#errors), and run this command again",
 			fmt.Errorf("%s cannot enter a cluster: %s", s.cfg.Name, strings.Join(state.Problems, "; ")))
 	}
+	// With --adopt, the cluster takes over the card's existing keys. Warn of those that it cannot adopt.
 	for _, o := range cmp.Or(state.Card, &api.CardInventory{}).Objects {
 		if o.Obstacle != "" {
 			s.app.Infof("warning: %q in slot %d cannot move: %s", o.Label, o.Slot, o.Obstacle)
@@ -201,7 +208,7 @@ func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 // enterSOPIN sends the node the security officer's PIN, if it needs one to initialise a device that has no DKEK yet.
 func (s *setup) enterSOPIN(ctx context.Context, d api.DeviceDetails) error {
 	needed := s.needsSOPIN()
-	if s.embedded {
+	if s.embedded { // the host program configures the device, so only the node knows whether it needs an SO-PIN
 		state, err := s.socket.SetupCheck(ctx, api.SetupCheckRequest{})
 		if err != nil {
 			return err
@@ -246,6 +253,7 @@ func (s *setup) nodeCode(ctx context.Context, n api.NodeStatus, device api.Devic
 	}
 
 	c := nodecode.Code{Name: n.Name, Address: n.Address, DeviceKind: device.Kind, DeviceSerial: device.Serial}
+	// If the API listens on all interfaces, advertise it at the host of the node's main address.
 	if host, port, err := net.SplitHostPort(s.cfg.APIListen); err == nil {
 		if host == "" || net.ParseIP(host).IsUnspecified() {
 			host, _, _ = net.SplitHostPort(n.Address)
