@@ -9,8 +9,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// keyUser describes the access to a key of an operator, or of a client that has a matching prefix or that the key
-// names.
+// keyUser describes what one operator or client may do with a key.
+//
+// A client may use a key if one of the client's prefixes matches the key's name, and only with the verbs that both
+// the client and the key's usage allow. A key can also be restricted to a list of "named" clients, which excludes
+// everyone else, even operators.
 type keyUser struct {
 	Name        string     `json:"name"`
 	Fingerprint string     `json:"fingerprint"`
@@ -22,22 +25,23 @@ type keyUser struct {
 	Obstacle    string     `json:"obstacle,omitempty"` // why Verbs is empty
 }
 
-// keyUsers determines who may use k. It mirrors fsm.View.MayUse, which cannot be called without a node's state, and
-// relies on the node's report of which clients have expired and which named clients do not count.
+// keyUsers returns an entry for each operator, and for each client that has a matching prefix or that key names.
+// It mirrors fsm.View.MayUse, which cannot be called without a node's state.
 // TestConsoleAgreesOnWhoMayUseAKey compares the result with what a node enforces.
-func keyUsers(k api.Key, operators []api.OperatorKey, clients []api.Client) (users []keyUser) {
+func keyUsers(key api.Key, operators []api.OperatorKey, clients []api.Client) (users []keyUser) {
 	var all []api.Client
 	for _, o := range operators {
 		// An operator is treated as a client that has every verb of the key and a prefix that matches all keys.
 		all = append(all, api.Client{Name: o.Name, Fingerprint: o.Fingerprint, Role: api.Operator,
-			Prefixes: []string{""}, Verbs: k.Usage})
+			Prefixes: []string{""}, Verbs: key.Usage})
 	}
 	for _, c := range append(all, clients...) {
 		u := keyUser{Name: c.Name, Fingerprint: c.Fingerprint, Role: c.Role,
-			Named: slices.Contains(k.Clients, c.Fingerprint), Expiry: c.EndsAt}
+			Named: slices.Contains(key.Clients, c.Fingerprint), Expiry: c.EndsAt}
 		u.Prefixes = slices.DeleteFunc(slices.Clone(c.Prefixes),
-			func(p string) bool { return !strings.HasPrefix(k.Name, p) })
-		verbs := slices.DeleteFunc(slices.Clone(k.Usage), func(v api.Verb) bool { return !slices.Contains(c.Verbs, v) })
+			func(p string) bool { return !strings.HasPrefix(key.Name, p) })
+		commonVerbs := slices.DeleteFunc(slices.Clone(key.Usage),
+			func(v api.Verb) bool { return !slices.Contains(c.Verbs, v) })
 		switch {
 		case len(u.Prefixes) == 0 && !u.Named:
 			continue
@@ -45,20 +49,22 @@ func keyUsers(k api.Key, operators []api.OperatorKey, clients []api.Client) (use
 			u.Obstacle = "expired"
 		case len(u.Prefixes) == 0:
 			u.Obstacle = "no prefix covers the key"
-		case len(k.Clients) > 0 && !u.Named:
+		case len(key.Clients) > 0 && !u.Named:
 			u.Obstacle = "not named by the key"
-		case slices.Contains(k.AbsentClients, c.Fingerprint):
+		case slices.Contains(key.AbsentClients, c.Fingerprint):
+			// AbsentClients lists the named clients that do not exist or are logins, and c exists.
 			u.Obstacle = "a login cannot be a named client"
-		case len(verbs) == 0:
+		case len(commonVerbs) == 0:
 			u.Obstacle = "no verb fits the key's usage"
 		default:
-			u.Verbs = verbs
+			u.Verbs = commonVerbs
 		}
 		users = append(users, u)
 	}
 	return users
 }
 
+// usersOfKey fetches a key, the operators and the clients, and returns the result of keyUsers for them.
 func (c *cluster) usersOfKey(ctx context.Context, q api.KeyRequest) (map[string][]keyUser, error) {
 	var k api.Key
 	if err := c.call(ctx, api.KeyShow, api.KeyQuery(q), &k); err != nil {

@@ -42,11 +42,18 @@ func startBrowser(a *cli.App, commands [][]string) (err error) {
 			continue
 		}
 		go func() {
-			if err := browser.Wait(); err != nil && (i == len(commands)-1 || startBrowser(a, commands[i+1:]) != nil) {
-				a.Infof("note: %s: %v; paste the address into a browser", command[0], err)
+			exitErr := browser.Wait()
+			if exitErr == nil {
+				return
 			}
+			if remaining := commands[i+1:]; len(remaining) > 0 {
+				if err := startBrowser(a, remaining); err == nil {
+					return
+				}
+			}
+			a.Infof("note: %s: %v; paste the address into a browser", command[0], exitErr)
 		}()
-		break
+		return nil
 	}
 	return err
 }
@@ -89,13 +96,13 @@ func isProgram(name string) bool {
 func splitCommands(list string) (commands [][]string) {
 	var words []string
 	var word []byte // nil between words
-	var quote byte
-	// flush completes the current word and, if command is true, the current command.
-	flush := func(command bool) {
+	var quote byte  // the opening quote character, or 0 outside quotes
+	// flush completes the current word and, if separator is a colon, the current command.
+	flush := func(separator byte) {
 		if word != nil {
 			words, word = append(words, string(word)), nil
 		}
-		if command && words != nil {
+		if separator == ':' && words != nil {
 			commands, words = append(commands, words), nil
 		}
 	}
@@ -109,11 +116,11 @@ func splitCommands(list string) (commands [][]string) {
 		case quote == 0 && (c == '"' || c == '\''):
 			quote, word = c, append([]byte{}, word...) // not nil, so that empty quotes form a word
 		case quote == 0 && (c == ':' || c == ' ' || c == '\t'):
-			flush(c == ':')
+			flush(c)
 		default:
 			word = append(word, c)
 		}
 	}
-	flush(true)
+	flush(':')
 	return commands
 }

@@ -20,16 +20,17 @@ type ceremoniesRequest struct {
 // listedCeremony is a row of the ceremony list. It contains what a node reports, without verification.
 type listedCeremony struct {
 	api.Ceremony
-	Who  string `json:"who"`
-	What string `json:"what"`
+	Who  string `json:"who"`  // the requester's name
+	What string `json:"what"` // the ceremony's purpose
 	Mine bool   `json:"mine"` // the ceremony needs an approval that the caller can give
 
-	// ClaimedPlan is the prefix of a plan's ID, and ClaimedStep is a step number starting at 1. Both are parsed from
-	// the ceremony's reason, so any requester can forge them.
+	// A ceremony that is a step of a plan identifies that step in its reason. ClaimedPlan is a prefix of the plan's
+	// ID, and ClaimedStep starts at 1. The reason is free text, so any requester can forge both.
 	ClaimedPlan string `json:"claimed_plan,omitempty"`
 	ClaimedStep int    `json:"claimed_step,omitempty"`
 }
 
+// ceremonies lists the ceremonies for the console's web page.
 func (c *cluster) ceremonies(ctx context.Context, q ceremoniesRequest) (any, error) {
 	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
@@ -41,26 +42,27 @@ func (c *cluster) ceremonies(ctx context.Context, q ceremoniesRequest) (any, err
 	if err := c.call(ctx, api.CeremonyList, query, &list); err != nil {
 		return nil, err
 	}
-	shown := []listedCeremony{}
-	mine := c.waitingForCaller(ctx, list.Ceremonies)
-	for _, one := range list.Ceremonies {
-		plan, step, _ := marker.ParseStep(one.Reason)
-		shown = append(shown,
-			listedCeremony{one, ceremonycmd.RequesterName(one), operator.Purpose(one), mine[one.ID], plan, step})
+	rows := []listedCeremony{}
+	awaitsCaller := c.waitingForCaller(ctx, list.Ceremonies)
+	for _, ceremony := range list.Ceremonies {
+		plan, step, _ := marker.ParseStep(ceremony.Reason)
+		rows = append(rows, listedCeremony{Ceremony: ceremony, ClaimedPlan: plan, ClaimedStep: step,
+			Who: ceremonycmd.RequesterName(ceremony), What: operator.Purpose(ceremony), Mine: awaitsCaller[ceremony.ID],
+		})
 	}
-	return map[string]any{"ceremonies": shown}, nil
+	return map[string]any{"ceremonies": rows}, nil
 }
 
 // waitingForCaller returns the set of IDs of the ceremonies that need an approval which the caller can give. If the
 // query fails, as it does on a node of an older release, it falls back to every open ceremony in all.
 func (c *cluster) waitingForCaller(ctx context.Context, all []api.Ceremony) map[string]bool {
 	var mine api.Ceremonies
-	if c.call(ctx, api.CeremonyList, api.CeremonyListQuery{Mine: true, Limit: api.MaxPage}, &mine) != nil {
+	if err := c.call(ctx, api.CeremonyList, api.CeremonyListQuery{Mine: true, Limit: api.MaxPage}, &mine); err != nil {
 		mine.Ceremonies = all
 	}
 	ids := map[string]bool{}
-	for _, one := range mine.Ceremonies {
-		ids[one.ID] = one.State == api.CeremonyOpen
+	for _, ceremony := range mine.Ceremonies {
+		ids[ceremony.ID] = ceremony.State == api.CeremonyOpen
 	}
 	return ids
 }
@@ -75,14 +77,14 @@ type decideRequest struct {
 // ceremony again, and signs only if its digest is still the one that the user reviewed.
 func (c *cluster) decide(approve bool) func(context.Context, decideRequest) (any, error) {
 	return func(ctx context.Context, q decideRequest) (any, error) {
-		var after api.Ceremony
+		var updated api.Ceremony
 		_, err := c.inSession(ctx, func(s *cli.Session) error {
 			found, err := ceremonycmd.FindCeremony(ctx, s, q.ID)
 			if err != nil {
 				return err
 			}
 			op := s.Operator()
-			r, err := op.Explain(ctx, found)
+			r, err := op.Explain(ctx, found) // builds the review again
 			if err != nil {
 				return err
 			}
@@ -93,21 +95,25 @@ func (c *cluster) decide(approve bool) func(context.Context, decideRequest) (any
 			}
 
 			if approve {
-				if after, err = op.Approve(ctx, r); err == nil {
-					s.App.Infof("approved ceremony %s: %d of %d", after.ID, len(after.Approvals), after.Needed)
+				if updated, err = op.Approve(ctx, r); err != nil {
+					return err
 				}
-			} else if after, err = op.Deny(ctx, r, q.Reason); err == nil {
-				s.App.Infof("denied ceremony %s", after.ID)
+				s.App.Infof("approved ceremony %s: %d of %d", updated.ID, len(updated.Approvals), updated.Needed)
+				return nil
 			}
-			return err
+			if updated, err = op.Deny(ctx, r, q.Reason); err != nil {
+				return err
+			}
+			s.App.Infof("denied ceremony %s", updated.ID)
+			return nil
 		})
-		return after, err
+		return updated, err
 	}
 }
 
 type replaceRequest struct {
-	Node     string `json:"node"`
-	Replaces string `json:"replaces"`
+	Node     string `json:"node"`     // the node whose device is to be provisioned
+	Replaces string `json:"replaces"` // the lost member that Node replaces, if any
 	Reason   string `json:"reason"`
 }
 
@@ -133,6 +139,8 @@ func (c *cluster) replaceDevice(ctx context.Context, q replaceRequest) (any, err
 			request.Replaces = gone.ID
 		}
 
+		// The target will receive the DKEK. A member can enter the cluster file on a node's report alone, so the
+		// operator must also have accepted the target, that is, verified its node key.
 		if !slices.Contains(s.Members(), target) || slices.Contains(s.TrustStore().UnacceptedMembers(), target) {
 			return cli.WithHint(
 				"compare that key with the one that nodectl cluster status shows on the node itself, and run nodectl cluster accept",
@@ -145,7 +153,7 @@ func (c *cluster) replaceDevice(ctx context.Context, q replaceRequest) (any, err
 	return opened, err
 }
 
-// findMemberByName returns the member that has exactly this name.
+// findMemberByName returns the member that has exactly this name. FindMember alone also matches IDs and prefixes.
 func findMemberByName(ctx context.Context, s *cli.Session, name string) (api.Endpoint, error) {
 	m, err := s.FindMember(ctx, name)
 	if err == nil && m.Name != name {

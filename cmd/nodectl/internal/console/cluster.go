@@ -22,13 +22,14 @@ import (
 // pollTimeout limits the requests that the page polls with, so that it can report promptly that no node responds.
 const pollTimeout = 20 * time.Second
 
-// cluster implements the console's endpoints by calling the nodes with the caller's key.
+// cluster implements the endpoints that the console's web page requests. It calls the nodes with the key of the
+// caller, the user who started the console.
 type cluster struct {
 	app         *cli.App
 	key         crypto.Signer
 	initialFile *client.ClusterFile // the cluster file as it was when the console started
 
-	followers followers
+	followers followers // background goroutines that sign the steps of approved plans
 
 	mu sync.Mutex
 	// shared sends the requests that need no signed approval. Its members come from the cluster file and are never
@@ -167,17 +168,17 @@ func (c *cluster) inSession(ctx context.Context, work func(s *cli.Session) error
 	if err != nil {
 		return nil, err
 	}
-	own, err := c.newClient(file)
+	sessionClient, err := c.newClient(file)
 	if err != nil {
 		return nil, err
 	}
-	defer own.Close()
+	defer sessionClient.Close()
 
 	var stderr strings.Builder
 	app := *c.app
 	app.Streams = cli.Streams{Out: io.Discard, Err: io.MultiWriter(&stderr, c.app.Err)}
 	app.ProgressDelay = 2 * requestTimeout // suppresses progress messages; the page has its own indicator
-	err = work(&cli.Session{Client: own, App: &app, File: file, Signer: c.key})
+	err = work(&cli.Session{Client: sessionClient, App: &app, File: file, Signer: c.key})
 	for line := range strings.Lines(stderr.String()) {
 		notes = append(notes, strings.TrimSpace(line))
 	}
@@ -196,7 +197,8 @@ func (c *cluster) state(ctx context.Context, _ empty) (any, error) {
 		return nil, err
 	}
 	var list api.Devices
-	if c.call(ctx, api.DeviceList, nil, &list) == nil { // fails on a sealed node, which serves only its status
+	// An error is ignored, because a sealed node (one without its PIN, for example) serves only its status.
+	if err := c.call(ctx, api.DeviceList, nil, &list); err == nil {
 		status.Devices = list.Devices
 	}
 	return status, nil
@@ -206,5 +208,6 @@ func (c *cluster) state(ctx context.Context, _ empty) (any, error) {
 // overview page shows those separately, with their buttons.
 func (c *cluster) diagnosis(ctx context.Context, _ empty) (any, error) {
 	causes, err := diagnose.FindCauses(ctx, c.app, c.key)
+	// The copy is never nil, so that an empty result is encoded as [] and not as null.
 	return slices.DeleteFunc(append([]diagnose.Cause{}, causes...), diagnose.Cause.AwaitsApprovals), err
 }

@@ -53,7 +53,7 @@ which other users can read. The console outlives its terminal: --timeout ends it
 				return err
 			}
 			log := service.NewLog(a.Err)
-			a.Err = log // concurrent requests write to a.Err
+			a.Err = log // requests write to a.Err concurrently, and log serialises their writes
 
 			cluster, err := connect(ctx, a)
 			if err != nil {
@@ -91,6 +91,7 @@ func serve(
 	show := func(address string) error {
 		return a.PrintResult(map[string]string{"address": address}, func(w io.Writer) { cli.Row(w, address) })
 	}
+	// Each URL works once. When a browser has used one, the guard passes the next URL to this callback.
 	g := newGuard(listener.Addr().String(), func(next string) {
 		a.Infof("a browser has opened the console; if that was not you, end it now. For another tab:")
 		if err := show(next); err != nil {

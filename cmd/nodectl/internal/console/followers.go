@@ -34,10 +34,11 @@ type follower struct {
 
 	mu     *sync.Mutex // points to followers.mu
 	shown  followerState
-	agreed chan struct{} // closed when the user confirms shown.Question
+	agreed chan struct{} // closed when the user confirms state.Question
 }
 
 // start runs follow in the background, unless the plan already has an active follower or close has been called.
+// The result of follow is the error to display on the console's web page, or nil.
 func (all *followers) start(id string, follow func(context.Context, *follower) *problem) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
@@ -56,7 +57,7 @@ func (all *followers) start(id string, follow func(context.Context, *follower) *
 		all.mu.Lock()
 		defer all.mu.Unlock()
 		f.shown.Active, f.shown.Question = false, ""
-		if ctx.Err() == nil {
+		if ctx.Err() == nil { // being stopped is not a failure
 			f.shown.Failure = failure
 		}
 	})
@@ -102,7 +103,7 @@ func (all *followers) agree(id, question string) error {
 	return nil
 }
 
-// confirm publishes a prompt to the page and blocks until the user agrees or ctx is done.
+// prompt publishes a question to the page and blocks until the user agrees or ctx is done.
 func (f *follower) confirm(ctx context.Context, q operator.Question) error {
 	agreed := make(chan struct{})
 	f.mu.Lock()
@@ -117,6 +118,7 @@ func (f *follower) confirm(ctx context.Context, q operator.Question) error {
 }
 
 // recordEvent adds a note or warning to the follower's state. It ignores duplicates and other kinds of event.
+// It retains only the last maxNotes texts.
 func (f *follower) recordEvent(e operator.Event) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -104,13 +104,14 @@ type endpoint func(ctx context.Context, body io.Reader) (any, error)
 
 // jsonEndpoint returns an endpoint that decodes a JSON request and passes it to handle. It rejects unknown fields
 // and trailing data.
-func jsonEndpoint[Request, Answer any](handle func(context.Context, Request) (Answer, error)) endpoint {
+func jsonEndpoint[Request, Response any](handle func(context.Context, Request) (Response, error)) endpoint {
 	return func(ctx context.Context, body io.Reader) (any, error) {
 		var request Request
 		decoder := json.NewDecoder(body)
 		decoder.DisallowUnknownFields()
 		err := decoder.Decode(&request)
-		if _, end := decoder.Token(); err == nil && end != io.EOF {
+		_, trailingErr := decoder.Token() // io.EOF if nothing follows the request
+		if err == nil && trailingErr != io.EOF {
 			err = errors.New("more follows its end")
 		}
 		if err != nil {
@@ -140,13 +141,14 @@ func newErrorResponse(err error, hint func(error) string) errorResponse {
 	return r
 }
 
-// newProblem formats err for the page. It returns nil if err is nil.
+// newProblem formats err for the page, with the advice that hint returns for it. It returns nil if err is nil.
 func newProblem(err error, hint func(error) string) *problem {
 	if err == nil {
 		return nil
 	}
 	p := &problem{Message: api.OneLine(api.Plain(err.Error()))}
 	// The default hint for a usage error refers to the command's help, which does not apply to a web form.
+	// A hints.Error carries a specific hint, which does apply.
 	if !errors.As(err, new(*cli.UsageError)) || errors.As(err, new(*hints.Error)) {
 		p.Hint = api.OneLine(hint(err))
 	}
@@ -173,7 +175,7 @@ func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) 
 			reply(w, http.StatusMethodNotAllowed, problem{Message: "only POST is answered here"})
 		case r.Header.Get("Origin") != g.origin():
 			reply(w, http.StatusForbidden, problem{"the request is not from the console's page", reopenHint})
-		case name == "enter":
+		case name == "enter": // a new tab presents the ticket; every other request presents a token
 			if token, ok := g.exchange(secret); ok {
 				reply(w, http.StatusOK, map[string]string{"token": token})
 				return

@@ -33,24 +33,24 @@ type keyView struct {
 }
 
 func newKeyView(k api.Key) keyView {
-	shown := keyView{Key: k, States: keycmd.FormatVersionStates(k)}
+	view := keyView{Key: k, States: keycmd.FormatVersionStates(k)}
 	if k.Rule != nil {
-		shown.RuleText = keycmd.FormatRule(k.Rule)
+		view.RuleText = keycmd.FormatRule(k.Rule)
 	}
 	for _, v := range k.Versions {
-		shown.VersionTexts = append(shown.VersionTexts, describe.VersionState(v))
+		view.VersionTexts = append(view.VersionTexts, describe.VersionState(v))
 		if len(v.Public) > 0 && !v.Gone() {
-			shown.PublicPEM, shown.PublicOf =
-				string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: v.Public})), v.Number
+			view.PublicPEM = string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: v.Public}))
+			view.PublicOf = v.Number
 		}
 	}
-	return shown
+	return view
 }
 
 type keysRequest struct {
 	Prefix string `json:"prefix"`
 	Label  string `json:"label"`
-	After  string `json:"after"`
+	After  string `json:"after"` // pagination cursor: the value of "next" in the previous response
 }
 
 func (c *cluster) keys(ctx context.Context, q keysRequest) (any, error) {
@@ -108,6 +108,7 @@ func (c *cluster) lastUses(ctx context.Context, q api.KeyRequest) (any, error) {
 	return keycmd.NewLastUseReport(q.Key, uses, err), nil
 }
 
+// changeKey returns the handler for a route whose only argument is a key, such as the route that rotates it.
 func (c *cluster) changeKey(route string) func(context.Context, api.KeyRequest) (any, error) {
 	return func(ctx context.Context, q api.KeyRequest) (any, error) { return c.callKeyRoute(ctx, route, q.Key, q) }
 }
@@ -133,20 +134,23 @@ func (c *cluster) createKey(ctx context.Context, q createRequest) (any, error) {
 
 // previewDeletion returns the policy's deletion delay and two warnings about what would be lost: one for a deletion
 // with that delay, and one for an immediate deletion.
+// The delay is the period during which a deletion can still be cancelled.
 func (c *cluster) previewDeletion(ctx context.Context, q api.KeyRequest) (any, error) {
 	var policy api.Policy
-	readCtx, staleErr := retry.TrackStaleReads(ctx) // a stale policy may have a shorter delay
+	// Reject a stale read, because an outdated policy may have a shorter delay.
+	readCtx, checkStale := retry.TrackStaleReads(ctx)
 	callErr := c.call(readCtx, api.PolicyShow, nil, &policy)
-	if err := cmp.Or(callErr, staleErr()); err != nil {
+	if err := cmp.Or(callErr, checkStale()); err != nil {
 		return nil, err
 	}
 	effect := keycmd.DescribeDeletionEffect(ctx, c.call, q.Key)
 	if effect != "" {
 		effect = ". " + effect
 	}
+	tooShortToCancel := policy.DeleteAfterSeconds < 60
 	return map[string]any{
 		"after_seconds": policy.DeleteAfterSeconds,
-		"loss":          keycmd.DeletionWarning(q.Key, policy.DeleteAfterSeconds < 60) + effect,
+		"loss":          keycmd.DeletionWarning(q.Key, tooShortToCancel) + effect,
 		"loss_at_once":  keycmd.DeletionWarning(q.Key, true) + effect,
 	}, nil
 }

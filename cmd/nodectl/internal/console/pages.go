@@ -70,22 +70,22 @@ type listedClient struct {
 	api.Client
 	AddedBy   string      `json:"added_by,omitempty"`
 	GrantedBy string      `json:"granted_by,omitempty"` // empty if equal to AddedBy
-	Binding   [][2]string `json:"binding,omitempty"`
+	Binding   [][2]string `json:"binding,omitempty"`    // the login's settings, as pairs of label and value
 }
 
 func (c *cluster) clients(ctx context.Context, _ empty) (any, error) {
 	var list api.Clients
 	err := c.call(ctx, api.ClientList, nil, &list)
 	clients := []listedClient{}
-	for _, one := range list.Clients {
-		shown := listedClient{Client: one, Binding: describe.Login(one.Login)}
-		if one.Added != nil {
-			shown.AddedBy = one.Added.String()
+	for _, client := range list.Clients {
+		row := listedClient{Client: client, Binding: describe.Login(client.Login)}
+		if client.Added != nil {
+			row.AddedBy = client.Added.String()
 		}
-		if one.Granted != nil && one.Granted.String() != shown.AddedBy {
-			shown.GrantedBy = one.Granted.String()
+		if client.Granted != nil && client.Granted.String() != row.AddedBy {
+			row.GrantedBy = client.Granted.String()
 		}
-		clients = append(clients, shown)
+		clients = append(clients, row)
 	}
 	return clients, err
 }
@@ -123,7 +123,7 @@ type auditRequest struct {
 	Kind   string `json:"kind"`
 	Since  string `json:"since"`
 	Until  string `json:"until"`
-	Before uint64 `json:"before"`
+	Before uint64 `json:"before"` // if not 0, selects the records with a lower sequence number
 }
 
 // auditRecordView is an audit record whose detail is split into a text and a list of facts for display.
@@ -134,6 +134,7 @@ type auditRecordView struct {
 	Facts []api.AuditFact `json:"facts"`
 }
 
+// audit returns one page of the matching audit records, newest first.
 func (c *cluster) audit(ctx context.Context, q auditRequest) (any, error) {
 	query := api.AuditQuery{Newest: true, Limit: auditPageSize, Before: q.Before,
 		Actor: q.Actor, Key: q.Key, Kind: q.Kind, Since: q.Since, Until: q.Until}
@@ -142,8 +143,8 @@ func (c *cluster) audit(ctx context.Context, q auditRequest) (any, error) {
 	records := []auditRecordView{}
 	for _, r := range page.Records {
 		text, facts := r.Subject()
-		records = append(records,
-			auditRecordView{r, cmp.Or(r.ActorName, words.ShortID(r.Actor), "node "+c.memberName(r.Node)), text, facts})
+		actor := cmp.Or(r.ActorName, words.ShortID(r.Actor), "node "+c.memberName(r.Node))
+		records = append(records, auditRecordView{AuditRecord: r, Who: actor, Text: text, Facts: facts})
 	}
 	return map[string]any{"records": records, "next": page.Next, "missing": page.Missing}, err
 }

@@ -11,6 +11,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+// This file contains the endpoints for plans. An approver reviews a plan once, but its steps still need signatures.
+// The approver's program therefore "follows" the plan: it signs each step that becomes due, and reports its
+// progress to the nodes. The console does this in a background goroutine, called a follower.
+
+// planRequest is the request of every endpoint that acts on one plan.
 type planRequest struct {
 	ID       string `json:"id"`       // the full ID, which is the digest of the plan that the page displayed
 	Reason   string `json:"reason"`   // used only for a cancellation
@@ -37,9 +42,9 @@ func (c *cluster) plans(ctx context.Context, _ empty) (any, error) {
 	_, err := c.inSession(ctx, func(s *cli.Session) error {
 		plans, err := s.Operator().Plans(ctx)
 		for _, p := range plans {
-			shown := c.newPlanView(p)
-			shown.Steps, shown.Summary = nil, nil
-			list = append(list, shown)
+			view := c.newPlanView(p)
+			view.Steps, view.Summary = nil, nil
+			list = append(list, view)
 		}
 		return err
 	})
@@ -51,22 +56,23 @@ func (c *cluster) plans(ctx context.Context, _ empty) (any, error) {
 func (c *cluster) waitingPlans(ctx context.Context, _ empty) (any, error) {
 	ctx, cancel := context.WithTimeout(ctx, pollTimeout)
 	defer cancel()
-	own, err := trust.SignerFingerprint(c.key)
+	callerFingerprint, err := trust.SignerFingerprint(c.key)
 	if err != nil {
 		return nil, err
 	}
 
-	const recent = 15 // seconds; a program that follows a plan reports every second
-	follows := func(r api.PlanReport) bool { return r.State == api.PlanRunning && r.AgeSeconds <= recent }
-	decided := func(r api.PlanReport) bool {
-		return r.Fingerprint == own && (follows(r) || r.State == api.PlanDone || r.State == api.PlanCancelled)
+	const maxAgeSeconds = 15 // a program that follows a plan reports every second
+	isFollowing := func(r api.PlanReport) bool { return r.State == api.PlanRunning && r.AgeSeconds <= maxAgeSeconds }
+	callerDecided := func(r api.PlanReport) bool {
+		finished := r.State == api.PlanDone || r.State == api.PlanCancelled
+		return r.Fingerprint == callerFingerprint && (isFollowing(r) || finished)
 	}
 
 	var posted api.PostedPlans
 	err = c.call(ctx, api.PlanList, nil, &posted)
 	ids := []string{}
 	for _, p := range posted.Plans {
-		undecided := slices.ContainsFunc(p.Reports, follows) && !slices.ContainsFunc(p.Reports, decided)
+		undecided := slices.ContainsFunc(p.Reports, isFollowing) && !slices.ContainsFunc(p.Reports, callerDecided)
 		if undecided || c.followers.state(p.ID).Question != "" {
 			ids = append(ids, p.ID)
 		}
@@ -76,7 +82,7 @@ func (c *cluster) waitingPlans(ctx context.Context, _ empty) (any, error) {
 
 // withPlan calls work on the plan that has exactly this ID, and returns the plan's view.
 func (c *cluster) withPlan(ctx context.Context, id string, work func(*cli.Session, *operator.Plan) error) (
-	shown planView, err error,
+	view planView, err error,
 ) {
 	_, err = c.inSession(ctx, func(s *cli.Session) error {
 		p, err := s.Operator().ReviewPlan(ctx, id)
@@ -87,10 +93,10 @@ func (c *cluster) withPlan(ctx context.Context, id string, work func(*cli.Sessio
 			return cli.UsageErrorf("give the whole ID of the plan")
 		}
 		err = work(s, p)
-		shown = c.newPlanView(p)
+		view = c.newPlanView(p)
 		return err
 	})
-	return shown, err
+	return view, err
 }
 
 func (c *cluster) reviewPlan(ctx context.Context, q planRequest) (any, error) {
@@ -99,18 +105,20 @@ func (c *cluster) reviewPlan(ctx context.Context, q planRequest) (any, error) {
 
 // approvePlan approves a plan and follows it in the background. It also resumes a plan that is already approved.
 func (c *cluster) approvePlan(ctx context.Context, q planRequest) (any, error) {
-	shown, err := c.withPlan(ctx, q.ID, func(s *cli.Session, p *operator.Plan) error {
+	view, err := c.withPlan(ctx, q.ID, func(s *cli.Session, p *operator.Plan) error {
 		if p.Mine {
 			return cli.UsageErrorf("you are the author of this plan: to resume it, give the command that made it again")
 		}
 		return s.Operator().ApprovePlan(ctx, p)
 	})
-	if err == nil {
-		c.followers.start(q.ID, func(ctx context.Context, f *follower) *problem {
-			return newProblem(c.followPlan(ctx, f, shown.Plan), c.app.HintFor)
-		})
+	if err != nil {
+		return empty{}, err
 	}
-	return empty{}, err
+	c.followers.start(q.ID, func(ctx context.Context, f *follower) *problem {
+		err := c.followPlan(ctx, f, view.Plan)
+		return newProblem(err, c.app.HintFor)
+	})
+	return empty{}, nil
 }
 
 // followPlan signs the steps of p as they become due. Events go to the terminal and to f, and prompts go to f.
@@ -127,6 +135,7 @@ func (c *cluster) followPlan(ctx context.Context, f *follower, p *operator.Plan)
 	return err
 }
 
+// confirmPlanPrompt passes the user's confirmation to the follower that is waiting for it.
 func (c *cluster) answerPlan(_ context.Context, q planRequest) (any, error) {
 	return empty{}, c.followers.agree(q.ID, q.Question)
 }
@@ -140,10 +149,10 @@ func (c *cluster) stopPlan(_ context.Context, q planRequest) (any, error) {
 func (c *cluster) cancelPlan(ctx context.Context, q planRequest) (any, error) {
 	c.followers.stop(q.ID) // stop signing even if no node responds
 	return c.withPlan(ctx, q.ID, func(s *cli.Session, p *operator.Plan) error {
-		err := s.Operator().CancelPlan(ctx, p, q.Reason)
-		if err == nil {
-			s.App.Infof("cancelled plan %s", p.ID)
+		if err := s.Operator().CancelPlan(ctx, p, q.Reason); err != nil {
+			return err
 		}
-		return err
+		s.App.Infof("cancelled plan %s", p.ID)
+		return nil
 	})
 }

@@ -32,7 +32,8 @@ func (c *cluster) previewRevocation(ctx context.Context, q revokeRequest) (map[s
 		warnings = append(approverLossWarnings(list.Rules, q.Fingerprint),
 			describe.RestrictedKeyWarnings(ctx, s.Client, q.Name, q.Fingerprint)...)
 		var policy api.Policy
-		if err = s.Call(ctx, api.PolicyShow, nil, &policy); describe.HasDualControl(policy) {
+		err = s.Call(ctx, api.PolicyShow, nil, &policy)
+		if describe.HasDualControl(policy) {
 			warnings = append(warnings,
 				"dual control is on: revoking needs no approval, but adding the client again does")
 		}
@@ -45,14 +46,15 @@ func (c *cluster) previewRevocation(ctx context.Context, q revokeRequest) (map[s
 // [describe.ApproverRemovalWarnings] cannot be used here, because it is correct only after the removal.
 func approverLossWarnings(rules []api.KeyRule, fingerprint string) (warnings []string) {
 	for _, rule := range rules {
-		counts := func(o api.OperatorKey) bool {
+		// rule.Former names those of rule.Approvers who have already been removed or have expired.
+		losesApproval := func(o api.OperatorKey) bool {
 			return o.Fingerprint == fingerprint && !slices.Contains(rule.Former, o.Name)
 		}
-		if !slices.ContainsFunc(rule.Approvers, counts) {
+		if !slices.ContainsFunc(rule.Approvers, losesApproval) {
 			continue
 		}
 		effect := "it loses this approver"
-		if len(rule.Approvers)-len(rule.Former) <= rule.Approvals {
+		if remaining := len(rule.Approvers) - len(rule.Former) - 1; remaining < rule.Approvals {
 			effect = "without this approver, the key can neither be used nor get another rule"
 		}
 		warnings = append(warnings,

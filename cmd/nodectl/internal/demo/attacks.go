@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
@@ -13,6 +14,10 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
 )
+
+// This file contains the last chapters of the demo. Each tries an attack on the demo's own cluster, and returns an
+// error unless the attack fails. Alice is the cluster's operator, and Mallory is the attacker. A node's seal secret
+// is the key under which the node encrypts its secrets on disk.
 
 // readShareFile returns the current sharing and the encrypted content of n's share file for it.
 func (d *Demo) readShareFile(n *demoNode) (*fsm.SharingRow, []byte, error) {
@@ -45,35 +50,30 @@ func openShare(ctx context.Context, n *demoNode, proven *fsm.SharingRow, content
 }
 
 // combineTooFewShares shows that one share fewer than the threshold does not yield the DKEK.
-// Each holder in a quorum computes a partial from its share, and the DKEK is the XOR of all the partials.
+// The DKEK is the XOR of the partials that a threshold of holders compute from their shares.
 func (d *Demo) combineTooFewShares(ctx context.Context) error {
 	proven, _, err := d.readShareFile(d.nodes[0])
 	if err != nil {
 		return err
 	}
 	sharing := proven.Sharing()
-	quorum := dkek.ProofQuorums(&proven.Plan)[0]
+	holders := dkek.ProofQuorums(&proven.Plan)[0] // any set of a threshold of holders would do
+	tooFew := len(holders) - 1
 	var partials []*dkek.Secret
 	for _, n := range d.nodes {
-		at := -1
-		for i, id := range quorum {
-			if id == n.ID() {
-				at = i
-			}
-		}
-		if at < 0 || len(partials) == len(quorum)-1 {
+		if !slices.Contains(holders, n.ID()) || len(partials) == tooFew {
 			continue
 		}
 		_, content, err := d.readShareFile(n)
 		if err != nil {
 			return err
 		}
-		bundle, err := openShare(ctx, n, proven, content)
+		share, err := openShare(ctx, n, proven, content)
 		if err != nil {
 			return err
 		}
-		partial, err := dkek.ComputePartial(&sharing, quorum, bundle)
-		bundle.Wipe()
+		partial, err := dkek.ComputePartial(&sharing, holders, share)
+		share.Wipe()
 		if err != nil {
 			return err
 		}
@@ -111,7 +111,8 @@ func (d *Demo) tamperWithShare(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	content[len(content)-40] ^= 1
+	const offsetFromEnd = 40 // within the encrypted share, just before the file's 32-byte checksum
+	content[len(content)-offsetFromEnd] ^= 1
 	_, err = openShare(ctx, n, proven, content)
 	var bad *dkek.ShareError
 	if !errors.As(err, &bad) {
@@ -152,7 +153,7 @@ func (d *Demo) forgeApproval(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	opened, err := callWithRetry(ctx, d, leader.OpenDrill, node.CeremonyOptions{Purpose: "mischief", Node: leader.ID()})
+	drill, err := callWithRetry(ctx, d, leader.OpenDrill, node.CeremonyOptions{Purpose: "mischief", Node: leader.ID()})
 	if err != nil {
 		return err
 	}
@@ -160,12 +161,12 @@ func (d *Demo) forgeApproval(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	signature, err := fsm.SignMessage(key, fsm.DomainApproval, opened.Open)
+	signature, err := fsm.SignMessage(key, fsm.DomainApproval, drill.Open) // Open is the ceremony request
 	if err != nil {
 		return err
 	}
 	approveAs := func(who fsm.Operator) error {
-		return leader.Approve(ctx, opened.ID, fsm.Approval{Operator: who.Fingerprint(), Signature: signature})
+		return leader.Approve(ctx, drill.ID, fsm.Approval{Operator: who.Fingerprint(), Signature: signature})
 	}
 	before := d.countReleases()
 	if err := approveAs(mallory); !errors.Is(err, fsm.NotAllowed) {

@@ -28,7 +28,7 @@ const demoReaders = 8
 // demoCards provides emulated SmartCard-HSMs in the virtual readers of a private PC/SC (smart card) service.
 type demoCards struct {
 	dir     string
-	rig     *pcsctest.Rig
+	rig     *pcsctest.Rig       // the PC/SC service and its readers
 	cards   []*applet.Card      // one in each reader
 	unplugs map[string][]func() // functions that unplug a node's cards, by node name
 }
@@ -46,6 +46,7 @@ func newDemoCards(_ context.Context, dir string) (demoDevices, error) {
 
 func (*demoCards) keyTypes() []hsm.KeyType { return hardwareTypes }
 
+// insert plugs in and enrols a node's card, and plugs in its scratch card.
 func (c *demoCards) insert(ctx context.Context, n *demoNode) (uris deviceURIs, err error) {
 	if uris.device, err = c.plug(ctx, n, "card"); err != nil {
 		return uris, err
@@ -58,22 +59,22 @@ func (c *demoCards) insert(ctx context.Context, n *demoNode) (uris deviceURIs, e
 }
 
 // plug inserts a blank card into the next reader, writes random PINs for it to files, and returns its URI.
-func (c *demoCards) plug(ctx context.Context, n *demoNode, what string) (uri string, err error) {
-	dir := filepath.Join(c.dir, n.name+"-"+what)
+func (c *demoCards) plug(ctx context.Context, n *demoNode, role string) (uri string, err error) {
+	dir := filepath.Join(c.dir, n.name+"-"+role)
 	card, err := applet.Open(applet.Options{Dir: dir})
 	if err != nil {
 		return "", err
 	}
-	pull, err := c.rig.Plug(context.WithoutCancel(ctx), len(c.cards), card)
+	unplug, err := c.rig.Plug(context.WithoutCancel(ctx), len(c.cards), card)
 	if err != nil {
 		return "", errors.Join(err, card.Close())
 	}
 	c.cards = append(c.cards, card)
-	c.unplugs[n.name] = append(c.unplugs[n.name], pull)
+	c.unplugs[n.name] = append(c.unplugs[n.name], unplug)
 	if err := waitForCard(ctx, card.Serial()); err != nil {
 		return "", err
 	}
-	for file, digits := range map[string]int{"pin": 12, "so-pin": 16} {
+	for file, digits := range map[string]int{"pin": pinDigits, "so-pin": soPINDigits} {
 		if err := writePIN(filepath.Join(dir, file), digits); err != nil {
 			return "", err
 		}
@@ -82,9 +83,9 @@ func (c *demoCards) plug(ctx context.Context, n *demoNode, what string) (uri str
 		card.Serial(), filepath.Join(dir, "pin"), filepath.Join(dir, "so-pin")), nil
 }
 
-// enrol tests which key types a card can restore, using a throwaway DKEK, and writes the results to the file record.
+// enrol tests which key types a card can restore, using a throwaway DKEK, and writes the results to recordPath.
 // It returns uri with a reference to that file. A ceremony later initialises the card again.
-func (c *demoCards) enrol(ctx context.Context, uri, record string) (string, error) {
+func (c *demoCards) enrol(ctx context.Context, uri, recordPath string) (string, error) {
 	token, err := drivers.OpenToEnrol(ctx, uri, nil)
 	if err != nil {
 		return "", err
@@ -100,6 +101,8 @@ func (c *demoCards) enrol(ctx context.Context, uri, record string) (string, erro
 		return "", err
 	}
 	defer soPIN.Wipe()
+
+	// Load the throwaway DKEK, which consists of one random share.
 	if err := token.Initialise(ctx, hsm.InitOptions{PIN: pin, SOPIN: soPIN, Shares: 1}); err != nil {
 		return "", err
 	}
@@ -111,6 +114,7 @@ func (c *demoCards) enrol(ctx context.Context, uri, record string) (string, erro
 	if _, err := token.ImportShare(ctx, share); err != nil {
 		return "", err
 	}
+
 	results, err := enrol.Probe(ctx, token, c.keyTypes(), nil)
 	if err != nil {
 		return "", err
@@ -119,7 +123,8 @@ func (c *demoCards) enrol(ctx context.Context, uri, record string) (string, erro
 	if err != nil {
 		return "", err
 	}
-	return uri + "&enrolment=" + record, enrol.NewRecord(info, time.Now(), results).Write(record)
+	err = enrol.NewRecord(info, time.Now(), results).Write(recordPath)
+	return uri + "&enrolment=" + recordPath, err
 }
 
 // waitForCard waits until the PC/SC service, which polls twice a second, has detected the card.
@@ -140,17 +145,17 @@ func waitForCard(ctx context.Context, serial string) error {
 
 // destroy unplugs a node's cards. Their files are deleted later, with the demo's directory.
 func (c *demoCards) destroy(n *demoNode) error {
-	for _, pull := range c.unplugs[n.name] {
-		pull()
+	for _, unplug := range c.unplugs[n.name] {
+		unplug()
 	}
 	delete(c.unplugs, n.name)
 	return nil
 }
 
 func (c *demoCards) close() error {
-	for _, pulls := range c.unplugs {
-		for _, pull := range pulls {
-			pull()
+	for _, unplugs := range c.unplugs {
+		for _, unplug := range unplugs {
+			unplug()
 		}
 	}
 	err := c.rig.Close()

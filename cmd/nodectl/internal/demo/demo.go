@@ -73,17 +73,17 @@ the same build and Debian's softhsm2.`,
 	return c
 }
 
-// Demo is one run of the demo.
+// Demo is one run of the demo. It holds the state that each chapter leaves for the following ones.
 type Demo struct {
 	App     *cli.App
 	dir     string
 	started time.Time
-	chapter int
+	chapter int // number of the current chapter, starting at 1
 	devices demoDevices
 	nodes   []*demoNode
 	keys    []demoKey
 
-	alice        fsm.Operator
+	alice        fsm.Operator       // the cluster's only operator
 	operator     *operator.Operator // acts as Alice
 	firstSharing *fsm.SharingRow    // the sharing of the first three nodes
 	provision    api.Ceremony       // the ceremony that provisions the replacement node's device
@@ -93,7 +93,7 @@ type Demo struct {
 func (d *Demo) run(ctx context.Context) error {
 	chapters := []struct {
 		title string
-		tell  func(context.Context) error
+		run   func(context.Context) error
 	}{
 		{"three nodes meet", d.formCluster},
 		{"the DKEK is dealt", d.createDKEK},
@@ -111,7 +111,7 @@ func (d *Demo) run(ctx context.Context) error {
 	for i, chapter := range chapters {
 		d.chapter = i + 1
 		fmt.Fprintf(d.App.Out, "\n%d of %d: %s\n", d.chapter, len(chapters), chapter.title)
-		if err := chapter.tell(ctx); err != nil {
+		if err := chapter.run(ctx); err != nil {
 			return cli.WithHint("this is a bug: please report it with the whole output",
 				fmt.Errorf("demo: %s: %w", chapter.title, err))
 		}

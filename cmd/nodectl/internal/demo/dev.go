@@ -38,12 +38,18 @@ type devCluster struct {
 	tokens   *SoftHSM // nil unless the cluster uses SoftHSM2
 }
 
+// devOptions holds the flags of "nodectl dev".
+type devOptions struct {
+	dir          string
+	nodeCount    int
+	nodeCountSet bool // the user specified --nodes, so an existing cluster must have nodeCount nodes
+	deviceKinds  []string
+	transit      bool
+}
+
 // DevCommand returns the command "nodectl dev".
 func DevCommand(a *cli.App) *cobra.Command {
-	var dir string
-	var count int
-	var kinds []string
-	var transit bool
+	var opts devOptions
 	c := &cobra.Command{
 		Use: "dev --dir D", Short: "run a cluster for development: separate processes on loopback", Args: cobra.NoArgs,
 		Long: `Runs a cluster of separate node processes on loopback until it is interrupted,
@@ -79,54 +85,57 @@ here. nodectl cluster status warns of this.`,
   . /tmp/custodians/env && nodectl cluster status
   nodectl dev --dir /tmp/mixed --device soft,pkcs11`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			if dir == "" {
+			if opts.dir == "" {
 				return cli.UsageErrorf("dev wants --dir D, a folder for everything")
 			}
-			if count < 1 || count > maxNodes {
+			if opts.nodeCount < 1 || opts.nodeCount > maxNodes {
 				return cli.UsageErrorf("--nodes is 1 to %d", maxNodes)
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if len(kinds) == 0 {
+			if len(opts.deviceKinds) == 0 {
 				return cli.UsageErrorf("--device must be soft or pkcs11")
 			}
-			for _, kind := range kinds {
+			for _, kind := range opts.deviceKinds {
 				if kind != "soft" && kind != pkcs11.Kind {
 					return cli.UsageErrorf("device %.40q: want soft or pkcs11", kind)
 				}
 			}
-			return runDev(ctx, a, dir, count, c.Flags().Changed("nodes"), kinds, transit)
+			opts.nodeCountSet = c.Flags().Changed("nodes")
+			return runDev(ctx, a, opts)
 		},
 	}
-	c.Flags().StringVar(&dir, "dir", "", "`FOLDER` for everything")
-	c.Flags().IntVar(&count, "nodes", defaultNodes, "`NUMBER` of nodes")
-	c.Flags().StringSliceVar(&kinds, "device", []string{"soft"},
+	c.Flags().StringVar(&opts.dir, "dir", "", "`FOLDER` for everything")
+	c.Flags().IntVar(&opts.nodeCount, "nodes", defaultNodes, "`NUMBER` of nodes")
+	c.Flags().StringSliceVar(&opts.deviceKinds, "device", []string{"soft"},
 		"`KINDS` of devices that new nodes get, in turn: soft, pkcs11 (SoftHSM2)")
-	c.Flags().BoolVar(&transit, "transit", false, "open the Transit ports, and write D/transit.env with a token")
+	c.Flags().BoolVar(&opts.transit, "transit", false, "open the Transit ports, and write D/transit.env with a token")
 	return c
 }
 
-// runDev creates or resumes the cluster in dir, and runs it until ctx is done.
-// countSet is true if the user specified --nodes, in which case an existing cluster must have count nodes.
-func runDev(ctx context.Context, a *cli.App, dir string, count int, countSet bool, kinds []string, transit bool) error {
-	// Linux sends a child its parent-death signal when the thread that started it exits. See ChildAttributes.
+// runDev creates or resumes the cluster in opts.dir, and runs it until ctx is done.
+func runDev(ctx context.Context, a *cli.App, opts devOptions) error {
+	// On Linux, a node receives SIGTERM when the thread that started it exits (see ChildAttributes),
+	// so this thread must live as long as the cluster.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	service.IgnoreHUPAndPIPE()
 	unix.Umask(0o077)
-	d, release, err := prepareDev(ctx, a, dir, count, countSet, kinds)
+	d, unlock, err := prepareDev(ctx, a, opts)
 	if err != nil {
 		return err
 	}
-	defer release()
+	defer unlock()
 	defer d.stop()
 
-	// Once Transit has been enabled, it stays enabled in later runs.
-	if transit = transit || !cli.IsMissingOrEmpty(d.transitFile("ca.pem")); transit {
+	// Transit stays enabled if an earlier run has created its CA certificate.
+	transit := opts.transit || !cli.IsMissingOrEmpty(d.transitFile("ca.pem"))
+	if transit {
 		if err := d.configureTransit(ctx); err != nil {
 			return err
 		}
 	}
+
 	for _, n := range d.nodes {
 		if err := n.start(ctx, d.program); err != nil {
 			return err
@@ -140,6 +149,7 @@ func runDev(ctx context.Context, a *cli.App, dir string, count int, countSet boo
 	if err := d.bootstrap(ctx); err != nil {
 		return err
 	}
+
 	if err := d.writeEnv(); err != nil {
 		return err
 	}
@@ -154,19 +164,17 @@ func runDev(ctx context.Context, a *cli.App, dir string, count int, countSet boo
 	return nil
 }
 
-// prepareDev locks dir against a second "nodectl dev", and creates or loads the cluster's files.
+// prepareDev locks opts.dir against a second "nodectl dev", and creates or loads the cluster's files.
 // The returned function releases the lock.
-func prepareDev(
-	ctx context.Context, a *cli.App, dir string, count int, countSet bool, kinds []string,
-) (*devCluster, func(), error) {
-	dir, err := filepath.Abs(dir)
+func prepareDev(ctx context.Context, a *cli.App, opts devOptions) (*devCluster, func(), error) {
+	dir, err := filepath.Abs(opts.dir)
 	if err != nil {
 		return nil, nil, err
 	}
 	if err := os.MkdirAll(filepath.Join(dir, "seal"), 0o700); err != nil {
 		return nil, nil, err
 	}
-	lock, err := cli.LockFile(ctx, filepath.Join(dir, "lock"), 0)
+	lock, err := cli.LockFile(ctx, filepath.Join(dir, "lock"), 0) // do not wait for the lock
 	if errors.Is(err, cli.ErrLocked) {
 		return nil, nil, cli.WithHint("stop the other one, or take another folder",
 			fmt.Errorf("%s is in use by another nodectl dev", dir))
@@ -176,10 +184,9 @@ func prepareDev(
 	}
 	d := &devCluster{
 		app: a, dir: dir, operator: filepath.Join(dir, "operator.pem"),
-		cluster: filepath.Join(dir, "cluster.json"), kinds: kinds,
+		cluster: filepath.Join(dir, "cluster.json"), kinds: opts.deviceKinds,
 	}
-	err = d.prepare(ctx, count, countSet)
-	if err != nil {
+	if err := d.prepare(ctx, opts); err != nil {
 		lock.Close()
 		return nil, nil, err
 	}
@@ -187,7 +194,8 @@ func prepareDev(
 }
 
 // prepare creates the operator's key if it is missing, and creates or loads the configuration of each node.
-func (d *devCluster) prepare(ctx context.Context, count int, countSet bool) (err error) {
+// If the cluster's directory has been moved or copied, it updates the paths in those configurations.
+func (d *devCluster) prepare(ctx context.Context, opts devOptions) (err error) {
 	if d.program, err = os.Executable(); err != nil {
 		return err
 	}
@@ -195,18 +203,21 @@ func (d *devCluster) prepare(ctx context.Context, count int, countSet bool) (err
 	if err != nil {
 		return err
 	}
-	if len(configs) > 0 && countSet && len(configs) != count {
-		return cli.WithHint("leave out --nodes to resume it, or take another folder",
-			cli.UsageErrorf("%s holds a cluster of %s, not %d", d.dir, words.Count(len(configs), "node"), count))
+	count := opts.nodeCount
+	if existing := len(configs); existing > 0 {
+		if opts.nodeCountSet && existing != count {
+			return cli.WithHint("leave out --nodes to resume it, or take another folder",
+				cli.UsageErrorf("%s holds a cluster of %s, not %d", d.dir, words.Count(existing, "node"), count))
+		}
+		count = existing
 	}
-	if len(configs) > 0 {
-		count = len(configs)
-	}
+
 	if _, err := os.Stat(d.operator); errors.Is(err, os.ErrNotExist) {
-		if _, err := d.call("", "operator", "new", "--out", d.operator, "--name", "developer"); err != nil {
+		if _, err := d.call("operator", "new", "--out", d.operator, "--name", "developer"); err != nil {
 			return err
 		}
 	}
+
 	ports, err := FreePorts(count)
 	if err != nil {
 		return err
@@ -259,9 +270,9 @@ func (d *devCluster) writeEnv() error {
 
 // reportExits prints a message whenever a child process exits. It returns when ctx is done.
 func (d *devCluster) reportExits(ctx context.Context) {
-	ended := make(chan *devNode)
+	exits := make(chan *devNode)
 	for _, n := range d.nodes {
-		if n.done == nil {
+		if !n.isChild() {
 			continue
 		}
 		go func() {
@@ -271,7 +282,7 @@ func (d *devCluster) reportExits(ctx context.Context) {
 				return
 			}
 			select {
-			case ended <- n:
+			case exits <- n:
 			case <-ctx.Done():
 			}
 		}()
@@ -280,7 +291,7 @@ func (d *devCluster) reportExits(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case n := <-ended:
+		case n := <-exits:
 			d.app.Infof("%s has ended (%v): nodectl run --config %s starts it again",
 				n.name, cmp.Or[any](n.err, "exit status 0"), n.config)
 		}
@@ -299,7 +310,7 @@ func (d *devCluster) stop() {
 	ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
 	defer cancel()
 	for _, n := range d.nodes {
-		if n.done == nil {
+		if !n.isChild() {
 			continue
 		}
 		select {

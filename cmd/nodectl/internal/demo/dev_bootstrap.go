@@ -20,36 +20,46 @@ import (
 // during it, and the next one starts from the beginning.
 const maxDealAttempts = 3
 
-// call runs a nodectl command in this process as the cluster's operator, against any node.
-// It passes in as the standard input, and returns the standard output.
-func (d *devCluster) call(in string, args ...string) (string, error) {
-	return d.callAt("", in, args...)
+// anyNode leaves the choice of a node to the callee, and noInput is an empty standard input.
+const anyNode, noInput = "", ""
+
+// nodectl runs a nodectl command in this process as the cluster's operator, against any node.
+// It returns the command's standard output.
+func (d *devCluster) call(args ...string) (string, error) {
+	return d.callAt(anyNode, noInput, args...)
 }
 
-// callAt is like call, but connects to addr unless that is empty.
-func (d *devCluster) callAt(addr, in string, args ...string) (string, error) {
-	return d.callContext(context.Background(), addr, in, args...)
+// nodectlAt is like nodectl, but connects to addr and supplies the command's standard input.
+func (d *devCluster) callAt(addr, stdin string, args ...string) (string, error) {
+	return d.callContext(context.Background(), addr, stdin, args...)
 }
 
-// callContext is like callAt, but ctx can interrupt the command.
-func (d *devCluster) callContext(ctx context.Context, addr, in string, args ...string) (string, error) {
+// nodectlContext is like nodectlAt, but ctx can interrupt the command.
+func (d *devCluster) callContext(ctx context.Context, addr, stdin string, args ...string) (string, error) {
 	var out, stderr bytes.Buffer
 	env := map[string]string{"NODECTL_CLUSTER": d.cluster, "NODECTL_KEY": d.operator, "NODECTL_ADDR": addr}
-	code := d.app.RunNested(ctx, args, cli.Streams{In: strings.NewReader(in), Out: &out, Err: &stderr},
+	code := d.app.RunNested(ctx, args, cli.Streams{In: strings.NewReader(stdin), Out: &out, Err: &stderr},
 		func(name string) string { return env[name] })
 	if code != api.ExitDone {
-		// Rebuild the error from the end of stderr: a message and a hint, or one JSON object with -o json.
-		lines := strings.Split(strings.TrimSpace(stderr.String()), "\n")
-		if apiErr := (api.Error{}); json.Unmarshal([]byte(lines[len(lines)-1]), &apiErr) == nil {
-			lines = []string{apiErr.Message, apiErr.Hint}
-		}
-		for i, line := range lines {
-			lines[i] = strings.TrimPrefix(strings.TrimPrefix(line, "nodectl: "), "hint: ")
-		}
-		command := strings.Join(args[:min(2, len(args))], " ")
-		return "", cli.WithHint(lines[len(lines)-1], fmt.Errorf("%s: %s", command, lines[max(0, len(lines)-2)]))
+		command := strings.Join(args[:min(2, len(args))], " ") // such as "cluster init"
+		message, hint := parseFailure(stderr.String())
+		return "", cli.WithHint(hint, fmt.Errorf("%s: %s", command, message))
 	}
 	return out.String(), nil
+}
+
+// parseFailure extracts the message and the hint from the standard error of a failed command. They are
+// the last two lines or, with -o json, fields of a JSON object on the last line.
+func parseFailure(stderr string) (message, hint string) {
+	lines := strings.Split(strings.TrimSpace(stderr), "\n")
+	var apiErr api.Error
+	if err := json.Unmarshal([]byte(lines[len(lines)-1]), &apiErr); err == nil {
+		lines = []string{apiErr.Message, apiErr.Hint}
+	}
+	for i, line := range lines {
+		lines[i] = strings.TrimPrefix(strings.TrimPrefix(line, "nodectl: "), "hint: ")
+	}
+	return lines[max(0, len(lines)-2)], lines[len(lines)-1]
 }
 
 // bootstrap initialises the cluster, joins the nodes and creates the DKEK. It skips the steps that
@@ -59,7 +69,7 @@ func (d *devCluster) bootstrap(ctx context.Context) error {
 	_, err := os.Stat(d.cluster)
 	isNew := errors.Is(err, os.ErrNotExist)
 	if isNew {
-		if _, err := d.callAt("unix:"+first.socket, "",
+		if _, err := d.callAt("unix:"+first.socket, noInput,
 			"cluster", "init", "--operator", d.operator+".pub", "--name", "dev"); err != nil {
 			return err
 		}
@@ -69,17 +79,22 @@ func (d *devCluster) bootstrap(ctx context.Context) error {
 			return err
 		}
 	}
-	for try := 1; ; try++ {
+	for attempt := 1; ; attempt++ {
 		err := d.createDKEK(ctx)
-		if err == nil && isNew { // this run added every member, so their keys can be trusted
-			_, err = d.call("", "cluster", "accept", "--yes")
-			return err
+		if err == nil {
+			break
 		}
-		if err == nil || try == maxDealAttempts || ctx.Err() != nil {
+		if attempt == maxDealAttempts || ctx.Err() != nil {
 			return err
 		}
 		d.app.Infof("dealing the DKEK again: %v", err)
 	}
+	if !isNew {
+		return nil
+	}
+	// This run added every member, so record their node keys as verified by the operator.
+	_, err = d.call("cluster", "accept", "--yes")
+	return err
 }
 
 // join adds a node to the cluster if necessary, and waits until it is a voter and the cluster has a quorum.
@@ -89,7 +104,7 @@ func (d *devCluster) join(ctx context.Context, n *devNode) error {
 		return err
 	}
 	if !member {
-		token, err := d.call("", "cluster", "token", "--name", n.name)
+		token, err := d.call("cluster", "token", "--name", n.name)
 		if err != nil {
 			return err
 		}
@@ -114,7 +129,7 @@ func (d *devCluster) join(ctx context.Context, n *devNode) error {
 
 // inCluster reports whether the node belongs to a cluster, according to the node itself.
 func (d *devCluster) inCluster(n *devNode) (bool, error) {
-	out, err := d.callAt("unix:"+n.socket, "", "cluster", "status", "-o", "json")
+	out, err := d.callAt("unix:"+n.socket, noInput, "cluster", "status", "-o", "json")
 	if err != nil {
 		return false, err
 	}
@@ -126,11 +141,12 @@ func (d *devCluster) inCluster(n *devNode) (bool, error) {
 }
 
 func (d *devCluster) status() (status api.Status, err error) {
-	out, err := d.call("", "cluster", "status", "-o", "json")
+	out, err := d.call("cluster", "status", "-o", "json")
 	if err != nil {
 		return status, err
 	}
-	return status, json.Unmarshal([]byte(out), &status)
+	err = json.Unmarshal([]byte(out), &status)
+	return status, err
 }
 
 // createDKEK creates the DKEK unless it is already proven, and waits for the proof. If an interrupted
@@ -146,7 +162,7 @@ func (d *devCluster) createDKEK(ctx context.Context) error {
 	d.app.Infof("dealing the DKEK")
 	began := time.Now()
 	const reason = "first deal of a development cluster"
-	if _, err := d.callContext(ctx, "", "", "dkek", "create", "--reason", reason); err != nil {
+	if _, err := d.callContext(ctx, anyNode, noInput, "dkek", "create", "--reason", reason); err != nil {
 		return cmp.Or(ctx.Err(), err)
 	}
 	d.app.Infof("the DKEK is dealt and proven, in %s", words.Duration(time.Since(began).Round(10*time.Millisecond)))

@@ -16,6 +16,7 @@ import (
 
 // This file handles a cluster directory that was moved or copied since it was last used. The nodes'
 // configurations contain absolute paths, which would otherwise still point into the old directory.
+// The root is the cluster directory. A node's setting "dir" has the form ROOT/NODE/data.
 
 // findOldRoot returns the cluster directory for which a node's settings were written. It returns ""
 // if that is root, possibly under another path, or if it cannot be determined.
@@ -47,16 +48,16 @@ func moveSettings(values map[string]string, from, to string) {
 	}
 }
 
-// movePath replaces the leading directory from with to, in a path that may have the prefix "file:".
+// movePath rewrites a path below the directory from, so that it is below to. The path may have the prefix "file:".
 // It returns any other value unchanged.
 func movePath(value, from, to string) string {
-	path, isSource := strings.CutPrefix(value, "file:")
+	path, hasScheme := strings.CutPrefix(value, "file:")
 	below, found := strings.CutPrefix(path, from+"/")
 	if !found {
 		return value
 	}
 	path = filepath.Join(to, below)
-	if isSource {
+	if hasScheme {
 		return "file:" + path
 	}
 	return path
@@ -89,6 +90,7 @@ func moveEscaped(text, from, to string) string {
 	if moved == value {
 		return text
 	}
+	// EscapedPath does not escape every character that is special in a device URI.
 	return strings.NewReplacer("&", "%26", "+", "%2B", ";", "%3B", "|", "%7C").
 		Replace((&url.URL{Path: moved}).EscapedPath())
 }
@@ -101,6 +103,7 @@ func (n *devNode) relocate(root string, values map[string]string) error {
 		return nil
 	}
 	moveSettings(values, n.oldRoot, root)
+	// Choose the socket again if it was in a temporary directory, or if its new path is too long.
 	if socket := values["socket"]; filepath.Dir(socket) != n.dir || len(socket) > maxSocketPath {
 		var err error
 		if values["socket"], err = n.newSocket(); err != nil {
@@ -113,6 +116,7 @@ func (n *devNode) relocate(root string, values map[string]string) error {
 // commitMove saves the relocated settings and rewrites the file "env", if the cluster was moved.
 // Moved or not, it fails if one of the nodes is already running from another directory.
 func (d *devCluster) commitMove(ctx context.Context) error {
+	// A copy has its own Unix sockets, but the same TCP addresses as the original.
 	for _, n := range d.nodes {
 		if n.isRunning(ctx) || !d.runsElsewhere(ctx, n) {
 			continue
@@ -126,6 +130,7 @@ func (d *devCluster) commitMove(ctx context.Context) error {
 			fmt.Errorf("%s of %s runs already, from %s: one of the folders is a copy of the other",
 				n.name, d.dir, where))
 	}
+
 	movedFrom := ""
 	for _, n := range d.nodes {
 		if n.oldRoot == "" {
@@ -151,7 +156,7 @@ func (d *devCluster) runsElsewhere(ctx context.Context, n *devNode) bool {
 	if err != nil { // there is no cluster yet
 		return false
 	}
-	config := file.Config(nil)
+	config := file.Config(nil) // a health check needs no client key
 	config.Addresses, config.Timeout = []string{n.listen}, time.Second
 	c, err := client.New(config)
 	if err != nil {

@@ -38,24 +38,26 @@ const (
 
 // devNode is one node of a development cluster and its process.
 type devNode struct {
-	number                      int
-	name, dir                   string
-	config, pid, listen, socket string
-	infof                       func(format string, args ...any)
-	oldRoot                     string            // the cluster's directory before it was moved, or ""
-	settings                    map[string]string // content of config.yaml, with paths for the current directory
+	number         int
+	name, dir      string
+	config, pid    string
+	listen, socket string
+	infof          func(format string, args ...any)
+	oldRoot        string            // the cluster's directory before it was moved, or ""
+	settings       map[string]string // content of config.yaml, with paths for the current directory
 
 	command *exec.Cmd
 	done    chan struct{} // closed when the process exits; nil if this process has not started the node
 	err     error         // result of command.Wait; valid after done is closed
 }
 
-// prepare loads the node's configuration, or calls create if there is none.
-func (n *devNode) prepare(seal string, port int, createDevice func() (deviceURIs, error)) error {
+// prepare loads the node's configuration, and adjusts its paths if the cluster's directory has been moved.
+// If there is no configuration, it passes its arguments to create.
+func (n *devNode) prepare(sealPath string, port int, createDevice func() (deviceURIs, error)) error {
 	n.config, n.pid = filepath.Join(n.dir, "config.yaml"), filepath.Join(n.dir, "pid")
 	content, err := os.ReadFile(n.config)
 	if errors.Is(err, fs.ErrNotExist) {
-		return n.create(seal, port, createDevice)
+		return n.create(sealPath, port, createDevice)
 	}
 	if err != nil {
 		return err
@@ -68,7 +70,8 @@ func (n *devNode) prepare(seal string, port int, createDevice func() (deviceURIs
 	if err := n.relocate(filepath.Dir(n.dir), values); err != nil {
 		return err
 	}
-	if n.listen, n.socket = values["listen"], values["socket"]; n.listen == "" || n.socket == "" {
+	n.listen, n.socket = values["listen"], values["socket"]
+	if n.listen == "" || n.socket == "" {
 		return cli.WithHint("delete the folder and start again, or put listen and socket back",
 			fmt.Errorf("%s lacks listen or socket", n.config))
 	}
@@ -76,12 +79,13 @@ func (n *devNode) prepare(seal string, port int, createDevice func() (deviceURIs
 }
 
 // create sets up a new node's directory, device and configuration, and the seal secret file if it is missing.
-func (n *devNode) create(seal string, port int, createDevice func() (deviceURIs, error)) error {
+// The seal secret is the key under which the node encrypts its secrets on disk.
+func (n *devNode) create(sealPath string, port int, createDevice func() (deviceURIs, error)) error {
 	if err := os.MkdirAll(n.dir, 0o700); err != nil {
 		return err
 	}
-	if _, err := os.Stat(seal); errors.Is(err, fs.ErrNotExist) {
-		if err := GenerateSealFile(seal); err != nil {
+	if _, err := os.Stat(sealPath); errors.Is(err, fs.ErrNotExist) {
+		if err := GenerateSealFile(sealPath); err != nil {
 			return err
 		}
 	}
@@ -95,8 +99,8 @@ func (n *devNode) create(seal string, port int, createDevice func() (deviceURIs,
 		return err
 	}
 	n.settings = map[string]string{
-		"name": n.name, "dir": filepath.Join(n.dir, "data"), "listen": n.listen, "socket": n.socket, "pid-file": n.pid,
-		"device": uris.device, "seal-source": "file:" + seal,
+		"name": n.name, "dir": filepath.Join(n.dir, "data"), "listen": n.listen, "socket": n.socket,
+		"pid-file": n.pid, "device": uris.device, "seal-source": "file:" + sealPath,
 	}
 	if uris.scratch != "" {
 		n.settings["scratch"] = uris.scratch
@@ -123,8 +127,8 @@ func (n *devNode) newSocket() (string, error) {
 	return filepath.Join(short, "socket"), err
 }
 
-// softDevice returns the URI of a device file that is sealed under the node's seal secret, so
-// "nodectl device reseal" covers it.
+// softDevice returns the URI of a software device in the node's directory. The URI names no secret, so the
+// device file is sealed under the node's seal secret, and "nodectl device reseal" covers it.
 func (n *devNode) softDevice() (deviceURIs, error) {
 	return deviceURIs{device: "soft:" + (&url.URL{Path: filepath.Join(n.dir, "device")}).EscapedPath()}, nil
 }
@@ -204,14 +208,17 @@ func (n *devNode) start(ctx context.Context, program string) error {
 // cleanUp removes the PID file of a node that has exited, and its temporary socket directory, if any.
 func (n *devNode) cleanUp() {
 	os.Remove(n.pid)
-	if folder := filepath.Dir(n.socket); folder != n.dir {
+	if socketDir := filepath.Dir(n.socket); socketDir != n.dir {
 		os.Remove(n.socket)
-		os.Remove(folder)
+		os.Remove(socketDir)
 	}
 }
 
+// isChild reports whether this process started the node. A user can also start a node by hand.
+func (n *devNode) isChild() bool { return n.done != nil }
+
 func (n *devNode) signal(s syscall.Signal) {
-	if n.done == nil {
+	if !n.isChild() {
 		return
 	}
 	select {
@@ -250,8 +257,8 @@ func (n *devNode) waitForSocket(ctx context.Context) error {
 func (n *devNode) waitUntil(ctx context.Context, what string, condition func() (bool, error)) error {
 	deadline := time.Now().Add(startTimeout)
 	for {
-		good, err := condition()
-		if good || err != nil {
+		met, err := condition()
+		if met || err != nil {
 			return err
 		}
 		select {

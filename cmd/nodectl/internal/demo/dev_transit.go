@@ -28,7 +28,9 @@ func (d *devCluster) transitFile(name string) string { return filepath.Join(d.di
 // configureTransit assigns a port for Vault's Transit API to each node that has none, and creates
 // the TLS certificate for those ports if necessary.
 func (d *devCluster) configureTransit(ctx context.Context) error {
-	ports, err := FreePorts(3 * len(d.nodes)) // up to two for each node may already be in the settings
+	// A stopped node's two configured ports appear to be free. Request three ports for each node, so that
+	// enough remain after the configured ones are removed.
+	ports, err := FreePorts(3 * len(d.nodes))
 	if err != nil {
 		return err
 	}
@@ -38,10 +40,10 @@ func (d *devCluster) configureTransit(ctx context.Context) error {
 		ports = slices.DeleteFunc(ports, func(port int) bool { return slices.Contains(taken, address(port)) })
 	}
 	for i, n := range d.nodes {
-		switch s := n.settings; {
-		case s["transit-listen"] != "":
+		switch {
+		case n.settings["transit-listen"] != "":
 			continue
-		case s["api-cert"] != "" || n.isRunning(ctx):
+		case n.settings["api-cert"] != "" || n.isRunning(ctx):
 			return cli.WithHint("stop the node, and remove any api-cert from "+n.config,
 				fmt.Errorf("%s cannot get a Transit port while it runs or has its own certificate", n.name))
 		}
@@ -62,7 +64,8 @@ func (d *devCluster) configureTransit(ctx context.Context) error {
 func (d *devCluster) writeCertificates() error {
 	caKey, caErr := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	key, keyErr := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err := errors.Join(caErr, keyErr, os.MkdirAll(d.transitFile(""), 0o700)); err != nil {
+	dirErr := os.MkdirAll(d.transitFile(""), 0o700)
+	if err := errors.Join(caErr, keyErr, dirErr); err != nil {
 		return err
 	}
 	ca := &x509.Certificate{
@@ -78,44 +81,48 @@ func (d *devCluster) writeCertificates() error {
 	caDER, caErr := x509.CreateCertificate(rand.Reader, ca, ca, caKey.Public(), caKey)
 	leafDER, leafErr := x509.CreateCertificate(rand.Reader, leaf, ca, key.Public(), caKey)
 	keyDER, keyErr := x509.MarshalPKCS8PrivateKey(key)
-	err := errors.Join(caErr, leafErr, keyErr)
-	write := func(name, kind string, der []byte) {
-		if err == nil {
-			err = secret.WriteFile(d.transitFile(name), pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}))
-		}
+	if err := errors.Join(caErr, leafErr, keyErr); err != nil {
+		return err
 	}
-	write("key.pem", "PRIVATE KEY", keyDER)
-	write("cert.pem", "CERTIFICATE", leafDER)
-	write("ca.pem", "CERTIFICATE", caDER)
-	return err
+
+	writePEM := func(name, blockType string, der []byte) error {
+		return secret.WriteFile(d.transitFile(name), pem.EncodeToMemory(&pem.Block{Type: blockType, Bytes: der}))
+	}
+	if err := writePEM("key.pem", "PRIVATE KEY", keyDER); err != nil {
+		return err
+	}
+	if err := writePEM("cert.pem", "CERTIFICATE", leafDER); err != nil {
+		return err
+	}
+	return writePEM("ca.pem", "CERTIFICATE", caDER)
 }
 
 // writeTransitEnv writes transit.env, which sets the environment variables for Vault's clients.
 // If the client "transit" or its token file is missing, it first tries to add the client with a new token.
 func (d *devCluster) writeTransitEnv() error {
 	var list api.Clients
-	if out, err := d.call("", "client", "list", "-o", "json"); err != nil {
+	if out, err := d.call("client", "list", "-o", "json"); err != nil {
 		return err
 	} else if err := json.Unmarshal([]byte(out), &list); err != nil {
 		return err
 	}
-	path, env := d.transitFile("token"), filepath.Join(d.dir, "transit.env")
+	tokenPath, envPath := d.transitFile("token"), filepath.Join(d.dir, "transit.env")
 	exists := slices.ContainsFunc(list.Clients, func(c api.Client) bool { return c.Name == "transit" })
-	if !exists || cli.IsMissingOrEmpty(path) {
-		os.Remove(path)
-		_, err := d.call("", "client", "add", "--name", "transit", "--token", "--valid-for", "forever",
-			"--prefix", "transit/", "--verbs", "all", "--out", path)
+	if !exists || cli.IsMissingOrEmpty(tokenPath) {
+		os.Remove(tokenPath)
+		_, err := d.call("client", "add", "--name", "transit", "--token", "--valid-for", "forever",
+			"--prefix", "transit/", "--verbs", "all", "--out", tokenPath)
 		if err != nil { // only warn: the user needs running nodes to fix the cause
-			d.app.Infof("warning: %s was not written: %v", env, err)
-			return errors.Join(os.RemoveAll(path), os.RemoveAll(env))
+			d.app.Infof("warning: %s was not written: %v", envPath, err)
+			return errors.Join(os.RemoveAll(tokenPath), os.RemoveAll(envPath))
 		}
 	}
-	token, err := os.ReadFile(path)
+	token, err := os.ReadFile(tokenPath)
 	if err != nil {
 		return err
 	}
-	d.app.Infof("for Vault's clients: . %s", words.ShellQuote(env))
-	return secret.WriteFile(env, fmt.Appendf(nil,
+	d.app.Infof("for Vault's clients: . %s", words.ShellQuote(envPath))
+	return secret.WriteFile(envPath, fmt.Appendf(nil,
 		"export VAULT_ADDR=%s\nexport VAULT_CACERT=%s\nexport VAULT_TOKEN=%s\n",
 		words.ShellQuote("https://"+d.nodes[0].settings["transit-listen"]), words.ShellQuote(d.transitFile("ca.pem")),
 		words.ShellQuote(string(token))))

@@ -21,7 +21,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// demoNode is a node that runs in this process. dir is its data directory, and seal is the path of its seal secret.
+// demoNode is a node that runs in this process. dir is its data directory. sealPath is the file with its seal
+// secret, the key under which the node encrypts its secrets on disk.
 type demoNode struct {
 	*node.Node
 	name, dir, seal string
@@ -73,21 +74,21 @@ func (d *Demo) startNode(ctx context.Context, name string) (*demoNode, error) {
 	return n, nil
 }
 
-// openNode opens a node on a free loopback port. seal is the source of its seal secret, such as "file:PATH".
-func (d *Demo) openNode(ctx context.Context, n *demoNode, seal string, uris deviceURIs) (*node.Node, error) {
-	source, err := secret.ParseSource(seal, "seal secret")
+// openNode opens a node on a free loopback port. sealSource locates its seal secret, as in "file:PATH".
+func (d *Demo) openNode(ctx context.Context, n *demoNode, sealSource string, uris deviceURIs) (*node.Node, error) {
+	source, err := secret.ParseSource(sealSource, "seal secret")
 	if err != nil {
 		return nil, err
 	}
-	token, err := drivers.Open(ctx, uris.device)
+	device, err := drivers.Open(ctx, uris.device)
 	if err != nil {
 		return nil, err
 	}
 	addr, err := FreeAddress()
 	if err != nil {
-		return nil, errors.Join(err, token.Close())
+		return nil, errors.Join(err, device.Close())
 	}
-	config := node.Config{Dir: n.dir, Name: n.name, Listen: addr, Device: token, Seal: source}
+	config := node.Config{Dir: n.dir, Name: n.name, Listen: addr, Device: device, Seal: source}
 	if uris.scratch != "" {
 		config.OpenScratch = func(ctx context.Context) (hsm.Token, error) {
 			return drivers.OpenScratch(ctx, uris.scratch)
@@ -147,21 +148,21 @@ func (d *Demo) RetryOnNoLeader(ctx context.Context, do func() error) error {
 }
 
 // callWithRetry is [Demo.RetryOnNoLeader] for a call with a request and a result.
-func callWithRetry[Q, R any](
-	ctx context.Context, d *Demo, call func(context.Context, Q) (R, error), q Q,
-) (result R, err error) {
+func callWithRetry[Request, Result any](
+	ctx context.Context, d *Demo, call func(context.Context, Request) (Result, error), request Request,
+) (result Result, err error) {
 	err = d.RetryOnNoLeader(ctx, func() (err error) {
-		result, err = call(ctx, q)
+		result, err = call(ctx, request)
 		return err
 	})
 	return result, err
 }
 
-// join adds a node to the cluster and waits until it is a voter. Alice then accepts its node key.
+// join adds a node to the cluster and waits until it is a voter. Alice then records its node key as verified.
 func (d *Demo) join(ctx context.Context, n *demoNode) error {
 	var text string
 	err := d.RetryOnNoLeader(ctx, func() (err error) {
-		text, _, err = d.operator.CreateJoinToken(ctx, api.TokenCreateRequest{Name: n.name}, "")
+		text, _, err = d.operator.CreateJoinToken(ctx, api.TokenCreateRequest{Name: n.name}, anyNode)
 		return err
 	})
 	if err != nil {
@@ -185,7 +186,7 @@ func (d *Demo) join(ctx context.Context, n *demoNode) error {
 }
 
 // waitForSharing waits for a ceremony to complete, and returns the proven sharing that includes the newest node.
-// It waits until every node has such a sharing, because the chapters read each node's local state.
+// It waits until every node has such a sharing, because later steps of the demo read each node's local state.
 func (d *Demo) waitForSharing(ctx context.Context, c api.Ceremony) (sharing *fsm.SharingRow, err error) {
 	if _, err := d.operator.Wait(ctx, c); err != nil {
 		return nil, err

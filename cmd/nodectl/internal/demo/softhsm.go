@@ -24,6 +24,9 @@ import (
 // Module is the path of SoftHSM2's PKCS #11 library.
 type SoftHSM struct{ dir, Module string }
 
+// The lengths of the generated PINs and SO-PINs.
+const pinDigits, soPINDigits = 12, 16
+
 // softHSMModules are the paths at which distributions install the module.
 var softHSMModules = []string{
 	"/usr/lib/softhsm/libsofthsm2.so", "/usr/lib64/softhsm/libsofthsm2.so",
@@ -68,9 +71,9 @@ func (s *SoftHSM) setEnv() error { return os.Setenv("SOFTHSM2_CONF", s.ConfigPat
 func (s *SoftHSM) CreateToken(ctx context.Context, name, label string) (uri string, err error) {
 	// softhsm2-util accepts PINs as arguments, which every local user can see, so it gets a temporary
 	// PIN that is replaced immediately. A random label identifies the new token until then.
-	tempPIN, tempLabel := strings.ToLower(rand.Text()), rand.Text()
+	tempPIN, tempLabel := strings.ToLower(rand.Text())[:8], rand.Text()
 	if err := s.runUtil(ctx, "--init-token", "--free", "--label", tempLabel,
-		"--so-pin", tempPIN[:8], "--pin", tempPIN[:8]); err != nil {
+		"--so-pin", tempPIN, "--pin", tempPIN); err != nil {
 		return "", err
 	}
 	found, err := drivers.Tokens(ctx, s.Module)
@@ -81,12 +84,15 @@ func (s *SoftHSM) CreateToken(ctx context.Context, name, label string) (uri stri
 	if index < 0 {
 		return "", errors.New("SoftHSM2 does not show the token that it made")
 	}
-	pin, soPIN := filepath.Join(s.dir, name+"-pin"), filepath.Join(s.dir, name+"-so-pin")
-	if err := errors.Join(writePIN(pin, 12), writePIN(soPIN, 16)); err != nil {
+
+	pinPath, soPINPath := filepath.Join(s.dir, name+"-pin"), filepath.Join(s.dir, name+"-so-pin")
+	pinErr := writePIN(pinPath, pinDigits)
+	soPINErr := writePIN(soPINPath, soPINDigits)
+	if err := errors.Join(pinErr, soPINErr); err != nil {
 		return "", err
 	}
-	uri = drivers.TokenURI(found[index].Serial, s.Module, "file:"+pin, "file:"+soPIN)
-	return uri, s.reinitialise(ctx, uri, label, hsm.NewSecret([]byte(tempPIN[:8])))
+	uri = drivers.TokenURI(found[index].Serial, s.Module, "file:"+pinPath, "file:"+soPINPath)
+	return uri, s.reinitialise(ctx, uri, label, hsm.NewSecret([]byte(tempPIN)))
 }
 
 // reinitialise sets the label of a new token, and replaces tempPIN with the PINs that uri refers to.
@@ -102,15 +108,15 @@ func (s *SoftHSM) reinitialise(ctx context.Context, uri, label string, tempPIN *
 		return err
 	}
 	defer pin.Wipe()
-	so, err := token.SOPIN(ctx)
+	soPIN, err := token.SOPIN(ctx)
 	if err != nil {
 		return err
 	}
-	defer so.Wipe()
-	if err := localdevice.ChangeSOPIN(ctx, token, tempPIN, so); err != nil {
+	defer soPIN.Wipe()
+	if err := localdevice.ChangeSOPIN(ctx, token, tempPIN, soPIN); err != nil {
 		return err
 	}
-	return token.Initialise(ctx, hsm.InitOptions{Label: label, PIN: pin, SOPIN: so, Shares: 1})
+	return token.Initialise(ctx, hsm.InitOptions{Label: label, PIN: pin, SOPIN: soPIN, Shares: 1})
 }
 
 // createNodeTokens creates a node's token, and a scratch token in which the node tests shares.

@@ -18,6 +18,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// This file contains the first chapters (steps) of the demo, in the order in which Demo.run calls them. The nodes
+// "a", "b" and "c" form a cluster, whose operator is Alice, and create keys. Node "c" is then destroyed, and a new
+// node "d" replaces it and restores every key.
+
 // demoKey records what a key looked like at its creation, so that later chapters can check that it is unchanged.
 type demoKey struct {
 	name       string
@@ -211,7 +215,7 @@ func (d *Demo) replaceNode(ctx context.Context) error {
 		return err
 	}
 	where := "in d's device"
-	if !device.Combines {
+	if !device.Combines { // the device cannot reconstruct the DKEK from shares itself
 		where = "by d's host for its device, which cannot,"
 	}
 	d.printOK("the DKEK is put together %s and has the check value %s", where, d.firstSharing.KCV)
@@ -222,14 +226,14 @@ func (d *Demo) replaceNode(ctx context.Context) error {
 func (d *Demo) countReleases() int {
 	count := 0
 	for _, n := range d.nodes {
-		if notes, err := n.Releases(); err == nil {
-			count += len(notes)
+		if releases, err := n.Releases(); err == nil {
+			count += len(releases)
 		}
 	}
 	return count
 }
 
-// checkRestoredKeys waits until d has restored every key into its device, and then uses each key there.
+// checkRestoredKeys waits until the new node has restored every key into its device, and then uses each key there.
 func (d *Demo) checkRestoredKeys(ctx context.Context) error {
 	n := d.newest()
 	err := d.waitUntil(ctx, func() string {
