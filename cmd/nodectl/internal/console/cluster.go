@@ -41,7 +41,7 @@ type cluster struct {
 // endpoints returns the operations that the page can request, keyed by their path below /api/.
 func (c *cluster) endpoints() map[string]endpoint {
 	return map[string]endpoint{
-		"cluster":   jsonEndpoint(c.name),
+		"cluster":   jsonEndpoint(c.nameAndID),
 		"whoami":    jsonEndpoint(c.whoami),
 		"state":     jsonEndpoint(c.state),
 		"diagnosis": jsonEndpoint(c.diagnosis),
@@ -62,7 +62,7 @@ func (c *cluster) endpoints() map[string]endpoint {
 		"plans/waiting": jsonEndpoint(c.waitingPlans),
 		"plan/review":   jsonEndpoint(c.reviewPlan),
 		"plan/approve":  jsonEndpoint(c.approvePlan),
-		"plan/answer":   jsonEndpoint(c.answerPlan),
+		"plan/answer":   jsonEndpoint(c.confirmPlanPrompt),
 		"plan/stop":     jsonEndpoint(c.stopPlan),
 		"plan/cancel":   jsonEndpoint(c.cancelPlan),
 

@@ -33,7 +33,7 @@ type follower struct {
 	stop func() // cancels the goroutine and waits for it, so that nothing is signed afterwards
 
 	mu     *sync.Mutex // points to followers.mu
-	shown  followerState
+	state  followerState
 	agreed chan struct{} // closed when the user confirms state.Question
 }
 
@@ -42,12 +42,12 @@ type follower struct {
 func (all *followers) start(id string, follow func(context.Context, *follower) *problem) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
-	if f := all.byPlan[id]; all.closed || (f != nil && f.shown.Active) {
+	if f := all.byPlan[id]; all.closed || (f != nil && f.state.Active) {
 		return
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	f := &follower{stop: func() { cancel(); running.Wait() }, mu: &all.mu, shown: followerState{Active: true}}
+	f := &follower{stop: func() { cancel(); running.Wait() }, mu: &all.mu, state: followerState{Active: true}}
 	if all.byPlan == nil {
 		all.byPlan = map[string]*follower{}
 	}
@@ -56,9 +56,9 @@ func (all *followers) start(id string, follow func(context.Context, *follower) *
 		failure := follow(ctx, f)
 		all.mu.Lock()
 		defer all.mu.Unlock()
-		f.shown.Active, f.shown.Question = false, ""
+		f.state.Active, f.state.Question = false, ""
 		if ctx.Err() == nil { // being stopped is not a failure
-			f.shown.Failure = failure
+			f.state.Failure = failure
 		}
 	})
 }
@@ -67,7 +67,7 @@ func (all *followers) state(id string) followerState {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	if f := all.byPlan[id]; f != nil {
-		return f.shown
+		return f.state
 	}
 	return followerState{}
 }
@@ -95,19 +95,19 @@ func (all *followers) agree(id, question string) error {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	f := all.byPlan[id]
-	if f == nil || question == "" || f.shown.Question != question {
+	if f == nil || question == "" || f.state.Question != question {
 		return cli.UsageErrorf("this question is no longer open")
 	}
-	f.shown.Question = ""
+	f.state.Question = ""
 	close(f.agreed)
 	return nil
 }
 
 // prompt publishes a question to the page and blocks until the user agrees or ctx is done.
-func (f *follower) confirm(ctx context.Context, q operator.Question) error {
+func (f *follower) prompt(ctx context.Context, q operator.Question) error {
 	agreed := make(chan struct{})
 	f.mu.Lock()
-	f.shown.Question, f.agreed = q.Text, agreed
+	f.state.Question, f.agreed = q.Text, agreed
 	f.mu.Unlock()
 	select {
 	case <-agreed:
@@ -122,8 +122,8 @@ func (f *follower) confirm(ctx context.Context, q operator.Question) error {
 func (f *follower) recordEvent(e operator.Event) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	notes := f.shown.Notes
+	notes := f.state.Notes
 	if (e.Kind == operator.EventNote || e.Kind == operator.EventWarning) && !slices.Contains(notes, e.Text) {
-		f.shown.Notes = append(notes[max(0, len(notes)+1-maxNotes):], e.Text)
+		f.state.Notes = append(notes[max(0, len(notes)+1-maxNotes):], e.Text)
 	}
 }

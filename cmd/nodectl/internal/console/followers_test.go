@@ -15,7 +15,7 @@ func TestAFollowerGetsOnlyTheAnswerToItsQuestion(t *testing.T) {
 		follow := func(ctx context.Context, f *follower) *problem {
 			started++
 			for _, text := range []string{"first", "second"} {
-				if f.confirm(ctx, operator.Question{Text: text}) == nil {
+				if f.prompt(ctx, operator.Question{Text: text}) == nil {
 					agreed++
 				}
 			}

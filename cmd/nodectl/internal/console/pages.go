@@ -60,8 +60,8 @@ func (c *cluster) whoami(ctx context.Context, _ empty) (any, error) {
 	return newCaller(me), err
 }
 
-// name returns the cluster's name and ID from the cluster file, without contacting a node.
-func (c *cluster) name(context.Context, empty) (any, error) {
+// nameAndID returns the cluster's name and ID from the cluster file, without contacting a node.
+func (c *cluster) nameAndID(context.Context, empty) (any, error) {
 	return map[string]string{"name": c.initialFile.Cluster.Name, "id": c.initialFile.Cluster.ID}, nil
 }
 

@@ -129,14 +129,14 @@ func (c *cluster) followPlan(ctx context.Context, f *follower, p *operator.Plan)
 		config := s.OperatorConfig()
 		toTerminal := config.Notify
 		config.Notify = func(e operator.Event) { toTerminal(e); f.recordEvent(e) }
-		config.Confirm = f.confirm
+		config.Confirm = f.prompt
 		return operator.New(config).FollowPlan(ctx, p, operator.PlanOptions{})
 	})
 	return err
 }
 
 // confirmPlanPrompt passes the user's confirmation to the follower that is waiting for it.
-func (c *cluster) answerPlan(_ context.Context, q planRequest) (any, error) {
+func (c *cluster) confirmPlanPrompt(_ context.Context, q planRequest) (any, error) {
 	return empty{}, c.followers.agree(q.ID, q.Question)
 }
 

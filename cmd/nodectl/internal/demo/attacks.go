@@ -32,7 +32,7 @@ func (d *Demo) readShareFile(n *demoNode) (*fsm.SharingRow, []byte, error) {
 
 // openShare decrypts the content of a share file with n's seal secret, as a thief who stole both could.
 func openShare(ctx context.Context, n *demoNode, proven *fsm.SharingRow, content []byte) (*dkek.Share, error) {
-	source, err := secret.ParseSource("file:"+n.seal, "seal secret")
+	source, err := secret.ParseSource("file:"+n.sealPath, "seal secret")
 	if err != nil {
 		return nil, err
 	}

@@ -28,14 +28,14 @@ const (
 
 // devCluster is a development cluster: one process for each node, all on loopback.
 type devCluster struct {
-	app      *cli.App
-	dir      string
-	nodes    []*devNode
-	program  string   // path of this executable
-	operator string   // path of the operator's private key
-	cluster  string   // path of the cluster file
-	kinds    []string // device kinds, assigned to new nodes round-robin
-	tokens   *SoftHSM // nil unless the cluster uses SoftHSM2
+	app         *cli.App
+	dir         string
+	nodes       []*devNode
+	program     string   // path of this executable
+	operatorKey string   // path of the operator's private key
+	clusterFile string   // path of the cluster file
+	deviceKinds []string // device kinds, assigned to new nodes round-robin
+	softHSM     *SoftHSM // nil unless the cluster uses SoftHSM2
 }
 
 // devOptions holds the flags of "nodectl dev".
@@ -183,8 +183,8 @@ func prepareDev(ctx context.Context, a *cli.App, opts devOptions) (*devCluster, 
 		return nil, nil, err
 	}
 	d := &devCluster{
-		app: a, dir: dir, operator: filepath.Join(dir, "operator.pem"),
-		cluster: filepath.Join(dir, "cluster.json"), kinds: opts.deviceKinds,
+		app: a, dir: dir, operatorKey: filepath.Join(dir, "operator.pem"),
+		clusterFile: filepath.Join(dir, "cluster.json"), deviceKinds: opts.deviceKinds,
 	}
 	if err := d.prepare(ctx, opts); err != nil {
 		lock.Close()
@@ -212,8 +212,8 @@ func (d *devCluster) prepare(ctx context.Context, opts devOptions) (err error) {
 		count = existing
 	}
 
-	if _, err := os.Stat(d.operator); errors.Is(err, os.ErrNotExist) {
-		if _, err := d.call("operator", "new", "--out", d.operator, "--name", "developer"); err != nil {
+	if _, err := os.Stat(d.operatorKey); errors.Is(err, os.ErrNotExist) {
+		if _, err := d.nodectl("operator", "new", "--out", d.operatorKey, "--name", "developer"); err != nil {
 			return err
 		}
 	}
@@ -222,17 +222,15 @@ func (d *devCluster) prepare(ctx context.Context, opts devOptions) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := d.openTokens(); err != nil {
+	if err := d.openSoftHSMIfUsed(); err != nil {
 		return err
 	}
 	for i := range count {
-		n := &devNode{
-			number: i + 1, name: fmt.Sprintf("node-%d", i+1),
-			dir: filepath.Join(d.dir, fmt.Sprintf("node-%d", i+1)), infof: d.app.Infof,
-		}
+		name := fmt.Sprintf("node-%d", i+1)
+		n := &devNode{number: i + 1, name: name, dir: filepath.Join(d.dir, name), infof: d.app.Infof}
 		createDevice := n.softDevice
-		if d.kinds[i%len(d.kinds)] == pkcs11.Kind {
-			createDevice = func() (deviceURIs, error) { return d.tokens.createNodeTokens(ctx, n.name) }
+		if d.deviceKinds[i%len(d.deviceKinds)] == pkcs11.Kind {
+			createDevice = func() (deviceURIs, error) { return d.softHSM.createNodeTokens(ctx, n.name) }
 		}
 		if err := n.prepare(filepath.Join(d.dir, "seal", fmt.Sprint(i+1)), ports[i], createDevice); err != nil {
 			return err
@@ -242,16 +240,16 @@ func (d *devCluster) prepare(ctx context.Context, opts devOptions) (err error) {
 	return d.commitMove(ctx)
 }
 
-// openTokens opens the SoftHSM2 directory if it exists or if --device includes pkcs11.
-func (d *devCluster) openTokens() (err error) {
+// openSoftHSMIfUsed opens the SoftHSM2 directory if it exists or if --device includes pkcs11.
+func (d *devCluster) openSoftHSMIfUsed() (err error) {
 	dir := filepath.Join(d.dir, "softhsm")
-	if _, err := os.Stat(dir); err != nil && !slices.Contains(d.kinds, pkcs11.Kind) {
+	if _, err := os.Stat(dir); err != nil && !slices.Contains(d.deviceKinds, pkcs11.Kind) {
 		return nil
 	}
-	if d.tokens, err = OpenSoftHSM(dir); err != nil {
+	if d.softHSM, err = OpenSoftHSM(dir); err != nil {
 		return err
 	}
-	return d.tokens.setEnv()
+	return d.softHSM.setEnv()
 }
 
 // writeEnv writes the file "env", which a shell can source to act as the operator of this cluster.
@@ -261,9 +259,10 @@ func (d *devCluster) writeEnv() error {
 		addresses = append(addresses, n.listen)
 	}
 	text := fmt.Sprintf("export NODECTL_ADDR=%s\nexport NODECTL_CLUSTER=%s\nexport NODECTL_KEY=%s\n",
-		words.ShellQuote(strings.Join(addresses, ",")), words.ShellQuote(d.cluster), words.ShellQuote(d.operator))
-	if d.tokens != nil {
-		text += "export SOFTHSM2_CONF=" + words.ShellQuote(d.tokens.ConfigPath()) + "\n"
+		words.ShellQuote(strings.Join(addresses, ",")),
+		words.ShellQuote(d.clusterFile), words.ShellQuote(d.operatorKey))
+	if d.softHSM != nil {
+		text += "export SOFTHSM2_CONF=" + words.ShellQuote(d.softHSM.ConfigPath()) + "\n"
 	}
 	return os.WriteFile(filepath.Join(d.dir, "env"), []byte(text), 0o600)
 }
@@ -277,7 +276,7 @@ func (d *devCluster) reportExits(ctx context.Context) {
 		}
 		go func() {
 			select {
-			case <-n.done:
+			case <-n.exited:
 			case <-ctx.Done():
 				return
 			}
@@ -293,7 +292,7 @@ func (d *devCluster) reportExits(ctx context.Context) {
 			return
 		case n := <-exits:
 			d.app.Infof("%s has ended (%v): nodectl run --config %s starts it again",
-				n.name, cmp.Or[any](n.err, "exit status 0"), n.config)
+				n.name, cmp.Or[any](n.exitErr, "exit status 0"), n.configPath)
 		}
 	}
 }
@@ -314,15 +313,15 @@ func (d *devCluster) stop() {
 			continue
 		}
 		select {
-		case <-n.done:
+		case <-n.exited:
 		case <-ctx.Done():
 		}
 		select { // after the timeout, the select above may ignore that the node has exited
-		case <-n.done:
+		case <-n.exited:
 		default:
 			d.app.Infof("%s did not shut down in time: killed", n.name)
 			n.signal(unix.SIGKILL)
-			<-n.done
+			<-n.exited
 		}
 		n.cleanUp()
 	}

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -25,19 +26,19 @@ const anyNode, noInput = "", ""
 
 // nodectl runs a nodectl command in this process as the cluster's operator, against any node.
 // It returns the command's standard output.
-func (d *devCluster) call(args ...string) (string, error) {
-	return d.callAt(anyNode, noInput, args...)
+func (d *devCluster) nodectl(args ...string) (string, error) {
+	return d.nodectlAt(anyNode, noInput, args...)
 }
 
 // nodectlAt is like nodectl, but connects to addr and supplies the command's standard input.
-func (d *devCluster) callAt(addr, stdin string, args ...string) (string, error) {
-	return d.callContext(context.Background(), addr, stdin, args...)
+func (d *devCluster) nodectlAt(addr, stdin string, args ...string) (string, error) {
+	return d.nodectlContext(context.Background(), addr, stdin, args...)
 }
 
 // nodectlContext is like nodectlAt, but ctx can interrupt the command.
-func (d *devCluster) callContext(ctx context.Context, addr, stdin string, args ...string) (string, error) {
+func (d *devCluster) nodectlContext(ctx context.Context, addr, stdin string, args ...string) (string, error) {
 	var out, stderr bytes.Buffer
-	env := map[string]string{"NODECTL_CLUSTER": d.cluster, "NODECTL_KEY": d.operator, "NODECTL_ADDR": addr}
+	env := map[string]string{"NODECTL_CLUSTER": d.clusterFile, "NODECTL_KEY": d.operatorKey, "NODECTL_ADDR": addr}
 	code := d.app.RunNested(ctx, args, cli.Streams{In: strings.NewReader(stdin), Out: &out, Err: &stderr},
 		func(name string) string { return env[name] })
 	if code != api.ExitDone {
@@ -66,11 +67,11 @@ func parseFailure(stderr string) (message, hint string) {
 // are already complete, so that an interrupted run can be resumed.
 func (d *devCluster) bootstrap(ctx context.Context) error {
 	first := d.nodes[0]
-	_, err := os.Stat(d.cluster)
+	_, err := os.Stat(d.clusterFile)
 	isNew := errors.Is(err, os.ErrNotExist)
 	if isNew {
-		if _, err := d.callAt("unix:"+first.socket, noInput,
-			"cluster", "init", "--operator", d.operator+".pub", "--name", "dev"); err != nil {
+		if _, err := d.nodectlAt("unix:"+first.socket, noInput,
+			"cluster", "init", "--operator", d.operatorKey+".pub", "--name", "dev"); err != nil {
 			return err
 		}
 	}
@@ -93,7 +94,7 @@ func (d *devCluster) bootstrap(ctx context.Context) error {
 		return nil
 	}
 	// This run added every member, so record their node keys as verified by the operator.
-	_, err = d.call("cluster", "accept", "--yes")
+	_, err = d.nodectl("cluster", "accept", "--yes")
 	return err
 }
 
@@ -104,11 +105,11 @@ func (d *devCluster) join(ctx context.Context, n *devNode) error {
 		return err
 	}
 	if !member {
-		token, err := d.call("cluster", "token", "--name", n.name)
+		token, err := d.nodectl("cluster", "token", "--name", n.name)
 		if err != nil {
 			return err
 		}
-		if _, err := d.callAt("unix:"+n.socket, token, "cluster", "join", "--token-file", "-"); err != nil {
+		if _, err := d.nodectlAt("unix:"+n.socket, token, "cluster", "join", "--token-file", "-"); err != nil {
 			return err
 		}
 		d.app.Infof("%s joined", n.name)
@@ -118,18 +119,14 @@ func (d *devCluster) join(ctx context.Context, n *devNode) error {
 		if err != nil {
 			return false, nil // no leader yet
 		}
-		for _, m := range status.Members {
-			if m.Name == n.name && m.Suffrage == "voter" && status.Quorum {
-				return true, nil
-			}
-		}
-		return false, nil
+		isThisVoter := func(m api.Member) bool { return m.Name == n.name && m.Suffrage == "voter" }
+		return status.Quorum && slices.ContainsFunc(status.Members, isThisVoter), nil
 	})
 }
 
 // inCluster reports whether the node belongs to a cluster, according to the node itself.
 func (d *devCluster) inCluster(n *devNode) (bool, error) {
-	out, err := d.callAt("unix:"+n.socket, noInput, "cluster", "status", "-o", "json")
+	out, err := d.nodectlAt("unix:"+n.socket, noInput, "cluster", "status", "-o", "json")
 	if err != nil {
 		return false, err
 	}
@@ -141,7 +138,7 @@ func (d *devCluster) inCluster(n *devNode) (bool, error) {
 }
 
 func (d *devCluster) status() (status api.Status, err error) {
-	out, err := d.call("cluster", "status", "-o", "json")
+	out, err := d.nodectl("cluster", "status", "-o", "json")
 	if err != nil {
 		return status, err
 	}
@@ -162,7 +159,7 @@ func (d *devCluster) createDKEK(ctx context.Context) error {
 	d.app.Infof("dealing the DKEK")
 	began := time.Now()
 	const reason = "first deal of a development cluster"
-	if _, err := d.callContext(ctx, anyNode, noInput, "dkek", "create", "--reason", reason); err != nil {
+	if _, err := d.nodectlContext(ctx, anyNode, noInput, "dkek", "create", "--reason", reason); err != nil {
 		return cmp.Or(ctx.Err(), err)
 	}
 	d.app.Infof("the DKEK is dealt and proven, in %s", words.Duration(time.Since(began).Round(10*time.Millisecond)))

@@ -1,6 +1,7 @@
 package demo
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/url"
@@ -121,10 +122,7 @@ func (d *devCluster) commitMove(ctx context.Context) error {
 		if n.isRunning(ctx) || !d.runsElsewhere(ctx, n) {
 			continue
 		}
-		where := "another folder"
-		if n.oldRoot != "" {
-			where = n.oldRoot
-		}
+		where := cmp.Or(n.oldRoot, "another folder")
 		return cli.WithHint("a cluster and its copy have the same nodes, so only one of them can run: "+
 			"stop the other one first, or make a new cluster in an empty folder",
 			fmt.Errorf("%s of %s runs already, from %s: one of the folders is a copy of the other",
@@ -152,7 +150,7 @@ func (d *devCluster) commitMove(ctx context.Context) error {
 // runsElsewhere reports whether a member of this cluster responds at n's TCP address.
 // The caller has already found that nothing responds at n's Unix socket.
 func (d *devCluster) runsElsewhere(ctx context.Context, n *devNode) bool {
-	file, err := client.ReadClusterFile(d.cluster)
+	file, err := client.ReadClusterFile(d.clusterFile)
 	if err != nil { // there is no cluster yet
 		return false
 	}

@@ -38,24 +38,24 @@ const (
 
 // devNode is one node of a development cluster and its process.
 type devNode struct {
-	number         int
-	name, dir      string
-	config, pid    string
-	listen, socket string
-	infof          func(format string, args ...any)
-	oldRoot        string            // the cluster's directory before it was moved, or ""
-	settings       map[string]string // content of config.yaml, with paths for the current directory
+	number              int
+	name, dir           string
+	configPath, pidPath string
+	listen, socket      string
+	infof               func(format string, args ...any)
+	oldRoot             string            // the cluster's directory before it was moved, or ""
+	settings            map[string]string // content of config.yaml, with paths for the current directory
 
 	command *exec.Cmd
-	done    chan struct{} // closed when the process exits; nil if this process has not started the node
-	err     error         // result of command.Wait; valid after done is closed
+	exited  chan struct{} // closed when the process exits; nil if this process has not started the node
+	exitErr error         // result of command.Wait; valid after exited is closed
 }
 
 // prepare loads the node's configuration, and adjusts its paths if the cluster's directory has been moved.
 // If there is no configuration, it passes its arguments to create.
 func (n *devNode) prepare(sealPath string, port int, createDevice func() (deviceURIs, error)) error {
-	n.config, n.pid = filepath.Join(n.dir, "config.yaml"), filepath.Join(n.dir, "pid")
-	content, err := os.ReadFile(n.config)
+	n.configPath, n.pidPath = filepath.Join(n.dir, "config.yaml"), filepath.Join(n.dir, "pid")
+	content, err := os.ReadFile(n.configPath)
 	if errors.Is(err, fs.ErrNotExist) {
 		return n.create(sealPath, port, createDevice)
 	}
@@ -64,7 +64,7 @@ func (n *devNode) prepare(sealPath string, port int, createDevice func() (device
 	}
 	values, err := new(settings.Config).Parse(content)
 	if err != nil {
-		return fmt.Errorf("%s: %w", n.config, err)
+		return fmt.Errorf("%s: %w", n.configPath, err)
 	}
 	n.settings = values
 	if err := n.relocate(filepath.Dir(n.dir), values); err != nil {
@@ -73,7 +73,7 @@ func (n *devNode) prepare(sealPath string, port int, createDevice func() (device
 	n.listen, n.socket = values["listen"], values["socket"]
 	if n.listen == "" || n.socket == "" {
 		return cli.WithHint("delete the folder and start again, or put listen and socket back",
-			fmt.Errorf("%s lacks listen or socket", n.config))
+			fmt.Errorf("%s lacks listen or socket", n.configPath))
 	}
 	return nil
 }
@@ -100,7 +100,7 @@ func (n *devNode) create(sealPath string, port int, createDevice func() (deviceU
 	}
 	n.settings = map[string]string{
 		"name": n.name, "dir": filepath.Join(n.dir, "data"), "listen": n.listen, "socket": n.socket,
-		"pid-file": n.pid, "device": uris.device, "seal-source": "file:" + sealPath,
+		"pid-file": n.pidPath, "device": uris.device, "seal-source": "file:" + sealPath,
 	}
 	if uris.scratch != "" {
 		n.settings["scratch"] = uris.scratch
@@ -113,7 +113,7 @@ func (n *devNode) writeSettings() error {
 	if err != nil {
 		return err
 	}
-	return secret.WriteFile(n.config, content)
+	return secret.WriteFile(n.configPath, content)
 }
 
 // newSocket returns a path for the node's socket. The path is in the node's directory or, if that
@@ -186,7 +186,7 @@ func (n *devNode) start(ctx context.Context, program string) error {
 		return err
 	}
 	defer log.Close()
-	n.command = exec.Command(program, "run", "--config", n.config)
+	n.command = exec.Command(program, "run", "--config", n.configPath)
 	n.command.Stdout, n.command.Stderr = log, log
 	n.command.Dir = n.dir
 	// The node must take its settings from its configuration file alone.
@@ -197,17 +197,17 @@ func (n *devNode) start(ctx context.Context, program string) error {
 	if err := n.command.Start(); err != nil {
 		return fmt.Errorf("start %s: %w", n.name, err)
 	}
-	n.done = make(chan struct{})
+	n.exited = make(chan struct{})
 	go func() {
-		n.err = n.command.Wait()
-		close(n.done)
+		n.exitErr = n.command.Wait()
+		close(n.exited)
 	}()
 	return nil
 }
 
 // cleanUp removes the PID file of a node that has exited, and its temporary socket directory, if any.
 func (n *devNode) cleanUp() {
-	os.Remove(n.pid)
+	os.Remove(n.pidPath)
 	if socketDir := filepath.Dir(n.socket); socketDir != n.dir {
 		os.Remove(n.socket)
 		os.Remove(socketDir)
@@ -215,14 +215,14 @@ func (n *devNode) cleanUp() {
 }
 
 // isChild reports whether this process started the node. A user can also start a node by hand.
-func (n *devNode) isChild() bool { return n.done != nil }
+func (n *devNode) isChild() bool { return n.exited != nil }
 
 func (n *devNode) signal(s syscall.Signal) {
 	if !n.isChild() {
 		return
 	}
 	select {
-	case <-n.done:
+	case <-n.exited:
 	default:
 		n.command.Process.Signal(s) // may fail if the process has just exited
 	}
@@ -264,9 +264,9 @@ func (n *devNode) waitUntil(ctx context.Context, what string, condition func() (
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
-		case <-n.done:
+		case <-n.exited:
 			return cli.WithHint("fix what its log says; nothing that it kept is lost",
-				fmt.Errorf("%s has ended (%v): %s", n.name, n.err, n.logTail()))
+				fmt.Errorf("%s has ended (%v): %s", n.name, n.exitErr, n.logTail()))
 		case <-time.After(PollInterval):
 		}
 		if time.Now().After(deadline) {

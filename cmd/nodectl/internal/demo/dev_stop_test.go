@@ -21,9 +21,9 @@ func TestStopReportsOnlyKilledNodes(t *testing.T) {
 		late, done := make(chan struct{}), make(chan struct{})
 		time.AfterFunc(2*shutdownTimeout, func() { close(late) })
 		close(done)
-		d.nodes = []*devNode{{name: "slow", dir: ".", command: exited, done: late}}
+		d.nodes = []*devNode{{name: "slow", dir: ".", command: exited, exited: late}}
 		for range 30 {
-			d.nodes = append(d.nodes, &devNode{name: "quick", dir: ".", done: done})
+			d.nodes = append(d.nodes, &devNode{name: "quick", dir: ".", exited: done})
 		}
 		d.stop()
 		if got := log.String(); !strings.Contains(got, "slow") || strings.Contains(got, "quick") {

@@ -44,7 +44,7 @@ func (d *devCluster) configureTransit(ctx context.Context) error {
 		case n.settings["transit-listen"] != "":
 			continue
 		case n.settings["api-cert"] != "" || n.isRunning(ctx):
-			return cli.WithHint("stop the node, and remove any api-cert from "+n.config,
+			return cli.WithHint("stop the node, and remove any api-cert from "+n.configPath,
 				fmt.Errorf("%s cannot get a Transit port while it runs or has its own certificate", n.name))
 		}
 		n.settings["transit-listen"] = address(ports[i])
@@ -101,7 +101,7 @@ func (d *devCluster) writeCertificates() error {
 // If the client "transit" or its token file is missing, it first tries to add the client with a new token.
 func (d *devCluster) writeTransitEnv() error {
 	var list api.Clients
-	if out, err := d.call("client", "list", "-o", "json"); err != nil {
+	if out, err := d.nodectl("client", "list", "-o", "json"); err != nil {
 		return err
 	} else if err := json.Unmarshal([]byte(out), &list); err != nil {
 		return err
@@ -110,7 +110,7 @@ func (d *devCluster) writeTransitEnv() error {
 	exists := slices.ContainsFunc(list.Clients, func(c api.Client) bool { return c.Name == "transit" })
 	if !exists || cli.IsMissingOrEmpty(tokenPath) {
 		os.Remove(tokenPath)
-		_, err := d.call("client", "add", "--name", "transit", "--token", "--valid-for", "forever",
+		_, err := d.nodectl("client", "add", "--name", "transit", "--token", "--valid-for", "forever",
 			"--prefix", "transit/", "--verbs", "all", "--out", tokenPath)
 		if err != nil { // only warn: the user needs running nodes to fix the cause
 			d.app.Infof("warning: %s was not written: %v", envPath, err)

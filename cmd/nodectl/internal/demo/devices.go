@@ -53,7 +53,7 @@ func (softDevices) keyTypes() []hsm.KeyType {
 func (s softDevices) path(n *demoNode) string { return filepath.Join(s.dir, n.name+"-device") }
 
 func (s softDevices) insert(_ context.Context, n *demoNode) (deviceURIs, error) {
-	return deviceURIs{device: "soft:" + s.path(n) + "?seal-source=file:" + n.seal}, nil
+	return deviceURIs{device: "soft:" + s.path(n) + "?seal-source=file:" + n.sealPath}, nil
 }
 
 func (s softDevices) destroy(n *demoNode) error { return os.RemoveAll(s.path(n)) }

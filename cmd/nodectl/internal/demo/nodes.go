@@ -25,7 +25,7 @@ import (
 // secret, the key under which the node encrypts its secrets on disk.
 type demoNode struct {
 	*node.Node
-	name, dir, seal string
+	name, dir, sealPath string
 }
 
 // newOperatorKey generates a private key and returns it with the operator that it identifies.
@@ -56,18 +56,18 @@ func (d *Demo) initCluster(ctx context.Context, n *demoNode) error {
 
 // startNode creates a seal secret and a device for a new node, opens the node, and appends it to d.nodes.
 func (d *Demo) startNode(ctx context.Context, name string) (*demoNode, error) {
-	n := &demoNode{name: name, dir: filepath.Join(d.dir, name), seal: filepath.Join(d.dir, "seal", name)}
-	if err := os.MkdirAll(filepath.Dir(n.seal), 0o700); err != nil {
+	n := &demoNode{name: name, dir: filepath.Join(d.dir, name), sealPath: filepath.Join(d.dir, "seal", name)}
+	if err := os.MkdirAll(filepath.Dir(n.sealPath), 0o700); err != nil {
 		return nil, err
 	}
-	if err := GenerateSealFile(n.seal); err != nil {
+	if err := GenerateSealFile(n.sealPath); err != nil {
 		return nil, err
 	}
 	uris, err := d.devices.insert(ctx, n)
 	if err != nil {
 		return nil, err
 	}
-	if n.Node, err = d.openNode(ctx, n, "file:"+n.seal, uris); err != nil {
+	if n.Node, err = d.openNode(ctx, n, "file:"+n.sealPath, uris); err != nil {
 		return nil, err
 	}
 	d.nodes = append(d.nodes, n)
@@ -194,7 +194,7 @@ func (d *Demo) waitForSharing(ctx context.Context, c api.Ceremony) (sharing *fsm
 	err = d.waitUntil(ctx, func() string { return "waiting for all nodes" }, func() (ok bool, _ error) {
 		for _, n := range d.nodes {
 			sharing, ok = n.View().ProvenSharing()
-			if !ok || sharing.Status != fsm.SharingProven || sharing.Plan.HolderIndex(d.newest().ID()) < 0 {
+			if !ok || sharing.Status != fsm.SharingProven || sharing.Plan.HolderIndex(d.newestNode().ID()) < 0 {
 				return false, nil
 			}
 		}
@@ -203,5 +203,5 @@ func (d *Demo) waitForSharing(ctx context.Context, c api.Ceremony) (sharing *fsm
 	return sharing, err
 }
 
-// newest returns the node that was started last.
-func (d *Demo) newest() *demoNode { return d.nodes[len(d.nodes)-1] }
+// newestNode returns the node that was started last.
+func (d *Demo) newestNode() *demoNode { return d.nodes[len(d.nodes)-1] }

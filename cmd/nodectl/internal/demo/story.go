@@ -166,12 +166,12 @@ func VerifyWithLibrary(public crypto.PublicKey, input, signature []byte) error {
 
 // destroyNode destroys node c with its files and device, and checks that the keys still work.
 func (d *Demo) destroyNode(ctx context.Context) error {
-	gone := d.newest()
+	gone := d.newestNode()
 	gone.Close(ctx)
 	if err := d.devices.destroy(gone); err != nil {
 		return err
 	}
-	for _, path := range []string{gone.dir, gone.seal} {
+	for _, path := range []string{gone.dir, gone.sealPath} {
 		if err := os.RemoveAll(path); err != nil {
 			return err
 		}
@@ -235,7 +235,7 @@ func (d *Demo) countReleases() int {
 
 // checkRestoredKeys waits until the new node has restored every key into its device, and then uses each key there.
 func (d *Demo) checkRestoredKeys(ctx context.Context) error {
-	n := d.newest()
+	n := d.newestNode()
 	err := d.waitUntil(ctx, func() string {
 		p := n.RestoreProgress()
 		return fmt.Sprintf("d unwraps and proves: %d of %d keys", p.Done, p.Total)
