@@ -25,14 +25,15 @@ import (
 // Command returns the command group "nodectl client".
 func Command(a *cli.App) *cobra.Command {
 	// These subcommands can grant access, so under dual control they may need the operators' approval.
-	guarded := func(c *cobra.Command) *cobra.Command {
+	withGrantOptions := func(c *cobra.Command) *cobra.Command {
 		return a.WithExpiresWarning(a.WithDualControl(a.WithRequestIDFlag(c)))
 	}
 	return cli.GroupCommand("client", "programs, auditors and approvers that use the cluster",
-		clientNew(a), guarded(clientAdd(a)), clientList(a),
-		guarded(clientSet(a)), guarded(clientLimit(a)), guarded(clientUnlimit(a)), clientRemove(a))
+		clientNew(a), withGrantOptions(clientAdd(a)), clientList(a), withGrantOptions(clientSet(a)),
+		withGrantOptions(clientLimit(a)), withGrantOptions(clientUnlimit(a)), clientRemove(a))
 }
 
+// clientNew returns the command "nodectl client new", which extends the common key generation command with --token.
 func clientNew(a *cli.App) *cobra.Command {
 	c := a.NewKeyCommand("client", "make a key or a token for a client", "nodectl client add",
 		`  nodectl client new --out app.pem
@@ -41,11 +42,12 @@ func clientNew(a *cli.App) *cobra.Command {
 	token := c.Flags().Bool("token", false, "write a token instead, and print its fingerprint for nodectl apply")
 	newKey := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
-		out := c.Flag("out").Value.String()
 		if !*token {
 			return newKey(c, args)
-		} else if out == "" || out == "-" ||
-			slices.ContainsFunc([]string{"name", "passphrase", "passphrase-file"}, c.Flags().Changed) {
+		}
+		out := c.Flag("out").Value.String()
+		hasKeyFlags := slices.ContainsFunc([]string{"name", "passphrase", "passphrase-file"}, c.Flags().Changed)
+		if out == "" || out == "-" || hasKeyFlags {
 			return cli.UsageErrorf("client new --token wants --out FILE, and takes no name or passphrase")
 		}
 		return newToken(c.Context(), a, out)
@@ -86,14 +88,14 @@ func printClients(w io.Writer, clients []api.Client) {
 // printAuth lists the clients that have a token, a login or an expiry. This is a separate table because
 // scripts depend on the columns of the main one.
 func printAuth(w io.Writer, clients []api.Client) {
-	isPlain := func(c api.Client) bool { return c.Auth == api.AuthKey && c.EndsAt == nil }
-	for i, c := range slices.DeleteFunc(slices.Clone(clients), isPlain) {
+	hasPermanentKey := func(c api.Client) bool { return c.Auth == api.AuthKey && c.EndsAt == nil }
+	for i, c := range slices.DeleteFunc(slices.Clone(clients), hasPermanentKey) {
 		if i == 0 {
 			fmt.Fprintln(w)
 			cli.Header(w, "CLIENT", "AUTH", "ENDS", "ENDED", "LOGIN")
 		}
 		var terms []string
-		for _, row := range describe.Login(c.Login) {
+		for _, row := range describe.Login(c.Login) { // each row is a label and a value
 			terms = append(terms, row[0]+" "+row[1])
 		}
 		cli.Row(w, c.Name, cmp.Or(c.Auth, "key"), formatExpiry(c), cli.YesNo(c.Ended), strings.Join(terms, ", "))
@@ -110,7 +112,7 @@ func formatExpiry(c api.Client) string {
 // verbsCell formats a client's verbs. On a terminal, the complete set is abbreviated to "all".
 func verbsCell(c api.Client) cli.Cell {
 	joined := describe.JoinVerbs(c.Verbs)
-	if !slices.ContainsFunc(api.Verbs(), func(v api.Verb) bool { return !slices.Contains(c.Verbs, v) }) {
+	if missing := without(api.Verbs(), c.Verbs); len(missing) == 0 {
 		return cli.Cell{Pipe: joined, Terminal: "all"}
 	}
 	return cli.Cell{Pipe: joined, Terminal: strings.ReplaceAll(joined, ",", ", ")}
@@ -130,7 +132,7 @@ func clientRemove(a *cli.App) *cobra.Command {
 // Remove removes the client with the given name or fingerprint. It reports the limits that were dropped,
 // and warns about the keys and approval rules that name the client.
 func Remove(ctx context.Context, s *cli.Session, client string) error {
-	removed := findClient(ctx, s, client)
+	removed := findClient(ctx, s, client) // only for the messages below; the zero Client if the query fails
 	var ack api.Ack
 	if err := s.Call(ctx, api.ClientRemove, api.ClientRemoveRequest{Client: client}, &ack); err != nil {
 		return err
@@ -147,6 +149,8 @@ func Remove(ctx context.Context, s *cli.Session, client string) error {
 	for _, warning := range append(describe.ApproverRemovalWarnings(ctx, s.Client, client), keyWarnings...) {
 		s.App.Infof("warning: %s", warning)
 	}
+
+	// "nodectl apply" registers the clients that a configuration file declares, and that file may still list this one.
 	consequence := "the next apply adds it again"
 	if removed.Auth == api.AuthToken {
 		consequence = "apply refuses the file"

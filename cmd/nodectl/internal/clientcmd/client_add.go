@@ -19,17 +19,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// addCommand holds the flags of "nodectl client add".
+// addCommand holds the flags of "nodectl client add". A client authenticates in exactly one of three ways: with a key
+// (--public, the default), with a token (--token), or with a login (--issuer and the related flags).
 type addCommand struct {
-	request api.ClientAddRequest
-	loginFlags
-	token                   bool
+	request                 api.ClientAddRequest
+	loginFlags                   // provides the field login, and the login flags that "client set" also has
+	token                   bool // generate a token
 	keyPath, out            string
-	verbs, claims, patterns []string
+	verbs, claims, patterns []string // the unparsed values of --verbs, --claim and --claim-pattern
 }
 
 func clientAdd(a *cli.App) *cobra.Command {
-	var x addCommand
+	var cmd addCommand
 	c := &cobra.Command{
 		Use:   "add --name NAME --public FILE.pub|--token|--issuer ISSUER",
 		Short: "register a client's key, token or login with its permissions",
@@ -51,35 +52,35 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(args) == 1 { // like "operator add", accept the key file as an argument
-				if x.keyPath != "" {
+				if cmd.keyPath != "" {
 					return cli.UsageErrorf("want one file with a public key, and the client's name in --name")
 				}
-				x.keyPath = args[0]
+				cmd.keyPath = args[0]
 			}
-			if err := x.parseFlags(c.Flags().Changed); err != nil {
+			if err := cmd.parseFlags(c.Flags().Changed); err != nil {
 				return err
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			return x.run(ctx, a)
+			return cmd.run(ctx, a)
 		},
 	}
 	f := c.Flags()
-	f.StringVar(&x.request.Name, "name", "", "`NAME` of the client")
-	f.StringVar(&x.keyPath, "public", "", "`FILE` with the client's public key")
-	f.StringVar((*string)(&x.request.Role), "role", "user", "`ROLE`: user, auditor, approver or fetcher")
-	f.StringArrayVar(&x.request.Prefixes, "prefix", nil, "`PREFIX` of key names; repeatable")
-	f.StringSliceVar(&x.verbs, "verbs", nil, "permissions (`VERBS`), comma separated, or all")
-	addValidForFlag(c, &x.request.ValidForSeconds)
-	f.BoolVar(&x.token, "token", false, "make a token for the Transit port; needs --valid-for")
-	f.StringVar(&x.out, "out", "-", "new `FILE` for the token, with mode 0600; - is stdout")
-	f.StringVar(&x.login.Issuer, "issuer", "", "`ISSUER` of the JWTs that log in: their claim iss")
-	f.StringVar(&x.login.Audience, "audience", "", "`AUDIENCE` that a JWT's aud claim must contain")
-	f.StringArrayVar(&x.claims, "claim", nil,
+	f.StringVar(&cmd.request.Name, "name", "", "`NAME` of the client")
+	f.StringVar(&cmd.keyPath, "public", "", "`FILE` with the client's public key")
+	f.StringVar((*string)(&cmd.request.Role), "role", "user", "`ROLE`: user, auditor, approver or fetcher")
+	f.StringArrayVar(&cmd.request.Prefixes, "prefix", nil, "`PREFIX` of key names; repeatable")
+	f.StringSliceVar(&cmd.verbs, "verbs", nil, "permissions (`VERBS`), comma separated, or all")
+	addValidForFlag(c, &cmd.request.ValidForSeconds)
+	f.BoolVar(&cmd.token, "token", false, "make a token for the Transit port; needs --valid-for")
+	f.StringVar(&cmd.out, "out", "-", "new `FILE` for the token, with mode 0600; - is stdout")
+	f.StringVar(&cmd.login.Issuer, "issuer", "", "`ISSUER` of the JWTs that log in: their claim iss")
+	f.StringVar(&cmd.login.Audience, "audience", "", "`AUDIENCE` that a JWT's aud claim must contain")
+	f.StringArrayVar(&cmd.claims, "claim", nil,
 		"`NAME=VALUE` of a claim that a JWT must have; /a/b is a nested claim; repeatable")
-	f.StringArrayVar(&x.patterns, "claim-pattern", nil,
+	f.StringArrayVar(&cmd.patterns, "claim-pattern", nil,
 		"`NAME=PATTERN` for a claim or an item of its list; * is any text; repeat a name for alternatives")
-	x.addFlags(c)
+	cmd.addFlags(c)
 	return c
 }
 
@@ -105,101 +106,104 @@ func addValidForFlag(c *cobra.Command, seconds *int64) {
 }
 
 // parseFlags validates the combination of flags, and sets the request's authentication method and verbs.
-// given reports whether a flag was on the command line.
-func (x *addCommand) parseFlags(given func(flag string) bool) (err error) {
-	q := &x.request
-	if q.Name == "" {
+// isSet reports whether a flag was on the command line.
+func (cmd *addCommand) parseFlags(isSet func(flag string) bool) (err error) {
+	req := &cmd.request
+	if req.Name == "" {
 		return cli.UsageErrorf("client add wants --name NAME")
 	}
-	if err := fsm.ValidateClientName(fsm.Role(q.Role), q.Name); err != nil {
+	if err := fsm.ValidateClientName(fsm.Role(req.Role), req.Name); err != nil {
 		return &cli.UsageError{Cause: err}
 	}
 
 	loginFlagNames := []string{
 		"issuer", "audience", "claim", "claim-pattern", "issuer-keys", "jwks-url", "discovery-url", "session-length",
 	}
-	if slices.ContainsFunc(loginFlagNames, given) {
-		q.Auth, q.Login = api.AuthLogin, &x.login
-	} else if x.token {
-		q.Auth = api.AuthToken
+	// Unless it is set here, req.Auth has its zero value, api.AuthKey.
+	if slices.ContainsFunc(loginFlagNames, isSet) {
+		req.Auth, req.Login = api.AuthLogin, &cmd.login
+	} else if cmd.token {
+		req.Auth = api.AuthToken
 	}
 
-	switch hasRights := len(x.verbs) > 0 || len(q.Prefixes) > 0; {
-	case q.Auth == api.AuthKey && x.keyPath == "":
+	switch hasPermissions := len(cmd.verbs) > 0 || len(req.Prefixes) > 0; {
+	case req.Auth == api.AuthKey && cmd.keyPath == "":
 		return cli.UsageErrorf("client add wants --public FILE.pub, --token or --issuer")
-	case q.Auth != api.AuthKey && x.keyPath != "", q.Auth == api.AuthLogin && x.token:
+	case req.Auth != api.AuthKey && cmd.keyPath != "", req.Auth == api.AuthLogin && cmd.token:
 		return cli.UsageErrorf("a client has only one of a key, a token and a login; --token takes no value")
-	case given("out") && (!x.token || x.out == ""):
+	case isSet("out") && (!cmd.token || cmd.out == ""):
 		return cli.UsageErrorf("--out names the file for --token")
-	case !slices.Contains([]api.Who{api.User, api.Auditor, api.Approver, api.Fetcher}, q.Role):
-		return cli.UsageErrorf("role %.40q is not user, auditor or approver, nor fetcher", q.Role)
-	case q.Role == api.Fetcher && (hasRights || q.Auth != api.AuthKey):
+	case !slices.Contains([]api.Who{api.User, api.Auditor, api.Approver, api.Fetcher}, req.Role):
+		return cli.UsageErrorf("role %.40q is not user, auditor or approver, nor fetcher", req.Role)
+	case req.Role == api.Fetcher && (hasPermissions || req.Auth != api.AuthKey):
 		return cli.UsageErrorf("a fetcher requires --public, and cannot have a token, a login, verbs or prefixes")
-	case q.Role != api.User && q.Auth != api.AuthKey:
-		return cli.UsageErrorf("a %s is always a user: an %s needs a key", q.Auth, q.Role)
-	case x.token && !given("valid-for"):
+	case req.Role != api.User && req.Auth != api.AuthKey:
+		return cli.UsageErrorf("a %s is always a user: an %s needs a key", req.Auth, req.Role)
+	case cmd.token && !isSet("valid-for"):
 		return cli.UsageErrorf("a token wants --valid-for, such as 90d or forever")
-	case q.Role == api.Approver && hasRights:
+	case req.Role == api.Approver && hasPermissions:
 		return cli.WithHint("nodectl key rule set --approvers names it for a key",
 			cli.UsageErrorf("an approver has no verbs and no prefixes"))
-	case q.Role == api.Auditor && hasRights:
+	case req.Role == api.Auditor && hasPermissions:
 		return cli.UsageErrorf("an auditor reads: it has no verbs and no prefixes")
-	case q.Role == api.User && (len(x.verbs) == 0 || len(q.Prefixes) == 0):
+	case req.Role == api.User && (len(cmd.verbs) == 0 || len(req.Prefixes) == 0):
 		return cli.WithHint(`--prefix "" is every key, --verbs all is every verb`,
 			cli.UsageErrorf("a user wants --prefix and --verbs"))
 	}
-	q.Verbs, err = cli.ParseVerbs(x.verbs)
+	req.Verbs, err = cli.ParseVerbs(cmd.verbs)
 	return err
 }
 
-// readLogin validates the login flags and completes x.login from them.
-func (x *addCommand) readLogin(ctx context.Context, a *cli.App) error {
-	l := &x.login
-	if l.Issuer == "" || l.Audience == "" || len(x.claims)+len(x.patterns) == 0 || x.countKeySources() != 1 {
+// readLogin validates the login flags and completes cmd.login from them.
+func (cmd *addCommand) readLogin(ctx context.Context, a *cli.App) error {
+	login := &cmd.login
+	hasClaims := len(cmd.claims) > 0 || len(cmd.patterns) > 0
+	identifiesJWTs := login.Issuer != "" && login.Audience != "" && hasClaims
+	if !identifiesJWTs || cmd.countKeySources() != 1 {
 		return cli.WithHint("--claim-pattern can replace --claim, and --discovery-url can replace --jwks-url",
 			cli.UsageErrorf("a login wants --issuer, --audience, --claim, and either --issuer-keys or --jwks-url"))
 	}
-	if err := x.readPatterns(a); err != nil {
+	if err := cmd.readPatterns(a); err != nil {
 		return err
 	}
-	l.Claims = map[string]string{}
-	for _, claim := range x.claims {
+	login.Claims = map[string]string{}
+	for _, claim := range cmd.claims {
 		name, value, _ := strings.Cut(claim, "=")
-		if value == "" || l.Claims[name] != "" {
+		if value == "" || login.Claims[name] != "" {
 			return cli.UsageErrorf("--claim wants NAME=VALUE, and each name only once")
 		}
-		l.Claims[name] = value
+		login.Claims[name] = value
 	}
-	warnAboutLogin(a, l)
-	return x.read(ctx, a)
+	warnAboutLogin(a, login)
+	return cmd.read(ctx, a)
 }
 
-// readPatterns parses --claim-pattern into x.login. It also prints what the patterns match, because
+// readPatterns parses --claim-pattern into cmd.login. It also prints what the patterns match, because
 // without dual control there is no review that would show it.
-func (x *addCommand) readPatterns(a *cli.App) error {
-	x.login.ClaimPatterns = map[string][]string{}
-	for _, given := range slices.Compact(slices.Sorted(slices.Values(x.patterns))) {
-		name, pattern, _ := strings.Cut(given, "=")
+func (cmd *addCommand) readPatterns(a *cli.App) error {
+	cmd.login.ClaimPatterns = map[string][]string{}
+	for _, arg := range slices.Compact(slices.Sorted(slices.Values(cmd.patterns))) {
+		name, pattern, _ := strings.Cut(arg, "=")
 		if pattern == "" {
 			return cli.UsageErrorf("--claim-pattern wants NAME=PATTERN")
 		}
-		x.login.ClaimPatterns[name] = append(x.login.ClaimPatterns[name], pattern)
+		cmd.login.ClaimPatterns[name] = append(cmd.login.ClaimPatterns[name], pattern)
 	}
-	for _, row := range describe.ClaimPatterns(&x.login) {
+	for _, row := range describe.ClaimPatterns(&cmd.login) { // each row is a label and a value
 		a.Infof("%s: %s", strings.ToLower(row[0]), row[1])
 	}
 	return nil
 }
 
-func (x *addCommand) run(ctx context.Context, a *cli.App) (err error) {
-	if err := checkPrefixes(a, x.request.Prefixes); err != nil {
+func (cmd *addCommand) run(ctx context.Context, a *cli.App) (err error) {
+	if err := checkPrefixes(a, cmd.request.Prefixes); err != nil {
 		return err
 	}
-	switch x.request.Auth {
+	switch cmd.request.Auth {
 	case api.AuthKey:
-		_, x.request.Public, err = a.ReadPublicKey(ctx, x.keyPath, cli.PublicKeyHint)
+		_, cmd.request.Public, err = a.ReadPublicKey(ctx, cmd.keyPath, cli.PublicKeyHint)
 	case api.AuthLogin:
-		err = x.readLogin(ctx, a)
+		err = cmd.readLogin(ctx, a)
 	}
 	if err != nil {
 		return err
@@ -210,14 +214,14 @@ func (x *addCommand) run(ctx context.Context, a *cli.App) (err error) {
 		return err
 	}
 	defer s.RefreshAndClose(ctx)
-	if x.token {
-		return addToken(ctx, s, x.request, x.out)
+	if cmd.token {
+		return addToken(ctx, s, cmd.request, cmd.out)
 	}
-	added, err := addClient(ctx, s, x.request)
+	added, err := addClient(ctx, s, cmd.request)
 	if err != nil {
 		return err
 	}
-	x.printJWKSHostNote(a)
+	cmd.printJWKSHostNote(a)
 	return a.PrintResult(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
 }
 

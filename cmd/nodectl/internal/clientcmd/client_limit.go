@@ -66,7 +66,8 @@ docs/tasks/clients.md#rate-limits-and-hours.`,
 	return c
 }
 
-// setLimit sets a client's limit, and reports any existing limit on the same keys.
+// setLimit sets a client's limit, and reports any existing limit on the same keys. A limit covers key names regardless
+// of case, but replaces only a limit with exactly the same spelling.
 func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit) error {
 	before := findClient(ctx, s, name).Limits
 	var client api.Client
@@ -85,7 +86,8 @@ func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit)
 }
 
 // findClient returns the client with the given name or fingerprint, or the zero Client if there is none.
-// It also returns the zero Client if the query fails, because that failure must not prevent a removal.
+// It also returns the zero Client if the query fails, because a failed lookup must not prevent a command such as
+// "client remove" from revoking access.
 func findClient(ctx context.Context, s *cli.Session, client string) api.Client {
 	var list api.Clients
 	if _, err := s.Do(ctx, api.ClientList, nil, &list); err != nil {
@@ -146,11 +148,11 @@ func clientUnlimit(a *cli.App) *cobra.Command {
 // limitedKeys returns the value for Limit.Keys: either the KEY argument, or --prefix followed by "*".
 // Exactly one of the two must be given.
 func limitedKeys(c *cobra.Command, args []string, prefix string) (string, error) {
-	switch named := len(args) == 2; {
-	case named == c.Flags().Changed("prefix"):
+	switch hasKey, hasPrefix := len(args) == 2, c.Flags().Changed("prefix"); {
+	case hasKey == hasPrefix: // both or neither
 		return "", cli.WithHint(`--prefix "" is every key`,
 			cli.UsageErrorf("client %s wants a key's name after the client, or --prefix", c.Name()))
-	case named:
+	case hasKey:
 		return args[1], nil
 	}
 	return strings.TrimSuffix(prefix, "*") + "*", nil
@@ -164,7 +166,7 @@ func warnIfIneffective(ctx context.Context, s *cli.Session, limit api.Limit) {
 		return
 	}
 	var key api.Key
-	err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: keys}, &key)
+	err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: keys}, &key) // errors other than "not found" are ignored
 	if key.Rule != nil && limit.Count > 0 {
 		a.Infof("warning: key %s needs approvals, and a rate does not count approved uses", keys)
 	}
@@ -185,7 +187,7 @@ func ParseRate(text string) (count, seconds int64, err error) {
 	if per = strings.TrimSpace(per); err != nil || count < 1 || per == "" {
 		return 0, 0, cli.UsageErrorf("--rate %.40q: want a number of uses above 0 and a time, as 100/h or 5/10m", text)
 	}
-	if per[0] > '9' { // a bare unit: "h" means "1h"
+	if startsWithUnit := per[0] > '9'; startsWithUnit { // "h" means "1h"; letters sort after digits
 		per = "1" + per
 	}
 	period, err := cli.ParseDuration(per)
@@ -215,14 +217,14 @@ func ParseHours(span, days, zone string) (*api.Hours, error) {
 	if !ok {
 		return nil, cli.UsageErrorf("--hours %.40q: want a beginning and an end, as 08:00-18:00", span)
 	}
-	clock := func(text string) string {
+	withMinutes := func(text string) string {
 		if text = strings.TrimSpace(text); !strings.Contains(text, ":") {
 			return text + ":00"
 		}
 		return text
 	}
 	names, err := parseDays(days)
-	return &api.Hours{Days: names, From: clock(from), Until: clock(until), Zone: zone}, err
+	return &api.Hours{Days: names, From: withMinutes(from), Until: withMinutes(until), Zone: zone}, err
 }
 
 // parseDays expands a comma-separated list of days and ranges into three-letter day names. A range may
@@ -246,7 +248,7 @@ func parseDays(text string) (names []string, err error) {
 			return nil, cli.UsageErrorf(
 				"--days %.40q: want mon, tue, wed, thu, fri, sat or sun, as in mon-fri or sat,sun", text)
 		}
-		for i := range (last-first+7)%7 + 1 {
+		for i := range (last-first+7)%7 + 1 { // the number of days from first to last, inclusive
 			names = append(names, week[(first+i)%7][:3])
 		}
 	}

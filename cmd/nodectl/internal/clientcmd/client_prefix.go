@@ -15,6 +15,9 @@ var transitPath = regexp.MustCompile(
 	`^(.+?/)(keys|sign|verify|encrypt|decrypt|rewrap|hmac|datakey/(plaintext|wrapped))/`)
 
 // checkPrefixes refuses a prefix with a wildcard, as a node would, and warns of one that looks like a Transit path.
+//
+// Both mistakes come from copying a Vault policy. Its path "transit/sign/app*" corresponds to the key name prefix
+// "transit/app", without the operation and the wildcard. The messages suggest that prefix.
 func checkPrefixes(a *cli.App, prefixes []string) error {
 	for _, prefix := range prefixes {
 		intended, _, hasWildcard := strings.Cut(transitPath.ReplaceAllString(prefix, "$1"), "*")

@@ -19,7 +19,7 @@ import (
 func clientSet(a *cli.App) *cobra.Command {
 	var request api.ClientSetRequest
 	var login loginFlags
-	var verbs, add, remove []string
+	var verbs, addVerbs, removeVerbs []string
 	c := &cobra.Command{
 		Use:   "set CLIENT",
 		Short: "change a client's prefixes, permissions, expiry or login, and keep its limits",
@@ -40,13 +40,14 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			request.Client = args[0]
-			changes := slices.Concat(request.Prefixes, request.AddPrefixes, request.RemovePrefixes, verbs, add, remove)
+			permissionArgs := slices.Concat(
+				request.Prefixes, request.AddPrefixes, request.RemovePrefixes, verbs, addVerbs, removeVerbs)
 			setsExpiry := c.Flags().Changed("valid-for")
-			request.Forever = setsExpiry && request.ValidForSeconds == 0
+			request.Forever = setsExpiry && request.ValidForSeconds == 0 // "--valid-for forever" is parsed as 0
 			changesLogin := login.countKeySources() > 0 || c.Flags().Changed("session-length")
 			if login.countKeySources() > 1 {
 				return cli.UsageErrorf("a login has only one of --issuer-keys, --jwks-url and --discovery-url")
-			} else if len(changes) == 0 && !setsExpiry && !changesLogin {
+			} else if len(permissionArgs) == 0 && !setsExpiry && !changesLogin {
 				return cli.UsageErrorf(
 					"client set wants --prefix, --verbs, or one of the flags that add or remove them, " +
 						"or --valid-for, or a login's keys or --session-length")
@@ -55,10 +56,10 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 			if request.Verbs, err = cli.ParseVerbs(verbs); err != nil {
 				return err
 			}
-			if request.AddVerbs, err = cli.ParseVerbs(add); err != nil {
+			if request.AddVerbs, err = cli.ParseVerbs(addVerbs); err != nil {
 				return err
 			}
-			if request.RemoveVerbs, err = cli.ParseVerbs(remove); err != nil {
+			if request.RemoveVerbs, err = cli.ParseVerbs(removeVerbs); err != nil {
 				return err
 			}
 			if err := checkPrefixes(a, slices.Concat(request.Prefixes, request.AddPrefixes)); err != nil {
@@ -91,8 +92,8 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 	c.Flags().StringArrayVar(&request.RemovePrefixes, "remove-prefix", nil, "`PREFIX` to remove; repeatable")
 	c.Flags().StringSliceVar(&verbs, "verbs", nil,
 		"permissions (`VERBS`) that replace the current ones, comma separated, or all")
-	c.Flags().StringSliceVar(&add, "add-verbs", nil, "permissions (`VERBS`) to add, comma separated")
-	c.Flags().StringSliceVar(&remove, "remove-verbs", nil, "permissions (`VERBS`) to remove, comma separated")
+	c.Flags().StringSliceVar(&addVerbs, "add-verbs", nil, "permissions (`VERBS`) to add, comma separated")
+	c.Flags().StringSliceVar(&removeVerbs, "remove-verbs", nil, "permissions (`VERBS`) to remove, comma separated")
 	addValidForFlag(c, &request.ValidForSeconds)
 	login.addFlags(c)
 	return c
@@ -100,7 +101,7 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 
 // describeChanges returns lines that describe how a client has changed. It also points out two results
 // that may be unintended: a removed prefix that a shorter one still covers, and a new prefix that escapes
-// the client's limits.
+// the client's limits on the rate and hours of its operations.
 func describeChanges(before, after api.Client) (lines []string) {
 	gained, lost := without(after.Prefixes, before.Prefixes), without(before.Prefixes, after.Prefixes)
 	add := func(what, list string) {
@@ -115,7 +116,7 @@ func describeChanges(before, after api.Client) (lines []string) {
 	if formatExpiry(before) != formatExpiry(after) {
 		add("now ends", formatExpiry(after))
 	}
-	for _, row := range describe.LoginChange(before.Login, after.Login) {
+	for _, row := range describe.LoginChange(before.Login, after.Login) { // each row is a label and a value
 		lines = append(lines, row[0]+": "+row[1])
 	}
 	if len(lines) == 0 {
@@ -123,14 +124,15 @@ func describeChanges(before, after api.Client) (lines []string) {
 	}
 
 	for _, prefix := range lost {
-		if slices.ContainsFunc(after.Prefixes, func(left string) bool { return strings.HasPrefix(prefix, left) }) {
+		if slices.ContainsFunc(after.Prefixes, func(other string) bool { return strings.HasPrefix(prefix, other) }) {
 			lines = append(lines, fmt.Sprintf("note: it still has the keys under %s, by a shorter prefix", prefix))
 		}
 	}
 	for _, prefix := range gained {
-		if hasLimits(after) && !slices.ContainsFunc(after.Limits, func(l api.Limit) bool {
+		coversPrefix := func(l api.Limit) bool { // l.Keys is either one key's name or a prefix followed by "*"
 			return strings.HasSuffix(l.Keys, "*") && (&fsm.UseLimit{Keys: l.Keys}).Covers(prefix)
-		}) {
+		}
+		if hasLimits(after) && !slices.ContainsFunc(after.Limits, coversPrefix) {
 			lines = append(lines,
 				fmt.Sprintf("warning: none of its limits covers all of %s*: see nodectl client limit", prefix))
 		}

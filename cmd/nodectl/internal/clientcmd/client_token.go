@@ -33,6 +33,8 @@ func generateToken() string {
 	return fmt.Sprintf("%s%x", api.ClientTokenPrefix, random)
 }
 
+// tokenFingerprint returns the hash under which the cluster with the given ID registers token. The token itself is not
+// sent to the cluster during registration.
 func tokenFingerprint(cluster, token string) (string, error) {
 	id, err := trust.ParseClusterID(cluster)
 	return fsm.TokenFingerprint(id, token).String(), err
@@ -81,19 +83,21 @@ func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest,
 
 	// A fingerprint depends on the cluster ID. An existing token may have been registered before a rebuild,
 	// in which case its client still has the fingerprint from the previous cluster.
-	if token != generated {
+	isNew := token == generated
+	if !isNew {
 		status, err := s.ClusterStatus(ctx)
 		if err != nil {
 			return err
 		}
 		for _, id := range status.RebuiltFrom {
-			if former, err := tokenFingerprint(id, token); err == nil && findClient(ctx, s, former).Name != "" {
-				request.Fingerprint = former
+			previous, err := tokenFingerprint(id, token)
+			if err == nil && findClient(ctx, s, previous).Name != "" { // the name is empty if no client was found
+				request.Fingerprint = previous
 			}
 		}
 	}
 	if out != "-" {
-		return addStoredToken(ctx, s, request, out, token == generated)
+		return addStoredToken(ctx, s, request, out, isNew)
 	}
 
 	added, err := addClient(ctx, s, request)
@@ -137,6 +141,7 @@ func loadOrStoreToken(ctx context.Context, path, generated string) (string, erro
 	}
 
 	const hint = "give --out the name of a new file"
+	// Refuse a special file, or one that is accessible to all users.
 	if info, err := os.Stat(path); err == nil && (!info.Mode().IsRegular() || info.Mode().Perm()&0o007 != 0) {
 		return "", cli.WithHint(hint, fmt.Errorf("%s exists, and is not a private file", path))
 	}
@@ -163,15 +168,21 @@ func addStoredToken(
 			return err
 		}
 		s.App.Infof("%s has this token and these rights already; it ends: %s", added.Name, formatExpiry(added))
-	} else if _, err = os.Stat(path + pendingSuffix); err != nil {
-		return cli.WithHint("for a new token, delete that file or name another; nodectl client set changes a client",
-			fmt.Errorf("%s has an earlier token, which is not added again", path))
-	} else if added, err = addClient(ctx, s, request); err != nil {
-		if isNew && isRefusal(err) {
-			return errors.Join(err, os.Remove(path), os.Remove(path+pendingSuffix))
+	} else {
+		if _, err := os.Stat(path + pendingSuffix); err != nil { // without the marker, the token may have been revoked
+			return cli.WithHint(
+				"for a new token, delete that file or name another; nodectl client set changes a client",
+				fmt.Errorf("%s has an earlier token, which is not added again", path))
 		}
-		s.App.Infof("kept %s and %s: a repeated command uses that token", path, path+pendingSuffix)
-		return err
+		if added, err = addClient(ctx, s, request); err != nil {
+			if isNew && isRefusal(err) {
+				tokenErr := os.Remove(path)
+				markerErr := os.Remove(path + pendingSuffix)
+				return errors.Join(err, tokenErr, markerErr)
+			}
+			s.App.Infof("kept %s and %s: a repeated command uses that token", path, path+pendingSuffix)
+			return err
+		}
 	}
 
 	if err := os.Remove(path + pendingSuffix); err != nil && !os.IsNotExist(err) {
@@ -191,7 +202,8 @@ func isRefusal(err error) bool {
 // matchesRequest reports whether c is unexpired and has the name, prefixes and verbs that q requests. The
 // requested expiry is relative, so only the presence of an expiry is compared.
 func matchesRequest(c api.Client, q api.ClientAddRequest) bool {
-	return c.Name == q.Name && !c.Ended && (c.EndsAt == nil) == (q.ValidForSeconds == 0) &&
-		len(without(c.Prefixes, q.Prefixes))+len(without(q.Prefixes, c.Prefixes)) == 0 &&
-		len(without(c.Verbs, q.Verbs))+len(without(q.Verbs, c.Verbs)) == 0
+	sameExpiry := (c.EndsAt == nil) == (q.ValidForSeconds == 0)
+	samePrefixes := len(without(c.Prefixes, q.Prefixes)) == 0 && len(without(q.Prefixes, c.Prefixes)) == 0
+	sameVerbs := len(without(c.Verbs, q.Verbs)) == 0 && len(without(q.Verbs, c.Verbs)) == 0
+	return c.Name == q.Name && !c.Ended && sameExpiry && samePrefixes && sameVerbs
 }

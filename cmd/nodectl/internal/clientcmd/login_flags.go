@@ -36,53 +36,55 @@ func (f *countedFlag) Set(text string) error {
 	return f.Value.Set(text)
 }
 
-func (x *loginFlags) addFlags(c *cobra.Command) {
+func (lf *loginFlags) addFlags(c *cobra.Command) {
 	f := c.Flags()
-	f.StringVar(&x.issuerKeys, "issuer-keys", "", "`FILE` with the issuer's public keys, as PEM or a JWK set")
-	keys := f.Lookup("issuer-keys")
-	x.keysFlag.Value, keys.Value = keys.Value, &x.keysFlag
-	f.StringVar(&x.login.JWKSURL, "jwks-url", "", "https `URL` from which the nodes fetch those keys instead")
-	f.StringVar(&x.login.DiscoveryURL, "discovery-url", "",
+	f.StringVar(&lf.issuerKeys, "issuer-keys", "", "`FILE` with the issuer's public keys, as PEM or a JWK set")
+	// Wrap the flag's value, so that a repetition is counted.
+	flag := f.Lookup("issuer-keys")
+	lf.keysFlag.Value = flag.Value
+	flag.Value = &lf.keysFlag
+	f.StringVar(&lf.login.JWKSURL, "jwks-url", "", "https `URL` from which the nodes fetch those keys instead")
+	f.StringVar(&lf.login.DiscoveryURL, "discovery-url", "",
 		"https `URL` of the issuer, whose OpenID configuration names the address of those keys")
-	cli.SecondsVar(f, &x.session, "session-length", 0, "`DURATION` of a login's sessions, 1m to 32d; 0 is 15m")
+	cli.SecondsVar(f, &lf.session, "session-length", 0, "`DURATION` of a login's sessions, 1m to 32d; 0 is 15m")
 }
 
-// countKeySources returns how many sources of the issuer's keys are given.
-func (x *loginFlags) countKeySources() int {
-	return len(without([]string{x.issuerKeys, x.login.JWKSURL, x.login.DiscoveryURL}, []string{""}))
+// countKeySources returns how many of --issuer-keys, --jwks-url and --discovery-url are not empty.
+func (lf *loginFlags) countKeySources() int {
+	return len(without([]string{lf.issuerKeys, lf.login.JWKSURL, lf.login.DiscoveryURL}, []string{""}))
 }
 
-// read sets the session length in x.login, and loads the --issuer-keys file into it if one was given.
-func (x *loginFlags) read(ctx context.Context, a *cli.App) error {
-	x.login.SessionSeconds = int64(x.session / time.Second)
-	if x.issuerKeys == "" {
+// completeLogin sets the session length in lf.login, and loads the issuer's keys if --issuer-keys was specified.
+func (lf *loginFlags) read(ctx context.Context, a *cli.App) error {
+	lf.login.SessionSeconds = int64(lf.session / time.Second)
+	if lf.issuerKeys == "" {
 		return nil
 	}
-	if x.keysFlag.count > 1 {
+	if lf.keysFlag.count > 1 {
 		a.Infof("warning: only the last --issuer-keys counts: to pin several keys, put them into one file")
 	}
 	const hint = "give the issuer's public keys or certificates as PEM, or its JWK set"
-	content, err := a.ReadInput(ctx, x.issuerKeys, cli.MaxKeyFile, hint)
+	content, err := a.ReadInput(ctx, lf.issuerKeys, cli.MaxKeyFile, hint)
 	if err != nil {
 		return err
 	}
 	var skipped []string
-	if x.login.Keys, skipped, err = issuerkeys.Parse(content); err != nil {
-		return cli.WithHint(hint, fmt.Errorf("%s: %w", x.issuerKeys, err))
+	if lf.login.Keys, skipped, err = issuerkeys.Parse(content); err != nil {
+		return cli.WithHint(hint, fmt.Errorf("%s: %w", lf.issuerKeys, err))
 	}
 	for _, line := range skipped {
-		a.Infof("warning: %s: %s", x.issuerKeys, line)
+		a.Infof("warning: %s: %s", lf.issuerKeys, line)
 	}
 	return nil
 }
 
 // buildChange converts the flags to a change for "client set". The change includes the session length only
-// if withLength is set.
-func (x *loginFlags) buildChange(ctx context.Context, a *cli.App, withLength bool) (*api.LoginChange, error) {
-	err := x.read(ctx, a)
-	c := &api.LoginChange{Keys: x.login.Keys, JWKSURL: x.login.JWKSURL, DiscoveryURL: x.login.DiscoveryURL}
+// if withLength is set. The change must not be used if the error is not nil.
+func (lf *loginFlags) buildChange(ctx context.Context, a *cli.App, withLength bool) (*api.LoginChange, error) {
+	err := lf.read(ctx, a)
+	c := &api.LoginChange{Keys: lf.login.Keys, JWKSURL: lf.login.JWKSURL, DiscoveryURL: lf.login.DiscoveryURL}
 	if withLength {
-		c.SessionSeconds = &x.login.SessionSeconds
+		c.SessionSeconds = &lf.login.SessionSeconds
 	}
 	return c, err
 }
@@ -96,8 +98,8 @@ func warnAboutLogin(a *cli.App, login *api.LoginBinding) {
 
 // printJWKSHostNote prints a reminder that the nodes must be allowed to fetch the issuer's JSON Web Key
 // Set (JWKS) from its host. It prints nothing if no URL was given.
-func (x *loginFlags) printJWKSHostNote(a *cli.App) {
-	if keys, err := url.Parse(cmp.Or(x.login.JWKSURL, x.login.DiscoveryURL)); err == nil && keys.Host != "" {
+func (lf *loginFlags) printJWKSHostNote(a *cli.App) {
+	if keys, err := url.Parse(cmp.Or(lf.login.JWKSURL, lf.login.DiscoveryURL)); err == nil && keys.Host != "" {
 		a.Infof("each node with a Transit port needs %s in its setting jwks-hosts; "+
 			"nodectl cluster diagnose names those that cannot fetch the keys", keys.Host)
 	}

@@ -24,7 +24,10 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// checker validates a configuration against this machine without changing anything.
+// checker validates a configuration against this machine without changing anything. Every startup runs checkStartable.
+// "nodectl run --check" runs all the checks, possibly while the node is running in another process.
+//
+// The seal secret encrypts the node's secrets on disk. A node without it starts "sealed", and waits for it.
 type checker struct {
 	cfg *settings.Config
 	// warn reports a problem that is harmless so far, or that the check cannot confirm. Only --check uses it.
@@ -49,7 +52,9 @@ func (c *checker) checkStartable() error {
 	if err := c.checkAddresses(); err != nil {
 		return WithStartHint(c.cfg, err)
 	}
-	if path := c.cfg.PIDFile; path != "" && !c.warnIfRuntimeDirMissing("pid-file", path) {
+	if path := c.cfg.PIDFile; path != "" && c.isRuntimeDirPending(path) {
+		c.warnRuntimeDirMissing("pid-file", path)
+	} else if path != "" {
 		if err := c.checkFileWritable(path); err != nil {
 			return cli.WithHint("name a file that the node's user can write", fmt.Errorf("pid-file: %w", err))
 		}
@@ -62,10 +67,13 @@ func (c *checker) checkAddresses() error {
 	if err := unixsocket.CheckPath(c.cfg.Socket); err != nil {
 		return &node.SocketError{Path: c.cfg.Socket, Err: err}
 	}
+	// At a first start, node.Open would create the node's files before it detected an unusable address. Once the
+	// identity file exists, that no longer matters, so startup leaves the remaining checks to node.Open.
 	if _, err := os.Lstat(filepath.Join(c.cfg.Dir, "identity")); err == nil && c.starting {
-		return nil // the node already exists, so node.Open can report a failure without leaving new files behind
+		return nil
 	}
 
+	// node.Config.Available tests whether a node could listen at each address that is set.
 	listeners := node.Config{Dir: c.cfg.Dir, Listen: c.cfg.Listen, APIListen: c.cfg.APIListen, Socket: c.cfg.Socket}
 	listeners.TransitListen = c.cfg.TransitListen
 	if !c.starting && isDataDirLocked(c.cfg.Dir) {
@@ -78,7 +86,8 @@ func (c *checker) checkAddresses() error {
 		listeners = node.Config{} // the running node may hold the listeners, so do not check them again
 	}
 
-	if c.warnIfRuntimeDirMissing("socket", c.cfg.Socket) {
+	if c.isRuntimeDirPending(c.cfg.Socket) {
+		c.warnRuntimeDirMissing("socket", c.cfg.Socket)
 		listeners.Socket = ""
 		return listeners.Available()
 	}
@@ -91,17 +100,18 @@ func (c *checker) checkAddresses() error {
 	return nil
 }
 
-// warnIfRuntimeDirMissing reports whether the parent of path is a missing directory directly under /run, and warns
-// if so. systemd can create such a directory when it starts the unit. If c.starting is set, it is too late for that,
-// and the result is false.
-func (c *checker) warnIfRuntimeDirMissing(setting, path string) bool {
+// isRuntimeDirPending reports whether the parent of path is a missing directory directly under /run, which systemd can
+// still create when it starts the unit. If c.starting is set, it is too late for that, and the result is false.
+func (c *checker) isRuntimeDirPending(path string) bool {
 	dir := filepath.Dir(path)
-	if _, err := os.Stat(dir); c.starting || filepath.Dir(dir) != "/run" || !errors.Is(err, fs.ErrNotExist) {
-		return false
-	}
+	_, err := os.Stat(dir)
+	return !c.starting && filepath.Dir(dir) == "/run" && errors.Is(err, fs.ErrNotExist)
+}
+
+func (c *checker) warnRuntimeDirMissing(setting, path string) {
+	dir := filepath.Dir(path)
 	c.warn("%s: %s is missing: the node starts only under a unit with RuntimeDirectory=%s",
 		setting, dir, filepath.Base(dir))
-	return true
 }
 
 // runCheck implements "nodectl run --check". It fails if the node would not start, and also if the node would run
@@ -194,11 +204,9 @@ func (c *checker) checkAuditSinks(ctx context.Context) error {
 		if path, isFile := strings.CutPrefix(sink.Name, "file:"); isFile && err == nil {
 			err = c.checkFileWritable(path)
 		}
-		switch {
-		case err == nil:
-		case errors.Is(err, secret.ErrNoCredentials):
+		if errors.Is(err, secret.ErrNoCredentials) { // systemd passes credentials only to the node's service
 			c.warn("audit sink %s: %v", sink.Name, err)
-		default:
+		} else if err != nil {
 			errs = append(errs,
 				cli.WithHint("see docs/tasks/audit.md; while a required sink fails, the node uses no keys",
 					fmt.Errorf("audit sink %s: %w", sink.Name, err)))

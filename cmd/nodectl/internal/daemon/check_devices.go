@@ -45,13 +45,16 @@ const ScratchHint = "see docs/tasks/backups.md#give-hardware-a-scratch-token"
 // device is the URI of the node's own device.
 func checkScratchURI(device, scratch string) error {
 	deviceKind, scratchKind := devicekind.OfURI(device), devicekind.OfURI(scratch)
-	name, query, _ := strings.Cut(scratch, "?")
+	scratchBase, query, _ := strings.Cut(scratch, "?")
 	values, _ := url.ParseQuery(query) // drivers.Check has already validated the URI
+	// A scratch device must not expose the DKEK more than the node's own device does. HostKeepsShares means that the
+	// driver collects the shares in the host's memory.
 	exposesDKEK := scratchKind.Software || (scratchKind.HostKeepsShares && !deviceKind.HostKeepsShares)
+	deviceBase, _, _ := strings.Cut(device, "?")
 	switch {
 	case !deviceKind.Software && exposesDKEK:
 		return errors.New("it would put the DKEK into this machine's memory: name one of the same kind as device")
-	case strings.Contains(name, "serial=") && strings.HasPrefix(device+"?", name+"?"):
+	case strings.Contains(scratchBase, "serial=") && scratchBase == deviceBase:
 		return errors.New("it is the node's own device")
 	case !scratchKind.Software && (values.Get("pin-source") == "" || values.Get("so-pin-source") == ""):
 		return errors.New("it is initialised for each verification, so its URI needs pin-source and so-pin-source")
@@ -72,29 +75,22 @@ func (c *checker) checkDeviceFiles(ctx context.Context, setting, uri string) (er
 	_, query, _ := strings.Cut(uri, "?")
 	values, _ := url.ParseQuery(strings.ReplaceAll(query, "+", "%2B")) // like the drivers, treat "+" literally
 	if path, _ := url.PathUnescape(devicekind.EscapedPath(uri)); filepath.IsAbs(path) {
-		addError(c.checkFileCreatable(path))
+		addError(c.checkFileCreatable(path)) // the file of a software device
 	}
 	if path := values.Get("module-path"); filepath.IsAbs(path) {
 		_, err := os.Stat(path)
 		addError(err)
 	}
-	if path := values.Get("enrolment"); path != "" {
+	if path := values.Get("enrolment"); path != "" { // the record that "nodectl device enroll" wrote for a card
+		// Await returns when ctx is cancelled, even if reading the file blocks.
 		_, err := secret.Await(ctx, func() (enrol.Record, error) { return enrol.Load(path) })
 		addError(err)
 	}
-	// BLANK
+
 	for _, s := range []struct{ name, parameter string }{
 		{"PIN", "pin-source"}, {"SO-PIN", "so-pin-source"}, {"seal secret", "seal-source"},
 	} {
-		if !IsRereadableSource(values.Get(s.parameter)) {
-			continue
-		}
-		source, err := secret.ParseSource(values.Get(s.parameter), s.name)
-		if err == nil {
-			var read *secret.Bytes
-			read, err = source(ctx)
-			read.Wipe()
-		}
+		err := checkSecretReadable(ctx, values.Get(s.parameter), s.name)
 		if err != nil && s.name == "SO-PIN" { // the security officer's PIN may be present only during a ceremony
 			c.warn("%s: %v", setting, err)
 		} else {
@@ -102,4 +98,19 @@ func (c *checker) checkDeviceFiles(ctx context.Context, setting, uri string) (er
 		}
 	}
 	return errs
+}
+
+// checkSecretReadable reads the named secret from source and wipes it. It skips a source that a check cannot read
+// without consuming the secret, such as a pipe.
+func checkSecretReadable(ctx context.Context, source, name string) error {
+	if !IsRereadableSource(source) {
+		return nil
+	}
+	read, err := secret.ParseSource(source, name)
+	if err != nil {
+		return err
+	}
+	value, err := read(ctx)
+	value.Wipe()
+	return err
 }

@@ -46,11 +46,12 @@ func (s *storage) addDevice(device string) {
 	if kind, _ := os.ReadFile(filepath.Join(device, "dm/uuid")); strings.HasPrefix(string(kind), "CRYPT-") {
 		s.encrypted = true
 	}
-	below, _ := filepath.Glob(filepath.Join(device, "slaves/*")) // fails for bad patterns only
-	for _, part := range below {
-		s.addDevice(part)
+	// A virtual device, such as an LVM volume or a RAID array, lists its underlying devices in "slaves".
+	underlying, _ := filepath.Glob(filepath.Join(device, "slaves/*")) // fails for bad patterns only
+	for _, lower := range underlying {
+		s.addDevice(lower)
 	}
-	if below == nil {
+	if underlying == nil {
 		s.disks = append(s.disks, filepath.Base(device))
 	}
 }

@@ -16,24 +16,24 @@ import (
 // WithStartHint wraps a startup error with the node's name, its data directory and a hint on how to fix the problem.
 // err must not be nil.
 func WithStartHint(cfg *settings.Config, err error) error {
-	var hinted *hints.Error
-	var damaged *node.DamagedLogError
-	var socket *node.SocketError
-	if folder := "data folder " + cfg.Dir; !strings.Contains(err.Error(), folder) {
-		err = fmt.Errorf("%s: %w", folder, err)
+	if prefix := "data folder " + cfg.Dir; !strings.Contains(err.Error(), prefix) {
+		err = fmt.Errorf("%s: %w", prefix, err)
 	}
 	err = fmt.Errorf("node %s: %w", cfg.Name, err)
 
-	switch hint := localdevice.OSErrorHint(err); {
-	case errors.As(err, &hinted):
+	hinted, hasHint := errors.AsType[*hints.Error](err)
+	_, isLogDamaged := errors.AsType[*node.DamagedLogError](err)
+	_, isSocketError := errors.AsType[*node.SocketError](err)
+	switch osHint := localdevice.OSErrorHint(err); {
+	case hasHint:
 		return cli.WithHint(hinted.Hint, err)
 	case errors.Is(err, node.ErrInUse):
 		return cli.WithHint("one process has a data folder at a time: stop the other one", err)
-	case hint != "":
-		return cli.WithHint(hint, err)
-	case errors.Is(err, fs.ErrNotExist) && !errors.As(err, &damaged):
+	case osHint != "":
+		return cli.WithHint(osHint, err)
+	case errors.Is(err, fs.ErrNotExist) && !isLogDamaged: // a Raft log with a missing file needs the repair hint below
 		return cli.WithHint("make or mount the folder that the error names, or name another", err)
-	case errors.As(err, &socket):
+	case isSocketError:
 		return cli.WithHint(
 			"correct the setting socket: it needs a path that no file has and at which no program listens", err)
 	}

@@ -23,7 +23,8 @@ import (
 const maxProbeConnections = 64
 
 // probeServer serves HTTP liveness and readiness probes at the health-listen address. It reports the state as a
-// single word, because the reason why a node is sealed could reveal the names of its files.
+// single word, because the details could reveal the names of the node's files. The state "sealed" means that the node
+// is waiting for its PIN or for the secret that decrypts its files.
 type probeServer struct {
 	node atomic.Pointer[Daemon] // nil while the node starts or stops
 }

@@ -40,7 +40,8 @@ func beginStep(ctx context.Context, activity string) {
 	}
 }
 
-// trackStartSteps wraps the Seal and OpenDevice callbacks of c so that they record the current startup step.
+// trackStartSteps wraps two callbacks that node.Open calls, so that they record the current startup step. c.Seal reads
+// the seal secret, which decrypts the node's files, and c.OpenDevice opens the HSM.
 func trackStartSteps(c *node.Config) {
 	readSeal, openDevice := c.Seal, c.OpenDevice
 	c.Seal = func(ctx context.Context) (*hsm.Secret, error) {
@@ -49,7 +50,7 @@ func trackStartSteps(c *node.Config) {
 	}
 	c.OpenDevice = func(ctx context.Context, seal *hsm.Secret) (hsm.Token, error) {
 		beginStep(ctx, "opening the device")
-		defer beginStep(ctx, "reading the snapshot and the log")
+		defer beginStep(ctx, "reading the snapshot and the log") // the next step has no callback of its own
 		return openDevice(ctx, seal)
 	}
 }

@@ -99,7 +99,7 @@ var errUnknownCredential = errors.New("not a credential that is known here")
 func parseBinding(content []byte) (binding, error) {
 	text := strings.Join(strings.Fields(string(content)), "")
 	raw, err := base64.StdEncoding.DecodeString(text)
-	if err != nil || len(raw) < 32 {
+	if err != nil || len(raw) < 32 { // the size of the fixed header, which is described below
 		return binding{}, errUnknownCredential
 	}
 	b, ok := bindings[hex.EncodeToString(raw[:16])]
@@ -113,10 +113,10 @@ func parseBinding(content []byte) (binding, error) {
 	// The first 32 bytes hold the 16-byte type and the sizes of the key, block, IV and tag, in 4 bytes each.
 	// They are followed by the IV, padded to a multiple of 8 bytes, and then by a bit mask of the 24 PCRs.
 	ivSize := binary.LittleEndian.Uint32(raw[24:])
-	if ivSize > 64 {
+	if ivSize > 64 { // implausibly large
 		return binding{}, errUnknownCredential
 	}
-	maskOffset := (32 + int(ivSize) + 7) &^ 7
+	maskOffset := (32 + int(ivSize) + 7) &^ 7 // round up to a multiple of 8
 	if len(raw) < maskOffset+8 {
 		return binding{}, errUnknownCredential
 	}

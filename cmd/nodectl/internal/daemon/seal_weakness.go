@@ -13,7 +13,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
-// sealInspector determines how securely a node's seal secret is stored on this machine.
+// sealInspector determines how securely a node's seal secret, which encrypts its share and node key, is stored on this
+// machine. The secret can be a plain file or a systemd credential. systemd encrypts a credential with the TPM, with a
+// host key that is stored in a file, with both, or with a publicly known key.
 type sealInspector struct {
 	root      string // a prefix for system paths, set by tests
 	unit      string // the systemd unit that runs the node; "" without one
@@ -23,53 +25,53 @@ type sealInspector struct {
 // hostKeyPath is the file of the host key, with which systemd encrypts credentials if no TPM is used.
 const hostKeyPath = "/var/lib/systemd/credential.secret"
 
-// stablePCRs lists the TPM's platform configuration registers that neither the firmware nor the boot loader changes.
-// A credential that is bound only to these can still be decrypted after an update.
+// stablePCRs lists the TPM's platform configuration registers (PCRs) that neither the firmware nor the boot loader
+// changes. A credential that is bound only to these can still be decrypted after an update.
 var stablePCRs = []int{16, 23}
 
 func newSealInspector() sealInspector {
-	k := sealInspector{storageOf: func(path string) (storage, error) { return storageOf("/sys", path) }}
+	s := sealInspector{storageOf: func(path string) (storage, error) { return storageOf("/sys", path) }}
 	if dir := os.Getenv("CREDENTIALS_DIRECTORY"); dir != "" {
-		k.unit = filepath.Base(dir) // /run/credentials/keycustodian.service
+		s.unit = filepath.Base(dir) // /run/credentials/keycustodian.service
 	}
-	return k
+	return s
 }
 
 // sealWeakness describes a weakness in how the seal secret is stored, in some cases with a remedy. It returns "" if
 // it detects none. If the secret is on the same disk as the data, a thief who steals that disk has both. If the
 // secret is bound to PCRs that an update changes, it cannot be decrypted after the update.
-func (k sealInspector) sealWeakness(cfg *settings.Config) string {
+func (s sealInspector) sealWeakness(cfg *settings.Config) string {
 	exposed := "this node's share"
 	if devicekind.EscapedPath(cfg.Device) != "" { // a software device stores the DKEK on disk too
 		exposed = "the DKEK, and this node's share"
 	}
 
 	if path, ok := strings.CutPrefix(cfg.SealSource, "file:"); ok {
-		return k.fileWeakness(cfg.Dir, path, exposed)
+		return s.fileWeakness(cfg.Dir, path, exposed)
 	}
 	name, ok := strings.CutPrefix(cfg.SealSource, "credential:")
-	if !ok || k.unit == "" {
+	if !ok || s.unit == "" {
 		return ""
 	}
-	c, ok := findCredential(k.root, k.unit, name)
+	c, ok := findCredential(s.root, s.unit, name)
 	switch {
 	case !ok:
 		return ""
 	case !c.encrypted:
-		return k.fileWeakness(cfg.Dir, c.path, exposed)
+		return s.fileWeakness(cfg.Dir, c.path, exposed)
 	}
-	return k.credentialWeakness(cfg.Dir, name, c.path, exposed)
+	return s.credentialWeakness(cfg.Dir, name, c.path, exposed)
 }
 
 // fileWeakness implements sealWeakness for an unencrypted secret at path. dir is the data directory, and exposed
 // describes what a thief would obtain.
-func (k sealInspector) fileWeakness(dir, path, exposed string) string {
+func (s sealInspector) fileWeakness(dir, path, exposed string) string {
 	if relative, err := filepath.Rel(dir, path); err == nil && relative != ".." && !strings.HasPrefix(relative, "../") {
 		if _, err := os.Stat(path); err == nil {
 			return "it lies in the data folder: one copy of that folder is " + exposed
 		}
 	}
-	if k.isOnDataDisk(dir, path) {
+	if s.isOnDataDisk(dir, path) {
 		return "it lies on the disk that holds the data: one disk is " + exposed
 	}
 	return ""
@@ -77,35 +79,39 @@ func (k sealInspector) fileWeakness(dir, path, exposed string) string {
 
 // isOnDataDisk reports whether path shares an unencrypted disk with the data directory dir. It returns false if
 // either of them cannot be examined.
-func (k sealInspector) isOnDataDisk(dir, path string) bool {
-	file, err := k.storageOf(path)
+func (s sealInspector) isOnDataDisk(dir, path string) bool {
+	file, err := s.storageOf(path)
 	if err != nil {
 		return false
 	}
-	data, err := k.storageOf(dir)
+	data, err := s.storageOf(dir)
 	return err == nil && file.sharesUnencryptedDisk(data)
 }
 
 // credentialWeakness is like fileWeakness, but for the encrypted systemd credential with the given name and path.
-func (k sealInspector) credentialWeakness(dir, name, path, exposed string) string {
+func (s sealInspector) credentialWeakness(dir, name, path, exposed string) string {
 	content, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrPermission) {
 		return "how it is encrypted cannot be seen: chmod a+r " + path
 	}
-	b, err := parseBinding(content)
+	requires, err := parseBinding(content)
 	if err != nil {
-		return ""
+		return "" // the format is unknown, or content is empty because the read failed
 	}
 
 	fix := fmt.Sprintf("systemd-creds encrypt --name=%s --with-key=tpm2 --tpm2-pcrs=23 COPY %s", name, path)
-	b.pcrs = slices.DeleteFunc(b.pcrs, func(pcr int) bool { return slices.Contains(stablePCRs, pcr) })
+	unstablePCRs := slices.DeleteFunc(requires.pcrs, func(pcr int) bool { return slices.Contains(stablePCRs, pcr) })
 	switch {
-	case b.tpm && len(b.pcrs) > 0:
+	case requires.tpm && len(unstablePCRs) > 0:
 		return fmt.Sprintf("a firmware or dbx update locks it out (PCR %s): %s",
-			strings.Trim(fmt.Sprint(b.pcrs), "[]"), fix)
-	case b.tpm, b.host && !k.isOnDataDisk(dir, k.root+hostKeyPath), !b.host && !k.isOnDataDisk(dir, path):
-		return "" // the data disk alone is not enough to obtain the secret
-	case k.hasTPM():
+			strings.Trim(fmt.Sprint(unstablePCRs), "[]"), fix)
+	case requires.tpm:
+		return "" // a stolen data disk is useless without the TPM
+	case requires.host && !s.isOnDataDisk(dir, s.root+hostKeyPath):
+		return "" // a stolen data disk does not reveal the host key
+	case !requires.host && !s.isOnDataDisk(dir, path):
+		return "" // the key is publicly known, but a stolen data disk does not reveal the credential
+	case s.hasTPM():
 		return "one disk is " + exposed + ": " + fix
 	}
 	return "one disk is " + exposed + `: docs/tasks/seal-secret.md, "Without a TPM"`
@@ -117,8 +123,8 @@ func SameDisk(dir, path string) bool { return newSealInspector().isOnDataDisk(di
 // HasTPM reports whether this machine has a TPM 2.0.
 func HasTPM() bool { return newSealInspector().hasTPM() }
 
-func (k sealInspector) hasTPM() bool {
-	version, err := os.ReadFile(k.root + "/sys/class/tpm/tpm0/tpm_version_major")
+func (s sealInspector) hasTPM() bool {
+	version, err := os.ReadFile(s.root + "/sys/class/tpm/tpm0/tpm_version_major")
 	return err == nil && strings.TrimSpace(string(version)) == "2"
 }
 
@@ -126,5 +132,6 @@ func (k sealInspector) hasTPM() bool {
 // If a person enters the secret, a copy already exists. A plain file on the data disk is suitable only for testing,
 // and has its own warning. weakness is the result of sealWeakness.
 func needsSealCopy(cfg *settings.Config, weakness string) bool {
-	return cfg.SealSource != "prompt" && !(strings.HasPrefix(cfg.SealSource, "file:") && weakness != "")
+	isFileOnDataDisk := strings.HasPrefix(cfg.SealSource, "file:") && weakness != ""
+	return cfg.SealSource != "prompt" && !isFileOnDataDisk
 }

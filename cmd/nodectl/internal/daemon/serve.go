@@ -29,7 +29,8 @@ type Daemon interface {
 	Done() <-chan struct{}
 	// Err returns the reason why the node stopped, or nil.
 	Err() error
-	// Sealed returns the reason why the node is sealed, or nil if it is not.
+	// Sealed returns the reason why the node is sealed, or nil if it is not. A sealed node is running, but is waiting
+	// for its PIN or for the secret that decrypts its files.
 	Sealed() error
 	// Ready returns the reason why the node cannot use keys, or nil if it can.
 	Ready() error
@@ -43,14 +44,18 @@ type Opener func(ctx context.Context, cfg *settings.Config, logger *slog.Logger)
 // itself, which is an error. The error wraps a [cli.PermanentError] if a restart is known not to help.
 func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) error {
 	service.IgnoreHUPAndPIPE() // SIGHUP needs no action: the node notices changed files by itself
-	log := service.NewLog(a.Err)
-	logger, err := cfg.Logger(log)
+
+	// logWriter buffers its output if stderr stalls, so that logging does not block the node.
+	logWriter := service.NewLog(a.Err)
+	logger, err := cfg.Logger(logWriter)
 	if err != nil {
 		return err
 	}
-	a.Err, log.Logger = log, logger // like logging, printing the final error must not block
-	notify := func(state string) { NotifyOrWarn(a.Getenv, logger, state) }
-	// BLANK
+	logWriter.Logger = logger // reports the lines that a full buffer dropped
+	a.Err = logWriter         // printing the final error must not block either
+
+	notify := func(state string) { NotifyOrWarn(a.Getenv, logger, state) } // notifies systemd
+
 	// Serve probes first, because starting the node can take minutes.
 	var health probeServer
 	stopProbes, err := health.serve(cfg.HealthListen, logger)
@@ -63,11 +68,10 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	n, err := start(startCtx, cfg, logger)
 	stopProgress()
 	if err != nil {
-		if node.Final(err) {
+		if node.Final(err) { // a restart cannot help, for example because the node was removed from its cluster
 			err = &cli.PermanentError{Cause: err}
 		}
-		var hinted *hints.Error
-		if errors.As(err, &hinted) {
+		if _, hasHint := errors.AsType[*hints.Error](err); hasHint {
 			return err
 		}
 		return cli.WithHint(
@@ -76,12 +80,14 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 
 	removePID, err := writePID(cfg.PIDFile)
 	if err != nil {
-		return errors.Join(fmt.Errorf("pid-file: %w", err), n.Close(ctx))
+		closeErr := n.Close(ctx)
+		return errors.Join(fmt.Errorf("pid-file: %w", err), closeErr)
 	}
 	defer removePID()
 	health.node.Store(&n)
 	logger.Info("running", "name", cfg.Name, "listen", cfg.Listen, "socket", cfg.Socket)
 	if sealedErr := n.Sealed(); sealedErr != nil {
+		// Report readiness now, or systemd's start timeout could expire before an operator enters the secret.
 		notify("READY=1\nSTATUS=sealed: " + api.OneLine(sealedErr.Error()))
 		awaitUnsealed(ctx, n)
 		notify("STATUS=")
@@ -99,6 +105,12 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	}
 	notify("STOPPING=1")
 	health.node.Store(nil)
+	return shutDown(ctx, n)
+}
+
+// shutDown closes the node, even if ctx is cancelled. It returns an error if the node had stopped by itself or could
+// not be closed.
+func shutDown(ctx context.Context, n Daemon) error {
 	closeCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), CloseTimeout)
 	defer cancel()
 	stopErr := n.Err() // read this first, because Close may replace the error with its own
@@ -110,11 +122,12 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		return err
 	}
 
-	if errors.Is(stopErr, fsm.ErrUnknownKind) {
+	if errors.Is(stopErr, fsm.ErrUnknownKind) { // this build is too old for the cluster's log
 		return cli.WithHint("start the build that the other members run, or a later one: docs/tasks/upgrade.md",
 			&cli.PermanentError{Cause: fmt.Errorf("the node stopped by itself: %w", stopErr)})
 	}
-	if errors.Is(stopErr, node.ErrRestoreAbandoned) { // the node would restart successfully, but then stop again
+	if errors.Is(stopErr, node.ErrRestoreAbandoned) {
+		// The node restored a backup, but the majority continued without it. After a restart it would stop again.
 		stopErr = &cli.PermanentError{Cause: stopErr}
 	}
 	if stopErr != nil {

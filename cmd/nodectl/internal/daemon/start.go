@@ -46,7 +46,9 @@ func StartWithTiming(
 	return n, nil
 }
 
-// NodeConfig converts the settings to the configuration of a node.
+// NodeConfig converts the settings to the configuration of a node. It also inspects how this machine stores the seal
+// secret, which encrypts the node's secrets on disk, so that the node can report any weakness. The secret is read and
+// the devices are opened only when the node calls the configuration's callbacks.
 func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) {
 	weakness := newSealInspector().sealWeakness(cfg)
 	c := node.Config{
@@ -57,6 +59,7 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 		SettingDigests: cfg.Digests(), HealthListen: cfg.HealthListen,
 	}
 
+	// Network settings. JWKS controls the fetching of the JSON Web Key Sets that verify logins.
 	var err error
 	if c.Advertise, err = advertiseAddress(cfg); err != nil {
 		return c, err
@@ -70,6 +73,7 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	}
 	c.JWKS.CAFile = cfg.JWKSCA // set after Check, so that an unreadable file does not prevent startup
 
+	// Backups and the audit log.
 	c.Backups.Dir = cfg.Backups.Dir
 	if c.Backups.Every, c.Backups.Keep, err = cfg.Backups.Parse(); err != nil {
 		return c, err
@@ -89,6 +93,7 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 		}
 	}
 
+	// The seal secret, the devices and drills.
 	if c.Seal, err = sealSource(cfg); err != nil {
 		return c, err
 	}

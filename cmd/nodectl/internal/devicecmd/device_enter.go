@@ -8,6 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// deviceEnter returns the command group "nodectl device enter", which sends a secret to a running node. The seal secret
+// is the secret under which a node encrypts its node key, its share and its software device on disk.
 func deviceEnter(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("enter", "give a node a secret that it waits for, over its socket",
 		a.SendSecretCommand("device enter seal", api.SecretSeal, "seal secret",
@@ -18,6 +20,7 @@ func deviceEnter(a *cli.App) *cobra.Command {
 			"give the node the SO-PIN for one device wipe or device replace"))
 }
 
+// deviceReseal returns the command "nodectl device reseal", which replaces a node's seal secret.
 func deviceReseal(a *cli.App) *cobra.Command {
 	var currentSource, newSource string
 	c := &cobra.Command{

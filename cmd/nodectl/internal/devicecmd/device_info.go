@@ -19,7 +19,7 @@ import (
 
 func deviceInfo(a *cli.App) *cobra.Command {
 	var query api.DeviceQuery
-	var l *localdevice.Local
+	var local *localdevice.Local
 	c := &cobra.Command{
 		Use: "info", Short: "ask a node about its device now, or a device itself", Args: cobra.NoArgs,
 		Long: `Asks a node about its device. With --device or --config it opens a device of this
@@ -31,8 +31,8 @@ token it says whether it can be a member's device; some tell that only with the 
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if l.IsSpecified() {
-				return printLocalInfo(ctx, a, l)
+			if local.IsSpecified() {
+				return printLocalInfo(ctx, a, local)
 			}
 			var d api.DeviceDetails
 			if err := a.Call(ctx, api.DeviceInfo, query, &d); err != nil {
@@ -41,7 +41,7 @@ token it says whether it can be a member's device; some tell that only with the 
 			return a.PrintResult(d, func(w io.Writer) { printDetails(w, d) })
 		},
 	}
-	l = localdevice.AddFlags(a, c).WithPINFlags(c)
+	local = localdevice.AddFlags(a, c).WithPINFlags(c)
 	c.Flags().Lookup("pin-source").Usage = "with --device or --config, log in with the device's PIN, " +
 		cli.SourceHelp + "; by default without a login"
 	c.Flags().StringVar(&query.Node, "node", "", "`NODE`; by default the one that answers")
@@ -54,8 +54,9 @@ func printDetails(w io.Writer, d api.DeviceDetails) {
 	cli.Row(w, "device", d.Kind+" "+d.Serial)
 	cli.Row(w, "model", d.Model+" "+d.Firmware)
 	state := d.State
+	// A node reports a device that it cannot open as "gone", even if the device is only in use by another process.
 	if state == "gone" && causes.FromDevice(d) == api.CauseDeviceInUse {
-		state = "in use" // the device is present, although the node cannot open it
+		state = "in use"
 	}
 	cli.Row(w, "state", cli.FormatNodeState(state, d.Why))
 	cli.Row(w, "logged in", cli.YesNo(d.LoggedIn))
@@ -67,26 +68,26 @@ func printDetails(w io.Writer, d api.DeviceDetails) {
 		free = "it cannot tell how many are free"
 	}
 	cli.Row(w, "keys", fmt.Sprintf("%s, in %s, %s", formatKeyCount(d.Device), words.Count(d.Slots, "slot"), free))
-	if d.Restored != nil {
+	if progress := d.Restored; progress != nil { // the node's progress in loading the cluster's keys into the device
 		cli.Row(w, "restored",
-			fmt.Sprintf("%d proven since the start, %d failed so far", d.Restored.Done, d.Restored.Failed))
-	}
-	if d.Restored != nil && d.Restored.Unable > 0 {
-		cli.Row(w, "elsewhere", "it cannot hold "+words.Count(d.Restored.Unable, "key")+
-			" because of the type or the kind of wrapping: other nodes' devices are used instead")
-	}
-	if d.Restored != nil && d.Restored.Full {
-		cli.Row(w, "full", "to load another key when it is used, the node removes the one that is used least")
+			fmt.Sprintf("%d proven since the start, %d failed so far", progress.Done, progress.Failed))
+		if progress.Unable > 0 {
+			cli.Row(w, "elsewhere", "it cannot hold "+words.Count(progress.Unable, "key")+
+				" because of the type or the kind of wrapping: other nodes' devices are used instead")
+		}
+		if progress.Full {
+			cli.Row(w, "full", "to load another key when it is used, the node removes the one that is used least")
+		}
 	}
 
 	cli.Row(w, "tries left",
 		fmt.Sprintf("PIN %s, SO-PIN %s", localdevice.FormatCount(d.UserTries), localdevice.FormatCount(d.SOTries)))
 	cli.Row(w, "types", strings.Join(d.Types, " "))
-	blobs := strings.Join(d.BlobKinds, ", ")
-	if blobs == "" {
-		blobs = "none: " + hsm.ErrWrapsNothing.Error()
+	wrapFormats := strings.Join(d.BlobKinds, ", ")
+	if wrapFormats == "" {
+		wrapFormats = "none: " + hsm.ErrWrapsNothing.Error()
 	}
-	cli.Row(w, "blobs", blobs)
+	cli.Row(w, "blobs", wrapFormats)
 	if d.Weakness != "" {
 		cli.Row(w, "weakness", d.Weakness)
 	}
@@ -101,26 +102,26 @@ func printDetails(w io.Writer, d api.DeviceDetails) {
 
 // printLocalInfo opens a device on this machine and prints its details. If a PIN source was specified and the device
 // is ready, they include the key check value (KCV) of its DKEK.
-func printLocalInfo(ctx context.Context, a *cli.App, l *localdevice.Local) error {
-	token, err := l.Open(ctx)
+func printLocalInfo(ctx context.Context, a *cli.App, local *localdevice.Local) error {
+	token, err := local.Open(ctx)
 	if err != nil {
 		return err
 	}
 	defer token.Close()
-	if l.PIN != "" { // some devices show more after a login
-		if err := l.Login(ctx, token); err != nil {
+	if local.PIN != "" { // some devices show more after a login
+		if err := local.Login(ctx, token); err != nil {
 			return err
 		}
 	}
 
 	info, err := localdevice.Inspect(ctx, token)
 	if err != nil {
-		return l.WithHint(err)
+		return local.WithHint(err)
 	}
-	if l.PIN != "" && info.State == string(hsm.Ready) {
+	if local.PIN != "" && info.State == string(hsm.Ready) {
 		status, err := token.DKEK(ctx)
 		if err != nil {
-			return l.WithHint(err)
+			return local.WithHint(err)
 		}
 		info.KCV = dkek.KCV(status.KCV).String()
 	}

@@ -60,7 +60,8 @@ that cannot be a member's device; device info tests the others.`,
 
 // PrintDevices prints the table of nodectl device list.
 func PrintDevices(w io.Writer, devices []api.Device) {
-	// On a narrow terminal, the optional columns with the lowest rank get space first.
+	// A narrow terminal omits columns. Column.Optional is a rank, and columns with a lower rank are allotted space
+	// first. Device.Restored is the node's progress in loading keys into the device, or nil if it was never reported.
 	failedRank := 11
 	if slices.ContainsFunc(devices, func(d api.Device) bool { return d.Restored != nil && d.Restored.Failed > 0 }) {
 		failedRank = 0 // rank 0 makes the column mandatory, so that failures are never hidden
@@ -104,20 +105,21 @@ func formatKeyCount(d api.Device) string {
 	if d.Restored == nil {
 		return strconv.Itoa(d.Keys)
 	}
-	// The total is from the node's last report, which may be older than the newest keys.
+	// Unable counts the versions whose type or wrapping format the device does not support. The node's last report may
+	// be older than the newest keys, so the device can hold more versions than expected.
 	return fmt.Sprintf("%d of %d", d.Keys, max(d.Keys, d.Restored.Total-d.Restored.Unable))
 }
 
 // dkekExposure describes where the complete DKEK (device key encryption key) has been in memory.
 func dkekExposure(d api.Device) string {
 	switch {
-	case d.KCV == "" && (d.State == "gone" || d.State == "locked"):
+	case d.KCV == "" && (d.State == "gone" || d.State == "locked"): // the node cannot reach the device or log in
 		return "unknown"
 	case d.KCV == "":
 		return "none"
 	case devicekind.Named(d.Kind).Software:
 		return "in software"
-	case d.Combines:
+	case d.Combines: // the device itself reconstructs the DKEK from the shares
 		return "put together by the device"
 	}
 	return "put together by the host"

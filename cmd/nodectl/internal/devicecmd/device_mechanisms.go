@@ -23,47 +23,48 @@ type keyMechanisms struct {
 	MAC     int      `json:"mac"`  // the maximum input for CMAC or HMAC in bytes, or 0 if unsupported
 }
 
+// listMechanisms returns an entry for each key type in caps. No slice is nil, so that JSON has [] instead of null.
 func listMechanisms(caps hsm.Capabilities) []keyMechanisms {
 	list := []keyMechanisms{}
 	for _, t := range caps.Types {
-		x := keyMechanisms{Type: string(t), Legacy: t.Legacy(),
+		m := keyMechanisms{Type: string(t), Legacy: t.Legacy(),
 			Sign: []string{}, Decrypt: []string{}, Derive: []string{}}
 		switch t.Family() {
 		case hsm.FamilyRSA:
-			x.Sign = []string{string(hsm.PKCS1v15), string(hsm.PSS)}
-			x.Decrypt = []string{string(hsm.PKCS1v15), string(hsm.OAEP)}
+			m.Sign = []string{string(hsm.PKCS1v15), string(hsm.PSS)}
+			m.Decrypt = []string{string(hsm.PKCS1v15), string(hsm.OAEP)}
 		case hsm.FamilyEC:
-			x.Sign, x.Derive = []string{string(hsm.ECDSA)}, []string{"ecdh"}
+			m.Sign, m.Derive = []string{string(hsm.ECDSA)}, []string{"ecdh"}
 		case hsm.FamilyEd25519:
-			x.Sign = []string{string(hsm.EdDSA)}
+			m.Sign = []string{string(hsm.EdDSA)}
 		case hsm.FamilyMLDSA:
-			x.Sign = []string{string(hsm.MLDSA)}
+			m.Sign = []string{string(hsm.MLDSA)}
 		case hsm.FamilyHMAC:
-			x.MAC = caps.MaxCMAC
+			m.MAC = caps.MaxCMAC
 		case hsm.FamilyAES:
-			x.Seal, x.MAC = caps.MaxSeal, caps.MaxCMAC
+			m.Seal, m.MAC = caps.MaxSeal, caps.MaxCMAC
 		}
-		list = append(list, x)
+		list = append(list, m)
 	}
 	return list
 }
 
-func (x keyMechanisms) printRow(w io.Writer) {
-	name := x.Type
-	if x.Legacy {
+func (m keyMechanisms) printRow(w io.Writer) {
+	name := m.Type
+	if m.Legacy {
 		name += " (legacy)"
 	}
 	symmetric := ""
-	if x.Seal > 0 {
-		symmetric = fmt.Sprintf("gcm up to %d bytes, cmac up to %d", x.Seal, x.MAC)
-	} else if x.MAC > 0 {
-		symmetric = fmt.Sprintf("hmac up to %d bytes", x.MAC)
+	if m.Seal > 0 {
+		symmetric = fmt.Sprintf("gcm up to %d bytes, cmac up to %d", m.Seal, m.MAC)
+	} else if m.MAC > 0 {
+		symmetric = fmt.Sprintf("hmac up to %d bytes", m.MAC)
 	}
-	cli.Row(w, name, strings.Join(x.Sign, " "), strings.Join(x.Decrypt, " "), strings.Join(x.Derive, " "), symmetric)
+	cli.Row(w, name, strings.Join(m.Sign, " "), strings.Join(m.Decrypt, " "), strings.Join(m.Derive, " "), symmetric)
 }
 
 func deviceMechanisms(a *cli.App) *cobra.Command {
-	var l *localdevice.Local
+	var local *localdevice.Local
 	c := &cobra.Command{
 		Use: "mechanisms --device URI", Short: "list what a device can do, by types of key", Args: cobra.NoArgs,
 		Long: `Lists the types of key that the device can make and restore from their backup, and
@@ -73,26 +74,26 @@ device enroll found.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			token, err := l.Open(ctx)
+			token, err := local.Open(ctx)
 			if err != nil {
 				return err
 			}
 			defer token.Close()
 			list := listMechanisms(token.Capabilities())
 			switch {
-			case !token.Capabilities().Wraps():
+			case !token.Capabilities().Wraps(): // the device cannot export wrapped keys, so it may not generate any
 				a.Infof("%v", hsm.ErrWrapsNothing)
 			case len(list) == 0:
 				a.Infof("it makes no keys before it is enrolled: nodectl device enroll")
 			}
 			return a.PrintResult(list, func(w io.Writer) {
 				cli.Header(w, "TYPE", "SIGN", "DECRYPT", "DERIVE", "SYMMETRIC")
-				for _, x := range list {
-					x.printRow(w)
+				for _, m := range list {
+					m.printRow(w)
 				}
 			})
 		},
 	}
-	l = localdevice.AddFlags(a, c)
+	local = localdevice.AddFlags(a, c)
 	return c
 }

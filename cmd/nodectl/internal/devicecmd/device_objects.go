@@ -10,7 +10,7 @@ import (
 )
 
 func deviceObjects(a *cli.App) *cobra.Command {
-	var l *localdevice.Local
+	var local *localdevice.Local
 	c := &cobra.Command{
 		Use: "objects --device URI", Short: "list the keys that are on a device", Args: cobra.NoArgs,
 		Long: `Logs in to a device and lists its keys: slots, types, labels, the fingerprints of
@@ -20,20 +20,20 @@ The keys of a member belong to its cluster: nodectl key list shows their names.`
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			token, err := l.Open(ctx)
+			token, err := local.Open(ctx)
 			if err != nil {
 				return err
 			}
 			defer token.Close()
-			if err := l.Login(ctx, token); err != nil {
+			if err := local.Login(ctx, token); err != nil {
 				return err
 			}
 
-			done := a.StartProgress("reading the keys")
+			stopProgress := a.StartProgress("reading the keys")
 			objects, err := token.List(ctx)
-			done()
+			stopProgress()
 			if err != nil {
-				return l.WithHint(err)
+				return local.WithHint(err)
 			}
 
 			for _, o := range objects {
@@ -50,6 +50,6 @@ The keys of a member belong to its cluster: nodectl key list shows their names.`
 			})
 		},
 	}
-	l = localdevice.AddFlags(a, c).WithPINFlags(c)
+	local = localdevice.AddFlags(a, c).WithPINFlags(c)
 	return c
 }

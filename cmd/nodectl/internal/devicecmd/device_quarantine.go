@@ -24,10 +24,11 @@ import (
 func deviceQuarantine(a *cli.App) *cobra.Command {
 	var node, name string
 	var deleteAfter bool
-	newSubcommand := func(act fsm.DeviceAct, short, long, example string) *cobra.Command {
+	// newSubcommand builds "adopt" or "delete", which share the SLOT argument and --node.
+	newSubcommand := func(act fsm.DeviceAct, short, long, exampleFlags string) *cobra.Command {
 		c := &cobra.Command{
 			Use: string(act) + " SLOT --node NODE", Short: short, Long: long, Args: cobra.ExactArgs(1),
-			Example: "  nodectl device quarantine " + string(act) + " 7 --node node-2" + example,
+			Example: "  nodectl device quarantine " + string(act) + " 7 --node node-2" + exampleFlags,
 			RunE: func(c *cobra.Command, args []string) error {
 				slot, err := strconv.ParseUint(args[0], 10, 32)
 				if err != nil {
@@ -85,28 +86,31 @@ func deleteObject(ctx context.Context, s *cli.Session, node string, slot uint32)
 	if err != nil {
 		return err
 	}
-	object, name := fmt.Sprintf("the object in slot %d of node %s", slot, node), describe.ObjectInSlot(d, slot)
-	if err := s.App.Confirm(ctx, object+" is deleted: "+name); err != nil {
+	object, description := fmt.Sprintf("the object in slot %d of node %s", slot, node), describe.ObjectInSlot(d, slot)
+	if err := s.App.Confirm(ctx, object+" is deleted: "+description); err != nil {
 		return err
 	}
 	ack, err := s.Operator().DeleteObject(ctx, node, slot)
 	if err != nil {
 		return err
 	}
-	return s.App.ReportSuccess(ack, "deleted %s: %s", object, name)
+	return s.App.ReportSuccess(ack, "deleted %s: %s", object, description)
 }
 
-// adoptObject imports a quarantined object as a key of the cluster, and reports whether the object remains in its slot.
-// If name is empty, the object's label is used. If deleteAfter is set, even another program's object is then deleted.
+// adoptObject imports a quarantined object as a key of the cluster, and prints whether the object remains in its slot.
+// If name is empty, the object's label is used.
+//
+// After the import, the node deletes an object that keycustodian created. An object that another program created
+// remains for that program to use, unless deleteAfter is set.
 func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, name string, deleteAfter bool) error {
 	a := s.App
-	object, ours, err := findCustodianObject(ctx, s, node, slot)
+	object, isCustodianObject, err := findCustodianObject(ctx, s, node, slot)
 	if err != nil {
 		return err
 	}
 	if name == "" {
 		// keycustodian labels its objects NAME@VERSION, but a label of the maximum length may have been truncated.
-		if !ours || len(object.Label) >= hsm.MaxLabel || !strings.Contains(object.Label, "@") {
+		if !isCustodianObject || len(object.Label) >= hsm.MaxLabel || !strings.Contains(object.Label, "@") {
 			return cli.UsageErrorf("slot %d of node %s holds no object whose label says which key it was: give --name",
 				slot, node)
 		}
@@ -122,20 +126,21 @@ func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, 
 	}
 	adopted := fmt.Sprintf("the object in slot %d of node %s is key %s now", slot, node, name)
 	if deleteAfter {
-		deleted, err := s.Operator().DeleteObject(ctx, node, slot)
+		deleteAck, err := s.Operator().DeleteObject(ctx, node, slot)
 		if err == nil {
-			ack = deleted
-		} else if !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // the node itself deletes our own objects
+			ack = deleteAck
+		} else if !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // the node may already have deleted the object
 			return fmt.Errorf("%s, but was not deleted: %w", adopted, err)
 		}
 		return a.ReportSuccess(ack, "%s, and was deleted there", adopted)
 	}
-	if !ours {
+	if !isCustodianObject {
 		return a.ReportSuccess(ack, "%s; an object of another program stays there too, with its label and ID: "+
 			"nodectl device aside delete %d --node %s deletes it",
 			adopted, slot, node)
 	}
-	if _, stays, err := findCustodianObject(ctx, s, node, slot); stays || err != nil { // the node's deletion may fail
+	// The node's deletion can fail, so check the slot again. The adoption has succeeded even if this query fails.
+	if _, remains, err := findCustodianObject(ctx, s, node, slot); remains || err != nil {
 		return a.ReportSuccess(ack, "%s; nodectl device quarantine --node %s shows whether it is still quarantined",
 			adopted, node)
 	}
@@ -175,14 +180,14 @@ delete them; that works even if the device cannot be used.`,
 			if err := a.Call(ctx, api.DeviceInfo, query, &d); err != nil {
 				return err
 			}
-			if d.UnknownObjects > 0 {
+			if d.UnknownObjects > 0 { // objects that the node cannot classify until it has the cluster's state
 				a.Infof("%s", cli.UnknownObjectsMessage(d.UnknownObjects))
 			}
-			if d.MoreAside > 0 {
+			if d.MoreAside > 0 { // the response was truncated; print the note below the table
 				defer a.Infof("%s in higher slots: they are listed when these are gone",
 					words.Count(d.MoreAside, "more object is", "more objects are"))
 			}
-			for _, o := range d.Copies {
+			for _, o := range d.Copies { // other programs' objects whose keys the cluster also has
 				a.Infof("not listed: slot %d, %q: %s, and stays for the program that made it", o.Slot, o.Label, o.Why)
 			}
 			aside := append([]api.AsideObject{}, d.Aside...) // encode an empty list as [], not null

@@ -12,6 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// deviceRetire returns the command "nodectl device retire", which records one of three outcomes for a former device:
+// wiped, lost or kept. The request has no field for "wiped", which is implied when Lost and Kept are both false.
 func deviceRetire(a *cli.App) *cobra.Command {
 	var request api.RetireRequest
 	var wiped bool
@@ -40,7 +42,8 @@ is then its serial.`,
 			if request.Kept && (wiped || request.Lost) {
 				return cli.UsageErrorf("--kept cannot be combined with --wiped or --lost")
 			}
-			if (wiped == request.Lost && !request.Kept) || request.Reason == "" {
+			hasOneOutcome := request.Kept || wiped != request.Lost
+			if !hasOneOutcome || request.Reason == "" {
 				return cli.UsageErrorf("device retire wants either --wiped or --lost or --kept, and --reason TEXT")
 			}
 			if _, err := dkek.ParseKCV(request.KCV); request.KCV != "" && (err != nil || !request.Lost) {
@@ -52,7 +55,7 @@ is then its serial.`,
 			}
 
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				var last api.Ack
+				var lastAck api.Ack
 				for _, device := range args {
 					request.Serial = device
 					d, ack, err := s.Operator().RetireDevice(ctx, request)
@@ -60,9 +63,9 @@ is then its serial.`,
 						return err
 					}
 					a.Infof("%s", describe.DeviceRetirement(d, request))
-					last = ack
+					lastAck = ack
 				}
-				return a.PrintResult(last, func(io.Writer) {})
+				return a.PrintResult(lastAck, func(io.Writer) {}) // only JSON output includes the acknowledgement
 			})
 		},
 	}

@@ -62,9 +62,9 @@ the command says so.`,
 			}
 
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				m := &speedRun{app: a, keyType: t, duration: duration, callers: callerSteps(callers)}
-				result, err := m.run(ctx, s)
-				if result != nil {
+				benchmark := &speedRun{app: a, keyType: t, duration: duration, callers: callerSteps(callers)}
+				result, err := benchmark.run(ctx, s)
+				if result != nil { // an interrupted run can return a partial result together with its error
 					if printErr := a.PrintResult(result, result.printTable); printErr != nil {
 						return printErr
 					}
@@ -105,7 +105,7 @@ type speedResult struct {
 type speedDevice struct {
 	Node  string     `json:"node"`
 	Why   string     `json:"why,omitempty"` // the reason why the device was excluded, if it was
-	Alone []speedRow `json:"alone"`
+	Alone []speedRow `json:"alone"`         // a row for each concurrency level, with all requests sent to this device
 }
 
 // speedRow is one measurement.
@@ -131,6 +131,7 @@ func (r *speedResult) computeTotals() {
 	}
 }
 
+// printTable prints a row for each concurrency level, with the rates of the cluster and of each measured device.
 func (r *speedResult) printTable(w io.Writer) {
 	measured := slices.DeleteFunc(slices.Clone(r.Devices), func(d speedDevice) bool { return d.Why != "" })
 	head := []any{"CALLERS", "CLUSTER", "SHARE"}
@@ -138,7 +139,9 @@ func (r *speedResult) printTable(w io.Writer) {
 		head = append(head, strings.ToUpper(d.Node))
 	}
 	cli.Header(w, head...)
-	// After an interruption, the last row may have only some devices.
+
+	// At each level, the devices are measured before the cluster. After an interruption, some devices may therefore
+	// have one more row than the cluster. Iterate over the longest list, and leave the missing cells empty.
 	rows := r.Cluster
 	for _, d := range measured {
 		if len(d.Alone) > len(rows) {

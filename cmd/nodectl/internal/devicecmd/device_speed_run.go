@@ -22,14 +22,17 @@ const (
 	speedWarmUp = time.Second
 	// probeTimeout bounds the request that checks whether a node can be measured.
 	probeTimeout = 10 * time.Second
-	// cleanupTimeout bounds the deletion of the temporary key, which cannot be interrupted. It also bounds loadKey.
+	// loadKeyTimeout bounds the loading of the temporary key into the devices.
+	loadKeyTimeout = time.Minute
+	// cleanupTimeout bounds the deletion of the temporary key, which cannot be interrupted.
 	cleanupTimeout = time.Minute
 	// minSignatures is the number of signatures below which a measurement is considered imprecise.
 	minSignatures = 20
 )
 
 // speedRun is one run of nodectl device speed. It uses a temporary key to measure the signing rate of each device and
-// of the whole cluster.
+// of the whole cluster. A caller is a goroutine that sends signing requests back to back. A node that fails a check or
+// a measurement is excluded, and the run continues with the remaining nodes.
 type speedRun struct {
 	app      *cli.App
 	keyType  hsm.KeyType
@@ -46,41 +49,41 @@ type speedRun struct {
 type speedNode struct {
 	direct   *client.Client // sends requests only to this node
 	failover *client.Client // tries this node first, and then the others
-	device   speedDevice
-	latency  time.Duration // the time that one signature takes
+	device   speedDevice    // the results; device.Why is the reason for the node's exclusion, or empty
+	latency  time.Duration  // the time that one signature takes
 }
 
 // run runs the benchmark. If it is interrupted, it may return a partial result together with the error.
-func (m *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error) {
-	if err := m.connect(ctx, s); err != nil {
+func (r *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error) {
+	if err := r.connect(ctx, s); err != nil {
 		return nil, err
 	}
 	defer func() {
-		for _, n := range m.nodes {
+		for _, n := range r.nodes {
 			n.direct.Close()
 			n.failover.Close()
 		}
 	}()
 
-	if err := m.prepareRequest(ctx); err != nil {
+	if err := r.prepareRequest(ctx); err != nil {
 		return nil, err
 	}
-	if err := m.checkNodes(ctx, probeTimeout, m.probe); err != nil {
+	if err := r.checkNodes(ctx, probeTimeout, r.probe); err != nil {
 		return nil, err
 	}
-	result, err := m.measureWithTempKey(ctx, s)
+	result, err := r.measureWithTempKey(ctx, s)
 	if result == nil {
 		return nil, err
 	}
-	if m.imprecise {
-		m.app.Infof("note: some measurements had fewer than %d signatures: give more time with --for", minSignatures)
+	if r.imprecise {
+		r.app.Infof("note: some measurements had fewer than %d signatures: give more time with --for", minSignatures)
 	}
 	result.computeTotals()
 	return result, err
 }
 
-// connect adds each member to m.nodes and creates its two clients.
-func (m *speedRun) connect(ctx context.Context, s *cli.Session) error {
+// connect adds each member to r.nodes and creates its two clients.
+func (r *speedRun) connect(ctx context.Context, s *cli.Session) error {
 	if s.File == nil {
 		return cli.WithHint("give the cluster file with NODECTL_CLUSTER or --cluster",
 			errors.New("the addresses of the members are not known"))
@@ -106,17 +109,17 @@ func (m *speedRun) connect(ctx context.Context, s *cli.Session) error {
 		if err != nil {
 			return err
 		}
-		m.nodes = append(m.nodes,
+		r.nodes = append(r.nodes,
 			&speedNode{direct: direct, failover: failover, device: speedDevice{Node: member.Name}})
 	}
 	return nil
 }
 
-// prepareRequest chooses a name for the temporary key and builds m.request. It first checks that the caller has all
+// prepareRequest chooses a name for the temporary key and builds r.request. It first checks that the user has all
 // the required permissions, so that the run does not create a key that it cannot delete.
-func (m *speedRun) prepareRequest(ctx context.Context) error {
+func (r *speedRun) prepareRequest(ctx context.Context) error {
 	var who api.Identity
-	if _, err := m.nodes[0].failover.Do(ctx, api.WhoAmI, nil, &who); err != nil {
+	if _, err := r.nodes[0].failover.Do(ctx, api.WhoAmI, nil, &who); err != nil {
 		return err
 	}
 	prefix := ""
@@ -133,27 +136,27 @@ func (m *speedRun) prepareRequest(ctx context.Context) error {
 		prefix = who.Prefixes[0]
 	}
 
-	m.key = prefix + "device-speed-" + strings.ToLower(rand.Text()[:10])
+	r.key = prefix + "device-speed-" + strings.ToLower(rand.Text()[:10])
 	// The input has the size of a SHA-256 digest. The field Here makes a node sign with its own device.
-	m.request = api.SignRequest{Key: m.key, Inputs: [][]byte{make([]byte, 32)}, Here: true}
-	if !m.keyType.SignsMessages() {
-		m.request.Hash = api.SHA256
+	r.request = api.SignRequest{Key: r.key, Inputs: [][]byte{make([]byte, 32)}, Here: true}
+	if !r.keyType.SignsMessages() {
+		r.request.Hash = api.SHA256
 	}
 	return nil
 }
 
 // remaining returns the nodes that have not been excluded.
-func (m *speedRun) remaining() []*speedNode {
-	return slices.DeleteFunc(slices.Clone(m.nodes), func(n *speedNode) bool { return n.device.Why != "" })
+func (r *speedRun) remaining() []*speedNode {
+	return slices.DeleteFunc(slices.Clone(r.nodes), func(n *speedNode) bool { return n.device.Why != "" })
 }
 
 // checkNodes calls check concurrently for the remaining nodes, and excludes those for which it fails. It returns an
 // error if ctx is done, if a node is too old to be measured, or if no node remains.
-func (m *speedRun) checkNodes(ctx context.Context, timeout time.Duration,
+func (r *speedRun) checkNodes(ctx context.Context, timeout time.Duration,
 	check func(context.Context, *speedNode) error) error {
 	checkCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	nodes := m.remaining()
+	nodes := r.remaining()
 	errs := make([]error, len(nodes))
 	var wg sync.WaitGroup
 	for i, n := range nodes {
@@ -169,10 +172,10 @@ func (m *speedRun) checkNodes(ctx context.Context, timeout time.Duration,
 			return cli.WithHint("upgrade that node first", fmt.Errorf("node %s %w", nodes[i].device.Node, err))
 		}
 		if err != nil {
-			m.exclude(nodes[i], err)
+			r.exclude(nodes[i], err)
 		}
 	}
-	if len(m.remaining()) == 0 {
+	if len(r.remaining()) == 0 {
 		return errNoDevice
 	}
 	return nil
@@ -184,19 +187,19 @@ var (
 )
 
 // exclude removes a node from further measurements and prints the reason.
-func (m *speedRun) exclude(n *speedNode, cause error) {
+func (r *speedRun) exclude(n *speedNode, cause error) {
 	var unreachable *client.UnreachableError
 	if errors.As(cause, &unreachable) && len(unreachable.Tries) > 0 {
 		cause = fmt.Errorf("its node does not answer: %w", unreachable.Tries[0])
 	}
 	n.device.Why = api.Plain(cause.Error())
-	m.app.Infof("note: the device of %s is not measured: %s", n.device.Node, n.device.Why)
+	r.app.Infof("note: the device of %s is not measured: %s", n.device.Node, n.device.Why)
 }
 
-// probe checks that a node is reachable and understands m.request. The key does not exist yet, so the expected
+// probe checks that a node is reachable and understands r.request. The key does not exist yet, so the expected
 // response is "not found".
-func (m *speedRun) probe(ctx context.Context, n *speedNode) error {
-	_, err := n.direct.Do(ctx, api.KeySign, m.request, nil)
+func (r *speedRun) probe(ctx context.Context, n *speedNode) error {
+	_, err := n.direct.Do(ctx, api.KeySign, r.request, nil)
 	switch {
 	case errors.Is(err, &api.Error{Code: api.CodeNotFound}):
 		return nil
@@ -208,44 +211,45 @@ func (m *speedRun) probe(ctx context.Context, n *speedNode) error {
 
 // measureWithTempKey creates the temporary key, runs the measurements and deletes the key. It also attempts the
 // deletion if the outcome of the creation is unknown.
-func (m *speedRun) measureWithTempKey(ctx context.Context, s *cli.Session) (*speedResult, error) {
+func (r *speedRun) measureWithTempKey(ctx context.Context, s *cli.Session) (*speedResult, error) {
 	// Ctrl-C does not interrupt the creation: otherwise the key could appear after its deletion.
 	detachedCtx := context.WithoutCancel(ctx)
 	request := api.KeyCreateRequest{
-		Name: m.key, Type: string(m.keyType), Usage: []api.Verb{api.VerbSign}, Legacy: m.keyType.Legacy(),
+		Name: r.key, Type: string(r.keyType), Usage: []api.Verb{api.VerbSign}, Legacy: r.keyType.Legacy(),
 	}
 	var key api.Key
 	err := s.Call(detachedCtx, api.KeyCreate, request, &key)
-	if err != nil && !errors.As(err, new(*client.OutcomeUnknownError)) {
+	_, outcomeUnknown := errors.AsType[*client.OutcomeUnknownError](err)
+	if err != nil && !outcomeUnknown {
 		return nil, err
 	}
 
 	var result *speedResult
 	if err == nil {
-		result, err = m.measure(ctx, key)
+		result, err = r.measure(ctx, key)
 	}
-	if deleteErr := m.deleteKey(detachedCtx, s); deleteErr != nil {
-		if err != nil {
-			m.app.Infof("nodectl: %v", err)
+	if deleteErr := r.deleteKey(detachedCtx, s); deleteErr != nil {
+		if err != nil { // only deleteErr is returned, so print the error of the creation or measurement here
+			r.app.Infof("nodectl: %v", err)
 		}
-		return nil, cli.WithHint("if it is there, delete it: nodectl key delete "+m.key+" --after 0s --yes",
-			fmt.Errorf("the temporary key %s was not deleted: %w", m.key, deleteErr))
+		return nil, cli.WithHint("if it is there, delete it: nodectl key delete "+r.key+" --after 0s --yes",
+			fmt.Errorf("the temporary key %s was not deleted: %w", r.key, deleteErr))
 	}
 	return result, err
 }
 
 // deleteKey deletes the temporary key without a waiting period.
-func (m *speedRun) deleteKey(ctx context.Context, s *cli.Session) error {
+func (r *speedRun) deleteKey(ctx context.Context, s *cli.Session) error {
 	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
 	defer cancel()
-	return s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: m.key, AfterSeconds: new(int64)}, nil)
+	return s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: r.key, AfterSeconds: new(int64(0))}, nil)
 }
 
 // loadKey signs twice on a node. The first request loads the key into the device, and the second determines n.latency.
-func (m *speedRun) loadKey(ctx context.Context, n *speedNode) error {
+func (r *speedRun) loadKey(ctx context.Context, n *speedNode) error {
 	for range 2 {
 		start := time.Now()
-		if _, err := n.direct.Do(ctx, api.KeySign, m.request, nil); err != nil {
+		if _, err := n.direct.Do(ctx, api.KeySign, r.request, nil); err != nil {
 			return err
 		}
 		n.latency = time.Since(start)
@@ -255,58 +259,61 @@ func (m *speedRun) loadKey(ctx context.Context, n *speedNode) error {
 
 // measure benchmarks, at each concurrency level, every device that can hold the key and then the whole cluster. If it
 // is interrupted after the key has been loaded, it returns the partial result together with the error.
-func (m *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, error) {
-	for _, n := range m.remaining() {
+func (r *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, error) {
+	for _, n := range r.remaining() {
 		if !slices.Contains(key.Versions[0].Homes, n.device.Node) {
-			m.exclude(n, errors.New("it cannot hold this key, because of its type or the way in which it is wrapped"))
+			r.exclude(n, errors.New("it cannot hold this key, because of its type or the way in which it is wrapped"))
 		}
 	}
-	if err := m.checkNodes(ctx, cleanupTimeout, m.loadKey); err != nil {
+	if err := r.checkNodes(ctx, loadKeyTimeout, r.loadKey); err != nil {
 		return nil, err
 	}
 
 	// Estimate how long the measurements will take.
-	nodes := m.remaining()
-	count, estimate := len(m.callers)*(len(nodes)+1), time.Duration(0)
-	for _, callers := range m.callers {
-		estimate += time.Duration(len(nodes)+1) * (m.duration + min(m.duration, speedWarmUp))
-		for _, n := range nodes { // each measurement also waits for the requests that are still in flight
+	perLevel := len(r.remaining()) + 1 // one measurement for each device, and one for the cluster
+	total, estimate := len(r.callers)*perLevel, time.Duration(0)
+	for _, callers := range r.callers {
+		estimate += time.Duration(perLevel) * (r.duration + min(r.duration, speedWarmUp))
+		for _, n := range r.remaining() { // each measurement also waits for the requests that are still in flight
 			estimate += time.Duration(callers) * n.latency
 		}
 	}
-	m.app.Infof("%d measurements take about %s; the key %s is deleted afterwards", count,
-		words.Duration(estimate.Round(time.Second)), m.key)
+	r.app.Infof("%d measurements take about %s; the key %s is deleted afterwards", total,
+		words.Duration(estimate.Round(time.Second)), r.key)
 
-	line := m.app.ProgressLine()
+	line := r.app.ProgressLine()
 	defer line.End()
-	result, done := &speedResult{Type: string(m.keyType)}, 0
-	show := func(what string, callers int) {
-		done++
-		line.Show(fmt.Sprintf("%d of %d: %s, callers: %d", done, count, what, callers))
+	result, started := &speedResult{Type: string(r.keyType)}, 0
+	advanceProgress := func(target string, callers int) {
+		started++
+		line.Show(fmt.Sprintf("%d of %d: %s, callers: %d", started, total, target, callers))
 	}
 measuring:
-	for _, callers := range m.callers {
-		for _, n := range m.remaining() {
-			show("device of "+n.device.Node, callers)
-			rate, err := m.measureRate(ctx, callers, m.request, func(int) *client.Client { return n.direct })
+	for _, callers := range r.callers {
+		// Measure each device alone.
+		for _, n := range r.remaining() {
+			advanceProgress("device of "+n.device.Node, callers)
+			rate, err := r.measureRate(ctx, callers, r.request, func(int) *client.Client { return n.direct })
 			switch {
 			case ctx.Err() != nil:
 				break measuring
 			case err != nil:
 				line.End()
-				m.exclude(n, err)
+				r.exclude(n, err)
 				continue
 			}
 			n.device.Alone = append(n.device.Alone, speedRow{Callers: callers, Rate: rate})
 		}
-		if nodes = m.remaining(); len(nodes) == 0 {
+		nodes := r.remaining()
+		if len(nodes) == 0 {
 			return nil, errNoDevice
 		}
 
-		show("cluster", callers)
-		anywhere := m.request
-		anywhere.Here = false
-		rate, err := m.measureRate(ctx, callers, anywhere, func(caller int) *client.Client {
+		// Measure the cluster: spread the callers over the nodes, and let each node choose any device.
+		advanceProgress("cluster", callers)
+		clusterRequest := r.request
+		clusterRequest.Here = false
+		rate, err := r.measureRate(ctx, callers, clusterRequest, func(caller int) *client.Client {
 			return nodes[caller%len(nodes)].failover
 		})
 		if ctx.Err() != nil {
@@ -318,7 +325,7 @@ measuring:
 		result.Cluster = append(result.Cluster, speedRow{Callers: callers, Rate: rate})
 	}
 
-	for _, n := range m.nodes {
+	for _, n := range r.nodes {
 		result.Devices = append(result.Devices, n.device)
 	}
 	result.Interrupted = ctx.Err() != nil
@@ -326,14 +333,15 @@ measuring:
 }
 
 // measureRate runs the given number of concurrent callers, each of which sends requests back to back, and returns
-// their combined signatures per second after the warm-up. The first error stops all callers.
-func (m *speedRun) measureRate(
+// their combined signatures per second after the warm-up. The first error stops all callers. A successful measurement
+// with too few signatures sets r.imprecise.
+func (r *speedRun) measureRate(
 	ctx context.Context, callers int, request api.SignRequest, clientFor func(caller int) *client.Client,
 ) (float64, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	begin := time.Now().Add(min(m.duration, speedWarmUp))
-	end := begin.Add(m.duration)
+	begin := time.Now().Add(min(r.duration, speedWarmUp))
+	end := begin.Add(r.duration)
 	counts := make([]int, callers)
 	var wg sync.WaitGroup
 	for i := range callers {
@@ -356,6 +364,6 @@ func (m *speedRun) measureRate(
 		total += count
 	}
 	err := context.Cause(ctx)
-	m.imprecise = m.imprecise || (err == nil && total < minSignatures)
-	return float64(total) / m.duration.Seconds(), err
+	r.imprecise = r.imprecise || (err == nil && total < minSignatures)
+	return float64(total) / r.duration.Seconds(), err
 }
