@@ -25,7 +25,7 @@ type addCommand struct {
 	request                 api.ClientAddRequest
 	loginFlags                   // provides the field login, and the login flags that "client set" also has
 	token                   bool // generate a token
-	keyPath, out            string
+	keyPath, tokenPath      string
 	verbs, claims, patterns []string // the unparsed values of --verbs, --claim and --claim-pattern
 }
 
@@ -73,7 +73,7 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 	f.StringSliceVar(&cmd.verbs, "verbs", nil, "permissions (`VERBS`), comma separated, or all")
 	addValidForFlag(c, &cmd.request.ValidForSeconds)
 	f.BoolVar(&cmd.token, "token", false, "make a token for the Transit port; needs --valid-for")
-	f.StringVar(&cmd.out, "out", "-", "new `FILE` for the token, with mode 0600; - is stdout")
+	f.StringVar(&cmd.tokenPath, "out", "-", "new `FILE` for the token, with mode 0600; - is stdout")
 	f.StringVar(&cmd.login.Issuer, "issuer", "", "`ISSUER` of the JWTs that log in: their claim iss")
 	f.StringVar(&cmd.login.Audience, "audience", "", "`AUDIENCE` that a JWT's aud claim must contain")
 	f.StringArrayVar(&cmd.claims, "claim", nil,
@@ -131,7 +131,7 @@ func (cmd *addCommand) parseFlags(isSet func(flag string) bool) (err error) {
 		return cli.UsageErrorf("client add wants --public FILE.pub, --token or --issuer")
 	case req.Auth != api.AuthKey && cmd.keyPath != "", req.Auth == api.AuthLogin && cmd.token:
 		return cli.UsageErrorf("a client has only one of a key, a token and a login; --token takes no value")
-	case isSet("out") && (!cmd.token || cmd.out == ""):
+	case isSet("out") && (!cmd.token || cmd.tokenPath == ""):
 		return cli.UsageErrorf("--out names the file for --token")
 	case !slices.Contains([]api.Who{api.User, api.Auditor, api.Approver, api.Fetcher}, req.Role):
 		return cli.UsageErrorf("role %.40q is not user, auditor or approver, nor fetcher", req.Role)
@@ -175,7 +175,7 @@ func (cmd *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 		login.Claims[name] = value
 	}
 	warnAboutLogin(a, login)
-	return cmd.read(ctx, a)
+	return cmd.completeLogin(ctx, a)
 }
 
 // readPatterns parses --claim-pattern into cmd.login. It also prints what the patterns match, because
@@ -215,7 +215,7 @@ func (cmd *addCommand) run(ctx context.Context, a *cli.App) (err error) {
 	}
 	defer s.RefreshAndClose(ctx)
 	if cmd.token {
-		return addToken(ctx, s, cmd.request, cmd.out)
+		return addToken(ctx, s, cmd.request, cmd.tokenPath)
 	}
 	added, err := addClient(ctx, s, cmd.request)
 	if err != nil {

@@ -19,10 +19,10 @@ import (
 // loginFlags holds the flags that "client add" and "client set" share: the source of the issuer's keys,
 // and the session length. These are the settings of a login that can be changed later.
 type loginFlags struct {
-	login      api.LoginBinding
-	session    time.Duration
-	issuerKeys string
-	keysFlag   countedFlag // detects a repeated --issuer-keys
+	login          api.LoginBinding
+	sessionLength  time.Duration
+	issuerKeysPath string
+	keysFlag       countedFlag // detects a repeated --issuer-keys
 }
 
 // countedFlag counts how often a flag is given.
@@ -38,7 +38,7 @@ func (f *countedFlag) Set(text string) error {
 
 func (lf *loginFlags) addFlags(c *cobra.Command) {
 	f := c.Flags()
-	f.StringVar(&lf.issuerKeys, "issuer-keys", "", "`FILE` with the issuer's public keys, as PEM or a JWK set")
+	f.StringVar(&lf.issuerKeysPath, "issuer-keys", "", "`FILE` with the issuer's public keys, as PEM or a JWK set")
 	// Wrap the flag's value, so that a repetition is counted.
 	flag := f.Lookup("issuer-keys")
 	lf.keysFlag.Value = flag.Value
@@ -46,34 +46,34 @@ func (lf *loginFlags) addFlags(c *cobra.Command) {
 	f.StringVar(&lf.login.JWKSURL, "jwks-url", "", "https `URL` from which the nodes fetch those keys instead")
 	f.StringVar(&lf.login.DiscoveryURL, "discovery-url", "",
 		"https `URL` of the issuer, whose OpenID configuration names the address of those keys")
-	cli.SecondsVar(f, &lf.session, "session-length", 0, "`DURATION` of a login's sessions, 1m to 32d; 0 is 15m")
+	cli.SecondsVar(f, &lf.sessionLength, "session-length", 0, "`DURATION` of a login's sessions, 1m to 32d; 0 is 15m")
 }
 
 // countKeySources returns how many of --issuer-keys, --jwks-url and --discovery-url are not empty.
 func (lf *loginFlags) countKeySources() int {
-	return len(without([]string{lf.issuerKeys, lf.login.JWKSURL, lf.login.DiscoveryURL}, []string{""}))
+	return len(without([]string{lf.issuerKeysPath, lf.login.JWKSURL, lf.login.DiscoveryURL}, []string{""}))
 }
 
 // completeLogin sets the session length in lf.login, and loads the issuer's keys if --issuer-keys was specified.
-func (lf *loginFlags) read(ctx context.Context, a *cli.App) error {
-	lf.login.SessionSeconds = int64(lf.session / time.Second)
-	if lf.issuerKeys == "" {
+func (lf *loginFlags) completeLogin(ctx context.Context, a *cli.App) error {
+	lf.login.SessionSeconds = int64(lf.sessionLength / time.Second)
+	if lf.issuerKeysPath == "" {
 		return nil
 	}
 	if lf.keysFlag.count > 1 {
 		a.Infof("warning: only the last --issuer-keys counts: to pin several keys, put them into one file")
 	}
 	const hint = "give the issuer's public keys or certificates as PEM, or its JWK set"
-	content, err := a.ReadInput(ctx, lf.issuerKeys, cli.MaxKeyFile, hint)
+	content, err := a.ReadInput(ctx, lf.issuerKeysPath, cli.MaxKeyFile, hint)
 	if err != nil {
 		return err
 	}
 	var skipped []string
 	if lf.login.Keys, skipped, err = issuerkeys.Parse(content); err != nil {
-		return cli.WithHint(hint, fmt.Errorf("%s: %w", lf.issuerKeys, err))
+		return cli.WithHint(hint, fmt.Errorf("%s: %w", lf.issuerKeysPath, err))
 	}
 	for _, line := range skipped {
-		a.Infof("warning: %s: %s", lf.issuerKeys, line)
+		a.Infof("warning: %s: %s", lf.issuerKeysPath, line)
 	}
 	return nil
 }
@@ -81,7 +81,7 @@ func (lf *loginFlags) read(ctx context.Context, a *cli.App) error {
 // buildChange converts the flags to a change for "client set". The change includes the session length only
 // if withLength is set. The change must not be used if the error is not nil.
 func (lf *loginFlags) buildChange(ctx context.Context, a *cli.App, withLength bool) (*api.LoginChange, error) {
-	err := lf.read(ctx, a)
+	err := lf.completeLogin(ctx, a)
 	c := &api.LoginChange{Keys: lf.login.Keys, JWKSURL: lf.login.JWKSURL, DiscoveryURL: lf.login.DiscoveryURL}
 	if withLength {
 		c.SessionSeconds = &lf.login.SessionSeconds

@@ -62,7 +62,7 @@ the command says so.`,
 			}
 
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				benchmark := &speedRun{app: a, keyType: t, duration: duration, callers: callerSteps(callers)}
+				benchmark := &speedRun{app: a, keyType: t, duration: duration, levels: concurrencyLevels(callers)}
 				result, err := benchmark.run(ctx, s)
 				if result != nil { // an interrupted run can return a partial result together with its error
 					if printErr := a.PrintResult(result, result.printTable); printErr != nil {
@@ -83,8 +83,8 @@ the command says so.`,
 	return c
 }
 
-// callerSteps returns the concurrency levels to measure: the powers of two below highest, followed by highest.
-func callerSteps(highest int) (steps []int) {
+// concurrencyLevels returns the concurrency levels to measure: the powers of two below highest, followed by highest.
+func concurrencyLevels(highest int) (steps []int) {
 	for n := 1; n < highest; n *= 2 {
 		steps = append(steps, n)
 	}

@@ -37,9 +37,9 @@ type speedRun struct {
 	app      *cli.App
 	keyType  hsm.KeyType
 	duration time.Duration // the length of each measurement
-	callers  []int         // the concurrency levels to measure
+	levels   []int         // the concurrency levels to measure
 
-	key       string // the name of the temporary key
+	keyName   string // the name of the temporary key
 	nodes     []*speedNode
 	request   api.SignRequest
 	imprecise bool // some measurement counted fewer than minSignatures
@@ -136,9 +136,9 @@ func (r *speedRun) prepareRequest(ctx context.Context) error {
 		prefix = who.Prefixes[0]
 	}
 
-	r.key = prefix + "device-speed-" + strings.ToLower(rand.Text()[:10])
+	r.keyName = prefix + "device-speed-" + strings.ToLower(rand.Text()[:10])
 	// The input has the size of a SHA-256 digest. The field Here makes a node sign with its own device.
-	r.request = api.SignRequest{Key: r.key, Inputs: [][]byte{make([]byte, 32)}, Here: true}
+	r.request = api.SignRequest{Key: r.keyName, Inputs: [][]byte{make([]byte, 32)}, Here: true}
 	if !r.keyType.SignsMessages() {
 		r.request.Hash = api.SHA256
 	}
@@ -215,7 +215,7 @@ func (r *speedRun) measureWithTempKey(ctx context.Context, s *cli.Session) (*spe
 	// Ctrl-C does not interrupt the creation: otherwise the key could appear after its deletion.
 	detachedCtx := context.WithoutCancel(ctx)
 	request := api.KeyCreateRequest{
-		Name: r.key, Type: string(r.keyType), Usage: []api.Verb{api.VerbSign}, Legacy: r.keyType.Legacy(),
+		Name: r.keyName, Type: string(r.keyType), Usage: []api.Verb{api.VerbSign}, Legacy: r.keyType.Legacy(),
 	}
 	var key api.Key
 	err := s.Call(detachedCtx, api.KeyCreate, request, &key)
@@ -232,8 +232,8 @@ func (r *speedRun) measureWithTempKey(ctx context.Context, s *cli.Session) (*spe
 		if err != nil { // only deleteErr is returned, so print the error of the creation or measurement here
 			r.app.Infof("nodectl: %v", err)
 		}
-		return nil, cli.WithHint("if it is there, delete it: nodectl key delete "+r.key+" --after 0s --yes",
-			fmt.Errorf("the temporary key %s was not deleted: %w", r.key, deleteErr))
+		return nil, cli.WithHint("if it is there, delete it: nodectl key delete "+r.keyName+" --after 0s --yes",
+			fmt.Errorf("the temporary key %s was not deleted: %w", r.keyName, deleteErr))
 	}
 	return result, err
 }
@@ -242,7 +242,7 @@ func (r *speedRun) measureWithTempKey(ctx context.Context, s *cli.Session) (*spe
 func (r *speedRun) deleteKey(ctx context.Context, s *cli.Session) error {
 	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
 	defer cancel()
-	return s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: r.key, AfterSeconds: new(int64(0))}, nil)
+	return s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: r.keyName, AfterSeconds: new(int64(0))}, nil)
 }
 
 // loadKey signs twice on a node. The first request loads the key into the device, and the second determines n.latency.
@@ -271,15 +271,15 @@ func (r *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, erro
 
 	// Estimate how long the measurements will take.
 	perLevel := len(r.remaining()) + 1 // one measurement for each device, and one for the cluster
-	total, estimate := len(r.callers)*perLevel, time.Duration(0)
-	for _, callers := range r.callers {
+	total, estimate := len(r.levels)*perLevel, time.Duration(0)
+	for _, callers := range r.levels {
 		estimate += time.Duration(perLevel) * (r.duration + min(r.duration, speedWarmUp))
 		for _, n := range r.remaining() { // each measurement also waits for the requests that are still in flight
 			estimate += time.Duration(callers) * n.latency
 		}
 	}
 	r.app.Infof("%d measurements take about %s; the key %s is deleted afterwards", total,
-		words.Duration(estimate.Round(time.Second)), r.key)
+		words.Duration(estimate.Round(time.Second)), r.keyName)
 
 	line := r.app.ProgressLine()
 	defer line.End()
@@ -289,7 +289,7 @@ func (r *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, erro
 		line.Show(fmt.Sprintf("%d of %d: %s, callers: %d", started, total, target, callers))
 	}
 measuring:
-	for _, callers := range r.callers {
+	for _, callers := range r.levels {
 		// Measure each device alone.
 		for _, n := range r.remaining() {
 			advanceProgress("device of "+n.device.Node, callers)
