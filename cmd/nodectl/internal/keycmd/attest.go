@@ -12,6 +12,8 @@ import (
 // attestFlags holds the paths of the files that "nodectl key attest" reads and writes.
 type attestFlags struct{ root, bundle, public, out string }
 
+// keyAttest returns the "nodectl key attest" command. It verifies an attestation: the statement that a card signed
+// when it generated a key. The attestation comes from the cluster or from a bundle, a file that --out has written.
 func keyAttest(a *cli.App) *cobra.Command {
 	var f attestFlags
 	c := &cobra.Command{

@@ -83,6 +83,7 @@ func parseBundle(content []byte) (api.Attestation, error) {
 
 // parseRoot parses a root certificate in binary, hexadecimal, base64 or PEM.
 func parseRoot(content []byte) (*cvc.Root, error) {
+	// The first candidate is the most likely decoding. "root" is the field to decode if the file is JSON.
 	if decoded := textfile.DecodeCandidates(content, "root"); len(decoded) > 0 {
 		content = decoded[0]
 	}
@@ -92,6 +93,8 @@ func parseRoot(content []byte) (*cvc.Root, error) {
 // parseExpectedKey returns the SubjectPublicKeyInfo of a public key, of a certificate request, or of
 // the first certificate in a file.
 func parseExpectedKey(content []byte) ([]byte, error) {
+	// The decoders may overwrite their input, so each receives a copy. Decode returns both certificates and an
+	// error if only some of those in the file are malformed.
 	if all, err := certs.Decode(bytes.Clone(content)); len(all) > 0 {
 		return all[0].RawSubjectPublicKeyInfo, err
 	}

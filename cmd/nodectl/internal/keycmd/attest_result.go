@@ -34,7 +34,7 @@ var notProven = []string{
 // An attestCheck verifies an untrusted attestation, from a node or a bundle, against the root certificate and the
 // optional public key that the user trusts.
 type attestCheck struct {
-	claim    api.Attestation
+	claim    api.Attestation // the statements, and the key, version and card that they supposedly describe
 	root     *cvc.Root
 	expected []byte // the SubjectPublicKeyInfo from --public, or nil
 }
@@ -44,7 +44,7 @@ type attestResult struct {
 	Result        string   `json:"result"`
 	Key           string   `json:"key"`
 	Version       uint32   `json:"version"`
-	Absent        string   `json:"absent,omitempty"`
+	Absent        string   `json:"absent,omitempty"` // why there is no statement, such as "imported"
 	Reason        string   `json:"reason,omitempty"`
 	Type          string   `json:"type,omitempty"`
 	PublicSHA256  string   `json:"public_sha256,omitempty"`
@@ -72,6 +72,7 @@ func (c attestCheck) run() (attestResult, error) {
 	}
 
 	var reasons []string
+	anySupported := false
 	for _, stored := range c.claim.Statements {
 		statement, err := c.verify(stored)
 		if err == nil {
@@ -79,13 +80,14 @@ func (c attestCheck) run() (attestResult, error) {
 		}
 		reasons = append(reasons, trimPackagePrefix(err))
 		if !errors.Is(err, cvc.ErrUnsupported) {
-			r.Result = resultInvalid
+			anySupported = true
 		}
 	}
 	r.Reason = strings.Join(reasons, "; ")
-	if r.Result != resultInvalid {
+	if !anySupported {
 		return r, cli.WithHint("try a newer nodectl", fmt.Errorf("the statement cannot be checked: %s", r.Reason))
 	}
+	r.Result = resultInvalid
 	return r, nil
 }
 

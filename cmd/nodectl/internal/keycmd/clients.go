@@ -15,6 +15,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
+// A key can be restricted to a list of clients. The list holds the clients' fingerprints, but --client also accepts
+// their names.
+
 // clientListHint is the hint for a --client value that matches no client.
 const clientListHint = "nodectl client list shows the clients with their names and fingerprints"
 
@@ -33,52 +36,56 @@ func resolveFingerprints(ctx context.Context, s *cli.Session, refs []string, che
 			fmt.Errorf("%d clients: a key has %d at most", count, fsm.MaxKeyClients))
 	}
 
-	byName, known, err := fetchIdentities(ctx, s)
+	fingerprintByName, byFingerprint, err := fetchIdentities(ctx, s)
 	// A caller may have permission to create keys, but not to list clients.
 	listForbidden := errors.Is(err, &api.Error{Code: api.CodeForbidden})
 	if err != nil && !listForbidden {
 		return nil, err
 	}
 
-	var found []string
-	for _, text := range refs {
-		fingerprint, err := client.ParseFingerprint(text)
+	var fingerprints []string
+	for _, ref := range refs {
+		fingerprint := ref
+		parsed, parseErr := client.ParseFingerprint(ref)
+		isName := parseErr != nil
 		switch {
-		case err != nil && byName[text] != "":
-			text = byName[text]
-		case err != nil && listForbidden:
+		case isName && fingerprintByName[ref] != "":
+			fingerprint = fingerprintByName[ref]
+		case isName && listForbidden:
 			return nil, cli.WithHint("give its fingerprint: only operators and auditors may list the clients' names",
-				cli.UsageErrorf("--client %.80q is not a fingerprint", text))
-		case err != nil:
-			return nil, cli.WithHint(clientListHint, cli.UsageErrorf("no client is called %.80q", text))
-		case fingerprint == client.Fingerprint{}:
-			return nil, cli.WithHint(clientListHint, cli.UsageErrorf("no client can have the fingerprint %s", text))
-		case !listForbidden && known[strings.ToLower(text)] == nil:
-			const unknown = "no client has the fingerprint "
-			const until = ": it cannot use the key until nodectl client add adds it"
+				cli.UsageErrorf("--client %.80q is not a fingerprint", ref))
+		case isName:
+			return nil, cli.WithHint(clientListHint, cli.UsageErrorf("no client is called %.80q", ref))
+		case parsed == client.Fingerprint{}:
+			return nil, cli.WithHint(clientListHint, cli.UsageErrorf("no client can have the fingerprint %s", ref))
+		case !listForbidden && byFingerprint[strings.ToLower(ref)] == nil:
+			const prefix = "no client has the fingerprint "
+			const suffix = ": it cannot use the key until nodectl client add adds it"
 			if !s.App.IsInteractive() {
-				s.App.Infof("warning: %s%s%s", unknown, text, until)
-			} else if err := s.App.Confirm(ctx, unknown+text+until); err != nil {
+				s.App.Infof("warning: %s%s%s", prefix, ref, suffix)
+			} else if err := s.App.Confirm(ctx, prefix+ref+suffix); err != nil {
 				return nil, cli.WithHint(clientListHint, err)
 			}
 		}
 
+		clientOrZero := cmp.Or(byFingerprint[strings.ToLower(fingerprint)], &api.Client{})
 		for _, check := range checks {
-			if err := check(s.App, *cmp.Or(known[strings.ToLower(text)], &api.Client{})); err != nil {
+			if err := check(s.App, *clientOrZero); err != nil {
 				return nil, err
 			}
 		}
-		if !slices.Contains(found, text) {
-			found = append(found, text)
+		if !slices.Contains(fingerprints, fingerprint) {
+			fingerprints = append(fingerprints, fingerprint)
 		}
 	}
-	return found, nil
+	return fingerprints, nil
 }
 
 // A clientCheck validates a client that is about to be granted access to a key. It receives a zero Client if the
 // fingerprint is not that of a known client.
 type clientCheck func(*cli.App, api.Client) error
 
+// rejectLoginClient rejects a login, because any member could create a session for it and so bypass the restriction.
 func rejectLoginClient(_ *cli.App, c api.Client) error {
 	if c.Auth == api.AuthLogin {
 		return cli.WithHint("name a client that has a key, or restrict the key by prefixes alone",
@@ -87,6 +94,7 @@ func rejectLoginClient(_ *cli.App, c api.Client) error {
 	return nil
 }
 
+// warnIfTokenClient warns about a client that authenticates with a token, which any recipient can reuse.
 func warnIfTokenClient(a *cli.App, c api.Client) error {
 	if c.Auth == api.AuthToken {
 		a.Infof("warning: client %s %s", c.Name, describe.TokenClientWarning)
@@ -94,11 +102,11 @@ func warnIfTokenClient(a *cli.App, c api.Client) error {
 	return nil
 }
 
-// fetchIdentities fetches the clients, operators and members of the cluster. byName maps client names to
-// fingerprints. known maps fingerprints to clients, and has a zero Client for each operator and member.
+// fetchIdentities fetches the clients, operators and members of the cluster. fingerprintByName covers only the
+// clients. byFingerprint also has a zero Client for each operator and member, so that their fingerprints are known.
 func fetchIdentities(
 	ctx context.Context, s *cli.Session,
-) (byName map[string]string, known map[string]*api.Client, err error) {
+) (fingerprintByName map[string]string, byFingerprint map[string]*api.Client, err error) {
 	var clients api.Clients
 	var operators api.OperatorSet
 	var cluster api.Cluster
@@ -110,15 +118,15 @@ func fetchIdentities(
 		}
 	}
 
-	byName, known = map[string]string{}, map[string]*api.Client{}
+	fingerprintByName, byFingerprint = map[string]string{}, map[string]*api.Client{}
 	for _, c := range clients.Clients {
-		byName[c.Name], known[c.Fingerprint] = c.Fingerprint, &c
+		fingerprintByName[c.Name], byFingerprint[c.Fingerprint] = c.Fingerprint, &c
 	}
 	for _, o := range operators.Operators {
-		known[o.Fingerprint] = &api.Client{}
+		byFingerprint[o.Fingerprint] = &api.Client{}
 	}
 	for _, m := range cluster.Members {
-		known[m.Fingerprint] = &api.Client{}
+		byFingerprint[m.Fingerprint] = &api.Client{}
 	}
-	return byName, known, nil
+	return fingerprintByName, byFingerprint, nil
 }

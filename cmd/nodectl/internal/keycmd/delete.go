@@ -2,7 +2,6 @@ package keycmd
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -49,10 +48,10 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 				return cli.UsageErrorf("--after is between 0 and %s", words.Duration(fsm.MaxDeleteWait))
 			}
 
-			seconds := int64(after / time.Second)
+			waitSeconds := int64(after / time.Second)
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				ref, err := narrowRanges(ctx, s, args[0])
-				if err != nil || ref == "" {
+				if err != nil || ref == "" { // ref is empty if no version is left to delete
 					return err
 				}
 				if !c.Flags().Changed("after") {
@@ -60,50 +59,59 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 					if err != nil {
 						return err
 					}
-					seconds = policy.DeleteAfterSeconds
+					waitSeconds = policy.DeleteAfterSeconds
 				}
-				if effect := DescribeDeletionEffect(ctx, s.Call, ref); effect != "" {
-					a.Infof("warning: %s", effect)
-				}
-
-				// A waiting period of less than a minute leaves no time to cancel the deletion.
-				immediate := seconds < 60
-				var uses *api.LastUses
-				// Report who last used the key before prompting or waiting for approvals. Otherwise report it
-				// after the deletion request, so that a slow member cannot use up the command's timeout.
-				warnFirst := (a.IsInteractive() && !a.Yes) || a.Approval.Wait
-				if warnFirst {
-					uses = reportLastUses(ctx, s, ref)
-				}
-				// A script does not have to confirm a deletion that can still be cancelled.
-				if a.IsInteractive() || immediate {
-					if err := a.Confirm(ctx, DeletionWarning(ref, immediate)); err != nil {
-						return err
-					}
-				}
-
-				// The request specifies the waiting period, so that a concurrent policy change cannot alter it.
-				var key api.Key
-				err = s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: ref, AfterSeconds: &seconds}, &key)
-				// With -o json, a failed command must print nothing but the error on stderr.
-				awaitsApprovals := errors.Is(err, &api.Error{Code: api.CodeUnapproved}) && a.Output != "json"
-				if !warnFirst && (err == nil || awaitsApprovals) {
-					uses = reportLastUses(ctx, s, ref)
-				}
-				if err != nil {
-					return withRangesHint(ref, err)
-				}
-				if !immediate {
-					// Defer this note so that it follows the list of versions, which can be long.
-					defer a.Infof("nodectl key undelete %s calls it off", ref)
-				}
-				return showKeyWithUses(a, key, uses)
+				return confirmAndDelete(ctx, a, s, ref, waitSeconds)
 			})
 		},
 	}
 	cli.SecondsVar(c.Flags(), &after, "after", 0, "the wait, a `DURATION`; by default the cluster's policy")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
+}
+
+// confirmAndDelete prints the consequences of deleting ref, prompts for confirmation if necessary, and requests the
+// deletion. The key or versions are destroyed after waitSeconds, unless the deletion is cancelled first.
+func confirmAndDelete(ctx context.Context, a *cli.App, s *cli.Session, ref string, waitSeconds int64) error {
+	if effect := DescribeDeletionEffect(ctx, s.Call, ref); effect != "" {
+		a.Infof("warning: %s", effect)
+	}
+
+	// The user should see who last used the key before a prompt or a wait for approvals. If there is neither, that
+	// query follows the deletion request, so that a slow member cannot use up the command's timeout.
+	var uses *api.LastUses
+	reportUsesFirst := (a.IsInteractive() && !a.Yes) || a.Approval.Wait
+	if reportUsesFirst {
+		uses = reportLastUses(ctx, s, ref)
+	}
+
+	// A script has to confirm only a deletion that leaves no time to cancel it.
+	const minSecondsToCancel = 60
+	immediate := waitSeconds < minSecondsToCancel
+	if a.IsInteractive() || immediate {
+		if err := a.Confirm(ctx, DeletionWarning(ref, immediate)); err != nil {
+			return err
+		}
+	}
+
+	// The request specifies the waiting period, so that a concurrent policy change cannot alter it.
+	var key api.Key
+	if err := s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: ref, AfterSeconds: &waitSeconds}, &key); err != nil {
+		// The last uses still matter if the deletion is only awaiting approvals. With -o json, however, a failed
+		// command must print nothing but the error on stderr.
+		if !reportUsesFirst && isUnapproved(err) && a.Output != "json" {
+			reportLastUses(ctx, s, ref)
+		}
+		return withRangesHint(ref, err)
+	}
+	if !reportUsesFirst {
+		uses = reportLastUses(ctx, s, ref)
+	}
+	if !immediate {
+		// Defer this note so that it follows the list of versions, which can be long.
+		defer a.Infof("nodectl key undelete %s calls it off", ref)
+	}
+	return showKeyWithUses(a, key, uses)
 }
 
 // DeletionWarning returns the text that a user confirms before the key or versions in ref are deleted. immediate
@@ -127,6 +135,7 @@ func checkKeyOrRanges(ref string) error {
 	if err := cli.CheckKeyRef(ref); err != nil || ranges == "" {
 		return err
 	}
+	// The key's newest version is not known yet, so check only that the ranges are well formed.
 	if err := ranges.CheckBelow(math.MaxUint64); err != nil {
 		return cli.UsageErrorf("%s", err.Message)
 	}
@@ -143,14 +152,15 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 		return ref, nil
 	}
 
+	// A stale read, from a node with outdated state, could select the wrong versions.
 	var key api.Key
-	ctx, staleReadErr := retry.TrackStaleReads(ctx)
+	ctx, checkStale := retry.TrackStaleReads(ctx)
 	if err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); isPermissionDenied(err) {
 		return ref, nil
 	} else if err != nil {
 		return "", err
 	}
-	if err := staleReadErr(); err != nil {
+	if err := checkStale(); err != nil {
 		return "", err
 	}
 	if err := ranges.CheckBelow(uint64(key.Newest)); err != nil {

@@ -71,12 +71,13 @@ with NAME@2.`,
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				// A caller may have permission to encrypt but not to look up the key. The request then goes to the
 				// node, whatever the key's type.
-				key, version, err := s.KeyVersion(ctx, args[0])
-				if err != nil && !errors.Is(err, &api.Error{Code: api.CodeForbidden}) {
-					return err
+				key, version, lookupErr := s.KeyVersion(ctx, args[0])
+				if lookupErr != nil && !errors.Is(lookupErr, &api.Error{Code: api.CodeForbidden}) {
+					return lookupErr
 				}
+				var err error
 				response := api.EncryptResponse{Version: version.Number}
-				if err == nil && hsm.KeyType(key.Type).Family() == hsm.FamilyRSA {
+				if lookupErr == nil && hsm.KeyType(key.Type).Family() == hsm.FamilyRSA {
 					response.Ciphertext, err = encryptOAEP(key, version, plaintext, f.aad)
 				} else {
 					err = s.Call(ctx, api.KeyEncrypt,
@@ -178,7 +179,8 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 		request.Ciphertext = decoded[0]
 	}
 	firstErr := s.Call(ctx, api.KeyDecrypt, request, &response)
-	if !errors.Is(firstErr, &api.Error{Code: api.CodeDecryption}) || request.Scheme+request.Hash != "" {
+	schemeSpecified := request.Scheme != "" || request.Hash != ""
+	if !errors.Is(firstErr, &api.Error{Code: api.CodeDecryption}) || schemeSpecified {
 		return response, firstErr
 	}
 
@@ -207,6 +209,8 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 		}
 	}
 
+	// No fallback succeeded, so report the first error. A key without the legacy permission rejects SHA-1 outright,
+	// in which case the ciphertext may still be valid.
 	if errors.Is(sha1Err, &api.Error{Code: api.CodeNotAllowed}) {
 		firstErr = cli.WithHint("it was changed, or belongs to another key, version (NAME@2) or --aad; "+
 			"if openssl made it with OAEP, make it again with -pkeyopt rsa_oaep_md:sha256, since SHA-1 needs a key with the legacy permission", firstErr)

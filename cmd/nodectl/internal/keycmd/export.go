@@ -19,7 +19,7 @@ import (
 )
 
 func keyExport(a *cli.App) *cobra.Command {
-	var out, ceremony string
+	var out, ceremonyID string
 	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
 	c := &cobra.Command{
 		Use: "export NAME --out FILE", Short: "export a key, wrapped under the DKEK, with operators' approvals",
@@ -36,20 +36,20 @@ nobody else can: the approvals name your key. The audit records show each time.`
   nodectl key export --ceremony 74415eebf4b5c1f0e0b4d6a1c2e3f405 --out signing.key`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			if (len(args) == 1) == (ceremony != "") {
+			if (len(args) == 1) == (ceremonyID != "") { // both or neither
 				return cli.UsageErrorf("give the key's name, or with --ceremony the export that was opened for it")
 			}
 			if _, err := os.Lstat(out); err == nil {
 				return cli.WithHint("name another file, or move that one away", fmt.Errorf("%s is there already", out))
 			}
 
-			if ceremony != "" {
+			if ceremonyID != "" { // resume an export that is already open
 				return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-					opened, err := ceremonycmd.FindCeremony(ctx, s, ceremony)
+					opened, err := ceremonycmd.FindCeremony(ctx, s, ceremonyID)
 					if err != nil {
 						return err
 					}
-					if !strings.EqualFold(opened.ID, ceremony) {
+					if !strings.EqualFold(opened.ID, ceremonyID) {
 						return trust.ErrCeremonyMismatch
 					}
 					if wait, _ := c.Flags().GetBool("wait"); wait {
@@ -73,7 +73,7 @@ nobody else can: the approvals name your key. The audit records show each time.`
 		},
 	}
 	c.Flags().StringVar(&out, "out", "", "`FILE` to write, which must not exist yet")
-	c.Flags().StringVar(&ceremony, "ceremony", "", "fetch the file of an approved export: its `ID`")
+	c.Flags().StringVar(&ceremonyID, "ceremony", "", "fetch the file of an approved export: its `ID`")
 	c.MarkFlagRequired("out")
 	f.Register(c)
 	return c
@@ -106,15 +106,15 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 
 // saveExportedKey fetches the wrapped key of the approved export ceremony c, and writes it to the new file out.
 func saveExportedKey(ctx context.Context, s *cli.Session, c api.Ceremony, out string) error {
-	file, err := s.Operator().FetchKey(ctx, c)
-	o, parseErr := fsm.ParseCeremonyRequest(c.Open)
-	if parseErr != nil || o.Export == nil { // FetchKey rejects such a ceremony, so err is not nil
-		return err
+	file, fetchErr := s.Operator().FetchKey(ctx, c)
+	request, parseErr := fsm.ParseCeremonyRequest(c.Open)
+	if parseErr != nil || request.Export == nil {
+		return fetchErr // not nil: FetchKey also rejects a ceremony that is not a valid export
 	}
-	if err != nil {
+	name, version := request.Export.Name, request.Export.N
+	if fetchErr != nil {
 		return hints.WrapIfCode(api.CodeNotAllowed,
-			fmt.Sprintf("open an export of your own: nodectl key export %s@%d --out %s",
-				o.Export.Name, o.Export.N, out), err)
+			fmt.Sprintf("open an export of your own: nodectl key export %s@%d --out %s", name, version, out), fetchErr)
 	}
 
 	key, err := keyfile.Read(file)
@@ -126,13 +126,13 @@ func saveExportedKey(ctx context.Context, s *cli.Session, c api.Ceremony, out st
 			"fetch it again, into a file that can be written: nodectl key export --ceremony "+c.ID+" --out FILE", err)
 	}
 	s.App.Infof("wrote %s: %s@%d, wrapped under the DKEK with check value %X: keep it like a backup, and delete it once it is imported",
-		out, o.Export.Name, o.Export.N, key.KCV[:])
-	warnIfWeakOrOlder(ctx, s, o.Export.Name, o.Export.N)
+		out, name, version, key.KCV[:])
+	warnIfWeakOrOlder(ctx, s, name, version)
 	return s.App.PrintResult(c, func(w io.Writer) { cli.Row(w, c.ID) })
 }
 
-// warnIfWeakOrOlder warns if version n of a key is weak, or is older than the DKEK, so that a former DKEK can
-// decrypt it from an old backup. The exported file cannot record either fact.
+// warnIfWeakOrOlder warns about two properties of version n that the exported file cannot record. A weak version can
+// be guessed. An "older" version predates the last rekey, so a former DKEK can decrypt it from an old backup.
 func warnIfWeakOrOlder(ctx context.Context, s *cli.Session, name string, n uint64) {
 	var key api.Key
 	if _, err := s.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); err != nil {

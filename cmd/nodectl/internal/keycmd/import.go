@@ -25,6 +25,9 @@ import (
 // "nodectl key import" accepts two kinds of file. A wrapped key is already encrypted under the cluster's DKEK
 // (device key encryption key), and is sent to a node directly. An unwrapped key requires a ceremony: see
 // privateImport. A bare blob is a wrapped key without the description that sc-hsm-tool stores with it.
+//
+// A wrapped key is "older" (--older) if it predates a rekey of the cluster that exported it, so that a former DKEK
+// can decrypt it from an old backup. The file does not record this.
 
 func keyImport(a *cli.App) *cobra.Command {
 	request := api.KeyImportRequest{}
@@ -160,18 +163,19 @@ func readKeys(
 			continue
 		}
 
-		numbered, err := private.addFile(ctx, a, path, content, request.Type, request.Version+uint32(i))
+		hasVersionNumbers, err := private.addFile(ctx, a, path, content, request.Type, request.Version+uint32(i))
 		if err != nil && looksWrapped(content) {
 			// Report why the file is not a valid wrapped key, which is the more useful error.
 			_, err = inspectWrapped(a, path, content, request.Type, trustType)
 		}
-		if ctx.Err() == nil { // after a cancellation, the parser may still be reading content
+		// addFile parses in another goroutine, which may still be reading content after a cancellation.
+		if ctx.Err() == nil {
 			secret.Wipe(content)
 		}
 		if err != nil {
 			return nil, err
 		}
-		if numbered && (len(paths) > 1 || request.Version != 1) {
+		if hasVersionNumbers && (len(paths) > 1 || request.Version != 1) { // an export from Vault
 			return nil, cli.UsageErrorf(
 				"the versions in %s have their numbers: give that file alone, and no --version", path)
 		}
@@ -204,19 +208,20 @@ func inspectWrapped(a *cli.App, path string, content []byte, typeFlag string, tr
 		return nil, cli.WithHint("give what sc-hsm-tool --wrap-key has written", fmt.Errorf("%s: %w", path, err))
 	}
 
-	desc := string(key.Type)
+	keyType := string(key.Type) // empty if the file does not determine the type
 	switch {
-	case desc == "" && typeFlag == "":
+	case keyType == "" && typeFlag == "":
 		return nil, cli.WithHint("give it with --type",
 			cli.UsageErrorf("%s does not say which type of key of %s it holds", path, key.Family))
-	case desc == "" || key.MayHold(hsm.KeyType(typeFlag)):
-		desc = typeFlag
+	case keyType == "" || key.MayHold(hsm.KeyType(typeFlag)):
+		keyType = typeFlag
 	case typeFlag == "" && key.CurveAssumed:
-		a.Infof("warning: %s does not name its curve, so %s is assumed: specify any other with --type", path, desc)
-	case typeFlag != "" && typeFlag != desc:
-		return nil, cli.UsageErrorf("%s holds a key of type %s, not %s", path, desc, typeFlag)
+		a.Infof("warning: %s does not name its curve, so %s is assumed: specify any other with --type", path, keyType)
+	case typeFlag != "" && typeFlag != keyType:
+		return nil, cli.UsageErrorf("%s holds a key of type %s, not %s", path, keyType, typeFlag)
 	}
 
+	desc := keyType
 	if key.Label != "" {
 		desc += fmt.Sprintf(", label %q", key.Label)
 	}
@@ -262,13 +267,14 @@ func warnIfMetadataDropped(
 	ctx context.Context, s *cli.Session, path string, request api.KeyImportRequest, key api.Key,
 ) {
 	file, _ := keyfile.Read(request.File) // inspectWrapped has already validated the file
-	a, identity := s.App, keylabel.IdentityAttributes(key.Name, file.ID, file.Label)
-	if identity != nil && request.Version > 1 {
-		a.Infof("warning: the PKCS #11 ID and label in %s are not stored: only version 1 of a key retains them", path)
-	} else if request.Version <= 1 {
+	a := s.App
+	identity := keylabel.IdentityAttributes(key.Name, file.ID, file.Label)
+	if request.Version <= 1 {
 		for _, text := range keyidentity.Warnings(ctx, s.KeyList, key, identity) {
 			a.Infof("warning: %s", text)
 		}
+	} else if identity != nil {
+		a.Infof("warning: the PKCS #11 ID and label in %s are not stored: only version 1 of a key retains them", path)
 	}
 
 	for _, v := range key.Versions {
@@ -319,6 +325,8 @@ func withImportHint(request api.KeyImportRequest, err error) error {
 func looksWrapped(content []byte) bool {
 	_, fileErr := keyblob.ParseFile(content)
 	_, headerErr := keyblob.ParseHeader(content)
-	return fileErr == nil || headerErr == nil ||
-		(len(content) > 32 && (keyblob.IsTokenBlob(content) || keyblob.IsYubiHSMBlob(content)))
+	// A single byte marks the blob of a PKCS #11 token or a YubiHSM, so a raw AES key could match by chance.
+	const maxAESKeySize = 32
+	hasMarker := keyblob.IsTokenBlob(content) || keyblob.IsYubiHSMBlob(content)
+	return fileErr == nil || headerErr == nil || (hasMarker && len(content) > maxAESKeySize)
 }

@@ -75,7 +75,7 @@ cluster. This command needs an operator's key.`,
 			if err != nil {
 				return err
 			}
-			b, closeFile, err := backupfile.Open(ctx, a.StartProgress, path, open)
+			backup, closeFile, err := backupfile.Open(ctx, a.StartProgress, path, open)
 			if errors.Is(err, keybackup.ErrNoKey) {
 				return cli.WithHint("see what is in it with nodectl cluster backup inspect", err)
 			} else if err != nil {
@@ -84,7 +84,7 @@ cluster. This command needs an operator's key.`,
 			defer closeFile()
 
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				return importBackup(ctx, s, b, progress)
+				return importBackup(ctx, s, backup, progress)
 			})
 		},
 	}
@@ -118,8 +118,8 @@ func (p *importProgress) show(versions int) {
 
 // call sends one request of the import, and prints any warnings about the response.
 func (p *importProgress) call(ctx context.Context, s *cli.Session, route string, request, response any) error {
-	// This is the first request, so nothing else is printing yet. It may have to wait for a node, and s.Call shows
-	// progress while it does.
+	// An import begins with a DKEKStatus request, which may have to wait for a node. Nothing else is printing yet,
+	// so it can use s.Call, which prints its own progress and warnings. The later requests use the silent s.Do.
 	if route == api.DKEKStatus {
 		return s.Call(ctx, route, request, response)
 	}
@@ -130,21 +130,21 @@ func (p *importProgress) call(ctx context.Context, s *cli.Session, route string,
 	return err
 }
 
-// importBackup imports the keys of b. It reports what was imported and skipped even if the import fails.
-func importBackup(ctx context.Context, s *cli.Session, b *keybackup.File, progress *importProgress) error {
+// importBackup imports the keys of backup. It reports what was imported and skipped even if the import fails.
+func importBackup(ctx context.Context, s *cli.Session, backup *keybackup.File, progress *importProgress) error {
 	call := func(ctx context.Context, route string, request, response any) error {
-		ctx, staleReadErr := retry.TrackStaleReads(ctx)
+		ctx, checkStale := retry.TrackStaleReads(ctx)
 		err := progress.call(ctx, s, route, request, response)
 		// This response determines which versions are skipped as already imported, so it must not be stale.
 		if err == nil && route == api.KeyShow {
-			return staleReadErr()
+			return checkStale()
 		}
 		if q, ok := request.(api.KeyImportRequest); ok && err != nil {
 			return withImportHint(q, err)
 		}
 		return err
 	}
-	report, err := b.Import(ctx, call)
+	report, err := backup.Import(ctx, call)
 	progress.line.End()
 
 	for _, item := range report.Notes {

@@ -63,20 +63,23 @@ the CRL. After an interruption, or with --no-wait, the same command does what is
 // validate checks the flags and the key's name, and returns the import request that they describe.
 func (f *caImport) validate(name string) (request api.KeyImportRequest, err error) {
 	request = api.KeyImportRequest{Name: name, Version: 1, Copies: f.settings.copies, Legacy: f.settings.legacy}
-	switch request.Labels, request.Usage, err = f.settings.parse(); {
-	case err != nil:
-	case f.noRevocations == (len(f.revocations) > 0) || slices.Contains(f.revocations, ""):
-		err = cli.UsageErrorf("want either --revocations with the CA's last CRL or its index.txt, or --no-revocations")
-	case f.validFor < time.Minute || f.out == "" || f.out == "-":
-		err = cli.UsageErrorf("want --out FILE and --valid-for, a minute or more, for the new CRL")
-	case len(request.Usage) > 0 && !slices.Contains(request.Usage, api.VerbSign):
-		err = cli.UsageErrorf("the --usage of a CA's key must include sign")
-	default:
-		if err = CheckKeyName(name); err == nil {
-			err = f.private.ceremony.Validate()
-		}
+	if request.Labels, request.Usage, err = f.settings.parse(); err != nil {
+		return request, err
 	}
-	return request, err
+	bothOrNeither := f.noRevocations == (len(f.revocations) > 0)
+	switch {
+	case bothOrNeither || slices.Contains(f.revocations, ""):
+		return request, cli.UsageErrorf(
+			"want either --revocations with the CA's last CRL or its index.txt, or --no-revocations")
+	case f.validFor < time.Minute || f.out == "" || f.out == "-":
+		return request, cli.UsageErrorf("want --out FILE and --valid-for, a minute or more, for the new CRL")
+	case len(request.Usage) > 0 && !slices.Contains(request.Usage, api.VerbSign):
+		return request, cli.UsageErrorf("the --usage of a CA's key must include sign")
+	}
+	if err := CheckKeyName(name); err != nil {
+		return request, err
+	}
+	return request, f.private.ceremony.Validate()
 }
 
 // readKey reads the private key into f.private and returns its certificate chain, which must be that of a CA.
@@ -89,20 +92,24 @@ func (f *caImport) readKey(
 	if _, err := readKeys(ctx, a, []string{path}, request, false /* trustType */, &f.private); err != nil {
 		return nil, err
 	}
-	switch versions := f.private.versions; {
+
+	unsuitable := func(err error) error {
+		return cli.WithHint("nothing was sent; nodectl key import takes such a key", fmt.Errorf("%s: %w", path, err))
+	}
+	versions := f.private.versions // readKeys adds none for a wrapped key
+	switch {
 	case len(versions) != 1:
-		err = errors.New("it is a wrapped key, or has several versions")
+		return nil, unsuitable(errors.New("it is a wrapped key, or has several versions"))
 	case versions[0].Type.Family() == hsm.FamilyMLDSA:
-		err = certs.ErrMLDSA
+		return nil, unsuitable(certs.ErrMLDSA)
 	case len(versions[0].chain) == 0:
 		return nil, cli.WithHint("nothing was sent; give the CA's own certificate with --certificate",
 			fmt.Errorf("there is no certificate for the key in %s", path))
-	default:
-		if err = certcmd.CheckCA(versions[0].chain[0]); err == nil {
-			return versions[0].chain, nil
-		}
 	}
-	return nil, cli.WithHint("nothing was sent; nodectl key import takes such a key", fmt.Errorf("%s: %w", path, err))
+	if err := certcmd.CheckCA(versions[0].chain[0]); err != nil {
+		return nil, unsuitable(err)
+	}
+	return versions[0].chain, nil
 }
 
 // run validates all input files, imports the key, and uses it to sign a new certificate revocation list (CRL).
@@ -136,6 +143,7 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 			rejectLoginClient, warnIfTokenClient); err != nil {
 			return err
 		}
+		// The callback runs once the key is imported.
 		return f.private.run(ctx, s, request, func(_ *cli.App, key api.Key) error {
 			f.private.wipe() // wipe the key now, since the approvals for the CRL can take hours
 			if err := revocations.SignAndWrite(ctx, s, ref, f.validFor); err != nil {
@@ -160,7 +168,7 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 // unavailable, and the nodes cannot know whether the files still exist.
 func warnIfNoBackupOrEscrow(ctx context.Context, s *cli.Session, imported time.Time) {
 	var status api.Status
-	if s.Call(ctx, api.ClusterStatus, nil, &status) != nil {
+	if err := s.Call(ctx, api.ClusterStatus, nil, &status); err != nil {
 		return
 	}
 	if b := status.Backup; b == nil || b.Unconfirmed || b.At.Before(imported) {

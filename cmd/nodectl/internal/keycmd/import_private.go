@@ -24,13 +24,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// A privateImport holds the flags and the key material for an import of unwrapped keys. The caller must call wipe
-// when the keys are no longer needed.
+// A privateImport holds the flags and the key material for an import of unwrapped keys. Such an import is a
+// ceremony, in which the keys are encrypted to one node, and that node wraps them under the DKEK. The caller must
+// call wipe when the keys are no longer needed.
 type privateImport struct {
-	node, passphrase string // passphrase is a source such as "prompt", not the secret itself
-	ceremony         ceremonycmd.CeremonyFlags
-	versions         []privateVersion    // in ascending order of version number
-	certificates     []*x509.Certificate // certificates supplied separately from the key file
+	node         string // the node that receives the keys; empty lets the cluster choose
+	passphrase   string // such as "prompt" or "file:PATH"
+	ceremony     ceremonycmd.CeremonyFlags
+	versions     []privateVersion    // in ascending order of version number
+	certificates []*x509.Certificate // certificates supplied separately from the key file
 }
 
 type privateVersion struct {
@@ -56,12 +58,12 @@ func (p *privateImport) wipe() {
 	p.versions = nil
 }
 
-// addFile parses the content of a key file, appends its keys to p.versions and prints a description of them. The
-// key becomes version next, unless the file has its own version numbers, as an export from Vault does. numbered
-// reports whether it has.
+// addFile parses the content of a key file, appends its keys to p.versions and prints a description of them. Most
+// files hold one key, which becomes the version with the given number. An export from Vault instead has its own
+// version numbers, and may hold several keys.
 func (p *privateImport) addFile(
-	ctx context.Context, a *cli.App, path string, content []byte, keyType string, next uint32,
-) (numbered bool, err error) {
+	ctx context.Context, a *cli.App, path string, content []byte, keyType string, number uint32,
+) (hasVersionNumbers bool, err error) {
 	options := keyread.Options{Type: hsm.KeyType(keyType), Passphrases: func() ([]string, error) {
 		source, err := secret.ParseSource(p.passphrase, "passphrase of "+path)
 		if err != nil {
@@ -73,34 +75,38 @@ func (p *privateImport) addFile(
 		}
 		return all, err
 	}}
-	f, err := secret.Await(ctx, func() (*keyread.File, error) { return keyread.Read(content, options) })
+	// Await runs the parser in a goroutine, so that a cancellation does not have to wait for it.
+	file, err := secret.Await(ctx, func() (*keyread.File, error) { return keyread.Read(content, options) })
 	if err != nil {
 		return false, withReadHint(fmt.Errorf("%s: %w", path, err))
 	}
 
-	for i, key := range f.Keys {
-		if f.Versions != nil {
-			next = f.Versions[i]
+	hasVersionNumbers = file.Versions != nil
+	for i, key := range file.Keys {
+		if hasVersionNumbers {
+			number = file.Versions[i]
 		}
-		p.versions = append(p.versions, privateVersion{Key: key, number: next})
+		p.versions = append(p.versions, privateVersion{Key: key, number: number})
 	}
-	last, what := &p.versions[len(p.versions)-1], "a key"
+	last := &p.versions[len(p.versions)-1]
 	if last.Type != p.versions[0].Type {
 		return false, cli.UsageErrorf("%s holds a key of type %s, and the first file one of type %s",
 			path, last.Type, p.versions[0].Type)
 	}
 
-	if f.Versions != nil {
-		what = words.Count(len(f.Keys), "version")
+	summary := "a key"
+	if hasVersionNumbers {
+		summary = words.Count(len(file.Keys), "version")
 	}
-	a.Infof("%s: %s of type %s, in %s", path, what, last.Type, f.Format)
-	for _, warning := range f.Warnings {
+	a.Infof("%s: %s of type %s, in %s", path, summary, last.Type, file.Format)
+	for _, warning := range file.Warnings {
 		a.Infof("warning: %s: %s", path, warning)
 	}
-	last.chain = extractChain(a, path, last.Public, append(f.Certificates, p.certificates...))
-	return f.Versions != nil, nil
+	last.chain = extractChain(a, path, last.Public, append(file.Certificates, p.certificates...))
+	return hasVersionNumbers, nil
 }
 
+// withReadHint adds a hint to the error from parsing a key file, unless the error already has one.
 func withReadHint(err error) error {
 	switch {
 	case errors.As(err, new(*hints.Error)):
@@ -148,7 +154,7 @@ func (p *privateImport) run(
 	key, pending, err := p.ceremony.Operator(s).ImportKey(ctx, q)
 	err = withUpgradeHint(ctx, s, keyType, err)
 	switch {
-	case errors.As(err, new(*hints.Error)):
+	case errors.As(err, new(*hints.Error)): // the error already has a hint
 		return err
 	case err != nil:
 		if keyType.Legacy() {

@@ -33,6 +33,7 @@ import (
 
 // Command returns the "nodectl key" command with its subcommands.
 func Command(a *cli.App) *cobra.Command {
+	// Each With method returns its command with shared flags or behaviour added.
 	return cli.GroupCommand("key", "create, use, rotate and destroy keys",
 		a.WithRequestIDFlag(keyCreate(a)), a.WithExpiresWarning(a.WithRequestIDFlag(keyImport(a))),
 		keyImportBackup(a), keyExport(a), keyExportAll(a),
@@ -133,7 +134,7 @@ Names are [a-z0-9][A-Za-z0-9._/-]{0,127} and never used again.`,
 type keySettings struct {
 	labels, usages, clients []string
 	copies                  int
-	legacy                  bool
+	legacy                  bool // permits SHA-1, MD5 and the legacy key types
 }
 
 func (k *keySettings) register(c *cobra.Command) {
@@ -150,9 +151,10 @@ func (k *keySettings) register(c *cobra.Command) {
 }
 
 func (k *keySettings) parse() (labels map[string]string, usage []api.Verb, err error) {
-	if labels, err = ParseLabels(k.labels); err == nil {
-		usage, err = cli.ParseVerbs(k.usages)
+	if labels, err = ParseLabels(k.labels); err != nil {
+		return nil, nil, err
 	}
+	usage, err = cli.ParseVerbs(k.usages)
 	return labels, usage, err
 }
 
@@ -161,19 +163,22 @@ func (k *keySettings) anySet() bool {
 	return len(k.labels)+len(k.usages)+len(k.clients)+k.copies > 0 || k.legacy
 }
 
-// legacyHint returns the hint for a legacy key type that the cluster has rejected. suffix is appended to it, and
-// names any other permission that the caller needs.
+// legacyHint returns the hint for a legacy key type that the cluster has rejected. Such a type is so weak that it
+// requires both --legacy and a policy that allows it. A generic curve, which has no constant-time software
+// implementation, also requires a card or PKCS #11 token.
+//
+// suffix is appended to the hint, and names any other permission that the caller needs.
 func legacyHint(keyType, suffix string) string {
-	if keytype.ByName(keyType).Generic { // a curve without a constant-time software implementation
+	if keytype.ByName(keyType).Generic {
 		return "no cluster accepts " + keyType + " keys without a card or token that holds them, --legacy, " +
 			"and a policy that allows the type (docs/tasks/keys.md)" + suffix
 	}
 	return "a weak type needs --legacy and the cluster's policy, nodectl operator policy --legacy " + keyType + suffix
 }
 
-// withUpgradeHint adds a hint to a node's error if keyType uses a generic curve (one that the standard library
-// does not implement) for which the cluster's command version is too low. A node of an older release cannot supply
-// this hint, because it does not know that an upgrade would help.
+// withUpgradeHint adds a hint to a node's error if keyType uses a generic curve (see [legacyHint]) for which the
+// cluster's command version is too low. A node of an older release cannot supply this hint, because it does not know
+// that an upgrade would help.
 func withUpgradeHint(ctx context.Context, s *cli.Session, keyType hsm.KeyType, err error) error {
 	if !keytype.ByName(keyType).Generic || !errors.As(err, new(*api.Error)) {
 		return err

@@ -23,7 +23,9 @@ const (
 	maxListedVersions = 5
 )
 
-// A LastUseReport describes who last used a key. It is empty if the caller lacks permission to see that.
+// A LastUseReport describes who last used a key, so that a user who disables or deletes the key can see whether a
+// program still needs it. Each member records its own operations, so the report is incomplete if a member does not
+// respond or runs an old release. The report is empty if the caller lacks permission to see the records.
 type LastUseReport struct {
 	Uses  *api.LastUses `json:"-"`     // nil if the query failed
 	Lines []string      `json:"lines"` // human-readable text
@@ -38,7 +40,7 @@ func fetchLastUses(ctx context.Context, s *cli.Session, ref string) LastUseRepor
 	ctx, cancel := context.WithTimeout(ctx, lastUsesTimeout)
 	defer cancel()
 	var uses api.LastUses
-	// For ranges, query the whole key and filter the response.
+	// If ref has version ranges, as in NAME@1-3,7, query the whole key and filter the response.
 	queryRef, ranges := fsm.CutVersionRanges(ref)
 	_, err := s.Do(ctx, api.KeyLastUses, api.KeyQuery{Key: queryRef}, &uses)
 	outside := func(u api.LastUse) bool { return ranges != "" && !ranges.Has(uint64(u.Version)) }
@@ -65,7 +67,10 @@ func NewLastUseReport(ref string, uses api.LastUses, err error) LastUseReport {
 			Lines: []string{fmt.Sprintf("the uses of %s are not known: %s", ref, api.Plain(err.Error()))}}
 	}
 
-	r := LastUseReport{Uses: &uses, Warns: len(uses.Used)+len(uses.Refused)+len(uses.Silent)+len(uses.Older) > 0}
+	wasRequested := len(uses.Used) > 0 || len(uses.Refused) > 0
+	// Silent lists the members that did not respond, and Older those whose release records no operations.
+	incomplete := len(uses.Silent) > 0 || len(uses.Older) > 0
+	r := LastUseReport{Uses: &uses, Warns: wasRequested || incomplete}
 	r.addUses(uses.Used, "was last used")
 	r.addUses(uses.Refused, "was not enabled when it was asked for")
 	if len(uses.Used) == 0 {

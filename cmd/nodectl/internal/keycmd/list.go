@@ -65,8 +65,8 @@ func warnIfSingleEligibleDevice(a *cli.App, key api.Key) {
 	}
 	v := key.Versions[len(key.Versions)-1]
 	switch {
-	case len(v.Homes) != 1 || v.DeleteAt != nil:
-	case len(v.LaterHomes) > 0:
+	case len(v.Homes) != 1 || v.DeleteAt != nil: // no warning is needed
+	case len(v.LaterHomes) > 0: // devices that become eligible once a rekey has provisioned them
 		a.Infof("warning: only the device of %s can hold %s@%d until the rekey has refilled %s: nodectl dkek rekey",
 			v.Homes[0], key.Name, v.Number, strings.Join(v.LaterHomes, ", "))
 	default:
@@ -128,7 +128,7 @@ previous list.`,
 }
 
 // FormatVersionStates summarises the states of a key's versions, as in "enabled" or "2 enabled, 1 destroyed, 1
-// weak".
+// weak". A weak version can be guessed. An "older" version predates the rekey that introduced the current DKEK.
 func FormatVersionStates(k api.Key) string {
 	weak, older := 0, 0
 	for _, v := range k.Versions {

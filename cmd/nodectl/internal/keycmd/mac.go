@@ -47,9 +47,10 @@ needs the same permission as making one.`,
 				return cli.SecretFileError("--in", err, secret.RedactPath)
 			}
 			var response api.MACResponse
-			switch err := a.Call(ctx, api.KeyMAC, request, &response); {
-			case err != nil:
+			if err := a.Call(ctx, api.KeyMAC, request, &response); err != nil {
 				return err
+			}
+			switch {
 			case verify:
 				return compareMAC(a, keyName(args[0]), response, expected)
 			case f.out == "-" && a.Output != "json":
@@ -71,9 +72,12 @@ needs the same permission as making one.`,
 // is an error, but with -o json the result is printed as well.
 func compareMAC(a *cli.App, name string, computed api.MACResponse, expected []byte) error {
 	valid := hmac.Equal(computed.MAC, expected)
-	if valid || a.Output == "json" {
-		result := map[string]any{"valid": valid, "key": name, "version": computed.Version}
-		if err := a.PrintResult(result, func(w io.Writer) { cli.Row(w, "valid") }); err != nil || valid {
+	result := map[string]any{"valid": valid, "key": name, "version": computed.Version}
+	if valid {
+		return a.PrintResult(result, func(w io.Writer) { cli.Row(w, "valid") })
+	}
+	if a.Output == "json" {
+		if err := a.PrintResult(result, nil); err != nil {
 			return err
 		}
 	}

@@ -9,14 +9,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// printRotateNotes tells the user if a rotation has made a disabled key usable again, or has left the key's newest
+// printRotateNotes prints a note if a rotation has made a disabled key usable again, or has left the key's newest
 // version without a certificate.
 func printRotateNotes(a *cli.App, key api.Key) {
-	olderStates := map[string]bool{}
+	previousStates := map[string]bool{} // the set of states of all versions but the newest
 	for _, v := range key.Versions {
-		olderStates[v.State] = olderStates[v.State] || v.Number < key.Newest
+		previousStates[v.State] = previousStates[v.State] || v.Number < key.Newest
 	}
-	if olderStates[api.VersionDisabled] && !olderStates[api.VersionEnabled] {
+	if previousStates[api.VersionDisabled] && !previousStates[api.VersionEnabled] {
 		a.Infof("note: %s had no enabled version, and can now be used with version %d; to stop that: nodectl key disable %[1]s",
 			key.Name, key.Newest)
 	}
@@ -30,11 +30,12 @@ func warnIfCertificateMissing(a *cli.App, key api.Key) {
 }
 
 // printEnableNotes lists the versions that are enabled although a client of Vault's Transit API has excluded them
-// with min_decryption_version.
+// with min_decryption_version. That setting disables all lower versions and is stored in a label of the key, but
+// "nodectl key enable" can enable them again.
 func printEnableNotes(a *cli.App, key api.Key) {
 	minimum, err := strconv.ParseUint(key.Labels[keylabel.VaultDecryption], 10, 32)
 	if err != nil {
-		return
+		return // no minimum is set
 	}
 	var below []uint32
 	for _, v := range key.Versions {

@@ -25,6 +25,9 @@ func ListKeys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limit
 }
 
 // A keyPager fetches a list of keys in batches, each of which consists of one or more pages of the API.
+//
+// A node serves each page from its own copy of the replicated state, which may be out of date. The pager retains the
+// metadata of the stalest response, so that the caller can print one warning for the whole list.
 type keyPager struct {
 	session   *cli.Session
 	query     api.KeyListQuery
@@ -33,12 +36,12 @@ type keyPager struct {
 	done      bool
 }
 
-// nextBatch fetches pages until they contain at least the given number of key versions, or the list ends. The last
-// batch has Next set if the limit truncated the list.
-func (p *keyPager) nextBatch(ctx context.Context, versions int) (batch api.Keys, err error) {
+// nextBatch fetches pages until they contain at least minVersions key versions, or the list ends. If the limit
+// truncates the list, the last batch has Next set to the name of its last key, from which a listing can resume.
+func (p *keyPager) nextBatch(ctx context.Context, minVersions int) (batch api.Keys, err error) {
 	defer p.session.App.StartProgress(describe.RouteActivity(api.KeyList))()
 	batch.Keys = []api.Key{}
-	for !p.done && versions > 0 {
+	for versions := 0; !p.done && versions < minVersions; {
 		var page api.Keys
 		meta, err := p.session.Do(ctx, api.KeyList, p.query, &page)
 		if err != nil {
@@ -47,22 +50,26 @@ func (p *keyPager) nextBatch(ctx context.Context, versions int) (batch api.Keys,
 
 		// A negative StateAge is the stalest of all: the node has had no contact with a quorum.
 		staler := meta.StateAge < 0 || (p.stalest.StateAge >= 0 && meta.StateAge > p.stalest.StateAge)
-		if p.stalest.Node == "" || staler {
+		if isFirstResponse := p.stalest.Node == ""; isFirstResponse || staler {
 			p.stalest = meta
 		}
 
-		// Stop unless the cursor advances, so that a faulty server cannot make the pager fetch a page twice.
-		p.done = page.Next <= p.query.After
-		if p.remaining > 0 && len(page.Keys) >= p.remaining {
-			if !p.done || len(page.Keys) > p.remaining {
+		// The cursor, page.Next, is a key name, and is empty on the last page. Any cursor that does not advance ends
+		// the list, so that a faulty server cannot make the pager fetch a page twice.
+		isLastPage := page.Next <= p.query.After
+		reachedLimit := p.remaining > 0 && len(page.Keys) >= p.remaining
+		if reachedLimit {
+			if !isLastPage || len(page.Keys) > p.remaining {
 				batch.Next = page.Keys[p.remaining-1].Name
 			}
-			page.Keys, p.done = page.Keys[:p.remaining], true
+			page.Keys = page.Keys[:p.remaining]
 		}
+		p.done = isLastPage || reachedLimit
 		p.query.After, p.remaining = page.Next, max(0, p.remaining-len(page.Keys))
+
 		batch.Keys = append(batch.Keys, page.Keys...)
 		for _, key := range page.Keys {
-			versions -= len(key.Versions)
+			versions += len(key.Versions)
 		}
 	}
 	return batch, nil
@@ -95,12 +102,14 @@ func printKeys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limi
 
 		s.LogResponseWarnings(pager.stalest, nil)
 		if batch.Next != "" {
+			// Defer this note so that it follows the list.
 			defer a.Infof("there may be more: --after %s", batch.Next)
 		}
 		return out.Finish(batch.Next)
 	}
 }
 
+// keyCells returns the table row for k. The APPROVALS cell is last, so that printKeys can omit it.
 func keyCells(k api.Key) []any {
 	rule := ""
 	if k.Rule != nil {

@@ -105,17 +105,18 @@ func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f cere
 // FormatRule formats a rule as in "2 of alice, bob, carol", and marks the approvers who can no longer approve.
 func FormatRule(rule *api.KeyRule) string {
 	var names []string
-	for _, o := range rule.Approvers {
+	for _, approver := range rule.Approvers {
+		name := approver.Name
 		switch {
-		case !slices.Contains(rule.Former, o.Name): // a current approver needs no mark
-		case !slices.Contains(rule.Clients, o.Name):
-			o.Name += " (no longer an operator)"
-		case slices.Contains(rule.Ended, o.Name):
-			o.Name += " (ended)"
+		case !slices.Contains(rule.Former, name): // a current approver needs no mark
+		case !slices.Contains(rule.Clients, name): // an approver who is not a client was an operator
+			name += " (no longer an operator)"
+		case slices.Contains(rule.Ended, name): // a client that has expired
+			name += " (ended)"
 		default:
-			o.Name += " (removed)"
+			name += " (removed)"
 		}
-		names = append(names, o.Name)
+		names = append(names, name)
 	}
 	slices.Sort(names)
 	text := fmt.Sprintf("%d of %s", rule.Approvals, strings.Join(names, ", "))
@@ -225,7 +226,7 @@ refused if that request has been used, or has another reason or less time.`,
 
 // requestUses opens a ceremony that approves several operations with a key and, if wait is set, polls until it is
 // no longer open. A client has no permission to read ceremonies, so it polls by repeating the request with the
-// ceremony's ID as the request ID.
+// ceremony's ID as the request ID. The node treats that as a retry, and returns the ceremony's current state.
 func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest, wait bool) error {
 	var c api.Ceremony
 	if err := s.Call(ctx, api.KeyUses, request, &c); err != nil {
@@ -246,6 +247,7 @@ func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest
 		if err == nil {
 			err = s.CallNoProgress(ctx, api.KeyUses, request, &c)
 		}
+		// Continue to poll after a transient error, until the ceremony expires.
 		if err != nil && (!retry.IsTransient(err) || time.Now().After(c.ExpiresAt)) {
 			line.End()
 			return cli.WithHint("the ceremony goes on without you", err)

@@ -36,14 +36,16 @@ command asks you to confirm its fingerprint, or needs --yes.`,
 			if err := CheckKeyName(args[0]); err != nil {
 				return err
 			}
-			replaces, amends := len(request.Clients) > 0, len(request.AddClients)+len(request.RemoveClients) > 0
-			if (replaces && amends) || (request.AnyClient && (replaces || amends)) {
+			replacesList := len(request.Clients) > 0
+			amendsList := len(request.AddClients) > 0 || len(request.RemoveClients) > 0
+			namesClients := replacesList || amendsList
+			if (replacesList && amendsList) || (request.AnyClient && namesClients) {
 				return cli.UsageErrorf(
 					"--client and --any-client replace the whole list, and go with no other flag about clients")
 			}
 			if c.Flags().Changed("copies") {
 				request.Copies = &copies
-			} else if !request.AnyClient && !replaces && !amends {
+			} else if !request.AnyClient && !namesClients {
 				return cli.UsageErrorf(
 					"key set wants --client, --add-client, --remove-client, --any-client or --copies")
 			}
@@ -75,16 +77,16 @@ command asks you to confirm its fingerprint, or needs --yes.`,
 // the wrong fingerprint for a name, so the user must confirm each client that is granted access by name.
 func resolveRequestClients(ctx context.Context, s *cli.Session, request *api.KeySetRequest) (err error) {
 	for _, granted := range []*[]string{&request.Clients, &request.AddClients} {
-		given := *granted
-		if *granted, err = resolveFingerprints(ctx, s, given, rejectLoginClient, warnIfTokenClient); err != nil {
+		specified := *granted
+		if *granted, err = resolveFingerprints(ctx, s, specified, rejectLoginClient, warnIfTokenClient); err != nil {
 			return err
 		}
-		for _, found := range *granted {
-			if slices.Contains(given, found) {
-				continue
+		for _, fingerprint := range *granted {
+			if slices.Contains(specified, fingerprint) {
+				continue // the fingerprint came from the user, not from a node
 			}
 			if err := s.App.Confirm(ctx, fmt.Sprintf("key %s can then be used by %s",
-				request.Key, s.TrustStore().LookupCaller(ctx, found))); err != nil {
+				request.Key, s.TrustStore().LookupCaller(ctx, fingerprint))); err != nil {
 				return err
 			}
 		}

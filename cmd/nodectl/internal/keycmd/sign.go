@@ -40,10 +40,8 @@ func (i *signInput) validate() error {
 	if (i.in == "") == (i.digest == "") {
 		return cli.UsageErrorf("want one of --in FILE and --digest HEX")
 	}
-	if _, err := ParseHash(i.hash); err != nil {
-		return err
-	}
-	return nil
+	_, err := ParseHash(i.hash)
+	return err
 }
 
 // ParseHash is like [api.HashNamed], but returns a usage error.
@@ -66,35 +64,33 @@ func (i *signInput) scheme() string {
 // readSignInput returns the data to sign or verify: a digest and the name of its hash or, for Ed25519 and ML-DSA,
 // the whole file and no hash. An empty keyType is treated as one that signs digests.
 func readSignInput(
-	ctx context.Context, a *cli.App, i *signInput, keyType hsm.KeyType,
+	ctx context.Context, a *cli.App, input *signInput, keyType hsm.KeyType,
 ) (data []byte, hash string, err error) {
 	switch family := keyType.Family(); {
 	case keyType.Symmetric():
 		return nil, "", cli.WithHint("use key mac",
 			cli.UsageErrorf("an %s key does not sign", strings.ToUpper(string(family))))
-	case keyType.SignsMessages() && (i.hash != "" || i.digest != "" || i.pss):
+	case keyType.SignsMessages() && (input.hash != "" || input.digest != "" || input.pss):
 		return nil, "", cli.UsageErrorf(
 			"a key of type %s signs the file itself: give --in, and no --hash, --digest or --pss", keyType)
 	case keyType.SignsMessages():
-		data, err = a.ReadInput(ctx, i.in, api.MaxMessage,
+		data, err = a.ReadInput(ctx, input.in, api.MaxMessage,
 			"hash it first, and sign the hash: openssl dgst -sha256 -binary; RSA and ECDSA keys sign files of any length")
 		return data, "", err
-	case i.pss && family == hsm.FamilyEC:
+	case input.pss && family == hsm.FamilyEC:
 		return nil, "", cli.UsageErrorf("--pss is for RSA keys")
-	case i.digest != "":
-		return parseDigest(i.digest, i.hash)
+	case input.digest != "":
+		return parseDigest(input.digest, input.hash)
 	}
 
-	if hash = i.hash; hash == "" {
-		hash = api.SHA256
-	}
+	hash = cmp.Or(input.hash, api.SHA256)
 	h, err := ParseHash(hash)
 	if err != nil {
 		return nil, "", err
 	}
-	data, err = cli.ReadInputFunc(ctx, a, i.in, func(r io.Reader) ([]byte, error) {
+	data, err = cli.ReadInputFunc(ctx, a, input.in, func(r io.Reader) ([]byte, error) {
 		digest := h.New()
-		_, err := io.Copy(io.MultiWriter(digest, &i.content), r)
+		_, err := io.Copy(io.MultiWriter(digest, &input.content), r)
 		return digest.Sum(nil), err
 	})
 	return data, hash, err
@@ -126,7 +122,7 @@ func parseDigest(text, hash string) ([]byte, string, error) {
 }
 
 func keySign(a *cli.App) *cobra.Command {
-	var i signInput
+	var input signInput
 	var out string
 	c := &cobra.Command{
 		Use: "sign NAME (--in FILE | --digest HEX) --out SIG", Short: "sign a file or a digest",
@@ -144,7 +140,7 @@ lists who may approve.`,
   openssl dgst -sha256 -verify tables.pub -signature release.sig release.tar`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			if err := errors.Join(cli.CheckKeyRef(args[0]), i.validate()); err != nil {
+			if err := errors.Join(cli.CheckKeyRef(args[0]), input.validate()); err != nil {
 				return err
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -159,16 +155,17 @@ lists who may approve.`,
 					return err
 				}
 
-				request := api.SignRequest{Key: args[0], Scheme: i.scheme(), Inputs: make([][]byte, 1)}
-				if request.Inputs[0], request.Hash, err = readSignInput(ctx, a, &i, keyType); err != nil {
+				data, hash, err := readSignInput(ctx, a, &input, keyType)
+				if err != nil {
 					return err
 				}
-				if err == nil && version.Number != 0 {
+				request := api.SignRequest{Key: args[0], Scheme: input.scheme(), Inputs: [][]byte{data}, Hash: hash}
+				if version.Number != 0 { // the lookup succeeded, so sign with exactly that version
 					request.Key = fmt.Sprintf("%s@%d", key.Name, version.Number)
 				}
 
 				var response api.SignResponse
-				if err := s.Call(tobesigned.WithMessage(ctx, i.content.Bytes()),
+				if err := s.Call(tobesigned.WithMessage(ctx, input.content.Bytes()),
 					api.KeySign, request, &response); err != nil {
 					return err
 				}
@@ -181,7 +178,7 @@ lists who may approve.`,
 			})
 		},
 	}
-	i.register(c)
+	input.register(c)
 	a.AddAttachFlag(c)
 	c.Flags().StringVar(&out, "out", "-", "`FILE` for the signature; - is stdout")
 	cli.MarkOutputFlags(c, "out")
@@ -189,7 +186,7 @@ lists who may approve.`,
 }
 
 func keyVerify(a *cli.App) *cobra.Command {
-	var i signInput
+	var input signInput
 	var sigPath string
 	c := &cobra.Command{
 		Use:   "verify NAME (--in FILE | --digest HEX) --sig SIG",
@@ -202,7 +199,7 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if err := errors.Join(cli.CheckKeyRef(args[0]), i.validate()); err != nil {
+			if err := errors.Join(cli.CheckKeyRef(args[0]), input.validate()); err != nil {
 				return err
 			}
 			if sigPath == "" {
@@ -218,7 +215,7 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 			if err := a.Call(ctx, api.KeyPublic, api.KeyQuery{Key: args[0]}, &found); err != nil {
 				return err
 			}
-			data, hash, err := readSignInput(ctx, a, &i, hsm.KeyType(found.Type))
+			data, hash, err := readSignInput(ctx, a, &input, hsm.KeyType(found.Type))
 			if err != nil {
 				return err
 			}
@@ -231,32 +228,33 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 				return err
 			}
 
-			valid := signature.Verify(public, data, sigData, h, i.pss)
+			valid := signature.Verify(public, data, sigData, h, input.pss)
 			result := map[string]any{"valid": valid, "key": found.Key, "version": found.Version}
-			if !valid {
-				if a.Output == "json" {
-					if err := a.PrintResult(result, nil); err != nil {
-						return err
-					}
-				}
-				if _, err := signature.Parse(public, sigData); err != nil {
-					return cli.WithHint("give the file that key sign wrote", fmt.Errorf("%s: %w", sigPath, err))
-				}
-				hint := "it may be by another version (NAME@1), hash or file"
-				if hash == "" {
-					hint = "it may be by another version (NAME@1), or of another file"
-				}
-				if found := suggestVerifyFlags(ctx, i, public, sigData); found != "" {
-					hint = "it is good with " + found
-				}
-				return cli.WithHint(hint,
-					fmt.Errorf("the signature does not verify under %s@%d", found.Key, found.Version))
+			if valid {
+				a.Infof("good signature by %s@%d", found.Key, found.Version)
+				return a.PrintResult(result, func(w io.Writer) { cli.Row(w, "valid") })
 			}
-			a.Infof("good signature by %s@%d", found.Key, found.Version)
-			return a.PrintResult(result, func(w io.Writer) { cli.Row(w, "valid") })
+			if a.Output == "json" {
+				if err := a.PrintResult(result, nil); err != nil {
+					return err
+				}
+			}
+
+			// Diagnose the failure, for the hint.
+			if _, err := signature.Parse(public, sigData); err != nil {
+				return cli.WithHint("give the file that key sign wrote", fmt.Errorf("%s: %w", sigPath, err))
+			}
+			hint := "it may be by another version (NAME@1), hash or file"
+			if hash == "" {
+				hint = "it may be by another version (NAME@1), or of another file"
+			}
+			if flags := suggestVerifyFlags(ctx, input, public, sigData); flags != "" {
+				hint = "it is good with " + flags
+			}
+			return cli.WithHint(hint, fmt.Errorf("the signature does not verify under %s@%d", found.Key, found.Version))
 		},
 	}
-	i.register(c)
+	input.register(c)
 	c.Flags().StringVar(&sigPath, "sig", "", "`FILE` with the signature")
 	return c
 }
@@ -267,31 +265,31 @@ const maxSignatureFileSize = 32 << 10
 
 // suggestVerifyFlags tries each hash and scheme, and returns the flags with which the signature verifies, or "" if
 // there are none. It has to read the input again, so it also returns "" if --in is not a regular file.
-func suggestVerifyFlags(ctx context.Context, i signInput, public crypto.PublicKey, sigData []byte) string {
-	info, err := os.Stat(i.in)
-	isFile := i.in != "-" && err == nil && info.Mode().IsRegular()
-	canReread := i.digest != "" || isFile
+func suggestVerifyFlags(ctx context.Context, input signInput, public crypto.PublicKey, sigData []byte) string {
+	info, err := os.Stat(input.in)
+	isFile := input.in != "-" && err == nil && info.Mode().IsRegular()
+	canReread := input.digest != "" || isFile
 	if !canReread || keytype.FromPublicKey(public).SignsMessages() {
 		return ""
 	}
 
+	_, isRSA := public.(*rsa.PublicKey)
 	for _, hash := range []string{api.SHA256, api.SHA384, api.SHA512, api.SHA1, api.MD5} {
-		candidate := signInput{in: i.in, digest: i.digest, hash: hash}
+		candidate := signInput{in: input.in, digest: input.digest, hash: hash}
 		// Any key type that signs digests would do here, and the App is needed only for stdin.
 		data, _, err := readSignInput(ctx, nil, &candidate, hsm.RSA2048)
 		if err != nil {
 			continue
 		}
 		h, _ := ParseHash(hash)
-		for _, candidate.pss = range []bool{false, true} {
-			_, isRSA := public.(*rsa.PublicKey)
-			if (candidate.pss && !isRSA) || !signature.Verify(public, data, sigData, h, candidate.pss) {
+		for _, pss := range []bool{false, true} {
+			if (pss && !isRSA) || !signature.Verify(public, data, sigData, h, pss) {
 				continue
 			}
 			flags := "--hash " + hash
-			if candidate.pss {
+			if pss {
 				flags += " --pss"
-			} else if i.pss {
+			} else if input.pss {
 				flags += ", without --pss"
 			}
 			return flags

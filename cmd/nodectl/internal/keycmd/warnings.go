@@ -40,17 +40,20 @@ func warnIfUnusable(a *cli.App, key api.Key) {
 // newest or last remaining version. It returns "" otherwise, and also if ref has another form or the key cannot be
 // fetched. It sends its requests through call.
 func DescribeDeletionEffect(
-	ctx context.Context, call func(ctx context.Context, route string, request, answer any) error, ref string,
+	ctx context.Context, call func(ctx context.Context, route string, request, response any) error, ref string,
 ) string {
-	_, text, _ := strings.Cut(ref, "@")
-	number, err := strconv.ParseUint(text, 10, 32)
+	_, versionText, _ := strings.Cut(ref, "@")
+	number, err := strconv.ParseUint(versionText, 10, 32)
+	if err != nil {
+		return ""
+	}
 	var key api.Key
-	if err != nil || call(ctx, api.KeyShow, api.KeyQuery{Key: ref}, &key) != nil {
+	if err := call(ctx, api.KeyShow, api.KeyQuery{Key: ref}, &key); err != nil {
 		return ""
 	}
 
-	if !slices.ContainsFunc(key.Versions,
-		func(v api.KeyVersion) bool { return v.Number != uint32(number) && describe.IsLiveVersion(v) }) {
+	isOtherLiveVersion := func(v api.KeyVersion) bool { return v.Number != uint32(number) && describe.IsLiveVersion(v) }
+	if !slices.ContainsFunc(key.Versions, isOtherLiveVersion) {
 		return fmt.Sprintf(
 			"%s is the last version: without it %s cannot be rotated, and its name cannot be used for another key",
 			ref, key.Name)
@@ -62,7 +65,9 @@ func DescribeDeletionEffect(
 	effect := fmt.Sprintf("%s is the newest version: uses of %s that name no version will fail, and no schedule will rotate it. "+
 		"To avoid that, rotate first: nodectl key rotate %[2]s", ref, key.Name)
 	var status api.Status
-	if call(ctx, api.ClusterStatus, nil, &status) != nil || status.CommandVersion < fsm.RotateAfterDeleteSince {
+	err = call(ctx, api.ClusterStatus, nil, &status)
+	// If the command version is unknown, assume that it is too low to rotate a key whose newest version is deleted.
+	if err != nil || status.CommandVersion < fsm.RotateAfterDeleteSince {
 		effect += fmt.Sprintf(". Below command version %d (nodectl cluster upgrade) it cannot be rotated afterwards, and loses its schedule",
 			fsm.RotateAfterDeleteSince)
 	}
