@@ -82,7 +82,7 @@ func (f attestFlags) attest(ctx context.Context, a *cli.App, args []string) erro
 	}
 	check := attestCheck{root: root}
 	if f.public != "" {
-		if check.expected, err = readExpectedKey(ctx, a, f.public); err != nil {
+		if check.expectedKey, err = readExpectedKey(ctx, a, f.public); err != nil {
 			return err
 		}
 	}

@@ -34,9 +34,9 @@ var notProven = []string{
 // An attestCheck verifies an untrusted attestation, from a node or a bundle, against the root certificate and the
 // optional public key that the user trusts.
 type attestCheck struct {
-	claim    api.Attestation // the statements, and the key, version and card that they supposedly describe
-	root     *cvc.Root
-	expected []byte // the SubjectPublicKeyInfo from --public, or nil
+	claim       api.Attestation // the statements, and the key, version and card that they supposedly describe
+	root        *cvc.Root
+	expectedKey []byte // the SubjectPublicKeyInfo from --public, or nil
 }
 
 // attestResult is the output of "nodectl key attest".
@@ -105,7 +105,7 @@ func (c attestCheck) verify(stored api.AttestationStatement) (cvc.Statement, err
 	switch {
 	case err != nil || !bytes.Equal(public, c.claim.Public):
 		err = errors.New("the statement is about another public key than that of this version")
-	case c.expected != nil && !bytes.Equal(public, c.expected):
+	case c.expectedKey != nil && !bytes.Equal(public, c.expectedKey):
 		err = errors.New("the statement is about another public key than the one in --public")
 	case c.claim.Serial != "" && c.claim.Serial != statement.Serial:
 		err = fmt.Errorf("card %s signed the statement, but the version is recorded as made by %.40q",
@@ -117,7 +117,7 @@ func (c attestCheck) verify(stored api.AttestationStatement) (cvc.Statement, err
 // verifiedResult returns r completed with the details of the verified statement s.
 func (c attestCheck) verifiedResult(r attestResult, s cvc.Statement) attestResult {
 	r.Result, r.Type, r.Serial = resultVerified, keytype.FromPublicKey(s.Public).Name, s.Serial
-	r.PublicSHA256, r.PublicMatches = fmt.Sprintf("%x", sha256.Sum256(c.claim.Public)), c.expected != nil
+	r.PublicSHA256, r.PublicMatches = fmt.Sprintf("%x", sha256.Sum256(c.claim.Public)), c.expectedKey != nil
 	r.Chain, r.NotProven = append([]string{s.Device}, s.Issuers...), notProven
 	r.Proves = fmt.Sprintf("that card %s generated this key pair, if you trust the root %s", s.Serial, r.Root)
 	if r.TestRoot {

@@ -19,12 +19,12 @@ import (
 
 // caImport holds the flags of "nodectl key import-ca", which imports a certificate authority (CA).
 type caImport struct {
-	private                   privateImport
-	settings                  keySettings
-	certificates, revocations []string
-	noRevocations             bool
-	validFor                  time.Duration
-	out                       string
+	private                           privateImport
+	settings                          keySettings
+	certificateFiles, revocationFiles []string
+	noRevocations                     bool
+	validFor                          time.Duration
+	out                               string
 }
 
 func keyImportCA(a *cli.App) *cobra.Command {
@@ -47,9 +47,9 @@ the CRL. After an interruption, or with --no-wait, the same command does what is
 		RunE: func(c *cobra.Command, args []string) error { return f.run(c, a, args[0], args[1]) },
 	}
 	flags := c.Flags()
-	flags.StringArrayVar(&f.certificates, "certificate", nil,
+	flags.StringArrayVar(&f.certificateFiles, "certificate", nil,
 		"`FILE` with the CA's certificate or its issuers, if the key file lacks them; repeatable")
-	flags.StringArrayVar(&f.revocations, "revocations", nil,
+	flags.StringArrayVar(&f.revocationFiles, "revocations", nil,
 		"`FILE` with the CA's last CRL, or openssl's index.txt; repeatable")
 	flags.BoolVar(&f.noRevocations, "no-revocations", false, "the CA has never revoked a certificate")
 	cli.SecondsVar(flags, &f.validFor, "valid-for", 0, "`DURATION` until the next CRL, such as 180d")
@@ -66,9 +66,9 @@ func (f *caImport) validate(name string) (request api.KeyImportRequest, err erro
 	if request.Labels, request.Usage, err = f.settings.parse(); err != nil {
 		return request, err
 	}
-	bothOrNeither := f.noRevocations == (len(f.revocations) > 0)
+	bothOrNeither := f.noRevocations == (len(f.revocationFiles) > 0)
 	switch {
-	case bothOrNeither || slices.Contains(f.revocations, ""):
+	case bothOrNeither || slices.Contains(f.revocationFiles, ""):
 		return request, cli.UsageErrorf(
 			"want either --revocations with the CA's last CRL or its index.txt, or --no-revocations")
 	case f.validFor < time.Minute || f.out == "" || f.out == "-":
@@ -86,7 +86,7 @@ func (f *caImport) validate(name string) (request api.KeyImportRequest, err erro
 func (f *caImport) readKey(
 	ctx context.Context, a *cli.App, request api.KeyImportRequest, path string,
 ) (_ certs.Chain, err error) {
-	if f.private.certificates, err = certcmd.ReadCertificates(ctx, a, f.certificates...); err != nil {
+	if f.private.certificates, err = certcmd.ReadCertificates(ctx, a, f.certificateFiles...); err != nil {
 		return nil, err
 	}
 	if _, err := readKeys(ctx, a, []string{path}, request, false /* trustType */, &f.private); err != nil {
@@ -131,7 +131,7 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 	if err != nil {
 		return err
 	}
-	revocations, err := certcmd.ReadRevocations(ctx, a, chain[0], f.revocations, f.out)
+	revocations, err := certcmd.ReadRevocations(ctx, a, chain[0], f.revocationFiles, f.out)
 	if err != nil {
 		return cli.WithHint("nothing was sent; --revocations takes this CA's last CRL or its index.txt, "+
 			"and --out a new file or one of these CRLs", err)

@@ -28,11 +28,11 @@ import (
 // ceremony, in which the keys are encrypted to one node, and that node wraps them under the DKEK. The caller must
 // call wipe when the keys are no longer needed.
 type privateImport struct {
-	node         string // the node that receives the keys; empty lets the cluster choose
-	passphrase   string // such as "prompt" or "file:PATH"
-	ceremony     ceremonycmd.CeremonyFlags
-	versions     []privateVersion    // in ascending order of version number
-	certificates []*x509.Certificate // certificates supplied separately from the key file
+	node             string // the node that receives the keys; empty lets the cluster choose
+	passphraseSource string // such as "prompt" or "file:PATH"
+	ceremony         ceremonycmd.CeremonyFlags
+	versions         []privateVersion    // in ascending order of version number
+	certificates     []*x509.Certificate // certificates supplied separately from the key file
 }
 
 type privateVersion struct {
@@ -44,7 +44,8 @@ type privateVersion struct {
 func (p *privateImport) register(c *cobra.Command, a *cli.App) {
 	f := c.Flags()
 	f.BoolVar(&a.Yes, "yes", false, "do not ask before a host that --node does not name gets the DKEK")
-	f.StringVar(&p.passphrase, "import-passphrase", "prompt", "the passphrase of an encrypted file, "+cli.SourceHelp)
+	f.StringVar(&p.passphraseSource, "import-passphrase", "prompt",
+		"the passphrase of an encrypted file, "+cli.SourceHelp)
 	f.StringVar(&p.node, "node", "",
 		"`NODE` that gets a private key; by default one with a software device, or the one that answers")
 	p.ceremony.WaitsByDefault = true
@@ -65,12 +66,12 @@ func (p *privateImport) addFile(
 	ctx context.Context, a *cli.App, path string, content []byte, keyType string, number uint32,
 ) (hasVersionNumbers bool, err error) {
 	options := keyread.Options{Type: hsm.KeyType(keyType), Passphrases: func() ([]string, error) {
-		source, err := secret.ParseSource(p.passphrase, "passphrase of "+path)
+		source, err := secret.ParseSource(p.passphraseSource, "passphrase of "+path)
 		if err != nil {
 			return nil, err
 		}
 		all, err := callerkey.FetchPassphrases(ctx, source)
-		if err != nil && p.passphrase == "prompt" {
+		if err != nil && p.passphraseSource == "prompt" {
 			return nil, cli.WithHint("give it on a terminal, or with --import-passphrase file:PATH", err)
 		}
 		return all, err

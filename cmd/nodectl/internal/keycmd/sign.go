@@ -24,20 +24,20 @@ import (
 
 // signInput holds the flags that specify the data to sign or verify, and the signature scheme.
 type signInput struct {
-	in, digest, hash string
-	pss              bool
-	content          tobesigned.Recorder // copy of the file for approvers, recorded while it is hashed
+	path, digestHex, hash string
+	pss                   bool
+	content               tobesigned.Recorder // copy of the file for approvers, recorded while it is hashed
 }
 
 func (i *signInput) register(c *cobra.Command) {
-	c.Flags().StringVar(&i.in, "in", "", "`FILE` that is signed; - is stdin")
-	c.Flags().StringVar(&i.digest, "digest", "", "`HEX` digest that is signed, in place of a file")
+	c.Flags().StringVar(&i.path, "in", "", "`FILE` that is signed; - is stdin")
+	c.Flags().StringVar(&i.digestHex, "digest", "", "`HEX` digest that is signed, in place of a file")
 	c.Flags().StringVar(&i.hash, "hash", "", "`HASH`: sha256 (the default), sha384 or sha512; sha1 and md5 for legacy keys")
 	c.Flags().BoolVar(&i.pss, "pss", false, "RSA-PSS, salt as long as the hash; by default PKCS#1 v1.5")
 }
 
 func (i *signInput) validate() error {
-	if (i.in == "") == (i.digest == "") {
+	if (i.path == "") == (i.digestHex == "") {
 		return cli.UsageErrorf("want one of --in FILE and --digest HEX")
 	}
 	_, err := ParseHash(i.hash)
@@ -70,17 +70,17 @@ func readSignInput(
 	case keyType.Symmetric():
 		return nil, "", cli.WithHint("use key mac",
 			cli.UsageErrorf("an %s key does not sign", strings.ToUpper(string(family))))
-	case keyType.SignsMessages() && (input.hash != "" || input.digest != "" || input.pss):
+	case keyType.SignsMessages() && (input.hash != "" || input.digestHex != "" || input.pss):
 		return nil, "", cli.UsageErrorf(
 			"a key of type %s signs the file itself: give --in, and no --hash, --digest or --pss", keyType)
 	case keyType.SignsMessages():
-		data, err = a.ReadInput(ctx, input.in, api.MaxMessage,
+		data, err = a.ReadInput(ctx, input.path, api.MaxMessage,
 			"hash it first, and sign the hash: openssl dgst -sha256 -binary; RSA and ECDSA keys sign files of any length")
 		return data, "", err
 	case input.pss && family == hsm.FamilyEC:
 		return nil, "", cli.UsageErrorf("--pss is for RSA keys")
-	case input.digest != "":
-		return parseDigest(input.digest, input.hash)
+	case input.digestHex != "":
+		return parseDigest(input.digestHex, input.hash)
 	}
 
 	hash = cmp.Or(input.hash, api.SHA256)
@@ -88,7 +88,7 @@ func readSignInput(
 	if err != nil {
 		return nil, "", err
 	}
-	data, err = cli.ReadInputFunc(ctx, a, input.in, func(r io.Reader) ([]byte, error) {
+	data, err = cli.ReadInputFunc(ctx, a, input.path, func(r io.Reader) ([]byte, error) {
 		digest := h.New()
 		_, err := io.Copy(io.MultiWriter(digest, &input.content), r)
 		return digest.Sum(nil), err
@@ -266,16 +266,16 @@ const maxSignatureFileSize = 32 << 10
 // suggestVerifyFlags tries each hash and scheme, and returns the flags with which the signature verifies, or "" if
 // there are none. It has to read the input again, so it also returns "" if --in is not a regular file.
 func suggestVerifyFlags(ctx context.Context, input signInput, public crypto.PublicKey, sigData []byte) string {
-	info, err := os.Stat(input.in)
-	isFile := input.in != "-" && err == nil && info.Mode().IsRegular()
-	canReread := input.digest != "" || isFile
+	info, err := os.Stat(input.path)
+	isFile := input.path != "-" && err == nil && info.Mode().IsRegular()
+	canReread := input.digestHex != "" || isFile
 	if !canReread || keytype.FromPublicKey(public).SignsMessages() {
 		return ""
 	}
 
 	_, isRSA := public.(*rsa.PublicKey)
 	for _, hash := range []string{api.SHA256, api.SHA384, api.SHA512, api.SHA1, api.MD5} {
-		candidate := signInput{in: input.in, digest: input.digest, hash: hash}
+		candidate := signInput{path: input.path, digestHex: input.digestHex, hash: hash}
 		// Any key type that signs digests would do here, and the App is needed only for stdin.
 		data, _, err := readSignInput(ctx, nil, &candidate, hsm.RSA2048)
 		if err != nil {

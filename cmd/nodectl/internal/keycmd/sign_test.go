@@ -17,7 +17,7 @@ func TestVerifyHintDoesNotRereadStdin(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if flags := suggestVerifyFlags(t.Context(), signInput{in: "-"}, key.Public(), nil); flags != "" {
+	if flags := suggestVerifyFlags(t.Context(), signInput{path: "-"}, key.Public(), nil); flags != "" {
 		t.Errorf("suggested %q", flags)
 	}
 }
