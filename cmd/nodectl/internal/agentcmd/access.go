@@ -6,9 +6,14 @@ import (
 	"syscall"
 )
 
-// findInaccessible returns path, or a directory above it, if another user who belongs to group has no execute
-// permission on it. It checks the path both as given and with symbolic links resolved, and returns "" if all is
-// accessible. It inspects only mode bits, so an ACL or another group may still grant access.
+// Permission bits of a file's mode.
+const groupWrite, groupExecute, otherExecute os.FileMode = 0o020, 0o010, 0o001
+
+// findInaccessible checks whether other users who belong to group can enter or execute path. It returns the file or
+// directory on which they have no execute permission, which is path or an ancestor, or "" if there is none.
+//
+// It checks the path both as specified and with symbolic links resolved. It inspects only mode bits, so an ACL or
+// another group may still grant access.
 func findInaccessible(path string, group int) string {
 	resolved, _ := filepath.EvalSymlinks(path)
 	for _, current := range []string{path, resolved} {
@@ -17,9 +22,9 @@ func findInaccessible(path string, group int) string {
 			if err != nil {
 				continue
 			}
-			needed := os.FileMode(0o001)
+			needed := otherExecute
 			if groupOf(info) == group {
-				needed = 0o010
+				needed = groupExecute
 			}
 			if info.Mode()&needed == 0 {
 				return current
@@ -33,7 +38,7 @@ func groupOf(info os.FileInfo) int { return int(info.Sys().(*syscall.Stat_t).Gid
 
 // socketGroup returns the group that may open a socket, or noGroup.
 func socketGroup(path string) int {
-	if info, err := os.Stat(path); err == nil && info.Mode()&0o020 != 0 {
+	if info, err := os.Stat(path); err == nil && info.Mode()&groupWrite != 0 {
 		return groupOf(info)
 	}
 	return noGroup

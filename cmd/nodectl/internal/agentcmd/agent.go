@@ -41,8 +41,14 @@ type agentOptions struct {
 	patience          time.Duration
 }
 
-// Command returns the nodectl agent command. If tune is not nil, it runs in a goroutine while the agent serves sockets.
-func Command(a *cli.App, tune func()) *cobra.Command {
+// Command returns the nodectl agent command. By default the command serves sockets, and three flags select other modes:
+//
+//   - --env prints the environment variables of a running agent.
+//   - --relay runs a relay, a proxy for one PKCS #11 program that reconnects when the agent restarts.
+//   - --stdio serves PKCS #11 to the parent process alone.
+//
+// tuneRuntime, if not nil, adapts the Go runtime to the load. It runs in a goroutine while the agent serves sockets.
+func Command(a *cli.App, tuneRuntime func()) *cobra.Command {
 	var o agentOptions
 	c := &cobra.Command{
 		Use:   "agent [flags] [-- COMMAND ARGS...]",
@@ -86,13 +92,18 @@ docs/integration/agent.md leads to a recipe for each program.`,
 			case o.stdio:
 				return runStdioAgent(c.Context(), a, o)
 			}
-			if tune != nil {
-				go tune()
+			if tuneRuntime != nil {
+				go tuneRuntime()
 			}
 			return runAgent(c.Context(), a, o, command)
 		},
 	}
+	o.addFlags(a, c)
+	return c
+}
 
+// addFlags defines the flags of c, and binds them to o and to the approval options of a.
+func (o *agentOptions) addFlags(a *cli.App, c *cobra.Command) {
 	flags := c.Flags()
 	flags.SetInterspersed(false) // flags after COMMAND belong to that command
 	flags.StringVar(&o.dir, "dir", "",
@@ -124,14 +135,14 @@ docs/integration/agent.md leads to a recipe for each program.`,
 		"with --env: print the address of PKCS#11 that outlasts restarts of the agent; alone: be the relay that this address starts")
 	cli.DurationVar(flags, &o.patience, "patience", relay.DefaultReconnectTimeout,
 		"`DURATION` for which a relay waits for an unavailable agent")
-	return c
 }
 
 // runAgent serves the agent's sockets until ctx is done or a listener fails. If command is not empty, runAgent instead
 // runs it and serves until it exits.
 func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string) error {
+	hasCommand := len(command) > 0
 	level := slog.LevelInfo
-	if len(command) > 0 {
+	if hasCommand {
 		level = slog.LevelWarn // the command writes to stderr too
 	} else {
 		service.IgnoreHUPAndPIPE() // with a command, runCommand does this once SIGHUP can be forwarded
@@ -147,18 +158,19 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 		return err
 	}
 
-	sockets, err := openSockets(a, o, len(command) > 0)
+	sockets, err := openSockets(a, o, hasCommand)
 	if err != nil {
 		return err
 	}
 	defer sockets.close()
 
-	if len(command) > 0 {
+	// Start the servers and the background tasks.
+	if hasCommand {
 		ctx = context.WithoutCancel(ctx) // the command needs its keys until it exits
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	failed := make(chan error, len(sockets.list)+1)
+	failed := make(chan error, len(sockets.list)+1) // one result for each socket, and one for the metrics port
 	var serving sync.WaitGroup
 	for _, socket := range sockets.list {
 		serving.Go(func() { failed <- server.serve(ctx, socket) })
@@ -177,8 +189,9 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 	go requests.flushLoop(ctx)
 	go session.RefreshLoop(ctx, time.Tick(fileCheckInterval), requests.logger)
 
+	// Pass the sockets' addresses to the command, or else print them.
 	variables := socketVariables(a, o, sockets.list)
-	if len(command) > 0 {
+	if hasCommand {
 		return runCommand(a, append(variables, withOpenBao(a.Getenv, sockets.tcpVariables())...), command)
 	}
 	if sockets.tcpAddr != "" {
@@ -189,6 +202,7 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 		return err
 	}
 
+	// Notify systemd, and serve until shutdown.
 	daemon.NotifyOrWarn(a.Getenv, requests.logger, "READY=1")
 	select {
 	case <-ctx.Done():
@@ -212,6 +226,7 @@ func connectAgent(
 		requests.logger.Warn("a call waits for approvals: nodectl ceremony approve "+p.Ceremony,
 			"approvals", p.Approvals, "needed", p.Needed)
 	}
+	// Connect fails with this error only if it has to load the client's key from ssh-agent.
 	a.SSHAgentErr = checkSSHAgentLoop(a, o)
 	session, err := a.Connect(ctx)
 	if err != nil {
@@ -239,6 +254,8 @@ func connectAgent(
 		return nil, nil, err
 	}
 	server.vault.Log = requests.logger
+
+	// The origin supplies the PKCS #11 token's key prefix, and the cluster ID from which its serial number is derived.
 	server.origin.prefix = o.prefix
 	if session.File != nil {
 		server.origin.id, server.origin.whoAmI = session.File.Cluster.ID, session.Client.WhoAmI

@@ -40,8 +40,13 @@ func ShellQuote(word string) string { return "'" + strings.ReplaceAll(word, "'",
 // agentStartTimeout is how long an agent may take to open its sockets.
 const agentStartTimeout = 5 * time.Second
 
+// agentPollInterval is how often --env checks for the sockets of an agent that is starting.
+const agentPollInterval = agentStartTimeout / 50
+
 // printVariables implements --env: it prints the environment variables of the agent in the socket directory. It waits
 // up to agentStartTimeout for an agent that is still starting.
+//
+// With --relay it prints only the address of a relay, a PKCS #11 proxy that reconnects when the agent restarts.
 func printVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 	dir, err := resolveSocketDir(a, o.dir)
 	if err != nil {
@@ -75,7 +80,7 @@ func printVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 			}
 			return cli.WithHint("start one: nodectl agent --dir "+ShellQuote(dir),
 				fmt.Errorf("no agent answers in %s", dir))
-		case <-time.After(agentStartTimeout / 50):
+		case <-time.After(agentPollInterval):
 		}
 	}
 }
@@ -91,7 +96,7 @@ func probeSocketsWhenReady(ctx context.Context, dir string, o agentOptions) ([]a
 	if conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: found[0].path}); err == nil {
 		defer conn.Close()
 		defer context.AfterFunc(ctx, func() { conn.Close() })()
-		if conn.CloseWrite() == nil {
+		if err := conn.CloseWrite(); err == nil {
 			_, _ = conn.Read(make([]byte, 1))
 		}
 	}

@@ -11,8 +11,11 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 )
 
-// The marker variables repeat the addresses that an agent has exported, so that a later agent can tell that it would
-// only replace another nodectl agent. The socket's name is not enough: GNOME's ssh-agent socket is also called ssh.
+// The user's environment may already direct programs to another ssh-agent or Vault. That is a conflict, and by default
+// the agent leaves those variables unchanged. The variables of another nodectl agent are not a conflict.
+//
+// To make its variables recognisable, an agent repeats the addresses that it exports in these marker variables.
+// The socket's name is not enough: GNOME's ssh-agent socket is also called ssh.
 const (
 	sshMarkerVar   = "NODECTL_AGENT_SSH"
 	vaultMarkerVar = "NODECTL_AGENT_VAULT"
@@ -43,8 +46,9 @@ func socketVariables(a *cli.App, o agentOptions, sockets []agentSocket) []variab
 	return all
 }
 
-// withOpenBao appends overrides for the BAO_ variables that OpenBao prefers to their VAULT_ equivalents, if they are
-// already set. Otherwise they stay unset, so that a VAULT_TOKEN that the user sets later also applies to OpenBao.
+// withOpenBao adapts variables for OpenBao, a fork of Vault that prefers BAO_ variables to their VAULT_ equivalents.
+// If such a BAO_ variable is set in the environment, withOpenBao appends an override for it. An unset one stays unset,
+// so that a VAULT_TOKEN that the user sets later also applies to OpenBao.
 func withOpenBao(getenv func(string) string, variables []variable) []variable {
 	preferred := map[string]string{"VAULT_TOKEN": "BAO_TOKEN", "VAULT_AGENT_ADDR": "BAO_AGENT_ADDR"}
 	for _, v := range variables {
@@ -55,7 +59,8 @@ func withOpenBao(getenv func(string) string, variables []variable) []variable {
 	return variables
 }
 
-// sshConflict implements protocol.conflict for ssh.
+// sshConflict returns the name of the variable that refers to another ssh-agent, or "" if there is no conflict.
+// path is this agent's ssh socket.
 func sshConflict(getenv func(string) string, path string) string {
 	if value := getenv("SSH_AUTH_SOCK"); value != "" && value != getenv(sshMarkerVar) && isOtherServer(value, path) {
 		return "SSH_AUTH_SOCK"
@@ -63,8 +68,9 @@ func sshConflict(getenv func(string) string, path string) string {
 	return ""
 }
 
-// vaultConflict implements protocol.conflict for vault. It sends nothing over the network, and assumes that an address
-// other than a Unix socket has a live server.
+// vaultConflict returns the name of a variable that refers to another Vault, or "" if there is no conflict. path is
+// this agent's vault socket. The function sends nothing over the network, and assumes that an address other than a
+// Unix socket has a live server.
 func vaultConflict(getenv func(string) string, path string) string {
 	addresses := []string{"VAULT_ADDR", "VAULT_AGENT_ADDR", "BAO_ADDR", "BAO_AGENT_ADDR"}
 	for _, name := range addresses {
@@ -77,7 +83,7 @@ func vaultConflict(getenv func(string) string, path string) string {
 		}
 	}
 	if slices.ContainsFunc(addresses, func(name string) bool { return getenv(name) != "" }) {
-		return ""
+		return "" // every address that is set belongs to a nodectl agent or to a socket without a server
 	}
 
 	// A token without an address belongs to a Vault at the default address, or at an address configured in a file.

@@ -67,7 +67,7 @@ func newRequestLog(w io.Writer, level slog.Level) *requestLog {
 		latency: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "keycustodian_agent_use_seconds", Help: "How long the cluster took for it.",
 			Buckets: prometheus.ExponentialBuckets(0.001, 2, 14),
-		}, labels[:2]),
+		}, labels[:2]), // without the outcome
 		refused: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "keycustodian_agent_transit_refusals_total",
 			Help: "Transit requests that the agent itself refused, by HTTP status and reason.",

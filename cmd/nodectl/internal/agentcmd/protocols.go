@@ -32,10 +32,12 @@ var protocols = []protocol{
 }
 
 const (
-	p11KitAddress = "P11_KIT_SERVER_ADDRESS"
-	noToken       = "none"
+	p11KitAddress = "P11_KIT_SERVER_ADDRESS" // the variable that directs p11-kit's PKCS #11 module to a server
+	noToken       = "none"                   // the placeholder for VAULT_TOKEN where no token is checked
 )
 
+// vaultVariables returns the variables that direct Vault and OpenBao clients to address. Like sshMarkerVar,
+// vaultMarkerVar lets a later agent recognise the address as that of a nodectl agent.
 func vaultVariables(address, token string) []variable {
 	// VAULT_AGENT_ADDR is set because SOPS prefers it to the address stored in an encrypted file.
 	return []variable{{"VAULT_ADDR", address}, {"VAULT_AGENT_ADDR", address}, {"BAO_ADDR", address},

@@ -99,8 +99,8 @@ func executablePath() string {
 	resolved, _ := os.Executable()
 	started, _ := exec.LookPath(os.Args[0])
 	started, _ = filepath.Abs(started)
-	a, _ := os.Stat(resolved)
-	if b, _ := os.Stat(started); os.SameFile(a, b) {
+	resolvedInfo, _ := os.Stat(resolved)
+	if startedInfo, _ := os.Stat(started); os.SameFile(resolvedInfo, startedInfo) {
 		return started
 	}
 	return resolved
@@ -131,15 +131,17 @@ func runRelay(ctx context.Context, a *cli.App, o agentOptions) error {
 		},
 		ReconnectTimeout: o.patience, Program: name, PID: pid, Log: log,
 	})
-	token, err := pkcs11.New(pkcs11.Config{Custodian: client, Origin: client,
-		Report: func(function, subject string, err error) {
-			if err == nil || errors.As(err, new(*api.Error)) || errors.Is(err, context.Canceled) {
-				return // after an API error, the agent has either logged it or is unavailable
-			}
-			if text := function + ": " + api.Plain(err.Error()); client.Report(ctx, subject, text) != nil {
-				log.Warn(text, "key", subject)
-			}
-		}})
+	// logFailure sends a failed PKCS #11 call to the agent's log, and falls back to the relay's own log.
+	logFailure := func(function, subject string, err error) {
+		if err == nil || errors.As(err, new(*api.Error)) || errors.Is(err, context.Canceled) {
+			return // after an API error, the agent has either logged it or is unavailable
+		}
+		text := function + ": " + api.Plain(err.Error())
+		if sendErr := client.Report(ctx, subject, text); sendErr != nil {
+			log.Warn(text, "key", subject)
+		}
+	}
+	token, err := pkcs11.New(pkcs11.Config{Custodian: client, Origin: client, Report: logFailure})
 	if err != nil {
 		return err
 	}
@@ -147,7 +149,8 @@ func runRelay(ctx context.Context, a *cli.App, o agentOptions) error {
 }
 
 // startDetachedRelay starts the relay as a process that is not a child of the program. On exit, a program waits for the
-// child that p11-kit started. It would hang if that child were the relay and a daemon had inherited the connection.
+// child that p11-kit started. If the program had forked a daemon, the daemon would hold the connection open, so a relay
+// that was that child would continue to run and the program would hang.
 func startDetachedRelay(a *cli.App, arguments []string) error {
 	in, _ := a.In.(*os.File)
 	if info, err := in.Stat(); err != nil || info.Mode()&(fs.ModeSocket|fs.ModeNamedPipe) == 0 {

@@ -33,12 +33,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// An agentServer serves the agent's sockets, and holds the state that they share.
+// An agentServer serves the sockets through which local programs use the cluster's keys. Each socket has one protocol:
+// pkcs11, ssh, kms or vault. The agentServer holds the state that the sockets share.
 type agentServer struct {
-	custodian agent.Custodian
+	custodian agent.Custodian // sends key operations to the cluster, and records them in requests
 	options   agentOptions
-	origin    tokenOrigin
-	stateDir  string // empty without --kms-key
+	origin    tokenOrigin // supplies the cluster ID and key prefix of the PKCS #11 token
+	stateDir  string      // empty without --kms-key
 	vault     vault.Config
 	requests  *requestLog
 }
@@ -77,7 +78,8 @@ func (s *agentServer) checkOptions(ctx context.Context) error {
 // serve serves the socket's protocol until ctx is done.
 func (s *agentServer) serve(ctx context.Context, socket agentSocket) error {
 	if !s.options.allows(socket.name) {
-		// systemd holds the socket open, so programs would hang unless their connections were accepted and closed.
+		// systemd passed a socket that --protocols excludes. It holds the socket open, so programs would hang unless
+		// their connections were accepted and closed.
 		return s.acceptLoop(ctx, socket, func(context.Context, net.Conn) error { return nil })
 	}
 	switch socket.name {
@@ -110,15 +112,19 @@ func (s *agentServer) serveSSH(ctx context.Context, socket agentSocket) error {
 		Log: s.requests.logger, Memory: &ssh.Memory{}}
 	graceCtx, cancel := service.WithGracePeriod(ctx)
 	defer cancel()
+
+	// When ctx is done, stop accepting connections and reading requests. The connections stay open for the pending
+	// responses until graceCtx is done.
 	defer context.AfterFunc(ctx, func() { socket.Close() })()
-	return ignoreIfDone(ctx, s.acceptLoop(graceCtx, socket, func(connCtx context.Context, conn net.Conn) error {
+	err := s.acceptLoop(graceCtx, socket, func(connCtx context.Context, conn net.Conn) error {
 		if local, ok := conn.(*net.UnixConn); ok {
 			defer context.AfterFunc(ctx, func() { local.CloseRead() })()
 		}
 		connCtx, watched, stop := watchDisconnect(connCtx, conn)
 		defer stop()
 		return sshagent.ServeAgent(ssh.New(connCtx, s.custodian, config), watched)
-	}))
+	})
+	return ignoreIfDone(ctx, err)
 }
 
 // watchDisconnect returns a context that is cancelled if the program has closed conn while a call is waiting for
@@ -136,6 +142,7 @@ func watchDisconnect(ctx context.Context, conn net.Conn) (_ context.Context, wat
 		writer.CloseWithError(err)
 	}()
 
+	// The observer runs when a wait for approvals starts, and the function that it returns runs when that wait ends.
 	ctx = approvalwait.WithObserver(ctx, func() func() {
 		unregister := context.AfterFunc(disconnected, cancel)
 		return func() { unregister() }
@@ -158,6 +165,7 @@ func (s *agentServer) newPKCS11Server() (*pkcs11.Server, error) {
 }
 
 // pkcs11Handler returns the connection handler for the pkcs11 socket, which accepts both p11-kit clients and relays.
+// A relay is a proxy process that serves PKCS #11 to one program, and reconnects when the agent restarts.
 func (s *agentServer) pkcs11Handler(token *pkcs11.Server) func(context.Context, net.Conn) error {
 	relays := &relay.Server{
 		Custodian: s.custodian, Cluster: s.origin.clusterID, Prefix: s.options.prefix,

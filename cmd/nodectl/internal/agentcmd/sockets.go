@@ -26,6 +26,7 @@ type agentSockets struct {
 	tempDir   string // a directory that close removes, or empty
 }
 
+// An agentSocket is a listener for one of the protocols through which the agent offers keys to local programs.
 type agentSocket struct {
 	protocol
 	net.Listener
@@ -67,8 +68,9 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 	if s.list, err = systemdSockets(a); err != nil {
 		return s, err
 	}
-	if o.kmsKey == "" && o.allows("kms") &&
-		slices.ContainsFunc(s.list, func(socket agentSocket) bool { return socket.name == "kms" }) {
+	fromSystemd := len(s.list) > 0 && s.list[0].path != ""
+	hasKMSSocket := slices.ContainsFunc(s.list, func(socket agentSocket) bool { return socket.name == "kms" })
+	if hasKMSSocket && o.allows("kms") && o.kmsKey == "" {
 		return s, cli.UsageErrorf("systemd gave the socket kms: name the key for it with --kms-key")
 	}
 	if o.listen != "" {
@@ -76,7 +78,7 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 			return s, err
 		}
 	}
-	if len(s.list) > 0 && s.list[0].path != "" { // systemd passed the Unix sockets
+	if fromSystemd {
 		if name := o.missingProtocol(s.list); name != "" {
 			return s, cli.WithHint("add a line ListenStream= for it to the socket unit",
 				cli.UsageErrorf("--protocols names %s, but systemd gave no such socket", name))
@@ -136,7 +138,8 @@ func (s *agentSockets) open(a *cli.App, dir string, o agentOptions) error {
 // The token is generated on first use, and stored in a file that only the current user can read.
 func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	host, _, err := net.SplitHostPort(o.listen)
-	if ip := net.ParseIP(host); err != nil || (host != "localhost" && (ip == nil || !ip.IsLoopback())) {
+	isLoopback := host == "localhost" || net.ParseIP(host).IsLoopback()
+	if err != nil || !isLoopback {
 		return cli.UsageErrorf("--listen %.200q: want a port on loopback, as 127.0.0.1:8200: requests are not encrypted",
 			o.listen)
 	}
@@ -165,7 +168,7 @@ func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	return nil
 }
 
-// resolveSocketDir returns the directory for the sockets. dir is the value of --dir.
+// resolveSocketDir returns the directory for the sockets, which has no default under $HOME. dir is the value of --dir.
 func resolveSocketDir(a *cli.App, dir string) (string, error) {
 	return resolveDir(a, dir, "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR", "", "--dir")
 }
@@ -184,7 +187,8 @@ func resolveStateDir(a *cli.App, dir string) (string, error) {
 }
 
 // resolveDir returns the first of these that is set: flagValue, the first directory in $systemdVar,
-// $xdgVar/keycustodian, and $HOME/homeSubdir/keycustodian. If none is, the error tells the user to specify flag.
+// $xdgVar/keycustodian, and $HOME/homeSubdir/keycustodian. An empty homeSubdir disables the last of these.
+// If none is set, the error instructs the user to specify flag.
 func resolveDir(a *cli.App, flagValue, systemdVar, xdgVar, homeSubdir, flag string) (string, error) {
 	if flagValue != "" {
 		return filepath.Abs(flagValue)
@@ -235,7 +239,7 @@ func ensureSocketDir(path string, group int) error {
 	case info.Mode().Perm()&0o022 != 0:
 		return cli.WithHint("chmod go-w "+ShellQuote(path)+", or name another folder with --dir",
 			fmt.Errorf("%s: want a folder that only its owner can write to", path))
-	case group != noGroup && info.Mode().Perm()&0o011 == 0:
+	case group != noGroup && info.Mode().Perm()&(groupExecute|otherExecute) == 0:
 		return cli.WithHint(
 			"give the folder to the group and chmod g+x "+ShellQuote(path)+", or name another folder with --dir",
 			fmt.Errorf("%s: the group of --group cannot enter this folder", path))
@@ -248,7 +252,14 @@ func grantGroupAccess(path string, group int) error {
 	if group == noGroup {
 		return nil
 	}
-	return errors.Join(os.Chown(path, -1, group), os.Chmod(path, 0o750))
+	return setGroupAndMode(path, group, 0o750)
+}
+
+// setGroupAndMode changes the group and the mode of path, but not its owner. It always attempts both changes.
+func setGroupAndMode(path string, group int, mode os.FileMode) error {
+	chownErr := os.Chown(path, -1, group)
+	chmodErr := os.Chmod(path, mode)
+	return errors.Join(chownErr, chmodErr)
 }
 
 // listenUnix listens on a Unix socket to which only the current user and the members of group can connect.
@@ -258,8 +269,9 @@ func listenUnix(path string, group int) (net.Listener, error) {
 		return nil, err
 	}
 	if group != noGroup {
-		if err := errors.Join(os.Chown(path, -1, group), os.Chmod(path, 0o660)); err != nil {
-			return nil, errors.Join(err, listener.Close())
+		if err := setGroupAndMode(path, group, 0o660); err != nil {
+			closeErr := listener.Close()
+			return nil, errors.Join(err, closeErr)
 		}
 	}
 	return listener, nil

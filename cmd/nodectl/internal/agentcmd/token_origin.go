@@ -23,7 +23,7 @@ const (
 // tokenOrigin implements pkcs11.Origin.
 type tokenOrigin struct {
 	whoAmI func(context.Context) (api.Identity, error) // nil without a cluster file: the ID is then always empty
-	prefix string
+	prefix string                                      // the name prefix of the keys that the token shows
 
 	mu        sync.Mutex
 	id        string          // the cluster file's ID, until a node has responded
@@ -58,8 +58,8 @@ func (o *tokenOrigin) startLookup() <-chan struct{} {
 		identity, err := o.whoAmI(ctx)
 		o.mu.Lock()
 		defer o.mu.Unlock()
-		o.id = cmp.Or(identity.ClusterOrigin, o.id)
-		o.confirmed = err == nil && !identity.Rebuilding
+		o.id = cmp.Or(identity.ClusterOrigin, o.id)      // ClusterOrigin is set only in a rebuilt cluster
+		o.confirmed = err == nil && !identity.Rebuilding // ClusterOrigin is unknown until a rebuild has ended
 		o.waitDone = nil
 	}()
 	return o.waitDone
@@ -69,4 +69,5 @@ func (o *tokenOrigin) Identity(context.Context) (cluster, prefix string, err err
 	return o.clusterID(), o.prefix, nil
 }
 
+// Certificates returns none, because the agent's PKCS #11 server reads them from the --certificates directory.
 func (*tokenOrigin) Certificates(context.Context) ([][]byte, error) { return nil, nil }

@@ -14,9 +14,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// vaultConfig returns the configuration shared by the vault socket and the --listen port. It does not create the state
-// directory, which is needed only once there is state to store. If --state is unset and the default directory cannot be
-// created, as for a user without a home directory, tokens and mounts are held in memory.
+// vaultConfig returns the configuration for the agent's imitation of Vault's API, which the vault socket and the
+// --listen port share. key is the public key of the agent's client. The configuration is not valid after an error.
+//
+// Vault tokens and mounts are stored in the state directory, which is created only once there is state to store.
+// If --state is unset and the default directory cannot be created, as for a user without a home directory, they are
+// held in memory.
 func vaultConfig(a *cli.App, o agentOptions, custodian agent.Custodian, key crypto.PublicKey) (vault.Config, error) {
 	fingerprint, err := client.KeyFingerprint(key)
 	config := vault.Config{Custodian: custodian, Client: fingerprint.String()}
@@ -30,8 +33,12 @@ func vaultConfig(a *cli.App, o agentOptions, custodian agent.Custodian, key cryp
 func existsOrCanCreate(dir string) bool {
 	const writeAndEnter = 0o3 // W_OK | X_OK in access(2)
 	for path := dir; ; path = filepath.Dir(path) {
-		if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) || path == filepath.Dir(path) {
-			return err == nil && (path == dir || syscall.Access(path, writeAndEnter) == nil)
+		_, err := os.Stat(path)
+		if err == nil {
+			return path == dir || syscall.Access(path, writeAndEnter) == nil
+		}
+		if isRoot := path == filepath.Dir(path); isRoot || !errors.Is(err, fs.ErrNotExist) {
+			return false
 		}
 	}
 }

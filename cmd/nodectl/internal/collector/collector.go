@@ -45,13 +45,15 @@ func (c *collector) update(cycles, allocated, live uint64) {
 		c.secondsSinceGC = 0
 	}
 
+	wasBusy := c.percent > defaultPercent
 	switch {
 	case live >= largeHeap && c.secondsIdle >= idleSeconds:
 		c.percent = idlePercent
-	case cycles < busyCycles && (c.percent <= defaultPercent || c.secondsSinceGC >= busySeconds):
-		c.percent = defaultPercent
-	default:
+	case cycles >= busyCycles || (wasBusy && c.secondsSinceGC < busySeconds):
+		// Allow about busyGarbage bytes between collections. A live heap below 1 MiB counts as 1 MiB, to bound GOGC.
 		c.percent = defaultPercent * max(1, int(busyGarbage/max(live, 1<<20)))
+	default:
+		c.percent = defaultPercent
 	}
 }
 
@@ -61,14 +63,16 @@ func Tune() {
 	samples := []metrics.Sample{
 		{Name: "/gc/cycles/automatic:gc-cycles"}, {Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"},
 	}
+	cycles, allocated, live := &samples[0].Value, &samples[1].Value, &samples[2].Value
 	metrics.Read(samples)
 	c := collector{percent: defaultPercent}
-	time.Sleep(time.Second - time.Duration(time.Now().Nanosecond())) // a node wakes at whole seconds anyway
+	// Align the ticks with whole seconds, at which a node wakes anyway, so that they cause no additional wake-ups.
+	time.Sleep(time.Second - time.Duration(time.Now().Nanosecond()))
 	for range time.Tick(time.Second) {
-		percent, cycles, allocated := c.percent, samples[0].Value.Uint64(), samples[1].Value.Uint64()
+		prevPercent, prevCycles, prevAllocated := c.percent, cycles.Uint64(), allocated.Uint64()
 		metrics.Read(samples)
-		c.update(samples[0].Value.Uint64()-cycles, samples[1].Value.Uint64()-allocated, samples[2].Value.Uint64())
-		if c.percent == percent {
+		c.update(cycles.Uint64()-prevCycles, allocated.Uint64()-prevAllocated, live.Uint64())
+		if c.percent == prevPercent {
 			continue
 		}
 		debug.SetGCPercent(c.percent)

@@ -19,11 +19,12 @@ func (e *examination) findCeremonies() {
 			continue // the nodes already warn about a waiting drill
 		}
 		if c.State == api.CeremonyOpen && len(c.Approvals) < c.Needed {
-			e.report(localdevice.VerdictWarning, "", "ceremony", fmt.Sprintf("%s %s has %d of %s, and ends at %s",
+			e.report(localdevice.VerdictWarning, noNode, "ceremony", fmt.Sprintf("%s %s has %d of %s, and ends at %s",
 				c.Kind, c.ID, len(c.Approvals),
 				words.Count(c.Needed, "approval"), words.Time(c.ExpiresAt)),
 				"nodectl ceremony approve "+c.ID+", or nodectl ceremony deny "+c.ID)
-			e.causes[len(e.causes)-1].awaitsApprovals = true
+			reported := &e.causes[len(e.causes)-1]
+			reported.awaitsApprovals = true
 		}
 	}
 }
@@ -31,14 +32,15 @@ func (e *examination) findCeremonies() {
 // AwaitsApprovals reports whether the finding is merely that a ceremony needs more approvals.
 func (c Cause) AwaitsApprovals() bool { return c.awaitsApprovals }
 
-// unlessProvisioning returns the advice replace. If a provisioning ceremony is in progress, it first tells the user
-// to check that ceremony: a second one for the same device is refused, and the status does not identify the device.
-func (e *examination) unlessProvisioning(replace string) string {
+// unlessProvisioning qualifies the advice to replace a device. If a provisioning ceremony is in progress, the result
+// instructs the user to check that ceremony first: a second one for the same device would be refused, and the status
+// does not identify the ceremony's device. Otherwise the result is replaceAdvice itself.
+func (e *examination) unlessProvisioning(replaceAdvice string) string {
 	for _, c := range e.best.Ceremonies {
 		if c.Kind == fsm.CeremonyProvision.String() {
 			return "see whether ceremony " + c.ID + " fills it already: nodectl ceremony show " + c.ID +
-				"; only if not: " + replace
+				"; only if not: " + replaceAdvice
 		}
 	}
-	return replace
+	return replaceAdvice
 }

@@ -14,6 +14,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// These checks of nodectl cluster diagnose cover disks, devices, shares and the warnings that the nodes raise
+// themselves. Facts about the whole cluster come from e.bestStatus, the most reliable status that any node returned,
+// which is nil if none did. Facts about one member come from its probe, which holds that member's own responses.
+
 // Thresholds for the free space on a node's disk, in bytes.
 const (
 	diskFull = 64 << 20
@@ -23,109 +27,114 @@ const (
 // findDisks reports members that are running out of disk space.
 func (e *examination) findDisks() {
 	for i := range e.members {
-		p := &e.members[i]
-		if !p.hasStatus() || p.probe.status.Node.Disk == nil {
+		member := &e.members[i]
+		if !member.hasStatus() || member.probe.status.Node.Disk == nil {
 			continue
 		}
-		v, free := localdevice.VerdictWarning, p.probe.status.Node.Disk.Free
+		verdict, free := localdevice.VerdictWarning, member.probe.status.Node.Disk.Free
 		if free < diskFull {
-			v = localdevice.VerdictBroken
+			verdict = localdevice.VerdictBroken
 		}
 		if free < diskLow {
-			e.report(v, p.Name, "disk", fmt.Sprintf("%d MiB are left on the disk of its data folder", free>>20),
+			e.report(verdict, member.Name, "disk", fmt.Sprintf("%d MiB are left on the disk of its data folder", free>>20),
 				"make room there: once it is full, the node takes part in no change")
 		}
 	}
 }
 
 // findDevices reports a missing DKEK (device key encryption key) and problems with the running members' devices.
-// If a member returned no device details, the check falls back to the device's entry in e.best.
+// If a member returned no device details, the check falls back to the device's entry in e.bestStatus.
 func (e *examination) findDevices() {
 	if e.best == nil {
 		return
 	}
-	if e.best.DKEK.State == "none" && len(e.best.Members) > 0 && !slices.Contains(e.best.Topics, api.TopicRebuild) {
-		e.report(localdevice.VerdictBroken, "", "DKEK",
+	rebuilding := slices.Contains(e.best.Topics, api.TopicRebuild)
+	if e.best.DKEK.State == "none" && len(e.best.Members) > 0 && !rebuilding {
+		e.report(localdevice.VerdictBroken, noNode, "DKEK",
 			"the cluster has none yet: it can make no keys; "+hints.OrImportDKEK, "nodectl dkek create")
 	}
 
 	for i := range e.members {
-		p := &e.members[i]
-		if !p.participates() {
+		member := &e.members[i]
+		if !member.participates() {
 			continue
 		}
-		var d api.DeviceDetails
-		if p.hasStatus() && p.probe.device != nil {
-			d = *p.probe.device
-			e.findLowPINTries(p.Name, d)
-		} else if at := slices.IndexFunc(e.best.Devices, func(d api.Device) bool { return d.Node == p.ID }); at >= 0 {
-			d.Device = e.best.Devices[at]
-		} else {
+		if member.hasStatus() && member.probe.device != nil {
+			e.findLowPINTries(member.Name, *member.probe.device)
+			e.findDeviceProblems(member.Name, *member.probe.device)
 			continue
 		}
+		if at := slices.IndexFunc(e.best.Devices, func(d api.Device) bool { return d.Node == member.ID }); at >= 0 {
+			e.findDeviceProblems(member.Name, api.DeviceDetails{Device: e.best.Devices[at]})
+		}
+	}
+}
 
-		if what, fix := e.deviceProblem(p.Name, d); what != "" {
-			e.report(localdevice.VerdictBroken, p.Name, "device", what, fix)
+// findDeviceProblems reports problems with the state and the contents of the named member's device.
+func (e *examination) findDeviceProblems(name string, d api.DeviceDetails) {
+	if what, fix := e.deviceProblem(name, d); what != "" {
+		e.report(localdevice.VerdictBroken, name, "device", what, fix)
+	}
+	if keyLoading := d.Restored; keyLoading != nil && keyLoading.Failed > 0 {
+		e.report(localdevice.VerdictWarning, name, "device",
+			fmt.Sprintf("%s could not be loaded or proven, of %d",
+				words.Count(keyLoading.Failed, "key version"), keyLoading.Total),
+			"the node tries again by itself, and its log says why: journalctl -u keycustodian")
+	}
+	if quarantined := d.Aside; len(quarantined) > 0 {
+		what := words.Count(len(quarantined)+d.MoreAside, "object in it belongs", "objects in it belong") + " to no key"
+		if warning := cli.OnlyCopyWarning(name, quarantined, e.best.Cluster.Incarnation); warning != "" {
+			what += "; " + warning
 		}
-		if r := d.Restored; r != nil && r.Failed > 0 {
-			e.report(localdevice.VerdictWarning, p.Name, "device",
-				fmt.Sprintf("%s could not be loaded or proven, of %d", words.Count(r.Failed, "key version"), r.Total),
-				"the node tries again by itself, and its log says why: journalctl -u keycustodian")
-		}
-		if len(d.Aside) > 0 {
-			what := words.Count(len(d.Aside)+d.MoreAside, "object in it belongs", "objects in it belong") + " to no key"
-			if warning := cli.OnlyCopyWarning(p.Name, d.Aside, e.best.Cluster.Incarnation); warning != "" {
-				what += "; " + warning
-			}
-			e.report(localdevice.VerdictWarning, p.Name, "device", what, "nodectl device aside --node "+p.Name)
-		}
-		if d.UnknownObjects > 0 {
-			e.report(localdevice.VerdictUnchecked, p.Name, "device", cli.UnknownObjectsMessage(d.UnknownObjects), "")
-		}
+		e.report(localdevice.VerdictWarning, name, "device", what, "nodectl device aside --node "+name)
+	}
+	if d.UnknownObjects > 0 {
+		e.report(localdevice.VerdictUnchecked, name, "device", cli.UnknownObjectsMessage(d.UnknownObjects), "")
 	}
 }
 
 // deviceProblem returns why a device cannot be used and how to fix that. Both results are empty if the device works
 // or another check reports the problem.
 func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix string) {
-	which, why := fmt.Sprintf("%s %s", d.Kind, d.Serial), ""
+	device, why := fmt.Sprintf("%s %s", d.Kind, d.Serial), ""
 	if d.Serial == "" { // the node has not found its device since it started
-		which = "its device"
+		device = "its device"
 	}
 	if d.Why != "" {
 		why = ": " + d.Why
 	}
 	replace := "nodectl device replace --node " + name + ` --reason "new device"`
+	hasOtherDKEK := d.KCV != "" && d.KCV != e.best.DKEK.KCV
 
 	switch {
 	case d.State == "gone" && causes.FromDevice(d) == api.CauseDeviceStorage:
-		return which + " cannot be used" + why,
+		return device + " cannot be used" + why,
 			"make its storage writable again, then the node goes on by itself; see on that node nodectl device doctor"
 	case d.State == "gone" && causes.FromDevice(d) == api.CauseDeviceInUse:
-		return which + " cannot be used" + why,
+		return device + " cannot be used" + why,
 			"end the other program that uses it, then the node goes on by itself; see on that node nodectl device doctor"
 	case d.State == "gone":
-		return which + " is gone" + why,
+		return device + " is gone" + why,
 			"put it back, or see on that node nodectl device doctor; where it is dead, put in a blank one, then " +
 				replace
 	case d.State == "locked":
-		return which + " is locked" + why, "on that node: " + atSocket + "device enter pin"
+		return device + " is locked" + why, "on that node: " + atSocket + "device enter pin"
 	case e.best.DKEK.KCV == "": // there is no DKEK yet, which nodectl dkek create fixes
 		return "", ""
 	case d.State == "blank":
-		return which + " (blank) does not hold the DKEK", e.unlessProvisioning(replace)
-	case d.State == api.DeviceFormer && d.Why == "": // findNodeWarnings reports the rekey
+		return device + " (blank) does not hold the DKEK", e.unlessProvisioning(replace)
+	case d.State == api.DeviceFormer && d.Why == "": // still has the DKEK from before a rekey; see findNodeWarnings
 		return "", ""
-	case d.State != "ready" || (d.KCV != "" && d.KCV != e.best.DKEK.KCV):
-		what = fmt.Sprintf("%s (%s) does not hold the DKEK", which, d.State)
-		if d.KCV != "" && d.KCV != e.best.DKEK.KCV {
-			what = which + " holds another DKEK than the cluster's"
+	case d.State != "ready" || hasOtherDKEK:
+		what = fmt.Sprintf("%s (%s) does not hold the DKEK", device, d.State)
+		if hasOtherDKEK {
+			what = device + " holds another DKEK than the cluster's"
 		}
 		return what, e.unlessProvisioning(
 			"put back the device that belongs to this node; or, if nothing in this one is needed: " +
 				replace + ", which wipes it")
 	case d.Why != "":
-		return which + " cannot be used" + why, "what it says; nodectl device info --node " + name
+		return device + " cannot be used" + why, "what it says; nodectl device info --node " + name
 	}
 	return "", ""
 }
@@ -152,49 +161,58 @@ func (e *examination) findLowPINTries(name string, d api.DeviceDetails) {
 	}
 }
 
-// findShareShortage adds a finding if a blank device could not be provisioned from the available shares, or if a
-// cluster of at least three members cannot tolerate the loss of another node.
+// findShareShortage adds a finding if a blank device could not be provisioned from the available shares, or if the
+// cluster cannot tolerate the loss of another node.
 func (e *examination) findShareShortage() {
 	if e.best == nil || (!e.best.DKEK.Proven && e.best.DKEK.Unproven == 0) {
-		return
+		return // neither a proven nor a staged sharing is known
 	}
-	r, lose := e.best.Restore, e.best.CanLose
-	switch missing := r.Needed - len(r.Holders); {
-	case slices.Contains(e.best.Topics, api.TopicLost): // findLostShares has reported it
+	provisioning := e.best.Restore      // whether a blank device could be provisioned now
+	keyRecovery := e.best.DKEK.Recovery // how the keys could be recovered now; nil from older nodes
+	switch missing := provisioning.Needed - len(provisioning.Holders); {
+	case slices.Contains(e.best.Topics, api.TopicLost): // findLostShares has reported the shortage
 	case missing > 0:
-		by := ""
+		caveat := ""
 		if !e.best.Quorum { // other nodes may know of more holders
-			by = ", as far as " + e.best.Node.Name + " can tell"
+			caveat = ", as far as " + e.best.Node.Name + " can tell"
 		}
 		fix := "bring back the nodes that are missing, and lose no device until then; " +
 			"for shares that cannot be read nodectl dkek reshare, once enough others are there"
-		if way := e.best.DKEK.Recovery; way != nil && e.best.Quorum { // the advised steps need a quorum
-			fix = way.Advice
+		if keyRecovery != nil && e.best.Quorum { // the advised steps need a quorum
+			fix = keyRecovery.Advice
 		}
-		e.report(localdevice.VerdictBroken, "", "shares",
-			fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back", by, r.Why, missing), fix)
-	case e.best.Quorum && e.best.DKEK.Recovery != nil && e.best.DKEK.Recovery.Way != api.ByShares:
-		e.report(localdevice.VerdictBroken, "", "shares", "no blank device could be filled now: "+r.Why,
-			e.best.DKEK.Recovery.Advice)
+		e.report(localdevice.VerdictBroken, noNode, "shares",
+			fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back",
+				caveat, provisioning.Why, missing), fix)
+	case e.best.Quorum && keyRecovery != nil && keyRecovery.Way != api.ByShares:
+		e.report(localdevice.VerdictBroken, noNode, "shares", "no blank device could be filled now: "+provisioning.Why,
+			keyRecovery.Advice)
 	case e.best.Quorum:
-		if !r.Possible {
-			e.report(localdevice.VerdictBroken, "", "shares", "no blank device could be filled now: "+r.Why,
-				"mend what is above")
+		if !provisioning.Possible {
+			e.report(localdevice.VerdictBroken, noNode, "shares",
+				"no blank device could be filled now: "+provisioning.Why, "mend what is above")
 		}
-		if lose.Nodes > 0 || len(e.members) < 3 {
-			return
-		}
-		why := "with one voter less there is no quorum"
-		if lose.Shares == 0 {
-			why = fmt.Sprintf("%s there, and %d are needed",
-				words.Count(len(r.Holders), "holder of a share is", "holders of shares are"), r.Needed)
-		}
-		fix := "bring back or replace those that are missing"
-		if replaced := e.names(func(p *memberInfo) bool { return p.ReplacedBy != "" }); len(replaced) > 0 {
-			fix = "first remove those that were replaced: " + strings.Join(replaced, ", ")
-		}
-		e.report(localdevice.VerdictWarning, "", "margin", "no further node may be lost: "+why, fix)
+		e.findLostFaultTolerance()
 	}
+}
+
+// findLostFaultTolerance warns if the loss of one more node would leave no quorum or too few shares. It ignores
+// clusters of fewer than three members, which are not expected to tolerate a loss. e.bestStatus must not be nil.
+func (e *examination) findLostFaultTolerance() {
+	provisioning, canLose := e.best.Restore, e.best.CanLose
+	if canLose.Nodes > 0 || len(e.members) < 3 {
+		return
+	}
+	why := "with one voter less there is no quorum"
+	if canLose.Shares == 0 {
+		holders := words.Count(len(provisioning.Holders), "holder of a share is", "holders of shares are")
+		why = fmt.Sprintf("%s there, and %d are needed", holders, provisioning.Needed)
+	}
+	fix := "bring back or replace those that are missing"
+	if replaced := e.names(func(p *memberInfo) bool { return p.ReplacedBy != "" }); len(replaced) > 0 {
+		fix = "first remove those that were replaced: " + strings.Join(replaced, ", ")
+	}
+	e.report(localdevice.VerdictWarning, noNode, "margin", "no further node may be lost: "+why, fix)
 }
 
 // findVersions reports the members that prevent the cluster from moving to the next command version.
@@ -202,9 +220,11 @@ func (e *examination) findVersions() {
 	if e.best == nil {
 		return
 	}
-	next := slices.ContainsFunc(e.best.Members, func(m api.Member) bool { return m.ReadsTo > e.best.CommandVersion })
+	// ReadsTo is the highest command version that a member supports.
+	supportsNext := func(m api.Member) bool { return m.ReadsTo > e.best.CommandVersion }
+	upgradeStarted := slices.ContainsFunc(e.best.Members, supportsNext)
 	for _, m := range e.best.Members {
-		if next && m.ReadsTo <= e.best.CommandVersion && m.ReplacedBy == "" {
+		if upgradeStarted && !supportsNext(m) && m.ReplacedBy == "" {
 			e.report(localdevice.VerdictWarning, m.Name, "version",
 				fmt.Sprintf("it reads commands up to version %d only, and holds the others back (%s)",
 					m.ReadsTo, cmp.Or(m.Version, "its program is not known")),
@@ -216,13 +236,13 @@ func (e *examination) findVersions() {
 
 // findLostShares relays the most serious warning: too few shares remain to reconstruct the DKEK.
 func (e *examination) findLostShares() {
-	e.relayWarnings(e.best, "", map[api.Topic]localdevice.Verdict{api.TopicLost: localdevice.VerdictBroken})
+	e.relayWarnings(e.best, noNode, map[api.Topic]localdevice.Verdict{api.TopicLost: localdevice.VerdictBroken})
 }
 
 // findNodeWarnings relays warnings that the other checks do not cover. Warnings about the whole cluster come from
-// e.best, and those about a single node come from each member's own status.
+// e.bestStatus, and those about a single node come from each member's own status.
 func (e *examination) findNodeWarnings() {
-	e.relayWarnings(e.best, "", map[api.Topic]localdevice.Verdict{
+	e.relayWarnings(e.best, noNode, map[api.Topic]localdevice.Verdict{
 		api.TopicShared:          localdevice.VerdictBroken,
 		api.TopicClock:           localdevice.VerdictBroken,
 		api.TopicWeakKeys:        localdevice.VerdictBroken,
@@ -251,28 +271,29 @@ func (e *examination) findNodeWarnings() {
 	})
 
 	for i := range e.members {
-		if p := &e.members[i]; p.hasStatus() {
-			e.relayWarnings(p.probe.status, p.Name, map[api.Topic]localdevice.Verdict{
+		if member := &e.members[i]; member.hasStatus() {
+			e.relayWarnings(member.probe.status, member.Name, map[api.Topic]localdevice.Verdict{
 				api.TopicRecord: localdevice.VerdictBroken, api.TopicAudit: localdevice.VerdictBroken,
 				api.TopicCertificate: localdevice.VerdictWarning, api.TopicLogin: localdevice.VerdictWarning,
 			})
 			// Refused logins are not warnings, because it is unknown who attempted them.
-			for _, line := range p.probe.status.RefusedLogins {
-				e.report(localdevice.VerdictUnchecked, p.Name, string(api.TopicLogin), line, "")
+			for _, line := range member.probe.status.RefusedLogins {
+				e.report(localdevice.VerdictUnchecked, member.Name, string(api.TopicLogin), line, "")
 			}
 		}
 	}
 }
 
-// relayWarnings turns each warning whose topic is in topics into a finding with that topic's verdict. Most warnings
-// contain their own advice, so only a few get a separate fix. status may be nil.
+// relayWarnings turns a node's warnings into findings. Each warning has a topic, a machine-readable category at the
+// same index of status.Topics. The topics argument selects the warnings to relay, and specifies their verdicts.
+// Most warnings contain their own advice, so only a few get a separate fix. status may be nil.
 func (e *examination) relayWarnings(status *api.Status, node string, topics map[api.Topic]localdevice.Verdict) {
 	if status == nil || len(status.Topics) != len(status.Warnings) {
 		return
 	}
 	for i, text := range status.Warnings {
 		topic := status.Topics[i]
-		v, ok := topics[topic]
+		verdict, ok := topics[topic]
 		if !ok {
 			continue
 		}
@@ -294,6 +315,6 @@ func (e *examination) relayWarnings(status *api.Status, node string, topics map[
 			fix = "check that node's jwks-hosts and jwks-ca, which it reads at its start, and that it reaches the issuer; " +
 				"if the login has the wrong address, correct it with nodectl client set"
 		}
-		e.report(v, node, string(topic), text, fix)
+		e.report(verdict, node, string(topic), text, fix)
 	}
 }

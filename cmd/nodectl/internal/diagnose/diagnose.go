@@ -53,21 +53,21 @@ sealed.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			r, err := newProber(ctx, a, a.LoadKey)
+			prober, err := newProber(ctx, a, a.LoadKey)
 			if err != nil {
 				return err
 			}
 			done := a.StartProgress("asking every node")
-			r.probeAll(ctx)
+			prober.probeAll(ctx)
 			done()
 			// If --timeout has expired, diagnose from the responses that arrived in time.
 			if err := ctx.Err(); err != nil && !errors.Is(err, context.DeadlineExceeded) {
 				return err
 			}
-			if err := r.sshAgentErr(); err != nil {
+			if err := prober.sshAgentErr(); err != nil {
 				return err
 			}
-			return printCauses(a, diagnose(r.cluster, r.probes))
+			return printCauses(a, diagnose(prober.cluster, prober.probes))
 		},
 	}
 }
@@ -75,18 +75,18 @@ sealed.`,
 // FindCauses returns the findings of nodectl cluster diagnose to a caller that has already loaded its key.
 // Unlike the command, it fails if ctx expires.
 func FindCauses(ctx context.Context, a *cli.App, key crypto.Signer) ([]Cause, error) {
-	r, err := newProber(ctx, a, func(context.Context) (crypto.Signer, error) { return key, nil })
+	prober, err := newProber(ctx, a, func(context.Context) (crypto.Signer, error) { return key, nil })
 	if err != nil {
 		return nil, err
 	}
-	r.probeAll(ctx)
+	prober.probeAll(ctx)
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	if err := r.sshAgentErr(); err != nil {
+	if err := prober.sshAgentErr(); err != nil {
 		return nil, err
 	}
-	return diagnose(r.cluster, r.probes), nil
+	return diagnose(prober.cluster, prober.probes), nil
 }
 
 // printCauses prints the findings. It returns an error if printing fails or any verdict is "broken".
@@ -110,7 +110,11 @@ func printCauses(a *cli.App, causes []Cause) error {
 	return localdevice.ErrorIfBroken(verdicts)
 }
 
-// examination holds the nodes' responses and the findings derived from them. Its find methods append to causes.
+// examination holds the nodes' responses and the findings derived from them. A finding consists of a verdict (broken,
+// warning, unchecked or OK), a description and advice. Each find method is one check, and appends to causes.
+//
+// A probe is the result of querying one address. It contains the node's status, which is that node's view of the whole
+// cluster. If the caller may not read the status, the probe contains only the node's health, a short public summary.
 type examination struct {
 	probes    []*NodeProbe // nodes that are in the cluster or returned no status
 	outsiders []*NodeProbe // nodes that are in another cluster or in none
@@ -126,18 +130,23 @@ type memberInfo struct {
 	failure      probeFailure // why the member did not respond
 	reachedBy    []string     // names of the members that can reach this one
 	notReachedBy []string     // names of the members that cannot
-	// silentSeconds is the time since any member in notReachedBy last had a response from this one, or -1 if none has.
+	// silentSeconds is the time since any member in notReachedBy last had a response from this one, or unknownSeconds.
 	silentSeconds float64
 }
+
+const unknownSeconds = -1
 
 // diagnose derives the findings from the probes and sorts them by severity. If the cluster ID is empty, it examines
 // the cluster of the most reliable status.
 func diagnose(cluster string, probes []*NodeProbe) []Cause {
 	e := &examination{}
 	e.classifyProbes(cluster, probes)
+
+	// After a recovery, the members that were declared lost may still run as a second cluster. Any further advice
+	// would then suit one of the clusters and could destroy the other's keys.
 	fenced := e.findSecondCluster()
-	// If there are two clusters, any further advice would suit one of them and could destroy the other's keys.
-	if e.findSplitBrain() || fenced {
+	splitBrain := e.findSplitBrain()
+	if splitBrain || fenced {
 		return e.causes
 	}
 
@@ -159,17 +168,21 @@ func diagnose(cluster string, probes []*NodeProbe) []Cause {
 	})
 	if len(e.causes) == 0 || e.causes[0].Verdict != localdevice.VerdictBroken {
 		responding := e.names(func(p *memberInfo) bool { return p.probe != nil })
-		e.report(localdevice.VerdictOK, "", "cluster",
+		e.report(localdevice.VerdictOK, noNode, "cluster",
 			fmt.Sprintf("%d of %d members answer here, and they have a quorum", len(responding), len(e.members)), "")
 	}
 
-	// A stopped plan comes first, because the advice for other findings could make it invalid.
-	if i := slices.IndexFunc(e.causes, func(c Cause) bool {
-		return c.Check == safety.ProtectionLabel(api.ProtectionPlans)
-	}); i > 0 {
-		return slices.Concat(e.causes[i:i+1], e.causes[:i], e.causes[i+1:])
+	return stoppedPlanFirst(e.causes)
+}
+
+// stoppedPlanFirst moves the finding about a plan that stopped partway, if any, to the front. Following the advice for
+// another finding first could make that plan invalid.
+func stoppedPlanFirst(causes []Cause) []Cause {
+	isStoppedPlan := func(c Cause) bool { return c.Check == safety.ProtectionLabel(api.ProtectionPlans) }
+	if i := slices.IndexFunc(causes, isStoppedPlan); i > 0 {
+		return slices.Concat(causes[i:i+1], causes[:i], causes[i+1:])
 	}
-	return e.causes
+	return causes
 }
 
 // embeddedAdvice adapts advice that assumes the systemd service of nodectl run to nodes that are embedded in a host
@@ -182,15 +195,19 @@ var embeddedAdvice = strings.NewReplacer(
 	"its log says why: journalctl -u keycustodian", "the log of its program says why",
 )
 
+// noNode is the node name in a finding that concerns no single node.
+const noNode = ""
+
 // report records a finding: what describes the problem, and fix, which may be empty, is the advice.
-func (e *examination) report(v localdevice.Verdict, node, check, what, fix string) {
+func (e *examination) report(verdict localdevice.Verdict, node, check, what, fix string) {
 	const maxLen = 2000 // in characters, so that a node's text cannot bury the other findings
+	// A node's text may advise running the diagnosis, which the user is already doing.
 	what = strings.ReplaceAll(what, hints.SeeDiagnosis, "")
 	if status := cmp.Or(e.best, bestStatus(e.outsiders)); status != nil && status.Node.Embedded {
 		fix = embeddedAdvice.Replace(fix)
 	}
 	e.causes = append(e.causes, Cause{Node: node, Finding: localdevice.Finding{
-		Check: check, Verdict: v, What: fmt.Sprintf("%.*s", maxLen, what), Fix: fmt.Sprintf("%.*s", maxLen, fix),
+		Check: check, Verdict: verdict, What: fmt.Sprintf("%.*s", maxLen, what), Fix: fmt.Sprintf("%.*s", maxLen, fix),
 	}})
 }
 
@@ -200,26 +217,27 @@ func (e *examination) classifyProbes(cluster string, probes []*NodeProbe) {
 	if best := bestStatus(probes); cluster == "" && best != nil {
 		cluster = best.Cluster.ID
 	}
-	for _, w := range probes {
-		if w.isOutside(cluster) {
-			e.outsiders = append(e.outsiders, w)
+	for _, probe := range probes {
+		if probe.isOutside(cluster) {
+			e.outsiders = append(e.outsiders, probe)
 		} else {
-			e.probes = append(e.probes, w)
+			e.probes = append(e.probes, probe)
 		}
 	}
 
 	e.best = bestStatus(e.probes)
 	for _, m := range e.knownMembers() {
-		p := memberInfo{Member: m, silentSeconds: -1}
-		for _, w := range e.probes {
-			if w.matches(m) && (p.probe == nil || p.probe.status == nil) && (w.status != nil || w.health != nil) {
-				p.probe = w
+		member := memberInfo{Member: m, silentSeconds: unknownSeconds}
+		for _, probe := range e.probes {
+			needsStatus := member.probe == nil || member.probe.status == nil
+			if probe.matches(m) && needsStatus && probe.responded() {
+				member.probe = probe
 			}
 		}
-		if p.probe == nil {
-			p.failure = e.explainNoResponse(m)
+		if member.probe == nil {
+			member.failure = e.explainNoResponse(m)
 		}
-		e.members = append(e.members, p)
+		e.members = append(e.members, member)
 	}
 	for i := range e.members {
 		e.members[i].recordReachability(e.members)
@@ -228,9 +246,9 @@ func (e *examination) classifyProbes(cluster string, probes []*NodeProbe) {
 
 // bestStatus returns the most reliable status, or nil if no node returned one.
 func bestStatus(probes []*NodeProbe) (best *api.Status) {
-	for _, w := range probes {
-		if w.status != nil && (best == nil || isBetterStatus(w.status, best)) {
-			best = w.status
+	for _, probe := range probes {
+		if probe.status != nil && (best == nil || isBetterStatus(probe.status, best)) {
+			best = probe.status
 		}
 	}
 	return best
@@ -245,17 +263,17 @@ func isBetterStatus(x, y *api.Status) bool {
 	return len(x.Members) > 0 && (len(y.Members) == 0 || x.Node.Applied > y.Node.Applied)
 }
 
-// knownMembers returns the members listed in e.best. If there are none, it falls back to those in the cluster file.
+// knownMembers returns the members listed in e.bestStatus. If there are none, it falls back to those in the cluster file.
 // That file does not record who votes, so each of its members counts as a voter.
 func (e *examination) knownMembers() []api.Member {
 	if e.best != nil && len(e.best.Members) > 0 {
 		return e.best.Members
 	}
 	var members []api.Member
-	for _, w := range e.probes {
-		if w.ID != "" {
+	for _, probe := range e.probes {
+		if probe.ID != "" {
 			members = append(members,
-				api.Member{ID: w.ID, Name: w.Name, Address: w.Address, APIAddress: w.Address, Suffrage: "voter"})
+				api.Member{ID: probe.ID, Name: probe.Name, Address: probe.Address, APIAddress: probe.Address, Suffrage: "voter"})
 		}
 	}
 	slices.SortFunc(members, func(x, y api.Member) int { return strings.Compare(x.Name, y.Name) })
@@ -275,7 +293,8 @@ func (p *memberInfo) recordReachability(others []memberInfo) {
 				p.reachedBy = append(p.reachedBy, other.Name)
 			default:
 				p.notReachedBy = append(p.notReachedBy, other.Name)
-				if m.SilentSeconds > 0 && (p.silentSeconds < 0 || m.SilentSeconds < p.silentSeconds) {
+				isShortest := p.silentSeconds == unknownSeconds || m.SilentSeconds < p.silentSeconds
+				if m.SilentSeconds > 0 && isShortest {
 					p.silentSeconds = m.SilentSeconds
 				}
 			}
@@ -297,13 +316,14 @@ func (p *memberInfo) participates() bool {
 }
 
 // isDown reports whether the member is known to be stopped or hung. Being unreachable is not enough: such a member
-// may still be running, and may have a quorum with others.
+// may still be running, and may have a quorum with others. A failure has a conclusion only if its symptom, such as a
+// refused connection, shows that the node is not working.
 func (p *memberInfo) isDown() bool {
 	return p.probe == nil && len(p.reachedBy) == 0 && p.failure.conclusion != ""
 }
 
 // names returns the names of the members that satisfy match.
-func (e *examination) names(match func(p *memberInfo) bool) []string {
+func (e *examination) names(match func(member *memberInfo) bool) []string {
 	var names []string
 	for i := range e.members {
 		if match(&e.members[i]) {

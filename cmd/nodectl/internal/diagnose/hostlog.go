@@ -29,16 +29,14 @@ func (p *memberInfo) isRestored() bool {
 
 // findRestored reports the restored members in a single finding, because one remedy repairs all of them.
 func (e *examination) findRestored() {
-	if names := e.names(func(p *memberInfo) bool {
-		return p.hasStatus() && p.probe.status.Node.BackupTooOld
-	}); len(names) > 0 {
-		e.report(localdevice.VerdictBroken, "", "restored",
+	tooOld := e.names(func(p *memberInfo) bool { return p.hasStatus() && p.probe.status.Node.BackupTooOld })
+	if len(tooOld) > 0 {
+		e.report(localdevice.VerdictBroken, noNode, "restored",
 			"the program around the nodes was restored from a backup from before the custodians had a cluster, as "+
-				strings.Join(names, ", ")+
-				" noticed: changes are refused, and the cluster cannot go on from that backup",
+				strings.Join(tooOld, ", ")+" noticed: changes are refused, and the cluster cannot go on from that backup",
 			hints.RestoreLaterBackup+"; see "+hostRepairPage)
 	} else if names := e.names((*memberInfo).isRestored); len(names) > 0 {
-		e.report(localdevice.VerdictBroken, "", "restored",
+		e.report(localdevice.VerdictBroken, noNode, "restored",
 			"the program around the nodes was restored from a backup, as "+strings.Join(names, ", ")+
 				" noticed: changes are refused",
 			"at "+names[0]+": "+atSocket+"cluster resume; see "+hostRepairPage)
@@ -51,23 +49,23 @@ func (e *examination) findHostLog() {
 	if e.best == nil || e.best.HostLog == nil {
 		return
 	}
-	const lead = "make another member lead, by the means of the program around the nodes"
-	join := "nodectl cluster token; and with that token, on its node: " + atSocket + "cluster join"
-	leader, without := e.best.HostLog.Leader, e.best.HostLog.WithoutCustodian
-	if e.leaderHasNoCustodian() && !slices.Contains(without, leader) {
+	const leaderAdvice = "make another member lead, by the means of the program around the nodes"
+	joinAdvice := "nodectl cluster token; and with that token, on its node: " + atSocket + "cluster join"
+	leader, withoutCustodian := e.best.HostLog.Leader, e.best.HostLog.WithoutCustodian
+	if e.leaderHasNoCustodian() && !slices.Contains(withoutCustodian, leader) {
 		e.report(localdevice.VerdictBroken, leader, "leader",
 			"it leads the host's log, and its custodian does not answer: nothing can be changed, and no key can be made",
-			lead+"; or bring its custodian back")
+			leaderAdvice+"; or bring its custodian back")
 	}
-	for _, name := range without {
+	for _, name := range withoutCustodian {
 		if name == leader {
 			e.report(localdevice.VerdictBroken, name, "leader",
 				"it leads the host's log, and has no custodian in this cluster: nothing can be changed, and no key can be made",
-				lead+"; then "+join)
+				leaderAdvice+"; then "+joinAdvice)
 		} else {
 			e.report(localdevice.VerdictWarning, name, "custodian",
 				"it is a member of the host's log, and has no custodian in this cluster: if it leads, nothing can be changed",
-				join)
+				joinAdvice)
 		}
 	}
 }

@@ -12,15 +12,17 @@ import (
 // have changed. A single command on one of them reconnects them.
 func (e *examination) findMoved() {
 	var names, addresses []string
-	for _, w := range e.isolatedNodes() {
-		if slices.ContainsFunc(e.probes, func(o *NodeProbe) bool {
-			return o.status != nil && areDisconnected(w.status, o.status)
-		}) {
-			names, addresses = append(names, w.status.Node.Name), append(addresses, w.status.Node.Address)
+	for _, probe := range e.isolatedNodes() {
+		isDisconnected := func(other *NodeProbe) bool {
+			return other.status != nil && areDisconnected(probe.status, other.status)
+		}
+		if slices.ContainsFunc(e.probes, isDisconnected) {
+			names = append(names, probe.status.Node.Name)
+			addresses = append(addresses, probe.status.Node.Address)
 		}
 	}
 	if len(names) > 1 {
-		e.report(localdevice.VerdictBroken, "", "address",
+		e.report(localdevice.VerdictBroken, noNode, "address",
 			strings.Join(names, ", ")+" run, but look for each other at old addresses",
 			"on "+names[0]+": "+atSocket+"cluster reconnect "+strings.Join(addresses[1:], " "))
 	}
@@ -36,10 +38,11 @@ func (e *examination) findIsolated() {
 	}
 }
 
-// isolatedNodes returns the nodes that have no quorum and cannot reach some members at their known addresses.
+// isolatedNodes returns one probe for each node that has no quorum and cannot reach some members at their known
+// addresses. A node lists the IDs of those members in Node.Silent, but only while it has no quorum.
 func (e *examination) isolatedNodes() []*NodeProbe {
-	return slices.DeleteFunc(slices.Clone(e.probes), func(w *NodeProbe) bool {
-		return w.status == nil || len(w.status.Node.Silent) == 0 || !isFirstProbe(e.probes, w)
+	return slices.DeleteFunc(slices.Clone(e.probes), func(probe *NodeProbe) bool {
+		return probe.status == nil || len(probe.status.Node.Silent) == 0 || !isFirstProbe(e.probes, probe)
 	})
 }
 

@@ -13,6 +13,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// These checks of nodectl cluster diagnose cover the quorum, the network and the state of each node.
+//
+// A probe is the result of querying one address. It holds the node's status or, if the caller may not read that, only
+// its health. e.bestStatus is the most reliable of the statuses, or nil if there is none. An outsider is a node that is
+// in another cluster or in none. A sealed node is waiting for its seal secret, which decrypts its files, or for a PIN.
+
 const (
 	quorumRepairPage = "docs/repair/repair-quorum.md"
 	// atSocket is the prefix of commands that must be run on a node's own machine.
@@ -24,16 +30,16 @@ func (e *examination) findMissingStatus() {
 	onItsMachine := "on a node's own machine, " + atSocket + "cluster diagnose"
 	switch {
 	case e.best == nil && len(e.probes) == 0: // every node is an outsider, which findNonMembers reports
-		if !slices.ContainsFunc(e.outsiders, func(w *NodeProbe) bool { return w.status.Cluster.ID == "" }) {
-			e.report(localdevice.VerdictBroken, "", "cluster", "no member of this cluster answers",
+		if !slices.ContainsFunc(e.outsiders, func(probe *NodeProbe) bool { return probe.status.Cluster.ID == "" }) {
+			e.report(localdevice.VerdictBroken, noNode, "cluster", "no member of this cluster answers",
 				"check the cluster file and the addresses")
 		}
-	case e.best == nil && slices.ContainsFunc(e.probes, func(w *NodeProbe) bool { return w.health != nil }):
-		e.report(localdevice.VerdictBroken, "", "key",
+	case e.best == nil && slices.ContainsFunc(e.probes, func(probe *NodeProbe) bool { return probe.health != nil }):
+		e.report(localdevice.VerdictBroken, noNode, "key",
 			fmt.Sprintf("no node tells this caller more than its health, of %d that were asked", len(e.probes)),
 			"give an operator's or auditor's key with NODECTL_KEY; or, "+onItsMachine)
 	case e.best == nil:
-		e.report(localdevice.VerdictBroken, "", "quorum",
+		e.report(localdevice.VerdictBroken, noNode, "quorum",
 			fmt.Sprintf("no node tells its status, of %d that were asked", len(e.probes)),
 			"see below what each lacks; "+onItsMachine)
 	case len(e.best.Members) == 0 && e.best.Node.State != api.StateSealed:
@@ -52,48 +58,49 @@ func (e *examination) findQuorum() {
 
 	voters, active := 0, 0
 	for i := range e.members {
-		if p := &e.members[i]; p.Suffrage == "voter" {
+		if member := &e.members[i]; member.Suffrage == "voter" {
 			voters++
-			if p.participates() {
+			if member.participates() {
 				active++
 			}
 		}
 	}
 	missing := e.names(func(p *memberInfo) bool { return p.Suffrage == "voter" && !p.participates() })
 	// These voters cannot be reached, but may still be running behind a network partition.
-	unknown := e.names(func(p *memberInfo) bool {
-		return p.Suffrage == "voter" && p.probe == nil && !p.participates() && !p.isDown()
+	unknown := e.names(func(member *memberInfo) bool {
+		return member.Suffrage == "voter" && member.probe == nil && !member.participates() && !member.isDown()
 	})
 	need := voters/2 + 1
 	quorumLost := active < need && len(unknown) == 0 // certain, even if a node has not noticed it yet
+	quorumClaimed := e.best.Quorum ||
+		slices.ContainsFunc(e.probes, func(probe *NodeProbe) bool { return probe.health != nil && probe.health.Quorum })
 
 	switch {
 	case voters == 0: // a sealed node does not know the voters
-	case !quorumLost && (e.best.Quorum ||
-		slices.ContainsFunc(e.probes, func(w *NodeProbe) bool { return w.health != nil && w.health.Quorum })):
+	case quorumClaimed && !quorumLost:
 		for i := range e.members {
-			if p := &e.members[i]; p.hasStatus() && !p.probe.status.Quorum {
-				e.report(localdevice.VerdictBroken, p.Name, "quorum",
-					"it hears from no majority"+forDuration(p.probe.status.StateAgeSeconds)+
+			if member := &e.members[i]; member.hasStatus() && !member.probe.status.Quorum {
+				e.report(localdevice.VerdictBroken, member.Name, "quorum",
+					"it hears from no majority"+forDuration(member.probe.status.StateAgeSeconds)+
 						", and others do: it refuses changes",
 					"see what cuts it off from the others")
 			}
 		}
 	case active < need && len(unknown) >= need:
-		e.report(localdevice.VerdictBroken, "", "quorum",
+		e.report(localdevice.VerdictBroken, noNode, "quorum",
 			fmt.Sprintf(
 				"none is seen from here: %d of %d voters take part, and %s, which do not answer here, may have one",
 				active, voters, strings.Join(unknown, ", ")),
 			"first ask from a machine that reaches them: if they have a quorum, there is nothing to recover")
 	case active < need:
-		e.report(localdevice.VerdictBroken, "", "quorum",
+		e.report(localdevice.VerdictBroken, noNode, "quorum",
 			fmt.Sprintf("none: %d of %d voters take part, and %d are needed. %d more must come back, of: %s",
 				active, voters, need, need-active, strings.Join(missing, ", ")),
 			"bring them back, as described for each below. Only if somebody has made sure at their machines that they can never come back: "+
 				quorumRepairPage)
-	case e.leaderHasNoCustodian(): // findHostLog has reported it
+	case e.leaderHasNoCustodian(): // the host program's leader has no working embedded node; see findHostLog
 	default:
-		e.report(localdevice.VerdictBroken, "", "quorum",
+		e.report(localdevice.VerdictBroken, noNode, "quorum",
 			fmt.Sprintf("none, although %d of %d voters run and %d are enough", active, voters, need),
 			"see below whether they reach each other and can write. After a start they take some seconds: look again")
 	}
@@ -101,15 +108,15 @@ func (e *examination) findQuorum() {
 
 // findHighLatency relays the nodes' warnings that round trips to other members are too slow for their timeouts.
 func (e *examination) findHighLatency() {
-	for _, w := range e.probes {
-		if w.status == nil || !isFirstProbe(e.probes, w) {
+	for _, probe := range e.probes {
+		if probe.status == nil || !isFirstProbe(e.probes, probe) {
 			continue
 		}
-		v := localdevice.VerdictWarning
-		if !w.status.Quorum {
-			v = localdevice.VerdictBroken
+		verdict := localdevice.VerdictWarning
+		if !probe.status.Quorum {
+			verdict = localdevice.VerdictBroken
 		}
-		e.relayWarnings(w.status, w.Name, map[api.Topic]localdevice.Verdict{api.TopicDistance: v})
+		e.relayWarnings(probe.status, probe.Name, map[api.Topic]localdevice.Verdict{api.TopicDistance: verdict})
 	}
 }
 
@@ -124,9 +131,12 @@ func forDuration(seconds float64) string {
 // brokenLink records that the member named from cannot reach the member named to.
 type brokenLink struct{ from, to string }
 
+func bySource(link brokenLink) (end, other string) { return link.from, link.to }
+func byTarget(link brokenLink) (end, other string) { return link.to, link.from }
+
 // findPartitions reports members that respond to nodectl but cannot reach each other, in one direction or both.
 func (e *examination) findPartitions() {
-	both, oneWay := map[brokenLink]bool{}, map[brokenLink]bool{}
+	twoWay, oneWay := map[brokenLink]bool{}, map[brokenLink]bool{}
 	for i := range e.members {
 		to := &e.members[i]
 		if !to.hasStatus() {
@@ -136,43 +146,48 @@ func (e *examination) findPartitions() {
 			switch from := e.member(name); {
 			case to.usesOldAddressOf(from) || from.usesOldAddressOf(to): // findMoved and findIsolated report these
 			case slices.Contains(from.notReachedBy, to.Name):
-				both[brokenLink{name, to.Name}] = true
+				twoWay[brokenLink{name, to.Name}] = true
 			case slices.Contains(from.reachedBy, to.Name): // a node without a state reports no reachability
 				oneWay[brokenLink{name, to.Name}] = true
 			}
 		}
 	}
+	e.reportBrokenLinks(twoWay, oneWay)
+}
 
-	// Group the links by the member that they affect most, so that one isolated member yields one finding.
+// reportBrokenLinks reports the links that are broken in both directions, and then those that are broken in one. It
+// repeatedly reports the member with the most broken links and deletes those links from their set, so that one
+// isolated member yields one finding.
+func (e *examination) reportBrokenLinks(twoWay, oneWay map[brokenLink]bool) {
 	const hint = "check the network between their machines: routes, firewalls, and whether the others can reach the address that %s advertises"
-	for len(both) > 0 {
-		name, others := mostAffected(both, func(c brokenLink) (string, string) { return c.from, c.to })
+	for len(twoWay) > 0 {
+		name, others := mostAffected(twoWay, bySource)
 		for _, other := range others {
-			delete(both, brokenLink{name, other})
-			delete(both, brokenLink{other, name})
+			delete(twoWay, brokenLink{name, other})
+			delete(twoWay, brokenLink{other, name})
 		}
 		e.report(localdevice.VerdictBroken, name, "network",
 			fmt.Sprintf("it and %s do not reach each other, but all of them answer here", strings.Join(others, ", ")),
 			fmt.Sprintf(hint, name))
 	}
 	for len(oneWay) > 0 {
-		name, others := mostAffected(oneWay, func(c brokenLink) (string, string) { return c.to, c.from })
-		from, fromOthers := mostAffected(oneWay, func(c brokenLink) (string, string) { return c.from, c.to })
-		if len(fromOthers) > len(others) {
-			for _, other := range fromOthers {
-				delete(oneWay, brokenLink{from, other})
+		target, blockedSources := mostAffected(oneWay, byTarget)
+		source, blockedTargets := mostAffected(oneWay, bySource)
+		if len(blockedTargets) > len(blockedSources) {
+			for _, other := range blockedTargets {
+				delete(oneWay, brokenLink{source, other})
 			}
-			e.report(localdevice.VerdictBroken, from, "network",
+			e.report(localdevice.VerdictBroken, source, "network",
 				fmt.Sprintf("it does not reach %s, but they reach it: one direction is cut",
-					strings.Join(fromOthers, ", ")), fmt.Sprintf(hint, fromOthers[0]))
+					strings.Join(blockedTargets, ", ")), fmt.Sprintf(hint, blockedTargets[0]))
 			continue
 		}
-		for _, other := range others {
-			delete(oneWay, brokenLink{other, name})
+		for _, other := range blockedSources {
+			delete(oneWay, brokenLink{other, target})
 		}
-		e.report(localdevice.VerdictBroken, name, "network",
-			fmt.Sprintf("it reaches %s, but they do not reach it: one direction is cut", strings.Join(others, ", ")),
-			fmt.Sprintf(hint, name))
+		e.report(localdevice.VerdictBroken, target, "network",
+			fmt.Sprintf("it reaches %s, but they do not reach it: one direction is cut",
+				strings.Join(blockedSources, ", ")), fmt.Sprintf(hint, target))
 	}
 }
 
@@ -181,20 +196,20 @@ func (p *memberInfo) usesOldAddressOf(other *memberInfo) bool {
 	if !p.hasStatus() || !other.hasStatus() || !slices.Contains(p.probe.status.Node.Silent, other.ID) {
 		return false
 	}
-	now := other.probe.status.Node.Address
-	return now != "" && slices.ContainsFunc(p.probe.status.Members,
-		func(m api.Member) bool { return m.ID == other.ID && m.Address != now })
+	current := other.probe.status.Node.Address
+	return current != "" && slices.ContainsFunc(p.probe.status.Members,
+		func(m api.Member) bool { return m.ID == other.ID && m.Address != current })
 }
 
-// mostAffected returns the member that ends selects for the most links, and the sorted members at the other ends of
-// those links. A tie goes to the name that sorts first.
+// mostAffected groups the links by one end: ends is either bySource or byTarget. It returns the member with the largest
+// group, and the sorted members at the other ends of that group's links. A tie goes to the name that sorts first.
 func mostAffected(links map[brokenLink]bool, ends func(brokenLink) (end, other string)) (name string, others []string) {
-	by := map[string][]string{}
-	for c := range links {
-		end, other := ends(c)
-		by[end] = append(by[end], other)
+	groups := map[string][]string{}
+	for link := range links {
+		end, other := ends(link)
+		groups[end] = append(groups[end], other)
 	}
-	for end, list := range by {
+	for end, list := range groups {
 		if len(list) > len(others) || (len(list) == len(others) && end < name) {
 			name, others = end, list
 		}
@@ -216,22 +231,22 @@ func (e *examination) member(name string) *memberInfo {
 // findSealed reports nodes that are missing their seal secret, whether or not they are members. Such a node does not
 // know its ID. A node that is missing only a PIN does know its ID, and findDevices reports it.
 func (e *examination) findSealed() {
-	for _, w := range e.probes {
-		if w.status != nil && w.status.Node.State == api.StateSealed && w.status.Node.ID == "" &&
-			isFirstProbe(e.probes, w) {
-			e.report(localdevice.VerdictBroken, w.Name, "sealed",
-				cli.FormatNodeState(w.status.Node.State, w.status.Node.Missing),
+	for _, probe := range e.probes {
+		needsSealSecret := probe.status != nil && probe.status.Node.State == api.StateSealed && probe.status.Node.ID == ""
+		if needsSealSecret && isFirstProbe(e.probes, probe) {
+			e.report(localdevice.VerdictBroken, probe.Name, "sealed",
+				cli.FormatNodeState(probe.status.Node.State, probe.status.Node.Missing),
 				"what it says; or, on that node: "+atSocket+"device enter seal")
 		}
 	}
 }
 
-// isFirstProbe reports whether w holds the first status from its node, which may have been probed at several
-// addresses. w.status must not be nil.
-func isFirstProbe(probes []*NodeProbe, w *NodeProbe) bool {
+// isFirstProbe reports whether probe holds the first status from its node, which may have been probed at several
+// addresses. probe.status must not be nil.
+func isFirstProbe(probes []*NodeProbe, probe *NodeProbe) bool {
 	for _, other := range probes {
-		if other.status != nil && other.Name == w.Name && other.status.Node.ID == w.status.Node.ID {
-			return other == w
+		if other.status != nil && other.Name == probe.Name && other.status.Node.ID == probe.status.Node.ID {
+			return other == probe
 		}
 	}
 	return true
@@ -240,12 +255,13 @@ func isFirstProbe(probes []*NodeProbe, w *NodeProbe) bool {
 // findUnready reports members that cannot use keys for a reason that no earlier finding explains.
 func (e *examination) findUnready() {
 	for i := range e.members {
-		p := &e.members[i]
-		if !p.hasStatus() || p.probe.status.Node.State == api.StateOpen || e.isExplained(p.Name) || p.isRestored() {
+		member := &e.members[i]
+		unready := member.hasStatus() && member.probe.status.Node.State != api.StateOpen
+		if !unready || e.isExplained(member.Name) || member.isRestored() {
 			continue
 		}
-		e.report(localdevice.VerdictBroken, p.Name, "node",
-			cli.FormatNodeState(p.probe.status.Node.State, p.probe.status.Node.Missing),
+		e.report(localdevice.VerdictBroken, member.Name, "node",
+			cli.FormatNodeState(member.probe.status.Node.State, member.probe.status.Node.Missing),
 			"what it says; its log has more: journalctl -u keycustodian")
 	}
 }
@@ -264,10 +280,11 @@ func (e *examination) findLagging() {
 		return
 	}
 	for i := range e.members {
-		if p := &e.members[i]; p.hasStatus() && p.probe.lag > 0 && p.probe.status.Node.State == api.StateOpen {
-			e.report(localdevice.VerdictWarning, p.Name, "log",
+		member := &e.members[i]
+		if member.hasStatus() && member.probe.lag > 0 && member.probe.status.Node.State == api.StateOpen {
+			e.report(localdevice.VerdictWarning, member.Name, "log",
 				fmt.Sprintf("it lags by %s, and did not catch up in %s",
-					words.Count(p.probe.lag, "entry", "entries"), words.Duration(catchUpTimeout)),
+					words.Count(member.probe.lag, "entry", "entries"), words.Duration(catchUpTimeout)),
 				"see what slows it: its disk, its processor, the network")
 		}
 	}
@@ -278,15 +295,15 @@ func (e *examination) findLagging() {
 func (e *examination) findDiverged() {
 	states := map[uint64]map[string][]string{} // names, by log index and digest
 	for i := range e.members {
-		p := &e.members[i]
-		if !p.hasStatus() || p.probe.status.Node.Digest == "" {
+		member := &e.members[i]
+		if !member.hasStatus() || member.probe.status.Node.Digest == "" {
 			continue
 		}
-		at := p.probe.status.Node.Applied
-		if states[at] == nil {
-			states[at] = map[string][]string{}
+		index, digest := member.probe.status.Node.Applied, member.probe.status.Node.Digest
+		if states[index] == nil {
+			states[index] = map[string][]string{}
 		}
-		states[at][p.probe.status.Node.Digest] = append(states[at][p.probe.status.Node.Digest], p.Name)
+		states[index][digest] = append(states[index][digest], member.Name)
 	}
 
 	for _, index := range slices.Sorted(maps.Keys(states)) {
@@ -300,7 +317,7 @@ func (e *examination) findDiverged() {
 		}
 		slices.Sort(rest)
 		if majority == nil && len(states[index]) > 1 {
-			e.report(localdevice.VerdictBroken, "", "state",
+			e.report(localdevice.VerdictBroken, noNode, "state",
 				fmt.Sprintf("the states of %s after entry %d differ, and no majority shows which is right",
 					strings.Join(rest, ", "), index),
 				"remove none of them, and keep their data folders: bring the other members back, and look again")

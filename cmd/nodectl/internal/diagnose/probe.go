@@ -41,7 +41,8 @@ var errOversizedStatus = errors.New("its status is that of no cluster")
 // errImpostor means that a node claims to be a member whose key it does not have.
 var errImpostor = errors.New("it has not the key of the member that it says it is")
 
-// NodeProbe is the result of querying a node at one address.
+// NodeProbe is the result of querying a node at one address. A node's status is its full view of the cluster, and
+// requires an authorised key or a Unix socket. Its health is a short summary that any caller may read.
 type NodeProbe struct {
 	api.Endpoint // ID, name and fingerprint are empty if only the address is known
 	status       *api.Status
@@ -53,25 +54,27 @@ type NodeProbe struct {
 	lag          uint64      // number of entries that the node was still missing after catchUpTimeout
 }
 
-// matches reports whether the probed node is the member m. A node without its seal secret does not know its ID, so
-// it is matched by name.
-func (w *NodeProbe) matches(m api.Member) bool {
-	if w.status != nil && w.status.Node.ID == "" && w.ID == "" {
-		return w.status.Node.Name == m.Name
+func (probe *NodeProbe) responded() bool { return probe.status != nil || probe.health != nil }
+
+// matches reports whether the probed node is the member m. A node that is still waiting for the seal secret, which
+// decrypts its files, does not know its ID, so it is matched by name.
+func (probe *NodeProbe) matches(m api.Member) bool {
+	if probe.status != nil && probe.status.Node.ID == "" && probe.ID == "" {
+		return probe.status.Node.Name == m.Name
 	}
-	return w.ID == m.ID
+	return probe.ID == m.ID
 }
 
 // isOutside reports whether the node's status shows that it is not in the given cluster. A sealed node that does
 // not know its cluster counts as inside.
-func (w *NodeProbe) isOutside(cluster string) bool {
-	if w.status == nil {
+func (probe *NodeProbe) isOutside(cluster string) bool {
+	if probe.status == nil {
 		return false
 	}
-	if w.status.Cluster.ID == "" {
-		return w.status.Node.State != api.StateSealed
+	if probe.status.Cluster.ID == "" {
+		return probe.status.Node.State != api.StateSealed
 	}
-	return w.status.Cluster.ID != cluster
+	return probe.status.Cluster.ID != cluster
 }
 
 // prober discovers and queries the nodes for one diagnosis.
@@ -87,7 +90,7 @@ type prober struct {
 // newProber collects the seed addresses and loads the caller's key. If one of the addresses is a Unix socket, the
 // cluster file and the key need not exist.
 func newProber(ctx context.Context, a *cli.App, loadKey func(context.Context) (crypto.Signer, error)) (*prober, error) {
-	r := &prober{probed: map[string]bool{}}
+	p := &prober{probed: map[string]bool{}}
 	if text := a.FlagOrEnv(a.Addr, "NODECTL_ADDR", ""); text != "" {
 		for address := range strings.SplitSeq(text, ",") {
 			// The client only validates the address, so a placeholder fingerprint is enough.
@@ -97,17 +100,17 @@ func newProber(ctx context.Context, a *cli.App, loadKey func(context.Context) (c
 				return nil, cli.WithHint("addresses are host:port or unix:/path, with commas between them",
 					&cli.UsageError{Cause: err})
 			}
-			r.seeds = append(r.seeds, api.Endpoint{Address: address})
+			p.seeds = append(p.seeds, api.Endpoint{Address: address})
 		}
 	}
 
-	local := slices.ContainsFunc(r.seeds, func(m api.Endpoint) bool { return strings.HasPrefix(m.Address, "unix:") })
+	local := slices.ContainsFunc(p.seeds, func(m api.Endpoint) bool { return strings.HasPrefix(m.Address, "unix:") })
 	file, err := a.ReadClusterFile(ctx)
 	switch {
 	case err == nil:
-		r.cluster, r.pins = file.Cluster.ID, file.Fingerprints()
+		p.cluster, p.pins = file.Cluster.ID, file.Fingerprints()
 		// For an address in both places, prefer the cluster file's entry, which identifies the member.
-		r.seeds = append(slices.DeleteFunc(r.seeds, func(given api.Endpoint) bool {
+		p.seeds = append(slices.DeleteFunc(p.seeds, func(given api.Endpoint) bool {
 			return slices.ContainsFunc(file.Cluster.Members,
 				func(m api.Endpoint) bool { return m.Address == given.Address })
 		}), file.Cluster.Members...)
@@ -118,49 +121,51 @@ func newProber(ctx context.Context, a *cli.App, loadKey func(context.Context) (c
 			"give the cluster file with NODECTL_CLUSTER or --cluster, or a node's socket with --addr", err)
 	}
 
-	if r.signer, err = loadKey(ctx); err != nil && !(local && errors.Is(err, fs.ErrNotExist)) {
+	p.signer, err = loadKey(ctx)
+	runWithoutKey := local && errors.Is(err, fs.ErrNotExist)
+	if err != nil && !runWithoutKey {
 		return nil, err
 	}
-	return r, nil
+	return p, nil
 }
 
 // probeAll probes the seeds concurrently, then the members listed in the responses, and finally measures the lag.
-func (r *prober) probeAll(ctx context.Context) {
-	next := r.seeds
+func (p *prober) probeAll(ctx context.Context) {
+	next := p.seeds
 	for range 1 + discoveryRounds {
 		var wg sync.WaitGroup
 		for _, m := range next {
-			if r.probed[m.Address] {
+			if p.probed[m.Address] {
 				continue
 			}
-			r.probed[m.Address] = true
-			w := &NodeProbe{Endpoint: m}
-			r.probes = append(r.probes, w)
-			wg.Go(func() { r.probe(ctx, w) })
+			p.probed[m.Address] = true
+			probe := &NodeProbe{Endpoint: m}
+			p.probes = append(p.probes, probe)
+			wg.Go(func() { p.probe(ctx, probe) })
 		}
 		wg.Wait()
-		next = r.discoverMembers()
+		next = p.discoverMembers()
 	}
-	r.measureLag(ctx)
+	p.measureLag(ctx)
 }
 
 // discoverMembers returns the members that a response lists and that have not been probed yet, and adds their
-// fingerprints to r.pins. Trusting those keys is safe, because nothing is signed on the basis of the responses.
-func (r *prober) discoverMembers() []api.Endpoint {
+// fingerprints to p.pins. Trusting those keys is safe, because nothing is signed on the basis of the responses.
+func (p *prober) discoverMembers() []api.Endpoint {
 	var next []api.Endpoint
-	for _, w := range r.probes {
-		if w.status == nil || (r.cluster != "" && w.isOutside(r.cluster)) {
+	for _, probe := range p.probes {
+		if probe.status == nil || (p.cluster != "" && probe.isOutside(p.cluster)) {
 			continue
 		}
-		for _, m := range w.status.Cluster.Members {
-			responded := slices.ContainsFunc(r.probes,
+		for _, m := range probe.status.Cluster.Members {
+			responded := slices.ContainsFunc(p.probes,
 				func(o *NodeProbe) bool { return o.ID == m.ID && o.status != nil })
 			_, parseErr := client.ParseFingerprint(m.Fingerprint)
-			if responded || r.probed[m.Address] || parseErr != nil {
+			if responded || p.probed[m.Address] || parseErr != nil {
 				continue
 			}
-			if !slices.Contains(next, m) && len(r.probes)+len(next) < len(r.seeds)+maxMembers {
-				r.pins = append(r.pins, m.Fingerprint)
+			if !slices.Contains(next, m) && len(p.probes)+len(next) < len(p.seeds)+maxMembers {
+				p.pins = append(p.pins, m.Fingerprint)
 				next = append(next, m)
 			}
 		}
@@ -168,74 +173,82 @@ func (r *prober) discoverMembers() []api.Endpoint {
 	return next
 }
 
-// probe requests a node's status and device details, and stores the outcome in w.
-func (r *prober) probe(parent context.Context, w *NodeProbe) {
+// probe requests a node's status and device details, and stores the outcome in probe.
+func (p *prober) probe(parent context.Context, probe *NodeProbe) {
 	// The timeout pauses while a key in ssh-agent waits for the user's touch.
 	ctx, cancel := approvalwait.WithTimeout(parent, probeTimeout)
 	defer cancel()
-	socket := strings.HasPrefix(w.Address, "unix:")
-	c, err := client.New(client.Config{Addresses: []string{w.Address}, Members: r.pins, Key: r.signer})
+	socket := strings.HasPrefix(probe.Address, "unix:")
+	c, err := client.New(client.Config{Addresses: []string{probe.Address}, Members: p.pins, Key: p.signer})
 	if err != nil {
-		w.Err = err
+		probe.Err = err
 		return
 	}
 	defer c.Close()
 
-	if r.signer != nil || socket {
-		var device sync.WaitGroup
-		var details api.DeviceDetails
-		var deviceErr error
-		device.Go(func() { _, deviceErr = c.Do(ctx, api.DeviceInfo, api.DeviceQuery{}, &details) })
-		var status api.Status
-		if _, w.Err = c.Do(ctx, api.ClusterStatus, nil, &status); w.Err == nil {
-			w.Err = r.verifyAndStoreStatus(ctx, w, &status)
-		} else {
-			cancelUnlessAPIError(w.Err, cancel)
-		}
-		device.Wait()
-		if deviceErr == nil && w.status != nil {
-			w.device = &details
-		}
+	if p.signer != nil || socket {
+		p.fetchStatusAndDevice(ctx, cancel, c, probe)
 	}
 
 	// Fall back to the health, which needs no key, if the status was refused or not requested.
-	var apiErr *api.Error
-	if w.status == nil && (w.Err == nil || errors.As(w.Err, &apiErr)) {
+	if probe.status == nil && (probe.Err == nil || isAPIError(probe.Err)) {
 		var health api.Health
 		if _, err := c.Do(ctx, api.HealthState, nil, &health); err == nil {
-			w.health = &health
-		} else if w.Err == nil {
-			w.Err = err
+			probe.health = &health
+		} else if probe.Err == nil {
+			probe.Err = err
 		}
 	}
 
-	if w.interrupted = w.status == nil && w.health == nil && parent.Err() != nil; w.interrupted {
-		return
-	}
-	if w.status == nil && w.health == nil && !socket {
-		w.Connects = canConnect(w.Address)
+	probe.interrupted = !probe.responded() && parent.Err() != nil
+	if !probe.responded() && !probe.interrupted && !socket {
+		probe.Connects = canConnect(probe.Address)
 	}
 }
 
-// verifyAndStoreStatus stores status in w, unless it is oversized or may come from an impostor.
+// fetchStatusAndDevice requests the status and the device details concurrently, and stores the outcome in probe.
+// If the node does not respond to the status request, it calls cancel, which must cancel ctx, to end the other request.
+func (p *prober) fetchStatusAndDevice(ctx context.Context, cancel func(), c *client.Client, probe *NodeProbe) {
+	var deviceRequest sync.WaitGroup
+	var details api.DeviceDetails
+	var deviceErr error
+	deviceRequest.Go(func() { _, deviceErr = c.Do(ctx, api.DeviceInfo, api.DeviceQuery{}, &details) })
+
+	var status api.Status
+	_, probe.Err = c.Do(ctx, api.ClusterStatus, nil, &status)
+	if probe.Err == nil {
+		probe.Err = p.verifyAndStoreStatus(ctx, probe, &status)
+	} else if !isAPIError(probe.Err) {
+		cancel()
+	}
+
+	deviceRequest.Wait()
+	if deviceErr == nil && probe.status != nil {
+		probe.device = &details
+	}
+}
+
+// verifyAndStoreStatus stores status in probe, unless it is oversized or may come from an impostor.
 //
 // The probe's connection accepts any member's key, so a malicious member could put the blame on another by using
 // that member's ID. If the status arrived over TCP and claims to be from a member in the cluster file, the function
 // therefore opens a second connection that accepts only that member's key.
-func (r *prober) verifyAndStoreStatus(ctx context.Context, w *NodeProbe, status *api.Status) error {
+func (p *prober) verifyAndStoreStatus(ctx context.Context, probe *NodeProbe, status *api.Status) error {
 	if max(len(status.Members), len(status.Cluster.Members), len(status.Devices), len(status.Ceremonies)) > maxMembers {
 		return errOversizedStatus
 	}
-	status.Warnings, status.Topics = status.Warnings[:min(len(status.Warnings), maxWarnings)],
-		status.Topics[:min(len(status.Topics), maxWarnings)]
+	status.Warnings = status.Warnings[:min(len(status.Warnings), maxWarnings)]
+	status.Topics = status.Topics[:min(len(status.Topics), maxWarnings)]
 
-		// A node without its seal secret has no ID, and responds only on its Unix socket.
-	id := cmp.Or(status.Node.ID, w.ID)
-	at := slices.IndexFunc(r.seeds, func(m api.Endpoint) bool {
+	// Find the cluster file's entry for the member that the node claims to be. Seeds from --addr have no ID. A node
+	// without its seal secret has no ID either, and responds only on its Unix socket.
+	id := cmp.Or(status.Node.ID, probe.ID)
+	at := slices.IndexFunc(p.seeds, func(m api.Endpoint) bool {
 		return m.ID != "" && (m.ID == id || (id == "" && m.Name == status.Node.Name))
 	})
-	if at >= 0 && !strings.HasPrefix(w.Address, "unix:") {
-		c, err := client.New(client.Config{Addresses: []string{w.Address}, Members: []string{r.seeds[at].Fingerprint}})
+	if at >= 0 && !strings.HasPrefix(probe.Address, "unix:") {
+		claimed := p.seeds[at]
+		c, err := client.New(client.Config{Addresses: []string{probe.Address}, Members: []string{claimed.Fingerprint}})
 		if err != nil {
 			return err
 		}
@@ -249,39 +262,34 @@ func (r *prober) verifyAndStoreStatus(ctx context.Context, w *NodeProbe, status 
 		if err != nil && !errors.As(err, &apiErr) { // only a response proves that the node has the key
 			return err
 		}
-		status.Node.Name = r.seeds[at].Name
+		status.Node.Name = claimed.Name
 	}
-	w.status, w.ID, w.Name = status, id, status.Node.Name
+	probe.status, probe.ID, probe.Name = status, id, status.Node.Name
 	return nil
 }
 
-// cancelUnlessAPIError cancels the concurrent device request, unless err shows that the node is responding.
-func cancelUnlessAPIError(err error, cancel func()) {
-	var apiErr *api.Error
-	if !errors.As(err, &apiErr) {
-		cancel()
-	}
-}
+// isAPIError reports whether err is an error response, which shows that the node is responding.
+func isAPIError(err error) bool { return errors.As(err, new(*api.Error)) }
 
 // measureLag polls the nodes that have a quorum but had applied fewer entries than another such node. The probes ran
 // at slightly different times, so a node counts as lagging only if it does not catch up within catchUpTimeout.
-func (r *prober) measureLag(ctx context.Context) {
+func (p *prober) measureLag(ctx context.Context) {
 	goals := map[string]uint64{} // the highest applied index for each cluster ID
-	for _, w := range r.probes {
-		if w.status != nil && w.status.Quorum {
-			goals[w.status.Cluster.ID] = max(goals[w.status.Cluster.ID], w.status.Node.Applied)
+	for _, probe := range p.probes {
+		if probe.status != nil && probe.status.Quorum {
+			goals[probe.status.Cluster.ID] = max(goals[probe.status.Cluster.ID], probe.status.Node.Applied)
 		}
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 	defer cancel()
 	var wg sync.WaitGroup
-	for _, w := range r.probes {
-		if w.status == nil || !w.status.Quorum {
+	for _, probe := range p.probes {
+		if probe.status == nil || !probe.status.Quorum {
 			continue
 		}
-		if goal := goals[w.status.Cluster.ID]; w.status.Node.Applied < goal {
-			wg.Go(func() { w.lag = r.awaitCatchUp(ctx, w, goal) })
+		if goal := goals[probe.status.Cluster.ID]; probe.status.Node.Applied < goal {
+			wg.Go(func() { probe.lag = p.awaitCatchUp(ctx, probe, goal) })
 		}
 	}
 	wg.Wait()
@@ -289,13 +297,13 @@ func (r *prober) measureLag(ctx context.Context) {
 
 // awaitCatchUp polls a node until its applied index reaches goal or ctx is done. It returns the number of entries
 // that are still missing.
-func (r *prober) awaitCatchUp(ctx context.Context, w *NodeProbe, goal uint64) uint64 {
-	c, err := client.New(client.Config{Addresses: []string{w.Address}, Members: r.pins, Key: r.signer})
+func (p *prober) awaitCatchUp(ctx context.Context, probe *NodeProbe, goal uint64) uint64 {
+	c, err := client.New(client.Config{Addresses: []string{probe.Address}, Members: p.pins, Key: p.signer})
 	if err != nil {
 		return 0
 	}
 	defer c.Close()
-	for last := w.status.Node.Applied; ; {
+	for last := probe.status.Node.Applied; ; {
 		var status api.Status
 		if _, err := c.Do(ctx, api.ClusterStatus, nil, &status); err == nil {
 			last = status.Node.Applied
@@ -303,17 +311,17 @@ func (r *prober) awaitCatchUp(ctx context.Context, w *NodeProbe, goal uint64) ui
 		if last >= goal {
 			return 0
 		}
-		if retry.Sleep(ctx, 200*time.Millisecond) != nil {
+		if err := retry.Sleep(ctx, 200*time.Millisecond); err != nil {
 			return goal - last
 		}
 	}
 }
 
 // sshAgentErr returns the first probe error that ssh-agent caused, or nil. Such an error is not the node's fault.
-func (r *prober) sshAgentErr() error {
-	for _, w := range r.probes {
-		if errors.As(w.Err, new(*client.SSHAgentError)) {
-			return w.Err
+func (p *prober) sshAgentErr() error {
+	for _, probe := range p.probes {
+		if errors.As(probe.Err, new(*client.SSHAgentError)) {
+			return probe.Err
 		}
 	}
 	return nil

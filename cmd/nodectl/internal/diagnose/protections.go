@@ -6,17 +6,19 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// findProtections reports the protections (the status's safety checklist) that are bad or unknown. It skips the row
-// on tolerated failures, which findQuorum and findShareShortage cover. Those checks also explain why nothing is known
-// without a quorum.
+// findProtections reports the protections that are bad or unknown. A protection is one row of the safety checklist in
+// a node's status.
+//
+// The row on tolerated failures is skipped, because findQuorum and findShareShortage cover it. Without a quorum nothing
+// is reported here, since those checks already explain why the protections are unknown.
 func (e *examination) findProtections() {
 	if e.best == nil || !e.best.Quorum {
 		return
 	}
 	rows := e.best.Protections
-	for _, w := range e.probes {
-		if rows == nil && w.status != nil && w.status.Quorum { // e.best is from a release without protections
-			rows = w.status.Protections
+	for _, probe := range e.probes {
+		if rows == nil && probe.status != nil && probe.status.Quorum { // e.bestStatus is from a release without protections
+			rows = probe.status.Protections
 		}
 	}
 	const maxRows = 32 // a node's response must not bury the other findings
@@ -27,9 +29,9 @@ func (e *examination) findProtections() {
 			continue
 		case row.State != api.ProtectionBad:
 			verdict = localdevice.VerdictUnchecked
-		case row.Name == api.ProtectionKeyDevices:
+		case row.Name == api.ProtectionKeyDevices: // some key versions have no working device
 			verdict = localdevice.VerdictBroken
 		}
-		e.report(verdict, "", safety.ProtectionLabel(row.Name), row.Text, row.Remedy)
+		e.report(verdict, noNode, safety.ProtectionLabel(row.Name), row.Text, row.Remedy)
 	}
 }

@@ -5,24 +5,27 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// findSecondCluster reports members that a recovery declared lost and that still run. Either side is enough: a fenced
-// node reports itself, and a recovered node reports the lost members that it reaches. The result is true if one of the
-// examined nodes is fenced.
+// findSecondCluster reports members that a recovery declared lost and that still run, and so could form a second
+// cluster. It relays the warnings of both sides: a fenced node warns about itself (CauseFenced), and a recovered node
+// warns about the lost members that it reaches (CauseNotFenced, if they may still serve keys).
+//
+// The result is true if one of the examined nodes is fenced.
 func (e *examination) findSecondCluster() (fenced bool) {
-	for _, w := range e.probes {
-		if w.status == nil || len(w.status.Topics) != len(w.status.Warnings) || !isFirstProbe(e.probes, w) {
+	for _, probe := range e.probes {
+		// Topics holds the category of each warning. A node that was probed at several addresses is reported once.
+		if probe.status == nil || len(probe.status.Topics) != len(probe.status.Warnings) || !isFirstProbe(e.probes, probe) {
 			continue
 		}
-		for i, text := range w.status.Warnings {
-			if w.status.Topics[i] != api.TopicSecondCluster {
+		for i, text := range probe.status.Warnings {
+			if probe.status.Topics[i] != api.TopicSecondCluster {
 				continue
 			}
-			verdict, cause := localdevice.VerdictWarning, w.status.WarningCauses[text]
+			verdict, cause := localdevice.VerdictWarning, probe.status.WarningCauses[text]
 			if cause == api.CauseFenced || cause == api.CauseNotFenced {
 				verdict = localdevice.VerdictBroken
 			}
 			fenced = fenced || cause == api.CauseFenced
-			e.report(verdict, w.status.Node.Name, string(api.TopicSecondCluster), text, "")
+			e.report(verdict, probe.status.Node.Name, string(api.TopicSecondCluster), text, "")
 		}
 	}
 	return fenced

@@ -8,23 +8,26 @@ import (
 )
 
 // findSplitBrain looks for nodes that missed another node's recovery or restore, and so have a lower incarnation
-// number. It returns true if they have a quorum of their own. Nodes on a host log are ignored, because there a lower
-// incarnation only means that the node lags.
+// number. It returns true if they have a quorum of their own. Embedded nodes that use their host program's Raft log
+// are ignored, because there a lower incarnation only means that the node lags.
 func (e *examination) findSplitBrain() bool {
 	var newest, outdated *api.Status
 	var known []*api.Status
-	for _, w := range e.probes {
-		if st := w.status; st != nil && st.HostLog == nil && st.Cluster.Incarnation > 0 {
+	for _, probe := range e.probes {
+		if st := probe.status; st != nil && st.HostLog == nil && st.Cluster.Incarnation > 0 {
 			known = append(known, st)
 			if newest == nil || st.Cluster.Incarnation > newest.Cluster.Incarnation {
 				newest = st
 			}
 		}
 	}
+
+	// Select one outdated node, preferring one that has a quorum.
 	for _, st := range known {
 		// A node that follows the same leader is merely waiting for the snapshot.
-		follows := st.Leader != "" && st.Leader == newest.Leader
-		if st.Cluster.Incarnation < newest.Cluster.Incarnation && !follows && (outdated == nil || st.Quorum) {
+		sameLeader := st.Leader != "" && st.Leader == newest.Leader
+		missedRecovery := st.Cluster.Incarnation < newest.Cluster.Incarnation && !sameLeader
+		if missedRecovery && (outdated == nil || st.Quorum) {
 			outdated = st
 		}
 	}
@@ -35,11 +38,11 @@ func (e *examination) findSplitBrain() bool {
 	what := fmt.Sprintf("%s has the state of a recovery or restore, and %s has the former state",
 		newest.Node.Name, outdated.Node.Name)
 	if outdated.Quorum {
-		e.report(localdevice.VerdictBroken, "", "cluster",
+		e.report(localdevice.VerdictBroken, noNode, "cluster",
 			what+" with a quorum: there are two clusters, and each may lack the other's keys and revocations",
 			`wipe no device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`)
 	} else if !e.best.Quorum {
-		e.report(localdevice.VerdictBroken, "", "cluster", what,
+		e.report(localdevice.VerdictBroken, noNode, "cluster", what,
 			"a restore must be carried out on a majority of the voters, or given up: see step 5 of docs/repair/repair-logs.md")
 	}
 	return outdated.Quorum

@@ -20,12 +20,17 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// probeFailure explains why a node returned no status.
+// probeFailure explains why a probe, which queries a node at one address, obtained no status.
 type probeFailure struct {
-	Seen       string // the observed symptom
-	conclusion string // appended to Seen if no member reaches the node either; empty if the symptom is inconclusive
-	Fix        string
+	Seen string // the observed symptom
+	// conclusion is set if the symptom suggests that the node is stopped or hung. It is appended to Seen only if no
+	// member reaches the node either.
+	conclusion string
+	Fix        string // the advice for the user
 }
+
+// inconclusive returns a failure whose symptom does not show that the node is down.
+func inconclusive(symptom, fix string) probeFailure { return probeFailure{Seen: symptom, Fix: fix} }
 
 // Advice for an address at which the server presents an unknown key.
 const (
@@ -34,50 +39,49 @@ const (
 )
 
 // ExplainFailure explains why the probe obtained no status, and what to do about it.
-func (w *NodeProbe) ExplainFailure() probeFailure {
+func (probe *NodeProbe) ExplainFailure() probeFailure {
 	var pinErr *client.PinError
 	var apiErr *api.Error
 	var dnsErr *net.DNSError
 	var notTLSErr tls.RecordHeaderError
 	switch {
-	case errors.As(w.Err, &pinErr):
-		return probeFailure{"another key than the members' answers at " + w.Address, "",
-			ifRotated + "; " + elseOtherHost}
-	case errors.As(w.Err, &apiErr):
-		return probeFailure{fmt.Sprintf("%s answers with an error: %s", w.Address, api.Plain(apiErr.Message)), "",
-			apiErr.Hint}
-	case errors.As(w.Err, &dnsErr):
-		return probeFailure{fmt.Sprintf("the name %s has no address here", dnsErr.Name), "",
-			"check its spelling and the DNS, or give its address with --addr"}
-	case errors.Is(w.Err, errImpostor):
-		return probeFailure{"a member at " + w.Address + " claims to be another one, but does not have its key", "",
-			"treat that machine as compromised, unless keys were rotated: nodectl cluster refresh"}
-	case errors.Is(w.Err, errOversizedStatus):
-		return probeFailure{"the node at " + w.Address +
-			" names more members, devices or ceremonies than a cluster can have", "",
-			"treat that machine as compromised"}
-	case errors.As(w.Err, &notTLSErr), errors.Is(w.Err, http.ErrSchemeMismatch):
-		return probeFailure{"a program that is no node answers at " + w.Address, "", "give the node's own port"}
-	case errors.Is(w.Err, fs.ErrPermission):
-		return probeFailure{"this user may not open " + w.Address, "", cli.SocketHint}
-	case errors.Is(w.Err, syscall.ECONNREFUSED), errors.Is(w.Err, fs.ErrNotExist):
-		return probeFailure{"nothing listens at " + w.Address, ": it does not run, or waits for its seal secret",
+	case errors.As(probe.Err, &pinErr): // the server's key matches no pinned fingerprint
+		return inconclusive("another key than the members' answers at "+probe.Address, ifRotated+"; "+elseOtherHost)
+	case errors.As(probe.Err, &apiErr):
+		return inconclusive(fmt.Sprintf("%s answers with an error: %s", probe.Address, api.Plain(apiErr.Message)),
+			apiErr.Hint)
+	case errors.As(probe.Err, &dnsErr):
+		return inconclusive(fmt.Sprintf("the name %s has no address here", dnsErr.Name),
+			"check its spelling and the DNS, or give its address with --addr")
+	case errors.Is(probe.Err, errImpostor):
+		return inconclusive("a member at "+probe.Address+" claims to be another one, but does not have its key",
+			"treat that machine as compromised, unless keys were rotated: nodectl cluster refresh")
+	case errors.Is(probe.Err, errOversizedStatus):
+		return inconclusive(
+			"the node at "+probe.Address+" names more members, devices or ceremonies than a cluster can have",
+			"treat that machine as compromised")
+	case errors.As(probe.Err, &notTLSErr), errors.Is(probe.Err, http.ErrSchemeMismatch):
+		return inconclusive("a program that is no node answers at "+probe.Address, "give the node's own port")
+	case errors.Is(probe.Err, fs.ErrPermission):
+		return inconclusive("this user may not open "+probe.Address, cli.SocketHint)
+	case errors.Is(probe.Err, syscall.ECONNREFUSED), errors.Is(probe.Err, fs.ErrNotExist):
+		return probeFailure{"nothing listens at " + probe.Address, ": it does not run, or waits for its seal secret",
 			"on its machine: systemctl status keycustodian; if it waits, " + atSocket +
 				"device enter seal; if its address has changed, ask there with --addr"}
-	case cli.IsPeerPortError(w.Err):
-		return probeFailure{w.Address + " accepts connections, but answers no client", "", cli.PeerPortHint}
-	case w.interrupted:
-		return probeFailure{w.Address + " did not answer in time", "", "give it a longer --timeout"}
-	case w.Connects && !timedOut(w.Err):
-		return probeFailure{w.Address +
-			" accepts connections and closes them: it is no node, or a node that is stopping", "",
-			"see on its machine what listens there, and what its log says"}
-	case w.Connects:
-		return probeFailure{w.Address + " accepts connections, but does not answer", ": it stands still",
+	case cli.IsPeerPortError(probe.Err):
+		return inconclusive(probe.Address+" accepts connections, but answers no client", cli.PeerPortHint)
+	case probe.interrupted:
+		return inconclusive(probe.Address+" did not answer in time", "give it a longer --timeout")
+	case probe.Connects && !timedOut(probe.Err):
+		return inconclusive(
+			probe.Address+" accepts connections and closes them: it is no node, or a node that is stopping",
+			"see on its machine what listens there, and what its log says")
+	case probe.Connects:
+		return probeFailure{probe.Address + " accepts connections, but does not answer", ": it stands still",
 			"see on its machine what blocks it (a stopped process, a disk that hangs), or systemctl restart keycustodian"}
 	}
-	return probeFailure{w.Address + " cannot be reached", "",
-		"check that its machine runs, and the network between: cables, routes, firewalls"}
+	return inconclusive(probe.Address+" cannot be reached",
+		"check that its machine runs, and the network between: cables, routes, firewalls")
 }
 
 func timedOut(err error) bool {
@@ -95,17 +99,17 @@ func canConnect(address string) bool {
 
 // explainNoResponse explains why the member m did not respond.
 func (e *examination) explainNoResponse(m api.Member) probeFailure {
-	if w := e.failedProbe(m); w != nil {
-		return w.ExplainFailure()
+	if probe := e.failedProbe(m); probe != nil {
+		return probe.ExplainFailure()
 	}
-	return probeFailure{"its address is not known", "", "give it with --addr"}
+	return inconclusive("its address is not known", "give it with --addr")
 }
 
 // failedProbe returns the first failed probe of the member m, or nil.
 func (e *examination) failedProbe(m api.Member) *NodeProbe {
-	for _, w := range e.probes {
-		if w.Err != nil && (w.ID == m.ID || w.Address == m.APIAddress || w.Address == m.Address) {
-			return w
+	for _, probe := range e.probes {
+		if probe.Err != nil && (probe.ID == m.ID || probe.Address == m.APIAddress || probe.Address == m.Address) {
+			return probe
 		}
 	}
 	return nil
@@ -115,63 +119,66 @@ func (e *examination) failedProbe(m api.Member) *NodeProbe {
 // reports members that have been replaced.
 func (e *examination) findUnresponsive() {
 	for i := range e.members {
-		p := &e.members[i]
-		if p.ReplacedBy != "" {
-			e.reportReplaced(p)
-			continue
+		switch member := &e.members[i]; {
+		case member.ReplacedBy != "":
+			e.reportReplaced(member)
+		case member.probe == nil:
+			e.reportNoResponse(member)
+		case member.probe.status == nil:
+			e.reportHealthOnly(member.Name, member.probe)
 		}
-		if p.probe != nil {
-			if p.probe.status == nil {
-				e.reportHealthOnly(p.Name, p.probe)
-			}
-			continue
-		}
-
-		what, fix := p.failure.Seen, p.failure.Fix
-		if len(p.reachedBy) > 0 {
-			if p.State != "" && p.State != api.StateOpen {
-				what += "; they call it " + p.State
-			}
-			e.report(localdevice.VerdictWarning, p.Name, "node",
-				fmt.Sprintf("it runs and answers %s, but not here: %s", strings.Join(p.reachedBy, ", "), what),
-				fix+"; or ask from another machine")
-			continue
-		}
-
-		what = "it does not answer: " + what
-		if p.isDown() {
-			what = "it is down: " + p.failure.Seen + p.failure.conclusion
-		}
-		if len(p.notReachedBy) > 0 {
-			what += fmt.Sprintf("; nor does it answer %s%s",
-				strings.Join(p.notReachedBy, ", "), forDuration(p.silentSeconds))
-		}
-		// An unknown key may mean that the node lost its data. That advice is given only here, because a member
-		// that others can reach still has its data.
-		if w := e.failedProbe(p.Member); w != nil && errors.As(w.Err, new(*client.PinError)) {
-			fix = ifRotated + "; " + hints.RejoinEmptiedNode(p.Name, atSocket) + "; " + elseOtherHost
-		} else if e.best != nil && e.best.Restore.Possible && e.best.HostLog == nil {
-			fix += "; if its machine is lost: nodectl node replace " + p.Name + " (docs/repair/repair-node.md)" +
-				", or without a new one nodectl cluster change --remove " + p.Name
-		}
-		e.report(localdevice.VerdictBroken, p.Name, "node", what, fix)
 	}
+}
+
+// reportNoResponse reports a member that did not respond to nodectl. If other members can reach that member, the
+// finding is only a warning.
+func (e *examination) reportNoResponse(member *memberInfo) {
+	what, fix := member.failure.Seen, member.failure.Fix
+	if len(member.reachedBy) > 0 {
+		if member.State != "" && member.State != api.StateOpen {
+			what += "; they call it " + member.State
+		}
+		e.report(localdevice.VerdictWarning, member.Name, "node",
+			fmt.Sprintf("it runs and answers %s, but not here: %s", strings.Join(member.reachedBy, ", "), what),
+			fix+"; or ask from another machine")
+		return
+	}
+
+	what = "it does not answer: " + what
+	if member.isDown() {
+		what = "it is down: " + member.failure.Seen + member.failure.conclusion
+	}
+	if len(member.notReachedBy) > 0 {
+		what += fmt.Sprintf("; nor does it answer %s%s",
+			strings.Join(member.notReachedBy, ", "), forDuration(member.silentSeconds))
+	}
+
+	canProvision := e.best != nil && e.best.Restore.Possible
+	// An unknown key may mean that the node lost its data. That advice applies only here, because a member
+	// that others can reach still has its data.
+	if probe := e.failedProbe(member.Member); probe != nil && errors.As(probe.Err, new(*client.PinError)) {
+		fix = ifRotated + "; " + hints.RejoinEmptiedNode(member.Name, atSocket) + "; " + elseOtherHost
+	} else if canProvision && e.best.HostLog == nil { // the nodes have their own Raft log
+		fix += "; if its machine is lost: nodectl node replace " + member.Name + " (docs/repair/repair-node.md)" +
+			", or without a new one nodectl cluster change --remove " + member.Name
+	}
+	e.report(localdevice.VerdictBroken, member.Name, "node", what, fix)
 }
 
 // reportReplaced reports a member that another node has replaced. Such a member should not be restarted.
-func (e *examination) reportReplaced(p *memberInfo) {
-	fix := "nodectl cluster remove " + p.Name
-	if p.participates() {
+func (e *examination) reportReplaced(member *memberInfo) {
+	fix := "nodectl cluster remove " + member.Name
+	if member.participates() {
 		fix += "; or if it stays, give it a share again: nodectl dkek reshare"
 	}
-	e.report(localdevice.VerdictWarning, p.Name, "member",
-		"it was replaced by "+p.ReplacedBy+", and is still a member", fix)
+	e.report(localdevice.VerdictWarning, member.Name, "member",
+		"it was replaced by "+member.ReplacedBy+", and is still a member", fix)
 }
 
-// reportHealthOnly reports a node that returned its health but no status.
-func (e *examination) reportHealthOnly(name string, w *NodeProbe) {
-	state := cli.FormatNodeState(w.health.State, w.health.Missing)
-	if !w.health.Quorum {
+// reportHealthOnly reports a node that returned only its health, which any caller may read, and no status.
+func (e *examination) reportHealthOnly(name string, probe *NodeProbe) {
+	state := cli.FormatNodeState(probe.health.State, probe.health.Missing)
+	if !probe.health.Quorum {
 		state += ", and hears from no majority"
 	}
 	e.report(localdevice.VerdictUnchecked, name, "node", "it tells this caller only that it is "+state,
@@ -181,39 +188,42 @@ func (e *examination) reportHealthOnly(name string, w *NodeProbe) {
 // findNonMembers reports nodes that are not in the cluster, and addresses from --addr that returned no status and
 // belong to no known member.
 func (e *examination) findNonMembers() {
-	for _, w := range e.outsiders {
-		switch id := w.status.Cluster.ID; {
-		case !isFirstProbe(e.outsiders, w):
-		case id == "" && slices.ContainsFunc(e.members, func(p memberInfo) bool {
-			return p.Name == w.Name && len(p.notReachedBy) > 0 && len(p.reachedBy) == 0 && p.probe == nil
-		}):
-			e.report(localdevice.VerdictBroken, w.Name, "cluster",
+	for _, probe := range e.outsiders {
+		// A member that lost its data restarts under the same name, but in no cluster.
+		isMissingNamesake := func(m memberInfo) bool {
+			unreachable := len(m.notReachedBy) > 0 && len(m.reachedBy) == 0 && m.probe == nil
+			return m.Name == probe.Name && unreachable
+		}
+		switch id := probe.status.Cluster.ID; {
+		case !isFirstProbe(e.outsiders, probe): // already reported at another address
+		case id == "" && slices.ContainsFunc(e.members, isMissingNamesake):
+			e.report(localdevice.VerdictBroken, probe.Name, "cluster",
 				"it is in no cluster, and has the name of a member that does not answer",
-				hints.RejoinEmptiedNode(w.Name, atSocket))
+				hints.RejoinEmptiedNode(probe.Name, atSocket))
 		case id == "":
-			e.report(localdevice.VerdictBroken, w.Name, "cluster", "it is in no cluster",
+			e.report(localdevice.VerdictBroken, probe.Name, "cluster", "it is in no cluster",
 				"on that node: "+atSocket+"cluster init to begin one, or cluster join with a token of an existing one")
 		default:
-			e.report(localdevice.VerdictWarning, w.Name, "cluster", fmt.Sprintf("it is in another cluster, %.32s", id),
+			e.report(localdevice.VerdictWarning, probe.Name, "cluster", fmt.Sprintf("it is in another cluster, %.32s", id),
 				"leave it out of --addr and NODECTL_ADDR, or give the cluster file of that cluster")
 		}
 	}
 
-	for _, w := range e.probes {
+	for _, probe := range e.probes {
 		ofMember := slices.ContainsFunc(e.members,
-			func(p memberInfo) bool { return w.Address == p.Address || w.Address == p.APIAddress })
-		if w.ID != "" || w.status != nil || ofMember {
+			func(p memberInfo) bool { return probe.Address == p.Address || probe.Address == p.APIAddress })
+		if probe.ID != "" || probe.status != nil || ofMember {
 			continue
 		}
-		if w.health != nil {
-			e.reportHealthOnly(w.Address, w)
+		if probe.health != nil {
+			e.reportHealthOnly(probe.Address, probe)
 			continue
 		}
-		v := localdevice.VerdictWarning
+		verdict := localdevice.VerdictWarning
 		if e.best == nil {
-			v = localdevice.VerdictBroken
+			verdict = localdevice.VerdictBroken
 		}
-		s := w.ExplainFailure()
-		e.report(v, "", "address", s.Seen+s.conclusion, s.Fix)
+		failure := probe.ExplainFailure()
+		e.report(verdict, noNode, "address", failure.Seen+failure.conclusion, failure.Fix)
 	}
 }

@@ -28,26 +28,30 @@ var (
 // item above it if it is aligned with that item's text.
 func parseBlocks(text string) []block {
 	var all []block
-	blankBefore, canContinue := false, false
+	afterBlank := false
 	for line := range strings.Lines(strings.Trim(text, "\n")) {
 		line = strings.ReplaceAll(strings.TrimRight(line, " \n"), "\t", "    ")
 		prefix := listItemPrefix.FindString(line)
 		if prefix == "" {
 			prefix = tableRowPrefix.FindString(line)
 		}
-		switch {
+		switch last := len(all) - 1; {
 		case line == "":
-			blankBefore, canContinue = len(all) > 0, false
-			continue
-		case canContinue && prefix == strings.Repeat(" ", len(all[len(all)-1].prefix)):
-			all[len(all)-1].text += " " + line[len(prefix):]
+		case last >= 0 && !afterBlank && all[last].isContinuedBy(prefix):
+			all[last].text += " " + line[len(prefix):]
 		default:
-			all = append(all, block{prefix, line[len(prefix):], blankBefore})
+			all = append(all, block{prefix: prefix, text: line[len(prefix):], blankBefore: afterBlank && len(all) > 0})
 		}
-		last := all[len(all)-1].prefix
-		blankBefore, canContinue = false, last == "" || listItemPrefix.MatchString(last)
+		afterBlank = line == ""
 	}
 	return all
+}
+
+// isContinuedBy reports whether a line directly below b that starts with prefix belongs to b. Only paragraphs and
+// list items can span several lines.
+func (b block) isContinuedBy(prefix string) bool {
+	canSpanLines := b.prefix == "" || listItemPrefix.MatchString(b.prefix)
+	return canSpanLines && prefix == strings.Repeat(" ", len(b.prefix))
 }
 
 // wrapText wraps text at Width. The first line starts with prefix, and the other lines are indented by its width.
@@ -60,22 +64,23 @@ func wrapText(prefix, text string) string {
 func wrapWords(prefix, indent string, words []string, continuation string) string {
 	var out strings.Builder
 	out.WriteString(prefix)
-	column, empty := utf8.RuneCountInString(prefix), true
+	column := utf8.RuneCountInString(prefix)
 	for i, word := range words {
-		space := Width - column
+		available := Width - column
 		if i < len(words)-1 {
-			space -= len(continuation)
+			available -= len(continuation)
 		}
-		if !empty && 1+utf8.RuneCountInString(word) > space {
+		switch {
+		case i == 0: // the first word follows the prefix, even if it is too long
+		case 1+utf8.RuneCountInString(word) > available:
 			out.WriteString(continuation + "\n" + indent)
-			column, empty = utf8.RuneCountInString(indent), true
-		}
-		if !empty {
+			column = utf8.RuneCountInString(indent)
+		default:
 			out.WriteByte(' ')
 			column++
 		}
 		out.WriteString(word)
-		column, empty = column+utf8.RuneCountInString(word), false
+		column += utf8.RuneCountInString(word)
 	}
 	return out.String()
 }

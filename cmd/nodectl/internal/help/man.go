@@ -41,6 +41,7 @@ func renderManPage(c *cobra.Command, footer ManFooter) string {
 		strings.ToUpper(escape(manPageName(c))), escape(footer.Date), escape(footer.Version))
 	line(".SH NAME\n%s \\- %s", escape(manPageName(c)), escape(c.Short))
 	line(".SH SYNOPSIS\n%s", escape(c.UseLine()))
+
 	line(".SH DESCRIPTION")
 	for _, b := range parseBlocks(description(c)) {
 		switch prefix := strings.TrimSpace(b.prefix); {
@@ -52,6 +53,7 @@ func renderManPage(c *cobra.Command, footer ManFooter) string {
 			line(".TP %d\n%s\n%s", len(b.prefix), escape(prefix), escape(b.text))
 		}
 	}
+
 	if subs := subcommands(c); len(subs) > 0 {
 		line(".SH COMMANDS")
 		for _, sub := range subs {
@@ -63,6 +65,7 @@ func renderManPage(c *cobra.Command, footer ManFooter) string {
 	if c.HasExample() {
 		line(".SH EXAMPLES\n.nf\n%s\n.fi", escape(wrapExample(c.Example)))
 	}
+
 	var related []string
 	if c.HasParent() {
 		related = append(related, manPageName(c.Parent()))
