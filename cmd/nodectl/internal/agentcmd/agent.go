@@ -38,7 +38,7 @@ type agentOptions struct {
 	protocols         []string // nil without --protocols
 	env, stdio, relay bool
 	keepKeys          bool
-	patience          time.Duration
+	reconnectTimeout  time.Duration
 }
 
 // Command returns the nodectl agent command. By default the command serves sockets, and three flags select other modes:
@@ -133,7 +133,7 @@ func (o *agentOptions) addFlags(a *cli.App, c *cobra.Command) {
 		"speak p11-kit's protocol on standard input and output, for \"remote: |nodectl agent --stdio\" in a module file of p11-kit")
 	flags.BoolVar(&o.relay, "relay", false,
 		"with --env: print the address of PKCS#11 that outlasts restarts of the agent; alone: be the relay that this address starts")
-	cli.DurationVar(flags, &o.patience, "patience", relay.DefaultReconnectTimeout,
+	cli.DurationVar(flags, &o.reconnectTimeout, "patience", relay.DefaultReconnectTimeout,
 		"`DURATION` for which a relay waits for an unavailable agent")
 }
 

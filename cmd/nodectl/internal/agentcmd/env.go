@@ -66,7 +66,7 @@ func printVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 		missing := o.missingProtocol(open)
 		if open != nil && missing == "" {
 			if o.relay {
-				return printRelayAddress(a, dir, o.patience)
+				return printRelayAddress(a, dir, o.reconnectTimeout)
 			}
 			variables := socketVariables(a, o, open)
 			return a.PrintResult(variables, exports(variables))

@@ -31,7 +31,7 @@ func socketVariables(a *cli.App, o agentOptions, sockets []agentSocket) []variab
 			continue
 		}
 		names = append(names, socket.name)
-		if socket.conflict != nil && !o.requests(socket.name) {
+		if socket.conflict != nil && !o.isRequested(socket.name) {
 			if name := socket.conflict(a.Getenv, socket.path); name != "" {
 				skipped = append(skipped, socket.name+" ($"+name+")")
 				continue

@@ -53,8 +53,8 @@ func lookupProtocol(name string) (protocol, bool) {
 	return protocols[i], true
 }
 
-// requests reports whether the user explicitly requested a protocol. --listen counts as a request for vault.
-func (o agentOptions) requests(protocol string) bool {
+// isRequested reports whether the user explicitly requested a protocol. --listen counts as a request for vault.
+func (o agentOptions) isRequested(protocol string) bool {
 	return slices.Contains(o.protocols, protocol) || (protocol == "vault" && o.listen != "")
 }
 
@@ -87,7 +87,7 @@ func (o agentOptions) checkProtocols() error {
 		return cli.UsageErrorf("--kms-key is for the protocol kms: add it to --protocols")
 	case o.stdio && slices.ContainsFunc(o.protocols, func(name string) bool { return name != "pkcs11" }):
 		return cli.UsageErrorf("--stdio speaks only pkcs11: leave out --protocols")
-	case o.kmsKey == "" && o.requests("kms") && !o.env:
+	case o.kmsKey == "" && o.isRequested("kms") && !o.env:
 		return cli.UsageErrorf("the protocol kms needs a key: name it with --kms-key")
 	}
 	return nil

@@ -48,8 +48,8 @@ func (o agentOptions) checkRelay(c *cobra.Command, command []string) (err error)
 		return cli.UsageErrorf("--patience is for --relay")
 	case !o.relay:
 		return nil
-	case o.patience <= 0 || o.patience > time.Hour:
-		return cli.UsageErrorf("--patience %v: want more than 0, and at most an hour", o.patience)
+	case o.reconnectTimeout <= 0 || o.reconnectTimeout > time.Hour:
+		return cli.UsageErrorf("--patience %v: want more than 0, and at most an hour", o.reconnectTimeout)
 	case len(command) > 0:
 		return cli.UsageErrorf("--relay runs no command: set the variable that --env --relay prints")
 	case slices.ContainsFunc(o.protocols, func(name string) bool { return name != "pkcs11" }):
@@ -115,7 +115,7 @@ func runRelay(ctx context.Context, a *cli.App, o agentOptions) error {
 	}
 	pidText, name, detached := strings.Cut(a.Getenv(relayProgramVar), ":")
 	if !detached {
-		return startDetachedRelay(a, relayArguments(dir, o.patience))
+		return startDetachedRelay(a, relayArguments(dir, o.reconnectTimeout))
 	}
 
 	pid, _ := strconv.Atoi(pidText)
@@ -129,7 +129,7 @@ func runRelay(ctx context.Context, a *cli.App, o agentOptions) error {
 		Dial: func(ctx context.Context) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "unix", socket)
 		},
-		ReconnectTimeout: o.patience, Program: name, PID: pid, Log: log,
+		ReconnectTimeout: o.reconnectTimeout, Program: name, PID: pid, Log: log,
 	})
 	// logFailure sends a failed PKCS #11 call to the agent's log, and falls back to the relay's own log.
 	logFailure := func(function, subject string, err error) {

@@ -26,8 +26,8 @@ const (
 	idleBytes, idleSeconds = 8 << 20, 30
 )
 
-// collector chooses the setting for GOGC.
-type collector struct {
+// gcTuner chooses the setting for GOGC.
+type gcTuner struct {
 	percent        int // the chosen GOGC value
 	secondsIdle    int // consecutive seconds with less than idleBytes allocated
 	secondsSinceGC int // consecutive seconds without a collection
@@ -35,7 +35,7 @@ type collector struct {
 
 // update sets c.percent from the number of collections and allocated bytes in the last second, and the size of the live
 // heap. A raised value is a multiple of defaultPercent so that it seldom changes: each change briefly stops the world.
-func (c *collector) update(cycles, allocated, live uint64) {
+func (c *gcTuner) update(cycles, allocated, live uint64) {
 	c.secondsIdle++
 	if allocated >= idleBytes {
 		c.secondsIdle = 0
@@ -65,7 +65,7 @@ func Tune() {
 	}
 	cycles, allocated, live := &samples[0].Value, &samples[1].Value, &samples[2].Value
 	metrics.Read(samples)
-	c := collector{percent: defaultPercent}
+	c := gcTuner{percent: defaultPercent}
 	// Align the ticks with whole seconds, at which a node wakes anyway, so that they cause no additional wake-ups.
 	time.Sleep(time.Second - time.Duration(time.Now().Nanosecond()))
 	for range time.Tick(time.Second) {

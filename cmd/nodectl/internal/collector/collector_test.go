@@ -19,7 +19,7 @@ func TestOnlyBusyProcessesKeepGarbage(t *testing.T) {
 		{100, busyCycles, 100 * mib, 100},
 		{100, busyCycles, 500 * mib, 100},
 	} {
-		got := collector{percent: c.percent}
+		got := gcTuner{percent: c.percent}
 		if got.update(c.cycles, 0, c.live); got.percent != c.want {
 			t.Errorf("%+v: %d", c, got.percent)
 		}
@@ -27,7 +27,7 @@ func TestOnlyBusyProcessesKeepGarbage(t *testing.T) {
 }
 
 func TestOnlyACalmProcessWithManyKeysSavesMemory(t *testing.T) {
-	c := collector{percent: 400}
+	c := gcTuner{percent: 400}
 	for _, step := range []struct {
 		seconds         int
 		allocated, live uint64

@@ -11,11 +11,11 @@ import (
 
 // findCeremonies reports open ceremonies that need more approvals.
 func (e *examination) findCeremonies() {
-	if e.best == nil {
+	if e.bestStatus == nil {
 		return
 	}
-	for _, c := range e.best.Ceremonies {
-		if e.best.Drills != nil && c.ID == e.best.Drills.Waiting {
+	for _, c := range e.bestStatus.Ceremonies {
+		if e.bestStatus.Drills != nil && c.ID == e.bestStatus.Drills.Waiting {
 			continue // the nodes already warn about a waiting drill
 		}
 		if c.State == api.CeremonyOpen && len(c.Approvals) < c.Needed {
@@ -36,7 +36,7 @@ func (c Cause) AwaitsApprovals() bool { return c.awaitsApprovals }
 // instructs the user to check that ceremony first: a second one for the same device would be refused, and the status
 // does not identify the ceremony's device. Otherwise the result is replaceAdvice itself.
 func (e *examination) unlessProvisioning(replaceAdvice string) string {
-	for _, c := range e.best.Ceremonies {
+	for _, c := range e.bestStatus.Ceremonies {
 		if c.Kind == fsm.CeremonyProvision.String() {
 			return "see whether ceremony " + c.ID + " fills it already: nodectl ceremony show " + c.ID +
 				"; only if not: " + replaceAdvice

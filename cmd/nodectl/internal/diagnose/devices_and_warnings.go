@@ -45,11 +45,11 @@ func (e *examination) findDisks() {
 // findDevices reports a missing DKEK (device key encryption key) and problems with the running members' devices.
 // If a member returned no device details, the check falls back to the device's entry in e.bestStatus.
 func (e *examination) findDevices() {
-	if e.best == nil {
+	if e.bestStatus == nil {
 		return
 	}
-	rebuilding := slices.Contains(e.best.Topics, api.TopicRebuild)
-	if e.best.DKEK.State == "none" && len(e.best.Members) > 0 && !rebuilding {
+	rebuilding := slices.Contains(e.bestStatus.Topics, api.TopicRebuild)
+	if e.bestStatus.DKEK.State == "none" && len(e.bestStatus.Members) > 0 && !rebuilding {
 		e.report(localdevice.VerdictBroken, noNode, "DKEK",
 			"the cluster has none yet: it can make no keys; "+hints.OrImportDKEK, "nodectl dkek create")
 	}
@@ -64,8 +64,8 @@ func (e *examination) findDevices() {
 			e.findDeviceProblems(member.Name, *member.probe.device)
 			continue
 		}
-		if at := slices.IndexFunc(e.best.Devices, func(d api.Device) bool { return d.Node == member.ID }); at >= 0 {
-			e.findDeviceProblems(member.Name, api.DeviceDetails{Device: e.best.Devices[at]})
+		if at := slices.IndexFunc(e.bestStatus.Devices, func(d api.Device) bool { return d.Node == member.ID }); at >= 0 {
+			e.findDeviceProblems(member.Name, api.DeviceDetails{Device: e.bestStatus.Devices[at]})
 		}
 	}
 }
@@ -83,7 +83,7 @@ func (e *examination) findDeviceProblems(name string, d api.DeviceDetails) {
 	}
 	if quarantined := d.Aside; len(quarantined) > 0 {
 		what := words.Count(len(quarantined)+d.MoreAside, "object in it belongs", "objects in it belong") + " to no key"
-		if warning := cli.OnlyCopyWarning(name, quarantined, e.best.Cluster.Incarnation); warning != "" {
+		if warning := cli.OnlyCopyWarning(name, quarantined, e.bestStatus.Cluster.Incarnation); warning != "" {
 			what += "; " + warning
 		}
 		e.report(localdevice.VerdictWarning, name, "device", what, "nodectl device aside --node "+name)
@@ -104,7 +104,7 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 		why = ": " + d.Why
 	}
 	replace := "nodectl device replace --node " + name + ` --reason "new device"`
-	hasOtherDKEK := d.KCV != "" && d.KCV != e.best.DKEK.KCV
+	hasOtherDKEK := d.KCV != "" && d.KCV != e.bestStatus.DKEK.KCV
 
 	switch {
 	case d.State == "gone" && causes.FromDevice(d) == api.CauseDeviceStorage:
@@ -119,7 +119,7 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 				replace
 	case d.State == "locked":
 		return device + " is locked" + why, "on that node: " + atSocket + "device enter pin"
-	case e.best.DKEK.KCV == "": // there is no DKEK yet, which nodectl dkek create fixes
+	case e.bestStatus.DKEK.KCV == "": // there is no DKEK yet, which nodectl dkek create fixes
 		return "", ""
 	case d.State == "blank":
 		return device + " (blank) does not hold the DKEK", e.unlessProvisioning(replace)
@@ -164,30 +164,30 @@ func (e *examination) findLowPINTries(name string, d api.DeviceDetails) {
 // findShareShortage adds a finding if a blank device could not be provisioned from the available shares, or if the
 // cluster cannot tolerate the loss of another node.
 func (e *examination) findShareShortage() {
-	if e.best == nil || (!e.best.DKEK.Proven && e.best.DKEK.Unproven == 0) {
+	if e.bestStatus == nil || (!e.bestStatus.DKEK.Proven && e.bestStatus.DKEK.Unproven == 0) {
 		return // neither a proven nor a staged sharing is known
 	}
-	provisioning := e.best.Restore      // whether a blank device could be provisioned now
-	keyRecovery := e.best.DKEK.Recovery // how the keys could be recovered now; nil from older nodes
+	provisioning := e.bestStatus.Restore      // whether a blank device could be provisioned now
+	keyRecovery := e.bestStatus.DKEK.Recovery // how the keys could be recovered now; nil from older nodes
 	switch missing := provisioning.Needed - len(provisioning.Holders); {
-	case slices.Contains(e.best.Topics, api.TopicLost): // findLostShares has reported the shortage
+	case slices.Contains(e.bestStatus.Topics, api.TopicLost): // findLostShares has reported the shortage
 	case missing > 0:
 		caveat := ""
-		if !e.best.Quorum { // other nodes may know of more holders
-			caveat = ", as far as " + e.best.Node.Name + " can tell"
+		if !e.bestStatus.Quorum { // other nodes may know of more holders
+			caveat = ", as far as " + e.bestStatus.Node.Name + " can tell"
 		}
 		fix := "bring back the nodes that are missing, and lose no device until then; " +
 			"for shares that cannot be read nodectl dkek reshare, once enough others are there"
-		if keyRecovery != nil && e.best.Quorum { // the advised steps need a quorum
+		if keyRecovery != nil && e.bestStatus.Quorum { // the advised steps need a quorum
 			fix = keyRecovery.Advice
 		}
 		e.report(localdevice.VerdictBroken, noNode, "shares",
 			fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back",
 				caveat, provisioning.Why, missing), fix)
-	case e.best.Quorum && keyRecovery != nil && keyRecovery.Way != api.ByShares:
+	case e.bestStatus.Quorum && keyRecovery != nil && keyRecovery.Way != api.ByShares:
 		e.report(localdevice.VerdictBroken, noNode, "shares", "no blank device could be filled now: "+provisioning.Why,
 			keyRecovery.Advice)
-	case e.best.Quorum:
+	case e.bestStatus.Quorum:
 		if !provisioning.Possible {
 			e.report(localdevice.VerdictBroken, noNode, "shares",
 				"no blank device could be filled now: "+provisioning.Why, "mend what is above")
@@ -199,7 +199,7 @@ func (e *examination) findShareShortage() {
 // findLostFaultTolerance warns if the loss of one more node would leave no quorum or too few shares. It ignores
 // clusters of fewer than three members, which are not expected to tolerate a loss. e.bestStatus must not be nil.
 func (e *examination) findLostFaultTolerance() {
-	provisioning, canLose := e.best.Restore, e.best.CanLose
+	provisioning, canLose := e.bestStatus.Restore, e.bestStatus.CanLose
 	if canLose.Nodes > 0 || len(e.members) < 3 {
 		return
 	}
@@ -209,7 +209,7 @@ func (e *examination) findLostFaultTolerance() {
 		why = fmt.Sprintf("%s there, and %d are needed", holders, provisioning.Needed)
 	}
 	fix := "bring back or replace those that are missing"
-	if replaced := e.names(func(p *memberInfo) bool { return p.ReplacedBy != "" }); len(replaced) > 0 {
+	if replaced := e.memberNames(func(p *memberInfo) bool { return p.ReplacedBy != "" }); len(replaced) > 0 {
 		fix = "first remove those that were replaced: " + strings.Join(replaced, ", ")
 	}
 	e.report(localdevice.VerdictWarning, noNode, "margin", "no further node may be lost: "+why, fix)
@@ -217,13 +217,13 @@ func (e *examination) findLostFaultTolerance() {
 
 // findVersions reports the members that prevent the cluster from moving to the next command version.
 func (e *examination) findVersions() {
-	if e.best == nil {
+	if e.bestStatus == nil {
 		return
 	}
 	// ReadsTo is the highest command version that a member supports.
-	supportsNext := func(m api.Member) bool { return m.ReadsTo > e.best.CommandVersion }
-	upgradeStarted := slices.ContainsFunc(e.best.Members, supportsNext)
-	for _, m := range e.best.Members {
+	supportsNext := func(m api.Member) bool { return m.ReadsTo > e.bestStatus.CommandVersion }
+	upgradeStarted := slices.ContainsFunc(e.bestStatus.Members, supportsNext)
+	for _, m := range e.bestStatus.Members {
 		if upgradeStarted && !supportsNext(m) && m.ReplacedBy == "" {
 			e.report(localdevice.VerdictWarning, m.Name, "version",
 				fmt.Sprintf("it reads commands up to version %d only, and holds the others back (%s)",
@@ -236,13 +236,13 @@ func (e *examination) findVersions() {
 
 // findLostShares relays the most serious warning: too few shares remain to reconstruct the DKEK.
 func (e *examination) findLostShares() {
-	e.relayWarnings(e.best, noNode, map[api.Topic]localdevice.Verdict{api.TopicLost: localdevice.VerdictBroken})
+	e.relayWarnings(e.bestStatus, noNode, map[api.Topic]localdevice.Verdict{api.TopicLost: localdevice.VerdictBroken})
 }
 
 // findNodeWarnings relays warnings that the other checks do not cover. Warnings about the whole cluster come from
 // e.bestStatus, and those about a single node come from each member's own status.
 func (e *examination) findNodeWarnings() {
-	e.relayWarnings(e.best, noNode, map[api.Topic]localdevice.Verdict{
+	e.relayWarnings(e.bestStatus, noNode, map[api.Topic]localdevice.Verdict{
 		api.TopicShared:          localdevice.VerdictBroken,
 		api.TopicClock:           localdevice.VerdictBroken,
 		api.TopicWeakKeys:        localdevice.VerdictBroken,

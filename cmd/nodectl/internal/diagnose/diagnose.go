@@ -116,11 +116,11 @@ func printCauses(a *cli.App, causes []Cause) error {
 // A probe is the result of querying one address. It contains the node's status, which is that node's view of the whole
 // cluster. If the caller may not read the status, the probe contains only the node's health, a short public summary.
 type examination struct {
-	probes    []*NodeProbe // nodes that are in the cluster or returned no status
-	outsiders []*NodeProbe // nodes that are in another cluster or in none
-	best      *api.Status  // the most reliable status in probes, or nil if there is none
-	members   []memberInfo // sorted by name
-	causes    []Cause
+	probes     []*NodeProbe // nodes that are in the cluster or returned no status
+	outsiders  []*NodeProbe // nodes that are in another cluster or in none
+	bestStatus *api.Status  // the most reliable status in probes, or nil if there is none
+	members    []memberInfo // sorted by name
+	causes     []Cause
 }
 
 // memberInfo combines a member's own response with what the other members report about it.
@@ -167,7 +167,7 @@ func diagnose(cluster string, probes []*NodeProbe) []Cause {
 		return cmp.Compare(slices.Index(severity, x.Verdict), slices.Index(severity, y.Verdict))
 	})
 	if len(e.causes) == 0 || e.causes[0].Verdict != localdevice.VerdictBroken {
-		responding := e.names(func(p *memberInfo) bool { return p.probe != nil })
+		responding := e.memberNames(func(p *memberInfo) bool { return p.probe != nil })
 		e.report(localdevice.VerdictOK, noNode, "cluster",
 			fmt.Sprintf("%d of %d members answer here, and they have a quorum", len(responding), len(e.members)), "")
 	}
@@ -203,7 +203,7 @@ func (e *examination) report(verdict localdevice.Verdict, node, check, what, fix
 	const maxLen = 2000 // in characters, so that a node's text cannot bury the other findings
 	// A node's text may advise running the diagnosis, which the user is already doing.
 	what = strings.ReplaceAll(what, hints.SeeDiagnosis, "")
-	if status := cmp.Or(e.best, bestStatus(e.outsiders)); status != nil && status.Node.Embedded {
+	if status := cmp.Or(e.bestStatus, selectBestStatus(e.outsiders)); status != nil && status.Node.Embedded {
 		fix = embeddedAdvice.Replace(fix)
 	}
 	e.causes = append(e.causes, Cause{Node: node, Finding: localdevice.Finding{
@@ -214,7 +214,7 @@ func (e *examination) report(verdict localdevice.Verdict, node, check, what, fix
 // classifyProbes initialises e. It separates the cluster's nodes from outsiders, selects the most reliable status,
 // and matches each member with its response, preferring a status to a health response.
 func (e *examination) classifyProbes(cluster string, probes []*NodeProbe) {
-	if best := bestStatus(probes); cluster == "" && best != nil {
+	if best := selectBestStatus(probes); cluster == "" && best != nil {
 		cluster = best.Cluster.ID
 	}
 	for _, probe := range probes {
@@ -225,7 +225,7 @@ func (e *examination) classifyProbes(cluster string, probes []*NodeProbe) {
 		}
 	}
 
-	e.best = bestStatus(e.probes)
+	e.bestStatus = selectBestStatus(e.probes)
 	for _, m := range e.knownMembers() {
 		member := memberInfo{Member: m, silentSeconds: unknownSeconds}
 		for _, probe := range e.probes {
@@ -244,8 +244,8 @@ func (e *examination) classifyProbes(cluster string, probes []*NodeProbe) {
 	}
 }
 
-// bestStatus returns the most reliable status, or nil if no node returned one.
-func bestStatus(probes []*NodeProbe) (best *api.Status) {
+// selectBestStatus returns the most reliable status, or nil if no node returned one.
+func selectBestStatus(probes []*NodeProbe) (best *api.Status) {
 	for _, probe := range probes {
 		if probe.status != nil && (best == nil || isBetterStatus(probe.status, best)) {
 			best = probe.status
@@ -266,8 +266,8 @@ func isBetterStatus(x, y *api.Status) bool {
 // knownMembers returns the members listed in e.bestStatus. If there are none, it falls back to those in the cluster file.
 // That file does not record who votes, so each of its members counts as a voter.
 func (e *examination) knownMembers() []api.Member {
-	if e.best != nil && len(e.best.Members) > 0 {
-		return e.best.Members
+	if e.bestStatus != nil && len(e.bestStatus.Members) > 0 {
+		return e.bestStatus.Members
 	}
 	var members []api.Member
 	for _, probe := range e.probes {
@@ -322,8 +322,8 @@ func (p *memberInfo) isDown() bool {
 	return p.probe == nil && len(p.reachedBy) == 0 && p.failure.conclusion != ""
 }
 
-// names returns the names of the members that satisfy match.
-func (e *examination) names(match func(member *memberInfo) bool) []string {
+// memberNames returns the names of the members that satisfy match.
+func (e *examination) memberNames(match func(member *memberInfo) bool) []string {
 	var names []string
 	for i := range e.members {
 		if match(&e.members[i]) {

@@ -18,7 +18,7 @@ const hostRepairPage = "docs/repair/repair-host.md"
 // leaderHasNoCustodian reports whether the host log's leader has no custodian that responds. The cluster then has no
 // quorum, even if enough nodes are running.
 func (e *examination) leaderHasNoCustodian() bool {
-	return e.best != nil && e.best.HostLog != nil && slices.Contains(e.best.Topics, api.TopicLeader)
+	return e.bestStatus != nil && e.bestStatus.HostLog != nil && slices.Contains(e.bestStatus.Topics, api.TopicLeader)
 }
 
 // isRestored reports whether the member's host program was restored from a backup, and its custodian is waiting for
@@ -29,13 +29,13 @@ func (p *memberInfo) isRestored() bool {
 
 // findRestored reports the restored members in a single finding, because one remedy repairs all of them.
 func (e *examination) findRestored() {
-	tooOld := e.names(func(p *memberInfo) bool { return p.hasStatus() && p.probe.status.Node.BackupTooOld })
+	tooOld := e.memberNames(func(p *memberInfo) bool { return p.hasStatus() && p.probe.status.Node.BackupTooOld })
 	if len(tooOld) > 0 {
 		e.report(localdevice.VerdictBroken, noNode, "restored",
 			"the program around the nodes was restored from a backup from before the custodians had a cluster, as "+
 				strings.Join(tooOld, ", ")+" noticed: changes are refused, and the cluster cannot go on from that backup",
 			hints.RestoreLaterBackup+"; see "+hostRepairPage)
-	} else if names := e.names((*memberInfo).isRestored); len(names) > 0 {
+	} else if names := e.memberNames((*memberInfo).isRestored); len(names) > 0 {
 		e.report(localdevice.VerdictBroken, noNode, "restored",
 			"the program around the nodes was restored from a backup, as "+strings.Join(names, ", ")+
 				" noticed: changes are refused",
@@ -46,12 +46,12 @@ func (e *examination) findRestored() {
 // findHostLog reports members of the host log that have no custodian in this cluster, and a leader whose custodian
 // does not respond.
 func (e *examination) findHostLog() {
-	if e.best == nil || e.best.HostLog == nil {
+	if e.bestStatus == nil || e.bestStatus.HostLog == nil {
 		return
 	}
 	const leaderAdvice = "make another member lead, by the means of the program around the nodes"
 	joinAdvice := "nodectl cluster token; and with that token, on its node: " + atSocket + "cluster join"
-	leader, withoutCustodian := e.best.HostLog.Leader, e.best.HostLog.WithoutCustodian
+	leader, withoutCustodian := e.bestStatus.HostLog.Leader, e.bestStatus.HostLog.WithoutCustodian
 	if e.leaderHasNoCustodian() && !slices.Contains(withoutCustodian, leader) {
 		e.report(localdevice.VerdictBroken, leader, "leader",
 			"it leads the host's log, and its custodian does not answer: nothing can be changed, and no key can be made",

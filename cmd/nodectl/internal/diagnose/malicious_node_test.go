@@ -223,7 +223,7 @@ func TestDiagnoseKnowsWhatIsNoNode(t *testing.T) {
 			}()
 			r := roundOf(t, newTeller(t, "other"))
 			w := &NodeProbe{Endpoint: api.Endpoint{Address: listener.Addr().String()}}
-			r.probe(t.Context(), w)
+			r.queryNode(t.Context(), w)
 			if s := w.ExplainFailure(); s.conclusion != "" || !strings.Contains(s.Seen, "no node") {
 				t.Errorf("%v: %+v", w.Err, s)
 			}

@@ -29,22 +29,22 @@ const (
 func (e *examination) findMissingStatus() {
 	onItsMachine := "on a node's own machine, " + atSocket + "cluster diagnose"
 	switch {
-	case e.best == nil && len(e.probes) == 0: // every node is an outsider, which findNonMembers reports
+	case e.bestStatus == nil && len(e.probes) == 0: // every node is an outsider, which findNonMembers reports
 		if !slices.ContainsFunc(e.outsiders, func(probe *NodeProbe) bool { return probe.status.Cluster.ID == "" }) {
 			e.report(localdevice.VerdictBroken, noNode, "cluster", "no member of this cluster answers",
 				"check the cluster file and the addresses")
 		}
-	case e.best == nil && slices.ContainsFunc(e.probes, func(probe *NodeProbe) bool { return probe.health != nil }):
+	case e.bestStatus == nil && slices.ContainsFunc(e.probes, func(probe *NodeProbe) bool { return probe.health != nil }):
 		e.report(localdevice.VerdictBroken, noNode, "key",
 			fmt.Sprintf("no node tells this caller more than its health, of %d that were asked", len(e.probes)),
 			"give an operator's or auditor's key with NODECTL_KEY; or, "+onItsMachine)
-	case e.best == nil:
+	case e.bestStatus == nil:
 		e.report(localdevice.VerdictBroken, noNode, "quorum",
 			fmt.Sprintf("no node tells its status, of %d that were asked", len(e.probes)),
 			"see below what each lacks; "+onItsMachine)
-	case len(e.best.Members) == 0 && e.best.Node.State != api.StateSealed:
-		e.report(localdevice.VerdictBroken, e.best.Node.Name, "cluster",
-			"the cluster's state has yet to reach it: "+e.best.Node.Missing,
+	case len(e.bestStatus.Members) == 0 && e.bestStatus.Node.State != api.StateSealed:
+		e.report(localdevice.VerdictBroken, e.bestStatus.Node.Name, "cluster",
+			"the cluster's state has yet to reach it: "+e.bestStatus.Node.Missing,
 			"check that it and the other members reach each other")
 	}
 }
@@ -52,7 +52,7 @@ func (e *examination) findMissingStatus() {
 // findQuorum reports a missing quorum and its likely cause. If there is a quorum, it reports the members that are
 // cut off from it.
 func (e *examination) findQuorum() {
-	if e.best == nil || (len(e.best.Members) == 0 && e.best.Node.State != api.StateSealed) {
+	if e.bestStatus == nil || (len(e.bestStatus.Members) == 0 && e.bestStatus.Node.State != api.StateSealed) {
 		return
 	}
 
@@ -65,14 +65,14 @@ func (e *examination) findQuorum() {
 			}
 		}
 	}
-	missing := e.names(func(p *memberInfo) bool { return p.Suffrage == "voter" && !p.participates() })
+	missing := e.memberNames(func(p *memberInfo) bool { return p.Suffrage == "voter" && !p.participates() })
 	// These voters cannot be reached, but may still be running behind a network partition.
-	unknown := e.names(func(member *memberInfo) bool {
+	unknown := e.memberNames(func(member *memberInfo) bool {
 		return member.Suffrage == "voter" && member.probe == nil && !member.participates() && !member.isDown()
 	})
 	need := voters/2 + 1
 	quorumLost := active < need && len(unknown) == 0 // certain, even if a node has not noticed it yet
-	quorumClaimed := e.best.Quorum ||
+	quorumClaimed := e.bestStatus.Quorum ||
 		slices.ContainsFunc(e.probes, func(probe *NodeProbe) bool { return probe.health != nil && probe.health.Quorum })
 
 	switch {
@@ -270,13 +270,13 @@ func (e *examination) findUnready() {
 func (e *examination) isExplained(name string) bool {
 	return slices.ContainsFunc(e.causes, func(c Cause) bool {
 		return c.Node == name && c.Verdict == localdevice.VerdictBroken
-	}) || e.best.DKEK.State == "none"
+	}) || e.bestStatus.DKEK.State == "none"
 }
 
 // findLagging reports members whose log lags. It does nothing after a restore of the host program, because each node
 // then shows its last index from before the restore, and those indexes cannot be compared.
 func (e *examination) findLagging() {
-	if len(e.names((*memberInfo).isRestored)) > 0 {
+	if len(e.memberNames((*memberInfo).isRestored)) > 0 {
 		return
 	}
 	for i := range e.members {

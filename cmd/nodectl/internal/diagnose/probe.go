@@ -141,7 +141,7 @@ func (p *prober) probeAll(ctx context.Context) {
 			p.probed[m.Address] = true
 			probe := &NodeProbe{Endpoint: m}
 			p.probes = append(p.probes, probe)
-			wg.Go(func() { p.probe(ctx, probe) })
+			wg.Go(func() { p.queryNode(ctx, probe) })
 		}
 		wg.Wait()
 		next = p.discoverMembers()
@@ -173,8 +173,8 @@ func (p *prober) discoverMembers() []api.Endpoint {
 	return next
 }
 
-// probe requests a node's status and device details, and stores the outcome in probe.
-func (p *prober) probe(parent context.Context, probe *NodeProbe) {
+// queryNode requests a node's status and device details, and stores the outcome in probe.
+func (p *prober) queryNode(parent context.Context, probe *NodeProbe) {
 	// The timeout pauses while a key in ssh-agent waits for the user's touch.
 	ctx, cancel := approvalwait.WithTimeout(parent, probeTimeout)
 	defer cancel()

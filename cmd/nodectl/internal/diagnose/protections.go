@@ -12,10 +12,10 @@ import (
 // The row on tolerated failures is skipped, because findQuorum and findShareShortage cover it. Without a quorum nothing
 // is reported here, since those checks already explain why the protections are unknown.
 func (e *examination) findProtections() {
-	if e.best == nil || !e.best.Quorum {
+	if e.bestStatus == nil || !e.bestStatus.Quorum {
 		return
 	}
-	rows := e.best.Protections
+	rows := e.bestStatus.Protections
 	for _, probe := range e.probes {
 		if rows == nil && probe.status != nil && probe.status.Quorum { // e.bestStatus is from a release without protections
 			rows = probe.status.Protections

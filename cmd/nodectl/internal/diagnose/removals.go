@@ -8,10 +8,10 @@ import (
 // findPendingRemovals reports embedded members whose servers have left the host program's Raft configuration.
 // Such a member, which the messages call a custodian, is due to be removed from this cluster as well.
 func (e *examination) findPendingRemovals() {
-	if e.best == nil {
+	if e.bestStatus == nil {
 		return
 	}
-	for _, m := range e.best.Members {
+	for _, m := range e.bestStatus.Members {
 		if m.Removal == nil {
 			continue
 		}

@@ -41,7 +41,7 @@ func (e *examination) findSplitBrain() bool {
 		e.report(localdevice.VerdictBroken, noNode, "cluster",
 			what+" with a quorum: there are two clusters, and each may lack the other's keys and revocations",
 			`wipe no device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`)
-	} else if !e.best.Quorum {
+	} else if !e.bestStatus.Quorum {
 		e.report(localdevice.VerdictBroken, noNode, "cluster", what,
 			"a restore must be carried out on a majority of the voters, or given up: see step 5 of docs/repair/repair-logs.md")
 	}

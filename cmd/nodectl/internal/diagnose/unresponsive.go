@@ -153,12 +153,12 @@ func (e *examination) reportNoResponse(member *memberInfo) {
 			strings.Join(member.notReachedBy, ", "), forDuration(member.silentSeconds))
 	}
 
-	canProvision := e.best != nil && e.best.Restore.Possible
+	canProvision := e.bestStatus != nil && e.bestStatus.Restore.Possible
 	// An unknown key may mean that the node lost its data. That advice applies only here, because a member
 	// that others can reach still has its data.
 	if probe := e.failedProbe(member.Member); probe != nil && errors.As(probe.Err, new(*client.PinError)) {
 		fix = ifRotated + "; " + hints.RejoinEmptiedNode(member.Name, atSocket) + "; " + elseOtherHost
-	} else if canProvision && e.best.HostLog == nil { // the nodes have their own Raft log
+	} else if canProvision && e.bestStatus.HostLog == nil { // the nodes have their own Raft log
 		fix += "; if its machine is lost: nodectl node replace " + member.Name + " (docs/repair/repair-node.md)" +
 			", or without a new one nodectl cluster change --remove " + member.Name
 	}
@@ -220,7 +220,7 @@ func (e *examination) findNonMembers() {
 			continue
 		}
 		verdict := localdevice.VerdictWarning
-		if e.best == nil {
+		if e.bestStatus == nil {
 			verdict = localdevice.VerdictBroken
 		}
 		failure := probe.ExplainFailure()
