@@ -98,12 +98,7 @@ docs/integration/agent.md leads to a recipe for each program.`,
 			return runAgent(c.Context(), a, o, command)
 		},
 	}
-	o.addFlags(a, c)
-	return c
-}
 
-// addFlags defines the flags of c, and binds them to o and to the approval options of a.
-func (o *agentOptions) addFlags(a *cli.App, c *cobra.Command) {
 	flags := c.Flags()
 	flags.SetInterspersed(false) // flags after COMMAND belong to that command
 	flags.StringVar(&o.dir, "dir", "",
@@ -135,6 +130,7 @@ func (o *agentOptions) addFlags(a *cli.App, c *cobra.Command) {
 		"with --env: print the address of PKCS#11 that outlasts restarts of the agent; alone: be the relay that this address starts")
 	cli.DurationVar(flags, &o.reconnectTimeout, "patience", relay.DefaultReconnectTimeout,
 		"`DURATION` for which a relay waits for an unavailable agent")
+	return c
 }
 
 // runAgent serves the agent's sockets until ctx is done or a listener fails. If command is not empty, runAgent instead

@@ -40,9 +40,6 @@ func ShellQuote(word string) string { return "'" + strings.ReplaceAll(word, "'",
 // agentStartTimeout is how long an agent may take to open its sockets.
 const agentStartTimeout = 5 * time.Second
 
-// agentPollInterval is how often --env checks for the sockets of an agent that is starting.
-const agentPollInterval = agentStartTimeout / 50
-
 // printVariables implements --env: it prints the environment variables of the agent in the socket directory. It waits
 // up to agentStartTimeout for an agent that is still starting.
 //
@@ -80,7 +77,7 @@ func printVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 			}
 			return cli.WithHint("start one: nodectl agent --dir "+ShellQuote(dir),
 				fmt.Errorf("no agent answers in %s", dir))
-		case <-time.After(agentPollInterval):
+		case <-time.After(agentStartTimeout / 50): // the poll interval
 		}
 	}
 }

@@ -116,15 +116,14 @@ func (s *agentServer) serveSSH(ctx context.Context, socket agentSocket) error {
 	// When ctx is done, stop accepting connections and reading requests. The connections stay open for the pending
 	// responses until graceCtx is done.
 	defer context.AfterFunc(ctx, func() { socket.Close() })()
-	err := s.acceptLoop(graceCtx, socket, func(connCtx context.Context, conn net.Conn) error {
+	return ignoreIfDone(ctx, s.acceptLoop(graceCtx, socket, func(connCtx context.Context, conn net.Conn) error {
 		if local, ok := conn.(*net.UnixConn); ok {
 			defer context.AfterFunc(ctx, func() { local.CloseRead() })()
 		}
 		connCtx, watched, stop := watchDisconnect(connCtx, conn)
 		defer stop()
 		return sshagent.ServeAgent(ssh.New(connCtx, s.custodian, config), watched)
-	})
-	return ignoreIfDone(ctx, err)
+	}))
 }
 
 // watchDisconnect returns a context that is cancelled if the program has closed conn while a call is waiting for

@@ -36,7 +36,8 @@ func (e *examination) findDisks() {
 			verdict = localdevice.VerdictBroken
 		}
 		if free < diskLow {
-			e.report(verdict, member.Name, "disk", fmt.Sprintf("%d MiB are left on the disk of its data folder", free>>20),
+			e.report(verdict, member.Name, "disk",
+				fmt.Sprintf("%d MiB are left on the disk of its data folder", free>>20),
 				"make room there: once it is full, the node takes part in no change")
 		}
 	}
@@ -59,12 +60,11 @@ func (e *examination) findDevices() {
 		if !member.participates() {
 			continue
 		}
+		at := slices.IndexFunc(e.bestStatus.Devices, func(d api.Device) bool { return d.Node == member.ID })
 		if member.hasStatus() && member.probe.device != nil {
 			e.findLowPINTries(member.Name, *member.probe.device)
 			e.findDeviceProblems(member.Name, *member.probe.device)
-			continue
-		}
-		if at := slices.IndexFunc(e.bestStatus.Devices, func(d api.Device) bool { return d.Node == member.ID }); at >= 0 {
+		} else if at >= 0 {
 			e.findDeviceProblems(member.Name, api.DeviceDetails{Device: e.bestStatus.Devices[at]})
 		}
 	}

@@ -172,17 +172,12 @@ func diagnose(cluster string, probes []*NodeProbe) []Cause {
 			fmt.Sprintf("%d of %d members answer here, and they have a quorum", len(responding), len(e.members)), "")
 	}
 
-	return stoppedPlanFirst(e.causes)
-}
-
-// stoppedPlanFirst moves the finding about a plan that stopped partway, if any, to the front. Following the advice for
-// another finding first could make that plan invalid.
-func stoppedPlanFirst(causes []Cause) []Cause {
+	// A plan that stopped partway comes first, because following the advice for other findings could invalidate it.
 	isStoppedPlan := func(c Cause) bool { return c.Check == safety.ProtectionLabel(api.ProtectionPlans) }
-	if i := slices.IndexFunc(causes, isStoppedPlan); i > 0 {
-		return slices.Concat(causes[i:i+1], causes[:i], causes[i+1:])
+	if i := slices.IndexFunc(e.causes, isStoppedPlan); i > 0 {
+		return slices.Concat(e.causes[i:i+1], e.causes[:i], e.causes[i+1:])
 	}
-	return causes
+	return e.causes
 }
 
 // embeddedAdvice adapts advice that assumes the systemd service of nodectl run to nodes that are embedded in a host
@@ -263,7 +258,7 @@ func isBetterStatus(x, y *api.Status) bool {
 	return len(x.Members) > 0 && (len(y.Members) == 0 || x.Node.Applied > y.Node.Applied)
 }
 
-// knownMembers returns the members listed in e.bestStatus. If there are none, it falls back to those in the cluster file.
+// knownMembers returns the members in e.bestStatus. If there are none, it falls back to those in the cluster file.
 // That file does not record who votes, so each of its members counts as a voter.
 func (e *examination) knownMembers() []api.Member {
 	if e.bestStatus != nil && len(e.bestStatus.Members) > 0 {
@@ -272,8 +267,8 @@ func (e *examination) knownMembers() []api.Member {
 	var members []api.Member
 	for _, probe := range e.probes {
 		if probe.ID != "" {
-			members = append(members,
-				api.Member{ID: probe.ID, Name: probe.Name, Address: probe.Address, APIAddress: probe.Address, Suffrage: "voter"})
+			members = append(members, api.Member{ID: probe.ID, Name: probe.Name,
+				Address: probe.Address, APIAddress: probe.Address, Suffrage: "voter"})
 		}
 	}
 	slices.SortFunc(members, func(x, y api.Member) int { return strings.Compare(x.Name, y.Name) })

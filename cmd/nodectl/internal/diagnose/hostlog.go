@@ -33,7 +33,8 @@ func (e *examination) findRestored() {
 	if len(tooOld) > 0 {
 		e.report(localdevice.VerdictBroken, noNode, "restored",
 			"the program around the nodes was restored from a backup from before the custodians had a cluster, as "+
-				strings.Join(tooOld, ", ")+" noticed: changes are refused, and the cluster cannot go on from that backup",
+				strings.Join(tooOld, ", ")+
+				" noticed: changes are refused, and the cluster cannot go on from that backup",
 			hints.RestoreLaterBackup+"; see "+hostRepairPage)
 	} else if names := e.memberNames((*memberInfo).isRestored); len(names) > 0 {
 		e.report(localdevice.VerdictBroken, noNode, "restored",

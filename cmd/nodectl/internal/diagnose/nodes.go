@@ -34,7 +34,7 @@ func (e *examination) findMissingStatus() {
 			e.report(localdevice.VerdictBroken, noNode, "cluster", "no member of this cluster answers",
 				"check the cluster file and the addresses")
 		}
-	case e.bestStatus == nil && slices.ContainsFunc(e.probes, func(probe *NodeProbe) bool { return probe.health != nil }):
+	case e.bestStatus == nil && slices.ContainsFunc(e.probes, func(p *NodeProbe) bool { return p.health != nil }):
 		e.report(localdevice.VerdictBroken, noNode, "key",
 			fmt.Sprintf("no node tells this caller more than its health, of %d that were asked", len(e.probes)),
 			"give an operator's or auditor's key with NODECTL_KEY; or, "+onItsMachine)
@@ -56,16 +56,9 @@ func (e *examination) findQuorum() {
 		return
 	}
 
-	voters, active := 0, 0
-	for i := range e.members {
-		if member := &e.members[i]; member.Suffrage == "voter" {
-			voters++
-			if member.participates() {
-				active++
-			}
-		}
-	}
+	voters := len(e.memberNames(func(p *memberInfo) bool { return p.Suffrage == "voter" }))
 	missing := e.memberNames(func(p *memberInfo) bool { return p.Suffrage == "voter" && !p.participates() })
+	active := voters - len(missing)
 	// These voters cannot be reached, but may still be running behind a network partition.
 	unknown := e.memberNames(func(member *memberInfo) bool {
 		return member.Suffrage == "voter" && member.probe == nil && !member.participates() && !member.isDown()
@@ -232,8 +225,8 @@ func (e *examination) member(name string) *memberInfo {
 // know its ID. A node that is missing only a PIN does know its ID, and findDevices reports it.
 func (e *examination) findSealed() {
 	for _, probe := range e.probes {
-		needsSealSecret := probe.status != nil && probe.status.Node.State == api.StateSealed && probe.status.Node.ID == ""
-		if needsSealSecret && isFirstProbe(e.probes, probe) {
+		needsSecret := probe.status != nil && probe.status.Node.State == api.StateSealed && probe.status.Node.ID == ""
+		if needsSecret && isFirstProbe(e.probes, probe) {
 			e.report(localdevice.VerdictBroken, probe.Name, "sealed",
 				cli.FormatNodeState(probe.status.Node.State, probe.status.Node.Missing),
 				"what it says; or, on that node: "+atSocket+"device enter seal")

@@ -17,7 +17,8 @@ func (e *examination) findProtections() {
 	}
 	rows := e.bestStatus.Protections
 	for _, probe := range e.probes {
-		if rows == nil && probe.status != nil && probe.status.Quorum { // e.bestStatus is from a release without protections
+		// If e.bestStatus is from a release without protections, fall back to another status.
+		if rows == nil && probe.status != nil && probe.status.Quorum {
 			rows = probe.status.Protections
 		}
 	}

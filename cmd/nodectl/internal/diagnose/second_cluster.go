@@ -12,20 +12,21 @@ import (
 // The result is true if one of the examined nodes is fenced.
 func (e *examination) findSecondCluster() (fenced bool) {
 	for _, probe := range e.probes {
+		status := probe.status
 		// Topics holds the category of each warning. A node that was probed at several addresses is reported once.
-		if probe.status == nil || len(probe.status.Topics) != len(probe.status.Warnings) || !isFirstProbe(e.probes, probe) {
+		if status == nil || len(status.Topics) != len(status.Warnings) || !isFirstProbe(e.probes, probe) {
 			continue
 		}
-		for i, text := range probe.status.Warnings {
-			if probe.status.Topics[i] != api.TopicSecondCluster {
+		for i, text := range status.Warnings {
+			if status.Topics[i] != api.TopicSecondCluster {
 				continue
 			}
-			verdict, cause := localdevice.VerdictWarning, probe.status.WarningCauses[text]
+			verdict, cause := localdevice.VerdictWarning, status.WarningCauses[text]
 			if cause == api.CauseFenced || cause == api.CauseNotFenced {
 				verdict = localdevice.VerdictBroken
 			}
 			fenced = fenced || cause == api.CauseFenced
-			e.report(verdict, probe.status.Node.Name, string(api.TopicSecondCluster), text, "")
+			e.report(verdict, status.Node.Name, string(api.TopicSecondCluster), text, "")
 		}
 	}
 	return fenced

@@ -40,12 +40,10 @@ const (
 
 // ExplainFailure explains why the probe obtained no status, and what to do about it.
 func (probe *NodeProbe) ExplainFailure() probeFailure {
-	var pinErr *client.PinError
 	var apiErr *api.Error
 	var dnsErr *net.DNSError
-	var notTLSErr tls.RecordHeaderError
 	switch {
-	case errors.As(probe.Err, &pinErr): // the server's key matches no pinned fingerprint
+	case errors.As(probe.Err, new(*client.PinError)): // the server's key matches no pinned fingerprint
 		return inconclusive("another key than the members' answers at "+probe.Address, ifRotated+"; "+elseOtherHost)
 	case errors.As(probe.Err, &apiErr):
 		return inconclusive(fmt.Sprintf("%s answers with an error: %s", probe.Address, api.Plain(apiErr.Message)),
@@ -60,7 +58,7 @@ func (probe *NodeProbe) ExplainFailure() probeFailure {
 		return inconclusive(
 			"the node at "+probe.Address+" names more members, devices or ceremonies than a cluster can have",
 			"treat that machine as compromised")
-	case errors.As(probe.Err, &notTLSErr), errors.Is(probe.Err, http.ErrSchemeMismatch):
+	case errors.As(probe.Err, new(tls.RecordHeaderError)), errors.Is(probe.Err, http.ErrSchemeMismatch):
 		return inconclusive("a program that is no node answers at "+probe.Address, "give the node's own port")
 	case errors.Is(probe.Err, fs.ErrPermission):
 		return inconclusive("this user may not open "+probe.Address, cli.SocketHint)
@@ -204,7 +202,8 @@ func (e *examination) findNonMembers() {
 			e.report(localdevice.VerdictBroken, probe.Name, "cluster", "it is in no cluster",
 				"on that node: "+atSocket+"cluster init to begin one, or cluster join with a token of an existing one")
 		default:
-			e.report(localdevice.VerdictWarning, probe.Name, "cluster", fmt.Sprintf("it is in another cluster, %.32s", id),
+			e.report(localdevice.VerdictWarning, probe.Name, "cluster",
+				fmt.Sprintf("it is in another cluster, %.32s", id),
 				"leave it out of --addr and NODECTL_ADDR, or give the cluster file of that cluster")
 		}
 	}

@@ -96,12 +96,7 @@ func FlagDefault(f *pflag.Flag) string {
 }
 
 // description returns a command's long description, falling back to the short one.
-func description(c *cobra.Command) string {
-	if c.Long != "" {
-		return c.Long
-	}
-	return c.Short
-}
+func description(c *cobra.Command) string { return cmp.Or(c.Long, c.Short) }
 
 // subcommands returns the subcommands of c that are visible in its help.
 func subcommands(c *cobra.Command) []*cobra.Command {
