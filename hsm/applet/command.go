@@ -1,6 +1,7 @@
 package applet
 
-// command is a parsed command APDU (ISO 7816-4).
+// command is a parsed command APDU (application protocol data unit, ISO 7816-4). Its four-byte
+// header holds the class and instruction, which identify the operation, and two parameters.
 type command struct {
 	class, instruction, p1, p2 byte
 	data                       []byte
@@ -12,6 +13,8 @@ type command struct {
 //
 // ISO 7816-4 defines four cases. The header is followed by nothing (case 1), the expected response
 // length (case 2), length-prefixed data (case 3), or both the data and the expected length (case 4).
+// A short length field is one byte. Extended length fields are two bytes, and a zero byte after
+// the header announces them.
 func parseCommand(b []byte) (command, error) {
 	if len(b) < 4 || len(b) > maxCommand {
 		return command{}, statusLength

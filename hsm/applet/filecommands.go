@@ -1,6 +1,10 @@
 package applet
 
 // This file implements the commands that read, write, delete and list the card's files.
+//
+// A file has a two-byte identifier whose high byte, the prefix, is the kind of file. Keys are
+// addressed in the same way. P1 and P2 are the parameter bytes of a command (ISO 7816-4), and the
+// status errors become the status word of its response.
 
 import (
 	"bytes"
@@ -91,8 +95,8 @@ func (c *Card) readBinary(cmd command) ([]byte, error) {
 // isWritable reports whether commands may write a file.
 func isWritable(id uint16) bool {
 	switch id >> 8 {
-	// C8, C9 and CA are the prefixes of certificate descriptions, data object descriptions and CA certificates.
-	case prefixDescription, prefixPublic, prefixData, prefixSecretData, 0xC8, 0xC9, 0xCA:
+	case prefixDescription, prefixPublic, prefixData, prefixSecretData,
+		prefixCertificateDescription, prefixDataDescription, prefixCACertificate:
 		return true
 	}
 	return id == fileToken || id == fileBlob
@@ -132,7 +136,8 @@ func (c *Card) updateBinary(cmd command) ([]byte, error) {
 }
 
 // storeFile writes a file, or returns statusFull if there is not enough memory. The memory of the
-// previous version is reused, unless Quirks.FreesLate is set and the length changes.
+// previous version is reused, unless Quirks.FreesLate is set and the length changes. That memory
+// then becomes garbage, which is unavailable until the host triggers a garbage collection.
 func (c *Card) storeFile(id uint16, content []byte) error {
 	free, err := c.freeBytes()
 	if err != nil {
@@ -158,7 +163,7 @@ func (c *Card) storeFile(id uint16, content []byte) error {
 
 // deleteFile implements DELETE FILE. An identifier that starts with prefixKey deletes a key.
 func (c *Card) deleteFile(cmd command) ([]byte, error) {
-	if cmd.p1 != 0x02 || cmd.p2 != 0 {
+	if cmd.p1 != 0x02 || cmd.p2 != 0 { // P1 = 02 means that the data is a file identifier
 		return nil, statusParameters
 	}
 	if len(cmd.data) != 2 {

@@ -16,18 +16,26 @@ import (
 // A file identifier has two bytes: a prefix for the kind of file, and the number of the key or
 // object. A few files have fixed identifiers.
 const (
-	prefixKey         = 0xCC   // a key, which is addressed like a file
-	prefixDescription = 0xC4   // a key's PKCS#15 description
-	prefixPublic      = 0xCE   // a key's certificate or certificate request
-	prefixData        = 0xCF   // public data
-	prefixSecretData  = 0xCD   // data that can be read only after login
-	fileIdentity      = 0x2F02 // the device's certificate chain
-	fileToken         = 0x2F03 // token information, such as the label
-	fileBlob          = 0x2F10 // a wrapped key that is too long for one command
+	prefixKey           = 0xCC // a key, which is addressed like a file
+	prefixDescription   = 0xC4 // a key's PKCS#15 description
+	prefixPublic        = 0xCE // a key's certificate or certificate request
+	prefixData          = 0xCF // public data
+	prefixSecretData    = 0xCD // data that can be read only after login
+	prefixCACertificate = 0xCA // a CA's certificate
+
+	prefixCertificateDescription = 0xC8 // a certificate's PKCS#15 description
+	prefixDataDescription        = 0xC9 // a data file's PKCS#15 description
+
+	fileIdentity = 0x2F02 // the device's certificate chain
+	fileToken    = 0x2F03 // token information, such as the label
+	fileBlob     = 0x2F10 // a wrapped key that is too long for one command
 )
 
 // fileStore holds the card's files ("elementary files" in ISO 7816-4) in memory and, if root is
-// set, persists each in a file on the host. Each generation of the card has its own directory.
+// set, persists each in a file on the host.
+//
+// A generation is the period from one initialisation of the card to the next. Each has its own
+// directory, so a crash during an initialisation cannot leave the card with its previous files.
 type fileStore struct {
 	root      string // the card's directory, or "" for a card in memory
 	dir       string // the current generation's subdirectory of root
@@ -92,12 +100,14 @@ func (f *fileStore) startGeneration(generationName string) error {
 
 func (f *fileStore) path(id uint16) string { return filepath.Join(f.dir, fmt.Sprintf("%04X", id)) }
 
+// put stores a file in memory only.
 func (f *fileStore) put(id uint16, content []byte) {
 	f.evict(id)
 	f.contents[id] = content
 	f.usedBytes += len(content) + fileHeader
 }
 
+// evict removes a file from memory only.
 func (f *fileStore) evict(id uint16) {
 	if old, found := f.contents[id]; found {
 		f.usedBytes -= len(old) + fileHeader

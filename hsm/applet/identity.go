@@ -16,6 +16,7 @@ import (
 
 // loadOrCreateIdentity returns the device authentication key, which signs the certificate requests
 // of generated keys. It is stored unencrypted, because an emulated card's signature proves nothing.
+// dir is the card's directory, or "" for a card in memory, whose key is not stored.
 func loadOrCreateIdentity(dir string) (*ecdsa.PrivateKey, error) {
 	path := filepath.Join(dir, "identity")
 	if dir != "" {
@@ -48,7 +49,7 @@ func (c *Card) holderReference() string { return c.serial + "00001" }
 // loadOrCreateCertificate returns the content of file 2F02: the device's certificate followed by
 // its issuer's. The test issuer stands in for the vendor, who certifies real cards. A card stored
 // by an old release may have a self-signed certificate instead. When it writes a new certificate
-// to dir, it also writes TestRootFile.
+// to dir, it also writes the test issuer's root certificate to TestRootFile.
 func (c *Card) loadOrCreateCertificate(dir string) ([]byte, error) {
 	path := filepath.Join(dir, "certificate")
 	if dir != "" {
@@ -59,13 +60,18 @@ func (c *Card) loadOrCreateCertificate(dir string) ([]byte, error) {
 
 	template := cvc.Template{Authority: testIssuerName, Holder: c.holderReference(), Public: &c.identity.PublicKey}
 	content, err := testChain(template)
-	if err == nil && c.quirks.RequestFirst {
-		var request []byte
-		request, err = template.Request(signer(c.identity), template.Authority, signer(c.identity))
-		content = append(request, content...)
-	}
-	if err != nil || dir == "" {
+	if err != nil {
 		return content, err
+	}
+	if c.quirks.RequestFirst { // on some cards, the file starts with a certificate request
+		request, err := template.Request(signer(c.identity), template.Authority, signer(c.identity))
+		content = append(request, content...)
+		if err != nil {
+			return content, err
+		}
+	}
+	if dir == "" {
+		return content, nil
 	}
 	if err := secret.WriteFile(filepath.Join(dir, TestRootFile), TestRoot()); err != nil {
 		return nil, err

@@ -4,6 +4,7 @@ import (
 	"crypto/rand"
 	"encoding/hex"
 	"errors"
+	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/hsm"
@@ -29,7 +30,7 @@ type generation struct {
 
 func (g generation) String() string { return g.name + " " + g.options + " " + g.backup }
 
-// allowsPINReset reports whether the SO-PIN may set a new user PIN.
+// allowsPINReset reports whether the SO-PIN may set a new user PIN, which the lowest option bit permits.
 func (g generation) allowsPINReset() bool {
 	options, err := hex.DecodeString(g.options)
 	return err == nil && options[1]&1 != 0
@@ -49,16 +50,25 @@ func (c *Card) currentGeneration() (generation, hsm.Info, error) {
 	if err != nil {
 		return generation{}, hsm.Info{}, err
 	}
-	gen, _ := parseGeneration(info.Label)
+	gen, _ := parseGeneration(info.Label) // fails only for a blank card
 	return gen, info, nil
 }
+
+// Tags of the tag-length-value fields in the data of INITIALIZE DEVICE.
+const (
+	tagOptions    = 0x80
+	tagPIN        = 0x81
+	tagSOPIN      = 0x82
+	tagPINTries   = 0x91
+	tagShareCount = 0x92
+)
 
 // initialise implements INITIALIZE DEVICE, which erases all keys and files. Unless the card is blank,
 // the command must contain the current SO-PIN (security officer's PIN). A command without data
 // erases nothing; see reportFreeMemory.
 func (c *Card) initialise(cmd command) ([]byte, error) {
 	switch {
-	case cmd.p1 != 0 || cmd.p2 != 0:
+	case cmd.p1 != 0 || cmd.p2 != 0: // the command's two parameter bytes, P1 and P2, are unused
 		return nil, statusParameters
 	case len(cmd.data) == 0:
 		return c.reportFreeMemory()
@@ -69,59 +79,66 @@ func (c *Card) initialise(cmd command) ([]byte, error) {
 		return nil, statusData
 	}
 	for _, f := range fields {
-		if f.Tag != 0x80 && f.Tag != 0x81 && f.Tag != 0x82 && f.Tag != 0x91 && f.Tag != 0x92 {
+		if !slices.Contains([]uint32{tagOptions, tagPIN, tagSOPIN, tagPINTries, tagShareCount}, f.Tag) {
 			return nil, statusData
 		}
 	}
-	options, _ := cvc.Find(fields, 0x80)
-	pin, _ := cvc.Find(fields, 0x81)
-	soPIN, _ := cvc.Find(fields, 0x82)
-	tries, found := cvc.Find(fields, 0x91)
+	options, _ := cvc.Find(fields, tagOptions)
+	pin, _ := cvc.Find(fields, tagPIN)
+	soPIN, _ := cvc.Find(fields, tagSOPIN)
+	tries, found := cvc.Find(fields, tagPINTries)
 	if !found {
 		tries = []byte{defaultPINTries}
 	}
-	shares, hasShareCount := cvc.Find(fields, 0x92)
+	shares, hasShareCount := cvc.Find(fields, tagShareCount)
 	validTries := len(tries) == 1 && tries[0] != 0 && int(tries[0]) <= maxPINTries(len(pin))
 	validShareCount := !hasShareCount || len(shares) == 1
-	if len(options) != 2 || len(soPIN) != 8 || !validTries || !validShareCount {
+	if len(options) != 2 || len(soPIN) != soPINSize || !validTries || !validShareCount {
 		return nil, statusData
 	}
 
 	next := generation{name: newGenerationName(), options: hex.EncodeToString(options), backup: backupNone}
-	o := hsm.InitOptions{SOPIN: copyToSecret(soPIN), PIN: copyToSecret(pin), Tries: int(tries[0]), Shares: 1}
-	defer o.SOPIN.Wipe()
-	defer o.PIN.Wipe()
+	// Unless the host imports the shares, the device expects the single share of generateDKEK.
+	settings := hsm.InitOptions{SOPIN: copyToSecret(soPIN), PIN: copyToSecret(pin), Tries: int(tries[0]), Shares: 1}
+	defer settings.SOPIN.Wipe()
+	defer settings.PIN.Wipe()
 	if hasShareCount {
 		next.backup = backupRandom
 		if shares[0] > 0 {
-			next.backup, o.Shares = backupShares, int(shares[0])
+			next.backup, settings.Shares = backupShares, int(shares[0])
 		}
 	}
-	o.Label = next.String()
+	settings.Label = next.String()
+	return nil, c.eraseAndStartGeneration(next, settings)
+}
 
+// eraseAndStartGeneration initialises the device with settings and deletes the card's files. It
+// also generates the DKEK, unless the host is to import it.
+func (c *Card) eraseAndStartGeneration(next generation, settings hsm.InitOptions) error {
 	hadObjects := len(c.firmware.Objects())+len(c.files.contents) > 0
-	if err := c.device.Initialise(background, o); err != nil {
+	if err := c.device.Initialise(background, settings); err != nil {
 		var pinErr *hsm.PINError
 		if errors.As(err, &pinErr) {
-			return nil, statusConditions // OpenSC reports this as a wrong SO-PIN
+			return statusConditions // OpenSC reports this as a wrong SO-PIN
 		}
-		return nil, err
+		return err
 	}
 
 	c.currentFile = 0
 	if err := c.files.startGeneration(next.name); err != nil {
-		return nil, statusStorage
+		return statusStorage
 	}
 	if next.backup != backupShares {
 		if err := c.generateDKEK(); err != nil {
-			return nil, err
+			return err
 		}
 	}
 	c.garbage = 0
 	if hadObjects && c.quirks.FreesLate {
-		return nil, statusFull
+		// A card that defers garbage collection reports full memory, although it has been initialised.
+		return statusFull
 	}
-	return nil, nil
+	return nil
 }
 
 // maxPINTries returns the highest retry limit that is allowed for a user PIN of the given length.
@@ -166,14 +183,14 @@ func (c *Card) manageDKEK(cmd command) ([]byte, error) {
 		return nil, err
 	case info.State == hsm.Blank:
 		return nil, statusNotFound
-	case gen.backup == backupNone && c.major >= 4:
+	case gen.backup == backupNone && c.major >= 4: // firmware 4.0 changed the status for this case
 		return nil, statusParameters
 	case gen.backup == backupNone: // OpenSC understands this as "not initialized for key shares"
 		return nil, statusInstruction
 	case len(cmd.data) != 0 && len(cmd.data) != hsm.ShareSize:
 		return nil, statusLength
 	case (len(cmd.data) != 0 || clears) && gen.backup == backupRandom:
-		return nil, statusConditions
+		return nil, statusConditions // the host cannot change a DKEK that the card generated
 	case clears:
 		if err := c.firmware.ClearDKEK(); err != nil {
 			return nil, err

@@ -1,5 +1,9 @@
 package applet
 
+// This file implements the commands that generate, wrap and unwrap keys. P1 and P2 are the
+// parameter bytes of a command (ISO 7816-4), and the status errors become the status word of its
+// response. Key number 0 is the card's own authentication key, so these commands reject it.
+
 import (
 	"bytes"
 	"fmt"
@@ -81,7 +85,7 @@ func (c *Card) commitKey(object hsm.Object) error {
 		return err
 	}
 	delete(c.uses, object.Slot)
-	if c.quirks.Describes {
+	if c.quirks.Describes { // some cards write their own PKCS#15 description of each new key
 		if err := c.storeFile(prefixDescription<<8|uint16(object.Slot), keyDescription(object)); err != nil {
 			return c.rollBackKey(object.Slot, err)
 		}
@@ -114,10 +118,12 @@ func (c *Card) generatePair(cmd command) ([]byte, error) {
 	if err != nil {
 		return nil, statusData
 	}
+	// The fields are those of a card-verifiable certificate (CVC): a template of the public key
+	// (tag 7F49), and the names of the issuer (42) and the subject (5F20).
 	public, _ := cvc.Find(fields, 0x7F49)
 	authority, _ := cvc.Find(fields, 0x42)
-	holder, named := cvc.Find(fields, 0x5F20)
-	if !named || len(holder) > cvc.MaxReference || len(authority) > cvc.MaxReference {
+	holder, hasHolder := cvc.Find(fields, 0x5F20)
+	if !hasHolder || len(holder) > cvc.MaxReference || len(authority) > cvc.MaxReference {
 		return nil, statusData
 	}
 	keyType, err := parseRequestedKeyType(public)
@@ -182,19 +188,25 @@ func (c *Card) wrap(cmd command) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	gen, _, err := c.currentGeneration()
-	switch {
-	case err != nil:
+	if err := c.requireBackupEnabled(); err != nil {
 		return nil, err
-	case gen.backup == backupNone:
-		return nil, statusConditions
 	}
 
-	list := object.Tag
-	if list == nil {
-		list = []byte{} // nil would select the default algorithm list
+	algorithms := object.Tag
+	if algorithms == nil {
+		algorithms = []byte{} // nil would select the default algorithm list
 	}
-	return c.firmware.Wrap(background, object.Slot, list)
+	return c.firmware.Wrap(background, object.Slot, algorithms)
+}
+
+// requireBackupEnabled returns an error if the card was initialised without a DKEK share count,
+// which disables wrapping and unwrapping.
+func (c *Card) requireBackupEnabled() error {
+	gen, _, err := c.currentGeneration()
+	if err == nil && gen.backup == backupNone {
+		return statusConditions
+	}
+	return err
 }
 
 // unwrap implements UNWRAP KEY, which imports a wrapped key as key number P1. It stores no public
@@ -211,18 +223,16 @@ func (c *Card) unwrap(cmd command) ([]byte, error) {
 		cmd.data = c.files.contents[fileBlob]
 	}
 	header, err := keyblob.ParseHeader(cmd.data)
+	// OfVendor excludes the key types that a real SmartCard-HSM does not support.
 	if err != nil || !header.Type.OfVendor() || len(header.Algorithms) > maxAlgorithms {
 		return nil, statusData
 	}
-	gen, _, err := c.currentGeneration()
-	switch {
-	case err != nil:
+	if err := c.requireBackupEnabled(); err != nil {
 		return nil, err
-	case gen.backup == backupNone:
-		return nil, statusConditions
 	}
 	// Firmware 3.1 cannot unwrap an RSA or EC key that has an algorithm list.
-	if c.major == 3 && c.minor == 1 && header.Type != keyblob.TypeAES && len(header.Algorithms) > 0 {
+	isFirmware31 := c.major == 3 && c.minor == 1
+	if isFirmware31 && header.Type != keyblob.TypeAES && len(header.Algorithms) > 0 {
 		return nil, statusUnknown
 	}
 

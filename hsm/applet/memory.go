@@ -1,5 +1,9 @@
 package applet
 
+// This file accounts for the card's memory. Some real cards cannot reuse the memory of a deleted
+// key or file until the host triggers a garbage collection. Quirks.FreesLate emulates such a card,
+// and c.garbage counts the bytes that await collection.
+
 // freeBytes returns the memory available for keys and files. Uncollected garbage counts as used.
 // The result can be negative after a key is added, because the device does not account for files.
 func (c *Card) freeBytes() (int, error) {

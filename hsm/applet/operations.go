@@ -1,5 +1,8 @@
 package applet
 
+// This file implements the commands that use a key. In each, the parameter byte P1 is the key
+// number and P2 is the algorithm. The commands first sleep to simulate the latency of a real card.
+
 import (
 	"crypto"
 	"crypto/ecdsa"
@@ -19,7 +22,8 @@ var messageHashes = map[byte]crypto.Hash{
 	1: crypto.SHA1, 2: crypto.SHA224, 3: crypto.SHA256, 4: crypto.SHA384, 5: crypto.SHA512,
 }
 
-// sign implements SIGN. P1 is the key number, and P2 is the algorithm.
+// sign implements SIGN. The high four bits of the algorithm select the signature scheme, and the
+// low four bits select the hash.
 func (c *Card) sign(cmd command) ([]byte, error) {
 	time.Sleep(c.useTime)
 	object, err := c.authoriseKey(cmd.p1, cmd.p2)
@@ -33,38 +37,39 @@ func (c *Card) sign(cmd command) ([]byte, error) {
 		return c.firmware.RSA(background, object.Slot, cmd.data)
 	}
 
-	o := hsm.SignOptions{}
-	base, number := cmd.p2&0xF0, cmd.p2&0x0F
-	switch base {
+	options := hsm.SignOptions{}
+	scheme, hashID := cmd.p2&0xF0, cmd.p2&0x0F
+	switch scheme {
 	case algorithmPKCS1:
-		o.Scheme = hsm.PKCS1v15
+		options.Scheme = hsm.PKCS1v15
 	case algorithmPSS:
-		o.Scheme = hsm.PSS
+		options.Scheme = hsm.PSS
 	case algorithmECDSA:
-		o.Scheme = hsm.ECDSA
+		options.Scheme = hsm.ECDSA
 	default:
 		return nil, statusParameters
 	}
 
 	input := cmd.data
-	switch hash, found := messageHashes[number]; {
-	case found:
+	switch hash, cardHashes := messageHashes[hashID]; {
+	case cardHashes:
 		h := hash.New()
 		h.Write(input)
-		input, o.Hash = h.Sum(nil), hash
-	case number != 0:
+		input, options.Hash = h.Sum(nil), hash
+	case hashID != 0:
 		return nil, statusParameters
-	case base != algorithmPKCS1: // infer the hash; PKCS#1 input is a DigestInfo, which already identifies it
-		if base == algorithmECDSA && object.Type == hsm.ECDSAP192 && len(input) == 24 {
+	case scheme != algorithmPKCS1: // PKCS#1 input is a DigestInfo, which already identifies its hash
+		// The input is a bare digest, so infer the hash from its size.
+		if scheme == algorithmECDSA && object.Type == hsm.ECDSAP192 && len(input) == 24 {
 			// The host truncated the digest to the curve's size, which matches no hash. Pad it to
 			// the size of SHA-256. ECDSA ignores the extra bytes.
-			input = slices.Concat(input, make([]byte, 8))
+			input = slices.Concat(input, make([]byte, crypto.SHA256.Size()-len(input)))
 		}
-		if o.Hash = hashForDigestSize(len(input)); o.Hash == 0 {
+		if options.Hash = hashForDigestSize(len(input)); options.Hash == 0 {
 			return nil, statusLength
 		}
 	}
-	return c.device.Sign(background, object.Slot, input, o)
+	return c.device.Sign(background, object.Slot, input, options)
 }
 
 // hashForDigestSize returns the hash whose digests have the given size, or 0 if there is none.
@@ -88,7 +93,7 @@ func (c *Card) selfSign(object hsm.Object, digest []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return cvc.Plain(public.Curve, der)
+	return cvc.Plain(public.Curve, der) // the request holds the signature as r || s
 }
 
 // decipher implements DECIPHER, which performs raw RSA decryption or ECDH. The ECDH response is the

@@ -6,8 +6,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// PIN references, which select a PIN in a command's P2. The security officer's PIN (SO-PIN) is
-// always 8 bytes long.
+// PIN references, which select a PIN in a command's second parameter byte (P2).
 const (
 	userPIN = 0x81
 	soPIN   = 0x88
@@ -29,7 +28,7 @@ func (c *Card) verify(cmd command) ([]byte, error) {
 	pin := copyToSecret(cmd.data)
 	defer pin.Wipe()
 	if cmd.p2 == soPIN {
-		if len(cmd.data) != 8 {
+		if len(cmd.data) != soPINSize {
 			return nil, statusLength
 		}
 		return nil, c.firmware.CheckSOPIN(background, pin)
@@ -38,7 +37,7 @@ func (c *Card) verify(cmd command) ([]byte, error) {
 }
 
 // pinStatus returns a status word that reports whether a PIN is unset, verified or blocked, or
-// else how many tries remain.
+// else how many tries remain. Status words implement error, so even statusOK is a non-nil result.
 func (c *Card) pinStatus(reference byte) error {
 	info, err := c.device.Info(background)
 	if err != nil {
@@ -55,7 +54,7 @@ func (c *Card) pinStatus(reference byte) error {
 	}
 	switch {
 	case info.State == hsm.Blank && reference == userPIN && c.major < 2:
-		return statusInvalid
+		return statusInvalid // how firmware before 2.0 reports an unset PIN
 	case info.State == hsm.Blank:
 		return statusNotFound
 	case reference == userPIN && info.LoggedIn:
@@ -74,14 +73,15 @@ func (c *Card) changeReference(cmd command) ([]byte, error) {
 	}
 	switch cmd.p2 {
 	case userPIN:
-		both := copyToSecret(cmd.data)
-		defer both.Wipe()
-		return nil, c.firmware.ChangePIN(background, both)
+		// User PINs vary in length, so only the firmware can find where the old one ends.
+		oldAndNew := copyToSecret(cmd.data)
+		defer oldAndNew.Wipe()
+		return nil, c.firmware.ChangePIN(background, oldAndNew)
 	case soPIN:
-		if len(cmd.data) != 16 {
+		if len(cmd.data) != 2*soPINSize {
 			return nil, statusLength
 		}
-		old, new := copyToSecret(cmd.data[:8]), copyToSecret(cmd.data[8:])
+		old, new := copyToSecret(cmd.data[:soPINSize]), copyToSecret(cmd.data[soPINSize:])
 		defer old.Wipe()
 		defer new.Wipe()
 		return nil, c.firmware.ChangeSOPIN(background, old, new)
@@ -90,7 +90,7 @@ func (c *Card) changeReference(cmd command) ([]byte, error) {
 }
 
 // resetRetry implements RESET RETRY COUNTER, which unblocks and replaces the user PIN. The data is
-// the SO-PIN followed by the new PIN.
+// the SO-PIN followed by the new PIN. The card must have been initialised to allow this.
 func (c *Card) resetRetry(cmd command) ([]byte, error) {
 	gen, info, err := c.currentGeneration()
 	switch {
@@ -102,14 +102,14 @@ func (c *Card) resetRetry(cmd command) ([]byte, error) {
 		return nil, statusNotFound
 	case !gen.allowsPINReset():
 		return nil, statusConditions
-	case len(cmd.data) < 8:
+	case len(cmd.data) < soPINSize:
 		return nil, statusLength
 	}
 
-	so, pin := copyToSecret(cmd.data[:8]), copyToSecret(cmd.data[8:])
-	defer so.Wipe()
-	defer pin.Wipe()
-	return nil, c.device.UnblockPIN(background, so, pin)
+	officerPIN, newPIN := copyToSecret(cmd.data[:soPINSize]), copyToSecret(cmd.data[soPINSize:])
+	defer officerPIN.Wipe()
+	defer newPIN.Wipe()
+	return nil, c.device.UnblockPIN(background, officerPIN, newPIN)
 }
 
 // challenge implements GET CHALLENGE, which returns the requested number of random bytes.

@@ -7,8 +7,8 @@ import (
 )
 
 // withQuickACK returns a reader for conn that disables delayed TCP acknowledgements where possible.
-// vpcd sends each message in two writes, and Nagle's algorithm holds back the second until the
-// first is acknowledged, which by default takes 40 ms.
+// vpcd, the virtual card reader, sends each message in two writes. Nagle's algorithm holds back
+// the second until the first is acknowledged, which by default takes 40 ms.
 func withQuickACK(conn net.Conn) io.Reader {
 	tcp, ok := conn.(*net.TCPConn)
 	if !ok {

@@ -17,6 +17,9 @@ import (
 // Quirks selects behaviour that varies between real cards and readers. DESIGN.md lists the source
 // of each quirk. The zero value is a card with firmware 3.5 in a reader without size limits.
 //
+// The comments give commands (such as 80 50) and the status words of responses (such as 6A84) in
+// hexadecimal, as in ISO 7816-4.
+//
 // The file quirks.json in a card's directory holds the JSON encoding of a Quirks.
 type Quirks struct {
 	// Firmware is the version that the card reports, such as "3.2". The default is "3.5".
@@ -28,7 +31,7 @@ type Quirks struct {
 	// The weak AES key generation of versions 3.1 and 3.2 is not emulated.
 	Firmware string `json:"firmware,omitempty"`
 	// FreesLate defers garbage collection until the host queries the free memory (80 50 without data)
-	// or initialises the card. INITIALIZE erases a card that has objects, but then reports 6A84.
+	// or initialises the card. INITIALIZE erases a card that has objects, but then reports 6A84 (memory full).
 	FreesLate bool `json:"frees_late,omitempty"`
 	// Describes makes the card write its own PKCS#15 description of each key that it generates or
 	// unwraps, overwriting the host's.
@@ -96,12 +99,9 @@ func (q Quirks) version() (high, low byte, err error) {
 		return defaultMajor, defaultMinor, nil
 	}
 	first, second, _ := strings.Cut(q.Firmware, ".")
-	major, err := strconv.ParseUint(first, 10, 8)
-	if err != nil {
-		return 0, 0, fmt.Errorf("firmware %q: a version like 3.5 is needed", q.Firmware)
-	}
-	minor, err := strconv.ParseUint(second, 10, 8)
-	if err != nil {
+	major, majorErr := strconv.ParseUint(first, 10, 8)
+	minor, minorErr := strconv.ParseUint(second, 10, 8)
+	if majorErr != nil || minorErr != nil {
 		return 0, 0, fmt.Errorf("firmware %q: a version like 3.5 is needed", q.Firmware)
 	}
 	return byte(major), byte(minor), nil
@@ -110,7 +110,7 @@ func (q Quirks) version() (high, low byte, err error) {
 // hides reports whether ENUMERATE omits a file.
 func (q Quirks) hides(id uint16) bool {
 	switch id >> 8 {
-	case 0xCA, prefixSecretData, prefixPublic, prefixData:
+	case prefixCACertificate, prefixSecretData, prefixPublic, prefixData:
 		return q.HidesContents
 	}
 	return false
@@ -135,16 +135,20 @@ func (q Quirks) truncateResponse(data []byte) []byte {
 // keyDescription returns the DER-encoded PKCS#15 description that a card with Quirks.Describes
 // writes. Its label and identifier are derived from the key number.
 func keyDescription(object hsm.Object) []byte {
-	tags := map[hsm.Family]uint32{hsm.FamilyRSA: 0x30, hsm.FamilyEC: 0xA0, hsm.FamilyAES: 0xA8}
-	label := cvc.Append(nil, 0x0C, fmt.Appendf(nil, "CARD%d", object.Slot))
+	const integer, octetString, utf8String, sequence = 0x02, 0x04, 0x0C, 0x30 // DER tags
+	const subclassTag, typeTag = 0xA0, 0xA1                                   // PKCS#15 attribute groups
+	familyTags := map[hsm.Family]uint32{hsm.FamilyRSA: sequence, hsm.FamilyEC: 0xA0, hsm.FamilyAES: 0xA8}
+	encode := func(tag uint32, content ...[]byte) []byte { return cvc.Append(nil, tag, content...) }
+
+	label := encode(utf8String, fmt.Appendf(nil, "CARD%d", object.Slot))
 	id := sha256.Sum256([]byte{byte(object.Slot)})
-	size := []byte{0x02, 0x02, byte(object.Type.Bits() >> 8), byte(object.Type.Bits())}
-	path := cvc.Append(nil, 0x30, []byte{0x04, 0x00})
-	sub := []byte(nil)
+	size := encode(integer, []byte{byte(object.Type.Bits() >> 8), byte(object.Type.Bits())})
+	emptyPath := encode(sequence, encode(octetString))
+	var subclassAttributes []byte
 	if object.Type.Symmetric() {
-		sub = cvc.Append(nil, 0xA0, cvc.Append(nil, 0x30, size))
+		subclassAttributes = encode(subclassTag, encode(sequence, size))
 	}
-	return cvc.Append(nil, tags[object.Type.Family()],
-		cvc.Append(nil, 0x30, label), cvc.Append(nil, 0x30, cvc.Append(nil, 0x04, id[:20])),
-		sub, cvc.Append(nil, 0xA1, cvc.Append(nil, 0x30, path, size)))
+	return encode(familyTags[object.Type.Family()],
+		encode(sequence, label), encode(sequence, encode(octetString, id[:20])),
+		subclassAttributes, encode(typeTag, encode(sequence, emptyPath, size)))
 }

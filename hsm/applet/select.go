@@ -11,8 +11,9 @@ import (
 // aid is the application identifier (AID) of the SmartCard-HSM.
 var aid = []byte("\xE8\x2B\x06\x01\x04\x01\x81\xC3\x1F\x02\x01")
 
-// selectFile implements SELECT. It selects the application by its AID (P1 = 04), or a file by its
-// identifier (00 or 02) or path (08). Selecting the application logs the user out.
+// selectFile implements SELECT. Depending on the command's first parameter byte (P1, ISO 7816-4), it
+// selects the application by its AID (04), or a file by its identifier (00 or 02) or path (08).
+// The host must select the application first, and doing so logs the user out.
 func (c *Card) selectFile(cmd command) ([]byte, error) {
 	if cmd.p1 == 0x04 {
 		if !bytes.Equal(cmd.data, aid) {
@@ -31,7 +32,7 @@ func (c *Card) selectFile(cmd command) ([]byte, error) {
 		return nil, statusNoFile
 	}
 	data := cmd.data
-	if cmd.p1 == 0x08 && len(data) > 2 && data[0] == 0x3F && data[1] == 0 {
+	if cmd.p1 == 0x08 && len(data) > 2 && bytes.HasPrefix(data, []byte{0x3F, 0x00}) {
 		data = data[2:] // strip the root directory (the master file, 3F00) from the path
 	}
 	if cmd.p1 != 0 && cmd.p1 != 0x02 && cmd.p1 != 0x08 {

@@ -12,6 +12,8 @@ import (
 // TestRootFile is the name of the file in a new card's directory to which [Open] writes [TestRoot].
 const TestRootFile = "test-root.cvc"
 
+// A real card has a chain of card-verifiable certificates (CVCs): the vendor's root certifies an
+// issuer, which certifies the card. For emulated cards, these two test authorities take their place.
 const (
 	testRootName   = "UTTESTROOT00001"
 	testIssuerName = "UTEMULATED00001"

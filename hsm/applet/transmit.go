@@ -10,6 +10,14 @@ import (
 // background is the context of every device operation, because a card command cannot be cancelled.
 var background = context.Background()
 
+// The first two bytes of a command APDU (application protocol data unit, ISO 7816-4) are its class
+// and its instruction. The class also carries flags.
+const (
+	classISO, classVendor                     = 0x00, 0x80
+	chainingBit, secureMessagingBits          = 0x10, 0x0C
+	instructionSelect, instructionGetResponse = 0xA4, 0xC0
+)
+
 // Transmit executes one command APDU and returns the response: any data, followed by the two-byte
 // status word. Failures are reported through the status word.
 func (c *Card) Transmit(apdu []byte) []byte {
@@ -22,12 +30,15 @@ func (c *Card) Transmit(apdu []byte) []byte {
 	return append(out, byte(word>>8), byte(word))
 }
 
+// execute runs one command. A long command arrives in several parts (a chain), and runs when the
+// last part arrives. A long response is split, and the host fetches the rest with GET RESPONSE.
+// Data can accompany an error that is only a warning, such as statusMore. The caller must hold c.mu.
 func (c *Card) transmit(apdu []byte) ([]byte, error) {
 	cmd, err := parseCommand(apdu)
 	if err != nil {
 		return nil, err
 	}
-	if cmd.class == 0x00 && cmd.instruction == 0xC0 {
+	if cmd.class == classISO && cmd.instruction == instructionGetResponse {
 		return c.getResponse(cmd)
 	}
 
@@ -48,14 +59,14 @@ func (c *Card) transmit(apdu []byte) ([]byte, error) {
 	return c.splitResponse(data, cmd.expected, err)
 }
 
-// assembleChain implements command chaining, in which bit 0x10 of the class byte means that more
+// assembleChain implements command chaining, in which chainingBit in the class byte means that more
 // parts follow. It reports whether cmd is complete, in which case cmd.data holds the data of all parts.
 func (c *Card) assembleChain(cmd *command) (complete bool, err error) {
-	last := cmd.class&0x10 == 0
+	last := cmd.class&chainingBit == 0
 	if !last && c.quirks.NoChains {
 		return false, statusChainUnsupported
 	}
-	cmd.class &^= 0x10
+	cmd.class &^= chainingBit
 
 	chain := c.chain
 	c.chain = nil
@@ -69,7 +80,7 @@ func (c *Card) assembleChain(cmd *command) (complete bool, err error) {
 		all := append(make([]byte, 0, len(chain.data)+len(cmd.data)), chain.data...)
 		cmd.data = append(all, cmd.data...)
 	} else if !last {
-		cmd.data = bytes.Clone(cmd.data)
+		cmd.data = bytes.Clone(cmd.data) // the first part must outlive the caller's buffer
 	}
 
 	if len(cmd.data) > maxChain {
@@ -90,6 +101,7 @@ func (c *Card) splitResponse(data []byte, expected int, err error) ([]byte, erro
 		return data, err
 	}
 	c.pending = data[space:]
+	// The low byte of the status is the number of bytes remaining, or 0 for 256 or more.
 	return data[:space], statusMore | status(min(len(c.pending), 256)&0xFF)
 }
 
@@ -130,11 +142,11 @@ var instructions = map[uint16]handler{
 
 func (c *Card) dispatch(cmd command) ([]byte, error) {
 	switch {
-	case cmd.class&0x0C != 0:
+	case cmd.class&secureMessagingBits != 0:
 		return nil, statusNoSecureMessaging
-	case cmd.class != 0x00 && cmd.class != 0x80:
+	case cmd.class != classISO && cmd.class != classVendor:
 		return nil, statusClass
-	case cmd.class == 0x00 && cmd.instruction == 0xA4:
+	case cmd.class == classISO && cmd.instruction == instructionSelect:
 		return c.selectFile(cmd)
 	case !c.selected:
 		return nil, statusInstruction

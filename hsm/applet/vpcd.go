@@ -14,7 +14,7 @@ const (
 	vpcdOff   = 0
 	vpcdOn    = 1
 	vpcdReset = 2
-	vpcdATR   = 4
+	vpcdATR   = 4 // requests the answer to reset (ATR), which identifies the type of card
 )
 
 // Chip is a card as a reader sees it. It is implemented by [Card] and by wrappers that inject faults.
@@ -77,7 +77,8 @@ func handleMessage(c Chip, message []byte) (response []byte, hasResponse bool) {
 		return c.ATR(), true
 	case vpcdOff, vpcdOn, vpcdReset:
 		c.Reset()
-		if observer, ok := c.(interface{ Powered(on bool) }); ok { // pcsctest waits for this
+		// The chips of package pcsctest observe the power state, so that tests can wait for the reader.
+		if observer, ok := c.(interface{ Powered(on bool) }); ok {
 			observer.Powered(message[0] != vpcdOff)
 		}
 	}

@@ -14,8 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// derivedPINs holds the PINs of a software device for which the URI specifies no source. They are
-// derived from the seal secret and change with it. A field is nil if that PIN has its own source.
+// derivedPINs holds the PINs of a software device for which the URI specifies no source. Such a
+// device requires PINs as a card does, so they are derived from its seal secret, the key that
+// encrypts the device on disk, and change with that secret. A field is nil if that PIN has its own source.
 type derivedPINs struct {
 	mu         sync.Mutex
 	pin, soPIN *secret.Bytes
@@ -51,20 +52,28 @@ func (d *derivedPINs) update(seal *secret.Bytes) error {
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for _, change := range []struct{ to, from **secret.Bytes }{{&d.pin, &pin}, {&d.soPIN, &soPIN}} {
-		if *change.to != nil {
-			*change.to, *change.from = *change.from, *change.to
-		}
-		(*change.from).Wipe()
-	}
+	d.pin = replaceIfDerived(d.pin, pin)
+	d.soPIN = replaceIfDerived(d.soPIN, soPIN)
 	return nil
+}
+
+// replaceIfDerived wipes old and returns next. If old is nil, the PIN has its own source, so it
+// wipes next instead and returns nil.
+func replaceIfDerived(old, next *secret.Bytes) *secret.Bytes {
+	if old == nil {
+		next.Wipe()
+		return nil
+	}
+	old.Wipe()
+	return next
 }
 
 // reseal atomically re-encrypts the device under the host's next seal secret and changes its derived
 // PINs to match. It is idempotent.
 func (d *derivedPINs) reseal(ctx context.Context, device *soft.Device, current, next *secret.Bytes) error {
 	if resealed, err := device.SealedUnder(next); resealed || err != nil {
-		return errors.Join(err, d.update(next))
+		updateErr := d.update(next)
+		return errors.Join(err, updateErr)
 	}
 
 	oldPIN, oldSO, err := derivePINPair(current)
@@ -93,7 +102,8 @@ func (d *derivedPINs) reseal(ctx context.Context, device *soft.Device, current, 
 	err = device.Reseal(ctx, change)
 	// Reseal can fail after the change took effect but before it is durable. The device then has the new PINs.
 	if resealed, _ := device.SealedUnder(next); resealed {
-		err = errors.Join(err, d.update(next))
+		updateErr := d.update(next)
+		return errors.Join(err, updateErr)
 	}
 	return err
 }

@@ -186,3 +186,12 @@ func checkNoPIN(uri string) error {
 	}
 	return nil
 }
+
+// newTokenWithPINs returns a token with the PIN sources from the URI parameters. Its Device is nil.
+func newTokenWithPINs(values map[string]string) (token hsm.Token, err error) {
+	if token.PIN, err = optionalSource(values["pin-source"], "PIN"); err != nil {
+		return token, err
+	}
+	token.SOPIN, err = optionalSource(values["so-pin-source"], "SO-PIN")
+	return token, err
+}

@@ -24,6 +24,7 @@ func readEnrolment(ctx context.Context, path string) (enrolment, error) {
 	if path == "" {
 		return enrolment{}, nil
 	}
+	// Await returns when ctx is done, even if reading the file blocks.
 	record, err := secret.Await(ctx, func() (enrol.Record, error) { return enrol.Load(path) })
 	return enrolment{path, record}, err
 }

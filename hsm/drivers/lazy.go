@@ -66,6 +66,7 @@ func (l *lazyDevice) ensureOpen(ctx context.Context, op string) (hsm.Device, err
 		return nil, &hsm.Error{Op: op, Device: l.name, Err: hsm.ErrGone}
 	}
 
+	// Within openRetryInterval of a failed attempt, report that failure again instead of retrying.
 	if l.lastErr == nil || time.Since(l.lastAttempt) >= openRetryInterval {
 		device, err := l.open(ctx)
 		switch {

@@ -14,7 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
-// openPKCS11 opens a token through its vendor's module.
+// openPKCS11 opens a token through its vendor's module. rest is the URI without its scheme. In
+// modeWait, which nodes use, an unavailable token is not an error: it is opened by a later operation.
 func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) (hsm.Token, error) {
 	options, values, err := parseToken(rest)
 	if err != nil {
@@ -37,6 +38,9 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) 
 		token.SOPIN = noSOPIN
 	}
 
+	// The enrolment record lists the key types that passed a backup and restore test on this token.
+	// In normal use, a record restricts the token to those types. The modes for enrolment and for
+	// scratch devices ignore the record, and also enable the less common curves without testing them.
 	options.UntriedCurves = !mode.followsEnrolment()
 	enrolled := enrolment{}
 	if mode.followsEnrolment() {
@@ -48,6 +52,8 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) 
 		options.Types = enrolled.types()
 	}
 
+	// Weakness and Inspect report why the token protects keys less well than it could. Both need the
+	// open device, which in modeWait may become available only after this function has returned.
 	var opened atomic.Pointer[pkcs11.Device] // nil until the token has been opened
 	token.Inspect = func(ctx context.Context) (string, error) {
 		if device := opened.Load(); device != nil {
@@ -55,7 +61,7 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) 
 		}
 		return "", hsm.ErrGone
 	}
-	token.Device, err = hardware{
+	unopened := hardware{
 		name:         strings.TrimSpace(pkcs11.Kind + " " + options.Serial),
 		capabilities: hsm.Capabilities{Types: options.Types, BlobKinds: []string{hsm.BlobPKCS11}},
 		enrolled:     enrolled,
@@ -67,15 +73,16 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) 
 			opened.Store(device)
 			return lockDevice(ctx, device)
 		},
-	}.openOrDefer(ctx, mode)
+	}
+	token.Device, err = unopened.openOrDefer(ctx, mode)
 	if device := opened.Load(); device != nil {
 		token.Weakness = device.Weakness()
 	}
 	return token, err
 }
 
-// noSOPIN is the default SO-PIN source for a token with initialised=yes. An empty SO-PIN is safe:
-// Initialise needs none for such a token, and no other operation sends an empty one.
+// noSOPIN is the default SO-PIN source for a token that its owner has initialised (initialised=yes).
+// An empty SO-PIN is safe: Initialise needs none for such a token, and no other operation sends an empty one.
 func noSOPIN(context.Context) (*hsm.Secret, error) { return hsm.NewSecret(nil), nil }
 
 // Tokens lists the tokens of a PKCS#11 module without logging in. It returns [pkcs11.ErrModule] if

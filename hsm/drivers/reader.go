@@ -12,12 +12,13 @@ import (
 
 // URI parameters that describe the limits of a card reader.
 const (
-	paramMaxCommand = "max-command"
-	paramMaxAnswer  = "max-answer"
-	paramChains     = "chains"
+	paramMaxCommand = "max-command" // maximum size of a command
+	paramMaxAnswer  = "max-answer"  // maximum size of a response
+	paramChains     = "chains"      // whether a long command may be sent in parts
 )
 
 // parseReaderLimits returns card options with the size limits and chaining support from the URI parameters.
+// A limit must be at least the size that ISO 7816-4 allows for a short command or response.
 func parseReaderLimits(values map[string]string) (o smartcard.Options, err error) {
 	if o.Buffer, err = parseSize(values, paramMaxCommand, smartcard.ShortCommand); err != nil {
 		return o, err
@@ -26,9 +27,10 @@ func parseReaderLimits(values map[string]string) (o smartcard.Options, err error
 		return o, err
 	}
 	if text, found := values[paramChains]; found {
-		if o.Chains = text == "yes"; !o.Chains {
+		if text != "yes" {
 			return o, errors.New("chains wants yes: the card takes long commands in parts")
 		}
+		o.Chains = true
 	}
 	return o, nil
 }

@@ -21,7 +21,8 @@ var publicParameters = []string{
 // numericParameters lists the parameters whose values are printed if they consist of digits.
 var numericParameters = []string{"slots", "max-command", "max-answer"}
 
-// sourceParameters lists the parameters whose value is a secret's source.
+// sourceParameters lists the parameters whose value is a source: a place from which to read a
+// secret, such as file:PATH. Users may enter the secret itself by mistake.
 var sourceParameters = []string{"seal-source", "pin-source", "so-pin-source"}
 
 // sourcePattern matches a source parameter anywhere in a URI. Its group matches only if the value
@@ -32,11 +33,12 @@ var sourcePattern = regexp.MustCompile(`(?:so-pin|pin|seal)-source=(file:|creden
 // for a source parameter that follows the wrong separator and whose value is not a source, as in
 // "soft:/device;pin-source=123456".
 func indexMisplacedSecret(uri string) int {
-	for _, at := range sourcePattern.FindAllStringSubmatchIndex(uri, -1) {
-		_, query, inQuery := strings.Cut(uri[:at[0]], "?")
-		separated, isSource := inQuery && (query == "" || strings.HasSuffix(query, "&")), at[2] >= 0
-		if !separated && !isSource {
-			return at[1]
+	for _, match := range sourcePattern.FindAllStringSubmatchIndex(uri, -1) {
+		start, end, isSource := match[0], match[1], match[2] >= 0
+		_, queryBefore, inQuery := strings.Cut(uri[:start], "?")
+		followsSeparator := inQuery && (queryBefore == "" || strings.HasSuffix(queryBefore, "&"))
+		if !followsSeparator && !isSource {
+			return end
 		}
 	}
 	return -1
@@ -50,29 +52,27 @@ func Redact(uri string) string {
 		uri = uri[:at] + secret.Redacted
 	}
 
+	// The first part starts with the scheme. A file path follows for a software device, and an
+	// attribute such as serial=X for hardware. Without a scheme, the part is treated as a path.
+	part, separator, rest := cutAtSeparator(uri)
+	scheme := part[:strings.Index(part, ":")+1] // includes the colon; empty if there is none
+	isPath := scheme == "" || devicekind.OfURI(scheme).Software
+
 	var out strings.Builder
-	for i := 0; i < len(uri); {
-		end := strings.IndexAny(uri[i:], "?&;")
-		if end < 0 {
-			end = len(uri) - i
-		}
-		part := uri[i : i+end]
-		// In the first part, the text after the colon may be an attribute too.
-		prefix := ""
-		if i == 0 {
-			if colon := strings.Index(part, ":"); colon >= 0 {
-				prefix, part = part[:colon+1], part[colon+1:]
-			}
-		}
-		out.WriteString(prefix)
-		isPath := i == 0 && (prefix == "" || devicekind.OfURI(prefix).Software)
-		out.WriteString(redactPart(part, isPath))
-		if i += end; i < len(uri) {
-			out.WriteByte(uri[i])
-			i++
-		}
+	out.WriteString(scheme + redactPart(part[len(scheme):], isPath) + separator)
+	for rest != "" {
+		part, separator, rest = cutAtSeparator(rest)
+		out.WriteString(redactPart(part, false) + separator)
 	}
 	return out.String()
+}
+
+// cutAtSeparator splits text around its first URI separator. If there is none, part is all of text.
+func cutAtSeparator(text string) (part, separator, rest string) {
+	if i := strings.IndexAny(text, "?&;"); i >= 0 {
+		return text[:i], text[i : i+1], text[i+1:]
+	}
+	return text, "", ""
 }
 
 // redactPart redacts the text between two separators of a URI. isPath is true if the text is in
@@ -81,26 +81,22 @@ func redactPart(part string, isPath bool) string {
 	if before, _, found := strings.Cut(part, "pin-value="); found {
 		return before + "pin-value=" + secret.Redacted
 	}
-	name, value, found := strings.Cut(part, "=")
+	name, value, hasValue := strings.Cut(part, "=")
 	switch {
-	case !found && (isPath || slices.Contains(publicParameters, name)), part == "":
+	case part == "" || slices.Contains(publicParameters, name):
 		return part
-	case found && isPath && strings.ContainsAny(name, "/."): // a path with = in it
+	case isPath && (!hasValue || strings.ContainsAny(name, "/.")): // a path, which may contain =
 		return part
-	case found && slices.Contains(publicParameters, name):
-		return part
-	case found && slices.Contains(sourceParameters, name):
+	case !hasValue: // possibly a bare PIN
+		return secret.Redacted
+	case slices.Contains(sourceParameters, name):
 		return name + "=" + redactSource(value)
-	case found && slices.Contains(numericParameters, name) && strings.Trim(value, "0123456789") == "":
-		return part
-	case found && name == "chains" && value == "yes":
-		return part
-	case found && name == "timeout" && isDuration(value):
-		return part
-	case found:
-		return secret.RedactName(name) + "=" + secret.Redacted
+	case slices.Contains(numericParameters, name) && strings.Trim(value, "0123456789") == "",
+		name == "chains" && value == "yes",
+		name == "timeout" && isDuration(value):
+		return part // the value has the form that the parameter requires
 	}
-	return secret.Redacted
+	return secret.RedactName(name) + "=" + secret.Redacted
 }
 
 func redactSource(escaped string) string {

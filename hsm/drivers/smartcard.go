@@ -16,17 +16,20 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
 )
 
-// openSmartcard opens a SmartCard-HSM through PC/SC, the system's smart card service. The mode and
-// the enrolment record determine which key types are enabled.
+// openSmartcard opens a SmartCard-HSM through PC/SC, the system's smart card service. rest is the
+// URI without its scheme. In modeWait, an unavailable card is opened by a later operation.
+//
+// Enrolment tests which key types a card can back up and restore, and writes the results to a
+// record. The mode and that record determine which key types are enabled.
 func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) (hsm.Token, error) {
 	path, values, err := parsePathAndQuery(rest, cardParameters...)
 	if err != nil {
 		return hsm.Token{}, err
 	}
-	pulled := make(chan struct{}, 1)
+	unplugged := make(chan struct{}, 1) // notifies the host program that the idle card was removed
 	options := pcsc.Options{Pulled: func() {
 		select {
-		case pulled <- struct{}{}:
+		case unplugged <- struct{}{}:
 		default:
 		}
 	}}
@@ -58,7 +61,7 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, mode openMod
 
 	firmware := enrolled.record.Firmware
 	var opened atomic.Pointer[smartcard.Device] // nil until the card has been opened
-	token.Device, err = hardware{
+	unopened := hardware{
 		name:         "smartcard-hsm " + options.Serial,
 		capabilities: smartcard.CapabilitiesOf(firmware, types),
 		pinRules:     smartcard.PINRules,
@@ -75,10 +78,12 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, mode openMod
 			opened.Store(device)
 			return device, nil
 		},
-	}.openOrDefer(ctx, mode)
+	}
+	token.Device, err = unopened.openOrDefer(ctx, mode)
 
-	// The card's weaknesses depend on its firmware version. If neither the card nor an enrolment
-	// record has supplied the version yet, Inspect determines them once the card has been opened.
+	// A weakness is a warning that the card protects keys less well than it could, and depends on
+	// the firmware version. If neither the card nor an enrolment record has supplied the version
+	// yet, Inspect determines the weakness once the card has been opened.
 	if device := opened.Load(); device != nil {
 		firmware = device.Firmware()
 	} else if firmware == "" {
@@ -89,20 +94,20 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, mode openMod
 			return "", hsm.ErrGone
 		}
 	}
-	token.Weakness, token.Pulled = enrolled.cardWeakness(firmware), pulled
+	token.Weakness, token.Pulled = enrolled.cardWeakness(firmware), unplugged
 	return token, err
 }
 
 // cardWeakness describes the known weaknesses of the firmware and those found during enrolment.
 func (e enrolment) cardWeakness(firmware string) string {
-	known, found := smartcard.Weakness(firmware), e.record.Weakness()
+	ofFirmware, ofEnrolment := smartcard.Weakness(firmware), e.record.Weakness()
 	if e.record.PINExport == enrol.ExportNotTried {
-		found = hsm.WeaknessUnknown + "not tried whether the PIN alone takes keys out of this card"
+		ofEnrolment = hsm.WeaknessUnknown + "not tried whether the PIN alone takes keys out of this card"
 	}
-	if known != "" && found != "" {
-		return known + "; " + found
+	if ofFirmware != "" && ofEnrolment != "" {
+		return ofFirmware + "; " + ofEnrolment
 	}
-	return known + found
+	return ofFirmware + ofEnrolment
 }
 
 // cardTypes returns the key types that a card may hold: those that passed the restore test, and those
@@ -111,7 +116,8 @@ func (e enrolment) cardWeakness(firmware string) string {
 func (e enrolment) cardTypes() []hsm.KeyType {
 	types := e.types()
 	for _, result := range e.record.Results {
-		if !result.Back && smartcard.OnlyHolds(e.record.Firmware, result.Type) {
+		restored, mustNotGenerate := result.Back, smartcard.OnlyHolds(e.record.Firmware, result.Type)
+		if !restored && mustNotGenerate {
 			types = append(types, result.Type)
 		}
 	}

@@ -20,45 +20,47 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// Weaknesses of software devices, for hsm.Token.Weakness.
+// Warnings that a software device protects its keys less well than it could, for hsm.Token.Weakness.
 const (
 	weaknessSealOnDisk = "one disk is the DKEK: the seal secret lies beside the device file"
 	weaknessInMemory   = "the device is gone with this process: it is in memory only"
 )
 
-// openSoft opens or creates a software device. hostSeal is the host's seal secret, or nil.
+// openSoft opens or creates a software device. rest is the URI without its scheme.
+//
+// A seal secret encrypts the device on disk, and any PIN for which the URI specifies no source is
+// derived from that secret. hostSeal is the host program's own seal secret, or nil.
 func openSoft(ctx context.Context, rest string, hostSeal *secret.Bytes, _ openMode) (hsm.Token, error) {
 	path, values, options, err := parseSoft(rest)
 	if err != nil {
 		return hsm.Token{}, err
 	}
-	token, seal := hsm.Token{}, (*secret.Bytes)(nil)
-	if token.PIN, err = optionalSource(values["pin-source"], "PIN"); err != nil {
+	token, err := newTokenWithPINs(values)
+	if err != nil {
 		return hsm.Token{}, err
 	}
-	if token.SOPIN, err = optionalSource(values["so-pin-source"], "SO-PIN"); err != nil {
-		return hsm.Token{}, err
+	_, inMemory := values["memory"]
+	if !inMemory {
+		options.Path = deviceFilePath(path)
 	}
 
 	// A device on disk uses the first of these seal secrets that applies: the URI's seal-source, an
 	// existing seal file next to the device, the host's secret, or a new seal file.
+	var seal *secret.Bytes
 	sealSource, usesHostSeal := values["seal-source"], false
-	if _, inMemory := values["memory"]; inMemory {
+	switch {
+	case inMemory:
 		seal, token.Weakness = secret.Random(secret.KeySize), weaknessInMemory
-	} else {
-		options.Path = deviceFilePath(path)
-		_, err := os.Stat(defaultSealPath(options.Path))
-		usesHostSeal = sealSource == "" && hostSeal != nil && errors.Is(err, fs.ErrNotExist)
-		if usesHostSeal {
-			seal = hostSeal.Clone()
-		} else {
-			if sealSource == "" {
-				token.Weakness = weaknessSealOnDisk
-			}
-			if seal, err = loadOrCreateSeal(ctx, options.Path, sealSource); err != nil {
-				return hsm.Token{}, err
-			}
-		}
+	case sealSource != "":
+		seal, err = readSealSource(ctx, sealSource)
+	case hostSeal != nil && isMissing(defaultSealPath(options.Path)):
+		seal, usesHostSeal = hostSeal.Clone(), true
+	default:
+		token.Weakness = weaknessSealOnDisk
+		seal, err = loadOrCreateSeal(ctx, options.Path)
+	}
+	if err != nil {
+		return hsm.Token{}, err
 	}
 	defer seal.Wipe()
 
@@ -67,7 +69,7 @@ func openSoft(ctx context.Context, rest string, hostSeal *secret.Bytes, _ openMo
 		return hsm.Token{}, err
 	}
 	token.PINDerived = pins.pin != nil
-	if options.Path == "" {
+	if inMemory {
 		token.Device = soft.NewMemory(options)
 		return token, nil
 	}
@@ -78,6 +80,9 @@ func openSoft(ctx context.Context, rest string, hostSeal *secret.Bytes, _ openMo
 		return hsm.Token{}, err // avoid a Token that holds a nil *soft.Device
 	}
 	token.Device = device
+
+	// The host calls Reseal when it replaces its seal secret. A device that uses that secret is
+	// re-encrypted. A device with a seal-source only checks that it does not depend on the old secret.
 	switch {
 	case sealSource != "":
 		token.Reseal = func(_ context.Context, current, _ *secret.Bytes) error {
@@ -104,11 +109,15 @@ func Absent(uri string) string {
 	if path == "" || err != nil {
 		return ""
 	}
-	path = deviceFilePath(path)
-	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
+	if path = deviceFilePath(path); !isMissing(path) {
 		return ""
 	}
 	return path
+}
+
+func isMissing(path string) bool {
+	_, err := os.Stat(path)
+	return errors.Is(err, fs.ErrNotExist)
 }
 
 // deviceFilePath returns path, with "device" appended if path is a directory or ends in a slash.
@@ -123,18 +132,21 @@ func deviceFilePath(path string) string {
 // defaultSealPath returns the path of the seal secret for a device without a seal source.
 func defaultSealPath(path string) string { return path + ".seal" }
 
-// loadOrCreateSeal reads the seal secret from sealSource or, if that is empty, from the file next to
-// the device at path. It creates a missing seal file only if the device does not exist either.
-func loadOrCreateSeal(ctx context.Context, path, sealSource string) (*secret.Bytes, error) {
-	const what = "seal secret"
-	if sealSource != "" {
-		source, err := optionalSource(sealSource, what)
-		if err != nil {
-			return nil, err
-		}
-		return secret.ReadKey(ctx, source, what)
-	}
+// sealDescription names the seal secret in prompts and errors.
+const sealDescription = "seal secret"
 
+// readSealSource reads the seal secret from the source that a URI's seal-source specifies.
+func readSealSource(ctx context.Context, sealSource string) (*secret.Bytes, error) {
+	source, err := optionalSource(sealSource, sealDescription)
+	if err != nil {
+		return nil, err
+	}
+	return secret.ReadKey(ctx, source, sealDescription)
+}
+
+// loadOrCreateSeal reads the seal secret from the file next to the device at path. It creates a
+// missing seal file only if the device does not exist either.
+func loadOrCreateSeal(ctx context.Context, path string) (*secret.Bytes, error) {
 	sealPath := defaultSealPath(path)
 	_, err := os.Stat(sealPath)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -146,13 +158,13 @@ func loadOrCreateSeal(ctx context.Context, path, sealSource string) (*secret.Byt
 		err = createSealFile(sealPath)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", what, err)
+		return nil, fmt.Errorf("%s: %w", sealDescription, err)
 	}
-	source, err := secret.ParseSource("file:"+sealPath, what)
+	source, err := secret.ParseSource("file:"+sealPath, sealDescription)
 	if err != nil {
 		return nil, err
 	}
-	return secret.ReadKey(ctx, source, what)
+	return secret.ReadKey(ctx, source, sealDescription)
 }
 
 // createSealFile atomically writes a new random seal secret to path. It uses a hard link instead of a
@@ -206,13 +218,13 @@ func optionalSource(spec, what string) (secret.Source, error) {
 // parseSoft parses the part of a URI after "soft:".
 func parseSoft(rest string) (path string, values map[string]string, options soft.Options, err error) {
 	path, values, err = parsePathAndQuery(rest, "memory", "pin-source", "seal-source", "slots", "so-pin-source")
-	if text, found := values["slots"]; found {
-		if options.Slots, err = strconv.Atoi(text); err != nil || options.Slots < 1 || options.Slots > soft.MaxSlots {
-			err = fmt.Errorf("slots wants a number from 1 to %d", soft.MaxSlots)
-		}
-	}
 	if err != nil {
 		return "", nil, options, err
+	}
+	if text, found := values["slots"]; found {
+		if options.Slots, err = strconv.Atoi(text); err != nil || options.Slots < 1 || options.Slots > soft.MaxSlots {
+			return "", nil, options, fmt.Errorf("slots wants a number from 1 to %d", soft.MaxSlots)
+		}
 	}
 	switch value, inMemory := values["memory"]; {
 	case !inMemory && path == "":

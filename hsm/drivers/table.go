@@ -12,8 +12,8 @@ import (
 type driver struct {
 	// check returns the parameters of a URI if it is well formed. It opens no device and reads no file.
 	check func(rest string) (map[string]string, error)
-	// open opens the device. seal is the host's seal secret, or nil.
-	open func(ctx context.Context, rest string, seal *hsm.Secret, what openMode) (hsm.Token, error)
+	// open opens the device. seal is the key that encrypts the host program's secrets on disk, or nil.
+	open func(ctx context.Context, rest string, seal *hsm.Secret, mode openMode) (hsm.Token, error)
 }
 
 // driversByScheme maps URI schemes to drivers. Each scheme also needs an entry in internal/devicekind.

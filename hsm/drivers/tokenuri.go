@@ -45,6 +45,7 @@ func TokenURI(serial, module, pin, soPIN string) string {
 func escape(value string) string {
 	var out strings.Builder
 	for _, b := range []byte(value) {
+		// needsEscape permits these four characters in a URI, but they can have a special meaning there.
 		if needsEscape(rune(b)) || strings.IndexByte("%&?|", b) >= 0 {
 			fmt.Fprintf(&out, "%%%02X", b)
 			continue
@@ -55,13 +56,13 @@ func escape(value string) string {
 }
 
 // parseToken parses a PKCS#11 URI (RFC 7512) without its scheme. It accepts only the attributes that
-// identify a token, and the parameters of this package.
+// identify a token, and the parameters of this package. values holds the parameters, which follow the "?".
 func parseToken(rest string) (o pkcs11.Options, values map[string]string, err error) {
 	if err := checkNoPIN(rest); err != nil {
 		return o, nil, err
 	}
 	path, query, _ := strings.Cut(rest, "?")
-	names, err := parseAttributes(trimNULPadding(path), ";", "serial", "token", "manufacturer", "model", "slot-id")
+	attributes, err := parseAttributes(trimNULPadding(path), ";", "serial", "token", "manufacturer", "model", "slot-id")
 	if err != nil {
 		return o, nil, err
 	}
@@ -72,8 +73,8 @@ func parseToken(rest string) (o pkcs11.Options, values map[string]string, err er
 	}
 
 	o = pkcs11.Options{
-		Module: values["module-path"], Serial: names["serial"], Token: names["token"],
-		Manufacturer: names["manufacturer"], Model: names["model"],
+		Module: values["module-path"], Serial: attributes["serial"], Token: attributes["token"],
+		Manufacturer: attributes["manufacturer"], Model: attributes["model"],
 	}
 	if o.Module == "" {
 		return o, nil, errors.New("the vendor's module is needed, as in pkcs11:serial=0123456789abcdef?module-path=/usr/lib/softhsm/libsofthsm2.so")
@@ -81,7 +82,7 @@ func parseToken(rest string) (o pkcs11.Options, values map[string]string, err er
 	if o.Serial != "" {
 		o.Token = "" // ignore the label, which changes when the token is initialised
 	}
-	if text, found := names["slot-id"]; found {
+	if text, found := attributes["slot-id"]; found {
 		id, err := strconv.ParseUint(text, 10, strconv.IntSize)
 		if err != nil {
 			return o, nil, errors.New("slot-id wants a number")
@@ -96,9 +97,10 @@ func parseToken(rest string) (o pkcs11.Options, values map[string]string, err er
 		}
 	}
 	if text, found := values["initialised"]; found {
-		if o.Initialised = text == "yes"; !o.Initialised {
+		if text != "yes" {
 			return o, nil, errors.New("initialised wants yes: the token's owner has initialised it, and keeps it")
 		}
+		o.Initialised = true
 	}
 	if text, found := values["environment"]; found {
 		if o.Environment = strings.Split(text, ","); slices.ContainsFunc(o.Environment, isInvalidEnvName) {

@@ -12,7 +12,8 @@ import (
 	"time"
 )
 
-// observerKey is the context key of the function that [Begin] calls.
+// observerKey is the context key of the function that [Begin] calls. That function starts a wait and returns the
+// function that ends it. It hides the parent context's value, so it must notify the parent's observers itself.
 type observerKey struct{}
 
 // WithObserver returns a copy of ctx with an additional observer. Each [Begin] on the returned context calls begin,
@@ -20,7 +21,8 @@ type observerKey struct{}
 // notified. Waits may overlap.
 func WithObserver(ctx context.Context, begin func() (end func())) context.Context {
 	return context.WithValue(ctx, observerKey{}, func() func() {
-		endOuter, endInner := Begin(ctx), begin()
+		endOuter := Begin(ctx)
+		endInner := begin()
 		return func() {
 			endInner()
 			endOuter()
@@ -64,7 +66,8 @@ func WithTimeout(parent context.Context, limit time.Duration) (context.Context, 
 
 	// Register the timer with both PauseTimeouts and Begin.
 	pausable := context.WithValue(t, pauseKey{}, func() func() {
-		resumeOuter, resumeInner := PauseTimeouts(parent), t.pause()
+		resumeOuter := PauseTimeouts(parent)
+		resumeInner := t.pause()
 		return func() {
 			resumeInner()
 			resumeOuter()
@@ -124,7 +127,8 @@ func (t *timeoutContext) pause() (resume func()) {
 	return func() {
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		if t.pauses--; t.pauses == 0 && t.err == nil {
+		t.pauses--
+		if t.pauses == 0 && t.err == nil {
 			t.timer.Reset(t.limit)
 		}
 	}
