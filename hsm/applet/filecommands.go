@@ -37,7 +37,7 @@ func (c *Card) selectTargetFile(cmd command) uint16 {
 // parseOffset splits command data into tag-length-value fields, and extracts the offset (tag 54).
 func parseOffset(data []byte) (fields []cvc.Element, offset int, err error) {
 	if fields, err = cvc.Split(data); err != nil {
-		return nil, 0, statusData
+		return nil, 0, statusWrongData
 	}
 	value, found := cvc.Find(fields, 0x54)
 	switch {
@@ -46,7 +46,7 @@ func parseOffset(data []byte) (fields []cvc.Element, offset int, err error) {
 	case found && len(value) == 2:
 		return fields, int(value[0])<<8 | int(value[1]), nil
 	}
-	return nil, 0, statusData
+	return nil, 0, statusWrongData
 }
 
 // requireLogin returns an error unless the user is logged in.
@@ -56,7 +56,7 @@ func (c *Card) requireLogin() error {
 	case err != nil:
 		return err
 	case !info.LoggedIn:
-		return statusLogin
+		return statusLoginRequired
 	}
 	return nil
 }
@@ -80,14 +80,14 @@ func (c *Card) readBinary(cmd command) ([]byte, error) {
 		return nil, err
 	}
 	if offset > len(content) {
-		return nil, statusOffset
+		return nil, statusWrongOffset
 	}
 	content = content[offset:]
-	if cmd.expected > len(content) {
+	if cmd.expectedLength > len(content) {
 		return content, statusShort
 	}
-	if cmd.expected > 0 {
-		content = content[:cmd.expected]
+	if cmd.expectedLength > 0 {
+		content = content[:cmd.expectedLength]
 	}
 	return content, nil
 }
@@ -99,7 +99,7 @@ func isWritable(id uint16) bool {
 		prefixCertificateDescription, prefixDataDescription, prefixCACertificate:
 		return true
 	}
-	return id == fileToken || id == fileBlob
+	return id == fileToken || id == fileWrappedKey
 }
 
 // updateBinary implements UPDATE BINARY with an offset, creating the file if necessary. At offset 0
@@ -110,7 +110,7 @@ func (c *Card) updateBinary(cmd command) ([]byte, error) {
 	}
 	id := c.selectTargetFile(cmd)
 	if !isWritable(id) {
-		return nil, statusConditions
+		return nil, statusNotAllowed
 	}
 
 	fields, offset, err := parseOffset(cmd.data)
@@ -121,9 +121,9 @@ func (c *Card) updateBinary(cmd command) ([]byte, error) {
 	old := c.files.contents[id]
 	switch {
 	case !found:
-		return nil, statusData
+		return nil, statusWrongData
 	case offset > len(old):
-		return nil, statusOffset
+		return nil, statusWrongOffset
 	case offset+len(data) > maxFile:
 		return nil, statusFull
 	}
@@ -145,29 +145,29 @@ func (c *Card) storeFile(id uint16, content []byte) error {
 	}
 	garbage := 0
 	if old, found := c.files.contents[id]; found {
-		free += len(old) + fileHeader
+		free += len(old) + fileOverhead
 		if c.quirks.FreesLate && len(old) != len(content) {
-			garbage = len(old) + fileHeader
+			garbage = len(old) + fileOverhead
 		}
 	}
-	if len(content)+fileHeader > free-garbage {
+	if len(content)+fileOverhead > free-garbage {
 		return statusFull
 	}
 
 	if err := c.files.write(id, content); err != nil {
 		return err
 	}
-	c.garbage += garbage
+	c.garbageBytes += garbage
 	return nil
 }
 
 // deleteFile implements DELETE FILE. An identifier that starts with prefixKey deletes a key.
 func (c *Card) deleteFile(cmd command) ([]byte, error) {
 	if cmd.p1 != 0x02 || cmd.p2 != 0 { // P1 = 02 means that the data is a file identifier
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	}
 	if len(cmd.data) != 2 {
-		return nil, statusLength
+		return nil, statusWrongLength
 	}
 	if err := c.requireLogin(); err != nil {
 		return nil, err
@@ -204,7 +204,7 @@ func (c *Card) removeObject(id uint16) error {
 // certificate and key, of the other keys, and of the files that no quirk hides.
 func (c *Card) enumerate(cmd command) ([]byte, error) {
 	if cmd.p1 != 0 || cmd.p2 != 0 {
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	}
 	out := []byte{fileIdentity >> 8, fileIdentity & 0xFF, prefixKey, 0}
 	for _, object := range c.firmware.Objects() {

@@ -26,9 +26,9 @@ const (
 	prefixCertificateDescription = 0xC8 // a certificate's PKCS#15 description
 	prefixDataDescription        = 0xC9 // a data file's PKCS#15 description
 
-	fileIdentity = 0x2F02 // the device's certificate chain
-	fileToken    = 0x2F03 // token information, such as the label
-	fileBlob     = 0x2F10 // a wrapped key that is too long for one command
+	fileIdentity   = 0x2F02 // the device's certificate chain
+	fileToken      = 0x2F03 // token information, such as the label
+	fileWrappedKey = 0x2F10 // a wrapped key that is too long for one command
 )
 
 // fileStore holds the card's files ("elementary files" in ISO 7816-4) in memory and, if root is
@@ -104,13 +104,13 @@ func (f *fileStore) path(id uint16) string { return filepath.Join(f.dir, fmt.Spr
 func (f *fileStore) put(id uint16, content []byte) {
 	f.evict(id)
 	f.contents[id] = content
-	f.usedBytes += len(content) + fileHeader
+	f.usedBytes += len(content) + fileOverhead
 }
 
 // evict removes a file from memory only.
 func (f *fileStore) evict(id uint16) {
 	if old, found := f.contents[id]; found {
-		f.usedBytes -= len(old) + fileHeader
+		f.usedBytes -= len(old) + fileOverhead
 		delete(f.contents, id)
 	}
 }
@@ -119,7 +119,7 @@ func (f *fileStore) evict(id uint16) {
 func (f *fileStore) write(id uint16, content []byte) error {
 	if f.root != "" {
 		if err := secret.WriteFile(f.path(id), content); err != nil {
-			return fmt.Errorf("%w: %w", statusStorage, err)
+			return fmt.Errorf("%w: %w", statusStorageFailure, err)
 		}
 	}
 	f.put(id, content)
@@ -130,10 +130,10 @@ func (f *fileStore) write(id uint16, content []byte) error {
 func (f *fileStore) remove(id uint16) error {
 	if f.root != "" {
 		if err := os.Remove(f.path(id)); err != nil {
-			return fmt.Errorf("%w: %w", statusStorage, err)
+			return fmt.Errorf("%w: %w", statusStorageFailure, err)
 		}
 		if err := atomicfile.SyncDir(f.dir); err != nil {
-			return fmt.Errorf("%w: %w", statusStorage, err)
+			return fmt.Errorf("%w: %w", statusStorageFailure, err)
 		}
 	}
 	f.evict(id)

@@ -69,18 +69,18 @@ const (
 func (c *Card) initialise(cmd command) ([]byte, error) {
 	switch {
 	case cmd.p1 != 0 || cmd.p2 != 0: // the command's two parameter bytes, P1 and P2, are unused
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	case len(cmd.data) == 0:
 		return c.reportFreeMemory()
 	}
 
 	fields, err := cvc.Split(cmd.data)
 	if err != nil {
-		return nil, statusData
+		return nil, statusWrongData
 	}
 	for _, f := range fields {
 		if !slices.Contains([]uint32{tagOptions, tagPIN, tagSOPIN, tagPINTries, tagShareCount}, f.Tag) {
-			return nil, statusData
+			return nil, statusWrongData
 		}
 	}
 	options, _ := cvc.Find(fields, tagOptions)
@@ -94,7 +94,7 @@ func (c *Card) initialise(cmd command) ([]byte, error) {
 	validTries := len(tries) == 1 && tries[0] != 0 && int(tries[0]) <= maxPINTries(len(pin))
 	validShareCount := !hasShareCount || len(shares) == 1
 	if len(options) != 2 || len(soPIN) != soPINSize || !validTries || !validShareCount {
-		return nil, statusData
+		return nil, statusWrongData
 	}
 
 	next := generation{name: newGenerationName(), options: hex.EncodeToString(options), backup: backupNone}
@@ -119,21 +119,21 @@ func (c *Card) eraseAndStartGeneration(next generation, settings hsm.InitOptions
 	if err := c.device.Initialise(background, settings); err != nil {
 		var pinErr *hsm.PINError
 		if errors.As(err, &pinErr) {
-			return statusConditions // OpenSC reports this as a wrong SO-PIN
+			return statusNotAllowed // OpenSC reports this as a wrong SO-PIN
 		}
 		return err
 	}
 
 	c.currentFile = 0
 	if err := c.files.startGeneration(next.name); err != nil {
-		return statusStorage
+		return statusStorageFailure
 	}
 	if next.backup != backupShares {
 		if err := c.generateDKEK(); err != nil {
 			return err
 		}
 	}
-	c.garbage = 0
+	c.garbageBytes = 0
 	if hadObjects && c.quirks.FreesLate {
 		// A card that defers garbage collection reports full memory, although it has been initialised.
 		return statusFull
@@ -175,7 +175,7 @@ func copyToSecret(b []byte) *hsm.Secret { return hsm.NewSecret(append([]byte(nil
 func (c *Card) manageDKEK(cmd command) ([]byte, error) {
 	clears := c.quirks.ClearsDKEK && cmd.p1 == 0x04 && len(cmd.data) == 0
 	if (cmd.p1 != 0 && !clears) || cmd.p2 != 0 {
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	}
 	gen, info, err := c.currentGeneration()
 	switch {
@@ -183,14 +183,14 @@ func (c *Card) manageDKEK(cmd command) ([]byte, error) {
 		return nil, err
 	case info.State == hsm.Blank:
 		return nil, statusNotFound
-	case gen.backup == backupNone && c.major >= 4: // firmware 4.0 changed the status for this case
-		return nil, statusParameters
+	case gen.backup == backupNone && c.firmwareMajor >= 4: // firmware 4.0 changed the status for this case
+		return nil, statusWrongParameters
 	case gen.backup == backupNone: // OpenSC understands this as "not initialized for key shares"
-		return nil, statusInstruction
+		return nil, statusUnknownInstruction
 	case len(cmd.data) != 0 && len(cmd.data) != hsm.ShareSize:
-		return nil, statusLength
+		return nil, statusWrongLength
 	case (len(cmd.data) != 0 || clears) && gen.backup == backupRandom:
-		return nil, statusConditions // the host cannot change a DKEK that the card generated
+		return nil, statusNotAllowed // the host cannot change a DKEK that the card generated
 	case clears:
 		if err := c.firmware.ClearDKEK(); err != nil {
 			return nil, err

@@ -41,20 +41,20 @@ func (c *Card) authoriseKey(id, algorithm byte) (hsm.Object, error) {
 		return hsm.Object{}, statusNotFound
 	}
 	if len(object.Tag) > 0 && !bytes.Contains(object.Tag, []byte{algorithm}) {
-		return hsm.Object{}, statusConditions
+		return hsm.Object{}, statusNotAllowed
 	}
 	return object, nil
 }
 
-// countUse counts a key operation, or returns statusInvalid if the key has reached Quirks.Uses.
-func (c *Card) countUse(slot hsm.Slot) error {
+// countOperation counts a key operation, or returns statusInvalid if the key has reached Quirks.Uses.
+func (c *Card) countOperation(slot hsm.Slot) error {
 	if c.quirks.Uses == 0 {
 		return nil
 	}
-	if c.uses[slot] >= c.quirks.Uses {
+	if c.operationCounts[slot] >= c.quirks.Uses {
 		return statusInvalid
 	}
-	c.uses[slot]++
+	c.operationCounts[slot]++
 	return nil
 }
 
@@ -62,7 +62,7 @@ func (c *Card) countUse(slot hsm.Slot) error {
 func (c *Card) generateKey(id byte, keyType hsm.KeyType, fields []cvc.Element) (hsm.Object, error) {
 	list, _ := cvc.Find(fields, 0x91)
 	if len(list) > maxAlgorithms {
-		return hsm.Object{}, statusData
+		return hsm.Object{}, statusWrongData
 	}
 	object, err := c.device.Generate(background, hsm.Slot(id), keyType, hsm.Attributes{Tag: list})
 	if err != nil {
@@ -84,7 +84,7 @@ func (c *Card) commitKey(object hsm.Object) error {
 	if err := c.device.Sync(background); err != nil {
 		return err
 	}
-	delete(c.uses, object.Slot)
+	delete(c.operationCounts, object.Slot)
 	if c.quirks.Describes { // some cards write their own PKCS#15 description of each new key
 		if err := c.storeFile(prefixDescription<<8|uint16(object.Slot), keyDescription(object)); err != nil {
 			return c.rollBackKey(object.Slot, err)
@@ -108,7 +108,7 @@ func (c *Card) rollBackKey(slot hsm.Slot, cause error) error {
 // certificate request, which it also stores as the key's public key file.
 func (c *Card) generatePair(cmd command) ([]byte, error) {
 	if cmd.p1 == 0 || cmd.p2 != 0 {
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	}
 	if err := c.requireLogin(); err != nil {
 		return nil, err
@@ -116,7 +116,7 @@ func (c *Card) generatePair(cmd command) ([]byte, error) {
 
 	fields, err := cvc.Split(cmd.data)
 	if err != nil {
-		return nil, statusData
+		return nil, statusWrongData
 	}
 	// The fields are those of a card-verifiable certificate (CVC): a template of the public key
 	// (tag 7F49), and the names of the issuer (42) and the subject (5F20).
@@ -124,7 +124,7 @@ func (c *Card) generatePair(cmd command) ([]byte, error) {
 	authority, _ := cvc.Find(fields, 0x42)
 	holder, hasHolder := cvc.Find(fields, 0x5F20)
 	if !hasHolder || len(holder) > cvc.MaxReference || len(authority) > cvc.MaxReference {
-		return nil, statusData
+		return nil, statusWrongData
 	}
 	keyType, err := parseRequestedKeyType(public)
 	if err != nil {
@@ -137,7 +137,7 @@ func (c *Card) generatePair(cmd command) ([]byte, error) {
 	}
 	request, err := c.certificateRequest(object, string(authority), string(holder))
 	if err != nil {
-		return nil, c.rollBackKey(object.Slot, statusData)
+		return nil, c.rollBackKey(object.Slot, statusWrongData)
 	}
 	if err := c.storeFile(prefixPublic<<8|uint16(cmd.p1), request); err != nil {
 		return nil, c.rollBackKey(object.Slot, err)
@@ -156,7 +156,7 @@ func parseRequestedKeyType(public []byte) (hsm.KeyType, error) {
 	}
 	curve, err := cvc.ParseRequestedCurve(public)
 	if err != nil {
-		return "", statusData
+		return "", statusWrongData
 	}
 	if t := keytype.ByCurve(curve); t.Curve != nil {
 		return hsm.KeyType(t.Name), nil
@@ -169,11 +169,11 @@ func (c *Card) generateSecret(cmd command) ([]byte, error) {
 	types := map[byte]hsm.KeyType{0xB0: hsm.AES128, 0xB1: hsm.AES192, 0xB2: hsm.AES256}
 	keyType, found := types[cmd.p2]
 	if cmd.p1 == 0 || !found {
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	}
 	fields, err := cvc.Split(cmd.data)
 	if err != nil {
-		return nil, statusData
+		return nil, statusWrongData
 	}
 	_, err = c.generateKey(cmd.p1, keyType, fields)
 	return nil, err
@@ -182,7 +182,7 @@ func (c *Card) generateSecret(cmd command) ([]byte, error) {
 // wrap implements WRAP KEY, which exports key number P1 encrypted under the DKEK.
 func (c *Card) wrap(cmd command) ([]byte, error) {
 	if cmd.p1 == 0 || cmd.p2 != algorithmWrap {
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	}
 	object, err := c.authoriseKey(cmd.p1, algorithmWrap)
 	if err != nil {
@@ -204,7 +204,7 @@ func (c *Card) wrap(cmd command) ([]byte, error) {
 func (c *Card) requireBackupEnabled() error {
 	gen, _, err := c.currentGeneration()
 	if err == nil && gen.backup == backupNone {
-		return statusConditions
+		return statusNotAllowed
 	}
 	return err
 }
@@ -213,25 +213,25 @@ func (c *Card) requireBackupEnabled() error {
 // key file, because the host is expected to write the key's certificate afterwards.
 func (c *Card) unwrap(cmd command) ([]byte, error) {
 	if cmd.p1 == 0 || cmd.p2 != algorithmUnwrap {
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	}
 	if err := c.requireLogin(); err != nil {
 		return nil, err
 	}
 
 	if len(cmd.data) == 0 { // the host uploaded the wrapped key to a file, as it is too long for a command
-		cmd.data = c.files.contents[fileBlob]
+		cmd.data = c.files.contents[fileWrappedKey]
 	}
 	header, err := keyblob.ParseHeader(cmd.data)
 	// OfVendor excludes the key types that a real SmartCard-HSM does not support.
 	if err != nil || !header.Type.OfVendor() || len(header.Algorithms) > maxAlgorithms {
-		return nil, statusData
+		return nil, statusWrongData
 	}
 	if err := c.requireBackupEnabled(); err != nil {
 		return nil, err
 	}
 	// Firmware 3.1 cannot unwrap an RSA or EC key that has an algorithm list.
-	isFirmware31 := c.major == 3 && c.minor == 1
+	isFirmware31 := c.firmwareMajor == 3 && c.firmwareMinor == 1
 	if isFirmware31 && header.Type != keyblob.TypeAES && len(header.Algorithms) > 0 {
 		return nil, statusUnknown
 	}

@@ -11,7 +11,7 @@ const (
 	maxFile         = 4096 // bytes of one file
 	maxRandom       = 1024 // bytes of one response to GET CHALLENGE
 	maxAlgorithms   = 40   // algorithms in a key's list
-	fileHeader      = 16   // bytes of overhead per file
+	fileOverhead    = 16   // bytes of overhead per file
 	defaultPINTries = 3
 	maxPIN          = 16 // bytes of the user PIN
 	soPINSize       = 8  // bytes of the SO-PIN

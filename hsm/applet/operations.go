@@ -25,12 +25,12 @@ var messageHashes = map[byte]crypto.Hash{
 // sign implements SIGN. The high four bits of the algorithm select the signature scheme, and the
 // low four bits select the hash.
 func (c *Card) sign(cmd command) ([]byte, error) {
-	time.Sleep(c.useTime)
+	time.Sleep(c.operationDelay)
 	object, err := c.authoriseKey(cmd.p1, cmd.p2)
 	if err != nil {
 		return nil, err
 	}
-	if err := c.countUse(object.Slot); err != nil {
+	if err := c.countOperation(object.Slot); err != nil {
 		return nil, err
 	}
 	if cmd.p2 == algorithmRSARaw {
@@ -47,7 +47,7 @@ func (c *Card) sign(cmd command) ([]byte, error) {
 	case algorithmECDSA:
 		options.Scheme = hsm.ECDSA
 	default:
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	}
 
 	input := cmd.data
@@ -57,7 +57,7 @@ func (c *Card) sign(cmd command) ([]byte, error) {
 		h.Write(input)
 		input, options.Hash = h.Sum(nil), hash
 	case hashID != 0:
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	case scheme != algorithmPKCS1: // PKCS#1 input is a DigestInfo, which already identifies its hash
 		// The input is a bare digest, so infer the hash from its size.
 		if scheme == algorithmECDSA && object.Type == hsm.ECDSAP192 && len(input) == 24 {
@@ -66,7 +66,7 @@ func (c *Card) sign(cmd command) ([]byte, error) {
 			input = slices.Concat(input, make([]byte, crypto.SHA256.Size()-len(input)))
 		}
 		if options.Hash = hashForDigestSize(len(input)); options.Hash == 0 {
-			return nil, statusLength
+			return nil, statusWrongLength
 		}
 	}
 	return c.device.Sign(background, object.Slot, input, options)
@@ -99,15 +99,15 @@ func (c *Card) selfSign(object hsm.Object, digest []byte) ([]byte, error) {
 // decipher implements DECIPHER, which performs raw RSA decryption or ECDH. The ECDH response is the
 // byte 04 followed by the X coordinate of the shared point.
 func (c *Card) decipher(cmd command) ([]byte, error) {
-	time.Sleep(c.useTime)
+	time.Sleep(c.operationDelay)
 	if cmd.p2 != algorithmRSADecrypt && cmd.p2 != algorithmECDH {
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	}
 	object, err := c.authoriseKey(cmd.p1, cmd.p2)
 	if err != nil {
 		return nil, err
 	}
-	if err := c.countUse(object.Slot); err != nil {
+	if err := c.countOperation(object.Slot); err != nil {
 		return nil, err
 	}
 
@@ -127,16 +127,16 @@ func (c *Card) decipher(cmd command) ([]byte, error) {
 // cipher implements the AES operations: CBC encryption, CBC decryption and CMAC. Real cards also
 // offer key derivation (algorithm 99), which is not emulated.
 func (c *Card) cipher(cmd command) ([]byte, error) {
-	time.Sleep(c.useTime)
+	time.Sleep(c.operationDelay)
 	if cmd.p2 != algorithmCBCEncrypt && cmd.p2 != algorithmCBCDecrypt && cmd.p2 != algorithmCMAC {
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	}
 	object, err := c.authoriseKey(cmd.p1, cmd.p2)
 	switch {
 	case err != nil:
 		return nil, err
 	case !object.Type.Symmetric():
-		return nil, statusConditions
+		return nil, statusNotAllowed
 	case cmd.p2 == algorithmCMAC:
 		return c.device.CMAC(background, object.Slot, cmd.data)
 	}

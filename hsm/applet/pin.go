@@ -16,7 +16,7 @@ const (
 // reports the PIN's status.
 func (c *Card) verify(cmd command) ([]byte, error) {
 	if cmd.p1 != 0 {
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	}
 	if cmd.p2 != userPIN && cmd.p2 != soPIN {
 		return nil, statusNotFound
@@ -29,7 +29,7 @@ func (c *Card) verify(cmd command) ([]byte, error) {
 	defer pin.Wipe()
 	if cmd.p2 == soPIN {
 		if len(cmd.data) != soPINSize {
-			return nil, statusLength
+			return nil, statusWrongLength
 		}
 		return nil, c.firmware.CheckSOPIN(background, pin)
 	}
@@ -53,7 +53,7 @@ func (c *Card) pinStatus(reference byte) error {
 		left = tries.SO
 	}
 	switch {
-	case info.State == hsm.Blank && reference == userPIN && c.major < 2:
+	case info.State == hsm.Blank && reference == userPIN && c.firmwareMajor < 2:
 		return statusInvalid // how firmware before 2.0 reports an unset PIN
 	case info.State == hsm.Blank:
 		return statusNotFound
@@ -62,14 +62,14 @@ func (c *Card) pinStatus(reference byte) error {
 	case left == 0:
 		return statusBlocked
 	}
-	return statusTries | status(left)
+	return statusTriesLeft | status(left)
 }
 
 // changeReference implements CHANGE REFERENCE DATA, which changes a PIN. The data is the old PIN
 // followed by the new one, without a separator.
 func (c *Card) changeReference(cmd command) ([]byte, error) {
 	if cmd.p1 != 0 {
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	}
 	switch cmd.p2 {
 	case userPIN:
@@ -79,7 +79,7 @@ func (c *Card) changeReference(cmd command) ([]byte, error) {
 		return nil, c.firmware.ChangePIN(background, oldAndNew)
 	case soPIN:
 		if len(cmd.data) != 2*soPINSize {
-			return nil, statusLength
+			return nil, statusWrongLength
 		}
 		old, new := copyToSecret(cmd.data[:soPINSize]), copyToSecret(cmd.data[soPINSize:])
 		defer old.Wipe()
@@ -97,13 +97,13 @@ func (c *Card) resetRetry(cmd command) ([]byte, error) {
 	case err != nil:
 		return nil, err
 	case cmd.p1 != 0:
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	case cmd.p2 != userPIN || info.State == hsm.Blank:
 		return nil, statusNotFound
 	case !gen.allowsPINReset():
-		return nil, statusConditions
+		return nil, statusNotAllowed
 	case len(cmd.data) < soPINSize:
-		return nil, statusLength
+		return nil, statusWrongLength
 	}
 
 	officerPIN, newPIN := copyToSecret(cmd.data[:soPINSize]), copyToSecret(cmd.data[soPINSize:])
@@ -116,11 +116,11 @@ func (c *Card) resetRetry(cmd command) ([]byte, error) {
 func (c *Card) challenge(cmd command) ([]byte, error) {
 	switch {
 	case cmd.p1 != 0 || cmd.p2 != 0:
-		return nil, statusParameters
-	case len(cmd.data) != 0 || cmd.expected == 0 || cmd.expected > maxRandom:
-		return nil, statusLength
+		return nil, statusWrongParameters
+	case len(cmd.data) != 0 || cmd.expectedLength == 0 || cmd.expectedLength > maxRandom:
+		return nil, statusWrongLength
 	}
-	out := make([]byte, cmd.expected)
+	out := make([]byte, cmd.expectedLength)
 	rand.Read(out)
 	return out, nil
 }

@@ -24,11 +24,11 @@ func (c *Card) selectFile(cmd command) ([]byte, error) {
 			return nil, err
 		}
 		c.firmware.Logout()
-		c.selected, c.currentFile = true, 0
+		c.appSelected, c.currentFile = true, 0
 		return encodeControlInfo(cmd, inner), nil
 	}
 
-	if !c.selected {
+	if !c.appSelected {
 		return nil, statusNoFile
 	}
 	data := cmd.data
@@ -36,7 +36,7 @@ func (c *Card) selectFile(cmd command) ([]byte, error) {
 		data = data[2:] // strip the root directory (the master file, 3F00) from the path
 	}
 	if cmd.p1 != 0 && cmd.p1 != 0x02 && cmd.p1 != 0x08 {
-		return nil, statusParameters
+		return nil, statusWrongParameters
 	}
 	if len(data) != 2 {
 		return nil, statusNoFile // the card has no subdirectories
@@ -76,9 +76,9 @@ func (c *Card) applicationControlInfo() ([]byte, error) {
 	options := []byte{0, 0}
 	if info.State != hsm.Blank {
 		if options, err = hex.DecodeString(gen.options); err != nil {
-			return nil, statusStorage
+			return nil, statusStorageFailure
 		}
 	}
 	out := cvc.Append(nil, 0x84, aid)
-	return cvc.Append(out, 0x85, options, []byte{0xFF, c.major, c.minor}), nil
+	return cvc.Append(out, 0x85, options, []byte{0xFF, c.firmwareMajor, c.firmwareMinor}), nil
 }

@@ -23,7 +23,7 @@ const (
 func (c *Card) Transmit(apdu []byte) []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	data, err := c.transmit(c.quirks.truncateCommand(apdu))
+	data, err := c.execute(c.quirks.truncateCommand(apdu))
 	data = c.quirks.truncateResponse(data)
 	word := statusOf(err)
 	out := append(make([]byte, 0, len(data)+2), data...)
@@ -33,7 +33,7 @@ func (c *Card) Transmit(apdu []byte) []byte {
 // execute runs one command. A long command arrives in several parts (a chain), and runs when the
 // last part arrives. A long response is split, and the host fetches the rest with GET RESPONSE.
 // Data can accompany an error that is only a warning, such as statusMore. The caller must hold c.mu.
-func (c *Card) transmit(apdu []byte) ([]byte, error) {
+func (c *Card) execute(apdu []byte) ([]byte, error) {
 	cmd, err := parseCommand(apdu)
 	if err != nil {
 		return nil, err
@@ -42,7 +42,7 @@ func (c *Card) transmit(apdu []byte) ([]byte, error) {
 		return c.getResponse(cmd)
 	}
 
-	c.pending = nil
+	c.pendingResponse = nil
 	chained := c.chain != nil
 	complete, err := c.assembleChain(&cmd)
 	if err != nil || !complete {
@@ -56,7 +56,7 @@ func (c *Card) transmit(apdu []byte) ([]byte, error) {
 	if err != nil && len(data) == 0 {
 		return nil, err
 	}
-	return c.splitResponse(data, cmd.expected, err)
+	return c.splitResponse(data, cmd.expectedLength, err)
 }
 
 // assembleChain implements command chaining, in which chainingBit in the class byte means that more
@@ -85,7 +85,7 @@ func (c *Card) assembleChain(cmd *command) (complete bool, err error) {
 
 	if len(cmd.data) > maxChain {
 		secret.Wipe(cmd.data)
-		return false, statusLength
+		return false, statusWrongLength
 	}
 	if !last {
 		c.chain = cmd
@@ -100,20 +100,20 @@ func (c *Card) splitResponse(data []byte, expected int, err error) ([]byte, erro
 	if len(data) <= space {
 		return data, err
 	}
-	c.pending = data[space:]
+	c.pendingResponse = data[space:]
 	// The low byte of the status is the number of bytes remaining, or 0 for 256 or more.
-	return data[:space], statusMore | status(min(len(c.pending), 256)&0xFF)
+	return data[:space], statusMore | status(min(len(c.pendingResponse), 256)&0xFF)
 }
 
 // getResponse implements GET RESPONSE, which returns the next part of the previous response.
 func (c *Card) getResponse(cmd command) ([]byte, error) {
-	if len(c.pending) == 0 || cmd.p1 != 0 || cmd.p2 != 0 {
-		c.pending = nil
-		return nil, statusConditions
+	if len(c.pendingResponse) == 0 || cmd.p1 != 0 || cmd.p2 != 0 {
+		c.pendingResponse = nil
+		return nil, statusNotAllowed
 	}
-	data := c.pending
-	c.pending = nil
-	return c.splitResponse(data, max(cmd.expected, 1), nil)
+	data := c.pendingResponse
+	c.pendingResponse = nil
+	return c.splitResponse(data, max(cmd.expectedLength, 1), nil)
 }
 
 // handler runs one instruction.
@@ -145,15 +145,15 @@ func (c *Card) dispatch(cmd command) ([]byte, error) {
 	case cmd.class&secureMessagingBits != 0:
 		return nil, statusNoSecureMessaging
 	case cmd.class != classISO && cmd.class != classVendor:
-		return nil, statusClass
+		return nil, statusUnknownClass
 	case cmd.class == classISO && cmd.instruction == instructionSelect:
 		return c.selectFile(cmd)
-	case !c.selected:
-		return nil, statusInstruction
+	case !c.appSelected:
+		return nil, statusUnknownInstruction
 	}
 	handle := instructions[uint16(cmd.class)<<8|uint16(cmd.instruction)]
 	if handle == nil {
-		return nil, statusInstruction
+		return nil, statusUnknownInstruction
 	}
 	return handle(c, cmd)
 }
