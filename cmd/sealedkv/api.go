@@ -17,8 +17,8 @@ import (
 // maxValue is the maximum size of a value in bytes. Each value is stored in a single log entry.
 const maxValue = 1 << 20
 
-// serve serves the HTTP API until ctx is done, the server fails, or the custodian stops permanently. A leader cannot
-// serve requests without its custodian, so the process then exits and lets another one become the leader.
+// serve serves the HTTP API until ctx is done, the server fails, or the custodian (this process's embedded node) stops
+// permanently. A leader cannot decrypt without its custodian, so the process then exits and lets another one lead.
 func serve(ctx context.Context, c config, handler http.Handler, custodian *node.Node) error {
 	listener, err := net.Listen("tcp", net.JoinHostPort(c.peers[c.name], apiPort))
 	if err != nil {
@@ -38,10 +38,10 @@ func serve(ctx context.Context, c config, handler http.Handler, custodian *node.
 	return errors.Join(err, server.Shutdown(shutdownCtx))
 }
 
-// newHandler returns the HTTP API, whose routes are described in the usage text.
+// newHandler returns the HTTP API. The /values routes read and write the database. The other routes maintain it through
+// keys, which holds the data keys that encrypt the values. The data keys are in turn wrapped under custodianKey.
 func newHandler(c config, d *database, keys *raftfsm.FSM) http.Handler {
-	mux := http.NewServeMux()
-	for pattern, handle := range map[string]func(http.ResponseWriter, *http.Request) error{
+	routes := map[string]func(http.ResponseWriter, *http.Request) error{
 		"PUT /values/{name}": func(w http.ResponseWriter, r *http.Request) error {
 			value, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxValue))
 			if err != nil {
@@ -71,6 +71,7 @@ func newHandler(c config, d *database, keys *raftfsm.FSM) http.Handler {
 		"PUT /backup": func(w http.ResponseWriter, r *http.Request) error {
 			return keys.RestoreBackup(r.Context(), r.Body)
 		},
+		// Unlike PUT /backup, this route does not restore the custodians' state, so it also works after a rebuild.
 		"PUT /rows": func(w http.ResponseWriter, r *http.Request) error { return keys.LoadBackup(r.Context(), r.Body) },
 		"POST /rewrap": func(w http.ResponseWriter, r *http.Request) error {
 			count, err := keys.Rewrap(r.Context())
@@ -79,7 +80,9 @@ func newHandler(c config, d *database, keys *raftfsm.FSM) http.Handler {
 			}
 			return err
 		},
-	} {
+	}
+	mux := http.NewServeMux()
+	for pattern, handle := range routes {
 		mux.HandleFunc(pattern, leaderOnly(c, d.log, handle))
 	}
 	return mux
@@ -92,7 +95,9 @@ func leaderOnly(c config, log *replicatedLog, handle func(http.ResponseWriter, *
 		switch leader := log.leader(); leader {
 		case c.name:
 			err := handle(w, r)
-			if errors.Is(err, node.ErrNotFound) && r.URL.Path != "/rows" { // a new key could not decrypt a backup
+			// ErrNotFound means that custodianKey does not exist. Suggest creating it, unless the request loads a
+			// backup, which a new key could not decrypt.
+			if errors.Is(err, node.ErrNotFound) && r.URL.Path != "/rows" {
 				err = fmt.Errorf("%w: make it: nodectl key create %s --type aes-256", err, custodianKey)
 			}
 			if err != nil {

@@ -31,10 +31,11 @@ func openCustodian(ctx context.Context, c config, keys *raftfsm.FSM, log *replic
 		return nil, err
 	}
 
-	// A custodian without its seal secret waits to receive it on its socket. Meanwhile this process could become
-	// the leader without being able to serve requests, so it exits instead.
-	if reason := custodian.Sealed(); reason != nil {
-		return nil, errors.Join(reason, keys.Close(ctx))
+	// The seal secret encrypts the node's secrets on disk. Without it the node is sealed, and waits for the secret on
+	// its socket. Meanwhile this process could become the leader without being able to serve requests, so it exits.
+	if sealedErr := custodian.Sealed(); sealedErr != nil {
+		closeErr := keys.Close(ctx)
+		return nil, errors.Join(sealedErr, closeErr)
 	}
 	return custodian, nil
 }

@@ -15,6 +15,9 @@ import (
 
 // database is the plaintext interface to the store, and works only on the leader. It seals (encrypts) names and
 // values before they reach the log or the table, and opens (decrypts) them when they are read.
+//
+// Each value is stored in one row of the table. So that the log does not reveal the value's name, the row is named by
+// an HMAC of that name. The key of the HMAC, called the name key, is sealed and stored in a row of its own.
 type database struct {
 	log  *replicatedLog
 	rows *table
@@ -35,10 +38,12 @@ const (
 type sealer interface {
 	Seal(ctx context.Context, value, additional []byte) ([]byte, error)
 	Open(ctx context.Context, sealed, additional []byte) ([]byte, error)
+	// Propose commits entry to the log. sealed lists the ciphertexts in entry, so that the entry can be rejected if a
+	// restore has removed a data key that they need.
 	Propose(ctx context.Context, entry []byte, sealed ...[]byte) (any, error)
 }
 
-// custodianKey is the name of the custodians' key that wraps the data keys, which in turn encrypt the rows.
+// custodianKey is the name of the keycustodian key that wraps the data keys, which in turn encrypt the rows.
 const custodianKey = "sealedkv"
 
 var (
@@ -49,7 +54,7 @@ var (
 // put stores a value under name. It seals both before it proposes the entry, so that the log, its replicas and its
 // snapshots contain ciphertext.
 func (d *database) put(ctx context.Context, name string, value []byte) error {
-	restores := d.rows.restores.Load()
+	restoresBefore := d.rows.restores.Load()
 	row, err := d.rowName(ctx, name)
 	if err != nil {
 		return err
@@ -63,7 +68,8 @@ func (d *database) put(ctx context.Context, name string, value []byte) error {
 	if _, err := d.seal.Propose(ctx, rowEntry(setRow, row, sealed), sealed); err != nil {
 		return err
 	}
-	if d.rows.restores.Load() != restores { // the row's name may derive from a name key that was replaced
+	// A concurrent restore from a backup may have replaced the name key, and get would then not find the row.
+	if d.rows.restores.Load() != restoresBefore {
 		return errRestored
 	}
 	return nil
@@ -118,14 +124,13 @@ func (d *database) open(ctx context.Context, row string, sealed []byte) (name st
 	if err != nil {
 		return "", nil, err
 	}
-	length, used := binary.Uvarint(record)
-	record = record[used:]
-	return string(record[:length]), record[length:], nil
+	nameLen, prefixLen := binary.Uvarint(record)
+	record = record[prefixLen:]
+	return string(record[:nameLen]), record[nameLen:], nil
 }
 
-// rowName returns the name of the row that stores the value of name. The mapping must be deterministic without
-// revealing names in the log, so it uses an HMAC under a dedicated key. rowName creates and replicates that key on
-// first use. It also runs the read barrier, so the caller can then read the table.
+// resolveRow returns the name of the row that stores the value of name. It first waits until the table is up to date,
+// so the caller can then read the row. On first use, it generates and replicates the name key.
 func (d *database) rowName(ctx context.Context, name string) (string, error) {
 	if err := d.log.readBarrier(); err != nil {
 		return "", err
@@ -133,9 +138,9 @@ func (d *database) rowName(ctx context.Context, name string) (string, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.rows.get(nameKeyRow) == nil {
-		fresh := make([]byte, 32)
-		rand.Read(fresh)
-		sealed, err := d.seal.Seal(ctx, fresh, []byte(nameKeyRow))
+		newKey := make([]byte, sha256.Size)
+		rand.Read(newKey)
+		sealed, err := d.seal.Seal(ctx, newKey, []byte(nameKeyRow))
 		if err != nil {
 			return "", err
 		}

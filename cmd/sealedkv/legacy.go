@@ -12,9 +12,13 @@ import (
 
 // This file reads the log entries and snapshots of releases up to 0.5.0, which used node.Replica directly. A new
 // program does not need it.
+//
+// The log has three kinds of content, which raftfsm.Parts separates: the database's rows (Host), the state of the
+// embedded nodes or custodians (Replica), and the wrapped keys that encrypt the rows (DataKeys). The legacy format
+// tags the custodians' entries, and stores the data keys as ordinary rows.
 const (
 	legacyCustodyTag = 'c'         // the first byte of an entry of the custodians
-	legacyDataKeyRow = "data key " // followed by the ID; the row holds the wrapped data key
+	legacyDataKeyRow = "data key " // followed by the 16-byte ID; the row holds the wrapped data key
 )
 
 // splitLegacyEntry classifies a legacy log entry as a custodian entry, a data key or a database entry.

@@ -21,7 +21,7 @@ import (
 // raftTimeout limits how long an entry waits to be enqueued in Raft, network I/O with a peer, and the HTTP shutdown.
 const raftTimeout = 5 * time.Second
 
-// replicatedLog is the Raft group that the database and its custodians share.
+// replicatedLog is the Raft group that the database shares with its custodians, the embedded keycustodian nodes.
 type replicatedLog struct {
 	raft        *raft.Raft
 	store       *raftboltdb.BoltStore
@@ -29,7 +29,8 @@ type replicatedLog struct {
 	barrierTerm atomic.Uint64 // the latest term in which this process completed a Raft barrier
 }
 
-// listen returns a transport that guards heartbeats and sends one request at a time: see [node.OnRaft].
+// listen returns a Raft transport with the two precautions that [node.OnRaft] describes. Requests are not pipelined,
+// and heartbeats cannot race with Raft's main loop to change the server's term or role.
 func listen(address string) (node.RaftTransport, error) {
 	settings := &raft.NetworkTransportConfig{MaxPool: 3, MaxRPCsInFlight: 1, Timeout: raftTimeout}
 	transport, err := raft.NewTCPTransportWithConfig(address, nil, settings)
@@ -74,30 +75,33 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	settings.LocalID = raft.ServerID(c.name) // also the custodian's name, see node.RaftOptions
 	settings.LogLevel = "WARN"
 	settings.CommitTimeout = 10 * time.Millisecond // how soon followers learn of a commit
-	votes := &voteStore{StableStore: l.store}
+	votes := &voteStore{StableStore: l.store}      // makes the writing of a vote crash-safe
 	if l.raft, err = raft.NewRaft(settings, machine, l.store, votes, snapshots, l.transport); err != nil {
 		return nil, err
 	}
 	l.transport.Attach(l.raft)
+	return l, l.bootstrapOrCheckPeers(c)
+}
+
+// bootstrapOrCheckPeers bootstraps a cluster of c.peers. If Raft already has state, it instead verifies that the stored
+// members match c.peers.
+func (l *replicatedLog) bootstrapOrCheckPeers(c config) error {
 	var members raft.Configuration
 	for name, address := range c.peers {
 		members.Servers = append(members.Servers, raft.Server{
 			ID: raft.ServerID(name), Address: raft.ServerAddress(net.JoinHostPort(address, raftPort)),
 		})
 	}
-	err = l.raft.BootstrapCluster(members).Error()
-	if errors.Is(err, raft.ErrCantBootstrap) { // Raft already has state, whose members must match --peers
-		err = nil
-		stored := l.raft.GetConfiguration().Configuration().Servers
-		hasUnknown := slices.ContainsFunc(stored, func(s raft.Server) bool {
-			return !slices.Contains(members.Servers, s)
-		})
-		// The configuration is still empty if a peer's message arrived before the bootstrap. The leader will send it.
-		if hasUnknown || (len(stored) > 0 && len(stored) != len(members.Servers)) {
-			err = fmt.Errorf("--peers: %s was made with other peers, which can never change: %v", c.dir, stored)
-		}
+	if err := l.raft.BootstrapCluster(members).Error(); !errors.Is(err, raft.ErrCantBootstrap) {
+		return err // nil after a successful bootstrap
 	}
-	return l, err
+	stored := l.raft.GetConfiguration().Configuration().Servers
+	hasUnknown := slices.ContainsFunc(stored, func(s raft.Server) bool { return !slices.Contains(members.Servers, s) })
+	// The configuration is still empty if a peer's message arrived before the bootstrap. The leader will send it.
+	if hasUnknown || (len(stored) > 0 && len(stored) != len(members.Servers)) {
+		return fmt.Errorf("--peers: %s was made with other peers, which can never change: %v", c.dir, stored)
+	}
+	return nil
 }
 
 // readBarrier verifies that this process is the leader, and waits until it has applied every entry that was

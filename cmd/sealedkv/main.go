@@ -77,7 +77,7 @@ func main() {
 	defer stop()
 	c, err := parseFlags(os.Args[1:])
 	if err == nil {
-		err = node.Harden()
+		err = node.Harden() // protects the secrets in this process's memory
 	}
 	if err == nil {
 		err = run(ctx, c, func(keys *raftfsm.FSM) sealer { return keys })
@@ -95,6 +95,7 @@ func main() {
 // key (see table). Tests use sealerOf to turn encryption off.
 func run(ctx context.Context, c config, sealerOf func(*raftfsm.FSM) sealer) error {
 	rows := newTable()
+	// keys is the complete state machine: it adds the custodians' state and the data keys to rows.
 	keys := raftfsm.New(rows, raftfsm.Config{
 		Key: custodianKey, SplitEntry: splitLegacyEntry, SplitSnapshot: splitLegacySnapshot,
 	})
@@ -108,7 +109,8 @@ func run(ctx context.Context, c config, sealerOf func(*raftfsm.FSM) sealer) erro
 		return err
 	}
 	defer keys.Close(context.WithoutCancel(ctx))
-	return serve(ctx, c, newHandler(c, &database{log: log, rows: rows, seal: sealerOf(keys)}, keys), custodian)
+	db := &database{log: log, rows: rows, seal: sealerOf(keys)}
+	return serve(ctx, c, newHandler(c, db, keys), custodian)
 }
 
 func parseFlags(args []string) (config, error) {

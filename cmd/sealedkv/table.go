@@ -51,13 +51,14 @@ func (t *table) Apply(entry *raft.Log) any {
 	op, row, value := parseRowEntry(entry.Data)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	_, exists := t.rows[row]
-	switch {
-	case op == deleteRow:
+	switch op {
+	case deleteRow:
 		delete(t.rows, row)
-	case op == setRow, op == addRow && !exists:
-		t.rows[row] = bytes.Clone(value) // the log may reuse the entry's bytes
-	case op != addRow:
+	case setRow, addRow:
+		if _, exists := t.rows[row]; op == setRow || !exists {
+			t.rows[row] = bytes.Clone(value) // the log may reuse the entry's bytes
+		}
+	default:
 		panic(fmt.Sprintf("entry %d of the log is of a newer sealedkv: %q", entry.Index, op))
 	}
 	return nil

@@ -116,9 +116,11 @@ func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (ap
 		} else if err != nil {
 			return all, err
 		}
-		all.Records, all.Head, all.Next = append(all.Records, page.Records...), page.Head, page.Next
+		all.Records = append(all.Records, page.Records...)
+		all.Head, all.Next = page.Head, page.Next
 		all.Missing = append(all.Missing, page.Missing...)
 
+		// page.Next is the cursor of the next page, or 0 on the last page. With query.Newest, the pages run backwards.
 		// Continue only if the cursor advances, so that a faulty node cannot make the loop repeat a page.
 		if query.Newest {
 			more = page.Next != 0 && (query.Before == 0 || page.Next < query.Before)
@@ -139,7 +141,8 @@ func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (ap
 func printOmissions(a *cli.App, query api.AuditQuery, list api.Audit) {
 	gaps := list.Missing
 	// A node of an older release does not report gaps. For an unfiltered query, the sequence numbers reveal them.
-	if gaps == nil && query == (api.AuditQuery{After: query.After, Limit: query.Limit}) {
+	unfiltered := query == api.AuditQuery{After: query.After, Limit: query.Limit}
+	if gaps == nil && unfiltered {
 		after := query.After
 		for _, r := range list.Records {
 			if r.Seq > after+1 {
@@ -153,7 +156,7 @@ func printOmissions(a *cli.App, query api.AuditQuery, list api.Audit) {
 			"or read an audit sink", gap.First, gap.Last)
 	}
 	switch {
-	case list.Next == 0:
+	case list.Next == 0: // the last page was reached
 	case query.Newest:
 		a.Infof("there may be earlier ones: --before %d", list.Next)
 	case query.Since+query.Until+query.Actor+query.Key+query.Kind != "": // a filter is set

@@ -14,6 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// printRecords prints audit records as a table. A cli.Cell has two forms: Pipe for scripts, and Terminal for people.
+// On a terminal, the actor and the node are shown by name if the record's detail contains their names.
 func printRecords(w io.Writer, records []api.AuditRecord) {
 	cli.Header(w, "SEQ", cli.Column{Name: "AT", TerminalName: "TIME"}, "ACTION", cli.Column{Name: "TARGET", ID: true},
 		cli.Column{Name: "ACTOR", ID: true, Optional: 1}, cli.Column{Name: "NODE", ID: true, Optional: 2},
@@ -36,21 +38,22 @@ func detailCell(r api.AuditRecord) cli.Cell {
 	if strings.ContainsAny(text, `="`) {
 		text = strconv.Quote(text)
 	}
-	all, brief := []byte(text), []byte(text)
-	var wait int64
-	if _, err := fmt.Sscanf(text, "after %d ms", &wait); err == nil && r.Action == "key.delete" {
-		duration := words.Duration(time.Duration(wait) * time.Millisecond)
-		brief = []byte(strings.Replace(text, fmt.Sprint(wait, " ms"), duration, 1))
+	full, brief := []byte(text), []byte(text) // for a pipe and for a terminal
+	var waitMillis int64
+	if _, err := fmt.Sscanf(text, "after %d ms", &waitMillis); err == nil && r.Action == "key.delete" {
+		duration := words.Duration(time.Duration(waitMillis) * time.Millisecond)
+		brief = []byte(strings.Replace(text, fmt.Sprint(waitMillis, " ms"), duration, 1))
 	}
 	if facts == nil {
 		return cli.Cell{Pipe: r.Detail, Terminal: string(brief)}
 	}
 	for _, f := range facts {
-		all = subject.Append(all, f)
-		if f.Name != subject.ActorName && f.Name != subject.NodeName && (f.Name != "ceremony" || f.Value != r.Target) {
+		full = subject.Append(full, f)
+		repeatsTarget := f.Name == "ceremony" && f.Value == r.Target
+		if f.Name != subject.ActorName && f.Name != subject.NodeName && !repeatsTarget {
 			brief = subject.Append(brief, f)
 		}
 	}
 	spaced := func(detail []byte) string { return strings.TrimSpace(strings.ReplaceAll(string(detail), "\t", " ")) }
-	return cli.Cell{Pipe: spaced(all), Terminal: spaced(brief)}
+	return cli.Cell{Pipe: spaced(full), Terminal: spaced(brief)}
 }

@@ -54,7 +54,7 @@ an earlier check printed.`,
 					return struct{}{}, verifier.Read(path, r)
 				})
 				if errors.As(err, new(*fs.PathError)) {
-					return err
+					return err // the file could not be opened or read, and the error already names it
 				} else if err != nil {
 					return cli.WithHint("get the file again, or unpack what is left of it",
 						fmt.Errorf("%s: %w", path, err))
@@ -71,6 +71,10 @@ an earlier check printed.`,
 }
 
 // printReport prints the result of a verification. It returns an error if the files had a problem or no records.
+//
+// The table has a row for each hash chain. The cluster's changes form one chain. A node's key operations (KindUse)
+// form a new chain for each run of the node, which is identified by its start time. A chain is anchored up to the
+// last record that a hash passed with --head proves.
 func printReport(a *cli.App, report auditlog.Report) error {
 	if len(report.Chains) == 0 && report.ProblemCount == 0 {
 		return cli.WithHint("each record must be in one line, and not inside a JSON string: jq -c makes such lines, "+

@@ -26,12 +26,12 @@ func Command(a *cli.App) *cobra.Command {
 // CeremonyFlags are the flags of all commands that open a ceremony.
 type CeremonyFlags struct {
 	Reason         string
-	expires        time.Duration
-	wait, NoWait   bool
-	WaitsByDefault bool
-	IfChanged      bool
-	force          bool
-	clockSkew      time.Duration
+	expires        time.Duration // the ceremony's lifetime
+	wait, NoWait   bool          // --wait and --no-wait
+	WaitsByDefault bool          // not a flag: the command waits unless NoWait is set
+	IfChanged      bool          // skip a ceremony that would change nothing
+	force          bool          // open the ceremony even if it would change nothing
+	clockSkew      time.Duration // the tolerated difference between the cluster's clocks and this machine's
 }
 
 // Register adds the flags to a command.
@@ -69,7 +69,7 @@ func (f *CeremonyFlags) Validate() error {
 	return nil
 }
 
-// Operator returns the session's Operator, with the clock skew that the flags allow.
+// Operator returns a client that opens and signs ceremonies in the session, with the clock skew that the flags allow.
 func (f *CeremonyFlags) Operator(s *cli.Session) *operator.Operator {
 	config := s.OperatorConfig()
 	config.ClockSkew = cmp.Or(f.clockSkew, -1) // -1 allows no skew, whereas 0 would select the default
@@ -87,19 +87,20 @@ func RunCeremony[R any](
 	}
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 		op := f.Operator(s)
-		approved, err := open(op, ctx, request)
-		if err == nil {
-			printWriteInstructions(ctx, s, approved)
+		ceremony, err := open(op, ctx, request)
+		if err != nil {
+			return PrintOpenResult(a, ceremony, err) // treats operator.ErrUnchanged as a success
 		}
-		if err == nil && f.ShouldWait() {
-			approved, err = op.Wait(ctx, approved)
+		printWriteInstructions(ctx, s, ceremony)
+		if f.ShouldWait() {
+			ceremony, err = op.Wait(ctx, ceremony)
 		}
-		return PrintOpenResult(a, approved, err)
+		return PrintOpenResult(a, ceremony, err)
 	})
 }
 
 func ceremonyShow(a *cli.App) *cobra.Command {
-	var save string
+	var savePath string
 	c := &cobra.Command{
 		Use: "show ID", Short: "show what a ceremony is about, and what it would change", Args: cobra.ExactArgs(1),
 		Example: "  nodectl ceremony show 74415eeb\n  nodectl ceremony show 74415eeb --save request.bin",
@@ -109,25 +110,28 @@ func ceremonyShow(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				if a.Output == "json" && save == "" {
+				if a.Output == "json" && savePath == "" { // only the table and --save need a review
 					return a.PrintResult(found, nil)
 				}
-				r, err := s.Operator().Explain(ctx, found)
-				if err == nil && save != "" {
-					err = saveInput(r, save)
-				}
+				review, err := s.Operator().Explain(ctx, found)
 				if err != nil {
 					return err
+				}
+				if savePath != "" {
+					if err := saveInput(review, savePath); err != nil {
+						return err
+					}
 				}
 				if a.Output == "json" {
 					return a.PrintResult(found, nil)
 				}
-				err = showReview(a, a.Out, r)
-				return cmp.Or(err, r.Refusal)
+				// Refusal is an error if the node returned an input that does not match the ceremony request.
+				err = showReview(a, a.Out, review)
+				return cmp.Or(err, review.Refusal)
 			})
 		},
 	}
-	c.Flags().StringVar(&save, "save", "",
+	c.Flags().StringVar(&savePath, "save", "",
 		"write the bytes that a key is asked to sign into `FILE`, once their digest is checked")
 	return c
 }

@@ -13,20 +13,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// printWriteInstructions prints the command to run on each node once a DKEK export or an escrow is approved. It
-// prints nothing for other ceremonies.
+// printExportInstructions prints the command to run on each node once a DKEK export or an escrow is approved. Both
+// ceremonies produce files from which the DKEK can be recovered, and each file must be requested on the Unix socket
+// of the node that writes it. Nothing is printed for other ceremonies.
 func printWriteInstructions(ctx context.Context, s *cli.Session, c api.Ceremony) {
 	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || (request.Escrow == nil && request.Kind != fsm.CeremonyExport) {
 		return
 	}
 	s.App.Infof("next, once it is approved, write the files, each on its node")
-	status, _ := s.ClusterStatus(ctx) // without a status, assume the packaged service
-	nodectl := hints.SocketCommand(status.Node.Embedded)
+	status, _ := s.ClusterStatus(ctx)                    // without a status, assume that the node is not embedded
+	nodectl := hints.SocketCommand(status.Node.Embedded) // how to invoke nodectl on the node's socket
 	if !status.Node.Embedded {
+		// The note is deferred so that it appears below the commands.
 		defer s.App.Infof("note: that is the socket of the packaged service; " +
 			"another node's is in its setting socket, or else in its data folder")
 	}
+	// Quorum is not a Raft majority here. It lists the holders that each write their partial in an export.
 	for _, id := range request.Quorum {
 		s.App.Infof("on %s: %s dkek export FILE.pbe", describe.NodeName(s.Members(), id), nodectl)
 	}

@@ -18,6 +18,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+// A ceremony can permit a key operation on one specific input. The ceremony request contains only the input's digest.
+// An approver sees a message to be signed (operator.Input.Message) only if the requester attached it, or if the
+// approver supplies a matching file. Otherwise operator.Input.Missing explains why the message is not shown.
+
 // showInput prints the input of the key operation that a ceremony would permit, such as a message to be signed. The
 // input has a table of its own, which ends with the digest. showInput prints nothing if in is nil.
 func showInput(a *cli.App, out io.Writer, in *operator.Input) error {
@@ -39,7 +43,7 @@ func showInput(a *cli.App, out io.Writer, in *operator.Input) error {
 			}
 			cli.Row(w, mark+line.Label, line.Text)
 		}
-		if len(in.Message) > api.MaxAttached {
+		if len(in.Message) > api.MaxAttached { // too large for an attachment, so it came from the approver's file
 			cli.Row(w, "checked here", fmt.Sprintf("%d bytes of your file have the digest below", len(in.Message)))
 		} else if in.Message != nil {
 			cli.Row(w, "checked here", fmt.Sprintf("these %d bytes have the digest below; "+
@@ -64,7 +68,7 @@ func saveInput(r *operator.Review, path string) error {
 
 // compareFile returns an error unless the file at path matches the input that a ceremony permits. If the file
 // contains the bytes to be signed, compareFile updates in to describe them.
-func compareFile(ctx context.Context, a *cli.App, o *fsm.CeremonyRequest, in *operator.Input, path string) error {
+func compareFile(ctx context.Context, a *cli.App, request *fsm.CeremonyRequest, in *operator.Input, path string) error {
 	if in == nil {
 		return cli.WithHint("nothing was signed; leave out --file only if you approve what is shown above",
 			errors.New("this ceremony names no input that a file could be compared with"))
@@ -73,25 +77,28 @@ func compareFile(ctx context.Context, a *cli.App, o *fsm.CeremonyRequest, in *op
 	if err != nil {
 		return err
 	}
-	content := tobesigned.Recorder{Limit: crl.MaxFile}
-	digest, err := hashFile(ctx, a, path, o.Use.Action, hash, &content)
+	content := tobesigned.Recorder{Limit: crl.MaxFile} // buffers the file, up to the size of the largest CRL
+	digest, err := hashFile(ctx, a, path, request.Use.Action, hash, &content)
 	if err != nil {
 		return err
 	}
-	if o.Use.Action == fsm.ActionSign && slices.ContainsFunc(candidateMessages(content.Bytes()), in.Match) {
+	isSignature := request.Use.Action == fsm.ActionSign
+	// Match also stores the matching candidate as in.Message.
+	if isSignature && slices.ContainsFunc(candidateMessages(content.Bytes()), in.Match) {
 		return nil
 	}
-	if !bytes.Equal(digest, o.Use.Input.Digest) {
+	if !bytes.Equal(digest, request.Use.Input.Digest) {
 		advice := "do not approve it, and ask the caller"
-		if o.Use.Action == fsm.ActionSign && in.Message == nil {
+		if isSignature && in.Message == nil {
 			advice = "ask the caller what is signed. No file matches an Authenticode, CMS, JAR or OpenPGP signature, " +
 				"whose digest covers other data, such as the time; such programs need nodectl agent --wait or " +
 				"nodectl key request. If it is a plain signature of the file, do not approve it"
 		}
-		return cli.WithHint("nothing was signed: "+advice+"; to end it: nodectl ceremony deny "+o.Ceremony.String(),
+		return cli.WithHint(
+			"nothing was signed: "+advice+"; to end it: nodectl ceremony deny "+request.Ceremony.String(),
 			fmt.Errorf("%s is not what was asked for: its %s would be %x", path, in.What, digest))
 	}
-	if in.Missing != "" {
+	if in.Missing != "" { // the digest matches, but the file was empty or too large to buffer
 		in.Missing = fmt.Sprintf("your file has this digest, and more than %d MiB or nothing in it", crl.MaxFile>>20)
 	}
 	return nil
@@ -104,11 +111,11 @@ func candidateMessages(content []byte) (messages [][]byte) {
 	if len(content) == 0 {
 		return nil
 	}
-	whole := content
+	der := content
 	if file, err := textfile.Blocks(bytes.Clone(content)); err == nil && len(file.Blocks) == 1 {
-		whole = file.Blocks[0].Bytes
+		der = file.Blocks[0].Bytes
 	}
-	if part, ok := tobesigned.SignedPart(whole); ok {
+	if part, ok := tobesigned.SignedPart(der); ok {
 		return [][]byte{content, part}
 	}
 	return [][]byte{content}

@@ -45,6 +45,7 @@ func ceremonyList(a *cli.App) *cobra.Command {
 				return err
 			}
 			if list.More || len(list.Ceremonies) >= api.MaxPage {
+				// The note is deferred so that it appears below the table.
 				defer a.Infof(
 					"these are the newest %d: without --all every open one is listed, and nodectl audit has the older ones",
 					len(list.Ceremonies))
@@ -52,10 +53,10 @@ func ceremonyList(a *cli.App) *cobra.Command {
 			return a.PrintResult(list, func(w io.Writer) {
 				cli.Header(w, cli.Column{Name: "ID", ID: true}, "KIND", "STATE", "APPROVALS",
 					cli.Column{Name: "EXPIRES", Optional: 1}, "ASKED BY", "REASON")
-				for _, l := range list.Ceremonies {
-					cli.Row(w, l.ID, l.Kind, describe.CeremonyState(l),
-						fmt.Sprintf("%d/%d", len(l.Approvals), l.Needed),
-						words.Time(l.ExpiresAt), RequesterName(l), purpose(l))
+				for _, ceremony := range list.Ceremonies {
+					cli.Row(w, ceremony.ID, ceremony.Kind, describe.CeremonyState(ceremony),
+						fmt.Sprintf("%d/%d", len(ceremony.Approvals), ceremony.Needed),
+						words.Time(ceremony.ExpiresAt), RequesterName(ceremony), purpose(ceremony))
 				}
 			})
 		},
@@ -76,7 +77,7 @@ func RequesterName(c api.Ceremony) string {
 
 // purpose returns a ceremony's reason, preceded by its action and key if it has them.
 func purpose(c api.Ceremony) string {
-	if c.Key+c.Action == "" {
+	if c.Key == "" && c.Action == "" {
 		return c.Reason
 	}
 	if c.Kind == fsm.CeremonyKeyExport.String() {
@@ -113,6 +114,9 @@ majority answers, it says so once and keeps trying.`,
 
 // watch polls with fetch and prints each ceremony once. It retries after transient errors, and returns nil when ctx
 // is cancelled, since an interrupt is the normal way to stop it.
+//
+// Each request is a long poll for ceremonies whose log index is above query.After. After an outage, watch resets that
+// cursor, because the cluster may have been restored from a backup and now use lower indexes.
 func watch(ctx context.Context, a *cli.App, fetch func(api.CeremonyListQuery) (api.Ceremonies, error)) error {
 	query := api.CeremonyListQuery{Mine: true, Limit: api.MaxPage, WaitSeconds: longPollSeconds}
 	printed, failing := map[string]time.Time{}, false
@@ -126,7 +130,7 @@ func watch(ctx context.Context, a *cli.App, fetch func(api.CeremonyListQuery) (a
 			if !failing {
 				a.Infof("warning: new ceremonies are not seen until a node answers again: %v", err)
 			}
-			failing, query.After = true, 0 // after a restore, new ceremonies may have lower log indexes
+			failing, query.After = true, 0
 		default:
 			if failing {
 				a.Infof("a node answers again")

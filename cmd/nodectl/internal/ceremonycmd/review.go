@@ -14,37 +14,39 @@ import (
 )
 
 // Approve shows a ceremony, prompts for confirmation, and signs an approval. If file is not empty, Approve signs only
-// if that file matches the ceremony's input.
+// if that file matches the ceremony's input, such as the message that a key would sign.
 func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 	a, op := s.App, s.Operator()
-	r, err := op.Review(ctx, id)
+	review, err := op.Review(ctx, id)
 	if err != nil {
 		return err
 	}
-	if err := showLines(a, a.Err, r); err != nil {
+	if err := showLines(a, a.Err, review); err != nil {
 		return err
 	}
 
-	// Compare before showing the input, because compareFile can add the file's contents to r.Input.
-	refusal := r.Refusal
-	if refusal == nil && file != "" {
-		refusal = compareFile(ctx, a, r.Terms, r.Input, file)
+	// The input is shown even if the ceremony cannot be approved. The comparison comes first, because compareFile can
+	// add the file's contents to review.Input.
+	refusalErr := review.Refusal
+	if refusalErr == nil && file != "" {
+		refusalErr = compareFile(ctx, a, review.Terms, review.Input, file)
 	}
-	if err := showInput(a, a.Err, r.Input); err != nil || refusal != nil {
-		return cmp.Or(err, refusal)
+	if err := showInput(a, a.Err, review.Input); err != nil || refusalErr != nil {
+		return cmp.Or(err, refusalErr)
 	}
 	if file != "" {
 		a.Infof("%s is what was asked for", file)
-	} else if r.Input != nil && r.Input.Message == nil {
+	} else if review.Input != nil && review.Input.Message == nil { // the user has seen only a digest
 		a.Infof("note: the input was not compared with a copy of your own: --file FILE does that")
 	}
-	printSelfApprovalNote(ctx, s, r.Ceremony)
-	if err := confirmApproval(ctx, s, r); err != nil {
+	printSelfApprovalNote(ctx, s, review.Ceremony)
+
+	if err := confirmApproval(ctx, s, review); err != nil {
 		return err
 	}
-	after, err := op.Approve(ctx, r)
+	after, err := op.Approve(ctx, review)
 	if err != nil {
-		return withRuleHint(r.Ceremony, err)
+		return withRuleHint(review.Ceremony, err)
 	}
 	a.Infof("approved: %d of %d", len(after.Approvals), after.Needed)
 	return a.PrintResult(after, func(w io.Writer) { cli.Row(w, after.ID) })
@@ -64,8 +66,9 @@ func deny(ctx context.Context, s *cli.Session, id, reason string) error {
 	if err := showReview(a, a.Err, r); err != nil {
 		return err
 	}
-	ended := found.State == api.CeremonyDone || found.State == api.CeremonyFailed // Deny rejects these states
-	// A script may deny without --yes, because a denial grants no access.
+	// There is no prompt for a ceremony that has ended, which Deny rejects anyway. A script may deny without --yes,
+	// because a denial grants no access.
+	ended := found.State == api.CeremonyDone || found.State == api.CeremonyFailed
 	if a.IsInteractive() && !ended {
 		if err := a.Confirm(ctx, "deny ceremony "+found.ID); err != nil {
 			return err
@@ -102,8 +105,10 @@ func showLines(a *cli.App, out io.Writer, r *operator.Review) error {
 	})
 }
 
-// confirmApproval prompts the user to confirm an approval. An interactive confirmation also accepts the ceremony's
-// new members into the trust store, as the prompt explains. --yes does not accept any members.
+// confirmApproval prompts the user to confirm an approval.
+//
+// A ceremony can involve new members, whose keys the user has not yet accepted into the local trust store. An
+// interactive confirmation also accepts them. --yes does not, because a person must compare their keys.
 func confirmApproval(ctx context.Context, s *cli.Session, r *operator.Review) error {
 	prompt, members := "approve ceremony "+r.Ceremony.ID, r.NewMembers
 	if len(members) == 0 || s.App.Yes || !s.App.IsInteractive() {
@@ -117,7 +122,7 @@ func confirmApproval(ctx context.Context, s *cli.Session, r *operator.Review) er
 	return s.TrustStore().AcceptMembers(members)
 }
 
-// printSelfApprovalNote tells a user who is approving their own request whether the key's approval rule counts that
+// printSelfApprovalNote informs a user who is approving their own request whether the key's approval rule counts that
 // approval. The note is only advisory, so errors are ignored.
 func printSelfApprovalNote(ctx context.Context, s *cli.Session, c api.Ceremony) {
 	if c.Key == "" || c.AskedBy == nil || s.Signer == nil {

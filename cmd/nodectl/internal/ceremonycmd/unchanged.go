@@ -20,9 +20,11 @@ func (f *CeremonyFlags) RegisterIfChanged(c *cobra.Command) {
 	c.Flags().BoolVar(&f.force, "force", false, "open the ceremony even if it changes nothing and voids others")
 }
 
-// ShouldSkipUnchanged reports whether to skip a ceremony that would change nothing. Scripts expect a ceremony ID, so
-// by default the ceremony is skipped only if it might void an open one. If key is not empty, only the open
-// ceremonies for that key are at risk.
+// ShouldSkipUnchanged reports whether to skip a ceremony that would change nothing. Such a ceremony still invalidates
+// (voids) open ceremonies, as a real change does: those for the named key, or all of them if key is empty.
+//
+// With --if-changed the result is true, and with --force it is false. By default the ceremony is skipped only if it
+// might invalidate another, because scripts expect a ceremony ID. A truncated list of ceremonies counts as that risk.
 func (f *CeremonyFlags) ShouldSkipUnchanged(ctx context.Context, op *operator.Operator, key string) (bool, error) {
 	if f.IfChanged || f.force {
 		return f.IfChanged, nil
@@ -31,8 +33,8 @@ func (f *CeremonyFlags) ShouldSkipUnchanged(ctx context.Context, op *operator.Op
 	if errors.Is(err, &api.Error{Code: api.CodeForbidden}) {
 		return false, nil // the request to open the ceremony will fail with a clearer error
 	}
-	voided := func(c api.Ceremony) bool { return key == "" || c.Key == key }
-	return list.More || slices.ContainsFunc(list.Ceremonies, voided), err
+	atRisk := func(c api.Ceremony) bool { return key == "" || c.Key == key }
+	return list.More || slices.ContainsFunc(list.Ceremonies, atRisk), err
 }
 
 // PrintOpenResult prints the result of a command that opens a ceremony. [operator.ErrUnchanged] is a success.

@@ -17,11 +17,13 @@ import (
 // Reason is the reason for a revocation: a CRLReason code of RFC 5280.
 type Reason int
 
-// These reasons are treated specially when entries are merged.
+// These reasons are treated specially when entries are parsed or merged.
 const (
 	NoReason        Reason = -1 // the entry has no known reason code
-	certificateHold Reason = 6  // the revocation is temporary
-	removeFromCRL   Reason = 8  // an earlier hold is released
+	keyCompromise   Reason = 1
+	caCompromise    Reason = 2
+	certificateHold Reason = 6 // the revocation is temporary
+	removeFromCRL   Reason = 8 // an earlier hold is released
 )
 
 // reasonNames is indexed by Reason. Code 7 is unassigned.
@@ -34,10 +36,10 @@ var reasonNames = []string{
 func ParseReason(name string) (Reason, error) {
 	i := slices.IndexFunc(reasonNames, func(r string) bool { return r != "" && strings.EqualFold(r, name) })
 	if i < 0 && name != "" {
-		known := strings.Replace(strings.Join(reasonNames, ", "), " ,", "", 1)
+		known := strings.Replace(strings.Join(reasonNames, ", "), " ,", "", 1) // omit the unassigned code
 		return NoReason, fmt.Errorf("%.40q is no reason: want one of %s", name, known)
 	}
-	return Reason(i), nil
+	return Reason(i), nil // for an empty name i is -1, which is NoReason
 }
 
 var (
@@ -49,7 +51,8 @@ var (
 
 	// reasonsWithDetail maps OpenSSL's pseudo-reasons, which require a time or a hold instruction, to standard names.
 	reasonsWithDetail = map[string]string{
-		"keytime": reasonNames[1], "cakeytime": reasonNames[2], "holdinstruction": reasonNames[certificateHold],
+		"keytime": reasonNames[keyCompromise], "cakeytime": reasonNames[caCompromise],
+		"holdinstruction": reasonNames[certificateHold],
 	}
 
 	holdInstructionOIDs = map[string]string{
@@ -61,35 +64,40 @@ var (
 // parseIndex parses index.txt, the database of openssl ca and easy-rsa, and returns its revoked (status R) entries.
 // It rejects an empty file, which may be a truncated CRL.
 func parseIndex(text string) (*List, error) {
-	l, number, empty := new(List), 0, true
-	l.index = strings.NewReplacer("\r\n", "\n", "\r", "\n", "\uFEFF", "").Replace(text)
-	for line := range strings.Lines(l.index) {
-		number++
+	const statusField, revocationField, serialField, subjectField = 1, 2, 3, 4 // the groups of indexLine
+	list := &List{index: strings.NewReplacer("\r\n", "\n", "\r", "\n", "\uFEFF", "").Replace(text)}
+	lineNumber, empty := 0, true
+	for line := range strings.Lines(list.index) {
+		lineNumber++
 		if line = strings.TrimSpace(line); line == "" || line[0] == '#' {
 			continue
 		}
 		fields := indexLine.FindStringSubmatch(line)
-		if fields == nil || (fields[1] == "R") != (fields[2] != "") || len(fields[3]) > 2*maxNumberLen {
+		revoked := fields != nil && fields[statusField] == "R"
+		// A line must have a revocation if and only if its status is R. A serial number has two digits per byte.
+		if fields == nil || revoked != (fields[revocationField] != "") || len(fields[serialField]) > 2*maxNumberLen {
 			return nil, fmt.Errorf("there is no CRL in it, and line %d is not a line of openssl's index.txt: "+
-				"want V, R or E, the end, for R the revocation, a hexadecimal serial number and a file name", number)
+				"want V, R or E, the end, for R the revocation, a hexadecimal serial number and a file name",
+				lineNumber)
 		}
 		empty = false
-		if fields[1] != "R" {
+		if !revoked {
 			continue
 		}
-		e, err := parseIndexEntry(fields[3], fields[2])
+		entry, err := parseIndexEntry(fields[serialField], fields[revocationField])
 		if err != nil {
-			return nil, fmt.Errorf("line %d: %w", number, err)
+			return nil, fmt.Errorf("line %d: %w", lineNumber, err)
 		}
-		l.Subjects = append(l.Subjects, fields[4])
-		if l.Entries = append(l.Entries, e); len(l.Entries) > MaxEntries {
+		list.Subjects = append(list.Subjects, fields[subjectField])
+		list.Entries = append(list.Entries, entry)
+		if len(list.Entries) > MaxEntries {
 			return nil, errTooLong
 		}
 	}
 	if empty {
 		return nil, errors.New("there is no CRL in it, and no line of an index.txt: it is empty")
 	}
-	return l, nil
+	return list, nil
 }
 
 // HasIndexEntry reports whether l is an index.txt that has a line with c's expiry, serial number and common name, if
@@ -97,8 +105,8 @@ func parseIndex(text string) (*List, error) {
 func (l *List) HasIndexEntry(c *x509.Certificate) bool {
 	expiry := c.NotAfter.UTC().Format("060102150405Z")
 	line := regexp.MustCompile(fmt.Sprintf(`(?i)%s[\t ].*[\t ]0*%x[\t ].*`, expiry, c.SerialNumber)).FindString(l.index)
-	return line != "" && (c.Subject.CommonName == "" || strings.Contains(line, `\`) ||
-		strings.Contains(strings.TrimSpace(line)+"/", "/CN="+c.Subject.CommonName+"/"))
+	skipName := c.Subject.CommonName == "" || strings.Contains(line, `\`)
+	return line != "" && (skipName || strings.Contains(strings.TrimSpace(line)+"/", "/CN="+c.Subject.CommonName+"/"))
 }
 
 // parseIndexEntry builds an entry from a valid hexadecimal serial number and a revocation of the form
@@ -106,6 +114,8 @@ func (l *List) HasIndexEntry(c *x509.Certificate) bool {
 func parseIndexEntry(serial, revocation string) (e Entry, err error) {
 	date, rest, _ := strings.Cut(revocation, ",")
 	name, detail, _ := strings.Cut(rest, ",")
+
+	// The date is the text of either ASN.1 time type, so wrap it in each tag and let the DER parser try both.
 	var revokedAt time.Time
 	utc, generalized := EncodeDER(asn1.UTCTime, []byte(date)), EncodeDER(asn1.GeneralizedTime, []byte(date))
 	if !readTime(&utc, &revokedAt) && !readTime(&generalized, &revokedAt) {
@@ -121,6 +131,8 @@ func parseIndexEntry(serial, revocation string) (e Entry, err error) {
 	if detail == "" && !needsDetail {
 		return e, nil
 	}
+
+	// A hold instruction is either a name, whose case and spaces are ignored, or a dotted OID.
 	instruction := encodeOID(cmp.Or(holdInstructionOIDs[strings.ToLower(strings.ReplaceAll(detail, " ", ""))], detail))
 	if reason == certificateHold && instruction != nil {
 		e.extensions = append(e.extensions, newExtension(oidInstruction, instruction))

@@ -40,6 +40,10 @@ var (
 )
 
 // Builder accumulates the entries and extensions of the next CRL. Use [Merge] to create one.
+//
+// As in RFC 5280, a hold is a temporary revocation, which an entry with the reason removeFromCRL releases. A complete
+// CRL lists all revocations, and a delta CRL only the changes since a base CRL. After a key rollover, some of the
+// merged lists may have been signed by another version of the CA's key, which List.OtherKey indicates.
 type Builder struct {
 	Warnings []string // messages for the user, mostly about omitted or changed entries and extensions
 
@@ -58,9 +62,12 @@ func Merge(issuer *x509.Certificate, lists []*List) (*Builder, error) {
 	lists = slices.SortedStableFunc(slices.Values(lists), func(a, b *List) int {
 		return cmp.Or(a.issued.Compare(b.issued), a.number.Cmp(&b.number))
 	})
+	// Only a CRL has a raw encoding, and only a delta CRL has a base.
 	complete := slices.DeleteFunc(slices.Clone(lists), func(l *List) bool { return l.Raw == nil || l.base != nil })
 	b := &Builder{bySerial: map[string]int{}}
 	holds := map[string]int{} // the number of hold entries for each serial number
+
+	// Merge the entries, from the oldest list to the newest.
 	for _, l := range lists {
 		if l.base != nil && !slices.ContainsFunc(complete, func(c *List) bool { return c.number.Cmp(l.base) >= 0 }) {
 			return nil, fmt.Errorf("a delta CRL has only the changes since CRL number %v, which is not given", l.base)
@@ -76,12 +83,15 @@ func Merge(issuer *x509.Certificate, lists []*List) (*Builder, error) {
 			if l.OtherKey && isRootSerial(issuer, e.Serial) {
 				b.warn("entry %#x of another key version is left out: it would revoke this root itself", e.Serial)
 				continue
-			} else if e.reason() == certificateHold {
+			}
+			if e.reason() == certificateHold {
 				holds[e.Serial.Text(16)]++
 			}
 			b.add(e)
 		}
 	}
+
+	// Merge the CRL extensions. The issuing distribution point defines the scope, on which the CRLs must agree.
 	for _, l := range complete {
 		if !bytes.Equal(l.extensions.value(oidScope), complete[0].extensions.value(oidScope)) {
 			return nil, errors.New("the CRLs cover different certificates: their issuing distribution points differ")
@@ -93,6 +103,8 @@ func Merge(issuer *x509.Certificate, lists []*List) (*Builder, error) {
 	if b.extensions.value(oidScope) != nil {
 		b.warn("the issuing distribution point is kept: the CRL counts only for certificates that match it")
 	}
+
+	// Warn about holds that were released, or that some of the lists omit.
 	for _, e := range b.entries {
 		if e.reason() == removeFromCRL {
 			b.warn("entry %#x is left out: its reason is removeFromCRL", e.Serial)
@@ -111,10 +123,12 @@ func (b *Builder) warn(format string, args ...any) {
 // value of an extension is retained, so the caller must pass the lists from newest to oldest.
 func (b *Builder) carryExtensions(l *List, issuer *x509.Certificate) {
 	for _, e := range l.extensions {
-		why := staleExtensions[e.oid]
-		switch kept := b.extensions.value(e.oid); {
-		case e.oid == oidNumber, kept != nil && bytes.Equal(kept, e.value),
-			e.oid == oidKeyID && (l.OtherKey || bytes.Equal(e.value, authorityKeyID(issuer))):
+		kept := b.extensions.value(e.oid)
+		isDuplicate := kept != nil && bytes.Equal(kept, e.value)
+		isExpectedKeyID := e.oid == oidKeyID && (l.OtherKey || bytes.Equal(e.value, authorityKeyID(issuer)))
+		var why string
+		switch {
+		case isDuplicate, isExpectedKeyID, e.oid == oidNumber:
 			continue // nothing is lost: the extension is already present, or MarshalTBS generates it
 		case l.base != nil:
 			why = "it belongs to a delta CRL"
@@ -122,7 +136,9 @@ func (b *Builder) carryExtensions(l *List, issuer *x509.Certificate) {
 			why = "it describes another version of the key"
 		case kept != nil:
 			why = "a newer CRL has another value"
-		case why == "":
+		case staleExtensions[e.oid] != "":
+			why = staleExtensions[e.oid]
+		default:
 			b.extensions = append(b.extensions, e)
 			continue
 		}
@@ -133,15 +149,17 @@ func (b *Builder) carryExtensions(l *List, issuer *x509.Certificate) {
 // add inserts e, or replaces the older entry with the same serial number. A permanent revocation is replaced only by
 // another permanent one that has extensions, so that it neither becomes a hold nor loses all its details.
 func (b *Builder) add(e Entry) {
-	old := b.find(e.Serial)
-	if old == nil {
+	stored := b.find(e.Serial)
+	if stored == nil {
 		b.bySerial[e.Serial.Text(16)] = len(b.entries)
 		b.entries = append(b.entries, e)
-	} else if !bytes.Equal(old.encode(), e.encode()) {
-		if !old.reason().isPermanent() || (e.reason().isPermanent() && e.extensions != nil) {
-			*old, e = e, *old // the warning needs the discarded entry
+	} else if !bytes.Equal(stored.encode(), e.encode()) {
+		discarded := e
+		if !stored.reason().isPermanent() || (e.reason().isPermanent() && e.extensions != nil) {
+			discarded = *stored
+			*stored = e
 		}
-		b.warn("the lists differ on %#x: the entry of %s is kept, that of %s is left out", e.Serial, old, &e)
+		b.warn("the lists differ on %#x: the entry of %s is kept, that of %s is left out", e.Serial, stored, &discarded)
 	}
 }
 
@@ -209,7 +227,8 @@ func (b *Builder) Covers(c *x509.Certificate) bool {
 		return true
 	}
 	for scope.ReadAnyASN1(&field, &tag) {
-		if ((tag == onlyUsers && c.IsCA) || (tag == onlyCAs && !c.IsCA)) && string(field) != "\x00" {
+		excludesKind := (tag == onlyUsers && c.IsCA) || (tag == onlyCAs && !c.IsCA)
+		if excludesKind && string(field) != "\x00" { // the field is a BOOLEAN, and zero is FALSE
 			return false
 		}
 	}

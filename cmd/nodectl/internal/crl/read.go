@@ -48,10 +48,10 @@ type List struct {
 	OtherKey    bool     // set by the caller if another version of the CA's key signed the CRL
 	Subjects    []string // for an index.txt, the certificate subject of each entry
 
-	index      string // the text of an index.txt
-	issued     time.Time
-	number     big.Int
-	base       *big.Int // the number of the CRL that a delta CRL extends; nil for other lists
+	index      string    // the text of an index.txt
+	issued     time.Time // the CRL's thisUpdate
+	number     big.Int   // the CRL number, or 0 if there is none
+	base       *big.Int  // the number of the CRL that a delta CRL extends; nil for other lists
 	extensions extensions
 }
 
@@ -73,7 +73,7 @@ func Read(content []byte) (lists []*List, err error) {
 		return nil, err
 	}
 	if len(file.Blocks) == 0 {
-		list, err := parseIndex(string(file.Before))
+		list, err := parseIndex(string(file.Before)) // without PEM blocks, Before is the whole text
 		return []*List{list}, err
 	}
 	for _, block := range file.Blocks {
@@ -99,15 +99,18 @@ func parse(s der) (*List, error) {
 		return nil, errDamaged
 	}
 
-	// The fields of a TBSCertList are version, signature, issuer, thisUpdate, nextUpdate (in either time format),
-	// revokedCertificates and crlExtensions.
-	s, ok := tobesigned.SignedPart(l.Raw)
-	var body, entries, crlExts der
-	if !ok || !s.ReadASN1(&body, asn1.SEQUENCE) || !body.SkipOptionalASN1(asn1.INTEGER) ||
-		!body.SkipASN1(asn1.SEQUENCE) || !body.ReadASN1Element((*der)(&l.Issuer), asn1.SEQUENCE) ||
-		!readTime(&body, &l.issued) || !body.SkipOptionalASN1(asn1.UTCTime) ||
-		!body.SkipOptionalASN1(asn1.GeneralizedTime) || !body.ReadOptionalASN1(&entries, nil, asn1.SEQUENCE) ||
-		!body.ReadOptionalASN1(&crlExts, nil, tag0) || !body.Empty() || !l.extensions.read(crlExts) {
+	// Read the fields of the TBSCertList.
+	var tbs, body, entries, crlExts der
+	tbs, ok := tobesigned.SignedPart(l.Raw)
+	if !ok || !tbs.ReadASN1(&body, asn1.SEQUENCE) ||
+		!body.SkipOptionalASN1(asn1.INTEGER) || // version
+		!body.SkipASN1(asn1.SEQUENCE) || // signature algorithm
+		!body.ReadASN1Element((*der)(&l.Issuer), asn1.SEQUENCE) || // issuer
+		!readTime(&body, &l.issued) || // thisUpdate
+		!body.SkipOptionalASN1(asn1.UTCTime) || !body.SkipOptionalASN1(asn1.GeneralizedTime) || // nextUpdate
+		!body.ReadOptionalASN1(&entries, nil, asn1.SEQUENCE) || // revokedCertificates
+		!body.ReadOptionalASN1(&crlExts, nil, tag0) || // crlExtensions
+		!body.Empty() || !l.extensions.read(crlExts) {
 		return nil, errDamaged
 	}
 	if value := l.extensions.value(oidNumber); value != nil && !readNumber(&value, &l.number) {
@@ -118,6 +121,8 @@ func parse(s der) (*List, error) {
 			return nil, errDamaged
 		}
 	}
+
+	// Each entry consists of a serial number, a revocation time and optional extensions.
 	for !entries.Empty() {
 		e := Entry{Serial: new(big.Int)}
 		var tag asn1.Tag
@@ -159,13 +164,16 @@ func (all *extensions) read(s der) bool {
 		var body, id, value der
 		var oid x509.OID
 		start := list
+		// An extension consists of an OID, an optional critical flag and a value.
 		if !list.ReadASN1(&body, asn1.SEQUENCE) || !body.ReadASN1(&id, asn1.OBJECT_IDENTIFIER) ||
 			len(id) > maxNumberLen || oid.UnmarshalBinary(id) != nil || !body.SkipOptionalASN1(asn1.BOOLEAN) ||
-			!body.ReadASN1(&value, asn1.OCTET_STRING) || !body.Empty() ||
-			all.value(oid.String()) != nil || len(*all) == maxExtensions {
+			!body.ReadASN1(&value, asn1.OCTET_STRING) || !body.Empty() {
 			return false
 		}
-		*all = append(*all, extension{oid.String(), start[:len(start)-len(list)], value})
+		if isDuplicate := all.value(oid.String()) != nil; isDuplicate || len(*all) == maxExtensions {
+			return false
+		}
+		*all = append(*all, extension{oid: oid.String(), raw: start[:len(start)-len(list)], value: value})
 	}
 	return true
 }

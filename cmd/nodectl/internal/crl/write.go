@@ -11,10 +11,10 @@ import (
 )
 
 // MarshalTBS returns the to-be-signed part of the CRL, a version 2 TBSCertList. New entries get thisUpdate as their
-// revocation time. The CRL number is number, raised if necessary to exceed those of the merged lists. The algorithm
-// is a DER-encoded AlgorithmIdentifier.
+// revocation time. The CRL number is minNumber, raised if necessary to exceed those of the previous CRLs that were
+// merged into b. The algorithm is a DER-encoded AlgorithmIdentifier.
 func (b *Builder) MarshalTBS(
-	issuer *x509.Certificate, algorithm []byte, number int64, thisUpdate, nextUpdate time.Time,
+	issuer *x509.Certificate, algorithm []byte, minNumber int64, thisUpdate, nextUpdate time.Time,
 ) ([]byte, error) {
 	var entries []byte
 	for _, e := range b.entries {
@@ -32,7 +32,7 @@ func (b *Builder) MarshalTBS(
 	if len(issuer.SubjectKeyId) > 0 {
 		crlExts = append(crlExts, newExtension(oidKeyID, authorityKeyID(issuer)))
 	}
-	next := big.NewInt(number)
+	next := big.NewInt(minNumber)
 	if b.number.Cmp(next) >= 0 {
 		next.Add(&b.number, big.NewInt(1))
 	}

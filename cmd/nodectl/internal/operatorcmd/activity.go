@@ -12,6 +12,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// Removing an operator does not undo that operator's changes, such as added clients and pending key deletions. The
+// remaining operators review those changes with "operator made", and take ownership of them with "operator accept".
+
 func operatorMade(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "made [NAME|FINGERPRINT]",

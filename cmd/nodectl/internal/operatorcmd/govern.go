@@ -27,13 +27,14 @@ func runGovernCeremony(
 		if err != nil {
 			return err
 		}
-		request.Number = set.Number
+		request.Number = set.Number // the node rejects the request if the operator set has changed since
 		if change != nil {
 			policy, err := retry.FetchConfirmedPolicy(ctx, s.Client)
 			if err != nil {
 				return err
 			}
-			// A nil field leaves its setting as it is. Only the change function may end a rebuild or turn off auditing.
+			// A nil field leaves its setting as it is, whereas false ends a rebuild or turns off required auditing.
+			// Only the change function may set these fields to false.
 			policy.Rebuilding = nil
 			if !describe.RequiresAudit(policy) {
 				policy.RequireAudit = nil
@@ -42,28 +43,32 @@ func runGovernCeremony(
 			request.Policy = &policy
 		}
 		op := f.Operator(s)
-		if request.IfChanged, err = f.ShouldSkipUnchanged(ctx, op, ""); err != nil {
+		if request.IfChanged, err = f.ShouldSkipUnchanged(ctx, op, "" /* any key */); err != nil {
 			return err
 		}
 		ceremony, err := op.Govern(ctx, request)
 		if err == nil && f.ShouldWait() {
 			ceremony, err = op.Wait(ctx, ceremony)
 		}
-		if err == nil {
-			printRemovalEffects(ctx, s, set, ceremony)
-			if status, err := s.Client.ClusterStatus(ctx); err == nil && status.HostLog != nil {
-				a.Infof("note: back up the host program once this change is done: cluster resume refuses earlier backups")
-			}
+		if err != nil {
+			return ceremonycmd.PrintOpenResult(a, ceremony, err) // treats operator.ErrUnchanged as a success
 		}
-		if err == nil && ceremony.State == api.CeremonyDone {
-			s.UpdatePinnedOperators(ctx) // node setup reads the pinned set, and a rebuild compares its backup with it
+
+		printRemovalEffects(ctx, s, set, ceremony)
+		// HostLog is set if the nodes are embedded and store their state in the host program's log.
+		if status, err := s.Client.ClusterStatus(ctx); err == nil && status.HostLog != nil {
+			a.Infof("note: back up the host program once this change is done: cluster resume refuses earlier backups")
 		}
-		return ceremonycmd.PrintOpenResult(a, ceremony, err)
+		if ceremony.State == api.CeremonyDone {
+			// Pin the new operator set now, because "nodectl node setup" and a rebuild rely on the pinned set.
+			s.UpdatePinnedOperators(ctx)
+		}
+		return ceremonycmd.PrintOpenResult(a, ceremony, nil)
 	})
 }
 
-// printRemovalEffects lists what remains in effect, such as clients and pending deletions, of the operators that c
-// removed from set. It prints nothing unless the ceremony is done.
+// printRemovalEffects lists the changes, such as added clients and pending deletions, that remain in effect although
+// ceremony c removed the operators who made them from set. It prints nothing unless the ceremony is done.
 func printRemovalEffects(ctx context.Context, s *cli.Session, set fsm.OperatorSet, c api.Ceremony) {
 	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || request.Proposal == nil || c.State != api.CeremonyDone {

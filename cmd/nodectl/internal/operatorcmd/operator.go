@@ -19,8 +19,7 @@ import (
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("operator", "the people who manage the cluster and approve ceremonies",
 		operatorNew(a), operatorAdd(a), operatorRemove(a), operatorList(a), operatorPolicy(a), operatorPin(a),
-		operatorSign(a),
-		operatorMade(a), a.WithRequestIDFlag(operatorAccept(a)))
+		operatorSign(a), operatorMade(a), a.WithRequestIDFlag(operatorAccept(a)))
 }
 
 func operatorNew(a *cli.App) *cobra.Command {
@@ -52,7 +51,7 @@ func readOperator(ctx context.Context, a *cli.App, path, nameOverride string) (a
 // ReadOperators reads operators' .pub files. If two files have the same key or operator name, the error names both.
 func ReadOperators(ctx context.Context, a *cli.App, paths []string) ([]api.OperatorKey, error) {
 	var list []api.OperatorKey
-	for i, path := range paths {
+	for _, path := range paths {
 		operator, err := readOperator(ctx, a, path, "")
 		if err != nil {
 			return nil, err
@@ -63,7 +62,7 @@ func ReadOperators(ctx context.Context, a *cli.App, paths []string) ([]api.Opera
 					cli.UsageErrorf("%s and %s are the same operator", paths[j], path))
 			}
 			if other.Name == operator.Name {
-				return nil, cli.WithHint("change the name in the first line of "+paths[i],
+				return nil, cli.WithHint("change the name in the first line of "+path,
 					cli.UsageErrorf("%s and %s are both called %s", paths[j], path, operator.Name))
 			}
 		}
@@ -96,7 +95,7 @@ func operatorAdd(a *cli.App) *cobra.Command {
 				}
 				request.Add = append(request.Add, operator)
 			}
-			return runGovernCeremony(a, c, request, f, nil)
+			return runGovernCeremony(a, c, request, f, nil /* no policy change */)
 		},
 	}
 	c.Flags().StringVar(&name, "name", "", "`NAME` of the operator; by default the one in the file, or the file's")
@@ -123,8 +122,8 @@ members stay: this command lists them, and so does nodectl operator made.`,
 		Example: `  nodectl operator remove bob --reason "left the company"`,
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			return runGovernCeremony(a, c,
-				api.GovernRequest{Approvals: approvals, Remove: args, CeremonyTerms: f.Terms()}, f, nil)
+			request := api.GovernRequest{Approvals: approvals, Remove: args, CeremonyTerms: f.Terms()}
+			return runGovernCeremony(a, c, request, f, nil /* no policy change */)
 		},
 	}
 	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")

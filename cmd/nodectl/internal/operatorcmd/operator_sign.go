@@ -18,7 +18,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// signatureFile is the JSON file that holds an operator's signature over the statement of a recovery plan.
+// signatureFile is the JSON file that holds an operator's signature of a recovery plan. The signature covers only the
+// plan's statement, which specifies what is authorised, and not the plan's notes.
 type signatureFile struct {
 	Operator  string `json:"operator"` // fingerprint
 	Signature []byte `json:"signature"`
@@ -55,13 +56,13 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	if err != nil {
 		return err
 	}
-	file, err := a.ReadClusterFile(ctx)
+	clusterFile, err := a.ReadClusterFile(ctx)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 
-	op := (&cli.Session{App: a, File: file}).Operator() // the session is offline, so it has no client
-	review, err := op.ReviewRecovery(plan.Statement, nil)
+	op := (&cli.Session{App: a, File: clusterFile}).Operator() // the session is offline, so it has no client
+	review, err := op.ReviewRecovery(plan.Statement, nil /* no backup to compare */)
 	if err != nil {
 		return err
 	}
@@ -79,13 +80,16 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	if err != nil {
 		return err
 	}
-	signed := signatureFile{Operator: approval.Operator.String(), Signature: approval.Signature}
+
+	// Warn if the signer is not a pinned operator. The exception is a statement that authorises the use of one key
+	// (LogKey): that key's approvers may have to sign, and they need not be operators.
 	isSigner := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public) == approval.Operator }
-	// A statement with a LogKey may need the signatures of that key's approvers, who need not be operators.
-	canCheckSigner := file != nil && file.Operators != nil && statement.LogKey == ""
-	if canCheckSigner && !slices.ContainsFunc(file.Operators.Operators, isSigner) {
+	canCheckSigner := clusterFile != nil && clusterFile.Operators != nil && statement.LogKey == ""
+	if canCheckSigner && !slices.ContainsFunc(clusterFile.Operators.Operators, isSigner) {
 		a.Infof("warning: your cluster file has no operator with your key, so the node may refuse this signature")
 	}
+
+	signed := signatureFile{Operator: approval.Operator.String(), Signature: approval.Signature}
 	content, err := json.MarshalIndent(signed, "", "  ")
 	if err != nil {
 		return err

@@ -17,7 +17,7 @@ func operatorPolicy(a *cli.App) *cobra.Command {
 	var approvals int
 	var dualControl, endRebuild, requireAudit bool
 	var requested api.Policy
-	var stale, wait time.Duration
+	var staleFor, deleteAfter time.Duration
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use:   "policy",
@@ -45,9 +45,9 @@ working sink, provided that the ceremony changes nothing else.`,
 	flags := c.Flags()
 	flags.IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
 	flags.IntVar(&requested.Copies, "copies", 0, "how `MANY` devices hold a key before it is acknowledged; initially 1")
-	cli.SecondsVar(flags, &stale, "stale-for", 0,
+	cli.SecondsVar(flags, &staleFor, "stale-for", 0,
 		"`DURATION` for which a node without a quorum keeps using keys; 0s is not at all; initially 1h")
-	cli.SecondsVar(flags, &wait, "delete-after", 0,
+	cli.SecondsVar(flags, &deleteAfter, "delete-after", 0,
 		"`DURATION` after which a deleted key is destroyed, unless key delete names another; initially 7d")
 	flags.IntVar(&requested.Threshold, "threshold", 0,
 		"at least how `MANY` holders it takes to reconstruct the DKEK, in later sharings; 0 is the majority")
@@ -65,16 +65,17 @@ working sink, provided that the ceremony changes nothing else.`,
 		// changes maps each flag to the edit that it makes. Only the edits of flags that were passed are applied.
 		changes := map[string]func(*api.Policy){
 			"copies":       func(p *api.Policy) { p.Copies = requested.Copies },
-			"stale-for":    func(p *api.Policy) { p.StaleForSeconds = int64(stale / time.Second) },
-			"delete-after": func(p *api.Policy) { p.DeleteAfterSeconds = int64(wait / time.Second) },
+			"stale-for":    func(p *api.Policy) { p.StaleForSeconds = int64(staleFor / time.Second) },
+			"delete-after": func(p *api.Policy) { p.DeleteAfterSeconds = int64(deleteAfter / time.Second) },
 			"threshold":    func(p *api.Policy) { p.Threshold = requested.Threshold },
+			// A node of an older release rejects the next two fields, so neither is set if it is off and stays off.
 			"dual-control": func(p *api.Policy) {
-				if dualControl || describe.HasDualControl(*p) { // a node of an older release rejects the field
+				if dualControl || describe.HasDualControl(*p) {
 					p.DualControl = &dualControl
 				}
 			},
 			"require-audit": func(p *api.Policy) {
-				if requireAudit || describe.RequiresAudit(*p) { // a node of an older release rejects the field
+				if requireAudit || describe.RequiresAudit(*p) {
 					p.RequireAudit = &requireAudit
 				}
 			},

@@ -32,8 +32,8 @@ func sinkSetting(required bool) string {
 // Sinks parses and validates the URLs of all audit sinks. It does not open the sinks.
 func (c *Config) Sinks() (sinks []*auditsink.Sink, err error) {
 	for _, required := range []bool{true, false} {
-		for _, url := range c.SinkURLs(required) {
-			if sinks, err = auditsink.ParseAndAppend(sinks, url, required, c.Name); err != nil {
+		for _, sinkURL := range c.SinkURLs(required) {
+			if sinks, err = auditsink.ParseAndAppend(sinks, sinkURL, required, c.Name); err != nil {
 				return nil, cli.WithHint("see docs/tasks/audit.md; a comma in a URL is written as %2C",
 					cli.UsageErrorf("%s: %v", sinkSetting(required), err))
 			}
@@ -53,7 +53,8 @@ func (c *Config) isNodeFile(path string) bool {
 	if strings.HasPrefix(path, filepath.Clean(c.Dir)+"/") || c.SealSource == "file:"+path {
 		return true
 	}
-	// The URI specifies the device's file or its directory. The device's own seal secret may be next to that file.
+	// A file-backed device's URI specifies either its file, or a directory that contains the file "device". The
+	// device's own seal secret may be next to that file, with the suffix ".seal".
 	device, _ := url.PathUnescape(devicekind.EscapedPath(c.Device))
 	isDevice := func(file string) bool {
 		return file == filepath.Clean(device) || file == filepath.Join(device, "device")

@@ -70,15 +70,15 @@ type Setting struct {
 	Scope               Scope
 }
 
-// Scope determines whether node setup --settings-from copies a setting from another node.
+// Scope determines whether "nodectl node setup --settings-from" copies a setting from another node.
 type Scope int
 
 const (
 	// PerNode settings identify one machine or name its resources, and are never copied.
 	PerNode Scope = iota + 1
-	// Preferred settings are copied if possible. A node without them gets a warning.
+	// Preferred settings are copied if possible. If the new node would be left without one, the setup warns.
 	Preferred
-	// Required settings are those on which the cluster or its clients rely. A node without them is refused.
+	// Required settings are those on which the cluster or its clients rely. The setup refuses a node without them.
 	Required
 )
 
@@ -188,8 +188,8 @@ func (c *Config) YAML() (content []byte, err error) {
 	return content, nil
 }
 
-// Load fills in each setting whose flag was not passed from the environment, the file at path or the default, in that
-// order of precedence. It then validates the whole configuration. If path is empty, no file is read.
+// Load fills in the settings that no flag has set, and then validates the whole configuration. In order of precedence,
+// it uses the environment, the file at path and the default. If path is empty, no file is read.
 func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(string) string, path string) error {
 	file := map[string]string{}
 	if path != "" {
@@ -298,7 +298,8 @@ func (s Setting) decodeYAML(field *yaml.Node) (string, error) {
 	if field.Decode(&value) == nil {
 		return value, nil
 	}
-	if s.Name != "peers" && s.Name != "jwks-hosts" && s.Name != auditRequired && s.Name != auditBestEffort {
+	acceptsList := s.Name == "peers" || s.Name == "jwks-hosts" || s.Name == auditRequired || s.Name == auditBestEffort
+	if !acceptsList {
 		return "", fmt.Errorf("line %d: %s takes one value, and no list", field.Line, s.Name)
 	}
 	var list []string
@@ -308,7 +309,7 @@ func (s Setting) decodeYAML(field *yaml.Node) (string, error) {
 	return strings.Join(list, ", "), nil
 }
 
-// validate fills in the computed defaults of Name, Socket and Device, and returns the first error in the configuration.
+// completeAndValidate computes the defaults of Name, Socket and Device, and returns the configuration's first error.
 func (c *Config) validate() error {
 	if c.Name == "" {
 		host, err := os.Hostname()
@@ -329,6 +330,7 @@ func (c *Config) validate() error {
 	if c.Device == "" {
 		c.Device = c.DefaultDevice()
 	}
+
 	if c.Scratch == c.Device {
 		return cli.UsageErrorf("scratch is the node's own device: name another one, as it is erased for every proof")
 	}
@@ -340,6 +342,7 @@ func (c *Config) validate() error {
 			cli.UsageErrorf("device: its SO-PIN is read before and after shares are asked for: "+
 				"so-pin-source needs a source that can be read again, file:PATH or credential:NAME"))
 	}
+
 	if _, err := c.MaxRoundTrip(); err != nil {
 		return err
 	}
@@ -349,22 +352,38 @@ func (c *Config) validate() error {
 	if _, err := secret.ParseSource(c.SealSource, "seal-source"); err != nil {
 		return &cli.UsageError{Cause: err}
 	}
-	for _, l := range []struct{ name, address string }{
+	if err := c.validateNetwork(); err != nil {
+		return err
+	}
+	if _, _, err := c.Backups.Parse(); err != nil {
+		return err
+	}
+	if _, err := c.Sinks(); err != nil {
+		return err
+	}
+	_, err := c.Logger(io.Discard)
+	return err
+}
+
+// validateNetwork checks the syntax of all addresses, that no two listeners share a port, and that the certificate
+// settings are complete.
+func (c *Config) validateNetwork() error {
+	for _, s := range []struct{ name, address string }{
 		{"listen", c.Listen}, {"api-listen", c.APIListen}, {"advertise", c.Advertise},
 		{"transit-listen", c.TransitListen}, {"health-listen", c.HealthListen},
 	} {
-		if l.address == "" && l.name != "listen" {
-			continue
+		if s.address == "" && s.name != "listen" {
+			continue // only listen is mandatory
 		}
-		host, port, err := net.SplitHostPort(l.address)
-		if err != nil || strings.ContainsAny(l.address, " \t") {
-			return cli.UsageErrorf("%s %.80q is not host:port", l.name, l.address)
+		host, port, err := net.SplitHostPort(s.address)
+		if err != nil || strings.ContainsAny(s.address, " \t") {
+			return cli.UsageErrorf("%s %.80q is not host:port", s.name, s.address)
 		}
 		if _, err := net.LookupPort("tcp", port); err != nil {
-			return cli.UsageErrorf("%s %.80q: %.40s is no port: it is a number up to 65535", l.name, l.address, port)
+			return cli.UsageErrorf("%s %.80q: %.40s is no port: it is a number up to 65535", s.name, s.address, port)
 		}
-		if strings.HasSuffix(l.name, "advertise") && isWildcardHost(host) {
-			return cli.UsageErrorf("%s %.80q is no address that others can reach", l.name, l.address)
+		if s.name == "advertise" && isWildcardHost(host) {
+			return cli.UsageErrorf("%s %.80q is no address that others can reach", s.name, s.address)
 		}
 	}
 	if c.APIListen != "" && portsConflict(c.Listen, c.APIListen) {
@@ -394,15 +413,6 @@ func (c *Config) validate() error {
 	}
 	if c.TransitListen != "" && c.APICert == "" {
 		return cli.UsageErrorf("transit-listen needs api-cert and api-cert-key: its clients check an ordinary certificate")
-	}
-	if _, _, err := c.Backups.Parse(); err != nil {
-		return err
-	}
-	if _, err := c.Sinks(); err != nil {
-		return err
-	}
-	if _, err := c.Logger(io.Discard); err != nil {
-		return err
 	}
 	return nil
 }

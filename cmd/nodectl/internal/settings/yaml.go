@@ -29,9 +29,11 @@ func explainYAMLError(content []byte, err error) error {
 		}
 		name, value, found := strings.Cut(line, ":")
 		value = strings.TrimSpace(value)
-		switch {
-		case !found || value == "" || strings.HasPrefix(strings.TrimSpace(name), "#"):
-		case strings.ContainsAny(value[:1], "%@`&*!|>"), value[0] == '[' && !strings.HasSuffix(value, "]"):
+		if !found || value == "" || strings.HasPrefix(strings.TrimSpace(name), "#") {
+			continue // the line sets no value, or is a comment
+		}
+		isUnclosedList := value[0] == '[' && !strings.HasSuffix(value, "]")
+		if strings.ContainsAny(value[:1], "%@`&*!|>") || isUnclosedList {
 			return cli.WithHint(
 				fmt.Sprintf("put it in quotes: %s: \"VALUE\"", secret.RedactName(strings.TrimSpace(name))),
 				fmt.Errorf("line %d: the value begins with %q, which means something else in YAML", number, value[:1]))
