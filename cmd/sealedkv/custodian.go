@@ -20,7 +20,7 @@ func openCustodian(ctx context.Context, c config, keys *raftfsm.FSM, log *replic
 	dir := filepath.Join(c.dir, "custodian")
 	device := url.URL{Path: filepath.Join(dir, "device")}
 	custodian, err := keys.Start(ctx, log.raft, node.Config{
-		Dir: dir, Name: c.name, Seal: c.seal, Logger: slog.Default(),
+		Dir: dir, Name: c.name, Seal: c.sealSource, Logger: slog.Default(),
 		Listen: net.JoinHostPort(c.peers[c.name], custodianPort),
 		Socket: filepath.Join(dir, "socket"),
 		OpenDevice: func(ctx context.Context, seal *hsm.Secret) (hsm.Token, error) {

@@ -19,9 +19,9 @@ import (
 // Each value is stored in one row of the table. So that the log does not reveal the value's name, the row is named by
 // an HMAC of that name. The key of the HMAC, called the name key, is sealed and stored in a row of its own.
 type database struct {
-	log  *replicatedLog
-	rows *table
-	seal sealer
+	log    *replicatedLog
+	rows   *table
+	sealer sealer
 
 	mu            sync.Mutex
 	nameKey       []byte // the cached HMAC key for row names; nil until it is first needed
@@ -30,8 +30,8 @@ type database struct {
 
 // The table has two kinds of row.
 const (
-	valueRow   = "value "   // followed by the HMAC of a name; the row holds the sealed name and value
-	nameKeyRow = "name key" // the row holds the sealed HMAC key
+	valueRowPrefix = "value "   // followed by the HMAC of a name; the row holds the sealed name and value
+	nameKeyRow     = "name key" // the row holds the sealed HMAC key
 )
 
 // sealer is the subset of [raftfsm.FSM] that the database uses.
@@ -54,29 +54,29 @@ var (
 // put stores a value under name. It seals both before it proposes the entry, so that the log, its replicas and its
 // snapshots contain ciphertext.
 func (d *database) put(ctx context.Context, name string, value []byte) error {
-	restoresBefore := d.rows.restores.Load()
-	row, err := d.rowName(ctx, name)
+	restoresBefore := d.rows.restoreCount.Load()
+	row, err := d.resolveRow(ctx, name)
 	if err != nil {
 		return err
 	}
 	record := append(binary.AppendUvarint(nil, uint64(len(name))), name...)
 	// The row name is authenticated as additional data, so a value that is moved to another row fails to decrypt.
-	sealed, err := d.seal.Seal(ctx, append(record, value...), []byte(row))
+	sealed, err := d.sealer.Seal(ctx, append(record, value...), []byte(row))
 	if err != nil {
 		return err
 	}
-	if _, err := d.seal.Propose(ctx, rowEntry(setRow, row, sealed), sealed); err != nil {
+	if _, err := d.sealer.Propose(ctx, encodeRowEntry(setRow, row, sealed), sealed); err != nil {
 		return err
 	}
 	// A concurrent restore from a backup may have replaced the name key, and get would then not find the row.
-	if d.rows.restores.Load() != restoresBefore {
+	if d.rows.restoreCount.Load() != restoresBefore {
 		return errRestored
 	}
 	return nil
 }
 
 func (d *database) get(ctx context.Context, name string) ([]byte, error) {
-	row, err := d.rowName(ctx, name)
+	row, err := d.resolveRow(ctx, name)
 	if err != nil {
 		return nil, err
 	}
@@ -89,11 +89,11 @@ func (d *database) get(ctx context.Context, name string) ([]byte, error) {
 }
 
 func (d *database) delete(ctx context.Context, name string) error {
-	row, err := d.rowName(ctx, name)
+	row, err := d.resolveRow(ctx, name)
 	if err != nil {
 		return err
 	}
-	_, err = d.seal.Propose(ctx, rowEntry(deleteRow, row, nil))
+	_, err = d.sealer.Propose(ctx, encodeRowEntry(deleteRow, row, nil))
 	return err
 }
 
@@ -105,7 +105,7 @@ func (d *database) names(ctx context.Context) ([]string, error) {
 	}
 	var names []string
 	for row, sealed := range d.rows.all() {
-		if !strings.HasPrefix(row, valueRow) {
+		if !strings.HasPrefix(row, valueRowPrefix) {
 			continue
 		}
 		name, _, err := d.open(ctx, row, sealed)
@@ -120,7 +120,7 @@ func (d *database) names(ctx context.Context) ([]string, error) {
 
 // open decrypts a value row. The plaintext consists of the name's length as a uvarint, the name and the value.
 func (d *database) open(ctx context.Context, row string, sealed []byte) (name string, value []byte, err error) {
-	record, err := d.seal.Open(ctx, sealed, []byte(row))
+	record, err := d.sealer.Open(ctx, sealed, []byte(row))
 	if err != nil {
 		return "", nil, err
 	}
@@ -131,7 +131,7 @@ func (d *database) open(ctx context.Context, row string, sealed []byte) (name st
 
 // resolveRow returns the name of the row that stores the value of name. It first waits until the table is up to date,
 // so the caller can then read the row. On first use, it generates and replicates the name key.
-func (d *database) rowName(ctx context.Context, name string) (string, error) {
+func (d *database) resolveRow(ctx context.Context, name string) (string, error) {
 	if err := d.log.readBarrier(); err != nil {
 		return "", err
 	}
@@ -140,18 +140,18 @@ func (d *database) rowName(ctx context.Context, name string) (string, error) {
 	if d.rows.get(nameKeyRow) == nil {
 		newKey := make([]byte, sha256.Size)
 		rand.Read(newKey)
-		sealed, err := d.seal.Seal(ctx, newKey, []byte(nameKeyRow))
+		sealed, err := d.sealer.Seal(ctx, newKey, []byte(nameKeyRow))
 		if err != nil {
 			return "", err
 		}
-		if _, err := d.seal.Propose(ctx, rowEntry(addRow, nameKeyRow, sealed), sealed); err != nil {
+		if _, err := d.sealer.Propose(ctx, encodeRowEntry(addRow, nameKeyRow, sealed), sealed); err != nil {
 			return "", err
 		}
 	}
 
 	// Use the key in the table, which may differ from the one proposed above or have been replaced by a restore.
 	if sealed := d.rows.get(nameKeyRow); !bytes.Equal(sealed, d.sealedNameKey) {
-		nameKey, err := d.seal.Open(ctx, sealed, []byte(nameKeyRow))
+		nameKey, err := d.sealer.Open(ctx, sealed, []byte(nameKeyRow))
 		if err != nil {
 			return "", err
 		}
@@ -159,5 +159,5 @@ func (d *database) rowName(ctx context.Context, name string) (string, error) {
 	}
 	mac := hmac.New(sha256.New, d.nameKey)
 	mac.Write([]byte(name))
-	return string(mac.Sum([]byte(valueRow))), nil
+	return string(mac.Sum([]byte(valueRowPrefix))), nil
 }

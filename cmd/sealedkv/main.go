@@ -65,10 +65,10 @@ const (
 
 // config holds the command-line settings of a process.
 type config struct {
-	dir   string
-	name  string
-	peers map[string]string // maps the name of every process, including this one, to its address
-	seal  hsm.Source        // supplies the custodian's seal secret
+	dir        string
+	name       string
+	peers      map[string]string // maps the name of every process, including this one, to its address
+	sealSource hsm.Source        // supplies the custodian's seal secret
 }
 
 func main() {
@@ -109,7 +109,7 @@ func run(ctx context.Context, c config, sealerOf func(*raftfsm.FSM) sealer) erro
 		return err
 	}
 	defer keys.Close(context.WithoutCancel(ctx))
-	db := &database{log: log, rows: rows, seal: sealerOf(keys)}
+	db := &database{log: log, rows: rows, sealer: sealerOf(keys)}
 	return serve(ctx, c, newHandler(c, db, keys), custodian)
 }
 
@@ -144,6 +144,6 @@ func parseFlags(args []string) (config, error) {
 	if c.dir, err = filepath.Abs(c.dir); err != nil {
 		return c, err
 	}
-	c.seal, err = hsm.ParseSource(*seal, "seal-source")
+	c.sealSource, err = hsm.ParseSource(*seal, "seal-source")
 	return c, err
 }

@@ -19,7 +19,7 @@ import (
 // entries as it applies them must open the custodian and fetch its key before it starts the log: see
 // node.Node.KeepState.
 type table struct {
-	restores atomic.Uint64 // the number of times that a snapshot has replaced the rows
+	restoreCount atomic.Uint64 // the number of times that a snapshot has replaced the rows
 
 	mu   sync.RWMutex
 	rows map[string][]byte // a value is never changed in place
@@ -36,8 +36,8 @@ const (
 	deleteRow = 'd'
 )
 
-// rowEntry encodes a log entry: the operation, the length of the row name in one byte, the row name and the value.
-func rowEntry(op byte, row string, value []byte) []byte {
+// encodeRowEntry encodes a log entry: the operation, the row name's length in one byte, the row name and the value.
+func encodeRowEntry(op byte, row string, value []byte) []byte {
 	return append(append([]byte{op, byte(len(row))}, row...), value...)
 }
 
@@ -107,6 +107,6 @@ func (t *table) Restore(content io.ReadCloser) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.rows = rows
-	t.restores.Add(1)
+	t.restoreCount.Add(1)
 	return nil
 }

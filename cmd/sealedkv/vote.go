@@ -10,7 +10,7 @@ import "github.com/hashicorp/raft"
 // Raft has already stored a later current term, and refuses requests of earlier terms.
 type voteStore struct {
 	raft.StableStore
-	term uint64 // the term of the vote being written; needs no lock, because only Raft's main loop votes
+	pendingTerm uint64 // the term of the vote being written; needs no lock, because only Raft's main loop votes
 }
 
 // Raft stores its vote under these keys.
@@ -19,7 +19,7 @@ const voteTermKey, voteCandidateKey = "LastVoteTerm", "LastVoteCand"
 // SetUint64 implements raft.StableStore. It defers writing the term of a vote until Set has written the candidate.
 func (s *voteStore) SetUint64(key []byte, value uint64) error {
 	if string(key) == voteTermKey {
-		s.term = value
+		s.pendingTerm = value
 		return nil
 	}
 	return s.StableStore.SetUint64(key, value)
@@ -30,5 +30,5 @@ func (s *voteStore) Set(key, value []byte) error {
 	if err := s.StableStore.Set(key, value); err != nil || string(key) != voteCandidateKey {
 		return err
 	}
-	return s.StableStore.SetUint64([]byte(voteTermKey), s.term)
+	return s.StableStore.SetUint64([]byte(voteTermKey), s.pendingTerm)
 }

@@ -91,7 +91,7 @@ func RunCeremony[R any](
 		if err != nil {
 			return PrintOpenResult(a, ceremony, err) // treats operator.ErrUnchanged as a success
 		}
-		printWriteInstructions(ctx, s, ceremony)
+		printExportInstructions(ctx, s, ceremony)
 		if f.ShouldWait() {
 			ceremony, err = op.Wait(ctx, ceremony)
 		}

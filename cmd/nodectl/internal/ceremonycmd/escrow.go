@@ -16,7 +16,7 @@ import (
 // printExportInstructions prints the command to run on each node once a DKEK export or an escrow is approved. Both
 // ceremonies produce files from which the DKEK can be recovered, and each file must be requested on the Unix socket
 // of the node that writes it. Nothing is printed for other ceremonies.
-func printWriteInstructions(ctx context.Context, s *cli.Session, c api.Ceremony) {
+func printExportInstructions(ctx context.Context, s *cli.Session, c api.Ceremony) {
 	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || (request.Escrow == nil && request.Kind != fsm.CeremonyExport) {
 		return

@@ -224,7 +224,7 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 		}
 		*s.value = strings.TrimSpace(*s.value)
 	}
-	return c.validate()
+	return c.completeAndValidate()
 }
 
 // checkNotRelocated returns an error if the configuration file at path was moved or copied together with its data
@@ -310,7 +310,7 @@ func (s Setting) decodeYAML(field *yaml.Node) (string, error) {
 }
 
 // completeAndValidate computes the defaults of Name, Socket and Device, and returns the configuration's first error.
-func (c *Config) validate() error {
+func (c *Config) completeAndValidate() error {
 	if c.Name == "" {
 		host, err := os.Hostname()
 		if err != nil {
