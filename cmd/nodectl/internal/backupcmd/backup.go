@@ -6,7 +6,6 @@
 package backupcmd
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -23,7 +22,6 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
-	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // BackupCommand returns the "nodectl cluster backup" command.
@@ -64,7 +62,7 @@ A node writes backups by itself if it has the setting backup-dir (nodectl run).`
 					return err
 				}
 				a.Infof("wrote %s, read it again and verified it", out)
-				return showBackup(a, b, checks, nil)
+				return showBackup(a, b, checks, nil /* rehearsal */)
 			})
 		},
 	}
@@ -74,6 +72,9 @@ A node writes backups by itself if it has the setting backup-dir (nodectl run).`
 	return c
 }
 
+// backupInspect returns the "nodectl cluster backup inspect" command, which runs up to three checks. Verify checks
+// the file's own signatures. CheckOrigin compares the backup with the user's cluster file, if there is one. With
+// --escrow, a rehearsal checks that the user's escrowed share is suitable for a rebuild from this backup.
 func backupInspect(a *cli.App) *cobra.Command {
 	var flags rehearsalFlags
 	c := &cobra.Command{
@@ -108,10 +109,12 @@ back. It does not assemble the DKEK, so it cannot prove that the keys open.`,
 			if err != nil && !errors.Is(err, fs.ErrNotExist) {
 				return err
 			}
-			q := backupfile.Query{
-				Cluster: cmp.Or(clusterFile, &client.ClusterFile{}).Cluster.ID, SkipUnfinished: flags.escrow != "",
+			// A rehearsal ignores a cluster whose newest backup was made during an unfinished rebuild.
+			query := backupfile.Query{SkipUnfinished: flags.escrow != ""}
+			if clusterFile != nil {
+				query.Cluster = clusterFile.Cluster.ID
 			}
-			path, err := backupfile.SelectNewest(ctx, a, args[0], q)
+			path, err := backupfile.SelectNewest(ctx, a, args[0], query)
 			if err != nil {
 				return err
 			}
@@ -173,10 +176,10 @@ type backupOutput struct {
 	Verified    bool     `json:"verified"` // false if the cluster file's members or operators do not confirm the backup
 	Checked     []string `json:"checked"`
 	Unchecked   []string `json:"unchecked,omitempty"`
-	Restore     string   `json:"restore"`
+	Restore     string   `json:"restore"` // what a restore requires
 
-	Rebuild   string         `json:"rebuild,omitempty"`
-	Rehearsal []plancmd.Line `json:"rehearsal,omitempty"`
+	Rebuild   string         `json:"rebuild,omitempty"`   // what a rebuild requires
+	Rehearsal []plancmd.Line `json:"rehearsal,omitempty"` // the result of inspect --escrow
 }
 
 type memberOutput struct {
@@ -190,13 +193,15 @@ type memberOutput struct {
 func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.OriginChecks, rehearsal []plancmd.Line) error {
 	shown := describeBackup(b)
 	shown.Rebuild, shown.Rehearsal = rebuildRequirements(b.State, shown), rehearsal
+	// The cluster file cannot confirm a backup that predates its pinned operators (Older), or whose signer it
+	// does not list. JSON reports that as a boolean, whereas the table distinguishes three verdicts.
 	shown.Verified = !checks.Older && !checks.UnknownSigner
 	shown.Checked, shown.Unchecked = checks.Checked, checks.Unchecked
-	verified := "yes"
+	verdict := "yes"
 	if checks.Err() != nil {
-		verified = "no"
+		verdict = "no"
 	} else if len(checks.Unchecked) > 0 {
-		verified = "partly"
+		verdict = "partly"
 	}
 	return a.PrintResult(shown, func(w io.Writer) {
 		cli.Row(w, "cluster", shown.Cluster+" "+shown.Name)
@@ -228,7 +233,7 @@ func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.OriginChecks
 		}
 		cli.Row(w, "digest", shown.Digest)
 		cli.Row(w, "hash", shown.Hash)
-		cli.Row(w, "verified", verified)
+		cli.Row(w, "verified", verdict)
 		for _, text := range shown.Checked {
 			cli.Row(w, "  checked", text)
 		}
@@ -269,11 +274,13 @@ func describeBackup(b *fsm.BackupSummary) backupOutput {
 	for state, count := range b.Versions {
 		shown.Versions[state.String()] += count
 	}
-	approve := fmt.Sprintf("%d of %d operators' signatures", cluster.Operators.Approvals,
+
+	// A restore requires the operators' signatures and, if there is a DKEK, a threshold of its holders.
+	signatures := fmt.Sprintf("%d of %d operators' signatures", cluster.Operators.Approvals,
 		len(cluster.Operators.Operators))
 	proven, ok := view.ProvenSharing()
 	if !ok {
-		shown.Restore = "it holds no wrapped keys, as there is no DKEK yet; " + approve
+		shown.Restore = "it holds no wrapped keys, as there is no DKEK yet; " + signatures
 		return shown
 	}
 	shown.Epoch, shown.Threshold, shown.KCV = proven.Plan.Epoch, proven.Plan.Threshold, proven.KCV.String()
@@ -286,7 +293,10 @@ func describeBackup(b *fsm.BackupSummary) backupOutput {
 	}
 	shown.Restore = fmt.Sprintf("%d of these holders with their data folders, shares of epoch %d and seal secrets: "+
 		"%s; and %s",
-		shown.Threshold, shown.Epoch, strings.Join(shown.Holders, ", "), approve)
+		shown.Threshold, shown.Epoch, strings.Join(shown.Holders, ", "), signatures)
+
+	// After a rekey, a key may be wrapped under the former DKEK alone (NotRewrapped) or under both DKEKs
+	// (FormerBlobs). The former DKEK is required until the keys have been rewrapped under the current one.
 	if counts := view.RekeyCounts(); counts.NotRewrapped+counts.FormerBlobs > 0 && proven.Plan.Former != nil {
 		shown.FormerKCV, shown.NeedsFormer = proven.Plan.Former.KCV.String(), view.RewrapDue()
 	}

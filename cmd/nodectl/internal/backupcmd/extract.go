@@ -19,6 +19,8 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
+// backupExtract returns the "nodectl cluster backup extract" command. Embedded nodes store their replicated state
+// as a section of their host program's snapshot, and the command converts that section to a backup file.
 func backupExtract(a *cli.App) *cobra.Command {
 	var out string
 	var offset int64
@@ -55,12 +57,14 @@ have forged it, so only nodectl cluster setup --from FILE --accept-unsigned uses
 }
 
 // extractToFile extracts an unsigned backup from a host program's snapshot. It creates the file out only if the
-// extraction succeeds.
+// extraction succeeds. offset is the position of the section. If offset is negative, the snapshot is searched, and
+// must contain exactly one section.
 func extractToFile(ctx context.Context, snapshot string, offset int64, out string) (*fsm.BackupSummary, error) {
 	if info, err := os.Stat(snapshot); err == nil && !info.Mode().IsRegular() {
 		return nil, cli.UsageErrorf("%s must be a regular file, such as state.bin in a Raft snapshot's directory",
 			snapshot)
-	} else if err := backupfile.CheckAbsent(out); err != nil {
+	}
+	if err := backupfile.CheckAbsent(out); err != nil {
 		return nil, err
 	}
 	temp, err := atomicfile.Create(out, atomicfile.Options{Mode: 0o600})

@@ -27,33 +27,33 @@ type recoveryFlags struct {
 	acceptLoss           bool
 }
 
-func (o *recoveryFlags) register(c *cobra.Command) {
-	c.Flags().StringVar(&o.configPath, "config", "", "YAML `FILE` of the node, which must not be running")
-	c.Flags().StringVar(&o.planPath, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
-	c.Flags().StringSliceVar(&o.lost, "lost", nil, "`MEMBER` that never comes back, by name or ID; repeatable")
-	c.Flags().StringVar(&o.reason, "reason", "", "`TEXT` for the audit log")
-	c.Flags().BoolVar(&o.acceptLoss, "accept-loss", false,
+func (flags *recoveryFlags) register(c *cobra.Command) {
+	c.Flags().StringVar(&flags.configPath, "config", "", "YAML `FILE` of the node, which must not be running")
+	c.Flags().StringVar(&flags.planPath, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
+	c.Flags().StringSliceVar(&flags.lost, "lost", nil, "`MEMBER` that never comes back, by name or ID; repeatable")
+	c.Flags().StringVar(&flags.reason, "reason", "", "`TEXT` for the audit log")
+	c.Flags().BoolVar(&flags.acceptLoss, "accept-loss", false,
 		"continue even if data is lost; without this flag the error says what would be lost")
-	c.Flags().StringArrayVar(&o.signatures, "signature", nil, "`FILE` of nodectl approve; repeatable")
+	c.Flags().StringArrayVar(&flags.signatures, "signature", nil, "`FILE` of nodectl approve; repeatable")
 	c.MarkFlagRequired("plan")
-	o.config.RegisterFlags(c)
+	flags.config.RegisterFlags(c)
 }
 
 // openStopped opens the data directory of the stopped node that the flags specify.
-func openStopped(ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryFlags) (*node.Stopped, error) {
-	if err := o.config.Load(ctx, c, a.Getenv, o.configPath); err != nil {
+func openStopped(ctx context.Context, a *cli.App, c *cobra.Command, flags *recoveryFlags) (*node.Stopped, error) {
+	if err := flags.config.Load(ctx, c, a.Getenv, flags.configPath); err != nil {
 		return nil, err
 	}
-	config, err := daemon.NodeConfig(&o.config, nil)
+	config, err := daemon.NodeConfig(&flags.config, nil /* logger */)
 	if err != nil {
 		return nil, err
 	}
-	if o.config.SealSource == "prompt" { // unlike the daemon, this command can prompt the user
+	if flags.config.SealSource == "prompt" { // unlike the daemon, this command can prompt the user
 		if config.Seal, err = secret.ParseSource("prompt", "seal secret"); err != nil {
 			return nil, err
 		}
 	}
-	if _, err := os.Stat(o.config.Dir); err != nil {
+	if _, err := os.Stat(flags.config.Dir); err != nil {
 		return nil, cli.WithHint("name the node's data folder: --config FILE or --dir FOLDER", err)
 	}
 	s, err := node.OpenStopped(ctx, config)
@@ -67,8 +67,11 @@ func openStopped(ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryF
 }
 
 // RecoverCommand returns the "nodectl cluster recover" command.
+//
+// The user runs it twice. Without --signature, it writes a recovery plan for the operators to sign offline
+// (createPlan). With their signatures, it executes that plan (executePlan).
 func RecoverCommand(a *cli.App) *cobra.Command {
-	var o recoveryFlags
+	var flags recoveryFlags
 	c := &cobra.Command{
 		Use: "recover --plan FILE", Short: "recover from a surviving node when the quorum is permanently lost",
 		Long: `Recovers a cluster that has permanently lost so many members that the rest have no
@@ -97,16 +100,16 @@ the new one, as raft-before-INCARNATION in the data folder.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if len(o.signatures) == 0 {
-				return createPlan(ctx, a, c, &o, func(s *node.Stopped) (*node.RecoveryPlan, error) {
+			if len(flags.signatures) == 0 {
+				return createPlan(ctx, a, c, &flags, func(s *node.Stopped) (*node.RecoveryPlan, error) {
 					return s.PlanRecovery(ctx,
-						node.RecoverOptions{Lost: o.lost, Reason: o.reason, AcceptLoss: o.acceptLoss})
+						node.RecoverOptions{Lost: flags.lost, Reason: flags.reason, AcceptLoss: flags.acceptLoss})
 				})
 			}
-			if len(o.lost) > 0 || o.reason != "" || o.acceptLoss {
+			if len(flags.lost) > 0 || flags.reason != "" || flags.acceptLoss {
 				return cli.UsageErrorf("the signed plan says what is lost, and why: give --signature or --lost")
 			}
-			return executePlan(ctx, a, c, &o, planExecutor{
+			return executePlan(ctx, a, c, &flags, planExecutor{
 				promptFormat: "the cluster begins incarnation %d",
 				nextSteps:    "start the node, then run nodectl cluster refresh and nodectl cluster status",
 				execute: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
@@ -115,21 +118,21 @@ the new one, as raft-before-INCARNATION in the data folder.`,
 			})
 		},
 	}
-	o.register(c)
+	flags.register(c)
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
 }
 
 // createPlan opens the stopped node, calls build to create a recovery plan, and writes the plan to a new file.
 func createPlan(
-	ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryFlags,
+	ctx context.Context, a *cli.App, c *cobra.Command, flags *recoveryFlags,
 	build func(*node.Stopped) (*node.RecoveryPlan, error),
 ) error {
-	if _, err := os.Lstat(o.planPath); !errors.Is(err, fs.ErrNotExist) {
+	if _, err := os.Lstat(flags.planPath); !errors.Is(err, fs.ErrNotExist) {
 		return cli.WithHint("name another file, or carry it out with --signature",
-			fmt.Errorf("%s is there already", o.planPath))
+			fmt.Errorf("%s is there already", flags.planPath))
 	}
-	s, err := openStopped(ctx, a, c, o)
+	s, err := openStopped(ctx, a, c, flags)
 	if err != nil {
 		return err
 	}
@@ -144,7 +147,7 @@ func createPlan(
 	if err != nil {
 		return err
 	}
-	return writePlanFile(a, o.planPath, content)
+	return writePlanFile(a, flags.planPath, content)
 }
 
 // writePlanFile writes an encoded recovery plan to a new file, and prints the plan's notes and the next steps.
@@ -186,15 +189,15 @@ func (c planExecutor) prompt(statement *fsm.RecoverStatement) string {
 }
 
 // executePlan prompts for confirmation, and then executes a signed recovery plan on the stopped node.
-func executePlan(ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryFlags, executor planExecutor) error {
-	plan, statement, approvals, err := readSignedPlan(ctx, a, o)
+func executePlan(ctx context.Context, a *cli.App, c *cobra.Command, flags *recoveryFlags, executor planExecutor) error {
+	plan, statement, approvals, err := readSignedPlan(ctx, a, flags)
 	if err != nil {
 		return err
 	}
 	if err := a.Confirm(ctx, executor.prompt(statement)); err != nil {
 		return err
 	}
-	s, err := openStopped(ctx, a, c, o)
+	s, err := openStopped(ctx, a, c, flags)
 	if err != nil {
 		return err
 	}
@@ -209,15 +212,16 @@ func executePlan(ctx context.Context, a *cli.App, c *cobra.Command, o *recoveryF
 	return a.ReportSuccess(plan, "incarnation %d begins here: %s", statement.Incarnation, executor.nextSteps)
 }
 
-// readSignedPlan reads the plan file and the signature files, and prints the plan's notes.
+// readSignedPlan reads the plan file and the signature files. It returns the plan, the part of it that the operators
+// sign (the statement), and their signatures. It prints the plan's notes even if a signature file cannot be read.
 func readSignedPlan(
-	ctx context.Context, a *cli.App, o *recoveryFlags,
+	ctx context.Context, a *cli.App, flags *recoveryFlags,
 ) (*node.RecoveryPlan, *fsm.RecoverStatement, []fsm.Approval, error) {
-	plan, statement, err := operatorcmd.ReadPlan(ctx, a, o.planPath)
+	plan, statement, err := operatorcmd.ReadPlan(ctx, a, flags.planPath)
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	approvals, err := operatorcmd.ReadSignatures(ctx, a, o.signatures)
+	approvals, err := operatorcmd.ReadSignatures(ctx, a, flags.signatures)
 	for _, note := range plan.Notes {
 		a.Infof("%s", note)
 	}

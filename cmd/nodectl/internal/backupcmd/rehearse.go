@@ -19,6 +19,9 @@ import (
 )
 
 // rehearsalFlags holds the paths of a person's escrow file and age key.
+//
+// An escrow divides the DKEK among people, so that they can rebuild the cluster if all its machines are lost. Each
+// person's escrow file holds one share, encrypted to that person's key for the age encryption tool.
 type rehearsalFlags struct{ escrow, identity string }
 
 func (f *rehearsalFlags) register(c *cobra.Command) {
@@ -30,19 +33,21 @@ func (f *rehearsalFlags) register(c *cobra.Command) {
 // rehearse checks offline that the person's escrow file is suitable for rebuilding the cluster from a backup, and
 // returns the lines of the report. It returns nil if neither flag is set.
 func (f *rehearsalFlags) rehearse(
-	ctx context.Context, a *cli.App, backup string, b *fsm.BackupSummary,
+	ctx context.Context, a *cli.App, backupPath string, b *fsm.BackupSummary,
 ) (shown []plancmd.Line, _ error) {
 	identity := cmp.Or(f.identity, a.EscrowKeyPath())
-	if *f == (rehearsalFlags{}) {
+	if f.escrow == "" && f.identity == "" {
 		return nil, nil
-	} else if f.escrow == "" || identity == "" {
+	}
+	if f.escrow == "" || identity == "" {
 		return nil, cli.UsageErrorf("give your escrow file with --escrow, and its age key with --identity")
 	}
-	file, err := a.PickEscrow(ctx, f.escrow, identity, escrowfile.PreferencesForBackup(b), filepath.Dir(backup))
+	file, err := a.PickEscrow(ctx, f.escrow, identity, escrowfile.PreferencesForBackup(b), filepath.Dir(backupPath))
 	if err != nil {
 		return nil, err
 	}
-	lines, err := (&cli.Session{App: a}).Operator().RehearseRebuild(ctx, backup, file)
+	// The rehearsal is offline, so a session without a connection is enough.
+	lines, err := (&cli.Session{App: a}).Operator().RehearseRebuild(ctx, backupPath, file)
 	for _, l := range lines {
 		shown = append(shown, plancmd.Line{Label: l.Label, Text: l.Text, Warning: l.Warning})
 	}
@@ -67,21 +72,23 @@ func rebuildRequirements(view *fsm.View, shown backupOutput) string {
 	kcv := shown.KCV
 	if kcv == "" {
 		return ""
-	} else if shown.NeedsFormer {
+	} else if shown.NeedsFormer { // the keys have not yet been rewrapped after a rekey
 		kcv = shown.FormerKCV
 	}
 	files := "an escrow or all share files of the DKEK " + kcv + " (the backup may have forgotten an older escrow)"
-	for c := range view.CeremoniesExceptKeyUses() {
-		o, err := fsm.ParseCeremonyRequest(c.Open)
-		if err != nil || o.Escrow == nil || c.Outcome != fsm.OutcomeSuccess || o.Source.KCV.String() != kcv {
+	for ceremony := range view.CeremoniesExceptKeyUses() { // the last match is the newest
+		request, err := fsm.ParseCeremonyRequest(ceremony.Open)
+		createdEscrow := err == nil && request.Escrow != nil && ceremony.Outcome == fsm.OutcomeSuccess
+		if !createdEscrow || request.Source.KCV.String() != kcv {
 			continue
 		}
 		var names []string
-		for _, p := range o.Escrow.People {
+		for _, p := range request.Escrow.People {
 			names = append(names, p.Name)
 		}
 		slices.Sort(names)
-		files = fmt.Sprintf("the escrow files of any %d of %s", o.Escrow.Plan.Threshold, strings.Join(names, ", "))
+		files = fmt.Sprintf("the escrow files of any %d of %s",
+			request.Escrow.Plan.Threshold, strings.Join(names, ", "))
 	}
 	return "if all machines are lost: " + files + ", for nodectl cluster setup --from"
 }

@@ -12,10 +12,13 @@ import (
 )
 
 // RestoreCommand returns the "nodectl cluster restore" command.
+//
+// Without --signature, the command writes a recovery plan for the operators to sign offline. With their signatures,
+// it executes that plan on the stopped node.
 func RestoreCommand(a *cli.App) *cobra.Command {
-	var o recoveryFlags
-	var back, clientsBack []string
-	var known uint64
+	var flags recoveryFlags
+	var reinstatedMembers, reinstatedClients []string
+	var highestKnownIndex uint64
 	c := &cobra.Command{
 		Use:   "restore BACKUP --plan FILE",
 		Short: "restore the cluster from a backup when all logs are lost or unusable",
@@ -59,45 +62,52 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			var q backupfile.Query
-			if len(o.signatures) > 0 && userfile.IsDir(args[0]) {
+			var query backupfile.Query
+			if len(flags.signatures) > 0 && userfile.IsDir(args[0]) {
 				// Select the backup that the operators approved, even if the directory has a newer one.
-				_, signed, err := operatorcmd.ReadPlan(ctx, a, o.planPath)
+				_, signed, err := operatorcmd.ReadPlan(ctx, a, flags.planPath)
 				if err != nil {
 					return err
 				}
-				q.Match = func(f backupfile.File) bool {
+				query.Match = func(f backupfile.File) bool {
 					return signed.Restore != nil && f.Hash == signed.Restore.Backup
 				}
 			}
-			path, err := backupfile.SelectNewest(ctx, a, args[0], q)
+			path, err := backupfile.SelectNewest(ctx, a, args[0], query)
 			if err != nil {
 				return err
 			}
+			// ReadBackupPartial leaves most keys on disk, so the file must remain open during the restore.
 			b, closeFile, err := backupfile.Open(ctx, a.StartProgress, path, fsm.ReadBackupPartial)
 			if err != nil {
 				return err
 			}
 			defer closeFile()
-			if len(o.signatures) == 0 {
+
+			if len(flags.signatures) == 0 {
 				options := node.RestoreOptions{
-					Lost: o.lost, Back: back, Reason: o.reason, AcceptLoss: o.acceptLoss, Known: known,
-					ClientsBack: clientsBack,
+					Lost: flags.lost, Reason: flags.reason, AcceptLoss: flags.acceptLoss, Known: highestKnownIndex,
+					Back: reinstatedMembers, ClientsBack: reinstatedClients,
 				}
-				return createPlan(ctx, a, c, &o, func(s *node.Stopped) (*node.RecoveryPlan, error) {
+				return createPlan(ctx, a, c, &flags, func(s *node.Stopped) (*node.RecoveryPlan, error) {
 					return s.PlanRestore(ctx, b, options)
 				})
 			}
-			if len(o.lost)+len(back)+len(clientsBack) > 0 || o.reason != "" || o.acceptLoss || known > 0 {
+
+			// These flags determine the contents of a plan, which cannot change once it is signed.
+			reinstates := len(reinstatedMembers) > 0 || len(reinstatedClients) > 0
+			declaresLoss := len(flags.lost) > 0 || flags.acceptLoss || highestKnownIndex > 0
+			if reinstates || declaresLoss || flags.reason != "" {
 				return cli.UsageErrorf("the signed plan says what is lost, and why: give --signature alone")
 			}
-			return executePlan(ctx, a, c, &o, planExecutor{
+			return executePlan(ctx, a, c, &flags, planExecutor{
 				promptFormat: "this node begins incarnation %d with the backup instead of its log",
 				nextSteps: "do the same on every member that goes on, start them, " +
 					"then run nodectl cluster refresh and nodectl cluster status",
 				hintSuffix: "; if a majority has carried the plan out, keep this node stopped until then, " +
 					"or they will overwrite its log",
 				execute: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
+					// The plan may come from another member, so print what only this node knows.
 					for _, note := range s.NotesOn(plan, b) {
 						a.Infof("%s", note)
 					}
@@ -106,12 +116,13 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 			})
 		},
 	}
-	o.register(c)
-	c.Flags().StringSliceVar(&back, "back", nil,
+	flags.register(c)
+	c.Flags().StringSliceVar(&reinstatedMembers, "back", nil,
 		"`MEMBER` that was removed after the backup, and becomes a member again; repeatable")
-	c.Flags().StringSliceVar(&clientsBack, "client-back", nil,
+	c.Flags().StringSliceVar(&reinstatedClients, "client-back", nil,
 		"`NAME` of a client that was removed or restricted after the backup, and gets its rights back; repeatable")
-	c.Flags().Uint64Var(&known, "known", 0, "newest log `ENTRY` that another member knows of, from its refusal")
+	c.Flags().Uint64Var(&highestKnownIndex, "known", 0,
+		"newest log `ENTRY` that another member knows of, from its refusal")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	return c
 }

@@ -16,7 +16,7 @@ import (
 
 // ResumeCommand returns the "nodectl cluster resume" command.
 func ResumeCommand(a *cli.App) *cobra.Command {
-	var o recoveryFlags
+	var flags recoveryFlags
 	c := &cobra.Command{
 		Use: "resume --plan FILE", Aliases: []string{"go-on"},
 		Short: "resume embedded nodes after their host program was restored",
@@ -47,39 +47,39 @@ run, use nodectl cluster restore.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if len(o.signatures) == 0 {
-				return createResumePlan(ctx, a, &o)
+			if len(flags.signatures) == 0 {
+				return createResumePlan(ctx, a, &flags)
 			}
-			if o.reason != "" {
+			if flags.reason != "" {
 				return cli.UsageErrorf("the reason is in the plan that was signed: give --signature alone")
 			}
-			return executeResumePlan(ctx, a, &o)
+			return executeResumePlan(ctx, a, &flags)
 		},
 	}
-	c.Flags().StringVar(&o.planPath, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
-	c.Flags().StringVar(&o.reason, "reason", "", "`TEXT` for the audit log")
-	c.Flags().StringArrayVar(&o.signatures, "signature", nil, "`FILE` of nodectl approve; repeatable")
+	c.Flags().StringVar(&flags.planPath, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
+	c.Flags().StringVar(&flags.reason, "reason", "", "`TEXT` for the audit log")
+	c.Flags().StringArrayVar(&flags.signatures, "signature", nil, "`FILE` of nodectl approve; repeatable")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	c.MarkFlagRequired("plan")
 	return c
 }
 
 // createResumePlan requests a recovery plan from a running embedded node and writes it to a new file.
-func createResumePlan(ctx context.Context, a *cli.App, o *recoveryFlags) error {
-	if _, err := os.Lstat(o.planPath); !errors.Is(err, fs.ErrNotExist) {
+func createResumePlan(ctx context.Context, a *cli.App, flags *recoveryFlags) error {
+	if _, err := os.Lstat(flags.planPath); !errors.Is(err, fs.ErrNotExist) {
 		return cli.WithHint("name another file, or carry it out with --signature",
-			fmt.Errorf("%s is there already", o.planPath))
+			fmt.Errorf("%s is there already", flags.planPath))
 	}
 	var response api.IncarnationPlan
-	if err := a.Call(ctx, api.ClusterPlan, api.IncarnationPlanRequest{Reason: o.reason}, &response); err != nil {
+	if err := a.Call(ctx, api.ClusterPlan, api.IncarnationPlanRequest{Reason: flags.reason}, &response); err != nil {
 		return err
 	}
-	return writePlanFile(a, o.planPath, response.Plan)
+	return writePlanFile(a, flags.planPath, response.Plan)
 }
 
 // executeResumePlan prompts for confirmation, and then sends the plan and its signatures to the node.
-func executeResumePlan(ctx context.Context, a *cli.App, o *recoveryFlags) error {
-	plan, statement, approvals, err := readSignedPlan(ctx, a, o)
+func executeResumePlan(ctx context.Context, a *cli.App, flags *recoveryFlags) error {
+	plan, statement, approvals, err := readSignedPlan(ctx, a, flags)
 	if err != nil {
 		return err
 	}

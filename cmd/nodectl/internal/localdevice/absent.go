@@ -20,7 +20,7 @@ const missingDirHint = "make the folder that the device's URI names, or mount it
 
 // checkExists returns an error that wraps errAbsent if opening the device would create it.
 func (l *Local) checkExists() error {
-	path := drivers.Absent(l.cfg.Device)
+	path := drivers.Absent(l.cfg.Device) // the path of the missing file, if any
 	if path == "" {
 		return nil
 	}
@@ -28,7 +28,7 @@ func (l *Local) checkExists() error {
 	switch {
 	case l.configPath != "" && l.nodeHasRun():
 		hint = "put its file back; if that is lost, start the node, which makes a blank device, then nodectl device replace --node NODE --reason TEXT"
-	case !exists(filepath.Dir(path)) && !l.nodeCreatesDir(path):
+	case l.needsDirCreated(path):
 		hint = missingDirHint
 	case l.configPath != "":
 		hint = "start the node, which makes it (nodectl run), or make it as the node's user: nodectl device init --config FILE"
@@ -39,10 +39,12 @@ func (l *Local) checkExists() error {
 // nodeHasRun reports whether the node configured by --config has been started before.
 func (l *Local) nodeHasRun() bool { return exists(filepath.Join(l.cfg.Dir, "identity")) }
 
-// nodeCreatesDir reports whether path is directly in the data directory of the configured node, which the
-// node creates itself.
-func (l *Local) nodeCreatesDir(path string) bool {
-	return l.configPath != "" && filepath.Dir(path) == l.cfg.Dir
+// needsDirCreated reports whether the directory of path is missing and the user must create it. A node
+// creates only its own data directory.
+func (l *Local) needsDirCreated(path string) bool {
+	dir := filepath.Dir(path)
+	isDataDir := l.configPath != "" && dir == l.cfg.Dir
+	return !exists(dir) && !isDataDir
 }
 
 func exists(path string) bool {
@@ -55,7 +57,7 @@ func exists(path string) bool {
 // directory are available.
 func (l *Local) diagnoseAbsent(ctx context.Context, err error) Finding {
 	path := drivers.Absent(l.cfg.Device)
-	if l.configPath == "" || l.nodeHasRun() || (!exists(filepath.Dir(path)) && !l.nodeCreatesDir(path)) {
+	if l.configPath == "" || l.nodeHasRun() || l.needsDirCreated(path) {
 		return Finding{"device", VerdictBroken, err.Error(), l.App.HintFor(err)}
 	}
 	if l.cfg.SealSource != "prompt" { // do not prompt here; the node prompts when it starts

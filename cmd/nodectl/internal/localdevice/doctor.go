@@ -36,6 +36,9 @@ type Finding struct {
 }
 
 // DoctorCommand returns the command "nodectl device doctor".
+//
+// The command has two groups of checks. [HostEnv] checks how the host reaches a device: through card readers
+// or through a PKCS #11 module. [Local] opens the device that the flags name, if any, and checks that device.
 func DoctorCommand(a *cli.App, host HostEnv) *cobra.Command {
 	var l *Local
 	var tryDefault bool
@@ -58,20 +61,23 @@ costs a try for the life of the device.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			device := []Finding{{"device", VerdictUnchecked, "none was named", "nodectl device doctor --device URI"}}
+			deviceFindings := []Finding{{"device", VerdictUnchecked, "none was named",
+				"nodectl device doctor --device URI"}}
 			if l.IsSpecified() {
-				device = l.diagnose(ctx, tryDefault)
+				deviceFindings = l.diagnose(ctx, tryDefault)
 			}
 			if module == "" { // diagnose has loaded the configuration by now
 				module = drivers.ModuleOf(l.cfg.Device)
 			}
+			var hostFindings []Finding
 			switch {
 			case devicekind.OfURI(l.cfg.Device).Software: // a software device needs no reader or module
-				return reportFindings(a, device)
 			case module != "":
-				return reportFindings(a, append(host.diagnoseModule(ctx, module), device...))
+				hostFindings = host.diagnoseModule(ctx, module)
+			default:
+				hostFindings = host.diagnose(ctx)
 			}
-			return reportFindings(a, append(host.diagnose(ctx), device...))
+			return reportFindings(a, append(hostFindings, deviceFindings...))
 		},
 	}
 	l = AddFlags(a, c)
@@ -124,19 +130,7 @@ func (l *Local) diagnose(ctx context.Context, tryDefault bool) []Finding {
 		return []Finding{l.diagnoseAbsent(ctx, err)}
 	}
 	if err != nil {
-		f := Finding{"device", VerdictBroken, err.Error(), l.App.HintFor(err)}
-		switch {
-		case errors.Is(err, hsm.ErrInUse):
-			f.Verdict = VerdictUnchecked
-		case errors.Is(err, pkcs11.ErrModule):
-			f.Verdict, f.Fix = VerdictUnchecked, "fix the module first, as described above"
-		case errors.Is(err, pkcs11.ErrNotInFolder): // this error already has a specific hint
-		case errors.Is(err, hsm.ErrGone) && devicekind.OfURI(l.cfg.Device).Module:
-			f.Fix = noTokenHint
-		case errors.Is(err, hsm.ErrGone): // the usual hint would suggest running this same command
-			f.Fix = noCardHint
-		}
-		return []Finding{f}
+		return []Finding{l.diagnoseOpenError(err)}
 	}
 	defer token.Close()
 
@@ -159,6 +153,23 @@ func (l *Local) diagnose(ctx context.Context, tryDefault bool) []Finding {
 	return append(findings, summary.checkMemory(), checkEnrolment(token))
 }
 
+// diagnoseOpenError returns the finding for a device that could not be opened.
+func (l *Local) diagnoseOpenError(err error) Finding {
+	f := Finding{"device", VerdictBroken, err.Error(), l.App.HintFor(err)}
+	switch {
+	case errors.Is(err, hsm.ErrInUse): // not a fault: a running node holds its device open
+		f.Verdict = VerdictUnchecked
+	case errors.Is(err, pkcs11.ErrModule):
+		f.Verdict, f.Fix = VerdictUnchecked, "fix the module first, as described above"
+	case errors.Is(err, pkcs11.ErrNotInFolder): // this error already has a specific hint
+	case errors.Is(err, hsm.ErrGone) && devicekind.OfURI(l.cfg.Device).Module:
+		f.Fix = noTokenHint
+	case errors.Is(err, hsm.ErrGone): // the usual hint would suggest running this same command
+		f.Fix = noCardHint
+	}
+	return f
+}
+
 func (s DeviceSummary) checkDKEK() Finding {
 	f := Finding{Check: "DKEK", Verdict: VerdictOK, What: s.describeDKEK()}
 	switch hsm.State(s.State) {
@@ -168,12 +179,12 @@ func (s DeviceSummary) checkDKEK() Finding {
 	case hsm.SharesMissing:
 		f.Verdict, f.Fix = VerdictWarning,
 			"nodectl dkek create or dkek import, or nodectl device replace --node NODE --reason TEXT"
-	case hsm.NoBackup:
+	case hsm.NoBackup: // initialised without a DKEK, so no key can be wrapped
 		f.Verdict, f.Fix = VerdictBroken, "nodectl device init --device URI, which deletes its keys"
 		if devicekind.Named(s.Kind).SharedWithOthers { // another program has initialised the token
 			f.Verdict, f.Fix = VerdictWarning, f.Fix+"; to keep those of other programs, add initialised=yes to the URI"
 		}
-	case stateHidden:
+	case stateHidden: // the device reveals its state only after a login
 		f.Verdict, f.Fix = VerdictUnchecked, "nodectl device info --device URI --pin-source SOURCE"
 	}
 	return f
@@ -183,7 +194,7 @@ func (s DeviceSummary) checkDKEK() Finding {
 func (s DeviceSummary) CheckPINTries() Finding {
 	f := Finding{Check: "PIN tries", Verdict: VerdictOK, What: FormatCount(s.UserTries) + " left"}
 	switch s.UserTries {
-	case -1:
+	case unknownCount:
 		f.Verdict, f.What = VerdictUnchecked, "the device does not tell"
 	case 0:
 		f.Verdict, f.What, f.Fix = VerdictBroken, "the PIN is blocked", "nodectl device pin unblock --device URI"
@@ -195,6 +206,7 @@ func (s DeviceSummary) CheckPINTries() Finding {
 
 // CheckSOPINTries examines how many tries the SO-PIN has left.
 func (s DeviceSummary) CheckSOPINTries() Finding {
+	const fewTries = 5
 	f := Finding{Check: "SO-PIN tries", Verdict: VerdictOK,
 		What: FormatCount(s.SOTries) + " left for the life of the device"}
 	switch {
@@ -203,14 +215,15 @@ func (s DeviceSummary) CheckSOPINTries() Finding {
 	case s.SOTries == 0:
 		f.Verdict, f.What, f.Fix = VerdictBroken, "the SO-PIN is blocked for good",
 			"put in a blank device, then nodectl device replace --node NODE --reason TEXT"
-	case s.SOTries <= 5:
+	case s.SOTries <= fewTries:
 		f.Verdict, f.Fix = VerdictWarning, "find the right SO-PIN before it is sent again, or plan for another device"
 	}
 	return f
 }
 
 // checkDefaultPIN checks whether the device still has the well-known default PIN. It sends that PIN only
-// if try is set, enough tries are left, and the PIN is not on record as rejected.
+// if try is set and enough tries are left. If the device rejects the PIN, sendGuardedStrict records that on
+// disk, so that a later run does not lose another try.
 func (l *Local) checkDefaultPIN(ctx context.Context, token hsm.Token, serial string, try bool) Finding {
 	f := Finding{
 		Check: "default PIN", Verdict: VerdictUnchecked, What: "the check costs a try if the PIN is another one",
@@ -228,7 +241,7 @@ func (l *Local) checkDefaultPIN(ctx context.Context, token hsm.Token, serial str
 	err := l.sendGuardedStrict(ctx, serial, userPIN, pin, func() error {
 		isDefault, err := hsm.HasDefaultPIN(ctx, token.Device)
 		if err == nil && !isDefault {
-			err = &hsm.PINError{Left: -1} // makes sendGuardedStrict record the PIN as rejected
+			err = &hsm.PINError{Left: unknownCount} // makes sendGuardedStrict record the PIN as rejected
 		}
 		return err
 	})
@@ -259,9 +272,7 @@ func (s DeviceSummary) checkMemory() Finding {
 		What: fmt.Sprintf("%s of %d slots free, %s bytes", FormatCount(s.FreeSlots), s.Slots, FormatCount(s.FreeBytes))}
 	const rsa4096 = 4 << 10 // space for a key of the largest type and its files
 	switch {
-	case s.FreeSlots == 0 || s.FreeBytes == 0:
-		f.Verdict, f.Fix = VerdictWarning, DeviceHint(hsm.ErrFull)
-	case s.FreeBytes > 0 && s.FreeBytes < rsa4096:
+	case s.FreeSlots == 0 || (s.FreeBytes >= 0 && s.FreeBytes < rsa4096):
 		f.Verdict, f.Fix = VerdictWarning, DeviceHint(hsm.ErrFull)
 	case s.FreeSlots < 0 && s.FreeBytes < 0:
 		f.Verdict, f.What = VerdictUnchecked, "the device does not tell"
@@ -269,6 +280,8 @@ func (s DeviceSummary) checkMemory() Finding {
 	return f
 }
 
+// checkEnrolment checks that the device offers some key types. A card offers only those in its enrolment
+// record, the file in which "nodectl device enroll" lists the types that the card can wrap and restore.
 func checkEnrolment(token hsm.Token) Finding {
 	if n := len(token.Capabilities().Types); n > 0 {
 		return Finding{"enrolment", VerdictOK,

@@ -33,7 +33,7 @@ type Reader struct {
 	Name   string `json:"name"`
 	Card   string `json:"card"`   // "", "smartcard-hsm" or "other"
 	Serial string `json:"serial"` // serial number, if the card is a SmartCard-HSM
-	Why    string `json:"why"`    // why the card could not be queried
+	Why    string `json:"why"`    // the error message, if the card could not be queried
 	Fix    string `json:"mend"`   // how to fix the problem in Why
 }
 
@@ -67,12 +67,13 @@ func (s HostEnv) checkUSB() Finding {
 	entries, _ := filepath.Glob(s.Path("/sys/bus/usb/devices/*/idVendor"))
 	var found []string
 	for _, entry := range entries {
-		vendor, err1 := os.ReadFile(entry)
-		product, err2 := os.ReadFile(filepath.Join(filepath.Dir(entry), "idProduct"))
-		if err1 != nil || err2 != nil {
+		vendor, vendorErr := os.ReadFile(entry)
+		product, productErr := os.ReadFile(filepath.Join(filepath.Dir(entry), "idProduct"))
+		if vendorErr != nil || productErr != nil {
 			continue
 		}
-		if name := knownUSBTokens[strings.TrimSpace(string(vendor))+":"+strings.TrimSpace(string(product))]; name != "" {
+		id := strings.TrimSpace(string(vendor)) + ":" + strings.TrimSpace(string(product))
+		if name := knownUSBTokens[id]; name != "" {
 			found = append(found, name)
 		}
 	}
@@ -86,7 +87,8 @@ func (s HostEnv) checkUSB() Finding {
 // checkCCID checks that pcscd has a driver for CCID, the protocol of USB card readers.
 func (s HostEnv) checkCCID() Finding {
 	bundles, _ := filepath.Glob(s.Path("/usr/lib*/pcsc/drivers/ifd-ccid.bundle"))
-	if more, _ := filepath.Glob(s.Path("/usr/lib*/*/pcsc/drivers/ifd-ccid.bundle")); len(bundles)+len(more) == 0 {
+	multiarchBundles, _ := filepath.Glob(s.Path("/usr/lib*/*/pcsc/drivers/ifd-ccid.bundle"))
+	if len(bundles) == 0 && len(multiarchBundles) == 0 {
 		return Finding{"reader driver", VerdictWarning, "pcscd has no driver for USB readers (CCID)",
 			"apt-get install libccid"}
 	}
@@ -96,21 +98,16 @@ func (s HostEnv) checkCCID() Finding {
 // checkPCSCD checks that pcscd accepts connections on its socket.
 func (s HostEnv) checkPCSCD() Finding {
 	const check = "pcscd"
-	socket := s.Getenv("PCSCLITE_CSOCK_NAME")
-	if socket == "" {
-		socket = s.Path("/run/pcscd/pcscd.comm")
-	}
+	socket := cmp.Or(s.Getenv("PCSCLITE_CSOCK_NAME"), s.Path("/run/pcscd/pcscd.comm"))
 	conn, err := net.Dial("unix", socket)
 	switch {
 	case err == nil:
 		conn.Close()
 		return Finding{check, VerdictOK, "listens at " + socket, ""}
 	case errors.Is(err, fs.ErrNotExist):
-		for _, program := range []string{"/usr/sbin/pcscd", "/usr/local/sbin/pcscd", "/usr/bin/pcscd"} {
-			if _, err := os.Stat(s.Path(program)); err == nil {
-				return Finding{check, VerdictBroken, "is not running: there is no " + socket,
-					"systemctl enable --now pcscd.socket"}
-			}
+		if s.anyExists("/usr/sbin/pcscd", "/usr/local/sbin/pcscd", "/usr/bin/pcscd") {
+			return Finding{check, VerdictBroken, "is not running: there is no " + socket,
+				"systemctl enable --now pcscd.socket"}
 		}
 		return Finding{check, VerdictBroken, "is not installed", "apt-get install pcscd"}
 	case errors.Is(err, fs.ErrPermission):
@@ -123,8 +120,8 @@ func (s HostEnv) checkPCSCD() Finding {
 	return Finding{check, VerdictBroken, err.Error(), "systemctl restart pcscd.socket"}
 }
 
-// checkPolkit looks for a polkit rule that mentions pcscd, if polkit is installed. It does not evaluate
-// whether the rule admits this user.
+// checkPolkit looks for a polkit rule that mentions pcscd, if polkit is installed. Without such a rule, pcscd
+// admits only root and desktop sessions. checkPolkit does not evaluate whether the rule admits this user.
 func (s HostEnv) checkPolkit() Finding {
 	const check, action = "polkit", "org.debian.pcsc-lite."
 	if s.Uid == 0 {
@@ -135,9 +132,8 @@ func (s HostEnv) checkPolkit() Finding {
 	}
 
 	unreadable := false
-	for _, dir := range []string{
-		"/etc/polkit-1/rules.d", "/usr/local/share/polkit-1/rules.d", "/usr/share/polkit-1/rules.d",
-	} {
+	ruleDirs := []string{"/etc/polkit-1/rules.d", "/usr/local/share/polkit-1/rules.d", "/usr/share/polkit-1/rules.d"}
+	for _, dir := range ruleDirs {
 		rules, err := os.ReadDir(s.Path(dir))
 		unreadable = unreadable || errors.Is(err, fs.ErrPermission)
 		for _, rule := range rules {
@@ -196,7 +192,7 @@ const (
 func (r Reader) finding() Finding {
 	f := Finding{Check: "reader", Verdict: VerdictOK, What: r.Name + ": "}
 	switch {
-	case r.Why != "" && r.Serial != "":
+	case r.Why != "" && r.Serial != "": // identified, but in use by a node or nodectl, which is not a fault
 		f.What += "SmartCard-HSM " + r.Serial + ", which a node or nodectl uses"
 	case r.Why != "":
 		f.Verdict, f.What, f.Fix = VerdictWarning, f.What+r.Why, cmp.Or(r.Fix, "pull the card and put it back")
@@ -218,13 +214,13 @@ const SmartCardHSM = "smartcard-hsm"
 func (s HostEnv) checkOpenSC() []Finding {
 	const check = "OpenSC"
 	path := s.Getenv("OPENSC_CONF")
-	named := path != ""
-	if !named {
+	fromEnv := path != ""
+	if !fromEnv {
 		path = "/etc/opensc/opensc.conf"
 	}
 	content, err := os.ReadFile(s.Path(path))
 	switch {
-	case err != nil && named:
+	case err != nil && fromEnv:
 		return []Finding{{check, VerdictBroken, "OPENSC_CONF names " + path + ", which cannot be read",
 			"unset OPENSC_CONF, or name a file that is there"}}
 	case errors.Is(err, fs.ErrNotExist):
@@ -233,36 +229,38 @@ func (s HostEnv) checkOpenSC() []Finding {
 		return []Finding{{check, VerdictUnchecked, err.Error(), ""}}
 	}
 
-	var wrong []string
-	for _, w := range []struct {
-		name string
-		good func(string) bool
-		want string
+	// Compare the file with the recommended settings, which docs/examples/opensc.conf contains.
+	var missing []string
+	for _, setting := range []struct {
+		name        string
+		accepts     func(string) bool
+		recommended string
 	}{
 		{"max_virtual_slots", func(v string) bool { n, err := strconv.Atoi(v); return err == nil && n >= 64 }, "64"},
 		{"slots_per_card", func(v string) bool { return v == "1" }, "1"},
 		{"use_pin_caching", func(v string) bool { return v == "false" }, "false"},
 		{"lock_login", func(v string) bool { return v == "true" }, "true"},
 	} {
-		if value := openSCSetting(string(content), w.name); !w.good(value) {
-			wrong = append(wrong, w.name+" = "+w.want)
+		if value := openSCSetting(string(content), setting.name); !setting.accepts(value) {
+			missing = append(missing, setting.name+" = "+setting.recommended)
 		}
 	}
-	if len(wrong) == 0 {
+	if len(missing) == 0 {
 		return []Finding{{check, VerdictOK, path + " is right for one card in each slot", ""}}
 	}
 	return []Finding{{check, VerdictWarning, fmt.Sprintf("%s lacks %s; it matters to pkcs11-tool and its like, not to a node",
-		path, strings.Join(wrong, ", ")),
+		path, strings.Join(missing, ", ")),
 		"install -m 644 docs/examples/opensc.conf /etc/keycustodian/opensc.conf, and OPENSC_CONF=/etc/keycustodian/opensc.conf"}}
 }
 
 // openSCSetting returns the last value of a setting, from any section of the file.
 func openSCSetting(content, name string) string {
+	// The pattern matches `name = value;`, where the value may be quoted.
+	assignment := regexp.MustCompile(`(?:^|[\s{;])` + name + `\s*=\s*"?([A-Za-z0-9]+)"?\s*;`)
 	value := ""
 	for line := range strings.Lines(content) {
 		line, _, _ = strings.Cut(line, "#")
-		for _, m := range regexp.MustCompile(`(?:^|[\s{;])`+name+`\s*=\s*"?([A-Za-z0-9]+)"?\s*;`).
-			FindAllStringSubmatch(line, -1) {
+		for _, m := range assignment.FindAllStringSubmatch(line, -1) {
 			value = m[1]
 		}
 	}

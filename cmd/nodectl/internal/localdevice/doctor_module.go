@@ -18,9 +18,13 @@ import (
 
 // diagnoseModule checks a PKCS #11 module's file, its configuration if it is SoftHSM2, and its tokens. It
 // stops after the first of these steps that is broken.
+//
+// A module is a vendor's shared library, through which programs access the vendor's devices (tokens). SoftHSM2
+// is a module that stores its tokens as files, in a directory that its configuration file names.
 func (s HostEnv) diagnoseModule(ctx context.Context, module string) []Finding {
-	findings := []Finding{s.checkDriver(), s.checkModuleFile(module)}
-	if findings[1].Verdict == VerdictBroken {
+	fileFinding := s.checkModuleFile(module)
+	findings := []Finding{s.checkDriver(), fileFinding}
+	if fileFinding.Verdict == VerdictBroken {
 		return findings
 	}
 	if pkcs11.IsSoftHSM(module) {
@@ -76,7 +80,7 @@ func (s HostEnv) checkSoftHSM() Finding {
 	const check = "SoftHSM2"
 	const ownConfigHint = "or name a configuration of your own, whose folder of tokens is yours: export SOFTHSM2_CONF=FILE"
 	conf, why := s.softHSMConfig()
-	if hint, err := s.checkAccess(conf, 4); err != nil {
+	if hint, err := s.checkAccess(conf, configFilePerm); err != nil {
 		return Finding{check, VerdictBroken, "its configuration: " + err.Error(), hint + "; " + ownConfigHint}
 	}
 	content, err := os.ReadFile(s.Path(conf))
@@ -85,7 +89,7 @@ func (s HostEnv) checkSoftHSM() Finding {
 	}
 
 	dir := pkcs11.SoftHSMFolder(content)
-	if hint, err := s.checkAccess(dir, 7); err != nil {
+	if hint, err := s.checkAccess(dir, tokenDirPerm); err != nil {
 		return Finding{check, VerdictBroken, fmt.Sprintf("the folder of tokens that %s names: %v", conf, err),
 			hint + "; " + ownConfigHint}
 	}
@@ -102,24 +106,32 @@ func (s HostEnv) checkSoftHSM() Finding {
 	return Finding{check, VerdictOK, fmt.Sprintf("tokens in %s, by %s, %s", dir, conf, why), ""}
 }
 
-// missingPathFixes holds the commands that create a missing path. The required permission bits identify
-// the kind of path: a parent directory (1), a configuration file (4) or a token directory (7).
+// These are the permissions that the user needs for each kind of path.
+const (
+	parentDirPerm  fs.FileMode = 0o1 // search
+	configFilePerm fs.FileMode = 0o4 // read
+	tokenDirPerm   fs.FileMode = 0o7 // read, write and search
+)
+
+// missingPathFixes holds the command that creates each kind of path.
 var missingPathFixes = map[fs.FileMode]string{
-	1: "mkdir -p ", 4: "install -m 644 docs/examples/softhsm2.conf ", 7: "mkdir -m 700 ",
+	parentDirPerm:  "mkdir -p ",
+	configFilePerm: "install -m 644 docs/examples/softhsm2.conf ",
+	tokenDirPerm:   "mkdir -m 700 ",
 }
 
-// checkAccess checks that this user can search each parent directory of path and has the given permissions
-// on path itself (4 read, 2 write, 1 search). Otherwise it returns an error, and a command that fixes or
-// shows the problem. For root, and on systems without file owners, the path only has to exist.
-func (s HostEnv) checkAccess(path string, bits fs.FileMode) (hint string, err error) {
+// checkAccess checks that this user can search each parent directory of path and has the required permissions
+// on path itself. Otherwise it returns an error, and a command that fixes or shows the problem. For root, and
+// on systems without file owners, the path only has to exist.
+func (s HostEnv) checkAccess(path string, required fs.FileMode) (hint string, err error) {
 	if dir := filepath.Dir(path); dir != path {
-		if hint, err := s.checkAccess(dir, 1); err != nil {
+		if hint, err := s.checkAccess(dir, parentDirPerm); err != nil {
 			return hint, err
 		}
 	}
 	info, err := os.Stat(s.Path(path))
 	if errors.Is(err, fs.ErrNotExist) {
-		return missingPathFixes[bits] + path, fmt.Errorf("%s does not exist", path)
+		return missingPathFixes[required] + path, fmt.Errorf("%s does not exist", path)
 	}
 	if err != nil {
 		return "ls -ld " + path, err
@@ -137,11 +149,12 @@ func (s HostEnv) checkAccess(path string, bits fs.FileMode) (hint string, err er
 	case slices.Contains(s.Gids, int(owner.Gid)):
 		granted >>= 3 // the group's bits
 	}
-	if granted&bits == bits {
+	if granted&required == required {
 		return "", nil
 	}
 	err = fmt.Errorf("user %d may not use %s (mode %04o, group %d)", s.Uid, path, mode, owner.Gid)
-	if mode>>3&bits == bits && !slices.Contains(s.Gids, int(owner.Gid)) {
+	groupHasAccess := (mode>>3)&required == required
+	if groupHasAccess && !slices.Contains(s.Gids, int(owner.Gid)) {
 		return fmt.Sprintf("join its group and log in again: usermod -aG \"$(stat -c %%G %s)\" USER", path), err
 	}
 	return "ls -ld " + path, err
@@ -171,7 +184,8 @@ func (s HostEnv) checkTokens(ctx context.Context, module string) []Finding {
 	return findings
 }
 
-// isToken reports whether an entry is a token, and not an empty slot.
+// isToken reports whether an entry is a token, and not an empty slot. A token that could not be queried has
+// an error message in Why instead of a serial number.
 func isToken(t pkcs11.Found) bool { return t.Serial != "" || t.Why != "" }
 
 // explainNoToken explains why a module lists no token, and what to do about it. Both results are empty if
@@ -199,7 +213,7 @@ func checkToken(t pkcs11.Found) Finding {
 	case t.Why != "":
 		f.Verdict, f.What, f.Fix = VerdictWarning, fmt.Sprintf("that in slot %d does not answer: %s", t.Slot, t.Why),
 			"pull it, and put it back"
-	case t.WrapsNothing:
+	case t.WrapsNothing: // the token has no supported mechanism for wrapping keys
 		f.Verdict, f.What, f.Fix = VerdictWarning, fmt.Sprintf("%q, serial %s: %v", t.Token, t.Serial, hsm.ErrWrapsNothing),
 			DeviceHint(hsm.ErrWrapsNothing)
 	case t.SOPIN == pkcs11.PINLocked:

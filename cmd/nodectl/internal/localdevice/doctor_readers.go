@@ -1,6 +1,7 @@
 package localdevice
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -46,10 +47,10 @@ func DescribeReader(r pcsc.Reader) Reader {
 		reader.Card = SmartCardHSM
 	case !r.Occupied:
 		return reader
-	case errors.Is(r.Err, hsm.ErrUnsupported):
+	case errors.Is(r.Err, hsm.ErrUnsupported): // a card of another type, which needs no error message
 		reader.Card = "other"
 		return reader
-	case r.LooksRight():
+	case r.LooksRight(): // the ATR is that of a SmartCard-HSM
 		reader.Card = SmartCardHSM
 	default:
 		reader.Card = "other"
@@ -58,6 +59,7 @@ func DescribeReader(r pcsc.Reader) Reader {
 	if r.Err != nil {
 		reader.Why, reader.Fix = r.Err.Error(), DeviceHint(r.Err)
 	}
+	// The message of a PC/SC error may end with advice. Move the advice to Fix, so that it is shown only once.
 	var pcscErr *pcsc.Error
 	if errors.As(r.Err, &pcscErr) && pcscErr.Remedy() != "" {
 		reader.Why, reader.Fix = strings.TrimSuffix(reader.Why, ": "+pcscErr.Remedy()), pcscErr.Remedy()
@@ -66,9 +68,4 @@ func DescribeReader(r pcsc.Reader) Reader {
 }
 
 // readerHint returns the hint for a failure to list the readers.
-func readerHint(err error) string {
-	if hint := DeviceHint(err); hint != "" {
-		return hint
-	}
-	return "systemctl restart pcscd.socket"
-}
+func readerHint(err error) string { return cmp.Or(DeviceHint(err), "systemctl restart pcscd.socket") }

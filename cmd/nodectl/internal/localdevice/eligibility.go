@@ -13,6 +13,10 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
+// A cluster replicates a key by wrapping it under the DKEK, and not every PKCS #11 token can do that. In this
+// file, a token is eligible if it can, and may therefore be a member's device. The driver's TryDKEK method
+// tests this with temporary objects, and returns hsm.ErrWrapsNothing if the token cannot hold a DKEK.
+
 // The values of DeviceSummary.Member report whether a PKCS #11 token can be a cluster member's device.
 const (
 	canBeMember    = "yes"
@@ -35,7 +39,7 @@ func checkCanWrap(ctx context.Context, token hsm.Token) error {
 // probeEligibility tests whether a token can be a member's device, and sets s.Member and s.MemberWhy.
 func (s *DeviceSummary) probeEligibility(ctx context.Context, token hsm.Token) {
 	trier, ok := token.Device.(hsm.Trier)
-	if !ok || !devicekind.Named(s.Kind).MayLackWrapping { // for a card, enrolment decides this
+	if !ok || !devicekind.Named(s.Kind).MayLackWrapping { // a card is tested by "nodectl device enroll" instead
 		return
 	}
 	err := trier.TryDKEK(ctx)
@@ -48,7 +52,7 @@ func (s *DeviceSummary) probeEligibility(ctx context.Context, token hsm.Token) {
 		if errors.As(err, &deviceErr) && deviceErr.Detail != "" {
 			s.MemberWhy = deviceErr.Detail + "; the keys on it can be used, but it can make none for a cluster"
 		}
-	case errors.Is(err, hsm.ErrUnsupported) && errors.As(err, &deviceErr):
+	case errors.Is(err, hsm.ErrUnsupported) && errors.As(err, &deviceErr): // Detail lists the unsupported types
 		s.Member, s.MemberWhy = partlyMember, deviceErr.Detail
 	case errors.Is(err, hsm.ErrNotLoggedIn):
 		s.Member, s.MemberWhy = mayBeMember, "only its user can find out"
@@ -68,9 +72,10 @@ func (s DeviceSummary) describeEligibility() string {
 // checkEligibility converts s.Member to a finding. types lists the key types that the token can generate
 // and wrap.
 func (s DeviceSummary) checkEligibility(types []hsm.KeyType) Finding {
-	// Generic types are counted separately. A software device refuses them, as their arithmetic is not
-	// constant-time.
-	common := len(slices.DeleteFunc(slices.Clone(types), func(t hsm.KeyType) bool { return keytype.ByName(t).Generic }))
+	// A generic type uses a curve that Go's standard library does not implement. These types are counted
+	// separately, because a software device refuses them: their arithmetic is not constant-time.
+	isGeneric := func(t hsm.KeyType) bool { return keytype.ByName(t).Generic }
+	common := len(slices.DeleteFunc(slices.Clone(types), isGeneric))
 	f := Finding{Check: "member", Verdict: VerdictOK, What: "it can be a member's device, and makes and wraps keys of "}
 	f.What += words.Count(common, "type")
 	if generic := len(types) - common; generic > 0 {
@@ -87,7 +92,7 @@ func (s DeviceSummary) checkEligibility(types []hsm.KeyType) Finding {
 		f.Verdict = VerdictUnchecked
 		f.What = "it is unknown whether it can be a member's device: " + s.MemberWhy
 		f.Fix = "nodectl device info --device URI --pin-source SOURCE"
-	case len(types) == 0: // the enrolment record lists no restorable type
+	case len(types) == 0: // "nodectl device enroll" recorded no restorable type
 		f.Verdict, f.What, f.Fix = VerdictBroken, "it makes no keys that could be restored", "take another token"
 	}
 	return f

@@ -81,11 +81,12 @@ func openEmulatedCard(dir string, latency time.Duration) (*applet.Card, error) {
 		return applet.New(options)
 	}
 	card, err := applet.Open(options)
-	var file *os.PathError
+	var pathErr *os.PathError
 	switch {
-	case errors.Is(err, hsm.ErrStorage) && errors.As(err, &file) && filepath.Base(file.Path) == "quirks.json":
+	case errors.Is(err, hsm.ErrStorage) && errors.As(err, &pathErr) && filepath.Base(pathErr.Path) == "quirks.json":
+		// The user writes this optional file to adjust the card's behaviour, and can therefore repair it.
 		return nil, cli.WithHint(
-			"correct that file, or delete it; docs/tasks/smartcard-hsm.md#emulate-a-card shows its fields", file)
+			"correct that file, or delete it; docs/tasks/smartcard-hsm.md#emulate-a-card shows its fields", pathErr)
 	case errors.Is(err, hsm.ErrInUse):
 		return nil, cli.WithHint(
 			"a card is in one reader at a time: end the other nodectl device emulate, or name another folder",
@@ -119,8 +120,6 @@ func serveCard(ctx context.Context, a *cli.App, card *applet.Card, reader string
 		default:
 			line.Show("the reader at " + reader + " closed the connection: connecting again")
 		}
-		if retry.Sleep(ctx, redialDelay) != nil {
-			continue // ctx is done; the next iteration chooses the result
-		}
+		_ = retry.Sleep(ctx, redialDelay) // if ctx is done, the next iteration returns
 	}
 }

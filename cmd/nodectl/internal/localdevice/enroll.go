@@ -25,14 +25,16 @@ import (
 // Enrolment tests which key types a device can wrap and then restore, and writes the result to a record
 // that the device's URI can name. The test needs a DKEK. With --scratch, a device that has none gets a
 // random, throw-away one.
+//
+// The report is a separate, optional output: an anonymised description of the run, for a bug report.
 type enrollCmd struct {
-	initCmd    // initialises the device if --scratch requires that
-	out        string
+	initCmd           // initialises the device if --scratch requires that
+	out        string // --out: the path of the record
 	types      []string
 	scratch    bool
 	dkek       *secret.Bytes // the XOR of the throw-away shares that this run imported; nil if it imported none
 	reportFile string
-	report     enrol.Report
+	report     enrol.Report // filled in during every run, but written only with --report
 }
 
 // EnrollCommand returns the command "nodectl device enroll".
@@ -199,10 +201,12 @@ func (e *enrollCmd) prepare(ctx context.Context, token hsm.Token) error {
 	}
 	e.report.Info = info
 
-	// A token that its owner or another program has initialised reveals its capabilities only after a login.
+	// A PKCS #11 token that is already initialised reveals its capabilities only after a login. Either its URI
+	// declares that with initialised=yes, or the token's state shows that it has PINs but no record of a DKEK.
+	declaredInitialised := !hsm.NeedsSOPIN(token.Device)
+	initialisedByOthers := info.State == hsm.NoBackup && devicekind.Named(info.Kind).SharedWithOthers
 	options, loggedIn := e.options, false
-	if !hsm.NeedsSOPIN(token.Device) ||
-		(info.State == hsm.NoBackup && devicekind.Named(info.Kind).SharedWithOthers) {
+	if declaredInitialised || initialisedByOthers {
 		if options.PIN, err = e.readPINAndLogin(ctx, token, e.PIN, token.PIN, "PIN"); err != nil {
 			return err
 		}
@@ -212,7 +216,7 @@ func (e *enrollCmd) prepare(ctx context.Context, token hsm.Token) error {
 		}
 		loggedIn = true
 	}
-	if e.report.Info.StateHidden {
+	if e.report.Info.StateHidden { // a login may have revealed the state
 		e.report.Info = info
 	}
 	if err := e.checkReportAllowed(ctx, token); err != nil {
@@ -223,17 +227,27 @@ func (e *enrollCmd) prepare(ctx context.Context, token hsm.Token) error {
 	}
 
 	// Another process may have initialised the device without importing the DKEK shares. A card can still
-	// import them, and so can a token with initialised=yes. Any other token must be initialised again.
-	blank := info.State == hsm.Blank
-	switch {
-	case loggedIn && !blank:
-		return e.ensureDKEK(ctx, token)
-	case !blank && (info.State != hsm.SharesMissing || !devicekind.Named(info.Kind).HostKeepsShares):
+	// import them, and so can a token with initialised=yes, which is logged in by now. Any other token must be
+	// initialised again, because its driver collects the shares in the memory of the initialising process.
+	cannotImport := !loggedIn && info.State == hsm.SharesMissing && devicekind.Named(info.Kind).HostKeepsShares
+	if info.State == hsm.Blank || cannotImport {
+		return e.initialiseWithDKEK(ctx, token, info, options, loggedIn)
+	}
+	if !loggedIn {
 		if err := e.Login(ctx, token); err != nil {
 			return err
 		}
-		return e.ensureDKEK(ctx, token)
-	case !loggedIn:
+	}
+	return e.ensureDKEK(ctx, token)
+}
+
+// initialiseWithDKEK initialises the device, logs in and loads a throw-away DKEK. If loggedIn is set, options
+// already contains the PIN. Otherwise the function reads the PINs, and refuses a device that is not empty.
+func (e *enrollCmd) initialiseWithDKEK(
+	ctx context.Context, token hsm.Token, info hsm.Info, options hsm.InitOptions, loggedIn bool,
+) (err error) {
+	blank := info.State == hsm.Blank
+	if !loggedIn {
 		options, err = e.preparePINs(ctx, token, info.Serial, blank)
 		defer options.PIN.Wipe()
 		defer options.SOPIN.Wipe()
@@ -257,8 +271,7 @@ func (e *enrollCmd) prepare(ctx context.Context, token hsm.Token) error {
 // device is blank, checkEmpty logs in with pin in order to list the objects.
 func (e *enrollCmd) checkEmpty(ctx context.Context, token hsm.Token, info hsm.Info, pin *hsm.Secret) error {
 	if info.State != hsm.Blank {
-		if err := e.attemptPIN(ctx, token, userPIN, pin, false,
-			func() error { return token.Login(ctx, pin) }); err != nil {
+		if err := e.loginWithPIN(ctx, token, pin); err != nil {
 			return err
 		}
 	}
@@ -288,7 +301,7 @@ func (e *enrollCmd) checkCanEnrol(ctx context.Context, token hsm.Token, info hsm
 			"anyway, enrol it after that, while its node is stopped",
 			fmt.Errorf("%s %s has no DKEK, so it wraps nothing: it cannot be enrolled", info.Kind, info.Serial))
 	}
-	if info.State == hsm.NoBackup {
+	if info.State == hsm.NoBackup { // initialised without a DKEK, so it cannot wrap keys
 		return e.WithHint(&hsm.Error{Op: "enrol", Device: info.Kind + " " + info.Serial, Err: hsm.ErrNoBackup})
 	}
 	if info.State == hsm.Ready && e.scratch { // the DKEK may be left over from an interrupted run
@@ -359,27 +372,30 @@ func (e *enrollCmd) probe(ctx context.Context, token hsm.Token, types []hsm.KeyT
 	return enrol.NewRecord(info, time.Now(), results), err
 }
 
-// testPINExport tests whether the PIN alone is enough to extract keys from a card, and sets
-// record.PINExport. The test destroys the DKEK, so it runs only if this command created that DKEK. Without
-// a new result, the one in the card's previous record is retained.
+// testPINExport tests whether the PIN alone is enough to extract keys from a card, by replacing its DKEK with
+// a known one, and sets record.PINExport. The test destroys the DKEK, so it runs only if this command created
+// that DKEK. Without a new result, the one in the card's previous record is retained.
 func (e *enrollCmd) testPINExport(ctx context.Context, token hsm.Token, record *enrol.Record) error {
 	if !devicekind.Named(record.Kind).MayClearDKEK {
 		return nil
 	}
-	why := "that needs --scratch and an empty card without a DKEK"
+	whyUntested := "that needs --scratch and an empty card without a DKEK"
 	if e.dkek != nil {
 		var err error
 		types := record.Types()
-		if record.PINExport, err = enrol.TryExport(ctx, token.Device, types[len(types)-1]); ctx.Err() != nil {
+		record.PINExport, err = enrol.TryExport(ctx, token.Device, types[len(types)-1])
+		if ctx.Err() != nil {
 			return ctx.Err()
-		} else if err != nil {
-			why = err.Error()
+		}
+		if err != nil {
+			whyUntested = err.Error()
 		}
 	}
 	e.report.Record.PINExport = record.PINExport
+
 	device := hsm.Info{Kind: record.Kind, Serial: record.Serial, Firmware: record.Firmware}
-	if previous, err := enrol.Load(e.out); record.PINExport == enrol.ExportNotTried &&
-		err == nil && previous.Check(device) == nil {
+	previous, loadErr := enrol.Load(e.out)
+	if loadErr == nil && record.PINExport == enrol.ExportNotTried && previous.Check(device) == nil {
 		record.PINExport = previous.PINExport
 	}
 	switch record.PINExport {
@@ -388,7 +404,7 @@ func (e *enrollCmd) testPINExport(ctx context.Context, token hsm.Token, record *
 	case enrol.ExportRefused:
 		e.App.Infof("the card refuses to clear its DKEK, so the PIN alone takes no key out in that way")
 	default:
-		e.App.Infof("not tried whether the PIN alone takes keys out of the card: %s", why)
+		e.App.Infof("not tried whether the PIN alone takes keys out of the card: %s", whyUntested)
 	}
 	return nil
 }

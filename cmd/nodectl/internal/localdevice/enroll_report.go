@@ -11,6 +11,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 )
 
+// Enrolment tests which key types a device can wrap and restore. With --report, "nodectl device enroll" also
+// tests the drivers' assumptions about the hardware, and writes the results in a form that suits a public bug
+// report. These tests need an empty device and a known DKEK, so they use the throw-away DKEK of --scratch.
+
 // enrolWithReport enrols the device and writes the --report file. It writes the report even if enrolment
 // fails, unless the device was refused because it is not empty.
 func (e *enrollCmd) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) error {
@@ -25,7 +29,8 @@ func (e *enrollCmd) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) e
 		return err
 	}
 
-	enrolErr := e.enrol(e.report.Observe(ctx), wanted)
+	tracedCtx := e.report.Observe(ctx) // records the status of each card command in the report
+	enrolErr := e.enrol(tracedCtx, wanted)
 	if errors.Is(enrolErr, enrol.ErrNotScratch) { // do not overwrite a previous report
 		return cli.WithHint("use a spare device; if nothing on this one is needed, as after an earlier enrolment, "+
 			"empty it first with nodectl device init --device URI, or with its vendor's tool", enrolErr)
@@ -64,6 +69,7 @@ func (e *enrollCmd) runReportTests(ctx context.Context, token hsm.Token) error {
 	e.report.Stage = "trying the questions"
 	line := e.App.ProgressLine()
 	defer line.End()
+	// Ask runs the tests, which the report calls questions, with a key of each restorable type.
 	return e.report.Ask(ctx, token, e.dkek, func(t hsm.KeyType) {
 		line.Show("trying the report's questions with " + string(t))
 	})

@@ -16,7 +16,7 @@ const hardwareBuildHint = "install the package keycustodian-hardware, or make bu
 // deviceHints holds the hints for errors from a device that a command has opened directly. The first match
 // wins. docs/repair/repair-device.md#errors has the same list.
 var deviceHints = []struct {
-	is   error
+	err  error
 	hint string
 }{
 	{drivers.ErrNoHardware, "use the build with the hardware drivers: " + hardwareBuildHint},
@@ -59,13 +59,13 @@ const otherTokenDirHint = "name the configuration file for that folder, also in 
 
 // DeviceHint returns the hint for a device's error, or "".
 func DeviceHint(err error) string {
-	var wrong *hsm.PINError
-	for _, d := range deviceHints {
-		if errors.Is(err, d.is) {
-			return d.hint
+	for _, entry := range deviceHints {
+		if errors.Is(err, entry.err) {
+			return entry.hint
 		}
 	}
-	if errors.As(err, &wrong) {
+	var wrongPIN *hsm.PINError
+	if errors.As(err, &wrongPIN) {
 		return wrongPINHint
 	}
 	return ""

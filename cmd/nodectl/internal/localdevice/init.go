@@ -15,7 +15,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// initCmd holds the flags of "nodectl device init".
+// initCmd holds the flags of "nodectl device init", which wipes a device and sets its PIN.
+//
+// Three hazards determine the order of its steps. The wipe destroys keys, so the user first sees and confirms
+// the contents. A PKCS #11 token may be unable to wrap keys under a DKEK, so it is tested before and after the
+// wipe. A few wrong SO-PINs block a device permanently, so sendGuarded and sendGuardedStrict record each
+// rejected PIN on disk and do not send it again.
 type initCmd struct {
 	*Local
 	soPINSource, newSOPINSource string // --so-pin-source and --new-so-pin-source
@@ -23,7 +28,8 @@ type initCmd struct {
 	confirmedSerial             string // --yes: the serial number of the device that may be wiped
 	options                     hsm.InitOptions
 
-	keepLabel, triesGiven bool // whether --label was omitted, and whether --tries was given
+	keepLabel  bool // --label was omitted
+	triesGiven bool // --tries was specified
 }
 
 // InitCommand returns the command "nodectl device init".
@@ -104,7 +110,7 @@ func (i *initCmd) checkOptions() error {
 // run prints the device's contents, obtains confirmation unless the device is blank and empty, and
 // initialises it.
 func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
-	if !hsm.NeedsSOPIN(token.Device) {
+	if !hsm.NeedsSOPIN(token.Device) { // the URI has initialised=yes: the token's owner manages its PINs
 		return i.runPreinitialised(ctx, token)
 	}
 	if err := checkCanWrap(ctx, token); err != nil { // fail before the user agrees to lose the keys
@@ -116,10 +122,10 @@ func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 		return err
 	}
 	i.App.PrintTable(i.App.Err, summary.PrintRows)
-	if summary.Objects == nil {
+	if summary.Objects == nil { // the device hides its objects until a login
 		i.App.Infof("give --present-pin-source to see what is on it")
 	}
-	if summary.Objects == nil && summary.Member != "" {
+	if summary.Objects == nil && summary.needsWrapTest() {
 		i.App.Infof("warning: without its present PIN, the token could not be tested fully before it is erased; " +
 			"it is tested again afterwards")
 	}
@@ -143,7 +149,12 @@ func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 	} else if i.newSOPINSource != "" {
 		return cli.UsageErrorf("--new-so-pin-source is for a device that has an SO-PIN: this one is blank and takes that of --so-pin-source")
 	}
+	return i.wipeAndReport(ctx, token, summary, blank)
+}
 
+// wipeAndReport reads the PINs, initialises the device and prints the result. summary and blank describe the
+// device before the wipe.
+func (i *initCmd) wipeAndReport(ctx context.Context, token hsm.Token, summary DeviceSummary, blank bool) error {
 	options, err := i.preparePINs(ctx, token, summary.Serial, blank)
 	defer options.PIN.Wipe()
 	defer options.SOPIN.Wipe()
@@ -162,13 +173,16 @@ func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 		return i.withInitHint(err)
 	}
 
-	recordErr := i.recordPINChange(ctx, summary.Serial, userPIN, nil, nil)
-	if summary.Member != "" { // a PKCS #11 token can be tested fully only after a login
+	// The device has a new PIN, so the record of rejected PINs is obsolete. The device is initialised even if
+	// clearing the record fails, so that error is returned after the result has been printed.
+	recordErr := i.recordPINChange(ctx, summary.Serial, userPIN, nil /* oldPIN */, nil /* newPIN */)
+	if summary.needsWrapTest() { // reportResult repeats the test, which is complete only after a login
 		if err := token.Login(ctx, options.PIN); err != nil {
 			return errors.Join(fmt.Errorf("the token is initialised, but not tested: %w", i.WithHint(err)), recordErr)
 		}
 	}
-	return errors.Join(i.reportResult(ctx, token), recordErr)
+	reportErr := i.reportResult(ctx, token)
+	return errors.Join(reportErr, recordErr)
 }
 
 // inspect calls [Inspect]. If the device hides its objects and --present-pin-source was given, inspect
@@ -189,7 +203,7 @@ func (i *initCmd) inspect(ctx context.Context, token hsm.Token) (DeviceSummary, 
 
 // loginWithCurrentPIN logs in with the PIN that the device has before its initialisation.
 func (i *initCmd) loginWithCurrentPIN(ctx context.Context, token hsm.Token) error {
-	pin, err := i.readPINAndLogin(ctx, token, i.currentPINSource, nil, "present PIN")
+	pin, err := i.readPINAndLogin(ctx, token, i.currentPINSource, nil /* fallback */, "present PIN")
 	pin.Wipe()
 	return err
 }
@@ -260,30 +274,31 @@ func (i *initCmd) preparePINs(
 	if options.PIN, err = i.readNewPIN(ctx, i.PIN, token.PIN, "new PIN"); err != nil {
 		return options, err
 	}
-	fetch := i.readPIN
-	if blank {
-		fetch = i.readNewPIN
+	readSOPIN := i.readPIN
+	if blank { // a blank device adopts the SO-PIN that it receives
+		readSOPIN = i.readNewPIN
 	}
-	if options.SOPIN, err = fetch(ctx, i.soPINSource, token.SOPIN, "SO-PIN"); err != nil || i.newSOPINSource == "" {
+	options.SOPIN, err = readSOPIN(ctx, i.soPINSource, token.SOPIN, "SO-PIN")
+	if err != nil || i.newSOPINSource == "" {
 		return options, err
 	}
 
-	next, err := i.readNewPIN(ctx, i.newSOPINSource, nil, "new SO-PIN")
+	newSOPIN, err := i.readNewPIN(ctx, i.newSOPINSource, nil /* fallback */, "new SO-PIN")
 	if err != nil {
 		return options, err
 	}
-	err = i.sendGuardedStrict(ctx, serial, soPIN, options.SOPIN,
-		func() error { return ChangeSOPIN(ctx, token, options.SOPIN, next) })
-	if err == nil {
-		err = i.recordPINChange(ctx, serial, soPIN, options.SOPIN, next)
+	change := func() error { return ChangeSOPIN(ctx, token, options.SOPIN, newSOPIN) }
+	if err := i.sendGuardedStrict(ctx, serial, soPIN, options.SOPIN, change); err != nil {
+		newSOPIN.Wipe()
+		return options, i.WithHint(err)
 	}
-	if err != nil {
-		next.Wipe()
+	if err := i.recordPINChange(ctx, serial, soPIN, options.SOPIN, newSOPIN); err != nil {
+		newSOPIN.Wipe()
 		return options, i.WithHint(err)
 	}
 	i.App.Infof("the SO-PIN is changed")
 	options.SOPIN.Wipe()
-	options.SOPIN = next
+	options.SOPIN = newSOPIN
 	return options, nil
 }
 

@@ -9,6 +9,7 @@ import (
 
 // This file handles a PKCS #11 token that its owner has already initialised, which initialised=yes in the
 // URI indicates. Such a token has a PIN before keycustodian first uses it, and retains that PIN.
+// Initialising it deletes only the objects that keycustodian has stored there.
 
 // runPreinitialised runs "nodectl device init" on a token with initialised=yes. It logs in first, because
 // the token hides its contents until then.
@@ -38,11 +39,10 @@ func (i *initCmd) runPreinitialised(ctx context.Context, token hsm.Token) error 
 
 	options := i.options
 	options.PIN = pin
-	err = i.initialise(ctx, token, summary.Kind, summary.Serial, false, options)
-	if err == nil {
-		err = token.Login(ctx, pin) // the new state is visible only after a login
+	if err := i.initialise(ctx, token, summary.Kind, summary.Serial, false /* blank */, options); err != nil {
+		return i.withInitHint(err)
 	}
-	if err != nil {
+	if err := token.Login(ctx, pin); err != nil { // the new state is visible only after a login
 		return i.withInitHint(err)
 	}
 	return i.reportResult(ctx, token)

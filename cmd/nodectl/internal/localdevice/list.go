@@ -47,7 +47,7 @@ func PrintTokens(ctx context.Context, a *cli.App, host HostEnv, module string) e
 	for i, f := range found {
 		list[i].Found = f
 		if f.Serial != "" {
-			list[i].URI = drivers.TokenURI(f.Serial, module, "", "")
+			list[i].URI = drivers.TokenURI(f.Serial, module, "", "") // without PIN or SO-PIN sources
 		}
 	}
 	if what, hint := host.explainNoToken(module, found); what != "" {
@@ -61,11 +61,10 @@ func PrintTokens(ctx context.Context, a *cli.App, host HostEnv, module string) e
 	return a.PrintResult(list, func(w io.Writer) {
 		cli.Header(w, "TOKEN", "MODEL", "PIN", "SO-PIN", "MEMBER", "URI")
 		for _, t := range list {
-			uri := t.URI
-			if uri == "" {
-				uri = "none: " + cmp.Or(t.Why, "it was never initialised")
-			}
-			member := "possible" // the token's list of mechanisms cannot prove more than that
+			uri := cmp.Or(t.URI, "none: "+cmp.Or(t.Why, "it was never initialised"))
+			// A member's device must be able to wrap keys. The token's list of mechanisms can rule that
+			// out, but cannot prove that wrapping works.
+			member := "possible"
 			if t.WrapsNothing {
 				member = "no"
 			}

@@ -11,6 +11,7 @@
 package localdevice
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -27,8 +28,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// OpenDevice opens the device that a URI names. If forEnrolment is set, it ignores the enrolment record
-// and enables every key type that the device might support.
+// OpenDevice opens the device that a URI names. The URI may also name an enrolment record, which limits the
+// device to the key types that "nodectl device enroll" could restore on it. If forEnrolment is set, OpenDevice
+// ignores that record and enables every key type that the device might support.
 func OpenDevice(ctx context.Context, uri string, seal *hsm.Secret, forEnrolment bool) (hsm.Token, error) {
 	if forEnrolment {
 		return drivers.OpenToEnrol(ctx, uri, seal)
@@ -42,7 +44,7 @@ type Local struct {
 	App            *cli.App
 	cfg            settings.Config // cfg.Device comes from --device, or else from the configuration
 	configPath     string          // --config
-	PIN            string          // --pin-source
+	PIN            string          // --pin-source: where to read the PIN, not the PIN itself
 	allowLastTry   bool            // --last-try
 	resendRejected bool            // --again
 	forEnrolment   bool            // passed to OpenDevice
@@ -94,7 +96,7 @@ func (l *Local) Open(ctx context.Context) (hsm.Token, error) {
 		return hsm.Token{}, err
 	}
 	defer seal.Wipe()
-	open := l.App.Devices
+	open := l.App.Devices // an optional replacement for OpenDevice
 	if open == nil {
 		open = OpenDevice
 	}
@@ -111,22 +113,22 @@ func (l *Local) loadConfig(ctx context.Context) error {
 	if l.configPath == "" {
 		return nil
 	}
-	settings := &cobra.Command{}
+	standIn := &cobra.Command{}
 	device := l.cfg.Device
-	settings.Flags().StringVar(&l.cfg.Device, "device", device, "")
-	if device != "" {
-		if err := settings.Flags().Set("device", device); err != nil {
+	standIn.Flags().StringVar(&l.cfg.Device, "device", device, "")
+	if device != "" { // mark the flag as set, so that it takes precedence over the file
+		if err := standIn.Flags().Set("device", device); err != nil {
 			return err
 		}
 	}
-	return l.cfg.Load(ctx, settings, l.App.Getenv, l.configPath)
+	return l.cfg.Load(ctx, standIn, l.App.Getenv, l.configPath)
 }
 
-// readSealSecret returns the configured node's seal secret if its software device is sealed under that
-// secret, and nil otherwise.
+// readSealSecret returns the configured node's seal secret if the node's software device is encrypted under
+// that secret, and nil otherwise.
 func (l *Local) readSealSecret(ctx context.Context) (*secret.Bytes, error) {
-	if l.configPath == "" || !devicekind.OfURI(l.cfg.Device).Software ||
-		strings.Contains(l.cfg.Device, "seal-source=") {
+	hasOwnSecret := strings.Contains(l.cfg.Device, "seal-source=")
+	if l.configPath == "" || !devicekind.OfURI(l.cfg.Device).Software || hasOwnSecret {
 		return nil, nil
 	}
 	const what = "seal secret"
@@ -150,7 +152,7 @@ func (l *Local) WithHint(err error) error {
 		return err
 	}
 	hint := DeviceHint(err)
-	if hint == "" {
+	if hint == "" { // fall back to the hints for operating system and storage errors
 		return WithDeviceHint(&l.cfg, err)
 	}
 	// Add the URI unless the error already identifies the device.
@@ -175,20 +177,26 @@ func (l *Local) readPINAndLogin(
 	if err != nil {
 		return nil, err
 	}
-	if err := l.attemptPIN(ctx, token, userPIN, pin, false, func() error { return token.Login(ctx, pin) }); err != nil {
+	if err := l.loginWithPIN(ctx, token, pin); err != nil {
 		pin.Wipe()
 		return nil, err
 	}
 	return pin, nil
 }
 
-// attemptPIN calls send, which presents pin to the device, under the safeguards of checkCanTryPIN and
-// sendGuarded. It skips sendGuarded if the device's PINs are derived from the seal secret.
+// loginWithPIN logs in with pin, under the safeguards of attemptPIN.
+func (l *Local) loginWithPIN(ctx context.Context, token hsm.Token, pin *secret.Bytes) error {
+	return l.attemptPIN(ctx, token, userPIN, pin, false /* changesPIN */, func() error { return token.Login(ctx, pin) })
+}
+
+// attemptPIN calls send, which presents pin to the device, under two safeguards. checkCanTryPIN protects the
+// last try, and sendGuarded refuses a PIN that the device has rejected before. The second safeguard is skipped
+// if the device's PINs are derived from the seal secret.
 //
-// replaces means that send changes this PIN. If the response is lost, pin may then have become wrong
-// without costing a try, so sendGuardedStrict is used.
+// changesPIN means that send replaces pin with a new PIN. If the response is lost, pin may then have become
+// wrong without costing a try. sendGuardedStrict therefore treats a lost response as a rejection.
 func (l *Local) attemptPIN(
-	ctx context.Context, token hsm.Token, kind pinKind, pin *secret.Bytes, replaces bool, send func() error,
+	ctx context.Context, token hsm.Token, kind pinKind, pin *secret.Bytes, changesPIN bool, send func() error,
 ) error {
 	info, err := l.checkCanTryPIN(ctx, token, kind)
 	if err != nil {
@@ -197,7 +205,7 @@ func (l *Local) attemptPIN(
 	switch {
 	case token.PINDerived:
 		err = send()
-	case replaces:
+	case changesPIN:
 		err = l.sendGuardedStrict(ctx, info.Serial, kind, pin, send)
 	default:
 		err = l.sendGuarded(ctx, info.Serial, kind, readRetryCounter(ctx, token, kind), pin, send)
@@ -212,15 +220,16 @@ func (l *Local) attemptPIN(
 // of PIN has exactly one try left and --last-try was not given.
 func (l *Local) checkCanTryPIN(ctx context.Context, token hsm.Token, kind pinKind) (hsm.Info, error) {
 	info, err := token.Info(ctx)
-	if err == nil && info.State == hsm.Blank && hsm.NeedsSOPIN(token.Device) {
-		why := hsm.ErrNotInitialised
-		if !token.Capabilities().Wraps() {
-			why = hsm.ErrWrapsNothing
-		}
-		err = &hsm.Error{Op: "login", Device: info.Kind + " " + info.Serial, Err: why}
-	}
 	if err != nil {
 		return info, l.WithHint(err)
+	}
+	// A blank device has no PINs, except for a token that its owner has initialised, which needs no SO-PIN.
+	if info.State == hsm.Blank && hsm.NeedsSOPIN(token.Device) {
+		cause := hsm.ErrNotInitialised
+		if !token.Capabilities().Wraps() { // initialising the device would not make it usable
+			cause = hsm.ErrWrapsNothing
+		}
+		return info, l.WithHint(&hsm.Error{Op: "login", Device: info.Kind + " " + info.Serial, Err: cause})
 	}
 
 	tries, err := token.Tries(ctx)
@@ -251,11 +260,8 @@ func (l *Local) checkLastTry(device string, kind pinKind, left int) error {
 func (l *Local) readPIN(ctx context.Context, spec string, fallback hsm.Source, what string) (*secret.Bytes, error) {
 	source := fallback
 	if spec != "" || source == nil {
-		if spec == "" {
-			spec = "prompt"
-		}
 		var err error
-		if source, err = secret.ParseSource(spec, what); err != nil {
+		if source, err = secret.ParseSource(cmp.Or(spec, "prompt"), what); err != nil {
 			return nil, &cli.UsageError{Cause: err}
 		}
 	}

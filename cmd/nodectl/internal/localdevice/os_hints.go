@@ -16,7 +16,7 @@ import (
 // osErrorHints holds the hints for operating system errors. These errors do not mean that the data of the
 // node or its device is corrupt, so no hint suggests deleting or replacing it.
 var osErrorHints = []struct {
-	is   error
+	err  error
 	hint string
 }{
 	{syscall.EADDRINUSE, "another program has this port: stop it, or set another with listen"},
@@ -37,13 +37,14 @@ var osErrorHints = []struct {
 
 // OSErrorHint returns the hint for an operating system error, or "" if there is none.
 func OSErrorHint(err error) string {
-	if listen := new(net.OpError); errors.As(err, &listen) &&
-		listen.Op == "listen" && listen.Net == "tcp" && errors.Is(err, fs.ErrPermission) {
+	var netErr *net.OpError
+	isTCPListen := errors.As(err, &netErr) && netErr.Op == "listen" && netErr.Net == "tcp"
+	if isTCPListen && errors.Is(err, fs.ErrPermission) {
 		return "a port below 1024 needs root, or AmbientCapabilities=CAP_NET_BIND_SERVICE in the unit: or choose a higher port"
 	}
-	for _, m := range osErrorHints {
-		if errors.Is(err, m.is) {
-			return m.hint
+	for _, entry := range osErrorHints {
+		if errors.Is(err, entry.err) {
+			return entry.hint
 		}
 	}
 	return ""

@@ -12,14 +12,17 @@ import (
 )
 
 // PINCommand returns the command group "nodectl device pin".
+//
+// With --device or --config, its commands open the device directly (setLocalPIN). Otherwise they send the PINs
+// to a running node (setNodePIN). A source specifies where to read a PIN, such as file:PATH or prompt.
 func PINCommand(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("pin", "change or unblock the PIN of a node's device, or of a device on this machine",
 		devicePINChange(a), devicePINUnblock(a))
 }
 
 func devicePINChange(a *cli.App) *cobra.Command {
-	var from, next string
-	var so bool
+	var oldSource, newSource string
+	var changeSO bool
 	var l *Local
 	c := &cobra.Command{
 		Use: "change", Short: "change the PIN", Args: cobra.NoArgs,
@@ -35,32 +38,33 @@ accepted as present ones, and not as new ones.`,
   nodectl device pin change --so --device smartcard-hsm:serial=DENK0100000`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			switch {
-			case l.IsSpecified() && so:
-				return setLocalPIN(a, c, l,
-					pinChange{authSource: from, newSource: next, authKind: soPIN, newKind: soPIN, send: ChangeSOPIN})
+			case l.IsSpecified() && changeSO:
+				return setLocalPIN(a, c, l, pinChange{
+					authSource: oldSource, newSource: newSource, authKind: soPIN, newKind: soPIN, send: ChangeSOPIN,
+				})
 			case l.IsSpecified():
 				return setLocalPIN(a, c, l, pinChange{
-					authSource: from, newSource: next, authKind: userPIN, newKind: userPIN,
+					authSource: oldSource, newSource: newSource, authKind: userPIN, newKind: userPIN,
 					send: func(ctx context.Context, t hsm.Token, old, new *hsm.Secret) error {
 						return t.ChangePIN(ctx, old, new)
 					},
 				})
-			case so:
+			case changeSO:
 				return cli.UsageErrorf("--so needs the device itself: stop its node, and give --device URI or --config FILE")
 			}
-			return setNodePIN(a, c, api.DevicePINChange,
-				cli.SecretInput{Name: "present PIN", Source: from}, cli.SecretInput{Name: "new PIN", Source: next})
+			return setNodePIN(a, c, api.DevicePINChange, cli.SecretInput{Name: "present PIN", Source: oldSource},
+				cli.SecretInput{Name: "new PIN", Source: newSource})
 		},
 	}
 	l = AddFlags(a, c).withRetryFlags(c)
-	c.Flags().StringVar(&from, "source", "prompt", "the present PIN, "+cli.SourceHelp)
-	c.Flags().StringVar(&next, "new-source", "prompt", "the new PIN, "+cli.SourceHelp)
-	c.Flags().BoolVar(&so, "so", false, "change the SO-PIN")
+	c.Flags().StringVar(&oldSource, "source", "prompt", "the present PIN, "+cli.SourceHelp)
+	c.Flags().StringVar(&newSource, "new-source", "prompt", "the new PIN, "+cli.SourceHelp)
+	c.Flags().BoolVar(&changeSO, "so", false, "change the SO-PIN")
 	return c
 }
 
 func devicePINUnblock(a *cli.App) *cobra.Command {
-	var from, next string
+	var soSource, newSource string
 	var l *Local
 	c := &cobra.Command{
 		Use: "unblock", Short: "set a new PIN with the SO-PIN", Args: cobra.NoArgs,
@@ -76,33 +80,33 @@ have open. Without a source it then uses the sources of the URI, else it asks.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if l.IsSpecified() {
 				return setLocalPIN(a, c, l, pinChange{
-					authSource: from, newSource: next, authKind: soPIN, newKind: userPIN,
+					authSource: soSource, newSource: newSource, authKind: soPIN, newKind: userPIN,
 					send: func(ctx context.Context, t hsm.Token, so, new *hsm.Secret) error {
 						return t.UnblockPIN(ctx, so, new)
 					},
 				})
 			}
 			return setNodePIN(a, c, api.DevicePINUnblock,
-				cli.SecretInput{Name: "SO-PIN", Source: from}, cli.SecretInput{Name: "new PIN", Source: next})
+				cli.SecretInput{Name: "SO-PIN", Source: soSource}, cli.SecretInput{Name: "new PIN", Source: newSource})
 		},
 	}
 	l = AddFlags(a, c).withRetryFlags(c)
-	c.Flags().StringVar(&from, "so-pin-source", "", "the SO-PIN, "+cli.SourceHelp+"; by default the node's own")
-	c.Flags().StringVar(&from, "source", "", "`SOURCE`, the same as --so-pin-source")
-	c.Flags().StringVar(&next, "new-source", "",
+	c.Flags().StringVar(&soSource, "so-pin-source", "", "the SO-PIN, "+cli.SourceHelp+"; by default the node's own")
+	c.Flags().StringVar(&soSource, "source", "", "`SOURCE`, the same as --so-pin-source")
+	c.Flags().StringVar(&newSource, "new-source", "",
 		"the new PIN, "+cli.SourceHelp+"; by default the one that the node uses")
 	return c
 }
 
 // setNodePIN requests that a running node change or unblock its device's PIN, depending on route.
-func setNodePIN(a *cli.App, c *cobra.Command, route string, present, next cli.SecretInput) error {
+func setNodePIN(a *cli.App, c *cobra.Command, route string, authPIN, newPIN cli.SecretInput) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
 	var ack api.Ack
-	if err := a.SendSecrets(ctx, route, &ack, present, next); err != nil {
+	if err := a.SendSecrets(ctx, route, &ack, authPIN, newPIN); err != nil {
 		return err
 	}
-	if next.Source == "" {
+	if newPIN.Source == "" {
 		return a.ReportSuccess(ack, "the device's PIN is the one that the node uses, with all tries left")
 	}
 	return a.ReportSuccess(ack, "the PIN is changed: change it where the node reads it too")
@@ -112,7 +116,7 @@ func setNodePIN(a *cli.App, c *cobra.Command, route string, present, next cli.Se
 type pinChange struct {
 	authSource, newSource string // sources of the PIN that authorises the change, and of the new PIN
 	authKind, newKind     pinKind
-	send                  func(ctx context.Context, token hsm.Token, old, new *hsm.Secret) error
+	send                  func(ctx context.Context, token hsm.Token, authPIN, newPIN *hsm.Secret) error
 }
 
 // unblocks reports whether the SO-PIN authorises a new user PIN, as opposed to a PIN replacing itself.
@@ -125,8 +129,9 @@ func (k pinKind) String() string {
 	return "PIN"
 }
 
-// setLocalPIN opens the device, applies p, and updates the record of rejected PINs.
-func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, p pinChange) error {
+// setLocalPIN opens the device and applies change. It then updates the on-disk record of rejected PINs, which
+// prevents later commands from losing a try to a PIN that is known to be wrong.
+func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, change pinChange) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
 	token, err := l.Open(ctx)
@@ -134,41 +139,45 @@ func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, p pinChange) error {
 		return err
 	}
 	defer token.Close()
-	if token.PINDerived && (!p.unblocks() || p.newSource != "") {
+	// A node that derives the PIN from its seal secret could not log in with any other PIN.
+	restoresConfiguredPIN := change.unblocks() && change.newSource == ""
+	if token.PINDerived && !restoresConfiguredPIN {
 		return cli.WithHint(
 			"device pin unblock without --new-source gives the device the PIN that follows from the seal secret",
 			errors.New("the device's PIN follows from its seal secret, so no other PIN was set: the node would not know it at its next start"))
 	}
-	info, err := l.checkCanTryPIN(ctx, token, p.authKind) // fail before prompting for a PIN
+	info, err := l.checkCanTryPIN(ctx, token, change.authKind) // fail before prompting for a PIN
 	if err != nil {
 		return err
 	}
 
 	var authFallback, newFallback hsm.Source
-	if p.unblocks() {
+	if change.unblocks() { // default to the sources in the device's URI
 		authFallback, newFallback = token.SOPIN, token.PIN
 	}
-	old, err := l.readPIN(ctx, p.authSource, authFallback, "present "+p.authKind.String())
+	authPIN, err := l.readPIN(ctx, change.authSource, authFallback, "present "+change.authKind.String())
 	if err != nil {
 		return err
 	}
-	defer old.Wipe()
-	next, err := l.readNewPIN(ctx, p.newSource, newFallback, "new "+p.newKind.String())
+	defer authPIN.Wipe()
+	newPIN, err := l.readNewPIN(ctx, change.newSource, newFallback, "new "+change.newKind.String())
 	if err != nil {
 		return err
 	}
-	defer next.Wipe()
-	if err := l.attemptPIN(ctx, token, p.authKind, old, !p.unblocks(),
-		func() error { return p.send(ctx, token, old, next) }); err != nil {
+	defer newPIN.Wipe()
+
+	replacesAuthPIN := !change.unblocks()
+	send := func() error { return change.send(ctx, token, authPIN, newPIN) }
+	if err := l.attemptPIN(ctx, token, change.authKind, authPIN, replacesAuthPIN, send); err != nil {
 		return err
 	}
 
-	replaced := old
-	if p.unblocks() {
-		replaced = nil // old is the SO-PIN; the replaced PIN is unknown
+	var oldPIN *hsm.Secret // unknown after an unblock
+	if replacesAuthPIN {
+		oldPIN = authPIN
 	}
-	if err := l.recordPINChange(ctx, info.Serial, p.newKind, replaced, next); err != nil {
+	if err := l.recordPINChange(ctx, info.Serial, change.newKind, oldPIN, newPIN); err != nil {
 		return err
 	}
-	return a.ReportSuccess(api.Ack{}, "the %s is changed: change it where the node reads it too", p.newKind)
+	return a.ReportSuccess(api.Ack{}, "the %s is changed: change it where the node reads it too", change.newKind)
 }

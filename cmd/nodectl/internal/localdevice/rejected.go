@@ -52,12 +52,15 @@ type rejectedPINs struct {
 type pinHash struct {
 	Kind pinKind `json:"kind"`
 	Hash string  `json:"hash"`
-	// Left is 0 if the PIN counts as rejected. Otherwise the outcome is unknown, and Left is the number of
-	// tries that remained before the PIN was sent, or -1 if the device did not report it.
+	// Left is markedRejected if the PIN counts as rejected. Otherwise the outcome is unknown, and Left is the
+	// number of tries that remained before the PIN was sent, or unknownCount if the device did not report it.
 	Left int `json:"left,omitempty"`
 }
 
-func (m pinHash) same(o pinHash) bool { return m.Kind == o.Kind && m.Hash == o.Hash }
+// markedRejected is the value of pinHash.Left for a PIN that must not be sent again.
+const markedRejected = 0
+
+func (h pinHash) same(other pinHash) bool { return h.Kind == other.Kind && h.Hash == other.Hash }
 
 // pinKind distinguishes the user PIN from the SO-PIN.
 type pinKind string
@@ -108,7 +111,9 @@ func (r *rejectedPINs) read() error {
 	if err != nil {
 		return err
 	}
-	if err := json.Unmarshal(content, r); err != nil || r.Format != 1 || r.Rounds < 1 || r.Rounds > 100*pinHashRounds {
+	err = json.Unmarshal(content, r)
+	plausibleRounds := r.Rounds >= 1 && r.Rounds <= 100*pinHashRounds // a corrupt count could stall the command
+	if err != nil || r.Format != 1 || !plausibleRounds {
 		return fmt.Errorf("%s cannot be read: delete it, if no PIN was rejected lately", r.path)
 	}
 	return nil
@@ -139,25 +144,26 @@ var errSentBefore = errors.New("this PIN was rejected or replaced before, or its
 
 // retryCounter is the state that a device reports for one of its PINs.
 type retryCounter struct {
-	left      int  // remaining tries, or -1 if unknown
+	left      int  // remaining tries, or unknownCount
 	noneWrong bool // the device reports no wrong PIN since the last correct one
 }
 
 func readRetryCounter(ctx context.Context, device hsm.Device, kind pinKind) retryCounter {
-	all, err := device.Tries(ctx)
+	tries, err := device.Tries(ctx)
 	switch {
 	case err != nil:
-		return retryCounter{left: -1}
+		return retryCounter{left: unknownCount}
 	case kind == soPIN:
-		return retryCounter{all.SO, all.SORight}
+		return retryCounter{left: tries.SO, noneWrong: tries.SORight}
 	}
-	return retryCounter{all.User, all.UserRight}
+	return retryCounter{left: tries.User, noneWrong: tries.UserRight}
 }
 
-// showsNoTryLost reports whether m is an attempt with an unknown outcome that, according to the counter,
-// did not cost a try. Such a PIN may be sent again.
-func (t retryCounter) showsNoTryLost(m pinHash) bool {
-	return m.Left != 0 && (t.noneWrong || (m.Left > 0 && t.left >= m.Left))
+// showsNoTryLost reports whether attempt has an unknown outcome and, according to the counter, did not cost
+// a try. Such a PIN may be sent again.
+func (c retryCounter) showsNoTryLost(attempt pinHash) bool {
+	notDecreased := attempt.Left > 0 && c.left >= attempt.Left
+	return attempt.Left != markedRejected && (c.noneWrong || notDecreased)
 }
 
 // sendGuardedStrict is like sendGuarded, but treats a PIN whose response was lost as rejected, regardless
@@ -165,7 +171,8 @@ func (t retryCounter) showsNoTryLost(m pinHash) bool {
 func (l *Local) sendGuardedStrict(
 	ctx context.Context, serial string, kind pinKind, pin *secret.Bytes, send func() error,
 ) error {
-	return l.sendGuarded(ctx, serial, kind, retryCounter{}, pin, send)
+	// With this counter, sendGuarded records the PIN as rejected before sending it.
+	return l.sendGuarded(ctx, serial, kind, retryCounter{left: markedRejected}, pin, send)
 }
 
 // sendGuarded calls send, which presents pin to the device, unless the PIN is on record as rejected and
@@ -192,7 +199,7 @@ func (l *Local) sendGuarded(
 	// unknown outcome. Mark those as rejected.
 	for i := range r.Hashes {
 		if r.Hashes[i].Kind == kind {
-			r.Hashes[i].Left = 0
+			r.Hashes[i].Left = markedRejected
 		}
 	}
 	hash.Left = current.left
@@ -201,18 +208,20 @@ func (l *Local) sendGuarded(
 		return notRecordedError(err)
 	}
 
-	err = send()
-	var wrong *hsm.PINError
+	sendErr := send()
+	var wrongPIN *hsm.PINError
 	var deviceErr *hsm.Error
 	switch {
-	case errors.As(err, &wrong):
-		r.Hashes[len(r.Hashes)-1].Left = 0
-	case err == nil || errors.As(err, &deviceErr):
+	case errors.As(sendErr, &wrongPIN):
+		r.Hashes[len(r.Hashes)-1].Left = markedRejected // the entry appended above
+	case sendErr == nil || errors.As(sendErr, &deviceErr):
+		// The device accepted the PIN, or the operation definitely failed for another reason.
 		r.Hashes = slices.DeleteFunc(r.Hashes, hash.same)
 	default: // the outcome is unknown, so the entry remains
-		return err
+		return sendErr
 	}
-	return errors.Join(err, r.write())
+	writeErr := r.write()
+	return errors.Join(sendErr, writeErr)
 }
 
 // notRecordedError returns the error for a PIN that was not sent because the attempt could not be
@@ -234,12 +243,12 @@ func (l *Local) recordPINChange(ctx context.Context, serial string, kind pinKind
 		return err
 	}
 	defer r.close()
-	before := len(r.Hashes)
+	wasEmpty := len(r.Hashes) == 0
 	r.Hashes = slices.DeleteFunc(r.Hashes, func(m pinHash) bool { return m.Kind == kind })
 	if oldPIN != nil && !oldPIN.Equal(newPIN) {
 		r.Hashes = append(r.Hashes, r.hash(kind, oldPIN))
 	}
-	if before+len(r.Hashes) == 0 { // do not create a file without entries
+	if wasEmpty && len(r.Hashes) == 0 { // do not create a file without entries
 		return nil
 	}
 	return r.write()

@@ -19,23 +19,33 @@ import (
 
 // DeviceSummary describes a device that a command has opened directly.
 type DeviceSummary struct {
-	Kind      string       `json:"kind"`
-	Serial    string       `json:"serial"`
-	Label     string       `json:"label"`
-	Model     string       `json:"model"`
-	Firmware  string       `json:"firmware"`
-	State     string       `json:"state"`
-	KCV       string       `json:"kcv"` // key check value of the DKEK; empty without a login
-	Slots     int          `json:"slots"`
-	FreeSlots int          `json:"free_slots"` // -1 if unknown
-	FreeBytes int          `json:"free_bytes"` // -1 if unknown
-	UserTries int          `json:"user_tries"` // -1 if unknown, or if the device has no PIN
-	SOTries   int          `json:"so_tries"`
-	Weakness  string       `json:"weakness"`
-	Member    string       `json:"member,omitempty"` // whether a member can use the token: yes, partly, no or unknown
-	MemberWhy string       `json:"member_why,omitempty"`
-	Objects   []keySummary `json:"objects"` // nil if listing them requires a login
+	Kind      string `json:"kind"`
+	Serial    string `json:"serial"`
+	Label     string `json:"label"`
+	Model     string `json:"model"`
+	Firmware  string `json:"firmware"`
+	State     string `json:"state"`
+	KCV       string `json:"kcv"` // key check value of the DKEK; empty without a login
+	Slots     int    `json:"slots"`
+	FreeSlots int    `json:"free_slots"` // may be unknownCount
+	FreeBytes int    `json:"free_bytes"` // may be unknownCount
+	UserTries int    `json:"user_tries"` // unknownCount if not reported, or if the device has no PIN
+	SOTries   int    `json:"so_tries"`
+	Weakness  string `json:"weakness"` // a known flaw in how the device protects its keys, if any
+
+	// Member reports whether a PKCS #11 token can wrap keys under a DKEK, as a member's device must: yes,
+	// partly, no or unknown. MemberWhy is the reason. Both are empty for other kinds of device.
+	Member    string `json:"member,omitempty"`
+	MemberWhy string `json:"member_why,omitempty"`
+
+	Objects []keySummary `json:"objects"` // nil if listing them requires a login
 }
+
+// unknownCount stands for a number of tries, slots or bytes that the device does not report.
+const unknownCount = -1
+
+// needsWrapTest reports whether the device is of a kind that may be unable to wrap keys under a DKEK.
+func (s DeviceSummary) needsWrapTest() bool { return s.Member != "" }
 
 // keySummary describes a key on a device.
 type keySummary struct {
@@ -60,14 +70,13 @@ func Inspect(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 	}
 	s := DeviceSummary{
 		Kind: info.Kind, Serial: info.Serial, Label: info.Label, Model: info.Model, Firmware: info.Firmware,
-		State: string(info.State),
-		Slots: info.Slots, FreeSlots: info.FreeSlots, FreeBytes: info.FreeBytes, UserTries: -1, SOTries: -1,
-		Weakness: token.CurrentWeakness(ctx),
+		State: string(info.State), Slots: info.Slots, FreeSlots: info.FreeSlots, FreeBytes: info.FreeBytes,
+		UserTries: unknownCount, SOTries: unknownCount, Weakness: token.CurrentWeakness(ctx),
 	}
 	if info.StateHidden {
 		s.State = stateHidden
 	}
-	s.probeEligibility(ctx, token)
+	s.probeEligibility(ctx, token) // sets s.Member and s.MemberWhy
 	if info.State == hsm.Blank {
 		objects, err := token.List(ctx) // another program may have stored objects on a blank token
 		if errors.Is(err, hsm.ErrNotInitialised) {
@@ -87,7 +96,7 @@ func Inspect(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 		objects, err = token.List(ctx)
 	}
 	if errors.Is(err, hsm.ErrUnsupported) {
-		return s, nil
+		return s, nil // listing the objects requires a login, so s.Objects remains nil
 	}
 	s.Objects = DescribeObjects(objects)
 	return s, err
@@ -178,7 +187,7 @@ func (s DeviceSummary) describeDKEK() string {
 	case hsm.SharesMissing:
 		return "incomplete: shares are missing"
 	case hsm.NoBackup:
-		if devicekind.Named(s.Kind).SharedWithOthers {
+		if devicekind.Named(s.Kind).SharedWithOthers { // another program may have initialised the token
 			return "none: the token has no record of one"
 		}
 		return "none: initialised without shares, so no key can leave it"
