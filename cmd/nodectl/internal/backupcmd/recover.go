@@ -23,7 +23,7 @@ type recoveryFlags struct {
 	config               settings.Config
 	configPath, planPath string // --config, --plan
 	reason               string
-	lost, signatures     []string
+	lost, signatureFiles []string
 	acceptLoss           bool
 }
 
@@ -34,7 +34,7 @@ func (flags *recoveryFlags) register(c *cobra.Command) {
 	c.Flags().StringVar(&flags.reason, "reason", "", "`TEXT` for the audit log")
 	c.Flags().BoolVar(&flags.acceptLoss, "accept-loss", false,
 		"continue even if data is lost; without this flag the error says what would be lost")
-	c.Flags().StringArrayVar(&flags.signatures, "signature", nil, "`FILE` of nodectl approve; repeatable")
+	c.Flags().StringArrayVar(&flags.signatureFiles, "signature", nil, "`FILE` of nodectl approve; repeatable")
 	c.MarkFlagRequired("plan")
 	flags.config.RegisterFlags(c)
 }
@@ -100,7 +100,7 @@ the new one, as raft-before-INCARNATION in the data folder.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if len(flags.signatures) == 0 {
+			if len(flags.signatureFiles) == 0 {
 				return createPlan(ctx, a, c, &flags, func(s *node.Stopped) (*node.RecoveryPlan, error) {
 					return s.PlanRecovery(ctx,
 						node.RecoverOptions{Lost: flags.lost, Reason: flags.reason, AcceptLoss: flags.acceptLoss})
@@ -221,7 +221,7 @@ func readSignedPlan(
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	approvals, err := operatorcmd.ReadSignatures(ctx, a, flags.signatures)
+	approvals, err := operatorcmd.ReadSignatures(ctx, a, flags.signatureFiles)
 	for _, note := range plan.Notes {
 		a.Infof("%s", note)
 	}

@@ -63,7 +63,7 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			var query backupfile.Query
-			if len(flags.signatures) > 0 && userfile.IsDir(args[0]) {
+			if len(flags.signatureFiles) > 0 && userfile.IsDir(args[0]) {
 				// Select the backup that the operators approved, even if the directory has a newer one.
 				_, signed, err := operatorcmd.ReadPlan(ctx, a, flags.planPath)
 				if err != nil {
@@ -84,7 +84,7 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 			}
 			defer closeFile()
 
-			if len(flags.signatures) == 0 {
+			if len(flags.signatureFiles) == 0 {
 				options := node.RestoreOptions{
 					Lost: flags.lost, Reason: flags.reason, AcceptLoss: flags.acceptLoss, Known: highestKnownIndex,
 					Back: reinstatedMembers, ClientsBack: reinstatedClients,

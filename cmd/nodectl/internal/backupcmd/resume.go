@@ -47,7 +47,7 @@ run, use nodectl cluster restore.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			if len(flags.signatures) == 0 {
+			if len(flags.signatureFiles) == 0 {
 				return createResumePlan(ctx, a, &flags)
 			}
 			if flags.reason != "" {
@@ -58,7 +58,7 @@ run, use nodectl cluster restore.`,
 	}
 	c.Flags().StringVar(&flags.planPath, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
 	c.Flags().StringVar(&flags.reason, "reason", "", "`TEXT` for the audit log")
-	c.Flags().StringArrayVar(&flags.signatures, "signature", nil, "`FILE` of nodectl approve; repeatable")
+	c.Flags().StringArrayVar(&flags.signatureFiles, "signature", nil, "`FILE` of nodectl approve; repeatable")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
 	c.MarkFlagRequired("plan")
 	return c

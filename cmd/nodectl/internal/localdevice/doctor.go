@@ -140,7 +140,7 @@ func (l *Local) diagnose(ctx context.Context, tryDefault bool) []Finding {
 	}
 	findings := []Finding{{"device", VerdictOK,
 		fmt.Sprintf("%s %s, firmware %s", summary.Kind, summary.Serial, summary.Firmware), ""}}
-	if summary.Member != cannotBeMember { // a token that no member can use will not get a DKEK
+	if summary.Member != ineligible { // a token that no member can use will not get a DKEK
 		findings = append(findings, summary.checkDKEK())
 	}
 	switch {

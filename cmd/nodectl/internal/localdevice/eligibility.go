@@ -19,10 +19,10 @@ import (
 
 // The values of DeviceSummary.Member report whether a PKCS #11 token can be a cluster member's device.
 const (
-	canBeMember    = "yes"
-	partlyMember   = "partly" // only for some families of keys
-	cannotBeMember = "no"
-	mayBeMember    = "unknown"
+	eligible           = "yes"
+	partlyEligible     = "partly" // only for some families of keys
+	ineligible         = "no"
+	eligibilityUnknown = "unknown"
 )
 
 // checkCanWrap returns an error if the device is known to be unable to wrap keys under a DKEK. It returns
@@ -46,18 +46,18 @@ func (s *DeviceSummary) probeEligibility(ctx context.Context, token hsm.Token) {
 	var deviceErr *hsm.Error
 	switch {
 	case err == nil:
-		s.Member = canBeMember
+		s.Member = eligible
 	case errors.Is(err, hsm.ErrWrapsNothing):
-		s.Member, s.MemberWhy = cannotBeMember, hsm.ErrWrapsNothing.Error()
+		s.Member, s.MemberWhy = ineligible, hsm.ErrWrapsNothing.Error()
 		if errors.As(err, &deviceErr) && deviceErr.Detail != "" {
 			s.MemberWhy = deviceErr.Detail + "; the keys on it can be used, but it can make none for a cluster"
 		}
 	case errors.Is(err, hsm.ErrUnsupported) && errors.As(err, &deviceErr): // Detail lists the unsupported types
-		s.Member, s.MemberWhy = partlyMember, deviceErr.Detail
+		s.Member, s.MemberWhy = partlyEligible, deviceErr.Detail
 	case errors.Is(err, hsm.ErrNotLoggedIn):
-		s.Member, s.MemberWhy = mayBeMember, "only its user can find out"
+		s.Member, s.MemberWhy = eligibilityUnknown, "only its user can find out"
 	default:
-		s.Member, s.MemberWhy = mayBeMember, err.Error()
+		s.Member, s.MemberWhy = eligibilityUnknown, err.Error()
 	}
 }
 
@@ -82,13 +82,13 @@ func (s DeviceSummary) checkEligibility(types []hsm.KeyType) Finding {
 		f.What += fmt.Sprintf(", plus %d that a software device refuses", generic)
 	}
 	switch {
-	case s.Member == cannotBeMember:
+	case s.Member == ineligible:
 		f.Verdict, f.What, f.Fix = VerdictBroken, "it cannot be a member's device: "+s.MemberWhy,
 			DeviceHint(hsm.ErrWrapsNothing)
-	case s.Member == partlyMember:
+	case s.Member == partlyEligible:
 		f.Verdict, f.What = VerdictWarning, "it can be a member's device for some key types only: "+s.MemberWhy
 		f.Fix = "use another token if the cluster needs the other key types"
-	case s.Member != canBeMember:
+	case s.Member != eligible:
 		f.Verdict = VerdictUnchecked
 		f.What = "it is unknown whether it can be a member's device: " + s.MemberWhy
 		f.Fix = "nodectl device info --device URI --pin-source SOURCE"

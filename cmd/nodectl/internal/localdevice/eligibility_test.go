@@ -8,7 +8,7 @@ import (
 )
 
 func TestPartialEligibilityIsAWarning(t *testing.T) {
-	f := DeviceSummary{Member: partlyMember, MemberWhy: "no AES"}.checkEligibility([]hsm.KeyType{hsm.RSA2048})
+	f := DeviceSummary{Member: partlyEligible, MemberWhy: "no AES"}.checkEligibility([]hsm.KeyType{hsm.RSA2048})
 	if f.Verdict != VerdictWarning || !strings.Contains(f.What, "no AES") {
 		t.Errorf("got %+v", f)
 	}

@@ -28,13 +28,13 @@ import (
 //
 // The report is a separate, optional output: an anonymised description of the run, for a bug report.
 type enrollCmd struct {
-	initCmd           // initialises the device if --scratch requires that
-	out        string // --out: the path of the record
-	types      []string
-	scratch    bool
-	dkek       *secret.Bytes // the XOR of the throw-away shares that this run imported; nil if it imported none
-	reportFile string
-	report     enrol.Report // filled in during every run, but written only with --report
+	initCmd            // initialises the device if --scratch requires that
+	recordPath  string // --out: the path of the record
+	typeNames   []string
+	scratch     bool
+	scratchDKEK *secret.Bytes // the XOR of the throw-away shares that this run imported; nil if it imported none
+	reportFile  string
+	report      enrol.Report // filled in during every run, but written only with --report
 }
 
 // EnrollCommand returns the command "nodectl device enroll".
@@ -79,8 +79,8 @@ no secret, serial number, label or path, so you can paste it into a bug report.`
 	e.Local = AddFlags(a, c).WithPINFlags(c)
 	e.forEnrolment = true
 	e.options = hsm.InitOptions{Shares: 1}
-	c.Flags().StringVar(&e.out, "out", "", "`FILE` that is written")
-	c.Flags().StringSliceVar(&e.types, "types", nil,
+	c.Flags().StringVar(&e.recordPath, "out", "", "`FILE` that is written")
+	c.Flags().StringSliceVar(&e.typeNames, "types", nil,
 		"`TYPES` to try, with commas; by default all that the device may have")
 	c.Flags().BoolVar(&e.scratch, "scratch", false, "give a device without a DKEK a throw-away one")
 	c.Flags().StringVar(&e.soPINSource, "so-pin-source", "",
@@ -98,7 +98,7 @@ func (e *enrollCmd) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := cli.CheckWritable(e.out); err != nil { // fail before the test, not minutes later
+	if err := cli.CheckWritable(e.recordPath); err != nil { // fail before the test, not minutes later
 		return err
 	}
 	if e.reportFile != "" {
@@ -110,7 +110,7 @@ func (e *enrollCmd) run(ctx context.Context) error {
 // enrol tests the wanted key types, or all that the device may support if wanted is nil, and saves the
 // record. It updates e.report.Stage at each step, so that a report can show where a failure occurred.
 func (e *enrollCmd) enrol(ctx context.Context, wanted []hsm.KeyType) error {
-	defer func() { e.dkek.Wipe() }()
+	defer func() { e.scratchDKEK.Wipe() }()
 	e.report.Stage = "opening the device"
 	token, err := e.Open(ctx)
 	if err != nil {
@@ -133,7 +133,7 @@ func (e *enrollCmd) enrol(ctx context.Context, wanted []hsm.KeyType) error {
 	}
 	if len(record.Types()) == 0 {
 		hint := "a cluster cannot keep keys in this device: take another one"
-		if len(e.types) > 0 {
+		if len(e.typeNames) > 0 {
 			hint = "leave --types out, which tests all types that the device may support"
 		}
 		return cli.WithHint(hint, e.noneRestoredError(record))
@@ -151,14 +151,14 @@ func (e *enrollCmd) enrol(ctx context.Context, wanted []hsm.KeyType) error {
 // save writes the record to the --out file and prints it.
 func (e *enrollCmd) save(record enrol.Record) error {
 	e.report.Stage = "writing the enrolment"
-	old, _ := os.Stat(e.out) // nil if the file does not exist
-	if err := record.Write(e.out); err != nil {
+	old, _ := os.Stat(e.recordPath) // nil if the file does not exist
+	if err := record.Write(e.recordPath); err != nil {
 		return err
 	}
-	e.App.WarnIfAccessChanged(e.out, old)
-	path, err := filepath.Abs(e.out) // the node has a different working directory
+	e.App.WarnIfAccessChanged(e.recordPath, old)
+	path, err := filepath.Abs(e.recordPath) // the node has a different working directory
 	if err != nil {
-		path = e.out
+		path = e.recordPath
 	}
 	e.App.Infof("%d of %d types can be restored: name the file in the device's URI, enrolment=%s",
 		len(record.Types()), len(record.Results), path)
@@ -182,7 +182,7 @@ func (e *enrollCmd) noneRestoredError(record enrol.Record) error {
 // parseTypes returns the types that --types names, or nil without the flag.
 func (e *enrollCmd) parseTypes() ([]hsm.KeyType, error) {
 	var types []hsm.KeyType
-	for _, name := range e.types {
+	for _, name := range e.typeNames {
 		t, err := hsm.ParseKeyType(strings.TrimSpace(name))
 		if err != nil {
 			return nil, &cli.UsageError{Cause: err}
@@ -311,7 +311,7 @@ func (e *enrollCmd) checkCanEnrol(ctx context.Context, token hsm.Token, info hsm
 }
 
 // ensureDKEK completes the device's DKEK with random shares, if any are missing, and stores their XOR in
-// e.dkek.
+// e.scratchDKEK.
 func (e *enrollCmd) ensureDKEK(ctx context.Context, token hsm.Token) error {
 	if err := e.checkReportAllowed(ctx, token); err != nil { // a card lists its objects only after the login
 		return err
@@ -327,11 +327,11 @@ func (e *enrollCmd) ensureDKEK(ctx context.Context, token hsm.Token) error {
 		return fmt.Errorf("the device has some shares of a DKEK: %w", enrol.ErrNotScratch)
 	}
 
-	e.dkek = secret.New(hsm.ShareSize)
+	e.scratchDKEK = secret.New(hsm.ShareSize)
 	for range status.Missing {
 		share := secret.Random(hsm.ShareSize)
 		_, err := token.ImportShare(ctx, share)
-		e.dkek.With(func(sum []byte) { share.With(func(p []byte) { subtle.XORBytes(sum, sum, p) }) })
+		e.scratchDKEK.With(func(sum []byte) { share.With(func(p []byte) { subtle.XORBytes(sum, sum, p) }) })
 		share.Wipe()
 		if err != nil {
 			return e.WithHint(err)
@@ -380,7 +380,7 @@ func (e *enrollCmd) testPINExport(ctx context.Context, token hsm.Token, record *
 		return nil
 	}
 	whyUntested := "that needs --scratch and an empty card without a DKEK"
-	if e.dkek != nil {
+	if e.scratchDKEK != nil {
 		var err error
 		types := record.Types()
 		record.PINExport, err = enrol.TryExport(ctx, token.Device, types[len(types)-1])
@@ -394,7 +394,7 @@ func (e *enrollCmd) testPINExport(ctx context.Context, token hsm.Token, record *
 	e.report.Record.PINExport = record.PINExport
 
 	device := hsm.Info{Kind: record.Kind, Serial: record.Serial, Firmware: record.Firmware}
-	previous, loadErr := enrol.Load(e.out)
+	previous, loadErr := enrol.Load(e.recordPath)
 	if loadErr == nil && record.PINExport == enrol.ExportNotTried && previous.Check(device) == nil {
 		record.PINExport = previous.PINExport
 	}

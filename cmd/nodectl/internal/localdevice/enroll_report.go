@@ -21,7 +21,7 @@ func (e *enrollCmd) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) e
 	if !e.scratch || !e.IsSpecified() {
 		return cli.UsageErrorf("--report needs --device URI and --scratch: it tests an empty device under a throw-away DKEK")
 	}
-	out, _ := filepath.Abs(e.out)
+	out, _ := filepath.Abs(e.recordPath)
 	if report, _ := filepath.Abs(e.reportFile); report == out {
 		return cli.UsageErrorf("--report and --out name the same file")
 	}
@@ -70,7 +70,7 @@ func (e *enrollCmd) runReportTests(ctx context.Context, token hsm.Token) error {
 	line := e.App.ProgressLine()
 	defer line.End()
 	// Ask runs the tests, which the report calls questions, with a key of each restorable type.
-	return e.report.Ask(ctx, token, e.dkek, func(t hsm.KeyType) {
+	return e.report.Ask(ctx, token, e.scratchDKEK, func(t hsm.KeyType) {
 		line.Show("trying the report's questions with " + string(t))
 	})
 }

@@ -233,7 +233,7 @@ func (i *initCmd) reportResult(ctx context.Context, token hsm.Token) error {
 	if err != nil {
 		return i.WithHint(err)
 	}
-	if summary.Member == cannotBeMember {
+	if summary.Member == ineligible {
 		return cli.WithHint("take another token",
 			fmt.Errorf("%s %s was erased, and cannot be a member's device: %s",
 				summary.Kind, summary.Serial, summary.MemberWhy))

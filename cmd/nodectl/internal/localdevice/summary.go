@@ -91,7 +91,7 @@ func Inspect(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 		return DeviceSummary{}, err
 	}
 	s.UserTries, s.SOTries = tries.User, tries.SO
-	objects, err := peek(ctx, token)
+	objects, err := listWithoutLogin(ctx, token)
 	if errors.Is(err, hsm.ErrUnsupported) && info.LoggedIn {
 		objects, err = token.List(ctx)
 	}
@@ -102,8 +102,8 @@ func Inspect(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 	return s, err
 }
 
-// peek lists the device's objects without a login, or returns [hsm.ErrUnsupported].
-func peek(ctx context.Context, token hsm.Token) ([]hsm.Object, error) {
+// listWithoutLogin lists the device's objects without a login, or returns [hsm.ErrUnsupported].
+func listWithoutLogin(ctx context.Context, token hsm.Token) ([]hsm.Object, error) {
 	if peeker, ok := token.Device.(hsm.Peeker); ok {
 		return peeker.Peek(ctx)
 	}
