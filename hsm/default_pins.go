@@ -25,7 +25,10 @@ var (
 // and ChangeSOPIN, so that they can be replaced.
 //
 // The wrapper forwards [SOPINChanger], [Peeker], [Attester], [KeyInspector], [Trier], [DKEKClearer] and
-// [PINRules] to device. If device rejects a PIN that its [Source] has normalised, the wrapper may retry
+// [PINRules] to device.
+//
+// A [Source] normalises the PIN that it reads, for example by trimming white space, but the device's PIN
+// may have been set without that step. If device rejects a normalised PIN, the wrapper may therefore retry
 // once with the original bytes, which can consume a second try.
 func RefuseDefaultPINs(device Device) Device { return defaultPINGuard{device} }
 
@@ -100,7 +103,7 @@ func (g defaultPINGuard) InspectKey(ctx context.Context, slot Slot) (KeyDetails,
 	return InspectKey(ctx, g.Device, slot)
 }
 
-// TryDKEK calls the underlying device, if it is a Trier.
+// TryDKEK probes whether the underlying device can hold a DKEK. A device that is not a Trier is assumed to be able to.
 func (g defaultPINGuard) TryDKEK(ctx context.Context) error {
 	if trier, ok := g.Device.(Trier); ok {
 		return trier.TryDKEK(ctx)

@@ -82,15 +82,15 @@ type Token struct {
 	Device
 	// PIN provides the user PIN, and is called once for each login. It is nil if the device needs no PIN.
 	PIN Source
-	// PINDerived is true if the PIN is derived solely from the secret that seals this device, so that no
+	// PINDerived is true if the PIN is derived solely from the device's seal secret (see Reseal), so that no
 	// other source can provide a different PIN.
 	PINDerived bool
 	// SOPIN provides the SO-PIN, and is called only to initialise or provision the device and to unblock
 	// its PIN. The result is never cached, so provisioning calls SOPIN more than once. If SOPIN is nil,
 	// an operator must enter the SO-PIN.
 	SOPIN Source
-	// Weakness describes why the device protects its keys less well than it could, for display in a status
-	// report ("one disk is the DKEK"). It is empty if no weakness was known when the device was opened.
+	// Weakness is a warning for status reports about the protection of the keys, for example that the seal
+	// secret is stored beside the device's file. It is empty if no weakness was known when the device was opened.
 	// Use [Token.CurrentWeakness] for an up-to-date value.
 	Weakness string
 	// Inspect determines the current weakness, which supersedes Weakness. It is nil if the weakness never changes.
@@ -265,7 +265,8 @@ const (
 type Capabilities struct {
 	// Types lists the key types that the device can store and use.
 	Types []KeyType
-	// HeldOnly is the subset of Types that must not be generated in the device. See [Capabilities.Makes].
+	// HeldOnly is the subset of Types that the device may import and use, but must not generate.
+	// See [Capabilities.Makes].
 	HeldOnly []KeyType
 	// BlobKinds are the kinds of blob that the device reads and writes. Wrap writes the first
 	// one by default. The list is empty if the device cannot wrap keys.

@@ -32,7 +32,7 @@ var (
 	ErrDecryption     = errors.New("decryption failed")
 	ErrGone           = errors.New("device is gone")
 	ErrInUse          = errors.New("device is in use by another process")
-	ErrOwnSeal        = errors.New("device has a seal source of its own")
+	ErrOwnSeal        = errors.New("device has a seal source of its own") // see Token.Reseal
 	ErrStorage        = errors.New("device storage failed")
 	// ErrNoSecret means that the device cannot be opened because a secret that it needs is not
 	// available. It may become available later.

@@ -3,6 +3,8 @@ package hsm
 import "context"
 
 // This file declares the optional interfaces of a Device. Callers detect them with a type assertion.
+// A wrapper, which is a Device that forwards calls to another, may implement an interface that the
+// underlying device does not.
 
 // SOPINChanger is a [Device] whose SO-PIN can be changed without erasing its keys.
 type SOPINChanger interface {
@@ -41,6 +43,7 @@ type DKEKClearer interface {
 }
 
 // TagKeySize is the length in bytes of the tag prefix by which a [Searcher] looks up objects.
+// A tag is the opaque value that the calling program stores with a key: see [Attributes].
 const TagKeySize = 16
 
 // Searcher is a [Device] that offers lookups because it can hold so many objects that List is slow.

@@ -19,6 +19,8 @@ const soPINSize = 8
 // SOPINBytes returns the 8 bytes of an SO-PIN that is given as 8 bytes or as 16 hexadecimal
 // digits, or nil for anything else. The caller wipes the result.
 func SOPINBytes(soPIN *Secret) *Secret {
+	// A Source normalises its input, which can alter 8 raw bytes that resemble text. Alternatives returns
+	// the other interpretations of that input.
 	for _, form := range append([]*Secret{soPIN}, secret.Alternatives(soPIN)...) {
 		if raw := decodeSOPIN(form); raw != nil {
 			return raw
@@ -34,7 +36,7 @@ func decodeSOPIN(soPIN *Secret) *Secret {
 	case 2 * soPINSize:
 		out := secret.New(soPINSize)
 		var err error
-		soPIN.With(func(p []byte) { out.With(func(q []byte) { _, err = hex.Decode(q, p) }) })
+		soPIN.With(func(digits []byte) { out.With(func(raw []byte) { _, err = hex.Decode(raw, digits) }) })
 		if err == nil {
 			return out
 		}
@@ -80,27 +82,29 @@ func CheckSOPIN(device Device, soPIN *Secret) error {
 	return nil
 }
 
-// NeedsSOPIN reports whether Initialise requires an SO-PIN. A PKCS #11 token that its owner has
-// initialised requires none, because it retains its PIN.
+// NeedsSOPIN reports whether Initialise requires an SO-PIN, that is, whether the device rejects an empty
+// one. A PKCS #11 token that its owner has already initialised requires none, because the token retains its PIN.
 func NeedsSOPIN(device Device) bool { return CheckSOPIN(device, nil) != nil }
 
-// sendWithFallback calls send with pin. If the device rejects the PIN and its source has normalised it,
-// sendWithFallback retries once with the original bytes: a PIN set by the first release can include the
-// byte-order mark or white space of its file. It does not retry after a wrong PIN if the device reports
-// fewer than two remaining tries.
+// sendWithFallback calls send with pin, and retries once with the PIN's original bytes if the device rejects it.
+//
+// A [Source] strips the byte-order mark and white space from a PIN file. The first version of keycustodian
+// did not, so a PIN that it set can include them. There is no retry if the Source changed nothing, or if
+// the device reports so few remaining tries that another wrong PIN would leave it blocked.
 func sendWithFallback(pin *Secret, send func(*Secret) error) error {
 	err := send(pin)
-	untrimmed := secret.Alternatives(pin)
-	if err == nil || len(untrimmed) == 0 {
+	originalForms := secret.Alternatives(pin)
+	if err == nil || len(originalForms) == 0 {
 		return err
 	}
 
 	var pinErr *PINError
-	badFormat := errors.Is(err, ErrBadPINFormat)
-	if !badFormat && (!errors.As(err, &pinErr) || pinErr.Left == 0 || pinErr.Left == 1) {
+	// Left is the number of remaining tries, or -1 if the device does not report it.
+	canRetryWrongPIN := errors.As(err, &pinErr) && pinErr.Left != 0 && pinErr.Left != 1
+	if !canRetryWrongPIN && !errors.Is(err, ErrBadPINFormat) {
 		return err
 	}
-	retryErr := send(untrimmed[0])
+	retryErr := send(originalForms[0])
 	if errors.Is(retryErr, ErrBadPINFormat) {
 		return err // the original bytes are not a valid PIN, so the first error is the relevant one
 	}

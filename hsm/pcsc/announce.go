@@ -12,12 +12,14 @@ import (
 	"strings"
 )
 
-// Other processes cannot query a card to which a helper is connected exclusively. The helper therefore
-// publishes the card's serial in the name of an abstract unix socket, which disappears when the helper
-// exits. The name depends on the reader's count of insertions and removals (events), so that it does not
-// apply to the next card in that reader.
+// Each open card has a helper, a child process that is connected to the card exclusively. Other processes
+// cannot query such a card, yet they need its serial to distinguish a card in use from a missing one.
+// The helper therefore announces the serial in the name of an abstract unix socket, which is listed in
+// /proc and disappears when the helper exits.
 
-// announcementPrefix returns the part of the socket name that precedes the serial.
+// announcementPrefix returns the part of the socket name that precedes the serial. It identifies the
+// instance of pcscd (by its socket path), the reader, and the reader's count of card insertions and
+// removals (events). The count prevents an announcement from applying to the next card in that reader.
 func announcementPrefix(reader string, events uint32) string {
 	sum := sha256.Sum256(fmt.Appendf(nil, "%s\x00%s\x00%d", os.Getenv(socketVariable), reader, events))
 	return fmt.Sprintf("@keycustodian-card-%x-", sum[:16])

@@ -65,29 +65,35 @@ const (
 
 // Card is an exclusive connection to the card with a given serial, in whichever reader it is inserted.
 // It implements [smartcard.Card].
+//
+// A helper, which is a child process, makes the PC/SC calls and is killed if one times out. Card sends it
+// the requests defined in service.go. The first byte of each response is a status, such as responseReset.
+// When the connection is lost, Card searches all readers for the serial again.
 type Card struct {
 	options Options
 	conn    serviceConn
 
-	// lock guards the four fields below. A send acquires it and a receive releases it. An exchange holds it
-	// until the exchange completes, even if its caller has stopped waiting.
+	// lock is a mutex that guards the four fields below. It is a channel so that waiting can be cancelled:
+	// a send acquires it, and unlock releases it. An exchange holds the lock until the exchange completes,
+	// even if its caller has stopped waiting.
 	lock         chan struct{}
 	reader       string    // the reader in which the card was last found
 	helperDiedAt time.Time // when a helper of this Card last died or was killed
 	timedOut     bool      // an exchange timed out, and the card has not been reconnected since
-	resetPending bool      // the card lost its state, which the next Transmit must report
+	resetPending bool      // the card was reset or reconnected while no caller waited; the next Transmit reports it
 
-	watcher *watcher // nil until startWatcher is called
+	watcher *watcher // detects the removal of an idle card; nil until startWatcher is called
 }
 
 var _ smartcard.Card = (*Card)(nil)
 
-// serviceConn is a connection to the service, which usually runs in a helper process. See [helper.Helper]
-// for the methods.
+// serviceConn is a connection to the service that makes the PC/SC calls, usually in a helper process.
+// If ctx is done after the request was sent, Call kills the helper. CallFor instead returns
+// helper.ErrLeft, and passes the eventual result to late. See [helper.Helper].
 type serviceConn interface {
 	Call(ctx context.Context, request []byte) ([]byte, error)
 	CallFor(ctx context.Context, limit time.Duration, request []byte,
-		late func(answer []byte, err error)) ([]byte, error)
+		late func(response []byte, err error)) ([]byte, error)
 	Close() error
 }
 
@@ -102,28 +108,30 @@ func newHelper() (serviceConn, error) {
 // wraps hsm.ErrInUse. Other errors include [ErrNoService], [ErrRefused], [ErrNoReader], [ErrSilent] and
 // *helper.CrashError.
 func Open(ctx context.Context, options Options) (*Card, error) {
-	p, err := newHelper()
+	conn, err := newHelper()
 	if err != nil {
 		return nil, err
 	}
-	return open(ctx, options, p)
+	return open(ctx, options, conn)
 }
 
-func open(ctx context.Context, options Options, p serviceConn) (*Card, error) {
+func open(ctx context.Context, options Options, conn serviceConn) (*Card, error) {
 	if options.Timeout == 0 {
 		options.Timeout = DefaultTimeout
 	}
-	c := newCard(options, p)
+	c := newCard(options, conn)
 	if err := c.connect(ctx); err != nil {
-		return nil, errors.Join(err, p.Close())
+		return nil, errors.Join(err, conn.Close())
 	}
 	c.startWatcher()
 	return c, nil
 }
 
-func newCard(options Options, p serviceConn) *Card {
-	return &Card{options: options, conn: p, lock: make(chan struct{}, 1)}
+func newCard(options Options, conn serviceConn) *Card {
+	return &Card{options: options, conn: conn, lock: make(chan struct{}, 1)}
 }
+
+func (c *Card) unlock() { <-c.lock }
 
 // Transmit sends one command to the card and returns its response. If the card is no longer connected,
 // Transmit searches for it instead, and returns [smartcard.ErrReset] if it is found. That error means
@@ -138,12 +146,12 @@ func (c *Card) Transmit(ctx context.Context, command []byte) ([]byte, error) {
 		return nil, ctx.Err()
 	}
 	if err := ctx.Err(); err != nil {
-		<-c.lock
+		c.unlock()
 		return nil, err
 	}
 	if c.resetPending {
 		c.resetPending = false
-		<-c.lock
+		c.unlock()
 		return nil, smartcard.ErrReset
 	}
 
@@ -154,25 +162,26 @@ func (c *Card) Transmit(ctx context.Context, command []byte) ([]byte, error) {
 	handle := func(response []byte, err error) ([]byte, error) {
 		return c.handleResponse(opTransmit, c.reader, limit, response, err)
 	}
-	response, err := c.conn.CallFor(ctx, limit, request, func(response []byte, err error) {
-		// This callback completes an exchange for which the caller has stopped waiting.
+	finishInBackground := func(response []byte, err error) {
 		response, err = handle(response, err)
 		c.resetPending = err == nil && response[0] == responseReset
 		secret.Wipe(response)
-		<-c.lock
-	})
+		c.unlock()
+	}
+	response, err := c.conn.CallFor(ctx, limit, request, finishInBackground)
 	switch {
-	case errors.Is(err, helper.ErrLeft):
-		return nil, ctx.Err() // the callback will release the lock
-	case err != nil && err == ctx.Err(): // the request was not sent, so the callback will not run
-		<-c.lock
+	case errors.Is(err, helper.ErrLeft): // cancelled after sending; finishInBackground will release the lock
+		return nil, ctx.Err()
+	case err != nil && err == ctx.Err(): // cancelled before sending; finishInBackground will not run
+		c.unlock()
 		return nil, err
 	}
+
 	response, err = handle(response, err)
 	if err == nil && response[0] == responseNoCard {
 		return nil, c.reconnect(ctx) // releases the lock
 	}
-	<-c.lock
+	c.unlock()
 	switch {
 	case err != nil:
 		return nil, err
@@ -188,8 +197,9 @@ func (c *Card) reconnect(ctx context.Context) error {
 	done := make(chan error, 1)
 	go func() {
 		err := c.connect(context.WithoutCancel(ctx))
+		// A caller that has stopped waiting misses ErrReset, so the next Transmit must return it.
 		c.resetPending = err == nil && ctx.Err() != nil
-		<-c.lock
+		c.unlock()
 		done <- err
 	}()
 	select {
@@ -232,7 +242,7 @@ func (c *Card) call(ctx context.Context, op, reader string, request []byte, time
 // and records timeouts and helper failures in c. The caller must hold c.lock or be the only user of c.
 func (c *Card) handleResponse(op, reader string, timeout time.Duration, response []byte, err error) ([]byte, error) {
 	switch {
-	case errors.Is(err, helper.ErrLimit):
+	case errors.Is(err, helper.ErrLimit): // the call timed out, and the helper was killed
 		c.helperDiedAt = time.Now()
 		c.timedOut = c.timedOut || op == opTransmit
 		return nil, fmt.Errorf("pcsc: %s %s: no answer within %v: %w: %s",
@@ -242,7 +252,7 @@ func (c *Card) handleResponse(op, reader string, timeout time.Duration, response
 		return nil, fmt.Errorf("pcsc: %s %s: %w", op, reader, err)
 	case len(response) == 0:
 		return nil, fmt.Errorf("pcsc: %s %s: the helper's answer is empty", op, reader)
-	case response[0] == responseError && len(response) == 5:
+	case response[0] == responseError && len(response) == 5: // the status byte and a 4-byte error code
 		return nil, &Error{Op: op, Reader: reader, Code: binary.BigEndian.Uint32(response[1:])}
 	}
 	return response, nil
@@ -258,8 +268,8 @@ func (c *Card) Close() error {
 		// If this call fails, pcscd releases the card when it notices that the helper has exited.
 		_, _ = c.conn.Call(ctx, []byte{requestDisconnect})
 		cancel()
-		<-c.lock
-	default:
+		c.unlock()
+	default: // the card is busy; stopping the helper aborts the call in progress
 	}
 	return c.conn.Close()
 }

@@ -15,6 +15,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/helper"
 )
 
+// A card can be in any reader, and its serial can be read only by querying it. A search therefore lists the
+// readers of pcscd, the PC/SC daemon, and queries their cards in turn. The results are cached in identities.
+// All queries go through the Card's helper, a child process that is killed if a call times out.
+
 // candidate is a reader that a search examines, with what is known about its card.
 type candidate struct {
 	Reader
@@ -23,21 +27,23 @@ type candidate struct {
 	identifiedAt time.Time // when the identity in Reader was cached; zero if it was not
 }
 
-// connect searches for the card and connects to it. A card that appears to be in use may still be reserved
-// for a helper of this Card that has just died, so connect retries until releaseTimeout after that death.
-// pcscd needs a moment to notice it, and does not release the card until the card has responded to the
-// helper's last command.
+// connect searches for the card and connects to it.
+//
+// After a helper of this Card dies, the card appears to be in use until pcscd has noticed the death and
+// the card has responded to the helper's last command. connect therefore retries a card in use until
+// releaseTimeout after the death.
 func (c *Card) connect(ctx context.Context) error {
 	// Read the time first: this search may itself kill a helper, if an unrelated card times out.
 	helperDiedAt := c.helperDiedAt
 	for {
-		busy, err := c.find(ctx)
+		maybeInUse, err := c.find(ctx)
 		switch {
 		case err == nil:
 			c.timedOut = false
 			return nil
-		case busy && time.Since(helperDiedAt) <= releaseTimeout: // retry
+		case maybeInUse && time.Since(helperDiedAt) <= releaseTimeout: // retry
 		case c.timedOut && errors.Is(err, hsm.ErrInUse):
+			// pcscd may still be waiting for the response to the command that timed out.
 			return fmt.Errorf(
 				"pcsc: card %s: %w: it is still busy with an exchange that was cut off, or another program uses it: %s (%v)",
 				c.options.Serial, ErrSilent, remedyReplug, err)
@@ -54,79 +60,80 @@ func (c *Card) connect(ctx context.Context) error {
 	}
 }
 
-// find makes one pass over the readers, and connects to the card if one of them has it. It first tries the
-// reader with the matching cached serial, then cards with the ATR of a SmartCard-HSM, and then the rest.
-// After a failure, busy reports whether the card may be in a reader that another process is using.
-func (c *Card) find(ctx context.Context) (busy bool, err error) {
+// searchOnce makes one pass over the readers, and connects to the card if one of them has it. It first tries
+// the reader with the matching cached serial, then the likely SmartCard-HSMs, and then the rest.
+// After a failure, maybeInUse reports whether the card may be in a reader that another process is using.
+func (c *Card) find(ctx context.Context) (maybeInUse bool, err error) {
 	candidates, err := c.listReaders(ctx)
-	identities.fillAndPrune(candidates)
+	identities.fillAndPrune(candidates) // after an error there are no candidates, so this empties the cache
 	if err != nil {
 		return false, err
 	}
-	rank := func(s candidate) int {
+	rank := func(reader candidate) int {
 		switch {
-		case s.Serial == c.options.Serial:
+		case reader.Serial == c.options.Serial:
 			return 0
-		case s.LooksRight():
+		case reader.LooksRight(): // the card's answer to reset (ATR) is that of a SmartCard-HSM
 			return 1
 		}
 		return 2
 	}
 	slices.SortStableFunc(candidates, func(a, b candidate) int { return rank(a) - rank(b) })
 	for i := range candidates {
-		s := &candidates[i]
-		if !s.Occupied {
+		reader := &candidates[i]
+		if !reader.Occupied {
 			continue
 		}
-		if err := c.identify(ctx, s); err != nil {
+		if err := c.identify(ctx, reader); err != nil {
 			return false, err
 		}
-		if s.Serial != c.options.Serial || s.Err != nil {
+		if reader.Serial != c.options.Serial || reader.Err != nil {
 			continue
 		}
 
-		// Connecting reads the serial again and updates s, since the card may have been swapped.
-		if err := c.queryReader(ctx, &s.Reader, connectRequest(s.Name, s.Serial), c.searchTimeout()); err != nil {
+		// Connecting reads the serial again and updates reader, since the card may have been swapped.
+		request := connectRequest(reader.Name, reader.Serial)
+		if err := c.queryReader(ctx, &reader.Reader, request, c.searchTimeout()); err != nil {
 			return false, err
 		}
-		identities.store(s)
-		if s.Serial == c.options.Serial && s.Err == nil {
-			c.reader = s.Name
+		identities.store(reader)
+		if reader.Serial == c.options.Serial && reader.Err == nil {
+			c.reader = reader.Name
 			return false, nil
 		}
 	}
 	return searchError(c.options.Serial, candidates)
 }
 
-// identify determines which card is in the reader s. It queries the card unless a program has exclusive
-// access or the cached identity is usable. A cached identity with the wanted serial does not expire,
-// because find verifies it when it connects.
-func (c *Card) identify(ctx context.Context, s *candidate) error {
-	known := !s.identifiedAt.IsZero()
+// identify determines which card is in reader. It queries the card unless a program has exclusive
+// access or the cached identity is usable. A cached identity with the requested serial does not expire,
+// because searchOnce verifies the serial when it connects.
+func (c *Card) identify(ctx context.Context, reader *candidate) error {
+	cached := !reader.identifiedAt.IsZero()
 	switch {
-	case s.exclusive:
-		s.markInUse()
+	case reader.exclusive:
+		reader.markInUse()
 		return nil
-	case known && (s.Serial == c.options.Serial || time.Since(s.identifiedAt) < identityTTL):
+	case cached && (reader.Serial == c.options.Serial || time.Since(reader.identifiedAt) < identityTTL):
 		return nil
 	}
-	if err := c.queryReader(ctx, &s.Reader, serialRequest(s.Name), c.searchTimeout()); err != nil {
+	if err := c.queryReader(ctx, &reader.Reader, serialRequest(reader.Name), c.searchTimeout()); err != nil {
 		return err
 	}
-	identities.store(s)
+	identities.store(reader)
 	return nil
 }
 
-// markInUse records that a program has exclusive access to the card. It also sets the serial if a
-// keycustodian process has announced it.
-func (s *candidate) markInUse() {
-	if s.Err != nil { // the cache shows that the card is not a SmartCard-HSM
+// markInUse records that a program has exclusive access to the card, which therefore cannot be queried.
+// If that program is keycustodian, it has published the serial (see announce), and markInUse records that too.
+func (r *candidate) markInUse() {
+	if r.Err != nil { // the cache shows that the card is not a SmartCard-HSM
 		return
 	}
-	s.Err = &Error{Op: opConnect, Reader: s.Name, Code: codeInUse}
-	if serial := announcedSerial(s.Name, s.events); serial != "" {
-		s.Serial = serial
-		s.Err = fmt.Errorf("pcsc: connect %s: %w", s.Name, hsm.ErrInUse) // omits the advice to stop the other program
+	r.Err = &Error{Op: opConnect, Reader: r.Name, Code: codeInUse}
+	if serial := announcedSerial(r.Name, r.events); serial != "" {
+		r.Serial = serial
+		r.Err = fmt.Errorf("pcsc: connect %s: %w", r.Name, hsm.ErrInUse) // omits the advice to stop the other program
 	}
 }
 
@@ -139,13 +146,13 @@ func (c *Card) listReaders(ctx context.Context) ([]candidate, error) {
 		return nil, err
 	}
 	var states []readerState
-	if err := json.Unmarshal(response[1:], &states); err != nil {
+	if err := json.Unmarshal(response[1:], &states); err != nil { // the first byte is the status
 		return nil, fmt.Errorf("pcsc: list readers: %w", err)
 	}
 	candidates := make([]candidate, len(states))
-	for i, p := range states {
-		candidates[i] = candidate{Reader: Reader{Name: p.Name, Occupied: p.Occupied, ATR: p.ATR},
-			events: p.Events, exclusive: p.Exclusive}
+	for i, state := range states {
+		candidates[i] = candidate{Reader: Reader{Name: state.Name, Occupied: state.Occupied, ATR: state.ATR},
+			events: state.Events, exclusive: state.Exclusive}
 	}
 	return candidates, nil
 }
@@ -173,7 +180,8 @@ func (c *Card) queryReader(ctx context.Context, r *Reader, request []byte, timeo
 	if err := json.Unmarshal(response[1:], &state); err != nil {
 		return fmt.Errorf("pcsc: connect %s: %w", r.Name, err)
 	}
-	r.ATR, r.Serial, r.SmartCardHSM, r.Err = state.ATR, state.Serial, state.Foreign == "", nil
+	r.ATR, r.Serial, r.Err = state.ATR, state.Serial, nil
+	r.SmartCardHSM = state.Foreign == "" // Foreign is the reason why a card was not recognised
 	if !r.SmartCardHSM {
 		r.Err = fmt.Errorf("pcsc: connect %s: %w: %s", r.Name, hsm.ErrUnsupported, state.Foreign)
 	}
@@ -186,26 +194,27 @@ func affectsAllReaders(err error) bool {
 		errors.Is(err, helper.ErrNotSent) || errors.Is(err, helper.ErrClosed)
 }
 
-// searchError returns the results of find for an unsuccessful search. The error reports the card as in use or
-// timed out only if it is known to be in such a reader. Otherwise it wraps hsm.ErrGone and describes the readers.
-func searchError(serial string, candidates []candidate) (busy bool, err error) {
+// searchError returns the results of searchOnce for an unsuccessful search. If the card is known to be in a
+// reader that is in use or timed out (ErrSilent), the error wraps that reader's error. Otherwise it wraps
+// hsm.ErrGone and describes all readers.
+func searchError(serial string, candidates []candidate) (maybeInUse bool, err error) {
 	var otherCards, busyReaders []string
 	empty := 0
-	for _, s := range candidates {
-		inUse := errors.Is(s.Err, hsm.ErrInUse)
+	for _, reader := range candidates {
+		inUse := errors.Is(reader.Err, hsm.ErrInUse)
 		switch {
-		case !s.Occupied:
+		case !reader.Occupied:
 			empty++
-		case (inUse || errors.Is(s.Err, ErrSilent)) && s.hasSerial(serial):
-			return inUse, fmt.Errorf("pcsc: card %s: %w", serial, s.Err)
-		case s.Serial != "" && s.Serial != serial:
-			otherCards = append(otherCards, s.Name+": "+s.Serial)
-		case errors.Is(s.Err, hsm.ErrUnsupported):
-			otherCards = append(otherCards, s.Name+": another kind of card")
+		case (inUse || errors.Is(reader.Err, ErrSilent)) && reader.hasSerial(serial):
+			return inUse, fmt.Errorf("pcsc: card %s: %w", serial, reader.Err)
+		case reader.Serial != "" && reader.Serial != serial:
+			otherCards = append(otherCards, reader.Name+": "+reader.Serial)
+		case errors.Is(reader.Err, hsm.ErrUnsupported):
+			otherCards = append(otherCards, reader.Name+": another kind of card")
 		case inUse:
-			busyReaders = append(busyReaders, s.Name)
+			busyReaders = append(busyReaders, reader.Name)
 		default:
-			otherCards = append(otherCards, s.Name+": "+s.Err.Error())
+			otherCards = append(otherCards, reader.Name+": "+reader.Err.Error())
 		}
 	}
 	details := strings.Join(append(otherCards, fmt.Sprintf("empty: %d", empty)), "; ")
@@ -224,6 +233,6 @@ func searchError(serial string, candidates []candidate) (busy bool, err error) {
 
 // hasSerial reports whether a card that could not be queried is known to have the given serial. It falls
 // back to the reader's name, which for a USB token may contain the serial.
-func (s candidate) hasSerial(serial string) bool {
-	return s.Serial == serial || (s.Serial == "" && strings.Contains(s.Name, serial))
+func (r candidate) hasSerial(serial string) bool {
+	return r.Serial == serial || (r.Serial == "" && strings.Contains(r.Name, serial))
 }

@@ -12,8 +12,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
 )
 
-// This file runs in the helper process. It reads a card's serial without disturbing other programs.
-// The main hazard is the SELECT command, which chooses the card's application and ends any login.
+// This file runs in the helper, the child process that makes the PC/SC calls. It reads a card's serial
+// without disturbing other programs. The main hazard is the SELECT command, which normally precedes
+// the read: it chooses the card's application and cancels any login.
 
 // sharedUseTimeout is how long to wait for another program to close its shared connection to a card.
 // Another node that is searching for its own card needs only a fraction of this time.
@@ -32,7 +33,8 @@ func (s *service) querySerial(reader string) []byte {
 		return errorResponse(err)
 	}
 	defer card.Disconnect(scard.LeaveCard)
-	switch err = state.identifyShared(card); err {
+	err = state.identifyShared(card)
+	switch err {
 	case nil:
 		return jsonResponse(state)
 	case scard.ErrResetCard:
@@ -44,15 +46,18 @@ func (s *service) querySerial(reader string) []byte {
 // identifyShared is like identify, for a card to which other programs may connect. It sends a SELECT only
 // if the card cannot be identified as a SmartCard-HSM without one. A transaction blocks other programs
 // meanwhile. Otherwise one of them could log in just before the SELECT and lose its login.
-func (p *readerState) identifyShared(card *scard.Card) error {
+func (state *readerState) identifyShared(card *scard.Card) error {
 	if err := card.BeginTransaction(); err != nil {
 		return err
 	}
 	defer card.EndTransaction(scard.LeaveCard)
-	if isHSMATR(p.ATR) && p.identify(selectedCard{directCard{card}}) == nil && p.Serial != "" {
-		return nil
+	if isHSMATR(state.ATR) { // the card's answer to reset (ATR) is that of a SmartCard-HSM
+		err := state.identify(selectedCard{directCard{card}})
+		if err == nil && state.Serial != "" {
+			return nil
+		}
 	}
-	return p.identify(directCard{card})
+	return state.identify(directCard{card})
 }
 
 // connectWhenFree connects to the card in reader once no other program uses it. It returns
@@ -84,17 +89,17 @@ func connectWhenFree(pcscCtx *scard.Context, reader string, mode scard.ShareMode
 	return nil, readerState{}, scard.ErrSharingViolation
 }
 
-// identify reads the card's serial into p.Serial. It returns only PC/SC errors. Any other failure is taken
-// to mean that the card is not a SmartCard-HSM, and is recorded in p.Foreign.
-func (p *readerState) identify(card smartcard.Card) error {
+// identify reads the card's serial into state.Serial. It returns only PC/SC errors. Any other failure is taken
+// to mean that the card is not a SmartCard-HSM, and is recorded in state.Foreign.
+func (state *readerState) identify(card smartcard.Card) error {
 	serial, err := smartcard.Serial(context.Background(), card)
 	var pcscErr scard.Error
 	if errors.As(err, &pcscErr) {
 		return pcscErr
 	}
-	p.Serial, p.Foreign = serial, ""
+	state.Serial, state.Foreign = serial, ""
 	if err != nil {
-		p.Foreign = err.Error()
+		state.Foreign = err.Error()
 	}
 	return nil
 }

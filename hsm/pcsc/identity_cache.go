@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// identityTTL is how long a search trusts the cached identity of a card other than the one it wants. An
+// identityTTL is how long a search for one card trusts the cached identities of the other cards. An
 // unchanged event count does not prove that the card is the same, because the count starts again at 0
 // when pcscd restarts or the reader is plugged in again.
 const identityTTL = time.Minute
@@ -20,41 +20,45 @@ const identityTTL = time.Minute
 // searches for its missing card does not query the other cards repeatedly.
 var identities identityCache
 
-// identityCache stores the result of the most recent query of the card in each reader.
+// identityCache stores the identity of the card in each reader: its serial, or the fact that it is not a
+// SmartCard-HSM. An entry is valid only while the reader's event count is unchanged. That is the number of
+// card insertions and removals, as counted by pcscd, the PC/SC daemon.
 type identityCache struct {
 	mu     sync.Mutex
-	socket string               // identifies the pcscd to which the entries belong
+	socket string               // the socket path of the pcscd to which the entries belong
 	last   map[string]candidate // keyed by reader name
 }
 
 // fillAndPrune copies the cached identities into candidates. It evicts the entry of each reader that is
 // missing, is empty or has a different event count.
-func (m *identityCache) fillAndPrune(candidates []candidate) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if socket := os.Getenv(socketVariable); socket != m.socket {
-		m.socket, m.last = socket, nil
+func (c *identityCache) fillAndPrune(candidates []candidate) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if socket := os.Getenv(socketVariable); socket != c.socket {
+		c.socket, c.last = socket, nil
 	}
 	valid := map[string]candidate{}
 	for i := range candidates {
-		s := &candidates[i]
-		if last, ok := m.last[s.Name]; ok && s.Occupied && s.events == last.events {
-			s.Reader, s.identifiedAt = last.Reader, last.identifiedAt
-			valid[s.Name] = last
+		reader := &candidates[i]
+		if cached, ok := c.last[reader.Name]; ok && reader.Occupied && reader.events == cached.events {
+			reader.Reader, reader.identifiedAt = cached.Reader, cached.identifiedAt
+			valid[reader.Name] = cached
 		}
 	}
-	m.last = valid
+	c.last = valid
 }
 
-// store caches the identity of the card in s and sets s.identifiedAt. fillAndPrune must have run before.
-// The only error that is cached is hsm.ErrUnsupported, and only if the ATR is not that of a
-// SmartCard-HSM: a card with that ATR may respond correctly later.
-func (m *identityCache) store(s *candidate) {
-	if s.Err != nil && (s.LooksRight() || !errors.Is(s.Err, hsm.ErrUnsupported)) {
+// store caches the identity of the card in reader and sets reader.identifiedAt. fillAndPrune must have
+// run before, because it allocates the map.
+func (c *identityCache) store(reader *candidate) {
+	// A failed query is cached only for another kind of card. LooksRight means that the card's answer
+	// to reset is that of a SmartCard-HSM, and such a card may respond correctly later.
+	isOtherKind := errors.Is(reader.Err, hsm.ErrUnsupported) && !reader.LooksRight()
+	if reader.Err != nil && !isOtherKind {
 		return
 	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	s.identifiedAt = time.Now()
-	m.last[s.Name] = *s
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	reader.identifiedAt = time.Now()
+	c.last[reader.Name] = *reader
 }

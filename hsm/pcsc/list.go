@@ -11,27 +11,28 @@ import (
 // program is using is not disturbed: its Reader.Err wraps hsm.ErrInUse, and its serial is known only if
 // that program is part of keycustodian. The errors of List include [ErrNoService], [ErrRefused] and [ErrNoReader].
 func List(ctx context.Context) (readers []Reader, err error) {
-	p, err := newHelper()
+	conn, err := newHelper()
 	if err != nil {
 		return nil, err
 	}
-	c := newCard(Options{}, p)
+	// This Card never reserves a card. It only sends queries to the helper process, which makes the PC/SC calls.
+	c := newCard(Options{}, conn)
 	defer func() { err = errors.Join(err, c.Close()) }()
 	candidates, err := c.listReaders(ctx)
 	if err != nil {
 		return nil, err
 	}
-	for _, s := range candidates {
+	for _, reader := range candidates {
 		switch {
-		case !s.Occupied:
-		case s.exclusive:
-			s.markInUse()
+		case !reader.Occupied: // there is no card to identify
+		case reader.exclusive: // a program has reserved the card, so it cannot be queried
+			reader.markInUse()
 		default:
-			if err := c.queryReader(ctx, &s.Reader, serialRequest(s.Name), listTimeout); err != nil {
+			if err := c.queryReader(ctx, &reader.Reader, serialRequest(reader.Name), listTimeout); err != nil {
 				return nil, err
 			}
 		}
-		readers = append(readers, s.Reader)
+		readers = append(readers, reader.Reader)
 	}
 	return readers, nil
 }

@@ -17,8 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// serviceName identifies the service in this file, which runs in a helper process and makes the PC/SC
-// calls on behalf of a Card.
+// serviceName identifies the service in this file, which calls pcscd, the PC/SC daemon, on behalf of a Card.
+// The service runs in a helper, a child process that the Card can kill, because PC/SC calls cannot be cancelled.
 const serviceName = "pcsc"
 
 func init() {
@@ -52,7 +52,7 @@ type readerState struct {
 	Events   uint32 // pcscd's count of card insertions and removals
 	// Shared and Exclusive report whether a program is connected to the card in that mode.
 	Shared, Exclusive bool
-	ATR               []byte
+	ATR               []byte // the card's answer to reset, which indicates its model
 	Serial            string // set if the card was queried and is a SmartCard-HSM
 	Foreign           string // why a queried card was not recognised as a SmartCard-HSM
 }
@@ -63,7 +63,7 @@ type service struct {
 	pcscCtx      *scard.Context // the context to which card belongs, or nil
 	card         *scard.Card    // nil if no card is connected
 	reader       readerState    // the state of the card's reader at the time of connection
-	announcement io.Closer      // the result of announce, or nil
+	announcement io.Closer      // publishes the card's serial to other processes until it is closed; may be nil
 }
 
 // handle returns the response to a request, or nil if the request is empty or unknown. Requests are
@@ -169,17 +169,21 @@ func (s *service) connect(reader, serial string) []byte {
 	}
 	s.pcscCtx = pcscCtx
 	var state readerState
-	if s.card, state, err = connectWhenFree(pcscCtx, reader, scard.ShareExclusive); err == nil {
-		err = state.identify(directCard{s.card})
-	}
-	if err != nil || state.Serial != serial {
-		s.disconnect(scard.LeaveCard)
-	} else {
-		s.reader, s.announcement = state, announce(reader, state.Events, serial)
-	}
+	s.card, state, err = connectWhenFree(pcscCtx, reader, scard.ShareExclusive)
 	if err != nil {
+		s.disconnect(scard.LeaveCard)
 		return errorResponse(err)
 	}
+	if err := state.identify(directCard{s.card}); err != nil {
+		s.disconnect(scard.LeaveCard)
+		return errorResponse(err)
+	}
+	if state.Serial != serial {
+		s.disconnect(scard.LeaveCard)
+		return jsonResponse(state)
+	}
+	s.reader = state
+	s.announcement = announce(reader, state.Events, serial)
 	return jsonResponse(state)
 }
 
@@ -201,7 +205,9 @@ func (s *service) transmit(command []byte) []byte {
 	}
 	switch err {
 	case scard.ErrResetCard:
-		if s.card.Reconnect(scard.ShareExclusive, scard.ProtocolT0|scard.ProtocolT1, scard.LeaveCard) != nil {
+		// After a reset, PC/SC rejects the handle until it is reconnected.
+		reconnectErr := s.card.Reconnect(scard.ShareExclusive, scard.ProtocolT0|scard.ProtocolT1, scard.LeaveCard)
+		if reconnectErr != nil {
 			s.disconnect(scard.LeaveCard)
 		}
 		return []byte{responseReset}

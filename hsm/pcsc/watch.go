@@ -33,13 +33,13 @@ func (c *Card) startWatcher() {
 			case <-ticker.C:
 			}
 			select {
-			case c.lock <- struct{}{}:
-			default: // an exchange is in progress, and will detect a removal itself
+			case c.lock <- struct{}{}: // acquires the lock
+			default: // a command is in progress, and will detect a removal itself
 				continue
 			}
 			wasPresent := present
 			present = c.pollPresence()
-			<-c.lock
+			c.unlock()
 			if wasPresent && !present && c.options.Pulled != nil {
 				c.options.Pulled()
 			}
@@ -47,8 +47,8 @@ func (c *Card) startWatcher() {
 	}()
 }
 
-// pollPresence reports whether the card is still connected, and makes the helper release the reader if
-// the card was removed. The caller must hold c.lock.
+// pollPresence reports whether the card is still connected. If the card was removed, the helper process
+// that owns the PC/SC connection releases the reader. The caller must hold c.lock.
 func (c *Card) pollPresence() bool {
 	response, err := c.call(context.Background(), "watch", c.reader, []byte{requestPresent}, c.options.Timeout)
 	return err == nil && response[0] == responseOK
