@@ -14,18 +14,23 @@ import (
 	"golang.org/x/crypto/cryptobyte/asn1"
 )
 
+// Name constraints in a CA certificate limit the names that the CA may certify. This file predicts whether
+// verifiers, namely OpenSSL and Go's crypto/x509, will accept a name. Where they differ, the result is
+// uncertain, and causes a warning instead of an error.
+
 // hostInCN matches the common names (CN) that OpenSSL treats as host names.
 var hostInCN = regexp.MustCompile(`^\w([\w-]*\w)?(\.\w([\w-]*\w)?)+$`)
 
 // ConstrainedNames returns the names in a certificate to which name constraints apply: the subject
 // alternative names, the subject unless it is empty, and the email addresses in the subject. For an
 // end-entity certificate without DNS names, it adds each common name that looks like a host name.
+// If the alternative names are malformed, it returns the names from the subject together with the error.
 func ConstrainedNames(c *x509.Certificate) ([]Name, error) {
 	var subject []attributeSET
 	if _, err := stdasn1.Unmarshal(c.RawSubject, &subject); err != nil {
 		return nil, err
 	}
-	names, err := ParseSANs(c.Extensions)
+	names, sanErr := ParseSANs(c.Extensions)
 	if len(subject) > 0 {
 		names = append(names, Name{Directory, string(c.RawSubject)})
 	}
@@ -40,7 +45,7 @@ func ConstrainedNames(c *x509.Certificate) ([]Name, error) {
 			names = append(names, Name{DNS, a.text()})
 		}
 	}
-	return names, err
+	return names, sanErr
 }
 
 // subtree is one name constraint, a GeneralSubtree of RFC 5280.
@@ -57,10 +62,11 @@ func readSubtrees(s cryptobyte.String) (all []subtree, ok bool) {
 	ok = s.ReadASN1(&lists, asn1.SEQUENCE) && s.Empty()
 	for _, tag := range []asn1.Tag{tag0, tag1} {
 		var list, entry cryptobyte.String
-		for ok = ok && lists.ReadOptionalASN1(&list, nil, tag); ok && !list.Empty(); {
+		ok = ok && lists.ReadOptionalASN1(&list, nil, tag)
+		for ok && !list.Empty() {
 			var base Name
 			ok = list.ReadASN1(&entry, asn1.SEQUENCE) && base.read(&entry)
-			all = append(all, subtree{base, tag == tag1, !entry.Empty()})
+			all = append(all, subtree{base: base, excluded: tag == tag1, bounded: !entry.Empty()})
 		}
 	}
 	return all, ok && lists.Empty()
@@ -115,34 +121,38 @@ func (s subtree) appliesTo(n Name) bool {
 // A URI without a host, or an email address without "@", violates every constraint of its kind. An empty
 // constraint of these two kinds matches no name in OpenSSL, but every name in Go.
 func (s subtree) contains(n Name) (inside, certain bool) {
+	violation := s.excluded // the value of inside for a name that violates this constraint
 	base, name := s.base.Value, n.Value
 	switch n.Kind {
 	case DNS:
 		inside = base == "" || matchesHost(name, base) || matchesHost(name, "."+base)
 		_, parent, _ := strings.Cut(base, ".")
-		// The result is uncertain for a wildcard that covers an excluded name.
-		return inside, inside || !s.excluded || !matchesHost(name, "*."+parent)
+		// If a.example.com is excluded, *.example.com is outside the subtree but still covers that host.
+		wildcardCoversExcluded := s.excluded && matchesHost(name, "*."+parent)
+		return inside, inside || !wildcardCoversExcluded
 	case Email:
 		at, baseAt := strings.LastIndex(name, "@"), strings.LastIndex(base, "@")
 		if at < 0 {
-			return s.excluded, true
+			return violation, true
 		}
 		// If the constraint has a local part, that part must match exactly.
-		return matchesHost(name[at+1:], base[baseAt+1:]) && (baseAt <= 0 || name[:at] == base[:baseAt]), base != ""
+		localPartMatches := baseAt <= 0 || name[:at] == base[:baseAt]
+		return localPartMatches && matchesHost(name[at+1:], base[baseAt+1:]), base != ""
 	case URI:
 		u, err := url.Parse(name)
 		if err != nil || u.Hostname() == "" {
-			return s.excluded, true
+			return violation, true
 		}
 		// OpenSSL 3.0 treats everything up to the next colon as the host or, if there is none, up to the next
 		// slash. A violation is certain, but a pass is certain only if OpenSSL's host passes too.
 		_, rest, _ := strings.Cut(name, "://")
-		host, _, hasColon := strings.Cut(rest, ":")
+		opensslHost, _, hasColon := strings.Cut(rest, ":")
 		if !hasColon {
-			host, _, _ = strings.Cut(rest, "/")
+			opensslHost, _, _ = strings.Cut(rest, "/")
 		}
 		inside = matchesHost(u.Hostname(), base)
-		return inside, base != "" && (inside == s.excluded || inside == matchesHost(host, base))
+		opensslAgrees := inside == matchesHost(opensslHost, base)
+		return inside, base != "" && (inside == violation || opensslAgrees)
 	case IP:
 		// The constraint is an address followed by a mask of the same length.
 		inside = len(base) == 2*len(name)
@@ -151,6 +161,7 @@ func (s subtree) contains(n Name) (inside, certain bool) {
 		}
 		return inside, true
 	case Directory:
+		// A distinguished name is inside the subtree if its components start with those of the constraint.
 		parts, ok := canonicalRDNs([]byte(name))
 		prefix, prefixOK := canonicalRDNs([]byte(base))
 		return len(prefix) <= len(parts) && slices.Equal(prefix, parts[:len(prefix)]), ok && prefixOK

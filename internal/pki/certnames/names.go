@@ -76,6 +76,7 @@ func (n Name) describe() (text string, valid bool) {
 		return fmt.Sprintf("directory name %+.200q", name), err == nil && len(rest) == 0
 	case RegisteredID:
 		var oid x509.OID
+		// The length is limited because a very long OID is slow to format.
 		ok := len(n.Value) <= 128 && oid.UnmarshalBinary([]byte(n.Value)) == nil
 		return "registered ID " + oid.String(), ok
 	case Other:
@@ -88,8 +89,9 @@ func (n Name) describe() (text string, valid bool) {
 	return fmt.Sprintf("name with the tag %#x", uint8(n.Kind)), false
 }
 
-// parseOtherName returns the type and content of an otherName. It returns empty strings if n is malformed
-// or of a different kind.
+// parseOtherName returns the type and content of an otherName, the extensible kind of GeneralName. It is
+// encoded as an OID followed by one value inside the tag [0]. The results are empty if n is malformed or of
+// a different kind.
 func (n Name) parseOtherName() (oid, value string) {
 	var id stdasn1.ObjectIdentifier
 	var wrapped, content cryptobyte.String

@@ -10,10 +10,13 @@ import (
 	"golang.org/x/crypto/cryptobyte"
 )
 
-// RequestedExtensions returns the extensions that a certificate request asks for. Like OpenSSL, it falls
-// back to Microsoft's extension request attribute only if the standard attribute is missing. present lists
-// the extensions in all attributes of both types, including those that are ignored.
-func RequestedExtensions(r *x509.CertificateRequest) (extensions, present []pkix.Extension) {
+// RequestedExtensions returns the extensions in a certificate request.
+//
+// A request carries lists of extensions in attributes of two types: the standard one of PKCS #9, and
+// Microsoft's, which crypto/x509 ignores. effective holds the extensions that apply. As in OpenSSL, they come
+// from Microsoft's attribute only if the standard one is missing. present holds the extensions of every
+// list, so that the caller can detect those that were ignored.
+func RequestedExtensions(r *x509.CertificateRequest) (effective, present []pkix.Extension) {
 	const standard, microsoft = "1.2.840.113549.1.9.14", "1.3.6.1.4.1.311.2.1.14"
 	var info struct {
 		Version, Subject, Key asn1.RawValue
@@ -23,12 +26,13 @@ func RequestedExtensions(r *x509.CertificateRequest) (extensions, present []pkix
 		return r.Extensions, nil
 	}
 
-	lists := map[string][][]pkix.Extension{}
+	lists := map[string][][]pkix.Extension{} // keyed by attribute type
 	for _, raw := range info.Attributes {
 		var a struct {
 			Type   asn1.ObjectIdentifier
 			Values [][]pkix.Extension `asn1:"set"`
 		}
+		// Attributes that hold something else, such as a challenge password, fail to parse and are skipped.
 		if _, err := asn1.Unmarshal(raw.FullBytes, &a); err == nil {
 			lists[a.Type.String()] = append(lists[a.Type.String()], a.Values...)
 		}

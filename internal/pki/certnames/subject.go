@@ -23,8 +23,8 @@ var attributeTypes = map[string]string{
 
 var (
 	countryCode = regexp.MustCompile(`^[A-Z]{2}$`)
-	hexValue    = regexp.MustCompile(`^#([[:xdigit:]]{2}){3,}$`)
-	escape      = regexp.MustCompile(`\\([[:xdigit:]]{2}|.)`)
+	hexValue    = regexp.MustCompile(`^#([[:xdigit:]]{2}){3,}$`) // RFC 4514's form for raw DER: # and hexadecimal bytes
+	escape      = regexp.MustCompile(`\\([[:xdigit:]]{2}|.)`)    // a backslash and a hexadecimal byte or one character
 	// These patterns match separators. A plus or a semicolon counts as one only before "TYPE=", so that
 	// O=A+B is a single value.
 	comma, slash    = regexp.MustCompile(`^,`), regexp.MustCompile(`^/`)
@@ -70,15 +70,16 @@ func ParseSubject(text string) (der []byte, warning string, err error) {
 	}
 
 	// OpenSSL prints a space after each comma. Warn if there is also a space before the first "=", or if
-	// the text ends with a common name but does not start with one.
+	// the text ends with a common name but does not start with one. parts and name were reversed above,
+	// so index 0 is the last component of the text.
 	if !slashForm && len(parts) > 1 && strings.HasPrefix(parts[0], " ") {
-		const order = "it looks like openssl's default output, whose order is the opposite of RFC 4514: " +
+		const orderWarning = "it looks like openssl's default output, whose order is the opposite of RFC 4514: " +
 			"print the name with -nameopt RFC2253, or write it without blanks around = and after commas"
-		kind, _, _ := strings.Cut(text, "=")
+		firstType, _, _ := strings.Cut(text, "=")
 		isCN := func(part attributeSET) bool { return part[0].Type.String() == oidCommonName }
-		spaced, reversed := strings.HasSuffix(kind, " "), isCN(name[0]) && !isCN(name[len(name)-1])
-		if spaced || reversed {
-			warning = order
+		commonNameLast := isCN(name[0]) && !isCN(name[len(name)-1])
+		if strings.HasSuffix(firstType, " ") || commonNameLast {
+			warning = orderWarning
 		}
 	}
 	der, err = asn1.Marshal(name)
@@ -108,22 +109,25 @@ func splitUnescaped(text string, separator *regexp.Regexp) (parts []string) {
 // parseAttribute parses one "TYPE=value" pair, where TYPE is a name in attributeTypes or a dotted OID.
 // slashForm selects the syntax of OpenSSL's -subj option, which has no #DER values and no \NN escapes.
 func parseAttribute(pair string, slashForm bool) (a attribute, err error) {
-	kind, text, _ := strings.Cut(pair, "=")
-	kind = strings.ToUpper(strings.TrimSpace(kind))
-	for number := range strings.SplitSeq(cmp.Or(attributeTypes[kind], kind), ".") {
-		n, parseErr := strconv.ParseUint(number, 10, 30)
-		a.Type, err = append(a.Type, int(n)), errors.Join(err, parseErr)
+	typeName, text, _ := strings.Cut(pair, "=")
+	typeName = strings.ToUpper(strings.TrimSpace(typeName))
+	for number := range strings.SplitSeq(cmp.Or(attributeTypes[typeName], typeName), ".") {
+		n, parseErr := strconv.ParseUint(number, 10, 30) // 30 bits fit an int on every platform
+		a.Type = append(a.Type, int(n))
+		err = errors.Join(err, parseErr)
 	}
 	if err != nil || strings.TrimSpace(text) == "" {
 		return a, errors.New(`want CN, O, OU, C, ST, L, street, postalCode, serialNumber, emailAddress, DC, UID, ` +
 			`SN, GN, title or an OID, and a value; write \, for a comma in a value, and \+ for a plus`)
 	}
 
+	// Trim the value, handle the special syntax of RFC 4514, and resolve the escapes.
 	found := trimmedValue.FindStringSubmatch(text)
 	if found == nil || legacyHexEscape.MatchString(text) {
 		return a, errors.New(`write \\ for a backslash, and a letter itself in place of \x and its code`)
 	}
-	switch text = found[1]; {
+	text = found[1]
+	switch {
 	case slashForm: // the other cases apply only to RFC 4514
 	case hexValue.MatchString(text):
 		a.Value.FullBytes, _ = hex.DecodeString(text[1:])
@@ -143,7 +147,11 @@ func parseAttribute(pair string, slashForm bool) (a attribute, err error) {
 		}
 		return escaped[1:]
 	})
+	return a.withText(text)
+}
 
+// withText validates text as a value of a.Type, and returns a copy of a that holds the encoded value.
+func (a attribute) withText(text string) (_ attribute, err error) {
 	var stringType string // if empty, encoding/asn1 uses PrintableString where possible, and otherwise UTF8String
 	switch oid := a.Type.String(); {
 	case !isValidText(text):
@@ -151,7 +159,8 @@ func parseAttribute(pair string, slashForm bool) (a attribute, err error) {
 	case oid == attributeTypes["C"] && !countryCode.MatchString(text):
 		return a, errors.New("a country is two capital letters")
 	case oid == oidEmail || oid == attributeTypes["DC"]:
-		if stringType = "ia5"; !isASCII(text) {
+		stringType = "ia5"
+		if !isASCII(text) {
 			return a, errors.New("want ASCII")
 		}
 	}

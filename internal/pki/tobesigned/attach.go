@@ -8,6 +8,9 @@ import (
 	"crypto/sha256"
 )
 
+// A signing request normally contains only a digest, from which approvers cannot see what they would authorise.
+// The caller therefore stores the original message in the context, and the code that requests approvals attaches it.
+
 // MaxSize is the maximum size, in bytes, of a message that a request can attach for its approvers to review.
 const MaxSize = 256 << 10
 
@@ -58,7 +61,8 @@ func MatchesDigest(message []byte, hash crypto.Hash, digest []byte) bool {
 	return len(digest) > 0 && bytes.Equal(SignerInput(hash, message), digest)
 }
 
-// A Recorder buffers the data that is written to it. Once the total exceeds its limit, it discards all of the data.
+// A Recorder retains a copy of a streamed message, for example while the message is hashed. Once the total size
+// exceeds the limit, it discards all of the data, because a partial message would not match the digest.
 type Recorder struct {
 	Limit    int // maximum size in bytes; 0 means [MaxSize]
 	buf      []byte

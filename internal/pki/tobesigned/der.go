@@ -20,7 +20,8 @@ import (
 )
 
 // der is unread input in the Distinguished Encoding Rules (DER) of ASN.1. As in package cryptobyte, a function that
-// reads from a *der advances it and reports whether it succeeded.
+// reads from a *der advances it and reports whether it succeeded. The methods of report also describe what they read
+// to the approvers of a signature: add appends a labelled line, and warn appends one that needs their attention.
 type der = cryptobyte.String
 
 // contextTag returns the context-specific tag [n] of a constructed value.
@@ -104,7 +105,7 @@ func (r *report) readKey(s *der) bool {
 	if !s.ReadASN1Element(&info, asn1.SEQUENCE) {
 		return false
 	}
-	key, _ := keytype.ParsePublic(info)
+	key, _ := keytype.ParsePublic(info) // an unparsable key causes the warning below
 	if encoded, err := keytype.MarshalPublic(key); err != nil || string(encoded) != string(info) {
 		key = nil // the parser ignores trailing data, so trust only a key that encodes to the same bytes
 	}
@@ -123,6 +124,7 @@ func (r *report) readKey(s *der) bool {
 }
 
 // readName reads a distinguished name, and formats its attributes in the order in which they are encoded.
+// The name is a SEQUENCE of components, each of which is a SET of pairs of a type and a value.
 func readName(s *der, name *string) bool {
 	var list der
 	if !s.ReadASN1(&list, asn1.SEQUENCE) {
@@ -168,6 +170,9 @@ func readValue(s *der, text *string) bool {
 // textNameTypes maps the tags of the textual forms of a GeneralName to their display names.
 var textNameTypes = map[asn1.Tag]string{0x81: "email", 0x82: "DNS", 0x86: "URI"}
 
+// These are the values of the masked parameter of readGeneralName.
+const plainIP, maskedIP = false, true
+
 // readGeneralName reads one GeneralName (RFC 5280, section 4.2.1.6) and adds a line for it. masked specifies that an IP
 // address is followed by a network mask, as it is in a name constraint.
 func (r *report) readGeneralName(s *der, label string, masked bool) bool {
@@ -176,8 +181,9 @@ func (r *report) readGeneralName(s *der, label string, masked bool) bool {
 	if !s.ReadAnyASN1(&content, &tag) {
 		return false
 	}
-	const ipAddressTag = 0x87
-	var name, value string
+	const otherNameTag, directoryNameTag, ipAddressTag = 0xa0, 0xa4, 0x87
+	var name, oid, value string
+	// Parsing consumes rest, a copy of content, so that the default case can show all of a malformed name.
 	switch rest, n := content, len(content); {
 	case textNameTypes[tag] != "":
 		r.add(label, textNameTypes[tag]+" "+quote(content))
@@ -185,10 +191,10 @@ func (r *report) readGeneralName(s *der, label string, masked bool) bool {
 		r.add(label, "IP "+formatIP(content))
 	case tag == ipAddressTag && masked && (n == 2*net.IPv4len || n == 2*net.IPv6len):
 		r.add(label, "IP "+formatIP(content[:n/2])+"/"+formatIP(content[n/2:]))
-	case tag == contextTag(4) && readName(&rest, &name) && rest.Empty():
+	case tag == directoryNameTag && readName(&rest, &name) && rest.Empty():
 		r.add(label, "directory name "+name)
-	case tag == contextTag(0) && readOID(&rest, &name) && readOtherName(rest, &value):
-		r.warn(label, "other name "+oidName(otherNames, name)+" "+value)
+	case tag == otherNameTag && readOID(&rest, &oid) && readOtherName(rest, &value):
+		r.warn(label, "other name "+oidName(otherNames, oid)+" "+value)
 	default:
 		r.warn(label, fmt.Sprintf("NOT UNDERSTOOD: tag %#x, content #%x", uint8(tag), []byte(content)))
 	}
@@ -200,6 +206,7 @@ func formatIP(raw []byte) string {
 	return address.String()
 }
 
+// readOtherName reads the value of an otherName, a form of GeneralName whose meaning is defined by an OID.
 func readOtherName(s der, value *string) bool {
 	content, ok := parseSingle(s, contextTag(0))
 	return ok && readValue(&content, value) && content.Empty()

@@ -11,7 +11,11 @@ import (
 	"golang.org/x/crypto/cryptobyte/asn1"
 )
 
-// These labels identify the lines from which placeCALine determines whether a certificate belongs to a CA.
+// This file describes X.509 extensions (RFC 5280) to the approvers of a signature. Each read function consumes DER,
+// adds labelled lines to a report, and returns whether the input was well formed. A line is a warning if the field
+// grants unusual privileges or is not understood.
+
+// A warning with one of these labels means that the certificate may issue others. placeCALine relies on this.
 const (
 	labelCA    = "CA"
 	labelUsage = "key usage"
@@ -41,38 +45,43 @@ var (
 )
 
 // readExtensions reads a SEQUENCE of extensions. It rejects a duplicate, because programs disagree about which copy
-// applies. An extension that is not understood produces a warning, except that malformed basic constraints or key
-// usage are rejected, because they determine whether a certificate belongs to a CA.
-func (r *report) readExtensions(s der, known extensionReaders) bool {
+// applies.
+func (r *report) readExtensions(s der, supported extensionReaders) bool {
 	list, ok := parseSingle(s, asn1.SEQUENCE)
 	seen := map[string]bool{}
 	return ok && (list.Empty() || readEach(list, func(list *der) bool {
 		var extension, value der
 		var oid string
 		var critical bool
+		// An extension consists of an OID, an optional critical flag and a value.
 		if !list.ReadASN1(&extension, asn1.SEQUENCE) || !readOID(&extension, &oid) || seen[oid] ||
 			(extension.PeekASN1Tag(asn1.BOOLEAN) && !extension.ReadASN1Boolean(&critical)) ||
 			!extension.ReadASN1(&value, asn1.OCTET_STRING) || !extension.Empty() {
 			return false
 		}
 		seen[oid] = true
-
-		var parsed report
-		if read := known[oid]; read == nil || !read(&parsed, value) {
-			if oid == oidBasicConstraints || oid == oidKeyUsage {
-				return false
-			}
-			parsed.lines = nil
-			parsed.warn("extension", fmt.Sprintf("%s NOT UNDERSTOOD: #%x", oid, []byte(value)))
-		}
-		for _, line := range parsed.lines {
-			if critical {
-				line.Text += " (critical)"
-			}
-			r.lines = append(r.lines, line)
-		}
-		return true
+		return r.addExtension(oid, critical, value, supported)
 	}))
+}
+
+// addExtension describes one extension, or adds a warning if it is not understood. It returns false for basic
+// constraints or key usage that are not understood, because they determine whether a certificate belongs to a CA.
+func (r *report) addExtension(oid string, critical bool, value der, supported extensionReaders) bool {
+	var parsed report
+	if read := supported[oid]; read == nil || !read(&parsed, value) {
+		if oid == oidBasicConstraints || oid == oidKeyUsage {
+			return false
+		}
+		parsed.lines = nil
+		parsed.warn("extension", fmt.Sprintf("%s NOT UNDERSTOOD: #%x", oid, []byte(value)))
+	}
+	for _, line := range parsed.lines {
+		if critical {
+			line.Text += " (critical)"
+		}
+		r.lines = append(r.lines, line)
+	}
+	return true
 }
 
 // readSequenceOf calls read for each element of value, which must be a non-empty SEQUENCE.
@@ -108,6 +117,7 @@ func readBasicConstraints(r *report, value der) bool {
 
 func readKeyUsage(r *report, value der) bool {
 	var bits stdasn1.BitString
+	// RFC 5280 defines nine bits, which occupy two bytes.
 	if !value.ReadASN1BitString(&bits) || !value.Empty() || bits.BitLength > 16 {
 		return false
 	}
@@ -137,10 +147,12 @@ func readExtKeyUsage(r *report, value der) bool {
 // altNamesReader returns a reader for the alternative names of a subject or issuer.
 func altNamesReader(label string) func(*report, der) bool {
 	return func(r *report, value der) bool {
-		return readSequenceOf(value, func(list *der) bool { return r.readGeneralName(list, label, false) })
+		return readSequenceOf(value, func(list *der) bool { return r.readGeneralName(list, label, plainIP) })
 	}
 }
 
+// readNameConstraints reads the permitted subtrees, which have the tag [0], and the excluded subtrees, which have the
+// tag [1]. At least one of the lists must be present. r must be empty on entry.
 func readNameConstraints(r *report, value der) bool {
 	s, ok := parseSingle(value, asn1.SEQUENCE)
 	for i, label := range []string{"permitted names", "excluded names"} {
@@ -149,7 +161,7 @@ func readNameConstraints(r *report, value der) bool {
 			ok = s.ReadASN1(&subtrees, tag) && readEach(subtrees, func(subtrees *der) bool {
 				var subtree der
 				return subtrees.ReadASN1(&subtree, asn1.SEQUENCE) &&
-					r.readGeneralName(&subtree, label, true) && subtree.Empty()
+					r.readGeneralName(&subtree, label, maskedIP) && subtree.Empty()
 			})
 		}
 	}
@@ -173,7 +185,7 @@ func readAuthorityKeyID(r *report, value der) bool {
 		case asn1.Tag(0).ContextSpecific():
 			r.add("issuer's key ID", fmt.Sprintf("%x", []byte(content)))
 		case contextTag(1):
-			return readEach(content, func(list *der) bool { return r.readGeneralName(list, "issuer's issuer", false) })
+			return readEach(content, func(s *der) bool { return r.readGeneralName(s, "issuer's issuer", plainIP) })
 		case asn1.Tag(2).ContextSpecific():
 			r.add("issuer's serial number", fmt.Sprintf("%#x", []byte(content)))
 		default:
@@ -191,7 +203,7 @@ func readDistributionPoints(r *report, value der) bool {
 		name, isName := parseSingle(point, contextTag(0))
 		full, isFull := parseSingle(name, contextTag(0))
 		return ok && isName && isFull &&
-			readEach(full, func(full *der) bool { return r.readGeneralName(full, "CRL at", false) })
+			readEach(full, func(full *der) bool { return r.readGeneralName(full, "CRL at", plainIP) })
 	})
 }
 
@@ -200,7 +212,7 @@ func readAuthorityInfoAccess(r *report, value der) bool {
 		var access der
 		var oid string
 		return list.ReadASN1(&access, asn1.SEQUENCE) && readOID(&access, &oid) && accessMethods[oid] != "" &&
-			r.readGeneralName(&access, accessMethods[oid], false) && access.Empty()
+			r.readGeneralName(&access, accessMethods[oid], plainIP) && access.Empty()
 	})
 }
 

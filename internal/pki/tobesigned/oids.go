@@ -2,6 +2,9 @@ package tobesigned
 
 import "cmp"
 
+// The tables in this file hold the display names of X.509 values, most of them keyed by dotted object identifier.
+// Phrases in capitals draw an approver's attention to dangerous values.
+
 // oidName returns the name that table has for an object identifier, or the identifier itself if there is none.
 func oidName(table map[string]string, oid string) string { return cmp.Or(table[oid], oid) }
 
@@ -20,6 +23,7 @@ var attributeNames = map[string]string{
 	"0.9.2342.19200300.100.1.1": "UID", "0.9.2342.19200300.100.1.25": "DC", "1.2.840.113549.1.9.1": "emailAddress",
 }
 
+// otherNames names the types of otherName, the extensible form of a subject alternative name.
 var otherNames = map[string]string{"1.3.6.1.4.1.311.20.2.3": "(Windows login)"}
 
 var extKeyUsageNames = map[string]string{
@@ -28,6 +32,7 @@ var extKeyUsageNames = map[string]string{
 	"1.3.6.1.5.5.7.3.4": "email protection", "1.3.6.1.5.5.7.3.8": "time stamping", "1.3.6.1.5.5.7.3.9": "OCSP signing",
 }
 
+// accessMethods holds the labels for the entries of the authority information access extension.
 var accessMethods = map[string]string{"1.3.6.1.5.5.7.48.1": "OCSP at", "1.3.6.1.5.5.7.48.2": "issuer's certificate at"}
 
 // keyUsageNames names the bits of the key usage extension, in order.

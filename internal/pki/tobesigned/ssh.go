@@ -14,6 +14,9 @@ import (
 	"golang.org/x/crypto/cryptobyte"
 )
 
+// This file describes SSH messages to the approvers of a signature. Each read function consumes input and returns
+// whether it was well formed. Fields become lines of a report, and warn marks the lines that need attention.
+
 // wire is unread input in the SSH wire encoding (RFC 4251).
 type wire = cryptobyte.String
 
@@ -39,7 +42,7 @@ var keyFieldCounts = map[string]int{
 func formatSSHKey(blob wire) string {
 	sum := sha256.Sum256(blob)
 	var keyType wire
-	readStrings(&blob, &keyType)
+	readStrings(&blob, &keyType) // a malformed key is shown with an empty type
 	return quote(keyType) + " SHA256:" + base64.RawStdEncoding.EncodeToString(sum[:])
 }
 
@@ -51,15 +54,18 @@ func readCertifiedKey(s *wire) (blob []byte, ok bool) {
 		return nil, false
 	}
 	keyType, ok := strings.CutSuffix(string(certificateType), "-cert-v01@openssh.com")
-	if strings.HasPrefix(keyType, "sk-") {
+	if strings.HasPrefix(keyType, "sk-") { // the types of FIDO security keys retain the domain
 		keyType += "@openssh.com"
 	}
-	fields := *s
+
+	// Skip the key's fields and then copy the skipped bytes.
+	start := *s
 	for range keyFieldCounts[keyType] {
 		ok = ok && readStrings(s, &field)
 	}
+
 	blob = append(binary.BigEndian.AppendUint32(nil, uint32(len(keyType))), keyType...)
-	return append(blob, fields[:len(fields)-len(*s)]...), ok && keyFieldCounts[keyType] > 0
+	return append(blob, start[:len(start)-len(*s)]...), ok && keyFieldCounts[keyType] > 0
 }
 
 // readSSHCertificate reads an OpenSSH certificate without its signature.
@@ -71,11 +77,14 @@ func readSSHCertificate(r *report, message []byte) bool {
 	key, ok := readCertifiedKey(&s)
 	if !ok || !s.ReadUint64(&serial) || !s.ReadUint32(&role) || !readStrings(&s, &id, &principals) ||
 		!s.ReadUint64(&from) || !s.ReadUint64(&until) ||
-		!readStrings(&s, &options, &extensions, &reserved, &authority) || !s.Empty() || (role != 1 && role != 2) {
+		!readStrings(&s, &options, &extensions, &reserved, &authority) {
+		return false
+	}
+	roleName, ok := map[uint32]string{1: "user", 2: "host"}[role]
+	if !ok || !s.Empty() {
 		return false
 	}
 
-	roleName := map[uint32]string{1: "user", 2: "host"}[role]
 	r.add("type", roleName+" certificate")
 	var names []string
 	for !principals.Empty() {
@@ -106,7 +115,7 @@ func readSSHCertificate(r *report, message []byte) bool {
 
 // addSSHPeriod adds the validity period of an SSH certificate. from and until are Unix times in seconds.
 func (r *report) addSSHPeriod(from, until uint64) {
-	const year10000 = 253402300800
+	const year10000 = 253402300800 // the first Unix time that has no four-digit year
 	at := func(seconds uint64) time.Time { return time.Unix(int64(min(seconds, year10000-1)), 0) }
 	switch {
 	case from >= year10000:
@@ -136,6 +145,8 @@ var sshOptions = map[string][]string{
 	},
 }
 
+// readSSHOptions reads the critical options or the extensions of a certificate; label is a key of sshOptions.
+// Each entry has a name and data. The data is understood only if it is empty or contains exactly one string.
 func (r *report) readSSHOptions(list wire, label string) bool {
 	for !list.Empty() {
 		var name, data, value wire
@@ -178,10 +189,10 @@ func readSSHLogin(r *report, message []byte) bool {
 	const userAuthRequest = 50
 	s := wire(message)
 	var session, user, service, method, algorithm, key, host wire
-	var messageType, signed uint8
+	var messageType, hasSignature uint8
 	if !readStrings(&s, &session) || !s.ReadUint8(&messageType) || messageType != userAuthRequest ||
 		!readStrings(&s, &user, &service, &method) ||
-		!s.ReadUint8(&signed) || signed != 1 || !readStrings(&s, &algorithm, &key) {
+		!s.ReadUint8(&hasSignature) || hasSignature != 1 || !readStrings(&s, &algorithm, &key) {
 		return false
 	}
 

@@ -11,6 +11,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
+// This file describes X.509 structures to the approvers of a signature. Each read function consumes DER and returns
+// whether it was well formed, so a chain of calls lists the fields in the order of the RFC. Fields become lines of a
+// report, and warn marks the lines that need attention.
+
+// These are values of the version fields, which count from 0.
+const requestV1, crlV2, certificateV3 = 0, 1, 2
+
 // readCertificate reads the signed part of an X.509 certificate (TBSCertificate in RFC 5280).
 func readCertificate(r *report, message []byte) bool {
 	s, ok := parseSingle(message, asn1.SEQUENCE)
@@ -33,6 +40,8 @@ func readCertificate(r *report, message []byte) bool {
 	if !r.readKey(&s) {
 		return false
 	}
+
+	// The optional fields follow: the two unique IDs have the tags [1] and [2], and the extensions have [3].
 	for i, whose := range []string{"issuer's", "subject's"} {
 		var id der
 		if tag := asn1.Tag(i + 1).ContextSpecific(); s.PeekASN1Tag(tag) && s.ReadASN1(&id, tag) {
@@ -41,38 +50,42 @@ func readCertificate(r *report, message []byte) bool {
 	}
 	if !s.Empty() {
 		list, ok := parseSingle(s, contextTag(3))
-		if !ok || version != 2 || !r.readExtensions(list, certificateExtensions) {
+		if !ok || version != certificateV3 || !r.readExtensions(list, certificateExtensions) {
 			return false
 		}
 	}
 
-	r.title = r.placeCALine(version == 2) + " for " + subject
+	phrase := r.placeCALine(version == certificateV3)
+	r.title = phrase + " for " + subject
 	r.add("serial number", fmt.Sprintf("%#x", &serial))
 	r.lines = append(r.lines, details.lines...)
 	return true
 }
 
-// readVersion reads the optional version field of a certificate. The field counts from 0, so 2 means X.509 v3.
+// readVersion reads the optional version field of a certificate.
 func readVersion(s *der, version *int) bool {
 	if !s.PeekASN1Tag(contextTag(0)) {
 		return true
 	}
 	var content der
 	return s.ReadASN1(&content, contextTag(0)) && content.ReadASN1Integer(version) && content.Empty() &&
-		*version >= 0 && *version <= 2
+		*version >= 0 && *version <= certificateV3
 }
 
 // placeCALine moves or inserts the line that states whether the certificate belongs to a CA, so that it is the second
 // line. It returns a matching phrase for the title, such as "a CA certificate".
 func (r *report) placeCALine(version3 bool) string {
+	// The extensions are already in r.lines. Basic constraints have labelCA, and are a warning for a CA.
+	// Key usage has labelUsage, and is a warning if it permits signing certificates.
+	signsCertificates := slices.ContainsFunc(r.lines, func(l Line) bool { return l.Label == labelUsage && l.Warning })
 	line, phrase := Line{Label: labelCA, Text: "no: it has no basic constraints"}, "a certificate"
 	if i := slices.IndexFunc(r.lines, func(l Line) bool { return l.Label == labelCA }); i >= 0 {
-		if line = r.lines[i]; line.Warning {
+		line = r.lines[i]
+		if line.Warning {
 			phrase = "a CA certificate"
 		}
 		r.lines = slices.Delete(r.lines, i, i+1)
-	} else if !version3 ||
-		slices.ContainsFunc(r.lines, func(l Line) bool { return l.Label == labelUsage && l.Warning }) {
+	} else if !version3 || signsCertificates {
 		line.Text = "PERHAPS: it has no basic constraints, and some programs take it for a CA by its old version or its key usage"
 		line.Warning = true
 		phrase = "a possible CA certificate"
@@ -95,11 +108,11 @@ func formatPeriod(from, until time.Time) string {
 // readCRL reads the signed part of a certificate revocation list (TBSCertList in RFC 5280).
 func readCRL(r *report, message []byte) bool {
 	s, ok := parseSingle(message, asn1.SEQUENCE)
-	var version int // 1 means v2; a v1 CRL omits the field
+	var version int // a v1 CRL omits the field
 	var issuer string
 	var issued, next time.Time
-	var details report
-	if !ok || (s.PeekASN1Tag(asn1.INTEGER) && (!s.ReadASN1Integer(&version) || version != 1)) ||
+	var details report // less important lines, which are shown last
+	if !ok || (s.PeekASN1Tag(asn1.INTEGER) && (!s.ReadASN1Integer(&version) || version != crlV2)) ||
 		!details.readAlgorithm(&s) || !readName(&s, &issuer) || !readTime(&s, &issued) {
 		return false
 	}
@@ -177,7 +190,7 @@ func readRequest(r *report, message []byte) bool {
 	s, ok := parseSingle(message, asn1.SEQUENCE)
 	var version int
 	var subject string
-	if !ok || !s.ReadASN1Integer(&version) || version != 0 || !readName(&s, &subject) {
+	if !ok || !s.ReadASN1Integer(&version) || version != requestV1 || !readName(&s, &subject) {
 		return false
 	}
 	r.title = "a certificate request for " + subject
