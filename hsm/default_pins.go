@@ -39,14 +39,14 @@ func (g defaultPINGuard) Login(ctx context.Context, pin *Secret) error {
 	if isDefaultPIN(pin) {
 		return g.defaultPINError(ctx, "login", "PIN")
 	}
-	return sendWithFallback(pin, func(pin *Secret) error { return g.Device.Login(ctx, pin) })
+	return tryNormalisedThenRaw(pin, func(pin *Secret) error { return g.Device.Login(ctx, pin) })
 }
 
 func (g defaultPINGuard) ChangePIN(ctx context.Context, old, new *Secret) error {
 	if isDefaultPIN(new) {
 		return g.defaultPINError(ctx, "change PIN", "new PIN")
 	}
-	return sendWithFallback(old, func(old *Secret) error { return g.Device.ChangePIN(ctx, old, new) })
+	return tryNormalisedThenRaw(old, func(old *Secret) error { return g.Device.ChangePIN(ctx, old, new) })
 }
 
 func (g defaultPINGuard) UnblockPIN(ctx context.Context, soPIN, new *Secret) error {
@@ -56,7 +56,7 @@ func (g defaultPINGuard) UnblockPIN(ctx context.Context, soPIN, new *Secret) err
 	if isDefaultPIN(new) {
 		return g.defaultPINError(ctx, "unblock PIN", "new PIN")
 	}
-	return sendWithFallback(soPIN, func(soPIN *Secret) error { return g.Device.UnblockPIN(ctx, soPIN, new) })
+	return tryNormalisedThenRaw(soPIN, func(soPIN *Secret) error { return g.Device.UnblockPIN(ctx, soPIN, new) })
 }
 
 func (g defaultPINGuard) Initialise(ctx context.Context, o InitOptions) error {
@@ -66,7 +66,7 @@ func (g defaultPINGuard) Initialise(ctx context.Context, o InitOptions) error {
 	if isDefaultPIN(o.PIN) {
 		return g.defaultPINError(ctx, "initialise", "PIN")
 	}
-	return sendWithFallback(o.SOPIN, func(soPIN *Secret) error {
+	return tryNormalisedThenRaw(o.SOPIN, func(soPIN *Secret) error {
 		o.SOPIN = soPIN
 		return g.Device.Initialise(ctx, o)
 	})
@@ -78,7 +78,7 @@ func (g defaultPINGuard) ChangeSOPIN(ctx context.Context, old, new *Secret) erro
 		return g.defaultPINError(ctx, "change SO-PIN", "new SO-PIN")
 	}
 	if changer, ok := g.Device.(SOPINChanger); ok {
-		return sendWithFallback(old, func(old *Secret) error { return changer.ChangeSOPIN(ctx, old, new) })
+		return tryNormalisedThenRaw(old, func(old *Secret) error { return changer.ChangeSOPIN(ctx, old, new) })
 	}
 	return &Error{Op: "change SO-PIN", Device: deviceName(ctx, g.Device), Err: ErrUnsupported}
 }

@@ -86,12 +86,12 @@ func CheckSOPIN(device Device, soPIN *Secret) error {
 // one. A PKCS #11 token that its owner has already initialised requires none, because the token retains its PIN.
 func NeedsSOPIN(device Device) bool { return CheckSOPIN(device, nil) != nil }
 
-// sendWithFallback calls send with pin, and retries once with the PIN's original bytes if the device rejects it.
+// tryNormalisedThenRaw calls send with pin, and retries once with the PIN's original bytes if the device rejects it.
 //
 // A [Source] strips the byte-order mark and white space from a PIN file. The first version of keycustodian
 // did not, so a PIN that it set can include them. There is no retry if the Source changed nothing, or if
 // the device reports so few remaining tries that another wrong PIN would leave it blocked.
-func sendWithFallback(pin *Secret, send func(*Secret) error) error {
+func tryNormalisedThenRaw(pin *Secret, send func(*Secret) error) error {
 	err := send(pin)
 	originalForms := secret.Alternatives(pin)
 	if err == nil || len(originalForms) == 0 {

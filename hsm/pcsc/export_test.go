@@ -91,8 +91,8 @@ func Forget() { identities.fillAndPrune(nil) }
 func Age(by time.Duration) {
 	identities.mu.Lock()
 	defer identities.mu.Unlock()
-	for name, s := range identities.last {
+	for name, s := range identities.entries {
 		s.identifiedAt = s.identifiedAt.Add(-by)
-		identities.last[name] = s
+		identities.entries[name] = s
 	}
 }

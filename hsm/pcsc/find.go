@@ -36,7 +36,7 @@ func (c *Card) connect(ctx context.Context) error {
 	// Read the time first: this search may itself kill a helper, if an unrelated card times out.
 	helperDiedAt := c.helperDiedAt
 	for {
-		maybeInUse, err := c.find(ctx)
+		maybeInUse, err := c.searchOnce(ctx)
 		switch {
 		case err == nil:
 			c.timedOut = false
@@ -63,7 +63,7 @@ func (c *Card) connect(ctx context.Context) error {
 // searchOnce makes one pass over the readers, and connects to the card if one of them has it. It first tries
 // the reader with the matching cached serial, then the likely SmartCard-HSMs, and then the rest.
 // After a failure, maybeInUse reports whether the card may be in a reader that another process is using.
-func (c *Card) find(ctx context.Context) (maybeInUse bool, err error) {
+func (c *Card) searchOnce(ctx context.Context) (maybeInUse bool, err error) {
 	candidates, err := c.listReaders(ctx)
 	identities.fillAndPrune(candidates) // after an error there are no candidates, so this empties the cache
 	if err != nil {

@@ -28,7 +28,7 @@ func TestCancelledSearchCachesNoIdentity(t *testing.T) {
 	t.Cleanup(Forget)
 	for range 2 {
 		ctx, cancel := context.WithCancel(t.Context())
-		_, err := newCard(Options{Serial: "wanted"}, cancellingConn{cancel: cancel}).find(ctx)
+		_, err := newCard(Options{Serial: "wanted"}, cancellingConn{cancel: cancel}).searchOnce(ctx)
 		cancel()
 		if !errors.Is(err, context.Canceled) {
 			t.Fatalf("got %v, want context.Canceled", err)

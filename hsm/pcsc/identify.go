@@ -52,7 +52,7 @@ func (state *readerState) identifyShared(card *scard.Card) error {
 	}
 	defer card.EndTransaction(scard.LeaveCard)
 	if isHSMATR(state.ATR) { // the card's answer to reset (ATR) is that of a SmartCard-HSM
-		err := state.identify(selectedCard{directCard{card}})
+		err := state.identify(noSelectCard{directCard{card}})
 		if err == nil && state.Serial != "" {
 			return nil
 		}
@@ -104,11 +104,11 @@ func (state *readerState) identify(card smartcard.Card) error {
 	return nil
 }
 
-// selectedCard wraps a card whose application is assumed to be selected already. It suppresses SELECT
+// noSelectCard wraps a card whose application is assumed to be selected already. It suppresses SELECT
 // commands, which would end the login of a program that has connected in the meantime.
-type selectedCard struct{ directCard }
+type noSelectCard struct{ directCard }
 
-func (s selectedCard) Transmit(ctx context.Context, command []byte) ([]byte, error) {
+func (s noSelectCard) Transmit(ctx context.Context, command []byte) ([]byte, error) {
 	if len(command) > 1 && command[1] == insSelect {
 		return []byte{0x90, 0}, nil // the status word for success
 	}

@@ -24,9 +24,9 @@ var identities identityCache
 // SmartCard-HSM. An entry is valid only while the reader's event count is unchanged. That is the number of
 // card insertions and removals, as counted by pcscd, the PC/SC daemon.
 type identityCache struct {
-	mu     sync.Mutex
-	socket string               // the socket path of the pcscd to which the entries belong
-	last   map[string]candidate // keyed by reader name
+	mu      sync.Mutex
+	socket  string               // the socket path of the pcscd to which the entries belong
+	entries map[string]candidate // keyed by reader name
 }
 
 // fillAndPrune copies the cached identities into candidates. It evicts the entry of each reader that is
@@ -35,17 +35,17 @@ func (c *identityCache) fillAndPrune(candidates []candidate) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if socket := os.Getenv(socketVariable); socket != c.socket {
-		c.socket, c.last = socket, nil
+		c.socket, c.entries = socket, nil
 	}
 	valid := map[string]candidate{}
 	for i := range candidates {
 		reader := &candidates[i]
-		if cached, ok := c.last[reader.Name]; ok && reader.Occupied && reader.events == cached.events {
+		if cached, ok := c.entries[reader.Name]; ok && reader.Occupied && reader.events == cached.events {
 			reader.Reader, reader.identifiedAt = cached.Reader, cached.identifiedAt
 			valid[reader.Name] = cached
 		}
 	}
-	c.last = valid
+	c.entries = valid
 }
 
 // store caches the identity of the card in reader and sets reader.identifiedAt. fillAndPrune must have
@@ -60,5 +60,5 @@ func (c *identityCache) store(reader *candidate) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	reader.identifiedAt = time.Now()
-	c.last[reader.Name] = *reader
+	c.entries[reader.Name] = *reader
 }
