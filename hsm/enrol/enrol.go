@@ -68,7 +68,7 @@ var (
 // be in state [hsm.Ready] and logged in. If progress is not nil, Probe calls it before every step.
 //
 // A type that fails is reported in its Result, not as an error. Probe returns an error, along with the results so far,
-// if ctx is done or if the device is full (which proves nothing about the type), is gone or cannot be cleaned up.
+// only if the test cannot continue: ctx is done, or the device is full, is disconnected or cannot be cleaned up.
 func Probe(
 	ctx context.Context, device hsm.Device, types []hsm.KeyType, progress func(hsm.KeyType, Step),
 ) ([]Result, error) {
@@ -155,7 +155,7 @@ type probe struct {
 	originalMAC []byte // the MAC from the first use of a symmetric key
 	blob        []byte // the wrapped key
 
-	attestation *hsm.Attestation
+	attestation *hsm.Attestation // what the device signed when it generated the key, if anything
 }
 
 // run performs the steps in order until one fails. It returns an error only if the device is full.
@@ -186,7 +186,8 @@ func (p *probe) generate(ctx context.Context) error {
 		return err
 	}
 	p.keyExists, p.attestation = true, object.Attestation
-	if p.public = object.Public; p.public == nil && !p.keyType.Symmetric() {
+	p.public = object.Public
+	if p.public == nil && !p.keyType.Symmetric() {
 		return errors.New("the device shows no public key")
 	}
 	return p.device.Sync(ctx)
@@ -207,13 +208,13 @@ func (p *probe) checkListed(ctx context.Context) error {
 }
 
 func (p *probe) wrap(ctx context.Context) (err error) {
-	p.blob, err = p.device.Wrap(ctx, p.slot, "")
+	p.blob, err = p.device.Wrap(ctx, p.slot, "" /* the device's default format */)
 	return err
 }
 
 func (p *probe) remove(ctx context.Context) error {
 	err := p.device.Delete(ctx, p.slot)
-	p.keyExists = p.keyExists && err != nil
+	p.keyExists = p.keyExists && err != nil // a failed deletion may leave the key in the slot
 	return err
 }
 

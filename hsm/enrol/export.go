@@ -30,7 +30,8 @@ func (r Record) Weakness() string {
 }
 
 // TryExport tests whether the user PIN is enough to extract keys from device. It generates a key of the given type,
-// clears the DKEK, imports a new DKEK, and wraps the key under the new one.
+// clears the DKEK, imports a new DKEK, and wraps the key under the new one. If that succeeds, an attacker who has
+// the PIN could do the same with a DKEK of their choice, and decrypt the wrapped key.
 //
 // The test destroys the device's DKEK, so the caller must ensure that it is a throw-away one. TryExport returns
 // [ExportNotTried] if the device holds any object or is not an [hsm.DKEKClearer]. After an error, the result must be
@@ -48,7 +49,8 @@ func TryExport(ctx context.Context, device hsm.Device, keyType hsm.KeyType) (fou
 	if err := p.generate(ctx); err != nil {
 		return ExportNotTried, err
 	}
-	switch cleared, err := clearer.ClearDKEK(ctx); {
+	cleared, err := clearer.ClearDKEK(ctx)
+	switch {
 	case errors.Is(err, hsm.ErrUnsupported):
 		return ExportNotTried, nil
 	case err != nil:
@@ -69,7 +71,7 @@ func (p *probe) wrapUnderNewDKEK(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if status.Missing == 0 {
+	if status.Missing == 0 { // the number of shares that the device still requires
 		return errors.New("it asks for no shares")
 	}
 	for range status.Missing {

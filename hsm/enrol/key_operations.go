@@ -18,8 +18,10 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// use performs the operations that the key's type supports. It verifies the results against the original public key
-// or, for a symmetric key, against the MAC from the first call.
+// use checks that the device still holds the test key that it generated. It is called both before the key is wrapped
+// and after it is restored. It performs the operations that the key's type supports, and verifies the results
+// against the original public key. A symmetric key has none, so it must instead produce the same MAC of a fixed
+// message, Label, on each call.
 func (p *probe) use(ctx context.Context) error {
 	switch public := p.public.(type) {
 	case *rsa.PublicKey:
@@ -101,10 +103,12 @@ func (p *probe) useRSA(ctx context.Context, public *rsa.PublicKey) error {
 	return nil
 }
 
+// useEC tests ECDSA signing and then ECDH.
 func (p *probe) useEC(ctx context.Context, public *ecdsa.PublicKey) error {
 	hashes := []crypto.Hash{crypto.SHA256}
 	if keytype.ByCurve(public.Curve).Generic {
-		// The drivers truncate a long digest to the size of the curve. A device may reject or mishandle that length.
+		// Generic curves are those outside the standard library, such as the Brainpool curves. Test them with a long
+		// digest too: the drivers truncate it to the size of the curve, a length that a device may reject or mishandle.
 		hashes = append(hashes, crypto.SHA512)
 	}
 	for _, hash := range hashes {
@@ -118,6 +122,11 @@ func (p *probe) useEC(ctx context.Context, public *ecdsa.PublicKey) error {
 			return fmt.Errorf("its signature: %w", errKeyMismatch)
 		}
 	}
+	return p.useECDH(ctx, public)
+}
+
+// useECDH checks that the device and the host derive the same shared secret from the test key and an ephemeral key.
+func (p *probe) useECDH(ctx context.Context, public *ecdsa.PublicKey) error {
 	ephemeral, err := ecdsa.GenerateKey(public.Curve, rand.Reader)
 	if err != nil {
 		return fmt.Errorf("ecdh: %w", err)

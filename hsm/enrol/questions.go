@@ -25,6 +25,10 @@ var (
 )
 
 // questions must match the list in docs/tasks/device-report.md. The tests of each key run in this order.
+//
+// A card ends each response with a status word, a 2-byte result code. statusWordsOf lists the status words that one
+// command received, and sawStatus searches those of all commands. A command is identified in hexadecimal by its
+// ISO 7816 class, its instruction and sometimes a parameter: "00 20 81" is VERIFY for the user PIN.
 var questions = []question{
 	{text: "Does a key of each type work after it was wrapped, deleted and unwrapped?",
 		fromReport: (*Report).restoreAnswer},

@@ -22,17 +22,22 @@ var ErrNotScratch = errors.New("a report is made only of a device without a DKEK
 var ErrNoneRestored = errors.New("no key can be restored")
 
 // Report records how a device behaves where the drivers rely on assumptions that are unverified on hardware. Each
-// assumption is one question in the report. The caller fills in the fields as the enrolment progresses, and then calls
-// [Report.Text], even after a failure. A Report is not safe for concurrent use.
+// assumption is one question in the report, such as whether the device rejects a damaged backup.
+//
+// A report is collected during an enrolment, which tests the key types that a device can restore from a backup. The
+// caller fills in the exported fields as the enrolment progresses, runs the further tests with [Report.Ask], and
+// finally calls [Report.Text], even after a failure. Reports are meant to be shared, so errors are redacted.
+//
+// A Report is not safe for concurrent use.
 type Report struct {
 	Program      string   // the name and version of this program
 	Info         hsm.Info // the state of the device before the enrolment
 	Capabilities hsm.Capabilities
-	Record       Record
+	Record       Record // the result of the enrolment for each key type
 	Stage        string // the current stage; it is printed unredacted, so it must be a constant text
 	Failure      error  // the error that aborted the enrolment, if any
 
-	weaknesses []string                // the weaknesses found with each test key; "" for a key without any
+	weaknesses []string                // the gaps in key protection found with each test key; "" for none
 	outcomes   map[string][]outcome    // indexed by question.text
 	commands   map[string]commandStats // indexed by smartcard.Exchange.Command
 }
@@ -58,7 +63,7 @@ func newOutcome(t hsm.KeyType, duration time.Duration, err error) outcome {
 
 // commandStats summarises all exchanges of one kind of command with a card.
 type commandStats struct {
-	statuses       []string // the distinct status words, in hexadecimal
+	statuses       []string // the distinct status words (the card's result codes), in hexadecimal
 	sent, received int      // the maximum data sizes in bytes
 }
 
@@ -102,12 +107,14 @@ func (r *Report) Ask(ctx context.Context, token hsm.Token, dkek *hsm.Secret, pro
 	}
 	defer keys.Wipe()
 
-	// Querying the PIN tries consumes none. Only the status words matter, and they are recorded even on failure.
+	// Query the remaining PIN tries only so that Observe records the card's status words, which it does even if the
+	// query fails. The query does not consume a try.
 	_, _ = device.Tries(ctx)
 	r.outcomes = map[string][]outcome{}
 	for _, t := range r.Record.Types() {
 		progress(t)
-		err := r.runKeyTests(ctx, &sample{probe: probe{device: device, slot: 1, keyType: t}, dkek: keys})
+		testKey := &sample{probe: probe{device: device, slot: 1, keyType: t}, dkek: keys}
+		err := r.runKeyTests(ctx, testKey)
 		if err == nil { // check for weaknesses while the key is still in the device
 			r.weaknesses = append(r.weaknesses, strings.Split(token.CurrentWeakness(ctx), "; ")...)
 		}

@@ -22,24 +22,27 @@ var (
 // sample is the key with which the questions of a [Report] are tested. It is in slot 1 of an otherwise empty device,
 // and its copies are unwrapped into slot 2. Each test method returns nil if the answer to its question is yes.
 type sample struct {
-	probe
-	dkek       *keyblob.Keys
-	freeBefore int // the device's free memory in bytes before the key was generated
+	probe                    // the key's state, and the steps that generate, use, wrap, unwrap and remove it
+	dkek       *keyblob.Keys // the device's throw-away DKEK, with which the host can decrypt the wrapped key
+	freeBefore int           // the device's free memory in bytes before the key was generated
 }
 
 // create generates, uses and wraps the key.
 func (s *sample) create(ctx context.Context) error {
 	info, err := s.device.Info(ctx)
 	s.freeBefore = info.FreeBytes
+	if err != nil {
+		return err
+	}
 	for _, step := range []func(context.Context) error{s.generate, s.use, s.wrap} {
-		if err == nil {
-			err = step(ctx)
+		if err := step(ctx); err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
 }
 
-// testAttestation verifies the attestation statement that a node would store for the key.
+// testAttestation verifies the attestation, which is the statement that the card signed when it generated the key.
 func (s *sample) testAttestation(context.Context) error {
 	switch {
 	case s.keyType.Symmetric():
@@ -54,6 +57,7 @@ func (s *sample) testAttestation(context.Context) error {
 	return err
 }
 
+// testMemoryUse checks that generating the key reduced the free memory. FreeBytes is negative if it is unknown.
 func (s *sample) testMemoryUse(ctx context.Context) error {
 	info, err := s.device.Info(ctx)
 	if err == nil && (info.FreeBytes < 0 || info.FreeBytes >= s.freeBefore) {
@@ -66,18 +70,20 @@ func (s *sample) testMemoryUse(ctx context.Context) error {
 // whether the device unwrapped the blob, even if a later step failed.
 func (s *sample) tryUnwrapCopy(ctx context.Context, blob []byte) (accepted bool, err error) {
 	second := s.probe
-	second.slot, second.blob, second.tag, second.keyExists = 2, blob, randomBytes(), false
+	second.slot, second.keyExists = 2, false // unwrap sets keyExists once the device accepts the blob
+	second.blob, second.tag = blob, randomBytes()
 	if err = second.unwrap(ctx); err == nil {
 		err = second.use(ctx)
 	}
 	if !second.keyExists {
 		return false, err
 	}
-	return true, errors.Join(err, second.remove(context.WithoutCancel(ctx)))
+	removeErr := second.remove(context.WithoutCancel(ctx))
+	return true, errors.Join(err, removeErr)
 }
 
-// testRestoreCopy tests the backup while the key is still in the device, as a node does with a new key. In a YubiHSM,
-// this stores the blob in a data object and then deletes and restores the original, so the original is checked too.
+// testRestoreCopy tests the backup while the key is still in the device, as a node does with a new key. It then checks
+// the original too, because the YubiHSM driver implements the copy by deleting and restoring the original.
 func (s *sample) testRestoreCopy(ctx context.Context) error {
 	if _, err := s.tryUnwrapCopy(ctx, s.blob); err != nil {
 		return err
@@ -94,13 +100,15 @@ func (s *sample) testLongInput(ctx context.Context) error {
 		return err
 	}
 	sealed, err := s.device.Seal(ctx, s.slot, make([]byte, limits.MaxSeal), nil)
-	if err == nil {
-		_, err = s.device.Open(ctx, s.slot, sealed, nil)
+	if err != nil {
+		return err
 	}
+	_, err = s.device.Open(ctx, s.slot, sealed, nil)
 	return err
 }
 
-// testChaining uses command chaining to unwrap an EC key whose blob is too long for one short command.
+// testChaining unwraps an EC key whose blob is too long for one short card command. It makes the driver split the
+// command into several short ones (ISO 7816 command chaining).
 func (s *sample) testChaining(ctx context.Context) error {
 	if s.keyType.Family() != hsm.FamilyEC || len(s.blob) <= smartcard.ShortCommand {
 		return errNotApplicable
@@ -122,9 +130,10 @@ func (s *sample) testReencodedBlob(ctx context.Context) error {
 		wrap = s.dkek.WrapForToken
 	}
 	blob, err := wrap(key)
-	if err == nil {
-		_, err = s.tryUnwrapCopy(ctx, blob)
+	if err != nil {
+		return err
 	}
+	_, err = s.tryUnwrapCopy(ctx, blob)
 	return err
 }
 

@@ -16,8 +16,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// Text returns the report as Markdown. The text contains no secret, serial number, certificate holder, label, reader
-// name or path.
+// Text returns the report as Markdown: a summary of the device, a table of questions about its behaviour and, for a
+// card, a table of the commands sent and their status words (result codes). So that it can be shared, the text
+// contains no secret, serial number, certificate holder, label, reader name or path.
 func (r *Report) Text() []byte {
 	result := "finished"
 	if r.Failure != nil {
@@ -45,16 +46,17 @@ func (r *Report) Text() []byte {
 	return text
 }
 
-// answer returns the answer to q, or the reason why q was not tested.
+// answer returns the answer to q, or the reason why q was not tested. The answer comes from q.fromReport if that is
+// set, and otherwise from the outcomes for each key type. Both sources yield "" if nothing was tested.
 func (r *Report) answer(q question) string {
-	found, reason := summarise(r.outcomes[q.text]), "no type of key that it needs was restored"
+	result, untestedReason := summarise(r.outcomes[q.text]), "no type of key that it needs was restored"
 	if q.fromReport != nil {
-		found, reason = q.fromReport(r), "the enrolment did not need or complete this step"
+		result, untestedReason = q.fromReport(r), "the enrolment did not need or complete this step"
 	}
 	if r.Failure != nil {
-		reason = "the enrolment failed before that"
+		untestedReason = "the enrolment failed before that"
 	}
-	return cmp.Or(found, "not tried: "+cmp.Or(q.skipReason, reason))
+	return cmp.Or(result, "not tried: "+cmp.Or(q.skipReason, untestedReason))
 }
 
 // summarise lists the key types that failed or were skipped, and then those that passed. It returns "" if there are
@@ -80,17 +82,19 @@ func summarise(outcomes []outcome) string {
 	return strings.Join(parts, "; ")
 }
 
+// restoreAnswer summarises which key types were restored from their backups.
 func (r *Report) restoreAnswer() string {
 	outcomes := make([]outcome, len(r.Record.Results))
 	for i, result := range r.Record.Results {
 		outcomes[i].keyType = result.Type
-		if !result.Back {
+		if restored := result.Back; !restored {
 			outcomes[i].failure = string(result.Step) + ": " + redactError(result.Why)
 		}
 	}
 	return summarise(outcomes)
 }
 
+// exportAnswer states whether the PIN alone can extract keys. It returns "" if that was not tested.
 func (r *Report) exportAnswer() string {
 	return map[Export]string{ExportPossible: "**yes**", ExportRefused: "not by clearing the DKEK"}[r.Record.PINExport]
 }
@@ -123,6 +127,7 @@ func sawStatus(prefix string) func(*Report) string {
 }
 
 // reportableErrors lists the errors whose messages are safe to include in a report.
+// In a PINError, Left: -1 omits the number of remaining tries from the message.
 var reportableErrors = []error{
 	ErrNoneRestored, errNoStatement,
 	&hsm.PINError{Left: -1}, &hsm.PINError{SO: true, Left: -1}, hsm.ErrPINBlocked, hsm.ErrSOPINBlocked,

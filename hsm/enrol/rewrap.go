@@ -17,8 +17,11 @@ import (
 func ProbeRewrap(
 	ctx context.Context, device hsm.Device, types []hsm.KeyType, provision func(dkek *hsm.Secret) error,
 ) error {
+	// There are two rounds, each with its own DKEK. A probe carries one test key, in wrapped form, from the first
+	// round to the second.
+	const oldDKEK, newDKEK = 0, 1
 	probes := make([]probe, len(types))
-	var keys [2]*keyblob.Keys
+	var keys [2]*keyblob.Keys // indexed by round
 	for round := range keys {
 		dkek := secret.Random(keyblob.DKEKSize)
 		defer dkek.Wipe()
@@ -36,9 +39,9 @@ func ProbeRewrap(
 			p := &probes[i]
 			p.device, p.slot, p.keyType = device, 1, types[i]
 			steps := []func(context.Context) error{p.generate, p.use, p.wrap, p.remove}
-			if round > 0 {
+			if round == newDKEK {
 				rewrap := func(context.Context) (err error) {
-					p.blob, err = keyblob.Rewrap(keys[0], keys[1], p.blob)
+					p.blob, err = keyblob.Rewrap(keys[oldDKEK], keys[newDKEK], p.blob)
 					return err
 				}
 				steps = []func(context.Context) error{rewrap, p.unwrap, p.use, p.remove}

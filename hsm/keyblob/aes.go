@@ -2,6 +2,7 @@ package keyblob
 
 import "fmt"
 
+// encode appends the key's length in bytes, and then the key, to the plaintext of a blob.
 func (k AES) encode(w *writer) error {
 	if err := checkAESSize(len(k.Key)); err != nil {
 		return err
@@ -11,12 +12,14 @@ func (k AES) encode(w *writer) error {
 	return nil
 }
 
+// decodeAES reverses AES.encode. The caller has already read the length, size, from r. algorithms is the
+// list of permitted algorithms from the blob's header.
 func decodeAES(r *reader, size int, algorithms []byte) (PrivateKey, error) {
 	if err := checkAESSize(size); err != nil {
 		return nil, err
 	}
 	key := r.raw(size, "key")
-	if err := r.checkPadding(); err != nil {
+	if err := r.checkPadding(); err != nil { // also reports a failed read
 		return nil, err
 	}
 	return AES{Key: clone(key), Algorithms: algorithms}, nil

@@ -9,6 +9,8 @@ import (
 // CMAC returns the AES-CMAC (RFC 4493, NIST SP 800-38B) of message. block must be an AES cipher, with
 // any key size.
 func CMAC(block cipher.Block, message []byte) [16]byte {
+	// CMAC is a CBC-MAC whose last block is masked with a subkey, which is derived by doubling the encryption
+	// of a zero block. last starts as that subkey, and the padding and the final bytes are then XORed into it.
 	var state, last [aes.BlockSize]byte
 	block.Encrypt(last[:], last[:])
 	last = double(last) // subkey K1 masks a complete last block
@@ -19,8 +21,8 @@ func CMAC(block cipher.Block, message []byte) [16]byte {
 		message = message[aes.BlockSize:]
 	}
 	if len(message) < aes.BlockSize {
-		last = double(last) // subkey K2 masks a padded last block
-		last[len(message)] ^= 0x80
+		last = double(last)        // subkey K2 masks a padded last block
+		last[len(message)] ^= 0x80 // the padding is 0x80 followed by zeros
 	}
 	subtle.XORBytes(last[:], last[:], message)
 	subtle.XORBytes(state[:], state[:], last[:])

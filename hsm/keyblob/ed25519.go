@@ -10,6 +10,7 @@ import (
 // ed25519Bits is the size field of an Ed25519 blob.
 const ed25519Bits = 255
 
+// encode validates the key, and appends its size, seed and public key to the plaintext of a blob.
 func (k Ed25519) encode(w *writer) error {
 	if len(k.Key) != ed25519.PrivateKeySize {
 		return fmt.Errorf("%w: a key of %d bytes", ErrMalformed, len(k.Key))
@@ -23,13 +24,14 @@ func (k Ed25519) encode(w *writer) error {
 	return nil
 }
 
+// decodeEd25519 reverses Ed25519.encode. The caller has already read size from r.
 func decodeEd25519(r *reader, size int, algorithms []byte) (PrivateKey, error) {
 	if size != ed25519Bits {
 		return nil, fmt.Errorf("%w: size %d", ErrUnsupported, size)
 	}
 	seed := r.lengthPrefixed(ed25519.SeedSize, "seed")
 	public := r.lengthPrefixed(ed25519.PublicKeySize, "public key")
-	if err := r.checkPadding(); err != nil {
+	if err := r.checkPadding(); err != nil { // also reports a failed read
 		return nil, err
 	}
 	if len(seed) != ed25519.SeedSize || len(public) != ed25519.PublicKeySize {

@@ -16,32 +16,37 @@ const maxGCD = 256
 // math/big is not constant-time. That is acceptable because this function runs once for each unwrap,
 // on the host that is about to hold the key.
 //
-// e*d - 1 is a multiple of lcm(p-1, q-1) = phi/g, where g = gcd(p-1, q-1) is usually small. Therefore
-// g*(e*d-1) = k*phi for some k < e*g. Since n - phi has only half as many bits as n, k is g*(e*d-1)/n,
-// rounded up. The loop tries each g, computes k and phi, and derives the primes from phi. This takes
-// microseconds, whereas the general method to which it falls back takes milliseconds.
+// The fast path guesses g = gcd(p-1, q-1), which is usually small:
+//
+//  1. e*d - 1 is a multiple of lcm(p-1, q-1) = phi/g, so g*(e*d-1) = k*phi for some k < e*g.
+//  2. n is a close approximation of phi, since n - phi has only half as many bits as n. Therefore k is
+//     g*(e*d-1)/n, rounded up.
+//  3. Dividing g*(e*d-1) by k yields phi, and phi determines the primes.
+//
+// This takes microseconds. If no guess succeeds, the fallback is a general method that takes milliseconds.
 func recoverPrimes(n, d *big.Int, e int) (p, q *big.Int, err error) {
 	one := big.NewInt(1)
-	multiple := new(big.Int).Mul(d, big.NewInt(int64(e)))
-	multiple.Sub(multiple, one)
-	defer wipeInts(multiple)
-	if multiple.Sign() <= 0 {
+	edMinusOne := new(big.Int).Mul(d, big.NewInt(int64(e)))
+	edMinusOne.Sub(edMinusOne, one)
+	defer wipeInts(edMinusOne)
+	if edMinusOne.Sign() <= 0 {
 		return nil, nil, fmt.Errorf("%w: private exponent", ErrMalformed)
 	}
 	k, phi, remainder, product := new(big.Int), new(big.Int), new(big.Int), new(big.Int)
 	defer wipeInts(k, phi, remainder, product)
 	for g := int64(1); g <= maxGCD; g++ {
-		product.Mul(multiple, big.NewInt(g))
+		product.Mul(edMinusOne, big.NewInt(g))
 		k.Div(product, n)
 		k.Add(k, one)
-		if phi.QuoRem(product, k, remainder); remainder.Sign() != 0 {
+		phi.QuoRem(product, k, remainder)
+		if remainder.Sign() != 0 {
 			continue
 		}
 		if p, q = primesFromPhi(n, phi); p != nil {
 			return p, q, nil
 		}
 	}
-	return primesFromRootOfUnity(n, multiple)
+	return primesFromRootOfUnity(n, edMinusOne)
 }
 
 // primesFromPhi returns p and q as the roots of x^2 - (n+1-phi)x + n = 0, since p+q = n+1-phi. It returns
@@ -49,6 +54,7 @@ func recoverPrimes(n, d *big.Int, e int) (p, q *big.Int, err error) {
 func primesFromPhi(n, phi *big.Int) (p, q *big.Int) {
 	sum := new(big.Int).Sub(n, phi)
 	sum.Add(sum, big.NewInt(1))
+	// By the quadratic formula, p = (sum + root)/2, where root = sqrt(sum^2 - 4n).
 	root := new(big.Int).Mul(sum, sum)
 	root.Sub(root, new(big.Int).Lsh(n, 2))
 	defer wipeInts(sum, root)
@@ -69,16 +75,18 @@ func primesFromPhi(n, phi *big.Int) (p, q *big.Int) {
 }
 
 // primesFromRootOfUnity factors n by finding a square root of 1 modulo n other than 1 and -1 (NIST
-// SP 800-56B, appendix C.1). multiple is e*d - 1. Each of the 40 bases yields such a root with a
-// probability of at least one half.
-func primesFromRootOfUnity(n, multiple *big.Int) (p, q *big.Int, err error) {
+// SP 800-56B, appendix C.1). Each base that it tries yields such a root with a probability of at least one half.
+func primesFromRootOfUnity(n, edMinusOne *big.Int) (p, q *big.Int, err error) {
+	const firstBase, attempts = 2, 40
 	one := big.NewInt(1)
 	minusOne := new(big.Int).Sub(n, one)
-	twos := multiple.TrailingZeroBits()
-	odd := new(big.Int).Rsh(multiple, twos)
+	// Write e*d - 1 as odd * 2^twos.
+	twos := edMinusOne.TrailingZeroBits()
+	odd := new(big.Int).Rsh(edMinusOne, twos)
 	x, y := new(big.Int), new(big.Int)
 	defer wipeInts(odd, x, y)
-	for base := int64(2); base < 42; base++ {
+	for base := int64(firstBase); base < firstBase+attempts; base++ {
+		// Starting from base^odd, square x until its square, y, is 1.
 		x.Exp(big.NewInt(base), odd, n)
 		y.SetInt64(0)
 		for range twos {
@@ -93,8 +101,9 @@ func primesFromRootOfUnity(n, multiple *big.Int) (p, q *big.Int, err error) {
 			break // base^(e*d-1) is not 1, so d does not match n
 		}
 		if x.Cmp(one) == 0 || x.Cmp(minusOne) == 0 {
-			continue
+			continue // a trivial root reveals no factor
 		}
+		// n divides (x-1)*(x+1) but neither term, so x-1 shares exactly one prime with n.
 		p = new(big.Int).GCD(nil, nil, x.Sub(x, one), n)
 		q = new(big.Int).Div(n, p)
 		if p.Cmp(q) < 0 {

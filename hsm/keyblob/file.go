@@ -4,8 +4,8 @@ import (
 	"fmt"
 )
 
-// File is a wrapped-key file, as written by sc-hsm-tool --wrap-key. Only Blob is authenticated, so the
-// caller must check the other fields against the unwrapped key.
+// File is a wrapped-key file, as written by sc-hsm-tool --wrap-key: a DER SEQUENCE of the fields below, in
+// order. Only Blob is authenticated, so the caller must check the other fields against the unwrapped key.
 type File struct {
 	// Blob is the key blob, of at most MaxBlob bytes.
 	Blob []byte
@@ -64,6 +64,9 @@ func parseFile(data []byte) (*File, error) {
 		return nil, fmt.Errorf("%w: the first element is not an OCTET STRING with a key blob", ErrMalformed)
 	}
 	f := &File{Blob: clone(blob.content)}
+
+	// The remaining elements are optional, and their tags overlap, so an element's role also depends on what
+	// precedes it. Issuers can only follow a CV certificate or request.
 	for len(rest) > 0 {
 		var next element
 		if next, rest, err = readElement(rest); err != nil {
@@ -125,34 +128,37 @@ func readElement(data []byte) (e element, rest []byte, err error) {
 	if len(data) < 2 {
 		return element{}, nil, errNotDER
 	}
-	tag, header := int(data[0]), 2
+	tag := int(data[0])
+	headerLen := 2        // the tag and the first length byte
 	if tag&0x1F == 0x1F { // a multi-byte tag; CertificateCV is the only one in these files
-		if tag, header = tag<<8|int(data[1]), 3; tag != CertificateCV || len(data) < header {
+		tag, headerLen = tag<<8|int(data[1]), 3
+		if tag != CertificateCV || len(data) < headerLen {
 			return element{}, nil, errNotDER
 		}
 	}
-	n := int(data[header-1])
-	if n >= 0x80 {
+	contentLen := int(data[headerLen-1])
+	if contentLen >= 0x80 {
 		// In the long form, the low bits count the length bytes that follow. DER forbids a leading zero,
 		// and forbids this form for a length below 0x80.
-		lengthBytes := n - 0x80
-		if lengthBytes < 1 || lengthBytes > 2 || len(data) < header+lengthBytes || data[header] == 0 {
+		lengthBytes := contentLen - 0x80
+		supported := lengthBytes == 1 || lengthBytes == 2
+		if !supported || len(data) < headerLen+lengthBytes || data[headerLen] == 0 {
 			return element{}, nil, errNotDER
 		}
-		n = 0
-		for _, b := range data[header : header+lengthBytes] {
-			n = n<<8 | int(b)
+		contentLen = 0
+		for _, b := range data[headerLen : headerLen+lengthBytes] {
+			contentLen = contentLen<<8 | int(b)
 		}
-		header += lengthBytes
-		if n < 0x80 {
+		headerLen += lengthBytes
+		if contentLen < 0x80 {
 			return element{}, nil, errNotDER
 		}
 	}
-	if n > len(data)-header {
+	if contentLen > len(data)-headerLen {
 		return element{}, nil, errNotDER
 	}
-	end := header + n
-	return element{tag: tag, whole: data[:end], content: data[header:end]}, data[end:], nil
+	end := headerLen + contentLen
+	return element{tag: tag, whole: data[:end], content: data[headerLen:end]}, data[end:], nil
 }
 
 // appendElement appends a DER element to out. It encodes lengths of up to 65,535 bytes.

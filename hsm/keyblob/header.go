@@ -1,6 +1,7 @@
 package keyblob
 
 import (
+	"crypto/aes"
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
@@ -134,20 +135,22 @@ func splitBlob(blob []byte) (Header, []byte, error) {
 	if r.err != nil {
 		return Header{}, nil, r.err
 	}
-	n := len(r.rest) - macSize
-	if n < 16 || n%16 != 0 {
+	ciphertextLen := len(r.rest) - macSize
+	if ciphertextLen < aes.BlockSize || ciphertextLen%aes.BlockSize != 0 {
 		return Header{}, nil, fmt.Errorf("%w: the ciphertext is not whole blocks", ErrMalformed)
 	}
-	return h, r.rest[:n], nil
+	return h, r.rest[:ciphertextLen], nil
 }
 
-// clone returns a copy of b. The copy is never nil, because a nil algorithm list selects the default list.
+// clone returns a copy of b that is never nil. An empty algorithm list must not become nil, because Wrap
+// replaces a nil list with the default algorithms.
 func clone(b []byte) []byte {
 	if len(b) == 0 {
 		return []byte{}
 	}
-	// The runtime tracks the objects allocated inside secret.Do in one sorted list for each 8 KiB of heap. Tiny
-	// objects make that list so long that an insertion takes longer than wrapping the key.
+	// Over-allocate for speed. Keys are wrapped inside secret.Do, where the runtime records each allocation in
+	// order to wipe it later. It uses one sorted list for each 8 KiB of heap, and tiny objects make that list
+	// so long that an insertion takes longer than wrapping the key.
 	const minCapacity = 128
 	return append(make([]byte, 0, max(len(b), minCapacity)), b...)
 }

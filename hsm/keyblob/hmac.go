@@ -8,7 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// HMAC is an HMAC key of 32, 48 or 64 bytes. Its blob is an extension of this project, without an algorithm list.
+// HMAC is an HMAC key of 32, 48 or 64 bytes. Its blob is this project's extension of the SmartCard-HSM format,
+// and has no list of permitted algorithms.
 type HMAC struct {
 	redacted
 	Key []byte
@@ -27,12 +28,13 @@ func (k HMAC) encode(w *writer) error {
 	return nil
 }
 
+// decodeHMAC reverses HMAC.encode. The caller has already read the length prefix, size, from r.
 func decodeHMAC(r *reader, size int) (PrivateKey, error) {
 	if err := checkHMACSize(size); err != nil {
 		return nil, err
 	}
 	key := r.raw(size, "key")
-	if err := r.checkPadding(); err != nil {
+	if err := r.checkPadding(); err != nil { // also reports a failed read
 		return nil, err
 	}
 	return HMAC{Key: clone(key)}, nil

@@ -32,13 +32,14 @@ func WrapKey(block cipher.Block, plaintext []byte) ([]byte, error) {
 	binary.BigEndian.PutUint32(out, keyWrapMagic)
 	binary.BigEndian.PutUint32(out[4:], uint32(len(plaintext)))
 	copy(out[halfBlock:], plaintext)
-	if len(out) == aes.BlockSize {
+	if len(out) == aes.BlockSize { // a key of up to 8 bytes is a special case (RFC 5649, section 4.1)
 		block.Encrypt(out, out)
 		return out, nil
 	}
 
-	// As in RFC 3394, the first half of b is the integrity register, which is carried through all steps.
-	// The second half holds each unit of the key in turn.
+	// RFC 3394 makes several rounds over the 64-bit units of the key. Each step encrypts b, whose second half
+	// is the current unit. The first half is the integrity register: it starts as the initial value (the magic
+	// number and the length), and is carried from step to step.
 	var b [aes.BlockSize]byte
 	copy(b[:], out[:halfBlock])
 	step := uint64(0)
@@ -65,6 +66,7 @@ func UnwrapKey(block cipher.Block, wrapped []byte) ([]byte, error) {
 	if len(out) == aes.BlockSize {
 		block.Decrypt(out, out)
 	} else {
+		// Run the steps of WrapKey backwards.
 		var b [aes.BlockSize]byte
 		copy(b[:], out[:halfBlock])
 		step := uint64(keyWrapRounds * (len(out)/halfBlock - 1))

@@ -10,8 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// MLDSA is an ML-DSA key (FIPS 204), represented by its 32-byte seed. Its blob is an extension of this
-// project, and has no algorithm list.
+// MLDSA is an ML-DSA key (FIPS 204), represented by its 32-byte seed. Its blob is this project's extension of
+// the SmartCard-HSM format, and has no list of permitted algorithms.
 type MLDSA struct {
 	redacted
 	Parameters mldsa.Parameters
@@ -29,7 +29,8 @@ func (k MLDSA) Wipe()            { secret.Wipe(k.Seed) }
 
 // Public returns the *mldsa.PublicKey, or nil if k is malformed. The result shares no memory with a private key.
 func (k MLDSA) Public() (public crypto.PublicKey) {
-	k.Expanded(func(key *mldsa.PrivateKey) (err error) {
+	// The public key is copied because Expanded overwrites key. After any error, public is still nil.
+	_ = k.Expanded(func(key *mldsa.PrivateKey) error {
 		copied, err := mldsa.NewPublicKey(k.Parameters, key.PublicKey().Bytes())
 		if err == nil {
 			public = copied
@@ -50,6 +51,7 @@ func (k MLDSA) Expanded(use func(*mldsa.PrivateKey) error) error {
 	return use(key)
 }
 
+// encode appends the size of the public key in bits, which identifies the parameter set, and then the seed.
 func (k MLDSA) encode(w *writer) error {
 	bits := keytype.ByMLDSAParameters(k.Parameters).Bits
 	if bits == 0 || len(k.Seed) != mldsa.PrivateKeySize {
@@ -60,13 +62,14 @@ func (k MLDSA) encode(w *writer) error {
 	return nil
 }
 
+// decodeMLDSA reverses MLDSA.encode. The caller has already read bits from r.
 func decodeMLDSA(r *reader, bits int) (PrivateKey, error) {
 	keyType := keytype.BySize(keytype.MLDSA, bits)
 	if keyType.Name == "" {
 		return nil, fmt.Errorf("%w: size %d", ErrUnsupported, bits)
 	}
 	seed := r.raw(mldsa.PrivateKeySize, "seed")
-	if err := r.checkPadding(); err != nil {
+	if err := r.checkPadding(); err != nil { // also reports a failed read
 		return nil, err
 	}
 	return MLDSA{Parameters: keyType.Parameters, Seed: clone(seed)}, nil

@@ -28,12 +28,14 @@ func Rewrap(from, to *Keys, blob []byte) ([]byte, error) {
 		return nil, errors.New("keyblob: rewrap: both DKEKs are the same")
 	}
 	var newBlob []byte
+	// oldKeys and newKeys hold the raw wrapping keys derived from each DKEK, and are valid only in the callbacks.
 	err := from.withDerived(func(oldKeys []byte) error {
 		return to.withDerived(func(newKeys []byte) (err error) {
 			if err := from.checkDecryptable(blob); err != nil {
 				return err
 			}
 			newBlob = clone(blob)
+			// The new blob has the same length and layout, so the copy is updated in place, starting with the KCV.
 			copy(newBlob, to.kcv[:])
 			if IsTokenBlob(blob) {
 				err = rewrapForToken(blob, newBlob, oldKeys, newKeys)
@@ -64,10 +66,11 @@ func rewrapForCard(blob, newBlob, oldKeys, newKeys []byte) error {
 	if err != nil {
 		return err
 	}
-	end := len(newBlob) - macSize
-	cipher.NewCBCEncrypter(enc, make([]byte, aes.BlockSize)).CryptBlocks(newBlob[end-len(plaintext):end], plaintext)
-	tag := CMAC(mac, newBlob[:end])
-	copy(newBlob[end:], tag[:])
+	macStart := len(newBlob) - macSize
+	ciphertext := newBlob[macStart-len(plaintext) : macStart]
+	cipher.NewCBCEncrypter(enc, make([]byte, aes.BlockSize)).CryptBlocks(ciphertext, plaintext) // the IV is zero
+	tag := CMAC(mac, newBlob[:macStart])
+	copy(newBlob[macStart:], tag[:])
 	return nil
 }
 
@@ -78,12 +81,12 @@ func rewrapForToken(blob, newBlob, oldKeys, newKeys []byte) error {
 		return err
 	}
 	defer secret.Wipe(plaintext)
-	block, err := aes.NewCipher(newKeys[tokenKeyOffset:yubihsmKeyOffset])
+	block, err := newTokenCipher(newKeys)
 	if err != nil {
 		return err
 	}
 	wrapped, err := WrapKey(block, plaintext)
-	copy(newBlob[len(newBlob)-len(wrapped):], wrapped)
+	copy(newBlob[len(newBlob)-len(wrapped):], wrapped) // wrapped is nil after an error
 	return err
 }
 
@@ -99,7 +102,8 @@ func checkSameKey(from *Keys, blob, oldKeys []byte, to *Keys, newBlob, newKeys [
 	if afterErr == nil {
 		defer after.Wipe()
 	}
-	if fmt.Sprint(beforeErr) != fmt.Sprint(afterErr) || (afterErr == nil && !equalKeys(before, after)) {
+	sameError := fmt.Sprint(beforeErr) == fmt.Sprint(afterErr) // also true if both are nil
+	if !sameError || (afterErr == nil && !equalKeys(before, after)) {
 		return errKeyMismatch
 	}
 	return nil

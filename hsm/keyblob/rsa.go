@@ -9,6 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
+// encode validates the key, and appends its size in bits, the private exponent d, the modulus n and the public
+// exponent e to the plaintext of a blob.
 func (k RSA) encode(w *writer) error {
 	if k.Key == nil || k.Key.N == nil || k.Key.D == nil {
 		return fmt.Errorf("%w: no key", ErrMalformed)
@@ -101,13 +103,14 @@ func checkRSABits(bits int) error {
 	return nil
 }
 
+// readInt reads an integer of at most size bytes. A failure is stored in r, and reported by r.checkPadding.
 func readInt(r *reader, size int, name string) *big.Int {
 	b := r.number(size, name)
 	defer secret.Wipe(b)
 	return new(big.Int).SetBytes(b)
 }
 
-// readRSAPublic reads n and e, and checks that the plaintext ends there.
+// readRSAPublic reads n and e, and checks that only padding follows. It also reports any earlier failed read of r.
 func readRSAPublic(r *reader, bits int) (*big.Int, int, error) {
 	size := (bits + 7) / 8
 	n := readInt(r, size, "modulus")
@@ -121,7 +124,8 @@ func readRSAPublic(r *reader, bits int) (*big.Int, int, error) {
 	if n.Bit(0) == 0 {
 		return nil, 0, fmt.Errorf("%w: modulus is even", ErrMalformed)
 	}
-	if !e.IsInt64() || e.Int64() > math.MaxInt32 || e.Int64() < 3 || e.Bit(0) == 0 {
+	inRange := e.IsInt64() && e.Int64() >= 3 && e.Int64() <= math.MaxInt32
+	if !inRange || e.Bit(0) == 0 {
 		return nil, 0, fmt.Errorf("%w: the public exponent must be odd, 3 to 2^31-1", ErrUnsupported)
 	}
 	return n, int(e.Int64()), nil

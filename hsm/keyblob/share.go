@@ -14,10 +14,13 @@ import (
 // This file implements the .pbe (password-based encryption) file, which holds one DKEK share. It consists
 // of shareMagic, a salt, and the share encrypted with AES-256-CBC. The key and the initialisation vector
 // (IV) are derived from the password and the salt.
+//
+// Secrets are held in secret.Bytes, whose With method exposes the raw bytes for the duration of a callback.
 
 const (
 	shareMagic          = "Salted__"
 	shareSaltSize       = 8
+	aes256KeySize       = 32
 	shareCiphertextSize = DKEKSize + aes.BlockSize // PKCS#7 adds a full block of padding
 
 	// shareRounds is the number of hash iterations, which the format fixes. A derivation runs them three
@@ -62,12 +65,14 @@ func SealShareWith(key, share *secret.Bytes) ([]byte, error) {
 		body[i] = aes.BlockSize // PKCS#7 padding
 	}
 	var err error
-	key.With(func(p []byte) {
-		copy(out[len(shareMagic):], p[:shareSaltSize])
+	key.With(func(shareKey []byte) {
+		salt, keyAndIV := shareKey[:shareSaltSize], shareKey[shareSaltSize:]
+		copy(out[len(shareMagic):], salt)
 		var block cipher.Block
-		if block, err = aes.NewCipher(p[shareSaltSize : shareSaltSize+32]); err == nil {
-			cipher.NewCBCEncrypter(block, p[shareSaltSize+32:]).CryptBlocks(body, body)
+		if block, err = aes.NewCipher(keyAndIV[:aes256KeySize]); err != nil {
+			return
 		}
+		cipher.NewCBCEncrypter(block, keyAndIV[aes256KeySize:]).CryptBlocks(body, body)
 	})
 	if err != nil {
 		secret.Wipe(out)
@@ -86,7 +91,7 @@ func OpenShareWith(key *secret.Bytes, file []byte) (*secret.Bytes, error) {
 	}
 	derived := secret.New(ShareKeySize - shareSaltSize)
 	defer derived.Wipe()
-	key.With(func(p []byte) { derived.With(func(q []byte) { copy(q, p[shareSaltSize:]) }) })
+	key.With(func(src []byte) { derived.With(func(dst []byte) { copy(dst, src[shareSaltSize:]) }) })
 	return decryptShare(derived, file)
 }
 
@@ -99,6 +104,8 @@ func OpenShare(ctx context.Context, password *secret.Bytes, file []byte, progres
 	return openShare(ctx, password, file, progress, shareRounds)
 }
 
+// sealShare implements SealShare. Like newShareKey and openShare, it has a rounds parameter so that tests can
+// shorten the derivation.
 func sealShare(ctx context.Context, password, share *secret.Bytes, progress Progress, rounds int) ([]byte, error) {
 	share = share.Clone() // another goroutine may wipe the original during the slow derivation
 	defer share.Wipe()
@@ -127,9 +134,9 @@ func newShareKey(ctx context.Context, password *secret.Bytes, progress Progress,
 	}
 	defer derived.Wipe()
 	key := secret.New(ShareKeySize)
-	key.With(func(q []byte) {
-		copy(q, salt)
-		derived.With(func(p []byte) { copy(q[shareSaltSize:], p) })
+	key.With(func(shareKey []byte) {
+		copy(shareKey, salt)
+		derived.With(func(keyAndIV []byte) { copy(shareKey[shareSaltSize:], keyAndIV) })
 	})
 	return key, nil
 }
@@ -163,28 +170,29 @@ func decryptShare(derived *secret.Bytes, file []byte) (*secret.Bytes, error) {
 	plain := secret.New(shareCiphertextSize)
 	defer plain.Wipe()
 	var err error
-	bad := byte(0)
-	derived.With(func(p []byte) {
-		plain.With(func(q []byte) {
+	paddingDiff := byte(0) // accumulates wrong padding bits in constant time
+	derived.With(func(keyAndIV []byte) {
+		plain.With(func(out []byte) {
 			var block cipher.Block
-			if block, err = aes.NewCipher(p[:32]); err != nil {
+			if block, err = aes.NewCipher(keyAndIV[:aes256KeySize]); err != nil {
 				return
 			}
-			cipher.NewCBCDecrypter(block, p[32:]).CryptBlocks(q, file[ShareFile-shareCiphertextSize:])
-			for _, b := range q[DKEKSize:] {
-				bad |= b ^ aes.BlockSize
+			ciphertext := file[ShareFile-shareCiphertextSize:]
+			cipher.NewCBCDecrypter(block, keyAndIV[aes256KeySize:]).CryptBlocks(out, ciphertext)
+			for _, b := range out[DKEKSize:] {
+				paddingDiff |= b ^ aes.BlockSize
 			}
 		})
 	})
 	if err != nil {
 		return nil, err
 	}
-	if bad != 0 {
+	if paddingDiff != 0 {
 		return nil, fmt.Errorf("keyblob: open share: %w", ErrWrongPassword)
 	}
 	share := secret.New(DKEKSize)
-	plain.With(func(p []byte) {
-		share.With(func(q []byte) { copy(q, p) })
+	plain.With(func(src []byte) {
+		share.With(func(dst []byte) { copy(dst, src) })
 	})
 	return share, nil
 }
@@ -198,18 +206,21 @@ func deriveKeyAndIV(ctx context.Context, password *secret.Bytes, salt []byte, pr
 	input := secret.New(md5.Size + password.Len() + len(salt))
 	defer input.Wipe()
 	for part := range parts {
-		prefix := 0
+		// The first round hashes the previous part, the password and the salt.
+		previousStart, previousLen := 0, 0
 		if part > 0 {
-			prefix = md5.Size
+			previousStart, previousLen = (part-1)*md5.Size, md5.Size
 		}
 		var sum [md5.Size]byte
 		input.With(func(in []byte) {
-			derived.With(func(p []byte) { copy(in[:prefix], p[max(0, part-1)*md5.Size:]) })
-			password.With(func(p []byte) { copy(in[prefix:], p) })
-			n := prefix + password.Len()
-			copy(in[n:], salt)
-			sum = md5.Sum(in[:n+len(salt)])
+			derived.With(func(p []byte) { copy(in[:previousLen], p[previousStart:]) })
+			password.With(func(p []byte) { copy(in[previousLen:], p) })
+			saltStart := previousLen + password.Len()
+			copy(in[saltStart:], salt)
+			sum = md5.Sum(in[:saltStart+len(salt)])
 		})
+
+		// Each further round hashes the result of the round before.
 		for round := 1; round < rounds; round++ {
 			if round%progressRounds == 0 {
 				if err := ctx.Err(); err != nil {

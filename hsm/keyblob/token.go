@@ -3,7 +3,6 @@ package keyblob
 import (
 	"bytes"
 	"crypto"
-	"crypto/aes"
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/rsa"
@@ -22,6 +21,8 @@ const tokenBlobKind = 0x11
 
 // TokenBlob is a key wrapped by a PKCS#11 token, together with metadata that the token's host added.
 // Only Wrapped is authenticated, so a caller that unwraps it must check that Public matches the key.
+//
+// The encoding is the KCV, tokenBlobKind, the type, the length-prefixed public key and the wrapped key.
 type TokenBlob struct {
 	KCV     [KCVSize]byte    // identifies the DKEK from which the wrapping key is derived
 	Type    Type             // any defined type except TypeRSACRT
@@ -34,7 +35,8 @@ func IsTokenBlob(blob []byte) bool { return len(blob) > KCVSize && blob[KCVSize]
 
 // TypeName returns the name of the key's hsm.KeyType, or "" if no key type matches.
 func (b TokenBlob) TypeName() string {
-	if b.Public == nil { // symmetric keys need no padding, so the wrapped length determines their size
+	if b.Public == nil {
+		// Symmetric keys need no padding, so wrapping adds exactly half an AES block to their size.
 		return keytype.BySize(b.Type.Family(), 8*(len(b.Wrapped)-halfBlock)).Name
 	}
 	return keytype.FromPublicKey(b.Public).Name
@@ -125,7 +127,8 @@ func parseTokenBlob(blob []byte) (TokenBlob, error) {
 	} else if !bytes.Equal(canonical, public) {
 		return TokenBlob{}, fmt.Errorf("%w: the public key is not in DER", ErrMalformed)
 	}
-	if b.Wrapped = clone(r.rest); len(b.Wrapped) < minWrappedSize || len(b.Wrapped)%halfBlock != 0 {
+	b.Wrapped = clone(r.rest)
+	if len(b.Wrapped) < minWrappedSize || len(b.Wrapped)%halfBlock != 0 {
 		return TokenBlob{}, fmt.Errorf("%w: %d bytes of wrapped key", ErrMalformed, len(b.Wrapped))
 	}
 	return b, nil
@@ -138,10 +141,11 @@ func (k *Keys) TokenKey() *secret.Bytes { return k.copyDerivedKey(tokenKeyOffset
 // copyDerivedKey returns a copy of the 32-byte derived key at offset. After Wipe, the result is empty.
 func (k *Keys) copyDerivedKey(offset int) *secret.Bytes {
 	key := secret.New(sha256.Size)
-	if err := k.withDerived(func(derived []byte) error {
+	err := k.withDerived(func(derived []byte) error {
 		key.With(func(p []byte) { copy(p, derived[offset:]) })
 		return nil
-	}); err != nil {
+	})
+	if err != nil {
 		key.Wipe()
 	}
 	return key
@@ -160,7 +164,7 @@ func (k *Keys) WrapForToken(key PrivateKey) ([]byte, error) {
 			return err
 		}
 		defer secret.Wipe(plaintext)
-		block, err := aes.NewCipher(derived[tokenKeyOffset:yubihsmKeyOffset])
+		block, err := newTokenCipher(derived)
 		if err != nil {
 			return err
 		}
@@ -177,14 +181,14 @@ func (k *Keys) WrapForToken(key PrivateKey) ([]byte, error) {
 	return blob, nil
 }
 
-// decryptTokenBlob parses a token blob and decrypts its key. The caller must have checked the blob's KCV,
-// and must wipe the plaintext.
+// decryptTokenBlob parses a token blob and decrypts its key. derived holds the wrapping keys derived from the
+// DKEK. The caller must have checked the blob's KCV, and must wipe the plaintext.
 func decryptTokenBlob(blob, derived []byte) (TokenBlob, []byte, error) {
 	b, err := parseTokenBlob(blob)
 	if err != nil {
 		return b, nil, err
 	}
-	block, err := aes.NewCipher(derived[tokenKeyOffset:yubihsmKeyOffset])
+	block, err := newTokenCipher(derived)
 	if err != nil {
 		return b, nil, err
 	}
@@ -193,6 +197,7 @@ func decryptTokenBlob(blob, derived []byte) (TokenBlob, []byte, error) {
 }
 
 // unwrapTokenBlob implements Unwrap for a token blob whose KCV the caller has checked.
+// If constantTime is true, it rejects keys on curves that have no constant-time implementation.
 func unwrapTokenBlob(blob, derived []byte, constantTime bool) (PrivateKey, error) {
 	b, plaintext, err := decryptTokenBlob(blob, derived)
 	if err != nil {
@@ -217,8 +222,9 @@ func unwrapTokenBlob(blob, derived []byte, constantTime bool) (PrivateKey, error
 // ShortKeyHash returns the SHA-256 hash of the ciphertext in a token blob, if the key is short enough to
 // pass as an HMAC key. It returns nil for every other blob.
 //
-// The type in a token blob is not authenticated. The hash does not depend on it, so callers can
-// recognise a known key that was relabelled as another type.
+// The type in a token blob is not authenticated, and any 32, 48 or 64 bytes are a valid HMAC key. The blob of
+// an AES-256 key, for example, could therefore be relabelled and imported again as an HMAC key. The hash does
+// not depend on the type, so callers can use it to recognise such a key.
 func ShortKeyHash(blob []byte) []byte {
 	const longestHMACKey = 64
 	b, err := parseTokenBlob(blob)

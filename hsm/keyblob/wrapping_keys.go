@@ -14,9 +14,12 @@ import (
 )
 
 // Keys holds the wrapping keys that are derived from one DKEK. It is safe for concurrent use.
+//
+// There are four keys of 32 bytes: an encryption key and a MAC key for SmartCard-HSMs, and one wrapping key
+// each for PKCS#11 tokens and YubiHSMs.
 type Keys struct {
 	kcv     [KCVSize]byte
-	derived *secret.Bytes // K_enc (32) || K_mac (32) || K_token (32) || K_yubihsm (32)
+	derived *secret.Bytes // the four keys, concatenated
 }
 
 // These are the offsets of the keys in Keys.derived. The SmartCard-HSM encryption key is at offset 0.
@@ -30,21 +33,22 @@ const (
 // NewKeys derives the wrapping keys from dkek, which must be [DKEKSize] bytes long. It does not retain
 // dkek. The caller must wipe both dkek and the result.
 func NewKeys(dkek *secret.Bytes) (*Keys, error) {
+	const encKeyCounter, macKeyCounter = 1, 2 // fixed by the SmartCard-HSM format
 	k := &Keys{derived: secret.New(derivedSize)}
 	var err error
-	dkek.With(func(p []byte) {
-		if len(p) != DKEKSize {
-			err = fmt.Errorf("keyblob: a DKEK has %d bytes, not %d", DKEKSize, len(p))
+	dkek.With(func(rawDKEK []byte) {
+		if len(rawDKEK) != DKEKSize {
+			err = fmt.Errorf("keyblob: a DKEK has %d bytes, not %d", DKEKSize, len(rawDKEK))
 			return
 		}
-		k.derived.With(func(q []byte) {
-			sum := sha256.Sum256(p)
+		k.derived.With(func(derived []byte) {
+			sum := sha256.Sum256(rawDKEK)
 			copy(k.kcv[:], sum[:])
 			secret.Wipe(sum[:])
-			deriveCardKey(q[:macKeyOffset], p, 1)
-			deriveCardKey(q[macKeyOffset:tokenKeyOffset], p, 2)
-			appendDerivedKey("keycustodian v1 pkcs11 wrapping key", q[:tokenKeyOffset], p)
-			appendDerivedKey("keycustodian v1 yubihsm wrapping key", q[:yubihsmKeyOffset], p)
+			deriveCardKey(derived[:macKeyOffset], rawDKEK, encKeyCounter)
+			deriveCardKey(derived[macKeyOffset:tokenKeyOffset], rawDKEK, macKeyCounter)
+			appendDerivedKey("keycustodian v1 pkcs11 wrapping key", derived[tokenKeyOffset:yubihsmKeyOffset], rawDKEK)
+			appendDerivedKey("keycustodian v1 yubihsm wrapping key", derived[yubihsmKeyOffset:], rawDKEK)
 		})
 	})
 	if err != nil {
@@ -54,24 +58,22 @@ func NewKeys(dkek *secret.Bytes) (*Keys, error) {
 	return k, nil
 }
 
-// deriveCardKey sets out to SHA-256(dkek || 00 00 00 n). A SmartCard-HSM uses n = 1 for its encryption
-// key and n = 2 for its MAC key.
-func deriveCardKey(out, dkek []byte, n byte) {
+// deriveCardKey sets out to SHA-256(dkek || 00 00 00 counter), as a SmartCard-HSM does.
+func deriveCardKey(out, dkek []byte, counter byte) {
 	var input [DKEKSize + 4]byte
 	copy(input[:], dkek)
-	input[len(input)-1] = n
+	input[len(input)-1] = counter
 	sum := sha256.Sum256(input[:])
 	copy(out, sum[:])
 	secret.Wipe(input[:])
 	secret.Wipe(sum[:])
 }
 
-// appendDerivedKey writes HMAC-SHA-256(dkek, purpose) into the spare capacity of out, which must be at
-// least 32 bytes.
+// appendDerivedKey sets out, which must be 32 bytes long, to HMAC-SHA-256(dkek, purpose).
 func appendDerivedKey(purpose string, out, dkek []byte) {
-	key := hmac.New(sha256.New, dkek)
-	key.Write([]byte(purpose))
-	key.Sum(out)
+	mac := hmac.New(sha256.New, dkek)
+	mac.Write([]byte(purpose))
+	mac.Sum(out[:0])
 }
 
 // KCV returns the DKEK's key check value: the first 8 bytes of SHA-256(DKEK).
@@ -102,6 +104,7 @@ func (k *Keys) Wrap(key PrivateKey) ([]byte, error) {
 	return blob, nil
 }
 
+// wrap builds a SmartCard-HSM blob: an unencrypted header, the key encrypted with AES-CBC, and a CMAC of both.
 func (k *Keys) wrap(key PrivateKey, enc, mac cipher.Block) ([]byte, error) {
 	algorithms := key.algorithms()
 	if len(algorithms) > MaxAlgorithms {
@@ -126,7 +129,7 @@ func (k *Keys) wrap(key PrivateKey, enc, mac cipher.Block) ([]byte, error) {
 
 	// Pad with 0x80 and zeros to whole AES blocks, and encrypt in place. The MAC also covers the header.
 	w.byte(0x80)
-	w.extend((16 - (len(w.b)-start)%16) % 16)
+	w.extend((aes.BlockSize - (len(w.b)-start)%aes.BlockSize) % aes.BlockSize)
 	cipher.NewCBCEncrypter(enc, make([]byte, aes.BlockSize)).CryptBlocks(w.b[start:], w.b[start:])
 	tag := CMAC(mac, w.b)
 	w.raw(tag[:])
@@ -256,7 +259,7 @@ func decode(h Header, plaintext []byte, constantTime bool) (PrivateKey, error) {
 	case TypeMLDSA:
 		return decodeMLDSA(r, size)
 	}
-	return decodeEd25519(r, size, h.Algorithms)
+	return decodeEd25519(r, size, h.Algorithms) // the only remaining type that checkSupported accepts
 }
 
 // withDerived calls f with the derived keys inside secret.Do, or returns ErrWiped. Each f creates its own
@@ -279,4 +282,9 @@ func newCardCiphers(derived []byte) (enc, mac cipher.Block, err error) {
 	}
 	mac, err = aes.NewCipher(derived[macKeyOffset:tokenKeyOffset])
 	return enc, mac, err
+}
+
+// newTokenCipher returns the cipher that wraps keys for PKCS#11 tokens.
+func newTokenCipher(derived []byte) (cipher.Block, error) {
+	return aes.NewCipher(derived[tokenKeyOffset:yubihsmKeyOffset])
 }

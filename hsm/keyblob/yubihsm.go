@@ -21,6 +21,9 @@ const minYubiHSMWrapped = 13 + 16
 // YubiHSMBlob is a key wrapped by a YubiHSM 2 in its own format, together with metadata that the device's
 // host added. This package cannot decrypt it. Only Wrapped is authenticated, so a caller that unwraps it
 // in a YubiHSM must check that the other fields match the key.
+//
+// The encoding is the KCV, yubihsmBlobKind, the type, the object number, the length-prefixed identity (Public,
+// or else Size and Check) and the wrapped key.
 type YubiHSMBlob struct {
 	KCV    [KCVSize]byte    // identifies the DKEK from which the wrapping key is derived
 	Type   Type             // TypeRSA, TypeEC or TypeAES
@@ -65,9 +68,10 @@ func (b YubiHSMBlob) identity() ([]byte, error) {
 		return nil, fmt.Errorf("%w: %s", ErrUnsupported, b.Type)
 	case b.Type != TypeAES && (b.Size != 0 || b.Check != [CheckSize]byte{}):
 		return nil, fmt.Errorf("%w: an AES check value with a key of type %s", ErrMalformed, b.Type)
-	case b.Type == TypeAES && b.Size != 16 && b.Size != 24 && b.Size != 32:
+	case b.Type == TypeAES && checkAESSize(b.Size) != nil:
 		return nil, fmt.Errorf("%w: an AES key of %d bytes", ErrUnsupported, b.Size)
 	}
+	// The public key is validated and encoded as in a TokenBlob. For AES, this checks that there is none.
 	public, err := TokenBlob{Type: b.Type, Public: b.Public}.marshalPublic()
 	if err == nil && b.Type == TypeAES {
 		return append([]byte{byte(b.Size)}, b.Check[:]...), nil
@@ -99,6 +103,7 @@ func parseYubiHSMBlob(blob []byte) (b YubiHSMBlob, err error) {
 	switch {
 	case r.err != nil:
 		return b, r.err
+	// An AES identity of the wrong length matches no case. It leaves Size zero, which b.identity rejects below.
 	case b.Type == TypeAES && len(identity) == 1+CheckSize:
 		b.Size = int(identity[0])
 		copy(b.Check[:], identity[1:])
@@ -114,7 +119,8 @@ func parseYubiHSMBlob(blob []byte) (b YubiHSMBlob, err error) {
 	} else if !bytes.Equal(canonical, identity) {
 		return b, fmt.Errorf("%w: the public key is not in DER", ErrMalformed)
 	}
-	if b.Wrapped = clone(r.rest); len(b.Wrapped) <= minYubiHSMWrapped {
+	b.Wrapped = clone(r.rest)
+	if len(b.Wrapped) <= minYubiHSMWrapped {
 		return b, fmt.Errorf("%w: %d bytes of wrapped key", ErrMalformed, len(b.Wrapped))
 	}
 	return b, nil
