@@ -19,9 +19,9 @@ type question struct {
 
 // These are the values of question.blobKinds.
 var (
-	cards        = []string{hsm.BlobSmartCardHSM}
-	tokens       = []string{hsm.BlobPKCS11, hsm.BlobYubiHSM}
-	knownFormats = []string{hsm.BlobSmartCardHSM, hsm.BlobPKCS11} // a host cannot decrypt a YubiHSM's wrapped keys
+	cards           = []string{hsm.BlobSmartCardHSM}
+	tokens          = []string{hsm.BlobPKCS11, hsm.BlobYubiHSM}
+	hostDecryptable = []string{hsm.BlobSmartCardHSM, hsm.BlobPKCS11} // a host cannot decrypt a YubiHSM's wrapped keys
 )
 
 // questions must match the list in docs/tasks/device-report.md. The tests of each key run in this order.
@@ -40,9 +40,9 @@ var questions = []question{
 	{text: "Does an AES key accept the longest input that the driver allows?", testKey: (*sample).testLongInput},
 	{blobKinds: cards, text: "Does the card accept a long command as a chain of short ones?",
 		testKey: (*sample).testChaining},
-	{blobKinds: knownFormats, text: "Does the device load its key after a host has decrypted and encoded it again?",
+	{blobKinds: hostDecryptable, text: "Does the device load its key after a host has decrypted and encoded it again?",
 		testKey: (*sample).testReencodedBlob},
-	{blobKinds: knownFormats, text: "Is a damaged backup refused as damaged?", testKey: (*sample).testDamagedBlob},
+	{blobKinds: hostDecryptable, text: "Is a damaged backup refused as damaged?", testKey: (*sample).testDamagedBlob},
 	{blobKinds: tokens, text: "Does the driver find a weakness in the token or its keys?",
 		fromReport: (*Report).weaknessAnswer},
 	{blobKinds: cards, text: "Does the PIN alone take keys out?", fromReport: (*Report).exportAnswer},

@@ -14,7 +14,7 @@ import (
 
 func TestManualListsTheQuestions(t *testing.T) {
 	names := map[string]string{"[]": "all", fmt.Sprint(cards): "cards", fmt.Sprint(tokens): "tokens",
-		fmt.Sprint(knownFormats): "cards, tokens except YubiHSM"}
+		fmt.Sprint(hostDecryptable): "cards, tokens except YubiHSM"}
 	table := "| question | devices | tried |\n|---|---|---|\n"
 	for _, q := range questions {
 		tried := "yes"

@@ -13,10 +13,10 @@ import (
 )
 
 var (
-	errNotApplicable = errors.New("the question is not about this type of key")
-	errMemory        = errors.New("the free memory is unknown or has not fallen")
-	errNoStatement   = errors.New("no whole statement arrived")
-	errAccepted      = errors.New("the device accepted it")
+	errNotApplicable       = errors.New("the question is not about this type of key")
+	errMemoryNotReduced    = errors.New("the free memory is unknown or has not fallen")
+	errNoAttestation       = errors.New("no whole statement arrived")
+	errDamagedBlobAccepted = errors.New("the device accepted it")
 )
 
 // sample is the key with which the questions of a [Report] are tested. It is in slot 1 of an otherwise empty device,
@@ -48,7 +48,7 @@ func (s *sample) testAttestation(context.Context) error {
 	case s.keyType.Symmetric():
 		return errNotApplicable
 	case s.attestation == nil:
-		return errNoStatement
+		return errNoAttestation
 	}
 	statement, err := cvc.CheckStatement(s.attestation.Statement, s.attestation.Chain)
 	if err == nil && !keytype.PublicKeysEqual(statement.Public, s.public) {
@@ -61,7 +61,7 @@ func (s *sample) testAttestation(context.Context) error {
 func (s *sample) testMemoryUse(ctx context.Context) error {
 	info, err := s.device.Info(ctx)
 	if err == nil && (info.FreeBytes < 0 || info.FreeBytes >= s.freeBefore) {
-		return errMemory
+		return errMemoryNotReduced
 	}
 	return err
 }
@@ -143,7 +143,7 @@ func (s *sample) testDamagedBlob(ctx context.Context) error {
 	accepted, err := s.tryUnwrapCopy(ctx, damaged)
 	switch {
 	case accepted:
-		return errAccepted
+		return errDamagedBlobAccepted
 	case errors.Is(err, hsm.ErrBadBlob):
 		return nil
 	}

@@ -129,14 +129,15 @@ func sawStatus(prefix string) func(*Report) string {
 // reportableErrors lists the errors whose messages are safe to include in a report.
 // In a PINError, Left: -1 omits the number of remaining tries from the message.
 var reportableErrors = []error{
-	ErrNoneRestored, errNoStatement,
+	ErrNoneRestored, errNoAttestation,
 	&hsm.PINError{Left: -1}, &hsm.PINError{SO: true, Left: -1}, hsm.ErrPINBlocked, hsm.ErrSOPINBlocked,
 	hsm.ErrDefaultPIN, hsm.ErrBadPINFormat, hsm.ErrNotLoggedIn, hsm.ErrNotInitialised, hsm.ErrSharesMissing,
 	hsm.ErrNoBackup, hsm.ErrNoKey, hsm.ErrSlotUsed, hsm.ErrFull, hsm.ErrUnsupported, hsm.ErrWrapsNothing,
 	hsm.ErrWrongState, hsm.ErrWrongDKEK, hsm.ErrBadBlob, hsm.ErrBadInput, hsm.ErrTooLarge, hsm.ErrDecryption,
 	hsm.ErrGone, hsm.ErrInUse, hsm.ErrStorage, keyblob.ErrWrongDKEK, keyblob.ErrDamaged, keyblob.ErrMalformed,
 	keyblob.ErrUnsupported, cvc.ErrNotAttested, cvc.ErrSignature, cvc.ErrMalformed, cvc.ErrUnsupported,
-	ErrNoFirmware, errKeyMismatch, errNoTag, errMemory, errAccepted, context.Canceled, context.DeadlineExceeded,
+	ErrNoFirmware, errKeyMismatch, errNoTag, errMemoryNotReduced, errDamagedBlobAccepted,
+	context.Canceled, context.DeadlineExceeded,
 }
 
 var (

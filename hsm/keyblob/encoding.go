@@ -11,15 +11,15 @@ import (
 // copy of the plaintext in memory, so writing more than MaxBlob bytes panics instead.
 //
 // Integers are big-endian. A length-prefixed field is a 2-byte length followed by that many bytes.
-type writer struct{ b []byte }
+type writer struct{ buf []byte }
 
-func newWriter() *writer { return &writer{b: make([]byte, 0, MaxBlob)} }
+func newWriter() *writer { return &writer{buf: make([]byte, 0, MaxBlob)} }
 
 // extend appends n zero bytes for the caller to fill.
 func (w *writer) extend(n int) []byte {
-	start := len(w.b)
-	w.b = w.b[:start+n]
-	return w.b[start:]
+	start := len(w.buf)
+	w.buf = w.buf[:start+n]
+	return w.buf[start:]
 }
 
 func (w *writer) byte(v byte)             { w.extend(1)[0] = v }

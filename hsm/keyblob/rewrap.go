@@ -67,8 +67,8 @@ func rewrapForCard(blob, newBlob, oldKeys, newKeys []byte) error {
 		return err
 	}
 	macStart := len(newBlob) - macSize
-	ciphertext := newBlob[macStart-len(plaintext) : macStart]
-	cipher.NewCBCEncrypter(enc, make([]byte, aes.BlockSize)).CryptBlocks(ciphertext, plaintext) // the IV is zero
+	zeroIV := make([]byte, aes.BlockSize)
+	cipher.NewCBCEncrypter(enc, zeroIV).CryptBlocks(newBlob[macStart-len(plaintext):macStart], plaintext)
 	tag := CMAC(mac, newBlob[:macStart])
 	copy(newBlob[macStart:], tag[:])
 	return nil
@@ -94,11 +94,11 @@ var errKeyMismatch = errors.New("the new blob does not give the same key: this i
 
 // checkSameKey returns errKeyMismatch unless both blobs unwrap to the same key or fail with the same error.
 func checkSameKey(from *Keys, blob, oldKeys []byte, to *Keys, newBlob, newKeys []byte) error {
-	before, beforeErr := from.unwrap(blob, oldKeys, false /* constantTime */)
+	before, beforeErr := from.unwrapWithDerived(blob, oldKeys, false /* constantTime */)
 	if beforeErr == nil {
 		defer before.Wipe()
 	}
-	after, afterErr := to.unwrap(newBlob, newKeys, false /* constantTime */)
+	after, afterErr := to.unwrapWithDerived(newBlob, newKeys, false /* constantTime */)
 	if afterErr == nil {
 		defer after.Wipe()
 	}

@@ -58,7 +58,7 @@ func (b TokenBlob) Bytes() ([]byte, error) {
 	w.byte(byte(b.Type))
 	w.lengthPrefixed(public)
 	w.raw(b.Wrapped)
-	return clone(w.b), nil
+	return clone(w.buf), nil
 }
 
 // marshalPublic checks that b.Public matches b.Type, and returns it in DER. It returns nil for a symmetric key.

@@ -47,8 +47,8 @@ func NewKeys(dkek *secret.Bytes) (*Keys, error) {
 			secret.Wipe(sum[:])
 			deriveCardKey(derived[:macKeyOffset], rawDKEK, encKeyCounter)
 			deriveCardKey(derived[macKeyOffset:tokenKeyOffset], rawDKEK, macKeyCounter)
-			appendDerivedKey("keycustodian v1 pkcs11 wrapping key", derived[tokenKeyOffset:yubihsmKeyOffset], rawDKEK)
-			appendDerivedKey("keycustodian v1 yubihsm wrapping key", derived[yubihsmKeyOffset:], rawDKEK)
+			derivePurposeKey("keycustodian v1 pkcs11 wrapping key", derived[tokenKeyOffset:yubihsmKeyOffset], rawDKEK)
+			derivePurposeKey("keycustodian v1 yubihsm wrapping key", derived[yubihsmKeyOffset:], rawDKEK)
 		})
 	})
 	if err != nil {
@@ -69,8 +69,8 @@ func deriveCardKey(out, dkek []byte, counter byte) {
 	secret.Wipe(sum[:])
 }
 
-// appendDerivedKey sets out, which must be 32 bytes long, to HMAC-SHA-256(dkek, purpose).
-func appendDerivedKey(purpose string, out, dkek []byte) {
+// derivePurposeKey sets out, which must be 32 bytes long, to HMAC-SHA-256(dkek, purpose).
+func derivePurposeKey(purpose string, out, dkek []byte) {
 	mac := hmac.New(sha256.New, dkek)
 	mac.Write([]byte(purpose))
 	mac.Sum(out[:0])
@@ -119,21 +119,21 @@ func (k *Keys) wrap(key PrivateKey, enc, mac cipher.Block) ([]byte, error) {
 	w.lengthPrefixed(nil) // access conditions
 	w.lengthPrefixed(nil) // key identifier
 
-	start := len(w.b)
+	start := len(w.buf)
 	// The format fixes the initialisation vector at zero, so a random prefix randomises the ciphertext.
 	rand.Read(w.extend(saltSize))
 	if err := key.encode(w); err != nil {
-		secret.Wipe(w.b)
+		secret.Wipe(w.buf)
 		return nil, err
 	}
 
 	// Pad with 0x80 and zeros to whole AES blocks, and encrypt in place. The MAC also covers the header.
 	w.byte(0x80)
-	w.extend((aes.BlockSize - (len(w.b)-start)%aes.BlockSize) % aes.BlockSize)
-	cipher.NewCBCEncrypter(enc, make([]byte, aes.BlockSize)).CryptBlocks(w.b[start:], w.b[start:])
-	tag := CMAC(mac, w.b)
+	w.extend((aes.BlockSize - (len(w.buf)-start)%aes.BlockSize) % aes.BlockSize)
+	cipher.NewCBCEncrypter(enc, make([]byte, aes.BlockSize)).CryptBlocks(w.buf[start:], w.buf[start:])
+	tag := CMAC(mac, w.buf)
 	w.raw(tag[:])
-	return clone(w.b), nil
+	return clone(w.buf), nil
 }
 
 // Unwrap decrypts the blob of a SmartCard-HSM or a PKCS#11 token and returns its key, which the caller
@@ -154,7 +154,7 @@ func (k *Keys) UnwrapConstantTime(blob []byte) (PrivateKey, error) { return k.un
 func (k *Keys) unwrapBlob(blob []byte, constantTime bool) (PrivateKey, error) {
 	var key PrivateKey
 	err := k.withDerived(func(derived []byte) (err error) {
-		key, err = k.unwrap(blob, derived, constantTime)
+		key, err = k.unwrapWithDerived(blob, derived, constantTime)
 		return err
 	})
 	if err != nil {
@@ -163,8 +163,8 @@ func (k *Keys) unwrapBlob(blob []byte, constantTime bool) (PrivateKey, error) {
 	return key, nil
 }
 
-// unwrap is unwrapBlob for a caller that is already inside withDerived.
-func (k *Keys) unwrap(blob, derived []byte, constantTime bool) (PrivateKey, error) {
+// unwrapWithDerived is unwrapBlob for a caller that is already inside withDerived.
+func (k *Keys) unwrapWithDerived(blob, derived []byte, constantTime bool) (PrivateKey, error) {
 	if err := k.checkDecryptable(blob); err != nil {
 		return nil, err
 	}

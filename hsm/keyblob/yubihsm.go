@@ -42,7 +42,7 @@ func IsYubiHSMBlob(blob []byte) bool { return len(blob) > KCVSize && blob[KCVSiz
 
 // Bytes returns the encoded blob. The error wraps [ErrMalformed] or [ErrUnsupported].
 func (b YubiHSMBlob) Bytes() ([]byte, error) {
-	identity, err := b.identity()
+	identity, err := b.marshalIdentity()
 	if err != nil {
 		return nil, fmt.Errorf("keyblob: YubiHSM blob: %w", err)
 	}
@@ -57,12 +57,12 @@ func (b YubiHSMBlob) Bytes() ([]byte, error) {
 	w.uint16(int(b.Number))
 	w.lengthPrefixed(identity)
 	w.raw(b.Wrapped)
-	return clone(w.b), nil
+	return clone(w.buf), nil
 }
 
-// identity encodes the field that identifies the key: the public key in DER or, for an AES key, Size
+// marshalIdentity encodes the field that identifies the key: the public key in DER or, for an AES key, Size
 // followed by Check.
-func (b YubiHSMBlob) identity() ([]byte, error) {
+func (b YubiHSMBlob) marshalIdentity() ([]byte, error) {
 	switch {
 	case b.Type != TypeRSA && b.Type != TypeEC && b.Type != TypeAES:
 		return nil, fmt.Errorf("%w: %s", ErrUnsupported, b.Type)
@@ -103,7 +103,7 @@ func parseYubiHSMBlob(blob []byte) (b YubiHSMBlob, err error) {
 	switch {
 	case r.err != nil:
 		return b, r.err
-	// An AES identity of the wrong length matches no case. It leaves Size zero, which b.identity rejects below.
+	// An AES identity of the wrong length matches no case. It leaves Size zero, which marshalIdentity rejects below.
 	case b.Type == TypeAES && len(identity) == 1+CheckSize:
 		b.Size = int(identity[0])
 		copy(b.Check[:], identity[1:])
@@ -114,7 +114,7 @@ func parseYubiHSMBlob(blob []byte) (b YubiHSMBlob, err error) {
 	}
 
 	// Require the canonical encoding, so that each blob has only one valid form.
-	if canonical, err := b.identity(); err != nil {
+	if canonical, err := b.marshalIdentity(); err != nil {
 		return b, err
 	} else if !bytes.Equal(canonical, identity) {
 		return b, fmt.Errorf("%w: the public key is not in DER", ErrMalformed)
