@@ -11,8 +11,11 @@ import (
 // WarningLabel is the label of a row that contains a warning.
 const WarningLabel = "WARNING"
 
-// ClaimPatterns returns the rows of [Login] that describe the JWT claim patterns of l. It adds a warning for each
-// pattern that may also match the names of other owners.
+// ClaimPatterns returns the rows of [Login], each a label and a value, that describe the claim patterns of l. A login
+// accepts a JWT only if each of these claims matches one of its patterns, in which * stands for any text.
+//
+// One issuer can serve many owners, such as GitHub organisations. ClaimPatterns adds a warning for each pattern that
+// may match more than one owner: "repo:acme*" also matches the repositories of acme-other.
 func ClaimPatterns(l *api.LoginBinding) (rows [][2]string) {
 	for _, name := range (*fsm.LoginBinding)(l).PatternNames() {
 		var terms []string
@@ -50,10 +53,12 @@ func patternText(pattern string) string {
 // hasWildcardOwner reports whether a * occurs in the first component of pattern after any well-known prefix, as in
 // "repo:acme*". That component usually names an owner or a namespace. In an email address, the owner is the domain.
 func hasWildcardOwner(pattern string) bool {
-	head, _, star := strings.Cut(pattern, "*")
+	literalPrefix, _, hasStar := strings.Cut(pattern, "*")
 	for _, common := range []string{"repo:", "project_path:", "system:", "serviceaccount:", "spiffe://", "https://"} {
-		head = strings.TrimPrefix(head, common)
+		literalPrefix = strings.TrimPrefix(literalPrefix, common)
 	}
-	_, domain, isMail := strings.Cut(pattern, "@")
-	return star && !strings.ContainsAny(head, "/:") && (!isMail || strings.ContainsAny(domain, "*/"))
+	starInFirstComponent := hasStar && !strings.ContainsAny(literalPrefix, "/:")
+	_, domain, isEmail := strings.Cut(pattern, "@")
+	hasFixedDomain := isEmail && !strings.ContainsAny(domain, "*/") // as in "*@example.com"
+	return starInFirstComponent && !hasFixedDomain
 }

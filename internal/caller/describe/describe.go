@@ -32,15 +32,17 @@ func RouteActivity(name string) string {
 // exceeds it before it rejects its first change.
 const maxFreshStateAge = time.Second
 
-// ResponseNotes returns a note if a response may be stale, and a note if a required audit sink has not yet received the
-// record of a change. Pass false for inCluster if the node may be sealed or in no cluster, and so may have no state.
+// ResponseNotes returns the notes to print with a response: one if the node's state may be stale, and one if the audit
+// record of a change has not yet reached a sink (such as a file or syslog) that is required to receive it.
+//
+// Pass false for inCluster if the node may be sealed or in no cluster. Such a node is not expected to reach a quorum.
 func ResponseNotes(response client.Answer, inCluster bool) (notes []string) {
 	const stale = "node %.32s has heard from no quorum %s: this may be old"
 	switch {
 	case response.StateAge > maxFreshStateAge:
 		notes = append(notes, fmt.Sprintf(stale, response.Node,
 			"for "+words.Duration(response.StateAge.Round(time.Second))))
-	case response.StateAge < 0 && inCluster && response.Node != "":
+	case response.StateAge < 0 && inCluster && response.Node != "": // the node has never reached a quorum
 		notes = append(notes, fmt.Sprintf(stale, response.Node, "since its start"))
 	}
 	if response.AuditPending {
@@ -91,9 +93,12 @@ func NodeName(members []api.Endpoint, id dkek.NodeID) string {
 // VersionState describes a key version in one line: its state, any deletion, the nodes that hold it, and other details.
 func VersionState(v api.KeyVersion) string {
 	text := v.State
-	if v.Mark != "" {
+	if v.Mark != "" { // the tag of the request that disabled the version
 		text += " with the mark " + v.Mark
 	}
+
+	// A version is destroyed when every device has confirmed its erasure. v.Except names the nodes whose confirmation
+	// an operator has waived.
 	if v.DeleteAt != nil {
 		text += " at " + words.Time(*v.DeleteAt)
 	}
@@ -106,11 +111,12 @@ func VersionState(v api.KeyVersion) string {
 		text += ", not confirmed by " + strings.Join(v.Awaiting, ", ")
 	}
 	switch {
-	case v.State == api.VersionDestroyedExcept:
+	case v.State == api.VersionDestroyedExcept: // the names complete the state "destroyed except"
 		text += " " + strings.Join(v.Except, ", ")
 	case len(v.Except) > 0:
 		text += ", waived for " + strings.Join(v.Except, ", ")
 	}
+
 	if len(v.HeldBy) > 0 {
 		text += ", on " + strings.Join(v.HeldBy, ", ")
 	} else if !v.Gone() {
@@ -125,7 +131,7 @@ func VersionState(v api.KeyVersion) string {
 	if v.Certificate != nil {
 		text += ", certificate until " + words.Time(v.Certificate.ExpiresAt)
 	}
-	if v.Older {
+	if v.Older { // created before the last rekey
 		text += ", older than the DKEK"
 	}
 	if v.Weak != "" && !v.Gone() {

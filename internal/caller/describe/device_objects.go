@@ -13,15 +13,17 @@ import (
 )
 
 // ObjectInSlot names the object that a deletion in a slot would erase, and explains whether a copy of it exists.
+// Besides the cluster's own keys, a device can hold quarantined objects (d.Aside) and [ForeignCopies] (d.Copies).
 func ObjectInSlot(d api.DeviceDetails, slot uint32) string {
 	inSlot := func(o api.AsideObject) bool { return o.Slot == slot }
 	name := func(o api.AsideObject) string { return hints.FormatObjects([]api.AsideObject{o}, fsm.MaxOnlyCopiesLen) }
 	if i := slices.IndexFunc(d.Aside, inSlot); i >= 0 {
 		return name(d.Aside[i]) + ", of which the cluster has no copy"
 	}
-	if i := slices.IndexFunc(d.Copies, inSlot); i >= 0 && d.Copies[i].Type == "certificate" {
-		return name(d.Copies[i]) + ", of which the cluster has only a renewal"
-	} else if i >= 0 {
+	if i := slices.IndexFunc(d.Copies, inSlot); i >= 0 {
+		if d.Copies[i].Type == "certificate" {
+			return name(d.Copies[i]) + ", of which the cluster has only a renewal"
+		}
 		return name(d.Copies[i]) + ", another program's copy of a key of the cluster"
 	}
 	return "an object that the node does not list now"
@@ -46,6 +48,7 @@ func ForeignCopies(d api.DeviceDetails) string {
 // RekeyErasureWarning returns a warning that names the [ForeignCopies] in a card or token, or "" if there are none.
 // It also returns "" if the query fails, since the check before a rekey already reports nodes that do not respond.
 func RekeyErasureWarning(ctx context.Context, c *client.Client, device api.Device) string {
+	// Silent means that the device's node is not responding.
 	if device.Node == "" || device.Silent || devicekind.Named(device.Kind).Software {
 		return ""
 	}

@@ -11,12 +11,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// FormerDevices returns a warning for each device that member m no longer uses and that still has the DKEK, unless an
-// operator has retired the device or recorded it as kept.
+// FormerDevices returns a warning for each former device of member m: a device that m no longer uses, but that still
+// has the DKEK. It omits the devices that an operator has retired, or has recorded as deliberately kept by their owner.
 func FormerDevices(ctx context.Context, c *client.Client, m api.Endpoint) (texts []string) {
 	status, _ := c.DKEKStatus(ctx) // an error is harmless, because the cluster's status has the same warning
 	for _, d := range status.FormerDevices {
-		if d.Open != 0 && d.Kept == "" && d.Node == m.ID {
+		if d.Open != 0 && d.Kept == "" && d.Node == m.ID { // Open counts the entry's devices that are not yet retired
 			advice := hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies)
 			if IsSecondClusterRunning(ctx, c) {
 				advice = hints.RescueFirst

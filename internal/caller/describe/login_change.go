@@ -13,15 +13,16 @@ func LoginChange(before, after *api.LoginBinding) (rows [][2]string) {
 	if (*fsm.LoginBinding)(before).Equal((*fsm.LoginBinding)(after)) {
 		return nil
 	}
-	add := func(label string, all, except [][2]string) {
+	addDifference := func(label string, all, except [][2]string) {
 		for _, row := range all {
 			if !slices.Contains(except, row) {
 				rows = append(rows, [2]string{label, row[0] + " " + row[1]})
 			}
 		}
 	}
-	add("no longer", Login(before), Login(after))
-	add("new", Login(after), Login(before))
+	addDifference("no longer", Login(before), Login(after))
+	addDifference("new", Login(after), Login(before))
+
 	sessions := "go on; if the issuer's key was stolen, remove the client to end them"
 	if next := sessionSeconds(after); next < sessionSeconds(before) {
 		sessions = "ALL END, because the session length is shortened to " + api.FormatSeconds(next)

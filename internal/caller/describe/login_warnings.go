@@ -11,6 +11,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// A continuous integration (CI) service such as GitHub Actions issues JWTs to the jobs of all its customers. A login
+// that checks only a claim such as the branch name therefore admits anybody's job. This file detects logins whose
+// claims do not identify an owner: the organisation, user or namespace to which the intended jobs belong.
+
 // gitHubIssuer is the issuer of GitHub Actions at github.com. An enterprise can append its name.
 const gitHubIssuer = "https://token.actions.githubusercontent.com"
 
@@ -63,7 +67,7 @@ func LoginWarnings(l *api.LoginBinding) (warnings []string) {
 // restrictsOwner reports whether a login has a claim for which every alternative pattern identifies a specific owner.
 func restrictsOwner(issuer string, patterns map[string][]string) bool {
 	for name, alternatives := range patterns {
-		name = strings.TrimPrefix(name, "/")
+		name = strings.TrimPrefix(name, "/") // a claim may be named by a JSON pointer
 		admitsOthers := func(pattern string) bool {
 			if ciIssuer.MatchString(issuer) {
 				return !restrictsRepositoryOwner(name, pattern)
@@ -79,14 +83,15 @@ func restrictsOwner(issuer string, patterns map[string][]string) bool {
 
 // restrictsRepositoryOwner reports whether a pattern for a GitHub or GitLab claim matches the jobs of only one owner.
 func restrictsRepositoryOwner(claim, pattern string) bool {
-	head, _, hasStar := strings.Cut(pattern, "*")
+	// The owner's name must end before the first wildcard. A / or @ ends it, as in "acme/*".
+	literalPrefix, _, hasStar := strings.Cut(pattern, "*")
 	if claim != "sub" {
-		return ciOwnerClaim.MatchString(claim) && (!hasStar || strings.ContainsAny(head, "/@"))
+		return ciOwnerClaim.MatchString(claim) && (!hasStar || strings.ContainsAny(literalPrefix, "/@"))
 	}
 	// A subject has the form CLAIM:VALUE:CLAIM:VALUE, and a repository's owner can choose which claims it has.
-	for fields := strings.Split(head, ":"); len(fields) >= 2; fields = fields[2:] {
-		isComplete := !hasStar || len(fields) > 2 || strings.ContainsAny(fields[1], "/@")
-		if ciOwnerClaim.MatchString(fields[0]) && isComplete {
+	for fields := strings.Split(literalPrefix, ":"); len(fields) >= 2; fields = fields[2:] {
+		hasFullOwner := !hasStar || len(fields) > 2 || strings.ContainsAny(fields[1], "/@")
+		if ciOwnerClaim.MatchString(fields[0]) && hasFullOwner {
 			return true
 		}
 	}
@@ -95,8 +100,9 @@ func restrictsRepositoryOwner(claim, pattern string) bool {
 
 // hasOnlySubjectsWithoutIDs reports whether all patterns have GitHub's form repo:OWNER/, without the owner's ID.
 func hasOnlySubjectsWithoutIDs(patterns []string) bool {
-	return len(patterns) > 0 && !slices.ContainsFunc(patterns, func(pattern string) bool {
+	hasOtherForm := func(pattern string) bool {
 		owner, _, hasSlash := strings.Cut(pattern, "/")
 		return !hasSlash || !strings.HasPrefix(owner, "repo:") || strings.ContainsAny(owner, "@*")
-	})
+	}
+	return len(patterns) > 0 && !slices.ContainsFunc(patterns, hasOtherForm)
 }

@@ -15,7 +15,8 @@ import (
 // maxListedPerKind is the limit that [OperatorRemovalEffects] passes to [ActivityItems] for each operator.
 const maxListedPerKind = 20
 
-// An ActivityItem describes one object that an operator created, or one change that an operator made.
+// An ActivityItem describes one object that an operator created, or one change that an operator made. Most of these
+// outlast the operator's removal, so the remaining operators need to review them. A node reports them in [api.Made].
 type ActivityItem struct{ Kind, Name, Details string }
 
 // ActivityItems lists what operators have created or changed, starting with the join tokens. It lists at most limit
@@ -69,7 +70,8 @@ func changeItems(activity api.Made, limit int) (items []ActivityItem) {
 	return items
 }
 
-// ActivityGaps returns notes about what may be missing from [ActivityItems].
+// ActivityGaps returns notes about what may be missing from [ActivityItems]: objects without a recorded author, and
+// changes that are older than the audit records in the replicated state.
 func ActivityGaps(activity api.Made) (notes []string) {
 	if activity.NotKnown > 0 {
 		notes = append(notes, words.Count(activity.NotKnown, "older client, join token or deletion does",
@@ -111,12 +113,13 @@ func OperatorRemovalEffects(ctx context.Context, c *client.Client, removed []str
 		}
 		for i, item := range ActivityItems(activity, maxListedPerKind) {
 			label := "left behind"
-			if i < len(activity.Tokens) {
+			if i < len(activity.Tokens) { // ActivityItems lists the join tokens first
 				label = "ends too"
 			}
 			rows = append(rows, [2]string{label, fmt.Sprintf("%s %s: %s", item.Kind, item.Name, item.Details)})
 		}
 	}
+	// The gaps are the same for every operator, so the last response is sufficient.
 	for _, note := range ActivityGaps(activity) {
 		rows = append(rows, [2]string{"note", note})
 	}

@@ -10,24 +10,27 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// LoweredProtections returns warnings about the protections that a single command would weaken, based on the status
-// that a node reports. step is the method of [safety.Projection] that simulates the command, and node is the ID to pass
-// to it. If the status cannot be read, the result is nil, and reporting the failure is left to the command itself.
+// LoweredProtections returns warnings about the protections that a single command would weaken. A protection is a
+// safeguard that the cluster's status assesses, such as that every key has a working device.
+//
+// simulate is the method of [safety.Projection] that applies the command's effect on nodeID to the status. If the
+// status cannot be read, the result is nil, and reporting the failure is left to the command itself.
 func LoweredProtections(
-	ctx context.Context, c *client.Client, step func(*safety.Projection, string), node string,
+	ctx context.Context, c *client.Client, simulate func(*safety.Projection, string), nodeID string,
 ) (warnings []string) {
-	st, err := c.ClusterStatus(ctx)
+	status, err := c.ClusterStatus(ctx)
 	if err != nil {
 		return nil
-	} else if st.Protections == nil {
+	} else if status.Protections == nil {
 		return []string{"a node before release 0.5.0 cannot tell whether every key keeps a working device"}
 	}
 
-	after := safety.NewProjection(st)
-	step(after, node)
-	for _, e := range after.Effects() {
-		if e.Bad || e.Name != api.ProtectionKeyDevices { // having one device fewer is the purpose of the command
-			warnings = append(warnings, "afterwards "+api.OneLine(e.Text))
+	after := safety.NewProjection(status)
+	simulate(after, nodeID)
+	for _, effect := range after.Effects() {
+		// The command is meant to leave one device fewer, so that needs a warning only if the result is unsafe.
+		if effect.Bad || effect.Name != api.ProtectionKeyDevices {
+			warnings = append(warnings, "afterwards "+api.OneLine(effect.Text))
 		}
 	}
 	return warnings

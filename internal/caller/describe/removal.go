@@ -11,6 +11,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
+// Removing an operator or a client can make a key unusable in two ways: its approval rule may be left with too few
+// approvers, or the key may be restricted to specific clients, of which none remains. This file warns of both.
+
 // FetchAllRules returns the approval rules of all keys, calling readPage once for each page.
 func FetchAllRules(
 	ctx context.Context, readPage func(context.Context, api.KeyRuleQuery) (api.KeyRules, error),
@@ -29,7 +32,8 @@ func FetchAllRules(
 	}
 }
 
-// RuleFromWire converts an approval rule from its API form to that of the state machine.
+// RuleFromWire converts an approval rule from its API form to that of the state machine. The API lists all approvers
+// together, whereas the state machine separates the operators (Approvers) from the clients (Clients).
 func RuleFromWire(wire api.KeyRule) fsm.KeyRule {
 	rule := fsm.KeyRule{Approvals: wire.Approvals, ExcludesAsker: wire.ExcludesAsker}
 	for _, o := range wire.Approvers {
@@ -41,6 +45,9 @@ func RuleFromWire(wire api.KeyRule) fsm.KeyRule {
 	}
 	return rule
 }
+
+// activeApproverCount returns the number of a rule's approvers who have neither been removed nor expired.
+func activeApproverCount(rule api.KeyRule) int { return len(rule.Approvers) - len(rule.Former) }
 
 // OperatorChangeWarnings returns warnings about replacing the operators in set with operators: which keys would have
 // too few approvers or lose one of the clients to which they are restricted, and who would retain an escrow share.
@@ -63,8 +70,8 @@ func OperatorChangeWarnings(
 }
 
 // ApproverRemovalWarnings returns a warning for each approval rule that still names a client that has been removed.
-// client is its name or fingerprint. The result is nil if the rules cannot be read.
-func ApproverRemovalWarnings(ctx context.Context, c *client.Client, client string) (warnings []string) {
+// removed is that client's name or fingerprint. The result is nil if the rules cannot be read.
+func ApproverRemovalWarnings(ctx context.Context, c *client.Client, removed string) (warnings []string) {
 	list, err := FetchAllRules(ctx, c.KeyRuleList)
 	if err != nil {
 		return nil
@@ -72,12 +79,12 @@ func ApproverRemovalWarnings(ctx context.Context, c *client.Client, client strin
 	for _, wire := range list.Rules {
 		rule := RuleFromWire(wire)
 		i := slices.IndexFunc(rule.Clients,
-			func(o fsm.Operator) bool { return o.Name == client || o.Fingerprint().String() == client })
+			func(o fsm.Operator) bool { return o.Name == removed || o.Fingerprint().String() == removed })
 		if i < 0 {
 			continue
 		}
 		name := rule.Clients[i].Name
-		switch left := len(wire.Approvers) - len(wire.Former); {
+		switch left := activeApproverCount(wire); {
 		case left < rule.Approvals:
 			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and can neither be used nor get another rule "+
 				"until enough of them are added again, "+
@@ -99,6 +106,7 @@ func approverShortageWarnings(rules []api.KeyRule, operators []fsm.Operator) (wa
 	set := fsm.OperatorSet{Operators: operators}
 	for _, wire := range rules {
 		rule := RuleFromWire(wire)
+		// The approvers after the change are the rule's current clients, and those of its operators who are in set.
 		active := slices.DeleteFunc(slices.Clone(rule.Clients),
 			func(o fsm.Operator) bool { return slices.Contains(wire.Former, o.Name) })
 		active = append(active, rule.Among(set)...)
@@ -107,11 +115,11 @@ func approverShortageWarnings(rules []api.KeyRule, operators []fsm.Operator) (wa
 			warnings = append(warnings,
 				fmt.Sprintf("key %s needs %s, and cannot be used afterwards: "+
 					"change its rule first (nodectl key rule set)", wire.Key, rule))
-		case rule.Spare(active, set) < 0:
+		case rule.Spare(active, set) < 0: // one too few, because the requester's own approval does not count
 			warnings = append(warnings,
 				fmt.Sprintf("key %s needs %s, and afterwards no operator can use it or change its rule: "+
 					"change its rule first (nodectl key rule set)", wire.Key, rule))
-		case left == rule.Approvals && left < len(wire.Approvers)-len(wire.Former):
+		case left == rule.Approvals && left < activeApproverCount(wire):
 			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and afterwards all who are left: "+
 				"if one of them loses their key, nobody can use it or change its rule. "+
 				"Name more approvers (nodectl key rule set)", wire.Key, rule))
@@ -140,11 +148,12 @@ func RestrictedKeyWarnings(ctx context.Context, c *client.Client, name, fingerpr
 		remains := func(client string) bool {
 			return client != fingerprint && !slices.Contains(key.AbsentClients, client)
 		}
-		switch {
-		case !slices.Contains(key.Clients, fingerprint), !slices.ContainsFunc(key.Versions, IsLiveVersion):
-		case slices.ContainsFunc(key.Clients, remains):
+		if !slices.Contains(key.Clients, fingerprint) || !slices.ContainsFunc(key.Versions, IsLiveVersion) {
+			continue
+		}
+		if slices.ContainsFunc(key.Clients, remains) {
 			shared = append(shared, key.Name)
-		default:
+		} else {
 			locked = append(locked, key.Name)
 		}
 	}
