@@ -14,13 +14,17 @@ import (
 	"github.com/ProtonMail/go-crypto/brainpool"
 )
 
+// A card proves that it is genuine with a certificate chain, which leads from the card's own (device) certificate
+// through issuers to the vendor's root. In a certificate, Holder names the subject and Authority names the issuer.
+
 // maxChain is the maximum number of certificates in a card's chain. The vendor's cards have two.
 const maxChain = 8
 
 // Role is the position of a certificate's holder in a chain. It is zero if the certificate specifies no role.
 type Role byte
 
-// The roles. A certificate encodes a role in two bits. Each constant is that value plus one, so that zero means none.
+// The roles. A certificate encodes a role in the top two bits of a byte. Each constant is the value of those bits plus
+// one, so that zero means none.
 const (
 	RoleDevice Role = 1
 	RoleIssuer Role = 3
@@ -106,14 +110,16 @@ func (r *Root) Verify(statement, chain []byte) (Statement, error) {
 		if key, err = c.signingKey(key.Curve); err != nil {
 			return Statement{}, err
 		}
-		issuers[i], name = name, c.Holder
+		issuers[i] = name
+		name = c.Holder
 	}
 
 	checked, err := checkStatement(statement, name, key)
-	if err == nil {
-		checked.Issuers = issuers
+	if err != nil {
+		return checked, err
 	}
-	return checked, err
+	checked.Issuers = issuers
+	return checked, nil
 }
 
 // parseChain parses file 2F02, in which a card stores its certificate chain. On success it returns at least one
@@ -122,7 +128,8 @@ func parseChain(file []byte) ([]*Certificate, error) {
 	var chain []*Certificate
 	for len(file) > 0 && file[0] != 0 && file[0] != 0xFF {
 		element, rest, err := Take(file)
-		if file = rest; element.Tag == tagRequest {
+		file = rest
+		if element.Tag == tagRequest {
 			continue
 		}
 		if err != nil || element.Tag != tagCertificate || len(chain) == maxChain {
@@ -135,6 +142,7 @@ func parseChain(file []byte) ([]*Certificate, error) {
 		}
 		chain = append(chain, c)
 	}
+	// A device's name is its serial number followed by a sequence number.
 	if len(chain) == 0 || len(chain[0].Holder) <= sequenceDigits {
 		return nil, fmt.Errorf("%w: the card's chain has no device certificate", ErrMalformed)
 	}

@@ -21,12 +21,16 @@ const (
 	oidECDSAFamily = "\x04\x00\x7F\x00\x07\x02\x02\x02\x02"
 )
 
-// Tags in a public key.
+// A public key is a sequence of tag-length-value elements with these tags. RSA and EC keys use 81 and 82 differently.
 const (
-	tagOID      = 0x06
+	tagOID = 0x06
+
 	tagBits     = 0x02 // the modulus size, in a key generation command
-	tagPrime    = 0x81 // the prime of the field or, for RSA, the modulus
-	tagA        = 0x82 // the coefficient a or, for RSA, the public exponent
+	tagModulus  = 0x81
+	tagExponent = 0x82
+
+	tagPrime    = 0x81 // the prime of the curve's field
+	tagA        = 0x82 // the coefficient a
 	tagB        = 0x83 // the coefficient b
 	tagBase     = 0x84 // the generator, 04 || X || Y
 	tagOrder    = 0x85
@@ -63,8 +67,8 @@ func ParsePublic(value []byte) (crypto.PublicKey, error) {
 }
 
 func parseRSA(fields []Element) (crypto.PublicKey, error) {
-	modulus, _ := Find(fields, tagPrime)
-	exponent, _ := Find(fields, tagA)
+	modulus, _ := Find(fields, tagModulus)
+	exponent, _ := Find(fields, tagExponent)
 	n, e := new(big.Int).SetBytes(modulus), new(big.Int).SetBytes(exponent)
 	bits := n.BitLen()
 	if bits < 1024 || bits > 4096 || bits%8 != 0 {
@@ -73,7 +77,7 @@ func parseRSA(fields []Element) (crypto.PublicKey, error) {
 	if n.Bit(0) == 0 {
 		return nil, fmt.Errorf("%w: an even modulus", ErrMalformed)
 	}
-	if e.BitLen() < 2 || e.BitLen() > 31 || e.Bit(0) == 0 {
+	if e.BitLen() < 2 || e.BitLen() > 31 || e.Bit(0) == 0 { // e must be odd, at least 3, and fit in an int32
 		return nil, fmt.Errorf("%w: public exponent", ErrMalformed)
 	}
 	return &rsa.PublicKey{N: n, E: int(e.Int64())}, nil
@@ -88,7 +92,7 @@ func ParseRequestedRSA(value []byte) (bits int, err error) {
 	}
 	oid, _ := Find(fields, tagOID)
 	size, _ := Find(fields, tagBits)
-	exponent, found := Find(fields, tagA)
+	exponent, found := Find(fields, tagExponent)
 	wellFormed := bytes.HasPrefix(oid, []byte(oidRSAFamily)) && len(size) >= 1 && len(size) <= 3
 	if !wellFormed || (found && new(big.Int).SetBytes(exponent).Cmp(big.NewInt(65537)) != 0) {
 		return 0, fmt.Errorf("%w: not a request for an RSA key with the exponent 65537", ErrMalformed)
@@ -112,7 +116,7 @@ func ParseRequestedCurve(value []byte) (elliptic.Curve, error) {
 // this size from a card, with the public exponent 65537.
 func RequestRSA(bits int) []byte {
 	out := Append(nil, tagOID, []byte(oidRSA))
-	out = Append(out, tagA, []byte{1, 0, 1})
+	out = Append(out, tagExponent, []byte{1, 0, 1}) // 65537
 	return Append(out, tagBits, []byte{byte(bits >> 8), byte(bits)})
 }
 
@@ -129,8 +133,8 @@ func marshalPublic(key crypto.PublicKey, withCurve bool) ([]byte, error) {
 	switch p := key.(type) {
 	case *rsa.PublicKey:
 		out := Append(nil, tagOID, []byte(oidRSA))
-		out = Append(out, tagPrime, p.N.Bytes())
-		return Append(out, tagA, big.NewInt(int64(p.E)).Bytes()), nil
+		out = Append(out, tagModulus, p.N.Bytes())
+		return Append(out, tagExponent, big.NewInt(int64(p.E)).Bytes()), nil
 	case *ecdsa.PublicKey:
 		point, err := Point(p)
 		if err != nil {

@@ -7,10 +7,13 @@ import (
 	"slices"
 )
 
-// sequenceDigits is the length of the sequence number at the end of a holder or authority reference.
+// sequenceDigits is the length of the sequence number at the end of a reference, which is the name of a certificate's
+// holder (subject) or authority (issuer).
 const sequenceDigits = 5
 
 // Statement is the content of the attestation that a card signs when it generates a key pair.
+// Its encoding is an authenticated request: a certificate request that the new key has signed, with an outer
+// signature by the card's own key.
 type Statement struct {
 	Public crypto.PublicKey // the new key: *rsa.PublicKey or *ecdsa.PublicKey
 	Device string           // the holder of the card's certificate
@@ -74,8 +77,8 @@ func parseOuterSignature(statement []byte) (*Certificate, error) {
 
 	// The parts are the inner request, the signer's reference, and a signature over those two.
 	parts, err := Split(element.Value)
-	if err != nil || element.Tag != tagRequest || len(parts) != 3 ||
-		parts[1].Tag != tagAuthority || parts[2].Tag != tagSignature {
+	hasOuterSignature := len(parts) == 3 && parts[1].Tag == tagAuthority && parts[2].Tag == tagSignature
+	if err != nil || element.Tag != tagRequest || !hasOuterSignature {
 		return nil, fmt.Errorf("%w: the statement is not an authenticated request", ErrMalformed)
 	}
 	outer := &Certificate{body: slices.Concat(parts[0].Whole, parts[1].Whole), signature: parts[2].Value}

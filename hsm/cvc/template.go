@@ -25,7 +25,8 @@ type Signer func(digest []byte) ([]byte, error)
 
 // Certificate encodes the template as a certificate (tag 7F21) and signs it with sign.
 func (t Template) Certificate(sign Signer) ([]byte, error) {
-	key, err := marshalPublic(t.Public, t.Role == 0 || t.Role == RoleRoot)
+	withCurve := t.Role == 0 || t.Role == RoleRoot
+	key, err := marshalPublic(t.Public, withCurve)
 	if err != nil {
 		return nil, err
 	}
@@ -39,7 +40,7 @@ func (t Template) Certificate(sign Signer) ([]byte, error) {
 	body = Append(body, tagAuthority, []byte(t.Authority))
 	body = Append(body, tagPublicKey, key)
 	body = Append(body, tagHolder, []byte(t.Holder))
-	if t.Role != 0 {
+	if t.Role != 0 { // a request has no role or dates
 		body = Append(body, tagAuthorisation, t.Role.marshalAuthorisation())
 		body = Append(body, tagEffective, []byte{2, 0, 0, 1, 0, 1}) // YYMMDD, one digit in each byte
 		body = Append(body, tagExpires, []byte{9, 9, 1, 2, 3, 1})
@@ -78,8 +79,8 @@ func Plain(curve elliptic.Curve, der []byte) ([]byte, error) {
 	var signature struct{ R, S *big.Int }
 	rest, err := asn1.Unmarshal(der, &signature)
 	size := (curve.Params().BitSize + 7) / 8
-	if err != nil || len(rest) > 0 || signature.R.Sign() <= 0 || signature.S.Sign() <= 0 ||
-		signature.R.BitLen() > 8*size || signature.S.BitLen() > 8*size {
+	inRange := func(n *big.Int) bool { return n.Sign() > 0 && n.BitLen() <= 8*size }
+	if err != nil || len(rest) > 0 || !inRange(signature.R) || !inRange(signature.S) {
 		return nil, fmt.Errorf("%w: not an ECDSA signature", ErrMalformed)
 	}
 	out := make([]byte, 2*size)

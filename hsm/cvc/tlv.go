@@ -20,38 +20,39 @@ func Take(data []byte) (Element, []byte, error) {
 	}
 
 	// If the low five bits are all set, the tag continues up to a byte whose high bit is clear.
-	tag, i := uint32(data[0]), 1
+	tag, offset := uint32(data[0]), 1
 	if tag&0x1F == 0x1F {
-		for more := true; more; i++ {
-			if i == len(data) || i == 3 {
+		for more := true; more; offset++ {
+			if offset == len(data) || offset == 3 {
 				return Element{}, nil, errInvalid
 			}
-			tag, more = tag<<8|uint32(data[i]), data[i]&0x80 != 0
+			tag = tag<<8 | uint32(data[offset])
+			more = data[offset]&0x80 != 0
 		}
 	}
-	if i == len(data) {
+	if offset == len(data) {
 		return Element{}, nil, errInvalid
 	}
 
 	// A length below 0x80 is stored directly. Otherwise the low bits count the length bytes that follow.
-	n := int(data[i])
-	i++
-	if n >= 0x80 {
-		lengthBytes := n - 0x80
-		if lengthBytes < 1 || lengthBytes > 2 || lengthBytes > len(data)-i {
+	length := int(data[offset])
+	offset++
+	if length >= 0x80 {
+		lengthBytes := length - 0x80
+		if lengthBytes < 1 || lengthBytes > 2 || lengthBytes > len(data)-offset {
 			return Element{}, nil, errInvalid
 		}
-		n = 0
-		for _, b := range data[i : i+lengthBytes] {
-			n = n<<8 | int(b)
+		length = 0
+		for _, b := range data[offset : offset+lengthBytes] {
+			length = length<<8 | int(b)
 		}
-		i += lengthBytes
+		offset += lengthBytes
 	}
-	if n > len(data)-i {
+	if length > len(data)-offset {
 		return Element{}, nil, errInvalid
 	}
-	end := i + n
-	return Element{Tag: tag, Value: data[i:end:end], Whole: data[:end:end]}, data[end:], nil
+	end := offset + length
+	return Element{Tag: tag, Value: data[offset:end:end], Whole: data[:end:end]}, data[end:], nil
 }
 
 // Split parses data as a sequence of at most 64 elements.
@@ -84,8 +85,8 @@ func Find(elements []Element, tag uint32) ([]byte, bool) {
 // concatenation of parts, and must not exceed 65,535 bytes.
 func Append(out []byte, tag uint32, parts ...[]byte) []byte {
 	for shift := 16; shift >= 0; shift -= 8 {
-		if b := byte(tag >> shift); tag>>shift != 0 {
-			out = append(out, b)
+		if tag>>shift != 0 { // omit the tag's leading zero bytes
+			out = append(out, byte(tag>>shift))
 		}
 	}
 
