@@ -12,11 +12,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// chainID identifies a hash chain: either the changes of a cluster, or the key uses in one run of a node.
+// chainID identifies a hash chain, in which each audit record contains the hash of its predecessor (its parent). A
+// chain has either the changes of a cluster, or the key uses in one run of a node, from its start to its stop.
 type chainID struct {
 	cluster, kind string
 	node          string // node and run are set only for KindUse
-	run           uint64
+	run           uint64 // the node's start time in Unix milliseconds
 }
 
 // chain holds the records of one hash chain. After a restore, they form a tree: the cluster continues from an older
@@ -26,12 +27,15 @@ type chain struct {
 	nodeName    string // set only for KindUse
 	previousRun uint64 // the node's previous run, from Record.Follows; 0 if none or unknown
 	links       []link // ordered by sequence number and hash after sortAndDedup
-	parents     []int  // index of each link's predecessor, or -1 if it is missing; set by checkLinks
+	parents     []int  // index of each link's predecessor, or noParent; set by resolveParents
 }
+
+// noParent marks a link whose predecessor is not among the records that were read.
+const noParent = -1
 
 // link is the part of a record that a Verifier retains.
 type link struct {
-	seq, index     uint64
+	seq, index     uint64 // the sequence number in the chain, and the index of the Raft log entry
 	hash, previous dkek.Hash
 	pos            position
 	// restoredAt is the time in Unix milliseconds if this is the record of a restore or recovery, and otherwise 0.
@@ -48,13 +52,14 @@ func newLink(record *ParsedRecord, pos position) (link, bool) {
 		switch record.Action {
 		case dottedAction(fsm.AuditActionRestore), dottedAction(fsm.AuditActionRecover):
 			when, _ := record.unixMilli() // the caller has already reported a malformed record
-			l.restoredAt = max(when, 1)
+			l.restoredAt = max(when, 1)   // 0 would mean that this is not a restore
 		case "member.rotate-key", "ceremony.follow", "client.remove":
 			l.replayable = true
 		}
 	}
-	known := record.Kind == KindChange || record.Kind == KindUse
-	return l, known && l.seq > 0 && decodeHex(l.hash[:], record.Hash) && decodeHex(l.previous[:], record.Previous)
+	hasPlace := (record.Kind == KindChange || record.Kind == KindUse) && l.seq > 0
+	ok := hasPlace && decodeHex(l.hash[:], record.Hash) && decodeHex(l.previous[:], record.Previous)
+	return l, ok
 }
 
 func (c *chain) add(r *Record, l link) {
@@ -97,25 +102,29 @@ func (c *chain) hasHash(hash dkek.Hash) bool {
 	return slices.ContainsFunc(c.links, func(l link) bool { return l.hash == hash })
 }
 
-// checkLinks fills in c.parents. It reports the records whose predecessor is missing, apart from those at the start,
-// and the forks (different records with the same sequence number and predecessor) that no restore explains.
-func (v *Verifier) checkLinks(c *chain) {
-	r := &v.report
+// resolveParents fills in c.parents. It also reports for each link whether a restore wrote it. A restore writes its
+// own record, and the directly preceding ones that are replayable or belong to the same Raft log entry.
+func (c *chain) resolveParents() (fromRestore []bool) {
 	c.parents = make([]int, len(c.links))
-
-	// Find each record's predecessor, and mark the records that a restore wrote: its own, and the directly preceding
-	// ones that are replayable or belong to the same Raft log entry. The mark propagates backwards.
-	fromRestore := make([]bool, len(c.links))
-	for i, l := range slices.Backward(c.links) {
+	fromRestore = make([]bool, len(c.links))
+	for i, l := range slices.Backward(c.links) { // backwards, so that fromRestore propagates to predecessors
 		fromRestore[i] = fromRestore[i] || l.restoredAt != 0
 		parent, ok := slices.BinarySearchFunc(c.links, link{seq: l.seq - 1, hash: l.previous}, compareLinks)
 		c.parents[i] = parent
 		if !ok {
-			c.parents[i] = -1
+			c.parents[i] = noParent
 		} else if fromRestore[i] && (c.links[parent].replayable || c.links[parent].index == l.index) {
 			fromRestore[parent] = true
 		}
 	}
+	return fromRestore
+}
+
+// checkLinks fills in c.parents. It reports the records whose predecessor is missing, apart from those at the start,
+// and the forks (different records with the same sequence number and predecessor) that no restore explains.
+func (v *Verifier) checkLinks(c *chain) {
+	r := &v.report
+	fromRestore := c.resolveParents()
 
 	var before link                  // the last link with a lower sequence number
 	siblings := map[dkek.Hash]link{} // the links with the current sequence number, by their predecessor's hash
@@ -126,8 +135,8 @@ func (v *Verifier) checkLinks(c *chain) {
 		}
 		parentHash := l.previous
 		switch {
-		case c.parents[i] >= 0: // the predecessor is present
-		case before.seq == 0:
+		case c.parents[i] != noParent: // nothing is missing
+		case before.seq == 0: // l has the lowest sequence number that was read
 			parentHash = dkek.Hash{} // two different first records are also a fork, whatever precedes them
 		case before.seq+1 < l.seq:
 			r.addProblem("%s: %s missing between %s and %s",
@@ -147,23 +156,30 @@ func (v *Verifier) checkLinks(c *chain) {
 	}
 }
 
-// summariseChain returns the report's entry for c. It finds the chain's head, which is the last record after the
-// latest restore, and how far the trusted hashes in heads prove the chain. If no problem has been found so far, it adds
-// a note on any records that a restore has undone. checkLinks must have run first.
-func (v *Verifier) summariseChain(c *chain, heads []dkek.Hash) Chain {
-	// lastRestore[i] is the time of the latest restore at or before record i on its branch, or 0.
-	head, lastRestore := 0, make([]int64, len(c.links))
+// findHead returns the index of the chain's head, which is the last record on the branch of the latest restore.
+// lastRestore[i] is the time of the latest restore at or before record i on its branch, or 0 if there is none.
+func (c *chain) findHead() (head int, lastRestore []int64) {
+	lastRestore = make([]int64, len(c.links))
 	for i, l := range c.links {
-		lastRestore[i] = l.restoredAt
-		if l.restoredAt == 0 && c.parents[i] >= 0 {
+		switch {
+		case l.restoredAt != 0:
+			lastRestore[i] = l.restoredAt
+		case c.parents[i] != noParent:
 			lastRestore[i] = lastRestore[c.parents[i]]
-		} else if l.restoredAt == 0 && c.links[head].seq < l.seq-1 {
+		case c.links[head].seq < l.seq-1:
 			lastRestore[i] = lastRestore[head] // after a gap, assume that the record is on the head's branch
 		}
 		if lastRestore[i] >= lastRestore[head] {
 			head = i
 		}
 	}
+	return head, lastRestore
+}
+
+// summariseChain returns the report's entry for c, including how far trustedHashes prove the chain. If no problem has
+// been found so far, it adds a note on any records that a restore has undone. checkLinks must have run first.
+func (v *Verifier) summariseChain(c *chain, trustedHashes []dkek.Hash) Chain {
+	head, lastRestore := c.findHead()
 	summary := Chain{
 		Kind: c.kind, Cluster: c.cluster, Node: c.node, Name: c.nodeName, Run: c.run, First: c.links[0].seq,
 		Last: c.links[head].seq, Head: c.links[head].hash.String(),
@@ -171,9 +187,9 @@ func (v *Verifier) summariseChain(c *chain, heads []dkek.Hash) Chain {
 
 	// Walk back from the head. The first trusted hash on the way proves its record and that record's predecessors.
 	leadsToHead := make([]bool, len(c.links))
-	for i := head; i >= 0; i = c.parents[i] {
+	for i := head; i != noParent; i = c.parents[i] {
 		leadsToHead[i] = true
-		if summary.Anchored == 0 && slices.Contains(heads, c.links[i].hash) {
+		if summary.Anchored == 0 && slices.Contains(trustedHashes, c.links[i].hash) {
 			summary.Anchored = c.links[i].seq
 		}
 	}

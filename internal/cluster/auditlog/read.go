@@ -17,7 +17,7 @@ import (
 const (
 	// maxLine is how many bytes of a line are searched for records. A record is smaller than 8 KiB.
 	maxLine = 1 << 20
-	// maxMisses is the number of opening braces that start no record after which ParseLine abandons a line.
+	// maxMisses bounds the work for one line: ParseLine stops after this many opening braces that start no record.
 	maxMisses = 16
 	// maxUTF16Size is the maximum size of a UTF-16 file, which has to be converted in memory.
 	maxUTF16Size = 1 << 30
@@ -44,7 +44,8 @@ func ParseLine(line []byte) iter.Seq[ParsedRecord] {
 				line, misses = line[start+1:], misses+1
 				continue
 			}
-			if line = line[start+length:]; !yield(record) {
+			line = line[start+length:]
+			if !yield(record) {
 				return
 			}
 		}
@@ -103,7 +104,7 @@ func (r *Record) fieldPointer(name string) any {
 // lower case invalidates the record, because other programs might display a different value from the verified one.
 func parseRecord(text []byte) (record ParsedRecord, length int) {
 	decoder := json.NewDecoder(bytes.NewReader(text))
-	if _, err := decoder.Token(); err != nil {
+	if _, err := decoder.Token(); err != nil { // the opening brace
 		return record, 0
 	}
 	seen := map[string]bool{}
@@ -127,12 +128,14 @@ func parseRecord(text []byte) (record ParsedRecord, length int) {
 			return record, 0
 		}
 	}
-	if _, err := decoder.Token(); err != nil {
+	if _, err := decoder.Token(); err != nil { // the closing brace
 		return record, 0
 	}
+
+	// Distinguish audit records from other JSON objects in the same log.
 	hasChangeFields := seen["seq"] && seen["index"] && seen["actor"] && seen["previous"] && seen["hash"]
 	switch {
-	case record.Format == Format:
+	case record.Format == Format: // a record that was sent to a sink, such as syslog
 	case !seen["audit"] && !seen["kind"] && hasChangeFields:
 		record.Kind = KindChange // a node's local audit files contain only changes, and omit format and kind
 	default:
@@ -156,7 +159,7 @@ func forEachLine(file io.Reader, visit func(number int, line []byte)) error {
 		if len(bytes.TrimSpace(line)) > 0 {
 			visit(number, line)
 		}
-		for errors.Is(err, bufio.ErrBufferFull) {
+		for errors.Is(err, bufio.ErrBufferFull) { // discard the rest of a long line
 			_, err = r.ReadSlice('\n')
 		}
 		if errors.Is(err, io.EOF) {

@@ -16,6 +16,10 @@ const maxListed = 100
 
 // Verifier verifies the hash chains in a set of audit files. Call [Verifier.Read] for each file, in any order, and
 // then [Verifier.Report]. A Verifier retains about 100 bytes for each record. The zero value is ready for use.
+//
+// Each record contains the hash of its predecessor. A cluster has one chain of changes, and each run of a node, from
+// start to stop, has one chain of key uses. Anyone can recompute the hashes, so a chain is proven only up to its
+// anchor: the last record whose hash the caller has from a trusted source.
 type Verifier struct {
 	files  []string
 	chains map[chainID]*chain
@@ -58,7 +62,8 @@ type Chain struct {
 }
 
 func (r *Report) addProblem(format string, args ...any) {
-	if r.ProblemCount++; len(r.Problems) < maxListed {
+	r.ProblemCount++
+	if len(r.Problems) < maxListed {
 		r.Problems = append(r.Problems, fmt.Sprintf(format, args...))
 	}
 }
@@ -76,7 +81,7 @@ func (r *Report) addNote(format string, args ...any) {
 func (v *Verifier) Read(name string, file io.Reader) error {
 	v.files = append(v.files, name)
 	return forEachLine(file, func(number int, line []byte) {
-		pos, records := position{int32(len(v.files) - 1), uint32(number)}, 0
+		pos, records := position{file: int32(len(v.files) - 1), line: uint32(number)}, 0
 		for record := range ParseLine(line) {
 			records++
 			v.add(&record, pos)
@@ -165,21 +170,24 @@ func areRunsOfSameNode(a, b *chain) bool {
 // mergeLocalChanges merges the records from nodes' local audit files, which have no cluster ID, into the cluster's
 // chain of changes. It does nothing unless the other changes belong to exactly one cluster.
 func (v *Verifier) mergeLocalChanges() {
-	unnamed := v.chains[chainID{kind: KindChange}]
-	var named []*chain
+	local := v.chains[chainID{kind: KindChange}]
+	var clusterChains []*chain
 	for _, c := range v.chains {
-		if c.kind == KindChange && c != unnamed {
-			named = append(named, c)
+		if c.kind == KindChange && c != local {
+			clusterChains = append(clusterChains, c)
 		}
 	}
-	if unnamed != nil && len(named) == 1 {
-		named[0].links = append(named[0].links, unnamed.links...)
-		delete(v.chains, unnamed.chainID)
+	if local != nil && len(clusterChains) == 1 {
+		clusterChains[0].links = append(clusterChains[0].links, local.links...)
+		delete(v.chains, local.chainID)
 	}
 }
 
 // checkStart checks that nothing is missing before the first record of c. previous is the same node's latest earlier
-// run in the files, or nil. After a clean shutdown, the next run's first record links to the previous run's last.
+// run in the files, or nil. It should be the run that c names as its predecessor, by the start time c.previousRun.
+//
+// After a clean shutdown, the next run's first record also contains the hash of the previous run's last record.
+// After a crash, that hash is zero.
 func (v *Verifier) checkStart(c, previous *chain, fromStart bool) {
 	r, first := &v.report, c.links[0]
 	switch {
