@@ -45,15 +45,16 @@ func (s *Store) LookupCaller(ctx context.Context, fingerprint string) Caller {
 	}
 
 	var list api.Clients
-	if resp, err := s.Client.Do(ctx, api.ClientList, nil, &list); err == nil {
-		for _, c := range list.Clients {
-			if c.Fingerprint == fingerprint {
-				return Caller{Fingerprint: fingerprint, Role: "client", Name: c.Name,
-					Source: s.describeSource(resp.Node)}
-			}
-		}
-	} else if errors.Is(err, &api.Error{Code: api.CodeForbidden}) {
+	resp, err := s.Client.Do(ctx, api.ClientList, nil, &list)
+	if errors.Is(err, &api.Error{Code: api.CodeForbidden}) {
 		return s.lookupRequester(ctx, fingerprint)
+	} else if err != nil {
+		return Caller{Fingerprint: fingerprint}
+	}
+	for _, c := range list.Clients {
+		if c.Fingerprint == fingerprint {
+			return Caller{Fingerprint: fingerprint, Role: "client", Name: c.Name, Source: s.describeSource(resp.Node)}
+		}
 	}
 	return Caller{Fingerprint: fingerprint}
 }

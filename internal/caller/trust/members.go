@@ -16,9 +16,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// Members returns the members in the cluster file. For a file with operators, it includes the members that were dropped
-// automatically, until the operator acknowledges their removal. A malicious leader can really remove honest members,
-// so plans and ceremonies must still be compared with those.
+// An operator's cluster file (one that pins the operators) follows the member lists that nodes report, but the
+// operator must review each change. A new member is unaccepted until the operator has verified its key. A member that
+// an automatic refresh removed from the file is recorded as dropped until the operator acknowledges the removal.
+
+// Members returns the members in the cluster file and, for an operator's file, the dropped members. A malicious leader
+// can remove honest members, so plans and ceremonies must still be compared with the dropped ones.
 func (s *Store) Members() []api.Endpoint {
 	if s.File == nil {
 		return nil
@@ -56,11 +59,16 @@ func (s *Store) ResolveMember(ctx context.Context, text string) (api.Endpoint, e
 // changes: a command for node-1 that is repeated after node-1 is gone must not select node-10.
 func (s *Store) ResolveMemberExact(ctx context.Context, text string) (api.Endpoint, error) {
 	m, err := s.ResolveMember(ctx, text)
-	if err != nil || m.Name == text || (len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text)) {
+	if err != nil || m.Name == text || hasIDPrefix(m, text) {
 		return m, err
 	}
 	return api.Endpoint{}, hints.Wrap("give the whole name or the ID: this cannot be undone",
 		fmt.Errorf("no member is called %.80q", text))
+}
+
+// hasIDPrefix reports whether text is a prefix of m's ID that is long enough to select a member.
+func hasIDPrefix(m api.Endpoint, text string) bool {
+	return len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text)
 }
 
 // Unpin refreshes the cluster file after the caller has removed m from the cluster. From then on, the Store
@@ -78,15 +86,15 @@ func (s *Store) Unpin(ctx context.Context, m api.Endpoint) {
 func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
 	// A full ID takes precedence and must be unique, because a malicious node could list another member with
 	// that ID as its name or ID.
-	var found []api.Endpoint
-	for _, matches := range []func(api.Endpoint) bool{
+	matchersByPrecedence := []func(api.Endpoint) bool{
 		func(m api.Endpoint) bool { return m.ID == text },
 		func(m api.Endpoint) bool { return m.Name == text },
 		func(m api.Endpoint) bool {
-			return (text != "" && strings.HasPrefix(m.Name, text)) ||
-				(len(text) >= api.ShortestID && strings.HasPrefix(m.ID, text))
+			return (text != "" && strings.HasPrefix(m.Name, text)) || hasIDPrefix(m, text)
 		},
-	} {
+	}
+	var found []api.Endpoint
+	for _, matches := range matchersByPrecedence {
 		found = slices.DeleteFunc(slices.Clone(members), func(m api.Endpoint) bool { return !matches(m) })
 		if len(found) > 0 {
 			break
@@ -131,8 +139,8 @@ func (s *Store) UnacceptedMembers() []api.Endpoint {
 // AcceptMembers records that the operator has verified the keys of these members.
 func (s *Store) AcceptMembers(members []api.Endpoint) error {
 	defer s.lock()()
-	stillNew := clusterfile.SubtractMembers(s.UnacceptedMembers(), members)
-	return s.writeAccepted(clusterfile.SubtractMembers(s.Members(), stillNew))
+	stillUnaccepted := clusterfile.SubtractMembers(s.UnacceptedMembers(), members)
+	return s.writeAccepted(clusterfile.SubtractMembers(s.Members(), stillUnaccepted))
 }
 
 // saveAccepted persists the accepted members of an operator's file. It must run before next is written to

@@ -18,6 +18,9 @@ import (
 
 // RefreshOperators fetches the changes to the operator set since the pinned set, verifies them, and pins and
 // returns the resulting set. It relies on the operators' signatures, and does not trust the node.
+//
+// An operator set lists the operators and the number of approvals that they require. Sets are numbered consecutively,
+// and each change must be signed by enough operators of the preceding set.
 func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
 	if s.File == nil || s.File.Operators == nil {
 		return fsm.OperatorSet{}, hints.Wrap("give the cluster file of an operator with NODECTL_CLUSTER or --cluster",

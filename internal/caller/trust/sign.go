@@ -14,6 +14,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
+// A statement is the byte string that a caller signs, such as a ceremony request or a plan. It is prefixed with a
+// domain, which binds the signature to one purpose. In this file, a card is the caller's own smart card, not an HSM.
+// If the statement is too long for the card, its hash is signed instead, which produces a prehashed signature.
+
 // maxCardStatement is the size of the longest statement that stays below 256 bytes with its domain prefix.
 // Some OpenPGP cards cannot sign longer messages with Ed25519, and gpg-agent before 2.5.2 passes at most
 // 476 bytes to any card.
@@ -32,16 +36,17 @@ func mayExceedCard(key crypto.Signer, statement []byte) bool {
 // if ctx is done, since a key in ssh-agent may wait for the user to touch it.
 func SignCeremony(ctx context.Context, key crypto.Signer, domain fsm.Domain, c api.Ceremony) ([]byte, error) {
 	return secret.Await(ctx, func() ([]byte, error) {
-		long := mayExceedCard(key, c.Open)
-		if long && c.TakesPrehashed {
-			return fsm.SignPrehashed(key, domain, c.Open)
+		request := c.Open
+		mayBeTooLong := mayExceedCard(key, request)
+		if mayBeTooLong && c.TakesPrehashed {
+			return fsm.SignPrehashed(key, domain, request)
 		}
-		signature, err := fsm.SignMessage(key, domain, c.Open)
-		if long && errors.Is(err, client.ErrSSHAgentRefused) {
+		signature, err := fsm.SignMessage(key, domain, request)
+		if mayBeTooLong && errors.Is(err, client.ErrSSHAgentRefused) {
 			err = hints.Wrap("unless you declined: upgrade all nodes and run nodectl cluster upgrade, "+
 				"after which the card signs only a hash. "+
 				"Then approve or deny ceremony "+c.ID,
-				fmt.Errorf("%w. The statement has %d bytes, which may be too long for a card", err, len(c.Open)))
+				fmt.Errorf("%w. The statement has %d bytes, which may be too long for a card", err, len(request)))
 		}
 		return signature, err
 	})
@@ -68,16 +73,16 @@ func SignerFingerprint(signer crypto.Signer) (string, error) {
 	return fingerprint.String(), err
 }
 
-// VerifiedRecipients returns the recipients' statements in a ceremony request, after verifying each with
-// [fsm.CeremonyRequest.Recipient].
-func VerifiedRecipients(o *fsm.CeremonyRequest) ([]*fsm.RecipientStatement, error) {
+// VerifiedRecipients returns the signed statements of the nodes that are to receive shares in a ceremony, after
+// verifying each with [fsm.CeremonyRequest.Recipient].
+func VerifiedRecipients(req *fsm.CeremonyRequest) ([]*fsm.RecipientStatement, error) {
 	var list []*fsm.RecipientStatement
-	for _, entry := range o.Recipients {
-		r := &fsm.RecipientStatement{}
-		if err := entry.DecodeUnverified(r); err != nil {
+	for _, entry := range req.Recipients {
+		unverified := &fsm.RecipientStatement{} // decoded only for its node ID
+		if err := entry.DecodeUnverified(unverified); err != nil {
 			return nil, err
 		}
-		checked, err := o.Recipient(r.Node.Node)
+		checked, err := req.Recipient(unverified.Node.Node)
 		if err != nil {
 			return nil, err
 		}

@@ -32,6 +32,10 @@ import (
 )
 
 // Store validates and saves updates to a cluster file. It is not safe for concurrent use.
+//
+// Other programs may share the file, and their [client.Client] may refresh it automatically. Two kinds of pending
+// change are therefore stored next to it. An unconfirmed member is one that too few nodes have listed. A dropped member
+// is one that an automatic refresh removed from the file, and whose removal the operator has not yet acknowledged.
 type Store struct {
 	Client            *client.Client
 	File              *client.ClusterFile // updated in place; nil if there is none, as on a node's local socket
@@ -103,11 +107,14 @@ func (s *Store) RefreshMembers(ctx context.Context) ([]api.Endpoint, error) {
 // only returns the client's warning.
 //
 // The member list may come from a single node. Save reports new members, which remain in
-// [Store.UnacceptedMembers] until they are accepted. If a member of an operator's file is missing or has a
-// different key, Save returns [ErrMemberGone], because a node that could hide members could have all shares
-// dealt to itself. The check includes members that a client has already dropped from the file. It is
-// skipped with TrustRemovals, and exempts members passed to [Store.Unpin] and new keys that the member's
-// previous key has signed.
+// [Store.UnacceptedMembers] until they are accepted.
+//
+// If a member of an operator's file, or a dropped member, is missing from the list or has a different key, Save returns
+// [ErrMemberGone]. A node that could hide members could otherwise have all shares dealt to itself. The exceptions are:
+//
+//   - TrustRemovals is set.
+//   - The member was passed to [Store.Unpin].
+//   - The member's previous key has signed the new one.
 func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 	if s.ClientUpdatesFile {
 		return s.Client.Pins().Warning
@@ -123,6 +130,7 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 	}
 	s.seenIncarnation = cluster.Incarnation
 
+	// Check that the list still has the known members. FollowKeys applies the key rotations that it can verify.
 	before := slices.Concat(pending.Dropped, clusterfile.SubtractMembers(stored.Cluster.Members, pending.Dropped))
 	if stored.Operators != nil && !s.TrustRemovals {
 		expected := s.Client.FollowKeys(ctx, clusterfile.SubtractMembers(before, s.removed), cluster.Members)
@@ -132,7 +140,8 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 		}
 	}
 
-	if len(pending.Dropped) > 0 || len(clusterfile.SubtractMembers(cluster.Members, before)) > 0 {
+	hasNewMembers := len(clusterfile.SubtractMembers(cluster.Members, before)) > 0
+	if len(pending.Dropped) > 0 || hasNewMembers {
 		if err := s.saveAccepted(ctx, stored, cluster.Members); err != nil {
 			return err
 		}
@@ -144,6 +153,7 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 
 	s.reportAdded(cluster)
 	if s.TrustRemovals {
+		// Report the dropped members that s.Members did not include, whose removal has now been acknowledged too.
 		_, gone := memberChanges(clusterfile.SubtractMembers(pending.Dropped, known), cluster.Members)
 		for _, text := range gone {
 			s.Infof("gone from the cluster file since a client refreshed it: %s", text)
@@ -176,7 +186,7 @@ func (s *Store) write(ctx context.Context, stored client.ClusterFile, cluster ap
 // could otherwise sign nothing after a change of members or operators.
 func (s *Store) persist(write func() error) error {
 	err := write()
-	// Removing the file of pending members fails with the plain system error.
+	// A denied write returns a BlockedError, but a denied removal of the pending changes returns the system's error.
 	removalDenied := errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.EROFS)
 	if !removalDenied && !errors.As(err, new(*atomicfile.BlockedError)) {
 		return err
