@@ -14,6 +14,9 @@ import (
 	"golang.org/x/crypto/cryptobyte/asn1"
 )
 
+// This file extends the DER key encodings of crypto/x509 to the generic curves, which are those that the standard
+// library does not implement: Brainpool, secp256k1 and P-192.
+
 // p256Prefix is the part of a P-256 SubjectPublicKeyInfo that precedes the point. It enables a fast path, because
 // operations on this curve are so fast that the overhead of encoding/asn1 is significant.
 const p256Prefix = "\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01" +
@@ -40,10 +43,12 @@ func ParsePublic(der []byte) (crypto.PublicKey, error) {
 		return public, nil
 	}
 
-	// Try the generic curves. A key has only one encoding, which ends with a point of 1 + 2*Bits/8 bytes.
+	// Try the generic curves. A key has only one encoding, which ends with its point, so the curve is the one for
+	// which encoding that point reproduces der.
 	for _, t := range table {
-		if start := len(der) - 1 - t.Bits/4; t.Generic && start > 0 && bytes.Equal(der, t.publicKeyInfo(der[start:])) {
-			if public, err = ParsePoint(t.Curve, der[start:]); err == nil {
+		pointStart := len(der) - (1 + 2*t.Bits/8) // the point is 04 || X || Y
+		if t.Generic && pointStart > 0 && bytes.Equal(der, t.publicKeyInfo(der[pointStart:])) {
+			if public, err = ParsePoint(t.Curve, der[pointStart:]); err == nil {
 				return public, nil
 			}
 		}
@@ -67,6 +72,7 @@ func MarshalPublic(public crypto.PublicKey) ([]byte, error) {
 	return mldsax509.MarshalPKIXPublicKey(public)
 }
 
+// publicKeyInfo returns the SubjectPublicKeyInfo of a point. The zero byte counts the BIT STRING's unused bits.
 func (t Type) publicKeyInfo(point []byte) []byte {
 	return derElement(asn1.SEQUENCE,
 		derElement(asn1.SEQUENCE, oidEC, t.OID), derElement(asn1.BIT_STRING, []byte{0}, point))
@@ -138,10 +144,12 @@ func MarshalPrivate(private any) ([]byte, error) {
 
 	// The scalar is written last, over a placeholder, so that no intermediate buffer holds a copy of it.
 	placeholder := make([]byte, t.Bits/8)
-	inner := derElement(asn1.SEQUENCE, derElement(asn1.INTEGER, []byte{1}), derElement(asn1.OCTET_STRING, placeholder),
+	ecPrivateKey := derElement(asn1.SEQUENCE, derElement(asn1.INTEGER, []byte{1}), // RFC 5915, version 1
+		derElement(asn1.OCTET_STRING, placeholder),
 		derElement(asn1.Tag(1).ContextSpecific().Constructed(), derElement(asn1.BIT_STRING, []byte{0}, point)))
-	der := derElement(asn1.SEQUENCE, derElement(asn1.INTEGER, []byte{0}), derElement(asn1.SEQUENCE, oidEC, t.OID),
-		derElement(asn1.OCTET_STRING, inner))
-	scalar.FillBytes(der[bytes.Index(der, placeholder):][:len(placeholder)])
+	der := derElement(asn1.SEQUENCE, derElement(asn1.INTEGER, []byte{0}), // PKCS #8, version 0
+		derElement(asn1.SEQUENCE, oidEC, t.OID), derElement(asn1.OCTET_STRING, ecPrivateKey))
+	offset := bytes.Index(der, placeholder)
+	scalar.FillBytes(der[offset : offset+len(placeholder)])
 	return der, nil
 }
