@@ -9,14 +9,21 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// Provision initialises an empty device with the token's PINs, loads the DKEK key into it, and leaves it logged in.
-// The device retains its label, but its limit of PIN tries is reset to the default. The caller must wipe key, and
-// nothing else may use the device during the call.
+// Provision initialises an empty device, loads key into it as its DKEK, and leaves it logged in. token is the device
+// together with the sources of its PIN and SO-PIN. The device retains its label, but its limit of PIN tries is reset
+// to the default. The caller must wipe key, and nothing else may use the device during the call.
 //
-// If the device already has this DKEK, Provision only logs in, so an interrupted call can be repeated. Otherwise, if
-// the device has any key, other object or DKEK share, or is a card that was initialised without DKEK shares, nothing
-// is erased and the error wraps [hsm.ErrWrongState]. To erase such a device on purpose, run nodectl device init.
-// Provision does not detect a DKEK in an additional key domain of a card that has no keys.
+// If the device already has this DKEK, Provision only logs in, so an interrupted call can be repeated.
+//
+// Otherwise, Provision erases nothing and returns an error that wraps [hsm.ErrWrongState] if:
+//
+//   - the device has any key, other object or DKEK share; or
+//   - the device is a card that was initialised without DKEK shares.
+//
+// To erase such a device on purpose, run nodectl device init.
+//
+// A card can have additional key domains, which are groups of keys with a DKEK of their own. Provision does not detect
+// such a DKEK on a card that has no keys.
 //
 // A device that was initialised before must have the token's PIN and SO-PIN. Do not retry after an [hsm.PINError].
 func Provision(ctx context.Context, token hsm.Token, key *hsm.Secret) error {
@@ -39,8 +46,10 @@ func Provision(ctx context.Context, token hsm.Token, key *hsm.Secret) error {
 		return err
 	}
 	if status.KCV == hsm.KCV(kcv) {
-		return token.Sync(ctx)
+		return token.Sync(ctx) // an interrupted call may not have made the DKEK durable
 	}
+
+	// Initialisation erases the device, so check that it is empty.
 	objects, err := listObjects(ctx, token.Device)
 	if err != nil {
 		return err
@@ -50,8 +59,9 @@ func Provision(ctx context.Context, token hsm.Token, key *hsm.Secret) error {
 		return err
 	}
 	// Even without keys, the device may have the last copy of a DKEK or share that existing backups need.
-	hasShares := status.Missing < status.Shares
-	// A card without DKEK shares may use key domains instead, which the driver cannot list.
+	hasShares := status.Missing < status.Shares // at least one of the expected shares has been imported
+	// A card that was initialised without DKEK shares is in the state NoBackup. It may use key domains instead, which
+	// the driver cannot list.
 	mayHaveDomains := info.Kind == "smartcard-hsm" && info.State == hsm.NoBackup
 	if len(objects) > 0 || hasShares || mayHaveDomains {
 		return fmt.Errorf("standalone: provision: %w: it has keys, other objects or shares of a different DKEK, "+
@@ -60,7 +70,8 @@ func Provision(ctx context.Context, token hsm.Token, key *hsm.Secret) error {
 	return initialiseWithDKEK(ctx, token, info.Label, pin, key) // a URI may identify the device by its label
 }
 
-// listObjects also lists the objects of a card without a user PIN, which the driver reports as not initialised.
+// listObjects returns the objects in a device. The driver reports a card without a user PIN as not initialised,
+// although the card may have objects. listObjects then falls back to Peek, which needs no login.
 func listObjects(ctx context.Context, device hsm.Device) ([]hsm.Object, error) {
 	objects, err := device.List(ctx)
 	if !errors.Is(err, hsm.ErrNotInitialised) {

@@ -1,6 +1,9 @@
-// Package keyidentity queries a cluster for the keys that own a PKCS #11 ID or label, so that a caller can explain why
-// an imported or adopted key did not retain its own. Start with [Warnings]. Programs outside this module cannot import
-// it.
+// Package keyidentity explains why a key that was brought into a cluster did not retain its PKCS #11 ID or label.
+//
+// Applications find a key by these attributes, so the cluster stores them in the Labels of a key that is imported, or
+// adopted from a device. An attribute is not stored if it is invalid, or if another key, its owner, already has it.
+//
+// Start with [Warnings]. Programs outside this module cannot import this package.
 package keyidentity
 
 import (
@@ -33,7 +36,7 @@ func FindOwner(ctx context.Context, list Lister, a keylabel.Attribute, ignore fu
 		byName := query.Label == ""
 		// A name refers to any version of a key, whereas a stored attribute refers to version 1.
 		owns := func(v api.KeyVersion) bool { return !v.Gone() && (byName || v.Number == 1) }
-		for more := true; more; {
+		for morePages := true; morePages; {
 			page, err := list(ctx, query)
 			if err != nil {
 				return "", err
@@ -44,7 +47,8 @@ func FindOwner(ctx context.Context, list Lister, a keylabel.Attribute, ignore fu
 					return key.Name, nil
 				}
 			}
-			query.After, more = page.Next, page.Next != "" && !byName
+			morePages = page.Next != "" && !byName
+			query.After = page.Next
 		}
 	}
 	return "", nil
@@ -65,13 +69,19 @@ func Warnings(ctx context.Context, list Lister, key api.Key, wanted []keylabel.A
 		}
 		warnings = append(warnings, fmt.Sprintf("key %s does not get the %v: %s", key.Name, attribute, reason))
 	}
-	name := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: key.Name}
-	if owner, _ := FindOwner(ctx, list, name, isSelf); owner != "" && key.Labels[name.Key] == key.Name+"@1" {
-		warnings = append(warnings, fmt.Sprintf("the %v stays with key %s: key %s has only the label %[3]s@1",
-			name, owner, key.Name))
-	} else if owner != "" {
-		warnings = append(warnings, fmt.Sprintf("the %v now finds both key %s and key %s: change %s of %[2]s with "+
-			labelsCommand+", or select the keys by ID", name, owner, key.Name, name.Key))
+
+	// The key's name also serves as its PKCS #11 label, and may conflict with the label of another key. Storing the
+	// label NAME@1 on the new key avoids that conflict.
+	nameLabel := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: key.Name}
+	conflictAvoided := key.Labels[keylabel.PKCS11Label] == key.Name+"@1"
+	owner, _ := FindOwner(ctx, list, nameLabel, isSelf)
+	switch {
+	case owner == "":
+		return warnings
+	case conflictAvoided:
+		return append(warnings, fmt.Sprintf("the %v stays with key %s: key %s has only the label %[3]s@1",
+			nameLabel, owner, key.Name))
 	}
-	return warnings
+	return append(warnings, fmt.Sprintf("the %v now finds both key %s and key %s: change %s of %[2]s with "+
+		labelsCommand+", or select the keys by ID", nameLabel, owner, key.Name, keylabel.PKCS11Label))
 }

@@ -1,6 +1,6 @@
 // Package retry provides helpers for code that polls a cluster or retries requests. They classify errors and detect
-// stale reads, which are responses from a node whose state no quorum has confirmed. Programs outside this module
-// cannot import it.
+// stale reads, which are responses from a node whose state no quorum has confirmed. Such a response has a non-zero
+// StateAge. Programs outside this module cannot import this package.
 package retry
 
 import (
@@ -68,8 +68,13 @@ func FetchConfirmedPolicy(ctx context.Context, c *client.Client) (policy api.Pol
 // [client.WithTrace] has attached to ctx.
 func TrackStaleReads(ctx context.Context) (_ context.Context, checkStale func() error) {
 	var stale atomic.Bool
-	record := func(resp client.Answer, err error) { stale.CompareAndSwap(false, err == nil && resp.StateAge != 0) }
-	return client.WithTrace(ctx, func(string) func(client.Answer, error) { return record }), func() error {
+	record := func(resp client.Answer, err error) {
+		isStaleRead := err == nil && resp.StateAge != 0
+		stale.CompareAndSwap(false, isStaleRead) // once set, the flag is never cleared
+	}
+	// The client calls trace when a request starts, and the returned function when the request completes.
+	trace := func(route string) func(client.Answer, error) { return record }
+	return client.WithTrace(ctx, trace), func() error {
 		if stale.Load() {
 			return StaleReadError()
 		}

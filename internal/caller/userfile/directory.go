@@ -17,9 +17,11 @@ func IsDir(path string) bool {
 // ReadDir returns the results of parse for the regular files in dir, ordered by name. It follows symbolic links, and
 // skips hidden files, which may still be being written.
 //
-// Files are recognised by their content. The name matters only if a file cannot be read or parsed: the failure is
-// returned in unreadable if the name ends in extension, or if the file is compressed and its name contains extension,
-// as in "a.backup.gz".
+// Files are recognised by their content, so parse is called regardless of their names. The directory may contain
+// unrelated files, so a failure to read or parse a file is returned in unreadable only if:
+//
+//   - the name ends in extension, as in "a.backup"; or
+//   - the name contains extension, as in "a.backup.gz", and parse returned the error of [CheckUncompressed].
 func ReadDir[T any](dir, extension string, parse func(*os.File) (T, error)) (found []T, unreadable []error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {

@@ -37,10 +37,10 @@ func FormerDevices(view *fsm.View) (devices []api.FormerDevice) {
 		if d.Time != 0 {
 			wire.Left = time.UnixMilli(d.Time).UTC()
 		}
-		// The device may hold a newer DKEK than the one that it reported. In that case, return the key check
-		// values (KCVs) of both.
-		if kcv := d.Exposure(view).KCV; kcv != d.KCV {
-			wire.KCV, wire.ReportedKCV = kcv.String(), wire.KCV
+		// The device may hold a newer DKEK than the one that it reported, which Exposure determines from the state.
+		// In that case, return the key check values (KCVs) of both.
+		if presumedKCV := d.Exposure(view).KCV; presumedKCV != d.KCV {
+			wire.KCV, wire.ReportedKCV = presumedKCV.String(), d.KCV.String()
 		}
 		if d.Node != (dkek.NodeID{}) {
 			wire.Node = d.Node.String()

@@ -19,7 +19,8 @@ const PollInterval = 10 * time.Second
 // seconds for up to 10,000 keys of ten versions each, and grows in proportion beyond that, as the cost
 // of a backup does.
 //
-// Pass the backup's state and not the current one, whose delay can grow faster than time passes.
+// Pass the backup's state and not the current one. While keys are being created quickly, the delay for
+// the current state can grow faster than time passes, which would postpone the next backup indefinitely.
 func Delay(state *fsm.View) time.Duration {
 	keys := max(10_000, state.Count(fsm.TableKeys), state.Count(fsm.TableVersions)/10)
 	return time.Duration(keys) * 3 * time.Millisecond
@@ -33,7 +34,11 @@ type File struct {
 }
 
 // A Retention describes the scheduled history: Keep backups, at least Interval apart. Both must be positive.
-// Its methods take the files of one cluster in the order in which they were written.
+//
+// Backups are also made after changes, and a burst of those must not displace the older backups. The first
+// file counts as scheduled, and so does each file made at least Interval after the previous scheduled one.
+//
+// The methods accept the files of one cluster in the order in which they were written.
 type Retention struct {
 	Interval time.Duration
 	Keep     int
@@ -62,22 +67,24 @@ func (r Retention) IsDue(files []File, now time.Time) bool {
 	return len(positions) == 0 || r.isDueAfter(files[positions[len(positions)-1]].Time, now)
 }
 
-// Expired returns the files to delete. It retains the last Keep scheduled backups and the newest file.
-// Within the period that these span, it also retains the last backup before each restore, which may
-// contain keys that are in no other backup. The other files in that period expire, oldest first, while
-// more than Keep files remain.
+// Expired returns the files to delete. The first of these rules that applies to a file decides:
+//
+//  1. The newest file and the last Keep scheduled backups are retained.
+//  2. A file that was written before all of those expires.
+//  3. The last backup before a restore is retained, because it may contain keys that are in no other backup.
+//  4. The other files expire, oldest first, while more than Keep files remain.
 func (r Retention) Expired(files []File) (expired []File) {
 	history := r.scheduled(files)
 	history = history[max(0, len(history)-r.Keep):]
-	inPeriod := false
 	for i := range len(files) - 1 {
-		if len(history) > 0 && i == history[0] {
-			history, inPeriod = history[1:], true
+		if _, inHistory := slices.BinarySearch(history, i); inHistory {
 			continue
 		}
+		precedesHistory := len(history) == 0 || i < history[0]
 		sameIncarnation := func(f File) bool { return f.Incarnation == files[i].Incarnation }
 		precedesRestore := !slices.ContainsFunc(files[i+1:], sameIncarnation)
-		if !inPeriod || (!precedesRestore && len(files)-len(expired) > r.Keep) {
+		tooManyRemain := len(files)-len(expired) > r.Keep
+		if precedesHistory || (tooManyRemain && !precedesRestore) {
 			expired = append(expired, files[i])
 		}
 	}

@@ -51,7 +51,11 @@ func FromDevice(d api.DeviceDetails) api.Cause {
 }
 
 // FromWarning returns the cause of the warning with the given text, or "" if it is not recognised. warningCauses is
-// the WarningCauses field of the response that contained the warning. Only the warnings of a status have a topic.
+// the WarningCauses field of the response that contained the warning. Only the warnings of an [api.Status] have a
+// topic.
+//
+// If the node sent no causes, the cause is inferred from the text. Within a topic, a warning about an ongoing failure
+// is recognised by the absence of the remedy that the other warnings suggest, such as a nodectl command.
 func FromWarning(warningCauses map[string]api.Cause, topic api.Topic, text string) api.Cause {
 	switch {
 	case warningCauses != nil:
@@ -78,28 +82,29 @@ func IsStarting(n api.NodeStatus) bool {
 	return n.Cause == api.CauseStarting || strings.Contains(n.Missing, "it is starting")
 }
 
-// IsAlteredEntry reports whether message says that a member rejected a log entry because the Raft log of the
+// IsAlteredEntry reports whether message states that a member rejected a log entry because the Raft log of the
 // host program, which embeds the node, had altered it.
 func IsAlteredEntry(message string) bool {
 	return strings.HasPrefix(message, "the host's log gave Replica.Apply an entry that is no command")
 }
 
-// IsWriteFailure reports whether the Missing field of a member's report says that a file cannot be written.
-func IsWriteFailure(missing string) bool {
-	return strings.HasPrefix(missing, "no room for ") || strings.HasPrefix(missing, "trouble writing ")
+// IsWriteFailure reports whether a member cannot write a file. waitReason is the Missing field of the member's status,
+// which describes what a sealed or unready node is waiting for.
+func IsWriteFailure(waitReason string) bool {
+	return strings.HasPrefix(waitReason, "no room for ") || strings.HasPrefix(waitReason, "trouble writing ")
 }
 
-// IsReceivingSnapshot reports whether the Missing field of a member's report shows a snapshot transfer in progress.
-func IsReceivingSnapshot(missing string) bool {
-	return strings.HasPrefix(missing, "receiving a snapshot from the leader")
+// IsReceivingSnapshot reports whether a member is receiving a snapshot. waitReason is as for [IsWriteFailure].
+func IsReceivingSnapshot(waitReason string) bool {
+	return strings.HasPrefix(waitReason, "receiving a snapshot from the leader")
 }
 
-// IsSinkFailure reports whether the Missing field of a member's report says that a required audit sink is failing.
-func IsSinkFailure(missing string) bool {
-	return strings.Contains(missing, "a required audit sink does not take records")
+// IsSinkFailure reports whether a member's required audit sink is failing. waitReason is as for [IsWriteFailure].
+func IsSinkFailure(waitReason string) bool {
+	return strings.Contains(waitReason, "a required audit sink does not take records")
 }
 
-// IsWrongKCV reports whether the detail of a failed ceremony says that the shares yielded a DKEK with the wrong
+// IsWrongKCV reports whether the detail of a failed ceremony states that the shares yielded a DKEK with the wrong
 // key check value (KCV).
 func IsWrongKCV(detail string) bool { return strings.HasPrefix(detail, "wrong check value: ") }
 
@@ -116,7 +121,7 @@ func ReplacesDKEK(c api.Ceremony) bool { return c.ReplacesDKEK || c.Action == "r
 // conflicts with that ceremony. err must not be nil.
 func MentionsCeremony(err error, id string) bool { return strings.Contains(err.Error(), id) }
 
-// RecordsShareFile reports whether an audit record says that the share file with this hash was written.
+// RecordsShareFile reports whether an audit record states that the share file with this hash was written.
 func RecordsShareFile(r api.AuditRecord, hash string) bool {
 	return r.Action == "file.written" && slices.Contains(strings.Fields(r.Detail), hash)
 }

@@ -9,11 +9,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// A former device is one that left the cluster while it held the DKEK, so it may still be able to unwrap keys. The
+// operators are advised to wipe it, and to record that with nodectl device retire. The device may however hold the
+// only copy of a key, so the hints in this file also state what to check first.
+
 // UnlistedDevices is the argument of nodectl device retire that selects the former devices of which the cluster has
 // only a count, and no serial numbers.
 const UnlistedDevices = "unlisted"
 
-// SecondCluster is the advice while members that a recovery declared lost still run.
+// SecondCluster is the advice while members that a recovery declared lost still run. They may form a second cluster,
+// with keys that the recovered cluster does not have.
 const SecondCluster = `wipe no device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`
 
 // RescueFirst replaces the advice to wipe a device that may belong to such a second cluster.
@@ -40,11 +45,11 @@ func RetireOrKeep(kind, serial, onlyCopies string) string {
 const BeforeWipingInherited = "a device from before the rebuild may hold keys that are newer than the backup, " +
 	"so first check that no key is missing"
 
-// BeforeWiping returns the text that must precede any advice to wipe or destroy a device. It is empty for a software
-// device with nothing to lose. Hardware always needs a check: its owner may have stored objects after the last report,
-// and nothing is reported below command version 13.
+// BeforeWiping returns the text that must precede any advice to wipe or destroy a device. onlyCopies describes the
+// objects in the device of which the cluster has no copy, as the device's node last reported them.
 //
-// onlyCopies describes the objects in the device of which the cluster has no copy, and may be empty.
+// The result is empty for a software device without such objects. Hardware always needs a check: its owner may have
+// stored objects after the last report, and nodes do not report objects below command version 13.
 func BeforeWiping(kind, onlyCopies string) (caution string) {
 	if onlyCopies != "" {
 		caution = "when its node last reported, it held " + onlyCopies + ", of which the cluster had no copy; "
@@ -59,14 +64,15 @@ func BeforeWiping(kind, onlyCopies string) (caution string) {
 	return caution
 }
 
-// FormatObjects lists objects by type and label. Labels are untrusted, so they are quoted. Objects that do not fit into
-// limit bytes are only counted.
+// FormatObjects lists quarantined objects by type and label. Labels are untrusted, so they are quoted. Objects that do
+// not fit into limit bytes are only counted.
 func FormatObjects(objects []api.AsideObject, limit int) string {
 	const reserved = len(", and 9999999999 more")
 	var names []string
 	for i, o := range objects {
 		name := fmt.Sprintf("%.64s %q", cmp.Or(o.Type, "object of unknown type"), o.Label)
-		if limit -= len(name) + len(", "); limit < reserved {
+		limit -= len(name) + len(", ")
+		if limit < reserved {
 			names = append(names, fmt.Sprintf("and %d more", len(objects)-i))
 			break
 		}

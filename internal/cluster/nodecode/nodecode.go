@@ -1,6 +1,6 @@
-// Package nodecode encodes and parses node codes. A node code is a string without spaces that identifies a prepared
-// node to the operators. It contains no secret. Its checksum detects copying mistakes, but does not protect against
-// forgery. docs/format.md describes the format.
+// Package nodecode encodes and parses node codes. A node code is a string without spaces that identifies a new node
+// to the operators who will add it to a cluster. It contains no secret. Its checksum detects copying mistakes, but
+// does not protect against forgery. docs/format.md describes the format.
 package nodecode
 
 import (
@@ -73,9 +73,9 @@ func Parse(text string) (Code, error) {
 	if err != nil || len(body) < len(c.ID)+len(c.Fingerprint)+checksumSize {
 		return Code{}, errMalformed
 	}
-	body = body[copy(c.ID[:], body):]
-	body = body[copy(c.Fingerprint[:], body):]
-	fields := strings.Split(string(body[:len(body)-checksumSize]), "\n")
+	copy(c.ID[:], body)
+	copy(c.Fingerprint[:], body[len(c.ID):])
+	fields := strings.Split(string(body[len(c.ID)+len(c.Fingerprint):len(body)-checksumSize]), "\n")
 	if len(fields) != 4 {
 		return Code{}, errMalformed
 	}

@@ -27,12 +27,15 @@ import (
 // ErrUnsupported means that no cluster can hold a key of this kind or size.
 var ErrUnsupported = errors.New("not supported")
 
+// lengthPrefixSize is the size of the big-endian length that precedes each key in the plaintext of [Seal].
+const lengthPrefixSize = 2
+
 // A Key is a private or symmetric key of a supported type. Its secret part cannot be printed or encoded.
 type Key struct {
 	Private keyblob.PrivateKey
 	Type    hsm.KeyType
 	Public  []byte    // DER SubjectPublicKeyInfo; nil for a symmetric key
-	Source  dkek.Hash // identifies the key without revealing it
+	Source  dkek.Hash // a fingerprint: the hash of Public or, for a symmetric key, an HMAC under that key
 }
 
 // New creates a Key from a private key of the standard library, mldsa or keyblob, or from the bytes of an AES key.
@@ -42,8 +45,8 @@ func New(private any) (Key, error) {
 	if err != nil {
 		return Key{}, err
 	}
-	if p, copied := private.(*mldsa.PrivateKey); copied {
-		*p = mldsa.PrivateKey{}
+	if original, ok := private.(*mldsa.PrivateKey); ok {
+		*original = mldsa.PrivateKey{} // convert has made a copy, so wipe the original
 	}
 	return identifyOrWipe(converted)
 }
@@ -53,24 +56,25 @@ func New(private any) (Key, error) {
 //
 // The caller must call release, even after an error, to wipe any copy that Borrow has made.
 func Borrow(private crypto.PrivateKey, want hsm.KeyType) (k Key, release func(), err error) {
-	release = func() {}
+	release = func() {} // a key that shares memory with private must not be wiped
 	var converted keyblob.PrivateKey
-	_, copied := private.(*mldsa.PrivateKey)
 	if s, ok := private.(*secret.Bytes); ok && want.Symmetric() {
 		var raw []byte
 		s.With(func(p []byte) { raw = bytes.Clone(p) })
-		converted, copied = keyblob.HMAC{Key: raw}, true
+		converted = keyblob.HMAC{Key: raw}
 		if want.Family() == hsm.FamilyAES {
 			converted = keyblob.AES{Key: raw}
 		}
+		release = converted.Wipe
 	} else if converted, err = convert(private); err != nil {
 		return Key{}, release, err
 	}
-	if copied {
-		release = converted.Wipe
+	if _, isMLDSA := private.(*mldsa.PrivateKey); isMLDSA {
+		release = converted.Wipe // convert has made a copy
 	}
-	if k, err = identify(converted); err == nil && want != "" && k.Type != want {
-		err = fmt.Errorf("the key is of type %s, not %s", k.Type, want)
+	k, err = identify(converted)
+	if err == nil && want != "" && k.Type != want {
+		return k, release, fmt.Errorf("the key is of type %s, not %s", k.Type, want)
 	}
 	return k, release, err
 }
@@ -119,7 +123,7 @@ func identify(private keyblob.PrivateKey) (k Key, err error) {
 	if k.Type.Symmetric() {
 		mac := hmac.New(sha256.New, plain)
 		mac.Write([]byte("keycustodian v1 key import"))
-		mac.Sum(k.Source[:0])
+		k.Source = dkek.Hash(mac.Sum(nil))
 		return k, nil
 	}
 	k.Public, err = keytype.MarshalPublic(private.Public())
@@ -144,14 +148,15 @@ func Seal(to dkek.PublicKey, requestHash dkek.Hash, keys []Key) ([]byte, error) 
 			return nil, err
 		}
 		defer secret.Wipe(parts[i])
-		size += 2 + len(parts[i])
+		size += lengthPrefixSize + len(parts[i])
 	}
 	plaintext := secret.New(size)
 	defer plaintext.Wipe()
 	plaintext.With(func(p []byte) {
 		for _, part := range parts {
 			binary.BigEndian.PutUint16(p, uint16(len(part)))
-			p = p[2+copy(p[2:], part):]
+			copy(p[lengthPrefixSize:], part)
+			p = p[lengthPrefixSize+len(part):]
 		}
 	})
 	return to.SealImport(requestHash, plaintext)
@@ -177,11 +182,11 @@ func Open(
 // parseKeys parses length-prefixed keys. On an error, it also returns the keys parsed so far, for the caller to wipe.
 func parseKeys(p []byte, keyType hsm.KeyType) (keys []Key, err error) {
 	for len(p) > 0 {
-		if len(p) < 2 || len(p) < 2+int(binary.BigEndian.Uint16(p)) {
+		if len(p) < lengthPrefixSize || len(p) < lengthPrefixSize+int(binary.BigEndian.Uint16(p)) {
 			return keys, errors.New("the last key is cut off")
 		}
-		end := 2 + int(binary.BigEndian.Uint16(p))
-		private, err := keyblob.ParsePlain(keyblob.TypeOf(keyType.Family()), p[2:end])
+		end := lengthPrefixSize + int(binary.BigEndian.Uint16(p))
+		private, err := keyblob.ParsePlain(keyblob.TypeOf(keyType.Family()), p[lengthPrefixSize:end])
 		if err != nil {
 			return keys, err
 		}

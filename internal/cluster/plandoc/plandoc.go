@@ -114,9 +114,11 @@ type Init struct {
 
 // InitTerms returns the terms of the first step, and reports whether that step initialises a new cluster.
 func (d *Document) InitTerms() (terms Init, ok bool) {
-	ok = d.Cluster == "" && len(d.Steps) > 0 && d.Steps[0].Kind == KindInit &&
-		DecodeCanonical(d.Steps[0].Terms, &terms) == nil
-	return terms, ok
+	if d.Cluster != "" || len(d.Steps) == 0 || d.Steps[0].Kind != KindInit {
+		return Init{}, false
+	}
+	err := DecodeCanonical(d.Steps[0].Terms, &terms)
+	return terms, err == nil
 }
 
 // DecodeCanonical decodes JSON, and returns an error unless content is exactly what [json.Marshal] produces for the
@@ -159,19 +161,22 @@ const maxTextLen = fsm.MaxReasonLen - 128
 
 func isShortLine(text string) bool { return len(text) <= maxTextLen && api.OneLine(text) == text }
 
-// checkMembers checks that the members are well formed and distinct. Two may share a name if exactly one leaves.
+// checkMembers checks that the members are well formed and distinct. Two may share a name if exactly one leaves, so
+// that a new node can take over the name of the node that it replaces.
 func checkMembers(members []Member) error {
+	const idDigits, fingerprintDigits = 32, 64 // in hexadecimal
 	if limit := fsm.MaxVoters + fsm.MaxNonvoters; len(members) == 0 || len(members) > limit {
 		return fmt.Errorf("a plan must have from 1 to %d members", limit)
 	}
 	for i, m := range members {
-		if fsm.ValidateName(m.Name) != nil || len(m.ID) != 32 || len(m.Fingerprint) != 64 ||
-			(m.Stolen && !m.Leaves) || (m.Joins && m.Leaves) {
+		validIDs := fsm.ValidateName(m.Name) == nil && len(m.ID) == idDigits && len(m.Fingerprint) == fingerprintDigits
+		flagsConflict := (m.Stolen && !m.Leaves) || (m.Joins && m.Leaves)
+		if !validIDs || flagsConflict {
 			return fmt.Errorf("member %d of the plan is malformed", i+1)
 		}
 		for _, other := range members[:i] {
-			if m.ID == other.ID || m.Fingerprint == other.Fingerprint ||
-				(m.Name == other.Name && m.Leaves == other.Leaves) {
+			namesConflict := m.Name == other.Name && m.Leaves == other.Leaves
+			if m.ID == other.ID || m.Fingerprint == other.Fingerprint || namesConflict {
 				return fmt.Errorf("the members %s and %s of the plan have the same name, ID or key", other.Name, m.Name)
 			}
 		}

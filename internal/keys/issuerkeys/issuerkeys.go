@@ -44,9 +44,10 @@ type Key struct {
 // Parse parses a file of keys to pin, which is either a JWK set or PEM with public keys or certificates. It returns the
 // keys as DER SubjectPublicKeyInfo, sorted and without duplicates. skipped is as for [ParseSet]. Parse takes ownership
 // of content.
-func Parse(content []byte) (all [][]byte, skipped []string, err error) {
+func Parse(content []byte) (encoded [][]byte, skipped []string, err error) {
 	var keys []Key
-	if content = textfile.Plain(content); bytes.HasPrefix(bytes.TrimSpace(content), []byte("{")) {
+	content = textfile.Plain(content) // converts the text to UTF-8
+	if bytes.HasPrefix(bytes.TrimSpace(content), []byte("{")) {
 		keys, skipped, err = ParseSet(content)
 	} else {
 		keys, err = parsePEM(content)
@@ -54,14 +55,14 @@ func Parse(content []byte) (all [][]byte, skipped []string, err error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	all = make([][]byte, len(keys))
+	encoded = make([][]byte, len(keys))
 	for i, key := range keys {
-		if all[i], err = x509.MarshalPKIXPublicKey(key.Public); err != nil {
+		if encoded[i], err = x509.MarshalPKIXPublicKey(key.Public); err != nil {
 			return nil, nil, err
 		}
 	}
-	slices.SortFunc(all, bytes.Compare)
-	return slices.CompactFunc(all, bytes.Equal), skipped, nil
+	slices.SortFunc(encoded, bytes.Compare)
+	return slices.CompactFunc(encoded, bytes.Equal), skipped, nil
 }
 
 // ParseSet parses a JWK set. It skips the keys that cannot be used to verify JWTs, and returns a message for each in
@@ -96,35 +97,46 @@ func ParseSet(content []byte) (keys []Key, skipped []string, err error) {
 // parseJWK parses one entry of a JWK set, and returns the key's ID even with an error. It passes only the key material
 // to go-jose, which would reject the key for a flaw in any other field, such as x5c or x5t.
 func parseJWK(entry []byte) (Key, error) {
-	var k struct{ Kid, Use, Kty, Crv, N, E, X, Y, D string }
-	err := json.Unmarshal(entry, &k)
-	key, size := Key{ID: k.Kid}, map[string]int{"P-256": 32, "P-384": 48}[k.Crv]
-	switch {
-	case err != nil:
-		return key, errors.New("want an object whose kid, use, type and numbers are strings")
-	case k.D != "" || k.Kty == "oct":
-		return key, errors.New("it is a private or secret key")
-	case k.Use != "" && k.Use != "sig" && k.Use != "jwt-svid": // SPIFFE uses "jwt-svid"
-		return key, fmt.Errorf("its use is %.20q, not sig", k.Use)
-	case k.Kty != "RSA" && (k.Kty != "EC" || size == 0) && (k.Kty != "OKP" || k.Crv != "Ed25519"):
-		return key, fmt.Errorf("its type is %.20q: %s", strings.TrimSpace(k.Kty+" "+k.Crv), typesHint)
+	// RFC 7517 and RFC 7518 define the fields. Kty is the key type: "RSA" has the numbers N and E, "EC" has X and Y on
+	// the curve Crv, "OKP" (used for Ed25519) has only X, and "oct" is symmetric. Only a private key has D.
+	var jwk struct{ Kid, Use, Kty, Crv, N, E, X, Y, D string }
+	if err := json.Unmarshal(entry, &jwk); err != nil {
+		return Key{ID: jwk.Kid}, errors.New("want an object whose kid, use, type and numbers are strings")
 	}
-	fields := map[string]string{"kty": k.Kty, "crv": k.Crv,
-		"n": canonicalNumber(k.N, 0), "e": canonicalNumber(k.E, 0),
-		"x": canonicalNumber(k.X, size), "y": canonicalNumber(k.Y, size)}
+	key := Key{ID: jwk.Kid}
+	coordinateSize := map[string]int{"P-256": 32, "P-384": 48}[jwk.Crv] // in bytes; anySize for other keys
+	isSupportedEC := jwk.Kty == "EC" && coordinateSize != anySize
+	isEd25519 := jwk.Kty == "OKP" && jwk.Crv == "Ed25519"
+	switch {
+	case jwk.D != "" || jwk.Kty == "oct":
+		return key, errors.New("it is a private or secret key")
+	case jwk.Use != "" && jwk.Use != "sig" && jwk.Use != "jwt-svid": // SPIFFE uses "jwt-svid"
+		return key, fmt.Errorf("its use is %.20q, not sig", jwk.Use)
+	case jwk.Kty != "RSA" && !isSupportedEC && !isEd25519:
+		return key, fmt.Errorf("its type is %.20q: %s", strings.TrimSpace(jwk.Kty+" "+jwk.Crv), typesHint)
+	}
+
+	// Build a minimal JWK for go-jose to parse.
+	fields := map[string]string{"kty": jwk.Kty, "crv": jwk.Crv,
+		"n": canonicalNumber(jwk.N, anySize), "e": canonicalNumber(jwk.E, anySize),
+		"x": canonicalNumber(jwk.X, coordinateSize), "y": canonicalNumber(jwk.Y, coordinateSize)}
 	maps.DeleteFunc(fields, func(_, value string) bool { return value == "" })
-	entry, _ = json.Marshal(fields) // encoding a map of strings cannot fail
+	minimal, _ := json.Marshal(fields) // encoding a map of strings cannot fail
 	var parsed jose.JSONWebKey
-	if parsed.UnmarshalJSON(entry) != nil || (k.Kty == "OKP" && len(fields["x"]) != ed25519Base64Len) {
+	if err := parsed.UnmarshalJSON(minimal); err != nil || (isEd25519 && len(fields["x"]) != ed25519Base64Len) {
 		return key, errors.New("its numbers (n and e, or x and y) are missing or damaged")
 	}
-	if key.Public = parsed.Key; !Supported(key.Public) {
+	key.Public = parsed.Key
+	if !Supported(key.Public) {
 		return key, errors.New("its size or exponent is not supported: " + typesHint)
 	}
 	return key, nil
 }
 
 var toBase64URL = strings.NewReplacer("+", "-", "/", "_", "=", "")
+
+// anySize is the size with which canonicalNumber leaves the length of a non-zero number unchanged.
+const anySize = 0
 
 // canonicalNumber re-encodes a number in unpadded base64url, as RFC 7518 requires, or returns "" if it is not base64.
 // A number that fits in size bytes gets exactly that length. This is needed because some issuers publish padding, the

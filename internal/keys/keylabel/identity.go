@@ -9,8 +9,12 @@ import (
 	"unicode/utf8"
 )
 
-// PKCS #11 applications find a key by its CKA_ID or CKA_LABEL attribute. An imported or adopted key can retain
-// these attributes, so that such applications need not be reconfigured. The cluster stores them as key labels.
+// PKCS #11 applications find a key by its CKA_ID or CKA_LABEL attribute. A key that is imported, or adopted from a
+// device in which it already exists, can retain these attributes, so that such applications need not be reconfigured.
+//
+// The cluster stores both attributes as key labels, which are name-value pairs on a key and are distinct from
+// CKA_LABEL. The agent, the process that serves the cluster's keys to those applications, resolves a stored attribute
+// to version 1 of the key.
 
 // maxValueLen is the replicated state's limit for the value of a label, in bytes.
 const maxValueLen = 256
@@ -63,7 +67,8 @@ func (a Attribute) RejectionReason() string {
 	return ""
 }
 
-// LookupValues returns the label values under which the agent looks the attribute up.
+// LookupValues returns the label values under which the agent looks the attribute up. An ID is stored in hexadecimal,
+// which may be in either case.
 func (a Attribute) LookupValues() []string {
 	if a.Key == PKCS11ID {
 		return []string{strings.ToLower(a.Value), strings.ToUpper(a.Value)}

@@ -12,11 +12,19 @@ import (
 // toolPrefix matches the prefixes that openssl dgst -hex and Vault write before an encoded value.
 var toolPrefix = regexp.MustCompile(`^([\w/-]+\(.*\)= |vault:v\d+:)`)
 
-// DecodeCandidates returns the possible decodings of a text, the most likely first. It recognises hexadecimal with or
-// without colons, base64, base64url and a single PEM block. The text may be inside a JSON string, in the given field of
-// a JSON object, or in a one-element array in the field named field+"s".
-func DecodeCandidates(content []byte, field string) (all [][]byte) {
-	text := bytes.TrimSpace(Plain(bytes.Clone(content)))
+// DecodeCandidates decodes a binary value, such as a signature, that a user has supplied in an unknown text encoding.
+// A text can be valid in several encodings, so it returns every possible decoding, the most likely first.
+//
+// It recognises hexadecimal with or without colons, base64, base64url and a single PEM block. The text may also be
+// inside JSON. If field is "signature", these forms are accepted:
+//
+//	"TEXT"
+//	{"signature": "TEXT"}
+//	{"signatures": ["TEXT"]}
+func DecodeCandidates(content []byte, field string) (candidates [][]byte) {
+	text := bytes.TrimSpace(Plain(bytes.Clone(content))) // Plain converts the text to UTF-8
+
+	// Extract the text from any JSON around it.
 	var object map[string]any
 	if json.Unmarshal(text, &object) == nil {
 		value, _ := object[field].(string)
@@ -29,6 +37,8 @@ func DecodeCandidates(content []byte, field string) (all [][]byte) {
 	if json.Unmarshal(text, &quoted) == nil {
 		text = []byte(quoted)
 	}
+
+	// Try PEM, then hexadecimal, then base64.
 	if file, err := Blocks(bytes.Clone(text)); err == nil && len(file.Blocks) == 1 {
 		return [][]byte{file.Blocks[0].Bytes}
 	}
@@ -39,11 +49,11 @@ func DecodeCandidates(content []byte, field string) (all [][]byte) {
 	}
 	digits := strings.ReplaceAll(strings.TrimPrefix(compact, "0x"), ":", "")
 	if raw, err := hex.DecodeString(digits); err == nil {
-		all = append(all, raw)
+		candidates = append(candidates, raw)
 	}
 	compact = strings.NewReplacer("-", "+", "_", "/").Replace(strings.TrimRight(compact, "="))
 	if raw, err := base64.RawStdEncoding.DecodeString(compact); err == nil {
-		all = append(all, raw)
+		candidates = append(candidates, raw)
 	}
-	return all
+	return candidates
 }

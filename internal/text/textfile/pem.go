@@ -93,7 +93,7 @@ func normaliseLines(text []byte) []byte {
 		out = append(out, c)
 		atLineStart = c == '\n'
 	}
-	clear(text[len(out):])
+	clear(text[len(out):]) // the unused tail may contain part of a private key
 	return out
 }
 

@@ -20,7 +20,7 @@ type Memory struct {
 
 // Open locks the files for one node, or returns [ErrInUse]. The returned function releases the lock.
 func (m *Memory) Open() (func(), error) {
-	if m.swapInUse(true) {
+	if wasInUse := m.swapInUse(true); wasInUse {
 		return func() {}, ErrInUse
 	}
 	if err := m.change("lock", func() {}); err != nil { // imitate the creation of the lock file on disk

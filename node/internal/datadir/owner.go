@@ -15,28 +15,33 @@ import (
 //
 // It skips symbolic links and files with several hard links, so that it changes nothing outside the directory.
 func RestoreOwner(dir string) error {
+	const rootUID = 0
 	identity, err := os.Lstat(filepath.Join(dir, "identity"))
-	if err != nil || os.Geteuid() != 0 || atomicfile.OwnerOf(identity).User == 0 {
+	if err != nil || os.Geteuid() != rootUID || atomicfile.OwnerOf(identity).User == rootUID {
 		return nil
 	}
-	root, err := os.OpenRoot(dir)
+	dataDir, err := os.OpenRoot(dir)
 	if err != nil {
 		return err
 	}
-	defer root.Close()
+	defer dataDir.Close()
 	owner := atomicfile.OwnerOf(identity)
-	return fs.WalkDir(root.FS(), ".", func(name string, entry fs.DirEntry, err error) error {
+	return fs.WalkDir(dataDir.FS(), ".", func(name string, entry fs.DirEntry, err error) error {
 		if err != nil || name == "." || (!entry.IsDir() && !entry.Type().IsRegular()) {
-			return err
+			return err // nil for an entry that is merely skipped
 		}
-		file, err := root.Open(name)
+		file, err := dataDir.Open(name)
 		if err != nil {
 			return err
 		}
 		defer file.Close()
 		info, err := file.Stat()
-		if err != nil || atomicfile.OwnerOf(info).User != 0 || !info.IsDir() && info.Sys().(*syscall.Stat_t).Nlink > 1 {
+		if err != nil {
 			return err
+		}
+		hasOtherLinks := !info.IsDir() && info.Sys().(*syscall.Stat_t).Nlink > 1
+		if atomicfile.OwnerOf(info).User != rootUID || hasOtherLinks {
+			return nil
 		}
 		return file.Chown(owner.User, owner.Group)
 	})

@@ -32,7 +32,7 @@ const WriteErrorPrefix = "trouble writing "
 // WrapWriteError adds WriteErrorPrefix and the file's description, what, to err. It returns a spaceError unchanged,
 // because that already describes the file.
 func WrapWriteError(what string, err error) error {
-	if noSpace := (*spaceError)(nil); errors.As(err, &noSpace) {
+	if errors.As(err, new(*spaceError)) {
 		return err
 	}
 	return fmt.Errorf(WriteErrorPrefix+"%s: %w", what, err)
@@ -59,7 +59,8 @@ func CheckSpace(disk *api.Disk, what string, size int64) error {
 }
 
 // DiskFullError replaces err, from a write to a full disk, with an error that states the free and the required
-// space. It returns err unchanged if it already is such an error. disk must not be nil.
+// space. It returns err unchanged if it already is such an error. what and size are as for [CheckSpace], and free is
+// the number of bytes that were available for the file. disk must not be nil.
 func DiskFullError(err error, disk *api.Disk, what string, free, size int64) error {
 	if errors.As(err, new(*spaceError)) {
 		return err

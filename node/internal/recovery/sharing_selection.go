@@ -31,6 +31,9 @@ import (
 // A rekey replaces the DKEK, after which the keys are rewrapped: encrypted under the new DKEK. The rewrap
 // needs the shares of the replaced DKEK, which is called the former DKEK.
 //
+// Two kinds of plan appear here. A dealing plan ([dkek.Plan]) describes a sharing. A restore plan ([Plan]) is
+// created on one node and checked by the others, and contains the statement that the operators sign.
+//
 // Embedded nodes can store their state in the log of their host program. If that program is restored from a
 // backup of its own, the state goes back in time as well, so [PlanNewIncarnation] uses this file too. "The
 // backup" then means the state in the restored log.

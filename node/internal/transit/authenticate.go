@@ -26,8 +26,9 @@ var errRebuilding = &api.Error{
 // Authenticate implements [vault.Host]. It accepts a client token or a login session, and reserves the resources
 // for the request.
 //
-// A valid token needs no Raft read barrier. A refusal that a stale state could have caused is confirmed with a
-// barrier, which concurrent requests share (see [local.Node.BatchedLatestView]).
+// The token is checked against this node's state, so a valid token needs no Raft read barrier. That state may be
+// stale, for example if the client has just been added. DecideWithRecheck therefore repeats a failed check against
+// the latest state, after a barrier that concurrent requests share (see [local.Node.BatchedLatestView]).
 func (p *Port) Authenticate(r *http.Request, token string) (id vault.Identity, err error) {
 	isSession := strings.HasPrefix(token, api.SessionPrefix)
 	if !isSession && !strings.HasPrefix(token, api.ClientTokenPrefix) { // invalid regardless of the state
@@ -37,30 +38,32 @@ func (p *Port) Authenticate(r *http.Request, token string) (id vault.Identity, e
 	if err != nil {
 		return id, err
 	}
-	var s login.Session // for a client token, only s.Client is set
-	if err := p.Node.DecideWithRecheck(r.Context(), view, func(view *fsm.View) (err error) {
+	var session login.Session // for a client token, only session.Client is set
+	resolveToken := func(view *fsm.View) (err error) {
 		if isSession {
-			s, err = p.Logins.VerifySession(view, token)
+			session, err = p.Logins.VerifySession(view, token)
 		} else {
-			s.Client, err = p.lookupClient(view, token)
+			session.Client, err = p.lookupClient(view, token)
 		}
 		return err
-	}); err != nil {
+	}
+	if err := p.Node.DecideWithRecheck(r.Context(), view, resolveToken); err != nil {
 		return id, p.API.ToAPIError(err)
 	}
-	if err := p.reserve(r, s.Client.Name); err != nil {
+	if err := p.reserve(r, session.Client.Name); err != nil {
 		return id, err
 	}
-	return p.identity(r, s), nil
+	return p.identity(r, session), nil
 }
 
-// identity returns the identity of an authenticated caller, with a custodian that has the client's permissions.
-// Its expiry is that of the session or, for a client token, that of the client.
+// identity returns the identity of an authenticated caller. Its Custodian performs key operations with the client's
+// permissions. Its expiry, Ends, is that of the session or, for a client token, that of the client.
 func (p *Port) identity(r *http.Request, s login.Session) vault.Identity {
 	client := s.Client
 	id := vault.Identity{Client: client.Name, Subject: s.Subject, Prefixes: client.Prefixes}
 	id.Issued, id.Ends = s.Issued, s.Expires
 	if id.Ends.IsZero() && client.Ends != 0 {
+		// A client token counts as issued at EndSet, the time at which the client's expiry was last set.
 		id.Issued, id.Ends = local.FromLogTime(client.EndSet), local.FromLogTime(client.Ends)
 	}
 	origin := local.Origin{Auth: string(client.Auth), Source: connectionOf(r).RemoteHost(), Subject: s.Subject}
@@ -78,15 +81,23 @@ func (p *Port) usableView(r *http.Request) (*fsm.View, error) {
 		return nil, &api.Error{Code: api.CodeUnavailable, Message: api.Plain(err.Error()),
 			Hint: "use the nodes of the recovered cluster"}
 	}
-	if p.Node.IsMember() && p.Node.Err() == nil {
-		if view, _, err := p.Node.RecentView(r.Context()); err == nil {
-			if view.Rebuilding() && p.Node.DecideWithRecheck(r.Context(), view, local.CheckNotRebuilding) != nil {
-				return nil, errRebuilding // checked before the token, whose client may not have been added again yet
-			}
-			return view, nil
-		}
+	if !p.Node.IsMember() || p.Node.Err() != nil {
+		return nil, notReadyError()
 	}
-	return nil, &api.Error{Code: api.CodeUnavailable, Hint: errBusy.Hint,
+	view, _, err := p.Node.RecentView(r.Context())
+	if err != nil {
+		return nil, notReadyError()
+	}
+	// A rebuild is reported before the token is checked, because the token's client may not have been added again yet.
+	// The rebuild may just have finished, so DecideWithRecheck also checks the latest state.
+	if view.Rebuilding() && p.Node.DecideWithRecheck(r.Context(), view, local.CheckNotRebuilding) != nil {
+		return nil, errRebuilding
+	}
+	return view, nil
+}
+
+func notReadyError() error {
+	return &api.Error{Code: api.CodeUnavailable, Hint: errBusy.Hint,
 		Message: "this node is starting, is in no cluster, or has been without a majority for too long"}
 }
 
@@ -96,18 +107,21 @@ func (p *Port) usableView(r *http.Request) (*fsm.View, error) {
 // predecessors' IDs. The state machine cannot detect that two such hashes belong to the same token. lookupClient
 // rejects that token, so that a working token has exactly one client, whose removal revokes it.
 func (p *Port) lookupClient(view *fsm.View, token string) (*fsm.Client, error) {
-	client, ok := view.Client(fsm.TokenFingerprint(p.Node.ClusterID(), token))
+	client, haveClient := view.Client(fsm.TokenFingerprint(p.Node.ClusterID(), token))
 	cluster, _ := view.Cluster()
-	for _, id := range cluster.RebuiltFrom {
-		if former, found := view.Client(fsm.TokenFingerprint(id, token)); found && ok {
+	for _, predecessorID := range cluster.RebuiltFrom {
+		inherited, ok := view.Client(fsm.TokenFingerprint(predecessorID, token))
+		if !ok {
+			continue
+		}
+		if haveClient {
 			return nil, &api.Error{Code: api.CodeForbidden,
 				Hint:    "an operator removes one, or both to revoke the token",
-				Message: "the clients " + client.Name + " and " + former.Name + " have the same token"}
-		} else if found {
-			client, ok = former, true
+				Message: "the clients " + client.Name + " and " + inherited.Name + " have the same token"}
 		}
+		client, haveClient = inherited, true
 	}
-	if !ok || client.Auth != fsm.AuthToken || client.Role != fsm.RoleUser {
+	if !haveClient || client.Auth != fsm.AuthToken || client.Role != fsm.RoleUser {
 		return nil, errUnknownToken
 	}
 	if err := client.CheckEnd(view.Now(p.Node.Now())); err != nil {

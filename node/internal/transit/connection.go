@@ -30,6 +30,9 @@ var errBusy = &api.Error{
 }
 
 // connection holds the state of one HTTP/1 connection. It needs no lock, since it serves one request at a time.
+//
+// The listener limits the connections of each client, but cannot identify the client before a request presents a
+// token. The embedded TokenConn assigns the connection to the client at that point.
 type connection struct {
 	*transport.TokenConn
 	reserved    int64 // the bytes that the current request holds in both Port.bodyQuota and clientQuota
@@ -54,7 +57,7 @@ func connectionOf(r *http.Request) *connection {
 // for the body. It returns errBusy if either is unavailable. releaseBody releases the quota.
 func (p *Port) reserve(r *http.Request, client string) error {
 	c, size := connectionOf(r), r.ContentLength
-	if c.MarkAuthenticated(client) != nil {
+	if err := c.MarkAuthenticated(client); err != nil { // acquires the connection slot
 		return errBusy
 	}
 	if size < 0 {
@@ -70,10 +73,10 @@ func (p *Port) reserve(r *http.Request, client string) error {
 	defer cancel()
 	quota, _ := p.clientQuotas.LoadOrStore(client, semaphore.NewWeighted(maxInFlightBytes/2))
 	c.clientQuota = quota.(*semaphore.Weighted)
-	if c.clientQuota.Acquire(ctx, size) != nil {
+	if err := c.clientQuota.Acquire(ctx, size); err != nil {
 		return errBusy
 	}
-	if p.bodyQuota.Acquire(ctx, size) != nil {
+	if err := p.bodyQuota.Acquire(ctx, size); err != nil {
 		c.clientQuota.Release(size)
 		return errBusy
 	}

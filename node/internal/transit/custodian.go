@@ -13,7 +13,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 )
 
-// clientCustodian combines the interfaces that the result of [agent.FromClient] implements.
+// clientCustodian combines the interfaces that the result of [agent.FromClient] implements. Embedding only
+// [agent.Custodian] in custodian would hide the optional methods from type assertions.
 type clientCustodian interface {
 	agent.Custodian
 	agent.Marker
@@ -29,10 +30,12 @@ type custodian struct {
 	*httpapi.Direct
 }
 
+// newCustodian returns a custodian whose API client sends no network requests. Instead, direct calls this node's
+// endpoints in process, as the authenticated client.
 func newCustodian(direct *httpapi.Direct) custodian {
 	inProcess := client.InProcess(func(ctx context.Context, route string, query, response any) (client.Answer, error) {
-		age, err := direct.Call(ctx, route, query, response)
-		return client.Answer{StateAge: time.Duration(age * float64(time.Second))}, err
+		stateAgeSeconds, err := direct.Call(ctx, route, query, response)
+		return client.Answer{StateAge: time.Duration(stateAgeSeconds * float64(time.Second))}, err
 	})
 	return custodian{agent.FromClient(inProcess).(clientCustodian), direct}
 }

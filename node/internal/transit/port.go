@@ -66,7 +66,8 @@ type Port struct {
 // Serve serves the Transit API over TLS on listener, in the background, until [Port.Close]. The node may be sealed.
 func Serve(listener net.Listener, config Config) *Port {
 	p := &Port{Config: config, listener: listener, bodyQuota: semaphore.NewWeighted(maxInFlightBytes)}
-	p.handler, p.refusals.Interval = vault.NewShared(p), refusalLogInterval
+	p.handler = vault.NewShared(p) // a handler for many clients, which calls p to authenticate them
+	p.refusals.Interval = refusalLogInterval
 	p.server = &http.Server{
 		Handler: p, MaxHeaderBytes: maxHeaderBytes, ReadHeaderTimeout: headerTimeout,
 		ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout,
@@ -124,7 +125,7 @@ func (p *Port) Close() {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
 	defer cancel()
-	if p.server.Shutdown(ctx) != nil {
+	if err := p.server.Shutdown(ctx); err != nil {
 		p.server.Close()
 	}
 }
