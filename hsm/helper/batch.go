@@ -5,16 +5,21 @@ import (
 	"slices"
 )
 
+// A lane is a socket to one goroutine in the helper process. Calls of [Helper.CallTogether] share a limited number of
+// lanes, the batched lanes. While all of those are busy, further calls are queued. When a batched lane becomes idle,
+// it sends several queued requests in one write, which saves system calls and context switches.
+
 // maxBatchedLanes limits how many lanes carry calls of CallTogether at the same time.
 var maxBatchedLanes = runtime.NumCPU()
 
 // releaseLane is called when all responses on l have been read. It either frees l, or sends a batch of queued calls
-// on it and passes it to the first of their callers, which reads the responses.
+// on l and passes l to the first of their callers, which reads all the responses. If the write fails, the process is
+// shut down, and the calls fail with errUnwritten, so that they can be retried in a new process.
 func (p *process) releaseLane(l *lane) {
-	if !p.fillBatchOrFree(l) {
+	if hasBatch := p.fillBatchOrFree(l); !hasBatch {
 		return
 	}
-	if l.out.flush() == nil {
+	if err := l.out.flush(); err == nil {
 		l.calls[0].reply <- reply{lane: l}
 		return
 	}
@@ -31,8 +36,8 @@ func (p *process) fillBatchOrFree(l *lane) bool {
 	defer p.mu.Unlock()
 	l.calls, l.contended = l.calls[:0], true
 	if l.batched {
-		share := (len(p.queue) + maxBatchedLanes - 1) / maxBatchedLanes
-		for _, c := range p.queue[:share] {
+		fairShare := (len(p.queue) + maxBatchedLanes - 1) / maxBatchedLanes // per lane, rounded up
+		for _, c := range p.queue[:fairShare] {
 			if !l.out.fits(c.request) {
 				break
 			}

@@ -90,9 +90,10 @@ func (r *reader) next() (payload []byte, err error) {
 	frame := r.buffer[r.start : r.start+size]
 	payload = append(make([]byte, 0, size-headerSize), frame[headerSize:]...)
 	secret.Wipe(frame)
-	if r.start += size; r.start == r.end {
+	r.start += size
+	if r.start == r.end {
 		r.start, r.end = 0, 0
-		if len(r.buffer) > bufferSize {
+		if len(r.buffer) > bufferSize { // release a buffer that was enlarged for a big frame
 			r.buffer = make([]byte, bufferSize)
 		}
 	}
@@ -122,16 +123,15 @@ func (r *reader) fill(n int) error {
 
 // reserve moves the buffered data to the start of a buffer of at least n bytes, and wipes its old location.
 func (r *reader) reserve(n int) {
-	waiting := r.buffer[r.start:r.end]
-	buffer := r.buffer
-	if n > len(buffer) {
-		buffer = make([]byte, n)
-	}
-	copied := copy(buffer, waiting)
+	unread := r.buffer[r.start:r.end]
 	if n > len(r.buffer) {
+		larger := make([]byte, n)
+		copy(larger, unread)
 		secret.Wipe(r.buffer)
+		r.buffer = larger
 	} else {
-		secret.Wipe(buffer[copied:])
+		copy(r.buffer, unread)
+		secret.Wipe(r.buffer[len(unread):])
 	}
-	r.buffer, r.start, r.end = buffer, 0, copied
+	r.start, r.end = 0, len(unread)
 }

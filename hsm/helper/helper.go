@@ -23,7 +23,7 @@
 //	func init() { helper.Register("echo", func() helper.Handler { return bytes.Clone }) }
 //
 //	h, err := helper.New(helper.Options{Service: "echo"})
-//	answer, err := h.Call(ctx, request)
+//	response, err := h.Call(ctx, request)
 package helper
 
 import (
@@ -58,8 +58,8 @@ type Helper struct {
 	current   atomic.Pointer[process]
 	startLock chan struct{} // a semaphore, held while starting or closing a process
 	crashes   crashBackoff  // guarded by startLock
-	closed    chan struct{}
-	closing   atomic.Bool
+	closed    chan struct{} // closed by Close, to interrupt calls that are waiting for a process to start
+	closing   atomic.Bool   // set by the first call of Close, before it closes the channel
 }
 
 // New returns a handle for a service, without starting a process. It fails if the service is not registered.
@@ -129,9 +129,9 @@ func (h *Helper) send(ctx context.Context, request []byte, call func(*process) (
 		if err != nil {
 			return nil, err
 		}
-		answer, err := call(p)
+		response, err := call(p)
 		if err != errUnwritten {
-			return answer, err
+			return response, err
 		}
 	}
 }
@@ -153,7 +153,7 @@ func (h *Helper) ensureRunning(ctx context.Context) (*process, error) {
 		return nil, ctx.Err()
 	}
 	if p := h.current.Load(); p != nil {
-		if p.alive() {
+		if p.alive() { // another call started it while this one waited for the lock
 			return p, nil
 		}
 		h.current.Store(nil)
@@ -173,7 +173,7 @@ func (h *Helper) start(ctx context.Context) (*process, error) {
 		defer timer.Stop()
 		select {
 		case <-timer.C:
-		case <-h.closed:
+		case <-h.closed: // reported by the check below
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		}
@@ -189,7 +189,7 @@ func (h *Helper) start(ctx context.Context) (*process, error) {
 		case h.closing.Load():
 			return nil, ErrClosed
 		}
-		h.crashes.record(0, err, time.Now())
+		h.crashes.record(0, err, time.Now()) // a failed start counts as a crash with no uptime
 		return nil, fmt.Errorf("helper %s: start: %w: %w", h.options.Service, ErrNotSent, err)
 	}
 	h.current.Store(p)

@@ -8,6 +8,10 @@ import (
 
 // A lane is a socket to one goroutine in the helper, which serves the lane's requests in order. A lane carries one
 // call, or one batch of calls, at a time.
+//
+// A lane has no reader goroutine, which would cost a context switch for each response. Instead, the caller of the
+// first call receives the lane on its reply channel. It reads all the responses, delivers those of the other calls,
+// and then releases the lane.
 type lane struct {
 	conn      endpoint
 	waker     *waker // interrupts the caller that waits on conn when its context is done
@@ -32,14 +36,12 @@ type call struct {
 }
 
 // newCall creates a call. A request that does not fit in a lane's write buffer is never batched.
-func newCall(request []byte, batched bool) *call {
-	return &call{
-		request: request, batched: batched && headerSize+len(request) <= bufferSize, reply: make(chan reply, 1),
-	}
+func newCall(request []byte, kind callKind) *call {
+	batched := kind == batchedCall && headerSize+len(request) <= bufferSize
+	return &call{request: request, batched: batched, reply: make(chan reply, 1)}
 }
 
-// reply holds a response, an error or a lane. A caller that receives a lane must read the responses to all calls on
-// that lane and deliver them. A dedicated reader goroutine would cost a context switch for each response.
+// reply holds the response to a call, its error, or the lane from which the caller must read the responses itself.
 type reply struct {
 	answer []byte
 	err    error
@@ -53,16 +55,22 @@ var errUnwritten = errors.New("the process ended before it received the request"
 // submit sends a call, or queues it to be sent in a batch. On success, the caller must call await.
 func (p *process) submit(c *call) error {
 	l, err := p.acquireLaneOrQueue(c)
-	if l != nil && (l.out.add(c.request) != nil || l.out.flush() != nil) {
-		err = errUnwritten
-	}
-	switch {
-	case err == errUnwritten:
+	if err == errUnwritten {
 		p.shutdown()
-	case l != nil:
-		c.reply <- reply{lane: l}
 	}
-	return err
+	if l == nil {
+		return err // nil if c was queued
+	}
+	err = l.out.add(c.request)
+	if err == nil {
+		err = l.out.flush()
+	}
+	if err != nil {
+		p.shutdown()
+		return errUnwritten
+	}
+	c.reply <- reply{lane: l}
+	return nil
 }
 
 // acquireLaneOrQueue assigns c to a free or new lane. If c is batched and the limit of batched lanes is reached, it
@@ -85,7 +93,8 @@ func (p *process) acquireLaneOrQueue(c *call) (*lane, error) {
 	last := len(p.free) - 1 // the lane that was used last, whose thread may still be active
 	l := p.free[last]
 	p.free = p.free[:last]
-	l.calls, l.batched, l.contended = append(l.calls[:0], c), c.batched, false
+	l.calls = append(l.calls[:0], c)
+	l.batched, l.contended = c.batched, false
 	if c.batched {
 		p.batchedLanes++
 	}
@@ -105,7 +114,7 @@ func (p *process) openLaneLocked() error {
 		return fmt.Errorf("helper %s: %w: %w", p.service, ErrNotSent, err)
 	}
 	l := &lane{conn: ours, waker: wake, out: newWriter(ours), in: newReader(ours)}
-	if sendFD(p.control, theirs) != nil {
+	if err := sendFD(p.control, theirs); err != nil {
 		l.close()
 		return errUnwritten
 	}
@@ -127,8 +136,12 @@ func (p *process) await(ctx context.Context, c *call) (r reply, cancelled bool) 
 		return r, false
 	}
 
-	// Let the callers of the previous batch submit their next calls, so that these form one batch.
+	// If calls are queueing, yield so that the callers of the previous batch can submit their next calls, which then
+	// form one batch.
 	l.yielder.maybeYield(l.contended)
+
+	// A read cannot be cancelled, so first wait until the socket is readable. A wake-up may be left over from the
+	// context of an earlier call on this lane, in which case the wait is repeated.
 	if ctx.Done() != nil {
 		stop := context.AfterFunc(ctx, l.waker.wake)
 		defer stop()
@@ -139,16 +152,17 @@ func (p *process) await(ctx context.Context, c *call) (r reply, cancelled bool) 
 			}
 		}
 	}
+
 	for _, pending := range l.calls {
-		answer, err := l.in.next()
+		response, err := l.in.next()
 		if err != nil {
 			p.shutdown()
 			err = p.lostCallError()
 		}
 		if pending == c {
-			r = reply{answer: answer, err: err}
+			r = reply{answer: response, err: err}
 		} else {
-			pending.reply <- reply{answer: answer, err: err}
+			pending.reply <- reply{answer: response, err: err}
 		}
 	}
 	p.releaseLane(l)

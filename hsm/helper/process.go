@@ -21,7 +21,11 @@ const (
 	readyByte         = 1  // the first byte that a new process sends
 )
 
-// process is the parent's handle for one helper process.
+// process is the parent's handle for one helper process. Requests travel over lanes, which are sockets that are opened
+// on demand. An unbatched call has a lane to itself, whereas calls of [Helper.CallTogether] share lanes in batches.
+//
+// The parent stops a process with kill or close, which record the cause. Any other exit counts as a crash. In both
+// cases, shutdown releases the resources.
 type process struct {
 	service      string
 	command      *exec.Cmd
@@ -43,7 +47,7 @@ type process struct {
 	killCause    error   // why the parent stopped the process; nil if it is running or has crashed
 }
 
-// startProcess starts a helper process and waits until it is ready.
+// startProcess starts a helper process and waits until it is ready. Closing the channel closed aborts the wait.
 func startProcess(ctx context.Context, options Options, closed <-chan struct{}) (*process, error) {
 	control, theirs, err := socketPair()
 	if err != nil {
@@ -143,10 +147,10 @@ func (p *process) call(ctx context.Context, request []byte) ([]byte, error) {
 	}
 	stop := context.AfterFunc(ctx, func() { p.kill(ctx.Err()) })
 	defer stop()
-	c := newCall(request, false)
+	c := newCall(request, normalCall)
 	r := reply{err: p.submit(c)}
 	if r.err == nil {
-		r, _ = p.await(context.Background(), c)
+		r, _ = p.await(context.Background(), c) // if ctx is done, the kill ends this wait
 	}
 	if r.err != nil && ctx.Err() != nil {
 		return nil, ctx.Err()

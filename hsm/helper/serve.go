@@ -9,14 +9,16 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// serve is the main function of a helper process, and returns its exit code. It returns when the parent closes the
-// control socket, even if a request is in progress.
+// serve is the main function of a helper process, and returns its exit code. Over the control socket, the parent
+// passes further sockets, called lanes, which carry the requests. serve returns when the parent closes the control
+// socket, even if a request is in progress.
 func serve(service func() Handler) int {
+	const exitStartFailed = 2
 	closeInheritedFDs()
 	syscall.CloseOnExec(controlFD)
 	if err := secret.HardenProcess(); err != nil {
 		fmt.Fprintln(os.Stderr, "helper:", err)
-		return 2
+		return exitStartFailed
 	}
 	// A signal to all processes of a system service or a terminal is meant for the parent, which then stops this
 	// process. SIGPIPE is raised if a library writes to a log whose reader has exited.
@@ -24,10 +26,11 @@ func serve(service func() Handler) int {
 	handle := service()
 	control := endpoint{os.NewFile(controlFD, "parent")}
 	if _, err := control.Write([]byte{readyByte}); err != nil {
-		return 2
+		return exitStartFailed
 	}
 	ended := make(chan struct{})
-	// Use a new goroutine: the current one is locked to its thread during init, which makes context switches expensive.
+	// serve runs inside an init function, whose goroutine is locked to its thread. That makes context switches
+	// expensive, so accept the lanes in a new goroutine.
 	go func() {
 		defer close(ended)
 		for {
@@ -47,20 +50,22 @@ func serve(service func() Handler) int {
 func serveLane(lane *os.File, handle Handler) {
 	defer lane.Close()
 	in, out := newReader(lane), newWriter(lane)
-	for y := yielder(0); ; y.maybeYield(false) {
+	var y yielder
+	for {
 		request, err := in.next()
 		if err != nil {
 			return
 		}
-		answer := handle(request)
+		response := handle(request)
 		secret.Wipe(request)
-		err = out.add(answer)
-		secret.Wipe(answer)
-		if err == nil && !in.hasBuffered() {
+		err = out.add(response)
+		secret.Wipe(response)
+		if err == nil && !in.hasBuffered() { // this was the last request of its batch
 			err = out.flush()
 		}
-		if err != nil { // the parent has gone
+		if err != nil { // the parent has closed the lane
 			return
 		}
+		y.maybeYield(false) // not forced: an occasional yield stops the runtime from preempting this goroutine
 	}
 }

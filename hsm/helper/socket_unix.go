@@ -36,7 +36,8 @@ func socketPair() (ours endpoint, theirs *os.File, err error) {
 	return endpoint{os.NewFile(uintptr(pair[0]), "helper")}, os.NewFile(uintptr(pair[1]), "parent"), nil
 }
 
-// sendFD sends a descriptor to the process at the other end.
+// sendFD sends a descriptor to the process at the other end. A stream socket cannot carry a descriptor without data,
+// so one dummy byte is sent too.
 func sendFD(control endpoint, file *os.File) error {
 	to, err := control.SyscallConn()
 	if err != nil {
@@ -62,11 +63,11 @@ func receiveFD(control endpoint) (*os.File, error) {
 		return nil, err
 	}
 	rights := make([]byte, syscall.CmsgSpace(4)) // space for one 4-byte descriptor (SCM_RIGHTS)
-	n, size := 0, 0
-	recvErr := error(syscall.EINTR)
+	var n, rightsLen int
+	recvErr := error(syscall.EINTR) // makes the retry loop run at least once
 	err = from.Control(func(socket uintptr) {
 		for recvErr == syscall.EINTR {
-			n, size, _, _, recvErr = syscall.Recvmsg(int(socket), make([]byte, 1), rights, 0)
+			n, rightsLen, _, _, recvErr = syscall.Recvmsg(int(socket), make([]byte, 1), rights, 0)
 		}
 	})
 	if err = errors.Join(err, recvErr); err != nil {
@@ -75,7 +76,7 @@ func receiveFD(control endpoint) (*os.File, error) {
 	if n == 0 {
 		return nil, io.EOF
 	}
-	messages, err := syscall.ParseSocketControlMessage(rights[:size])
+	messages, err := syscall.ParseSocketControlMessage(rights[:rightsLen])
 	if err != nil || len(messages) != 1 {
 		return nil, errors.New("no descriptor came")
 	}

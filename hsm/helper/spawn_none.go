@@ -8,6 +8,8 @@ import (
 	"syscall"
 )
 
+// Helper processes run only on Unix systems. These stubs let the package compile elsewhere.
+
 func sysProcAttr() *syscall.SysProcAttr { return nil }
 
 // executable is the path of this program. If it is unknown, starting a helper fails with an error.

@@ -14,6 +14,9 @@ type crashFilter struct {
 	discarding bool
 }
 
+// maxLineLength is the length at which crashFilter processes a line without waiting for its end.
+const maxLineLength = 4096
+
 // crashDumpPrefixes identifies the lines with which a crash dump can start.
 var crashDumpPrefixes = [][]byte{[]byte("PC="), []byte("[signal "), []byte("goroutine "), []byte("runtime stack:")}
 
@@ -29,7 +32,8 @@ func (d *crashFilter) Write(p []byte) (int, error) {
 		if d.discarding {
 			break
 		}
-		if d.line = append(d.line, b); b != '\n' && len(d.line) < 4096 {
+		d.line = append(d.line, b)
+		if b != '\n' && len(d.line) < maxLineLength {
 			continue
 		}
 		for _, start := range crashDumpPrefixes {

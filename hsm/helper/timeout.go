@@ -15,15 +15,17 @@ type watchdog struct {
 	expired bool
 }
 
-// start arms the watchdog. long specifies that the call comes from CallLong. Any other call may be blocked by a long
-// one, so its timer restarts in full if a long call was running at any time during the period that has just elapsed.
+// start arms the watchdog. long specifies that the call comes from [Helper.CallLong].
+//
+// A long call, such as key generation, may block all others. The timer of any other call therefore restarts in full
+// if a long call was running at any time during the period that has just elapsed.
 func (w *watchdog) start(p *process, limit time.Duration, long bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.timer = time.AfterFunc(limit, func() {
 		w.mu.Lock()
 		switch {
-		case w.stopped:
+		case w.stopped: // the call completed just as the timer fired
 		case !long && p.hadLongCallWithin(limit):
 			w.timer.Reset(limit)
 		default:
@@ -70,17 +72,18 @@ type callKind int
 
 const (
 	normalCall  callKind = iota
-	batchedCall          // see Helper.CallTogether
-	longCall             // see Helper.CallLong
+	batchedCall          // may be queued and sent together with others; see Helper.CallTogether
+	longCall             // may block all other calls; see Helper.CallLong
 )
 
 // callFor implements Helper.CallFor and its variants. The calling goroutine waits for the response itself, so that no
-// other goroutine has to wake it. A background goroutine takes over only if the caller abandons the call.
+// other goroutine has to wake it. If ctx is done after the request was sent, the call is abandoned: callFor returns
+// ErrLeft, and a background goroutine reads the response and passes it to late.
 func (p *process) callFor(
-	ctx context.Context, limit time.Duration, kind callKind, request []byte, late func(answer []byte, err error),
+	ctx context.Context, limit time.Duration, kind callKind, request []byte, late func(response []byte, err error),
 ) ([]byte, error) {
-	c := newCall(request, kind == batchedCall)
-	if !c.batched {
+	c := newCall(request, kind)
+	if !c.batched { // submit limits the concurrency of batched calls by queueing them
 		select {
 		case p.callSlots <- struct{}{}:
 		case <-ctx.Done():
@@ -92,6 +95,8 @@ func (p *process) callFor(
 	}
 	var watch watchdog
 	watch.start(p, limit, kind == longCall)
+
+	// finish releases what was acquired above, and converts r to the call's result. Each path calls it exactly once.
 	finish := func(r reply) ([]byte, error) {
 		expired := watch.stop()
 		if kind == longCall {
@@ -105,6 +110,7 @@ func (p *process) callFor(
 		}
 		return r.answer, r.err
 	}
+
 	if err := p.submit(c); err != nil {
 		return finish(reply{err: err})
 	}
@@ -120,11 +126,11 @@ func (p *process) callFor(
 	}
 	go func() {
 		r, _ := p.await(context.Background(), c)
-		answer, err := finish(r)
-		if err == errUnwritten { // an abandoned call is not retried
+		response, err := finish(r)
+		if err == errUnwritten { // this error requests a retry, but an abandoned call is not retried
 			err = ErrNotSent
 		}
-		late(answer, err)
+		late(response, err)
 	}()
 	return nil, ErrLeft
 }

@@ -7,8 +7,10 @@ import "runtime"
 // system call, and polls for more such goroutines every 20 µs. That adds a tenth to the cost of a call.
 type yielder uint8
 
+// maybeYield counts a call, and yields if that is due or force is set.
 func (y *yielder) maybeYield(force bool) {
-	if *y++; force || *y%32 == 0 {
+	*y++
+	if force || *y%32 == 0 {
 		runtime.Gosched()
 	}
 }
