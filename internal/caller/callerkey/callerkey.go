@@ -33,21 +33,26 @@ func IsAgeEncrypted(content []byte) bool {
 // IsVisiblyEncrypted reports whether a key file is encrypted with age, or contains PEM private keys that are all
 // marked as encrypted. It returns false for an OpenSSH key, whose PEM block has no such mark.
 func IsVisiblyEncrypted(content []byte) bool {
-	text := textfile.Plain(bytes.Clone(content))
+	text := textfile.Plain(bytes.Clone(content)) // converts to UTF-8 without a byte-order mark
 	defer secret.Wipe(text)
 	if IsAgeEncrypted(text) {
 		return true
 	}
 	file, err := textfile.Blocks(text)
+	if err != nil {
+		return false
+	}
 	encrypted := false
 	for _, block := range file.Blocks {
 		if strings.HasSuffix(block.Type, "PRIVATE KEY") {
-			if encrypted = block.Type == "ENCRYPTED PRIVATE KEY" || block.Headers["DEK-Info"] != ""; !encrypted {
+			// The header DEK-Info marks OpenSSL's legacy PEM encryption.
+			encrypted = block.Type == "ENCRYPTED PRIVATE KEY" || block.Headers["DEK-Info"] != ""
+			if !encrypted {
 				return false
 			}
 		}
 	}
-	return err == nil && encrypted
+	return encrypted
 }
 
 // DecryptIfNeeded returns the text of a key file, and decrypts it if it is in the age format, which nodectl writes.
@@ -77,8 +82,9 @@ func decrypt(content []byte, passphrase string) ([]byte, error) {
 	return io.ReadAll(io.LimitReader(r, MaxSize))
 }
 
-// FetchPassphrases returns the passphrase from source, followed by its [secret.Alternatives]. The results are strings,
-// which cannot be wiped, because package age requires strings.
+// FetchPassphrases returns the passphrase from source, followed by its [secret.Alternatives]: the forms with white
+// space or a byte-order mark that an older release may have used. The results are strings, which cannot be wiped,
+// because package age requires strings.
 func FetchPassphrases(ctx context.Context, source secret.Source) ([]string, error) {
 	passphrase, err := source(ctx)
 	if err != nil {

@@ -7,6 +7,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/internal/keys/privatekey"
@@ -27,11 +28,15 @@ func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer,
 		return nil, err
 	}
 	defer secret.Wipe(content)
+
+	// Detect a binary key file, which is a single ASN.1 SEQUENCE, so that the error can explain how to convert it.
 	rest, err := asn1.Unmarshal(content, new(asn1.RawValue))
 	if err == nil && len(rest) == 0 && content[0] == derSequenceTag {
 		return nil, errors.New(
 			"there is no PEM in it, but DER or PKCS #12: openssl pkey -in FILE -out NEW converts a key")
 	}
+
+	// client.ParseKey reads only unencrypted PEM, so replace each private key block with its decrypted form.
 	file, err := textfile.Blocks(content)
 	if err != nil {
 		return nil, err
@@ -57,7 +62,7 @@ func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer,
 	defer func() { secret.Wipe(plain) }()
 	for _, block := range file.Blocks {
 		encoded := pem.EncodeToMemory(block)
-		longer := append(append(make([]byte, 0, len(plain)+len(encoded)), plain...), encoded...)
+		longer := slices.Concat(plain, encoded)
 		secret.Wipe(plain)
 		secret.Wipe(encoded)
 		plain = longer

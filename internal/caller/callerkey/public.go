@@ -101,6 +101,8 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 	if err != nil {
 		return "", nil, err
 	}
+
+	// file.Before and file.After are the text around the PEM blocks. Without a block, Before is the whole file.
 	leadingLines := nonBlankLines(file.Before)
 	if len(leadingLines) > 0 {
 		if text, found := strings.CutPrefix(leadingLines[0], "#"); found {
@@ -111,6 +113,8 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 		spki, err = parseSSHKey(leadingLines)
 		return name, spki, err
 	}
+
+	// The file contains PEM, so an OpenSSH key or a further block would be a second key.
 	for _, line := range append(leadingLines, nonBlankLines(file.After)...) {
 		if _, _, _, _, err := ssh.ParseAuthorizedKey([]byte(line)); err == nil {
 			return "", nil, fmt.Errorf("holds %s and the key of ssh-keygen: give each key in a file of its own",
@@ -120,6 +124,7 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 	if len(file.Blocks) > 1 {
 		return "", nil, fmt.Errorf("holds %s: give each key in a file of its own", file.DescribeTypes())
 	}
+
 	block := file.Blocks[0]
 	switch {
 	case block.Type == "PUBLIC KEY":

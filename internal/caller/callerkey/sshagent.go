@@ -25,6 +25,9 @@ func OpenAgentKey(
 		config.Name = strings.TrimSpace(strings.TrimPrefix(name, agentPrefix))
 		return client.OpenSSHAgentKey(ctx, config)
 	}
+
+	// The user may have passed the public key file by mistake, with no intention of using ssh-agent. The errors
+	// therefore cover both possibilities.
 	const privateKeyHint = "name the file with the private half: mostly it has the same name, without .pub"
 	_, spki, err := ParsePublic(content)
 	if err == nil {
