@@ -15,21 +15,24 @@ import (
 const RevokeShareAdvice = "only a rekey revokes a share (nodectl cluster change --rekey, docs/tasks/rekey.md), " +
 	"and the old files still open old backups"
 
-// assessDKEKAccess lists the parties that are known to be able to assemble a DKEK that still wraps keys: the nodes,
-// people with share files, and whoever has a removed or lost device. The row is bad if such a device is lost, or if
-// somebody has an escrow share who should not.
+// assessDKEKAccess computes one row of the table that [Protections] returns. It lists the parties that are known to be
+// able to assemble a DKEK that still wraps keys: the nodes, people with share files, and whoever has a removed or lost
+// device. Share files come from an escrow, which names the people who receive them, or from an export, which does not.
+//
+// The finding has a remedy, which marks the row as bad, if such a device is lost, or if somebody has an escrow share
+// who should not.
 func assessDKEKAccess(st *api.Status) (f finding) {
 	d := st.DKEK
 	if d.Threshold == 0 {
 		return finding{text: "there is no DKEK yet"}
 	}
 
-	var holders, lost, removed []string
+	var holders []string
 	for _, h := range d.Holders {
 		holders = append(holders, h.Name)
 	}
 	parties := []string{fmt.Sprintf("any %d of the nodes %s", d.Threshold, list(holders))}
-	escrowThreshold := math.MaxInt
+	escrowThreshold := math.MaxInt // the lowest of any escrow
 	for _, files := range d.Files {
 		if len(files.People) > 0 {
 			escrowThreshold = min(escrowThreshold, files.Threshold)
@@ -40,17 +43,7 @@ func assessDKEKAccess(st *api.Status) (f finding) {
 		f.names = distinct(append(f.names, files.People...))
 	}
 
-	for _, device := range d.FormerDevices {
-		if !wrapsKeys(d, device.KCV) {
-			continue
-		}
-		name := cmp.Or(device.Name, device.Serial, "an unlisted node")
-		if device.Lost != "" {
-			lost = append(lost, name)
-		} else {
-			removed = append(removed, name)
-		}
-	}
+	lost, removed := formerDevicesWithDKEK(d)
 	if removed != nil {
 		parties = append(parties, "whoever can read the removed device of "+list(distinct(removed)))
 	}
@@ -72,8 +65,25 @@ func assessDKEKAccess(st *api.Status) (f finding) {
 		f.remedy = RevokeShareAdvice
 	}
 	f.count = len(f.names)
+	// A plan makes the row worse if it lowers any margin, so the counts of people and devices are negated.
 	f.margins = margins{-len(f.names), -len(unintended), d.Threshold, escrowThreshold, -len(lost) - len(removed)}
 	return f
+}
+
+// formerDevicesWithDKEK returns the names of the lost and the removed devices whose DKEK still wraps keys.
+func formerDevicesWithDKEK(d api.DKEK) (lost, removed []string) {
+	for _, device := range d.FormerDevices {
+		if !wrapsKeys(d, device.KCV) {
+			continue
+		}
+		name := cmp.Or(device.Name, device.Serial, "an unlisted node")
+		if device.Lost != "" {
+			lost = append(lost, name)
+		} else {
+			removed = append(removed, name)
+		}
+	}
+	return lost, removed
 }
 
 const noSpareShare = "the escrow has no spare share, so the loss of one share makes it useless"
@@ -108,8 +118,8 @@ func DescribeFiles(files api.DKEKFiles, currentKCV string) string {
 // wrapsKeys reports whether kcv identifies the current DKEK, or a former DKEK that would still unwrap keys in a new
 // backup.
 func wrapsKeys(d api.DKEK, kcv string) bool {
-	r := d.Rekey
-	return kcv == d.KCV || (r != nil && kcv == r.FormerKCV && r.NotRewrapped+r.FormerBlobs > 0)
+	formerInUse := d.Rekey != nil && d.Rekey.NotRewrapped+d.Rekey.FormerBlobs > 0
+	return kcv == d.KCV || (formerInUse && kcv == d.Rekey.FormerKCV)
 }
 
 // unintendedHolders returns the sorted names of the people who have an escrow share that they should not have.
@@ -118,17 +128,18 @@ func wrapsKeys(d api.DKEK, kcv string) bool {
 func unintendedHolders(oldestFirst []api.DKEKFiles) (names []string) {
 	var intended api.DKEKFiles
 	for _, files := range slices.Backward(oldestFirst) {
-		if intended.People != nil {
-			// These files are older than the newest finished escrow.
-			names = append(names, slices.DeleteFunc(slices.Clone(files.People), func(name string) bool {
-				recipient, known := files.Recipients[name]
-				return slices.Contains(intended.People, name) && (!known || recipient == intended.Recipients[name])
-			})...)
+		if intended.People == nil { // still searching for the newest finished escrow; an export has no People
+			names = append(names, files.FormerOperators...)
+			if !files.Unfinished {
+				intended = files
+			}
 			continue
 		}
-		names = append(names, files.FormerOperators...)
-		if !files.Unfinished {
-			intended = files
+		for _, name := range files.People {
+			recipient, known := files.Recipients[name]
+			if !slices.Contains(intended.People, name) || (known && recipient != intended.Recipients[name]) {
+				names = append(names, name)
+			}
 		}
 	}
 	return distinct(names)

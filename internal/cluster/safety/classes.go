@@ -9,7 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// KeyClasses groups the key versions by type, format and the devices that serve them.
+// KeyClasses groups the key versions into classes. The versions in a class have the same key type, the same wrapping
+// format (BlobKind), and the same working devices that hold them or can load them.
 func (f Facts) KeyClasses() (classes []api.KeyClass) {
 	compare := func(a, b api.KeyClass) int {
 		return cmp.Or(cmp.Compare(a.Type, b.Type), cmp.Compare(a.BlobKind, b.BlobKind),
@@ -18,7 +19,8 @@ func (f Facts) KeyClasses() (classes []api.KeyClass) {
 	for _, k := range f.Keys {
 		class := api.KeyClass{Type: string(k.Type), BlobKind: k.BlobKind}
 		for _, d := range f.Devices {
-			// After the restore of a backup from before a rewrap, a device holds keys that it could not load again.
+			// A device may hold keys that it could not load again: if a backup from before a rekey is restored, the
+			// wrapped keys are under an older DKEK than the device has.
 			if d.serves(k) || (d.isWorking() && d.holds(k)) {
 				class.Nodes = append(class.Nodes, d.Node.String())
 			}

@@ -13,6 +13,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// This file determines when a device can safely be erased. Step 3 of a rekey refills each device, that is, provisions
+// it with the new DKEK. A card or PKCS #11 token has to be erased first, which causes an outage of each key that no
+// other device can serve in the meantime.
+
 // Device describes the device of one member.
 type Device struct {
 	fsm.Device
@@ -36,10 +40,12 @@ func (d Device) isWorking() bool {
 // isHardware reports whether the device is a card or token, which a refill has to erase.
 func (d Device) isHardware() bool { return !devicekind.Named(d.Kind).Software }
 
+// isLoading reports whether the device has both free space and supported keys that it has yet to load.
 func (d Device) isLoading() bool {
 	return !d.Loaded.Full && d.Loaded.Done+d.Loaded.Unable < d.Loaded.Total
 }
 
+// canLoad reports whether the device supports the keys in k, and has a DKEK under which they are wrapped.
 func (d Device) canLoad(k KeyGroup) bool { return d.CanHold(k.Type, k.BlobKind) && k.Under(d.KCV) }
 
 func (d Device) holds(k KeyGroup) bool { return slices.Contains(k.HeldBy, d.Node) }
@@ -146,13 +152,14 @@ func (f Facts) OutageRemedy() string {
 // log, because the refill needs that log, and the log may itself need one of the keys.
 func (f Facts) OutageAcceptable() bool { return !f.Hosted }
 
-// awaitsRefill reports whether d still has the former DKEK, and that DKEK is not yet retired.
+// awaitsRefill reports whether d still has the former DKEK, and that DKEK is not yet retired. A retired DKEK has a
+// threshold of 0.
 func (f Facts) awaitsRefill(d Device) bool { return f.Former.Threshold > 0 && d.KCV == f.Former.KCV }
 
 // AfterRekeyDeal returns the facts as they would be after a new rekey has dealt its shares (step 1).
 func (f Facts) AfterRekeyDeal() Facts {
 	f.Former, f.RewrapDue = f.Current, true
-	f.Current.KCV, f.Current.HasFiles = dkek.KCV{}, false
+	f.Current.KCV, f.Current.HasFiles = dkek.KCV{}, false // the new check value cannot be predicted
 	f.Backup.UnderFormer, f.Backup.UnderCurrent = f.Backup.UnderCurrent, false
 	return f
 }
@@ -177,6 +184,7 @@ func (f Facts) PendingRefills() (r Refills) {
 	for _, d := range f.Devices {
 		switch {
 		case !f.awaitsRefill(d):
+			continue
 		case !d.Responsive:
 			unresponsive = append(unresponsive, d.Name)
 		case !d.isWorking():
@@ -187,7 +195,7 @@ func (f Facts) PendingRefills() (r Refills) {
 		default:
 			r.Software = append(r.Software, d)
 		}
-		if d.Lost && f.awaitsRefill(d) {
+		if d.Lost {
 			r.Lost = append(r.Lost, LostDeviceWarning(d.Name, d.Serial))
 		}
 		if outage := f.DescribeRefillOutage(d.Node); outage != "" {
@@ -221,12 +229,14 @@ func (f Facts) describeUnfinishedRefills() (failures, loading []string) {
 	for _, d := range f.Devices {
 		switch {
 		case !d.Responsive || !d.isHardware():
+			// The device's state is unknown, or its refill erases nothing.
 		case d.State == string(hsm.Blank) || d.State == string(hsm.SharesMissing):
 			failures = append(failures,
 				fmt.Sprintf(
 					`the device of %s has no DKEK: fill it first (nodectl device replace --node %[1]s --reason "rekey")`,
 					d.Name))
 		case !d.isWorking() || d.KCV != f.Current.KCV:
+			// The remaining cases concern only working devices that have received the new DKEK.
 		case d.Loaded.Failed > 0:
 			failures = append(failures, fmt.Sprintf(
 				"the device of %s has the new DKEK and could not load %s: see nodectl device info --node %[1]s",

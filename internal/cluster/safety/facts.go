@@ -4,7 +4,8 @@
 //
 // Start with [Facts], which combines shares, devices, escrows and backups, for both the current DKEK (device key
 // encryption key) and the former one. A node collects the facts with package node/internal/survey. [Protections]
-// computes the table of protections from a status, and [Projection] predicts how a plan would change that table.
+// computes from a status the table of protections, which has one row for each safeguard, such as backups.
+// [Projection] predicts how a plan would change that table.
 //
 // Messages and comments refer to the steps of a rekey, which replaces the DKEK, by number:
 //
@@ -64,7 +65,8 @@ type Share struct {
 	Reason string // why the share is not available, or empty
 }
 
-// KeyGroup is a set of live key versions that belong to the same [fsm.VersionClass].
+// KeyGroup is a set of live key versions that agree in their type, wrapping format, DKEKs and the other properties of
+// an [fsm.VersionClass]. Its method Under reports whether they are wrapped under a given DKEK.
 type KeyGroup struct {
 	fsm.VersionClass
 	Count  int

@@ -12,11 +12,11 @@ func DescribeLoss(o *api.Offsite) string {
 	amount := fmt.Sprintf("%s and %s since %s",
 		words.Count(o.Versions, "key version"), words.Count(o.Changes, "other change"), words.Time(o.Since))
 	switch {
-	case o.At.IsZero():
+	case o.At.IsZero(): // no usable offsite backup is known
 		amount = "everything, including " + words.Count(o.Versions, "key version")
-	case o.Since.IsZero():
+	case o.Since.IsZero(): // nothing has changed since the backup
 		amount = "nothing"
-	case o.AtLeast:
+	case o.AtLeast: // the counts are lower bounds
 		amount = "at least " + amount
 	}
 	return "a loss of all nodes would lose " + amount

@@ -11,7 +11,10 @@ import (
 // A Projection predicts how the steps of a plan would change a cluster's status. Call one method for each step, such as
 // [Projection.Join] or [Projection.Remove], and then read [Projection.Effects].
 //
-// The methods only simulate their steps, on a copy of the status, and update the fields that [Protections] reads.
+// The effects are the differences in the table of protections (see [Protections]), in which each row assesses one
+// safeguard of the cluster. The methods update only the fields that the table needs, in a copy of the status. They
+// clip or clone a slice before changing it, because the copy shares its slices with the original.
+//
 // Simulating a step that the cluster has already completed changes nothing, except in Join, AddKey and AdoptKey.
 type Projection struct {
 	before, after api.Status
@@ -48,7 +51,8 @@ func (p *Projection) Join(node api.Endpoint, deviceKind string, state api.SetupS
 			d.Types, d.BlobKinds = other.Types, other.BlobKinds
 		}
 	}
-	st.Devices, p.joined = append(slices.Clip(st.Devices), d), append(p.joined, node.Name)
+	st.Devices = append(slices.Clip(st.Devices), d)
+	p.joined = append(p.joined, node.Name)
 	st.Members = append(st.Members,
 		api.Member{ID: node.ID, Name: node.Name, Suffrage: "voter", Reachable: true, Settings: state.Settings})
 	p.updateFaultTolerance()
@@ -58,7 +62,8 @@ func (p *Projection) Join(node api.Endpoint, deviceKind string, state api.SetupS
 func (p *Projection) Provision(id string) {
 	p.provisioned = append(p.provisioned, id)
 	d := deviceOf(&p.after, id)
-	if d.Silent || d.KCV != "" || d.State == string(hsm.Ready) { // the status already shows which keys it serves
+	// If the member is unresponsive or its device has a DKEK, the status already shows which keys the device serves.
+	if d.Silent || d.KCV != "" || d.State == string(hsm.Ready) {
 		return
 	}
 	for i, class := range p.after.KeyClasses {
@@ -79,6 +84,7 @@ func (p *Projection) Wipe(id string) {
 // Remove simulates removing a member, together with its device and its share.
 func (p *Projection) Remove(id string) {
 	st := &p.after
+	// Restore.Holders names the nodes that can release a share. After Deal, no removed member is a holder.
 	if !p.dealt && slices.Contains(st.Restore.Holders, p.member(id).Name) {
 		st.CanLose.Shares = max(0, st.CanLose.Shares-1)
 	}
@@ -87,6 +93,7 @@ func (p *Projection) Remove(id string) {
 	}
 	st.Members = slices.DeleteFunc(st.Members, func(m api.Member) bool { return m.ID == id })
 
+	// Retain only the quarantined keys that a remaining member holds.
 	st.Quarantine = nil
 	for _, g := range p.before.Quarantine {
 		g.Nodes = slices.DeleteFunc(slices.Clone(g.Nodes), func(n string) bool { return p.member(n).ID == "" })
@@ -122,7 +129,8 @@ func (p *Projection) updateFaultTolerance() {
 		}
 	}
 
-	// On a host program's log, a voting server that runs no node still increases the size of the quorum.
+	// Embedded nodes may use the Raft log of their host program. A voting server of that log increases the size of the
+	// quorum even if it runs no node (WithoutCustodian).
 	host := cmp.Or(p.after.HostLog, &api.HostLog{})
 	for _, s := range host.Servers {
 		if s.Voter && slices.Contains(host.WithoutCustodian, s.Name) && !slices.Contains(p.joined, s.Name) {
@@ -130,7 +138,8 @@ func (p *Projection) updateFaultTolerance() {
 		}
 	}
 
-	// The host program changes its own servers only as part of a plan, not for a single command.
+	// The host program's voters change only as part of a plan, which deals shares. A single command leaves them as they
+	// are, so the reported number remains valid.
 	if p.after.HostLog == nil || (host.Servers != nil && p.dealt) {
 		canLose.Voters = max(0, reachable-(voters/2+1))
 	}
@@ -152,7 +161,8 @@ func (p *Projection) Escrow(people []api.EscrowPerson, threshold int) {
 	d := &p.after.DKEK
 	files := api.DKEKFiles{KCV: d.KCV, Threshold: threshold, Recipients: map[string]string{}}
 	for _, person := range people {
-		files.People, files.Recipients[person.Name] = append(files.People, person.Name), person.Recipient
+		files.People = append(files.People, person.Name)
+		files.Recipients[person.Name] = person.Recipient
 	}
 	d.Files = append(slices.Clip(d.Files), files)
 }
@@ -169,7 +179,7 @@ func (p *Projection) AddKey() {
 	p.after.BackupGap = &gap
 }
 
-// AdoptKey simulates adopting a key of the given type from a member's device.
+// AdoptKey simulates adopting a key of the given type, that is, importing it from a member's device into the cluster.
 func (p *Projection) AdoptKey(id, keyType string) {
 	p.AddKey()
 	if text := SoleDeviceWarning(&p.after, id, keyType); text != "" && !slices.Contains(p.adoptWarnings, text) {
@@ -216,48 +226,54 @@ type Effect struct {
 // Steps that deal shares set up or repair a cluster, so for them it also returns the rows that remain bad or still
 // have a caveat. For a rebuild, it also returns the rows that are no longer bad.
 func (p *Projection) Effects() (effects []Effect) {
-	baseline := "now"
-	if p.rebuilt {
-		baseline = "in the backup"
-	}
-
 	for _, id := range p.provisioned {
 		if text := describeUnsupportedKeys(&p.after, id); text != "" {
-			effects = append(effects, Effect{api.ProtectionKeyDevices, text, true})
+			effects = append(effects, Effect{Name: api.ProtectionKeyDevices, Text: text, Bad: true})
 		}
 	}
 	for _, text := range p.adoptWarnings {
-		effects = append(effects, Effect{api.ProtectionKeyDevices, text, true})
+		effects = append(effects, Effect{Name: api.ProtectionKeyDevices, Text: text, Bad: true})
 	}
 	if copies := p.DescribeLastCopies(); copies != "" {
 		text := "the cluster may no longer have " + copies + ": " + AdoptRemedy + ", and wipe no device until then"
-		effects = append(effects, Effect{api.ProtectionKeyDevices, text, true})
+		effects = append(effects, Effect{Name: api.ProtectionKeyDevices, Text: text, Bad: true})
+	}
+	for _, row := range protections {
+		effects = append(effects, p.rowEffects(row.name, row.assess(&p.before), row.assess(&p.after))...)
+	}
+	return effects
+}
+
+// rowEffects compares the findings for one row before and after the steps. A finding is bad if it has a remedy.
+func (p *Projection) rowEffects(name api.ProtectionName, before, after finding) (effects []Effect) {
+	// A node is prepared for joining with nodectl node setup, which a restart undoes.
+	affectedJoiners := slices.DeleteFunc(slices.Clone(p.joined),
+		func(n string) bool { return !slices.Contains(after.names, n) })
+	if after.restart && len(affectedJoiners) > 0 {
+		after.remedy += "; then run nodectl node setup again at " + list(affectedJoiners) +
+			", unless it has joined by then"
 	}
 
-	for _, row := range protections {
-		before, after := row.assess(&p.before), row.assess(&p.after)
-		worse := after.margins.anyBelow(before.margins)
-		prepared := slices.DeleteFunc(slices.Clone(p.joined),
-			func(n string) bool { return !slices.Contains(after.names, n) })
-		if after.restart && len(prepared) > 0 { // a restart undoes nodectl node setup
-			after.remedy += "; then run nodectl node setup again at " + list(prepared) +
-				", unless it has joined by then"
+	if p.rebuilt && before.remedy != "" && after.remedy == "" {
+		// New nodes can repair the other rows, but only a rekey withdraws access to the DKEK.
+		causeRemains := name == api.ProtectionDKEKAccess
+		effects = append(effects, Effect{Name: name, Text: noLongerWarns + before.text, Bad: causeRemains})
+	}
+
+	worse := after.margins.anyBelow(before.margins)
+	joinAddsUnknown := p.joined != nil && after.unknown != "" && after.unknown != before.unknown
+	reportCaveat := after.caveat != "" && (p.dealt || after.caveat != before.caveat)
+	switch {
+	case after.remedy != "" && (worse || p.dealt):
+		effects = append(effects, Effect{Name: name, Text: after.String() + ": " + after.remedy, Bad: true})
+	case worse && p.before.DKEK.Threshold > 0: // a cluster that has no DKEK yet is no basis for a comparison
+		baseline := "now"
+		if p.rebuilt {
+			baseline = "in the backup"
 		}
-		if p.rebuilt && before.remedy != "" && after.remedy == "" {
-			// New nodes can repair the other rows, but only a rekey withdraws access to the DKEK.
-			causeRemains := row.name == api.ProtectionDKEKAccess
-			effects = append(effects, Effect{row.name, noLongerWarns + before.text, causeRemains})
-		}
-		switch {
-		case after.remedy != "" && (worse || p.dealt):
-			effects = append(effects, Effect{row.name, after.String() + ": " + after.remedy, true})
-		case worse && p.before.DKEK.Threshold > 0:
-			effects = append(effects,
-				Effect{row.name, after.String() + " (" + baseline + ": " + before.text + ")", false})
-		case p.joined != nil && after.unknown != "" && after.unknown != before.unknown,
-			after.caveat != "" && (p.dealt || after.caveat != before.caveat):
-			effects = append(effects, Effect{row.name, after.String(), false})
-		}
+		effects = append(effects, Effect{Name: name, Text: after.String() + " (" + baseline + ": " + before.text + ")"})
+	case joinAddsUnknown || reportCaveat:
+		effects = append(effects, Effect{Name: name, Text: after.String()})
 	}
 	return effects
 }

@@ -36,15 +36,21 @@ type finding struct {
 	advice  string // how a good row could be strengthened
 	unknown string // which facts are missing
 	caveat  string // what the text does not cover, although the row may be good
-	count   int
-	names   []string
-	restart bool // whether the remedy requires restarting the nodes in names
+
+	count   int      // the row's main figure, such as the number of key versions without a device
+	names   []string // the nodes, people or plans that the row concerns
+	restart bool     // whether the remedy requires restarting the nodes in names
 	margins margins
 }
 
-// margins holds the safety margins of a row, each of which has a meaning specific to that row. The row gets worse if
-// any of them decreases, so a count of problems is stored negated.
+// margins holds up to five measures of a row's safety, such as the number of nodes that can be lost. Each row chooses
+// its own measures. They are used only to compare the row before and after a plan: it gets worse if any of them
+// decreases, so a count of problems is stored negated.
 type margins [5]int
+
+// These are indexes into the margins that assessUniformSetting computes. The first margin is positive if any member
+// has the feature. The second is the negated number of members that should have the feature but do not.
+const marginEnabled, marginMissing = 0, 1
 
 func (m margins) anyBelow(other margins) bool {
 	for i := range m {
@@ -110,7 +116,8 @@ func assessStoppedPlans(st *api.Status) finding {
 	return f
 }
 
-// assessKeyDevices checks that each key version has a working device.
+// assessKeyDevices checks that each key version has a working device. A key class is a group of versions with the same
+// type and format, and its Nodes are the members whose devices can serve them.
 func assessKeyDevices(st *api.Status) finding {
 	minDevices := math.MaxInt
 	var unserved []api.KeyClass
@@ -138,7 +145,8 @@ func assessKeyDevices(st *api.Status) finding {
 // assessFaultTolerance reports how many nodes, operator keys and escrow shares the cluster can lose.
 func assessFaultTolerance(st *api.Status) finding {
 	canLose := st.CanLose
-	f := finding{count: canLose.Nodes, margins: margins{canLose.Nodes, canLose.Operators}}
+	spareEscrow, hasEscrow := spareEscrowShares(st.DKEK)
+	f := finding{count: canLose.Nodes, margins: margins{canLose.Nodes, canLose.Operators, spareEscrow}}
 	f.text = fmt.Sprintf("the cluster tolerates the loss of %s and of %s",
 		words.Count(canLose.Nodes, "node"), words.Count(canLose.Operators, "operator key"))
 	if canLose.Nodes == 0 {
@@ -162,10 +170,9 @@ func assessFaultTolerance(st *api.Status) finding {
 		caveats = append(caveats,
 			describeClasses(scarce)+" would be unusable after the loss of "+list(distinct(needed)))
 	}
-	if spare, ok := spareEscrowShares(st.DKEK); ok && spare > 0 {
-		f.margins[2] = spare
-		f.text += ", and of " + words.Count(spare, "escrow share")
-	} else if ok {
+	if spareEscrow > 0 {
+		f.text += ", and of " + words.Count(spareEscrow, "escrow share")
+	} else if hasEscrow {
 		caveats = append(caveats, noSpareShare)
 	}
 	f.caveat = strings.Join(caveats, ", and ")
@@ -181,14 +188,14 @@ func assessTransitPort(st *api.Status) finding {
 // messages, and setting is the configuration key that enables it.
 func assessUniformSetting(st *api.Status, feature, setting string, has func(*api.NodeSettings) bool) finding {
 	with, without, unknown := partitionBySetting(st.Members, has)
-	f := finding{unknown: unknown, restart: true, margins: margins{min(len(with), 1)}}
+	f := finding{unknown: unknown, restart: true, margins: margins{marginEnabled: min(len(with), 1)}}
 	switch {
 	case with == nil:
 		f.text = "no member reports a " + feature
 	case without == nil:
 		f.text = fmt.Sprintf("there is a %s at %s", feature, list(with))
 	default:
-		f.count, f.names, f.margins[1] = len(without), without, -len(without)
+		f.count, f.names, f.margins[marginMissing] = len(without), without, -len(without)
 		f.text = fmt.Sprintf("there is no %s at %s, but there is one at %s", feature, list(without), list(with))
 		f.remedy = fmt.Sprintf("set %s at %s, and restart the node", setting, list(without))
 	}
@@ -258,7 +265,7 @@ func assessBackups(st *api.Status) finding {
 	if st.Backup != nil && st.Backup.Unconfirmed {
 		f.unknown = "the newest backup was sent but not confirmed, so its file may not exist"
 	}
-	if gap.AtLeast {
+	if gap.AtLeast { // gap.Versions is only a lower bound
 		f.text, f.unknown = "at least "+f.text, "too much has changed since the newest backup to count them all"
 	}
 	switch age := st.Node.Time.Sub(gap.Since); {

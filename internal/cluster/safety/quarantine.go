@@ -19,7 +19,8 @@ const maxLabels = 10
 const AdoptRemedy = "adopt or delete those keys first (nodectl device quarantine --node NODE)"
 
 // Quarantine lists the key versions in one device that a node created, but that are missing from the replicated state,
-// for example after a restore. Members exchange these lists.
+// for example after a restore. Members exchange these lists, so that a removal can be checked for taking away the last
+// copy of such a key. An operator can rescue a key by adopting it, which imports it from the device into the cluster.
 type Quarantine struct {
 	Keys []QuarantinedKey `cbor:"1,keyasint,omitempty"`
 	// Truncated reports that the device has more such keys than are listed. They are assumed to have no other copy.
@@ -72,14 +73,15 @@ func (f Facts) heldKeys() (keys []*heldKey) {
 	byRequest := map[fsm.RequestID][]*heldKey{}
 	for _, d := range f.Devices {
 		for _, key := range d.Quarantine.Keys {
-			known := byRequest[key.Request]
-			i := slices.IndexFunc(known, func(k *heldKey) bool { return k.mayHavePublic(key.Public) })
-			if i < 0 {
-				i, known = len(known), append(known, &heldKey{QuarantinedKey: key})
-				byRequest[key.Request] = known
-				keys = append(keys, known[i])
+			candidates := byRequest[key.Request]
+			var held *heldKey
+			if i := slices.IndexFunc(candidates, func(k *heldKey) bool { return k.mayHavePublic(key.Public) }); i >= 0 {
+				held = candidates[i]
+			} else {
+				held = &heldKey{QuarantinedKey: key}
+				byRequest[key.Request] = append(candidates, held)
+				keys = append(keys, held)
 			}
-			held := known[i]
 			held.Public = cmp.Or(held.Public, key.Public)
 			held.holders = distinct(append(held.holders, d.Node.String()))
 		}
@@ -89,22 +91,23 @@ func (f Facts) heldKeys() (keys []*heldKey) {
 
 // Quarantined groups the quarantined key versions by the members that hold them.
 func (f Facts) Quarantined() (groups []api.QuarantinedKeys) {
-	group := func(nodes []string) *api.QuarantinedKeys {
+	findOrAddGroup := func(nodes []string) *api.QuarantinedKeys {
 		i := slices.IndexFunc(groups, func(g api.QuarantinedKeys) bool { return slices.Equal(g.Nodes, nodes) })
 		if i < 0 {
-			i, groups = len(groups), append(groups, api.QuarantinedKeys{Nodes: nodes})
+			i = len(groups)
+			groups = append(groups, api.QuarantinedKeys{Nodes: nodes})
 		}
 		return &groups[i]
 	}
 	for _, d := range f.Devices {
 		if d.Quarantine.Truncated {
-			group([]string{d.Node.String()}).More = true
+			findOrAddGroup([]string{d.Node.String()}).More = true
 		}
 	}
 	keys := f.heldKeys()
 	slices.SortStableFunc(keys, func(a, b *heldKey) int { return cmp.Compare(a.Label, b.Label) })
 	for _, key := range keys {
-		if g := group(key.holders); len(g.Labels) < maxLabels {
+		if g := findOrAddGroup(key.holders); len(g.Labels) < maxLabels {
 			g.Labels = append(g.Labels, api.OneLine(key.Label))
 		} else {
 			g.More = true
@@ -131,7 +134,7 @@ func (f Facts) DescribeLastCopies(id dkek.NodeID) string {
 func (p *Projection) DescribeLastCopies() string {
 	var leaving, working []string
 	for _, d := range p.before.Devices {
-		if p.member(d.Node).ID == "" {
+		if p.member(d.Node).ID == "" { // no longer a member after the steps
 			leaving = append(leaving, d.Node)
 		} else if !d.Silent && (d.State == string(hsm.Ready) || d.State == api.DeviceFormer) {
 			working = append(working, d.Node)

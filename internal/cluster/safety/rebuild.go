@@ -11,6 +11,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// A rebuild can produce a cluster that is less safe than the one that wrote the backup. To show approvers the
+// difference, this file reconstructs the previous cluster's status, and uses it as the baseline of a [Projection],
+// which predicts the status after a plan.
+
 // StatusFromBackup reconstructs the status of the cluster that wrote a backup, as far as [Protections] needs it. The
 // backup must have a DKEK. A backup does not record which members were responding, so all are assumed to be reachable.
 // kcv identifies the DKEK that a rebuild imports. classes lists the imported key versions, and need not have Nodes set.
@@ -18,6 +22,8 @@ func StatusFromBackup(b *fsm.BackupSummary, kcv dkek.KCV, classes []api.KeyClass
 	view := b.State
 	cluster, _ := view.Cluster()
 	proven, _ := view.ProvenSharing()
+
+	// Build the status inside a projection, whose Deal method computes how many shares and nodes can be lost.
 	p := NewProjection(api.Status{RequireAudit: cluster.Policy.RequireAudit, KeyClasses: classes})
 	st := &p.after
 	st.CanLose = SpareSigners(view, b.Time)
@@ -42,7 +48,7 @@ func StatusFromBackup(b *fsm.BackupSummary, kcv dkek.KCV, classes []api.KeyClass
 		}
 		st.Members = append(st.Members, member)
 		if m.Device != nil && m.Device.KCV != (dkek.KCV{}) {
-			st.Devices = append(st.Devices, apiform.Device(m, 0))
+			st.Devices = append(st.Devices, apiform.Device(m, 0)) // 0 keys: Protections does not read that count
 		}
 		if proven.Plan.HolderIndex(m.ID) >= 0 && !m.LostShareOf(&proven.Plan) {
 			holders = append(holders, member.ID)
@@ -86,20 +92,20 @@ const SingleHostWarning = "one host has known the DKEK: with more holders, a new
 	"(docs/tasks/rekey.md)"
 
 // WarningsLostInRebuild returns the status warnings of the backed-up cluster that a rebuild silences without removing
-// their cause. It leaves the table of protections to [Projection.Effects]. The remaining warnings either concern the
-// operation of the previous nodes, or follow from keys, clients, rules and records that the rebuild restores.
+// their cause. For example, the new cluster has no record of the shares on the previous nodes' disks.
+//
+// The other warnings need no entry here. [Projection.Effects] covers those of [Protections]. The rest either concern
+// the operation of the previous nodes, or reappear because the rebuild restores keys, clients, rules and records.
 func (p *Projection) WarningsLostInRebuild(b *fsm.BackupSummary) (effects []Effect) {
-	add := func(bad bool, text string) {
-		effects = append(effects, Effect{Text: noLongerWarns + text, Bad: bad})
-	}
+	addBad := func(text string) { effects = append(effects, Effect{Text: noLongerWarns + text, Bad: true}) }
 	if proven, _ := b.State.ProvenSharing(); proven.Plan.Origin == dkek.Single && p.after.DKEK.Threshold > 1 {
-		add(true, SingleHostWarning)
+		addBad(SingleHostWarning)
 	}
 	if _, ok := b.State.FormerSharing(); ok {
-		add(true, "a rekey is unfinished: the previous nodes' disks still have shares of the former DKEK")
+		addBad("a rekey is unfinished: the previous nodes' disks still have shares of the former DKEK")
 	}
 	if cluster, _ := b.State.Cluster(); cluster.ReshareDue != "" {
-		add(true, "a reshare is due ("+cluster.ReshareDue+"): the shares on the previous nodes' disks stay valid")
+		addBad("a reshare is due (" + cluster.ReshareDue + "): the shares on the previous nodes' disks stay valid")
 	}
 	if n := b.Versions[fsm.Pending]; n > 0 {
 		text := words.Count(n, "key version") + " will no longer be due for destruction: delete each again"
@@ -108,12 +114,14 @@ func (p *Projection) WarningsLostInRebuild(b *fsm.BackupSummary) (effects []Effe
 
 	var weak []string
 	for m := range b.State.Members() {
+		// SealKept describes weaknesses in the storage of the seal secret, which encrypts the member's share on disk.
 		if m.SealKept != "" || (m.Device != nil && m.Device.Weakness != "") {
 			weak = append(weak, m.Name)
 		}
 	}
 	if weak != nil { // not marked as bad: most software nodes have this warning, and it would obscure the others
-		add(false, "the device or seal secret is weakly protected at the previous nodes "+list(distinct(weak)))
+		text := "the device or seal secret is weakly protected at the previous nodes " + list(distinct(weak))
+		effects = append(effects, Effect{Text: noLongerWarns + text})
 	}
 	return effects
 }

@@ -11,7 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// SettingsByNode maps the names of nodes to their settings, or to nil if those are unknown.
+// SettingsByNode maps the names of nodes to their settings, or to nil if those are unknown. Settings come from each
+// node's own configuration, so a rebuild cannot restore them. It can only compare them with those in the backup.
 type SettingsByNode map[string]*fsm.MemberSettings
 
 // namesMissing returns the sorted names of the nodes at which a setting is known to be missing or weaker than in model.
@@ -28,7 +29,7 @@ func (nodes SettingsByNode) namesWhere(match func(*fsm.MemberSettings) bool) []s
 }
 
 // weakenedSettings describes each setting of old that is missing or weaker in next. The number of a port may differ,
-// because it is part of the new address. The table of protections covers scratch devices.
+// because it is part of the new address. Scratch devices are omitted, because [Protections] checks them.
 func weakenedSettings(old, next *fsm.MemberSettings) (settings []string) {
 	add := func(weakened bool, setting string, value any) {
 		if weakened {
@@ -45,6 +46,7 @@ func weakenedSettings(old, next *fsm.MemberSettings) (settings []string) {
 	for _, kind := range old.BestEffortSinks {
 		add(!slices.Contains(slices.Concat(next.RequiredSinks, next.BestEffortSinks), kind), "audit-best-effort", kind)
 	}
+	// A retention period is weaker if it is shorter, whereas an interval is weaker if it is longer.
 	add(exceeds(old.AuditKeepSeconds, next.AuditKeepSeconds), "audit-keep", "a longer period")
 	add(exceeds(next.BackupEverySeconds, old.BackupEverySeconds), "backup-every", duration(old.BackupEverySeconds))
 	add(next.BackupKeep < old.BackupKeep, "backup-keep", old.BackupKeep)
@@ -56,13 +58,13 @@ func weakenedSettings(old, next *fsm.MemberSettings) (settings []string) {
 	return settings
 }
 
-// CompareSettings reports the settings of the previous nodes that a rebuild would lose, and those that are unknown.
-// Nodes are not matched by name. A setting is lost if a new node is missing it, and either fewer nodes have it than
-// before or every previous node had it.
-func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
-	isUnknown := func(s *fsm.MemberSettings) bool { return s == nil }
-	unrecorded, unreported := previous.namesWhere(isUnknown), next.namesWhere(isUnknown)
-	var lost []string
+func settingsUnknown(s *fsm.MemberSettings) bool { return s == nil }
+
+// lostSettings describes the settings that a rebuild would lose, possibly with duplicates. Nodes are not matched by
+// name. A setting is lost if a new node is missing it, and either fewer nodes have it than before or every previous
+// node had it.
+func lostSettings(previous, next SettingsByNode) (lost []string) {
+	recorded := len(previous) - len(previous.namesWhere(settingsUnknown))
 	for _, old := range previous {
 		for _, s := range next {
 			if old == nil || s == nil {
@@ -70,19 +72,25 @@ func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 			}
 			for _, setting := range weakenedSettings(old, s) {
 				missingBefore, missingNow := previous.namesMissing(old, setting), next.namesMissing(old, setting)
-				if len(missingBefore) == 0 ||
-					len(next)-len(missingNow) < len(previous)-len(unrecorded)-len(missingBefore) {
+				nodesBefore, nodesNow := recorded-len(missingBefore), len(next)-len(missingNow)
+				if len(missingBefore) == 0 || nodesNow < nodesBefore {
 					lost = append(lost, setting+" at "+list(missingNow))
 				}
 			}
 		}
 	}
-	if lost != nil {
+	return lost
+}
+
+// CompareSettings reports the settings of the previous nodes that a rebuild would lose, and those that are unknown.
+func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
+	if lost := lostSettings(previous, next); lost != nil {
 		effects = append(effects, Effect{Bad: true, Text: "settings of the previous nodes are missing or weaker: " +
 			strings.Join(distinct(lost), "; ") + ": " + ChangeSettingsAdvice})
 	}
 
 	const mayBeMissing = "audit sinks, schedules or ports may be missing, because "
+	unrecorded, unreported := previous.namesWhere(settingsUnknown), next.namesWhere(settingsUnknown)
 	if len(unrecorded) > 0 {
 		text := mayBeMissing + "the backup does not record the settings of " + list(unrecorded)
 		unaudited := next.namesWhere(func(s *fsm.MemberSettings) bool { return s != nil && len(s.RequiredSinks) == 0 })

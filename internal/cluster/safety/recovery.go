@@ -9,12 +9,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// Keys are recovered from the nodes' shares or, if too few remain, from the share files of an escrow or export. Files
+// of the current DKEK allow a reshare. Files of the former DKEK, which a rekey replaced, allow only a rebuild.
+//
+// The progress of a rekey determines which DKEK is needed. Existing keys depend on the former DKEK until step 2 rewraps
+// them under the current one. Either DKEK then recovers them, until step 4 deletes the former wrapped keys.
+
 // RecoveryMethod returns the simplest known method of restoring the keys to a blank device.
 func (f Facts) RecoveryMethod() api.RecoveryWay {
 	switch {
-	case f.DescribeShareShortage() == "":
+	case f.DescribeShareShortage() == "": // enough shares are available now
 		return api.ByShares
-	case f.DescribeShareLoss() == "":
+	case f.DescribeShareLoss() == "": // there would be enough if every member responded
 		return api.ByAbsentHolders
 	}
 	return f.fileRecoveryMethod(f.Former.isLost())
@@ -26,7 +32,7 @@ func (f Facts) fileRecoveryMethod(formerLost bool) api.RecoveryWay {
 	switch {
 	case f.Current.HasFiles && f.reshareSuffices(formerLost):
 		return api.ByReshare
-	case f.Former.HasFiles && f.rebuildAdvice() != "":
+	case f.Former.HasFiles && f.rebuildAdvice() != "": // a rebuild would recover at least one key
 		return api.ByRebuild
 	}
 	return api.ByNothingKnown
@@ -52,10 +58,10 @@ func (f Facts) DescribeShareShortage() string {
 func (f Facts) DescribeShareLoss() string {
 	var losses []string
 	if d := f.Current; d.isLost() {
-		left := d.Holders(ShareUnavailable)
+		remaining := d.Holders(ShareUnavailable) // includes the holders of available shares
 		losses = append(losses, fmt.Sprintf(
 			"the DKEK cannot be put together any more: of epoch %d, %s left (%s), and %s needed",
-			d.Epoch, words.Count(len(left), "holder is", "holders are"), strings.Join(left, ", "),
+			d.Epoch, words.Count(len(remaining), "holder is", "holders are"), strings.Join(remaining, ", "),
 			words.Count(d.Threshold, "is", "are")))
 	}
 	if d := f.Former; d.isLost() && f.needsFormer() {
@@ -72,6 +78,7 @@ func (f Facts) RecoveryAdvice() string {
 	case api.ByShares:
 		return "the holders' shares fill a blank device: nodectl device replace --node NODE --reason TEXT"
 	case api.ByAbsentHolders:
+		// If the absent holders never return, a former DKEK that is unusable now is lost.
 		return "bring more holders back. If their shares are lost for good: " + f.filesAdvice(!f.Former.Usable())
 	}
 	return "keep the devices, which have the keys. Unless lost shares can be brought back: " +
@@ -113,7 +120,8 @@ func (f Facts) filesAdvice(formerLost bool) string {
 func (f Facts) rebuildAdvice() string {
 	recoverable, backup := f.countUnderFormer(), "make a backup now (nodectl cluster backup)"
 	if recoverable == 0 {
-		// Only an older backup can still have keys under the former DKEK. Born is set for those that predate a rekey.
+		// Only an older backup can still have keys under the former DKEK. Born is the check value of a version's first
+		// DKEK, and is set only if a rekey has replaced that DKEK.
 		recoverable = f.countVersions(func(k KeyGroup) bool { return k.Born != dkek.KCV{} })
 		backup = "take the last backup from before step 4 of the rekey"
 	}

@@ -19,11 +19,13 @@ func SpareSigners(view *fsm.View, now int64) api.CanLose {
 }
 
 // LimitByRule lowers the numbers of operator keys and approver keys in canLose to what an approval rule can spare.
-// active lists the rule's approvers who can still sign.
+// A rule's approvers are operators, clients with the role approver, or both. active lists those who can still sign.
+// canLose.Approvers remains nil until a rule lists such clients.
 func LimitByRule(canLose *api.CanLose, rule fsm.KeyRule, active []fsm.Operator, set fsm.OperatorSet) {
 	spare := max(0, rule.Spare(active, set))
-	operators := fsm.KeyRule{Approvers: active}.Among(set)
-	if spare < len(operators) { // otherwise the approver clients are enough
+	activeOperators := fsm.KeyRule{Approvers: active}.Among(set) // active without the clients
+	// A rule that can spare all of its operators sets no limit on operator keys.
+	if spare < len(activeOperators) {
 		canLose.Operators = min(canLose.Operators, spare)
 	}
 	if len(rule.Clients) > 0 && (canLose.Approvers == nil || spare < *canLose.Approvers) {

@@ -8,8 +8,9 @@ import (
 
 func hasRequiredSink(s *api.NodeSettings) bool { return s.RequiredSink }
 
-// assessRequiredSinks checks the members' required audit sinks. Unless the policy requires auditing, the members can
-// only be compared with each other.
+// assessRequiredSinks computes the row of [Protections] for required audit sinks, the destinations that must accept a
+// node's audit records. If the policy requires auditing, every member needs one. Otherwise the row is bad only if some
+// members have one and others do not.
 func assessRequiredSinks(st *api.Status) finding {
 	f := assessUniformSetting(st, "required audit sink", "audit-required", hasRequiredSink)
 	with, without, _ := partitionBySetting(st.Members, hasRequiredSink)
@@ -21,9 +22,11 @@ func assessRequiredSinks(st *api.Status) finding {
 		return f
 	}
 
-	f.margins[0] = 2 // above every value without the policy, so that turning it off makes the row worse
+	// A plan that lowers a margin is reported as making the row worse. Without the policy, this margin is at most 1,
+	// so turning the policy off always lowers it.
+	f.margins[marginEnabled] = 2
 	if without != nil {
-		f.count, f.names, f.margins[1] = len(without), without, -len(without)
+		f.count, f.names, f.margins[marginMissing] = len(without), without, -len(without)
 		f.text = "key operations and changes are refused at " + list(without) + ", where no required audit sink is set"
 		f.remedy = hints.AddSink
 	}

@@ -22,12 +22,14 @@ type Loss struct {
 // shares of the other members only, so a member cannot hide a loss by not responding or by misreporting its own share.
 func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 	after := f.Without(id)
+	// The shares of the former DKEK matter only until a rekey has rewrapped the keys under the current one.
 	holdsFormer, holdsCurrent := f.RewrapDue && f.Former.hasHolder(id), f.Current.hasHolder(id)
+	// Holders(ShareDamaged) lists every holder that is still a member, whatever the condition of its share.
 	tooFewMembers := func(d DKEK) bool { return len(d.Holders(ShareDamaged)) < d.Threshold }
-	loss := &Loss{Remedy: f.RecoveryAdvice()}
 	belowThreshold := (holdsCurrent && tooFewMembers(after.Current)) || (holdsFormer && tooFewMembers(after.Former))
-	loss.Acceptable = !belowThreshold
+	loss := &Loss{Remedy: f.RecoveryAdvice(), Acceptable: !belowThreshold}
 
+	// dependent counts the key versions that no other member's device serves.
 	switch dependent := f.countDependentOn(f.device(id), Device.serves); {
 	case holdsFormer && !after.Former.Usable():
 		loss.Description = "the former DKEK could not be put together: " + after.Former.describeShortage()
@@ -61,7 +63,8 @@ func WarningCauses(warnings []string) map[string]api.Cause {
 	return map[string]api.Cause{EscrowDueWarning: api.CauseEscrowDue}
 }
 
-// RekeyBlockers describes the problems that will stop a rekey at step 3 (refill), unless they are resolved before then.
+// RekeyBlockers describes the problems that, unless resolved, will stop a rekey at step 3. That step refills the
+// devices: it erases each card or token, and provisions it with the new DKEK.
 func (f Facts) RekeyBlockers() (blockers []string) {
 	if f.EscrowDue() {
 		blockers = append(blockers, EscrowDueWarning)
@@ -75,9 +78,10 @@ func (f Facts) RekeyBlockers() (blockers []string) {
 
 // CeremonyWarnings returns warnings for the approvers of a ceremony: its risks, and any loss that they would accept.
 func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.NodeID) (warnings []string) {
+	add := func(texts ...string) { warnings = append(warnings, texts...) }
 	addIf := func(when bool, texts ...string) {
 		if when {
-			warnings = append(warnings, texts...)
+			add(texts...)
 		}
 	}
 	const noBackup = "no backup from before the rekey is known, and nothing else undoes a faulty rewrap: nodectl cluster backup"
@@ -91,32 +95,34 @@ func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.Node
 	switch {
 	case req.Plan != nil && req.Plan.IsRekey():
 		addIf(!f.Backup.UnderCurrent, noBackup)
-		addIf(true, slices.Concat(f.AfterRekeyDeal().PendingRefills().Outages, f.AfterRekeyDeal().RekeyBlockers())...)
+		afterDeal := f.AfterRekeyDeal()
+		add(slices.Concat(afterDeal.PendingRefills().Outages, afterDeal.RekeyBlockers())...)
 	case req.Kind == fsm.CeremonyRewrap:
 		addIf(!f.Backup.Known, noBackup)
 	case req.Kind == fsm.CeremonyProvision && len(recipients) == 1 && f.awaitsRefill(f.device(recipients[0])):
+		// The ceremony refills one device as part of a rekey.
 		refills := f.PendingRefills()
-		addIf(true, f.DescribeRefillOutage(recipients[0]))
+		add(f.DescribeRefillOutage(recipients[0]))
 		addIf(f.EscrowDue(), onlyFormerFiles)
 		addIf(f.Current.HasFiles, f.staleBackupWarning())
 		addIf(f.device(recipients[0]).isHardware(), slices.Concat(refills.Failures, refills.Loading)...)
-	case req.Retire != dkek.KCV{}:
-		addIf(true, f.staleBackupWarning())
+	case req.Retire != dkek.KCV{}: // a reshare that erases the shares of the former DKEK
+		add(f.staleBackupWarning())
 		addIf(f.EscrowDue(), onlyFormerFiles)
 	case req.Kind == fsm.CeremonyEscrow, req.Kind == fsm.CeremonyExport:
-		addIf(true, f.staleBackupWarning())
+		add(f.staleBackupWarning())
 	case req.Kind == fsm.CeremonyReshare && len(req.Files) > 0:
 		addIf(f.Former.HasFiles && !f.Current.HasFiles,
 			"only files of the former DKEK are known, and this reshare refuses those: "+f.RecoveryAdvice())
 	case req.Permit != nil && req.Permit.Device != nil && req.Permit.Device.Act == fsm.ActWipe:
-		addIf(true, f.DescribeOutage(req.Permit.Device.Node))
+		add(f.DescribeOutage(req.Permit.Device.Node))
 	case req.Permit != nil && req.Permit.Remove != nil:
-		if copies := f.DescribeLastCopies(req.Permit.Remove.Node); copies != "" {
-			addIf(true, "this member may have "+copies)
+		id := req.Permit.Remove.Node
+		if copies := f.DescribeLastCopies(id); copies != "" {
+			add("this member may have " + copies)
 		}
-		if id := req.Permit.Remove.Node; f.RemovalLoss(id) != nil {
-			addIf(true, "without this member "+f.RemovalLoss(id).Description,
-				"after the removal, "+f.Without(id).RecoveryAdvice())
+		if loss := f.RemovalLoss(id); loss != nil {
+			add("without this member "+loss.Description, "after the removal, "+f.Without(id).RecoveryAdvice())
 		}
 	}
 
@@ -130,7 +136,7 @@ func LoweredThresholdWarnings(req *fsm.CeremonyRequest, threshold int) []string 
 	next := threshold
 	if req.Plan != nil {
 		next = req.Plan.Threshold
-	} else if req.Successor != nil {
+	} else if req.Successor != nil { // a reshare that is approved together with a provision
 		next = req.Successor.Threshold
 	}
 	if next >= threshold {
