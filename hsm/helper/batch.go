@@ -34,7 +34,7 @@ func (p *process) releaseLane(l *lane) {
 func (p *process) fillBatchOrFree(l *lane) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	l.calls, l.contended = l.calls[:0], true
+	l.calls, l.wasQueued = l.calls[:0], true
 	if l.batched {
 		fairShare := (len(p.queue) + maxBatchedLanes - 1) / maxBatchedLanes // per lane, rounded up
 		for _, c := range p.queue[:fairShare] {
@@ -54,7 +54,7 @@ func (p *process) fillBatchOrFree(l *lane) bool {
 	if l.batched {
 		p.batchedLanes--
 	}
-	p.free = append(p.free, l)
+	p.freeLanes = append(p.freeLanes, l)
 	return false
 }
 

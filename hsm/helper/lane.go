@@ -19,7 +19,7 @@ type lane struct {
 	in        *reader
 	calls     []*call // the calls in flight, in order
 	batched   bool    // the calls come from CallTogether
-	contended bool    // the calls were queued before they were sent
+	wasQueued bool    // the calls were queued before they were sent
 	yielder   yielder
 }
 
@@ -43,9 +43,9 @@ func newCall(request []byte, kind callKind) *call {
 
 // reply holds the response to a call, its error, or the lane from which the caller must read the responses itself.
 type reply struct {
-	answer []byte
-	err    error
-	lane   *lane
+	response []byte
+	err      error
+	lane     *lane
 }
 
 // errUnwritten means that the process died before it received the whole request, so that
@@ -85,23 +85,23 @@ func (p *process) acquireLaneOrQueue(c *call) (*lane, error) {
 		p.queue = append(p.queue, c)
 		return nil, nil
 	}
-	if len(p.free) == 0 {
+	if len(p.freeLanes) == 0 {
 		if err := p.openLaneLocked(); err != nil {
 			return nil, err
 		}
 	}
-	last := len(p.free) - 1 // the lane that was used last, whose thread may still be active
-	l := p.free[last]
-	p.free = p.free[:last]
+	last := len(p.freeLanes) - 1 // the lane that was used last, whose thread may still be active
+	l := p.freeLanes[last]
+	p.freeLanes = p.freeLanes[:last]
 	l.calls = append(l.calls[:0], c)
-	l.batched, l.contended = c.batched, false
+	l.batched, l.wasQueued = c.batched, false
 	if c.batched {
 		p.batchedLanes++
 	}
 	return l, nil
 }
 
-// openLaneLocked creates a lane and adds it to p.free. The caller must hold p.mu.
+// openLaneLocked creates a lane and adds it to p.freeLanes. The caller must hold p.mu.
 func (p *process) openLaneLocked() error {
 	ours, theirs, err := socketPair()
 	if err != nil {
@@ -118,7 +118,7 @@ func (p *process) openLaneLocked() error {
 		l.close()
 		return errUnwritten
 	}
-	p.lanes, p.free = append(p.lanes, l), append(p.free, l)
+	p.lanes, p.freeLanes = append(p.lanes, l), append(p.freeLanes, l)
 	return nil
 }
 
@@ -138,7 +138,7 @@ func (p *process) await(ctx context.Context, c *call) (r reply, cancelled bool) 
 
 	// If calls are queueing, yield so that the callers of the previous batch can submit their next calls, which then
 	// form one batch.
-	l.yielder.maybeYield(l.contended)
+	l.yielder.maybeYield(l.wasQueued)
 
 	// A read cannot be cancelled, so first wait until the socket is readable. A wake-up may be left over from the
 	// context of an earlier call on this lane, in which case the wait is repeated.
@@ -160,9 +160,9 @@ func (p *process) await(ctx context.Context, c *call) (r reply, cancelled bool) 
 			err = p.lostCallError()
 		}
 		if pending == c {
-			r = reply{answer: response, err: err}
+			r = reply{response: response, err: err}
 		} else {
-			pending.reply <- reply{answer: response, err: err}
+			pending.reply <- reply{response: response, err: err}
 		}
 	}
 	p.releaseLane(l)

@@ -32,7 +32,7 @@ type process struct {
 	control      endpoint      // passes new lanes to the process, which exits when this socket is closed
 	callSlots    chan struct{} // a semaphore with one element for each unbatched call in flight
 	startedAt    time.Time
-	long         longCalls
+	longCalls    longCalls
 	exited       chan struct{} // closed after the process has exited and exitErr and exitedAt are set
 	exitErr      error
 	exitedAt     time.Time
@@ -40,7 +40,7 @@ type process struct {
 
 	mu           sync.Mutex // guards the remaining fields
 	lanes        []*lane
-	free         []*lane // the lanes without a call
+	freeLanes    []*lane // the lanes without a call
 	batchedLanes int     // number of lanes with calls of CallTogether
 	queue        []*call // calls of CallTogether that wait for a lane
 	stopped      bool    // shutdown has closed the lanes
@@ -155,7 +155,7 @@ func (p *process) call(ctx context.Context, request []byte) ([]byte, error) {
 	if r.err != nil && ctx.Err() != nil {
 		return nil, ctx.Err()
 	}
-	return r.answer, r.err
+	return r.response, r.err
 }
 
 // shutdown terminates the process, closes its lanes and fails the queued calls. It is idempotent.

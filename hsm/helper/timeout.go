@@ -55,16 +55,16 @@ type longCalls struct {
 }
 
 func (p *process) finishLongCall() {
-	p.long.lastFinished.Store(int64(time.Since(p.startedAt)))
-	p.long.active.Add(-1)
+	p.longCalls.lastFinished.Store(int64(time.Since(p.startedAt)))
+	p.longCalls.active.Add(-1)
 }
 
 // hadLongCallWithin reports whether a long call is running, or finished less than limit ago.
 func (p *process) hadLongCallWithin(limit time.Duration) bool {
-	if p.long.active.Load() > 0 {
+	if p.longCalls.active.Load() > 0 {
 		return true
 	}
-	ended := p.long.lastFinished.Load()
+	ended := p.longCalls.lastFinished.Load()
 	return ended != 0 && time.Since(p.startedAt)-time.Duration(ended) < limit
 }
 
@@ -91,7 +91,7 @@ func (p *process) callFor(
 		}
 	}
 	if kind == longCall {
-		p.long.active.Add(1)
+		p.longCalls.active.Add(1)
 	}
 	var watch watchdog
 	watch.start(p, limit, kind == longCall)
@@ -108,7 +108,7 @@ func (p *process) callFor(
 		if r.err != nil && expired {
 			return nil, ErrLimit
 		}
-		return r.answer, r.err
+		return r.response, r.err
 	}
 
 	if err := p.submit(c); err != nil {

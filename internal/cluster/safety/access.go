@@ -53,9 +53,9 @@ func assessDKEKAccess(st *api.Status) (f finding) {
 	}
 
 	if d.Origin == string(dkek.Imported) {
-		f.unknown = "it was imported, and who had files of it before is not known"
+		f.missingFacts = "it was imported, and who had files of it before is not known"
 	} else if d.FilesIncomplete {
-		f.unknown = "earlier escrows and exports may have been forgotten"
+		f.missingFacts = "earlier escrows and exports may have been forgotten"
 	}
 	f.text = "the DKEK can be assembled by " + strings.Join(parties, "; or by ")
 	unintended := unintendedHolders(d.Files)

@@ -21,7 +21,7 @@ func (f Facts) KeyClasses() (classes []api.KeyClass) {
 		for _, d := range f.Devices {
 			// A device may hold keys that it could not load again: if a backup from before a rekey is restored, the
 			// wrapped keys are under an older DKEK than the device has.
-			if d.serves(k) || (d.isWorking() && d.holds(k)) {
+			if d.canServe(k) || (d.isWorking() && d.holds(k)) {
 				class.Nodes = append(class.Nodes, d.Node.String())
 			}
 		}

@@ -50,9 +50,9 @@ func (d Device) canLoad(k KeyGroup) bool { return d.CanHold(k.Type, k.BlobKind) 
 
 func (d Device) holds(k KeyGroup) bool { return slices.Contains(k.HeldBy, d.Node) }
 
-// serves reports whether the device is working and able to load the keys in k, and either holds them already or has
+// canServe reports whether the device is working and able to load the keys in k, and either holds them already or has
 // not failed to load any key.
-func (d Device) serves(k KeyGroup) bool {
+func (d Device) canServe(k KeyGroup) bool {
 	return d.isWorking() && d.canLoad(k) && (d.holds(k) || d.Loaded.Failed == 0)
 }
 
@@ -116,7 +116,7 @@ func (f Facts) describeOutageOf(d Device, serves func(Device, KeyGroup) bool) st
 // DescribeOutage describes the keys that would be unusable while a member's device is erased. It returns "" if other
 // devices serve all of its keys.
 func (f Facts) DescribeOutage(id dkek.NodeID) string {
-	return f.describeOutageOf(f.device(id), Device.serves)
+	return f.describeOutageOf(f.device(id), Device.canServe)
 }
 
 // DescribeOutageNow is a stricter [Facts.DescribeOutage] for the moment just before the erasure. It does not rely on a
@@ -126,7 +126,7 @@ func (f Facts) DescribeOutageNow(id dkek.NodeID) string {
 	d := f.device(id)
 	return f.describeOutageOf(d, func(other Device, k KeyGroup) bool {
 		erasedFirst := other.isHardware() && other.Refill != 0 && other.Refill < d.Refill
-		return other.serves(k) && !erasedFirst && (other.holds(k) || !other.isLoading())
+		return other.canServe(k) && !erasedFirst && (other.holds(k) || !other.isLoading())
 	})
 }
 

@@ -21,8 +21,8 @@ type Projection struct {
 	provisioned   []string // IDs of the members whose devices are provisioned
 	joined        []string // names of the nodes that join
 	adoptWarnings []string // warnings about adopted keys that have only one eligible device
-	dealt         bool     // whether the steps deal new shares
-	rebuilt       bool     // whether the steps are a rebuild, in which case before describes the backup
+	dealsShares   bool     // whether the steps deal new shares
+	isRebuild     bool     // whether the steps are a rebuild, in which case before describes the backup
 }
 
 // NewProjection returns a projection that starts from st and has no steps yet.
@@ -85,7 +85,7 @@ func (p *Projection) Wipe(id string) {
 func (p *Projection) Remove(id string) {
 	st := &p.after
 	// Restore.Holders names the nodes that can release a share. After Deal, no removed member is a holder.
-	if !p.dealt && slices.Contains(st.Restore.Holders, p.member(id).Name) {
+	if !p.dealsShares && slices.Contains(st.Restore.Holders, p.member(id).Name) {
 		st.CanLose.Shares = max(0, st.CanLose.Shares-1)
 	}
 	if d := deviceOf(st, id); d.KCV != "" && p.member(id).ID != "" {
@@ -112,7 +112,7 @@ func (p *Projection) Deal(holders []string, threshold int) {
 	for _, id := range holders {
 		d.Holders = append(d.Holders, api.ShareHolder{Node: id, Name: p.member(id).Name})
 	}
-	p.after.CanLose.Shares, p.dealt = len(holders)-threshold, true
+	p.after.CanLose.Shares, p.dealsShares = len(holders)-threshold, true
 	p.updateFaultTolerance()
 }
 
@@ -140,7 +140,7 @@ func (p *Projection) updateFaultTolerance() {
 
 	// The host program's voters change only as part of a plan, which deals shares. A single command leaves them as they
 	// are, so the reported number remains valid.
-	if p.after.HostLog == nil || (host.Servers != nil && p.dealt) {
+	if p.after.HostLog == nil || (host.Servers != nil && p.dealsShares) {
 		canLose.Voters = max(0, reachable-(voters/2+1))
 	}
 	canLose.Nodes = min(canLose.Voters, canLose.Shares)
@@ -249,26 +249,26 @@ func (p *Projection) rowEffects(name api.ProtectionName, before, after finding) 
 	// A node is prepared for joining with nodectl node setup, which a restart undoes.
 	affectedJoiners := slices.DeleteFunc(slices.Clone(p.joined),
 		func(n string) bool { return !slices.Contains(after.names, n) })
-	if after.restart && len(affectedJoiners) > 0 {
+	if after.needsRestart && len(affectedJoiners) > 0 {
 		after.remedy += "; then run nodectl node setup again at " + list(affectedJoiners) +
 			", unless it has joined by then"
 	}
 
-	if p.rebuilt && before.remedy != "" && after.remedy == "" {
+	if p.isRebuild && before.remedy != "" && after.remedy == "" {
 		// New nodes can repair the other rows, but only a rekey withdraws access to the DKEK.
 		causeRemains := name == api.ProtectionDKEKAccess
 		effects = append(effects, Effect{Name: name, Text: noLongerWarns + before.text, Bad: causeRemains})
 	}
 
 	worse := after.margins.anyBelow(before.margins)
-	joinAddsUnknown := p.joined != nil && after.unknown != "" && after.unknown != before.unknown
-	reportCaveat := after.caveat != "" && (p.dealt || after.caveat != before.caveat)
+	joinAddsUnknown := p.joined != nil && after.missingFacts != "" && after.missingFacts != before.missingFacts
+	reportCaveat := after.caveat != "" && (p.dealsShares || after.caveat != before.caveat)
 	switch {
-	case after.remedy != "" && (worse || p.dealt):
+	case after.remedy != "" && (worse || p.dealsShares):
 		effects = append(effects, Effect{Name: name, Text: after.String() + ": " + after.remedy, Bad: true})
 	case worse && p.before.DKEK.Threshold > 0: // a cluster that has no DKEK yet is no basis for a comparison
 		baseline := "now"
-		if p.rebuilt {
+		if p.isRebuild {
 			baseline = "in the backup"
 		}
 		effects = append(effects, Effect{Name: name, Text: after.String() + " (" + baseline + ": " + before.text + ")"})

@@ -31,16 +31,16 @@ var protections = []struct {
 
 // A finding is the assessment of one row.
 type finding struct {
-	text    string
-	remedy  string // how to repair the row; a row is bad exactly if it has a remedy
-	advice  string // how a good row could be strengthened
-	unknown string // which facts are missing
-	caveat  string // what the text does not cover, although the row may be good
+	text         string
+	remedy       string // how to repair the row; a row is bad exactly if it has a remedy
+	advice       string // how a good row could be strengthened
+	missingFacts string // which facts are missing
+	caveat       string // what the text does not cover, although the row may be good
 
-	count   int      // the row's main figure, such as the number of key versions without a device
-	names   []string // the nodes, people or plans that the row concerns
-	restart bool     // whether the remedy requires restarting the nodes in names
-	margins margins
+	count        int      // the row's main figure, such as the number of key versions without a device
+	names        []string // the nodes, people or plans that the row concerns
+	needsRestart bool     // whether the remedy requires restarting the nodes in names
+	margins      margins
 }
 
 // margins holds up to five measures of a row's safety, such as the number of nodes that can be lost. Each row chooses
@@ -66,14 +66,14 @@ func Protections(st *api.Status) (rows []api.Protection) {
 	for _, p := range protections {
 		f := p.assess(st)
 		if len(st.Members) == 0 {
-			f = finding{unknown: "this node does not have the state of a cluster"}
+			f = finding{missingFacts: "this node does not have the state of a cluster"}
 		} else if !st.Quorum {
-			f.unknown = "this node has no quorum, so its state may be outdated"
+			f.missingFacts = "this node has no quorum, so its state may be outdated"
 		}
 		row := api.Protection{Name: p.name, State: api.ProtectionGood, Count: f.count, Names: f.names, Text: f.String()}
 		if f.remedy != "" {
 			row.State, row.Remedy = api.ProtectionBad, f.remedy
-		} else if f.unknown != "" {
+		} else if f.missingFacts != "" {
 			row.State = api.ProtectionUnknown
 		} else {
 			row.Recommendation = f.advice
@@ -87,7 +87,7 @@ func (f finding) String() string {
 	if f.caveat != "" {
 		f.text += ", but " + f.caveat
 	}
-	return strings.Trim(f.text+"; "+f.unknown, "; ")
+	return strings.Trim(f.text+"; "+f.missingFacts, "; ")
 }
 
 // ProtectionLabel returns the human-readable name of a row.
@@ -102,7 +102,7 @@ func assessStoppedPlans(st *api.Status) finding {
 	for _, p := range st.StoppedPlans {
 		f.names = append(f.names, p.ID)
 		if p.Done == 0 {
-			f.unknown = fmt.Sprintf("plan %.16s of %s (%s) may have begun before its program stopped reporting: "+
+			f.missingFacts = fmt.Sprintf("plan %.16s of %s (%s) may have begun before its program stopped reporting: "+
 				"give the same command again, or cancel the plan", p.ID, p.Author, p.Intention)
 			continue
 		}
@@ -188,7 +188,7 @@ func assessTransitPort(st *api.Status) finding {
 // messages, and setting is the configuration key that enables it.
 func assessUniformSetting(st *api.Status, feature, setting string, has func(*api.NodeSettings) bool) finding {
 	with, without, unknown := partitionBySetting(st.Members, has)
-	f := finding{unknown: unknown, restart: true, margins: margins{marginEnabled: min(len(with), 1)}}
+	f := finding{missingFacts: unknown, needsRestart: true, margins: margins{marginEnabled: min(len(with), 1)}}
 	switch {
 	case with == nil:
 		f.text = "no member reports a " + feature
@@ -211,7 +211,8 @@ func assessScratchDevices(st *api.Status) finding {
 		return !holds || devicekind.Named(deviceOf(st, m.ID).Kind).Software
 	})
 	_, without, unknown := partitionBySetting(hardwareHolders, func(s *api.NodeSettings) bool { return s.Scratch })
-	f := finding{count: len(without), names: without, unknown: unknown, restart: true, margins: margins{-len(without)}}
+	f := finding{count: len(without), names: without, missingFacts: unknown, needsRestart: true}
+	f.margins = margins{-len(without)}
 	f.text = "no holder is known to lack the setting for a scratch device"
 	if without != nil {
 		f.text = "no scratch device is configured at " + list(without) +
@@ -263,16 +264,16 @@ func assessBackups(st *api.Status) finding {
 	f := finding{count: gap.Versions, margins: margins{-gap.Versions}}
 	f.text = words.Count(gap.Versions, "key version is", "key versions are") + " in no backup file"
 	if st.Backup != nil && st.Backup.Unconfirmed {
-		f.unknown = "the newest backup was sent but not confirmed, so its file may not exist"
+		f.missingFacts = "the newest backup was sent but not confirmed, so its file may not exist"
 	}
 	if gap.AtLeast { // gap.Versions is only a lower bound
-		f.text, f.unknown = "at least "+f.text, "too much has changed since the newest backup to count them all"
+		f.text, f.missingFacts = "at least "+f.text, "too much has changed since the newest backup to count them all"
 	}
 	switch age := st.Node.Time.Sub(gap.Since); {
 	case gap.Versions == 0 && !gap.AtLeast:
 		f.text = "no key version is waiting for a backup"
 	case st.HostLog != nil && st.Backup == nil:
-		f.unknown = "the backups of the program that embeds the nodes are not known"
+		f.missingFacts = "the backups of the program that embeds the nodes are not known"
 	case gap.Versions > 0 && age > backupGracePeriod(st):
 		f.text += ", and a backup is overdue"
 		f.remedy = "run nodectl cluster backup, and set backup-dir for scheduled backups"

@@ -80,8 +80,8 @@ func placeKeys(st *api.Status) {
 // backup, a result of [StatusFromBackup]. imported has the same key classes in their new formats, and spareOperators is
 // the number of operator keys that the new cluster can lose.
 func (p *Projection) CompareWithBackup(backup api.Status, imported []api.KeyClass, spareOperators int) {
-	p.before, p.rebuilt = backup, true
-	p.dealt = true // a resumed rebuild may have dealt the shares in an earlier plan
+	p.before, p.isRebuild = backup, true
+	p.dealsShares = true // a resumed rebuild may have dealt the shares in an earlier plan
 	p.after.CanLose.Operators = spareOperators
 	p.after.KeyClasses = slices.Clone(imported)
 	placeKeys(&p.after)

@@ -72,8 +72,7 @@ func lostSettings(previous, next SettingsByNode) (lost []string) {
 			}
 			for _, setting := range weakenedSettings(old, s) {
 				missingBefore, missingNow := previous.namesMissing(old, setting), next.namesMissing(old, setting)
-				nodesBefore, nodesNow := recorded-len(missingBefore), len(next)-len(missingNow)
-				if len(missingBefore) == 0 || nodesNow < nodesBefore {
+				if len(missingBefore) == 0 || len(next)-len(missingNow) < recorded-len(missingBefore) {
 					lost = append(lost, setting+" at "+list(missingNow))
 				}
 			}

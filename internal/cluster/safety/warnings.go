@@ -30,7 +30,7 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 	loss := &Loss{Remedy: f.RecoveryAdvice(), Acceptable: !belowThreshold}
 
 	// dependent counts the key versions that no other member's device serves.
-	switch dependent := f.countDependentOn(f.device(id), Device.serves); {
+	switch dependent := f.countDependentOn(f.device(id), Device.canServe); {
 	case holdsFormer && !after.Former.Usable():
 		loss.Description = "the former DKEK could not be put together: " + after.Former.describeShortage()
 		if f.DescribeShareShortage() == "" {
