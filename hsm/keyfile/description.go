@@ -24,6 +24,7 @@ const (
 // description is the metadata that a card stores beside a key (PKCS#15 version 1.1, section 6.3 onwards).
 // Its encoding consists of common attributes (with the label), class attributes (with the ID and the key
 // usage), optional subclass attributes, and type attributes.
+// The outer tag identifies the key's family. Package cvc is used here only to parse and build DER elements.
 type description struct {
 	family hsm.Family
 	bits   int // the size of the RSA modulus, EC field or AES key, or 0 if unspecified
@@ -42,9 +43,10 @@ func parseDescription(der []byte) (description, error) {
 		keyblob.DescriptionRSA: hsm.FamilyRSA, keyblob.DescriptionEC: hsm.FamilyEC,
 		keyblob.DescriptionAES: hsm.FamilyAES,
 	}
-	parts, err := cvc.Split(outer.Value)
 	d := description{family: families[outer.Tag]}
-	if err != nil || d.family == "" || len(parts) < 3 || parts[0].Tag != tagSequence || parts[1].Tag != tagSequence {
+	parts, err := cvc.Split(outer.Value)
+	hasRequiredParts := len(parts) >= 3 && parts[0].Tag == tagSequence && parts[1].Tag == tagSequence
+	if err != nil || d.family == "" || !hasRequiredParts {
 		return description{}, errMalformed
 	}
 
@@ -114,21 +116,26 @@ func (d description) encode() []byte {
 	common = cvc.Append(common, tagBitString, []byte{6, 0xC0}) // private, modifiable
 	common = cvc.Append(common, tagOctets, []byte{1})          // the user PIN's identifier
 
-	bits := cvc.Append(nil, tagInteger, []byte{byte(d.bits >> 8), byte(d.bits)})
-	class, sub := cvc.Append(nil, tagOctets, d.id), []byte(nil)
-	var tag uint32
+	keySize := cvc.Append(nil, tagInteger, []byte{byte(d.bits >> 8), byte(d.bits)})
+	var outerTag uint32
+	var usage, subclass []byte
 	switch d.family {
-	case hsm.FamilyRSA: // usage: decrypt, sign, sign with recovery
-		tag, class = keyblob.DescriptionRSA, cvc.Append(class, tagBitString, []byte{4, 0x70})
-	case hsm.FamilyEC: // usage: sign, sign with recovery, derive
-		tag, class = keyblob.DescriptionEC, cvc.Append(class, tagBitString, []byte{7, 0x30, 0x80})
-	case hsm.FamilyAES: // usage: encrypt, decrypt
-		tag, class = keyblob.DescriptionAES, cvc.Append(class, tagBitString, []byte{6, 0xC0})
-		sub = cvc.Append(nil, tagSubclass, cvc.Append(nil, tagSequence, bits))
-		bits = nil
+	case hsm.FamilyRSA:
+		outerTag = keyblob.DescriptionRSA
+		usage = cvc.Append(nil, tagBitString, []byte{4, 0x70}) // decrypt, sign, sign with recovery
+	case hsm.FamilyEC:
+		outerTag = keyblob.DescriptionEC
+		usage = cvc.Append(nil, tagBitString, []byte{7, 0x30, 0x80}) // sign, sign with recovery, derive
+	case hsm.FamilyAES:
+		outerTag = keyblob.DescriptionAES
+		usage = cvc.Append(nil, tagBitString, []byte{6, 0xC0}) // encrypt, decrypt
+		// The size of an AES key belongs in the subclass attributes instead of the type attributes.
+		subclass = cvc.Append(nil, tagSubclass, cvc.Append(nil, tagSequence, keySize))
+		keySize = nil
 	}
 
-	path := cvc.Append(nil, tagSequence, cvc.Append(nil, tagOctets, nil))
-	value := cvc.Append(nil, tagType, cvc.Append(nil, tagSequence, path, bits))
-	return cvc.Append(nil, tag, cvc.Append(nil, tagSequence, common), cvc.Append(nil, tagSequence, class), sub, value)
+	class := cvc.Append(nil, tagSequence, cvc.Append(nil, tagOctets, d.id), usage)
+	emptyPath := cvc.Append(nil, tagSequence, cvc.Append(nil, tagOctets, nil))
+	typeAttributes := cvc.Append(nil, tagType, cvc.Append(nil, tagSequence, emptyPath, keySize))
+	return cvc.Append(nil, outerTag, cvc.Append(nil, tagSequence, common), class, subclass, typeAttributes)
 }

@@ -5,7 +5,8 @@
 //
 // A file contains a blob (the wrapped key), and optionally a PKCS#15 description and a certificate. The
 // certificate is in X.509 or in the card-verifiable (CV) format of package [cvc]. Start with [Read] to
-// import a file, and with [Write] to export one.
+// import a file, and with [Write] to export one. Read also accepts a bare blob, which has no file around
+// it, from a card, a PKCS#11 token or a YubiHSM.
 //
 // Read checks that the parts of a file are consistent with each other, but cannot check that they are
 // true. Only the blob is authenticated, and verifying it requires the DKEK. After unwrapping the blob, the
@@ -112,7 +113,8 @@ func readToken(blob []byte) (*Key, error) {
 		return nil, fmt.Errorf("keyfile: %w", err)
 	}
 	k := &Key{Blob: append([]byte{}, blob...), Kind: hsm.BlobPKCS11, KCV: hsm.KCV(b.KCV), Public: b.Public}
-	if k.Type = hsm.KeyType(b.TypeName()); k.Type == "" {
+	k.Type = hsm.KeyType(b.TypeName())
+	if k.Type == "" {
 		return nil, fmt.Errorf("keyfile: %w: the size or curve of this %s key", ErrUnsupported, b.Type)
 	}
 	k.Family = k.Type.Family()
@@ -126,7 +128,8 @@ func readYubiHSM(blob []byte) (*Key, error) {
 		return nil, fmt.Errorf("keyfile: %w", err)
 	}
 	k := &Key{Blob: append([]byte{}, blob...), Kind: hsm.BlobYubiHSM, KCV: hsm.KCV(b.KCV), Public: b.Public}
-	if k.Type = typeOf(b.Public); b.Type == keyblob.TypeAES {
+	k.Type = typeOf(b.Public)
+	if b.Type == keyblob.TypeAES {
 		k.Type = typeBySize(hsm.FamilyAES, 8*b.Size)
 	}
 	if k.Type == "" {
@@ -143,7 +146,8 @@ func (k *Key) readFile(file *keyblob.File) error {
 		return err
 	}
 	k.KCV = hsm.KCV(header.KCV)
-	switch k.Family = hsm.Family(header.Type.Family()); k.Family {
+	k.Family = hsm.Family(header.Type.Family())
+	switch k.Family {
 	case "":
 		return fmt.Errorf("%w: a key of %s", ErrUnsupported, header.Type)
 	case hsm.FamilyEd25519:
@@ -188,7 +192,7 @@ func (k *Key) readCertificate(der []byte) error {
 	if der[0] == keyblob.CertificateX509 {
 		k.Certificate = der
 	} else if c, _, err := cvc.Parse(der); err == nil {
-		k.HasCV = c.Holder != holderRef
+		k.HasCV = c.Holder != holderRef // the placeholder identifies a request that Write created
 	}
 
 	var err error
@@ -234,7 +238,8 @@ func certificateKey(der []byte) (crypto.PublicKey, error) {
 // from the description, or 0. It returns an error if the type, that size and the length of an AES blob disagree.
 func (k *Key) resolveType(bits int) error {
 	if k.Type == "" && bits != 0 {
-		if k.Type = typeBySize(k.Family, bits); k.Type == "" {
+		k.Type = typeBySize(k.Family, bits)
+		if k.Type == "" {
 			return fmt.Errorf("%w: an %s key with %d bits", ErrUnsupported, k.Family, bits)
 		}
 		k.CurveAssumed = keytype.ByName(k.Type).HasAmbiguousSize()
@@ -245,11 +250,11 @@ func (k *Key) resolveType(bits int) error {
 	}
 	if k.Family == hsm.FamilyAES {
 		// Only AES-128 fits in two blocks: 8 random bytes, a 2-byte length, the 16-byte key, and padding.
-		small := ciphertextSize(k.Blob) <= 32
-		if k.Type == "" && small {
+		blobIsAES128 := ciphertextSize(k.Blob) <= 32
+		if k.Type == "" && blobIsAES128 {
 			k.Type = hsm.AES128
 		}
-		if k.Type != "" && small != (k.Type == hsm.AES128) {
+		if k.Type != "" && blobIsAES128 != (k.Type == hsm.AES128) {
 			return fmt.Errorf("%w: the description says type %s, but the length of the blob does not fit that",
 				ErrMalformed, k.Type)
 		}

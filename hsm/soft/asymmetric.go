@@ -26,7 +26,8 @@ import (
 // isHashAvailable reports whether h is a valid hash that is linked into the binary.
 func isHashAvailable(h crypto.Hash) bool { return h > 0 && h <= crypto.BLAKE2b_512 && h.Available() }
 
-// Sign signs a digest (RSA, ECDSA) or a message (Ed25519, ML-DSA, HMAC).
+// Sign signs a digest (RSA, ECDSA) or a message (Ed25519, ML-DSA, HMAC). For a digest, options.Hash is the
+// hash that produced it. A zero Hash means that the input is signed as it is.
 func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, options hsm.SignOptions) ([]byte, error) {
 	const op = "sign"
 	if err := ctx.Err(); err != nil {
@@ -99,7 +100,8 @@ func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte,
 		return nil, d.opError(op, hsm.ErrBadInput, "this decryption needs an RSA key")
 	}
 	oaep := options.Scheme == hsm.OAEP && isHashAvailable(options.Hash)
-	if !oaep && (options.Scheme != hsm.PKCS1v15 || options.Hash != 0) {
+	pkcs1v15 := options.Scheme == hsm.PKCS1v15 && options.Hash == 0
+	if !oaep && !pkcs1v15 {
 		return nil, d.opError(op, hsm.ErrBadInput, "an RSA key decrypts with scheme pkcs1v15, or oaep and a hash")
 	}
 	if len(ciphertext) != p.Size() { // crypto/rsa accepts a shorter ciphertext, but RFC 8017 does not
@@ -139,6 +141,7 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 		return nil, d.opError(op, hsm.ErrBadInput, "the peer's point is not on the key's curve")
 	}
 
+	// crypto/ecdh supports neither P-224 nor the generic curves (P-192, Brainpool and secp256k1).
 	var shared []byte
 	if p.Curve == elliptic.P224() || keytype.ByCurve(p.Curve).Generic {
 		shared, err = sharedSecretByScalarMult(p, public)

@@ -8,8 +8,11 @@ import (
 )
 
 // cache holds recently used private keys in parsed form. It evicts with the clock (second-chance)
-// algorithm. An evicted key is left to the garbage collector, because it cannot be wiped while
-// another call may still be using it.
+// algorithm: a hand moves around a ring of keys, clears the recentlyUsed flag of each key that it passes,
+// and evicts the first key whose flag is already clear.
+//
+// An evicted key is left to the garbage collector, because it cannot be wiped while another call may
+// still be using it.
 type cache struct {
 	keys sync.Map // maps entry.id to *key
 
@@ -33,7 +36,11 @@ func (c *cache) add(id uint64, k *key) {
 
 	// Advance the hand to a free position, or to a key that was not used since the hand last passed it.
 	for range len(c.ring) {
-		if victim := c.get(c.ring[c.hand]); victim == nil || !victim.recentlyUsed.Swap(false) {
+		candidate := c.get(c.ring[c.hand])
+		if candidate == nil {
+			break
+		}
+		if wasUsed := candidate.recentlyUsed.Swap(false); !wasUsed {
 			break
 		}
 		c.hand = (c.hand + 1) % len(c.ring)
@@ -86,7 +93,7 @@ func (d *Device) privateKey(op string, slot hsm.Slot) (*key, error) {
 // parseAndWipeRecord returns the private key in a kindKey record, and wipes the record.
 func parseAndWipeRecord(record []byte) (*key, error) {
 	defer secret.Wipe(record)
-	r, err := decodeKey(record[1:])
+	r, err := decodeKey(record[1:]) // skip the kind byte
 	if err != nil {
 		return nil, err
 	}

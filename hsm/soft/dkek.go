@@ -1,6 +1,7 @@
 package soft
 
 import (
+	"cmp"
 	"context"
 
 	"github.com/keycustodian/keycustodian/hsm"
@@ -32,8 +33,9 @@ func (d *Device) Initialise(ctx context.Context, options hsm.InitOptions) error 
 		if s, err = d.attemptSOPIN(op, s, options.SOPIN); err != nil {
 			return err
 		}
-		// Refund the try now. reset needs a new file, which can keep failing while appends succeed, so retries
-		// with the correct SO-PIN would otherwise block it permanently.
+		// attemptSOPIN deducted a try in the file, and persisting s refunds that try. The refund cannot wait
+		// for reset, which must create a new file and so can fail while appends still succeed. Each retry
+		// would then cost a try, until even the correct SO-PIN was blocked permanently.
 		if err := d.persist(op, s); err != nil {
 			return d.opError(op, hsm.ErrStorage, err.Error())
 		}
@@ -44,32 +46,30 @@ func (d *Device) Initialise(ctx context.Context, options hsm.InitOptions) error 
 	fresh := newState(s.serial)
 	fresh.label, fresh.initialised, fresh.soTriesLeft = options.Label, true, s.soTriesLeft
 	fresh.shares, fresh.missingShares = options.Shares, options.Shares
-	if fresh.tries = options.Tries; fresh.tries == 0 {
-		fresh.tries = defaultTries
-	}
+	fresh.tries = cmp.Or(options.Tries, defaultTries)
 	fresh.triesLeft = fresh.tries
 	fresh.setPINs(options.PIN, soPIN)
-	return d.reset(op, fresh)
-}
-
-// reset replaces the file with one that contains the state fresh and no keys, logs out, and syncs.
-// The caller must hold d.stateChangeMu.
-func (d *Device) reset(op string, fresh state) error {
-	d.mu.Lock()
-	err := d.rewriteLocked(fresh, entries{})
-	if err == nil {
-		err = d.setStateLocked(fresh)
-	}
-	if err == nil {
-		d.generation++
-		d.loggedIn = false
-		d.clearEntriesLocked()
-	}
-	d.mu.Unlock()
-	if err != nil {
+	if err := d.reset(fresh); err != nil {
 		return d.opError(op, hsm.ErrStorage, err.Error())
 	}
 	return d.sync(context.Background(), op)
+}
+
+// reset replaces the file with one that contains the state fresh and no keys, and logs out.
+// The caller must hold d.stateChangeMu, and sync afterwards.
+func (d *Device) reset(fresh state) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if err := d.rewriteLocked(fresh, entries{}); err != nil {
+		return err
+	}
+	if err := d.setStateLocked(fresh); err != nil {
+		return err
+	}
+	d.generation++ // prevents a Generate or Unwrap that is in progress from storing its key
+	d.loggedIn = false
+	d.clearEntriesLocked()
+	return nil
 }
 
 func (d *Device) validateInitOptions(op string, o hsm.InitOptions) error {
@@ -106,7 +106,7 @@ func (d *Device) importShare(ctx context.Context, share *hsm.Secret,
 	d.stateChangeMu.Lock()
 	defer d.stateChangeMu.Unlock()
 	d.mu.RLock()
-	err, s := checkAccess(op), d.state
+	s, err := d.state, checkAccess(op)
 	d.mu.RUnlock()
 	switch {
 	case err != nil:

@@ -9,6 +9,10 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
+// The device's file is an append-only log of records. An appended record is visible at once, but survives
+// a power cut only after a sync. A rewrite copies the live records (the current state and the keys that
+// were not deleted) to a new file, which both reclaims space and recovers from a failed sync.
+
 // unknownOutcomeError returns the error for a change that was applied but may not be durable. It is
 // deliberately not an [*hsm.Error], which would mean that the operation did not take effect.
 func (d *Device) unknownOutcomeError(op string, cause error) error {
@@ -69,6 +73,7 @@ func (d *Device) rewriteWithBoxLocked(box *secret.Box, s state, entries entries)
 	for _, e := range entries.All {
 		live = append(live, e)
 	}
+	// Record 0 is the state, so the key live[i] becomes record i+1.
 	locations, err := d.log.rewrite(box, 1+len(live), func(i int) ([]byte, error) {
 		if i == 0 {
 			return s.encode(), nil
@@ -85,22 +90,22 @@ func (d *Device) rewriteWithBoxLocked(box *secret.Box, s state, entries entries)
 }
 
 // maybeCompactLocked rewrites the file if at least half of it, and at least compactThreshold bytes, is
-// garbage. A failure only wastes space, so it is not reported. The compaction is retried once the file
-// has grown by another compactThreshold bytes.
+// garbage (records that are no longer live). A failure only wastes space, so it is not reported. The
+// compaction is retried once the file has grown by another compactThreshold bytes.
 func (d *Device) maybeCompactLocked() {
 	size := d.log.size()
 	if garbage := size - d.usedBytes; garbage < compactThreshold || garbage < d.usedBytes || size < d.compactRetrySize {
 		return
 	}
-	if d.rewriteLocked(d.state, d.entries) != nil {
+	if err := d.rewriteLocked(d.state, d.entries); err != nil {
 		d.compactRetrySize = size + compactThreshold
 		return
 	}
 
 	// Also free the metadata of deleted keys.
-	var kept metadataArena
+	var compacted metadataArena
 	for _, e := range d.entries.All {
-		e.metadata = kept.add(d.metadata.at(e.metadata))
+		e.metadata = compacted.add(d.metadata.at(e.metadata))
 	}
-	d.metadata, d.compactRetrySize = kept, 0
+	d.metadata, d.compactRetrySize = compacted, 0
 }

@@ -21,6 +21,7 @@ type entry struct {
 	metadata span     // where the key's metadata is in Device.metadata
 }
 
+// entries maps each occupied slot to its entry.
 type entries = paged.Table[hsm.Slot, entry]
 
 // metadataArena stores the data that List returns: the key records without their private keys, packed
@@ -34,20 +35,22 @@ type span struct {
 	start, end uint16
 }
 
-func (t *metadataArena) add(encoded []byte) span {
-	last := len(*t) - 1
-	if last < 0 || len((*t)[last])+len(encoded) > chunkSize {
-		*t, last = append(*t, make([]byte, 0, chunkSize)), last+1
+// add copies one key's metadata into the arena, and returns the position of the copy.
+func (a *metadataArena) add(encoded []byte) span {
+	last := len(*a) - 1
+	if last < 0 || len((*a)[last])+len(encoded) > chunkSize {
+		*a = append(*a, make([]byte, 0, chunkSize))
+		last++
 	}
-	start := len((*t)[last])
-	(*t)[last] = append((*t)[last], encoded...)
-	return span{uint32(last), uint16(start), uint16(start + len(encoded))}
+	start := len((*a)[last])
+	(*a)[last] = append((*a)[last], encoded...)
+	return span{chunk: uint32(last), start: uint16(start), end: uint16(start + len(encoded))}
 }
 
-func (t metadataArena) at(s span) []byte { return t[s.chunk][s.start:s.end] }
+func (a metadataArena) at(s span) []byte { return a[s.chunk][s.start:s.end] }
 
-func (t metadataArena) record(s span) keyRecord {
-	r, _ := decodeKeyFields(t.at(s)) // the record was validated before it was added
+func (a metadataArena) record(s span) keyRecord {
+	r, _ := decodeKeyFields(a.at(s)) // the record was validated before it was added
 	return r
 }
 
@@ -61,14 +64,16 @@ func (k keyRecord) object() (hsm.Object, error) {
 	return hsm.Object{Slot: k.slot, Type: k.keyType, Public: public, Attributes: attributes}, nil
 }
 
-// tagIndex finds slots by the first hsm.TagKeySize bytes of a key's tag. The upper 32 bits of an item are
-// a hash of that prefix and the lower 32 bits are the slot, so the slots for one prefix form a range.
-// Hashes can collide, so a lookup must also compare the tags.
+// tagIndex finds slots by the first hsm.TagKeySize bytes of a key's tag, which is an opaque value that the
+// caller stores with the key. The upper 32 bits of an item are a hash of that prefix and the lower 32 bits
+// are the slot, so the slots for one prefix form a range. Hashes can collide, so a lookup must also
+// compare the tags.
 type tagIndex struct {
 	seed  maphash.Seed
 	items *btree.BTreeG[uint64]
 }
 
+// newTagIndex returns an empty index, backed by a B-tree of degree 32.
 func newTagIndex() tagIndex { return tagIndex{maphash.MakeSeed(), btree.NewOrderedG[uint64](32)} }
 
 func (x tagIndex) item(tag []byte, slot hsm.Slot) uint64 {
@@ -79,7 +84,8 @@ func (x tagIndex) item(tag []byte, slot hsm.Slot) uint64 {
 // encoded is the key's record without the leading kind byte.
 func (d *Device) addEntryLocked(r keyRecord, encoded []byte, at location) uint64 {
 	d.lastID++
-	*d.entries.Put(r.slot) = entry{d.lastID, at, d.metadata.add(encoded[:len(encoded)-len(r.private)])}
+	metadata := d.metadata.add(encoded[:len(encoded)-len(r.private)]) // the private key is the last field
+	*d.entries.Put(r.slot) = entry{id: d.lastID, location: at, metadata: metadata}
 	d.tags.items.ReplaceOrInsert(d.tags.item(r.tag, r.slot))
 	d.usedBytes += int64(at.length)
 	return d.lastID
@@ -118,15 +124,16 @@ func (d *Device) Select(ctx context.Context, match func(hsm.Summary) bool) ([]hs
 	}
 
 	var encoded []byte // a copy, so that match cannot modify the arena
-	return d.decodeObjects(metadata, slices.DeleteFunc(spans, func(s span) bool {
+	matching := slices.DeleteFunc(spans, func(s span) bool {
 		encoded = append(encoded[:0], metadata.at(s)...)
 		r, _ := decodeKeyFields(encoded)
 		summary := hsm.Summary{Slot: r.slot, Type: r.keyType, Tag: r.tag}
-		if r.keyType.Family() != hsm.FamilyRSA {
+		if r.keyType.Family() != hsm.FamilyRSA { // hsm.Summary defines Public as empty for RSA
 			summary.Public = r.public
 		}
 		return !match(summary)
-	}))
+	})
+	return d.decodeObjects(metadata, matching)
 }
 
 // spansLocked returns the position of every key's metadata.
@@ -142,7 +149,8 @@ func (d *Device) spansLocked() []span {
 func (d *Device) Find(ctx context.Context, tag [hsm.TagKeySize]byte) (objects []hsm.Object, err error) {
 	accessErr := d.withListAccess(ctx, func() {
 		var found []span
-		d.tags.items.AscendRange(d.tags.item(tag[:], 0), d.tags.item(tag[:], MaxSlots+1), func(item uint64) bool {
+		start, end := d.tags.item(tag[:], 0), d.tags.item(tag[:], MaxSlots+1) // all slots with this hash
+		d.tags.items.AscendRange(start, end, func(item uint64) bool {
 			if s := d.entries.Get(hsm.Slot(uint32(item))).metadata; bytes.HasPrefix(d.metadata.record(s).tag, tag[:]) {
 				found = append(found, s)
 			}

@@ -59,7 +59,7 @@ func (f Firmware) ClearDKEK() error {
 	f.d.stateChangeMu.Lock()
 	defer f.d.stateChangeMu.Unlock()
 	f.d.mu.RLock()
-	err, s := f.d.checkLoggedInLocked(op), f.d.state
+	s, err := f.d.state, f.d.checkLoggedInLocked(op)
 	f.d.mu.RUnlock()
 	if err != nil {
 		return err
@@ -86,18 +86,19 @@ func (f Firmware) CheckSOPIN(ctx context.Context, soPIN *hsm.Secret) error {
 // ChangeSOPIN replaces the SO-PIN. A wrong old SO-PIN permanently consumes one try.
 func (f Firmware) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	const op = "change SO-PIN"
-	bytes := hsm.SOPINBytes(new)
-	if bytes == nil {
+	decoded := hsm.SOPINBytes(new)
+	if decoded == nil {
 		return f.d.soPINFormatError(op)
 	}
-	defer bytes.Wipe()
+	defer decoded.Wipe()
 	return f.updateWithSOPIN(ctx, op, old, func(s state) state {
-		s.soPINHash = s.hashPIN('S', bytes)
+		s.soPINHash = s.hashPIN(soPINDomain, decoded)
 		return s
 	})
 }
 
-// updateWithSOPIN verifies soPIN and then persists the state that change returns.
+// updateWithSOPIN verifies soPIN and then persists the state that change returns. The write is needed even
+// if the state is unchanged, because it refunds the try that the verification deducted in the file.
 func (f Firmware) updateWithSOPIN(ctx context.Context, op string, soPIN *hsm.Secret, change func(state) state) error {
 	f.d.stateChangeMu.Lock()
 	defer f.d.stateChangeMu.Unlock()
@@ -124,11 +125,13 @@ func (f Firmware) ChangePIN(ctx context.Context, oldAndNew *hsm.Secret) error {
 		return err
 	}
 
-	n := oldAndNew.Len()
-	var newPIN *secret.Bytes
-	s, err = f.d.attemptPINFunc(op, s, n >= 2*hsm.MinPIN && n <= 2*f.d.maxPIN, func(s state) bool {
-		for at := max(hsm.MinPIN, n-f.d.maxPIN); at <= min(f.d.maxPIN, n-hsm.MinPIN); at++ {
-			old, rest := splitSecret(oldAndNew, at)
+	totalLen := oldAndNew.Len()
+	validLength := totalLen >= 2*hsm.MinPIN && totalLen <= 2*f.d.maxPIN
+	minOldLen, maxOldLen := max(hsm.MinPIN, totalLen-f.d.maxPIN), min(f.d.maxPIN, totalLen-hsm.MinPIN)
+	var newPIN *secret.Bytes // set by the callback, once a split matches the old PIN
+	s, err = f.d.attemptPINFunc(op, s, validLength, func(s state) bool {
+		for oldLen := minOldLen; oldLen <= maxOldLen; oldLen++ {
+			old, rest := splitSecret(oldAndNew, oldLen)
 			if newPIN == nil && s.isPIN(old) {
 				newPIN = rest
 			} else {
@@ -142,7 +145,7 @@ func (f Firmware) ChangePIN(ctx context.Context, oldAndNew *hsm.Secret) error {
 		return err
 	}
 	defer newPIN.Wipe()
-	s.pinHash, s.triesLeft = s.hashPIN('U', newPIN), s.tries
+	s.pinHash, s.triesLeft = s.hashPIN(userPINDomain, newPIN), s.tries
 	return f.d.persist(op, s)
 }
 
@@ -180,7 +183,7 @@ func (f Firmware) RSA(ctx context.Context, slot hsm.Slot, input []byte) ([]byte,
 		return nil, f.d.opError(op, hsm.ErrBadInput, "the input must be as long as the modulus, and smaller")
 	}
 
-	// Choose a random invertible r, and compute (input * r^e)^d / r, which equals input^d modulo N.
+	// Choose a random invertible blind, and compute (input * blind^E)^D / blind, which equals input^D modulo N.
 	var blind, unblind *big.Int
 	for unblind == nil {
 		if blind, err = rand.Int(rand.Reader, p.N); err != nil {

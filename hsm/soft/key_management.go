@@ -13,11 +13,16 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
+// anyKeyType disables the check of the key type in reserveSlot and unwrapKey.
+const anyKeyType hsm.KeyType = ""
+
 // reserveSlot validates a request to store a key and reserves the slot, so that the key can be generated
-// or unwrapped without holding d.mu. An empty keyType is not checked. It returns the current generation,
-// which storeKey requires, and the wrapping keys. After a success, the caller must call releaseSlot.
+// or unwrapped without holding d.mu. After a success, the caller must call releaseSlot.
+//
+// Another call can initialise (erase) the device while d.mu is released. initCount is the number of
+// initialisations so far, with which storeKey detects that. wrappingKeys are derived from the DKEK.
 func (d *Device) reserveSlot(ctx context.Context, op string, slot hsm.Slot, keyType hsm.KeyType,
-	attributes hsm.Attributes) (uint64, *keyblob.Keys, error) {
+	attributes hsm.Attributes) (initCount uint64, wrappingKeys *keyblob.Keys, err error) {
 	if err := ctx.Err(); err != nil {
 		return 0, nil, err
 	}
@@ -27,17 +32,17 @@ func (d *Device) reserveSlot(ctx context.Context, op string, slot hsm.Slot, keyT
 		return 0, nil, err
 	}
 
-	_, taken := d.reserved[slot]
+	_, reserved := d.reserved[slot]
 	switch {
 	case slot < 1 || int64(slot) > int64(d.slots):
 		return 0, nil, d.opError(op, hsm.ErrBadSlot, "")
-	case keyType != "" && !slices.Contains(d.types, keyType):
+	case keyType != anyKeyType && !slices.Contains(d.types, keyType):
 		return 0, nil, d.opError(op, hsm.ErrUnsupported, d.unsupportedMessage(keyType))
 	case len(attributes.Label) > hsm.MaxLabel || len(attributes.Tag) > hsm.MaxTag:
 		return 0, nil, d.opError(op, hsm.ErrBadInput, "label or tag too long")
 	case d.state.missingShares > 0:
 		return 0, nil, d.opError(op, hsm.ErrSharesMissing, "")
-	case taken || d.entries.Get(slot) != nil:
+	case reserved || d.entries.Get(slot) != nil:
 		return 0, nil, d.opError(op, hsm.ErrSlotUsed, "")
 	case d.occupiedSlotsLocked() >= d.slots:
 		return 0, nil, d.opError(op, hsm.ErrFull, "")
@@ -64,6 +69,8 @@ func (d *Device) releaseSlot(slot hsm.Slot) {
 	delete(d.reserved, slot)
 }
 
+// unsupportedMessage explains why the device rejects a key type. A generic type is one on a curve that the
+// standard library does not implement. The device accepts those only with [Options.GenericCurves].
 func (d *Device) unsupportedMessage(keyType hsm.KeyType) string {
 	if keytype.ByName(keyType).Generic {
 		return "the software device refuses " + string(keyType) + " keys, because Go has no constant-time " +
@@ -80,8 +87,8 @@ func (d *Device) unsupportedMessage(keyType hsm.KeyType) string {
 }
 
 // storeKey writes k to a reserved slot and caches it. It does not sync. It fails if the device has been
-// initialised since reserveSlot returned generation.
-func (d *Device) storeKey(op string, generation uint64, slot hsm.Slot, keyType hsm.KeyType, k *key,
+// initialised since reserveSlot returned initCount.
+func (d *Device) storeKey(op string, initCount uint64, slot hsm.Slot, keyType hsm.KeyType, k *key,
 	attributes hsm.Attributes) (hsm.Object, error) {
 	public, private, err := k.encode()
 	if err != nil {
@@ -102,11 +109,11 @@ func (d *Device) storeKey(op string, generation uint64, slot hsm.Slot, keyType h
 	if err := d.checkLoggedInLocked(op); err != nil {
 		return hsm.Object{}, err
 	}
-	if d.generation != generation {
+	if d.generation != initCount {
 		return hsm.Object{}, d.opError(op, hsm.ErrNotLoggedIn, initialisedMeanwhile)
 	}
-	size := len(record) + markSize + secret.BoxOverhead
-	if d.maxBytes > 0 && d.usedBytes+int64(size) > int64(d.maxBytes) {
+	sealedSize := len(record) + markSize + secret.BoxOverhead // the size once the log has encrypted the record
+	if d.maxBytes > 0 && d.usedBytes+int64(sealedSize) > int64(d.maxBytes) {
 		return hsm.Object{}, d.opError(op, hsm.ErrFull, "no key memory left")
 	}
 
@@ -114,7 +121,7 @@ func (d *Device) storeKey(op string, generation uint64, slot hsm.Slot, keyType h
 	if err != nil {
 		return hsm.Object{}, d.opError(op, hsm.ErrStorage, err.Error())
 	}
-	id := d.addEntryLocked(r, record[1:], at)
+	id := d.addEntryLocked(r, record[1:], at) // skip the kind byte
 	d.cache.add(id, k)
 	return object, nil
 }
@@ -123,7 +130,7 @@ func (d *Device) storeKey(op string, generation uint64, slot hsm.Slot, keyType h
 func (d *Device) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyType,
 	attributes hsm.Attributes) (hsm.Object, error) {
 	const op = "generate"
-	generation, _, err := d.reserveSlot(ctx, op, slot, keyType, attributes)
+	initCount, _, err := d.reserveSlot(ctx, op, slot, keyType, attributes)
 	if err != nil {
 		return hsm.Object{}, err
 	}
@@ -132,7 +139,7 @@ func (d *Device) Generate(ctx context.Context, slot hsm.Slot, keyType hsm.KeyTyp
 	if err != nil {
 		return hsm.Object{}, d.opError(op, hsm.ErrUnsupported, err.Error())
 	}
-	return d.storeKey(op, generation, slot, keyType, k, attributes)
+	return d.storeKey(op, initCount, slot, keyType, k, attributes)
 }
 
 // Delete deletes the key in a slot. Call [Device.Sync] to make the deletion durable. The key's sealed
@@ -165,6 +172,7 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 	return d.wrap(ctx, slot, kind, nil)
 }
 
+// wrap implements Wrap. algorithms lists the algorithms that the blob permits, or is nil for the default list.
 func (d *Device) wrap(ctx context.Context, slot hsm.Slot, kind string, algorithms []byte) ([]byte, error) {
 	const op = "wrap"
 	if err := ctx.Err(); err != nil {
@@ -192,6 +200,7 @@ func (d *Device) WrapPlain(ctx context.Context, key keyblob.PrivateKey, kind str
 	return d.wrapKey(op, key, kind)
 }
 
+// wrapKey encrypts private under the DKEK, in the format that kind selects.
 func (d *Device) wrapKey(op string, private keyblob.PrivateKey, kind string) ([]byte, error) {
 	wrap := (*keyblob.Keys).Wrap
 	switch kind {
@@ -212,7 +221,7 @@ func (d *Device) wrapKey(op string, private keyblob.PrivateKey, kind string) ([]
 		if !d.genericCurves && ec.Key != nil && keytype.ByCurve(ec.Key.Curve).Generic {
 			return nil, d.opError(op, hsm.ErrUnsupported, d.unsupportedMessage(hsm.KeyType(keyblob.TypeNameOf(ec))))
 		}
-		ec.WholeBytes = d.wholeBytes
+		ec.WholeBytes = d.wholeBytes // whether to round the recorded key size up, as some cards do
 		private = ec
 	}
 
@@ -233,7 +242,7 @@ func (d *Device) wrapKey(op string, private keyblob.PrivateKey, kind string) ([]
 func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte,
 	attributes hsm.Attributes) (hsm.Object, error) {
 	const op = "unwrap"
-	generation, keys, err := d.reserveSlot(ctx, op, slot, "", attributes)
+	initCount, keys, err := d.reserveSlot(ctx, op, slot, anyKeyType, attributes)
 	if err != nil {
 		return hsm.Object{}, err
 	}
@@ -242,10 +251,10 @@ func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte,
 	if err != nil {
 		return hsm.Object{}, err
 	}
-	return d.storeKey(op, generation, slot, keyType, k, attributes)
+	return d.storeKey(op, initCount, slot, keyType, k, attributes)
 }
 
-// unwrapKey decrypts and parses a wrapped key. want is the expected key type, or empty to accept any.
+// unwrapKey decrypts and parses a wrapped key. want is the expected key type, or anyKeyType.
 // The check of want alone cannot exclude generic curves (see [Options.GenericCurves]), so
 // UnwrapConstantTime also rejects them by the content of the blob.
 func (d *Device) unwrapKey(op string, keys *keyblob.Keys, blob []byte, want hsm.KeyType) (hsm.KeyType, *key, error) {
@@ -269,7 +278,7 @@ func (d *Device) unwrapKey(op string, keys *keyblob.Keys, blob []byte, want hsm.
 		unwrapped.Wipe()
 		return "", nil, d.opError(op, hsm.ErrUnsupported, err.Error())
 	}
-	if want != "" && want != keyType {
+	if want != anyKeyType && want != keyType {
 		unwrapped.Wipe()
 		return "", nil, d.opError(op, hsm.ErrBadBlob, fmt.Sprintf("it holds a key of type %s, not %s", keyType, want))
 	}
@@ -284,12 +293,12 @@ func (d *Device) PublicOf(ctx context.Context, blob []byte, keyType hsm.KeyType)
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	if keyType.Family() != hsm.FamilyEC && !keyType.SignsMessages() {
+	if keyType.Family() != hsm.FamilyEC && !keyType.SignsMessages() { // Ed25519 and ML-DSA sign messages
 		return nil, d.opError(op, hsm.ErrUnsupported, "only the keys of elliptic curves and of ML-DSA are compared by their public key")
 	}
 
 	d.mu.RLock()
-	err, keys := d.checkLoggedInLocked(op), d.wrappingKeys
+	keys, err := d.wrappingKeys, d.checkLoggedInLocked(op)
 	d.mu.RUnlock()
 	if err != nil {
 		return nil, err
@@ -318,7 +327,8 @@ func blobError(err error) error {
 	return hsm.ErrBadBlob
 }
 
-// interruptedError returns the error of an operation whose wrapping keys were wiped while it ran.
+// interruptedError returns the error of an operation whose wrapping keys were wiped while it ran. That
+// happens when a concurrent call closes or initialises the device, or changes its DKEK.
 func (d *Device) interruptedError(op string) error {
 	d.mu.RLock()
 	defer d.mu.RUnlock()

@@ -17,10 +17,11 @@ func (k *key) toKeyblob(algorithms []byte) keyblob.PrivateKey {
 	case *rsa.PrivateKey:
 		return keyblob.RSA{Key: p, Algorithms: algorithms}
 	case *ecdsa.PrivateKey:
+		// Computed skips the check that the public key matches the private key.
 		return keyblob.EC{Key: p, Algorithms: algorithms, Computed: true}
 	case ed25519.PrivateKey:
 		return keyblob.Ed25519{Key: p, Algorithms: algorithms}
-	case keyblob.PrivateKey:
+	case keyblob.PrivateKey: // ML-DSA and HMAC keys already have this type
 		return p
 	}
 	return keyblob.AES{Key: k.raw, Algorithms: algorithms}
@@ -29,7 +30,8 @@ func (k *key) toKeyblob(algorithms []byte) keyblob.PrivateKey {
 // fromKeyblob converts an unwrapped key and takes ownership of its memory. It discards the blob's list of
 // permitted algorithms, because this device leaves such restrictions to its caller.
 func fromKeyblob(unwrapped keyblob.PrivateKey) (keyType hsm.KeyType, k *key, err error) {
-	if keyType = hsm.KeyType(keyblob.TypeNameOf(unwrapped)); typeNumbers[keyType] == 0 {
+	keyType = hsm.KeyType(keyblob.TypeNameOf(unwrapped))
+	if _, storable := typeNumbers[keyType]; !storable {
 		return "", nil, fmt.Errorf("the software device holds no %s keys", keyType)
 	}
 	switch p := unwrapped.(type) {
@@ -41,7 +43,7 @@ func fromKeyblob(unwrapped keyblob.PrivateKey) (keyType hsm.KeyType, k *key, err
 		k = &key{private: p.Key}
 	case keyblob.AES:
 		k, err = newAES(p.Key)
-	default:
+	default: // ML-DSA or HMAC
 		k = &key{private: unwrapped}
 	}
 	return keyType, k, err

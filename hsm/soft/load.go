@@ -7,48 +7,53 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
 
-// load replays the log to rebuild the state and the key indexes. It does not retain the private keys,
-// which are read again on demand. It needs no lock, because the Device is not shared yet.
+// load rebuilds the state and the key indexes by replaying the device's file, which is an append-only log
+// of records. It does not retain the private keys, which are read again on demand. It needs no lock,
+// because the Device is not shared yet.
 func (d *Device) load() error {
-	first := true
-	err := d.log.replay(func(at location, record []byte) error {
-		// The first record must be a state record, which sets d.serial.
-		if len(record) == 0 || first != (record[0] == kindState && d.serial == "") {
-			return errRecord
-		}
-		first = false
-		switch record[0] {
-		case kindState:
-			s, err := decodeState(record[1:])
-			if err != nil {
-				return err
-			}
-			d.state.dkek.Wipe()
-			d.state, d.serial = s, s.serial
-		case kindKey:
-			return d.loadKey(at, record[1:])
-		case kindDelete:
-			slot, err := decodeDelete(record[1:])
-			if err != nil || d.entries.Get(slot) == nil {
-				return errRecord
-			}
-			d.removeEntryLocked(slot)
-		case kindMark:
-		default:
-			return fmt.Errorf("record kind %d is unknown: written by a newer version", record[0])
-		}
-		return nil
-	})
-	if err != nil {
+	if err := d.log.replay(d.loadRecord); err != nil {
 		return err
 	}
-	return d.setStateLocked(d.state)
+	return d.setStateLocked(d.state) // derives the wrapping keys
+}
+
+// loadRecord applies one record of the log. The first record must be a state record.
+func (d *Device) loadRecord(at location, record []byte) error {
+	if len(record) == 0 {
+		return errRecord
+	}
+	kind, body := record[0], record[1:]
+	if at.number == 0 && kind != kindState {
+		return errRecord
+	}
+	switch kind {
+	case kindState:
+		s, err := decodeState(body)
+		if err != nil {
+			return err
+		}
+		d.state.dkek.Wipe()
+		d.state, d.serial = s, s.serial
+	case kindKey:
+		return d.loadKey(at, body)
+	case kindDelete:
+		slot, err := decodeDelete(body)
+		if err != nil || d.entries.Get(slot) == nil {
+			return errRecord
+		}
+		d.removeEntryLocked(slot)
+	case kindMark: // records only how much of the file is durable, so there is nothing to apply
+	default:
+		return fmt.Errorf("record kind %d is unknown: written by a newer version", kind)
+	}
+	return nil
 }
 
 // setStateLocked makes s the in-memory state. If the DKEK has changed, it wipes the old DKEK and wrapping
 // keys. It derives new wrapping keys once the DKEK is complete.
 func (d *Device) setStateLocked(s state) error {
-	if s.dkek == d.state.dkek && d.wrappingKeys != nil {
+	dkekChanged := s.dkek != d.state.dkek // comparing pointers suffices: a new DKEK always has a new buffer
+	if !dkekChanged && d.wrappingKeys != nil {
 		d.state = s // retain d.wrappingKeys, which concurrent calls may be using
 		return nil
 	}
@@ -63,7 +68,7 @@ func (d *Device) setStateLocked(s state) error {
 	if d.wrappingKeys != nil {
 		d.wrappingKeys.Wipe()
 	}
-	if d.state.dkek != s.dkek {
+	if dkekChanged {
 		d.state.dkek.Wipe()
 	}
 	d.state, d.wrappingKeys = s, keys

@@ -11,13 +11,15 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// The layout of a device file is described in hsm/soft/DESIGN.md, "Software device file".
+// A device file consists of a header followed by frames. A frame is a frame header and one sealed record.
+// See hsm/soft/DESIGN.md, "Software device file".
 const (
-	magic           = "KCSOFT\x00\x01" // the last two bytes are the format version
-	headerSize      = len(magic) + 16  // the magic, then a random file ID
-	frameHeaderSize = 8 + 4            // the record number, then the length of the sealed record
-	markSize        = 8                // the mark that starts the plaintext of each record
-	purpose         = "soft device"    // separates this use of the seal secret from others
+	magic           = "KCSOFT\x00\x01"    // the last two bytes are the format version
+	headerSize      = len(magic) + 16     // the magic, then a random file ID
+	frameNumberSize = 8                   // the record's sequence number, which starts the frame header
+	frameHeaderSize = frameNumberSize + 4 // the sequence number, then the length of the sealed record
+	markSize        = 8                   // the durability mark (see log) that starts the plaintext of each record
+	purpose         = "soft device"       // separates this use of the seal secret from others
 )
 
 // location is the position of a record in the file.
@@ -168,45 +170,46 @@ func (l *log) runSyncLocked() {
 	close(call.done)
 }
 
-// rewrite atomically replaces the file with one that contains record(0) to record(records-1), sealed with
-// box, and returns their locations. It wipes the slices that record returns. The replacement is durable
+// rewrite atomically replaces the file with one that contains recordAt(0) to recordAt(count-1), sealed with
+// box, and returns their locations. It wipes the slices that recordAt returns. The replacement is durable
 // after the next sync.
-func (l *log) rewrite(box *secret.Box, records int, record func(i int) ([]byte, error)) ([]location, error) {
+func (l *log) rewrite(box *secret.Box, count int, recordAt func(i int) ([]byte, error)) ([]location, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	fresh := &log{box: box}
 	copy(fresh.header[:], magic)
 	rand.Read(fresh.header[len(magic):])
 	fresh.end = int64(headerSize)
-	locations := make([]location, 0, records)
+	locations := make([]location, 0, count+1) // includes the final kindMark record
+
+	var buffer []byte
+	writeAndWipe := func(w io.Writer, record []byte, mark int64) error {
+		buffer = fresh.appendFrame(buffer[:0], fresh.next, mark, record)
+		secret.Wipe(record)
+		if _, err := w.Write(buffer); err != nil {
+			return err
+		}
+		at := location{offset: fresh.end, number: fresh.next, length: int32(len(buffer) - frameHeaderSize)}
+		locations = append(locations, at)
+		fresh.end, fresh.next = at.end(), fresh.next+1
+		return nil
+	}
 	err := l.media.replace(func(w io.Writer) error {
 		if _, err := w.Write(fresh.header[:]); err != nil {
 			return err
 		}
-		var buffer []byte
-		// One extra record ends the file, with a mark that covers all the others. That mark is valid
-		// because the content is synced before it replaces the old file.
-		for i := range records + 1 {
-			plain, mark := []byte{kindMark}, fresh.end
-			if i < records {
-				var err error
-				if plain, err = record(i); err != nil {
-					return err
-				}
-				mark = 0
-			}
-			buffer = fresh.appendFrame(buffer[:0], fresh.next, mark, plain)
-			secret.Wipe(plain)
-			if _, err := w.Write(buffer); err != nil {
+		for i := range count {
+			record, err := recordAt(i)
+			if err != nil {
 				return err
 			}
-			at := location{offset: fresh.end, number: fresh.next, length: int32(len(buffer) - frameHeaderSize)}
-			if i < records {
-				locations = append(locations, at)
+			if err := writeAndWipe(w, record, fresh.mark); err != nil {
+				return err
 			}
-			fresh.end, fresh.next = at.end(), fresh.next+1
 		}
-		return nil
+		// One extra record ends the file, with a mark that covers all the others. That mark is valid
+		// because the content is synced before it replaces the old file.
+		return writeAndWipe(w, []byte{kindMark}, fresh.end)
 	})
 	if err != nil {
 		return nil, err
@@ -216,7 +219,7 @@ func (l *log) rewrite(box *secret.Box, records int, record func(i int) ([]byte, 
 	l.fileGeneration++
 	l.changes++ // the rename still needs a sync
 	l.syncFailed = false
-	return locations, nil
+	return locations[:count], nil
 }
 
 // isSealedWith reports whether box can decrypt the first record, which every file has.
@@ -227,7 +230,7 @@ func (l *log) isSealedWith(box *secret.Box) (bool, error) {
 	if _, err := l.media.ReadAt(frame[:], int64(headerSize)); err != nil {
 		return false, err
 	}
-	length := binary.BigEndian.Uint32(frame[8:])
+	length := binary.BigEndian.Uint32(frame[frameNumberSize:])
 	if length > maxSealed {
 		return false, errRecord
 	}
@@ -249,7 +252,8 @@ func (l *log) close() error {
 			err = l.sync(context.Background())
 		}
 	}
-	return errors.Join(err, l.media.close())
+	closeErr := l.media.close()
+	return errors.Join(err, closeErr)
 }
 
 // needsRewrite reports whether a sync failed since the file was last rewritten.

@@ -12,6 +12,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
+// ioBufferSize is the buffer size for reading or writing a whole device file.
+const ioBufferSize = 256 << 10
+
 // media is the storage backend of a log: a file or a buffer in memory.
 type media interface {
 	io.ReaderAt
@@ -105,23 +108,25 @@ func (d *disk) sync() error {
 }
 
 func (d *disk) replace(write func(w io.Writer) error) error {
-	next, err := atomicfile.Create(d.path, atomicfile.Options{Mode: 0o600, TempName: filepath.Base(d.path) + ".new"})
+	temp, err := atomicfile.Create(d.path, atomicfile.Options{Mode: 0o600, TempName: filepath.Base(d.path) + ".new"})
 	if err != nil {
 		return err
 	}
-	defer next.Discard()
-	file, err := os.OpenFile(next.Name(), os.O_RDWR, 0) // stays open after the commit
+	defer temp.Discard()
+	// Commit closes temp, so open a second descriptor, which becomes d.file.
+	file, err := os.OpenFile(temp.Name(), os.O_RDWR, 0)
 	if err != nil {
 		return err
 	}
-	buffered := bufio.NewWriterSize(next, 256<<10)
+	buffered := bufio.NewWriterSize(temp, ioBufferSize)
 	ownerErr := preserveOwner(file, d.path)
 	writeErr := write(buffered)
 	flushErr := buffered.Flush()
-	if err = errors.Join(ownerErr, writeErr, flushErr); err == nil {
-		err = next.Commit()
+	if err := errors.Join(ownerErr, writeErr, flushErr); err != nil {
+		file.Close()
+		return err
 	}
-	if err != nil {
+	if err := temp.Commit(); err != nil {
 		file.Close()
 		return err
 	}
@@ -141,7 +146,8 @@ func (d *disk) close() error {
 	if file := d.currentFile(); file != nil {
 		err = file.Close()
 	}
-	return errors.Join(err, d.lock.Close())
+	unlockErr := d.lock.Close()
+	return errors.Join(err, unlockErr)
 }
 
 // memory implements media with a byte slice.

@@ -21,31 +21,37 @@ func withFaults(d *disk) media {
 
 // faultyDisk is a disk that injects faults. To simulate a power cut, it tracks how much of the file is
 // durable. One offset is enough for that, because the log only appends.
+//
+// A fault affects one write. Its mode is one of:
+//
+//   - "cut": part of the data is written, and the process is killed.
+//   - "fail": either the write is partial and fails, or the next sync fails, with equal probability.
+//   - "lost": the write succeeds, but the next sync simulates a power cut.
 type faultyDisk struct {
 	*disk
 
 	mu           sync.Mutex
 	synced       int64                  // offset up to which the file is durable
-	lost         *atomicfile.WriteFault // if set, the next sync drops some unsynced data and kills the process
+	powerCut     *atomicfile.WriteFault // if set, the next sync drops some unsynced data and kills the process
 	failNextSync bool
 }
 
-func (d *faultyDisk) nextFault() *atomicfile.WriteFault {
+func (d *faultyDisk) consumeFault() *atomicfile.WriteFault {
 	return atomicfile.ConsumeFault(filepath.Base(d.path))
 }
 
 func (d *faultyDisk) WriteAt(p []byte, offset int64) (int, error) {
-	fault := d.nextFault()
+	fault := d.consumeFault()
 	if fault == nil {
 		return d.disk.WriteAt(p, offset)
 	}
 	d.mu.Lock()
-	d.synced = min(d.synced, offset)
+	d.synced = min(d.synced, offset) // the file may have been truncated since synced was set
 	d.mu.Unlock()
 	switch {
 	case fault.Mode == "lost":
 		d.mu.Lock()
-		d.lost = fault
+		d.powerCut = fault
 		d.mu.Unlock()
 		return d.disk.WriteAt(p, offset)
 	case fault.Mode == "fail" && fault.Random.IntN(2) == 0:
@@ -69,12 +75,13 @@ func (d *faultyDisk) sync() error {
 		return err
 	}
 	d.mu.Lock()
-	lost, fail, synced := d.lost, d.failNextSync, d.synced
+	powerCut, fail, synced := d.powerCut, d.failNextSync, d.synced
 	d.failNextSync = false
 	d.mu.Unlock()
-	if lost != nil {
-		// Simulate a power cut that only a random prefix of the unsynced data survives.
-		d.disk.truncate(min(size, synced+lost.Random.Int64N(size-min(synced, size)+1)))
+	if powerCut != nil {
+		// Only a random prefix of the unsynced data survives.
+		unsynced := size - min(synced, size)
+		d.disk.truncate(min(size, synced+powerCut.Random.Int64N(unsynced+1)))
 		atomicfile.KillProcess()
 	}
 	if fail {
@@ -90,7 +97,7 @@ func (d *faultyDisk) sync() error {
 }
 
 func (d *faultyDisk) replace(write func(w io.Writer) error) error {
-	if fault := d.nextFault(); fault != nil {
+	if fault := d.consumeFault(); fault != nil {
 		// Either fail, or crash just before or just after the replacement.
 		switch {
 		case fault.Mode == "fail":

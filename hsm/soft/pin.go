@@ -9,28 +9,38 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
+// The user PIN and the SO-PIN each have a counter of remaining tries, and are blocked when it reaches zero.
+// Verifying either takes three steps: persist the state with one try deducted, compare the PIN, and, if the
+// PIN is correct, refund the try by persisting the state again. The attempt methods perform the first two
+// steps. Their callers perform the third, together with their own changes to the state.
+
 // persist appends s to the log, makes it the device's state, and syncs. An [*hsm.Error] means that the
 // state is unchanged. The caller must hold d.stateChangeMu.
 func (d *Device) persist(op string, s state) error {
+	if err := d.appendState(op, s); err != nil {
+		return err
+	}
+	return d.sync(context.Background(), op)
+}
+
+// appendState is like persist, but does not sync.
+func (d *Device) appendState(op string, s state) error {
 	d.mu.Lock()
+	defer d.mu.Unlock()
 	if d.closed {
-		d.mu.Unlock()
 		return d.opError(op, hsm.ErrGone, "")
 	}
 	record := s.encode()
 	_, err := d.log.append(record)
 	secret.Wipe(record)
-	if err == nil {
-		err = d.setStateLocked(s)
-	}
-	if err == nil {
-		d.maybeCompactLocked()
-	}
-	d.mu.Unlock()
 	if err != nil {
 		return d.opError(op, hsm.ErrStorage, err.Error())
 	}
-	return d.sync(context.Background(), op)
+	if err := d.setStateLocked(s); err != nil {
+		return d.opError(op, hsm.ErrStorage, err.Error())
+	}
+	d.maybeCompactLocked()
+	return nil
 }
 
 // initialisedState returns a copy of the state, or an error if the device is closed or blank. The caller
@@ -77,8 +87,8 @@ func (d *Device) attemptPIN(op string, s state, pin *secret.Bytes) (state, error
 		func(s state) bool { return slices.ContainsFunc(pinVariants(pin), s.isPIN) })
 }
 
-// pinVariants returns pin followed by its [secret.Alternatives]. The first release trimmed PIN files
-// differently, so it may have set one of the alternatives as the device's PIN.
+// pinVariants returns pin followed by its [secret.Alternatives], which are other readings of the same PIN
+// file. A PIN that the first release set may include the file's white space or byte-order mark.
 func pinVariants(pin *secret.Bytes) []*secret.Bytes {
 	return append([]*secret.Bytes{pin}, secret.Alternatives(pin)...)
 }
@@ -112,18 +122,18 @@ func (d *Device) attemptSOPIN(op string, s state, soPIN *secret.Bytes) (state, e
 	if s.soTriesLeft == 0 {
 		return s, d.opError(op, hsm.ErrSOPINBlocked, "")
 	}
-	bytes := hsm.SOPINBytes(soPIN)
-	if bytes == nil {
+	decoded := hsm.SOPINBytes(soPIN)
+	if decoded == nil {
 		return s, d.soPINFormatError(op)
 	}
-	defer bytes.Wipe()
+	defer decoded.Wipe()
 
 	spent := s
 	spent.soTriesLeft--
 	if err := d.persist(op, spent); err != nil {
 		return s, d.opError(op, hsm.ErrStorage, "the try could not be stored, so the SO-PIN was not compared: "+err.Error())
 	}
-	if !s.isSOPIN(bytes) {
+	if !s.isSOPIN(decoded) {
 		return spent, d.opError(op, &hsm.PINError{SO: true, Left: spent.soTriesLeft}, "")
 	}
 	return s, nil
@@ -216,6 +226,6 @@ func (d *Device) setPIN(ctx context.Context, op string, new *hsm.Secret,
 	if s, err = authenticate(s); err != nil {
 		return err
 	}
-	s.pinHash, s.triesLeft = s.hashPIN('U', new), s.tries
+	s.pinHash, s.triesLeft = s.hashPIN(userPINDomain, new), s.tries
 	return d.persist(op, s)
 }

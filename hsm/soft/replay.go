@@ -17,9 +17,9 @@ type corruptionError struct {
 	cause  string
 }
 
-func (d *corruptionError) Error() string {
+func (e *corruptionError) Error() string {
 	return fmt.Sprintf("damaged at byte %d (%s): wipe and replace this device: keys come back from the cluster",
-		d.offset, d.cause)
+		e.offset, e.cause)
 }
 
 // errSeal is returned if the first record is missing or cannot be decrypted.
@@ -27,13 +27,18 @@ var errSeal = errors.New("does not open: wrong seal secret, or the beginning of 
 	"(give the seal secret under which the file was written, or wipe and replace this device: keys come back from the cluster)")
 
 // replay calls visit for each record in order, and prepares the log for appending. Each record is wiped
-// when visit returns. A torn tail (see [log]) is truncated. Any other unreadable record is an error.
+// when visit returns.
+//
+// A crash can leave a torn tail: unreadable records at the end of the file, which were never synced and so
+// never acknowledged. replay truncates a torn tail, but reports any other unreadable record as an error.
+// To distinguish the two, it uses the mark that starts each record's plaintext. The mark is the offset up
+// to which the file was known to be durable when that record was written.
 func (l *log) replay(visit func(at location, record []byte) error) error {
 	size, err := l.media.size()
 	if err != nil {
 		return err
 	}
-	in := bufio.NewReaderSize(io.NewSectionReader(l.media, 0, size), 256<<10)
+	in := bufio.NewReaderSize(io.NewSectionReader(l.media, 0, size), ioBufferSize)
 	if _, err := io.ReadFull(in, l.header[:]); err != nil || !bytes.HasPrefix(l.header[:], []byte(magic)) {
 		return &corruptionError{0, "not a software device file of this version"}
 	}
@@ -42,14 +47,13 @@ func (l *log) replay(visit func(at location, record []byte) error) error {
 	buffer := make([]byte, maxSealed)
 	for l.end < size {
 		at, plain, err := l.readNext(in, buffer)
-		if err != nil {
-			if !errors.Is(err, errTorn) {
-				return err
-			}
-			if l.next == 0 {
-				return errSeal
-			}
+		switch {
+		case errors.Is(err, errTorn) && l.next == 0:
+			return errSeal // a crash cannot tear the first record, because the file is created atomically
+		case errors.Is(err, errTorn):
 			return l.truncateTornTail(size)
+		case err != nil:
+			return err
 		}
 		err = visit(at, plain[markSize:])
 		secret.Wipe(plain)
@@ -78,13 +82,14 @@ func (l *log) syncReplayed() error {
 // [log.truncateTornTail] decides whether a crash can explain it.
 var errTorn = errors.New("record is incomplete")
 
-// readNext decrypts the next record into buffer. The returned plaintext starts with the mark.
+// readNext reads the next frame, which consists of a sequence number, a length and an encrypted record.
+// It decrypts the record into buffer. The returned plaintext starts with the mark.
 func (l *log) readNext(in *bufio.Reader, buffer []byte) (location, []byte, error) {
 	frame, err := in.Peek(frameHeaderSize)
 	if err != nil {
 		return location{}, nil, eofAsTorn(err)
 	}
-	number, length := binary.BigEndian.Uint64(frame), binary.BigEndian.Uint32(frame[8:])
+	number, length := binary.BigEndian.Uint64(frame), binary.BigEndian.Uint32(frame[frameNumberSize:])
 	if number != l.next || length > maxSealed {
 		return location{}, nil, errTorn
 	}
@@ -96,7 +101,7 @@ func (l *log) readNext(in *bufio.Reader, buffer []byte) (location, []byte, error
 	if err != nil || len(plain) < markSize {
 		return location{}, nil, errTorn
 	}
-	return location{l.end, number, int32(length)}, plain, nil
+	return location{offset: l.end, number: number, length: int32(length)}, plain, nil
 }
 
 // eofAsTorn converts an end-of-file error to errTorn. It returns other errors unchanged, so that an I/O
@@ -120,9 +125,9 @@ func (l *log) truncateTornTail(size int64) error {
 	// The length of the invalid record cannot be trusted, so look for a later frame at every offset.
 	for i := 1; i+frameHeaderSize < len(tail); i++ {
 		number := binary.BigEndian.Uint64(tail[i:])
-		length := int(binary.BigEndian.Uint32(tail[i+8:]))
+		length := int(binary.BigEndian.Uint32(tail[i+frameNumberSize:]))
 		from := i + frameHeaderSize
-		plausibleNumber := number >= l.next && number <= l.next+uint64(i)
+		plausibleNumber := number >= l.next && number <= l.next+uint64(i) // i bytes hold at most i records
 		if !plausibleNumber || length > maxSealed || length > len(tail)-from {
 			continue
 		}

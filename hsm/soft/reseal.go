@@ -10,7 +10,8 @@ import (
 
 // Resealing holds the parameters of [Device.Reseal].
 type Resealing struct {
-	// Seal is the new 32-byte seal secret. The caller remains responsible for wiping it.
+	// Seal is the new seal secret: the 32 bytes under which the device's file is encrypted. The caller
+	// remains responsible for wiping it.
 	Seal *hsm.Secret
 	// PIN and SOPIN update the user PIN and the SO-PIN, for callers that derive them from the seal secret.
 	PIN, SOPIN PINChange
@@ -71,20 +72,20 @@ func (d *Device) changePINs(op string, s *state, pin, soPIN PINChange) error {
 		if !d.isValidPINLength(pin.New) {
 			return d.pinFormatError(op)
 		}
-		s.pinHash = s.hashPIN('U', pin.New)
+		s.pinHash = s.hashPIN(userPINDomain, pin.New)
 	}
 
 	if soPIN.New == nil {
 		return nil
 	}
-	old, next := hsm.SOPINBytes(soPIN.Old), hsm.SOPINBytes(soPIN.New)
+	old, next := hsm.SOPINBytes(soPIN.Old), hsm.SOPINBytes(soPIN.New) // each is nil if malformed
 	defer old.Wipe()
 	defer next.Wipe()
 	if old != nil && s.isSOPIN(old) {
 		if next == nil {
 			return d.soPINFormatError(op)
 		}
-		s.soPINHash = s.hashPIN('S', next)
+		s.soPINHash = s.hashPIN(soPINDomain, next)
 	}
 	return nil
 }

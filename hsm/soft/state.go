@@ -101,26 +101,29 @@ func decodeState(b []byte) (state, error) {
 // PINs, because anyone who can read the hashes can also read the DKEK in the same sealed record.
 func (s *state) setPINs(pin, soPIN *secret.Bytes) {
 	rand.Read(s.salt[:])
-	s.pinHash = s.hashPIN('U', pin)
-	s.soPINHash = s.hashPIN('S', soPIN)
+	s.pinHash = s.hashPIN(userPINDomain, pin)
+	s.soPINHash = s.hashPIN(soPINDomain, soPIN)
 }
 
-// hashPIN returns the salted hash of a PIN. kind is 'U' for the user PIN and 'S' for the SO-PIN.
-func (s *state) hashPIN(kind byte, pin *secret.Bytes) (sum [sha256.Size]byte) {
+// These prefixes separate the hashes of the two PINs, which share a salt. They are part of the file format.
+const userPINDomain, soPINDomain = 'U', 'S'
+
+// hashPIN returns the salted hash of a PIN. domain is userPINDomain or soPINDomain.
+func (s *state) hashPIN(domain byte, pin *secret.Bytes) (sum [sha256.Size]byte) {
 	mac := hmac.New(sha256.New, s.salt[:])
-	mac.Write([]byte{kind})
+	mac.Write([]byte{domain})
 	pin.With(func(p []byte) { mac.Write(p) })
 	mac.Sum(sum[:0])
 	return sum
 }
 
 func (s *state) isPIN(pin *secret.Bytes) bool {
-	sum := s.hashPIN('U', pin)
+	sum := s.hashPIN(userPINDomain, pin)
 	return subtle.ConstantTimeCompare(sum[:], s.pinHash[:]) == 1
 }
 
 func (s *state) isSOPIN(soPIN *secret.Bytes) bool {
-	sum := s.hashPIN('S', soPIN)
+	sum := s.hashPIN(soPINDomain, soPIN)
 	return subtle.ConstantTimeCompare(sum[:], s.soPINHash[:]) == 1
 }
 

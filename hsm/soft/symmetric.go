@@ -39,7 +39,7 @@ func (d *Device) Seal(ctx context.Context, slot hsm.Slot, plaintext, additional 
 	if err != nil {
 		return nil, err
 	}
-	return k.gcm.Seal(nil, nil, plaintext, additional), nil
+	return k.gcm.Seal(nil, nil, plaintext, additional), nil // k.gcm generates and prepends the nonce
 }
 
 // Open decrypts the result of [Device.Seal]. It returns [hsm.ErrDecryption] if authentication fails.
@@ -67,8 +67,8 @@ func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byt
 	return mac[:], nil
 }
 
-// hmac implements [Device.Sign] for the HMAC key k, whose key material is secret.
-func (d *Device) hmac(k *key, secret keyblob.HMAC, message []byte, options hsm.SignOptions) ([]byte, error) {
+// hmac implements [Device.Sign] for the HMAC key k. material is the value of k.private.
+func (d *Device) hmac(k *key, material keyblob.HMAC, message []byte, options hsm.SignOptions) ([]byte, error) {
 	const op = "sign"
 	switch {
 	case options.Scheme != hsm.HMAC || !keytype.IsHMACHash(options.Hash):
@@ -77,9 +77,10 @@ func (d *Device) hmac(k *key, secret keyblob.HMAC, message []byte, options hsm.S
 		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", maxSymmetric))
 	}
 
+	// Acquire the key's cached HMAC state exclusively. A concurrent call finds nil and creates its own.
 	mac := k.idleMAC.Swap(nil)
 	if mac == nil || mac.hash != options.Hash {
-		mac = &keyedMAC{hmac.New(options.Hash.New, secret.Key), options.Hash}
+		mac = &keyedMAC{hmac.New(options.Hash.New, material.Key), options.Hash}
 	}
 	mac.Write(message)
 	sum := mac.Sum(nil)
