@@ -192,7 +192,7 @@ func (k *Key) readCertificate(der []byte) error {
 	if der[0] == keyblob.CertificateX509 {
 		k.Certificate = der
 	} else if c, _, err := cvc.Parse(der); err == nil {
-		k.HasCV = c.Holder != holderRef // the placeholder identifies a request that Write created
+		k.HasCV = c.Holder != placeholderHolder // the placeholder identifies a request that Write created
 	}
 
 	var err error

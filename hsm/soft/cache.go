@@ -16,9 +16,9 @@ import (
 type cache struct {
 	keys sync.Map // maps entry.id to *key
 
-	mu   sync.Mutex         // protects the following fields
-	ring [cachedKeys]uint64 // entry IDs, in the order in which the hand visits them
-	hand int                // index in ring of the next candidate for eviction
+	mu   sync.Mutex            // protects the following fields
+	ring [cacheCapacity]uint64 // entry IDs, in the order in which the hand visits them
+	hand int                   // index in ring of the next candidate for eviction
 }
 
 func (c *cache) get(id uint64) *key {

@@ -36,7 +36,7 @@ func (d *Device) Initialise(ctx context.Context, options hsm.InitOptions) error 
 		// attemptSOPIN deducted a try in the file, and persisting s refunds that try. The refund cannot wait
 		// for reset, which must create a new file and so can fail while appends still succeed. Each retry
 		// would then cost a try, until even the correct SO-PIN was blocked permanently.
-		if err := d.persist(op, s); err != nil {
+		if err := d.persistState(op, s); err != nil {
 			return d.opError(op, hsm.ErrStorage, err.Error())
 		}
 	}
@@ -46,8 +46,8 @@ func (d *Device) Initialise(ctx context.Context, options hsm.InitOptions) error 
 	fresh := newState(s.serial)
 	fresh.label, fresh.initialised, fresh.soTriesLeft = options.Label, true, s.soTriesLeft
 	fresh.shares, fresh.missingShares = options.Shares, options.Shares
-	fresh.tries = cmp.Or(options.Tries, defaultTries)
-	fresh.triesLeft = fresh.tries
+	fresh.triesLimit = cmp.Or(options.Tries, defaultTries)
+	fresh.triesLeft = fresh.triesLimit
 	fresh.setPINs(options.PIN, soPIN)
 	if err := d.reset(fresh); err != nil {
 		return d.opError(op, hsm.ErrStorage, err.Error())
@@ -66,7 +66,7 @@ func (d *Device) reset(fresh state) error {
 	if err := d.setStateLocked(fresh); err != nil {
 		return err
 	}
-	d.generation++ // prevents a Generate or Unwrap that is in progress from storing its key
+	d.initCount++ // prevents a Generate or Unwrap that is in progress from storing its key
 	d.loggedIn = false
 	d.clearEntriesLocked()
 	return nil
@@ -119,7 +119,7 @@ func (d *Device) importShare(ctx context.Context, share *hsm.Secret,
 
 	s.dkek = s.withShare(share)
 	s.missingShares--
-	if err := d.persist(op, s); err != nil {
+	if err := d.persistState(op, s); err != nil {
 		return hsm.DKEKStatus{}, err // if the new DKEK was not stored, it is wiped on garbage collection
 	}
 	return s.dkekStatus(), nil

@@ -301,7 +301,7 @@ func TestCacheIsOnlyACache(t *testing.T) {
 	d := NewMemory(Options{})
 	defer d.Close()
 	prepare(t, d)
-	const keys = cachedKeys + 100
+	const keys = cacheCapacity + 100
 	macs := map[string]hsm.Slot{}
 	for slot := hsm.Slot(1); slot <= keys; slot++ {
 		_, err := d.Generate(ctx, slot, hsm.AES128, hsm.Attributes{})
@@ -321,8 +321,8 @@ func TestCacheIsOnlyACache(t *testing.T) {
 			t.Fatalf("slot %d answers as slot %d", slot, macs[string(mac)])
 		}
 	}
-	if cached > cachedKeys {
-		t.Errorf("%d keys cached, at most %d", cached, cachedKeys)
+	if cached > cacheCapacity {
+		t.Errorf("%d keys cached, at most %d", cached, cacheCapacity)
 	}
 }
 

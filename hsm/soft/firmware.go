@@ -65,7 +65,7 @@ func (f Firmware) ClearDKEK() error {
 		return err
 	}
 	s.dkek, s.missingShares = secret.New(hsm.ShareSize), s.shares
-	return f.d.persist(op, s)
+	return f.d.persistState(op, s)
 }
 
 // DKEK is like [Device.DKEK] but does not require a login.
@@ -109,7 +109,7 @@ func (f Firmware) updateWithSOPIN(ctx context.Context, op string, soPIN *hsm.Sec
 	if s, err = f.d.attemptSOPIN(op, s, soPIN); err != nil {
 		return err
 	}
-	return f.d.persist(op, change(s))
+	return f.d.persistState(op, change(s))
 }
 
 // ChangePIN replaces the user PIN. As in the card's command, oldAndNew is the old PIN followed by the new
@@ -145,8 +145,8 @@ func (f Firmware) ChangePIN(ctx context.Context, oldAndNew *hsm.Secret) error {
 		return err
 	}
 	defer newPIN.Wipe()
-	s.pinHash, s.triesLeft = s.hashPIN(userPINDomain, newPIN), s.tries
-	return f.d.persist(op, s)
+	s.pinHash, s.triesLeft = s.hashPIN(userPINDomain, newPIN), s.triesLimit
+	return f.d.persistState(op, s)
 }
 
 // splitSecret returns copies of both[:at] and both[at:]. The caller must wipe them.

@@ -48,7 +48,7 @@ func (d *Device) reserveSlot(ctx context.Context, op string, slot hsm.Slot, keyT
 		return 0, nil, d.opError(op, hsm.ErrFull, "")
 	}
 	d.reserved[slot] = struct{}{}
-	return d.generation, d.wrappingKeys, nil
+	return d.initCount, d.wrappingKeys, nil
 }
 
 // occupiedSlotsLocked counts the slots that contain a key or are reserved. Between storeKey and
@@ -109,7 +109,7 @@ func (d *Device) storeKey(op string, initCount uint64, slot hsm.Slot, keyType hs
 	if err := d.checkLoggedInLocked(op); err != nil {
 		return hsm.Object{}, err
 	}
-	if d.generation != initCount {
+	if d.initCount != initCount {
 		return hsm.Object{}, d.opError(op, hsm.ErrNotLoggedIn, initialisedMeanwhile)
 	}
 	sealedSize := len(record) + markSize + secret.BoxOverhead // the size once the log has encrypted the record

@@ -20,11 +20,11 @@ func (d *Device) load() error {
 // loadRecord applies one record of the log. The first record must be a state record.
 func (d *Device) loadRecord(at location, record []byte) error {
 	if len(record) == 0 {
-		return errRecord
+		return errMalformedRecord
 	}
 	kind, body := record[0], record[1:]
 	if at.number == 0 && kind != kindState {
-		return errRecord
+		return errMalformedRecord
 	}
 	switch kind {
 	case kindState:
@@ -39,7 +39,7 @@ func (d *Device) loadRecord(at location, record []byte) error {
 	case kindDelete:
 		slot, err := decodeDelete(body)
 		if err != nil || d.entries.Get(slot) == nil {
-			return errRecord
+			return errMalformedRecord
 		}
 		d.removeEntryLocked(slot)
 	case kindMark: // records only how much of the file is durable, so there is nothing to apply
@@ -81,7 +81,7 @@ func (d *Device) loadKey(at location, record []byte) error {
 		return err
 	}
 	if d.entries.Get(k.slot) != nil {
-		return errRecord
+		return errMalformedRecord
 	}
 	d.addEntryLocked(k, record, at)
 	return nil

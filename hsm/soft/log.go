@@ -19,7 +19,7 @@ const (
 	frameNumberSize = 8                   // the record's sequence number, which starts the frame header
 	frameHeaderSize = frameNumberSize + 4 // the sequence number, then the length of the sealed record
 	markSize        = 8                   // the durability mark (see log) that starts the plaintext of each record
-	purpose         = "soft device"       // separates this use of the seal secret from others
+	sealPurpose     = "soft device"       // separates this use of the seal secret from others
 )
 
 // location is the position of a record in the file.
@@ -43,12 +43,12 @@ type log struct {
 
 	mu             sync.Mutex
 	header         [headerSize]byte
-	next           uint64    // sequence number of the next record
+	nextNumber     uint64    // sequence number of the next record
 	end            int64     // offset at which the next record will be written
 	mark           int64     // offset up to which the file is known to be durable
 	fileGeneration uint64    // incremented by each rewrite
 	changes        uint64    // number of appends and rewrites since the log was opened
-	durable        uint64    // number of those changes that are durable
+	durableChanges uint64    // number of those changes that are durable
 	runningSync    *syncCall // nil unless a sync is in progress
 	syncFailed     bool      // a sync of this file failed, so its content on disk is unknown
 }
@@ -86,14 +86,14 @@ func (l *log) appendFrame(buffer []byte, number uint64, mark int64, record []byt
 func (l *log) append(record []byte) (location, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	framed := l.appendFrame(nil, l.next, l.mark, record)
-	at := location{offset: l.end, number: l.next, length: int32(len(framed) - frameHeaderSize)}
+	framed := l.appendFrame(nil, l.nextNumber, l.mark, record)
+	at := location{offset: l.end, number: l.nextNumber, length: int32(len(framed) - frameHeaderSize)}
 	if _, err := l.media.WriteAt(framed, l.end); err != nil {
 		// If truncation fails too, the next append overwrites the partial record, or replay removes it.
 		l.media.truncate(l.end)
 		return location{}, err
 	}
-	l.next++
+	l.nextNumber++
 	l.changes++
 	l.end = at.end()
 	return at, nil
@@ -111,7 +111,7 @@ func (l *log) read(at location) ([]byte, error) {
 		return nil, err
 	}
 	if len(plain) < markSize {
-		return nil, errRecord
+		return nil, errMalformedRecord
 	}
 	return plain[markSize:], nil
 }
@@ -122,7 +122,7 @@ func (l *log) sync(ctx context.Context) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	goal := l.changes
-	for l.durable < goal {
+	for l.durableChanges < goal {
 		if l.syncFailed {
 			return errSyncFailed
 		}
@@ -137,7 +137,7 @@ func (l *log) sync(ctx context.Context) error {
 		case <-ctx.Done():
 		}
 		l.mu.Lock()
-		if ctx.Err() != nil && l.durable < goal {
+		if ctx.Err() != nil && l.durableChanges < goal {
 			return ctx.Err()
 		}
 	}
@@ -162,7 +162,7 @@ func (l *log) runSyncLocked() {
 	case call.err != nil:
 		l.syncFailed = true
 	default:
-		l.durable = max(l.durable, call.goal)
+		l.durableChanges = max(l.durableChanges, call.goal)
 		if l.fileGeneration == generation {
 			l.mark = end
 		}
@@ -184,14 +184,14 @@ func (l *log) rewrite(box *secret.Box, count int, recordAt func(i int) ([]byte, 
 
 	var buffer []byte
 	writeAndWipe := func(w io.Writer, record []byte, mark int64) error {
-		buffer = fresh.appendFrame(buffer[:0], fresh.next, mark, record)
+		buffer = fresh.appendFrame(buffer[:0], fresh.nextNumber, mark, record)
 		secret.Wipe(record)
 		if _, err := w.Write(buffer); err != nil {
 			return err
 		}
-		at := location{offset: fresh.end, number: fresh.next, length: int32(len(buffer) - frameHeaderSize)}
+		at := location{offset: fresh.end, number: fresh.nextNumber, length: int32(len(buffer) - frameHeaderSize)}
 		locations = append(locations, at)
-		fresh.end, fresh.next = at.end(), fresh.next+1
+		fresh.end, fresh.nextNumber = at.end(), fresh.nextNumber+1
 		return nil
 	}
 	err := l.media.replace(func(w io.Writer) error {
@@ -215,7 +215,7 @@ func (l *log) rewrite(box *secret.Box, count int, recordAt func(i int) ([]byte, 
 		return nil, err
 	}
 
-	l.box, l.header, l.next, l.end, l.mark = box, fresh.header, fresh.next, fresh.end, fresh.end
+	l.box, l.header, l.nextNumber, l.end, l.mark = box, fresh.header, fresh.nextNumber, fresh.end, fresh.end
 	l.fileGeneration++
 	l.changes++ // the rename still needs a sync
 	l.syncFailed = false
@@ -231,8 +231,8 @@ func (l *log) isSealedWith(box *secret.Box) (bool, error) {
 		return false, err
 	}
 	length := binary.BigEndian.Uint32(frame[frameNumberSize:])
-	if length > maxSealed {
-		return false, errRecord
+	if length > maxSealedSize {
+		return false, errMalformedRecord
 	}
 	sealed := make([]byte, length)
 	if _, err := l.media.ReadAt(sealed, int64(headerSize)+frameHeaderSize); err != nil {

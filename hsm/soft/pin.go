@@ -14,16 +14,16 @@ import (
 // PIN is correct, refund the try by persisting the state again. The attempt methods perform the first two
 // steps. Their callers perform the third, together with their own changes to the state.
 
-// persist appends s to the log, makes it the device's state, and syncs. An [*hsm.Error] means that the
+// persistState appends s to the log, makes it the device's state, and syncs. An [*hsm.Error] means that the
 // state is unchanged. The caller must hold d.stateChangeMu.
-func (d *Device) persist(op string, s state) error {
+func (d *Device) persistState(op string, s state) error {
 	if err := d.appendState(op, s); err != nil {
 		return err
 	}
 	return d.sync(context.Background(), op)
 }
 
-// appendState is like persist, but does not sync.
+// appendState is like persistState, but does not sync.
 func (d *Device) appendState(op string, s state) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -104,7 +104,7 @@ func (d *Device) attemptPINFunc(op string, s state, validLength bool, matches fu
 	}
 
 	s.triesLeft--
-	if err := d.persist(op, s); err != nil {
+	if err := d.persistState(op, s); err != nil {
 		return s, d.opError(op, hsm.ErrStorage, "the try could not be stored, so the PIN was not compared: "+err.Error())
 	}
 	if !matches(s) {
@@ -130,7 +130,7 @@ func (d *Device) attemptSOPIN(op string, s state, soPIN *secret.Bytes) (state, e
 
 	spent := s
 	spent.soTriesLeft--
-	if err := d.persist(op, spent); err != nil {
+	if err := d.persistState(op, spent); err != nil {
 		return s, d.opError(op, hsm.ErrStorage, "the try could not be stored, so the SO-PIN was not compared: "+err.Error())
 	}
 	if !s.isSOPIN(decoded) {
@@ -152,8 +152,8 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 	if s, err = d.attemptPIN(op, s, pin); err != nil {
 		return err
 	}
-	s.triesLeft = s.tries
-	if err := d.persist(op, s); err != nil {
+	s.triesLeft = s.triesLimit
+	if err := d.persistState(op, s); err != nil {
 		return d.opError(op, hsm.ErrStorage, err.Error())
 	}
 	d.setLoggedIn(true)
@@ -170,7 +170,8 @@ func (d *Device) Tries(ctx context.Context) (hsm.PINTries, error) {
 	if d.closed {
 		return hsm.PINTries{}, d.opError("tries", hsm.ErrGone, "")
 	}
-	return hsm.PINTries{User: d.state.triesLeft, SO: d.state.soTriesLeft, UserMax: d.state.tries, SOMax: soTries}, nil
+	return hsm.PINTries{User: d.state.triesLeft, SO: d.state.soTriesLeft,
+		UserMax: d.state.triesLimit, SOMax: soTriesLimit}, nil
 }
 
 // ChangePIN replaces the user PIN. A successful change does not affect the login. A wrong old PIN has the
@@ -226,6 +227,6 @@ func (d *Device) setPIN(ctx context.Context, op string, new *hsm.Secret,
 	if s, err = authenticate(s); err != nil {
 		return err
 	}
-	s.pinHash, s.triesLeft = s.hashPIN(userPINDomain, new), s.tries
-	return d.persist(op, s)
+	s.pinHash, s.triesLeft = s.hashPIN(userPINDomain, new), s.triesLimit
+	return d.persistState(op, s)
 }

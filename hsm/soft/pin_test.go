@@ -26,7 +26,7 @@ func TestFailedInitialiseRefundsSOPINTry(t *testing.T) {
 	reopened, err := load(disk.data)
 	ok(t, err)
 	defer reopened.Close()
-	if tries, err := reopened.Tries(t.Context()); err != nil || tries.SO != soTries {
-		t.Errorf("got %d SO-PIN tries, %v; want %d", tries.SO, err, soTries)
+	if tries, err := reopened.Tries(t.Context()); err != nil || tries.SO != soTriesLimit {
+		t.Errorf("got %d SO-PIN tries, %v; want %d", tries.SO, err, soTriesLimit)
 	}
 }

@@ -22,8 +22,8 @@ func (e *corruptionError) Error() string {
 		e.offset, e.cause)
 }
 
-// errSeal is returned if the first record is missing or cannot be decrypted.
-var errSeal = errors.New("does not open: wrong seal secret, or the beginning of the file is damaged " +
+// errCannotUnseal is returned if the first record is missing or cannot be decrypted.
+var errCannotUnseal = errors.New("does not open: wrong seal secret, or the beginning of the file is damaged " +
 	"(give the seal secret under which the file was written, or wipe and replace this device: keys come back from the cluster)")
 
 // replay calls visit for each record in order, and prepares the log for appending. Each record is wiped
@@ -44,12 +44,12 @@ func (l *log) replay(visit func(at location, record []byte) error) error {
 	}
 
 	l.end = int64(headerSize)
-	buffer := make([]byte, maxSealed)
+	buffer := make([]byte, maxSealedSize)
 	for l.end < size {
 		at, plain, err := l.readNext(in, buffer)
 		switch {
-		case errors.Is(err, errTorn) && l.next == 0:
-			return errSeal // a crash cannot tear the first record, because the file is created atomically
+		case errors.Is(err, errTorn) && l.nextNumber == 0:
+			return errCannotUnseal // a crash cannot tear the first record, because the file is created atomically
 		case errors.Is(err, errTorn):
 			return l.truncateTornTail(size)
 		case err != nil:
@@ -60,10 +60,10 @@ func (l *log) replay(visit func(at location, record []byte) error) error {
 		if err != nil {
 			return &corruptionError{at.offset, err.Error()}
 		}
-		l.next, l.end = at.number+1, at.end()
+		l.nextNumber, l.end = at.number+1, at.end()
 	}
-	if l.next == 0 {
-		return errSeal
+	if l.nextNumber == 0 {
+		return errCannotUnseal
 	}
 	return l.syncReplayed()
 }
@@ -90,7 +90,7 @@ func (l *log) readNext(in *bufio.Reader, buffer []byte) (location, []byte, error
 		return location{}, nil, eofAsTorn(err)
 	}
 	number, length := binary.BigEndian.Uint64(frame), binary.BigEndian.Uint32(frame[frameNumberSize:])
-	if number != l.next || length > maxSealed {
+	if number != l.nextNumber || length > maxSealedSize {
 		return location{}, nil, errTorn
 	}
 	if frame, err = in.Peek(frameHeaderSize + int(length)); err != nil {
@@ -127,8 +127,8 @@ func (l *log) truncateTornTail(size int64) error {
 		number := binary.BigEndian.Uint64(tail[i:])
 		length := int(binary.BigEndian.Uint32(tail[i+frameNumberSize:]))
 		from := i + frameHeaderSize
-		plausibleNumber := number >= l.next && number <= l.next+uint64(i) // i bytes hold at most i records
-		if !plausibleNumber || length > maxSealed || length > len(tail)-from {
+		plausibleNumber := number >= l.nextNumber && number <= l.nextNumber+uint64(i) // i bytes hold at most i records
+		if !plausibleNumber || length > maxSealedSize || length > len(tail)-from {
 			continue
 		}
 		plain, err := l.box.Open(tail[from:from+length], l.associatedData(number))

@@ -32,7 +32,7 @@ func (d *Device) Reseal(ctx context.Context, r Resealing) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
-	box, err := secret.NewBox(r.Seal, purpose)
+	box, err := secret.NewBox(r.Seal, sealPurpose)
 	if err != nil {
 		return d.opError(op, hsm.ErrBadInput, err.Error())
 	}
@@ -93,7 +93,7 @@ func (d *Device) changePINs(op string, s *state, pin, soPIN PINChange) error {
 // SealedUnder reports whether the file is encrypted under the given seal secret.
 func (d *Device) SealedUnder(seal *hsm.Secret) (bool, error) {
 	const op = "seal"
-	box, err := secret.NewBox(seal, purpose)
+	box, err := secret.NewBox(seal, sealPurpose)
 	if err != nil {
 		return false, d.opError(op, hsm.ErrBadInput, err.Error())
 	}

@@ -14,7 +14,7 @@ func otherSeal() *hsm.Secret { return hsm.NewSecret(bytes.Repeat([]byte{8}, secr
 
 func loadUnder(t *testing.T, seal *hsm.Secret, content []byte) (*Device, error) {
 	t.Helper()
-	box, err := secret.NewBox(seal, purpose)
+	box, err := secret.NewBox(seal, sealPurpose)
 	ok(t, err)
 	return open(Options{}, box, &testDisk{memory: memory{data: bytes.Clone(content)}}, true)
 }
@@ -34,7 +34,7 @@ func TestReseal(t *testing.T) {
 	if is, err := d.SealedUnder(otherSeal()); !is || err != nil {
 		t.Errorf("SealedUnder denies the new secret: %v", err)
 	}
-	if _, err := load(disk.lastSync()); !errors.Is(err, errSeal) {
+	if _, err := load(disk.lastSync()); !errors.Is(err, errCannotUnseal) {
 		t.Errorf("under the old secret: %v", err)
 	}
 	back, err := loadUnder(t, otherSeal(), disk.lastSync())

@@ -17,7 +17,7 @@ type state struct {
 	serial        string
 	label         string
 	initialised   bool
-	tries         int // number of consecutive wrong tries that block the user PIN
+	triesLimit    int // number of consecutive wrong tries that block the user PIN
 	triesLeft     int // remaining tries of the user PIN
 	soTriesLeft   int
 	shares        int // total number of DKEK shares
@@ -31,7 +31,7 @@ type state struct {
 }
 
 func newState(serial string) state {
-	return state{serial: serial, soTriesLeft: soTries, dkek: secret.New(hsm.ShareSize)}
+	return state{serial: serial, soTriesLeft: soTriesLimit, dkek: secret.New(hsm.ShareSize)}
 }
 
 // newSerial returns "KCS" followed by ten random hexadecimal digits.
@@ -63,7 +63,7 @@ func (s state) encode() []byte {
 	if s.initialised {
 		initialised = 1
 	}
-	b = append(b, initialised, byte(s.tries), byte(s.triesLeft), byte(s.soTriesLeft),
+	b = append(b, initialised, byte(s.triesLimit), byte(s.triesLeft), byte(s.soTriesLeft),
 		byte(s.shares), byte(s.missingShares))
 	b = append(b, s.salt[:]...)
 	b = append(b, s.pinHash[:]...)
@@ -74,23 +74,23 @@ func (s state) encode() []byte {
 
 // decodeState decodes the body of a state record, which follows the kind byte.
 func decodeState(b []byte) (state, error) {
-	r := &reader{b: b}
+	r := &reader{unread: b}
 	s := state{serial: string(r.next(int(r.byte()))), label: string(r.next(int(r.byte())))}
 	initialised := r.byte()
 	s.initialised = initialised == 1
-	s.tries, s.triesLeft, s.soTriesLeft = int(r.byte()), int(r.byte()), int(r.byte())
+	s.triesLimit, s.triesLeft, s.soTriesLeft = int(r.byte()), int(r.byte()), int(r.byte())
 	s.shares, s.missingShares = int(r.byte()), int(r.byte())
 	copy(s.salt[:], r.next(len(s.salt)))
 	copy(s.pinHash[:], r.next(len(s.pinHash)))
 	copy(s.soPINHash[:], r.next(len(s.soPINHash)))
 	dkek := r.next(hsm.ShareSize)
 
-	badEncoding := r.failed || len(r.b) != 0 || initialised > 1
+	badEncoding := r.failed || len(r.unread) != 0 || initialised > 1
 	badNames := s.serial == "" || len(s.serial) > maxSerial || len(s.label) > maxInitLabel
-	badTries := s.tries > maxTries || s.triesLeft > s.tries || s.soTriesLeft > soTries
+	badTries := s.triesLimit > maxTries || s.triesLeft > s.triesLimit || s.soTriesLeft > soTriesLimit
 	badShares := s.missingShares > s.shares || s.initialised != (s.shares > 0)
 	if badEncoding || badNames || badTries || badShares {
-		return state{}, errRecord
+		return state{}, errMalformedRecord
 	}
 	s.dkek = secret.New(hsm.ShareSize)
 	s.dkek.With(func(p []byte) { copy(p, dkek) })

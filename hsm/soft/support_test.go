@@ -82,7 +82,7 @@ func (d *testDisk) set(change func()) {
 }
 
 var testBox = func() *secret.Box {
-	box, err := secret.NewBox(hsm.NewSecret(bytes.Repeat([]byte{7}, secret.KeySize)), purpose)
+	box, err := secret.NewBox(hsm.NewSecret(bytes.Repeat([]byte{7}, secret.KeySize)), sealPurpose)
 	if err != nil {
 		panic(err)
 	}

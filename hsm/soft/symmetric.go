@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// aesKey returns the AES key in a slot. It fails if size, the length of the input, exceeds maxSymmetric.
+// aesKey returns the AES key in a slot. It fails if size, the length of the input, exceeds maxSymmetricInput.
 func (d *Device) aesKey(ctx context.Context, op string, slot hsm.Slot, size int) (*key, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -25,8 +25,8 @@ func (d *Device) aesKey(ctx context.Context, op string, slot hsm.Slot, size int)
 	if k.block == nil {
 		return nil, d.opError(op, hsm.ErrBadInput, "this needs an AES key")
 	}
-	if size > maxSymmetric {
-		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", maxSymmetric))
+	if size > maxSymmetricInput {
+		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", maxSymmetricInput))
 	}
 	return k, nil
 }
@@ -73,8 +73,8 @@ func (d *Device) hmac(k *key, material keyblob.HMAC, message []byte, options hsm
 	switch {
 	case options.Scheme != hsm.HMAC || !keytype.IsHMACHash(options.Hash):
 		return nil, d.opError(op, hsm.ErrBadInput, "an HMAC key takes scheme hmac, and SHA-256, SHA-384 or SHA-512")
-	case len(message) > maxSymmetric:
-		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", maxSymmetric))
+	case len(message) > maxSymmetricInput:
+		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", maxSymmetricInput))
 	}
 
 	// Acquire the key's cached HMAC state exclusively. A concurrent call finds nil and creates its own.
