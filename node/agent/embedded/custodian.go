@@ -28,6 +28,8 @@ import (
 // has the same limit. Time spent waiting for approvals does not count.
 const callTimeout = 2 * time.Minute
 
+// custodian implements [agent.Custodian], the interface through which those services use keys, by calling a node
+// directly. The interfaces below document its methods.
 type custodian struct{ node *node.Node }
 
 var (
@@ -76,20 +78,24 @@ func (c custodian) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, e
 	}
 }
 
+// Key describes a key. A node without a quorum responds from its local state, which may be stale. Key reports that
+// with [stale.Mark], which sets a flag that the caller may have attached to ctx.
 func (c custodian) Key(ctx context.Context, name string) (api.Key, error) {
 	start := time.Now()
 	key, err := call(ctx, c.node, func(ctx context.Context) (api.Key, error) { return c.node.ShowKey(ctx, name) })
 	if err == nil && c.node.StateAge() > time.Since(start) {
 		// No quorum confirmed the node's state during this call, so the key may be out of date.
 		stale.Mark(ctx)
-		err = unusable.CheckStaleVersion(key, name)
+		// If name specifies a version that is not enabled, return a retryable error, because the version may have
+		// been enabled since.
+		return key, unusable.CheckStaleVersion(key, name)
 	}
 	return key, err
 }
 
 func (c custodian) Sign(ctx context.Context, ref string, digest []byte, options crypto.SignerOpts) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
-		if err := checkSize(digest, api.MaxMessage, nil); err != nil {
+		if err := checkSize(digest, api.MaxMessage, nil /* additional */); err != nil {
 			return nil, err
 		}
 		key, err := c.node.Key(ctx, ref)
@@ -108,7 +114,7 @@ func (c custodian) DecryptRSA(
 		if err != nil {
 			return nil, err
 		}
-		if key.Public() == nil {
+		if isSymmetric := key.Public() == nil; isSymmetric {
 			return nil, &api.Error{Code: api.CodeNotAllowed,
 				Message: fmt.Sprintf("key %s is of type %s, not RSA", key.Name(), key.Type())}
 		}
@@ -116,13 +122,14 @@ func (c custodian) DecryptRSA(
 		if err != nil {
 			return nil, err
 		}
-		return decrypter.Decrypt(nil, ciphertext, options)
+		return decrypter.Decrypt(nil /* rand */, ciphertext, options)
 	})
 }
 
 func (c custodian) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
 	if stale.IsTracked(ctx) {
-		// Key brings the node's state up to date, or else marks the result as stale.
+		// The caller needs to know whether a newer version of the key may exist. c.Key brings the node's state
+		// up to date, or else sets the stale flag in ctx.
 		if _, err := c.Key(ctx, key); err != nil {
 			return api.EncryptResponse{}, err
 		}
@@ -153,10 +160,11 @@ func (c custodian) Derive(ctx context.Context, key string, peer []byte) ([]byte,
 
 func (c custodian) HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
-		if err := checkSize(message, api.MaxMessage, nil); err != nil {
+		if err := checkSize(message, api.MaxMessage, nil /* additional */); err != nil {
 			return nil, err
 		}
-		if hash == 0 { // the key's type would select the algorithm, and an AES key would compute a CMAC
+		// Without a hash, the key's type would select the algorithm, and an AES key would compute a CMAC.
+		if hash == 0 {
 			return nil, &api.Error{Code: api.CodeBadRequest, Message: "name the hash, as crypto.SHA256"}
 		}
 		result, err := c.node.UseKey(ctx, c.node.Self(),
@@ -170,6 +178,7 @@ func (c custodian) Random(ctx context.Context, n int) ([]byte, error) {
 }
 
 // checkSize rejects inputs that are too long for one call, with the same error code as the HTTP API.
+// additional is the additional authenticated data of an encryption or decryption.
 func checkSize(input []byte, limit int, additional []byte) error {
 	if len(input) <= limit && len(additional) <= api.MaxMessage {
 		return nil

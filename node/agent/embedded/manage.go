@@ -14,10 +14,11 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// changeKey calls do to change a key, and returns the updated key.
-func (c custodian) changeKey(ctx context.Context, key string, do func(context.Context) error) (api.Key, error) {
+// changeKey runs change, and returns the updated key. The call wrapper limits both steps to callTimeout, and
+// converts errors to those of the HTTP API.
+func (c custodian) changeKey(ctx context.Context, key string, change func(context.Context) error) (api.Key, error) {
 	return call(ctx, c.node, func(ctx context.Context) (api.Key, error) {
-		if err := do(ctx); err != nil {
+		if err := change(ctx); err != nil {
 			return api.Key{}, err
 		}
 		return c.node.ShowKey(ctx, key)
@@ -40,7 +41,7 @@ func toKeySpec(request api.KeyCreateRequest) (node.KeySpec, error) {
 	spec := node.KeySpec{
 		Name: request.Name, Type: hsm.KeyType(request.Type), Labels: request.Labels,
 		Copies: request.Copies, Legacy: request.Legacy,
-		// Clamp the seconds to prevent an overflow. Both bounds are outside the range that the cluster accepts.
+		// Clamp the seconds to prevent an overflow. The cluster rejects both bounds, so an invalid value stays invalid.
 		RotateEvery: time.Duration(max(-1, min(request.RotateEverySeconds, math.MaxInt32))) * time.Second,
 	}
 	names := make([]string, len(request.Usage))
@@ -64,18 +65,19 @@ func toKeySpec(request api.KeyCreateRequest) (node.KeySpec, error) {
 
 func (c custodian) RotateKey(ctx context.Context, name string) (api.Key, error) {
 	return c.generateKey(ctx, name, func(ctx context.Context) error {
-		_, err := c.node.RotateKey(ctx, name, node.RequestID{})
+		_, err := c.node.RotateKey(ctx, name, node.RequestID{}) // the node generates the request ID
 		return err
 	})
 }
 
-// generateKey is like changeKey, but sets a deadline on the context, which the timeout in call does
-// not. Without a deadline, the node would apply a shorter timeout to its device.
-func (c custodian) generateKey(ctx context.Context, name string, do func(context.Context) error) (api.Key, error) {
+// generateKey is like changeKey, for a change that generates key material, which can be slow. The node applies a
+// shorter timeout to its device unless the context has a deadline. The timeout of changeKey cancels the context
+// without setting a deadline, so generateKey sets one.
+func (c custodian) generateKey(ctx context.Context, name string, change func(context.Context) error) (api.Key, error) {
 	return c.changeKey(ctx, name, func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, callTimeout)
 		defer cancel()
-		return do(ctx)
+		return change(ctx)
 	})
 }
 
@@ -87,18 +89,22 @@ func (c custodian) DisableKey(ctx context.Context, key string) (api.Key, error) 
 	return c.changeKey(ctx, key, func(ctx context.Context) error { return c.node.DisableKey(ctx, key) })
 }
 
+// DisableMarked disables a key, and tags the versions that were enabled with mark.
 func (c custodian) DisableMarked(ctx context.Context, key, mark string) (api.Key, error) {
 	return c.changeKey(ctx, key, func(ctx context.Context) error { return c.node.DisableMarked(ctx, key, mark) })
 }
 
+// EnableMarked enables only the versions that DisableMarked has tagged with mark.
 func (c custodian) EnableMarked(ctx context.Context, key, mark string) (api.Key, error) {
 	return c.changeKey(ctx, key, func(ctx context.Context) error { return c.node.EnableMarked(ctx, key, mark) })
 }
 
+// DeleteKey schedules the destruction of a key or of some of its versions. If ref has version ranges, as in
+// NAME@1-3,5, the result describes the whole key.
 func (c custodian) DeleteKey(ctx context.Context, ref string) (api.Key, error) {
-	shown, _ := fsm.CutVersionRanges(ref)
-	// A delay of 0 selects the policy's waiting time before the key is destroyed.
-	return c.changeKey(ctx, shown, func(ctx context.Context) error { return c.node.DeleteKey(ctx, ref, 0) })
+	const policyDelay = 0 // selects the policy's waiting time before the key is destroyed
+	key, _ := fsm.CutVersionRanges(ref)
+	return c.changeKey(ctx, key, func(ctx context.Context) error { return c.node.DeleteKey(ctx, ref, policyDelay) })
 }
 
 func (c custodian) LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error) {

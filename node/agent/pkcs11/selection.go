@@ -32,6 +32,8 @@ type selection struct {
 	value       string
 }
 
+func (s selection) selectsAllKeys() bool { return s.kind == 0 }
+
 // selectionOf returns a selection for the ID in a search or, failing that, for its label. It returns false if
 // the search has neither.
 func selectionOf(wanted template) (selection, bool) {
@@ -46,7 +48,7 @@ func selectionOf(wanted template) (selection, bool) {
 // fetchSelectedKeys returns the keys that sel selects, sorted by name. Unless sel has an ID or a label, it
 // also records in t.large whether the token is large.
 func (t *token) fetchSelectedKeys(ctx context.Context, sel selection) ([]api.Key, error) {
-	if hasIDOrLabel := sel.kind != 0; hasIDOrLabel {
+	if !sel.selectsAllKeys() {
 		return t.lookUpKeys(ctx, sel)
 	}
 	var narrowing agent.Narrowing

@@ -21,13 +21,18 @@ const listTTL = time.Second
 // maxCachedLists limits the number of cached lists. When the cache is full, all entries are evicted.
 const maxCachedLists = 1000
 
-// token holds the keys and certificates that all applications share. An object's handle never changes.
+// token presents the cluster's keys and certificates as the objects of a PKCS #11 token, which all connected
+// programs share. An object's handle never changes.
+//
+// To serve a search, the token fetches and caches the objects of a selection: either all keys, or those that may
+// have a certain ID or label. A small token serves every search from the complete list. That list is slow to fetch
+// for a large token (more than smallTokenLimit keys), which uses the narrower selections where it can.
 type token struct {
 	config Config
 
 	mu        sync.Mutex
 	lists     map[selection]*cachedList
-	chains    map[string]storedChain // by NAME@VERSION; reset whenever all keys are listed
+	chains    map[string]storedChain // certificate chains by NAME@VERSION; reset whenever all keys are listed
 	large     bool                   // the last attempt to list all keys found more than smallTokenLimit
 	changedAt time.Time              // lists that were requested before this time are stale
 	handles   map[string]uint64      // by object.identity
@@ -42,7 +47,7 @@ type token struct {
 // listing is an immutable snapshot of the objects of a selection.
 type listing struct {
 	objects []*object
-	chains  map[string]storedChain // by NAME@VERSION
+	chains  map[string]storedChain // certificate chains by NAME@VERSION
 }
 
 // cachedList holds the most recent listing of a selection.
@@ -59,10 +64,9 @@ func newToken(config Config) *token {
 	}
 }
 
-// find returns the handles of the objects that match a search. connected is when the program
-// connected.
-func (t *token) find(ctx context.Context, wanted template, connected time.Time) ([]uint64, error) {
-	list, err := t.listFor(ctx, wanted, connected)
+// find returns the handles of the objects that match a search. connectedAt is when the program connected.
+func (t *token) find(ctx context.Context, wanted template, connectedAt time.Time) ([]uint64, error) {
+	list, err := t.listFor(ctx, wanted, connectedAt)
 	if err != nil {
 		return nil, err
 	}
@@ -82,7 +86,8 @@ func (t *token) find(ctx context.Context, wanted template, connected time.Time) 
 func (t *token) confirmMissing(ctx context.Context, wanted template) error {
 	label, ok := wanted.value(ckaLabel)
 	hasKeyLabel := ok && strings.HasPrefix(string(label), t.config.Prefix)
-	if !hasKeyLabel || objectClass(wanted.numberOr(ckaClass, 0)) == ckoCertificate {
+	wantsCertificate := objectClass(wanted.numberOr(ckaClass, 0)) == ckoCertificate
+	if !hasKeyLabel || wantsCertificate {
 		return nil
 	}
 	list, err := t.listFor(ctx, wanted, time.Time{}) // the zero time accepts the list that the search has cached
@@ -92,7 +97,8 @@ func (t *token) confirmMissing(ctx context.Context, wanted template) error {
 	if slices.ContainsFunc(list.objects, func(o *object) bool { return o.matches(template{{ckaLabel, label}}) }) {
 		return nil // the key exists, but another attribute did not match
 	}
-	return mapClusterError(unusable.ConfirmWithQuorum(ctx, t.config.Custodian.Key, string(label)), nil)
+	err = unusable.ConfirmWithQuorum(ctx, t.config.Custodian.Key, string(label))
+	return mapClusterError(err, nil /* overrides */)
 }
 
 // object returns the object with the given handle, or nil. The object's key may have been deleted since it was
@@ -119,35 +125,40 @@ func (t *token) invalidateCache() time.Time {
 
 // listUncached returns an up-to-date list of all objects, for a change that must not be based on stale data.
 func (t *token) listUncached(ctx context.Context) (listing, error) {
-	return t.listFor(ctx, nil, time.Now())
+	return t.listFor(ctx, nil /* wanted */, time.Now())
 }
 
-// listFor returns the objects that may match a search. It lists all objects of a large token only if the search
-// has no label or ID, or if it finds no key and could match a certificate.
-func (t *token) listFor(ctx context.Context, wanted template, connected time.Time) (listing, error) {
-	narrow, hasIDOrLabel := selectionOf(wanted)
+// listFor returns the objects that may match a search. It uses a cached list only if that list was requested later
+// than freshAfter.
+func (t *token) listFor(ctx context.Context, wanted template, freshAfter time.Time) (listing, error) {
+	byIDOrLabel, hasIDOrLabel := selectionOf(wanted)
 	t.mu.Lock()
 	large := t.large
 	t.mu.Unlock()
 	if !large {
-		if list, err := t.list(ctx, selection{onlyIfSmall: true}, connected); !errors.Is(err, errLargeToken) {
+		list, err := t.list(ctx, selection{onlyIfSmall: true}, freshAfter)
+		if !errors.Is(err, errLargeToken) {
 			return list, err
 		}
 	}
+
+	// The token is large, so avoid the complete list if possible.
 	if hasIDOrLabel {
-		list, err := t.list(ctx, narrow, connected)
-		noKey := len(list.objects) == 0 && (err == nil || errors.Is(err, &api.Error{Code: api.CodeNoQuorum}))
-		if !noKey || objectClass(wanted.numberOr(ckaClass, uint64(ckoCertificate))) != ckoCertificate {
+		list, err := t.list(ctx, byIDOrLabel, freshAfter)
+		// A node without a quorum returns an error instead of an empty list.
+		foundNoKey := len(list.objects) == 0 && (err == nil || errors.Is(err, &api.Error{Code: api.CodeNoQuorum}))
+		mayMatchCertificate := objectClass(wanted.numberOr(ckaClass, uint64(ckoCertificate))) == ckoCertificate
+		if !foundNoKey || !mayMatchCertificate {
 			return list, err
 		}
 		// A CA's certificate may have that label or ID, and appears only in the complete list.
 	}
-	return t.list(ctx, selection{}, connected)
+	return t.list(ctx, selection{}, freshAfter)
 }
 
 // list returns the objects of a selection, from the cache if possible, and assigns handles to new objects.
 // Concurrent callers with the same selection wait for each other, so that they can share one response.
-func (t *token) list(ctx context.Context, sel selection, connected time.Time) (listing, error) {
+func (t *token) list(ctx context.Context, sel selection, freshAfter time.Time) (listing, error) {
 	entry := t.cacheEntry(sel)
 	select {
 	case <-entry.lock:
@@ -157,7 +168,7 @@ func (t *token) list(ctx context.Context, sel selection, connected time.Time) (l
 	}
 	t.mu.Lock()
 	fresh := time.Since(entry.receivedAt) < listTTL &&
-		entry.requestedAt.After(t.changedAt) && entry.requestedAt.After(connected)
+		entry.requestedAt.After(t.changedAt) && entry.requestedAt.After(freshAfter)
 	t.mu.Unlock()
 	if fresh {
 		return entry.listing, nil
@@ -173,7 +184,7 @@ func (t *token) list(ctx context.Context, sel selection, connected time.Time) (l
 	for _, o := range list.objects {
 		t.registerLocked(o)
 	}
-	if sel.kind == 0 { // the list is complete, so any other cached chain is obsolete
+	if sel.selectsAllKeys() { // any cached chain that is not in the list is obsolete
 		clear(t.chains)
 	}
 	maps.Copy(t.chains, list.chains)
@@ -204,16 +215,18 @@ func (t *token) fetch(ctx context.Context, sel selection) (listing, error) {
 	if errors.Is(err, errLargeToken) {
 		return listing{}, err
 	}
-	for i := 0; err == nil && i < len(keys); i++ {
-		if objects := keyObjects(keys[i]); len(objects) > 0 {
+	if err != nil {
+		return listing{}, mapClusterError(err, listReturnValues)
+	}
+	for _, key := range keys {
+		if objects := keyObjects(key); len(objects) > 0 {
 			list.objects = append(list.objects, objects...)
-			err = t.fetchChains(ctx, keys[i], list.chains)
+			if err := t.fetchChains(ctx, key, list.chains); err != nil {
+				return listing{}, mapClusterError(err, listReturnValues)
+			}
 		}
 	}
-	var certificates []*object
-	if err == nil {
-		certificates, err = t.fetchCertificates(ctx, list.objects, list.chains, sel.kind == 0)
-	}
+	certificates, err := t.fetchCertificates(ctx, list.objects, list.chains, sel.selectsAllKeys())
 	if err != nil {
 		return listing{}, mapClusterError(err, listReturnValues)
 	}
@@ -225,7 +238,7 @@ func (t *token) fetch(ctx context.Context, sel selection) (listing, error) {
 func (t *token) registerLocked(o *object) uint64 {
 	handle, ok := t.handles[o.identity]
 	if !ok {
-		handle = uint64(len(t.handles) + 1)
+		handle = uint64(len(t.handles) + 1) // 0 is CK_INVALID_HANDLE
 		t.handles[o.identity] = handle
 	}
 	t.objects[handle] = o
@@ -240,7 +253,8 @@ func (t *token) registerKey(key api.Key) (public, private uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, o := range objects {
-		switch handle := t.registerLocked(o); o.class() {
+		handle := t.registerLocked(o)
+		switch o.class() {
 		case ckoPublicKey:
 			public = handle
 		case ckoPrivateKey:

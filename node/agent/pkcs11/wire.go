@@ -23,6 +23,12 @@ const (
 // nullBytes is sent in place of a byte array's length to represent a null pointer.
 const nullBytes = 0xFFFFFFFF
 
+// One of these bytes precedes an array whose elements are optional.
+const (
+	lengthOnly     = 0 // only the length follows
+	elementsFollow = 1 // the length and the elements follow
+)
+
 // message is a request or a response, without its options. A response has the number of its request.
 type message struct {
 	number uint32
@@ -39,19 +45,21 @@ func readMessage(from io.Reader) (message, error) {
 		return message{}, err
 	}
 	m := message{number: binary.BigEndian.Uint32(header[:4])}
-	options, body := binary.BigEndian.Uint32(header[4:8]), binary.BigEndian.Uint32(header[8:])
-	if _, err := io.CopyN(io.Discard, from, int64(options)); err != nil { // the options name the module
+	optionsLen, bodyLen := binary.BigEndian.Uint32(header[4:8]), binary.BigEndian.Uint32(header[8:])
+	// Skip the options, which only name the PKCS #11 module.
+	if _, err := io.CopyN(io.Discard, from, int64(optionsLen)); err != nil {
 		return m, unexpectedEOF(err)
 	}
-	if body > maxMessage {
-		if _, err := io.CopyN(io.Discard, from, int64(body)); err != nil {
+	if bodyLen > maxMessage {
+		if _, err := io.CopyN(io.Discard, from, int64(bodyLen)); err != nil {
 			return m, unexpectedEOF(err)
 		}
 		return m, errTooLong
 	}
 	var err error
-	if m.body, err = io.ReadAll(io.LimitReader(from, int64(body))); err == nil && len(m.body) < int(body) {
-		err = io.ErrUnexpectedEOF
+	m.body, err = io.ReadAll(io.LimitReader(from, int64(bodyLen)))
+	if err == nil && len(m.body) < int(bodyLen) {
+		return m, io.ErrUnexpectedEOF
 	}
 	return m, err
 }
@@ -67,7 +75,7 @@ func unexpectedEOF(err error) error {
 // appendMessage appends the encoding of a response, which has no options.
 func appendMessage(to []byte, m message) []byte {
 	to = binary.BigEndian.AppendUint32(to, m.number)
-	to = binary.BigEndian.AppendUint32(to, 0)
+	to = binary.BigEndian.AppendUint32(to, 0) // the length of the options
 	to = binary.BigEndian.AppendUint32(to, uint32(len(m.body)))
 	return append(to, m.body...)
 }
@@ -83,6 +91,7 @@ func (d *decoder) fail() {
 	d.malformed, d.rest = true, nil
 }
 
+// consume returns the next n bytes without copying them, or nil if fewer remain.
 func (d *decoder) take(n uint64) []byte {
 	if n > uint64(len(d.rest)) {
 		d.fail()
@@ -114,6 +123,7 @@ func (d *decoder) uint64() uint64 {
 	return 0
 }
 
+// bytes reads a byte array that is prefixed with its length. It returns nil for a null pointer.
 func (d *decoder) bytes() []byte {
 	n := d.uint32()
 	if n == nullBytes {
@@ -122,16 +132,17 @@ func (d *decoder) bytes() []byte {
 	return d.take(uint64(n))
 }
 
-// data reads an optional byte array. A leading zero byte means that only a length follows, and the result is nil.
+// data reads an optional byte array. It returns nil if only the length was sent.
 func (d *decoder) data() []byte {
-	if d.byte() == 0 {
-		d.uint32()
+	if marker := d.byte(); marker == lengthOnly {
+		d.uint32() // skip the length
 		return nil
 	}
 	return d.bytes()
 }
 
-// capacity is the size of the caller's output buffer.
+// capacity is the size of the output buffer that the caller of a PKCS #11 function has supplied. A caller usually
+// calls the function twice: first without a buffer to query the length of the result, and then with a buffer.
 type capacity uint32
 
 const (
@@ -139,15 +150,15 @@ const (
 	emptyBuffer capacity = 0xFFFFFFFF // a buffer of size zero
 )
 
-// holds reports whether the caller supplied a buffer with space for n elements.
-func (r capacity) holds(n int) bool {
-	switch r {
+// canHold reports whether the caller supplied a buffer with space for n elements.
+func (c capacity) holds(n int) bool {
+	switch c {
 	case noBuffer:
 		return false
 	case emptyBuffer:
 		return n == 0
 	}
-	return uint64(n) <= uint64(r)
+	return uint64(n) <= uint64(c)
 }
 
 func (d *decoder) capacity() capacity { return capacity(d.uint32()) }
@@ -174,29 +185,29 @@ func (e *encoder) text(v string, size int) {
 func (e *encoder) version(major, minor byte) { e.body = append(e.body, major, minor) }
 
 // data writes an array if the caller's buffer is large enough, and otherwise only its length.
-func (e *encoder) data(v []byte, to capacity) {
-	if !to.holds(len(v)) {
+func (e *encoder) data(v []byte, buffer capacity) {
+	if !buffer.holds(len(v)) {
 		e.length(len(v))
 		return
 	}
-	e.byte(1)
+	e.byte(elementsFollow)
 	e.bytes(v)
 }
 
 // length writes the length of data for which the caller's buffer is too small.
 func (e *encoder) length(n int) {
-	e.byte(0)
+	e.byte(lengthOnly)
 	e.uint32(uint32(n))
 }
 
 // numbers writes a list of numbers if the caller's buffer is large enough, and otherwise only
 // its length.
-func (e *encoder) numbers(v []uint64, to capacity) {
-	if !to.holds(len(v)) {
+func (e *encoder) numbers(v []uint64, buffer capacity) {
+	if !buffer.holds(len(v)) {
 		e.length(len(v))
 		return
 	}
-	e.byte(1)
+	e.byte(elementsFollow)
 	e.uint32(uint32(len(v)))
 	for _, n := range v {
 		e.uint64(n)

@@ -40,10 +40,14 @@ type Record struct {
 	People      []string       `cbor:"7,keyasint,omitempty"` // sorted names; empty for an export
 }
 
-// after reports whether r closed later than other. A nil record is older than any other.
+// isNewerThan reports whether r closed later than other. A nil record is older than any other.
 func (r *Record) after(other *Record) bool {
-	return r != nil && (other == nil ||
-		slices.Compare([]uint64{r.Incarnation, r.Index}, []uint64{other.Incarnation, other.Index}) > 0)
+	return r != nil && (other == nil || compareLogPosition(r, other) > 0)
+}
+
+// compareLogPosition orders records by incarnation, and then by log index.
+func compareLogPosition(a, b *Record) int {
+	return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Index, b.Index))
 }
 
 // hasKCV reports whether r, which may be nil, concerns the DKEK with this check value. A reshare does not change
@@ -73,61 +77,72 @@ func (h *History) merge(other History) (changed bool) {
 	return changed
 }
 
-// Tracker maintains a node's [History], which shows how the DKEK could be recovered, and its [List], which shows
-// who could obtain the DKEK.
+// Tracker maintains a node's [History] and its [List]. The History has only the newest successful ceremonies, and
+// shows how the DKEK could be recovered. The List also has older and unfinished ones, and shows who could obtain it.
 type Tracker struct {
-	node    *local.Node
+	node *local.Node
+
+	// An exchange.Record stores a value in the data directory and serves it to the other members. Its type
+	// arguments are the stored and the served form, which are the same here.
 	history *exchange.Record[History, History]
 	list    *exchange.Record[List, List]
-	started atomic.Bool // set once the files are loaded; an earlier update would overwrite them
+
+	started atomic.Bool // set once both values are loaded; an earlier update would overwrite them on disk
 }
 
 // New returns a node's Tracker. It reads no files and starts no goroutines.
 func New(n *local.Node) *Tracker {
-	names := exchange.Names{File: historyFile, Method: Method, Subject: "escrow: the record of the newest escrow"}
-	list := exchange.Names{File: listFile, Method: ListMethod, Subject: "escrow: the list of all escrows"}
-	return &Tracker{node: n, history: exchange.New[History, History](n, names), list: exchange.New[List, List](n, list)}
+	history := exchange.New[History, History](n,
+		exchange.Names{File: historyFile, Method: Method, Subject: "escrow: the record of the newest escrow"})
+	list := exchange.New[List, List](n,
+		exchange.Names{File: listFile, Method: ListMethod, Subject: "escrow: the list of all escrows"})
+	return &Tracker{node: n, history: history, list: list}
 }
 
-// Start loads the files, and starts the goroutines that record escrows and exports and fetch the other members'
-// records until the node stops.
-func (e *Tracker) Start(m *local.Membership) {
-	n := e.node
-	e.history.Start(func(h History) History { return h })
-	e.list.Start(func(l List) List { return l })
-	e.started.Store(true)
+// Start loads the stored History and List, and serves them unchanged to the other members. Until the node stops,
+// one goroutine then records the ceremonies in the replicated state, and another polls the other members.
+func (t *Tracker) Start(m *local.Membership) {
+	n := t.node
+	t.history.Start(func(h History) History { return h })
+	t.list.Start(func(l List) List { return l })
+	t.started.Store(true)
 	n.StartChangeLoop(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) {
 		caughtUp, view := n.ConfirmedSinceStart(), n.View()
-		update := e.readList(view)
-		if !caughtUp { // a node that is catching up may skip states, and miss the ceremonies in them
+		update := t.readList(view)
+		if !caughtUp {
+			// A node that is catching up may skip states and miss the ceremonies in them, so it must not
+			// declare the list complete for any DKEK.
 			update.Complete = nil
 		}
-		e.updateList(view, update)
-		e.updateHistory(e.readHistory(view))
+		t.updateList(view, update)
+		t.updateHistory(t.readHistory(view))
 	})
-	n.StartChangeLoop(nil, exchange.Interval, func(ctx context.Context) { e.Refresh(ctx, n.View()) })
+	n.StartChangeLoop(nil /* changed */, exchange.Interval, func(ctx context.Context) { t.Refresh(ctx, n.View()) })
 }
 
 // Refresh fetches and merges the other members' records, if ceremonies may be missing from view. It does nothing
 // before [Tracker.Start].
-func (e *Tracker) Refresh(ctx context.Context, view *fsm.View) {
-	if !e.node.IsMember() || !e.started.Load() || !exchange.RetainedCeremonies(view).MayBeIncomplete() {
+func (t *Tracker) Refresh(ctx context.Context, view *fsm.View) {
+	if !t.node.IsMember() || !t.started.Load() || !exchange.RetainedCeremonies(view).MayBeIncomplete() {
 		return
 	}
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	wg.Go(func() { e.refreshList(ctx, view) })
-	e.history.QueryMembers(ctx, view, func(_ dkek.NodeID, theirs History, _ error) {
-		e.updateHistory(History{e.sanitisePeerRecord(view, theirs.Escrow), e.sanitisePeerRecord(view, theirs.Export)})
+	wg.Go(func() { t.refreshList(ctx, view) })
+	// A failed query yields an empty History, which changes nothing.
+	t.history.QueryMembers(ctx, view, func(_ dkek.NodeID, theirs History, _ error) {
+		t.updateHistory(History{t.sanitisePeerRecord(view, theirs.Escrow), t.sanitisePeerRecord(view, theirs.Export)})
 	})
 }
 
 // sanitisePeerRecord validates a record from another member, cleans and truncates its names in place, and
-// returns it. It returns nil if the record concerns an unrelated DKEK, cannot be missing from view, or is dated
-// in the future.
-func (e *Tracker) sanitisePeerRecord(view *fsm.View, r *Record) *Record {
+// returns it. It returns nil if the record concerns an unrelated DKEK or is dated in the future.
+//
+// The replicated state is more trustworthy than a member. The result is therefore also nil unless view could have
+// lost the record's ceremony through eviction, a recovery or a restore.
+func (t *Tracker) sanitisePeerRecord(view *fsm.View, r *Record) *Record {
 	if !r.isRelevant(view) || !exchange.RetainedCeremonies(view).MayOmit(r.Incarnation, r.Index) ||
-		exchange.IsInFuture(e.node, r.Time) {
+		exchange.IsInFuture(t.node, r.Time) {
 		return nil
 	}
 	r.People = r.People[:min(len(r.People), dkek.MaxHolders)]
@@ -137,19 +152,20 @@ func (e *Tracker) sanitisePeerRecord(view *fsm.View, r *Record) *Record {
 	return r
 }
 
-func (e *Tracker) updateHistory(update History) {
-	e.history.Update(func(h *History) bool { return h.merge(update) })
+func (t *Tracker) updateHistory(update History) {
+	t.history.Update(func(h *History) bool { return h.merge(update) })
 }
 
-// readHistory returns the newest successful escrow and export in view.
-func (e *Tracker) readHistory(view *fsm.View) History {
+// historyFromView returns the newest successful escrow and export in view.
+func (t *Tracker) readHistory(view *fsm.View) History {
 	newest := map[fsm.CeremonyKind]*fsm.Ceremony{}
 	for c := range view.CeremoniesExceptKeyUses() {
+		// Closed is the log index at which the ceremony closed.
 		if c.Outcome == fsm.OutcomeSuccess && (newest[c.Kind] == nil || c.Closed > newest[c.Kind].Closed) {
 			newest[c.Kind] = c
 		}
 	}
-	return History{e.recordOf(newest[fsm.CeremonyEscrow]), e.recordOf(newest[fsm.CeremonyExport])}
+	return History{Escrow: t.recordOf(newest[fsm.CeremonyEscrow]), Export: t.recordOf(newest[fsm.CeremonyExport])}
 }
 
 func isEscrowOrExport(c *fsm.Ceremony) bool {
@@ -158,7 +174,7 @@ func isEscrowOrExport(c *fsm.Ceremony) bool {
 
 // recordOf returns the Record for c, or nil if c is nil. If c is still open, the record has the index and time at
 // which it was opened.
-func (e *Tracker) recordOf(c *fsm.Ceremony) *Record {
+func (t *Tracker) recordOf(c *fsm.Ceremony) *Record {
 	if c == nil {
 		return nil
 	}
@@ -168,7 +184,8 @@ func (e *Tracker) recordOf(c *fsm.Ceremony) *Record {
 	}
 	r := &Record{
 		Ceremony: c.ID, Incarnation: request.Incarnation, Index: cmp.Or(c.Closed, c.Opened), KCV: request.Source.KCV,
-		Time: min(cmp.Or(c.ClosedAt, c.Time), e.node.Now().UnixMilli()), // the log's time may be far ahead
+		// Log time never goes back, so a leader with a wrong clock may have left it far in the future.
+		Time: min(cmp.Or(c.ClosedAt, c.Time), t.node.Now().UnixMilli()),
 	}
 	if request.Escrow != nil {
 		r.Threshold = request.Escrow.Plan.Threshold
@@ -181,9 +198,9 @@ func (e *Tracker) recordOf(c *fsm.Ceremony) *Record {
 }
 
 // Newest returns the newest successful escrow, or nil if there is none or it is not of the current DKEK.
-func (e *Tracker) Newest(view *fsm.View) *api.Escrow {
-	h := e.history.Value()
-	h.merge(e.readHistory(view))
+func (t *Tracker) Newest(view *fsm.View) *api.Escrow {
+	h := t.history.Value()
+	h.merge(t.readHistory(view))
 	r := h.Escrow
 	if proven, ok := view.ProvenSharing(); !ok || !r.hasKCV(proven.KCV) {
 		return nil
@@ -194,15 +211,15 @@ func (e *Tracker) Newest(view *fsm.View) *api.Escrow {
 
 // HasFiles reports whether people are known to have received files from which the given DKEK can be recovered:
 // those of a successful escrow or export, or those from which the DKEK was imported.
-func (e *Tracker) HasFiles(view *fsm.View, kcv dkek.KCV) bool {
+func (t *Tracker) HasFiles(view *fsm.View, kcv dkek.KCV) bool {
 	if kcv == (dkek.KCV{}) {
 		return false
 	}
-	if h := e.history.Value(); h.Escrow.hasKCV(kcv) || h.Export.hasKCV(kcv) {
+	if h := t.history.Value(); h.Escrow.hasKCV(kcv) || h.Export.hasKCV(kcv) {
 		return true
 	}
 	for c := range view.CeremoniesExceptKeyUses() {
-		if isEscrowOrExport(c) && c.Outcome == fsm.OutcomeSuccess && e.recordOf(c).hasKCV(kcv) {
+		if isEscrowOrExport(c) && c.Outcome == fsm.OutcomeSuccess && t.recordOf(c).hasKCV(kcv) {
 			return true
 		}
 	}

@@ -24,11 +24,15 @@ const (
 	maxListed = 200
 )
 
-// List holds the escrows and exports that may have produced a file, including unfinished ones, oldest first.
+// List holds the escrows and exports that may have produced a file, including unfinished ones, oldest first. The
+// DKEK can be recovered from such files, so the list shows who could obtain it.
+//
+// The replicated state evicts old ceremonies, and loses recent ones in a restore. Each node therefore stores its
+// own List, into which it merges both the ceremonies in the state and the other members' lists.
 type List struct {
 	Entries []Entry `cbor:"1,keyasint,omitempty"`
-	// Complete identifies the DKEKs for which tracking began before the replicated state had lost any of their
-	// ceremonies.
+	// Complete identifies the DKEKs of which no ceremony was missed, because tracking began before the replicated
+	// state had lost any of their ceremonies.
 	Complete []dkek.KCV `cbor:"2,keyasint,omitempty"`
 }
 
@@ -38,7 +42,8 @@ type Entry struct {
 	Record     Record `cbor:"1,keyasint"`
 	Operators  uint64 `cbor:"2,keyasint"`           // number of the operator set that approved it; 0 if unknown
 	Unfinished bool   `cbor:"3,keyasint,omitempty"` // the ceremony is not known to have succeeded
-	// Recipients maps each person's name to their age public key. It is empty in an entry derived from a History.
+	// Recipients maps each person's name to their public key for age encryption. It is empty in an entry derived
+	// from a History, the separate record of only the newest escrow and export.
 	Recipients map[string]string `cbor:"4,keyasint,omitempty"`
 }
 
@@ -54,6 +59,7 @@ func (l *List) merge(other List) (changed bool) {
 			l.Entries, changed = append(l.Entries, entry), true
 			continue
 		}
+		// Another entry for a known ceremony can only add its success or its recipients.
 		known := &l.Entries[i]
 		if known.Unfinished && !entry.Unfinished {
 			known.Unfinished, changed = false, true
@@ -62,10 +68,7 @@ func (l *List) merge(other List) (changed bool) {
 			known.Operators, known.Recipients, changed = entry.Operators, entry.Recipients, true
 		}
 	}
-	slices.SortStableFunc(l.Entries, func(a, b Entry) int {
-		return cmp.Or(cmp.Compare(a.Record.Incarnation, b.Record.Incarnation),
-			cmp.Compare(a.Record.Index, b.Record.Index))
-	})
+	slices.SortStableFunc(l.Entries, func(a, b Entry) int { return compareLogPosition(&a.Record, &b.Record) })
 	for _, kcv := range other.Complete {
 		if !slices.Contains(l.Complete, kcv) {
 			l.Complete, changed = append(slices.Clip(l.Complete), kcv), true
@@ -76,86 +79,102 @@ func (l *List) merge(other List) (changed bool) {
 
 // updateList merges update into the stored list, ignoring entries for DKEKs that are neither current nor former.
 // A full list first evicts its own entries for such DKEKs. If it is still full, it only updates existing entries.
-func (e *Tracker) updateList(view *fsm.View, update List) {
-	e.list.Update(func(l *List) (changed bool) {
+func (t *Tracker) updateList(view *fsm.View, update List) {
+	isIrrelevant := func(entry Entry) bool { return !entry.Record.isRelevant(view) }
+	t.list.Update(func(l *List) (changed bool) {
 		for _, entry := range update.Entries {
-			if !entry.Record.isRelevant(view) {
+			if isIrrelevant(entry) {
 				continue
-			} else if len(l.Entries) >= maxListed {
-				l.Entries = slices.DeleteFunc(slices.Clone(l.Entries),
-					func(e Entry) bool { return !e.Record.isRelevant(view) })
+			}
+			if len(l.Entries) >= maxListed {
+				l.Entries = slices.DeleteFunc(slices.Clone(l.Entries), isIrrelevant)
 			}
 			if len(l.Entries) < maxListed || slices.ContainsFunc(l.Entries, entry.hasSameCeremony) {
 				merged := l.merge(List{Entries: []Entry{entry}})
 				changed = changed || merged
 			}
 		}
-		return l.merge(List{Complete: update.Complete}) || changed
+		completeChanged := l.merge(List{Complete: update.Complete})
+		return changed || completeChanged
 	})
 }
 
 // refreshList fetches the other members' lists, and merges the valid entries that may be missing from view.
-func (e *Tracker) refreshList(ctx context.Context, view *fsm.View) {
-	e.list.QueryMembers(ctx, view, func(_ dkek.NodeID, theirs List, _ error) {
+func (t *Tracker) refreshList(ctx context.Context, view *fsm.View) {
+	// A failed query yields an empty List, which changes nothing.
+	t.list.QueryMembers(ctx, view, func(_ dkek.NodeID, theirs List, _ error) {
 		var update List
 		for _, entry := range theirs.Entries[:min(len(theirs.Entries), maxListed)] {
-			if e.sanitisePeerRecord(view, &entry.Record) != nil {
-				maps.DeleteFunc(entry.Recipients, func(name, recipient string) bool {
-					return !slices.Contains(entry.Record.People, name) ||
-						dkek.Person{Name: name, Recipient: recipient}.Validate() != nil
-				})
-				update.Entries = append(update.Entries, entry)
+			record := t.sanitisePeerRecord(view, &entry.Record) // cleans entry.Record in place
+			if record == nil {
+				continue
 			}
+			maps.DeleteFunc(entry.Recipients, func(name, recipient string) bool {
+				person := dkek.Person{Name: name, Recipient: recipient}
+				return !slices.Contains(record.People, name) || person.Validate() != nil
+			})
+			update.Entries = append(update.Entries, entry)
 		}
 		update.Complete = slices.DeleteFunc(theirs.Complete,
 			func(kcv dkek.KCV) bool { return !(&Record{KCV: kcv}).isRelevant(view) })
-		e.updateList(view, update)
+		t.updateList(view, update)
 	})
 }
 
-// readList builds a List from the ceremonies in view and the stored History. The result is unsorted and may
+// buildList builds a List from the ceremonies in view and the stored History. The result is unsorted and may
 // contain duplicates, both of which [List.merge] corrects.
-func (e *Tracker) readList(view *fsm.View) (l List) {
+func (t *Tracker) readList(view *fsm.View) (l List) {
 	for c := range view.CeremoniesExceptKeyUses() {
+		// Once shares have been dealt or released, a file may exist even if none is recorded.
 		mayHaveFiles := len(c.Dealings)+len(c.Releases)+len(c.Files) > 0
 		if !isEscrowOrExport(c) || !mayHaveFiles {
 			continue
 		}
 		if request, err := fsm.ParseCeremonyRequest(c.Open); err == nil {
-			entry := Entry{*e.recordOf(c), request.Govern.Number, c.Outcome != fsm.OutcomeSuccess, map[string]string{}}
+			entry := Entry{Record: *t.recordOf(c), Operators: request.Govern.Number, Recipients: map[string]string{}}
+			entry.Unfinished = c.Outcome != fsm.OutcomeSuccess
+			// An export has no Escrow, and therefore no recipients.
 			for _, p := range cmp.Or(request.Escrow, &fsm.Escrow{}).People {
 				entry.Recipients[p.Name] = p.Recipient
 			}
 			l.Entries = append(l.Entries, entry)
 		}
 	}
-	h := e.history.Value()
+	h := t.history.Value()
 	for _, r := range []*Record{h.Escrow, h.Export} {
 		if r != nil {
 			l.Entries = append(l.Entries, Entry{Record: *r})
 		}
 	}
-
-	// Determine the DKEKs for which no ceremony can have been missed.
-	proven, ok := view.ProvenSharing()
-	if !ok {
-		return l
-	}
-	former, hasAll := proven.Plan.Former, !exchange.RetainedCeremonies(view).MayBeIncomplete()
-	if former != nil && (hasAll || slices.Contains(e.list.Value().Complete, former.KCV)) {
-		l.Complete = []dkek.KCV{former.KCV, proven.KCV}
-	} else if hasAll || view.RewrapDue() { // a DKEK whose rewrap is still due counts as new
-		l.Complete = []dkek.KCV{proven.KCV}
-	}
+	l.Complete = t.completeDKEKs(view)
 	return l
+}
+
+// completeDKEKs returns the DKEKs, among the current and the former one, of which no ceremony can have been missed.
+func (t *Tracker) completeDKEKs(view *fsm.View) []dkek.KCV {
+	current, ok := view.ProvenSharing()
+	if !ok {
+		return nil
+	}
+	former := current.Plan.Former // the DKEK that a rekey replaced, or nil
+	hasAllCeremonies := !exchange.RetainedCeremonies(view).MayBeIncomplete()
+	// If tracking began in time for the former DKEK, it also began in time for its successor.
+	if former != nil && (hasAllCeremonies || slices.Contains(t.list.Value().Complete, former.KCV)) {
+		return []dkek.KCV{former.KCV, current.KCV}
+	}
+	// While keys have yet to be rewrapped after a rekey, the current DKEK counts as too new to have lost a ceremony.
+	if hasAllCeremonies || view.RewrapDue() {
+		return []dkek.KCV{current.KCV}
+	}
+	return nil
 }
 
 // Files returns the escrows and exports of the given DKEKs, oldest first, including those inherited from a cluster
 // that this one was rebuilt from. incomplete reports whether any of them, or any person's age key, may be missing.
-func (e *Tracker) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, incomplete bool) {
+func (t *Tracker) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, incomplete bool) {
 	var l List
-	l.merge(e.readList(view)) // merged first, so that the replicated state takes precedence over members' reports
-	l.merge(e.list.Value())
+	l.merge(t.readList(view)) // merged first, so that the replicated state takes precedence over members' reports
+	l.merge(t.list.Value())
 	for _, files := range view.InheritedFiles() {
 		if cluster, _ := view.Cluster(); slices.Contains(dkeks, files.KCV) {
 			all = append(all, apiform.DKEKFiles(files, cluster.Operators))
@@ -164,6 +183,7 @@ func (e *Tracker) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, 
 	for _, entry := range l.Entries {
 		if r := entry.Record; slices.Contains(dkeks, r.KCV) {
 			incomplete = incomplete || len(entry.Recipients) < len(r.People)
+			// FormerOperators lists the people who received a share and have since been removed as operators.
 			hasNoShare := func(name string) bool { return !slices.Contains(r.People, name) }
 			all = append(all, api.DKEKFiles{
 				Ceremony: r.Ceremony.String(), At: local.FromLogTime(r.Time), KCV: r.KCV.String(),
@@ -177,14 +197,15 @@ func (e *Tracker) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, 
 	return all, incomplete || len(l.Entries) >= maxListed || slices.ContainsFunc(dkeks, mayMissEntries)
 }
 
-// formerOperators returns the sorted names of the operators whose key was in the operator set numbered from, or a
-// later set, but is not in the current set. Such a name may be in use again with a different key.
-func formerOperators(view *fsm.View, from uint64) (names []string) {
-	sets := slices.Collect(view.OperatorChanges(from))
-	for _, g := range sets {
-		for _, o := range g.Set.Operators {
+// formerOperators returns the sorted names of the operators whose key was in the operator set numbered firstSet, or
+// a later set, but is not in the current set. Such a name may be in use again with a different key.
+func formerOperators(view *fsm.View, firstSet uint64) (names []string) {
+	changes := slices.Collect(view.OperatorChanges(firstSet))
+	for _, change := range changes {
+		current := changes[len(changes)-1].Set
+		for _, o := range change.Set.Operators {
 			same := func(p fsm.Operator) bool { return slices.Equal(p.Public, o.Public) }
-			if !slices.ContainsFunc(sets[len(sets)-1].Set.Operators, same) {
+			if !slices.ContainsFunc(current.Operators, same) {
 				names = append(names, o.Name)
 			}
 		}

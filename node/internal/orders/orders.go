@@ -1,5 +1,6 @@
 // Package orders executes signed device commands, called orders. With an order, an operator wipes this
-// node's device, or adopts or deletes a quarantined object: one in the device that the cluster does not know.
+// node's device, or resolves a quarantined object: one in the device that the cluster does not know. The
+// operator either deletes the object, or adopts it as a key of the cluster.
 //
 // Start with [Executor.Execute]. It verifies an order against the pinned operators, which the node has
 // verified and stored locally. To prevent replay, it records the order on disk before executing it.
@@ -28,7 +29,8 @@ import (
 
 const (
 	// Method is the RPC that forwards an order to the member that has the device.
-	Method         = "node.act"
+	Method = "node.act"
+	// usedOrdersFile lists the consumed orders and permits, so that they cannot be replayed.
 	usedOrdersFile = "device-words"
 	// maxUsedOrders limits the entries in usedOrdersFile, and thereby the rate of orders.
 	maxUsedOrders = 256
@@ -37,7 +39,7 @@ const (
 // A Request is an order together with the operator's signature. It is the argument of [Method].
 type Request struct {
 	Statement []byte       `cbor:"1,keyasint"` // an fsm.DeviceStatement
-	By        fsm.Approval `cbor:"2,keyasint"`
+	By        fsm.Approval `cbor:"2,keyasint"` // the operator's fingerprint and signature
 }
 
 // A usedOrderList is the content of usedOrdersFile, in deterministic CBOR. The file is not sealed,
@@ -49,7 +51,7 @@ type usedOrderList struct {
 // A usedOrder identifies an order or a permit that has been consumed. It is retained until it expires.
 type usedOrder struct {
 	Request fsm.RequestID `cbor:"1,keyasint"`
-	Expires int64         `cbor:"2,keyasint"`
+	Expires int64         `cbor:"2,keyasint"` // in Unix milliseconds
 }
 
 // An Executor verifies and executes the orders for this node's device.
@@ -65,84 +67,93 @@ type Executor struct {
 // Execute verifies an order and executes it at most once. It checks the signature against the pinned
 // operators, and so does not trust the forwarding member or the leader. A valid order is consumed
 // even if its execution fails.
-func (o *Executor) Execute(ctx context.Context, q Request) (api.Ack, error) {
-	n := o.Node
-	view, viewErr := n.BestEffortView(ctx) // the operator may have been added a moment ago
-	o.Pins.Sync(view)
-	s, err := fsm.VerifyDeviceStatement(o.Pins.Current(), q.Statement, q.By)
-	if err == nil {
-		err = o.checkTarget(ctx, s)
-	}
-	if viewErr != nil && local.IsStateRefusal(err) {
-		err = local.UnconfirmedError(err, viewErr)
+func (e *Executor) Execute(ctx context.Context, req Request) (api.Ack, error) {
+	// Try to read the latest state, because the operator may have been added a moment ago. If no quorum
+	// responds, quorumErr is set and view is the local state.
+	view, quorumErr := e.Node.BestEffortView(ctx)
+	e.Pins.Sync(view)
+	order, err := e.verifyOrder(ctx, req)
+	if quorumErr != nil && local.IsStateRefusal(err) {
+		// A newer state might allow the order, so report the refusal as retryable.
+		return api.Ack{}, local.UnconfirmedError(err, quorumErr)
 	}
 	if err != nil {
 		return api.Ack{}, err
 	}
-	if err := o.consumeOrder(s); err != nil {
+	if err := e.consumeOrder(order); err != nil {
 		return api.Ack{}, err
 	}
-	if err := o.consumePermit(ctx, view, s.Permit(q.By.Operator)); err != nil {
+	// Under dual control, a wipe or a deletion also requires a permit.
+	if err := e.consumePermit(ctx, view, order.Permit(req.By.Operator)); err != nil {
 		return api.Ack{}, err
 	}
 
 	// Log the order first, in case the node exits before the result is logged.
-	operator, _ := o.Pins.Current().Find(q.By.Operator)
-	log := n.Logger().With(
-		"act", s.Act, "serial", s.DeviceSerial, "slot", s.Slot, "name", s.Name, "operator", operator.Name)
+	operator, _ := e.Pins.Current().Find(req.By.Operator)
+	log := e.Node.Logger().With("act", order.Act, "serial", order.DeviceSerial, "slot", order.Slot,
+		"name", order.Name, "operator", operator.Name)
 	log.Warn("device: an operator's order is received")
-	if s.Act == fsm.ActWipe {
-		err = o.Device.Wipe(ctx, s.DeviceSerial, o.Ceremonies.CheckCanReprovision)
+	if order.Act == fsm.ActWipe {
+		err = e.Device.Wipe(ctx, order.DeviceSerial, e.Ceremonies.CheckCanReprovision)
 	} else {
-		err = o.resolveQuarantined(ctx,
-			local.Caller{Kind: local.CallerOperator, Fingerprint: q.By.Operator, Name: operator.Name}, s)
+		caller := local.Caller{Kind: local.CallerOperator, Fingerprint: req.By.Operator, Name: operator.Name}
+		err = e.resolveQuarantined(ctx, caller, order)
 	}
 	if err != nil {
 		log.Warn("device: an operator's order has failed", "reason", device.RedactPINPath(err))
 	} else {
 		log.Warn("device: an operator's order is carried out")
 	}
-	return api.Ack{Index: n.View().Index()}, err
+	return api.Ack{Index: e.Node.View().Index()}, err
 }
 
 // WipeForSocket erases this node's device for a caller on the local socket. It requires no signature,
 // because the machine's administrator could equally remove the device. It refuses any other node's device.
-func (o *Executor) WipeForSocket(ctx context.Context, node dkek.NodeID, serial string) error {
-	if node != o.Node.ID() {
+func (e *Executor) WipeForSocket(ctx context.Context, node dkek.NodeID, serial string) error {
+	if node != e.Node.ID() {
 		return &api.Error{
 			Code: api.CodeForbidden, Message: "the socket wipes this node's own device only",
 			Hint: "ask as an operator",
 		}
 	}
-	return o.Device.Wipe(ctx, serial, o.Ceremonies.CheckCanReprovision)
+	return e.Device.Wipe(ctx, serial, e.Ceremonies.CheckCanReprovision)
+}
+
+// verifyOrder decodes the order in req, and checks its signature and its target.
+func (e *Executor) verifyOrder(ctx context.Context, req Request) (*fsm.DeviceStatement, error) {
+	order, err := fsm.VerifyDeviceStatement(e.Pins.Current(), req.Statement, req.By)
+	if err != nil {
+		return nil, err
+	}
+	return order, e.checkTarget(ctx, order)
 }
 
 // checkTarget returns an error if the order is for another node, device or incarnation of the cluster.
-func (o *Executor) checkTarget(ctx context.Context, s *fsm.DeviceStatement) error {
-	n := o.Node
+func (e *Executor) checkTarget(ctx context.Context, order *fsm.DeviceStatement) error {
+	n := e.Node
 	refuse := func(format string, args ...any) error {
 		return &fsm.Error{
 			Code:    fsm.Conflict,
 			Message: "the operator's order is for " + fmt.Sprintf(format, args...) + ": nothing was done",
 		}
 	}
-	if s.Node != n.ID() {
-		return refuse("node %v, and this is %s", s.Node, n.Name())
+	if order.Node != n.ID() {
+		return refuse("node %v, and this is %s", order.Node, n.Name())
 	}
 	cluster, ok := n.View().Cluster()
 	if !ok {
-		return refuse("incarnation %d, and this node has not received the cluster's state yet", s.Incarnation)
+		return refuse("incarnation %d, and this node has not received the cluster's state yet", order.Incarnation)
 	}
-	if s.Incarnation != cluster.Incarnation {
-		return refuse("incarnation %d, and this is %d", s.Incarnation, cluster.Incarnation)
+	if order.Incarnation != cluster.Incarnation {
+		return refuse("incarnation %d, and this is %d", order.Incarnation, cluster.Incarnation)
 	}
-	info, err := o.Device.Info(ctx)
+	info, err := e.Device.Info(ctx)
 	if err != nil {
 		return err
 	}
-	if s.DeviceKind != info.Kind || s.DeviceSerial != info.Serial {
+	if order.DeviceKind != info.Kind || order.DeviceSerial != info.Serial {
 		return refuse("device %.32s %.64s, and the one here is %s %.64s",
-			text.SanitiseLabel(s.DeviceKind), text.SanitiseLabel(s.DeviceSerial),
+			text.SanitiseLabel(order.DeviceKind), text.SanitiseLabel(order.DeviceSerial),
 			info.Kind, text.SanitiseLabel(info.Serial))
 	}
 	return nil
@@ -150,27 +161,27 @@ func (o *Executor) checkTarget(ctx context.Context, s *fsm.DeviceStatement) erro
 
 // consumeOrder records on disk that an order has been used. It refuses an order that was used before,
 // has expired, or expires more than fsm.MaxDeviceCommandTTL from now.
-func (o *Executor) consumeOrder(s *fsm.DeviceStatement) error {
-	switch now := o.now(); {
-	case now >= s.Expires:
-		return o.Node.ExpiredError(o.Node.View(), "the operator's order, which can be signed again,", s.Expires)
-	case s.Expires-now > fsm.MaxDeviceCommandTTL.Milliseconds():
+func (e *Executor) consumeOrder(order *fsm.DeviceStatement) error {
+	switch now := e.now(); {
+	case now >= order.Expires:
+		return e.Node.ExpiredError(e.Node.View(), "the operator's order, which can be signed again,", order.Expires)
+	case order.Expires-now > fsm.MaxDeviceCommandTTL.Milliseconds():
 		return &fsm.Error{
 			Code: fsm.BadRequest,
 			Message: fmt.Sprintf("the operator's order lasts longer than %v from now: see whether the clocks are right",
 				words.Duration(fsm.MaxDeviceCommandTTL)),
 		}
 	}
-	return o.recordUsed(usedOrder{s.Request, s.Expires})
+	return e.recordUsed(usedOrder{Request: order.Request, Expires: order.Expires})
 }
 
 // recordUsed adds an order or a permit to usedOrdersFile, and removes the expired entries. It fails if
 // the ID is already listed or the file is full.
-func (o *Executor) recordUsed(order usedOrder) error {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	now := o.now()
-	used, err := o.loadUsed()
+func (e *Executor) recordUsed(order usedOrder) error {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	now := e.now()
+	used, err := e.loadUsed()
 	if err != nil {
 		return err
 	}
@@ -189,7 +200,7 @@ func (o *Executor) recordUsed(order usedOrder) error {
 	}
 	content, err := local.WireEncoder.Marshal(usedOrderList{append(used, order)})
 	if err == nil {
-		err = o.Node.Files().Write(usedOrdersFile, content)
+		err = e.Node.Files().Write(usedOrdersFile, content)
 	}
 	if err != nil {
 		return fmt.Errorf("node: device: nothing was done: %w", err)
@@ -197,8 +208,8 @@ func (o *Executor) recordUsed(order usedOrder) error {
 	return nil
 }
 
-func (o *Executor) loadUsed() ([]usedOrder, error) {
-	content, err := o.Node.Files().Read(usedOrdersFile)
+func (e *Executor) loadUsed() ([]usedOrder, error) {
+	content, err := e.Node.Files().Read(usedOrdersFile)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
@@ -216,13 +227,15 @@ func (o *Executor) loadUsed() ([]usedOrder, error) {
 }
 
 // resolveQuarantined adopts or deletes a quarantined object, as the order specifies.
-func (o *Executor) resolveQuarantined(ctx context.Context, caller local.Caller, s *fsm.DeviceStatement) error {
-	if s.Act == fsm.ActDelete {
-		return o.Keys.DeleteQuarantined(ctx, caller, hsm.Slot(s.Slot))
+func (e *Executor) resolveQuarantined(ctx context.Context, caller local.Caller, order *fsm.DeviceStatement) error {
+	if order.Act == fsm.ActDelete {
+		return e.Keys.DeleteQuarantined(ctx, caller, hsm.Slot(order.Slot))
 	}
-	_, err := o.Keys.Adopt(ctx, caller, hsm.Slot(s.Slot), s.Name)
-	if errors.Is(err, fsm.NotFound) && keys.HasImportedVersion(o.Node.View(), s.Name) {
-		return o.Node.AwaitAudit(ctx) // a previous order adopted the object, but its response was lost
+	_, err := e.Keys.Adopt(ctx, caller, hsm.Slot(order.Slot), order.Name)
+	if errors.Is(err, fsm.NotFound) && keys.HasImportedVersion(e.Node.View(), order.Name) {
+		// A previous order adopted the object, but its response was lost. As for any change, report success
+		// only once the required audit sinks have the record.
+		return e.Node.AwaitAudit(ctx)
 	}
 	return err
 }

@@ -31,6 +31,7 @@ func Hint(err error) string {
 	return ""
 }
 
+// invalidError makes an error match [ErrInvalid] without changing its message.
 type invalidError struct{ error }
 
 func (e invalidError) Unwrap() []error { return []error{e.error, ErrInvalid} }
@@ -38,7 +39,8 @@ func (e invalidError) Unwrap() []error { return []error{e.error, ErrInvalid} }
 // Invalidf returns an error that matches [ErrInvalid].
 func Invalidf(format string, args ...any) error { return invalidError{fmt.Errorf(format, args...)} }
 
-// Blocked is the error returned when a safety check stops a procedure. [Hint] returns the remedy.
+// Blocked is the error returned when a safety check stops a procedure, which is a task of several steps such as a
+// rekey. [Hint] returns the remedy.
 type Blocked struct {
 	Guard Guard
 	Err   error
@@ -50,14 +52,14 @@ func (b *Blocked) Unwrap() error { return b.Err }
 // Guard names a check that can stop a procedure. Later releases may add guards.
 type Guard string
 
-// Package operator re-exports and documents these guards.
+// Package operator re-exports these guards.
 const (
-	GuardObstacle   Guard = "obstacle"
-	GuardOrder      Guard = "order"
-	GuardBackup     Guard = "backup"
-	GuardEscrow     Guard = "escrow"
-	GuardDevices    Guard = "devices"
-	GuardComparison Guard = "comparison"
+	GuardObstacle   Guard = "obstacle"   // the nodes report a problem that prevents the next steps
+	GuardOrder      Guard = "order"      // an earlier step, ceremony or rekey must finish first
+	GuardBackup     Guard = "backup"     // a file is not the backup that the step needs
+	GuardEscrow     Guard = "escrow"     // only the former DKEK has escrow files or share files
+	GuardDevices    Guard = "devices"    // a device cannot be provisioned, is missing keys, or has a key's only copy
+	GuardComparison Guard = "comparison" // the new backup is missing a key version of the old backup
 )
 
 // NewBlocked returns a [Blocked] error whose hint is remedy.
@@ -68,6 +70,6 @@ func NewBlocked(guard Guard, remedy string, err error) error {
 // IsQueryFailure reports whether a check failed because it could not query the cluster, rather than
 // because it found a mismatch. That is the case if ctx is done, or a node returned an error or was unreachable.
 func IsQueryFailure(ctx context.Context, err error) bool {
-	return err != nil &&
-		(ctx.Err() != nil || errors.As(err, new(*api.Error)) || errors.As(err, new(*client.UnreachableError)))
+	requestFailed := errors.As(err, new(*api.Error)) || errors.As(err, new(*client.UnreachableError))
+	return err != nil && (ctx.Err() != nil || requestFailed)
 }

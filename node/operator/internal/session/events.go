@@ -10,17 +10,18 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// EventKind determines how an event is displayed. Later releases may add kinds.
+// EventKind determines how an event is displayed. An event is a line of text for the user, which a session passes
+// to the [User.Notify] callback instead of printing it. Later releases may add kinds.
 type EventKind string
 
-// Package operator re-exports and documents these kinds.
+// Package operator re-exports these kinds.
 const (
-	EventInfo     EventKind = "info"
-	EventNote     EventKind = "note"
-	EventWarning  EventKind = "warning"
-	EventProgress EventKind = "progress"
-	EventBusy     EventKind = "busy"
-	EventIdle     EventKind = "idle"
+	EventInfo     EventKind = "info"     // what was done, or comes next
+	EventNote     EventKind = "note"     // something unusual
+	EventWarning  EventKind = "warning"  // a risk
+	EventProgress EventKind = "progress" // the status of a wait, which replaces the previous status
+	EventBusy     EventKind = "busy"     // work has started; worth displaying only if it is slow
+	EventIdle     EventKind = "idle"     // the wait or the work has finished; has no text
 )
 
 // Topic identifies the subject of a confirmation prompt. Later releases may add topics, so a
@@ -53,6 +54,8 @@ func (s *Session) AskToConfirm(ctx context.Context, topic Topic, text string) er
 
 // Mute suppresses the matching events, in addition to those already suppressed, until unmute is
 // called. Nested calls must be undone in reverse order. Prompts and checks are unaffected.
+//
+// cause is the machine-readable reason for a node's warning. It is empty for any other event.
 func (s *Session) Mute(matches func(kind EventKind, cause api.Cause) bool) (unmute func()) {
 	previous := s.muted
 	s.muted = func(kind EventKind, cause api.Cause) bool {
@@ -61,8 +64,9 @@ func (s *Session) Mute(matches func(kind EventKind, cause api.Cause) bool) (unmu
 	return func() { s.muted = previous }
 }
 
+// notify emits an event, unless the event is muted or there is no [User.Notify] callback.
 func (s *Session) notify(kind EventKind, text string) (shown bool) {
-	if s.user.Notify == nil || (s.muted != nil && s.muted(kind, "")) {
+	if s.user.Notify == nil || (s.muted != nil && s.muted(kind, "" /* cause */)) {
 		return false
 	}
 	s.user.Notify(kind, api.OneLine(text))
@@ -91,10 +95,10 @@ func (s *Session) ShowProgress(text string) { s.notify(EventProgress, text) }
 func (s *Session) ShowIdle() { s.notify(EventIdle, "") }
 
 // ShowWarnings emits the warnings in a node's response, except those that are muted. warningCauses
-// is the response's WarningCauses field.
+// is the response's WarningCauses field, which maps the text of a warning to its cause.
 func (s *Session) ShowWarnings(warnings []string, warningCauses map[string]api.Cause) {
 	for _, text := range warnings {
-		if s.muted == nil || !s.muted(EventWarning, causes.FromWarning(warningCauses, "", text)) {
+		if s.muted == nil || !s.muted(EventWarning, causes.FromWarning(warningCauses, "" /* topic */, text)) {
 			s.notify(EventWarning, text)
 		}
 	}
@@ -103,7 +107,7 @@ func (s *Session) ShowWarnings(warnings []string, warningCauses map[string]api.C
 // StartProgress emits an [EventBusy] for an activity that is worth displaying only if it is slow.
 // Call done when the activity has finished.
 func (s *Session) StartProgress(activity string) (done func()) {
-	if !s.notify(EventBusy, activity) {
+	if shown := s.notify(EventBusy, activity); !shown {
 		return func() {}
 	}
 	return s.ShowIdle
@@ -114,9 +118,9 @@ func (s *Session) StartProgress(activity string) (done func()) {
 func (s *Session) WithTrace(ctx context.Context) context.Context {
 	return client.WithTrace(ctx, func(route string) func(client.Answer, error) {
 		done := s.StartProgress(describe.RouteActivity(route))
-		return func(answer client.Answer, err error) {
+		return func(response client.Answer, err error) {
 			done()
-			s.showNotes(answer, err)
+			s.showNotes(response, err)
 		}
 	})
 }
@@ -126,11 +130,13 @@ func (s *Session) WithPollTrace(ctx context.Context) context.Context {
 	return client.WithTrace(ctx, func(string) func(client.Answer, error) { return s.showNotes })
 }
 
-func (s *Session) showNotes(answer client.Answer, err error) {
+// showNotes emits the notes about a successful response.
+func (s *Session) showNotes(response client.Answer, err error) {
 	if err != nil {
 		return
 	}
-	for _, text := range describe.ResponseNotes(answer, s.Trust.File != nil) {
+	hasClusterFile := s.Trust.File != nil
+	for _, text := range describe.ResponseNotes(response, hasClusterFile) {
 		s.notify(EventNote, text)
 	}
 }

@@ -1,7 +1,10 @@
 package session
 
-// This file looks up the members that are pinned in the cluster file. A member that only a node has
-// vouched for is unaccepted until the operator has verified its fingerprint independently.
+// This file looks up the members that are pinned in the cluster file.
+//
+// A refresh adds the members that the nodes report to the cluster file. A malicious node could invent a member in
+// order to receive a share. A new member is therefore "unaccepted" until the operator has verified its fingerprint
+// independently, and approving a ceremony that involves an unaccepted member requires confirmation.
 
 import (
 	"context"
@@ -40,10 +43,12 @@ func (s *Session) FindMembers(names []string) (members []api.Endpoint, ids []str
 // HolderEndpoint returns the pinned member that has h's ID and key. If there is none, it returns an
 // endpoint with only the ID and the fingerprint.
 func (s *Session) HolderEndpoint(h dkek.Holder) api.Endpoint {
-	if m, err := s.FindMember(h.Node.String()); err == nil && m.ID == h.Node.String() && s.Trust.CheckHolder(h) == nil {
+	id := h.Node.String()
+	// FindMember also matches names and prefixes, so the ID must be compared again.
+	if m, err := s.FindMember(id); err == nil && m.ID == id && s.Trust.CheckHolder(h) == nil {
 		return m
 	}
-	return api.Endpoint{ID: h.Node.String(), Fingerprint: h.Fingerprint.String()}
+	return api.Endpoint{ID: id, Fingerprint: h.Fingerprint.String()}
 }
 
 // NodeName returns a node's name in the cluster file, falling back to its ID.
@@ -60,7 +65,7 @@ func (s *Session) RefreshMembersIfUnknown(
 		nodes = append(nodes, r.Node)
 	}
 	for _, node := range nodes {
-		if s.Trust.CheckHolder(node) != nil {
+		if isPinned := s.Trust.CheckHolder(node) == nil; !isPinned {
 			s.Trust.Refresh(ctx)
 			return
 		}
@@ -70,17 +75,19 @@ func (s *Session) RefreshMembersIfUnknown(
 // UnacceptedMembersIn returns the members in a ceremony request that the operator has not accepted.
 // A node that merely opened the ceremony is excluded, because it receives no secret.
 func (s *Session) UnacceptedMembersIn(req *fsm.CeremonyRequest) []api.Endpoint {
+	// Each kind of request names nodes in different fields. CollectFingerprints finds them all by reflection, and
+	// skips zero fingerprints.
 	withoutOpener := *req
-	withoutOpener.Opener.Fingerprint = [32]byte{}
+	withoutOpener.Opener.Fingerprint = dkek.Fingerprint{}
 	recipients, _ := trust.VerifiedRecipients(req) // the callers have already verified the recipients
-	keys := wire.CollectFingerprints(reflect.ValueOf([]any{withoutOpener, recipients}))
-	return s.UnacceptedMembersByKey(keys)
+	fingerprints := wire.CollectFingerprints(reflect.ValueOf([]any{withoutOpener, recipients}))
+	return s.UnacceptedMembersByKey(fingerprints)
 }
 
 // UnacceptedMembersByKey returns the members with these fingerprints that the operator has not accepted.
-func (s *Session) UnacceptedMembersByKey(keys []string) []api.Endpoint {
+func (s *Session) UnacceptedMembersByKey(fingerprints []string) []api.Endpoint {
 	return slices.DeleteFunc(s.Trust.UnacceptedMembers(), func(m api.Endpoint) bool {
-		return !slices.Contains(keys, m.Fingerprint)
+		return !slices.Contains(fingerprints, m.Fingerprint)
 	})
 }
 

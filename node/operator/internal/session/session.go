@@ -46,6 +46,9 @@ type User struct {
 func New(c *client.Client, file *client.ClusterFile, path string, skew time.Duration, user User) *Session {
 	s := &Session{Client: c, ClockSkew: skew, user: user}
 	s.Trust = &trust.Store{Client: c, File: file, Path: path, Infof: s.Infof, Notef: s.Notef, Busy: s.StartProgress}
+
+	// The trust store updates an operator's cluster file. A file that pins no operators may be updated by the
+	// client instead, in which case the trust store must not write it too.
 	if c != nil && file != nil && file.Operators == nil {
 		members := c.Pins().Cluster.Members
 		// The client knows the members' IDs only if it maintains the cluster file itself.
@@ -71,21 +74,23 @@ func (s *Session) PinOperatorChange(ctx context.Context) {
 // failure, the existing client stays in use.
 func (s *Session) Reconnect() error {
 	next, err := s.Client.For(s.Trust.File.Cluster)
-	if err == nil {
-		s.Client.Close()
-		s.Client, s.Trust.Client = next, next
+	if err != nil {
+		return err
 	}
-	return err
+	s.Client.Close()
+	s.Client, s.Trust.Client = next, next
+	return nil
 }
 
 // ListCeremonies returns up to [api.MaxPage] ceremonies that match q. It fails if the node has had
 // no contact with a quorum since it started, because its list would then be misleadingly empty.
 func (s *Session) ListCeremonies(ctx context.Context, q api.CeremonyListQuery) ([]api.Ceremony, error) {
-	defer s.StartProgress(describe.RouteActivity(api.CeremonyList))()
+	done := s.StartProgress(describe.RouteActivity(api.CeremonyList))
+	defer done()
 	var list api.Ceremonies
 	q.Limit = api.MaxPage // the open ceremonies may not fit in a page of the default size
-	answer, err := s.Client.Do(ctx, api.CeremonyList, q, &list)
-	if err == nil && answer.StateAge < 0 {
+	response, err := s.Client.Do(ctx, api.CeremonyList, q, &list)
+	if neverHadQuorum := err == nil && response.StateAge < 0; neverHadQuorum {
 		err = hints.Wrap("try again in a moment; if that does not help, bring the other nodes back", &api.Error{
 			Code:    api.CodeNoQuorum,
 			Message: "this node has heard from no quorum since its start, and cannot tell which ceremonies there are",
@@ -119,7 +124,7 @@ func (s *Session) IsKeylessOnSocket() bool {
 // review the request, so it has only two callers: the interactive approver in package verbs, and
 // package gate, which approves the steps of a plan.
 func (s *Session) SignApproval(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
-	return s.sendSignature(ctx, fsm.DomainApproval, c, "")
+	return s.sendSignature(ctx, fsm.DomainApproval, c, "" /* reason */)
 }
 
 // SignDenial signs a denial of the exact bytes of a ceremony request, and sends it.
@@ -150,6 +155,7 @@ func (s *Session) sendSignature(
 	if err != nil {
 		return updated, err
 	}
+	// The Open field holds the ceremony request, that is, the bytes that were signed.
 	if updated.ID != c.ID || !bytes.Equal(updated.Open, c.Open) {
 		return updated, trust.ErrCeremonyMismatch
 	}
@@ -157,6 +163,7 @@ func (s *Session) sendSignature(
 }
 
 // SignStatement signs bytes other than a ceremony request, such as the ID of a plan. It sends nothing.
+// domain identifies the purpose of the signature, so that it is not valid for any other purpose.
 func (s *Session) SignStatement(ctx context.Context, domain fsm.Domain, statement []byte) (fsm.Approval, error) {
 	key, _, err := s.Signer(ctx)
 	if err != nil {
