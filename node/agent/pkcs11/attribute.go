@@ -98,9 +98,9 @@ func (d *decoder) attribute(depth int) attribute {
 	case encodingBool:
 		a.value = boolean(d.byte() != 0)
 	case encodingNumber:
-		a.value = d.take(8)
+		a.value = d.consume(8)
 	case encodingMechanisms:
-		a.value = d.take(uint64(d.uint32()) * 8)
+		a.value = d.consume(uint64(d.uint32()) * 8)
 	case encodingTemplate:
 		// Validate the nested template, but store it in encoded form.
 		before := d.rest

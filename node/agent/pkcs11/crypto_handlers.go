@@ -100,7 +100,7 @@ func (a *application) finishSign(x *exchange, singlePart bool) error {
 	if operation == nil {
 		return ckrOperationNotInitialized
 	}
-	if size := signatureSize(operation.key.public); !buffer.holds(size) {
+	if size := signatureSize(operation.key.public); !buffer.canHold(size) {
 		x.out.length(size)
 		return nil
 	}
@@ -234,7 +234,7 @@ func (a *application) finishDecrypt(x *exchange, singlePart bool) error {
 	}
 	x.markForReport(operation.key.ref)
 	plain, err := operation.decrypt(x, a.config.Custodian)
-	if err != nil || buffer.holds(len(plain)) {
+	if err != nil || buffer.canHold(len(plain)) {
 		s.decrypting = nil
 	}
 	x.out.data(plain, buffer)

@@ -63,7 +63,7 @@ func (a *application) continueDigest(x *exchange, handle uint64, step func(*sess
 // finishDigestLocked hashes data, responds with the digest and ends the operation. If buffer is
 // missing or too small, it only responds with the required length. The caller must hold s.mu.
 func (s *session) finishDigestLocked(x *exchange, data []byte, buffer capacity) {
-	if size := s.digesting.Size(); !buffer.holds(size) {
+	if size := s.digesting.Size(); !buffer.canHold(size) {
 		x.out.length(size)
 		return
 	}

@@ -98,7 +98,7 @@ func (a *application) getAttributes(x *exchange) error {
 			if kind == ckaValue {
 				a.recordCertificateRead(o) // C_SignInit later checks that its key matches this certificate
 			}
-			if buffer != noBuffer && !buffer.holds(len(value)) {
+			if buffer != noBuffer && !buffer.canHold(len(value)) {
 				outcome = ckrBufferTooSmall
 			}
 		}

@@ -46,7 +46,7 @@ func (s *Server) Certificates() [][]byte {
 // readCertificateDir reads the directory Config.Certificates. If no file descriptors are available, it returns
 // the previous result instead of an incomplete one, because programs cache the objects that they find.
 func (t *token) readCertificateDir() (found []*x509.Certificate) {
-	// rescan holds the lock that guards t.lastRead, the previous result.
+	// rescan holds the lock that guards t.dirCertificates, the previous result.
 	t.fileWarnings.rescan(&t.config, func(warn func(string, error)) {
 		outOfDescriptors := false
 		found = readCertificates(t.config.Certificates, func(file string, err error) {
@@ -54,9 +54,9 @@ func (t *token) readCertificateDir() (found []*x509.Certificate) {
 			warn(file, err)
 		})
 		if !outOfDescriptors {
-			t.lastRead = found
+			t.dirCertificates = found
 		}
-		found = slices.Clone(t.lastRead)
+		found = slices.Clone(t.dirCertificates)
 	})
 	return found
 }

@@ -190,7 +190,7 @@ func (c *caller) attribute(session, object uint64, kind attributeType) ([]byte, 
 		if kind.encoding() == encodingBytes {
 			d.uint32()
 		}
-		value = d.take(uint64(size))
+		value = d.consume(uint64(size))
 	}
 	return value, returnValue(d.uint64())
 }

@@ -30,18 +30,18 @@ const maxCachedLists = 1000
 type token struct {
 	config Config
 
-	mu        sync.Mutex
-	lists     map[selection]*cachedList
-	chains    map[string]storedChain // certificate chains by NAME@VERSION; reset whenever all keys are listed
-	large     bool                   // the last attempt to list all keys found more than smallTokenLimit
-	changedAt time.Time              // lists that were requested before this time are stale
-	handles   map[string]uint64      // by object.identity
-	objects   map[uint64]*object     // by handle; entries are never evicted
+	mu            sync.Mutex
+	lists         map[selection]*cachedList
+	chains        map[string]storedChain // certificate chains by NAME@VERSION; reset whenever all keys are listed
+	large         bool                   // the last attempt to list all keys found more than smallTokenLimit
+	invalidatedAt time.Time              // lists that were requested before this time are stale
+	handles       map[string]uint64      // by object.identity
+	objects       map[uint64]*object     // by handle; entries are never evicted
 
 	fileWarnings    warningSet // certificate files that cannot be read
 	versionWarnings warningSet // rotated keys whose new version has no certificate
 
-	lastRead []*x509.Certificate // the last result of readCertificateDir; guarded by fileWarnings.mu
+	dirCertificates []*x509.Certificate // the last result of readCertificateDir; guarded by fileWarnings.mu
 }
 
 // listing is an immutable snapshot of the objects of a selection.
@@ -119,8 +119,8 @@ var listReturnValues = map[api.Code]returnValue{
 func (t *token) invalidateCache() time.Time {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.changedAt = time.Now()
-	return t.changedAt
+	t.invalidatedAt = time.Now()
+	return t.invalidatedAt
 }
 
 // listUncached returns an up-to-date list of all objects, for a change that must not be based on stale data.
@@ -168,7 +168,7 @@ func (t *token) list(ctx context.Context, sel selection, freshAfter time.Time) (
 	}
 	t.mu.Lock()
 	fresh := time.Since(entry.receivedAt) < listTTL &&
-		entry.requestedAt.After(t.changedAt) && entry.requestedAt.After(freshAfter)
+		entry.requestedAt.After(t.invalidatedAt) && entry.requestedAt.After(freshAfter)
 	t.mu.Unlock()
 	if fresh {
 		return entry.listing, nil

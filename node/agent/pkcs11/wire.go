@@ -92,7 +92,7 @@ func (d *decoder) fail() {
 }
 
 // consume returns the next n bytes without copying them, or nil if fewer remain.
-func (d *decoder) take(n uint64) []byte {
+func (d *decoder) consume(n uint64) []byte {
 	if n > uint64(len(d.rest)) {
 		d.fail()
 		return nil
@@ -103,21 +103,21 @@ func (d *decoder) take(n uint64) []byte {
 }
 
 func (d *decoder) byte() byte {
-	if b := d.take(1); b != nil {
+	if b := d.consume(1); b != nil {
 		return b[0]
 	}
 	return 0
 }
 
 func (d *decoder) uint32() uint32 {
-	if b := d.take(4); b != nil {
+	if b := d.consume(4); b != nil {
 		return binary.BigEndian.Uint32(b)
 	}
 	return 0
 }
 
 func (d *decoder) uint64() uint64 {
-	if b := d.take(8); b != nil {
+	if b := d.consume(8); b != nil {
 		return binary.BigEndian.Uint64(b)
 	}
 	return 0
@@ -129,7 +129,7 @@ func (d *decoder) bytes() []byte {
 	if n == nullBytes {
 		return nil
 	}
-	return d.take(uint64(n))
+	return d.consume(uint64(n))
 }
 
 // data reads an optional byte array. It returns nil if only the length was sent.
@@ -151,7 +151,7 @@ const (
 )
 
 // canHold reports whether the caller supplied a buffer with space for n elements.
-func (c capacity) holds(n int) bool {
+func (c capacity) canHold(n int) bool {
 	switch c {
 	case noBuffer:
 		return false
@@ -186,7 +186,7 @@ func (e *encoder) version(major, minor byte) { e.body = append(e.body, major, mi
 
 // data writes an array if the caller's buffer is large enough, and otherwise only its length.
 func (e *encoder) data(v []byte, buffer capacity) {
-	if !buffer.holds(len(v)) {
+	if !buffer.canHold(len(v)) {
 		e.length(len(v))
 		return
 	}
@@ -203,7 +203,7 @@ func (e *encoder) length(n int) {
 // numbers writes a list of numbers if the caller's buffer is large enough, and otherwise only
 // its length.
 func (e *encoder) numbers(v []uint64, buffer capacity) {
-	if !buffer.holds(len(v)) {
+	if !buffer.canHold(len(v)) {
 		e.length(len(v))
 		return
 	}

@@ -41,7 +41,7 @@ type Record struct {
 }
 
 // isNewerThan reports whether r closed later than other. A nil record is older than any other.
-func (r *Record) after(other *Record) bool {
+func (r *Record) isNewerThan(other *Record) bool {
 	return r != nil && (other == nil || compareLogPosition(r, other) > 0)
 }
 
@@ -68,10 +68,10 @@ type History struct {
 
 // merge replaces each record of h with that of other if it is newer, and reports whether h changed.
 func (h *History) merge(other History) (changed bool) {
-	if other.Escrow.after(h.Escrow) {
+	if other.Escrow.isNewerThan(h.Escrow) {
 		h.Escrow, changed = other.Escrow, true
 	}
-	if other.Export.after(h.Export) {
+	if other.Export.isNewerThan(h.Export) {
 		h.Export, changed = other.Export, true
 	}
 	return changed
@@ -108,14 +108,14 @@ func (t *Tracker) Start(m *local.Membership) {
 	t.started.Store(true)
 	n.StartChangeLoop(m.State.Watch(fsm.TableCeremonies), exchange.Interval, func(context.Context) {
 		caughtUp, view := n.ConfirmedSinceStart(), n.View()
-		update := t.readList(view)
+		update := t.buildList(view)
 		if !caughtUp {
 			// A node that is catching up may skip states and miss the ceremonies in them, so it must not
 			// declare the list complete for any DKEK.
 			update.Complete = nil
 		}
 		t.updateList(view, update)
-		t.updateHistory(t.readHistory(view))
+		t.updateHistory(t.historyFromView(view))
 	})
 	n.StartChangeLoop(nil /* changed */, exchange.Interval, func(ctx context.Context) { t.Refresh(ctx, n.View()) })
 }
@@ -157,7 +157,7 @@ func (t *Tracker) updateHistory(update History) {
 }
 
 // historyFromView returns the newest successful escrow and export in view.
-func (t *Tracker) readHistory(view *fsm.View) History {
+func (t *Tracker) historyFromView(view *fsm.View) History {
 	newest := map[fsm.CeremonyKind]*fsm.Ceremony{}
 	for c := range view.CeremoniesExceptKeyUses() {
 		// Closed is the log index at which the ceremony closed.
@@ -200,7 +200,7 @@ func (t *Tracker) recordOf(c *fsm.Ceremony) *Record {
 // Newest returns the newest successful escrow, or nil if there is none or it is not of the current DKEK.
 func (t *Tracker) Newest(view *fsm.View) *api.Escrow {
 	h := t.history.Value()
-	h.merge(t.readHistory(view))
+	h.merge(t.historyFromView(view))
 	r := h.Escrow
 	if proven, ok := view.ProvenSharing(); !ok || !r.hasKCV(proven.KCV) {
 		return nil

@@ -123,7 +123,7 @@ func (t *Tracker) refreshList(ctx context.Context, view *fsm.View) {
 
 // buildList builds a List from the ceremonies in view and the stored History. The result is unsorted and may
 // contain duplicates, both of which [List.merge] corrects.
-func (t *Tracker) readList(view *fsm.View) (l List) {
+func (t *Tracker) buildList(view *fsm.View) (l List) {
 	for c := range view.CeremoniesExceptKeyUses() {
 		// Once shares have been dealt or released, a file may exist even if none is recorded.
 		mayHaveFiles := len(c.Dealings)+len(c.Releases)+len(c.Files) > 0
@@ -173,7 +173,7 @@ func (t *Tracker) completeDKEKs(view *fsm.View) []dkek.KCV {
 // that this one was rebuilt from. incomplete reports whether any of them, or any person's age key, may be missing.
 func (t *Tracker) Files(view *fsm.View, dkeks []dkek.KCV) (all []api.DKEKFiles, incomplete bool) {
 	var l List
-	l.merge(t.readList(view)) // merged first, so that the replicated state takes precedence over members' reports
+	l.merge(t.buildList(view)) // merged first, so that the replicated state takes precedence over members' reports
 	l.merge(t.list.Value())
 	for _, files := range view.InheritedFiles() {
 		if cluster, _ := view.Cluster(); slices.Contains(dkeks, files.KCV) {
