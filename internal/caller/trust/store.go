@@ -169,7 +169,8 @@ func (s *Store) write(ctx context.Context, stored client.ClusterFile, cluster ap
 	if s.Path == "" {
 		return nil
 	}
-	if err := (clusterfile.Pending{Unconfirmed: s.unconfirmedMembers(ctx, cluster)}).Write(s.Path, cluster); err != nil {
+	pending := clusterfile.Pending{Unconfirmed: s.unconfirmedMembers(ctx, cluster)}
+	if err := pending.Write(s.Path, cluster); err != nil {
 		return err
 	}
 	if reflect.DeepEqual(cluster, stored.Cluster) {

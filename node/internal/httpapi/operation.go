@@ -104,7 +104,8 @@ func handleDecrypt(ctx context.Context, r *request, q *api.DecryptRequest) (api.
 		return api.DecryptResponse{}, err
 	}
 	op := keys.Operation{
-		Key: q.Key, Verb: fsm.Decrypt, Input: q.Ciphertext, Additional: q.Additional, Hash: hash, Scheme: hsm.Scheme(q.Scheme),
+		Key: q.Key, Verb: fsm.Decrypt, Input: q.Ciphertext, Additional: q.Additional,
+		Hash: hash, Scheme: hsm.Scheme(q.Scheme),
 	}
 	if q.Items != nil {
 		version, results, err := r.performItems(ctx, op, q.Items)

@@ -257,8 +257,9 @@ func (s *Server) findEndpoint(r *http.Request) (endpoint, error) {
 	}
 	for _, route := range api.Routes() {
 		if route.Path == r.URL.Path {
-			return endpoint{}, &api.Error{Code: api.CodeBadRequest, Message: r.URL.Path + " does not answer " + r.Method,
-				Hint: "ask for " + route.Pattern()}
+			return endpoint{}, &api.Error{Code: api.CodeBadRequest,
+				Message: r.URL.Path + " does not answer " + r.Method,
+				Hint:    "ask for " + route.Pattern()}
 		}
 	}
 	return endpoint{}, &api.Error{Code: api.CodeNotFound, Cause: api.CauseUnknownRoute,

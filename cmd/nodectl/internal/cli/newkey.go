@@ -65,7 +65,9 @@ The key never leaves this machine: nodes see signatures only.`,
 			}
 			a.Infof("wrote %s (keep it) and %s.pub (give it to the cluster)", out, out)
 			return a.PrintResult(
-				map[string]string{"name": name, "fingerprint": fingerprint.String(), "key": out, "public": out + ".pub"},
+				map[string]string{
+					"name": name, "fingerprint": fingerprint.String(), "key": out, "public": out + ".pub",
+				},
 				func(w io.Writer) { Row(w, fingerprint) })
 		},
 	}

@@ -133,11 +133,12 @@ func ruleList(a *cli.App) *cobra.Command {
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			list, err := describe.FetchAllRules(ctx, func(ctx context.Context, q api.KeyRuleQuery) (api.KeyRules, error) {
-				var page api.KeyRules
-				err := a.Call(ctx, api.KeyRuleList, q, &page)
-				return page, err
-			})
+			list, err := describe.FetchAllRules(ctx,
+				func(ctx context.Context, q api.KeyRuleQuery) (api.KeyRules, error) {
+					var page api.KeyRules
+					err := a.Call(ctx, api.KeyRuleList, q, &page)
+					return page, err
+				})
 			if err != nil {
 				return err
 			}

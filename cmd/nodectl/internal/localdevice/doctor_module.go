@@ -214,7 +214,8 @@ func checkToken(t pkcs11.Found) Finding {
 		f.Verdict, f.What, f.Fix = VerdictWarning, fmt.Sprintf("that in slot %d does not answer: %s", t.Slot, t.Why),
 			"pull it, and put it back"
 	case t.WrapsNothing: // the token has no supported mechanism for wrapping keys
-		f.Verdict, f.What, f.Fix = VerdictWarning, fmt.Sprintf("%q, serial %s: %v", t.Token, t.Serial, hsm.ErrWrapsNothing),
+		f.Verdict, f.What, f.Fix = VerdictWarning,
+			fmt.Sprintf("%q, serial %s: %v", t.Token, t.Serial, hsm.ErrWrapsNothing),
 			DeviceHint(hsm.ErrWrapsNothing)
 	case t.SOPIN == pkcs11.PINLocked:
 		f.Verdict, f.Fix = VerdictWarning, DeviceHint(hsm.ErrSOPINBlocked)

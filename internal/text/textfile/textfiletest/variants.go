@@ -7,8 +7,8 @@ import (
 	"unicode/utf16"
 )
 
-// Variants returns equivalent forms of text, keyed by description. They differ in encoding, line endings and surrounding
-// white space.
+// Variants returns equivalent forms of text, keyed by description. They differ in encoding, line endings and
+// surrounding white space.
 func Variants(text string) map[string][]byte {
 	windows := strings.ReplaceAll(text, "\n", "\r\n")
 	return map[string][]byte{

@@ -1,5 +1,6 @@
 // Package agenttest runs a released agent against a node of the current build, so that a test can send the same
-// calls to the released and the current agent and compare the responses. Start with [ForEachRelease]. Only tests import it.
+// calls to the released and the current agent and compare the responses. Start with [ForEachRelease]. Only tests
+// import it.
 package agenttest
 
 import (
@@ -32,8 +33,8 @@ type Released struct {
 	t         *testing.T
 }
 
-// ForEachRelease runs a subtest with the agent of each release that has one. The test adds what differs to the tally, which is
-// then checked against the allowed differences of the subject.
+// ForEachRelease runs a subtest with the agent of each release that has one. The test adds what differs to the
+// tally, which is then checked against the allowed differences of the subject.
 func ForEachRelease(t *testing.T, subject string, test func(*testing.T, *Released, Tally)) {
 	releasetest.Each(t, func(t *testing.T, release releasetest.Release) {
 		if !release.Has(t, "node/agent") {
