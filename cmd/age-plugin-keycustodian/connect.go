@@ -18,7 +18,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// A passphraseFunc prompts for the passphrase of the client's key, and returns the candidates to try.
+// A passphraseFunc prompts for the passphrase of the client's key. It returns the passphrase, optionally followed by
+// other forms of the same input to try (see [secret.Alternatives]).
 type passphraseFunc func(context.Context) ([]string, error)
 
 func promptTerminal(ctx context.Context) ([]string, error) { return fetchPassphrases(ctx, "prompt") }
@@ -40,7 +41,7 @@ const absolutePathHint = "; give its whole path, since age starts plugins in ano
 // connect creates a client from the environment variables and default files that nodectl uses.
 func connect(ctx context.Context, prompt passphraseFunc) (*client.Client, error) {
 	address := strings.TrimSpace(os.Getenv("NODECTL_ADDR"))
-	if strings.HasPrefix(address, "unix:") {
+	if strings.HasPrefix(address, "unix:") { // a Unix socket needs neither a cluster file nor a client key
 		return client.New(client.Config{Addresses: []string{address}})
 	}
 	path := configPath("NODECTL_CLUSTER", "cluster.json")
@@ -49,6 +50,7 @@ func connect(ctx context.Context, prompt passphraseFunc) (*client.Client, error)
 		return nil, fmt.Errorf("%w: NODECTL_CLUSTER names the cluster file%s", err, absolutePathHint)
 	}
 	key, err := readKey(ctx, configPath("NODECTL_KEY", "key.pem"), prompt)
+	// The path can be too long if NODECTL_KEY contains the key itself instead of a file name.
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENAMETOOLONG) {
 		return nil, fmt.Errorf("%w: NODECTL_KEY names the client's key, which nodectl client new makes%s",
 			err, absolutePathHint)
@@ -82,28 +84,36 @@ func readKey(ctx context.Context, path string, prompt passphraseFunc) (crypto.Si
 	if callerkey.IsPublic(content) {
 		return openAgentKey(ctx, path, content)
 	}
-	if info, err := file.Stat(); err == nil && info.Mode().Perm()&0o007 != 0 && !callerkey.IsVisiblyEncrypted(content) {
+	info, statErr := file.Stat()
+	worldAccessible := statErr == nil && info.Mode().Perm()&0o007 != 0
+	if worldAccessible && !callerkey.IsVisiblyEncrypted(content) {
 		secret.Wipe(content)
 		return nil, fmt.Errorf(
 			"%s is open to every user: chmod 600 it, and replace the key if others had the time to read it", path)
 	}
-	key, err := callerkey.Parse(content, func() ([]string, error) {
-		if path := os.Getenv("NODECTL_PASSPHRASE_FILE"); path != "" {
-			all, err := fetchPassphrases(ctx, "file:"+path)
-			if err != nil {
-				// Do not wrap err: connect would mistake fs.ErrNotExist for a missing key file.
-				return nil, fmt.Errorf("NODECTL_PASSPHRASE_FILE: %v%s", err, absolutePathHint)
-			}
-			return all, nil
-		}
-		return prompt(ctx)
-	})
+	key, err := callerkey.Parse(content, func() ([]string, error) { return readKeyPassphrases(ctx, prompt) })
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	return key, nil
 }
 
+// readKeyPassphrases reads the passphrase from NODECTL_PASSPHRASE_FILE, or prompts if that variable is not set.
+func readKeyPassphrases(ctx context.Context, prompt passphraseFunc) ([]string, error) {
+	path := os.Getenv("NODECTL_PASSPHRASE_FILE")
+	if path == "" {
+		return prompt(ctx)
+	}
+	passphrases, err := fetchPassphrases(ctx, "file:"+path)
+	if err != nil {
+		// Do not wrap err: connect would mistake fs.ErrNotExist for a missing key file.
+		return nil, fmt.Errorf("NODECTL_PASSPHRASE_FILE: %v%s", err, absolutePathHint)
+	}
+	return passphrases, nil
+}
+
+// openAgentKey returns a signer for a key in ssh-agent. public is the content of the key's public key file, or nil if
+// name alone identifies the key.
 func openAgentKey(ctx context.Context, name string, public []byte) (crypto.Signer, error) {
 	key, err := callerkey.OpenAgentKey(ctx, name, public,
 		client.SSHAgentConfig{Socket: os.Getenv("SSH_AUTH_SOCK"), Waiting: printTouchPrompt})
@@ -125,6 +135,7 @@ func printTouchPrompt() {
 	}
 }
 
+// fetchPassphrases reads a passphrase from the source in spec, which is "prompt" or "file:PATH".
 func fetchPassphrases(ctx context.Context, spec string) ([]string, error) {
 	source, err := secret.ParseSource(spec, "passphrase")
 	if err != nil {

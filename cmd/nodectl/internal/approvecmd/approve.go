@@ -42,8 +42,9 @@ var (
 )
 
 type options struct {
-	plan      plancmd.Flags
-	file, out string
+	plan plancmd.Flags
+	file string // --file: the approver's own copy of the input of a key operation
+	out  string // --out: where to write the signature of a recovery plan
 }
 
 // Command returns the nodectl approve command.
@@ -63,13 +64,14 @@ func Command(a *cli.App) *cobra.Command {
 	return c
 }
 
+// run approves the ceremony, plan or recovery plan that name identifies. name is an ID, an ID prefix or a path.
 func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 	switch isID := plancmd.IsID(name); {
 	case o.file != "" && !isID:
 		return errFileNotApplicable
 	case o.out != "" && isID:
 		return errOutNotApplicable
-	case o.out != "":
+	case o.out != "": // a recovery plan is signed offline, so it needs no session
 		return operatorcmd.SignPlan(a, c, name, o.out)
 	case !isID && isRecoveryPlan(c.Context(), a, name):
 		return cli.UsageErrorf("this is a recovery plan, which is signed offline: add --out FILE for your signature")
@@ -80,10 +82,11 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 		if plancmd.IsID(name) {
 			name = strings.ToLower(name)
 		}
-		switch ceremony, err := isCeremony(ctx, s, name); {
+		namesCeremony, err := isCeremony(ctx, s, name)
+		switch {
 		case err != nil:
 			return err
-		case ceremony:
+		case namesCeremony:
 			return ceremonycmd.Approve(ctx, s, name, o.file)
 		case o.file != "":
 			return errFileNotApplicable
@@ -92,33 +95,41 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 	})
 }
 
+// isRecoveryPlan reports whether path is a regular file that contains a recovery plan. A pipe is not examined, because
+// that would consume its content before it could be read as an ordinary plan.
 func isRecoveryPlan(ctx context.Context, a *cli.App, path string) bool {
-	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() { // a pipe can be read only once
+	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
 		return false
 	}
 	_, _, err := operatorcmd.ReadPlan(ctx, a, path)
 	return err == nil
 }
 
-// isCeremony reports whether name refers to a ceremony rather than a plan. It returns an error if name could be a
-// ceremony ID but matches neither, or is an abbreviated ID that matches both.
+// isCeremony reports whether name refers to a ceremony rather than a plan. A path, or an ID that is too long for a
+// ceremony, refers to a plan. Any other ID is looked up, and must match either a ceremony or a plan.
 func isCeremony(ctx context.Context, s *cli.Session, name string) (bool, error) {
 	if !plancmd.IsID(name) || len(name) > ceremonyDigits {
 		return false, nil
 	}
 	notFound := &api.Error{Code: api.CodeNotFound}
 	_, err := ceremonycmd.FindCeremony(ctx, s, name)
-	found := err == nil
-	if (found && len(name) == ceremonyDigits) || (!found && !errors.Is(err, notFound)) {
-		return found, err
+	if err != nil && !errors.Is(err, notFound) {
+		return false, err
 	}
-	switch _, err := s.Operator().ReviewPlan(ctx, name); {
-	case found && err == nil:
+	matchesCeremony := err == nil
+	if matchesCeremony && len(name) == ceremonyDigits {
+		return true, nil // a complete ceremony ID takes precedence over a prefix of a plan ID
+	}
+
+	// Errors other than notFound are ignored here. If name refers to a plan, the caller loads that plan again.
+	_, planErr := s.Operator().ReviewPlan(ctx, name)
+	switch {
+	case matchesCeremony && planErr == nil:
 		return false, cli.UsageErrorf("the IDs of a ceremony and of a plan begin with %s: give more digits", name)
-	case !found && errors.Is(err, notFound):
+	case !matchesCeremony && errors.Is(planErr, notFound):
 		return false, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no ceremony or plan %s", name),
 			Hint: "see nodectl ceremony list and nodectl plan list; nodes forget plans when they restart, " +
 				"until the author gives the command again"}
 	}
-	return found, nil
+	return matchesCeremony, nil
 }

@@ -16,6 +16,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
+// Each completer in this file receives the partial word at the cursor, and returns candidates of the form "value" or
+// "value\tdescription". Most ignore the partial word, because cobraFunc filters their results. Errors are discarded,
+// since a message would disrupt the user's command line.
+
 const (
 	// timeout limits each lookup, during which the user's shell is blocked.
 	timeout       = 2 * time.Second
@@ -103,8 +107,8 @@ func labels(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 
 func clientFingerprints(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 	return fromCluster(a, api.ClientList, nil, func(list api.Clients) (candidates []string) {
-		for _, l := range list.Clients {
-			candidates = append(candidates, l.Fingerprint+"\t"+l.Name)
+		for _, c := range list.Clients {
+			candidates = append(candidates, c.Fingerprint+"\t"+c.Name)
 		}
 		return candidates
 	})
@@ -112,8 +116,8 @@ func clientFingerprints(a *cli.App, _ string) ([]string, cobra.ShellCompDirectiv
 
 func clientNames(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 	return fromCluster(a, api.ClientList, nil, func(list api.Clients) (names []string) {
-		for _, l := range list.Clients {
-			names = append(names, l.Name+"\t"+string(l.Role))
+		for _, c := range list.Clients {
+			names = append(names, c.Name+"\t"+string(c.Role))
 		}
 		return names
 	})
@@ -135,7 +139,8 @@ func approvalIDs(a *cli.App, prefix string) ([]string, cobra.ShellCompDirective)
 	return append(ceremonies, plans...), directive
 }
 
-// planIDs completes the IDs of posted plans. The shell falls back to file names if no ID matches.
+// planIDs completes the IDs of the plans that authors have sent to the nodes. The shell falls back to file names if no
+// ID matches.
 func planIDs(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 	all, _ := fromCluster(a, api.PlanList, nil, func(list api.PostedPlans) (ids []string) {
 		for _, p := range list.Plans {
@@ -155,9 +160,9 @@ func tokenFingerprints(a *cli.App, _ string) ([]string, cobra.ShellCompDirective
 	})
 }
 
-// fromKeys calls texts for up to api.MaxPage keys whose names start with prefix, and returns the results sorted and
-// without duplicates.
-func fromKeys(a *cli.App, prefix string, texts func(api.Key) []string) (all []string, _ cobra.ShellCompDirective) {
+// fromKeys calls extract for up to api.MaxPage keys whose names start with prefix, and returns the candidates sorted
+// and without duplicates.
+func fromKeys(a *cli.App, prefix string, extract func(api.Key) []string) (all []string, _ cobra.ShellCompDirective) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	s, err := a.Connect(ctx)
@@ -169,16 +174,16 @@ func fromKeys(a *cli.App, prefix string, texts func(api.Key) []string) (all []st
 	// After a timeout or another error, use the keys that were received until then.
 	list, _ := keycmd.ListKeys(ctx, s, api.KeyListQuery{Prefix: prefix, Limit: api.MaxPage}, api.MaxPage)
 	for _, k := range list.Keys {
-		all = append(all, texts(k)...)
+		all = append(all, extract(k)...)
 	}
 	slices.Sort(all)
 	return slices.Compact(all), cobra.ShellCompDirectiveNoFileComp
 }
 
-// fromCluster queries an API route, and calls names to extract the candidates from the response. On any error it
+// fromCluster queries an API route, and calls extract to obtain the candidates from the response. On any error it
 // returns no candidates.
-func fromCluster[A any](
-	a *cli.App, route string, query any, names func(A) []string,
+func fromCluster[Response any](
+	a *cli.App, route string, query any, extract func(Response) []string,
 ) ([]string, cobra.ShellCompDirective) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
@@ -187,9 +192,9 @@ func fromCluster[A any](
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
 	defer s.Close()
-	var response A
-	if s.Call(ctx, route, query, &response) != nil {
+	var response Response
+	if err := s.Call(ctx, route, query, &response); err != nil {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
-	return names(response), cobra.ShellCompDirectiveNoFileComp
+	return extract(response), cobra.ShellCompDirectiveNoFileComp
 }

@@ -24,10 +24,10 @@ func Register(a *cli.App, c *cobra.Command) {
 	register(a, c, flagCompleters(), argumentCompleters())
 }
 
-// register runs for every command each time nodectl starts, so it must be fast.
+// register installs the completers on c and its descendants. It runs each time nodectl starts, so it must be fast.
 func register(a *cli.App, c *cobra.Command, flags, arguments map[string]completer) {
-	for _, verb := range c.Commands() {
-		register(a, verb, flags, arguments)
+	for _, subcommand := range c.Commands() {
+		register(a, subcommand, flags, arguments)
 	}
 	for name, complete := range flags {
 		if c.Flags().Lookup(name) != nil || c.PersistentFlags().Lookup(name) != nil {
@@ -37,13 +37,13 @@ func register(a *cli.App, c *cobra.Command, flags, arguments map[string]complete
 	if c.HasSubCommands() || c.ValidArgsFunction != nil {
 		return
 	}
-	first, repeatable := firstArgument(c.Use)
+	placeholder, repeatable := firstArgument(c.Use)
 	complete, known := arguments[c.Parent().Name()+" "+c.Name()]
 	if !known {
-		complete, known = arguments[c.Parent().Name()+" "+first]
+		complete, known = arguments[c.Parent().Name()+" "+placeholder]
 	}
 	if !known || c.Name() == "create" { // a new name cannot be completed
-		complete = fixed()
+		complete = fixed() // offer nothing, not even file names
 	}
 	c.ValidArgsFunction = func(c *cobra.Command, args []string, prefix string) ([]string, cobra.ShellCompDirective) {
 		if len(args) > 0 && !repeatable {
@@ -64,8 +64,8 @@ func firstArgument(use string) (word string, repeatable bool) {
 	return strings.TrimSuffix(word, "@VERSION"), repeatable
 }
 
-// argumentCompleters returns the completers for positional arguments. A key is the parent command's name followed by
-// either the subcommand's name, which takes precedence, or the placeholder of its first argument.
+// argumentCompleters returns the completers for positional arguments. A map key such as "key rotate" selects one
+// subcommand. A map key such as "key NAME" selects the remaining subcommands of "key" whose first argument is NAME.
 func argumentCompleters() map[string]completer {
 	return map[string]completer{
 		"key NAME":                  keysOrVersions,
@@ -89,6 +89,7 @@ func argumentCompleters() map[string]completer {
 
 // flagCompleters returns the completers for flag values, by flag name.
 func flagCompleters() map[string]completer {
+	// sources completes the flags that specify where a secret, such as a PIN, is read from.
 	sources := func(*cli.App, string) ([]string, cobra.ShellCompDirective) {
 		return []string{"file:", "credential:", "fd:", "prompt"},
 			cobra.ShellCompDirectiveNoFileComp | cobra.ShellCompDirectiveNoSpace
@@ -128,6 +129,7 @@ func cobraFunc(
 	}
 }
 
+// fixed returns a completer that always offers the same words.
 func fixed(words ...string) completer {
 	return func(*cli.App, string) ([]string, cobra.ShellCompDirective) {
 		return words, cobra.ShellCompDirectiveNoFileComp

@@ -19,8 +19,11 @@ func (f *Flags) RegisterFileFlags(c *cobra.Command) {
 		"`KEYFILE` with your age key, to check your escrow file; by default NAME.key beside your NAME.pem")
 }
 
-// EscrowKeyLoader returns a function that reads and caches the caller's age keys, which decrypt their escrow file. It
-// also stores the function in f.Options. It returns nil if --identity is not set and there is no default key file.
+// EscrowKeyLoader returns a function that reads and caches the caller's private age keys. An escrow divides the DKEK
+// among people, and each person's escrow file contains one share, encrypted to that person's age key.
+//
+// The loader is created on the first call, and installed as f.Options.EscrowKeys for use while the plan runs. The
+// result is nil if --identity is not set and there is no default key file.
 func (f *Flags) EscrowKeyLoader(a *cli.App) func(context.Context) ([]*age.X25519Identity, error) {
 	if f.identity == "" {
 		f.identity = a.EscrowKeyPath()
@@ -37,12 +40,14 @@ func (f *Flags) EscrowKeyLoader(a *cli.App) func(context.Context) ([]*age.X25519
 	return f.Options.EscrowKeys
 }
 
-// prepareFiles sets up the escrow key loader, and checks that --dir is writable if the caller will store files there.
-// That applies to every approver of an escrow step, and to the author of a backup step. It runs before the review.
+// prepareFiles installs the escrow key loader, and checks that --dir is writable if the caller will store files there.
+// It runs before the review, so that an unusable directory is reported before the plan is approved.
 func (f *Flags) prepareFiles(a *cli.App, p *operator.Plan) error {
-	f.EscrowKeyLoader(a)
-	for _, s := range p.Steps {
-		if s.Kind != "escrow" && (s.Kind != "backup" || !p.Mine) {
+	f.EscrowKeyLoader(a) // sets f.Options.EscrowKeys
+	for _, step := range p.Steps {
+		// Every approver stores escrow files, but only the plan's author (p.Mine) stores backups.
+		storesFiles := step.Kind == "escrow" || (step.Kind == "backup" && p.Mine)
+		if !storesFiles {
 			continue
 		}
 		probe, err := os.MkdirTemp(f.Options.Folder, ".nodectl")

@@ -164,16 +164,18 @@ func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error 
 			cli.UsageErrorf("you are the author of plan %.16s", p.ID))
 	}
 	// A malicious author can create two plans with the same ID prefix, and swap them after the approver has read one.
+	// A first approval with --yes therefore does not accept an abbreviated ID.
 	if s.App.Yes && !p.Approved && IsID(name) && len(name) < len(p.ID) {
 		return cli.WithHint("copy it from the review that you have read: nodectl plan show",
 			cli.UsageErrorf("--yes needs the whole ID of the plan"))
 	}
-	alreadyDone := p.State == api.PlanDone
+	alreadyDone := p.State == api.PlanDone // read first, because Run updates p
 	if err := f.Run(ctx, s.App, op, p); err != nil || !alreadyDone {
 		return err
 	}
 
-	// A removed member is unpinned while the plan is followed, so an approver who arrives later may still trust it.
+	// When a plan removes a member, the commands that follow the plan also remove the member from their cluster files.
+	// This approver arrived after the plan was done, so their cluster file may still trust a removed member.
 	if err := s.TrustStore().Refresh(ctx); errors.Is(err, operator.ErrMemberGone) {
 		s.App.Infof("warning: %s, but your cluster file still trusts it: if that is right, run nodectl cluster refresh",
 			api.Plain(err.Error()))
@@ -194,7 +196,9 @@ stop. A client with the role approver ends only its own part.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(reason) > fsm.MaxReasonLen || !utf8.ValidString(reason) {
 				return cli.UsageErrorf("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
-			} else if _, err := os.Stat(a.ClusterPath()); os.IsNotExist(err) {
+			}
+			// No cluster file exists before the first step of the plan that sets up a new cluster.
+			if _, err := os.Stat(a.ClusterPath()); os.IsNotExist(err) {
 				return cli.WithHint("give the cluster file with --cluster; "+abandonSetupHint, err)
 			}
 			return withPlan(a, c, args[0], func(ctx context.Context, op *operator.Operator, p *operator.Plan) error {

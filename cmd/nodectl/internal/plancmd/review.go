@@ -11,7 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// Review is the JSON representation of a plan, which --output json and the console use.
+// Review is the JSON representation of a plan, which --output json and the web console use. Summary and Refused replace
+// the plan's Lines and Refusal fields, which are not serialised.
 type Review struct {
 	*operator.Plan
 	Summary []Line `json:"summary"`
@@ -73,22 +74,22 @@ func writeReview(w io.Writer, p *operator.Plan) {
 	}
 }
 
-// writeSteps writes the steps of p and their effects, starting at the zero-based index from.
-func writeSteps(w io.Writer, p *operator.Plan, from int) {
-	for i, s := range p.Steps[from:] {
-		cli.Row(w, fmt.Sprintf("step %d", from+i+1), s.Text)
-		rows := func(label string, texts ...string) {
-			for _, text := range texts {
-				if text != "" {
-					cli.Row(w, "  "+label, text)
-				}
+// writeSteps writes the steps of p and their effects, omitting the first skip steps.
+func writeSteps(w io.Writer, p *operator.Plan, skip int) {
+	writeDetails := func(label string, texts ...string) {
+		for _, text := range texts {
+			if text != "" {
+				cli.Row(w, "  "+label, text)
 			}
 		}
-		rows("", s.Details...)
-		rows("sees the DKEK", strings.Join(s.SeesDKEK, ", "))
-		rows("final", s.Final)
-		rows("pauses", s.Pauses)
-		rows("WARNING", s.Warnings...)
+	}
+	for i, step := range p.Steps[skip:] {
+		cli.Row(w, fmt.Sprintf("step %d", skip+i+1), step.Text)
+		writeDetails("", step.Details...)
+		writeDetails("sees the DKEK", strings.Join(step.SeesDKEK, ", "))
+		writeDetails("final", step.Final)   // what cannot be undone
+		writeDetails("pauses", step.Pauses) // what is unavailable during the step
+		writeDetails("WARNING", step.Warnings...)
 	}
 }
 

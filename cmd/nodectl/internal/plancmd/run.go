@@ -18,13 +18,20 @@ import (
 )
 
 // Flags holds the flags of the commands that create or approve a plan.
+//
+// Both kinds of command follow the plan, which means that they run until the plan ends. The author's command executes
+// the steps, and each approver's command signs the ceremonies that the steps open. Each person's approval and progress
+// are recorded in a journal on their own machine, so an interrupted command resumes without a second review.
+//
+// In an [operator.Plan], Mine means that the caller is the author, and Approved that the caller's journal records an
+// approval. Refusal, if not nil, is the reason why the plan cannot be approved or resumed.
 type Flags struct {
 	Reason  string
 	Expires time.Duration
 	DryRun  bool
-	// Options are set by the command's own flags.
+	// Options are passed to [operator.Operator.FollowPlan].
 	Options operator.PlanOptions
-	// ApproverHint, if set, replaces the message that tells the other approvers to run "nodectl plan approve".
+	// ApproverHint, if set, replaces the message that instructs the other approvers to run "nodectl plan approve".
 	ApproverHint string
 
 	out, identity string // --plan-out and --identity
@@ -54,11 +61,14 @@ func (f *Flags) Run(ctx context.Context, a *cli.App, op *operator.Operator, p *o
 	return a.PrintResult(NewReview(p), func(io.Writer) {})
 }
 
-// Follow shows a plan and prompts for approval, unless the caller's local journal already records one. It then takes
-// part in the plan, as its author or as an approver, until the plan ends. It prints nothing on stdout.
+// Follow shows a plan, prompts for approval unless the caller has already approved it, and follows the plan until it
+// ends. It prints nothing on stdout.
 //
 // If f.DryRun is set, Follow instead prints the plan on stdout and changes nothing.
 func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
+	// An interrupted approver resumes even if the author reports the plan as done, because the approver's own part,
+	// such as storing an escrow file, may be unfinished.
+	approverCanResume := !p.Mine && p.Approved && p.Refusal == nil
 	switch {
 	case f.DryRun && f.out != "":
 		return cli.UsageErrorf("give --dry-run or --plan-out, not both: a dry run signs no plan")
@@ -68,7 +78,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	case len(p.Steps) == 0:
 		a.Infof("there is nothing to do")
 		return nil
-	case p.State == api.PlanDone && (p.Mine || !p.Approved || p.Refusal != nil):
+	case p.State == api.PlanDone && !approverCanResume:
 		a.Infof("plan %.16s is already done; nothing was changed", p.ID)
 		return nil
 	}
@@ -94,10 +104,12 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	return nil
 }
 
-// printInstructions tells an author what the other approvers must run, or an approver to leave the command running.
+// printInstructions prints, for the author, the command that the other approvers must run. For an approver, it prints a
+// reminder to leave this command running.
 func (f *Flags) printInstructions(a *cli.App, p *operator.Plan) {
 	hasCeremony := func(s operator.PlanStep) bool { return s.Ceremony != "" }
-	if p.Mine && p.Needed > 1 && slices.ContainsFunc(p.Steps, hasCeremony) {
+	needsOtherApprovers := p.Needed > 1 && slices.ContainsFunc(p.Steps, hasCeremony)
+	if p.Mine && needsOtherApprovers {
 		a.Infof("%s", cmp.Or(f.ApproverHint, "the other approvers run: nodectl plan approve "+p.ID))
 	} else if !p.Mine && p.State != api.PlanDone {
 		a.Infof("leave this command running: it checks and signs each step when %s begins it", p.Author)
@@ -149,7 +161,7 @@ func explainInterruption(ctx context.Context, p *operator.Plan, err error) error
 		why = "timed out"
 	}
 	hint := fmt.Sprintf("give the same command again to resume, or end the plan: nodectl plan cancel %.16s", p.ID)
-	if p.Done == 0 && p.Steps[0].Kind == plandoc.KindInit {
+	if p.Done == 0 && p.Steps[0].Kind == plandoc.KindInit { // a cluster setup that has not created the cluster yet
 		hint = "give the same command again to resume; " + abandonSetupHint
 	}
 	return cli.WithHint(hint, fmt.Errorf("%s after %s of plan %.16s", why, stepsDone(p), p.ID))

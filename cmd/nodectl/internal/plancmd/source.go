@@ -14,8 +14,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// SourceFlags holds the flags that specify the escrow or share files from which a plan reconstructs the DKEK (device
-// key encryption key).
+// SourceFlags holds the flags that specify the files from which a plan reconstructs the DKEK (device key encryption
+// key) when the nodes do not have enough shares. People enter these files at the nodes while the plan runs.
+//
+// There are two kinds of file. An escrow file contains one person's share, encrypted to that person's age key, and
+// records the DKEK's key check value. Without --escrow, the plan uses share files, whose check value --kcv specifies.
 type SourceFlags struct {
 	escrow, kcv string
 	with, at    []string
@@ -36,7 +39,8 @@ func (f *SourceFlags) Register(c *cobra.Command) {
 // and also the share in it if the caller has the matching age key. If --escrow names a directory, Read returns the path
 // without selecting a file, because the right file depends on the backup or the cluster.
 func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *operator.DKEKSource, err error) {
-	if f.escrow+f.kcv == "" && len(f.with)+len(f.at) == 0 {
+	noFlagSet := f.escrow == "" && f.kcv == "" && len(f.with) == 0 && len(f.at) == 0
+	if noFlagSet {
 		return nil, nil
 	}
 	source := &operator.DKEKSource{With: f.with, EscrowPath: f.escrow}
@@ -47,19 +51,25 @@ func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *op
 		}
 		source.KCV = kcv.String()
 	}
-	if source.At, err = cli.ParseAtFlag(f.at); err != nil || f.escrow == "" || userfile.IsDir(f.escrow) {
+	if source.At, err = cli.ParseAtFlag(f.at); err != nil {
 		return source, err
 	}
+	if f.escrow == "" || userfile.IsDir(f.escrow) {
+		return source, nil
+	}
 
-	file, err := a.ReadEscrow(ctx, f.escrow, "")
+	file, err := a.ReadEscrow(ctx, f.escrow, "") // no key path, because file.Identities is replaced below
 	if err != nil {
 		return nil, err
 	}
 	source.Escrow = file.Content
-	if file.Identities = flags.EscrowKeyLoader(a); file.Identities == nil {
+	file.Identities = flags.EscrowKeyLoader(a)
+	if file.Identities == nil { // the caller has no age key
 		file.Identities = func(context.Context) ([]*age.X25519Identity, error) { return nil, nil }
 	}
 	if _, err = file.Check(ctx); errors.Is(err, escrow.ErrWrongIdentity) {
+		// Another person's file is enough to identify the escrow. With --send-share, however, this command must
+		// decrypt the share and send it to a node.
 		if flags.Options.SendShare {
 			return nil, cli.WithHint("--send-share requires your own escrow file and escrow key (--identity)", err)
 		}

@@ -75,12 +75,15 @@ func ChangeCommand(a *cli.App) *cobra.Command {
 
 // parseArgs validates the command line, reads the files that it names, and completes o.ClusterChange.
 func (o *changeOptions) parseArgs(ctx context.Context, a *cli.App, args []string) (err error) {
-	o.Reason, o.Expires, o.Hosts, o.EscrowThreshold = o.plan.Reason, o.plan.Expires, o.rekey.hosts, o.rekey.threshold
+	o.Reason, o.Expires = o.plan.Reason, o.plan.Expires
+	o.Hosts, o.EscrowThreshold = o.rekey.hosts, o.rekey.threshold
 	if err := validateNodeCodes("--add", o.Add...); err != nil {
 		return err
-	} else if len(args) > 0 && !o.Rekey {
+	}
+	if len(args) > 0 && !o.Rekey {
 		return cli.UsageErrorf("only --rekey takes arguments: repeat --add or --remove for each node")
-	} else if o.Escrow, err = o.rekey.readPeople(ctx, a, args); err != nil {
+	}
+	if o.Escrow, err = o.rekey.readPeople(ctx, a, args); err != nil {
 		return err
 	}
 	o.DKEK, err = o.source.Read(ctx, a, &o.plan)
@@ -91,7 +94,7 @@ func (o *changeOptions) parseArgs(ctx context.Context, a *cli.App, args []string
 type changeResult struct {
 	plancmd.Review
 	KCV     string `json:"kcv"`                      // key check value of the DKEK
-	Sharing string `json:"escrow_sharing,omitempty"` // see fetchEscrowHash
+	Sharing string `json:"escrow_sharing,omitempty"` // hash that identifies the new escrow after a rekey
 	// Next lists the remaining manual steps.
 	Next []string `json:"next,omitempty"`
 }
@@ -103,62 +106,68 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 	p, err := op.PlanClusterChange(ctx, o.ClusterChange)
 	if err != nil {
 		return err
-	} else if err := o.plan.Follow(ctx, s.App, op, p); err != nil || o.plan.DryRun {
+	}
+	if err := o.plan.Follow(ctx, s.App, op, p); err != nil || o.plan.DryRun {
 		return err
 	}
 
-	d, err := s.DKEKStatus(ctx)
+	dkek, err := s.DKEKStatus(ctx)
 	if err != nil {
 		return cli.WithHint(repeatHint, err)
 	}
-	secondCluster := describe.IsSecondClusterRunning(ctx, s.Client)
-	r := changeResult{Review: plancmd.NewReview(p), KCV: d.KCV, Next: o.nextSteps(d, secondCluster)}
-	if st, _ := s.ClusterStatus(ctx); len(st.RebuiltFrom) > 0 && len(d.FormerDevices) > 0 {
-		r.Next = append([]string{hints.BeforeWipingInherited}, r.Next...)
+	lostMembersRunning := describe.IsSecondClusterRunning(ctx, s.Client)
+	result := changeResult{Review: plancmd.NewReview(p), KCV: dkek.KCV, Next: o.nextSteps(dkek, lostMembersRunning)}
+	// If the cluster was rebuilt from a backup, the old cluster's devices may hold keys that are newer than the backup.
+	// Warn of that before any advice to wipe a device. The warning is omitted if the status cannot be fetched.
+	if status, _ := s.ClusterStatus(ctx); len(status.RebuiltFrom) > 0 && len(dkek.FormerDevices) > 0 {
+		result.Next = append([]string{hints.BeforeWipingInherited}, result.Next...)
 	}
 	if o.Rekey {
-		r.Sharing = fetchEscrowHash(ctx, s, d)
+		result.Sharing = fetchEscrowHash(ctx, s, dkek)
 	}
 
-	return s.App.PrintResult(r, func(w io.Writer) {
-		cli.Row(w, "KCV", r.KCV)
-		if r.Sharing != "" {
-			cli.Row(w, "sharing", r.Sharing+": nodectl dkek check must show this for every new escrow file")
+	return s.App.PrintResult(result, func(w io.Writer) {
+		cli.Row(w, "KCV", result.KCV)
+		if result.Sharing != "" {
+			cli.Row(w, "sharing", result.Sharing+": nodectl dkek check must show this for every new escrow file")
 		}
-		for _, text := range r.Next {
+		for _, text := range result.Next {
 			cli.Row(w, "next", text)
 		}
 	})
 }
 
-// nextSteps returns the manual steps that remain after the change. secondCluster means that members which a
-// recovery declared lost are still running. Their devices may hold the only copy of a key, and must not be wiped
-// yet.
-func (o *changeOptions) nextSteps(d api.DKEK, secondCluster bool) (next []string) {
-	for _, f := range d.FormerDevices {
-		// Skip devices that are already retired, have no member name, or were deliberately kept by their owner.
-		if f.Open == 0 || f.Name == "" || f.Kept != "" {
+// nextSteps returns the manual steps that remain after the change. The first steps concern former devices, which have
+// left the cluster but still contain the keys.
+//
+// lostMembersRunning means that members which a recovery declared lost are still running as a second cluster. Their
+// devices may hold the only copy of a key, and must not be wiped yet.
+func (o *changeOptions) nextSteps(dkek api.DKEK, lostMembersRunning bool) (next []string) {
+	for _, device := range dkek.FormerDevices {
+		retired, keptByOwner := device.Open == 0, device.Kept != ""
+		if retired || keptByOwner || device.Name == "" { // the advice refers to a device by its member's name
 			continue
 		}
-		if secondCluster {
-			next = append(next, "the former device of "+f.Name+" still has the keys: "+hints.RescueFirst)
-			continue
+		wipingMayLoseData := hints.BeforeWiping(device.Kind, device.OnlyCopies) != ""
+		switch {
+		case lostMembersRunning:
+			next = append(next, "the former device of "+device.Name+" still has the keys: "+hints.RescueFirst)
+		case wipingMayLoseData:
+			next = append(next, "the former device of "+device.Name+" still has the keys: "+
+				hints.RetireOrKeep(device.Kind, device.Serial, device.OnlyCopies))
+		default:
+			next = append(next, "wipe or destroy the former device of "+device.Name+", which still has the keys, and "+
+				"record that: nodectl device retire "+device.Serial+" --wiped --reason TEXT")
 		}
-		if hints.BeforeWiping(f.Kind, f.OnlyCopies) != "" {
-			next = append(next, "the former device of "+f.Name+" still has the keys: "+
-				hints.RetireOrKeep(f.Kind, f.Serial, f.OnlyCopies))
-			continue
-		}
-		next = append(next, "wipe or destroy the former device of "+f.Name+", which still has the keys, and "+
-			"record that: nodectl device retire "+f.Serial+" --wiped --reason TEXT")
 	}
 
 	if len(o.Remove) > 0 {
 		next = append(next, "operators and approvers who took no part run nodectl cluster refresh")
 	}
+	formerDKEKAwaitsRetirement := dkek.Rekey != nil && dkek.Rekey.Step == api.RekeyRetire
 	if o.Retire {
-		next = append(next, escrowfile.RetirementAdvice(o.plan.Options.Folder, d)...)
-	} else if d.Rekey != nil && o.Rekey && d.Rekey.Step == api.RekeyRetire {
+		next = append(next, escrowfile.RetirementAdvice(o.plan.Options.Folder, dkek)...)
+	} else if o.Rekey && formerDKEKAwaitsRetirement {
 		next = append(next, retirementSteps("nodectl cluster change --retire")...)
 	}
 	return next
@@ -166,11 +175,11 @@ func (o *changeOptions) nextSteps(d api.DKEK, secondCluster bool) (next []string
 
 // fetchEscrowHash returns the hash that identifies the sharing of the newest escrow, against which people check
 // their escrow files. It returns "" if there is no escrow or its ceremony cannot be fetched.
-func fetchEscrowHash(ctx context.Context, s *cli.Session, d api.DKEK) string {
-	if d.Escrow == nil {
+func fetchEscrowHash(ctx context.Context, s *cli.Session, dkek api.DKEK) string {
+	if dkek.Escrow == nil {
 		return ""
 	}
 	// Ignore the error, because the cluster prunes old ceremonies.
-	ceremony, _ := s.CeremonyShow(ctx, api.CeremonyQuery{ID: d.Escrow.Ceremony})
+	ceremony, _ := s.CeremonyShow(ctx, api.CeremonyQuery{ID: dkek.Escrow.Ceremony})
 	return causes.EscrowSharingHash(ceremony)
 }

@@ -14,11 +14,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// rekeyFlags holds the flags for a plan that replaces the DKEK.
+// rekeyFlags holds the flags for a plan that replaces the DKEK. The plan can also create a new escrow, in which each of
+// several people receives a share of the new DKEK, encrypted to their recipient (public age key).
 type rekeyFlags struct {
 	hosts     api.RekeyHosts
-	people    []string
-	threshold int
+	people    []string // the values of --person
+	threshold int      // 0 if --escrow-threshold is not set
 }
 
 func (o *rekeyFlags) register(c *cobra.Command) {
@@ -34,9 +35,9 @@ func (o *rekeyFlags) register(c *cobra.Command) {
 
 // readPeople returns the people who will hold the new escrow, from the .person files in paths and from --person.
 func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string) (people []api.EscrowPerson, _ error) {
-	n := len(paths) + len(o.people)
-	badThreshold := o.threshold != 0 && (o.threshold < 2 || o.threshold > n)
-	if n == 1 || badThreshold {
+	count := len(paths) + len(o.people) // 0 is valid, since not every plan creates an escrow
+	badThreshold := o.threshold != 0 && (o.threshold < 2 || o.threshold > count)
+	if count == 1 || badThreshold {
 		return nil, cli.UsageErrorf("an escrow needs at least 2 people, and --escrow-threshold from 2 to their number")
 	}
 

@@ -84,8 +84,9 @@ func (o *replaceOptions) parseArgs(ctx context.Context, a *cli.App, args []strin
 	if err := validateNodeCodes("--with", o.With); err != nil {
 		return err
 	}
-	switch people := len(args[1:]) + len(o.rekey.people); {
-	case !o.Stolen && (o.Retire || people > 0 || o.Hosts != api.RekeyHosts{}):
+	hasRekeyArgs := len(args) > 1 || len(o.rekey.people) > 0 || o.Hosts != api.RekeyHosts{}
+	switch {
+	case !o.Stolen && (o.Retire || hasRekeyArgs):
 		return cli.UsageErrorf("--retire, --writer, --checker and the people of an escrow need --stolen")
 	case !o.Stolen && o.With == "":
 		return cli.UsageErrorf("give --with the code that nodectl node setup printed on the new machine")
@@ -132,7 +133,8 @@ type replaceResult struct {
 	// versions of all keys.
 	Exposed         []string `json:"exposed_keys,omitempty"`
 	ExposedVersions int      `json:"exposed_versions"`
-	Sharing         string   `json:"escrow_sharing,omitempty"`
+	// Sharing is the hash that identifies the newest escrow. It is set only after a theft.
+	Sharing string `json:"escrow_sharing,omitempty"`
 	// Next lists the remaining manual steps.
 	Next []string `json:"next,omitempty"`
 }
@@ -140,38 +142,48 @@ type replaceResult struct {
 // collectNextSteps adds the remaining manual steps to r. After a theft, it also adds the exposed keys and the hash
 // of the newest escrow.
 func (o *replaceOptions) collectNextSteps(ctx context.Context, s *cli.Session, r *replaceResult) error {
-	st, err := s.ClusterStatus(ctx)
+	status, err := s.ClusterStatus(ctx)
 	if err != nil {
 		return err
-	} else if !o.Stolen {
-		for _, d := range st.DKEK.FormerDevices {
-			if (d.Name == o.Node || d.Node == o.Node) && d.Open > 0 {
-				r.Next = describe.FormerDevices(ctx, s.Client, api.Endpoint{ID: d.Node, Name: d.Name})
-			}
-		}
-		return nil
 	}
+	if o.Stolen {
+		return o.describeTheft(ctx, s, status, r)
+	}
+	// The replaced member's device still contains the DKEK, so an operator has to retire that device.
+	for _, device := range status.DKEK.FormerDevices {
+		awaitsRetirement := device.Open > 0
+		if awaitsRetirement && (device.Name == o.Node || device.Node == o.Node) { // o.Node is a name or an ID
+			r.Next = describe.FormerDevices(ctx, s.Client, api.Endpoint{ID: device.Node, Name: device.Name})
+		}
+	}
+	return nil
+}
 
+// describeTheft completes r for a stolen member, and prints how to check the new escrow files. The thief is assumed to
+// have every key version that predates the current DKEK. The API marks such versions as Older.
+func (o *replaceOptions) describeTheft(ctx context.Context, s *cli.Session, status api.Status, r *replaceResult) error {
 	clients, err := s.ClientList(ctx)
 	if err != nil {
 		return err
 	}
-	t := theft{node: o.Node, dkek: st.DKEK, clients: clients.Clients}
+	incident := theft{node: o.Node, dkek: status.DKEK, clients: clients.Clients}
 	for key, err := range s.Keys(ctx, api.KeyListQuery{Older: true, Limit: maxListedNames}) {
 		if err != nil {
 			return err
 		}
-		t.keys, r.Exposed = append(t.keys, key), append(r.Exposed, key.Name)
-		if len(t.keys) == maxListedNames {
+		incident.keys = append(incident.keys, key)
+		r.Exposed = append(r.Exposed, key.Name)
+		if len(incident.keys) == maxListedNames {
 			break
 		}
 	}
 
-	r.ExposedVersions, r.Next = st.Keys.Older, t.nextSteps()
+	r.ExposedVersions, r.Next = status.Keys.Older, incident.nextSteps()
 	if o.Retire {
-		r.Next = append(r.Next, escrowfile.RetirementAdvice(o.plan.Options.Folder, st.DKEK)...)
+		r.Next = append(r.Next, escrowfile.RetirementAdvice(o.plan.Options.Folder, status.DKEK)...)
 	}
-	if r.Sharing = fetchEscrowHash(ctx, s, st.DKEK); r.Sharing != "" {
+	r.Sharing = fetchEscrowHash(ctx, s, status.DKEK)
+	if r.Sharing != "" {
 		s.App.Infof("nodectl dkek check must show the sharing %s for every new escrow file", r.Sharing)
 	}
 	return nil

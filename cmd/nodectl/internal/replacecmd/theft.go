@@ -10,8 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// A theft holds the cluster state from which to determine what a stolen node has exposed. The thief is assumed to
-// have every key version that is older than the current DKEK.
+// A theft holds the cluster state from which to determine what a stolen node has exposed. The state is read after the
+// DKEK has been replaced. The thief is assumed to have every key version that predates the new DKEK, which the API
+// marks as Older.
 type theft struct {
 	node    string // name or ID of the stolen node
 	dkek    api.DKEK
@@ -22,30 +23,30 @@ type theft struct {
 // nextSteps returns the manual steps that remain after a theft. Replacing credentials comes first, since the old
 // ones would let the thief use the new key versions.
 func (t theft) nextSteps() (next []string) {
-	add := func(text string, names []string) {
+	addIfAny := func(text string, names []string) {
 		if len(names) > 0 {
 			next = append(next, text+": "+joinNames(names))
 		}
 	}
 	next = append(next, "unless that is done, replace the node's other secrets, such as api-cert-key and the "+
 		"credentials of audit sinks (docs/repair/stolen.md)")
-	add("remove these tokens and logins, which the node may have seen, and add new ones", t.exposedClients())
+	addIfAny("remove these tokens and logins, which the node may have seen, and add new ones", t.exposedClients())
 
-	var newest, undeleted []string
+	// A version needs no further action once it is destroyed or awaits destruction.
+	exposed := func(v api.KeyVersion) bool { return v.Older && describe.IsLiveVersion(v) }
+	var keysToRotate, keysWithExposedVersions []string
 	for _, key := range t.keys {
-		exposed := slices.DeleteFunc(slices.Clone(key.Versions), func(v api.KeyVersion) bool {
-			return !v.Older || !describe.IsLiveVersion(v)
-		})
-		if len(exposed) > 0 {
-			undeleted = append(undeleted, key.Name)
+		if slices.ContainsFunc(key.Versions, exposed) {
+			keysWithExposedVersions = append(keysWithExposedVersions, key.Name)
 		}
-		if slices.ContainsFunc(exposed, func(v api.KeyVersion) bool { return v.Number == key.Newest }) {
-			newest = append(newest, key.Name)
+		newestAndExposed := func(v api.KeyVersion) bool { return v.Number == key.Newest && exposed(v) }
+		if slices.ContainsFunc(key.Versions, newestAndExposed) {
+			keysToRotate = append(keysToRotate, key.Name)
 		}
 	}
-	add("rotate these keys, whose newest version the thief has", newest)
-	add("encrypt stored data again, replace certificates and public keys, and only then delete the old versions of",
-		undeleted)
+	addIfAny("rotate these keys, whose newest version the thief has", keysToRotate)
+	addIfAny("encrypt stored data again, replace certificates and public keys, and only then delete the old versions of",
+		keysWithExposedVersions)
 	if len(t.keys) == maxListedNames {
 		next = append(next, "treat the further keys of nodectl key list --older as docs/repair/stolen.md says")
 	}
@@ -70,15 +71,16 @@ func retirementSteps(command string) []string {
 // exposedClients returns the names of the token and login clients whose credentials the stolen node may have seen:
 // those that are not known to have been added after its removal.
 func (t theft) exposedClients() (names []string) {
-	var removedAt time.Time
+	var removedAt time.Time // when the node's last device left the cluster; zero if unknown
 	for _, d := range t.dkek.FormerDevices {
 		if (d.Name == t.node || d.Node == t.node) && d.Left.After(removedAt) {
 			removedAt = d.Left
 		}
 	}
 	for _, c := range t.clients {
-		// Auth is empty for a client that authenticates with a key.
-		if c.Auth != "" && (removedAt.IsZero() || !c.AddedAt.After(removedAt)) {
+		usesTokenOrLogin := c.Auth != "" // Auth is empty for a client that authenticates with a key
+		addedAfterRemoval := !removedAt.IsZero() && c.AddedAt.After(removedAt)
+		if usesTokenOrLogin && !addedAfterRemoval {
 			names = append(names, c.Name)
 		}
 	}

@@ -38,13 +38,14 @@ func ServeLimited(ctx context.Context, server *http.Server, listener net.Listene
 	if listener.Addr().Network() == "tcp" { // other users can connect, and must not exhaust the file descriptors
 		limiter.limit = min(limit, connectionBudget())
 	}
-	server.ReadHeaderTimeout, server.ReadTimeout, server.IdleTimeout, server.MaxHeaderBytes =
-		headerTimeout, readTimeout, idleTimeout, maxHeaderBytes
+	server.ReadHeaderTimeout, server.ReadTimeout, server.IdleTimeout = headerTimeout, readTimeout, idleTimeout
+	server.MaxHeaderBytes = maxHeaderBytes
 	server.ErrorLog = slog.NewLogLogger(log.Handler(), slog.LevelWarn)
 	server.BaseContext = func(net.Listener) context.Context { return requestCtx }
 	server.ConnState = limiter.trackState
 	server.RegisterOnShutdown(limiter.closeUnused)
 	defer server.Close()
+
 	serveErr := make(chan error, 1)
 	go func() { serveErr <- server.Serve(accept.WithRetry(listener, log)) }()
 	select {
@@ -90,9 +91,9 @@ func (c *connLimiter) trackState(conn net.Conn, state http.ConnState) {
 	c.removeIdleLocked(conn)
 	switch state {
 	case http.StateIdle:
-		c.idle[conn] = c.order.PushBack(idleConn{conn, false})
+		c.idle[conn] = c.order.PushBack(idleConn{Conn: conn})
 	case http.StateNew:
-		c.idle[conn] = c.order.PushBack(idleConn{conn, true})
+		c.idle[conn] = c.order.PushBack(idleConn{Conn: conn, unused: true})
 		c.count++
 		if c.limit > 0 && c.count > c.limit {
 			oldest := c.order.Front().Value.(idleConn).Conn
