@@ -42,9 +42,9 @@ var (
 )
 
 type options struct {
-	plan plancmd.Flags
-	file string // --file: the approver's own copy of the input of a key operation
-	out  string // --out: where to write the signature of a recovery plan
+	plan          plancmd.Flags
+	inputPath     string // --file: the approver's own copy of the input of a key operation
+	signaturePath string // --out: where to write the signature of a recovery plan
 }
 
 // Command returns the nodectl approve command.
@@ -58,8 +58,9 @@ func Command(a *cli.App) *cobra.Command {
   nodectl approve plan.json --out alice.sig`,
 		RunE: func(c *cobra.Command, args []string) error { return o.run(a, c, args[0]) },
 	}
-	c.Flags().StringVar(&o.file, "file", "", "approve only if this `FILE` is the input that the key is used for")
-	c.Flags().StringVar(&o.out, "out", "", "`FILE` for the signature of a recovery plan; it must not exist yet")
+	c.Flags().StringVar(&o.inputPath, "file", "", "approve only if this `FILE` is the input that the key is used for")
+	c.Flags().StringVar(&o.signaturePath, "out", "",
+		"`FILE` for the signature of a recovery plan; it must not exist yet")
 	o.plan.RegisterApproverFlags(a, c)
 	return c
 }
@@ -67,12 +68,12 @@ func Command(a *cli.App) *cobra.Command {
 // run approves the ceremony, plan or recovery plan that name identifies. name is an ID, an ID prefix or a path.
 func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 	switch isID := plancmd.IsID(name); {
-	case o.file != "" && !isID:
+	case o.inputPath != "" && !isID:
 		return errFileNotApplicable
-	case o.out != "" && isID:
+	case o.signaturePath != "" && isID:
 		return errOutNotApplicable
-	case o.out != "": // a recovery plan is signed offline, so it needs no session
-		return operatorcmd.SignPlan(a, c, name, o.out)
+	case o.signaturePath != "": // a recovery plan is signed offline, so it needs no session
+		return operatorcmd.SignPlan(a, c, name, o.signaturePath)
 	case !isID && isRecoveryPlan(c.Context(), a, name):
 		return cli.UsageErrorf("this is a recovery plan, which is signed offline: add --out FILE for your signature")
 	case isID && a.Yes && len(name) < ceremonyDigits: // a node could offer another ID with the same prefix
@@ -87,8 +88,8 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 		case err != nil:
 			return err
 		case namesCeremony:
-			return ceremonycmd.Approve(ctx, s, name, o.file)
-		case o.file != "":
+			return ceremonycmd.Approve(ctx, s, name, o.inputPath)
+		case o.inputPath != "":
 			return errFileNotApplicable
 		}
 		return o.plan.Approve(ctx, s, name)

@@ -26,8 +26,8 @@ const (
 	maxCandidates = 100
 )
 
-// publicFiles leaves the completion of a public key's file name to the shell.
-func publicFiles(*cli.App, string) ([]string, cobra.ShellCompDirective) {
+// publicKeyFiles leaves the completion of a public key's file name to the shell.
+func publicKeyFiles(*cli.App, string) ([]string, cobra.ShellCompDirective) {
 	return nil, cobra.ShellCompDirectiveDefault
 }
 

@@ -79,7 +79,7 @@ func argumentCompleters() map[string]completer {
 		"client NAME|FINGERPRINT":   clientNames,
 		"client CLIENT":             clientNames,
 		"operator NAME|FINGERPRINT": operatorNames,
-		"operator FILE.pub":         publicFiles,
+		"operator FILE.pub":         publicKeyFiles,
 		"ceremony ID":               ceremonyIDs,
 		"nodectl approve":           approvalIDs,
 		"plan ID|FILE":              planIDs,
@@ -103,7 +103,7 @@ func flagCompleters() map[string]completer {
 		"label": labels,
 		"role":  fixed(string(api.User), string(api.Auditor)), "verbs": verbs, "usage": verbs,
 		"source": sources, "new-source": sources, "present": sources, "new": sources, "seal-source": sources,
-		"passphrase": fixed("prompt"), "operator": publicFiles, "public": publicFiles, "peer": publicFiles,
+		"passphrase": fixed("prompt"), "operator": publicKeyFiles, "public": publicKeyFiles, "peer": publicKeyFiles,
 		"output": fixed("text", "wide", "json"), "log-level": fixed("debug", "info", "warn", "error"),
 		"log-format": fixed("text", "json"),
 	}

@@ -15,7 +15,7 @@ import (
 // RegisterFileFlags adds the flags for plans that write backups or escrow files.
 func (f *Flags) RegisterFileFlags(c *cobra.Command) {
 	c.Flags().StringVar(&f.Options.Folder, "dir", ".", "`FOLDER` for the backups and escrow files of the plan")
-	c.Flags().StringVar(&f.identity, "identity", "",
+	c.Flags().StringVar(&f.escrowKeyPath, "identity", "",
 		"`KEYFILE` with your age key, to check your escrow file; by default NAME.key beside your NAME.pem")
 }
 
@@ -25,14 +25,14 @@ func (f *Flags) RegisterFileFlags(c *cobra.Command) {
 // The loader is created on the first call, and installed as f.Options.EscrowKeys for use while the plan runs. The
 // result is nil if --identity is not set and there is no default key file.
 func (f *Flags) EscrowKeyLoader(a *cli.App) func(context.Context) ([]*age.X25519Identity, error) {
-	if f.identity == "" {
-		f.identity = a.EscrowKeyPath()
+	if f.escrowKeyPath == "" {
+		f.escrowKeyPath = a.EscrowKeyPath()
 	}
-	if f.identity != "" && f.Options.EscrowKeys == nil {
+	if f.escrowKeyPath != "" && f.Options.EscrowKeys == nil {
 		var keys []*age.X25519Identity
 		f.Options.EscrowKeys = func(ctx context.Context) (_ []*age.X25519Identity, err error) {
 			if keys == nil {
-				keys, err = a.ReadIdentities(ctx, f.identity)
+				keys, err = a.ReadIdentities(ctx, f.escrowKeyPath)
 			}
 			return keys, err
 		}

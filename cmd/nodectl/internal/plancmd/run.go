@@ -34,7 +34,7 @@ type Flags struct {
 	// ApproverHint, if set, replaces the message that instructs the other approvers to run "nodectl plan approve".
 	ApproverHint string
 
-	out, identity string // --plan-out and --identity
+	planOutPath, escrowKeyPath string // --plan-out and --identity
 }
 
 // Register adds the flags of a command that creates a plan.
@@ -42,7 +42,7 @@ func (f *Flags) Register(a *cli.App, c *cobra.Command) {
 	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the approvers and for the audit log")
 	cli.SecondsVar(c.Flags(), &f.Expires, "expires", 24*time.Hour, "no step of the plan is signed after `DURATION`")
 	c.Flags().BoolVar(&f.DryRun, "dry-run", false, "show the plan, and change nothing")
-	c.Flags().StringVar(&f.out, "plan-out", "", "also write the signed plan to `FILE`, for nodectl approve")
+	c.Flags().StringVar(&f.planOutPath, "plan-out", "", "also write the signed plan to `FILE`, for nodectl approve")
 	cli.MarkOutputFlags(c, "plan-out")
 	addConfirmFlags(a, c)
 }
@@ -70,7 +70,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	// such as storing an escrow file, may be unfinished.
 	approverCanResume := !p.Mine && p.Approved && p.Refusal == nil
 	switch {
-	case f.DryRun && f.out != "":
+	case f.DryRun && f.planOutPath != "":
 		return cli.UsageErrorf("give --dry-run or --plan-out, not both: a dry run signs no plan")
 	case f.DryRun:
 		err := a.PrintResult(NewReview(p), func(w io.Writer) { writeReview(w, p) })
@@ -136,14 +136,14 @@ func reviewAndApprove(ctx context.Context, a *cli.App, op *operator.Operator, p 
 
 // writePlanFile writes the signed plan to the file that --plan-out specifies, if any.
 func (f *Flags) writePlanFile(a *cli.App, p *operator.Plan) error {
-	if f.out == "" {
+	if f.planOutPath == "" {
 		return nil
 	}
 	content, err := p.Encode()
 	if err != nil {
 		return err
 	}
-	return a.WriteOutput(f.out, content, 0o644)
+	return a.WriteOutput(f.planOutPath, content, 0o644)
 }
 
 // abandonSetupHint explains how to abandon a cluster setup before there is a cluster file, which "plan cancel" needs.

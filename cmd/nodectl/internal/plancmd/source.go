@@ -20,17 +20,17 @@ import (
 // There are two kinds of file. An escrow file contains one person's share, encrypted to that person's age key, and
 // records the DKEK's key check value. Without --escrow, the plan uses share files, whose check value --kcv specifies.
 type SourceFlags struct {
-	escrow, kcv string
-	with, at    []string
+	escrowPath, kcv      string
+	people, filesPerNode []string
 }
 
 // Register adds the flags to a command.
 func (f *SourceFlags) Register(c *cobra.Command) {
-	c.Flags().StringVar(&f.escrow, "escrow", "",
+	c.Flags().StringVar(&f.escrowPath, "escrow", "",
 		"take the DKEK from the escrow that your `FILE` belongs to, or pick one from a directory")
-	c.Flags().StringSliceVar(&f.with, "with", nil,
+	c.Flags().StringSliceVar(&f.people, "with", nil,
 		"`NAMES` of the people who will enter their escrow files; by default operators first")
-	c.Flags().StringArrayVar(&f.at, "at", nil,
+	c.Flags().StringArrayVar(&f.filesPerNode, "at", nil,
 		"`NODE=COUNT`: where escrow or share files will be entered, and how many (1); repeatable")
 	c.Flags().StringVar(&f.kcv, "kcv", "", "the key check value that share files must give, 16 `HEX` digits")
 }
@@ -39,11 +39,11 @@ func (f *SourceFlags) Register(c *cobra.Command) {
 // and also the share in it if the caller has the matching age key. If --escrow names a directory, Read returns the path
 // without selecting a file, because the right file depends on the backup or the cluster.
 func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *operator.DKEKSource, err error) {
-	noFlagSet := f.escrow == "" && f.kcv == "" && len(f.with) == 0 && len(f.at) == 0
+	noFlagSet := f.escrowPath == "" && f.kcv == "" && len(f.people) == 0 && len(f.filesPerNode) == 0
 	if noFlagSet {
 		return nil, nil
 	}
-	source := &operator.DKEKSource{With: f.with, EscrowPath: f.escrow}
+	source := &operator.DKEKSource{With: f.people, EscrowPath: f.escrowPath}
 	if f.kcv != "" {
 		kcv, err := dkek.ParseKCV(f.kcv)
 		if err != nil {
@@ -51,14 +51,14 @@ func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *op
 		}
 		source.KCV = kcv.String()
 	}
-	if source.At, err = cli.ParseAtFlag(f.at); err != nil {
+	if source.At, err = cli.ParseAtFlag(f.filesPerNode); err != nil {
 		return source, err
 	}
-	if f.escrow == "" || userfile.IsDir(f.escrow) {
+	if f.escrowPath == "" || userfile.IsDir(f.escrowPath) {
 		return source, nil
 	}
 
-	file, err := a.ReadEscrow(ctx, f.escrow, "") // no key path, because file.Identities is replaced below
+	file, err := a.ReadEscrow(ctx, f.escrowPath, "") // no key path, because file.Identities is replaced below
 	if err != nil {
 		return nil, err
 	}
@@ -74,7 +74,7 @@ func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *op
 			return nil, cli.WithHint("--send-share requires your own escrow file and escrow key (--identity)", err)
 		}
 		a.Infof("note: %s is not for your escrow key, so its share is not checked: its owner can run nodectl dkek check",
-			f.escrow)
+			f.escrowPath)
 		return source, nil
 	}
 	return source, err

@@ -171,9 +171,9 @@ func (o *replaceOptions) describeTheft(ctx context.Context, s *cli.Session, stat
 		if err != nil {
 			return err
 		}
-		incident.keys = append(incident.keys, key)
+		incident.exposedKeys = append(incident.exposedKeys, key)
 		r.Exposed = append(r.Exposed, key.Name)
-		if len(incident.keys) == maxListedNames {
+		if len(incident.exposedKeys) == maxListedNames {
 			break
 		}
 	}

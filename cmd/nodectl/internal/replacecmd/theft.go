@@ -14,28 +14,28 @@ import (
 // DKEK has been replaced. The thief is assumed to have every key version that predates the new DKEK, which the API
 // marks as Older.
 type theft struct {
-	node    string // name or ID of the stolen node
-	dkek    api.DKEK
-	clients []api.Client
-	keys    []api.Key // up to maxListedNames keys that have a version older than the DKEK
+	node        string // name or ID of the stolen node
+	dkek        api.DKEK
+	clients     []api.Client
+	exposedKeys []api.Key // up to maxListedNames keys that have a version older than the DKEK
 }
 
 // nextSteps returns the manual steps that remain after a theft. Replacing credentials comes first, since the old
 // ones would let the thief use the new key versions.
 func (t theft) nextSteps() (next []string) {
-	addIfAny := func(text string, names []string) {
+	addList := func(text string, names []string) {
 		if len(names) > 0 {
 			next = append(next, text+": "+joinNames(names))
 		}
 	}
 	next = append(next, "unless that is done, replace the node's other secrets, such as api-cert-key and the "+
 		"credentials of audit sinks (docs/repair/stolen.md)")
-	addIfAny("remove these tokens and logins, which the node may have seen, and add new ones", t.exposedClients())
+	addList("remove these tokens and logins, which the node may have seen, and add new ones", t.exposedClients())
 
 	// A version needs no further action once it is destroyed or awaits destruction.
 	exposed := func(v api.KeyVersion) bool { return v.Older && describe.IsLiveVersion(v) }
 	var keysToRotate, keysWithExposedVersions []string
-	for _, key := range t.keys {
+	for _, key := range t.exposedKeys {
 		if slices.ContainsFunc(key.Versions, exposed) {
 			keysWithExposedVersions = append(keysWithExposedVersions, key.Name)
 		}
@@ -44,10 +44,10 @@ func (t theft) nextSteps() (next []string) {
 			keysToRotate = append(keysToRotate, key.Name)
 		}
 	}
-	addIfAny("rotate these keys, whose newest version the thief has", keysToRotate)
-	addIfAny("encrypt stored data again, replace certificates and public keys, and only then delete the old versions of",
+	addList("rotate these keys, whose newest version the thief has", keysToRotate)
+	addList("encrypt stored data again, replace certificates and public keys, and only then delete the old versions of",
 		keysWithExposedVersions)
-	if len(t.keys) == maxListedNames {
+	if len(t.exposedKeys) == maxListedNames {
 		next = append(next, "treat the further keys of nodectl key list --older as docs/repair/stolen.md says")
 	}
 

@@ -72,10 +72,10 @@ func connectionBudget() int {
 type connLimiter struct {
 	limit int // 0 means unlimited
 
-	mu    sync.Mutex
-	count int       // open connections, whether idle or active
-	order list.List // idleConn values, longest idle first
-	idle  map[net.Conn]*list.Element
+	mu        sync.Mutex
+	count     int       // open connections, whether idle or active
+	idleQueue list.List // idleConn values, longest idle first
+	idle      map[net.Conn]*list.Element
 }
 
 // idleConn is a connection with no request in progress.
@@ -91,12 +91,12 @@ func (c *connLimiter) trackState(conn net.Conn, state http.ConnState) {
 	c.removeIdleLocked(conn)
 	switch state {
 	case http.StateIdle:
-		c.idle[conn] = c.order.PushBack(idleConn{Conn: conn})
+		c.idle[conn] = c.idleQueue.PushBack(idleConn{Conn: conn})
 	case http.StateNew:
-		c.idle[conn] = c.order.PushBack(idleConn{Conn: conn, unused: true})
+		c.idle[conn] = c.idleQueue.PushBack(idleConn{Conn: conn, unused: true})
 		c.count++
 		if c.limit > 0 && c.count > c.limit {
-			oldest := c.order.Front().Value.(idleConn).Conn
+			oldest := c.idleQueue.Front().Value.(idleConn).Conn
 			c.removeIdleLocked(oldest)
 			oldest.Close()
 		}
@@ -107,7 +107,7 @@ func (c *connLimiter) trackState(conn net.Conn, state http.ConnState) {
 
 func (c *connLimiter) removeIdleLocked(conn net.Conn) {
 	if elem := c.idle[conn]; elem != nil {
-		c.order.Remove(elem)
+		c.idleQueue.Remove(elem)
 		delete(c.idle, conn)
 	}
 }
