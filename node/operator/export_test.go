@@ -54,7 +54,7 @@ func ShownOfStep(s reflect.Value) string {
 		step.Plan.Doc.Members = append(step.Plan.Doc.Members, plandoc.Member{Endpoint: api.Endpoint{ID: id, Name: id}})
 	}
 	f, err := step.Describe(step)
-	return fmt.Sprint(f.Text, f.Details, f.SeesDKEK, f.Final, f.Pauses, f.Warnings, err)
+	return fmt.Sprint(f.Text, f.Details, f.SeesDKEK, f.Irreversible, f.Pauses, f.Warnings, err)
 }
 
 func OpenKeyImport(op *Operator, ctx context.Context, q api.PrivateImportRequest) (api.Ceremony, error) {

@@ -181,7 +181,7 @@ func (r release) lockedKey(t *testing.T, _ string) {
 	path := filepath.Join(r.folder, "files", "locked")
 	a := &cli.App{
 		Streams: cli.Streams{Err: io.Discard}, Getenv: func(string) string { return "" },
-		Key: privateCopy(t, path+".pem"), Passphrase: privateCopy(t, path+".passphrase"),
+		Key: privateCopy(t, path+".pem"), PassphraseFile: privateCopy(t, path+".passphrase"),
 	}
 	key, err := a.LoadKey(t.Context())
 	if err != nil {

@@ -59,7 +59,7 @@ func TestUnlockingAKeyFileSaysSo(t *testing.T) {
 	if err := os.WriteFile(key, private, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	a.Key, a.Passphrase = key, pass
+	a.Key, a.PassphraseFile = key, pass
 	if _, err := a.LoadKey(t.Context()); err != nil {
 		t.Fatal(err)
 	}

@@ -52,7 +52,7 @@ type App struct {
 	// Commands adds all commands and their shell completion to root.
 	Commands func(a *App, root *cobra.Command)
 
-	Addr, clusterFlag, Key, Passphrase string // --addr, --cluster, --key and --passphrase-file
+	Addr, clusterFlag, Key, PassphraseFile string // --addr, --cluster, --key and --passphrase-file
 
 	Output           string          // --output: "text", "wide" or "json"
 	timeout          time.Duration   // --timeout; 0 means no limit
@@ -126,7 +126,7 @@ func (a *App) RootCommand() *cobra.Command {
 	flags.StringVar(&a.clusterFlag, "cluster", "", "cluster `FILE` (env NODECTL_CLUSTER)")
 	flags.StringVar(&a.Key, "key", "",
 		"key `FILE` of an operator or client; for ssh-agent its public key, or ssh-agent:NAME (env NODECTL_KEY)")
-	flags.StringVar(&a.Passphrase, "passphrase-file", "",
+	flags.StringVar(&a.PassphraseFile, "passphrase-file", "",
 		"`FILE` with the passphrase of an encrypted key file (env NODECTL_PASSPHRASE_FILE); otherwise "+
 			"nodectl prompts for it")
 	flags.StringVarP(&a.Output, "output", "o", "text",

@@ -123,7 +123,7 @@ const (
 // PassphraseSource returns the source of a key file's passphrase: the passphrase file if the user specified one, and
 // otherwise a prompt. If confirm is true, a passphrase that is typed must be typed twice.
 func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
-	if path := a.FlagOrEnv(a.Passphrase, "NODECTL_PASSPHRASE_FILE", ""); path != "" {
+	if path := a.FlagOrEnv(a.PassphraseFile, "NODECTL_PASSPHRASE_FILE", ""); path != "" {
 		// Errors hide a path that may be the passphrase itself, so they must name the flag instead.
 		if secret.RedactPath(path) != path {
 			return secret.ParseSource("file:"+path,

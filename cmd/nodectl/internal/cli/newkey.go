@@ -45,7 +45,7 @@ The key never leaves this machine: nodes see signatures only.`,
 			}
 
 			var source secret.Source // nil leaves the key unencrypted
-			if passphraseFlag != "" || a.FlagOrEnv(a.Passphrase, "NODECTL_PASSPHRASE_FILE", "") != "" {
+			if passphraseFlag != "" || a.FlagOrEnv(a.PassphraseFile, "NODECTL_PASSPHRASE_FILE", "") != "" {
 				var err error
 				if source, err = a.PassphraseSource(promptTwice); err != nil {
 					return err

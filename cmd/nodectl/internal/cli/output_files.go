@@ -38,7 +38,7 @@ func (a *App) checkOutputs(flags *pflag.FlagSet) error {
 	var outputs []*pflag.Flag
 	inputs := map[string]string{ // maps a flag's name to its path
 		"key": a.keyPath(), "cluster": a.ClusterPath(),
-		"passphrase-file": a.FlagOrEnv(a.Passphrase, "NODECTL_PASSPHRASE_FILE", ""),
+		"passphrase-file": a.FlagOrEnv(a.PassphraseFile, "NODECTL_PASSPHRASE_FILE", ""),
 	}
 	flags.Visit(func(f *pflag.Flag) {
 		path, isSecret := strings.CutPrefix(f.Value.String(), "file:")

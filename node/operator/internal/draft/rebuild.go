@@ -227,7 +227,7 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 // does not reveal an outside change, because p's own Resume step increments it too. But Resume also completes the
 // rebuild, so a higher number in a cluster that is still rebuilding must have another cause.
 func (dr *Drafter) isSuperseded(ctx context.Context, p *engine.ReviewedPlan) bool {
-	if plan.FindTerms[*plan.Resume](p.Steps) == nil || dr.Trust.File.Operators.Number <= p.Sets[0].Number {
+	if plan.FindTerms[*plan.Resume](p.Steps) == nil || dr.Trust.File.Operators.Number <= p.OperatorSets[0].Number {
 		return false
 	}
 	policy, err := retry.FetchConfirmedPolicy(ctx, dr.Client)

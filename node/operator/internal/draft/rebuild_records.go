@@ -140,7 +140,8 @@ func (dr *Drafter) checkHasRecords(p *engine.ReviewedPlan, draft engine.Draft) e
 		planned := plan.FindTerms[*plan.Import](p.Steps)
 		return isImport && drafted.Records != nil && planned != nil && planned.Records == nil
 	}
-	if !slices.ContainsFunc(draft.Steps, isOmitted) || p.Approved || dr.Trust.File.Operators.Number > p.Sets[0].Number {
+	if !slices.ContainsFunc(draft.Steps, isOmitted) || p.Approved ||
+		dr.Trust.File.Operators.Number > p.OperatorSets[0].Number {
 		return nil
 	}
 	hint := fmt.Sprintf("%s must run nodectl plan cancel %.16s, and repeat the command with a release after 0.5.0",

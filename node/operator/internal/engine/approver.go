@@ -40,7 +40,7 @@ func (stepApprover) WarnIfUnseen(func() []string) {}
 
 // Confirm prompts the user, unless the step's review has covered the topic.
 func (a stepApprover) Confirm(ctx context.Context, topic session.Topic, text string) error {
-	if slices.Contains(a.step.Answers, topic) {
+	if slices.Contains(a.step.AnsweredPrompts, topic) {
 		return nil
 	}
 	return a.run.AskToConfirm(ctx, topic, text)

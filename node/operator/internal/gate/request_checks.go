@@ -88,7 +88,8 @@ func CheckCommonFields(step *plan.Step, req *fsm.CeremonyRequest, skew time.Dura
 		return fmt.Errorf("the step has no ceremony of the kind %s", req.Kind)
 	}
 	for field, value := range reflect.ValueOf(*req).Fields() {
-		mustBeZero := requestFieldChecks[field.Name] == checkedByStep && !slices.Contains(step.Fields, field.Name)
+		mustBeZero := requestFieldChecks[field.Name] == checkedByStep &&
+			!slices.Contains(step.RequestFields, field.Name)
 		if mustBeZero && !value.IsZero() {
 			return fmt.Errorf("it has the field %s, which the step does not permit", field.Name)
 		}

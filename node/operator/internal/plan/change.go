@@ -57,7 +57,7 @@ func (s *Sequence) facts(step *Step, shown review.Step) Facts {
 		shown.Details = append(shown.Details, fmt.Sprintf("runs together with step %d, and may end before it", first+1))
 	}
 	return Facts{
-		Text: shown.Text, Details: shown.Details, Final: shown.Final, Warnings: shown.Warnings, Group: group,
+		Text: shown.Text, Details: shown.Details, Irreversible: shown.Final, Warnings: shown.Warnings, Group: group,
 	}
 }
 
@@ -141,8 +141,8 @@ func (c *PolicyChange) OperatorsAfter(set fsm.OperatorSet) fsm.OperatorSet {
 func (c *PolicyChange) Describe(step *Step) (Facts, error) {
 	facts := c.facts(step, c.Explain())
 	facts.Ceremony = fsm.CeremonyOperatorChange
-	facts.Fields = []string{"Proposal"} // the optional fields that the ceremony request may have
-	facts.Group = ""                    // a policy change aborts all other open ceremonies, so it runs alone
+	facts.RequestFields = []string{"Proposal"} // the optional fields that the ceremony request may have
+	facts.Group = ""                           // a policy change aborts all other open ceremonies, so it runs alone
 	if c.ApprovalsAfter > 1 && c.ApprovalsAfter == len(step.Operators.Operators) {
 		facts.Warnings = append(facts.Warnings, review.AllMustApproveWarning)
 	}

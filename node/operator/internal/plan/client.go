@@ -165,7 +165,7 @@ func (c *ClientChange) Describe(step *Step) (Facts, error) {
 	}
 	loosens := func(l api.Limit) bool { return !isAtLeastAsStrict(l, c.Before.Limit(l.Keys)) }
 	if c.Before == nil || c.After.Exceeds(c.Before) || slices.ContainsFunc(ChangedLimits(c.Before, c.After), loosens) {
-		facts.Ceremony, facts.Fields = fsm.CeremonyPermit, []string{"Permit"}
+		facts.Ceremony, facts.RequestFields = fsm.CeremonyPermit, []string{"Permit"}
 	}
 
 	// If later steps change the same client, these permissions are temporary. Warn if they exceed both the

@@ -32,7 +32,7 @@ func (s *Escrow) Request() api.EscrowRequest {
 // Describe implements [Terms]. It validates the escrow and describes it to the approvers. Each person's Recipient is
 // the age public key to which that person's file is encrypted.
 func (s *Escrow) Describe(step *Step) (Facts, error) {
-	facts := Facts{Ceremony: fsm.CeremonyEscrow, Fields: []string{"Escrow"}}
+	facts := Facts{Ceremony: fsm.CeremonyEscrow, RequestFields: []string{"Escrow"}}
 	writer, err := step.Plan.Member(s.Writer)
 	if err != nil || writer.Leaves {
 		return facts, errors.New("the node that writes the files must stay a member")
@@ -58,7 +58,7 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 		"each operator who approves can fetch all of them")
 	who := fmt.Sprintf("any %d of %s", s.Threshold, strings.Join(names, ", "))
 	facts.Text = "make an escrow for " + who
-	facts.Final = who + " together can get every key, permanently"
+	facts.Irreversible = who + " together can get every key, permanently"
 	facts.Warnings = []string{"get each age key of the escrow from its owner: whoever has that key gets the share"}
 	return facts, nil
 }

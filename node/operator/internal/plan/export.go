@@ -25,7 +25,8 @@ func (s *Export) Describe(*Step) (Facts, error) {
 		return Facts{}, err
 	}
 	return Facts{
-		Text: "export " + s.Ref() + " to the author", Ceremony: fsm.CeremonyKeyExport, Fields: []string{"Export"},
-		Final: "whoever has an exported file and the DKEK has that key, and no deletion here reaches that copy",
+		Text: "export " + s.Ref() + " to the author", Ceremony: fsm.CeremonyKeyExport,
+		RequestFields: []string{"Export"},
+		Irreversible:  "whoever has an exported file and the DKEK has that key, and no deletion here reaches that copy",
 	}, nil
 }

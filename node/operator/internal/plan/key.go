@@ -113,7 +113,7 @@ func (c *KeyChange) Describe(step *Step) (Facts, error) {
 	}
 	if c.ChangesPolicy() {
 		facts.Ceremony = fsm.CeremonyKeyPolicy
-		facts.Fields = []string{"KeyPolicy"} // the optional fields that the ceremony request may have
+		facts.RequestFields = []string{"KeyPolicy"} // the optional fields that the ceremony request may have
 		facts.Approvers = ClientApprovers(c.Rule)
 	}
 	if slices.Equal(next.Clients, []string{NoClient}) {
@@ -179,7 +179,7 @@ func ClientApprovers(rule api.KeyRule) (fingerprints []string) {
 func (c *RuleChange) Describe(step *Step) (Facts, error) {
 	facts := c.facts(step, c.Explain())
 	oldRule, newRule := describe.RuleFromWire(c.Before), describe.RuleFromWire(c.After)
-	facts.Ceremony, facts.Fields = fsm.CeremonyKeyRule, []string{"Change"}
+	facts.Ceremony, facts.RequestFields = fsm.CeremonyKeyRule, []string{"Change"}
 	facts.Approvers = ClientApprovers(c.Before) // the old rule's approvers must approve its replacement
 
 	// Compare approvers by fingerprint, because the new rule may have the same name with a different key.

@@ -29,7 +29,7 @@ type Join struct {
 
 func (s *Join) Describe(step *Step) (Facts, error) {
 	m, err := step.Plan.Member(s.Node)
-	facts := Facts{Text: "let " + m.Name + " join", Ceremony: fsm.CeremonyPermit, Fields: []string{"Permit"}}
+	facts := Facts{Text: "let " + m.Name + " join", Ceremony: fsm.CeremonyPermit, RequestFields: []string{"Permit"}}
 	if err != nil {
 		return facts, err
 	}
@@ -55,7 +55,7 @@ type Remove struct {
 
 func (s *Remove) Describe(step *Step) (Facts, error) {
 	m, err := step.Plan.Member(s.Node)
-	facts := Facts{Text: "remove member " + m.Name, Final: m.Name + " is removed permanently"}
+	facts := Facts{Text: "remove member " + m.Name, Irreversible: m.Name + " is removed permanently"}
 	if s.AcceptLoss {
 		facts.Warnings = []string{m.Name + " is removed even if no other working device can hold its keys"}
 	}
@@ -119,7 +119,8 @@ func (s ShareTerms) facts(step *Step, action string) (Facts, error) {
 	holders := MemberEndpoints(members)
 	facts := Facts{
 		Text:     fmt.Sprintf("%s: any %d of %s", action, s.Threshold, describe.MemberNames(holders)),
-		SeesDKEK: exposedHosts(members), Ceremony: fsm.CeremonyReshare, Fields: []string{"Plan"}, createsSharing: true,
+		SeesDKEK: exposedHosts(members), Ceremony: fsm.CeremonyReshare,
+		RequestFields: []string{"Plan"}, createsSharing: true,
 	}
 	for _, m := range step.Plan.Doc.Members {
 		if !m.Leaves && !clusterfile.ContainsMember(holders, m.Endpoint) {

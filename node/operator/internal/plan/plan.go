@@ -30,9 +30,9 @@ type Plan struct {
 	Doc     *plandoc.Document
 	Steps   []*Step
 
-	// Sets holds the initial operator set, followed by the set after each step that changes the operators or the
-	// policy. The cluster's ID is zero in all of them.
-	Sets []fsm.OperatorSet
+	// OperatorSets holds the initial operator set, followed by the set after each step that changes the operators or
+	// the policy. The cluster's ID is zero in all of them.
+	OperatorSets []fsm.OperatorSet
 }
 
 // Parse decodes and validates the document of a plan.
@@ -42,8 +42,8 @@ func Parse(content []byte) (*Plan, error) {
 		return nil, session.Invalidf("%w", err)
 	}
 	p := &Plan{ID: api.PlanID(content), Content: content, Doc: doc,
-		Sets: []fsm.OperatorSet{OperatorsWithoutClusterID(doc.Operators)}}
-	if err := p.Sets[0].Validate(); err != nil {
+		OperatorSets: []fsm.OperatorSet{OperatorsWithoutClusterID(doc.Operators)}}
+	if err := p.OperatorSets[0].Validate(); err != nil {
 		return nil, session.Invalidf("the operators of the plan: %w", err)
 	}
 	return p, p.decodeSteps()
@@ -71,7 +71,7 @@ func (p *Plan) decodeSteps() error {
 func (p *Plan) describeSteps() (err error) {
 	previous := &Step{}
 	for i, step := range p.Steps {
-		step.Operators = p.Sets[len(p.Sets)-1]
+		step.Operators = p.OperatorSets[len(p.OperatorSets)-1]
 		step.AfterNewDKEK = previous.AfterNewDKEK || previous.NewDKEK
 		step.AfterNewSharing = previous.AfterNewSharing || previous.createsSharing || step.AfterNewDKEK
 		step.Facts, err = step.Terms.Describe(step)
@@ -86,7 +86,7 @@ func (p *Plan) describeSteps() (err error) {
 		if s, ok := step.Terms.(governingStep); ok {
 			next := s.OperatorsAfter(step.Operators)
 			next.Number = step.Operators.Number + 1
-			p.Sets = append(p.Sets, next)
+			p.OperatorSets = append(p.OperatorSets, next)
 		}
 		previous = step
 	}
@@ -154,7 +154,7 @@ func (p *Plan) ExplainSteps() []review.Step {
 	for i, step := range p.Steps {
 		steps[i] = review.Step{
 			Kind: p.Doc.Steps[i].Kind, Text: api.OneLine(step.Text), Details: clean(step.Details),
-			SeesDKEK: clean(step.SeesDKEK), Final: api.OneLine(step.Final), Pauses: api.OneLine(step.Pauses),
+			SeesDKEK: clean(step.SeesDKEK), Final: api.OneLine(step.Irreversible), Pauses: api.OneLine(step.Pauses),
 			Warnings: clean(step.Warnings),
 		}
 		if step.Ceremony != 0 {

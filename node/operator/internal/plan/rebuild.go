@@ -102,7 +102,7 @@ func (s *Resume) Describe(step *Step) (Facts, error) {
 			describe.Policy(s.Policy), "each approver first compares all keys and clients with the plan",
 		},
 		Pauses:   "no key can be used or created until the rebuild ends",
-		Ceremony: fsm.CeremonyOperatorChange, Fields: []string{"Proposal"},
+		Ceremony: fsm.CeremonyOperatorChange, RequestFields: []string{"Proposal"},
 	}
 	if describe.DisablesRequireAudit(s.Policy) {
 		facts.Warnings = []string{review.RequireAuditOffWarning}

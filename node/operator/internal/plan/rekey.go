@@ -49,10 +49,10 @@ type Deal struct {
 func (s *Deal) Describe(step *Step) (Facts, error) {
 	facts, holdersErr := s.ShareTerms.facts(step, "generate a new DKEK")
 	facts.Details = []string{"the author first writes the backup " + s.BackupName()}
-	facts.Final = "the DKEK " + s.Former + " is replaced"
+	facts.Irreversible = "the DKEK " + s.Former + " is replaced"
 	facts.Pauses = "no key can be created, rotated or imported until devices have the new DKEK"
 	facts.NewDKEK = true
-	facts.Answers = []session.Topic{session.TopicRekey, session.TopicFewerHolders}
+	facts.AnsweredPrompts = []session.Topic{session.TopicRekey, session.TopicFewerHolders}
 	kcvErr := verify.Equal("DKEK", s.Former, step.Plan.Doc.KCV) // the step must replace the cluster's DKEK
 	return facts, cmp.Or(holdersErr, s.validate(), kcvErr)
 }
@@ -73,7 +73,7 @@ func (s *Rewrap) Describe(step *Step) (Facts, error) {
 	return Facts{
 		Text:     "wrap every key under the new DKEK, at " + describe.RekeyHosts(names),
 		SeesDKEK: []string{names.Writer, names.Checker}, Warnings: []string{review.DescribeRewrapExposure(names)},
-		Ceremony: fsm.CeremonyRewrap, Fields: []string{"Rewrap"},
+		Ceremony: fsm.CeremonyRewrap, RequestFields: []string{"Rewrap"},
 	}, s.validate()
 }
 
@@ -116,9 +116,9 @@ func (s *Retire) Describe(step *Step) (Facts, error) {
 	facts, holdersErr := s.ShareTerms.facts(step,
 		"erase the shares of the former DKEK "+s.Former+", and replace those of the present one")
 	facts.Details = []string{"the author first checks that a new backup has every key version of " + s.BackupName()}
-	facts.Final = "no backup from before the DKEK was replaced can be restored into this cluster afterwards, " +
+	facts.Irreversible = "no backup from before the DKEK was replaced can be restored into this cluster afterwards, " +
 		"nor such a backup of a program that embeds the nodes; key versions that were destroyed since are lost"
-	facts.Fields = append(facts.Fields, "Retire")
-	facts.Answers = []session.Topic{session.TopicRetire}
+	facts.RequestFields = append(facts.RequestFields, "Retire")
+	facts.AnsweredPrompts = []session.Topic{session.TopicRetire}
 	return facts, cmp.Or(holdersErr, s.validate())
 }

@@ -74,12 +74,12 @@ func (s *Create) Describe(step *Step) (Facts, error) {
 		verb = "import"
 	}
 	facts := Facts{
-		Text:     fmt.Sprintf("%s the DKEK, shared %d of %d, and provision the devices", verb, s.Threshold, holders),
-		Final:    "the devices are initialised, which erases a DKEK that is on them",
-		Ceremony: fsm.CeremonyCreate, Fields: []string{"Plan"}, createsSharing: true, NewDKEK: true,
+		Text:         fmt.Sprintf("%s the DKEK, shared %d of %d, and provision the devices", verb, s.Threshold, holders),
+		Irreversible: "the devices are initialised, which erases a DKEK that is on them",
+		Ceremony:     fsm.CeremonyCreate, RequestFields: []string{"Plan"}, createsSharing: true, NewDKEK: true,
 	}
 	if step.Plan.hasStepOfKind("adopt") { // a card whose existing keys the cluster adopts is not initialised
-		facts.Final += ", except for cards that have this DKEK and keys"
+		facts.Irreversible += ", except for cards that have this DKEK and keys"
 	}
 	if s.RequireAudit {
 		facts.Details = []string{"each approver first checks that the policy requires auditing"}

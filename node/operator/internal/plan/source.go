@@ -41,7 +41,7 @@ func StepSource(step *Step) *Source {
 
 // validateAndAddFacts validates the source, and adds its description to the facts of the step.
 func (s *Source) validateAndAddFacts(step *Step, facts *Facts) error {
-	facts.Fields = append(facts.Fields, "Files")
+	facts.RequestFields = append(facts.RequestFields, "Files")
 	facts.Details = append(facts.Details, "the files must give the DKEK with the check value "+s.KCV)
 	if len(s.People) > 0 || s.Sharing != "" {
 		facts.Details = append(facts.Details,

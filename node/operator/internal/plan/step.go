@@ -80,20 +80,20 @@ type governingStep interface {
 // Facts holds what is derived from a step's terms: the texts for the review, and the properties that control how
 // the step is approved and run.
 type Facts struct {
-	Text     string   // a summary, such as "remove member b"
-	Details  []string // the remaining terms, with full fingerprints
-	SeesDKEK []string // the names of the hosts that see the DKEK
-	Final    string   // what cannot be undone
-	Pauses   string   // what is temporarily unavailable
-	Warnings []string
-	Headline string // what an approver must know before reading the plan
+	Text         string   // a summary, such as "remove member b"
+	Details      []string // the remaining terms, with full fingerprints
+	SeesDKEK     []string // the names of the hosts that see the DKEK
+	Irreversible string   // what cannot be undone
+	Pauses       string   // what is temporarily unavailable
+	Warnings     []string
+	Headline     string // what an approver must know before reading the plan
 
-	Ceremony       fsm.CeremonyKind // 0 if the step never needs approvals
-	Fields         []string         // the optional fields of fsm.CeremonyRequest that the step's ceremony may set
-	Approvers      []string         // fingerprints of the approver clients who may have to sign
-	Answers        []session.Topic  // the confirmation prompts that the review of the plan has already answered
-	createsSharing bool             // whether the step creates a new sharing
-	NewDKEK        bool             // whether that sharing is of a new DKEK
+	Ceremony        fsm.CeremonyKind // 0 if the step never needs approvals
+	RequestFields   []string         // the optional fields of fsm.CeremonyRequest that the step's ceremony may set
+	Approvers       []string         // fingerprints of the approver clients who may have to sign
+	AnsweredPrompts []session.Topic  // the confirmation prompts that the review of the plan has already answered
+	createsSharing  bool             // whether the step creates a new sharing
+	NewDKEK         bool             // whether that sharing is of a new DKEK
 
 	// Group, if set, lets adjacent steps with the same group run concurrently and in any order.
 	Group    string
