@@ -71,9 +71,12 @@ func replaceIfDerived(old, next *secret.Bytes) *secret.Bytes {
 // reseal atomically re-encrypts the device under the host's next seal secret and changes its derived
 // PINs to match. It is idempotent.
 func (d *derivedPINs) reseal(ctx context.Context, device *soft.Device, current, next *secret.Bytes) error {
-	if resealed, err := device.SealedUnder(next); resealed || err != nil {
-		updateErr := d.update(next)
-		return errors.Join(err, updateErr)
+	alreadyResealed, err := device.SealedUnder(next)
+	if err != nil {
+		return err
+	}
+	if alreadyResealed {
+		return d.update(next)
 	}
 
 	oldPIN, oldSO, err := derivePINPair(current)

@@ -357,3 +357,18 @@ func TestTokenURI(t *testing.T) {
 		}
 	}
 }
+
+func TestFailedResealRetainsTheDerivedPIN(t *testing.T) {
+	token := openWith(t, "soft:"+t.TempDir(), sealOf(1))
+	before, err := token.PIN(t.Context())
+	must(t, err)
+	must(t, token.Close())
+	if err := token.Reseal(t.Context(), sealOf(1), sealOf(2)); !errors.Is(err, hsm.ErrGone) {
+		t.Fatalf("Reseal of a closed device returned %v, want ErrGone", err)
+	}
+	after, err := token.PIN(t.Context())
+	must(t, err)
+	if !after.Equal(before) {
+		t.Error("the derived PIN changed although the device was not resealed")
+	}
+}
