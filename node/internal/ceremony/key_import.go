@@ -241,7 +241,7 @@ func (r *runner) stepKeyImport(
 	}
 	if state.wrapped == nil {
 		state.wrapped, err = r.wrapImportKeys(ctx, view, row, request)
-		if state.wrapped == nil {
+		if err != nil || state.wrapped == nil {
 			return err // nil if the keys or the approvals have yet to arrive
 		}
 	}
