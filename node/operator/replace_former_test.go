@@ -79,3 +79,21 @@ func TestASpareWithFormerOperatorsIsPreparedAgain(t *testing.T) {
 		must(t, err)
 	})
 }
+
+func TestReplacementFindsItsPlanWithTheEscrowInAnyOrder(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		r.steal()
+		r.escrowFor("dave", "carol")
+		first, err := r.plan()
+		must(t, err)
+		must(t, r.as(0).ApprovePlan(t.Context(), first))
+		for range 2 {
+			slices.Reverse(r.request.Escrow)
+			again, err := r.plan()
+			must(t, err)
+			if again.ID != first.ID {
+				t.Errorf("found plan %s, want %s", again.ID, first.ID)
+			}
+		}
+	})
+}

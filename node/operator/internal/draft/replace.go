@@ -84,11 +84,20 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 		}
 	}
 
-	previous, err := dr.FindPlan(ctx, q.intention())
+	// A new plan's intention lists the people of the escrow by name, so that a request finds it in any order.
+	// A plan from an earlier release lists them as they were given, so that order is tried first.
+	sorted := q
+	sorted.Escrow = sortedPeople(q.Escrow)
+	intention := q.intention()
+	previous, err := dr.FindPlan(ctx, intention)
+	if err == nil && previous == nil && sorted.intention() != intention {
+		intention = sorted.intention()
+		previous, err = dr.FindPlan(ctx, intention)
+	}
 	if err != nil {
 		return previous, err
 	}
-	r := &replacer{dr.newChanger(q.toClusterChange(), q.intention(), st, previous), old}
+	r := &replacer{dr.newChanger(q.toClusterChange(), intention, st, previous), old}
 	r.leaving, r.stolen, r.newDKEKDealt = []api.Endpoint{old}, q.Stolen, r.isRekeyed()
 	if r.isStillEffective(previous) {
 		return previous, nil
