@@ -39,7 +39,8 @@ func WithApproval(ctx context.Context, options ApprovalOptions) context.Context 
 // If the key already has a rule, that rule determines who approves the ceremony. Otherwise the operators approve it.
 func (n *Node) OpenKeyRule(ctx context.Context, name string, approvals int, approvers []string,
 	options CeremonyOptions) (*CeremonyInfo, error) {
-	fillRequest, err := n.keys.RuleTerms(ctx, keys.RuleRequest{Key: name, Approvals: approvals, Approvers: approvers})
+	fillRequest, err := n.keys.Load().RuleTerms(ctx,
+		keys.RuleRequest{Key: name, Approvals: approvals, Approvers: approvers})
 	if err != nil {
 		return nil, err
 	}
@@ -55,7 +56,7 @@ type KeyPolicyEdit = fsm.KeyPolicyEdit
 // OpenKeyPolicy requires command version 11.
 func (n *Node) OpenKeyPolicy(ctx context.Context, name string, edit KeyPolicyEdit,
 	options CeremonyOptions) (*CeremonyInfo, error) {
-	fillRequest, err := n.keys.PolicyTerms(ctx, name, edit)
+	fillRequest, err := n.keys.Load().PolicyTerms(ctx, name, edit)
 	if err != nil {
 		return nil, err
 	}

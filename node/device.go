@@ -12,7 +12,7 @@ import (
 // DeleteAside deletes a quarantined object from the device, or another program's copy of an adopted key. The
 // caller must be an operator or the administrator of this machine. The object may be the last copy of a key.
 func (n *Node) DeleteAside(ctx context.Context, caller Caller, slot hsm.Slot) error {
-	return n.keys.DeleteQuarantined(ctx, caller.toLocal(), slot)
+	return n.keys.Load().DeleteQuarantined(ctx, caller.toLocal(), slot)
 }
 
 // AdoptAside turns the quarantined object in slot into a key of the cluster with the given name. The key is
@@ -31,7 +31,7 @@ func (n *Node) DeleteAside(ctx context.Context, caller Caller, slot hsm.Slot) er
 // An error can occur after the object has been adopted, for example while its certificate is being stored.
 // Repeating the call completes the adoption.
 func (n *Node) AdoptAside(ctx context.Context, caller Caller, slot hsm.Slot, name string) (KeyInfo, error) {
-	key, err := n.keys.Adopt(ctx, caller.toLocal(), slot, name)
+	key, err := n.keys.Load().Adopt(ctx, caller.toLocal(), slot, name)
 	if err != nil {
 		return KeyInfo{}, err
 	}

@@ -24,7 +24,7 @@ func (n *Node) Leads() bool { return n.local.IsLeader() }
 // Like [Node.Leave], ProposeAs refuses to remove a member that the cluster needs. It disables, enables or deletes a
 // key only if [Node.DisableKey], [Node.EnableKey] or [Node.DeleteKey] would, but it does not request approvals.
 func (n *Node) ProposeAs(ctx context.Context, who dkek.Fingerprint, body fsm.Body) error {
-	if err := n.keys.CheckChange(ctx, body); err != nil {
+	if err := n.keys.Load().CheckChange(ctx, body); err != nil {
 		return err
 	}
 	_, err := n.members.Propose(ctx, fsm.Command{
@@ -50,7 +50,7 @@ func (n *Node) CallerOf(f dkek.Fingerprint) (Caller, error) {
 // StateAge returns the time since a quorum last confirmed that this node's state was up to date. It returns zero if
 // the node is sealed, closed or not in a cluster.
 func (n *Node) StateAge() time.Duration {
-	if n.keys.CheckReady() != nil {
+	if n.keys.Load().CheckReady() != nil {
 		return 0
 	}
 	return n.local.ViewAge(n.local.View())

@@ -46,7 +46,7 @@ type ImportSpec struct {
 // After an [ErrOutcomeUnknown], retry with the request ID from the [OutcomeUnknownError]. After any other error,
 // no key has been created. If the name is already in use, the error is an [ErrExists].
 func (n *Node) CreateKey(ctx context.Context, spec KeySpec) (*Key, error) {
-	if err := n.keys.Create(ctx, n.local.SelfCaller(), keys.Spec(spec)); err != nil {
+	if err := n.keys.Load().Create(ctx, n.local.SelfCaller(), keys.Spec(spec)); err != nil {
 		return nil, err
 	}
 	return n.createdKey(spec.Name, 1 /* version */)
@@ -55,7 +55,7 @@ func (n *Node) CreateKey(ctx context.Context, spec KeySpec) (*Key, error) {
 // RotateKey adds a version to a key, with the same guarantees as [Node.CreateKey]. The new version becomes the
 // default. Retrying with the same request ID is idempotent. If request is zero, a new ID is generated.
 func (n *Node) RotateKey(ctx context.Context, name string, request RequestID) (*Key, error) {
-	version, err := n.keys.Rotate(ctx, n.local.SelfCaller(), name, request)
+	version, err := n.keys.Load().Rotate(ctx, n.local.SelfCaller(), name, request)
 	if err != nil {
 		return nil, err
 	}
@@ -66,7 +66,7 @@ func (n *Node) RotateKey(ctx context.Context, name string, request RequestID) (*
 // be between one hour and ten years. Zero cancels the schedule. One member performs the rotation, and only while
 // the newest version is enabled. ScheduleRotation requires command version 9.
 func (n *Node) ScheduleRotation(ctx context.Context, name string, every time.Duration) error {
-	return n.keys.SetRotationSchedule(ctx, n.local.SelfCaller(), fsm.RequestID{}, name, every)
+	return n.keys.Load().SetRotationSchedule(ctx, n.local.SelfCaller(), fsm.RequestID{}, name, every)
 }
 
 // ImportKey imports a key that was generated elsewhere and wrapped under the cluster's DKEK. This node's device
@@ -74,7 +74,7 @@ func (n *Node) ScheduleRotation(ctx context.Context, name string, every time.Dur
 // [Node.CreateKey], with the same guarantees and errors. Copies of the file and of the key may still exist
 // outside the cluster. If the cluster already has the key, or has destroyed it, the error is an [ErrExists].
 func (n *Node) ImportKey(ctx context.Context, spec ImportSpec) (*Key, error) {
-	version, err := n.keys.ImportKey(ctx, n.local.SelfCaller(), spec.toInternal())
+	version, err := n.keys.Load().ImportKey(ctx, n.local.SelfCaller(), spec.toInternal())
 	if err != nil {
 		return nil, err
 	}
@@ -100,7 +100,7 @@ func (s *ImportSpec) toInternal() keys.ImportSpec {
 // NAME@VERSION, or NAME for the newest version. Once the operators have approved the ceremony, and until it
 // expires, [Node.ExportKey] on this node returns the file.
 func (n *Node) OpenKeyExport(ctx context.Context, ref string, options CeremonyOptions) (*CeremonyInfo, error) {
-	fillRequest, err := n.keys.ExportTerms(ctx, n.local.SelfCaller(), ref)
+	fillRequest, err := n.keys.Load().ExportTerms(ctx, n.local.SelfCaller(), ref)
 	if err != nil {
 		return nil, err
 	}
@@ -112,18 +112,18 @@ func (n *Node) OpenKeyExport(ctx context.Context, ref string, options CeremonyOp
 // The caller that the operators approved can fetch it repeatedly until the ceremony expires. Each call first
 // commits a record of the export.
 func (n *Node) ExportKey(ctx context.Context, id fsm.CeremonyID) ([]byte, error) {
-	return n.keys.Export(ctx, n.local.SelfCaller(), id)
+	return n.keys.Load().Export(ctx, n.local.SelfCaller(), id)
 }
 
 // EnableKey allows a disabled key to be used again. ref is NAME@VERSION for one version, or NAME for all.
 func (n *Node) EnableKey(ctx context.Context, ref string) error {
-	return n.keys.SetDisabled(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, false)
+	return n.keys.Load().SetDisabled(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, false)
 }
 
 // DisableKey prevents a key from being used until it is enabled again. ref is NAME@VERSION for one version, or
 // NAME for all.
 func (n *Node) DisableKey(ctx context.Context, ref string) error {
-	return n.keys.SetDisabled(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, true)
+	return n.keys.Load().SetDisabled(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, true)
 }
 
 // DisableMarked is like [Node.DisableKey], but tags the versions that it disables with mark, so that
@@ -132,13 +132,13 @@ func (n *Node) DisableKey(ctx context.Context, ref string) error {
 //
 // mark must be 1 to 64 bytes long. DisableMarked requires command version 8.
 func (n *Node) DisableMarked(ctx context.Context, ref, mark string) error {
-	return n.keys.SetDisabledWithMark(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, mark, true)
+	return n.keys.Load().SetDisabledWithMark(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, mark, true)
 }
 
 // EnableMarked is like [Node.EnableKey], but enables only the versions that [Node.DisableMarked] tagged with
 // mark. It succeeds even if there are none.
 func (n *Node) EnableMarked(ctx context.Context, ref, mark string) error {
-	return n.keys.SetDisabledWithMark(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, mark, false)
+	return n.keys.Load().SetDisabledWithMark(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, mark, false)
 }
 
 // DeleteKey schedules the destruction of a key. ref is NAME@VERSION for one version, NAME for all, or a range
@@ -148,27 +148,27 @@ func (n *Node) EnableMarked(ctx context.Context, ref, mark string) error {
 // During the waiting period the key cannot be used, and [Node.UndeleteKey] cancels the deletion. A destroyed key
 // can be recovered only by restoring the cluster from an older backup.
 func (n *Node) DeleteKey(ctx context.Context, ref string, after time.Duration) error {
-	return n.keys.ScheduleDeletion(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, after)
+	return n.keys.Load().ScheduleDeletion(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, after)
 }
 
 // UndeleteKey cancels a pending deletion. ref has the same forms as in [Node.DeleteKey].
 func (n *Node) UndeleteKey(ctx context.Context, ref string) error {
-	return n.keys.CancelDeletion(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref)
+	return n.keys.Load().CancelDeletion(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref)
 }
 
 // LabelKey replaces a key's labels.
 func (n *Node) LabelKey(ctx context.Context, name string, labels map[string]string) error {
-	return n.keys.SetLabels(ctx, n.local.SelfCaller(), fsm.RequestID{}, name, labels)
+	return n.keys.Load().SetLabels(ctx, n.local.SelfCaller(), fsm.RequestID{}, name, labels)
 }
 
 // ListKeys returns a page of keys, including destroyed ones, with the same consistency as [Node.ShowKey]. If the
 // page would be empty and no majority confirms that this node's state is current, the error is an [ErrNoLeader].
 func (n *Node) ListKeys(ctx context.Context, filter KeyFilter) (KeyPage, error) {
-	if err := n.keys.CheckReady(); err != nil {
+	if err := n.keys.Load().CheckReady(); err != nil {
 		return KeyPage{}, err
 	}
 	view, quorumErr := n.local.BestEffortView(ctx) // view is usable, but may be stale, if quorumErr is not nil
-	found, next, err := n.keys.List(view, quorumErr, n.local.SelfCaller(), keys.Filter(filter))
+	found, next, err := n.keys.Load().List(view, quorumErr, n.local.SelfCaller(), keys.Filter(filter))
 	if err != nil {
 		return KeyPage{}, err
 	}
@@ -181,11 +181,11 @@ func (n *Node) ListKeys(ctx context.Context, filter KeyFilter) (KeyPage, error) 
 
 // showKey looks up NAME or NAME@VERSION in this node's state, which may be stale.
 func (n *Node) showKey(caller Caller, ref string) (KeyInfo, error) {
-	if err := n.keys.CheckReady(); err != nil {
+	if err := n.keys.Load().CheckReady(); err != nil {
 		return KeyInfo{}, err
 	}
 	view := n.local.View()
-	key, _, err := n.keys.Get(view, caller.toLocal(), ref)
+	key, _, err := n.keys.Load().Get(view, caller.toLocal(), ref)
 	if err != nil {
 		return KeyInfo{}, operr.Wrap(err, "show key")
 	}
@@ -232,7 +232,7 @@ type KeyUsed struct {
 // use.Here is set, another node performs it if the local device fails, or is a PKCS #11 token that is busier than
 // that node's device.
 func (n *Node) UseKey(ctx context.Context, caller Caller, use KeyUse) (KeyUsed, error) {
-	result, err := n.keys.Perform(ctx, n.keyOperationCaller(caller), keys.Operation(use))
+	result, err := n.keys.Load().Perform(ctx, n.keyOperationCaller(caller), keys.Operation(use))
 	// A host program may need this key version to decrypt its own log, so the version may have to be saved outside
 	// that log first. persistUsedVersion passes err through.
 	return n.persistUsedVersion(caller, use, result, err)
@@ -241,7 +241,7 @@ func (n *Node) UseKey(ctx context.Context, caller Caller, use KeyUse) (KeyUsed, 
 // Random returns up to 64 KiB of random bytes from this node's device or, if that cannot
 // provide them, from another node's.
 func (n *Node) Random(ctx context.Context, count int) ([]byte, error) {
-	return n.keys.Random(ctx, n.local.SelfCaller(), count)
+	return n.keys.Load().Random(ctx, n.local.SelfCaller(), count)
 }
 
 // ShowKey describes the key NAME or NAME@VERSION as the HTTP API does. If a majority responds within a second,
@@ -249,7 +249,7 @@ func (n *Node) Random(ctx context.Context, count int) ([]byte, error) {
 // node's state, which may be stale. If the key is not found, the error is an [ErrNotFound], or an [ErrNoLeader]
 // if no majority responded.
 func (n *Node) ShowKey(ctx context.Context, ref string) (api.Key, error) {
-	if err := n.keys.CheckReady(); err != nil {
+	if err := n.keys.Load().CheckReady(); err != nil {
 		return api.Key{}, err
 	}
 	return n.api.DescribeKey(ctx, ref)
@@ -264,7 +264,7 @@ func (n *Node) ShowKeys(ctx context.Context, prefix string) (iter.Seq[api.Key], 
 
 // SelectKeys is like [Node.ShowKeys], but returns all keys that match query. It ignores the query's limit.
 func (n *Node) SelectKeys(ctx context.Context, query api.KeyListQuery) (iter.Seq[api.Key], error) {
-	if err := n.keys.CheckReady(); err != nil {
+	if err := n.keys.Load().CheckReady(); err != nil {
 		return nil, err
 	}
 	return n.api.ListKeys(ctx, query)

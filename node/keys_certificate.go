@@ -14,13 +14,13 @@ import (
 // version. chain holds DER certificates, starting with the key's own, each followed by its issuer. An empty chain
 // removes the stored one. SetCertificate requires command version 9.
 func (n *Node) SetCertificate(ctx context.Context, ref string, chain [][]byte) error {
-	return n.keys.SetCertificate(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, chain)
+	return n.keys.Load().SetCertificate(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, chain)
 }
 
 // Certificate returns the chain stored by [Node.SetCertificate]. The result is as up to date as that of
 // [Node.ShowKey]. If there is no chain, the error matches [ErrNotFound].
 func (n *Node) Certificate(ctx context.Context, ref string) (chain [][]byte, err error) {
-	if err := n.keys.CheckReady(); err != nil {
+	if err := n.keys.Load().CheckReady(); err != nil {
 		return nil, err
 	}
 	// The view is usable even without a quorum. If the lookup fails in a way that a stale view could explain,

@@ -12,10 +12,10 @@ import (
 // The plan must be signed by the approvers of the key's rule, or by the operators if there is no rule. They sign in
 // the domain fsm.DomainRecover, as nodectl operator sign does. Then pass the plan to [Node.PermitLogKey].
 func (n *Node) PlanLogKey(name, reason string) (*RecoveryPlan, error) {
-	if err := n.keys.CheckReady(); err != nil {
+	if err := n.keys.Load().CheckReady(); err != nil {
 		return nil, err
 	}
-	plan, err := recovery.PlanLogKeyUse(n.local.View(), n.keys.Rules(), name, reason)
+	plan, err := recovery.PlanLogKeyUse(n.local.View(), n.keys.Load().Rules(), name, reason)
 	if err != nil {
 		return nil, operr.Wrap(err, "plan for the key of the log")
 	}
@@ -29,14 +29,15 @@ func (n *Node) PlanLogKey(name, reason string) (*RecoveryPlan, error) {
 // The permission expires when the node closes, when the rule or the operators change, or 24 hours after the plan was
 // created. It does not extend to clients, operators or other nodes.
 func (n *Node) PermitLogKey(plan *RecoveryPlan, approvals []fsm.Approval) error {
-	if err := n.keys.CheckReady(); err != nil {
+	if err := n.keys.Load().CheckReady(); err != nil {
 		return err
 	}
-	statement, err := recovery.VerifyLogKeyPlan(n.local.View(), n.keys.Rules(), (*recovery.Plan)(plan), approvals)
+	rules := n.keys.Load().Rules()
+	statement, err := recovery.VerifyLogKeyPlan(n.local.View(), rules, (*recovery.Plan)(plan), approvals)
 	if err != nil {
 		return operr.Wrap(err, "permit the key of the log")
 	}
-	n.keys.HostLogKeys.AddExemption(statement)
+	n.keys.Load().HostLogKeys.AddExemption(statement)
 	n.local.Logger().Warn("the program may use a key for its log without approvals, even if it is not enabled",
 		"key", statement.LogKey, "reason", statement.Reason)
 	return nil

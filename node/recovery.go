@@ -93,6 +93,9 @@ func (s *Stopped) Restore(ctx context.Context, plan *RecoveryPlan, approvals []f
 //
 // A cluster with its own Raft group is instead restored while its nodes are stopped: see [Stopped.PlanRestore].
 func (n *Node) PlanNewIncarnation(ctx context.Context, reason string) (*RecoveryPlan, error) {
+	if n.Sealed() != nil {
+		return nil, ErrNoCluster
+	}
 	plan, err := recovery.PlanNewIncarnation(ctx, n.local, n.pins, reason)
 	return (*RecoveryPlan)(plan), err
 }
@@ -101,6 +104,9 @@ func (n *Node) PlanNewIncarnation(ctx context.Context, reason string) (*Recovery
 // must have signed the plan's statement in the domain [fsm.DomainRecover]. Afterwards, all members accept
 // changes again.
 func (n *Node) BeginIncarnation(ctx context.Context, plan *RecoveryPlan, approvals []fsm.Approval) error {
+	if n.Sealed() != nil {
+		return ErrNoCluster
+	}
 	return recovery.BeginIncarnation(ctx, n.local, n.pins, (*recovery.Plan)(plan), approvals)
 }
 

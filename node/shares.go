@@ -54,7 +54,7 @@ func (n *Node) Distrust() []error {
 		n.pins.SyncErr(), releasesErr, n.shares.ReportedFileErr(), n.device.Slots().ReservationFileErr(),
 	}
 	problems = append(problems, n.shares.DamagedProofs()...)
-	problems = append(problems, n.keys.Rules().SyncErrs()...)
+	problems = append(problems, n.keys.Load().Rules().SyncErrs()...)
 	if m, err := n.local.Membership(); err == nil {
 		// Find the releases that are in the log but not in the journal. Those since the log was opened are
 		// skipped, because they may still be in progress.

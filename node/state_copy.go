@@ -76,7 +76,7 @@ func (c *stateCopy) position() replog.Position {
 func (n *Node) KeepState(context.Context) error {
 	if n.config.Replica != nil && n.local.IsMember() {
 		// The call suggests that the host's log needs a key. See [keys.HostLogKeys].
-		n.keys.HostLogKeys.KeepStateCalled.Store(true)
+		n.keys.Load().HostLogKeys.KeepStateCalled.Store(true)
 	}
 	return n.saveStateCopy()
 }
