@@ -21,7 +21,7 @@ const (
 )
 
 // reasons are the words with which a group of the list may begin. Its header explains them.
-var reasons = []string{"wrong", "break", "answered"}
+var reasons = []string{"wrong", "break", "answered", "reworded"}
 
 // beforeBreaks are the releases for which a break of 0.3.0 can be the reason.
 var beforeBreaks = []string{"0.1.0", "0.2.0"}
@@ -70,12 +70,21 @@ func (e entry) invalidReason(reason string, earlier []entry) string {
 		return "cannot be a break of 0.3.0"
 	case !slices.Contains([]string{Transit, PKCS11, Backup}, e.subject) && !strings.HasSuffix(e.subject, ".txtar"):
 		return "names no subject"
+	case reason == "reworded" && !e.checksOutput():
+		return "cannot be a rewording"
 	case e.expectation == "":
 		return "names no expectation"
 	case slices.Contains(earlier, e):
 		return "is listed twice"
 	}
 	return ""
+}
+
+// checksOutput reports whether the expectation is a line of a script that matches stdout or stderr.
+func (e entry) checksOutput() bool {
+	_, line, _ := strings.Cut(e.expectation, " ") // drops the line number
+	_, ok := parseOutputCheck(line)
+	return ok
 }
 
 // Differences checks the differences that a test finds against the list. It is safe for concurrent use.

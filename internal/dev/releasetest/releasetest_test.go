@@ -49,6 +49,7 @@ func TestBadListsAreRefused(t *testing.T) {
 		"wrong: why\n\n\t0.2.0 transit: a":     "no reason",
 		"wrong: why\n\t0.2.1 transit: a":       "no release",
 		"break: why\n\t0.2.0,0.3.0 transit: a": "cannot be a break",
+		"reworded: why\n\t0.2.0 transit: a":    "cannot be a rewording",
 		"wrong: why\n\t0.2.0 vault: a":         "no subject",
 		"wrong: why\n\t0.2.0 testdata/a.txtar": "no expectation",
 		"wrong: why\n\t0.2.0,0.2.0 transit: a": "twice",
@@ -87,7 +88,7 @@ func TestEachFailedLineIsADifference(t *testing.T) {
 	s := script{filepath.Join(t.TempDir(), "s.txtar"), []byte(`exit 'warning: new'
 # A warning is no difference.
 ! stderr .
-stderr old
+stderr --old
 exit 'warning: new' other
 ! stderr new
 ! stderr .
@@ -104,7 +105,7 @@ exists file
 	var found []string
 	s.run(t, testscript.Params{Cmds: map[string]func(*testscript.TestScript, bool, []string){"exit": say}},
 		func(expectation, _ string) { found = append(found, expectation) })
-	if want := []string{"4 stderr old", "7 ! stderr .", "10 exists file"}; !slices.Equal(found, want) {
+	if want := []string{"4 stderr --old", "7 ! stderr .", "10 exists file"}; !slices.Equal(found, want) {
 		t.Errorf("%q, want %q", found, want)
 	}
 }

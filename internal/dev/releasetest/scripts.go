@@ -26,7 +26,7 @@ const (
 	OwnCluster                    // nodectl dev while no other script runs, because this one adds a member
 	SoftHSM
 	PCSC
-	OwnTest // what only its ordinary test provides, so this checkout must keep the script as it is
+	OwnTest // what only its ordinary test provides, so this checkout may change only its prose
 )
 
 // settings has the setting of each script, or else of its folder, by the path below cmd/nodectl in any release.
@@ -74,12 +74,25 @@ func (r Release) RunScripts(t *testing.T, setting Setting, params testscript.Par
 }
 
 // CheckKeptScripts fails if this checkout has changed or removed one of the release's scripts of the setting OwnTest.
+// Only the prose that a script expects on stderr may differ.
 func (r Release) CheckKeptScripts(t *testing.T) {
 	t.Helper()
 	for name, s := range r.scripts(t, OwnTest) {
 		differences := r.Differences(t, name)
-		if now, _ := os.ReadFile(filepath.Join(repoRoot(t), scriptsDir, name)); !bytes.Equal(now, s.content) {
+		content, _ := os.ReadFile(filepath.Join(repoRoot(t), scriptsDir, name))
+		released, current := strings.Split(string(s.content), "\n"), strings.Split(string(content), "\n")
+		if len(current) != len(released) {
 			differences.Report("it is unchanged", "restore it, and put new lines into a new script")
+			continue
+		}
+		command := ""
+		for i, line := range released {
+			if commandLine.MatchString("> " + line) {
+				command = line
+			}
+			if current[i] != line && !isRewordedLine(line, current[i], command) {
+				differences.Report(fmt.Sprintf("%d %s", i+1, strings.TrimSpace(line)), "it is now: "+current[i])
+			}
 		}
 	}
 }
@@ -151,8 +164,9 @@ func (s script) run(t *testing.T, params testscript.Params, found func(expectati
 	}
 	for _, at := range failures {
 		number, _ := strconv.Atoi(log[at[2]:at[3]]) // it is all digits
-		if details := sinceLastCommand(log[:at[1]]); !causedByWarnings(log[at[4]:at[5]], details) {
-			found(fmt.Sprintf("%d %s", number, strings.TrimSpace(lines[number-1])), details)
+		line, details := strings.TrimSpace(lines[number-1]), sinceLastCommand(log[:at[1]])
+		if !causedByWarnings(log[at[4]:at[5]], details) && !causedByRewording(line, details) {
+			found(fmt.Sprintf("%d %s", number, line), details)
 		}
 	}
 }
@@ -160,7 +174,7 @@ func (s script) run(t *testing.T, params testscript.Params, found func(expectati
 // These match parts of testscript's log.
 var (
 	commandLine      = regexp.MustCompile(`(?m)^> (! )?(exec|exit|wait)\b`)
-	stderrOfCommand  = regexp.MustCompile(`(?ms)^\[stderr\]\n(.*?)^[>#] `)
+	stderrOfCommand  = regexp.MustCompile(`(?ms)^\[stderr\]\n(.*?)^(?:[>#] |\[exit status )`)
 	unwantedInStderr = regexp.MustCompile("^unexpected match for `(.*)` found in stderr: ")
 	warningLine      = regexp.MustCompile(`(?m)^warning: .*\n`)
 )
