@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 )
 
 // This file decides whether a caller may perform an action. A caller is an operator, a [Client] or
@@ -65,15 +66,15 @@ func (v *View) authorise(caller dkek.Fingerprint, verb Verbs, name string) *Erro
 // in [KeyVerbs].
 func (v *View) authoriseByKey(caller dkek.Fingerprint, verb Verbs, key *Key) *Error {
 	if operations := verb & KeyVerbs; !operations.isSubsetOf(key.Usage) {
-		return refuse(NotAllowed, "key %s is for %s, not for %s", key.Name, key.Usage, operations)
+		return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s is for %s, not for %s", key.Name, key.Usage, operations)
 	}
 	if verb&KeyVerbs != 0 && !v.Admits(key.Policy, caller) {
 		// The key's policy restricts it to a list of clients. Such a key admits no login, even a listed
 		// one. Any member can create a session for a login, and could thus bypass the list.
 		if v.AuthOf(caller) == AuthLogin {
-			return refuse(NotAllowed, "key %s names its clients, so no login can use it", key.Name)
+			return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s names its clients, so no login can use it", key.Name)
 		}
-		return refuse(NotAllowed, "key %s"+clientNotListedSuffix, key.Name)
+		return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s"+phrase.ClientNotListedSuffix, key.Name)
 	}
 	return nil
 }

@@ -6,22 +6,18 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 )
 
 // A key can be restricted to the callers whose fingerprints are listed in KeyPolicy.Clients. This
 // file has the queries about those client lists. They use an index, a sorted set of strings that
 // has one entry for each pair of a listed client and a key (see clientIndexPrefix).
 
-// clientNotListedSuffix is the end of the error message for a caller that is missing from a key's
-// client list. The text must not change, because [IsClientNotListed] must also recognise the errors
-// that other builds have sent or have stored in the replicated state.
-const clientNotListedSuffix = " is only for the clients that its policy names, and this client is not one of them"
-
 // IsClientNotListed reports whether err refuses a caller because the caller is missing from the
 // key's client list. It matches the message, because the stored format of an [Error] has no field
 // for the cause. It is false for the refusal of a login, which has a different message.
 func IsClientNotListed(err *Error) bool {
-	return err.Code == NotAllowed && strings.HasSuffix(err.Message, clientNotListedSuffix)
+	return err.Code == NotAllowed && strings.HasSuffix(err.Message, phrase.ClientNotListedSuffix)
 }
 
 // Admits reports whether a key's policy allows caller to use the key. It does not check the

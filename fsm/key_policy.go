@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 )
 
 // A KeyPolicy specifies how many devices must hold a key, and which clients may use it. This file
@@ -126,7 +127,7 @@ func (t *txn) keyForPolicyChange(change *KeyPolicyChange) (*Key, *Error) {
 	case !key.Policy.Equal(change.Before):
 		return nil, refuse(Conflict, "key %s has other clients or copies than the Open names", change.Name)
 	case change.After.Equal(change.Before):
-		return nil, refuse(Exists, "key %s already has these clients and copies", change.Name)
+		return nil, refuse(Exists, "key %s"+phrase.KeyUnchangedSuffix, change.Name)
 	}
 	return key, nil
 }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
@@ -31,9 +32,9 @@ var (
 	ErrTooLarge       = errors.New("input is too large for the device")
 	ErrDecryption     = errors.New("decryption failed")
 	ErrGone           = errors.New("device is gone")
-	ErrInUse          = errors.New("device is in use by another process")
+	ErrInUse          = errors.New(phrase.DeviceInUse)
 	ErrOwnSeal        = errors.New("device has a seal source of its own") // see Token.Reseal
-	ErrStorage        = errors.New("device storage failed")
+	ErrStorage        = errors.New(phrase.DeviceStorage)
 	// ErrNoSecret means that the device cannot be opened because a secret that it needs is not
 	// available. It may become available later.
 	ErrNoSecret = errors.New("a secret of the device is missing")

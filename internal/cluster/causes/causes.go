@@ -5,7 +5,7 @@
 //   - errors and details that are stored in the replicated state;
 //   - messages between members, because members reject unknown fields.
 //
-// Released programs write and match the strings in this package, so the strings must never change.
+// Package phrase defines the texts, because released programs write and match them too.
 package causes
 
 import (
@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -23,15 +24,15 @@ func FromError(err error) api.Cause {
 		return ""
 	case e.Cause != "":
 		return e.Cause
-	case e.Code == api.CodeNotFound && strings.Contains(e.Message, "no such route"):
+	case e.Code == api.CodeNotFound && strings.Contains(e.Message, phrase.UnknownRoute):
 		return api.CauseUnknownRoute
-	case e.Code == api.CodeBadRequest && strings.Contains(e.Message, "unknown query parameter"):
+	case e.Code == api.CodeBadRequest && strings.Contains(e.Message, phrase.UnknownParameter):
 		return api.CauseUnknownParameter
-	case e.Code == api.CodeNoDKEK && strings.Contains(e.Message, "dkek create"):
+	case e.Code == api.CodeNoDKEK && strings.Contains(e.Message, phrase.CreateDKEK):
 		return api.CauseDKEKNotCreated
-	case e.Code == api.CodeNotAllowed && strings.HasPrefix(e.Message, "key "):
+	case e.Code == api.CodeNotAllowed && strings.HasPrefix(e.Message, phrase.KeyForbidsPrefix):
 		return api.CauseKeyForbids
-	case e.Code == api.CodeExists && strings.HasSuffix(e.Message, " already has these clients and copies"):
+	case e.Code == api.CodeExists && strings.HasSuffix(e.Message, phrase.KeyUnchangedSuffix):
 		return api.CauseKeyUnchanged
 	}
 	return ""
@@ -42,9 +43,9 @@ func FromDevice(d api.DeviceDetails) api.Cause {
 	switch {
 	case d.Cause != "":
 		return d.Cause
-	case strings.Contains(d.Why, "device storage failed"):
+	case strings.Contains(d.Why, phrase.DeviceStorage):
 		return api.CauseDeviceStorage
-	case strings.Contains(d.Why, "device is in use by another process"):
+	case strings.Contains(d.Why, phrase.DeviceInUse):
 		return api.CauseDeviceInUse
 	}
 	return ""
@@ -60,13 +61,13 @@ func FromWarning(warningCauses map[string]api.Cause, topic api.Topic, text strin
 	switch {
 	case warningCauses != nil:
 		return warningCauses[text]
-	case strings.HasPrefix(text, "people have files of the DKEK that is replaced, so nodectl dkek rekey stops"):
+	case strings.HasPrefix(text, phrase.EscrowDuePrefix):
 		return api.CauseEscrowDue
 	case topic == api.TopicBackup && !strings.Contains(text, "nodectl"):
 		return api.CauseBackupFails
 	case topic == api.TopicAudit && !strings.Contains(text, "nodectl"):
 		return api.CauseSinkFails
-	case topic == api.TopicLogin && !strings.Contains(text, "add it again"):
+	case topic == api.TopicLogin && !strings.Contains(text, phrase.AddLoginAgain):
 		return api.CauseJWKSFails
 	}
 	return ""
@@ -79,43 +80,43 @@ func IsMissingRemedy(status *api.Status, text string) bool {
 
 // IsStarting reports whether a node is still starting, and has not yet read its identity.
 func IsStarting(n api.NodeStatus) bool {
-	return n.Cause == api.CauseStarting || strings.Contains(n.Missing, "it is starting")
+	return n.Cause == api.CauseStarting || strings.Contains(n.Missing, phrase.Starting)
 }
 
 // IsAlteredEntry reports whether message states that a member rejected a log entry because the Raft log of the
 // host program, which embeds the node, had altered it.
 func IsAlteredEntry(message string) bool {
-	return strings.HasPrefix(message, "the host's log gave Replica.Apply an entry that is no command")
+	return strings.HasPrefix(message, phrase.AlteredEntryPrefix)
 }
 
 // IsWriteFailure reports whether a member cannot write a file. waitReason is the Missing field of the member's status,
 // which describes what a sealed or unready node is waiting for.
 func IsWriteFailure(waitReason string) bool {
-	return strings.HasPrefix(waitReason, "no room for ") || strings.HasPrefix(waitReason, "trouble writing ")
+	return strings.HasPrefix(waitReason, phrase.NoSpacePrefix) || strings.HasPrefix(waitReason, phrase.WriteErrorPrefix)
 }
 
 // IsReceivingSnapshot reports whether a member is receiving a snapshot. waitReason is as for [IsWriteFailure].
 func IsReceivingSnapshot(waitReason string) bool {
-	return strings.HasPrefix(waitReason, "receiving a snapshot from the leader")
+	return strings.HasPrefix(waitReason, phrase.ReceivingSnapshotPrefix)
 }
 
 // IsSinkFailure reports whether a member's required audit sink is failing. waitReason is as for [IsWriteFailure].
 func IsSinkFailure(waitReason string) bool {
-	return strings.Contains(waitReason, "a required audit sink does not take records")
+	return strings.Contains(waitReason, phrase.SinkFailure)
 }
 
 // IsWrongKCV reports whether the detail of a failed ceremony states that the shares yielded a DKEK with the wrong
 // key check value (KCV).
-func IsWrongKCV(detail string) bool { return strings.HasPrefix(detail, "wrong check value: ") }
+func IsWrongKCV(detail string) bool { return strings.HasPrefix(detail, phrase.WrongKCVPrefix) }
 
 // EscrowSharingHash returns the hash of the sharing that a completed escrow ceremony recorded in its Detail.
 func EscrowSharingHash(escrow api.Ceremony) string {
-	hash, _, _ := strings.Cut(strings.TrimPrefix(escrow.Detail, "sharing "), ",")
+	hash, _, _ := strings.Cut(strings.TrimPrefix(escrow.Detail, phrase.EscrowSharingPrefix), ",")
 	return hash
 }
 
 // ReplacesDKEK reports whether a ceremony is the reshare that begins a rekey.
-func ReplacesDKEK(c api.Ceremony) bool { return c.ReplacesDKEK || c.Action == "replace the DKEK" }
+func ReplacesDKEK(c api.Ceremony) bool { return c.ReplacesDKEK || c.Action == phrase.ReplaceDKEK }
 
 // MentionsCeremony reports whether the message of err contains a ceremony's ID, as it does when a request
 // conflicts with that ceremony. err must not be nil.

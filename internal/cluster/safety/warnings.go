@@ -6,6 +6,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -51,7 +52,7 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 }
 
 // EscrowDueWarning is the warning that nodectl will stop a rekey because [Facts.EscrowDue] is true.
-const EscrowDueWarning = "people have files of the DKEK that is replaced, so nodectl dkek rekey stops before step 3 until the new one has an escrow or " +
+const EscrowDueWarning = phrase.EscrowDuePrefix + " before step 3 until the new one has an escrow or " +
 	"an export (nodectl dkek escrow), unless it is given --without-escrow. No key can be made or rotated during that stop"
 
 // WarningCauses maps warnings to their machine-readable causes, for those that have one. It compares exact texts, so

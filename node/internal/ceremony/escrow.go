@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/share"
@@ -145,7 +146,8 @@ func (r *runner) stepEscrow(ctx context.Context, view *fsm.View, row *fsm.Ceremo
 		r.setActivity("waiting for the other nodes' files")
 	case r.node.IsLeader():
 		return r.closeCeremony(ctx, fsm.OutcomeSuccess, fmt.Sprintf(
-			"sharing %v, any %d of %d people", sharing.Hash(), sharing.Plan.Threshold, len(sharing.Plan.Holders)))
+			phrase.EscrowSharingPrefix+"%v, any %d of %d people",
+			sharing.Hash(), sharing.Plan.Threshold, len(sharing.Plan.Holders)))
 	}
 	return nil
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -389,7 +390,7 @@ func (m *Manager) reportInventedKCV(ctx context.Context) error {
 		err := m.proposeFalseReport(ctx, row, request, inventedKCV)
 		if errors.Is(err, fsm.Conflict) { // an honest node has reported the true value first
 			// Fail the ceremony, as an honest node does if its device finds a different value.
-			return &approval.AbortError{Detail: wrongKCVPrefix + err.Error()}
+			return &approval.AbortError{Detail: phrase.WrongKCVPrefix + err.Error()}
 		}
 		return err
 	})

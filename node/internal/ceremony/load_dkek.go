@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/text/marker"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
@@ -194,7 +195,7 @@ func withCombinedDKEK(
 	return feedQuorum(gathered, quorum, combine, wantKCV, func(combined *dkek.Secret) error {
 		// feedQuorum skips this comparison if the quorum has a single holder.
 		if kcv := dkek.KCVOf(combined); kcv != wantKCV {
-			return &approval.AbortError{Detail: fmt.Sprintf("%s%v instead of %v", wrongKCVPrefix, kcv, wantKCV)}
+			return &approval.AbortError{Detail: fmt.Sprintf("%s%v instead of %v", phrase.WrongKCVPrefix, kcv, wantKCV)}
 		}
 		return use(combined)
 	})

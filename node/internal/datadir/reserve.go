@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"syscall"
 
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -23,23 +24,17 @@ type spaceError struct {
 	required int64  // bytes that must be free for the file
 }
 
-// NoSpacePrefix starts the text of a spaceError. Other members match it, so it must not change.
-const NoSpacePrefix = "no room for "
-
-// WriteErrorPrefix starts the text with which a member reports any other failure to write a large file.
-const WriteErrorPrefix = "trouble writing "
-
-// WrapWriteError adds WriteErrorPrefix and the file's description, what, to err. It returns a spaceError unchanged,
+// WrapWriteError adds a fixed prefix and the file's description, what, to err. It returns a spaceError unchanged,
 // because that already describes the file.
 func WrapWriteError(what string, err error) error {
 	if errors.As(err, new(*spaceError)) {
 		return err
 	}
-	return fmt.Errorf(WriteErrorPrefix+"%s: %w", what, err)
+	return fmt.Errorf(phrase.WriteErrorPrefix+"%s: %w", what, err)
 }
 
 func (e *spaceError) Error() string {
-	return fmt.Sprintf(NoSpacePrefix+"%s: %s are free on the disk of the data folder, and %s are needed: make room there, and it goes on by itself",
+	return fmt.Sprintf(phrase.NoSpacePrefix+"%s: %s are free on the disk of the data folder, and %s are needed: make room there, and it goes on by itself",
 		e.what, formatMiB(e.free), formatMiB(e.required+1<<20-1)) // round the requirement up
 }
 

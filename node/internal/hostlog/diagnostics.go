@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
@@ -45,7 +46,7 @@ func (e *ResultError) Is(target error) bool { return target == replog.ErrOutcome
 
 // ErrNotCommand is the result of applying an entry that cannot be a command of any version. Typically, the
 // host added a tag to distinguish the entry from its own entries, and did not remove that tag.
-var ErrNotCommand = &fsm.Error{Code: fsm.WrongState, Message: "the host's log gave Replica.Apply an entry that is no command: it is skipped. " +
+var ErrNotCommand = &fsm.Error{Code: fsm.WrongState, Message: phrase.AlteredEntryPrefix + ": it is skipped. " +
 	"Replica.Apply must get exactly the bytes that RaftOptions.Tag or HostLog.Append was given: the program's state machine has to cut its tag off first"}
 
 // explainNonCommand returns result, with its error replaced by [ErrNotCommand] if the entry was skipped

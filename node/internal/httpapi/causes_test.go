@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
@@ -61,7 +62,7 @@ func TestMatchedTextsAreNotReworded(t *testing.T) {
 		"ErrStarting":  causes.IsStarting(api.NodeStatus{Missing: local.ErrStarting.Error()}),
 		"ErrNoCommand": causes.IsAlteredEntry(hostlog.ErrNotCommand.Message),
 		"ErrAuditSink": causes.IsSinkFailure(local.ErrAuditSink.Error()),
-		"NoSpace":      causes.IsWriteFailure(datadir.NoSpacePrefix),
+		"NoSpace":      causes.IsWriteFailure(phrase.NoSpacePrefix),
 		"NotWritten":   causes.IsWriteFailure(datadir.WrapWriteError("a snapshot", io.ErrShortWrite).Error()),
 	} {
 		if !recognised {

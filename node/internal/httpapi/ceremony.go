@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
@@ -183,7 +184,7 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, times *logTimes
 	case req.Permit != nil:
 		wire.Action = req.Permit.String()
 	case req.Plan != nil && req.Plan.IsRekey():
-		wire.Action, wire.ReplacesDKEK = "replace the DKEK", true
+		wire.Action, wire.ReplacesDKEK = phrase.ReplaceDKEK, true
 	case req.Retire != dkek.KCV{}:
 		wire.Action = "erase the shares of the former DKEK"
 	}

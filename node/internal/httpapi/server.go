@@ -23,6 +23,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
@@ -263,7 +264,7 @@ func (s *Server) findEndpoint(r *http.Request) (endpoint, error) {
 		}
 	}
 	return endpoint{}, &api.Error{Code: api.CodeNotFound, Cause: api.CauseUnknownRoute,
-		Message: "there is no such route", Hint: "GET /openapi.json says which there are"}
+		Message: "there is " + phrase.UnknownRoute, Hint: "GET /openapi.json says which there are"}
 }
 
 // setNodeHeaders sets the response headers for the node's ID, if it is known, and the state's age in seconds.

@@ -6,13 +6,10 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
-
-// receivingSnapshot is the prefix of Problem in the report of a member that is receiving a Raft snapshot. The
-// report has no field for this condition, because older nodes would reject an unknown field.
-const receivingSnapshot = "receiving a snapshot from the leader"
 
 // snapshotProgress describes the transfer of a snapshot to a member. It returns "" unless this node is sending or
 // receiving that snapshot.
@@ -22,7 +19,7 @@ func (s *Server) snapshotProgress(id dkek.NodeID) string {
 		return ""
 	}
 	text := fmt.Sprintf("%s: %.1f of %.1f MiB",
-		receivingSnapshot, float64(p.Transferred)/(1<<20), float64(p.Size)/(1<<20))
+		phrase.ReceivingSnapshotPrefix, float64(p.Transferred)/(1<<20), float64(p.Size)/(1<<20))
 	if p.Attempt > 1 {
 		return fmt.Sprintf("%s, attempt %d. If the attempts go on, see docs/tasks/members.md#run-members-far-apart",
 			text, p.Attempt)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/text"
@@ -234,7 +235,7 @@ func (l *Manager) keyProblem(binding *fsm.LoginBinding) string {
 	case len(pinnedKeys(binding)) > 0:
 		return ""
 	case host == "":
-		return "fail: the client has no usable key or JWKS address: remove it, and add it again"
+		return "fail: the client has no usable key or JWKS address: remove it, and " + phrase.AddLoginAgain
 	case set == nil:
 		return "fail: the setting jwks-hosts does not allow " + host
 	}
