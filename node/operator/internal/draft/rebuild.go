@@ -223,7 +223,7 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 // isSuperseded reports whether the policy was changed outside p, the plan of an unfinished rebuild, for example to turn
 // required auditing off. None of p's remaining ceremonies can then be signed.
 //
-// A policy change increments the number of the operator set, which was p.Sets[0] when p was drafted. The number alone
+// A policy change increments the number of the operator set, which p recorded when it was drafted. The number alone
 // does not reveal an outside change, because p's own Resume step increments it too. But Resume also completes the
 // rebuild, so a higher number in a cluster that is still rebuilding must have another cause.
 func (dr *Drafter) isSuperseded(ctx context.Context, p *engine.ReviewedPlan) bool {

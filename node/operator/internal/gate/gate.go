@@ -236,7 +236,7 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 	case doc.Incarnation != s.Trust.Incarnation():
 		err = errors.New("the cluster was restored or recovered since the plan was made")
 	case !slices.ContainsFunc(p.OperatorSets, func(set fsm.OperatorSet) bool { return set.Ref() == pinnedSet }):
-		// p.Sets has the initial operator set, and each set that a step of the plan installs.
+		// p.OperatorSets has the initial operator set, and each set that a step of the plan installs.
 		err = errors.New("the operators or the policy are not those for which the plan was made")
 	case !time.Now().Before(doc.Deadline):
 		err = fmt.Errorf("the plan expired at %s", words.Time(doc.Deadline))

@@ -67,7 +67,8 @@ func (p *Plan) decodeSteps() error {
 	return p.describeSteps()
 }
 
-// describeSteps derives the facts of each step from its terms and from the steps before it. It also extends p.Sets.
+// describeSteps derives the facts of each step from its terms and from the steps before it. It also extends
+// p.OperatorSets.
 func (p *Plan) describeSteps() (err error) {
 	previous := &Step{}
 	for i, step := range p.Steps {
