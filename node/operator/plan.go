@@ -113,7 +113,8 @@ func (op *Operator) Plans(ctx context.Context) ([]*Plan, error) {
 	return plans, err
 }
 
-// ReviewPlan fetches a plan by its ID or a prefix of it, explains it, and checks it against the pins. It signs nothing.
+// ReviewPlan fetches a plan by its ID or a prefix of it, explains it, and checks it against the members and operators
+// that are pinned in the caller's cluster file. It signs nothing.
 func (op *Operator) ReviewPlan(ctx context.Context, id string) (*Plan, error) {
 	return publicPlan(op.engine.ReviewPlan(ctx, id))
 }

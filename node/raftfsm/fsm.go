@@ -62,8 +62,9 @@ type FSM struct {
 	replica *node.Replica // the state of the embedded nodes
 	keys    keyTable      // the wrapped data keys
 
-	// needsSnapshotHeader is set once there may be state besides the host's, which snapshots must then include.
-	// Only Raft's calls access it.
+	// needsSnapshotHeader selects the snapshot format. While it is false, a snapshot is the host's own, unchanged.
+	// It is set once there may be state besides the host's: snapshots then start with this package's header, and
+	// include that state. Only Raft's calls access the field.
 	needsSnapshotHeader bool
 
 	// Start sets these fields. If it fails, node and sealer remain nil.

@@ -69,8 +69,8 @@ type Share struct {
 // an [fsm.VersionClass]. Its method Under reports whether they are wrapped under a given DKEK.
 type KeyGroup struct {
 	fsm.VersionClass
-	Count  int
-	HeldBy []dkek.NodeID
+	Count  int           // the number of versions in the group
+	HeldBy []dkek.NodeID // the members whose devices hold these versions
 }
 
 // Backup describes the newest backup. It is zero if none is known.
@@ -141,14 +141,17 @@ func (f Facts) countVersions(match func(KeyGroup) bool) (count int) {
 	return count
 }
 
-// countUnderFormer counts the key versions that the former DKEK would unwrap in a new backup.
+// countUnderFormer counts the key versions that are still wrapped under the former DKEK. This includes a rewrapped
+// version until its old wrapped key is dropped.
 func (f Facts) countUnderFormer() int {
 	return f.countVersions(func(k KeyGroup) bool { return k.Under(f.Former.KCV) })
 }
 
-// WrappingKCVs returns the check values of the current DKEK and of each other DKEK that would unwrap keys in a new
-// backup. After a backup from an earlier rekey is restored, these include the predecessor of the former DKEK, until
-// the keys are rewrapped.
+// WrappingKCVs returns the check values of the current DKEK and of every other DKEK under which a key is wrapped.
+// Each of the others would unwrap some keys in a backup that was taken now.
+//
+// There can be more than two. Restoring a backup from an earlier rekey brings back keys that are wrapped under the
+// predecessor of the former DKEK, which is then listed until those keys are rewrapped.
 func (f Facts) WrappingKCVs() []dkek.KCV {
 	all := []dkek.KCV{f.Current.KCV}
 	for _, k := range f.Keys {

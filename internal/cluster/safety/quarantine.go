@@ -37,6 +37,9 @@ type QuarantinedKey struct {
 
 // AdoptedIn reports whether view contains the key under the name and version in its label. An adoption has a new
 // request ID, so the copies in other devices remain in quarantine although they are no longer needed.
+//
+// Asymmetric keys are compared by their public keys. A symmetric version has none, so it is assumed to be k if it
+// was itself adopted and k has no public key either.
 func (k QuarantinedKey) AdoptedIn(view *fsm.View) bool {
 	name, number, _ := strings.Cut(k.Label, "@")
 	n, err := strconv.ParseUint(number, 10, 64)
@@ -57,7 +60,7 @@ func (k QuarantinedKey) AdoptedIn(view *fsm.View) bool {
 // A heldKey is a quarantined key version together with the members that hold a copy of it.
 type heldKey struct {
 	QuarantinedKey
-	holders []string
+	holders []string // node IDs
 }
 
 // mayHavePublic reports whether k may be the key with the given fingerprint. A zero fingerprint is unknown, and
@@ -67,8 +70,11 @@ func (k *heldKey) mayHavePublic(public dkek.Fingerprint) bool {
 	return k.Public == public || k.Public == unknown || public == unknown
 }
 
-// heldKeys merges the members' reports of the same key. A request that was repeated may have created several keys,
-// so objects with different public keys are not copies of each other. Symmetric keys cannot be told apart in this way.
+// heldKeys returns each quarantined key version once, with the members that report a copy of it.
+//
+// Two objects are copies if the same request created them and their public keys do not differ. The request alone is
+// not enough, because a repeated request may have created several keys. Symmetric keys have no public key, so those
+// from one request always count as copies.
 func (f Facts) heldKeys() (keys []*heldKey) {
 	byRequest := map[fsm.RequestID][]*heldKey{}
 	for _, d := range f.Devices {
@@ -101,6 +107,7 @@ func (f Facts) Quarantined() (groups []api.QuarantinedKeys) {
 	}
 	for _, d := range f.Devices {
 		if d.Quarantine.Truncated {
+			// The unlisted keys are assumed to exist only in this device.
 			findOrAddGroup([]string{d.Node.String()}).More = true
 		}
 	}
@@ -130,13 +137,14 @@ func (f Facts) DescribeLastCopies(id dkek.NodeID) string {
 	return describeLastCopies(f.Quarantined(), leaving, working)
 }
 
-// DescribeLastCopies is [Facts.DescribeLastCopies] for all members that the steps remove.
+// DescribeLastCopies is like [Facts.DescribeLastCopies], but for all members that the plan simulated by p removes.
 func (p *Projection) DescribeLastCopies() string {
 	var leaving, working []string
 	for _, d := range p.before.Devices {
 		if p.member(d.Node).ID == "" { // no longer a member after the steps
 			leaving = append(leaving, d.Node)
 		} else if !d.Silent && (d.State == string(hsm.Ready) || d.State == api.DeviceFormer) {
+			// As in Device.isWorking: the member responds, and its device has the current or the former DKEK.
 			working = append(working, d.Node)
 		}
 	}

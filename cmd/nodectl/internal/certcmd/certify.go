@@ -61,7 +61,7 @@ func (k *signer) certify(
 	if err := write(der); err != nil {
 		return nil, err
 	}
-	removeDraft(out) // The draft file is needed only to resume an unfinished command.
+	removeDraft(out) // signDraft may have saved a draft next to out, for resuming the command after the approvals.
 	return certs.ParseCertificate(der)
 }
 
@@ -98,13 +98,15 @@ func checkOverwrite(
 		return nil, nil, err
 	}
 
-	// Disregard the CAs in the issuer's chain, and their issuers.
+	// Find the one certificate that next replaces. First disregard the CAs in the issuer's chain, and their issuers.
+	// A certificate with next's subject and key always remains, even if it is one of those CAs.
 	remaining := slices.DeleteFunc(slices.Clone(all), func(c *x509.Certificate) bool {
 		return !certs.SameSubjectAndKey(c, next) && slices.ContainsFunc(chain, func(ca *x509.Certificate) bool {
 			return certs.SameSubjectAndKey(c, ca) || certs.IsIssuerOf(c, ca)
 		})
 	})
-	// A different CA may have issued the certificate that is renewed. Trim that CA's chain from the end.
+	// The old certificate may be from a CA that is not in chain. Remove that CA's chain too: drop the last
+	// certificate for as long as it is the issuer of the one before it.
 	if len(remaining) > 1 && isRenewed(remaining[0]) {
 		for last := len(remaining) - 1; last > 0 && certs.IsIssuerOf(remaining[last], remaining[last-1]); last-- {
 			remaining = remaining[:last]
@@ -122,6 +124,7 @@ func checkOverwrite(
 	if !certs.SameSubjectAndKey(next, replaced) {
 		warnings = append(warnings, out+" is replaced, and had another name or key: "+certs.Describe(replaced))
 	} else if replaced.SerialNumber.Cmp(next.SerialNumber) != 0 && replaced.NotAfter.After(next.NotBefore) {
+		// next renews a certificate whose validity overlaps its own.
 		warnings = append(warnings, out+" is replaced, and its certificate has not expired "+certs.Details(replaced))
 	}
 	return warnings, keys, nil
@@ -162,6 +165,7 @@ func readReplaceable[T x509.Certificate | x509.CertificateRequest](
 	if isRenewed != nil && len(all) > 0 && isRenewed(all[0]) {
 		acceptedBlocks += keyBlocks
 	}
+	// Refuse the file unless it has at least one block, and all its blocks are intact and accepted.
 	if err != nil || acceptedBlocks == 0 || acceptedBlocks < max(beginLines, len(file.Blocks)) {
 		return nil, nil, cli.WithHint("give another --out",
 			fmt.Errorf("%s is not replaced: it has something other than a %s (%s)",

@@ -133,6 +133,7 @@ func ceremonyIDs(a *cli.App, _ string) ([]string, cobra.ShellCompDirective) {
 	})
 }
 
+// approvalIDs completes the argument of "nodectl approve", which accepts both ceremonies and plans.
 func approvalIDs(a *cli.App, prefix string) ([]string, cobra.ShellCompDirective) {
 	ceremonies, _ := ceremonyIDs(a, prefix)
 	plans, directive := planIDs(a, prefix)

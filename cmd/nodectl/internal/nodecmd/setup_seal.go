@@ -107,8 +107,9 @@ func (s *setup) reuseMachineSeal(ctx context.Context, copied *secret.Bytes) (*se
 	return stored, nil
 }
 
-// sealRecordPath returns the file that holds the hash of the secret whose copy was written on this machine. The file
-// is removed once the node has accepted that secret.
+// sealRecordPath returns the path of the record by which a repeated node setup recognises its own copy. writeSeal
+// stores the secret's hash there just before it writes the copy, and checkOwnCopy compares it. The record is removed
+// once the node has accepted the secret.
 func (s *setup) sealRecordPath() string { return filepath.Join(s.cfg.Dir, "setup-seal") }
 
 func sealHash(seal *secret.Bytes) []byte {
@@ -173,7 +174,8 @@ func (s *setup) readMachineSeal(ctx context.Context) (*secret.Bytes, error) {
 }
 
 // encryptInTPM encrypts the seal secret as a systemd credential, and verifies that the TPM can decrypt the result.
-// docs/tasks/seal-secret.md explains the options.
+// No firmware or boot loader uses the TPM's register PCR 23, so the credential is bound to the TPM alone, and remains
+// readable after an update of Secure Boot. See docs/tasks/seal-secret.md.
 func encryptInTPM(ctx context.Context, seal *secret.Bytes) (credential []byte, err error) {
 	text, err := secret.FormatPaperCopy(seal, "keycustodian: seal secret")
 	if err != nil {

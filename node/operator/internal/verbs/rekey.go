@@ -47,8 +47,9 @@ type rekeyer struct {
 	confirmed  api.RekeyHosts // the rewrap hosts that the caller confirmed before the deal
 	refilling  []string       // the names of the members that the current step provisions
 
-	addsBackups     bool // if Before is incomplete at the deal, write another backup instead of failing
-	noEscrowFollows bool // the caller will not create an escrow of the new DKEK
+	// Only [Verbs.DealDKEK], which opens just the first step, sets these options.
+	addsBackups     bool // if keys are missing from the backup Before, write another backup instead of failing
+	noEscrowFollows bool // no escrow of the new DKEK is planned, so refuse a rekey that would pause for one
 }
 
 func (p Rekey) start(v *Verbs) execution {
@@ -79,12 +80,14 @@ func (v *Verbs) CheckRekey(ctx context.Context, p Rekey) (api.RekeyCheck, error)
 }
 
 // checkLostDevices returns an error if the next deal or refill would pass the new DKEK to a member whose device is
-// recorded as lost. The nodes refuse that unless a phrase in the ceremony's reason overrides the refusal. Their rekey
-// check does not receive the reason, and so can only warn.
+// recorded as lost. The nodes refuse such a ceremony, unless its reason overrides the record with [marker.NotLost].
+//
+// The test runs locally because the request in findObstacles does not include the reason. The node cannot tell whether
+// the record will be overridden, and so reports only a warning.
 func (r *rekeyer) checkLostDevices(status api.Status) error {
 	return verify.NoLostDeviceGetsDKEK(status, r.Terms.Reason, func(id string) (getsDKEK bool) {
 		switch rekey := status.DKEK.Rekey; rekey.Step {
-		case api.RekeyDone, api.RekeyDeal:
+		case api.RekeyDone, api.RekeyDeal: // the whole rekey is still ahead, so every member counts
 			return true
 		case api.RekeyRefill:
 			return slices.Contains(rekey.NotRefilled, wire.MemberDevice(status, id).Name)
@@ -102,6 +105,7 @@ func (r *rekeyer) findObstacles(ctx context.Context, rekey *api.Rekey) (api.Reke
 			errors.New("the node that answers is too old to replace the DKEK"))
 	}
 	if r.AcceptOutage {
+		// Outages is a subset of Obstacles. The caller accepts them, so they become warnings.
 		isOutage := func(text string) bool { return slices.Contains(found.Outages, text) }
 		found.Obstacles = slices.DeleteFunc(found.Obstacles, isOutage)
 		found.Warnings, found.Outages = append(found.Warnings, found.Outages...), nil
@@ -140,7 +144,7 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 	// The retire step is a separate procedure, so reaching it completes this one.
 	state.Done = rekey.Step == api.RekeyRetire || (rekey.Step == api.RekeyDone && !startsRekey)
 	if state.Done {
-		if status.StateAgeSeconds != 0 { // a stale node may have missed a later rekey
+		if status.StateAgeSeconds != 0 { // the node has no contact with a quorum, and may have missed a later rekey
 			return State{}, retry.StaleReadError()
 		}
 		return state, nil
