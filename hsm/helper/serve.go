@@ -66,6 +66,9 @@ func serveLane(lane *os.File, handle Handler) {
 		if err != nil { // the parent has closed the lane
 			return
 		}
-		y.maybeYield(false) // not forced: an occasional yield stops the runtime from preempting this goroutine
+		// To the Go runtime, a goroutine that only blocks in the kernel and calls C appears to run continuously.
+		// The runtime then takes its processor away at every system call, which is slow. Yield now and then to
+		// prevent that.
+		y.maybeYield(false /* force */)
 	}
 }

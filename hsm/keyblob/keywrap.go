@@ -97,6 +97,9 @@ func xorStep(b *[aes.BlockSize]byte, step uint64) {
 
 // unpaddedLength returns the length of the key in the decrypted data out, and reports whether the
 // initial value and the zero padding are valid.
+//
+// out consists of the magic number (4 bytes), the key's length n (4 bytes), the key, and 0 to 7 bytes of padding.
+// n is invalid if it implies any other amount of padding.
 func unpaddedLength(out []byte) (int, bool) {
 	n, paddedLen := int64(binary.BigEndian.Uint32(out[4:])), int64(len(out)-halfBlock)
 	if binary.BigEndian.Uint32(out) != keyWrapMagic || n <= paddedLen-halfBlock || n > paddedLen {

@@ -47,6 +47,9 @@ func (im *importer) importPart(ctx context.Context, keysWithRule map[string]bool
 
 // startImport imports a key with a copy of the importer, and returns the channel that receives the outcome. It runs in
 // a new goroutine if [Options.Parallel] is above 1.
+//
+// The copy has its own outcome, so concurrent imports record their results without a lock. A key that is left out
+// because it has an approval rule in the backup but none in the cluster ([ErrNeedsRule]) does not count as a failure.
 func (im *importer) startImport(ctx context.Context, key *fsm.Key, versions []*fsm.Version) chan outcome {
 	worker, done := *im, make(chan outcome, 1)
 	worker.outcome = outcome{numProcessed: len(versions)}
@@ -78,8 +81,9 @@ func (im *importer) mergeOutcome(result outcome) {
 	im.report.LeftOut = append(im.report.LeftOut, result.report.LeftOut...)
 	im.ruleErr = cmp.Or(im.ruleErr, result.ruleErr)
 
-	// The import returns its first failure, unless a later one is more serious. The failure that aborted the import
-	// is never replaced.
+	// The import normally returns its first failure. Two kinds of failure replace an earlier one: a failure that aborts
+	// the import, and ErrForged, which means that an imported version has the wrong public key and must not be used.
+	// Once the import is aborted, its failure no longer changes.
 	isSerious := result.aborted || errors.Is(result.failure, ErrForged)
 	if im.failure == nil || (!im.aborted && isSerious) {
 		im.failure = result.failure

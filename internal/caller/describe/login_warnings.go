@@ -72,6 +72,8 @@ func restrictsOwner(issuer string, patterns map[string][]string) bool {
 			if ciIssuer.MatchString(issuer) {
 				return !restrictsRepositoryOwner(name, pattern)
 			}
+			// The claims of other issuers are unknown. Assume that a claim identifies an owner, unless it only
+			// describes a CI job or has a wildcard in the owner's name, as in "repo:acme*".
 			return ciJobClaim.MatchString(name) || hasWildcardOwner(pattern)
 		}
 		if !slices.ContainsFunc(alternatives, admitsOthers) {
@@ -90,6 +92,8 @@ func restrictsRepositoryOwner(claim, pattern string) bool {
 	}
 	// A subject has the form CLAIM:VALUE:CLAIM:VALUE, and a repository's owner can choose which claims it has.
 	for fields := strings.Split(literalPrefix, ":"); len(fields) >= 2; fields = fields[2:] {
+		// fields[0] is a claim and fields[1] its value. The owner's name is complete if there is no wildcard, if the
+		// wildcard is in a later field ("repository_owner:acme:*"), or if a / or @ precedes it ("repo:acme/*").
 		hasFullOwner := !hasStar || len(fields) > 2 || strings.ContainsAny(fields[1], "/@")
 		if ciOwnerClaim.MatchString(fields[0]) && hasFullOwner {
 			return true

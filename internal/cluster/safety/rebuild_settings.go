@@ -60,9 +60,14 @@ func weakenedSettings(old, next *fsm.MemberSettings) (settings []string) {
 
 func settingsUnknown(s *fsm.MemberSettings) bool { return s == nil }
 
-// lostSettings describes the settings that a rebuild would lose, possibly with duplicates. Nodes are not matched by
-// name. A setting is lost if a new node is missing it, and either fewer nodes have it than before or every previous
-// node had it.
+// lostSettings describes the settings that a rebuild would lose, possibly with duplicates.
+//
+// Nodes are counted, not matched by name. A setting that is missing or weaker at a new node is lost in two cases:
+//
+//   - Every previous node whose settings are recorded had it, so every new node is expected to have it too.
+//   - Fewer nodes have it than before. A new node whose settings are unknown is assumed to have it.
+//
+// For example, if one of three previous nodes made scheduled backups, it is enough that any one new node does.
 func lostSettings(previous, next SettingsByNode) (lost []string) {
 	recorded := len(previous) - len(previous.namesWhere(settingsUnknown))
 	for _, old := range previous {
@@ -82,6 +87,10 @@ func lostSettings(previous, next SettingsByNode) (lost []string) {
 }
 
 // CompareSettings reports the settings of the previous nodes that a rebuild would lose, and those that are unknown.
+// previous comes from the backup, and next from the new nodes.
+//
+// An effect is marked as Bad if a setting is lost or a new node has not reported its settings. Settings that the
+// backup does not record are otherwise Bad only if a new node has no required audit sink.
 func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 	if lost := lostSettings(previous, next); lost != nil {
 		effects = append(effects, Effect{Bad: true, Text: "settings of the previous nodes are missing or weaker: " +

@@ -61,7 +61,8 @@ func (s *server) authenticateAtAgent(q *request) error {
 
 	err := s.verifyIssuedToken(q.http, c, path)
 	if err == errInactiveToken && s.permanentToken == "" && isLogin(path) {
-		// Clients still send their old token when they log in again. On the socket, treat them as the owner.
+		// Clients still send their expired token when they log in again. This agent has no permanent token, so a
+		// caller without any token would be the owner. Ignore the inactive token, and treat this caller the same way.
 		*c = caller{namespace: c.namespace}
 		return nil
 	}
@@ -132,7 +133,8 @@ func (s *server) consumeTokenUse(all tokens, c *caller) error {
 func (s *server) acceptsToken(all tokens, hash string) bool {
 	_, valid := all.expiry(hash, time.Now())
 	t := all[hash]
-	// t.Issuer is the hash of the permanent token from which t descends. It is empty if t originated at a socket.
+	// t.Issuer is the hash of the permanent token from which t descends, or empty if t originated at a socket.
+	// It is compared with this agent's permanent token only if both exist.
 	issuerMatches := s.permanentToken == "" || t.Issuer == "" || t.Issuer == s.permanentTokenHash()
 	return valid && t.Client == s.client && issuerMatches
 }

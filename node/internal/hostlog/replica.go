@@ -99,7 +99,7 @@ func (r *Replica) Apply(index uint64, entry []byte) any {
 	nodeLog := r.nodeLog
 	r.mu.Unlock()
 	if err == nil {
-		nodeLog.advanceAppliedFile()
+		nodeLog.advanceAppliedFile() // passes the new position to the node's applied index file, if a node is open
 		r.applied.Store(index)
 	} else {
 		nodeLog.fail(err)
@@ -160,7 +160,8 @@ func (r *Replica) Restore(from io.Reader) error {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	// The two views differ if readers are still served from a stand-in; see detectRollbackLocked.
+	// appliedView is the state machine's own state, and servedView is the state that readers see. They differ
+	// after a rollback, when readers continue to see the state from before it; see detectRollbackLocked.
 	appliedView, servedView := r.state.Machine.State(), r.state.State()
 	if len(content) == 0 { // the replica that wrote the section had dropped entries
 		r.applyErr, r.missed = errEntriesDropped, nil

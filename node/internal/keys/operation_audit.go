@@ -82,6 +82,7 @@ func (k *Keys) newAuditRecord(ctx context.Context, caller local.Caller, forwarde
 func (k *Keys) RecordRefusal(ctx context.Context, caller local.Caller, verb fsm.Verbs, refusalErr error) {
 	k.OperationLog.Record(ctx, caller, nil /* forwardedBy */, noKeyName, noVersion, verb, refusalErr)
 	isKnownCaller := caller.Kind != 0
+	// AuditErr is not nil while a required sink is failing or missing. No audit record is attempted in that case.
 	if isKnownCaller && k.node.AuditErr() == nil {
 		// An audit error changes nothing, since the request is refused anyway.
 		_, _ = k.AuditResult(

@@ -195,7 +195,8 @@ func stillPending(view *fsm.View, events []Event) []Event {
 		if !ok || e.At < last[name].At {
 			continue
 		}
-		// If the times of destruction differ, the event occurred outside this deletion, such as in a cancelled one.
+		// DeleteAfter, the scheduled time of destruction, identifies a deletion. An event records the value that its
+		// version had at the time, so an event from an earlier deletion that was cancelled does not match.
 		if v, ok := view.Version(key.ID, e.Version); ok && v.State == fsm.Pending && v.DeleteAfter == e.DeleteAfter {
 			last[name] = e
 		}

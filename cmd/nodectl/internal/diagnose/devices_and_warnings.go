@@ -17,6 +17,9 @@ import (
 // These checks of nodectl cluster diagnose cover disks, devices, shares and the warnings that the nodes raise
 // themselves. Facts about the whole cluster come from e.bestStatus, the most reliable status that any node returned,
 // which is nil if none did. Facts about one member come from its probe, which holds that member's own responses.
+//
+// Each call of e.report adds a finding, which consists of a verdict, the node's name (noNode for the whole cluster),
+// the name of the check, the problem and the suggested fix.
 
 // Thresholds for the free space on a node's disk, in bytes.
 const (
@@ -95,6 +98,9 @@ func (e *examination) findDeviceProblems(name string, d api.DeviceDetails) {
 
 // deviceProblem returns why a device cannot be used and how to fix that. Both results are empty if the device works
 // or another check reports the problem.
+//
+// A fix that must be run on the node's own machine uses atSocket, the nodectl command line for the local socket.
+// unlessProvisioning advises the user to check any provisioning ceremony in progress before replacing the device.
 func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix string) {
 	device, why := fmt.Sprintf("%s %s", d.Kind, d.Serial), ""
 	if d.Serial == "" { // the node has not found its device since it started
@@ -185,6 +191,7 @@ func (e *examination) findShareShortage() {
 			fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back",
 				caveat, provisioning.Why, missing), fix)
 	case e.bestStatus.Quorum && keyRecovery != nil && keyRecovery.Way != api.ByShares:
+		// Enough holders are listed, but the node reports that recovery needs more than the reachable holders' shares.
 		e.report(localdevice.VerdictBroken, noNode, "shares", "no blank device could be filled now: "+provisioning.Why,
 			keyRecovery.Advice)
 	case e.bestStatus.Quorum:

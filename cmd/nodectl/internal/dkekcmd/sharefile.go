@@ -58,7 +58,8 @@ func decryptShareFiles(
 	for i, name := range files {
 		var share *secret.Bytes
 		if custodians := len(sources[i]); custodians > 1 {
-			// The parts determine the password only modulo a prime, so there can be two candidates.
+			// The parts yield the password modulo a prime. Before version 0.16, sc-hsm-tool could generate a password
+			// larger than that prime, so the result plus the prime can be a second candidate.
 			share, err = tryPasswords(ctx, a, name, contents[i], parts[i].Passwords()...)
 			if errors.Is(err, keyblob.ErrWrongPassword) {
 				err = cli.WithHint("compare every share value with what sc-hsm-tool showed; "+

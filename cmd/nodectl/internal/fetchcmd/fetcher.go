@@ -133,7 +133,8 @@ func (f *fetcher) poll(ctx context.Context) (delay time.Duration, _ error) {
 	return backuppolicy.Delay(b.State), errors.Join(confirmErr, scanErr)
 }
 
-// download tries the nodes in turn until the directory accepts a backup.
+// download tries the nodes in turn until the directory accepts a backup. [client.WithBackupConfirmation] requests that
+// the node record the backup as taken only once poll has confirmed it.
 func (f *fetcher) download(ctx context.Context) (b *fsm.BackupSummary, _ error) {
 	ctx, cancel := context.WithTimeout(client.WithBackupConfirmation(ctx), downloadTimeout)
 	defer cancel()

@@ -22,6 +22,7 @@ func (dr *Drafter) PlanChanges(
 	ctx context.Context, intention, reason string, lifetime time.Duration, changes []plan.Change,
 ) (*engine.ReviewedPlan, error) {
 	p, err := dr.FindPlan(ctx, intention)
+	// A plan can be resumed if nothing prevents it from continuing, it has steps left, and the caller is its author.
 	resumable := p != nil && p.Refusal == nil && p.Done < len(p.Steps) && p.Mine
 	if err != nil || resumable {
 		return p, err
@@ -159,6 +160,7 @@ func (o *ordering) add(p phase, c plan.Change) {
 	o.steps = append(o.steps, c)
 }
 
+// addRule adds the step that changes a key's approval rule. A rule with zero Approvals means that the key has none.
 func (o *ordering) addRule(c plan.RuleChange) {
 	o.rules[c.Key] = &c
 	o.markApproversNeeded(c.Before)
@@ -181,7 +183,9 @@ func (o *ordering) markApproversNeeded(rule api.KeyRule) {
 
 // addKey adds the steps of a key change. Their phases depend on how the key's client list changes.
 func (o *ordering) addKey(c plan.KeyChange) {
-	if !c.ChangesPolicy() { // the client list is part of the key's policy
+	// A key's policy consists of its client list and its number of copies. Changing it requires a ceremony, for which
+	// c.Rule records the key's approval rule. Other changes need no ceremony, and so no rule.
+	if !c.ChangesPolicy() {
 		c.Rule = api.KeyRule{}
 		o.add(phaseKeys, &c)
 		return
@@ -189,12 +193,14 @@ func (o *ordering) addKey(c plan.KeyChange) {
 	o.markApproversNeeded(c.Rule)
 	rule, old, next := o.rules[c.After.Name], c.Before.Clients, c.After.Clients
 	add := func(p phase, c plan.KeyChange) {
+		// o.add assigns c.Round and stores the pointer, so the change to c.Rule below also affects the stored step.
 		o.add(p, &c)
 		if rule != nil && rule.Round < c.Round { // the new rule is already active when this step runs
 			c.Rule = rule.After
 		}
 	}
 
+	// kept holds the fingerprints of the clients that are on both lists.
 	kept := slices.DeleteFunc(slices.Clone(old), func(f string) bool { return !slices.Contains(next, f) })
 	switch { // an empty list admits every client
 	case len(old) == 0 || (len(next) > 0 && len(kept) == len(next)): // no client is added
@@ -210,7 +216,7 @@ func (o *ordering) addKey(c plan.KeyChange) {
 		first := c
 		first.After = *c.Before
 		first.After.Clients = kept
-		if len(kept) == 0 {
+		if len(kept) == 0 { // an empty list would admit every client, so list a fingerprint that no client has
 			first.After.Clients = []string{plan.NoClient}
 		}
 		c.Before = &first.After
@@ -247,12 +253,15 @@ func (o *ordering) addUserChange(c plan.ClientChange) error {
 		o.add(phaseRevoke, &first)
 	}
 	c.Before = first.After // c is now the rest of the change
+	// a.ExceedsForKey(key, b) reports whether a may permit an operation with key that b denies. lossIndex therefore
+	// identifies the first replaced key to which the user loses some access, and is -1 if there is none.
 	lossIndex := slices.IndexFunc(o.replacedKeys, func(key string) bool { return c.Before.ExceedsForKey(key, c.After) })
 	switch {
 	case c.Before.Equal(c.After): // the first step was the whole change
 	case lossIndex < 0:
 		o.add(phaseUsers, &c)
 	case !slices.ContainsFunc(o.replacedKeys, func(key string) bool { return c.After.ExceedsForKey(key, c.Before) }):
+		// The user loses access to a replaced key, and gains access to none.
 		o.add(phaseEarlyUsers, &c)
 	default:
 		return hints.Wrap("nothing was changed; apply these two changes one after the other", fmt.Errorf(
