@@ -39,8 +39,8 @@ func KnowsFirmware(info hsm.Info) error {
 	return nil
 }
 
-// Record lists the key types that a device can restore. It is the content of the file that a device's URI specifies
-// with enrolment=FILE. It contains no secret.
+// Record is the result of an enrolment: a test of which key types a device can restore from a backup. It is the
+// content of the file that a device's URI specifies with enrolment=FILE. It contains no secret.
 type Record struct {
 	Format   int       `json:"format"` // the version of the file format, which is 1
 	Kind     string    `json:"kind"`
@@ -48,7 +48,8 @@ type Record struct {
 	Firmware string    `json:"firmware"`
 	Date     time.Time `json:"date"`
 	Results  []Result  `json:"results"`
-	// PINExport is the result of [TryExport]. It is [ExportNotTried] if the file omits the field.
+	// PINExport records whether the PIN suffices to extract keys from the device, as tested by [TryExport]. It is
+	// [ExportNotTried] if the file omits the field.
 	PINExport Export `json:"pin_export"`
 }
 
@@ -64,7 +65,7 @@ func NewRecord(info hsm.Info, date time.Time, results []Result) Record {
 func (r Record) Types() []hsm.KeyType {
 	types := []hsm.KeyType{}
 	for _, result := range r.Results {
-		if result.Back {
+		if result.Back { // the test key was restored from its backup
 			types = append(types, result.Type)
 		}
 	}

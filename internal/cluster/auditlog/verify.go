@@ -183,8 +183,10 @@ func (v *Verifier) mergeLocalChanges() {
 	}
 }
 
-// checkStart checks that nothing is missing before the first record of c. previous is the same node's latest earlier
-// run in the files, or nil. It should be the run that c names as its predecessor, by the start time c.previousRun.
+// checkStart checks that nothing is missing before the first record of c.
+//
+// A run is identified by its start time. c.previousRun is the run that c's own records name as their predecessor.
+// previous is the same node's latest earlier run in the files, or nil. Normally these are the same run.
 //
 // After a clean shutdown, the next run's first record also contains the hash of the previous run's last record.
 // After a crash, that hash is zero.
@@ -202,6 +204,8 @@ func (v *Verifier) checkStart(c, previous *chain, fromStart bool) {
 		r.addProblem("%s: all records of the node's run of %s are missing before %s",
 			c, formatRun(c.previousRun), v.location(first.pos))
 	case first.previous == dkek.Hash{} || previous.run > c.previousRun:
+		// c has no hash with which to check the end of previous: either the node crashed, or c continues a run
+		// that is older than previous.
 		r.addNote("%s: the node did not stop in order, so nothing proves that record %d was the last",
 			previous, previous.last().seq)
 	case first.previous != previous.last().hash:
@@ -213,6 +217,7 @@ func (v *Verifier) checkStart(c, previous *chain, fromStart bool) {
 // addCoverageNotes adds a note if the files contain no uses, and one for each kind of chain with records after its
 // anchor. These notes are exempt from maxListed.
 func (v *Verifier) addCoverageNotes() {
+	// unanchored has an entry for each kind of chain in the files. It is true if such a chain extends past its anchor.
 	unanchored := map[string]bool{}
 	for _, c := range v.report.Chains {
 		unanchored[c.Kind] = unanchored[c.Kind] || c.Anchored < c.Last

@@ -96,6 +96,8 @@ func (r *PinnedRules) restoreToLog(ctx context.Context, pinned *pinnedRule) erro
 	if err := r.cancelPendingDeletions(ctx, newest); err != nil {
 		return fmt.Errorf("%w: %w", missingErr, err)
 	}
+	// Chain holds all the key's rules in order, numbered from 1, so the state has the first numInState of them.
+	// Open is the request that a rule's approvers signed.
 	for _, record := range pinned.Chain[numInState:] {
 		command := &fsm.RuleRestore{Open: record.Open, Approvals: record.Approvals}
 		if _, err := r.node.ProposeAsSelf(ctx, command); err != nil {

@@ -130,6 +130,8 @@ func (s *SlotTable) notScannedError() error {
 // The owner of such a claim cannot know what the slot holds, because the device may have been erased or
 // replaced in the meantime. The slot is therefore marked as unknown, and a probe is requested.
 func (s *SlotTable) releaseIfStaleLocked(slot hsm.Slot) (stale bool) {
+	// A counter orders all changes to the table. c.changeSeq is its value when the slot was claimed, and
+	// s.invalidatedSeq its value after the last Invalidate.
 	if c := s.contentLocked(slot); c != nil && c.changeSeq > s.invalidatedSeq {
 		return false
 	}
@@ -218,7 +220,9 @@ func (s *SlotTable) registerKey(
 	}
 
 	if existing := s.loaded.get(ref); existing != nil && existing.Slot != slot {
-		existing.refCount.Add(1) // not negative: a key leaves s.loaded, under s.mu, when taken out of use
+		// A plain increment is safe. Only a key that was taken out of use has a negative count, and such a
+		// key is removed from s.loaded before s.mu is released.
+		existing.refCount.Add(1)
 		existing.lastUsed.Store(s.lruClock.Add(1))
 		s.setLocked(slot, SlotContent{state: slotSpare, Tag: tag, ref: ref, Object: hsm.Object{Slot: slot}})
 		s.device.reconciler.WakeUp()

@@ -75,8 +75,11 @@ func (s *Server) dkekStatus(view *fsm.View, times *logTimes) api.DKEK {
 }
 
 // mayHaveUnlistedFiles reports whether there may be share files that the status does not list. Share files hold
-// parts of a DKEK outside the cluster. dkekCount is the number of DKEKs that can still unwrap keys, which exceeds
-// 1 during a rekey.
+// parts of a DKEK outside the cluster. The files from which a DKEK was imported are not the cluster's own, so
+// an import counts, unless the status already shows it as the current DKEK's origin.
+//
+// dkekCount is the number of DKEKs that can still unwrap keys. It exceeds 1 during a rekey, which replaces the
+// former DKEK with a new one. It can exceed 2 after a backup from an earlier rekey is restored.
 func mayHaveUnlistedFiles(view *fsm.View, proven *fsm.SharingRow, dkekCount int) bool {
 	if former, ok := view.FormerSharing(); ok && dkekCount > 1 && mayBeImported(view, former) {
 		return true // the files from which the former DKEK was imported can still unwrap keys
@@ -105,6 +108,7 @@ func mayBeImported(view *fsm.View, sharing *fsm.SharingRow) bool {
 			continue
 		}
 		if c, ok := view.Ceremony(candidate.Ceremony); ok {
+			// c.Open is the encoded request. It lists share files if the ceremony imported the DKEK.
 			req, err := fsm.ParseCeremonyRequest(c.Open)
 			return err != nil || len(req.Files) > 0
 		}
@@ -142,6 +146,7 @@ func reshareReasons(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) st
 	}
 	var withoutShare, removed, untraceable, unreadable []string
 	for _, m := range local.SortedMembers(view) {
+		// Each voter should hold a share, unless another member has replaced it and it only awaits removal.
 		if m.Voter && proven.Plan.HolderIndex(m.ID) < 0 && local.ReplacementName(view, m.ID) == "" {
 			withoutShare = append(withoutShare, m.Name)
 		}

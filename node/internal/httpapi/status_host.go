@@ -71,7 +71,8 @@ func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
 	if h == nil {
 		return
 	}
-	if !slices.Contains(w.topics, api.TopicRestored) { // the caller may have warned that the backup is too old
+	// One warning about a restore is enough. w already has one if the restored backup is too old.
+	if !slices.Contains(w.topics, api.TopicRestored) {
 		s.restoredWarning(w, view)
 	}
 	if leaderErr := s.hostLeaderErr(view, h); leaderErr != nil {

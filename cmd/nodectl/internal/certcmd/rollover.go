@@ -121,6 +121,7 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 		newRoot = &x509.Certificate{RawSubject: subject, RawSubjectPublicKeyInfo: newKey.version.Public}
 		newRoot.PublicKey = newKey.public
 	}
+	// The new root is self-signed, and copies the extensions of the old root.
 	newRoot, err = f.loadOrCreate(ctx, s.App, newRootFile, newKey, oldRoot, newRoot, newRoot)
 	if err == nil && storedRoot == nil {
 		err = storeSelfSigned(ctx, s, newKey, newRoot.Raw, keepExisting)
@@ -128,6 +129,7 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 	if err != nil {
 		return err
 	}
+	// The old key certifies the new root's key, and then the new key certifies the old root's key.
 	if _, err := f.loadOrCreate(ctx, s.App, newWithOldFile, oldKey, newRoot, newRoot, oldRoot); err != nil {
 		return err
 	}
@@ -194,10 +196,15 @@ func errOtherRollover(path string) error {
 	return cli.WithHint("give another --dir", fmt.Errorf("%s is not from this rollover, and is not replaced", path))
 }
 
-// loadOrCreate returns the certificate in one file of the rollover. An existing file must match subject and be signed
-// by key. A missing file is created, from the stored root if that is the certificate required, and otherwise by
-// signing a new certificate. That certificate has the extensions of original, and the name and public key of subject.
-// It is the new root if subject == issuer, and otherwise a link.
+// loadOrCreate returns the certificate in one file of the rollover, and creates the file if it is missing. key signs
+// the certificate, whose content comes from three others:
+//
+//   - original supplies the extensions.
+//   - subject supplies the name and the public key.
+//   - issuer is the root that belongs to key. The result is the new root if subject == issuer, and otherwise a link.
+//
+// An existing file must hold exactly one certificate, signed by key, with the name and public key of subject. If the
+// cluster already stores the new root, that certificate is written to the file instead of being signed again.
 func (f *rolloverFlags) loadOrCreate(
 	ctx context.Context, a *cli.App, file string, key *signer, original, subject, issuer *x509.Certificate,
 ) (*x509.Certificate, error) {
@@ -219,7 +226,8 @@ func (f *rolloverFlags) loadOrCreate(
 		return subject, a.WriteOutput(path, certs.EncodePEM([][]byte{subject.Raw}), 0o644)
 	}
 
-	// A link substitutes for a root, so it needs the root's serial number if issued certificates refer to that number.
+	// The last argument asks to keep the serial number of original. A link (subject == original) stands in for that
+	// root in a chain, so it needs the same number if the certificates that the root has issued refer to it.
 	r, err := newReissue(original, subject, issuer, subject == original && isReferencedBySerial(original))
 	if err != nil {
 		return nil, err

@@ -98,9 +98,10 @@ func (s *setup) warnOfUncopiedSettings(c *cobra.Command, template map[string]str
 // the cluster without it. Other differences are warnings: a member's restart has to be planned, and a service manager
 // may add settings of its own.
 //
-// Without a configuration file, as in a container, only the settings that the user specified are compared, because
-// the defaults of node setup are not those of the running node.
+// Without a configuration file, as in a container, only the settings that the user specified are compared. The others
+// are marked in s.defaulted: they hold the defaults of the setup command, which are not those of the running node.
 func (s *setup) checkRunningSettings(status api.Status) error {
+	// Values can contain secrets, so the node reports only a digest of each, keyed by the setting's name.
 	running, configured := status.Node.SettingDigests, s.cfg.Digests()
 	if running == nil {
 		s.app.Infof("warning: the running node does not report its settings: restart it if you have changed them")
@@ -117,6 +118,7 @@ func (s *setup) checkRunningSettings(status api.Status) error {
 			continue
 		}
 		names = append(names, setting.Name)
+		// The device's default depends on the data directory, so it needs a comparison of its own.
 		isDefault := setting.Value() == setting.Default || setting.Value() == s.cfg.DefaultDevice()
 		valueIgnored = valueIgnored || !isDefault
 	}

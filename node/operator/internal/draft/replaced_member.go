@@ -22,7 +22,8 @@ func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 	if err != nil {
 		return err
 	}
-	// Open is positive until an operator has recorded what became of the device.
+	// Prompt if the node is still a member, or if its device is still Open, which means that no operator has recorded
+	// what became of it.
 	if wire.IsMember(st, old.ID) || wire.LastFormerDevice(st, old.ID).Open > 0 {
 		text := fmt.Sprintf("%s (%s) will be removed permanently, and its device will be recorded as lost",
 			old.Name, old.ID)
@@ -37,9 +38,17 @@ func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 // findReplaced resolves q.Node to a current or former member, and fetches the cluster status from another member.
 //
 // A successor can reuse the name, and a command can be repeated after the removal. There are therefore three
-// candidates: a member pinned in the cluster file, a member that has joined since, and a former member. The successors,
-// whose node codes are q.With and newCodes, are ignored. q.Retire follows the removal, so it matches only a former
-// member.
+// candidates:
+//
+//   - pinned: a member in the cluster file, which is the caller's verified list of members (dr.Trust).
+//   - joined: a member that appears in the status, but not yet in the cluster file.
+//   - former: a member that has already been removed.
+//
+// A node code is a string that identifies a new node. The nodes whose codes are in q.With or newCodes are successors,
+// and never count as pinned or joined.
+//
+// q.Retire requests the last step after a theft, which erases the shares of the stolen DKEK. The member has been
+// removed by then, so only a former member matches.
 //
 // A former member has a Fingerprint only if it is in the caller's local journal of removed members, or is still pinned.
 func (dr *Drafter) findReplaced(
@@ -49,6 +58,7 @@ func (dr *Drafter) findReplaced(
 		return old, st, session.Invalidf(
 			"a replacement needs a cluster file, and the name of a member other than the new one")
 	}
+	// q.With must be a node code, a member's name, or empty.
 	if _, err := nodecode.Parse(q.With); err != nil && q.With != "" && fsm.ValidateName(q.With) != nil {
 		return old, st, session.Invalidf("%w", err)
 	}
@@ -98,11 +108,14 @@ func (dr *Drafter) findFormer(ctx context.Context, st api.Status, name string) (
 	if err == nil {
 		m, err = journal.Read[plandoc.Member](j, "member-"+name)
 	}
-	// Ignore the devices that current members have replaced: they do not identify a former member.
+	// The status lists the devices that left the cluster with a DKEK, each with the member that had it. An entry
+	// identifies a former member, unless that member merely changed its device and is still in the cluster.
 	ofMember := func(d api.FormerDevice) bool { return wire.IsMember(st, d.Node) }
 	st.DKEK.FormerDevices = slices.DeleteFunc(slices.Clone(st.DKEK.FormerDevices), ofMember)
 	d := wire.LastFormerDevice(st, name)
-	if wire.IsMember(st, m.ID) || (d.Node != "" && d.Node != m.ID) { // the journal's record is stale or missing
+	// Use the device's entry instead of the journal's record if the recorded node is still a member, or if the entry
+	// names a different node. The latter includes the case in which the journal has no record.
+	if wire.IsMember(st, m.ID) || (d.Node != "" && d.Node != m.ID) {
 		m = plandoc.Member{Endpoint: api.Endpoint{ID: d.Node, Name: d.Name}}
 	}
 	return m.Endpoint, m.Stolen || d.Node != "", err
