@@ -54,8 +54,9 @@ func (c *Card) selectFile(cmd command) ([]byte, error) {
 	return encodeControlInfo(cmd, cvc.Append(inner, 0x83, data)), nil
 }
 
-// encodeControlInfo wraps the response to SELECT in the template that P2 requests: file control
-// parameters (tag 62), no data, or file control information (tag 6F).
+// encodeControlInfo wraps inner, the fields of a response to SELECT, in the template that the command
+// requests. Two bits (mask 0C) of its second parameter byte, P2, select file control parameters
+// (04, tag 62), no data (0C), or file control information (any other value, tag 6F).
 func encodeControlInfo(cmd command, inner []byte) []byte {
 	switch cmd.p2 & 0x0C {
 	case 0x04:
@@ -69,7 +70,7 @@ func encodeControlInfo(cmd command, inner []byte) []byte {
 // applicationControlInfo returns the fields of the response to selecting the application: the AID
 // (tag 84), and the initialisation options with the firmware version (tag 85).
 func (c *Card) applicationControlInfo() ([]byte, error) {
-	gen, info, err := c.currentGeneration()
+	gen, info, err := c.currentGeneration() // gen holds the settings from the card's last initialisation
 	if err != nil {
 		return nil, err
 	}

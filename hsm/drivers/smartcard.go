@@ -48,6 +48,8 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, mode openMod
 		return hsm.Token{}, err
 	}
 
+	// In normal use, only the enrolled key types are enabled. A scratch card, in which shares are tested and
+	// which is erased afterwards, also gets the untested types. Enrolment itself (modeEnrol) gets all types.
 	enrolled, types := enrolment{}, smartcard.AllTypes()
 	if mode.followsEnrolment() {
 		if enrolled, err = readEnrolment(ctx, values["enrolment"]); err != nil {
@@ -110,9 +112,11 @@ func (e enrolment) cardWeakness(firmware string) string {
 	return ofFirmware + ofEnrolment
 }
 
-// cardTypes returns the key types that a card may hold: those that passed the restore test, and those
-// that its firmware must not generate, which enrolment therefore cannot test. A key of the second
-// kind was generated elsewhere, so the card never has the only copy.
+// cardTypes returns the key types that a card may hold. These are the types for which enrolment
+// generated a key and restored it from its backup.
+//
+// Some firmware generates weak AES keys and must not generate any, so enrolment cannot test those
+// types. They are allowed too: such a key was generated elsewhere, so the card never has the only copy.
 func (e enrolment) cardTypes() []hsm.KeyType {
 	types := e.types()
 	for _, result := range e.record.Results {

@@ -51,14 +51,16 @@ const (
 )
 
 // exchange sends a command in an encoding that the card and reader support, and returns the complete response. If the
-// card rejects the command, the status word shows this and the error is nil.
+// card rejects the command, the error is nil and the status word (the last two bytes of a response) holds the reason.
 func (d *Device) exchange(ctx context.Context, a apdu) ([]byte, status, error) {
 	shortOnly := d.options.shortLengthsOnly()
 	dataFitsShort := len(a.data) <= maxShortData
-	// For a response of unknown length, the extended encoding is preferred if it is available.
+	// A response of known length uses the short encoding if it fits. One of unknown length (anyLength, which is
+	// negative) may be longer, so the extended encoding is preferred unless it is disabled.
 	preferShortResponse := a.responseLen <= maxShortResponse && (a.responseLen != anyLength || shortOnly)
 
-	// The extended encoding has a 4-byte header, 3 bytes for the first length, and 2 for the second, if any.
+	// An extended command has a 4-byte header and up to two length fields, for the data and for the response.
+	// The first field that is present takes 3 bytes, and the second takes 2.
 	extendedSize := 4 + 3 + len(a.data)
 	if len(a.data) > 0 && a.responseLen != 0 {
 		extendedSize += 2
@@ -103,7 +105,7 @@ func (a apdu) encodeShort() []byte {
 	return out
 }
 
-// encodeExtended encodes the command with two-byte length fields.
+// encodeExtended encodes the command with two-byte length fields. A zero byte after the header marks this encoding.
 func (a apdu) encodeExtended() []byte {
 	out := append(make([]byte, 0, len(a.data)+9), a.class, a.instruction, a.p1, a.p2, 0)
 	if len(a.data) > 0 {
@@ -151,6 +153,7 @@ func (d *Device) roundTrip(ctx context.Context, a apdu, encode func(apdu) []byte
 	if err != nil {
 		return nil, 0, err
 	}
+	// The high byte of the status word identifies the condition. In 6Cxx, the low byte is a length, and 00 means 256.
 	if word&0xFF00 == statusBadResponseLen && a.responseLen != 0 && len(data) == 0 {
 		a.responseLen = int(word & 0xFF)
 		if a.responseLen == 0 {

@@ -95,7 +95,8 @@ func ProtectionLabel(name api.ProtectionName) string {
 	return strings.NewReplacer("_", " ", "dkek", "DKEK", "transit", "Transit").Replace(string(name))
 }
 
-// assessStoppedPlans checks for plans that stopped before their last step.
+// assessStoppedPlans checks for plans (signed lists of steps) that stopped before their last step. If a plan reported
+// no completed step, it is unknown whether it changed anything, so it counts as a missing fact and sets no remedy.
 func assessStoppedPlans(st *api.Status) finding {
 	f := finding{count: len(st.StoppedPlans)}
 	var texts []string
@@ -203,7 +204,7 @@ func assessUniformSetting(st *api.Status, feature, setting string, has func(*api
 }
 
 // assessScratchDevices checks that each share holder with a card or token has configured a scratch device, the spare
-// device in which it proves shares.
+// device in which it proves shares. This includes the holders of new shares that are not proven yet (UnprovenHolders).
 func assessScratchDevices(st *api.Status) finding {
 	hardwareHolders := slices.DeleteFunc(slices.Clone(st.Members), func(m api.Member) bool {
 		holds := slices.ContainsFunc(st.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == m.ID }) ||
@@ -220,7 +221,8 @@ func assessScratchDevices(st *api.Status) finding {
 		f.remedy = "set scratch there, also if the nodes share one device, and restart the node (docs/tasks/backups.md)"
 	}
 
-	// A scratch device is usually the same model as the node's own device, and so supports the same keys.
+	// A drill or reshare needs a scratch device that can hold at least one of the cluster's keys. A scratch device is
+	// usually the same model as the node's own device, so check that one, provided that its key types are known.
 	var incompatible []string
 	for _, m := range hardwareHolders {
 		d := deviceOf(st, m.ID)
@@ -273,6 +275,7 @@ func assessBackups(st *api.Status) finding {
 	case gap.Versions == 0 && !gap.AtLeast:
 		f.text = "no key version is waiting for a backup"
 	case st.HostLog != nil && st.Backup == nil:
+		// The nodes are embedded in a host program and share its log, which that program may back up itself.
 		f.missingFacts = "the backups of the program that embeds the nodes are not known"
 	case gap.Versions > 0 && age > backupGracePeriod(st):
 		f.text += ", and a backup is overdue"

@@ -64,8 +64,8 @@ func (b *Manager) ownFiles() (files []file, err error) {
 }
 
 // isOwn reports whether the unverified header of a backup file names this node and this cluster, and
-// returns the incarnation in that header. The file name is not sufficient, because a new member can have
-// the name of a removed one.
+// returns the incarnation in that header (a number that grows with each recovery or restore). The file
+// name does not prove ownership, because a new member can have the name of a removed one.
 func (b *Manager) isOwn(name string) (incarnation uint64, own bool) {
 	in, err := os.Open(b.path(name))
 	if err != nil {
@@ -110,8 +110,8 @@ func (b *Manager) migrateFileNames(member string) error {
 		return err
 	}
 
-	// Rename the oldest first. After an interruption, the remaining files are then still newer than the
-	// renamed ones, so that a later call can continue.
+	// Rename the oldest first, so that an interrupted migration can resume: mayBeRenamedByHand excludes
+	// every file that is older than one that already has the member name.
 	slices.SortFunc(files, func(x, y file) int { return x.Time.Compare(y.Time) })
 	for _, f := range files {
 		if b.mayBeRenamedByHand(f, files, member) {

@@ -24,15 +24,16 @@ const (
 	maxListed = 200
 )
 
-// List holds the escrows and exports that may have produced a file, including unfinished ones, oldest first. The
-// DKEK can be recovered from such files, so the list shows who could obtain it.
+// List holds the escrows and exports that may have produced a file, including unfinished ones, oldest first. Both are
+// ceremonies that write files from which the DKEK (device key encryption key) can be recovered, so the list shows who
+// could obtain it.
 //
 // The replicated state evicts old ceremonies, and loses recent ones in a restore. Each node therefore stores its
 // own List, into which it merges both the ceremonies in the state and the other members' lists.
 type List struct {
 	Entries []Entry `cbor:"1,keyasint,omitempty"`
-	// Complete identifies the DKEKs of which no ceremony was missed, because tracking began before the replicated
-	// state had lost any of their ceremonies.
+	// Complete holds the key check values of the DKEKs for which no ceremony was missed. A DKEK qualifies if tracking
+	// began while the replicated state still had all of its ceremonies.
 	Complete []dkek.KCV `cbor:"2,keyasint,omitempty"`
 }
 
@@ -77,8 +78,11 @@ func (l *List) merge(other List) (changed bool) {
 	return changed
 }
 
-// updateList merges update into the stored list, ignoring entries for DKEKs that are neither current nor former.
-// A full list first evicts its own entries for such DKEKs. If it is still full, it only updates existing entries.
+// updateList merges update into the stored list. It ignores irrelevant entries, which concern neither the current DKEK
+// nor the former one that a rekey replaced.
+//
+// Once the list has maxListed entries, its own irrelevant entries are evicted. If that frees no space, existing
+// entries are still updated, but new ones are dropped.
 func (t *Tracker) updateList(view *fsm.View, update List) {
 	isIrrelevant := func(entry Entry) bool { return !entry.Record.isRelevant(view) }
 	t.list.Update(func(l *List) (changed bool) {
@@ -130,6 +134,7 @@ func (t *Tracker) buildList(view *fsm.View) (l List) {
 		if !isEscrowOrExport(c) || !mayHaveFiles {
 			continue
 		}
+		// c.Open is the encoded request, and its Govern field identifies the operator set that approves it.
 		if request, err := fsm.ParseCeremonyRequest(c.Open); err == nil {
 			entry := Entry{Record: *t.recordOf(c), Operators: request.Govern.Number, Recipients: map[string]string{}}
 			entry.Unfinished = c.Outcome != fsm.OutcomeSuccess

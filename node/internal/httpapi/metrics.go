@@ -385,6 +385,8 @@ func (g *gaugeCollector) Collect(out chan<- prometheus.Metric) {
 		disk: datadir.DiskUsage(s.settings.Dir), gossipScore: n.GossipScore()}
 	in.status, in.maxRoundTrip = s.cachedStatus(in.view, false /* fresh */), s.longestRoundTrip()
 	in.clocks, in.backupAge = n.ClockComparison(in.view), -1
+	// Before lists the events that a backup predates. A backup from before the DKEK (device key encryption key) was
+	// created cannot be restored, so it counts as no backup.
 	if newest := in.status.Backup; newest != nil && !slices.Contains(newest.Before, backup.BeforeDKEK) {
 		in.backupAge = max(0, n.Now().Sub(newest.At).Seconds())
 	}

@@ -19,8 +19,8 @@ const (
 	// the state does not change. It is short because an authorisation can also lapse with time alone:
 	// the client may expire, or the state may become stale.
 	authCacheTTL = 100 * time.Millisecond
-	// partialBatchTimeout is the time after which a partial batch starts no further items.
-	// Otherwise a slow device could exceed the request's deadline, and all results would be lost.
+	// partialBatchTimeout is the time after which a batch with [Batch.Partial] starts no further items.
+	// It lets a batch on a slow device return the results that it has before the request's deadline passes.
 	partialBatchTimeout = time.Second
 	// auditChunkSize is how many items are performed before their audit records are written. It bounds
 	// the delay of a record, and the number of results that are discarded if an audit sink fails.
@@ -221,6 +221,7 @@ type batchAuthEntry struct {
 
 // authoriseWithCache checks the caller's permissions and charges its rate limits. If op needs only the
 // public key, it is performed at once, and the returned *authorisedOp is nil.
+// number is the key version, or 0 for the newest.
 //
 // If cache is not nil and its entry is still valid, authoriseWithCache reuses that entry and only
 // validates and normalises op.
@@ -247,9 +248,10 @@ func (k *Keys) authoriseWithCache(ctx context.Context, caller local.Caller, op *
 		return auth, result, err
 	}
 
-	// Nothing is cached for a caller with rate limits, because each item may have to be counted against
-	// them. Nor is anything cached for the host program. It may be authorised only by an exemption for
-	// the key that encrypts its Raft log (see [HostLogKeys]), and that exemption can lapse at any time.
+	// Two kinds of caller are authorised afresh for each item:
+	//   - A caller with rate limits, because each item may have to be counted against them.
+	//   - The program that embeds this node (CallerSelf). Its access may rest on an exemption for the key
+	//     that encrypts its Raft log (see [HostLogKeys]), and that exemption can lapse at any time.
 	if !limit.AppliesTo(auth.view, caller) && caller.Kind != local.CallerSelf {
 		cache.Store(&batchAuthEntry{auth: *auth, baseResult: result, checkedAt: start})
 	}

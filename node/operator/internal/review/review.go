@@ -120,13 +120,14 @@ func (x *explainer) warnUnverified(text string) {
 // and the lines that come from reported are marked as unverified.
 func (x *explainer) explain(ctx context.Context, kind kindSpec, reported api.Ceremony) {
 	req := x.request
+	// Use is set if the ceremony approves an operation with a key.
 	if req.Use != nil {
 		x.addRowWithCode(LineQuote, "request", kind.summaryOf(req, x.requester.Name))
 	}
 	x.addRowWithCode(LineRoutine, "ceremony", req.Ceremony.String())
 	x.addRow("kind", req.Kind.String()+": "+kind.purposeOf(req))
-	// If Files is set, the DKEK is read from share files that people keep outside the cluster. The line above
-	// reveals that origin, so it is then not routine.
+	// The "kind" line is routine, except when the DKEK (device key encryption key) is read from share files that
+	// people keep outside the cluster (req.Files). The line then reveals that origin to the approver.
 	x.setLastCodeIf(LineRoutine, len(req.Files) == 0)
 	if req.AcceptsOutage() {
 		x.warn("this accepts an outage: a device may be erased although no other one serves its keys meanwhile")
@@ -164,8 +165,9 @@ func (x *explainer) explain(ctx context.Context, kind kindSpec, reported api.Cer
 	x.explainProgress(reported)
 }
 
-// explainRecipients shows the existing sharing (Source) that the ceremony uses or replaces, if any, and the nodes
-// that would receive shares or imported keys.
+// explainRecipients shows the nodes that would receive shares or imported keys. If the ceremony uses or replaces an
+// existing sharing (req.Source), it shows that first. A sharing is one division of the DKEK into shares, and is
+// numbered by its epoch.
 func (x *explainer) explainRecipients(req *fsm.CeremonyRequest) {
 	hasSource := req.Source.Epoch > 0
 	if hasSource {
@@ -213,6 +215,9 @@ func (x *explainer) explainProgress(reported api.Ceremony) {
 
 // explainHolders shows the sharing that the ceremony or its follow-up reshare would create, and flags each holder
 // that does not match the cluster file.
+//
+// req.Plan is the dealing plan, which specifies the new sharing. It is unrelated to the plans of [ExplainPlan].
+// req.Files[i] is the number of share files that the node req.Plan.Dealers[i] reads.
 func (x *explainer) explainHolders(req *fsm.CeremonyRequest) {
 	if req.Plan != nil {
 		x.addRow("new epoch", fmt.Sprintf("%d, any %d of %s", req.Plan.Epoch, req.Plan.Threshold,
@@ -251,10 +256,11 @@ func (x *explainer) explainHolders(req *fsm.CeremonyRequest) {
 func (x *explainer) unknownKeys(kind kindSpec) []string {
 	req := *x.request
 	if kind.dropUnpinned != nil {
-		kind.dropUnpinned(&req)
+		kind.dropUnpinned(&req) // removes the fingerprints that no cluster file pins, such as those of clients
 	}
 	keys := wire.CollectFingerprints(reflect.ValueOf([]any{req, x.recipients}))
-	// Cluster files do not pin clients, so a node has to identify them. Source is then the name of that node.
+	// A requester that is a client is exempt too. Only a node can identify a client, and requester.Source is then
+	// the name of that node.
 	requesterIsClient := x.requester.Source != ""
 	if kind.requester != nil && !requesterIsClient {
 		keys = append(keys, x.requester.Fingerprint)

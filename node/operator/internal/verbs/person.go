@@ -37,13 +37,18 @@ func (p interactiveApprover) Confirm(ctx context.Context, topic session.Topic, t
 	return p.AskToConfirm(ctx, topic, text)
 }
 
-// MayReuseCeremony returns true so that every ceremony is compared, and errors can explain how a blocking one differs.
+// MayReuseCeremony reports whether an open ceremony with the given reason may be an earlier attempt at the person's
+// request. It always returns true, so every open ceremony of the same kind is compared with the request in full. If one
+// of them differs and blocks the request, the error can then describe the difference.
 func (interactiveApprover) MayReuseCeremony(string) bool { return true }
 
+// AcceptsLifetime accepts an earlier attempt whose lifetime, got, is within a minute of the requested one.
 func (interactiveApprover) AcceptsLifetime(got, want time.Duration) bool {
 	return (got - want).Abs() <= time.Minute
 }
 
+// CheckMembersAndExpiry prompts the person to confirm the members in request that they have not accepted yet. It then
+// checks the ceremony's expiry against the requested lifetime.
 func (p interactiveApprover) CheckMembersAndExpiry(
 	ctx context.Context, request *fsm.CeremonyRequest, lifetime time.Duration,
 ) error {
@@ -59,8 +64,9 @@ func (p interactiveApprover) Approve(ctx context.Context, c api.Ceremony) (api.C
 	return p.SignApproval(ctx, c)
 }
 
-// SendGuarded calls send, whose request may need a permit under dual control. A node then opens a ceremony for that
-// permit, and SendGuarded adds the caller's own approval if matches accepts the permit.
+// SendGuarded calls send, whose request may need a permit: the operators' approval of one change under dual control.
+// A node then opens a ceremony to collect the approvals. SendGuarded adds the caller's own approval if matches reports
+// that the permit covers the request and nothing more.
 //
 // The ceremony's ID arrives in one of two ways. If the client waits for approvals, it passes the ID to its progress
 // callback. Otherwise the request fails with an error that contains the ID, and is sent again after the approval.
@@ -140,7 +146,8 @@ func (v *Verbs) approvePermit(
 	return err == nil, err
 }
 
-// CheckApproval returns the verified request of c, or an error if c has ended, has expired or conflicts with the pins.
+// CheckApproval returns the verified request of c. It returns an error if c has ended or expired, or if it conflicts
+// with the operators and members that are pinned in the caller's cluster file.
 func (v *Verbs) CheckApproval(ctx context.Context, c api.Ceremony) (*fsm.CeremonyRequest, error) {
 	if err := verify.CeremonyNotEnded(c); err != nil {
 		return nil, err
