@@ -120,13 +120,16 @@ func (t *txn) recordFormerDevice(m *Member) {
 
 // formerDeviceKCV returns the check value to record for a device that has left the given member.
 // rowSerial identifies the row that will be written: it is device.Serial or [overflowSerial].
+//
+// Since command version [ExposureSince], the result assumes the worst case: the newest DKEK that the device
+// may have. In earlier versions it is simply the value that the member reported.
 func (t *txn) formerDeviceKCV(node dkek.NodeID, device *Device, rowSerial string) dkek.KCV {
 	if t.clusterVersion() < ExposureSince {
 		return device.KCV
 	}
-	// The row may already show the current DKEK. Overwriting that with an older DKEK would understate what
-	// the device can unwrap. The row's value therefore stays, unless the device has the DKEK of a staged
-	// sharing, which is the only kind that can be newer.
+	// The row exists already if the device has left before, or if it is the overflow row. If that row shows
+	// the current DKEK, retain its value, since an older DKEK would understate what can be unwrapped. The
+	// exception is a device with a staged DKEK: that DKEK has yet to become current, and so is newer.
 	existing, ok := t.formerDevice(rowSerial)
 	rowHasCurrentDKEK := ok && existing.KCV == t.cluster().Proven.KCV
 	if rowHasCurrentDKEK && !t.isStagedDKEK(device.KCV) {

@@ -87,6 +87,8 @@ func listObjects(ctx context.Context, device hsm.Device) ([]hsm.Object, error) {
 
 // initialiseWithDKEK erases the device, logs in, and imports key as the only share of its DKEK.
 func initialiseWithDKEK(ctx context.Context, token hsm.Token, label string, pin, key *hsm.Secret) error {
+	// Ignore a failure to fetch the SO-PIN if the device needs none, as is the case for a PKCS #11 token that its
+	// owner has already initialised.
 	soPIN, err := fetchPIN(ctx, token.SOPIN, "so-pin-source")
 	if err != nil && hsm.NeedsSOPIN(token.Device) {
 		return err

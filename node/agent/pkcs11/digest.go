@@ -1,6 +1,11 @@
 package pkcs11
 
-// This file contains the handlers that compute digests. They need no key, so they do not contact the cluster.
+// This file contains the handlers for C_DigestInit, C_Digest, C_DigestUpdate and C_DigestFinal. They need no key, so
+// they do not contact the cluster.
+//
+// An application is one client connection, and an exchange is one call on it. A handler decodes the call's arguments
+// in order from x.in, starting with the session handle, and writes the response to x.out. A malformed request is
+// reported by x.endRequest, after the last argument. A capacity is the size of the client's output buffer.
 
 import (
 	_ "crypto/sha1" // for crypto.Hash.New

@@ -34,8 +34,8 @@ var hashes = map[string]crypto.Hash{
 // signedHashes lists the hash functions that are supported for RSA and ECDSA signatures.
 var signedHashes = []crypto.Hash{crypto.SHA256, crypto.SHA384, crypto.SHA512}
 
-// scheme returns the request's signature parameters. It accepts "sha1", which is harmless for keys that sign whole
-// messages. For other keys, [scheme.digest] refuses it.
+// scheme returns the request's signature parameters. It accepts the unsupported hash "sha1", because Ed25519 and
+// ML-DSA keys ignore the requested hash. For RSA and ECDSA keys, [scheme.digest] refuses it later.
 func (q *request) scheme() (scheme, error) {
 	s := scheme{
 		hashName: q.hashName("hash_algorithm", "algorithm"), prehashed: q.fields.flag("prehashed"),

@@ -19,6 +19,8 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
+// deviceEndpoints returns the handlers of the device routes. The number passed to withSecrets is how many
+// secrets the request body contains. They are wiped when the handler returns.
 func deviceEndpoints() map[string]endpoint {
 	return map[string]endpoint{
 		api.SecretPIN:        withSecrets(1, enterPIN),
@@ -95,6 +97,8 @@ func resealNode(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 	return api.Ack{}, r.server.lifecycle.Reseal(ctx, keys[0], keys[1])
 }
 
+// listDevices returns the members' devices, each with its current utilisation (load). A device is marked
+// as Silent if its member does not respond to the query for the load.
 func listDevices(ctx context.Context, r *request) (api.Devices, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Devices{}, err
@@ -138,6 +142,7 @@ func callOnMember[Q, A any](ctx context.Context, r *request, id dkek.NodeID, met
 
 // deviceInfo returns the details of the device of q.Node, which defaults to this node.
 func deviceInfo(ctx context.Context, r *request, q *api.DeviceQuery) (api.DeviceDetails, error) {
+	// A node that is in no cluster can still describe its own device.
 	if r.node.ClusterID() == (dkek.ClusterID{}) && q.Node == "" {
 		return r.server.deviceDetails(ctx, struct{}{})
 	}
@@ -147,7 +152,8 @@ func deviceInfo(ctx context.Context, r *request, q *api.DeviceQuery) (api.Device
 
 	id := r.node.ID()
 	_, hasState := r.view.Cluster()
-	// A node without a state cannot look up members, but it still recognises its own name and ID.
+	// Look up q.Node among the members, with one exception. A node that has not received the replicated
+	// state yet knows no members, so it accepts its own name or ID without a lookup.
 	isSelf := q.Node == r.node.Name() || q.Node == id.String()
 	if q.Node != "" && (hasState || !isSelf) {
 		m, err := findMember(r.view, q.Node)
@@ -195,7 +201,13 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 		d.Cause = api.CauseDeviceInUse
 	}
 
-	d.Restored = (*api.Restored)(s.statusReport().RestoreProgress)
+	d.Restored = (*api.Restored)(s.statusReport().RestoreProgress) // progress of loading keys into the device
+
+	// Report three groups of objects in the device:
+	//
+	//   - UnknownObjects counts those that the node cannot classify until it has the cluster's state.
+	//   - Aside lists the quarantined ones, which are left untouched until an operator adopts or deletes them.
+	//   - Copies lists other programs' copies of keys that the cluster has too.
 	d.UnknownObjects = status.Objects.Undetermined
 	d.Aside = quarantinedToWire(status.Objects.Quarantined)
 	truncateQuarantined(&d, maxQuarantined)
@@ -236,7 +248,7 @@ func quarantinedToWire(objects []device.QuarantinedObject) (list []api.AsideObje
 }
 
 // wipeDevice erases a member's device. An operator must supply a signed order to do so, in q.OperatorWord.
-// The local administrator needs none, but can only erase this node's device.
+// A caller on the node's Unix socket needs none, but can only erase this node's device.
 func wipeDevice(ctx context.Context, r *request, q *api.WipeRequest) (api.Ack, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err

@@ -183,6 +183,7 @@ func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
 		"%s on fewer devices than the policy wants. If too few devices are left, such keys cannot be rotated: "+
 			"add a node, or ask for fewer copies with nodectl key set NAME --copies or nodectl operator policy --copies",
 		words.Count(status.Keys.Short, "key version is", "key versions are"))
+	// A home of a key version is a device that could hold it. OneHome counts the versions with at most one.
 	w.addIf(api.TopicCopies, status.Keys.OneHome > 0 && view.Count(fsm.TableMembers) > 1,
 		"%s no second home: if the only device that can hold a version dies, nobody uses it until another of its kind is provisioned. "+
 			"Have two of that kind, or make new versions at a node whose keys live in more devices: nodectl key list -o json has the homes of each",
@@ -254,12 +255,15 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 		w.addIf(api.TopicSealed, report.State == api.StateSealed && s.node.IsReachable(m.ID),
 			"%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, report.Problem)
 		writeFailed := causes.IsWriteFailure(report.Problem)
+		// StateOpen means that the node is operational. Its report can still contain a problem.
 		w.addIf(api.TopicDisk, report.State == api.StateOpen && s.node.IsReachable(m.ID) && writeFailed,
 			"%s has %.300s", m.Name, report.Problem)
+		// The former DKEK is the one that a rekey replaced. A device has it until the rekey provisions that
+		// device again, so it does not count as a wrong DKEK.
 		hasFormerDKEK := m.Device != nil && view.IsFormer(m.Device.KCV)
 		// The check value (KCV) is irrelevant until the cluster has a DKEK: "dkek create" provisions the devices.
 		wrongDKEK := m.Device != nil && hasDKEK && m.Device.KCV != proven.KCV && !hasFormerDKEK
-		cannotWrap := m.Device != nil && len(m.Device.BlobKinds) == 0
+		cannotWrap := m.Device != nil && len(m.Device.BlobKinds) == 0 // it supports no format of wrapped keys
 		if cannotWrap || wrongDKEK {
 			w.addAll(api.TopicDevice, deviceWarning(m.Name, m.Device))
 		} else if hasDKEK && s.node.IsReachable(m.ID) {

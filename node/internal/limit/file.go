@@ -13,6 +13,9 @@ import (
 
 // The ledger holds in memory how many operations currently count against each rate limit. This file
 // persists those counts, so that they survive a restart of all members.
+//
+// The ledger has a version number, which changes whenever a count is added or increased. By comparing
+// versions, save detects whether there is anything new to write.
 
 const (
 	// countsFile is a sequence of CBOR items: the time of writing in Unix milliseconds, followed by each Count.

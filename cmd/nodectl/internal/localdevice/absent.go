@@ -27,6 +27,7 @@ func (l *Local) checkExists() error {
 	hint := "correct the URI, or make the device: nodectl device init --device URI"
 	switch {
 	case l.configPath != "" && l.nodeHasRun():
+		// The node creates its device when it first starts, so the file has gone missing since.
 		hint = "put its file back; if that is lost, start the node, which makes a blank device, then nodectl device replace --node NODE --reason TEXT"
 	case l.needsDirCreated(path):
 		hint = missingDirHint
@@ -36,7 +37,8 @@ func (l *Local) checkExists() error {
 	return cli.WithHint(hint, fmt.Errorf("device %s: %w", drivers.Redact(l.cfg.Device), errAbsent))
 }
 
-// nodeHasRun reports whether the node configured by --config has been started before.
+// nodeHasRun reports whether the node configured by --config (l.configPath) has been started before, which is
+// the case if its data directory contains an identity file.
 func (l *Local) nodeHasRun() bool { return exists(filepath.Join(l.cfg.Dir, "identity")) }
 
 // needsDirCreated reports whether the directory of path is missing and the user must create it. A node

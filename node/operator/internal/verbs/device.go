@@ -20,9 +20,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// The commands that open a ceremony describe it to Verbs.open as an intent. A node composes the ceremony request and
-// may be malicious, so intent.check compares that request with the caller's parameters. If the command is repeated,
-// intent.checkReuse also checks that the earlier ceremony has the defaults that a node would choose now.
+// ReplaceDevice and Drill each open a ceremony: a procedure that runs once enough operators have signed its request.
+// A node composes that request, and may be malicious. Both commands therefore pass Verbs.open an [intent], which
+// describes the wanted ceremony with three functions:
+//
+//   - send calls the node to open the ceremony.
+//   - check compares the node's ceremony request with the caller's parameters, before the caller signs it.
+//   - checkReuse decides whether a repeated command can reuse the ceremony that it opened before. That ceremony
+//     must have the defaults that a node would choose now.
 
 // ReplaceDevice opens and approves the ceremony that provisions a member's blank device with the DKEK. If
 // params.Replaces names a member, the ceremony has a successor: a reshare that invalidates that member's share.
@@ -40,6 +45,7 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, params api.ReplaceRequest) (a
 		for _, text := range describe.FormerDevices(v.WithTrace(ctx), v.Client, target) {
 			v.Infof("%s", text)
 		}
+		// Simulate the provision, and warn if the cluster would lose a safeguard through it.
 		v.warnOfLoweredProtections(ctx, (*safety.Projection).Provision, target.ID)
 		params.Node, params.Replaces = target.ID, replaced.ID
 		check := func(got *fsm.CeremonyRequest) error {
@@ -47,9 +53,11 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, params api.ReplaceRequest) (a
 		}
 		checkReuse := func(request *fsm.CeremonyRequest) error {
 			status, err := v.Client.DKEKStatus(v.WithTrace(ctx))
-			// During a rekey, a node provisions the former DKEK by default while keys are still wrapped under that
-			// DKEK, because the device could not load them otherwise.
+			// Work out which DKEK a node would provision now, by its key check value (KCV). That is normally the
+			// current DKEK. During a rekey's rewrap step it is the former one, so that the device can load the keys
+			// that are still wrapped under it. Setting NewDKEK or Replaces selects the current DKEK even then.
 			wantKCV, rekey := status.KCV, status.Rekey
+			// NotRewrapped counts the key versions under the former DKEK alone, and FormerBlobs those under both.
 			needsFormer := rekey != nil && rekey.Step == api.RekeyRewrap && rekey.NotRewrapped+rekey.FormerBlobs > 0
 			if needsFormer && !params.NewDKEK && params.Replaces == "" {
 				wantKCV = rekey.FormerKCV
@@ -94,11 +102,13 @@ func (v *Verbs) resumeReplacement(
 	}
 	v.awaitReports(ctx, c)
 	st, err := v.Client.ClusterStatus(v.WithTrace(ctx))
+	// A device is Silent if its node is not responding, in which case State and KCV may be stale.
 	hasDKEK := slices.ContainsFunc(st.Devices, func(d api.Device) bool {
 		return d.Node == target.ID && !d.Silent && d.State == "ready" && d.KCV == st.DKEK.KCV
 	})
 	stillHolder := slices.ContainsFunc(st.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == replaced.ID })
-	// The reshare is under way, or a node can still open it.
+	// The reshare is pending if it is under way, or if it has not been opened yet (it has no ID) and the provision
+	// has not expired, so that a node can still open it.
 	pending := !wire.HasEnded(successor) && (successor.ID != "" || time.Now().Before(c.ExpiresAt))
 	switch {
 	case err != nil || !hasDKEK:
@@ -168,10 +178,14 @@ func (v *Verbs) Drill(ctx context.Context, params api.DrillRequest) (api.Ceremon
 		checkReuse := func(request *fsm.CeremonyRequest) error {
 			status, err := v.Client.DKEKStatus(v.WithTrace(ctx))
 			wantEpoch := status.Epoch
-			if !params.InForce && status.Unproven != 0 { // a drill tests the staged sharing by default, if there is one
+			// A drill tests the staged sharing, whose epoch is status.Unproven, if there is one. InForce selects the
+			// current sharing instead.
+			if !params.InForce && status.Unproven != 0 {
 				wantEpoch = status.Unproven
 			}
-			// verifyRequest has already verified the recipients, so the error can be ignored.
+			// Without params.Node, a new drill would run on the node that responds to this client. The earlier
+			// drill must have that node as its recipient too. The error of VerifiedRecipients can be ignored,
+			// because verifyRequest has already verified the recipients.
 			if recipients, _ := trust.VerifiedRecipients(request); err == nil && params.Node == "" {
 				err = v.checkRespondingNode(ctx, recipients[0].Node.Node)
 			}
@@ -222,7 +236,8 @@ func (v *Verbs) deviceToRetire(ctx context.Context, params api.RetireRequest) (d
 		return findFormerDevice(status.FormerDevices, params.Serial, params.Index)
 	}
 
-	// The cluster would mistake a mistyped KCV for that of a long-replaced DKEK, and would not warn about the device.
+	// Accept only the KCV of the current or the former DKEK, to catch typing errors. The cluster treats an unknown
+	// KCV as that of a DKEK that was replaced long ago, and does not warn about such a device.
 	isFormer := status.Rekey != nil && strings.EqualFold(params.KCV, status.Rekey.FormerKCV)
 	if !isFormer && !strings.EqualFold(params.KCV, status.KCV) {
 		return d, hints.Wrap("nodectl dkek status shows both; "+
@@ -241,13 +256,15 @@ func (v *Verbs) deviceToRetire(ctx context.Context, params api.RetireRequest) (d
 func findFormerDevice(all []api.FormerDevice, name string, index uint64) (found api.FormerDevice, err error) {
 	var names []string
 	for _, d := range all {
-		serial := cmp.Or(d.Serial, hints.UnlistedDevices) // an entry without a serial number only counts devices
+		// The entry without a serial number stands for all devices of which the cluster has only a count.
+		// Operators select it with the word "unlisted".
+		serial := cmp.Or(d.Serial, hints.UnlistedDevices)
 		numbered := fmt.Sprintf("%s@%d", serial, d.Index)
 		// A rebuilt cluster appends a suffix to the node names in the entries that it inherits.
 		isNodeName := name != "" && (name == d.Name || name+wire.PreviousMemberSuffix == d.Name)
 		named := name == serial || name == numbered || isNodeName
 		indexMatches := index == 0 || index == d.Index
-		awaitsRetirement := d.Open != 0
+		awaitsRetirement := d.Open != 0 // Open counts the entry's unretired devices
 		if named && awaitsRetirement && indexMatches {
 			found, names = d, append(names, numbered)
 		}

@@ -13,14 +13,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// This file manages the backup under the DKEK that is being replaced, whose path is Rekey.Before. Retire later compares
-// it with a new backup, to check that the rekey lost no key. Setting Before also requests a new rekey, whereas an empty
-// Before only continues one.
+// This file manages the backup that precedes a rekey, the replacement of the DKEK. A rekey has five steps:
 //
-// The steps of a rekey are deal (share a new DKEK), rewrap (wrap the keys under it), refill (provision the devices),
-// drop (discard the old wrapped keys) and retire (erase the old shares). api.RekeyDone means that none is in progress.
+//  1. Deal: create the shares of a new DKEK. Afterwards the old one is called the former DKEK.
+//  2. Rewrap: wrap the keys under the new DKEK.
+//  3. Refill: provision the devices with the new DKEK.
+//  4. Drop: discard the keys that are wrapped under the former DKEK.
+//  5. Retire: erase the shares of the former DKEK. This step compares the backup with a new one, to check that the
+//     rekey lost no key.
+//
+// The cluster reports the step api.RekeyDone when no rekey is in progress.
+//
+// Rekey.Before, the flag --before, is the path of the backup. It also shows what the operator wants: a path requests
+// a new rekey, whereas an empty Before only continues the one in progress.
 
-// isResuming reports whether r.Resume is set and r.Before is this cluster's backup under the former DKEK.
+// isResuming reports whether the caller is repeating the call that started the cluster's latest rekey, so that r.Before
+// does not request a new one. The caller states this with r.Resume. As evidence, r.Before must be this cluster's
+// backup under the former DKEK, which is identified by its key check value (KCV).
 func (r *rekeyer) isResuming(ctx context.Context, st api.Status) bool {
 	if !r.Resume || st.DKEK.Rekey.FormerKCV == "" {
 		return false
@@ -58,7 +67,7 @@ func (r *rekeyer) checkPreviousRekey(ctx context.Context, rekey *api.Rekey) erro
 }
 
 // ensureInitialBackup writes the backup r.Before ahead of the deal. An existing file is reused if it has all current
-// keys. If it does not, that is an error unless r.addsBackups is set.
+// keys. If it does not, that is an error, unless r.addsBackups requests a further backup beside that file.
 func (r *rekeyer) ensureInitialBackup(ctx context.Context, status api.Status) error {
 	if localfile.IsAbsent(r.Before) || r.addsBackups {
 		return r.addBackup(ctx, status, status.DKEK.KCV)
@@ -128,8 +137,11 @@ func (r *rekeyer) hasAllKeys(ctx context.Context, path string, status api.Status
 
 // backupIndex lists the key versions whose wrapped keys are in a backup.
 type backupIndex struct {
-	ids     map[string]fsm.KeyID     // by key name
-	created map[fsm.VersionRef]int64 // creation times distinguish versions whose number was reused after a restore
+	ids map[string]fsm.KeyID // by key name
+
+	// created holds each version's creation time, in Unix milliseconds. A version number can be reused after a
+	// restore, so two versions are the same only if their times match too.
+	created map[fsm.VersionRef]int64
 }
 
 func newBackupIndex() backupIndex {
