@@ -111,8 +111,9 @@ func (m *Machine) applyLocked(index uint64, encoded []byte) (Result, error) {
 	}
 
 	value, refusal := t.checkAndApply()
-	// The result is recorded so that a retry receives it too. The exception is a refusal after which the
-	// same request may still succeed on another device. Read that flag before t is replaced below.
+	// The result is recorded so that a retry receives it too. There is one exception, skipResultRecord:
+	// during a rekey, a key from a device that still has the former DKEK is refused, but a retry must be
+	// able to succeed on a device with the new DKEK. Read the flag before t is replaced below.
 	shouldRecord := !t.skipResultRecord
 	if refusal != nil {
 		// Discard whatever the command wrote before it was refused.
@@ -199,8 +200,9 @@ func Validate(v *View, c Command) error {
 		return refuse(BadRequest, "command without a body")
 	}
 	t := newTxn(v, v.Index()+1, c)
-	// validateOnly lets the command save time by omitting its writes. That is not possible under dual
-	// control, which finds out from the written rows whether the command needs a permit.
+	// validateOnly lets the command save time by omitting its writes. The writes are needed if the command
+	// may require a permit (the operators' approval under dual control), because that check inspects the
+	// written rows.
 	t.validateOnly = !v.mayNeedPermit(c.Body)
 	if _, repeated := t.previousResult(); repeated {
 		return nil

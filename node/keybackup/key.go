@@ -18,10 +18,11 @@ import (
 
 // This file imports a single key. Each key has its own copy of the importer, so im.report covers only that key.
 // key and v come from the backup, and v.N is the version number. target and stored are their counterparts as the
-// cluster reports them.
+// cluster reports them. im.part is the part of the backup that contains the key, and im.backup holds the backup's
+// other state, such as its approval rules.
 //
-// A version is live if it is enabled, disabled or pending deletion, and so still has a blob. A mark is a tag that a
-// program attaches when it disables versions, so that it can later enable just those versions.
+// A version is live if it is enabled, disabled or pending deletion, and so still has a blob (a wrapped key). A mark is
+// a tag that a program attaches when it disables versions, so that it can later enable just those versions.
 
 // importKey imports those of the given live versions that are missing from the cluster, and then the key's metadata.
 // The failure of an individual version is recorded in im.outcome rather than returned.
@@ -65,7 +66,11 @@ func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm
 	if err := im.importAttestations(ctx, key.Name, versions, target); err != nil {
 		return err
 	}
-	// Apply no settings to an incomplete key: a scheduled rotation could take the number of a missing version.
+	// The settings are the certificates and the rotation schedule. They are applied only if no version has failed,
+	// because a scheduled rotation could take the number of the missing version.
+	//
+	// If this run imported no version, the key was already in the cluster, and someone may have removed a setting
+	// deliberately. Resume rules that out: it asserts that only this import has modified the cluster.
 	apply := complete && (im.options.Resume || im.report.Imported > 0)
 	return im.importSettings(ctx, key, versions, target, apply)
 }
@@ -185,7 +190,7 @@ func findVersion(target api.Key, v *fsm.Version) (api.KeyVersion, bool) {
 // key's version numbers will not be imported.
 func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Version, gaps bool, target *api.Key) error {
 	if stored, ok := findVersion(*target, v); ok {
-		im.report.Here++
+		im.report.Here++ // counts the versions that the cluster already had
 		im.noteExposure(key.Name, v, stored)
 		return checkMatchesBackup(v, stored)
 	}
@@ -195,6 +200,7 @@ func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Vers
 	if err != nil {
 		return err
 	}
+	// Drop the key's PKCS #11 ID or label if it belongs to another key of the cluster.
 	if err := im.clearIdentityInUse(ctx, &q); err != nil {
 		return err
 	}
@@ -206,6 +212,7 @@ func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Vers
 
 	// Carry over as much of the version's history as the cluster can record.
 	if im.canRecordExposure() {
+		// Older means that an earlier DKEK may have wrapped v, so that this DKEK and an old backup could reveal it.
 		q.Older, q.Weak = im.backup.IsOlder(v), v.Weak
 	}
 	if im.status.CommandVersion >= fsm.ImportHistorySince {
@@ -213,7 +220,9 @@ func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Vers
 	}
 	if im.preservesHistory() {
 		q.CreatedAt = new(time.UnixMilli(v.FirstCreated()).UTC())
-		if v.State == fsm.Disabled { // a mark would let a program enable a version whose deletion was pending
+		// A version that was pending deletion is also imported as disabled. Its mark is dropped, so that the
+		// program that set the mark does not enable it again.
+		if v.State == fsm.Disabled {
 			q.Mark = v.Mark
 		}
 	}

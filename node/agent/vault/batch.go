@@ -71,7 +71,9 @@ func (s *server) processItems(
 	}
 
 	elements := valueOf[[]any](q.fields, "batch_input")
-	atNode := s.host != nil // unlike an agent, a node is shared by many clients
+	// A node serves many clients, so it limits the size that the top-level fields reach when every item inherits
+	// them. This server also runs in nodectl agent, where s.host is nil and that limit does not apply.
+	atNode := s.host != nil
 	if atNode && q.sharedBytes() > MaxBody/len(elements) {
 		return nil, refuse(http.StatusRequestEntityTooLarge, "the fields beside batch_input count for each item, "+
 			"and so have more than %d bytes: send several requests", MaxBody)
@@ -126,6 +128,7 @@ func (q *request) sharedBytes() (n int) {
 // wholeBatchError returns the error for a batch in which every item has failed. It returns nil if the failures are
 // specific to the items and should be reported individually.
 func (s *server) wholeBatchError(ctx context.Context, key string, failures []*refusal) error {
+	// A failure is systemic if its cause lies with the key, the client or the cluster, rather than with the input.
 	if i := slices.IndexFunc(failures, (*refusal).isSystemic); i >= 0 {
 		return failures[i]
 	}
@@ -141,6 +144,7 @@ func (s *server) wholeBatchError(ctx context.Context, key string, failures []*re
 // only in operations that let the client override it with partial_failure_response_code.
 func (q *request) batchStatus(failures []*refusal, itemCount int) int {
 	const name = "partial_failure_response_code"
+	// table lists the fields that the operation accepts, whereas has reports whether this request sets one.
 	if _, hasField := q.fields.table[name]; !hasField || len(failures) == 0 {
 		return http.StatusOK
 	}
@@ -223,7 +227,7 @@ func (q *request) decodeItem(raw any) (item fields, unknown []string, err error)
 }
 
 // inherits reports whether an item inherits the named top-level field. An option is inherited unless the item sets
-// it. A payload is inherited only if the client cannot have intended the item to have its own.
+// it. A payload is inherited only if it is not empty, and nothing suggests that the item was meant to have its own.
 func (q *request) inherits(item fields, name string) bool {
 	if item.table[name].place != perItem {
 		return !item.has(name)

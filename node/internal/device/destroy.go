@@ -126,8 +126,8 @@ func (r *Reconciler) deleteDestroyed(ctx context.Context) (time.Duration, error)
 	if err := r.checkMayDelete(ctx); err != nil {
 		return 0, err
 	}
-	// Record on disk that the Destroy was applied. Otherwise the node could delete a key, and then fail
-	// to notice that it was restarted with an older Raft log, in which the key is not destroyed.
+	// Deleting a key cannot be undone, so first record on disk that the Destroy was applied. The node then
+	// refuses to start with an older Raft log, in which the deleted key would still be live.
 	if err := r.membership.Log.SyncAppliedIndex(destroyIndex); err != nil {
 		return 0, err
 	}

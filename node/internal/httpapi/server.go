@@ -66,22 +66,22 @@ type Server struct {
 
 	// SetUnsealedComponents sets these fields while the node is being unsealed. The API is already serving by then,
 	// so code that can run on a sealed node must check node.SealedErr before it reads them.
-	pins       *approval.PinnedOperators
+	pins       *approval.PinnedOperators // the operator sets that this node has verified; unrelated to device PINs
 	device     *device.Device
 	keys       *keys.Keys
 	ceremonies *ceremony.Manager
 	audit      *audit.FileStore
-	orders     *orders.Executor
+	orders     *orders.Executor // executes the operators' signed device commands, such as a wipe
 
 	routes       map[string]endpoint // keyed by "METHOD /path"
 	routesByName map[string]endpoint
-	plans        board.Board
+	plans        board.Board // signed lists of steps that operators have posted for others to approve
 	Metrics      *metrics
 	closing      chan struct{} // closed by Close, to wake up requests that are waiting
 	socket       *http.Server  // set by StartSocket, even if no socket path is configured
 	port         *http.Server  // set by Serve; nil while the node is sealed
 
-	prepared    atomic.Pointer[preparation] // nil until prepareNode succeeds
+	prepared    atomic.Pointer[preparation] // the cluster that this node may create or join; set by prepareNode
 	transferMu  sync.Mutex                  // held during a leadership transfer
 	fetchLimits sync.Map                    // maps a backup fetcher's fingerprint to its *fetchLimit
 }
@@ -92,12 +92,12 @@ type Components struct {
 	Drills  *drill.Manager
 	Escrows *escrows.Tracker
 	Backups *backup.Manager
-	Survey  *survey.Collector
-	Peers   *survey.Peers
-	Fencer  *recovery.Fencer
-	Sinks   *audit.Sinks     // nil if the node has no audit sinks
-	Logins  *login.Manager   // nil if the node does not accept logins
-	Replica *hostlog.Replica // nil unless the node uses a host program's log
+	Survey  *survey.Collector // collects the facts that show whether the keys could be recovered after a loss
+	Peers   *survey.Peers     // exchanges settings and the progress of plans with the other members
+	Fencer  *recovery.Fencer  // makes the members that a recovery has declared lost refuse work
+	Sinks   *audit.Sinks      // nil if the node has no audit sinks
+	Logins  *login.Manager    // nil if the node does not accept logins
+	Replica *hostlog.Replica  // nil unless the node uses a host program's log
 }
 
 // Lifecycle provides the operations that involve the whole node. Package node implements it.
@@ -108,6 +108,7 @@ type Lifecycle interface {
 	InitCluster(ctx context.Context, first fsm.Init, hostChecked bool) error
 	Join(ctx context.Context, token *api.JoinToken) error
 	Unseal(ctx context.Context, seal *hsm.Secret) error
+	// Reseal replaces the seal secret present with next, and re-encrypts the node's files.
 	Reseal(ctx context.Context, present, next *hsm.Secret) error
 	// CheckSeal verifies a copy of the seal secret and records that the copy exists.
 	CheckSeal(copied *hsm.Secret) error
@@ -215,6 +216,7 @@ func (s *Server) HandleRequest(
 		server: s, node: s.node, route: e.route, http: req, writer: w, identify: identify, view: s.node.View(),
 	}
 	r.caller = identify(req, r.view)
+	// Send an identified caller the version of the member list, so that it can detect that its own list is stale.
 	if row, ok := r.view.Cluster(); ok && r.caller.Role != api.Anyone {
 		w.Header().Set(api.HeaderMembers, api.Cluster{Incarnation: row.Incarnation, Changes: row.Changes}.Version())
 	}
@@ -243,6 +245,7 @@ func (r *request) authoriseAndServe(ctx context.Context, e endpoint) (any, error
 		return nil, err
 	}
 	reply, err := e.serve(ctx, r.writer, r)
+	// If r.view could not be refreshed, a refusal that a newer state might lift becomes a retryable error.
 	return reply, r.wrapIfUnconfirmed(err)
 }
 

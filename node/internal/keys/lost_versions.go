@@ -184,7 +184,8 @@ func (k *Keys) queryLostVersions(ctx context.Context, view *fsm.View, name strin
 	return versions
 }
 
-// checkLostVersionConflict returns an error if the planned version conflicts with a lost version:
+// checkLostVersionConflict returns an error if plan, which describes a version that is about to be
+// generated or imported, conflicts with a lost version:
 //
 //   - If the plan creates a new key, it conflicts with any lost version of a key with that name.
 //   - If the key exists, the plan conflicts only with a lost version that has the planned number.

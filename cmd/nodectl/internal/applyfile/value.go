@@ -48,6 +48,7 @@ func (v value) is(word string) bool { return v.node.Kind == yaml.ScalarNode && v
 // reports whether the file is still free of errors.
 func (v value) requireKind(kind yaml.Kind, want string) bool {
 	const quoted = yaml.SingleQuotedStyle | yaml.DoubleQuotedStyle
+	// An empty scalar is a missing value (name:), unless it is quoted (name: "").
 	v.require(!v.is("") || v.node.Style&quoted != 0, "the value is missing: want %s", want)
 	v.require(v.node.Kind == kind, "want %s", want)
 	return *v.err == nil

@@ -162,6 +162,7 @@ func readRetryCounter(ctx context.Context, device hsm.Device, kind pinKind) retr
 // showsNoTryLost reports whether attempt has an unknown outcome and, according to the counter, did not cost
 // a try. Such a PIN may be sent again.
 func (c retryCounter) showsNoTryLost(attempt pinHash) bool {
+	// attempt.Left is positive only if it is a real count: markedRejected is 0, and unknownCount is -1.
 	notDecreased := attempt.Left > 0 && c.left >= attempt.Left
 	return attempt.Left != markedRejected && (c.noneWrong || notDecreased)
 }
@@ -195,8 +196,8 @@ func (l *Local) sendGuarded(
 	}
 
 	r.Hashes = slices.DeleteFunc(r.Hashes, hash.same)
-	// A correct PIN resets the retry counter, which then proves nothing about previous attempts with an
-	// unknown outcome. Mark those as rejected.
+	// If the PIN that is about to be sent is correct, it resets the retry counter. The counter can then no
+	// longer show whether an earlier attempt with an unknown outcome cost a try, so mark those as rejected.
 	for i := range r.Hashes {
 		if r.Hashes[i].Kind == kind {
 			r.Hashes[i].Left = markedRejected

@@ -97,11 +97,12 @@ func ReturningOperatorWarnings(
 func (x *explainer) explainPermit(ctx context.Context) {
 	permit := x.request.Permit
 	if permit.Delete != nil {
+		// The permit shortens the waiting period of a key's deletion, which it describes as a key operation.
 		x.explainUse(permit.Delete, x.session.Trust.LookupCaller(ctx, permit.Delete.By.String()))
 		return
 	}
 	x.addRow("asked for by", x.requester.String())
-	x.setLastCodeIf(LineUnknownKey, isUnknownCaller(x.requester))
+	x.setLastCodeIf(LineUnknownKey, isUnknownCaller(x.requester)) // tags that line for programs that read the review
 	x.addRow("permits", "to "+permit.String()+", once")
 	switch {
 	case permit.Client != nil:
@@ -112,16 +113,16 @@ func (x *explainer) explainPermit(ctx context.Context) {
 				x.warnUnverified(ReaddedClientWarning(permit.Client.Name, api.ClientAuth(permit.Client.Auth)))
 			}
 		}
-	case permit.Token != nil:
+	case permit.Token != nil: // the creation of a join token
 		lifetime := (time.Duration(permit.Token.Seconds) * time.Second).Round(time.Minute)
 		x.addRow("token", cmp.Or(permit.Token.Name, "without a name")+", works for "+words.Duration(lifetime))
 		x.addRow("what it allows",
 			"whoever has it adds one node, which has a vote and can use every key without a rule")
-	case permit.Remove != nil:
+	case permit.Remove != nil: // the removal of a member, even if too few shares of the DKEK remain
 		x.addRow("member", x.session.NodeName(permit.Remove.Node))
 		x.addRow("what is lost", "its share: it may then be impossible to put the DKEK together, "+
 			"and to fill any device again")
-	case permit.Device != nil:
+	case permit.Device != nil: // a wipe, or the deletion of a quarantined object (one unknown to the cluster)
 		device := permit.Device
 		x.addRow("device", fmt.Sprintf("%s %s of node %s", device.Kind, device.Serial, x.session.NodeName(device.Node)))
 		if device.Act == fsm.ActDelete {
