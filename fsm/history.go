@@ -67,11 +67,12 @@ func (v *View) RemovedNodeKeys() (keys []dkek.Fingerprint) {
 }
 
 // DKEKFiles describes the files that one escrow or export ceremony wrote. The DKEK can be assembled from them
-// outside the cluster. An escrow's files hold shares for named people, and an export's hold the holders' partials.
+// outside the cluster. An escrow's files hold shares for named people. An export's files hold partials: values that
+// nodes compute from their shares, and whose XOR is the DKEK.
 type DKEKFiles struct {
 	Ceremony   CeremonyID `cbor:"1,keyasint"`
-	Time       int64      `cbor:"2,keyasint"` // in Unix milliseconds
-	KCV        dkek.KCV   `cbor:"3,keyasint"`
+	Time       int64      `cbor:"2,keyasint"`           // in Unix milliseconds
+	KCV        dkek.KCV   `cbor:"3,keyasint"`           // key check value that identifies the DKEK
 	Unfinished bool       `cbor:"4,keyasint,omitempty"` // the ceremony did not succeed, so files may be missing
 
 	// Threshold is how many of People are needed to assemble the DKEK. Both fields are empty for an export.
@@ -123,7 +124,7 @@ func (v *View) DKEKFiles() []DKEKFiles {
 		if !c.mayHaveWrittenFiles() {
 			continue
 		}
-		req, err := parseCeremonyRequest(c.Open)
+		req, err := parseCeremonyRequest(c.Open) // Open is the encoded request
 		if err != nil {
 			continue // unreachable: the request was parsed when the ceremony was opened
 		}

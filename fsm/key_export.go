@@ -64,12 +64,13 @@ func (v *View) findExportVersion(export *KeyExport) (*Version, *Error) {
 	return version, nil
 }
 
-// awaitsRewrapCompletion reports whether a rewrap is unfinished and the blob of version is not final.
+// awaitsRewrapCompletion reports whether a rewrap is unfinished and the blob of version is not final. Either the
+// blob is still wrapped under the former DKEK, or it has been replaced by a new one that may still be unchecked.
 func (v *View) awaitsRewrapCompletion(version *Version) bool {
 	if !v.RewrapDue() {
 		return false
 	}
-	retainsOldBlob := version.Former != nil // the new blob may still be unchecked
+	retainsOldBlob := version.Former != nil // a rewrap moves the previous blob to Former
 	wrappedUnderFormerDKEK := v.IsFormer(version.Material.KCV)
 	return retainsOldBlob || wrappedUnderFormerDKEK
 }

@@ -6,6 +6,8 @@ import (
 )
 
 // Errors of the replicated log. Test for them with errors.Is.
+//
+// A host is a program that embeds a node. It may supply its own Raft log in place of the node's.
 var (
 	// ErrNotAppended indicates that the command was certainly not appended. The error also wraps the reason.
 	ErrNotAppended = replog.ErrNotAppended

@@ -22,8 +22,10 @@ type Statement struct {
 	Issuers []string
 }
 
-// CheckStatement verifies that statement, an authenticated request (tag 67), is signed both by the key
-// that it contains and by the key of the first certificate in chain, which is the card's file 2F02.
+// CheckStatement verifies that statement, an authenticated request (tag 0x67), is signed both by the key
+// that it contains and by the card's key. chain is the content of the card's file 2F02, which starts with the
+// certificate of the card's key.
+//
 // It does not check who issued that certificate, so anyone can forge a statement and a chain that pass.
 // Use [Root.Verify] to authenticate the card.
 //
@@ -33,7 +35,7 @@ func CheckStatement(statement, chain []byte) (Statement, error) {
 	if err != nil {
 		return Statement{}, err
 	}
-	key, err := certificates[0].signingKey(nil)
+	key, err := certificates[0].signingKey(nil /* the issuer's curve is unknown */)
 	if err != nil {
 		return Statement{}, err
 	}
@@ -67,11 +69,11 @@ func checkStatement(statement []byte, device string, key *ecdsa.PublicKey) (Stat
 // parseOuterSignature returns the signer, the signed bytes and the outer signature of an authenticated
 // request. It returns them as a Certificate, so that [Certificate.Check] can verify them.
 func parseOuterSignature(statement []byte) (*Certificate, error) {
-	element, _, err := Take(statement)
+	element, _, err := Take(statement) // the first tag-length-value element
 	if err != nil {
 		return nil, fmt.Errorf("%w: the statement", err)
 	}
-	if element.Tag == tagCertificate {
+	if element.Tag == tagCertificate { // a plain request has the same tag as a certificate
 		return nil, fmt.Errorf("%w: the request has no outer signature", ErrNotAttested)
 	}
 

@@ -38,7 +38,8 @@ func (k RSA) encode(w *writer) error {
 }
 
 // decodeRSA reads d, n, e and computes the primes from them. crypto/rsa needs the primes,
-// which make signing four times faster.
+// which make signing four times faster. algorithms is the list of permitted algorithms from the blob's
+// header, and is passed through to the result.
 func decodeRSA(r *reader, bits int, algorithms []byte) (PrivateKey, error) {
 	if err := checkRSABits(bits); err != nil {
 		return nil, err
@@ -139,6 +140,7 @@ func privateExponent(p, q *big.Int, e int) (*big.Int, error) {
 	if p1.Sign() <= 0 || q1.Sign() <= 0 {
 		return nil, fmt.Errorf("%w: primes", ErrMalformed)
 	}
+	// lambda = lcm(p1, q1) = p1 / gcd(p1, q1) * q1, computed in place.
 	lambda := new(big.Int).GCD(nil, nil, p1, q1)
 	lambda.Mul(lambda.Div(p1, lambda), q1)
 	defer wipeInts(lambda)

@@ -24,7 +24,7 @@ const tokenBlobKind = 0x11
 //
 // The encoding is the KCV, tokenBlobKind, the type, the length-prefixed public key and the wrapped key.
 type TokenBlob struct {
-	KCV     [KCVSize]byte    // identifies the DKEK from which the wrapping key is derived
+	KCV     [KCVSize]byte    // key check value of the DKEK from which the wrapping key is derived
 	Type    Type             // any defined type except TypeRSACRT
 	Public  crypto.PublicKey // the result of PrivateKey.Public; nil for a symmetric key
 	Wrapped []byte           // the PKCS#8 or raw symmetric key, wrapped according to RFC 5649
@@ -138,7 +138,8 @@ func parseTokenBlob(blob []byte) (TokenBlob, error) {
 // once, during provisioning. The caller must wipe the copy. After [Keys.Wipe], the result is empty.
 func (k *Keys) TokenKey() *secret.Bytes { return k.copyDerivedKey(tokenKeyOffset) }
 
-// copyDerivedKey returns a copy of the 32-byte derived key at offset. After Wipe, the result is empty.
+// copyDerivedKey returns a copy of one of the 32-byte keys that are derived from the DKEK. They share a buffer, and
+// offset is the key's position in it. After Wipe, the result is empty.
 func (k *Keys) copyDerivedKey(offset int) *secret.Bytes {
 	key := secret.New(sha256.Size)
 	err := k.withDerived(func(derived []byte) error {
@@ -152,7 +153,8 @@ func (k *Keys) copyDerivedKey(offset int) *secret.Bytes {
 }
 
 // WrapForToken wraps key as a PKCS#11 token with this DKEK would, and returns the encoded [TokenBlob].
-// The result is deterministic and has no algorithm list. The errors are those of [Keys.Wrap].
+// The result is deterministic. Unlike a SmartCard-HSM blob, it does not list the algorithms that the key may be
+// used with. The errors are those of [Keys.Wrap].
 func (k *Keys) WrapForToken(key PrivateKey) ([]byte, error) {
 	if key == nil {
 		return nil, errors.New("keyblob: wrap: no key")

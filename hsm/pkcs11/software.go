@@ -33,7 +33,8 @@ func implementationOf(info pkcs11.TokenInfo) implementation {
 	return ""
 }
 
-// adjustTraits returns t, restricted by the limitations of this implementation.
+// adjustTraits returns t, restricted by the limitations of this implementation. With exclusiveChanges set, the
+// driver does not let a change to the token's objects overlap with any other operation.
 func (i implementation) adjustTraits(t traits) traits {
 	switch i {
 	case implNSS: // concurrent changes can block each other for minutes

@@ -54,8 +54,9 @@ func (s *session) createCheckKey(more ...*pkcs11.Attribute) (pkcs11.ObjectHandle
 	}, more...))
 }
 
-// findWrapMechanism returns the mechanism with which wrapping checkKey under key yields check, or
-// noMechanism. A mechanism that the token refuses to use is skipped without an error.
+// findWrapMechanism wraps checkKey under key with each candidate mechanism, and returns the first whose output
+// equals check. If none does, it returns noMechanism. A mechanism that the token refuses to use is skipped without
+// an error.
 func (s *session) findWrapMechanism(key pkcs11.ObjectHandle, check []byte) (uint, error) {
 	checkHandle, err := s.createCheckKey()
 	if err != nil {
@@ -82,8 +83,8 @@ func isRefusal(err error) bool {
 	return ok && refusals[code] != nil
 }
 
-// requireWrappingKey returns the wrapping key and the record. It fails unless the DKEK is complete and the
-// key matches the record. The session caches the key.
+// requireWrappingKey returns the wrapping key and the token's metadata record. It fails unless all shares of the
+// DKEK have been imported and the key matches the record. The session caches the key.
 func (s *session) requireWrappingKey(op string) (wrapping, record, error) {
 	r, err := s.record()
 	switch {
@@ -106,7 +107,8 @@ func (s *session) requireWrappingKey(op string) (wrapping, record, error) {
 	return s.wrapping, r, err
 }
 
-// wrappingKey finds the key under which wrapping checkKey yields r.check.
+// wrappingKey finds the key under which wrapping checkKey yields r.check. If there is none, the result has
+// noMechanism. It implements the vendor interface for tokens that wrap keys according to RFC 5649.
 func (standardToken) wrappingKey(s *session, r record) (wrapping, error) {
 	// Ignore keys that an attacker could have planted. Creating a key with CKA_PRIVATE requires the PIN, and
 	// creating one with CKA_TRUSTED requires the SO-PIN. The record specifies which kind the driver created.
@@ -116,7 +118,9 @@ func (standardToken) wrappingKey(s *session, r record) (wrapping, error) {
 	}
 	found, findErr := s.find(noLimit, attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY),
 		attribute(pkcs11.CKA_ID, objectID(wrappingKeySlot, nil)), protected)
-	for _, key := range found { // a search that fails only when it is finalised still has results
+	// find can return keys together with an error, if only finalising the search failed. findErr is therefore
+	// reported only if none of the keys matches.
+	for _, key := range found {
 		m, err := s.findWrapMechanism(key, r.check)
 		if err != nil || m != noMechanism {
 			return wrapping{key, m}, err

@@ -29,6 +29,8 @@ func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, 
 	if !oaep && !pkcs1 {
 		return nil, d.fail(op, hsm.ErrBadInput, "an RSA key decrypts with scheme pkcs1v15, or oaep and a hash")
 	}
+	// The ciphertext must be as long as the modulus, and numerically smaller. For big-endian numbers of equal length,
+	// comparing the bytes compares the values.
 	if len(ciphertext) != public.Size() || bytes.Compare(ciphertext, public.N.Bytes()) >= 0 {
 		return nil, d.fail(op, hsm.ErrDecryption, "")
 	}

@@ -17,6 +17,8 @@ import (
 //
 // The driver reads a public key only from that file. If the file is missing, for example because Unwrap was
 // interrupted, the driver computes the public key from signatures of the private key (see recover.go).
+//
+// In this file, listed is the card's inventory of keys and files, and op names the operation for errors.
 
 // List returns the card's keys, followed by the certificates and data objects of other programs. It reads each key's
 // files from the card, which takes several commands per key. It also computes missing public keys, and repairs the
@@ -32,7 +34,7 @@ func (d *Device) List(ctx context.Context) ([]hsm.Object, error) {
 	if err != nil {
 		return nil, err
 	}
-	// Restore any description that was lost in an interrupted Generate.
+	// An interrupted Generate may have left a key's description in the journal, a temporary file on the card.
 	if err := d.replayJournal(ctx, op, listed); err != nil {
 		return nil, err
 	}
@@ -199,8 +201,8 @@ func isCV(content []byte) bool {
 	return err == nil
 }
 
-// isCVCertificate reports whether a file begins with a CV certificate. The driver does not know the issuer and cannot
-// verify the signature, so the certificate proves nothing about the public key.
+// isCVCertificate is like isCV, but is false for a request that has a card's outer signature. A CV certificate proves
+// nothing about the public key, because the driver does not know the issuer and cannot verify the signature.
 func isCVCertificate(content []byte) bool {
 	_, _, err := cvc.ParseCertificate(content)
 	return err == nil
@@ -235,7 +237,7 @@ func (d *Device) Delete(ctx context.Context, slot hsm.Slot) error {
 		return err
 	}
 	defer done()
-	if slot < 1 || slot > maxSlots {
+	if slot < 1 || slot > maxSlots { // not a key: the slot of any other object is its file identifier
 		return d.deleteForeignObject(ctx, op, slot)
 	}
 	delete(d.keyCache, slot)

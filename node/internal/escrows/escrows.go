@@ -32,7 +32,7 @@ const (
 // files were recorded as written. In an [Entry], it may be unfinished.
 type Record struct {
 	Ceremony    fsm.CeremonyID `cbor:"1,keyasint"`
-	Incarnation uint64         `cbor:"2,keyasint"`
+	Incarnation uint64         `cbor:"2,keyasint"`           // of the cluster; grows with each recovery or restore
 	Index       uint64         `cbor:"3,keyasint"`           // log index at which the ceremony closed
 	Time        int64          `cbor:"4,keyasint"`           // when the ceremony closed, in Unix milliseconds
 	KCV         dkek.KCV       `cbor:"5,keyasint"`           // key check value that identifies the DKEK
@@ -56,7 +56,7 @@ func (r *Record) hasKCV(kcv dkek.KCV) bool { return r != nil && r.KCV == kcv }
 
 // isRelevant reports whether r, which may be nil, concerns the current DKEK or the former one that it replaced.
 func (r *Record) isRelevant(view *fsm.View) bool {
-	proven, ok := view.ProvenSharing()
+	proven, ok := view.ProvenSharing() // the current division of the DKEK into shares
 	return ok && (r.hasKCV(proven.KCV) || (proven.Plan.Former != nil && r.hasKCV(proven.Plan.Former.KCV)))
 }
 
@@ -110,8 +110,8 @@ func (t *Tracker) Start(m *local.Membership) {
 		caughtUp, view := n.ConfirmedSinceStart(), n.View()
 		update := t.buildList(view)
 		if !caughtUp {
-			// A node that is catching up may skip states and miss the ceremonies in them, so it must not
-			// declare the list complete for any DKEK.
+			// Complete lists the DKEKs of which no ceremony was missed. A node that is catching up cannot
+			// claim that for any DKEK, because it may skip states and the ceremonies in them.
 			update.Complete = nil
 		}
 		t.updateList(view, update)
@@ -136,10 +136,12 @@ func (t *Tracker) Refresh(ctx context.Context, view *fsm.View) {
 }
 
 // sanitisePeerRecord validates a record from another member, cleans and truncates its names in place, and
-// returns it. It returns nil if the record concerns an unrelated DKEK or is dated in the future.
+// returns it. It returns nil if any of the following is true:
 //
-// The replicated state is more trustworthy than a member. The result is therefore also nil unless view could have
-// lost the record's ceremony through eviction, a recovery or a restore.
+//   - The record is nil, or concerns neither the current DKEK nor the former one.
+//   - view cannot have lost the record's ceremony through eviction, a recovery or a restore. The replicated state
+//     is more trustworthy than a member, so members' records are used only to fill its gaps.
+//   - The record is dated in the future.
 func (t *Tracker) sanitisePeerRecord(view *fsm.View, r *Record) *Record {
 	if !r.isRelevant(view) || !exchange.RetainedCeremonies(view).MayOmit(r.Incarnation, r.Index) ||
 		exchange.IsInFuture(t.node, r.Time) {
@@ -178,7 +180,7 @@ func (t *Tracker) recordOf(c *fsm.Ceremony) *Record {
 	if c == nil {
 		return nil
 	}
-	request, err := fsm.ParseCeremonyRequest(c.Open)
+	request, err := fsm.ParseCeremonyRequest(c.Open) // Open is the encoded request
 	if err != nil {
 		return nil // cannot happen: the state machine rejects malformed requests
 	}

@@ -24,16 +24,20 @@ import (
 // A node composes the ceremony request and may be malicious, so Govern computes the expected result itself and
 // compares the two.
 //
-// With params.IfChanged, no ceremony is needed if that result equals the current state. Govern then announces nothing,
-// but still sends the request, so that a node confirms the comparison.
+// Govern reports the consequences of the change to the user before approving it. With params.IfChanged, no ceremony is
+// needed if the expected result equals the current state. Govern then skips that report, but still sends the request,
+// so that a node confirms the comparison.
 func (v *Verbs) Govern(ctx context.Context, params api.GovernRequest) (api.Ceremony, error) {
+	// open passes in the operators that the caller has verified and stored locally. From the returned intent, it calls
+	// send to open the ceremony, and then check and confirm before it signs the node's ceremony request.
 	return v.open(ctx, func(set fsm.OperatorSet) (intent, error) {
 		current, err := retry.FetchConfirmedPolicy(v.WithTrace(ctx), v.Client)
 		if err != nil {
 			return intent{}, err
 		}
-		// The optional settings are pointers: nil leaves a setting unchanged, and false requests that it be turned off.
-		// The expected policy inherits them from current, so a false value from a node must not become such a request.
+		// Rebuilding and RequireAudit are safeguards of type *bool. In a request, nil means "unchanged" and false
+		// means "turn it off". Only the caller may turn one off, but the expected policy is filled in from current,
+		// which a node supplied. A false in current is therefore replaced by nil.
 		if !describe.IsRebuilding(current) {
 			current.Rebuilding = nil
 		}
@@ -95,6 +99,7 @@ func (v *Verbs) announceProposal(ctx context.Context, set, next fsm.OperatorSet,
 			v.Infof("%s: %s", row[0], row[1]) // label and text
 		}
 	}
+	// Skipped in a step of a signed plan, because the user saw these warnings when reviewing the plan.
 	v.Approver.WarnIfUnseen(func() []string { return review.ReturningOperatorWarnings(ctx, v.Session, set, next) })
 	if next.Approvals > 1 && next.Approvals == len(next.Operators) {
 		v.Warnf(review.AllMustApproveWarning)
