@@ -8,10 +8,10 @@ import (
 // isForStolenMachine selects the blocks of docs/repair/stolen.md that TestDeployUnderSystemd runs.
 func isForStolenMachine(b *block) bool { return b.heading == "A whole machine" }
 
-// stolen follows the rest of docs/repair/stolen.md. It comes last, since the cluster is left without its client.
+// stolen follows docs/repair/stolen-credentials.md, and then the rest of docs/repair/stolen.md. It comes last, since the
+// cluster is left without its client.
 func (r *repair) stolen() {
-	r.page = readPage(r.t, "repair/stolen.md")
-	r.page.blocks = slices.DeleteFunc(r.page.blocks, isForStolenMachine)
+	r.page = readPage(r.t, "repair/stolen-credentials.md")
 	alice := r.at("alice")
 	r.at("dave").run("nodectl client new --out dave.pem")
 	r.at("dave").carry(alice, "dave.pem.pub")
@@ -24,7 +24,10 @@ func (r *repair) stolen() {
 	r.says(r.follow("operator made"), "key.create planted")
 	r.shutOut("dave", "client remove dave")
 	r.shutOut("app", "client remove app")
+	r.page.end()
 
+	r.page = readPage(r.t, "repair/stolen.md")
+	r.page.blocks = slices.DeleteFunc(r.page.blocks, isForStolenMachine)
 	r.replaceDevice()
 	r.says(r.follow("device replace"), "which b had, still has the DKEK")
 	r.allRetired()
