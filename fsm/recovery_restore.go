@@ -114,6 +114,7 @@ func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Erro
 		neededKCV = former.KCV
 	}
 
+	// Only a rekey makes Former name a different DKEK. The methods of Former accept a nil receiver.
 	formerAtBackup := atBackup.Plan.Former
 	noRekeySinceBackup := later.Former.Equal(formerAtBackup) || later.Former.Equal(formerAtBackup.AsRetired())
 	if laterKCV == neededKCV && noRekeySinceBackup {

@@ -242,8 +242,10 @@ func (b *batcher) send(group *batch) {
 	}
 
 	began := time.Now()
+	// If the key requires people to approve each operation, make the batch fail at once instead of waiting for them.
+	// Each caller then retries separately, and waits for its own approval if the client is configured to.
 	approval := b.client.approval
-	approval.Wait = false // each caller waits for approvals in its separate retry
+	approval.Wait = false
 	signatures, err := b.requestSignatures(WithApproval(group.ctx, approval), inputs)
 	b.finishRequest(len(inputs), group.inFlightAtSend, time.Since(began), err)
 

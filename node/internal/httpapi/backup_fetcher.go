@@ -14,8 +14,8 @@ import (
 // A fetcher is a client whose role is to download backups and store them on another machine. This file
 // limits and audits its downloads.
 
-// viewForBackup returns the newest state. Fetchers share rate-limited read barriers, so that a flood of their requests
-// does not reach the leader.
+// viewForBackup returns the newest replicated state. That requires a read barrier, a round trip to the Raft leader.
+// Concurrent fetchers share one rate-limited barrier, so that a flood of their requests does not reach the leader.
 func (r *request) viewForBackup(ctx context.Context) (*fsm.View, error) {
 	if r.caller.Role == api.Fetcher {
 		return r.node.BatchedLatestView(ctx)
@@ -40,6 +40,8 @@ func (r *request) beginFetch(ctx context.Context, view *fsm.View) (end func(), _
 
 	stored, _ := r.server.fetchLimits.LoadOrStore(r.caller.Fingerprint, new(fetchLimit))
 	limit := stored.(*fetchLimit)
+	// Delay is the pause between a node's automatic backups. It grows with the number of keys, as the cost of a
+	// download does.
 	refillInterval := backuppolicy.Delay(view) / 2
 	if !limit.acquire(refillInterval) {
 		return nil, &api.Error{

@@ -101,7 +101,8 @@ func (l *Manager) readSet(source keySource) *setState {
 }
 
 // refresh fetches a key set, unless a fetch was attempted within minFetchInterval. Cancelling ctx only stops the
-// wait for a concurrent fetch. If it cancelled the fetch itself, callers could make every fetch fail by disconnecting.
+// wait for a concurrent fetch. The fetch itself runs under the node's context, so that a caller who starts a login and
+// disconnects cannot abort the one attempt that each interval allows.
 func (l *Manager) refresh(ctx context.Context, set *keySet) {
 	if err := set.fetchLock.Acquire(ctx); err != nil {
 		return

@@ -1,7 +1,8 @@
 package relay
 
 // This file implements agent.Custodian for a relay, the process that holds a program's PKCS #11 sessions. Calls are
-// forwarded to the agent, which begins each connection with a greeting that identifies the cluster.
+// forwarded to the agent (nodectl agent), the process that is connected to the cluster. The agent begins each
+// connection with a greeting that identifies the cluster.
 
 import (
 	"context"
@@ -43,7 +44,8 @@ type listID struct {
 	count                 int // the maximum number of keys, or 0 for all
 }
 
-// maxCachedLists is the cache size at which the results of lookups of a single key or label are evicted.
+// maxCachedLists is the number of cached lists that triggers an eviction. Only the results of narrow lookups, by label
+// or for a single key, are evicted.
 const maxCachedLists = 10_000
 
 // list requests a list of keys or certificates. During an outage of the agent or the cluster it falls back to the
@@ -55,6 +57,7 @@ func (c *Client) list(ctx context.Context, id listID) ([]response, error) {
 	c.mu.Unlock()
 	timeout := c.config.ReconnectTimeout
 	if !isCached {
+		// Wait longer, since there is no fallback and a program typically exits if its first query fails.
 		timeout *= startupTimeoutFactor
 	}
 
@@ -83,8 +86,9 @@ func isOutage(err error) bool {
 // Keys implements agent.Custodian.
 func (c *Client) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
 	return func(yield func(api.Key, error) bool) {
-		// The filter in ctx is only an optimisation, so the result may include more keys. The protocol has no field
-		// for filter.After, and the limit counts from that name, so the two are ignored together.
+		// ctx may carry a filter, which a custodian is free to ignore because the caller checks each key again.
+		// filter.After (start after this name) cannot be sent to the agent, so the list starts at the first key.
+		// The limit must then be dropped too, or it could cut off the keys that the caller requested.
 		filter := agent.NarrowingOf(ctx)
 		if filter.After != "" {
 			filter.Limit = 0

@@ -30,6 +30,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
+// This file drafts the plan that sets up a cluster. A plan is a signed list of steps, which its author executes and the
+// other operators approve. Each operator has a local cluster file, dr.Trust.File. To pin a node or an operator is to
+// record its key in that file, so that no node can substitute another key later.
+
 // A Setup describes a new cluster for [Drafter.PlanSetup]. The fields are documented in package operator.
 type Setup struct {
 	Name                       string
@@ -65,7 +69,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 	}
 	// A rebuild that names no people inherits the operators and the escrow holders of the lost cluster.
 	inheritsPeople := s.inheritsPeople()
-	var confirmed fsm.OperatorSet
+	var confirmed fsm.OperatorSet // the lost cluster's operators, verified against the caller's old cluster file
 	if inheritsPeople {
 		if confirmed, err = backupfile.ConfirmedOperators(rebuild.backup, rebuild.formerFile); err != nil {
 			return nil, err
@@ -118,6 +122,8 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 		if err != nil {
 			return p, err
 		}
+		// Check once that the nodes are ready to become members. Skip the check if the caller is resuming a plan that
+		// they have already approved, and the cluster exists.
 		notBegun := p == nil || !p.Approved || dr.Trust.File.Cluster.ID == ""
 		if firstTry && notBegun {
 			if err := dr.checkPrepared(ctx, requireAudit, codes...); err != nil {
@@ -197,6 +203,7 @@ func (dr *Drafter) draftSetup(
 	}
 
 	d.CardWarnings = map[string][]string{}
+	// An adoption is a step that registers, as keys of the cluster, the keys that a node's card already contains.
 	adoptions, err := dr.draftAdoptions(ctx, &s, codes, d.CardWarnings)
 	if err != nil {
 		return d, err
@@ -207,7 +214,8 @@ func (dr *Drafter) draftSetup(
 	}
 	d.Steps = append(d.Steps, create)
 	if rebuild != nil {
-		// Check for lost devices here, because the new nodes inherit those records only after they have the DKEK.
+		// Check the new nodes' devices against those that the backup records as lost. The nodes cannot do so in time,
+		// because they import those records only after they have received the DKEK.
 		lost := safety.LostDevicesFromView(rebuild.backup.State)
 		for _, m := range d.Members {
 			if err := verify.DeviceNotLost(lost, m.Name, m.DeviceSerial, s.Reason); err != nil {
@@ -280,11 +288,14 @@ func (dr *Drafter) findSetupPlan(
 		if p.Doc.Intention == draft.Intention && err == nil {
 			err = dr.SyncPlan(ctx, p)
 		}
-		// Progress reports are unsigned, so do not trust a claim that the plan is done. Following the plan confirms
-		// its progress with a majority of the nodes.
+		// Progress reports are unsigned, so a claim that the plan is done may be forged. Unless the caller has approved
+		// the plan, treat it as not started. Running it then confirms its progress with a majority of the nodes.
 		if !p.Approved && p.State == api.PlanDone {
 			p.State, p.Done = api.PlanStopped, 0
 		}
+
+		// Ignore a plan that is not a set-up or cannot complete this one. A plan is superseded if it is a rebuild and
+		// the policy was changed outside it, so that its remaining ceremonies cannot be signed.
 		notJoined := clusterfile.SubtractMembers(plan.MemberEndpoints(draft.Members), dr.Trust.Members())
 		skipsJoins := p.Doc.KCV != "" && len(notJoined) > 0 // a plan drafted after the DKEK exists has no Join steps
 		refused := p.Refusal != nil && p.State != api.PlanDone
@@ -292,6 +303,8 @@ func (dr *Drafter) findSetupPlan(
 			continue
 		}
 
+		// A rebuild must import the backup's records of what was removed, destroyed or exposed. A plan that release
+		// 0.5.0 drafted omits them.
 		if err := dr.checkHasRecords(p, draft); err != nil {
 			if p.State == api.PlanRunning && !p.Mine {
 				conflictErr = err
@@ -340,7 +353,10 @@ func setupDifference(p *engine.ReviewedPlan, draft engine.Draft) string {
 
 // remainingSteps returns the steps of draft without those that a cancelled or expired plan has already completed.
 // cluster is the cluster ID and kcv is the DKEK's check value; each is empty if it does not exist yet. rebuilding
-// reports whether a rebuild is still in progress, which it is until its Resume step has run.
+// reports whether a rebuild is still in progress.
+//
+// The steps begin with Init, a Join for each further member, and Create. The steps of a rebuild, if any, come next and
+// end with Resume. The escrow, the adoptions and the backup follow, and are never skipped here.
 func remainingSteps(draft engine.Draft, cluster, kcv string, rebuilding bool) []plan.Terms {
 	resume := slices.IndexFunc(draft.Steps, func(s plan.Terms) bool { _, ok := s.(*plan.Resume); return ok })
 	switch {
@@ -365,6 +381,8 @@ func (dr *Drafter) newSetupPlan(ctx context.Context, s Setup, draft engine.Draft
 		if err != nil {
 			return nil, err
 		}
+		// The set-up can continue on an existing cluster only if the command names all of its members. It can add
+		// further nodes only until the DKEK exists.
 		named := plan.MemberEndpoints(draft.Members)
 		tooLateToJoin := sharing.KCV != "" && len(named) > len(cluster.Members)
 		if len(clusterfile.SubtractMembers(cluster.Members, named)) > 0 || tooLateToJoin {

@@ -17,11 +17,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// This file executes a plan for its author. It starts each step, waits for the step's ceremony, and confirms that a
-// majority of the members shows the result.
+// This file executes a plan, a signed list of steps, for its author. It starts each step, waits for the step's ceremony
+// (in which the cluster collects approvals and then acts), and confirms that a majority of the members shows the
+// result. A local journal records the progress, so that an interrupted run can be resumed.
 //
 // Consecutive steps that may run in any order form a group, whose ceremonies are opened in batches. Each step has a
 // [runner], which calls a verb: an operator action from package verbs, such as a reshare.
+//
+// Under dual control, some ordinary requests need the approval of several operators. A node responds to such a request
+// by opening a permit: a ceremony that only authorises the request, which must be sent again after the approval.
 
 // maxOpenSteps limits how many ceremonies a plan has open at a time, which leaves capacity for unrelated ceremonies.
 const maxOpenSteps = fsm.MaxOpenCeremonies / 2
@@ -41,7 +45,9 @@ func (r *Run) drive(ctx context.Context) error {
 			end++
 		}
 		if _, ok := steps[r.nextStep].Terms.(plan.FeasibilityChecker); ok {
-			r.detectInfeasible(ctx) // stores its finding in r.plan, which makes CheckPlanStillValid fail
+			// Check whether a change in the cluster has made the plan impossible. If so, the error is stored in r.plan,
+			// and CheckPlanStillValid returns it before a step starts.
+			r.detectInfeasible(ctx)
 		}
 		if step, err := r.driveGroup(ctx, steps[r.nextStep:end]); err != nil {
 			return withResumeHint(fmt.Errorf("%s: %w", step, err))
@@ -71,7 +77,7 @@ func (r *Run) driveGroup(ctx context.Context, group []*plan.Step) (*plan.Step, e
 		_, err := r.Poll(ctx, noTimeout, func() (bool, error) {
 			done, err := r.hasState(ctx, step, stepDone)
 			if err != nil {
-				r.invalidateViews()
+				r.invalidateViews() // discard the members' cached responses before the retry
 			} else if !done {
 				due = append(due, step)
 			}
@@ -93,7 +99,9 @@ func (r *Run) driveGroup(ctx context.Context, group []*plan.Step) (*plan.Step, e
 // completes them. On error, it also returns the step that failed.
 func (r *Run) driveBatch(ctx context.Context) (*plan.Step, error) {
 	var open []startedStep
-	r.postponed = map[*plan.Step]api.Ceremony{} // collects the ceremonies that signPostponed signs together
+	// A verb normally signs its ceremony as soon as it has opened it. While r.postponed is not nil, the ceremony can be
+	// collected there instead, and signPostponed then signs the whole batch.
+	r.postponed = map[*plan.Step]api.Ceremony{}
 	for ; len(r.unstarted) > 0 && len(open) < maxOpenSteps; r.unstarted = r.unstarted[1:] {
 		started, err := r.resumeStep(ctx, r.unstarted[0])
 		if err == nil && started.ceremonyID == "" {
@@ -131,7 +139,8 @@ func (r *Run) resumeStep(ctx context.Context, step *plan.Step) (none startedStep
 		return none, err
 	}
 
-	// If the ceremony ended long ago and the step is still not done, its result was lost, unless it awaits a proof.
+	// The caller found that the step is not done. Its result can still appear if the ceremony is running, has only just
+	// ended, or has dealt shares that are not proven yet (see awaitProof). In any other case the result was lost.
 	resultExpected := c.EndedAt == nil || time.Since(*c.EndedAt) < verbs.StallTimeout ||
 		c.Outcome == string(fsm.OutcomeUnproven)
 	unsigned := c.State == api.CeremonyOpen && !r.hasSigned(c)
@@ -183,7 +192,8 @@ func (r *Run) participateIfValid(ctx context.Context, step *plan.Step) error {
 	return r.participate(ctx, step)
 }
 
-// perform calls the do method of the step's runner once, with the step's terms for dual control in the context.
+// perform calls the do method of the step's runner once. The context carries the reason and the lifetime for the
+// permit, in case the request opens one.
 func (r *Run) perform(ctx context.Context, step *plan.Step) (api.Ceremony, error) {
 	defer r.muteVerbs()()
 	terms := step.CeremonyTerms()
@@ -207,7 +217,9 @@ func (r *Run) completeStep(ctx context.Context, started startedStep) error {
 		return err
 	case c.Outcome == string(fsm.OutcomeUnproven):
 		err = r.awaitProof(ctx, started.Step)
-	case started.Group != "": // grouped steps provision no device, so there are no device reports to wait for
+	case started.Group != "":
+		// The ceremony has ended, so WaitFor only turns a failure into an error. Wait also waits for the nodes to
+		// report their devices, which is unnecessary here because no step in a group provisions a device.
 		_, err = r.verbsFor(started.Step).WaitFor(ctx, c, api.CeremonyDone)
 	default:
 		_, err = r.verbsFor(started.Step).Wait(ctx, c)
@@ -218,7 +230,8 @@ func (r *Run) completeStep(ctx context.Context, started startedStep) error {
 	return err
 }
 
-// awaitProof waits until people have proven the shares that a step has dealt.
+// awaitProof waits until the shares that a step has dealt are proven, that is, shown to yield the DKEK in a device.
+// A reshare ends without that proof if a holder has no device for it. People must then supply the proof with a drill.
 func (r *Run) awaitProof(ctx context.Context, step *plan.Step) error {
 	_, err := r.Poll(ctx, noTimeout, func() (bool, error) {
 		r.reportProgress(step.String() +
@@ -228,7 +241,7 @@ func (r *Run) awaitProof(ctx context.Context, step *plan.Step) error {
 			return false, err
 		}
 		status, err := r.Client.DKEKStatus(ctx)
-		return status.Unproven == 0, err
+		return status.Unproven == 0, err // Unproven is the epoch of the sharing that awaits its proof
 	})
 	return err
 }

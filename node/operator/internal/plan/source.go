@@ -39,9 +39,10 @@ func StepSource(step *Step) *Source {
 	return nil
 }
 
-// validateAndAddFacts validates the source, and adds its description to the facts of the step.
+// validateAndAddFacts validates the source and describes it in facts, which hold what approvers are shown about the
+// step and what its ceremony request may contain.
 func (s *Source) validateAndAddFacts(step *Step, facts *Facts) error {
-	facts.RequestFields = append(facts.RequestFields, "Files")
+	facts.RequestFields = append(facts.RequestFields, "Files") // allow fsm.CeremonyRequest.Files to be set
 	facts.Details = append(facts.Details, "the files must give the DKEK with the check value "+s.KCV)
 	if len(s.People) > 0 || s.Sharing != "" {
 		facts.Details = append(facts.Details,
@@ -72,6 +73,7 @@ func (s *Source) validateAndAddFacts(step *Step, facts *Facts) error {
 			return fmt.Errorf("%.64q is not the name of a person", name)
 		}
 	}
+	// The nodes must be distinct members that the plan does not remove.
 	if _, err := step.Plan.StayingMembers(ids...); err != nil {
 		return err
 	}
@@ -84,7 +86,7 @@ func checkKCV(text string) error {
 	if err != nil {
 		return err
 	}
-	if kcv == (dkek.KCV{}) { // a node would accept any DKEK
+	if kcv == (dkek.KCV{}) { // to a node, zero means that any DKEK is acceptable
 		return errors.New("the check value is zero")
 	}
 	return verify.Equal("check value", text, kcv.String())

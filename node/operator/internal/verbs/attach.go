@@ -33,6 +33,8 @@ func (v *Verbs) attach(
 	}
 	differences = map[string]error{}
 	for _, listed := range list.Ceremonies {
+		// v.Approver decides for either a person or a step of a plan. A step considers only the ceremonies that carry
+		// its own reason, while a person's command considers all of them.
 		if listed.Kind != want.kind.String() || wire.HasEnded(listed) || !v.Approver.MayReuseCeremony(listed.Reason) {
 			continue
 		}
@@ -47,7 +49,8 @@ func (v *Verbs) attach(
 		if err == nil {
 			err = v.checkReusable(ctx, operators, c, want, caller)
 		}
-		// If a query failed, the ceremony may still match. Fail rather than open a duplicate.
+		// After a failed query, it is unknown whether the ceremony matches, so fail rather than open a duplicate.
+		// "Not found" is a definite result, and counts as a mismatch.
 		if session.IsQueryFailure(ctx, err) && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 			return api.Ceremony{}, nil, err
 		} else if err != nil {
