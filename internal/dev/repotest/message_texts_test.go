@@ -43,11 +43,11 @@ var readsMessages = map[string]string{
 	"node/internal/ceremony/rekey_check.go checkRekeyReprovision": displayOnly,
 	"node/internal/httpapi/peer_handlers.go handleForwarded":      displayOnly,
 
-	"internal/cluster/safety/warnings.go WarningCauses": ownConstant,
-	"node/internal/device/erase_check.go":               ownConstant,
-	"node/internal/device/report.go ProbeStatus":        ownConstant,
-	"node/internal/httpapi/error.go applyErrorMapping":  ownConstant,
-	"node/internal/httpapi/metrics.go Collect":          ownConstant,
+	"internal/cluster/safety/warnings.go WarningCauses":      ownConstant,
+	"node/internal/device/erase_check.go":                    ownConstant,
+	"node/internal/device/report.go summariseUnusableDevice": ownConstant,
+	"node/internal/httpapi/error.go applyErrorMapping":       ownConstant,
+	"node/internal/httpapi/metrics.go Collect":               ownConstant,
 
 	"cmd/nodectl/internal/console/review.go markLines":      noWords,
 	"node/internal/ceremony/faults.go":                      noWords,

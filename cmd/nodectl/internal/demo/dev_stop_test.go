@@ -8,9 +8,11 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func TestStopReportsOnlyKilledNodes(t *testing.T) {
+	testtier.Programs(t, "true")
 	exited := exec.Command("true") // signals to it have no effect
 	if err := exited.Run(); err != nil {
 		t.Fatal(err)
