@@ -16,8 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// PrivateKey is the plaintext key in a blob. Its dynamic type is [RSA], [EC], [Ed25519], [MLDSA], [AES]
-// or [HMAC], not a pointer to one. These types print as a placeholder and refuse to be marshalled.
+// PrivateKey is the plaintext key in a blob (a wrapped key). Its dynamic type is [RSA], [EC], [Ed25519], [MLDSA],
+// [AES] or [HMAC], not a pointer to one. These types print as a placeholder and refuse to be marshalled.
 //
 // All except MLDSA and HMAC have a field Algorithms, which lists the permitted algorithms by their
 // one-byte SmartCard-HSM codes. A nil list selects the type's default list, which permits wrapping and

@@ -25,6 +25,8 @@ type versionLabels struct {
 	ownsName bool   // NAME alone selects this version: it is the newest, and the name is not released
 }
 
+// labelsOf returns the labels of one version of key. key.Labels is a different kind of label: it holds the key's
+// metadata in the cluster, in which the entry storedCKALabel records the CKA_LABEL that a program has chosen.
 func labelsOf(key api.Key, version uint32) *versionLabels {
 	l := &versionLabels{keyName: key.Name, ref: agent.Ref(key.Name, version), ownsName: version == key.Newest}
 	if version == 1 {
@@ -43,7 +45,7 @@ func isNameReleased(key api.Key) bool { return key.Labels[storedCKALabel] == age
 // original returns the CKA_LABEL that the version would have if the key had not been rotated since.
 func (l *versionLabels) original() string { return cmp.Or(l.override, l.keyName) }
 
-// current returns the CKA_LABEL of the version's keys.
+// current returns the CKA_LABEL that the version's key objects have now.
 func (l *versionLabels) current() string {
 	if l.ownsName {
 		return l.original()
@@ -59,7 +61,9 @@ func selectsVersion(wanted template) bool {
 	return slices.ContainsFunc(wanted, func(a attribute) bool { return slices.Contains(versionAttributes, a.kind) })
 }
 
-// match reports whether label, which is the CKA_LABEL in the search wanted, matches this version.
+// match reports whether a search for label finds this version. wanted holds all attributes of that search.
+// NAME@VERSION and the current label always match. NAME also matches if the version owns the name, or if the
+// search identifies a version by another attribute.
 func (l *versionLabels) match(label string, wanted template) bool {
 	nameApplies := label == l.keyName && (l.ownsName || selectsVersion(wanted))
 	return nameApplies || label == l.ref || label == l.current()
@@ -98,11 +102,13 @@ func (o *object) duplicateWithDefaultID() *object {
 	return dup
 }
 
-// recordSearch records the label by which the application found each object. The object then shows
-// that label to the application, because programs compare a result with what they searched for.
+// recordSearch records the label by which the application (the connected program) found each handle in found.
+// The object then shows that label to the application, because programs compare a result with what they
+// searched for.
 //
-// If the search identified one version, its results are exempt from checkPair, which guards against
-// signing with the wrong version of a key that was selected by its label alone.
+// It also exempts the handles from checkPair if the search identified one version. checkPair protects a program
+// that selects by label alone: if the key is rotated between two searches, that program gets the certificate
+// of one version and the private key of another.
 func (a *application) recordSearch(found []uint64, wanted template) {
 	label, byLabel := wanted.value(ckaLabel)
 	a.mu.Lock()

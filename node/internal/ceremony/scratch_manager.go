@@ -44,8 +44,8 @@ const (
 )
 
 var (
-	// errNoScratchDevice means that a proof would expose the DKEK to a host that does not otherwise
-	// see it.
+	// errNoScratchDevice means that the node has no device in which it may perform a proof (see
+	// [ScratchManager]). Its own device hides the DKEK from the host, so the scratch device must do so too.
 	errNoScratchDevice = errors.New(
 		"this node's own device is hardware, and its host must not get the DKEK for a proof: " +
 			"configure a scratch device of the same kind here, or have it proven at a node that has one; " +
@@ -259,7 +259,8 @@ func (s *ScratchManager) newMemoryToken() hsm.Token {
 // newTemporaryDevice returns a blank scratch device in memory, even if a token is configured. It does
 // not acquire s.lock, so the caller must close it with Token.Close instead of eraseAndClose.
 func (s *ScratchManager) newTemporaryDevice() *scratchDevice {
-	// The device has a manager of its own without a token, so that it does not count as persistent.
+	// [scratchDevice.isPersistent] tests whether the device's manager has a configured token. A separate manager
+	// without one ensures that this device is never listed in pendingErasureFile.
 	return &scratchDevice{Token: s.newMemoryToken(), manager: &ScratchManager{node: s.node, ownDevice: s.ownDevice}}
 }
 
@@ -295,6 +296,7 @@ func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDev
 	if err := s.checkNotMemberDevice(ctx, d); err != nil {
 		return err
 	}
+	// RejectedPINs is the node's record of PINs that devices have refused. The check sends no PIN to the token.
 	if err := s.ownDevice.RejectedPINs().CheckInitPINs(ctx, d.Device, d.PIN, d.SOPIN); err != nil {
 		return fmt.Errorf("node: scratch device %s could not be initialised: %w: mend its pin-source and so-pin-source",
 			d.name(), err)
@@ -376,8 +378,8 @@ func (s *ScratchManager) viewForOwnerCheck(ctx context.Context, serial string) (
 // [fsm.NoDevice] for both.
 //
 // If the device is only temporarily unavailable, because it is in use or no quorum is reachable,
-// identifyDevice returns an error instead. Otherwise the operators would be asked to approve a reshare
-// that this node does not prove, although it could.
+// identifyDevice returns an error instead. NoDevice becomes part of the request that the operators approve,
+// so a brief outage must not produce it: this node would then prove no shares in that whole ceremony.
 func (s *ScratchManager) identifyDevice(ctx context.Context) (hsm.Info, error) {
 	if s.openToken == nil && s.ownDevice.ProbeIsSoftware(ctx) {
 		return hsm.Info{Kind: soft.Kind, Serial: inMemorySerial}, nil

@@ -49,7 +49,8 @@ var errSectionDamaged = errors.New("the custodians' section of the host's snapsh
 // errSectionAbsent indicates that the host's snapshot ends where a section was expected.
 var errSectionAbsent = errors.New("the host's snapshot ends before the custodians' section")
 
-// A section holds the contents of a replica until the host writes them to its snapshot.
+// A section holds the contents of a [Replica], the host's copy of the custodians' state, until the host writes them
+// to its snapshot.
 type section struct {
 	state  io.WriterTo // writes nothing if the replica had too many missed entries and discarded them
 	missed []missedEntry

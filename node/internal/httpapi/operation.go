@@ -26,7 +26,7 @@ func operationEndpoints() map[string]endpoint {
 	}
 }
 
-// performOne performs a single key operation as a batch of one item.
+// performOne performs a single key operation as a batch of one item, and charges it to the client's limits.
 func (r *request) performOne(ctx context.Context, op keys.Operation) (keys.OperationResult, error) {
 	items := []api.Item{{Input: op.Input, Additional: op.Additional}}
 	results, err := r.performBatch(r.withLimitRequest(ctx, nil /* inputs */), keys.Batch{Operation: op, Items: items})
@@ -39,6 +39,8 @@ func (r *request) performOne(ctx context.Context, op keys.Operation) (keys.Opera
 // recordRefusal audits a request for a cryptographic operation that failed authorisation for its route. The record
 // names no key, because the body has not been read. It does nothing for other routes, or if the node is not ready.
 func (r *request) recordRefusal(ctx context.Context, err error) {
+	// A route's verb is the permission that it requires, such as "sign". verbs is a bit set with that one verb.
+	// The cryptographic operations are those that use a key (KeyVerbs), and the generation of random bytes.
 	verbs, parseErr := fsm.ParseVerbs([]string{string(r.route.Verb)})
 	isOperation := parseErr == nil && verbs&(fsm.KeyVerbs|fsm.Random) != 0
 	if !isOperation || r.node.SealedErr() != nil || r.server.keys.CheckReady() != nil {
@@ -46,7 +48,7 @@ func (r *request) recordRefusal(ctx context.Context, err error) {
 	}
 	caller := r.asCaller()
 	if r.caller.Role == api.Anyone {
-		caller.Kind = 0 // the caller is not known to this node
+		caller.Kind = 0 // asCaller defaults to a client, but this caller is not known to the node
 	}
 	r.server.keys.RecordRefusal(ctx, caller, verbs, err)
 }
@@ -85,8 +87,9 @@ func handleEncrypt(ctx context.Context, r *request, q *api.EncryptRequest) (api.
 		r.fresh = confirmErr == nil
 	}
 	if r.fresh {
-		// Forwarding the operation records the other node's state age. Discard that age afterwards, because this
-		// node has chosen the key version.
+		// If the operation is forwarded to another node, r.remoteStateAge is set to the age of that node's state,
+		// which stateAge includes in the response. That age is irrelevant here, because this node chooses the key
+		// version from its own, confirmed state.
 		defer func() { r.remoteStateAge = 0 }()
 	}
 	op := keys.Operation{Key: q.Key, Verb: fsm.Encrypt, Input: q.Plaintext, Additional: q.Additional, Hash: hash}

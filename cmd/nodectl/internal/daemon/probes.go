@@ -64,7 +64,7 @@ func (p *probeServer) serve(address string, logger *slog.Logger) (stop func(), e
 
 func (p *probeServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	// Expire the read deadline, so that a client cannot hold the connection open with a body that it never sends.
-	_ = http.NewResponseController(w).SetReadDeadline(time.Now()) // else the server's timeout applies
+	_ = http.NewResponseController(w).SetReadDeadline(time.Now()) // if this fails, the server's timeout applies
 	w.Header().Set("Connection", "close")
 	w.Header().Set("Cache-Control", "no-store")
 

@@ -114,6 +114,8 @@ func splitArguments(line string) []string {
 	for _, next := range shellWord.FindAllString(line, -1) {
 		last := len(all) - 1
 		followsBareFlag := last >= 0 && strings.HasPrefix(all[last], "-") && !strings.Contains(all[last], " ")
+		// A word after a flag that has no value yet is that flag's value, unless it starts another flag, a pipe or
+		// a redirection.
 		if followsBareFlag && !slices.Contains([]string{"-", "|", ">"}, next[:1]) {
 			all[last] += " " + next
 			continue

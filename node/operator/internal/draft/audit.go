@@ -16,6 +16,9 @@ import (
 
 // If the policy requires auditing, every member must have a required audit sink: a destination for audit records that
 // the node's audit-required setting makes mandatory. This file adds that policy to a set-up, and checks the sinks.
+//
+// A set-up is the plan that turns prepared nodes into a cluster, and its draft lists the steps before they are signed.
+// A rebuild is a set-up that starts from a backup.
 
 // withRequiredAudit returns a copy of the draft of a set-up in which the cluster requires auditing from its start.
 func withRequiredAudit(d engine.Draft) engine.Draft {
@@ -26,7 +29,7 @@ func withRequiredAudit(d engine.Draft) engine.Draft {
 			initStep := *s
 			initStep.RequireAudit = true
 			d.Steps[i] = &initStep
-		case *plan.Create:
+		case *plan.Create: // creates the DKEK; here the flag makes each approver check the policy
 			create := *s
 			create.RequireAudit = true
 			d.Steps[i] = &create
@@ -58,9 +61,13 @@ func sinkProblem(state api.SetupState) string {
 	return ""
 }
 
-// chooseAudit decides whether the draft of a set-up requires auditing, and returns the resulting draft. If
-// s.RequireAudit is true, d already requires it. If s.RequireAudit is nil, an existing cluster retains its policy. For
-// a new cluster, s.OfferAudit then prompts the operator, provided that every node has a required sink.
+// chooseAudit decides whether the draft of a set-up requires auditing, and returns the resulting draft.
+// s.RequireAudit is the operator's choice, or nil if they have made none.
+//
+//   - If there is a choice, d already reflects it. A choice that contradicts the policy of an existing cluster is an
+//     error, except that an unfinished rebuild can still turn auditing on.
+//   - Without a choice, an existing cluster retains its policy.
+//   - Without a choice or a cluster, s.OfferAudit prompts the operator, provided that every node has a required sink.
 func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (engine.Draft, error) {
 	if dr.Trust.File.Cluster.ID != "" { // an earlier run of the set-up has created the cluster
 		policy, err := dr.Client.PolicyShow(ctx)
@@ -97,8 +104,9 @@ func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (en
 	return d, err
 }
 
-// checkMemberSinks returns an error if the policy requires auditing and a remaining member has no required audit sink.
-// That member would refuse to take part in the plan's ceremonies.
+// checkMemberSinks checks a change to the members, shares or DKEK of a running cluster. If the policy requires
+// auditing, it returns an error for a member that stays in the cluster and reports having no required audit sink.
+// Such a member refuses to take part in the plan's ceremonies.
 func (r *changer) checkMemberSinks() error {
 	for _, m := range r.status.Members {
 		noSink := m.Settings != nil && !m.Settings.RequiredSink

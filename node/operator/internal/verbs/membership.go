@@ -21,6 +21,9 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
+// This file adds members to a cluster and removes them. A node's responses may be false, so the caller relies on
+// pinned data: the members (v.Trust) and the operator set that it has verified and stored locally.
+
 // CreateJoinToken registers a token with which one node can join, and returns its secret text. The cluster receives
 // only the token's fingerprint. via optionally names the member that the new node contacts.
 func (v *Verbs) CreateJoinToken(ctx context.Context, q api.TokenCreateRequest, via string) (string, api.Token, error) {
@@ -36,6 +39,8 @@ func (v *Verbs) CreateJoinToken(ctx context.Context, q api.TokenCreateRequest, v
 	if err != nil {
 		return "", api.Token{}, err
 	}
+	// The token tells the new node which member to contact, and which operator set to trust. Govern is that set's
+	// sequence number.
 	token := &api.JoinToken{
 		Cluster: set.Cluster, Address: peer, Fingerprint: fingerprint, Govern: set.Number, Operators: set.Digest(),
 	}
@@ -60,8 +65,10 @@ func (v *Verbs) CreateJoinToken(ctx context.Context, q api.TokenCreateRequest, v
 }
 
 // chooseSponsor returns the member that a new node contacts in order to join, and that member's peer address, which may
-// differ from its API address. If via is empty, it prefers the first pinned member that is reachable, and whose node
-// key is the pinned one or follows from it through signed rotations.
+// differ from its API address.
+//
+// If via is set, it names the member. If it is empty, chooseSponsor prefers the first pinned member that the cluster
+// lists as reachable and with the expected node key.
 func (v *Verbs) chooseSponsor(ctx context.Context, via string) (api.Endpoint, string, error) {
 	candidates := v.Trust.Members()
 	if via != "" {
@@ -81,6 +88,8 @@ func (v *Verbs) chooseSponsor(ctx context.Context, via string) (api.Endpoint, st
 		}
 		return nil
 	}
+	// A member may have rotated its node key since it was pinned. FollowKeys adopts the fingerprint that the list
+	// claims only if a chain of signed rotations leads to it from the pinned key.
 	claimed := make([]api.Endpoint, len(list.Members))
 	for i, row := range list.Members {
 		claimed[i] = api.Endpoint{ID: row.ID, Fingerprint: row.Fingerprint}
@@ -98,7 +107,8 @@ func (v *Verbs) chooseSponsor(ctx context.Context, via string) (api.Endpoint, st
 	return m, "", fmt.Errorf("member %s is not in the list of members", m.Name)
 }
 
-// RemoveMember permanently removes a member, and unpins only that member.
+// RemoveMember permanently removes a member, and unpins only that member. params.Node is an ID or a whole name.
+// A prefix of a name is rejected, so that repeating the removal of node-1 cannot remove node-10.
 func (v *Verbs) RemoveMember(ctx context.Context, params api.MemberRemoveRequest) (api.Ack, error) {
 	m, err := v.FindMember(params.Node)
 	if err != nil || m.ID != params.Node { // anything but the full ID of a pinned member is resolved again, strictly
@@ -147,13 +157,14 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 		ctx = client.WithMember(ctx, other) // the member used so far may not know the new leader yet
 	}
 
-	// Fetch the status again, because the removal has added m's device to the former devices.
+	// The removal has added m's device to the former devices, those that left the cluster with the DKEK in them.
+	// Fetch that list again.
 	status.DKEK, err = v.Client.DKEKStatus(v.WithTrace(ctx))
 	if err != nil {
 		return err
 	}
 	d := wire.LastFormerDevice(status, m.ID)
-	if d.Open == 0 { // no device of m awaits retirement
+	if d.Open == 0 { // m has no former device, or an operator has already recorded what became of it
 		return nil
 	}
 	lost := api.RetireRequest{Serial: d.Serial, Index: d.Index, Lost: true, Reason: cmp.Or(reason, "machine stolen")}
@@ -211,9 +222,11 @@ func (v *Verbs) StatusFromOtherMember(ctx context.Context, excluded api.Endpoint
 				continue
 			}
 			switch status, err := v.Client.ClusterStatus(client.WithMember(v.WithTrace(ctx), m)); {
-			case err == nil && status.Quorum && status.StateAgeSeconds == 0:
+			case err == nil && status.Quorum && status.StateAgeSeconds == 0: // m is in contact with a quorum right now
 				return status, m, nil
 			case err == nil && status.HostLog != nil && slices.Contains(status.Topics, api.TopicLeader):
+				// The status warns that the server which leads the host program's Raft log has no embedded node
+				// (custodian) that responds. That blocks all changes, even if a majority is running.
 				anyResponded = true
 				cause = api.OneLine(status.HostLog.Leader) + " leads the host's log without a working custodian"
 				remedy = "have the host's administrator make another member lead, and give the same command again"
