@@ -178,8 +178,8 @@ func (n *Node) ShareWritten(ctx context.Context, id fsm.CeremonyID, file dkek.Ha
 }
 
 // OpenImport is like [Node.OpenCreate], but imports an existing DKEK from share files. After the operators have
-// approved the ceremony, each node in parts waits for [Node.EnterShares] and deals the entered shares, which
-// leave the node only as sub-shares.
+// approved the ceremony, each node in parts waits for [Node.EnterShares]. It then deals the entered shares: it
+// splits them into one sub-share for each holder, and only those sub-shares leave the node.
 //
 // kcv is the expected key check value of the DKEK. Pass zero if it is unknown, in which case a missing part
 // goes undetected.

@@ -31,8 +31,10 @@ import (
 // tryAddress sends a call to one address, and reports its progress to hooks. It returns the response body or, if read
 // is set, streams the body to read.
 //
-// If the connection is lost, tryAddress retries up to three times, unless read or hooks.noReconnect is set. It retries
-// a change only if the change cannot have been applied yet, or if the connection timed out at the TCP level.
+// If the connection is lost, tryAddress retries up to three times, unless read or hooks.noReconnect is set.
+//
+// A change whose outcome is unknown is not retried here, unless the connection timed out at the TCP level. Every
+// attempt carries the same request ID, by which the cluster recognises a change that it has already applied.
 func (c *Client) tryAddress(ctx context.Context, address string, call *call, read func(io.Reader) error,
 	hooks requestHooks) (Answer, []byte, error) {
 	if read == nil {
@@ -106,8 +108,10 @@ func (c *Client) url(address string, call *call) string {
 // userAgent lets nodes distinguish this client from those of release 0.5.0 and earlier, which send Go's default.
 const userAgent = "keycustodian/0.6"
 
-// send adds the call's headers to req and sends it. It sets call.outcomeUnknown if the request fails after it may have
-// reached the node, unless the node responded with an error other than a timeout.
+// send adds the call's headers to req and sends it.
+//
+// Once there is a connection, the request may reach the node, so a failure from then on sets call.outcomeUnknown. The
+// exception is an error response other than a timeout, which shows that the node rejected the request.
 func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error,
 	hooks requestHooks) (Answer, []byte, error) {
 	req.Header.Set("User-Agent", userAgent)
@@ -160,7 +164,8 @@ func readBody(resp *http.Response) ([]byte, error) {
 }
 
 // exchange performs one HTTP request, on a direct connection if possible, and aborts it if the node stops responding to
-// liveness probes. It converts an error status to an *api.Error. The response may trigger a refresh of the members.
+// liveness probes. It converts an error status to an *api.Error. The response may trigger a refresh of the client's
+// list of cluster members.
 func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) error,
 	hooks requestHooks) (Answer, []byte, error) {
 	ctx, stopProbes := c.whileAlive(req, hooks.probeLate)
@@ -188,7 +193,7 @@ func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) er
 		*hooks.serverKey = sha256.Sum256(resp.TLS.PeerCertificates[0].RawSubjectPublicKeyInfo)
 	}
 	if resp.Header.Get(api.HeaderNotPassedOn) != "" && hooks.notForwarded != nil {
-		hooks.notForwarded()
+		hooks.notForwarded() // the node had to queue a key operation that it could not forward to another node
 	}
 	c.refreshIfDue(call, resp, answer.StateAge)
 

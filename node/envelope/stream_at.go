@@ -10,13 +10,15 @@ import (
 )
 
 // NewReaderAt provides random access to the plaintext of a stream written by [Sealer.NewWriter]. The
-// encrypted stream occupies the first size bytes of r.
+// encrypted stream occupies the first size bytes of r. additional must be the additional data with which the
+// stream was written. If the stream cannot be authenticated, the error is [ErrOpen].
 //
 // NewReaderAt authenticates the final segment, and thus the length, before it returns. The other segments
 // are authenticated when they are read. A read decrypts every 64 KiB segment that it overlaps, except that
 // the most recently decrypted segment is cached. ReadAt may be called concurrently.
 func (s *Sealer) NewReaderAt(ctx context.Context, r io.ReaderAt, size int64,
 	additional []byte) (*io.SectionReader, error) {
+	// See readerAt for the layout of the stream and its two headers.
 	headers := make([]byte, headerSize+tinkHeaderSize)
 	bodySize := size - headerSize
 	// Even an empty stream has a header and a tag. Above the upper limit, the 32-bit segment numbers would repeat.
@@ -92,7 +94,8 @@ func (a *readerAt) readSegment(i int64) ([]byte, error) {
 // length.
 func (a *readerAt) ReadAt(p []byte, offset int64) (n int, err error) {
 	for n < len(p) {
-		// Tink's header occupies the start of the first segment, which therefore holds less plaintext.
+		// Without its tag, a full segment has segmentSize-tagSize bytes. Counting Tink's header as if it were
+		// plaintext makes that true of the first segment too, so one division finds the segment and the offset.
 		position := tinkHeaderSize + offset + int64(n)
 		i, within := position/(segmentSize-tagSize), position%(segmentSize-tagSize)
 		if i == 0 {

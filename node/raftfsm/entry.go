@@ -117,12 +117,14 @@ func (f *FSM) applyOrExtractHostEntry(entry raft.Log) (forHost *raft.Log, result
 		entry.Data = parts.Host
 		return &entry, nil
 	}
-	f.needsSnapshotHeader = true
+	f.needsSnapshotHeader = true // from now on, snapshots must include this package's state as well as the host's
 	return nil, result
 }
 
-// splitEntry decodes a command. It returns an error if a restore may have invalidated the command since it was
-// prepared. Anything that is not a well-formed entry of this package belongs to the host.
+// splitEntry decodes a command into the field of Parts for its owner. A command that is not a well-formed entry of
+// this package is decoded by Config.SplitEntry if that is set, and otherwise belongs to the host.
+//
+// It returns an error if the restore of a backup may have invalidated the command since it was prepared.
 func (f *FSM) splitEntry(entry *raft.Log) (Parts, error) {
 	if body, ok := bytes.CutPrefix(entry.Data, []byte(replicaTag)); ok {
 		return Parts{Replica: body}, nil

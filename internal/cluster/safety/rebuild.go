@@ -11,9 +11,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// A rebuild can produce a cluster that is less safe than the one that wrote the backup. To show approvers the
-// difference, this file reconstructs the previous cluster's status, and uses it as the baseline of a [Projection],
-// which predicts the status after a plan.
+// A rebuild creates a new cluster from a backup, and the result can be less safe than the cluster that wrote the
+// backup. To show approvers the difference, this file reconstructs the previous cluster's status, and uses it as the
+// baseline of a [Projection], which predicts the status after a plan.
+//
+// The two are compared by their [Protections], a table that assesses each safeguard of a cluster. A key class
+// ([api.KeyClass]) is a group of key versions that the same devices can use.
 
 // StatusFromBackup reconstructs the status of the cluster that wrote a backup, as far as [Protections] needs it. The
 // backup must have a DKEK. A backup does not record which members were responding, so all are assumed to be reachable.
@@ -26,7 +29,7 @@ func StatusFromBackup(b *fsm.BackupSummary, kcv dkek.KCV, classes []api.KeyClass
 	// Build the status inside a projection, whose Deal method computes how many shares and nodes can be lost.
 	p := NewProjection(api.Status{RequireAudit: cluster.Policy.RequireAudit, KeyClasses: classes})
 	st := &p.after
-	st.CanLose = SpareSigners(view, b.Time)
+	st.CanLose = SpareSigners(view, b.Time) // how many operator keys and approver keys can be lost
 	st.DKEK = api.DKEK{KCV: kcv.String(), FormerDevices: apiform.FormerDevices(view)}
 	for _, files := range view.DKEKFiles() {
 		if files.KCV == kcv {
@@ -47,7 +50,7 @@ func StatusFromBackup(b *fsm.BackupSummary, kcv dkek.KCV, classes []api.KeyClass
 			}
 		}
 		st.Members = append(st.Members, member)
-		if m.Device != nil && m.Device.KCV != (dkek.KCV{}) {
+		if m.Device != nil && m.Device.KCV != (dkek.KCV{}) { // only a device that has a DKEK counts
 			st.Devices = append(st.Devices, apiform.Device(m, 0)) // 0 keys: Protections does not read that count
 		}
 		if proven.Plan.HolderIndex(m.ID) >= 0 && !m.LostShareOf(&proven.Plan) {
@@ -77,8 +80,8 @@ func placeKeys(st *api.Status) {
 }
 
 // CompareWithBackup completes the projection of a rebuild, so that [Projection.Effects] compares the new cluster with
-// backup, a result of [StatusFromBackup]. imported has the same key classes in their new formats, and spareOperators is
-// the number of operator keys that the new cluster can lose.
+// backup, a result of [StatusFromBackup]. imported has the same key classes, with the formats of wrapped keys that
+// they have in the new cluster. spareOperators is the number of operator keys that the new cluster can lose.
 func (p *Projection) CompareWithBackup(backup api.Status, imported []api.KeyClass, spareOperators int) {
 	p.before, p.isRebuild = backup, true
 	p.dealsShares = true // a resumed rebuild may have dealt the shares in an earlier plan
@@ -98,6 +101,7 @@ const SingleHostWarning = "one host has known the DKEK: with more holders, a new
 // the operation of the previous nodes, or reappear because the rebuild restores keys, clients, rules and records.
 func (p *Projection) WarningsLostInRebuild(b *fsm.BackupSummary) (effects []Effect) {
 	addBad := func(text string) { effects = append(effects, Effect{Text: noLongerWarns + text, Bad: true}) }
+	// The origin Single means that one node held the whole DKEK. A higher threshold does not undo that exposure.
 	if proven, _ := b.State.ProvenSharing(); proven.Plan.Origin == dkek.Single && p.after.DKEK.Threshold > 1 {
 		addBad(SingleHostWarning)
 	}

@@ -58,6 +58,7 @@ func ParseSubject(text string) (der []byte, warning string, err error) {
 		slices.Reverse(parts)
 	}
 
+	// Each part is a relative distinguished name: a set of one or more attributes, joined by "+".
 	name := make([]attributeSET, len(parts))
 	for i, part := range parts {
 		for _, pair := range splitUnescaped(part, plus) {
@@ -69,9 +70,11 @@ func ParseSubject(text string) (der []byte, warning string, err error) {
 		}
 	}
 
-	// OpenSSL prints a space after each comma. Warn if there is also a space before the first "=", or if
-	// the text ends with a common name but does not start with one. parts and name were reversed above,
-	// so index 0 is the last component of the text.
+	// OpenSSL's default output has a space after each comma, but people type that too. The warning therefore
+	// requires a second sign: a space before the first "=", as in "O = Example, OU = IT", or a common name that
+	// comes last instead of first, as in "O=Example, CN=web".
+	//
+	// parts and name are in reverse order, so index 0 is the last component of the text.
 	if !slashForm && len(parts) > 1 && strings.HasPrefix(parts[0], " ") {
 		const orderWarning = "it looks like openssl's default output, whose order is the opposite of RFC 4514: " +
 			"print the name with -nameopt RFC2253, or write it without blanks around = and after commas"

@@ -30,6 +30,10 @@ import (
 //
 // A match does not show who owns the object. For that, the node relies on its reserved slots, which it
 // set aside for its own objects while they were empty ([slotReservation]).
+//
+// The result is recorded in the [SlotTable], the node's record of what each slot of the device holds. Its
+// otherSlots map has the entries of quarantined objects, which the cluster leaves untouched, and of other
+// programs' copies. The reconciler is the background worker that loads missing keys and deletes unwanted objects.
 
 // An untaggedObject holds what is needed to identify the key in an object that has no tag.
 type untaggedObject struct {

@@ -65,8 +65,8 @@ type Revocations struct {
 	issuer    *x509.Certificate
 	versions  []api.KeyVersion // the versions of the CA's key
 	inputs    []*crl.List      // the lists read from --from and --merge
-	out       string
-	oldOutput []byte // the content of the file out before signing
+	out       string           // where the new CRL will be written
+	oldOutput []byte           // the content of the file out before signing
 }
 
 // ReadRevocations reads and merges CRLs and index.txt files, and checks that the file out may be overwritten. It does
@@ -164,6 +164,8 @@ func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (o
 	}
 
 	for i, l := range lists {
+		// An index.txt lists the certificates that a CA has issued. If it lists this CA's own certificate, and
+		// this CA is not a root, it is the parent's index.
 		if !isSelfIssued(r.issuer) && l.HasIndexEntry(r.issuer) {
 			return nil, cli.WithHint(hint, fmt.Errorf("%s is the index of the CA above: it lists this CA", path))
 		} else if isIndex(l) {
@@ -178,7 +180,7 @@ func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (o
 		}
 		own = append(own, l)
 	}
-	if own == nil {
+	if own == nil { // every CRL was skipped, and err is the reason for the last one
 		return nil, cli.WithHint(hint, fmt.Errorf("%s: %w", path, err))
 	}
 	return own, nil
@@ -265,7 +267,8 @@ func (r *Revocations) parseOldOutput(a *cli.App) (*crl.List, error) {
 }
 
 // addOutputCRL appends the CRL in the output file, if any, to lists, so that its number, times and extensions are
-// merged too. It fails if that CRL has a serial number that is in neither lists nor revoked.
+// merged too. Every serial number in that CRL must also be in lists or revoked. If one is not, the user's inputs are
+// missing a revocation, and addOutputCRL fails.
 //
 // It also records the file's content in r.oldOutput, and removes any draft file left by the run that wrote the CRL.
 func (r *Revocations) addOutputCRL(

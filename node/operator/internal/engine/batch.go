@@ -18,7 +18,8 @@ import (
 // several ceremonies, checks all of them, and then signs all of them. Keys are also read and created in batches.
 //
 // The author is the operator whose program executes the plan. The gate checks each ceremony against the plan before
-// signing it. A group is a sequence of steps that may run in any order.
+// signing it. A group is a sequence of steps that may run in any order. A batchable change is a step that changes a
+// client, a key or a rule. A verb is an operator action from package verbs, such as approving a ceremony.
 
 const (
 	// maxParallelKeyCreates limits how many keys are created concurrently.
@@ -29,8 +30,9 @@ const (
 	fastCreationLimit = 500 * time.Millisecond
 )
 
-// preferLeader directs requests to the leader, which learns of commits first. It does so only for a long plan: one in
-// which a batchable change follows the next maxOpenSteps steps.
+// preferLeader directs requests to the leader, which learns of commits first. It does so only if the plan appears to
+// need several batches. A batch has at most maxOpenSteps ceremonies, so the test is whether the plan still has a
+// batchable change immediately after that many steps.
 func (r *Run) preferLeader(ctx context.Context) {
 	if rest := r.plan.Steps[r.nextStep:]; len(rest) <= maxOpenSteps || !rest[maxOpenSteps].IsBatchableChange() {
 		return
@@ -47,7 +49,7 @@ func (r *Run) preferLeader(ctx context.Context) {
 func (r *Run) tryPostpone(step *plan.Step, c api.Ceremony) bool {
 	// Postponing is safe only if the other approvers wait for the author, so that they cannot complete c meanwhile.
 	req, err := fsm.ParseCeremonyRequest(c.Open)
-	batching := r.postponed != nil && step.IsBatchableChange()
+	batching := r.postponed != nil && step.IsBatchableChange() // driveBatch creates r.postponed for each batch
 	if err != nil || !batching || !gate.NeedsAuthorApproval(step, c, req) {
 		return false
 	}
@@ -67,7 +69,7 @@ func (r *Run) signPostponed(ctx context.Context, open []startedStep) (*plan.Step
 	}
 	r.postponed = nil // makes ApproveOpened sign instead of postponing again
 	r.precheck(ctx, ceremonies)
-	defer r.muteVerbs()()
+	defer r.muteVerbs()() // the plan reports its own progress
 	for i, step := range steps {
 		ceremonies[i].Warnings = nil // already shown when the ceremony was opened
 		_, err := r.Poll(ctx, noTimeout, func() (bool, error) {
@@ -161,6 +163,7 @@ func (r *Run) createKey(ctx context.Context) error {
 func (r *Run) nextKeyBatch() []*plan.Step {
 	steps := r.unstarted[:min(len(r.unstarted), maxParallelKeyCreates)]
 	endsBatch := func(s *plan.Step) bool {
+		// A later step cannot join the batch if its request was already sent, or if it creates no key.
 		_, sent := r.createdAhead[s]
 		return !r.createsQuickly || sent || s.KeyCreateRequest() == nil ||
 			strings.HasPrefix(s.KeyCreateRequest().Type, "rsa")

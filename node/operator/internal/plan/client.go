@@ -99,6 +99,7 @@ func (c *ClientChange) Validate() error {
 		return errors.New("it changes nothing")
 	}
 	changesLogin := c.After != nil && c.After.Login != nil
+	// A new binding requires an existing client, and may differ only in ways that an api.LoginChange can express.
 	invalidLoginChange := changesLogin && (c.Before == nil || c.LoginChange() == nil)
 	misplacedLogin := c.Before != nil && c.Before.Login != nil // the current binding belongs in c.Login
 	if invalidLoginChange || misplacedLogin {
@@ -107,7 +108,8 @@ func (c *ClientChange) Validate() error {
 	return c.checkCredential()
 }
 
-// LoginChange returns what the step changes in a login, or nil.
+// LoginChange returns the change that turns the current binding, c.Login, into c.After.Login. It returns nil if either
+// is missing, or if they differ in something that cannot be changed, such as the issuer.
 func (c *ClientChange) LoginChange() *api.LoginChange {
 	current := (*fsm.LoginBinding)(c.Login)
 	next := (*fsm.LoginBinding)(orEmpty(c.After).Login)
@@ -124,11 +126,13 @@ func (c *ClientChange) checkCredential() error {
 	isAdded := c.Before == nil
 	isLogin := c.Auth == api.AuthLogin
 	hasBinding := c.Login != nil
+	// A client has a binding if and only if it is a login. A new login's fingerprint must be that of its binding.
 	if isLogin != hasBinding || (isLogin && isAdded && !c.bindingMatchesFingerprint()) {
 		return errors.New("a login is given with its own binding, and no other client has one")
 	}
 	switch c.Auth {
 	case api.AuthKey:
+		// A client may be added by its fingerprint alone, unless it is an approver.
 		needsKey := len(c.Public) > 0 || c.Role == api.Approver
 		if isAdded && needsKey && fsm.FingerprintOf(c.Public).String() != c.Fingerprint {
 			return errors.New("a client is added with its own public key")
@@ -154,7 +158,9 @@ func (c *ClientChange) NeedsInlineLimits() bool {
 	return changed > 1 || (changed == 1 && !before.sameAccess(c.After))
 }
 
-// Describe implements [Terms]. A change that grants access needs a permit under dual control.
+// Describe implements [Terms]. Under dual control, a change that grants access needs a permit, which is a ceremony in
+// which the operators approve it. A change grants access if it adds the client, extends its permissions or loosens a
+// limit.
 func (c *ClientChange) Describe(step *Step) (Facts, error) {
 	if err := c.Validate(); err != nil {
 		return Facts{}, err
@@ -168,8 +174,8 @@ func (c *ClientChange) Describe(step *Step) (Facts, error) {
 		facts.Ceremony, facts.RequestFields = fsm.CeremonyPermit, []string{"Permit"}
 	}
 
-	// If later steps change the same client, these permissions are temporary. Warn if they exceed both the
-	// previous and the final ones.
+	// c.later, from the embedded Sequence, lists the later steps that change the same client. If there are any, these
+	// permissions are temporary. Warn if they exceed both the previous and the final ones.
 	if len(c.later) == 0 {
 		return facts, nil
 	}
@@ -243,6 +249,7 @@ func (r *Permissions) SameExpiry(other *Permissions) bool {
 	return !r.expiresAfter(other) && !other.expiresAfter(r)
 }
 
+// expiresAfter reports whether r expires later than other. Having no expiry counts as later than any time.
 func (r *Permissions) expiresAfter(other *Permissions) bool {
 	return other.EndsAt != nil && (r.EndsAt == nil || r.EndsAt.After(*other.EndsAt))
 }
@@ -276,6 +283,7 @@ func (r *Permissions) ExceedsForKey(key string, other *Permissions) bool {
 func (r *Permissions) RestrictedBy(next *Permissions) *Permissions {
 	commonVerbs := wire.VerbList(wire.VerbSet(r.Verbs) & wire.VerbSet(next.Verbs))
 	kept := &Permissions{Verbs: commonVerbs, Limits: slices.Clone(r.Limits)}
+	// Keep the prefixes that both sides cover. Of "db/" in r and "db/eu/" in next, that leaves "db/eu/".
 	kept.Prefixes = sortedSet(slices.DeleteFunc(slices.Concat(r.Prefixes, next.Prefixes),
 		func(prefix string) bool { return !r.CoversKey(prefix) || !next.CoversKey(prefix) }))
 	if len(kept.Prefixes) == 0 || len(kept.Prefixes) > fsm.MaxClientPrefixes || len(kept.Verbs) == 0 {

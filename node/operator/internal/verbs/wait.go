@@ -195,6 +195,7 @@ func missingReports(status api.Status, targets []string, kcv string) []string {
 	for _, id := range targets {
 		member := slices.IndexFunc(status.Members, func(m api.Member) bool { return m.ID == id && m.Reachable })
 		device := slices.IndexFunc(status.Devices, func(d api.Device) bool { return d.Node == id })
+		// Only a reachable member can report. Its device must be listed with the expected DKEK, and be ready.
 		hasDKEK := device >= 0 && status.Devices[device].KCV == cmp.Or(kcv, status.DKEK.KCV)
 		if member >= 0 && (!hasDKEK || !hasReportedReady(status, status.Members[member], status.Devices[device])) {
 			missing = append(missing, "the device of "+status.Members[member].Name)
@@ -206,6 +207,7 @@ func missingReports(status api.Status, targets []string, kcv string) []string {
 // hasReportedReady reports whether m has published that its device d works and, if the cluster has any keys, how many
 // the device should hold.
 func hasReportedReady(status api.Status, m api.Member, d api.Device) bool {
+	// d.Restored is the progress of loading keys into the device. It is nil until the node first reports it.
 	counted := status.Keys.Versions == 0 || (d.Restored != nil && d.Restored.Total > 0)
 	return m.State != api.StateUnready && counted
 }
