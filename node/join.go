@@ -22,6 +22,9 @@ import (
 //
 // An operator set is a numbered version of the list of operators. Each set is approved by the one before it, so the
 // sets form a chain. A join token names one set, from which the joining node can verify all later ones.
+//
+// If Config.Replica is set, the node has no Raft group of its own. It is embedded in another program, the host, and
+// uses the host's Raft log. Each of the host's servers then has a replica of the cluster's state.
 
 // joinRequest is what a joining node sends in the join protocol.
 type joinRequest struct {
@@ -278,7 +281,9 @@ func (n *Node) initCluster(ctx context.Context, hostUpToDate bool, options InitO
 	if err != nil {
 		return dkek.ClusterID{}, err
 	}
-	if err := n.checkHostLeader(ctx); err != nil { // must precede the writes below, which would prevent a Join
+	// Check before writing anything. The writes below bind this node to the new cluster, so a node that was refused
+	// after them could no longer join another cluster.
+	if err := n.checkHostLeader(ctx); err != nil {
 		return dkek.ClusterID{}, fmt.Errorf("node: init: %w", err)
 	}
 
@@ -352,7 +357,8 @@ func (n *Node) checkInitFeatures(options InitOptions, hostUpToDate bool) error {
 		return local.BadRequest("a cluster on a host's log must start without required auditing: " +
 			"turn it on afterwards, with nodectl operator policy --require-audit")
 	}
-	logNeedsKey := hosted && len(n.config.LogKeys) > 0 // keys cannot be used during a rebuild
+	// LogKeys are the keys with which the host encrypts its log, and no key can be used during a rebuild.
+	logNeedsKey := hosted && len(n.config.LogKeys) > 0
 	if len(options.RebuiltFrom) > 0 && (mayHaveOlderBuilds || logNeedsKey) {
 		return local.BadRequest("a cluster on a host's log cannot begin as a rebuild if the log needs a key, " +
 			"or without a plan for all its servers: import its DKEK and keys one step at a time")

@@ -19,8 +19,11 @@ var (
 	errDamagedBlobAccepted = errors.New("the device accepted it")
 )
 
-// sample is the key with which the questions of a [Report] are tested. It is in slot 1 of an otherwise empty device,
-// and its copies are unwrapped into slot 2. Each test method returns nil if the answer to its question is yes.
+// sample is a temporary key with which a device is tested for a [Report]. It is in slot 1 of an otherwise empty device,
+// and its copies are unwrapped into slot 2.
+//
+// A report answers yes-or-no questions about the device, such as whether it rejects a damaged blob (wrapped key). Each
+// test method answers one question. It returns nil for yes, and errNotApplicable if the key is unsuitable for the test.
 type sample struct {
 	probe                    // the key's state, and the steps that generate, use, wrap, unwrap and remove it
 	dkek       *keyblob.Keys // the device's throw-away DKEK, with which the host can decrypt the wrapped key
@@ -82,8 +85,9 @@ func (s *sample) tryUnwrapCopy(ctx context.Context, blob []byte) (accepted bool,
 	return true, errors.Join(err, removeErr)
 }
 
-// testRestoreCopy tests the backup while the key is still in the device, as a node does with a new key. It then checks
-// the original too, because the YubiHSM driver implements the copy by deleting and restoring the original.
+// testRestoreCopy checks that the blob can be unwrapped while the original key is still in the device, as a node does
+// with a new key. It then checks the original too, because the YubiHSM driver implements the copy by deleting and
+// restoring the original.
 func (s *sample) testRestoreCopy(ctx context.Context) error {
 	if _, err := s.tryUnwrapCopy(ctx, s.blob); err != nil {
 		return err
@@ -91,6 +95,7 @@ func (s *sample) testRestoreCopy(ctx context.Context) error {
 	return s.use(ctx)
 }
 
+// testLongInput checks that an AES key works with the longest inputs that the device's capabilities allow.
 func (s *sample) testLongInput(ctx context.Context) error {
 	if s.keyType.Family() != hsm.FamilyAES {
 		return errNotApplicable
@@ -126,7 +131,7 @@ func (s *sample) testReencodedBlob(ctx context.Context) error {
 	}
 	defer key.Wipe()
 	wrap := s.dkek.Wrap
-	if keyblob.IsTokenBlob(s.blob) {
+	if keyblob.IsTokenBlob(s.blob) { // PKCS #11 tokens have their own blob format
 		wrap = s.dkek.WrapForToken
 	}
 	blob, err := wrap(key)
@@ -137,6 +142,7 @@ func (s *sample) testReencodedBlob(ctx context.Context) error {
 	return err
 }
 
+// testDamagedBlob checks that the device rejects a blob in which one bit is flipped.
 func (s *sample) testDamagedBlob(ctx context.Context) error {
 	damaged := bytes.Clone(s.blob)
 	damaged[len(damaged)-1] ^= 1

@@ -17,8 +17,9 @@ import (
 // Initialising the token would destroy them, so they are listed even if the driver cannot use them. A type
 // that package hsm does not support is named after its PKCS#11 class or key type.
 //
-// The type key describes any listed object, even one that is not a key. Callers refer to an object by a number,
-// its slot. The driver encodes the slot in the CKA_ID of its own objects, and computes one for foreign objects.
+// Despite its name, the Go type [key] describes any listed object, such as a certificate. Callers refer to an object
+// by a number, its slot, which is unrelated to PKCS#11 slots. The driver encodes the slot in the CKA_ID of its own
+// objects, and computes one for foreign objects.
 
 // These object classes are defined in PKCS#11 version 3, but are missing from github.com/miekg/pkcs11.
 const (
@@ -152,6 +153,9 @@ func (s *session) getOptional(handle pkcs11.ObjectHandle, attribute uint) ([]byt
 
 // foreignSlot returns the preferred slot for a foreign object. The slot is stable across listings, because
 // it is a hash of the class and CKA_ID. An object outside keyClasses that has no CKA_ID uses its label instead.
+//
+// The result is at least firstForeignSlot, which is above the slots of the driver's keys, and less than twice that
+// number. If two objects get the same result, the caller assigns the next free slot to the second.
 func (k *key) foreignSlot() hsm.Slot {
 	sum := fnv.New32a()
 	sum.Write(append([]byte{byte(k.class)}, k.id...))
@@ -161,9 +165,11 @@ func (k *key) foreignSlot() hsm.Slot {
 	return firstForeignSlot + hsm.Slot(sum.Sum32()%firstForeignSlot)
 }
 
-// withLoginOrBlank is like withLogin, but also works on a token that has no user PIN yet, whose objects are
-// visible without a login. It still returns hsm.ErrNotInitialised if that token is empty, or if it is managed
-// by its owner (Options.Initialised). modifies specifies whether do can modify the token's objects.
+// withLoginOrBlank is like withLogin, but if the token has no user PIN yet, it calls do without a login. This gives
+// access to the objects that such a token already holds. modifies specifies whether do can modify the objects.
+//
+// It still returns hsm.ErrNotInitialised for such a token if no objects are visible, or if Options.Initialised
+// specifies that the token's owner initialises it instead of the driver.
 func (t *token) withLoginOrBlank(op string, modifies bool, do func(*session) error) error {
 	err := t.withLogin(op, modifies, do)
 	if !errors.Is(err, hsm.ErrNotInitialised) || t.options.Initialised {

@@ -11,6 +11,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+// Many of these warnings concern a rekey, which replaces the DKEK. A rekey deals shares of the new DKEK (step 1),
+// rewraps the keys under it (step 2), and refills the devices with it (step 3). From step 1 on, Facts.Current
+// describes the new DKEK, and Facts.Former the one that is being replaced.
+//
+// The "files" of a DKEK are the share files that people hold, from an escrow, an export or an import.
+
 // Loss describes how the removal of a member would endanger the keys.
 type Loss struct {
 	Description, Remedy string
@@ -51,7 +57,8 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 	return loss
 }
 
-// EscrowDueWarning is the warning that nodectl will stop a rekey because [Facts.EscrowDue] is true.
+// EscrowDueWarning is the warning that nodectl will stop a rekey, because share files are known for the former DKEK
+// but not yet for the new one. See [Facts.EscrowDue].
 const EscrowDueWarning = phrase.EscrowDuePrefix + " before step 3 until the new one has an escrow or " +
 	"an export (nodectl dkek escrow), unless it is given --without-escrow. No key can be made or rotated during that stop"
 
@@ -78,6 +85,7 @@ func (f Facts) RekeyBlockers() (blockers []string) {
 }
 
 // CeremonyWarnings returns warnings for the approvers of a ceremony: its risks, and any loss that they would accept.
+// recipients are the nodes that receive shares in the ceremony.
 func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.NodeID) (warnings []string) {
 	add := func(texts ...string) { warnings = append(warnings, texts...) }
 	addIf := func(when bool, texts ...string) {
@@ -95,6 +103,7 @@ func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.Node
 	}
 	switch {
 	case req.Plan != nil && req.Plan.IsRekey():
+		// The ceremony starts a rekey. Predict the problems of step 3 now, before the DKEK is replaced.
 		addIf(!f.Backup.UnderCurrent, noBackup)
 		afterDeal := f.AfterRekeyDeal()
 		add(slices.Concat(afterDeal.PendingRefills().Outages, afterDeal.RekeyBlockers())...)
@@ -106,13 +115,14 @@ func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.Node
 		add(f.DescribeRefillOutage(recipients[0]))
 		addIf(f.EscrowDue(), onlyFormerFiles)
 		addIf(f.Current.HasFiles, f.staleBackupWarning())
+		// Failures and Loading are the reasons not to erase another device yet.
 		addIf(f.device(recipients[0]).isHardware(), slices.Concat(refills.Failures, refills.Loading)...)
 	case req.Retire != dkek.KCV{}: // a reshare that erases the shares of the former DKEK
 		add(f.staleBackupWarning())
 		addIf(f.EscrowDue(), onlyFormerFiles)
 	case req.Kind == fsm.CeremonyEscrow, req.Kind == fsm.CeremonyExport:
 		add(f.staleBackupWarning())
-	case req.Kind == fsm.CeremonyReshare && len(req.Files) > 0:
+	case req.Kind == fsm.CeremonyReshare && len(req.Files) > 0: // a reshare that reads the DKEK from share files
 		addIf(f.Former.HasFiles && !f.Current.HasFiles,
 			"only files of the former DKEK are known, and this reshare refuses those: "+f.RecoveryAdvice())
 	case req.Permit != nil && req.Permit.Device != nil && req.Permit.Device.Act == fsm.ActWipe:
@@ -147,7 +157,7 @@ func LoweredThresholdWarnings(req *fsm.CeremonyRequest, threshold int) []string 
 }
 
 // WeakEscrowWarnings warns if a new escrow has no spare share, or has fewer spare shares or a lower threshold than the
-// previous escrow, which may be nil.
+// previous escrow, which may be nil. The spare shares are those in excess of the threshold.
 func WeakEscrowWarnings(e *fsm.Escrow, previous *api.Escrow) (warnings []string) {
 	spare := len(e.People) - e.Plan.Threshold
 	if spare == 0 {

@@ -127,7 +127,9 @@ func requestedUsage(kind keyType, private template) []api.Verb {
 	decrypt, derive := private.boolOr(ckaDecrypt, false), private.boolOr(ckaDerive, false)
 	// A template without CKA_SIGN neither forbids nor requests signing.
 	maySign, requestsSign := private.boolOr(ckaSign, true), private.boolOr(ckaSign, false)
-	if maySign || (decrypt && derive) { // a supported operation remains, so drop the unsupported one
+	// Only RSA keys decrypt, and only EC keys derive. Drop the unsupported operation if a supported one remains:
+	// signing, or the other of the two if the template requests both.
+	if maySign || (decrypt && derive) {
 		decrypt, derive = decrypt && kind == ckkRSA, derive && kind == ckkEC
 	}
 	var verbs []api.Verb
@@ -184,7 +186,8 @@ func (c *Config) nameFor(id, label []byte) (string, error) {
 	return name, nil
 }
 
-// createReturnValues overrides defaultReturnValues for key generation.
+// createReturnValues maps the cluster's error codes to PKCS #11 return values for key generation. Its entries
+// override those of defaultReturnValues.
 var createReturnValues = map[api.Code]returnValue{
 	api.CodeForbidden:       ckrTokenWriteProtected,
 	api.CodeUnauthenticated: ckrTokenWriteProtected,
@@ -203,13 +206,15 @@ var createReturnValues = map[api.Code]returnValue{
 // choose the same name and the cluster accepts only one.
 func (s *Server) createKey(x *exchange, request api.KeyCreateRequest) (key api.Key, err error) {
 	baseName := request.Name
+	// uncertainCreates holds the name, including any suffix, that an attempt with an unknown outcome used.
 	if attemptedName, ok := s.uncertainCreates.Load(baseName); ok {
 		request.Name = attemptedName.(string)
 	} else if request.Name, err = s.token.findUnusedName(x, baseName); err != nil {
 		return key, mapClusterError(err, createReturnValues)
 	}
-	x.markForReport(request.Name)
+	x.markForReport(request.Name) // log the outcome of this call, even if it succeeds
 
+	// Refuse a CKA_ID that another key has and, if uniqueLabel is set, also such a CKA_LABEL.
 	uniqueLabel := request.Labels[storedCKAID] == "" // without an ID, only the label identifies the key
 	if err := s.token.claimIDAndLabel(x, request.Name, request.Labels, uniqueLabel); err != nil {
 		return key, mapClusterError(err, createReturnValues)

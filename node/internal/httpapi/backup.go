@@ -23,7 +23,7 @@ const backupWriteTimeout = 30 * time.Second
 // a minority could be missing changes that were acknowledged long ago.
 //
 // A caller can announce in a header that it will call [confirmBackup] after storing the file. The node then
-// does not count the backup until that confirmation arrives.
+// does not regard the backup as stored until that confirmation arrives.
 func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	if err := r.rejectQuery(); err != nil {
 		return err
@@ -97,7 +97,7 @@ func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup)
 			"make a backup now (nodectl cluster backup): the newest one, of %s, cannot be restored at members that joined later: %s",
 			newest.At.Format(time.RFC3339), strings.Join(newest.Lacks, ", "))
 	}
-	if newest != nil && len(newest.Before) > 0 {
+	if newest != nil && len(newest.Before) > 0 { // Before lists changes since the backup, such as "a rule was changed"
 		w.addf(api.TopicBackup,
 			"make a backup now (nodectl cluster backup): the newest one, of %s, is from before %s",
 			newest.At.Format(time.RFC3339), strings.Join(newest.Before, ", and before "))

@@ -157,7 +157,7 @@ func (x *applyCommand) warnings(d *diff, revived []string) []string {
 			"No key can be imported under the name of one that is created now: if a backup has these keys, "+
 			"add --skip-new-keys and finish the import first")
 	}
-	if x.onlyDiff { // otherwise PlanChanges reports changes that have no safe order
+	if x.onlyDiff { // PlanChanges reports changes that have no safe order, but --diff does not call it
 		if err := operator.CheckOrder(d.changes); err != nil {
 			warnings = append(warnings, err.Error()+"; apply these two changes one after the other")
 		}
@@ -202,7 +202,8 @@ func (x *applyCommand) applyChanges(ctx context.Context, s *cli.Session, d *diff
 	}
 
 	resumed := plan.Approved // the caller approved this plan in a previous run
-	// A resumed plan is exempt, because it may itself have removed a token in order to add it under a new name.
+	// Only a new plan is checked for revived tokens. A plan renames a client by removing its token and adding it
+	// again, so after an interruption between those steps, the rename looks like a revival.
 	if !resumed {
 		if err := x.checkRevivals(d); err != nil {
 			return err
@@ -292,8 +293,10 @@ func (r applyResult) printDiff(a *cli.App) error {
 	return r.reportDrift(a)
 }
 
-// compare reads the cluster's configuration and returns how it differs from the file. It fails if a read was stale,
-// unless there are changes and they are only going to be displayed.
+// compare reads the cluster's configuration and returns how it differs from the file.
+//
+// A node without a quorum may respond from stale state. compare then fails, because such state must neither be the
+// basis of changes nor count as a match. The exception is when it finds changes that will only be displayed.
 func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, error) {
 	const allKeys = "" // the prefix that every name has
 	ctx, checkStaleReads := retry.TrackStaleReads(ctx)

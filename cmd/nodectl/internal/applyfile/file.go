@@ -27,11 +27,12 @@ type File struct {
 }
 
 // Policy holds the cluster-wide settings, which nodectl operator policy also sets.
+// [api.Policy] documents the fields, except Approvals, which is the number of operators who must approve a ceremony.
 type Policy struct {
 	Place
 	Approvals, Copies, Threshold        *int
 	StaleForSeconds, DeleteAfterSeconds *int64
-	Legacy                              []string // sorted
+	Legacy                              []string // the legacy key types that may be created, sorted
 	DualControl, RequireAudit           *bool
 }
 
@@ -43,13 +44,16 @@ type Client struct {
 	Fingerprint string
 	Public      []byte // nil if only the fingerprint is known, which is not enough to add an approver
 	Role        api.Who
-	Prefixes    []string   // sorted
-	Verbs       []api.Verb // in the order of api.Verbs
-	Limits      []Limit    // sorted by Keys
-	Auth        api.ClientAuth
-	Login       *api.LoginBinding
-	Ends        *time.Time // the expiry; the zero time means never
-	Clusters    []string   `json:",omitempty"` // cluster IDs; the token was created for one of them
+	Prefixes    []string          // select the keys that the client may use, by name; sorted
+	Verbs       []api.Verb        // the permitted operations, in the order of api.Verbs
+	Limits      []Limit           // sorted by Keys
+	Auth        api.ClientAuth    // whether the client authenticates with a key, a token or a login
+	Login       *api.LoginBinding // for a login, the JWTs that are accepted
+	Ends        *time.Time        // the expiry; the zero time means never
+
+	// Clusters applies only to a client with a token. It holds the IDs of the clusters for which the token may have
+	// been created: the cluster that exported the file, and those from which that cluster was rebuilt.
+	Clusters []string `json:",omitempty"`
 }
 
 // Limit restricts how often or when a client may use some keys. With neither a count nor hours, it removes the limit.

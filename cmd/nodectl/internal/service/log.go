@@ -45,6 +45,7 @@ func (l *Log) Write(line []byte) (int, error) {
 		l.dropped++
 	}
 	if l.written == nil {
+		// All writes share this deadline until the backlog is empty, so a stalled reader delays the service only once.
 		l.written, l.deadline = make(chan struct{}), time.Now().Add(logWriteTimeout)
 		go l.drain()
 	}

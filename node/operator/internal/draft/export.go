@@ -33,12 +33,14 @@ func (dr *Drafter) PlanExport(
 ) (*engine.ReviewedPlan, error) {
 	draft := engine.Draft{Intention: fmt.Sprintf("key export-all %q", prefix), Reason: reason, Lifetime: lifetime}
 	p, err := dr.FindPlan(ctx, draft.Intention)
+	// A previous run of this command has the same Intention. Its plan is resumed if nothing prevents it from
+	// continuing (Refusal), it has unfinished steps, and the caller is its author (Mine).
 	resumable := p != nil && p.Refusal == nil && p.Done < len(p.Steps) && p.Mine
 	if err != nil || resumable {
 		return p, err
 	}
 
-	found, kcvs := false, map[string]bool{}
+	found, kcvs := false, map[string]bool{} // kcvs holds the check values of the DKEKs that wrap the exported versions
 	for key, err := range dr.Client.Keys(ctx, api.KeyListQuery{Prefix: prefix}) {
 		if err != nil {
 			return nil, err
@@ -75,6 +77,7 @@ func (dr *Drafter) shouldExport(key api.Key, v api.KeyVersion, path string) (boo
 	switch content, readErr := os.ReadFile(path); {
 	case v.Gone(): // a destroyed version needs no warning
 	case v.BlobKind != hsm.BlobSmartCardHSM || !keyblob.TypeOf(hsm.KeyType(key.Type).Family()).OfVendor():
+		// A card needs both: a wrapped key in the SmartCard-HSM format, and one of its native key types (OfVendor).
 		dr.Warnf("%s@%d is left out: no card reads its type or format", key.Name, v.Number)
 	case !errors.Is(readErr, fs.ErrNotExist): // the file exists; an unreadable one is reported as invalid
 		file, err := keyfile.Read(content)
@@ -87,12 +90,12 @@ func (dr *Drafter) shouldExport(key api.Key, v api.KeyVersion, path string) (boo
 		}
 	case v.State != api.VersionEnabled:
 		dr.Warnf("%s@%d is left out: it is not enabled", key.Name, v.Number)
-	case key.Rule != nil:
+	case key.Rule != nil: // the key has an approval rule
 		dr.Warnf("%s@%d is left out: it has a rule; use nodectl key export", key.Name, v.Number)
-	case v.Weak != "":
+	case v.Weak != "": // Weak explains why the key can be guessed
 		dr.Warnf("%s@%d is left out: it is weak; use nodectl key export", key.Name, v.Number)
 	default:
-		if v.Older { // the version predates the current DKEK
+		if v.Older { // the version predates a rekey, so a former DKEK can still unwrap it from an old backup
 			dr.Warnf("a former DKEK and an old backup give %s@%d, and its file does not say so", key.Name, v.Number)
 		}
 		return true, nil
