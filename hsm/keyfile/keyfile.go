@@ -275,7 +275,8 @@ func ciphertextSize(blob []byte) int {
 
 // typeOf returns the key type of a public key, or "" if the type is unsupported.
 func typeOf(public crypto.PublicKey) hsm.KeyType {
-	// This excludes Ed25519 and ML-DSA, which no card's file contains.
+	// SignsMessages is true for Ed25519 and ML-DSA, which sign whole messages instead of digests. No card's file
+	// contains such a public key.
 	if t := keytype.FromPublicKey(public); !t.SignsMessages() {
 		return hsm.KeyType(t.Name)
 	}

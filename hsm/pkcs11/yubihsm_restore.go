@@ -18,9 +18,13 @@ import (
 // because it always unwraps a key under its original object number. This file therefore tests the backup by
 // deleting the key and restoring it, and recovers if that is interrupted.
 //
-// A slot's entry is the data object that maps the slot to a key. A fingerprint is a hash that identifies a
-// key. A partialError reports that the token may have changed. Setting token.lost forces a new login, at
-// which finishRestores runs.
+// The file uses these terms:
+//
+//   - A slot's entry is the PKCS #11 data object that maps the slot to a key.
+//   - A fingerprint is a hash that identifies a key.
+//   - A key is fresh from its generation until it is first restored. No node relies on a fresh key yet.
+//   - A partialError reports a failure after which the token may have changed.
+//   - s.lost is a flag of the session's token. Setting it forces a new login, at which finishRestores runs.
 
 // restoreInPlace deletes the key existing, whose fingerprint is given, and restores it from blob. target describes
 // the same key in the second slot. Afterwards both slots refer to the key.
@@ -67,6 +71,7 @@ func (y *yubiHSM) restoreInPlace(s *session, op string, target *key, existing ke
 		return partialError{err}
 	}
 	if blobErr != nil {
+		// The backup failed the test, so remove the second slot's entry and report blobErr.
 		return s.rollBackEntry(target, blobErr)
 	}
 	y.markRestored(blob)
@@ -74,7 +79,7 @@ func (y *yubiHSM) restoreInPlace(s *session, op string, target *key, existing ke
 }
 
 // abandonFreshKey deletes the saved copy and the entry of a fresh key that the token cannot restore, and returns
-// the error to report. A key is fresh from its generation until it is first restored, so no node relies on it yet.
+// the error to report.
 func (s *session) abandonFreshKey(op string, k *key) error {
 	s.invalidateKeys()
 	savedErr := s.deleteData(restoringLabel(k))
@@ -127,7 +132,7 @@ func (y *yubiHSM) afterLogin(t *token) {
 
 // finishRestores restores the keys that an interrupted restoreInPlace has left in data objects.
 func (y *yubiHSM) finishRestores(s *session) error {
-	r, err := s.record()
+	r, err := s.record() // the driver's metadata in the token
 	if err != nil {
 		return err
 	}
@@ -143,6 +148,7 @@ func (y *yubiHSM) finishRestores(s *session) error {
 		if err != nil {
 			return err
 		}
+		// Rebuild the attributes by which the key is found. restoringLabel has encoded its class and ID.
 		k := &key{name: labelKey}
 		_, err = fmt.Sscanf(object.label, labelRestoring+"%d %X", &k.class, &k.id)
 		if err != nil || len(values[0]) < sha256.Size {

@@ -162,6 +162,8 @@ func (d *Device) restoreSession(ctx context.Context, op string) error {
 
 // reselect selects the application again, which logs the card out, and checks that the card has not been swapped.
 func (d *Device) reselect(ctx context.Context, op string) error {
+	// While needsReselect is set, sendWithRetry restores the session before it sends a command. Each failure below
+	// sets the flag again.
 	d.needsReselect = false
 	current, err := d.identify(ctx)
 	if err != nil {
@@ -182,6 +184,8 @@ func (d *Device) reselect(ctx context.Context, op string) error {
 func (d *Device) readLoginState(ctx context.Context, op string) (loggedIn, blank bool, err error) {
 	for _, reference := range []byte{userPIN, soPIN} {
 		_, word, err := d.sendWithRetry(ctx, op, pinQuery(reference))
+		// The status word shows that the PIN exists if it reports the tries left, a blocked or invalid PIN, or a need
+		// for public-key authentication. An invalid user PIN is an exception, which the switch handles first.
 		_, hasTries := word.tries()
 		pinExists := hasTries || word == statusBlocked || word == statusInvalid || word == statusPublicKeyAuth
 		switch {
@@ -221,6 +225,7 @@ func (d *Device) Info(ctx context.Context) (hsm.Info, error) {
 		info.State = hsm.Blank
 		return info, nil
 	}
+	// Another program may have logged the card in. This Device is logged in only if it also retains the user PIN.
 	info.LoggedIn = loggedIn && d.pins.retained != nil
 	if _, info.State, err = d.readDKEKStatus(ctx, op); err != nil {
 		return hsm.Info{}, err

@@ -30,7 +30,8 @@ type Traits struct {
 	Module bool
 
 	// SharedWithOthers means that other programs may have initialised the device. Their objects are preserved if the
-	// URI has initialised=yes. For this kind, the state hsm.NoBackup means only that the device has no DKEK record.
+	// URI has initialised=yes. For this kind, the state hsm.NoBackup means only that the driver's record of the DKEK
+	// is missing from the device, for example because another program initialised it.
 	SharedWithOthers bool
 
 	// MayLackWrapping means that the device must be probed with hsm.Trier to determine whether it can hold a DKEK.

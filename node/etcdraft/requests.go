@@ -56,8 +56,10 @@ func (lead *leadership) completeAppends(index uint64, entry []byte, result any) 
 	delete(lead.appends, string(entry))
 }
 
-// confirmReads sets the index to wait for in each read that a quorum has confirmed. The index is at least startIndex,
-// because a group with one voter confirms reads at once, even before the leader knows what its predecessor committed.
+// confirmReads sets the index to wait for in each read that a quorum has confirmed.
+//
+// The index is raised to startIndex, which covers every entry that a previous leader committed. This matters in a group
+// with one voter: Raft then confirms a read at once, even if the new leader's commit index has not caught up yet.
 func (lead *leadership) confirmReads(reads []raft.ReadState) {
 	for _, read := range reads {
 		if r := lead.reads[string(read.RequestCtx)]; r != nil {
@@ -103,6 +105,7 @@ func (l *Log) Append(ctx context.Context, entry []byte) (uint64, any, error) {
 	l.mu.Unlock()
 	defer l.removeAppend(lead, entry, r)
 
+	// Tag marks the entry so that the host program's state machine can distinguish it from the program's own entries.
 	err := l.Propose(ctx, l.options.Tag(entry))
 	switch {
 	case errors.Is(err, raft.ErrProposalDropped):

@@ -39,6 +39,7 @@ func ActivityItems(activity api.Made, limit int) (items []ActivityItem) {
 		items = append(items, ActivityItem{"deletion", d.Key,
 			fmt.Sprintf("due at %s; asked for by %v", words.Time(d.DeleteAt), d.Deleted)})
 	}
+	// Count the deletions beyond limit, and those that the node omitted from its response (MoreDeletions).
 	if more := len(activity.Deletions) - len(listed) + activity.MoreDeletions; more > 0 {
 		items = append(items, ActivityItem{"deletion", fmt.Sprintf("of %d more", more), "see nodectl key list"})
 	}
@@ -86,8 +87,9 @@ func ActivityGaps(activity api.Made) (notes []string) {
 	return notes
 }
 
-// RemovedOperators returns the fingerprints of the operators whom req removes from set. It returns nil unless req is a
-// govern ceremony (a change of operators or policy) that was requested under set.
+// RemovedOperators returns the fingerprints of the operators who are in set, but not in the new set that req proposes.
+// req must be the request of a govern ceremony (a change of operators or policy). The result is nil if req.Govern, the
+// operator set that approves the request, differs from set.
 func RemovedOperators(set fsm.OperatorSet, req *fsm.CeremonyRequest) (removed []string) {
 	if req.Govern != set.Ref() {
 		return nil

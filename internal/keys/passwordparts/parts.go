@@ -21,7 +21,7 @@ const Max = 255
 
 // Parts collects the parts of one password. The zero value is empty and ready to use.
 type Parts struct {
-	prime  field
+	prime  field // the modulus that all parts share; its methods compute modulo the prime
 	ids    []uint64
 	values []*secret.Bytes // in the order of ids
 }
@@ -60,13 +60,16 @@ func (p *Parts) SamePassword(others *Parts) bool { return p.prime == others.prim
 // whether there are enough parts, and whether their values are correct.
 //
 // A password has 8 bytes, including any leading zeros. (sc-hsm-tool omits those, and then fails to decrypt its own
-// file.) Before version 0.16, sc-hsm-tool also generated passwords that are larger than the prime. The parts yield
-// the password modulo the prime, so the second candidate is the first plus the prime.
+// file.)
+//
+// The parts yield the password modulo the prime, which is the first candidate. Before version 0.16, sc-hsm-tool also
+// generated passwords that are larger than the prime. The second candidate is therefore the first plus the prime, if
+// that sum fits in 8 bytes.
 func (p *Parts) Passwords() []*secret.Bytes {
 	remainder := secret.New(valueSize)
 	passwords := []*secret.Bytes{remainder}
 	remainder.With(func(sum []byte) {
-		// Lagrange interpolation at 0. With exposes a secret's bytes, so the sum accumulates in remainder itself.
+		// Lagrange interpolation at 0. sum is the memory of remainder, so the password is built up inside the secret.
 		for i, value := range p.values {
 			value.With(func(y []byte) {
 				term := p.prime.mul(binary.BigEndian.Uint64(y), p.prime.lagrangeCoefficient(p.ids, i))

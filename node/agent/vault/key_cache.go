@@ -17,7 +17,7 @@ const (
 )
 
 // keyCache briefly caches key metadata, so that a program that signs frequently does not cause a lookup for each
-// signature. A nil *keyCache, which a node uses, caches nothing.
+// signature. A nil *keyCache caches nothing. The cache is nil when a node, and not the agent, serves the Vault API.
 type keyCache struct {
 	mu   sync.Mutex
 	keys map[string]cachedKey
@@ -59,7 +59,8 @@ func (c *keyCache) put(name string, entry cachedKey) {
 	c.keys[name] = entry
 }
 
-// keyLookup memoises the lookup of a request's key.
+// keyLookup memoises the lookup of the key named in one HTTP request, so that the items of a batch share it.
+// Both cached and fetched are set if the cache had the key, but its entry could not be used for the requested version.
 type keyLookup struct {
 	mu      sync.Mutex
 	key     api.Key
@@ -68,9 +69,12 @@ type keyLookup struct {
 	fetched bool // the key has been requested from the cluster, and err is the outcome
 }
 
-// keyFor returns the request's key for an operation with the given version, where 0 means the newest. It looks the key
-// up at most once per request. The server's cache is used only for the newest version, so a change of
-// min_encryption_version applies to older versions immediately.
+// keyFor returns the metadata of the request's key for an operation with the given version, where 0 means the newest.
+// It queries the cluster at most once per request.
+//
+// An entry in the server's cache is used only if the requested version is the newest and is enabled. Any other version
+// requires fresh metadata, so that a change of min_encryption_version (Vault's setting for the oldest version that may
+// encrypt or sign) applies immediately.
 func (q *request) keyFor(version uint32) (api.Key, error) {
 	cache, lookup := q.server.keyCache, &q.keyLookup
 	lookup.mu.Lock()

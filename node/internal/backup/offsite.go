@@ -25,8 +25,8 @@ import (
 const overdueDelay = 15 * time.Minute
 
 // A sentRecord describes a backup that was sent to a caller. Members exchange the newest one that a
-// remote caller confirmed. They use a separate call for that, since older releases refuse unknown
-// fields in a [Report].
+// remote caller confirmed. They use a separate RPC for that and not [Report], their message about the newest
+// backup of any kind, because older releases reject unknown fields in a Report.
 type sentRecord struct {
 	Record   Record    `cbor:"1,keyasint"`
 	Digest   dkek.Hash `cbor:"2,keyasint"` // see [fsm.View.BackupDigest]
@@ -59,8 +59,8 @@ func (b *Manager) refreshOffsite(ctx context.Context, view *fsm.View) {
 }
 
 // IsCopyStale reports whether a caller whose newest backup has the given digest should fetch another
-// one. It also returns true if the backup is current but is not recorded as off-site. That happens if
-// the confirmation was lost, which an idle cluster would otherwise never correct.
+// one. It also returns true if the backup is current but is not recorded as off-site, which happens if the
+// caller's confirmation was lost. Fetching again repeats the confirmation, even in a cluster that never changes.
 func (b *Manager) IsCopyStale(ctx context.Context, view *fsm.View, digest dkek.Hash) bool {
 	if digest != view.BackupDigest() {
 		return true
@@ -80,7 +80,8 @@ func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
 	offsite := b.offsite.Value()
 	record := &offsite.Record
 	loss := &api.Offsite{At: time.UnixMilli(record.Time).UTC(), StoredBy: api.OneLine(offsite.StoredBy)}
-	// While a restarted node replays its log, the backup can be newer than view.
+	// Nothing is missing if the backup is current or newer than view. It can be newer while a restarted node replays
+	// its log. The incarnation grows with each recovery or restore, so a backup from an earlier one is never newer.
 	isAheadOfView := record.Incarnation >= view.Incarnation() && record.Index > view.Index()
 	if isAheadOfView || offsite.Digest == view.BackupDigest() {
 		return loss
@@ -97,11 +98,12 @@ func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
 	} else {
 		countChanges(loss, view, record.Index)
 		if loss.AtLeast || loss.Since.IsZero() {
-			// The first missing change may have no audit record. Use the last time at which the backup was
-			// known to be current.
+			// The time of the first missing change is unknown: its audit record may have been evicted (AtLeast), or
+			// no change was counted. Use the last time at which the backup was known to be current.
 			loss.Since = time.UnixMilli(max(record.Time, b.offsiteCurrentAt.Load())).UTC()
 		}
-		// A restore can bring back changes with a lower index that the off-site backup does not have.
+		// After a recovery or restore, the counts are only lower bounds. The state can then include changes that
+		// the backup does not have, but that countChanges skipped because they precede record.Index.
 		loss.AtLeast = loss.AtLeast || record.Incarnation != view.Incarnation()
 		// The growth of the table also reveals new versions whose audit records have been evicted.
 		addedVersions := view.Count(fsm.TableVersions) - offsite.Versions
@@ -140,6 +142,8 @@ var uncountedActions = []string{"audit more", "key abort", "key sign", "key decr
 // counts as lower bounds, and Since is the time of the oldest remaining record.
 func countChanges(loss *api.Offsite, view *fsm.View, afterIndex uint64) {
 	const fromOldest = 0
+	// Examine only the oldest retained record. If earlier records were evicted and this one is already past
+	// afterIndex, some of the evicted ones may have been past it too.
 	for oldest := range view.Audit(fromOldest) {
 		if oldest.Seq > 1 && oldest.Index > afterIndex { // records are numbered from 1
 			loss.AtLeast, loss.Since = true, local.FromLogTime(oldest.Time)

@@ -67,8 +67,8 @@ func (k *Keys) SetCertificate(
 		body.Chain = der
 		body.Subject = text.Truncate(api.OneLine(chain[0].Subject.String()), fsm.MaxShortTextLen)
 	}
-	// proposeChange would pass a name and a version number to the callback, but body is already
-	// complete.
+	// proposeChange obtains any required approvals and proposes the command to Raft. body already has the
+	// key's name and version number, so the callback ignores its arguments.
 	return k.proposeChange(ctx, caller, requestID, name, func(string, uint64) fsm.Body { return body })
 }
 

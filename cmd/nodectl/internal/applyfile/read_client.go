@@ -13,8 +13,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// This file reads the sections "roles" and "clients". The functions return no errors: v.require and v.check record the
-// file's first error, which [Parse] returns at the end.
+// This file reads the sections "roles" and "clients" of the YAML file for nodectl apply. Each function receives a
+// [value] v, which is a YAML node together with its key (v.name) and its position (v.Place). The functions return no
+// errors: v.require and v.check record the file's first error, which [Parse] returns at the end.
 
 // builtInRoles are the names that a file cannot define under roles. [api.Fetcher] is not among them, because files
 // written for release 0.5.0 may define a role of that name. Such a definition takes precedence.
@@ -52,7 +53,8 @@ func (r *reader) readClient(v value) Client {
 	fields["fingerprint"] = func(v value) { c.Fingerprint = readFingerprint(v, v.text()) }
 	fields["auth"] = func(v value) { c.Auth = readAuth(v) }
 	fields["ends"] = func(v value) { c.Ends = new(readExpiry(v)) }
-	// A token belongs to the exporting cluster, or to one of the clusters from which that cluster was rebuilt.
+	// "clusters" applies only to a client with a token, whose fingerprint depends on a cluster ID. It lists the
+	// possible IDs: that of the cluster that exported the file, and those of the clusters from which it was rebuilt.
 	fields["clusters"] = func(v value) { c.Clusters = v.list(1, 1+fsm.MaxRebuiltFrom, readClusterID) }
 	var login value // read last, because readLogin needs the fingerprint
 	fields["login"] = func(v value) { login = v }
@@ -103,7 +105,7 @@ func (c *Client) inherit(role Client) {
 	c.Limits = slices.CompactFunc(c.Limits, func(a, b Limit) bool { return a.Keys == b.Keys })
 }
 
-// inlineKey distinguishes a key in PEM or OpenSSH format from a file path.
+// inlineKey distinguishes a key in PEM or OpenSSH format ("ssh-ed25519 AAAA...") from a file path.
 var inlineKey = regexp.MustCompile(`-----BEGIN |\sAAAA`)
 
 // readKeyText returns the text of v if it is an inline key, and otherwise the content of the file that v names.
@@ -178,6 +180,7 @@ func readHours(limit value, span, days, zone string) *api.Hours {
 	const clock, midnight = "15:04", "24:00"
 	from, fromErr := time.Parse(clock, h.From)
 	until, untilErr := time.Parse(clock, strings.Replace(h.Until, midnight, "00:00", 1))
+	// Equal times are an empty window, except for 00:00-24:00, which is the whole day.
 	hasDuration := !from.Equal(until) || h.Until == midnight
 	limit.at("hours").require(fromErr == nil && untilErr == nil && hasDuration,
 		"want two different times from 00:00 to 24:00, such as 08:00-18:00")

@@ -122,6 +122,7 @@ func (r *speedRun) prepareRequest(ctx context.Context) error {
 	if _, err := r.nodes[0].failover.Do(ctx, api.WhoAmI, nil, &who); err != nil {
 		return err
 	}
+	// An operator may use any key name. A client is restricted to its actions (Verbs) and key name prefixes.
 	prefix := ""
 	if who.Role != api.Operator {
 		for _, verb := range []api.Verb{api.VerbCreate, api.VerbSign, api.VerbManage} {
@@ -212,7 +213,8 @@ func (r *speedRun) probe(ctx context.Context, n *speedNode) error {
 // measureWithTempKey creates the temporary key, runs the measurements and deletes the key. It also attempts the
 // deletion if the outcome of the creation is unknown.
 func (r *speedRun) measureWithTempKey(ctx context.Context, s *cli.Session) (*speedResult, error) {
-	// Ctrl-C does not interrupt the creation: otherwise the key could appear after its deletion.
+	// The creation and the deletion ignore Ctrl-C. A cancelled creation could still complete in the cluster after the
+	// deletion, and leave the key behind.
 	detachedCtx := context.WithoutCancel(ctx)
 	request := api.KeyCreateRequest{
 		Name: r.keyName, Type: string(r.keyType), Usage: []api.Verb{api.VerbSign}, Legacy: r.keyType.Legacy(),
@@ -261,6 +263,7 @@ func (r *speedRun) loadKey(ctx context.Context, n *speedNode) error {
 // is interrupted after the key has been loaded, it returns the partial result together with the error.
 func (r *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, error) {
 	for _, n := range r.remaining() {
+		// Homes lists the nodes whose devices are eligible to hold the key.
 		if !slices.Contains(key.Versions[0].Homes, n.device.Node) {
 			r.exclude(n, errors.New("it cannot hold this key, because of its type or the way in which it is wrapped"))
 		}

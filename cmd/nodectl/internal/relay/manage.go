@@ -64,6 +64,7 @@ func (s *Server) lookupManagedKey(ctx context.Context, c *call) (manager, api.Ke
 	return m, key, err
 }
 
+// chain handles [Client.Certificate]. It sends one response for each certificate.
 func (s *Server) chain(ctx context.Context, c *call) error {
 	certifier, ok := s.Custodian.(agent.Certifier)
 	if !ok {
@@ -96,6 +97,8 @@ func (s *Server) delete(ctx context.Context, c *call) error {
 	return c.sendKey(m.DeleteKey(ctx, c.Key))
 }
 
+// label handles [Client.LabelKey]. The custodian's LabelKey replaces all labels, so label first merges the requested
+// "pkcs11." labels into the existing ones. It ignores requested labels without that prefix.
 func (s *Server) label(ctx context.Context, c *call) error {
 	m, key, err := s.lookupManagedKey(ctx, c)
 	if err != nil {
