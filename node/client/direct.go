@@ -19,7 +19,10 @@ const (
 	maxDirect     = 8                // the maximum number of direct connections to one node
 	missesPerDial = 64               // how many requests must find no idle connection before one is opened
 	directTimeout = 10 * time.Second // the pool closes its connections after being unused for this long
-	maxDirectBody = 128 << 10        // the largest request body; a node reads this much even if it rejects it
+
+	// maxDirectBody is the size of the largest request body that is sent on a direct connection. The whole request
+	// is written before the response is read, and a node reads this much even of a request that it rejects.
+	maxDirectBody = 128 << 10
 )
 
 // directPool holds direct connections, on which the caller's own goroutine writes a request and reads the response.
@@ -112,14 +115,15 @@ func (d *directPool) close() {
 	d.misses = 0
 }
 
-// do sends a request, and returns the response and its body. If no usable connection is idle, all results are nil.
+// do sends a request, and returns the response and its body. If no usable connection is idle, it sends nothing and
+// all results are nil. The caller then falls back to http.Transport.
 func (d *directPool) do(ctx context.Context, req *http.Request,
 	hooks requestHooks) (resp *http.Response, body []byte, err error) {
 	conn := d.acquire(req.URL.Host)
 	if conn == nil {
 		return nil, nil, nil
 	}
-	if reusable := deadconn.IsIdle(conn.tcp); !reusable { // the node has closed the connection
+	if reusable := deadconn.IsIdle(conn.tcp); !reusable { // the node has closed it, or has sent unexpected data
 		d.release(req.URL.Host, conn, reusable)
 		return nil, nil, nil
 	}
@@ -127,6 +131,8 @@ func (d *directPool) do(ctx context.Context, req *http.Request,
 	hooks.connected()
 	stopClose := context.AfterFunc(ctx, func() { conn.tcp.Close() })
 	defer func() {
+		// Reuse the connection only if ctx has not closed it, the exchange succeeded, the node keeps it open, and
+		// no stray bytes follow the response.
 		stillOpen := stopClose()
 		endedCleanly := err == nil && !resp.Close && conn.in.Buffered() == 0
 		d.release(req.URL.Host, conn, stillOpen && endedCleanly)

@@ -104,6 +104,7 @@ func readBackup[T any](
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", name, withBackupHint(err))
 		}
+		// Check what follows the backup. read may have used another handle, as in Open, so seek past the backup first.
 		file.Seek(size, io.SeekStart) // fails for a pipe, which has already been read up to there
 		rest, err := io.ReadAll(io.LimitReader(file, maxLineEnds+1))
 		if len(rest) > maxLineEnds || len(bytes.Trim(rest, "\r\n")) > 0 {

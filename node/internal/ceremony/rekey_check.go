@@ -337,6 +337,7 @@ func (m *Manager) handleRekeyCheck(
 	if request.RunTrial {
 		response.UntestedTypes, checkErr = m.scratch.runRewrapTrial(ctx, m.node.View())
 		cluster, ok := m.node.View().Cluster()
+		// Below command version untestedTypesSince, the caller may run a release that cannot decode UntestedTypes.
 		allCanDecodeTypes := ok && cluster.Version >= untestedTypesSince
 		if from.ID != m.node.ID() && !allCanDecodeTypes {
 			response.UntestedTypes = nil

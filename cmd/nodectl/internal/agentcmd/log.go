@@ -152,8 +152,9 @@ func (l *requestLog) flush() {
 	}
 }
 
-// programAttrs returns the log attributes that identify a program. The kernel reports nothing about a TCP peer, and
-// only the user of a peer in another PID namespace.
+// programAttrs returns the log attributes that identify a program. An ID that the kernel did not report is 0 in p,
+// and is logged as "unknown". That applies to both IDs of a TCP peer, and to the PID of a peer in another PID
+// namespace. UID 0 is therefore taken to mean root only if the PID is known.
 func programAttrs(p agent.Program) []any {
 	const unknown = "unknown"
 	var pid, uid any = p.PID, p.UID

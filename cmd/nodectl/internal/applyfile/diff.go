@@ -36,8 +36,8 @@ type diff struct {
 	unlistedClients, unlistedKeys []string // names that stay in the cluster although the file omits them
 	toImport                      []string // new keys that are skipped so that they can still be imported
 	mayBlockImport                bool     // a new key might take the name of a key that awaits its import
-	foreignTokens                 []string // clients that are skipped because their tokens cannot work here
-	maybeForeignTokens            []string // clients that are added although their tokens may not work here
+	foreignTokens                 []string // clients that are skipped because their tokens belong to another cluster
+	maybeForeignTokens            []string // clients that are added although their tokens may belong to another cluster
 
 	// These fields describe the cluster as it will be after the changes.
 	policy          api.Policy
@@ -89,10 +89,12 @@ func (d *diff) comparePolicy() error {
 	if want.Legacy != nil && !slices.Equal(want.Legacy, old.Legacy) {
 		d.policy.Legacy = want.Legacy
 	}
+	// A node reports DualControl, RequireAudit and Rebuilding as nil when they are off. d.policy does the same, so
+	// that an unchanged policy compares equal to old.
 	if valueOr(want.DualControl, describe.HasDualControl(old)) {
 		d.policy.DualControl = new(true)
 	}
-	// RequireAudit is an explicit false only if the file turns the setting off.
+	// In a request, nil leaves RequireAudit unchanged, so turning the setting off needs an explicit false.
 	auditWasRequired := describe.RequiresAudit(old)
 	if requireAudit := valueOr(want.RequireAudit, auditWasRequired); requireAudit || auditWasRequired {
 		d.policy.RequireAudit = &requireAudit
@@ -228,7 +230,8 @@ func (d *diff) checkApprovable(at Place, rule api.KeyRule) error {
 		if rule.ExcludesAsker && fingerprint == d.caller {
 			return false
 		}
-		// The plan removes an approver last unless its key or name is reused, so it can still approve this change.
+		// An approver client that the file removes can usually still approve this change, because the removal is
+		// applied last. It is applied earlier if the file reuses that client's key or name.
 		keyInUse := d.roles[fingerprint] != ""
 		nameInUse := d.clients[d.oldClients[fingerprint].Name].Name != ""
 		removedLast := d.wasApprover(fingerprint) && !keyInUse && !nameInUse
@@ -263,7 +266,8 @@ func (d *diff) compareKeys() error {
 }
 
 // makesUnusable reports whether the changes leave a key restricted to clients of which none can use it. old is the
-// current key, or the zero value for a new key, and clients holds the key's fingerprints after the changes.
+// current key, or the zero value for a new key. clients holds the fingerprints of the callers to which the key is
+// restricted after the changes.
 func (d *diff) makesUnusable(old api.Key, clients []string) bool {
 	// AbsentClients is the subset of old.Clients that cannot use the key at present.
 	if slices.Equal(clients, old.Clients) && len(old.AbsentClients) == len(clients) {

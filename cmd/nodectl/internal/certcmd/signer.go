@@ -90,6 +90,7 @@ func (k *signer) writeResult(a *cli.App, out, field, pemType string, der []byte)
 	}
 	if !k.asDER {
 		r.Bytes, r.Text = pem.EncodeToMemory(&pem.Block{Type: pemType, Bytes: der}), true
+		// Warn if this changes the format of an existing file. Content that parses as an ASN.1 SEQUENCE is DER.
 		if _, err := asn1.Unmarshal(cli.ExistingContent(out), new([]asn1.RawValue)); err == nil {
 			a.Infof("warning: %s was DER, and is replaced with PEM: key certificate sign and key csr take --der", out)
 		}

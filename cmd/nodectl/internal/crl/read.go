@@ -64,6 +64,8 @@ type Entry struct {
 
 // Read parses a DER-encoded CRL, all the CRLs in a PEM file, or an index.txt. It detects the format from content.
 func Read(content []byte) (lists []*List, err error) {
+	// DER starts with the SEQUENCE tag, 0x30. That is also the character "0", with which the text before a PEM block
+	// may start, so the content counts as DER only if it has no BEGIN line.
 	if bytes.HasPrefix(content, []byte{byte(asn1.SEQUENCE)}) && !bytes.Contains(content, []byte("\n-----BEGIN ")) {
 		list, err := parse(content)
 		return []*List{list}, err

@@ -97,7 +97,9 @@ func missingVersions(versions []uint32) string {
 }
 
 var (
+	// vaultTable matches the versions of a key as Vault prints them without -format=json: "keys  map[1:...".
 	vaultTable = regexp.MustCompile(`(?m)^(keys\s+)?map\[\d+:`)
+	// jsonObject matches text that starts like a JSON object, or that has a "keys" field anywhere.
 	jsonObject = regexp.MustCompile(`^\s*\{\s*"\w+"|"keys"\s*:`)
 )
 

@@ -54,7 +54,7 @@ func hashName(h crypto.Hash) string {
 
 // hash returns the hash function that s names, and reports whether the name is known. An empty name yields 0 and true.
 func (s *scheme) hash() (crypto.Hash, bool) {
-	for h := range crypto.BLAKE2b_512 + 1 {
+	for h := range crypto.BLAKE2b_512 + 1 { // every crypto.Hash from 0 up to and including BLAKE2b_512
 		if hashName(h) == s.Hash {
 			return h, true
 		}
@@ -62,8 +62,10 @@ func (s *scheme) hash() (crypto.Hash, bool) {
 	return 0, false
 }
 
-// signerOpts converts s to signing options. It requires a hash, because otherwise a relay could sign with Ed25519
-// keys, which the PKCS #11 token does not expose.
+// signerOpts converts s to signing options. It rejects fields that do not apply to the padding.
+//
+// It also requires a hash, which rules out Ed25519 keys, since they sign unhashed messages. A relay serves the
+// agent's PKCS #11 token, which does not expose such keys, so the relay must not be able to use them either.
 func (s *scheme) signerOpts() (crypto.SignerOpts, error) {
 	if s != nil && s.Hash != "" && len(s.Label) == 0 {
 		switch h, known := s.hash(); {
