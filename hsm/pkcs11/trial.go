@@ -19,9 +19,12 @@ import (
 // This file implements the trial, a test with temporary keys of whether a token can hold a DKEK. Running it
 // before an initialisation avoids wiping a token that would turn out to be unusable.
 //
-// A token holds a DKEK in the form of a wrapping key, and of a metadata record that initialisation creates and
-// the last share completes. A refusal is a return code with which a working token declines an operation.
-// The SO is the token's security officer.
+// A token holds a DKEK in the form of a wrapping key and a metadata record. Initialisation creates the record and
+// stores the number of DKEK shares in it, so record.shares is 0 only if there is no record. Importing the last share
+// marks the record as complete.
+//
+// A refusal is a return code with which a working token declines an operation. The SO is the token's security officer.
+// A session's vendor implements the steps that differ between kinds of token, and standardToken is the default.
 
 // trialKey is the value of the wrapping key in a trial. It is not secret.
 const trialKey = "keycustodian v1 pkcs11 trial key"
@@ -82,7 +85,8 @@ func (s *session) trialForInit(op string) error {
 		return err
 	}
 	if r.shares > 0 {
-		// The token has a record. Test no key types, so that a cluster can provision its existing tokens again.
+		// This driver has initialised the token before. Test only the wrapping, and no key types, so that a failing
+		// type cannot prevent a cluster from provisioning one of its existing tokens again.
 		return s.vendor.trial(s, op, nil)
 	}
 	err = s.vendor.trial(s, op, s.trialTypes())
@@ -103,7 +107,8 @@ func (t *token) tryDKEK() error {
 		return t.withSession(op, readOnly, func(s *session) error { return s.vendor.trial(s, op, s.trialTypes()) })
 	}
 
-	var trialErr error // not returned to withSession, which would discard the session
+	// withSession may discard the session if its callback fails, so the result of the trial is passed separately.
+	var trialErr error
 	err := t.withSession(op, readOnly, func(s *session) error {
 		trialErr = s.vendor.trial(s, op, s.trialTypes())
 		return nil
@@ -147,7 +152,7 @@ func (t *token) cannotHoldDKEK(op, reason string) error {
 }
 
 // trialBeforeWipe runs the trial as the user if the user is logged in, and otherwise as the SO. It returns nil
-// if the wipe may proceed.
+// if the wipe may proceed. If the trial fails as the SO, the wipe may still proceed if the token has no keys to lose.
 func (t *token) trialBeforeWipe(op string, soPIN []byte) error {
 	info, err := t.tokenInfo()
 	if err != nil {

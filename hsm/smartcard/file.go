@@ -13,18 +13,18 @@ import (
 // Each file and key in a card has a two-byte identifier. The prefix constants are values of the first byte. For a
 // key and its files, the second byte is the key reference (the slot number). The file constants are whole identifiers.
 const (
-	prefixKey             = 0xCC // a key, not a file
-	prefixOtherKey        = 0xFF // also a key, according to the vendor's scripts; its kind is undocumented
-	prefixDescription     = 0xC4 // the PKCS #15 description of a key
-	prefixPublic          = 0xCE // a key's certificate, or a certificate request with its public key
-	prefixCACert          = 0xCA // a certificate without a key
-	prefixCertDescription = 0xC8 // the description of a certificate
-	prefixData            = 0xCF
-	prefixSecretData      = 0xCD
+	prefixKey             = 0xCC   // a key, not a file
+	prefixOtherKey        = 0xFF   // also a key, according to the vendor's scripts; its kind is undocumented
+	prefixDescription     = 0xC4   // the PKCS #15 description of a key
+	prefixPublic          = 0xCE   // a key's certificate, or a certificate request with its public key
+	prefixCACert          = 0xCA   // a certificate without a key
+	prefixCertDescription = 0xC8   // the description of a certificate
+	prefixData            = 0xCF   // a data object
+	prefixSecretData      = 0xCD   // a confidential data object
 	prefixDataDescription = 0xC9   // the description of data
 	fileIdentity          = 0x2F02 // the card's own certificate
 	fileTokenInfo         = 0x2F03 // contains the card's label
-	fileJournal           = 0xCFFF // a data object: see journal.go
+	fileJournal           = 0xCFFF // a backup of the description of a key that is being generated: see journal.go
 	fileBlob              = 0x2F10 // a wrapped key that is too long for one command
 )
 
@@ -47,7 +47,7 @@ var errNoFile = errors.New("no such file")
 func isNoFile(err error) bool { return errors.Is(err, errNoFile) }
 
 // readFile reads a whole file. If the file does not exist, the error wraps errNoFile. If the card rejects the
-// command, the error names the file.
+// command, the error names the file. Here and below, op names the calling operation in error messages.
 func (d *Device) readFile(ctx context.Context, op string, id int) ([]byte, error) {
 	chunkSize := min(readChunkSize, d.options.Answer-statusSize) // Answer is the reader's maximum response size
 	return d.readFileWith(ctx, op, id, chunkSize, d.sendWithRetry)
@@ -65,8 +65,7 @@ func (d *Device) readListedFile(ctx context.Context, op string, id int, listed i
 	return content, err
 }
 
-// readFileWith is like readFile, but reads chunkSize bytes at a time and sends the commands with send. A short
-// response alone does not prove the end of the file, because the reader may have truncated it.
+// readFileWith is like readFile, but reads chunkSize bytes at a time and sends the commands with send.
 func (d *Device) readFileWith(ctx context.Context, op string, id, chunkSize int, send sendFunc) ([]byte, error) {
 	var content []byte
 	for len(content) < maxFile {
@@ -81,12 +80,16 @@ func (d *Device) readFileWith(ctx context.Context, op string, id, chunkSize int,
 		case word == statusBadOffset && offset > 0: // the previous chunk was the last
 			return content, nil
 		case failed && chunkSize > maxShortResponse:
-			chunkSize = maxShortResponse // the reader may have dropped the status word, so retry with less
+			// Each response ends with a two-byte status word. If the card reader has truncated a long response, word
+			// is really file data. Retry with a size that needs no extended-length command.
+			chunkSize = maxShortResponse
 			continue
 		case failed:
 			return nil, d.statusErrorFor(op, fmt.Sprintf("file %04X", id), word)
 		}
 		content = append(content, data...)
+		// A chunk that is smaller than requested may have been truncated by the card reader. It marks the end of the
+		// file only if the content so far is well formed.
 		if len(data) == 0 || (len(data) < chunkSize && isCompleteTLV(content)) {
 			return content, nil
 		}
@@ -103,7 +106,8 @@ func isCompleteTLV(content []byte) bool {
 
 // writeFile creates or overwrites a file, in chunks that the card and reader accept.
 func (d *Device) writeFile(ctx context.Context, op string, id int, content []byte) error {
-	d.memory.known = false
+	d.memory.known = false // invalidate the cached amount of free memory
+	// Buffer is the maximum command size that the card and reader are configured to accept.
 	chunkSize := min(d.options.Buffer, safeCommandSize) - commandOverhead
 	if d.options.shortLengthsOnly() {
 		chunkSize = ShortCommand - commandOverhead
@@ -123,7 +127,7 @@ func (d *Device) writeFile(ctx context.Context, op string, id int, content []byt
 
 // deleteObject deletes a file or key, and reports whether it existed.
 func (d *Device) deleteObject(ctx context.Context, op string, id int) (bool, error) {
-	d.memory.known = false
+	d.memory.known = false // invalidate the cached amount of free memory
 	command := apdu{instruction: insDelete, p1: 0x02, data: []byte{byte(id >> 8), byte(id)}}
 	_, word, err := d.sendWithRetry(ctx, op, command)
 	if err != nil {
@@ -148,8 +152,8 @@ type inventory struct {
 
 func (i inventory) hasKey(slot hsm.Slot) bool { return slices.Contains(i.keys, slot) }
 
-// mayBeTruncated reports whether a response, with its status word, reaches the reader's configured limit. With short
-// lengths this is not a concern, because responses are fetched in chunks.
+// mayBeTruncated reports whether a response, with its status word, reaches the reader's configured limit. It returns
+// false if extended-length commands are disabled, because a long response is then fetched in small chunks.
 func (d *Device) mayBeTruncated(data []byte) bool {
 	return !d.options.shortLengthsOnly() && len(data)+statusSize >= d.options.Answer
 }

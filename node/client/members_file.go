@@ -15,6 +15,9 @@ import (
 // This file synchronises a client's members with its cluster file, which several programs may share. A member list
 // is confirmed if enough known members have returned it; see [Client.Refresh].
 //
+// How much a client saves depends on its key. An ordinary client saves the result of every refresh (Client.writesFile
+// is true). A client whose key belongs to an operator in the file saves only confirmed removals, and adds no member.
+//
 // Two sidecar files are stored next to the cluster file. One lists the accepted members, which an operator has
 // reviewed. The other holds a clusterfile.Pending:
 //
@@ -29,7 +32,8 @@ func (c *Client) initMembers(config Config) error {
 		return err
 	}
 	known, pending, lastRefresh := c.members, clusterfile.Pending{}, time.Now()
-	// Addresses that do not correspond to the members were chosen by the user, so automatic refreshes preserve them.
+	// A Config that comes from a cluster file has one address for each member, in the same order. Any other addresses
+	// were chosen by the user. They are fixed, which means that automatic refreshes do not replace them.
 	c.fixedAddresses = len(config.Addresses) != len(config.Members)
 	for i, fingerprint := range config.Members {
 		m := api.Endpoint{Fingerprint: fingerprint}
@@ -49,7 +53,8 @@ func (c *Client) initMembers(config Config) error {
 		if err != nil {
 			return err
 		}
-		// If the versions differ, another program has just refreshed the file, so its addresses cannot be compared.
+		// The addresses are also the user's choice if they differ from those in the file. That test is valid only if
+		// the file has the same list version as config: another program may have refreshed the file since it was read.
 		if file.Cluster.Version() == known.Cluster.Version() {
 			c.fixedAddresses = !slices.Equal(config.Addresses, file.Addresses())
 		}
@@ -62,7 +67,8 @@ func (c *Client) initMembers(config Config) error {
 	}
 
 	c.setMembersLocked(known)
-	// A key in ssh-agent may prompt the user, which is justified only if the result of the refresh will be saved.
+	// Automatic refreshes require a key and a member list with a known version (a non-zero Incarnation). A key in
+	// ssh-agent may prompt the user, which is justified only if the result of the refresh will be saved.
 	_, mayPrompt := config.Key.(*SSHAgentKey)
 	canRefresh := config.Key != nil && known.Cluster.Incarnation != 0
 	c.refresher.enabled = canRefresh && (c.writesFile || !mayPrompt)
@@ -119,12 +125,16 @@ func (c *Client) saveFile(confirmed bool) error {
 		return c.dropRemoved(file, pending, trusted.Cluster)
 	}
 
-	if !confirmed && !file.Cluster.OlderThan(trusted.Cluster) { // merge with what other programs have stored
+	// If this client has neither a newly confirmed list nor a newer one than the file, it retains what other programs
+	// have stored, and only adds its own unconfirmed members.
+	if !confirmed && !file.Cluster.OlderThan(trusted.Cluster) {
 		trusted = Pins{Cluster: file.Cluster, Unconfirmed: pending.Unconfirmed}.withUnconfirmed(trusted.Unconfirmed)
 	}
 	pending.Unconfirmed, pending.Announced = trusted.Unconfirmed, ""
+	// If a node has announced a different version that the refresh could not confirm, record that version, so that the
+	// next program does not poll the nodes for it again.
 	if announced := c.refresher.lastAnnounced(); !confirmed && announced != trusted.Cluster.Version() {
-		pending.Announced = announced // the next program need not poll again for this version
+		pending.Announced = announced
 	}
 	return c.writeMembers(file, pending, trusted.Cluster)
 }
@@ -175,10 +185,13 @@ func (c *Client) dropRemoved(file *ClusterFile, pending clusterfile.Pending, con
 		return err
 	}
 	pending.Dropped = append(clusterfile.SubtractMembers(pending.Dropped, removed), removed...)
+	// An entry stays unconfirmed only if the confirmed list has its ID with a different key. SubtractMembers compares
+	// both ID and key, whereas isRemoved compares only the ID.
 	pending.Unconfirmed = slices.DeleteFunc(
 		clusterfile.SubtractMembers(pending.Unconfirmed, confirmed.Members), isRemoved)
-	// The file gets the version of the confirmed list, but not its new members. Recording the previous version as
-	// announced makes the next program refresh the list and discover them.
+	// The file gets the version of the confirmed list, but not its new members, so it looks up to date when it may not
+	// be. Record the previous version as announced. The next program then sees the nodes announce a different version,
+	// refreshes the list, and discovers the new members.
 	pending.Announced = previous.Version()
 	if err := pending.Write(c.file, next); err != nil {
 		return err

@@ -71,6 +71,7 @@ func (t *token) fetchSelectedKeys(ctx context.Context, sel selection) ([]api.Key
 // lookUpKeys returns the keys that may have the ID or label in sel, sorted by name. These are the key to which the
 // value refers as NAME or NAME@VERSION, and the keys to which a program has assigned the value.
 func (t *token) lookUpKeys(ctx context.Context, sel selection) ([]api.Key, error) {
+	// config.Prefix is the prefix of all key names in the token. It may have to be fetched from [Config.Origin].
 	config, err := t.config.withOriginIdentity(ctx)
 	if err != nil {
 		return nil, err

@@ -130,7 +130,9 @@ func updatedLabels(key api.Key, settings fields) (map[string]string, error) {
 		return nil, invalid("min_encryption_version: want 0, or at least min_decryption_version, which is %d",
 			decryptFrom)
 	case decryptFrom < min(minDecryption(key), oldestAvailable(key)) && !isAvailable(key.Versions[0]):
-		// The request lowers the minimum to a version that has been deleted.
+		// The request lowers the minimum to a version that has been deleted. The new minimum is below both the current
+		// one and the oldest version that is not deleted. The last term checks that the key has a deleted version
+		// before that one, and does not merely start at a number above 1.
 		return nil, invalid("min_decryption_version: want at least min_available_version, which is %d: "+
 			"nodectl key undelete %s@VERSION brings a version back until it is destroyed",
 			oldestAvailable(key), key.Name)

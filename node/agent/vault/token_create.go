@@ -127,8 +127,10 @@ func createToken(s *server, ctx context.Context, q *request) (*response, error) 
 	if t.NoKeys, err = hasOnlyDefaultPolicy(f); err != nil {
 		return nil, err
 	}
+	// The lifetime is the first of these that is set. A token without one never expires, which is allowed only with
+	// the policy "root". A NoKeys token has just the policy "default", and gets longestTTL (32 days) instead.
 	ttl := cmp.Or(f.duration("ttl"), f.duration("lease"), seconds(t.Period), seconds(t.MaxTTL))
-	if ttl == 0 && t.NoKeys { // only a token with the policy "root" may be valid indefinitely
+	if ttl == 0 && t.NoKeys {
 		ttl = longestTTL
 	}
 	return s.issueToken(ctx, q, t, ttl)
@@ -160,9 +162,9 @@ func login(s *server, ctx context.Context, q *request) (*response, error) {
 	}
 	q.warn("the agent has no auth methods: it has not checked the credentials, and the token has all rights of the agent, whatever the role")
 
-	// The token is periodic, which means that it can be renewed indefinitely. Otherwise the program would lose access
-	// after longestTTL. Logging in again would not help: the program would present this token, and receive a child
-	// that expires with it.
+	// The token is periodic, which means that it can be renewed indefinitely. Renewal is the program's only way to
+	// retain access beyond longestTTL: if it logs in again, it presents this token, and so receives a child that
+	// expires with this token.
 	t := token{Path: "auth/" + method + "/login", Name: method, CanRenew: true, Period: wholeSeconds(longestTTL)}
 	return s.issueToken(ctx, q, t, longestTTL)
 }
@@ -174,7 +176,8 @@ func (s *server) issueToken(ctx context.Context, q *request, t token, ttl time.D
 	if parent.Uses != 0 { // 0 means unlimited
 		return nil, invalid("restricted use token cannot generate child tokens: they would have more uses")
 	}
-	// The token is confined to the Vault namespace of the request, or else to that of its parent.
+	// Within is the Vault namespace to which a token is confined. The new token gets the namespace that the request
+	// specifies (parent.namespace). If there is none, it inherits its parent's.
 	t.Within = cmp.Or(parent.namespace, parent.Within)
 	if len(t.Within) > maxMetadataSize {
 		return nil, invalid("X-Vault-Namespace: want at most %d bytes", maxMetadataSize)
@@ -187,8 +190,8 @@ func (s *server) issueToken(ctx context.Context, q *request, t token, ttl time.D
 	tokenValue := tokenPrefix + rand.Text()
 	t.Accessor = rand.Text()
 	t.CreatedAt = now
-	t.Parent, t.Client = parent.hash, s.client
-	t.Issuer = parent.Issuer // identifies the permanent token from which t descends
+	t.Parent, t.Client = parent.hash, s.client // s.client is the cluster client as which this agent acts
+	t.Issuer = parent.Issuer                   // identifies the permanent token from which t descends
 	if parent.isOwner() {
 		t.Issuer = s.permanentTokenHash()
 	}

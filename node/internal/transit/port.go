@@ -1,8 +1,9 @@
 // Package transit serves the API of Vault's Transit secrets engine on a separate port of a node. Start with [Serve].
 //
 // Package node/agent/vault implements the protocol. This package limits connections and memory, resolves each token
-// to a client, and supplies the protocol handler with a custodian that acts as that client. The custodian calls the
-// endpoints of the node's own API, so the same permissions, limits, approval rules and auditing apply.
+// to a client, and supplies the protocol handler with a custodian (its interface to the cluster's keys) that acts as
+// that client. The custodian calls the endpoints of the node's own API, so the same permissions, limits, approval
+// rules and auditing apply.
 package transit
 
 import (
@@ -75,6 +76,7 @@ func Serve(listener net.Listener, config Config) *Port {
 		BaseContext: func(net.Listener) context.Context { return p.Node.Context() },
 		ConnContext: withConnection, ConnState: p.connState,
 	}
+	// A token listener has separate limits for authenticated and unauthenticated connections.
 	limited := transport.NewTokenListener(accept.WithRetry(listener, p.Node.Logger()))
 	// HTTP/2 is disabled so that the connection limit also limits concurrent requests.
 	settings := &tls.Config{
@@ -100,7 +102,7 @@ func (p *Port) connState(conn net.Conn, state http.ConnState) {
 	case http.StateNew:
 		p.connections.Add(1)
 	case http.StateIdle:
-		tokenConnOf(conn).MarkIdle()
+		tokenConnOf(conn).MarkIdle() // between requests, the listener may evict the connection
 	case http.StateClosed:
 		p.connections.Add(-1)
 	}
@@ -111,7 +113,7 @@ func (p *Port) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if p.stopping.Load() {
 		w.Header().Set("Connection", "close")
 	}
-	defer p.releaseBody(r)
+	defer p.releaseBody(r) // releases any part of bodyQuota that was reserved while r was handled
 	p.handler.ServeHTTP(w, r)
 }
 

@@ -30,9 +30,10 @@ type draft struct {
 	Serial []byte    `json:"serial"`
 	Digest []byte    `json:"sha256"` // the hash of the to-be-signed bytes
 
-	// legacyNames is non-nil only when resuming a draft that release 0.3.0 may have saved. That release let package
-	// x509 choose the order of the alternative names and the authority key ID. To reproduce the approved bytes, the
-	// buildFunc then does the same, with the alternative names of this certificate.
+	// legacyNames selects the encoding of release 0.3.0, which let package x509 choose the order of the alternative
+	// names and the authority key ID. It is normally nil. If a saved draft does not reproduce its Digest, that release
+	// may have saved it, so loadOrCreateDraft stores the certificate that it has just built here, and tries again.
+	// The buildFunc then takes the alternative names from that certificate, and lets package x509 encode them.
 	legacyNames *x509.Certificate
 }
 

@@ -20,8 +20,8 @@ import (
 )
 
 // renewOrCrossSign implements --renew and --cross. Both reissue an existing certificate, the original: they copy it
-// with a new validity period and sign the copy with key. A renewal of the key's own root is also stored in the
-// cluster, unless the key has an unrelated certificate.
+// with a new validity period and sign the copy with key. If the original is the key's own root certificate, the copy
+// is also stored with the key in the cluster, unless the key has an unrelated certificate.
 func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *signer) error {
 	original, err := f.readOriginal(ctx, s, key)
 	if err != nil {
@@ -37,6 +37,8 @@ func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *s
 		issuer = chain[0]
 	}
 
+	// If --keep-serial is absent (autoKeepSerial), the serial number is retained only for a CA whose issued
+	// certificates probably refer to it by that number.
 	keepSerial := f.keepSerial || (f.autoKeepSerial && isReferencedBySerial(original))
 	subject := original // the name and the key are unchanged
 	r, err := newReissue(original, subject, issuer, keepSerial)
@@ -49,10 +51,11 @@ func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *s
 	build := r.builder(s.App, f.validFor)
 	renewed, err := f.certify(ctx, s.App, key, chain, build)
 	if err != nil || f.cross != "" {
-		return err
+		return err // nil after --cross, which stores nothing in the cluster
 	}
 
-	// The cluster may still store the previous certificate, with its own key or in the chains of other keys.
+	// The cluster may still store the previous certificate, in the chains of other keys or with the key that it
+	// certifies. Only the signing key's own root is replaced automatically. In the other cases the user is notified.
 	defer warnOfStaleChains(ctx, s, renewed)
 	ref, stored := findStored(ctx, s, key, renewed.RawSubjectPublicKeyInfo)
 	matchesStored := stored != nil && certs.SameSubjectAndKey(stored, renewed)
@@ -126,6 +129,8 @@ func (f *issueFlags) amend(r *reissue) error {
 		r.setExtension(extCRLDistributionPoints, "CRL distribution points", encodeDER(tags.SEQUENCE, points...))
 	}
 
+	// A negative MaxPathLen means that the original has no limit. f.pathLength is negative by default, which leaves
+	// the original's limit unchanged.
 	if c := r.original; c.IsCA && c.MaxPathLen >= 0 && f.pathLength > c.MaxPathLen {
 		return cli.UsageErrorf("--path-length can only narrow the certificate's own, which is %d", c.MaxPathLen)
 	} else if f.pathLength >= 0 {
@@ -140,6 +145,7 @@ func (r *reissue) narrowPermittedDomains(domains []string) error {
 	const tagPermittedSubtrees, tagDNSName = 0xa0, 0x82 // RFC 5280, section 4.2.1.10
 	var permitted [][]byte
 	for _, domain := range domains {
+		// A permitted domain, parent, covers itself and its subdomains. An empty one covers every domain.
 		covers := func(parent string) bool {
 			return parent == "" || strings.EqualFold(parent, domain) ||
 				strings.HasSuffix(strings.ToLower(domain), "."+strings.ToLower(strings.TrimPrefix(parent, ".")))
@@ -176,9 +182,12 @@ func (r *reissue) narrowPermittedDomains(domains []string) error {
 }
 
 // findStored searches for a key version that has the given public key and a stored certificate. It returns the
-// version's ref and certificate, or "" and nil. Nodes have no index of public keys, so the search is best effort. It
-// covers the signer's key and then, unless public is the signer's own, one page of the keys with the same first path
-// element and one page of all keys that the caller may list.
+// version's ref and certificate, or "" and nil. Nodes have no index of public keys, so the search is best effort.
+// For a signing key named ca/root, it covers, in this order:
+//
+//  1. The versions of ca/root. If public is the signer's own public key, the search ends here.
+//  2. The first page of the keys whose names begin with "ca/".
+//  3. The first page of all keys that the caller may list.
 func findStored(ctx context.Context, s *cli.Session, key *signer, public []byte) (string, *x509.Certificate) {
 	page := api.Keys{Keys: []api.Key{key.key}}
 	keyPrefix := key.key.Name[:strings.Index(key.key.Name, "/")+1]
