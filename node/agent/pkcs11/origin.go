@@ -61,9 +61,13 @@ func (t *token) readCertificateDir() (found []*x509.Certificate) {
 	return found
 }
 
-// fetchCertificates returns objects for the certificates in the directory, in chains and at the origin.
+// fetchCertificates returns PKCS #11 objects for the certificates from all three sources. keys are the key
+// objects to match the certificates with. chains holds the cluster's chains by key reference (NAME@VERSION).
+//
 // allKeys indicates that keys is the token's complete list. If it is false, the result is limited to the
 // certificates of keys.
+//
+// It warns, through t.versionWarnings, of each rotated key whose certificate still belongs to an older version.
 func (t *token) fetchCertificates(
 	ctx context.Context, keys []*object, chains map[string]storedChain, allKeys bool,
 ) (objects []*object, err error) {
@@ -77,7 +81,8 @@ func (t *token) fetchCertificates(
 			return nil, err
 		}
 		for _, der := range fromOrigin {
-			if c, err := certs.ParseCertificate(der); err == nil { // a newer origin may accept more certificates
+			// Skip a certificate that does not parse. The origin may be a newer build that accepts more formats.
+			if c, err := certs.ParseCertificate(der); err == nil {
 				found = append(found, c)
 			}
 		}

@@ -13,8 +13,9 @@ import (
 // essential writes, such as those of the Raft log, the device's file and the shares.
 const MaxReserve = 64 << 20
 
-// reserveOf returns how much free space a file of the given size must leave on disk. The reserve shrinks with the
-// file, because refusing a small snapshot saves nothing: the uncompacted log would consume the space instead.
+// reserveOf returns how much free space a file of the given size must leave on disk. That is MaxReserve, except on
+// a small disk or for a small file. A small file, such as a Raft snapshot, is allowed on a nearly full disk because
+// refusing it saves nothing: without the snapshot, the log cannot be compacted and consumes the space instead.
 func reserveOf(disk *api.Disk, size int64) int64 { return min(disk.Size/16, MaxReserve, 4*size) }
 
 // spaceError reports that there is not enough space for a large file. The writer removes any partial file.

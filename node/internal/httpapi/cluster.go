@@ -26,6 +26,10 @@ const (
 	defaultJoinTokenTTL = time.Hour
 )
 
+// The handlers in this file read the replicated state from r.view, a snapshot. r.refreshView updates it to the
+// latest state, or falls back to the local state if no quorum responds. r.fresh records whether a quorum confirmed
+// it. r.propose commits a command and then reloads r.view, so that the response reflects the change.
+
 func clusterEndpoints() map[string]endpoint {
 	return map[string]endpoint{
 		api.ClusterShow:          withoutBody(showCluster),
@@ -57,6 +61,7 @@ func showCluster(ctx context.Context, r *request) (api.Cluster, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Cluster{}, err
 	}
+	// Poll the other members for their status reports, which the node caches.
 	r.node.RefreshReports(ctx, r.view)
 	return r.server.clusterInfo(r.view), nil
 }
@@ -69,6 +74,7 @@ func showStatus(ctx context.Context, r *request) (api.Status, error) {
 		r.view = r.node.View()
 	}
 	status := r.server.Status(ctx, r.view, r.fresh)
+	// A digest of a setting could confirm a guessed secret, so only a caller on the node's Unix socket receives them.
 	if r.caller.Role == api.Socket {
 		status.Node.SettingDigests = r.server.settings.Digests
 	}
@@ -343,6 +349,9 @@ func enterSeal(ctx context.Context, r *request, secrets []*secret.Bytes) (api.He
 	}
 	defer seal.Wipe()
 
+	// Unseal ignores the secret if the node is already unsealed, so CheckSeal compares it with the node's own.
+	// If the node was sealed, Unseal has verified the secret, and CheckSeal only serves to record the time of the
+	// check. Its error is then ignored.
 	wasSealed := r.node.SealedErr() != nil
 	if err := r.server.lifecycle.Unseal(ctx, seal); err != nil {
 		return api.Health{}, err

@@ -138,8 +138,9 @@ func (p *peer) needsCatchUp(isReceiver bool) bool {
 	if !p.syncAttempted.Load() {
 		return true // the member may have counted operations before this node started
 	}
-	// A call from an unreachable member suggests the end of a partition, during which the member counted locally.
-	// If calls succeed in only one direction, however, each fetch would delay an operation, so try only once.
+	// A request from a member that this node could not reach suggests the end of a partition, during which that member
+	// counted locally. Try to fetch its counts only once: the member may be able to call this node but not the
+	// reverse, and a failing fetch would then delay every request.
 	return isReceiver && p.unreachable.Load() && !p.catchUpFailed.Load()
 }
 

@@ -55,8 +55,10 @@ func (s *agentSockets) tcpVariables() []variable {
 }
 
 // openSockets uses the sockets passed by systemd, or else opens one for each enabled protocol. It also opens the
-// --listen port. If forCommand is set and --dir is not, new sockets go in a temporary directory, so that they do not
-// conflict with a running agent.
+// --listen port.
+//
+// forCommand is set if the agent serves a command that it runs as a child process. Unless --dir is set, new sockets
+// then go in a temporary directory, so that they do not conflict with a running agent.
 func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, err error) {
 	s = &agentSockets{}
 	defer func() {
@@ -69,6 +71,7 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 		return s, err
 	}
 	fromSystemd := len(s.list) > 0 && s.list[0].path != ""
+	// The kms protocol serves Kubernetes' kube-apiserver with one key, which --kms-key must name.
 	hasKMSSocket := slices.ContainsFunc(s.list, func(socket agentSocket) bool { return socket.name == "kms" })
 	if hasKMSSocket && o.allows("kms") && o.kmsKey == "" {
 		return s, cli.UsageErrorf("systemd gave the socket kms: name the key for it with --kms-key")
@@ -236,7 +239,7 @@ func ensureSocketDir(path string, group int) error {
 		return err
 	case !info.IsDir():
 		return cli.UsageErrorf("--dir %s: want a folder", path)
-	case info.Mode().Perm()&0o022 != 0:
+	case info.Mode().Perm()&0o022 != 0: // writable by the group or by others
 		return cli.WithHint("chmod go-w "+ShellQuote(path)+", or name another folder with --dir",
 			fmt.Errorf("%s: want a folder that only its owner can write to", path))
 	case group != noGroup && info.Mode().Perm()&(groupExecute|otherExecute) == 0:

@@ -25,8 +25,8 @@ func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 		return err
 	}
 
-	// The input is shown even if the ceremony cannot be approved. The comparison comes first, because compareFile can
-	// add the file's contents to review.Input.
+	// review.Refusal is the reason, if any, why the ceremony cannot be approved. It is returned only after the input
+	// has been shown. The file is compared before that, because compareFile can add its contents to review.Input.
 	refusalErr := review.Refusal
 	if refusalErr == nil && file != "" {
 		refusalErr = compareFile(ctx, a, review.Terms, review.Input, file)
@@ -94,6 +94,7 @@ func withRuleHint(c api.Ceremony, err error) error {
 	return hints.WrapIfCode(api.CodeNotAllowed, "nodectl key rule show "+c.Key+" names those who may approve", err)
 }
 
+// showLines prints the review's description of the ceremony as a table, without the ceremony's input.
 func showLines(a *cli.App, out io.Writer, r *operator.Review) error {
 	return a.PrintTable(out, func(w io.Writer) {
 		for _, line := range r.Lines {

@@ -21,8 +21,9 @@ type FeasibilityChecker interface {
 
 var errReshared = errors.New("the shares were replaced outside the plan")
 
-// checkEpoch returns an error if the cluster has a newer sharing than the plan records, although no earlier step deals
-// one. Approvers would then refuse to sign the step's ceremony.
+// checkEpoch returns an error if the DKEK was reshared outside the plan, in which case approvers would refuse to sign
+// the step's ceremony. Each new sharing (division of the DKEK into shares) raises the epoch, and Doc.Epoch is the
+// epoch when the plan was created. A higher epoch is expected only if an earlier step of the plan deals a sharing.
 func (step *Step) checkEpoch(st api.Status) error {
 	if st.DKEK.Epoch > step.Plan.Doc.Epoch && !step.AfterNewSharing {
 		return errReshared
@@ -59,7 +60,8 @@ func (*Rewrap) CheckFeasible(st api.Status, step *Step) error { return step.chec
 func (*Escrow) CheckFeasible(st api.Status, step *Step) error { return step.checkEpoch(st) }
 
 // CheckFeasible checks the first step of a rekey, which deals a new DKEK to the current holders with the current
-// threshold. Even after a planned reshare, these must match the step, and the DKEK must be the one to be replaced.
+// threshold. If the cluster has a newer sharing, even one that an earlier step dealt, that sharing must have the
+// step's holders and threshold. Its check value (KCV) must also still be s.Former, that of the DKEK to be replaced.
 func (s *Deal) CheckFeasible(st api.Status, step *Step) error {
 	wasReshared := st.DKEK.Epoch > step.Plan.Doc.Epoch
 	matchesStep := s.MatchesSharing(st.DKEK) && st.DKEK.KCV == s.Former
@@ -82,6 +84,8 @@ func (s *Provision) CheckFeasible(st api.Status, step *Step) error {
 // CheckFeasible checks the step of a rekey that waits until no key is wrapped under the former DKEK, whose check value
 // is s.Former. Each remaining device with that DKEK needs a Refill step, which provisions it with the new DKEK.
 func (s *Drop) CheckFeasible(st api.Status, step *Step) error {
+	// A rekey of another DKEK is a later one only if s.Former has already been replaced. While s.Former is still the
+	// current DKEK, that rekey is the one that created it.
 	hasOtherRekey := st.DKEK.Rekey != nil && st.DKEK.Rekey.FormerKCV != s.Former
 	alreadyReplaced := st.DKEK.KCV != s.Former
 	if hasOtherRekey && alreadyReplaced {
