@@ -136,9 +136,9 @@ func (t *txn) replayOperatorChange(encodedReq []byte, approvals []Approval) (*Op
 		return nil, err
 	}
 
-	// req.Govern identifies the operator set that approved the request. If the backup has a later set, it
-	// should already contain this change. The set that follows req.Govern must then have been installed by
-	// this very request. Otherwise the two histories have diverged.
+	// req.Govern identifies the operator set that approved the request, say set 4. If the backup is already
+	// at set 5 or later, there is nothing to apply, provided that this very request installed its set 5. If
+	// a different request did, the backup's history has diverged from the one being replayed.
 	if req.Govern.Number < t.cluster().Operators.Number {
 		for successor := range t.OperatorChanges(req.Govern.Number + 1) {
 			if !bytes.Equal(successor.Open, encodedReq) {

@@ -383,7 +383,8 @@ func (t *txn) mayReceiveSharesOf(source *SharingRow, req *CeremonyRequest) bool 
 }
 
 // checkSuccessor checks the holders and the threshold of the reshare that a provision announces.
-// source is the sharing that the reshare will replace.
+// source is the sharing that the reshare will replace. successor.Replaced optionally names a holder of
+// source that is being replaced, and which must therefore not be among the new holders.
 func (t *txn) checkSuccessor(successor *Successor, source *SharingRow) *Error {
 	n := len(successor.Holders)
 	sizeOK := n > 0 && n <= dkek.MaxHolders

@@ -61,8 +61,8 @@ func (d *dataKey) isCheckDue(now time.Time) bool {
 	return d.isStored() && elapsed(d.row.checkedAt, now) > checkInterval
 }
 
-// storeInBackground starts to wrap and store a new data key. Callers must await d before they seal, because
-// a value is lost if its data key is not stored.
+// storeInBackground starts to wrap and store a new data key. Callers must wait for the result with
+// [cache.await] before they seal under d, because a value is lost if its data key is not stored.
 func (s *Sealer) storeInBackground(ctx context.Context, d *dataKey) {
 	go s.cache.load(ctx, d, func(ctx context.Context) (*secret.Bytes, error) {
 		version, err := s.writeRow(ctx, d)

@@ -1,7 +1,9 @@
 // Package keyidentity explains why a key that was brought into a cluster did not retain its PKCS #11 ID or label.
 //
-// Applications find a key by these attributes, so the cluster stores them in the Labels of a key that is imported, or
-// adopted from a device. An attribute is not stored if it is invalid, or if another key, its owner, already has it.
+// Applications find a key by these two PKCS #11 attributes, so the cluster preserves them when a key is imported, or
+// adopted from a device. It stores both in the key's Labels, a map of names to values that is not to be confused with
+// the PKCS #11 label. An attribute is not stored if it is invalid, or if another key already has it. That other key is
+// called the attribute's owner.
 //
 // Start with [Warnings]. Programs outside this module cannot import this package.
 package keyidentity
@@ -29,7 +31,7 @@ func FindOwner(ctx context.Context, list Lister, a keylabel.Attribute, ignore fu
 		// One result is enough, because an exact match sorts before all other names with the same prefix.
 		queries = append(queries, api.KeyListQuery{Prefix: a.Value, Limit: 1})
 	}
-	for _, value := range a.LookupValues() {
+	for _, value := range a.LookupValues() { // a hexadecimal ID may be stored in lower or upper case
 		queries = append(queries, api.KeyListQuery{Label: a.Key + "=" + value})
 	}
 	for _, query := range queries {

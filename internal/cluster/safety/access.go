@@ -34,7 +34,7 @@ func assessDKEKAccess(st *api.Status) (f finding) {
 	parties := []string{fmt.Sprintf("any %d of the nodes %s", d.Threshold, list(holders))}
 	escrowThreshold := math.MaxInt // the lowest of any escrow
 	for _, files := range d.Files {
-		if len(files.People) > 0 {
+		if len(files.People) > 0 { // an escrow, not an export
 			escrowThreshold = min(escrowThreshold, files.Threshold)
 		}
 		if party := DescribeFiles(files, d.KCV); !slices.Contains(parties, party) {
@@ -65,7 +65,9 @@ func assessDKEKAccess(st *api.Status) (f finding) {
 		f.remedy = RevokeShareAdvice
 	}
 	f.count = len(f.names)
-	// A plan makes the row worse if it lowers any margin, so the counts of people and devices are negated.
+	// Margins are measures of safety, in which higher is safer. They are compared before and after a planned change
+	// to the cluster, to detect whether it makes this row worse. More people or devices with access are less safe, so
+	// those counts are negated.
 	f.margins = margins{-len(f.names), -len(unintended), d.Threshold, escrowThreshold, -len(lost) - len(removed)}
 	return f
 }
@@ -115,8 +117,9 @@ func DescribeFiles(files api.DKEKFiles, currentKCV string) string {
 	return fmt.Sprintf("%s (%s)", who, kind)
 }
 
-// wrapsKeys reports whether kcv identifies the current DKEK, or a former DKEK that would still unwrap keys in a new
-// backup.
+// wrapsKeys reports whether the key check value kcv identifies a DKEK under which the cluster stores keys. That is
+// always true of the current DKEK. It is true of the former DKEK, which a rekey replaces, while some key versions are
+// wrapped under it alone (NotRewrapped) or under both DKEKs (FormerBlobs).
 func wrapsKeys(d api.DKEK, kcv string) bool {
 	formerInUse := d.Rekey != nil && d.Rekey.NotRewrapped+d.Rekey.FormerBlobs > 0
 	return kcv == d.KCV || (formerInUse && kcv == d.Rekey.FormerKCV)
@@ -135,6 +138,8 @@ func unintendedHolders(oldestFirst []api.DKEKFiles) (names []string) {
 			}
 			continue
 		}
+		// These files predate the newest finished escrow, but still work. A share is unintended if that escrow omits
+		// the person, or uses a different public key for them. An old record may not include the public keys.
 		for _, name := range files.People {
 			recipient, known := files.Recipients[name]
 			if !slices.Contains(intended.People, name) || (known && recipient != intended.Recipients[name]) {

@@ -32,8 +32,10 @@ const (
 	authOnly   = "it is a setting of auth methods"
 )
 
-// tuneFields declares the fields of a tune request, and of the object "config" in a mount request. A rejected field
-// fails the request, unless it is empty or has the value that follows the reason.
+// tuneFields declares the fields of a tune request, and of the object "config" in a mount request.
+//
+// A field declared as rejected(decoder, reason, harmless...) fails the request with that reason, unless its value is
+// empty or is one of the harmless values. For example, plugin_name is accepted only if it is empty or "transit".
 var tuneFields = fieldTable{
 	"description":        supported(asShortText),
 	"default_lease_ttl":  supported(asLeaseTTL),

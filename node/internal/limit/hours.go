@@ -76,13 +76,16 @@ func isOpen(h *fsm.UseHours, t time.Time) bool {
 		yesterday := (today + 6) % 7
 		return startsOn(yesterday)
 	}
+	// The span crosses midnight, and only its part before midnight is left to check. (The state machine refuses
+	// hours in which From equals Until.)
 	return startsOn(today) && h.From <= now
 }
 
 // nextOpen returns the earliest time at or after t that is within the permitted hours. The hours can begin only
 // when the clock reaches h.From or jumps at a daylight saving transition, so it steps between those instants.
 func nextOpen(h *fsm.UseHours, t time.Time) time.Time {
-	// Only a damaged state has invalid hours. They may never open, so the search ends after one step.
+	// The state machine refuses hours that have no weekday, start at or after 24:00, or end at 00:00, so only a
+	// damaged state has them. They may never open, so the search stops after one step instead of looping for ever.
 	invalid := h.Days&everyDay == 0 || h.From >= minutesPerDay || h.Until == 0
 	for !isOpen(h, t) {
 		hour, minute, second := t.Clock()

@@ -181,6 +181,7 @@ func (l *ledger) consume(req ConsumeRequest, receiver dkek.NodeID, now time.Time
 	}
 
 	// For each quota, find how many of the oldest entries must expire before there is capacity for the request.
+	// An empty quota always has capacity: the receiver has already refused a request that exceeds a whole quota.
 	var longest ConsumeResponse
 	for i, quota := range req.Quotas {
 		entries := l.pruneLocked(quota.ID, now)
@@ -205,8 +206,9 @@ func (l *ledger) consume(req ConsumeRequest, receiver dkek.NodeID, now time.Time
 	return admitted
 }
 
-// addLocked adds uses to this process's current time slot, or starts a new slot. A slot is current as long as a
-// full period remains before it expires.
+// addLocked adds uses to this process's current time slot, or starts a new slot. Every operation must count for a
+// full period, so a slot is current only while at least that long remains before it expires. With a period of one
+// hour, for example, a slot expires after 61 minutes, and collects the operations of its first minute.
 func (l *ledger) addLocked(quota Quota, uses uint64, now time.Time) {
 	l.version++
 	period := time.Duration(quota.Seconds) * time.Second
@@ -259,8 +261,8 @@ func (l *ledger) recordRequestLocked(req ConsumeRequest, receiver dkek.NodeID, n
 	l.recent[digest] = &recentRequest{countedAt: now, receivers: []dkek.NodeID{receiver}, awaitsOriginal: req.Repeated}
 }
 
-// merge adds counts from another node or from countsFile. It ignores this process's own counts, for which the
-// ledger is authoritative, and drops new entries once the ledger is full.
+// merge adds counts that were received from another node or loaded from disk. It ignores this process's own counts,
+// for which the ledger is authoritative, and drops new entries once the ledger is full.
 func (l *ledger) merge(counts []Count, now time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -130,6 +130,7 @@ func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subj
 		return subject, forbidden("the JWT is not valid yet (nbf, iat)" + clockHint)
 	}
 
+	// The binding requires exact values for some claims, and has wildcard patterns, which checkPatterns matches.
 	for _, name := range binding.ClaimNames() {
 		switch value, ok := scalarText(lookupClaim(payload, name)); {
 		case !ok:

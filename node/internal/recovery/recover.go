@@ -100,8 +100,8 @@ func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) 
 	// again, so this call sets statement.Wait, which postpones any pending deletions.
 	waitNotes := restartDeletionWaits(view, statement)
 
-	// List the destroyed key versions that devices may still hold. Unlike the state in a backup, view is from
-	// the latest incarnation.
+	// List the destroyed key versions that devices may still hold. view is from the latest incarnation, so no
+	// later restore can have put erased versions back into the devices. Only unconfirmed erasures are listed.
 	destroyedNotes := destroyedVersionNotes(view, false /* hadLaterIncarnation */)
 	notes := slices.Concat(surveyed.notes, waitNotes, destroyedNotes, aheadNotes, shareHolderNotes(view, lost))
 	return newPlan(statement, notes)
@@ -178,6 +178,8 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 	if replayed.state.State().Digest() != statement.State {
 		return errors.New("node: recover: this node's state is not the one that the plan was made of: make a new plan")
 	}
+	// Pending key deletions were postponed from the time of planning. Refuse a plan that has used up more than
+	// half of that delay, since the operators still need time to cancel them.
 	if err := checkDeletionWaitLeft(s.Node, statement); err != nil {
 		return fmt.Errorf("node: recover: %w", err)
 	}

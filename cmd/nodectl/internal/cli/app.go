@@ -117,6 +117,7 @@ func (a *App) RootCommand() *cobra.Command {
 			if _, err := ParseRequestID(a.RequestID); a.RequestID != "" && err != nil {
 				return err
 			}
+			// An output file must not overwrite a protected input file.
 			return a.checkOutputs(c.Flags())
 		},
 	}
