@@ -9,11 +9,15 @@ import "github.com/keycustodian/keycustodian/dkek"
 // uses no feature of versions 7 to 10, the writer of a backup therefore relabels it as version 6. The
 // reader changes the version back to 10.
 //
-// No flag tells the reader that a backup was relabelled. The reader infers it from the highest command
-// version that each member supports, which the state records. If all members support a version above
-// 10, the cluster would not have stayed at version 6. For this to work, the writer relabels a backup
-// only if its members meet that condition. Releases up to 0.3.0, which never relabel, support at most
-// version 10, so their own backups are left as they are.
+// No flag tells the reader that a backup was relabelled. Instead, both sides check whether every member
+// supports a command version above 10, which the state records:
+//
+//   - The writer relabels a backup only if that is so.
+//   - The reader treats a backup of version 6 as relabelled if that is so, because a cluster with such
+//     members leaves version 6 automatically.
+//
+// Releases up to 0.3.0 never relabel. They support at most version 10, so the reader leaves their
+// backups as they are.
 
 // backupCompatVersion is the highest command version that release 0.2.0 supports.
 const backupCompatVersion = 6

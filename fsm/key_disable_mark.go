@@ -41,6 +41,7 @@ func (b *KeyMarkedState) apply(t *txn) (Value, *Error) {
 // disable disables the selected versions, and marks those that were enabled. It fails if all
 // selected versions are deleted.
 func (b *KeyMarkedState) disable(t *txn, key *Key) *Error {
+	// updateVersions stores a modified version only if the callback returns true.
 	_, err := t.updateVersions(key, b.Change.Version, func(version *Version) bool {
 		if version.State == Enabled {
 			version.State, version.Mark = Disabled, b.Mark
@@ -77,8 +78,8 @@ func (b *KeyMarkedState) enable(t *txn, key *Key) *Error {
 		return err
 	}
 
-	// key.Change only describes the operation that must have been approved. If it was not, the
-	// updates above are discarded with the transaction.
+	// Key.Change, unlike the field b.Change, is a method. It modifies nothing, and describes the operation that must
+	// have been approved. If it was not, the updates above are discarded with the transaction.
 	operation := key.Change(ActionEnable, b.Change.Version, 0 /* deleteWait */, t.caller())
 	if err := t.consumeRuleApproval(operation); err != nil {
 		return err

@@ -60,6 +60,8 @@ func call[T any](ctx context.Context, n *node.Node, do func(context.Context) (T,
 	return none, n.Explain(err)
 }
 
+// Keys lists the keys whose names begin with prefix. It also applies any filter that [agent.WithNarrowing] has
+// attached to ctx.
 func (c custodian) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
 	return func(yield func(api.Key, error) bool) {
 		filter := agent.NarrowingOf(ctx)

@@ -72,7 +72,8 @@ func (a *FileStore) handleRecords(_ context.Context, _ *fsm.Member, q Range) (Re
 		return RecordsResponse{}, local.BadRequest("want 1 to %d audit records", maxRange)
 	}
 	if a.Node.StateMayBeIncomplete() {
-		return RecordsResponse{}, local.ErrCatchingUp // an empty response could make the caller give up
+		// The caller declares records lost if no member returns them. An error makes it retry later instead.
+		return RecordsResponse{}, local.ErrCatchingUp
 	}
 	return RecordsResponse{a.readRange(a.Node.View(), q)}, nil
 }
@@ -173,7 +174,7 @@ func (s *Sinks) fillGapEnd(ctx context.Context, o *outlet, g gap) error {
 	if len(records) == 0 {
 		s.node.Logger().Error("audit: records are lost for a sink: no member has them so that the chain proves them",
 			"sink", o.Name, "first", wanted.First, "last", wanted.Last)
-		// The hash of the new last record is lost with its successor, so remaining.Hash is zero.
+		// remaining.Hash stays zero: it would have come from the Previous field of the lost record wanted.First.
 		remaining := gap{After: g.After, Last: wanted.First - 1}
 		lost := wanted.Last - wanted.First + 1
 		s.shrinkGap(o, g, remaining, lost)

@@ -71,11 +71,12 @@ func (m *Manager) buildInfo(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
 	}
 	info := &Info{Ceremony: *row, Terms: req, Index: view.Index()}
 
-	// A provision can announce a reshare, its successor, which the same approvals cover. Cited marks such
-	// a reshare, which needs no approvals of its own.
+	// The request for a provision, which sets up a blank device, can announce that a reshare will follow. That
+	// reshare is the provision's successor. It has Cited set and is covered by the provision's approvals, so
+	// its Needed stays 0.
 	if !row.Cited {
 		// Govern identifies the operator set that approves the request. It may be an old one, which
-		// this node knows only if it has pinned it.
+		// this node knows only if it has pinned it, that is, verified it and stored it locally.
 		if operators, ok := m.pinnedOperators.Lookup(req.Govern); ok {
 			info.Needed = view.Needed(row, req, operators)
 		}

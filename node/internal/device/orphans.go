@@ -21,9 +21,9 @@ import (
 // takes effect. If that is the Abort, the node deletes the object and confirms the deletion to the
 // cluster.
 //
-// Besides the request ID, a tag records the cluster's incarnation and the node's Raft index at the time
-// when the object was created. They show whether a restore may have removed the object's key from the
-// state.
+// Besides the request ID, a tag records the cluster's incarnation (a number that grows with each recovery
+// or restore) and the node's Raft index at the time when the object was created. They show whether a
+// restore may have removed the object's key from the state.
 //
 // The [SlotTable] caches what each slot of the device holds, and classifies the objects by comparing
 // them with the state. To delete an object, the node first claims its slot in the table, which excludes
@@ -395,7 +395,7 @@ func (s *SlotTable) claimForDeletion(slot hsm.Slot, listSeq uint64) bool {
 	defer s.mu.Unlock()
 	c := s.contentLocked(slot)
 	switch {
-	case !s.valid:
+	case !s.valid: // the device must be scanned before the table can be trusted
 		return false
 	case c == nil:
 		// The listing shows an object in a slot that the table considers empty. Have it scanned
@@ -404,14 +404,16 @@ func (s *SlotTable) claimForDeletion(slot hsm.Slot, listSeq uint64) bool {
 		return false
 	case c.state == slotClaimed || c.changeSeq > listSeq:
 		return false
-	case c.state == slotLoaded:
+	case c.state == slotLoaded: // the slot holds a key that is available to operations
 		key := s.loaded.get(c.ref)
 		if key == nil {
 			return false
 		}
 		return s.withdrawIfIdleLocked(key) // claims the slot unless the key is in use
 	}
-	s.dropUnprovenAtLocked(slot) // an object that is about to be deleted must not be proven and used
+	// The object may be a key that has yet to be proven, that is, tested before its first use. Remove it from
+	// the keys that await the test, so that it is not put to use while it is being deleted.
+	s.dropUnprovenAtLocked(slot)
 	s.setLocked(slot, SlotContent{state: slotClaimed})
 	return true
 }

@@ -48,9 +48,9 @@ func (k *Keys) SetRotationSchedule(
 func (k *Keys) checkRotationSchedule(ctx context.Context, interval time.Duration) error {
 	millis := interval.Milliseconds()
 	if millis == 0 {
-		// Zero means "no schedule", but an interval below a millisecond also truncates to zero, and must
-		// be rejected as too short. So pass its number of nanoseconds instead. That number is below a
-		// million, which read as milliseconds is still less than the minimum of an hour.
+		// Only an interval of exactly zero means "no schedule". One below a millisecond also truncates to zero,
+		// but must be rejected, so its nanoseconds are validated as if they were milliseconds. For example,
+		// 999µs is validated as 999,000 ms (about 17 minutes), which is still below the minimum of an hour.
 		millis = int64(interval)
 	}
 	if err := fsm.ValidateRotationInterval(millis); err != nil {

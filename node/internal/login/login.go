@@ -59,8 +59,8 @@ type Manager struct {
 	successLog  throttle.Log
 	refusals    refusalLog
 
-	mu           sync.Mutex // guards the following fields
-	sets         map[keySource]*keySet
+	mu           sync.Mutex                     // guards the following fields
+	sets         map[keySource]*keySet          // the issuers' public keys
 	bucketFullAt map[dkek.Fingerprint]time.Time // when each role's token bucket will be full again
 }
 
@@ -136,6 +136,7 @@ func (l *Manager) authenticate(
 	if err != nil {
 		return err
 	}
+	// CheckEnd checks the expiry of the client itself, not that of the JWT.
 	return client.CheckEnd(view.Now(l.node.Now()))
 }
 

@@ -32,8 +32,10 @@ func removedFingerprints(ctx context.Context, s *cli.Session) map[string]bool {
 	return removed
 }
 
-// markRevivals returns the names of the new clients whose fingerprints were removed, and marks the changes that add
-// such a token. Keys and logins need no flag: adding them again is part of documented repairs.
+// markRevivals returns the names of the clients that the file adds and whose fingerprints are in removed.
+//
+// If such a client authenticates with a token, markRevivals also sets Revives in its change, which makes checkRevivals
+// require --revive-token. A key or a login only causes a warning, because documented repairs add them again.
 func (d *diff) markRevivals(removed map[string]bool) (names []string) {
 	for _, change := range d.changes {
 		c, ok := change.(*operator.ClientChange)
@@ -45,12 +47,16 @@ func (d *diff) markRevivals(removed map[string]bool) (names []string) {
 	return names
 }
 
-// inheritedTokens returns the names of the new clients whose tokens were exported before a rebuild of this cluster. The
-// rebuild would have restored such a token unless it was removed, left out, or newer than the backup.
+// inheritedTokens returns the names of the clients that the file adds with a token from a predecessor of this cluster,
+// that is, a cluster from whose backup this one was rebuilt.
+//
+// The caller warns about these tokens, because the rebuild did not restore them. Each may have been revoked in the
+// predecessor, or may merely have been left out of the rebuild or created after the backup.
 func (d *diff) inheritedTokens() (names []string) {
 	isRebuiltFrom := func(id string) bool { return slices.Contains(d.status.RebuiltFrom, id) }
 	for _, c := range d.file.Clients {
-		// c.Clusters holds the IDs of the cluster that exported the token, and of those from which it was rebuilt.
+		// c.Clusters holds the ID of the cluster from which the entry was exported, and those of its predecessors.
+		// If it includes this cluster, the entry was exported after the rebuild.
 		predatesRebuild := slices.ContainsFunc(c.Clusters, isRebuiltFrom) &&
 			!slices.Contains(c.Clusters, d.status.Cluster.ID)
 		if predatesRebuild && !d.hasOldClient(c.Fingerprint) {

@@ -83,10 +83,11 @@ func compareFile(ctx context.Context, a *cli.App, request *fsm.CeremonyRequest, 
 		return err
 	}
 	isSignature := request.Use.Action == fsm.ActionSign
-	// Match also stores the matching candidate as in.Message.
+	// Match reports whether a candidate has the ceremony's digest and, if so, stores it as in.Message.
 	if isSignature && slices.ContainsFunc(candidateMessages(content.Bytes()), in.Match) {
 		return nil
 	}
+	// The operation is not a signature, or no candidate matched. Fall back to the digest from hashFile.
 	if !bytes.Equal(digest, request.Use.Input.Digest) {
 		advice := "do not approve it, and ask the caller"
 		if isSignature && in.Message == nil {

@@ -104,10 +104,12 @@ func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes .
 	return nil
 }
 
-// nodeProblems returns the first mismatch between a node's state and the cluster file or the node's code. If there is
-// none, it returns the problems that the node itself reports.
+// nodeProblems compares the state that a prepared node reports with the caller's cluster file and the node's code, and
+// returns the first mismatch. If there is none, it returns the problems that the node itself reports.
 func (dr *Drafter) nodeProblems(code nodecode.Code, state api.SetupState) []string {
 	file := dr.Trust.File
+	// prepared is the operator set with which the node was set up. Ref identifies a set by its number and digest. The
+	// number is copied from the file, so that only the operators and the required approvals can differ.
 	prepared := api.OperatorSet{Number: file.Operators.Number, Approvals: state.Approvals, Operators: state.Operators}
 	deviceChanged := code.DeviceSerial != "" && state.DeviceSerial != code.DeviceSerial
 	switch {
@@ -115,7 +117,7 @@ func (dr *Drafter) nodeProblems(code nodecode.Code, state api.SetupState) []stri
 		return []string{"it belongs to cluster " + state.Cluster}
 	case plan.OperatorsWithoutClusterID(prepared).Ref() != plan.OperatorsWithoutClusterID(*file.Operators).Ref():
 		problem := "nodectl node setup was given other operators or approvals there than the other nodes have"
-		if file.Cluster.ID != "" { // RefreshPinsAndIdentify has pinned the current operators
+		if file.Cluster.ID != "" { // the cluster exists, so the file has been refreshed with its current operators
 			problem += ": copy your cluster file there, which is up to date now, " +
 				"and repeat nodectl node setup --cluster FILE"
 		}

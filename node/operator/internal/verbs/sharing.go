@@ -15,9 +15,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// Each command in this file describes its ceremony to Verbs.open as an intent. A node composes the ceremony request and
-// may be malicious, so intent.check compares that request with the caller's parameters. If the command is repeated,
-// intent.checkReuse also checks that the earlier ceremony has the defaults that a node would choose now.
+// This file opens the ceremonies that create, import, reshare, escrow or export the DKEK (device key encryption key).
+// A ceremony is a procedure that runs only after enough operators have signed its request.
+//
+// Each method passes Verbs.open a callback that builds an intent, which describes the ceremony with these functions:
+//
+//   - send calls a node, which composes the ceremony request.
+//   - check compares that request with the caller's parameters, because the node may be malicious.
+//   - checkReuse, if set, applies when a repeated command finds the ceremony that it opened earlier. For a parameter
+//     that the caller omitted, that ceremony must have the default that a node would choose now.
 
 // CreateDKEK opens and approves the ceremony that generates the DKEK, shares it among all members and provisions their
 // devices.
@@ -143,15 +149,18 @@ func (v *Verbs) Escrow(ctx context.Context, params api.EscrowRequest) (api.Cerem
 				params.People[i].Node = writer.ID
 			}
 		}
+		// If the escrow is a step of a plan, the plan's review includes these warnings, and WarnIfUnseen does nothing.
 		v.Approver.WarnIfUnseen(func() []string {
 			d, _ := v.Client.DKEKStatus(v.WithTrace(ctx)) // a warning must not make the command fail
 			return review.RemovedOperatorWarnings(d, params.People)
 		})
 		check := func(request *fsm.CeremonyRequest) error { return verify.Escrow(request.Escrow, params) }
+		// By default, a person's escrow file is written by the node that receives the request. For each person without
+		// a Node, an earlier ceremony must therefore name the node that the client is connected to now.
 		checkReuse := func(request *fsm.CeremonyRequest) (err error) {
 			for _, p := range params.People {
 				if got, _ := request.Escrow.Person(p.Name); err == nil && p.Node == "" {
-					err = v.checkRespondingNode(ctx, got.Writer) // the default writer
+					err = v.checkRespondingNode(ctx, got.Writer)
 				}
 			}
 			return err
