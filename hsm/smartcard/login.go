@@ -34,7 +34,8 @@ type pinState struct {
 	maxUserTries int              // unknownCount unless this Device initialised the card
 }
 
-// pinRejected marks a PIN that stays suspect however many tries are left. A card reports at most 15.
+// pinRejected marks a PIN that stays suspect however many tries are left. A card reports at most 15 tries, so
+// refreshSuspicion always finds fewer than this.
 const pinRejected = 16
 
 // triesLoggedIn is the result of triesLeft while the card is logged in, when it does not report the number of tries.
@@ -72,7 +73,8 @@ func (p *pinState) refreshSuspicion(pin *secret.Bytes, left int) bool {
 	return suspect
 }
 
-// markSuspect marks a PIN that is about to be sent. The caller then passes the result to recordOutcome.
+// markSuspect marks a PIN that is about to be sent. left is the number of tries before the attempt. After sending the
+// PIN, the caller passes pinHash to recordOutcome.
 func (p *pinState) markSuspect(pin *secret.Bytes, left int) (pinHash [32]byte) {
 	pinHash = p.hash(pin)
 	if left == triesLoggedIn { // without a count to compare with, refreshSuspicion must not clear the suspicion

@@ -9,11 +9,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Keys are recovered from the nodes' shares or, if too few remain, from the share files of an escrow or export. Files
-// of the current DKEK allow a reshare. Files of the former DKEK, which a rekey replaced, allow only a rebuild.
+// Every key is wrapped under a DKEK, which is reconstructed from the nodes' shares. If too few of those remain,
+// recovery needs the share files that people hold from an escrow or export (DKEK.HasFiles):
 //
-// The progress of a rekey determines which DKEK is needed. Existing keys depend on the former DKEK until step 2 rewraps
-// them under the current one. Either DKEK then recovers them, until step 4 deletes the former wrapped keys.
+//   - Files of the current DKEK allow a reshare, which deals new shares to the nodes of the existing cluster.
+//   - Files of the former DKEK, which a rekey replaced, allow only a rebuild: a new cluster is created from a backup.
+//
+// The progress of a rekey determines which DKEK is needed (docs/tasks/rekey.md numbers its steps). Existing keys depend
+// on the former DKEK until step 2 rewraps them under the current one. Either DKEK then recovers them, until step 4
+// deletes the former wrapped keys.
 
 // RecoveryMethod returns the simplest known method of restoring the keys to a blank device.
 func (f Facts) RecoveryMethod() api.RecoveryWay {
@@ -148,7 +152,8 @@ func (f Facts) BackupRecoveryKCV() (dkek.KCV, bool) {
 	return dkek.KCV{}, false
 }
 
-// EscrowDue reports whether a rekey is under way, and only files of the former DKEK are known.
+// EscrowDue reports whether a rekey is under way, and only files of the former DKEK are known. The rekey counts as
+// under way until the former DKEK is retired, after which that DKEK has no shares and no threshold.
 func (f Facts) EscrowDue() bool {
 	return f.Former.Threshold > 0 && f.Former.HasFiles && !f.Current.HasFiles
 }

@@ -43,8 +43,8 @@ const (
 // be evicted to make room, since it can be loaded again from its blob (its wrapped key).
 //
 // When the device fails or changes, [SlotTable.Invalidate] discards the table's content until the
-// next scan. Claims and references survive this. Otherwise a slow operation could find a different
-// key in its slot, and delete that key or sign with it.
+// next scan. Claims and references survive this, so a slot is not reused while an operation still
+// works with it. This prevents a slow operation from deleting, or signing with, a different key.
 //
 // The [Reconciler] is the background worker that loads missing keys and deletes unwanted objects. The
 // table records which key versions the reconciler has to check.
@@ -86,7 +86,7 @@ type SlotTable struct {
 	fileErr         error                           // first damage found in the reservation file
 	free            []hsm.Slot                      // reserved slots that are empty, without duplicates
 	slotFreed       chan struct{}                   // closed and replaced to wake the waiters
-	memoryEvictions int                             // keys evicted for memory since a key last fitted
+	memoryEvictions int                             // evictions for lack of device memory since a key last fitted
 
 	certifiedKeys map[hsm.Slot]hsm.Object // keys that had a certificate attached at the last scan
 }
@@ -322,7 +322,8 @@ func (s *SlotTable) setLocked(slot hsm.Slot, content SlotContent) {
 		return
 	}
 
-	// Taking the address of content instead would move it to the heap on the path above too.
+	// new(content) allocates a copy. Unlike &content, it does not make the parameter escape to the heap,
+	// which saves an allocation in the common case above.
 	c := new(content)
 	c.changeSeq = s.changeSeq
 	s.otherSlots[slot] = c

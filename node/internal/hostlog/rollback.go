@@ -17,7 +17,9 @@ import (
 // state. This file detects such a rollback, which error messages describe as the host being "put back".
 // The node then refuses changes until the operators approve a new incarnation.
 //
-// Detection compares positions. A position is an incarnation and a log index, compared in that order.
+// The replica ([Replica]) is this node's copy of that state, and the incarnation is a number in the state that
+// grows with each recovery or restore. Detection compares positions. A position is an incarnation and a log
+// index, compared in that order.
 
 // rollbackFile stores the position that this node had reached before a rollback. It is retained until a new
 // incarnation starts, because new entries would soon raise the index and make the state look complete again.
@@ -142,7 +144,8 @@ func (d *rollbackDetector) check(current, highest, rolledBackFrom replog.Positio
 	if !isRolledBack {
 		return nil
 	}
-	// Record the later position. After a restart, the replica may not have reached highest again.
+	// Record the later of highest and rolledBackFrom. rolledBackFrom can be the earlier one: after a restart,
+	// the replica may be rolled back before it has replayed the log as far as highest.
 	if highest.Before(rolledBackFrom) {
 		highest = rolledBackFrom
 	}

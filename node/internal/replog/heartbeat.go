@@ -90,9 +90,8 @@ func (g *heartbeatGuard) SetHeartbeatHandler(handle func(raft.RPC)) {
 		}
 	})
 	// This method can be called more than once, because [raft.GetConfiguration] also calls it, for a
-	// temporary Raft that never runs. Start only one goroutine. While the first was waiting for the
-	// main loop, a second would take heartbeats from g.heartbeats and queue them behind the slow
-	// request.
+	// temporary Raft that never runs. Start only one goroutine, because the bypass depends on deliver
+	// being the only reader of g.heartbeats while the main loop is busy with a slow request.
 	g.startOnce.Do(func() { go g.run(g.Transport.Consumer()) })
 }
 

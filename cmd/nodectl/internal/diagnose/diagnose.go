@@ -30,7 +30,7 @@ type Cause struct {
 	localdevice.Finding
 	Node string `json:"node,omitempty"`
 
-	awaitsApprovals bool
+	awaitsApprovals bool // the finding is merely that a ceremony needs more approvals
 }
 
 // Command returns the command nodectl cluster diagnose.
@@ -142,8 +142,9 @@ func diagnose(cluster string, probes []*NodeProbe) []Cause {
 	e := &examination{}
 	e.classifyProbes(cluster, probes)
 
-	// After a recovery, the members that were declared lost may still run as a second cluster. Any further advice
-	// would then suit one of the clusters and could destroy the other's keys.
+	// After a recovery, the members that were declared lost may still run as a second cluster. They are fenced (refuse
+	// all work) once they learn of the recovery, and until then may have a quorum of their own: a split brain. Stop in
+	// either case, because advice that suits one of the clusters could destroy the other's keys.
 	fenced := e.findSecondCluster()
 	splitBrain := e.findSplitBrain()
 	if splitBrain || fenced {
@@ -302,7 +303,11 @@ func (p *memberInfo) hasStatus() bool {
 	return p.probe != nil && p.probe.status != nil && p.probe.status.Node.ID != ""
 }
 
-// participates reports whether the member can take part in Raft, according to its own response or another member's.
+// participates reports whether the member can take part in Raft. The evidence depends on the member's response:
+//
+//   - Health only: the member is not sealed (waiting for its seal secret), or another member reaches it.
+//   - A status: the status includes the member's node ID.
+//   - None: another member reaches it.
 func (p *memberInfo) participates() bool {
 	if p.probe != nil && p.probe.health != nil {
 		return p.probe.health.State != api.StateSealed || len(p.reachedBy) > 0

@@ -36,7 +36,8 @@ type service struct {
 }
 
 // findService determines how the node will run. The systemd unit and the service account apply only to the default
-// configuration path, and switching to that account requires root.
+// configuration path, and switching to that account requires root. startCommand is the value of --start-command: a
+// shell command that, if set, starts the node instead of the systemd unit.
 func findService(configPath, startCommand string) (s service, err error) {
 	if configPath != serviceConfig {
 		return s, nil

@@ -170,8 +170,8 @@ func (e *Engine) RefreshPinsAndIdentify(ctx context.Context) (own string, err er
 	return own, err
 }
 
-// FindPlan returns the newest plan with this intention that the caller has approved, or nil. It can be continued
-// unless its State is done or it has a Refusal.
+// FindPlan returns the newest plan with this intention that the caller has approved, or nil. The plan can be continued
+// unless its State is [api.PlanDone] or it has a Refusal.
 func (e *Engine) FindPlan(ctx context.Context, intention string) (*ReviewedPlan, error) {
 	own, err := e.RefreshPinsAndIdentify(ctx)
 	if err != nil {

@@ -53,9 +53,9 @@ type Run struct {
 	nextStep         int                    // all steps before this index are done
 	performed        map[int]bool           // the steps whose runner's do method has succeeded in this run, by index
 	views            map[string]*memberView // each member's cached responses, by member ID
-	viewsExpire      time.Time
-	promptedCeremony string         // the ID of the last ceremony that promptForFiles handled
-	failedQueries    map[string]int // the number of failed queries, by member ID
+	viewsExpire      time.Time              // when the responses in views become stale
+	promptedCeremony string                 // the ID of the last ceremony that promptForFiles handled
+	failedQueries    map[string]int         // the number of failed queries, by member ID
 
 	// These fields support batching within a group, which is a sequence of steps that may run in any order.
 	unstarted      []*plan.Step                // the steps of the current group that the author has yet to start
@@ -90,8 +90,8 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 		return err
 	}
 	unmute := e.Mute(func(kind session.EventKind, cause api.Cause) bool {
-		// A plan has its own progress line, which the end of each busy period would clear. A reminder that an escrow
-		// is due is unnecessary if the plan includes that escrow.
+		// Suppress two kinds of event. EventBusy clears the progress line when a busy period ends, but the plan
+		// maintains that line itself. A reminder that an escrow is due is unnecessary if the plan includes that escrow.
 		return kind == session.EventBusy || (cause == api.CauseEscrowDue && p.EscrowsNewDKEK())
 	})
 	defer unmute()
@@ -146,6 +146,7 @@ func (e *Engine) StartPlan(ctx context.Context, p *ReviewedPlan, options Options
 		IsAuthor: r.isAuthor(), IsOperator: r.isOperator,
 	}
 	if p.Backup != nil {
+		// The plan rebuilds a cluster from a backup. LeftOut holds the backup's key versions that it does not import.
 		r.Gate.LeftOut = p.Backup.Records.LeftOut
 	}
 	if err := e.reviewPlan(p, own, p.Reports); err != nil {
@@ -316,7 +317,8 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 	}
 	r.precheck(ctx, open)
 	for i, c := range open {
-		// The expected step is nil because the list is not trusted. The gate finds the step in the bytes to be signed.
+		// Pass nil instead of steps[i], which was derived from a node's untrusted listing. The gate finds the step in
+		// the bytes to be signed. After a WaitingError, the ceremony stays out of handled, so the next call retries it.
 		if _, err := r.approve(ctx, c, nil); errors.As(err, new(plan.WaitingError)) {
 			continue
 		} else if err != nil {
@@ -332,6 +334,7 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 func (r *Run) approve(ctx context.Context, c api.Ceremony, expected *plan.Step) (api.Ceremony, error) {
 	after, err := r.Gate.Approve(ctx, c, expected)
 	if errors.Is(err, gate.ErrApprovalsClosed) || errors.As(err, new(*api.Error)) {
+		// The gate or a node refused the approval. Read the ceremony again to see whether it still needs one.
 		latest, showErr := r.Client.CeremonyShow(ctx, api.CeremonyQuery{ID: c.ID})
 		needsNoSignature := showErr == nil && (latest.State != api.CeremonyOpen || r.hasSigned(latest))
 		if errors.Is(err, gate.ErrApprovalsClosed) || needsNoSignature {
