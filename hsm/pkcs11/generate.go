@@ -99,8 +99,9 @@ func (s *session) secretTemplate(class uint, family hsm.Family, id []byte, label
 	})...)
 }
 
-// publicTemplate returns the template for the public key of a pair. Where possible it sets CKA_PRIVATE,
-// because otherwise the public key could be replaced without the PIN.
+// publicTemplate returns the template for the public key of a pair. It sets CKA_PRIVATE so that the public key
+// cannot be replaced without the PIN, provided that the token stores it as a separate object and the user is
+// logged in.
 func (s *session) publicTemplate(family hsm.Family, id []byte, label string) []*pkcs11.Attribute {
 	out := []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_TOKEN, !s.inTrial), attribute(pkcs11.CKA_PRIVATE, s.traits.publicKeyObjects && s.loggedIn),
@@ -195,7 +196,8 @@ func (t *token) generate(slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) (
 	return object, err
 }
 
-// standardKey returns the description of a new key whose CKA_ID encodes its slot and its tag.
+// standardKey returns the description of a new key whose CKA_ID consists of idPrefix, the slot and the tag. The
+// description's Tag is the last part of that ID, and so a copy of a.Tag.
 func standardKey(slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes) *key {
 	id := objectID(slot, a.Tag)
 	object := hsm.Object{Slot: slot, Type: keyType,

@@ -21,9 +21,12 @@ import (
 //     key. The SO has no access to private objects, so this wrapping key is usable without the PIN.
 //   - A private wrapping key is the fallback. It requires the PIN, but the PIN is then enough to export keys.
 //
-// In this file, value is the wrapping key's secret, and check is checkKey, a fixed key that is not secret, wrapped
-// under it in software. A token that reproduces check has the right wrapping key and implements RFC 5649.
-// The record is the object in which the driver stores its metadata on the token.
+// These names recur in this file:
+//
+//   - value is the wrapping key's secret.
+//   - check is a test vector: the fixed, non-secret checkKey, wrapped under value in software. A token that reproduces
+//     check has the right wrapping key and implements RFC 5649.
+//   - A record is the metadata that the driver stores in an object on the token.
 
 // ckTrue is CK_TRUE, at a fixed address that attributes can point to.
 var ckTrue = [1]byte{1}

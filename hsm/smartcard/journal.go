@@ -56,9 +56,11 @@ func parseJournal(content []byte) (journal, bool) {
 // for the command that generates a P-256 key to fit into 255 bytes.
 func newHolder() string { return fmt.Sprintf("UTKC%05d", rand.IntN(100000)) }
 
-// writeDescriptionAndJournal writes the description of a key that is about to be generated. It also writes the journal,
-// unless instruction, the command that will create the key, is known to preserve descriptions on this card, or another
-// program is using the journal's file.
+// writeDescriptionAndJournal writes the description of a key that is about to be generated, and then the journal.
+// instruction is the card command that will create the key, and listed holds the card's keys and files.
+//
+// The journal is omitted if instruction is known to preserve descriptions on this card, or if another program is
+// using the journal's file.
 func (d *Device) writeDescriptionAndJournal(
 	ctx context.Context, op string, instruction byte, entry journal, listed inventory,
 ) error {

@@ -15,6 +15,9 @@ import (
 const transferBackoffFactor = 10
 
 // transfer is one attempt to transfer leadership to another member. Log.mu guards ticks.
+//
+// The attempt stays in Log.transfer until a leader is elected or another attempt replaces it. It continues to count
+// ticks after it has timed out, and that count determines when the next attempt is allowed.
 type transfer struct {
 	to     uint64
 	ticks  int        // ticks since the attempt started

@@ -222,7 +222,8 @@ func connectAgent(
 		requests.logger.Warn("a call waits for approvals: nodectl ceremony approve "+p.Ceremony,
 			"approvals", p.Approvals, "needed", p.Needed)
 	}
-	// Connect fails with this error only if it has to load the client's key from ssh-agent.
+	// If SSH_AUTH_SOCK is this agent's own socket, the agent cannot use a client key in ssh-agent, because it would
+	// call itself. Connect returns the error for that case only if it needs ssh-agent.
 	a.SSHAgentErr = checkSSHAgentLoop(a, o)
 	session, err := a.Connect(ctx)
 	if err != nil {

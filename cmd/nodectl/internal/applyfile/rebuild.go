@@ -21,8 +21,9 @@ func hasImportedDKEK(ctx context.Context, remote *client.Client, origin dkek.Ori
 	if origin != dkek.Single {
 		return origin == dkek.Imported, nil
 	}
-	// Once the threshold has been 1, the origin is Single whether or not the DKEK was imported. Consult the start of
-	// the audit log instead. If there were several attempts to create the DKEK, the last one counts.
+	// The origin Single means that the DKEK has had a threshold of 1 at some time, and does not show whether it was
+	// imported. The start of the audit log does, in the record of the ceremony that created the DKEK. If there were
+	// several such ceremonies, the last one counts.
 	firstPage, err := remote.AuditList(ctx, api.AuditQuery{Limit: api.MaxPage})
 	for _, record := range firstPage.Records {
 		_, facts := record.Subject()
@@ -44,14 +45,15 @@ func (k Key) looksExported() bool {
 	return k.Usage != nil && k.Clients != nil && k.RotateEverySeconds != nil && k.Labels != nil
 }
 
-// skipKeysAwaitingImport skips the creation of the keys that probably still have to be imported, and sets
-// d.mayBlockImport. It is called only if the DKEK was imported.
+// skipKeysAwaitingImport removes from d.changes the creation of each key that probably still has to be imported. It
+// sets d.mayBlockImport if a creation that remains might also take such a key's name. It is called only if the DKEK
+// was imported.
 func (d *diff) skipKeysAwaitingImport() {
 	entries := indexBy(d.file.Keys, func(k Key) string { return k.Name })
 	hasGeneratedKey := false
 	for _, key := range d.cluster.Keys {
 		if slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Imported != "" }) {
-			continue
+			continue // the key was imported, not generated
 		}
 		if _, listed := entries[key.Name]; listed {
 			return // the file lists a key that was generated here, so the file is not that of a lost cluster
@@ -67,11 +69,14 @@ func (d *diff) skipKeysAwaitingImport() {
 		rules := indexBy(d.file.Rules, func(r Rule) string { return r.Key })
 		d.skipNewKeys(func(key api.KeyCreateRequest) bool {
 			if len(d.cluster.Keys) == 0 {
-				// If this run generated a key, the next run would return early above and create all the others.
+				// Skip every key while the cluster is empty, even one whose entry was written by hand. The next apply
+				// would take that generated key as a sign that this is no rebuild, and create all the others.
 				return true
 			}
-			// A key with a rule or the legacy flag cannot be imported until the file has been applied, so it may be
-			// missing even though other keys have been imported.
+			// The import has begun, or the cluster has generated a key. An exported entry is still skipped.
+			//
+			// If all keys so far were imported, an entry with an approval rule or the legacy flag is skipped too. Its
+			// key cannot be imported until the file has been applied, which may be why it is still missing.
 			importNeedsFile := rules[key.Name].Approvals > 0 || key.Legacy
 			return entries[key.Name].looksExported() || (!hasGeneratedKey && importNeedsFile)
 		})

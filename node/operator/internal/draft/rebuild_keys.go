@@ -27,6 +27,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
+// This file determines which key versions a rebuild can import from the backup of a lost cluster. A version's blob is
+// its key, wrapped under a DKEK (device key encryption key), and a DKEK is identified by its key check value (KCV).
+// A version's homes are the names of the new nodes whose devices could hold it, or nil if no device can import it.
+
 // A keyClass holds the properties of a key version that determine which devices can hold it.
 type keyClass struct {
 	keyType  hsm.KeyType
@@ -159,7 +163,8 @@ func (r *rebuilder) omits(key *fsm.Key, v *fsm.Version) bool {
 	return slices.Contains(r.WithoutKeys, key.Name) || slices.Contains(r.WithoutKeys, versionName(key, v))
 }
 
-// asImported returns a version as nodes will list it after its import.
+// asImported returns a key and its version as nodes will list them after the import. The version's Imported field is
+// the hash of the wrapped key that is imported.
 func asImported(key *fsm.Key, v *fsm.Version, kcv dkek.KCV) (*api.Key, *api.KeyVersion) {
 	listed := &api.Key{Name: key.Name, Type: string(key.Type), Usage: wire.VerbList(key.Usage), Legacy: key.Legacy}
 	for _, client := range key.Policy.Clients {
@@ -177,14 +182,16 @@ func asImported(key *fsm.Key, v *fsm.Version, kcv dkek.KCV) (*api.Key, *api.KeyV
 // escrow file contradicts the backup's record of that escrow. It adds a warning if the DKEK may be exposed.
 func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 	view := r.backup.State
-	proven, _ := view.ProvenSharing()
+	proven, _ := view.ProvenSharing() // the sharing of the backup's current DKEK
 	matches := kcv == proven.KCV
+	// Census groups the key versions into classes. The versions of a class are wrapped under the same DKEKs.
 	for class := range view.Census() {
 		matches = matches || class.Under(kcv)
 	}
 
-	// Check the escrow file against the ceremony that wrote it, and choose the wording for a mismatch of the DKEK.
-	// Parsing fails if the DKEK comes from share files.
+	// The first two cases below check the escrow file against the ceremony that wrote it. The others only choose the
+	// hint, which is used if the DKEK does not match. If the DKEK comes from share files, there is no escrow file to
+	// parse, and the initial wording stays.
 	what, hint := "the share files are", "give the files of that DKEK, or another backup"
 	if file, err := escrow.Parse(escrowFile); err == nil {
 		what = "the escrow file of " + words.Time(time.UnixMilli(file.Time)) + " is"
@@ -212,6 +219,7 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 	if exposed && view.RekeyCounts().NotRewrapped == 0 {
 		r.warn("the newer DKEK %v opens every key too: if you have its escrow files, use those", proven.KCV)
 	}
+	// The DKEK is also exposed if a device that an operator recorded as lost may still contain it.
 	for d := range view.FormerDevices() {
 		exposed = exposed || (d.Lost != "" && d.Exposure(view).KCV == kcv)
 	}

@@ -30,11 +30,13 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 		}
 	}
 
-	// last is the newest operator set of the lost cluster that the caller knows of.
+	// last is the newest known operator set of the lost cluster. It comes from the backup (r.oldCluster), unless the
+	// caller's cluster file for that cluster (r.formerFile) has a newer one.
 	last, removed := r.oldCluster.Operators, r.backup.State.RemovedOperators()
 	if r.formerFile != nil && r.formerFile.Operators != nil && r.formerFile.Operators.Number > last.Number {
 		last = plan.OperatorsWithoutClusterID(*r.formerFile.Operators)
 	}
+	// A key counts as removed if the backup has it as a past or present operator's key, and last does not have it.
 	all := fsm.OperatorSet{Operators: slices.Concat(removed, r.oldCluster.Operators.Operators)}
 	checkKey := func(name string, public []byte) {
 		old, wasOperator := all.Find(fsm.FingerprintOf(public))
@@ -45,6 +47,7 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 	for _, o := range set.Operators {
 		checkKey(o.Name, o.Public)
 	}
+	// An escrow holder need not be an operator of the new nodes, so check the operator keys of the other holders too.
 	for _, p := range s.People {
 		_, checked := set.Find(fsm.FingerprintOf(p.Public))
 		if !checked && slices.ContainsFunc(s.Escrow, func(e api.EscrowPerson) bool { return e.Name == p.Name }) {
@@ -74,6 +77,7 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 // chose to trust it again.
 func (r *rebuilder) removedEscrowKeys(last fsm.OperatorSet) map[string]string {
 	owners := map[string]string{}
+	// A record of an escrow lists its people. FormerOperators names those who had an operator key that is not in last.
 	for _, record := range r.backup.State.DKEKFiles() { // oldest first
 		files := apiform.DKEKFiles(record, last)
 		for name, recipient := range files.Recipients {

@@ -21,6 +21,9 @@ import (
 //
 // Each change records the state Before and After the step. If the cluster shows neither, somebody has made a
 // conflicting change since the plan was created, and the step fails.
+//
+// A plan may change the same subject, such as one client, in several steps. LaterSteps returns those that follow
+// this one. Requests that can need approvals go through r.verbsFor(step), which approves them as part of the step.
 
 // policyRunner changes the cluster's policy, or the number of operators who must approve.
 type policyRunner struct{ *plan.PolicyChange }
@@ -35,6 +38,7 @@ func (c *policyRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	}
 	policy := c.After
 	if c.DisablesDualControl() {
+		// A policy omits DualControl when it is off, but a request that omits it leaves the setting unchanged.
 		policy.DualControl = new(false)
 	}
 	return r.verbsFor(step).Govern(ctx, api.GovernRequest{
@@ -67,6 +71,7 @@ func (c *clientRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (b
 }
 
 func (c *clientRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
+	// The run caches the members' responses in views. Discard expired ones before checking for a conflict.
 	if time.Now().After(r.viewsExpire) {
 		r.invalidateViews()
 	}
@@ -108,8 +113,9 @@ func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) error 
 	return c.sendUpdate(ctx, v)
 }
 
-// sendUpdate changes an existing client. A change of one limit and nothing else has its own requests. Any other change
-// uses ClientSet, with the changed limits inline.
+// sendUpdate changes an existing client. A limit restricts the rate or the hours of the client's key operations. If the
+// step changes one limit and nothing else, ClientLimit sets that limit or ClientUnlimit removes it. Any other change
+// uses ClientSet, which carries the changed limits inline.
 func (c *clientRunner) sendUpdate(ctx context.Context, v *verbs.Verbs) (err error) {
 	switch fingerprint, limits := c.Fingerprint, plan.ChangedLimits(c.Before, c.After); {
 	case len(limits) == 0 || c.NeedsInlineLimits():
@@ -137,9 +143,11 @@ func (c *keyRunner) done(ctx context.Context, v *memberView, step *plan.Step) (b
 	key, err := v.showKey(ctx, step)
 	switch {
 	case v.isHidden(err):
-		// The key's rule does not list this approver. If a later step changes the rule, assume that it has removed the
-		// approver, which implies that this step is done. Otherwise, the earlier step that adds the approver to the
-		// rule has not run yet, and so neither has this step.
+		// The caller is an approver who cannot see the key, because its rule does not list them at present. Infer the
+		// progress from the order of the steps:
+		//
+		//   - If a later step changes the rule, assume that it has run and removed the caller. This step is then done.
+		//   - If none does, an earlier step has yet to add the caller to the rule, so this step has not run either.
 		isRuleChange := func(s plan.Change) bool { _, ok := s.(*plan.RuleChange); return ok }
 		return slices.ContainsFunc(c.LaterSteps(), isRuleChange), nil
 	case errors.Is(err, &api.Error{Code: api.CodeNotFound}):
@@ -147,6 +155,7 @@ func (c *keyRunner) done(ctx context.Context, v *memberView, step *plan.Step) (b
 	case err != nil:
 		return false, err
 	}
+	// A later step may be partly done, so each setting may have the value from this step (c) or from that one (k).
 	isResult := func(s plan.Change) bool {
 		k, ok := s.(*plan.KeyChange)
 		return ok && keyMatches(key, &c.After, &k.After)
@@ -198,6 +207,8 @@ func (c *keyRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.C
 		}
 	}
 	key, err := r.Client.KeyShow(ctx, api.KeyQuery{Key: want.Name})
+	// An earlier attempt may have changed some settings, so each may have its old or its new value. A new key has no
+	// old values, and must match want.
 	if err != nil || !keyMatches(key, cmp.Or(c.Before, &want), &want) {
 		return none, cmp.Or(err, step.ConflictError(c.Subject()))
 	}
