@@ -5,8 +5,9 @@ import "cmp"
 // A DestroyedVersion is a key version that the previous cluster destroyed before a rebuild. It consists of the
 // rows of the key and the version in that cluster's backup.
 //
-// A rebuild imports the live versions, which still have a wrapped key. It also records the destroyed ones, so
-// that their names and numbers are not reused, and so that a later import of their key material is recognised.
+// A rebuild creates a new cluster from that backup, and imports the live versions, which still have a wrapped key.
+// It also records the destroyed ones, so that their names and numbers are not reused, and so that a later import
+// of their key material is recognised.
 type DestroyedVersion struct {
 	Key     *Key     `cbor:"1,keyasint"`
 	Version *Version `cbor:"2,keyasint"`
@@ -51,7 +52,9 @@ func (t *txn) storeDestroyedVersion(d *DestroyedVersion) *Error {
 	old := d.Version
 	key := t.keyForDestroyedVersion(d)
 	_, numberTaken := t.Version(key.ID, old.N)
-	_, requestTaken := t.VersionByRequest(old.Request) // an unused request ID is also an unused key ID
+	// old.Request is the ID of the request that created the version. A key's ID is the request ID of its first
+	// version, so this check also ensures that the ID of a new key is unused.
+	_, requestTaken := t.VersionByRequest(old.Request)
 	if numberTaken || requestTaken || key.Type != d.Key.Type {
 		return refuse(Exists, "the destroyed version %s conflicts with an existing one", versionName(key.Name, old.N))
 	}

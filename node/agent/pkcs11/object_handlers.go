@@ -2,7 +2,10 @@ package pkcs11
 
 // This file contains the handlers of the PKCS #11 functions that find, read, create, change and destroy objects.
 //
-// A handler decodes its arguments from x.in and encodes its results to x.out, which is discarded if it fails.
+// A handler is a method of application, the state of one connection. It decodes its arguments from x.in, and calls
+// x.endRequest to check that they were well formed. It encodes its results to x.out, which is discarded if the handler
+// fails. Constants such as ckrOK and ckaValue correspond to CKR_OK and CKA_VALUE in the standard.
+//
 // A capacity describes the caller's output buffer: it is a size, noBuffer (zero, for a null pointer), or
 // emptyBuffer (a marker for a buffer of size zero).
 
@@ -47,12 +50,14 @@ func (a *application) findNext(x *exchange) error {
 	if buffer != emptyBuffer {
 		n = min(int(buffer), len(s.found))
 	}
-	// For noBuffer, numbers would encode only a length, but this response must always be an array.
+	// This response must always be an array. Pass a capacity of at least 1, because x.out.numbers encodes only a
+	// length for noBuffer.
 	x.out.numbers(s.found[:n], max(buffer, 1))
 	s.found = s.found[n:]
 	return nil
 }
 
+// findFinal handles C_FindObjectsFinal.
 func (a *application) findFinal(x *exchange) error {
 	s, err := a.session(x.in.uint64())
 	if err != nil {
@@ -142,7 +147,7 @@ func (a *application) createObject(x *exchange) error {
 	if err := x.endRequest(); err != nil {
 		return err
 	}
-	if s.flags&ckfRWSession == 0 && wanted.boolOr(ckaToken, false) {
+	if s.flags&ckfRWSession == 0 && wanted.boolOr(ckaToken, false) { // CKA_TOKEN requests a persistent object
 		return ckrSessionReadOnly
 	}
 	handle, err := a.storeCertificate(x, wanted)
@@ -188,7 +193,7 @@ func (a *application) generateKeyPair(x *exchange) error {
 	if err := x.endRequest(); err != nil {
 		return err
 	}
-	if m.kind == noMechanism {
+	if m.kind == noMechanism { // the caller passed a null pointer
 		return ckrMechanismInvalid
 	}
 	if s.flags&ckfRWSession == 0 {
@@ -219,6 +224,7 @@ func (a *application) generateKeyPair(x *exchange) error {
 	return nil
 }
 
+// deriveKey handles C_DeriveKey. The protocol has two calls for that function; deriveKey2 handles the other.
 func (a *application) deriveKey(x *exchange) error {
 	handle, err := a.derive(x)
 	x.out.uint64(handle)
@@ -260,7 +266,7 @@ func (a *application) derive(x *exchange) (uint64, error) {
 	if wanted.boolOr(ckaToken, false) {
 		return 0, refuse(ckrTemplateInconsistent, "a derived secret cannot outlive its session (CKA_TOKEN is true)")
 	}
-	x.markForReport(key.ref)
+	x.markForReport(key.ref) // log the outcome through Config.Report, even if the call succeeds
 	secret, err := deriveSharedSecret(x, a.config.Custodian, m, key)
 	if err != nil {
 		return 0, err

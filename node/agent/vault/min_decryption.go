@@ -1,8 +1,8 @@
 package vault
 
-// This file implements min_decryption_version by disabling the older versions in the cluster. Each such version gets a
-// mark, which records why it was disabled, so that lowering the minimum does not enable a version that an operator has
-// disabled.
+// This file implements min_decryption_version, Vault's setting for the oldest usable version of a key, by disabling the
+// older versions in the cluster. Each such version gets a mark, a string that records why it was disabled. Lowering the
+// minimum enables only the marked versions, and so never one that an operator has disabled.
 //
 // Marks are optional. The custodian, the handler's connection to the cluster, may not implement them, and an older
 // cluster refuses them. Without marks, the minimum can be raised, but a request to lower it is refused.
@@ -16,7 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// minimumMark identifies the versions that were disabled because of min_decryption_version.
+// minimumMark identifies the versions that were disabled because of min_decryption_version. Its text is the name of
+// the key label that stores the setting.
 const minimumMark = labelDecryption
 
 // applyMinDecryption enables and disables versions to match a min_decryption_version of oldest, and returns the updated
@@ -60,8 +61,9 @@ func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (ap
 		if !marked && v.Number >= previousMin {
 			continue // the previous minimum allowed this version, so it was disabled for another reason
 		}
-		// An unmarked version below the previous minimum is not skipped: the attempt to enable it reveals whether
-		// marks are supported at all.
+		// An unmarked version below the previous minimum was disabled either by an operator, or by a minimum that
+		// was raised without marks. If marks are supported, EnableMarked succeeds and leaves that version disabled.
+		// If they are not, the request is refused.
 		marker, ok := s.custodian.(agent.Marker)
 		if !ok {
 			return key, refuseLowering("the custodian has no marks")

@@ -29,9 +29,9 @@ type PeerLoads struct {
 
 // peer holds the estimates for one other node.
 type peer struct {
-	idleAt      time.Time // when the device is expected to have finished its pending work
-	concurrency int
-	durations   durationTable
+	idleAt      time.Time     // when the device is expected to be able to start a new operation
+	concurrency int           // how many operations the device can run at once; at least 1
+	durations   durationTable // how long each kind of operation takes, as last reported
 	timeouts    durationTable // lower bounds on the durations, assumed after requests timed out
 	roundTrip   time.Duration // moving average, excluding the peer's processing time
 
@@ -180,7 +180,8 @@ func (p *PeerLoads) RecordTimeout(id dkek.NodeID, kind OperationKind, after time
 	defer p.mu.Unlock()
 	n, now := p.peerLocked(id), time.Now()
 	last := n.timeouts[kind]
-	// Requests that were in flight together count as one timeout.
+	// Double the estimate only if this request was sent after the previous timeout. Requests that were in flight
+	// together thus count as one timeout.
 	if sentAt := now.Add(-after); last.at.Before(sentAt) {
 		last.duration *= 2
 	}

@@ -16,9 +16,10 @@ import (
 // port has authenticated. Its errors are of type [*api.Error].
 type Direct struct {
 	Server *Server
-	Client *fsm.Client
-	Origin local.Origin
-	// Workload identifies the program that owns the request's session, if the client is a login.
+	Client *fsm.Client  // the client as which the request was authenticated
+	Origin local.Origin // the request's remote host and authentication method, for audit records
+	// Workload identifies the calling program if Client is a login, that is, a client that authenticates
+	// with a JWT and that several programs can share.
 	Workload fsm.Workload
 
 	// refused is set once Call or KeyToUse has failed. The Transit port may then look up the key to explain
@@ -29,8 +30,8 @@ type Direct struct {
 // emptyHTTPRequest stands in for the HTTP request in every direct call. It must not be modified.
 var emptyHTTPRequest http.Request
 
-// identifyCaller looks up d.Client in view. It ignores operators, and never grants a role other than
-// user.
+// identifyCaller looks up d.Client in view, and returns a caller with the role api.User, never any higher role.
+// If the client has been removed, or now has another authentication method, the role is api.Anyone.
 func (d *Direct) identifyCaller(_ *http.Request, view *fsm.View) Caller {
 	client, ok := view.Client(d.Client.Fingerprint)
 	if !ok || client.Auth != d.Client.Auth {
@@ -42,7 +43,7 @@ func (d *Direct) identifyCaller(_ *http.Request, view *fsm.View) Caller {
 
 // Call is like [Server.HandleRequest], but without HTTP and JSON. The route's endpoint must have been
 // created by [withBody]. query must have the route's request type, and response must point to its
-// response type. age is how stale the state that was used may be, in seconds.
+// response type. The result age is how stale, in seconds, this node's copy of the replicated state may be.
 func (d *Direct) Call(ctx context.Context, route string, query, response any) (age float64, err error) {
 	s, started := d.Server, time.Now()
 	callCtx := newRequestContext(local.WithOrigin(ctx, &d.Origin), started.Add(requestTimeout))
@@ -88,8 +89,8 @@ func (d *Direct) caller() local.Caller {
 		Workload: d.Workload}
 }
 
-// KeyToUse looks up a key for the operation verb, using keys.Keys.LookUpForOperation. The result has
-// only the fields on which an operation depends.
+// KeyToUse looks up the key ref (NAME or NAME@VERSION) for the operation verb, using
+// [keys.Keys.LookUpForOperation]. The result has only the fields on which an operation depends.
 //
 // If the lookup fails, the operation will not be attempted, so KeyToUse records the failure as that of
 // the operation. It records nothing if an earlier call has failed or auditing is unavailable.

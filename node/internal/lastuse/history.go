@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// These are the maximum numbers of versions for which a node retains the last use and the last refusal.
+// These are the maximum numbers of key versions for which a node retains the last use and the last refusal.
 const (
 	maxUsed    = 1 << 17
 	maxRefused = 1 << 12
@@ -38,10 +38,11 @@ func (h *history) add(e Event) {
 	}
 }
 
-// completeSince returns the time, in Unix milliseconds, after which no use has been evicted. Call it after reading the
-// events, so that it accounts for concurrent evictions.
+// completeSince returns the time, in Unix milliseconds, after which the history is complete: every key version that was
+// used later has an event. Call it after reading the events, so that it accounts for concurrent evictions.
 func (h *history) completeSince() int64 { return max(h.started, h.used.newestEvicted()) }
 
+// fileFormat is the format version of the file in which a node saves its history.
 const fileFormat = 1
 
 // header is the first CBOR item of the file. The events follow it.
@@ -51,6 +52,7 @@ type header struct {
 	Events int   `cbor:"3,keyasint"` // the number of events that follow
 }
 
+// encode returns the content of the history's file: a header, then the uses, then the refusals.
 func (h *history) encode() ([]byte, error) {
 	var events bytes.Buffer
 	encoder := local.WireEncoder.NewEncoder(&events)
@@ -68,6 +70,7 @@ func (h *history) encode() ([]byte, error) {
 	return append(encodedHeader, events.Bytes()...), err
 }
 
+// decode parses the output of [history.encode].
 func decode(content []byte) (*history, error) {
 	var head header
 	rest, err := local.WireDecoder.UnmarshalFirst(content, &head)

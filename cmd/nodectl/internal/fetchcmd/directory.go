@@ -26,9 +26,9 @@ import (
 // expires. It is from this machine's clock, so that a node cannot expire older backups by sending false times.
 const nameLayout = "20060102T150405.000Z.backup"
 
-// maxUnconfirmedRestores limits how far a backup's incarnation may exceed that of the cluster file and still count as
-// a separate incarnation. The last backup of each incarnation is retained, so without this limit a member could fill
-// the disk by inventing incarnations.
+// maxUnconfirmedRestores limits how far a backup's incarnation, a number that grows with each recovery or restore, may
+// exceed that of the cluster file. For retention, all higher incarnations count as the one at this limit. The last
+// backup of each incarnation is retained, so the limit stops a member from filling the disk by inventing incarnations.
 const maxUnconfirmedRestores = 3
 
 func namePrefix(trusted client.ClusterFile) string { return fmt.Sprintf("%.8s-", trusted.Cluster.ID) }
@@ -36,8 +36,10 @@ func namePrefix(trusted client.ClusterFile) string { return fmt.Sprintf("%.8s-",
 // A directory holds fetched backups. It ignores files with other names, so renaming a backup preserves it.
 //
 // A backup is signed by a single member, which may be malicious. The directory therefore tracks each signer's newest
-// backup separately. Backups are compared by log position, that is, by incarnation and then by Raft index. In all
-// methods, trusted is the cluster file against which backups are verified.
+// backup separately. Backups are compared by log position, that is, by incarnation and then by Raft index.
+//
+// In all methods, trusted is the cluster file against which backups are verified: this machine's own record of the
+// cluster's ID, incarnation, members and, optionally, operators.
 type directory struct {
 	path      string
 	retention backuppolicy.Retention
@@ -209,6 +211,7 @@ func (d *directory) verifyAndStore(
 	case checks.UnknownSigner:
 		return nil, errors.New("the backup is not signed by a member in the cluster file")
 	case checks.Older || b.Incarnation < trusted.Cluster.Incarnation:
+		// The backup predates a change of operators (checks.Older), or a recovery or restore.
 		return nil, errors.New("the backup has an older state than the cluster file")
 	case d.newest != nil && !b.HasSet(d.newest.operators):
 		return nil, fmt.Errorf("the backup's operators do not derive from those in %s", d.newest.file.Name)
@@ -220,7 +223,8 @@ func (d *directory) verifyAndStore(
 		if signer == signerOf(b) {
 			return nil, fmt.Errorf("the backup has an older state than %s", stored.file.Name)
 		}
-		// Either member may be malicious. A rejection would let one inflated Raft index block all later backups.
+		// The download precedes a backup that another member signed, and either member may be malicious. Store it
+		// anyway, so that one backup with an inflated Raft index cannot block all later backups.
 		d.log.Warn("the backups of two members contradict each other", "file", path, "older_than", stored.file.Name)
 	}
 

@@ -16,18 +16,25 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 )
 
+// A rebuild creates a new cluster from a backup and the escrow: the shares of the DKEK that people hold. Each share is
+// encrypted to its holder's escrow key, an age key whose public half is called a recipient.
+//
 // If a rebuild names no people, it inherits the operators and escrow holders of the lost cluster. A single member can
-// forge a backup, so the operators come from the caller's cluster file and the changes that they have signed since.
-// The age recipients come from the caller's own escrow file. That file is unsigned, so the backup must confirm them.
+// forge a backup, so neither list is taken from the backup alone:
+//
+//   - The operators come from the caller's cluster file, and from the changes that those operators have signed since.
+//   - The holders and their recipients come from the caller's own escrow file. That file is unsigned, so the backup
+//     must confirm them.
 
 // inheritsPeople reports whether s is a rebuild that inherits the people of the lost cluster.
 func (s Setup) inheritsPeople() bool {
 	return s.From != nil && len(s.People)+len(s.Escrow) == 0 && !s.NoEscrow
 }
 
-// fillEscrowHolders sets s.Escrow to the people in the caller's escrow file, and may reorder s.People. confirmed is the
-// operator set from which s.People was taken, and prepared is that of the new nodes. The two must be equal, or an
-// operator who was left out would still get a share.
+// fillEscrowHolders sets s.Escrow to the people in the caller's escrow file, and may reorder s.People, the operators.
+//
+// confirmed is the lost cluster's operator set, from which s.People was taken. prepared is the set with which the new
+// nodes were prepared. A difference is an error, so that an operator who was left out of the new cluster gets no share.
 func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, prepared fsm.OperatorSet) error {
 	const hint = "use your own newest escrow file (--escrow DIRECTORY picks it), or name everybody's .person file: " +
 		"see docs/repair/repair-everything.md"
@@ -46,7 +53,8 @@ func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, 
 	}
 
 	// The first person in s.People runs the plan, so choose one who must be present anyway to enter a share.
-	// s.DKEK.With names those people, if it is set. Every operator picks the alphabetically first name.
+	// s.DKEK.With names those people, if it is set. The alphabetically first of them is chosen, so that the result
+	// is the same whichever operator drafts the plan.
 	present := file.Names()
 	if len(s.DKEK.With) > 0 {
 		present = s.DKEK.With
@@ -72,7 +80,8 @@ func (r *rebuilder) checkHoldersCurrent(file *escrow.File, current []api.Operato
 		if i < 0 {
 			return fmt.Errorf("%s has an escrow share but is not an operator, and may have left", name)
 		}
-		// The two keys of a person are often stored, and stolen, together.
+		// A person's operator key and escrow key are often stored, and stolen, together. If the operator key was
+		// ever replaced, the escrow key is therefore suspect.
 		isReplaced := func(o fsm.Operator) bool {
 			return o.Name == name && !bytes.Equal(o.Public, current[i].Public)
 		}
@@ -82,7 +91,8 @@ func (r *rebuilder) checkHoldersCurrent(file *escrow.File, current []api.Operato
 			}
 		}
 	}
-	// Anybody can encrypt a file to the caller, with any date and any age keys for the other people.
+	// The file must have the same people and keys as the newest finished escrow that the backup records. The file
+	// alone proves nothing: anybody can encrypt one to the caller, with any date and any keys for the other people.
 	var newest []dkek.Person
 	for _, record := range r.backup.State.DKEKFiles() { // oldest first
 		if len(record.People) > 0 && !record.Unfinished {

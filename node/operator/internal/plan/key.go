@@ -20,18 +20,18 @@ import (
 
 // NoClient is a fingerprint that no client has. Making it a key's only client denies access to everyone. An empty
 // list cannot express that, because it means that the key is not restricted to specific clients.
-// A plan uses NoClient to block a key temporarily while both its rule and its clients change.
+// A plan uses NoClient to block a key temporarily while both its approval rule and its clients change.
 var NoClient = strings.Repeat("f", 64)
 
 // KeyChange is the step that creates a key, or changes its labels, rotation schedule, clients or copies. Before and
 // After each hold all settings of the key, in the form of the request that would create it.
 type KeyChange struct {
-	Sequence
-	Before  *api.KeyCreateRequest `json:"before,omitempty"` // nil if the key is created
-	After   api.KeyCreateRequest  `json:"after"`
-	Rotated time.Time             `json:"rotated,omitzero"` // when the newest version was created
-	Tokens  []string              `json:"tokens,omitempty"` // new clients that use tokens; only for a warning
-	Rule    api.KeyRule           `json:"rule,omitzero"`    // the key's current approval rule
+	Sequence                       // the step's position in the plan
+	Before   *api.KeyCreateRequest `json:"before,omitempty"` // nil if the key is created
+	After    api.KeyCreateRequest  `json:"after"`
+	Rotated  time.Time             `json:"rotated,omitzero"` // when the newest version was created
+	Tokens   []string              `json:"tokens,omitempty"` // new clients that use tokens; only for a warning
+	Rule     api.KeyRule           `json:"rule,omitzero"`    // the key's current approval rule
 }
 
 func (c *KeyChange) Subject() string { return "key " + c.After.Name }
@@ -41,10 +41,12 @@ func (c *KeyChange) ChangesPolicy() bool {
 	return c.Before != nil && (c.Before.Copies != c.After.Copies || !slices.Equal(c.Before.Clients, c.After.Clients))
 }
 
-// Explain implements [Change]. Since there is no plan yet, it assumes a deadline in 24 hours.
+// Explain implements [Change]. It describes a change that is not yet part of a plan, and so assumes that the plan's
+// deadline will be in 24 hours.
 func (c *KeyChange) Explain() review.Step { return c.explain(time.Now().Add(24 * time.Hour)) }
 
-// explain describes the change. If a new schedule makes a rotation due before deadline, it lists that as irreversible.
+// explain describes the change for review. deadline is that of the plan. If a new schedule makes a rotation due before
+// then, the rotation is reported in the result's Final field, which describes what cannot be undone.
 func (c *KeyChange) explain(deadline time.Time) review.Step {
 	s := review.Step{Kind: "key", Text: "change key " + c.After.Name}
 	old, next := cmp.Or(c.Before, &c.After), &c.After
@@ -77,6 +79,7 @@ func (c *KeyChange) explain(deadline time.Time) review.Step {
 	return s
 }
 
+// defaultKeySettings holds the display text of each setting for a key that does not specify it.
 var defaultKeySettings = map[string]string{
 	"clients": "any", "copies": "as in the policy", "labels": "", "legacy": "false", "rotate-every": "",
 }
@@ -193,11 +196,14 @@ func (c *RuleChange) Describe(step *Step) (Facts, error) {
 		facts.Details = append(facts.Details, "own requests: "+describe.SelfApproval(newRule.ExcludesAsker))
 	}
 
+	// The rule's names are shown in the review, so each must be the name of the operator who has that key.
 	for _, a := range newRule.Approvers { // only the operators
 		if pinned, ok := step.Operators.Find(a.Fingerprint()); !ok || pinned.Name != a.Name {
 			return facts, fmt.Errorf("no operator has the name %.63q and the key %s", a.Name, a.Fingerprint())
 		}
 	}
+	// Spare returns the number of approvers minus the approvals required. It subtracts one more if requesters cannot
+	// approve their own requests and every operator is an approver.
 	if surplusApprovers := newRule.Spare(newApprovers, step.Operators); surplusApprovers < 0 {
 		return facts, fmt.Errorf("no operator could get the approval of %.200q", newRule)
 	}
