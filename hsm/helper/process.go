@@ -32,7 +32,7 @@ type process struct {
 	control      endpoint      // passes new lanes to the process, which exits when this socket is closed
 	callSlots    chan struct{} // a semaphore with one element for each unbatched call in flight
 	startedAt    time.Time
-	longCalls    longCalls
+	longCalls    longCalls     // tracks the calls of CallLong, which may delay other calls
 	exited       chan struct{} // closed after the process has exited and exitErr and exitedAt are set
 	exitErr      error
 	exitedAt     time.Time
@@ -66,7 +66,7 @@ func startProcess(ctx context.Context, options Options, closed <-chan struct{}) 
 	started := make(chan error)
 	go p.run(started)
 	err = <-started
-	theirs.Close() // otherwise the socket would stay open after the child exits
+	theirs.Close() // only the child may hold this end, so that reads of control fail when it exits
 	if err != nil {
 		control.Close()
 		return nil, err

@@ -3,6 +3,10 @@ package pkcs11
 // This file contains the handlers that sign, verify and decrypt. An operation starts with an Init
 // call. The application then either passes all data in one call (single-part, such as C_Sign), or
 // makes any number of Update calls and a Final call (multi-part).
+//
+// An application is the state of one connected program, and an exchange is one call. A handler decodes the arguments
+// from x.in in order, checks for decoding errors with x.endRequest, and writes its results to x.out. Before it uses a
+// key in the cluster, it calls x.markForReport, so that the call is logged even if it succeeds.
 
 // readInitRequest decodes and validates the arguments of an Init call, and returns the session, the
 // mechanism and the key. The mechanism must have flag, such as ckfSign, and the key's permission attribute,
@@ -16,7 +20,8 @@ func (a *application) readInitRequest(
 	}
 	m, err := x.in.mechanism(a.clientVersion, flag)
 	if err != nil && m.kind == ckmRSAX509 {
-		// OpenSSL's engine falls back to raw RSA after a failure. Repeat that failure's return value.
+		// OpenSSL's engine libp11 tries raw RSA, which is unsupported, after PSS or OAEP has failed. Repeat the return
+		// value of that earlier failure, so that the program sees the original cause.
 		err = a.refuseRawRSA(err)
 	}
 	if err != nil {
@@ -31,7 +36,8 @@ func (a *application) readInitRequest(
 	}
 	key, err := a.keyFor(handle, m, permission)
 	if err == nil && permission == ckaSign {
-		// After a rotation, a label may have selected a key that does not match the program's certificate.
+		// After a rotation, one label can select the private key of one version and the certificate of another.
+		// Refuse to sign in that case, because the signature would not verify against the certificate.
 		err = a.checkPair(handle, key)
 	}
 	return s, m, key, err

@@ -29,7 +29,7 @@ func (s *Server) sinkWarnings(w *warnings) {
 			w.addCause(api.TopicAudit, api.CauseSinkFails,
 				"on this node: the audit sink %s fails, and %s for it: %s",
 				sink.Name, words.Count(sink.Backlog, "record waits", "records wait"), sink.LastError)
-		case sink.GapReason != "":
+		case sink.GapReason != "": // the sink works now, but records that it missed could not be resent
 			w.addCause(api.TopicAudit, api.CauseSinkFails,
 				"on this node: the audit sink %s still lacks %s", sink.Name, sink.GapReason)
 		}

@@ -20,9 +20,9 @@ import (
 // labelsWithIdentity returns the key labels for an import: spec.Labels, plus the identity in file if the
 // import creates a key at version 1. spec.Labels takes precedence.
 //
-// An attribute that another key has is not copied, since that key's applications could then get the wrong
-// key. (This check is not atomic with the import.) Nor is an invalid attribute. In both cases the key label
-// gets an empty value, which the agent ignores, and from which callers can report the omission.
+// An attribute is not copied if it is invalid, or if another key has it, since that key's applications could
+// then get the wrong key. Its key label gets an empty value instead, which the agent ignores, and from which
+// callers can report the omission. The check for other keys is not atomic with the import.
 func labelsWithIdentity(view *fsm.View, spec ImportSpec, file *keyfile.Key) map[string]string {
 	if _, exists := view.Key(spec.Name); exists || spec.Version > 1 {
 		return spec.Labels

@@ -74,7 +74,8 @@ func parseIndex(text string) (*List, error) {
 		}
 		fields := indexLine.FindStringSubmatch(line)
 		revoked := fields != nil && fields[statusField] == "R"
-		// A line must have a revocation if and only if its status is R. A serial number has two digits per byte.
+		// Reject a line that is malformed, has status R without a revocation or vice versa, or has too long a serial
+		// number. maxNumberLen is in bytes, each of which takes two hexadecimal digits.
 		if fields == nil || revoked != (fields[revocationField] != "") || len(fields[serialField]) > 2*maxNumberLen {
 			return nil, fmt.Errorf("there is no CRL in it, and line %d is not a line of openssl's index.txt: "+
 				"want V, R or E, the end, for R the revocation, a hexadecimal serial number and a file name",
@@ -104,8 +105,10 @@ func parseIndex(text string) (*List, error) {
 // any. OpenSSL escapes some characters in names, so the name is not compared if the line contains a backslash.
 func (l *List) HasIndexEntry(c *x509.Certificate) bool {
 	expiry := c.NotAfter.UTC().Format("060102150405Z")
+	// Match from the expiry to the end of the line. The hexadecimal serial number may have leading zeros.
 	line := regexp.MustCompile(fmt.Sprintf(`(?i)%s[\t ].*[\t ]0*%x[\t ].*`, expiry, c.SerialNumber)).FindString(l.index)
 	skipName := c.Subject.CommonName == "" || strings.Contains(line, `\`)
+	// The line ends with a subject such as /O=Example/CN=host. Appending a slash delimits its last component too.
 	return line != "" && (skipName || strings.Contains(strings.TrimSpace(line)+"/", "/CN="+c.Subject.CommonName+"/"))
 }
 

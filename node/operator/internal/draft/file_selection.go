@@ -29,12 +29,15 @@ import (
 func (dr *Drafter) pickBackup(ctx context.Context, path string, first api.Endpoint) (string, error) {
 	cluster := cmp.Or(dr.Trust.File, &client.ClusterFile{}).Cluster
 	q := backupfile.Query{Cluster: cluster.ID, SkipUnfinished: true}
+	// If the caller's cluster file has an ID and lists first, it already describes the new cluster. The backup has the
+	// old cluster's ID, so it must be identified by other means.
 	if userfile.IsDir(path) && cluster.ID != "" && clusterfile.ContainsMember(cluster.Members, first) {
 		status, err := dr.Client.ClusterStatus(ctx)
 		if err != nil {
 			return "", err
 		}
-		// Any operator or member can post a plan, which must not steer the caller to an older backup.
+		// Consider only plans that the caller has approved. Any operator or member can post a plan, and could name an
+		// older backup in it.
 		planned, err := dr.plannedSteps(ctx,
 			func(p *engine.ReviewedPlan) bool { return p.Approved && isSetupOf(first)(p) })
 		if err != nil {
@@ -45,7 +48,7 @@ func (dr *Drafter) pickBackup(ctx context.Context, path string, first api.Endpoi
 			if step != nil {
 				return f.Hash.String() == step.Backup && f.Time == step.Made.UnixMilli()
 			}
-			// There is no such plan, so match the backups of this cluster's direct predecessor.
+			// There is no such plan, so match the backups of this cluster's direct predecessor, RebuiltFrom[0].
 			return slices.Index(status.RebuiltFrom, f.Cluster.String()) == 0
 		}
 	}
@@ -93,6 +96,7 @@ func (dr *Drafter) pickSetupEscrow(
 
 // pickChangeEscrow calls pickEscrow for a running cluster, preferring the newest completed escrow of the current DKEK.
 func (dr *Drafter) pickChangeEscrow(ctx context.Context, s *DKEKSource, d api.DKEK) (*DKEKSource, error) {
+	// Refusal is set if a plan cannot be approved or continued.
 	isUnfinished := func(p *engine.ReviewedPlan) bool { return p.State != api.PlanDone && p.Refusal == nil }
 	return dr.pickEscrow(ctx, s, isUnfinished, escrowfile.PreferDKEK(d.KCV), func(f escrowfile.File) bool {
 		return d.Escrow != nil && d.Escrow.Ceremony == fsm.CeremonyID(f.Ceremony).String()
@@ -103,8 +107,10 @@ func (dr *Drafter) pickChangeEscrow(ctx context.Context, s *DKEKSource, d api.DK
 // set, it stores the file's directory in dr.EscrowDir. s is nil if the command imports no DKEK.
 //
 //   - If s.Escrow is set, the operator has named a file, which may be in the printable text form.
-//   - If only s.EscrowPath is set, it is a directory to select from. The escrow of an existing plan for which selects
-//     is true takes precedence over the preferences.
+//   - If only s.EscrowPath is set, it is a directory to select from.
+//
+// The selection first prefers the DKEK and the people that the operator specified (s.KCV and s.With). It then prefers
+// the escrow of an existing plan for which selects is true, and applies preferences last.
 func (dr *Drafter) pickEscrow(
 	ctx context.Context, s *DKEKSource, selects func(*engine.ReviewedPlan) bool, preferences ...escrowfile.Preference,
 ) (*DKEKSource, error) {

@@ -23,9 +23,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// This file handles the steps that write or read the operators' files: escrows, backups, and imports of the DKEK. Only
-// the plan's author calls a runner's do method. Every operator's program calls participate repeatedly while it waits
-// for the step, and done to check the result at one member.
+// This file handles the steps that write or read the operators' files: escrows, backups, and imports of the DKEK.
+//
+// Each operator follows a plan in their own process, and "the caller" is the operator of this process. A runner
+// implements one kind of step with these methods:
+//
+//   - do starts the step. Only the process of the plan's author calls it.
+//   - participate, if present, is called repeatedly by every process while it waits for the step.
+//   - done checks the step's result at one member.
 
 // ownerCollectTimeout is how long the author waits for an approver to collect their own escrow file.
 const ownerCollectTimeout = 30 * time.Second
@@ -61,6 +66,7 @@ func (s *escrowRunner) done(ctx context.Context, v *memberView, step *plan.Step)
 		return false, err
 	}
 	c, req, err := s.fetchCeremony(ctx, v.Engine, status.DKEK.Escrow.Ceremony)
+	// Doc.KCV identifies the DKEK from before the plan. AfterNewDKEK means that an earlier step creates a new one.
 	if req == nil || (step.AfterNewDKEK && req.Source.KCV.String() == step.Plan.Doc.KCV) {
 		return false, err // the escrow could not be read, has other terms, or is of the former DKEK
 	}
@@ -95,6 +101,7 @@ func (s *escrowRunner) fetchCeremony(
 
 // participate collects the caller's own file. The author also collects the files that their owners do not collect.
 func (s *escrowRunner) participate(ctx context.Context, r *Run, step *plan.Step) error {
+	// The author knows the ceremony's ID from do. An approver finds it in their local journal of signed ceremonies.
 	signed, err := r.readSignedStep(step)
 	id := cmp.Or(s.openedID, signed.Ceremony)
 	storesNothing := r.options.Folder == "" && !r.isAuthor()
@@ -102,7 +109,7 @@ func (s *escrowRunner) participate(ctx context.Context, r *Run, step *plan.Step)
 		return err
 	}
 	c, req, err := s.fetchCeremony(ctx, r.Engine, id)
-	self := reportOf(r.reports(), r.ownFingerprint).Name
+	self := reportOf(r.reports(), r.ownFingerprint).Name // the caller's name, from their progress report
 	switch {
 	case req == nil:
 		return err
@@ -170,6 +177,7 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyReq
 	_, err := r.Client.EscrowCollect(ctx, q)
 	if err == nil || errors.Is(err, &api.Error{Code: api.CodeExists}) {
 		r.Infof("wrote %s: %s", path, advice)
+		// FindEscrowFile chooses a longer file name if the usual one is taken.
 		if usual := name + ".escrow"; filepath.Base(path) != usual {
 			r.Notef("%s is not of this escrow, and was left as it is", usual)
 		}

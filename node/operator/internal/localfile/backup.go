@@ -60,7 +60,9 @@ func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.Bac
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
-	if checks.Older { // a fresh backup cannot predate the pinned operators
+	// The caller's cluster file pins an operator set that the caller has verified. Older means that the backup
+	// predates that set, which is impossible for a new backup from an honest, up-to-date node.
+	if checks.Older {
 		return nil, hints.Wrap("the node's state is old, or forged: take the backup at another node",
 			fmt.Errorf("%s: the operator set that the cluster file pins is not in the backup", path))
 	}
