@@ -82,14 +82,16 @@ func ParseRoot(data []byte) (*Root, error) {
 // ForTests reports whether the root's name has the country code UT, which test roots use.
 func (r *Root) ForTests() bool { return strings.HasPrefix(r.Name, "UT") }
 
-// Verify is like [CheckStatement], but also verifies that chain leads from the card to this root. Each
-// certificate must be signed by the next one or, at the top, by the root. The first must certify a device,
-// and the others must certify authorities. Otherwise Verify returns [ErrUntrusted].
+// Verify checks statement, a card's attestation that it generated a key pair, as [CheckStatement] does. It also
+// verifies that chain leads from the card to this root. Each certificate must be signed by the next one or, at the
+// top, by the root. The first must certify a device, and the others must certify authorities. If the chain breaks
+// these rules, the error wraps [ErrUntrusted].
 func (r *Root) Verify(statement, chain []byte) (Statement, error) {
 	path, err := parseChain(chain)
 	if err != nil {
 		return Statement{}, err
 	}
+	// path[0] is the card's certificate, and path[top] the first that names the root as its issuer.
 	top := slices.IndexFunc(path, func(c *Certificate) bool { return c.Authority == r.Name })
 	if top < 0 {
 		return Statement{}, fmt.Errorf("%w: the card's certificates lead to %s, and the root is %s",
@@ -123,7 +125,8 @@ func (r *Root) Verify(statement, chain []byte) (Statement, error) {
 }
 
 // parseChain parses file 2F02, in which a card stores its certificate chain. On success it returns at least one
-// certificate. It skips requests, with which the file begins on some cards, and trailing padding (00 or FF).
+// certificate. It skips certificate requests, with which the file begins on some cards, and trailing padding
+// (00 or FF).
 func parseChain(file []byte) ([]*Certificate, error) {
 	var chain []*Certificate
 	for len(file) > 0 && file[0] != 0 && file[0] != 0xFF {
@@ -168,6 +171,7 @@ func (c *Certificate) signingKey(inherited elliptic.Curve) (*ecdsa.PublicKey, er
 	}
 	var names []string
 	for _, curve := range curves {
+		// A curve matches if the point lies on it (x is not nil) and it has the certificate's prime, if there is one.
 		//lint:ignore SA1019 crypto/ecdsa has no other API for Brainpool curves
 		x, y := elliptic.Unmarshal(curve, point)
 		if x != nil && (!explicit || new(big.Int).SetBytes(prime).Cmp(curve.Params().P) == 0) {

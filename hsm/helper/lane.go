@@ -6,8 +6,9 @@ import (
 	"fmt"
 )
 
-// A lane is a socket to one goroutine in the helper, which serves the lane's requests in order. A lane carries one
-// call, or one batch of calls, at a time.
+// A lane is a socket to one goroutine in the helper process, which serves the lane's requests in order. A lane carries
+// one call, or one batch of calls, at a time. Only calls of [Helper.CallTogether] are batched: they share at most
+// maxBatchedLanes lanes, and are queued while all of those are busy.
 //
 // A lane has no reader goroutine, which would cost a context switch for each response. Instead, the caller of the
 // first call receives the lane on its reply channel. It reads all the responses, delivers those of the other calls,
@@ -123,8 +124,8 @@ func (p *process) openLaneLocked() error {
 }
 
 // await waits for the response to c. If c receives a lane, await also delivers the responses to the lane's other
-// calls, and releases the lane. If ctx is done first, await sets cancelled. The caller must then either withdraw c or
-// call await again.
+// calls, and releases the lane. If ctx is done first, await sets cancelled. The caller must then either remove c from
+// the queue with withdraw, or call await again, since c may be responsible for reading a lane.
 func (p *process) await(ctx context.Context, c *call) (r reply, cancelled bool) {
 	select {
 	case r = <-c.reply:
@@ -140,8 +141,9 @@ func (p *process) await(ctx context.Context, c *call) (r reply, cancelled bool) 
 	// form one batch.
 	l.yielder.maybeYield(l.wasQueued)
 
-	// A read cannot be cancelled, so first wait until the socket is readable. A wake-up may be left over from the
-	// context of an earlier call on this lane, in which case the wait is repeated.
+	// A read cannot be cancelled, so first wait until the socket is readable. waker.wait returns false once it is, and
+	// true if it was woken before that. A wake-up may be left over from the context of an earlier call on this lane,
+	// in which case the wait is repeated.
 	if ctx.Done() != nil {
 		stop := context.AfterFunc(ctx, l.waker.wake)
 		defer stop()

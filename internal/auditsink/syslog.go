@@ -27,8 +27,9 @@ import (
 const (
 	appName      = "keycustodian-audit"
 	severityInfo = 6
-	// rejectionWindow is how long to wait for a server to reject a new connection. Its kernel acknowledges data
-	// before that, and a TLS 1.3 server rejects a client certificate after the client has finished its handshake.
+	// rejectionWindow is how long to wait for a server to reject a new connection. A write can succeed on a
+	// connection that is about to be rejected: the server's kernel acknowledges data by itself, and a TLS 1.3
+	// server checks the client's certificate only after the client has finished its handshake.
 	rejectionWindow = 250 * time.Millisecond
 	// minHealthyLifetime is how long a TCP connection must last for its closure not to count as a failure.
 	minHealthyLifetime = 10 * time.Second
@@ -195,7 +196,9 @@ func (s *syslog) wasShortLived(conn *syslogConn) bool {
 }
 
 // extendProbation makes the probation outlast the lifetime of a short-lived connection, up to minHealthyLifetime.
-// A proxy whose daemon is down accepts every connection and closes it after the same delay.
+//
+// For example, a proxy whose daemon is down accepts every connection and closes it after the same delay, losing
+// what was written. With a longer probation, the next connection fails before any line is written to it.
 func (s *syslog) extendProbation(lifetime time.Duration) {
 	withMargin := lifetime*3/2 + rejectionWindow
 	s.probation = min(max(s.probation, withMargin), minHealthyLifetime)
@@ -365,6 +368,7 @@ func (s *syslog) formatMessage(now time.Time, line []byte) []byte {
 		s.priority, now.UTC().Format("2006-01-02T15:04:05.000Z"), cmp.Or(s.host, "-"), appName, os.Getpid(), line)
 }
 
+// Check implements [Destination]. Without connecting, it checks that the TLS files load or the local socket exists.
 func (s *syslog) Check(context.Context) error {
 	_, err := s.tlsFiles.loadConfig()
 	if s.network == "unix" {

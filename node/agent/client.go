@@ -36,6 +36,7 @@ func FromClient(c *client.Client) Custodian {
 	return &remote{Client: c, handles: map[string]*client.Key{}}
 }
 
+// Keys implements [Custodian]. It also applies the filter that the caller stored in ctx with [WithNarrowing], if any.
 func (r *remote) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
 	filter := NarrowingOf(ctx)
 	query := api.KeyListQuery{Prefix: prefix, Label: filter.Label, After: filter.After, Limit: api.MaxPage}
@@ -59,7 +60,8 @@ func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 	return key, nil
 }
 
-// isPossiblyStale reports whether a node responded from state that no quorum has confirmed.
+// isPossiblyStale reports whether a node responded from state that no quorum has confirmed. StateAge is the time since
+// the node's last contact with a quorum, or -1 if it has had none.
 func isPossiblyStale(response client.Answer) bool { return response.StateAge != 0 }
 
 // Encrypt implements [Custodian]. Under [stale.WithTracking], the node first tries to confirm the key's newest version

@@ -66,7 +66,9 @@ func (b *balancer) order(kind string, addresses []string) ([]string, bool) {
 	cost := func(address string) time.Duration {
 		load := state.nodes[address]
 		if load == nil || (load.penalty > 0 && load.inFlight == 0 && now.Sub(load.failedAt) >= penaltyTTL) {
-			return 0 // try a node that is new, or whose penalty has expired
+			// Try a node first if it is new, or if its penalty has expired. A node that has failed gets this
+			// preference only while it is idle, so that requests do not pile up there before one has succeeded.
+			return 0
 		}
 		// The lower bound makes inFlight count even before the first service time has been measured.
 		return time.Duration(load.inFlight+1) * max(load.serviceTime, load.penalty, time.Nanosecond)
@@ -106,6 +108,7 @@ func (b *balancer) trackRequest(kind, address string) (done func(took time.Durat
 		case load.penalty > 0: // discard the sample, which may include the wait for the node to recover
 			load.penalty = 0
 		default: // move the average a quarter of the way towards the sample
+			// Assume that the node served the queueLen operations, including this one, one after another.
 			sample := latency / time.Duration(queueLen)
 			load.serviceTime += (sample - load.serviceTime) / 4
 		}

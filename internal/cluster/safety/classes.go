@@ -19,8 +19,9 @@ func (f Facts) KeyClasses() (classes []api.KeyClass) {
 	for _, k := range f.Keys {
 		class := api.KeyClass{Type: string(k.Type), BlobKind: k.BlobKind}
 		for _, d := range f.Devices {
-			// A device may hold keys that it could not load again: if a backup from before a rekey is restored, the
-			// wrapped keys are under an older DKEK than the device has.
+			// k is a group of key versions. canServe requires that the device could load them from their wrapped
+			// keys. A device that already holds them counts even if it could not. That happens after a backup from
+			// before a rekey is restored: the wrapped keys are then under an older DKEK than the device has.
 			if d.canServe(k) || (d.isWorking() && d.holds(k)) {
 				class.Nodes = append(class.Nodes, d.Node.String())
 			}
@@ -47,7 +48,10 @@ func describeUnsupportedKeys(st *api.Status, node string) string {
 }
 
 // SoleDeviceWarning returns a warning if a key that enters the cluster at the given node would have no other eligible
-// device, and otherwise "". A device whose key types are unknown is assumed to be eligible.
+// device, and otherwise "". Another device is eligible if it supports keyType and shares a wrapping format with the
+// node's device, or if its key types are unknown (nil).
+//
+// There is no warning if the cluster has a single device, or if the key types of the node's own device are unknown.
 func SoleDeviceWarning(st *api.Status, node, keyType string) string {
 	importer := deviceOf(st, node)
 	isAlternative := func(d api.Device) bool {

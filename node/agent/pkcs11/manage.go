@@ -6,6 +6,9 @@ package pkcs11
 // The special cases are for Java and its keytool. Java generates a key without an ID or label, so the key
 // receives a random name. Java then assigns an alias (the name of a key store entry), which it writes as
 // the key's ID and as the certificate's label.
+//
+// In the methods below, the application is one program's connection, and the exchange x is its call in
+// progress, which also serves as the context. An object's ref is the NAME@VERSION of its key.
 
 import (
 	"bytes"
@@ -63,8 +66,9 @@ func (a *application) rename(x *exchange, o *object, wanted template) error {
 			return refuse(ckrAttributeReadOnly,
 				"attribute %#x: programs can change only CKA_ID and CKA_LABEL of a key", uint32(attr.kind))
 		case attr.kind == ckaID && string(attr.value) == o.labels.original() && !a.hasPlaceholderID(o):
-			// Java sets the ID to the alias, which is the key's original label, whenever it stores a
-			// certificate. Ignore that change, because other programs still use the existing ID.
+			// Whenever Java stores a certificate, it sets the ID to the alias, which is the label that the
+			// key had before any rotation. Ignore that change, because other programs still use the existing
+			// ID. A placeholder ID is the exception: no program chose it, so the alias may replace it.
 		case !o.isFirstVersion() || len(attr.value) == 0:
 			return refuse(ckrAttributeReadOnly,
 				"%s: only version 1 can get another ID or label, and no empty one", o.ref)
@@ -113,9 +117,12 @@ func (a *application) storeIDAndLabel(x *exchange, o *object, changes map[string
 	})
 }
 
-// checkNoCertificate returns an error if key has a certificate, in which case its ID must not
-// change unless its label does too. Otherwise keytool -changealias would destroy the key: it sets
-// the ID, fails to find the certificate under the old ID, and deletes whatever has the old label.
+// checkNoCertificate returns an error if key has a certificate. It is called when a program changes
+// the ID without the label.
+//
+// The check protects the key from keytool -changealias, which begins with such a change. If the change
+// succeeds, keytool fails to find the certificate under the old ID, and then deletes whatever has the
+// old label, including the key.
 func (a *application) checkNoCertificate(x *exchange, key *object) error {
 	list, err := a.token.listUncached(x)
 	if err != nil {

@@ -38,8 +38,10 @@ type endpoint struct {
 	fields       fieldTable
 }
 
-// segmentPatterns restricts the values of path variables. {key} and {any} are unrestricted. A mount may be named like
-// an operation, so a path selects an operation only if all of its segments match.
+// segmentPatterns restricts the values of path variables. {key} and {any} are unrestricted.
+//
+// The restrictions help to find where the mount (see [request.route]) ends, because a mount may contain a segment such
+// as "sign". That segment starts an endpoint only if all the segments after it are valid for the endpoint.
 var segmentPatterns = map[string]*regexp.Regexp{
 	"{kind}":    regexp.MustCompile(`^(plaintext|wrapped)$`),
 	"{hash}":    regexp.MustCompile(`^(none|sha1|sha[23]-\d{3})$`),
@@ -72,7 +74,8 @@ func (q *request) route(system []endpoint) (*endpoint, error) {
 		path = append(splitPath(q.caller.namespace), path...)
 	}
 
-	// A mount path may contain slashes, so try each possible length, starting with the shortest.
+	// A mount path may contain slashes, so try each possible length, starting with the shortest. unsupportedEndpoints,
+	// which refuse every request, come last so that they do not shadow a mount with a segment such as "backup".
 	var bestErr error = errNoPath // replaced by the first more specific error
 	for _, endpoints := range [][]endpoint{transitEndpoints, unsupportedEndpoints} {
 		for i := 1; i < len(path); i++ {
@@ -111,7 +114,9 @@ func (q *request) setMount(mount string) error {
 	return nil
 }
 
-// findEndpoint returns the first endpoint that matches the request's method and path, and sets q.pattern and q.matched.
+// findEndpoint returns the first endpoint that matches the request's method and path. It stores the endpoint's pattern
+// in q.pattern and path in q.matched, from which [request.pathValue] reads the variables.
+//
 // If none matches, the error describes a near miss where possible: a wrong method or an invalid variable.
 func (q *request) findEndpoint(endpoints []endpoint, path []string) (*endpoint, error) {
 	var bestErr error = errNoPath

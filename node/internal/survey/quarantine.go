@@ -72,8 +72,8 @@ func (s *Collector) refreshQuarantines(ctx context.Context, view *fsm.View, insp
 
 // truncateReport limits the number of keys in a report and the length of their labels.
 //
-// The keys appear in the cluster status, and in the error that refuses to remove their member. A compromised member
-// could otherwise prevent its own removal, by making those responses too large for nodectl to read.
+// The limits stop a compromised member from preventing its own removal. Its keys appear in the cluster status and in
+// the error that refuses to remove it, and an unbounded report could make those too large for nodectl to read.
 func truncateReport(report safety.Quarantine) safety.Quarantine {
 	if len(report.Keys) > MaxQuarantined {
 		report.Keys, report.Truncated = report.Keys[:MaxQuarantined], true

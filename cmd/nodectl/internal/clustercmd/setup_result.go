@@ -43,6 +43,7 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 		Escrow: status.DKEK.Escrow, CanLose: status.CanLose, Warnings: append([]string{}, status.Warnings...),
 		Keep: safekeepingAdvice(status, p.Author), Survives: []string{}, Risks: []string{},
 	}
+	// A rebuilt cluster was created from another cluster's backup and escrow, and needs further steps to replace it.
 	if len(status.RebuiltFrom) > 0 {
 		r.Next = []string{
 			"repeat the revocations, approval rules and limits that are newer than the backup: see your audit sinks",
@@ -110,7 +111,9 @@ func (r *setupResult) addLossTolerance(status api.Status) {
 
 	add(status.CanLose.Nodes, len(status.Members), "node", "the cluster needs a recovery")
 	consequence := "no ceremony can be approved"
-	if status.Operators > status.Approvals { // ceremonies have a spare operator, but an approval rule may not
+	// CanLose.Operators covers both ceremonies and the keys' approval rules. If there are more operators than a
+	// ceremony requires, a value of zero must be due to a rule.
+	if status.Operators > status.Approvals {
 		consequence = "a key's rule may lack an approver"
 	}
 	add(status.CanLose.Operators, status.Operators, "operator key", consequence)
