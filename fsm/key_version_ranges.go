@@ -125,8 +125,8 @@ func (r VersionRanges) formatRef(name string, n uint64) string {
 // checkRangesDeletable checks that every number in r belongs to an existing version of key other
 // than the newest. It accepts an empty r.
 //
-// An unused number is refused because a rotation or import could assign it after the deletion was
-// approved. The command would then delete a version that no approver has seen.
+// Version numbers can have gaps. An unused number is refused because a rotation or import could assign it after
+// the deletion was approved. The command would then delete a version that no approver has seen.
 func (t *txn) checkRangesDeletable(key *Key, r VersionRanges) *Error {
 	if r == "" {
 		return nil

@@ -147,6 +147,7 @@ func (t *token) decrypt(slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) 
 		if !oaep && !pkcs1 {
 			return s.fail(op, hsm.ErrBadInput, "an RSA key decrypts with scheme pkcs1v15, or oaep and a hash")
 		}
+		// An RSA ciphertext must be as long as the modulus N and, as a big-endian number, less than N.
 		if len(ciphertext) != public.Size() || bytes.Compare(ciphertext, public.N.Bytes()) >= 0 {
 			return s.fail(op, hsm.ErrDecryption, "")
 		}

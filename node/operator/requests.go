@@ -73,8 +73,11 @@ func (op *Operator) DeleteObject(ctx context.Context, node string, slot uint32) 
 }
 
 // RetireDevice records that a device which left the cluster with the DKEK was wiped, lost or kept, after prompting with
-// [TopicRetireDevice]. It returns the device's entry. If q.KCV is empty, q.Serial may instead be the name of the node
-// that had the device, and q.Index may be 0.
+// [TopicRetireDevice]. It returns the device's entry in the list of former devices.
+//
+// Normally q.Serial and q.Index identify that entry. q.Serial may instead be the name of the node that had the device,
+// and q.Index may be 0. These shorthands do not apply if q.KCV is set, which reports the loss of a device even if it
+// has no entry.
 func (op *Operator) RetireDevice(ctx context.Context, q api.RetireRequest) (api.FormerDevice, api.Ack, error) {
 	return op.verbs.RetireDevice(ctx, q)
 }

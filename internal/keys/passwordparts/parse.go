@@ -68,7 +68,7 @@ func (p *Parts) parsePrime(digits []byte, parsed *part) error {
 	switch {
 	case err != nil:
 		return err
-	case !parsed.prime.valid():
+	case !parsed.prime.valid(): // not a prime of exactly 64 bits
 		return errors.New("a digit of the prime is wrong")
 	case len(p.ids) > 0 && parsed.prime != p.prime:
 		return errors.New("another prime than the first custodian's: this part belongs to another share file")
@@ -77,13 +77,15 @@ func (p *Parts) parsePrime(digits []byte, parsed *part) error {
 }
 
 // parseID parses a share ID. sc-hsm-tool prints the ID in decimal but reads it in hexadecimal, so some custodians
-// have written down A for 10.
+// have written down A for 10. The ID is therefore hexadecimal if it begins with 0x or contains a letter from a to f.
 func (p *Parts) parseID(digits []byte, parsed *part) error {
 	base := 10
 	if rest, found := bytes.CutPrefix(digits, []byte("0x")); found || bytes.ContainsAny(digits, "abcdef") {
 		digits, base = rest, 16
 	}
-	if len(digits) <= 3 { // longer text may be a secret share value, and a string cannot be wiped
+	// An ID has at most 3 digits. Longer text may be the secret share value, typed on the wrong line, so it must not be
+	// copied into a string, which cannot be wiped.
+	if len(digits) <= 3 {
 		parsed.id, _ = strconv.ParseUint(string(digits), base, 16) // invalid text yields 0, which is rejected below
 	}
 	switch {
@@ -128,7 +130,9 @@ func normalise(text []byte) []byte {
 		switch {
 		case r == '\n' || r == '\r':
 			out = append(out, '\n')
-		case text[0] >= 0xFE, r == 0: // skip the byte-order mark and the zero bytes of UTF-16
+		case text[0] >= 0xFE, r == 0:
+			// Reduce UTF-16 text to ASCII by skipping its byte-order mark and the zero byte of each character. The mark
+			// consists of the bytes 0xFE and 0xFF, which never occur in UTF-8.
 		case unicode.IsSpace(r), strings.ContainsRune(":-\uFEFF", r): // skip
 		case r < utf8.RuneSelf:
 			out = append(out, byte(unicode.ToLower(r)))

@@ -2,7 +2,10 @@ package pkcs11
 
 // PKCS #11 has no transactions. To renew or delete an entry, a program such as keytool first destroys the
 // certificate, and then writes the new one or destroys the key. If that second step fails, the token
-// restores the chain, which would otherwise be lost for all clients.
+// restores the certificate chain, because its removal affects all clients of the cluster.
+//
+// Removals are recorded in the application, which is the state of one program's connection. An exchange is
+// one call from that program, and also serves as the call's context.
 
 import (
 	"context"
@@ -14,13 +17,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent"
 )
 
-// rollbackTTL is how long after the removal of a chain a call still counts as part of the same sequence.
+// rollbackTTL is how long after the removal of a chain a failed change still causes the chain to be restored.
 const rollbackTTL = time.Minute
 
 // detachedRestoreTimeout limits the restoration of a chain after the program's connection has closed.
 const detachedRestoreTimeout = 5 * time.Second
 
-// removedChain is a chain that an application has removed from the version ref.
+// removedChain is a certificate chain that an application has removed from the key version that ref names.
 type removedChain struct {
 	ref   string
 	chain certs.Chain
@@ -57,7 +60,7 @@ func withRollback(change func(*application, *exchange) error) func(*application,
 		}
 		a.mu.Lock()
 		defer a.mu.Unlock()
-		// Another session may have removed a chain meanwhile, whose record must stay.
+		// Discard only the records handled above. Another session may have recorded a removal meanwhile.
 		a.removals = slices.DeleteFunc(a.removals, func(r *removedChain) bool { return slices.Contains(removed, r) })
 		return err
 	}

@@ -113,6 +113,7 @@ func (r *request) recheckRefusal(ctx context.Context, refusal error) error {
 // checkAccess returns an error if the caller's role may not use the route. An expired client may use
 // only the routes that are open to anyone, and for those checkAccess demotes r.caller to [api.Anyone].
 func (r *request) checkAccess() error {
+	// Ends is the client's expiry time, or 0 if it never expires.
 	if c := r.caller.client; c != nil && c.Ends != 0 {
 		now := r.view.Now(r.node.Now())
 		if expiryErr, expired := errors.AsType[*fsm.Error](c.CheckEnd(now)); expired {
@@ -172,6 +173,7 @@ func forbiddenHint(route api.Route) string {
 // whoAmI returns the caller's identity and permissions.
 func whoAmI(r *request) api.Identity {
 	id := api.Identity{Role: r.caller.Role, Name: r.caller.Name, Rebuilding: r.view.Rebuilding()}
+	// A cluster that was rebuilt from a backup has a new ID. Its origin is the first cluster in the series of rebuilds.
 	if cluster, ok := r.view.Cluster(); ok && r.view.OriginID() != cluster.ID {
 		id.ClusterOrigin = r.view.OriginID().String()
 	}

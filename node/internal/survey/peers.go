@@ -36,7 +36,8 @@ type report struct {
 type Peers struct {
 	node        *local.Node
 	ownSettings api.NodeSettings
-	// plans persists the progress of plans. It also serves and sends [Method], so the settings travel with it.
+	// plans stores the progress of plans in a file, and implements both sides of [Method]. Its type arguments are
+	// the stored value and the RPC's response, which also carries the settings.
 	plans *exchange.Record[[]planProgress, report]
 	// started is set once Start has loaded the file of plans. An update before that would overwrite the file.
 	started atomic.Bool

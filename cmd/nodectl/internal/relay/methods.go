@@ -17,7 +17,8 @@ type call struct {
 	send    func(response) error
 }
 
-// sendData sends data to the relay, or returns err if it is not nil. It accepts a custodian's results directly.
+// sendData sends data to the relay, or returns err if it is not nil. Its parameters match the results of methods such
+// as [agent.Custodian.Sign], through which the agent uses the cluster's keys.
 func (c *call) sendData(data []byte, err error) error {
 	if err != nil {
 		return err
@@ -78,7 +79,7 @@ func (s *Server) prefixError(code api.Code, key string) error {
 		Hint: "start the agent with another --prefix"}
 }
 
-// keys sends the keys whose names match both the request's prefix and the agent's prefix.
+// keys sends the keys whose names match both the request's prefix, which is in c.Key, and the agent's prefix.
 func (s *Server) keys(ctx context.Context, c *call) error {
 	// Use the longer prefix. If neither prefix extends the other, no key matches both.
 	prefix := c.Key
@@ -95,8 +96,8 @@ func (s *Server) keys(ctx context.Context, c *call) error {
 			return err
 		}
 		sent++
-		// c.Count limits the matching keys, or is 0 for no limit. The custodian may ignore the filter in ctx, so with
-		// a label the keys sent so far may not be matches, and the limit cannot be enforced here.
+		// c.Count is the maximum number of matching keys, or 0 for no limit. The limit is enforced here only if there
+		// is no label filter. The custodian may ignore that filter, and sent then also counts keys without the label.
 		if sent == c.Count && c.Label == "" {
 			break
 		}

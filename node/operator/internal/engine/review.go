@@ -38,13 +38,15 @@ func (e *Engine) ReadPlan(ctx context.Context, content []byte) (*ReviewedPlan, e
 	}
 	p, err := e.reviewPosted(posted, own)
 	if err == nil {
-		e.refuseInfeasible(ctx, p)
-		e.AddForecast(ctx, p)
+		// Both calls query the members, and store their findings in p.
+		e.refuseInfeasible(ctx, p) // sets p.Refusal if a change in the cluster has made a step impossible
+		e.AddForecast(ctx, p)      // adds the plan's expected effects to the review
 	}
 	return p, err
 }
 
-// reviewPosted checks that a posted plan's document matches its ID, and then parses and reviews it.
+// reviewPosted checks that a posted plan's document matches its ID, and then parses and reviews it. own is the caller's
+// fingerprint.
 func (e *Engine) reviewPosted(posted api.PostedPlan, own string) (*ReviewedPlan, error) {
 	if api.PlanID(posted.Document) != posted.ID {
 		return nil, session.Invalidf("the plan was changed: its content does not match its ID")
@@ -81,8 +83,9 @@ func (e *Engine) reviewPlan(p *ReviewedPlan, own string, reports []api.PlanRepor
 		cancel = findCancellation(p.Reports)
 	}
 
-	// p.Done may include the author's progress, which is not signed. Only confirmedDone, which comes from the caller's
-	// own journal, can therefore override a cancellation.
+	// There are two counts of finished steps. confirmedDone comes from the caller's own journal. p.Done may instead
+	// come from the author's report, whose progress is unsigned and could be forged. A cancellation is therefore
+	// ignored only if confirmedDone shows that every step has finished.
 	p.State, p.Done = api.PlanStopped, confirmedDone
 	if !p.Mine {
 		p.Done = max(confirmedDone, authorReport.Done)
@@ -104,7 +107,8 @@ func (e *Engine) reviewPlan(p *ReviewedPlan, own string, reports []api.PlanRepor
 	return nil
 }
 
-// AddCardWarnings adds a draft's [Draft.CardWarnings] to the review of its plan.
+// AddCardWarnings adds warnings to the review of each step that adopts the existing keys on a node's card. warnings is
+// keyed by node ID, as in [Draft.CardWarnings].
 func (e *Engine) AddCardWarnings(p *ReviewedPlan, warnings map[string][]string) {
 	for _, step := range p.Steps {
 		if adopt, ok := step.Terms.(*plan.Adopt); ok {
@@ -118,6 +122,7 @@ func (e *Engine) AddCardWarnings(p *ReviewedPlan, warnings map[string][]string) 
 // explainPlan returns the lines of the plan's review.
 func (e *Engine) explainPlan(p *ReviewedPlan) []review.Line {
 	effects := p.forecast
+	// A plan with an Import step rebuilds a cluster from a backup. p.Backup is the caller's own copy, if supplied.
 	if p.Backup != nil && plan.FindTerms[*plan.Import](p.Steps) != nil {
 		effects = append(review.WarningLines(p.Backup.Warnings), effects...)
 	}
@@ -143,6 +148,8 @@ func (e *Engine) ApprovePlan(ctx context.Context, p *ReviewedPlan) error {
 	if err != nil {
 		return err
 	}
+	// A plan that imports a backup must also pass checkOwnBackup, which requires the caller's own copy of that backup.
+	// If both checks pass and the caller has already approved the plan, there is nothing to do and the result is nil.
 	if err := e.reviewPlan(p, own, p.Reports); err != nil || p.Refusal != nil {
 		return cmp.Or(err, p.Refusal)
 	} else if err := p.checkOwnBackup(); err != nil || p.Approved {
@@ -158,7 +165,8 @@ func (e *Engine) ApprovePlan(ctx context.Context, p *ReviewedPlan) error {
 	return e.recordDecision(ctx, p, journal.RecordApproval, api.PlanProgress{State: api.PlanStopped})
 }
 
-// recordDecision signs the caller's approval or cancellation, and writes it to the journal with the plan.
+// recordDecision signs the caller's approval or cancellation, and writes it to the journal with the plan. record names
+// the journal record: [journal.RecordApproval] or [journal.RecordCancel]. It then updates p to reflect the decision.
 func (e *Engine) recordDecision(ctx context.Context, p *ReviewedPlan, record string, decision api.PlanProgress) error {
 	signed, err := e.SignStatement(ctx, signatureDomain(decision), []byte(p.ID))
 	if err != nil {
