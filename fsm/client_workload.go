@@ -83,8 +83,8 @@ func (r *CeremonyRequest) workload() Workload {
 }
 
 // requireWorkload checks that a request for approval names a workload if the requester (use.By) is a
-// login. Otherwise every workload of the login could use the approval. The check applies from
-// [WorkloadsSince] on.
+// login. This ties the approval to one program, since an approval without a workload is valid for all
+// programs that share the login. The check applies from [WorkloadsSince] on.
 //
 // Even an honest member can fail the check, if it verified the session just before the command version
 // was raised. The error therefore advises a retry.

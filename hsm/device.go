@@ -346,8 +346,8 @@ type Object struct {
 	// It is nil for a symmetric key, or if the device did not store the public key.
 	Public crypto.PublicKey
 	Attributes
-	// ID is the key's CKA_ID. List and Peek set it for the keys of other programs in a card or a PKCS #11 token, and
-	// may set it for any key.
+	// ID is the key's PKCS #11 identifier, CKA_ID. List and [Peeker.Peek] set it for the keys of other programs in a
+	// card or a PKCS #11 token, and may set it for any key.
 	ID []byte
 	// Attestation is set only by Generate, and only if the device has signed a statement about the new key.
 	Attestation *Attestation

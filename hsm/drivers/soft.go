@@ -68,7 +68,7 @@ func openSoft(ctx context.Context, rest string, hostSeal *secret.Bytes, _ openMo
 	if err != nil {
 		return hsm.Token{}, err
 	}
-	token.PINDerived = pins.pin != nil
+	token.PINDerived = pins.pin != nil // pins.pin is nil if the URI specifies a pin-source
 	if inMemory {
 		token.Device = soft.NewMemory(options)
 		return token, nil
@@ -82,7 +82,8 @@ func openSoft(ctx context.Context, rest string, hostSeal *secret.Bytes, _ openMo
 	token.Device = device
 
 	// The host calls Reseal when it replaces its seal secret. A device that uses that secret is
-	// re-encrypted. A device with a seal-source only checks that it does not depend on the old secret.
+	// re-encrypted. A seal-source may refer to the host's own secret, and the device could then not be opened
+	// after the replacement. For such a device, Reseal changes nothing, and fails if the two secrets are equal.
 	switch {
 	case sealSource != "":
 		token.Reseal = func(_ context.Context, current, _ *secret.Bytes) error {

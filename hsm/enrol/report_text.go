@@ -94,7 +94,8 @@ func (r *Report) restoreAnswer() string {
 	return summarise(outcomes)
 }
 
-// exportAnswer states whether the PIN alone can extract keys. It returns "" if that was not tested.
+// exportAnswer states whether the user PIN alone can extract keys. It returns "" if that was not tested. The negative
+// answer names the method of [TryExport], because the test does not rule out other methods.
 func (r *Report) exportAnswer() string {
 	return map[Export]string{ExportPossible: "**yes**", ExportRefused: "not by clearing the DKEK"}[r.Record.PINExport]
 }
@@ -104,7 +105,8 @@ func (r *Report) weaknessAnswer() string {
 	if r.weaknesses == nil {
 		return ""
 	}
-	// The empty entry for keys without a weakness sorts first, and leaves a leading separator to trim.
+	// r.weaknesses contains "" for each test key without a weakness. That entry sorts first, and leaves a leading
+	// separator to trim.
 	found := slices.Compact(slices.Sorted(slices.Values(r.weaknesses)))
 	return cmp.Or(strings.TrimPrefix(strings.Join(found, "; "), "; "), "no")
 }

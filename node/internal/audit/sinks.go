@@ -22,10 +22,11 @@ import (
 // operations wait until it has accepted their records. This file also uses these terms:
 //
 //   - A change record describes a change to the replicated state, which retains only the newest records.
-//   - A gap is a range of change records that the state evicted before a sink received them.
+//   - A gap is a range of change records, numbered After+1 to Last, that the state evicted before a sink received them.
 //   - A use record describes a key operation, a login or a download on this node, and is queued in memory.
 //   - A run lasts from a start of the node to its stop, and begins and ends with a use record.
-//   - An outlet is a sink together with its delivery state.
+//   - An outlet is a sink together with its delivery state. The sink has received the change records up to number
+//     Sent, except for those in Gaps. nextUsePos is the queue position of the next use record to send to it.
 
 const (
 	// sendTimeout is how long a sink may take for one batch.
@@ -172,13 +173,15 @@ func (s *Sinks) changesDeliveredFunc() func(*outlet) bool {
 	newestSeq, _ := state.AuditHead()
 	cluster, hasCluster := state.Cluster()
 	// A recent gap may contain the record for which the caller is waiting. Older gaps must not delay the caller.
+	// A gap is recent if it ends within the newest recentRecords records.
 	const recentRecords = fsm.MaxAuditRecords / 2
 	isRecent := func(g gap) bool { return g.Last+recentRecords > newestSeq }
 	return func(o *outlet) bool {
 		if !hasCluster {
 			return true // there is nothing to deliver yet
 		}
-		// A restore reuses sequence numbers, so they are comparable only within one incarnation.
+		// A restore reuses sequence numbers, so they are comparable only within one incarnation. The incarnation
+		// is a number that grows with each recovery or restore.
 		return o.Incarnation == cluster.Incarnation && o.Sent >= newestSeq && !slices.ContainsFunc(o.Gaps, isRecent)
 	}
 }

@@ -15,6 +15,9 @@ import (
 //
 // A probe ([Device.Probe]) queries the device's state, usually in the background, and records whether the
 // device is usable. Both calls change that state, so they exclude probes meanwhile and request one afterwards.
+//
+// d.token and d.rawDevice are the same HSM. d.token wraps it to record metrics, which hides the driver's
+// optional interfaces, so checks such as [hsm.NeedsSOPIN] use d.rawDevice.
 
 // Initialise erases the device, sets its label, and prepares it for a DKEK with the given number of
 // shares. The caller must have made sure that no key is lost; see [Device.CheckSafeToErase].
@@ -28,7 +31,8 @@ import (
 // Initialise calls beforeErase immediately before it sends the command. If it fails without having called
 // beforeErase, the device has not been erased.
 func (d *Device) Initialise(ctx context.Context, label string, shares int, beforeErase func()) error {
-	// A fenced node was left out of a recovery, and may hold the only copy of a key.
+	// Never erase the device of a fenced node, which is one that a recovery has declared lost. The cluster
+	// continued without that node, so its device may hold the only copy of a key.
 	if err := d.node.FencedErr(); err != nil {
 		return err
 	}

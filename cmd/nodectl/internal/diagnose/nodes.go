@@ -18,6 +18,8 @@ import (
 // A probe is the result of querying one address. It holds the node's status or, if the caller may not read that, only
 // its health. e.bestStatus is the most reliable of the statuses, or nil if there is none. An outsider is a node that is
 // in another cluster or in none. A sealed node is waiting for its seal secret, which decrypts its files, or for a PIN.
+//
+// e.report records a finding. Its arguments are the verdict, the node, the check's name, the problem and the advice.
 
 const (
 	quorumRepairPage = "docs/repair/repair-quorum.md"
@@ -29,7 +31,9 @@ const (
 func (e *examination) findMissingStatus() {
 	onItsMachine := "on a node's own machine, " + atSocket + "cluster diagnose"
 	switch {
-	case e.bestStatus == nil && len(e.probes) == 0: // every node is an outsider, which findNonMembers reports
+	case e.bestStatus == nil && len(e.probes) == 0:
+		// Every node is an outsider, which findNonMembers reports. Suspect the addresses only if all of those nodes
+		// belong to other clusters. A node that is in no cluster has an empty cluster ID.
 		if !slices.ContainsFunc(e.outsiders, func(probe *NodeProbe) bool { return probe.status.Cluster.ID == "" }) {
 			e.report(localdevice.VerdictBroken, noNode, "cluster", "no member of this cluster answers",
 				"check the cluster file and the addresses")
@@ -53,9 +57,10 @@ func (e *examination) findMissingStatus() {
 // cut off from it.
 func (e *examination) findQuorum() {
 	if e.bestStatus == nil || (len(e.bestStatus.Members) == 0 && e.bestStatus.Node.State != api.StateSealed) {
-		return
+		return // findMissingStatus reports both cases
 	}
 
+	// A member participates if its own response, or another member's, shows that it can take part in Raft.
 	voters := len(e.memberNames(func(p *memberInfo) bool { return p.Suffrage == "voter" }))
 	missing := e.memberNames(func(p *memberInfo) bool { return p.Suffrage == "voter" && !p.participates() })
 	active := voters - len(missing)
@@ -79,7 +84,7 @@ func (e *examination) findQuorum() {
 					"see what cuts it off from the others")
 			}
 		}
-	case active < need && len(unknown) >= need:
+	case active < need && len(unknown) >= need: // the unreachable voters could form a quorum by themselves
 		e.report(localdevice.VerdictBroken, noNode, "quorum",
 			fmt.Sprintf(
 				"none is seen from here: %d of %d voters take part, and %s, which do not answer here, may have one",
@@ -140,7 +145,9 @@ func (e *examination) findPartitions() {
 			case to.usesOldAddressOf(from) || from.usesOldAddressOf(to): // findMoved and findIsolated report these
 			case slices.Contains(from.notReachedBy, to.Name):
 				twoWay[brokenLink{name, to.Name}] = true
-			case slices.Contains(from.reachedBy, to.Name): // a node without a state reports no reachability
+			case slices.Contains(from.reachedBy, to.Name):
+				// The reverse direction is known to work. Absence from notReachedBy does not prove that, because a
+				// node that has not received the cluster's state reports no reachability at all.
 				oneWay[brokenLink{name, to.Name}] = true
 			}
 		}
@@ -184,7 +191,8 @@ func (e *examination) reportBrokenLinks(twoWay, oneWay map[brokenLink]bool) {
 	}
 }
 
-// usesOldAddressOf reports whether p cannot reach other and has an outdated address for it.
+// usesOldAddressOf reports whether p cannot reach other and has an outdated address for it. It relies on Node.Silent,
+// the IDs of the members that do not respond to p, which p reports only while it has no quorum.
 func (p *memberInfo) usesOldAddressOf(other *memberInfo) bool {
 	if !p.hasStatus() || !other.hasStatus() || !slices.Contains(p.probe.status.Node.Silent, other.ID) {
 		return false

@@ -144,6 +144,8 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 // devices may hold the only copy of a key, and must not be wiped yet.
 func (o *changeOptions) nextSteps(dkek api.DKEK, lostMembersRunning bool) (next []string) {
 	for _, device := range dkek.FormerDevices {
+		// Open is 1 until an operator retires the device by recording what became of it. Kept is the operator's
+		// reason for leaving the device with its owner.
 		retired, keptByOwner := device.Open == 0, device.Kept != ""
 		if retired || keptByOwner || device.Name == "" { // the advice refers to a device by its member's name
 			continue
