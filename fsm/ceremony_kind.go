@@ -58,7 +58,9 @@ const (
 // one kind of ceremony.
 //
 // Every supported kind has a name, a minVersion, a prepare hook, and exactly one of enact and
-// checkSuccess. The other hooks may be nil.
+// checkSuccess. A kind has enact if the state machine itself carries it out on the final approval. It has
+// checkSuccess if the ceremony stays open after that, while nodes do the work or a permission is used.
+// The other hooks may be nil.
 type ceremonyKindSpec struct {
 	name       string
 	minVersion uint64 // the command version that introduced the kind

@@ -23,6 +23,7 @@ const (
 func (c *Card) Transmit(apdu []byte) []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	// c.quirks can simulate a card reader that truncates commands and responses at its size limits.
 	data, err := c.execute(c.quirks.truncateCommand(apdu))
 	data = c.quirks.truncateResponse(data)
 	word := statusOf(err)

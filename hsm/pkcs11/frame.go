@@ -46,8 +46,8 @@ const (
 const (
 	respOK     = 'A' // parts follow, encoded as in a request
 	respError  = 'E' // a wireError follows, in JSON
-	respClosed = 'N' // errClosed: reopen the token and retry
-	respStale  = 'R' // errStale: retry
+	respClosed = 'N' // no token is open (errClosed): reopen the token and retry
+	respStale  = 'R' // a handle referred to a deleted key (errStale): retry
 )
 
 // request is one call to the helper. It is encoded as kind (1 byte), slot (4 bytes), number (4 bytes) and
@@ -90,6 +90,7 @@ func (r request) part(n int) []byte {
 }
 
 // isFast reports whether a software token completes the request within a fraction of a millisecond.
+// With SoftHSM, such requests are sent to the helper in batches, to reduce the overhead of each call.
 func (r request) isFast() bool {
 	scheme := hsm.Scheme(r.part(1)) // meaningful here only for reqSign
 	return r.kind == reqECDH || (r.kind == reqSign && (scheme == hsm.ECDSA || scheme == hsm.EdDSA))

@@ -79,9 +79,9 @@ func (l *linkPool) openFirst(addresses []string) []string {
 // linkTransport sends the requests of one client over the shared links of its key.
 type linkTransport struct {
 	*linkPool
-	dialer    dialer // checks this client's pins, and has no client certificate
-	cert      tls.Certificate
-	alivePath string // the URL path that a ping requests
+	dialer    dialer          // accepts only the node keys that this client has pinned; has no client certificate
+	cert      tls.Certificate // the client certificate, which handshake adds to a copy of dialer
+	alivePath string          // the URL path that a ping requests
 }
 
 // RoundTrip implements http.RoundTripper.
@@ -90,6 +90,7 @@ func (l *linkTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
+	// Call the hook as http.Transport would. Client.sendByTransport uses it to learn that the request has a connection.
 	if trace := httptrace.ContextClientTrace(req.Context()); trace != nil && trace.GotConn != nil {
 		trace.GotConn(httptrace.GotConnInfo{Conn: ln.conn})
 	}
@@ -132,6 +133,7 @@ func (l *linkTransport) getOrConnect(ctx context.Context, address string) (*link
 // connect opens a link and stores it in the pool, in place of any previous link to the address.
 func (l *linkTransport) connect(address string) (*link, error) {
 	// Try an anonymous handshake first, so that handshakeLock is not held while waiting for a node that is down.
+	// It also finds the TLS server name, possibly none, under which the node presents its pinned key.
 	trial, err := l.dialer.dial(l.key.ctx, "", address)
 	if err != nil {
 		return nil, err
@@ -170,8 +172,8 @@ func (l *linkTransport) connect(address string) (*link, error) {
 var errSignedLate = errors.New("the node did not wait for it")
 
 // handshake opens a link, at the cost of one signature. It waits for the response to a ping, because a TLS 1.3
-// client cannot tell any sooner that the node has abandoned the handshake. A change that was sent on such a
-// connection would have an unknown outcome.
+// client cannot tell any sooner that the node has abandoned the handshake. The ping thus fails in place of the caller's
+// first request, whose failure would leave the caller unable to tell whether the node had executed it.
 func (l *linkTransport) handshake(address, serverName string) (*link, error) {
 	ctx, cancel := approvalwait.WithTimeout(l.key.ctx, dialTimeout)
 	defer cancel()

@@ -174,6 +174,9 @@ func readSubjectKeyID(r *report, value der) bool {
 	return ok
 }
 
+// readAuthorityKeyID reads the extension that identifies the issuer's key. Its optional fields are a key ID [0], and
+// the issuer [1] and serial number [2] of the issuer's own certificate. Only [1] is a constructed value, which is the
+// form of tag that contextTag returns.
 func readAuthorityKeyID(r *report, value der) bool {
 	return readSequenceOf(value, func(s *der) bool {
 		var content der
@@ -200,6 +203,7 @@ func readDistributionPoints(r *report, value der) bool {
 	return readSequenceOf(value, func(list *der) bool {
 		var point der
 		ok := list.ReadASN1(&point, asn1.SEQUENCE)
+		// The point's distributionPoint field has the tag [0], and so does the fullName inside that field.
 		name, isName := parseSingle(point, contextTag(0))
 		full, isFull := parseSingle(name, contextTag(0))
 		return ok && isName && isFull &&

@@ -55,7 +55,8 @@ func asOneOf(texts ...string) valueDecoder {
 }
 
 // orOff extends decoder to accept false and 0, which clients send to turn off an option of any type. They are treated
-// as not set, unless decoder itself converts them to its zero value.
+// as not set, unless decoder itself converts them to its zero value. For example, orOff(asText) treats 0 as not set
+// instead of returning "0", whereas orOff(asPeriod) returns a period of zero, which disables automatic rotation.
 func orOff(decoder valueDecoder) valueDecoder {
 	return func(raw any) (any, error) {
 		value, err := decoder(raw)

@@ -14,6 +14,9 @@ import (
 //
 // In Vault, a mount is the path at which an engine or an auth method is enabled. A node stores no mounts. It treats an
 // engine's mount as a prefix of key names, so the mount "db" contains the key "db/tables".
+//
+// Each endpoint lists a method, a path pattern, a handler and the request's fields with their decoders. In a pattern,
+// {any} is a variable that matches any segment.
 
 // nodeAnonymousEndpoints lists the endpoints that a node serves without a token.
 var nodeAnonymousEndpoints = slices.Concat(statusEndpoints, []endpoint{
@@ -91,7 +94,8 @@ func (s *server) loginWithAppRole(r *http.Request, roleID, secretID string) (*re
 	return s.identity.leaseResponse(secretID), nil
 }
 
-// mounts derives the client's mounts from its permitted prefixes, by cutting each at its last slash.
+// mounts derives the client's mounts from the key name prefixes that it may use, by cutting each at its last slash.
+// For example, both "db/" and "db/tab" yield the mount "db". A prefix without a slash yields none.
 func (id Identity) mounts() mounts {
 	all := mounts{}
 	for _, prefix := range id.Prefixes {

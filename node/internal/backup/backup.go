@@ -47,8 +47,8 @@ type Manager struct {
 	node     *local.Node
 	schedule Schedule
 	// The next two fields are used only by the goroutine that runs the schedule.
-	last          lastFile
-	namesMigrated bool // whether migrateFileNames has completed
+	last          lastFile // the scheduled backup that this node most recently wrote or verified
+	namesMigrated bool     // whether migrateFileNames has completed
 
 	// An exchange.Record[V, R] persists a value of type V, and serves it to other members as an R.
 	newest  *exchange.Record[*Record, Report]        // the newest backup, or nil if none is known
@@ -74,6 +74,8 @@ func New(n *local.Node, schedule Schedule) *Manager {
 // runs the schedule in the background, until the node stops.
 func (b *Manager) Start(m *local.Membership) {
 	n := b.node
+	// Each callback builds the response to another member's query. forMembers omits the fields that members
+	// with an older release may be unable to decode.
 	b.newest.Start(func(r *Record) Report { return Report{r.forMembers(n.View()), b.LastError(n.ID())} })
 	b.offsite.Start(func(r sentRecord) sentRecord { return r })
 	n.StartChangeLoop(nil /* timer only */, exchange.Interval, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
@@ -100,6 +102,7 @@ func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 		return err
 	}
 	if !willConfirm {
+		// Contents.Version is the cluster's command version in the backup.
 		record.Unconfirmed = record.Contents.Version >= unconfirmedSince
 		b.recordNewest(record)
 		return nil
@@ -150,8 +153,8 @@ func (b *Manager) write(w io.Writer, view *fsm.View) (*Record, error) {
 
 // recordNewest stores r as the newest backup if it sorts after the known one (see [Record.sortKey]).
 //
-// At an old command version, members send records without their Contents. A complete record therefore also
-// replaces an incomplete record of the same backup.
+// Below the command version contentsSince, members send records without the field Contents. A record with
+// Contents therefore also replaces a record of the same backup that has none.
 func (b *Manager) recordNewest(r *Record) {
 	b.newest.Update(func(newest **Record) bool {
 		if old := *newest; old != nil {

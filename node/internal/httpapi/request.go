@@ -28,7 +28,7 @@ type request struct {
 	node   *local.Node
 	route  api.Route
 	http   *http.Request
-	writer http.ResponseWriter // nil for a call through [Direct]
+	writer http.ResponseWriter // nil for an in-process call through [Direct]
 
 	// identify determines the caller according to a view. It is nil if the caller is the host program.
 	identify func(*http.Request, *fsm.View) Caller
@@ -218,7 +218,8 @@ func (r *request) refreshWith(ctx context.Context, getView func(context.Context)
 	r.view, r.refreshErr = getView(ctx)
 	r.fresh = r.refreshErr == nil
 	if r.caller.client != nil {
-		// The client may have been removed and added again, with different key prefixes.
+		// Identify the caller again in the new view. Since the old one, the client may have been removed and
+		// added again, with permission for different key name prefixes.
 		if current := r.identify(r.http, r.view); current.Role == r.caller.Role {
 			r.caller = current
 		}
@@ -262,7 +263,7 @@ func (r *request) propose(ctx context.Context, body fsm.Body) error {
 	if err == nil {
 		r.fresh = true // the view contains this command and all earlier ones
 	} else if local.IsPeerResponse(err) {
-		r.refreshErr = nil // the refusal comes from the leader, so it is final
+		r.refreshErr = nil // the leader's refusal is final, so wrapIfUnconfirmed must not make it retryable
 	}
 	return err
 }

@@ -40,8 +40,8 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 	if err := k.node.AwaitKeyNameSupport(ctx, spec.Name); err != nil {
 		return operr.Wrap(err, "create key")
 	}
-	// A legacy key type is one that is refused unless spec.Legacy is set. An upgrade would not prevent
-	// that refusal, so leave such a request to planCreate instead of waiting for the type to be supported.
+	// Skip the wait if the key type is a legacy one and the request has not opted in with spec.Legacy.
+	// planCreate refuses such a request at every command version, so an upgrade would not help.
 	if spec.Legacy || !spec.Type.Legacy() {
 		if err := k.awaitKeyTypeSupport(ctx, spec.Type); err != nil {
 			return operr.Wrap(err, "create key")
@@ -190,9 +190,13 @@ func (k *Keys) planCreate(ctx context.Context, caller local.Caller, spec Spec) (
 	//
 	//   - This node has attempted the request before, and only the latest state shows the outcome.
 	//     (An attempt on another node is detected later, when the version is proposed.)
-	//   - The node has just started, or its host program was restored from a backup. The local state may
-	//     then belong to an old incarnation, and the state machine refuses a key that was generated in one.
-	//     A full device could also seem to have no key to evict, since only keys in the state are evicted.
+	//   - No quorum has confirmed the local state since the node started, or the program that embeds the
+	//     node was restored from a backup.
+	//
+	// In the second case the local state may be outdated in two ways that matter. It may show an old
+	// incarnation (the number that each recovery or restore increments), and the state machine refuses a key
+	// that was generated in an old one. It may also be missing keys that the device holds. Only keys in the
+	// state can be evicted from a device, so a full device could not free a slot for the new key.
 	wasAttempted := mayBeRetry && k.device.Creations().WasAttempted(plan.requestID)
 	if wasAttempted || !k.node.ConfirmedSinceStart() || k.node.HostRestoredErr() != nil {
 		return plan, check(k.node.LatestView)

@@ -126,7 +126,7 @@ func checkValidity(ca *x509.Certificate, below certs.Chain) (string, error) {
 // nothing that it issues would verify beyond the limit. Self-issued certificates do not count.
 func checkPathLength(ca *x509.Certificate, below certs.Chain) (string, error) {
 	if ca.MaxPathLen <= 0 && !ca.MaxPathLenZero {
-		return "", nil
+		return "", nil // no constraint: in package x509, a MaxPathLen of 0 counts only with MaxPathLenZero
 	}
 	left := ca.MaxPathLen
 	for _, c := range below {
@@ -137,12 +137,15 @@ func checkPathLength(ca *x509.Certificate, below certs.Chain) (string, error) {
 	if left < 0 {
 		return "", fmt.Errorf("allows only %s below it", words.Count(ca.MaxPathLen, "CA"))
 	}
+	// Warn if the new CA's own path length is unlimited (negative), or longer than ca leaves for it.
 	if c := below[0]; c.IsCA && (c.MaxPathLen < 0 || c.MaxPathLen > left) {
 		return fmt.Sprintf("limits the new CA's path length to %d", left), nil
 	}
 	return "", nil
 }
 
+// checkNameConstraints checks the names in the certificates below ca against its permitted and excluded names.
+// Self-issued CA certificates are exempt.
 func checkNameConstraints(ca *x509.Certificate, below certs.Chain) (string, error) {
 	at := slices.IndexFunc(ca.Extensions, func(e pkix.Extension) bool {
 		return e.Id.Equal(certnames.OIDNameConstraints)
@@ -178,7 +181,8 @@ func checkPurposes(ca *x509.Certificate, below certs.Chain) (string, error) {
 		return "", nil
 	}
 
-	// The restrictions accumulate, so apply those of every issuer up to ca. anyPurpose on either side excludes nothing.
+	// ca omits a purpose, so at least a warning is due. To decide on an error, remove the purposes that each issuer
+	// up to ca excludes. An issuer removes nothing if either it or the new certificate lists anyPurpose.
 	for _, issuer := range slices.Concat(below[1:], certs.Chain{ca}) {
 		if !slices.Contains(remaining, anyPurpose) && !slices.Contains(purposesOf(issuer), anyPurpose) {
 			remaining = slices.DeleteFunc(remaining, excludedBy(issuer))

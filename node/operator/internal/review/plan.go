@@ -54,10 +54,13 @@ func ExplainPlan(s *session.Session, p PlanSummary) []Line {
 	if p.Doc.Reason != "" {
 		x.addRow("reason", p.Doc.Reason)
 	}
-	x.warnOfLostDevices(p.Doc.Reason) // a marker in the reason can override the record that a device is lost
+	// The text "[device SERIAL is not lost]" in a signed reason lets that device receive the DKEK, even if the
+	// cluster has recorded it as lost.
+	x.warnOfLostDevices(p.Doc.Reason)
 	x.addRow("valid until", words.Time(p.Doc.Deadline))
-	// A plan that creates a cluster has no cluster ID, so nothing prevents its use on an existing cluster. If the
-	// caller has already approved the plan, however, the pinned cluster may be the one that the plan created.
+	// A plan that creates a cluster has no cluster ID, so nothing prevents its use on an existing cluster. Warn if the
+	// approver's cluster file already names a cluster. Omit the warning if they have approved this plan before,
+	// because that cluster may then be the one that the plan created.
 	createsCluster := p.Doc.Cluster == ""
 	if pinned := s.Trust.File.Cluster; createsCluster && pinned.ID != "" && !p.Approved {
 		x.warn("the plan says that it creates a cluster, but its steps apply to your existing cluster " + pinned.Name)
