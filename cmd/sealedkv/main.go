@@ -95,7 +95,9 @@ func main() {
 // key (see table). Tests use sealerOf to turn encryption off.
 func run(ctx context.Context, c config, sealerOf func(*raftfsm.FSM) sealer) error {
 	rows := newTable()
-	// keys is the complete state machine: it adds the custodians' state and the data keys to rows.
+	// keys is the complete state machine. To rows it adds the custodians' state and the data keys, which encrypt the
+	// rows and are themselves wrapped by the key named custodianKey. The Split functions let it read entries and
+	// snapshots in sealedkv's legacy format.
 	keys := raftfsm.New(rows, raftfsm.Config{
 		Key: custodianKey, SplitEntry: splitLegacyEntry, SplitSnapshot: splitLegacySnapshot,
 	})

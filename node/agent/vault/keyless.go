@@ -12,8 +12,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// This file implements the Transit operations that involve no key.
+// This file implements the operations of Vault's Transit API that involve no key.
 
+// randomBytes returns random bytes from the custodian. Their number can be specified in the request's "bytes" field or
+// in its path, which takes precedence.
 func randomBytes(s *server, ctx context.Context, q *request) (*response, error) {
 	n := q.fields.number("bytes")
 	if inPath, err := strconv.Atoi(q.pathValue("{bytes}")); err == nil {

@@ -22,6 +22,9 @@ import (
 // A scan lists the device's objects and fills the table. The table is invalidated when the device fails
 // or changes, and then needs another scan. The reconciler is the background worker that loads missing
 // keys and deletes unwanted objects.
+//
+// The node stores an [ObjectTag] with each key in the device. The tag names the request that created the key,
+// which lets a scan match the object to a key version in the replicated state.
 
 // deleteTimeout limits a deletion, which continues even if its caller's context is cancelled.
 const deleteTimeout = 30 * time.Second
@@ -132,8 +135,12 @@ func (s *SlotTable) finishLoad(ref fsm.VersionRef, pending *pendingLoad, err err
 // isFinalLoadError reports whether a caller that waited for another caller's load should return that
 // load's error, err, instead of trying again. mayEvict is the waiting caller's permission to evict.
 //
-// Trying again is worthwhile if the failure may be specific to the other caller: its context was done,
-// or it needed room and may not have been allowed to evict.
+// The waiting caller tries again if the load succeeded, or if the failure may be specific to the other caller:
+//
+//   - The other caller's context was done.
+//   - It could not obtain a slot (errDeviceFull), perhaps because it was not allowed to evict.
+//   - The device was out of memory (hsm.ErrFull), or refused the key because it conflicts with a key that is
+//     already there (a clash). These are retried only if the waiting caller may evict a key to resolve them.
 func isFinalLoadError(err error, mayEvict bool) bool {
 	if err == nil || isContextError(err) || errors.Is(err, errDeviceFull) {
 		return false

@@ -52,6 +52,7 @@ type Config struct {
 //
 // A rollback occurs when the host is restored from a backup, so that the state loses entries that the node
 // had applied. The Log then refuses every command except fsm.Recover, which starts a new incarnation.
+// Rollbacks are detected by comparing positions. A position is an incarnation and a log index within it.
 type Log struct {
 	*replog.Router
 	config Config
@@ -115,11 +116,14 @@ func (l *Log) watchLeader(ctx context.Context) {
 		isLeader := l.HasLeaderRole()
 		leaderKnown := leaderInState || isLeader
 		if leaderKnown {
-			entryApplied = nil // entries matter only while one of them may add the leader's custodian to the state
+			// Do not wake up for applied entries. They matter only while the leader's custodian is missing
+			// from the state, because one of them may add it.
+			entryApplied = nil
 		}
 
 		// The Router lets requests wait for a limited time after it last knew a leader. Restart that time
-		// whenever the host's leader changes, even if the new leader's custodian is still unknown.
+		// whenever the host's leader changes, even if the new leader's custodian is still unknown:
+		// SetLeaderKnown(true) resets the time, and the second call records the actual situation.
 		if leader := l.HostLeader(); leader != lastLeader {
 			lastLeader = leader
 			l.SetLeaderKnown(true)
@@ -208,7 +212,9 @@ func (l *Log) Started() <-chan struct{} { return l.config.Replica.logAttached }
 func (l *Log) Propose(ctx context.Context, command []byte) (replog.AppliedCommand, error) {
 	if !fsm.IsRecover(command) {
 		current, rolledBackFrom := l.config.Replica.positions()
-		// The replica may merely be lagging, so pass a zero position instead of that of the applied index file.
+		// Check only for a rollback that is already recorded, or that the running replica went through. The zero
+		// position disables the comparison with the furthest position that this node has ever applied: the
+		// replica may still be catching up, and its lag would look like a rollback.
 		if err := l.rollback.check(current, replog.Position{}, rolledBackFrom); err != nil {
 			// A new incarnation may already have been committed. ReadBarrier catches up and repeats the check.
 			if _, barrierErr := l.ReadBarrier(ctx); barrierErr != nil {
@@ -343,6 +349,7 @@ func (l *Log) ReadBarrier(ctx context.Context) (uint64, error) {
 	}
 	if index < applied {
 		// The leader is behind this member, so the host was rolled back and has yet to restore this replica.
+		// Wait for that: restores counts the snapshots that the replica had restored before the barrier.
 		timeoutErr := &olderLeaderError{leaderIndex: index, ownIndex: applied}
 		if err := l.awaitRestore(ctx, restores, timeoutErr); err != nil {
 			return index, err

@@ -101,6 +101,7 @@ func (s DeviceSummary) checkEligibility(types []hsm.KeyType) Finding {
 // CheckUsable returns an error if the summary shows that a member cannot use the device, because it cannot
 // wrap keys or one of its PINs is blocked.
 func (s DeviceSummary) CheckUsable() error {
+	// checkEligibility is passed every key type, so that its verdict depends on s.Member alone.
 	for _, f := range []Finding{s.checkEligibility(hsm.KeyTypes()), s.CheckPINTries(), s.CheckSOPINTries()} {
 		if f.Verdict == VerdictBroken {
 			return cli.WithHint(f.Fix, fmt.Errorf("%s %s: %s", s.Kind, s.Serial, f.What))

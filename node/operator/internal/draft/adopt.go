@@ -24,6 +24,9 @@ import (
 
 // draftAdoptions returns an Adopt step for each card that was prepared with existing keys. It sets s.DKEK.KCV to the
 // cards' key check value, and stores each card's warnings in warnings, by node ID.
+//
+// codes describes the nodes that "nodectl node setup" has prepared. s.DKEK is nil if the set-up generates a DKEK
+// instead of importing one. s.From is set only for a rebuild, which creates the cluster from a backup.
 func (dr *Drafter) draftAdoptions(
 	ctx context.Context, s *Setup, codes []nodecode.Code, warnings map[string][]string,
 ) (steps []plan.Terms, _ error) {
@@ -35,7 +38,8 @@ func (dr *Drafter) draftAdoptions(
 		state, err := dr.QuerySetupState(ctx, joiningMember(code).Endpoint, nil)
 		switch card := state.Card; {
 		case err != nil && s.DKEK != nil:
-			// Without an imported DKEK nothing can be adopted, so the error is then left to checkPrepared.
+			// The set-up imports a DKEK, so it must know whether this card has keys to adopt. A set-up that
+			// generates its DKEK adopts nothing, and leaves it to checkPrepared to report the node's failure.
 			return nil, err
 		case card == nil: // nothing to adopt
 		case s.From != nil: // in a rebuild, an adopted key could get a name to which its restored rule does not apply
@@ -70,7 +74,7 @@ func (owners identityOwners) assign(objects []plan.CardObject, ids [][]byte) (wa
 		if o.Name == "" {
 			continue // the object is not adopted
 		}
-		// A key's name also serves as a label, which a key that is adopted earlier may already own.
+		// A key's name also serves as a PKCS #11 label. Claim that label, unless an earlier key already owns it.
 		nameLabel := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: o.Name}
 		owners[nameLabel] = cmp.Or(owners[nameLabel], o.Name)
 		if owners[nameLabel] != o.Name {
@@ -78,6 +82,7 @@ func (owners identityOwners) assign(objects []plan.CardObject, ids [][]byte) (wa
 				nameLabel, owners[nameLabel], o.Name))
 			o.Label = "" // the key loses its label from the card too
 		}
+		// The key retains each attribute from the card (ID and label) that is valid and has no owner yet.
 		for _, attribute := range keylabel.IdentityAttributes(o.Name, ids[i], o.Label) {
 			if obstacle, owner := attribute.RejectionReason(), owners[attribute]; obstacle != "" || owner != "" {
 				reason := cmp.Or(obstacle, "it stays with key "+owner)
@@ -108,6 +113,8 @@ func nameFromLabel(label string) string {
 func (names keyNames) assign(objects []api.CardObject) (named []plan.CardObject) {
 	for _, o := range objects {
 		entry := plan.CardObject{CardObject: o}
+		// A name is taken if it is already assigned, on this card or an earlier one, or if the label of a
+		// different adoptable key on this card yields it too.
 		isTaken := func(name string) bool {
 			return slices.Contains(slices.Collect(maps.Values(names)), name) ||
 				slices.ContainsFunc(objects, func(other api.CardObject) bool {

@@ -19,9 +19,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
-// ExportKey and OpenKeyImport describe their ceremonies to Verbs.open as an intent. A node composes the ceremony
-// request and may be malicious, so intent.check compares that request with the caller's parameters. If the command is
-// repeated, intent.checkReuse decides whether the earlier ceremony is still usable.
+// A ceremony is a procedure that runs only after enough operators have signed its request. ExportKey and OpenKeyImport
+// each pass Verbs.open an intent, which describes the ceremony to open. Its callbacks are:
+//
+//   - send, which has a node compose the ceremony request;
+//   - check, which compares that request with the caller's parameters, because the node may be malicious;
+//   - confirm, which may prompt the caller about a choice that was left to the node;
+//   - checkReuse, which decides whether the ceremony from an earlier run of the command is still usable.
 
 // ExportKey opens and approves the ceremony that allows the caller to fetch one wrapped key with [Verbs.FetchKey].
 func (v *Verbs) ExportKey(ctx context.Context, params api.KeyExportRequest) (api.Ceremony, error) {
@@ -84,6 +88,7 @@ func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 	if err != nil {
 		return nil, hints.WrapIfCode(api.CodeWrongState, "see its progress: nodectl ceremony show "+c.ID, err)
 	}
+	// The approvals are signatures of c.Open, the encoded ceremony request.
 	approvals, err := trust.ApprovalsFromWire(c.Approvals)
 	if err == nil {
 		err = fsm.VerifyApprovals(operators, c.Open, approvals)
@@ -134,7 +139,8 @@ func (v *Verbs) OpenKeyImport(ctx context.Context, params api.PrivateImportReque
 		confirm := func(ctx context.Context, request *fsm.CeremonyRequest) error {
 			recipients, _ := trust.VerifiedRecipients(request) // verify.KeyImport has already checked the error
 			v.Infof("%s", review.DescribeImportExposure(v.Session, request, recipients[0]))
-			// Source is set only if the recipient needs shares of the DKEK in order to wrap the keys.
+			// The recipient is the node that wraps the imported keys. request.Source identifies the DKEK shares
+			// that it will receive, and is zero if it can wrap the keys without any.
 			if getsDKEK := request.Source != (fsm.SharingRef{}); getsDKEK && params.Node == "" {
 				return v.Approver.Confirm(ctx, session.TopicDKEKHost,
 					"that host gets the DKEK, and --node would choose another")
