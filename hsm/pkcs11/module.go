@@ -14,8 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// vendorEnvVars lists the environment variables that are passed to the helper process because vendors'
-// modules read their configuration from them.
+// vendorEnvVars lists the environment variables from which vendors' modules read their configuration. They are
+// passed to the helper, the child process in which the driver runs the module.
 var vendorEnvVars = []string{
 	"HOME", "PATH", "LD_LIBRARY_PATH", "XDG_CONFIG_HOME", "XDG_RUNTIME_DIR",
 	"SOFTHSM2_CONF", "KRYOPTIC_CONF", "OPENSC_CONF", "PCSCLITE_CSOCK_NAME",
@@ -126,7 +126,8 @@ func (o Options) matches(id uint, info pkcs11.TokenInfo) bool {
 		selects(o.Manufacturer, info.ManufacturerID) && selects(o.Model, info.Model)
 }
 
-// slots returns the effective value of o.Slots, the limit on stored keys. It is unrelated to PKCS#11 slots.
+// slots returns the effective value of o.Slots, the limit on stored keys. These slots are unrelated to PKCS#11 slots:
+// they are the numbers, from 1 to lastHostSlot, by which the program that uses the driver refers to its keys.
 func (o Options) slots() int {
 	if o.Slots < 1 || o.Slots > lastHostSlot {
 		return lastHostSlot

@@ -95,6 +95,7 @@ func RedactName(name string) string {
 // that may be a secret redacted. Text in none of the known forms is redacted entirely.
 func RedactSource(spec string) string {
 	kind, arg, _ := strings.Cut(spec, ":")
+	// The argument of "fd:" is safe to quote if it is a decimal number of at most 16 bits, like a file descriptor.
 	_, numberErr := strconv.ParseUint(arg, 10, 16)
 	switch {
 	case spec == "prompt", kind == "fd" && numberErr == nil:

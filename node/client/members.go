@@ -149,6 +149,7 @@ func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, erro
 	}
 	allAddresses := mergeAddresses(addresses, known.all())
 	canPollMore := automatic && len(allAddresses) > len(addresses)
+	// The poll is conclusive if most confirmed members returned the same list, or if all replies match the known one.
 	if canPollMore && !p.hasMajority() && !p.unchanged() {
 		if p, err = c.pollMembers(ctx, known, allAddresses); err != nil {
 			return api.Cluster{}, err
@@ -202,7 +203,8 @@ func (c *Client) applyPoll(p *poll, list api.Cluster, confirmed, automatic bool)
 		defer c.closeIdle() // pins are checked only when a connection is opened
 	}
 
-	c.fixedAddresses = c.fixedAddresses && automatic
+	c.fixedAddresses = c.fixedAddresses && automatic // an explicit refresh overrides the user's choice of addresses
+
 	previous := slices.Concat(c.addresses[c.preferred:], c.addresses[:c.preferred]) // in the order of preference
 	c.setMembersLocked(next)
 	if automatic && !c.fixedAddresses { // preserve the order: the program may have put its nearest node first

@@ -64,7 +64,7 @@ type server struct {
 	// These fields are used only at a node.
 	host       Host     // the node; nil in an agent
 	identity   Identity // the authenticated client
-	lookupVerb api.Verb // if set, the verb that authorises this request's key lookups instead of "list"
+	lookupVerb api.Verb // if set, a permission such as "sign" that lets this request look up a key without "list"
 
 	// These fields are used only in an agent.
 	permanentToken string // Config.Token
@@ -106,7 +106,7 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (s *server) handle(w http.ResponseWriter, r *http.Request) (*response, error) {
 	q := newRequest(r)
 	if err := s.authenticateAtAgent(q); err != nil {
-		q.delayRefusedRenewal()
+		q.delayRefusedRenewal() // OpenBao's client retries a failed token renewal in a tight loop
 		return nil, err
 	}
 	e, err := q.route(agentEndpoints)

@@ -85,6 +85,8 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 	if err != nil {
 		return nil, err
 	}
+	// A changer embeds the request (r.Add, r.Rekey and so on) and the draft that it fills in (r.Members and r.Steps).
+	// r.Previous is the caller's last plan for the same request, or nil.
 	r := dr.newChanger(q, q.intention(), st, previous)
 	if err := r.resolveLeaving(ctx); err != nil {
 		return nil, err
@@ -125,6 +127,7 @@ func (r *changer) describeLostVersions(ctx context.Context, classes []api.KeyCla
 		for _, v := range key.Versions {
 			inClass := func(c api.KeyClass) bool { return c.Type == key.Type && c.BlobKind == v.BlobKind }
 			retains := func(m api.Member) bool { return !r.isLeaving(m.ID) && slices.Contains(v.HeldBy, m.Name) }
+			// Homes names the members whose devices could load the version. It is empty for a destroyed version.
 			if len(v.Homes) > 0 && slices.ContainsFunc(classes, inClass) &&
 				!slices.ContainsFunc(r.status.Members, retains) {
 				names = append(names, fmt.Sprintf("%s@%d", key.Name, v.Number))
@@ -142,6 +145,8 @@ func (r *changer) resolveLeaving(ctx context.Context) error {
 		if all := r.status.Members; len(all) == 1 && (all[0].Name == name || all[0].ID == name) {
 			return errNoMemberRemains // findReplaced would have no other member to query
 		}
+		// findReplaced resolves the name to a current or former member. It ignores the new nodes in r.Add, which may
+		// reuse that name.
 		old, _, err := r.findReplaced(ctx, Replacement{Node: name}, r.Add...)
 		switch gone := !wire.IsMember(r.status, old.ID); {
 		case errors.Is(err, &api.Error{Code: api.CodeNotFound}) && r.Previous != nil:
@@ -151,7 +156,8 @@ func (r *changer) resolveLeaving(ctx context.Context) error {
 		case r.isLeaving(old.ID):
 			return session.Invalidf("%s is named twice", old.Name)
 		case gone && clusterfile.ContainsMember(r.Trust.Members(), old):
-			// Record the member now, because draftMembers unpins it even if the draft then fails.
+			// The member has left, but is still in the caller's cluster file. draftMembers drops it from there even if
+			// the draft then fails, so save its key in the local journal of removed members first.
 			r.RecordRemovedMember(ctx, plandoc.Member{Endpoint: old})
 		case gone && r.previousDone():
 			continue // the previous plan has completed this removal
@@ -188,7 +194,8 @@ func (r *changer) draftChange(ctx context.Context) error {
 }
 
 // checkRemainingMembers returns an error if no member would remain, or if a member that should get a share is
-// unreachable. Otherwise a holder would lose its share merely because it is temporarily down.
+// unreachable. newShareTerms omits unreachable holders, so this check protects the share of a holder that is only
+// temporarily down.
 func (r *changer) checkRemainingMembers() error {
 	staying := slices.DeleteFunc(slices.Clone(r.status.Members), func(m api.Member) bool { return r.isLeaving(m.ID) })
 	if len(staying) == 0 {
@@ -210,9 +217,11 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 	r.forceReshare = slices.ContainsFunc(d.Holders, func(h api.ShareHolder) bool {
 		return h.Share != nil && h.Share.Epoch == d.Epoch && !h.Share.OK
 	})
-	// An unfinished rewrap also needs the shares of the former DKEK, which a reshare cannot restore.
+	// Until a rekey has finished rewrapping, any existing keys depend on the former DKEK. formerLost means that too
+	// few shares of that DKEK remain, which a reshare of the current DKEK cannot repair.
 	formerLost := rekey.Step == api.RekeyRewrap && rekey.NotRewrapped+rekey.FormerBlobs > 0 &&
 		len(rekey.FormerHolders) < rekey.FormerThreshold
+	// Restore.Holders names the holders that could release their shares now.
 	enoughShares := len(r.status.Restore.Holders) >= d.Threshold
 	needsRebuild := d.Recovery != nil && d.Recovery.Way == api.ByRebuild
 	switch {
@@ -237,9 +246,14 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 	return nil
 }
 
-// chooseThreshold returns the threshold of the new sharing. Unless the request specifies one, a threshold that is at
-// the policy's minimum follows the number of holders. A threshold that the operators have raised is not lowered
-// automatically, and no threshold is automatically lowered to 1, which would give one node the whole DKEK.
+// chooseThreshold returns the threshold of the new sharing. The first of these rules that applies decides:
+//
+//   - A requested threshold is used, and must lie between the policy's minimum and the number of holders.
+//   - If the number of holders does not shrink, the result is shares.Threshold, which is the current threshold raised
+//     to the policy's minimum if necessary.
+//   - A threshold that was at the policy's minimum follows that minimum down, provided that several holders remain. A
+//     single holder would have the whole DKEK, which the operator must request explicitly.
+//   - Any other threshold is retained. If that leaves no holder to spare, an error tells the operator to choose one.
 func (r *changer) chooseThreshold(shares plan.ShareTerms, policy fsm.Policy) (int, error) {
 	d, n := r.status.DKEK, len(shares.Holders)
 	switch least := policy.LeastThreshold(n); {
@@ -294,11 +308,12 @@ func (r *changer) chooseRekey() error {
 	interrupted := !dropDone || (ownRekey && !r.previousDone())
 	switch {
 	case alreadyDone && previous.Doc.Reason == r.Draft.Reason && time.Now().Before(previous.Doc.Deadline):
-		// Until its plan expires, an identical command counts as a retry and starts no new rekey.
+		// The caller's plan has completed this rekey. Until that plan expires, an identical command counts as a retry.
 		r.Notef("the DKEK was replaced at %s; to replace it again, give another --reason", when)
 	case rekey.Step == api.RekeyDone:
 		return nil // start a new rekey
 	case suffices && interrupted:
+		// The most recent rekey stopped halfway, and its new DKEK meets this request, so it only has to be finished.
 		r.Warnf("this plan generates no DKEK: it finishes the rekey of %s", when)
 	case dropDone:
 		return session.NewBlocked(session.GuardOrder,
@@ -321,7 +336,10 @@ func (r *changer) currentDKEKSuffices() bool {
 	if files == nil && d.Escrow != nil { // nodes older than 0.5.0 report only the newest escrow
 		files = []api.DKEKFiles{{KCV: d.KCV, People: d.Escrow.People, Threshold: d.Escrow.Threshold}}
 	}
-	differs := func(f api.DKEKFiles) bool { // a recipient or threshold that is not specified matches any value
+	// differs reports whether f, the files of one escrow or export, hold the current DKEK for other people or with
+	// another threshold than requested. A person's public key (recipient) is compared only if f records it, and the
+	// threshold only if the request specifies one.
+	differs := func(f api.DKEKFiles) bool {
 		isMissing := func(p api.EscrowPerson) bool {
 			return !slices.Contains(f.People, p.Name) || cmp.Or(f.Recipients[p.Name], p.Recipient) != p.Recipient
 		}

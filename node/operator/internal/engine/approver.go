@@ -31,6 +31,7 @@ func (r *Run) verbsFor(step *plan.Step) *verbs.Verbs {
 	return &verbs.Verbs{Session: r.Session, Approver: stepApprover{r, step}}
 }
 
+// RefreshPins updates the pinned members, the locally verified list with which a ceremony is compared.
 func (a stepApprover) RefreshPins(ctx context.Context) error {
 	return a.run.Gate.RefreshMembersForStep(ctx, a.step)
 }
@@ -46,6 +47,7 @@ func (a stepApprover) Confirm(ctx context.Context, topic session.Topic, text str
 	return a.run.AskToConfirm(ctx, topic, text)
 }
 
+// MayReuseCeremony reports whether an open ceremony with the given reason may be an earlier attempt at this step.
 func (a stepApprover) MayReuseCeremony(reason string) bool {
 	return reason == a.step.CeremonyTerms().Reason
 }
@@ -59,6 +61,8 @@ func (stepApprover) CheckMembersAndExpiry(context.Context, *fsm.CeremonyRequest,
 	return nil
 }
 
+// Approve signs the author's approval of c. If the step is part of a batch whose other approvers wait for the author,
+// it only queues c for [Run.signPostponed], and returns c unchanged.
 func (a stepApprover) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony, error) {
 	if a.run.tryPostpone(a.step, c) {
 		return c, nil
@@ -66,9 +70,12 @@ func (a stepApprover) Approve(ctx context.Context, c api.Ceremony) (api.Ceremony
 	return a.run.approve(ctx, c, a.step)
 }
 
-// SendGuarded calls send, and approves the ceremony that dual control may open for the request. It does not wait for
-// other approvals, but returns the node's error, whose Pending field identifies the ceremony. The last parameter, a
-// check of the ceremony's permit, is unused because the gate compares the permit with the step.
+// SendGuarded calls send, which requests a change. Under dual control, the node may instead open a ceremony for the
+// operators to approve the change, and return an error whose Pending field identifies that ceremony. SendGuarded then
+// adds the author's approval, and returns the node's error without waiting for the other operators.
+//
+// The last parameter checks the ceremony's permit, which describes the change. It is unused because the gate compares
+// the permit with the step.
 func (a stepApprover) SendGuarded(
 	ctx context.Context, send func(context.Context) error, _ func(*fsm.Permit) bool,
 ) error {

@@ -18,9 +18,9 @@ import (
 // device, Drop and Retire.
 //
 // Each type holds the terms (parameters) that the plan's author wrote. Its Describe method validates them and derives
-// the step's [Facts]. Among those, Final describes what is irreversible, and Pauses what is temporarily unavailable.
-// Fields lists the optional fields of the ceremony request. Answers lists the confirmation prompts that approvers are
-// spared, because their review of the plan covers them.
+// the step's [Facts]: the texts that approvers review, and the properties that control the step's ceremony.
+// Facts.RequestFields names the optional fields that the ceremony request may set. Facts.AnsweredPrompts lists the
+// confirmation prompts that are skipped because the review of the plan covers them.
 
 // RekeyTerms identify a rekey by the key check value (KCV) of the former DKEK, which it replaces.
 type RekeyTerms struct {

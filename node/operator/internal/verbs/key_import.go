@@ -73,12 +73,13 @@ func (v *Verbs) ImportKey(ctx context.Context, params KeyImport) (_ api.Key, pen
 	response, err := v.Client.Do(v.WithTrace(ctx), api.KeyShow, api.KeyQuery{Key: request.Name}, &key)
 	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return api.Key{}, nil, err
-	} else if err == nil && response.StateAge != 0 { // a stale node may show a version that is gone
+	} else if err == nil && response.StateAge != 0 {
+		// The node is out of contact with a quorum, so it may still show a version that has been destroyed.
 		return api.Key{}, nil, retry.StaleReadError()
 	}
 	imported := func(version plainVersion) bool {
 		stored := version.findIn(key)
-		return !stored.Gone() && stored.Number != 0
+		return !stored.Gone() && stored.Number != 0 // not destroyed, and findIn found a match
 	}
 	missing := slices.DeleteFunc(slices.Clone(versions), imported)
 	followUp := api.PrivateImportRequest{ // only the ceremony that creates the key carries its settings
@@ -118,6 +119,7 @@ func (v *Verbs) sendKeys(ctx context.Context, q api.PrivateImportRequest, batch 
 	if err != nil {
 		return opened, err
 	}
+	// opened.Open is the encoded ceremony request, which the approvers sign. It contains the recipient's public key.
 	request, err := fsm.ParseCeremonyRequest(opened.Open)
 	if err != nil {
 		return opened, err
