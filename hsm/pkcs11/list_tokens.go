@@ -20,6 +20,8 @@ func List(ctx context.Context, module string) (found []Found, err error) {
 	}
 	defer func() { err = errors.Join(err, d.Close()) }()
 	var list []Found // separate from found, because the callback can outlive a cancelled call
+	// The module is loaded in a separate helper process. The request reqTokens makes that process run
+	// service.tokens, and return the result as JSON.
 	err = d.exclusively(ctx, func() error {
 		parts, err := d.callLocked("list tokens", request{kind: reqTokens, parts: [][]byte{[]byte(module)}})
 		if err != nil {

@@ -74,7 +74,8 @@ func PKCS1(size int, hash crypto.Hash, input []byte) ([]byte, error) {
 // the result has as many bytes as the modulus. The salt is random and as long as the hash. The mask generation
 // function MGF1 uses the same hash.
 func PSS(bits int, hash crypto.Hash, digest []byte) ([]byte, error) {
-	size, hashLen := (bits+6)/8, hash.Size() // the encoded message has bits-1 bits
+	// The encoded message has one bit fewer than the modulus. size is bits-1, rounded up to whole bytes.
+	size, hashLen := (bits+6)/8, hash.Size()
 	if size < 2*hashLen+2 {
 		return nil, errors.New("hash and salt do not fit the key")
 	}
@@ -92,7 +93,7 @@ func PSS(bits int, hash crypto.Hash, digest []byte) ([]byte, error) {
 	block[len(block)-hashLen-1] = 1
 	copy(block[len(block)-hashLen:], salt)
 	mgf1XOR(block, hash, sum)
-	block[0] &= 0xFF >> (8*size - (bits - 1)) // clear the excess leading bits
+	block[0] &= 0xFF >> (8*size - (bits - 1)) // clear the leading bits that rounding up to bytes added
 	copy(out[len(block):], sum)
 	out[size-1] = 0xBC
 	full := make([]byte, (bits+7)/8) // the modulus can be one byte longer than the encoded message
@@ -126,6 +127,7 @@ func OpenPKCS1(padded []byte) ([]byte, bool) {
 		start = subtle.ConstantTimeSelect(searching&zero, i+1, start)
 		searching = subtle.ConstantTimeSelect(zero, 0, searching)
 	}
+	// The separator must exist, and the message must start after 00 02, at least 8 bytes of padding and the separator.
 	valid &= subtle.ConstantTimeEq(int32(searching), 0) & subtle.ConstantTimeLessOrEq(2+8+1, start)
 	if valid != 1 {
 		return nil, false
@@ -149,6 +151,9 @@ func OpenOAEP(padded []byte, hash crypto.Hash, label []byte) ([]byte, bool) {
 	valid := subtle.ConstantTimeByteEq(padded[0], 0) & subtle.ConstantTimeCompare(labelSum, block[:hashLen])
 
 	// The label's hash must be followed by any number of zeros, the separator 01, and the message.
+	//
+	// To avoid branching on secret data, the flags are integers that are 0 or 1, so x&^y means "x and not y".
+	// searching is 1 until the separator is found. badPadding becomes 1 if a non-zero byte precedes the separator.
 	rest := block[hashLen:]
 	searching, badPadding, start := 1, 0, 0
 	for i := range rest {
@@ -157,6 +162,7 @@ func OpenOAEP(padded []byte, hash crypto.Hash, label []byte) ([]byte, bool) {
 		searching = subtle.ConstantTimeSelect(one, 0, searching)
 		badPadding = subtle.ConstantTimeSelect(searching&^zero, 1, badPadding)
 	}
+	// Accept only if the first byte and the label's hash are right, the padding is all zeros, and a separator exists.
 	if valid&^badPadding&^searching != 1 {
 		return nil, false
 	}

@@ -47,8 +47,11 @@ func destroyedAt(key api.Key) time.Time {
 	return last.UTC()
 }
 
-// trimKey deletes the versions below min_available_version, with the same waiting period as deleteKey.
-// None of them is enabled, because they must also be below min_decryption_version.
+// trimKey deletes the versions below the request's min_available_version, with the same waiting period as deleteKey.
+//
+// The value must not exceed either of two Vault settings of the key: min_decryption_version, the oldest usable
+// version, and min_encryption_version, the oldest that may encrypt or sign. No version below min_decryption_version is
+// enabled, so trimKey deletes only disabled versions. An unset min_encryption_version is 0, and prevents any trimming.
 func trimKey(s *server, ctx context.Context, q *request) (*response, error) {
 	key, err := s.keyToChange(ctx, q.keyName)
 	if err != nil {

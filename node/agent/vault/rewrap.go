@@ -11,21 +11,25 @@ import (
 // rewrap decrypts a ciphertext and encrypts it again, by default with the newest key version. The plaintext passes
 // through this process, and the client needs permission both to decrypt and to encrypt.
 //
-// A batch is processed in rounds that double in size. With a single round, a client could spend its entire rate limit
-// on decryptions and never get a result.
+// A request has one item for each ciphertext. The items are processed in rounds that double in size, and each round
+// decrypts and re-encrypts its items before the next one starts. A client that reaches its rate limit partway thus gets
+// the results of the earlier rounds, instead of spending the entire limit on decryptions.
 func rewrap(s *server, ctx context.Context, q *request) (*response, error) {
 	return s.processItems(ctx, q, nil, func(rest items) {
 		var newest newestVersion
 		for size := batch.Concurrency / 2; len(rest) > 0; size *= 2 {
 			round := rest[:min(size, len(rest))]
 			rest = rest[len(round):]
+			// A prepare step only sets up an item's key operation. runKeyOps performs it and stores the result, here
+			// the plaintext, in it.output. Once an item has failed, the later steps skip it.
 			round.each(prepareDecryption)
 			q.runKeyOps(ctx, round)
 			round.each(func(it *item) error { return q.prepareEncryption(it, it.output) })
 			newest.encrypt(ctx, q, round)
 			round.each(setCiphertextResult)
 			if !slices.ContainsFunc(round, func(it *item) bool { return it.failure == nil }) {
-				// The whole round failed. Finish in one round, since each would wait for the same outage.
+				// The whole round failed, perhaps because of an outage. Put all remaining items into the next round,
+				// so that the request does not wait for that outage in round after round.
 				size = len(rest)
 			}
 		}
@@ -63,7 +67,8 @@ func (n *newestVersion) encrypt(ctx context.Context, q *request, all items) {
 		unversioned = nil
 	}
 
-	// Specify the version explicitly, because these items may reach nodes that lag behind.
+	// Specify the version explicitly, because these items may reach nodes that lag behind. If no quorum has
+	// confirmed a version, n.confirmed is 0, and the items remain unversioned.
 	for _, it := range unversioned {
 		it.op.version = n.confirmed
 	}
@@ -73,7 +78,8 @@ func (n *newestVersion) encrypt(ctx context.Context, q *request, all items) {
 // encryptAndConfirm encrypts the items individually and records the version used. If no quorum has confirmed that
 // version, it adds a warning instead.
 func (n *newestVersion) encryptAndConfirm(ctx context.Context, q *request, all items) {
-	// With a tracked context, an encryption first tries to confirm the newest version with a quorum.
+	// An encryption that uses trackedCtx first tries to confirm the newest version with a quorum. wasStale reports
+	// whether any encryption went ahead without that confirmation.
 	trackedCtx, wasStale := stale.WithTracking(ctx)
 	q.sendIndividually(trackedCtx, all)
 	all.each(func(it *item) error { // skips the items that have failed

@@ -273,8 +273,9 @@ func computeRewrappedBlob(
 // ciphertextHashAfterRewrap returns the ciphertext hash to store with a version's new blob, or nil if the
 // version stores none.
 //
-// Some imported versions store a hash of their blob's ciphertext, by which nodes detect a second import of
-// that key as another type. The ciphertext changes with the DKEK, so the hash must be computed again.
+// The blob of a PKCS #11 token does not authenticate its key's type, so a short key, such as an AES-256 key,
+// could be relabelled and imported again as an HMAC key. To detect that, an imported version can store a
+// hash of its blob's ciphertext. The ciphertext changes with the DKEK, so the hash must be computed again.
 func ciphertextHashAfterRewrap(version *fsm.Version, newBlob []byte) []byte {
 	storedHash := version.WrappedHash()
 	newHash := keyblob.ShortKeyHash(newBlob)

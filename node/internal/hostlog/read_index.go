@@ -58,6 +58,7 @@ func (l *Log) ReadIndexAsLeader(ctx context.Context, _ replog.ReadRequester) (ui
 // barrier returns nil if this member was still the leader after the call started, and has applied
 // all of the custodians' entries that were committed before the call.
 func (l *Log) barrier(ctx context.Context) error {
+	// Register the call, so that Close waits for it.
 	if !l.hostCalls.Enter() {
 		return replog.ErrClosed
 	}
@@ -78,9 +79,13 @@ func (l *Log) barrier(ctx context.Context) error {
 // confirmWithoutAppend tries to provide the guarantee of [Log.barrier] without adding an entry to the
 // host's log. If it returns false, the caller must fall back to the host's Barrier method.
 //
-// If a majority of the voters has seen no later term when queried, then no later leader committed
-// anything before the call. Responses to the host's heartbeats would not prove that, because a
-// process that was paused may read responses that were sent long ago.
+// The guarantee has two parts. First, l.appends must show that this member has applied all entries: a
+// barrier of the host has succeeded in the current [period], and every Append call since then has returned
+// with a known outcome.
+//
+// Second, this member must still be the leader, so it queries the other voters for their terms. If a majority
+// has seen no later term, then no later leader committed anything before the call. The host's heartbeats are
+// no substitute for the queries, because a process that was paused may read responses that were sent long ago.
 func (l *Log) confirmWithoutAppend(ctx context.Context) bool {
 	current := l.currentPeriod()
 	if !l.appends.allApplied(current) {

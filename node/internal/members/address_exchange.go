@@ -54,10 +54,10 @@ type AddressList struct {
 // cannot find each other can obtain neither.
 type addressExchange struct {
 	node            *local.Node
-	directory       *directory
-	configuredAddrs []string // addresses from the configuration at which members may be
+	directory       *directory // identifies the members, even if the replicated state is stale
+	configuredAddrs []string   // addresses from the configuration at which members may be
 	clusterID       dkek.ClusterID
-	book            *addressBook
+	book            *addressBook  // each member's possible addresses and latest statement
 	mayAnnounce     atomic.Bool   // set by EnableAnnouncing
 	wake            chan struct{} // makes run start its next round early
 	warnThrottle    throttle.Log  // suppresses repeated warnings about a configured address
@@ -175,7 +175,8 @@ func (x *addressExchange) ensureOwnStatement(afterSequence uint64) error {
 	if err != nil {
 		return err
 	}
-	// If the book's limit on new addresses rejects the statement, run tries again in its next round.
+	// The book rejects a new address while this node's entry is full of recently added ones. The result
+	// can be ignored, because run calls this method again in its next round.
 	x.book.acceptStatement(statement, &SignedAddress{signed, key.SPKI})
 	return nil
 }

@@ -72,6 +72,7 @@ func clientList(a *cli.App) *cobra.Command {
 }
 
 func printClients(w io.Writer, clients []api.Client) {
+	// A narrow terminal may omit the Optional columns. Those with lower numbers are allotted space first.
 	cli.Header(w, "NAME", "ROLE", "PREFIXES", "VERBS", cli.Column{Name: "FINGERPRINT", Optional: 3},
 		cli.Column{Name: "ADDED-BY", TerminalName: "ADDED BY", Optional: 1},
 		cli.Column{Name: "RIGHTS-FROM", TerminalName: "RIGHTS FROM", Optional: 2})
@@ -98,6 +99,7 @@ func printAuth(w io.Writer, clients []api.Client) {
 		for _, row := range describe.Login(c.Login) { // each row is a label and a value
 			terms = append(terms, row[0]+" "+row[1])
 		}
+		// api.AuthKey is the empty string, so it is spelt out as "key".
 		cli.Row(w, c.Name, cmp.Or(c.Auth, "key"), formatExpiry(c), cli.YesNo(c.Ended), strings.Join(terms, ", "))
 	}
 }

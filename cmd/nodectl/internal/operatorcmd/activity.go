@@ -37,6 +37,7 @@ as schedules, imports, certificates, limits and disabled keys, from the newest
 				if err := s.Call(ctx, api.OperatorMade, query, &made); err != nil {
 					return err
 				}
+				// The notes describe what the table may be missing, such as objects without a recorded author.
 				for _, note := range describe.ActivityGaps(made) {
 					defer a.Infof("note: %s", note) // deferred so that it appears below the table
 				}

@@ -39,8 +39,8 @@ type intent struct {
 	// checkReuse, if set, returns an error if an existing ceremony that passed check must not be reused. For example,
 	// the defaults that a node chose for that ceremony may differ from those that it would choose now.
 	checkReuse func(*fsm.CeremonyRequest) error
-	// unchanged is true if the caller wants a ceremony only for a real change (IfChanged), and a local comparison found
-	// none. The request is still sent, so that a node confirms the comparison.
+	// unchanged is true if the caller set the request's IfChanged option, and a local comparison found that the request
+	// would change nothing. The request is still sent, so that a node can confirm this with api.CodeUnchanged.
 	unchanged bool
 }
 
@@ -70,7 +70,7 @@ func bindRequest[R any](
 }
 
 // open opens a ceremony, verifies it, and adds the caller's approval if the ceremony needs approvals. If the caller
-// has already opened the same ceremony, open attaches to it instead. It does not wait for other approvals.
+// has already opened the same ceremony, open reuses it instead (see attach). It does not wait for other approvals.
 //
 // prepare builds the intent from the pinned operators. It is called after the pins have been refreshed.
 func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent, error)) (api.Ceremony, error) {
@@ -182,8 +182,8 @@ func (v *Verbs) matchIntent(
 	return request, want.check(request)
 }
 
-// verifyAndConfirm returns an error if c differs from want, or if the approver declines a prompt about c or rejects
-// its members or expiry.
+// verifyAndConfirm checks the ceremony c before the caller signs it. c must match want and pass want.confirm. Then
+// v.Approver, which decides on the caller's behalf, must accept the ceremony's members and expiry.
 func (v *Verbs) verifyAndConfirm(ctx context.Context, operators fsm.OperatorSet, c api.Ceremony, want intent) error {
 	request, err := v.matchIntent(ctx, operators, c, want)
 	if err != nil {
@@ -200,9 +200,11 @@ func (v *Verbs) verifyAndConfirm(ctx context.Context, operators fsm.OperatorSet,
 // withdraw denies a ceremony that the caller opened but will not approve, so that nobody approves it by mistake and it
 // does not block the next attempt. It returns cause, the error from verifyAndConfirm, wrapped with a hint.
 //
-// The ceremony stays open if cause is merely a failed query. It also stays open if it already has approvals, or does
-// not have the id that the caller generated: a node could otherwise trick the caller into denying another operator's
-// ceremony.
+// The ceremony stays open in two cases:
+//
+//   - cause is merely a failed query, which does not show that anything is wrong with the ceremony.
+//   - c already has approvals, or its ID differs from id, which the caller generated. A malicious node may have
+//     returned another operator's ceremony to trick the caller into denying it.
 func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony, cause error) error {
 	if session.IsQueryFailure(ctx, cause) {
 		return hints.Wrap(stillOpenHint(c), cause)
