@@ -20,8 +20,8 @@ import (
 //   - a [BackupStatement] and its signature, as the CBOR encoding of a [Signed];
 //   - the snapshot, whose size and hash are in the statement.
 //
-// An unsigned backup has the same layout, but no signer and an empty signature. It is extracted from a
-// snapshot that the host program of embedded nodes has saved (see [WriteUnsignedBackup]).
+// An unsigned backup has the same layout, but its own format number, no signer and an empty signature. It is
+// extracted from a snapshot that the host program of embedded nodes has saved (see [WriteUnsignedBackup]).
 const (
 	backupMagic  = "KCBACKUP"
 	backupFormat = 1
@@ -317,9 +317,9 @@ func (b *Backup) loadOperatorSets() error {
 	view := b.Machine.State()
 	cluster, _ := view.Cluster() // verifyStatement has checked that there is a cluster
 
-	// The first operator set was created with the cluster, so it has no approvals to verify. In the later
-	// records, no operator has signed record.Set. The previous operators signed the request to change the
-	// set, so VerifyOperatorChange checks their approvals and returns the set that this request proposes.
+	// The first operator set was created with the cluster, so it has no approvals to verify. Each later set
+	// is taken from the change request that the previous operators signed, which VerifyOperatorChange checks.
+	// The copy in record.Set is not used for those sets, because the operators' signatures do not cover it.
 	for record := range view.OperatorChanges(0 /* from the first */) {
 		set := record.Set
 		if len(b.Sets) > 0 {

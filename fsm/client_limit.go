@@ -205,11 +205,12 @@ func (c *Client) setLimits(version uint64, changes ...UseLimit) *Error {
 	return nil
 }
 
-// isAffectedBy reports whether the limit can restrict the client. That requires a verb for a
-// cryptographic operation, and a prefix that overlaps the limit's keys. The keys need not exist yet.
+// isAffectedBy reports whether the limit can restrict the client. The client must be permitted at least one
+// cryptographic operation ([KeyVerbs]), and one of the key name prefixes to which it has access must overlap
+// the limit's keys. The keys need not exist yet.
 func (c *Client) isAffectedBy(limit *UseLimit) bool {
 	return c.Verbs&KeyVerbs != 0 && slices.ContainsFunc(c.Prefixes, func(prefix string) bool {
-		// The limit's keys lie within the prefix, or the prefix lies within the limit's keys.
+		// Either can be the narrower one: the prefix "db/" overlaps both the limit "db/main" and the limit "*".
 		return hasPrefixFold(limit.Keys, prefix) || limit.Covers(prefix)
 	})
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// Export is the result of [TryExport]: whether its method can extract keys from a device with the user PIN alone.
+// Export is the result of [TryExport], which tests one way of extracting keys from a device with the user PIN alone.
 type Export string
 
 // These are the results of [TryExport].
@@ -44,6 +44,7 @@ func TryExport(ctx context.Context, device hsm.Device, keyType hsm.KeyType) (fou
 	if objects, err := device.List(ctx); err != nil || len(objects) > 0 {
 		return ExportNotTried, err
 	}
+	// Delete the test key afterwards, even if ctx has been cancelled.
 	defer func() { err = errors.Join(err, Clean(context.WithoutCancel(ctx), device)) }()
 	p := probe{device: device, slot: 1, keyType: keyType}
 	if err := p.generate(ctx); err != nil {

@@ -94,6 +94,7 @@ func (d *Device) rewriteWithBoxLocked(box *secret.Box, s state, entries entries)
 // compaction is retried once the file has grown by another compactThreshold bytes.
 func (d *Device) maybeCompactLocked() {
 	size := d.log.size()
+	// d.usedBytes is the size of the live keys' records. d.compactRetrySize is 0 unless a compaction has failed.
 	if garbage := size - d.usedBytes; garbage < compactThreshold || garbage < d.usedBytes || size < d.compactRetrySize {
 		return
 	}
@@ -102,7 +103,8 @@ func (d *Device) maybeCompactLocked() {
 		return
 	}
 
-	// Also free the metadata of deleted keys.
+	// Also free the memory that holds the labels, tags and public keys of deleted keys. The arena is
+	// append-only, so copy the metadata of the live keys to a new one. e.metadata is a position in the arena.
 	var compacted metadataArena
 	for _, e := range d.entries.All {
 		e.metadata = compacted.add(d.metadata.at(e.metadata))

@@ -68,8 +68,9 @@ func (a *Approval) setHeaders(h http.Header) {
 // approvalPollInterval is the pause before a request that waits for approvals is sent again.
 const approvalPollInterval = time.Second
 
-// runUntilApproved sends a call with runRound. If approvals are missing and call.approval.Wait is set, it repeats
-// the call until the call succeeds or fails permanently, the ceremony is about to expire, or ctx is done.
+// runUntilApproved sends a call with runRound, which tries one node after another. If approvals are missing and
+// call.approval.Wait is set, it repeats the call until the call succeeds or fails permanently, the ceremony is about
+// to expire, or ctx is done.
 //
 // The first request opens the ceremony. A node rejects each repetition with an [api.Pending], which describes the
 // ceremony's progress, until there are enough approvals. request is the value from which call was encoded.
@@ -80,6 +81,7 @@ func (c *Client) runUntilApproved(ctx context.Context, call *call, request, resp
 	defer func() { resumeTimeouts() }()
 	mayAttach := true // cleared if there is no message that the approvers may read
 	for {
+		// Each repetition counts as a first round. A second round is runRound's own retry after broken connections.
 		answer, err := c.runRound(ctx, call, response, firstRound)
 		if err == nil {
 			return answer, nil

@@ -25,8 +25,11 @@ const (
 	snapshotVersion = 1
 )
 
-// Snapshot implements raft.FSM. Until the nodes have written to the log, it returns the host's snapshot unchanged, so
-// that servers can adopt this package one at a time. That does not apply if Config.SplitSnapshot is set.
+// Snapshot implements raft.FSM. Until the embedded nodes have written to the log, it returns the host's snapshot
+// without a header. Servers that do not use this package yet can restore that, so they can adopt it one at a time.
+//
+// If Config.SplitSnapshot is set, the header is always written, because Restore then treats a snapshot without one
+// as being in the host's previous format.
 func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
 	host, err := f.host.Snapshot()
 	if err != nil || !f.needsSnapshotHeader {
@@ -37,8 +40,8 @@ func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
 
 // A snapshot adds the header to the host's snapshot.
 type snapshot struct {
-	raft.FSMSnapshot // the host's
-	section          io.WriterTo
+	raft.FSMSnapshot             // the host's
+	section          io.WriterTo // the state of the embedded nodes
 	keys             wrappedKeys
 }
 
@@ -83,6 +86,7 @@ func (f *FSM) Restore(content io.ReadCloser) error {
 		return err
 	}
 	f.keys.replace(parts.DataKeys)
+	// parts.Replica is the nodes' section. If this snapshot had one, later snapshots must include it too.
 	f.needsSnapshotHeader = f.needsSnapshotHeader || len(parts.Replica) > 0
 	return f.replica.Restore(bytes.NewReader(parts.Replica))
 }
@@ -122,7 +126,7 @@ func readHeader(r *bufio.Reader) (Parts, error) {
 		case len(field) <= idSize:
 			return Parts{}, fmt.Errorf("raftfsm: the snapshot has a data key of only %d bytes", len(field))
 		}
-		keys[keyID(field)] = field[idSize:]
+		keys[keyID(field)] = field[idSize:] // the conversion to keyID takes the first idSize bytes
 	}
 }
 

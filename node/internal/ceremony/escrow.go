@@ -21,8 +21,9 @@ import (
 // This file implements the escrow, a ceremony that deals shares of the DKEK to people. Each person
 // receives a file that is encrypted to their own public key. After the approval:
 //
-//  1. The dealers, a threshold of the current holders, each split their partial into one sub-share
-//     for each person, and commit their dealing (the public commitments to those sub-shares).
+//  1. The dealers, a threshold of the current holders, each derive a partial from their share. The XOR
+//     of the partials is the DKEK. Each dealer splits its partial into one sub-share for each person,
+//     and records its dealing (the public commitments to those sub-shares) in the replicated state.
 //  2. A user requests a person's file from its writer, the node that the ceremony assigns to that
 //     person. In [Manager.BuildEscrowFile], the writer fetches the person's encrypted sub-share from
 //     every dealer. It cannot decrypt them.
@@ -56,8 +57,8 @@ func (m *Manager) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, opt
 	return m.Open(ctx, fsm.CeremonyEscrow, options, fill)
 }
 
-// planEscrow selects the dealers and the default writers of an escrow, and sets req.Source and
-// req.Escrow. It does not modify people.
+// planEscrow selects the dealers and the default writers of an escrow, and stores them in req.Escrow. It
+// sets req.Source to the current sharing, from whose shares the dealers deal. It does not modify people.
 func (m *Manager) planEscrow(
 	ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest, people []fsm.EscrowPerson, threshold int,
 ) error {

@@ -229,7 +229,7 @@ func (l *loader) rebuildBacklog(view *fsm.View, isNew map[fsm.VersionRef]bool) {
 	l.backlog = newBacklog()
 	l.lastRebuildAt = time.Now()
 	l.capabilities = l.device.token.Capabilities()
-	l.wasFull = false // the progress report no longer assumes that the device is still full
+	l.wasFull = false // while set, it makes the progress report show the device as full
 	for v := range view.AllVersions(fsm.VersionRef{} /* from the start */) {
 		mayDefer := isNew[v.Ref()] || previous.hasInState(v.Ref(), backlogDeferred)
 		l.reconcileVersion(view, v, mayDefer)
@@ -255,10 +255,11 @@ func (l *loader) requeueUpTo(view *fsm.View, state backlogState, maxSortKey int6
 // failed versions whose retry delay has elapsed.
 func (l *loader) requeueWaiting(view *fsm.View) {
 	const anySortKey = math.MaxInt64
-	l.requeueUpTo(view, backlogCommitting, anySortKey)
-	l.requeueUpTo(view, backlogAttempted, anySortKey)
+	l.requeueUpTo(view, backlogCommitting, anySortKey) // this node was still creating these
+	l.requeueUpTo(view, backlogAttempted, anySortKey)  // tried in an earlier run, but neither loaded nor failed
 
-	// In these two states, the sort key is the time of the failure, measured from l.startedAt.
+	// A clash is a conflict with another key in the device that the loader may not evict. For failures and
+	// clashes alike, the sort key is the time of the failure, measured from l.startedAt.
 	l.requeueUpTo(view, backlogFailed, int64(time.Since(l.startedAt)-failedLoadRetryDelay))
 	l.requeueUpTo(view, backlogClash, int64(time.Since(l.startedAt)-failedLoadRetryDelay))
 }
@@ -285,6 +286,7 @@ func (l *loader) reconcileVersion(view *fsm.View, v *fsm.Version, mayDefer bool)
 	presence := l.device.slots.presenceOf(ref)
 	switch {
 	case !v.State.Live() && (presence == presenceProven || presence == presenceUnproven):
+		// The version was destroyed, but its key is still in the device.
 		l.device.slots.markDestroyed(ref)
 		wakeTask(l.wakeDeleter)
 	case v.State.Live() && (presence == presenceProven || presence == presenceAbsent):

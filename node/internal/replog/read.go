@@ -73,6 +73,7 @@ func (l *Raft) confirmLeadership(ctx context.Context, term uint64, requester Rea
 		if needHeartbeats {
 			// VerifyLeader makes Raft send heartbeats immediately. Its success is not sufficient,
 			// because it also counts responses to heartbeats that were sent before this round.
+			// The waiter stops waiting when ctx is done, and l.futureGate lets Close wait for the call.
 			waiter := &FutureWaiter[raft.Future]{}
 			if err := waiter.StartAndWait(ctx, &l.futureGate, l.raft.VerifyLeader); err != nil {
 				return l.translateReadError(err)

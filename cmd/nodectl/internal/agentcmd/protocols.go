@@ -17,6 +17,11 @@ type protocol struct {
 	conflict func(getenv func(string) string, path string) string
 }
 
+// protocols lists the protocols that the agent supports.
+//
+// The ssh and vault protocols repeat their address in a marker variable, sshMarkerVar or vaultMarkerVar. An agent that
+// is started later in that environment can then tell a nodectl agent's address, which it may replace, from that of the
+// user's own ssh-agent or Vault server.
 var protocols = []protocol{
 	{name: "pkcs11",
 		variables: func(path string) []variable { return []variable{{p11KitAddress, "unix:path=" + path}} }},
@@ -36,8 +41,7 @@ const (
 	noToken       = "none"                   // the placeholder for VAULT_TOKEN where no token is checked
 )
 
-// vaultVariables returns the variables that direct Vault and OpenBao clients to address. Like sshMarkerVar,
-// vaultMarkerVar lets a later agent recognise the address as that of a nodectl agent.
+// vaultVariables returns the variables that direct Vault and OpenBao clients to address, and their marker variable.
 func vaultVariables(address, token string) []variable {
 	// VAULT_AGENT_ADDR is set because SOPS prefers it to the address stored in an encrypted file.
 	return []variable{{"VAULT_ADDR", address}, {"VAULT_AGENT_ADDR", address}, {"BAO_ADDR", address},
@@ -88,6 +92,7 @@ func (o agentOptions) checkProtocols() error {
 	case o.stdio && slices.ContainsFunc(o.protocols, func(name string) bool { return name != "pkcs11" }):
 		return cli.UsageErrorf("--stdio speaks only pkcs11: leave out --protocols")
 	case o.kmsKey == "" && o.isRequested("kms") && !o.env:
+		// --env needs no key, because it only prints the variables of an agent that is already running.
 		return cli.UsageErrorf("the protocol kms needs a key: name it with --kms-key")
 	}
 	return nil
