@@ -8,6 +8,10 @@ import (
 // This file contains the handlers for initialisation, slot and token information, sessions, login
 // and random numbers. A handler decodes its arguments from x.in and encodes its results to x.out. The Info
 // handlers write the fields of a PKCS #11 structure in order, padding each text to the field's fixed width.
+//
+// The requests use p11-kit's RPC protocol. An application is the state of one connected program, and an exchange
+// is one call, which also serves as its context. Decoding returns no errors: x.endRequest reports afterwards
+// whether the request was malformed. x.in.capacity decodes the size of the program's output buffer.
 
 const (
 	handshake    = "PRIVATE-GNOME-KEYRING-PKCS11-PROTOCOL-V-1" // sent by p11-kit in C_Initialize
@@ -75,11 +79,13 @@ func (a *application) tokenInfo(x *exchange) error {
 	if err := x.readSlot(); err != nil {
 		return err
 	}
+	// The token offers the cluster's keys whose names begin with Prefix, so Cluster and Prefix together identify it.
+	// If Config.Origin is set, it supplies both values.
 	config, err := a.config.withOriginIdentity(x)
 	if err != nil {
 		return err
 	}
-	serial := sha256.Sum256([]byte(config.Cluster + "/" + config.Prefix)) // each prefix has a token of its own
+	serial := sha256.Sum256([]byte(config.Cluster + "/" + config.Prefix))
 
 	x.out.text("keycustodian", 32) // label
 	x.out.text(manufacturer, 32)

@@ -155,7 +155,9 @@ func revoke(find selector) operation {
 			if err != nil {
 				return err
 			}
-			// A socket's handler does not know the permanent token, which could be any value without tokenPrefix.
+			// The socket's server does not know the permanent token, so it cannot recognise an attempt to revoke it.
+			// To avoid reporting a false success, it refuses any value without tokenPrefix, the prefix of the
+			// tokens that the agent issues.
 			mayBePermanent := s.permanentToken == "" && found.value != "" &&
 				!strings.HasPrefix(found.value, tokenPrefix)
 			if found.isOwner() || mayBePermanent {

@@ -114,8 +114,8 @@ func (b *Manager) isDue(view *fsm.View, files []backuppolicy.File, now time.Time
 }
 
 // verifyAndRecordFile verifies a backup file and returns its record, or nil if the file is unreadable or invalid.
-// It caches a valid file in b.last, so that it is not read on every pass, and records it if it is the
-// newest backup.
+// It caches a valid file in b.last, so that it is not read on every pass. It also passes the record to
+// [Manager.recordNewest], which tracks the newest backup that this node knows of.
 func (b *Manager) verifyAndRecordFile(name string) *Record {
 	if b.last.name == name {
 		return b.last.record

@@ -10,7 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// openDKEKImport opens a ceremony that imports an existing DKEK from share files.
+// openDKEKImport opens a ceremony that imports an existing DKEK (device key encryption key) from share files. Each
+// file contains one share, and the XOR of all shares is the DKEK. q.At specifies how many files will be entered at
+// which members. After the approval, each of those members receives its shares through [enterShares].
 func openDKEKImport(ctx context.Context, r *request, q *api.ImportDKEKRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {

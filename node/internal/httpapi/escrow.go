@@ -10,7 +10,8 @@ import (
 
 // openEscrow opens an escrow ceremony, which gives each of several people an encrypted file with a share
 // of the DKEK. A threshold of these files can recover the DKEK if all nodes are lost.
-// Each person's file is produced by one holder, called its writer, which the request may specify.
+// Each person's file is produced by one holder (a node that has a share of the DKEK). That node is called the
+// file's writer, and the request may specify it.
 func openEscrow(ctx context.Context, r *request, q *api.EscrowRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
@@ -61,6 +62,7 @@ func collectEscrowFile(ctx context.Context, r *request, q *api.EscrowCollectRequ
 	if err != nil {
 		return none, err
 	}
+	// c.Open is the encoded ceremony request, which the approvers sign.
 	open, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil {
 		return none, err

@@ -56,9 +56,11 @@ func (s *Server) statusReport() local.StatusReport {
 		LogUnwritable: n.DiskErr() != nil, State: health.State, Problem: health.Missing, BuildVersion: buildVersion(),
 		APIAddress: n.APIAddress(), ClockMillis: n.Now().UnixMilli(), MaxCommandVersion: n.MaxCommandVersion()}
 
-	// The report carries only one problem, normally the reason why the node is not ready (health.Missing). A shortage
-	// of disk space has a lower priority. A snapshot transfer has a higher one, unless the node is sealed or cannot
-	// write its log.
+	// The report carries only one problem, the first of these that applies:
+	//
+	//  1. The progress of a snapshot transfer, unless the node is sealed or cannot write its log.
+	//  2. The reason why the node is not ready (health.Missing).
+	//  3. A shortage of disk space, if the node's state is open.
 	if err := s.lifecycle.SpaceErr(); err != nil && report.State == api.StateOpen && report.Problem == "" {
 		report.Problem = api.Plain(err.Error())
 	}
@@ -79,9 +81,11 @@ func (s *Server) statusReport() local.StatusReport {
 		if local.CanReportRemovals(n.View()) {
 			report.ScheduledRemovals = s.parts.Members.ScheduledRemovals()
 		}
+		// The former share is this node's share of the DKEK that a rekey replaced.
 		report.FormerShareMissing = s.ceremonies.IsFormerShareMissing(n.View())
 		report.NoQuorum = local.CanReportNoQuorum(n.View()) && !n.HasQuorum()
 		report.AuditSinkFailing = local.CanReportSinkFailure(n.View()) && n.AuditErr() != nil
+		// To restore, here, is to load into the device the key versions that it should hold.
 		if p := s.device.RestoreProgress(); !p.At.IsZero() {
 			report.RestoreProgress = &local.RestoreProgress{
 				Total: p.Total, Done: p.Done, Failed: p.Failed, Unable: p.Unable, Full: !p.Room}

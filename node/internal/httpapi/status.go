@@ -18,6 +18,8 @@ import (
 // respond within a short timeout, so it works even if the node is sealed or has no quorum. fresh is true if view
 // comes from a linearizable read.
 func (s *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Status {
+	// Query the members concurrently. Each call updates a cache that cachedStatus reads: the drill history, the
+	// attempts to use deleted keys, the members' settings, and their status reports, respectively.
 	var refreshes sync.WaitGroup
 	refreshes.Go(func() { s.parts.Drills.Refresh(ctx, view) })
 	refreshes.Go(func() { s.refreshDeletedInUse(ctx, view) })
@@ -54,8 +56,9 @@ func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 			status.Leader = leader.ID
 		}
 	}
+	// A node that is embedded in another program, the host program, can share that program's Raft log.
 	status.HostLog, status.Node.BackupTooOld = s.hostLog(view), n.IsHostBackupTooOld()
-	// On a Raft log shared with a host program, changes also require a reachable node in that log's leader.
+	// Changes to such a log also require that the host program's leader runs an embedded node that is reachable.
 	status.Quorum = status.Quorum && s.hostLeaderErr(view, status.HostLog) == nil
 	status.Node.Silent, _ = s.parts.Members.UnreachableMembers()
 
@@ -75,6 +78,7 @@ func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 		}
 	}
 	status.CanLose = s.failureTolerance(view)
+	// Restore reports whether the DKEK could be loaded into a blank device now. It does not concern backups.
 	status.Restore = s.provisionStatus(view, status.Quorum)
 	status.Backup = s.parts.Backups.Newest(view)
 	drills, drillDue := s.parts.Drills.Status(view)
@@ -120,6 +124,7 @@ func (s *Server) apiAddressOf(m *fsm.Member) string {
 	return local.NormaliseAddress(m.Addr)
 }
 
+// memberRows describes each member for the API, combining its record in view with its last status report.
 func (s *Server) memberRows(view *fsm.View, times *logTimes) []api.Member {
 	members := []api.Member{}
 	leader := ""
@@ -156,6 +161,7 @@ func shareToWire(share *fsm.ShareHealth, times *logTimes) *api.ShareHealth {
 	return &api.ShareHealth{Epoch: share.Epoch, OK: share.OK, Text: share.Text, CheckedAt: times.at(share.Index)}
 }
 
+// deviceRows describes the device of each member that has one.
 func (s *Server) deviceRows(view *fsm.View) []api.Device {
 	devices := []api.Device{}
 	versionCounts := view.VersionsPerNode()

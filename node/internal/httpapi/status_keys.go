@@ -35,7 +35,8 @@ func (e examples) String() string {
 	return strings.Join(e.names, ", ")
 }
 
-// weakVersionExamples returns the names of some key versions that can be guessed. count is their total number.
+// weakVersionExamples returns the names of some key versions whose key material is marked as guessable. count is
+// the total number of such versions.
 func weakVersionExamples(view *fsm.View, count int) examples {
 	weak := examples{count: count}
 	for v := range view.WeakVersions() {
@@ -51,9 +52,13 @@ func weakVersionExamples(view *fsm.View, count int) examples {
 // countKeys returns the key statistics for the status. There may be a million keys, so it uses the counts that the
 // state maintains for each class of similar versions, instead of scanning the keys.
 //
-// A device that is full can still load a key version when it is used. A version with fewer copies than required
-// counts as OnDemand if such devices make up the difference, and otherwise as Short. Independently, it counts as
-// OneHome if at most one device is eligible to hold it. Older counts the versions that predate the current DKEK.
+// A copy of a key version is a device that holds it. A device that is full can still load a version on demand, when
+// the version is used. These fields of the result count versions:
+//
+//   - OnDemand: too few copies, but full devices that can load the version make up the difference.
+//   - Short: too few copies, even with those devices.
+//   - OneHome: at most one device is eligible to hold the version, however many copies are required.
+//   - Older: the version predates the current DKEK.
 func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 	counts := api.KeyCounts{Keys: view.Count(fsm.TableKeys), Older: view.RekeyCounts().Older}
 	cluster, ok := view.Cluster()
@@ -62,11 +67,13 @@ func (s *Server) countKeys(view *fsm.View) api.KeyCounts {
 	}
 	full, refused := s.deviceReports(view)
 	for class, count := range view.Census() {
+		// Versions includes those that are being destroyed, but not those whose destruction is complete.
 		if class.State < fsm.Destroyed {
 			counts.Versions += count
 		}
 		if class.State == fsm.Pending { // pending deletion
 			counts.Pending += count
+			// Deleter is the operator who is responsible for the deletion, or zero if none is recorded.
 			_, isOperator := view.Operator(class.Deleter)
 			deleterWasRemoved := class.Deleter != (dkek.Fingerprint{}) && !isOperator
 			if deleterWasRemoved {
@@ -110,6 +117,7 @@ func correctForRefusals(
 			continue
 		}
 		eligible := device.CountEligibleDevices(view, key.Type, version.Material.BlobKind)
+		// countKeys has already counted the version if it had at most one eligible device before the refusals.
 		if eligible > 1 && eligible-len(refusedBy) <= 1 {
 			counts.OneHome++
 		}

@@ -193,8 +193,9 @@ func (l *Local) loginWithPIN(ctx context.Context, token hsm.Token, pin *secret.B
 // last try, and sendGuarded refuses a PIN that the device has rejected before. The second safeguard is skipped
 // if the device's PINs are derived from the seal secret.
 //
-// changesPIN means that send replaces pin with a new PIN. If the response is lost, pin may then have become
-// wrong without costing a try. sendGuardedStrict therefore treats a lost response as a rejection.
+// changesPIN means that send replaces pin with a new PIN. It matters if the device's response is lost. Normally
+// pin may then be sent again, provided that the retry counter shows no failed try. But a successful change
+// also costs no try, and makes pin wrong. sendGuardedStrict therefore treats a lost response as a rejection.
 func (l *Local) attemptPIN(
 	ctx context.Context, token hsm.Token, kind pinKind, pin *secret.Bytes, changesPIN bool, send func() error,
 ) error {
@@ -223,7 +224,8 @@ func (l *Local) checkCanTryPIN(ctx context.Context, token hsm.Token, kind pinKin
 	if err != nil {
 		return info, l.WithHint(err)
 	}
-	// A blank device has no PINs, except for a token that its owner has initialised, which needs no SO-PIN.
+	// A blank device normally has no PINs. The exception is a PKCS #11 token that its owner has already
+	// initialised, for which NeedsSOPIN is false.
 	if info.State == hsm.Blank && hsm.NeedsSOPIN(token.Device) {
 		cause := hsm.ErrNotInitialised
 		if !token.Capabilities().Wraps() { // initialising the device would not make it usable
