@@ -109,7 +109,7 @@ func (q Quirks) version() (high, low byte, err error) {
 
 // hides reports whether ENUMERATE omits a file.
 func (q Quirks) hides(id uint16) bool {
-	switch id >> 8 {
+	switch id >> 8 { // the high byte of a file ID specifies the kind of file
 	case prefixCACertificate, prefixSecretData, prefixPublic, prefixData:
 		return q.HidesContents
 	}
@@ -148,6 +148,8 @@ func keyDescription(object hsm.Object) []byte {
 	if object.Type.Symmetric() {
 		subclassAttributes = encode(subclassTag, encode(sequence, size))
 	}
+	// The outer tag specifies the key family. It encloses the common object attributes (the label), the common key
+	// attributes (the identifier), any subclass attributes, and the type attributes (a path and the size in bits).
 	return encode(familyTags[object.Type.Family()],
 		encode(sequence, label), encode(sequence, encode(octetString, id[:20])),
 		subclassAttributes, encode(typeTag, encode(sequence, emptyPath, size)))

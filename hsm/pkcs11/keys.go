@@ -53,8 +53,8 @@ func parseObjectID(id []byte) (slot hsm.Slot, tag []byte, ours bool) {
 	return slot, rest[idSlotSize:], slot <= lastHostSlot
 }
 
-// isHostKey reports whether this package generated or unwrapped the key for the host. In a YubiHSM, such a
-// key is recognised by its label.
+// isHostKey reports whether this package generated or unwrapped the key for the host. Such a key has a CKA_ID
+// that encodes a slot other than the wrapping key's. In a YubiHSM, it has the label labelKey instead.
 func (k *key) isHostKey() bool {
 	slot, _, ours := parseObjectID(k.id)
 	return (ours && slot > wrappingKeySlot) || k.name == labelKey
@@ -78,7 +78,7 @@ func (k *key) searchTemplate() []*pkcs11.Attribute {
 
 // list reads the token's objects and returns them by slot. It also refreshes the cache, unless the keys
 // changed while it ran. The objects of other programs get slots from firstForeignSlot upwards, or are
-// omitted if the token is owner-managed (Options.Initialised).
+// omitted if the token is owner-managed, that is, initialised with the vendor's tool (Options.Initialised).
 func (s *session) list() (map[hsm.Slot]*key, error) {
 	defer s.readLockObjects()()
 	s.mu.Lock()
@@ -88,12 +88,13 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 	if err != nil {
 		return nil, err
 	}
-	r, err := s.record()
+	r, err := s.record() // the driver's metadata, which shows whether the wrapping key is marked as trusted
 	if err != nil {
 		return nil, err
 	}
 
-	// Read the private and secret keys. Those whose CKA_ID encodes a slot go straight into known.
+	// Read the private and secret keys. Those whose CKA_ID encodes a slot go straight into known. The rest go
+	// into others, as does a second key that claims the same slot.
 	known := map[hsm.Slot]*key{}
 	keyIDs := map[string]bool{}
 	var others []*key
@@ -128,6 +129,8 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 		return nil, err
 	}
 
+	// In a YubiHSM, the driver also has objects that occupy no slot. They are not foreign, so both branches
+	// filter them out with isOwn.
 	if s.options.Initialised { // the other keys belong to the token's owner, and are only counted
 		others = slices.DeleteFunc(others, s.vendor.isOwn)
 		s.hiddenKeys.Store(int64(len(others)))
@@ -173,8 +176,11 @@ func assignForeignSlots(known map[hsm.Slot]*key, foreign []*key) {
 	}
 }
 
-// cacheListing caches the listing known, unless token.changes no longer equals changesBefore. It also records
-// the driver's public keys whose private key is missing. It returns the listing in a map that the caller owns.
+// cacheListing caches the listing known, unless token.changes no longer equals changesBefore. It returns the
+// listing in a map that the caller owns.
+//
+// publics holds the token's public keys by CKA_ID. Those of the driver whose private key is missing are cached
+// in token.orphanPublics, so that they can be destroyed before their slot is reused.
 func (s *session) cacheListing(known map[hsm.Slot]*key, publics map[string]publicObject,
 	changesBefore int) map[hsm.Slot]*key {
 	s.mu.Lock()
@@ -306,7 +312,7 @@ func (s *session) removeObject(slot hsm.Slot, h keyHandle) error {
 		return nil // there is no public key, or no CKA_ID by which to identify it
 	}
 	if err := s.destroyPublicKey(h.key); err != nil {
-		return partialError{err}
+		return partialError{err} // the token has changed despite the error: the private key is gone
 	}
 	return nil
 }

@@ -19,11 +19,14 @@ import (
 // operators need to review them, and then undo or accept each one.
 //
 // An [fsm.Attribution], called an "act" in the API, records the author of a change and any operator who has
-// accepted it since. It is nil for a change from before command version 8.
+// accepted it since. It is nil for a change from before command version 8. The responsible operator is the
+// one who accepted the change, or else its author. A former operator is one who has been removed.
 
 // maxNamesInWarning limits the number of clients or deletions that a warning lists by name.
 const maxNamesInWarning = 5
 
+// attributionToWire converts act, which may be nil, to its form in the API. The author and the accepting
+// operator are each marked if they are a former operator.
 func attributionToWire(view *fsm.View, act *fsm.Attribution) *api.Act {
 	if act == nil {
 		return nil
@@ -40,6 +43,7 @@ func attributionToWire(view *fsm.View, act *fsm.Attribution) *api.Act {
 	return wire
 }
 
+// nameOfVersion returns the key reference of v, in the form NAME@VERSION.
 func nameOfVersion(view *fsm.View, v *fsm.Version) string {
 	key, _ := view.KeyByID(v.Key)
 	return keys.FormatVersionRef(key.Name, uint32(v.N))
@@ -88,6 +92,7 @@ func listChangesByOperator(ctx context.Context, r *request, q *api.MadeQuery) (a
 
 	times := newLogTimes(r.view)
 	for c := range r.view.Clients() {
+		// A client has two attributions: who added it (Added), and who last extended its access (Granted).
 		countIfUnattributed(c.Acts.Added)
 		if matches(c.Acts.Added) || matches(c.Acts.Granted) {
 			report.Clients = append(report.Clients, r.clientToWire(c, times))
@@ -128,8 +133,8 @@ func listChangesByOperator(ctx context.Context, r *request, q *api.MadeQuery) (a
 	return report, nil
 }
 
-// addLastingChanges adds to report the changes whose author can only be found in the audit records. It
-// lists up to api.MaxPage changes of each kind, and counts the rest.
+// addLastingChanges adds to report the changes whose author can only be found in the audit records, such as
+// a key import or a rotation schedule. It lists up to api.MaxPage changes of each kind, and counts the rest.
 func addLastingChanges(report *api.Made, view *fsm.View, matches func(*fsm.Attribution) bool) {
 	countByKind := map[string]int{}
 	report.MoreChanges = map[string]int{}
@@ -140,7 +145,7 @@ func addLastingChanges(report *api.Made, view *fsm.View, matches func(*fsm.Attri
 			continue
 		}
 		change := api.LastingChange{Kind: lasting.Effect, Target: lasting.Target, Advice: lasting.Advice}
-		if lasting.Record != nil {
+		if lasting.Record != nil { // a rotation schedule is listed even if its audit record has been evicted
 			record := audit.RecordToWire(lasting.Record)
 			change.Made = attributionToWire(view, &fsm.Attribution{By: lasting.By})
 			change.Action, change.At = record.Action, &record.At
@@ -185,7 +190,8 @@ func acceptChange(ctx context.Context, r *request, q *api.AcceptRequest) (ack ap
 }
 
 // formerOperatorWarnings warns of the clients and pending deletions for which a former operator is
-// responsible. Each is reported until it is undone or accepted.
+// responsible. Each is reported until it is undone or accepted. counts.PendingByFormer is the total number
+// of such deletions, so the search for them stops as soon as it has enough names to show.
 func formerOperatorWarnings(w *warnings, view *fsm.View, counts api.KeyCounts) {
 	var clients, deletions []string
 	for c := range view.Clients() {

@@ -33,6 +33,7 @@ func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremo
 	if q.AcceptOutage && q.Step != api.RekeyDeal {
 		return api.Ceremony{}, local.Malformed("accept_outage: only a deal has it")
 	}
+	// RekeyHosts names the writer and the checker, which only a rewrap has.
 	if q.Step == api.RekeyDeal && q.RekeyHosts == (api.RekeyHosts{}) {
 		return r.openedResponse(r.server.ceremonies.OpenRekey(ctx, options))
 	}
@@ -88,7 +89,7 @@ func (r *request) resolveWriterAndChecker(ctx context.Context, q api.RekeyHosts)
 	return hosts, nil
 }
 
-// rekeySteps lists the steps of a rekey, indexed by step number.
+// rekeySteps lists the steps of a rekey, indexed by step number. A completed rekey has the number 0.
 var rekeySteps = []string{
 	api.RekeyDone, api.RekeyDeal, api.RekeyRewrap, api.RekeyRefill, api.RekeyDrop, api.RekeyRetire,
 }
@@ -98,6 +99,7 @@ var rekeySteps = []string{
 func rekeyStatus(view *fsm.View, facts safety.Facts, proven *fsm.SharingRow) *api.Rekey {
 	r := &api.Rekey{Step: api.RekeyDeal, FormerKCV: proven.KCV.String(),
 		Todo: "the holders deal a new DKEK; nothing has changed yet"}
+	// A staged sharing has been dealt, but becomes current only once it is proven to work in a device.
 	staged, hasStaged := stagedAfter(view, proven)
 	switch openDeals := openCeremoniesOfStep(view, api.RekeyDeal); {
 	case openDeals != nil: // r already describes an open deal
@@ -112,7 +114,8 @@ func rekeyStatus(view *fsm.View, facts safety.Facts, proven *fsm.SharingRow) *ap
 	return r
 }
 
-// rekeyStatusAfterDeal returns the progress of a rekey whose new DKEK has become the current one.
+// rekeyStatusAfterDeal returns the progress of a rekey whose new DKEK has become the current one. former describes
+// the DKEK that was replaced. Until that DKEK is retired, the result has the first step with work left.
 func rekeyStatusAfterDeal(view *fsm.View, facts safety.Facts, former *dkek.Former) *api.Rekey {
 	cluster, _ := view.Cluster()
 	counts := view.RekeyCounts()
@@ -128,7 +131,7 @@ func rekeyStatusAfterDeal(view *fsm.View, facts safety.Facts, former *dkek.Forme
 	slices.Sort(r.NotRefilled)
 
 	switch {
-	case !former.RetainsShares():
+	case !former.RetainsShares(): // the former DKEK has been retired
 		r.Step, r.Todo = api.RekeyDone, "the former DKEK may still be in devices that left, in share and escrow files, and in copies of data folders"
 	case view.RewrapDue():
 		r.Step, r.Todo = api.RekeyRewrap, "the keys still depend on the former DKEK, and devices that have it make no keys: nodectl dkek rekey"
@@ -144,6 +147,7 @@ func rekeyStatusAfterDeal(view *fsm.View, facts safety.Facts, former *dkek.Forme
 			"or after a rekey without a plan nodectl dkek reshare --retire --before FILE --backup FILE",
 			r.ReplacedAt.UTC().Format(time.DateOnly))
 	}
+	// If too many shares are lost during the rekey, advice on recovery replaces the advice for the step.
 	if lost := facts.DescribeShareLoss(); lost != "" && former.RetainsShares() {
 		r.Todo = lost + ": " + facts.RecoveryAdvice()
 	}
@@ -156,10 +160,11 @@ func refillTodo(facts safety.Facts, notRefilled []string) string {
 		"and no key can be made or rotated until enough devices have it", strings.Join(notRefilled, ", "))
 	refills := facts.PendingRefills()
 	blockers := slices.Concat(refills.Unavailable, refills.Failures, refills.Outages)
-	if facts.EscrowDue() {
+	if facts.EscrowDue() { // escrow or share files are known for the former DKEK, but not for the new one
 		blockers = append(blockers,
 			"the rekey waits for an escrow or export of the new DKEK: nodectl dkek escrow, or go on with --without-escrow")
 	}
+	// No device can be refilled while too few shares are available, so that is reported as the only blocker.
 	if shortage := facts.DescribeShareShortage(); shortage != "" {
 		blockers = []string{shortage + ": " + facts.RecoveryAdvice()}
 	}
@@ -179,6 +184,8 @@ func openCeremoniesOfStep(view *fsm.View, step string) (ids []string) {
 		case fsm.CeremonyProvision:
 			belongs = step == api.RekeyRefill
 		case fsm.CeremonyReshare:
+			// The deal and the retire step both run as a reshare. Only the ceremony request, which is encoded in
+			// c.Open, distinguishes them from each other and from an ordinary reshare.
 			terms, err := fsm.ParseCeremonyRequest(c.Open)
 			if err != nil {
 				continue

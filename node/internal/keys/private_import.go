@@ -111,9 +111,9 @@ func (k *Keys) checkImportTerms(
 		return err
 	}
 
-	// Check the version numbers. Each must be unused, and must not belong to a lost version: one that a
-	// restore or recovery dropped from the state, but that a device still holds. The plans serve only
-	// for these checks.
+	// Check the version numbers. planImportAtNumber requires that the number is unused. checkLostVersionConflict
+	// requires that it does not belong to a lost version: one that a restore or recovery dropped from the state,
+	// but that a device still holds. plan describes the version that the import would create, and is discarded.
 	for _, key := range terms.Keys {
 		plan, err := k.planImportAtNumber(view, caller, importSpecFromTerms(terms, key, true /* withSettings */))
 		if err != nil {
@@ -235,9 +235,13 @@ func checkRecipientAvailable(view *fsm.View, request PrivateImportRequest, candi
 }
 
 // CheckImportApprovals verifies that an import ceremony has the approvals that the operator set and
-// the key's rule require. If the terms claim that the import needs no approvals ([fsm.ImportTerms.Alone]),
-// it verifies that claim instead. Because a malicious leader can forge view, it uses the operators, the
-// rule and the dual control setting that this node has pinned.
+// the key's approval rule require.
+//
+// The terms may claim that the import needs no approvals ([fsm.ImportTerms.Alone]). That claim is accepted
+// only if the key's rule requires none and dual control is off.
+//
+// A malicious leader can forge view. The checks therefore use the operators, the rule and the dual control
+// setting that this node has pinned, that is, verified and stored locally.
 func (k *Keys) CheckImportApprovals(view *fsm.View, ceremony *fsm.Ceremony, terms *fsm.ImportTerms) error {
 	// The versions do not exist yet, so pass an empty one. The rule is then looked up by name alone.
 	rule, err := k.rules.RuleFor(view, &fsm.Key{Name: terms.Name}, new(fsm.Version))

@@ -23,7 +23,7 @@ const (
 )
 
 // A refusalLog records recently refused logins, so that operators can see in the node's status why logins fail.
-// A role is the name of the client that a caller tries to log in as.
+// A caller logs in with a JWT and a role, which names the client that the caller wants to act as.
 //
 // Anybody can cause a refusal, so refusals raise no warnings. They are grouped by client, which bounds the number of
 // entries. JWTs that the client's issuer has signed form a separate group, so that an anonymous caller cannot
@@ -50,6 +50,7 @@ type refusal struct {
 }
 
 // add records a refusal. It reports whether to log it and, if so, how many were omitted since the last log line.
+// In each one-minute window, only the first refusal of a group is logged, for at most maxRefusalsShown groups.
 func (r *refusalLog) add(key refusalKey, reason string) (shouldLog bool, omitted int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -110,14 +111,14 @@ func (l *Manager) recordRefusal(login attempt, err error) {
 }
 
 // explainUnverified returns, for operators, the specific reason that errUnverified hides from the caller.
-// kid is the key ID in the JWT's header.
+// client is nil if the role is unknown. kid is the key ID in the JWT's header.
 func (l *Manager) explainUnverified(client *fsm.Client, kid string) string {
 	if client == nil {
 		return "no login has this name, which is the field role in the node's log"
 	}
-	set := l.keySetFor(sourceOf(client.Login))
+	set := l.keySetFor(sourceOf(client.Login)) // the cache of the keys that are fetched from the client's issuer
 	switch problem := l.keyProblem(client.Login); {
-	case problem != "": // a phrase such as "fail: ..."
+	case problem != "": // problem continues the sentence, as in "fail: the setting jwks-hosts does not allow HOST"
 		return "no key verifies the JWT, and logins " + problem
 	case set == nil: // the issuer's keys are stored with the client, not fetched
 		return "no pinned key verifies the JWT's signature: if the issuer has a new key, see nodectl client set --help"

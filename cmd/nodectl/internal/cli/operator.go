@@ -52,8 +52,10 @@ func (a *App) confirmQuestion(ctx context.Context, q operator.Question) error {
 }
 
 // confirmRetry confirms that the caller may sign another ceremony for a plan step whose previous ceremony is reported
-// to have failed. It consumes one of --retries, or prompts if none is left. It ignores --yes, because a node that
-// reports false failures could otherwise collect any number of signatures.
+// to have failed. It consumes one of --retries, or prompts if none is left.
+//
+// It ignores --yes. A malicious node can report false failures to collect signatures, so the user must either limit the
+// number of retries or confirm each one.
 func (a *App) confirmRetry(ctx context.Context, text string) error {
 	if a.StepRetries > 0 {
 		a.StepRetries--

@@ -151,7 +151,8 @@ const abandonSetupHint = "before its first step, cluster setup needs no cancella
 	"each operator stops their command, and may give it again with other arguments"
 
 // explainInterruption replaces an error caused by a signal or by --timeout with one that reports the plan's progress
-// and how to resume. It returns other errors unchanged.
+// and how to resume. It returns other errors unchanged. A ceremony that differs from the plan, or a cancellation of the
+// plan, is reported as such even if ctx is done too.
 func explainInterruption(ctx context.Context, p *operator.Plan, err error) error {
 	if ctx.Err() == nil || errors.Is(err, operator.ErrPlanDiffers) || errors.Is(err, operator.ErrPlanCancelled) {
 		return err

@@ -49,7 +49,8 @@ func waitingForHost(task string) error {
 
 // checkHostReady returns a [plan.WaitingError] if the host's servers or its leader prevent m from joining or leaving.
 func (r *Run) checkHostReady(ctx context.Context, m plandoc.Member) error {
-	// A member whose server was removed may never learn of the removal, so query a majority of the remaining members.
+	// A member whose server was removed may never learn of the removal, so one member's status may be stale. The host
+	// counts as ready once a majority of the remaining members report no task for its administrator.
 	var task string
 	ready, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *memberView) (bool, error) {
 		st, err := v.status(ctx)
@@ -72,7 +73,8 @@ func (r *Run) checkHostReady(ctx context.Context, m plandoc.Member) error {
 
 // ensureFirstNodeLeads returns nil if the first node of a new cluster can append to its log. On a host's log, only the
 // Raft leader can. If another of the plan's nodes leads, ensureFirstNodeLeads requests a leadership transfer from that
-// node and returns a [plan.WaitingError]. The plan therefore does not depend on which node leads.
+// node and returns a [plan.WaitingError]. If a server outside the plan leads, or the request fails, the WaitingError
+// tells the host's administrator to transfer the leadership.
 func (r *Run) ensureFirstNodeLeads(ctx context.Context, first plandoc.Member, request api.SetupEnterRequest) error {
 	state, err := r.QuerySetupState(ctx, first.Endpoint, nil)
 	h := state.HostLog
@@ -100,7 +102,8 @@ func (r *Run) ensureFirstNodeLeads(ctx context.Context, first plandoc.Member, re
 	return plan.WaitingError("waiting until " + first.Name + " leads the host's Raft group")
 }
 
-// forecastHost returns a review line for each change that the host's administrator will have to make.
+// forecastHost returns a line for the plan's review for each change that the host's administrator will have to make.
+// The lines are marked as unverified, because they rely on st, which is a node's unsigned report.
 func forecastHost(p *plan.Plan, st api.Status) (lines []review.Line) {
 	for _, m := range p.Doc.Members {
 		if task := hostTask(st.HostLog, p, m); task != "" {
