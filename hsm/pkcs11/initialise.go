@@ -18,6 +18,7 @@ import (
 //   - The trial tests with temporary keys whether the token can hold a DKEK (see trial.go).
 //   - The anchor is the session that stays open to maintain the login.
 //   - A token that is marked as lost is reopened before its next use.
+//   - ownerHint is the advice to initialise the token with the vendor's tool instead of this driver.
 
 // initialise runs the trial, wipes the token, sets the user PIN, and records the number of DKEK shares.
 // An error after the wipe is never an *hsm.Error, which would mean that the token is unchanged.
@@ -51,7 +52,10 @@ func (t *token) initialise(soPIN, pin []byte, label string, shares int) error {
 	}
 	if err := t.setUpAfterWipe(op, soPIN, pin, r, skipTrial); err != nil {
 		t.lost.Store(true)
-		// Use %v, not %w: a wrapped *hsm.Error would claim that nothing was done.
+		// The vendor's tool can help if the token does not support a step of the setup. It cannot help a token
+		// that is unable to wrap keys, whose error (ErrWrapsNothing) also matches ErrUnsupported.
+		//
+		// Both messages use %v, not %w: callers take an *hsm.Error to mean that the token is unchanged.
 		needsVendorTool := errors.Is(err, hsm.ErrUnsupported) && !errors.Is(err, hsm.ErrWrapsNothing)
 		if needsVendorTool {
 			return fmt.Errorf("the token was wiped, and then: %v: %s", err, ownerHint)
@@ -79,6 +83,7 @@ func (t *token) wipe(op string, soPIN []byte, label string) error {
 		t.lost.Store(true)
 	}
 
+	// refusals maps PKCS#11 return codes to the errors of package hsm.
 	if refusals[codeOf(initErr)] == hsm.ErrUnsupported {
 		return t.fail(op, hsm.ErrUnsupported, fmt.Sprintf("%v: %s", initErr, ownerHint))
 	}

@@ -35,8 +35,8 @@ type token struct {
 	pins             pinLimits
 	mechanisms       map[uint]pkcs11.MechanismInfo
 	types            []hsm.KeyType // the types that the token can both generate and restore from a blob
-	vendor           vendor
-	traits           traits // the vendor's traits, adjusted for the implementation
+	vendor           vendor        // implements the operations that differ between a YubiHSM and other tokens
+	traits           traits        // constant properties of this kind of token, such as its format of wrapped keys
 
 	anchor         pkcs11.SessionHandle // stays open, because a module logs out when its last session closes
 	pool           pool
@@ -147,7 +147,8 @@ func (t *token) canGenerate(keyType hsm.KeyType) bool {
 		return false
 	}
 	generator, known := generators[keyType.Family()]
-	// An HMAC key also needs HMAC-SHA-256, with which it is verified whatever its own hash is.
+	// Only HMAC key types have a hash. Such a key needs two mechanisms: the HMAC with its own hash, and
+	// HMAC-SHA-256, with which every HMAC key is verified.
 	hash := keytype.ByName(keyType).Hash
 	hmacMissing := hash != 0 && !(t.hasMechanism(hmacs[hash]) && t.hasMechanism(hmacs[crypto.SHA256]))
 	if !known || hmacMissing {
@@ -157,7 +158,8 @@ func (t *token) canGenerate(keyType hsm.KeyType) bool {
 	if !has {
 		return false
 	}
-	// Ed25519 has only one size. Some modules report symmetric key sizes in bytes and others in bits.
+	// Skip the size check for Ed25519, which has only one size, and for symmetric keys, whose sizes some modules
+	// report in bytes and others in bits.
 	if keyType.Symmetric() || keyType == hsm.Ed25519 {
 		return true
 	}
@@ -233,7 +235,8 @@ func (t *token) weakness() string {
 	case t.options.Initialised: // the driver cannot restrict an owner-managed token to one wrapping key
 		return exports
 	}
-	// The record of a provisioned token shows whether keys are confined to the driver's wrapping key.
+	// The record is complete once all DKEK shares are imported. It then shows whether keys are confined, that is,
+	// whether the token refuses to export them under any wrapping key but the driver's.
 	if r, _ := t.readRecord("open"); r.complete && !r.confined {
 		return exports
 	}

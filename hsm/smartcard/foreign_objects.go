@@ -18,6 +18,9 @@ import (
 // The high byte of an identifier, its prefix, is the kind of file. The low byte is an index. An object's label is in a
 // second file with the same index, its description. A file with prefixPublic belongs to the key whose slot is the
 // index. It holds either an X.509 certificate or the card verifiable (CV) request that the driver stores for a key.
+//
+// The parameter named listed is the card's own list of its keys and files. The list can be incomplete: some firmware
+// lists a description, but not the file that it describes.
 
 // foreignFileKinds maps the prefix of a foreign object's file to the object's type and the prefix of its description.
 var foreignFileKinds = map[int]struct {
@@ -33,6 +36,8 @@ var foreignFileKinds = map[int]struct {
 // listForeignObjects lists the certificates and data of other programs. It omits the certificate of a key that is in
 // the card, which is reported with that key.
 func (d *Device) listForeignObjects(ctx context.Context, op string, listed inventory) ([]hsm.Object, error) {
+	// Start with the listed files, and add those that can only be found through their descriptions. describedFiles
+	// returns nothing for a file that is not a description.
 	files := maps.Clone(listed.files)
 	for descriptionID := range listed.files {
 		described, err := d.describedFiles(ctx, op, descriptionID, listed)
@@ -84,6 +89,8 @@ func (d *Device) isForeignFile(ctx context.Context, op string, id int, listed in
 		return false, err
 	}
 	_, isJournal := parseJournal(content)
+	// A file with prefixPublic has no key at this point. If it is empty, truncated or in CV format, it is treated as
+	// a leftover of a deleted key. Any other content, such as an X.509 certificate, belongs to another program.
 	leftByDeletedKey := prefix == prefixPublic && (!startsWithTLV(content) || isCV(content))
 	return !isJournal && !leftByDeletedKey, nil
 }
@@ -159,8 +166,8 @@ func (d *Device) InspectKey(ctx context.Context, slot hsm.Slot) (details hsm.Key
 	}
 	details.Certificate = extractX509(content)
 
-	// SELECT returns the key's control information. The counter is in these nested elements, where the vendor's scripts
-	// read it.
+	// SELECT with P2 = 4 returns the key's control information. That element contains a proprietary one, which in
+	// turn contains the counter. The vendor's scripts read the counter from the same place.
 	const tagControlInfo, tagProprietary, tagUseCounter = 0x62, 0xA5, 0x90
 	const unlimited = "\xFF\xFF\xFF\xFF"
 	value, _, err := d.sendWithRetry(ctx, op,
@@ -194,8 +201,8 @@ func parseObjectLabel(description []byte) string {
 	return string(label)
 }
 
-// deleteForeignObject deletes a foreign object or the X.509 certificate of a key. It then deletes the description,
-// unless another file shares it: with some firmware, that file could no longer be found.
+// deleteForeignObject deletes a foreign object or the X.509 certificate of a key, and then its description. A
+// description that another file shares is retained, because with some firmware it is the only way to find that file.
 func (d *Device) deleteForeignObject(ctx context.Context, op string, slot hsm.Slot) error {
 	id := int(slot)
 	prefix, index := splitFileID(id)

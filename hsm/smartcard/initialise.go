@@ -38,6 +38,7 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 		if isContextError(err) {
 			return err
 		}
+		// Use %v, not %w: callers take an *hsm.Error to mean that the card is unchanged.
 		return d.outcomeUnknown(op, fmt.Errorf("the card was wiped and initialised, but then this failed: %v", err))
 	}
 	return nil
@@ -72,7 +73,8 @@ func (d *Device) eraseAndSetPINs(ctx context.Context, op string, o hsm.InitOptio
 	default:
 		err = d.checkSOPINStatus(ctx, op, insInitialise, word, triesBefore)
 	}
-	// A full card may erase itself and still fail, so the error must not imply that the card is unchanged.
+	// A card can erase itself and then report that its memory is full, in which case sendInit sets mayBeErased.
+	// partialFailure returns an error that does not imply that the card is unchanged.
 	if err != nil && mayBeErased && !isContextError(err) {
 		return d.partialFailure(op, fmt.Sprintf("the card may have been wiped, and then this failed: %v", err), err)
 	}
@@ -115,7 +117,8 @@ func (d *Device) validateInitOptions(op string, o hsm.InitOptions, rawSOPIN *sec
 // encodeInitData encodes the data of INITIALIZE DEVICE. The result contains both PINs, so the caller must wipe it.
 func encodeInitData(o hsm.InitOptions, rawSOPIN *secret.Bytes) []byte {
 	const tagOptions, tagUserPIN, tagSOPIN, tagTries, tagShares = 0x80, 0x81, 0x82, 0x91, 0x92
-	// The capacity suffices for all the data, so that append leaves no copy of a PIN behind.
+	// Each element is a tag, a length and a value. The first holds two bytes of option bits, which allow the SO-PIN
+	// to reset the user PIN. The capacity suffices for all the data, so that append leaves no copy of a PIN behind.
 	out := append(make([]byte, 0, 64), tagOptions, 2, 0, optionPINReset)
 	o.PIN.With(func(p []byte) { out = cvc.Append(out, tagUserPIN, p) })
 	rawSOPIN.With(func(p []byte) { out = cvc.Append(out, tagSOPIN, p) })

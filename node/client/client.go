@@ -254,7 +254,8 @@ func (c *Client) closeIdle() {
 	c.direct.close()
 }
 
-// Addresses returns the addresses in the order in which the next request tries them.
+// Addresses returns the addresses in the order in which the next request tries them. With an [SSHAgentKey], those
+// with an open connection come first, because a new connection requires a signature from ssh-agent.
 func (c *Client) Addresses() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()

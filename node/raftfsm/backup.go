@@ -68,9 +68,9 @@ func (f *FSM) Backup(ctx context.Context, w io.Writer) error {
 	return err
 }
 
-// RestoreBackup replaces the whole state on all servers with a backup. Call it on the leader. That also rolls back the
-// nodes. If it discards any of their entries, they refuse changes until operators resume the cluster; otherwise no
-// resume is needed. See docs/repair/repair-host.md.
+// RestoreBackup replaces the whole state on all servers with a backup. Call it on the leader. The nodes' replicated
+// state is rolled back together with the host's. If the rollback discards any of the nodes' log entries, the nodes
+// refuse changes until operators resume the cluster. See docs/repair/repair-host.md.
 //
 // If the nodes' data directories are lost, rebuild the cluster and call [FSM.LoadBackup] instead. RestoreBackup
 // succeeds on blank servers, but only the original nodes can use the result, and it blocks a rebuild.
@@ -183,9 +183,10 @@ func (f *FSM) restoreHostState(b backup, keys wrappedKeys, term uint64) error {
 	}
 }
 
-// indexGuard is an empty reader that fails unless the log ends at index. Without it, LoadBackup would discard a key
-// that was created after it copied the nodes' state. Raft reads a snapshot in the goroutine that appends entries, so
-// no entry can come between this check and the restore.
+// indexGuard is an empty reader that fails unless the log ends at index. Placed before a snapshot, it aborts the
+// restore if an entry was appended after LoadBackup copied the nodes' state. Such an entry may have created a key
+// that the copy does not contain. Raft reads a snapshot in the goroutine that appends entries, so no entry can come
+// between this check and the restore.
 type indexGuard struct {
 	raft   *raft.Raft
 	index  uint64

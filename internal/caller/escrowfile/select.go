@@ -75,6 +75,7 @@ func Select(logf func(format string, args ...any), dir string, preferences ...Pr
 			files = slices.DeleteFunc(files, func(f File) bool { return !prefers(f) })
 		}
 	}
+	// List sorts the newest file first, so files[0] is the choice.
 	related := relatedClusters(all, files[0].clusterID())
 	if i := slices.IndexFunc(files, func(f File) bool { return !related[f.clusterID()] }); i >= 0 {
 		return File{}, hints.Wrap("name the file to use; nodectl dkek check shows the cluster of each",

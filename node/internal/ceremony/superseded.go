@@ -54,8 +54,9 @@ func (m *Manager) latestViewIfSuperseded(ctx context.Context, view *fsm.View) (*
 }
 
 // explainConflict annotates err, the error from committing the ceremony request req, which was
-// built from view. If err is a conflict, req names a source sharing, and the current sharing has
-// changed since view, the result advises opening the ceremony again. Otherwise the result is err.
+// built from view. req.Source is the sharing that the ceremony takes shares from or replaces, if any.
+// If req has a source, err is a conflict, and the current sharing has changed since view, the result
+// advises opening the ceremony again. Otherwise the result is err.
 //
 // req cannot simply be updated and committed again. It contains statements in which the recipients have
 // signed the ceremony's ID and the old sharing, and a recipient caches its statement by that ID. New

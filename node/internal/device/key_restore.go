@@ -39,8 +39,9 @@ func (d *Device) isSafeToErase(ctx context.Context, view *fsm.View, object hsm.O
 		return true // the creation was abandoned, so the object never became a key
 	}
 	version, ok := view.VersionByRequest(tag.request)
-	// After a restore, a repeated request can create a second key. The version's blob is then no backup of
-	// the object. isOtherKey detects this, if necessary by testing the object in the device.
+	// After the cluster is restored from a backup, a retried request can create a second key. The object
+	// and the version then name the same request but are different keys, so the version's blob is no
+	// backup of the object. isOtherKey detects this, if necessary by testing the object in the device.
 	if !ok || d.isOtherKey(ctx, view, object, tag, version) {
 		return false
 	}

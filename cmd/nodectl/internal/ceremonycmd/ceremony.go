@@ -113,6 +113,8 @@ func ceremonyShow(a *cli.App) *cobra.Command {
 				if a.Output == "json" && savePath == "" { // only the table and --save need a review
 					return a.PrintResult(found, nil)
 				}
+				// A review describes the ceremony for its approvers. For a request to sign with a key, it can
+				// include the input, that is, the bytes to be signed.
 				review, err := s.Operator().Explain(ctx, found)
 				if err != nil {
 					return err
