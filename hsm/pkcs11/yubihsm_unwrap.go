@@ -18,13 +18,17 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// This file imports wrapped keys into a YubiHSM. The device identifies a key by a 16-bit object number, which is
-// part of the wrapped key and cannot change, so it may already be in use. A slot's entry is the data object that
-// maps the slot to an object number. An entry without a key is stale. A partialError reports that the token may
-// have changed.
+// This file imports wrapped keys (blobs) into a YubiHSM, which is the token in PKCS #11 terms.
+//
+// Callers identify a key by an hsm.Slot, but the device identifies it by a 16-bit object number. That number is
+// part of the wrapped key and cannot change, so it may already be in use. For each occupied slot, the driver stores
+// an entry: a data object that maps the slot to an object number. An entry whose key does not exist is stale.
+//
+// A partialError marks a failure after which the token may have changed. The parameter op names the operation
+// in error messages.
 
-// unwrap restores a key under its original object number. The blob is tested even if the token already
-// holds the key (see loadIntoSlot).
+// unwrap restores the key in blob under its original object number, and assigns it to slot. Success shows that the
+// blob can be unwrapped, even if the token already holds the key (see loadIntoSlot).
 func (y *yubiHSM) unwrap(s *session, op string, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error) {
 	wrapKey, r, err := s.requireWrappingKey(op)
 	if err != nil {
@@ -52,14 +56,15 @@ func (y *yubiHSM) unwrap(s *session, op string, slot hsm.Slot, blob []byte, a hs
 	return k.object, nil
 }
 
-// parseYubiHSMBlob parses a blob and checks that it was wrapped under the DKEK in r. Unless want is empty,
-// the key must be of that type.
+// parseYubiHSMBlob parses a blob and checks that it was wrapped under the token's DKEK, whose check value is in
+// the metadata record r. Unless want is empty, the key must be of that type.
 func (s *session) parseYubiHSMBlob(op string, blob []byte, r record,
 	want hsm.KeyType) (keyblob.YubiHSMBlob, hsm.KeyType, error) {
 	b, err := keyblob.ParseYubiHSMBlob(blob)
 	_, cardErr := keyblob.ParseHeader(blob) // nil for the blob of a SmartCard-HSM
 	switch {
 	case !keyblob.IsYubiHSMBlob(blob) && (cardErr == nil || keyblob.IsTokenBlob(blob)):
+		// The blob comes from a SmartCard-HSM or from another kind of PKCS #11 token.
 		return b, "", s.fail(op, hsm.ErrUnsupported,
 			"another device's blob: a YubiHSM reads only what a YubiHSM has wrapped")
 	case err != nil:
@@ -81,8 +86,9 @@ func (s *session) parseYubiHSMBlob(op string, blob []byte, r record,
 //
 //   - No slot has a key with the same object number. The key is unwrapped.
 //   - Another slot has a different key with that number. The error is an hsm.ClashError.
-//   - Another slot has the same key, which both slots will share. Unless b has been restored before,
-//     restoreInPlace tests b by deleting the key and unwrapping it.
+//   - Another slot has the same key, which both slots will share. To test that b can be unwrapped, restoreInPlace
+//     saves a wrapped copy of the key, deletes the key and unwraps b. The test is skipped if b is known to have
+//     been unwrapped before.
 func (y *yubiHSM) loadIntoSlot(s *session, op string, k *key, wrapKey wrapping, b keyblob.YubiHSMBlob) error {
 	existing := s.slotsOf(k)
 	if len(existing) == 0 {
@@ -100,7 +106,8 @@ func (y *yubiHSM) loadIntoSlot(s *session, op string, k *key, wrapKey wrapping, 
 	if err != nil {
 		return err
 	}
-	// Record in k any protective attributes that the existing key is missing.
+	// Record in k.flaws any protective attributes, such as CKA_SENSITIVE, that the existing key is missing. The last
+	// two arguments mean that there is no public key object to inspect, and that CKA_WRAP_WITH_TRUSTED is not expected.
 	if err := s.inspectKey(keyHandle{k, h.handle}, noPublicKey, wrapWithAnyKey); err != nil {
 		return err
 	}

@@ -22,11 +22,13 @@ const maxDigest = 128
 
 // signing is the state of a single-part or multi-part operation that signs or verifies.
 type signing struct {
+	// mechanism is the algorithm and its parameters. Its dataHash is the hash to apply to the input, or 0 if the
+	// caller supplies the digest. Its paddingHash is the hash for RSA-PSS, or 0 for other signatures.
 	mechanism mechanism
 	key       *object
 	hash      hash.Hash           // nil if the caller supplies the digest
 	data      []byte              // the caller's digest, if hash is nil
-	message   tobesigned.Recorder // the hashed message, which the key's approvers can inspect
+	message   tobesigned.Recorder // a copy of the data written to hash, which the key's approvers can inspect
 }
 
 func newSigning(m mechanism, key *object) *signing {
@@ -37,6 +39,7 @@ func newSigning(m mechanism, key *object) *signing {
 	return s
 }
 
+// update adds the next part of the input. It hashes data or, if the mechanism does not hash, buffers it.
 func (s *signing) update(data []byte) error {
 	if s.hash != nil {
 		s.hash.Write(data)
@@ -77,9 +80,12 @@ func (s *signing) digest() ([]byte, crypto.SignerOpts, error) {
 // ecdsaDigest converts the input of CKM_ECDSA, which may have any length, to an equivalent digest with the
 // length of a hash that the cluster supports. size is the curve's size in bytes.
 //
-// ECDSA interprets the first size bytes as a number. The signature therefore remains valid if shorter data is
-// padded with leading zeros, or if zeros follow those bytes. Data of up to 20 bytes is treated as a SHA-1
-// digest, which only legacy keys sign.
+// ECDSA interprets at most the first size bytes as a big-endian number, and the conversion preserves that number.
+// Data that is shorter than size is padded with leading zeros, and any padding beyond size bytes goes at the end.
+// With P-256, for example, 28 bytes get 4 leading zeros to pass as SHA-256, and 40 bytes get 8 trailing zeros to
+// pass as SHA-384.
+//
+// Data of up to 20 bytes is treated as a SHA-1 digest, which the cluster signs only with keys marked as legacy.
 func ecdsaDigest(data []byte, size int) ([]byte, crypto.SignerOpts, error) {
 	if len(data) > crypto.SHA512.Size() {
 		data = data[:min(len(data), size)]

@@ -39,6 +39,7 @@ func (r *request) parseInlineLimits(ctx context.Context, wire []api.Limit) (limi
 	}
 	limits = make([]fsm.UseLimit, len(wire))
 	for i, l := range wire {
+		// l.Keys is a key name, or a prefix followed by "*". Older command versions reject capital letters in it.
 		if err := r.node.AwaitKeyNameSupport(ctx, l.Keys); err != nil {
 			return nil, err
 		}
@@ -69,6 +70,8 @@ func (r *request) setLimit(ctx context.Context, name string, newLimit fsm.UseLim
 	if err := r.propose(ctx, &fsm.ClientLimit{Fingerprint: client.Fingerprint, Limit: newLimit}); err != nil {
 		return api.Client{}, err
 	}
+	// propose has reloaded r.view. It has also set r.auditPending if a required audit sink has not received the
+	// record of the change yet.
 	client, ok := r.view.Client(client.Fingerprint)
 	if !ok {
 		return api.Client{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}

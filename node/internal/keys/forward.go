@@ -94,6 +94,7 @@ func isDeviceLimitation(err error) bool {
 	if errors.Is(err, hsm.ErrWrongState) {
 		return false
 	}
+	// ErrRekey means that this device cannot load the key while the DKEK is being replaced.
 	return errors.Is(err, hsm.ErrTooLarge) || errors.Is(err, hsm.ErrUnsupported) || errors.Is(err, device.ErrRekey)
 }
 
@@ -124,8 +125,8 @@ func (k *Keys) forwardOperation(ctx context.Context, target *routeTarget, req Fo
 		case err != nil:
 			return balanced.Response, balanced.Busy, err
 		default:
-			// Loads are recorded for each kind of operation. The difference between the two durations is
-			// the network latency.
+			// Loads are recorded for each kind of operation (target.work). The difference between the two
+			// durations is the network latency.
 			callDuration, peerDuration := time.Since(start), durationFromMicros(balanced.ElapsedMicros)
 			k.peerLoads.RecordResponse(peer, target.work, balanced.deviceLoad(), callDuration, peerDuration)
 			return balanced.Response, balanced.Busy, nil

@@ -56,8 +56,8 @@ type NodeProbe struct {
 
 func (probe *NodeProbe) responded() bool { return probe.status != nil || probe.health != nil }
 
-// matches reports whether the probed node is the member m. A node that is still waiting for the seal secret, which
-// decrypts its files, does not know its ID, so it is matched by name.
+// matches reports whether the probed node is the member m. A sealed node is still waiting for the seal secret, which
+// decrypts its files. It does not know its ID, so it is matched by name.
 func (probe *NodeProbe) matches(m api.Member) bool {
 	if probe.status != nil && probe.status.Node.ID == "" && probe.ID == "" {
 		return probe.status.Node.Name == m.Name
@@ -158,6 +158,7 @@ func (p *prober) discoverMembers() []api.Endpoint {
 			continue
 		}
 		for _, m := range probe.status.Cluster.Members {
+			// A member may already have returned its status at another address, such as its Unix socket.
 			responded := slices.ContainsFunc(p.probes,
 				func(o *NodeProbe) bool { return o.ID == m.ID && o.status != nil })
 			_, parseErr := client.ParseFingerprint(m.Fingerprint)
@@ -238,10 +239,11 @@ func (p *prober) verifyAndStoreStatus(ctx context.Context, probe *NodeProbe, sta
 		return errOversizedStatus
 	}
 	status.Warnings = status.Warnings[:min(len(status.Warnings), maxWarnings)]
-	status.Topics = status.Topics[:min(len(status.Topics), maxWarnings)]
+	status.Topics = status.Topics[:min(len(status.Topics), maxWarnings)] // Topics[i] is the category of Warnings[i]
 
-	// Find the cluster file's entry for the member that the node claims to be. Seeds from --addr have no ID. A node
-	// without its seal secret has no ID either, and responds only on its Unix socket.
+	// Find the cluster file's entry for the member that the node claims to be. Those entries are the seeds with an ID.
+	// If the node's ID is unknown, match by name. An honest node omits its ID while it is sealed, and then responds
+	// only on its Unix socket.
 	id := cmp.Or(status.Node.ID, probe.ID)
 	at := slices.IndexFunc(p.seeds, func(m api.Endpoint) bool {
 		return m.ID != "" && (m.ID == id || (id == "" && m.Name == status.Node.Name))

@@ -32,7 +32,14 @@ type stepProjection struct {
 }
 
 // Each kind of step has a project method, which simulates the step on the projection. Nothing changes in the cluster.
-// In the steps of a rekey, Former is the check value of the DKEK that is replaced.
+//
+// Three steps of a rekey affect the projection. Their field Former is the check value of the DKEK that is replaced.
+//
+//   - Deal generates the new DKEK and deals its shares.
+//   - Drop waits until no key is wrapped under the former DKEK.
+//   - Retire erases the shares of the former DKEK and reshares the new one, so it is projected like Reshare.
+//
+// Resume completes a rebuild, and sets the cluster's policy as it does so.
 
 func (s *Join) project(p stepProjection)      { p.join(s.Node) }
 func (s *Remove) project(p stepProjection)    { p.Remove(s.Node) }
@@ -63,6 +70,7 @@ func (s *Deal) project(p stepProjection) {
 	p.Rekey(s.Former)
 }
 
+// project simulates creating the cluster's first DKEK, of which every member of the plan receives a share.
 func (s *Create) project(p stepProjection) {
 	var holders []string
 	for _, m := range p.step.Plan.Doc.Members {
@@ -71,6 +79,7 @@ func (s *Create) project(p stepProjection) {
 	p.Deal(holders, s.Threshold)
 }
 
+// project simulates the new policy. The spare operators are those beyond the number of approvals required.
 func (c *PolicyChange) project(p stepProjection) {
 	p.SetSpareOperators(len(p.step.Operators.Operators) - c.ApprovalsAfter)
 	p.SetRequireAudit(describe.RequiresAudit(c.After))
@@ -82,6 +91,7 @@ func (c *KeyChange) project(p stepProjection) {
 	}
 }
 
+// project simulates importing the keys that already exist on a member's card.
 func (s *Adopt) project(p stepProjection) {
 	for _, key := range s.AdoptedObjects() {
 		p.AdoptKey(s.Node, key.Type)
