@@ -14,9 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// yubiHSM is the vendor implementation for a YubiHSM 2, which spans the files yubihsm*.go. A YubiHSM
+// yubiHSM implements the [vendor] interface for a YubiHSM 2, in the files yubihsm*.go. A YubiHSM
 // identifies a key by a 16-bit object number, which its module reports as CKA_ID. It wraps keys in Yubico's
-// own format, and unwraps a key only under its original number.
+// own format, and unwraps a key only under its original number. To restore a key is to unwrap it into the device.
 //
 // Besides the keys, the driver stores a wrapping key that is derived from the DKEK, a metadata record that
 // describes the DKEK, and one entry for each occupied slot: a data object that maps the slot to its key.
@@ -44,7 +44,9 @@ const (
 	yubihsmSlots = 124
 )
 
-// These are the labels of the driver's objects in a YubiHSM, which allows up to 40 bytes.
+// These are the labels of the driver's objects in a YubiHSM, which allows up to 40 bytes. labelTrial marks the
+// temporary objects of [yubiHSM.trial]. labelRestoring marks a data object with a wrapped copy of a key, from which
+// the next login recovers the key if restoreInPlace was interrupted after deleting it.
 const (
 	yubihsmPrefix  = recordName + " "
 	labelKey       = yubihsmPrefix + "key"
@@ -66,6 +68,7 @@ func yubihsmWrappingTemplate(value []byte, label string) []*pkcs11.Attribute {
 	}
 }
 
+// wrappingProtections returns the attribute values that the wrapping key must have, by attribute type.
 func (*yubiHSM) wrappingProtections(record) map[uint]bool {
 	return protectionsIn(yubihsmWrappingTemplate(nil, ""))
 }
@@ -109,6 +112,9 @@ func (*yubiHSM) trial(s *session, op string, types []hsm.KeyType) error {
 	if err == nil {
 		return cleanupErr
 	}
+	// Errors that the driver has produced are returned unchanged, except for errKeyMismatch. So are a lost device,
+	// session or login and a full memory, which reveal nothing about wrapping. Any other failure is taken to mean
+	// that the device cannot restore its keys.
 	code := codeOf(err) // CKR_OK if the error does not come from the module
 	alreadyClassified := code == pkcs11.CKR_OK && err != errKeyMismatch
 	unreachable := lostCodes[code] || code == pkcs11.CKR_DEVICE_REMOVED
@@ -229,8 +235,10 @@ func (s *session) deleteData(label string) error {
 	return findErr
 }
 
+// isOwn reports whether this driver created k, judging by its label.
 func (*yubiHSM) isOwn(k *key) bool { return strings.HasPrefix(k.name, yubihsmPrefix) }
 
+// clear deletes the objects whose labels start with yubihsmPrefix, including the wrapping key and the stored keys.
 func (*yubiHSM) clear(s *session) error {
 	return s.deleteByLabel(func(label string) bool { return strings.HasPrefix(label, yubihsmPrefix) })
 }

@@ -123,6 +123,7 @@ func (c *Client) Do(ctx context.Context, name string, request, response any) (An
 	return traced(ctx, name, response, func() (Answer, error) { return c.doUntraced(ctx, name, request, response) })
 }
 
+// doUntraced implements [Client.Do] without tracing. It rejects the routes whose body consists of secrets, not JSON.
 func (c *Client) doUntraced(ctx context.Context, name string, request, response any) (Answer, error) {
 	if c.inProcess != nil {
 		return c.inProcess(ctx, name, request, response)
@@ -153,9 +154,12 @@ func (c *Client) runRound(ctx context.Context, call *call, response any, isSecon
 	r := c.roundFor(ctx, call, response, isSecondRound)
 	awaitResultOnce := sync.OnceValues(func() (Answer, error) { return r.awaitResult(ctx, roundCtx, cancel, response) })
 
-	// To save a goroutine, a key operation is sent to the first node on the caller's goroutine. If that node is slow,
-	// onSlow continues the round on a timer's goroutine, and finally cancels the first request. This is not done with
-	// Config.Dial, because closing one of its connections might block the caller.
+	// Normally awaitResult starts the attempts. To save a goroutine, the first attempt of a key operation runs on the
+	// caller's goroutine instead. If that node is slow, a timer's goroutine calls onSlow, which runs the rest of the
+	// round and then cancels the first attempt. The caller obtains the same result from awaitResultOnce.
+	//
+	// This shortcut requires c.direct, the pool of TCP connections that bypass http.Client. It is not used with
+	// Config.Dial, because closing one of that function's connections might block the caller.
 	if call.usesKey() && c.direct.enabled() {
 		onSlow := func() { awaitResultOnce() }
 		runFirstAttempt := r.prepareAttempt(roundCtx, onSlow)
@@ -178,10 +182,13 @@ func (r *round) awaitResult(ctx, roundCtx context.Context, cancel context.Cancel
 	defer cancel()
 	c, call := r.client, r.call
 	fallback := fallbacks{addressErrs: make([]error, len(r.addresses))}
+	// A lookup prefers a response that a quorum has confirmed, which has a StateAge of 0. That does not apply if the
+	// response is streamed, or if the caller has selected one member.
 	prefersQuorum := r.readStream == nil && r.onlyMember == nil && call.isLookup()
 	for attempt, ok := r.next(roundCtx); ok; attempt, ok = r.next(roundCtx) {
 		address, err := r.addresses[attempt.index], attempt.err
 		staleLookup := err == nil && prefersQuorum && attempt.answer.StateAge != 0
+		// Continue a search for a quorum that has begun, or begin one unless a recent search has failed.
 		if staleLookup && (fallback.stale != nil || c.shouldSeekQuorum()) {
 			// Hold the response as a fallback, and allow the other nodes a short time to return a current one.
 			if fallback.stale == nil {
@@ -194,6 +201,7 @@ func (r *round) awaitResult(ctx, roundCtx context.Context, cancel context.Cancel
 			err = call.parse(attempt.body, response)
 		}
 		if err == nil {
+			// Try this address first next time, unless it was chosen by the load balancer or by the caller.
 			if !r.balanced && r.onlyMember == nil {
 				c.Prefer(address)
 			}
@@ -262,7 +270,8 @@ func (r *round) fallBack(ctx context.Context, fallback *fallbacks, response any)
 	case fallback.nodeFailure.err != nil:
 		return fallback.nodeFailure.answer, fallback.nodeFailure.err
 	case r.noReconnect && slices.ContainsFunc(fallback.addressErrs, isConnectionLost):
-		// This round moved on after a lost connection. The second round reconnects to the same node.
+		// A key operation's first round skips a node whose connection is lost, because a retry there could count
+		// twice against the client's limits. No other node has succeeded, so run a round that does reconnect.
 		return r.client.runRound(ctx, r.call, response, secondRound)
 	case fallback.retryable != nil:
 		return Answer{}, fallback.retryable
@@ -325,6 +334,7 @@ func (c *call) createsKey() bool {
 // can serve such a call quickly, so it may be hedged. Key lookups are excluded, because a partitioned node would
 // respond sooner than one that consults a quorum, but with stale data.
 func (c *call) usesKey() bool {
+	// Verb is the permission that the route requires for a key, if any. Key lookups require VerbList.
 	return c.route.Verb != "" && c.route.Verb != api.VerbList && !c.route.Changes
 }
 

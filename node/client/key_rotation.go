@@ -31,6 +31,7 @@ func (c *Client) pinRotatedKey(ctx context.Context, d *dialer, address string, s
 		return false // without the cluster's ID, a rotation could belong to any cluster
 	}
 
+	// This dialer has no client certificate, and accepts only the key that is being checked.
 	anonymous := &dialer{connect: d.connect, pinned: func(f Fingerprint) bool { return f == shown }}
 	transport := &http.Transport{DisableKeepAlives: true,
 		DialTLSContext: func(ctx context.Context, _, address string) (net.Conn, error) {
@@ -66,9 +67,11 @@ func (c *Client) pinRotatedKey(ctx context.Context, d *dialer, address string, s
 	return true
 }
 
-// FollowKeys applies verified node key rotations to a copy of known, and returns the copy. A member gets its
-// fingerprint from claimed if a chain of signed rotations leads from its known key to the claimed one. The other
-// members are unchanged. If no node responds, or Config.Cluster is empty, all members are unchanged.
+// FollowKeys applies verified node key rotations to a copy of known, and returns the copy. known is the member list
+// that the caller trusts, and claimed is an unverified list that may have newer keys.
+//
+// A member gets its fingerprint from claimed if a chain of signed rotations leads from its known key to the claimed
+// one. The other members are unchanged. If no node responds, or Config.Cluster is empty, all members are unchanged.
 func (c *Client) FollowKeys(ctx context.Context, known, claimed []api.Endpoint) []api.Endpoint {
 	followed := slices.Clone(known)
 	cluster, err := hex.DecodeString(c.cluster)
@@ -97,9 +100,11 @@ func (c *Client) FollowKeys(ctx context.Context, known, claimed []api.Endpoint) 
 	return followed
 }
 
-// untraced is a context that hides the httptrace hooks of the request that caused a dial. Otherwise the connection
-// that fetches the rotations would count as that request's own, and a change that was never sent would be reported
-// as having an unknown outcome.
+// untraced is a context that hides its parent's httptrace hooks.
+//
+// pinRotatedKey runs while another request is dialling, and inherits that request's context. The hooks in it detect
+// whether that request may have reached a node, so they must not fire for the connection that fetches the rotations.
+// If they did, a change that was never sent would be reported as having an unknown outcome.
 type untraced struct{ context.Context }
 
 func (u untraced) Value(key any) any {

@@ -58,7 +58,8 @@ func ReadPending(path string, cluster api.Cluster) (Pending, error) {
 	case file.Cluster != cluster.ID: // the sidecar is left over from a previous cluster
 		return Pending{}, nil
 	case file.ListVersion != cluster.Version():
-		// Somebody has replaced the cluster file, perhaps to remove a stolen key, which Unconfirmed must not restore.
+		// The cluster file's member list has changed since the sidecar was written, perhaps to remove a member whose
+		// key was stolen. Discard Unconfirmed, which may still list that member.
 		return Pending{Dropped: file.Dropped}, nil
 	}
 	return file.Pending, nil
@@ -82,6 +83,8 @@ func (p Pending) isStored(path string, cluster api.Cluster) bool {
 		slices.Equal(p.Unconfirmed, stored.Unconfirmed) && slices.Equal(p.Dropped, stored.Dropped)
 }
 
+// replace writes the sidecar file, or removes it if p is empty. Removing a missing file returns an error, which
+// [Pending.Write] ignores because a missing file is read as an empty Pending.
 func (p Pending) replace(path string, cluster api.Cluster) error {
 	if len(p.Unconfirmed) > 0 || len(p.Dropped) > 0 || p.Announced != "" {
 		return Write(path, pendingSuffix, pendingFile{format, cluster.ID, cluster.Version(), p})

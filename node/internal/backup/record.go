@@ -63,6 +63,7 @@ func contentsOf(view *fsm.View) Contents {
 	proven, hasDKEK := view.ProvenSharing()
 	c.DKEK = hasDKEK
 	counts := view.RekeyCounts()
+	// Count the key versions that are wrapped only under the former DKEK, and those that are wrapped under both.
 	versionsUnderFormer := counts.NotRewrapped + counts.FormerBlobs
 	if hasDKEK && proven.Plan.Former != nil && versionsUnderFormer == 0 {
 		c.Rekeyed = proven.Plan.Former.Epoch
@@ -126,7 +127,8 @@ func (r *Record) urgentChanges(view *fsm.View) (changes []string) {
 		saved = *r.Contents
 	}
 
-	// Rekeyed does not reveal a rewrap while keys remain wrapped under both DKEKs, so detect that separately.
+	// After a rewrap, current.Rekeyed stays 0 while any key is wrapped under both DKEKs, so comparing that field
+	// misses the rewrap. In that period, report it if it is done and the backup is not under the current DKEK.
 	predatesRewrap := false
 	if current.Rekeyed == 0 && saved.DKEK && current.DKEK {
 		predatesRewrap = !view.RewrapDue() && !r.safetyFacts(view).UnderCurrent
@@ -164,17 +166,18 @@ func (r *Record) safetyFacts(view *fsm.View) safety.Backup {
 		return safety.Backup{Known: true, UnderCurrent: true}
 	}
 
-	// The DKEK has been replaced. The backup is under the new one if it was created after the rewrap, which
-	// wraps the keys under that DKEK. An incarnation between that of the rewrap and the current one does not
-	// count, because it may have started from an older backup.
+	// The DKEK has been replaced. The backup is under the new one if it was created after the rewrap, in an
+	// incarnation that is known to include the rewrap: the one in which it ran, or the current one. An incarnation
+	// between those two may have started with the restore of a backup from before the rewrap.
 	rewrapIncarnation, rewrapIndex := rewrapEnd(view, proven.KCV)
 	sameHistory := r.Incarnation == rewrapIncarnation || r.Incarnation == view.Incarnation()
 	afterRewrap := slices.Compare(r.sortKey(), []uint64{rewrapIncarnation, rewrapIndex}) >= 0
 	facts := safety.Backup{Known: true, UnderCurrent: !view.RewrapDue() && sameHistory && afterRewrap}
 
 	if former, ok := view.FormerSharing(); ok {
-		// After two rekeys, an old backup may be under a DKEK that is even older than the former one. Each of
-		// these conditions rules that out.
+		// The former DKEK unwraps the backup's keys, unless they are under an even older DKEK. That is ruled out
+		// if there has been only one rekey, if the rekey before the last was complete in the backup, or if the
+		// backup was created after the last rekey, whose time is cluster.Replaced.
 		cluster, _ := view.Cluster()
 		onlyOneRekey := former.Plan.Former == nil
 		hasPreviousRekey := !onlyOneRekey && rekeyed == former.Plan.Former.Epoch
@@ -193,6 +196,7 @@ func rewrapEnd(view *fsm.View, kcv dkek.KCV) (incarnation, index uint64) {
 	found := false
 	var lastClosedIndex uint64
 	for c := range view.CeremoniesExceptKeyUses() {
+		// c.Closed is the log index at which the ceremony ended, and c.Open is its encoded request.
 		lastClosedIndex = max(lastClosedIndex, c.Closed)
 		if c.Kind != fsm.CeremonyRewrap || c.Outcome != fsm.OutcomeSuccess {
 			continue

@@ -101,7 +101,9 @@ func provisionSteps(_ *fsm.View, row *fsm.Ceremony, _ *fsm.CeremonyRequest, add 
 	}
 }
 
-// provisionProgress summarises a provision or drill.
+// provisionProgress summarises a provision or drill. In both, the holders of the sharing req.Source release
+// (send) their shares to one recipient, which loads them into a device. A provision does so to give the device
+// the DKEK, and a drill only to test the shares.
 func provisionProgress(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest) *api.Progress {
 	source, ok := view.Sharing(req.Source.Epoch, req.Source.Attempt)
 	if !ok {
@@ -116,8 +118,10 @@ func provisionProgress(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyReque
 	}
 
 	// Normally one report is expected. A drill of a staged sharing (one that is not current yet) instead
-	// tests each quorum in ProofQuorums, and reports on each. The sharing may have become current since
-	// that drill began, so several reports also identify such a drill.
+	// reports on each of ProofQuorums, a list of quorums that together cover all holders.
+	//
+	// The sharing can become current during such a drill, and is then no longer staged. The drill can still
+	// be recognised if it has more than one report.
 	total := 1
 	if source.Status == fsm.SharingStaged || len(row.Reports) > 1 {
 		total = len(dkek.ProofQuorums(&source.Plan))

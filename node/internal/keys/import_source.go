@@ -64,9 +64,11 @@ func (s *importSource) importRecord(material fsm.Material) fsm.Imported {
 		record.Wrapped = keyblob.ShortKeyHash(material.Blob) // for findVersionByFile
 	} else if len(s.wrappedHash) > 0 {
 		// A rebuild is importing a version that once arrived in plaintext, and so needs a ciphertext hash.
-		// Prefer the hash of the blob that the device has just produced. If the device uses another format
-		// than PKCS #11, fall back to the imported blob, which still exists in the backup, and then to the
-		// hash that the backup recorded.
+		// Only a PKCS #11 blob yields one. Of these candidates, the last one that is available wins:
+		//
+		//  1. The hash that the backup recorded.
+		//  2. The hash of the imported blob, which still exists in the backup.
+		//  3. The hash of the blob that the device has just produced.
 		record.Wrapped = s.wrappedHash
 		for _, blob := range [][]byte{s.file.Blob, material.Blob} {
 			if hash := keyblob.ShortKeyHash(blob); hash != nil {
@@ -169,7 +171,8 @@ func findVersionByFile(view *fsm.View, file *keyfile.Key) (*fsm.Version, bool) {
 // destroyed. If the new key yields the same MAC for the same message, it is the same key. The device
 // computes these MACs in ComputeCheckValue. They are unrelated to the check value of the DKEK.
 //
-// A version that the plan's own request created does not count as a duplicate.
+// plan describes the version to be imported. A version with the same request ID comes from another attempt
+// of the same import, and does not count as a duplicate.
 func (k *Keys) computeAndCheckImportMAC(ctx context.Context, plan *versionPlan, slot hsm.Slot) (err error) {
 	if !plan.key.Type.Symmetric() {
 		return nil

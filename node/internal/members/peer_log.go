@@ -68,6 +68,7 @@ type LogTerm struct {
 }
 
 // A PeerLogClient sends RPCs to the logs of other members. It implements [replog.PeerClient].
+// Directory resolves a member's ID to its address and the fingerprint of its node key.
 type PeerLogClient struct {
 	Node      *local.Node
 	Directory *directory

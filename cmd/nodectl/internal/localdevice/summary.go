@@ -44,7 +44,8 @@ type DeviceSummary struct {
 // unknownCount stands for a number of tries, slots or bytes that the device does not report.
 const unknownCount = -1
 
-// needsWrapTest reports whether the device is of a kind that may be unable to wrap keys under a DKEK.
+// needsWrapTest reports whether the device is of a kind that may be unable to wrap keys under a DKEK. That
+// applies to PKCS #11 tokens, the only devices for which s.Member is set.
 func (s DeviceSummary) needsWrapTest() bool { return s.Member != "" }
 
 // keySummary describes a key on a device.
@@ -53,7 +54,7 @@ type keySummary struct {
 	Type        string `json:"type"`
 	Label       string `json:"label"`
 	Fingerprint string `json:"fingerprint"` // SHA-256 of the public key, hexadecimal
-	Tag         string `json:"tag"`         // hexadecimal
+	Tag         string `json:"tag"`         // opaque value that the host stored with the key, hexadecimal
 	// Certificate is true if another program has stored an X.509 certificate with the key.
 	Certificate bool `json:"certificate,omitempty"`
 }
