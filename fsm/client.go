@@ -184,7 +184,7 @@ func (b *ClientAdd) checkUnique(t *txn) *Error {
 	// An existing login may have been changed to the binding that the new client has. That login still has
 	// its original fingerprint, so the checks above miss it.
 	bindingHash := b.Fingerprint // the two are equal for a new login
-	if err := t.checkLoginUnique(bindingHash, b.Fingerprint); err != nil {
+	if err := t.checkLoginUnique(bindingHash, b.Fingerprint /* the client to skip */); err != nil {
 		return err
 	}
 	for existing := range t.Clients() {

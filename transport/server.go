@@ -145,7 +145,7 @@ func Listen(config Config) (*Server, error) {
 		runningJoins:    make(chan struct{}, maxConcurrentJoins),
 		verifiedJoins:   make(chan struct{}, maxConcurrentJoins+maxWaitingJoins),
 	}
-	s.clientConns.admitAsBusy = true
+	s.clientConns.admitAsBusy = true // a client's connection cannot be evicted until ConnState marks it as idle
 	s.identities.Store(&identityPair{current: config.Identity})
 	s.apiCert.Store(config.APICertificate)
 	s.ctx, s.cancel = context.WithCancel(context.Background())

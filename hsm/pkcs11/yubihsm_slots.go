@@ -71,8 +71,11 @@ func (k *key) hasSameNumber(other *key) bool {
 	return k.class == other.class && string(k.id) == string(other.id)
 }
 
-// assignSlots adds each key in found to known, under the slots whose entries refer to it, and records the stale
-// entries. It returns the keys without labelKey, the CKA_LABEL that all of the host's keys share.
+// assignSlots matches found, the keys in the device, with the entries. It adds each of the host's keys to known, under
+// every slot whose entry refers to it, and records the stale entries in y.staleSlots.
+//
+// The host's keys all have the same CKA_LABEL (key.name), which is labelKey. The keys with any other label are
+// returned in others.
 func (y *yubiHSM) assignSlots(s *session, known map[hsm.Slot]*key, found []*key) (others []*key, err error) {
 	entries, err := s.findByLabel(pkcs11.CKO_DATA,
 		func(label string) bool { return strings.HasPrefix(label, labelSlot) })
@@ -154,6 +157,7 @@ func (s *session) pickObjectNumber(class uint) ([]byte, error) {
 	}
 }
 
+// generate creates a key in slot, under an unused object number.
 func (y *yubiHSM) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes, _ record) (*key, error) {
 	if err := y.deleteStaleEntries(s); err != nil {
 		return nil, err
@@ -167,10 +171,10 @@ func (y *yubiHSM) generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm
 		return nil, err
 	}
 	if err := s.generateKey(k, wrapWithAnyKey); err != nil {
-		s.invalidateKeys() // the entry may be stale
+		s.invalidateKeys() // the entry may have no key; the next lookup rereads the device and finds out
 		return nil, err
 	}
-	k.fresh = true // not yet restored from a backup
+	k.fresh = true // the device has not yet shown that it can restore this key from a wrapped copy
 	return k, nil
 }
 
@@ -203,6 +207,7 @@ func (s *session) checkValue(h keyHandle) ([keyblob.CheckSize]byte, error) {
 }
 
 // blob encodes wrapped, the output of C_WrapKey, with the metadata that identifies the key and its DKEK.
+// r is the driver's record of the token, which has the DKEK's key check value.
 func (*yubiHSM) blob(s *session, _ string, h keyHandle, r record, wrapped []byte) ([]byte, error) {
 	b := keyblob.YubiHSMBlob{
 		KCV: r.kcv, Type: keyblob.TypeOf(h.key.object.Type.Family()), Number: binary.BigEndian.Uint16(h.key.id),

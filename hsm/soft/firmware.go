@@ -97,8 +97,11 @@ func (f Firmware) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	})
 }
 
-// updateWithSOPIN verifies soPIN and then persists the state that change returns. The write is needed even
-// if the state is unchanged, because it refunds the try that the verification deducted in the file.
+// updateWithSOPIN verifies soPIN and then persists the state that change returns.
+//
+// attemptSOPIN deducts one try in the device's file before it compares the SO-PIN. On success it returns the
+// state with the original counter. Persisting that state refunds the try, so the write is needed even if change
+// modifies nothing.
 func (f Firmware) updateWithSOPIN(ctx context.Context, op string, soPIN *hsm.Secret, change func(state) state) error {
 	f.d.stateChangeMu.Lock()
 	defer f.d.stateChangeMu.Unlock()

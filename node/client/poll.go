@@ -41,8 +41,10 @@ type reply struct {
 func (r reply) isFresh() bool { return 0 <= r.age && r.age <= maxFreshAge }
 
 // pollMembers requests the member list from all addresses in parallel, and stops early once a majority agrees. After
-// the first fresh reply, the other nodes have two seconds to respond. With a key in ssh-agent, each further node may
-// prompt the user, so the nodes are queried in turn, and a fresh reply that shows no change ends the poll.
+// the first fresh reply, the other nodes have two seconds (twice c.probeDelay) to respond.
+//
+// If the client's key is in ssh-agent, each new connection may prompt the user. The nodes are then queried one at a
+// time, and the poll also ends as soon as [Client.canStopPrompting] allows it.
 func (c *Client) pollMembers(ctx context.Context, known Pins, addresses []string) (*poll, error) {
 	call, err := newCall(ctx, c.routes[api.ClusterShow], nil)
 	if err != nil {
@@ -51,8 +53,9 @@ func (c *Client) pollMembers(ctx context.Context, known Pins, addresses []string
 	pollCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	p := &poll{known: known}
+	// A round sends the call to the addresses, and its next method returns the result of one attempt at a time.
 	r := c.newRound(call, addresses, nil, firstRound)
-	r.parallel = c.links == nil // only a key in ssh-agent has links
+	r.parallel = c.links == nil // c.links, a pool of shared connections, exists only for a key in ssh-agent
 	r.identify = func(ctx context.Context, address string, shown Fingerprint) string {
 		return c.voterOf(ctx, known.Confirmed(), address, shown)
 	}
@@ -88,6 +91,7 @@ func (c *Client) pollMembers(ctx context.Context, known Pins, addresses []string
 			break
 		}
 		if r.parallel && received.isFresh() {
+			// The timer starts now, and only Stop is deferred.
 			defer time.AfterFunc(2*c.probeDelay, cancel).Stop()
 		}
 	}
@@ -104,6 +108,7 @@ func (c *Client) pollMembers(ctx context.Context, known Pins, addresses []string
 // canStopPrompting reports whether a poll with a key in ssh-agent has nothing to confirm after the latest reply. An
 // operator verifies the keys of new members personally, so for an operator only a removal needs confirmation.
 func (c *Client) canStopPrompting(p *poll, latest reply) bool {
+	// Of the clients with a cluster file, only an operator's does not save every refresh to that file.
 	isOperator := c.file != "" && !c.writesFile
 	isRemoved := func(m api.Endpoint) bool { return !containsKey(latest.list.Members, m.Fingerprint) }
 	noneRemoved := latest.isFresh() && !slices.ContainsFunc(p.known.all(), isRemoved)
@@ -126,6 +131,7 @@ func (c *Client) checkList(list, known api.Cluster) error {
 
 // voterOf returns the fingerprint of the voter that owns the presented key, either directly or through a chain of
 // signed key rotations, or "" if it finds none. A node thus has one vote, however many addresses and keys it has.
+// shown is the fingerprint of that key. If it is not a voter's, voterOf requests the rotations from address.
 func (c *Client) voterOf(ctx context.Context, voters []api.Endpoint, address string, shown Fingerprint) string {
 	if m, ok := findByKey(voters, shown.String()); ok || len(voters) == 0 {
 		return m.Fingerprint
@@ -172,6 +178,7 @@ func sameMembers(a, b api.Cluster) bool {
 func (p *poll) hasMajority() bool {
 	return slices.ContainsFunc(p.replies, func(r reply) bool {
 		same := p.votes(func(o reply) bool {
+			// slices.Equal also compares the addresses, which sameMembers ignores.
 			return o.isFresh() && sameMembers(o.list, r.list) && slices.Equal(o.list.Members, r.list.Members)
 		})
 		return 2*len(same) > len(p.known.Confirmed())
@@ -186,6 +193,7 @@ func (p *poll) unchanged() bool {
 		return !found || (knownMember.Address != "" && knownMember.Address != m.Address)
 	}
 	return !slices.ContainsFunc(p.replies, func(r reply) bool {
+		// An Incarnation of 0 means that the client does not know the version of its own list.
 		newer := p.known.Cluster.Incarnation != 0 && p.known.Cluster.OlderThan(r.list)
 		membersDiffer := len(r.list.Members) != len(known) || slices.ContainsFunc(r.list.Members, isNew)
 		return !r.isFresh() || newer || membersDiffer
@@ -238,8 +246,10 @@ func (p *poll) addressOf(votes []reply, i int) string {
 	return best
 }
 
-// newestUndisputed returns the newest undisputed list. A list is disputed if it omits a confirmed member that claims
-// to have a quorum, and that appears in its own list.
+// newestUndisputed returns the newest undisputed list. It is the fallback when no list has enough votes.
+//
+// A list is disputed if it omits a voter whose own reply contradicts that removal: the voter claims to be in contact
+// with a quorum (its age is 0), and still lists itself as a member.
 func (p *poll) newestUndisputed() (api.Cluster, error) {
 	undisputed := slices.DeleteFunc(slices.Clone(p.replies), func(r reply) bool {
 		return slices.ContainsFunc(p.replies, func(other reply) bool {

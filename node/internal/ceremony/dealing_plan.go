@@ -25,6 +25,7 @@ func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder,
 	cluster, _ := view.Cluster()
 	var holders []dkek.Holder
 	for member := range view.Members() {
+		// By default every member is a holder, except for options.Replaces, which the new sharing drops.
 		includedByDefault := len(options.Holders) == 0 && member.ID != options.Replaces
 		if includedByDefault || slices.Contains(options.Holders, member.ID) {
 			holders = append(holders, member.Holder())

@@ -12,6 +12,9 @@ import (
 
 // An embedded node can share the Raft log of its host program instead of running its own. The participants in that
 // log are the host's servers, and a node has the same name as the server in which it runs.
+//
+// In this file, a plan is the signed list of steps with which the operators set up a cluster. s.parts.Replica is the
+// node's connection to the host's log, and is nil if the node has its own log.
 
 // describeHost describes the Raft log of the host program, which is the program that embeds this node. It works
 // even before the node has a cluster. It returns nil if the node has its own log.
@@ -32,8 +35,9 @@ func (s *Server) describeHost() *api.HostLog {
 	return h
 }
 
-// planCoversHostServers reports whether a plan has a member for each server of the host program. If so, the
-// operators have checked the builds of all servers.
+// planCoversHostServers reports whether a plan has a member for each server of the host program. Every server on the
+// log must run a build that can decode the cluster's first command, and the operators have checked the builds of the
+// plan's members only.
 func (s *Server) planCoversHostServers(doc *plandoc.Document) bool {
 	h := s.describeHost()
 	isUnplanned := func(server api.HostServer) bool {

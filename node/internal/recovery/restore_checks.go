@@ -31,11 +31,12 @@ func (s *StoppedNode) checkSameCluster(backup *fsm.Backup) error {
 // checkOperatorsAndNodeKey checks that backup has the right operators, and knows this node.
 //
 // Each change of the operators or the policy creates a new, numbered operator set, which the previous set
-// approves. backup.Sets is that history. It must include the set that this node has pinned, because anyone
-// could make up a history. The backup must also have this node as a member, with a node key that the node
-// still has.
+// approves. backup.Sets is that history. Anyone could make up such a history, so it must include the set that
+// this node has pinned (verified and stored locally). The backup must also have this node as a member, with a
+// node key that the node still has.
 //
-// The caller must have applied the signed changes to backup (see [StoppedNode.applySignedChanges]).
+// The operators, the policy and node keys may have changed since the backup was made. The caller must have
+// applied the signed records of those changes to backup (see [StoppedNode.applySignedChanges]).
 func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 	n := s.Node
 	newest := backup.Sets[len(backup.Sets)-1]
@@ -73,6 +74,7 @@ func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 //
 // It compares the members in backup with this node's own files. A member that was removed since must be
 // listed in lost or in reinstated. A member whose key differs from the backup's must be listed in lost.
+// These two lists are the members that the operator names with --lost and --back.
 func (s *StoppedNode) checkMemberChangesDeclared(backup *fsm.Backup, lost, reinstated []dkek.NodeID) error {
 	if removedErr := s.Node.CheckNotRemoved(); removedErr != nil && !slices.Contains(reinstated, s.Node.ID()) {
 		return fmt.Errorf("%w: if that was not right, name it: --back %s", removedErr, s.Node.ID())

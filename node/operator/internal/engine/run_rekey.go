@@ -22,8 +22,11 @@ import (
 // rewrap, refill, drop and retire. A runner's done method reports whether one member shows the step's result, and its
 // do method executes the step.
 //
-// A rekey is identified by the field Former of its terms, the KCV of the DKEK that it replaces. A backup is written
-// before the rekey, and is compared with a second backup before the former DKEK is retired.
+// A step's terms are its parameters in the signed plan, and each runner embeds them. Their field Former identifies the
+// rekey: it is the key check value (KCV) of the DKEK that is being replaced. r.Gate checks that a step may run, and
+// r.verbsFor(step) returns the operator commands that carry it out.
+//
+// A backup is written before the rekey, and is compared with a second backup before the former DKEK is retired.
 
 // isRekeyStageDone reports whether the member shows that the rekey s has completed the given stage.
 func (v *memberView) isRekeyStageDone(ctx context.Context, s plan.RekeyTerms, stage string) (bool, error) {
@@ -75,8 +78,8 @@ func (s *dealRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	return r.verbsFor(step).DealDKEK(ctx, rekey, st, step.Plan.EscrowsNewDKEK())
 }
 
-// checkRefills returns an error if the later steps could not provision the devices with the new DKEK. The rekey would
-// then stall after the deal, in a state in which no key can be created.
+// checkRefills returns an error if the later refill steps could not provision the devices with the new DKEK. It runs
+// before the deal, because a rekey that stalls after the deal leaves the cluster unable to create keys.
 func (s *dealRunner) checkRefills(st api.Status) error {
 	// Pretend that the deal is done: no device has the new DKEK.
 	st.DKEK.KCV, st.DKEK.Rekey = "", &api.Rekey{FormerKCV: s.Former, FormerThreshold: s.Threshold}
@@ -163,7 +166,8 @@ func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 		return none, err
 	}
 	c := state.Ceremonies[0]
-	// The plan's approvers would never sign a ceremony that was opened outside the plan.
+	// The reason of a plan's ceremony names its step. If it does not name this step, the ceremony was opened outside
+	// the plan, and the plan's approvers will never sign it.
 	if c.State == api.CeremonyOpen && step.Plan.StepForReason(c.Reason) != step {
 		return none, session.NewBlocked(session.GuardOrder,
 			"end it (nodectl ceremony deny "+c.ID+"), and give the same command again",
