@@ -155,6 +155,7 @@ func (t *txn) removeMember(m *Member, reason string) {
 		Time:        t.now,
 		Reason:      reason,
 	})
+	// The secondary key sorts by log index, so the oldest removals are evicted first.
 	t.trimTable(TableRemoved, bySecondaryKey, MaxRemovedMembers, nil /* canRemove */)
 	t.appendMemberChange(MemberChange{Action: MemberChangeRemove, Node: m.ID, Fingerprint: m.Fingerprint})
 

@@ -3,6 +3,10 @@ package applet
 // This file implements the commands that generate, wrap and unwrap keys. P1 and P2 are the
 // parameter bytes of a command (ISO 7816-4), and the status errors become the status word of its
 // response. Key number 0 is the card's own authentication key, so these commands reject it.
+//
+// The emulated card stores its keys in a software device, c.device, where a key's number is its slot.
+// c.firmware offers further operations of that same device. Data about a key is stored in files, whose
+// two-byte identifiers have the form prefix<<8 | key number. The prefix selects the kind of file.
 
 import (
 	"bytes"
@@ -46,7 +50,8 @@ func (c *Card) authoriseKey(id, algorithm byte) (hsm.Object, error) {
 	return object, nil
 }
 
-// countOperation counts a key operation, or returns statusInvalid if the key has reached Quirks.Uses.
+// countOperation counts a key operation, or returns statusInvalid if the key has reached Quirks.Uses,
+// the optional limit on the number of operations per key.
 func (c *Card) countOperation(slot hsm.Slot) error {
 	if c.quirks.Uses == 0 {
 		return nil
@@ -202,7 +207,7 @@ func (c *Card) wrap(cmd command) ([]byte, error) {
 // requireBackupEnabled returns an error if the card was initialised without a DKEK share count,
 // which disables wrapping and unwrapping.
 func (c *Card) requireBackupEnabled() error {
-	gen, _, err := c.currentGeneration()
+	gen, _, err := c.currentGeneration() // the settings of the card's last initialisation
 	if err == nil && gen.backup == backupNone {
 		return statusNotAllowed
 	}

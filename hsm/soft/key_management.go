@@ -112,7 +112,9 @@ func (d *Device) storeKey(op string, initCount uint64, slot hsm.Slot, keyType hs
 	if d.initCount != initCount {
 		return hsm.Object{}, d.opError(op, hsm.ErrNotLoggedIn, initialisedMeanwhile)
 	}
-	sealedSize := len(record) + markSize + secret.BoxOverhead // the size once the log has encrypted the record
+	// d.log, the device's append-only file, prepends a mark to the record and encrypts both. The memory limit
+	// applies to the resulting size.
+	sealedSize := len(record) + markSize + secret.BoxOverhead
 	if d.maxBytes > 0 && d.usedBytes+int64(sealedSize) > int64(d.maxBytes) {
 		return hsm.Object{}, d.opError(op, hsm.ErrFull, "no key memory left")
 	}
@@ -255,8 +257,9 @@ func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte,
 }
 
 // unwrapKey decrypts and parses a wrapped key. want is the expected key type, or anyKeyType.
-// The check of want alone cannot exclude generic curves (see [Options.GenericCurves]), so
-// UnwrapConstantTime also rejects them by the content of the blob.
+//
+// Unless [Options.GenericCurves] is set, it rejects keys on generic curves, whose arithmetic is not
+// constant-time. It checks both want and, through UnwrapConstantTime, the curve inside the blob.
 func (d *Device) unwrapKey(op string, keys *keyblob.Keys, blob []byte, want hsm.KeyType) (hsm.KeyType, *key, error) {
 	if keytype.ByName(want).Generic && !d.genericCurves {
 		return "", nil, d.opError(op, hsm.ErrUnsupported, d.unsupportedMessage(want))
@@ -293,7 +296,7 @@ func (d *Device) PublicOf(ctx context.Context, blob []byte, keyType hsm.KeyType)
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	if keyType.Family() != hsm.FamilyEC && !keyType.SignsMessages() { // Ed25519 and ML-DSA sign messages
+	if keyType.Family() != hsm.FamilyEC && !keyType.SignsMessages() { // neither EC, Ed25519 nor ML-DSA
 		return nil, d.opError(op, hsm.ErrUnsupported, "only the keys of elliptic curves and of ML-DSA are compared by their public key")
 	}
 

@@ -75,11 +75,14 @@ func (k *Key) Public() crypto.PublicKey { return k.public }
 // Use [Key.WithContext] to set a deadline.
 //
 // Sign batches concurrent calls, because signatures that share a request cost a node less than half as much.
-// Calls on one handle and its WithContext copies are batched if they have the same hash and scheme, and two such
-// signatures are already in flight. They wait until fewer are in flight, but for at most 10 ms. Calls are batched
-// only while the node is fast, meaning that its last response took at most 5 ms, plus 0.5 ms for each signature
-// in flight. Calls that use [WithApproval] are not batched. Cancelling a context affects only its own call. If
-// the node rejects a batch, each call is retried separately.
+// A call waits to join a batch if all of these conditions hold:
+//
+//   - Two signatures with the same hash and scheme are already in flight on the handle or its WithContext copies.
+//   - The node is fast: its last response took at most 5 ms, plus 0.5 ms for each signature in flight.
+//   - The call does not use [WithApproval].
+//
+// The batch is sent once fewer signatures are in flight, or after 10 ms at the latest. Cancelling a context
+// affects only its own call. If the node rejects a batch, each call is retried separately.
 func (k *Key) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, error) {
 	if opts == nil {
 		opts = crypto.Hash(0)

@@ -1,7 +1,11 @@
 package vault
 
 // In Vault, a mount is the path at which a secrets engine is enabled. Here a path serves the keys whose names begin
-// with it, whether or not it was mounted. An agent records mounts locally for the clients that manage them.
+// with it, whether or not it was mounted.
+//
+// The server runs either in an agent, which is a client of the cluster, or at a node (s.host is then set). An agent
+// records mounts locally for the clients that manage them. A node records none, and derives them from the key prefixes
+// that the authenticated client, s.identity, may use.
 //
 // Unmounting deletes no keys, but clients expect a path to be empty when it is mounted again. A remounted path
 // therefore maps to a new key prefix, PATH/mount-RANDOM. The record of an unmounted path is retained to detect this.
@@ -72,7 +76,7 @@ func (m mount) remountHint(path string) string {
 
 // mountPath validates and returns the mount path, including the namespace, of a request below sys/mounts.
 func (q *request) mountPath() (string, error) {
-	path := q.caller.namespace + q.pathValue("{any}")
+	path := q.caller.namespace + q.pathValue("{any}") // a Vault namespace is only a prefix of mount paths here
 	if first, _, _ := strings.Cut(path, "/"); first == "sys" || first == "auth" {
 		return "", invalid("path %s/ is reserved: choose another", first)
 	}

@@ -65,7 +65,7 @@ func (s *Sinks) deliver(ctx context.Context, o *outlet) {
 	}()
 	retryDelay := minRetryDelay
 	for ctx.Err() == nil {
-		changed := s.source.changed()
+		changed := s.source.changed() // obtained before the state is read, so that no change is missed
 		b := s.nextBatch(o)
 		if len(b.lines) == 0 {
 			select {
@@ -95,7 +95,8 @@ func (s *Sinks) nextBatch(o *outlet) batch {
 	state := s.source.state()
 	s.mu.Lock()
 	limit := o.batchLimit
-	start := o.nextUsePos - s.uses.dropped // converts a position to an index in the queue
+	// s.uses.backlog is the shared queue, and s.uses.dropped is the position of its first record.
+	start := o.nextUsePos - s.uses.dropped
 	end := min(start+limit, uint64(len(s.uses.backlog)))
 	b := batch{usesFrom: o.nextUsePos, lines: slices.Clone(s.uses.backlog[start:end])}
 	b.usesTo = b.usesFrom + uint64(len(b.lines))

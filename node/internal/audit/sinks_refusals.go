@@ -36,7 +36,8 @@ type repetitions struct {
 }
 
 // isRefusal reports whether an operation with this outcome failed without revealing anything that a
-// device computed with the key. Any other operation needs a record of its own.
+// device computed with the key. Any other operation needs a record of its own. For example, a failed
+// decryption is not a refusal, because the caller learns that the ciphertext is invalid under the key.
 func isRefusal(outcome api.Code) bool {
 	succeeded := outcome == ""
 	mayHaveUsedKey := outcome == api.CodeDecryption || outcome == api.CodeDevice || outcome == api.CodeInternal

@@ -41,7 +41,8 @@ type Collector struct {
 	Peers   *Peers
 	// ProbeShare reports whether a holder can read its share. It is called only while this node is a member.
 	ProbeShare func(ctx context.Context, sharing *fsm.SharingRow, holder dkek.NodeID) (bool, error)
-	// OwnQuarantine returns the quarantined keys in this node's device. See [QuarantineRequest] for inspect.
+	// OwnQuarantine returns the quarantined keys in this node's device: unknown objects that the cluster leaves
+	// untouched. If inspect is true and no list is cached, it may list the device's objects, which is slow.
 	OwnQuarantine func(ctx context.Context, inspect bool) (safety.Quarantine, error)
 
 	quarantines sync.Map // the last safety.Quarantine of each dkek.NodeID
@@ -118,7 +119,7 @@ func (s *Collector) probeShares(ctx context.Context, sharing *fsm.SharingRow, sh
 			switch {
 			case responded && readable:
 				share.State, share.Reason = safety.ShareAvailable, ""
-			case responded && share.State > safety.ShareDamaged: // a greater state is a better one
+			case responded && share.State > safety.ShareDamaged: // the share was not yet known to be damaged
 				share.State, share.Reason = safety.ShareDamaged, reasonUnreadable
 			case !responded && share.State == safety.ShareAvailable:
 				share.State, share.Reason = safety.ShareUnavailable, reasonNoResponse
@@ -140,6 +141,7 @@ func ReportedFacts(n *local.Node, view *fsm.View) safety.Facts {
 			downgradeShare(f.Current, m.ID, safety.ShareUnavailable, reason)
 			downgradeShare(f.Former, m.ID, safety.ShareUnavailable, reason)
 		} else if proven != nil && (m.Share == nil || !local.ShareBelongsTo(m.Share, proven)) {
+			// m.Share, the member's last report on the health of its share, is absent or about another sharing.
 			downgradeShare(f.Current, m.ID, safety.ShareUnavailable, "has not reported its share")
 		}
 		// former.Proven is the log index at which the former sharing was proven. A member that has not applied
@@ -189,6 +191,7 @@ func unavailableReason(n *local.Node, m *fsm.Member, status local.StatusReport) 
 }
 
 // downgradeShare lowers the state of a holder's share in d.Shares, unless it is already as bad or worse.
+// The states are ordered from worst to best: removed, damaged, unavailable, available.
 func downgradeShare(d safety.DKEK, id dkek.NodeID, state safety.ShareState, reason string) {
 	for i, share := range d.Shares {
 		if share.Node == id && share.State > state {
@@ -220,7 +223,7 @@ func StoredFacts(view *fsm.View) (f safety.Facts) {
 	if former, ok := view.FormerSharing(); ok {
 		f.Former, f.RewrapDue = ShareFacts(view, &former.Plan), view.RewrapDue()
 	}
-	if proven.Plan.Former != nil {
+	if proven.Plan.Former != nil { // the plan records the former DKEK's key check value, even if no shares remain
 		f.Former.KCV = proven.Plan.Former.KCV
 	}
 	// The census groups key versions with the same properties into classes, so no version has to be visited.
@@ -302,7 +305,8 @@ func IsNoOp(view *fsm.View, request *fsm.CeremonyRequest) bool {
 		if record := view.Rule(request.Change.Name); record != nil {
 			current = record.Rule
 		}
-		// A name with neither a key nor a rule may be mistyped, so the change is not reported as already made.
+		// A rule exists if it requires approvals. A name with neither a key nor a rule may be mistyped, so the
+		// change is not reported as already made.
 		_, exists := view.Key(request.Change.Name)
 		return (exists || current.Approvals > 0) && request.Change.Rule.Equal(current)
 	}

@@ -65,7 +65,8 @@ func warnIfSingleEligibleDevice(a *cli.App, key api.Key) {
 	}
 	v := key.Versions[len(key.Versions)-1]
 	switch {
-	case len(v.Homes) != 1 || v.DeleteAt != nil: // no warning is needed
+	case len(v.Homes) != 1 || v.DeleteAt != nil:
+		// The version does not depend on a single device, or is scheduled for deletion anyway.
 	case len(v.LaterHomes) > 0: // devices that become eligible once a rekey has provisioned them
 		a.Infof("warning: only the device of %s can hold %s@%d until the rekey has refilled %s: nodectl dkek rekey",
 			v.Homes[0], key.Name, v.Number, strings.Join(v.LaterHomes, ", "))

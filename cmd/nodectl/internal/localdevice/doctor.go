@@ -140,11 +140,12 @@ func (l *Local) diagnose(ctx context.Context, tryDefault bool) []Finding {
 	}
 	findings := []Finding{{"device", VerdictOK,
 		fmt.Sprintf("%s %s, firmware %s", summary.Kind, summary.Serial, summary.Firmware), ""}}
-	if summary.Member != ineligible { // a token that no member can use will not get a DKEK
+	// An ineligible device is a PKCS #11 token that cannot wrap keys under a DKEK, so it has no DKEK to check.
+	if summary.Member != ineligible {
 		findings = append(findings, summary.checkDKEK())
 	}
 	switch {
-	case devicekind.Named(summary.Kind).Module: // diagnoseModule reports on the token's PINs
+	case devicekind.Named(summary.Kind).Module: // a PKCS #11 token, whose PINs diagnoseModule reports on
 		return append(findings, summary.checkEligibility(token.Capabilities().Types), protectionFinding())
 	case summary.State != string(hsm.Blank):
 		findings = append(findings, summary.CheckPINTries(), summary.CheckSOPINTries(),
@@ -267,6 +268,8 @@ func (s DeviceSummary) defaultSOPINFinding() Finding {
 		"if it may be the one of the manuals: nodectl device pin change --so --device URI"}
 }
 
+// checkMemory warns if the device has no free slot, or too few free bytes for the largest key. A negative count
+// means that the device does not report it.
 func (s DeviceSummary) checkMemory() Finding {
 	f := Finding{Check: "memory", Verdict: VerdictOK,
 		What: fmt.Sprintf("%s of %d slots free, %s bytes", FormatCount(s.FreeSlots), s.Slots, FormatCount(s.FreeBytes))}
