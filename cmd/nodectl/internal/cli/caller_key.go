@@ -75,7 +75,7 @@ func (a *App) openAgentKey(ctx context.Context, name string, public []byte) (cry
 	if a.NoPrompt { // ssh-agent may block until the user touches a hardware key
 		return nil, errors.New("a key in ssh-agent may have to be touched")
 	}
-	if a.SSHAgentErr != nil {
+	if a.SSHAgentErr != nil { // set by "nodectl agent" if SSH_AUTH_SOCK is its own socket
 		return nil, a.SSHAgentErr
 	}
 	key, err := callerkey.OpenAgentKey(ctx, name, public, client.SSHAgentConfig{

@@ -84,6 +84,8 @@ func (s *dealRunner) checkRefills(st api.Status) error {
 	// Pretend that the deal is done: no device has the new DKEK.
 	st.DKEK.KCV, st.DKEK.Rekey = "", &api.Rekey{FormerKCV: s.Former, FormerThreshold: s.Threshold}
 	refills := verify.ClassifyForReprovision(st)
+	// Unavailable describes the devices that need a refill but are not working. Failures lists the problems that an
+	// operator must fix before any device is erased.
 	blockers := slices.Concat(refills.Unavailable, refills.Failures)
 	// Hardware devices are erased one at a time, so one that fails to load its keys would block the next.
 	if len(refills.Hardware) > 1 {
