@@ -131,8 +131,8 @@ func (p *probe) useECDH(ctx context.Context, public *ecdsa.PublicKey) error {
 	if err != nil {
 		return fmt.Errorf("ecdh: %w", err)
 	}
-	// All curves use this code, because crypto/ecdh supports only three. It is not constant
-	// time, which does not matter: the key is not used after the comparison.
+	// Compute the expected secret with ScalarMult, because crypto/ecdh supports only three of the curves. ScalarMult
+	// may not run in constant time, which is harmless: the ephemeral key is discarded after the comparison.
 	size := (public.Curve.Params().BitSize + 7) / 8
 	//lint:ignore SA1019 there is no other API for P-224 and the generic curves
 	x, _ := public.Curve.ScalarMult(public.X, public.Y, ephemeral.D.Bytes())

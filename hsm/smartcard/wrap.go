@@ -124,9 +124,13 @@ func (d *Device) Unwrap(
 // the vendor's scripts and OpenSC do.
 func (d *Device) sendBlob(ctx context.Context, op string, slot hsm.Slot, blob []byte) (status, error) {
 	command := apdu{class: classVendor, instruction: insUnwrap, p1: byte(slot), p2: algorithmUnwrap, createsKey: true}
+	// The command must fit both the card's buffer and the size that is safe for readers. If extended-length APDUs are
+	// disabled, the length of the data must also fit in one byte.
 	fitsOneCommand := len(blob)+commandOverhead <= min(d.options.Buffer, safeCommandSize) &&
 		(!d.options.shortLengthsOnly() || len(blob) <= 255)
-	if fitsOneCommand || ctx.Value(chainsKey{}) != nil { // WithChains forces command chaining instead of the file
+	// A context from WithChains tests command chaining, which splits a long command into several APDUs. The blob is
+	// then sent as the command's data whatever its length.
+	if fitsOneCommand || ctx.Value(chainsKey{}) != nil {
 		command.data = blob
 		_, statusWord, err := d.sendWithRetry(ctx, op, command)
 		return statusWord, err
@@ -134,7 +138,7 @@ func (d *Device) sendBlob(ctx context.Context, op string, slot hsm.Slot, blob []
 	if err := d.writeFile(ctx, op, fileBlob, blob); err != nil {
 		return 0, err
 	}
-	_, statusWord, err := d.sendWithRetry(ctx, op, command)
+	_, statusWord, err := d.sendWithRetry(ctx, op, command) // without data, UNWRAP reads the blob from the file
 	if err == nil {
 		// A failure to delete the file only wastes memory, and the next long blob replaces it.
 		_, _ = d.deleteObject(ctx, op, fileBlob)
@@ -201,6 +205,7 @@ func (d *Device) validateBlob(ctx context.Context, op string, blob []byte, want 
 				d.version, header.Type, firmwareUpdateHint))
 	}
 
+	// For RSA and EC, bits is 0, so only the family is compared here. Unwrap checks the exact type after the import.
 	switch {
 	case want == "" || (want.Family() == family && bits == 0):
 		return family, bits, nil
@@ -245,6 +250,7 @@ func (d *Device) completeKeyPair(
 		return nil, err
 	}
 	sign := func(digest []byte) ([]byte, error) { return d.selfSign(ctx, op, slot, public, digest) }
+	// The issuer and subject names are placeholders, like those that a card writes for a key without a certificate.
 	template := cvc.Template{Authority: "UTCA00001", Holder: "UTKCUST00001", Public: public}
 	request, err := template.Request(sign, template.Holder, sign)
 	if err != nil {

@@ -14,13 +14,13 @@ import (
 
 // This file detects unresponsive nodes. While a request waits for its response, the client sends liveness
 // probes to the node. Without them, a slow operation would look like a stopped process or a lost machine.
-// HTTP/2 has pings for this purpose, but it raises a node's cost per signature by half. Requests therefore
-// normally use HTTP/1.1, and probes use a separate connection.
+// HTTP/2 has pings for this purpose, but serving a signing request over HTTP/2 costs a node 50% more. Requests
+// therefore normally use HTTP/1.1, and probes use a separate connection.
 
 const (
 	dialTimeout = 5 * time.Second
-	// probeDelay is how long a request waits for its response before the client probes the node. A node
-	// that is not busy responds to the probe within the same time.
+	// probeDelay is how long a request waits for its response before the client probes the node. It is also how
+	// long a probe may take before it counts as late, since a node that is not busy responds within that time.
 	probeDelay = time.Second
 	// probeTimeout is how long a node has to respond to a probe, and the pause after a successful one. It is
 	// also how long a connection may go without a TCP acknowledgement.

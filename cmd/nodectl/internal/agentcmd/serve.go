@@ -36,12 +36,12 @@ import (
 // An agentServer serves the sockets through which local programs use the cluster's keys. Each socket has one protocol:
 // pkcs11, ssh, kms or vault. The agentServer holds the state that the sockets share.
 type agentServer struct {
-	custodian agent.Custodian // sends key operations to the cluster, and records them in requests
+	custodian agent.Custodian // sends key operations to the cluster, and records them in the requests field
 	options   agentOptions
 	origin    tokenOrigin // supplies the cluster ID and key prefix of the PKCS #11 token
 	stateDir  string      // empty without --kms-key
 	vault     vault.Config
-	requests  *requestLog
+	requests  *requestLog // aggregates the programs' requests for the log and for metrics
 }
 
 // kmsCheckTimeout is how long the check of --kms-key waits for the cluster.
@@ -61,6 +61,7 @@ func (s *agentServer) checkOptions(ctx context.Context) error {
 	if s.options.kmsKey == "" {
 		return nil
 	}
+	// Requests are attributed to the program in their context. This one is made by the agent's own process.
 	ctx, cancel := context.WithTimeout(
 		agent.WithProgram(ctx, lookupProgram("kms", os.Getpid(), os.Getuid())), kmsCheckTimeout)
 	defer cancel()
@@ -70,6 +71,7 @@ func (s *agentServer) checkOptions(ctx context.Context) error {
 	case err == nil && !strings.HasPrefix(key.Type, "aes-"):
 		return cli.UsageErrorf("--kms-key %s: want an AES key, not one of type %s", key.Name, key.Type)
 	case errors.As(err, &apiErr) && apiErr.Code.Exit() != api.ExitRetry:
+		// A node rejected the request, and not for a temporary reason (ExitRetry) such as a missing quorum.
 		return fmt.Errorf("--kms-key: %w", err)
 	}
 	return nil
@@ -78,8 +80,8 @@ func (s *agentServer) checkOptions(ctx context.Context) error {
 // serve serves the socket's protocol until ctx is done.
 func (s *agentServer) serve(ctx context.Context, socket agentSocket) error {
 	if !s.options.allows(socket.name) {
-		// systemd passed a socket that --protocols excludes. It holds the socket open, so programs would hang unless
-		// their connections were accepted and closed.
+		// systemd passed a socket that --protocols excludes. Accept each connection and close it at once. Closing only
+		// the listener would leave programs hanging, because systemd holds the socket open too.
 		return s.acceptLoop(ctx, socket, func(context.Context, net.Conn) error { return nil })
 	}
 	switch socket.name {
@@ -100,7 +102,7 @@ func (s *agentServer) serve(ctx context.Context, socket agentSocket) error {
 		return s.serveHTTP(ctx, socket, server)
 	}
 
-	// The remaining protocol is vault.
+	// The remaining protocol is vault. socket.token is the secret that TCP clients must send, not a PKCS #11 token.
 	config := s.vault
 	config.Token, config.Refused = socket.token, s.requests.addRefusal
 	return s.serveHTTP(ctx, socket, &http.Server{Handler: vault.New(config)})
@@ -186,8 +188,8 @@ func (s *agentServer) pkcs11Handler(token *pkcs11.Server) func(context.Context, 
 	}
 }
 
-// pkcs11Reporter returns a function that records a program's PKCS #11 calls that failed locally. Requests to the
-// cluster are already recorded by s.custodian.
+// pkcs11Reporter returns a function that records a program's PKCS #11 calls that failed locally. It skips an api.Error
+// or an UnreachableError, which results from a request to the cluster that s.custodian has already recorded.
 func (s *agentServer) pkcs11Reporter(program agent.Program) func(function, subject string, err error) {
 	return func(function, subject string, err error) {
 		if err != nil && !errors.As(err, new(*api.Error)) && !errors.As(err, new(*client.UnreachableError)) {

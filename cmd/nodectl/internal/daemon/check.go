@@ -67,8 +67,8 @@ func (c *checker) checkAddresses() error {
 	if err := unixsocket.CheckPath(c.cfg.Socket); err != nil {
 		return &node.SocketError{Path: c.cfg.Socket, Err: err}
 	}
-	// At a first start, node.Open would create the node's files before it detected an unusable address. Once the
-	// identity file exists, that no longer matters, so startup leaves the remaining checks to node.Open.
+	// At startup, the remaining checks only prevent a first start from creating the node's files and then failing on
+	// an unusable address. If the identity file exists, this is not a first start, so they are left to node.Open.
 	if _, err := os.Lstat(filepath.Join(c.cfg.Dir, "identity")); err == nil && c.starting {
 		return nil
 	}
@@ -156,6 +156,7 @@ func (c *checker) checkDataDir(ctx context.Context) error {
 		return err
 	}
 	if !IsRereadableSource(c.cfg.SealSource) {
+		// config.Check calls Seal to fetch the seal secret. Leave the secret unread, and skip the checks that need it.
 		config.Seal = func(context.Context) (*secret.Bytes, error) { return nil, errSecretNotRead }
 	}
 

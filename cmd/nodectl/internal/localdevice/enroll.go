@@ -27,6 +27,9 @@ import (
 // random, throw-away one.
 //
 // The report is a separate, optional output: an anonymised description of the run, for a bug report.
+//
+// A variable named token is an [hsm.Token]: a device of any kind, with the sources of its PINs. In comments,
+// "card" means a SmartCard-HSM, and "token" means a PKCS #11 token.
 type enrollCmd struct {
 	initCmd            // initialises the device if --scratch requires that
 	recordPath  string // --out: the path of the record
@@ -201,8 +204,12 @@ func (e *enrollCmd) prepare(ctx context.Context, token hsm.Token) error {
 	}
 	e.report.Info = info
 
-	// A PKCS #11 token that is already initialised reveals its capabilities only after a login. Either its URI
-	// declares that with initialised=yes, or the token's state shows that it has PINs but no record of a DKEK.
+	// A PKCS #11 token that is already initialised reveals its capabilities only after a login, so log in first
+	// in these two cases:
+	//
+	//   - The URI has initialised=yes, which is why the driver needs no SO-PIN.
+	//   - The device is of a kind that other programs may initialise, and its state is NoBackup. For such a kind,
+	//     that state means that the device has PINs, but not the driver's record of a DKEK.
 	declaredInitialised := !hsm.NeedsSOPIN(token.Device)
 	initialisedByOthers := info.State == hsm.NoBackup && devicekind.Named(info.Kind).SharedWithOthers
 	options, loggedIn := e.options, false
@@ -216,10 +223,10 @@ func (e *enrollCmd) prepare(ctx context.Context, token hsm.Token) error {
 		}
 		loggedIn = true
 	}
-	if e.report.Info.StateHidden { // a login may have revealed the state
+	if e.report.Info.StateHidden { // such a device shows Ready until a login, so report the latest state
 		e.report.Info = info
 	}
-	if err := e.checkReportAllowed(ctx, token); err != nil {
+	if err := e.checkReportAllowed(ctx, token); err != nil { // --report requires an empty device without a DKEK
 		return err
 	}
 	if err := e.checkCanEnrol(ctx, token, info); err != nil {
@@ -313,7 +320,8 @@ func (e *enrollCmd) checkCanEnrol(ctx context.Context, token hsm.Token, info hsm
 // ensureDKEK completes the device's DKEK with random shares, if any are missing, and stores their XOR in
 // e.scratchDKEK.
 func (e *enrollCmd) ensureDKEK(ctx context.Context, token hsm.Token) error {
-	if err := e.checkReportAllowed(ctx, token); err != nil { // a card lists its objects only after the login
+	// Check again that the device is empty if --report is set. A card's objects can be checked only after the login.
+	if err := e.checkReportAllowed(ctx, token); err != nil {
 		return err
 	}
 	status, err := token.DKEK(ctx)
@@ -382,7 +390,7 @@ func (e *enrollCmd) testPINExport(ctx context.Context, token hsm.Token, record *
 	whyUntested := "that needs --scratch and an empty card without a DKEK"
 	if e.scratchDKEK != nil {
 		var err error
-		types := record.Types()
+		types := record.Types() // the restorable types; the caller has checked that there is at least one
 		record.PINExport, err = enrol.TryExport(ctx, token.Device, types[len(types)-1])
 		if ctx.Err() != nil {
 			return ctx.Err()

@@ -22,8 +22,11 @@ import (
 // SetKeyRule opens the ceremony that sets or removes the approval rule of a key, and approves it if the caller may.
 //
 // With params.IfChanged, no ceremony is needed if the key already has the requested rule. SetKeyRule compares the rules
-// itself, and skips the review if they are equal. It still sends the request, so that a node confirms the comparison.
+// itself, and skips the review (the checks and warnings of reviewRule) if they are equal. It still sends the request,
+// so that a node confirms the comparison.
 func (v *Verbs) SetKeyRule(ctx context.Context, params api.KeyRuleRequest) (api.Ceremony, error) {
+	// v.open calls this function with the pinned operators. The resulting intent specifies how to request the ceremony
+	// (send), and how to verify it before signing (check and confirm), since the node that opens it may be malicious.
 	return v.open(ctx, func(set fsm.OperatorSet) (intent, error) {
 		setsRule := params.Approvals > 0
 		var want fsm.KeyRule // the zero value removes the rule
@@ -62,7 +65,7 @@ func (v *Verbs) SetKeyRule(ctx context.Context, params api.KeyRuleRequest) (api.
 			if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 				v.Notef("there is no key %s yet: the rule holds for the key that gets this name", params.Key)
 			}
-		} else if unchanged { // there is no rule to remove, so the name may be mistyped
+		} else if unchanged { // there is no rule to remove; check that the key exists, in case its name is mistyped
 			if _, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: params.Key}); err != nil {
 				return intent{}, err
 			}
@@ -160,7 +163,9 @@ func (v *Verbs) findClientApprover(ctx context.Context, name string) (fsm.Operat
 func (v *Verbs) reviewRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) error {
 	const hint = "name more approvers; nodectl client add --role approver adds one"
 	named := rule.Named()
-	spare := rule.Spare(named, set) // how many approvers can be lost before no operator can obtain approval
+	// spare is the number of approvers beyond those required. If the requester's own approval does not count
+	// (ExcludesAsker) and every operator is an approver, it is one less, because one of them has to make the request.
+	spare := rule.Spare(named, set)
 	switch {
 	case rule.Approvals > len(named):
 		return hints.Wrap(hint,
@@ -183,6 +188,8 @@ func (v *Verbs) reviewRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) er
 	} else if spare == 0 {
 		v.Warnf("if one approver loses their key, no present operator can use %s or change its rule", key)
 	}
+	// The rule does not protect the DKEK, for which set.Approvals operators suffice. With the DKEK they could decrypt
+	// the wrapped key, and so bypass a rule that requires more approvals.
 	if rule.Approvals > set.Approvals {
 		v.Warnf("%d of the operators can take the DKEK, and with it this key: nodectl operator policy --approvals %d",
 			set.Approvals, rule.Approvals)
