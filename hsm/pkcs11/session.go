@@ -125,8 +125,10 @@ func (t *token) acquireSession() (*session, error) {
 	return &session{token: t, handle: handle, keys: map[hsm.Slot]keyHandle{}}, nil
 }
 
-// discardSession closes a session after an error. Closing the token's only session also ends the login, so
-// such a session is closed only if the error came from the module. The token must then be reopened.
+// discardSession closes a session after an error.
+//
+// If the token allows only one session, closing it also ends the login. That session is therefore closed only if the
+// error came from the module. t.lost is then set, which makes operations fail until the token is opened again.
 func (t *token) discardSession(s *session, err error) {
 	var code pkcs11.Error
 	if t.pool.anchorOnly && !errors.As(err, &code) {

@@ -2,8 +2,11 @@ package pkcs11
 
 // This file converts X.509 certificates into PKCS #11 objects. Programs pair a certificate with its private
 // key by CKA_ID or CKA_LABEL, so a certificate copies both from the key version with the same public key.
-// By default, a version's original label is NAME. A rotation moves that label to the new version, and the
-// old version's current label becomes NAME@VERSION. Duplicates (extra objects for one private key) are ignored.
+//
+// Each key version has two labels. Its original label is the one that it was created with, by default NAME. Its
+// current label is the same until a rotation moves NAME to the new version, and then becomes NAME@VERSION.
+//
+// A duplicate is a copy of a private key's object under another label or ID. No certificate is paired with one.
 
 import (
 	"crypto/sha256"
@@ -96,6 +99,7 @@ func certificateObjects(
 		if key := byPublic[string(c.RawSubjectPublicKeyInfo)]; key != nil {
 			id, _ = key.value(ckaID)
 			label, labels = []byte(key.labels.current()), key.labels
+			// The newest version that has a certificate provides the key's Java alias, even after a rotation.
 			if aliasOwners[labels.keyName] == key {
 				label = []byte(labels.original())
 			}
@@ -140,6 +144,7 @@ func newestCertified(
 		if certified[string(publicKey)] {
 			newest[key.labels.keyName] = key
 		} else if older := newest[key.labels.keyName]; key.labels.ownsName && older != nil {
+			// NAME alone selects this version (ownsName), but only an older version has a certificate.
 			warn(key.ref, fmt.Errorf(
 				"pkcs11: the label %s alone now finds a version without a certificate: add one, or let programs use the ID %s",
 				key.labels.keyName, printableID(older)))
@@ -148,7 +153,8 @@ func newestCertified(
 	return newest
 }
 
-// printableID returns an object's CKA_ID, in hexadecimal if a program chose it.
+// printableID returns a key object's CKA_ID as text. The default ID is o.ref (NAME@VERSION), which is returned as it
+// is. An ID that a program chose may be binary, and is returned in hexadecimal.
 func printableID(o *object) string {
 	if id, _ := o.value(ckaID); string(id) != o.ref {
 		return fmt.Sprintf("%#x", id)

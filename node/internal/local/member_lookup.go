@@ -53,8 +53,8 @@ func FromLogTime(milliseconds int64) time.Time {
 // FindMemberExact returns the member with the given full name or full hexadecimal ID. If there is
 // none, it returns an [api.Error] with [api.CodeNotFound].
 //
-// It is meant for changes that cannot be undone, and therefore does not match prefixes. Otherwise,
-// repeating a command that has removed node-1 would remove node-10.
+// It is meant for changes that cannot be undone, and therefore does not match prefixes. For example, a command
+// that has removed node-1 must fail when it is repeated, and not remove node-10.
 func FindMemberExact(view *fsm.View, nameOrID string) (*fsm.Member, error) {
 	// IDs take precedence, because a member's name could be the same text as another member's ID.
 	var id dkek.NodeID

@@ -15,6 +15,9 @@ import (
 // cluster, the survivors, send it to the members that were declared lost. A lost member that accepts it
 // fences itself, and from then on refuses key operations and changes. The checks here prevent a notice
 // from being misused to shut down a healthy cluster.
+//
+// The statement is the recovery plan that the operators signed. It names the lost members, the node that made the
+// plan (statement.Node) and the new incarnation, a number that grows with each recovery or restore.
 
 // handleNotice handles a notice from the peer whose node key has the fingerprint from.
 //
@@ -38,7 +41,8 @@ func (f *Fencer) handleNotice(ctx context.Context, from dkek.Fingerprint, msg no
 		return err
 	}
 
-	// If the recovery has taken effect in this node's own state, this node is in the recovered cluster.
+	// This node is in the recovered cluster if the recovery has taken effect in its own state: the statement has
+	// removed lost members, and the state has reached the statement's incarnation.
 	inRecoveredCluster := len(removedByStatement(view, statement)) > 0 && view.Incarnation() >= statement.Incarnation
 	if inRecoveredCluster {
 		f.mu.Lock()
@@ -54,8 +58,8 @@ func (f *Fencer) handleNotice(ctx context.Context, from dkek.Fingerprint, msg no
 // fenceIfConfirmed records that sender has delivered msg, and fences this node if a majority of the survivors
 // has now done so. Otherwise it returns an error. statement is the verified form of msg.Statement.
 //
-// Without the majority, a single member could fence the others with a plan that was signed but never
-// carried out.
+// The majority shows that the recovery really took place. It prevents a single member from fencing the others
+// with a plan that was signed but never carried out.
 func (f *Fencer) fenceIfConfirmed(
 	view *fsm.View, sender dkek.NodeID, msg notice, statement *fsm.RecoverStatement,
 ) error {

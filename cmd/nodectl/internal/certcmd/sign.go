@@ -111,6 +111,7 @@ func (f *signFlags) validate(c *cobra.Command) error {
 		return cli.UsageErrorf("--out would overwrite %s", f.out)
 	}
 
+	// disallowed maps a flag's name to true if that flag cannot be used with the selected mode and the other flags.
 	disallowed := map[string]bool{
 		"issuer": f.self, "revoke": !f.crl, "from": !f.crl, "merge": !f.crl, "revoke-reason": f.revokeArgs == nil,
 	}
@@ -177,9 +178,11 @@ func (f *signFlags) certify(
 	})
 }
 
-// builder reads the request, unless --self is set, and returns the function that builds the certificate. If it finds
-// a stored certificate of a CA that is being certified again, it sets f.predecessor, so that the new certificate
-// retains the subject and key ID to which the CA's issued certificates refer.
+// builder returns the function that builds the certificate for --self or --csr. For --csr, it reads the request.
+//
+// With --ca, the cluster may already store a CA certificate with the same public key and subject. The certificates
+// that this CA has issued refer to it by its subject and key ID. builder then sets f.predecessor to the stored
+// certificate, so that the new one retains both.
 func (f *signFlags) builder(
 	ctx context.Context, s *cli.Session, key *signer, chain certs.Chain,
 ) (_ buildFunc, err error) {

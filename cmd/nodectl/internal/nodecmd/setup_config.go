@@ -19,8 +19,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
-// loadConfig sets s.service and s.cfg. If the configuration file exists, it is loaded and the flags must agree with it.
-// Otherwise a new configuration is built, for which --settings-from can name another node's file as a template.
+// loadConfig determines how and as which user the node will run (s.service), and its configuration (s.cfg). If the
+// configuration file exists, it is loaded and the flags must agree with it. If not, a new configuration is built.
+//
+// The template, here and below, holds the settings of another node's file, keyed by name. --settings-from names that
+// file, so that the new node can copy the settings that are not specific to one machine.
 func (s *setup) loadConfig(ctx context.Context, c *cobra.Command) (err error) {
 	if s.configPath, err = filepath.Abs(s.configPath); err != nil {
 		return err
@@ -56,6 +59,7 @@ func (s *setup) buildNewConfig(ctx context.Context, c *cobra.Command, template m
 		given := cmp.Or(setting.Value(), s.app.Getenv(setting.EnvVar()), copied[setting.EnvVar()])
 		s.defaulted[setting.Name] = given == ""
 	}
+	// The copied settings and the defaults are keyed by environment variable, and Load reads them as such variables.
 	getenvOrDefault := func(name string) string { return cmp.Or(s.app.Getenv(name), defaults[name]) }
 	return s.cfg.Load(ctx, c, getenvOrDefault, "" /* no file */)
 }
@@ -137,6 +141,7 @@ func (s *setup) createFile(path string, content []byte, mode os.FileMode, ownedB
 // hasSealedData reports whether the machine holds data that is encrypted with the node's seal secret: the node's
 // identity, or the file of a software device that has no seal-source of its own.
 func (s *setup) hasSealedData() bool {
+	// device is the path of a software device's file, and is empty for any other device.
 	device, _ := url.PathUnescape(devicekind.EscapedPath(s.cfg.Device))
 	return !cli.IsMissingOrEmpty(filepath.Join(s.cfg.Dir, "identity")) ||
 		(device != "" && s.deviceParameter("seal-source") == "" && !cli.IsMissingOrEmpty(device))

@@ -54,6 +54,7 @@ func (t theft) nextSteps() (next []string) {
 	next = append(next,
 		"give the new cluster file to every client with a key file, and have every operator run nodectl cluster refresh")
 	next = append(next, "read what the node did: nodectl audit")
+	// RekeyRetire is the last step of a rekey: the shares of the former DKEK have yet to be erased.
 	if rekey := t.dkek.Rekey; rekey != nil && rekey.Step == api.RekeyRetire {
 		next = append(next, retirementSteps("nodectl node replace "+t.node+" --stolen --retire")...)
 	}
@@ -68,8 +69,9 @@ func retirementSteps(command string) []string {
 		"when all escrow files are checked, and no older backup is needed any more: " + command}
 }
 
-// exposedClients returns the names of the token and login clients whose credentials the stolen node may have seen:
-// those that are not known to have been added after its removal.
+// exposedClients returns the names of the clients whose credentials the stolen node may have seen. These are the
+// clients that authenticate with a token or a JWT (a login), except those known to have been added after the node's
+// removal.
 func (t theft) exposedClients() (names []string) {
 	var removedAt time.Time // when the node's last device left the cluster; zero if unknown
 	for _, d := range t.dkek.FormerDevices {

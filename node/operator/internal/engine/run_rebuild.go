@@ -25,8 +25,11 @@ import (
 
 // This file runs the steps of a rebuild, which creates a new cluster from a backup and the escrow.
 //
-// The new cluster's policy marks it as rebuilding, and its keys cannot be used until resumeRunner clears that mark. A
-// runner's done method reports whether one member shows the step's result, and its do method executes the step.
+// The new cluster's policy marks it as rebuilding, and its keys cannot be used until resumeRunner clears that mark.
+//
+// The steps form a plan, which one operator, the author, executes and the others approve. The caller is the operator
+// who runs this program, in either role. Each step has a [runner]. Its do method executes the step for the author, and
+// returns the ceremony to wait for, if any. Its done method reports whether one member shows the step's result.
 
 // parallelImports is how many keys are imported concurrently if all devices are software devices.
 const parallelImports = 32
@@ -44,7 +47,7 @@ type LocalBackup struct {
 }
 
 // checkOwnBackup refuses a plan that imports a backup, unless the caller has drafted the same plan from their own copy.
-// Otherwise the caller would have to trust the author's digest of the keys, and would not see what is left out.
+// That copy lets the caller verify the plan's digest of the keys, and see which keys are left out.
 func (p *ReviewedPlan) checkOwnBackup() error {
 	if p.Backup != nil || plan.FindTerms[*plan.Import](p.Steps) == nil {
 		return nil
@@ -83,6 +86,7 @@ type restoreRunner struct{ runner }
 // since been revoked. It also returns true for an expired client, which the nodes would reject.
 func (s restoreRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	c, isClient := step.Terms.(*plan.ClientChange)
+	// c.After holds the client's permissions after the step, and is nil for a removal. EndsAt is their expiry.
 	expired := isClient && c.After != nil && c.After.EndsAt != nil && time.Until(*c.After.EndsAt) <= 0
 	if expired {
 		return true, nil
@@ -100,6 +104,7 @@ func (*importRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (boo
 	return v.rebuildHasEnded(ctx)
 }
 
+// do imports the keys that are still missing, once every reachable member has a provisioned device.
 func (s *importRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
 	backup := r.plan.Backup
 	st, err := r.Client.ClusterStatus(ctx)
@@ -175,7 +180,8 @@ func (r *Run) showImportReport(report keybackup.Report) {
 	}
 }
 
-// resumeRunner completes a rebuild: it uploads the inherited records and sets the policy.
+// resumeRunner completes a rebuild. It uploads the records that the new cluster inherits from the backup (see
+// [LocalBackup.Records]), and sets a policy without the rebuilding mark.
 type resumeRunner struct{ *plan.Resume }
 
 func (*resumeRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
@@ -186,7 +192,8 @@ func (s *resumeRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	if err := r.sendRecords(ctx, step); err != nil {
 		return api.Ceremony{}, err
 	}
-	// Check before opening the ceremony, so that a difference from the plan does not leave it open.
+	// Govern opens the ceremony that changes the policy. Compare the cluster with the plan first, so that a mismatch
+	// does not leave an open ceremony behind.
 	if err := r.Gate.CheckPreconditions(ctx, step, nil); err != nil {
 		return api.Ceremony{}, err
 	}

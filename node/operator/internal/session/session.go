@@ -62,8 +62,9 @@ func (s *Session) PinnedOperators(ctx context.Context) (fsm.OperatorSet, error) 
 	return s.Trust.RefreshOperators(s.WithTrace(ctx))
 }
 
-// PinOperatorChange pins the operator set after a completed change of the operators or the policy. A rebuild relies on
-// the pin to recognise an outdated backup. A failure is only a warning, because the change has taken effect.
+// PinOperatorChange pins the operator set after a completed change of the operators or the policy. If the cluster is
+// later rebuilt from a backup, the pinned set reveals whether that backup predates the change. A failure is only a
+// warning, because the change has taken effect.
 func (s *Session) PinOperatorChange(ctx context.Context) {
 	if _, err := s.Trust.RefreshOperators(s.WithTrace(ctx)); err != nil {
 		s.Warnf("the change is done, but not pinned in the cluster file (nodectl operator pin): %v", err)
@@ -90,6 +91,7 @@ func (s *Session) ListCeremonies(ctx context.Context, q api.CeremonyListQuery) (
 	var list api.Ceremonies
 	q.Limit = api.MaxPage // the open ceremonies may not fit in a page of the default size
 	response, err := s.Client.Do(ctx, api.CeremonyList, q, &list)
+	// StateAge is the time since the responding node's last contact with a quorum, or -1 if there has been none.
 	if neverHadQuorum := err == nil && response.StateAge < 0; neverHadQuorum {
 		err = hints.Wrap("try again in a moment; if that does not help, bring the other nodes back", &api.Error{
 			Code:    api.CodeNoQuorum,
