@@ -149,7 +149,8 @@ func (d *database) resolveRow(ctx context.Context, name string) (string, error) 
 		}
 	}
 
-	// Use the key in the table, which may differ from the one proposed above or have been replaced by a restore.
+	// Use the key in the table, which need not be the one proposed above: addRow has no effect if the row exists by
+	// the time it is applied. A restore may also have replaced the key since it was cached.
 	if sealed := d.rows.get(nameKeyRow); !bytes.Equal(sealed, d.sealedNameKey) {
 		nameKey, err := d.sealer.Open(ctx, sealed, []byte(nameKeyRow))
 		if err != nil {

@@ -21,8 +21,8 @@ func (e endpoint) Close() error {
 	return e.File.Close()
 }
 
-// socketPair returns two connected sockets. It marks them close-on-exec while holding ForkLock, so that no unrelated
-// child process inherits them.
+// socketPair returns two connected sockets: ours for this process, and theirs to pass to the helper process. It marks
+// them close-on-exec while holding ForkLock, so that no unrelated child process inherits them.
 func socketPair() (ours endpoint, theirs *os.File, err error) {
 	syscall.ForkLock.RLock()
 	defer syscall.ForkLock.RUnlock()
@@ -56,7 +56,8 @@ func sendFD(control endpoint, file *os.File) error {
 	return errors.Join(fileErr, err, sendErr)
 }
 
-// receiveFD waits for a descriptor from the process at the other end.
+// receiveFD waits for a descriptor that the process at the other end sends with [sendFD]. The helper uses it to accept
+// a new [lane], a socket that carries calls. It returns io.EOF if the other end has been closed.
 func receiveFD(control endpoint) (*os.File, error) {
 	from, err := control.SyscallConn()
 	if err != nil {

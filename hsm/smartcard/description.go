@@ -11,6 +11,9 @@ import (
 // This file encodes and parses the PKCS #15 structures that describe a card and its keys. They are in DER, which
 // consists of tag-length-value elements. cvc.Append encodes an element, cvc.Take parses the first one, and cvc.Split
 // parses a series of them.
+//
+// Some elements are written as literal bytes: the tag, the length and the value. In a BIT STRING, the first byte of the
+// value counts the unused bits at the end. For example, {tagBitString, 2, 0x06, 0xC0} has two bits, both of them set.
 
 var errFormat = errors.New("does not read")
 
@@ -63,8 +66,9 @@ func (d description) attributes(slot hsm.Slot) hsm.Attributes {
 	return a
 }
 
-// isUnfinished reports whether Unwrap wrote this description before it knew the key's size. No other program is
-// known to write such a description, so the driver may overwrite it.
+// isUnfinished reports whether Unwrap wrote this description before it knew the key's size. Such a description has
+// no size, and an identifier in the format of [newDescription]. No other program is known to write one, so the driver
+// may overwrite it.
 func (d description) isUnfinished(slot hsm.Slot) bool {
 	return d.bits == 0 && len(d.id) > 0 && d.id[0] == byte(slot) && len(d.id)-1 <= hsm.MaxTag
 }

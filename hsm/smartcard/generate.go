@@ -12,8 +12,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
-// The driver stores up to two files with each key. The description has the key's label and the host's tag. The public
-// key file of a key pair has the certificate request with which the card responded to the GENERATE command.
+// The driver stores up to two files with each key. The description has the key's label and its tag, the bytes that
+// the caller passes in hsm.Attributes.Tag. The public key file of a key pair has the certificate request with which
+// the card responded to the GENERATE command.
 //
 // Two defects complicate key generation. Some cards overwrite the description, so the driver first copies it to a
 // temporary file, the journal (see journal.go). Some card readers silently truncate long responses.
@@ -63,8 +64,10 @@ func generateParamsFor(t hsm.KeyType, holder string) (generateParams, error) {
 	return generateParams{}, fmt.Errorf("a SmartCard-HSM makes no %s keys", t)
 }
 
-// prepareSlot checks that a key can be created in slot, replays any journal, and deletes the files that a previous key
-// may have left there. The returned inventory still lists the deleted files of that key.
+// prepareSlot checks that a key can be created in slot, and deletes the files that a previous key may have left there.
+// If an interrupted Generate has left a journal, prepareSlot first restores the description in that journal.
+//
+// The result is the card's inventory, its list of keys and files. It still includes the previous key's deleted files.
 func (d *Device) prepareSlot(
 	ctx context.Context, op string, slot hsm.Slot, attributes hsm.Attributes,
 ) (inventory, error) {
@@ -214,7 +217,7 @@ func (d *Device) storePublicKey(
 // completeResponse returns the full response to GENERATE if the reader truncated it and the card stored a copy in the
 // key's file. Otherwise it returns response unchanged.
 func (d *Device) completeResponse(ctx context.Context, op string, slot hsm.Slot, response []byte) ([]byte, error) {
-	if startsWithTLV(response) {
+	if startsWithTLV(response) { // the tag-length-value element is complete, so nothing was cut off
 		return response, nil
 	}
 	stored, err := d.readFile(ctx, op, fileID(prefixPublic, slot))

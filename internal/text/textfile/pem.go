@@ -37,6 +37,7 @@ func Blocks(content []byte) (PEM, error) {
 		block, after := pem.Decode(rest)
 		skipped := rest
 		if block != nil {
+			// Decode consumed the skipped text and then the block, which starts at the last BEGIN line.
 			skipped = rest[:len(rest)-len(after)]
 			if end := bytes.LastIndex(skipped, []byte("-----BEGIN ")); end >= 0 {
 				skipped = skipped[:end]

@@ -22,7 +22,8 @@ type field struct {
 	// If refusalReason is set, a non-zero value is refused with that reason, unless it is listed in harmless.
 	refusalReason string
 	harmless      []any
-	// If irrelevant is not nil and returns true, a value that would be refused is ignored with a warning.
+	// irrelevant reports whether the field cannot affect the result of a particular request. If so, [request.decode]
+	// ignores an invalid or unsupported value with a warning instead of refusing it. irrelevant may be nil.
 	irrelevant condition
 }
 
@@ -39,7 +40,7 @@ const (
 func supported(decoder valueDecoder) field { return field{decoder: decoder} }
 
 // rejected declares a field of an unsupported feature. The field is refused with the given reason, unless its value is
-// empty, zero, false or listed in harmless.
+// empty, zero, false or listed in harmless. [orOff] accepts false and 0 whatever the field's type.
 func rejected(decoder valueDecoder, reason string, harmless ...any) field {
 	return field{decoder: orOff(decoder), place: perRequestOrItem, refusalReason: reason, harmless: harmless}
 }
@@ -49,7 +50,8 @@ func noEffect(decoder valueDecoder) field {
 	return field{decoder: decoder, place: perRequestOrItem, irrelevant: anywhere}
 }
 
-// payload declares a field that holds the input of an operation. In a batch, each item has its own.
+// payload declares a field that holds the input of an operation. In a batch, each item has its own, so an invalid
+// value at the top level, beside batch_input, only causes a warning.
 func payload(decoder valueDecoder) field {
 	return field{decoder: decoder, place: perItem, irrelevant: besideBatch}
 }

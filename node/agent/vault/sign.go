@@ -37,8 +37,9 @@ type versionOrError struct {
 
 // fetchVersion queries the cluster about a version that key does not list as enabled. There are two cases:
 //
-//   - If s.lookupVerb is set, a node has looked up key for a single operation, and key may list only the newest
-//     version. The requested version is then fetched, and may turn out to be enabled.
+//   - If s.lookupVerb is set, the server runs in a node, and has looked up key with the permission for one operation,
+//     such as "sign", instead of "list". That lookup may return only the newest version. The requested version is
+//     then fetched, and may turn out to be enabled.
 //   - Otherwise key lists every version, but may be stale. The query then only selects the error, which is retryable
 //     if no quorum confirms the version's state.
 func (s *server) fetchVersion(ctx context.Context, key api.Key, number uint32) (api.KeyVersion, error) {
@@ -134,6 +135,8 @@ func (q *request) prepareSignature(ctx context.Context, it *item, params *scheme
 	if err != nil {
 		return err
 	}
+	// RSA keys use PSS unless the client requests PKCS #1 v1.5. params.salt is the requested salt length: either a
+	// number of bytes or one of the two special values of package rsa.
 	pss := keyType.Family == keytype.RSA && params.padding != "pkcs1v15"
 	explicitSalt := params.salt != rsa.PSSSaltLengthAuto && params.salt != rsa.PSSSaltLengthEqualsHash
 	if pss && explicitSalt && params.salt != hash.Size() {

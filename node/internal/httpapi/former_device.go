@@ -75,7 +75,8 @@ func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View) {
 				"%s left with the DKEK, and the list had no room: see \"device unlisted\" in nodectl audit. For each, %s",
 				words.Count(int(d.Open), "more device"), s.wipeAdvice(d))
 		case d.Kept != "":
-			// After a rekey, the former DKEK stays in use until the keys have been wrapped under the new one.
+			// Warn for as long as the device's DKEK is in use: either it has not been replaced, or it is the former
+			// DKEK of a rekey that has yet to wrap all keys under the new one.
 			wrapsKeys := !exposure.Replaced || (view.IsFormer(exposure.KCV) && view.RewrapDue())
 			w.addIf(api.TopicFormerDevice, wrapsKeys, "%s is kept (%s) and still has %s: store it as safely as the "+
 				"share files until a rekey has replaced that DKEK (docs/tasks/rekey.md)", subject, d.Kept, whichDKEK)
@@ -99,6 +100,7 @@ func lostDeviceRemedy(view *fsm.View, d *fsm.FormerDevice, exposure fsm.Exposure
 				"encrypt stored data again, and only then delete the old versions (docs/repair/stolen.md)" +
 				"; this warning ends when those are destroyed, after the wait of their deletion"
 	} else if exposure.KCV != d.KCV {
+		// The DKEK on record has been replaced, but the device may have received a newer one.
 		remedy = fmt.Sprintf("it last reported %v, but may have been refilled since: "+
 			"replace the DKEK again and rotate the keys, see docs/repair/stolen.md", d.KCV)
 	}
@@ -115,6 +117,8 @@ func lostDeviceRemedy(view *fsm.View, d *fsm.FormerDevice, exposure fsm.Exposure
 //
 // Members that a recovery declared lost may have continued to run as a second cluster. A device of the other
 // cluster may have the only copy of an acknowledged key, so the advice is then to rescue the keys first.
+// That applies if this node is fenced (it has learnt that it was itself declared lost), or if a lost member
+// that may have the device is still running.
 func (s *Server) wipeAdvice(d *fsm.FormerDevice) string {
 	unlisted := d.Serial == "" // the overflow row counts the devices of any member
 	mayHaveDevice := func(m recovery.RunningLostMember) bool { return unlisted || m.ID == d.Node }
@@ -125,8 +129,9 @@ func (s *Server) wipeAdvice(d *fsm.FormerDevice) string {
 		return hints.RetireDevice(hints.UnlistedDevices)
 	}
 
-	// After a rebuild, the device may come from the previous cluster, which calls for a check before the
-	// wipe.
+	// TableInherited has rows only in a cluster that was rebuilt from the backup of a previous one. If the
+	// device's node has never been a member here, the device may come from that previous cluster, and may
+	// hold keys that are newer than the backup.
 	advice := hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies)
 	view := s.node.View()
 	_, isMember := view.Member(d.Node)

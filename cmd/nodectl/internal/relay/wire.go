@@ -61,16 +61,16 @@ const (
 // greeting is the agent's first message on each connection.
 type greeting struct {
 	Version int    `json:"version"` // the newest protocol version that the agent supports
-	Cluster string `json:"cluster"`
-	Prefix  string `json:"prefix"`
+	Cluster string `json:"cluster"` // the ID from which the PKCS #11 token's serial number is derived
+	Prefix  string `json:"prefix"`  // the agent offers only the keys whose names begin with this prefix
 }
 
 // request is the relay's first message on a connection.
 type request struct {
 	Version int    `json:"version"`
 	Method  string `json:"method"`
-	Program string `json:"program,omitempty"`
-	PID     int    `json:"pid,omitempty"`
+	Program string `json:"program,omitempty"` // the name of the program that the relay serves
+	PID     int    `json:"pid,omitempty"`     // that program's process ID
 
 	Key        string                `json:"key,omitempty"`        // NAME, NAME@VERSION, or the prefix of a list
 	Data       []byte                `json:"data,omitempty"`       // a digest, ciphertext or peer's public key
@@ -132,6 +132,7 @@ func readMessage(from io.Reader, limit int) ([]byte, error) {
 }
 
 // parseRequest decodes and validates a request. It rejects unknown fields, because a newer relay may depend on them.
+// It also rejects an overlong Program or Text, and any bytes after the JSON value.
 func parseRequest(body []byte) (request, error) {
 	var r request
 	decoder := json.NewDecoder(bytes.NewReader(body))
