@@ -114,8 +114,9 @@ func (l *LoginBinding) ClaimNames() []string { return slices.Sorted(maps.Keys(l.
 // Validate returns an [Error] if the binding is invalid. It is for programs that check a binding before
 // they submit it, and omits the checks that depend on the cluster's state.
 //
-// Claim patterns are too broad if they would admit every user of the issuer. For that case Validate replaces
-// the state machine's error, [errPatternsTooBroad], whose example does not suit newer GitHub repositories.
+// Its errors are those of the state machine, with one exception. For claim patterns that would admit every user of
+// the issuer, [errPatternsTooBroad] suggests the pattern "repo:acme/*". That does not match newer GitHub
+// repositories, whose subjects contain IDs, so Validate returns different advice.
 func (l *LoginBinding) Validate() error {
 	switch err := l.validate(); err {
 	case nil:

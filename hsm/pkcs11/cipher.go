@@ -118,7 +118,8 @@ func (s *session) sealGCM(h keyHandle, nonce, plaintext, additional []byte) ([]b
 		nonce = tokenNonce
 	}
 	if bytes.Equal(nonce, make([]byte, nonceSize)) {
-		// The token used the placeholder. Reusing a nonce would expose the plaintexts and the authentication key.
+		// The token encrypted with seal's all-zero placeholder instead of generating a nonce, so discard the output.
+		// Every message would get that nonce, and reusing one exposes the plaintexts and GCM's authentication key.
 		secret.Wipe(out)
 		return nil, s.fail("seal", hsm.ErrUnsupported, "the token chooses no nonce")
 	}
@@ -175,7 +176,7 @@ func (t *token) cmac(slot hsm.Slot, message []byte) (mac []byte, err error) {
 	return mac, err
 }
 
-// hmac returns the HMAC of a message.
+// hmac returns the HMAC of a message. The size limit MaxCMAC applies to HMAC as well as to CMAC.
 func (s *session) hmac(op string, h keyHandle, message []byte, o hsm.SignOptions) ([]byte, error) {
 	m, known := hmacs[o.Hash]
 	switch limit := s.capabilities().MaxCMAC; {

@@ -8,6 +8,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
+// A card has a user PIN and an SO-PIN (security officer's PIN), and blocks each after too many wrong tries. While
+// the Device is logged in, it retains the user PIN in d.pins. It sends that PIN again in an automatic login
+// whenever the card has lost its own login, for example through a reset.
+
 // Tries reports how many tries each PIN has left, without using one. A count is -1 if it is unknown, as it is for a
 // transport PIN (a temporary PIN that the owner has yet to replace).
 func (d *Device) Tries(ctx context.Context) (hsm.PINTries, error) {
@@ -61,8 +65,11 @@ func (d *Device) ChangePIN(ctx context.Context, old, new *hsm.Secret) error {
 	if suspect {
 		return d.suspectPINError(op, left)
 	}
+	// The retained PIN is the Device's login. logOutAndReadTries has logged out only the card.
 	wasLoggedIn := d.pins.retained != nil
-	d.pins.dropLogin() // if the outcome turns out to be unknown, neither PIN may be sent automatically
+	// If the card's response is lost, either PIN may be the valid one. Prepare for that before sending: disable
+	// automatic logins, and mark old as suspect. recordOutcome removes the mark if the outcome is known.
+	d.pins.dropLogin()
 	pinHash := d.pins.markSuspect(old, left)
 	err = d.sendUserPIN(ctx, op, insChangePIN, old, new)
 	d.pins.recordOutcome(pinHash, err)
@@ -142,8 +149,8 @@ func (d *Device) ChangeSOPIN(ctx context.Context, old, new *hsm.Secret) error {
 	return d.checkSOPINStatus(ctx, op, insChangePIN, word, left)
 }
 
-// checkSOPINStatus converts the status of a command that sent the SO-PIN to an error, or to nil on success. The card
-// must not be blank. before is the number of tries before the command, or unknownCount.
+// checkSOPINStatus converts word, the card's status word for a command that sent the SO-PIN, to an error, or to nil on
+// success. The card must not be blank. before is the number of tries before the command, or unknownCount.
 //
 // The status for a wrong SO-PIN is not known for every command, so an ambiguous status is resolved by reading the
 // number of tries again. If that cannot be read or has grown, the outcome is unknown.
@@ -152,7 +159,7 @@ func (d *Device) checkSOPINStatus(ctx context.Context, op string, instruction by
 		return d.pinStatusError(op, word, soPIN)
 	}
 	left, err := d.triesLeft(ctx, op, soPIN, d.sendOnce)
-	// OpenSC treats "not allowed" from INITIALIZE as a wrong SO-PIN.
+	// OpenSC maps both of these statuses to "not allowed", and treats that response to INITIALIZE as a wrong SO-PIN.
 	meansWrongPIN := instruction == insInitialise && (word == statusConditions || word == statusLoginRequired)
 	switch {
 	case isContextError(err):

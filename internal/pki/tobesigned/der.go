@@ -167,7 +167,8 @@ func readValue(s *der, text *string) bool {
 	return true
 }
 
-// textNameTypes maps the tags of the textual forms of a GeneralName to their display names.
+// textNameTypes maps the tags of the textual forms of a GeneralName to their display names. The context-specific
+// tag [n] is encoded as 0x80+n, or as 0xa0+n if its value is constructed.
 var textNameTypes = map[asn1.Tag]string{0x81: "email", 0x82: "DNS", 0x86: "URI"}
 
 // These are the values of the masked parameter of readGeneralName.

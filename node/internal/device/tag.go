@@ -59,9 +59,11 @@ func HasTag(object hsm.Object) bool {
 	return ok
 }
 
-// predates reports whether the tag's object was created in an earlier incarnation than the one in which
-// version was generated, and so holds a different key. It is false for an imported version, because a
-// repeated import yields the same key.
+// predates reports whether the tag's object is too old to hold the key of version, which has the same request ID.
+//
+// A request can run again after a recovery or restore, each of which starts a new incarnation. It then generates a
+// new key, so an object from an earlier incarnation than version's holds a different one. A repeated import yields
+// the same key, so predates is always false for an imported version.
 func (t ObjectTag) predates(version *fsm.Version) bool {
 	return version.Imported == nil && t.Incarnation < version.Material.Incarnation
 }

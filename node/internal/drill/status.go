@@ -13,6 +13,7 @@ import (
 // Status describes the last successful drill and the schedule. The warning tells operators what to do
 // about a drill that is waiting or due, and is empty otherwise.
 //
+// A drill is a ceremony that tests whether the shares of the DKEK can restore keys. To open one is to request it.
 // Each member may be configured to open drills at an interval. A drill is due once the last successful one
 // is older than the shortest such interval. A scheduled drill still needs the operators' approval.
 func (d *Manager) Status(view *fsm.View) (status api.Drills, warning string) {
@@ -26,6 +27,7 @@ func (d *Manager) Status(view *fsm.View) (status api.Drills, warning string) {
 	interval, nodes, failures := d.summariseSchedules(view)
 	status.EverySeconds, status.Nodes = int64(interval/time.Second), nodes
 
+	// openDrill is nil if no drill is open. scheduled is true if there is one that a member's schedule opened.
 	// A drill runs at its only recipient, the node that receives the shares.
 	openDrill, scheduled := findOpenDrill(view)
 	if scheduled && !d.node.IsReachable(openDrill.Recipients[0]) {

@@ -23,8 +23,10 @@ func rotationPeriod(seconds int64) time.Duration {
 	return time.Duration(max(-1, min(seconds, math.MaxInt64/int64(time.Second)))) * time.Second
 }
 
-// keysDelayedByLogTime returns the keys whose next rotation is more than one period away because the log time is
-// ahead of now. The log time follows the leader's clock, but does not go back when that clock is corrected.
+// keysDelayedByLogTime counts the keys whose next rotation is more than one period away because the log time is
+// ahead of now, and collects the first few of their names. A lead of up to [keys.RotationGracePeriod] is tolerated.
+//
+// The log time, view.Time, follows the leader's clock, but does not go back when that clock is corrected.
 func keysDelayedByLogTime(view *fsm.View, now time.Time) (delayed examples) {
 	tolerated := now.Add(keys.RotationGracePeriod).UnixMilli()
 	if view.Time() <= tolerated {

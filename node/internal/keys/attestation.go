@@ -35,8 +35,8 @@ func (k *Keys) AddAttestation(
 	if err := body.Validate(); err != nil {
 		return err
 	}
-	// proposeChange would pass a name and a version number to the callback, but body is already
-	// complete.
+	// proposeChange submits the command that the callback builds from a key name and a version number. The
+	// callback ignores both, because body already identifies the version.
 	return k.proposeChange(ctx, caller, requestID, key.Name, func(string, uint64) fsm.Body { return body })
 }
 

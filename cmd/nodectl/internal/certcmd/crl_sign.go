@@ -17,7 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// SignAndWrite signs the CRL with the key version ref, and writes it to the output passed to [ReadRevocations].
+// SignAndWrite signs the certificate revocation list (CRL) with the key version ref, and writes it to the output
+// passed to [ReadRevocations].
 func (r *Revocations) SignAndWrite(ctx context.Context, s *cli.Session, ref string, validFor time.Duration) error {
 	key, err := findSigner(ctx, s, ref)
 	if err != nil {
@@ -45,6 +46,8 @@ func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFo
 		}
 		return certs.Sign(key, tbs)
 	}
+	// signDraft calls prepareReview with the to-be-signed bytes (tbs) before it requests the signature. Approvers
+	// need a separate file only if the key has an approval rule and tbs is too large to attach to the ceremony.
 	prepareReview := func(tbs []byte) error {
 		if key.key.Rule == nil || len(tbs) <= api.MaxAttached {
 			return nil

@@ -119,10 +119,12 @@ func (b *bundle) decrypt(passphrase string) (f *File, err error) {
 
 	// An encrypted part can contain further key derivations, so decrypt and scan each part first.
 	for _, part := range b.parts {
-		// A part uses either PBES2 or a legacy scheme, so try both. The one that does not apply yields no plaintext.
-		// DecryptPBES2 requires the structure of an encrypted PKCS #8 key.
+		// A part is encrypted with either PBES2 (RFC 8018) or a legacy scheme, so try both. The one that does not
+		// apply yields no plaintext. DecryptPBES2 requires the structure of an encrypted PKCS #8 key.
 		asPKCS8, _ := asn1.Marshal([]any{part.Scheme, part.Sealed})
 		plain, _ := privatekey.DecryptPBES2(asPKCS8, opts.Passphrases, func(p []byte) ([]byte, error) { return p, nil })
+		// decryptLegacy returns one candidate plaintext for each encoding of the passphrase. Only the check of the
+		// iteration counts matters here, so each candidate is scanned into a throwaway bundle.
 		for _, content := range append(part.decryptLegacy(passphrase), plain) {
 			defer secret.Wipe(content)
 			if err := new(bundle).scan(content, scanDepth); err != nil {
@@ -151,7 +153,8 @@ func (b *bundle) decrypt(passphrase string) (f *File, err error) {
 		return f, err
 	}
 
-	// If the key's algorithm is unsupported, prefer the error of the PKCS #8 parser, which names the algorithm.
+	// The file cannot be read, and the key is parsed only to improve the error. If its algorithm is unsupported,
+	// the PKCS #8 parser's error names that algorithm.
 	if f, err := fromEncryptedPKCS8(b.key, opts); errors.Is(err, plainkey.ErrUnsupported) {
 		return nil, err
 	} else if err == nil {

@@ -331,6 +331,9 @@ func (c *Config) completeAndValidate() error {
 		c.Device = c.DefaultDevice()
 	}
 
+	// The scratch device is the one in which the node tests ("proves") shares of the DKEK. A device URI names the
+	// sources of its PIN and its SO-PIN (security officer's PIN) in pin-source= and so-pin-source=, so "source="
+	// matches both. The sources fd:N and prompt are refused wherever the node must read a PIN more than once.
 	if c.Scratch == c.Device {
 		return cli.UsageErrorf("scratch is the node's own device: name another one, as it is erased for every proof")
 	}
