@@ -6,7 +6,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// PIN references, which select a PIN in a command's second parameter byte (P2).
+// PIN references, which select a PIN in a command's second parameter byte (P2). The SO-PIN is the security
+// officer's PIN, which initialises the card and resets the user PIN.
 const (
 	userPIN = 0x81
 	soPIN   = 0x88
@@ -62,7 +63,7 @@ func (c *Card) pinStatus(reference byte) error {
 	case left == 0:
 		return statusBlocked
 	}
-	return statusTriesLeft | status(left)
+	return statusTriesLeft | status(left) // 0x63Cn, where n is the number of tries left
 }
 
 // changeReference implements CHANGE REFERENCE DATA, which changes a PIN. The data is the old PIN
@@ -92,7 +93,7 @@ func (c *Card) changeReference(cmd command) ([]byte, error) {
 // resetRetry implements RESET RETRY COUNTER, which unblocks and replaces the user PIN. The data is
 // the SO-PIN followed by the new PIN. The card must have been initialised to allow this.
 func (c *Card) resetRetry(cmd command) ([]byte, error) {
-	gen, info, err := c.currentGeneration()
+	gen, info, err := c.currentGeneration() // gen holds the options from the card's last initialisation
 	switch {
 	case err != nil:
 		return nil, err

@@ -35,10 +35,14 @@ const (
 // use.
 //
 // The caller must call Close to write the final segment, without which the stream cannot be opened. Close
-// does not close w. Once w has returned an error, all later calls fail. Close can also fail because the
-// store may have lost the data key. In that case, call Close again later.
+// does not close w. Once w has returned an error, all later calls fail.
+//
+// The stream can be decrypted only while the [Store] has its data key, from which the stream's own key is
+// derived. Close fails if the store may have lost that data key. In that case, call Close again later.
 func (s *Sealer) NewWriter(ctx context.Context, w io.Writer, additional []byte) (io.WriteCloser, error) {
-	d, err := s.acquireSealingKey(ctx, 0) // a stream has its own derived key, so it counts as 0 bytes
+	// A data key is replaced once it has sealed a certain number of bytes. A stream is encrypted under its
+	// own derived key, so it counts as 0 bytes towards that limit.
+	d, err := s.acquireSealingKey(ctx, 0)
 	if err != nil {
 		return nil, err
 	}

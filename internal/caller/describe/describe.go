@@ -122,7 +122,7 @@ func VersionState(v api.KeyVersion) string {
 	} else if !v.Gone() {
 		text += ", in no device until it is loaded from its wrapped copy"
 	}
-	if len(v.Homes) > 0 {
+	if len(v.Homes) > 0 { // the nodes whose devices are able to load the version
 		text += ", can live on " + strings.Join(v.Homes, ", ")
 	}
 	if v.Imported != "" {

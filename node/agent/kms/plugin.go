@@ -173,8 +173,8 @@ func (p *plugin) encrypt(ctx context.Context, plaintext []byte) (ciphertext []by
 	return ciphertext, agent.Ref(p.config.Key, active.Number), err
 }
 
-// decrypt implements the Decrypt method. It accepts only versions of the configured key. Otherwise, a key ID stored in
-// etcd could select any key that the plugin's client may use.
+// decrypt implements the Decrypt method. It accepts only versions of the configured key. keyID comes from etcd, and
+// whoever can write to etcd must not be able to select another key that the plugin has permission to use.
 func (p *plugin) decrypt(ctx context.Context, ciphertext []byte, keyID string) ([]byte, error) {
 	name, number, err := agent.ParseRef(keyID)
 	if err != nil || number == 0 || name != p.config.Key {

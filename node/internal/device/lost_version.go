@@ -25,7 +25,8 @@ type LostVersion struct {
 // that a node created the object in an earlier incarnation of the cluster, that view has no version
 // for the object's request, and that the label ends in a valid version number.
 func AsLostVersion(view *fsm.View, object hsm.Object) (LostVersion, bool) {
-	// A node tags each object that it creates with the request ID and the incarnation.
+	// A node tags each object that it creates with the request ID and the cluster's incarnation, a number
+	// that grows with each recovery or restore.
 	tag, tagged := parseTag(object.Tag)
 	cluster, ok := view.Cluster()
 	if !tagged || !ok || tag.Incarnation >= cluster.Incarnation {

@@ -233,6 +233,8 @@ func (s *Server) blockedMembers(view *fsm.View, c *fsm.Ceremony) (list []api.Cer
 	return list
 }
 
+// ceremonyState returns the state that the API reports for c. A reshare that ended as unproven counts as done:
+// every holder received its share, although some holder had no device in which to test the new shares.
 func ceremonyState(c *fsm.Ceremony) string {
 	switch {
 	case c.Outcome == fsm.OutcomeSuccess || c.Outcome == fsm.OutcomeUnproven:
@@ -248,6 +250,7 @@ func ceremonyState(c *fsm.Ceremony) string {
 // operatorSetByNumber returns the operator set with the given sequence number, or the zero set if there
 // is none.
 func operatorSetByNumber(view *fsm.View, number uint64) fsm.OperatorSet {
+	// The iterator yields the records from number onwards in ascending order, so only the first can match.
 	for record := range view.OperatorChanges(number) {
 		if record.Number == number {
 			return record.Set
@@ -285,6 +288,7 @@ func revision(view *fsm.View, c *fsm.Ceremony) uint64 {
 	// A rewrap wraps the key versions under the new DKEK after a rekey. Its revision includes the percentage done.
 	if c.Kind == fsm.CeremonyRewrap {
 		const eventWeight = 101 // outweighs any change in the percentage
+		// FormerBlobs counts the versions that are wrapped under both the former DKEK and the new one.
 		rewrapped := view.RekeyCounts().FormerBlobs
 		percent := rewrapped * 100 / max(1, view.Count(fsm.TableVersions))
 		if c.Outcome != fsm.OutcomeOpen {

@@ -137,7 +137,8 @@ func (c *Cluster) policyEntry() policyEntry {
 		StaleFor: api.FormatSeconds(p.StaleForSeconds), Legacy: append([]string{}, p.Legacy...),
 		RequireAudit: describe.RequiresAudit(p),
 	}
-	if p.DeleteAfterSeconds > 0 { // a program that embeds a node can set less than a second
+	// A program that embeds a node can set a period of less than a second. That is reported as 0, and omitted here.
+	if p.DeleteAfterSeconds > 0 {
 		e.DeleteAfter = api.FormatSeconds(p.DeleteAfterSeconds)
 	}
 	return e
@@ -150,8 +151,9 @@ func publicPEM(keys ...[]byte) (text string) {
 	return text
 }
 
-// newClientEntry returns the entry for a client. clusters holds the IDs of the clusters for which a token may have been
-// created, so that apply can detect a token that cannot work in another cluster.
+// newClientEntry returns the entry for a client. clusters holds the IDs of the clusters whose client tokens work in
+// this one. The entry of a client with a token lists them, so that apply can detect when the file is applied to a
+// cluster in which the token cannot work.
 func newClientEntry(c api.Client, clusters []string) clientEntry {
 	e := clientEntry{
 		Role: c.Role, Fingerprint: fileFingerprint(c), Prefixes: c.Prefixes, Verbs: c.Verbs,
@@ -269,6 +271,7 @@ func formatSequence(n *yaml.Node, indent string) string {
 }
 
 // A string needs no quotes if it matches plain but not keyword, because every YAML version then parses it as a string.
+// plain matches a word that starts with a letter, a duration such as 30d, or a rate such as 100/1h.
 var (
 	plain   = regexp.MustCompile(`^([A-Za-z][\w./=*-]*|(\d+/)?\d+[dhms])$`)
 	keyword = regexp.MustCompile(`^(?i:y|n|yes|no|on|off|true|false|null)$`)

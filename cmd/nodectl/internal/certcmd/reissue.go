@@ -165,10 +165,12 @@ func (r *reissue) addSerialRemark(sameKey, renewal bool) {
 		r.addRemark("note: the serial number is kept, so that %s still verify. A CRL entry revokes both certificates, "+
 			"and NSS does not import both", dependents)
 	case !isExistingCA || (!renewal && !isReferencedBySerial(r.original)):
+		// No existing certificate is likely to depend on the old number.
 		r.addRemark("note: the serial number is new")
 	case renewal:
 		r.addRemark("note: the serial number is new; %s need --keep-serial", dependents)
 	default:
+		// An existing CA has a different issuer, and its certificates probably refer to its old number.
 		r.addRemark("warning: the serial number is new, so %s do not verify through this one in OpenSSL", dependents)
 	}
 }
@@ -218,6 +220,8 @@ func (r *reissue) setCA(pathLength int) {
 }
 
 // builder prints how the certificate differs from the original, and returns the function that builds it.
+// That function takes the time and any new serial number from a [draft], so that a command that is run again
+// after an approval produces exactly the bytes that were approved.
 func (r *reissue) builder(a *cli.App, validFor time.Duration) buildFunc {
 	a.Infof("note: made from the certificate of %s, with a new validity", certs.Describe(r.original))
 	for _, remark := range r.remarks {

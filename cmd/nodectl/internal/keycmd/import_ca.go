@@ -19,7 +19,7 @@ import (
 
 // caImport holds the flags of "nodectl key import-ca", which imports a certificate authority (CA).
 type caImport struct {
-	private                           privateImport
+	private                           privateImport // imports the CA's private key, and holds it until wiped
 	settings                          keySettings
 	certificateFiles, revocationFiles []string
 	noRevocations                     bool
@@ -119,7 +119,8 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 		return err
 	}
 
-	// The ceremony flags also apply to the approval of the CRL's signature.
+	// The import is a ceremony, which waits for approvals. If the key has an approval rule, signing the CRL needs
+	// a second approval. a.Approval configures that request, with the same reason, expiry and waiting as the import.
 	terms := f.private.ceremony.Terms()
 	a.Approval.Reason, a.Approval.Expires = terms.Reason, time.Duration(terms.ExpiresSeconds)*time.Second
 	a.Approval.Wait = f.private.ceremony.ShouldWait()

@@ -30,8 +30,8 @@ import (
 type fieldCheck int
 
 const (
-	// checkedByStep means that the field must be zero, unless the step permits it. step.Fields has the
-	// names of the permitted fields, and [CheckStepTerms] compares their values with the step.
+	// checkedByStep means that the field must be zero, unless the step permits it. step.RequestFields has
+	// the names of the permitted fields, and [CheckStepTerms] compares their values with the step.
 	checkedByStep fieldCheck = iota
 	// checkedByGate means that this package compares the field with the plan or the cluster file.
 	checkedByGate
