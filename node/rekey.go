@@ -21,7 +21,8 @@ type RekeyCheck struct {
 	// Writer and Checker are the members that would rewrap the keys. They are zero if no rewrap remains to be
 	// done, or if no member could do it.
 	Writer, Checker dkek.NodeID
-	// Outages is the subset of Obstacles that [CeremonyOptions.AcceptOutage] or api.OutageAccepted overrides.
+	// Outages is the subset of Obstacles in which the rekey would erase the last device that serves a key.
+	// [CeremonyOptions.AcceptOutage] or api.OutageAccepted overrides them.
 	Outages []string
 	// MissingShares is the subset of Obstacles that concerns holders without a readable share.
 	MissingShares []string

@@ -75,7 +75,8 @@ func (c *stateCopy) position() replog.Position {
 //     partitioned or removed stops using keys.
 func (n *Node) KeepState(context.Context) error {
 	if n.config.Replica != nil && n.local.IsMember() {
-		// The call suggests that the host's log needs a key. See [keys.HostLogKeys].
+		// The call suggests that the host's log needs a key. If Config.LogKeys is empty, the node now infers
+		// which keys those may be from the host's key operations. See [keys.HostLogKeys].
 		n.keys.Load().HostLogKeys.KeepStateCalled.Store(true)
 	}
 	return n.saveStateCopy()
@@ -87,7 +88,7 @@ func (n *Node) saveStateCopy() error {
 	if err != nil {
 		return local.ErrNoCluster
 	}
-	if n.config.Replica == nil {
+	if n.config.Replica == nil { // the node has its own Raft log
 		return nil
 	}
 	n.stateCopy.mu.Lock()
@@ -213,6 +214,7 @@ func (n *Node) startFormerBlobPurge(m *local.Membership) {
 	needsPurge := false // whether the file may contain keys under the former DKEK
 	n.local.StartChangeLoop(m.State.Watch(fsm.TableVersions), stateCopyInterval, func(context.Context) {
 		counts := m.State.State().RekeyCounts()
+		// NotRewrapped counts what is wrapped under the former DKEK alone, and FormerBlobs what is wrapped under both.
 		if underFormerDKEK := counts.NotRewrapped + counts.FormerBlobs; underFormerDKEK > 0 {
 			needsPurge = true
 			return

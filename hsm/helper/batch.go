@@ -41,8 +41,8 @@ func (p *process) fillBatchOrFree(l *lane) bool {
 			if !l.out.fits(c.request) {
 				break
 			}
-			// Copy the request while holding p.mu, because a caller that abandons its call then wipes the request.
-			// The frame fits in the buffer, so add cannot fail.
+			// add copies the request. That must happen under p.mu: once the lock is released, the caller can abandon
+			// its call and wipe the request. The request fits in the buffer, so add cannot fail.
 			_ = l.out.add(c.request)
 			l.calls = append(l.calls, c)
 		}

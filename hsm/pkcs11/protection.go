@@ -149,8 +149,10 @@ func (s *session) readBack(key pkcs11.ObjectHandle, want map[uint]bool, secretPa
 	return f, nil
 }
 
-// inspectKey reads back a key's attributes and sets h.key.flaws. It does not lock token.mu, so the key must not be
-// in the shared cache yet. public may be noPublicKey. trusted specifies whether CKA_WRAP_WITH_TRUSTED is expected.
+// inspectKey reads back a key's attributes and sets h.key.flaws. public is the handle of the matching public key, or
+// noPublicKey. trusted indicates that the wrapping key is trusted, so that the key must have CKA_WRAP_WITH_TRUSTED.
+//
+// inspectKey modifies the key without locking token.mu, so the key must not be in the shared cache yet.
 func (s *session) inspectKey(h keyHandle, public pkcs11.ObjectHandle, trusted bool) (err error) {
 	k, family := h.key, h.key.object.Type.Family()
 	want := protectionsIn(s.secretTemplate(k.class, family, k.id, k.name, trusted))
@@ -170,6 +172,7 @@ func (s *session) inspectKey(h keyHandle, public pkcs11.ObjectHandle, trusted bo
 		return err
 	}
 
+	// Some tokens store the public key as a separate object. The PIN protects that object only if it has CKA_PRIVATE.
 	if public == noPublicKey || !s.traits.publicKeyObjects {
 		return nil
 	}
@@ -211,7 +214,9 @@ func (s *session) createWrappingKey(op string, template []*pkcs11.Attribute) (pk
 	want := protectionsIn(template)
 	f, err := s.readBack(key, want, pkcs11.CKA_VALUE)
 	protected := !f.serious()
-	if want[pkcs11.CKA_TRUSTED] { // a trusted key can be used without the PIN, so it needs every protection
+	// The security officer creates a trusted key, but has no access to private objects. Such a key is therefore
+	// usable without the PIN, so the token must enforce all of its protections, not only the essential ones.
+	if want[pkcs11.CKA_TRUSTED] {
 		protected = len(f.ignored) == 0
 	}
 	if err == nil && protected {

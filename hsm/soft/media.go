@@ -15,7 +15,8 @@ import (
 // ioBufferSize is the buffer size for reading or writing a whole device file.
 const ioBufferSize = 256 << 10
 
-// media is the storage backend of a log: a file or a buffer in memory.
+// media is the storage backend of a [log], the sequence of encrypted records in which a software device stores its
+// state. It is a file or a buffer in memory.
 type media interface {
 	io.ReaderAt
 	io.WriterAt
@@ -101,7 +102,8 @@ func (d *disk) sync() error {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.file == file { // otherwise a concurrent replace needs another directory sync
+	// If replace has installed another file in the meantime, the flag stays set: that rename may not be durable yet.
+	if d.file == file {
 		d.needsDirSync = false
 	}
 	return nil

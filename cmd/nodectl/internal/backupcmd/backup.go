@@ -109,6 +109,7 @@ back. It does not assemble the DKEK, so it cannot prove that the keys open.`,
 			if err != nil && !errors.Is(err, fs.ErrNotExist) {
 				return err
 			}
+			// If the argument is a directory, it can hold backups of several clusters, and query selects among them.
 			// A rehearsal ignores a cluster whose newest backup was made during an unfinished rebuild.
 			query := backupfile.Query{SkipUnfinished: flags.escrow != ""}
 			if clusterFile != nil {
@@ -193,8 +194,9 @@ type memberOutput struct {
 func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.OriginChecks, rehearsal []plancmd.Line) error {
 	shown := describeBackup(b)
 	shown.Rebuild, shown.Rehearsal = rebuildRequirements(b.State, shown), rehearsal
-	// The cluster file cannot confirm a backup that predates its pinned operators (Older), or whose signer it
-	// does not list. JSON reports that as a boolean, whereas the table distinguishes three verdicts.
+	// The cluster file can fail to confirm a backup in two ways: the backup predates the file's pinned operators
+	// (Older), or the file does not list its signer (UnknownSigner). In JSON, either makes "verified" false. The
+	// table shows "no" only if both apply, which is when checks.Err returns an error.
 	shown.Verified = !checks.Older && !checks.UnknownSigner
 	shown.Checked, shown.Unchecked = checks.Checked, checks.Unchecked
 	verdict := "yes"

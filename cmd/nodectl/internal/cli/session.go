@@ -90,12 +90,13 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 			return nil, err
 		}
 		config.Key = s.Signer
-		// With config.File set, the client saves membership changes in the cluster file, unless the caller is an
-		// operator. Shell completion, which sets NoPrompt, must not wait for that update.
+		// Setting config.File lets the client save membership changes in the cluster file. Shell completion, which
+		// sets NoPrompt, must not wait for that update.
 		info, err := os.Stat(a.ClusterPath())
 		isRegularFile := err == nil && info.Mode().IsRegular()
 		if isRegularFile && !a.NoPrompt {
 			config.File = a.ClusterPath()
+			// An operator's client saves only removals. The trust store checks and saves the other changes.
 			clientUpdatesFile = !file.HasOperator(s.Signer)
 		}
 	}

@@ -22,7 +22,7 @@ import (
 // If there is no such plan, it returns own, with a hook that repeats the search just before the caller signs. If own
 // would start a rekey while another one awaits approval, it returns r.openRekeyErr instead.
 func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.ReviewedPlan) (*engine.ReviewedPlan, error) {
-	if len(own.Steps) == 0 || !own.Mine {
+	if len(own.Steps) == 0 || !own.Mine { // there is nothing to do, or own is already another operator's plan
 		return own, nil
 	}
 	switch waiting, err := r.findWaitingPlan(ctx, own); {
@@ -30,7 +30,7 @@ func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.ReviewedPla
 		return nil, err
 	case waiting != nil:
 		r.Notef("%s has already started this change: joining plan %.16s", waiting.Author, waiting.ID)
-		r.AddForecast(ctx, waiting)
+		r.AddForecast(ctx, waiting) // adds the plan's expected effects to the review that the caller reads
 		return waiting, nil
 	}
 	if r.openRekeyErr != nil {
@@ -50,9 +50,13 @@ func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.ReviewedPla
 
 // findWaitingPlan returns another operator's running plan that makes the same changes as own, or nil.
 //
-// The caller may approve the result without reading it, as with --yes. The plan must therefore not remain valid for
-// longer than the caller requested. Nor is it enough that the plan has the same intention (the string that identifies
-// the command), because an author can combine any intention with any steps. Such a plan only causes a warning.
+// The caller may approve the result without reading it, as with --yes, so the plan must meet two conditions:
+//
+//   - It expires no later than own would if it were created now, allowing for clock skew.
+//   - Its remaining changes are identical to those of own.
+//
+// A plan that merely has the same intention (the string that identifies the command) only causes a warning, because an
+// author can combine any intention with any steps.
 func (r *changer) findWaitingPlan(ctx context.Context, own *engine.ReviewedPlan) (*engine.ReviewedPlan, error) {
 	plans, err := r.ListPlans(ctx)
 	if err != nil {
@@ -73,12 +77,16 @@ func (r *changer) findWaitingPlan(ctx context.Context, own *engine.ReviewedPlan)
 	return nil, nil
 }
 
-// remainingChanges returns the parts of p's document that determine what an approval authorises. The reason is included
-// because a phrase in it can override a check, such as that for a lost device. The epoch decides whether a reshare
-// counts as done.
+// remainingChanges returns the parts of p's document that determine what an approval authorises. Besides the members
+// and steps, these are:
 //
-// Members that have already been removed are omitted. An author removes a dead member without waiting for the other
-// operators, whose later drafts must still match.
+//   - The reason, because a phrase in it can override a check, such as that for a lost device.
+//   - The epoch and KCV of the sharing from which the plan starts. A reshare step counts as done only once the
+//     cluster has a higher epoch.
+//
+// Members that have already been removed are omitted, as are the steps that remove them. A plan's author removes a dead
+// member without waiting for approvals. An operator who then runs the same command drafts a plan without that member,
+// and the two plans must still compare equal.
 func (r *changer) remainingChanges(p *engine.ReviewedPlan) plandoc.Document {
 	changes := plandoc.Document{Epoch: p.Doc.Epoch, KCV: p.Doc.KCV, Reason: p.Doc.Reason}
 	for _, m := range p.Doc.Members {
