@@ -2,6 +2,9 @@ package applet
 
 // This file implements the commands that use a key. In each, the parameter byte P1 is the key
 // number and P2 is the algorithm. The commands first sleep to simulate the latency of a real card.
+//
+// A software device, Card.device, holds the keys and performs the operations. Card.firmware exposes
+// those of its operations that hsm.Device does not offer, such as raw RSA and AES-CBC.
 
 import (
 	"crypto"

@@ -54,7 +54,8 @@ func (s *session) tryTypes(op string, types []hsm.KeyType, try func(hsm.KeyType)
 	return s.fail(op, hsm.ErrUnsupported, "it failed to make and restore keys of "+strings.Join(failed, ", "))
 }
 
-// tryType generates, wraps and unwraps a temporary key, and returns the flaws of the restored key.
+// tryType generates, wraps and unwraps a temporary key, and returns the flaws of the restored key. The key is restored
+// without a public key object, and without CKA_WRAP_WITH_TRUSTED.
 func (s *session) tryType(wrapKey wrapping, keyType hsm.KeyType) (flaws, error) {
 	const slot = wrappingKeySlot // no ordinary key uses this slot, and the tag makes the ID unique
 	attrs := hsm.Attributes{Label: labelTrial, Tag: []byte("trial")}

@@ -39,6 +39,7 @@ func OnlyHolds(firmware string, t hsm.KeyType) bool {
 // CapabilitiesOf returns the capabilities of a card with this firmware that is opened for these key
 // types. An unknown firmware is treated as the newest.
 func CapabilitiesOf(firmware string, types []hsm.KeyType) hsm.Capabilities {
+	// Omit the curves that this process cannot use if it runs with GODEBUG=fips140=only.
 	types = slices.DeleteFunc(slices.Clone(types), func(t hsm.KeyType) bool { return keytype.ByName(t).Disabled() })
 	if firmware == firmware31 { // this version cannot unwrap the driver's key pairs
 		types = slices.DeleteFunc(types, func(t hsm.KeyType) bool { return !t.Symmetric() })

@@ -15,6 +15,8 @@ import (
 // safeguard of the cluster. The methods update only the fields that the table needs, in a copy of the status. They
 // clip or clone a slice before changing it, because the copy shares its slices with the original.
 //
+// Keys are tracked by class: an [api.KeyClass] is a group of key versions that the same devices can use.
+//
 // Simulating a step that the cluster has already completed changes nothing, except in Join, AddKey and AdoptKey.
 type Projection struct {
 	before, after api.Status
@@ -84,7 +86,8 @@ func (p *Projection) Wipe(id string) {
 // Remove simulates removing a member, together with its device and its share.
 func (p *Projection) Remove(id string) {
 	st := &p.after
-	// Restore.Holders names the nodes that can release a share. After Deal, no removed member is a holder.
+	// Losing a node that can release a share (Restore.Holders) costs one spare share. After Deal there is nothing to
+	// subtract, because the new shares go only to members that stay.
 	if !p.dealsShares && slices.Contains(st.Restore.Holders, p.member(id).Name) {
 		st.CanLose.Shares = max(0, st.CanLose.Shares-1)
 	}
@@ -93,7 +96,7 @@ func (p *Projection) Remove(id string) {
 	}
 	st.Members = slices.DeleteFunc(st.Members, func(m api.Member) bool { return m.ID == id })
 
-	// Retain only the quarantined keys that a remaining member holds.
+	// A quarantined key exists in devices but not in the cluster's state. Retain those that a remaining member holds.
 	st.Quarantine = nil
 	for _, g := range p.before.Quarantine {
 		g.Nodes = slices.DeleteFunc(slices.Clone(g.Nodes), func(n string) bool { return p.member(n).ID == "" })
@@ -138,8 +141,9 @@ func (p *Projection) updateFaultTolerance() {
 		}
 	}
 
-	// The host program's voters change only as part of a plan, which deals shares. A single command leaves them as they
-	// are, so the reported number remains valid.
+	// With the nodes' own log, the count above always applies. With a host program's log, it applies only if the
+	// status lists the servers, which releases before 0.5.0 do not, and the steps are a plan, which deals shares.
+	// A single command does not change the host program's voters, so the reported number remains valid.
 	if p.after.HostLog == nil || (host.Servers != nil && p.dealsShares) {
 		canLose.Voters = max(0, reachable-(voters/2+1))
 	}
@@ -234,6 +238,7 @@ func (p *Projection) Effects() (effects []Effect) {
 	for _, text := range p.adoptWarnings {
 		effects = append(effects, Effect{Name: api.ProtectionKeyDevices, Text: text, Bad: true})
 	}
+	// Warn of quarantined keys whose last copy may be in the device of a removed member.
 	if copies := p.DescribeLastCopies(); copies != "" {
 		text := "the cluster may no longer have " + copies + ": " + AdoptRemedy + ", and wipe no device until then"
 		effects = append(effects, Effect{Name: api.ProtectionKeyDevices, Text: text, Bad: true})
@@ -246,7 +251,8 @@ func (p *Projection) Effects() (effects []Effect) {
 
 // rowEffects compares the findings for one row before and after the steps. A finding is bad if it has a remedy.
 func (p *Projection) rowEffects(name api.ProtectionName, before, after finding) (effects []Effect) {
-	// A node is prepared for joining with nodectl node setup, which a restart undoes.
+	// The remedy may require restarting the nodes in after.names. A restart undoes nodectl node setup, so those of
+	// them that have yet to join need that command again.
 	affectedJoiners := slices.DeleteFunc(slices.Clone(p.joined),
 		func(n string) bool { return !slices.Contains(after.names, n) })
 	if after.needsRestart && len(affectedJoiners) > 0 {
@@ -260,6 +266,7 @@ func (p *Projection) rowEffects(name api.ProtectionName, before, after finding) 
 		effects = append(effects, Effect{Name: name, Text: noLongerWarns + before.text, Bad: causeRemains})
 	}
 
+	// Margins are a row's measures of safety, such as the number of nodes that can be lost. Higher is safer.
 	worse := after.margins.anyBelow(before.margins)
 	joinAddsUnknown := p.joined != nil && after.missingFacts != "" && after.missingFacts != before.missingFacts
 	reportCaveat := after.caveat != "" && (p.dealsShares || after.caveat != before.caveat)

@@ -130,8 +130,8 @@ func (s *scheme) verify(public crypto.PublicKey, digest, signature []byte) bool 
 		return len(signature) == 2*size &&
 			ecdsa.Verify(key, digest, new(big.Int).SetBytes(signature[:size]), new(big.Int).SetBytes(signature[size:]))
 	case *rsa.PublicKey:
-		// If the request specifies no padding, both are accepted, because cosign signs with pkcs1v15 but omits the
-		// padding when it verifies.
+		// s.padding is "pss", "pkcs1v15" or unspecified. If it is unspecified, both paddings are tried, because
+		// cosign signs with pkcs1v15 but omits the padding when it verifies.
 		options := &rsa.PSSOptions{SaltLength: min(s.salt, key.Size()), Hash: s.hash}
 		if s.padding != "pkcs1v15" && rsa.VerifyPSS(key, s.hash, digest, signature, options) == nil {
 			return true

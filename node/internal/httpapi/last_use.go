@@ -19,9 +19,9 @@ func showLastUses(ctx context.Context, r *request, q *api.KeyQuery) (api.LastUse
 	}
 	uses, err := r.server.keys.QueryLastUses(ctx, r.view, r.asCaller(), r.caller.Role, q.Key)
 	if errors.Is(err, fsm.NotAllowed) {
-		// If refreshView has reached no quorum, r.refreshErr makes a refusal retryable, since the state may be
-		// stale. Make this refusal final instead. A client that may only list keys receives it on every
-		// "nodectl key show", and would otherwise wait for the nodes that are down.
+		// Make this refusal final, even if refreshView could not reach a quorum. While r.refreshErr is set, a
+		// refusal is reported as retryable, since it may rest on stale state. But a client that may only list keys
+		// is refused here on every "nodectl key show", and should not keep retrying while nodes are down.
 		r.refreshErr = nil
 	}
 	return uses, err

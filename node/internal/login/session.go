@@ -18,6 +18,9 @@ import (
 // Sessions are not stored in the replicated state. The member that handles a login signs a statement with its node
 // key, and the caller presents that signed statement as a bearer token to any member. Each member checks the statement
 // against the client's current binding (fsm.Client.Login), which specifies the acceptable JWTs and the session length.
+//
+// Besides the act of logging in, "a login" means a client that authenticates in this way (fsm.AuthLogin). Several
+// programs, called workloads, can share one login. The subjects of their JWTs distinguish them.
 
 const (
 	maxSignerAhead    = 45 * time.Minute // how far the signing member's clock may be ahead of this node's
@@ -53,7 +56,8 @@ type statement struct {
 	// Both are 0 while the cluster can have members of release 0.4.0, which would reject the fields.
 	Seconds     int64  `cbor:"8,keyasint,omitempty"`
 	Shortenings uint64 `cbor:"9,keyasint,omitempty"`
-	// Workload is the result of newWorkloadID. It is zero below [fsm.WorkloadsSince], since older members refuse it.
+	// Workload identifies the program that logged in; newWorkloadID derives it from the JWT's subject. It is zero
+	// while the command version is below [fsm.WorkloadsSince], since older members reject the field.
 	Workload dkek.Hash `cbor:"10,keyasint,omitzero"`
 }
 

@@ -44,7 +44,8 @@ func (e *enrollCmd) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) e
 }
 
 // checkReportAllowed refuses --report for a device that holds any object or has a DKEK, because the device
-// may belong to a member. The objects are checked only after a login.
+// may belong to a member. The objects are checked only after a login. So is the DKEK of a device with StateHidden,
+// which reports Ready until then, whether or not it has a DKEK.
 func (e *enrollCmd) checkReportAllowed(ctx context.Context, token hsm.Token) error {
 	if e.reportFile == "" {
 		return nil

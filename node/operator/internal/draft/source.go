@@ -27,8 +27,9 @@ type DKEKSource struct {
 	EscrowPath string // the path of Escrow, or a directory from which to select it
 }
 
-// String returns the form of s that is hashed into a plan's intention. It omits the local path, and must not change, or
-// a plan that an earlier release has begun could not be resumed.
+// String returns the form of s that is hashed into a plan's intention, the lookup key by which a repeated command finds
+// and resumes its plan. It omits the local path. The format must not change, so that the command also finds a plan that
+// an earlier release has begun.
 func (s DKEKSource) String() string {
 	return fmt.Sprintf("&{%v %v %v %v}", s.KCV, s.Escrow, s.With, s.At)
 }
