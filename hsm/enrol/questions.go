@@ -7,6 +7,9 @@ import (
 )
 
 // question is a row of a [Report]. It concerns an assumption of the drivers that no test has verified on hardware.
+// The report is collected during an enrolment, which tests the key types that a device can restore from a backup.
+// A [sample] is a temporary key in that device.
+//
 // Exactly one of testKey, fromReport and skipReason is set.
 type question struct {
 	blobKinds []string // selects the devices by their wrapped-key format; nil selects all

@@ -122,13 +122,17 @@ func (d *Device) isSessionLost(a apdu, word status, err error) bool {
 	if err != nil {
 		return errors.Is(err, ErrReset)
 	}
+	// An unknown class or instruction suggests that another application is selected. The exception is a command marked
+	// mayBeUnsupported, whose instruction the SmartCard-HSM itself rejects in some states.
 	otherApplication := word == statusBadClass || (word == statusBadInstruction && !a.mayBeUnsupported)
+	// The driver retains the PIN while it considers itself logged in.
 	loggedOut := word == statusLoginRequired && d.pins.retained != nil
 	return otherApplication || loggedOut
 }
 
 // checkKeyCreation rejects a command that creates a key unless the DKEK is complete, because the key would have no
-// backup. Another program may have initialised the card since the last check.
+// backup. d.dkekComplete caches a successful check. restoreSession clears it, because another program may have
+// initialised the card in the meantime.
 func (d *Device) checkKeyCreation(ctx context.Context, op string, a apdu) error {
 	if !a.createsKey || d.dkekComplete {
 		return nil

@@ -138,7 +138,10 @@ func (c *cache) addLocked(id [16]byte) (*dataKey, error) {
 }
 
 // addToLRU adds a newly loaded data key to the LRU list, and evicts the least recently used keys if the
-// cache is over capacity. If eviction happened before the load, forged IDs could displace genuine keys.
+// cache is over capacity. It never evicts d or c.sealing.
+//
+// A key counts towards the capacity only once it has loaded. A forged value with an unknown key ID
+// therefore cannot displace a genuine key.
 func (c *cache) addToLRU(d *dataKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -11,6 +11,9 @@ import (
 
 // These checks concern embedded nodes that use their host program's Raft log (the host log). A custodian is the node
 // embedded in one server of that program.
+//
+// e.bestStatus is the most reliable status that any node returned, and the Topics of a status are the categories of its
+// warnings. The arguments of e.report are the verdict, the node, the check's name, the problem and the advice.
 
 // hostRepairPage explains how to resume after the host program was restored from a backup.
 const hostRepairPage = "docs/repair/repair-host.md"
@@ -53,6 +56,7 @@ func (e *examination) findHostLog() {
 	const leaderAdvice = "make another member lead, by the means of the program around the nodes"
 	joinAdvice := "nodectl cluster token; and with that token, on its node: " + atSocket + "cluster join"
 	leader, withoutCustodian := e.bestStatus.HostLog.Leader, e.bestStatus.HostLog.WithoutCustodian
+	// A leader that has no custodian at all is reported by the loop below, with different advice.
 	if e.leaderHasNoCustodian() && !slices.Contains(withoutCustodian, leader) {
 		e.report(localdevice.VerdictBroken, leader, "leader",
 			"it leads the host's log, and its custodian does not answer: nothing can be changed, and no key can be made",

@@ -19,6 +19,7 @@ import (
 
 // dropIn returns the text of a systemd drop-in file that adapts the packaged unit to this configuration.
 func (s *setup) dropIn() string {
+	// line formats one setting. It doubles each %, which systemd would read as the start of a specifier.
 	line := func(setting, path string) string {
 		if path == "" {
 			return ""
@@ -43,6 +44,7 @@ func (s *setup) dropIn() string {
 // extraWritableDirs returns the directories that the node writes to, other than the data directory and those that
 // systemd creates for the unit.
 func (s *setup) extraWritableDirs() []string {
+	// Only a software device has a file. For any other device, the path is empty.
 	device, _ := url.PathUnescape(devicekind.EscapedPath(s.cfg.Device))
 	scratch, _ := url.PathUnescape(devicekind.EscapedPath(s.cfg.Scratch))
 	paths := []string{s.cfg.Backups.Dir, s.cfg.Socket, s.cfg.PIDFile, device, scratch}
@@ -57,6 +59,7 @@ func (s *setup) extraWritableDirs() []string {
 			paths[i] = filepath.Dir(path)
 		}
 	}
+	// Unset settings and audit sinks that are not files have become relative paths, and are dropped here too.
 	return slices.DeleteFunc(paths, func(dir string) bool {
 		return !filepath.IsAbs(dir) || dir == s.cfg.Dir || dir == serviceLogs || dir == filepath.Dir(serviceSocket)
 	})

@@ -31,6 +31,9 @@ import (
 //
 // The author is the operator whose program executes the plan. The caller is the person whose program this is, and the
 // journal is the caller's local record of their plans and decisions.
+//
+// To review a plan is to validate it and build a [ReviewedPlan], with the explanation that the caller reads before
+// approving. A [Run] is one program's progress through the steps of a plan.
 
 const (
 	memberTimeout = 3 * time.Second // how long queryMembers waits for a member
@@ -84,7 +87,7 @@ func (e *Engine) ReviewPlan(ctx context.Context, id string) (*ReviewedPlan, erro
 
 // plansWithPrefix reviews the plans whose IDs begin with prefix, merging the journal's copies with the members'.
 func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*ReviewedPlan, error) {
-	own, err := e.RefreshPinsAndIdentify(ctx)
+	own, err := e.RefreshPinsAndIdentify(ctx) // own is the caller's fingerprint
 	if err != nil {
 		return nil, err
 	}
@@ -117,8 +120,10 @@ func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*Reviewe
 		posted.Reports = append(posted.Reports, byID[posted.ID].Reports...)
 		byID[posted.ID] = posted
 	}
+	// Skip the plans whose documents did not arrive, instead of failing. On a slow link, the download of one
+	// operator's large plans can time out, and the other plans must still be listed.
 	for id, posted := range byID {
-		if posted.Document == nil { // on a slow link, one operator's large plans must not hide those of others
+		if posted.Document == nil {
 			e.Notef("plan %.16q is left out, as no member has sent it in time: try nodectl plan show with that ID", id)
 			delete(byID, id)
 		}
@@ -152,6 +157,7 @@ func (e *Engine) reviewAll(all map[string]api.PostedPlan, own string) (plans []*
 func (p *ReviewedPlan) verifyReports(operators []api.OperatorKey, reports []api.PlanReport) []api.PlanReport {
 	newest, clients := map[string]api.PlanReport{}, p.ApproverClients()
 	for _, r := range reports {
+		// If the fingerprint is an operator's, signer is that operator even if the signature is invalid.
 		signer, ok := plandoc.VerifySigner(operators, signatureDomain(r.PlanProgress), p.ID, r.Fingerprint, r.Signature)
 		if ok {
 			r.Name = signer.Name
@@ -167,7 +173,7 @@ func (p *ReviewedPlan) verifyReports(operators []api.OperatorKey, reports []api.
 			r.State = api.PlanStopped
 		}
 		r.Name, r.Detail = api.OneLine(r.Name), api.OneLine(r.Detail)
-		r.Done = min(max(r.Done, 0), len(p.Steps))
+		r.Done = min(max(r.Done, 0), len(p.Steps)) // the number of completed steps
 
 		other, known := newest[r.Fingerprint]
 		supersedes := r.State == api.PlanCancelled || (other.State != api.PlanCancelled && isNewer(r, other))
@@ -181,6 +187,7 @@ func (p *ReviewedPlan) verifyReports(operators []api.OperatorKey, reports []api.
 // hasAge reports whether the age of r is known. It is unknown for a stored report, such as one from a file or journal.
 func hasAge(r api.PlanReport) bool { return r.AgeSeconds >= 0 }
 
+// isNewer reports whether a was posted after b. A report of unknown age counts as the oldest.
 func isNewer(a, b api.PlanReport) bool {
 	return hasAge(a) && (!hasAge(b) || a.AgeSeconds < b.AgeSeconds)
 }
@@ -227,7 +234,7 @@ func (e *Engine) SyncPlan(ctx context.Context, p *ReviewedPlan) error {
 	cancellation, err := journal.Read[api.PlanReport](j, journal.RecordCancel)
 	approvedAsAuthor := p.Mine && p.Approved
 	if err != nil || cancellation.Signature != nil || !approvedAsAuthor {
-		return err
+		return err // nil if the cancellation is already recorded, or the caller has not approved as the author
 	}
 	for _, list := range queryMembers(ctx, members, e.Client.PlanList) {
 		posted := wire.FindFirst(list.Plans, func(o api.PostedPlan) bool { return o.ID == p.ID })
@@ -241,12 +248,15 @@ func (e *Engine) SyncPlan(ctx context.Context, p *ReviewedPlan) error {
 		e.Notef("plan %.16s is not resumed: %v", p.ID, p.Refusal)
 		return journal.Write(j, journal.RecordCancel, forStorage(findCancellation(p.Reports)))
 	case p.State == api.PlanDone && hasAge(last) && last.Done < p.Done:
+		// The author's newest report at the members shows fewer steps than were completed. Its signature does not cover
+		// the progress, so it can be reused.
 		p.post(ctx, e.Client, members, api.PlanProgress{State: p.State, Done: p.Done, Signature: last.Signature})
 	}
 	return nil
 }
 
 // authorWaitMessage returns the progress message for an approver who is waiting for the author.
+// lastSigned is the time of the approver's most recent signature.
 func (r *Run) authorWaitMessage(lastSigned time.Time) string {
 	report := reportOf(r.reports(), r.plan.Doc.Author)
 	if report.State == api.PlanStopped && hasAge(report) {
@@ -301,6 +311,8 @@ func missingApprovers(step *plan.Step, c api.Ceremony) (people []fsm.Operator) {
 			people = append(people, pending...)
 		}
 	}
+	// NeedsOperators decides from the kind of ceremony and the rule whether the operators must approve. They always
+	// must if the step has no rule.
 	if (&fsm.CeremonyRequest{Kind: step.Ceremony}).NeedsOperators(&fsm.RuleRecord{Rule: rule}) {
 		addIfTooFewApproved(step.Operators.Approvals, step.Operators.Operators)
 	}

@@ -16,6 +16,8 @@ import (
 
 // This file has the runners that remove a member, provision a device and reshare. A runner's done method reports
 // whether one member shows the step's result, and its do method executes the step for the plan's author.
+// A do method sends its requests through r.verbsFor(step), which provides the operator commands and approves their
+// ceremonies as part of the step.
 
 // removeRunner removes a member from the cluster. If the member was stolen, its device is also recorded as lost.
 type removeRunner struct {
@@ -26,7 +28,8 @@ type removeRunner struct {
 func (s *removeRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	m, _ := step.Plan.Member(s.Node)
 	st, err := v.status(ctx)
-	deviceRecorded := !m.Stolen || wire.LastFormerDevice(st, m.ID).Open == 0 // no device waits to be recorded as lost
+	// A removed member's device becomes a former device. Open is non-zero until its fate has been recorded.
+	deviceRecorded := !m.Stolen || wire.LastFormerDevice(st, m.ID).Open == 0
 	return err == nil && !wire.IsMember(st, m.ID) && deviceRecorded, err
 }
 
@@ -36,7 +39,8 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 		return none, r.verbsFor(step).RemoveStolen(ctx, m.Endpoint, step.Plan.Doc.Reason)
 	}
 	// Unless the plan accepts the loss of keys, simulate the remaining steps and check that none would be lost.
-	if !s.AcceptLoss { // checked here because the step has no ceremony for the gate to check
+	// r.Gate checks a step when it signs the step's ceremony. This step has no ceremony, so it is checked here.
+	if !s.AcceptLoss {
 		err = r.Gate.AwaitMajorityStatus(ctx, func(st api.Status) error {
 			return verify.NoKeyLost(r.projectProtections(ctx, st, step.Plan.Steps[step.Index:]), m.Name)
 		})
@@ -44,7 +48,8 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 			return none, err
 		}
 	}
-	// Record the member before waiting: the host program of an embedded node may remove the member itself, together
+	// Record the member first, because the RemoveMember call below may never be reached. With embedded nodes,
+	// checkHostReady makes the step wait for the host program, which may meanwhile remove the member itself, together
 	// with its Raft server.
 	r.RecordRemovedMember(ctx, m)
 	if err := r.checkHostReady(ctx, m); err != nil {
@@ -60,7 +65,8 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 // pinUpdater implements [participatoryRunner] for the runners that add or remove a member.
 type pinUpdater struct{}
 
-// participate updates the pinned members, so that they are current before the local journal records the step as done.
+// participate updates the pinned members, the operator's locally verified member list, so that the list is current
+// before the local journal records the step as done.
 func (pinUpdater) participate(ctx context.Context, r *Run, _ *plan.Step) error {
 	if _, err := r.RefreshPinsAndIdentify(ctx); err != nil {
 		return err
@@ -76,7 +82,9 @@ func (s *provisionRunner) done(ctx context.Context, v *memberView, step *plan.St
 	if wire.MemberDevice(st, s.Node).State == api.DeviceFormer {
 		return true, err // the device has the former DKEK, and only the Refill step of a rekey may erase it
 	}
-	// If the plan later deals a new DKEK, the device stops counting as provisioned, but this step must stay done.
+	// IsProvisioned requires the current DKEK, so it becomes false again if a later step of the plan deals a new one.
+	// This step must stay done, so it also counts as done once that rekey is past its dealing. AfterNewDKEK marks the
+	// steps that follow the creation of a new DKEK, and Doc.KCV identifies the DKEK with which the plan started.
 	rekeyFollows := !step.AfterNewDKEK && step.Plan.Steps[len(step.Plan.Steps)-1].AfterNewDKEK
 	return wire.IsProvisioned(st, s.Node) ||
 		(rekeyFollows && wire.IsRekeyStepDone(st, step.Plan.Doc.KCV, api.RekeyDeal)), err
@@ -96,6 +104,7 @@ type reshareRunner struct{ *plan.Reshare }
 
 func (s *reshareRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	st, err := v.status(ctx)
+	// The current sharing must be newer than the one with which the plan started, and match the step's terms.
 	return st.DKEK.Epoch > step.Plan.Doc.Epoch && s.MatchesSharing(st.DKEK), err
 }
 

@@ -92,7 +92,8 @@ func (s *Resume) Request() api.Policy {
 	return policy
 }
 
-// OperatorsAfter marks Resume as a step that changes the policy. The operators stay the same.
+// OperatorsAfter returns set unchanged. It implements [governingStep], because a change of the policy creates the next
+// numbered operator set even if the operators stay the same.
 func (s *Resume) OperatorsAfter(set fsm.OperatorSet) fsm.OperatorSet { return set }
 
 func (s *Resume) Describe(step *Step) (Facts, error) {
@@ -108,7 +109,8 @@ func (s *Resume) Describe(step *Step) (Facts, error) {
 		facts.Warnings = []string{review.RequireAuditOffWarning}
 	}
 	followsImport := FindTerms[*Import](step.Plan.Steps[:step.Index]) != nil
-	if !followsImport || s.Policy.Rebuilding != nil { // only Request may set Rebuilding
+	// The plan must leave Policy.Rebuilding unset, because [Resume.Request] sets it to false.
+	if !followsImport || s.Policy.Rebuilding != nil {
 		return facts, errors.New("the import of a backup must come first, and the policy must end the rebuild")
 	}
 	return facts, nil
