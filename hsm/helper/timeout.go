@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// A watchdog kills the process if a call exceeds its timeout.
+// A watchdog times one call to the helper process, and kills that process if the call exceeds its timeout.
 type watchdog struct {
 	mu      sync.Mutex
 	timer   *time.Timer
@@ -127,7 +127,9 @@ func (p *process) callFor(
 	go func() {
 		r, _ := p.await(context.Background(), c)
 		response, err := finish(r)
-		if err == errUnwritten { // this error requests a retry, but an abandoned call is not retried
+		// errUnwritten means that the process died before it received the whole request. It normally triggers a
+		// retry, but an abandoned call is not retried, so late receives the exported equivalent.
+		if err == errUnwritten {
 			err = ErrNotSent
 		}
 		late(response, err)

@@ -78,8 +78,10 @@ func (d *Device) sendSecretsLocked(op string, kind byte, secrets ...*secret.Byte
 }
 
 // reloginLocked restores the login, if there was one, after the token has been reopened. It sends the
-// cached PIN once, and never on the last try. Any failure discards the cached PIN. A rejection means that
-// the PIN was changed elsewhere, and is recorded so that the old PIN is not sent again.
+// cached PIN once. It sends nothing if the PIN is blocked, or if one more wrong try would block it.
+//
+// Any failure discards the cached PIN. A rejection means that the PIN was changed elsewhere, and is recorded
+// so that the old PIN is not sent again.
 func (d *Device) reloginLocked(op string) error {
 	pin := d.pins.user
 	if pin == nil {
@@ -97,6 +99,7 @@ func (d *Device) reloginLocked(op string) error {
 		return d.fail(op, hsm.ErrNotLoggedIn,
 			"the token was lost, and does not report how many tries are left for its PIN: "+err.Error())
 	}
+	// A count above 1 is reported as -1 (unknown); see Device.Tries.
 	if tries.User == 0 || tries.User == 1 {
 		return d.fail(op, hsm.ErrNotLoggedIn,
 			fmt.Sprintf("the token was lost, and %s left: log in by hand",
@@ -119,6 +122,8 @@ func (d *Device) reloginLocked(op string) error {
 
 // reloginIfReopenedLocked restores the login if the token has been reopened since d.generation had the given
 // value. If that fails, the next operation that requires a login returns hsm.ErrNotLoggedIn.
+//
+// Callers defer it with d.generation.Load() as the argument, which is evaluated before they send their request.
 func (d *Device) reloginIfReopenedLocked(op string, generation uint64) {
 	if d.generation.Load() != generation {
 		_ = d.reloginLocked(op)
@@ -144,9 +149,9 @@ func (d *Device) checkNotRejectedLocked(op string, pin *secret.Bytes) error {
 		"the token rejected this PIN when it was logged in again, so it was not sent again")
 }
 
-// exclusivelyWith is like exclusively, for an operation that needs secrets. do receives copies in the same
-// order, because it can outlive a cancelled call, whose caller may wipe the originals. The copies are
-// wiped when do returns.
+// exclusivelyWith runs do with exclusive access to the device, and passes it copies of secrets in the same order.
+// The copies are wiped when do returns. They are needed because do keeps running if ctx is cancelled, while
+// exclusivelyWith returns and its caller may wipe the originals.
 func (d *Device) exclusivelyWith(ctx context.Context, op string, secrets []*secret.Bytes,
 	do func(copies []*secret.Bytes) error) error {
 	if err := d.checkUsable(ctx, op); err != nil {

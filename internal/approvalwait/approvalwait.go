@@ -79,9 +79,11 @@ func WithTimeout(parent context.Context, limit time.Duration) (context.Context, 
 	}
 }
 
-// timeoutContext implements [WithTimeout]. It has its own done channel, so that derived contexts obtain their error
-// from its Err method. Otherwise they would attach to the embedded context, and report context.Canceled after a
-// timeout.
+// timeoutContext implements [WithTimeout]. Its timer cancels the embedded context, whose Err is therefore
+// context.Canceled even after a timeout. timeoutContext reports context.DeadlineExceeded in that case.
+//
+// It needs its own done channel for derived contexts to see that error too: package context bypasses the Err method
+// of a wrapper whose Done method returns the embedded context's channel.
 type timeoutContext struct {
 	context.Context
 	limit time.Duration

@@ -23,8 +23,9 @@ const (
 	outageCloseTimeout = time.Second
 )
 
-// refresher schedules the automatic refreshes of a client's members. Nodes announce the version of their member list
-// in api.HeaderMembers. Only a response triggers a refresh, so an idle client sends nothing.
+// refresher schedules automatic refreshes, which update the client's list of the cluster's members. Nodes announce
+// the version of their own list, INCARNATION.CHANGES, in the response header api.HeaderMembers. Only a response
+// triggers a refresh, so an idle client sends nothing.
 type refresher struct {
 	enabled bool
 
@@ -61,7 +62,8 @@ func (c *Client) refreshIfDue(call *call, resp *http.Response, stateAge time.Dur
 	if now.Before(r.due) && (nothingNew || c.knowsNewerThan(announced)) {
 		return
 	}
-	// This timeout is suspended while a key in ssh-agent waits for its user.
+	// The client's key may be in an ssh-agent that waits for its user, for example to touch a security key. This
+	// timeout is suspended during that wait.
 	ctx, cancel := approvalwait.WithTimeout(context.Background(), refreshTimeout)
 	previouslyAnnounced := r.announced
 	r.due, r.announced = now.Add(refreshInterval), announced
@@ -83,6 +85,7 @@ func (c *Client) runAutomaticRefresh(ctx context.Context, cancel context.CancelF
 	if err != nil {
 		r.announced = previouslyAnnounced // retry at the next announcement
 	}
+	// Pins.Cluster is the confirmed member list. Pins.Unconfirmed has the members that too few nodes have reported.
 	membersChanged := before.Cluster.OlderThan(after.Cluster) || len(before.Unconfirmed) != len(after.Unconfirmed)
 	if !membersChanged {
 		r.notBefore = time.Now().Add(refreshRetryDelay)
@@ -91,8 +94,8 @@ func (c *Client) runAutomaticRefresh(ctx context.Context, cancel context.CancelF
 	r.done = nil
 }
 
-// knowsNewerThan reports whether the client's list is newer than an announced one. A node that was restarted
-// without a quorum announces the version from its last snapshot.
+// knowsNewerThan reports whether the client's member list is newer than the announced version, which then calls for
+// no refresh. For example, a node that was restarted without a quorum announces the version from its last snapshot.
 func (c *Client) knowsNewerThan(announced string) bool {
 	var list api.Cluster
 	_, err := fmt.Sscanf(announced, "%d.%d", &list.Incarnation, &list.Changes)

@@ -4,6 +4,9 @@ package pkcs11
 // with the version's own certificate (the leaf), which is followed by its issuers. PKCS #11 has no chains, so
 // programs create and destroy single certificates, which the token translates into changes of whole chains.
 // A ref identifies a key version as NAME@VERSION.
+//
+// An application is one connected program. An exchange, x, is its current PKCS #11 call, and also serves as that
+// call's context. x.markForReport causes the call's outcome to be logged.
 
 import (
 	"bytes"
@@ -17,7 +20,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// storedChain is the cached chain of one key version. It is valid while the version shows the same digest.
+// storedChain is the cached chain of one key version. It is valid for as long as the version's Certificate.Digest,
+// as listed by the cluster, equals digest.
 type storedChain struct {
 	digest string
 	chain  certs.Chain
@@ -55,7 +59,8 @@ func (t *token) fetchChains(ctx context.Context, key api.Key, chains map[string]
 	return nil
 }
 
-// changeReturnValues overrides defaultReturnValues for requests that change a key or its chain.
+// changeReturnValues maps the cluster's error codes to PKCS #11 return values, for requests that change a key or
+// its chain. It takes precedence over defaultReturnValues.
 var changeReturnValues = map[api.Code]returnValue{
 	api.CodeForbidden:       ckrActionProhibited,
 	api.CodeUnauthenticated: ckrActionProhibited,
@@ -67,7 +72,8 @@ var changeReturnValues = map[api.Code]returnValue{
 	api.CodeNotFound:        ckrObjectHandleInvalid,
 }
 
-// setChain replaces the chain of the version ref, or removes it if chain is nil, and invalidates the cached lists.
+// setChain replaces the chain of the version ref, or removes it if chain is nil. Whether or not the request
+// succeeds, it invalidates the token's cached lists of objects.
 func (a *application) setChain(ctx context.Context, ref string, chain certs.Chain) error {
 	certifier, ok := a.config.Custodian.(agent.Certifier)
 	if !ok {
@@ -125,7 +131,7 @@ func (a *application) addToChains(x *exchange, added *x509.Certificate, attribut
 		certs.QuotedSubject(added))
 	for _, key := range list.objects {
 		if key.class() != ckoPrivateKey || key.duplicate {
-			continue // visit each key version only once
+			continue // visit each version once; a duplicate is the same private key under another label or ID
 		}
 		public, _ := key.value(ckaPublicKeyInfo)
 		chain := list.chains[key.ref].chain
@@ -197,8 +203,8 @@ func (t *token) handleOf(ctx context.Context, c *x509.Certificate) (uint64, erro
 // removeCertificate removes the chain whose leaf is o. It records the removal, so that withRollback can restore
 // the chain if the program's next change fails.
 //
-// Destroying an issuer succeeds without effect, because keytool does so in the middle of a renewal. An issuer
-// disappears with the last chain or file that contains it.
+// Destroying an issuer's certificate succeeds without effect, because Java's keytool destroys issuers in the middle
+// of a renewal. The token lists an issuer for as long as a chain or one of the agent's certificate files contains it.
 func (a *application) removeCertificate(x *exchange, o *object) error {
 	list, err := a.token.listUncached(x)
 	if err != nil {

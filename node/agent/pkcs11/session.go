@@ -14,8 +14,8 @@ const (
 	secretHandleBase = 1 << 40 // separates the handles of derived secrets from those of the token's objects
 )
 
-// application is the state of one connection: its sessions, and the objects that only it can
-// see.
+// application is the state of one connected program, which PKCS #11 calls an application: its sessions, and the
+// objects that only it can see. The cluster's keys and certificates are in Server.token, which all programs share.
 type application struct {
 	*Server
 	clientVersion byte // the newest protocol version that the client supports
@@ -30,11 +30,14 @@ type application struct {
 	foundByLabel map[uint64][]byte // for each handle, the label by which a search found it; see recordSearch
 	lastHandle   uint64            // the counter for the handles of sessions and secrets
 
-	// checkPair uses these fields to prevent signing with a key version that does not match the program's certificate.
+	// A label can refer to different versions of a key over time, so a program may read the certificate of one version
+	// and then find the private key of another. checkPair uses these fields to refuse to sign with such a key.
 	pairCheckExempt  map[uint64]bool       // handles that were selected by version, or have passed the check
 	certificatesRead map[pairLabel]*object // the certificate that the program has read under each label
 
-	removals []*removedChain // certificate chains that withRollback restores if a subsequent change fails
+	// removals holds the certificate chains that the program has recently destroyed. If its next change fails,
+	// withRollback restores them, so that a failed renewal does not leave a key without a certificate.
+	removals []*removedChain
 }
 
 // derivedSecret is a result of C_DeriveKey. It exists until it is destroyed or its session is closed.
@@ -180,7 +183,8 @@ func (a *application) find(ctx context.Context, wanted template) ([]uint64, erro
 	a.recordSearch(found, wanted)
 	found = a.appendMatchingSecrets(found, wanted)
 	if len(found) == 0 {
-		// The node's state may be stale, so a quorum must confirm that a key sought by label is missing.
+		// The search may have used a stale list from one node. Before a key that is sought by label is reported
+		// as missing, a quorum of the cluster must confirm that it does not exist.
 		return nil, a.token.confirmMissing(ctx, wanted)
 	}
 	return found, nil

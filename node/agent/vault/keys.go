@@ -2,6 +2,9 @@ package vault
 
 // This file serves Vault's endpoints that read, list, create and rotate keys. The handlers reach the cluster through
 // s.custodian. A key's name in the cluster is MOUNT/NAME, where MOUNT is the request's mount path, such as "transit".
+//
+// The handlers run either in nodectl agent or directly in a node. s.explain converts an error from the cluster into
+// a refusal, which is an error with Vault's wording and HTTP status.
 
 import (
 	"cmp"
@@ -45,7 +48,8 @@ func typeOf(key api.Key) string {
 }
 
 // lookUpKey fetches a key from the custodian. As in Vault, a deleted key is reported as not found, although an operator
-// may still be able to restore it. A quorum must confirm the deletion first.
+// may still be able to restore it. The first response may be stale, so a quorum must confirm the deletion before it
+// is reported.
 func (s *server) lookUpKey(ctx context.Context, name string) (api.Key, error) {
 	key, err := s.fetchKey(ctx, name)
 	if err != nil {

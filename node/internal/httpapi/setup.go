@@ -41,8 +41,11 @@ type preparation struct {
 	operatorSet fsm.OperatorSet // the operators of the request; its Cluster field is zero
 }
 
-// prepareNode stores a preparation in memory, replacing any previous one. If the new cluster is to adopt the keys
-// on the node's card, it also takes an inventory of the card.
+// prepareNode stores a preparation in memory, replacing any previous one. q.Cluster is the ID of the cluster to
+// join, or empty for a new cluster.
+//
+// With q.Adopt, the new cluster is to take over the keys that are already on the node's card (a SmartCard-HSM).
+// prepareNode then also saves an inventory, which records the keys that can be adopted.
 func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (api.Ack, error) {
 	if r.server.hasCluster() {
 		return api.Ack{}, local.ErrHasCluster
@@ -76,7 +79,8 @@ func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (a
 // hasCluster reports whether the node has created a cluster or been admitted to one. An interrupted initialisation
 // does not count.
 func (s *Server) hasCluster() bool {
-	// A node that has just joined may have no replicated state yet, but it has the seed nodes from its join.
+	// A node that has just joined may have no replicated state yet. It does have seed nodes, the list of members
+	// that it received when it was admitted.
 	admitted := s.node.IsMember() && s.parts.Members.Directory.SeedNodes.Load() != nil
 	_, known := s.node.View().Cluster()
 	return admitted || known
@@ -132,7 +136,8 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		APIAddress: r.node.APIAddress(), HostLog: r.server.describeHost(),
 	}
 	r.server.addCapabilities(&state)
-	// A systemd unit can make a path read-only for this process alone, so no other program can check the sinks.
+	// An audit sink is a destination for audit records, and the node refuses most requests while a required one fails.
+	// The node must check file sinks itself, because a systemd unit can make a path read-only for this process alone.
 	for _, sink := range r.server.parts.Sinks.States() {
 		path, isFile := strings.CutPrefix(sink.Name, "file:")
 		if sink.Required && isFile && isReadOnly(path) {

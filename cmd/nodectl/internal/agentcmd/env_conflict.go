@@ -87,6 +87,7 @@ func vaultConflict(getenv func(string) string, path string) string {
 	}
 
 	// A token without an address belongs to a Vault at the default address, or at an address configured in a file.
+	// noToken is only the placeholder that a nodectl agent exports where it checks no token.
 	for _, name := range []string{"VAULT_TOKEN", "BAO_TOKEN"} {
 		if value := getenv(name); value != "" && value != noToken {
 			return name

@@ -57,9 +57,11 @@ func (a *App) ReadEscrow(ctx context.Context, path, keyPath string) (file operat
 	return file, err
 }
 
-// PickEscrow is like [App.ReadEscrow], for offline checks. If path is a directory, it selects a file in it, preferring
-// one that the key at keyPath can decrypt. It warns if local files, including the backups in backupDirs, show that the
-// escrow file is outdated.
+// PickEscrow is like [App.ReadEscrow], for offline checks. If path is a directory, it selects a file in it. In order
+// of priority, it prefers a file that the key at keyPath can decrypt, one that satisfies preferences, and one that
+// belongs to the current cluster.
+//
+// It warns if local files, including the backups in backupDirs, show that the escrow file is outdated.
 func (a *App) PickEscrow(
 	ctx context.Context, path, keyPath string, preferences []escrowfile.Preference, backupDirs ...string,
 ) (operator.EscrowFile, error) {
@@ -68,7 +70,7 @@ func (a *App) PickEscrow(
 		return file, err
 	}
 
-	// Read the keys first, because OutdatedWarning may use up the timeout by verifying a large backup.
+	// Read the keys first, because ctx may expire while OutdatedWarning verifies a large backup.
 	keys, err := file.Identities(ctx)
 	if err != nil {
 		return file, err

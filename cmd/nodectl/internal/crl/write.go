@@ -21,7 +21,7 @@ func (b *Builder) MarshalTBS(
 		if e.revokedAt == nil {
 			e.revokedAt = encodeTime(thisUpdate)
 		}
-		if e.reason() != removeFromCRL {
+		if e.reason() != removeFromCRL { // this reason marks a temporary revocation (a hold) that was lifted
 			entries = append(entries, e.encode()...)
 		}
 	}
@@ -41,14 +41,15 @@ func (b *Builder) MarshalTBS(
 	// Version 2 is encoded as 1.
 	tbs := EncodeDER(asn1.SEQUENCE, encodeNumber(big.NewInt(1)), algorithm, issuer.RawSubject, encodeTime(thisUpdate),
 		encodeTime(nextUpdate), entries, EncodeDER(tag0, crlExts.encode()))
-	// Read must accept the result in PEM, which is over a third larger than DER.
+	// The CRL must stay within the limits of Read, so that the next CRL can be built from it. PEM is over a third
+	// larger than DER, so the DER may take up only 70% of MaxFile.
 	if b.Count() > MaxEntries || len(tbs) > MaxFile*7/10 || len(crlExts) > maxExtensions {
 		return nil, errTooLong
 	}
 	return tbs, nil
 }
 
-// MarshalUnsigned returns a CRL with an empty signature, which other programs can print.
+// MarshalUnsigned wraps tbs in a CRL with an empty signature, so that other programs can parse and print it.
 func MarshalUnsigned(tbs, algorithm []byte) []byte {
 	return EncodeDER(asn1.SEQUENCE, tbs, algorithm, EncodeDER(asn1.BIT_STRING, []byte{0}))
 }
@@ -61,6 +62,7 @@ func (e Entry) encode() der {
 	return EncodeDER(asn1.SEQUENCE, encodeNumber(e.Serial), e.revokedAt, e.extensions.encode())
 }
 
+// encode returns the extensions as a SEQUENCE, or nil if there are none, which omits the optional field.
 func (all extensions) encode() (list der) {
 	for _, e := range all {
 		list = append(list, e.raw...)
