@@ -3,6 +3,9 @@ package pkcs11
 // This file dispatches the requests of p11-kit's RPC protocol. A request consists of a function
 // number, a type signature and the arguments. The function's handler decodes the arguments in
 // order, and encodes the results in the same way.
+//
+// Handlers are methods of application, the state of one program's connection. Their errors carry the CKR_ code
+// that the program receives: a returnValue is only the code, and a refusal adds a reason for the log.
 
 import (
 	"cmp"
@@ -78,7 +81,8 @@ func (a *application) handleRequest(ctx context.Context, body []byte, readErr er
 		err = function.run(a, x)
 	}
 
-	// An error that is only a CKR_ constant has no reason to log beyond what the application receives.
+	// Log every call that used the cluster, and every failure that has a reason. A bare CKR_ code would add
+	// nothing to what the application receives. The logged code is stored so that refuseRawRSA can repeat it.
 	if _, isBareValue := err.(returnValue); x.usesCluster || (err != nil && !isBareValue) {
 		a.config.report(cmp.Or(function.name, "unknown"), x.subject, err)
 		a.lastReportedValue.Store(uint64(returnValueOf(err)))
@@ -101,7 +105,8 @@ const (
 	callDeriveKey2 = 89
 )
 
-// calls maps p11-kit's function numbers to the functions.
+// calls maps p11-kit's function numbers to the functions. If a handler that is wrapped in withRollback fails,
+// the certificate chains that the application has recently removed are restored.
 var calls = map[uint32]call{
 	1:  {"C_Initialize", "ayyay", "", (*application).initialize},
 	2:  {"C_Finalize", "", "", (*application).finalize},

@@ -6,6 +6,9 @@ package pkcs11
 // name, so the new name receives a numeric suffix. And the destroyed key is only pending deletion, so it
 // would compete with the new key if it were undeleted. The old key therefore releases the attribute: the
 // value is overwritten in its cluster labels (the metadata in api.Key.Labels).
+//
+// "Label" thus has two meanings. The cluster labels are a map, whose entries storedCKAID and storedCKALabel
+// hold the two attributes. In "ID or label", the label is the CKA_LABEL, which defaults to the key's name.
 
 import (
 	"context"
@@ -49,9 +52,9 @@ func (t *token) findUnusedName(ctx context.Context, name string) (string, error)
 	}
 }
 
-// claimIDAndLabel prepares to assign the CKA_ID and CKA_LABEL in the cluster labels to the named key. It
-// refuses an ID that another key has. If uniqueLabel is set, it also refuses a label that another key has.
-// A key that is pending deletion does not cause a conflict, but releases the value.
+// claimIDAndLabel prepares to assign a CKA_ID and a CKA_LABEL to the named key. It reads both from labels, the
+// cluster labels that the key is to have. It refuses a CKA_ID that another key has and, if uniqueLabel is set,
+// such a CKA_LABEL too. A key that is pending deletion does not cause a conflict, but releases the value.
 func (t *token) claimIDAndLabel(ctx context.Context, name string, labels map[string]string, uniqueLabel bool) error {
 	const uniqueID = true
 	id, _ := hex.DecodeString(labels[storedCKAID])
@@ -99,7 +102,7 @@ func (t *token) claimAttribute(ctx context.Context, name string, wanted attribut
 
 // anyVersionHas reports whether a version of key in one of the given states has the ID or label wanted.
 // The key's name counts as a label of every version, because a search for that label and a version's ID
-// finds the version. This no longer applies once the key has released its name.
+// finds the version. This no longer applies once releaseAttribute has marked the name as released.
 func anyVersionHas(key api.Key, wanted attribute, states ...string) bool {
 	return slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool {
 		objects := versionObjects(key, v)

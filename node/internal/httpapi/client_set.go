@@ -46,6 +46,7 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 	if err := r.propose(ctx, body); err != nil {
 		return api.ClientChange{}, err
 	}
+	// propose has reloaded r.view, which now includes the change.
 	after, ok := r.view.Client(before.Fingerprint)
 	if !ok {
 		return api.ClientChange{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}

@@ -4,6 +4,9 @@
 //
 // Start with [Executor.Execute]. It verifies an order against the pinned operators, which the node has
 // verified and stored locally. To prevent replay, it records the order on disk before executing it.
+//
+// Under the cluster's dual control setting, a wipe or a deletion also requires a permit: the operators'
+// approval of that one action. A permit is likewise recorded, so that it can be used only once.
 package orders
 
 import (
@@ -83,7 +86,7 @@ func (e *Executor) Execute(ctx context.Context, req Request) (api.Ack, error) {
 	if err := e.consumeOrder(order); err != nil {
 		return api.Ack{}, err
 	}
-	// Under dual control, a wipe or a deletion also requires a permit.
+	// order.Permit describes the permit that the signer needs under dual control. It is nil for an adoption.
 	if err := e.consumePermit(ctx, view, order.Permit(req.By.Operator)); err != nil {
 		return api.Ack{}, err
 	}

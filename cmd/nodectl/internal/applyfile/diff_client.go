@@ -46,14 +46,15 @@ func (d *diff) compareClients() error {
 	d.clients = indexBy(d.cluster.Clients, func(c api.Client) string { return c.Name })
 	d.oldClients = indexBy(d.cluster.Clients, func(c api.Client) string { return c.Fingerprint })
 	maps.Copy(d.oldClients, d.clients)
-	// A login that has been updated has one fingerprint in the cluster and another in a file.
+	// A login's fingerprint is a hash of its settings. After these are updated, the cluster retains the original
+	// hash, whereas a file has the current one (fileFingerprint). Index the client under both.
 	maps.Copy(d.oldClients, indexBy(d.cluster.Clients, fileFingerprint))
 	d.file = d.withExistingLoginFingerprints()
 	d.findForeignTokens()
 
 	// Remove clients first, so that new clients can reuse their names and fingerprints.
 	for _, c := range d.file.clientsToRemove(d.cluster.Clients, d.prune) {
-		if slices.Contains(d.foreignTokens, c.Name) { // a client that works is not replaced with one that cannot
+		if slices.Contains(d.foreignTokens, c.Name) { // the replacement's token works only in another cluster
 			continue
 		}
 		delete(d.clients, c.Name)
@@ -63,7 +64,7 @@ func (d *diff) compareClients() error {
 		})
 	}
 
-	// Record the fingerprints that remain in use.
+	// Record the fingerprints that remain in use, which no new client may have. Members count as operators here.
 	d.roles = map[string]api.Who{}
 	for _, c := range d.clients {
 		d.roles[c.Fingerprint], d.roles[fileFingerprint(c)] = c.Role, c.Role
@@ -145,12 +146,14 @@ func (d *diff) compareClient(want Client) error {
 	return nil
 }
 
-// byFingerprintSince identifies the nodes that can add a client from its key's fingerprint alone, without the public
-// key: they are the nodes that can read this command version.
+// byFingerprintSince is the command version that every member must support before a client can be added by its key's
+// fingerprint alone, without the public key.
 const byFingerprintSince = 12
 
 // checkNewClient returns an error if the client cannot be added.
 func (d *diff) checkNewClient(want Client) error {
+	// at is the position in the file that errors refer to. credentialOwner is the client that has want's
+	// fingerprint before the changes, or the zero value if there is none.
 	at, credentialOwner := want.Field("public"), d.oldClients[want.Fingerprint]
 	if want.Auth != api.AuthKey {
 		at = want.Place

@@ -71,8 +71,10 @@ those addresses.`,
 			for _, m := range gone {
 				a.Infof("gone from the cluster file: %s", describe.Member(m))
 			}
+			// A member is unaccepted until the operator has verified its key and run nodectl cluster accept.
 			s.TrustStore().ReportUnaccepted(s.TrustStore().UnacceptedMembers())
-			// ClientUpdatesFile means that the caller is not an operator. Most such callers may not list the operators.
+			// If the file pins a list of operators, update that too. Skip this for a caller who is not an operator,
+			// which ClientUpdatesFile indicates, because most such callers are not permitted to list the operators.
 			if s.File.Operators != nil && !s.TrustStore().ClientUpdatesFile {
 				s.UpdatePinnedOperators(ctx)
 			}

@@ -54,7 +54,8 @@ type Builder struct {
 }
 
 // Merge combines the previous lists of a CA. Where they differ, the newer list takes precedence, with the exceptions
-// described at Builder.add. An index.txt has no issue time, so it is treated as the oldest.
+// described at Builder.add. A list is either a CRL or an index.txt, the database of OpenSSL's ca command. An index.txt
+// has no issue time, so it is treated as the oldest.
 //
 // Merge rejects a delta CRL without a sufficiently recent complete CRL, an entry that specifies its own issuer, and
 // complete CRLs whose issuing distribution points differ.

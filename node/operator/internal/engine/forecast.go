@@ -119,8 +119,9 @@ func (e *Engine) forecastSOPINs(ctx context.Context, p *ReviewedPlan, st api.Sta
 		case !known:
 			warn("%s does not say whether it has the SO-PIN for step %d, and may lack it", m.Name, steps[0])
 		}
-		// A node discards an entered SO-PIN after one use. The exception is loading a DKEK that is recorded as lost,
-		// because the device must then be provisioned again with a new DKEK.
+		// A node normally discards an entered SO-PIN after one use. It retains the SO-PIN after loading a DKEK that is
+		// also in a lost device, because that DKEK has to be replaced, which initialises the node's device again.
+		// A node that does not report the state of its SO-PIN is assumed to discard it.
 		keepsSOPIN := known && p.beginsWithLostDKEK(st)
 		if len(steps) > 1 && !keepsSOPIN {
 			warn("step %d uses up an SO-PIN that was entered at %s, and step %d needs it again",
@@ -137,7 +138,9 @@ func (p *ReviewedPlan) stepsThatInitialise(st api.Status, member string) (number
 		switch s := step.Terms.(type) {
 		case *plan.Provision:
 			due = s.Node == member && wire.MemberDevice(st, member).KCV == "" // the device has no DKEK yet
-		case *plan.Refill: // provisions the device again during a rekey; s.Former is the KCV of the DKEK to be replaced
+		case *plan.Refill: // provisions the device again during a rekey
+			// s.Former is the check value (KCV) of the DKEK to be replaced. The step is due while that DKEK is
+			// still current, and afterwards until the device has been provisioned.
 			due = s.Node == member && (st.DKEK.KCV == s.Former || !wire.IsProvisioned(st, member))
 		}
 		if due {
@@ -148,7 +151,7 @@ func (p *ReviewedPlan) stepsThatInitialise(st api.Status, member string) (number
 }
 
 // beginsWithLostDKEK reports whether a device with the plan's initial DKEK is recorded as lost, or will be because the
-// plan declares its node stolen.
+// plan declares its node stolen. It checks both the members' devices and the former ones, which have left the cluster.
 func (p *ReviewedPlan) beginsWithLostDKEK(st api.Status) bool {
 	stolen := func(id string) bool { m, _ := p.Member(id); return m.Stolen }
 	return slices.ContainsFunc(st.Devices, func(d api.Device) bool { return d.KCV == p.Doc.KCV && stolen(d.Node) }) ||

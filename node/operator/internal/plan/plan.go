@@ -63,6 +63,7 @@ func (p *Plan) decodeSteps() error {
 		}
 		p.Steps = append(p.Steps, &Step{Terms: terms, Plan: p, Index: i, GroupStart: i})
 	}
+	// Several steps may change the same subject. Record in each of them the later ones that do.
 	linkChanges(p.Steps)
 	return p.describeSteps()
 }
