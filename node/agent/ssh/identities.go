@@ -38,6 +38,7 @@ type identity struct {
 // version for which Config.Folder contains a public key or a certificate. A version's certificates precede the
 // version itself, because programs try identities in the order listed.
 func (k *keyring) list() ([]identity, error) {
+	// Memory calls k.load, and falls back to its cached list if the cluster is slow or unavailable.
 	usable, err := k.config.Memory.list(k.ctx, k.load)
 	if err != nil {
 		return nil, err

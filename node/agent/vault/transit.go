@@ -4,6 +4,8 @@ import "github.com/keycustodian/keycustodian/internal/keys/keytype"
 
 // This file declares the endpoints of Vault's Transit engine. Each has a method, a path pattern, a handler and a table
 // of request fields. A pattern is relative to the mount: the leading part of the path, which prefixes the key's name.
+// segmentPatterns restricts what a placeholder matches. For example, {type} matches only public-key and
+// certificate-chain, whereas {export} also matches the types that cannot be exported.
 //
 // In the tables, asText, asFlag and the like are decoders, and orOff extends a decoder to accept false and 0:
 //
@@ -14,6 +16,7 @@ import "github.com/keycustodian/keycustodian/internal/keys/keytype"
 //   - in(perRequestOrItem) also accepts the field inside an item.
 //   - lenient(condition) ignores an unacceptable value with a warning if the condition holds. For example,
 //     forKeys(keytype.AES) holds for AES keys, and inItems limits a condition to fields inside items.
+//   - a.with(b) merges two tables. If both have a field, the entry in b is used.
 
 // These are the reasons given for refusing unsupported operations and fields.
 const (

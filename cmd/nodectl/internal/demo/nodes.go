@@ -140,6 +140,7 @@ func (d *Demo) RetryOnNoLeader(ctx context.Context, do func() error) error {
 		if refusal, ok := errors.AsType[*api.Error](err); ok && refusal.Code.Exit() == api.ExitRetry {
 			return false, nil
 		}
+		// If the outcome is unknown, the command may already be in the log, and a retry could apply it twice.
 		if errors.Is(err, node.ErrNoLeader) && !errors.Is(err, node.ErrOutcomeUnknown) {
 			return false, nil
 		}

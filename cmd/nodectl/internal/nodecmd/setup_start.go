@@ -144,7 +144,8 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 	}
 
 	if path := s.sealCopyPath(); !cli.IsMissingOrEmpty(path) {
-		// Two nodes must not share a secret, so a new node is sent only a copy that was written on this machine.
+		// A new node has no encrypted data against which to verify a secret. Two nodes must not share a secret, so
+		// check first that node setup wrote this copy on this machine.
 		if !s.hasSealedData() { // a new node would accept any secret
 			copied, err := readSeal(ctx, path)
 			if err != nil {
@@ -159,7 +160,7 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 		if _, err := sealcmd.CheckCopy(ctx, s.app, "file:"+path); err != nil {
 			return status, err
 		}
-		os.Remove(s.sealRecordPath()) // checkOwnCopy's record is obsolete now that the node has accepted the secret
+		os.Remove(s.sealRecordPath()) // the hash by which checkOwnCopy recognises the copy is no longer needed
 		s.app.Infof("checked %s: take it away from this machine, and keep it apart from other nodes' copies", path)
 		if daemon.SameDisk(s.cfg.Dir, path) {
 			s.app.Infof("warning: %s is on the disk that holds the node's data, which it decrypts", path)

@@ -49,7 +49,7 @@ type rebuilder struct {
 	oldCluster *fsm.Cluster       // the lost cluster, as recorded in the backup
 	local      engine.LocalBackup // what the engine needs to review and import the backup
 
-	hasOldNodes bool                // the new cluster's command version is too old for addRecords
+	hasOldNodes bool                // the new cluster is on a command version too old to inherit records
 	formerFile  *client.ClusterFile // the caller's cluster file for the lost cluster, or nil
 }
 
@@ -86,8 +86,9 @@ func (dr *Drafter) openBackup(ctx context.Context, q Rebuild) (*rebuilder, error
 // beginRebuild opens the backup in s.From and verifies it against the caller's cluster file for the lost cluster, if
 // there is one. first is the first node of the new cluster. The result is nil if s is not a rebuild.
 //
-// On the first run, the active cluster file still describes the lost cluster. beginRebuild then drops its pins from the
-// session, and the plan later renames the file to [clusterfile.FormerPath], where a repeated command finds it.
+// On the first run, the active cluster file (dr.Trust.File) still describes the lost cluster. beginRebuild then removes
+// that file from the session, so that its members and operators are no longer trusted. The plan later renames the file
+// to [clusterfile.FormerPath], where a repeated command finds it.
 func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint) (*rebuilder, error) {
 	if s.From == nil {
 		return nil, nil
@@ -110,7 +111,8 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 	formerFile, _ := client.ReadClusterFile(clusterfile.FormerPath(dr.Trust.Path, lostID)) // if nil, the review warns
 	active := dr.Trust.File
 	if active != nil && active.Cluster.ID != "" && !clusterfile.ContainsMember(active.Cluster.Members, first) {
-		// The active file describes a cluster other than the new one.
+		// The active file describes a cluster other than the new one, normally the lost cluster. But if the lost
+		// cluster's file was already renamed and the IDs differ, it is left over from an earlier attempt to rebuild.
 		if formerFile != nil && active.Cluster.ID != lostID {
 			return nil, hints.Wrap("to give up that cluster and begin again, move "+dr.Trust.Path+" away",
 				fmt.Errorf("your cluster file is of an earlier rebuild, and does not have the node %s", first.Name))
@@ -207,8 +209,8 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	}
 
 	// Attach the data for the review, and append the steps.
-	kcv, _ := dkek.ParseKCV(create.From.KCV) // scanKeys has checked it
-	stored, imported := keys.importedClasses(devices)
+	kcv, _ := dkek.ParseKCV(create.From.KCV)          // scanKeys has checked it
+	stored, imported := keys.importedClasses(devices) // key versions by format, before and after the import
 	status := safety.StatusFromBackup(r.backup, kcv, stored)
 	r.local.Summary, r.local.Status, r.local.Imported = r.backup, status, imported
 	d.Backup, r.local.Escrow = &r.local, s.DKEK.Escrow
@@ -265,6 +267,8 @@ func (dr *Drafter) queryNewDevices(
 			return st.Devices, nil
 		}
 	}
+	// There is no cluster with a DKEK yet, so every node must respond. ReadsTo is the highest command version that a
+	// node supports, and KindInherit is the command that takes over the lost cluster's records.
 	for _, m := range members {
 		state, err := dr.QuerySetupState(ctx, m.Endpoint, nil)
 		if err != nil {
@@ -282,7 +286,7 @@ func (dr *Drafter) queryNewDevices(
 func (r *rebuilder) adaptPolicy(s *Setup, nodes int) fsm.Policy {
 	policy := r.oldCluster.Policy
 	policy.Rebuilding = false
-	policy.RequireAudit = false // withRequiredAudit adds it to all steps that specify it
+	policy.RequireAudit = false // set separately, by addRebuild and withRequiredAudit
 	if policy.Copies > nodes {
 		r.warn("the policy wanted %d copies of each key, and will want %d", policy.Copies, nodes)
 		policy.Copies = nodes

@@ -45,6 +45,7 @@ func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string)
 	}
 	list, err := e.Client.CeremonyList(e.WithTrace(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	for _, c := range list.Ceremonies {
+		// If a plan opened the ceremony, its reason names the plan and the step.
 		if step := p.StepForReason(c.Reason); step != nil {
 			denyErr := e.denyStep(ctx, step, c.ID, decision.Detail)
 			err = errors.Join(err, denyErr)
@@ -59,8 +60,9 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 	if err != nil || wire.HasEnded(c) {
 		return err
 	}
+	// The step was derived from the node's unsigned list. Confirm it with c.Open, the request that approvers sign.
 	if req, err := fsm.ParseCeremonyRequest(c.Open); err != nil || step.Plan.StepForReason(req.Reason) != step {
-		return err // nil if the node's unsigned ceremony list attributed the ceremony to the wrong step
+		return err // nil if the ceremony does not belong to step, in which case it is left alone
 	} else if c.State == api.CeremonyApproved && req.Permit == nil { // an approved permit can still be denied
 		e.Notef("%s is already approved, and goes on: nodectl ceremony show %s", step, c.ID)
 		return nil
@@ -75,7 +77,8 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 	return err
 }
 
-// findCancellation returns an operator's cancellation, or the zero value. The reports must come from verifyReports.
+// findCancellation returns an operator's cancellation, or the zero value. The reports must come from verifyReports,
+// which leaves a signature only on the verified reports of operators.
 func findCancellation(reports []api.PlanReport) api.PlanReport {
 	isCancellation := func(r api.PlanReport) bool { return r.State == api.PlanCancelled && r.Signature != nil }
 	return wire.FindFirst(reports, isCancellation)

@@ -17,10 +17,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
-// This file determines from the members' responses which steps are done. A single member may be malicious, so most
-// results need a majority. Confirmed progress is recorded in the caller's local journal.
+// This file determines from the members' responses which steps of a plan are done. A single member may be malicious, so
+// most results need a majority. Confirmed progress is recorded in the caller's local journal. The caller is the person
+// who runs this program: either the plan's author or another of its approvers.
 //
-// The file also implements [gate.Environment], through which the gate reads that state before it signs a ceremony.
+// Package gate checks each ceremony before the caller signs it. The gate reads the progress through
+// [gate.Environment], which this file implements.
 
 // memberView briefly caches the responses of one member, so that the checks of many steps share one request.
 type memberView struct {
@@ -214,7 +216,9 @@ func (r *Run) SyncCompletedSteps(ctx context.Context, want int) (done int, err e
 
 // IsStepPending reports whether both the members and the run's own progress show that step is not done.
 func (r *Run) IsStepPending(ctx context.Context, step *plan.Step) (bool, error) {
-	if step.Group == "" || time.Now().After(r.viewsExpire) { // the steps of a group share cached responses
+	// Adjacent steps with the same Group can run concurrently, and share the cached responses until those expire.
+	// A step without a group always gets fresh responses.
+	if step.Group == "" || time.Now().After(r.viewsExpire) {
 		r.invalidateViews()
 	}
 	notDone, err := r.hasState(ctx, step, stepNotDone)
@@ -258,8 +262,8 @@ func (r *Run) CheckPlanStillValid(ctx context.Context) error {
 	return nil
 }
 
-// checkNotCancelled returns an error if the journal or the reports contain a cancellation. It writes a reported
-// cancellation to the journal, because the nodes lose their reports when they restart.
+// checkNotCancelled returns an error if the journal or the approvers' progress reports, which the nodes relay, contain
+// a cancellation. It writes a reported cancellation to the journal, because nodes lose the reports when they restart.
 func (r *Run) checkNotCancelled() error {
 	cancel, err := journal.Read[api.PlanReport](r.journal, journal.RecordCancel)
 	if cancel.Signature != nil {

@@ -24,8 +24,8 @@ import (
 
 // explainUse shows which key operation an approval would permit, and for which caller.
 func (x *explainer) explainUse(use *fsm.KeyUse, requester trust.Caller) {
-	// The review of a key operation has a summary and an input that repeat these lines. That of a permit to
-	// delete a key, for which request.Use is nil, does not.
+	// use comes either from a ceremony for a key operation (request.Use), or from a permit to delete a key. In the
+	// first case, the review already shows these facts in its summary and input, so their lines are marked as routine.
 	code := ""
 	if x.request.Use != nil {
 		code = LineRoutine
