@@ -91,6 +91,10 @@ func parseToken(rest string) (o pkcs11.Options, values map[string]string, err er
 		o.SlotID = &slot
 	}
 
+	// These parameters are specific to this package:
+	//   - slots limits the number of keys in the token, and is unrelated to slot-id.
+	//   - initialised marks a token that its owner has set up with the vendor's tool, and that must not be wiped.
+	//   - environment names additional environment variables to pass to the module.
 	if text, found := values["slots"]; found {
 		if o.Slots, err = strconv.Atoi(text); err != nil || o.Slots < 1 || o.Slots > pkcs11.MaxSlots {
 			return o, nil, fmt.Errorf("slots wants a number from 1 to %d", pkcs11.MaxSlots)

@@ -106,7 +106,8 @@ func approverShortageWarnings(rules []api.KeyRule, operators []fsm.Operator) (wa
 	set := fsm.OperatorSet{Operators: operators}
 	for _, wire := range rules {
 		rule := RuleFromWire(wire)
-		// The approvers after the change are the rule's current clients, and those of its operators who are in set.
+		// The approvers after the change are the rule's clients, except for the removed or expired ones (wire.Former),
+		// and those of the rule's operators who are in set.
 		active := slices.DeleteFunc(slices.Clone(rule.Clients),
 			func(o fsm.Operator) bool { return slices.Contains(wire.Former, o.Name) })
 		active = append(active, rule.Among(set)...)
@@ -142,7 +143,8 @@ func RestrictedKeyWarnings(ctx context.Context, c *client.Client, name, fingerpr
 		return nil
 	}
 
-	// A locked key has no other permitted client left, whereas a shared key does.
+	// A locked key has no other permitted client left, whereas a shared key does. key.AbsentClients lists the
+	// permitted clients that already cannot use the key, for example because they were removed.
 	var locked, shared []string
 	for _, key := range page.Keys {
 		remains := func(client string) bool {

@@ -32,7 +32,8 @@ func accessEndpoints() map[string]endpoint {
 	}
 }
 
-// listOperators returns the pinned operators, after updating them from the replicated state if possible.
+// listOperators returns the pinned operators, which this node has verified and stored locally. It first updates them
+// from the replicated state if possible.
 func listOperators(ctx context.Context, r *request) (api.OperatorSet, error) {
 	if err := r.refreshAnyView(ctx); err == nil {
 		r.server.pins.Sync(r.view)
@@ -83,6 +84,7 @@ func showOperatorChain(ctx context.Context, r *request, q *api.ChainQuery) (api.
 		return chain, nil // q.After+1 would overflow
 	}
 	for record := range r.view.OperatorChanges(max(q.After+1, firstSignedSet)) {
+		// Programs of release 0.5.0 and older cannot decode some changes of the policy, and are asked to upgrade.
 		if err := r.checkCanDecodeCeremony(record.Open); err != nil {
 			return api.GovernChain{}, err
 		}
@@ -99,6 +101,8 @@ func showOperatorChain(ctx context.Context, r *request, q *api.ChainQuery) (api.
 	return chain, nil
 }
 
+// listClients returns the clients, sorted by name. An empty list is an error unless a quorum has confirmed that this
+// node's state is current, so that the caller does not wrongly conclude that there are no clients.
 func listClients(ctx context.Context, r *request) (api.Clients, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Clients{}, err
@@ -112,10 +116,10 @@ func listClients(ctx context.Context, r *request) (api.Clients, error) {
 }
 
 // clientToWire converts c to its API form, including who added it, who last extended its access, and the current
-// usage of its limits.
+// usage of its limits. times converts a log index to the time of that entry.
 func (r *request) clientToWire(c *fsm.Client, times *logTimes) api.Client {
 	wire := apiform.Client(c)
-	wire.Fingerprint = r.listedFingerprint(c).String()
+	wire.Fingerprint = r.listedFingerprint(c).String() // c.Fingerprint, except for some logins shown to old programs
 	wire.Added, wire.Granted = attributionToWire(r.view, c.Acts.Added), attributionToWire(r.view, c.Acts.Granted)
 	wire.AddedAt = times.at(c.Index)
 	wire.Ended = c.Expired(r.view.Now(r.node.Now()))

@@ -74,6 +74,7 @@ func relayArguments(dir string, reconnectTimeout time.Duration) []string {
 // printRelayAddress prints the variable that makes p11-kit start a relay. p11-kit splits the command into words by its
 // own rules, which cannot represent every backslash, so backslashes are rejected.
 func printRelayAddress(a *cli.App, dir string, reconnectTimeout time.Duration) error {
+	// Each program starts its relay as its own user, so the users in the socket's group must be able to run nodectl.
 	if blocked := findInaccessible(executablePath(), socketGroup(filepath.Join(dir, "pkcs11"))); blocked != "" {
 		a.Infof(
 			"warning: by the mode of %s other users, such as a server's workers, cannot run the nodectl in this address: "+
@@ -148,9 +149,10 @@ func runRelay(ctx context.Context, a *cli.App, o agentOptions) error {
 	return serveStdio(ctx, token)
 }
 
-// startDetachedRelay starts the relay as a process that is not a child of the program. On exit, a program waits for the
-// child that p11-kit started. If the program had forked a daemon, the daemon would hold the connection open, so a relay
-// that was that child would continue to run and the program would hang.
+// startDetachedRelay starts the relay as a separate process and does not wait for it, so that this process can exit.
+//
+// This process is the child that p11-kit started, and the program waits for it on exit. The relay may have to run for
+// longer than the program: a daemon that the program forks inherits the connection and holds it open.
 func startDetachedRelay(a *cli.App, arguments []string) error {
 	in, _ := a.In.(*os.File)
 	if info, err := in.Stat(); err != nil || info.Mode()&(fs.ModeSocket|fs.ModeNamedPipe) == 0 {

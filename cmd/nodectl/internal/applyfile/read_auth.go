@@ -69,9 +69,11 @@ func (r *reader) readLogin(v value, fingerprint string) *api.LoginBinding {
 	v.require(len(binding.Claims)+len(binding.ClaimPatterns) > 0,
 		"the field claims is missing or empty, and so is claim-patterns")
 
-	// A login's fingerprint is a hash of its binding, and depends on the order of the issuer's keys. An export lists
-	// the keys as they are stored, and a program may have stored them in a different order than issuerkeys.Parse
-	// returns. Use the PEM blocks as written if they yield the expected fingerprint.
+	// A login's fingerprint is a hash of its binding, and depends on the order of the issuer's keys. "nodectl export"
+	// writes the keys in their stored order, which may differ from the order that issuerkeys.Parse returns.
+	//
+	// So first try the PEM blocks as written, which preserves the fingerprint of an exported login. If the file has
+	// no fingerprint, or a different one, fall back to parseIssuerKeys.
 	exported, _ := textfile.Blocks(bytes.Clone(keys)) // issuerkeys.Parse reports the error
 	for _, block := range exported.Blocks {
 		binding.Keys = append(binding.Keys, block.Bytes)

@@ -20,6 +20,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
+// This file diagnoses the nodes that returned no status or are not in the cluster. e.report records a finding. Its
+// arguments are the verdict, the node, the check's name, the problem and the advice. In the advice, atSocket is the
+// start of a nodectl command that must be run on the node's own machine.
+
 // probeFailure explains why a probe, which queries a node at one address, obtained no status.
 type probeFailure struct {
 	Seen string // the observed symptom
@@ -151,9 +155,11 @@ func (e *examination) reportNoResponse(member *memberInfo) {
 			strings.Join(member.notReachedBy, ", "), forDuration(member.silentSeconds))
 	}
 
+	// Replacing the node requires that the cluster can load its DKEK into a new device. Restore.Possible reports that,
+	// and bestStatus is the most reliable status that any node returned.
 	canProvision := e.bestStatus != nil && e.bestStatus.Restore.Possible
-	// An unknown key may mean that the node lost its data. That advice applies only here, because a member
-	// that others can reach still has its data.
+	// A PinError means that the server presented an unknown key. No other member reaches this one, so the node may
+	// have lost its data, including its key, and the advice also covers rejoining.
 	if probe := e.failedProbe(member.Member); probe != nil && errors.As(probe.Err, new(*client.PinError)) {
 		fix = ifRotated + "; " + hints.RejoinEmptiedNode(member.Name, atSocket) + "; " + elseOtherHost
 	} else if canProvision && e.bestStatus.HostLog == nil { // the nodes have their own Raft log
@@ -208,6 +214,7 @@ func (e *examination) findNonMembers() {
 		}
 	}
 
+	// Report the remaining addresses, at which no node could be identified.
 	for _, probe := range e.probes {
 		ofMember := slices.ContainsFunc(e.members,
 			func(p memberInfo) bool { return probe.Address == p.Address || probe.Address == p.APIAddress })

@@ -58,7 +58,9 @@ func (q Replacement) toClusterChange() ClusterChange {
 }
 
 // A replacer drafts the steps for one leaving member, old, and at most one successor. The embedded changer holds the
-// request, the cluster status and the draft.
+// request, the cluster status and the draft. Its newHolders field contains the successor, if there is one.
+//
+// A DKEK is identified by its key check value (KCV), so two different KCVs mean two different DKEKs.
 type replacer struct {
 	*changer
 	old api.Endpoint
@@ -84,8 +86,8 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 		}
 	}
 
-	// A new plan's intention lists the people of the escrow by name, so that a request finds it in any order.
-	// A plan from an earlier release lists them as they were given, so that order is tried first.
+	// The order of q.Escrow affects the intention. A new plan sorts those people by name, so that a repeated request
+	// can list them in any order. A plan from an earlier release used the request's order, which is tried first.
 	sorted := q
 	sorted.Escrow = sortedPeople(q.Escrow)
 	intention := q.intention()
@@ -125,14 +127,18 @@ func (r *replacer) isStillEffective(p *engine.ReviewedPlan) bool {
 	if !r.previousDone() || (r.Retire && p.Doc.KCV != r.status.DKEK.KCV) {
 		return false
 	}
+	// After a theft, the DKEK must also have been replaced. Either the status shows that (newDKEKDealt), or p treated
+	// the member as stolen and the DKEK has changed since. A request to retire involves no further rekey.
 	m, _ := p.Member(r.old.ID)
 	rekeyed := r.newDKEKDealt || (m.Stolen && p.Doc.KCV != r.status.DKEK.KCV)
 	noRekeyDue := !r.stolen || r.Retire || rekeyed
+	// The incarnation grows with each restore or recovery, so an equal one means that neither has happened since p.
 	return p.Doc.Incarnation == r.status.Cluster.Incarnation && !wire.IsMember(r.status, r.old.ID) && noRekeyDue
 }
 
 // isRekeyed reports whether the current DKEK was created after the old member left, and so is unknown to that member.
 func (r *replacer) isRekeyed() bool {
+	// d records the old member's device as it was when it left the cluster. d.Node is empty if there is no record.
 	d := wire.LastFormerDevice(r.status, r.old.ID)
 	replacedAt := r.status.DKEK.Rekey.ReplacedAt
 	leftWithOtherDKEK := !wire.IsMember(r.status, r.old.ID) && d.Node != "" && d.KCV != r.status.DKEK.KCV
@@ -185,6 +191,8 @@ func (r *replacer) isStolenDKEKReplaced() bool {
 // successorAlreadyHolder reports whether the successor holds a share that it did not receive through this replacement.
 // The replacement would then add no holder in place of the old member.
 func (r *replacer) successorAlreadyHolder() bool {
+	// The share is attributed to this replacement in two cases: the previous plan already lists the old member (begun),
+	// or the old member is no longer a holder or a member, so that the successor may already have taken its place.
 	begun := r.Previous != nil && slices.Contains(plan.MemberEndpoints(r.Previous.Doc.Members), r.old)
 	hasShare := r.newHolders != nil && r.isHolder(r.newHolders[0].ID)
 	return hasShare && !begun && (r.isHolder(r.old.ID) || r.removesMember())
