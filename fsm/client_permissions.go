@@ -10,6 +10,9 @@ import (
 // ClientPermissions holds the fields of a [Client] that define its identity and its access. See
 // Client for their meaning.
 //
+// A login is a client that authenticates with a JWT instead of a key. Its binding specifies which
+// JWTs are accepted, and its fingerprint is the hash of the binding with which it was added.
+//
 // Under dual control, the operators must approve any change that grants a client more access. The
 // state machine compares the permissions before and after a command to detect such a change, and a
 // [Permit] contains both sets so that the operators can see what they approve.
@@ -43,8 +46,9 @@ func (r *ClientPermissions) hasAuthOrExpiry() bool {
 	return hasAuth || hasExpiry
 }
 
-// hasLoginOptions reports whether r has a login that requires [LoginOptionsSince], because it uses a
-// field of that version or has been changed since it was added. It returns false if r is nil.
+// hasLoginOptions reports whether r has a login that requires command version [LoginOptionsSince].
+// That is the case if the binding uses an option of that version, such as a discovery URL, or has
+// been changed since the client was added. It returns false if r is nil.
 func (r *ClientPermissions) hasLoginOptions() bool {
 	return r != nil && (r.Login.HasOptions() || r.hasChangedLogin())
 }
@@ -182,6 +186,7 @@ func (h *UseHours) isSubsetOf(other *UseHours) bool {
 // contains reports whether the window is open at the given minute after midnight on the given day of
 // the week, where 0 is Sunday.
 func (h *UseHours) contains(day int, minute uint16) bool {
+	// Days has one bit for each day on which the window opens. From and Until are minutes after midnight.
 	opensToday := h.Days&(1<<day) != 0
 	if h.From < h.Until {
 		return opensToday && h.From <= minute && minute < h.Until

@@ -82,7 +82,9 @@ func (s *session) weaknessOfKeys(op, tokenWeakness string) (string, error) {
 	}
 
 	var warnings []string
-	if wrappingFlaws.serious() { // the prefix warns that provisioning the token with another DKEK would fail
+	// A serious flaw means that the token ignored one of the essentialProtections. Such a token works for now, but
+	// the driver would refuse to load a DKEK into it after an erasure. The TakesNoDKEK prefix warns of that.
+	if wrappingFlaws.serious() {
 		warnings = append(warnings, devicekind.TakesNoDKEK+wrappingFlaws.describeIgnored("its wrapping key"))
 	} else if len(wrappingFlaws.ignored) > 0 {
 		warnings = append(warnings, wrappingFlaws.describeIgnored("its wrapping key"))

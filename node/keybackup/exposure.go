@@ -1,7 +1,8 @@
 package keybackup
 
-// This file carries over what the backup records about exposure, that is, the ways in which an outsider might obtain a
-// key:
+// An import copies keys from one cluster's backup into a target cluster. The keys are wrapped under a DKEK (device key
+// encryption key), which is identified by its key check value (KCV). This file carries over what the backup records
+// about exposure, that is, the ways in which an outsider might obtain a key:
 //
 //   - A former device left the backup's cluster with a DKEK. An operator may since have recorded it as lost, or as
 //     kept by its owner without being wiped.
@@ -98,6 +99,8 @@ func (im *importer) noteExposure(name string, v *fsm.Version, target api.KeyVers
 		im.addNote(name, v.N,
 			"it is older than the DKEK, so a former DKEK and an old backup give it: after a theft, rotate the key")
 	} else if im.backup.IsOlder(v) {
+		// Only the backup marks the version as older, for example because the target could not yet record that
+		// when the version was imported.
 		im.addNote(name, v.N, "a former DKEK and an old backup give it, and nodectl key list --older does not show that here: after a theft, rotate the key")
 	}
 }

@@ -24,6 +24,9 @@ import (
 
 // Review describes a ceremony for an approver. Unless stated otherwise, the fields are derived from the ceremony
 // request, which is the exact bytes that would be signed. Changing a field does not change what is signed.
+//
+// A ceremony is a procedure that runs only after enough people have approved it. A review compares the ceremony with
+// the pins: the operators and members that are stored (pinned) in the caller's cluster file.
 type Review struct {
 	// Ceremony is the node's response, which is not verified.
 	Ceremony api.Ceremony
@@ -174,6 +177,7 @@ func (op *Operator) Approve(ctx context.Context, r *Review) (api.Ceremony, error
 // Deny signs a denial of the bytes that were reviewed. A denial ends the ceremony, unless the ceremony removes an
 // operator or approver and enough others can still approve it.
 func (op *Operator) Deny(ctx context.Context, r *Review, reason string) (api.Ceremony, error) {
+	// Refuse only if the node returned a different ceremony. A wrong input prevents an approval, but not a denial.
 	if errors.Is(r.mismatchErr, trust.ErrCeremonyMismatch) {
 		return api.Ceremony{}, r.mismatchErr
 	}

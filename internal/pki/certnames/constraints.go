@@ -128,6 +128,7 @@ func (s subtree) contains(n Name) (inside, certain bool) {
 		inside = base == "" || matchesHost(name, base) || matchesHost(name, "."+base)
 		_, parent, _ := strings.Cut(base, ".")
 		// If a.example.com is excluded, *.example.com is outside the subtree but still covers that host.
+		// This is the only uncertain result for a DNS name.
 		wildcardCoversExcluded := s.excluded && matchesHost(name, "*."+parent)
 		return inside, inside || !wildcardCoversExcluded
 	case Email:
@@ -154,7 +155,8 @@ func (s subtree) contains(n Name) (inside, certain bool) {
 		opensslAgrees := inside == matchesHost(opensslHost, base)
 		return inside, base != "" && (inside == violation || opensslAgrees)
 	case IP:
-		// The constraint is an address followed by a mask of the same length.
+		// The constraint is an address followed by a mask of the same length. The name is inside if it is of
+		// the same IP version, and equals that address in every bit that is set in the mask.
 		inside = len(base) == 2*len(name)
 		for i := 0; inside && i < len(name); i++ {
 			inside = (name[i]^base[i])&base[len(name)+i] == 0

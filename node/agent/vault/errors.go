@@ -18,6 +18,7 @@ import (
 // the failed call required on key.
 func (s *server) explain(ctx context.Context, err error, verb api.Verb, key string) error {
 	r := *translate(err)
+	// A 403 can also mean that the key's approval rule is not satisfied. Granting a permission would not help then.
 	permissionDenied := r.status == http.StatusForbidden && !r.unapproved
 	if apiErr, ok := errors.AsType[*api.Error](err); ok && permissionDenied {
 		r = *refusalOf(s.explainDenial(ctx, apiErr, verb, key))
@@ -97,13 +98,16 @@ func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.
 	}
 
 	// The key's restrictions do not explain the denial, so the client is missing the verb or the key's prefix.
+	// A client's keys are selected by name prefix. Suggest "app/" for the key "app/db", and "db" for the key "db".
 	prefix := cmp.Or(name[:strings.LastIndex(name, "/")+1], name)
 	subject, clientName := "The agent's client", "NAME"
 	if s.host != nil { // the handler runs in a node, which has authenticated the client by name
 		subject, clientName = "The client", s.identity.Client
 	}
+	// Looking up a key normally requires "list". A node instead authorises the lookup for an operation such as
+	// "sign" with that operation's own verb, s.lookupVerb, so that is the verb to report.
 	if verb == api.VerbList && s.lookupVerb != "" {
-		verb = s.lookupVerb // at a node, the operation's own verb authorises the lookup
+		verb = s.lookupVerb
 	}
 	otherVerbs := ""
 	if verb == api.VerbList { // a lookup is often only the first step of an operation

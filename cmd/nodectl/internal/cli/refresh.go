@@ -13,11 +13,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// A cluster file becomes outdated as members join and leave. A refresh fetches the member list from the nodes and
-// saves it in the file. For a caller who is not an operator, the session's client normally does that in the background.
-// Otherwise nodectl does it through the session's trust store, which validates the change first.
+// A cluster file is the caller's list of the members' addresses and fingerprints. It becomes outdated as members join
+// and leave. A refresh fetches the member list from the nodes and saves it in the file, in one of two ways:
 //
-// The client's "pins" are the members that it currently trusts, and a warning if its last refresh had a problem.
+//   - For a caller who is not an operator, the session's API client normally does so in the background.
+//     [trust.Store.ClientUpdatesFile] is then true.
+//   - For other callers, nodectl does so through the session's [trust.Store], which validates the change first.
+//
+// The session's Pins method returns the members that the API client currently trusts, and a warning if the client's
+// last refresh had a problem.
 
 const (
 	// RefreshInterval is the age at which a cluster file is refreshed by the next command that reaches the cluster.

@@ -91,8 +91,9 @@ It does not wait for devices.`,
 	return c
 }
 
-// onlyCopyWarnings returns warnings about key versions that, after a restore, exist only in devices. It skips
-// devices that do not respond promptly.
+// onlyCopyWarnings returns a warning for each device that may hold the only copy of a key. For example, a key that
+// was created after a backup is missing from the restored state, but remains in a device as a quarantined object
+// (the API's Aside field). Devices that do not respond promptly are skipped.
 func onlyCopyWarnings(ctx context.Context, s *cli.Session, st api.Status) (warnings []string) {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
@@ -230,6 +231,8 @@ func printRestoreAndBackups(w io.Writer, st api.Status) {
 
 	if st.Backup != nil {
 		row := words.Time(st.Backup.At) + " by " + st.Backup.By
+		// A backup is outdated once a member has joined, because that member cannot restore it, or after a change
+		// that requires a new backup, such as the creation of the DKEK.
 		if laterMembers, laterChanges := st.Backup.Lacks, st.Backup.Before; len(laterMembers)+len(laterChanges) > 0 {
 			row += ", OUTDATED"
 		}

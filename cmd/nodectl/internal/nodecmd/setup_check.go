@@ -24,8 +24,10 @@ import (
 
 // checkMachine returns the first problem that would prevent the node from working. It leaves no files behind.
 //
-// seal specifies where the seal secret, which encrypts the node's secrets on disk, is about to be written. A machine
-// that already has such "sealed data" belongs to an existing node, whose device is not checked.
+// seal specifies where the seal secret, which encrypts the node's secrets on disk, is about to be written.
+//
+// If the machine already holds data that is encrypted with that secret (see hasSealedData), the set-up is being
+// repeated for an existing node. The checks of a new node's hardware are then skipped.
 func (s *setup) checkMachine(ctx context.Context, seal sealPlan) error {
 	if err := s.service.checkInstalled(ctx); err != nil {
 		return err
@@ -148,6 +150,7 @@ func (s *setup) checkScratch(ctx context.Context, ownSerial string) error {
 	case info.Serial == ownSerial:
 		return errors.New("it is the node's own device")
 	case info.State != string(hsm.Blank) && info.Label != node.ScratchLabel:
+		// The node erases its scratch device, so it accepts only one that is blank or labelled for that purpose.
 		return fmt.Errorf("%s is not blank, and lacks the label %q", info.Serial, node.ScratchLabel)
 	}
 	return nil

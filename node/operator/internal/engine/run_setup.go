@@ -20,9 +20,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// This file has the runners that create a cluster, join nodes to it and create its DKEK. A runner's done method reports
-// whether one member shows the step's result, and its do method executes the step. A [plan.WaitingError] from do
-// causes a retry.
+// A plan is a signed list of steps, and a runner implements one kind of step. This file has the runners that create a
+// cluster, join nodes to it and create its DKEK (device key encryption key). A runner's done method reports whether
+// one member, queried through a [memberView], shows the step's result. Its do method executes the step, and is
+// retried if it returns a [plan.WaitingError].
+//
+// To pin a member or an operator is to store its verified identity in the caller's cluster file.
 //
 // A prepared node has been configured with the operators' keys, but is not a member yet. It creates or joins a cluster
 // when it receives a SetupEnter request with a plan that enough operators have signed.
@@ -77,9 +80,10 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 	set := trust.OperatorSetToWire(trust.NewOperatorSet(id, 1, file.Operators.Approvals, file.Operators.Operators))
 	file.Operators, file.Cluster.ID, file.Cluster.Name, file.Cluster.Incarnation = &set, id.String(), shown.Name, 1
 
-	// A change of the policy, as at the end of a rebuild, creates a new operator set. RefreshOperators updates file in
-	// memory if the initial operators have signed that change. Otherwise file retains the initial set, and the
-	// comparison of the digests fails.
+	// The cluster may already be past set 1, because each change of the policy, as at the end of a rebuild, creates
+	// a new operator set. RefreshOperators follows such changes only if the operators have signed them. An unsigned
+	// change is therefore detected by the comparison of the digests. The store has no Path, so it updates file in
+	// memory only.
 	unsaved := trust.Store{Client: e.Client, File: &file, Infof: e.Infof}
 	if _, err := unsaved.RefreshOperators(ctx); session.IsQueryFailure(ctx, err) {
 		return err
@@ -95,8 +99,8 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 }
 
 // writeNewClusterFile writes the cluster file of a new cluster. An existing file for the same cluster is left
-// unchanged, because another operator who shares the path may have written it first. The file of e.ReplacedClusterID is
-// backed up and replaced. Any other existing file causes an error.
+// unchanged, because another operator who shares the path may have written it first. A file that belongs to the
+// cluster being replaced (e.ReplacedClusterID) is backed up and overwritten. Any other existing file causes an error.
 func (e *Engine) writeNewClusterFile(path string, file *client.ClusterFile) error {
 	if path == "" { // the pins are only in memory
 		return nil
@@ -128,6 +132,7 @@ func (r *Run) enterRequest(step *plan.Step, howToApprove string) (api.SetupEnter
 	request := api.SetupEnterRequest{Plan: r.plan.Content}
 	var missing []fsm.Operator
 	for _, o := range step.Operators.Operators {
+		// An operator's progress report carries their signed approval of the plan, or their signed cancellation.
 		report := reportOf(r.reports(), o.Fingerprint().String())
 		if report.Signature != nil && report.State != api.PlanCancelled {
 			request.Signatures = append(request.Signatures, report.Signature)
@@ -151,8 +156,8 @@ type joinRunner struct {
 
 func (s *joinRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
 	want, _ := step.Plan.Member(s.Node)
-	// The new member must be pinned first, because only pinned members are queried about later steps. A node that hid
-	// the new member from the caller could otherwise confirm those steps alone.
+	// The step is not done until the new member is pinned, because only pinned members are queried about later steps.
+	// This prevents a node from hiding the new member from the caller and then confirming those steps alone.
 	if !clusterfile.ContainsMember(v.Trust.Members(), want.Endpoint) {
 		return false, nil
 	}
