@@ -233,8 +233,9 @@ type KeyUsed struct {
 // that node's device.
 func (n *Node) UseKey(ctx context.Context, caller Caller, use KeyUse) (KeyUsed, error) {
 	result, err := n.keys.Load().Perform(ctx, n.keyOperationCaller(caller), keys.Operation(use))
-	// A host program may need this key version to decrypt its own log, so the version may have to be saved outside
-	// that log first. persistUsedVersion passes err through.
+	// A program that embeds the node may encrypt its own Raft log with this key version, and then needs the version
+	// before it can read that log. persistUsedVersion ensures that such a version is also in the node's on-disk copy
+	// of the state. If err is not nil, it just returns result and err.
 	return n.persistUsedVersion(caller, use, result, err)
 }
 

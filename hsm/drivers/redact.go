@@ -35,6 +35,7 @@ var sourcePattern = regexp.MustCompile(`(?:so-pin|pin|seal)-source=(file:|creden
 func indexMisplacedSecret(uri string) int {
 	for _, match := range sourcePattern.FindAllStringSubmatchIndex(uri, -1) {
 		start, end, isSource := match[0], match[1], match[2] >= 0
+		// A correctly placed parameter directly follows the "?" or an "&" in the query. redactPart handles those.
 		_, queryBefore, inQuery := strings.Cut(uri[:start], "?")
 		followsSeparator := inQuery && (queryBefore == "" || strings.HasSuffix(queryBefore, "&"))
 		if !followsSeparator && !isSource {

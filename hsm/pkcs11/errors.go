@@ -13,7 +13,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// This file classifies a module's return codes and carries errors from the helper to the parent process.
+// This file classifies the return codes of a module, the vendor's PKCS#11 library. The module runs in a
+// child process, the helper, so the file also encodes errors for the helper to send to its parent.
+//
 // Callers rely on one distinction: an *hsm.Error means that the operation was not performed, whereas
 // after other errors its outcome is unknown.
 

@@ -33,6 +33,8 @@ import (
 
 // Store validates and saves updates to a cluster file. It is not safe for concurrent use.
 //
+// An operator's file is a cluster file that pins the operators, so that its Operators field is not nil.
+//
 // Other programs may share the file, and their [client.Client] may refresh it automatically. Two kinds of pending
 // change are therefore stored next to it. An unconfirmed member is one that too few nodes have listed. A dropped member
 // is one that an automatic refresh removed from the file, and whose removal the operator has not yet acknowledged.
@@ -130,7 +132,9 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 	}
 	s.seenIncarnation = cluster.Incarnation
 
-	// Check that the list still has the known members. FollowKeys applies the key rotations that it can verify.
+	// Check that the node's list still has the known members: those in the file and the dropped ones, except for those
+	// that the caller has removed. FollowKeys substitutes a member's new key if signed rotations lead to it from the
+	// known key, so that such a member does not count as gone.
 	before := slices.Concat(pending.Dropped, clusterfile.SubtractMembers(stored.Cluster.Members, pending.Dropped))
 	if stored.Operators != nil && !s.TrustRemovals {
 		expected := s.Client.FollowKeys(ctx, clusterfile.SubtractMembers(before, s.removed), cluster.Members)
@@ -140,6 +144,8 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 		}
 	}
 
+	// Save the list of accepted members before the cluster file changes. While no such list is stored, every member in
+	// the file counts as accepted, and that would include the new ones.
 	hasNewMembers := len(clusterfile.SubtractMembers(cluster.Members, before)) > 0
 	if len(pending.Dropped) > 0 || hasNewMembers {
 		if err := s.saveAccepted(ctx, stored, cluster.Members); err != nil {
@@ -183,8 +189,8 @@ func (s *Store) write(ctx context.Context, stored client.ClusterFile, cluster ap
 }
 
 // persist calls write, which changes the cluster file or a file next to it. If the cluster file is a symbolic link to a
-// place where the caller cannot write, persist replaces the link with a private copy and calls write again. An operator
-// could otherwise sign nothing after a change of members or operators.
+// place where the caller cannot write, persist replaces the link with a private copy and calls write again. The file
+// has to be writable, because an operator can sign nothing until a change of members or operators has been saved.
 func (s *Store) persist(write func() error) error {
 	err := write()
 	// A denied write returns a BlockedError, but a denied removal of the pending changes returns the system's error.
@@ -227,8 +233,8 @@ func (s *Store) storedFile() client.ClusterFile {
 	return *s.File
 }
 
-// unconfirmedMembers returns the members of cluster that too few nodes have listed. Unless they are marked
-// as unconfirmed, members that a single node has invented could outvote the real ones.
+// unconfirmedMembers returns the members of cluster that too few nodes have listed. Only confirmed members can confirm
+// a later member list, so a single node cannot outvote the real members by inventing others.
 func (s *Store) unconfirmedMembers(ctx context.Context, cluster api.Cluster) []api.Endpoint {
 	confirmed := s.Client.Pins().Confirmed()
 	// A client without a cluster file, as on a node's local socket, knows no member IDs.

@@ -16,6 +16,10 @@ import (
 // This file determines when a device can safely be erased. Step 3 of a rekey refills each device, that is, provisions
 // it with the new DKEK. A card or PKCS #11 token has to be erased first, which causes an outage of each key that no
 // other device can serve in the meantime.
+//
+// The decisions are based on Facts, which describes the cluster's DKEKs, devices and keys. It lists the key versions in
+// groups (KeyGroup) that have the same type and wrapping format, and are wrapped under the same DKEKs. A DKEK is
+// identified by its key check value (KCV).
 
 // Device describes the device of one member.
 type Device struct {
@@ -28,7 +32,8 @@ type Device struct {
 	// Refill is the log index at which an open ceremony to provision the device was approved, or 0 if there is none.
 	Refill uint64
 	Lost   bool // whether an operator has recorded the device as lost
-	// Quarantine is what the member last reported. It is empty if this node has received no report.
+	// Quarantine lists the key versions that are in the device but not in the replicated state, as the member last
+	// reported them. It is empty if this node has received no report.
 	Quarantine Quarantine
 }
 
@@ -41,6 +46,7 @@ func (d Device) isWorking() bool {
 func (d Device) isHardware() bool { return !devicekind.Named(d.Kind).Software }
 
 // isLoading reports whether the device has both free space and supported keys that it has yet to load.
+// Loaded.Unable counts the key versions whose type or wrapping format the device does not support.
 func (d Device) isLoading() bool {
 	return !d.Loaded.Full && d.Loaded.Done+d.Loaded.Unable < d.Loaded.Total
 }
@@ -119,9 +125,12 @@ func (f Facts) DescribeOutage(id dkek.NodeID) string {
 	return f.describeOutageOf(f.device(id), Device.canServe)
 }
 
-// DescribeOutageNow is a stricter [Facts.DescribeOutage] for the moment just before the erasure. It does not rely on a
-// device that has yet to load the keys. Nor does it rely on a card or token whose refill was approved earlier, because
-// two devices could otherwise be erased at once, each relying on the other.
+// DescribeOutageNow is a stricter [Facts.DescribeOutage] for the moment just before the erasure. Two more kinds of
+// device cannot stand in for the member's device:
+//
+//   - A device that does not hold the keys in question, and is still loading keys.
+//   - A card or token whose own refill was approved earlier, and which may thus be erased at any moment. This prevents
+//     two devices from being erased at once, each relying on the other.
 func (f Facts) DescribeOutageNow(id dkek.NodeID) string {
 	d := f.device(id)
 	return f.describeOutageOf(d, func(other Device, k KeyGroup) bool {
@@ -156,7 +165,8 @@ func (f Facts) OutageAcceptable() bool { return !f.Hosted }
 // threshold of 0.
 func (f Facts) awaitsRefill(d Device) bool { return f.Former.Threshold > 0 && d.KCV == f.Former.KCV }
 
-// AfterRekeyDeal returns the facts as they would be after a new rekey has dealt its shares (step 1).
+// AfterRekeyDeal returns the facts as they would be after a new rekey has dealt its shares (step 1). The current DKEK
+// has then become the former one. The new DKEK has no share files yet, and no key or backup is wrapped under it.
 func (f Facts) AfterRekeyDeal() Facts {
 	f.Former, f.RewrapDue = f.Current, true
 	f.Current.KCV, f.Current.HasFiles = dkek.KCV{}, false // the new check value cannot be predicted

@@ -14,7 +14,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// export returns the public keys or certificate chains of all enabled versions, or of the version in the path.
+// export handles export/{type}/{key}, optionally followed by /{version}. {type} is "public-key" or "certificate-chain".
+// It returns that item for the version in the path or, if the path has none, for all enabled versions.
 func export(s *server, ctx context.Context, q *request) (*response, error) {
 	key, err := s.lookUpKey(ctx, q.keyName)
 	if isNotFound(err) {
@@ -26,6 +27,7 @@ func export(s *server, ctx context.Context, q *request) (*response, error) {
 
 	versions := key.Versions
 	if text := q.pathValue("{version}"); text != "" {
+		// The route matches only "latest" or a number of up to nine digits, such as "2" or "v2".
 		number, _ := strconv.Atoi(strings.TrimPrefix(text, "v")) // "latest" yields 0, which selects the newest
 		if number == 0 && text != "latest" {
 			return nil, invalid("invalid version in the path: the first is 1")
@@ -69,7 +71,7 @@ func (s *server) exportVersion(ctx context.Context, q *request, key api.Key, v a
 	return chain, nil
 }
 
-// refuseExport serves the export paths for all other types, such as private keys.
+// refuseExport handles export/{export}/{key}, where {export} is a type that cannot be exported, such as "signing-key".
 func refuseExport(_ *server, _ context.Context, q *request) (*response, error) {
 	return nil, invalid("not supported: export of %.40s: %s; public-key and certificate-chain can be exported",
 		q.pathValue("{export}"), noExport)

@@ -60,6 +60,10 @@ var commonEndpoints = []endpoint{
 }
 
 // agentEndpoints lists all of an agent's endpoints below sys/ and auth/.
+//
+// The argument of lookup, renew and revoke selects the token to act on: the caller's own, or one that the request
+// identifies by its value or by its accessor (a non-secret ID). The condition forOwner holds for the agent's owner,
+// who uses the agent's permanent token or its socket instead of an issued token.
 var agentEndpoints = slices.Concat(statusEndpoints, commonEndpoints, []endpoint{
 	{opRead, "sys/health", health, healthFields},
 	{opWrite, "sys/mounts/{any}", enableMount, mountFields},
@@ -176,6 +180,7 @@ func (h Health) describe() map[string]any {
 	}
 }
 
+// healthFields lists the query parameters of sys/health. An invalid activecode or sealedcode causes only a warning.
 var healthFields = fieldTable{
 	"activecode": supported(asStatus).withDefault(http.StatusOK).lenient(anywhere),
 	"sealedcode": supported(asStatus).withDefault(http.StatusServiceUnavailable).lenient(anywhere),
@@ -204,6 +209,7 @@ func health(s *server, ctx context.Context, q *request) (*response, error) {
 	if len(q.warnings) > 0 { // this response has no envelope to carry the warnings
 		state["warnings"] = q.warnings
 	}
+	// Only a node accepts ?quorum=true; see nodeAnonymousEndpoints.
 	missesRequiredQuorum := q.fields.flag("quorum") && !h.Quorum
 	if h.Sealed || !h.Ready || missesRequiredQuorum {
 		return &response{status: q.fields.number("sealedcode"), body: state}, nil

@@ -168,6 +168,8 @@ func (s *Server) classifyError(err error) (apiErr *api.Error, mustInferCause boo
 	peerErr, isPeerErr := errors.AsType[*local.PeerError](err)
 	abortErr, isAbortErr := errors.AsType[*approval.AbortError](err)
 	pinErr, isPINErr := errors.AsType[*hsm.PINError](err)
+	// A PeerError comes from another node. If its code denotes a sentinel error, it wraps that sentinel, which
+	// errorMappings can match. Any other code that is also an API error code can be passed on to the client.
 	peerSentAPICode := isPeerErr && peerErr.Sentinel == nil && api.Code(peerErr.Code).Known()
 	// A change that may have been committed must not be reported as refused.
 	outcomeUnknown := errors.Is(err, replog.ErrOutcomeUnknown)
@@ -175,6 +177,7 @@ func (s *Server) classifyError(err error) (apiErr *api.Error, mustInferCause boo
 	switch {
 	case isStateErr && !outcomeUnknown:
 		apiErr.Code, apiErr.Message, apiErr.Hint = api.Code(stateErr.Code), stateErr.Message, ""
+		// An altered entry is a command whose bytes were changed by the Raft log of the program that embeds the node.
 		if causes.IsAlteredEntry(stateErr.Message) { // match the text, since the error may be from another node
 			apiErr.Hint = hintHostProgram
 		}
@@ -188,7 +191,7 @@ func (s *Server) classifyError(err error) (apiErr *api.Error, mustInferCause boo
 	case isPeerErr && peerErr.Code == transport.CodeNotMember && !outcomeUnknown:
 		apiErr.Code, apiErr.Hint = api.CodeUnavailable,
 			"the other node has yet to catch up, or this one was removed: try again, or ask another node"
-	case isAbortErr:
+	case isAbortErr: // a step of a ceremony has failed permanently
 		apiErr.Code, apiErr.Message, apiErr.Hint = api.CodeWrongState, abortErr.Detail, ""
 	case isPINErr && !errors.Is(err, hsm.ErrPINBlocked):
 		apiErr.Code, apiErr.Hint = api.CodeWrongPIN, hints.Default(api.CodeWrongPIN)
@@ -217,13 +220,14 @@ func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 	}
 
 	// Most of these hints concern an embedded node, which uses the Raft log of its host program.
-	if errors.As(err, new(*hostlog.ResultError)) {
+	if errors.As(err, new(*hostlog.ResultError)) { // the host's state machine did not pass on the command's result
 		apiErr.Hint = hintHostProgram
 	}
+	// The host's log may already record a cluster that this node has not joined. Do not suggest creating another.
 	if _, exists := s.node.HostCluster(); exists && apiErr.NoCluster {
 		apiErr.Hint = "if the cluster still has working nodes: nodectl cluster join, over this node's socket"
 	}
-	var hostLeaderErr *hostlog.HostLeaderError
+	var hostLeaderErr *hostlog.HostLeaderError // the instance that leads the host's log has no working node
 	isStale := apiErr.Code == api.CodeStale
 	hostRestored := errors.Is(err, replog.ErrHostRestored) // the host program was restored from its own backup
 	blockedByRestore := hostRestored && (isStale || apiErr.Code == api.CodeWrongState)

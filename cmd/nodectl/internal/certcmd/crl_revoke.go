@@ -23,6 +23,7 @@ var serialPattern = regexp.MustCompile(`^(serial=-?|-?0x)?([0-9A-Fa-f]{1,40}|[0-
 
 // resolveRevokeArg returns the certificates that an argument of --revoke identifies. The argument is a file or a
 // serial number, and an existing file takes precedence. For a serial number, the result has only SerialNumber set.
+// chain is the certificate of the revoking CA, followed by those of its issuers.
 func resolveRevokeArg(ctx context.Context, a *cli.App, arg string, chain certs.Chain) ([]*x509.Certificate, error) {
 	parts := serialPattern.FindStringSubmatch(arg)
 	if _, err := os.Lstat(arg); err == nil || parts == nil {
@@ -34,8 +35,9 @@ func resolveRevokeArg(ctx context.Context, a *cli.App, arg string, chain certs.C
 		serial.Neg(serial)
 	}
 
-	// A short bare number may be a mistyped file name, such as db01 for db01.crt. Reject the argument if it looks like
-	// a name and such a file has a certificate with a different serial number.
+	// A short bare number may be a file name without its extension: db01 is valid hexadecimal, but the user may mean
+	// db01.crt. Reject the argument if it starts with a letter from a to f, and the first certificate in a file ARG.*
+	// has a different serial number. Any other short bare number is accepted with a warning.
 	const minUnambiguousDigits = 8
 	if prefix == "" && !strings.Contains(digits, ":") && len(digits) < minUnambiguousDigits {
 		startsWithLowerCase := arg[0] >= 'a'
@@ -51,8 +53,9 @@ func resolveRevokeArg(ctx context.Context, a *cli.App, arg string, chain certs.C
 	return []*x509.Certificate{{SerialNumber: serial}}, nil
 }
 
-// readIssued returns the certificates in a file, omitting those of the CA's own chain if there are several. The CA
-// must have issued each of them. If a signature algorithm is unsupported, only the issuer name is checked.
+// readIssued returns the certificates to revoke from the file at path. If the file has more than one certificate, those
+// of the CA's own chain are skipped. The CA, chain[0], must have issued each of the others. If a signature algorithm is
+// unsupported, only the issuer name is checked.
 func readIssued(ctx context.Context, a *cli.App, path string, chain certs.Chain) (issued []*x509.Certificate, _ error) {
 	found, err := ReadCertificates(ctx, a, path)
 	if err != nil {
