@@ -148,8 +148,8 @@ func (r *Report) runKeyTests(ctx context.Context, s *sample) error {
 	return nil
 }
 
-// isApplicable reports whether q applies to the device. For a software device, which supports several wrapped-key
-// formats, only the questions for all devices apply.
+// isApplicable reports whether q applies to the device. q.blobKinds selects devices by their wrapped-key format, and
+// is nil if q applies to all devices. A software device supports several formats, and is not selected by any of them.
 func (r *Report) isApplicable(q question) bool {
 	kinds := r.Capabilities.BlobKinds
 	return q.blobKinds == nil || (len(kinds) == 1 && slices.Contains(q.blobKinds, kinds[0]))

@@ -78,7 +78,9 @@ func tempPrefix(name string) string {
 // If private is set, the group and other users get no permissions.
 func (f *File) inheritAttributes(old fs.FileInfo, private bool) {
 	owner, mode := OwnerOf(old), old.Mode().Perm()
-	// In a shared directory, another user may have created the old file in order to become the owner of the new one.
+	// In a shared directory such as /tmp, another user may have created the old file in order to become the owner of
+	// the new one. Nothing is inherited there unless the old file belongs to this user, root or the directory's owner.
+	//
 	// A directory counts as shared if it is sticky or, for private content, writable by its group or by everybody.
 	sharedDirBits := fs.ModeSticky
 	if private {
@@ -92,9 +94,11 @@ func (f *File) inheritAttributes(old fs.FileInfo, private bool) {
 		}
 	}
 
-	// An empty file with mode 0600 probably comes from mktemp, so its mode is not the user's choice.
+	// In two cases, f keeps the mode with which it was created. First, an empty old file with mode 0600 probably
+	// comes from mktemp, so its mode is not the user's choice.
 	fromMktemp := old.Size() == 0 && mode == 0o600
-	// If the owner cannot be preserved, a mode that is not world-readable would lock out the file's readers.
+	// Second, if the user or group cannot be preserved, the old mode could lock out the file's readers: 0640 would
+	// grant access to the new user and group instead of the old ones. A world-readable mode locks out nobody.
 	ownerPreserved := f.setOwner(owner)
 	if worldReadable := mode&0o004 != 0; (ownerPreserved || worldReadable) && !fromMktemp {
 		f.setAccess(f.target, owner.Group, mode)

@@ -79,7 +79,8 @@ func (p *plugin) runSelfTest(ctx context.Context, v version) error {
 		test.version, test.passed, test.pending = v, false, pendingTest{}
 	}
 	if test.passed && !test.needsRetest.Load() {
-		// Either a concurrent call has tested v, or the caller is retrying because it could not write the state file.
+		// v can arrive here after it has passed: a concurrent call may have tested it, or plugin.advance, which tests
+		// a version before activating it, may be retrying because it could not save v in the plugin's state file.
 		return nil
 	}
 	if time.Now().Before(test.pending.notBefore) {

@@ -50,7 +50,8 @@ func ExtractBackup(w io.Writer, file io.ReaderAt, offset int64) (_ *fsm.BackupSu
 	return fsm.WriteUnsignedBackup(w, func() io.Reader { return openState(file, offset) })
 }
 
-// openState returns a reader of the state in the section at offset.
+// openState returns a reader of the state in the section at offset. The state follows the magic as a sequence of
+// chunks (pieces), which the reader joins.
 func openState(file io.ReaderAt, offset int64) io.Reader {
 	return &pieceReader{r: io.NewSectionReader(file, offset+int64(len(sectionMagic)), math.MaxInt64)}
 }

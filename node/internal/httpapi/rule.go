@@ -95,7 +95,11 @@ func (r *request) ruleToWire(rule *fsm.RuleRecord) *api.KeyRule {
 }
 
 // listRules returns a page of the rules that the caller may see. If the query names a key, it returns only that
-// key's rule, and also queries the members to report which of them have pinned it.
+// key's rule, and also queries the members to report which of them have pinned it. A member pins a rule by verifying
+// it and storing it locally, so that the Raft log alone cannot replace it.
+//
+// An empty result is returned only if a quorum has confirmed that this node's state is current. Without that
+// confirmation, the node may be missing rules, so the request fails.
 func listRules(ctx context.Context, r *request, q *api.KeyRuleQuery) (api.KeyRules, error) {
 	list := api.KeyRules{Rules: []api.KeyRule{}}
 	if err := r.refreshView(ctx); err != nil {

@@ -26,8 +26,9 @@ import (
 // (device key encryption key), and is sent to a node directly. An unwrapped key requires a ceremony: see
 // privateImport. A bare blob is a wrapped key without the description that sc-hsm-tool stores with it.
 //
-// A wrapped key is "older" (--older) if it predates a rekey of the cluster that exported it, so that a former DKEK
-// can decrypt it from an old backup. The file does not record this.
+// --older marks a wrapped key that already existed when the exporting cluster replaced its DKEK in a rekey. Anybody
+// who has the former DKEK and an old backup can still decrypt such a key. The file does not record this, so the user
+// has to specify it.
 
 func keyImport(a *cli.App) *cobra.Command {
 	request := api.KeyImportRequest{}
@@ -208,6 +209,8 @@ func inspectWrapped(a *cli.App, path string, content []byte, typeFlag string, tr
 		return nil, cli.WithHint("give what sc-hsm-tool --wrap-key has written", fmt.Errorf("%s: %w", path, err))
 	}
 
+	// Some files record only the size of an EC key, which several curves share. key.CurveAssumed is then set, and
+	// key.Type is the NIST curve. In that case, MayHold lets --type select any curve of the same size.
 	keyType := string(key.Type) // empty if the file does not determine the type
 	switch {
 	case keyType == "" && typeFlag == "":
@@ -268,6 +271,8 @@ func warnIfMetadataDropped(
 ) {
 	file, _ := keyfile.Read(request.File) // inspectWrapped has already validated the file
 	a := s.App
+	// identity holds the file's PKCS #11 ID and label, and is nil if neither needs storing. Warnings reports those
+	// that the imported key is missing.
 	identity := keylabel.IdentityAttributes(key.Name, file.ID, file.Label)
 	if request.Version <= 1 {
 		for _, text := range keyidentity.Warnings(ctx, s.KeyList, key, identity) {
@@ -311,6 +316,7 @@ func withImportHint(request api.KeyImportRequest, err error) error {
 		err = hints.WrapIfCode(api.CodeNotAllowed,
 			legacyHint(string(file.Type), ", in addition to an operator's key"), err)
 	}
+	// A hint that err already has, such as the one above, takes precedence over the general hints below.
 	var hinted *hints.Error
 	if errors.As(err, &hinted) {
 		return err

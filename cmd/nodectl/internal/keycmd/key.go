@@ -33,7 +33,12 @@ import (
 
 // Command returns the "nodectl key" command with its subcommands.
 func Command(a *cli.App) *cobra.Command {
-	// Each With method returns its command with shared flags or behaviour added.
+	// Each With method adds shared flags or behaviour to a command, and returns that command:
+	//
+	//   - WithRequestIDFlag adds --request-id, an idempotency key for retrying a change.
+	//   - WithApprovalFlags adds --reason, --wait, --no-wait and --expires, for a command that may need approvals.
+	//   - WithDualControl adds the same flags, and signs the calling operator's own approval automatically.
+	//   - WithExpiresWarning warns that --expires limits the time for approvals, not the lifetime of the change.
 	return cli.GroupCommand("key", "create, use, rotate and destroy keys",
 		a.WithRequestIDFlag(keyCreate(a)), a.WithExpiresWarning(a.WithRequestIDFlag(keyImport(a))),
 		keyImportBackup(a), keyExport(a), keyExportAll(a),
@@ -114,7 +119,8 @@ Names are [a-z0-9][A-Za-z0-9._/-]{0,127} and never used again.`,
 					}
 					return withUpgradeHint(ctx, s, hsm.KeyType(request.Type), err)
 				}
-				// Take the token clients from the response, since the caller may lack permission to list clients.
+				// Warn about the key's clients that authenticate with a bearer token, which any recipient can reuse.
+				// Their names come from the response, since the caller may lack permission to list clients.
 				for _, token := range key.TokenClients {
 					a.Infof("warning: client %s %s", token, describe.TokenClientWarning)
 				}

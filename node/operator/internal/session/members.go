@@ -57,6 +57,9 @@ func (s *Session) NodeName(id dkek.NodeID) string { return describe.NodeName(s.T
 // RefreshMembersIfUnknown refreshes the cluster file if a ceremony involves a node that is not
 // pinned, so that the node can be displayed by name. It ignores errors: the node is then displayed
 // as unknown, and the later check against the pinned members reports the cause.
+//
+// It checks the nodes that are to hold a new share, the node that opened the ceremony, and the nodes
+// in recipients, each of which has announced a public key for receiving the ceremony's secrets.
 func (s *Session) RefreshMembersIfUnknown(
 	ctx context.Context, req *fsm.CeremonyRequest, recipients []*fsm.RecipientStatement,
 ) {
@@ -77,6 +80,9 @@ func (s *Session) RefreshMembersIfUnknown(
 func (s *Session) UnacceptedMembersIn(req *fsm.CeremonyRequest) []api.Endpoint {
 	// Each kind of request names nodes in different fields. CollectFingerprints finds them all by reflection, and
 	// skips zero fingerprints.
+	//
+	// req.Recipients holds encoded statements, whose fingerprints reflection cannot see. VerifiedRecipients decodes
+	// them, so that they can be searched too.
 	withoutOpener := *req
 	withoutOpener.Opener.Fingerprint = dkek.Fingerprint{}
 	recipients, _ := trust.VerifiedRecipients(req) // the callers have already verified the recipients
