@@ -16,6 +16,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
 
+// Most methods in this file delegate to package keys, through n.keys. That pointer is nil while the node is sealed,
+// which keys.Keys.CheckReady reports as ErrSealed. n.local.SelfCaller identifies this process as the caller, with the
+// permissions of a member.
+
 // ImportSpec describes the key to import.
 type ImportSpec struct {
 	// KeySpec holds the key's properties, as for a new key. Type may be empty if File specifies the type. If
