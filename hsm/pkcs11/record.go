@@ -104,7 +104,8 @@ func recordTemplate() []*pkcs11.Attribute {
 }
 
 // recordKeyTemplate identifies the dummy key whose label holds the record in a token without data objects.
-// The key's value is not secret.
+// The key's value is the constant checkKey, which is not secret. Its CKA_ID uses wrappingKeySlot, a slot number
+// that is reserved for the driver.
 func recordKeyTemplate() []*pkcs11.Attribute {
 	return []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), attribute(pkcs11.CKA_TOKEN, true),
@@ -113,6 +114,8 @@ func recordKeyTemplate() []*pkcs11.Attribute {
 }
 
 // mayStoreRecordInLabel reports whether a key's label is an allowed fallback if the token rejects data objects.
+// The token must be owner-managed, and must not be a YubiHSM, whose record is always a private data object
+// (traits.privateRecord).
 func (s *session) mayStoreRecordInLabel() bool {
 	return s.options.Initialised && !s.traits.privateRecord
 }
@@ -146,7 +149,10 @@ func (s *session) findRecords() (objects []pkcs11.ObjectHandle, contents [][]byt
 }
 
 // record returns the token's record, or the zero record if none is visible: a token may not support data
-// objects, or may hide them until the user logs in. The result is cached unless a record could be hidden.
+// objects, or may hide them until the user logs in.
+//
+// A record that is found is cached. The absence of a record is cached only if the search succeeded while the user
+// was logged in, since only then were all objects visible.
 func (s *session) record() (record, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -150,9 +150,13 @@ func SubdirectoryWarnings(dir string, after int64) (warnings []string) {
 	return warnings
 }
 
-// currentClusters returns the candidates, one file per cluster, whose cluster has no successor with a backup that is
-// at least as recent. If the preferred cluster is among the candidates, the result is instead its file and those of
-// such successors: a successor may be the real cluster or only a rehearsal, so the user must choose.
+// currentClusters returns the candidates that may be the newest backup. candidates has one file per cluster.
+//
+// A candidate is omitted if it has a successor: a candidate that is at least as recent, and whose cluster was
+// rebuilt from its cluster.
+//
+// If a candidate has the cluster ID preferred, the result is instead that candidate and its successors. A successor
+// may be the real cluster or only a rehearsal of a rebuild, so the user must choose between them.
 func currentClusters(candidates map[File]*fsm.BackupSummary, preferred string) (current []File) {
 	files := slices.SortedFunc(maps.Keys(candidates), func(a, b File) int { return cmp.Compare(a.Path, b.Path) })
 	for _, f := range files {

@@ -10,8 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// ssh lists the agent's keys before every login, even one that uses a key file. After these timeouts, the agent
-// stops waiting for the cluster and falls back to the cached list.
+// The ssh program lists the agent's keys before every login, even one that uses a key file, so a slow cluster delays
+// all logins. After these timeouts, the agent stops waiting for the cluster and falls back to the cached list.
 const (
 	listTimeout       = 4 * time.Second        // long enough for the client to fail over from a hung node
 	outageListTimeout = 100 * time.Millisecond // applies while the cluster is known to be unavailable
@@ -32,7 +32,8 @@ type Memory struct {
 	respondedSequence uint64       // the sequence number of the newest request to which the cluster has responded
 }
 
-// listRequest is a background request for the keys. usable and err are valid once done is closed.
+// listRequest is a background request for the keys. Its result is in usable and err once done is closed. Each
+// identity in usable is a key version, or a certificate for one.
 type listRequest struct {
 	sequence uint64
 	done     chan struct{}

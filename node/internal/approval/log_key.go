@@ -39,8 +39,8 @@ func (r *PinnedRules) logKeySigners(
 	if !ok {
 		return signers, stateHash, local.NotFound("this node's copy of the state has no key %s", local.QuoteInput(name))
 	}
-	// The rule belongs to the key. RuleFor takes a version only to check that a forged state has not moved
-	// it here from another key that requires approvals.
+	// All versions of a key have the same rule, so the newest one will do. RuleFor uses the version only to
+	// detect a forged state, in which a version of a key that requires approvals appears under another name.
 	version, _ := view.Version(key.ID, key.Newest)
 	pinnedRule, err := r.RuleFor(view, key, version)
 	if err != nil {

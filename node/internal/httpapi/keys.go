@@ -109,6 +109,9 @@ func (r *request) keyToWire(key *fsm.Key, includeVersion uint64) api.Key {
 		wire.RotateEverySeconds, wire.RotateAt = schedule.Every/1000, new(local.FromLogTime(schedule.Due))
 	}
 
+	// info.Clients lists the fingerprints to which the key is restricted. The response repeats two subsets of them:
+	// TokenClients authenticate with a client token, and AbsentClients are entries that no caller can use, such as
+	// those of removed clients.
 	for _, client := range info.Clients {
 		wire.Clients = append(wire.Clients, client.String())
 		if r.view.AuthOf(client) == fsm.AuthToken {
@@ -124,6 +127,7 @@ func (r *request) keyToWire(key *fsm.Key, includeVersion uint64) api.Key {
 		if row, ok := r.view.Version(key.ID, v.Number); ok {
 			version.Deleted = attributionToWire(r.view, row.Deleted)
 			version.HasAttestation = len(r.view.Attestations(row.Ref())) > 0
+			// A symmetric version has no public key. The hash of its wrapped key identifies it in a backup.
 			if key.Type.Symmetric() && row.State.Live() {
 				version.BlobHash = dkek.Hash(sha256.Sum256(row.Material.Blob)).String()
 			}
@@ -134,9 +138,13 @@ func (r *request) keyToWire(key *fsm.Key, includeVersion uint64) api.Key {
 	return wire
 }
 
-// versionToWire converts a key version to its API form, with member names instead of node IDs. Homes are the nodes
-// with an eligible device, and LaterHomes become eligible after a rekey. When the version is destroyed, the nodes in
-// Awaiting have yet to confirm its erasure, and those in Except have been exempted by [destroyExcept].
+// versionToWire converts a key version to its API form, with member names instead of node IDs in these lists:
+//
+//   - HeldBy: the nodes whose device holds the version.
+//   - Homes: the nodes whose device could hold it.
+//   - LaterHomes: the nodes whose device could hold it after a rekey.
+//   - Awaiting: the nodes that have yet to confirm its erasure, if it is being destroyed.
+//   - Except: the nodes that [destroyExcept] has exempted from that confirmation.
 func (r *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
 	wire := api.KeyVersion{
 		Number: uint32(v.Number), State: versionStateToWire(v.State), Public: v.Public, CreatedAt: v.Created.UTC(),
@@ -249,6 +257,8 @@ func importKey(ctx context.Context, r *request, q *api.KeyImportRequest) (api.Ke
 	return r.keyResponse(q.Name, err)
 }
 
+// openKeyExport opens a ceremony to approve the export of one key version to the caller. After the approval, the
+// caller obtains the wrapped key through [fetchKey].
 func openKeyExport(ctx context.Context, r *request, q *api.KeyExportRequest) (api.Ceremony, error) {
 	options, err := r.ceremonyOptions(q.CeremonyTerms)
 	if err != nil {
@@ -282,7 +292,7 @@ func (r *request) keyResponse(ref string, err error) (api.Key, error) {
 	if err != nil {
 		return api.Key{}, err
 	}
-	r.view, r.fresh = r.node.View(), true
+	r.view, r.fresh = r.node.View(), true // fresh marks the view as confirmed by a quorum
 	ref, _ = fsm.CutVersionRanges(ref)
 	name, number, _ := keys.SplitVersion(ref) // the modification has already validated ref
 	key, ok := r.view.Key(name)

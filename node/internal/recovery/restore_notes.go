@@ -15,11 +15,12 @@ import (
 // This file composes the notes of a restore [Plan]: unsigned messages that describe the consequences of the
 // restore to the operators. The part of the plan that the operators sign is its statement.
 //
-// A plan also carries changes from after the backup that the restore must not undo. These concern the clients,
-// the devices and the sharing, as well as the operators, the policy and the node keys (the signed changes).
+// A plan also carries changes from after the backup that the restore must not undo. Some concern the clients, the
+// devices and the sharing. The others are called the signed changes ([fsm.SignedChanges]): changes of the
+// operators or the policy, and rotations of node keys.
 
 // backupAgeNotes returns notes that state when backup was made, and how many log entries its restore
-// discards.
+// discards. progress is how far this node knows the cluster's log to have advanced.
 func backupAgeNotes(backup *fsm.Backup, progress logProgress) []string {
 	notes := []string{fmt.Sprintf("the backup was made %s in incarnation %d and ends at entry %d; %s",
 		formatUnixMilli(backup.Time), backup.Incarnation, backup.Index, progress.describe())}
@@ -73,12 +74,13 @@ func (s *StoppedNode) AdditionalRestoreNotes(plan *Plan, backup *fsm.Backup) []s
 	if err != nil || statement.Restore == nil {
 		return nil
 	}
+	// planned is the sharing that the plan specifies in place of the backup's, or nil if it specifies none.
 	planned, err := plan.verifiedSharing(statement.Restore)
 	if err != nil {
 		return nil
 	}
 
-	// Apply the plan's changes to a copy of the backup, as Restore would.
+	// Apply the plan's changes to a copy of the backup, as Restore would. statement.Node made the plan.
 	signedChanges, err := plan.signedChanges()
 	if err != nil {
 		return nil
@@ -93,7 +95,7 @@ func (s *StoppedNode) AdditionalRestoreNotes(plan *Plan, backup *fsm.Backup) []s
 		return nil
 	}
 
-	// Compare the result with this node's own files.
+	// Compare the result with what this node's own files record about sharings, clients and devices.
 	view := backup.Machine.State()
 	selection, err := selectSharing(s.Node, view, planned)
 	if err != nil {
@@ -112,7 +114,7 @@ func (s *StoppedNode) AdditionalRestoreNotes(plan *Plan, backup *fsm.Backup) []s
 func signedChangeNotes(backup *fsm.Backup, changes *fsm.SignedChanges) []string {
 	var notes []string
 	if len(changes.Governs) > 0 { // changes of the operators or the policy
-		set := backup.Sets[len(backup.Sets)-1]
+		set := backup.Sets[len(backup.Sets)-1] // the operator set after the last of those changes
 		names := make([]string, len(set.Operators))
 		for i, operator := range set.Operators {
 			names[i] = operator.Name
@@ -130,7 +132,8 @@ func signedChangeNotes(backup *fsm.Backup, changes *fsm.SignedChanges) []string 
 }
 
 // memberNotes returns notes that state what the restore does to each member, and how many voters must
-// be started for it to take effect.
+// be started for it to take effect. lost lists the backup's members that the restore removes. reinstated lists
+// those that were removed after the backup was made, and that the restore brings back.
 func (s *StoppedNode) memberNotes(backup *fsm.Backup, lost, reinstated []dkek.NodeID) []string {
 	var notes []string
 	view := backup.Machine.State()

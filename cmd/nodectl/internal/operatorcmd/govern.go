@@ -33,8 +33,9 @@ func runGovernCeremony(
 			if err != nil {
 				return err
 			}
-			// A nil field leaves its setting as it is, whereas false ends a rebuild or turns off required auditing.
-			// Only the change function may set these fields to false.
+			// The fetched policy becomes the request. In a request, a false Rebuilding ends a rebuild, a false
+			// RequireAudit turns required auditing off, and nil leaves either setting unchanged. Ensure that
+			// neither field is false unless the change function makes it so.
 			policy.Rebuilding = nil
 			if !describe.RequiresAudit(policy) {
 				policy.RequireAudit = nil
@@ -43,6 +44,8 @@ func runGovernCeremony(
 			request.Policy = &policy
 		}
 		op := f.Operator(s)
+		// Even a ceremony that changes nothing invalidates the other open ceremonies. If IfChanged is set, such
+		// a ceremony is skipped, and Govern returns operator.ErrUnchanged.
 		if request.IfChanged, err = f.ShouldSkipUnchanged(ctx, op, "" /* any key */); err != nil {
 			return err
 		}
@@ -67,8 +70,9 @@ func runGovernCeremony(
 	})
 }
 
-// printRemovalEffects lists the changes, such as added clients and pending deletions, that remain in effect although
-// ceremony c removed the operators who made them from set. It prints nothing unless the ceremony is done.
+// printRemovalEffects lists the changes that remain in effect although ceremony c removed the operators who made
+// them. Examples are added clients and pending deletions. set is the operator set from before the ceremony.
+// Nothing is printed unless the ceremony is done.
 func printRemovalEffects(ctx context.Context, s *cli.Session, set fsm.OperatorSet, c api.Ceremony) {
 	request, err := fsm.ParseCeremonyRequest(c.Open)
 	if err != nil || request.Proposal == nil || c.State != api.CeremonyDone {
