@@ -6,14 +6,16 @@ import (
 
 // A ReleaseCollector collects the shares that holders release to a node which needs to load the DKEK
 // into a device. Once a threshold of releases has been verified, the node chooses exactly a threshold
-// of their holders and computes the partial of each. The XOR of those partials is the DKEK. Such a set
-// of holders is called a quorum here, and is unrelated to a Raft quorum.
+// of their holders. Such a set of holders is called a quorum here, and is unrelated to a Raft quorum.
+// From each chosen holder's share, the node computes that holder's contribution to the DKEK, called a
+// partial. The XOR of the quorum's partials is the DKEK.
 //
 // A threshold of plaintext shares would reveal the DKEK, so the collector stores the releases in
 // encrypted form, and decrypts one only for the duration of a method call.
 //
 // A ReleaseCollector is safe for concurrent use.
 type ReleaseCollector struct {
+	// redacted prevents the collector from being logged or serialised.
 	redacted
 	sharing *Sharing
 	key     *RecipientKey // decrypts the releases

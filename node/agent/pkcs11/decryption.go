@@ -40,7 +40,8 @@ func (d *decryption) maxPlaintextSize() int {
 	return max(0, len(d.data)-gcmTagSize)
 }
 
-// decryptReturnValues overrides defaultReturnValues for decryption.
+// decryptReturnValues maps the cluster's error codes to the PKCS #11 return values (CKR_*) that are specific to
+// decryption. For other codes, mapClusterError uses defaultReturnValues.
 var decryptReturnValues = map[api.Code]returnValue{
 	api.CodeBadRequest: ckrEncryptedDataInvalid,
 	api.CodeTooLarge:   ckrEncryptedDataLenRange,
@@ -52,6 +53,7 @@ func (d *decryption) decrypt(ctx context.Context, custodian agent.Custodian) ([]
 		plain, err := custodian.Decrypt(ctx, d.key.ref, slices.Concat(d.mechanism.nonce, d.data), d.mechanism.aad)
 		return plain, mapClusterError(err, decryptReturnValues)
 	}
+	// The remaining mechanisms use RSA, whose ciphertext must be exactly as long as the modulus.
 	if len(d.data) != d.maxPlaintextSize() {
 		return nil, refuse(ckrEncryptedDataLenRange,
 			"%d bytes to decrypt with a key of %d", len(d.data), d.maxPlaintextSize())

@@ -24,8 +24,8 @@ func encrypt(s *server, ctx context.Context, q *request) (*response, error) {
 	})
 }
 
-// prepareEncryption prepares an item so that [request.runKeyOps] encrypts plaintext, and enforces
-// min_encryption_version.
+// prepareEncryption prepares an item so that [request.runKeyOps] encrypts plaintext. It fails if the item requests a
+// key version below the key's min_encryption_version; see [request.checkMinEncryption].
 func (q *request) prepareEncryption(it *item, plaintext []byte) error {
 	it.op = keyOp{verb: api.VerbEncrypt, version: uint32(it.number("key_version"))}
 	it.input = api.Item{Input: plaintext, Additional: it.data("associated_data")}
@@ -33,7 +33,8 @@ func (q *request) prepareEncryption(it *item, plaintext []byte) error {
 	return q.checkMinEncryption(it.op.version)
 }
 
-// setCiphertextResult sets the result of an item that has been encrypted.
+// setCiphertextResult sets the result of an item that has been encrypted. The ciphertext is in Vault's format:
+// "vault:vN:" followed by base64, where N is the key version.
 func setCiphertextResult(it *item) error {
 	version := it.op.version
 	it.result = map[string]any{"ciphertext": encode(version, it.output, base64.StdEncoding), "key_version": version}

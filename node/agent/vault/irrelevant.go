@@ -28,11 +28,14 @@ const atTopLevel, inBatchItem = false, true
 // A condition reports whether an occurrence of a field is irrelevant to the result.
 type condition func(occurrence) bool
 
+// anywhere is always true: a bad value of the field never fails the request.
 func anywhere(occurrence) bool { return true }
 
+// isText is true if the field's value is a string. A value of another type still fails the request.
 func isText(o occurrence) bool { _, ok := o.raw[o.name].(string); return ok }
 
-// besideBatch is true for a top-level field of a request that has a batch.
+// besideBatch is true for a top-level field of a request that has a batch. It is the condition for payloads, such as
+// a plaintext, which each item of a batch normally supplies itself.
 func besideBatch(o occurrence) bool { return !o.inItem && o.raw["batch_input"] != nil }
 
 // bytesInPath is true if the path specifies the number of random bytes, which overrides the field.
@@ -113,6 +116,7 @@ func (q *request) decode(t fieldTable, raw map[string]any, inItem bool) (fields,
 		}
 	}
 	decoded, unknown, err = t.decode(relevant)
+	// Record the drop, so that a payload that now appears absent is not inherited. See [request.inherits].
 	decoded.someIgnored = true
 	return decoded, unknown, err
 }

@@ -33,6 +33,7 @@ var (
 		"server": x509.ExtKeyUsageServerAuth, "client": x509.ExtKeyUsageClientAuth, "code": x509.ExtKeyUsageCodeSigning,
 		"email": x509.ExtKeyUsageEmailProtection,
 	}
+	// issueFlagNames lists the flags of [issueFlags], so that signFlags.validate can reject those that do not apply.
 	issueFlagNames = []string{
 		"subject", "dns", "ip", "email", "uri", "ca", "path-length", "permit-dns", "for", "crl-url", "all-names",
 	}
@@ -63,6 +64,8 @@ func (f *issueFlags) register(c *cobra.Command) {
 
 func purposeNames() string { return strings.Join(slices.Sorted(maps.Keys(purposes)), ", ") }
 
+// validate checks the flags' values and combinations. --self (passed as self), --csr and --cross belong to
+// [signFlags]. They select what is signed: the key's own certificate, a request, or another CA's certificate.
 func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 	switch {
 	case !f.ca && !c.Flags().Changed("cross") && (c.Flags().Changed("path-length") || len(f.permittedDNS) > 0):
@@ -96,8 +99,11 @@ func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 // builder returns the function that builds the certificate for request. If issuer is nil, the certificate is
 // self-signed.
 //
-// The serial number and the time come from a [draft], so that a command that resumes after approvals builds the bytes
-// that were approved. For a draft from release 0.3.0 (d.legacyNames is set), that requires the release's encoding.
+// The serial number and the time come from a [draft], which is saved while approvals are pending, so that a later run
+// of the command builds the bytes that were approved.
+//
+// Release 0.3.0 encoded the alternative names and the authority key ID differently. To resume a draft from that
+// release, the caller sets the draft's legacyNames to a certificate with the names. This selects the legacy encoding.
 func (f *issueFlags) builder(
 	issuer *x509.Certificate, request *x509.CertificateRequest, validFor time.Duration,
 ) (buildFunc, error) {
@@ -106,6 +112,7 @@ func (f *issueFlags) builder(
 		return nil, err
 	}
 	hasPathLimit := issuer != nil && (issuer.MaxPathLen > 0 || issuer.MaxPathLenZero)
+	// A new CA uses up one level of its issuer's path length, so it needs a limit that is lower than the issuer's.
 	if f.ca && hasPathLimit && (f.pathLength < 0 || f.pathLength >= issuer.MaxPathLen) {
 		return nil, cli.WithHint("give a smaller --path-length, or make no CA",
 			fmt.Errorf("the issuer's certificate allows only %d CAs below it", issuer.MaxPathLen))
@@ -121,8 +128,9 @@ func (f *issueFlags) builder(
 		if parent == nil {
 			parent = &c
 		} else if !bytes.Equal(request.RawSubjectPublicKeyInfo, parent.RawSubjectPublicKeyInfo) {
-			// Package x509 sets no authority key ID if the names are equal or the issuer has no key ID, so set it
-			// here. The legacy encoding does so only if the names are equal.
+			// The issuer certifies a key other than its own, so the authority key ID must identify the issuer's key.
+			// Package x509 omits that ID if the two subjects are equal or the issuer's certificate has no key ID.
+			// The current encoding supplies it in both cases, and the legacy encoding only in the first.
 			if d.legacyNames == nil || bytes.Equal(c.RawSubject, parent.RawSubject) {
 				c.AuthorityKeyId = keyID(parent)
 			}

@@ -42,8 +42,9 @@ func warnOfStaleChains(ctx context.Context, s *cli.Session, renewed *x509.Certif
 	}
 }
 
-// findStaleChains returns the refs of the versions whose issuers include a different certificate with the subject and
-// key of renewed. On an error, it also returns the refs found so far.
+// findStaleChains returns the key versions, as NAME@VERSION, whose issuers include a different certificate with the
+// subject and key of renewed. list returns a page of keys, and fetch returns a version's chain, leaf first.
+// On an error, findStaleChains also returns the versions found so far.
 func findStaleChains(renewed *x509.Certificate, list func(after string) (api.Keys, error),
 	fetch func(ref string) (api.Certificate, error)) (refs []string, err error) {
 	// A root can also have a cross-certificate, with the same subject and key. Neither replaces the other, so a

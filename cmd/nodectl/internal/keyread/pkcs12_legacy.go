@@ -33,8 +33,8 @@ var legacySchemes = map[string]struct {
 	"1.2.840.113549.1.12.1.6": {5, newRC2},
 }
 
-// decryptLegacy returns the padded plaintext of p, once for each encoding of the passphrase. It returns nil if p
-// does not use a legacy scheme with acceptable parameters.
+// decryptLegacy decrypts the ciphertext p.Sealed. It returns one candidate plaintext, still padded, for each encoding
+// of the passphrase. It returns nil if p does not use a legacy scheme with acceptable parameters.
 func (p encryptedPart) decryptLegacy(passphrase string) (contents [][]byte) {
 	var values struct {
 		Salt   []byte
@@ -133,10 +133,13 @@ func (k *rc2) Decrypt(dst, src []byte) {
 	word := func(b []byte, i int) uint16 { return binary.LittleEndian.Uint16(b[2*i:]) }
 	r := [4]uint16{word(src, 0), word(src, 1), word(src, 2), word(src, 3)}
 	for round := 15; round >= 0; round-- {
+		// Undo a mixing round, last word first. The indices i+3, i+2 and i+1 are the RFC's i-1, i-2 and i-3, modulo 4.
+		// mixed takes each bit from word i-2 where word i-1 has a 1, and from word i-3 where it has a 0.
 		for i, shift := range slices.Backward([]int{1, 2, 3, 5}) {
 			mixed := r[(i+3)%4]&r[(i+2)%4] | r[(i+1)%4]&^r[(i+3)%4]
 			r[i] = bits.RotateLeft16(r[i], -shift) - word(k[:], 4*round+i) - mixed
 		}
+		// Undo a mashing round, which added to each word the key word that the previous word's low 6 bits select.
 		for i := 3; i >= 0 && (round == 11 || round == 5); i-- {
 			r[i] -= word(k[:], int(r[(i+3)%4]%64))
 		}

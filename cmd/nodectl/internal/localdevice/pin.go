@@ -139,7 +139,8 @@ func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, change pinChange) error
 		return err
 	}
 	defer token.Close()
-	// A node that derives the PIN from its seal secret could not log in with any other PIN.
+	// A software device without a pin-source has a PIN that is derived from the seal secret. Its node always logs in
+	// with that PIN, so the only permitted change is an unblock that restores it.
 	restoresConfiguredPIN := change.unblocks() && change.newSource == ""
 	if token.PINDerived && !restoresConfiguredPIN {
 		return cli.WithHint(
