@@ -136,9 +136,8 @@ type onlyCopiesList struct {
 // The returned duration is how soon the task needs to run again, or 0 for the default interval.
 func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error) {
 	d := r.device
-	if r.node.StateMayBeIncomplete() || d.slots.hasUnexaminedSymmetricKey() {
-		// The node is still catching up with the log, or has yet to identify a key. Copies of the
-		// cluster's keys could therefore be mistaken for only copies.
+	if r.node.StateMayBeIncomplete() {
+		// While the node is catching up with the log, the cluster's keys could be mistaken for only copies.
 		return time.Second, nil
 	}
 	if d.onlyCopiesList.Load() == nil {
@@ -153,11 +152,17 @@ func (r *Reconciler) reportOnlyCopies(ctx context.Context) (time.Duration, error
 		return 0, err
 	}
 	health := d.health.Load()
+	// The order matters: a scan finds the symmetric keys, which are then identified one by one.
+	wasScanned := d.slots.isFullyKnown()
+	isIdentifying := d.slots.hasUnexaminedSymmetricKey()
 	summary := d.slots.Summary() // the zero value if the device has not been scanned
 	// Undetermined counts the objects that may yet turn out to be keys of the cluster.
 	isComplete := summary.Slots > 0 && summary.Undetermined == 0 && d.slots.isFullyKnown()
 	d.probeLock.Release()
-	if !isComplete {
+	if isIdentifying {
+		return time.Second, nil // an unidentified key may be one of the cluster's
+	}
+	if !wasScanned || !isComplete {
 		return 0, nil // the next scan of the device wakes this task
 	}
 
