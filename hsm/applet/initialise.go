@@ -20,8 +20,9 @@ const (
 	backupShares = "shares" // positive share count: the host imports the DKEK as shares
 )
 
-// A generation is the period from one initialisation of the card to the next. Its settings are
-// encoded in the software device's label, so they change atomically with the keys and PINs.
+// A generation is the period from one initialisation of the card to the next. The emulated card
+// stores its keys and PINs in a software device (Card.device). The generation's settings are encoded
+// in that device's label, so they change atomically with the keys and PINs.
 type generation struct {
 	name    string // 8 random hexadecimal digits that identify the directory of the card's files
 	options string // option bits from INITIALIZE DEVICE, as 4 hexadecimal digits

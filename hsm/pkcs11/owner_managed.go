@@ -46,6 +46,8 @@ func (s *session) ownerManagedState(r record) (state hsm.State, hidden bool, err
 	case !s.loggedIn: // a record may exist, but be hidden
 		return hsm.Ready, true, nil
 	}
+	// The session is logged in, so there is certainly no record. list omits the owner's other keys, so the
+	// token counts as blank if it has none of the driver's.
 	known, err := s.list()
 	if err == nil && len(known) == 0 {
 		return hsm.Blank, false, nil
@@ -87,7 +89,8 @@ func (t *token) replaceContents(op string, r record) error {
 	})
 }
 
-// clear deletes the wrapping key and then the host's keys. It leaves the record and foreign objects alone.
+// clear deletes the wrapping key and then the host's keys. It leaves the record and other programs' objects alone.
+// It implements the vendor interface for every token other than a YubiHSM.
 func (standardToken) clear(s *session) error {
 	if err := s.destroy(pkcs11.CKO_SECRET_KEY, objectID(wrappingKeySlot, nil)); err != nil {
 		return err

@@ -127,7 +127,8 @@ func (d *Device) privateOperation(
 		if err != nil {
 			return nil, 0, err
 		}
-		// A card may leave out leading zeros, but never more than maxZeros of them.
+		// If size is correct, the card's status word reports success and the result has size bytes. A card may
+		// omit the result's leading zero bytes, so up to maxZeros fewer are accepted.
 		if word != statusOK || len(out) > size || len(out) < size-maxZeros {
 			continue // the key has a different size
 		}

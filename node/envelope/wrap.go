@@ -16,9 +16,11 @@ import (
 // of the custodian's key from being accepted as data keys.
 const wrapAdditionalData = "keycustodian envelope v1 data key"
 
-// keyTimeout limits the calls to the custodian and the store for one data key. A shared load or check uses
-// it instead of the first caller's deadline, because other callers wait for the same result. Time spent
-// waiting for approvals does not count.
+// keyTimeout limits the calls to the custodian and the store for one data key. Time spent waiting for
+// approvals does not count.
+//
+// Concurrent callers share the work of loading a data key, or of checking that the store still has it. That
+// work is bounded by keyTimeout instead of the first caller's deadline, because the others need its result too.
 const keyTimeout = 30 * time.Second
 
 // KeyVersion returns the version of the custodian's key under which a data key is wrapped.
@@ -98,6 +100,8 @@ func (s *Sealer) unwrap(ctx context.Context, wrapped []byte) (key *secret.Bytes,
 // it. The caller must release the key, using cache.releaseAfterSeal if it has sealed anything.
 func (s *Sealer) acquireSealingKey(ctx context.Context, bytes uint64) (*dataKey, error) {
 	for {
+		// The action is actionStore if d is new and must be written to the store. It is actionCheck if it is
+		// time to confirm that the store still has d.
 		d, action, err := s.cache.acquireForSeal(bytes)
 		if err != nil {
 			return nil, err

@@ -58,8 +58,11 @@ func parseCertificateAnyKey(der []byte) (*x509.Certificate, error) {
 	})
 }
 
-// parseAnyKey parses a certificate or request. If that fails, it parses a copy with the [Placeholder], and passes
-// the result to restore, together with the original signed part and the real key in its [NormaliseSPKI] encoding.
+// parseAnyKey parses a certificate or request, even if crypto/x509 refuses the curve or encoding of its EC key.
+//
+// If parse fails, it is retried on a copy of der in which the key is replaced by the [Placeholder]. restore must then
+// put the real values back into the result: tbs is the original signed part, key is the real public key, and spki is
+// that key's [NormaliseSPKI] encoding.
 func parseAnyKey[T any](
 	der []byte, parse func([]byte) (*T, error), restore func(parsed *T, tbs, spki []byte, key any),
 ) (*T, error) {

@@ -17,8 +17,8 @@ import (
 // This file contains handlers that open, approve and deny ceremonies. A ceremony is a sensitive operation
 // that runs only after enough approvers have signed its request.
 //
-// Some handlers use [request.withLateAudit], which lets a protective change succeed before its audit record
-// has been delivered.
+// Some handlers use [request.withLateAudit], which lets a change that protects the cluster, such as the denial
+// of a ceremony, succeed before its audit record has been delivered.
 
 // ceremonyOptions validates the terms that all ceremonies have in common, and converts them to options. The
 // request ID becomes the ceremony ID, so that a retry does not open a second ceremony.
@@ -201,6 +201,7 @@ func openOperatorChange(ctx context.Context, r *request, q *api.GovernRequest) (
 			return api.Ceremony{}, err
 		}
 	}
+	// Refuse a proposal that the caller's program is too old to decode.
 	if err := r.checkCanDecodeProposal(&proposal); err != nil {
 		return api.Ceremony{}, err
 	}

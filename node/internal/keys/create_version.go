@@ -88,8 +88,8 @@ func (k *Keys) createVersion(ctx context.Context, plan *versionPlan) (*fsm.Versi
 	if err := k.node.AuditErr(); err != nil {
 		return nil, replog.WrapNotAppended(err)
 	}
-	// A fenced node must not erase anything, so it could not remove the object after its proposal had
-	// failed.
+	// A fenced node (one that a recovery has declared lost) creates no object. Its proposal would fail,
+	// and the object would stay in the device, because a fenced node must not erase anything.
 	if err := k.node.FencedErr(); err != nil {
 		return nil, replog.WrapNotAppended(err)
 	}
@@ -139,9 +139,8 @@ func (k *Keys) finishCreation(ctx context.Context, plan *versionPlan, version *f
 	if err := k.node.AwaitAudit(ctx); err != nil {
 		return &OutcomeUnknownError{Request: plan.requestID, Cause: err}
 	}
-	// The attestation is a card's signed statement that it generated the key, which this node has saved
-	// if there is one. Commit it last, so that a failing commit does not use up the time for the
-	// copies.
+	// The attestation is a card's signed statement that it generated the key. If this node has saved one,
+	// commit it after awaitCopies, so that a slow commit cannot use up the deadline that both calls share.
 	defer k.device.Attestations().Commit(ctx, version)
 	return k.awaitCopies(ctx, plan, version)
 }
@@ -205,7 +204,9 @@ func (k *Keys) commitVersion(ctx context.Context, plan *versionPlan, created *un
 		return nil, &OutcomeUnknownError{Request: plan.requestID, Cause: err}
 	}
 
-	// If a rekey or a recovery has overtaken the creation, report that instead of the refusal.
+	// If a rekey replaced the DKEK during the creation, or a recovery or restore began a new incarnation,
+	// report that instead of the refusal. The KCV (key check value) identifies the DKEK that wraps the key.
+	// A key that is adopted from a device with the former DKEK is expected to have that DKEK's KCV.
 	if isRefused {
 		switch {
 		case view.IsFormer(created.material.KCV) && !plan.source.isUnderFormerDKEK():

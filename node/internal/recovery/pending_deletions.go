@@ -102,8 +102,8 @@ func restartWaitsIfSupported(n *local.Node, view *fsm.View, statement *fsm.Recov
 // devices may still hold and will erase. It returns nil if there are none.
 //
 // These are normally the versions whose erasure not every device has confirmed. hadLaterIncarnation
-// indicates that the cluster has already been in a later incarnation than view. Another restore may then
-// have brought erased versions back into the devices, so all destroyed versions are listed.
+// indicates that the cluster has been recovered or restored since the time of view. That may have
+// brought erased versions back into the devices, so all destroyed versions are then listed.
 func destroyedVersionNotes(view *fsm.View, hadLaterIncarnation bool) []string {
 	names := formatVersionsInState(view, func(state fsm.VersionState) bool {
 		// Destroying awaits the devices' confirmations. In DestroyedExcept, an operator has waived some of them.

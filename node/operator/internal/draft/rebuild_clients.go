@@ -29,6 +29,8 @@ func (r *rebuilder) draftClientsAndRules(set fsm.OperatorSet) ([]plan.Terms, err
 		}
 	}
 
+	// A client's Acts record who added it and who last extended its access. If either was an operator who is not in
+	// the new cluster, the client is still restored, but with a warning.
 	byFormerOperator := func(a *fsm.Attribution) bool {
 		author, isOperator := a.Operator()
 		_, stays := set.Find(author.Fingerprint)
@@ -67,6 +69,7 @@ func (r *rebuilder) draftClientsAndRules(set fsm.OperatorSet) ([]plan.Terms, err
 // backup therefore still gets a step, unless it is an approver. The step is skipped when the plan runs.
 func (r *rebuilder) includesClient(c *fsm.Client, set fsm.OperatorSet) bool {
 	isApprover := c.Role == fsm.RoleApprover
+	// c has become an operator if one has its key or, in the case of an approver, its name.
 	isOperator := slices.ContainsFunc(set.Operators, func(o fsm.Operator) bool {
 		return o.Fingerprint() == c.Fingerprint || (isApprover && o.Name == c.Name)
 	})
@@ -112,6 +115,7 @@ func (r *rebuilder) adaptRule(
 ) (rule fsm.KeyRule, ok bool) {
 	old := record.Rule
 	rule = fsm.KeyRule{Approvals: old.Approvals, ExcludesAsker: old.ExcludesAsker}
+	// A rule lists its approvers in two fields: clients in Clients, and operators in Approvers. Named returns both.
 	for _, a := range old.Clients {
 		a.Name = clients[a.Fingerprint()]
 		if a.Name != "" { // the client is restored

@@ -35,6 +35,8 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 	if err != nil {
 		return nil, err
 	}
+	// The escrow's dealing plan gives its threshold, and the key check value (KCV) that identifies its DKEK.
+	// scanKeys finds the key versions in the backup that this DKEK can restore.
 	sharing := file.Sharing.Plan
 	keys, err := r.scanKeys(ctx, dr.StartProgress, sharing.KCV.String(), content, nil) // no devices to check
 	if err != nil {

@@ -63,8 +63,12 @@ func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Share, error)
 	return f.File, share, nil
 }
 
-// EnterEscrowFiles decrypts files and sends their partials to the local node, for the approved ceremony of the given
-// kind: see [EnterShares]. participants names everyone who contributes a file at any node.
+// EnterEscrowFiles decrypts files and sends each one's contribution to the DKEK (its partial) to the local node, for
+// the approved ceremony of the given kind: see [EnterShares]. participants names everyone who contributes a file at
+// any node.
+//
+// An element of files that has no Content may name a directory. The escrow file in that directory which best matches
+// the ceremony is then used.
 func EnterEscrowFiles(
 	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, participants []string, files ...EscrowFile,
 ) (api.Ceremony, error) {
