@@ -85,7 +85,8 @@ func (q *request) sendInBatches(ctx context.Context, rest items) (unprocessed it
 				continue
 			}
 			if r := translate(result.Error); r.unapproved || r.status >= http.StatusInternalServerError {
-				// An individual request waits for approvals, and fails over to other nodes.
+				// The item needs approvals, or hit a server error. Retry it individually: unlike a batch, an
+				// individual request waits for approvals and fails over to other nodes.
 				unprocessed = append(unprocessed, it)
 			} else {
 				it.failure = q.explainKeyOpError(ctx, it.op, result.Error)
@@ -114,9 +115,11 @@ func (all items) firstInputs() []api.Item {
 
 // sendIndividually makes a separate call for each item, several at a time.
 //
-// A circuit breaker prevents every item from waiting for the same outage or rate limit. After maxFailures such systemic
-// failures with no success between them, further items fail without a call. Failures are counted per key version,
-// because one version's devices can be unavailable while another's still respond.
+// A circuit breaker prevents every item from waiting for the same outage or rate limit. It counts systemic failures,
+// which are caused by the key, the client or the cluster rather than by an item's input. After maxFailures of them with
+// no success in between, further items fail without a call.
+//
+// Failures are counted per key version, because one version's devices can be unavailable while another's still respond.
 func (q *request) sendIndividually(ctx context.Context, all items) {
 	const maxFailures = batch.Concurrency
 	var mu sync.Mutex

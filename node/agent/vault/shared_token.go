@@ -20,8 +20,9 @@ const accessorLen = 24
 // token builds the record from which responses describe the identity's token. The record is not stored, and plays no
 // part in authorisation.
 //
-// An expiring token is reported as renewable, like a Vault token that has reached its maximum TTL. Otherwise some
-// clients would never log in again, and others would do so in a tight loop.
+// An expiring token is reported as renewable, although a renewal never extends it. To clients it then looks like a
+// Vault token that has reached its maximum TTL. They handle a non-renewable token badly: some never log in again, and
+// others do so in a tight loop.
 func (id Identity) token(tokenValue string) token {
 	t := token{
 		Accessor: hashOf("accessor " + tokenValue)[:accessorLen],
@@ -33,7 +34,7 @@ func (id Identity) token(tokenValue string) token {
 		t.TTL = min(wholeSeconds(id.Ends.Sub(id.Issued)), math.MaxInt32) // some clients parse only 32 bits
 	}
 	if strings.HasPrefix(tokenValue, api.SessionPrefix) {
-		t.Path = "auth/jwt/login" // a session does not record its mount
+		t.Path = "auth/jwt/login" // the default path, since a session does not record where the client logged in
 	}
 	return t
 }

@@ -267,6 +267,7 @@ func (r *RejectedPINs) mustNotResend(attempt pinAttempt) (bool, error) {
 	if attempt.lastPINCorrect {
 		return false, nil
 	}
+	// If either count is triesNotReported (-1), assume that a try was used.
 	mayHaveUsedTry := earlier.TriesLeft < 0 || attempt.TriesLeft < earlier.TriesLeft
 	return mayHaveUsedTry, nil
 }
@@ -430,8 +431,8 @@ func (r *RejectedPINs) Reseal(resealer *local.Resealer) error {
 		r.node.Logger().Error("device: the rejected PINs stay as they are", "reason", err)
 		return nil
 	}
-	// Generate the key now if there is none. Otherwise a login during the rest of the reseal would
-	// generate one, and seal it under the old secret.
+	// Generate the key now if there is none, so that it is sealed under the new secret below. A key that a
+	// login generated later during the reseal would remain sealed under the old secret.
 	if err := r.ensureKeyLocked(); err != nil {
 		return err
 	}

@@ -82,13 +82,16 @@ func (s *Server) ReadinessErr(view *fsm.View) error {
 // a node serve them without contact with a quorum.
 func (s *Server) freshnessErr(view *fsm.View, maxAge time.Duration) error {
 	n := s.node
+	// The log must have been up to date with a quorum recently. However short maxAge is, allow at least
+	// QuorumTimeout, which spans several Raft heartbeats.
 	age, hasReplicated := n.ReplicationAge()
 	if !hasReplicated || age > max(maxAge, n.ScaleTimeout(local.QuorumTimeout)) {
 		return local.ErrStale
 	}
 
-	// The state may be missing changes from the node's downtime until a quorum has confirmed it. An embedded
-	// node whose host program was restored from a backup gets no confirmation, but serves key operations anyway.
+	// After a start, the state may be missing changes from the node's downtime, so the node is not ready until a
+	// quorum has confirmed the state. The exception is a node that is embedded in a host program which was restored
+	// from a backup (HostRestoredErr). It gets no confirmation, but serves key operations anyway.
 	if n.ConfirmedSinceStart() || n.HostRestoredErr() != nil {
 		return n.StaleErr(view)
 	}

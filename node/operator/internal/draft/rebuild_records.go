@@ -24,9 +24,10 @@ const maxRemovedClients = 10 * fsm.MaxClients
 
 // addRecords derives the records that the new cluster inherits, and adds their digest to the import step. Every
 // operator must get the same records, so they depend only on the backup, the escrow and the flags.
+// checkValue identifies the DKEK that the rebuild imports.
 func (r *rebuilder) addRecords(keys *backupKeys, checkValue string, escrowFile []byte) error {
 	if r.hasOldNodes {
-		return nil // the review of the step warns of this
+		return nil // the new cluster's command version cannot store the records; the plan's review warns of this
 	}
 	kcv, _ := dkek.ParseKCV(checkValue) // scanKeys has checked it
 	view := r.backup.State
@@ -60,9 +61,12 @@ func (r *rebuilder) clientRecords() (grants, removals []fsm.InheritedRecord) {
 	removed := r.backup.State.RemovedClients()
 	slices.SortStableFunc(removed, func(a, b *fsm.RemovedClient) int { return cmp.Compare(a.Index, b.Index) })
 	for c := range r.backup.State.Clients() {
+		// A login (a client that presents JWTs) is identified by the hash of the settings with which it was added.
+		// The rebuild adds it with its latest settings, so its fingerprint changes if those were edited. If the
+		// operators exclude such a login (WithoutClients), both fingerprints are recorded as removed.
 		current := c.Fingerprint
 		if c.Login != nil {
-			current = c.Login.Fingerprint() // a changed login is restored under the fingerprint of its current settings
+			current = c.Login.Fingerprint()
 		}
 		removed = append(removed, &fsm.RemovedClient{Fingerprint: current, Name: c.Name})
 		if current != c.Fingerprint && slices.Contains(r.WithoutClients, c.Name) {
@@ -85,6 +89,7 @@ func (r *rebuilder) clientRecords() (grants, removals []fsm.InheritedRecord) {
 func (r *rebuilder) deviceRecords(kcv dkek.KCV) (records []fsm.InheritedRecord) {
 	view := r.backup.State
 	for former := range view.FormerDevices() {
+		// exposure identifies the DKEK that the device is presumed to have, and whether a rekey has replaced it.
 		d, exposure := *former, former.Exposure(view)
 		if d.Name != "" { // the suffix distinguishes the member from a new node of the same name
 			d.Name = strings.TrimSuffix(d.Name, wire.PreviousMemberSuffix) + wire.PreviousMemberSuffix
@@ -95,7 +100,9 @@ func (r *rebuilder) deviceRecords(kcv dkek.KCV) (records []fsm.InheritedRecord) 
 			d.KCV = kcv
 		}
 		if d.KCV != kcv {
-			// Detach the device from its member, or a later restore would assume that it has the current DKEK.
+			// The device has an old, replaced DKEK. Clear its member ID to preserve that fact. After a restore or
+			// recovery, the cluster assumes that a device with a member ID may have a newer DKEK than recorded,
+			// because the log entries that provisioned it may have been discarded.
 			d.Node = dkek.NodeID{}
 		}
 		records = append(records, fsm.InheritedRecord{Device: &d})
@@ -132,8 +139,11 @@ func (r *rebuilder) fileRecords(kcv dkek.KCV, escrowFile []byte) (records []fsm.
 }
 
 // checkHasRecords returns an error if p omits the inherited records that draft has, as a plan from release 0.5.0 does.
-// So that an upgrade does not interrupt a rebuild, it accepts a plan that the caller has already approved, or whose
-// rebuild has completed, in which case the pinned operator set is newer than the plan's.
+//
+// There are two exceptions, so that an upgrade does not interrupt a rebuild:
+//
+//   - The caller has already approved p.
+//   - The rebuild has completed. The operator set in the caller's cluster file is then newer than p's initial set.
 func (dr *Drafter) checkHasRecords(p *engine.ReviewedPlan, draft engine.Draft) error {
 	isOmitted := func(step plan.Terms) bool {
 		drafted, isImport := step.(*plan.Import)

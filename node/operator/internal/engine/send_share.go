@@ -65,7 +65,8 @@ func (r *Run) sendShare(ctx context.Context, step *plan.Step, ceremony string) (
 	if err != nil {
 		return "", err
 	}
-	// The node receives the partial that the share contributes for this set of people, bound to this ceremony.
+	// The node receives a partial, which is computed from the share: the XOR of the partials of all source.People is
+	// the DKEK. The encryption binds the partial to this ceremony's request (c.Open).
 	share := localfile.EscrowFile{Name: "escrow file", Content: r.plan.Backup.Escrow, Identities: r.options.EscrowKeys}
 	sealed, err := share.SealPartial(ctx, source.People, key, fsm.HashCeremonyRequest(c.Open))
 	if err == nil {

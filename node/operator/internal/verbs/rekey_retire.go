@@ -27,7 +27,7 @@ type Retire struct {
 	Before            string   // the path of a backup from before the rekey
 	After             string   // the path of a backup from after the rekey, which is written if it does not exist
 	WithoutComparison bool     // set instead of Before, for example if that backup is lost
-	Again             bool     // reshare even if the former DKEK is already retired, for a holder that missed that
+	Again             bool     // repeat a completed retirement, for a holder that missed it
 	Holders           []string // the holders of the new shares
 	Threshold         int
 	Terms             api.CeremonyTerms
@@ -68,7 +68,9 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 	case err != nil:
 		return none, err
 	case response.StateAge != 0 && (rekey == nil || rekey.Step == api.RekeyDone):
-		return none, retry.StaleReadError() // a stale node may have missed a rekey
+		// A non-zero StateAge means that the read was not linearisable. The node shows nothing to retire, but may
+		// have missed a recent rekey.
+		return none, retry.StaleReadError()
 	case rekey == nil:
 		return none, session.NewBlocked(session.GuardOrder, "nodectl dkek rekey replaces the DKEK",
 			errors.New("there is no former DKEK to retire"))
@@ -152,6 +154,9 @@ func (r retirer) compareBackups(ctx context.Context, status api.DKEK) (err error
 	if err != nil {
 		return err
 	}
+	// The backup must postdate both the rewrap, which wraps every key under the new DKEK, and the step that drops the
+	// old wrapped keys. NotRewrapped counts the versions that await the rewrap, and FormerBlobs those that are still
+	// wrapped under both DKEKs.
 	counts := after.State.RekeyCounts()
 	hasFormerWrappedKeys := counts.NotRewrapped+counts.FormerBlobs > 0
 	if backupfile.RequiredKCV(after) != status.KCV || after.State.RewrapDue() || hasFormerWrappedKeys {
