@@ -48,7 +48,8 @@ func (n *Node) openHostLog(ctx context.Context, m *local.Membership) (*hostlog.L
 	}
 
 	// The applied index file records the highest index that this node has applied. A log that ends before that index
-	// was rolled back. The end is unknown until the host has replayed its whole log, so the check is disabled here.
+	// was rolled back. The end is unknown until the host has replayed its whole log, so unknownLastIndex disables the
+	// check in OpenAppliedIndexFile. Package hostlog checks for a rollback once the replica has caught up.
 	const unknownLastIndex = math.MaxUint64
 	appliedPath := "" // an empty path selects an in-memory file
 	if n.config.Memory == nil {

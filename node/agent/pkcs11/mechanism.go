@@ -63,15 +63,17 @@ func mechanismList() []uint64 {
 	return list
 }
 
-// parameterFlagVersion is the version of p11-kit's protocol that changed the encoding of mechanism parameters.
-// From this version on, clients precede the parameters with a presence flag, and write nothing if
-// the mechanism has no parameters. The encoding depends on the client's own version, not on the
-// negotiated one.
+// parameterFlagVersion is the version of p11-kit's RPC protocol, which carries a program's PKCS #11 calls to the agent,
+// that changed the encoding of mechanism parameters.
+//
+// Older clients always write a parameter field. From this version on, clients write nothing for a mechanism that
+// takes no parameters. For other mechanisms, they first write a byte that is 0 if the program passed none.
+// The encoding depends on the client's own version, not on the negotiated one.
 const parameterFlagVersion = 2
 
 // mechanism reads a mechanism and checks that it supports the operation in flag, such as ckfSign.
-// A null pointer, which cancels an operation, yields the kind noMechanism. The caller must still
-// check whether the request was malformed.
+// A program cancels an operation by passing a null mechanism pointer, which yields the kind noMechanism.
+// A truncated request may return no error, so the caller must also check d.malformed.
 func (d *decoder) mechanism(clientVersion byte, flag uint64) (mechanism, error) {
 	m := mechanism{kind: mechanismType(d.uint32())}
 	if m.kind == noMechanism || d.malformed {

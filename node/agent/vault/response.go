@@ -84,7 +84,9 @@ type refusal struct {
 
 func (r *refusal) Error() string { return r.text }
 
-// isSystemic reports whether the cause lies with the key, the client or the cluster, rather than with the input.
+// isSystemic reports whether the cause lies with the key, the client or the cluster, rather than with the input. The
+// statuses 400 and 413 blame the input. The exception is a 400 from keyError, which sets affectsAllItems: a request
+// can carry a batch of inputs (items) for one key, and a problem with that key affects them all.
 func (r *refusal) isSystemic() bool {
 	return r.affectsAllItems || (r.status != http.StatusBadRequest && r.status != http.StatusRequestEntityTooLarge)
 }

@@ -27,8 +27,11 @@ const (
 	lockTimeout, lockRetryDelay = 10 * time.Second, 5 * time.Millisecond
 )
 
-// store holds an agent's issued tokens or its mounts as a map, either in memory or in a file that several agents may
-// share. The file is read on every access, so that completed updates by other processes are visible immediately.
+// store holds a map, either in memory or in a file that several agents may share. The file is read on every access, so
+// that completed updates by other processes are visible immediately.
+//
+// An agent has one store for the Vault tokens that it has issued, and one for its mounts, which map URL paths to
+// prefixes of key names.
 type store[M ~map[string]T, T any] struct {
 	path       string        // empty for an in-memory store
 	repairHint string        // tells the user what to do about a damaged file
@@ -39,8 +42,8 @@ type store[M ~map[string]T, T any] struct {
 	entries M
 }
 
-// storeFile is the JSON format of a store's file. The checksum of Entries matters for security: a token whose limit was
-// lost through damage would otherwise be accepted as unlimited.
+// storeFile is the JSON format of a store's file. SHA256 is the checksum of Entries, and matters for security. A token
+// without an expiry or a use count is unlimited in that respect, so damage that drops such a field must be detected.
 type storeFile struct {
 	Format  int             `json:"format"`
 	SHA256  string          `json:"sha256"`

@@ -143,6 +143,7 @@ func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 		}
 	}
 	if !blank {
+		// Fail before the prompts for the PINs if the SO-PIN has one try left, unless --last-try was given.
 		if _, err := i.checkCanTryPIN(ctx, token, soPIN); err != nil {
 			return err
 		}
@@ -208,8 +209,12 @@ func (i *initCmd) loginWithCurrentPIN(ctx context.Context, token hsm.Token) erro
 	return err
 }
 
-// initialise wipes and initialises the device. If a wrong SO-PIN could cost a try, the call goes through
-// checkLastTry and sendGuarded. A blank card does not verify the SO-PIN, but a blank PKCS #11 token may.
+// initialise wipes and initialises the device. A wrong SO-PIN normally costs a try, so checkLastTry protects the
+// last try, and sendGuarded withholds an SO-PIN that the device has already rejected. Both are skipped if:
+//
+//   - The device is blank and adopts any SO-PIN. A card does, but a blank PKCS #11 token may verify it.
+//   - The device's PIN is derived from its seal secret rather than supplied by the user (token.PINDerived).
+//   - The token's owner has already initialised it, so it needs no SO-PIN.
 func (i *initCmd) initialise(
 	ctx context.Context, token hsm.Token, kind, serial string, blank bool, options hsm.InitOptions,
 ) error {
@@ -233,7 +238,7 @@ func (i *initCmd) reportResult(ctx context.Context, token hsm.Token) error {
 	if err != nil {
 		return i.WithHint(err)
 	}
-	if summary.Member == ineligible {
+	if summary.Member == ineligible { // Member reports whether a PKCS #11 token can be a member's device
 		return cli.WithHint("take another token",
 			fmt.Errorf("%s %s was erased, and cannot be a member's device: %s",
 				summary.Kind, summary.Serial, summary.MemberWhy))

@@ -48,8 +48,11 @@ func (dr *Drafter) newChanger(
 	return &changer{ClusterChange: q, Draft: draft, Drafter: dr, status: st}
 }
 
-// canResume reports whether the previous plan is unfinished and still valid for this request. A plan that retires a
-// DKEK is obsolete once another rekey has changed the check value.
+// canResume reports whether the previous plan can be continued for this request. All of these must hold:
+//
+//   - The plan is unfinished, and has no Refusal, which is a reason why it cannot continue.
+//   - If it retires a DKEK, no further rekey has changed the check value since it was drafted.
+//   - If a member has yet to be removed, the plan and the request agree on whether a key may lose its last device.
 func (r *changer) canResume() bool {
 	p := r.Previous
 	if p == nil || p.State == api.PlanDone || p.Refusal != nil || (r.Retire && p.Doc.KCV != r.status.DKEK.KCV) {
@@ -80,6 +83,7 @@ func (r *changer) supportsPlans(id string) bool {
 // cannotProvisionErr returns the error for a cluster that cannot provision a device (Restore.Possible is false).
 func (r *changer) cannotProvisionErr() error {
 	advice := "mend what nodectl cluster diagnose finds, and give the same command again"
+	// Recovery describes how the keys could be recovered now. If that is not through the shares, use its advice.
 	if way := r.status.DKEK.Recovery; way != nil && way.Way != api.ByShares {
 		advice = way.Advice
 	}
@@ -87,7 +91,8 @@ func (r *changer) cannotProvisionErr() error {
 		errors.New("no device can be filled now: "+r.status.Restore.Why))
 }
 
-// draftMembers updates the pinned members and fills in r.Members and r.newHolders. flag is the command-line flag that
+// draftMembers fills in r.Members and r.newHolders. It starts from the members that the caller has pinned (r.Trust),
+// after unpinning the leaving nodes that are already gone and refreshing the rest. flag is the command-line flag that
 // specifies new nodes, for use in hints.
 func (r *changer) draftMembers(ctx context.Context, flag string) error {
 	if err := r.checkMemberSinks(); err != nil {
@@ -118,8 +123,9 @@ func (r *changer) draftMembers(ctx context.Context, flag string) error {
 	return r.draftNewHolders(ctx, flag)
 }
 
-// draftNewHolders resolves each entry of r.Add, which is a member's name or a node code, and appends it to
-// r.newHolders. Nodes that have yet to join are also added to r.Members, and checked for problems.
+// draftNewHolders resolves each entry of r.Add and appends it to r.newHolders. An entry is a member's name, or the
+// code that "nodectl node setup" printed on a new node. Nodes that have yet to join are also added to r.Members, and
+// checked for problems. Every new holder is marked with Joins, even if it is already a member.
 func (r *changer) draftNewHolders(ctx context.Context, flag string) error {
 	var codes []nodecode.Code
 	canAdmit := slices.ContainsFunc(r.Members,
@@ -154,9 +160,11 @@ func (r *changer) draftNewHolders(ctx context.Context, flag string) error {
 	return r.checkPrepared(ctx, r.status.RequireAudit, codes...)
 }
 
-// newShareTerms returns the holders and the threshold of the next sharing, and a policy with only Threshold set. The
-// holders are the new holders and the remaining ones. Unreachable holders are dropped unless r.Retire is set. The
-// threshold is never lower than the current one.
+// newShareTerms returns the holders and the threshold of the next sharing. It also returns the cluster's policy, with
+// only Threshold set, for use by chooseThreshold.
+//
+// The holders are the new holders, and the current holders that stay and are reachable. If r.Retire is set, the
+// unreachable ones are included too. The threshold is the current one, raised if necessary to the policy's minimum.
 func (r *changer) newShareTerms(ctx context.Context) (s plan.ShareTerms, _ fsm.Policy, _ error) {
 	for _, m := range r.Members {
 		holds := func(h api.ShareHolder) bool { return h.Node == m.ID && (h.Reachable || r.Retire) }
@@ -217,12 +225,14 @@ func (r *changer) draftRemovals(early bool) {
 	}
 }
 
-// isRemovedEarly reports whether old is removed before the new nodes join. That is always so if it was stolen, or if a
-// new node needs its name or address.
+// isRemovedEarly reports whether old is removed before the new nodes join (early), rather than after the reshare
+// (late). The first rule that matches decides:
 //
-// Otherwise a running voter is removed late, because the cluster would tolerate one failure fewer without it. An
-// unreachable voter only enlarges the quorum, so it is removed early, unless it is a holder and the shares must first
-// be restored from files. The nodes refuse to remove a holder while there are too few shares.
+//   - Early if old was stolen, or if a new node needs its name or address.
+//   - Late if old is reachable, because its vote helps the cluster to tolerate a failure during the change.
+//   - Late if old is a holder and the shares must first be restored from files. The nodes refuse to remove a holder
+//     while there are too few shares.
+//   - Early in all other cases, because an unreachable voter only enlarges the quorum.
 func (r *changer) isRemovedEarly(old api.Endpoint) bool {
 	stays := slices.ContainsFunc(r.status.Members, func(m api.Member) bool {
 		return m.ID == old.ID && (m.Reachable || (r.source != nil && r.isHolder(m.ID)))
@@ -252,8 +262,9 @@ func (r *changer) checkLostDevices() error {
 	return nil
 }
 
-// checkNoKeyLost returns an error if a key would lose its last working device, or its last copy in quarantine. The
-// check is skipped after a theft, or if the request accepts the loss.
+// checkNoKeyLost returns an error if a key would have no working device in p.After, the predicted state after the plan.
+// It also fails if a leaving member may have the last copy of a quarantined key, for which the cluster has no wrapped
+// key. The check is skipped after a theft, or if the request accepts the loss.
 func (r *changer) checkNoKeyLost(p *engine.ReviewedPlan) error {
 	if r.stolen || r.AcceptLoss {
 		return nil
