@@ -19,8 +19,8 @@ const soPINSize = 8
 // SOPINBytes returns the 8 bytes of an SO-PIN that is given as 8 bytes or as 16 hexadecimal
 // digits, or nil for anything else. The caller wipes the result.
 func SOPINBytes(soPIN *Secret) *Secret {
-	// A Source normalises its input, which can alter 8 raw bytes that resemble text. Alternatives returns
-	// the other interpretations of that input.
+	// A Source reads its input as text, and strips white space and a byte-order mark. That shortens a binary SO-PIN
+	// whose last byte happens to be a space, for example. Alternatives returns the unstripped forms, so try those too.
 	for _, form := range append([]*Secret{soPIN}, secret.Alternatives(soPIN)...) {
 		if raw := decodeSOPIN(form); raw != nil {
 			return raw
@@ -99,7 +99,8 @@ func tryNormalisedThenRaw(pin *Secret, send func(*Secret) error) error {
 	}
 
 	var pinErr *PINError
-	// Left is the number of remaining tries, or -1 if the device does not report it.
+	// A retry needs at least two tries, so that one remains if it fails. Left is the number of remaining tries, or -1
+	// if the device does not report it, in which case the retry is allowed.
 	canRetryWrongPIN := errors.As(err, &pinErr) && pinErr.Left != 0 && pinErr.Left != 1
 	if !canRetryWrongPIN && !errors.Is(err, ErrBadPINFormat) {
 		return err

@@ -200,6 +200,7 @@ func (d *Device) beginLoggedIn(ctx context.Context, op string) (done func(), err
 	if err != nil {
 		return nil, err
 	}
+	// The Device retains the user PIN for as long as it is logged in, so that it can log in again after a reset.
 	if d.pins.retained == nil {
 		err := d.diagnoseMissingLogin(ctx, op)
 		done()
@@ -228,6 +229,7 @@ func (d *Device) diagnoseMissingLogin(ctx context.Context, op string) error {
 // Capabilities returns the card's key types and limits, which depend on its firmware and on the [Options].
 func (d *Device) Capabilities() hsm.Capabilities {
 	c := CapabilitiesOf(d.firmwareAtOpen, d.options.Types)
+	// The input of an AES-CMAC must fit in one command, so the command size can lower its maximum length, MaxCMAC.
 	switch {
 	case d.options.Chains: // the command size does not limit the input
 	case d.options.shortLengthsOnly():

@@ -10,6 +10,8 @@ import (
 // The card wraps keys under its DKEK (device key encryption key), which the key check value (KCV) identifies.
 // One instruction, insDKEK, manages the DKEK. With data, it imports a share. Without data, it returns the DKEK's status
 // or, with the parameter p1ClearDKEK, clears the DKEK.
+//
+// In this file, word is the two-byte status word with which the card reports the success or failure of a command.
 
 const (
 	p1ClearDKEK     = 0x04
@@ -118,8 +120,9 @@ func (d *Device) readDKEKStatus(ctx context.Context, op string) (hsm.DKEKStatus,
 	command.mayBeUnsupported = true
 	data, word, err := d.sendWithRetry(ctx, op, command)
 	if err == nil && word == statusBadInstruction {
-		// Either the card was initialised without shares, or another application is selected. In the second case
-		// the card rejects VERIFY too, which makes the driver select its application again.
+		// The card does not know the instruction. Either it was initialised without shares, or another program has
+		// selected a different application on it. To rule out the latter, query the PIN's state: if that instruction
+		// is unknown too, sendWithRetry selects the SmartCard-HSM application again. Then repeat the command.
 		if _, _, err := d.sendWithRetry(ctx, op, pinQuery(userPIN)); err != nil {
 			return hsm.DKEKStatus{}, "", err
 		}

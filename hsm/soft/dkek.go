@@ -33,9 +33,11 @@ func (d *Device) Initialise(ctx context.Context, options hsm.InitOptions) error 
 		if s, err = d.attemptSOPIN(op, s, options.SOPIN); err != nil {
 			return err
 		}
-		// attemptSOPIN deducted a try in the file, and persisting s refunds that try. The refund cannot wait
-		// for reset, which must create a new file and so can fail while appends still succeed. Each retry
-		// would then cost a try, until even the correct SO-PIN was blocked permanently.
+		// The SO-PIN is correct. attemptSOPIN deducted a try in the file before comparing it, whereas s still has
+		// the original count, so persisting s refunds the try.
+		//
+		// reset stores that count too, but it creates a new file, which can fail while appending to the old one
+		// still works. Refunding first prevents repeated failures of reset from using up the SO-PIN's tries.
 		if err := d.persistState(op, s); err != nil {
 			return d.opError(op, hsm.ErrStorage, err.Error())
 		}

@@ -19,7 +19,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// These limits bound the time and memory that a file's key derivation can consume.
+// These limits bound the time and memory that a file's key derivation can consume. N, r and p are scrypt's cost,
+// block size and parallelism (RFC 7914).
 const (
 	maxRounds       = 20_000_000
 	maxScryptMemory = 1 << 30 // 128*N*r, in bytes
@@ -54,6 +55,7 @@ var (
 	pbkdf2ID   = asn1.ObjectIdentifier{1, 2, 840, 113549, 1, 5, 12}
 	scryptID   = asn1.ObjectIdentifier{1, 3, 6, 1, 4, 1, 11591, 4, 11}
 	hashesByID = map[string]func() hash.Hash{
+		// The OIDs name PBKDF2's HMAC. The empty OID is that of a file that omits the PRF field.
 		"": sha1.New, "1.2.840.113549.2.7": sha1.New, "1.2.840.113549.2.9": sha256.New,
 		"1.2.840.113549.2.10": sha512.New384, "1.2.840.113549.2.11": sha512.New,
 	}
@@ -61,9 +63,11 @@ var (
 		keySize int
 		new     func([]byte) (cipher.Block, error)
 	}{
+		// AES-128, AES-192, AES-256 and Triple DES, all in CBC mode.
 		"2.16.840.1.101.3.4.1.2": {16, aes.NewCipher}, "2.16.840.1.101.3.4.1.22": {24, aes.NewCipher},
 		"2.16.840.1.101.3.4.1.42": {32, aes.NewCipher}, "1.2.840.113549.3.7": {24, des.NewTripleDESCipher},
-		// Some Go programs label CBC with these OIDs of GCM. Real GCM has different parameters, and is rejected.
+		// These are the OIDs of AES-GCM, which some Go programs write although they encrypt with CBC. A file that
+		// really uses GCM is still rejected, because its parameters do not parse as a bare IV.
 		"2.16.840.1.101.3.4.1.6": {16, aes.NewCipher}, "2.16.840.1.101.3.4.1.26": {24, aes.NewCipher},
 		"2.16.840.1.101.3.4.1.46": {32, aes.NewCipher},
 	}

@@ -70,9 +70,11 @@ var headers = fieldTable{
 	"X-Vault-Inconsistent":          noEffect(asText),
 }
 
-// readFields validates the headers and decodes the request's fields into q.fields. As in Vault, a write has its fields
-// in the body, and other methods have them in the query. Misplaced fields are ignored with a warning, or refused if
-// they request an unsupported feature.
+// readFields validates the headers and decodes the request's fields (its parameters) into q.fields. table declares
+// the fields that the endpoint knows.
+//
+// As in Vault, a write has its fields in the body, and other methods have them in the query. A field that is sent in
+// the other place is ignored with a warning, or refused if it requests an unsupported feature.
 func (q *request) readFields(w http.ResponseWriter, r *http.Request, table fieldTable) error {
 	if err := q.readHeaders(r.Header); err != nil {
 		return err
@@ -91,6 +93,8 @@ func (q *request) readFields(w http.ResponseWriter, r *http.Request, table field
 		values, misplaced, source = body, query, "body"
 	}
 	if len(misplaced) > 0 {
+		// A refusalReason marks a field for an unsupported feature. Decode only those fields, to obtain the refusal.
+		// atTopLevel means that they belong to the request itself, and not to an item of a batch.
 		unsupported := maps.Clone(misplaced)
 		maps.DeleteFunc(unsupported, func(name string, _ any) bool { return table[name].refusalReason == "" })
 		if _, _, err := q.decode(table, unsupported, atTopLevel); err != nil {
@@ -105,6 +109,7 @@ func (q *request) readFields(w http.ResponseWriter, r *http.Request, table field
 	if len(unknown) > 0 {
 		q.warn("%s", unknownFieldsWarning(unknown))
 	}
+	// someIgnored lets the operation fail, instead of using a default, if its input may be among the ignored fields.
 	q.fields.someIgnored = q.fields.someIgnored || len(misplaced) > 0
 	return err
 }
@@ -171,7 +176,8 @@ func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]a
 	if len(content) == 0 {
 		return nil, nil
 	}
-	atNode := q.server.host != nil // unlike an agent, a node is shared by many clients
+	// This handler runs in a local agent or in a cluster node. Only a node, which many clients share, has a host.
+	atNode := q.server.host != nil
 	if atNode && len(content) > maxValues && countSeparators(content) > maxValues {
 		return nil, refuse(http.StatusRequestEntityTooLarge, "the request has more than %d values", maxValues)
 	}

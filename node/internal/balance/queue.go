@@ -85,7 +85,8 @@ func (t *Ticket) Release(outcome Outcome) {
 	// The duration of a cancelled operation is a lower bound, so it must not reduce a recent estimate.
 	wouldReduceEstimate := hasRecentEstimate && elapsed <= usual
 	if outcome == Succeeded || (outcome == Cancelled && !wouldReduceEstimate) {
-		// A duration under a trial's limit is not representative, so only the tuner counts such an operation.
+		// During a trial, the tuner runs the device with an experimental concurrency limit. An operation that started
+		// or ended under that limit is left out of the usual durations, but is still reported to the tuner.
 		if !t.underTrialLimit && !q.tuner.usesTrialLimit() {
 			q.durations.add(t.kind, elapsed, now)
 			q.completed++

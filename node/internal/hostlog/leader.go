@@ -51,6 +51,7 @@ func (l *Log) notLeaderError() error {
 }
 
 // NoLeaderError implements replog.RouterBackend. It returns the error for a request that reached no leader.
+// That is a [HostLeaderError] if another server leads the host's log, but its custodian is missing or does not respond.
 func (l *Log) NoLeaderError(cause error) error {
 	leader := l.HostLeader()
 	if l.host() == nil {

@@ -20,8 +20,8 @@ func notAllowed(format string, args ...any) error {
 // enterByPlan makes a prepared node create or join a cluster, as an approved plan specifies. A node is prepared once
 // its local administrator has named the operators whom it should trust; see [preparation].
 //
-// If q.TransferLead is set, the node enters no cluster yet. It only transfers the leadership of its host program's
-// Raft log to the node that will create the cluster.
+// q.TransferLead is for a node that is embedded in a host program and shares that program's Raft log. If it is set,
+// the node enters no cluster yet. It only transfers the log's leadership to the node that will create the cluster.
 func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api.Ack, error) {
 	p := r.server.preparation()
 	if p == nil {
@@ -34,6 +34,7 @@ func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api
 	if q.TransferLead {
 		return api.Ack{}, r.server.transferLeadership(ctx, doc)
 	}
+	// A plan for a new cluster names the one node that creates it. Every other node joins with a token.
 	if first, ok := doc.InitTerms(); ok && first.Node == r.node.ID().String() {
 		return api.Ack{}, p.initCluster(ctx, r, first, r.server.planCoversHostServers(doc))
 	}
@@ -107,6 +108,7 @@ func (p *preparation) verifyPlan(r *request, q *api.SetupEnterRequest) (*plandoc
 
 // checkToken verifies the join token in text. The token must name the same operators as the preparation. Its
 // sponsor, the member through which the node will join, must be in the plan's cluster and not be marked as stolen.
+// A plan for a new cluster has no cluster ID yet, so the token's cluster ID is checked only if the plan has one.
 func (p *preparation) checkToken(doc *plandoc.Document, text string) error {
 	token, err := api.ParseJoinToken(text)
 	if err != nil {

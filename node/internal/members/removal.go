@@ -67,9 +67,11 @@ func (m *Manager) proposeRemoval(ctx context.Context, command fsm.Command,
 	if removal.AcceptLoss && view.CommandVersion() < fsm.AcceptLossSince {
 		// This command version has no AcceptLoss field, so propose a plain removal.
 		command.Body = &fsm.MemberRemove{Node: removal.Node, Reason: removal.Reason}
-		// A stolen node must be removable even while audit records cannot be delivered. The caller may
-		// therefore have used WithLateAudit to let a plain removal succeed without its record. A removal
-		// that accepts a loss must not get that exemption, and passing nil revokes it.
+		// Require the audit record to be delivered before this removal is reported as successful.
+		//
+		// The caller may have waived that requirement for plain removals with WithLateAudit, so that a stolen
+		// node can be removed while auditing fails. This removal now looks plain, but it accepts a loss and
+		// does not qualify. Passing nil revokes the waiver.
 		ctx = local.WithLateAudit(ctx, nil)
 	}
 	return m.node.Propose(ctx, command)
@@ -115,7 +117,7 @@ func (m *Manager) awaitEarlierRemovals(ctx context.Context, view *fsm.View) erro
 //
 //   - Its quorum.
 //   - The ability to provision a device or to serve a key; see [safety.Facts.RemovalLoss].
-//   - The last copy of a quarantined key; see [checkLastCopies].
+//   - The last copy of a quarantined key, which is in a device but unknown to the cluster; see [checkLastCopies].
 //
 // removal.AcceptLoss overrides the last two checks, but never allows the number of holders among the
 // members to fall below the threshold.
@@ -160,8 +162,8 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 	return &fsm.Error{Code: fsm.WrongState, Message: refusal}
 }
 
-// checkQuorumWithout returns an error if the other voters would have no quorum without leaving, because
-// at most half of them are available. A member is available if it is reachable, is not lagging and can
+// checkQuorumWithout returns an error if the leaving member is available, but at most half of the other voters
+// are, so that they have no quorum. A member is available if it is reachable, is not lagging and can
 // write its log. The check relies on the cached status reports, which the caller must have refreshed.
 func (m *Manager) checkQuorumWithout(view *fsm.View, leaving *fsm.Member) error {
 	voters, available := 0, 0 // not counting leaving

@@ -60,6 +60,7 @@ func printVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 		if err != nil {
 			return cli.WithHint("ask its user to start it with a --group that you are in", err)
 		}
+		// The agent is ready once some socket is open, as well as that of every protocol listed in --protocols.
 		missing := o.missingProtocol(open)
 		if open != nil && missing == "" {
 			if o.relay {

@@ -22,7 +22,7 @@ type Change interface {
 	Explain() review.Step
 
 	Terms
-	Subject() string // what is changed, such as "key release"
+	Subject() string // what is changed, such as "policy" or "key NAME"
 	Position() *Sequence
 }
 
@@ -49,7 +49,8 @@ func (step *Step) IsBatchableChange() bool {
 	return ok && step.Group != "" // a change of the policy has no group
 }
 
-// facts converts the description of a change into Facts, and groups the step with the others of its round.
+// facts returns the step's [Facts]: the texts that approvers review, and the properties that control how the step
+// runs. It copies the texts from shown, the change's description, and puts the step in the group of its round.
 func (s *Sequence) facts(step *Step, shown review.Step) Facts {
 	group := fmt.Sprint("round ", s.Round)
 	if step.Index > 0 && step.Plan.Steps[step.Index-1].Group == group {
@@ -79,6 +80,7 @@ func linkChanges(steps []*Step) {
 // ConflictError returns the error for a step whose subject has changed since the plan was created.
 func (step *Step) ConflictError(subject string) error {
 	hint := fmt.Sprintf("run nodectl plan cancel %.16s, and give the same command again", step.Plan.ID)
+	// A rebuild is a plan that creates a new cluster from a backup. It is recognised by its Import step.
 	isRebuild := FindTerms[*Import](step.Plan.Steps) != nil
 	if isRebuild { // cancelling would not help, because a new plan from the backup would have the same step
 		hint = "give the backup and the flags with which the rebuild began, or begin again on wiped nodes"
@@ -146,7 +148,8 @@ func (c *PolicyChange) Describe(step *Step) (Facts, error) {
 	if c.ApprovalsAfter > 1 && c.ApprovalsAfter == len(step.Operators.Operators) {
 		facts.Warnings = append(facts.Warnings, review.AllMustApproveWarning)
 	}
-	// These two settings are optional. While one is on, the new policy must specify it explicitly.
+	// Rebuilding and RequireAudit are nil if the policy omits them. While one is on, the new policy must state
+	// explicitly whether it stays on.
 	if describe.IsRebuilding(c.Before) && c.After.Rebuilding == nil {
 		return facts, errors.New("the cluster is being rebuilt, and the new policy does not say whether that goes on")
 	}
