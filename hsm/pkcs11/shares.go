@@ -143,7 +143,7 @@ func (d *Device) resetLocked(op string, pin *secret.Bytes, wasLoggedIn bool, lab
 // wipes the DKEK. The user must be logged in.
 func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (status hsm.DKEKStatus, err error) {
 	const op = "import share"
-	done := make(chan hsm.DKEKStatus, 1) // a channel, because the callback can outlive this call
+	done := make(chan hsm.DKEKStatus, 1) // a channel, because the callback outlives this call if ctx is cancelled
 	err = d.exclusivelyWith(ctx, op, []*secret.Bytes{share}, func(copies []*secret.Bytes) error {
 		shareCopy := copies[0]
 		status, err := d.dkekStatusLocked(op)

@@ -57,6 +57,7 @@ func newLink(record *ParsedRecord, pos position) (link, bool) {
 			l.replayable = true
 		}
 	}
+	// A record has a place if its kind selects a chain, and its sequence number a position in that chain.
 	hasPlace := (record.Kind == KindChange || record.Kind == KindUse) && l.seq > 0
 	ok := hasPlace && decodeHex(l.hash[:], record.Hash) && decodeHex(l.previous[:], record.Previous)
 	return l, ok

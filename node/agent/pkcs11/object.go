@@ -105,18 +105,23 @@ func keyObjects(key api.Key) []*object {
 // unnamed-RANDOM, with an optional numeric suffix. It captures HEX, which is the key's CKA_ID.
 var derivedName = regexp.MustCompile(`\b(?:id-([0-9a-f]+)|label-[0-9a-f]{32}|unnamed-[a-z2-7]{26})(?:\.\d+)?$`)
 
-// importedWithIDOrLabel reports whether a version was imported with its own ID or label, and programs
-// may also refer to it by the key's name. Names that the agent derived are excluded: a rebuild of
-// the cluster imports those keys too, but no program uses their names.
+// importedWithIDOrLabel reports whether v is a first version that was imported with its own CKA_ID or CKA_LABEL.
+// Programs may refer to such a version by the key's name as well, so it needs a duplicate with the default values.
+//
+// The result is false for two kinds of key whose names programs do not use:
+//
+//   - A key that is pending deletion and has released its name, so that another key can have it as its label.
+//   - A key whose name the agent derived (see derivedName). A program generated that key, but a rebuild of the
+//     cluster imports it.
 func importedWithIDOrLabel(key api.Key, v api.KeyVersion) bool {
 	id, label := key.Labels[storedCKAID], key.Labels[storedCKALabel]
 	usesDefaults := id == "" && (label == "" || label == key.Name)
 	importedFirst := v.Number == 1 && v.Imported != ""
-	if !importedFirst || isNameReleased(key) || usesDefaults { // a released name is now another key's label
+	if !importedFirst || isNameReleased(key) || usesDefaults {
 		return false
 	}
 	match := derivedName.FindStringSubmatch(key.Name)
-	// A name of the form id-HEX counts as derived only if HEX is the key's ID.
+	// The name was not derived if it has none of the derived forms, or if it is id-HEX but HEX is not the key's ID.
 	return match == nil || (match[1] != "" && match[1] != id)
 }
 

@@ -70,8 +70,8 @@ func readTuning(s *server, ctx context.Context, q *request) (*response, error) {
 	return legacyResponse(data, q.warnings), nil
 }
 
-// visibleMounts describes the mounts in the request's namespace, indexed by relative path. It combines the known mounts
-// with the implicit ones.
+// visibleMounts describes the mounts in the request's namespace, indexed by relative path. It combines the implicit
+// mounts with the known ones, which an agent has recorded or a node derives from the client's permitted prefixes.
 func (s *server) visibleMounts(ctx context.Context, q *request) (map[string]any, error) {
 	known, err := s.knownMounts()
 	if err != nil {
@@ -86,6 +86,8 @@ func (s *server) visibleMounts(ctx context.Context, q *request) (map[string]any,
 	described := map[string]any{}
 	for mountPath, m := range all {
 		relativePath, inNamespace := strings.CutPrefix(mountPath, q.caller.namespace)
+		// A path keeps its record after it is unmounted. checkNamespace hides the paths outside the namespace of the
+		// caller's token, which can be narrower than the namespace of the request.
 		if inNamespace && !m.Unmounted && q.caller.checkNamespace(mountPath) == nil {
 			described[relativePath+"/"] = m.describe()
 		}
@@ -143,7 +145,7 @@ func mountOfPath(s *server, ctx context.Context, q *request) (*response, error) 
 	for n := min(len(segments), maxMountDepth); n > 0; n-- {
 		candidate := strings.Join(segments[:n], "/")
 		if q.caller.checkNamespace(q.caller.namespace+candidate) != nil {
-			break
+			break // the path is outside the namespace of the caller's token, and so are all shorter ones
 		}
 		m, found, err := s.findMount(ctx, q.caller.namespace+candidate)
 		if err != nil {

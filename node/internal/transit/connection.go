@@ -17,9 +17,9 @@ import (
 )
 
 const (
-	// maxInFlightBytes limits the total size of the large request bodies, those above vault.MaxOpenBody, that are
-	// handled concurrently. One client may use half of it. Smaller bodies are bounded by the connection limit,
-	// and never wait for large ones.
+	// maxInFlightBytes limits the total size of the large request bodies that are handled concurrently. One client may
+	// use half of it. A body is large if it exceeds vault.MaxOpenBody, the size that is allowed even without
+	// authentication. Smaller bodies are bounded by the connection limit, and never wait for large ones.
 	maxInFlightBytes = 64 << 20
 	// reserveTimeout is how long a request with a large body waits for quota.
 	reserveTimeout = 5 * time.Second

@@ -124,7 +124,8 @@ const (
 // otherwise a prompt. If confirm is true, a passphrase that is typed must be typed twice.
 func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
 	if path := a.FlagOrEnv(a.PassphraseFile, "NODECTL_PASSPHRASE_FILE", ""); path != "" {
-		// Errors hide a path that may be the passphrase itself, so they must name the flag instead.
+		// A user may have passed the passphrase itself instead of a path, so errors redact a value that does not look
+		// like a path. The second argument of ParseSource appears in those errors, and then explains the mistake.
 		if secret.RedactPath(path) != path {
 			return secret.ParseSource("file:"+path,
 				"--passphrase-file or NODECTL_PASSPHRASE_FILE takes the path of a file")
@@ -201,6 +202,7 @@ func encryptKey(ctx context.Context, plain []byte, passphrase secret.Source) ([]
 	if err != nil {
 		return nil, WithHint("give the passphrase with --passphrase-file, or on a terminal", err)
 	}
+	// passphrases[0] is the user's passphrase. The rest are variants that are only tried for decryption.
 	if secret.IsBlank([]byte(passphrases[0])) {
 		return nil, WithHint("write one into the file, or leave out --passphrase-file",
 			errors.New("the passphrase is empty, except for blanks or a byte-order mark"))

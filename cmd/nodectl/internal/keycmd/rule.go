@@ -107,6 +107,7 @@ func FormatRule(rule *api.KeyRule) string {
 	var names []string
 	for _, approver := range rule.Approvers {
 		name := approver.Name
+		// rule.Former names the approvers who were removed or have expired, and rule.Ended only the expired ones.
 		switch {
 		case !slices.Contains(rule.Former, name): // a current approver needs no mark
 		case !slices.Contains(rule.Clients, name): // an approver who is not a client was an operator

@@ -16,8 +16,8 @@ import (
 
 // This file defines the steps that change the members, their devices and their shares. Each type holds the terms
 // (parameters) that the plan's author wrote, and identifies members by ID. Its Describe method validates the terms and
-// derives the step's [Facts]: the texts that approvers review, the kind of ceremony, and the optional Fields that the
-// ceremony request may have.
+// derives the step's [Facts]: the texts that approvers review, the kind of ceremony, and RequestFields, which names the
+// optional fields of [fsm.CeremonyRequest] that the ceremony may set.
 
 // joinTokenSeconds is the lifetime of a join token. It is short, since the token is delivered as soon as it is created.
 const joinTokenSeconds = 600
