@@ -39,10 +39,12 @@ type round struct {
 	inFlight   map[int]bool // the running attempts, by index; true if the next attempt need not wait for this one
 	slow       chan int     // receives the index of an attempt that has become slow
 	outcomes   chan outcome
-	// noReconnect makes the round move on after a lost connection, instead of retrying at the same node. A key
-	// operation would count twice against the client's limits at the same node, but not at the next one.
+	// noReconnect makes the round move on to the next address after a lost connection, instead of reconnecting. It
+	// is set in the first round of a key operation, if there are several addresses. The node may already have counted
+	// the operation against the client's limits, and would count a retry again.
 	noReconnect bool
-	// isSecondRound marks the round that follows if no node has then performed the operation. It does reconnect.
+	// isSecondRound marks the extra round that a key operation gets if its first round lost a connection and no node
+	// performed the operation. The second round does reconnect.
 	isSecondRound bool
 
 	// The remaining fields are set only when the client polls the nodes for their member lists.
@@ -131,11 +133,15 @@ func (r *round) prepareAttempt(ctx context.Context, onSlow func()) func() {
 		start := time.Now()
 		// An attempt becomes slow when a liveness probe is late or, for a key operation, when hedgeTimer fires.
 		hooks := requestHooks{probeLate: markSlow, repeated: i > 0 || r.isSecondRound, noReconnect: r.noReconnect}
-		if r.call.usesKey() && r.client.links == nil { // with ssh-agent, hedging would cost another signature
+		// Client.links is non-nil if the client's own key is in ssh-agent. Such a client has no hedge timer, because
+		// contacting another node would cost another signature from the agent.
+		if r.call.usesKey() && r.client.links == nil {
+			// If a busy node cannot forward the operation, the client spreads later ones over the nodes itself.
 			hooks.notForwarded = func() { r.client.balancer.enable(r.call.latencyKey) }
 			delay := r.client.hedgeDelay(r.call)
 			hedgeTimer := time.AfterFunc(delay, markSlow)
 			defer hedgeTimer.Stop()
+			// A node may announce in a 1xx response how long it will take. Allow it at least twice that time.
 			hooks.gotEstimate = func(estimate time.Duration) { hedgeTimer.Reset(max(delay, minHedgeDelay+2*estimate)) }
 		}
 		if r.identify != nil || r.onlyMember != nil {

@@ -85,6 +85,7 @@ func (t *token) find(ctx context.Context, wanted template, connectedAt time.Time
 // search names a key by its label, it returns an error unless a quorum confirms that the key is missing or disabled.
 func (t *token) confirmMissing(ctx context.Context, wanted template) error {
 	label, ok := wanted.value(ckaLabel)
+	// The token offers only the keys whose names begin with Prefix, so no other label can name one of its keys.
 	hasKeyLabel := ok && strings.HasPrefix(string(label), t.config.Prefix)
 	wantsCertificate := objectClass(wanted.numberOr(ckaClass, 0)) == ckoCertificate
 	if !hasKeyLabel || wantsCertificate {
@@ -136,6 +137,7 @@ func (t *token) listFor(ctx context.Context, wanted template, freshAfter time.Ti
 	large := t.large
 	t.mu.Unlock()
 	if !large {
+		// Try the complete list. With onlyIfSmall, errLargeToken reports that there are too many keys after all.
 		list, err := t.list(ctx, selection{onlyIfSmall: true}, freshAfter)
 		if !errors.Is(err, errLargeToken) {
 			return list, err
@@ -147,6 +149,7 @@ func (t *token) listFor(ctx context.Context, wanted template, freshAfter time.Ti
 		list, err := t.list(ctx, byIDOrLabel, freshAfter)
 		// A node without a quorum returns an error instead of an empty list.
 		foundNoKey := len(list.objects) == 0 && (err == nil || errors.Is(err, &api.Error{Code: api.CodeNoQuorum}))
+		// A search that specifies no class matches certificates too, so ckoCertificate is the default.
 		mayMatchCertificate := objectClass(wanted.numberOr(ckaClass, uint64(ckoCertificate))) == ckoCertificate
 		if !foundNoKey || !mayMatchCertificate {
 			return list, err

@@ -106,14 +106,15 @@ func (s HostEnv) checkSoftHSM() Finding {
 	return Finding{check, VerdictOK, fmt.Sprintf("tokens in %s, by %s, %s", dir, conf, why), ""}
 }
 
-// These are the permissions that the user needs for each kind of path.
+// These are the permissions that the user needs for each kind of path. Each is a single rwx triplet, which
+// checkAccess compares with the owner's, the group's or the other users' bits, whichever apply to the user.
 const (
 	parentDirPerm  fs.FileMode = 0o1 // search
 	configFilePerm fs.FileMode = 0o4 // read
 	tokenDirPerm   fs.FileMode = 0o7 // read, write and search
 )
 
-// missingPathFixes holds the command that creates each kind of path.
+// missingPathFixes holds the command that creates each kind of path. The required permissions identify the kind.
 var missingPathFixes = map[fs.FileMode]string{
 	parentDirPerm:  "mkdir -p ",
 	configFilePerm: "install -m 644 docs/examples/softhsm2.conf ",
@@ -142,7 +143,7 @@ func (s HostEnv) checkAccess(path string, required fs.FileMode) (hint string, er
 	}
 
 	mode := info.Mode().Perm()
-	granted := mode
+	granted := mode // only the lowest three bits are tested, which are those of other users unless shifted
 	switch {
 	case int(owner.Uid) == s.Uid:
 		granted >>= 6 // the owner's bits
@@ -164,7 +165,7 @@ func (s HostEnv) checkAccess(path string, required fs.FileMode) (hint string, er
 // listed.
 func (s HostEnv) checkTokens(ctx context.Context, module string) []Finding {
 	const check = "token"
-	if !s.Hardware {
+	if !s.Hardware { // this binary was built without the hardware drivers
 		return []Finding{{check, VerdictUnchecked, "this build cannot ask a module", hardwareBuildHint}}
 	}
 	tokens, err := s.Tokens(ctx, module)

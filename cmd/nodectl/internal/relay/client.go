@@ -43,7 +43,8 @@ type Config struct {
 	// Dial opens a new connection to the agent.
 	Dial func(context.Context) (net.Conn, error)
 	// ReconnectTimeout is how long the agent may be unreachable before calls fail. It is measured from the start of
-	// the outage, not per call. Later calls fail quickly, because each waiting call blocks an entire nginx worker.
+	// the outage, not per call, so once it has elapsed each further call fails quickly. That matters in a program
+	// such as nginx, where a waiting call blocks an entire worker process.
 	ReconnectTimeout time.Duration
 	// Program and PID identify the calling program in the agent's log.
 	Program string
@@ -105,6 +106,7 @@ func (c *Client) roundTrip(ctx context.Context, r request, timeout time.Duration
 				Hint:    "look whether it was done, and try again"}
 		}
 		c.recordFailure(lastSeen, err)
+		// An exceeded deadline means that the agent has already been silent for at least ReconnectTimeout.
 		if sends == maxSends || errors.Is(err, os.ErrDeadlineExceeded) {
 			return nil, unavailableError(err)
 		}

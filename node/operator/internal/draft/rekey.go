@@ -26,7 +26,8 @@ import (
 //
 // Of the two hosts, the writer commits the rewrapped keys, and the checker recomputes them as a verification.
 
-// draftRekey adds the remaining steps of a rekey, up to and including Drop.
+// draftRekey adds the remaining steps of a rekey, up to and including Drop. shares specifies the holders and the
+// threshold of the new DKEK.
 func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error {
 	progress, rekey := r.status.DKEK.Rekey, plan.RekeyTerms{Former: r.status.DKEK.KCV}
 	switch {
@@ -42,6 +43,7 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	case progress.Step != api.RekeyDone && !r.stolen: // another rekey's DKEK is dealt, but has yet to be proven
 		return session.NewBlocked(session.GuardOrder, progress.Todo, errors.New("an earlier rekey has not ended"))
 	case progress.Step != api.RekeyDone:
+		// As above, but the plan removes a stolen member (r.leaving), which may have taken part in that rekey.
 		return session.NewBlocked(session.GuardOrder,
 			"make its share worthless now (nodectl dkek reshare), finish that rekey and "+
 				"retire its former DKEK (docs/tasks/rekey.md), and give the same command again",
@@ -106,8 +108,11 @@ func (r *changer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) err
 	return nil
 }
 
-// draftEscrow adds an escrow of the new DKEK and a backup, if the request names escrow holders. It returns an error if
-// they are required but missing. Recipients come only from the request, because a node could substitute its own keys.
+// draftEscrow adds an escrow of the new DKEK and a backup, if the request lists people to hold the escrow (r.Escrow).
+// If it lists nobody although people hold files of the DKEK that is being replaced, draftEscrow returns an error.
+//
+// The people and their escrow keys are never copied from the existing escrow. A node reports that escrow, and could
+// substitute its own keys.
 func (r *changer) draftEscrow(shares plan.ShareTerms, check api.RekeyCheck) error {
 	current, which := r.status.DKEK.Escrow, "former" // which describes the replaced DKEK in error messages
 	if r.stolen {
@@ -122,14 +127,17 @@ func (r *changer) draftEscrow(shares plan.ShareTerms, check api.RekeyCheck) erro
 		return verify.NoEscrowDue(check, which)
 	}
 
+	// This writer is the holder that writes the escrow files. It need not be the writer of the rewrap.
 	writer := slices.IndexFunc(shares.Holders, r.supportsPlans)
 	if writer < 0 {
 		return session.NewBlocked(session.GuardEscrow,
 			"upgrade a holder, or run nodectl dkek reshare and then follow docs/tasks/rekey.md",
 			errors.New("holders of release 0.3.0 or older cannot hand out escrow files in a plan"))
 	}
+	// The threshold defaults to that of the former escrow, and otherwise to a majority of the people. After the deal,
+	// the former escrow appears only in DKEK.Files, which lists the escrows and exports, oldest first.
 	oldThreshold := cmp.Or(current, &api.Escrow{}).Threshold
-	for _, f := range slices.Backward(r.status.DKEK.Files) { // after the deal, only this list has the former escrow
+	for _, f := range slices.Backward(r.status.DKEK.Files) {
 		if oldThreshold == 0 && !f.Unfinished {
 			oldThreshold = f.Threshold
 		}

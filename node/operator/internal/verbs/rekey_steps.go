@@ -23,6 +23,9 @@ import (
 // This file opens the ceremonies for the first three steps of a rekey: deal (share a new DKEK), rewrap (wrap the keys
 // under it) and refill (provision the devices with it). Rekey.Before is the path of the backup that precedes them.
 // A step can be repeated after an interruption, because Verbs.open attaches to a matching ceremony that is still open.
+//
+// A node composes each ceremony request, and may be malicious. A step therefore passes Verbs.open an intent, which
+// specifies how to request the ceremony (send) and how to verify it before the caller signs (check and confirm).
 
 // DealDKEK opens only the first step of a rekey. If keys are missing from p.Before, it writes another backup beside
 // that file. If escrowFollows is false, it refuses a rekey that would later pause for an escrow of the new DKEK.
@@ -36,7 +39,8 @@ func (v *Verbs) RewrapKeys(ctx context.Context, p Rekey, status api.Status) (api
 	return (&rekeyer{Rekey: p, Verbs: v}).rewrap(ctx, status)
 }
 
-// preflight is like findObstacles, but also returns an error if there is an obstacle.
+// preflight checks whether the rekey can proceed, and returns an error if it finds an obstacle. The result also
+// contains the warnings, and the hosts that would rewrap the keys.
 func (r *rekeyer) preflight(ctx context.Context, status api.Status) (api.RekeyCheck, error) {
 	found, err := r.findObstacles(ctx, status.DKEK.Rekey)
 	if err == nil && len(found.Obstacles) > 0 {
@@ -209,8 +213,11 @@ func (v *Verbs) needsOwnApproval(ctx context.Context, c api.Ceremony) bool {
 	return err == nil && caller == requester
 }
 
-// repeatStep reruns the step that opened c, so that the request attaches to c and approves it. All checks and prompts
-// run again, because only a node claims that the caller opened c. If the step would not open c, c is returned as is.
+// repeatStep reruns the step that opened c, so that Verbs.open finds c and adds the caller's approval. If the step
+// would not open c now, c is returned as is.
+//
+// c is not signed directly, because a malicious node could have opened it in the caller's name. Rerunning the step
+// repeats its checks and prompts.
 func (r *rekeyer) repeatStep(ctx context.Context, status api.Status, c api.Ceremony) (api.Ceremony, error) {
 	switch step := status.DKEK.Rekey.Step; {
 	case step == api.RekeyDeal && r.Before != "":
