@@ -19,8 +19,8 @@ const soPINSize = 8
 // SOPINBytes returns the 8 bytes of an SO-PIN that is given as 8 bytes or as 16 hexadecimal
 // digits, or nil for anything else. The caller wipes the result.
 func SOPINBytes(soPIN *Secret) *Secret {
-	// A Source reads its input as text, and strips white space and a byte-order mark. That shortens a binary SO-PIN
-	// whose last byte happens to be a space, for example. Alternatives returns the unstripped forms, so try those too.
+	// A Source strips white space and a byte-order mark from input that resembles text. That can shorten 8 raw bytes,
+	// such as seven letters and a space. Alternatives returns the other interpretations of the input, so try those too.
 	for _, form := range append([]*Secret{soPIN}, secret.Alternatives(soPIN)...) {
 		if raw := decodeSOPIN(form); raw != nil {
 			return raw
