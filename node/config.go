@@ -75,8 +75,8 @@ type Config struct {
 	OpenDevice func(ctx context.Context, seal *hsm.Secret) (hsm.Token, error)
 	// OpenScratch opens the scratch device, in which reshares and drills test shares by loading the DKEK. The token
 	// must be blank or labelled [ScratchLabel], must have a PIN and a SOPIN, and must be able to restore keys.
-	// (drivers.OpenScratch opens a card with all its capabilities.) The node erases the device before and after
-	// use, and closes it.
+	// (drivers.OpenScratch opens a card with all key types, except those that failed its enrolment.) The node erases
+	// the device before and after use, and closes it.
 	//
 	// If OpenScratch is nil, a node with a software device uses another software device in memory. Any other node
 	// then tests no shares, because its machine must not learn the DKEK.

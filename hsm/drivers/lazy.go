@@ -12,7 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-// openRetryInterval is the shortest time between two attempts to open a device.
+// openRetryInterval is the shortest time between a failed attempt to open a device and the next attempt. An attempt
+// whose context was cancelled or expired does not count.
 const openRetryInterval = time.Second
 
 // lazyDevice stands in for hardware that could not be opened yet. Operations retry the open until it

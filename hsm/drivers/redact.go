@@ -111,7 +111,7 @@ func redactSource(escaped string) string {
 	return escaped
 }
 
-// isDuration reports whether value is a duration with a unit.
+// isDuration reports whether value is a valid duration that does not consist only of digits.
 func isDuration(value string) bool {
 	_, err := time.ParseDuration(value)
 	return err == nil && strings.Trim(value, "0123456789") != ""

@@ -71,7 +71,8 @@ type KeyRules struct {
 
 // KeyRuleQuery selects approval rules.
 type KeyRuleQuery struct {
-	// Key is the name of one key. Empty selects all keys that have a rule.
+	// Key is the name of one key. Empty selects all keys that have a rule. A client with the approver role sees only
+	// the rules that name it.
 	Key string `query:"key"`
 	// After is the value of Next from the previous page.
 	After string `query:"after"`

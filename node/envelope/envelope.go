@@ -106,8 +106,9 @@ type Store interface {
 }
 
 // Config specifies a sealer's custodian and store, and limits how long a data key stays in memory. A data
-// key that reaches one of the limits is evicted and wiped. The next value is then sealed under a new data
-// key, and opening an older value unwraps its data key again.
+// key that reaches one of the limits is evicted, and is wiped once it is no longer in use. If it was sealing new
+// values, the next value is sealed under a new data key. Opening a value whose data key was evicted unwraps that
+// key again.
 type Config struct {
 	Custodian Custodian
 	// Key is the name, without a version, of the custodian's AES or RSA key that wraps the data keys.

@@ -97,7 +97,8 @@ func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.
 		return translate(apiErr)
 	}
 
-	// The key's restrictions do not explain the denial, so the client is missing the verb or the key's prefix.
+	// The key's restrictions do not explain the denial, so assume that the client is missing the verb or the key's
+	// prefix. Other denials, such as a failed authentication, also reach this point.
 	// A client's keys are selected by name prefix. Suggest "app/" for the key "app/db", and "db" for the key "db".
 	prefix := cmp.Or(name[:strings.LastIndex(name, "/")+1], name)
 	subject, clientName := "The agent's client", "NAME"
