@@ -36,7 +36,7 @@ func configPath(variable, file string) string {
 
 // absolutePathHint is appended to errors about files. The age command starts plugins in a different working directory,
 // where a relative path refers to a different file.
-const absolutePathHint = "; give its whole path, since age starts plugins in another folder"
+const absolutePathHint = "; use an absolute path, because age runs plugins in a different directory"
 
 // connect creates a client from the environment variables and default files that nodectl uses.
 func connect(ctx context.Context, prompt passphraseFunc) (*client.Client, error) {
@@ -47,12 +47,12 @@ func connect(ctx context.Context, prompt passphraseFunc) (*client.Client, error)
 	path := configPath("NODECTL_CLUSTER", "cluster.json")
 	file, err := client.ReadClusterFile(path)
 	if err != nil {
-		return nil, fmt.Errorf("%w: NODECTL_CLUSTER names the cluster file%s", err, absolutePathHint)
+		return nil, fmt.Errorf("%w: set NODECTL_CLUSTER to the cluster file%s", err, absolutePathHint)
 	}
 	key, err := readKey(ctx, configPath("NODECTL_KEY", "key.pem"), prompt)
 	// The path can be too long if NODECTL_KEY contains the key itself instead of a file name.
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENAMETOOLONG) {
-		return nil, fmt.Errorf("%w: NODECTL_KEY names the client's key, which nodectl client new makes%s",
+		return nil, fmt.Errorf("%w: set NODECTL_KEY to the client's key file, which nodectl client new creates%s",
 			err, absolutePathHint)
 	}
 	if err != nil {
@@ -89,7 +89,8 @@ func readKey(ctx context.Context, path string, prompt passphraseFunc) (crypto.Si
 	if worldAccessible && !callerkey.IsVisiblyEncrypted(content) {
 		secret.Wipe(content)
 		return nil, fmt.Errorf(
-			"%s is open to every user: chmod 600 it, and replace the key if others had the time to read it", path)
+			"key file %s is accessible to all users: run chmod 600 on it, "+
+				"and replace the key if others may have read it", path)
 	}
 	key, err := callerkey.Parse(content, func() ([]string, error) { return readKeyPassphrases(ctx, prompt) })
 	if err != nil {

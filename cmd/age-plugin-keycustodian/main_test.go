@@ -169,7 +169,7 @@ func TestErrors(t *testing.T) {
 		t.Errorf("a version: %q, %v", out, err)
 	}
 	t.Setenv("NODECTL_KEY", filepath.Join(folder, "none.pem"))
-	if _, err := run(t, "", "age-plugin-keycustodian", "files/backup"); err == nil || !strings.Contains(err.Error(), "NODECTL_KEY names the client's key") {
+	if _, err := run(t, "", "age-plugin-keycustodian", "files/backup"); err == nil || !strings.Contains(err.Error(), "set NODECTL_KEY to the client's key") {
 		t.Errorf("without the client's key: %v", err)
 	}
 }

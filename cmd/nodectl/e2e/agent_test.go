@@ -201,7 +201,7 @@ curl --silent http://`+metrics+`/metrics | grep ^keycustodian_agent_uses_total
 `, func(string) {}, files...)
 		for _, want := range []string{
 			"ssh/me\n", `uses_total{operation="list",outcome="done",protocol="ssh"} 1`, `uses_total{operation="show",outcome="failed",protocol="vault"} 1`,
-			"program=curl pid=", `outcome="not there"`, "systemd gave the socket kms: name the key for it with --kms-key",
+			"program=curl pid=", `outcome="not there"`, "systemd passed a kms socket, which requires --kms-key",
 		} {
 			if !strings.Contains(said, want) {
 				t.Errorf("%q is missing in\n%s", want, said)

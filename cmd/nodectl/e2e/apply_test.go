@@ -84,7 +84,7 @@ func TestNothingToDoNeedsAMajority(t *testing.T) {
 	if err := os.WriteFile(file, []byte("keys: {k: {type: aes-256}}\nversion: 1\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if code, _, said := p.Try(nil, "apply", file, "--yes"); code != 0 || !strings.Contains(said, "no backup file") {
+	if code, _, said := p.Try(nil, "apply", file, "--yes"); code != 0 || !strings.Contains(said, "may not be backed up") {
 		t.Fatalf("exit %d: %s", code, said)
 	}
 	p.Nodectl(nil, "key", "rotate", "k")
@@ -160,7 +160,7 @@ rules: {ca: {approvals: 1, approvers: [carol]}}
 version: 1`)))
 	file := from.Path("export.yaml")
 	from.Nodectl(nil, "export", "--out", file)
-	for _, row := range [][2]string{{"--yes", "left out: web."}, {"--diff", "1 difference"}} {
+	for _, row := range [][2]string{{"--yes", "are for another cluster: web."}, {"--diff", "1 difference"}} {
 		if code, _, said := to.Try(nil, "apply", file, row[0]); code != api.ExitDrift || !strings.Contains(said, row[1]) {
 			t.Fatalf("exit %d: %s", code, said)
 		}

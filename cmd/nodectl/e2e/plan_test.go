@@ -133,9 +133,9 @@ func TestOneCommandApprovesPlansAndCeremonies(t *testing.T) {
 	p.start("approve", input)(2, "this is not a plan")
 	p.start("approve", id[:8])(2, "add client app")
 	p.start("approve", id[:32], "--yes")(2, "needs the whole ID")
-	p.start("approve", id, "--yes", "--file", input)(2, "--file compares")
-	p.start("approve", id, "--yes", "--out", p.Path("sig"))(2, "--out is for")
-	p.start("approve", p.Path("app.plan"), "--yes", "--file", input)(2, "--file compares")
+	p.start("approve", id, "--yes", "--file", input)(2, "--file can only be used")
+	p.start("approve", id, "--yes", "--out", p.Path("sig"))(2, "--out can only be used")
+	p.start("approve", p.Path("app.plan"), "--yes", "--file", input)(2, "--file can only be used")
 	if code, _, said := p.Try(nil, "approve", p.Path("app.plan"), "--yes"); code != 0 || strings.Contains(said, "not yet approved") {
 		t.Fatalf("exit %d: %s", code, said)
 	}
@@ -143,7 +143,7 @@ func TestOneCommandApprovesPlansAndCeremonies(t *testing.T) {
 
 	id = strings.TrimSpace(p.Nodectl(nil, "--key", p.Path("bob.pem"), "operator", "policy", "--stale-for", "2h", "--no-wait"))
 	p.start("approve", strings.ToUpper(id[:8]))(2, "stale for 2 hours")
-	p.start("approve", id[:8], "--yes")(2, "needs the whole ID")
+	p.start("approve", id[:8], "--yes")(2, "requires the full ID")
 	p.start("approve", id, "--yes")(0, "approved: 2 of 2")
 }
 

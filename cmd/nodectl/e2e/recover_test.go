@@ -69,7 +69,7 @@ func TestRecoverByCommandLine(t *testing.T) {
 	if said := p.MustFail(1, carry(p.Path("mallory.sig"), "--yes")...); !strings.Contains(said, "who is no operator") {
 		t.Errorf("by a stranger's signature: %s", said)
 	}
-	if said := p.MustFail(2, carry(signature)...); !strings.Contains(said, "removed for ever") {
+	if said := p.MustFail(2, carry(signature)...); !strings.Contains(said, "removed permanently") {
 		t.Errorf("unasked: %s", said)
 	}
 	p.Nodectl(nil, carry(signature, "--yes")...)

@@ -44,7 +44,7 @@ func TestSocketsOutOfReachAreNamed(t *testing.T) {
 	a, o := &cli.App{Streams: cli.Streams{Err: &said}}, agentOptions{group: group.Name}
 	var first, second agentSockets
 	defer first.close()
-	if err := first.open(a, "home/run", o); err != nil || !strings.Contains(said.String(), "cannot enter home,") {
+	if err := first.open(a, "home/run", o); err != nil || !strings.Contains(said.String(), "no permission to enter home,") {
 		t.Errorf("says %q: %v", &said, err)
 	}
 	var hinted *hints.Error

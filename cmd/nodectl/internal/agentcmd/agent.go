@@ -53,25 +53,25 @@ func Command(a *cli.App, tuneRuntime func()) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "agent [flags] [-- COMMAND ARGS...]",
 		Short: "offer keys to other programs over PKCS#11, Transit, ssh-agent and KMS",
-		Long: `Opens sockets in a folder. Through them other programs use the cluster's keys, with
-the permissions of the client whose key the agent uses:
+		Long: `Opens Unix sockets through which other programs can use the cluster's keys. The agent
+connects to the cluster as a client, and the programs get that client's permissions.
 
-  pkcs11   PKCS#11, by the module of p11-kit: openssl, nginx, GnuTLS, Java, ssh
+  pkcs11   PKCS#11, through the p11-kit module: openssl, nginx, GnuTLS, Java, ssh
   vault    the API of Vault's Transit engine: SOPS, cosign, Vault's own auto-unseal
   ssh      ssh-agent: ssh, git, ssh-keygen
-  kms      KMS v2 of Kubernetes, with --kms-key
+  kms      Kubernetes KMS v2; requires --kms-key
 
-It prints the variables that tell these programs where the sockets are, and runs
-until it is stopped. With --env it only prints the variables of a running agent.
-With a COMMAND it runs that command with these variables, and ends when the
-command ends. Variables that name another ssh-agent or another Vault stay as they
-are, unless --protocols names that protocol.
+The agent prints the environment variables that point programs to its sockets, and
+runs until it is stopped. --env only prints the variables of a running agent. If you
+specify a COMMAND, the agent runs it with these variables and exits when it does.
+Variables that already point to another ssh-agent or Vault are left unchanged, unless
+you list that protocol in --protocols.
 
-A program that uses PKCS#11 loses its keys when the agent restarts. Give servers
-the address of --env --relay instead: with it they keep working.
+A PKCS#11 program loses access to its keys when the agent restarts. For servers, use
+the address that --env --relay prints instead, which reconnects automatically.
 
-The sockets need no password: only this user can open them, and with --group its members.
-docs/integration/agent.md leads to a recipe for each program.`,
+The sockets need no password. Only the agent's user and the members of --group can
+open them. See docs/integration/agent.md for instructions for each program.`,
 		Example: `  nodectl agent --dir /run/app &
   eval "$(nodectl agent --dir /run/app --env)"
   eval "$(nodectl agent --dir /run/app --env --relay)"
@@ -102,32 +102,37 @@ docs/integration/agent.md leads to a recipe for each program.`,
 	flags := c.Flags()
 	flags.SetInterspersed(false) // flags after COMMAND belong to that command
 	flags.StringVar(&o.dir, "dir", "",
-		"`FOLDER` for the sockets; default: keycustodian in $XDG_RUNTIME_DIR, or $RUNTIME_DIRECTORY of a service")
+		"`DIR` for the sockets; default: $XDG_RUNTIME_DIR/keycustodian, or $RUNTIME_DIRECTORY in a systemd service")
 	flags.StringVar(&o.state, "state", "",
-		"`FOLDER` for Vault's tokens and mounts, and kms.json; default: keycustodian in $XDG_STATE_HOME, or $STATE_DIRECTORY of a service")
+		"`DIR` for Vault tokens, Vault mounts and kms.json; "+
+			"default: $XDG_STATE_HOME/keycustodian, or $STATE_DIRECTORY in a systemd service")
 	flags.StringSliceVar(&o.protocols, "protocols", nil,
-		"`NAMES` of the protocols to serve, or with --env to print, as pkcs11,ssh; their variables are set even if in use; default: all")
+		"`NAMES` of the protocols to serve (or print, with --env), such as pkcs11,ssh; "+
+			"overrides their existing environment variables; default: all")
 	flags.StringVar(&o.group, "group", "", "`GROUP` whose members may use the sockets too")
 	flags.StringVar(&o.prefix, "prefix", "",
-		"`PREFIX` of the keys that PKCS#11 shows, and of those that programs make through it")
+		"show only keys with this name `PREFIX` over PKCS#11, and create new PKCS#11 keys under it")
 	flags.BoolVar(&o.keepKeys, "pkcs11-keep-keys", false,
 		"refuse C_DestroyObject for keys, even if the client has permission to delete them")
-	flags.StringVar(&o.sshPrefix, "ssh-prefix", ssh.DefaultPrefix, "`PREFIX` of the keys that ssh is offered")
+	flags.StringVar(&o.sshPrefix, "ssh-prefix", ssh.DefaultPrefix, "offer only keys with this name `PREFIX` to ssh")
 	flags.StringVar(&o.certificates, "certificates", "",
-		"`FOLDER` with certificates for the keys: X.509 for PKCS#11, *.pub for ssh")
-	flags.StringVar(&o.kmsKey, "kms-key", "", "AES `KEY` with which Kubernetes encrypts; opens the socket kms")
+		"`DIR` containing certificates for the keys: X.509 for PKCS#11, *.pub for ssh")
+	flags.StringVar(&o.kmsKey, "kms-key", "", "AES `KEY` that Kubernetes encrypts with; enables the kms socket")
 	flags.StringVar(&o.listen, "listen", "",
-		"`HOST:PORT` on loopback for Vault's clients that cannot use a socket; they need the token in the file vault-token")
-	flags.StringVar(&o.metrics, "metrics", "", "`HOST:PORT` for Prometheus")
+		"loopback `HOST:PORT` for Vault clients that cannot use a Unix socket; "+
+			"they must send the token from the vault-token file")
+	flags.StringVar(&o.metrics, "metrics", "", "serve Prometheus metrics on `HOST:PORT`")
 	cli.AddWaitFlags(c, &a.Approval.Wait, new(bool),
-		"let programs wait for the approvals that a key needs; otherwise their calls fail until those are given")
-	flags.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the approvers of such calls")
+		"make programs wait when a key requires approval; by default their requests fail until approved")
+	flags.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` shown to the approvers when a request requires approval")
 	a.AddAttachFlag(c)
-	flags.BoolVar(&o.env, "env", false, "print the variables of the agent that runs in --dir")
+	flags.BoolVar(&o.env, "env", false, "print the environment variables of the agent running in --dir")
 	flags.BoolVar(&o.stdio, "stdio", false,
-		"speak p11-kit's protocol on standard input and output, for \"remote: |nodectl agent --stdio\" in a module file of p11-kit")
+		"serve the p11-kit protocol on stdin and stdout, "+
+			"for \"remote: |nodectl agent --stdio\" in a p11-kit module file")
 	flags.BoolVar(&o.relay, "relay", false,
-		"with --env: print the address of PKCS#11 that outlasts restarts of the agent; alone: be the relay that this address starts")
+		"with --env, print a PKCS#11 address that survives agent restarts; "+
+			"without --env, run the relay that p11-kit starts for that address")
 	cli.DurationVar(flags, &o.reconnectTimeout, "patience", relay.DefaultReconnectTimeout,
 		"`DURATION` for which a relay waits for an unavailable agent")
 	return c
@@ -174,9 +179,9 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 	if o.metrics != "" {
 		listener, err := net.Listen("tcp", o.metrics)
 		if err != nil {
-			return cli.WithHint("choose another port", fmt.Errorf("metrics: %w", err))
+			return cli.WithHint("choose another port", fmt.Errorf("cannot serve metrics: %w", err))
 		}
-		a.Infof("for Prometheus: http://%s/metrics", listener.Addr())
+		a.Infof("serving metrics for Prometheus: http://%s/metrics", listener.Addr())
 		go func() {
 			failed <- server.serveHTTP(ctx, agentSocket{Listener: listener},
 				&http.Server{Handler: requests.metricsHandler()})
@@ -191,7 +196,7 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 		return runCommand(a, append(variables, withOpenBao(a.Getenv, sockets.tcpVariables())...), command)
 	}
 	if sockets.tcpAddr != "" {
-		a.Infof("for Vault's clients that cannot use a socket: VAULT_ADDR=http://%s, with the token in %s",
+		a.Infof("Vault clients that cannot use a Unix socket can set VAULT_ADDR=http://%s, with the token in %s",
 			sockets.tcpAddr, sockets.tokenFile)
 	}
 	if err := a.PrintResult(variables, exports(variables)); err != nil && !errors.Is(err, syscall.EPIPE) {
@@ -219,7 +224,8 @@ func connectAgent(
 		return nil, nil, err
 	}
 	a.Approval.Progress = func(p api.Pending) {
-		requests.logger.Warn("a call waits for approvals: nodectl ceremony approve "+p.Ceremony,
+		requests.logger.Warn("a request is waiting for approval: approvers must run nodectl ceremony approve "+
+			p.Ceremony,
 			"approvals", p.Approvals, "needed", p.Needed)
 	}
 	// If SSH_AUTH_SOCK is this agent's own socket, the agent cannot use a client key in ssh-agent, because it would
@@ -231,8 +237,9 @@ func connectAgent(
 	}
 	if session.Signer == nil {
 		session.Close()
-		return nil, nil, cli.WithHint("leave out --addr and NODECTL_ADDR, or name the nodes' ports",
-			cli.UsageErrorf("a node's own socket does not act on keys: the agent needs a client's key"))
+		return nil, nil, cli.WithHint("omit --addr and unset NODECTL_ADDR, or specify the nodes as HOST:PORT",
+			cli.UsageErrorf("a node's local socket does not allow key operations: "+
+				"the agent must connect with a client key"))
 	}
 
 	var stateDir string

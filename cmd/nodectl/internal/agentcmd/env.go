@@ -58,7 +58,7 @@ func printVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 	for {
 		open, err := probeSocketsWhenReady(ctx, dir, o)
 		if err != nil {
-			return cli.WithHint("ask its user to start it with a --group that you are in", err)
+			return cli.WithHint("ask the agent's owner to restart it with --group set to one of your groups", err)
 		}
 		// The agent is ready once some socket is open, as well as that of every protocol listed in --protocols.
 		missing := o.missingProtocol(open)
@@ -74,10 +74,10 @@ func printVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 			if missing != "" {
 				return cli.WithHint(
 					"start one: nodectl agent --dir "+ShellQuote(dir)+" --protocols "+strings.Join(o.protocols, ","),
-					fmt.Errorf("no agent answers for %s in %s", missing, dir))
+					fmt.Errorf("no agent is serving %s in %s", missing, dir))
 			}
 			return cli.WithHint("start one: nodectl agent --dir "+ShellQuote(dir),
-				fmt.Errorf("no agent answers in %s", dir))
+				fmt.Errorf("no agent is listening in %s", dir))
 		case <-time.After(agentStartTimeout / 50): // the poll interval
 		}
 	}
@@ -110,7 +110,7 @@ func probeSockets(dir string, o agentOptions) (open []agentSocket, err error) {
 		}
 		path := filepath.Join(dir, p.name)
 		if err := checkListening(path); errors.Is(err, fs.ErrPermission) {
-			return nil, fmt.Errorf("the sockets in %s are for others: %w", dir, fs.ErrPermission)
+			return nil, fmt.Errorf("cannot connect to the agent's sockets in %s: %w", dir, fs.ErrPermission)
 		} else if err == nil {
 			open = append(open, agentSocket{protocol: p, path: path})
 		}

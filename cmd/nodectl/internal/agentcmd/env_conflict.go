@@ -40,7 +40,8 @@ func socketVariables(a *cli.App, o agentOptions, sockets []agentSocket) []variab
 		all = append(all, withOpenBao(a.Getenv, socket.variables(socket.path))...)
 	}
 	if skipped != nil {
-		a.Infof("the variables for %s name another server and stay as they are; to use this agent instead, add --protocols %s",
+		a.Infof("the environment variables for %s already point to another server and were left unchanged; "+
+			"to use this agent instead, add --protocols %s",
 			strings.Join(skipped, " and "), strings.Join(names, ","))
 	}
 	return all

@@ -62,10 +62,10 @@ func newRequestLog(w io.Writer, level slog.Level) *requestLog {
 		counts: map[requestKind]requestStats{},
 		total: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "keycustodian_agent_uses_total",
-			Help: "What programs asked the agent for, by protocol, operation and outcome.",
+			Help: "Number of requests from programs to the agent, by protocol, operation and outcome.",
 		}, labels),
 		latency: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "keycustodian_agent_use_seconds", Help: "How long the cluster took for it.",
+			Name: "keycustodian_agent_use_seconds", Help: "Time that the cluster took to handle the agent's requests.",
 			Buckets: prometheus.ExponentialBuckets(0.001, 2, 14),
 		}, labels[:2]), // without the outcome
 		refused: prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -113,7 +113,7 @@ func (l *requestLog) count(kind requestKind, latency time.Duration) {
 	defer l.mu.Unlock()
 	count, known := l.counts[kind]
 	if !known && len(l.counts) >= maxRequestKinds {
-		kind = requestKind{operation: "others", outcome: "more kinds of uses than are counted"}
+		kind = requestKind{operation: "others", outcome: "too many kinds of request to log separately"}
 		count = l.counts[kind]
 	}
 	count.times++

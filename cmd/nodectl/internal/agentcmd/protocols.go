@@ -83,17 +83,17 @@ func (o agentOptions) checkProtocols() error {
 	switch {
 	case o.protocols == nil:
 	case len(o.protocols) == 0 || slices.ContainsFunc(o.protocols, unknown):
-		return cli.UsageErrorf("--protocols %.200q: want some of pkcs11, vault, ssh and kms, with commas between them",
+		return cli.UsageErrorf("--protocols %.200q: must be a comma-separated list of pkcs11, vault, ssh or kms",
 			strings.Join(o.protocols, ","))
 	case o.listen != "" && !o.allows("vault"):
-		return cli.UsageErrorf("--listen is for the protocol vault: add it to --protocols")
+		return cli.UsageErrorf("--listen requires the vault protocol: add vault to --protocols")
 	case o.kmsKey != "" && !o.allows("kms"):
-		return cli.UsageErrorf("--kms-key is for the protocol kms: add it to --protocols")
+		return cli.UsageErrorf("--kms-key requires the kms protocol: add kms to --protocols")
 	case o.stdio && slices.ContainsFunc(o.protocols, func(name string) bool { return name != "pkcs11" }):
-		return cli.UsageErrorf("--stdio speaks only pkcs11: leave out --protocols")
+		return cli.UsageErrorf("--stdio supports only pkcs11: omit --protocols")
 	case o.kmsKey == "" && o.isRequested("kms") && !o.env:
 		// --env needs no key, because it only prints the variables of an agent that is already running.
-		return cli.UsageErrorf("the protocol kms needs a key: name it with --kms-key")
+		return cli.UsageErrorf("the kms protocol requires --kms-key")
 	}
 	return nil
 }

@@ -45,19 +45,21 @@ const (
 func (o agentOptions) checkRelay(c *cobra.Command, command []string) (err error) {
 	switch {
 	case !o.relay && c.Flags().Changed("patience"):
-		return cli.UsageErrorf("--patience is for --relay")
+		return cli.UsageErrorf("--patience requires --relay")
 	case !o.relay:
 		return nil
 	case o.reconnectTimeout <= 0 || o.reconnectTimeout > time.Hour:
-		return cli.UsageErrorf("--patience %v: want more than 0, and at most an hour", o.reconnectTimeout)
+		return cli.UsageErrorf("--patience %v: must be greater than 0 and at most 1h", o.reconnectTimeout)
 	case len(command) > 0:
-		return cli.UsageErrorf("--relay runs no command: set the variable that --env --relay prints")
+		return cli.UsageErrorf("--relay cannot run a command: " +
+			"set the environment variable that --env --relay prints, then run the command yourself")
 	case slices.ContainsFunc(o.protocols, func(name string) bool { return name != "pkcs11" }):
-		return cli.UsageErrorf("--relay speaks only pkcs11: leave out --protocols")
+		return cli.UsageErrorf("--relay supports only pkcs11: omit --protocols")
 	}
 	c.LocalFlags().VisitAll(func(f *pflag.Flag) {
 		if f.Changed && !slices.Contains([]string{"relay", "patience", "dir", "env", "protocols"}, f.Name) {
-			err = cli.UsageErrorf("--%s is not for --relay: a relay has the settings of the agent in --dir", f.Name)
+			err = cli.UsageErrorf("--%s cannot be combined with --relay, which uses the settings of the agent in --dir",
+				f.Name)
 		}
 	})
 	return err
@@ -77,14 +79,15 @@ func printRelayAddress(a *cli.App, dir string, reconnectTimeout time.Duration) e
 	// Each program starts its relay as its own user, so the users in the socket's group must be able to run nodectl.
 	if blocked := findInaccessible(executablePath(), socketGroup(filepath.Join(dir, "pkcs11"))); blocked != "" {
 		a.Infof(
-			"warning: by the mode of %s other users, such as a server's workers, cannot run the nodectl in this address: "+
-				"for them, install it in /usr/local/bin and print the address with that one", blocked)
+			"warning: the permissions of %s prevent other users, such as a server's workers, from running this "+
+				"nodectl as a relay: if they need it, install nodectl in /usr/local/bin "+
+				"and repeat this command with that copy", blocked)
 	}
 
 	words := append([]string{executablePath()}, relayArguments(dir, reconnectTimeout)...)
 	for i, word := range words {
 		if strings.Contains(word, `\`) {
-			return cli.UsageErrorf("%s: the address of a relay cannot have a backslash", word)
+			return cli.UsageErrorf("%s: a path in a relay address cannot contain a backslash", word)
 		}
 		if strings.ContainsAny(word, " \t\n\v\f\r'\"") {
 			words[i] = `"` + strings.ReplaceAll(word, `"`, `\"`) + `"`
@@ -156,7 +159,7 @@ func runRelay(ctx context.Context, a *cli.App, o agentOptions) error {
 func startDetachedRelay(a *cli.App, arguments []string) error {
 	in, _ := a.In.(*os.File)
 	if info, err := in.Stat(); err != nil || info.Mode()&(fs.ModeSocket|fs.ModeNamedPipe) == 0 {
-		return cli.UsageErrorf("p11-kit starts a relay: add --env to print the address for that")
+		return cli.UsageErrorf("a relay must be started by p11-kit: add --env to print the address that p11-kit needs")
 	}
 	parent := lookupProgram("pkcs11", os.Getppid(), os.Getuid())
 	c := &exec.Cmd{

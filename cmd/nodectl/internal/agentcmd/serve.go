@@ -54,7 +54,7 @@ func (s *agentServer) checkOptions(ctx context.Context) error {
 		if info, err := os.Stat(dir); err != nil {
 			return fmt.Errorf("--certificates: %w", err)
 		} else if !info.IsDir() {
-			return cli.UsageErrorf("--certificates %s: want a folder", dir)
+			return cli.UsageErrorf("--certificates %s: must be a directory", dir)
 		}
 	}
 
@@ -69,7 +69,7 @@ func (s *agentServer) checkOptions(ctx context.Context) error {
 	var apiErr *api.Error
 	switch {
 	case err == nil && !strings.HasPrefix(key.Type, "aes-"):
-		return cli.UsageErrorf("--kms-key %s: want an AES key, not one of type %s", key.Name, key.Type)
+		return cli.UsageErrorf("--kms-key %s: must be an AES key, but its type is %s", key.Name, key.Type)
 	case errors.As(err, &apiErr) && apiErr.Code.Exit() != api.ExitRetry:
 		// A node rejected the request, and not for a temporary reason (ExitRetry) such as a missing quorum.
 		return fmt.Errorf("--kms-key: %w", err)
@@ -268,7 +268,7 @@ func (s *agentServer) acceptLoop(
 // recoverPanic logs a panic and confines it to one connection, as net/http does. It must be deferred directly.
 func (s *agentServer) recoverPanic(protocol string) {
 	if cause := recover(); cause != nil {
-		s.requests.logger.Error("a panic ended a program's connection",
+		s.requests.logger.Error("internal error: closed a program's connection after a panic",
 			"protocol", protocol, "panic", cause, "stack", string(debug.Stack()))
 	}
 }

@@ -74,7 +74,7 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 	// The kms protocol serves Kubernetes' kube-apiserver with one key, which --kms-key must name.
 	hasKMSSocket := slices.ContainsFunc(s.list, func(socket agentSocket) bool { return socket.name == "kms" })
 	if hasKMSSocket && o.allows("kms") && o.kmsKey == "" {
-		return s, cli.UsageErrorf("systemd gave the socket kms: name the key for it with --kms-key")
+		return s, cli.UsageErrorf("systemd passed a kms socket, which requires --kms-key")
 	}
 	if o.listen != "" {
 		if err := listenTCP(a, s, o); err != nil {
@@ -83,8 +83,8 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 	}
 	if fromSystemd {
 		if name := o.missingProtocol(s.list); name != "" {
-			return s, cli.WithHint("add a line ListenStream= for it to the socket unit",
-				cli.UsageErrorf("--protocols names %s, but systemd gave no such socket", name))
+			return s, cli.WithHint("add a ListenStream= line for that protocol to the socket unit",
+				cli.UsageErrorf("--protocols includes %s, but systemd passed no socket for it", name))
 		}
 		return s, nil
 	}
@@ -117,7 +117,8 @@ func (s *agentSockets) open(a *cli.App, dir string, o agentOptions) error {
 		return err
 	}
 	if blocked := findInaccessible(dir, group); group != noGroup && blocked != "" {
-		a.Infof("warning: by its mode the group %s cannot enter %s, and so cannot reach the sockets: name another folder with --dir",
+		a.Infof("warning: group %s has no permission to enter %s, so it cannot reach the sockets: "+
+			"choose another directory with --dir",
 			o.group, blocked)
 	}
 
@@ -128,8 +129,8 @@ func (s *agentSockets) open(a *cli.App, dir string, o agentOptions) error {
 		path := filepath.Join(dir, p.name)
 		listener, err := listenUnix(path, group)
 		if err != nil {
-			return cli.WithHint("use the agent that runs there: nodectl agent --env --dir "+ShellQuote(dir)+
-				"; or name another folder with --dir",
+			return cli.WithHint("if an agent is already running there, use it: nodectl agent --env --dir "+
+				ShellQuote(dir)+"; or choose another directory with --dir",
 				fmt.Errorf("socket %s: %w", path, err))
 		}
 		s.list = append(s.list, agentSocket{protocol: p, Listener: listener, path: path})
@@ -143,7 +144,8 @@ func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	host, _, err := net.SplitHostPort(o.listen)
 	isLoopback := host == "localhost" || net.ParseIP(host).IsLoopback()
 	if err != nil || !isLoopback {
-		return cli.UsageErrorf("--listen %.200q: want a port on loopback, as 127.0.0.1:8200: requests are not encrypted",
+		return cli.UsageErrorf(
+			"--listen %.200q: must be a loopback address such as 127.0.0.1:8200, because requests are not encrypted",
 			o.listen)
 	}
 
@@ -206,7 +208,8 @@ func resolveDir(a *cli.App, flagValue, systemdVar, xdgVar, homeSubdir, flag stri
 	if home := a.Getenv("HOME"); home != "" && homeSubdir != "" {
 		return filepath.Join(home, homeSubdir, "keycustodian"), nil
 	}
-	return "", cli.UsageErrorf("there is no usual folder here ($%s is not set): name one with %s", xdgVar, flag)
+	return "", cli.UsageErrorf("there is no default directory because $%s is not set: specify one with %s",
+		xdgVar, flag)
 }
 
 // noGroup is used in place of a group ID when only the owner has access.
@@ -238,14 +241,15 @@ func ensureSocketDir(path string, group int) error {
 	case err != nil:
 		return err
 	case !info.IsDir():
-		return cli.UsageErrorf("--dir %s: want a folder", path)
+		return cli.UsageErrorf("--dir %s: must be a directory", path)
 	case info.Mode().Perm()&0o022 != 0: // writable by the group or by others
-		return cli.WithHint("chmod go-w "+ShellQuote(path)+", or name another folder with --dir",
-			fmt.Errorf("%s: want a folder that only its owner can write to", path))
+		return cli.WithHint("run chmod go-w "+ShellQuote(path)+", or choose another directory with --dir",
+			fmt.Errorf("%s: the socket directory must be writable only by its owner", path))
 	case group != noGroup && info.Mode().Perm()&(groupExecute|otherExecute) == 0:
 		return cli.WithHint(
-			"give the folder to the group and chmod g+x "+ShellQuote(path)+", or name another folder with --dir",
-			fmt.Errorf("%s: the group of --group cannot enter this folder", path))
+			"chgrp the directory to that group and run chmod g+x "+ShellQuote(path)+
+				", or choose another directory with --dir",
+			fmt.Errorf("%s: the group specified by --group has no permission to enter this directory", path))
 	}
 	return nil
 }
@@ -291,21 +295,21 @@ func systemdSockets(a *cli.App) (list []agentSocket, err error) {
 	}
 	count, err := strconv.Atoi(a.Getenv("LISTEN_FDS"))
 	if err != nil {
-		return nil, fmt.Errorf("LISTEN_FDS: %w", err)
+		return nil, fmt.Errorf("invalid LISTEN_FDS: %w", err)
 	}
 	for i := range count {
-		file := os.NewFile(uintptr(firstSystemdFD+i), "socket of systemd")
+		file := os.NewFile(uintptr(firstSystemdFD+i), "systemd socket")
 		listener, err := net.FileListener(file)
 		file.Close()
 		if err != nil {
-			return list, fmt.Errorf("socket %d of systemd: %w", i+1, err)
+			return list, fmt.Errorf("cannot use socket %d passed by systemd: %w", i+1, err)
 		}
 		path := listener.Addr().String()
 		p, known := lookupProtocol(filepath.Base(path))
 		if !known {
 			listener.Close()
-			return list, cli.WithHint("name the files in ListenStream= pkcs11, vault, ssh or kms",
-				fmt.Errorf("systemd gave the socket %s, whose name is no protocol", path))
+			return list, cli.WithHint("end each ListenStream= path with /pkcs11, /vault, /ssh or /kms",
+				fmt.Errorf("systemd passed the socket %s, which is not named after a supported protocol", path))
 		}
 		list = append(list, agentSocket{protocol: p, Listener: listener, path: path})
 	}

@@ -22,6 +22,6 @@ func checkSSHAgentLoop(a *cli.App, o agentOptions) error {
 	if filepath.Clean(authSock) != own && !os.SameFile(ownFile, authSockFile) {
 		return nil
 	}
-	return cli.WithHint("start it with the SSH_AUTH_SOCK of the ssh-agent that has the client's key",
-		errors.New("the key is in ssh-agent, but SSH_AUTH_SOCK is this agent's own socket"))
+	return cli.WithHint("set SSH_AUTH_SOCK to the socket of the ssh-agent that holds the client's key",
+		errors.New("the client's key is in ssh-agent, but SSH_AUTH_SOCK points to nodectl agent's own socket"))
 }

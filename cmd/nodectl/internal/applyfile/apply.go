@@ -59,21 +59,23 @@ func ApplyCommand(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "apply FILE", Short: "make the policy, clients, keys and rules match a file",
 		Args: cobra.ExactArgs(1),
-		Long: `Compares the cluster with a YAML or JSON file, or with stdin for -, and makes the
-changes as one plan, which each approver reviews once. After an interruption,
-give the same command again. docs/tasks/apply.md describes the file.
+		Long: `Compares the cluster with a YAML or JSON file (- for stdin), and applies the
+differences as one plan, which each approver reviews once. If the command is
+interrupted, run it again. docs/tasks/apply.md describes the file format.
 
-What the file leaves out stays as it is, except that --prune removes clients.
-No file can delete, disable or replace a key. In a rebuild, apply leaves out the
-keys that are still to be imported, and exits with 7. A file with a token that
-was removed is refused, unless --revive-token names its client.`,
+Anything that the file omits is left unchanged, except that --prune removes
+unlisted clients. The command never deletes, disables or replaces a key.
+
+During a rebuild, it skips keys that have yet to be imported, and exits with
+code 7. It rejects a file that contains the token of a removed client, unless
+you pass that client's name to --revive-token.`,
 		Example: `  nodectl apply custodian.yaml --diff
   nodectl apply custodian.yaml --reason "new billing service"
   nodectl apply custodian.yaml --prune`,
 	}
 	c.RunE = func(c *cobra.Command, args []string) (err error) {
 		if x.onlyDiff && (x.planFlags.DryRun || c.Flags().Changed("plan-out")) {
-			return cli.UsageErrorf("--diff makes no plan, so it cannot be combined with --dry-run or --plan-out")
+			return cli.UsageErrorf("--diff creates no plan, so it cannot be combined with --dry-run or --plan-out")
 		}
 		if x.createKeys && x.skipNewKeys {
 			return cli.UsageErrorf("--create-keys cannot be combined with --skip-new-keys")
@@ -83,16 +85,19 @@ was removed is refused, unless --revive-token names its client.`,
 			return err
 		}
 		if x.prune && x.file.Clients == nil {
-			return cli.UsageErrorf("--prune needs the section clients in the file; clients: {} removes all clients")
+			return cli.UsageErrorf("--prune requires a clients section in the file; " +
+				"to remove all clients, write clients: {}")
 		}
 		return a.WithSession(c, x.run)
 	}
-	c.Flags().BoolVar(&x.onlyDiff, "diff", false, "only show the differences, and exit with 7 if there are any")
-	c.Flags().BoolVar(&x.prune, "prune", false, "also remove the clients that the file lacks")
-	c.Flags().BoolVar(&x.createKeys, "create-keys", false, "also create keys that seem to await their import")
-	c.Flags().BoolVar(&x.skipNewKeys, "skip-new-keys", false, "create no key, so that all can still be imported")
+	c.Flags().BoolVar(&x.onlyDiff, "diff", false, "only show the differences, and exit with code 7 if there are any")
+	c.Flags().BoolVar(&x.prune, "prune", false, "also remove clients that are not listed in the file")
+	c.Flags().BoolVar(&x.createKeys, "create-keys", false,
+		"create missing keys even if they appear to be awaiting import from a backup")
+	c.Flags().BoolVar(&x.skipNewKeys, "skip-new-keys", false,
+		"do not create missing keys, so that they can be imported later")
 	c.Flags().StringSliceVar(&x.reviveTokens, "revive-token", nil,
-		"`NAME` of a client whose token was removed, and is to work again; repeatable")
+		"make the removed token of client `NAME` valid again; repeatable")
 	x.planFlags.Register(a, c)
 	return c
 }
@@ -114,8 +119,8 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	for _, change := range d.changes {
 		result.Changes = append(result.Changes, change.Explain())
 	}
-	printUnlisted(a, "clients stay unless you give --prune", d.unlistedClients)
-	printUnlisted(a, "keys stay", d.unlistedKeys)
+	printUnlisted(a, "clients are kept unless you pass --prune", d.unlistedClients)
+	printUnlisted(a, "keys are kept", d.unlistedKeys)
 
 	result.Warnings = x.warnings(d, revived)
 	for _, warning := range result.Warnings {
@@ -131,16 +136,17 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 func (x *applyCommand) warnings(d *diff, revived []string) []string {
 	warnings := slices.Concat(x.file.unmatchedWarnings(d.cluster), x.file.issuerKeyWarnings, x.file.loginWarnings())
 	if len(d.toImport) > 0 && x.skipNewKeys {
-		warnings = append(warnings, "these keys are not created: "+summariseNames(d.toImport))
+		warnings = append(warnings,
+			"because of --skip-new-keys, these keys are not created: "+summariseNames(d.toImport))
 	} else if len(d.toImport) > 0 {
-		warnings = append(warnings, "the DKEK was imported, as in a rebuild, so these keys are not "+
-			"created: "+summariseNames(d.toImport))
+		warnings = append(warnings, "the DKEK was imported, as in a rebuild, so these keys are expected to come "+
+			"from a backup and are not created: "+summariseNames(d.toImport))
 	}
 	if len(d.foreignTokens) > 0 {
 		warnings = append(warnings, foreignTokensText(d.foreignTokens))
 	}
 	if len(d.maybeForeignTokens) > 0 {
-		warnings = append(warnings, "these clients' tokens may be for another cluster, and then do "+
+		warnings = append(warnings, "these clients' tokens may be for another cluster, in which case they will "+
 			"not work here: "+summariseNames(d.maybeForeignTokens))
 	}
 	if len(revived) > 0 {
@@ -153,8 +159,8 @@ func (x *applyCommand) warnings(d *diff, revived []string) []string {
 			summariseNames(names))
 	}
 	if d.mayBlockImport {
-		warnings = append(warnings, "the DKEK was imported, and the cluster has generated no key yet. "+
-			"No key can be imported under the name of one that is created now: if a backup has these keys, "+
+		warnings = append(warnings, "a key import may be unfinished (the DKEK was imported, and no key has been "+
+			"generated yet). Creating a key prevents importing one with the same name: if a backup has these keys, "+
 			"add --skip-new-keys and finish the import first")
 	}
 	if x.onlyDiff { // PlanChanges reports changes that have no safe order, but --diff does not call it
@@ -196,7 +202,7 @@ func (x *applyCommand) applyChanges(ctx context.Context, s *cli.Session, d *diff
 	if errors.Is(err, operator.ErrUnchanged) {
 		return result.printDiff(a)
 	} else if errors.Is(err, operator.ErrInvalid) {
-		return cli.WithHint("nothing was changed; if the plan is too large, divide the file and apply each part", err)
+		return cli.WithHint("nothing was changed; if the plan is too large, split the file and apply each part", err)
 	} else if err != nil {
 		return err
 	}
@@ -214,15 +220,16 @@ func (x *applyCommand) applyChanges(ctx context.Context, s *cli.Session, d *diff
 		return err
 	}
 	if slices.ContainsFunc(d.changes, createsKey) {
-		a.Infof("warning: the new keys may be in no backup file yet: run nodectl cluster backup --out FILE")
+		a.Infof("warning: the new keys may not be backed up yet: run nodectl cluster backup --out FILE")
 	}
 	if resumed { // the cluster may have changed since the plan was created
 		if d, err = x.compare(ctx, s); err != nil {
 			return err
 		}
 		if len(d.changes) > 0 {
-			return cli.WithHint("give the same command again, which makes a new plan",
-				errors.New("the plan is done, but other changes since its start make the cluster differ from the file"))
+			return cli.WithHint("run the same command again to apply the remaining differences",
+				errors.New("the plan completed, but the cluster still differs from the file "+
+					"because of other changes made in the meantime"))
 		}
 	}
 
@@ -245,8 +252,9 @@ func (r applyResult) reportDrift(a *cli.App) error {
 	if r.rebuilding {
 		a.Infof(hints.FinishRebuild)
 	} else if len(r.ToImport) > 0 {
-		a.Infof("%s missing: run nodectl key import-backup FILE, and apply the file again; for keys that no backup has, "+
-			"then add --create-keys", words.Count(len(r.ToImport), "key is", "keys are"))
+		a.Infof("%s missing: run nodectl key import-backup FILE, then apply the file again, "+
+			"adding --create-keys if some keys are not in any backup",
+			words.Count(len(r.ToImport), "key is", "keys are"))
 	}
 	return &cli.ExitError{Code: api.ExitDrift}
 }
@@ -262,7 +270,7 @@ func summariseNames(names []string) string {
 // printUnlisted prints a note about clients or keys that exist in the cluster but are not listed in the file.
 func printUnlisted(a *cli.App, what string, names []string) {
 	if len(names) > 0 {
-		a.Infof("note: the file lacks %s; such %s", summariseNames(names), what)
+		a.Infof("note: the file does not list %s; unlisted %s", summariseNames(names), what)
 	}
 }
 
@@ -383,7 +391,7 @@ func (x *applyCommand) fetchAffectedKeys(ctx context.Context, s *cli.Session, cl
 	for _, removed := range x.file.clientsToRemove(cluster.Clients, x.prune) {
 		for key, err := range s.Keys(ctx, api.KeyListQuery{After: lastFetched, Client: removed.Fingerprint}) {
 			if err != nil {
-				return fmt.Errorf("cannot find the keys that name client %s: %w", removed.Name, err)
+				return fmt.Errorf("cannot list the keys that are restricted to client %s: %w", removed.Name, err)
 			}
 			cluster.Keys = append(cluster.Keys, key)
 		}

@@ -11,7 +11,7 @@ func (f *File) checkCaseConflicts(cluster *Cluster) error {
 	}
 	addSpelling := func(at Place, name string) error {
 		if other, ok := spellings[strings.ToLower(name)]; ok && other != name {
-			return at.Errorf("differs only in case from %s: use one spelling", other)
+			return at.Errorf("differs only in case from %s: use the same spelling or a different name", other)
 		}
 		spellings[strings.ToLower(name)] = name
 		return nil

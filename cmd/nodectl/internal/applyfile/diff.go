@@ -105,7 +105,7 @@ func (d *diff) comparePolicy() error {
 
 	switch approvals := valueOr(want.Approvals, d.cluster.Approvals); {
 	case approvals > len(operators):
-		return want.Field("approvals").Errorf("want at most %d, the number of operators", len(operators))
+		return want.Field("approvals").Errorf("must be at most %d, the number of operators", len(operators))
 	case approvals != d.cluster.Approvals || !reflect.DeepEqual(old, d.policy):
 		d.changes = append(d.changes, &operator.PolicyChange{
 			Before: old, After: d.policy, ApprovalsBefore: d.cluster.Approvals, ApprovalsAfter: approvals,
@@ -117,7 +117,7 @@ func (d *diff) comparePolicy() error {
 // checkCopies returns an error if a number of copies is increased beyond the number of members.
 func (d *diff) checkCopies(at Place, before, after int) error {
 	if after > before && after > len(d.status.Members) {
-		return at.Field("copies").Errorf("want at most %d, the number of members", len(d.status.Members))
+		return at.Field("copies").Errorf("must be at most %d, the number of members", len(d.status.Members))
 	}
 	return nil
 }
@@ -135,8 +135,8 @@ func (d *diff) compareRules() error {
 	for _, old := range d.cluster.Rules {
 		_, changed := d.newRules[old.Key]
 		if !changed && d.isSatisfiable(old, d.wasApprover) && !d.isSatisfiable(old, d.isApprover) {
-			return fmt.Errorf("clients: without the approvers that the file removes, the rule of key %s "+
-				"cannot be met: it needs %s", old.Key, describe.RuleFromWire(old))
+			return fmt.Errorf("clients: the file would leave too few approvers for key %s, "+
+				"whose approval rule requires %s", old.Key, describe.RuleFromWire(old))
 		}
 	}
 	return nil
@@ -168,11 +168,13 @@ func (d *diff) compareRule(want Rule) error {
 	for _, a := range want.Approvers {
 		key, isClient := d.resolveApprover(a.Name)
 		if key.Name == "" {
-			return want.Field("approvers").Errorf("%s is no operator, and no client with the role approver", a.Name)
+			return want.Field("approvers").Errorf("%s is neither an operator nor a client with the approver role",
+				a.Name)
 		} else if a.Fingerprint != "" && a.Fingerprint != key.Fingerprint {
-			return want.Field("approvers").Errorf("%s has another key, %s", a.Name, key.Fingerprint)
+			return want.Field("approvers").Errorf("wrong fingerprint for %s, whose key has the fingerprint %s",
+				a.Name, key.Fingerprint)
 		} else if !d.isApprover(key.Fingerprint) {
-			return want.Field("approvers").Errorf("%s has ended: give that client a later end", a.Name)
+			return want.Field("approvers").Errorf("client %s has expired: set its ends field to a future date", a.Name)
 		}
 		next.Approvers = append(next.Approvers, key)
 		if isClient {
@@ -181,7 +183,8 @@ func (d *diff) compareRule(want Rule) error {
 	}
 	slices.SortFunc(next.Approvers, func(a, b api.OperatorKey) int { return cmp.Compare(a.Fingerprint, b.Fingerprint) })
 	if !d.isSatisfiable(next, d.isApprover) {
-		return want.Field("approvals").Errorf("no operator could get the approval of %s, not even to change the rule",
+		return want.Field("approvals").Errorf(
+			"the rule could never be changed again, because no operator could get the approval of %s",
 			describe.RuleFromWire(next))
 	}
 
@@ -240,7 +243,7 @@ func (d *diff) checkApprovable(at Place, rule api.KeyRule) error {
 	if d.isSatisfiable(rule, canApprove) {
 		return nil
 	}
-	return at.Errorf("this change needs the approval of %s, and too few of them could give it to you",
+	return at.Errorf("this change requires the approval of %s, but too few of them are able to approve your request",
 		describe.RuleFromWire(rule))
 }
 
@@ -257,8 +260,8 @@ func (d *diff) compareKeys() error {
 		if key := d.oldKeys[name]; !isDeleted(key) {
 			d.unlistedKeys = append(d.unlistedKeys, name)
 			if d.makesUnusable(key, key.Clients) {
-				return fmt.Errorf("clients: without those that the file removes, nobody could use key %s: "+
-					"give it other clients under keys", name)
+				return fmt.Errorf("clients: the file removes every client that can use key %s: "+
+					"list other clients for that key in the keys section", name)
 			}
 		}
 	}
@@ -306,11 +309,12 @@ func (d *diff) compareKey(want Key) error {
 	}
 	after := want.appliedTo(before)
 	if d.makesUnusable(old, after.Clients) {
-		return want.Field("clients").Errorf("nobody could use the key: it names no user, operator or member")
+		return want.Field("clients").Errorf(
+			"nobody could use the key: the list must include a client with the user role, an operator or a member")
 	}
 	if n := len(after.Labels); n > fsm.MaxLabels {
-		return want.Field("labels").Errorf("with those of Transit and PKCS #11 the key would have %d labels, "+
-			"and %d are possible", n, fsm.MaxLabels)
+		return want.Field("labels").Errorf("the key would have %d labels, including those set by Transit and "+
+			"PKCS #11, but the maximum is %d", n, fsm.MaxLabels)
 	}
 
 	if !exists {
@@ -363,9 +367,11 @@ func (k Key) appliedTo(settings api.KeyCreateRequest) api.KeyCreateRequest {
 func (d *diff) checkNewKey(at Place, settings api.KeyCreateRequest) error {
 	switch keyType := hsm.KeyType(settings.Type); {
 	case keyType.Legacy() && (!settings.Legacy || !slices.Contains(d.policy.Legacy, settings.Type)):
-		return at.Field("type").Errorf("%s needs legacy: true for the key, and must be in policy.legacy", settings.Type)
+		return at.Field("type").Errorf(
+			"%s is a legacy key type: it requires legacy: true on the key, and must be listed in policy.legacy",
+			settings.Type)
 	case fsm.KeyTypeSince(keyType) > d.status.CommandVersion:
-		return at.Field("type").Errorf("for keys of type %s, first run nodectl cluster upgrade", settings.Type)
+		return at.Field("type").Errorf("to create keys of type %s, first run nodectl cluster upgrade", settings.Type)
 	}
 	return d.checkCopies(at, 0, settings.Copies)
 }
@@ -373,10 +379,10 @@ func (d *diff) checkNewKey(at Place, settings api.KeyCreateRequest) error {
 // checkImmutableFields returns an error if old is deleted, or if settings changes a field that could only be
 // changed by replacing the key.
 func checkImmutableFields(at Place, old api.Key, settings api.KeyCreateRequest) error {
-	const fixed = "the key has %v, and that cannot be changed: a new key needs a new name"
+	const fixed = "cannot be changed on an existing key (currently %v): to create a new key, use a new name"
 	switch {
 	case isDeleted(old):
-		return at.Errorf("the key is deleted, and names are not used again: remove it from the file, " +
+		return at.Errorf("the key is deleted, and its name cannot be reused: remove it from the file, " +
 			"or run nodectl key undelete if its deletion is pending")
 	case old.Type != settings.Type:
 		return at.Field("type").Errorf(fixed, old.Type)

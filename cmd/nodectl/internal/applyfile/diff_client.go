@@ -138,7 +138,8 @@ func (d *diff) compareClient(want Client) error {
 		}
 	}
 	if n := len(change.After.Limits); n > fsm.MaxUseLimits {
-		return want.Field("limits").Errorf("the client would have %d limits, and %d are possible", n, fsm.MaxUseLimits)
+		return want.Field("limits").Errorf("the client would have %d limits, but the maximum is %d",
+			n, fsm.MaxUseLimits)
 	}
 	if !change.After.Equal(change.Before) {
 		d.changes = append(d.changes, change)
@@ -164,26 +165,27 @@ func (d *diff) checkNewClient(want Client) error {
 	needsPublicKey := func(m api.Member) bool { return max(m.ReadsTo, d.status.CommandVersion) < byFingerprintSince }
 	switch role := d.roles[want.Fingerprint]; {
 	case role == api.Operator:
-		return at.Errorf("this is the key of an operator or a member")
+		return at.Errorf("this key belongs to an operator or a member, so a client cannot use it")
 	case role != "":
-		return at.Errorf("client %s has this %s: to rename that client, give --prune",
+		return at.Errorf("client %s already uses this %s: to rename that client, pass --prune",
 			credentialOwner.Name, cmp.Or(credentialOwner.Auth, "key")) // api.AuthKey is the empty string
 	case want.Public == nil && want.Role == api.Approver:
-		return at.Errorf("the approver has to be added, and that needs its public key")
+		return at.Errorf("adding an approver requires its public key, not just a fingerprint")
 	case want.Public == nil && want.Auth == api.AuthKey && slices.ContainsFunc(d.status.Members, needsPublicKey):
-		return at.Errorf("the client has to be added, and that needs its public key, or auth: token, " +
-			"until all members run release 0.5.0")
+		return at.Errorf("adding a client requires its public key (or auth: token) " +
+			"until all members run release 0.5.0 or later")
 	case want.Role == api.Approver && singletonSet.Validate() != nil:
 		return at.Errorf("an approver cannot sign with this key: %w", singletonSet.Validate())
 	case len(d.clients) >= fsm.MaxClients:
-		return want.Errorf("a cluster has at most %d clients", fsm.MaxClients)
+		return want.Errorf("a cluster cannot have more than %d clients", fsm.MaxClients)
 	}
 
 	// Replacing or renaming a user must not silently drop its limits.
 	for _, old := range slices.Concat(credentialOwner.Limits, d.oldClients[want.Name].Limits) {
 		repeated := slices.ContainsFunc(want.Limits, func(l Limit) bool { return l.Keys == old.Keys })
 		if want.Role == api.User && !repeated {
-			return want.Field("limits").Errorf("it replaces a client with a limit on %s: give that limit, or none",
+			return want.Field("limits").Errorf(
+				"this client replaces one with a limit on %s: repeat that limit here, or set it to none",
 				old.Keys)
 		}
 	}
@@ -201,9 +203,9 @@ func setLimit(r *operator.Rights, l Limit) error {
 	case l.Count == 0 && l.Hours == nil:
 		return nil
 	case old.Keys == "" && !r.Reaches(l.Limit): // a new limit that covers none of the permitted keys
-		return l.Errorf("the client may use no such key, so the limit would restrict nothing")
+		return l.Errorf("the limit would have no effect, because it matches no key that the client may use")
 	case l.Hours != nil && !reflect.DeepEqual(old, l.Limit) && !isIANAZone(l.Hours.Zone):
-		return l.Field("zone").Errorf("unknown time zone %.70q: want a name such as Europe/Berlin or UTC", l.Hours.Zone)
+		return l.Field("zone").Errorf("unknown time zone %.70q: use a name such as Europe/Berlin or UTC", l.Hours.Zone)
 	}
 	r.Limits = append(r.Limits, l.Limit)
 	return nil
@@ -227,11 +229,12 @@ func (d *diff) checkAuthAndSetExpiry(want Client, change *operator.ClientChange)
 	isNew := change.Before == nil
 	switch {
 	case d.hasOldClient(want.Fingerprint) && credentialOwner.Auth != want.Auth:
-		return want.Field("auth").Errorf("the fingerprint is that of a %s", cmp.Or(credentialOwner.Auth, "key"))
+		return want.Field("auth").Errorf("must be %s, to match the existing client with this fingerprint",
+			cmp.Or(credentialOwner.Auth, "key"))
 	case want.Ends == nil && isNew && want.Auth == api.AuthToken:
-		return at.Errorf("a new token needs its end: a day, a time or never")
+		return at.Errorf("a new token requires an expiry: specify a date, a time or never")
 	case want.Ends == nil && isNew && oldExpiry != nil:
-		return at.Errorf("it replaces a client that ends at %s: give an end, or never",
+		return at.Errorf("this client replaces one that expires at %s: specify a date, a time or never",
 			describe.ClientExpiry(oldExpiry))
 	case want.Ends == nil:
 		change.After.EndsAt = oldExpiry
@@ -240,7 +243,7 @@ func (d *diff) checkAuthAndSetExpiry(want Client, change *operator.ClientChange)
 	case want.Ends.After(time.Now()):
 		change.After.EndsAt = want.Ends
 	case !want.Ends.IsZero():
-		return at.Errorf("that time has passed: give a later one, or remove the client")
+		return at.Errorf("the expiry is in the past: specify a future time, or remove the client")
 	}
 	return nil
 }
@@ -283,6 +286,6 @@ func (d *diff) findForeignTokens() {
 }
 
 func foreignTokensText(clients []string) string {
-	return "the tokens of these clients are for another cluster, so they are left out: " + strings.Join(clients, ", ") +
-		". Give each a fingerprint from nodectl client new --token, and delete its field clusters"
+	return "these clients are skipped because their tokens are for another cluster: " + strings.Join(clients, ", ") +
+		". For each, run nodectl client new --token, put the new fingerprint in the file and delete the clusters field"
 }

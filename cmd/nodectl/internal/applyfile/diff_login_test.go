@@ -23,7 +23,7 @@ func TestDiffChangesALoginInPlace(t *testing.T) {
 		{11, entry("ci", "s", "next"), "remove client ci;add client ci;"},
 		{12, entry("ci", "other", "next"), "remove client ci;add client ci;"},
 		{12, entry("ci", "s", "next") + entry("x", "s", "now"), "remove client ci;add client ci;add client x;"},
-		{12, entry("x", "s", "now"), "client ci has this login"},
+		{12, entry("x", "s", "now"), "client ci already uses this login"},
 	} {
 		ci := api.Client{Name: "ci", Role: api.User, Auth: api.AuthLogin, Prefixes: []string{"n"}, Verbs: api.Verbs(),
 			Login: &api.LoginBinding{Issuer: "i", Audience: "a", Claims: map[string]string{"sub": "s"}, JWKSURL: "https://first"}}

@@ -23,7 +23,7 @@ var schema []byte
 const maxExportKeys = MaxBytes / 100
 
 var errTooLong = cli.WithHint("export the keys in parts, with --prefix",
-	fmt.Errorf("the file would be longer than the %d MiB that nodectl apply reads", MaxBytes>>20))
+	fmt.Errorf("the exported file would exceed %d MiB, the most that nodectl apply can read", MaxBytes>>20))
 
 // ExportCommand returns the command "nodectl export".
 func ExportCommand(a *cli.App) *cobra.Command {
@@ -31,12 +31,12 @@ func ExportCommand(a *cli.App) *cobra.Command {
 	var printSchema bool
 	c := &cobra.Command{
 		Use: "export", Short: "write the policy, clients, keys and rules as a file", Args: cobra.NoArgs,
-		Long: `Writes the cluster's policy, its clients with their limits, the settings of its keys,
-and its rules as YAML, or as JSON with -o json. Applying this file changes
-nothing. Operators and auditors may export.
+		Long: `Writes the cluster's policy, clients and their limits, key settings and approval
+rules as YAML, or as JSON with -o json. Passing the unedited file to nodectl apply
+changes nothing. Operators and auditors can run this command.
 
-The file has no secrets and no key material, so it is not a backup. Deleted keys
-are left out. docs/tasks/apply.md describes the fields.`,
+The file contains no secrets and no key material, so it is not a backup. Deleted
+keys are omitted. docs/tasks/apply.md describes the fields.`,
 		Example: `  nodectl export --out custodian.yaml
   nodectl export --prefix db/ -o json
   nodectl export --schema --out custodian.schema.json`,
@@ -76,7 +76,7 @@ are left out. docs/tasks/apply.md describes the fields.`,
 		})
 	}
 	c.Flags().StringVar(&out, "out", "-", "`FILE` to write, in JSON if its name ends with .json; - is stdout")
-	c.Flags().StringVar(&prefix, "prefix", "", "only the keys and rules whose names begin with `PREFIX`")
+	c.Flags().StringVar(&prefix, "prefix", "", "export only the keys and rules whose names begin with `PREFIX`")
 	c.Flags().BoolVar(&printSchema, "schema", false, "write the file's JSON Schema for editors; needs no cluster")
 	cli.MarkOutputFlags(c, "out")
 	return c

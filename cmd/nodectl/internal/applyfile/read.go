@@ -29,7 +29,7 @@ const (
 // Load reads and parses the file at path, or stdin if path is "-". Relative paths of public keys are resolved against
 // the file's directory.
 func Load(ctx context.Context, a *cli.App, path string) (*File, error) {
-	content, err := a.ReadInput(ctx, path, MaxBytes, "divide it into several files, and apply each")
+	content, err := a.ReadInput(ctx, path, MaxBytes, "split the file into several files, and apply each")
 	if err != nil {
 		return nil, err
 	}
@@ -81,7 +81,7 @@ func Parse(content []byte, readFile func(path string) ([]byte, error)) (*File, e
 		"clients": func(v value) { clients = v },
 		"keys":    func(v value) { keys = v },
 		"rules":   func(v value) { f.Rules = readEntries(v, fsm.MaxRuleChanges, readRule) },
-		"version": func(v value) { v.require(v.is("1"), "this nodectl reads only version 1") },
+		"version": func(v value) { v.require(v.is("1"), "this nodectl supports only version 1 of the file format") },
 	}, "version") // the required field
 	if clients.node != nil {
 		f.Clients = readEntries(clients, fsm.MaxClients, r.readClient)
@@ -112,12 +112,12 @@ func checkNotTruncated(root value) {
 		root.Line = max(root.Line, n.Line)
 	}
 	lastField := root.node.Content[len(root.node.Content)-2] // Content alternates between names and values
-	root.require(lastField.Value == "version", `the file may be cut off: its last line must be "version: 1"`)
+	root.require(lastField.Value == "version", `the file may be truncated: its last line must be "version: 1"`)
 }
 
 func readPolicy(v value) (p Policy) {
 	legacyType := func(v value) string {
-		v.require(hsm.KeyType(v.text()).Legacy(), "%.40q is no legacy key type", v.text())
+		v.require(hsm.KeyType(v.text()).Legacy(), "%.40q is not a legacy key type", v.text())
 		return v.text()
 	}
 	v.readObject(fieldReaders{
@@ -150,7 +150,7 @@ func (r *reader) readKey(v value) (k Key) {
 	v.at("type").check(err)
 	usable := fsm.SupportedVerbs(keyType)
 	for _, verb := range k.Usage {
-		v.at("usage").require(slices.Contains(usable.Names(), string(verb)), "%s can only %s", k.Type, usable)
+		v.at("usage").require(slices.Contains(usable.Names(), string(verb)), "%s keys support only %s", k.Type, usable)
 	}
 	k.Place, k.Name = v.Place, v.name
 	return k
@@ -180,9 +180,9 @@ func readLabels(v value) map[string]string {
 		labels[label.name] = label.text()
 		reason := keycmd.InvalidLabelReason(label.name, label.text())
 		label.require(reason == "", "%s", reason)
-		label.require(label.name != "", "a label needs a name")
+		label.require(label.name != "", "a label name cannot be empty")
 	}
-	v.require(len(labels) <= fsm.MaxLabels, "want at most %d labels", fsm.MaxLabels)
+	v.require(len(labels) <= fsm.MaxLabels, "a key cannot have more than %d labels", fsm.MaxLabels)
 	return labels
 }
 
@@ -192,13 +192,13 @@ func (r *reader) readKeyClients(v value) []string {
 	if v.is(anyClient) {
 		return []string{}
 	}
-	v.require(len(v.node.Content) > 0, "want a list of one or more clients, or the word %s", anyClient)
+	v.require(len(v.node.Content) > 0, "must be a list of one or more clients, or the word %s", anyClient)
 	return v.list(1, fsm.MaxKeyClients, func(v value) string {
 		if fingerprint, ok := r.fingerprintByName[v.text()]; ok {
 			return fingerprint
 		}
 		isClientName := fsm.ValidateClientName(fsm.RoleUser, v.text()) == nil
-		v.require(!isClientName, "the file has no client %s: add it, or give its fingerprint", v.text())
+		v.require(!isClientName, "client %s is not defined in this file: add it, or specify its fingerprint", v.text())
 		return readFingerprint(v, v.text())
 	})
 }
@@ -206,8 +206,9 @@ func (r *reader) readKeyClients(v value) []string {
 func readFingerprint(v value, text string) string {
 	fingerprint, err := client.ParseFingerprint(text)
 	v.require(!strings.HasPrefix(text, api.ClientTokenPrefix),
-		"this is a token, which must not be in a file: make another with nodectl client new --token")
-	v.require(err == nil, "want a fingerprint of 64 hexadecimal digits")
+		"this is a secret token, not a fingerprint, and must not be in this file: "+
+			"generate a new token with nodectl client new --token and use its fingerprint")
+	v.require(err == nil, "expected a fingerprint of 64 hexadecimal digits")
 	return fingerprint.String()
 }
 
@@ -222,7 +223,7 @@ func readRule(v value) (rule Rule) {
 		}, "approvals", "approvers")
 	}
 	v.at("approvals").require(rule.Approvals <= len(rule.Approvers),
-		"%d approvals need as many approvers, but the rule names %d", rule.Approvals, len(rule.Approvers))
+		"%d approvals require at least as many approvers, but the rule lists %d", rule.Approvals, len(rule.Approvers))
 	rule.Place, rule.Key = v.Place, v.name
 	return rule
 }

@@ -18,7 +18,7 @@ import (
 // v.check record the file's first error, which [Parse] returns at the end.
 
 func readAuth(v value) api.ClientAuth {
-	v.require(v.is("key") || v.is("token") || v.is("login"), "want key, token or login")
+	v.require(v.is("key") || v.is("token") || v.is("login"), "must be key, token or login")
 	if v.text() == "key" {
 		return api.AuthKey // the empty string
 	}
@@ -27,7 +27,7 @@ func readAuth(v value) api.ClientAuth {
 
 func readClusterID(v value) string {
 	id, err := trust.ParseClusterID(v.text())
-	v.require(err == nil, "want a cluster's ID of 32 hexadecimal digits")
+	v.require(err == nil, "must be a cluster ID of 32 hexadecimal digits")
 	return id.String()
 }
 
@@ -41,7 +41,7 @@ func readExpiry(v value) time.Time {
 		at, err = time.Parse(time.DateOnly, v.text())
 	}
 	v.require(err == nil && at.UnixMilli() > 0 && at.UTC().Year() < 9999,
-		"want a day such as 2030-01-31, a time such as 2030-01-31T12:00:00Z, or never")
+		"must be a date such as 2030-01-31, a time such as 2030-01-31T12:00:00Z, or never")
 	return at.UTC().Truncate(time.Millisecond)
 }
 
@@ -67,7 +67,7 @@ func (r *reader) readLogin(v value, fingerprint string) *api.LoginBinding {
 		},
 	}, "issuer", "audience")
 	v.require(len(binding.Claims)+len(binding.ClaimPatterns) > 0,
-		"the field claims is missing or empty, and so is claim-patterns")
+		"a login requires at least one entry in claims or claim-patterns")
 
 	// A login's fingerprint is a hash of its binding, and depends on the order of the issuer's keys. "nodectl export"
 	// writes the keys in their stored order, which may differ from the order that issuerkeys.Parse returns.
@@ -121,9 +121,10 @@ func (c *Client) resolveFingerprint(v value) {
 	if c.Login != nil && authOmitted {
 		c.Auth = api.AuthLogin
 	}
-	v.require((c.Auth == api.AuthLogin) == (c.Login != nil), "auth: login and the field login go together")
-	v.at("public").require(c.Public == nil || c.Auth == api.AuthKey, "a %s has no public key", c.Auth)
-	v.at("clusters").require(c.Clusters == nil || c.Auth == api.AuthToken, "only a token belongs to a cluster")
+	v.require((c.Auth == api.AuthLogin) == (c.Login != nil),
+		"the login field is required with auth: login, and not allowed with any other auth")
+	v.at("public").require(c.Public == nil || c.Auth == api.AuthKey, "a %s client cannot have a public key", c.Auth)
+	v.at("clusters").require(c.Clusters == nil || c.Auth == api.AuthToken, "this field requires auth: token")
 
 	actual, credential := c.Fingerprint, "public key"
 	if c.Public != nil {
@@ -134,11 +135,12 @@ func (c *Client) resolveFingerprint(v value) {
 	c.Fingerprint = cmp.Or(c.Fingerprint, actual)
 	caveat := ""
 	if c.Login != nil {
-		caveat = ". If nodectl 0.4.0 has exported the file, export it again instead: that release omits claim patterns"
+		caveat = ". If nodectl 0.4.0 exported the file, export it again instead: that release omits claim patterns"
 	}
 	v.at("fingerprint").require(c.Fingerprint == actual,
-		"the %s has another fingerprint, %s: if you have changed the %s, delete this line%s",
+		"does not match the %s, whose fingerprint is %s: if you have changed the %s, delete this line%s",
 		credential, actual, credential, caveat)
-	v.require(actual != "" || c.Auth != api.AuthToken, "a token needs the fingerprint from nodectl client new --token")
+	v.require(actual != "" || c.Auth != api.AuthToken,
+		"a token client requires the fingerprint that nodectl client new --token prints")
 	v.require(actual != "", "the field public or fingerprint is missing")
 }

@@ -65,7 +65,7 @@ func (r *reader) readClient(v value) Client {
 		c.Login = r.readLogin(login, c.Fingerprint)
 	}
 	c.resolveFingerprint(v)
-	v.require(r.nameByFingerprint[c.Fingerprint] == "", "it has the same %s as client %s",
+	v.require(r.nameByFingerprint[c.Fingerprint] == "", "cannot use the same %s as client %s",
 		cmp.Or(c.Auth, "key"), r.nameByFingerprint[c.Fingerprint])
 	r.nameByFingerprint[c.Fingerprint], r.fingerprintByName[c.Name] = c.Name, c.Fingerprint
 
@@ -79,14 +79,14 @@ func (r *reader) readClient(v value) Client {
 // checkRole records an error at v if the client's role is unknown, or conflicts with its permissions or credential.
 func (c *Client) checkRole(v value) {
 	v.at("role").require(slices.Contains(builtInRoles, c.Role) || c.Role == api.Fetcher,
-		"want user, auditor, approver, fetcher or a name under roles")
+		"must be user, auditor, approver, fetcher or a role defined in the roles section")
 	if c.Role == api.User {
-		v.require(c.Verbs != nil && c.Prefixes != nil, "a user needs verbs and prefixes")
+		v.require(c.Verbs != nil && c.Prefixes != nil, "a client with the user role requires verbs and prefixes")
 	} else {
-		v.at("role").require(c.Auth == api.AuthKey, "a %s is always a user", c.Auth)
+		v.at("role").require(c.Auth == api.AuthKey, "a %s client must have the user role", c.Auth)
 		hasPermissions := len(c.Verbs)+len(c.Prefixes)+len(c.Limits) > 0
-		v.require(!hasPermissions || c.Role != api.Fetcher, "a fetcher has no verbs, prefixes or limits")
-		v.require(!hasPermissions, "an %s has no verbs, prefixes or limits", c.Role)
+		v.require(!hasPermissions || c.Role != api.Fetcher, "a fetcher cannot have verbs, prefixes or limits")
+		v.require(!hasPermissions, "an %s cannot have verbs, prefixes or limits", c.Role)
 	}
 }
 
@@ -129,14 +129,14 @@ func (r *reader) readPublicKey(v value) []byte {
 func readPrefix(v value) string {
 	prefix := strings.TrimSuffix(v.text(), "*")
 	v.require(v.text() == "" || fsm.ValidateKeyName(prefix) == nil,
-		`%.40q is not the beginning of a key's name: want one such as db/, or "" for every key`, v.text())
+		`%.40q is not a valid key name prefix: use a prefix such as db/, or "" for every key`, v.text())
 	return prefix
 }
 
 // readLimit reads a limit on how often or when a client may use the keys that v.name matches.
 func readLimit(v value) (l Limit) {
 	v.require(v.name == "*" || fsm.ValidateKeyName(strings.TrimSuffix(v.name, "*")) == nil,
-		"want a key's name, or a prefix and *")
+		"must be a key name, or a prefix followed by *")
 	if !v.is(none) {
 		var span, days, zone string
 		v.readObject(fieldReaders{
@@ -146,7 +146,8 @@ func readLimit(v value) (l Limit) {
 			"zone":  func(v value) { zone = v.nonEmpty() },
 		})
 		l.Hours = readHours(v, span, days, zone)
-		v.require(l.Count > 0 || l.Hours != nil, "want rate, hours or days; the word %s removes a limit", none)
+		v.require(l.Count > 0 || l.Hours != nil,
+			"a limit requires rate, hours or days; to remove the limit, set it to %s", none)
 	}
 	l.Place, l.Keys = v.Place, v.name
 	return l
@@ -156,7 +157,8 @@ func readRate(v value) (count, seconds int64) {
 	count, seconds, err := clientcmd.ParseRate(v.nonEmpty())
 	longest := int64(fsm.MaxUsePeriod / time.Second)
 	v.require(err == nil && count <= fsm.MaxUseCount && seconds <= longest,
-		"want 1 to %d uses in 1s to %s, such as 100/h or 5/10m", fsm.MaxUseCount, api.FormatSeconds(longest))
+		"must be a rate such as 100/h or 5/10m, with 1 to %d operations in a period of 1s to %s",
+		fsm.MaxUseCount, api.FormatSeconds(longest))
 	return count, seconds
 }
 
@@ -183,7 +185,7 @@ func readHours(limit value, span, days, zone string) *api.Hours {
 	// Equal times are an empty window, except for 00:00-24:00, which is the whole day.
 	hasDuration := !from.Equal(until) || h.Until == midnight
 	limit.at("hours").require(fromErr == nil && untilErr == nil && hasDuration,
-		"want two different times from 00:00 to 24:00, such as 08:00-18:00")
+		"must be two different times from 00:00 to 24:00, such as 08:00-18:00")
 	h.From, h.Until = from.Format(clock), strings.Replace(until.Format(clock), "00:00", midnight, 1)
 
 	// List the days in the order of the week. A nil list means every day.

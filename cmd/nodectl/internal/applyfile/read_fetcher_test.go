@@ -18,7 +18,7 @@ func TestTheRoleFetcherInAFile(t *testing.T) {
 			t.Errorf("want a %s, got %+v, %v", want, f, err)
 		}
 	}
-	if _, err := parse(file + "    verbs: [list]\nversion: 1\n"); !strings.Contains(fmt.Sprint(err), "a fetcher has no verbs") {
+	if _, err := parse(file + "    verbs: [list]\nversion: 1\n"); !strings.Contains(fmt.Sprint(err), "a fetcher cannot have verbs") {
 		t.Errorf("a fetcher with a verb: %v", err)
 	}
 }

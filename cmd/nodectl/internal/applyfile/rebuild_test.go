@@ -130,7 +130,7 @@ func TestTokensOfOtherClustersAreNamed(t *testing.T) {
 func TestOlderMembersNeedAClientsKey(t *testing.T) {
 	f, _ := parse("clients: {n: {role: auditor, fingerprint: " + fingerprintOf("x") + "}}\nversion: 1")
 	d := diff{file: f, cluster: clusterToCompare(), status: api.Status{Members: []api.Member{{ReadsTo: 12}, {ReadsTo: 11}}}}
-	if err := d.compute(); err == nil || !strings.Contains(err.Error(), "needs its public key") {
+	if err := d.compute(); err == nil || !strings.Contains(err.Error(), "requires its public key") {
 		t.Error(err)
 	}
 }

@@ -79,6 +79,7 @@ func (x *applyCommand) checkRevivals(d *diff) error {
 	}
 	return cli.WithHint("nothing was changed. Delete these clients from the file, or give them new tokens. "+
 		"If nobody else has the tokens, add --revive-token "+strings.Join(names, ","),
-		fmt.Errorf("%s: the tokens of these clients were removed, and may have been stolen: %s",
+		fmt.Errorf("%s: refusing to restore the tokens of these clients, "+
+			"which were removed and may have been stolen: %s",
 			x.path, summariseNames(names)))
 }

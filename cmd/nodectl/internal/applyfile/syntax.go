@@ -29,7 +29,7 @@ func parseTree(content []byte) (root *yaml.Node, err error) {
 	for line := range bytes.Lines(text) {
 		lineNumber++
 		if !utf8.Valid(line) || bytes.ContainsFunc(line, isControl) {
-			return nil, Place{Line: lineNumber}.Errorf("it is not UTF-8, or has a control character")
+			return nil, Place{Line: lineNumber}.Errorf("the line contains invalid UTF-8 or a control character")
 		}
 	}
 
@@ -52,12 +52,12 @@ func parseYAML(text []byte) (*yaml.Node, error) {
 	decoder := yaml.NewDecoder(bytes.NewReader(text))
 	var first, second yaml.Node
 	if err := decoder.Decode(&first); err == io.EOF {
-		return nil, errors.New("it is empty")
+		return nil, errors.New("the file is empty")
 	} else if err != nil {
 		return nil, syntaxError(text, err)
 	}
 	if err := decoder.Decode(&second); err == nil {
-		return nil, Place{Line: second.Line}.Errorf("a second document begins: a file has only one")
+		return nil, Place{Line: second.Line}.Errorf("a second YAML document begins here, but only one is allowed")
 	} else if err != io.EOF {
 		return nil, syntaxError(text, err)
 	}
@@ -82,7 +82,7 @@ var (
 func syntaxError(text []byte, err error) error {
 	if name := unknownAnchor.FindStringSubmatch(err.Error()); name != nil {
 		return placeOf(text, bytes.Index(text, []byte("*"+name[1]))).
-			Errorf("an alias has no anchor: put text with * in quotes")
+			Errorf("undefined YAML alias: put text that begins with * in quotes")
 	}
 	if bytes.HasPrefix(bytes.TrimSpace(text), []byte("{")) { // probably meant as JSON, so report the JSON error
 		const strict = false
@@ -91,7 +91,7 @@ func syntaxError(text []byte, err error) error {
 		}
 	}
 	if found := tabIndent.FindIndex(text); found != nil {
-		return placeOf(text, found[0]).Errorf("YAML is indented with spaces, not tabs")
+		return placeOf(text, found[0]).Errorf("YAML must be indented with spaces, not tabs")
 	}
 	if found := bareStar.FindIndex(text); found != nil {
 		return placeOf(text, found[0]).Errorf(`put * in quotes: "*"`)
@@ -178,9 +178,9 @@ func expandAliases(n *yaml.Node, depth int, remaining *int) error {
 	*remaining -= len(n.Value) + 1 // a node without a value also counts
 	switch {
 	case *remaining < 0:
-		return place.Errorf("with its aliases written out, the file is longer than %d MiB", MaxBytes>>20)
+		return place.Errorf("the file exceeds %d MiB when its YAML aliases are expanded", MaxBytes>>20)
 	case depth > MaxDepth:
-		return place.Errorf("it is nested more than %d levels deep", MaxDepth)
+		return place.Errorf("values cannot be nested more than %d levels deep", MaxDepth)
 	case n.Style&yaml.TaggedStyle != 0 && n.Tag != "!!str" && n.Tag != "!!merge":
 		return place.Errorf("YAML tags are not supported: put text that begins with ! in quotes")
 	}

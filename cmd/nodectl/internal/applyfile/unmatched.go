@@ -54,7 +54,7 @@ func (f *File) unmatchedPatterns(cluster *Cluster) map[string]Place {
 func (f *File) unmatchedWarnings(cluster *Cluster) (texts []string) {
 	places := f.unmatchedPatterns(cluster)
 	for _, pattern := range slices.Sorted(maps.Keys(places)) {
-		text := places[pattern].Errorf("matches no key of the cluster or the file, so it restricts nothing yet").Error()
+		text := places[pattern].Errorf("matches no key in the cluster or the file, so it has no effect yet").Error()
 		isLimit := !strings.HasPrefix(places[pattern].Path, "rules.")
 		if isLimit && !strings.HasSuffix(pattern, "*") {
 			text += "; for a prefix, write " + pattern + "*"

@@ -16,7 +16,7 @@ version: 1`), func(name string) ([]byte, error) { return keyOfPerson(name).Publi
 	if err != nil {
 		t.Fatal(err)
 	}
-	const text = ": matches no key of the cluster or the file, so it restricts nothing yet"
+	const text = ": matches no key in the cluster or the file, so it has no effect yet"
 	want := []string{
 		"line 4: clients.app.limits.db/" + text + "; for a prefix, write db/*",
 		"line 6: rules.db/mian" + text,

@@ -49,8 +49,8 @@ func (v value) is(word string) bool { return v.node.Kind == yaml.ScalarNode && v
 func (v value) requireKind(kind yaml.Kind, want string) bool {
 	const quoted = yaml.SingleQuotedStyle | yaml.DoubleQuotedStyle
 	// An empty scalar is a missing value (name:), unless it is quoted (name: "").
-	v.require(!v.is("") || v.node.Style&quoted != 0, "the value is missing: want %s", want)
-	v.require(v.node.Kind == kind, "want %s", want)
+	v.require(!v.is("") || v.node.Style&quoted != 0, "the value is missing: expected %s", want)
+	v.require(v.node.Kind == kind, "expected %s", want)
 	return *v.err == nil
 }
 
@@ -60,19 +60,19 @@ func (v value) text() string {
 }
 
 func (v value) nonEmpty() string {
-	v.require(v.text() != "", "it is empty")
+	v.require(v.text() != "", "cannot be empty")
 	return v.text()
 }
 
 func (v value) number(least, most int) int {
 	n, err := strconv.Atoi(v.text())
-	v.require(err == nil && least <= n && n <= most, "want a whole number from %d to %d", least, most)
+	v.require(err == nil && least <= n && n <= most, "must be a whole number from %d to %d", least, most)
 	return n
 }
 
 func (v value) boolean() bool {
 	text := strings.ToLower(v.text())
-	v.require(text == "true" || text == "false", "want true or false")
+	v.require(text == "true" || text == "false", "must be true or false")
 	return text == "true"
 }
 
@@ -80,7 +80,7 @@ func (v value) seconds(least, most time.Duration) int64 {
 	d, err := cli.ParseDuration(v.text())
 	v.check(err)
 	v.require(least <= d && d <= most && d%time.Second == 0,
-		"want %s to %s, in whole seconds", words.Duration(least), words.Duration(most))
+		"must be from %s to %s, in whole seconds", words.Duration(least), words.Duration(most))
 	return int64(d / time.Second)
 }
 
@@ -91,12 +91,12 @@ func (v value) list(minItems, maxItems int, read func(value) string) []string {
 		return nil
 	}
 	count := len(v.node.Content)
-	v.require(minItems <= count && count <= maxItems, "want %d to %d items, not %d", minItems, maxItems, count)
+	v.require(minItems <= count && count <= maxItems, "must have %d to %d items, not %d", minItems, maxItems, count)
 	texts := []string{}
 	for _, n := range v.node.Content[:min(count, maxItems)] {
 		item := value{Place: Place{Line: n.Line, Path: v.Path}, node: n, err: v.err}
 		text := read(item)
-		item.require(!slices.Contains(texts, text), "%.130q is given twice", text)
+		item.require(!slices.Contains(texts, text), "%.130q is listed twice", text)
 		texts = append(texts, text)
 	}
 	slices.Sort(texts)
@@ -114,7 +114,7 @@ func (v value) entries() []value {
 		keyNode, valueNode := pair[0], pair[1]
 		key := value{Place: Place{Line: keyNode.Line, Path: v.Path}, node: keyNode, err: v.err}
 		if keyNode.Tag == "!!merge" {
-			key.require(merged == nil, "<< is given twice")
+			key.require(merged == nil, "the YAML merge key << appears twice")
 			merged = []*yaml.Node{valueNode}
 			if valueNode.Kind == yaml.SequenceNode {
 				merged = valueNode.Content
@@ -125,7 +125,7 @@ func (v value) entries() []value {
 		key.require(len(name) <= 2*fsm.MaxKeyNameLen, "a name of %d bytes is too long", len(name))
 		entry := value{Place: key.Field(name), name: name, node: valueNode, err: v.err}
 		first, duplicate := found[name]
-		entry.require(!duplicate, "it is given twice, first on line %d", first.Line)
+		entry.require(!duplicate, "duplicate entry, first defined on line %d", first.Line)
 		found[name] = entry
 	}
 
@@ -151,7 +151,8 @@ func (v *value) readObject(known fieldReaders, required ...string) {
 		if !ok {
 			// Redact the name, in case the user passed a file that contains secrets by mistake.
 			entry.Path = v.Field(secret.RedactName(entry.name)).Path
-			entry.require(false, "unknown field: want %s", strings.Join(slices.Sorted(maps.Keys(known)), ", "))
+			entry.require(false, "unknown field: expected one of %s",
+				strings.Join(slices.Sorted(maps.Keys(known)), ", "))
 			return
 		}
 		v.fieldLines[entry.name] = entry.Line
@@ -171,7 +172,7 @@ func (v value) at(field string) value {
 // readEntries calls read for each entry of a mapping, in name order, until an error is recorded.
 func readEntries[T Client | Limit | Key | Rule](v value, maxEntries int, read func(value) T) []T {
 	entries := v.entries()
-	v.require(len(entries) <= maxEntries, "want at most %d entries, not %d", maxEntries, len(entries))
+	v.require(len(entries) <= maxEntries, "must have at most %d entries, not %d", maxEntries, len(entries))
 	all := []T{}
 	for _, entry := range entries {
 		if *v.err == nil {

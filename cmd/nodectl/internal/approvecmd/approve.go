@@ -19,26 +19,27 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-const help = `Shows what you are asked to approve, and signs it with your key if you agree. Give the
+const help = `Shows what you are asked to approve, and signs it with your key if you agree. Pass the
 ID or the file that you were sent:
 
-  a ceremony's ID      one signature. For the use of a key, --file compares the input with your own copy.
-  a plan's ID or file  one review. Leave the command running: it checks and signs each step.
-  a recovery plan      is signed offline. Take the file of --out to the node.
+  a ceremony ID        You sign once. For a key operation, --file compares the input with your own copy.
+  a plan ID or file    You review once. Leave the command running while it checks and signs each step.
+  a recovery plan      You sign offline. Copy the signature file (--out) to the node.
 
-The beginning of an ID is enough, except with --yes. To see what waits, use nodectl
-ceremony list --mine and nodectl plan list. To refuse, use ceremony deny or plan cancel.
+You can abbreviate an ID, except with --yes. To see what is waiting for approval, run
+nodectl ceremony list --mine and nodectl plan list. To refuse a request, run
+nodectl ceremony deny or nodectl plan cancel.
 
-nodectl ceremony approve, plan approve and operator sign each do the same for one kind,
-and their help has the details.`
+For details of the three cases, see the help of nodectl ceremony approve,
+nodectl plan approve and nodectl operator sign.`
 
 // ceremonyDigits is the number of hexadecimal digits in a ceremony ID. A plan ID is longer.
 const ceremonyDigits = 2 * len(fsm.CeremonyID{})
 
 // A flag that does not apply to the argument is an error, because the user relies on the check or file it requests.
 var (
-	errFileNotApplicable = cli.UsageErrorf("--file compares the input of a ceremony, and this is not the ID of one")
-	errOutNotApplicable  = cli.UsageErrorf("--out is for the signature of a recovery plan, and this is not the file of one")
+	errFileNotApplicable = cli.UsageErrorf("--file can only be used with a ceremony ID")
+	errOutNotApplicable  = cli.UsageErrorf("--out can only be used with a recovery plan file")
 )
 
 type options struct {
@@ -58,7 +59,7 @@ func Command(a *cli.App) *cobra.Command {
   nodectl approve plan.json --out alice.sig`,
 		RunE: func(c *cobra.Command, args []string) error { return o.run(a, c, args[0]) },
 	}
-	c.Flags().StringVar(&o.inputPath, "file", "", "approve only if this `FILE` is the input that the key is used for")
+	c.Flags().StringVar(&o.inputPath, "file", "", "approve only if the input of the key operation matches `FILE`")
 	c.Flags().StringVar(&o.signaturePath, "out", "",
 		"`FILE` for the signature of a recovery plan; it must not exist yet")
 	o.plan.RegisterApproverFlags(a, c)
@@ -77,7 +78,7 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 	case !isID && isRecoveryPlan(c.Context(), a, name):
 		return cli.UsageErrorf("this is a recovery plan, which is signed offline: add --out FILE for your signature")
 	case isID && a.Yes && len(name) < ceremonyDigits: // a node could offer another ID with the same prefix
-		return cli.UsageErrorf("--yes needs the whole ID")
+		return cli.UsageErrorf("--yes requires the full ID")
 	}
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 		if plancmd.IsID(name) {
@@ -126,11 +127,11 @@ func isCeremony(ctx context.Context, s *cli.Session, name string) (bool, error) 
 	_, planErr := s.Operator().ReviewPlan(ctx, name)
 	switch {
 	case matchesCeremony && planErr == nil:
-		return false, cli.UsageErrorf("the IDs of a ceremony and of a plan begin with %s: give more digits", name)
+		return false, cli.UsageErrorf("ID %s matches both a ceremony and a plan: specify more digits", name)
 	case !matchesCeremony && errors.Is(planErr, notFound):
 		return false, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no ceremony or plan %s", name),
-			Hint: "see nodectl ceremony list and nodectl plan list; nodes forget plans when they restart, " +
-				"until the author gives the command again"}
+			Hint: "see nodectl ceremony list and nodectl plan list; if the nodes have restarted, " +
+				"the plan's author must run their command again to resend it"}
 	}
 	return matchesCeremony, nil
 }

@@ -29,22 +29,23 @@ func BackupCommand(a *cli.App) *cobra.Command {
 	var out string
 	c := &cobra.Command{
 		Use: "backup --out FILE", Short: "write a backup of the cluster's state (or inspect one)",
-		Long: `Writes the newest state of the whole cluster to a file (mode 0600), signed by the node
-that gave it. The file holds the members, operators, clients, policy, ceremonies, the
-public data of the sharings, the name, public key and wrapped form of every key, and
-the newest audit records. The command then reads the file again and verifies it. A
-backup needs a quorum.
+		Long: `Writes the current state of the whole cluster to a file (mode 0600), then reads the
+file back and verifies it. The node that supplies the backup signs it. The cluster
+must have a quorum.
 
-The file holds no secret: no share, no DKEK, no PIN, no seal secret, and only wrapped
-private keys. To restore it (nodectl cluster restore) takes as many members as the
-threshold says, with their data folders, shares and seal secrets, and as many
-operators as must approve. Without those, it takes an escrow or share files to rebuild
-the cluster on new machines (nodectl cluster setup --from). The file keeps keys that
-are destroyed later.
+The backup contains the members, operators, clients, policy, ceremonies, public data
+about the DKEK shares and the newest audit records. For every key, it contains the
+name, the public key and the wrapped (encrypted) key. It contains no DKEK, share, PIN
+or seal secret. Destroying a key later does not remove it from the backup.
 
-A rebuild undoes every change after its backup, and a node cannot restore a backup from
-before it joined. So make a backup after each change.
-A node writes backups by itself if it has the setting backup-dir (nodectl run).`,
+To restore the backup (nodectl cluster restore), you need a threshold of members with
+their data directories, shares and seal secrets, and the required number of operators.
+Without those, you need escrow files or share files to rebuild the cluster on new
+machines (nodectl cluster setup --from).
+
+Create a backup after each change: a rebuild loses every change since its backup, and a
+node cannot restore a backup from before it joined. For automatic backups, set
+backup-dir in a node's configuration (see nodectl run).`,
 		Example: `  nodectl cluster backup --out custodians.backup
   nodectl --addr unix:/run/keycustodian/socket cluster backup --out custodians.backup`,
 		Args: cobra.NoArgs,
@@ -61,7 +62,7 @@ A node writes backups by itself if it has the setting backup-dir (nodectl run).`
 				if err != nil {
 					return err
 				}
-				a.Infof("wrote %s, read it again and verified it", out)
+				a.Infof("wrote %s, read it back and verified it", out)
 				return showBackup(a, b, checks, nil /* rehearsal */)
 			})
 		},
@@ -79,25 +80,28 @@ func backupInspect(a *cli.App) *cobra.Command {
 	var flags rehearsalFlags
 	c := &cobra.Command{
 		Use:   "inspect FILE",
-		Short: "verify a backup file offline, and say what is in it and what it takes to restore it",
-		Long: `Reads a whole backup file and verifies it: the member that the file names signed
-every byte, and signatures lead from the first operators to the present ones.
-Somebody who forges a whole file can forge those signatures too. With a cluster
-file (--cluster) the backup must therefore also be of that cluster. The key that
-signed it is compared with the members there, and its operators with those who are
-pinned there. The output says what was checked, and what was not.
+		Short: "verify a backup file offline, and show its contents and what a restore requires",
+		Long: `Verifies a backup file offline and shows what it contains. If FILE is a directory,
+the command inspects the newest backup there.
 
-A backup from before the last change of the operators or the policy lacks the
-pinned operators. It is verified only partly, and nodectl cluster restore checks
-the rest. If the cluster file lacks the key that signed it too, the command shows
-the backup and fails.
+The command checks that the member named in the file signed all of it, and that a
+chain of signatures leads from the first operators to the backup's operators. A file
+that is entirely forged could pass these checks. If you have a cluster file
+(--cluster), the backup must therefore also belong to that cluster, and its signer
+and operators are compared with those in the cluster file. The output lists what was
+and was not checked.
 
-Operators who sign a plan to restore the backup compare its hash with the plan's.
-If FILE is a directory, the command inspects the newest backup there.
+A backup from before the last change of operators or policy can only be partly
+verified; nodectl cluster restore checks the rest. If its signer is not in the
+cluster file either, the command shows the backup and then fails.
 
-With --escrow the command rehearses a rebuild, without a cluster. It checks your share,
-fails if that is not for the DKEK of all keys in the backup, and lists what would come
-back. It does not assemble the DKEK, so it cannot prove that the keys open.`,
+Before you sign a plan to restore the backup, compare the hash shown here with the
+hash in the plan.
+
+With --escrow, the command rehearses a rebuild without a cluster. It verifies your share
+and lists what a rebuild would restore. It fails unless the share belongs to the DKEK
+that wraps all keys in the backup. It does not reconstruct the DKEK, so it cannot prove
+that the keys can be unwrapped.`,
 		Example: `  nodectl cluster backup inspect custodians.backup
   nodectl cluster backup inspect custodians.backup -o json
   nodectl cluster backup inspect custodians.backup --escrow alice.escrow --identity alice.key`,
@@ -131,7 +135,8 @@ back. It does not assemble the DKEK, so it cannot prove that the keys open.`,
 				return fmt.Errorf("%s: %w", path, err)
 			}
 			if clusterFile == nil {
-				a.Infof("note: there is no cluster file to compare it with: check yourself that these are your operators")
+				a.Infof("note: there is no cluster file to verify the backup against: " +
+					"check that the operators shown are yours")
 			}
 			rehearsal, err := flags.rehearse(ctx, a, path, b)
 			if err != nil {
@@ -231,7 +236,7 @@ func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.OriginChecks
 			cli.Row(w, "DKEK", "none")
 		}
 		if shown.FormerKCV != "" {
-			cli.Row(w, "former DKEK", "KCV "+shown.FormerKCV+": it opens keys in this backup")
+			cli.Row(w, "former DKEK", "KCV "+shown.FormerKCV+": it can unwrap keys in this backup")
 		}
 		cli.Row(w, "digest", shown.Digest)
 		cli.Row(w, "hash", shown.Hash)
@@ -293,8 +298,8 @@ func describeBackup(b *fsm.BackupSummary) backupOutput {
 		}
 		shown.Holders = append(shown.Holders, name)
 	}
-	shown.Restore = fmt.Sprintf("%d of these holders with their data folders, shares of epoch %d and seal secrets: "+
-		"%s; and %s",
+	shown.Restore = fmt.Sprintf("%d of these holders with their data directories, shares of epoch %d "+
+		"and seal secrets: %s; and %s",
 		shown.Threshold, shown.Epoch, strings.Join(shown.Holders, ", "), signatures)
 
 	// After a rekey, a key may be wrapped under the former DKEK alone (NotRewrapped) or under both DKEKs

@@ -26,9 +26,10 @@ func backupExtract(a *cli.App) *cobra.Command {
 	var offset int64
 	c := &cobra.Command{
 		Use: "extract SNAPSHOT --out FILE", Short: "extract an unsigned backup from a database's snapshot",
-		Long: `Finds the custodians' section in a snapshot or backup of a program that embeds nodes,
-and writes it as an unsigned backup, offline. Whoever could write to the snapshot can
-have forged it, so only nodectl cluster setup --from FILE --accept-unsigned uses it.`,
+		Long: `Extracts the keycustodian state from a snapshot or backup of a program that embeds
+nodes, and writes it as an unsigned backup. The command works offline. Anyone with write
+access to the snapshot could have forged that state, so the backup can only be used with
+nodectl cluster setup --from FILE --accept-unsigned.`,
 		Example: "  nodectl cluster backup extract state.bin --out custodians.unsigned",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -51,7 +52,8 @@ have forged it, so only nodectl cluster setup --from FILE --accept-unsigned uses
 		},
 	}
 	c.Flags().StringVar(&out, "out", "", "`FILE` for the backup; it must not exist yet")
-	c.Flags().Int64Var(&offset, "offset", -1, "use the section that begins at byte `N`, if there are several")
+	c.Flags().Int64Var(&offset, "offset", -1,
+		"use the keycustodian section that begins at byte `N`, if the snapshot contains several")
 	c.MarkFlagRequired("out")
 	return c
 }

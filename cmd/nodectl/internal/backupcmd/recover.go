@@ -28,13 +28,15 @@ type recoveryFlags struct {
 }
 
 func (flags *recoveryFlags) register(c *cobra.Command) {
-	c.Flags().StringVar(&flags.configPath, "config", "", "YAML `FILE` of the node, which must not be running")
-	c.Flags().StringVar(&flags.planPath, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
-	c.Flags().StringSliceVar(&flags.lost, "lost", nil, "`MEMBER` that never comes back, by name or ID; repeatable")
+	c.Flags().StringVar(&flags.configPath, "config", "",
+		"the node's YAML configuration `FILE`; the node must be stopped")
+	c.Flags().StringVar(&flags.planPath, "plan", "", "recovery plan `FILE` to write, or to execute with --signature")
+	c.Flags().StringSliceVar(&flags.lost, "lost", nil, "name or ID of a permanently lost `MEMBER`; repeatable")
 	c.Flags().StringVar(&flags.reason, "reason", "", "`TEXT` for the audit log")
 	c.Flags().BoolVar(&flags.acceptLoss, "accept-loss", false,
-		"continue even if data is lost; without this flag the error says what would be lost")
-	c.Flags().StringArrayVar(&flags.signatureFiles, "signature", nil, "`FILE` of nodectl approve; repeatable")
+		"continue even if data will be lost; without this flag, the command fails and reports what would be lost")
+	c.Flags().StringArrayVar(&flags.signatureFiles, "signature", nil,
+		"signature `FILE` written by nodectl approve; repeatable")
 	c.MarkFlagRequired("plan")
 	flags.config.RegisterFlags(c)
 }
@@ -54,14 +56,15 @@ func openStopped(ctx context.Context, a *cli.App, c *cobra.Command, flags *recov
 		}
 	}
 	if _, err := os.Stat(flags.config.Dir); err != nil {
-		return nil, cli.WithHint("name the node's data folder: --config FILE or --dir FOLDER", err)
+		return nil, cli.WithHint("specify the node's data directory with --config FILE or --dir DIR", err)
 	}
 	s, err := node.OpenStopped(ctx, config)
 	switch {
 	case errors.Is(err, node.ErrInUse):
 		return nil, cli.WithHint("stop the node first: systemctl stop keycustodian", err)
 	case errors.Is(err, node.ErrSealed):
-		return nil, cli.WithHint("give the node's seal secret: --seal-source file:PATH or prompt", err)
+		return nil, cli.WithHint(
+			"supply the node's seal secret with --seal-source file:PATH or --seal-source prompt", err)
 	}
 	return s, err
 }
@@ -75,23 +78,23 @@ func RecoverCommand(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "recover --plan FILE", Short: "recover from a surviving node when the quorum is permanently lost",
 		Long: `Recovers a cluster that has permanently lost so many members that the rest have no
-quorum. Run it on the survivor whose log is the newest, and stop that node first;
-leave the other survivors running. Three steps:
+quorum. Run it on the surviving node with the newest log. Stop that node first, and
+leave the other survivors running.
 
-1. --lost names the members that never come back, and --plan the file that is
-   written. Refused if a lost member answers, if another survivor does not
-   answer or has a newer log, or if enough voters are left. A member that is
-   merely cut off or sealed does not answer either: make sure that it never comes back.
-   If the leader failed during a removal, name the member that was being removed too,
-   unless it still runs.
-2. as many operators as must approve sign the plan, wherever their keys are:
+1. Write a recovery plan: run the command with --plan FILE, and --lost for each lost
+   member. It fails if a lost member responds, if another survivor does not respond
+   or has a newer log, or if enough voters remain for a quorum. A disconnected or
+   sealed member also appears lost, so make sure that no lost member can ever return.
+   If the leader failed while removing a member, pass that member to --lost too,
+   unless it is still running.
+2. Have the required number of operators sign the plan on their own machines:
    nodectl approve FILE --out SIGNATURE.
-3. run the command with --plan and a --signature for each of them, then start the node.
+3. Run the command with --plan and one --signature per operator, then start the node.
 
 Lost members are removed permanently, with their shares. The cluster begins a new
-generation (incarnation), and open ceremonies are void. Changes that only lost members
-had acknowledged are lost; the survivor has all others. The former log stays next to
-the new one, as raft-before-INCARNATION in the data folder.`,
+generation (incarnation), and open ceremonies are cancelled. Changes that only the lost
+members had acknowledged are lost; all others are preserved. The old log is kept in
+the data directory as raft-before-INCARNATION.`,
 		Example: `  nodectl cluster recover --config /etc/keycustodian/config.yaml ` +
 			`--lost b --lost c --reason "destroyed" --plan plan.json
   nodectl approve plan.json --out alice.sig
@@ -107,10 +110,11 @@ the new one, as raft-before-INCARNATION in the data folder.`,
 				})
 			}
 			if len(flags.lost) > 0 || flags.reason != "" || flags.acceptLoss {
-				return cli.UsageErrorf("the signed plan says what is lost, and why: give --signature or --lost")
+				return cli.UsageErrorf("--signature cannot be combined with --lost, --reason or --accept-loss: " +
+					"the signed plan already specifies them")
 			}
 			return executePlan(ctx, a, c, &flags, planExecutor{
-				promptFormat: "the cluster begins incarnation %d",
+				promptFormat: "the cluster will be recovered from this node as a new generation (incarnation %d)",
 				nextSteps:    "start the node, then run nodectl cluster refresh and nodectl cluster status",
 				execute: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
 					return s.Recover(ctx, plan, approvals)
@@ -119,7 +123,7 @@ the new one, as raft-before-INCARNATION in the data folder.`,
 		},
 	}
 	flags.register(c)
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
 }
 
@@ -129,15 +133,15 @@ func createPlan(
 	build func(*node.Stopped) (*node.RecoveryPlan, error),
 ) error {
 	if _, err := os.Lstat(flags.planPath); !errors.Is(err, fs.ErrNotExist) {
-		return cli.WithHint("name another file, or carry it out with --signature",
-			fmt.Errorf("%s is there already", flags.planPath))
+		return cli.WithHint("choose another file for --plan, or add --signature to execute the existing plan",
+			fmt.Errorf("%s already exists", flags.planPath))
 	}
 	s, err := openStopped(ctx, a, c, flags)
 	if err != nil {
 		return err
 	}
 	defer s.Close()
-	done := a.StartProgress("asking the other members")
+	done := a.StartProgress("contacting the other members")
 	plan, err := build(s)
 	done()
 	if err != nil {
@@ -162,8 +166,8 @@ func writePlanFile(a *cli.App, path string, content []byte) error {
 	for _, note := range plan.Notes {
 		a.Infof("%s", note)
 	}
-	return a.ReportSuccess(plan, "wrote %s; nothing is changed yet. next: "+
-		"as many operators as must approve run nodectl approve PLAN --out SIGNATURE, "+
+	return a.ReportSuccess(plan, "wrote %s; nothing has changed yet. next: "+
+		"have the required number of operators run nodectl approve PLAN --out SIGNATURE, "+
 		"then repeat this command with --plan and --signature", path)
 }
 
@@ -182,10 +186,10 @@ func (c planExecutor) prompt(statement *fsm.RecoverStatement) string {
 	case 0:
 		return text
 	case 1:
-		return text + ", without 1 member, which is removed for ever with its share and everything that only it had"
+		return text + "; 1 member will be removed permanently, with its share and any data that only it had"
 	}
-	return fmt.Sprintf("%s, without %d members, which are removed for ever with their shares "+
-		"and everything that only they had", text, len(statement.Lost))
+	return fmt.Sprintf("%s; %d members will be removed permanently, with their shares "+
+		"and any data that only they had", text, len(statement.Lost))
 }
 
 // executePlan prompts for confirmation, and then executes a signed recovery plan on the stopped node.
@@ -202,14 +206,16 @@ func executePlan(ctx context.Context, a *cli.App, c *cobra.Command, flags *recov
 		return err
 	}
 	defer s.Close()
-	done := a.StartProgress("asking the other members")
+	done := a.StartProgress("contacting the other members")
 	err = executor.execute(s, plan, approvals)
 	done()
 	if err != nil {
 		return cli.WithHint(
-			"the node's next start would see no change: fix the cause, and run this again"+executor.hintSuffix, err)
+			"the plan has not taken effect on this node: fix the cause and run the command again"+executor.hintSuffix,
+			err)
 	}
-	return a.ReportSuccess(plan, "incarnation %d begins here: %s", statement.Incarnation, executor.nextSteps)
+	return a.ReportSuccess(plan, "executed the recovery plan on this node (incarnation %d): %s",
+		statement.Incarnation, executor.nextSteps)
 }
 
 // readSignedPlan reads the plan file and the signature files. It returns the plan, the part of it that the operators

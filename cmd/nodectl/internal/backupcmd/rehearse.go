@@ -27,7 +27,7 @@ type rehearsalFlags struct{ escrow, identity string }
 func (f *rehearsalFlags) register(c *cobra.Command) {
 	c.Flags().StringVar(&f.escrow, "escrow", "", "rehearse a rebuild with your escrow `FILE`, or its directory")
 	c.Flags().StringVar(&f.identity, "identity", "",
-		"`KEYFILE` with your age key; by default NAME.key beside your NAME.pem")
+		"`KEYFILE` containing your escrow key; default: NAME.key next to your NAME.pem")
 }
 
 // rehearse checks offline that the person's escrow file is suitable for rebuilding the cluster from a backup, and
@@ -40,7 +40,8 @@ func (f *rehearsalFlags) rehearse(
 		return nil, nil
 	}
 	if f.escrow == "" || identity == "" {
-		return nil, cli.UsageErrorf("give your escrow file with --escrow, and its age key with --identity")
+		return nil, cli.UsageErrorf(
+			"rehearsing a rebuild requires both your escrow file (--escrow) and your escrow key (--identity)")
 	}
 	file, err := a.PickEscrow(ctx, f.escrow, identity, escrowfile.PreferencesForBackup(b), filepath.Dir(backupPath))
 	if err != nil {
@@ -75,7 +76,7 @@ func rebuildRequirements(view *fsm.View, shown backupOutput) string {
 	} else if shown.NeedsFormer { // the keys have not yet been rewrapped after a rekey
 		kcv = shown.FormerKCV
 	}
-	files := "an escrow or all share files of the DKEK " + kcv + " (the backup may have forgotten an older escrow)"
+	files := "an escrow or all share files of the DKEK " + kcv + " (an older escrow may exist that the backup omits)"
 	for ceremony := range view.CeremoniesExceptKeyUses() { // the last match is the newest
 		request, err := fsm.ParseCeremonyRequest(ceremony.Open)
 		createdEscrow := err == nil && request.Escrow != nil && ceremony.Outcome == fsm.OutcomeSuccess

@@ -22,37 +22,43 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "restore BACKUP --plan FILE",
 		Short: "restore the cluster from a backup when all logs are lost or unusable",
-		Long: `Restores a cluster from a backup when no member can start from its own log: all logs
-are lost, damaged, or hold an entry that stops every node. It takes the data folders
-of the members, except their logs, and their seal secrets. As many members as the
-threshold says need their shares too: without them only share files can provision a
-device again (nodectl dkek reshare --at). Stop all members. Three steps:
+		Long: `Restores a cluster from a backup when no member can start from its own log, because
+all logs are lost, damaged, or contain an entry that stops every node.
 
-1. on each of them, --plan names the file that is written. Refused if the backup
-   is damaged or of another cluster, if it does not have this node as a member,
-   or if any member answers. Also refused if this node knows of log entries
-   that the backup lacks, unless --accept-loss gives them up: the plan says how many.
-   The operators, the cluster's policy and the node keys stay the present ones.
-   Clients that this node knows to be removed stay removed, and others do not get
-   revoked permissions or replaced issuer keys back, unless --client-back names them.
-2. as many operators as must approve sign one plan (nodectl approve PLAN --out
-   SIGNATURE), wherever their keys are: the plan that gives up most. They compare the
-   hash that it shows with that of nodectl cluster backup inspect. A member that
-   knows of more entries refuses it in step 3 and says what to give as --known; then
-   make a new plan, at a node that has already begun if there is one.
-3. on every member that goes on, run the command with the same backup, the plan and
-   a --signature for each operator. Then start them: nothing works before a majority runs.
+You need the members' data directories (except the logs) and seal secrets. A threshold
+of members must also still have their shares. Otherwise, devices can only be provisioned
+again from share files (nodectl dkek reshare --at). Stop all members, then:
 
-If BACKUP is a directory, step 1 uses the newest backup there, and step 3 the plan's.
+1. On each member, write a recovery plan with --plan FILE. This fails if the backup is
+   damaged, belongs to another cluster or does not list this node as a member, or if
+   any member responds. If this node knows of log entries that are not in the backup,
+   you must pass --accept-loss to discard them. The plan shows how many there are.
+2. Choose the plan that discards the most entries. Have the required number of
+   operators sign it on their own machines (nodectl approve PLAN --out SIGNATURE). They
+   must compare the hash that it shows with the one from nodectl cluster backup inspect.
+3. On every remaining member, run the command with the same backup, the plan and one
+   --signature per operator. Then start the members. The cluster is unavailable until
+   a quorum is running.
+
+In step 3, a member that knows of more log entries rejects the plan and prints a value
+for --known. Write a new plan with that value, on a node that has already executed the
+old plan if there is one.
+
+If BACKUP is a directory, step 1 uses the newest backup there, and step 3 uses the
+backup that the plan specifies.
+
+The current operators, policy and node keys are preserved. Clients that this node knows
+were removed stay removed, and other clients do not regain revoked permissions or
+replaced issuer keys, unless you pass their names to --client-back in step 1.
 
 Deletions that are pending in the backup get a new waiting period of at least a day.
-The plan names those keys: nodectl key undelete keeps them.
+The plan lists those keys. To keep one, run nodectl key undelete.
 
-Keys made after the backup are gone from the cluster; devices quarantine their copies
-(nodectl device quarantine). Keys that were deleted since are back, and so are the
-settings that keys had at that time: check them. Join tokens and open ceremonies are
-void. If there was a reshare after the backup, the newer shares stay active. The
-former log stays next to the new one, as raft-before-INCARNATION in the data folder.`,
+Keys created after the backup disappear from the cluster, and devices quarantine their
+copies (nodectl device quarantine). Keys deleted since the backup return, and all keys
+revert to their settings in the backup, so review them. Join tokens and open ceremonies
+are cancelled. If there was a reshare after the backup, the newer shares stay active.
+The old log is kept in the data directory as raft-before-INCARNATION.`,
 		Example: `  nodectl cluster restore custodians.backup --config /etc/keycustodian/config.yaml ` +
 			`--accept-loss --reason "all logs lost" --plan plan.json
   nodectl approve plan.json --out alice.sig
@@ -98,14 +104,16 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 			reinstates := len(reinstatedMembers) > 0 || len(reinstatedClients) > 0
 			declaresLoss := len(flags.lost) > 0 || flags.acceptLoss || highestKnownIndex > 0
 			if reinstates || declaresLoss || flags.reason != "" {
-				return cli.UsageErrorf("the signed plan says what is lost, and why: give --signature alone")
+				return cli.UsageErrorf("--signature cannot be combined with --lost, --accept-loss, --known, --back, " +
+					"--client-back or --reason: the signed plan already specifies them")
 			}
 			return executePlan(ctx, a, c, &flags, planExecutor{
-				promptFormat: "this node begins incarnation %d with the backup instead of its log",
-				nextSteps: "do the same on every member that goes on, start them, " +
+				promptFormat: "this node will replace its log with the backup " +
+					"and begin a new generation of the cluster (incarnation %d)",
+				nextSteps: "do the same on every remaining member, start them all, " +
 					"then run nodectl cluster refresh and nodectl cluster status",
-				hintSuffix: "; if a majority has carried the plan out, keep this node stopped until then, " +
-					"or they will overwrite its log",
+				hintSuffix: "; if a quorum of members has already executed the plan, keep this node stopped " +
+					"until the command succeeds, or they will overwrite its log",
 				execute: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
 					// The plan may come from another member, so print what only this node knows.
 					for _, note := range s.NotesOn(plan, b) {
@@ -118,11 +126,11 @@ former log stays next to the new one, as raft-before-INCARNATION in the data fol
 	}
 	flags.register(c)
 	c.Flags().StringSliceVar(&reinstatedMembers, "back", nil,
-		"`MEMBER` that was removed after the backup, and becomes a member again; repeatable")
+		"reinstate a `MEMBER` that was removed after the backup; repeatable")
 	c.Flags().StringSliceVar(&reinstatedClients, "client-back", nil,
-		"`NAME` of a client that was removed or restricted after the backup, and gets its rights back; repeatable")
+		"restore the permissions of client `NAME`, which was removed or restricted after the backup; repeatable")
 	c.Flags().Uint64Var(&highestKnownIndex, "known", 0,
-		"newest log `ENTRY` that another member knows of, from its refusal")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+		"newest log `ENTRY` that another member knows of, as printed when that member rejected the plan")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
 }

@@ -22,23 +22,24 @@ func ResumeCommand(a *cli.App) *cobra.Command {
 		Short: "resume embedded nodes after their host program was restored",
 		Long: `Resumes embedded nodes, which run inside a host program and use its log. When the
 program is restored from a backup, they notice that the log has gone back in time, and
-refuse every change. Keys can be used meanwhile. Restore the program as you would
+refuse every change. Key operations still work. Restore the program as you would
 without embedded nodes, then:
 
-1. --plan names the file that is written. --addr names a node that refuses changes
-   for this reason.
-2. as many operators as must approve sign the plan, wherever their keys are:
+1. Write a recovery plan: run the command with --plan FILE, and with --addr set to one
+   of the nodes that refuse changes for this reason.
+2. Have the required number of operators sign the plan on their own machines:
    nodectl approve FILE --out SIGNATURE.
-3. run the command with --plan and a --signature for each of them: the node then
-   carries out the plan.
+3. Run the command with --plan and one --signature per operator. The node then
+   executes the plan.
 
 Deletions that are pending in the backup get a new waiting period of at least a day.
-The plan names those keys: nodectl key undelete keeps them.
+The plan lists those keys. To keep one, run nodectl key undelete.
 
-Keys made after the backup are gone from the cluster; devices quarantine their copies
-(nodectl device quarantine). Keys that were deleted since are back, and so are the clients,
-permissions and policies of that time: check them. To restore a cluster of nodectl
-run, use nodectl cluster restore.`,
+Keys created after the backup disappear from the cluster, and devices quarantine their
+copies (nodectl device quarantine). Keys deleted since the backup return, and clients,
+permissions and policies revert to their state in the backup, so review them.
+
+For standalone nodes (nodectl run), use nodectl cluster restore instead.`,
 		Example: `  nodectl --addr unix:/srv/database/custodian/socket cluster resume ` +
 			`--reason "restored from Sunday" --plan plan.json
   nodectl approve plan.json --out alice.sig
@@ -51,15 +52,17 @@ run, use nodectl cluster restore.`,
 				return createResumePlan(ctx, a, &flags)
 			}
 			if flags.reason != "" {
-				return cli.UsageErrorf("the reason is in the plan that was signed: give --signature alone")
+				return cli.UsageErrorf(
+					"--signature cannot be combined with --reason: the signed plan already contains the reason")
 			}
 			return executeResumePlan(ctx, a, &flags)
 		},
 	}
-	c.Flags().StringVar(&flags.planPath, "plan", "", "`FILE` of the plan: written, or with --signature carried out")
+	c.Flags().StringVar(&flags.planPath, "plan", "", "recovery plan `FILE` to write, or to execute with --signature")
 	c.Flags().StringVar(&flags.reason, "reason", "", "`TEXT` for the audit log")
-	c.Flags().StringArrayVar(&flags.signatureFiles, "signature", nil, "`FILE` of nodectl approve; repeatable")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.Flags().StringArrayVar(&flags.signatureFiles, "signature", nil,
+		"signature `FILE` written by nodectl approve; repeatable")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	c.MarkFlagRequired("plan")
 	return c
 }
@@ -67,8 +70,8 @@ run, use nodectl cluster restore.`,
 // createResumePlan requests a recovery plan from a running embedded node and writes it to a new file.
 func createResumePlan(ctx context.Context, a *cli.App, flags *recoveryFlags) error {
 	if _, err := os.Lstat(flags.planPath); !errors.Is(err, fs.ErrNotExist) {
-		return cli.WithHint("name another file, or carry it out with --signature",
-			fmt.Errorf("%s is there already", flags.planPath))
+		return cli.WithHint("choose another file for --plan, or add --signature to execute the existing plan",
+			fmt.Errorf("%s already exists", flags.planPath))
 	}
 	var response api.IncarnationPlan
 	if err := a.Call(ctx, api.ClusterPlan, api.IncarnationPlanRequest{Reason: flags.reason}, &response); err != nil {
@@ -83,7 +86,8 @@ func executeResumePlan(ctx context.Context, a *cli.App, flags *recoveryFlags) er
 	if err != nil {
 		return err
 	}
-	prompt := fmt.Sprintf("the cluster begins incarnation %d with the restored state", statement.Incarnation)
+	prompt := fmt.Sprintf("the cluster will resume from the restored state as a new generation (incarnation %d)",
+		statement.Incarnation)
 	if err := a.Confirm(ctx, prompt); err != nil {
 		return err
 	}
@@ -98,8 +102,8 @@ func executeResumePlan(ctx context.Context, a *cli.App, flags *recoveryFlags) er
 	var ack api.Ack
 	if err := a.Call(ctx, api.ClusterGoOn, q, &ack); err != nil {
 		return hints.WrapIfCode(api.CodeNotAllowed,
-			"send the plan to the node that made it, with the signatures of enough operators", err)
+			"send the plan to the node that created it (--addr), with the signatures of enough operators", err)
 	}
-	return a.ReportSuccess(plan, "incarnation %d has begun: check nodectl cluster status, "+
-		"and the quarantined objects with nodectl device quarantine", statement.Incarnation)
+	return a.ReportSuccess(plan, "the cluster has resumed (incarnation %d): run nodectl cluster status, "+
+		"and check for quarantined objects with nodectl device quarantine", statement.Incarnation)
 }
