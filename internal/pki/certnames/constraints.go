@@ -121,7 +121,7 @@ func (s subtree) appliesTo(n Name) bool {
 // A URI without a host, or an email address without "@", violates every constraint of its kind. An empty
 // constraint of these two kinds matches no name in OpenSSL, but every name in Go.
 func (s subtree) contains(n Name) (inside, certain bool) {
-	violation := s.excluded // the value of inside for a name that violates this constraint
+	insideIfViolating := s.excluded // a name violates an excluded subtree from inside, and a permitted one from outside
 	base, name := s.base.Value, n.Value
 	switch n.Kind {
 	case DNS:
@@ -134,15 +134,15 @@ func (s subtree) contains(n Name) (inside, certain bool) {
 	case Email:
 		at, baseAt := strings.LastIndex(name, "@"), strings.LastIndex(base, "@")
 		if at < 0 {
-			return violation, true
+			return insideIfViolating, true
 		}
-		// If the constraint has a local part, that part must match exactly.
+		// The constraint is "host", "@host" or "user@host". In the last case, the user must match exactly.
 		localPartMatches := baseAt <= 0 || name[:at] == base[:baseAt]
 		return localPartMatches && matchesHost(name[at+1:], base[baseAt+1:]), base != ""
 	case URI:
 		u, err := url.Parse(name)
 		if err != nil || u.Hostname() == "" {
-			return violation, true
+			return insideIfViolating, true
 		}
 		// OpenSSL 3.0 treats everything up to the next colon as the host or, if there is none, up to the next
 		// slash. A violation is certain, but a pass is certain only if OpenSSL's host passes too.
@@ -153,7 +153,8 @@ func (s subtree) contains(n Name) (inside, certain bool) {
 		}
 		inside = matchesHost(u.Hostname(), base)
 		opensslAgrees := inside == matchesHost(opensslHost, base)
-		return inside, base != "" && (inside == violation || opensslAgrees)
+		violates := inside == insideIfViolating
+		return inside, base != "" && (violates || opensslAgrees)
 	case IP:
 		// The constraint is an address followed by a mask of the same length. The name is inside if it is of
 		// the same IP version, and equals that address in every bit that is set in the mask.

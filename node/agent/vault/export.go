@@ -83,7 +83,7 @@ func publicText(v api.KeyVersion, format string) (string, error) {
 	if len(v.Public) == 0 {
 		return "", invalid("a symmetric key has no public key")
 	}
-	public, _ := keytype.ParsePublic(v.Public)
+	public, _ := keytype.ParsePublic(v.Public) // a key that cannot be parsed still has the formats der and pem
 	var raw []byte
 	switch public := public.(type) {
 	case ed25519.PublicKey:

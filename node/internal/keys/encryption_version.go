@@ -14,8 +14,7 @@ import (
 // program. If the host is restored from a backup, that log goes back in time, and the node has two
 // states:
 //
-//   - view is the state from before the restore, which the node has saved. Operations continue to use
-//     it.
+//   - view is the newer state, which the node had saved before the restore. Operations continue to use it.
 //   - logView is the older state of the backup. It takes over once the operators confirm the restore.
 //
 // A version is called retained if logView has it, and has neither deleted it nor scheduled its
@@ -23,8 +22,8 @@ import (
 //
 // If the version is not retained and requested is 0, the function therefore falls back to the newest
 // enabled version that is. If the caller requested a specific version, or there is no fallback, it
-// returns an error. It does so only once the node has detected the restore, because logView also lags
-// behind view while the log is replayed after an ordinary restart.
+// returns an error. That error is suppressed until the node has detected the restore, because logView
+// also lags behind view while the log is replayed after an ordinary restart.
 func (k *Keys) chooseEncryptionVersion(view *fsm.View, key *fsm.Key, requested uint64) (uint64, error) {
 	membership, err := k.node.Membership()
 	if err != nil {

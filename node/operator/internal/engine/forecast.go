@@ -49,8 +49,9 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 	}
 
 	// Predict the protections. A rebuild is compared with its backup, and any other plan with the current status.
-	var effects []safety.Effect
-	if p.Backup != nil && plan.FindTerms[*plan.Import](p.Steps) != nil {
+	var effects []safety.Effect // the additional effects of a rebuild
+	isRebuild := p.Backup != nil && plan.FindTerms[*plan.Import](p.Steps) != nil
+	if isRebuild {
 		p.After, effects = e.projectRebuild(ctx, p, st)
 	} else {
 		p.After = e.projectProtections(ctx, st, p.Steps)
@@ -150,8 +151,9 @@ func (p *ReviewedPlan) stepsThatInitialise(st api.Status, member string) (number
 	return numbers
 }
 
-// beginsWithLostDKEK reports whether a device with the plan's initial DKEK is recorded as lost, or will be because the
-// plan declares its node stolen. It checks both the members' devices and the former ones, which have left the cluster.
+// beginsWithLostDKEK reports whether the DKEK that was current when the plan was drafted is in a lost device. Such a
+// device is recorded as lost, or will be because the plan declares its node stolen. The function checks both the
+// members' devices and the former ones, which have left the cluster.
 func (p *ReviewedPlan) beginsWithLostDKEK(st api.Status) bool {
 	stolen := func(id string) bool { m, _ := p.Member(id); return m.Stolen }
 	return slices.ContainsFunc(st.Devices, func(d api.Device) bool { return d.KCV == p.Doc.KCV && stolen(d.Node) }) ||

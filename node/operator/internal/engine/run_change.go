@@ -85,6 +85,7 @@ func (c *clientRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 }
 
 // send sends the request that makes the change. A nil After removes the client, and a nil Before adds it.
+// Under dual control, a change that grants access needs approvals. SendGuarded then adds the author's approval.
 func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) error {
 	v := r.verbsFor(step)
 	if c.After == nil {
@@ -99,6 +100,7 @@ func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) error 
 			Limits: c.After.Limits, Auth: c.Auth, Login: c.Login, EndsAt: c.After.EndsAt,
 		}
 		if len(c.Public) == 0 && c.Login == nil {
+			// A client with neither a key nor a login has a token, of which the plan knows only the fingerprint.
 			q.Fingerprint = c.Fingerprint
 		}
 		_, err := verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
@@ -113,9 +115,11 @@ func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) error 
 	return c.sendUpdate(ctx, v)
 }
 
-// sendUpdate changes an existing client. A limit restricts the rate or the hours of the client's key operations. If the
-// step changes one limit and nothing else, ClientLimit sets that limit or ClientUnlimit removes it. Any other change
-// uses ClientSet, which carries the changed limits inline.
+// sendUpdate changes an existing client, normally with ClientSet, which carries any changed limits inline. A limit
+// restricts the rate or the hours of the client's key operations.
+//
+// If the step changes exactly one limit and nothing else, ClientLimit sets that limit instead. A limit that restricts
+// nothing stands for its removal, which uses ClientUnlimit.
 func (c *clientRunner) sendUpdate(ctx context.Context, v *verbs.Verbs) (err error) {
 	switch fingerprint, limits := c.Fingerprint, plan.ChangedLimits(c.Before, c.After); {
 	case len(limits) == 0 || c.NeedsInlineLimits():
@@ -155,7 +159,8 @@ func (c *keyRunner) done(ctx context.Context, v *memberView, step *plan.Step) (b
 	case err != nil:
 		return false, err
 	}
-	// A later step may be partly done, so each setting may have the value from this step (c) or from that one (k).
+	// isResult reports whether each setting of the key has the value from this step or from the step s, which may be
+	// partly done. If s is this step itself, all settings must therefore match it.
 	isResult := func(s plan.Change) bool {
 		k, ok := s.(*plan.KeyChange)
 		return ok && keyMatches(key, &c.After, &k.After)
