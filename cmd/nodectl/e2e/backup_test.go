@@ -70,7 +70,7 @@ func TestBackupIsWrittenAndVerified(t *testing.T) {
 		t.Fatal(err)
 	}
 	if said := p.MustFail(1, "cluster", "backup", "--out", disk+"/full"); !strings.Contains(said, "full cannot be written: no space left") ||
-		!strings.Contains(said, "make room on this machine") {
+		!strings.Contains(said, "free some disk space on this machine") {
 		t.Errorf("on a full disk: %s", said)
 	}
 	if now := newest(); !now.At.Equal(stored.At) || now.Unconfirmed {

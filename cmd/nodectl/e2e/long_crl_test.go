@@ -29,7 +29,7 @@ seq 100000 | awk '{ printf "R\t491231000000Z\t200101000000Z,superseded\t7%031X\t
 		t.Fatalf("without approvals: %v\n%s", err, said)
 	}
 	const approve = "NODECTL_KEY=bob.pem nodectl ceremony approve ID --yes --file "
-	if said, _ := alice.start(approve + "root.crl").result(); !strings.Contains(said, "not what was asked for") {
+	if said, _ := alice.start(approve + "root.crl").result(); !strings.Contains(said, "does not match the request") {
 		t.Errorf("with the former CRL:\n%s", said)
 	}
 	seen := alice.run(approve + "root.crl.pending.unsigned")

@@ -55,7 +55,7 @@ func TestApproversSeeWhatProgramsSign(t *testing.T) {
 	said := newPrograms(t, proctest.StartCluster(t, 3)).run(t, "set +x\n"+script, func(string) {})
 	wanted := []string{
 		"alice asks to sign with root-ca@1: root.pem", `a CA certificate for CN="Example Root"`, "any path length", "(3650 days)",
-		`a CA certificate for CN="Issuing"`, "path length 0", "draft.pem is what was asked for", "issuing.pem: OK",
+		`a CA certificate for CN="Issuing"`, "path length 0", "draft.pem matches the request", "issuing.pem: OK",
 		`an SSH user certificate for "alice"`, `"force-command" "ls"`, `in the namespace "release"`, `"by-transit"`, `"by-relay"`,
 	}
 	var shown strings.Builder

@@ -39,8 +39,9 @@ func (f *CeremonyFlags) Register(c *cobra.Command) {
 	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the audit log")
 	cli.SecondsVar(c.Flags(), &f.expires, "expires", time.Hour, "the ceremony expires after `DURATION`, 24h at most")
 	cli.DurationVar(c.Flags(), &f.clockSkew, "clocks-apart", operator.DefaultClockSkew,
-		"sign even if the cluster's clocks differ from this machine's by up to `DURATION`, and the ceremony is open for that much longer")
-	usage := "wait for its end, with progress"
+		"tolerate a difference of up to `DURATION` between the cluster's clocks and this machine's; "+
+			"the ceremony may then stay open that much longer")
+	usage := "wait for the ceremony to finish, and show progress"
 	if f.WaitsByDefault {
 		usage += " (the default)"
 	}
@@ -58,13 +59,13 @@ func (f *CeremonyFlags) ShouldWait() bool { return f.wait || (f.WaitsByDefault &
 // Validate returns a usage error if a duration is out of its range, or if flags contradict each other.
 func (f *CeremonyFlags) Validate() error {
 	if f.expires < time.Minute || f.expires > fsm.MaxCeremonyTTL {
-		return cli.UsageErrorf("--expires is between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
+		return cli.UsageErrorf("--expires must be between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
 	}
 	if f.IfChanged && f.force {
-		return cli.UsageErrorf("give --if-changed or --force, not both")
+		return cli.UsageErrorf("--if-changed and --force cannot be used together")
 	}
 	if f.clockSkew < 0 || f.clockSkew > fsm.MaxCeremonyTTL {
-		return cli.UsageErrorf("--clocks-apart is between 0 and %s", words.Duration(fsm.MaxCeremonyTTL))
+		return cli.UsageErrorf("--clocks-apart must be between 0 and %s", words.Duration(fsm.MaxCeremonyTTL))
 	}
 	return nil
 }
@@ -134,7 +135,7 @@ func ceremonyShow(a *cli.App) *cobra.Command {
 		},
 	}
 	c.Flags().StringVar(&savePath, "save", "",
-		"write the bytes that a key is asked to sign into `FILE`, once their digest is checked")
+		"save the data to be signed in `FILE`, after verifying its digest")
 	return c
 }
 
@@ -149,16 +150,16 @@ func ceremonyApprove(a *cli.App) *cobra.Command {
 	var file string
 	c := &cobra.Command{
 		Use: "approve ID", Short: "review a ceremony, and approve it",
-		Long: `Shows what the ceremony is for and what it changes, read from the exact bytes that are
-signed, and then signs them with your key. Shares are released only when enough
-operators have signed.
+		Long: `Shows what the ceremony is for and what it changes, and then signs your approval with
+your key. The description is derived from the exact bytes that you sign. Nodes release
+their DKEK shares only after enough operators have approved.
 
-For a key operation, give your own copy of the input with --file: the file that is
-signed, the ciphertext, or the peer's public key. If it differs, nothing is signed. A
-certificate, CRL or request in PEM or DER fits if its signed part does.
+For a key operation, pass your own copy of the input with --file: the file to be
+signed, the ciphertext, or the peer's public key. If your copy differs, nothing is
+approved. For a certificate, CRL or CSR in PEM or DER, only the signed part must match.
 
-If a request to sign carries its bytes, their digest is checked here, and they are
-shown decoded. A line marked ! grants unusual privileges, or could not be interpreted.`,
+If a signing request includes the data to be signed, nodectl verifies its digest and
+shows it decoded. A line marked ! grants unusual privileges, or could not be interpreted.`,
 		Example: "  nodectl ceremony list\n  nodectl ceremony approve 74415eeb\n  nodectl ceremony approve 74415eeb --file release.tar",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -167,8 +168,8 @@ shown decoded. A line marked ! grants unusual privileges, or could not be interp
 			})
 		},
 	}
-	c.Flags().StringVar(&file, "file", "", "approve only if this `FILE` is the input that the key is used for")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.Flags().StringVar(&file, "file", "", "approve only if `FILE` matches the input of the key operation")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
 }
 
@@ -176,16 +177,16 @@ func ceremonyDeny(a *cli.App) *cobra.Command {
 	var reason string
 	c := &cobra.Command{
 		Use: "deny ID", Short: "review a ceremony, and deny it", Args: cobra.ExactArgs(1),
-		Long: `Shows a ceremony, and signs a denial. That ends the ceremony, with two exceptions.
+		Long: `Shows a ceremony, and signs your denial. One denial normally cancels the ceremony.
 
-A change that removes an operator's key stays open while enough operators to approve
-it have not denied it. A rule that drops an approver stays open after that
-approver's denial, while enough others can approve it. The operator who asked for such
-a ceremony can end it with their denial alone.`,
+There are two exceptions. A ceremony that removes an operator's key stays open as long
+as enough other operators can still approve it. Likewise, an approver cannot cancel
+their own removal from an approval rule as long as enough others can approve it. The
+operator who requested such a ceremony can always cancel it by denying it.`,
 		Example: `  nodectl ceremony deny 74415eeb --reason "not the file of the release"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(reason) > fsm.MaxReasonLen || !utf8.ValidString(reason) {
-				return cli.UsageErrorf("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
+				return cli.UsageErrorf("--reason must be valid UTF-8 of at most %d bytes", fsm.MaxReasonLen)
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				return deny(ctx, s, args[0], reason)
@@ -193,6 +194,6 @@ a ceremony can end it with their denial alone.`,
 		},
 	}
 	c.Flags().StringVar(&reason, "reason", "", "`TEXT` for the requester, and for the audit log")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
 }

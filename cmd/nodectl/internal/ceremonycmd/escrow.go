@@ -21,13 +21,13 @@ func printExportInstructions(ctx context.Context, s *cli.Session, c api.Ceremony
 	if err != nil || (request.Escrow == nil && request.Kind != fsm.CeremonyExport) {
 		return
 	}
-	s.App.Infof("next, once it is approved, write the files, each on its node")
+	s.App.Infof("next, once the ceremony is approved, write the files by running each command on its node")
 	status, _ := s.ClusterStatus(ctx)                    // without a status, assume that the node is not embedded
 	nodectl := hints.SocketCommand(status.Node.Embedded) // how to invoke nodectl on the node's socket
 	if !status.Node.Embedded {
 		// The note is deferred so that it appears below the commands.
-		defer s.App.Infof("note: that is the socket of the packaged service; " +
-			"another node's is in its setting socket, or else in its data folder")
+		defer s.App.Infof("note: these commands use the socket of the packaged service; " +
+			"for other installations, use the path in the node's socket setting, or the socket in its data directory")
 	}
 	// Quorum is not a Raft majority here. It lists the holders that each write their partial in an export.
 	for _, id := range request.Quorum {

@@ -60,8 +60,8 @@ func saveInput(r *operator.Review, path string) error {
 	}
 	in := r.Input
 	if in == nil || in.Message == nil {
-		return cli.WithHint("ask the caller for them, and compare: nodectl ceremony approve ID --file FILE",
-			errors.New("this ceremony has no bytes to save"))
+		return cli.WithHint("get the data from the requester, and run nodectl ceremony approve ID --file FILE",
+			errors.New("nothing to save: this ceremony does not include any data to be signed"))
 	}
 	return cli.WriteOutput(path, in.Message, 0o600)
 }
@@ -70,8 +70,8 @@ func saveInput(r *operator.Review, path string) error {
 // contains the bytes to be signed, compareFile updates in to describe them.
 func compareFile(ctx context.Context, a *cli.App, request *fsm.CeremonyRequest, in *operator.Input, path string) error {
 	if in == nil {
-		return cli.WithHint("nothing was signed; leave out --file only if you approve what is shown above",
-			errors.New("this ceremony names no input that a file could be compared with"))
+		return cli.WithHint("nothing was signed; omit --file only if you want to approve what is shown above",
+			errors.New("cannot use --file: this ceremony has no input to compare the file with"))
 	}
 	hash, err := api.HashNamed(in.Hash)
 	if err != nil {
@@ -89,18 +89,19 @@ func compareFile(ctx context.Context, a *cli.App, request *fsm.CeremonyRequest, 
 	}
 	// The operation is not a signature, or no candidate matched. Fall back to the digest from hashFile.
 	if !bytes.Equal(digest, request.Use.Input.Digest) {
-		advice := "do not approve it, and ask the caller"
+		advice := "do not approve the ceremony, and contact the requester"
 		if isSignature && in.Message == nil {
-			advice = "ask the caller what is signed. No file matches an Authenticode, CMS, JAR or OpenPGP signature, " +
-				"whose digest covers other data, such as the time; such programs need nodectl agent --wait or " +
-				"nodectl key request. If it is a plain signature of the file, do not approve it"
+			advice = "ask the requester what is being signed. Authenticode, CMS, JAR and OpenPGP signatures never " +
+				"match a file, because they also cover data such as the time; such programs need " +
+				"nodectl agent --wait or nodectl key request. " +
+				"If this should be a plain signature of the file, do not approve it"
 		}
 		return cli.WithHint(
-			"nothing was signed: "+advice+"; to end it: nodectl ceremony deny "+request.Ceremony.String(),
-			fmt.Errorf("%s is not what was asked for: its %s would be %x", path, in.What, digest))
+			"nothing was signed: "+advice+"; to deny it, run nodectl ceremony deny "+request.Ceremony.String(),
+			fmt.Errorf("%s does not match the request: its %s would be %x", path, in.What, digest))
 	}
 	if in.Missing != "" { // the digest matches, but the file was empty or too large to buffer
-		in.Missing = fmt.Sprintf("your file has this digest, and more than %d MiB or nothing in it", crl.MaxFile>>20)
+		in.Missing = fmt.Sprintf("your file matches the digest, but is empty or larger than %d MiB", crl.MaxFile>>20)
 	}
 	return nil
 }
@@ -132,9 +133,9 @@ func hashFile(
 	digest := hash.New()
 	switch action {
 	case fsm.ActionDerive:
-		content, err = a.ReadPeerKey(ctx, path, "give the peer's public key")
+		content, err = a.ReadPeerKey(ctx, path, "pass the peer's public key with --file")
 	case fsm.ActionDecrypt:
-		content, err = a.ReadInput(ctx, path, api.MaxCiphertext, "give the ciphertext")
+		content, err = a.ReadInput(ctx, path, api.MaxCiphertext, "pass the ciphertext with --file")
 		if decoded := textfile.DecodeCandidates(content, "ciphertext"); len(decoded) > 0 {
 			content = decoded[0]
 		}

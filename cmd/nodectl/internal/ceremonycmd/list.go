@@ -35,7 +35,7 @@ func ceremonyList(a *cli.App) *cobra.Command {
 		Example: "  nodectl ceremony list --mine\n  nodectl ceremony list --all",
 		RunE: func(c *cobra.Command, _ []string) error {
 			if all && mine {
-				return cli.UsageErrorf("--mine lists only open ceremonies: leave out --all")
+				return cli.UsageErrorf("--mine lists only open ceremonies, and cannot be used with --all")
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
@@ -46,9 +46,8 @@ func ceremonyList(a *cli.App) *cobra.Command {
 			}
 			if list.More || len(list.Ceremonies) >= api.MaxPage {
 				// The note is deferred so that it appears below the table.
-				defer a.Infof(
-					"these are the newest %d: without --all every open one is listed, and nodectl audit has the older ones",
-					len(list.Ceremonies))
+				defer a.Infof("only the newest %d ceremonies are shown: omit --all to list every open one, "+
+					"or run nodectl audit to see older ones", len(list.Ceremonies))
 			}
 			return a.PrintResult(list, func(w io.Writer) {
 				cli.Header(w, cli.Column{Name: "ID", ID: true}, "KIND", "STATE", "APPROVALS",
@@ -61,8 +60,8 @@ func ceremonyList(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	c.Flags().BoolVar(&all, "all", false, "also those that have ended")
-	c.Flags().BoolVar(&mine, "mine", false, "only those that lack an approval which you can give")
+	c.Flags().BoolVar(&all, "all", false, "also list ceremonies that have ended")
+	c.Flags().BoolVar(&mine, "mine", false, "list only ceremonies that are waiting for your approval")
 	return c
 }
 
@@ -94,12 +93,12 @@ func purpose(c api.Ceremony) string {
 
 func ceremonyWatch(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "watch", Short: "print each ceremony that waits for your approval, as it comes", Args: cobra.NoArgs,
-		Long: `Prints the ceremonies that lack an approval which you can give, and then each new
-one, once. With --output json each is one line of JSON.
+		Use: "watch", Short: "watch for ceremonies that need your approval", Args: cobra.NoArgs,
+		Long: `Prints the ceremonies that are waiting for your approval, and then each new one as
+it is opened. With --output json, each ceremony is one line of JSON.
 
-It runs until it is interrupted, or your key is removed. While no node with a
-majority answers, it says so once and keeps trying.`,
+The command runs until you interrupt it or your key is removed. If the cluster is
+unreachable or has no quorum, it prints one warning and keeps retrying.`,
 		Example: "  nodectl ceremony watch\n  nodectl ceremony watch --output json",
 		RunE: func(c *cobra.Command, _ []string) error {
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -128,12 +127,12 @@ func watch(ctx context.Context, a *cli.App, fetch func(api.CeremonyListQuery) (a
 			return err
 		case err != nil:
 			if !failing {
-				a.Infof("warning: new ceremonies are not seen until a node answers again: %v", err)
+				a.Infof("warning: cannot check for new ceremonies, will retry: %v", err)
 			}
 			failing, query.After = true, 0
 		default:
 			if failing {
-				a.Infof("a node answers again")
+				a.Infof("the cluster is responding again")
 			}
 			if err := printNew(a, list, printed); err != nil {
 				return err

@@ -35,9 +35,9 @@ func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 		return cmp.Or(err, refusalErr)
 	}
 	if file != "" {
-		a.Infof("%s is what was asked for", file)
+		a.Infof("%s matches the request", file)
 	} else if review.Input != nil && review.Input.Message == nil { // the user has seen only a digest
-		a.Infof("note: the input was not compared with a copy of your own: --file FILE does that")
+		a.Infof("note: only a digest of the input is shown; pass --file FILE to compare it with your own copy")
 	}
 	printSelfApprovalNote(ctx, s, review.Ceremony)
 
@@ -79,7 +79,8 @@ func deny(ctx context.Context, s *cli.Session, id, reason string) error {
 		return withRuleHint(found, err)
 	}
 	if after.Outcome == "" {
-		a.Infof("denied, but the ceremony stays open: it removes somebody, and enough others can still approve it")
+		a.Infof("denied, but the ceremony stays open: it removes an operator or approver, " +
+			"and enough others can still approve it")
 	} else {
 		a.Infof("denied")
 	}
@@ -91,7 +92,7 @@ func withRuleHint(c api.Ceremony, err error) error {
 	if c.Key == "" {
 		return err
 	}
-	return hints.WrapIfCode(api.CodeNotAllowed, "nodectl key rule show "+c.Key+" names those who may approve", err)
+	return hints.WrapIfCode(api.CodeNotAllowed, "run nodectl key rule show "+c.Key+" to see who may approve", err)
 }
 
 // showLines prints the review's description of the ceremony as a table, without the ceremony's input.
@@ -116,7 +117,7 @@ func confirmApproval(ctx context.Context, s *cli.Session, r *operator.Review) er
 		s.TrustStore().ReportUnaccepted(members)
 		return s.App.Confirm(ctx, prompt)
 	}
-	s.App.Infof("compare the keys of new members with what cluster join printed on those machines")
+	s.App.Infof("compare the keys of new members with those that nodectl cluster join printed on their machines")
 	if err := s.App.Confirm(ctx, "accept "+describe.MemberNames(members)+" as members, and "+prompt); err != nil {
 		return err
 	}
@@ -137,10 +138,11 @@ func printSelfApprovalNote(ctx context.Context, s *cli.Session, c api.Ceremony) 
 		return
 	}
 	if list.Rules[0].ExcludesAsker {
-		s.App.Infof("note: this is your own request, and the rule of key %s does not count your approval of it", c.Key)
+		s.App.Infof("note: this is your own request, so the approval rule of key %s does not count your approval",
+			c.Key)
 	} else {
-		s.App.Infof("note: this is your own request, and the rule of key %s lets an approver approve that: "+
-			"nodectl key rule set --exclude-asker forbids it", c.Key)
+		s.App.Infof("note: this is your own request, and the approval rule of key %s allows self-approval; "+
+			"to forbid that, use nodectl key rule set --exclude-asker", c.Key)
 	}
 }
 

@@ -16,8 +16,10 @@ import (
 // RegisterIfChanged adds --if-changed and --force to a command whose ceremony might change nothing.
 func (f *CeremonyFlags) RegisterIfChanged(c *cobra.Command) {
 	c.Flags().BoolVar(&f.IfChanged, "if-changed", false,
-		"open no ceremony if nothing would change; otherwise it is skipped only if it would void others")
-	c.Flags().BoolVar(&f.force, "force", false, "open the ceremony even if it changes nothing and voids others")
+		"skip the ceremony if it would change nothing; "+
+			"by default it is skipped only if it would also cancel other open ceremonies")
+	c.Flags().BoolVar(&f.force, "force", false,
+		"open the ceremony even if it would change nothing and cancel other open ceremonies")
 }
 
 // ShouldSkipUnchanged reports whether to skip a ceremony that would change nothing. Such a ceremony still invalidates

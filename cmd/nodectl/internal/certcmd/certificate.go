@@ -30,7 +30,7 @@ import (
 
 // Command returns the command group nodectl key certificate.
 func Command(a *cli.App) *cobra.Command {
-	return cli.GroupCommand("certificate", "a key's certificates: store, show, sign",
+	return cli.GroupCommand("certificate", "store, show and sign certificates",
 		a.WithRequestIDFlag(setCommand(a)), showCommand(a), a.WithApprovalFlags(signCommand(a)),
 		a.WithApprovalFlags(rolloverCommand(a)), a.WithRequestIDFlag(removeCommand(a)))
 }
@@ -38,14 +38,15 @@ func Command(a *cli.App) *cobra.Command {
 func setCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "set NAME FILE...", Short: "store the certificate chain of a key", Args: cobra.MinimumNArgs(2),
-		Long: `Stores a certificate and its issuers with the version of the key that it is for,
-or with NAME@2. It replaces the chain that the version has. The files are PEM or
-DER, and the certificates may be in any order. One that is not in the chain is
-named and left out. A chain has up to 10 certificates, of 32 KiB in all.
+		Long: `Stores a certificate and its issuers with the key version that it certifies, and
+replaces that version's existing chain. To select a version, write NAME@2. The
+files may be PEM or DER, with the certificates in any order. Certificates that do
+not belong to the chain are reported and ignored. A chain can contain up to 10
+certificates, and 32 KiB in total.
 
 Issuers are chosen by signature, key ID and validity. A chain that may not
-verify is stored with a warning. For a CA, the command also names the chains
-that still have its former certificate.`,
+verify is stored with a warning. For a CA, the command also lists the stored
+chains that still contain its previous certificate.`,
 		Example: "  nodectl key certificate set web/www fullchain.pem\n  nodectl key certificate set web/www www.crt issuing-ca.crt",
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cli.CheckKeyRef(args[0]); err != nil {
@@ -68,11 +69,11 @@ that still have its former certificate.`,
 
 				expires, _ := chain.Expiry()
 				if expires.Before(time.Now()) {
-					a.Infof("warning: a certificate of the chain has expired")
+					a.Infof("warning: a certificate in the chain has expired")
 				}
 				PrintChainWarnings(a, chain)
 				warnOfStaleChains(ctx, s, chain[0])
-				return a.ReportSuccess(key, "%s has the certificate of %s and %s, until %s",
+				return a.ReportSuccess(key, "%s now has the certificate of %s and %s, valid until %s",
 					ref, certs.QuotedSubject(chain[0]), words.Count(len(chain)-1, "issuer"), words.Time(expires))
 			})
 		},
@@ -100,7 +101,7 @@ func chainProblems(chain certs.Chain) []error {
 // ReadCertificates returns all certificates in the given PEM or DER files. The path "-" means stdin.
 func ReadCertificates(ctx context.Context, a *cli.App, paths ...string) (all []*x509.Certificate, err error) {
 	for _, path := range paths {
-		found, err := readFile(ctx, a, path, "give a file with certificates in PEM or DER", certs.Decode)
+		found, err := readFile(ctx, a, path, "specify a file with certificates in PEM or DER", certs.Decode)
 		if err != nil {
 			return nil, err
 		}
@@ -143,19 +144,20 @@ func chainFor(ctx context.Context, s *cli.Session, ref string, all []*x509.Certi
 		var others []*x509.Certificate
 		if chain, others, err = certs.BuildChain(v.Public, all); err == nil {
 			for _, c := range others {
-				s.App.Infof("note: the certificate of %s is not in the chain, and is left out %s",
+				s.App.Infof("note: ignoring the certificate of %s, which is not in the chain %s",
 					certs.QuotedSubject(c), certs.Details(c))
 			}
 			return fmt.Sprintf("%s@%d", key.Name, v.Number), chain, nil
 		}
 	}
-	return "", nil, cli.WithHint("compare nodectl key public "+ref+" with openssl x509 -pubkey -noout",
+	return "", nil, cli.WithHint(
+		"compare the output of nodectl key public "+ref+" with that of openssl x509 -pubkey -noout -in FILE",
 		fmt.Errorf("%s: %w", ref, err))
 }
 
 func errNotKeyPair(key api.Key) error {
-	return cli.WithHint("name an RSA, ECDSA or Ed25519 key",
-		fmt.Errorf("key %s is of type %s: only a key pair has a certificate", key.Name, key.Type))
+	return cli.WithHint("specify an RSA, ECDSA or Ed25519 key",
+		fmt.Errorf("key %s is of type %s: only a key pair can have a certificate", key.Name, key.Type))
 }
 
 func showCommand(a *cli.App) *cobra.Command {
@@ -184,7 +186,7 @@ func showCommand(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-	c.Flags().BoolVar(&asText, "text", false, "say in words what each certificate has")
+	c.Flags().BoolVar(&asText, "text", false, "print each certificate as readable text instead of PEM")
 	return c
 }
 
@@ -201,11 +203,11 @@ func fetchChain(ctx context.Context, s *cli.Session, ref string) (found api.Cert
 	}
 	chain, err := certs.ParseChain(public.Public, found.Chain)
 	if err == nil && len(chain) == 0 {
-		err = errors.New("it is empty")
+		err = errors.New("the chain is empty")
 	}
 	if err != nil {
-		return found, nil, cli.WithHint("store the right one with nodectl key certificate set",
-			fmt.Errorf("the chain of %s: %w", ref, err))
+		return found, nil, cli.WithHint("store the correct chain with nodectl key certificate set",
+			fmt.Errorf("invalid certificate chain for %s: %w", ref, err))
 	}
 	return found, chain, nil
 }
@@ -235,7 +237,7 @@ func removeCommand(a *cli.App) *cobra.Command {
 				api.KeyCertificateRequest{Key: args[0], Chain: [][]byte{}}, &key); err != nil {
 				return err
 			}
-			return a.ReportSuccess(key, "%s has no certificate; that revokes nothing", args[0])
+			return a.ReportSuccess(key, "%s now has no stored certificate; nothing was revoked", args[0])
 		},
 	}
 }

@@ -75,9 +75,9 @@ func savePrivateKeys(a *cli.App, out string, keys []byte) error {
 		err = atomicfile.Write(path, keys, 0o600)
 	}
 	if err != nil {
-		return fmt.Errorf("%s is not replaced, because its private key cannot be saved: %w", out, err)
+		return fmt.Errorf("refusing to overwrite %s: the private key in it cannot be saved: %w", out, err)
 	}
-	a.Infof("warning: %s is replaced without its private key, which is saved in %s", out, path)
+	a.Infof("warning: overwriting %s; the private key that it contained is saved in %s", out, path)
 	return nil
 }
 
@@ -113,19 +113,20 @@ func checkOverwrite(
 		}
 	}
 	if len(remaining) != 1 {
-		return nil, nil, cli.WithHint("give another --out, or remove the file",
-			fmt.Errorf("%s is not replaced: it has only the issuer's chain, or several other certificates", out))
+		return nil, nil, cli.WithHint("specify a different --out, or remove the file", fmt.Errorf(
+			"refusing to overwrite %s: it contains only the issuer's chain, or several other certificates", out))
 	}
 
 	if len(all) > 1 {
-		warnings = append(warnings, out+" is replaced without the issuers' certificates that it had")
+		warnings = append(warnings, "overwriting "+out+" removes the issuers' certificates from that file")
 	}
 	replaced := remaining[0]
 	if !certs.SameSubjectAndKey(next, replaced) {
-		warnings = append(warnings, out+" is replaced, and had another name or key: "+certs.Describe(replaced))
+		warnings = append(warnings,
+			"overwriting "+out+", whose certificate has a different subject or key: "+certs.Describe(replaced))
 	} else if replaced.SerialNumber.Cmp(next.SerialNumber) != 0 && replaced.NotAfter.After(next.NotBefore) {
 		// next renews a certificate whose validity overlaps its own.
-		warnings = append(warnings, out+" is replaced, and its certificate has not expired "+certs.Details(replaced))
+		warnings = append(warnings, "overwriting "+out+", whose certificate has not expired "+certs.Details(replaced))
 	}
 	return warnings, keys, nil
 }
@@ -139,7 +140,7 @@ func readReplaceable[T x509.Certificate | x509.CertificateRequest](
 	if !isFileOutput(out) {
 		return nil, nil, nil
 	}
-	content, err := cli.ReadFile(ctx, out, certs.MaxFile, "give another --out")
+	content, err := cli.ReadFile(ctx, out, certs.MaxFile, "specify a different --out")
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil, nil
 	} else if err != nil || len(bytes.TrimSpace(content)) == 0 {
@@ -167,8 +168,8 @@ func readReplaceable[T x509.Certificate | x509.CertificateRequest](
 	}
 	// Refuse the file unless it has at least one block, and all its blocks are intact and accepted.
 	if err != nil || acceptedBlocks == 0 || acceptedBlocks < max(beginLines, len(file.Blocks)) {
-		return nil, nil, cli.WithHint("give another --out",
-			fmt.Errorf("%s is not replaced: it has something other than a %s (%s)",
+		return nil, nil, cli.WithHint("specify a different --out",
+			fmt.Errorf("refusing to overwrite %s: it contains something other than a %s (%s)",
 				out, kind, cmp.Or(file.DescribeTypes(), "no PEM")))
 	}
 	return all, keys, nil

@@ -26,12 +26,12 @@ var constraintChecks = []struct {
 	check constraintCheck
 	hint  string
 }{
-	{checkIsCA, "a CA's certificate is made with --ca"},
+	{checkIsCA, "use a CA certificate, which is one that was issued with --ca"},
 	{checkValidity, "renew that certificate, and store the new chain with nodectl key certificate set"},
-	{checkPathLength, "make no CA, or sign with a CA that is nearer to the root"},
-	{checkNameConstraints,
-		"give other names with --dns, --ip, --email, --uri or --subject; a CN counts if there is no DNS name"},
-	{checkPurposes, "give other purposes with --for, or sign with another CA"},
+	{checkPathLength, "issue a certificate that is not a CA, or sign with a CA that is nearer to the root"},
+	{checkNameConstraints, "specify permitted names with --dns, --ip, --email, --uri or --subject; " +
+		"the CN is checked as a host name if there is no DNS name"},
+	{checkPurposes, "specify other purposes with --for, or sign with another CA"},
 	{check: checkUnsupported},
 }
 
@@ -44,7 +44,8 @@ func checkConstraints(tbs []byte, chain certs.Chain) (warnings []string, err err
 	}
 	c, err := parseUnsigned(tbs)
 	if err != nil {
-		return nil, cli.WithHint("give other names", fmt.Errorf("the certificate would be unreadable: %w", err))
+		return nil, cli.WithHint("specify a different subject or alternative names",
+			fmt.Errorf("the new certificate would be malformed: %w", err))
 	}
 	if isSelfIssued(c) && bytes.Equal(c.RawSubjectPublicKeyInfo, chain[0].RawSubjectPublicKeyInfo) {
 		return nil, nil
@@ -59,7 +60,7 @@ func checkConstraints(tbs []byte, chain certs.Chain) (warnings []string, err err
 		for _, constraint := range constraintChecks {
 			if warning, err := constraint.check(ca, below); err != nil {
 				if i > 0 {
-					constraint.hint += "; if verifiers trust a CA below that one, give its chain as --issuer FILE"
+					constraint.hint += "; if verifiers trust a CA below that one, pass its chain with --issuer FILE"
 				}
 				return nil, cli.WithHint(constraint.hint, fmt.Errorf("%s %w", caDescription, err))
 			} else if warning != "" {
@@ -96,9 +97,9 @@ func isSelfIssued(c *x509.Certificate) bool { return certnames.EqualDN(c.RawSubj
 // basic constraints, as OpenSSL does.
 func checkIsCA(ca *x509.Certificate, _ certs.Chain) (string, error) {
 	if !isCA(ca) {
-		return "", errors.New("does not let its key sign certificates")
+		return "", errors.New("does not allow its key to sign certificates")
 	} else if !ca.IsCA && ca.Version >= 3 {
-		return "has no basic constraints, which some verifiers need", nil
+		return "has no basic constraints extension, which some verifiers require", nil
 	}
 	return "", nil
 }
@@ -111,13 +112,13 @@ func checkValidity(ca *x509.Certificate, below certs.Chain) (string, error) {
 	case ca.NotAfter.Before(c.NotBefore) || ca.NotBefore.After(c.NotAfter):
 		err := fmt.Errorf("is valid only from %s until %s", from, until)
 		if len(below) > 1 {
-			return err.Error() + ": verifiers need a renewal of it, or another chain", nil
+			return err.Error() + ": verifiers need a renewed certificate or another chain", nil
 		}
 		return "", err
 	case ca.NotBefore.After(time.Now()):
 		return fmt.Sprintf("is not valid yet: the new certificate can verify only from %s until %s", from, until), nil
 	case ca.NotAfter.Before(c.NotAfter):
-		return fmt.Sprintf("ends at %s: unless it is renewed, the new certificate verifies only until then", until), nil
+		return "expires at " + until + ": unless it is renewed, the new certificate verifies only until then", nil
 	}
 	return "", nil
 }
@@ -189,9 +190,9 @@ func checkPurposes(ca *x509.Certificate, below certs.Chain) (string, error) {
 		}
 	}
 	if len(remaining) == 0 {
-		return "", errors.New("has an extended key usage that leaves the new certificate none of its purposes")
+		return "", errors.New("has an extended key usage that excludes all purposes of the new certificate")
 	}
-	return "has an extended key usage that does not name every purpose of the new certificate", nil
+	return "has an extended key usage that does not include every purpose of the new certificate", nil
 }
 
 func purposesOf(c *x509.Certificate) (oids []string) {
@@ -218,5 +219,5 @@ func checkUnsupported(ca *x509.Certificate, _ certs.Chain) (string, error) {
 	if len(unknown) == 0 {
 		return "", nil
 	}
-	return "has a limit that is not understood: " + strings.Join(unknown, ", "), nil
+	return "has restrictions that nodectl cannot check: " + strings.Join(unknown, ", "), nil
 }

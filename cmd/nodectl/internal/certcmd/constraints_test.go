@@ -164,13 +164,13 @@ var limitCases = map[string]string{
 	"no-ca | |":                              "!sign certificates",
 	"crls-only | |":                          "!sign certificates",
 	"usage-only | |":                         "no basic constraints",
-	"server | client | server client":        "!none of its purposes",
+	"server | client | server client":        "!excludes all purposes",
 	"server | | server client":               "every purpose",
 	"expired | |":                            "is valid only",
 	"| expired | |":                          "is valid only",
 	"| expired |":                            "!is valid only",
 	"future | |":                             "not valid yet",
-	"short | |":                              "ends at",
+	"short | |":                              "expires at",
 	"unknown policy | |":                     "1.2.3, policy constraints",
 }
 

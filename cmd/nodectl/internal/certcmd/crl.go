@@ -47,16 +47,16 @@ func (r *recordingFlag) Set(value string) error {
 func (f *crlFlags) register(c *cobra.Command) {
 	flags := c.Flags()
 	flags.StringVar(&f.from, "from", "",
-		"with --crl: `FILE` with the former CRL or openssl's index.txt, whose entries stay")
+		"with --crl: `FILE` with the previous CRL or OpenSSL's index.txt, whose entries are carried over")
 	from := flags.Lookup("from")
 	f.allFrom.Value = from.Value
 	from.Value = &f.allFrom
 	flags.StringArrayVar(&f.mergeFiles, "merge", nil,
 		"with --crl: `FILE` with another CRL or index.txt of this CA, whose entries are added; repeatable")
 	flags.StringArrayVar(&f.revokeArgs, "revoke", nil,
-		"with --crl: a `CERTIFICATE`, by its file or its serial number in hexadecimal; repeatable")
+		"with --crl: `CERTIFICATE` to revoke, as a file or a hexadecimal serial number; repeatable")
 	flags.StringVar(&f.reason, "revoke-reason", "",
-		"with --revoke: `REASON`, such as keyCompromise or superseded; removeFromCRL ends a certificateHold")
+		"with --revoke: `REASON`, such as keyCompromise or superseded; removeFromCRL lifts a certificateHold")
 }
 
 // Revocations holds the validated content of a CA's next CRL.
@@ -91,7 +91,7 @@ func (f *crlFlags) read(
 	r := &Revocations{issuer: chain[0], versions: versions, out: out}
 	for _, path := range f.allFrom.values {
 		if path != "" && path != f.from && !slices.Contains(f.mergeFiles, path) {
-			a.Infof("warning: only the last --from is read: give --merge %s to keep its revocations", path)
+			a.Infof("warning: only the last --from is read: pass --merge %s to keep that file's revocations", path)
 		}
 	}
 	for _, path := range append([]string{f.from}, f.mergeFiles...) {
@@ -116,15 +116,18 @@ func (f *crlFlags) read(
 		return nil, err
 	}
 	if len(lists) == 0 && !f.forImport {
-		a.Infof("warning: no former CRL is given: unless this is the CA's first, --from keeps its revocations")
+		a.Infof("warning: no previous CRL was specified, so earlier revocations are not included; " +
+			"unless this is the CA's first CRL, pass --from FILE")
 	}
 	if r.Builder, err = crl.Merge(r.issuer, lists); err != nil {
-		return nil, cli.WithHint("give this CA's complete CRL or its index.txt, and one --out for each scope", err)
+		return nil, cli.WithHint(
+			"specify this CA's complete CRL or its index.txt, and use a separate --out for each CRL scope", err)
 	}
 	for _, c := range revoked {
 		isFromFile := c.Raw != nil // otherwise only the serial number is known
 		if isFromFile && !r.Covers(c) {
-			return nil, cli.WithHint(fmt.Sprintf("use its own CRL; --revoke=%#x lists it anyway", c.SerialNumber),
+			return nil, cli.WithHint(
+				fmt.Sprintf("use the CRL that covers it, or pass --revoke=%#x to list it anyway", c.SerialNumber),
 				fmt.Errorf("the issuing distribution point of this CRL excludes the certificate of %s",
 					certs.QuotedSubject(c)))
 		}
@@ -150,7 +153,7 @@ func isIndex(l *crl.List) bool { return l.Raw == nil }
 // list remains. An index.txt (a list whose Raw is nil) is unsigned, so it is accepted unless it appears to belong to
 // the parent CA.
 func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (own []*crl.List, _ error) {
-	const hint = "give the last CRL of this key, in PEM or DER, or openssl's index.txt"
+	const hint = "specify this key's latest CRL, in PEM or DER, or OpenSSL's index.txt"
 	if path == "" { // A script may pass an empty variable for the first CRL.
 		return nil, nil
 	}
@@ -167,14 +170,15 @@ func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (o
 		// An index.txt lists the certificates that a CA has issued. If it lists this CA's own certificate, and
 		// this CA is not a root, it is the parent's index.
 		if !isSelfIssued(r.issuer) && l.HasIndexEntry(r.issuer) {
-			return nil, cli.WithHint(hint, fmt.Errorf("%s is the index of the CA above: it lists this CA", path))
+			return nil, cli.WithHint(hint,
+				fmt.Errorf("%s is the index of the parent CA: it lists this CA's own certificate", path))
 		} else if isIndex(l) {
-			a.Infof("note: %s is an index.txt, which has no signature and no CRL number: it is taken as this CA's",
-				path)
-			a.Infof("note: its last revoked subjects are %+.100q", l.Subjects[max(0, len(l.Subjects)-5):])
+			a.Infof("note: %s is an index.txt, which has no signature and no CRL number; "+
+				"assuming that it belongs to this CA", path)
+			a.Infof("note: the index's last revoked subjects are %+.100q", l.Subjects[max(0, len(l.Subjects)-5):])
 		} else if err = r.checkAndMarkSigner(l); err != nil {
 			if len(lists) > 1 {
-				a.Infof("warning: %s: CRL %d is left out: %v", path, i+1, err)
+				a.Infof("warning: %s: ignoring CRL %d: %v", path, i+1, err)
 			}
 			continue
 		}
@@ -192,7 +196,7 @@ func (r *Revocations) checkAndMarkSigner(l *crl.List) error {
 	err := certs.CheckSignature(l.Raw, r.issuer.PublicKey)
 	l.OtherKey = err != nil && r.hasIssuerName(l) && r.versionOf(l) != 0
 	if err != nil && !l.OtherKey {
-		return fmt.Errorf("this key has not signed it: %w; its issuer has the %s",
+		return fmt.Errorf("the CRL was not signed by this key: %w; its issuer has the %s",
 			err, certnames.Name{Kind: certnames.Directory, Value: string(l.Issuer)})
 	}
 	return nil
@@ -222,8 +226,8 @@ func (r *Revocations) warnOfOtherVersions(ctx context.Context, s *cli.Session, k
 		signed := func(l *crl.List) bool { return certs.CheckSignature(l.Raw, chain[0].PublicKey) == nil }
 		if err == nil && certnames.EqualDN(chain[0].RawSubject, r.issuer.RawSubject) &&
 			time.Now().Before(chain[0].NotAfter) && !slices.ContainsFunc(r.inputs, signed) {
-			s.App.Infof("warning: %s has the same CA name, and certtool keeps only the newest CRL of a name: "+
-				"give that version's CRL as --merge, or certtool accepts what it revokes", ref)
+			s.App.Infof("warning: %s has the same CA name, and GnuTLS certtool uses only the newest CRL of each name; "+
+				"pass that version's CRL with --merge, or certtool will accept the certificates that it revoked", ref)
 		}
 	}
 }
@@ -233,7 +237,7 @@ func (r *Revocations) readOutput(ctx context.Context) ([]byte, error) {
 	if !isFileOutput(r.out) {
 		return nil, nil
 	}
-	content, err := cli.ReadFile(ctx, r.out, crl.MaxFile, "give another --out")
+	content, err := cli.ReadFile(ctx, r.out, crl.MaxFile, "specify a different --out")
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
@@ -250,18 +254,18 @@ func (r *Revocations) parseOldOutput(a *cli.App) (*crl.List, error) {
 	}
 	old := lists[0]
 	if isIndex(old) || old.Bundled {
-		return nil, errors.New("it is not a single CRL")
+		return nil, errors.New("the file is not a single CRL")
 	}
 	if err := r.checkAndMarkSigner(old); err != nil {
 		if r.hasIssuerName(old) && len(old.Entries) == 0 {
-			a.Infof("warning: %s is replaced: it is an empty CRL of this name, but %v", r.out, err)
+			a.Infof("warning: overwriting %s, an empty CRL with the same CA name, although %v", r.out, err)
 			return nil, nil
 		}
 		return nil, err
 	}
 	if old.OtherKey {
-		return nil, fmt.Errorf("it is the CRL of version %d, whose certificates need it: NAME@%[1]d signs the next one",
-			r.versionOf(old))
+		return nil, fmt.Errorf("the file is the CRL of key version %d, whose certificates still need it; "+
+			"to update it, sign with NAME@%[1]d", r.versionOf(old))
 	}
 	return old, nil
 }
@@ -280,7 +284,7 @@ func (r *Revocations) addOutputCRL(
 	}
 	old, err := r.parseOldOutput(a)
 	if err != nil {
-		return nil, cli.WithHint("give another --out", fmt.Errorf("%s is not replaced: %w", r.out, err))
+		return nil, cli.WithHint("specify a different --out", fmt.Errorf("refusing to overwrite %s: %w", r.out, err))
 	}
 	if old == nil {
 		return lists, nil
@@ -296,12 +300,12 @@ func (r *Revocations) addOutputCRL(
 		}
 	}
 	if slices.ContainsFunc(old.Entries, func(e crl.Entry) bool { return !listed[e.Serial.Text(16)] }) {
-		return nil, cli.WithHint("give --from "+r.out+" to keep them, or another --out",
-			fmt.Errorf("%s has revocations that the new list would lack", r.out))
+		return nil, cli.WithHint("pass --from "+r.out+" to keep them, or specify a different --out",
+			fmt.Errorf("%s has revocations that would be missing from the new CRL", r.out))
 	}
 
 	if !r.hasIssuerName(old) {
-		a.Infof("warning: %s is from another CA name, whose certificates still need their own CRL", r.out)
+		a.Infof("warning: %s was issued under a different CA name, whose certificates still need their own CRL", r.out)
 	}
 	removeCompletedDraft(ctx, r.out, old.Raw)
 	// The output file is often an input too, and must be merged only once.

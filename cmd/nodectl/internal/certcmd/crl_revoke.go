@@ -45,7 +45,8 @@ func resolveRevokeArg(ctx context.Context, a *cli.App, arg string, chain certs.C
 		for _, path := range similar {
 			found, err := ReadCertificates(ctx, a, path)
 			if err == nil && startsWithLowerCase && found[0].SerialNumber.Cmp(serial) != 0 {
-				return nil, cli.WithHint("give "+path+", or write 0x"+arg, fmt.Errorf("there is no file %s", arg))
+				return nil, cli.WithHint("specify "+path+", or write 0x"+arg+" if you mean a serial number",
+					fmt.Errorf("there is no file %s", arg))
 			}
 		}
 		a.Infof("warning: there is no file %s, so it is read as the hexadecimal serial number %#x", arg, serial)
@@ -76,28 +77,28 @@ func readIssued(ctx context.Context, a *cli.App, path string, chain certs.Chain)
 	for _, c := range found {
 		// A file such as fullchain.pem includes the CA's own chain, which the user does not intend to revoke.
 		if caChain.Contains(c) && len(found) > 1 {
-			a.Infof("warning: %s: the certificate of %s is in the CA's own chain: not revoked",
+			a.Infof("warning: %s: not revoking the certificate of %s, which is in the CA's own chain",
 				path, certs.QuotedSubject(c))
 			continue
 		}
 		if !certnames.EqualDN(c.RawIssuer, issuer.RawSubject) {
-			return nil, cli.WithHint("its own issuer revokes it",
-				fmt.Errorf("%s: the certificate of %s is from another issuer", path, certs.QuotedSubject(c)))
+			return nil, cli.WithHint("revoke it with the key of the CA that issued it",
+				fmt.Errorf("%s: the certificate of %s was issued by a different CA", path, certs.QuotedSubject(c)))
 		}
 		if err := certs.CheckSignature(c.Raw, issuer.PublicKey); errors.Is(err, certs.ErrUnsupportedAlgorithm) {
-			a.Infof("warning: %s: the certificate of %s matches this CA only by name: %v",
+			a.Infof("warning: %s: the certificate of %s names this CA as its issuer, but cannot be verified: %v",
 				path, certs.QuotedSubject(c), err)
 		} else if err != nil {
-			return nil, cli.WithHint(fmt.Sprintf("use the key that issued it, such as NAME@1 after a rollover; "+
-				"--revoke=%#x lists its number without this check", c.SerialNumber),
+			return nil, cli.WithHint(fmt.Sprintf("use the key that issued it, such as NAME@1 after a rollover, "+
+				"or pass --revoke=%#x to skip this check", c.SerialNumber),
 				fmt.Errorf("%s: the certificate of %s does not verify with this key: %w",
 					path, certs.QuotedSubject(c), err))
 		}
 		issued = append(issued, c)
 	}
 	if issued == nil {
-		return nil, cli.WithHint("give a certificate that this CA has issued, or a serial number",
-			fmt.Errorf("%s has only the CA's own chain", path))
+		return nil, cli.WithHint("specify a certificate that this CA has issued, or a serial number",
+			fmt.Errorf("nothing to revoke: %s contains only the CA's own chain", path))
 	}
 	return issued, nil
 }

@@ -39,10 +39,10 @@ func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFo
 		number, thisUpdate, nextUpdate := d.Time.Unix(), d.Time.Add(-clockSkew), d.Time.Add(validFor)
 		tbs, err := r.MarshalTBS(r.issuer, algorithm.DER, number, thisUpdate, nextUpdate)
 		if signsWholeMessage && len(tbs) > api.MaxMessage {
-			err = fmt.Errorf("the CRL has %d bytes, and an Ed25519 key signs at most %d", len(tbs), api.MaxMessage)
+			err = fmt.Errorf("the CRL is %d bytes long, but an Ed25519 key signs at most %d", len(tbs), api.MaxMessage)
 		}
 		if err != nil {
-			return nil, cli.WithHint("give an index.txt without the expired certificates, and a new --out", err)
+			return nil, cli.WithHint("pass an index.txt without the expired certificates, and a new --out", err)
 		}
 		return certs.Sign(key, tbs)
 	}
@@ -65,7 +65,7 @@ func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFo
 	} else if !bytes.Equal(current, r.oldOutput) {
 		removeCRLDraft(r.out)
 		return cli.WithHint("run the command again, with --from "+r.out,
-			fmt.Errorf("%s has changed since it was read, and is not replaced", r.out))
+			fmt.Errorf("refusing to overwrite %s: it has changed since it was read", r.out))
 	}
 	if err := key.writeResult(a, r.out, "crl", "X509 CRL", der); err != nil {
 		return err
@@ -80,16 +80,16 @@ func unsignedPath(out string) string { return draftPath(out) + ".unsigned" }
 // approvers can review it. If the output is a stream, it only prints a warning.
 func (r *Revocations) writeForApprovers(a *cli.App, der []byte) error {
 	if !isFileOutput(r.out) {
-		a.Infof("warning: the CRL is too long for a ceremony, so approvers see only its digest; " +
-			"with --out FILE they get a file to compare")
+		a.Infof("warning: the CRL is too large to attach to the ceremony, so approvers see only its digest; " +
+			"pass --out FILE to get a file that they can review")
 		return nil
 	}
 	path := unsignedPath(r.out)
 	if err := a.WriteOutput(path, pem.EncodeToMemory(&pem.Block{Type: "X509 CRL", Bytes: der}), 0o644); err != nil {
 		return err
 	}
-	a.Infof("note: the CRL is too long for a ceremony: send the approvers %s, for ceremony approve ID --file FILE",
-		path)
+	a.Infof("note: the CRL is too large to attach to the ceremony: send the approvers %s, "+
+		"which they pass to nodectl ceremony approve ID --file FILE", path)
 	return nil
 }
 

@@ -127,24 +127,24 @@ func TestRevokeTakesAllOrRefuses(t *testing.T) {
 func TestReplacingACRLLosesNothing(t *testing.T) {
 	t.Chdir(t.TempDir())
 	ca, next := newRevoker(t, nil), newRevoker(t, nil)
-	next.expect("no former CRL", "", "", "older")
+	next.expect("no previous CRL", "", "", "older")
 	ca.expect("[1]", "", "0x1", "older")
 	first, again := ca.expect("[1 2]", "older", "0x2", "out"), ca.expect("[1 2]", "older", "0x2", "out")
 	if again.Number.Cmp(first.Number) <= 0 {
 		t.Errorf("CRL number %v follows %v", again.Number, first.Number)
 	}
-	ca.expect("would lack", "older", "", "out")
+	ca.expect("would be missing", "older", "", "out")
 	next.expect("CN=Root", "out", "", "other")
-	next.expect("has not signed", "out", "", "other")
+	next.expect("not signed by this key", "out", "", "other")
 	next.key.Versions = []api.KeyVersion{{Number: 1, Public: ca.root.RawSubjectPublicKeyInfo}}
-	next.expect("CRL of version 1", "", "", "out")
-	next.expect("CRL of version 1", "out", "", "out")
+	next.expect("CRL of key version 1", "", "", "out")
+	next.expect("CRL of key version 1", "out", "", "out")
 	next.expect("[1 2 3]", "out", "0x3", "other")
 
 	own, other := orPanic(os.ReadFile("out")), orPanic(os.ReadFile("other"))
 	for _, content := range [][]byte{own[:100], other, []byte("V\t1Z\t\t01\tunknown"), slices.Concat(own, other)} {
 		ca.save("file", content)
-		ca.expect("is not replaced", "out", "", "file")
+		ca.expect("refusing to overwrite", "out", "", "file")
 	}
 	ca.expect("[1 2]", "file", "", "out")
 	ca.waiting = func() { ca.save("out", other) }
@@ -183,7 +183,7 @@ func TestTheIndexOfTheCAAboveIsRefused(t *testing.T) {
 	ca.save("leaf", fmt.Appendf(nil, index, ca.root.SerialNumber, "Root 2"))
 	ca.expect("/CN=gone", "itself", "", "out") // a root may list itself
 	ca.root.RawIssuer = subjectDER("CN=Above")
-	ca.expect("the CA above", "itself", "", "out")
+	ca.expect("the parent CA", "itself", "", "out")
 	ca.expect("[1]", "leaf", "", "out")
 }
 

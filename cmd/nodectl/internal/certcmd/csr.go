@@ -19,18 +19,19 @@ func CSRCommand(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "csr NAME --subject SUBJECT", Short: "write a certificate signing request (CSR) for a key",
 		Args: cobra.ExactArgs(1),
-		Long: `Writes a certificate request (PKCS #10) in PEM, signed by the newest version, or by
-NAME@2. Store the certificate that you get for it with key certificate set.
+		Long: `Writes a certificate request (PKCS #10) in PEM, signed by the key's newest version.
+To select a version, write NAME@2. When your CA has issued the certificate, store it
+with nodectl key certificate set.
 
-If the key needs approvals, the approvers see the decoded request. The same command
-succeeds once it is approved.`,
+If the key needs approvals, the approvers see the decoded request. Run the same command
+again after they have approved it.`,
 		Example: `  nodectl key csr web/www --subject "CN=www.example.org" --dns www.example.org --out www.csr`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
 			if flags.subject == "" && !flags.hasAlternatives() {
-				return cli.UsageErrorf("want --subject, or a name such as --dns")
+				return cli.UsageErrorf("at least one of --subject, --dns, --ip, --email and --uri is required")
 			}
 
 			names, err := flags.parse()

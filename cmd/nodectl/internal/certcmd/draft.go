@@ -92,9 +92,10 @@ func loadOrCreateDraft(ctx context.Context, out string, key *signer, build build
 			saved.legacyNames, _ = parseUnsigned(signed) // nil for a CRL
 		}
 		return saved, nil, cli.WithHint(
-			"repeat the earlier command exactly, or delete that file to ask for new approvals; "+
-				"that drops what it would issue or revoke, which nodectl ceremony list and ceremony show tell",
-			fmt.Errorf("%s is from a command with other flags or files, or from another release", draftPath(out)))
+			"repeat the earlier command exactly, or delete that file to request new approvals; deleting it "+
+				"abandons the pending certificate or revocations (see nodectl ceremony list and ceremony show)",
+			fmt.Errorf("%s was left by an unfinished command with different flags or files, or by another release",
+				draftPath(out)))
 	}
 
 	var serial [16]byte
@@ -128,7 +129,7 @@ func (d draft) save(out string) error {
 		err = atomicfile.Write(draftPath(out), content, 0o644)
 	}
 	if pathErr := (*fs.PathError)(nil); errors.As(err, &pathErr) {
-		return cli.WithHint("the folder of --out must be there, and be yours to write to", err)
+		return cli.WithHint("the directory of --out must exist and be writable", err)
 	}
 	return err
 }

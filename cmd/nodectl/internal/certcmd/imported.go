@@ -15,9 +15,10 @@ import (
 func CheckCA(c *x509.Certificate) error {
 	switch {
 	case !isCA(c):
-		return fmt.Errorf("issuing would not work: the certificate of %s is not that of a CA", certs.QuotedSubject(c))
+		return fmt.Errorf("the key cannot issue certificates: the certificate of %s is not a CA certificate",
+			certs.QuotedSubject(c))
 	case !certs.IsCAWithUsage(c, x509.KeyUsageCRLSign):
-		return fmt.Errorf("revoking would not work: the certificate of %s lacks the key usage cRLSign",
+		return fmt.Errorf("the key cannot revoke certificates: the certificate of %s is missing the key usage cRLSign",
 			certs.QuotedSubject(c))
 	}
 	return nil
@@ -33,21 +34,22 @@ func PrintIssuerStatus(ctx context.Context, s *cli.Session, ref string, given ce
 	}
 	for _, c := range given {
 		if !chain.Contains(c) {
-			s.App.Infof("warning: %s keeps its chain, which lacks %s; nodectl key certificate set replaces it",
+			s.App.Infof("warning: %s keeps its existing chain, which does not include %s; "+
+				"to replace the chain, run nodectl key certificate set",
 				ref, certs.Describe(c))
 		}
 	}
 	if last := chain[len(chain)-1]; !certs.IsIssuerOf(last, last) {
-		s.App.Infof("warning: the chain lacks the issuer of %s, whose limits cannot be checked",
+		s.App.Infof("warning: the chain is missing the issuer of %s, so that issuer's constraints cannot be checked",
 			certs.QuotedSubject(last))
 	}
 	if err := errors.Join(append(chainProblems(chain), CheckCA(chain[0]))...); err != nil {
 		return cli.WithHint("keep the key file; renew the certificate with nodectl key certificate sign --renew, "+
 			"or store a valid chain with nodectl key certificate set",
-			fmt.Errorf("%s is imported and its CRL is written, but what it signs may not verify: %w", ref, err))
+			fmt.Errorf("%s was imported and its CRL was written, but what it signs may not verify: %w", ref, err))
 	}
 	expires, _ := chain.Expiry()
-	s.App.Infof("issuing works: %s signs as the CA %s, until %s",
+	s.App.Infof("%s can issue certificates as the CA %s, until %s",
 		ref, certs.QuotedSubject(chain[0]), words.Time(expires))
 	return nil
 }

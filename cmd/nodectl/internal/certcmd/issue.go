@@ -53,12 +53,13 @@ type issueFlags struct {
 func (f *issueFlags) register(c *cobra.Command) {
 	f.nameFlags.register(c)
 	flags := c.Flags()
-	flags.BoolVar(&f.allNames, "all-names", false, "with --csr: also take names such as a UPN or a directory name")
-	flags.BoolVar(&f.ca, "ca", false, "the certificate may sign certificates and CRLs")
+	flags.BoolVar(&f.allNames, "all-names", false,
+		"with --csr: also copy other kinds of alternative name, such as a UPN or a directory name")
+	flags.BoolVar(&f.ca, "ca", false, "issue a CA certificate, which may sign certificates and CRLs")
 	flags.IntVar(&f.pathLength, "path-length", noPathLimit,
-		"with --ca or --cross: how `MANY` CAs may be below it; -1 is any number")
-	flags.StringSliceVar(&f.permittedDNS, "permit-dns", nil, "with --ca or --cross: `DOMAINS` to which it is confined")
-	flags.StringSliceVar(&f.purposes, "for", nil, "`PURPOSES` to which the certificate is confined: "+purposeNames())
+		"with --ca or --cross: how `MANY` levels of CAs are allowed below the new CA; -1 means no limit")
+	flags.StringSliceVar(&f.permittedDNS, "permit-dns", nil, "with --ca or --cross: restrict the CA to these `DOMAINS`")
+	flags.StringSliceVar(&f.purposes, "for", nil, "restrict the certificate to these `PURPOSES`: "+purposeNames())
 	flags.StringArrayVar(&f.crlURLs, "crl-url", nil, "`URL` of the issuer's CRL; repeatable")
 }
 
@@ -69,27 +70,28 @@ func purposeNames() string { return strings.Join(slices.Sorted(maps.Keys(purpose
 func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 	switch {
 	case !f.ca && !c.Flags().Changed("cross") && (c.Flags().Changed("path-length") || len(f.permittedDNS) > 0):
-		return cli.UsageErrorf("--path-length and --permit-dns go with --ca or --cross")
+		return cli.UsageErrorf("--path-length and --permit-dns require --ca or --cross")
 	case f.allNames && !c.Flags().Changed("csr"):
-		return cli.UsageErrorf("--all-names goes with --csr")
+		return cli.UsageErrorf("--all-names requires --csr")
 	case f.pathLength < noPathLimit:
-		return cli.UsageErrorf("--path-length is 0 or more")
+		return cli.UsageErrorf("--path-length must be 0 or more, or -1 for no limit")
 	case self && f.subject == "":
-		return cli.UsageErrorf("--self wants --subject")
+		return cli.UsageErrorf("--self requires --subject")
 	}
 	for _, name := range f.purposes {
 		if _, known := purposes[name]; !known {
-			return cli.UsageErrorf("--for %.40q: want %s", name, purposeNames())
+			return cli.UsageErrorf("--for %.40q: must be one of %s", name, purposeNames())
 		}
 	}
 	for _, domain := range f.permittedDNS {
 		if !hostNamePattern.MatchString(strings.TrimPrefix(domain, ".")) || strings.Contains(domain, "*") {
-			return cli.UsageErrorf("--permit-dns %.80q is no domain: example.org includes all names below it", domain)
+			return cli.UsageErrorf(
+				"--permit-dns %.80q is not a valid domain; use the form example.org, which includes subdomains", domain)
 		}
 	}
 	for _, text := range f.crlURLs {
 		if u, err := url.Parse(text); err != nil || !u.IsAbs() {
-			return cli.UsageErrorf("--crl-url %.80q is no URL", text)
+			return cli.UsageErrorf("--crl-url %.80q is not an absolute URL", text)
 		}
 	}
 	_, err := f.parse()
@@ -114,7 +116,7 @@ func (f *issueFlags) builder(
 	hasPathLimit := issuer != nil && (issuer.MaxPathLen > 0 || issuer.MaxPathLenZero)
 	// A new CA uses up one level of its issuer's path length, so it needs a limit that is lower than the issuer's.
 	if f.ca && hasPathLimit && (f.pathLength < 0 || f.pathLength >= issuer.MaxPathLen) {
-		return nil, cli.WithHint("give a smaller --path-length, or make no CA",
+		return nil, cli.WithHint("specify a smaller --path-length, or omit --ca",
 			fmt.Errorf("the issuer's certificate allows only %d CAs below it", issuer.MaxPathLen))
 	}
 	if f.predecessor != nil {
@@ -136,9 +138,9 @@ func (f *issueFlags) builder(
 			}
 		}
 		if c.NotAfter.After(parent.NotAfter) {
-			return nil, cli.WithHint("give a shorter --valid-for, or renew the issuer's certificate with --renew",
-				fmt.Errorf("the certificate would end at %s, and its issuer's ends at %s", words.Time(c.NotAfter),
-					words.Time(parent.NotAfter)))
+			return nil, cli.WithHint("specify a shorter --valid-for, or renew the issuer's certificate with --renew",
+				fmt.Errorf("the certificate would expire at %s, after its issuer expires at %s",
+					words.Time(c.NotAfter), words.Time(parent.NotAfter)))
 		}
 		if n := d.legacyNames; n != nil && !f.allNames {
 			// In the legacy encoding, package x509 builds the extension with the alternative names.
@@ -164,8 +166,8 @@ func (f *issueFlags) template(request *x509.CertificateRequest) (*x509.Certifica
 		return nil, err
 	}
 	if bytes.Equal(names.subject, emptySubject) && (f.ca || len(names.alternatives) == 0) {
-		return nil, cli.WithHint("give --subject, or --all-names if it has only names such as a UPN",
-			errors.New("the request has no subject"))
+		return nil, cli.WithHint("pass --subject, or --all-names if the request has only names such as a UPN",
+			errors.New("the certificate request has no subject"))
 	}
 
 	for _, name := range f.purposes {

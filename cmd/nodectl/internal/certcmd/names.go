@@ -23,9 +23,9 @@ type nameFlags struct {
 func (n *nameFlags) register(c *cobra.Command) {
 	f := c.Flags()
 	f.StringVar(&n.subject, "subject", "", "`NAME` such as \"CN=Root CA,O=Example,C=DE\" or /C=DE/O=Example/CN=Root")
-	f.StringSliceVar(&n.dns, "dns", nil, "host `NAMES`")
-	f.StringSliceVar(&n.ips, "ip", nil, "IP `ADDRESSES`")
-	f.StringSliceVar(&n.emails, "email", nil, "mail `ADDRESSES`")
+	f.StringSliceVar(&n.dns, "dns", nil, "host `NAMES` to include as alternative names")
+	f.StringSliceVar(&n.ips, "ip", nil, "IP `ADDRESSES` to include as alternative names")
+	f.StringSliceVar(&n.emails, "email", nil, "email `ADDRESSES` to include as alternative names")
 	f.StringArrayVar(&n.uris, "uri", nil, "`URI` such as spiffe://example.org/web; repeatable")
 }
 
@@ -50,7 +50,7 @@ func (names *identity) extensions() ([]pkix.Extension, error) {
 	}
 	e, err := certnames.SANExtension(names.alternatives, bytes.Equal(names.subject, emptySubject))
 	if err != nil {
-		return nil, cli.WithHint("give other names", err)
+		return nil, cli.WithHint("specify different alternative names", err)
 	}
 	return []pkix.Extension{e}, nil
 }
@@ -77,21 +77,21 @@ func (n *nameFlags) parse() (*identity, error) {
 
 	for _, name := range n.dns {
 		if !hostNamePattern.MatchString(name) || net.ParseIP(name) != nil {
-			return nil, cli.UsageErrorf(
-				"--dns %.80q is no host name in ASCII: an address goes with --ip, and other letters as xn--", name)
+			return nil, cli.UsageErrorf("--dns %.80q is not a valid ASCII host name; "+
+				"use --ip for an IP address, and Punycode (xn--) for an international name", name)
 		}
 		names.alternatives = append(names.alternatives, certnames.Name{Kind: certnames.DNS, Value: name})
 	}
 	for _, text := range n.emails {
 		if address, err := mail.ParseAddress(text); err != nil || address.Address != text {
-			return nil, cli.UsageErrorf("--email %.80q is no mail address", text)
+			return nil, cli.UsageErrorf("--email %.80q is not a valid email address", text)
 		}
 		names.alternatives = append(names.alternatives, certnames.Name{Kind: certnames.Email, Value: text})
 	}
 	for _, text := range n.ips {
 		ip := net.ParseIP(text)
 		if ip == nil {
-			return nil, cli.UsageErrorf("--ip %.80q is no IP address", text)
+			return nil, cli.UsageErrorf("--ip %.80q is not a valid IP address", text)
 		} else if ip.To4() != nil {
 			ip = ip.To4()
 		}
@@ -100,7 +100,7 @@ func (n *nameFlags) parse() (*identity, error) {
 	for _, text := range n.uris {
 		uri, err := url.Parse(text)
 		if err != nil || !uri.IsAbs() {
-			return nil, cli.UsageErrorf("--uri %.80q is no URI with a scheme", text)
+			return nil, cli.UsageErrorf("--uri %.80q is not a valid URI with a scheme", text)
 		}
 		names.alternatives = append(names.alternatives, certnames.Name{Kind: certnames.URI, Value: uri.String()})
 	}

@@ -85,7 +85,8 @@ type reissue struct {
 func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*reissue, error) {
 	r := &reissue{original: original}
 	if _, err := asn1.Unmarshal(original.RawTBSCertificate, &r.tbs); err != nil {
-		return nil, cli.WithHint("make a new one with --csr or --self", fmt.Errorf("the former certificate: %w", err))
+		return nil, cli.WithHint("issue a new certificate with --csr or --self",
+			fmt.Errorf("cannot parse the original certificate: %w", err))
 	}
 
 	selfSigned, sameKey := subject == issuer, subject == original
@@ -102,7 +103,8 @@ func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*
 		r.maxNotAfter = issuer.NotAfter
 	}
 	if !renewal || !bytes.Equal(original.RawIssuer, issuer.RawSubject) {
-		r.addRemark("note: the issuer's key or name differs: it was %+.200q", original.Issuer)
+		r.addRemark("note: the issuer's key or name differs from the original, whose issuer was %+.200q",
+			original.Issuer)
 	}
 
 	r.dropExtensions(certificateExtensions, "certificate")
@@ -110,7 +112,7 @@ func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*
 		r.adaptToNewIssuer()
 	}
 	if !sameKey {
-		r.addRemark("note: the key is new")
+		r.addRemark("note: the public key differs from the original")
 		r.dropExtensions(keyExtensions, "key")
 		r.setExtension(extSubjectKeyID, "subject key ID", encodeDER(tags.OCTET_STRING, keyID(subject)))
 	}
@@ -123,7 +125,7 @@ func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*
 	r.addSerialRemark(sameKey, renewal)
 	if algorithm := certs.AlgorithmFor(issuer.PublicKey).DER; !bytes.Equal(algorithm, r.tbs.Algorithm.FullBytes) {
 		r.tbs.Algorithm.FullBytes = algorithm
-		r.addRemark("note: the signature algorithm differs")
+		r.addRemark("note: the signature algorithm differs from the original")
 	}
 	return r, nil
 }
@@ -134,7 +136,7 @@ func (r *reissue) adaptToNewIssuer() {
 	r.dropExtensions(issuerExtensions, "issuer")
 	if r.tbs.IssuerID.FullBytes != nil {
 		r.tbs.IssuerID = asn1.RawValue{}
-		r.addRemark("note: the former issuer's unique ID is left out")
+		r.addRemark("note: the previous issuer's unique ID is omitted")
 	}
 	if isCA(r.original) && !r.original.IsCA {
 		r.setCA(noPathLimit)
@@ -162,8 +164,8 @@ func (r *reissue) addSerialRemark(sameKey, renewal bool) {
 	isExistingCA := sameKey && isCA(r.original)
 	switch {
 	case r.keepSerial:
-		r.addRemark("note: the serial number is kept, so that %s still verify. A CRL entry revokes both certificates, "+
-			"and NSS does not import both", dependents)
+		r.addRemark("note: the serial number is kept, so that %s still verify. Revoking it revokes both the old and "+
+			"the new certificate, and NSS cannot import both", dependents)
 	case !isExistingCA || (!renewal && !isReferencedBySerial(r.original)):
 		// No existing certificate is likely to depend on the old number.
 		r.addRemark("note: the serial number is new")
@@ -171,7 +173,8 @@ func (r *reissue) addSerialRemark(sameKey, renewal bool) {
 		r.addRemark("note: the serial number is new; %s need --keep-serial", dependents)
 	default:
 		// An existing CA has a different issuer, and its certificates probably refer to its old number.
-		r.addRemark("warning: the serial number is new, so %s do not verify through this one in OpenSSL", dependents)
+		r.addRemark("warning: the serial number is new, so %s do not verify through the new certificate in OpenSSL",
+			dependents)
 	}
 }
 
@@ -184,7 +187,7 @@ func (r *reissue) dropExtensions(names map[string]string, owner string) {
 	r.tbs.Extensions = slices.DeleteFunc(r.tbs.Extensions, func(e extension) bool {
 		name, found := names[e.ID.String()]
 		if found {
-			r.addRemark("note: the extension %q is left out: it describes the former %s", name, owner)
+			r.addRemark("note: the extension %q is omitted, because it describes the previous %s", name, owner)
 		}
 		return found
 	})
@@ -197,7 +200,7 @@ func (r *reissue) setExtension(number int, name string, value []byte) {
 	critical := number == extKeyUsage || number == extBasicConstraints || number == extNameConstraints
 	e := extension{ID: asn1.ObjectIdentifier{2, 5, 29, number}, Critical: critical, Value: value}
 	if r.tbs.Version != version3 {
-		r.addRemark("note: version %d becomes version 3", r.tbs.Version+1)
+		r.addRemark("note: the certificate is upgraded from X.509 version %d to version 3", r.tbs.Version+1)
 		r.tbs.Version = version3
 	}
 	if at := slices.IndexFunc(r.tbs.Extensions, func(has extension) bool { return has.ID.Equal(e.ID) }); at < 0 {
@@ -223,12 +226,13 @@ func (r *reissue) setCA(pathLength int) {
 // That function takes the time and any new serial number from a [draft], so that a command that is run again
 // after an approval produces exactly the bytes that were approved.
 func (r *reissue) builder(a *cli.App, validFor time.Duration) buildFunc {
-	a.Infof("note: made from the certificate of %s, with a new validity", certs.Describe(r.original))
+	a.Infof("note: copying the certificate of %s, with a new validity period", certs.Describe(r.original))
 	for _, remark := range r.remarks {
 		a.Infof("%s", remark)
 	}
 	if !r.maxNotAfter.IsZero() && time.Until(r.maxNotAfter) < validFor {
-		a.Infof("note: it ends with the CA's certificate at %s, sooner than --valid-for", words.Time(r.maxNotAfter))
+		a.Infof("note: the new certificate expires with the CA's certificate at %s, sooner than --valid-for",
+			words.Time(r.maxNotAfter))
 	}
 	return func(d draft, key crypto.Signer) ([]byte, error) {
 		c, end := r.tbs, d.Time.Add(validFor)

@@ -120,7 +120,7 @@ func TestACrossCertificateOnlyNarrows(t *testing.T) {
 		t.Errorf("%+v\n%s", c, said)
 	}
 	for _, wider := range []issueFlags{{pathLength: 2}, {permittedDNS: []string{"anexample.org"}}} {
-		if _, said := reissued(t, theirs, ours, false, wider); !strings.Contains(said, "only narrow") {
+		if _, said := reissued(t, theirs, ours, false, wider); !strings.Contains(said, "the original certificate's") {
 			t.Errorf("%+v: %s", wider, said)
 		}
 	}

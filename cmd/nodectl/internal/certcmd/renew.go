@@ -64,7 +64,7 @@ func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *s
 		return storeSelfSigned(ctx, s, key, renewed.Raw, renewsStored)
 	}
 	if matchesStored && certs.IsIssuerOf(issuer, stored) {
-		s.App.Infof("note: %s still has a former certificate; store the new one with "+
+		s.App.Infof("note: %s still has an old certificate; store the new one with "+
 			"nodectl key certificate show %s | nodectl key certificate set %[1]s RENEWED.crt -", ref, key.ref())
 	}
 	return nil
@@ -81,10 +81,10 @@ func (f *signFlags) readOriginal(ctx context.Context, s *cli.Session, key *signe
 
 	// criterion and hint describe the eligible certificates in an error.
 	criterion := "that " + key.ref() + " has signed"
-	hint := "name the key version that issued it; --cross signs another CA's"
+	hint := "specify the key version that issued the certificate, or use --cross to sign another CA's certificate"
 	if f.cross != "" {
 		criterion = "of a CA with another key"
-		hint = "--renew signs the key's own root again, and --csr signs a request"
+		hint = "use --renew to renew the key's own root certificate, or --csr to sign a request"
 	}
 
 	var found certs.Chain
@@ -95,7 +95,8 @@ func (f *signFlags) readOriginal(ctx context.Context, s *cli.Session, key *signe
 		} else if err := certs.CheckSignature(c.Raw, key.public); errors.Is(err, certs.ErrUnsupportedAlgorithm) {
 			// The signature cannot be verified, so accept only the root that is stored with the key.
 			criterion = "whose signature by " + key.ref() + " can be checked"
-			hint = "with an algorithm such as MD5 only the stored root is renewed: see nodectl key certificate show"
+			hint = "if the signature uses an unsupported algorithm such as MD5, only the stored root can be renewed: " +
+				"see nodectl key certificate show"
 			_, stored := findStored(ctx, s, key, key.version.Public)
 			eligible = c.Equal(stored) && certs.IsIssuerOf(c, c)
 		} else {
@@ -104,13 +105,13 @@ func (f *signFlags) readOriginal(ctx context.Context, s *cli.Session, key *signe
 		if eligible && !found.Contains(c) {
 			found = append(found, c)
 		} else if len(all) > 1 {
-			s.App.Infof("note: the certificate of %s is left out", certs.Describe(c))
+			s.App.Infof("note: ignoring the certificate of %s", certs.Describe(c))
 		}
 	}
 	if len(found) == 0 {
 		return nil, cli.WithHint(hint, fmt.Errorf("%s has no certificate %s", path, criterion))
 	} else if len(found) > 1 {
-		return nil, cli.WithHint("give a file with only one",
+		return nil, cli.WithHint("specify a file that contains only one of them",
 			fmt.Errorf("%s has %d certificates %s", path, len(found), criterion))
 	}
 	return found[0], nil
@@ -132,7 +133,7 @@ func (f *issueFlags) amend(r *reissue) error {
 	// A negative MaxPathLen means that the original has no limit. f.pathLength is negative by default, which leaves
 	// the original's limit unchanged.
 	if c := r.original; c.IsCA && c.MaxPathLen >= 0 && f.pathLength > c.MaxPathLen {
-		return cli.UsageErrorf("--path-length can only narrow the certificate's own, which is %d", c.MaxPathLen)
+		return cli.UsageErrorf("--path-length cannot exceed the original certificate's limit of %d", c.MaxPathLen)
 	} else if f.pathLength >= 0 {
 		r.setCA(f.pathLength)
 	}
@@ -151,7 +152,7 @@ func (r *reissue) narrowPermittedDomains(domains []string) error {
 				strings.HasSuffix(strings.ToLower(domain), "."+strings.ToLower(strings.TrimPrefix(parent, ".")))
 		}
 		if allowed := r.original.PermittedDNSDomains; len(allowed) > 0 && !slices.ContainsFunc(allowed, covers) {
-			return cli.UsageErrorf("--permit-dns can only narrow the certificate's own domains, which are %q", allowed)
+			return cli.UsageErrorf("--permit-dns must be within the original certificate's domains %q", allowed)
 		}
 		permitted = append(permitted, encodeDER(tags.SEQUENCE, encodeDER(tagDNSName, []byte(domain))))
 	}

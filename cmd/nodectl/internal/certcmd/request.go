@@ -15,7 +15,8 @@ import (
 func (f *issueFlags) printOmissions(a *cli.App, r *x509.CertificateRequest) {
 	_, all := certnames.RequestedExtensions(r)
 	if slices.ContainsFunc(all, func(e pkix.Extension) bool { return !e.Id.Equal(certnames.OIDSubjectAltName) }) {
-		a.Infof("note: the request asks for extensions; only its names are taken, and --ca and --for decide the rest")
+		a.Infof("note: ignoring the request's extensions, except for its alternative names; " +
+			"use --ca and --for to set what the certificate may do")
 	}
 	if names, err := f.chooseNames(r); err == nil {
 		printWarnings(a, names.warnings)
@@ -40,7 +41,7 @@ func (f *issueFlags) chooseNames(r *x509.CertificateRequest) (*identity, error) 
 	effectiveExtensions, allExtensions := certnames.RequestedExtensions(r)
 	requested, err := certnames.ParseSANs(effectiveExtensions)
 	if err != nil {
-		return nil, cli.WithHint("make the request again", err)
+		return nil, cli.WithHint("generate a new certificate request", err)
 	}
 	seen := map[certnames.Name]bool{} // the names that are already included or reported
 	for _, n := range names.alternatives {
@@ -48,7 +49,7 @@ func (f *issueFlags) chooseNames(r *x509.CertificateRequest) (*identity, error) 
 	}
 	warnOmitted := func(n certnames.Name, why string) {
 		if !seen[n] {
-			names.warnings = append(names.warnings, fmt.Sprintf("the request's %s is left out: %s", n, why))
+			names.warnings = append(names.warnings, fmt.Sprintf("the request's %s is omitted: %s", n, why))
 		}
 	}
 	for _, n := range requested {
@@ -56,9 +57,9 @@ func (f *issueFlags) chooseNames(r *x509.CertificateRequest) (*identity, error) 
 			n.Kind == certnames.Email || n.Kind == certnames.URI
 		switch {
 		case kindHasFlag && f.hasAlternatives():
-			warnOmitted(n, "any of --dns, --ip, --email and --uri replaces the names of all four kinds")
+			warnOmitted(n, "passing any of --dns, --ip, --email and --uri replaces the names of all four kinds")
 		case !kindHasFlag && !f.allNames:
-			warnOmitted(n, "this kind of name needs --all-names")
+			warnOmitted(n, "pass --all-names to include this kind of name")
 		default:
 			names.alternatives = append(names.alternatives, n)
 		}
@@ -68,17 +69,17 @@ func (f *issueFlags) chooseNames(r *x509.CertificateRequest) (*identity, error) 
 	// Report the names that occur only in the ignored lists.
 	allRequested, err := certnames.ParseSANs(allExtensions)
 	if err != nil {
-		names.warnings = append(names.warnings, "the request's second list of names is damaged, and is left out")
+		names.warnings = append(names.warnings, "ignoring the request's second list of names, which is malformed")
 	}
 	for _, n := range allRequested {
-		warnOmitted(n, "it is in a second list of extensions")
+		warnOmitted(n, "it is in a second list of extensions, which is ignored")
 	}
 
 	hasHost := certnames.HasKind(names.alternatives, certnames.DNS) ||
 		certnames.HasKind(names.alternatives, certnames.IP)
 	if slices.Contains(f.purposes, "server") && !f.ca && !hasHost {
 		names.warnings = append(names.warnings, "the certificate has no DNS name or IP address, "+
-			"and many TLS clients ignore the CN: give --dns or --ip")
+			"and many TLS clients ignore the CN: pass --dns or --ip")
 	}
 	return names, nil
 }

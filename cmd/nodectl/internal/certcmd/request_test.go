@@ -41,10 +41,10 @@ func TestNamesOfARequestAreKeptOrNamed(t *testing.T) {
 	}{
 		{issueFlags{}, usualNames + "unknown", "", usualNames, nil},
 		{issueFlags{}, "", usualNames, usualNames, nil},
-		{issueFlags{}, "dns:a", "dns:a dns:b", "dns:a", []string{`"b" is left out`}},
+		{issueFlags{}, "dns:a", "dns:a dns:b", "dns:a", []string{`"b" is omitted`}},
 		{issueFlags{}, otherNames + usualNames, "", usualNames, []string{`UPN "x@a"`, `"CN=d"`, "ID 1.2.97"}},
 		{issueFlags{allNames: true}, otherNames + usualNames, "", otherNames + usualNames, nil},
-		{issueFlags{nameFlags: ip}, "dns:a ip:0a000001", "", "ip:0a000001", []string{`"a" is left out`}},
+		{issueFlags{nameFlags: ip}, "dns:a ip:0a000001", "", "ip:0a000001", []string{`"a" is omitted`}},
 		{issueFlags{nameFlags: ip, allNames: true}, otherNames, "", "ip:0a000001 " + otherNames, nil},
 		{issueFlags{nameFlags: nameFlags{subject: "other"}}, "", "", "", []string{`replaces the request's subject "CN=r"`}},
 		{issueFlags{purposes: []string{"server"}}, "", "", "", []string{"no DNS name"}},

@@ -35,21 +35,26 @@ func rolloverCommand(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "rollover NAME@VERSION --valid-for DURATION --dir FOLDER", Args: cobra.ExactArgs(1),
 		Short: "move a root CA to a new key, with link certificates",
-		Long: `Rotates the key, unless it has the next version or --to names one. Then it writes
-new.crt, the new root, and stores it with that version; new-with-old.crt, for those
-who trust only the old root; and old-with-new.crt, for those who trust only the new
-one. Neither link outlasts either root.
+		Long: `Moves a root CA to the next version of its key, or to the key specified with --to.
+If the next version is needed and does not exist, the command rotates the key. It
+then writes three certificates:
 
-If the key needs approvals, each certificate needs its own. The same command resumes
-where it stopped: it keeps the files that are there, and a stored new root.`,
+  new.crt           the new root, which is also stored with the new key version
+  new-with-old.crt  a link certificate for clients that trust only the old root
+  old-with-new.crt  a link certificate for clients that trust only the new root
+
+The link certificates expire no later than either root.
+
+If the key needs approvals, each certificate is approved separately. To resume, run
+the same command again. It reuses existing files, and a new root that is stored.`,
 		Example: "  nodectl key certificate rollover ca/root@1 --valid-for 3650d --dir rollover",
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cmp.Or(cli.CheckKeyRef(args[0]), cli.CheckKeyRef(cmp.Or(f.to, args[0]))); err != nil {
 				return err
 			}
 			if !strings.Contains(args[0], "@") || f.dir == "" || f.validFor < time.Minute {
-				return cli.UsageErrorf(
-					"want the old version, such as ca/root@1, --dir, and --valid-for of a minute or more")
+				return cli.UsageErrorf("rollover requires the old key version (such as ca/root@1), --dir, " +
+					"and a --valid-for of at least 1 minute")
 			}
 			names, err := f.parse()
 			if err != nil {
@@ -61,10 +66,10 @@ where it stopped: it keeps the files that are there, and a stored new root.`,
 			})
 		},
 	}
-	c.Flags().StringVar(&f.to, "to", "", "`NAME` or NAME@2 of the new key, in place of the next version")
-	c.Flags().StringVar(&f.subject, "subject", "", "`NAME` of the new root, in place of the old one's")
+	c.Flags().StringVar(&f.to, "to", "", "`NAME` or NAME@2 of the new key; by default the old key's next version")
+	c.Flags().StringVar(&f.subject, "subject", "", "subject `NAME` of the new root; by default that of the old root")
 	c.Flags().StringVar(&f.dir, "dir", "", "`FOLDER` for the three certificates")
-	cli.SecondsVar(c.Flags(), &f.validFor, "valid-for", 0, "`DURATION` of the new root, such as 3650d")
+	cli.SecondsVar(c.Flags(), &f.validFor, "valid-for", 0, "`DURATION` for which the new root is valid, such as 3650d")
 	return c
 }
 
@@ -75,7 +80,8 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 	if err != nil {
 		return err
 	} else if oldRoot == nil {
-		return cli.WithHint("store its root with nodectl key certificate set", fmt.Errorf("%s has no certificate", ref))
+		return cli.WithHint("store its root certificate with nodectl key certificate set",
+			fmt.Errorf("%s has no certificate", ref))
 	}
 
 	// The new key already exists if --to specifies it or the key was rotated, for example by an interrupted run.
@@ -83,7 +89,7 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 	var newKey *signer
 	var newRoot *x509.Certificate
 	if newest := oldKey.key.Newest; f.to == "" && newest > oldKey.version.Number+1 {
-		return cli.UsageErrorf("%s has several later versions: name the new one with --to", ref)
+		return cli.UsageErrorf("%s has several later versions: specify the new one with --to", ref)
 	} else if f.to != "" || newest > oldKey.version.Number {
 		if newKey, newRoot, err = findRoot(ctx, s, cmp.Or(f.to, oldKey.key.Name)); err != nil {
 			return err
@@ -96,19 +102,21 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 	}
 	switch sameName := certnames.EqualDN(subject, oldRoot.RawSubject); {
 	case newKey != nil && newKey.isKeyOf(oldRoot):
-		return cli.UsageErrorf("%s is the old key: nodectl key certificate sign --renew keeps the key", newKey.ref())
+		return cli.UsageErrorf("%s is the old key; to renew the root without changing its key, "+
+			"use nodectl key certificate sign --renew", newKey.ref())
 	case newRoot != nil && !certnames.EqualDN(subject, newRoot.RawSubject):
-		return cli.UsageErrorf("%s already has a root with another name than --subject", newKey.ref())
+		return cli.UsageErrorf("%s already has a root certificate whose subject differs from --subject", newKey.ref())
 	case sameName && (len(oldRoot.SubjectKeyId) == 0 || (newRoot != nil && len(newRoot.SubjectKeyId) == 0)):
-		return cli.UsageErrorf(
-			"a root has no key ID, so OpenSSL could not tell the two apart: give a new name with --subject")
+		return cli.UsageErrorf("the old or new root has no key ID, so OpenSSL could not tell them apart: " +
+			"specify a new name with --subject")
 	case !sameName && (oldRoot.MaxPathLenZero || (newRoot != nil && newRoot.MaxPathLenZero)):
-		return cli.UsageErrorf("a root has path length 0, so a link to another name could not verify")
+		return cli.UsageErrorf("the old or new root has path length 0, " +
+			"so link certificates would not verify unless both roots have the same subject")
 	}
 
 	// Create whatever is missing: the new key, the new root, and then the two links.
 	if err := os.MkdirAll(f.dir, 0o755); err != nil {
-		return cli.WithHint("give another --dir", err)
+		return cli.WithHint("specify a different --dir", err)
 	}
 	if newKey == nil {
 		if newKey, err = f.rotate(ctx, s, oldKey.key.Name); err != nil {
@@ -138,17 +146,17 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 	}
 
 	if certnames.EqualDN(subject, oldRoot.RawSubject) {
-		advice := "give the other key's CRL as --merge for each new one"
+		advice := "pass the other key's CRL with --merge whenever you sign a CRL"
 		if newKey.key.Name != oldKey.key.Name {
 			advice = "list each revoked serial number in both CRLs"
 		}
-		s.App.Infof("warning: both roots have the same name, and certtool keeps only the newest CRL of a name: "+
-			"%s, or it accepts revoked certificates", advice)
+		s.App.Infof("warning: both roots have the same name, and GnuTLS certtool uses only the newest CRL of each "+
+			"name; %s, or certtool will accept revoked certificates", advice)
 	}
 	return s.App.ReportSuccess(
 		api.Certificate{Key: newKey.key.Name, Version: newKey.version.Number, Chain: [][]byte{newRoot.Raw}},
-		"%s is the new root, and %s has its certificate and both links. Go on signing CRLs with %s too, for all "+
-			"that it has issued", newKey.ref(), f.dir, ref)
+		"%s is the new root; its certificate and both link certificates are in %s. Continue to sign CRLs with %s "+
+			"too, for the certificates that it issued", newKey.ref(), f.dir, ref)
 }
 
 // findRoot returns the signer for ref and its root certificate, which is nil if the version has no certificate. It
@@ -156,7 +164,7 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 func findRoot(ctx context.Context, s *cli.Session, ref string) (*signer, *x509.Certificate, error) {
 	key, err := findSigner(ctx, s, ref)
 	if err == nil && key.version.State != api.VersionEnabled {
-		err = cli.WithHint("both keys must sign; see nodectl key show",
+		err = cli.WithHint("both the old and the new key version must be enabled; see nodectl key show",
 			fmt.Errorf("%s is %s", key.ref(), key.version.State))
 	}
 	if err != nil || key.version.Certificate == nil {
@@ -167,11 +175,11 @@ func findRoot(ctx context.Context, s *cli.Session, ref string) (*signer, *x509.C
 	case err != nil:
 		return nil, nil, err
 	case !isCA(chain[0]) || !certs.IsIssuerOf(chain[0], chain[0]):
-		err = cli.WithHint("an issuing CA needs no links: rotate its key, and have its issuer sign a request",
+		err = cli.WithHint("an intermediate CA needs no rollover: rotate its key, and have its issuer sign a new CSR",
 			fmt.Errorf("the certificate of %s is not that of a root CA", key.ref()))
 	case time.Now().After(chain[0].NotAfter):
 		err = cli.WithHint("renew it with nodectl key certificate sign --renew",
-			fmt.Errorf("the root of %s has expired", key.ref()))
+			fmt.Errorf("the root certificate of %s has expired", key.ref()))
 	}
 	return key, chain[0], err
 }
@@ -193,7 +201,8 @@ func (f *rolloverFlags) rotate(ctx context.Context, s *cli.Session, name string)
 }
 
 func errOtherRollover(path string) error {
-	return cli.WithHint("give another --dir", fmt.Errorf("%s is not from this rollover, and is not replaced", path))
+	return cli.WithHint("specify a different --dir",
+		fmt.Errorf("refusing to overwrite %s: it is not from this rollover", path))
 }
 
 // loadOrCreate returns the certificate in one file of the rollover, and creates the file if it is missing. key signs
@@ -216,13 +225,13 @@ func (f *rolloverFlags) loadOrCreate(
 			!certnames.EqualDN(found[0].RawSubject, subject.RawSubject) {
 			return nil, errOtherRollover(path)
 		}
-		a.Infof("%s is kept: %s", path, certs.Describe(found[0]))
+		a.Infof("reusing %s: %s", path, certs.Describe(found[0]))
 		removeDraft(path)
 		return found[0], nil
 	}
 
 	if subject == issuer && subject.Raw != nil { // a stored root, not the placeholder
-		a.Infof("note: %s keeps the root that it has: %s", key.ref(), certs.Describe(subject))
+		a.Infof("note: %s keeps its existing root certificate: %s", key.ref(), certs.Describe(subject))
 		return subject, a.WriteOutput(path, certs.EncodePEM([][]byte{subject.Raw}), 0o644)
 	}
 
@@ -236,7 +245,7 @@ func (f *rolloverFlags) loadOrCreate(
 	if subject != issuer {
 		chain, r.maxNotAfter = certs.Chain{issuer}, minTime(subject.NotAfter, issuer.NotAfter)
 	}
-	a.Infof("making %s with %s", path, key.ref())
+	a.Infof("signing %s with %s", path, key.ref())
 	return key.certify(ctx, a, path, chain, r.builder(a, f.validFor), func(der []byte) error {
 		return a.WriteOutput(path, certs.EncodePEM([][]byte{der}), 0o644)
 	})

@@ -36,25 +36,28 @@ func signCommand(a *cli.App) *cobra.Command {
 	var f signFlags
 	c := &cobra.Command{
 		Use:   "sign NAME (--self | --csr FILE | --renew FILE | --cross FILE | --crl) --valid-for DURATION",
-		Short: "make, renew or cross-sign a certificate, or sign a CRL",
-		Long: `Signs with the newest version, or with NAME@2, and writes PEM. It keeps no list of
-what it has issued: keep the files.
+		Short: "issue, renew or cross-sign a certificate, or sign a CRL",
+		Long: `Signs a certificate or a certificate revocation list (CRL) with the key's newest
+version, and writes it as PEM. To select a version, write NAME@2. There is no
+database of issued certificates, so keep the files.
 
---self makes the key's own certificate, and stores it unless the key has one.
---csr signs a request. It takes the subject and the alternative names from it,
-unless flags give them, and nothing else: --ca and --for say what the certificate
-may do. --crl signs a list of what --revoke names, and of what is in the former
-list, --from. The last two need the key's stored certificate, or --issuer.
-Names such as a UPN need --all-names.
+--csr issues a certificate for a request. It copies only the subject and the
+alternative names, unless flags override them. Names such as a UPN require
+--all-names. Use --ca and --for to set what the certificate may do.
 
---renew signs the key's own root again and stores it, or a certificate that the key
-has issued. --cross signs another CA's certificate; --path-length and --permit-dns
-may narrow it. Both keep the subject, the key and the extensions, say what differs,
-and end no later than the issuer's certificate.
+--self creates a self-signed certificate, and stores it unless the key has one.
 
-If the key needs approvals, the approvers see the decoded certificate. The command
-then keeps the serial number and the time in FILE.pending beside --out, so that the
-same command resumes with the same bytes. If it has no such file, it waits.`,
+--crl signs a CRL that adds the --revoke entries to the previous CRL (--from).
+Both --csr and --crl require the key's stored certificate, or --issuer.
+
+--renew renews a certificate that the key issued, or renews and stores its own root.
+--cross signs another CA's certificate, which --path-length and --permit-dns can
+restrict. Both keep the subject, key and extensions, and report what differs. The
+result expires no later than the issuer's certificate.
+
+If the key needs approvals, the approvers see the decoded certificate. With --out
+FILE, the serial number and time are saved in FILE.pending, and you run the same
+command again after the approval. Without an output file, the command waits.`,
 		Example: `  nodectl key certificate sign ca/root --self --ca --subject "CN=Example Root" --valid-for 3650d --out root.crt
   nodectl key certificate sign ca/root --csr issuing.csr --ca --path-length 0 --valid-for 1825d --out issuing.crt
   nodectl key certificate sign ca/root --renew root.crt --valid-for 3650d --out renewed.crt
@@ -72,22 +75,22 @@ same command resumes with the same bytes. If it has no such file, it waits.`,
 			noWait, _ := c.Flags().GetBool("no-wait")
 			if noWait && c.Flags().Changed("no-wait") && !isFileOutput(f.out) {
 				return cli.UsageErrorf(
-					"--no-wait needs --out FILE: the draft for the next run is kept beside that file")
+					"--no-wait requires --out FILE, because the command resumes from FILE.pending")
 			}
 			a.Approval.Wait = a.Approval.Wait || !isFileOutput(f.out)
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return f.run(ctx, s, args[0]) })
 		},
 	}
 	flags := c.Flags()
-	flags.BoolVar(&f.self, "self", false, "make the key's own certificate")
-	flags.StringVar(&f.csr, "csr", "", "sign the request in `FILE`; - is stdin")
-	flags.StringVar(&f.renew, "renew", "", "sign the certificate in `FILE` again, with a new validity")
+	flags.BoolVar(&f.self, "self", false, "create a self-signed certificate for the key")
+	flags.StringVar(&f.csr, "csr", "", "issue a certificate for the request in `FILE`; - is stdin")
+	flags.StringVar(&f.renew, "renew", "", "renew the certificate in `FILE`")
 	flags.StringVar(&f.cross, "cross", "", "cross-sign another CA's certificate in `FILE`")
 	flags.BoolVar(&f.keepSerial, "keep-serial", false,
 		"with --renew: keep the serial number; the default for a CA from easy-rsa or without a key ID")
-	flags.BoolVar(&f.crl, "crl", false, "sign a list of revoked certificates")
+	flags.BoolVar(&f.crl, "crl", false, "sign a certificate revocation list (CRL)")
 	cli.SecondsVar(flags, &f.validFor, "valid-for", 0,
-		"`DURATION` of the certificate, or until the next CRL, such as 365d")
+		"`DURATION` for which the certificate or CRL is valid, such as 365d")
 	flags.StringVar(&f.issuer, "issuer", "", "`FILE` with the key's certificate, in place of the stored one")
 	flags.StringVar(&f.out, "out", "-", "`FILE` for the result; - is stdout")
 	flags.BoolVar(&f.der, "der", false, "write DER instead of PEM")
@@ -102,13 +105,13 @@ func (f *signFlags) validate(c *cobra.Command) error {
 	f.autoKeepSerial = !c.Flags().Changed("keep-serial")
 	modes := []bool{f.self, f.csr != "", f.renew != "", f.cross != "", f.crl}
 	if len(slices.DeleteFunc(modes, func(given bool) bool { return !given })) != 1 {
-		return cli.UsageErrorf("want one of --self, --csr FILE and --crl, or --renew FILE or --cross FILE")
+		return cli.UsageErrorf("exactly one of --self, --csr FILE, --renew FILE, --cross FILE and --crl is required")
 	}
 	if f.validFor < time.Minute {
-		return cli.UsageErrorf("want --valid-for, a minute or more, such as 365d")
+		return cli.UsageErrorf("--valid-for is required and must be at least 1 minute, for example 365d")
 	}
 	if f.out != "-" && slices.Contains(append([]string{f.csr, f.issuer, f.cross}, f.revokeArgs...), f.out) {
-		return cli.UsageErrorf("--out would overwrite %s", f.out)
+		return cli.UsageErrorf("--out would overwrite the input file %s", f.out)
 	}
 
 	// disallowed maps a flag's name to true if that flag cannot be used with the selected mode and the other flags.
@@ -125,7 +128,7 @@ func (f *signFlags) validate(c *cobra.Command) error {
 	disallowed["keep-serial"] = f.renew == ""
 	for _, name := range slices.Sorted(maps.Keys(disallowed)) {
 		if disallowed[name] && c.Flags().Changed(name) {
-			return cli.UsageErrorf("--%s does not go with this kind of signature: see --help", name)
+			return cli.UsageErrorf("--%s cannot be used with this combination of flags", name)
 		}
 	}
 	return f.issueFlags.validate(c, f.self)
@@ -190,7 +193,7 @@ func (f *signFlags) builder(
 	request := &x509.CertificateRequest{PublicKey: key.public, RawSubjectPublicKeyInfo: key.version.Public}
 	if !f.self {
 		issuer = chain[0]
-		request, err = readFile(ctx, s.App, f.csr, "give a certificate request in PEM or DER", certs.DecodeRequest)
+		request, err = readFile(ctx, s.App, f.csr, "specify a certificate request in PEM or DER", certs.DecodeRequest)
 		if err != nil {
 			return nil, err
 		}
@@ -202,10 +205,11 @@ func (f *signFlags) builder(
 		switch {
 		case stored != nil && isCA(stored) && certnames.EqualDN(stored.RawSubject, names.subject):
 			f.predecessor = stored
-			s.App.Infof("note: %s has a certificate of this name, of which only the subject and the key ID are kept; "+
-				"--renew also keeps the extensions, and the serial number if it is needed", ref)
+			s.App.Infof("note: %s already has a certificate with this subject, and only its subject and key ID are "+
+				"kept; use --renew to also keep its extensions and, if needed, its serial number", ref)
 		case stored != nil || !f.self:
-			s.App.Infof("note: this makes a new CA; one that has already issued certificates needs --renew or --cross")
+			s.App.Infof("note: this creates a new CA; " +
+				"for a CA that has already issued certificates, use --renew or --cross instead")
 		}
 	}
 	return f.issueFlags.builder(issuer, request, f.validFor)
@@ -223,9 +227,10 @@ func (f *signFlags) issuerChain(ctx context.Context, s *cli.Session, key *signer
 			_, chain, err = chainFor(ctx, s, key.ref(), all)
 		}
 	case key.version.Certificate == nil:
-		hint := "store one with nodectl key certificate set, or give --issuer FILE; for a new root, make one with --self --ca"
+		hint := "store a certificate with nodectl key certificate set, or pass --issuer FILE; " +
+			"to create a new root, use --self --ca"
 		if others := key.otherCertifiedVersions(); len(others) > 0 {
-			hint = fmt.Sprintf("sign with %s@%d, which has one, or repeat an unfinished rollover; otherwise %s",
+			hint = fmt.Sprintf("sign with %s@%d, which has one, or resume an unfinished rollover; otherwise %s",
 				key.key.Name, others[0].Number, hint)
 		}
 		err = cli.WithHint(hint, errors.New(key.ref()+" has no certificate"))
@@ -241,8 +246,8 @@ func (f *signFlags) issuerChain(ctx context.Context, s *cli.Session, key *signer
 		usage, what = x509.KeyUsageCRLSign, "CRLs"
 	}
 	if !certs.IsCAWithUsage(chain[0], usage) {
-		return nil, cli.WithHint("a CA's certificate is made with --ca",
-			fmt.Errorf("the certificate of %s does not let it sign %s", key.ref(), what))
+		return nil, cli.WithHint("use a CA certificate, which is one that was issued with --ca",
+			fmt.Errorf("the certificate of %s does not allow it to sign %s", key.ref(), what))
 	}
 	return chain, nil
 }
@@ -254,13 +259,14 @@ const keepExisting = false
 // that certificate is replaced only if replace is true.
 func storeSelfSigned(ctx context.Context, s *cli.Session, key *signer, der []byte, replace bool) error {
 	if key.version.Certificate != nil && !replace {
-		s.App.Infof("note: %s keeps the certificate that it has; nodectl key certificate set replaces it", key.ref())
+		s.App.Infof("note: %s keeps its existing certificate; to replace it, run nodectl key certificate set",
+			key.ref())
 		return nil
 	}
 	if err := s.Call(ctx, api.KeyCertificateSet,
 		api.KeyCertificateRequest{Key: key.ref(), Chain: [][]byte{der}}, new(api.Key)); err != nil {
-		return cli.WithHint("the certificate is written; store it with nodectl key certificate set", err)
+		return cli.WithHint("the certificate was written; store it with nodectl key certificate set", err)
 	}
-	s.App.Infof("stored with %s", key.ref())
+	s.App.Infof("certificate stored with %s", key.ref())
 	return nil
 }

@@ -39,7 +39,8 @@ func findSigner(ctx context.Context, s *cli.Session, ref string) (*signer, error
 	}
 	if hsm.KeyType(key.Type).Family() == hsm.FamilyMLDSA {
 		return nil, cli.WithHint(
-			"use a key of RSA, ECDSA or Ed25519; key certificate set stores a certificate that another CA has issued for this one",
+			"use an RSA, ECDSA or Ed25519 key; if another CA has issued a certificate for this key, "+
+				"store it with nodectl key certificate set",
 			fmt.Errorf("key %s is of type %s: %w", key.Name, key.Type, certs.ErrMLDSA))
 	}
 
@@ -53,7 +54,8 @@ func findSigner(ctx context.Context, s *cli.Session, ref string) (*signer, error
 			return nil, err
 		}
 		if len(response.Signatures) != 1 {
-			return nil, fmt.Errorf("the node answered with %d signatures", len(response.Signatures))
+			return nil, fmt.Errorf("invalid response from the node: %d signatures, expected 1",
+				len(response.Signatures))
 		}
 		return response.Signatures[0], nil
 	}
@@ -70,7 +72,7 @@ func (k *signer) SignMessage(_ io.Reader, message []byte, options crypto.SignerO
 
 // Sign always fails, because approvers cannot review a bare digest.
 func (k *signer) Sign(io.Reader, []byte, crypto.SignerOpts) ([]byte, error) {
-	return nil, errors.New("only whole messages are signed here")
+	return nil, errors.New("internal error: the certificate signer requires a whole message, not a digest")
 }
 
 // otherCertifiedVersions returns up to ten other enabled versions that have a certificate, the newest first.
@@ -92,7 +94,8 @@ func (k *signer) writeResult(a *cli.App, out, field, pemType string, der []byte)
 		r.Bytes, r.Text = pem.EncodeToMemory(&pem.Block{Type: pemType, Bytes: der}), true
 		// Warn if this changes the format of an existing file. Content that parses as an ASN.1 SEQUENCE is DER.
 		if _, err := asn1.Unmarshal(cli.ExistingContent(out), new([]asn1.RawValue)); err == nil {
-			a.Infof("warning: %s was DER, and is replaced with PEM: key certificate sign and key csr take --der", out)
+			a.Infof("warning: overwriting the DER file %s with PEM; "+
+				"to write DER, pass --der to key certificate sign or key csr", out)
 		}
 	}
 	return a.WriteResult(out, r)

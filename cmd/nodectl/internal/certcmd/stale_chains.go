@@ -32,12 +32,12 @@ func warnOfStaleChains(ctx context.Context, s *cli.Session, renewed *x509.Certif
 			return found, err
 		})
 	if len(refs) > 0 {
-		s.App.Infof("warning: these chains still have a former certificate of %s: %s; renew each with "+
+		s.App.Infof("warning: these chains still contain an old certificate of %s: %s; update each with "+
 			"nodectl key certificate show NAME | nodectl key certificate set NAME - RENEWED.crt",
 			certs.QuotedSubject(renewed), strings.Join(refs, ", "))
 	}
 	if err != nil {
-		s.App.Infof("warning: not all chains were searched for a former certificate of %s: %v",
+		s.App.Infof("warning: could not search all stored chains for old certificates of %s: %v",
 			certs.QuotedSubject(renewed), err)
 	}
 }

@@ -101,7 +101,7 @@ func (a *App) Run(ctx context.Context, args []string) int {
 func (a *App) RootCommand() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "nodectl NOUN VERB",
-		Short: "run and use a cluster that keeps keys",
+		Short: "run, manage and use a keycustodian cluster",
 		Long:  rootHelp, Example: rootExample,
 		SilenceErrors: true, SilenceUsage: true,
 		PersistentPreRunE: func(c *cobra.Command, _ []string) error {
@@ -111,7 +111,7 @@ func (a *App) RootCommand() *cobra.Command {
 				return &UsageError{Cause: err}
 			}
 			if a.Output != "text" && a.Output != "wide" && a.Output != "json" {
-				return UsageErrorf("output %q is not text, wide or json", a.Output)
+				return UsageErrorf("invalid output format %q: must be text, wide or json", a.Output)
 			}
 			a.hasRequestIDFlag = c.Flags().Lookup("request-id") != nil
 			if _, err := ParseRequestID(a.RequestID); a.RequestID != "" && err != nil {
@@ -123,16 +123,17 @@ func (a *App) RootCommand() *cobra.Command {
 	}
 
 	flags := root.PersistentFlags()
-	flags.StringVar(&a.Addr, "addr", "", "addresses `HOST:PORT,...` or unix:/path (env NODECTL_ADDR)")
+	flags.StringVar(&a.Addr, "addr", "", "node addresses, as `HOST:PORT,...` or unix:/path (env NODECTL_ADDR)")
 	flags.StringVar(&a.clusterFlag, "cluster", "", "cluster `FILE` (env NODECTL_CLUSTER)")
 	flags.StringVar(&a.Key, "key", "",
-		"key `FILE` of an operator or client; for ssh-agent its public key, or ssh-agent:NAME (env NODECTL_KEY)")
+		"key `FILE` of an operator or client; for a key in ssh-agent, its public key file or ssh-agent:NAME "+
+			"(env NODECTL_KEY)")
 	flags.StringVar(&a.PassphraseFile, "passphrase-file", "",
 		"`FILE` with the passphrase of an encrypted key file (env NODECTL_PASSPHRASE_FILE); otherwise "+
 			"nodectl prompts for it")
 	flags.StringVarP(&a.Output, "output", "o", "text",
-		"`FORMAT` of data: text, wide (tables are not fitted to the terminal) or json")
-	DurationVar(flags, &a.timeout, "timeout", 0, "give up after `DURATION`; 0 is never")
+		"output `FORMAT`: text, wide (tables are not fitted to the terminal) or json")
+	DurationVar(flags, &a.timeout, "timeout", 0, "give up after `DURATION`; 0 means no timeout")
 	root.SetHelpFunc(func(c *cobra.Command, _ []string) { help.Print(c.OutOrStdout(), c) })
 	root.SetUsageFunc(func(c *cobra.Command) error { help.PrintUsage(c.OutOrStderr(), c); return nil })
 	root.SetOut(a.Out) // must precede addBuiltinCommands, because cobra's completion commands capture the writer
@@ -171,7 +172,7 @@ func installUsageErrors(c *cobra.Command) {
 			if c.HasSubCommands() && len(args) > 0 {
 				return unknownVerbError(c, args[0])
 			}
-			return UsageErrorf("want %s", strings.TrimSuffix(c.UseLine(), " [flags]"))
+			return UsageErrorf("usage: %s", strings.TrimSuffix(c.UseLine(), " [flags]"))
 		}
 	}
 	if c.HasSubCommands() && c.RunE == nil {
@@ -180,7 +181,7 @@ func installUsageErrors(c *cobra.Command) {
 			if len(args) > 0 {
 				return unknownVerbError(c, args[0])
 			}
-			return UsageErrorf("want one of %s", strings.Join(verbNames(c), ", "))
+			return UsageErrorf("missing subcommand: specify one of %s", strings.Join(verbNames(c), ", "))
 		}
 	}
 	for _, verb := range c.Commands() {
@@ -205,7 +206,7 @@ func (a *App) Context(c *cobra.Command) (context.Context, context.CancelFunc) {
 // cluster applies the change once, even if the request is repeated.
 func (a *App) WithRequestIDFlag(c *cobra.Command) *cobra.Command {
 	c.Flags().StringVar(&a.RequestID, "request-id", "",
-		"repeat a change whose outcome was unknown, with the request `ID` from its error: it is made once")
+		"retry a change whose outcome is unknown, using the request `ID` from its error; it is applied only once")
 	return c
 }
 
@@ -213,7 +214,7 @@ func (a *App) WithRequestIDFlag(c *cobra.Command) *cobra.Command {
 func ParseRequestID(text string) (id [16]byte, err error) {
 	raw, err := hex.DecodeString(text)
 	if err != nil || len(raw) != len(id) || [16]byte(raw) == [16]byte{} {
-		return id, UsageErrorf("--request-id %.40q is not the ID of a request: 32 hexadecimal digits", text)
+		return id, UsageErrorf("invalid --request-id %.40q: must be 32 hexadecimal digits, not all zero", text)
 	}
 	return [16]byte(raw), nil
 }

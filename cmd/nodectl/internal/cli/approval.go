@@ -21,10 +21,10 @@ import (
 // --wait=false is equivalent to --no-wait. If neither flag is given, both variables are false.
 func AddWaitFlags(c *cobra.Command, wait, noWait *bool, usage string) {
 	c.Flags().BoolVar(wait, "wait", false, usage)
-	c.Flags().BoolVar(noWait, "no-wait", false, "do not wait for approvals, or for the end of a ceremony")
+	c.Flags().BoolVar(noWait, "no-wait", false, "do not wait for approvals, or for a ceremony to finish")
 	c.PreRunE = func(c *cobra.Command, _ []string) error {
 		if *wait && *noWait {
-			return UsageErrorf("give --wait or --no-wait, not both")
+			return UsageErrorf("--wait and --no-wait cannot be used together")
 		}
 		*noWait = *noWait || (c.Flags().Changed("wait") && !*wait)
 		return nil
@@ -37,11 +37,11 @@ func (a *App) WithApprovalFlags(c *cobra.Command) *cobra.Command {
 	f := c.Flags()
 	f.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the audit log, and for the approvers if any are needed")
 	var noWait bool // not read, because these commands do not wait by default
-	AddWaitFlags(c, &a.Approval.Wait, &noWait, "wait for the approvals that are needed, with progress")
+	AddWaitFlags(c, &a.Approval.Wait, &noWait, "wait for any required approvals, and show progress")
 	if f.Lookup("expires") == nil { // the command that creates a join token defines its own --expires
 		SecondsVar(f, &a.Approval.Expires, "expires", 0,
-			"the approvals can be given and used for `DURATION`, 24h at most; by default 1h. It does not "+
-				"limit the result")
+			"`DURATION` within which approvals must be collected and used (default 1h, at most 24h); "+
+				"it does not make the result expire")
 	}
 	return a.WithApprovalProgress(c)
 }
@@ -52,10 +52,10 @@ func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 	run := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
 		if d := a.Approval.Expires; d != 0 && (d < time.Minute || d > fsm.MaxCeremonyTTL) {
-			return UsageErrorf("--expires is between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
+			return UsageErrorf("--expires must be between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
 		}
 		if len(a.Approval.Reason) > fsm.MaxReasonLen || !utf8.ValidString(a.Approval.Reason) {
-			return UsageErrorf("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
+			return UsageErrorf("--reason must be valid UTF-8 of at most %d bytes", fsm.MaxReasonLen)
 		}
 
 		var pending api.Pending // the latest progress report
@@ -72,7 +72,7 @@ func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 		}
 		var apiErr *api.Error
 		if errors.As(err, &apiErr) && apiErr.Pending != nil {
-			return WithHint("approvers run nodectl ceremony approve "+apiErr.Pending.Ceremony+
+			return WithHint("have the approvers run nodectl ceremony approve "+apiErr.Pending.Ceremony+
 				"; then repeat this command, or add --wait to it", err)
 		}
 		return err
@@ -85,9 +85,10 @@ func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 func (a *App) WithExpiresWarning(c *cobra.Command) *cobra.Command {
 	c.PersistentPostRun = func(ran *cobra.Command, _ []string) {
 		if ran.Flags().Changed("expires") && !ran.Flags().Changed("valid-for") {
-			a.Infof("warning: --expires limits only the time for approvals: the right or change itself does not expire, and stays until somebody undoes it")
+			a.Infof("warning: --expires limits only the time for approvals: " +
+				"the permission or change itself does not expire, and stays until somebody undoes it")
 			if ran.Flag("valid-for") != nil {
-				a.Infof("warning: to give the client an end, run nodectl client set --valid-for")
+				a.Infof("warning: to make the client expire, run nodectl client set NAME --valid-for DURATION")
 			}
 		}
 	}
@@ -104,6 +105,6 @@ func (e *approvalPendingError) Unwrap() error { return e.error }
 
 // LogPending prints how many approvals a request has, how much time is left, and the command that approves it.
 func (a *App) LogPending(p api.Pending) {
-	a.Infof("waiting for approvals, %d of %d, for %s at most: nodectl ceremony approve %s",
+	a.Infof("waiting for approvals, %d of %d, expires in %s; approve with: nodectl ceremony approve %s",
 		p.Approvals, p.Needed, words.Duration(time.Duration(p.SecondsLeft)*time.Second), p.Ceremony)
 }

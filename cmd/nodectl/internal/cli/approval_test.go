@@ -18,7 +18,7 @@ func TestTimeoutWhileWaitingNamesTheCeremony(t *testing.T) {
 		a.Approval.Progress(api.Pending{Ceremony: "c1", Approvals: 1, Needed: 2})
 		return fmt.Errorf("still waits: %w", context.DeadlineExceeded)
 	}})
-	want := `{"code":"unapproved","message":"still waits: context deadline exceeded","hint":"give it a longer --timeout",` +
+	want := `{"code":"unapproved","message":"still waits: context deadline exceeded","hint":"retry with a longer --timeout",` +
 		`"pending":{"ceremony":"c1","approvals":1,"needed":2,"seconds_left":0}}` + "\n"
 	if code := a.ReportError(c.RunE(c, nil)); code != api.ExitFailed || !strings.HasSuffix(said.String(), want) {
 		t.Errorf("exit %d\n%s", code, said.String())

@@ -12,7 +12,8 @@ import (
 func (a *App) AddAttachFlag(c *cobra.Command) {
 	a.Approval.Attach = api.AttachKnown
 	c.Flags().Var((*attachFlag)(&a.Approval.Attach), "attach",
-		"`WHICH` bytes approvers see, if the key needs approvals: known (certificates, CRLs, requests, and what SSH signs), all or none")
+		"`WHICH` data to show to approvers, if the key needs approvals: "+
+			"known (certificates, CRLs, CSRs and SSH data), all or none")
 }
 
 // attachFlag implements pflag.Value for --attach.
@@ -23,7 +24,7 @@ func (f *attachFlag) Type() string   { return "string" }
 
 func (f *attachFlag) Set(text string) error {
 	if which := api.Attach(text); which != api.AttachKnown && which != api.AttachAll && which != api.AttachNone {
-		return errors.New("want known, all or none")
+		return errors.New("must be known, all or none")
 	}
 	*f = attachFlag(text)
 	return nil

@@ -57,14 +57,14 @@ func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
 	err = SecretFileError("--key or NODECTL_KEY", err, secret.RedactKeyPath) // name may be the key itself, by mistake
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, WithHint(
-			"give your key file with NODECTL_KEY or --key; nodectl client new or operator new makes one", err)
+		return nil, WithHint("specify your key file with NODECTL_KEY or --key, "+
+			"or create one with nodectl client new or nodectl operator new", err)
 	case err != nil:
 		return nil, err
 	case callerkey.IsPublic(content):
 		return a.openAgentKey(ctx, name, content)
 	}
-	return unlockKeyFile(a, ctx, name, "nodectl client new or operator new makes a key file",
+	return unlockKeyFile(a, ctx, name, "to create a key file, run nodectl client new or nodectl operator new",
 		func(passphrases func() ([]string, error)) (crypto.Signer, error) {
 			return callerkey.Parse(content, passphrases)
 		})
@@ -73,7 +73,7 @@ func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
 // openAgentKey opens a key in ssh-agent. public is the content of its public key file, or nil for ssh-agent:NAME.
 func (a *App) openAgentKey(ctx context.Context, name string, public []byte) (crypto.Signer, error) {
 	if a.NoPrompt { // ssh-agent may block until the user touches a hardware key
-		return nil, errors.New("a key in ssh-agent may have to be touched")
+		return nil, errors.New("cannot use a key in ssh-agent while prompts are disabled")
 	}
 	if a.SSHAgentErr != nil { // set by "nodectl agent" if SSH_AUTH_SOCK is its own socket
 		return nil, a.SSHAgentErr

@@ -46,7 +46,7 @@ func (d durationFlag) Set(text string) error {
 		return err
 	}
 	if d.wholeSeconds && parsed%time.Second != 0 {
-		return errors.New("it counts whole seconds")
+		return errors.New("must be a whole number of seconds")
 	}
 	*d.value = parsed
 	return nil
@@ -71,13 +71,13 @@ func ParseDuration(text string) (time.Duration, error) {
 	if parsed, err := time.ParseDuration(text); err == nil {
 		return parsed, nil
 	}
-	const usage = "want a number and its unit, w, d, h, m or s: 30d, 1h30m"
+	const usage = "expected a number and a unit (w, d, h, m or s), such as 30d or 1h30m"
 	rest := strings.ToLower(strings.TrimSpace(text))
 	if rest == "" {
 		return 0, errors.New(usage)
 	}
 	if monthUnitPattern.MatchString(text) {
-		return 0, errors.New("the unit M may be months or minutes: " + usage)
+		return 0, errors.New("the unit M could mean months or minutes: " + usage)
 	}
 
 	// Each iteration consumes one number and its unit.
@@ -107,7 +107,7 @@ func ParseDuration(text string) (time.Duration, error) {
 		rest = strings.TrimSpace(rest[end:])
 	}
 	if sum >= math.MaxInt64 {
-		return 0, errors.New("that is longer than 292 years")
+		return 0, errors.New("cannot be longer than 292 years")
 	}
 	return time.Duration(math.Round(sum)), nil
 }

@@ -104,9 +104,9 @@ func (a *App) HintFor(err error) string {
 	switch {
 	case errors.As(err, &outcomeErr) && a.hasRequestIDFlag:
 		return "repeat the command with --request-id " + outcomeErr.Request +
-			": the change is made once, even if this try has succeeded"
+			": the change is applied only once, even if this attempt succeeded"
 	case errors.As(err, &outcomeErr):
-		return "look at what became of it before repeating it"
+		return "check whether the change was applied before you repeat the command"
 	case errors.As(err, &hintErr):
 		return hintErr.Hint
 	case errors.As(err, &blockedErr):
@@ -120,52 +120,55 @@ func (a *App) HintFor(err error) string {
 		}
 		return "see " + command + " --help"
 	case retry.IsUnknownRoute(err):
-		return "the node that answers is too old for this command: upgrade it (docs/tasks/upgrade.md), or name a newer one with --addr"
+		return "the node is too old for this command: upgrade it (docs/tasks/upgrade.md), " +
+			"or specify a newer node with --addr"
 	case errors.As(err, &apiErr):
 		if apiErr.Hint == "" && !suggestsCommand(apiErr) {
 			return hints.Default(apiErr.Code)
 		}
 		return apiErr.Hint
 	case errors.As(err, &untrustedKeyErr):
-		return "the cluster file may be old, or this is another host: compare fingerprints with nodectl cluster members -o wide on a node you trust"
+		return "the cluster file may be out of date, or a different host is at that address: " +
+			"compare fingerprints with nodectl cluster members -o wide on a node you trust"
 	case errors.As(err, &unreachableErr) && slices.ContainsFunc(unreachableErr.Tries, IsPeerPortError):
 		return PeerPortHint
 	case errors.As(err, &unreachableErr) && slices.ContainsFunc(unreachableErr.Tries, isForeignServerError):
-		return "the program at that address takes no client of the nodes. " +
-			"If they run inside it and share its port, they need one for their API: APIListen in their Config"
+		return "the program at that address does not accept keycustodian clients; if the nodes are embedded in it " +
+			"and share its port, set APIListen in their Config to serve the API on a separate port"
 	case errors.As(err, &unreachableErr) && errors.Is(err, fs.ErrPermission):
 		return SocketHint
 	case errors.As(err, &unreachableErr):
-		return "check NODECTL_ADDR and that the nodes run: if nodectl run is their program, systemctl status keycustodian; " +
+		return "check NODECTL_ADDR and that the nodes are running (standalone nodes: systemctl status keycustodian); " +
 			"if members were replaced, get a current cluster file from an operator"
 	case errors.Is(err, context.DeadlineExceeded):
-		return "give it a longer --timeout"
+		return "retry with a longer --timeout"
 	case errors.Is(err, fs.ErrNotExist):
-		return "name another file, or make this one first"
+		return "check the path, or create the file first"
 	case errors.Is(err, syscall.ENAMETOOLONG):
-		return "give the path of a file, not its content"
+		return "specify the path of a file, not its content"
 	case errors.Is(err, atomicfile.ErrForeignLink), errors.Is(err, syscall.ELOOP):
-		return "name another file, or remove the link; ls -l shows its owner and where it points"
+		return "specify a different file, or remove the link; ls -l shows its owner and where it points"
 	case errors.Is(err, syscall.EISDIR):
-		return "that is a folder: name a file"
+		return "specify a file, not a directory"
 	case errors.Is(err, syscall.ENOTDIR):
-		return "that is a file: name a folder"
+		return "specify a directory, not a file"
 	case errors.Is(err, fs.ErrPermission):
 		return "run as the owner of the file"
 	case errors.Is(err, syscall.ENOSPC):
-		return "make room on this machine's disk, or name a file elsewhere"
+		return "free some disk space on this machine, or specify a file on another disk"
 	case errors.Is(err, context.Canceled):
-		return "run it again when you like"
+		return "the command was interrupted; you can run it again"
 	}
-	return "run it again, or see the state of the cluster: nodectl cluster status"
+	return "try again, or check the cluster with nodectl cluster status"
 }
 
 // SocketHint is the hint for a user who may not open a node's socket.
 const SocketHint = "only root and the node's own user may open its socket: run the command with sudo"
 
 // PeerPortHint is the hint for a client that connects to a port which serves only other nodes, and not the API.
-const PeerPortHint = "this port is for the other nodes only where api-listen is set: give the address in api-listen with --addr or NODECTL_ADDR, " +
-	"and bring the cluster file up to date: nodectl --addr HOST:PORT cluster refresh"
+const PeerPortHint = "if the node has api-listen set, this port accepts only other nodes: " +
+	"pass the api-listen address with --addr or NODECTL_ADDR, " +
+	"and update the cluster file with nodectl --addr HOST:PORT cluster refresh"
 
 // IsPeerPortError reports whether err is the TLS alert internal_error (80), with which a node rejects a client on a
 // port that does not serve the API.
@@ -209,7 +212,7 @@ func (e *ExitError) Error() string {
 	if e.Cause != nil {
 		return e.Cause.Error()
 	}
-	return fmt.Sprintf("the command ended with exit code %d", e.Code)
+	return fmt.Sprintf("the command exited with code %d", e.Code)
 }
 
 // PermanentError reports that a node failed to start, and would fail in the same way again. Its exit code is 4, after

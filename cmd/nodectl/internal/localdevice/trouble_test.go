@@ -353,7 +353,7 @@ func (r adviceRows) check(t *testing.T, name string, provoke func(*ward) string,
 			t.Errorf("the table says %q, and nodectl:\n%s", cell, said)
 		}
 	}
-	if strings.Contains(said, "see the state of the cluster: nodectl cluster status") {
+	if strings.Contains(said, "check the cluster with nodectl cluster status") {
 		t.Errorf("no way out of its own: %s", said)
 	}
 	switch {
