@@ -164,7 +164,7 @@ eval "$1"
 
 var (
 	// question matches the end of the output of a command that waits for an answer.
-	question = regexp.MustCompile(`(?:(passphrase|password)[^\n]*:|(type yes to go on|\(yes/no\)):|systemctl ([^\n]*)\?) $`)
+	question = regexp.MustCompile(`(?:(passphrase|password)[^\n]*:|(type yes to continue|\(yes/no\)):|systemctl ([^\n]*)\?) $`)
 	nodeCode = regexp.MustCompile(`(?m)^(kcnode1\.\S+)\n`)
 	// approval matches the command that nodectl prints for the other operators.
 	approval = regexp.MustCompile(`nodectl (?:ceremony|plan) approve ([0-9a-f]{8,})[\s;]`)

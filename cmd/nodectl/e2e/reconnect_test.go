@@ -55,7 +55,7 @@ func TestNodesThatMovedAreBroughtTogether(t *testing.T) {
 	awaitCause(p, localdevice.VerdictBroken, "", "address",
 		[]string{"look for each other at old addresses", "on " + a.Name, "cluster reconnect " + b.Addr + " " + c.Addr})
 	if code, out, said := p.Try(a, "cluster", "reconnect", proctest.FreeAddress(t), a.Addr); code != api.ExitFailed ||
-		!strings.Contains(said, "no member answers there") {
+		!strings.Contains(said, "no cluster member responded") {
 		t.Errorf("exit %d where nobody else answers\n%s%s", code, out, said)
 	}
 	p.Nodectl(a, "cluster", "reconnect", b.Addr, c.Addr)

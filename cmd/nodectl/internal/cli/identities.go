@@ -32,7 +32,8 @@ func (a *App) ReadIdentities(ctx context.Context, path string) ([]*age.X25519Ide
 	defer secret.Wipe(content)
 	found, err := parseIdentities(string(content))
 	if err != nil {
-		return nil, WithHint("age-keygen writes such a file", fmt.Errorf("%s: %w", path, err))
+		return nil, WithHint("specify a key file written by nodectl person new (NAME.key) or age-keygen",
+			fmt.Errorf("%s: %w", path, err))
 	}
 	return found, nil
 }
@@ -40,7 +41,7 @@ func (a *App) ReadIdentities(ctx context.Context, path string) ([]*age.X25519Ide
 // parseIdentities parses X25519 age keys, one per line. It skips other lines, including keys of other types, but fails
 // if it finds no X25519 key or a malformed one. Errors never quote a line, since it may be secret.
 func parseIdentities(text string) (found []*age.X25519Identity, err error) {
-	noKeyErr := errors.New("it has no age key (AGE-SECRET-KEY-1...) in it")
+	noKeyErr := errors.New("the file contains no age key (AGE-SECRET-KEY-1...)")
 	lineNumber := 0
 	for line := range strings.Lines(text) {
 		lineNumber++
@@ -50,12 +51,12 @@ func parseIdentities(text string) (found []*age.X25519Identity, err error) {
 		case strings.HasPrefix(line, "AGE-SECRET-KEY-1"):
 			identity, err := age.ParseX25519Identity(line)
 			if err != nil {
-				return nil, fmt.Errorf("line %d: a letter of the age key is wrong or missing", lineNumber)
+				return nil, fmt.Errorf("line %d: invalid age key: a character is wrong or missing", lineNumber)
 			}
 			found = append(found, identity)
 		case strings.HasPrefix(line, "AGE-PLUGIN-"), strings.HasPrefix(line, "AGE-SECRET-KEY-PQ-1"):
-			noKeyErr = fmt.Errorf("line %d: this is an age key of another kind: "+
-				"the key of an escrow begins with AGE-SECRET-KEY-1", lineNumber)
+			noKeyErr = fmt.Errorf("line %d: unsupported type of age key: "+
+				"an escrow key must begin with AGE-SECRET-KEY-1", lineNumber)
 		case strings.HasPrefix(line, "-----BEGIN"):
 			noKeyErr = fmt.Errorf("line %d: this is a PEM file, not an age key (AGE-SECRET-KEY-1...)", lineNumber)
 		}

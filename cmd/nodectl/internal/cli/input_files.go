@@ -25,7 +25,7 @@ func SecretFileError(origin string, err error, redact func(path string) string) 
 	}
 	err = secret.RedactPathError(err, redact)
 	if strings.Contains(err.Error(), secret.Redacted) {
-		return fmt.Errorf("%s takes the path of a file: %w", origin, err)
+		return fmt.Errorf("%s must be the path of a file: %w", origin, err)
 	}
 	return err
 }

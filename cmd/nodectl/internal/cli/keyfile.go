@@ -34,8 +34,8 @@ const worldPermissions fs.FileMode = 0o007
 func readPrivateKeyFile(ctx context.Context, path string) ([]byte, error) {
 	content, err := readKeyFile(ctx, path)
 	if err == nil && callerkey.IsPublic(content) {
-		return nil, WithHint("name the file with the private half: mostly it has the same name, without .pub",
-			fmt.Errorf("%s: not a private key, but a PUBLIC KEY", path))
+		return nil, WithHint("specify the private key file, which usually has the same name without .pub",
+			fmt.Errorf("%s: expected a private key, but found a PUBLIC KEY", path))
 	}
 	return content, err
 }
@@ -44,7 +44,7 @@ func readPrivateKeyFile(ctx context.Context, path string) ([]byte, error) {
 // is recognisably encrypted with a passphrase.
 func readKeyFile(ctx context.Context, path string) ([]byte, error) {
 	return userfile.Read(ctx, path, func(file *os.File) ([]byte, error) {
-		content, err := readLimited(file, path, MaxKeyFile, "that is no key file: name another one")
+		content, err := readLimited(file, path, MaxKeyFile, "check the path: the file is too large to be a key")
 		if err != nil || callerkey.IsPublic(content) {
 			return content, err
 		}
@@ -52,8 +52,9 @@ func readKeyFile(ctx context.Context, path string) ([]byte, error) {
 		worldAccessible := err == nil && info.Mode().Perm()&worldPermissions != 0
 		if worldAccessible && !callerkey.IsVisiblyEncrypted(content) {
 			secret.Wipe(content)
-			return nil, WithHint("chmod 600 it, or if that changes nothing, "+privateMountHint+
-				"; if others had the time to read it, replace the key", fmt.Errorf("%s is open to every user", path))
+			return nil, WithHint("run chmod 600 on the file or, if that has no effect, "+privateMountHint+
+				"; replace the key if others may have read it",
+				fmt.Errorf("%s is accessible to all users, which is not allowed for a private key", path))
 		}
 		return content, nil
 	})
@@ -64,7 +65,7 @@ func readKeyFile(ctx context.Context, path string) ([]byte, error) {
 func (a *App) ReadSecretKey(ctx context.Context, path string) (content []byte, err error) {
 	if path == "-" {
 		path = "stdin"
-		content, err = a.ReadInput(ctx, "-", MaxKeyFile, "that is no key")
+		content, err = a.ReadInput(ctx, "-", MaxKeyFile, "check the input: it is too large to be a key")
 	} else {
 		content, err = readPrivateKeyFile(ctx, path)
 		err = SecretFileError("--identity", err, secret.RedactKeyPath)
@@ -95,7 +96,7 @@ func unlockKeyFile[T any](
 		}
 		passphrases, err := callerkey.FetchPassphrases(ctx, source)
 		if err != nil {
-			return nil, WithHint("give the passphrase with --passphrase-file, or on a terminal", err)
+			return nil, WithHint("pass --passphrase-file, or run the command on a terminal to be prompted", err)
 		}
 		stopProgress = a.StartProgress("unlocking the key file")
 		return passphrases, nil
@@ -104,7 +105,7 @@ func unlockKeyFile[T any](
 		return key, nil
 	}
 	if errors.Is(err, callerkey.ErrPassphrase) {
-		hint = "check the passphrase; if it was set from a file, name that file with --passphrase-file"
+		hint = "check the passphrase; if it was set from a file, pass that file with --passphrase-file"
 	}
 	err = fmt.Errorf("%s: %w", path, err)
 	var hintErr *hints.Error
@@ -128,12 +129,12 @@ func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
 		// like a path. The second argument of ParseSource appears in those errors, and then explains the mistake.
 		if secret.RedactPath(path) != path {
 			return secret.ParseSource("file:"+path,
-				"--passphrase-file or NODECTL_PASSPHRASE_FILE takes the path of a file")
+				"--passphrase-file or NODECTL_PASSPHRASE_FILE must be the path of a file")
 		}
 		return secret.ParseSource("file:"+path, "passphrase")
 	}
 	if a.NoPrompt {
-		return nil, errors.New("the passphrase would have to be asked for")
+		return nil, errors.New("a passphrase is required, but prompting is disabled")
 	}
 	prompt, err := secret.ParseSource("prompt", "passphrase")
 	if err != nil || !confirm {
@@ -200,12 +201,12 @@ func GenerateKey(
 func encryptKey(ctx context.Context, plain []byte, passphrase secret.Source) ([]byte, error) {
 	passphrases, err := callerkey.FetchPassphrases(ctx, passphrase)
 	if err != nil {
-		return nil, WithHint("give the passphrase with --passphrase-file, or on a terminal", err)
+		return nil, WithHint("pass --passphrase-file, or run the command on a terminal to be prompted", err)
 	}
 	// passphrases[0] is the user's passphrase. The rest are variants that are only tried for decryption.
 	if secret.IsBlank([]byte(passphrases[0])) {
-		return nil, WithHint("write one into the file, or leave out --passphrase-file",
-			errors.New("the passphrase is empty, except for blanks or a byte-order mark"))
+		return nil, WithHint("write a passphrase to the file, or omit --passphrase-file",
+			errors.New("the passphrase is empty, or contains only white space or a byte-order mark"))
 	}
 	recipient, err := age.NewScryptRecipient(passphrases[0])
 	if err != nil {
@@ -256,10 +257,10 @@ func (a *App) ReadPeerKey(ctx context.Context, path, hint string) (spki []byte, 
 }
 
 // PublicKeyHint is the hint for a file that is not the public key of an operator or client.
-const PublicKeyHint = "give the .pub file that nodectl client new or operator new wrote next to the key"
+const PublicKeyHint = "specify the .pub file that nodectl client new or operator new wrote next to the private key"
 
 // privateMountHint is the advice for a file system without owners and permissions, such as FAT on a USB stick.
-const privateMountHint = "mount the disk for yourself alone, with -o umask=077"
+const privateMountHint = "mount the file system with -o umask=077"
 
 // WritePrivate is like [WriteNew] with mode 0600. If all users can access the file even so, as on a FAT file system, it
 // removes the file and returns an error, unless the content is encrypted with a passphrase.
@@ -269,9 +270,9 @@ func WritePrivate(path string, content []byte) error {
 	}
 	info, err := os.Stat(path)
 	if err == nil && info.Mode().IsRegular() && info.Mode().Perm()&worldPermissions != 0 {
-		exposedErr := fmt.Errorf("every user of this machine can read %s: it was removed", path)
+		exposedErr := fmt.Errorf("removed %s because its file system made it accessible to all users", path)
 		removeErr := os.Remove(path)
-		return errors.Join(WithHint(privateMountHint+", and repeat this", exposedErr), removeErr)
+		return errors.Join(WithHint(privateMountHint+", and run the command again", exposedErr), removeErr)
 	}
 	return err
 }
@@ -280,8 +281,8 @@ func WritePrivate(path string, content []byte) error {
 func WriteNew(path string, content []byte, mode os.FileMode) error {
 	err := secret.WriteNewFile(path, content, mode)
 	if errors.Is(err, fs.ErrExist) {
-		return WithHint("choose another name: a key that is overwritten is gone",
-			fmt.Errorf("%s is there already", path))
+		return WithHint("choose another file name: overwriting the file could destroy a key",
+			fmt.Errorf("%s already exists", path))
 	}
 	return err
 }
@@ -304,7 +305,7 @@ func RemoveIfEmpty(path string) {
 func ParseSPKI(spki []byte) (crypto.PublicKey, error) {
 	public, err := keytype.ParsePublic(spki)
 	if err != nil {
-		return nil, fmt.Errorf("public key: %w", err)
+		return nil, fmt.Errorf("invalid public key: %w", err)
 	}
 	return public, nil
 }

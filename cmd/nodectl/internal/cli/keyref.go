@@ -23,9 +23,9 @@ func CheckKeyRef(key string) error {
 	if err == nil && n > 0 && strconv.FormatUint(n, 10) == version { // the round trip rejects leading zeros
 		return nil
 	}
-	usageErr := UsageErrorf("version %.40q of %s is not a number from 1", version, name)
+	usageErr := UsageErrorf("invalid version %.40q of key %s: must be a positive integer", version, name)
 	if strings.IndexAny(version, "-,") > 0 { // a range or a list, such as 1-3 or 1,2
-		return WithHint("give one version at a time: only key delete and key undelete take several", usageErr)
+		return WithHint("specify one version at a time: only key delete and key undelete accept several", usageErr)
 	}
 	return usageErr
 }

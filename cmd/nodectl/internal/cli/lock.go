@@ -13,7 +13,7 @@ import (
 )
 
 // ErrLocked is returned by [LockFile] if another process holds the lock.
-var ErrLocked = errors.New("another nodectl has it")
+var ErrLocked = errors.New("locked by another nodectl process")
 
 // LockFile opens or creates a file and locks it exclusively. The lock is held until the file is closed or the process
 // exits. If another process holds the lock, LockFile polls until timeout has elapsed or ctx is done.

@@ -17,16 +17,17 @@ func (a *App) NewKeyCommand(noun, short, acceptedBy, example string) *cobra.Comm
 	c := &cobra.Command{
 		Use:   "new --out FILE",
 		Short: short,
-		Long: `Makes an Ed25519 key in two files: FILE has the private key (PKCS#8 PEM, mode
-0600, never overwritten), and FILE.pub the public key for ` + acceptedBy + `.
-With a passphrase FILE is encrypted in age's armoured scrypt form.
+		Long: `Generates an Ed25519 key pair. The private key is written to FILE (PKCS#8 PEM,
+mode 0600), which must not exist yet. If you set a passphrase, FILE is encrypted
+in age's armoured scrypt format. The public key is written to FILE.pub, for use
+with ` + acceptedBy + `.
 
-The key never leaves this machine: nodes see signatures only.`,
+The private key never leaves this machine: nodes only receive signatures.`,
 		Example: example,
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if out == "" {
-				return UsageErrorf("%s new wants --out FILE", noun)
+				return UsageErrorf("%s new requires --out FILE", noun)
 			}
 			if name == "" {
 				name = NameFromPath(out)
@@ -40,8 +41,8 @@ The key never leaves this machine: nodes see signatures only.`,
 			}
 			// --passphrase accepts only the word "prompt", because other users can see a command line.
 			if passphraseFlag != "" && passphraseFlag != "prompt" {
-				return WithHint("--passphrase prompt asks; --passphrase-file FILE reads",
-					UsageErrorf("a passphrase is never given as a flag"))
+				return WithHint("use --passphrase prompt to type it, or --passphrase-file FILE",
+					UsageErrorf("a passphrase cannot be passed on the command line, where other users can see it"))
 			}
 
 			var source secret.Source // nil leaves the key unencrypted
@@ -63,7 +64,8 @@ The key never leaves this machine: nodes see signatures only.`,
 				os.Remove(out) // the unused key would seem to belong to an existing FILE.pub
 				return err
 			}
-			a.Infof("wrote %s (keep it) and %s.pub (give it to the cluster)", out, out)
+			a.Infof("wrote %s (private key: keep it secret) and %s.pub (public key: register it with the cluster)",
+				out, out)
 			return a.PrintResult(
 				map[string]string{
 					"name": name, "fingerprint": fingerprint.String(), "key": out, "public": out + ".pub",
@@ -71,8 +73,9 @@ The key never leaves this machine: nodes see signatures only.`,
 				func(w io.Writer) { Row(w, fingerprint) })
 		},
 	}
-	c.Flags().StringVar(&out, "out", "", "`FILE` of the private key; the public one is FILE.pub")
-	c.Flags().StringVar(&name, "name", "", "`NAME` of its owner; by default taken from the file's name")
-	c.Flags().StringVar(&passphraseFlag, "passphrase", "", "`prompt` asks for a passphrase to encrypt it with")
+	c.Flags().StringVar(&out, "out", "", "write the private key to `FILE`, and the public key to FILE.pub")
+	c.Flags().StringVar(&name, "name", "", "`NAME` of the key's owner; by default derived from the file name")
+	c.Flags().StringVar(&passphraseFlag, "passphrase", "",
+		"set to `prompt` to encrypt the private key with a passphrase that you type")
 	return c
 }

@@ -65,8 +65,8 @@ func (a *App) confirmRetry(ctx context.Context, text string) error {
 	prompter := *a
 	prompter.Yes = false
 	if err := prompter.Confirm(ctx, text); err != nil {
-		return WithHint("see why the earlier one ended with nodectl ceremony show; "+
-			"then give the same command on a terminal, or with --retries 1",
+		return WithHint("run nodectl ceremony show to see why the previous ceremony failed; "+
+			"then run this command again on a terminal, or with --retries 1",
 			fmt.Errorf("%s: %w", text, operator.ErrNotConfirmed))
 	}
 	return nil

@@ -97,7 +97,7 @@ func YesNo(b bool) string {
 }
 
 // DataKeyHint is the hint for content that is too long to be encrypted in one request.
-const DataKeyHint = "encrypt a random data key with the custodians and the document with that"
+const DataKeyHint = "encrypt large data locally with a random data key, and use the cluster to encrypt only that key"
 
 // Confirm describes an action and returns nil if the user types "yes". With --yes it returns nil without prompting.
 // Otherwise it returns a usage error if stdin is not a terminal.
@@ -106,9 +106,10 @@ func (a *App) Confirm(ctx context.Context, action string) error {
 		return nil
 	}
 	if !a.IsInteractive() {
-		return WithHint("read what that does, then give --yes", UsageErrorf("%s: not done without --yes", action))
+		return WithHint("check the action described above, then pass --yes to confirm it",
+			UsageErrorf("%s: not done without --yes", action))
 	}
-	fmt.Fprintf(a.Err, "%s\ntype yes to go on: ", api.OneLine(action))
+	fmt.Fprintf(a.Err, "%s\ntype yes to continue: ", api.OneLine(action))
 	// Await stops waiting for the blocking read when ctx is done. A failed read counts as a refusal.
 	response, err := secret.Await(ctx, func() (word string, _ error) {
 		fmt.Fscanln(a.In, &word)
@@ -143,9 +144,8 @@ func FormatNodeState(state, missing string) string {
 
 // UnknownObjectsMessage describes objects in a device that its node cannot classify until it has the cluster's state.
 func UnknownObjectsMessage(count int) string {
-	return "it is not known yet whether " +
-		words.Count(count, "object in it belongs to a key", "objects in it belong to keys") +
-		": the cluster's state has yet to reach its node"
+	return words.Count(count, "object", "objects") +
+		" in the device cannot be identified until the node has received the cluster's state"
 }
 
 // OnlyCopyWarning returns a warning about the first quarantined object that a node created in an earlier incarnation,
@@ -153,8 +153,9 @@ func UnknownObjectsMessage(count int) string {
 func OnlyCopyWarning(node string, quarantined []api.AsideObject, incarnation uint64) string {
 	for _, o := range quarantined {
 		if o.Incarnation > 0 && o.Incarnation < incarnation {
-			return fmt.Sprintf("a quarantined object such as %.64q may be the only copy of a key that was made after the backup, or lost in a recovery: "+
-				"keep it with nodectl device quarantine adopt %d --node %s", o.Label, o.Slot, node)
+			return fmt.Sprintf("a quarantined object such as %.64q may be the only copy of a key that was "+
+				"created after the restored backup, or lost in a recovery; "+
+				"to keep it, run nodectl device quarantine adopt %d --node %s", o.Label, o.Slot, node)
 		}
 	}
 	return ""
@@ -168,7 +169,7 @@ func ParseVerbs(names []string) ([]api.Verb, error) {
 	var verbs []api.Verb
 	for _, name := range names {
 		if !slices.Contains(api.Verbs(), api.Verb(name)) {
-			return nil, UsageErrorf("unknown verb %.40q: one of %s", name, describe.JoinVerbs(api.Verbs()))
+			return nil, UsageErrorf("unknown verb %.40q: must be one of %s", name, describe.JoinVerbs(api.Verbs()))
 		}
 		verbs = append(verbs, api.Verb(name))
 	}

@@ -50,14 +50,14 @@ func (a *App) checkOutputs(flags *pflag.FlagSet) error {
 	})
 	for _, output := range outputs {
 		if isSameFile(output.Value.String(), a.EscrowKeyPath()) {
-			return UsageErrorf("--%s would replace your escrow key: name another file", output.Name)
+			return UsageErrorf("--%s would overwrite your escrow key: specify another file", output.Name)
 		}
 		if isEscrowFileIn(inputs["escrow"], output.Value.String()) {
-			return UsageErrorf("--%s would replace an escrow file: name another file", output.Name)
+			return UsageErrorf("--%s would overwrite an escrow file: specify another file", output.Name)
 		}
 		for name, path := range inputs {
 			if isSameFile(output.Value.String(), path) {
-				return UsageErrorf("--%s would replace the file of --%s: name another file", output.Name, name)
+				return UsageErrorf("--%s would overwrite the --%s file: specify another file", output.Name, name)
 			}
 		}
 	}

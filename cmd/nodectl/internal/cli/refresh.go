@@ -56,7 +56,7 @@ func (s *Session) RefreshAndClose(ctx context.Context) {
 		if err := s.TrustStore().Save(ctx, cluster); err != nil {
 			hint := ""
 			if errors.Is(err, trust.ErrMemberGone) {
-				hint = "; if that is right: nodectl cluster refresh"
+				hint = "; if the removal is expected, run nodectl cluster refresh"
 			}
 			s.App.Infof("note: the cluster file was not refreshed: %s%s", api.Plain(err.Error()), hint)
 		}
@@ -85,7 +85,8 @@ func (s *Session) UpdatePinnedOperators(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
 	if _, err := s.TrustStore().RefreshOperators(ctx); err != nil {
-		s.App.Infof("warning: the cluster file may pin former operators: %s; an operator updates it with nodectl operator pin", api.Plain(err.Error()))
+		s.App.Infof("warning: the list of operators in the cluster file may be out of date: %s; "+
+			"an operator can update it with nodectl operator pin", api.Plain(err.Error()))
 	}
 }
 
@@ -107,7 +108,7 @@ func (s *Session) RefreshLoop(ctx context.Context, ticks <-chan time.Time, log *
 			case ctx.Err() != nil:
 				return
 			case err != nil && !isRetry:
-				log.Warn("the list of the cluster's nodes was not refreshed", "error", api.Plain(err.Error()))
+				log.Warn("failed to refresh the list of cluster nodes, will retry", "error", api.Plain(err.Error()))
 			case err == nil && saveFailed:
 				log.Info("the cluster file is up to date again")
 			}

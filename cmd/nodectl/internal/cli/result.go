@@ -44,7 +44,7 @@ func (a *App) WriteResult(out string, r Result) error {
 		fields[r.Field] = r.Bytes
 	default:
 		if file, ok := a.Out.(*os.File); ok && !r.Text && term.IsTerminal(int(file.Fd())) {
-			return UsageErrorf("the result is binary: give --out FILE or -o json, or send stdout elsewhere")
+			return UsageErrorf("cannot print binary data on a terminal: pass --out FILE or -o json, or redirect stdout")
 		}
 		if _, err := a.Out.Write(r.Bytes); err != nil {
 			return err
@@ -79,7 +79,8 @@ func (a *App) WarnIfAccessChanged(path string, old fs.FileInfo) {
 	oldOwner, newOwner := atomicfile.OwnerOf(old), atomicfile.OwnerOf(current)
 	lostModeBits := old.Mode() &^ current.Mode()
 	if oldOwner != newOwner || lostModeBits != 0 {
-		a.Infof("warning: %s had owner %d:%d and mode %o, and now has %d:%d and %o: check who must read it", path,
+		a.Infof("warning: %s had owner %d:%d and mode %o, and now has %d:%d and %o: "+
+			"check that the right users can read it", path,
 			oldOwner.User, oldOwner.Group, old.Mode().Perm(), newOwner.User, newOwner.Group, current.Mode().Perm())
 	}
 	if !os.SameFile(old, current) && atomicfile.HardLinks(old) > 1 {
@@ -97,7 +98,7 @@ func WriteOutput(path string, content []byte, mode fs.FileMode) error {
 	if errors.As(err, &pathErr) {
 		err = fmt.Errorf("write %s: %w", path, pathErr.Err)
 		if errors.Is(err, fs.ErrNotExist) {
-			err = WithHint("its folder must be there, and be yours to write to", err)
+			err = WithHint("check that the file's directory exists and is writable", err)
 		}
 	}
 	return err

@@ -2,9 +2,9 @@ package cli
 
 import "github.com/spf13/cobra"
 
-const rootHelp = `nodectl runs a node of a keycustodian cluster, and is the tool of its operators and clients.
-The cluster file (NODECTL_CLUSTER) says which cluster to use, and the key file (NODECTL_KEY)
-who you are.`
+const rootHelp = `nodectl runs the nodes of a keycustodian cluster, manages the cluster and uses its keys.
+The cluster file (NODECTL_CLUSTER) selects the cluster, and the key file (NODECTL_KEY)
+identifies you.`
 
 const rootExample = `  nodectl demo                  # see it work on this machine
   nodectl person new alice      # set-up, step 1: each person
@@ -12,33 +12,40 @@ const rootExample = `  nodectl demo                  # see it work on this machi
   nodectl cluster setup --help  # step 3: the operators together
   nodectl cluster diagnose      # find out what is wrong`
 
-const conventions = `The cluster file says which cluster to use, and the key file who the caller is:
+const conventions = `The cluster file selects the cluster, and the key file identifies the caller:
 
   NODECTL_ADDR      addresses, host:port,host:port or unix:/path (or --addr)
   NODECTL_CLUSTER   the cluster file                             (or --cluster)
   NODECTL_KEY       the caller's key file                        (or --key)
 
-Without them ~/.config/keycustodian/cluster.json and key.pem are used.
-For a key in ssh-agent, give the file of its public key, or ssh-agent:NAME with
-its comment or fingerprint.
+The defaults are ~/.config/keycustodian/cluster.json and key.pem in that directory.
+To use a key in ssh-agent, specify its public key file, or ssh-agent:NAME, where
+NAME is the key's comment or fingerprint.
 
-NODE is the name of a node or its ID. The beginning of either is enough if it fits
-one node only; of an ID at least 4 characters, since fewer could be the beginning
-of a name. Commands that cannot be undone (cluster remove, cluster leave, key
-destroy-except) need the whole name, or at least 4 characters of the ID.
+NODE is the name or ID of a node. You can shorten either to a unique prefix, which
+for an ID must have at least 4 characters. Commands that cannot be undone (cluster
+remove, cluster leave, key destroy-except) require the full name, or at least 4
+characters of the ID.
 
-On a terminal, tables are fitted to its width; -o wide shows everything. In a pipe
-they always have all columns.
+On a terminal, tables are shortened to fit its width unless you pass -o wide. Piped
+output always includes all columns.
 
-With -o json, an error is one line of JSON, the last on stderr. It has "code",
-"message" and "hint". The code is that of the node's refusal, or usage, unreachable,
-outcome_unknown (with "request_id") or failed. With the code unapproved, "pending"
-has the ceremony that waits for approvals. Stdout only ever has the result.
+With -o json, an error is printed as JSON on the last line of stderr, with the fields
+"code", "message" and "hint". The code is either the node's error code or one of usage,
+unreachable, outcome_unknown (with "request_id") and failed. If the code is unapproved,
+"pending" contains the ceremony that is waiting for approvals. Only results are printed
+on stdout.
 
-Exit codes: 0 done, 1 failed, 2 usage, 3 sealed or no quorum (try again), 4 nodectl
-run only: the node permanently refuses its data folder. nodectl key attest also
-exits with 5 for an invalid statement, and with 6 if there is none. nodectl apply exits
-with 7 if the cluster differs from the file.`
+Exit codes:
+
+  0  success
+  1  failure
+  2  usage error
+  3  the node is sealed or there is no quorum; try again
+  4  the node permanently refuses to use its data directory (nodectl run)
+  5  the attestation statement is invalid (nodectl key attest)
+  6  there is no attestation statement (nodectl key attest)
+  7  the cluster differs from the file (nodectl apply)`
 
 // ConventionsCommand returns the help topic about what all commands have in common.
 func ConventionsCommand() *cobra.Command {

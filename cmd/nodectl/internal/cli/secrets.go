@@ -76,9 +76,9 @@ func WithSourceHint(source string, err error) error {
 	if errors.Is(err, context.Canceled) {
 		return err
 	}
-	advice := "correct " + secret.RedactSource(source)
+	advice := "check " + secret.RedactSource(source)
 	if source == "prompt" {
 		advice = "type it again"
 	}
-	return WithHint(advice+", or give the secret from elsewhere: file:PATH, credential:NAME, fd:N or prompt", err)
+	return WithHint(advice+", or use another source for the secret: file:PATH, credential:NAME, fd:N or prompt", err)
 }

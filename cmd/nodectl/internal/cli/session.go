@@ -76,7 +76,8 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 	case isSocket && errors.Is(err, fs.ErrPermission) && a.ClusterPath() == a.configPath("cluster.json"):
 		// The default file is unreadable if HOME belongs to another user. Continue without it.
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, WithHint("give the cluster file with NODECTL_CLUSTER or --cluster: cluster init writes it, and any operator may pass it on", err)
+		return nil, WithHint("specify the cluster file with NODECTL_CLUSTER or --cluster; "+
+			"cluster setup or cluster init writes it, and any operator can send you a copy", err)
 	default:
 		return nil, a.WithClusterFileHint(err)
 	}
@@ -101,7 +102,7 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 		}
 	}
 	if s.Client, err = client.New(config); err != nil {
-		return nil, WithHint("addresses are host:port,host:port or unix:/path", &UsageError{Cause: err})
+		return nil, WithHint("specify addresses as host:port,host:port or unix:/path", &UsageError{Cause: err})
 	}
 	s.TrustStore().ClientUpdatesFile = clientUpdatesFile
 	return s, nil
@@ -200,8 +201,8 @@ func (a *App) Call(ctx context.Context, route string, request, response any) err
 func (a *App) SocketClient() (*client.Client, error) {
 	c, err := client.New(client.Config{Addresses: []string{a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")}})
 	if err != nil {
-		return nil, WithHint("give the node's socket: --addr unix:/run/keycustodian/socket for the packaged service",
-			UsageErrorf("this is done on the node itself, over its unix socket"))
+		return nil, WithHint("specify the node's socket: --addr unix:/run/keycustodian/socket for the packaged service",
+			UsageErrorf("this command must be run on the node itself, over its unix socket"))
 	}
 	return c, nil
 }

@@ -32,7 +32,8 @@ func ParseAtFlag(values []string) (parts []api.ImportPart, err error) {
 		name, count, found := strings.Cut(text, "=")
 		n, err := strconv.Atoi(cmp.Or(count, "1"))
 		if err != nil || (found && count == "") || n < 1 || n > fsm.MaxShareFiles {
-			return nil, UsageErrorf("--at %.80q: want NODE=COUNT, of 1 to %d files", text, fsm.MaxShareFiles)
+			return nil, UsageErrorf("--at %.80q: must be NODE=COUNT, with a COUNT of 1 to %d files",
+				text, fsm.MaxShareFiles)
 		}
 		parts = append(parts, api.ImportPart{Node: name, Files: n})
 	}
@@ -48,7 +49,7 @@ func (a *App) ReadEscrow(ctx context.Context, path, keyPath string) (file operat
 	if userfile.IsDir(path) {
 		return file, nil
 	}
-	content, err := ReadFile(ctx, path, escrow.MaxFileSize, "nodectl dkek escrow writes such files, NAME.escrow")
+	content, err := ReadFile(ctx, path, escrow.MaxFileSize, "specify a NAME.escrow file written by nodectl dkek escrow")
 	if err != nil {
 		return file, SecretFileError("FILE", err, secret.RedactKeyPath)
 	}

@@ -73,7 +73,7 @@ func unknownVerbError(noun *cobra.Command, word string) error {
 		isSimilar := func(name string) bool { return len(similarNames(word, []string{name})) > 0 }
 		suggestions = findCommands(noun.Root(), isSimilar)
 	}
-	err := UsageErrorf("unknown command %.40q: one of %s", secret.RedactName(word), strings.Join(names, ", "))
+	err := UsageErrorf("unknown command %.40q: must be one of %s", secret.RedactName(word), strings.Join(names, ", "))
 	if len(suggestions) == 0 {
 		return err
 	}
@@ -142,11 +142,11 @@ func redactFlagError(err error) error {
 	var unknown *pflag.NotExistError
 	switch {
 	case errors.As(err, new(*pflag.InvalidSyntaxError)):
-		return errors.New("bad flag syntax: " + secret.Redacted + ": give the path of a file, not its content")
+		return errors.New("bad flag syntax: " + secret.Redacted + ": pass the path of a file, not its content")
 	case !errors.As(err, &unknown):
 		return err
 	case len(unknown.GetSpecifiedShortnames()) > 1:
-		return errors.New("unknown shorthand flag in -" + secret.Redacted + ": the name of a flag has two dashes before it")
+		return errors.New("unknown shorthand flag in -" + secret.Redacted + ": long flags must start with two dashes")
 	case secret.RedactName(unknown.GetSpecifiedName()) == secret.Redacted:
 		return errors.New("unknown flag: --" + secret.Redacted)
 	}

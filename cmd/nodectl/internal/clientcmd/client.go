@@ -28,18 +28,19 @@ func Command(a *cli.App) *cobra.Command {
 	withGrantOptions := func(c *cobra.Command) *cobra.Command {
 		return a.WithExpiresWarning(a.WithDualControl(a.WithRequestIDFlag(c)))
 	}
-	return cli.GroupCommand("client", "programs, auditors and approvers that use the cluster",
+	return cli.GroupCommand("client", "manage the programs, auditors and approvers that use the cluster",
 		clientNew(a), withGrantOptions(clientAdd(a)), clientList(a), withGrantOptions(clientSet(a)),
 		withGrantOptions(clientLimit(a)), withGrantOptions(clientUnlimit(a)), clientRemove(a))
 }
 
 // clientNew returns the command "nodectl client new", which extends the common key generation command with --token.
 func clientNew(a *cli.App) *cobra.Command {
-	c := a.NewKeyCommand("client", "make a key or a token for a client", "nodectl client add",
+	c := a.NewKeyCommand("client", "generate a key or a token for a client", "nodectl client add",
 		`  nodectl client new --out app.pem
   nodectl client new --out reviewer.pem --passphrase prompt
   nodectl client new --out web.token --token`)
-	token := c.Flags().Bool("token", false, "write a token instead, and print its fingerprint for nodectl apply")
+	token := c.Flags().Bool("token", false,
+		"generate a token instead of a key, and print its fingerprint for nodectl apply")
 	newKey := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
 		if !*token {
@@ -48,7 +49,7 @@ func clientNew(a *cli.App) *cobra.Command {
 		out := c.Flag("out").Value.String()
 		hasKeyFlags := slices.ContainsFunc([]string{"name", "passphrase", "passphrase-file"}, c.Flags().Changed)
 		if out == "" || out == "-" || hasKeyFlags {
-			return cli.UsageErrorf("client new --token wants --out FILE, and takes no name or passphrase")
+			return cli.UsageErrorf("client new --token requires --out FILE, and does not accept a name or passphrase")
 		}
 		return newToken(c.Context(), a, out)
 	}
@@ -141,11 +142,11 @@ func Remove(ctx context.Context, s *cli.Session, client string) error {
 	}
 
 	for _, l := range removed.Limits {
-		s.App.Infof("dropped its limit on %s: %s", l.Keys, formatLimit(l))
+		s.App.Infof("removed the client's limit on %s: %s", l.Keys, formatLimit(l))
 	}
 	if len(removed.Limits) > 0 {
-		s.App.Infof("a client that is added again has no limits; " +
-			"nodectl client set changes rights and keeps them")
+		s.App.Infof("adding the client again does not restore its limits; " +
+			"to change a client's permissions and keep its limits, use nodectl client set")
 	}
 	keyWarnings := describe.RestrictedKeyWarnings(ctx, s.Client, removed.Name, removed.Fingerprint)
 	for _, warning := range append(describe.ApproverRemovalWarnings(ctx, s.Client, client), keyWarnings...) {
@@ -153,10 +154,10 @@ func Remove(ctx context.Context, s *cli.Session, client string) error {
 	}
 
 	// "nodectl apply" registers the clients that a configuration file declares, and that file may still list this one.
-	consequence := "the next apply adds it again"
+	consequence := "the next apply will add it again"
 	if removed.Auth == api.AuthToken {
-		consequence = "apply refuses the file"
+		consequence = "apply will reject the file"
 	}
-	s.App.Infof("note: if a file for nodectl apply has this client, remove it there too, or %s", consequence)
+	s.App.Infof("note: if this client is listed in a file for nodectl apply, remove it there too, or %s", consequence)
 	return s.App.ReportSuccess(ack, "removed %s", client)
 }

@@ -34,16 +34,20 @@ func clientAdd(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "add --name NAME --public FILE.pub|--token|--issuer ISSUER",
 		Short: "register a client's key, token or login with its permissions",
-		Long: `Registers a client's public key, which nodectl client new makes, with its permissions.
-A user may use its permissions (--verbs) on the keys under its prefixes. An auditor
-may only read. An approver may only approve and deny for the keys whose approval
-rules name it. A fetcher may only fetch backups, and the operators must approve it
-even without dual control. An operator may also do what a user may.
+		Long: `Registers a client's public key, from nodectl client new, with one of these roles:
 
-A user of the nodes' Transit port has a token or a login instead of a key.
---token makes a token, and prints it once or writes it to --out. With --out you
-can repeat the command after approvals or an interruption. --issuer lets every
-JWT with that issuer, audience and claims log in, with the name as Vault's role.
+  user      can perform the operations in --verbs on the keys under --prefix
+  auditor   has read-only access
+  approver  can only approve or deny requests for keys whose approval rules list it
+  fetcher   can only download backups
+
+Adding a fetcher requires the operators' approval, even without dual control.
+Operators can do everything that a user can.
+
+A user of the Vault-compatible Transit port has a token or a login instead of a key.
+--token generates a token, and prints it once or writes it to --out. With --out, you
+can run the command again after approval or an interruption. --issuer creates a login
+for any JWT with the specified issuer, audience and claims. NAME is its Vault role.
 
 Permissions: create sign verify encrypt decrypt derive mac rotate manage list random.`,
 		Example: `  nodectl client add --name app --public app.pem.pub --role user --prefix db/ --verbs sign,verify,list
@@ -53,7 +57,7 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(args) == 1 { // like "operator add", accept the key file as an argument
 				if cmd.keyPath != "" {
-					return cli.UsageErrorf("want one file with a public key, and the client's name in --name")
+					return cli.UsageErrorf("specify only one public key file, and pass the client's name with --name")
 				}
 				cmd.keyPath = args[0]
 			}
@@ -69,17 +73,18 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 	f.StringVar(&cmd.request.Name, "name", "", "`NAME` of the client")
 	f.StringVar(&cmd.keyPath, "public", "", "`FILE` with the client's public key")
 	f.StringVar((*string)(&cmd.request.Role), "role", "user", "`ROLE`: user, auditor, approver or fetcher")
-	f.StringArrayVar(&cmd.request.Prefixes, "prefix", nil, "`PREFIX` of key names; repeatable")
+	f.StringArrayVar(&cmd.request.Prefixes, "prefix", nil, "allow keys whose names start with `PREFIX`; repeatable")
 	f.StringSliceVar(&cmd.verbs, "verbs", nil, "permissions (`VERBS`), comma separated, or all")
 	addValidForFlag(c, &cmd.request.ValidForSeconds)
-	f.BoolVar(&cmd.token, "token", false, "make a token for the Transit port; needs --valid-for")
-	f.StringVar(&cmd.tokenPath, "out", "-", "new `FILE` for the token, with mode 0600; - is stdout")
-	f.StringVar(&cmd.login.Issuer, "issuer", "", "`ISSUER` of the JWTs that log in: their claim iss")
+	f.BoolVar(&cmd.token, "token", false, "generate a token for the Transit port; requires --valid-for")
+	f.StringVar(&cmd.tokenPath, "out", "-", "write the token to a new `FILE` with mode 0600; - is stdout")
+	f.StringVar(&cmd.login.Issuer, "issuer", "", "allow login with JWTs whose iss claim is `ISSUER`")
 	f.StringVar(&cmd.login.Audience, "audience", "", "`AUDIENCE` that a JWT's aud claim must contain")
 	f.StringArrayVar(&cmd.claims, "claim", nil,
 		"`NAME=VALUE` of a claim that a JWT must have; /a/b is a nested claim; repeatable")
 	f.StringArrayVar(&cmd.patterns, "claim-pattern", nil,
-		"`NAME=PATTERN` for a claim or an item of its list; * is any text; repeat a name for alternatives")
+		"`NAME=PATTERN` that a claim, or an item of a list claim, must match; * is any text; "+
+			"repeat a name for alternatives")
 	cmd.addFlags(c)
 	return c
 }
@@ -87,7 +92,7 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 // addValidForFlag adds --valid-for, which stores its duration in *seconds. The value "forever" is stored
 // as 0.
 func addValidForFlag(c *cobra.Command, seconds *int64) {
-	c.Flags().Func("valid-for", "the client expires after `DURATION`, such as 90d; or forever",
+	c.Flags().Func("valid-for", "`DURATION` until the client expires, such as 90d, or forever",
 		func(text string) error {
 			*seconds = 0
 			if text == "forever" {
@@ -95,11 +100,11 @@ func addValidForFlag(c *cobra.Command, seconds *int64) {
 			}
 			d, err := cli.ParseDuration(text)
 			if err == nil && (d < time.Second || d > fsm.MaxClientTTL || d%time.Second != 0) {
-				err = errors.New("want whole seconds, from 1 second to " + words.Duration(fsm.MaxClientTTL))
+				err = errors.New("must be whole seconds, from 1 second to " + words.Duration(fsm.MaxClientTTL))
 			}
 			*seconds = int64(d / time.Second)
 			if err != nil {
-				return fmt.Errorf("%w; or forever", err)
+				return fmt.Errorf("%w; for no expiry, specify forever", err)
 			}
 			return nil
 		})
@@ -110,7 +115,7 @@ func addValidForFlag(c *cobra.Command, seconds *int64) {
 func (cmd *addCommand) parseFlags(isSet func(flag string) bool) (err error) {
 	req := &cmd.request
 	if req.Name == "" {
-		return cli.UsageErrorf("client add wants --name NAME")
+		return cli.UsageErrorf("client add requires --name NAME")
 	}
 	if err := fsm.ValidateClientName(fsm.Role(req.Role), req.Name); err != nil {
 		return &cli.UsageError{Cause: err}
@@ -128,27 +133,29 @@ func (cmd *addCommand) parseFlags(isSet func(flag string) bool) (err error) {
 
 	switch hasPermissions := len(cmd.verbs) > 0 || len(req.Prefixes) > 0; {
 	case req.Auth == api.AuthKey && cmd.keyPath == "":
-		return cli.UsageErrorf("client add wants --public FILE.pub, --token or --issuer")
+		return cli.UsageErrorf("client add requires --public FILE.pub, --token or --issuer")
 	case req.Auth != api.AuthKey && cmd.keyPath != "", req.Auth == api.AuthLogin && cmd.token:
-		return cli.UsageErrorf("a client has only one of a key, a token and a login; --token takes no value")
+		return cli.UsageErrorf("specify only one of a public key, --token and a login (--issuer); " +
+			"--token takes no value")
 	case isSet("out") && (!cmd.token || cmd.tokenPath == ""):
-		return cli.UsageErrorf("--out names the file for --token")
+		return cli.UsageErrorf("--out requires --token and a file name")
 	case !slices.Contains([]api.Who{api.User, api.Auditor, api.Approver, api.Fetcher}, req.Role):
-		return cli.UsageErrorf("role %.40q is not user, auditor or approver, nor fetcher", req.Role)
+		return cli.UsageErrorf("unknown role %.40q: must be user, auditor, approver or fetcher", req.Role)
 	case req.Role == api.Fetcher && (hasPermissions || req.Auth != api.AuthKey):
 		return cli.UsageErrorf("a fetcher requires --public, and cannot have a token, a login, verbs or prefixes")
 	case req.Role != api.User && req.Auth != api.AuthKey:
-		return cli.UsageErrorf("a %s is always a user: an %s needs a key", req.Auth, req.Role)
+		return cli.UsageErrorf("a client with a %s must have the role user: an %s requires a key (--public)",
+			req.Auth, req.Role)
 	case cmd.token && !isSet("valid-for"):
-		return cli.UsageErrorf("a token wants --valid-for, such as 90d or forever")
+		return cli.UsageErrorf("--token requires --valid-for, such as 90d or forever")
 	case req.Role == api.Approver && hasPermissions:
-		return cli.WithHint("nodectl key rule set --approvers names it for a key",
-			cli.UsageErrorf("an approver has no verbs and no prefixes"))
+		return cli.WithHint("to assign an approver to a key, use nodectl key rule set --approvers",
+			cli.UsageErrorf("an approver cannot have --verbs or --prefix"))
 	case req.Role == api.Auditor && hasPermissions:
-		return cli.UsageErrorf("an auditor reads: it has no verbs and no prefixes")
+		return cli.UsageErrorf("an auditor is read-only and cannot have --verbs or --prefix")
 	case req.Role == api.User && (len(cmd.verbs) == 0 || len(req.Prefixes) == 0):
-		return cli.WithHint(`--prefix "" is every key, --verbs all is every verb`,
-			cli.UsageErrorf("a user wants --prefix and --verbs"))
+		return cli.WithHint(`pass --prefix "" to allow all keys, and --verbs all to allow all operations`,
+			cli.UsageErrorf("a client with the role user requires --prefix and --verbs"))
 	}
 	req.Verbs, err = cli.ParseVerbs(cmd.verbs)
 	return err
@@ -161,7 +168,7 @@ func (cmd *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 	identifiesJWTs := login.Issuer != "" && login.Audience != "" && hasClaims
 	if !identifiesJWTs || cmd.countKeySources() != 1 {
 		return cli.WithHint("--claim-pattern can replace --claim, and --discovery-url can replace --jwks-url",
-			cli.UsageErrorf("a login wants --issuer, --audience, --claim, and either --issuer-keys or --jwks-url"))
+			cli.UsageErrorf("a login requires --issuer, --audience, --claim, and either --issuer-keys or --jwks-url"))
 	}
 	if err := cmd.readPatterns(a); err != nil {
 		return err
@@ -170,7 +177,7 @@ func (cmd *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 	for _, claim := range cmd.claims {
 		name, value, _ := strings.Cut(claim, "=")
 		if value == "" || login.Claims[name] != "" {
-			return cli.UsageErrorf("--claim wants NAME=VALUE, and each name only once")
+			return cli.UsageErrorf("--claim must be NAME=VALUE, and a name cannot be repeated")
 		}
 		login.Claims[name] = value
 	}
@@ -185,7 +192,7 @@ func (cmd *addCommand) readPatterns(a *cli.App) error {
 	for _, arg := range slices.Compact(slices.Sorted(slices.Values(cmd.patterns))) {
 		name, pattern, _ := strings.Cut(arg, "=")
 		if pattern == "" {
-			return cli.UsageErrorf("--claim-pattern wants NAME=PATTERN")
+			return cli.UsageErrorf("--claim-pattern must be NAME=PATTERN")
 		}
 		cmd.login.ClaimPatterns[name] = append(cmd.login.ClaimPatterns[name], pattern)
 	}
@@ -233,12 +240,12 @@ func addClient(ctx context.Context, s *cli.Session, request api.ClientAddRequest
 				"if the role is unknown, upgrade all nodes and run nodectl cluster upgrade", err)
 		}
 		return added, hints.WrapIfCode(api.CodeExists,
-			"nodectl client set changes the rights of a client; for a new one choose another name and key, "+
-				"or free them with nodectl client remove", err)
+			"to change an existing client, use nodectl client set; to add a new one, choose another name and key, "+
+				"or run nodectl client remove first", err)
 	}
 	s.App.Infof("added %s %s", added.Role, added.Name)
 	if added.EndsAt != nil {
-		s.App.Infof("it ends at %s; nodectl client set --valid-for moves the end", formatExpiry(added))
+		s.App.Infof("the client expires at %s; to change that, use nodectl client set --valid-for", formatExpiry(added))
 	}
 	return added, nil
 }

@@ -22,13 +22,13 @@ func clientLimit(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "limit CLIENT [KEY]",
 		Short: "limit how often and at which hours a client uses keys",
-		Long: `Limits how often and at which hours a client uses a key, or all keys under a prefix
-together. The limit replaces the client's limit on the same key or prefix. An
-operation must satisfy all limits that cover its key.
+		Long: `Limits how often and at which hours a client can use a key. With --prefix, all matching
+keys share one limit. A new limit replaces the client's existing limit on the same key
+or prefix. An operation must satisfy all limits that cover its key.
 
-The rate counts the operations at all nodes together, in any window of the given
-length. Nodes that are cut off from each other count separately. Hours that end before
-they begin end on the next day. nodectl client list shows the limits. See
+The rate applies to the total across all nodes, in a sliding window. Nodes that cannot
+reach each other count separately. A range of hours such as 22:00-06:00 ends on the next
+day. To see the current limits, run nodectl client list. See also
 docs/tasks/clients.md#rate-limits-and-hours.`,
 		Example: `  nodectl client limit ci release --rate 20/d
   nodectl client limit app --prefix db/ --rate 500/10s
@@ -41,8 +41,8 @@ docs/tasks/clients.md#rate-limits-and-hours.`,
 				return err
 			}
 			if rate == "" && hours == "" && days == "" {
-				return cli.WithHint("nodectl client unlimit removes a limit",
-					cli.UsageErrorf("client limit wants --rate, --hours or --days"))
+				return cli.WithHint("to remove a limit, use nodectl client unlimit",
+					cli.UsageErrorf("client limit requires --rate, --hours or --days"))
 			}
 			if limit.Count, limit.PerSeconds, err = ParseRate(rate); err != nil {
 				return err
@@ -57,12 +57,12 @@ docs/tasks/clients.md#rate-limits-and-hours.`,
 	}
 	c.Flags().StringVar(&prefix, "prefix", "", "`PREFIX` of key names, instead of KEY; \"\" is every key")
 	c.Flags().StringVar(&rate, "rate", "",
-		"`COUNT/TIME`: at most COUNT operations in any window of TIME, as 100/h or 5/10m")
+		"`COUNT/TIME`: at most COUNT operations in any window of TIME, such as 100/h or 5/10m")
 	c.Flags().StringVar(&hours, "hours", "",
-		"`FROM-UNTIL` at which operations are allowed, as 08:00-18:00; by default all day")
+		"allowed hours as `FROM-UNTIL`, such as 08:00-18:00; by default all day")
 	c.Flags().StringVar(&days, "days", "",
-		"`DAYS` on which the hours begin, as mon-fri or sat,sun; by default every day")
-	c.Flags().StringVar(&zone, "zone", "", "time `ZONE` of the hours and days, as Europe/Berlin or UTC")
+		"`DAYS` on which the allowed hours start, such as mon-fri or sat,sun; by default every day")
+	c.Flags().StringVar(&zone, "zone", "", "time `ZONE` for --hours and --days, such as Europe/Berlin or UTC")
 	return c
 }
 
@@ -76,9 +76,10 @@ func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit)
 	}
 	for _, l := range before {
 		if l.Keys == limit.Keys {
-			s.App.Infof("this replaces its limit on %s, which was: %s", l.Keys, formatLimit(l))
+			s.App.Infof("this replaces the client's limit on %s, which was: %s", l.Keys, formatLimit(l))
 		} else if strings.EqualFold(l.Keys, limit.Keys) {
-			s.App.Infof("warning: its limit on %s covers the same keys, and still applies: %s", l.Keys, formatLimit(l))
+			s.App.Infof("warning: the client's limit on %s covers the same keys, and still applies: %s",
+				l.Keys, formatLimit(l))
 		}
 	}
 	warnIfIneffective(ctx, s, limit)
@@ -135,7 +136,7 @@ func clientUnlimit(a *cli.App) *cobra.Command {
 			var client api.Client
 			request := api.ClientUnlimitRequest{Client: args[0], Keys: keys}
 			if err := a.Call(ctx, api.ClientUnlimit, request, &client); err != nil {
-				return hints.WrapIfCode(api.CodeNotFound, "nodectl client list shows the limits", err)
+				return hints.WrapIfCode(api.CodeNotFound, "run nodectl client list to see the limits", err)
 			}
 			a.Infof("removed the limit of %s on %s", client.Name, keys)
 			return a.PrintResult(client, func(w io.Writer) { printLimits(w, client) })
@@ -150,8 +151,8 @@ func clientUnlimit(a *cli.App) *cobra.Command {
 func limitedKeys(c *cobra.Command, args []string, prefix string) (string, error) {
 	switch hasKey, hasPrefix := len(args) == 2, c.Flags().Changed("prefix"); {
 	case hasKey == hasPrefix: // both or neither
-		return "", cli.WithHint(`--prefix "" is every key`,
-			cli.UsageErrorf("client %s wants a key's name after the client, or --prefix", c.Name()))
+		return "", cli.WithHint(`pass --prefix "" to select all keys`,
+			cli.UsageErrorf("client %s requires either a key name after the client or --prefix, not both", c.Name()))
 	case hasKey:
 		return args[1], nil
 	}
@@ -168,11 +169,11 @@ func warnIfIneffective(ctx context.Context, s *cli.Session, limit api.Limit) {
 	var key api.Key
 	err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: keys}, &key) // errors other than "not found" are ignored
 	if key.Rule != nil && limit.Count > 0 {
-		a.Infof("warning: key %s needs approvals, and a rate does not count approved uses", keys)
+		a.Infof("warning: key %s requires approvals, and approved operations do not count towards a rate limit", keys)
 	}
 	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
-		a.Infof("warning: there is no key %s: the limit restricts nothing until it is made, unless a key differs only "+
-			"in case; for all keys that begin so, use --prefix", keys)
+		a.Infof("warning: key %s does not exist, so the limit has no effect yet, unless a key's name differs only "+
+			"in case; to limit all keys that start with this name, use --prefix", keys)
 	}
 }
 
@@ -185,7 +186,8 @@ func ParseRate(text string) (count, seconds int64, err error) {
 	number, per, _ := strings.Cut(text, "/")
 	count, err = strconv.ParseInt(strings.TrimSpace(number), 10, 64)
 	if per = strings.TrimSpace(per); err != nil || count < 1 || per == "" {
-		return 0, 0, cli.UsageErrorf("--rate %.40q: want a number of uses above 0 and a time, as 100/h or 5/10m", text)
+		return 0, 0, cli.UsageErrorf(
+			"--rate %.40q: must be COUNT/TIME with a COUNT above 0, such as 100/h or 5/10m", text)
 	}
 	if startsWithUnit := per[0] > '9'; startsWithUnit { // "h" means "1h"; letters sort after digits
 		per = "1" + per
@@ -195,7 +197,7 @@ func ParseRate(text string) (count, seconds int64, err error) {
 		return 0, 0, cli.UsageErrorf("--rate %.40q: %v", text, err)
 	}
 	if period < time.Second || period%time.Second != 0 {
-		return 0, 0, cli.UsageErrorf("--rate %.40q: the time must be whole seconds, one at least", text)
+		return 0, 0, cli.UsageErrorf("--rate %.40q: the time must be whole seconds, and at least 1s", text)
 	}
 	return count, int64(period / time.Second), nil
 }
@@ -207,15 +209,15 @@ func ParseHours(span, days, zone string) (*api.Hours, error) {
 	case span == "" && days == "" && zone == "":
 		return nil, nil
 	case span == "" && days == "":
-		return nil, cli.UsageErrorf("--zone goes with --hours or --days")
+		return nil, cli.UsageErrorf("--zone requires --hours or --days")
 	case zone == "":
-		return nil, cli.UsageErrorf("--hours and --days want --zone, as Europe/Berlin or UTC")
+		return nil, cli.UsageErrorf("--hours and --days require --zone, such as Europe/Berlin or UTC")
 	case span == "":
 		span = "00:00-24:00"
 	}
 	from, until, ok := strings.Cut(span, "-")
 	if !ok {
-		return nil, cli.UsageErrorf("--hours %.40q: want a beginning and an end, as 08:00-18:00", span)
+		return nil, cli.UsageErrorf("--hours %.40q: must be a time range, such as 08:00-18:00", span)
 	}
 	withMinutes := func(text string) string {
 		if text = strings.TrimSpace(text); !strings.Contains(text, ":") {
@@ -246,7 +248,7 @@ func parseDays(text string) (names []string, err error) {
 		first, last := index(from), index(until)
 		if first < 0 || last < 0 {
 			return nil, cli.UsageErrorf(
-				"--days %.40q: want mon, tue, wed, thu, fri, sat or sun, as in mon-fri or sat,sun", text)
+				"--days %.40q: each day must be mon, tue, wed, thu, fri, sat or sun, as in mon-fri or sat,sun", text)
 		}
 		for i := range (last-first+7)%7 + 1 { // the number of days from first to last, inclusive
 			names = append(names, week[(first+i)%7][:3])

@@ -24,14 +24,13 @@ func checkPrefixes(a *cli.App, prefixes []string) error {
 		if hasWildcard {
 			return &api.Error{
 				Code:    api.CodeBadRequest,
-				Message: fmt.Sprintf("prefix %.40q: want the beginning of a key's name", prefix),
-				Hint: fmt.Sprintf("a prefix has no wildcard: %.128q covers every key whose name begins so",
-					intended),
+				Message: fmt.Sprintf("invalid prefix %.40q: wildcards are not allowed", prefix),
+				Hint:    fmt.Sprintf("use the prefix %.128q, which matches all key names starting with it", intended),
 			}
 		}
 		if intended != prefix {
-			a.Infof("warning: a prefix begins a key's name, which has no operation in it: "+
-				"if %.128q is a Transit path, the prefix is %.128q", prefix, intended)
+			a.Infof("warning: prefixes match key names, which do not include the operation: "+
+				"if %.128q is a Transit path, use the prefix %.128q", prefix, intended)
 		}
 	}
 	return nil

@@ -23,15 +23,16 @@ func clientSet(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "set CLIENT",
 		Short: "change a client's prefixes, permissions, expiry or login, and keep its limits",
-		Long: `Changes the permissions of a user without interrupting it. Its limits stay, and so do
-the operations that they have counted. --prefix and --verbs replace all that it has;
-the other flags add or remove some. Every permission applies to every prefix.
+		Long: `Changes a user's permissions without interrupting its work. Its limits and their
+counters are preserved. --prefix and --verbs replace the current lists, and the add and
+remove flags change single entries. Every permission applies to every prefix.
 
---valid-for changes the expiry of a client of any role, even one that has expired. It
-counts from when the change is made. A token stays the same.
+--valid-for sets a new expiry, counted from the time of the change. It works for clients
+of any role, even expired ones, and does not change a client's token.
 
-A login can get other keys of its issuer, or another session length. A shorter length
-ends all its sessions, and other changes end none. If an issuer's key was stolen, remove the client.`,
+For a login, you can also change the issuer's keys and the session length. Reducing the
+length ends all existing sessions, but other changes do not. If an issuer's key was
+stolen, remove the client.`,
 		Example: `  nodectl client set app --add-verbs decrypt --add-prefix mail/
   nodectl client set app --remove-verbs manage
   nodectl client set app --prefix db/ --verbs sign,list
@@ -46,11 +47,11 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 			request.Forever = setsExpiry && request.ValidForSeconds == 0 // "--valid-for forever" is parsed as 0
 			changesLogin := login.countKeySources() > 0 || c.Flags().Changed("session-length")
 			if login.countKeySources() > 1 {
-				return cli.UsageErrorf("a login has only one of --issuer-keys, --jwks-url and --discovery-url")
+				return cli.UsageErrorf("specify only one of --issuer-keys, --jwks-url and --discovery-url")
 			} else if len(permissionArgs) == 0 && !setsExpiry && !changesLogin {
 				return cli.UsageErrorf(
-					"client set wants --prefix, --verbs, or one of the flags that add or remove them, " +
-						"or --valid-for, or a login's keys or --session-length")
+					"client set requires at least one of --prefix, --verbs, their add and remove variants, " +
+						"--valid-for, --issuer-keys, --jwks-url, --discovery-url and --session-length")
 			}
 
 			if request.Verbs, err = cli.ParseVerbs(verbs); err != nil {
@@ -75,7 +76,7 @@ ends all its sessions, and other changes end none. If an issuer's key was stolen
 				var change api.ClientChange
 				if err := s.Call(ctx, api.ClientSet, request, &change); err != nil {
 					return hints.WrapIfCode(api.CodeNotFound,
-						"nodectl client list shows the clients and their prefixes", err)
+						"run nodectl client list to see the clients and their prefixes", err)
 				}
 				for _, line := range describeChanges(change.Before, change.After) {
 					a.Infof("%s", line)
@@ -114,18 +115,19 @@ func describeChanges(before, after api.Client) (lines []string) {
 	add("gets the verbs", describe.JoinVerbs(without(after.Verbs, before.Verbs)))
 	add("loses the verbs", describe.JoinVerbs(without(before.Verbs, after.Verbs)))
 	if formatExpiry(before) != formatExpiry(after) {
-		add("now ends", formatExpiry(after))
+		add("now expires", formatExpiry(after))
 	}
 	for _, row := range describe.LoginChange(before.Login, after.Login) { // each row is a label and a value
 		lines = append(lines, row[0]+": "+row[1])
 	}
 	if len(lines) == 0 {
-		return []string{after.Name + " has these rights already"}
+		return []string{after.Name + " already has these permissions"}
 	}
 
 	for _, prefix := range lost {
 		if slices.ContainsFunc(after.Prefixes, func(other string) bool { return strings.HasPrefix(prefix, other) }) {
-			lines = append(lines, fmt.Sprintf("note: it still has the keys under %s, by a shorter prefix", prefix))
+			lines = append(lines,
+				fmt.Sprintf("note: the client can still use the keys under %s through a shorter prefix", prefix))
 		}
 	}
 	for _, prefix := range gained {
@@ -133,8 +135,8 @@ func describeChanges(before, after api.Client) (lines []string) {
 			return strings.HasSuffix(l.Keys, "*") && (&fsm.UseLimit{Keys: l.Keys}).Covers(prefix)
 		}
 		if hasLimits(after) && !slices.ContainsFunc(after.Limits, coversPrefix) {
-			lines = append(lines,
-				fmt.Sprintf("warning: none of its limits covers all of %s*: see nodectl client limit", prefix))
+			lines = append(lines, fmt.Sprintf(
+				"warning: none of the client's limits covers all of %s*; add one with nodectl client limit", prefix))
 		}
 	}
 	return lines

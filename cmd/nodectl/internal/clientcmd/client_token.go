@@ -44,7 +44,8 @@ func tokenFingerprint(cluster, token string) (string, error) {
 func newToken(ctx context.Context, a *cli.App, out string) error {
 	file, err := a.ReadClusterFile(ctx)
 	if err != nil {
-		return cli.WithHint("a token is for one cluster: give its file with NODECTL_CLUSTER or --cluster", err)
+		return cli.WithHint("a token is tied to one cluster: "+
+			"specify the cluster file with NODECTL_CLUSTER or --cluster", err)
 	}
 	token := generateToken()
 	fingerprint, err := tokenFingerprint(file.Cluster.ID, token)
@@ -54,8 +55,8 @@ func newToken(ctx context.Context, a *cli.App, out string) error {
 	if err := cli.WritePrivate(out, []byte(token)); err != nil {
 		return err
 	}
-	a.Infof("wrote %s (keep it secret); for nodectl apply, give the client auth: token, ends, and this fingerprint",
-		out)
+	a.Infof("wrote %s (keep it secret); in the file for nodectl apply, declare the client with "+
+		`"auth: token", an expiry in "ends", and this fingerprint`, out)
 	return a.PrintResult(map[string]string{"fingerprint": fingerprint, "out": out},
 		func(w io.Writer) { cli.Row(w, fingerprint) })
 }
@@ -104,7 +105,7 @@ func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest,
 	if err != nil {
 		return err
 	}
-	s.App.Infof("the token is shown only once: the cluster has only its hash")
+	s.App.Infof("the token is shown only once, so save it now: the cluster stores only its hash")
 	err = s.App.PrintResult(struct {
 		api.Client
 		Token string `json:"token"`
@@ -120,11 +121,12 @@ func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest,
 func checkNoRerunNeeded(ctx context.Context, s *cli.Session) error {
 	if s.App.RequestID != "" {
 		return cli.WithHint("if nodectl client list shows the client, remove it; then add it without --request-id",
-			cli.UsageErrorf("--request-id needs the first command's token, which only --out FILE keeps"))
+			cli.UsageErrorf("--token with --request-id requires --out FILE, because a retry must use the same token"))
 	}
 	policy, err := s.PolicyShow(ctx)
 	if err == nil && describe.HasDualControl(policy) {
-		return cli.UsageErrorf("under dual control, --token wants --out FILE: the approvals are for one token")
+		return cli.UsageErrorf("under dual control, --token requires --out FILE, " +
+			"to store the token until the operators have approved it")
 	}
 	return err
 }
@@ -140,15 +142,16 @@ func loadOrStoreToken(ctx context.Context, path, generated string) (string, erro
 		return generated, cli.WritePrivate(path, []byte(generated))
 	}
 
-	const hint = "give --out the name of a new file"
+	const hint = "pass the name of a new file to --out"
 	// Refuse a special file, or one that is accessible to all users.
 	if info, err := os.Stat(path); err == nil && (!info.Mode().IsRegular() || info.Mode().Perm()&0o007 != 0) {
-		return "", cli.WithHint(hint, fmt.Errorf("%s exists, and is not a private file", path))
+		return "", cli.WithHint(hint,
+			fmt.Errorf("%s already exists, and is accessible to all users or is not a regular file", path))
 	}
 	content, err := cli.ReadFile(ctx, path, cli.MaxKeyFile, hint)
 	token := strings.TrimSpace(string(content))
 	if err == nil && !tokenPattern.MatchString(token) {
-		return "", cli.WithHint(hint, fmt.Errorf("%s exists, and has no token", path))
+		return "", cli.WithHint(hint, fmt.Errorf("%s already exists, and does not contain a token", path))
 	}
 	return token, err
 }
@@ -167,12 +170,13 @@ func addStoredToken(
 		if err := checkFresh(); err != nil { // a stale read could show a client that has been removed
 			return err
 		}
-		s.App.Infof("%s has this token and these rights already; it ends: %s", added.Name, formatExpiry(added))
+		s.App.Infof("%s already has this token and these permissions; expires: %s", added.Name, formatExpiry(added))
 	} else {
 		if _, err := os.Stat(path + pendingSuffix); err != nil { // without the marker, the token may have been revoked
 			return cli.WithHint(
-				"for a new token, delete that file or name another; nodectl client set changes a client",
-				fmt.Errorf("%s has an earlier token, which is not added again", path))
+				"to generate a new token, delete the file or specify another; "+
+					"to change an existing client, use nodectl client set",
+				fmt.Errorf("%s contains an old token, which cannot be added because it may have been revoked", path))
 		}
 		if added, err = addClient(ctx, s, request); err != nil {
 			if isNew && isRefusal(err) {
@@ -180,7 +184,7 @@ func addStoredToken(
 				markerErr := os.Remove(path + pendingSuffix)
 				return errors.Join(err, tokenErr, markerErr)
 			}
-			s.App.Infof("kept %s and %s: a repeated command uses that token", path, path+pendingSuffix)
+			s.App.Infof("kept %s and %s: running the command again will reuse this token", path, path+pendingSuffix)
 			return err
 		}
 	}
@@ -188,7 +192,7 @@ func addStoredToken(
 	if err := os.Remove(path + pendingSuffix); err != nil && !os.IsNotExist(err) {
 		return err
 	}
-	s.App.Infof("its token is in %s; the output has its fingerprint, which is not the token and no secret", path)
+	s.App.Infof("the token is in %s; the output shows only its fingerprint, which is not secret", path)
 	return s.App.PrintResult(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
 }
 

@@ -43,10 +43,10 @@ func (lf *loginFlags) addFlags(c *cobra.Command) {
 	flag := f.Lookup("issuer-keys")
 	lf.keysFlag.Value = flag.Value
 	flag.Value = &lf.keysFlag
-	f.StringVar(&lf.login.JWKSURL, "jwks-url", "", "https `URL` from which the nodes fetch those keys instead")
+	f.StringVar(&lf.login.JWKSURL, "jwks-url", "", "https `URL` from which the nodes fetch the issuer's public keys")
 	f.StringVar(&lf.login.DiscoveryURL, "discovery-url", "",
-		"https `URL` of the issuer, whose OpenID configuration names the address of those keys")
-	cli.SecondsVar(f, &lf.sessionLength, "session-length", 0, "`DURATION` of a login's sessions, 1m to 32d; 0 is 15m")
+		"https `URL` of the issuer, for finding its public keys through OpenID discovery")
+	cli.SecondsVar(f, &lf.sessionLength, "session-length", 0, "`DURATION` of login sessions, 1m to 32d; 0 means 15m")
 }
 
 // countKeySources returns how many of --issuer-keys, --jwks-url and --discovery-url are not empty.
@@ -61,9 +61,9 @@ func (lf *loginFlags) completeLogin(ctx context.Context, a *cli.App) error {
 		return nil
 	}
 	if lf.keysFlag.count > 1 {
-		a.Infof("warning: only the last --issuer-keys counts: to pin several keys, put them into one file")
+		a.Infof("warning: only the last --issuer-keys is used; to trust several keys, put them in one file")
 	}
-	const hint = "give the issuer's public keys or certificates as PEM, or its JWK set"
+	const hint = "specify a file with the issuer's public keys or certificates as PEM, or its JWK set"
 	content, err := a.ReadInput(ctx, lf.issuerKeysPath, cli.MaxKeyFile, hint)
 	if err != nil {
 		return err
@@ -100,7 +100,7 @@ func warnAboutLogin(a *cli.App, login *api.LoginBinding) {
 // Set (JWKS) from its host. It prints nothing if no URL was given.
 func (lf *loginFlags) printJWKSHostNote(a *cli.App) {
 	if keys, err := url.Parse(cmp.Or(lf.login.JWKSURL, lf.login.DiscoveryURL)); err == nil && keys.Host != "" {
-		a.Infof("each node with a Transit port needs %s in its setting jwks-hosts; "+
-			"nodectl cluster diagnose names those that cannot fetch the keys", keys.Host)
+		a.Infof("each node with a Transit port must list %s in its jwks-hosts setting; "+
+			"run nodectl cluster diagnose to find nodes that cannot fetch the issuer's keys", keys.Host)
 	}
 }

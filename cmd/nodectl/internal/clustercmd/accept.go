@@ -16,15 +16,17 @@ import (
 // verified the member's key.
 func clusterAccept(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
-		Use: "accept [NODE...]", Short: "accept new members of your cluster file, after you have checked them",
-		Long: `A cluster file takes new members as a node lists them. Ceremonies that name such a
-member show it as new until you accept it. First compare its key with the one that
-nodectl cluster join printed on that machine: a member can get a share of the DKEK,
-and a compromised node can list the right name and ID with another key. Over a node's
-socket, nodectl cluster status -o wide shows the key again, as "own key".
+		Use: "accept [NODE...]", Short: "confirm that you have verified the new members in your cluster file",
+		Long: `Records that you have verified a new member's key. Members are added to your cluster
+file automatically, and ceremony reviews mark them as new until you accept them.
 
-Without NODE it accepts all that are new. It asks no node, and writes a file beside
-the cluster file.`,
+First compare the member's key with the one that nodectl cluster join printed on its
+machine. A compromised node could list the right name and ID with another key, to obtain
+a share of the DKEK. To see the key again, run nodectl cluster status -o wide over the
+new member's socket, and look for "own key".
+
+Without NODE, all new members are accepted. The command does not contact the cluster.
+It writes a file next to the cluster file.`,
 		Example: "  nodectl cluster accept\n  nodectl cluster accept node-4 --yes",
 		Args:    cobra.ArbitraryArgs,
 		RunE: func(c *cobra.Command, names []string) error {
@@ -39,8 +41,8 @@ the cluster file.`,
 			for _, name := range names {
 				m, err := trust.FindMember(file.Cluster.Members, name)
 				if err != nil {
-					return cli.WithHint("nodectl cluster refresh brings the cluster file up to date, "+
-						"and lists its members", err)
+					return cli.WithHint("run nodectl cluster refresh to update the cluster file "+
+						"and list its members", err)
 				}
 				named = append(named, m)
 			}
@@ -70,6 +72,6 @@ the cluster file.`,
 			return a.ReportSuccess(accepted, "accepted %s", describe.MemberNames(members))
 		},
 	}
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
 }

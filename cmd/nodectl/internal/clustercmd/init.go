@@ -31,13 +31,13 @@ func clusterInit(a *cli.App) *cobra.Command {
 	var dualControl bool
 	var name, out string
 	c := &cobra.Command{
-		Use: "init --operator FILE.pub", Short: "make a cluster of one node, over that node's socket",
-		Long: `Makes a new cluster of the node whose socket --addr names, with its first
-operators. Writes the cluster file, which holds addresses, the node's fingerprint
-and the operator set, but no secret. Operators and clients need a copy of it.
+		Use: "init --operator FILE.pub", Short: "create a single-node cluster, over that node's socket",
+		Long: `Creates a cluster on the node whose socket you specify with --addr, and registers
+the first operators. It writes the cluster file, which contains addresses, the node's
+fingerprint and the list of operators, but no secrets. Operators and clients need a copy.
 
-This is one step of a set-up by hand. nodectl cluster setup does all steps in one plan,
-with dual control, an escrow and a backup.`,
+This is one step of a manual set-up. nodectl cluster setup performs all the steps in one
+plan, including dual control, an escrow and a backup.`,
 		Example: `  nodectl --addr unix:/run/keycustodian/socket cluster init --operator alice.pem.pub
   nodectl --addr unix:/run/keycustodian/socket cluster init --operator alice.pem.pub ` +
 			`--operator bob.pem.pub --operator carol.pem.pub --approvals 2`,
@@ -46,7 +46,7 @@ with dual control, an escrow and a backup.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if len(operators) == 0 {
-				return cli.UsageErrorf("cluster init wants --operator FILE.pub: somebody must approve")
+				return cli.UsageErrorf("cluster init requires at least one --operator FILE.pub")
 			}
 			request := api.InitRequest{Name: name, Approvals: max(approvals, 1), DualControl: dualControl}
 			if err := cli.CheckName(name); err != nil {
@@ -66,8 +66,8 @@ with dual control, an escrow and a backup.`,
 				out = a.ClusterPath()
 			}
 			if _, err := os.Lstat(out); !errors.Is(err, fs.ErrNotExist) {
-				return cli.WithHint("name another file with --out, or move it away",
-					fmt.Errorf("%s is there already: it belongs to a cluster", out))
+				return cli.WithHint("specify another file with --out, or move the existing file",
+					fmt.Errorf("cluster file %s already exists", out))
 			}
 			if dualControl && request.Approvals == 1 {
 				a.Infof("warning: " + describe.SingleApprovalWarning)
@@ -78,9 +78,9 @@ with dual control, an escrow and a backup.`,
 	c.Flags().StringArrayVar(&operators, "operator", nil, "`FILE.pub` of an operator; repeatable")
 	c.Flags().IntVar(&approvals, "approvals", 1, "how `MANY` operators must approve a ceremony")
 	c.Flags().BoolVar(&dualControl, "dual-control", false,
-		"require as many approvals to grant access or destroy data: see operator policy")
+		"require --approvals operators to grant access or destroy data; see nodectl operator policy")
 	c.Flags().StringVar(&name, "name", "keycustodian", "`NAME` of the cluster")
-	c.Flags().StringVar(&out, "out", "", "`FILE` of the cluster file; by default the one of --cluster")
+	c.Flags().StringVar(&out, "out", "", "write the cluster file to `FILE`; by default the path in --cluster")
 	return c
 }
 
@@ -102,7 +102,8 @@ func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out s
 	// Pin the operators from the command line instead of trusting those that the node returned.
 	set := trust.NewOperatorSet(id, firstOperatorSetNumber, request.Approvals, request.Operators)
 	if digest := set.Digest().String(); digest != response.Operators.Digest {
-		return cli.WithHint("do not use this cluster", fmt.Errorf("the node pinned other operators than were given"))
+		return cli.WithHint("do not use this cluster",
+			fmt.Errorf("the node registered a different set of operators from the one you specified"))
 	}
 	wire := trust.OperatorSetToWire(set)
 	file := &client.ClusterFile{Format: client.ClusterFormat, Cluster: response.Cluster, Operators: &wire}
@@ -111,15 +112,16 @@ func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out s
 	}
 
 	if response.Before { // the node was already a member before this request
-		a.Infof("the node was in cluster %s (%s) already, and nothing was changed there; wrote %s: "+
+		a.Infof("the node is already in cluster %s (%s), which was not changed; wrote %s: "+
 			"give operators and clients a copy",
 			response.Cluster.ID, response.Cluster.Name, out)
 	} else {
-		a.Infof("made cluster %s (%s); wrote %s: give operators and clients a copy",
+		a.Infof("created cluster %s (%s); wrote %s: give operators and clients a copy",
 			response.Cluster.ID, response.Cluster.Name, out)
 	}
 	if len(response.Cluster.Members) <= 1 || !response.Before {
-		a.Infof("next: nodectl cluster token, and on each other node nodectl cluster join; then nodectl dkek create")
+		a.Infof("next: for each additional node, run nodectl cluster token, and nodectl cluster join on that node; " +
+			"then run nodectl dkek create")
 		a.Infof(hints.OrImportDKEK)
 	}
 	response.Before = false // a repeated command prints the same result, also as JSON

@@ -18,15 +18,16 @@ import (
 func clusterJoin(a *cli.App) *cobra.Command {
 	var file string
 	c := &cobra.Command{
-		Use: "join --token-file FILE", Short: "make a node join a cluster, over that node's socket",
-		Long: `Makes the node whose socket --addr names join a cluster with a token. A token is a
-secret until it is used, and other users of the machine can see arguments: prefer
---token-file (- is stdin).
+		Use: "join --token-file FILE", Short: "join a node to a cluster, over that node's socket",
+		Long: `Joins a node to a cluster, using a join token. Specify the node's socket with --addr.
+The token is secret until it is used, and other users of the machine can see command
+arguments, so prefer --token-file (- is stdin).
 
-nodectl cluster change --add needs no join token, and also gives the node keys and a share.
+The command prints the fingerprint of the node's key. Send it to the operators, who must
+verify it before they run nodectl cluster accept.
 
-It prints the fingerprint of the node's key. Give that to the operators, who compare
-it before they run nodectl cluster accept.`,
+Alternatively, nodectl cluster change --add adds a node without a join token, and also
+provides it with the keys and a DKEK share.`,
 		Example: `  nodectl cluster token --wait > token
   nodectl --addr unix:/run/keycustodian/socket cluster join --token-file token`,
 		Args: cobra.MaximumNArgs(1),
@@ -34,13 +35,13 @@ it before they run nodectl cluster accept.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if (file == "") == (len(args) == 0) { // exactly one source of the token is required
-				return cli.UsageErrorf("cluster join wants a token: --token-file FILE, or the token itself")
+				return cli.UsageErrorf("cluster join requires one token, either in --token-file FILE or as an argument")
 			}
 
 			var text string
 			if file != "" {
 				content, err := a.ReadText(ctx, file, 4096, // the size limit, in bytes
-					"that is no join token: give the file with what nodectl cluster token printed")
+					"specify a file that contains only the join token printed by nodectl cluster token")
 				if err != nil {
 					return cli.SecretFileError("--token-file", err, secret.RedactKeyPath)
 				}
@@ -52,33 +53,34 @@ it before they run nodectl cluster accept.`,
 				if file != "" {
 					err = fmt.Errorf("%s: %w", file, err)
 				}
-				return cli.WithHint("copy it whole, or make another with nodectl cluster token", err)
+				return cli.WithHint("copy the complete token, or create a new one with nodectl cluster token", err)
 			}
 
 			var joined api.JoinResponse
 			if err := callSocket(ctx, a, api.ClusterJoin, api.JoinRequest{Token: text}, &joined); err != nil {
 				for _, code := range []api.Code{api.CodeNotFound, api.CodeNotAllowed, api.CodeExpired} {
-					err = hints.WrapIfCode(code, "a token works once, and until it expires: "+
-						"ask an operator for another, nodectl cluster token", err)
+					err = hints.WrapIfCode(code, "join tokens expire and work only once: "+
+						"ask an operator to create a new one with nodectl cluster token", err)
 				}
 				return err
 			}
 
 			status := printNodeKey(ctx, a)
 			if wasMember := joined.Before; wasMember {
-				a.Infof("node %s was a member of cluster %s already, and used no token", joined.Node, joined.Cluster.ID)
+				a.Infof("node %s is already a member of cluster %s; the token was not needed",
+					joined.Node, joined.Cluster.ID)
 				return a.PrintResult(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
 			}
-			next := "nodectl dkek create; if there is a DKEK already, " +
-				"nodectl dkek reshare gives the node a share, and nodectl device replace fills its device"
+			next := "run nodectl dkek create; if the cluster already has a DKEK, " +
+				"run nodectl dkek reshare to give the node a share, and nodectl device replace to provision its device"
 			if slices.Contains(status.Topics, api.TopicRebuild) { // the status warns of an unfinished rebuild
 				next = hints.FinishRebuild
 			} else if status.DKEK.KCV == "" { // no DKEK is known
 				next += "; " + hints.OrImportDKEK
 			}
 			a.Infof("node %s joined cluster %s. next: %s", joined.Node, joined.Cluster.ID, next)
-			a.Infof("if the cluster has keys, make a backup now (nodectl cluster backup): " +
-				"this node cannot restore earlier ones")
+			a.Infof("if the cluster has keys, run nodectl cluster backup now: " +
+				"this node cannot restore backups from before it joined")
 			return a.PrintResult(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
 		},
 	}
@@ -91,11 +93,11 @@ it before they run nodectl cluster accept.`,
 // the request failed.
 func printNodeKey(ctx context.Context, a *cli.App) (status api.Status) {
 	if err := callSocket(ctx, a, api.ClusterStatus, nil, &status); err != nil {
-		a.Infof("note: the node did not tell its key: %s; nodectl cluster status -o wide shows it",
+		a.Infof("note: cannot get the node's key fingerprint: %s; run nodectl cluster status -o wide to see it",
 			api.Plain(err.Error()))
 		return status
 	}
-	a.Infof("this is %s: each operator compares that key before nodectl cluster accept",
+	a.Infof("this is %s: each operator must verify this key before running nodectl cluster accept",
 		describe.Member(api.Endpoint{Name: status.Node.Name, Fingerprint: status.Node.Fingerprint}))
 	return status
 }

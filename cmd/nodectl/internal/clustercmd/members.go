@@ -42,16 +42,16 @@ func printMembers(w io.Writer, members []api.Member) {
 
 func clusterRefresh(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "refresh", Short: "bring the cluster file up to date, and say what changed", Args: cobra.NoArgs,
+		Use: "refresh", Short: "update the cluster file, and show what changed", Args: cobra.NoArgs,
 		Example: `  nodectl --cluster cluster.json cluster refresh`,
-		Long: `Updates the members' addresses and keys in the cluster file from the cluster. It
-names the members that came and went: compare them with what you know. Other
-commands refresh the file too, but an operator must acknowledge here that somebody
-else has removed a member. For an operator it also follows the signed changes of the
+		Long: `Updates the members' addresses and keys in your cluster file, and lists the members
+that were added or removed. Check that you expected these changes. Other commands also
+refresh the file, but an operator must run this one to acknowledge that someone else
+removed a member. For an operator, it also applies signed changes to the list of
 operators, as nodectl operator pin does.
 
-If only one node answers, this command trusts that answer. With --addr it asks only
-those addresses.`,
+If only one node responds, the command trusts that node. With --addr, it contacts only
+the specified addresses.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
@@ -69,7 +69,7 @@ those addresses.`,
 				return err
 			}
 			for _, m := range gone {
-				a.Infof("gone from the cluster file: %s", describe.Member(m))
+				a.Infof("removed from the cluster file: %s", describe.Member(m))
 			}
 			// A member is unaccepted until the operator has verified its key and run nodectl cluster accept.
 			s.TrustStore().ReportUnaccepted(s.TrustStore().UnacceptedMembers())

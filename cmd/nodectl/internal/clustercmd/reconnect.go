@@ -13,15 +13,15 @@ import (
 
 func clusterReconnect(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "reconnect HOST:PORT...", Short: "tell a node where other members are now, over that node's socket",
+		Use: "reconnect HOST:PORT...", Short: "send a node the new addresses of other members, over that node's socket",
 		Args: cobra.MinimumNArgs(1),
-		Long: `Tells the node whose socket --addr names one or more addresses at which other
-members are now. Use it when members moved while others were down, so that they do
-not find each other. One address that leads to any member is enough, since members
-tell each other where all are.
+		Long: `Sends a node the current addresses of other members. Specify the node's socket with
+--addr. Use this command if members cannot find each other because some changed address
+while others were down. The address of any one member is enough, because members
+exchange the addresses that they know.
 
-Only a node with a member's key counts as an answer. The command needs no quorum,
-can be repeated, and exits 1 where no member answers at any of the addresses.`,
+A responding node must authenticate with a member's key. The command needs no quorum and
+is safe to repeat. It exits with 1 if no member responds at any of the addresses.`,
 		Example: "  nodectl --addr unix:/run/keycustodian/socket cluster reconnect 10.0.0.2:7400",
 		RunE: func(c *cobra.Command, addresses []string) error {
 			ctx, cancel := a.Context(c)
@@ -41,8 +41,8 @@ can be repeated, and exits 1 where no member answers at any of the addresses.`,
 			isMember := func(answer api.ReconnectAnswer) bool { return answer.Node != "" }
 			if err == nil && !slices.ContainsFunc(found.Answers, isMember) {
 				err = cli.WithHint(
-					"give the present address of a running member: advertise or listen in its configuration",
-					errors.New("no member answers there"))
+					"specify the current address of a running member, from its advertise or listen setting",
+					errors.New("no cluster member responded at the specified addresses"))
 			}
 			return err
 		},

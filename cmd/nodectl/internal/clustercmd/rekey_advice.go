@@ -19,11 +19,12 @@ func rekeyAdvice(status api.Status) []string {
 		if len(status.RebuiltFrom) == 0 {
 			return nil
 		}
-		return []string{"if a rekey was under way, or an escrow file was lost or its owner has left: " +
-			"nodectl cluster change --rekey"}
+		return []string{"if a rekey was under way, or an escrow file was lost or its owner has left, " +
+			"replace the DKEK: nodectl cluster change --rekey"}
 	}
 
-	text := "a former person or a lost device can still obtain the DKEK, so replace it: nodectl cluster change --rekey"
+	text := "a person who was removed, or anyone with a lost device, can still obtain the DKEK, " +
+		"so replace it: nodectl cluster change --rekey"
 	if status.DKEK.Escrow == nil {
 		return []string{text}
 	}

@@ -20,26 +20,26 @@ func clusterRemove(a *cli.App) *cobra.Command {
 	var acceptLoss bool
 	c := &cobra.Command{
 		Use: "remove NODE", Short: "remove a member permanently", Args: cobra.ExactArgs(1),
-		Long: `Removes a member. Its connections are cut, its ID is never used again, and its share
-is worthless after the next reshare. Refused if fewer holders than the threshold would
-remain. A member that answers is also not removed where the others that answer would
-be no majority of the voters.
+		Long: `Permanently removes a member and closes its connections. Its ID cannot be reused. Its
+DKEK share remains valid until the next reshare. To remove a member and replace the
+shares in one plan, use nodectl cluster change --remove or nodectl node replace.
 
-nodectl cluster change --remove and nodectl node replace also replace the shares, in one plan.
+Afterwards, every other operator must run nodectl cluster refresh. They cannot approve
+anything while their cluster files still list the member.
 
-No holder is removed, whether it runs or not, unless enough others answer with a
-readable share. --accept-loss overrides that, and then it may be impossible to
-provision any device again. Under dual control, other operators must approve it.
-The same flag is needed if the member may have the last copy of a quarantined key.
+The member's device still contains the DKEK, even after a reshare. The status shows a
+warning until you record with nodectl device retire that the device was wiped or lost.
 
-Its device still has the DKEK, and no reshare changes that. The status warns of it
-until nodectl device retire says that it was wiped, or is lost.
+The removal is refused if fewer share holders than the threshold would remain, or if the
+member is reachable and the other reachable members would not form a quorum.
 
-Afterwards every other operator runs nodectl cluster refresh. Until then their
-cluster files have the member, and they can approve nothing.
+A share holder, running or not, can be removed only if enough other holders respond with
+a readable share. --accept-loss overrides this check, but you may then never be able to
+provision a device again. Under dual control, other operators must approve its use. The
+flag is also required if the member may have the last copy of a quarantined key.
 
-NODE is the whole name, or at least 4 characters of the ID: a script that removes
-node-1 a second time must not remove node-10.`,
+NODE must be the full name, or at least 4 characters of the ID, so that a script that
+removes node-1 twice cannot remove node-10.`,
 		Example: "  nodectl cluster remove node-2",
 		RunE: func(c *cobra.Command, args []string) error {
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -48,9 +48,9 @@ node-1 a second time must not remove node-10.`,
 					return err
 				}
 
-				what := fmt.Sprintf("member %s (%s) is removed for ever, with its share", m.Name, m.ID)
+				what := fmt.Sprintf("member %s (%s) will be removed permanently, with its DKEK share", m.Name, m.ID)
 				if acceptLoss {
-					what += ", even if the DKEK cannot be put together without it"
+					what += ", even if the DKEK cannot be reconstructed without it"
 				}
 				if !a.Yes { // RemoveMember also prints the warnings, but that is after the prompt
 					printRemovalWarnings(ctx, s, m)
@@ -64,16 +64,16 @@ node-1 a second time must not remove node-10.`,
 					return err
 				}
 				refreshAfterRemoval(ctx, s, m)
-				return a.ReportSuccess(ack, "removed %s; if nodectl dkek status still names it as a holder, "+
-					"nodectl dkek reshare makes its share worthless, "+
-					"but not its device. The other operators run nodectl cluster refresh before they approve anything",
+				return a.ReportSuccess(ack, "removed %s; if nodectl dkek status still lists it as a holder, "+
+					"run nodectl dkek reshare to invalidate its share (this does not erase the DKEK from its device). "+
+					"The other operators must run nodectl cluster refresh before they can approve anything",
 					m.Name)
 			})
 		},
 	}
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	c.Flags().BoolVar(&acceptLoss, "accept-loss", false,
-		"remove it even if too few good shares remain, or it has the last copy of a quarantined key")
+		"remove the member even if too few usable shares remain, or it has the last copy of a quarantined key")
 	return a.WithDualControl(c)
 }
 
@@ -81,9 +81,9 @@ func clusterLeave(a *cli.App) *cobra.Command {
 	var node string
 	c := &cobra.Command{
 		Use: "leave --node NODE", Short: "ask a running member to leave permanently", Args: cobra.NoArgs,
-		Long: `Asks a running member to leave the cluster permanently, with its share. Refused, like
-cluster remove, if the other reachable members would lack a quorum or enough shares.
-NODE is its whole name, or at least 4 characters of its ID.`,
+		Long: `Asks a running member to leave the cluster permanently, with its DKEK share. Like
+cluster remove, it fails if the other reachable members would not have a quorum or
+enough shares. NODE must be the full name, or at least 4 characters of the ID.`,
 		Example: "  nodectl cluster leave --node node-4",
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
@@ -101,16 +101,16 @@ NODE is its whole name, or at least 4 characters of its ID.`,
 			printRemovalWarnings(ctx, s, m)
 			s.RefreshAndClose(ctx) // requestLeave opens its own connections
 
-			what := fmt.Sprintf("member %s (%s) leaves for ever, with its share", m.Name, m.ID)
+			what := fmt.Sprintf("member %s (%s) will leave permanently, with its DKEK share", m.Name, m.ID)
 			if err := a.Confirm(ctx, what); err != nil {
 				return err
 			}
 			return requestLeave(ctx, a, m, remainingAddresses)
 		},
 	}
-	c.Flags().StringVar(&node, "node", "", "`NODE` that leaves")
+	c.Flags().StringVar(&node, "node", "", "`NODE` that should leave the cluster")
 	c.MarkFlagRequired("node")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
 }
 
@@ -166,7 +166,7 @@ func refreshAfterRemoval(ctx context.Context, s *cli.Session, removed api.Endpoi
 	}
 	for _, m := range gone {
 		if m.ID != removed.ID {
-			s.App.Infof("gone from the cluster file: %s", describe.Member(m))
+			s.App.Infof("removed from the cluster file: %s", describe.Member(m))
 		}
 	}
 }

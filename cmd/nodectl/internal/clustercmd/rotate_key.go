@@ -12,17 +12,17 @@ import (
 func clusterRotateKey(a *cli.App) *cobra.Command {
 	var node string
 	c := &cobra.Command{
-		Use: "rotate-key", Short: "give a node a new key, over that node's socket", Args: cobra.NoArgs,
-		Long: `Gives the node whose socket --addr names a new key pair, by which others recognise
-it and with which it signs. Its ID, share and device stay. The other members
-refuse the former key as soon as they hear of the change, which closes the node's
-connections once. The node keeps the former key until every member knows the new
-one, and cannot rotate again before that. Refused while a ceremony involves the
-node.
+		Use: "rotate-key", Short: "replace the key that identifies a node, over that node's socket", Args: cobra.NoArgs,
+		Long: `Replaces the key pair with which a node authenticates and signs. Specify the node's
+socket with --addr, and rotate one node at a time. The node's ID, DKEK share and
+device do not change. The command fails while a ceremony involves the node.
 
-Join tokens that name the former fingerprint are out of date: make new ones.
-Clients and cluster files follow a node from a former key to its new one, also
-after several rotations. Rotate one node at a time.`,
+The other members reject the old key as soon as they learn of the change, so the
+node's connections are closed once. The node retains the old key, and cannot rotate
+again, until every member knows the new one.
+
+Clients and cluster files switch to the new key automatically, even after several
+rotations. Join tokens with the old fingerprint are out of date, so create new ones.`,
 		Example: `  nodectl --addr unix:/run/keycustodian/socket cluster rotate-key`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
@@ -35,6 +35,6 @@ after several rotations. Rotate one node at a time.`,
 			return a.PrintResult(rotated, func(w io.Writer) { cli.Row(w, rotated.Fingerprint) })
 		},
 	}
-	c.Flags().StringVar(&node, "node", "", "`NODE` that must be the one behind the socket")
+	c.Flags().StringVar(&node, "node", "", "fail unless the socket belongs to `NODE`")
 	return c
 }

@@ -24,8 +24,8 @@ import (
 )
 
 // auditOffer is the prompt that offers to make auditing part of the new cluster's policy.
-const auditOffer = "Every node has a required audit sink. If the policy requires auditing, " +
-	"a replaced or rebuilt node cannot use keys without one.\nRequire auditing?"
+const auditOffer = "Every node has a required audit sink. If you also require auditing in the cluster's policy, " +
+	"a replaced or rebuilt node cannot use keys until it has such a sink.\nRequire auditing?"
 
 // clusterSetup returns the "cluster setup" command, which creates a cluster, or rebuilds one from a backup, in a
 // single plan. Every operator runs the same command. The first operator creates and executes the plan, and the others
@@ -35,26 +35,27 @@ func clusterSetup(a *cli.App) *cobra.Command {
 	var rebuild operator.Rebuild
 	var dkekSource plancmd.SourceFlags
 	var requireAudit bool
-	flags := plancmd.Flags{ApproverHint: "the other operators give the same command, with their own keys"}
+	flags := plancmd.Flags{ApproverHint: "the other operators must run the same command, with their own keys"}
 	c := &cobra.Command{
-		Use: "setup CODE... [FILE.person...]", Short: "make a cluster of prepared nodes, with an escrow and a backup",
-		Long: `Makes a cluster of the nodes whose codes nodectl node setup has printed, with dual
-control, a DKEK, an escrow and a verified backup. It first checks the nodes' ports,
-clocks and devices. Every person gets a share of the escrow. The operators are those
-that the nodes were given, and must be among the persons.
+		Use:   "setup CODE... [FILE.person...]",
+		Short: "create a cluster from prepared nodes, with an escrow and a backup",
+		Long: `Creates a cluster with dual control, a DKEK, an escrow and a verified backup, after
+checking the nodes' ports, clocks and devices. Pass the code that nodectl node setup
+printed on each node, and a person file for everyone who will hold an escrow share. These
+people must include the operators that were specified when the nodes were set up.
 
-Each operator gives the same command with their own key, and reviews the plan once.
-Get each code and person file from its owner. The command writes your cluster file
-and your escrow file. The operator who is named first carries the plan out, and also
-gets the backup and the remaining escrow files. After an interruption, run it again.
+Get each code and person file directly from its owner. Each operator runs the same command
+with their own key, and reviews the plan once. The command writes your cluster file and
+your escrow file. The first operator listed executes the plan, and also receives the
+backup and the remaining escrow files. If the command is interrupted, run it again.
 
-If every node has a required audit sink, that operator is prompted on a terminal to make
-auditing part of the policy. --require-audit does so without a prompt.
+If every node has a required audit sink, the first operator is prompted on a terminal to
+make auditing part of the policy. --require-audit does so without a prompt.
 
-With --escrow or --at, the DKEK is imported: the plan says when and where to enter the
-files. With --from, the plan also restores the keys, rules, clients and
-policy of a backup. Your former cluster file verifies the backup, and is kept under
-another name. Without person files, the operators and escrow holders stay the same.
+--escrow or --at imports an existing DKEK, and the plan shows when and where to enter the
+share files. --from also restores the keys, rules, clients and policy from a backup. Your
+old cluster file is used to verify the backup, and is kept under another name. If you omit
+the person files, the operators and escrow holders stay the same.
 See docs/repair/repair-everything.md.`,
 		Example: `  nodectl --key alice.pem cluster setup CODE-A CODE-B CODE-C alice.person bob.person carol.person
   nodectl cluster setup CODE-A CODE-B CODE-C --from backups --escrow . --send-share`,
@@ -74,7 +75,7 @@ See docs/repair/repair-everything.md.`,
 					setup.Name = "" // use the name in the backup instead of the flag's default
 				}
 			} else if c.Flags().Changed("from") || !reflect.ValueOf(rebuild).IsZero() { // any rebuild flag is set
-				return cli.UsageErrorf("a rebuild needs the file of a backup: --from FILE")
+				return cli.UsageErrorf("rebuilding a cluster requires a backup: pass --from FILE")
 			}
 
 			if c.Flags().Changed("require-audit") {
@@ -97,21 +98,23 @@ See docs/repair/repair-everything.md.`,
 
 	f := c.Flags()
 	f.StringVar(&setup.Name, "name", "keycustodian", "`NAME` of the cluster")
-	f.IntVar(&setup.Threshold, "threshold", 0, "how `MANY` nodes can rebuild the DKEK; by default a majority")
+	f.IntVar(&setup.Threshold, "threshold", 0,
+		"how `MANY` nodes are needed to reconstruct the DKEK; by default a majority")
 	f.IntVar(&setup.EscrowThreshold, "escrow-threshold", 0,
-		"how `MANY` persons can rebuild the DKEK; by default a majority")
-	f.BoolVar(&setup.NoEscrow, "no-escrow", false, "make no escrow, so that the keys depend on the nodes' shares alone")
+		"how `MANY` people are needed to reconstruct the DKEK; by default a majority")
+	f.BoolVar(&setup.NoEscrow, "no-escrow", false,
+		"do not create an escrow; the DKEK can then be recovered only from the nodes' shares")
 	f.BoolVar(&setup.NoDualControl, "no-dual-control", false,
 		"let one operator add clients and nodes, and destroy keys")
 	f.BoolVar(&requireAudit, "require-audit", false,
 		"require every node to have a required audit sink; a rebuild defaults to the backup's policy")
-	f.StringVar(&rebuild.Backup, "from", "", "rebuild the cluster of the backup in `FILE`")
-	f.StringSliceVar(&rebuild.WithoutKeys, "without-key", nil, "leave out the keys or versions with these `NAMES`")
-	f.StringSliceVar(&rebuild.WithoutClients, "without-client", nil, "leave out the clients with these `NAMES`")
-	f.BoolVar(&rebuild.AcceptLoss, "accept-loss", false, "leave out the backup's keys that no new device can import")
+	f.StringVar(&rebuild.Backup, "from", "", "rebuild a cluster from the backup in `FILE`")
+	f.StringSliceVar(&rebuild.WithoutKeys, "without-key", nil, "do not restore the keys or versions with these `NAMES`")
+	f.StringSliceVar(&rebuild.WithoutClients, "without-client", nil, "do not restore the clients with these `NAMES`")
+	f.BoolVar(&rebuild.AcceptLoss, "accept-loss", false, "skip keys in the backup that no new device can import")
 	f.BoolVar(&rebuild.AcceptUnsigned, "accept-unsigned", false, "accept a file from nodectl cluster backup extract")
 	f.StringSliceVar(&rebuild.Readmit, "readmit", nil,
-		"accept that the people with these `NAMES` have keys of removed operators")
+		"allow the people with these `NAMES`, although their keys belong to removed operators")
 	f.BoolVar(&flags.Options.SendShare, "send-share", false,
 		"in a rebuild, send your escrow share to its node, encrypted, instead of entering the file there")
 	dkekSource.Register(c)
@@ -146,11 +149,11 @@ func parseSetupArgs(ctx context.Context, a *cli.App, args []string, setup *opera
 	switch {
 	case len(setup.Nodes) == 0 || (len(setup.People) == 0 && needsPeople):
 		return cli.UsageErrorf(
-			"give the codes that nodectl node setup printed, and the files that nodectl person new wrote")
+			"cluster setup requires the codes from nodectl node setup and the .person files from nodectl person new")
 	case setup.NoEscrow && setup.EscrowThreshold != 0:
-		return cli.UsageErrorf("give --no-escrow or --escrow-threshold, not both")
+		return cli.UsageErrorf("specify --no-escrow or --escrow-threshold, not both")
 	case len(setup.Escrow) == 1:
-		return cli.UsageErrorf("an escrow needs at least two persons: name more, or give --no-escrow")
+		return cli.UsageErrorf("an escrow requires at least two people: pass more .person files, or --no-escrow")
 	}
 	return cli.CheckName(setup.Name)
 }
@@ -220,7 +223,7 @@ func checkEscrowKey(ctx context.Context, s *cli.Session, setup operator.Setup, f
 	}
 
 	person := setup.Escrow[i] // Escrow and People are in the same order
-	hint := fmt.Sprintf("give %s.key, which nodectl person new wrote, with --identity", person.Name)
+	hint := fmt.Sprintf("pass --identity %s.key, the file written by nodectl person new", person.Name)
 	load := flags.EscrowKeyLoader(s.App)
 	if load == nil {
 		return cli.WithHint(hint, cli.UsageErrorf("your escrow key is needed to check your escrow file"))
@@ -228,7 +231,7 @@ func checkEscrowKey(ctx context.Context, s *cli.Session, setup operator.Setup, f
 	keys, err := load(ctx)
 	matches := func(k *age.X25519Identity) bool { return k.Recipient().String() == person.Recipient }
 	if err == nil && !slices.ContainsFunc(keys, matches) {
-		return cli.WithHint(hint, fmt.Errorf("your escrow key is not the one in the person file of %s", person.Name))
+		return cli.WithHint(hint, fmt.Errorf("your escrow key does not match the person file of %s", person.Name))
 	}
 	return err
 }

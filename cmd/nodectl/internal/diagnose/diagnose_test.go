@@ -202,7 +202,7 @@ func TestDiagnoseConcludes(t *testing.T) {
 			c.looksFor(a, b)
 		}, []string{"broken/c/quorum/it hears from no majority", "broken/c/network/it and a, b do not reach each other", "broken/c/address/no member answers"}},
 		"c does not know yet whose its objects are": {func(a, b, c *NodeProbe) { c.device.UnknownObjects = 2 },
-			[]string{"not checked/c/device/it is not known yet whether 2 objects in it belong to keys", "ok//cluster/"}},
+			[]string{"not checked/c/device/2 objects in the device cannot be identified", "ok//cluster/"}},
 		"c's device is gone, and says so twice": {func(a, b, c *NodeProbe) {
 			c.status.Node.State, c.status.Node.Missing = api.StateUnready, "the device is gone"
 			c.device.State, c.device.Why = "gone", "pulled"
