@@ -175,7 +175,7 @@ func TestConsoleInABrowserAtALiar(t *testing.T) {
 	b.AwaitText("#review button", "Approve")
 	b.CheckScreen("unknown-key")
 	c.lie("swap")
-	b.AwaitText("#review .problem", "other bytes to sign")
+	b.AwaitText("#review .problem", "changed the data to be signed")
 	b.Await("!" + proctest.Visible("#review button", "Approve"))
 }
 

@@ -35,7 +35,7 @@ func TestConsoleInABrowser(t *testing.T) {
 	n := p.Nodes[2]
 	n.Stop()
 	b.Click("nav a", "Overview")
-	b.AwaitText(proctest.NodeCard(n), "out of reach")
+	b.AwaitText(proctest.NodeCard(n), "unreachable")
 	b.AwaitText("#findings .about", n.Name)
 	b.CheckScreen("node-down")
 	n.Start()
@@ -80,7 +80,7 @@ func showsARekey(p *proctest.Cluster, b *proctest.Browser) {
 	p.Nodectl(nil, "dkek", "rekey", "--before", p.Path("before"), "--yes", "--no-wait")
 	opensAs(p, b, "audrey", "auditor")
 	b.AwaitText("main", "rekey: rewrap, step 2 of 5")
-	b.AwaitText("main", "keys are still under the former one")
+	b.AwaitText("main", "some keys still use the former DKEK")
 	b.CheckScreen("rekey")
 }
 

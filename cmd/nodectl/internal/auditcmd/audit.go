@@ -26,21 +26,24 @@ func Command(a *cli.App) *cobra.Command {
 	var query api.AuditQuery
 	c := &cobra.Command{
 		Use: "audit", Short: "print the audit records, oldest first", Args: cobra.NoArgs,
-		Long: `Prints the hash-chained records of every accepted change. They include only those key
-operations that approvers permitted. Each node writes the operations that it performed
-or refused to its own log. It writes their counts every 10 seconds as "key uses", or
-with --log-level debug each operation as "key use". A node that is killed loses the
-operations of the last 10 seconds.
+		Long: `Prints the hash-chained audit records, one for each change that the cluster accepted.
+On a terminal, each record is a sentence, such as "alice added client web". Use -o wide
+for a table with the details, or -o json for all fields. A pipe receives the table.
 
-Audit sinks get a record of each change and of each operation as it occurs: see
-audit-required in nodectl run --help. nodectl audit verify checks their files.`,
+Key operations, such as signing, are listed only if they required approval. Each node
+counts all operations that it performed or refused, and logs the counts every 10 seconds
+as "key uses". With --log-level debug, it logs each operation as "key use". If a node
+is killed, the counts of its last 10 seconds are lost.
+
+To record every change and key operation as it occurs, configure an audit sink: see
+audit-required in nodectl run --help. Check a sink's files with nodectl audit verify.`,
 		Example: `  nodectl audit --newest
   nodectl audit --since 7d --actor alice --kind client,operator
   nodectl audit --key-name release --since 2026-01-01 --until 2026-02-01
   nodectl audit --after 1000 -o json`,
 		RunE: func(c *cobra.Command, _ []string) (err error) {
 			if query.Limit < 0 {
-				return cli.UsageErrorf("--limit is 0 or more")
+				return cli.UsageErrorf("--limit must be 0 or more")
 			}
 			if query.Newest && !c.Flags().Changed("limit") {
 				query.Limit = defaultNewestLimit
@@ -58,22 +61,26 @@ audit-required in nodectl run --help. nodectl audit verify checks their files.`,
 					return err
 				}
 				defer printOmissions(a, query, all) // deferred so that the notes appear below the table
-				return a.PrintResult(all, func(w io.Writer) { printRecords(w, all.Records) })
+				render := printSentences
+				if a.Output == "wide" {
+					render = printRecords
+				}
+				return a.PrintResult(all, func(w io.Writer) { render(w, all.Records) })
 			})
 		},
 	}
 	f := c.Flags()
-	f.Uint64Var(&query.After, "after", 0, "begin after this `SEQ`")
-	f.Uint64Var(&query.Before, "before", 0, "end before this `SEQ`")
-	f.IntVar(&query.Limit, "limit", 0, "how `MANY` records at most; 0 is all")
+	f.Uint64Var(&query.After, "after", 0, "show only records after sequence number `SEQ`")
+	f.Uint64Var(&query.Before, "before", 0, "show only records before sequence number `SEQ`")
+	f.IntVar(&query.Limit, "limit", 0, "show at most this `MANY` records; 0 shows all")
 	f.BoolVar(&query.Newest, "newest", false,
-		fmt.Sprintf("the newest records: %d, or as many as --limit says", defaultNewestLimit))
+		fmt.Sprintf("show only the newest %d records, or as many as --limit specifies", defaultNewestLimit))
 	f.StringVar(&query.Since, "since", "",
-		"only from this `TIME` on: 2026-01-05, 2026-01-05T10:00, or how long ago: 2h, 7d")
-	f.StringVar(&query.Until, "until", "", "only before this `TIME`; one without a zone is in UTC")
-	f.StringVar(&query.Actor, "actor", "", "only what this `NAME` or fingerprint did or asked for")
-	f.StringVar(&query.Key, "key-name", "", "only about the key of this `NAME`")
-	f.StringVar(&query.Kind, "kind", "", "only these `ACTIONS`, or their first words: key.delete,client")
+		"show only records since `TIME`: 2026-01-05, 2026-01-05T10:00, or an age such as 2h or 7d")
+	f.StringVar(&query.Until, "until", "", "show only records before `TIME`; the default time zone is UTC")
+	f.StringVar(&query.Actor, "actor", "", "show only what this `NAME` or fingerprint did or requested")
+	f.StringVar(&query.Key, "key-name", "", "show only records about the key `NAME`")
+	f.StringVar(&query.Kind, "kind", "", "show only these `ACTIONS` or groups of actions, such as key.delete,client")
 	c.AddCommand(auditVerifyCommand(a))
 	return c
 }
@@ -93,8 +100,8 @@ func parseTime(flag, text string, now time.Time) (string, error) {
 	}
 	ago, err := cli.ParseDuration(strings.TrimSuffix(text, " ago"))
 	if err != nil {
-		return "", cli.UsageErrorf("%s %.40q: want a time such as 2026-01-05 or 2026-01-05T10:00:00Z, "+
-			"or how long ago it was, such as 2h or 7d", flag, text)
+		return "", cli.UsageErrorf("%s %.40q must be a time such as 2026-01-05 or 2026-01-05T10:00:00Z, "+
+			"or an age such as 2h or 7d", flag, text)
 	}
 	return now.Add(-ago.Abs()).UTC().Format(time.RFC3339Nano), nil
 }
@@ -111,8 +118,8 @@ func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (ap
 		var page api.Audit
 		err := s.Call(ctx, api.AuditList, query, &page)
 		if causes.FromError(err) == api.CauseUnknownParameter {
-			return all, cli.WithHint("upgrade the node, ask another one with --addr, or give only --after and --limit",
-				errors.New("the node is of an older release, which cannot search its audit records"))
+			return all, cli.WithHint("upgrade the node, choose another with --addr, or pass only --after and --limit",
+				errors.New("the node runs an older release that cannot filter audit records"))
 		} else if err != nil {
 			return all, err
 		}
@@ -152,16 +159,16 @@ func printOmissions(a *cli.App, query api.AuditQuery, list api.Audit) {
 		}
 	}
 	for _, gap := range gaps {
-		a.Infof("note: this node does not have records %d to %d: ask a member that is older with --addr, "+
+		a.Infof("note: this node does not have records %d to %d: use --addr to query a node that joined earlier, "+
 			"or read an audit sink", gap.First, gap.Last)
 	}
 	switch {
 	case list.Next == 0: // the last page was reached
 	case query.Newest:
-		a.Infof("there may be earlier ones: --before %d", list.Next)
+		a.Infof("there may be earlier records: continue with --before %d", list.Next)
 	case query.Since+query.Until+query.Actor+query.Key+query.Kind != "": // a filter is set
-		a.Infof("there may be more: --after %d", list.Next)
+		a.Infof("there may be more records: continue with --after %d", list.Next)
 	default:
-		a.Infof("there are more: --after %d", list.Next)
+		a.Infof("there are more records: continue with --after %d", list.Next)
 	}
 }

@@ -26,15 +26,15 @@ func auditVerifyCommand(a *cli.App) *cobra.Command {
 the first and the last. It needs no node and no key. It exits 1 if it finds a
 problem, and names the file and line.
 
-A FILE has one record in a line, as a file sink, a syslog daemon or the receiver
-of a webhook wrote it; - is stdin. It may be compressed by gzip. Other lines are
+Each FILE has one record per line, as written by a file sink, a syslog daemon or
+a webhook receiver, and may be gzipped. Pass - to read stdin. Other lines are
 ignored. The order of files and lines does not matter, nor do duplicates, so the
 files of several nodes and sinks can be checked together.
 
-The files alone cannot prove that their end is not cut off, or that nobody has
-rewritten them with new hashes. --head proves both up to a record whose hash you
-have from elsewhere: the head that nodectl audit -o json shows, or the one that
-an earlier check printed.`,
+The files alone cannot show whether they were truncated, or rewritten with new
+hashes. To detect both up to a given record, pass that record's hash with --head.
+Take the hash from a trusted source: the field "head" of nodectl audit -o json,
+or the output of an earlier check.`,
 		Example: `  nodectl audit verify /var/log/keycustodian/audit.jsonl*
   nodectl audit verify --from-start --head "$HEAD" a.jsonl b.jsonl.gz
   journalctl -t keycustodian-audit -o cat | nodectl audit verify -`,
@@ -42,7 +42,7 @@ an earlier check printed.`,
 			for _, text := range heads {
 				head, ok := auditlog.ParseHash(strings.TrimSpace(text))
 				if !ok {
-					return cli.UsageErrorf("--head %.80q is not the hash of a record: 64 hexadecimal digits", text)
+					return cli.UsageErrorf("--head %.80q is not the hash of a record: expected 64 hex digits", text)
 				}
 				expected.Heads = append(expected.Heads, head)
 			}
@@ -56,7 +56,7 @@ an earlier check printed.`,
 				if errors.As(err, new(*fs.PathError)) {
 					return err // the file could not be opened or read, and the error already names it
 				} else if err != nil {
-					return cli.WithHint("get the file again, or unpack what is left of it",
+					return cli.WithHint("copy the file again, or decompress its readable part and verify that",
 						fmt.Errorf("%s: %w", path, err))
 				}
 			}
@@ -64,9 +64,9 @@ an earlier check printed.`,
 		},
 	}
 	c.Flags().StringArrayVar(&heads, "head", nil,
-		"the files must have the record with this `HASH`; can be given once for each chain")
+		"require the files to contain the record with this `HASH`; repeat for each hash chain")
 	c.Flags().BoolVar(&expected.FromStart, "from-start", false,
-		"the files must begin with the first record of the cluster, and of each node in them")
+		"require the files to begin with the first record of the cluster, and of each node in them")
 	return c
 }
 
@@ -77,9 +77,9 @@ an earlier check printed.`,
 // last record that a hash passed with --head proves.
 func printReport(a *cli.App, report auditlog.Report) error {
 	if len(report.Chains) == 0 && report.ProblemCount == 0 {
-		return cli.WithHint("each record must be in one line, and not inside a JSON string: jq -c makes such lines, "+
-			"and so does journalctl -o cat",
-			fmt.Errorf("no audit record is in the %s of these files", words.Count(report.OtherLines, "line")))
+		return cli.WithHint("each record must be on one line, and not inside a JSON string: "+
+			"export the records with jq -c or journalctl -o cat",
+			fmt.Errorf("no audit records found in the %s of these files", words.Count(report.OtherLines, "line")))
 	}
 	err := a.PrintResult(report, func(w io.Writer) {
 		cli.Header(w, "CHAIN", "OF", "STARTED", "RECORDS", "ANCHORED", "HEAD")
@@ -113,8 +113,8 @@ func printReport(a *cli.App, report auditlog.Report) error {
 	}
 	first := report.Problems[0]
 	if report.ProblemCount > 1 {
-		first = fmt.Sprintf("%d problems, the first: %s", report.ProblemCount, first)
+		first = fmt.Sprintf("found %d problems; the first is: %s", report.ProblemCount, first)
 	}
-	return cli.WithHint("name all files of the sink, the rotated ones too; "+
-		"another sink or nodectl audit shows what the records were", errors.New(first))
+	return cli.WithHint("pass all files of the sink, including rotated ones; "+
+		"to see the original records, run nodectl audit or read another sink", errors.New(first))
 }

@@ -1,10 +1,10 @@
 package console
 
 import (
-	"cmp"
 	"context"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/auditcmd"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -129,7 +129,7 @@ type auditRequest struct {
 // auditRecordView is an audit record whose detail is split into a text and a list of facts for display.
 type auditRecordView struct {
 	api.AuditRecord
-	Who   string          `json:"who"`
+	auditcmd.Sentence
 	Text  string          `json:"text"`
 	Facts []api.AuditFact `json:"facts"`
 }
@@ -143,8 +143,8 @@ func (c *cluster) audit(ctx context.Context, q auditRequest) (any, error) {
 	records := []auditRecordView{}
 	for _, r := range page.Records {
 		text, facts := r.Subject()
-		actor := cmp.Or(r.ActorName, words.ShortID(r.Actor), "node "+c.memberName(r.Node))
-		records = append(records, auditRecordView{AuditRecord: r, Who: actor, Text: text, Facts: facts})
+		sentence := auditcmd.Describe(r, c.memberName(r.Node))
+		records = append(records, auditRecordView{AuditRecord: r, Sentence: sentence, Text: text, Facts: facts})
 	}
 	return map[string]any{"records": records, "next": page.Next, "missing": page.Missing}, err
 }

@@ -21,7 +21,7 @@ func RefillInConsole(b *Browser, n *Node, state, key string) {
 	b.AwaitText(NodeCard(n), state)
 	b.AwaitText("#findings", "nodectl device replace --node "+n.Name)
 	b.CheckScreen("blank-device")
-	b.Click(NodeCard(n)+" button", "Fill device")
+	b.Click(NodeCard(n)+" button", "Provision device")
 	b.Await(`document.activeElement.name === "reason"`)
 	b.Write("the card ")
 	b.CheckFocusKept("#source")
@@ -31,7 +31,7 @@ func RefillInConsole(b *Browser, n *Node, state, key string) {
 		b.AwaitText("#fill-what", "erases")
 	}
 	b.CheckScreen("fill")
-	b.Click("#fill button", "Open and approve")
+	b.Click("#fill button", "Request and approve")
 	b.AwaitText("#restore-state", "success")
 	b.Await(Visible("#restore tr", key+"@1") + `?.innerText.includes("in the device")`)
 	b.Await(`document.querySelector("#restore progress").position === 1`)

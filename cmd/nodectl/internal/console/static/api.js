@@ -19,8 +19,9 @@ export async function callAPI(name, request = {}, secret = sessionStorage.getIte
     });
     result = await response.json();
   } catch {
-    throw Object.assign(new Error("nodectl console does not answer"), {
-      hint: "if it has ended, start it again and open its new address; look at what became of a change before repeating it",
+    throw Object.assign(new Error("nodectl console is not responding"), {
+      hint: "if it has exited, run nodectl console again and open the new address; " +
+        "before you repeat a change, check whether it took effect",
     });
   }
   if (response.ok) return result;

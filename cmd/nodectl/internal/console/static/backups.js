@@ -9,39 +9,39 @@ import { $, badge, button, definitionRow, formatDuration, formatTime, h, notice,
 const command = (text) => h("code", {}, `nodectl ${text}`);
 
 const protectionBadge = (protection) =>
-  (protection?.state === "bad" ? badge("warn", "needs attention") : badge("good", "made"));
+  (protection?.state === "bad" ? badge("warn", "needs attention") : badge("good", "created"));
 
 // backupRows, escrowRows and drillRows each return the content of a panel: a status badge, followed by the rows.
 
 function backupRows(backup, protection) {
-  if (!backup) return [badge("warn", "none known"), definitionRow("make one", command("cluster backup --out FILE"))];
+  if (!backup) return [badge("warn", "none recorded"), definitionRow("to create", command("cluster backup --out FILE"))];
   // "before" lists the changes that the backup predates, and "lacks" names the members that joined after it.
-  const outdated = [...(backup.before ?? []), ...(backup.lacks ?? []).map((n) => `${n} joined, and cannot restore it`)];
+  const outdated = [...(backup.before ?? []), ...(backup.lacks ?? []).map((n) => `${n} joined and cannot restore it`)];
   return [
     outdated.length ? badge("warn", "outdated") : protectionBadge(protection),
-    definitionRow("made", formatTime(backup.at)), definitionRow("by node", backup.by),
+    definitionRow("created", formatTime(backup.at)), definitionRow("by node", backup.by),
     definitionRow("last log entry", backup.index),
     outdated.length > 0 && definitionRow("since then", outdated.join("; ")),
-    definitionRow("make another", command("cluster backup --out FILE")),
+    definitionRow("to create another", command("cluster backup --out FILE")),
   ];
 }
 
 function escrowRows(escrow, protection) {
-  if (!escrow) return [badge("warn", "none known"), definitionRow("make one", command("dkek escrow --help"))];
+  if (!escrow) return [badge("warn", "none recorded"), definitionRow("to create", command("dkek escrow --help"))];
   return [
-    protectionBadge(protection), definitionRow("made", formatTime(escrow.at)),
+    protectionBadge(protection), definitionRow("created", formatTime(escrow.at)),
     definitionRow("needs", `${escrow.threshold} of ${escrow.people.join(", ")}`),
   ];
 }
 
 const drillRows = ({ last, every_seconds: every, nodes, waiting }) => [
-  last ? badge("good", "passed") : badge("idle", "none known"),
+  last ? badge("good", "passed") : badge("idle", "none recorded"),
   last
     ? definitionRow("passed", `${formatTime(last.at)}, at node ${last.node}`)
-    : definitionRow("run one", command("dkek drill --help")),
+    : definitionRow("to run", command("dkek drill --help")),
   last?.detail && definitionRow("result", last.detail),
   definitionRow("schedule", every ? `every ${formatDuration(every)}, at ${nodes?.join(", ")}` : "none"),
-  waiting && definitionRow("waits for approvals", button("Review the drill", "review", waiting, { class: "link" })),
+  waiting && definitionRow("awaiting approval", button("Review the drill", "review", waiting, { class: "link" })),
 ];
 
 const panel = (title, subtitle, [statusBadge, ...rows], warnings) =>
@@ -61,10 +61,10 @@ export function renderBackups(status) {
     panel("Newest backup", "The cluster's state, with its keys encrypted under the DKEK",
       [...backupRows(status.backup, backupProtection), protectionRow("keys", backupProtection)],
       [...protectionWarnings(backupProtection), ...warningsAbout("backup")]),
-    panel("Escrow", "Shares of the DKEK that people keep, for when too many machines are lost",
+    panel("Escrow", "DKEK shares that people hold, to recover the keys if too many nodes are lost",
       [...escrowRows(status.dkek.escrow, dkekProtection), protectionRow("access", dkekProtection)],
       [...protectionWarnings(dkekProtection), ...warningsAbout("escrow")]),
-    panel("Last drill", "A test of a restore, on a spare device", drillRows(status.drills ?? {}),
+    panel("Last drill", "A test restore onto a spare device", drillRows(status.drills ?? {}),
       warningsAbout("drill", "drill_due")),
-    h("p", { class: "quiet" }, "The nodes know what was written. They do not know whether the files still exist."));
+    h("p", { class: "quiet" }, "The nodes record which files were written, but cannot check that they still exist."));
 }

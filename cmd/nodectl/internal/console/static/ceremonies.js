@@ -18,7 +18,7 @@ export function ceremonyBadge(c) {
     return badge(outcomeTones[c.outcome] ?? "idle", c.outcome || c.state);
   }
   if (c.progress?.total > 0) return badge("warn", `${c.progress.step}, ${c.progress.done} of ${c.progress.total}`);
-  return badge("warn", c.progress ? c.progress.step : "under way");
+  return badge("warn", c.progress ? c.progress.step : "in progress");
 }
 
 const reviewButton = (c, text, style) =>
@@ -56,7 +56,7 @@ export function renderOpenCeremonies(open) {
 const filter = $("#ceremony-filter").elements;
 
 const emptyMessages = {
-  all: "There has been no ceremony.", open: "No ceremony is open.", mine: "Nothing waits for your approval.",
+  all: "No ceremonies yet.", open: "No ceremony is open.", mine: "Nothing is waiting for your approval.",
 };
 
 export const refreshCeremonies = poll({
@@ -69,7 +69,7 @@ export const refreshCeremonies = poll({
       [c.id, c.who, c.what, c.reason].join(" ").toLowerCase().includes(text));
     show($("#ceremony-list"), found.length
       ? table("Ceremonies", ["ID", "Requester", "Request", "State", "Opened", "Expires"], found.map(row))
-      : h("p", { class: "empty" }, text ? "No ceremony was found." : emptyMessages[filter.show.value]));
+      : h("p", { class: "empty" }, text ? "No ceremonies found." : emptyMessages[filter.show.value]));
   },
   onError: (error) => show($("#ceremony-list"), errorNotice(error)),
 });

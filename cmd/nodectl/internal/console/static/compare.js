@@ -33,7 +33,7 @@ export function offerComparison(expected, onChange) {
   dropZone.hidden = !input;
   if (!input) chosen = undefined;
   if (!chosen) {
-    show($("#compared"), input && !input.title && h("p", { class: "quiet" }, "No file of your own was compared."));
+    show($("#compared"), input && !input.title && h("p", { class: "quiet" }, "You have not compared a file yet."));
   }
 }
 
@@ -109,14 +109,14 @@ async function compare(file) {
     const decoded = await Promise.all((await decodedForms(file, expected)).map((blob) => digestOf(blob, hash)));
     comparison.matches = [fileDigest, ...decoded].includes(digest);
     report(comparison.matches
-      ? notice("good", h("p", {}, h("strong", {}, "The file matches. "), name, " is what was asked for."))
+      ? notice("good", h("p", {}, h("strong", {}, "The file matches. "), name, " is the file in the request."))
       : notice("bad",
         h("p", {}, h("strong", {}, "The file differs. "), name,
-          " is not what was asked for. Deny the request, or choose the right file."),
+          " is not the file in the request. Deny the request, or choose the right file."),
         expected.signed && !expected.title && h("p", {},
-          "No file matches an Authenticode, CMS, JAR or OpenPGP signature, ",
-          "whose digest covers other data, such as the time. Ask the requester what is signed."),
-        h("p", { class: "quiet" }, `Its ${hash} digest: `, h("code", {}, fileDigest))));
+          "A request for an Authenticode, CMS, JAR or OpenPGP signature never matches a file, ",
+          "because its digest also covers data such as the time. Ask the requester what is being signed."),
+        h("p", { class: "quiet" }, `Your file's ${hash} digest: `, h("code", {}, fileDigest))));
   } catch (error) {
     report(notice("bad", h("p", {}, h("strong", {}, "The file cannot be read. "), name, `: ${error.message}`)));
   }

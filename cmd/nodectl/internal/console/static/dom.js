@@ -90,7 +90,7 @@ export const errorNotice = ({ message, hint, pending }) =>
   pending
     ? notice("warn",
       h("p", {},
-        `This change has ${pending.approvals} of ${count(pending.needed, "approval")}. Repeat it when it has all.`),
+        `This change has ${pending.approvals} of ${count(pending.needed, "approval")}. Submit it again once approved.`),
       h("p", {}, button("Review the request", "review", pending.ceremony, { class: "link" })))
     : notice("bad", h("p", {}, message), hint && h("p", { class: "hint" }, "Hint: ", hint));
 

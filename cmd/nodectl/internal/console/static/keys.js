@@ -42,7 +42,7 @@ export const refreshKeys = poll({
     show($("#key-list"),
       keys.length
         ? table("Keys", ["Name", "Type", "Versions", "State", "Rule", "Labels"], keys.map(row))
-        : h("p", { class: "empty" }, "No key was found."),
+        : h("p", { class: "empty" }, "No keys found."),
       paginator.buttons(next));
   },
   onError(error) {
@@ -85,14 +85,14 @@ onSubmit(createDialog, async ({ name, type, labels, copies }) => {
 const changes = {
   rotate: {
     title: "Rotate", from: [],
-    effect: (ref) => `${ref} gets a new version, which is used from then on. The versions before it stay as they are. Whoever has its public key needs the new one.`,
+    effect: (ref) => `${ref} gets a new version, which is used from then on. Earlier versions do not change. Anyone who uses its public key will need the new one.`,
   },
   disable: {
     title: "Disable", from: ["enabled"], danger: true,
     effect: (ref) => `Nobody can sign, decrypt or do anything else with ${ref} until it is enabled again. Programs that use it fail. The key itself is kept.`,
   },
   enable: { title: "Enable", from: ["disabled"], effect: (ref) => `Clients can use ${ref} again.` },
-  undelete: { title: "Undelete", from: ["pending deletion"], effect: (ref) => `The deletion of ${ref} is called off.` },
+  undelete: { title: "Undelete", from: ["pending deletion"], effect: (ref) => `The deletion of ${ref} will be cancelled.` },
   delete: { title: "Delete", from: ["enabled", "disabled"], danger: true },
 };
 
@@ -135,14 +135,15 @@ const userRow = (u) => [
 const usersSection = (key, { users, error }) =>
   h("section", { id: "key-users", class: "stack" }, h("h3", {}, "Who may use it"),
     !key.versions.some((v) => v.state === "enabled") &&
-      notice("warn", "No version is enabled, so these rights have no effect now."),
-    error ? errorNotice(error) : !users ? h("p", {}, "Only operators and auditors can list them.")
-      : table("Who may use it", ["Who", "Rights on", "Verbs", "Expiry"],
+      notice("warn", "No version is enabled, so these permissions have no effect now."),
+    error ? errorNotice(error) : !users ? h("p", {}, "Only operators and auditors can see who may use this key.")
+      : table("Who may use it", ["Who", "Applies to", "Operations", "Expiry"],
         users.toSorted((a, b) => !a.verbs - !b.verbs).map(userRow)),
     h("p", { class: "quiet" },
-      key.rule && ["Except to verify or encrypt, they need approval by ", h("bdi", {}, key.rule_text), ". "],
+      key.rule && ["All operations except verify and encrypt need approval by ",
+        h("bdi", {}, key.rule_text), ". "],
       "Clients' limits apply too. A program that embeds a node may also use the key",
-      key.clients?.length > 0 && ", if the key names that node", "."));
+      key.clients?.length > 0 && ", if that node is among the key's allowed clients", "."));
 
 // loadUsers resolves to { users } or { error }, or to {} if the user's role may not list clients.
 const loadUsers = (key) =>
@@ -151,7 +152,7 @@ const loadUsers = (key) =>
 // namedClients lists the clients to which a key is restricted, by name if known and otherwise by fingerprint.
 const namedClients = (key, { users }) =>
   key.clients.map((c) =>
-    users?.find((u) => u.fingerprint === c)?.name ?? (key.absent_clients?.includes(c) ? `${c} (gone)` : c)).join(", ");
+    users?.find((u) => u.fingerprint === c)?.name ?? (key.absent_clients?.includes(c) ? `${c} (removed)` : c)).join(", ");
 
 const refreshKey = poll({
   intervalMs: 3000,
@@ -173,7 +174,7 @@ const refreshKey = poll({
         definitionRow("created", formatTime(key.created_at)), uses.lines && definitionRow("last use", useLines(uses))),
       newest?.homes?.length === 1 && !newest.delete_at &&
         notice("warn",
-          `Only the device of ${newest.homes[0]} can hold the newest version. If it dies, the key comes back only into one of its kind.`),
+          `Only the device of ${newest.homes[0]} can hold the newest version. If it fails, the key can be restored only to the same kind of device.`),
       publicKey(key),
       table("Versions", ["Version", "State", "Actions"], key.versions.map((v, i) => [
         v.number, v.number, h("bdi", {}, key.version_texts[i]),
@@ -210,7 +211,7 @@ delaySelect.addEventListener("change", showDeletionEffect);
 
 // showRecentUses shows who last used the key that is about to change. The user can confirm without waiting for it.
 async function showRecentUses(thisChange) {
-  show($("#change-uses"), h("p", { class: "quiet" }, "Asking the nodes who used it…"));
+  show($("#change-uses"), h("p", { class: "quiet" }, "Checking who used this key recently…"));
   const content = await callAPI("key/uses", { key: thisChange.ref })
     .then((uses) => (uses.warns ? notice("warn", useLines(uses)) : useLines(uses)), errorNotice);
   if (thisChange === pendingChange) show($("#change-uses"), content);
@@ -225,7 +226,7 @@ async function confirmChange(verb, ref) {
     verb === "rotate" && shownKey.versions.some((v) => v.certificate) &&
       h("strong", {}, " The new version will have no certificate, and the present one will not match it."),
     verb === "rotate" && !shownKey.versions.some((v) => v.state === "enabled") &&
-      h("strong", {}, ` No version of ${ref} is enabled now. The new one is, so the key can be used again.`));
+      h("strong", {}, ` No version of ${ref} is enabled now. The new version will be, so the key can be used again.`));
   show($("#change-type"), `Type ${ref} to confirm`);
   show($("#change-go"), title);
   show(delaySelect);
@@ -244,7 +245,7 @@ async function loadDeletionTerms(thisChange) {
     if (thisChange !== pendingChange) return; // the dialog has been reopened for another change
     const seconds = thisChange.terms.after_seconds;
     show(delaySelect, h("option", { value: seconds }, `After ${formatDuration(seconds)}, by policy`),
-      h("option", { value: 0 }, "At once"));
+      h("option", { value: 0 }, "Immediately"));
     showDeletionEffect();
   } catch (error) {
     show($(".problem", changeDialog), errorNotice(error));

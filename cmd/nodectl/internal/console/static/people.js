@@ -46,7 +46,7 @@ const clientRow = (c) => [
   c.fingerprint, [h("p", { class: "pair" }, h("span", {}, nameOf(c)), revokeButton(c)), fingerprintOf(c)], c.role,
   authOf(c), [prefixList(c), h("p", { class: "quiet" }, c.verbs?.join(", "))],
   (c.limits ?? []).map(limitOf),
-  [h("p", {}, formatTime(c.added_at)), labelledLine("by ", c.added_by), labelledLine("rights from ", c.granted_by)],
+  [h("p", {}, formatTime(c.added_at)), labelledLine("by ", c.added_by), labelledLine("permissions by ", c.granted_by)],
 ];
 
 const maxClientRows = 200;
@@ -64,7 +64,7 @@ export const refreshClients = poll({
     show($("#client-list"), found.length
       ? table("Clients", ["Name", "Role", "Credential", "May use", "Limits", "Added"],
         found.slice(0, maxClientRows).map(clientRow))
-      : h("p", { class: "empty" }, "No client was found."));
+      : h("p", { class: "empty" }, "No clients found."));
   },
   onError: (error) => show($("#client-list"), errorNotice(error)),
 });
@@ -77,7 +77,7 @@ let clientToRevoke; // the client in the dialog
 actions.revoke = async (fingerprint, pressed) => {
   const target = (clientToRevoke = { name: pressed.dataset.name, fingerprint });
   show($("#revoke-title"), "Revoke ", h("bdi", {}, target.name), "?");
-  show($("#revoke-warnings"), h("p", { class: "quiet" }, "Checking which keys depend on it…"));
+  show($("#revoke-warnings"), h("p", { class: "quiet" }, "Checking which keys depend on this client…"));
   $("#revoke-go").disabled = true;
   openDialog(revokeDialog);
   // A check that fails must not prevent a revocation.
@@ -110,7 +110,7 @@ export const refreshOperators = poll({
     show($("#operator-list"),
       h("p", { class: "lead" }, h("strong", {}, `${set.approvals} of ${count(set.operators.length, "operator")}`),
         " must approve a ceremony."),
-      table("Operators", ["Name", "Fingerprint", "Approves uses of"],
+      table("Operators", ["Name", "Fingerprint", "Approver for keys"],
         set.operators.map((o) =>
           [o.fingerprint, nameOf(o), fingerprintOf(o), keyLabels(keysByApprover[o.fingerprint])])));
     show($("#policy"), h("p", { class: "lead" }, policy));

@@ -16,7 +16,7 @@ const maxSamples = 60;
 // shareState returns the tone and text of the badge for a holder's share.
 function shareState(holder, dkek) {
   if (!holder) return ["idle", "none"];
-  if (!holder.reachable) return ["bad", "out of reach"];
+  if (!holder.reachable) return ["bad", "unreachable"];
   if (!holder.share) return ["warn", "not reported"];
   if (!holder.share.ok) return ["bad", "unreadable"];
   return holder.share.epoch === dkek.epoch
@@ -38,7 +38,7 @@ function ring(dkek) {
     }, svg("title", {}, holders[i]?.name));
   return svg("svg",
     { viewBox: "-64 -64 128 128", role: "img",
-      "aria-label": `${good} of ${count(holders.length, "share")} in reach and readable` },
+      "aria-label": `${good} of ${count(holders.length, "share")} reachable and readable` },
     (holders.length ? tones : ["idle"]).map(arc),
     svg("text", { class: "big", y: 3 }, `${good} of ${holders.length}`),
     svg("text", { y: 19 }, "shares"));
@@ -49,8 +49,8 @@ const renderDKEK = (dkek) => [
   h("div", {},
     h("h3", {}, "DKEK ", badge(dkek.state === "proven" ? "good" : "warn", dkek.state)),
     h("p", { class: "quiet" },
-      dkek.rekey?.not_rewrapped > 0 ? "keys are still under the former one" : "encrypts all keys"),
-    dkek.threshold > 0 && h("p", {}, `${count(dkek.threshold, "share restores", "shares restore")} it`),
+      dkek.rekey?.not_rewrapped > 0 ? "some keys still use the former DKEK" : "encrypts all keys"),
+    dkek.threshold > 0 && h("p", {}, `${count(dkek.threshold, "share")} needed to restore it`),
     dkek.kcv && h("p", { class: "quiet" }, "check value ", h("code", {}, dkek.kcv)),
     dkek.rekey?.number > 0 &&
       h("p", { title: dkek.rekey.todo }, badge("warn", `rekey: ${dkek.rekey.step}, step ${dkek.rekey.number} of 5`)),
@@ -68,20 +68,20 @@ const icon = (name) =>
   svg("svg", { class: "icon", viewBox: "0 0 16 16", "aria-hidden": "true" }, svg("path", { d: icons[name] }));
 
 function nodeState(m) {
-  if (!m.reachable) return ["bad", "no answer"];
+  if (!m.reachable) return ["bad", "no response"];
   return m.state === "open" ? ["good", "running"] : ["warn", m.state || "unknown"];
 }
 
 function deviceState(d, dkek) {
-  if (d.silent) return ["idle", "no answer"]; // the device's node is not responding
-  if (d.state === "ready" && dkek.kcv && d.kcv && d.kcv !== dkek.kcv) return ["bad", "another DKEK"];
+  if (d.silent) return ["idle", "no response"]; // the device's node is not responding
+  if (d.state === "ready" && dkek.kcv && d.kcv && d.kcv !== dkek.kcv) return ["bad", "different DKEK"];
   return [{ ready: "good", gone: "bad" }[d.state] ?? "warn", d.state];
 }
 
 // expectedVersions returns how many key versions a device should hold. restored.unable counts the versions whose key
-// type or wrapping format the device does not support.
-export const expectedVersions = (d, status) =>
-  (d.restored?.total ? d.restored.total - d.restored.unable : status.keys.versions);
+// type or wrapping format the device does not support. restored.total is not used, because it dates from the device's
+// last report and can miss new keys. A device can also hold versions that the cluster no longer counts.
+export const expectedVersions = (d, status) => Math.max(d.keys, status.keys.versions - (d.restored?.unable ?? 0));
 
 const formatRate = (x) => (x >= 10 || x === 0 ? Math.round(x).toLocaleString("en") : x.toFixed(1));
 
@@ -111,11 +111,12 @@ function renderDevice(m, d, status, maxRate) {
       class: "link", "data-key": "follow", "aria-label": `${d.keys} of ${expected} keys in the device of ${m.name}`,
     })),
     h("progress", { max: Math.max(expected, 1), value: d.keys, "aria-hidden": "true" }),
-    pair("Uses a second", d.load ? formatRate(d.load.rate) : "–"),
+    pair("Operations/s", d.load ? formatRate(d.load.rate) : "–"),
     chart(rates.get(m.id), maxRate),
     pair("Queue", d.load ? `${d.load.waiting} waiting` : "–"),
     fillable &&
-      button("Fill device", "fill", m.name, { class: "primary manages", "aria-label": `Fill device of ${m.name}` }));
+      button("Provision device", "fill", m.name,
+        { class: "primary manages", "aria-label": `Provision device of ${m.name}` }));
 }
 
 function renderNode(m, status, maxRate) {

@@ -29,8 +29,8 @@ const reviewButton = (id, text, style) =>
 function describeUserRole(p) {
   if (p.mine) return "You are the author";
   if (!isUnfinished(p)) return p.approved ? "You approved it" : "You did not approve it";
-  if (p.here.question) return "A question waits for you";
-  if (p.here.active) return "This console signs its steps";
+  if (p.here.question) return "The plan needs your confirmation";
+  if (p.here.active) return "This console is signing the plan's steps";
   return p.approved ? "You approved it, but this console is not signing" : "You have not approved it";
 }
 
@@ -46,9 +46,9 @@ export const refreshPlans = poll({
   enabled: () => !$("#plans-page").hidden && !dialog.open,
   load: () => callAPI("plans"),
   render: (plans) => show($("#plan-list"), plans.length
-    ? table("Plans", ["ID", "Author", "Described as", "State", "Created", "Expires"], plans.map(row))
+    ? table("Plans", ["ID", "Author", "Author's description", "State", "Created", "Expires"], plans.map(row))
     : h("p", { class: "empty" },
-      "There is no plan. Commands such as nodectl apply and nodectl node replace make one.")),
+      "There are no plans. Commands such as nodectl apply and nodectl node replace create them.")),
   onError: (error) => show($("#plan-list"), errorNotice(error)),
 });
 
@@ -93,7 +93,7 @@ const planNotice = ({ id, plan: p, ceremonies }) =>
       h("p", {},
         h("strong", {}, p
           ? [h("bdi", {}, p.author), ` asks to run a plan with ${count(p.total, "step")}`]
-          : `Plan ${id.slice(0, 8)} waits for you`),
+          : `Plan ${id.slice(0, 8)} is waiting for your review`),
         p && [": ", h("bdi", {}, p.reason || p.intention)]),
       h("p", { class: "quiet" }, "One review covers all its steps.", ceremonies.map((c, i) =>
         [i ? ", " : " Requested so far: ", button(h("bdi", {}, c.what), "review", c.id, { class: "link" })]))),
@@ -125,7 +125,7 @@ function renderStep(p, step, index) {
   return h("li", {},
     h("p", { class: "pair" }, h("strong", {}, h("bdi", {}, step.text)), p.approved && state && stateBadge(state)),
     step.details?.map((text) => h("p", { class: "quiet" }, h("bdi", {}, text))),
-    risk("sees the DKEK", step.sees_dkek?.join(", ")), risk("final", step.final), risk("pauses", step.pauses),
+    risk("sees the DKEK", step.sees_dkek?.join(", ")), risk("irreversible", step.final), risk("pauses", step.pauses),
     step.warnings?.map((text) => risk("warning", text)));
 }
 
@@ -142,10 +142,10 @@ function renderButtons(p) {
 
 function renderPlan(p) {
   const { active, question, failure, notes } = p.here;
-  show($("#plan-title"), "Plan of ", h("bdi", {}, p.author), ` with ${count(p.total, "step")}`);
+  show($("#plan-title"), "Plan by ", h("bdi", {}, p.author), ` with ${count(p.total, "step")}`);
   show($("#plan-body"), reviewLines(p.summary),
     h("h3", {}, "Steps"), h("ol", { class: "steps" }, p.steps.map((step, i) => renderStep(p, step, i))),
-    h("h3", {}, "Who takes part, as the nodes report it"),
+    h("h3", {}, "Participants, as reported by the nodes"),
     reviewLines((p.reports ?? []).map((r) =>
       ({ label: r.name, text: [r.state, r.detail].filter(Boolean).join(": ") }))),
     notes?.map((note) => notice("warn", note)));

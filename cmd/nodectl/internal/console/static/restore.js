@@ -20,13 +20,13 @@ actions.fill = (name) => {
   const { members, devices, restore: needs } = session.status;
   const device = devices.find((d) => d.name === name);
   nodeToFill = name;
-  show($("#fill-title"), `Fill the device of ${name}`);
+  show($("#fill-title"), `Provision the device of ${name}`);
   show($("#fill-what"),
-    `This opens a ceremony, checks that shares would go to ${name} alone, and signs your approval. `,
+    `This opens a ceremony, checks that DKEK shares would go only to ${name}, and signs your approval. `,
     `With ${count(needs.approvals, "approval")} in all, ${count(needs.needed, "holder releases its share", "holders release their shares")} for `,
     h("strong", {}, `${device.kind} ${device.serial}`), ". Then every key is restored into it.",
     device.state === "foreign DKEK" && h("strong", {},
-      " The device has another DKEK, as a newly enrolled one does. Filling it erases that DKEK and all its keys."));
+      " The device has a different DKEK, as is normal after enrolment. Provisioning erases that DKEK and all its keys."));
   // The user can select an unreachable member that this node replaces.
   show($("select", fillDialog), h("option", { value: "" }, "No: only its device is new"),
     members.filter((m) => m.name !== name && !m.reachable).map((m) => h("option", { value: m.name }, m.name)));
@@ -57,14 +57,14 @@ actions.follow = (name) => openRestoreDialog(name);
 // versionBadge shows whether the named node's device holds a version. "homes" lists the nodes whose devices could.
 function versionBadge(version, name) {
   if (version.held_by?.includes(name)) return badge("good", "in the device");
-  return version.homes?.includes(name) ? badge("warn", "not loaded") : badge("idle", "cannot be held");
+  return version.homes?.includes(name) ? badge("warn", "not loaded") : badge("idle", "not supported");
 }
 
 function renderCeremony(c) {
   return notice(c.state === "failed" ? "bad" : "plain",
     h("p", {}, "Ceremony ", h("code", {}, c.id.slice(0, 8)), " ", ceremonyBadge(c), " ", c.detail),
-    c.state === "open" && h("p", {}, "Other operators approve it in their console, or with nodectl ceremony approve."),
-    (c.waiting ?? []).map((w) => h("p", {}, `${w.node} waits: ${w.why}`)));
+    c.state === "open" && h("p", {}, "Other operators can approve in their console or with nodectl ceremony approve."),
+    (c.waiting ?? []).map((w) => h("p", {}, `${w.node} is waiting: ${w.why}`)));
 }
 
 const refreshRestore = poll({
@@ -85,8 +85,8 @@ const refreshRestore = poll({
     show($("#restore-state"), ceremony && renderCeremony(ceremony),
       h("p", {}, h("strong", {}, `${device.keys.toLocaleString("en")} of ${count(expected, "key version")}`),
         " in the device",
-        device.restored?.failed > 0 && `; ${device.restored.failed} failed so far, and are tried again`,
-        device.restored?.full && "; it is full, and loads the others when they are used"));
+        device.restored?.failed > 0 && `; ${device.restored.failed} failed to load and will be retried`,
+        device.restored?.full && "; the device is full, and loads the other keys on demand"));
     const rows = page.keys.flatMap((k) => k.versions.filter((v) => !isDestroyed(v)).map((v) =>
       [`${k.name}@${v.number}`, h("code", {}, `${k.name}@${v.number}`), k.type, versionBadge(v, name)]));
     show($("#restore-body"),

@@ -31,8 +31,8 @@ const renderInput = (input) => [
   input.title && h("h3", {}, "To be signed: ", h("bdi", {}, input.title)),
   reviewLines([...(input.lines ?? []), { label: input.what, text: input.digest, strong: true }]),
   input.title && h("p", { class: "quiet" },
-    "These words are read from the bytes that came with the request. The console has checked their digest."),
-  input.missing && h("p", { class: "quiet" }, "What would be signed is not shown: ", input.missing, "."),
+    "This description is decoded from the data in the request. The console has checked that it matches the digest."),
+  input.missing && h("p", { class: "quiet" }, "The data to be signed cannot be shown: ", input.missing, "."),
 ];
 
 // renderReview fills in the dialog and updates shown. Lines marked "folded" belong in the collapsed details.
@@ -41,7 +41,7 @@ function renderReview(review) {
   show($("#review-title"), h("bdi", {}, review.sentence));
   show($("#review-body"),
     review.refusal && !hasEnded(c) &&
-      errorNotice({ message: `It cannot be approved: ${review.refusal.message}`, hint: review.refusal.hint }),
+      errorNotice({ message: `This request cannot be approved: ${review.refusal.message}`, hint: review.refusal.hint }),
     review.unknown?.length > 0 && notice("bad",
       h("p", {}, h("strong", {}, "Unknown keys. "), "Compare these fingerprints with their owners before you approve."),
       review.unknown.map((key) => h("p", {}, h("mark", {}, h("code", {}, key))))),
@@ -50,8 +50,8 @@ function renderReview(review) {
     review.input && renderInput(review.input));
   show($("#review-more"),
     h("p", { class: "quiet" },
-      "The review is read from the exact bytes that you would sign, and checked against your cluster file. ",
-      "Lines marked unverified are as one node reports them."),
+      "This review is decoded from the exact bytes that you would sign, and checked against your cluster file. ",
+      "Lines marked unverified come from one node and could not be checked."),
     reviewLines([...review.lines.filter((l) => l.folded), { label: "sha256 of the ceremony", text: review.digest }]));
   $("details", dialog).hidden = false;
 
@@ -91,8 +91,8 @@ const refreshReview = poll({
       Object.assign(shown, { pollingStopped: true, buttons: {} });
       renderButtons();
       show($(".problem", dialog), errorNotice({
-        message: "the node now gives other bytes to sign than those above",
-        hint: "the bytes of a ceremony never change: do not approve it, and tell the other operators",
+        message: "the node has changed the data to be signed since you opened this review",
+        hint: "a ceremony must never change: do not approve it, and warn the other operators",
       }));
       return;
     }
