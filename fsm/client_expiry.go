@@ -43,7 +43,7 @@ func (c *Client) checkNotExpired(now int64) *Error {
 	if !c.Expired(now) {
 		return nil
 	}
-	return refuse(NotAllowed, "client %s ended at %s", c.Name, time.UnixMilli(c.Ends).UTC().Format(time.RFC3339))
+	return refuse(NotAllowed, "client %s expired at %s", c.Name, time.UnixMilli(c.Ends).UTC().Format(time.RFC3339))
 }
 
 // checkClientNotExpired returns an error if fingerprint belongs to a client that has expired by the
@@ -73,9 +73,10 @@ func validateExpiry(expiresAt, validFor int64) *Error {
 	durationInRange := 0 <= validFor && validFor <= MaxClientTTL.Milliseconds()
 	switch {
 	case expiresAt != 0 && validFor != 0:
-		return refuse(BadRequest, "want either the time of a client's end or how long it is valid")
+		return refuse(BadRequest, "specify either an expiry time or a validity period for the client, not both")
 	case !timeInRange || !durationInRange:
-		return refuse(BadRequest, "a client ends before the year 9999, or is valid for up to %d days",
+		return refuse(BadRequest,
+			"a client must expire before the year 9999, or have a validity period of at most %d days",
 			MaxClientTTL/(24*time.Hour))
 	}
 	return nil

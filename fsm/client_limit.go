@@ -67,13 +67,14 @@ func (l *UseLimit) validate(version uint64) *Error {
 	nameOrPrefix := strings.TrimSuffix(l.Keys, "*")
 	if !selectsAllKeys && validateKeyName(version, nameOrPrefix) != nil {
 		return refuse(BadRequest,
-			"keys %.40q: want a key's name without a version, or the beginning of one and *", l.Keys)
+			"invalid key pattern %.40q: must be a key name without a version, or a prefix followed by *", l.Keys)
 	}
 
 	maxSeconds := uint64(MaxUsePeriod / time.Second)
 	onlyOneSet := (l.Count == 0) != (l.Seconds == 0)
 	if onlyOneSet || l.Count > MaxUseCount || l.Seconds > maxSeconds {
-		return refuse(BadRequest, "%d uses in %d seconds: want 1 to %d uses in 1 to %d seconds",
+		return refuse(BadRequest,
+			"invalid limit of %d operations in %d seconds: must be 1 to %d operations in 1 to %d seconds",
 			l.Count, l.Seconds, MaxUseCount, maxSeconds)
 	}
 
@@ -90,12 +91,12 @@ func (h *UseHours) validate() *Error {
 	untilInRange := 0 < h.Until && h.Until <= minutesPerDay
 	switch {
 	case h.Days == 0 || h.Days > allDaysMask:
-		return refuse(BadRequest, "hours: want one to seven days of the week")
+		return refuse(BadRequest, "the permitted hours must specify one to seven days of the week")
 	case !fromInRange || !untilInRange || h.From == h.Until:
-		return refuse(BadRequest,
-			"hours: want a beginning from 00:00 to 23:59, and another time from 00:01 to 24:00 as the end")
+		return refuse(BadRequest, "the permitted hours must start between 00:00 and 23:59, "+
+			"and end at a different time between 00:01 and 24:00")
 	case !isValidZoneName(h.Zone):
-		return refuse(BadRequest, "time zone %.40q: want a name such as Europe/Berlin or UTC", h.Zone)
+		return refuse(BadRequest, "invalid time zone %.40q: must be a name such as Europe/Berlin or UTC", h.Zone)
 	}
 	return nil
 }
@@ -172,7 +173,7 @@ func (c *Client) setLimits(version uint64, changes ...UseLimit) *Error {
 	limits := slices.Clone(c.Limits)
 	// Twice the maximum is enough to remove every limit and add a full set of new ones.
 	if len(changes) > 2*MaxUseLimits {
-		return refuse(TooMany, "%d changes of limits at most", 2*MaxUseLimits)
+		return refuse(TooMany, "a request can change at most %d usage limits", 2*MaxUseLimits)
 	}
 
 	for _, change := range changes {
@@ -191,15 +192,15 @@ func (c *Client) setLimits(version uint64, changes ...UseLimit) *Error {
 		case exists:
 			limits[i] = change
 		case !c.isAffectedBy(&change):
-			return refuse(BadRequest, "client %s may use no key %s, so the limit would restrict nothing",
-				c.Name, change.Keys)
+			return refuse(BadRequest,
+				"client %s may not use any key that matches %s, so the limit would have no effect", c.Name, change.Keys)
 		default:
 			limits = slices.Insert(limits, i, change)
 		}
 	}
 
 	if len(limits) > MaxUseLimits {
-		return refuse(TooMany, "%d limits of one client at most", MaxUseLimits)
+		return refuse(TooMany, "a client can have at most %d usage limits", MaxUseLimits)
 	}
 	c.Limits = append([]UseLimit(nil), limits...) // yields nil, not an empty slice, if no limit is left
 	return nil

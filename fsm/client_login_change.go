@@ -78,7 +78,8 @@ func (c *Client) applyLoginChange(v *View, change *LoginChange) *Error {
 		return nil
 	}
 	if c.Login == nil {
-		return refuse(BadRequest, "client %s is not a login, so it has no issuer's keys and no sessions", c.Name)
+		return refuse(BadRequest,
+			"client %s does not log in with a JWT, so it has no issuer keys or session length to change", c.Name)
 	}
 
 	updated := c.Login.With(change)
@@ -110,7 +111,8 @@ func (v *View) checkLoginUnique(bindingHash, self dkek.Fingerprint) *Error {
 		}
 		wasChanged := client.FirstLogin != nil
 		if client.Fingerprint == bindingHash || (wasChanged && client.Login.Fingerprint() == bindingHash) {
-			return refuse(Exists, "client %s has the same login, or was added with it", client.Name)
+			return refuse(Exists, "client %s already has the same login settings, or was originally added with them",
+				client.Name)
 		}
 	}
 	return nil

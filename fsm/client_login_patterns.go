@@ -106,7 +106,7 @@ func matchesAnybody(claim string, patterns []string) bool {
 // Its example does not match newer GitHub repositories, whose subjects contain IDs.
 // [LoginBinding.Validate] returns a better message for users.
 var errPatternsTooBroad = refuse(BadRequest, "these patterns admit anybody who gets a JWT from the issuer: "+
-	"name an owner, a namespace or a group, as in repo:acme/*")
+	"restrict them to an owner, a namespace or a group, as in repo:acme/*")
 
 // validatePatterns checks that the binding's patterns are well formed, and that at least one of its
 // claims, exact or with patterns, appears to restrict who can log in.
@@ -125,21 +125,23 @@ func (l *LoginBinding) validatePatterns() *Error {
 	for _, name := range l.PatternNames() {
 		patterns := l.ClaimPatterns[name]
 		if _, hasExactValue := l.Claims[name]; hasExactValue || len(patterns) == 0 {
-			return refuse(BadRequest, "claim %.40q: want either an exact value or patterns", name)
+			return refuse(BadRequest, "claim %.40q must have either an exact value or patterns, but not both", name)
 		}
 		valueCount += len(patterns)
 		if valueCount > MaxLoginValues {
-			return refuse(BadRequest, "a login's claims have at most %d values and patterns in all", MaxLoginValues)
+			return refuse(BadRequest, "a login's claims can have at most %d values and patterns in total",
+				MaxLoginValues)
 		}
 		for i, pattern := range patterns {
 			if err := validateClaim(name, pattern); err != nil {
 				return err
 			}
 			if i > 0 && patterns[i-1] >= pattern {
-				return refuse(BadRequest, "claim %.40q: want its patterns distinct and in ascending order", name)
+				return refuse(BadRequest, "the patterns of claim %.40q must be distinct and in ascending order", name)
 			}
 			if strings.Contains(pattern, "**") {
-				return refuse(BadRequest, "claim %.40q: write * for **, since one star already matches / and :", name)
+				return refuse(BadRequest, "claim %.40q: use * instead of **; a single * already matches '/' and ':'",
+					name)
 			}
 		}
 		isRestricted = isRestricted || !matchesAnybody(name, patterns)

@@ -94,7 +94,8 @@ func (r *ClientPermissions) validate(version uint64, isNew bool) *Error {
 		return nil
 	}
 	if len(r.Prefixes) > MaxClientPrefixes || len(r.Limits) > MaxUseLimits || !r.Verbs.isSubsetOf(AllVerbs) {
-		return refuse(BadRequest, "a client has known verbs, and up to %d prefixes and %d limits",
+		return refuse(BadRequest,
+			"invalid permissions: a client can have only known verbs, and at most %d prefixes and %d limits",
 			MaxClientPrefixes, MaxUseLimits)
 	}
 	for _, limit := range r.Limits {

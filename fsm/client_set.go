@@ -122,14 +122,15 @@ func (b *ClientSet) computeUpdate(v *View, now int64) (before, after *Client, er
 	case before.Role == RoleFetcher && !b.changesOnlyExpiry():
 		return nil, nil, refuse(BadRequest, "client %s is a fetcher: only its expiry can be changed", before.Name)
 	case before.Role != RoleUser && !b.changesOnlyExpiry():
-		return nil, nil, refuse(BadRequest, "client %s is an %s: only a user has prefixes and verbs",
+		return nil, nil, refuse(BadRequest,
+			"client %s is an %s: only its expiry can be changed, because prefixes and verbs require the user role",
 			before.Name, before.Role)
 	case max(len(b.Prefixes), len(b.AddPrefixes), len(b.RemovePrefixes)) > MaxClientPrefixes:
-		return nil, nil, refuse(TooMany, "%d prefixes at most", MaxClientPrefixes)
+		return nil, nil, refuse(TooMany, "a client can have at most %d prefixes", MaxClientPrefixes)
 	case !b.RemoveVerbs.isSubsetOf(AllVerbs):
-		return nil, nil, refuse(BadRequest, "unknown verb")
+		return nil, nil, refuse(BadRequest, "the permissions to remove include an unknown verb")
 	case b.Forever && (b.Ends != 0 || b.ValidFor != 0):
-		return nil, nil, refuse(BadRequest, "want either an end or none")
+		return nil, nil, refuse(BadRequest, "a client cannot both have an expiry and be valid forever")
 	}
 
 	updated := *before

@@ -58,7 +58,7 @@ func ParseVerbs(names []string) (Verbs, error) {
 	for _, name := range names {
 		i := slices.Index(verbNames[:], name)
 		if i < 0 {
-			return 0, refuse(BadRequest, "unknown verb %.40q: one of %s", name, AllVerbs)
+			return 0, refuse(BadRequest, "unknown verb %.40q: must be one of %s", name, AllVerbs)
 		}
 		verbs |= 1 << i
 	}

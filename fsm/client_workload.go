@@ -90,7 +90,7 @@ func (r *CeremonyRequest) workload() Workload {
 // was raised. The error therefore advises a retry.
 func (t *txn) requireWorkload(use *KeyUse) *Error {
 	if t.clusterVersion() >= WorkloadsSince && use.Workload.IsZero() && t.AuthOf(use.By) == AuthLogin {
-		return refuse(WrongState, "a login's request for approval must name its workload: "+
+		return refuse(WrongState, "the approval request does not identify which of the login's workloads sent it: "+
 			"send the request again, with a session, to the Transit port")
 	}
 	return nil

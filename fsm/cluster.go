@@ -136,17 +136,20 @@ func (p Policy) LeastThreshold(n int) int { return max(n/2+1, min(p.Threshold, n
 func (p Policy) validate() *Error {
 	switch {
 	case p.Copies < 0 || p.Copies > MaxVoters:
-		return refuse(BadRequest, "policy: copies %d: want 1 to %d", p.Copies, MaxVoters)
+		return refuse(BadRequest, "invalid policy: copies is %d, but must be between 1 and %d", p.Copies, MaxVoters)
 	case p.StaleFor > MaxStaleFor.Milliseconds():
-		return refuse(BadRequest, "policy: stale-for: want %v at most", words.Duration(MaxStaleFor))
+		return refuse(BadRequest, "invalid policy: stale-for must be at most %v", words.Duration(MaxStaleFor))
 	case p.DeleteWait < 0 || p.DeleteWait > MaxDeleteWait.Milliseconds():
-		return refuse(BadRequest, "policy: delete wait: want 0 to %v", words.Duration(MaxDeleteWait))
+		return refuse(BadRequest, "invalid policy: the waiting period for deletions must be between 0 and %v",
+			words.Duration(MaxDeleteWait))
 	case p.Threshold < 0 || p.Threshold > dkek.MaxHolders:
-		return refuse(BadRequest, "policy: threshold %d: want 0 to %d", p.Threshold, dkek.MaxHolders)
+		return refuse(BadRequest, "invalid policy: threshold is %d, but must be between 0 and %d",
+			p.Threshold, dkek.MaxHolders)
 	}
 	for i, keyType := range p.Legacy {
 		if !keyType.Legacy() || (i > 0 && p.Legacy[i-1] >= keyType) {
-			return refuse(BadRequest, "policy: legacy types: want distinct legacy key types in order")
+			return refuse(BadRequest,
+				"invalid policy: the legacy list must contain only legacy key types, sorted and without duplicates")
 		}
 	}
 	return nil
@@ -187,10 +190,10 @@ func (b *Init) initialCommandVersion() uint64 {
 
 func (b *Init) apply(t *txn) (Value, *Error) {
 	if _, ok := t.Cluster(); ok {
-		return Value{}, refuse(Exists, "there is a cluster already")
+		return Value{}, refuse(Exists, "the cluster is already initialised")
 	}
 	if b.Cluster == (dkek.ClusterID{}) {
-		return Value{}, refuse(BadRequest, "cluster without an ID")
+		return Value{}, refuse(BadRequest, "invalid request: the cluster ID is missing")
 	}
 	if err := ValidateName(b.Name); err != nil {
 		return Value{}, err
@@ -211,10 +214,10 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if t.command.Actor != (Actor{Who: member.Fingerprint, Node: member.ID}) {
-		return Value{}, refuse(NotAllowed, "a cluster is begun by its first member")
+		return Value{}, refuse(NotAllowed, "a cluster can be initialised only by its first member")
 	}
 	if _, isOperator := operators.Find(member.Fingerprint); isOperator {
-		return Value{}, refuse(NotAllowed, "a node's key cannot be an operator's")
+		return Value{}, refuse(NotAllowed, "a node key cannot also be used as an operator key")
 	}
 	member.Voter = true
 
@@ -256,17 +259,18 @@ func (b *VersionRaise) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if b.Version <= t.cluster().Version {
-		return Value{}, refuse(WrongState, "command version is %d already", t.cluster().Version)
+		return Value{}, refuse(WrongState, "the cluster is already at command version %d", t.cluster().Version)
 	}
 	// A raise cannot be undone, so a jump to a version that no build will ever support would stop
 	// the cluster permanently.
 	if next := t.cluster().Version + 1; b.Version != next {
-		return Value{}, refuse(WrongState, "the next command version is %d", next)
+		return Value{}, refuse(WrongState, "a cluster upgrade cannot skip a version: the next command version is %d",
+			next)
 	}
 	for m := range t.Members() {
 		if m.ReadsTo < b.Version {
 			return Value{}, refuse(WrongState,
-				"member %s reads command versions up to %d only: upgrade it first", m.Name, m.ReadsTo)
+				"member %s runs an older release (command versions up to %d): upgrade it first", m.Name, m.ReadsTo)
 		}
 	}
 

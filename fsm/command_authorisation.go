@@ -66,13 +66,15 @@ func (v *View) authorise(caller dkek.Fingerprint, verb Verbs, name string) *Erro
 // in [KeyVerbs].
 func (v *View) authoriseByKey(caller dkek.Fingerprint, verb Verbs, key *Key) *Error {
 	if operations := verb & KeyVerbs; !operations.isSubsetOf(key.Usage) {
-		return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s is for %s, not for %s", key.Name, key.Usage, operations)
+		return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s can be used only for %s, not for %s",
+			key.Name, key.Usage, operations)
 	}
 	if verb&KeyVerbs != 0 && !v.Admits(key.Policy, caller) {
 		// The key's policy restricts it to a list of clients. Such a key admits no login, even a listed
 		// one. Any member can create a session for a login, and could thus bypass the list.
 		if v.AuthOf(caller) == AuthLogin {
-			return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s names its clients, so no login can use it", key.Name)
+			return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s is restricted to specific clients, "+
+				"so it cannot be used through a JWT login", key.Name)
 		}
 		return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s"+phrase.ClientNotListedSuffix, key.Name)
 	}
@@ -128,7 +130,7 @@ func (v *View) authoriseByRole(caller dkek.Fingerprint, verb Verbs, name string)
 	// The error for an unknown caller is built only now, although isClient was known earlier. Formatting
 	// it is expensive, and would otherwise slow down every key operation by a member.
 	if !isClient {
-		return refuse(NotAllowed, "fingerprint %v belongs to no member, operator or client", caller)
+		return refuse(NotAllowed, "fingerprint %v does not belong to any member, operator or client", caller)
 	}
 	return permissionErr
 }
@@ -140,11 +142,11 @@ func (c *Client) checkPermission(verb Verbs, name string) *Error {
 	case c.Role == RoleAuditor && verb == List:
 		return nil
 	case !verb.isSubsetOf(c.Verbs) || verb == 0:
-		return refuse(NotAllowed, "client %s may not %s", c.Name, verb)
+		return refuse(NotAllowed, "client %s may not %s: it does not have that permission", c.Name, verb)
 	case verb == Random || startsWithAnyPrefix(name, c.Prefixes):
 		return nil
 	}
-	return refuse(NotAllowed, "client %s may not act on key %.128s", c.Name, name)
+	return refuse(NotAllowed, "client %s may not access key %.128s", c.Name, name)
 }
 
 // startsWithAnyPrefix reports whether name begins with at least one of the prefixes.
@@ -187,7 +189,7 @@ func (t *txn) requireMember() *Error {
 		return err
 	}
 	if proposer.Fingerprint != t.caller() {
-		return refuse(NotAllowed, "only a node itself may do this")
+		return refuse(NotAllowed, "only a node acting on its own behalf may make this request")
 	}
 	return nil
 }
@@ -198,7 +200,7 @@ func (t *txn) requireNode(id dkek.NodeID) *Error {
 		return err
 	}
 	if t.command.Actor.Node != id {
-		return refuse(NotAllowed, "only node %v itself may do this", id)
+		return refuse(NotAllowed, "only node %v itself may make this request", id)
 	}
 	return nil
 }

@@ -50,7 +50,7 @@ var (
 	effectApprovedChange = &lastingEffect{
 		name:         "approved change",
 		auditActions: []string{"operator add", "operator remove", "policy change", "key rule", "key set"},
-		advice:       "ask those who approved it, and change it back",
+		advice:       "check with those who approved the change, and revert it",
 	}
 	effectMemberRemoved = &lastingEffect{
 		name:         "removed member",
@@ -61,7 +61,7 @@ var (
 	effectDeviceRetired = &lastingEffect{
 		name:         "retired device",
 		auditActions: []string{"device erased", "device lost", "device kept"},
-		advice:       "check yourself what became of it",
+		advice:       "verify for yourself what happened to the device",
 	}
 )
 
@@ -99,13 +99,13 @@ var (
 	effectVersionImported = &lastingEffect{
 		name:         "import",
 		auditActions: []string{"key import"},
-		advice:       "delete it, since its author may know the key",
+		advice:       "delete it, because whoever imported it may have a copy of the key",
 		stillApplies: targetVersionIn(Enabled, Disabled),
 	}
 	effectVersionExported = &lastingEffect{
 		name:         "export",
 		auditActions: []string{"key export"},
-		advice:       "rotate the key, since the file and the DKEK give it",
+		advice:       "rotate the key, because anyone with the exported file and the DKEK can recover it",
 		stillApplies: targetVersionIn(Enabled, Disabled),
 	}
 	effectVersionDisabled = &lastingEffect{
@@ -151,7 +151,7 @@ var (
 	effectKeyCertificate = &lastingEffect{
 		name:         "certificate",
 		auditActions: []string{"key certificate", "key certificate remove"},
-		advice:       "store the right one, see docs/tasks/keys.md#certificates",
+		advice:       "store the correct certificate, see docs/tasks/keys.md#certificates",
 		stillApplies: targetVersionIn(Enabled, Disabled),
 		newestOnly:   true,
 	}

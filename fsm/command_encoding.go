@@ -20,7 +20,7 @@ const EnvelopeFormat = 1
 // unknown format or kind, a snapshot or a backup has an unknown format, or the cluster's command
 // version is above [CommandVersion]. If the error is in [Result.Fatal], the node must stop, because its
 // state would diverge if it skipped commands that the other nodes apply.
-var ErrUnknownKind = errors.New("fsm: command of an unknown format or kind: this build is too old for the log")
+var ErrUnknownKind = errors.New("fsm: unknown data format or command kind: this build is too old to read the data")
 
 // A commandMessage is the CBOR map that follows the envelope of a command. It contains the fields
 // of the [Header] and the encoded [Body].
@@ -83,7 +83,7 @@ func unmarshalCanonical(data []byte, v any) error {
 		return err
 	}
 	if !bytes.Equal(data, reencoded.Bytes()) {
-		return errors.New("not in core deterministic form")
+		return errors.New("the data is not in core deterministic CBOR encoding")
 	}
 	return nil
 }
@@ -92,7 +92,7 @@ func unmarshalCanonical(data []byte, v any) error {
 // is an [*Error] with the code [BadRequest].
 func Encode(c Command) ([]byte, error) {
 	if c.Body == nil {
-		return nil, errors.New("fsm: encode: no body")
+		return nil, errors.New("fsm: encode: the command has no body")
 	}
 	body, err := marshalCanonical(c.Body)
 	if err != nil {
@@ -117,7 +117,8 @@ func encodeMessage(kind Kind, message commandMessage) ([]byte, error) {
 		return nil, fmt.Errorf("fsm: encode: %w", err)
 	}
 	if buffer.Len() > MaxCommandBytes {
-		return nil, refuse(BadRequest, "command of %d bytes: %d at most", buffer.Len(), MaxCommandBytes)
+		return nil, refuse(BadRequest, "the request is too large for the Raft log: %d bytes, but the limit is %d",
+			buffer.Len(), MaxCommandBytes)
 	}
 	return buffer.Bytes(), nil
 }
@@ -154,10 +155,11 @@ func decodeCommand(encoded []byte) (Command, []byte, error) {
 func decodeMessage(encoded []byte) (commandMessage, Body, error) {
 	var message commandMessage
 	if len(encoded) > MaxCommandBytes {
-		return message, nil, fmt.Errorf("fsm: decode: %d bytes: %d at most", len(encoded), MaxCommandBytes)
+		return message, nil, fmt.Errorf("fsm: decode: the command has %d bytes, but the limit is %d",
+			len(encoded), MaxCommandBytes)
 	}
 	if len(encoded) < 2 {
-		return message, nil, errors.New("fsm: decode: truncated")
+		return message, nil, errors.New("fsm: decode: the command is truncated")
 	}
 	body := newBody(Kind(encoded[1]))
 	if encoded[0] != EnvelopeFormat || body == nil {

@@ -32,7 +32,7 @@ func (id CeremonyID) String() string { return hex.EncodeToString(id[:]) }
 func ValidateName(name string) *Error {
 	if !isValidName(name, MaxShortNameLen, "-") {
 		return refuse(BadRequest,
-			"name %.40q: want %d characters at most of a-z 0-9 -, beginning with a letter or digit",
+			"invalid name %.40q: must have at most %d characters (a-z 0-9 -) and start with a letter or digit",
 			name, MaxShortNameLen)
 	}
 	return nil
@@ -67,7 +67,7 @@ func ValidateAddress(address string) error {
 // validateAddress is [ValidateAddress] with the result type that commands need.
 func validateAddress(address string) *Error {
 	if !isValidHostPort(address) {
-		return refuse(BadRequest, "address %.60q: want host:port", address)
+		return refuse(BadRequest, "invalid address %.60q: must be host:port", address)
 	}
 	return nil
 }
@@ -93,7 +93,7 @@ func validateText(field, text string, maxLen int) *Error {
 		return refuse(BadRequest, "%s is longer than %d bytes", field, maxLen)
 	}
 	if !isPlainText(text) {
-		return refuse(BadRequest, "%s holds control characters or is not UTF-8", field)
+		return refuse(BadRequest, "%s must be valid UTF-8 without control characters", field)
 	}
 	return nil
 }

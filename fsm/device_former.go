@@ -215,7 +215,7 @@ func (b *DeviceRetire) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if b.Reason == "" {
-		return Value{}, refuse(BadRequest, "a reason is needed: say what happened to the device")
+		return Value{}, refuse(BadRequest, "a reason is required: describe what happened to the device")
 	}
 	if err := validateText("reason", b.Reason, MaxShortTextLen); err != nil {
 		return Value{}, err
@@ -224,12 +224,14 @@ func (b *DeviceRetire) apply(t *txn) (Value, *Error) {
 	device, ok := t.formerDevice(b.Serial)
 	switch {
 	case !ok:
-		return Value{}, refuse(NotFound, "no device %.64q has left with the DKEK", b.Serial)
+		return Value{}, refuse(NotFound,
+			"device %.64q is not listed as a removed device that may still contain the DKEK", b.Serial)
 	case device.Open == 0: // a resolved row exists only if it records a loss
 		return Value{}, refuse(WrongState,
-			"the device is recorded as lost, and that stays: its DKEK may have been copied")
+			"the device is recorded as lost, which cannot be undone because its DKEK may have been copied")
 	case device.Index != b.Index:
-		return Value{}, refuse(Conflict, "a device has left since the list was read: read it again")
+		return Value{}, refuse(Conflict,
+			"the list of removed devices has changed since it was read: check it and try again")
 	}
 
 	updated := *device

@@ -29,7 +29,7 @@ type KnownDevices struct {
 func ParseKnownDevices(content []byte) (*KnownDevices, error) {
 	var known KnownDevices
 	if err := unmarshalCanonical(content, &known); err != nil {
-		return nil, fmt.Errorf("fsm: known devices: %w", err)
+		return nil, fmt.Errorf("fsm: corrupt list of known devices: %w", err)
 	}
 	return &known, nil
 }
@@ -141,7 +141,7 @@ func (b *Backup) WithDevices(devices []FormerDevice, statement *RecoverStatement
 			d.Index, d.Time = statement.Index, statement.Time
 		}
 		if err := t.mergeFormerDevice(d); err != nil {
-			return nil, fmt.Errorf("fsm: known devices: %w", err)
+			return nil, fmt.Errorf("fsm: cannot add the known devices to the backup: %w", err)
 		}
 	}
 	return b.withCommitted(t), nil

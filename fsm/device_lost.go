@@ -29,7 +29,7 @@ func (b *DeviceLost) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if b.Reason == "" {
-		return Value{}, refuse(BadRequest, "a reason is needed: say what happened to the device")
+		return Value{}, refuse(BadRequest, "a reason is required: describe what happened to the device")
 	}
 	device := FormerDevice{Serial: b.Serial, KCV: b.KCV, Index: t.logIndex, Time: t.now, Lost: b.Reason}
 	if err := t.mergeFormerDevice(device); err != nil {
@@ -56,7 +56,7 @@ func (d *FormerDevice) validate() *Error {
 		}
 	}
 	if d.KCV == (dkek.KCV{}) {
-		return refuse(BadRequest, "a former device needs the check value of its DKEK")
+		return refuse(BadRequest, "the record of a removed device must include the key check value of its DKEK")
 	}
 	return validateText("list of objects", d.OnlyCopies, MaxOnlyCopiesLen)
 }

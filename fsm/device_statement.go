@@ -49,8 +49,8 @@ func (s *DeviceStatement) Encode() ([]byte, error) { return marshalCanonical(s) 
 func VerifyDeviceStatement(set OperatorSet, encoded []byte, approval Approval) (*DeviceStatement, error) {
 	operator, ok := set.Find(approval.Operator)
 	if !ok {
-		return nil, refuse(NotAllowed,
-			"only an operator may order this, and %v is not an operator", approval.Operator)
+		return nil, refuse(NotAllowed, "the device request must be signed by an operator, and %v is not an operator",
+			approval.Operator)
 	}
 	var s DeviceStatement
 	signed := Signed{Statement: encoded, Signature: approval.Signature}
@@ -61,11 +61,13 @@ func VerifyDeviceStatement(set OperatorSet, encoded []byte, approval Approval) (
 	hasName, needsName := s.Name != "", s.Act == ActAdopt
 	switch {
 	case s.Cluster != set.Cluster:
-		return nil, refuse(Conflict, "the operator's order is for another cluster")
+		return nil, refuse(Conflict, "the operator signed the device request for another cluster")
 	case s.Act != ActWipe && s.Act != ActAdopt && s.Act != ActDelete:
-		return nil, refuse(BadRequest, "device: want %s, %s or %s", ActWipe, ActAdopt, ActDelete)
+		return nil, refuse(BadRequest, "invalid device request: the action must be %s, %s or %s",
+			ActWipe, ActAdopt, ActDelete)
 	case hasName != needsName || (s.Act == ActWipe && s.Slot != 0):
-		return nil, refuse(BadRequest, "device: an object is adopted under a name; a wipe names no slot")
+		return nil, refuse(BadRequest, "invalid device request: "+
+			"a key name is required for adopt and not allowed otherwise, and wipe does not accept a slot")
 	}
 	return &s, nil
 }

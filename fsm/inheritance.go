@@ -209,14 +209,14 @@ func (b *Inherit) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if !t.Rebuilding() {
-		return Value{}, refuse(NotAllowed, "records can be inherited only during a rebuild")
+		return Value{}, refuse(NotAllowed, "records of a previous cluster can be imported only during a rebuild")
 	}
 	// A ceremony that changes the operators or the policy may be the one that ends the rebuild. The records
 	// must not change after its approvers have compared the digest.
 	for c := range t.OpenCeremonies() {
 		if c.Kind == CeremonyOperatorChange {
-			return Value{}, refuse(WrongState,
-				"records cannot be inherited while a policy change is open: run nodectl ceremony deny %v", c.ID)
+			return Value{}, refuse(WrongState, "cannot import the previous cluster's records while a policy change is "+
+				"open: run nodectl ceremony deny %v", c.ID)
 		}
 	}
 	if len(b.Batch) == 0 {
@@ -246,7 +246,7 @@ func (t *txn) storeInheritedBatch(encoded []byte) *Error {
 	}
 	var records []InheritedRecord
 	if err := unmarshalCanonical(encoded, &records); err != nil {
-		return refuse(BadRequest, "malformed batch of inherited records")
+		return refuse(BadRequest, "malformed batch of records from the previous cluster")
 	}
 	for _, r := range records {
 		if r.Destroyed != nil {

@@ -22,7 +22,7 @@ func (v *Version) isInherited() bool { return !v.State.Live() && v.Material.Inca
 func (d *DestroyedVersion) validate(t *txn) *Error {
 	key, version := d.Key, d.Version
 	if key == nil || version == nil {
-		return refuse(BadRequest, "a destroyed version requires a key and a version")
+		return refuse(BadRequest, "invalid record of a destroyed key version: the key or the version is missing")
 	}
 	numbersInRange := version.N > 0 && max(version.N, key.Newest, key.Reserved) <= t.MaxNumber()
 	isSupported := SupportsKeyType(&t.View, key.Type) && key.Usage.isSubsetOf(SupportedVerbs(key.Type))

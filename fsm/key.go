@@ -198,7 +198,7 @@ func KeyCheckMessage(id RequestID) []byte {
 func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 	current, ok := t.ProvenSharing()
 	if !ok {
-		return refuse(WrongState, "there is no proven DKEK yet: create it first")
+		return refuse(WrongState, "the cluster has no verified DKEK yet: create the DKEK first")
 	}
 	if t.importsFormerBlob {
 		if err := t.checkAdoptUnderFormer(m); err != nil {
@@ -210,20 +210,23 @@ func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 		// is not, so that a retry can succeed on a device with the new DKEK.
 		t.skipResultRecord = t.IsFormer(m.KCV)
 		return refuse(Conflict,
-			"key is wrapped under a DKEK with check value %v, the cluster's is %v", m.KCV, current.KCV)
+			"the key is wrapped under a different DKEK: its check value is %v, but the cluster's is %v",
+			m.KCV, current.KCV)
 	}
 
 	switch {
 	case len(m.Blob) == 0 || len(m.Blob) > MaxBlobBytes:
-		return refuse(BadRequest, "blob of %d bytes: want 1 to %d", len(m.Blob), MaxBlobBytes)
+		return refuse(BadRequest, "invalid wrapped key of %d bytes: must be 1 to %d bytes", len(m.Blob), MaxBlobBytes)
 	case m.Incarnation != t.cluster().Incarnation:
-		return refuse(Conflict, "key was made in incarnation %d, this is %d", m.Incarnation, t.cluster().Incarnation)
+		return refuse(Conflict,
+			"the cluster was recovered or restored after the key was generated (incarnation %d, now %d)",
+			m.Incarnation, t.cluster().Incarnation)
 	case m.Maker != t.command.Actor.Node:
-		return refuse(NotAllowed, "only its maker proposes a key")
+		return refuse(NotAllowed, "a new key must be submitted by the node that generated or imported it")
 	case m.BlobKind == "":
-		return refuse(BadRequest, "blob without a kind")
+		return refuse(BadRequest, "invalid wrapped key: its format is not specified")
 	}
-	if err := validateText("blob kind", m.BlobKind, MaxShortNameLen); err != nil {
+	if err := validateText("wrapped key format", m.BlobKind, MaxShortNameLen); err != nil {
 		return err
 	}
 	if err := t.checkReportedDevice(m.Maker, m.Serial); err != nil {
@@ -232,12 +235,12 @@ func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 
 	if keyType.Symmetric() {
 		if len(m.Check) != keyCheckMACSize || len(m.Public) != 0 {
-			return refuse(BadRequest, "a symmetric key has a check of 16 bytes and no public half")
+			return refuse(BadRequest, "invalid key: a symmetric key must have a 16-byte check value and no public key")
 		}
 		return nil
 	}
 	if len(m.Check) != 0 {
-		return refuse(BadRequest, "only a symmetric key has a check")
+		return refuse(BadRequest, "invalid key: only a symmetric key can have a check value")
 	}
 	return validatePublicKey(m.Public, keyType)
 }
@@ -250,7 +253,9 @@ func (t *txn) checkReportedDevice(node dkek.NodeID, serial string) *Error {
 		return err
 	}
 	if member.Device == nil || member.Device.Serial != serial {
-		return refuse(Conflict, "device %.64q is not the one that %s reported: report it first", serial, member.Name)
+		return refuse(Conflict,
+			"device %.64q is not the device that member %s last reported: the member must report it first",
+			serial, member.Name)
 	}
 	return nil
 }
@@ -259,11 +264,11 @@ func (t *txn) checkReportedDevice(node dkek.NodeID, serial string) *Error {
 // are non-empty and strictly ascending.
 func validateLabels(labels []Label) *Error {
 	if len(labels) > MaxLabels {
-		return refuse(TooMany, "%d labels at most", MaxLabels)
+		return refuse(TooMany, "a key can have at most %d labels", MaxLabels)
 	}
 	for i, label := range labels {
 		if label.Key == "" || (i > 0 && labels[i-1].Key >= label.Key) {
-			return refuse(BadRequest, "labels: want distinct keys in order")
+			return refuse(BadRequest, "label keys must be non-empty, distinct and sorted")
 		}
 		if err := validateText("label key", label.Key, MaxLabelKeyLen); err != nil {
 			return err
@@ -278,14 +283,14 @@ func validateLabels(labels []Label) *Error {
 // validate checks that p is within the limits, and that its clients are strictly ascending.
 func (p KeyPolicy) validate() *Error {
 	if p.Copies < 0 || p.Copies > MaxVoters {
-		return refuse(BadRequest, "copies %d: want 1 to %d", p.Copies, MaxVoters)
+		return refuse(BadRequest, "copies is %d, but must be between 1 and %d", p.Copies, MaxVoters)
 	}
 	if len(p.Clients) > MaxKeyClients {
-		return refuse(TooMany, "%d clients of one key at most", MaxKeyClients)
+		return refuse(TooMany, "a key can be restricted to at most %d clients", MaxKeyClients)
 	}
 	for i := 1; i < len(p.Clients); i++ {
 		if slices.Compare(p.Clients[i-1][:], p.Clients[i][:]) >= 0 {
-			return refuse(BadRequest, "clients of a key: want them distinct and ascending")
+			return refuse(BadRequest, "the clients of a key must be distinct and sorted by fingerprint")
 		}
 	}
 	return nil

@@ -45,7 +45,7 @@ func (cmd *Abort) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if cmd.Request == (RequestID{}) || cmd.Request == t.command.Request {
-		return Value{}, refuse(BadRequest, "an abort names the request of another command")
+		return Value{}, refuse(BadRequest, "invalid abort request: it must specify the ID of another request")
 	}
 
 	// An accepted Abort lets the node delete the object, so the state must be able to show that the
@@ -53,18 +53,18 @@ func (cmd *Abort) apply(t *txn) (Value, *Error) {
 	// generated, or if the state is older than the object: the log entry that created the key may be
 	// lost. The Abort is then refused, and the node quarantines the object instead.
 	if cmd.Incarnation != t.cluster().Incarnation {
-		return Value{}, refuse(Conflict,
-			"the object was made in incarnation %d, this is %d: keep it aside",
+		return Value{}, refuse(Conflict, "the device object must be quarantined: "+
+			"it was created before a recovery or restore (incarnation %d, now %d)",
 			cmd.Incarnation, t.cluster().Incarnation)
 	}
 	lastAppliedIndex := t.nextMeta.Index // not yet advanced to this command
 	if cmd.Index > lastAppliedIndex {
-		return Value{}, refuse(Conflict,
-			"the object was made at index %d, this state is at %d: keep it aside", cmd.Index, lastAppliedIndex)
+		return Value{}, refuse(Conflict, "the device object must be quarantined: "+
+			"it was created at log index %d, but the cluster is only at index %d", cmd.Index, lastAppliedIndex)
 	}
 
 	if _, ok := t.VersionByRequest(cmd.Request); ok {
-		return Value{}, refuse(Exists, "request %v made a key", cmd.Request)
+		return Value{}, refuse(Exists, "cannot abort request %v: it has already created a key", cmd.Request)
 	}
 	if existing, ok := t.Aborted(cmd.Request); ok {
 		if existing.Node != cmd.Node {
@@ -73,7 +73,8 @@ func (cmd *Abort) apply(t *txn) (Value, *Error) {
 		return Value{}, nil // this node has already aborted the request
 	}
 	if t.rowCount(TableAborts) >= MaxAborts {
-		return Value{}, refuse(TooMany, "%d aborts at most", MaxAborts)
+		return Value{}, refuse(TooMany, "too many aborted key requests are awaiting clean-up (the limit is %d)",
+			MaxAborts)
 	}
 	t.putRow(&Aborted{Request: cmd.Request, Node: cmd.Node, Index: t.logIndex})
 
@@ -84,7 +85,7 @@ func (cmd *Abort) apply(t *txn) (Value, *Error) {
 			ID:      cmd.Request,
 			Index:   t.logIndex,
 			Code:    Conflict,
-			Message: "the request was aborted and made no key: ask again under a new ID",
+			Message: "the request was aborted and created no key: retry with a new request ID",
 		})
 	}
 	t.audit("key abort", cmd.Request.String(), "", newAttrs("member", t.formatNode(cmd.Node)))

@@ -72,13 +72,13 @@ func (v *View) TakesAttestation(version *Version, node dkek.NodeID) bool {
 func (v *View) checkCanAttest(version *Version, node dkek.NodeID) *Error {
 	switch {
 	case !version.State.Live():
-		return refuse(WrongState, "the version is %s", version.State)
+		return refuse(WrongState, "cannot store an attestation: the key version is %s", version.State)
 	case len(version.Material.Public) == 0:
-		return refuse(BadRequest, "only a key pair has an attestation")
+		return refuse(BadRequest, "only a key pair can have an attestation")
 	case !v.couldOwnMakerDevice(version, node):
-		return refuse(NotAllowed, "the version was made in the device of another member")
+		return refuse(NotAllowed, "cannot store an attestation: the key version was created in another member's device")
 	case v.attestationLimitReached(version, node):
-		return refuse(TooMany, "the version takes no further attestation from this member")
+		return refuse(TooMany, "this member cannot store any more attestations for the key version")
 	}
 	return nil
 }
@@ -160,11 +160,11 @@ func (b *KeyAttest) IsStoredIn(v *View) bool {
 // Validate performs the checks that do not depend on the state.
 func (b *KeyAttest) Validate() *Error {
 	if b.Format == "" || len(b.Statement) == 0 || len(b.Chain) == 0 {
-		return refuse(BadRequest, "an attestation needs a format, a statement and a chain")
+		return refuse(BadRequest, "an attestation requires a format, a statement and a certificate chain")
 	}
 	if max(len(b.Statement), len(b.Chain)) > MaxAttestationBytes {
-		return refuse(BadRequest,
-			"statement and chain of an attestation have %d bytes each at most", MaxAttestationBytes)
+		return refuse(BadRequest, "an attestation's statement and certificate chain must each be at most %d bytes",
+			MaxAttestationBytes)
 	}
 	return validateText("format", b.Format, MaxShortNameLen)
 }
@@ -184,13 +184,14 @@ func (b *KeyAttest) apply(t *txn) (Value, *Error) {
 	version, ok := t.Version(b.Version.Key, b.Version.N)
 	switch {
 	case !ok || version.Material.Fingerprint() != b.Public:
-		return Value{}, refuse(NotFound, "no version %s with this public key", t.versionNameOf(b.Version))
+		return Value{}, refuse(NotFound, "key version %s does not exist, or does not have the attested public key",
+			t.versionNameOf(b.Version))
 	case byOperator && !version.Foreign():
 		// An operator's attestation counts towards the limit of the node that proposes it. For a version
 		// of the cluster's own, that limit is one. An operator could thus use it up before the node has
 		// stored its device's genuine statement.
-		return Value{}, refuse(NotAllowed,
-			"%s is not imported: only a node stores its attestation", t.versionNameOf(b.Version))
+		return Value{}, refuse(NotAllowed, "%s is not an imported key, so only a node can store its attestation",
+			t.versionNameOf(b.Version))
 	case b.IsStoredIn(&t.View):
 		return Value{}, nil
 	}

@@ -155,11 +155,11 @@ func (b *KeyCertificate) apply(t *txn) (Value, *Error) {
 	version, ok := t.Version(key.ID, b.Version)
 	switch {
 	case !ok:
-		return Value{}, refuse(NotFound, "no version %s", name)
+		return Value{}, refuse(NotFound, "key version %s does not exist", name)
 	case !version.State.Live():
 		return Value{}, refuse(WrongState, "%s is %s", name, version.State)
 	case key.Type.Symmetric() || b.Public != version.Material.Fingerprint():
-		return Value{}, refuse(Conflict, "the certificate is for another key than %s", name)
+		return Value{}, refuse(Conflict, "the certificate does not match key %s", name)
 	}
 
 	previous := t.removeCertificate(version.Ref()) // nil if the version had none
@@ -193,11 +193,13 @@ func (b *KeyCertificate) validate() *Error {
 	}
 	switch {
 	case len(b.Chain) > MaxChainCertificates || size > MaxChainBytes:
-		return refuse(TooMany, "a chain has %d certificates and %d bytes at most", MaxChainCertificates, MaxChainBytes)
+		return refuse(TooMany, "a certificate chain can have at most %d certificates and %d bytes",
+			MaxChainCertificates, MaxChainBytes)
 	case slices.ContainsFunc(b.Chain, func(der []byte) bool { return len(der) == 0 }):
-		return refuse(BadRequest, "an empty certificate")
+		return refuse(BadRequest, "the chain contains an empty certificate")
 	case b.Notice < 0 || b.Notice > b.Expires:
-		return refuse(BadRequest, "the notice of an expiry comes before it")
+		return refuse(BadRequest,
+			"the time of the expiry warning must not be negative or later than the certificate's expiry")
 	}
 	return validateText("subject", b.Subject, MaxReasonLen)
 }

@@ -60,8 +60,8 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if existing, ok := t.Key(b.Name); ok {
-		return Value{}, refuse(Exists,
-			"there is a key %s since request %v: names are not used again", b.Name, existing.ID)
+		return Value{}, refuse(Exists, "key %s already exists (created by request %v), and key names cannot be reused",
+			b.Name, existing.ID)
 	}
 	if err := t.keyQuota().checkCapacity(); err != nil {
 		return Value{}, err
@@ -116,17 +116,18 @@ func (b *KeyCreate) validate(t *txn) *Error {
 		return refuse(BadRequest, "unknown key type %.40q", b.Type)
 	}
 	if b.Usage == 0 || !b.Usage.isSubsetOf(SupportedVerbs(b.Type)) {
-		return refuse(BadRequest, "usage of a key of type %s: one or more of %s", b.Type, SupportedVerbs(b.Type))
+		return refuse(BadRequest, "the usage of a key of type %s must be one or more of %s",
+			b.Type, SupportedVerbs(b.Type))
 	}
 
 	// A legacy type, such as RSA-1024, must be permitted by both the command and the cluster's policy.
 	if b.Type.Legacy() {
 		if !b.Legacy {
-			return refuse(NotAllowed, "a key of type %s needs the legacy permission", b.Type)
+			return refuse(NotAllowed, "%s is a weak key type, and must be allowed explicitly with --legacy", b.Type)
 		}
 		if !slices.Contains(t.cluster().Policy.Legacy, b.Type) {
-			return refuse(NotAllowed,
-				"the cluster's policy does not allow keys of type %s: a govern ceremony can", b.Type)
+			return refuse(NotAllowed, "the cluster's policy does not allow keys of type %s: "+
+				"to allow them, use nodectl operator policy --legacy", b.Type)
 		}
 	}
 
@@ -147,7 +148,7 @@ func (t *txn) checkRequestUnused() *Error {
 		return refuse(Conflict, "request %v was aborted", t.command.Request)
 	}
 	if _, ok := t.VersionByRequest(t.command.Request); ok {
-		return refuse(Conflict, "request %v made another key", t.command.Request)
+		return refuse(Conflict, "request ID %v was already used to create another key", t.command.Request)
 	}
 	return nil
 }
@@ -218,7 +219,7 @@ func (t *txn) authoriseAndGetKey(verb Verbs, name string) (*Key, *Error) {
 	}
 	key, ok := t.Key(name)
 	if !ok {
-		return nil, refuse(NotFound, "no key %.128s", name)
+		return nil, refuse(NotFound, "key %.128s does not exist", name)
 	}
 	return key, nil
 }

@@ -148,7 +148,7 @@ func (b *Cover) apply(t *txn) (Value, *Error) {
 	for _, ref := range b.Add {
 		version := t.borrowVersion(ref, scratch)
 		if version == nil {
-			return Value{}, refuse(NotFound, "no version %d of key %v", ref.N, ref.Key)
+			return Value{}, refuse(NotFound, "version %d of key %v does not exist", ref.N, ref.Key)
 		}
 		if version.State.Live() { // not destroyed
 			toAdd = append(toAdd, ref)
@@ -156,7 +156,7 @@ func (b *Cover) apply(t *txn) (Value, *Error) {
 	}
 	for _, ref := range b.Drop {
 		if version := t.borrowVersion(ref, scratch); version == nil {
-			return Value{}, refuse(NotFound, "no version %d of key %v", ref.N, ref.Key)
+			return Value{}, refuse(NotFound, "version %d of key %v does not exist", ref.N, ref.Key)
 		}
 	}
 	if t.validateOnly {

@@ -58,7 +58,7 @@ func (t *txn) updateVersions(key *Key, n uint64, update func(*Version) bool) (in
 	if n != allKeyVersions {
 		version, ok := t.Version(key.ID, n)
 		if !ok {
-			return 0, refuse(NotFound, "no version %s", versionName(key.Name, n))
+			return 0, refuse(NotFound, "key version %s does not exist", versionName(key.Name, n))
 		}
 		versions = []*Version{version}
 	}
@@ -123,7 +123,8 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if b.After < 0 || b.After > MaxDeleteWait.Milliseconds() {
-		return Value{}, refuse(BadRequest, "delete after: want up to %v", words.Duration(MaxDeleteWait))
+		return Value{}, refuse(BadRequest, "the waiting period of a deletion must be between 0 and %v",
+			words.Duration(MaxDeleteWait))
 	}
 	waitMillis := b.After
 	if waitMillis == 0 {
@@ -235,10 +236,11 @@ func (b *Destroy) apply(t *txn) (Value, *Error) {
 	for _, ref := range b.Items {
 		version, ok := t.Version(ref.Key, ref.N)
 		if !ok {
-			return Value{}, refuse(NotFound, "no version %d of key %v", ref.N, ref.Key)
+			return Value{}, refuse(NotFound, "version %d of key %v does not exist", ref.N, ref.Key)
 		}
 		if version.State != Pending || t.now < version.DeleteAfter {
-			return Value{}, refuse(WrongState, "version %d of key %v is %s and not due", ref.N, ref.Key, version.State)
+			return Value{}, refuse(WrongState, "version %d of key %v is %s and not due for destruction",
+				ref.N, ref.Key, version.State)
 		}
 		t.destroyKeyVersion(version, awaiting)
 	}
@@ -271,12 +273,12 @@ func (t *txn) destroyKeyVersion(version *Version, awaiting []dkek.NodeID) {
 // duplicates.
 func validateVersionRefs(refs []VersionRef) *Error {
 	if len(refs) == 0 || len(refs) > MaxBatchItems {
-		return refuse(BadRequest, "%d versions: want 1 to %d", len(refs), MaxBatchItems)
+		return refuse(BadRequest, "the request lists %d key versions, but must list 1 to %d", len(refs), MaxBatchItems)
 	}
 	seen := make(map[VersionRef]bool, len(refs))
 	for _, ref := range refs {
 		if seen[ref] {
-			return refuse(BadRequest, "version %d of key %v is named twice", ref.N, ref.Key)
+			return refuse(BadRequest, "version %d of key %v is listed twice", ref.N, ref.Key)
 		}
 		seen[ref] = true
 	}
@@ -389,7 +391,8 @@ func (b *DestroyExcept) apply(t *txn) (Value, *Error) {
 			}
 		}
 		if len(waived) == 0 {
-			return Value{}, refuse(WrongState, "%s awaits none of these nodes", t.versionNameOf(ref))
+			return Value{}, refuse(WrongState, "the destruction of %s is not waiting for any of these nodes",
+				t.versionNameOf(ref))
 		}
 
 		updated := *tombstone

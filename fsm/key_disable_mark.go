@@ -26,7 +26,7 @@ func (b *KeyMarkedState) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if b.Mark == "" {
-		return Value{}, refuse(BadRequest, "mark: want 1 to %d bytes", MaxMarkLen)
+		return Value{}, refuse(BadRequest, "the mark must be 1 to %d bytes long", MaxMarkLen)
 	}
 	if err := validateText("mark", b.Mark, MaxMarkLen); err != nil {
 		return Value{}, err

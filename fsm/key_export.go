@@ -45,7 +45,8 @@ func (v *View) Exported(export *KeyExport) (*Version, error) {
 func (v *View) findExportVersion(export *KeyExport) (*Version, *Error) {
 	key, ok := v.Key(export.Name)
 	if !ok || key.ID != export.Key || key.Type != export.Type {
-		return nil, refuse(NotFound, "no key %.128s of type %.40s as the export names it", export.Name, export.Type)
+		return nil, refuse(NotFound, "the key that the export specifies (%.128s, type %.40s) does not exist",
+			export.Name, export.Type)
 	}
 
 	version, ok := v.Version(key.ID, export.N)
@@ -56,10 +57,13 @@ func (v *View) findExportVersion(export *KeyExport) (*Version, *Error) {
 	case !version.State.Live(): // destroyed
 		return nil, refuse(WrongState, "%s is %s", versionName(export.Name, export.N), version.State)
 	case v.awaitsRewrapCompletion(version):
-		return nil, refuse(WrongState, "the DKEK is being replaced, and %s is not rewrapped yet: nodectl dkek rekey",
+		return nil, refuse(WrongState,
+			"the DKEK is being replaced, and %s is not rewrapped yet: "+
+				"run nodectl dkek rekey",
 			versionName(export.Name, export.N))
 	case sha256.Sum256(version.Material.Blob) != export.Blob:
-		return nil, refuse(Conflict, "%s has another blob than the export names", versionName(export.Name, export.N))
+		return nil, refuse(Conflict, "the wrapped key of %s differs from the one in the export request",
+			versionName(export.Name, export.N))
 	}
 	return version, nil
 }
@@ -81,7 +85,8 @@ func (t *txn) checkKeyExportRequest(request *CeremonyRequest, _ *Ceremony) *Erro
 	_, toOperator := t.Operator(request.Export.To)
 	toOpener := request.Export.To == request.Opener.Fingerprint
 	if !toOperator && !toOpener {
-		return refuse(NotAllowed, "a wrapped key goes to an operator, or to the node that opens its export")
+		return refuse(NotAllowed,
+			"a wrapped key can be exported only to an operator, or to the node that requests the export")
 	}
 	_, err := t.findExportVersion(request.Export)
 	return err

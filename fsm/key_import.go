@@ -162,7 +162,7 @@ func (b *KeyImport) importVersion(t *txn, prepareKeyRow func(*txn) (*Key, *Error
 	}
 	if duplicate, name := t.findSameKey(&b.Material, &b.Import); duplicate != nil {
 		return Value{}, refuse(Exists,
-			"this key is %s, which is %s: a key is imported once, and one that was destroyed stays destroyed",
+			"this key already exists as %s, which is %s: a key cannot be imported again, even after it is destroyed",
 			versionName(name, duplicate.N), duplicate.State)
 	}
 	if err := t.checkRequestUnused(); err != nil {
@@ -247,13 +247,14 @@ func (b *KeyImport) prepareKeyRow(t *txn) (*Key, *Error) {
 
 	key, ok := t.Key(b.Name)
 	if !ok {
-		return nil, refuse(NotFound, "no key %.128s: its first version is imported first", b.Name)
+		return nil, refuse(NotFound, "key %.128s does not exist: import its first version first", b.Name)
 	}
 	if err := b.checkMatchesKey(key); err != nil {
 		return nil, err
 	}
 	if b.Version != key.Next() {
-		return nil, refuse(WrongState, "the next version of key %s is %d", b.Name, key.Next())
+		return nil, refuse(WrongState, "versions must be imported in order: the next version of key %s is %d",
+			b.Name, key.Next())
 	}
 	if err := t.checkVersionLimits(key, b.Version); err != nil {
 		return nil, err
@@ -277,7 +278,8 @@ func (b *KeyImport) checkMatchesKey(key *Key) *Error {
 	hasKeySettings := b.Usage != 0 || len(b.Labels) > 0 || hasPolicy || b.Legacy
 	switch {
 	case hasKeySettings:
-		return refuse(BadRequest, "usage, labels and policy are a key's and not a version's")
+		return refuse(BadRequest,
+			"usage, labels and policy cannot be specified when importing a version into an existing key")
 	case b.Type != key.Type:
 		return refuse(BadRequest, "key %s is of type %s, not %.40s", b.Name, key.Type, b.Type)
 	}
@@ -293,7 +295,7 @@ func (v *View) checkImportAsNewest(key *Key) *Error {
 		return refuse(WrongState, "key %s is deleted", key.Name)
 	case !newest.Foreign(): // it is the cluster's own: generated here, or lost and imported back
 		return refuse(WrongState,
-			"%s was made in this cluster, and an import cannot replace it: import the key under a name of its own",
+			"%s was generated in this cluster, and an import cannot replace it: import the key under a new name",
 			versionName(key.Name, key.Newest))
 	}
 	return nil
@@ -315,7 +317,8 @@ func (b *KeyImport) prepareNewKeyRow(t *txn) (*Key, *Error) {
 		return nil, err
 	}
 	if existing, ok := t.Key(b.Name); ok {
-		return nil, refuse(Exists, "there is a key %s since request %v: names are not used again", b.Name, existing.ID)
+		return nil, refuse(Exists, "key %s already exists (created by request %v), and key names cannot be reused",
+			b.Name, existing.ID)
 	}
 	if err := t.keyQuota().checkCapacity(); err != nil {
 		return nil, err
@@ -342,11 +345,12 @@ func (i *Imported) validate(keyType hsm.KeyType) *Error {
 	}
 	switch {
 	case i.Source == (dkek.Hash{}):
-		return refuse(BadRequest, "import without the hash of what was imported")
+		return refuse(BadRequest, "invalid import: the hash of the imported data is missing")
 	case len(i.Mark) != markSize:
-		return refuse(BadRequest, "an imported symmetric key has a mark of 16 bytes, and no other key has one")
+		return refuse(BadRequest,
+			"invalid import: a symmetric key must have a 16-byte identifying MAC, and other keys must have none")
 	case len(i.Wrapped) != 0 && len(i.Wrapped) != sha256.Size:
-		return refuse(BadRequest, "the hash of a wrapped key has %d bytes", sha256.Size)
+		return refuse(BadRequest, "invalid import: the hash of a wrapped key must be %d bytes long", sha256.Size)
 	}
 	return nil
 }

@@ -89,21 +89,24 @@ func (r *CeremonyRequest) validateKeyImport(commandVersion uint64) *Error {
 	terms := r.Import
 	switch {
 	case terms.Alone && r.importNeedsShares():
-		return refuse(BadRequest, "shares move only with approvals")
+		return refuse(BadRequest, "an import that uses DKEK shares requires approvals")
 	case len(terms.Keys) == 0 || len(terms.Keys) > MaxImportKeys:
-		return refuse(BadRequest, "%d keys in one import: want 1 to %d", len(terms.Keys), MaxImportKeys)
+		return refuse(BadRequest, "the import contains %d keys, but must contain 1 to %d",
+			len(terms.Keys), MaxImportKeys)
 	}
 
 	var previousVersion uint64
 	for i, key := range terms.Keys {
 		if key.Version <= previousVersion || key.Version > MaxKeyVersionNumber {
-			return refuse(BadRequest, "versions: want them ascending, from 1 to %d", MaxKeyVersionNumber)
+			return refuse(BadRequest, "the versions to import must be in ascending order, and between 1 and %d",
+				MaxKeyVersionNumber)
 		}
 		isDuplicate := slices.ContainsFunc(terms.Keys[:i], func(earlier ImportedKey) bool {
 			return earlier.Source == key.Source
 		})
 		if key.Source == (dkek.Hash{}) || isDuplicate {
-			return refuse(BadRequest, "version %d is no key, or the same key as an earlier one", key.Version)
+			return refuse(BadRequest, "version %d of the import has no key, or has the same key as an earlier version",
+				key.Version)
 		}
 		previousVersion = key.Version
 	}
@@ -125,7 +128,7 @@ func (r *CeremonyRequest) validateKeyImport(commandVersion uint64) *Error {
 // themselves are checked later, by the commands that commit them.
 func (t *txn) prepareKeyImport(request *CeremonyRequest, ceremony *Ceremony) *Error {
 	if _, ok := t.Operator(request.Import.By); !ok {
-		return refuse(NotAllowed, "only an operator imports keys")
+		return refuse(NotAllowed, "only an operator may import keys")
 	}
 	// The name must not differ only in case from one that is in use.
 	if err := t.CheckSpelling(request.Import.Name); err != nil {
@@ -133,7 +136,7 @@ func (t *txn) prepareKeyImport(request *CeremonyRequest, ceremony *Ceremony) *Er
 	}
 	if request.Import.Alone {
 		if !t.ImportsAlone(request.Import.Name) {
-			return refuse(Conflict, "an import of key %s needs approvals", request.Import.Name)
+			return refuse(Conflict, "importing key %s requires approvals", request.Import.Name)
 		}
 		ceremony.Approved = t.logIndex // a non-zero log index marks the ceremony as approved
 	}
@@ -153,7 +156,8 @@ func (t *txn) checkAllImported(ceremony *Ceremony) *Error {
 		return err
 	}
 	if missing := t.ImportsLeft(request.Import); len(missing) > 0 {
-		return refuse(WrongState, "%s is not imported", versionName(request.Import.Name, missing[0].Version))
+		return refuse(WrongState, "cannot complete the ceremony: %s has not been imported",
+			versionName(request.Import.Name, missing[0].Version))
 	}
 	return nil
 }

@@ -34,10 +34,8 @@ func (v *View) checkVersionLimits(key *Key, n uint64) *Error {
 		// An import can add a version to a destroyed key, which then counts towards MaxKeys again.
 		return v.keyQuota().checkCapacity()
 	case live >= MaxVersionsPerKey:
-		return refuse(TooMany,
-			"%d versions of a key at most: delete an old one; "+
-				"it counts until the wait of its deletion is over (--after)",
-			MaxVersionsPerKey)
+		return refuse(TooMany, "a key can have at most %d versions: delete an old one; "+
+			"it counts until its waiting period (--after) is over", MaxVersionsPerKey)
 	}
 	return nil
 }
@@ -49,10 +47,10 @@ func (v *View) checkVersionNumberLimit(n uint64) *Error {
 		return nil
 	case v.clusterVersion() < liveOnlyLimitsSince:
 		return refuse(TooMany,
-			"%d versions of a key at most, also destroyed ones: those count until all members are upgraded",
+			"a key can have at most %d versions, and destroyed versions count until all members are upgraded",
 			MaxVersionsPerKey)
 	}
-	return refuse(TooMany, "the number of a version is %d at most: make a key with another name", MaxKeyVersionNumber)
+	return refuse(TooMany, "a version number cannot exceed %d: create a key with another name", MaxKeyVersionNumber)
 }
 
 // MayRotate reports whether the limits allow a rotation to add a version to key. It checks neither

@@ -20,14 +20,14 @@ func ValidateKeyName(name string) *Error { return validateKeyName(CommandVersion
 func validateKeyName(commandVersion uint64, name string) *Error {
 	// isValidName accepts a-z and 0-9 anywhere, and extraChars after the first character.
 	extraChars := "._/-"
-	description := "a-z 0-9 . _ / -, beginning with a letter or digit"
+	description := "(a-z 0-9 . _ / -) and start with a letter or digit"
 	if commandVersion >= ExtendedNamesSince {
 		extraChars = "._/-ABCDEFGHIJKLMNOPQRSTUVWXYZ"
-		description = "a-z A-Z 0-9 . _ / -, beginning with a-z or a digit"
+		description = "(a-z A-Z 0-9 . _ / -) and start with a-z or a digit"
 	}
 	if !isValidName(name, MaxKeyNameLen, extraChars) {
-		return refuse(BadRequest,
-			"key name %.40q: want %d characters at most of %s", name, MaxKeyNameLen, description)
+		return refuse(BadRequest, "invalid key name %.40q: must have at most %d characters %s",
+			name, MaxKeyNameLen, description)
 	}
 	return nil
 }
@@ -47,8 +47,9 @@ func validateClientName(commandVersion uint64, role Role, name string) *Error {
 		return ValidateName(name)
 	}
 	if !isValidName(name, MaxShortNameLen, "._-") {
-		return refuse(BadRequest, "name %.40q: want %d characters at most of a-z 0-9 . _ -, "+
-			"beginning with a letter or digit", name, MaxShortNameLen)
+		return refuse(BadRequest,
+			"invalid name %.40q: must have at most %d characters (a-z 0-9 . _ -) and start with a letter or digit",
+			name, MaxShortNameLen)
 	}
 	return nil
 }
@@ -80,7 +81,8 @@ func (v *View) CheckSpelling(name string) *Error {
 			return refuse(BadRequest, "%s differs only in case from key %s: choose another name", name, variant)
 		}
 		if v.Rule(variant).RequiresApproval() {
-			return refuse(BadRequest, "%s differs only in case from %s, which has a rule: use that name", name, variant)
+			return refuse(BadRequest, "%s differs only in case from %s, which has an approval rule: use that name",
+				name, variant)
 		}
 	}
 	return nil

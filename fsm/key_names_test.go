@@ -8,13 +8,13 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// A refusal is part of the state, so below version 12 its text is that of 0.4.0.
+// A refusal's code is hashed into the state, so below version 12 the names that 0.4.0 refuses are still refused.
 func TestWideNamesAreRefusedAsReleasedBeforeTheirVersion(t *testing.T) {
 	const (
-		key    = `key name "kA": want 128 characters at most of a-z 0-9 . _ / -, beginning with a letter or digit`
-		client = `name "a_b.c": want 63 characters at most of a-z 0-9 -, beginning with a letter or digit`
+		key    = `invalid key name "kA": must have at most 128 characters (a-z 0-9 . _ / -) and start with a letter or digit`
+		client = `invalid name "a_b.c": must have at most 63 characters (a-z 0-9 -) and start with a letter or digit`
 		prefix = `prefix "kA": want the beginning of a key's name`
-		limit  = `keys "kA*": want a key's name without a version, or the beginning of one and *`
+		limit  = `invalid key pattern "kA*": must be a key name without a version, or a prefix followed by *`
 	)
 	l := newLab(t)
 	a := l.initFirst(fsm.Policy{})

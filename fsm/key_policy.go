@@ -66,17 +66,17 @@ func (e KeyPolicyEdit) Apply(policy KeyPolicy) (KeyPolicy, error) {
 	switch {
 	case replaces && amends, replaces && e.AnyClient, amends && e.AnyClient:
 		return policy, refuse(BadRequest,
-			"either replace the clients of a key, or add and remove some, or allow any client")
+			"specify only one of these: a new list of clients, clients to add or remove, or any client")
 	case amends && len(policy.Clients) == 0:
 		return policy, refuse(BadRequest,
-			"the key names no clients: to restrict it, name all who may use it (--client)")
+			"the key is not restricted to specific clients: to restrict it, specify every allowed client with --client")
 	case replaces, e.AnyClient:
 		policy.Clients = e.Clients // empty if AnyClient is set
 	}
 
 	for _, client := range e.RemoveClients {
 		if !slices.Contains(policy.Clients, client) {
-			return policy, refuse(NotFound, "the key does not name client %v", client)
+			return policy, refuse(NotFound, "client %v is not in the key's list of clients", client)
 		}
 	}
 	policy.Clients = slices.Concat(policy.Clients, e.AddClients) // a copy, which can be modified
@@ -84,8 +84,8 @@ func (e KeyPolicyEdit) Apply(policy KeyPolicy) (KeyPolicy, error) {
 		return slices.Contains(e.RemoveClients, client)
 	})
 	if amends && len(policy.Clients) == 0 {
-		return policy, refuse(BadRequest,
-			"the key would have no client left: add another one, or let everybody with the right use it (--any-client)")
+		return policy, refuse(BadRequest, "cannot remove the key's last client: "+
+			"add another one, or pass --any-client to allow every client that has permission")
 	}
 	slices.SortFunc(policy.Clients, func(a, b dkek.Fingerprint) int { return bytes.Compare(a[:], b[:]) })
 	policy.Clients = slices.Compact(policy.Clients)
@@ -117,15 +117,16 @@ func (t *txn) checkKeyPolicyRequest(request *CeremonyRequest, _ *Ceremony) *Erro
 }
 
 // keyForPolicyChange returns the key to which change applies. It returns an error if the key's
-// policy is not the one that the approvers are shown, or if the change would have no effect. The
-// messages call the ceremony request by its older name, the Open.
+// policy is not the one that the approvers are shown, or if the change would have no effect.
 func (t *txn) keyForPolicyChange(change *KeyPolicyChange) (*Key, *Error) {
 	key, ok := t.Key(change.Name)
 	switch {
 	case !ok || key.ID != change.Key:
-		return nil, refuse(NotFound, "no key %s as the Open names it", change.Name)
+		return nil, refuse(NotFound, "the key that the ceremony request specifies (%s) does not exist", change.Name)
 	case !key.Policy.Equal(change.Before):
-		return nil, refuse(Conflict, "key %s has other clients or copies than the Open names", change.Name)
+		return nil, refuse(Conflict,
+			"the current clients or copies of key %s do not match the ceremony request: request the change again",
+			change.Name)
 	case change.After.Equal(change.Before):
 		return nil, refuse(Exists, "key %s"+phrase.KeyUnchangedSuffix, change.Name)
 	}

@@ -79,10 +79,10 @@ func readDERElement(in []byte, tag byte) (content, rest []byte, ok bool) {
 func validatePublicKey(public []byte, keyType hsm.KeyType) *Error {
 	// ML-DSA keys are exempt from the limit. They can be longer, but each type has one fixed length.
 	if len(public) > MaxPublicKeyBytes && keyType.Family() != hsm.FamilyMLDSA {
-		return refuse(BadRequest, "public key longer than %d bytes", MaxPublicKeyBytes)
+		return refuse(BadRequest, "the public key is longer than %d bytes", MaxPublicKeyBytes)
 	}
 	if !isSPKIOfType(public, keyType) {
-		return refuse(BadRequest, "public key is not the SubjectPublicKeyInfo of a key of type %s", keyType)
+		return refuse(BadRequest, "invalid public key: must be the SubjectPublicKeyInfo of a key of type %s", keyType)
 	}
 	return nil
 }
@@ -180,7 +180,8 @@ func parseIdentityKey(public []byte) (crypto.PublicKey, *Error) {
 			return key, nil
 		}
 	}
-	return nil, refuse(BadRequest, "a node's or operator's key is Ed25519 or ECDSA P-256, as DER SubjectPublicKeyInfo")
+	return nil, refuse(BadRequest,
+		"a node key or operator key must be Ed25519 or ECDSA P-256, encoded as DER SubjectPublicKeyInfo")
 }
 
 // validateIdentityKey checks that [parseIdentityKey] accepts public, and returns its fingerprint.

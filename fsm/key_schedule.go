@@ -128,7 +128,7 @@ func (t *txn) rotationIntervalStart(newest *Version) int64 {
 // [MinRotationInterval] and [MaxRotationInterval], or zero for no schedule.
 func ValidateRotationInterval(millis int64) *Error {
 	if millis != 0 && (millis < MinRotationInterval.Milliseconds() || millis > MaxRotationInterval.Milliseconds()) {
-		return refuse(BadRequest, "a key is rotated every %s to %s",
+		return refuse(BadRequest, "the rotation interval must be between %s and %s",
 			words.Duration(MinRotationInterval), words.Duration(MaxRotationInterval))
 	}
 	return nil
@@ -154,7 +154,7 @@ func (b *KeyRotateDue) apply(t *txn) (Value, *Error) {
 	}
 	schedule, ok := t.Schedule(key.ID)
 	if !ok || schedule.Due > t.now || t.newestVersionState(key) != Enabled {
-		return Value{}, refuse(WrongState, "no rotation of key %s is due", key.Name)
+		return Value{}, refuse(WrongState, "key %s is not due for rotation", key.Name)
 	}
 
 	t.auditReason = "its schedule" // appears in the audit record of the rotation

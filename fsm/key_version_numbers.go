@@ -90,7 +90,8 @@ func (b *KeyImportAt) apply(t *txn) (Value, *Error) {
 func (b *KeyImportAt) prepareKeyRow(t *txn) (*Key, *Error) {
 	keyImport := &b.Import
 	if b.Adopted && t.cluster().Incarnation == 1 { // there has been no recovery or restore
-		return nil, refuse(NotAllowed, "the cluster has no earlier incarnation")
+		return nil, refuse(NotAllowed,
+			"cannot adopt the key as a lost version: the cluster has never been recovered or restored")
 	}
 	if err := t.checkImportNumber(b); err != nil {
 		return nil, err
@@ -130,7 +131,7 @@ func (v *View) FreeNumber(b *KeyImportAt) error {
 func (v *View) checkImportNumber(b *KeyImportAt) *Error {
 	keyImport := &b.Import
 	if keyImport.Version == 0 || max(keyImport.Version, b.Reserved) > v.MaxNumber() {
-		return refuse(BadRequest, "the number of a version is 1 to %d", v.MaxNumber())
+		return refuse(BadRequest, "a version number must be between 1 and %d", v.MaxNumber())
 	}
 	key, ok := v.Key(keyImport.Name)
 	if !ok {
@@ -141,7 +142,7 @@ func (v *View) checkImportNumber(b *KeyImportAt) *Error {
 		return err
 	}
 	if existing, ok := v.Version(key.ID, keyImport.Version); ok {
-		return refuse(Exists, "there is a version %s, which is %s: numbers are not used again",
+		return refuse(Exists, "key version %s already exists and is %s: version numbers cannot be reused",
 			versionName(keyImport.Name, keyImport.Version), existing.State)
 	}
 	if err := v.checkVersionLimits(key, keyImport.Version); err != nil {
@@ -158,8 +159,9 @@ func (v *View) checkAcceptsForeignVersion(key *Key, keyImport *KeyImport) *Error
 	// Others may know such a version, so it must not become part of a key that the cluster generated.
 	// The key's oldest version shows the key's origin.
 	if oldest, ok := v.oldestKeyVersion(key.ID); ok && !oldest.Foreign() {
-		return refuse(WrongState, "key %s was made in this cluster, and takes no version from outside: "+
-			"import the key under a name of its own", keyImport.Name)
+		return refuse(WrongState,
+			"key %s was generated in this cluster, and cannot have imported versions: import the key under a new name",
+			keyImport.Name)
 	}
 	if keyImport.Version < key.Newest {
 		return nil // the import fills a gap

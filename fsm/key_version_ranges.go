@@ -60,7 +60,7 @@ type versionInterval struct {
 func (r VersionRanges) parse() ([]versionInterval, *Error) {
 	if len(r) > maxVersionRangesLen {
 		return nil, refuse(BadRequest,
-			"the list of versions has over %d characters: name fewer at once", maxVersionRangesLen)
+			"the list of versions is longer than %d characters: specify fewer versions at a time", maxVersionRangesLen)
 	}
 
 	var ranges []versionInterval
@@ -74,7 +74,8 @@ func (r VersionRanges) parse() ([]versionInterval, *Error) {
 		last, lastErr := strconv.ParseUint(lastText, 10, 32)
 		ascending := previousLast < first && first <= last
 		if firstErr != nil || lastErr != nil || !ascending {
-			return nil, refuse(BadRequest, "versions %.40q: want ascending numbers from 1, such as 1-40 or 1-3,7", r)
+			return nil, refuse(BadRequest,
+				"invalid versions %.40q: must be ascending numbers of at least 1, such as 1-40 or 1-3,7", r)
 		}
 		ranges = append(ranges, versionInterval{first: first, last: last})
 		previousLast = last
@@ -99,7 +100,7 @@ func (r VersionRanges) CheckBelow(newest uint64) *Error {
 	}
 	if ranges[len(ranges)-1].last >= newest {
 		return refuse(WrongState, "a range must end before the newest version, which is %d: "+
-			"name a shorter range, or delete that version by itself", newest)
+			"specify a shorter range, or delete that version separately", newest)
 	}
 	return nil
 }
@@ -139,7 +140,8 @@ func (t *txn) checkRangesDeletable(key *Key, r VersionRanges) *Error {
 	for _, interval := range ranges {
 		for n := interval.first; n <= interval.last; n++ {
 			if _, ok := t.Version(key.ID, n); !ok {
-				return refuse(NotFound, "no version %s: leave it out of the range", versionName(key.Name, n))
+				return refuse(NotFound, "key version %s does not exist: leave it out of the range",
+					versionName(key.Name, n))
 			}
 		}
 	}
@@ -160,7 +162,7 @@ func (t *txn) updateVersionRanges(
 		return err
 	}
 	if n != 0 {
-		return refuse(BadRequest, "want a version or ranges, not both")
+		return refuse(BadRequest, "specify either one version or ranges of versions, not both")
 	}
 
 	updateIfSelected := func(version *Version) bool {

@@ -28,7 +28,7 @@ func (b *KeyWeak) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if b.Reason == "" {
-		return Value{}, refuse(BadRequest, "a weak key needs a reason")
+		return Value{}, refuse(BadRequest, "a reason is required to mark a key as weak")
 	}
 	if err := validateText("reason", b.Reason, MaxShortTextLen); err != nil {
 		return Value{}, err
@@ -40,10 +40,10 @@ func (b *KeyWeak) apply(t *txn) (Value, *Error) {
 	for _, ref := range b.Items {
 		version, ok := t.Version(ref.Key, ref.N)
 		if !ok {
-			return Value{}, refuse(NotFound, "no version %d of key %v", ref.N, ref.Key)
+			return Value{}, refuse(NotFound, "version %d of key %v does not exist", ref.N, ref.Key)
 		}
 		if version.Material.Serial != b.Serial {
-			return Value{}, refuse(NotAllowed, "%s was made in device %.64s, not in %.64s",
+			return Value{}, refuse(NotAllowed, "%s was created in device %.64s, not in %.64s",
 				t.versionNameOf(ref), version.Material.Serial, b.Serial)
 		}
 		if version.Weak != "" || version.Imported != nil || !version.State.Live() {

@@ -91,14 +91,15 @@ func (m *Machine) applyLocked(index uint64, encoded []byte) (Result, error) {
 	before := m.State()
 	t := newTxn(before, index, command)
 	if t.nextMeta.Index >= index {
-		return Result{}, fmt.Errorf("fsm: index %d is not above %d, which is applied", index, t.nextMeta.Index)
+		return Result{}, fmt.Errorf("fsm: log entry %d is out of order: entry %d has already been applied",
+			index, t.nextMeta.Index)
 	}
 
 	// If this build is too old for the cluster, an entry that it cannot decode may be a valid
 	// command for the other nodes. Skipping the entry would make the states diverge.
 	version := t.clusterVersion()
 	if version > CommandVersion {
-		return Result{}, fmt.Errorf("fsm: index %d: %w (command version %d, this build reads %d)",
+		return Result{}, fmt.Errorf("fsm: log entry %d: %w (cluster at command version %d, this build supports %d)",
 			index, ErrUnknownKind, version, CommandVersion)
 	}
 	if decodeErr != nil || t.needsLaterCommandVersion() {
@@ -143,7 +144,8 @@ func (t *txn) needsLaterCommandVersion() bool {
 // An honest leader does not append such an entry. If the entry were fatal, a malicious leader could
 // stop all nodes permanently with it, because they would encounter it again at every start.
 func (m *Machine) skipEntryLocked(t *txn, decodeErr error) Result {
-	refusal := refuse(BadRequest, "entry %d is not a command that this cluster may use: it is skipped", t.logIndex)
+	refusal := refuse(BadRequest, "log entry %d was skipped: it is not a valid command at this cluster's version",
+		t.logIndex)
 	if decodeErr == nil || errors.Is(decodeErr, ErrUnknownKind) {
 		refusal.Code = UnknownKind
 	}
@@ -197,7 +199,7 @@ func (m *Machine) notifyChanged() {
 // that result.
 func Validate(v *View, c Command) error {
 	if c.Body == nil {
-		return refuse(BadRequest, "command without a body")
+		return refuse(BadRequest, "invalid command: the body is missing")
 	}
 	t := newTxn(v, v.Index()+1, c)
 	// validateOnly lets the command save time by omitting its writes. The writes are needed if the command

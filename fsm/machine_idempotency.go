@@ -60,7 +60,7 @@ func (t *txn) previousResult() (*requestRow, bool) {
 	}
 	encodedBody, err := marshalCanonical(t.command.Body)
 	if err != nil || recorded.Content != commandContentHash(t.command, encodedBody) {
-		return &requestRow{Code: Conflict, Message: "request ID was used for another command"}, true
+		return &requestRow{Code: Conflict, Message: "the request ID was already used for a different request"}, true
 	}
 	return recorded, true
 }

@@ -77,19 +77,19 @@ func (t *txn) commit() *View {
 // body. After a refusal, t may contain partial writes and must not be committed.
 func (t *txn) checkAndApply() (Value, *Error) {
 	if t.command.Request == (RequestID{}) {
-		return Value{}, refuse(BadRequest, "command without a request ID")
+		return Value{}, refuse(BadRequest, "invalid command: the request ID is missing")
 	}
 	if t.command.Time <= 0 {
-		return Value{}, refuse(BadRequest, "command without a time: the leader stamps it")
+		return Value{}, refuse(BadRequest, "invalid command: the leader did not add a timestamp")
 	}
 	if t.command.Body.Kind() != KindInit {
 		if _, ok := t.Cluster(); !ok {
-			return Value{}, refuse(WrongState, "no cluster yet: init it first")
+			return Value{}, refuse(WrongState, "the cluster is not initialised yet: initialise it first")
 		}
 	}
 	if minVersion := t.command.minVersion(); minVersion > t.clusterVersion() {
-		return Value{}, refuse(WrongState, "command kind %d needs command version %d, the cluster is at %d",
-			t.command.Body.Kind(), minVersion, t.clusterVersion())
+		return Value{}, refuse(WrongState, "this feature is unavailable until the cluster is upgraded (command kind "+
+			"%d needs command version %d, the cluster is at %d)", t.command.Body.Kind(), minVersion, t.clusterVersion())
 	}
 	if err := t.command.Workload.validate(); err != nil {
 		return Value{}, err

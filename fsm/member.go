@@ -161,7 +161,7 @@ func (n NewMember) checkAndBuildRow(t *txn) (*Member, *Error) {
 		return nil, err
 	}
 	if isZeroNodeID(n.ID) {
-		return nil, refuse(BadRequest, "member without an ID")
+		return nil, refuse(BadRequest, "invalid member: the node ID is missing")
 	}
 	if err := ValidateName(n.Name); err != nil {
 		return nil, err
@@ -171,14 +171,14 @@ func (n NewMember) checkAndBuildRow(t *txn) (*Member, *Error) {
 	}
 
 	if _, ok := t.Removed(n.ID); ok {
-		return nil, refuse(Conflict, "node %v was removed: it cannot come back under its old ID", n.ID)
+		return nil, refuse(Conflict, "node %v was removed from the cluster and cannot rejoin with the same ID", n.ID)
 	}
 	if err := t.checkIdentityUnused(fingerprint); err != nil {
 		return nil, err
 	}
 	for m := range t.Members() {
 		if m.ID == n.ID || m.Name == n.Name {
-			return nil, refuse(Exists, "there is a member %s with ID %v", m.Name, m.ID)
+			return nil, refuse(Exists, "the name or ID is already used by member %s (ID %v)", m.Name, m.ID)
 		}
 	}
 	if err := t.checkAddressUnused(n.Addr, n.ID); err != nil {
@@ -187,7 +187,8 @@ func (n NewMember) checkAndBuildRow(t *txn) (*Member, *Error) {
 	cluster, clusterExists := t.Cluster()
 	isOlderThanCluster := clusterExists && n.ReadsTo < cluster.Version
 	if n.ReadsTo == 0 || isOlderThanCluster { // command versions start at 1
-		return nil, refuse(WrongState, "node reads command versions up to %d only: upgrade it first", n.ReadsTo)
+		return nil, refuse(WrongState,
+			"the node's release is too old for this cluster (command versions up to %d): upgrade it first", n.ReadsTo)
 	}
 
 	return &Member{
@@ -209,27 +210,27 @@ func (n NewMember) checkAndBuildRow(t *txn) (*Member, *Error) {
 // A, its signed rotation from A to B would be valid a second time.
 func (t *txn) checkIdentityUnused(fingerprint dkek.Fingerprint) *Error {
 	if m, ok := t.MemberByFingerprint(fingerprint); ok {
-		return refuse(Exists, "member %s has this key", m.Name)
+		return refuse(Exists, "this key already belongs to member %s", m.Name)
 	}
 	for removed := range t.RemovedMembers() {
 		if removed.Fingerprint == fingerprint {
-			return refuse(Exists, "removed member %s had this key", removed.Name)
+			return refuse(Exists, "this key belonged to the removed member %s and cannot be reused", removed.Name)
 		}
 	}
 	// RemovedNodeKeys also covers the clusters from which this one was rebuilt.
 	if slices.Contains(t.RemovedNodeKeys(), fingerprint) {
-		return refuse(Exists, "a member that was removed before the rebuild had this key")
+		return refuse(Exists, "this key belonged to a member that was removed before the rebuild, and cannot be reused")
 	}
 	for change := range t.MemberChanges(0 /* from */) {
 		if change.Fingerprint == fingerprint {
-			return refuse(Exists, "node %v had this key before: make a new one", change.Node)
+			return refuse(Exists, "this key was previously used by node %v: generate a new one", change.Node)
 		}
 	}
 	if client, ok := t.Client(fingerprint); ok {
-		return refuse(Exists, "client %s has this key", client.Name)
+		return refuse(Exists, "this key already belongs to client %s", client.Name)
 	}
 	if operator, ok := t.Operator(fingerprint); ok {
-		return refuse(Exists, "operator %s has this key", operator.Name)
+		return refuse(Exists, "this key already belongs to operator %s", operator.Name)
 	}
 	return nil
 }
@@ -268,7 +269,7 @@ func (b *MemberAdd) apply(t *txn) (Value, *Error) {
 	}
 	token, ok := t.Token(b.Token)
 	if !ok {
-		return Value{}, refuse(NotAllowed, "no such join token: unknown, or used already")
+		return Value{}, refuse(NotAllowed, "the join token is unknown or has already been used")
 	}
 	if t.now > token.Expires {
 		return Value{}, refuse(Expired, "join token %s has expired", token.Name)
@@ -284,10 +285,10 @@ func (b *MemberAdd) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if statement.Cluster != t.cluster().ID || statement.Token != b.Token || !statement.Member.equal(b.Member) {
-		return Value{}, refuse(NotAllowed, "the join statement is for another cluster, token or member")
+		return Value{}, refuse(NotAllowed, "the join request was signed for another cluster, token or member")
 	}
 	if _, nonvoters := t.countVoters(); nonvoters >= MaxNonvoters {
-		return Value{}, refuse(TooMany, "%d non-voters at most", MaxNonvoters)
+		return Value{}, refuse(TooMany, "a cluster can have at most %d non-voting members", MaxNonvoters)
 	}
 
 	member.Invited = token.Made // who created the join token
@@ -345,7 +346,7 @@ func (b *MemberPromote) apply(t *txn) (Value, *Error) {
 		return Value{}, nil
 	}
 	if voters, _ := t.countVoters(); voters >= MaxVoters {
-		return Value{}, refuse(TooMany, "%d voters at most", MaxVoters)
+		return Value{}, refuse(TooMany, "a cluster can have at most %d voting members", MaxVoters)
 	}
 
 	promoted := *m
@@ -360,5 +361,5 @@ func (t *txn) lookupMember(id dkek.NodeID) (*Member, *Error) {
 	if m, ok := t.Member(id); ok {
 		return m, nil
 	}
-	return nil, refuse(NotFound, "no member %v", id)
+	return nil, refuse(NotFound, "node %v is not a member of the cluster", id)
 }

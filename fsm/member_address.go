@@ -16,7 +16,7 @@ const AddressReuseSince = 5
 func (t *txn) checkAddressUnused(addr string, id dkek.NodeID) *Error {
 	for m := range t.Members() {
 		if m.Addr == addr && m.ID != id {
-			return refuse(Exists, "address %s is member %s's", addr, m.Name)
+			return refuse(Exists, "address %s is already used by member %s", addr, m.Name)
 		}
 	}
 	if t.clusterVersion() >= AddressReuseSince {
@@ -24,7 +24,9 @@ func (t *txn) checkAddressUnused(addr string, id dkek.NodeID) *Error {
 	}
 	for removed := range t.RemovedMembers() {
 		if removed.Addr == addr && removed.ID != id {
-			return refuse(Exists, "address %s was removed member %s's: take another", addr, removed.Name)
+			return refuse(Exists,
+				"address %s belonged to the removed member %s and cannot be reused: choose another address",
+				addr, removed.Name)
 		}
 	}
 	return nil

@@ -68,7 +68,7 @@ func (b *MemberRemove) apply(t *txn) (Value, *Error) {
 	}
 
 	if voters, _ := t.countVoters(); m.Voter && voters == 1 {
-		return Value{}, refuse(WrongState, "member %s is the last voter", m.Name)
+		return Value{}, refuse(WrongState, "cannot remove member %s: it is the last voter", m.Name)
 	}
 	if err := t.checkRemainingHolders(m); err != nil {
 		return Value{}, err
@@ -91,9 +91,8 @@ func (t *txn) checkRemainingHolders(m *Member) *Error {
 	former, ok := t.FormerSharing()
 	holdsNeededFormerShare := ok && t.RewrapDue() && former.hasHolder(m.ID)
 	if holdsNeededFormerShare && t.countRemainingHolders(former, m.ID) < former.Plan.Threshold {
-		return refuse(WrongState,
-			"without %s too few shares of the former DKEK would remain: rewrap the keys first (nodectl dkek rekey)",
-			m.Name)
+		return refuse(WrongState, "removing %s would leave too few shares of the former DKEK: "+
+			"rewrap the keys first (nodectl dkek rekey)", m.Name)
 	}
 
 	current, ok := t.ProvenSharing() // the current sharing, if the cluster has a DKEK
@@ -101,8 +100,8 @@ func (t *txn) checkRemainingHolders(m *Member) *Error {
 		return nil
 	}
 	if remaining := t.countRemainingHolders(current, m.ID); remaining < current.Plan.Threshold {
-		return refuse(WrongState,
-			"without %s only %s of epoch %d would remain and %d are needed: reshare to the others first",
+		return refuse(WrongState, "removing %s would leave only %s of DKEK shares (epoch %d), but %d are needed: "+
+			"reshare to the other members first (nodectl dkek reshare)",
 			m.Name, words.Count(remaining, "holder"), current.Plan.Epoch, current.Plan.Threshold)
 	}
 	return nil
@@ -126,7 +125,8 @@ func (t *txn) checkRemainingShares(m *Member) *Error {
 		}
 	}
 	if remaining < current.Plan.Threshold {
-		return refuse(WrongState, "without %s only %s would remain and %d are needed: reshare first",
+		return refuse(WrongState,
+			"removing %s would leave only %s of the DKEK, but %d are needed: run nodectl dkek reshare first",
 			m.Name, words.Count(remaining, "readable share"), current.Plan.Threshold)
 	}
 	return nil
@@ -248,7 +248,8 @@ func verifyRotation(oldPublic []byte, signed Signed) (*RotateStatement, *Error) 
 		return nil, err
 	}
 	if statement.Old != FingerprintOf(oldPublic) {
-		return nil, refuse(NotAllowed, "rotation of another key")
+		return nil, refuse(NotAllowed,
+			"invalid node key rotation: it specifies an old key other than the one that signed it")
 	}
 	return &statement, nil
 }
@@ -263,7 +264,7 @@ func (b *MemberRotateKey) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if statement.Cluster != t.cluster().ID || statement.Node != m.ID {
-		return Value{}, refuse(NotAllowed, "rotation of another member's key")
+		return Value{}, refuse(NotAllowed, "invalid node key rotation: it was signed for another member or cluster")
 	}
 
 	newFingerprint, err := validateIdentityKey(statement.Public)
@@ -281,7 +282,8 @@ func (b *MemberRotateKey) apply(t *txn) (Value, *Error) {
 		neededByOpenCeremony := c.Outcome == OutcomeOpen && c.dependsOnNode(m.ID)
 		if neededByOpenCeremony || t.pendingSuccessorIncludes(c, m.ID) {
 			return Value{}, refuse(WrongState,
-				"member %s takes part in ceremony %v: rotate its key when that is over", m.Name, c.ID)
+				"member %s is taking part in ceremony %v: rotate its node key after the ceremony has finished",
+				m.Name, c.ID)
 		}
 	}
 
@@ -326,7 +328,9 @@ func (b *MemberReport) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if b.ReadsTo < t.cluster().Version {
-		return Value{}, refuse(WrongState, "the cluster is at command version %d already", t.cluster().Version)
+		return Value{}, refuse(WrongState,
+			"the node's release is too old for this cluster, which is at command version %d: upgrade the node",
+			t.cluster().Version)
 	}
 
 	old := t.proposer()
@@ -389,7 +393,7 @@ func (b *MemberReport) validate(v *View) *Error {
 // the device may list.
 func (d *Device) validate(v *View) *Error {
 	if d.Kind == "" || d.Serial == "" {
-		return refuse(BadRequest, "device without a kind or serial")
+		return refuse(BadRequest, "invalid device report: the device kind or serial number is missing")
 	}
 	for _, text := range []string{d.Kind, d.Serial, d.Label, d.State, d.Weakness} {
 		if err := validateText("device", text, MaxShortTextLen); err != nil {
@@ -401,20 +405,21 @@ func (d *Device) validate(v *View) *Error {
 	}
 
 	if len(d.BlobKinds) > MaxBlobKinds {
-		return refuse(BadRequest, "device with %d kinds of blob: %d at most", len(d.BlobKinds), MaxBlobKinds)
+		return refuse(BadRequest, "invalid device report: it lists %d wrapped key formats, but the limit is %d",
+			len(d.BlobKinds), MaxBlobKinds)
 	}
 	for _, kind := range d.BlobKinds {
-		if err := validateText("kind of blob", kind, MaxShortNameLen); err != nil {
+		if err := validateText("wrapped key format", kind, MaxShortNameLen); err != nil {
 			return err
 		}
 	}
 
 	if len(d.Types) > countKeyTypes(v) {
-		return refuse(BadRequest, "device with %d key types", len(d.Types))
+		return refuse(BadRequest, "invalid device report: it lists too many key types (%d)", len(d.Types))
 	}
 	for _, keyType := range d.Types {
 		if !SupportsKeyType(v, keyType) {
-			return refuse(BadRequest, "device with unknown key type %.40q", keyType)
+			return refuse(BadRequest, "invalid device report: unknown key type %.40q", keyType)
 		}
 	}
 	return nil

@@ -45,17 +45,17 @@ func (b *TokenCreate) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if b.Fingerprint == (dkek.Fingerprint{}) {
-		return Value{}, refuse(BadRequest, "token without a fingerprint")
+		return Value{}, refuse(BadRequest, "invalid join token: the fingerprint is missing")
 	}
 	if b.Expires <= t.now {
-		return Value{}, refuse(Expired, "token %s would have expired already", b.Name)
+		return Value{}, refuse(Expired, "cannot create join token %s: its expiry time has already passed", b.Name)
 	}
 	if b.Expires-t.now > MaxJoinTokenTTL.Milliseconds() {
-		return Value{}, refuse(BadRequest,
-			"token %s: a token lives %v at most", b.Name, words.Duration(MaxJoinTokenTTL))
+		return Value{}, refuse(BadRequest, "join token %s can be valid for at most %v",
+			b.Name, words.Duration(MaxJoinTokenTTL))
 	}
 	if _, ok := t.Token(b.Fingerprint); ok {
-		return Value{}, refuse(Exists, "this token exists")
+		return Value{}, refuse(Exists, "this join token already exists")
 	}
 
 	// Expired tokens do not count towards the quota, so they must be removed to bound the table.
@@ -98,7 +98,7 @@ func (b *TokenRemove) apply(t *txn) (Value, *Error) {
 	}
 	token, ok := t.Token(b.Fingerprint)
 	if !ok {
-		return Value{}, refuse(NotFound, "no such token")
+		return Value{}, refuse(NotFound, "no such join token")
 	}
 	t.removeRow(token)
 	t.audit("token remove", token.Name, "", token.auditAttrs())

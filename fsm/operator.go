@@ -63,10 +63,11 @@ func (s OperatorSet) Validate() error {
 // validate implements [OperatorSet.Validate].
 func (s OperatorSet) validate() *Error {
 	if len(s.Operators) == 0 || len(s.Operators) > MaxOperators {
-		return refuse(BadRequest, "%d operators: want 1 to %d", len(s.Operators), MaxOperators)
+		return refuse(BadRequest, "the cluster would have %d operators, but must have 1 to %d",
+			len(s.Operators), MaxOperators)
 	}
 	if s.Approvals < 1 || s.Approvals > len(s.Operators) {
-		return refuse(BadRequest, "%s of %s: want 1 to %d",
+		return refuse(BadRequest, "cannot require %s from %s: the number of approvals must be between 1 and %d",
 			words.Count(s.Approvals, "approval"), words.Count(len(s.Operators), "operator"), len(s.Operators))
 	}
 
@@ -82,7 +83,7 @@ func (s OperatorSet) validate() *Error {
 		}
 		isAscending := i == 0 || bytes.Compare(previous[:], fingerprint[:]) < 0
 		if seenNames[operator.Name] || !isAscending {
-			return refuse(BadRequest, "operators: want distinct names and keys, ascending by fingerprint")
+			return refuse(BadRequest, "operators must have distinct names and keys, and be sorted by fingerprint")
 		}
 		seenNames[operator.Name] = true
 		previous = fingerprint
@@ -118,7 +119,8 @@ func verifyApprovals(set OperatorSet, rawRequest []byte, approvals []Approval) *
 	}
 	// request.Govern identifies the operator set under which the request was made.
 	if request.Cluster != set.Cluster || request.Govern != set.Ref() {
-		return refuse(NotAllowed, "ceremony %v was opened under another operator set", request.Ceremony)
+		return refuse(NotAllowed, "ceremony %v was opened under a different set of operators or policy",
+			request.Ceremony)
 	}
 	return set.verifySignatures(DomainApproval, rawRequest, approvals)
 }
@@ -130,7 +132,7 @@ func (s OperatorSet) verifySignatures(domain Domain, message []byte, approvals [
 	for _, approval := range approvals {
 		operator, ok := s.Find(approval.Operator)
 		if !ok {
-			return refuse(NotAllowed, "approval by %v, who is no operator", approval.Operator)
+			return refuse(NotAllowed, "an approval was signed by %v, who is not an operator", approval.Operator)
 		}
 		if err := verifyMessage(operator.Public, domain, message, approval.Signature); err != nil {
 			return err
@@ -138,7 +140,8 @@ func (s OperatorSet) verifySignatures(domain Domain, message []byte, approvals [
 		signers[approval.Operator] = true
 	}
 	if len(signers) < s.Approvals {
-		return refuse(NotAllowed, "%s, and %d are needed", words.Count(len(signers), "approval"), s.Approvals)
+		return refuse(NotAllowed, "not enough operators have approved: got %s, need %d",
+			words.Count(len(signers), "approval"), s.Approvals)
 	}
 	return nil
 }

@@ -130,7 +130,7 @@ func (b *Accept) apply(t *txn) (Value, *Error) {
 	case !namesClient:
 		return Value{}, b.acceptDeletion(t)
 	}
-	return Value{}, refuse(BadRequest, "want a client or a key, not both")
+	return Value{}, refuse(BadRequest, "specify either a client or a key, not both")
 }
 
 // acceptClient makes the caller responsible for having added the client, for having granted its
@@ -147,7 +147,9 @@ func (b *Accept) acceptClient(t *txn) *Error {
 		Granted: t.acceptedAttribution(client.Acts.Granted),
 	}
 	if updated.Acts == client.Acts { // both pointers are unchanged, so there was nothing to accept
-		return refuse(WrongState, "client %s is not from a former operator, or is accepted already", client.Name)
+		return refuse(WrongState,
+			"nothing to accept: client %s did not get its access from a removed operator, or was already accepted",
+			client.Name)
 	}
 	t.putRow(&updated)
 	t.audit("client accept", client.Name, "", client.auditAttrs())
@@ -176,7 +178,8 @@ func (b *Accept) acceptDeletion(t *txn) *Error {
 	}
 	_, err = t.updateVersions(key, b.Version, accept)
 	if err != nil && err.Code == WrongState { // accept returned false for every version
-		return refuse(WrongState, "%s has no pending deletion from a former operator, or that is accepted already",
+		return refuse(WrongState,
+			"nothing to accept: %s has no pending deletion by a removed operator, or it was already accepted",
 			versionName(b.Key, b.Version))
 	}
 	if err != nil {

@@ -44,8 +44,8 @@ func (t *txn) applyUnderDualControl() (Value, *Error) {
 		ceremony := t.Permitting(permit, t.now)
 		if ceremony == nil {
 			t.missingPermit = permit
-			return Value{}, refuse(Unapproved, "dual control: to %s needs the approval of %s",
-				permit, words.Count(t.cluster().Operators.Approvals, "operator"))
+			return Value{}, refuse(Unapproved, "dual control requires the approval of %s to %s",
+				words.Count(t.cluster().Operators.Approvals, "operator"), permit)
 		}
 		t.closeCeremony(ceremony, OutcomeSuccess, "" /* detail */)
 	}
@@ -196,7 +196,7 @@ func (t *txn) checkOpenPermits(permit *Permit, isOperator bool) *Error {
 			continue
 		}
 		if other.Permit.Covers(permit) {
-			return refuse(Exists, "ceremony %v asks for the same", ceremony.ID)
+			return refuse(Exists, "ceremony %v is already open for the same change", ceremony.ID)
 		}
 		if other.Permit.By == permit.By {
 			byRequester++
@@ -206,8 +206,8 @@ func (t *txn) checkOpenPermits(permit *Permit, isOperator bool) *Error {
 		}
 	}
 	if byRequester >= MaxOpenPermitsPerCaller || (!isOperator && byNonOperators >= MaxOpenNonOperatorPermits) {
-		return refuse(TooMany,
-			"%d changes can wait for approval for one caller, and %d for all who are not operators: make or deny some",
+		return refuse(TooMany, "too many approval requests are open (at most %d per caller, "+
+			"and %d for all non-operators together): complete or deny some of them",
 			MaxOpenPermitsPerCaller, MaxOpenNonOperatorPermits)
 	}
 	return nil
@@ -221,7 +221,8 @@ func (t *txn) checkOpenPermits(permit *Permit, isOperator bool) *Error {
 // control off without noticing.
 func (t *txn) checkEndsDualControl(proposal *Proposal) *Error {
 	if turnsOff := t.DualControl() && !proposal.Policy.DualControl; turnsOff != proposal.EndsDualControl {
-		return refuse(BadRequest, "a proposal sets EndsDualControl if it turns dual control off, and only then")
+		return refuse(BadRequest,
+			"invalid policy change: EndsDualControl must be set if, and only if, the change turns dual control off")
 	}
 	return nil
 }
@@ -275,7 +276,7 @@ func (b *PermitUsed) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if request.Permit == nil || request.Permit.Device == nil {
-		return Value{}, refuse(BadRequest, "ceremony %v permits no order about a device", ceremony.ID)
+		return Value{}, refuse(BadRequest, "ceremony %v does not authorise an action on a device", ceremony.ID)
 	}
 	if err := t.requireNode(request.Permit.Device.Node); err != nil {
 		return Value{}, err

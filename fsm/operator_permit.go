@@ -167,7 +167,7 @@ func (p *Permit) validate(version uint64) *Error {
 		}
 	}
 	if changeCount != 1 || (p.Before != nil && p.Client == nil) {
-		return refuse(BadRequest, "a ceremony permits one change")
+		return refuse(BadRequest, "a dual control request must describe exactly one change")
 	}
 
 	switch {
@@ -180,12 +180,13 @@ func (p *Permit) validate(version uint64) *Error {
 		return p.Client.validate(version, isNew)
 	case p.Token != nil:
 		if p.Token.Seconds < 0 || p.Token.Seconds > int64(MaxJoinTokenTTL/time.Second) {
-			return refuse(BadRequest, "a token lives %v at most", words.Duration(MaxJoinTokenTTL))
+			return refuse(BadRequest, "a join token can be valid for at most %v", words.Duration(MaxJoinTokenTTL))
 		}
 		return validateText("token", p.Token.Name, MaxShortNameLen)
 	case p.Delete != nil:
 		if p.Delete.Action != ActionDelete || p.Delete.By != p.By {
-			return refuse(BadRequest, "want a deletion by the caller who asks")
+			return refuse(BadRequest,
+				"invalid dual control request: the key action must be a deletion by the requester")
 		}
 		if err := validateKeyName(version, p.Delete.Name); err != nil {
 			return err
@@ -195,7 +196,8 @@ func (p *Permit) validate(version uint64) *Error {
 		return validateText("member", p.Remove.Name, MaxShortNameLen)
 	default: // p.Device is set
 		if p.Device.Act != ActWipe && p.Device.Act != ActDelete {
-			return refuse(BadRequest, "device: want %s or %s", ActWipe, ActDelete)
+			return refuse(BadRequest, "invalid dual control request: the device action must be %s or %s",
+				ActWipe, ActDelete)
 		}
 		// The two texts are checked as one, so only their total length is limited.
 		return validateText("device", p.Device.Kind+p.Device.Serial, 2*MaxShortTextLen)

@@ -134,7 +134,7 @@ func verifyRecoverStatement(set OperatorSet, encoded []byte, approvals []Approva
 		return nil, err
 	}
 	if statement.Cluster != set.Cluster {
-		return nil, refuse(Conflict, "recovery of another cluster")
+		return nil, refuse(Conflict, "the recovery plan is for another cluster")
 	}
 	if err := set.verifySignatures(DomainRecover, encoded, approvals); err != nil {
 		return nil, err
@@ -153,10 +153,11 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if statement.LogKey != "" {
-		return Value{}, refuse(BadRequest, "the statement is about the key of a log, and begins no incarnation")
+		return Value{}, refuse(BadRequest,
+			"the signed plan is for recovering a log key, and cannot recover or restore the cluster")
 	}
 	if statement.Node != t.command.Actor.Node {
-		return Value{}, refuse(NotAllowed, "operators approved that node %v recovers", statement.Node)
+		return Value{}, refuse(NotAllowed, "the recovery plan was approved for a different node (%v)", statement.Node)
 	}
 
 	sharings, err := b.sharingsToRestore(t, statement)
@@ -174,7 +175,8 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if statement.Wait < 0 || statement.Wait > MaxDeleteWait.Milliseconds() {
-		return Value{}, refuse(BadRequest, "wait: want up to %v", words.Duration(MaxDeleteWait))
+		return Value{}, refuse(BadRequest, "the waiting period in the recovery plan must be between 0 and %v",
+			words.Duration(MaxDeleteWait))
 	}
 
 	t.beginIncarnation(statement, lostMembers)
@@ -192,11 +194,12 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 // and for the command's time. It must be called before the transaction writes anything.
 func (t *txn) checkRecoveryMatchesState(s *RecoverStatement) *Error {
 	if current := t.cluster().Incarnation; s.Incarnation <= current || s.Incarnation > MaxIncarnation {
-		return refuse(Conflict, "incarnation %d does not follow incarnation %d", s.Incarnation, current)
+		return refuse(Conflict, "the recovery plan is outdated or invalid: "+
+			"its incarnation (recovery counter) %d cannot follow the cluster's, which is %d", s.Incarnation, current)
 	}
 	stateDigest := t.nextMeta.digest()
 	if s.State != stateDigest || s.Time != t.command.Time {
-		return refuse(Conflict, "operators approved the recovery of another state, or for another time")
+		return refuse(Conflict, "the recovery plan was approved for a different cluster state or time")
 	}
 	return nil
 }
@@ -244,7 +247,8 @@ func (t *txn) lookupLostMembers(s *RecoverStatement) ([]*Member, *Error) {
 			return nil, err
 		}
 		if id == s.Node || slices.Contains(s.Lost[:i], id) {
-			return nil, refuse(BadRequest, "lost members: want distinct ones, without the node that recovers")
+			return nil, refuse(BadRequest,
+				"the lost members must be distinct, and must not include the node that performs the recovery")
 		}
 		lost = append(lost, m)
 	}

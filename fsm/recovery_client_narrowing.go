@@ -143,7 +143,7 @@ func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 	case slices.Equal(narrowed.Encode(), c.Encode()):
 		return c, nil
 	case narrowed.minVersion() > v.clusterVersion():
-		return nil, refuse(WrongState, "its change needs a newer command version than the backup has")
+		return nil, refuse(WrongState, "its new settings use a feature that the backup's format does not support")
 	}
 	if err := narrowed.validateNarrowed(v.clusterVersion()); err != nil {
 		return nil, err

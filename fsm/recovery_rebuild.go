@@ -27,11 +27,14 @@ func (v *View) Rebuilding() bool { return v.clusterRow != nil && v.clusterRow.Po
 func (b *Init) validateRebuild() *Error {
 	namesClusters := len(b.RebuiltFrom) > 0
 	if len(b.RebuiltFrom) > MaxRebuiltFrom || b.Policy.Rebuilding != namesClusters {
-		return refuse(BadRequest, "a rebuild, and only a rebuild, names 1 to %d former clusters", MaxRebuiltFrom)
+		return refuse(BadRequest,
+			"a rebuild must specify 1 to %d previous clusters, and any other new cluster must specify none",
+			MaxRebuiltFrom)
 	}
 	for i, id := range b.RebuiltFrom {
 		if id == (dkek.ClusterID{}) || id == b.Cluster || slices.Contains(b.RebuiltFrom[:i], id) {
-			return refuse(BadRequest, "former cluster %v: want distinct IDs of other clusters", id)
+			return refuse(BadRequest,
+				"invalid previous cluster ID %v: must not be zero, a duplicate or the new cluster's ID", id)
 		}
 	}
 	return nil
@@ -43,7 +46,7 @@ func (v *View) checkNotRebuilding() *Error {
 		return nil
 	}
 	return refuse(WrongState,
-		"the cluster is being rebuilt: to finish, the operators repeat nodectl cluster setup --from")
+		"the cluster is being rebuilt: to finish, the operators must repeat nodectl cluster setup --from")
 }
 
 // checkRebuildRestrictions returns an error if a ceremony request:
@@ -69,7 +72,8 @@ func (t *txn) checkRebuildRestrictions(req *CeremonyRequest) *Error {
 	}
 	turnsOff := t.Rebuilding() && !proposal.Policy.Rebuilding
 	if proposal.EndsRebuild != turnsOff {
-		return refuse(BadRequest, "a proposal sets EndsRebuild if it turns Policy.Rebuilding off, and only then")
+		return refuse(BadRequest,
+			"invalid policy change: EndsRebuild must be set if, and only if, the change turns Policy.Rebuilding off")
 	}
 	return nil
 }

@@ -85,7 +85,7 @@ func ParseSharings(encoded []byte) (current, former *dkek.Sharing, err error) {
 		return nil, nil, err
 	}
 	if current.Plan.Former == nil || !current.Plan.Former.Equal(former.AsFormer(former.Plan.KCV)) {
-		return nil, nil, errors.New("the second sharing is not the former one of the first")
+		return nil, nil, errors.New("the second set of shares does not match the first set's former DKEK")
 	}
 	return current, former, nil
 }
@@ -104,7 +104,7 @@ func (v *View) GoesOnWith(later *dkek.Plan, laterKCV dkek.KCV) error {
 func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Error {
 	atBackup, ok := v.ProvenSharing() // the sharing that was current when the backup was made
 	if !ok || later.Cluster != atBackup.Plan.Cluster {
-		return refuse(Conflict, "the sharing is not of the DKEK in force")
+		return refuse(Conflict, "the shares do not belong to the DKEK that the backup uses")
 	}
 
 	// The keys normally need the DKEK of that sharing. But the backup may have been made in the middle
@@ -133,12 +133,12 @@ func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Erro
 
 	// The sharing is refused. If a rekey explains why, the message describes the alternatives.
 	if later.Former == nil || laterKCV == neededKCV {
-		return refuse(Conflict, "the sharing is not of the DKEK in force")
+		return refuse(Conflict, "the shares do not belong to the DKEK that the backup uses")
 	}
 	return refuse(Conflict,
-		"the keys of the backup need the DKEK %v, which was replaced and retired: "+
-			"take a backup from after the rewrap; "+
-			"or with share files of that DKEK, import this one into a new cluster (nodectl key import-backup)",
+		"the backup's keys need the DKEK %v, which was replaced and retired: "+
+			"use a backup from after the rekey, or import this one into a new cluster "+
+			"with share files of that DKEK (nodectl key import-backup)",
 		neededKCV)
 }
 
@@ -151,23 +151,24 @@ func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Erro
 func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow, *Error) {
 	// Epochs have the same limit as incarnations, to keep them from overflowing.
 	if s.Restore != nil && s.Restore.Epoch > MaxIncarnation {
-		return nil, refuse(BadRequest, "epoch %d is too high: there must always be a next one", s.Restore.Epoch)
+		return nil, refuse(BadRequest, "invalid restore plan: the share epoch %d is too high", s.Restore.Epoch)
 	}
 	if s.Restore == nil || s.Restore.Sharing == nil {
 		if len(b.Sharing) > 0 {
-			return nil, refuse(BadRequest, "a sharing that operators have not approved")
+			return nil, refuse(BadRequest,
+				"the restore specifies a set of DKEK shares that the operators have not approved")
 		}
 		return nil, nil
 	}
 
 	later, former, err := ParseSharings(b.Sharing)
 	if err != nil {
-		return nil, refuse(BadRequest, "the sharing is malformed")
+		return nil, refuse(BadRequest, "invalid restore plan: the description of the DKEK shares is malformed")
 	}
 	// The check value is in the terms if a rekey dealt the sharing, and otherwise in the dealing plan.
 	termsHaveKCV := s.Restore.KCV != dkek.KCV{}
 	if later.Hash() != *s.Restore.Sharing || later.Plan.IsRekey() != termsHaveKCV {
-		return nil, refuse(Conflict, "operators approved another sharing")
+		return nil, refuse(Conflict, "the operators approved the restore with a different set of DKEK shares")
 	}
 	laterRow := t.sharingRowFor(later, cmp.Or(later.Plan.KCV, s.Restore.KCV))
 	if err := t.checkSharingCoversKeys(&laterRow.Plan, laterRow.KCV); err != nil {
@@ -175,7 +176,8 @@ func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow,
 	}
 	atBackup, _ := t.ProvenSharing() // it exists, or checkSharingCoversKeys would have failed
 	if later.Plan.Epoch <= atBackup.Plan.Epoch || later.Plan.Epoch > s.Restore.Epoch {
-		return nil, refuse(Conflict, "sharing %d.%d does not follow %d.%d",
+		return nil, refuse(Conflict,
+			"DKEK share set %d.%d must be newer than the backup's (%d.%d), and no newer than the restore plan allows",
 			later.Plan.Epoch, later.Plan.Attempt, atBackup.Plan.Epoch, atBackup.Plan.Attempt)
 	}
 
@@ -188,7 +190,7 @@ func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow,
 	// The backup's DKEK was first reshared and then replaced. Rewrapping the keys needs the last sharing
 	// of that DKEK, which is not in the backup, so the command must supply it.
 	if former == nil || former.Plan.Epoch <= atBackup.Plan.Epoch || former.Plan.KCV != atBackup.KCV {
-		return nil, refuse(Conflict, "the last sharing of the backup's DKEK is missing")
+		return nil, refuse(Conflict, "the restore plan is missing the last set of shares of the backup's DKEK")
 	}
 	return []*SharingRow{t.sharingRowFor(former, atBackup.KCV), laterRow}, nil
 }

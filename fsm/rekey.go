@@ -122,7 +122,7 @@ func (r *CeremonyRequest) validateRekey() *Error {
 	createNamesFormer := r.Kind == CeremonyCreate && r.Plan != nil && r.Plan.Former != nil
 	escrowNamesFormer := r.Escrow != nil && r.Escrow.Plan.Former != nil
 	if createNamesFormer || escrowNamesFormer {
-		return refuse(BadRequest, "only a reshare names a former DKEK")
+		return refuse(BadRequest, "invalid ceremony request: only a reshare can specify a former DKEK")
 	}
 
 	replaces := r.Plan != nil && r.Plan.IsRekey()
@@ -138,14 +138,16 @@ func (r *CeremonyRequest) validateRekey() *Error {
 	dealsFromFiles := len(r.Files) > 0
 	if !isReshare || inheritsApprovals || dealsFromFiles {
 		return refuse(BadRequest,
-			"a DKEK is replaced or retired only by a reshare of the holders, with approvals of its own")
+			"replacing or retiring a DKEK requires a separately approved reshare that does not use share files")
 	}
 	// Source is the sharing that the reshare succeeds.
 	if replaces && formerSharingRef(r.Plan.Former) != r.Source {
-		return refuse(BadRequest, "a new DKEK replaces that of the source")
+		return refuse(BadRequest,
+			"invalid rekey request: the DKEK to replace does not match the request's source shares")
 	}
 	if retires && (!hasRetiredFormer(r.Plan) || r.Plan.Former.KCV != r.Retire) {
-		return refuse(BadRequest, "the plan does not retire the DKEK that the Open names")
+		return refuse(BadRequest,
+			"invalid ceremony request: its plan for the new shares does not retire the specified DKEK")
 	}
 	return nil
 }
@@ -193,13 +195,14 @@ func (v *View) RekeyObstacles() (obstacles []*Error) {
 	former := current.Plan.Former
 	if former.RetainsShares() {
 		obstacles = append(obstacles, refuse(WrongState,
-			"the DKEK %v, which was replaced before, is not retired yet: nodectl dkek reshare --retire", former.KCV))
+			"the DKEK %v, which the previous rekey replaced, is not retired yet: run nodectl dkek reshare --retire",
+			former.KCV))
 	} else {
 		for member := range v.Members() {
 			if v.hasUnerasedFormerShare(member, former) {
-				obstacles = append(obstacles, refuse(WrongState,
-					"%s has yet to erase its share of the DKEK that was retired: "+
-						"bring it back, remove it, or retire again", member.Name))
+				obstacles = append(obstacles, refuse(WrongState, "member %s has not yet erased its share of the "+
+					"retired DKEK: bring it back online, remove it, or run nodectl dkek reshare --retire again",
+					member.Name))
 			}
 		}
 	}
@@ -214,7 +217,7 @@ func (v *View) rewrapObstacles() (obstacles []*Error) {
 	for member := range v.Members() {
 		if member.Device != nil && slices.ContainsFunc(member.Device.BlobKinds, isUnreadable) {
 			obstacles = append(obstacles, refuse(WrongState,
-				"%s has a YubiHSM, or another device whose wrapped keys no host can read", member.Name))
+				"%s has a YubiHSM, or another device whose keys cannot be rewrapped under a new DKEK", member.Name))
 		}
 	}
 
@@ -226,7 +229,7 @@ func (v *View) rewrapObstacles() (obstacles []*Error) {
 	}
 	if unreadable > 0 {
 		obstacles = append(obstacles, refuse(WrongState,
-			"%s wrapped by a YubiHSM, or in another way that no host can read",
+			"%s wrapped by a YubiHSM, or in another format that cannot be rewrapped under a new DKEK",
 			words.Count(unreadable, "key version is", "key versions are")))
 	}
 	return obstacles
@@ -262,9 +265,9 @@ func (v *View) checkCanRetireDKEK(plan *dkek.Plan) *Error {
 	counts := v.RekeyCounts()
 	switch {
 	case v.RewrapDue() || counts.NotRewrapped > 0:
-		return refuse(WrongState, "the keys are not rewrapped yet: nodectl dkek rekey")
+		return refuse(WrongState, "the keys are not rewrapped yet: run nodectl dkek rekey")
 	case counts.FormerBlobs > 0 || len(v.MembersWithFormerDKEK()) > 0:
-		return refuse(WrongState, "devices or wrapped keys still have the former DKEK: nodectl dkek rekey")
+		return refuse(WrongState, "some devices or wrapped keys still use the former DKEK: run nodectl dkek rekey")
 	}
 	for member := range v.Members() {
 		if v.hasUnerasedFormerShare(member, plan.Former) && plan.HolderIndex(member.ID) < 0 {
@@ -288,7 +291,8 @@ func (v *View) checkRekeyActivation(sharing *SharingRow) *Error {
 	_, hasFormer := v.FormerSharing()
 	retires := hasFormer && hasRetiredFormer(&sharing.Plan)
 	if retires && (v.RewrapDue() || v.RekeyCounts().NotRewrapped > 0) {
-		return refuse(WrongState, "a key needs the former DKEK again: rewrap it first")
+		return refuse(WrongState,
+			"cannot retire the former DKEK, because a key needs it again: run nodectl dkek rekey to rewrap the key")
 	}
 	return nil
 }
@@ -343,10 +347,10 @@ func (v *View) checkAdoptUnderFormer(material *Material) *Error {
 	former, ok := v.FormerSharing()
 	if !ok || former.KCV != material.KCV {
 		return refuse(Conflict,
-			"key is wrapped under a DKEK with check value %v, which is not the former one", material.KCV)
+			"the key is wrapped under a DKEK with check value %v, which is not the cluster's former DKEK", material.KCV)
 	}
 	if !IsRewrappable(material.BlobKind) {
-		return refuse(WrongState, "no host could rewrap this key")
+		return refuse(WrongState, "the key is wrapped under the former DKEK, in a format that cannot be rewrapped")
 	}
 	var excludeNobody dkek.NodeID
 	if v.countRemainingHolders(former, excludeNobody) < former.Plan.Threshold {
@@ -355,7 +359,8 @@ func (v *View) checkAdoptUnderFormer(material *Material) *Error {
 	for sharing := range v.Sharings() {
 		inProgress := sharing.Status == SharingDealing || sharing.Status == SharingStaged
 		if inProgress && hasRetiredFormer(&sharing.Plan) {
-			return refuse(WrongState, "the former DKEK is being retired: end that ceremony first")
+			return refuse(WrongState,
+				"the key needs the former DKEK, which is being retired: cancel that ceremony first")
 		}
 	}
 	return nil

@@ -69,18 +69,19 @@ func (t *txn) prepareRewrap(request *CeremonyRequest, ceremony *Ceremony) *Error
 	former, ok := t.FormerSharing()
 	switch {
 	case !ok || !t.RewrapDue():
-		return refuse(WrongState, "no rewrap is due")
+		return refuse(WrongState, "no keys need to be rewrapped under a new DKEK")
 	case request.Source != t.cluster().Proven || request.Rewrap.Former != former.Ref():
-		// Proven refers to the current sharing. Messages call a ceremony request "the Open".
-		return refuse(Conflict, "the Open does not name the sharing in force and the former one")
+		// Proven refers to the current sharing.
+		return refuse(Conflict, "the rewrap request does not match the shares of the current and former DKEKs")
 	case !slices.Contains(ceremony.Recipients, request.Rewrap.Writer):
-		return refuse(BadRequest, "the writer is no recipient")
+		return refuse(BadRequest,
+			"invalid rewrap request: the node that rewraps the keys must be a recipient of the shares")
 	case len(ceremony.Recipients) != min(maxRecipients, t.rowCount(TableMembers)):
-		return refuse(NotAllowed, "a rewrap takes a writer and another member as its checker")
+		return refuse(NotAllowed, "a rewrap requires one member to rewrap the keys and another member to check them")
 	}
 	for _, other := range t.listOpenCeremonies() {
 		if other.Kind == CeremonyRewrap {
-			return ceremonyInProgressError(other, "the keys are rewrapped")
+			return ceremonyInProgressError(other, "the keys are already being rewrapped")
 		}
 	}
 
@@ -114,7 +115,7 @@ func (t *txn) checkFormerShareRelease(release *Release, ceremony *Ceremony) *Err
 		return err
 	}
 	if former, ok := t.FormerSharing(); !ok || former.Ref() != terms.Former || !former.hasHolder(release.Holder) {
-		return refuse(NotAllowed, "node %v has no share of the former DKEK to give", release.Holder)
+		return refuse(NotAllowed, "node %v has no share of the former DKEK to release", release.Holder)
 	}
 	return nil
 }
@@ -127,7 +128,7 @@ func checkRewrapReportOrder(ceremony *Ceremony, reporter dkek.NodeID) *Error {
 		return err
 	}
 	if reporter != terms.Writer && !ceremony.HasReported(terms.Writer) {
-		return refuse(WrongState, "the writer has not reported yet")
+		return refuse(WrongState, "cannot check the rewrapped keys yet: the node that rewraps them has not finished")
 	}
 	return nil
 }
@@ -136,10 +137,12 @@ func checkRewrapReportOrder(ceremony *Ceremony, reporter dkek.NodeID) *Error {
 // reported, and every version that is not destroyed has a blob under the current DKEK.
 func (t *txn) checkRewrapComplete(ceremony *Ceremony) *Error {
 	if len(ceremony.reporters()) < len(ceremony.Recipients) {
-		return refuse(WrongState, "the writer or the checker has not reported")
+		return refuse(WrongState,
+			"cannot complete the rewrap: the node that rewraps the keys or the node that checks them has not finished")
 	}
 	if remaining := t.RekeyCounts().NotRewrapped; remaining > 0 {
-		return refuse(WrongState, "%s not rewrapped", words.Count(remaining, "key version is", "key versions are"))
+		return refuse(WrongState, "%s not rewrapped under the new DKEK yet",
+			words.Count(remaining, "key version is", "key versions are"))
 	}
 	return nil
 }
@@ -199,7 +202,8 @@ func (b *Rewrapped) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if ceremony.HasReported(terms.Writer) {
-		return Value{}, refuse(WrongState, "the writer has reported: its blobs are being checked")
+		return Value{}, refuse(WrongState, "cannot store more rewrapped keys: "+
+			"the node has already reported completion, and the keys are being checked")
 	}
 	refs := make([]VersionRef, len(b.Items))
 	for i, item := range b.Items {
@@ -225,7 +229,7 @@ func (b *Rewrapped) apply(t *txn) (Value, *Error) {
 func (t *txn) storeRewrappedBlob(item RewrappedBlob, formerKCV, currentKCV dkek.KCV) *Error {
 	version, ok := t.Version(item.Version.Key, item.Version.N)
 	if !ok {
-		return refuse(NotFound, "no version %d of key %v", item.Version.N, item.Version.Key)
+		return refuse(NotFound, "version %d of key %v does not exist", item.Version.N, item.Version.Key)
 	}
 	if !version.State.Live() {
 		return nil
@@ -233,13 +237,15 @@ func (t *txn) storeRewrappedBlob(item RewrappedBlob, formerKCV, currentKCV dkek.
 	formerBlob := version.BlobUnder(formerKCV)
 	switch {
 	case formerBlob == nil:
-		return refuse(WrongState, "%s has no blob under the former DKEK", t.versionNameOf(item.Version))
+		return refuse(WrongState, "cannot rewrap %s: it is not wrapped under the former DKEK",
+			t.versionNameOf(item.Version))
 	case len(item.Blob) != len(formerBlob) || !bytes.HasPrefix(item.Blob, currentKCV[:]):
-		return refuse(BadRequest,
-			"the new blob of %s has another length, or not the check value of the DKEK", t.versionNameOf(item.Version))
+		return refuse(BadRequest, "invalid rewrapped key for %s: it has the wrong length or DKEK check value",
+			t.versionNameOf(item.Version))
 	case len(item.Wrapped) != len(version.WrappedHash()): // a new hash is required exactly if there is an old one
 		return refuse(BadRequest,
-			"%s keeps the hash of its wrapped key, and no other version gets one", t.versionNameOf(item.Version))
+			"invalid rewrapped key for %s: it must include a hash if, and only if, the version already has one",
+			t.versionNameOf(item.Version))
 	}
 
 	updated := *version
@@ -289,7 +295,8 @@ func (b *DropFormer) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if !t.MayDropFormer() {
-		return Value{}, refuse(WrongState, "a rewrap is due, or a device has the former DKEK")
+		return Value{}, refuse(WrongState,
+			"cannot discard the old wrapped keys yet: a rewrap is pending, or a device still has the former DKEK")
 	}
 
 	// Dropping all former blobs can take many commands. Only the removal of the last blob is audited.

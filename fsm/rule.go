@@ -63,12 +63,12 @@ func (r KeyRule) validate(set OperatorSet) *Error {
 		return nil // the zero rule
 	}
 	if r.Approvals < 1 || r.Approvals > len(allApprovers) {
-		return refuse(BadRequest, "%s of %s: want 1 to as many as there are approvers",
+		return refuse(BadRequest, "cannot require %s from %s: the number must be between 1 and the number of approvers",
 			words.Count(r.Approvals, "approval"), words.Count(len(allApprovers), "approver"))
 	}
 	for _, approver := range r.Approvers {
 		if operator, ok := set.Find(approver.Fingerprint()); !ok || operator.Name != approver.Name {
-			return refuse(NotAllowed, "approver %.63q is no operator", approver.Name)
+			return refuse(NotAllowed, "approver %.63q is not an operator", approver.Name)
 		}
 	}
 	// Some operator must be able to get a change of the rule approved. Spare returns the number of
@@ -76,7 +76,7 @@ func (r KeyRule) validate(set OperatorSet) *Error {
 	// rule needs all of its approvers, every operator is one of them, and the requester does not count.
 	if r.Spare(allApprovers, set) < 0 {
 		return refuse(BadRequest,
-			"no operator could get the approval of %s, not even to change the rule: name more approvers", r)
+			"no operator could get the approval of %s, not even to change the rule: specify more approvers", r)
 	}
 
 	if len(r.Clients) > 0 {
@@ -227,10 +227,11 @@ func verifyRuleApprovals(
 	}
 	// request.Govern identifies the operator set under which the request was made.
 	if request.Cluster != set.Cluster || request.Govern != set.Ref() {
-		return nil, refuse(NotAllowed, "ceremony %v was opened under another operator set", request.Ceremony)
+		return nil, refuse(NotAllowed, "ceremony %v was opened under a different set of operators or policy",
+			request.Ceremony)
 	}
 	if !request.refersToRule(rule) {
-		return nil, refuse(NotAllowed, "ceremony %v was opened under another rule of key %.128s",
+		return nil, refuse(NotAllowed, "ceremony %v was opened under a different approval rule for key %.128s",
 			request.Ceremony, request.KeyName())
 	}
 
@@ -243,7 +244,7 @@ func verifyRuleApprovals(
 		return nil, err
 	}
 	if missing := request.countMissingApprovals(set, rule, approvals); missing > 0 {
-		return nil, refuse(NotAllowed, "ceremony %v lacks %s", request.Ceremony, words.Count(missing, "approval"))
+		return nil, refuse(NotAllowed, "ceremony %v still needs %s", request.Ceremony, words.Count(missing, "approval"))
 	}
 	return request, nil
 }
@@ -270,7 +271,7 @@ func verifyRuleChange(
 		return nil, err
 	}
 	if request.Kind != CeremonyKeyRule {
-		return nil, refuse(NotAllowed, "ceremony %v changes no rule", request.Ceremony)
+		return nil, refuse(NotAllowed, "ceremony %v does not change an approval rule", request.Ceremony)
 	}
 	if err := request.Change.Rule.validate(set); err != nil {
 		return nil, err

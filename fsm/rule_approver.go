@@ -88,12 +88,13 @@ func (r KeyRule) Spare(active []Operator, set OperatorSet) int {
 // that the clients exist.
 func (r KeyRule) validateClients(set OperatorSet) *Error {
 	if len(r.Named()) > MaxOperators {
-		return refuse(BadRequest, "%d approvers at most", MaxOperators)
+		return refuse(BadRequest, "an approval rule can have at most %d approvers", MaxOperators)
 	}
 	for _, client := range r.Clients {
 		nameTaken := slices.ContainsFunc(r.Approvers, func(o Operator) bool { return o.Name == client.Name })
 		if client.keyIsIn(set.Operators) || nameTaken {
-			return refuse(BadRequest, "approver %.63q has the key or the name of an operator", client.Name)
+			return refuse(BadRequest, "approver client %.63q must not have the same key or name as an operator",
+				client.Name)
 		}
 	}
 	// The clients' names, keys and order must meet the same requirements as those of an operator set.
@@ -105,14 +106,15 @@ func (r KeyRule) validateClients(set OperatorSet) *Error {
 // is used to verify the client's approvals, so it must be a supported signing key.
 func (b *ClientAdd) validateApprover() *Error {
 	if b.Role != RoleApprover || len(b.Prefixes) > 0 || b.Verbs != 0 {
-		return refuse(BadRequest, "only an approver has a public key, and it has no prefixes and no verbs")
+		return refuse(BadRequest,
+			"a client that is added with a public key must be an approver, and cannot have prefixes or verbs")
 	}
 	fingerprint, err := validateIdentityKey(b.Public)
 	if err != nil {
 		return err
 	}
 	if fingerprint != b.Fingerprint {
-		return refuse(BadRequest, "the approver's key and fingerprint differ")
+		return refuse(BadRequest, "the approver's public key does not match the fingerprint")
 	}
 	return nil
 }
@@ -166,5 +168,5 @@ func (t *txn) requireSigner(ceremony *Ceremony, fingerprint dkek.Fingerprint) (O
 	if err := t.checkClientNotExpired(fingerprint); err != nil {
 		return Operator{}, err
 	}
-	return Operator{}, refuse(NotAllowed, "%v is no operator", fingerprint)
+	return Operator{}, refuse(NotAllowed, "%v is not an operator or an approver of this ceremony", fingerprint)
 }

@@ -23,7 +23,7 @@ func (t *txn) checkRequestAgainstRule(request *CeremonyRequest) *Error {
 	}
 	record := t.Rule(keyName)
 	if !request.refersToRule(record) {
-		return refuse(Conflict, "key %.128s has another rule than the Open names", keyName)
+		return refuse(Conflict, "the ceremony request does not match the current approval rule of key %.128s", keyName)
 	}
 	if !record.RequiresApproval() {
 		return nil
@@ -38,8 +38,8 @@ func (t *txn) checkRequestAgainstRule(request *CeremonyRequest) *Error {
 	// A rule can specify that the requester's own approval does not count.
 	eligible := request.filterExcludedRequester(set, rule, active)
 	if len(eligible) < rule.Approvals {
-		return refuse(WrongState,
-			"too few others can approve, so somebody who is no approver of the key has to ask: it needs %s", rule)
+		return refuse(WrongState, "too few approvers remain besides the requester, "+
+			"so the request must come from someone who is not an approver: the key needs %s", rule)
 	}
 	return nil
 }
@@ -51,14 +51,15 @@ func (t *txn) tooFewApproversError(rule KeyRule, set OperatorSet) *Error {
 	includingExpired := t.ApproversAt(rule, set, beforeAnyExpiry)
 	switch {
 	case len(includingExpired) >= rule.Approvals:
-		return refuse(WrongState, "approvers of the key have ended (nodectl client set --valid-for): it needs %s", rule)
+		return refuse(WrongState, "too many of the key's approvers have expired (renew them with nodectl client set "+
+			"--valid-for): the key needs %s", rule)
 	case len(rule.Clients) > 0:
-		return refuse(WrongState,
-			"too few approvers of the key are left (nodectl client add or operator add takes them back): it needs %s",
-			rule)
+		return refuse(WrongState, "too few approvers of the key are left (add them again with nodectl client add or "+
+			"operator add): the key needs %s", rule)
 	}
 	return refuse(WrongState,
-		"too few approvers of the key are still operators (nodectl operator add takes them back): it needs %s", rule)
+		"too few approvers of the key are still operators (add them again with nodectl operator add): the key needs %s",
+		rule)
 }
 
 // checkKeyRuleRequest checks whether a ceremony of kind [CeremonyKeyRule] may be opened. The proposed
@@ -73,7 +74,7 @@ func (t *txn) checkKeyRuleRequest(request *CeremonyRequest, _ *Ceremony) *Error 
 	for _, approver := range request.Change.Rule.Clients {
 		client, ok := t.Client(approver.Fingerprint())
 		if !ok || client.Role != RoleApprover || client.Name != approver.Name {
-			return refuse(NotAllowed, "%s is no client with the role %s", approver.Name, RoleApprover)
+			return refuse(NotAllowed, "%s is not a client with the role %s", approver.Name, RoleApprover)
 		}
 		if err := t.checkClientNotExpired(approver.Fingerprint()); err != nil {
 			return err
@@ -82,7 +83,7 @@ func (t *txn) checkKeyRuleRequest(request *CeremonyRequest, _ *Ceremony) *Error 
 
 	// Proposing a rule with no approvals removes the current rule, so there must be one.
 	if request.Change.Rule.Approvals == 0 && !t.Rule(request.Change.Name).RequiresApproval() {
-		return refuse(NotFound, "key %s has no rule", request.Change.Name)
+		return refuse(NotFound, "key %s has no approval rule", request.Change.Name)
 	}
 	if err := t.ruleChangeQuota().checkCapacity(); err != nil {
 		return err
@@ -104,7 +105,8 @@ func (t *txn) checkApproverEligible(request *CeremonyRequest, signer Operator) *
 	}
 	approvers := record.Rule.Named()
 	if !signer.keyIsIn(approvers) {
-		return refuse(NotAllowed, "%s is no approver of key %s, which needs %s", signer.Name, record.Name, record.Rule)
+		return refuse(NotAllowed, "%s is not an approver of key %s, which needs %s",
+			signer.Name, record.Name, record.Rule)
 	}
 	// strictRequester returns the fingerprint of whoever made the request, or zero if that is unknown.
 	if record.Rule.ExcludesAsker && request.strictRequester(t.cluster().Operators) == signer.Fingerprint() {
@@ -186,8 +188,8 @@ func (b *RuleRestore) apply(t *txn) (Value, *Error) {
 	}
 	// A rule from the current incarnation cannot have been lost in a restore.
 	if request.Incarnation == 0 || request.Incarnation >= t.cluster().Incarnation {
-		return Value{}, refuse(NotAllowed,
-			"only a rule of an earlier incarnation is put back: others come into force by their ceremony")
+		return Value{}, refuse(NotAllowed, "only an approval rule from before a recovery or restore can be "+
+			"reinstated: other rules take effect through their ceremony")
 	}
 	if err := t.ruleChangeQuota().checkCapacity(); err != nil {
 		return Value{}, err
@@ -197,7 +199,8 @@ func (b *RuleRestore) apply(t *txn) (Value, *Error) {
 	// field), which need not be the current one.
 	operators, ok := getRow[*OperatorSetRecord](&t.View, TableGoverns, uint64Key(request.Govern.Number))
 	if !ok {
-		return Value{}, refuse(NotFound, "there is no operator set %d", request.Govern.Number)
+		return Value{}, refuse(NotFound, "cannot reinstate the approval rule: "+
+			"it was approved under operator set %d, which the cluster does not know", request.Govern.Number)
 	}
 
 	// Only the operators and the clients of the preceding rule can have signed.
@@ -206,7 +209,8 @@ func (b *RuleRestore) apply(t *txn) (Value, *Error) {
 		maxApprovals += len(previous.Rule.Clients)
 	}
 	if len(b.Approvals) > maxApprovals {
-		return Value{}, refuse(BadRequest, "%d approvals at most", maxApprovals)
+		return Value{}, refuse(BadRequest, "cannot reinstate the approval rule: the request has more than %d approvals",
+			maxApprovals)
 	}
 	// A form of signature that the cluster's command version does not support yet must fail to verify.
 	approvals := t.stripUnsupportedSignatures(b.Approvals)

@@ -159,7 +159,8 @@ func (u *KeyUse) validate() *Error {
 	if u.Ranges != "" {
 		namesVersion := u.N != 0 || u.Newest != 0
 		if _, err := u.Ranges.parse(); err != nil || u.Action != ActionDelete || namesVersion {
-			return refuse(BadRequest, "ranges belong to a deletion, instead of a version")
+			return refuse(BadRequest, "version ranges must be well formed, apply only to a deletion, "+
+				"and cannot be combined with a single version")
 		}
 	}
 
@@ -168,18 +169,20 @@ func (u *KeyUse) validate() *Error {
 	}
 	waitInRange := 0 <= u.After && u.After <= MaxDeleteWait.Milliseconds()
 	if !waitInRange || (u.After != 0 && u.Action != ActionDelete) {
-		return refuse(BadRequest, "a wait belongs to a deletion: up to %v", words.Duration(MaxDeleteWait))
+		return refuse(BadRequest, "a waiting period applies only to a deletion, and must be between 0 and %v",
+			words.Duration(MaxDeleteWait))
 	}
 	if u.Action.isManagement() {
 		if u.Count != 0 || u.Input != nil || u.Material != (dkek.Fingerprint{}) {
-			return refuse(BadRequest, "to %s takes no input and no count", u.Action)
+			return refuse(BadRequest, "a request to %s a key cannot have an input or a count", u.Action)
 		}
 		return nil
 	}
 
 	hasEitherCountOrInput := (u.Count > 0) != (u.Input != nil)
 	if u.Count < 0 || u.Count > MaxKeyUsesPerApproval || !hasEitherCountOrInput {
-		return refuse(BadRequest, "a use names its input, or a count of 1 to %d", MaxKeyUsesPerApproval)
+		return refuse(BadRequest, "an approval request must specify either its input or a count of 1 to %d operations",
+			MaxKeyUsesPerApproval)
 	}
 	if u.Input == nil {
 		return nil
@@ -192,7 +195,7 @@ func (i *UseInput) validate() *Error {
 	digestOK := 0 < len(i.Digest) && len(i.Digest) <= maxDigestSize
 	additionalOK := len(i.Additional) == 0 || len(i.Additional) == sha256.Size
 	if !digestOK || !additionalOK {
-		return refuse(BadRequest, "the input of a use is named by digests")
+		return refuse(BadRequest, "invalid approval request: a digest of the input is missing or has the wrong length")
 	}
 	return validateText("hash and scheme", i.Hash+i.Scheme, MaxShortNameLen)
 }
@@ -203,7 +206,7 @@ func (t *txn) checkKeyUseRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 	use := request.Use
 	key, ok := t.Key(use.Name)
 	if !ok || key.ID != use.Key {
-		return refuse(NotFound, "no key %.128s as the Open names it", use.Name)
+		return refuse(NotFound, "the key that the approval request specifies (%.128s) does not exist", use.Name)
 	}
 	if err := t.authorise(use.By, use.Action.Verb(), use.Name); err != nil {
 		return err
@@ -213,12 +216,13 @@ func (t *txn) checkKeyUseRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 		return err
 	}
 	if !t.Rule(use.Name).RequiresApproval() {
-		return refuse(WrongState, "key %s needs no approvals", use.Name)
+		return refuse(WrongState, "key %s does not require approvals", use.Name)
 	}
 	if !use.Action.isManagement() {
 		version, ok := t.Version(key.ID, use.N)
 		if !ok || version.Material.Fingerprint() != use.Material {
-			return refuse(NotFound, "no version %s as the Open names it", versionName(use.Name, use.N))
+			return refuse(NotFound, "the key version that the approval request specifies (%s) does not exist",
+				versionName(use.Name, use.N))
 		}
 	}
 	return t.checkOpenKeyUses(use)
@@ -235,7 +239,7 @@ func (t *txn) checkOpenKeyUses(use *KeyUse) *Error {
 			continue
 		}
 		if other.Use.Equal(use) {
-			return refuse(Exists, "ceremony %v asks for the same", ceremony.ID)
+			return refuse(Exists, "ceremony %v is already open for the same operation", ceremony.ID)
 		}
 		total++
 		if other.Use.By == use.By {
@@ -243,7 +247,8 @@ func (t *txn) checkOpenKeyUses(use *KeyUse) *Error {
 		}
 	}
 	if total >= MaxOpenKeyUses || byRequester >= MaxOpenKeyUsesPerCaller {
-		return refuse(TooMany, "%d requests for approval can be open for one caller, and %d for all: use or deny some",
+		return refuse(TooMany,
+			"too many approval requests are open (at most %d per caller, and %d in total): use or deny some of them",
 			MaxOpenKeyUsesPerCaller, MaxOpenKeyUses)
 	}
 	return nil
@@ -279,7 +284,7 @@ func (b *KeyUsed) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if request.Use == nil || request.Use.Action.isManagement() {
-		return Value{}, refuse(BadRequest, "ceremony %v permits no use of a key", ceremony.ID)
+		return Value{}, refuse(BadRequest, "ceremony %v does not authorise a cryptographic operation", ceremony.ID)
 	}
 
 	// Describe the operation with its actual caller and input, and compare it with the approved one.
@@ -346,5 +351,6 @@ func (t *txn) consumeRuleApproval(requested *KeyUse) *Error {
 		}
 	}
 	t.unapprovedKeyUse = requested
-	return refuse(Unapproved, "to %s key %s needs the approval of %s", requested.Action, requested.Name, rule.Rule)
+	return refuse(Unapproved, "a request to %s key %s needs the approval of %s",
+		requested.Action, requested.Name, rule.Rule)
 }

@@ -97,11 +97,12 @@ func (t *txn) sharingDealtBy(c *Ceremony) (*SharingRow, *Error) {
 		return nil, err
 	}
 	if req.Plan == nil {
-		return nil, refuse(WrongState, "a %s deals no sharing", c.Kind)
+		return nil, refuse(WrongState, "a ceremony of kind %s does not distribute new DKEK shares to nodes", c.Kind)
 	}
 	sharing, ok := t.Sharing(req.Plan.Epoch, req.Plan.Attempt)
 	if !ok {
-		return nil, refuse(NotFound, "sharing %d.%d is forgotten", req.Plan.Epoch, req.Plan.Attempt)
+		return nil, refuse(NotFound, "the cluster no longer has a record of DKEK share set %d.%d",
+			req.Plan.Epoch, req.Plan.Attempt)
 	}
 	return sharing, nil
 }
@@ -139,7 +140,8 @@ func (cmd *DealingRecord) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if stmt.PlanHash != sharing.Plan.Hash() {
-		return Value{}, refuse(Conflict, "dealing for another plan")
+		return Value{}, refuse(Conflict,
+			"the node's contribution to the new DKEK shares does not match this ceremony's plan")
 	}
 	if err := stmt.Dealing.Validate(&sharing.Plan); err != nil {
 		return Value{}, refuse(BadRequest, "%v", err)
@@ -154,7 +156,8 @@ func (cmd *DealingRecord) apply(t *txn) (Value, *Error) {
 		if bytes.Equal(sharing.Signed[pos].Statement, cmd.Signed.Statement) {
 			return Value{}, nil
 		}
-		return Value{}, refuse(Conflict, "dealer %v has dealt already", stmt.Dealing.Dealer)
+		return Value{}, refuse(Conflict, "node %v has already made a different contribution to the new DKEK shares",
+			stmt.Dealing.Dealer)
 	}
 
 	updated := *sharing
@@ -184,7 +187,7 @@ func (t *txn) verifySharingStatement(
 		return nil, nil, err
 	}
 	if clusterID != t.cluster().ID {
-		return nil, nil, refuse(Conflict, "statement of another cluster")
+		return nil, nil, refuse(Conflict, "the statement about the DKEK shares was signed for another cluster")
 	}
 	signer, err := t.lookupMember(signerID)
 	if err != nil {
@@ -224,10 +227,11 @@ func (cmd *ShareAck) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if !sharing.Dealt() || stmt.SharingHash != sharing.Hash {
-		return Value{}, refuse(Conflict, "acknowledgement of another sharing than ceremony %v dealt", c.ID)
+		return Value{}, refuse(Conflict, "the acknowledged share is not from the set that ceremony %v distributed",
+			c.ID)
 	}
 	if !sharing.hasHolder(stmt.Holder) {
-		return Value{}, refuse(NotAllowed, "node %v is no holder", stmt.Holder)
+		return Value{}, refuse(NotAllowed, "node %v is not a holder of the new DKEK shares", stmt.Holder)
 	}
 	if slices.Contains(sharing.Acked, stmt.Holder) {
 		return Value{}, nil
@@ -261,11 +265,11 @@ func (cmd *OldShareErased) apply(t *txn) (Value, *Error) {
 	}
 	sharing, ok := t.Sharing(cmd.Epoch, cmd.Attempt)
 	if !ok || !sharing.hasHolder(cmd.Node) {
-		return Value{}, refuse(NotFound, "no share of sharing %d.%d at this node", cmd.Epoch, cmd.Attempt)
+		return Value{}, refuse(NotFound, "this node has no share in DKEK share set %d.%d", cmd.Epoch, cmd.Attempt)
 	}
 	if sharing.Status != SharingSuperseded && sharing.Status != SharingDropped {
-		return Value{}, refuse(WrongState,
-			"sharing %d.%d is %s: its shares must not be erased", cmd.Epoch, cmd.Attempt, sharing.Status)
+		return Value{}, refuse(WrongState, "DKEK share set %d.%d is %s: its shares must not be erased",
+			cmd.Epoch, cmd.Attempt, sharing.Status)
 	}
 	if slices.Contains(sharing.Erased, cmd.Node) {
 		return Value{}, nil

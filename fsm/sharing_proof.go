@@ -63,7 +63,8 @@ func (cmd *DeviceProof) apply(t *txn) (Value, *Error) {
 	}
 	if reportLimitReached(c.Reports, report.Node) {
 		return Value{}, refuse(TooMany,
-			"node %v has made %d reports in this ceremony: more prove nothing", report.Node, MaxDeviceReportsPerNode)
+			"node %v has reached the limit of %d share verification reports in this ceremony",
+			report.Node, MaxDeviceReportsPerNode)
 	}
 
 	updatedCeremony := *c
@@ -116,7 +117,7 @@ func reportLimitReached(recorded []Signed, id dkek.NodeID) bool {
 // that it is about, which it returns. report is the decoded form of signed.
 func (t *txn) verifyReport(signed Signed, report *ReportStatement, c *Ceremony) (*SharingRow, *Error) {
 	if report.Cluster != t.cluster().ID {
-		return nil, refuse(Conflict, "report of another cluster")
+		return nil, refuse(Conflict, "the share verification report is for another cluster")
 	}
 	reporter, err := t.lookupMember(report.Node)
 	if err != nil {
@@ -126,7 +127,7 @@ func (t *txn) verifyReport(signed Signed, report *ReportStatement, c *Ceremony) 
 		return nil, err
 	}
 	if !slices.Contains(c.Recipients, report.Node) {
-		return nil, refuse(NotAllowed, "node %v is no recipient of ceremony %v", report.Node, c.ID)
+		return nil, refuse(NotAllowed, "node %v is not a recipient of shares in ceremony %v", report.Node, c.ID)
 	}
 
 	sharing, err := t.subjectSharing(c)
@@ -135,11 +136,13 @@ func (t *txn) verifyReport(signed Signed, report *ReportStatement, c *Ceremony) 
 	}
 	switch {
 	case !t.canReleaseShares(sharing): // for example, it is superseded, dropped or still being dealt
-		return nil, refuse(WrongState, "sharing %d.%d is %s", sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
+		return nil, refuse(WrongState, "cannot verify DKEK share set %d.%d: its status is %s",
+			sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
 	case report.SharingHash != sharing.Hash:
-		return nil, refuse(Conflict, "report about another sharing")
+		return nil, refuse(Conflict, "the share verification report is for a different set of DKEK shares")
 	case report.KCV == dkek.KCV{}, report.DeviceSerial == "":
-		return nil, refuse(BadRequest, "report without a check value or a device")
+		return nil, refuse(BadRequest,
+			"invalid share verification report: the key check value or the device serial number is missing")
 	case sharing.KCV != dkek.KCV{} && report.KCV != sharing.KCV:
 		return nil, refuse(Conflict,
 			"check value %v of %s's device, and %v %s: a share, a dealing or a report is wrong",
@@ -209,19 +212,21 @@ func (t *txn) subjectSharing(c *Ceremony) (*SharingRow, *Error) {
 	if source, ok := t.Sharing(req.Source.Epoch, req.Source.Attempt); ok {
 		return source, nil
 	}
-	return nil, refuse(WrongState, "a %s proves no device", c.Kind)
+	return nil, refuse(WrongState, "the %s ceremony has no DKEK shares to verify in a device", c.Kind)
 }
 
 // validateHolderQuorum checks that quorum consists of exactly plan.Threshold distinct holders, in
 // ascending order.
 func validateHolderQuorum(quorum []dkek.NodeID, plan *dkek.Plan) *Error {
 	if len(quorum) != plan.Threshold {
-		return refuse(BadRequest, "quorum of %d holders: want %d", len(quorum), plan.Threshold)
+		return refuse(BadRequest, "invalid share verification report: it lists %d holders, but must list %d",
+			len(quorum), plan.Threshold)
 	}
 	for i, id := range quorum {
 		outOfOrder := i > 0 && bytes.Compare(quorum[i-1][:], id[:]) >= 0
 		if plan.HolderIndex(id) < 0 || outOfOrder {
-			return refuse(BadRequest, "quorum: want distinct holders, ascending")
+			return refuse(BadRequest,
+				"invalid share verification report: it must list distinct holders in ascending order")
 		}
 	}
 	return nil
@@ -292,10 +297,12 @@ func VerifyReports(sharing *dkek.Sharing, kcv dkek.KCV, reports []Signed, keysOf
 		}
 		if !signed.verifiesUnderAnyKey(DomainReport, keysOf(report.Node)) {
 			return refuse(NotAllowed,
-				"report by node %v: signature does not verify under a key of its own", report.Node)
+				"the share verification report of node %v is not signed with any of that node's keys", report.Node)
 		}
 		if report.Cluster != sharing.Plan.Cluster || report.SharingHash != hash || report.KCV != kcv {
-			return refuse(Conflict, "report by node %v is about another cluster, sharing or check value", report.Node)
+			return refuse(Conflict,
+				"the share verification report of node %v is for another cluster, set of shares or key check value",
+				report.Node)
 		}
 		if err := validateHolderQuorum(report.Quorum, &sharing.Plan); err != nil {
 			return err
@@ -305,11 +312,12 @@ func VerifyReports(sharing *dkek.Sharing, kcv dkek.KCV, reports []Signed, keysOf
 	}
 
 	if !QuorumsProveSharing(&sharing.Plan, quorums) {
-		return refuse(WrongState, "the reports do not cover every holder")
+		return refuse(WrongState, "the share verification reports do not cover every holder")
 	}
 	for _, holder := range sharing.Plan.Holders {
 		if !reporters[holder.Node] {
-			return refuse(WrongState, "holder %v has not reported itself: run a drill at it", holder.Node)
+			return refuse(WrongState,
+				"holder %v has not verified the shares itself: run nodectl dkek drill at that node", holder.Node)
 		}
 	}
 	return nil

@@ -66,7 +66,7 @@ func TestRecoverByCommandLine(t *testing.T) {
 	carry := func(signature string, more ...string) []string {
 		return append(append(append([]string{}, recovery...), "--signature", signature), more...)
 	}
-	if said := p.MustFail(1, carry(p.Path("mallory.sig"), "--yes")...); !strings.Contains(said, "who is no operator") {
+	if said := p.MustFail(1, carry(p.Path("mallory.sig"), "--yes")...); !strings.Contains(said, "who is not an operator") {
 		t.Errorf("by a stranger's signature: %s", said)
 	}
 	if said := p.MustFail(2, carry(signature)...); !strings.Contains(said, "removed permanently") {

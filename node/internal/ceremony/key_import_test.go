@@ -94,9 +94,9 @@ func TestOneOperatorImportsIntoASoftwareDevice(t *testing.T) {
 		for why, refused := range map[string]api.PrivateImportRequest{
 			"a key is imported once":   clustertest.PrivateImport("again", keys[0]),
 			"made in this cluster":     over,
-			"a key's and not a versio": labelled,
+			"usage, labels and policy": labelled,
 			"is of type aes-192":       clustertest.PrivateImport("k", clustertest.PlainKey(t, hsm.AES256)),
-			"legacy permission":        clustertest.PrivateImport("weak", clustertest.PlainKey(t, hsm.RSA1024)),
+			"with --legacy":            clustertest.PrivateImport("weak", clustertest.PlainKey(t, hsm.RSA1024)),
 		} {
 			if _, err := operator.Do(t.Context(), api.KeyImportOpen, refused, nil); err == nil || !strings.Contains(err.Error(), why) {
 				t.Errorf("want %q: %v", why, err)

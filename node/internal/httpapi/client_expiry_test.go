@@ -66,8 +66,8 @@ func TestAnEndedClientGetsNothing(t *testing.T) {
 			t.Fatal("the log's time has passed the end, so this does not test the clock")
 		}
 		_, err := open.WhoAmI(t.Context())
-		wantSaid(t, "on an open connection", err, "client app ended at "+at)
-		wantSaid(t, "a forwarded use", forwarded(), "client app ended at "+at)
+		wantSaid(t, "on an open connection", err, "client app expired at "+at)
+		wantSaid(t, "a forwarded use", forwarded(), "client app expired at "+at)
 		warns(api.TopicClientEnd, "client app ended at "+at)
 		warns(api.TopicRule, "key ours cannot be used: it needs 1 of dana, and approvers have ended")
 		var rules api.KeyRules
@@ -78,7 +78,7 @@ func TestAnEndedClientGetsNothing(t *testing.T) {
 		for _, route := range api.Routes() {
 			if route.May(api.User) && !route.May(api.Anyone) {
 				got := browser.Send(m, route.Method, route.Path, clustertest.NewRequestID(), nil).APIError()
-				wantSaid(t, route.Name, &got, "client app ended at "+at)
+				wantSaid(t, route.Name, &got, "client app expired at "+at)
 			}
 		}
 

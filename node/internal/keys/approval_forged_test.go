@@ -46,12 +46,12 @@ func TestAForgedStateGetsNoSignature(t *testing.T) {
 		row, _ := m.View().Ceremony(id)
 		honest := *row
 		inPlace(func() { row.Approved, row.Used = 1, used })
-		refused("one approval called enough", "root", "a", "lacks 1 approval")
+		refused("one approval called enough", "root", "a", "still needs 1 approval")
 		stranger := nodetest.NewOperator("stranger")
 		inPlace(func() { row.Approvals = append(row.Approvals[:1:1], approvalOf(t, stranger, row.Open)) })
-		refused("an invented approver", "root", "a", "no operator")
+		refused("an invented approver", "root", "a", "not an operator")
 		inPlace(func() { row.Approvals = append(row.Approvals[:1:1], approvalOf(t, r.Operators[3], row.Open)) })
-		refused("an operator who is no approver", "root", "a", "lacks 1 approval")
+		refused("an operator who is no approver", "root", "a", "still needs 1 approval")
 		inPlace(func() { *row = honest })
 
 		rule := m.View().Rule("root")

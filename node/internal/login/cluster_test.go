@@ -121,7 +121,7 @@ func TestSessionsEndInTime(t *testing.T) {
 		}
 		setAhead(5 * time.Minute)
 		f.lookUp(m, short.Token).want(403, "ended")
-		f.login(m, "guest", f.jwt("guest")).want(403, "ended")
+		f.login(m, "guest", f.jwt("guest")).want(403, "expired")
 		setAhead(14 * time.Minute)
 		f.lookUp(m, session).want(200, "")
 		setAhead(15 * time.Minute)

@@ -248,7 +248,7 @@ func TestARestoreRemovesAClientWhoseChangeTheBackupCannotExpress(t *testing.T) {
 		virtualtime.Sleep(time.Minute)
 		clustertest.Call(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
 		replaceIssuerKeys(c, "changed")
-		wantNote(t, wantRestoredClients(t, c, file, "kept"), "needs a newer command version")
+		wantNote(t, wantRestoredClients(t, c, file, "kept"), "the backup's format does not support")
 	})
 }
 

@@ -314,7 +314,7 @@ func TestAnAbandonedPlanFencesNobody(t *testing.T) {
 		plan.Statement = must(fsm.EncodeRecoverStatement(statement))
 		stranger := nodetest.NewOperator("stranger")
 		approvals = clustertest.SignedBy(t, plan, c.Operators[0], c.Operators[0], stranger)
-		wantRefusal("2 are needed", plan.Statement, approvals)
+		wantRefusal("need 2", plan.Statement, approvals)
 		clustertest.MakeKeys(t, victim, "after", 1)
 
 		// An additional signature of an operator whom the member does not know does no harm.

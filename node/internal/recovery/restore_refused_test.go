@@ -493,7 +493,7 @@ func TestARestoreThatTheStateRefusesChangesNothing(t *testing.T) {
 	for _, other := range c.Members {
 		other.Close()
 	}
-	restoreRefused(t, c, m, file, "reason holds control characters", node.RestoreOptions{Reason: "two\nlines"})
+	restoreRefused(t, c, m, file, "reason must be valid UTF-8 without control", node.RestoreOptions{Reason: "two\nlines"})
 	plan, err := clustertest.PlanRestore(t, c, m, file, node.RestoreOptions{AcceptLoss: true, Reason: "two lines"})
 	if err != nil {
 		t.Fatal(err)

@@ -99,7 +99,7 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 			return nil
 		}
 		unknown := errors.As(err, new(*client.OutcomeUnknownError))
-		if mayBeDone && !unknown && strings.Contains(err.Error(), "ask again under a new ID") { // the node gave its key up meanwhile
+		if mayBeDone && !unknown && strings.Contains(err.Error(), "aborted and created no key") { // the node gave its key up meanwhile
 			rand.Read(id[:])
 			mayBeDone = false
 			continue

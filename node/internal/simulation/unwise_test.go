@@ -109,7 +109,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"no other device could serve", w.cards && (w.outage || pulled || moving || w.hasOneCard() || w.restored)},
 		{"aside", w.cards && w.restored},
 		{"is recorded as lost", len(w.withLostDevices()) > 0},
-		{"is not retired yet|has yet to erase its share|keeps its DKEK until the keys are rewrapped", moving},
+		{"is not retired yet|has not yet erased its share|keeps its DKEK until the keys are rewrapped", moving},
 		// rekey.md: "Holders without a scratch device need a drill". One whose software device is pulled has none.
 		{"waits for its proof", w.lackedScratch && (moving || awaitsProof(view))},
 		// rekey.md, if "step 1 expired after the holders had stored their new shares".
@@ -122,11 +122,11 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		// If the rewrap ends just before that check, those warnings are obstacles.
 		{"have the former DKEK in their devices do not answer", rekeying && w.outage},
 		{"no scratch device|no member has a scratch device", len(w.withoutScratch()) > 0},
-		{"has the DKEK already|no rewrap is due|is in force|the highest so far|is not the check value", moving},
+		{"has the DKEK already|no keys need to be rewrapped|no rewrap is due|is in force|the highest so far|is not the check value", moving},
 		{sharesReplaced, moving && w.newestState() != nil && provenRef(w.newestState()) != provenRef(view)},
 		{"a majority of the members is not in reach|consistent read", w.outage}, // of a member that checks its card
 		{"in use for another proof", w.cards && moving},
-		{"still have the former DKEK", rekeying && moving},
+		{"still use the former DKEK", rekeying && moving},
 	} {
 		if cause.holds && regexp.MustCompile(cause.named).MatchString(refusal.Message) {
 			return

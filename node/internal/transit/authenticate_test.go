@@ -51,7 +51,7 @@ func TestEveryRouteRefusesInvalidTokens(t *testing.T) {
 			f.want(403, "", request, body, "missing client token")
 			f.want(403, newToken(), request, body, "invalid token")
 			f.want(403, removed, request, body, "invalid token")
-			f.want(403, ended, request, body, "ended at")
+			f.want(403, ended, request, body, "expired at")
 		}
 		const want = "GET sys/seal-status, GET sys/init, GET sys/leader, GET sys/health, PUT auth/a/login"
 		if got := strings.Join(open, ", "); got != want {
@@ -168,7 +168,7 @@ func TestATokenAfterAClockThatWasAhead(t *testing.T) {
 		ahead.Store(int64(24 * time.Hour))
 		f.token("other", "a/", fsm.Sign, 0) // moves the log's time
 		ahead.Store(0)
-		f.want(403, token, "PUT a/sign/ec", input, "ended at")
+		f.want(403, token, "PUT a/sign/ec", input, "expired at")
 		if _, warned := clustertest.StatusOn(f.Cluster, f.at, api.TopicClientEnd); !strings.Contains(warned, "app") {
 			t.Errorf("the status does not name the client that ended early: %q", warned)
 		}
