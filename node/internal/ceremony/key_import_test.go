@@ -93,7 +93,7 @@ func TestOneOperatorImportsIntoASoftwareDevice(t *testing.T) {
 		operator := clustertest.Dial(c, c.Operators[0], c.Members[0])
 		for why, refused := range map[string]api.PrivateImportRequest{
 			"a key is imported once":   clustertest.PrivateImport("again", keys[0]),
-			"made in this cluster":     over,
+			"cannot have imported":     over,
 			"usage, labels and policy": labelled,
 			"is of type aes-192":       clustertest.PrivateImport("k", clustertest.PlainKey(t, hsm.AES256)),
 			"with --legacy":            clustertest.PrivateImport("weak", clustertest.PlainKey(t, hsm.RSA1024)),
