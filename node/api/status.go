@@ -75,6 +75,8 @@ type Status struct {
 	RebuiltFrom []string `json:"rebuilt_from,omitempty"`
 	// RequireAudit is true if the policy requires every node to have a required audit sink.
 	RequireAudit bool `json:"require_audit,omitempty"`
+	// Availability reports on which members applications can use keys. Releases up to 0.5.0 omit it.
+	Availability *Availability `json:"availability,omitempty"`
 }
 
 // Backup is a backup that a member wrote on its schedule and verified, or sent completely to a

@@ -28,7 +28,8 @@ func TestConsoleInABrowser(t *testing.T) {
 	c := p.StartConsole()
 	b := proctest.StartBrowser(t)
 	b.Open(c.Address)
-	b.AwaitText("#figures", "Works now")
+	b.AwaitText("#figures", "Can be replaced")
+	b.AwaitText("#figures", "applications can use any node")
 	b.Await(`!location.href.includes("secret") && document.cookie === ""`)
 
 	makesAKey(b)

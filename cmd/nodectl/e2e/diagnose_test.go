@@ -62,14 +62,14 @@ func TestDiagnoseNamesCauses(t *testing.T) {
 	t.Parallel()
 	p := proctest.StartCluster(t, 3)
 	a, b, c := p.Nodes[0], p.Nodes[1], p.Nodes[2]
-	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members answer"})
+	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members respond"})
 
 	c.Pause()
 	awaitCause(p, localdevice.VerdictBroken, c.Name, "node",
-		[]string{"it is down", "stands still", "nor does it answer " + a.Name + ", " + b.Name, "systemctl"})
-	awaitCause(p, localdevice.VerdictWarning, "", "margin", []string{"no further node may be lost"})
+		[]string{"the node is down", "appears to hang", "has not responded to " + a.Name + ", " + b.Name, "systemctl"})
+	awaitCause(p, localdevice.VerdictWarning, "", "margin", []string{"cannot tolerate the loss of another node"})
 	c.Resume()
-	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members answer"})
+	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members respond"})
 
 	c.Stop()
 	if err := os.Remove(c.DevicePath()); err != nil {
@@ -83,8 +83,8 @@ func TestDiagnoseNamesCauses(t *testing.T) {
 		t.Fatal(err)
 	}
 	b.Start()
-	awaitCause(p, localdevice.VerdictBroken, b.Name, "node", []string{"nothing listens", "waits for its seal secret"})
-	awaitCause(p, localdevice.VerdictBroken, b.Name, "sealed", []string{"device enter seal"}, b)
+	awaitCause(p, localdevice.VerdictBroken, b.Name, "node", []string{"nothing listens", "waiting for its seal secret"})
+	awaitCause(p, localdevice.VerdictBroken, b.Name, "sealed", []string{"seal enter"}, b)
 	said := p.Nodectl(nil, "--addr", b.Socket(), "seal", "enter", "--source", "file:"+b.Seal+".away", "-o", "json")
 	if !strings.Contains(said, `"ready": true`) {
 		t.Errorf("a healthy node answers its unseal with %s", said)
@@ -94,7 +94,7 @@ func TestDiagnoseNamesCauses(t *testing.T) {
 
 	c.Kill()
 	awaitCause(p, localdevice.VerdictBroken, "", "quorum",
-		[]string{"1 of 3 voters take part, and 2 are needed", "1 more must come back, of: " + b.Name + ", " + c.Name})
+		[]string{"1 of 3 voters are active, and 2 are needed", "1 more must come back, of: " + b.Name + ", " + c.Name})
 	awaitCause(p, localdevice.VerdictBroken, "", "shares", []string{"1 more must come back"})
 	t.Log(p.Try(nil, "cluster", "diagnose"))
 }
@@ -165,8 +165,8 @@ func TestDiagnoseNamesACutNetwork(t *testing.T) {
 	}
 	c.Start()
 	p.AwaitReady()
-	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members answer"})
+	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members respond"})
 	way.cut()
 	awaitCause(p, localdevice.VerdictBroken, c.Name, "network",
-		[]string{"it reaches " + p.Nodes[0].Name + ", " + p.Nodes[1].Name + ", but they do not reach it", "firewalls"})
+		[]string{"this node reaches " + p.Nodes[0].Name + ", " + p.Nodes[1].Name + ", but they do not reach it", "firewalls"})
 }

@@ -37,7 +37,7 @@ func TestNodesThatMovedAreBroughtTogether(t *testing.T) {
 		p.Nodectl(nil, "cluster", "refresh")
 		p.Addresses = ""
 		p.Nodectl(nil, "key", "create", name, "--type", "ecdsa-p256")
-		awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members answer"})
+		awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members respond"})
 	}
 
 	for _, n := range p.Nodes {
@@ -53,7 +53,7 @@ func TestNodesThatMovedAreBroughtTogether(t *testing.T) {
 	}
 	p.Addresses = strings.Join([]string{a.Addr, b.Addr, c.Addr}, ",") // alice knows the new addresses
 	awaitCause(p, localdevice.VerdictBroken, "", "address",
-		[]string{"look for each other at old addresses", "on " + a.Name, "cluster reconnect " + b.Addr + " " + c.Addr})
+		[]string{"reach each other at old addresses", "on " + a.Name, "cluster reconnect " + b.Addr + " " + c.Addr})
 	if code, out, said := p.Try(a, "cluster", "reconnect", proctest.FreeAddress(t), a.Addr); code != api.ExitFailed ||
 		!strings.Contains(said, "no cluster member responded") {
 		t.Errorf("exit %d where nobody else answers\n%s%s", code, out, said)

@@ -198,6 +198,8 @@ func gaugeTable() []gauge {
 			func(g *gaugeInput) float64 { return float64(g.view.Count(fsm.TableMembers)) }},
 		{"keycustodian_members_reachable", "Members that answer this one, itself included.",
 			func(g *gaugeInput) float64 { return float64(g.reachable) }},
+		{"keycustodian_members_serving", "Members that are known to serve key operations, including this one.",
+			func(g *gaugeInput) float64 { return float64(g.status.Availability.Working) }},
 		{"keycustodian_round_trip_seconds",
 			"The longest round trip from this node to a member that answers; 0 if none was measured.",
 			func(g *gaugeInput) float64 { return g.maxRoundTrip.Seconds() }},

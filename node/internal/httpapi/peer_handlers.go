@@ -81,6 +81,9 @@ func (s *Server) statusReport() local.StatusReport {
 		if local.CanReportRemovals(n.View()) {
 			report.ScheduledRemovals = s.parts.Members.ScheduledRemovals()
 		}
+		if view := n.View(); local.CanReportAvailability(view) {
+			report.Availability = new(s.ownAvailability(view))
+		}
 		// The former share is this node's share of the DKEK that a rekey replaced.
 		report.FormerShareMissing = s.ceremonies.IsFormerShareMissing(n.View())
 		report.NoQuorum = local.CanReportNoQuorum(n.View()) && !n.HasQuorum()

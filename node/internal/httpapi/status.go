@@ -84,6 +84,7 @@ func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 	drills, drillDue := s.parts.Drills.Status(view)
 	status.Drills = &drills
 	s.addProtections(view, &status)
+	status.Availability = s.availability(view, status.KeyClasses)
 	if s.parts.Logins != nil {
 		status.RefusedLogins = s.parts.Logins.RecentRefusals()
 	}

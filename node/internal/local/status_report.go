@@ -91,6 +91,10 @@ type StatusReport struct {
 	// NoQuorum is true if the member has had no recent contact with a majority (see [Node.HasQuorum]).
 	// It is sent only if [CanReportNoQuorum] is true.
 	NoQuorum bool `cbor:"15,keyasint,omitempty"`
+
+	// Availability reports whether the member serves key operations.
+	// It is sent only if [CanReportAvailability] is true.
+	Availability *Availability `cbor:"16,keyasint,omitempty"`
 }
 
 // ShareBelongsTo reports whether share, a member's report on the health of its share of the DKEK,

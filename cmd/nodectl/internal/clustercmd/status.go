@@ -1,6 +1,7 @@
 package clustercmd
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -28,19 +29,20 @@ import (
 func clusterStatus(a *cli.App) *cobra.Command {
 	var wait bool
 	c := &cobra.Command{
-		Use: "status", Short: "show the cluster's state, which failures it tolerates, and whether a restore would work",
+		Use: "status", Short: "show whether keys work, the cluster's problems, and which failures it tolerates",
 		Args: cobra.NoArgs,
 		Example: `  nodectl cluster status
   nodectl cluster status -o json
   nodectl cluster status --wait --timeout 2m`,
-		Long: `Shows what the answering node knows: members, leader, the DKEK, its shares and its
-escrow, which failures the cluster tolerates, whether a blank device could be
-provisioned now and who is needed for it. It also answers without a quorum, with exit
-code 0. It names each protection that is bad or unknown, and -o wide shows them all.
+		Long: `Shows the cluster as one node sees it. On a terminal, the output begins with whether
+keys work, followed by any problems. The details cover the members, the leader, the
+DKEK with its shares and escrow, which failures the cluster tolerates, and who is
+needed to replace a dead device. Protections are listed only if they are bad or
+unknown; -o wide lists them all. The command exits with 0 even without a quorum.
 
-With --wait it asks again until a node answers that has a quorum and the newest
-state, as a script needs after a start. It exits 3 if --timeout passes first.
-It does not wait for devices.`,
+With --wait, the command retries until a node has a quorum and is up to date, which
+is useful in a script that has just started the nodes. It exits with 3 if --timeout
+expires first. It does not wait for devices.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
@@ -62,16 +64,23 @@ It does not wait for devices.`,
 
 			st.Node.SettingDigests = nil // this output gets shared, and a digest can confirm a guessed secret
 
+			var onlyCopies []string
 			if a.Output != "json" && st.Cluster.Incarnation > 1 { // the cluster has been recovered or restored
-				st.Warnings = append(onlyCopyWarnings(ctx, s, st), st.Warnings...)
-			}
-			for _, row := range st.Protections {
-				if row.Recommendation != "" && a.Output != "json" { // on stderr, because scripts parse the table
-					a.Infof("warning: %s", row.Recommendation)
-				}
+				onlyCopies = onlyCopyWarnings(ctx, s, st)
 			}
 
 			return a.PrintResult(st, func(w io.Writer) {
+				if cli.IsScreen(w) {
+					printSummary(w, st, onlyCopies)
+					st.Warnings = nil // already printed
+				} else {
+					st.Warnings = append(onlyCopies, st.Warnings...)
+					for _, row := range st.Protections {
+						if row.Recommendation != "" {
+							a.Infof("warning: %s", row.Recommendation) // on stderr, because scripts parse the table
+						}
+					}
+				}
 				// Print the node's own key separately, because the keys in the member table came from the leader.
 				if a.Output == "wide" && st.Node.Fingerprint != "" {
 					cli.Row(w, "own key", st.Node.Fingerprint+" of "+st.Node.Name)
@@ -215,18 +224,19 @@ func describeLeader(st api.Status) string {
 // printRestoreAndBackups prints whether a blank device could be provisioned now, which the status calls a restore,
 // and how current the backups are.
 func printRestoreAndBackups(w io.Writer, st api.Status) {
-	restore := "works now"
-	if !st.Restore.Possible {
-		restore = "WOULD NOT WORK: " + st.Restore.Why
+	restore := cli.Cell{Pipe: "works now", Terminal: "can be replaced"}
+	if why := st.Restore.Why; !st.Restore.Possible {
+		restore = cli.Cell{Pipe: "WOULD NOT WORK: " + why, Terminal: "CANNOT BE REPLACED: " + why}
 	}
-	cli.Row(w, "a restore", restore)
-	if st.Restore.Needed > 0 {
-		holders := "the holders, of whom none answers"
-		if len(st.Restore.Holders) > 0 {
-			holders = strings.Join(st.Restore.Holders, ", ")
-		}
-		cli.Row(w, "  needs",
-			fmt.Sprintf("%d of %s, and %s", st.Restore.Needed, holders, words.Count(st.Restore.Approvals, "operator")))
+	cli.Row(w, cli.Cell{Pipe: "a restore", Terminal: "a dead device"}, restore)
+	if needed := st.Restore.Needed; needed > 0 {
+		holders, operators := strings.Join(st.Restore.Holders, ", "), words.Count(st.Restore.Approvals, "operator")
+		cli.Row(w, "  needs", cli.Cell{
+			Pipe: fmt.Sprintf("%d of %s, and %s",
+				needed, cmp.Or(holders, "the holders, of whom none answers"), operators),
+			Terminal: fmt.Sprintf("%s (available on %s) and the approval of %s",
+				words.Count(needed, "share"), cmp.Or(holders, "no node"), operators),
+		})
 	}
 
 	if st.Backup != nil {

@@ -20,7 +20,7 @@ func awaitStatus(ctx context.Context, s *cli.Session) (api.Status, error) {
 	line := s.App.ProgressLine()
 	defer line.End()
 
-	reason := "no node has answered"
+	reason := "no node has responded"
 	for {
 		var st api.Status
 		switch _, err := s.Do(ctx, api.ClusterStatus, nil, &st); {
@@ -42,7 +42,7 @@ func awaitStatus(ctx context.Context, s *cli.Session) (api.Status, error) {
 			}
 			return api.Status{}, &api.Error{
 				Code: api.CodeNoQuorum, Message: "gave up waiting: " + reason,
-				Hint: "nodectl cluster diagnose says what is wrong",
+				Hint: "run nodectl cluster diagnose to find the cause",
 			}
 		}
 	}

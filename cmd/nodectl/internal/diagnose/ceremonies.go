@@ -19,9 +19,10 @@ func (e *examination) findCeremonies() {
 			continue // the nodes already warn about a waiting drill
 		}
 		if c.State == api.CeremonyOpen && len(c.Approvals) < c.Needed {
-			e.report(localdevice.VerdictWarning, noNode, "ceremony", fmt.Sprintf("%s %s has %d of %s, and ends at %s",
-				c.Kind, c.ID, len(c.Approvals),
-				words.Count(c.Needed, "approval"), words.Time(c.ExpiresAt)),
+			e.report(localdevice.VerdictWarning, noNode, "ceremony",
+				fmt.Sprintf("%s %s has %d of %s, and expires at %s",
+					c.Kind, c.ID, len(c.Approvals),
+					words.Count(c.Needed, "approval"), words.Time(c.ExpiresAt)),
 				"nodectl ceremony approve "+c.ID+", or nodectl ceremony deny "+c.ID)
 			reported := &e.causes[len(e.causes)-1]
 			reported.awaitsApprovals = true
@@ -38,7 +39,8 @@ func (c Cause) AwaitsApprovals() bool { return c.awaitsApprovals }
 func (e *examination) unlessProvisioning(replaceAdvice string) string {
 	for _, c := range e.bestStatus.Ceremonies {
 		if c.Kind == fsm.CeremonyProvision.String() {
-			return "see whether ceremony " + c.ID + " fills it already: nodectl ceremony show " + c.ID +
+			return "check whether ceremony " + c.ID + " is already provisioning the device: " +
+				"nodectl ceremony show " + c.ID +
 				"; only if not: " + replaceAdvice
 		}
 	}

@@ -40,8 +40,8 @@ func (e *examination) findDisks() {
 		}
 		if free < diskLow {
 			e.report(verdict, member.Name, "disk",
-				fmt.Sprintf("%d MiB are left on the disk of its data folder", free>>20),
-				"make room there: once it is full, the node takes part in no change")
+				fmt.Sprintf("%d MiB are left on the disk that holds the node's data directory", free>>20),
+				"free some space, because a node with a full disk cannot store changes")
 		}
 	}
 }
@@ -55,7 +55,7 @@ func (e *examination) findDevices() {
 	rebuilding := slices.Contains(e.bestStatus.Topics, api.TopicRebuild)
 	if e.bestStatus.DKEK.State == "none" && len(e.bestStatus.Members) > 0 && !rebuilding {
 		e.report(localdevice.VerdictBroken, noNode, "DKEK",
-			"the cluster has none yet: it can make no keys; "+hints.OrImportDKEK, "nodectl dkek create")
+			"the cluster has no DKEK yet, so it cannot create keys; "+hints.OrImportDKEK, "nodectl dkek create")
 	}
 
 	for i := range e.members {
@@ -80,16 +80,17 @@ func (e *examination) findDeviceProblems(name string, d api.DeviceDetails) {
 	}
 	if keyLoading := d.Restored; keyLoading != nil && keyLoading.Failed > 0 {
 		e.report(localdevice.VerdictWarning, name, "device",
-			fmt.Sprintf("%s could not be loaded or proven, of %d",
+			fmt.Sprintf("%s could not be loaded into the device or verified, out of %d",
 				words.Count(keyLoading.Failed, "key version"), keyLoading.Total),
-			"the node tries again by itself, and its log says why: journalctl -u keycustodian")
+			"the node retries automatically, and logs the cause: journalctl -u keycustodian")
 	}
 	if quarantined := d.Aside; len(quarantined) > 0 {
-		what := words.Count(len(quarantined)+d.MoreAside, "object in it belongs", "objects in it belong") + " to no key"
+		what := words.Count(len(quarantined)+d.MoreAside, "quarantined object belongs", "quarantined objects belong") +
+			" to no key"
 		if warning := cli.OnlyCopyWarning(name, quarantined, e.bestStatus.Cluster.Incarnation); warning != "" {
 			what += "; " + warning
 		}
-		e.report(localdevice.VerdictWarning, name, "device", what, "nodectl device aside --node "+name)
+		e.report(localdevice.VerdictWarning, name, "device", what, "nodectl device quarantine --node "+name)
 	}
 	if d.UnknownObjects > 0 {
 		e.report(localdevice.VerdictUnchecked, name, "device", cli.UnknownObjectsMessage(d.UnknownObjects), "")
@@ -115,13 +116,16 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 	switch {
 	case d.State == "gone" && causes.FromDevice(d) == api.CauseDeviceStorage:
 		return device + " cannot be used" + why,
-			"make its storage writable again, then the node goes on by itself; see on that node nodectl device doctor"
+			"make its storage writable again, and the node resumes automatically; " +
+				"for details, run nodectl device doctor on that node"
 	case d.State == "gone" && causes.FromDevice(d) == api.CauseDeviceInUse:
 		return device + " cannot be used" + why,
-			"end the other program that uses it, then the node goes on by itself; see on that node nodectl device doctor"
+			"stop the other program that uses the device, and the node resumes automatically; " +
+				"for details, run nodectl device doctor on that node"
 	case d.State == "gone":
 		return device + " is gone" + why,
-			"put it back, or see on that node nodectl device doctor; where it is dead, put in a blank one, then " +
+			"reconnect the device, or run nodectl device doctor on that node; " +
+				"if the device is dead, insert a blank one and run " +
 				replace
 	case d.State == "locked":
 		return device + " is locked" + why, "on that node: " + atSocket + "device enter pin"
@@ -134,13 +138,14 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 	case d.State != "ready" || hasOtherDKEK:
 		what = fmt.Sprintf("%s (%s) does not hold the DKEK", device, d.State)
 		if hasOtherDKEK {
-			what = device + " holds another DKEK than the cluster's"
+			what = device + " holds a DKEK that is not the cluster's"
 		}
 		return what, e.unlessProvisioning(
 			"put back the device that belongs to this node; or, if nothing in this one is needed: " +
 				replace + ", which wipes it")
 	case d.Why != "":
-		return device + " cannot be used" + why, "what it says; nodectl device info --node " + name
+		return device + " cannot be used" + why,
+			"correct that problem; for details, run nodectl device info --node " + name
 	}
 	return "", ""
 }
@@ -153,7 +158,7 @@ func (e *examination) findLowPINTries(name string, d api.DeviceDetails) {
 	}
 	s := localdevice.DeviceSummary{UserTries: d.UserTries, SOTries: d.SOTries}
 	if f := s.CheckPINTries(); s.UserTries >= 0 && f.Verdict != localdevice.VerdictOK {
-		fix := "find the right PIN before another one is sent; on that node: " + atSocket + "device enter pin"
+		fix := "make sure of the correct PIN before you try again; then, on that node: " + atSocket + "device enter pin"
 		if f.Verdict == localdevice.VerdictBroken {
 			fix = "on that node: " + atSocket + "device pin unblock"
 		}
@@ -161,7 +166,8 @@ func (e *examination) findLowPINTries(name string, d api.DeviceDetails) {
 	}
 	if f := s.CheckSOPINTries(); s.SOTries >= 0 && f.Verdict != localdevice.VerdictOK {
 		if f.Verdict == localdevice.VerdictBroken {
-			f.Fix = "its keys go on working, but plan for another device: a blocked PIN can never be unblocked"
+			f.Fix = "plan to replace the device: " +
+				"its keys still work, but if its PIN is ever blocked, it cannot be unblocked"
 		}
 		e.report(localdevice.VerdictWarning, name, f.Check, f.What, f.Fix)
 	}
@@ -182,22 +188,22 @@ func (e *examination) findShareShortage() {
 		if !e.bestStatus.Quorum { // other nodes may know of more holders
 			caveat = ", as far as " + e.bestStatus.Node.Name + " can tell"
 		}
-		fix := "bring back the nodes that are missing, and lose no device until then; " +
-			"for shares that cannot be read nodectl dkek reshare, once enough others are there"
+		fix := "bring back the missing nodes, and do not wipe or remove any device until then; " +
+			"once enough shares are available, replace unreadable ones with nodectl dkek reshare"
 		if keyRecovery != nil && e.bestStatus.Quorum { // the advised steps need a quorum
 			fix = keyRecovery.Advice
 		}
 		e.report(localdevice.VerdictBroken, noNode, "shares",
-			fmt.Sprintf("no blank device could be filled now%s: %s. %d more must come back",
+			fmt.Sprintf("a dead device cannot be replaced%s: %s. %d more must come back",
 				caveat, provisioning.Why, missing), fix)
 	case e.bestStatus.Quorum && keyRecovery != nil && keyRecovery.Way != api.ByShares:
 		// Enough holders are listed, but the node reports that recovery needs more than the reachable holders' shares.
-		e.report(localdevice.VerdictBroken, noNode, "shares", "no blank device could be filled now: "+provisioning.Why,
+		e.report(localdevice.VerdictBroken, noNode, "shares", "a dead device cannot be replaced: "+provisioning.Why,
 			keyRecovery.Advice)
 	case e.bestStatus.Quorum:
 		if !provisioning.Possible {
 			e.report(localdevice.VerdictBroken, noNode, "shares",
-				"no blank device could be filled now: "+provisioning.Why, "mend what is above")
+				"a dead device cannot be replaced: "+provisioning.Why, "fix the problems listed above")
 		}
 		e.findLostFaultTolerance()
 	}
@@ -210,16 +216,17 @@ func (e *examination) findLostFaultTolerance() {
 	if canLose.Nodes > 0 || len(e.members) < 3 {
 		return
 	}
-	why := "with one voter less there is no quorum"
+	why := "losing another voter would leave no quorum"
 	if canLose.Shares == 0 {
-		holders := words.Count(len(provisioning.Holders), "holder of a share is", "holders of shares are")
-		why = fmt.Sprintf("%s there, and %d are needed", holders, provisioning.Needed)
+		holders := words.Count(len(provisioning.Holders), "DKEK share is", "DKEK shares are")
+		why = fmt.Sprintf("%s available, and %d are needed", holders, provisioning.Needed)
 	}
-	fix := "bring back or replace those that are missing"
+	fix := "bring back or replace the missing nodes"
 	if replaced := e.memberNames(func(p *memberInfo) bool { return p.ReplacedBy != "" }); len(replaced) > 0 {
-		fix = "first remove those that were replaced: " + strings.Join(replaced, ", ")
+		fix = "first remove the members that were replaced: " + strings.Join(replaced, ", ")
 	}
-	e.report(localdevice.VerdictWarning, noNode, "margin", "no further node may be lost: "+why, fix)
+	e.report(localdevice.VerdictWarning, noNode, "margin",
+		"the cluster cannot tolerate the loss of another node: "+why, fix)
 }
 
 // findVersions reports the members that prevent the cluster from moving to the next command version.
@@ -233,9 +240,9 @@ func (e *examination) findVersions() {
 	for _, m := range e.bestStatus.Members {
 		if upgradeStarted && !supportsNext(m) && m.ReplacedBy == "" {
 			e.report(localdevice.VerdictWarning, m.Name, "version",
-				fmt.Sprintf("it reads commands up to version %d only, and holds the others back (%s)",
-					m.ReadsTo, cmp.Or(m.Version, "its program is not known")),
-				"bring it back if it is away, and upgrade it; only where it never comes back: nodectl cluster remove "+
+				fmt.Sprintf("the node supports command versions up to %d only, which blocks the cluster's upgrade (%s)",
+					m.ReadsTo, cmp.Or(m.Version, "its release is unknown")),
+				"upgrade and start the node; only if it is lost for good: nodectl cluster remove "+
 					m.Name)
 		}
 	}
@@ -293,35 +300,49 @@ func (e *examination) findNodeWarnings() {
 
 // relayWarnings turns a node's warnings into findings. Each warning has a topic, a machine-readable category at the
 // same index of status.Topics. The topics argument selects the warnings to relay, and specifies their verdicts.
-// Most warnings contain their own advice, so only a few get a separate fix. status may be nil.
+// status may be nil.
 func (e *examination) relayWarnings(status *api.Status, node string, topics map[api.Topic]localdevice.Verdict) {
 	if status == nil || len(status.Topics) != len(status.Warnings) {
 		return
 	}
 	for i, text := range status.Warnings {
 		topic := status.Topics[i]
-		verdict, ok := topics[topic]
-		if !ok {
-			continue
+		if verdict, ok := topics[topic]; ok {
+			e.report(verdict, node, string(topic), text, WarningFix(status, topic, text))
 		}
-
-		fix, cause := "", causes.FromWarning(status.WarningCauses, topic, text)
-		if topic == api.TopicCopies && causes.IsMissingRemedy(status, text) {
-			fix = "each device takes up what it lacks by itself: nodectl device list says how far they are"
-		}
-		if cause == api.CauseBackupFails {
-			fix = "let the node write to its backup-dir; under systemd the unit needs ReadWritePaths= for it"
-		}
-		if cause == api.CauseSinkFails {
-			fix = "remove that cause: the node then sends what the sink lacks by itself"
-		}
-		if topic == api.TopicCertificate {
-			fix = "write the new certificate and its key to the same files: the node takes them up within seconds"
-		}
-		if cause == api.CauseJWKSFails {
-			fix = "check that node's jwks-hosts and jwks-ca, which it reads at its start, and that it reaches the issuer; " +
-				"if the login has the wrong address, correct it with nodectl client set"
-		}
-		e.report(verdict, node, string(topic), text, fix)
 	}
+}
+
+// WarningFix returns the remedy for one of the warnings in status. It returns "" for most warnings, because they
+// contain their own advice.
+func WarningFix(status *api.Status, topic api.Topic, text string) string {
+	switch causes.FromWarning(status.WarningCauses, topic, text) {
+	case api.CauseBackupFails:
+		return "let the node write to its backup-dir; under systemd the unit needs ReadWritePaths= for it"
+	case api.CauseSinkFails:
+		return "make the audit sink writable or reachable again; the node then sends the missing records automatically"
+	case api.CauseJWKSFails:
+		return "check that node's jwks-hosts and jwks-ca (read only at start-up), and that it can reach the issuer; " +
+			"if the login has the wrong address, correct it with nodectl client set"
+	}
+
+	switch topic {
+	case api.TopicCopies:
+		if causes.IsMissingRemedy(status, text) {
+			return "each device loads its missing keys automatically; run nodectl device list to see the progress"
+		}
+	case api.TopicCertificate:
+		return "write the new certificate and its key to the same files; the node reloads them within seconds"
+	case api.TopicRecord:
+		return "check that node's disk, and whether its data directory was edited or restored from a copy; " +
+			"if neither that nor a crash explains the problem, treat the node as compromised (docs/repair/stolen.md)"
+	// The diagnosis does not relay the warnings on the remaining topics, because it has more precise checks.
+	case api.TopicQuorum:
+		return "start or reconnect a majority of the nodes; nodectl cluster diagnose shows what each one needs"
+	case api.TopicReach, api.TopicSealed, api.TopicUnready, api.TopicDevice, api.TopicRestore:
+		if !strings.Contains(text, "nodectl") {
+			return "run nodectl cluster diagnose for the cause and the steps to take"
+		}
+	}
+	return ""
 }

@@ -29,6 +29,8 @@ import (
 type Cause struct {
 	localdevice.Finding
 	Node string `json:"node,omitempty"`
+	// Availability reports on which members keys work. The command sets it in its first finding only.
+	Availability *api.Availability `json:"availability,omitempty"`
 
 	awaitsApprovals bool // the finding is merely that a ceremony needs more approvals
 }
@@ -36,17 +38,18 @@ type Cause struct {
 // Command returns the command nodectl cluster diagnose.
 func Command(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "diagnose", Short: "ask every node, and show what is wrong and what fixes it", Args: cobra.NoArgs,
-		Long: `Asks every node that it can find: at the addresses of --addr, which may be several
-sockets of this machine, at those of the cluster file, and at those that the
-answering nodes know. It needs no quorum, and one node that answers is enough.
-From the answers, and from the nodes that do not answer, it concludes what is
-wrong, at which node, and what fixes it. A plan that stopped half way comes first,
-and then the worst.
+		Use: "diagnose", Short: "check every node, and show what is wrong and how to fix it", Args: cobra.NoArgs,
+		Long: `Checks every node, and reports what is wrong, on which node, and how to fix it. On a
+terminal, the output begins with whether keys work. An interrupted plan is listed
+first, followed by the other problems, worst first.
 
-Changes nothing. Exits 1 if something is broken, and 0 if there are only warnings.
-Without a key, as on a node's socket, the other nodes only say whether they are
-sealed.`,
+The command contacts the addresses in --addr (which may list several local sockets),
+those in the cluster file, and those that the nodes report. It needs no quorum, and
+one responding node is enough. If you have no key, for example on a node's socket,
+the other nodes report only their basic health, such as whether they are sealed.
+
+The command changes nothing. It exits with 1 if something is broken, and with 0 if
+there are only warnings.`,
 		Example: `  nodectl cluster diagnose
   nodectl --addr unix:/run/keycustodian/socket cluster diagnose
   nodectl cluster diagnose -o json`,
@@ -57,7 +60,7 @@ sealed.`,
 			if err != nil {
 				return err
 			}
-			done := a.StartProgress("asking every node")
+			done := a.StartProgress("checking every node")
 			prober.probeAll(ctx)
 			done()
 			// If --timeout has expired, diagnose from the responses that arrived in time.
@@ -67,7 +70,9 @@ sealed.`,
 			if err := prober.sshAgentErr(); err != nil {
 				return err
 			}
-			return printCauses(a, diagnose(prober.cluster, prober.probes))
+			causes := diagnose(prober.cluster, prober.probes) // never empty
+			causes[0].Availability = findAvailability(prober.cluster, prober.probes)
+			return printCauses(a, causes)
 		},
 	}
 }
@@ -92,11 +97,14 @@ func FindCauses(ctx context.Context, a *cli.App, key crypto.Signer) ([]Cause, er
 // printCauses prints the findings. It returns an error if printing fails or any verdict is "broken".
 func printCauses(a *cli.App, causes []Cause) error {
 	err := a.PrintResult(causes, func(w io.Writer) {
+		if len(causes) > 0 {
+			PrintAvailability(w, causes[0].Availability)
+		}
 		cli.Header(w, "VERDICT", "NODE", "CHECK", "FOUND")
 		for _, c := range causes {
 			cli.Row(w, c.Verdict, c.Node, c.Check, c.What)
 			if c.Fix != "" {
-				fmt.Fprintf(w, "\t\t\tmend: %s\n", api.OneLine(c.Fix))
+				fmt.Fprintf(w, "\t\t\t%s: %s\n", cli.Cell{Pipe: "mend", Terminal: "fix"}.For(w), api.OneLine(c.Fix))
 			}
 		}
 	})
@@ -170,7 +178,7 @@ func diagnose(cluster string, probes []*NodeProbe) []Cause {
 	if len(e.causes) == 0 || e.causes[0].Verdict != localdevice.VerdictBroken {
 		responding := e.memberNames(func(p *memberInfo) bool { return p.probe != nil })
 		e.report(localdevice.VerdictOK, noNode, "cluster",
-			fmt.Sprintf("%d of %d members answer here, and they have a quorum", len(responding), len(e.members)), "")
+			fmt.Sprintf("%d of %d members respond, and the cluster has a quorum", len(responding), len(e.members)), "")
 	}
 
 	// A plan that stopped partway comes first, because following the advice for other findings could invalidate it.
@@ -185,10 +193,10 @@ func diagnose(cluster string, probes []*NodeProbe) []Cause {
 // program.
 var embeddedAdvice = strings.NewReplacer(
 	atSocket, "nodectl --addr unix:SOCKET ",
-	"systemctl status keycustodian", "see whether its program runs",
-	"systemctl restart keycustodian", "restart its program",
-	"its log has more: journalctl -u keycustodian", "the log of its program has more",
-	"its log says why: journalctl -u keycustodian", "the log of its program says why",
+	"systemctl status keycustodian", "check that its host program is running",
+	"systemctl restart keycustodian", "restart its host program",
+	"for details, run journalctl -u keycustodian", "for details, see the log of its host program",
+	"logs the cause: journalctl -u keycustodian", "logs the cause in the log of its host program",
 )
 
 // noNode is the node name in a finding that concerns no single node.

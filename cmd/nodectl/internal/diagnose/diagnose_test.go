@@ -72,7 +72,7 @@ func TestDiagnoseConcludes(t *testing.T) {
 		says func(a, b, c *NodeProbe)
 		want []string // verdict, node, check, and the beginning of the text; there are no other findings
 	}{
-		"all is well": {func(a, b, c *NodeProbe) {}, []string{"ok//cluster/3 of 3 members answer"}},
+		"all is well": {func(a, b, c *NodeProbe) {}, []string{"ok//cluster/3 of 3 members respond"}},
 		"c was replaced": {func(a, b, c *NodeProbe) {
 			c.silent()
 			a.misses(2)
@@ -80,14 +80,16 @@ func TestDiagnoseConcludes(t *testing.T) {
 			a.status.Members[2].ReplacedBy, b.status.Members[2].ReplacedBy = "d", "d"
 			a.status.CanLose.Nodes, b.status.CanLose.Nodes = 0, 0
 		}, []string{
-			"warning/c/member/it was replaced by d, and is still a member", "warning//margin/no further node may be lost", "ok//cluster/2 of 3 members answer",
+			"warning/c/member/the node was replaced by d, and is still a member", "warning//margin/the cluster cannot tolerate the loss of another node",
+			"ok//cluster/2 of 3 members respond",
 		}},
 		"c is cut off": {func(a, b, c *NodeProbe) {
 			a.misses(2)
 			b.misses(2)
 			c.misses(0, 1)
 			c.status.Quorum, c.status.StateAgeSeconds = false, 90
-		}, []string{"broken/c/quorum/it hears from no majority for 1 minute 30 seconds", "broken/c/network/it and a, b do not reach each other"}},
+		}, []string{"broken/c/quorum/the node has had no contact with the quorum for 1 minute 30 seconds",
+			"broken/c/network/this node and a, b do not reach each other"}},
 		"nobody reaches anybody": {func(a, b, c *NodeProbe) {
 			a.misses(1, 2)
 			b.misses(0, 2)
@@ -96,43 +98,48 @@ func TestDiagnoseConcludes(t *testing.T) {
 				w.status.Quorum = false
 			}
 		}, []string{
-			"broken//quorum/none, although 3 of 3 voters run and 2 are enough", "broken/a/network/it and b, c do not", "broken/b/network/it and c do not",
+			"broken//quorum/no quorum, although 3 of 3 voters are running and 2 are enough", "broken/a/network/this node and b, c do not",
+			"broken/b/network/this node and c do not",
 		}},
 		"a has yet to notice that it is alone": {func(a, b, c *NodeProbe) { b.silent(); c.silent(); a.misses(1, 2) },
-			[]string{"broken//quorum/none: 1 of 3 voters take part, and 2 are needed", "broken/b/node/it is down", "broken/c/node/it is down"}},
-		"c does not reach the others": {func(a, b, c *NodeProbe) { c.misses(0, 1) }, []string{"broken/c/network/it does not reach a, b, but they reach it"}},
-		"b does not reach c":          {func(a, b, c *NodeProbe) { b.misses(2) }, []string{"broken/c/network/it reaches b, but they do not reach it"}},
+			[]string{"broken//quorum/no quorum: 1 of 3 voters are active, and 2 are needed", "broken/b/node/the node is down",
+				"broken/c/node/the node is down"}},
+		"c does not reach the others": {func(a, b, c *NodeProbe) { c.misses(0, 1) },
+			[]string{"broken/c/network/this node cannot reach a, b, but they reach it"}},
+		"b does not reach c": {func(a, b, c *NodeProbe) { b.misses(2) }, []string{"broken/c/network/this node reaches b, but they do not reach it"}},
 		"c is not reached from here only": {func(a, b, c *NodeProbe) { c.silent() },
-			[]string{"warning/c/node/it runs and answers a, b, but not here: nothing listens at unix:/none", "ok//cluster/2 of 3 members answer here"}},
+			[]string{"warning/c/node/the node responds to a, b, but not to this command: nothing listens at unix:/none", "ok//cluster/2 of 3 members respond"}},
 		"c is down": {func(a, b, c *NodeProbe) { c.silent(); a.misses(2); b.misses(2) },
-			[]string{"broken/c/node/it is down: nothing listens at unix:/none: " +
-				"it does not run, or waits for its seal secret; nor does it answer a, b for 1 minute 30 seconds"}},
+			[]string{"broken/c/node/the node is down: nothing listens at unix:/none: " +
+				"it is stopped, or is waiting for its seal secret; it has not responded to a, b for 1 minute 30 seconds"}},
 		"nobody answers": {func(a, b, c *NodeProbe) { a.silent(); b.silent(); c.silent() },
 			[]string{
-				"broken//quorum/no node tells its status, of 3 that were asked", "broken/a/node/it is down",
-				"broken/b/node/it is down", "broken/c/node/it is down",
+				"broken//quorum/no node returned its status; 3 queried", "broken/a/node/the node is down",
+				"broken/b/node/the node is down", "broken/c/node/the node is down",
 			}},
 		"only a answers, and the others may go on without it": {func(a, b, c *NodeProbe) {
 			b.fails(syscall.EHOSTUNREACH)
 			c.fails(syscall.EHOSTUNREACH)
 			a.misses(1, 2)
 			a.status.Quorum = false
-		}, []string{"broken//quorum/none is seen from here: 1 of 3 voters take part, and b, c, which do not answer here, may have one",
-			"broken/b/node/it does not answer: unix:/none cannot be reached; nor does it answer a", "broken/c/node/it does not answer"}},
+		}, []string{"broken//quorum/no quorum is visible from this machine: " +
+			"1 of 3 voters are active, and b, c, which cannot be reached from here, may have one",
+			"broken/b/node/the node does not respond: unix:/none cannot be reached; it has not responded to a", "broken/c/node/the node does not respond"}},
 		"only a tells all, and the others have a quorum without it": {func(a, b, c *NodeProbe) {
 			b.tells(nil)
 			c.tells(nil)
 			a.misses(1, 2)
 			a.status.Quorum = false
-		}, []string{"broken/a/quorum/it hears from no majority, and others do", "not checked/b/node/it tells this caller", "not checked/c/node/"}},
+		}, []string{"broken/a/quorum/the node has had no contact with the quorum, although other nodes have",
+			"not checked/b/node/without an authorised key, the node reports", "not checked/c/node/"}},
 		"only a tells all, and nobody has a quorum": {func(a, b, c *NodeProbe) {
 			b.tells(nil)
 			c.tells(nil)
 			a.misses(1, 2)
 			a.status.Quorum, b.health.Quorum, c.health.Quorum = false, false, false
 		}, []string{
-			"broken//quorum/none, although 3 of 3 voters run",
-			"not checked/b/node/it tells this caller only that it is open, and hears from no majority", "not checked/c/node/",
+			"broken//quorum/no quorum, although 3 of 3 voters are running",
+			"not checked/b/node/without an authorised key, the node reports only that it is open, and has no quorum", "not checked/c/node/",
 		}},
 		"only a answers, and one other may run": {func(a, b, c *NodeProbe) {
 			b.fails(syscall.EHOSTUNREACH)
@@ -140,23 +147,23 @@ func TestDiagnoseConcludes(t *testing.T) {
 			a.misses(1, 2)
 			a.status.Quorum = false
 		}, []string{
-			"broken//quorum/none: 1 of 3 voters take part, and 2 are needed. 1 more must come back, of: b, c",
-			"broken/b/node/it does not answer", "broken/c/node/it is down",
+			"broken//quorum/no quorum: 1 of 3 voters are active, and 2 are needed. 1 more must come back, of: b, c",
+			"broken/b/node/the node does not respond", "broken/c/node/the node is down",
 		}},
 		"this user may not open the socket": {func(a, b, c *NodeProbe) { c.fails(syscall.EACCES) },
-			[]string{"warning/c/node/it runs and answers a, b, but not here: this user may not open unix:/none", "ok//"}},
+			[]string{"warning/c/node/the node responds to a, b, but not to this command: you do not have permission to open unix:/none", "ok//"}},
 		"c's name is not known here": {func(a, b, c *NodeProbe) { c.fails(&net.DNSError{Name: "c.example", IsNotFound: true}) },
-			[]string{"warning/c/node/it runs and answers a, b, but not here: the name c.example has no address here", "ok//"}},
+			[]string{"warning/c/node/the node responds to a, b, but not to this command: the name c.example cannot be resolved on this machine", "ok//"}},
 		"no TLS at c's port": {func(a, b, c *NodeProbe) { c.fails(tls.RecordHeaderError{}) },
-			[]string{"warning/c/node/it runs and answers a, b, but not here: a program that is no node answers at unix:/none", "ok//"}},
+			[]string{"warning/c/node/the node responds to a, b, but not to this command: a program other than a node responds at unix:/none", "ok//"}},
 		"without a key": {func(a, b, c *NodeProbe) { c.tells(nil) },
-			[]string{"not checked/c/node/it tells this caller only that it is open", "ok//cluster/"}},
+			[]string{"not checked/c/node/without an authorised key, the node reports only that it is open", "ok//cluster/"}},
 		"with a key that may not": {func(a, b, c *NodeProbe) {
 			for _, w := range []*NodeProbe{a, b, c} {
 				w.tells(&api.Error{Code: api.CodeForbidden})
 			}
 		}, []string{
-			"broken//key/no node tells this caller more than its health, of 3 that were asked",
+			"broken//key/without an authorised key, nodes report only their health; 3 queried",
 			"not checked/a/node/", "not checked/b/node/", "not checked/c/node/",
 		}},
 		"c waits for its PIN": {func(a, b, c *NodeProbe) {
@@ -169,18 +176,19 @@ func TestDiagnoseConcludes(t *testing.T) {
 			[]string{"broken/c/sealed/sealed: no secret"}},
 		"c is in no cluster": {func(a, b, c *NodeProbe) {
 			c.ID, c.status = "new", &api.Status{Node: api.NodeStatus{ID: "new", Name: "d", State: api.StateUnready}}
-		}, []string{"broken/c/cluster/it is in no cluster", "warning/c/node/it runs and answers a, b, but not here: its address is not known"}},
+		}, []string{"broken/c/cluster/the node is in no cluster",
+			"warning/c/node/the node responds to a, b, but not to this command: its address is not known"}},
 		"c is of another cluster": {func(a, b, c *NodeProbe) { c.ID, c.status.Cluster.ID, c.status.Node.Applied = "new", "theirs", 99 },
-			[]string{"warning/c/node/", "warning/c/cluster/it is in another cluster, theirs", "ok//cluster/2 of 3"}},
+			[]string{"warning/c/node/", "warning/c/cluster/the node is in another cluster, theirs", "ok//cluster/2 of 3"}},
 		"c waits for the state of the cluster": {func(a, b, c *NodeProbe) {
 			c.status.Members, c.status.Quorum, c.status.Node.State, c.status.Node.Missing = nil, false, api.StateUnready, "the state has yet to arrive"
-		}, []string{"broken/c/quorum/it hears from no majority"}},
+		}, []string{"broken/c/quorum/the node has had no contact with the quorum"}},
 		"c has moved, and has no state yet": {func(a, b, c *NodeProbe) {
 			a.misses(2)
 			b.misses(2)
 			c.looksFor(a, b)
 			c.status.Members = nil
-		}, []string{"broken/c/quorum/it hears from no majority", "broken/c/address/no member answers"}},
+		}, []string{"broken/c/quorum/the node has had no contact with the quorum", "broken/c/address/no member answers"}},
 		"all have moved, and c has the former addresses": {func(a, b, c *NodeProbe) {
 			for _, w := range []*NodeProbe{a, b, c} {
 				w.status.Node.Address = "new " + w.Name
@@ -191,7 +199,7 @@ func TestDiagnoseConcludes(t *testing.T) {
 			}
 			c.misses(0, 1)
 			c.looksFor(a, b)
-		}, []string{"broken/c/quorum/it hears from no majority", "broken/c/address/no member answers"}},
+		}, []string{"broken/c/quorum/the node has had no contact with the quorum", "broken/c/address/no member answers"}},
 		"c is cut off, and nobody has moved": {func(a, b, c *NodeProbe) {
 			for _, w := range []*NodeProbe{a, b, c} {
 				w.status.Node.Address = "x"
@@ -200,7 +208,8 @@ func TestDiagnoseConcludes(t *testing.T) {
 			b.misses(2)
 			c.misses(0, 1)
 			c.looksFor(a, b)
-		}, []string{"broken/c/quorum/it hears from no majority", "broken/c/network/it and a, b do not reach each other", "broken/c/address/no member answers"}},
+		}, []string{"broken/c/quorum/the node has had no contact with the quorum", "broken/c/network/this node and a, b do not reach each other",
+			"broken/c/address/no member answers"}},
 		"c does not know yet whose its objects are": {func(a, b, c *NodeProbe) { c.device.UnknownObjects = 2 },
 			[]string{"not checked/c/device/2 objects in the device cannot be identified", "ok//cluster/"}},
 		"c's device is gone, and says so twice": {func(a, b, c *NodeProbe) {
@@ -211,7 +220,7 @@ func TestDiagnoseConcludes(t *testing.T) {
 			c.device.State, c.device.Kind, c.device.Serial = "gone", "", ""
 		}, []string{"broken/c/device/its device is gone"}},
 		"c's device has another DKEK": {func(a, b, c *NodeProbe) { c.device.State, c.device.KCV = "foreign DKEK", "cd" },
-			[]string{"broken/c/device/soft S holds another DKEK than the cluster's"}},
+			[]string{"broken/c/device/soft S holds a DKEK that is not the cluster's"}},
 		"c's device is blank": {func(a, b, c *NodeProbe) {
 			c.device.State, c.device.KCV, c.device.UserTries, c.device.SOTries = "blank", "", 0, 0
 		},
@@ -222,46 +231,50 @@ func TestDiagnoseConcludes(t *testing.T) {
 			[]string{"warning/c/SO-PIN tries/the SO-PIN is blocked for good", "ok//"}},
 		"disks": {func(a, b, c *NodeProbe) { b.status.Node.Disk.Free, c.status.Node.Disk.Free = 100<<20, 0 },
 			[]string{"broken/c/disk/0 MiB", "warning/b/disk/100 MiB"}},
-		"c differs": {func(a, b, c *NodeProbe) { c.status.Node.Digest = "e" }, []string{"broken/c/state/its state after entry 9 is not that of a, b"}},
+		"c differs": {func(a, b, c *NodeProbe) { c.status.Node.Digest = "e" }, []string{"broken/c/state/its state after entry 9 differs from that of a, b"}},
 		"a and c differ, and nobody knows who is right": {func(a, b, c *NodeProbe) { b.silent(); c.status.Node.Digest = "e" },
 			[]string{"broken//state/the states of a, c after entry 9 differ, and no majority shows which is right", "warning/b/node/"}},
-		"c lags": {func(a, b, c *NodeProbe) { c.status.Node.Applied, c.lag = 2, 7 }, []string{"warning/c/log/it lags by 7 entries", "ok//cluster/"}},
+		"c lags": {func(a, b, c *NodeProbe) { c.status.Node.Applied, c.lag = 2, 7 }, []string{"warning/c/log/the node's log lags by 7 entries",
+			"ok//cluster/"}},
 		"a share too few": {func(a, b, c *NodeProbe) {
 			a.status.Restore = api.Restore{Needed: 2, Holders: []string{"a"}, Why: "shares are lost"}
-		}, []string{"broken//shares/no blank device could be filled now: shares are lost. 1 more must come back"}},
+		}, []string{"broken//shares/a dead device cannot be replaced: shares are lost. 1 more must come back"}},
 		"shares are lost for good": {func(a, b, c *NodeProbe) {
 			a.status.Restore = api.Restore{Needed: 2, Holders: []string{"a"}, Why: "shares are lost"}
 			a.status.Warnings, a.status.Topics = []string{"beyond reach"}, []api.Topic{api.TopicLost}
 		}, []string{"broken//lost/beyond reach"}},
 		"no voter may be lost": {func(a, b, c *NodeProbe) { a.status.CanLose = api.CanLose{Shares: 1} },
-			[]string{"warning//margin/no further node may be lost: with one voter less there is no quorum", "ok//"}},
+			[]string{"warning//margin/the cluster cannot tolerate the loss of another node: losing another voter would leave no quorum", "ok//"}},
 		"c holds a version back": {func(a, b, c *NodeProbe) { a.status.Members[0].ReadsTo, a.status.Members[1].ReadsTo = 4, 4 },
-			[]string{"warning/c/version/it reads commands up to version 3 only", "ok//cluster/"}},
+			[]string{"warning/c/version/the node supports command versions up to 3 only", "ok//cluster/"}},
 		"the host has removed c": {func(a, b, c *NodeProbe) {
 			at := time.Unix(1e9, 0)
 			a.status.Members[2].Removal = &api.Removal{At: &at}
 		}, []string{
-			"warning/c/removal/its server is no longer in the host's log; the custodian will be removed at 2001-09-09T01:46:40Z, unless", "ok//cluster/",
+			"warning/c/removal/the node's server has left the host program's Raft cluster; the custodian will be removed at 2001-09-09T01:46:40Z, unless",
+			"ok//cluster/",
 		}},
 		"the host has removed c, whose share is needed": {func(a, b, c *NodeProbe) { a.status.Members[2].Removal = &api.Removal{Prevented: "too few"} },
 			[]string{
-				"warning/c/removal/its server is no longer in the host's log; the custodian stays a member, since it cannot be removed: too few",
+				"warning/c/removal/the node's server has left the host program's Raft cluster; the custodian stays a member, since it cannot be removed: " +
+					"too few",
 				"ok//cluster/",
 			}},
 		"a ceremony waits": {func(a, b, c *NodeProbe) {
 			a.status.Ceremonies = []api.Ceremony{
 				{ID: "1", Kind: "drill", State: api.CeremonyOpen, Needed: 2, ExpiresAt: time.Unix(1e9, 0), Approvals: make([]api.Approval, 1)},
 			}
-		}, []string{"warning//ceremony/drill 1 has 1 of 2 approvals, and ends at 2001-09-09T01:46:40Z", "ok//cluster/"}},
+		}, []string{"warning//ceremony/drill 1 has 1 of 2 approvals, and expires at 2001-09-09T01:46:40Z", "ok//cluster/"}},
 		"d leads the host's log without a custodian": {func(a, b, c *NodeProbe) {
 			for _, w := range []*NodeProbe{a, b, c} {
 				w.status.Quorum, w.status.HostLog = false, &api.HostLog{Leader: "d", WithoutCustodian: []string{"d", "e"}}
 				w.status.Warnings, w.status.Topics = []string{"d leads"}, []api.Topic{api.TopicLeader}
 			}
-		}, []string{"broken/d/leader/it leads the host's log, and has no custodian", "warning/e/custodian/it is a member of the host's log"}},
+		}, []string{"broken/d/leader/this server is the host program's leader, but has no custodian",
+			"warning/e/custodian/this server belongs to the host program's Raft cluster"}},
 		"d has no custodian, and b leads the host's log": {func(a, b, c *NodeProbe) {
 			a.status.HostLog = &api.HostLog{Leader: "b", WithoutCustodian: []string{"d"}}
-		}, []string{"warning/d/custodian/it is a member of the host's log", "ok//cluster/3 of 3"}},
+		}, []string{"warning/d/custodian/this server belongs to the host program's Raft cluster", "ok//cluster/3 of 3"}},
 		"c leads the host's log, and its custodian is down": {func(a, b, c *NodeProbe) {
 			c.silent()
 			for _, w := range []*NodeProbe{a, b} {
@@ -269,13 +282,13 @@ func TestDiagnoseConcludes(t *testing.T) {
 				w.status.Quorum, w.status.HostLog = false, &api.HostLog{Leader: "c"}
 				w.status.Warnings, w.status.Topics = []string{"c leads"}, []api.Topic{api.TopicLeader}
 			}
-		}, []string{"broken/c/leader/it leads the host's log, and its custodian does not answer", "broken/c/node/it is down"}},
+		}, []string{"broken/c/leader/this server is the host program's leader, but its custodian does not respond", "broken/c/node/the node is down"}},
 		"the program around the nodes was restored": {func(a, b, c *NodeProbe) {
 			for _, w := range []*NodeProbe{b, c} {
 				w.status.Warnings, w.status.Topics = []string{"put back"}, []api.Topic{api.TopicRestored}
 			}
 			c.status.Node.State, c.status.Node.Missing = api.StateUnready, "put back"
-		}, []string{"broken//restored/the program around the nodes was restored from a backup, as b, c noticed: changes are refused"}},
+		}, []string{"broken//restored/the host program was restored from a backup, as b, c noticed: changes are refused"}},
 		"what nodes warn of": {func(a, b, c *NodeProbe) {
 			a.status.Warnings, a.status.Topics = []string{"no quorum", "a's clock", "few copies"}, []api.Topic{api.TopicQuorum, api.TopicClock, api.TopicCopies}
 			b.status.Warnings, b.status.Topics = []string{"on this node: x", "b's clock"}, []api.Topic{api.TopicRecord, api.TopicClock}
@@ -382,17 +395,17 @@ func TestAdviceForDevices(t *testing.T) {
 		"blank, and a ceremony waits": {func(a, c *NodeProbe) {
 			c.device.State, c.device.KCV = "blank", ""
 			a.status.Ceremonies = []api.Ceremony{{ID: "7", Kind: "provision", State: api.CeremonyOpen}}
-		}, "see whether ceremony 7 fills it already: nodectl ceremony show 7; only if not: " + replace},
+		}, "check whether ceremony 7 is already provisioning the device: nodectl ceremony show 7; only if not: " + replace},
 		"half filled by a ceremony": {func(a, c *NodeProbe) {
 			c.device.State, c.device.KCV = "shares missing", ""
 			a.status.Ceremonies = []api.Ceremony{{ID: "7", Kind: "provision", State: api.CeremonyApproved}}
-		}, "see whether ceremony 7 fills it already: nodectl ceremony show 7; only if not: put back"},
+		}, "check whether ceremony 7 is already provisioning the device: nodectl ceremony show 7; only if not: put back"},
 		"another ceremony": {func(a, c *NodeProbe) {
 			c.device.State, c.device.KCV = "blank", ""
 			a.status.Ceremonies = []api.Ceremony{{ID: "7", Kind: "govern", State: api.CeremonyOpen}}
 		}, replace},
 		"keys that were not loaded": {func(_, c *NodeProbe) { c.device.Restored = &api.Restored{Total: 3, Failed: 2} },
-			"the node tries again by itself, and its log says why"},
+			"the node retries automatically, and logs the cause"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			heard := ward3()

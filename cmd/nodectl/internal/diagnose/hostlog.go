@@ -35,13 +35,13 @@ func (e *examination) findRestored() {
 	tooOld := e.memberNames(func(p *memberInfo) bool { return p.hasStatus() && p.probe.status.Node.BackupTooOld })
 	if len(tooOld) > 0 {
 		e.report(localdevice.VerdictBroken, noNode, "restored",
-			"the program around the nodes was restored from a backup from before the custodians had a cluster, as "+
+			"the host program was restored from a backup from before the custodians had a cluster, as "+
 				strings.Join(tooOld, ", ")+
-				" noticed: changes are refused, and the cluster cannot go on from that backup",
+				" noticed: changes are refused, and the cluster cannot resume from that backup",
 			hints.RestoreLaterBackup+"; see "+hostRepairPage)
 	} else if names := e.memberNames((*memberInfo).isRestored); len(names) > 0 {
 		e.report(localdevice.VerdictBroken, noNode, "restored",
-			"the program around the nodes was restored from a backup, as "+strings.Join(names, ", ")+
+			"the host program was restored from a backup, as "+strings.Join(names, ", ")+
 				" noticed: changes are refused",
 			"at "+names[0]+": "+atSocket+"cluster resume; see "+hostRepairPage)
 	}
@@ -53,23 +53,26 @@ func (e *examination) findHostLog() {
 	if e.bestStatus == nil || e.bestStatus.HostLog == nil {
 		return
 	}
-	const leaderAdvice = "make another member lead, by the means of the program around the nodes"
-	joinAdvice := "nodectl cluster token; and with that token, on its node: " + atSocket + "cluster join"
+	const leaderAdvice = "use the host program to transfer leadership to another server"
+	joinAdvice := "run nodectl cluster token, and use the token on that server: " + atSocket + "cluster join"
 	leader, withoutCustodian := e.bestStatus.HostLog.Leader, e.bestStatus.HostLog.WithoutCustodian
 	// A leader that has no custodian at all is reported by the loop below, with different advice.
 	if e.leaderHasNoCustodian() && !slices.Contains(withoutCustodian, leader) {
 		e.report(localdevice.VerdictBroken, leader, "leader",
-			"it leads the host's log, and its custodian does not answer: nothing can be changed, and no key can be made",
+			"this server is the host program's leader, but its custodian does not respond: "+
+				"changes and new keys are refused",
 			leaderAdvice+"; or bring its custodian back")
 	}
 	for _, name := range withoutCustodian {
 		if name == leader {
 			e.report(localdevice.VerdictBroken, name, "leader",
-				"it leads the host's log, and has no custodian in this cluster: nothing can be changed, and no key can be made",
+				"this server is the host program's leader, but has no custodian in this cluster: "+
+					"changes and new keys are refused",
 				leaderAdvice+"; then "+joinAdvice)
 		} else {
 			e.report(localdevice.VerdictWarning, name, "custodian",
-				"it is a member of the host's log, and has no custodian in this cluster: if it leads, nothing can be changed",
+				"this server belongs to the host program's Raft cluster, and has no custodian in this cluster: "+
+					"if it becomes the leader, changes will be refused",
 				joinAdvice)
 		}
 	}

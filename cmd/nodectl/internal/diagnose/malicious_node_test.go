@@ -224,7 +224,7 @@ func TestDiagnoseKnowsWhatIsNoNode(t *testing.T) {
 			r := roundOf(t, newTeller(t, "other"))
 			w := &NodeProbe{Endpoint: api.Endpoint{Address: listener.Addr().String()}}
 			r.queryNode(t.Context(), w)
-			if s := w.ExplainFailure(); s.conclusion != "" || !strings.Contains(s.Seen, "no node") {
+			if s := w.ExplainFailure(); s.conclusion != "" || !strings.Contains(s.Seen, " program ") {
 				t.Errorf("%v: %+v", w.Err, s)
 			}
 		})

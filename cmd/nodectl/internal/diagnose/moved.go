@@ -23,7 +23,7 @@ func (e *examination) findMoved() {
 	}
 	if len(names) > 1 {
 		e.report(localdevice.VerdictBroken, noNode, "address",
-			strings.Join(names, ", ")+" run, but look for each other at old addresses",
+			strings.Join(names, ", ")+" are running, but are trying to reach each other at old addresses",
 			"on "+names[0]+": "+atSocket+"cluster reconnect "+strings.Join(addresses[1:], " "))
 	}
 }

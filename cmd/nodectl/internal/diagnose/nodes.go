@@ -35,21 +35,22 @@ func (e *examination) findMissingStatus() {
 		// Every node is an outsider, which findNonMembers reports. Suspect the addresses only if all of those nodes
 		// belong to other clusters. A node that is in no cluster has an empty cluster ID.
 		if !slices.ContainsFunc(e.outsiders, func(probe *NodeProbe) bool { return probe.status.Cluster.ID == "" }) {
-			e.report(localdevice.VerdictBroken, noNode, "cluster", "no member of this cluster answers",
+			e.report(localdevice.VerdictBroken, noNode, "cluster", "no member of this cluster responds",
 				"check the cluster file and the addresses")
 		}
 	case e.bestStatus == nil && slices.ContainsFunc(e.probes, func(p *NodeProbe) bool { return p.health != nil }):
 		e.report(localdevice.VerdictBroken, noNode, "key",
-			fmt.Sprintf("no node tells this caller more than its health, of %d that were asked", len(e.probes)),
-			"give an operator's or auditor's key with NODECTL_KEY; or, "+onItsMachine)
+			fmt.Sprintf("without an authorised key, nodes report only their health; %d queried", len(e.probes)),
+			"set NODECTL_KEY to an operator's or auditor's key; or, "+onItsMachine)
 	case e.bestStatus == nil:
 		e.report(localdevice.VerdictBroken, noNode, "quorum",
-			fmt.Sprintf("no node tells its status, of %d that were asked", len(e.probes)),
-			"see below what each lacks; "+onItsMachine)
+			fmt.Sprintf("no node returned its status; %d queried", len(e.probes)),
+			"follow the advice for each node below, or run, "+onItsMachine+". Only if all the machines are lost "+
+				"for good, rebuild the cluster from a backup and the escrow files: docs/repair/repair-everything.md")
 	case len(e.bestStatus.Members) == 0 && e.bestStatus.Node.State != api.StateSealed:
 		e.report(localdevice.VerdictBroken, e.bestStatus.Node.Name, "cluster",
-			"the cluster's state has yet to reach it: "+e.bestStatus.Node.Missing,
-			"check that it and the other members reach each other")
+			"the node has not received the cluster's state yet: "+e.bestStatus.Node.Missing,
+			"check the network between this node and the other members")
 	}
 }
 
@@ -79,28 +80,30 @@ func (e *examination) findQuorum() {
 		for i := range e.members {
 			if member := &e.members[i]; member.hasStatus() && !member.probe.status.Quorum {
 				e.report(localdevice.VerdictBroken, member.Name, "quorum",
-					"it hears from no majority"+forDuration(member.probe.status.StateAgeSeconds)+
-						", and others do: it refuses changes",
-					"see what cuts it off from the others")
+					"the node has had no contact with the quorum"+forDuration(member.probe.status.StateAgeSeconds)+
+						", although other nodes have, so it refuses changes",
+					"check the network between this node and the other members")
 			}
 		}
 	case active < need && len(unknown) >= need: // the unreachable voters could form a quorum by themselves
 		e.report(localdevice.VerdictBroken, noNode, "quorum",
 			fmt.Sprintf(
-				"none is seen from here: %d of %d voters take part, and %s, which do not answer here, may have one",
+				"no quorum is visible from this machine: "+
+					"%d of %d voters are active, and %s, which cannot be reached from here, may have one",
 				active, voters, strings.Join(unknown, ", ")),
-			"first ask from a machine that reaches them: if they have a quorum, there is nothing to recover")
+			"first run this command on a machine that reaches them: if they have a quorum, there is nothing to recover")
 	case active < need:
 		e.report(localdevice.VerdictBroken, noNode, "quorum",
-			fmt.Sprintf("none: %d of %d voters take part, and %d are needed. %d more must come back, of: %s",
+			fmt.Sprintf("no quorum: %d of %d voters are active, and %d are needed. %d more must come back, of: %s",
 				active, voters, need, need-active, strings.Join(missing, ", ")),
-			"bring them back, as described for each below. Only if somebody has made sure at their machines that they can never come back: "+
+			"bring them back, as described for each below. "+
+				"Only if you have confirmed at the machines that they are lost for good, follow "+
 				quorumRepairPage)
 	case e.leaderHasNoCustodian(): // the host program's leader has no working embedded node; see findHostLog
 	default:
 		e.report(localdevice.VerdictBroken, noNode, "quorum",
-			fmt.Sprintf("none, although %d of %d voters run and %d are enough", active, voters, need),
-			"see below whether they reach each other and can write. After a start they take some seconds: look again")
+			fmt.Sprintf("no quorum, although %d of %d voters are running and %d are enough", active, voters, need),
+			"fix any network or disk problems listed below; if the nodes have just started, retry in a few seconds")
 	}
 }
 
@@ -159,7 +162,8 @@ func (e *examination) findPartitions() {
 // repeatedly reports the member with the most broken links and deletes those links from their set, so that one
 // isolated member yields one finding.
 func (e *examination) reportBrokenLinks(twoWay, oneWay map[brokenLink]bool) {
-	const hint = "check the network between their machines: routes, firewalls, and whether the others can reach the address that %s advertises"
+	const hint = "check the network between their machines: " +
+		"routes, firewalls, and whether the others can reach the address that %s advertises"
 	for len(twoWay) > 0 {
 		name, others := mostAffected(twoWay, bySource)
 		for _, other := range others {
@@ -167,7 +171,8 @@ func (e *examination) reportBrokenLinks(twoWay, oneWay map[brokenLink]bool) {
 			delete(twoWay, brokenLink{other, name})
 		}
 		e.report(localdevice.VerdictBroken, name, "network",
-			fmt.Sprintf("it and %s do not reach each other, but all of them answer here", strings.Join(others, ", ")),
+			fmt.Sprintf("this node and %s do not reach each other, although all of them respond to this command",
+				strings.Join(others, ", ")),
 			fmt.Sprintf(hint, name))
 	}
 	for len(oneWay) > 0 {
@@ -178,7 +183,7 @@ func (e *examination) reportBrokenLinks(twoWay, oneWay map[brokenLink]bool) {
 				delete(oneWay, brokenLink{source, other})
 			}
 			e.report(localdevice.VerdictBroken, source, "network",
-				fmt.Sprintf("it does not reach %s, but they reach it: one direction is cut",
+				fmt.Sprintf("this node cannot reach %s, but they reach it: traffic is blocked in one direction",
 					strings.Join(blockedTargets, ", ")), fmt.Sprintf(hint, blockedTargets[0]))
 			continue
 		}
@@ -186,7 +191,7 @@ func (e *examination) reportBrokenLinks(twoWay, oneWay map[brokenLink]bool) {
 			delete(oneWay, brokenLink{other, target})
 		}
 		e.report(localdevice.VerdictBroken, target, "network",
-			fmt.Sprintf("it reaches %s, but they do not reach it: one direction is cut",
+			fmt.Sprintf("this node reaches %s, but they do not reach it: traffic is blocked in one direction",
 				strings.Join(blockedSources, ", ")), fmt.Sprintf(hint, target))
 	}
 }
@@ -237,7 +242,7 @@ func (e *examination) findSealed() {
 		if needsSecret && isFirstProbe(e.probes, probe) {
 			e.report(localdevice.VerdictBroken, probe.Name, "sealed",
 				cli.FormatNodeState(probe.status.Node.State, probe.status.Node.Missing),
-				"what it says; or, on that node: "+atSocket+"device enter seal")
+				"make the seal secret available, or enter it on that node: "+atSocket+"seal enter")
 		}
 	}
 }
@@ -263,7 +268,7 @@ func (e *examination) findUnready() {
 		}
 		e.report(localdevice.VerdictBroken, member.Name, "node",
 			cli.FormatNodeState(member.probe.status.Node.State, member.probe.status.Node.Missing),
-			"what it says; its log has more: journalctl -u keycustodian")
+			"correct that problem; for details, run journalctl -u keycustodian")
 	}
 }
 
@@ -284,9 +289,9 @@ func (e *examination) findLagging() {
 		member := &e.members[i]
 		if member.hasStatus() && member.probe.lag > 0 && member.probe.status.Node.State == api.StateOpen {
 			e.report(localdevice.VerdictWarning, member.Name, "log",
-				fmt.Sprintf("it lags by %s, and did not catch up in %s",
+				fmt.Sprintf("the node's log lags by %s, and did not catch up in %s",
 					words.Count(member.probe.lag, "entry", "entries"), words.Duration(catchUpTimeout)),
-				"see what slows it: its disk, its processor, the network")
+				"check the node for a slow disk, processor or network")
 		}
 	}
 }
@@ -321,13 +326,15 @@ func (e *examination) findDiverged() {
 			e.report(localdevice.VerdictBroken, noNode, "state",
 				fmt.Sprintf("the states of %s after entry %d differ, and no majority shows which is right",
 					strings.Join(rest, ", "), index),
-				"remove none of them, and keep their data folders: bring the other members back, and look again")
+				"remove none of them, and keep their data directories; "+
+					"bring the other members back, and run this command again")
 		}
 		for _, name := range rest {
 			if majority != nil {
 				e.report(localdevice.VerdictBroken, name, "state",
-					fmt.Sprintf("its state after entry %d is not that of %s", index, strings.Join(majority, ", ")),
-					"it may have keys that no other node has: import them before you replace it, "+
+					fmt.Sprintf("its state after entry %d differs from that of %s", index, strings.Join(majority,
+						", ")),
+					"the node may have keys that no other node has, so import them before you replace it: "+
 						"see docs/repair/repair-diverged.md")
 			}
 		}

@@ -36,10 +36,10 @@ const (
 )
 
 // errOversizedStatus means that a status lists more than maxMembers members, devices or ceremonies.
-var errOversizedStatus = errors.New("its status is that of no cluster")
+var errOversizedStatus = errors.New("the node's status exceeds the limits of a cluster")
 
 // errImpostor means that a node claims to be a member whose key it does not have.
-var errImpostor = errors.New("it has not the key of the member that it says it is")
+var errImpostor = errors.New("the node does not have the key of the member that it claims to be")
 
 // NodeProbe is the result of querying a node at one address. A node's status is its full view of the cluster, and
 // requires an authorised key or a Unix socket. Its health is a short summary that any caller may read.
@@ -97,7 +97,7 @@ func newProber(ctx context.Context, a *cli.App, loadKey func(context.Context) (c
 			if _, err := client.New(client.Config{
 				Addresses: []string{address}, Members: []string{strings.Repeat("0", 64)},
 			}); err != nil {
-				return nil, cli.WithHint("addresses are host:port or unix:/path, with commas between them",
+				return nil, cli.WithHint("specify addresses as host:port or unix:/path, separated by commas",
 					&cli.UsageError{Cause: err})
 			}
 			p.seeds = append(p.seeds, api.Endpoint{Address: address})
@@ -118,7 +118,7 @@ func newProber(ctx context.Context, a *cli.App, loadKey func(context.Context) (c
 		return nil, a.WithClusterFileHint(err)
 	case !local:
 		return nil, cli.WithHint(
-			"give the cluster file with NODECTL_CLUSTER or --cluster, or a node's socket with --addr", err)
+			"specify the cluster file with NODECTL_CLUSTER or --cluster, or a node's socket with --addr", err)
 	}
 
 	p.signer, err = loadKey(ctx)

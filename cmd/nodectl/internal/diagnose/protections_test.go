@@ -44,6 +44,6 @@ func TestDiagnosisWhileRequiredSinksFail(t *testing.T) {
 		t.Errorf("it refers to itself: %+v", causes)
 	}
 	if !slices.ContainsFunc(causes, func(c Cause) bool { return c.Check == "margin" }) {
-		t.Errorf("it does not say that no further node may be lost: %+v", causes)
+		t.Errorf("it does not say that the cluster cannot tolerate the loss of another node: %+v", causes)
 	}
 }

@@ -15,13 +15,15 @@ func (e *examination) findPendingRemovals() {
 		if m.Removal == nil {
 			continue
 		}
-		what := "its server is no longer in the host's log"
-		fix := "bring the server back, and add it to the host's log again; only if it never comes back: nodectl cluster remove " +
+		what := "the node's server has left the host program's Raft cluster"
+		fix := "bring the server back, and add it to the host program's Raft cluster again; " +
+			"only if it never comes back: nodectl cluster remove " +
 			m.Name
 		switch r := m.Removal; {
 		case r.Prevented != "":
 			what += "; the custodian stays a member, since it cannot be removed: " + r.Prevented
-			fix = "bring the server back, and add it to the host's log again; or correct what prevents the removal"
+			fix = "bring the server back, and add it to the host program's Raft cluster again; " +
+				"or correct what prevents the removal"
 		case r.At != nil:
 			what += "; the custodian will be removed at " + words.Time(*r.At) + ", unless the server comes back"
 		default:

@@ -35,7 +35,7 @@ func (e *examination) findSplitBrain() bool {
 		return false
 	}
 
-	what := fmt.Sprintf("%s has the state of a recovery or restore, and %s has the former state",
+	what := fmt.Sprintf("%s has been recovered or restored, but %s still has the previous state",
 		newest.Node.Name, outdated.Node.Name)
 	if outdated.Quorum {
 		e.report(localdevice.VerdictBroken, noNode, "cluster",
@@ -43,7 +43,8 @@ func (e *examination) findSplitBrain() bool {
 			`wipe no device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`)
 	} else if !e.bestStatus.Quorum {
 		e.report(localdevice.VerdictBroken, noNode, "cluster", what,
-			"a restore must be carried out on a majority of the voters, or given up: see step 5 of docs/repair/repair-logs.md")
+			"a restore must be carried out on a majority of the voters, or abandoned: "+
+				"see docs/repair/repair-logs.md")
 	}
 	return outdated.Quorum
 }

@@ -18,7 +18,7 @@ func TestNodesOfTwoIncarnations(t *testing.T) {
 		heard[1].status.Cluster.Incarnation, heard[1].status.Quorum = 2, quorum.newer
 		causes := diagnose("ours", heard)
 		first := causes[0].What + causes[0].Fix
-		if !strings.Contains(first, want) || strings.HasPrefix(first, "b has the state of a recovery") != (want != "") || quorum.former && len(causes) > 1 {
+		if !strings.Contains(first, want) || strings.HasPrefix(first, "b has been recovered") != (want != "") || quorum.former && len(causes) > 1 {
 			t.Errorf("%+v: %+v", quorum, causes)
 		}
 	}

@@ -39,7 +39,7 @@ func inconclusive(symptom, fix string) probeFailure { return probeFailure{Seen: 
 // Advice for an address at which the server presents an unknown key.
 const (
 	ifRotated     = "if its key was rotated: nodectl cluster refresh"
-	elseOtherHost = "else another host has its address, or it is in another cluster"
+	elseOtherHost = "otherwise another host has taken its address, or the node is in another cluster"
 )
 
 // ExplainFailure explains why the probe obtained no status, and what to do about it.
@@ -48,42 +48,45 @@ func (probe *NodeProbe) ExplainFailure() probeFailure {
 	var dnsErr *net.DNSError
 	switch {
 	case errors.As(probe.Err, new(*client.PinError)): // the server's key matches no pinned fingerprint
-		return inconclusive("another key than the members' answers at "+probe.Address, ifRotated+"; "+elseOtherHost)
+		return inconclusive("a server whose key belongs to no known member responds at "+probe.Address,
+			ifRotated+"; "+elseOtherHost)
 	case errors.As(probe.Err, &apiErr):
-		return inconclusive(fmt.Sprintf("%s answers with an error: %s", probe.Address, api.Plain(apiErr.Message)),
+		return inconclusive(fmt.Sprintf("%s responds with an error: %s", probe.Address, api.Plain(apiErr.Message)),
 			apiErr.Hint)
 	case errors.As(probe.Err, &dnsErr):
-		return inconclusive(fmt.Sprintf("the name %s has no address here", dnsErr.Name),
-			"check its spelling and the DNS, or give its address with --addr")
+		return inconclusive(fmt.Sprintf("the name %s cannot be resolved on this machine", dnsErr.Name),
+			"check its spelling and the DNS, or specify the address with --addr")
 	case errors.Is(probe.Err, errImpostor):
 		return inconclusive("a member at "+probe.Address+" claims to be another one, but does not have its key",
 			"treat that machine as compromised, unless keys were rotated: nodectl cluster refresh")
 	case errors.Is(probe.Err, errOversizedStatus):
 		return inconclusive(
-			"the node at "+probe.Address+" names more members, devices or ceremonies than a cluster can have",
+			"the node at "+probe.Address+" reports more members, devices or ceremonies than a cluster can have",
 			"treat that machine as compromised")
 	case errors.As(probe.Err, new(tls.RecordHeaderError)), errors.Is(probe.Err, http.ErrSchemeMismatch):
-		return inconclusive("a program that is no node answers at "+probe.Address, "give the node's own port")
+		return inconclusive("a program other than a node responds at "+probe.Address, "specify the node's API port")
 	case errors.Is(probe.Err, fs.ErrPermission):
-		return inconclusive("this user may not open "+probe.Address, cli.SocketHint)
+		return inconclusive("you do not have permission to open "+probe.Address, cli.SocketHint)
 	case errors.Is(probe.Err, syscall.ECONNREFUSED), errors.Is(probe.Err, fs.ErrNotExist):
-		return probeFailure{"nothing listens at " + probe.Address, ": it does not run, or waits for its seal secret",
-			"on its machine: systemctl status keycustodian; if it waits, " + atSocket +
-				"device enter seal; if its address has changed, ask there with --addr"}
+		return probeFailure{"nothing listens at " + probe.Address, ": it is stopped, or is waiting for its seal secret",
+			"on its machine: systemctl status keycustodian; if the node is sealed, run " + atSocket +
+				"seal enter; if its address has changed, specify the new one with --addr"}
 	case cli.IsPeerPortError(probe.Err):
-		return inconclusive(probe.Address+" accepts connections, but answers no client", cli.PeerPortHint)
+		return inconclusive(probe.Address+" accepts connections, but does not serve clients", cli.PeerPortHint)
 	case probe.interrupted:
-		return inconclusive(probe.Address+" did not answer in time", "give it a longer --timeout")
+		return inconclusive(probe.Address+" did not respond in time", "retry with a longer --timeout")
 	case probe.Connects && !timedOut(probe.Err):
 		return inconclusive(
-			probe.Address+" accepts connections and closes them: it is no node, or a node that is stopping",
-			"see on its machine what listens there, and what its log says")
+			probe.Address+" accepts connections and closes them: "+
+				"it is either another program or a node that is stopping",
+			"on that machine, check which program listens on the port, and read its log")
 	case probe.Connects:
-		return probeFailure{probe.Address + " accepts connections, but does not answer", ": it stands still",
-			"see on its machine what blocks it (a stopped process, a disk that hangs), or systemctl restart keycustodian"}
+		return probeFailure{probe.Address + " accepts connections, but does not respond",
+			": the process appears to hang",
+			"check its machine for a suspended process or a hung disk, or systemctl restart keycustodian"}
 	}
 	return inconclusive(probe.Address+" cannot be reached",
-		"check that its machine runs, and the network between: cables, routes, firewalls")
+		"check that its machine is running, and check the network: cables, routes, firewalls")
 }
 
 func timedOut(err error) bool {
@@ -104,7 +107,7 @@ func (e *examination) explainNoResponse(m api.Member) probeFailure {
 	if probe := e.failedProbe(m); probe != nil {
 		return probe.ExplainFailure()
 	}
-	return inconclusive("its address is not known", "give it with --addr")
+	return inconclusive("its address is not known", "specify the address with --addr")
 }
 
 // failedProbe returns the first failed probe of the member m, or nil.
@@ -138,20 +141,21 @@ func (e *examination) reportNoResponse(member *memberInfo) {
 	what, fix := member.failure.Seen, member.failure.Fix
 	if len(member.reachedBy) > 0 {
 		if member.State != "" && member.State != api.StateOpen {
-			what += "; they call it " + member.State
+			what += "; they report that it is " + member.State
 		}
 		e.report(localdevice.VerdictWarning, member.Name, "node",
-			fmt.Sprintf("it runs and answers %s, but not here: %s", strings.Join(member.reachedBy, ", "), what),
-			fix+"; or ask from another machine")
+			fmt.Sprintf("the node responds to %s, but not to this command: %s", strings.Join(member.reachedBy,
+				", "), what),
+			fix+"; or run this command on another machine")
 		return
 	}
 
-	what = "it does not answer: " + what
+	what = "the node does not respond: " + what
 	if member.isDown() {
-		what = "it is down: " + member.failure.Seen + member.failure.conclusion
+		what = "the node is down: " + member.failure.Seen + member.failure.conclusion
 	}
 	if len(member.notReachedBy) > 0 {
-		what += fmt.Sprintf("; nor does it answer %s%s",
+		what += fmt.Sprintf("; it has not responded to %s%s",
 			strings.Join(member.notReachedBy, ", "), forDuration(member.silentSeconds))
 	}
 
@@ -164,7 +168,7 @@ func (e *examination) reportNoResponse(member *memberInfo) {
 		fix = ifRotated + "; " + hints.RejoinEmptiedNode(member.Name, atSocket) + "; " + elseOtherHost
 	} else if canProvision && e.bestStatus.HostLog == nil { // the nodes have their own Raft log
 		fix += "; if its machine is lost: nodectl node replace " + member.Name + " (docs/repair/repair-node.md)" +
-			", or without a new one nodectl cluster change --remove " + member.Name
+			", or, if you have no new machine, nodectl cluster change --remove " + member.Name
 	}
 	e.report(localdevice.VerdictBroken, member.Name, "node", what, fix)
 }
@@ -173,20 +177,21 @@ func (e *examination) reportNoResponse(member *memberInfo) {
 func (e *examination) reportReplaced(member *memberInfo) {
 	fix := "nodectl cluster remove " + member.Name
 	if member.participates() {
-		fix += "; or if it stays, give it a share again: nodectl dkek reshare"
+		fix += "; or, to keep the node, give it a share again: nodectl dkek reshare"
 	}
 	e.report(localdevice.VerdictWarning, member.Name, "member",
-		"it was replaced by "+member.ReplacedBy+", and is still a member", fix)
+		"the node was replaced by "+member.ReplacedBy+", and is still a member", fix)
 }
 
 // reportHealthOnly reports a node that returned only its health, which any caller may read, and no status.
 func (e *examination) reportHealthOnly(name string, probe *NodeProbe) {
 	state := cli.FormatNodeState(probe.health.State, probe.health.Missing)
 	if !probe.health.Quorum {
-		state += ", and hears from no majority"
+		state += ", and has no quorum"
 	}
-	e.report(localdevice.VerdictUnchecked, name, "node", "it tells this caller only that it is "+state,
-		"give an operator's or auditor's key with NODECTL_KEY")
+	e.report(localdevice.VerdictUnchecked, name, "node",
+		"without an authorised key, the node reports only that it is "+state,
+		"set NODECTL_KEY to an operator's or auditor's key")
 }
 
 // findNonMembers reports nodes that are not in the cluster, and addresses from --addr that returned no status and
@@ -202,15 +207,15 @@ func (e *examination) findNonMembers() {
 		case !isFirstProbe(e.outsiders, probe): // already reported at another address
 		case id == "" && slices.ContainsFunc(e.members, isMissingNamesake):
 			e.report(localdevice.VerdictBroken, probe.Name, "cluster",
-				"it is in no cluster, and has the name of a member that does not answer",
+				"the node is in no cluster, and has the name of a member that does not respond",
 				hints.RejoinEmptiedNode(probe.Name, atSocket))
 		case id == "":
-			e.report(localdevice.VerdictBroken, probe.Name, "cluster", "it is in no cluster",
-				"on that node: "+atSocket+"cluster init to begin one, or cluster join with a token of an existing one")
+			e.report(localdevice.VerdictBroken, probe.Name, "cluster", "the node is in no cluster",
+				"on that node: "+atSocket+"cluster init to create a cluster, or cluster join with a join token")
 		default:
 			e.report(localdevice.VerdictWarning, probe.Name, "cluster",
-				fmt.Sprintf("it is in another cluster, %.32s", id),
-				"leave it out of --addr and NODECTL_ADDR, or give the cluster file of that cluster")
+				fmt.Sprintf("the node is in another cluster, %.32s", id),
+				"leave it out of --addr and NODECTL_ADDR, or specify that cluster's cluster file")
 		}
 	}
 

@@ -4,7 +4,7 @@
 // Both skip children that are false or undefined.
 
 import { callAPI, poll } from "./api.js";
-import { $, badge, count, errorNotice, formatClock, h, show } from "./dom.js";
+import { $, badge, count, errorNotice, formatClock, formatTime, h, show } from "./dom.js";
 import { renderDiagram } from "./picture.js";
 
 // figure returns a tile with one headline value. The tone is "good", "warn" or "bad".
@@ -12,26 +12,45 @@ const figure = (name, tone, value, detail) =>
   h("div", { class: `figure ${tone}` }, h("dt", {}, name), h("dd", { class: "value" }, value),
     h("dd", { class: "quiet" }, detail));
 
+const availabilityLabels = {
+  failing: "failing on", unreachable: "no response from", forwarding: "no usable device on", unknown: "unknown on",
+};
+
+function availabilityFigure({ availability }) {
+  if (!availability?.nodes) return figure("Keys work on", "warn", "Unknown", "this node does not report it");
+  const { working, nodes, until, unserved_versions: unserved } = availability;
+  const list = (label, matching) => matching.length && `${label} ${matching.map((n) => n.name).join(", ")}`;
+  const problems = [
+    until && list(`only until ${formatTime(until)} on`, nodes.filter((n) => n.until)),
+    working && unserved && `except for ${count(unserved, "key version")}`,
+    ...Object.entries(availabilityLabels).map(([state, label]) => list(label, nodes.filter((n) => n.state === state))),
+  ].filter(Boolean);
+  const tone = !working || until || unserved ? "bad" : problems.length ? "warn" : "good";
+  const known = working || nodes.every((n) => n.state === "failing");
+  return figure("Keys work on", tone, known ? `${working} of ${count(nodes.length, "node")}` : "No known node",
+    problems.join("; ") || "applications can use any node");
+}
+
 function quorumFigure(status) {
   const members = status.members ?? [];
   const reachable = members.filter((m) => m.reachable).length;
   // host_log is set if the cluster uses a host program's replicated log.
   const leader = members.find((m) => m.id === status.leader)?.name ?? status.host_log?.leader;
   const nodes = `${reachable} of ${count(members.length, "node")}`;
-  if (!status.quorum) return figure("Quorum", "bad", "None", `Changes are refused. ${nodes} in reach.`);
+  if (!status.quorum) return figure("Quorum", "bad", "None", `Changes are refused. ${nodes} can be reached.`);
   return figure("Quorum", reachable < members.length ? "warn" : "good", nodes,
     leader ? `the leader is ${leader}` : "no leader is known");
 }
 
 const faultToleranceFigure = ({ can_lose: spare }) =>
-  figure("Can still be lost", spare.nodes > 0 ? "good" : "warn", count(spare.nodes, "node"),
+  figure("Tolerates the loss of", spare.nodes > 0 ? "good" : "warn", count(spare.nodes, "node"),
     `${count(spare.voters, "voter")}, ${count(spare.shares, "share")}, ${count(spare.operators, "operator's key", "operators' keys")}`);
 
 const restoreFigure = ({ restore }) =>
   restore.possible
-    ? figure("A restore", "good", "Works now",
-      `needs ${restore.needed} of ${count(restore.holders.length, "holder")}, ${count(restore.approvals, "approval")}`)
-    : figure("A restore", "bad", "Would not work", restore.why);
+    ? figure("A dead device", "good", "Can be replaced",
+      `needs ${count(restore.needed, "share")} (${restore.holders.length} available) and ${count(restore.approvals, "approval")}`)
+    : figure("A dead device", "bad", "Cannot be replaced", restore.why);
 
 function keysFigure({ keys, protections, backup_gap: gap }) {
   const unusable = protections?.find((p) => p.name === "key_devices")?.count;
@@ -55,7 +74,8 @@ let findingsStale = false; // whether those parts have changed since the last di
 let diagnosesInFlight = 0;
 
 export function renderOverview(status) {
-  show($("#figures"), quorumFigure(status), faultToleranceFigure(status), restoreFigure(status), keysFigure(status));
+  show($("#figures"), availabilityFigure(status), quorumFigure(status), faultToleranceFigure(status),
+    restoreFigure(status), keysFigure(status));
   show($("#source"), `reported by ${status.node.name} at ${formatClock(Date.now())}`);
   renderDiagram(status);
   // A diagnosis connects to every node, so it is polled slowly, and run early when the status changes.
@@ -89,7 +109,7 @@ export const refreshFindings = poll({
   render(findings) {
     show($("#findings"),
       findings.length ? findings.map(finding) : h("li", { class: "whole quiet" }, "Nothing is wrong."));
-    show($("#diagnosed"), `every node was asked at ${formatClock(Date.now())}`);
+    show($("#diagnosed"), `all nodes were checked at ${formatClock(Date.now())}`);
   },
   onError(error) {
     show($("#findings"), h("li", { class: "whole" }, errorNotice(error)));

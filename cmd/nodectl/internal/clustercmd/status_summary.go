@@ -1,0 +1,58 @@
+package clustercmd
+
+import (
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// urgentTopics are the topics of the warnings that explain an outage or threaten a loss of keys, worst first.
+var urgentTopics = []api.Topic{
+	api.TopicStopped, api.TopicSecondCluster, api.TopicRebuild, api.TopicRestored, api.TopicLeader, api.TopicQuorum,
+	api.TopicLost, api.TopicAudit, api.TopicSealed, api.TopicUnready, api.TopicReach, api.TopicDevice,
+}
+
+// printSummary writes the start of the status for a terminal: whether keys work, and then the problems, worst first.
+// onlyCopies is the result of onlyCopyWarnings.
+func printSummary(w io.Writer, st api.Status, onlyCopies []string) {
+	diagnose.PrintAvailability(w, st.Availability)
+
+	type problem struct {
+		text, fix string
+		rank      int
+	}
+	var problems []problem
+	for _, text := range onlyCopies {
+		problems = append(problems, problem{text: text})
+	}
+	for i, text := range st.Warnings {
+		p := problem{text: text, rank: len(urgentTopics)}
+		if len(st.Topics) == len(st.Warnings) {
+			p.fix = diagnose.WarningFix(&st, st.Topics[i], text)
+			if rank := slices.Index(urgentTopics, st.Topics[i]); rank >= 0 {
+				p.rank = rank
+			}
+		}
+		problems = append(problems, p)
+	}
+	for _, row := range st.Protections {
+		if row.Recommendation != "" {
+			problems = append(problems, problem{text: row.Recommendation, rank: len(urgentTopics)})
+		}
+	}
+	slices.SortStableFunc(problems, func(x, y problem) int { return x.rank - y.rank })
+
+	for _, p := range problems {
+		cli.Row(w, "warning", p.text)
+		if p.fix != "" {
+			cli.Row(w, "  fix", p.fix)
+		}
+	}
+	if len(problems) > 0 {
+		fmt.Fprintln(w)
+	}
+}

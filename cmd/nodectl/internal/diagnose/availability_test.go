@@ -1,0 +1,49 @@
+package diagnose
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func TestFindAvailability(t *testing.T) {
+	now := time.Date(2030, 1, 1, 12, 7, 0, 0, time.UTC)
+	for want, change := range map[string]func(a, b, c *NodeProbe){
+		"Keys work on 3 of 3 nodes.":                                       func(_, _, _ *NodeProbe) {},
+		"Keys work on 2 of 3 nodes. There is no response from c.":          func(_, _, c *NodeProbe) { c.silent() },
+		"Keys work on 2 of 3 nodes. It is unknown whether keys work on a.": func(a, _, _ *NodeProbe) { a.status.Availability = nil },
+		"Keys work on 2 of 3 nodes. Key operations fail on c.": func(_, _, c *NodeProbe) {
+			c.status = &api.Status{Node: api.NodeStatus{Name: "c", State: api.StateSealed}}
+		},
+		"Keys work on 3 of 3 nodes, but on c only until 13:07 UTC.": func(_, _, c *NodeProbe) {
+			c.status.Availability.Nodes[0].Until = now.Add(time.Hour)
+		},
+		"Not all keys work. The others work on 3 of 3 nodes. No working device is known for 2 key versions.": func(a, _, _ *NodeProbe) {
+			a.status.KeyClasses = []api.KeyClass{{Versions: 2}, {Versions: 5, Nodes: []string{a.ID}}}
+		},
+		"Keys are not known to work on any node. There is no response from a, b, c.": func(a, b, c *NodeProbe) { a.silent(); b.silent(); c.silent() },
+		"": func(a, b, c *NodeProbe) { a.status.Availability = nil; b.tells(nil); c.silent() },
+	} {
+		probes := ward3()
+		for _, p := range probes {
+			p.status.Availability = &api.Availability{Nodes: []api.NodeAvailability{{ID: p.ID, State: api.KeysWorking}}}
+		}
+		change(probes[0], probes[1], probes[2])
+		if got := strings.Join(safety.DescribeAvailability(findAvailability("ours", probes), now), " "); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
+func TestDiagnoseNamesTheRebuild(t *testing.T) {
+	probes := ward3()
+	for i, p := range probes {
+		p.silent()
+		if fix := diagnose("ours", probes)[0].Fix; strings.Contains(fix, "repair-everything.md") != (i == 2) {
+			t.Errorf("with %d nodes down: %s", i+1, fix)
+		}
+	}
+}
