@@ -11,6 +11,7 @@ package clustertest
 import (
 	"fmt"
 	"reflect"
+	"sync/atomic"
 
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
@@ -42,7 +43,7 @@ func MembersOf(n *node.Node) *members.Manager { return *field[*members.Manager](
 func DeviceOf(n *node.Node) *device.Device { return *field[*device.Device](n) }
 
 // KeysOf returns the part of a node that makes and uses keys.
-func KeysOf(n *node.Node) *keys.Keys { return *field[*keys.Keys](n) }
+func KeysOf(n *node.Node) *keys.Keys { return field[atomic.Pointer[keys.Keys]](n).Load() }
 
 // PinsOf returns the operator sets that a node has pinned.
 func PinsOf(n *node.Node) *approval.PinnedOperators { return *field[*approval.PinnedOperators](n) }
