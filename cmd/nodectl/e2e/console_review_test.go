@@ -86,7 +86,7 @@ func waitsForApproval(p *proctest.Cluster, b *proctest.Browser) {
 	b.Await(fmt.Sprintf(`document.querySelector("#key pre").innerText + "\n" === %q`, p.Nodectl(nil, "key", "public", "release")))
 	b.CheckScreen("key-with-rule")
 	b.Click("#key-buttons button", "Delete")
-	b.AwaitText("#change", "for ever")
+	b.AwaitText("#change", "permanently destroyed")
 	b.Click("#change [name=typed]", "")
 	b.Write("release")
 	b.Press("Enter")

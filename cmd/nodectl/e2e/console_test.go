@@ -179,7 +179,7 @@ func changesAKey(p *proctest.Cluster, b *proctest.Browser) {
 	b.AwaitText("#key table", "enabled")
 	b.CheckScreen("key")
 	b.Click("#key-buttons button", "Delete")
-	b.AwaitText("#change", "Every version of key web/tls is destroyed for ever after the wait")
+	b.AwaitText("#change", "Every version of key web/tls will be permanently destroyed after the waiting period")
 	b.AwaitText("#change-uses", "web/tls@1 was last used")
 	b.Click("#change [name=typed]", "")
 	b.Write("web/tl")

@@ -108,7 +108,7 @@ func killed(t *testing.T, d *proctest.Dev) {
 		t.Errorf("a device whose node is down: exit %d: %s", code, out)
 	}
 	out, code = d.Nodectl("device", "speed", "--for", "50ms", "--callers", "1")
-	if code != 0 || !strings.Contains(out, "the device of node-2 is not measured: its node does not answer: ") || !strings.Contains(out, " NODE-1  NODE-3") {
+	if code != 0 || !strings.Contains(out, "skipping the device of node-2: its node does not respond: ") || !strings.Contains(out, " NODE-1  NODE-3") {
 		t.Errorf("the speed without a node: exit %d: %s", code, out)
 	}
 	d.Must("key", "create", "made-without-node-2", "--type", "ecdsa-p256")

@@ -20,22 +20,27 @@ func deviceRetire(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "retire DEVICE... --reason TEXT", Short: "record that a former device was wiped, lost or kept",
 		Args: cobra.MinimumNArgs(1),
-		Long: `A device that is replaced, or whose node is removed, still has the DKEK, and
-cluster status warns of it. This command records what became of it, and does
-nothing to the device. DEVICE is its serial, or the name of the node that had it.
-Several devices are recorded one after another, up to the first failure.
+		Long: `Records what became of a device that was replaced, or whose node was removed. Such a
+device still contains the DKEK, so cluster status warns about it. The command does not
+change the device. DEVICE is its serial number, or the name of the node that had it.
+Several devices are recorded in order, and the command stops at the first failure.
 
---wiped says that it was wiped or destroyed, with all copies of a software device's
-file, and ends the warning. --lost says that somebody else may have it. That cannot be
-undone, and the status shows it as a weakness until the DKEK and the keys are
-replaced: see docs/repair/stolen.md. --kept records that you keep it unwiped, such as
-a card with keys that the cluster does not have. That ends the advice to wipe it, but
-the status still reports its DKEK until a rekey. --wiped or --lost can follow later.
-All three are audited with the reason.
+--wiped records that the device was wiped or destroyed, including all copies of a
+software device's file. This clears the warning.
 
-With --kcv, --lost also records a device that the cluster does not list: one of a
-former cluster with the same DKEK, or one that was wrongly retired as wiped. DEVICE
-is then its serial.`,
+--lost records that somebody else may have the device. This cannot be undone, and the
+status reports a weakness until the DKEK and the keys are replaced. See
+docs/repair/stolen.md.
+
+--kept records that you are keeping the device unwiped, such as a card with keys that
+the cluster does not have. The status no longer advises you to wipe it, but reports
+its DKEK until a rekey. You can still record it as wiped or lost later.
+
+The audit log records the outcome and the reason.
+
+Use --lost with --kcv for a device that the cluster does not list, such as a device of
+a previous cluster with the same DKEK, or one that was wrongly retired as wiped.
+DEVICE must then be its serial number.`,
 		Example: `  nodectl device retire node-2 --wiped --reason "shredded, ticket 4711"
   nodectl device retire DENK0100000 --lost --reason "stolen from the rack"`,
 		RunE: func(c *cobra.Command, args []string) error {
@@ -44,11 +49,11 @@ is then its serial.`,
 			}
 			hasOneOutcome := request.Kept || wiped != request.Lost
 			if !hasOneOutcome || request.Reason == "" {
-				return cli.UsageErrorf("device retire wants either --wiped or --lost or --kept, and --reason TEXT")
+				return cli.UsageErrorf("device retire requires --reason TEXT and one of --wiped, --lost or --kept")
 			}
 			if _, err := dkek.ParseKCV(request.KCV); request.KCV != "" && (err != nil || !request.Lost) {
-				return cli.UsageErrorf("--kcv goes with --lost, and wants 16 hexadecimal digits, " +
-					"as nodectl dkek status shows them")
+				return cli.UsageErrorf("--kcv requires --lost, and must be 16 hexadecimal digits, " +
+					"as shown by nodectl dkek status")
 			}
 			if request.KCV != "" && len(args) > 1 { // a stray word would be recorded as a lost device, permanently
 				return cli.UsageErrorf("--kcv requires exactly one device")
@@ -69,12 +74,12 @@ is then its serial.`,
 			})
 		},
 	}
-	c.Flags().BoolVar(&wiped, "wiped", false, "it was wiped or destroyed")
-	c.Flags().BoolVar(&request.Lost, "lost", false, "it was stolen, or nobody knows where it is")
-	c.Flags().BoolVar(&request.Kept, "kept", false, "you keep it without wiping it")
+	c.Flags().BoolVar(&wiped, "wiped", false, "record that the device was wiped or destroyed")
+	c.Flags().BoolVar(&request.Lost, "lost", false, "record that the device was stolen or is missing")
+	c.Flags().BoolVar(&request.Kept, "kept", false, "record that you are keeping the device without wiping it")
 	c.Flags().StringVar(&request.Reason, "reason", "", "`TEXT` for the audit record")
 	c.Flags().StringVar(&request.KCV, "kcv", "",
-		"for a lost device that is not listed, the check `VALUE` of the newest DKEK that it may have")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+		"for an unlisted lost device, the key check `VALUE` of the newest DKEK that it may contain")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
 }

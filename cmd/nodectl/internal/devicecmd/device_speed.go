@@ -30,23 +30,22 @@ func deviceSpeed(a *cli.App) *cobra.Command {
 	var callers int
 	c := &cobra.Command{
 		Use: "speed", Short: "measure how fast the devices of a running cluster sign", Args: cobra.NoArgs,
-		Long: `Makes a temporary key, and measures how many signatures per second callers get when
-they send requests back to back: from the cluster as a whole, and from each device
-alone. SHARE is how much of the sum of the devices the cluster reaches. For that sum,
-the highest rate of each device counts. In the cluster's measurements, the first
-caller asks the first node, the second one the next, and so on. The nodes then choose
-the devices. Everything else that uses the cluster meanwhile is slowed down, and makes
-the figures lower.
+		Long: `Creates a temporary key and measures signatures per second, for each device alone and
+for the whole cluster. Concurrent callers send requests back to back. To measure the
+cluster, the callers are spread evenly over the nodes, which then choose the devices.
+The SHARE column compares the cluster's rate with the sum of each device's highest
+rate. The benchmark slows down other users of the cluster, and their load lowers the
+results.
 
-After Ctrl-C the command shows what it has measured until then. The key is deleted at
-the end, also after Ctrl-C or an error. Its name stays: key list shows it as
-destroyed, with its public key, and the audit log has its creation and deletion. The
-wrapped key stays in backups made meanwhile, and in the nodes' logs until their next
+If you press Ctrl-C, the command prints the results so far. The key is deleted at the
+end, even after Ctrl-C or an error. Afterwards key list shows it as destroyed, with
+its public key, and the audit log shows its creation and deletion. The wrapped key
+remains in backups taken during the run, and in the nodes' logs until their next
 snapshot.
 
-You need the key of an operator, or of a user who may create, sign and manage. A
-node that does not answer, or whose device cannot hold such a key, is left out, and
-the command says so.`,
+Run the command as an operator, or as a user with the create, sign and manage
+permissions. It reports and skips any node that does not respond, or whose device
+cannot hold the key.`,
 		Example: "  nodectl device speed\n  nodectl device speed --type rsa-2048 --for 20s --callers 8",
 		RunE: func(c *cobra.Command, _ []string) error {
 			t, err := hsm.ParseKeyType(keyType)
@@ -54,11 +53,11 @@ the command says so.`,
 			case err != nil:
 				return &cli.UsageError{Cause: err}
 			case t.Symmetric():
-				return cli.UsageErrorf("a key of type %s does not sign: name another --type", t)
+				return cli.UsageErrorf("a key of type %s cannot sign: specify a different --type", t)
 			case duration < minSpeedDuration || duration > maxSpeedDuration:
-				return cli.UsageErrorf("--for is between 50ms and 10m: the time of each of many measurements")
+				return cli.UsageErrorf("--for must be between 50ms and 10m (the duration of each measurement)")
 			case callers < 1 || callers > maxSpeedCallers:
-				return cli.UsageErrorf("--callers is between 1 and %d", maxSpeedCallers)
+				return cli.UsageErrorf("--callers must be between 1 and %d", maxSpeedCallers)
 			}
 
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -70,16 +69,16 @@ the command says so.`,
 					}
 				}
 				if errors.Is(err, context.Canceled) {
-					return cli.WithHint("run it again when you like", errors.New("interrupted"))
+					return cli.WithHint("run the command again for complete results", errors.New("interrupted"))
 				}
 				return err
 			})
 		},
 	}
-	c.Flags().StringVar(&keyType, "type", string(hsm.ECDSAP256), "`TYPE` of the key that signs")
+	c.Flags().StringVar(&keyType, "type", string(hsm.ECDSAP256), "`TYPE` of the temporary signing key")
 	cli.DurationVar(c.Flags(), &duration, "for", 3*time.Second,
-		"`TIME` of each measurement, from 50ms to 10m; a slow device needs more")
-	c.Flags().IntVar(&callers, "callers", 16, "highest `NUMBER` of callers at the same time")
+		"`TIME` to spend on each measurement, from 50ms to 10m; increase it for a slow device")
+	c.Flags().IntVar(&callers, "callers", 16, "maximum `NUMBER` of concurrent callers")
 	return c
 }
 

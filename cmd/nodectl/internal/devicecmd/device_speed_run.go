@@ -76,7 +76,8 @@ func (r *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error
 		return nil, err
 	}
 	if r.imprecise {
-		r.app.Infof("note: some measurements had fewer than %d signatures: give more time with --for", minSignatures)
+		r.app.Infof("note: some measurements had fewer than %d signatures and may be imprecise: increase --for",
+			minSignatures)
 	}
 	result.computeTotals()
 	return result, err
@@ -85,8 +86,8 @@ func (r *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error
 // connect adds each member to r.nodes and creates its two clients.
 func (r *speedRun) connect(ctx context.Context, s *cli.Session) error {
 	if s.File == nil {
-		return cli.WithHint("give the cluster file with NODECTL_CLUSTER or --cluster",
-			errors.New("the addresses of the members are not known"))
+		return cli.WithHint("specify the cluster file with NODECTL_CLUSTER or --cluster",
+			errors.New("cannot find the members' addresses without a cluster file"))
 	}
 	signer, err := s.OperatorKey(ctx)
 	if err != nil {
@@ -127,7 +128,7 @@ func (r *speedRun) prepareRequest(ctx context.Context) error {
 	if who.Role != api.Operator {
 		for _, verb := range []api.Verb{api.VerbCreate, api.VerbSign, api.VerbManage} {
 			if len(who.Prefixes) == 0 || !slices.Contains(who.Verbs, verb) {
-				return cli.WithHint("ask as an operator, or as a user who may create, sign and manage",
+				return cli.WithHint("run this as an operator, or as a user who may create, sign and manage",
 					&api.Error{
 						Code:    api.CodeForbidden,
 						Message: fmt.Sprintf("%s %s may not %s keys", who.Role, who.Name, verb),
@@ -183,18 +184,18 @@ func (r *speedRun) checkNodes(ctx context.Context, timeout time.Duration,
 }
 
 var (
-	errNodeTooOld = errors.New("runs an earlier version, which cannot be asked for a signature in its own device only")
-	errNoDevice   = errors.New("no device is left to measure")
+	errNodeTooOld = errors.New("runs an older release that does not support measuring a single device")
+	errNoDevice   = errors.New("none of the devices can be measured")
 )
 
 // exclude removes a node from further measurements and prints the reason.
 func (r *speedRun) exclude(n *speedNode, cause error) {
 	var unreachable *client.UnreachableError
 	if errors.As(cause, &unreachable) && len(unreachable.Tries) > 0 {
-		cause = fmt.Errorf("its node does not answer: %w", unreachable.Tries[0])
+		cause = fmt.Errorf("its node does not respond: %w", unreachable.Tries[0])
 	}
 	n.device.Why = api.Plain(cause.Error())
-	r.app.Infof("note: the device of %s is not measured: %s", n.device.Node, n.device.Why)
+	r.app.Infof("note: skipping the device of %s: %s", n.device.Node, n.device.Why)
 }
 
 // probe checks that a node is reachable and understands r.request. The key does not exist yet, so the expected
@@ -234,7 +235,7 @@ func (r *speedRun) measureWithTempKey(ctx context.Context, s *cli.Session) (*spe
 		if err != nil { // only deleteErr is returned, so print the error of the creation or measurement here
 			r.app.Infof("nodectl: %v", err)
 		}
-		return nil, cli.WithHint("if it is there, delete it: nodectl key delete "+r.keyName+" --after 0s --yes",
+		return nil, cli.WithHint("if the key exists, run nodectl key delete "+r.keyName+" --after 0s --yes",
 			fmt.Errorf("the temporary key %s was not deleted: %w", r.keyName, deleteErr))
 	}
 	return result, err
@@ -265,7 +266,7 @@ func (r *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, erro
 	for _, n := range r.remaining() {
 		// Homes lists the nodes whose devices are eligible to hold the key.
 		if !slices.Contains(key.Versions[0].Homes, n.device.Node) {
-			r.exclude(n, errors.New("it cannot hold this key, because of its type or the way in which it is wrapped"))
+			r.exclude(n, errors.New("the device does not support the key's type or wrapping format"))
 		}
 	}
 	if err := r.checkNodes(ctx, loadKeyTimeout, r.loadKey); err != nil {
@@ -281,7 +282,7 @@ func (r *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, erro
 			estimate += time.Duration(callers) * n.latency
 		}
 	}
-	r.app.Infof("%d measurements take about %s; the key %s is deleted afterwards", total,
+	r.app.Infof("%d measurements will take about %s; the temporary key %s is deleted afterwards", total,
 		words.Duration(estimate.Round(time.Second)), r.keyName)
 
 	line := r.app.ProgressLine()
@@ -323,7 +324,7 @@ measuring:
 			break
 		}
 		if err != nil {
-			return nil, fmt.Errorf("cluster: %w", err)
+			return nil, fmt.Errorf("cannot measure the cluster: %w", err)
 		}
 		result.Cluster = append(result.Cluster, speedRow{Callers: callers, Rate: rate})
 	}

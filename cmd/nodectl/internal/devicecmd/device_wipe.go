@@ -12,20 +12,21 @@ func deviceWipe(a *cli.App) *cobra.Command {
 	var node string
 	c := &cobra.Command{
 		Use: "wipe --node NODE --yes", Short: "erase a node's device", Args: cobra.NoArgs,
-		Long: `Erases the device with its DKEK. Every key that the cluster has acknowledged remains
-as a wrapped key in all logs, and in the other devices that hold it. Only nodectl
-device replace brings the keys back into this device, with its approvals and as many
-shares as the threshold says. Until then keys that no other device holds cannot be
-used; in a cluster of one node those are all keys.
+		Long: `Erases a node's device, including its DKEK. Every key that the cluster has acknowledged
+remains as a wrapped key in every node's log, and in the other devices that hold it.
+To restore the keys to this device, run nodectl device replace, which requires
+approvals and a threshold of DKEK shares. Until then, keys that no other device holds
+cannot be used. In a single-node cluster, that means all keys.
 
-Refused if the device holds an object that belongs to no acknowledged key (see nodectl
-device quarantine). Also refused if too few holders answer with a readable share to
-provision the device again, whatever other devices hold. Your key signs the request,
-and the node checks that; over the node's own socket no signature is needed.
+The command fails if the device holds an object that belongs to no acknowledged key
+(see nodectl device quarantine). It also fails if too few holders respond with a
+readable share to reprovision the device, even if other devices hold the keys. The
+node verifies that the request is signed with your key, unless you connect through
+its Unix socket.
 
-A card or token also needs its SO-PIN. Without a so-pin-source, enter it before the
-command, with device enter so-pin. The node uses an entered SO-PIN once, so enter it
-again before device replace.`,
+A card or token also requires its SO-PIN. If the node has no so-pin-source setting,
+run nodectl device enter so-pin first. The node uses an entered SO-PIN only once, so
+enter it again before device replace.`,
 		Example: "  nodectl device wipe --node node-2",
 		RunE: func(c *cobra.Command, _ []string) error {
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -34,12 +35,12 @@ again before device replace.`,
 					return err
 				}
 				return a.ReportSuccess(ack,
-					"erased; nodectl device replace --node %s fills it again, with --reason TEXT", d.Name)
+					"erased; to reprovision the device, run nodectl device replace --node %s --reason TEXT", d.Name)
 			})
 		},
 	}
-	c.Flags().StringVar(&node, "node", "", "`NODE`")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.Flags().StringVar(&node, "node", "", "`NODE` whose device to erase")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	c.MarkFlagRequired("node")
 	return c
 }

@@ -26,30 +26,30 @@ func dkekCheck(a *cli.App) *cobra.Command {
 	var paper bool
 	c := &cobra.Command{
 		Use: "check FILE --identity KEYFILE", Short: "check a person's escrow file offline, and show what is in it",
-		Long: `Reads a file that nodectl dkek escrow wrote. It decrypts what each dealer
-encrypted to the person, and compares that with the dealer's commitments.
---identity is the person's age key as age-keygen writes it, which may be under a
-passphrase; - is stdin. The command asks no node and writes nothing.
+		Long: `Decrypts a file that nodectl dkek escrow wrote, and verifies the share against the
+commitments (public check values) of the nodes that created it. --identity is the
+person's escrow key, in the format of age-keygen. It may be protected by a passphrase,
+and - reads it from stdin. The command contacts no node and writes no file.
 
-A good file holds what its dealers committed to. Whether that is a share of the DKEK
-shows only when enough files are combined (nodectl dkek import --escrow). Compare the
-line "sharing" with the other people's files and with nodectl ceremony show.
+If FILE is a directory, the command checks your newest escrow file in it.
 
-If FILE is a directory, the command checks your newest file there.
+The check proves that the file is consistent. Only combining enough files (nodectl dkek
+import --escrow) proves that it holds a share of the DKEK. Compare the "sharing" line
+with that of the other people's files, and with nodectl ceremony show.
 
 --paper prints the file as numbered lines that you can type or scan back in. Every
-command that reads escrow files accepts that text. It still needs the age key.
+command that reads escrow files accepts that text, and still requires the escrow key.
 
-A file of a former DKEK is good too. The command warns if the escrow files or backups
-beside it, or your cluster files, show that it is outdated. Otherwise compare the KCV
-with nodectl dkek status.`,
+A file for a former DKEK also passes the check. The command warns if the escrow files
+or backups beside it, or your cluster files, show that it is outdated. Otherwise
+compare its key check value (KCV) with nodectl dkek status.`,
 		Example: `  nodectl dkek check alice.escrow --identity alice.key
   nodectl dkek check alice.escrow --identity alice.key --paper > alice.txt
   age -d alice.key.age | nodectl dkek check alice.escrow --identity -`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if identity == "" {
-				return cli.UsageErrorf("give the age key that the file is for with --identity")
+				return cli.UsageErrorf("dkek check requires --identity KEYFILE, the escrow key that decrypts the file")
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
@@ -67,7 +67,7 @@ with nodectl dkek status.`,
 			return showEscrow(a, info)
 		},
 	}
-	c.Flags().StringVar(&identity, "identity", "", "`KEYFILE` with the person's age key; - is stdin")
+	c.Flags().StringVar(&identity, "identity", "", "`KEYFILE` with the person's escrow key, or - for stdin")
 	c.Flags().BoolVar(&paper, "paper", false, "after the check, print the encrypted file as text to keep on paper")
 	return c
 }
@@ -113,11 +113,11 @@ type escrowFlags struct {
 
 func (f *escrowFlags) register(c *cobra.Command) {
 	c.Flags().StringArrayVar(&f.files, "escrow", nil,
-		"escrow `FILE` of a person who gives a share at this node, or its directory; repeatable")
+		"escrow `FILE` to enter on this node, or its directory; repeatable")
 	c.Flags().StringArrayVar(&f.identities, "identity", nil,
-		"`KEYFILE` with the age key for each --escrow, in the same order")
+		"`KEYFILE` with the escrow key for each --escrow, in the same order")
 	c.Flags().StringSliceVar(&f.participants, "with", nil,
-		"`NAMES` of all the people who give a share, also at other nodes: exactly as many as the threshold")
+		"`NAMES` of everyone who enters an escrow file on any node; their number must equal the escrow's threshold")
 }
 
 func (f *escrowFlags) anySet() bool { return len(f.files)+len(f.identities)+len(f.participants) > 0 }
@@ -127,9 +127,11 @@ func (f *escrowFlags) anySet() bool { return len(f.files)+len(f.identities)+len(
 func enterEscrowFiles(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, f escrowFlags) error {
 	switch {
 	case len(f.identities) != len(f.files):
-		return cli.UsageErrorf("%d --identity for %d --escrow: give each its own", len(f.identities), len(f.files))
+		return cli.UsageErrorf("each escrow file requires its own escrow key: got %d --identity for %d --escrow",
+			len(f.identities), len(f.files))
 	case len(f.participants) < 2:
-		return cli.UsageErrorf("name with --with all the people who give a share, as nodectl dkek check shows them")
+		return cli.UsageErrorf("--with must list everyone who enters an escrow file (at least 2 people); " +
+			"nodectl dkek check shows their names")
 	}
 	return enterAndWait(a, c, func(ctx context.Context, op *operator.Operator) (_ api.Ceremony, err error) {
 		files := make([]operator.EscrowFile, len(f.files))

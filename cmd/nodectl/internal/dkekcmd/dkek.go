@@ -36,12 +36,13 @@ func dkekCreate(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "create", Short: "generate and split the DKEK, and provision every device",
 		Long: `Opens the ceremony that generates the DKEK, splits it among all members and loads it
-into every member's device. Signs your own approval, and waits for the end. No dealer
-knows the DKEK, and nothing prints it; a software device has it in the memory of its
-host. A cluster does this once.
+into every member's device. The command signs your approval, and waits for the ceremony
+to complete. Each contributing node generates only a part of the DKEK, and the DKEK is
+never printed. A software device holds it in the memory of its host. Run this command
+once for each cluster.
 
 nodectl cluster setup includes this step.`,
-		Example: `  nodectl dkek create --reason "first deal"
+		Example: `  nodectl dkek create --reason "initial setup"
   nodectl dkek create --threshold 3`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -50,7 +51,7 @@ nodectl cluster setup includes this step.`,
 		},
 	}
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
-		"how `MANY` holders are needed to reconstruct the DKEK; 0 is the majority")
+		"`NUMBER` of holders required to reconstruct the DKEK; 0 means a majority")
 	ceremonyFlags.Register(c)
 	return c
 }
@@ -66,42 +67,43 @@ func dkekReshare(a *cli.App) *cobra.Command {
 	ceremonyFlags := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
 	c := &cobra.Command{
 		Use:   "reshare [--at NODE=COUNT... | FILE.pbe... | --escrow FILE]",
-		Short: "give new shares of the same DKEK to all members, or to those named",
+		Short: "distribute new shares of the same DKEK to all or selected members",
 		Long: `Opens the ceremony that creates new shares of the same DKEK. Run it after a member has
 joined or left, when somebody may have read a share, and on schedule. Old shares are
 erased once the new ones are verified. The DKEK stays the same, so a reshare does not
-help against a stolen device: nodectl cluster change --rekey does.
+help if a device was stolen. In that case, run nodectl cluster change --rekey.
 
 The plans of nodectl cluster change and nodectl node replace include this step.
 
-With --retire it is the last step of a rekey, and also erases the shares of the former
-DKEK. After that, no backup from before the rewrap can be restored, nor such a backup
-of a program that embeds the nodes. First it compares the backup from before the rekey
-with a new one, and refuses if a key is missing. See docs/tasks/rekey.md.
+With --retire, the reshare is the last step of a rekey, and also erases the shares of
+the former DKEK. Backups from before the keys were rewrapped can then no longer be
+restored, including those of a program that embeds the nodes. The command first
+compares the backup from before the rekey with a new one, and fails if a key is
+missing. See docs/tasks/rekey.md.
 
-A reshare needs a threshold of holders with their shares. If too many are permanently
+A reshare requires a threshold of holders with their shares. If too many are permanently
 lost, the new shares can be created from a copy of the DKEK outside the cluster: all
 files of an export (nodectl dkek export), all share files from which the DKEK was
-imported, or people's shares of an escrow (nodectl dkek escrow). That takes two steps:
+imported, or people's escrow files (nodectl dkek escrow). This takes two steps.
 
-With --at it opens the ceremony, as an operator, and says how many of the files
-will be typed in at which node. Operators who approve are told that the shares
-come from outside.
+First, as an operator, open the ceremony with --at, which specifies how many files will
+be entered on each node. The approving operators are told that the shares come from
+outside the cluster.
 
-With FILES, run it on each of those nodes, over its socket, when operators have
-approved. It asks for the password of each file, decrypts the file (up to half a
-minute each), and gives the shares to the node, which splits them among all holders at
-once. Then it waits for the end. Somebody who controls a machine on which all files
-are typed in can learn the DKEK: let several people type them, each on a machine of
-their own. If custodians have parts of a password, see nodectl dkek import --help.
+Once the ceremony is approved, run the command with the files on each of those nodes,
+through its Unix socket. It prompts for each password, decrypts the files (up to 30
+seconds each), and waits for the ceremony to complete. The node immediately splits the
+shares among all holders. Anyone who controls a machine on which all files are entered
+can learn the DKEK, so have several people enter them on separate machines. If a
+password is split among custodians, see nodectl dkek import --help.
 
-With --escrow a person gives a share of an escrow instead of a file. As many
-people take part as the escrow's threshold says, and --with names all of them.
-Open the reshare for exactly as many files.
+Use --escrow to enter an escrow file instead of a .pbe file. The number of people must
+equal the escrow's threshold, and --with must list them all. Open the reshare for
+exactly that number of files.
 
 The shares must reconstruct the current DKEK: the result must have the same key check
-value (KCV), and must restore a key. Otherwise the ceremony fails and nothing has
-changed. Afterwards the DKEK counts as imported.`,
+value (KCV), and must restore a key. Otherwise the ceremony fails and changes nothing.
+After a reshare from files, the cluster treats the DKEK as imported.`,
 		Example: `  nodectl dkek reshare --reason "node-4 joined"
   nodectl dkek reshare --holder node-1 --holder node-2 --holder node-4
   nodectl dkek reshare --retire --before before.backup --backup after.backup
@@ -120,19 +122,19 @@ changed. Afterwards the DKEK counts as imported.`,
 			hasOpeningFlags := awaitsFiles || len(holders) > 0 || request.Threshold != 0
 			switch {
 			case hasEscrowFiles && conflictsWithEscrow:
-				return cli.UsageErrorf("give --escrow alone: open the reshare with --at first, " +
-					"and type in .pbe files in another run")
+				return cli.UsageErrorf("--escrow cannot be combined with --at, --holder, --threshold, .pbe files or " +
+					"password flags: open the reshare with --at first, and enter .pbe files in a separate command")
 			case hasEscrowFiles:
 				return enterEscrowFiles(a, c, fsm.CeremonyReshare, escrows)
 			case escrows.anySet():
-				return cli.UsageErrorf("--identity and --with belong to --escrow FILE")
+				return cli.UsageErrorf("--identity and --with require --escrow FILE")
 			case hasShareFiles && hasOpeningFlags:
-				return cli.UsageErrorf("open the reshare with --at first; " +
-					"type in the share files on the nodes when it is approved")
+				return cli.UsageErrorf("share files cannot be combined with --at, --holder or --threshold: " +
+					"open the reshare with --at first, and enter the files on the nodes once it is approved")
 			case hasShareFiles:
 				return enterShareFiles(a, c, fsm.CeremonyReshare, files, passwords)
 			case passwords.anySet():
-				return cli.UsageErrorf("--password-source and --password-parts are for share files: name them")
+				return cli.UsageErrorf("--password-source and --password-parts require share files as arguments")
 			}
 
 			// There are no files to enter, so open a ceremony.
@@ -150,13 +152,13 @@ changed. Afterwards the DKEK counts as imported.`,
 			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).Reshare, request)
 		},
 	}
-	c.Flags().StringArrayVar(&holders, "holder", nil, "`NODE` that gets a share; repeatable; without it all members")
+	c.Flags().StringArrayVar(&holders, "holder", nil, "`NODE` that receives a share; repeatable; default: all members")
 	c.Flags().StringArrayVar(&entryNodes, "at", nil,
-		"where too few shares are left, `NODE=COUNT`: a node at which share files are typed in, and how many (1); "+
-			"repeatable")
+		"if too few shares remain, `NODE=COUNT`: a node on which share files will be entered, and how many "+
+			"(by default 1); repeatable")
 	passwords.register(c)
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
-		"how `MANY` holders are needed to reconstruct the DKEK; 0 is the majority")
+		"`NUMBER` of holders required to reconstruct the DKEK; 0 means a majority")
 	escrows.register(c)
 	retire.register(a, c)
 	ceremonyFlags.Register(c)
@@ -169,8 +171,8 @@ func dkekDrill(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "drill", Short: "verify the shares and a sample of wrapped keys on a scratch device",
 		Long: `Opens the ceremony that provisions a scratch device as if it replaced a broken one,
-restores a sample of the keys, verifies each, and wipes the device. Run it to know
-that a restore would work.`,
+restores a sample of the keys, verifies each, and wipes the device. Run it to confirm
+that a failed device could be replaced.`,
 		Example: `  nodectl dkek drill --sample 100 --reason "monthly"`,
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -179,17 +181,17 @@ that a restore would work.`,
 		},
 	}
 	c.Flags().StringVar(&request.Node, "node", "",
-		"`NODE` whose scratch device is used; by default the one that answers")
-	c.Flags().IntVar(&request.Sample, "sample", 10, "how `MANY` wrapped keys are verified")
+		"`NODE` whose scratch device is used; by default the node that receives the request")
+	c.Flags().IntVar(&request.Sample, "sample", 10, "`NUMBER` of wrapped keys to verify")
 	c.Flags().BoolVar(&request.InForce, "in-force", false,
-		"drill the active shares, even if newer ones await verification")
+		"test the current shares, even if newer ones await verification")
 	ceremonyFlags.Register(c)
 	return c
 }
 
 func dkekStatus(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "status", Short: "show the sharing, its holders and whether it is proven", Args: cobra.NoArgs,
+		Use: "status", Short: "show who holds the DKEK shares, and whether the shares are verified", Args: cobra.NoArgs,
 		Example: `  nodectl dkek status`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)

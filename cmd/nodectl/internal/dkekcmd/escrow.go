@@ -22,24 +22,24 @@ func dkekEscrow(a *cli.App) *cobra.Command {
 	var people []string
 	var ceremonyFlags ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
-		Use:   "escrow ([FILE.person...] [--person NAME=RECIPIENT...] --threshold MANY | FOLDER)",
-		Short: "give people shares of the DKEK, each in a file encrypted to that person's age key",
-		Long: `Splits the DKEK among people: any MANY of them, each with their file and age key, can
-reconstruct the DKEK, and fewer learn nothing. That takes two steps:
+		Use:   "escrow ([FILE.person...] [--person NAME=RECIPIENT...] --threshold NUMBER | FOLDER)",
+		Short: "split the DKEK among people, in files encrypted to their escrow keys",
+		Long: `Splits the DKEK among people. Any NUMBER of them can reconstruct the DKEK with their
+files and escrow keys, and fewer learn nothing. This takes two steps.
 
-With --person it opens the ceremony, as an operator. It says who gets a share, and
-the age recipient to which that is encrypted: age-keygen makes a key, which the
-person keeps, and prints the recipient, age1... After @ it says at which holder's
-node the file is written, else at the node that answers. A file from nodectl
-person new can take the place of a --person.
+First, as an operator, open the ceremony. For each person, pass the .person file from
+nodectl person new, or --person NAME=RECIPIENT. RECIPIENT is the public key (age1...)
+that age-keygen prints when it generates the person's escrow key. Append @NODE to
+choose the holder that writes the file. The default is the node that receives the
+request.
 
-With FOLDER, run it on each of these nodes, over its socket, when operators have
-approved. It writes that node's files, NAME.escrow, which no node can open. Give
-each file to its person, who checks it with nodectl dkek check.
+Once the ceremony is approved, run the command with FOLDER on each of those nodes,
+through its Unix socket. It writes that node's NAME.escrow files, which no node can
+decrypt. Give each file to its owner, who verifies it with nodectl dkek check.
 
-nodectl dkek import --escrow brings the DKEK into a new cluster. Anybody who has
-MANY of the files and their age keys has every key, for ever: a reshare does not
-change that.`,
+nodectl dkek import --escrow imports the DKEK into a new cluster. Anyone who has
+NUMBER of the files and their escrow keys can decrypt every key. The files never
+expire, and a reshare does not invalidate them.`,
 		Example: `  nodectl dkek escrow --threshold 2 alice.person bob.person carol.person
   nodectl dkek escrow --threshold 2 --person alice=age1... --person bob=age1... --person carol=age1...@node-2
   nodectl --addr unix:/run/keycustodian/socket dkek escrow /media/usb`,
@@ -51,8 +51,9 @@ change that.`,
 			}
 			for _, path := range args {
 				if filepath.Ext(path) != ".person" {
-					return cli.UsageErrorf("open the escrow with --person first, or with files NAME.person; " +
-						"write the files on the nodes when it is approved")
+					return cli.UsageErrorf("only NAME.person files are accepted when opening an escrow: open the " +
+						"escrow with --person first, or with such files; once it is approved, " +
+						"run nodectl dkek escrow FOLDER on the nodes")
 				}
 				p, err := personcmd.Read(c.Context(), a, path)
 				if err != nil {
@@ -68,9 +69,9 @@ change that.`,
 		},
 	}
 	c.Flags().StringArrayVar(&people, "person", nil,
-		"`NAME=RECIPIENT[@NODE]`: who gets a share, and the age recipient; repeatable")
+		"`NAME=RECIPIENT[@NODE]`: a person who receives a share, and their public escrow key (age1...); repeatable")
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
-		"how `MANY` of the people can reconstruct the DKEK, 2 at least")
+		"`NUMBER` of people required to reconstruct the DKEK; at least 2")
 	ceremonyFlags.Register(c)
 	return c
 }
@@ -78,11 +79,11 @@ change that.`,
 // parsePersonFlags validates the threshold and the values of --person, and adds the people to request.
 func parsePersonFlags(request *api.EscrowRequest, people []string) error {
 	if len(people) < 2 || len(people) > dkek.MaxHolders {
-		return cli.UsageErrorf("give --person NAME=RECIPIENT for 2 to %d people to open the escrow, "+
-			"or the folder to write its files into", dkek.MaxHolders)
+		return cli.UsageErrorf("specify --person NAME=RECIPIENT for 2 to %d people to open the escrow, "+
+			"or only a directory to write the files of an approved escrow", dkek.MaxHolders)
 	}
 	if request.Threshold < 2 || request.Threshold > len(people) {
-		return cli.UsageErrorf("--threshold says how many of the %d people it takes: 2 to %[1]d", len(people))
+		return cli.UsageErrorf("--threshold must be between 2 and %d, the number of people", len(people))
 	}
 
 	// Errors identify a value by its position, because the user may have passed a secret key as the recipient.
@@ -90,10 +91,10 @@ func parsePersonFlags(request *api.EscrowRequest, people []string) error {
 		name, rest, found := strings.Cut(text, "=")
 		recipient, node, hasNode := strings.Cut(rest, "@")
 		if !found || (hasNode && node == "") {
-			return cli.UsageErrorf("--person, number %d: want NAME=RECIPIENT or NAME=RECIPIENT@NODE", i+1)
+			return cli.UsageErrorf("invalid --person number %d: must be NAME=RECIPIENT or NAME=RECIPIENT@NODE", i+1)
 		}
 		if err := escrow.CheckRecipient(dkek.Person{Name: name, Recipient: recipient}); err != nil {
-			return cli.UsageErrorf("--person, number %d: %v", i+1, err)
+			return cli.UsageErrorf("invalid --person number %d: %v", i+1, err)
 		}
 		request.People = append(request.People, api.EscrowPerson{Name: name, Recipient: recipient, Node: node})
 	}

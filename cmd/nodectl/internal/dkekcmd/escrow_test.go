@@ -23,7 +23,7 @@ func TestAnAgeKeyIsNotRepeated(t *testing.T) {
 	} {
 		request := api.EscrowRequest{Threshold: 2}
 		err := parsePersonFlags(&request, []string{person, other})
-		if err == nil || !strings.Contains(err.Error(), "--person, number 1") {
+		if err == nil || !strings.Contains(err.Error(), "--person number 1") {
 			t.Fatalf("%v", err)
 		}
 		if strings.Contains(strings.ToLower(err.Error()), strings.ToLower(key[20:40])) {

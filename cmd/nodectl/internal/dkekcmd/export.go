@@ -21,32 +21,31 @@ func dkekExport(a *cli.App) *cobra.Command {
 	var passwordSource string
 	var ceremonyFlags ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
-		Use: "export [FILE.pbe]", Short: "export the DKEK as share files, each written at another holder",
-		Long: `Takes the DKEK out of the cluster: from its share files (.pbe), sc-hsm-tool provisions
-a SmartCard-HSM with the DKEK, without this program. As many holders as the threshold
-says (t) write one file each. All t files are needed, and no command writes more than
-one. That takes two steps:
+		Use: "export [FILE.pbe]", Short: "export the DKEK as share files, each written on a different node",
+		Long: `Exports the DKEK as share files (.pbe), from which sc-hsm-tool can provision a
+SmartCard-HSM without this program. A threshold of holders (t) write one file each.
+All t files are required, and no command writes more than one. This takes two steps.
 
-Without FILE it opens the ceremony, as an operator, for the holders that are
-named, or for the first t that can give their share.
+First, as an operator, run the command without FILE to open the ceremony. It uses the
+nodes in --holder, or by default the first t holders whose shares are available.
 
-With FILE, run it on each of these nodes, over its socket, when operators have
-approved. It asks for a password, and writes that holder's file encrypted under
-it. Then, on a card:
+Once the ceremony is approved, run the command with FILE on each of those nodes,
+through its Unix socket. It prompts for a password, and writes that holder's file,
+encrypted with the password. To load the files into a card, run:
 
   sc-hsm-tool --initialize --dkek-shares t
   sc-hsm-tool --import-dkek-share FILE.pbe        t times
 
-Anybody who has all t files and their passwords has every key, for ever: a reshare
-does not change that.`,
+Anyone who has all t files and their passwords can decrypt every key. The files never
+expire, and a reshare does not invalidate them.`,
 		Example: `  nodectl dkek export --reason "to cards, for the vault"
   nodectl --addr unix:/run/keycustodian/socket dkek export share-a.pbe`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, files []string) error {
 			if len(files) == 1 {
 				if len(holders) > 0 {
-					return cli.UsageErrorf("open the export with --holder first; " +
-						"write the file on the holder when it is approved")
+					return cli.UsageErrorf("--holder cannot be combined with a file name: " +
+						"open the export with --holder first, and write the file on that node once it is approved")
 				}
 				return writeShareFile(a, c, files[0], passwordSource)
 			}
@@ -56,7 +55,7 @@ does not change that.`,
 		},
 	}
 	c.Flags().StringArrayVar(&holders, "holder", nil,
-		"`NODE` that writes a file; repeatable, exactly as many as the threshold")
+		"`NODE` that writes a file; repeatable; the number of nodes must equal the threshold")
 	c.Flags().StringVar(&passwordSource, "password-source", "prompt", "the file's password, "+cli.SourceHelp)
 	ceremonyFlags.Register(c)
 	return c
@@ -90,7 +89,7 @@ func deriveShareKey(ctx context.Context, a *cli.App, name, source string) (*secr
 		}
 		defer again.Wipe()
 		if !again.Equal(password) {
-			return nil, cli.WithHint("try again; nothing was released", errors.New("the two passwords differ"))
+			return nil, cli.WithHint("try again; no share was exported", errors.New("the two passwords differ"))
 		}
 	}
 	blank := password.Len() == 0
@@ -98,7 +97,7 @@ func deriveShareKey(ctx context.Context, a *cli.App, name, source string) (*secr
 		password.With(func(p []byte) { blank = secret.IsBlank(p) })
 	}
 	if blank {
-		return nil, cli.WithHint("give one that nobody can guess: it alone protects the file",
+		return nil, cli.WithHint("choose a strong password: it is the file's only protection",
 			errors.New("the password is empty"))
 	}
 	progress := a.ProgressLine()

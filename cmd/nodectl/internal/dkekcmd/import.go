@@ -25,32 +25,31 @@ func dkekImport(a *cli.App) *cobra.Command {
 	var ceremonyFlags ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use:   "import (--at NODE=COUNT... | FILE.pbe... | --escrow FILE)",
-		Short: "import an existing DKEK, from all its share files or from people's shares",
-		Long: `Makes the DKEK of existing SmartCard-HSMs the cluster's DKEK, instead of dkek
-create. It needs all the share files (.pbe) of that DKEK, and takes two steps:
+		Short: "import an existing DKEK from its share files or from escrow files",
+		Long: `Imports the DKEK of existing SmartCard-HSMs into the cluster. Use it instead of dkek
+create. It requires all share files (.pbe) of that DKEK, and takes two steps.
 
-With --at it opens the ceremony, as an operator, and says how many of the files will
-be typed in at which node. Give the key check value (KCV) of the cards: nothing else
-shows that a file is missing or belongs to another DKEK.
+First, as an operator, open the ceremony with --at, which specifies how many files will
+be entered on each node. Pass the cards' key check value (KCV) with --kcv. It is the
+only way to detect that a file is missing or belongs to a different DKEK.
 
-With FILES, run it on each of those nodes, over its socket, when operators have
-approved. It asks for the password of each file, decrypts the file (up to half a
-minute each), and gives the shares to the node, which splits them among all holders at
-once. Then it waits for the end and shows the KCV. Somebody who controls a machine on
-which all files are typed in can learn the DKEK: let several people type them, each on
-a machine of their own.
+Once the ceremony is approved, run the command with the files on each of those nodes,
+through its Unix socket. It prompts for each password, decrypts the files (up to 30
+seconds each), waits for the ceremony to complete, and prints the KCV. The node
+immediately splits the shares among all holders. Anyone who controls a machine on which
+all files are entered can learn the DKEK, so have several people enter them on separate
+machines.
 
-Nobody has the password of a file that was made with sc-hsm-tool
---pwd-shares-threshold: each custodian has a part of it. Say with --password-parts
-how many custodians it takes. The command asks each for the prime, the share ID and
-the share value that sc-hsm-tool showed them. If these three lines are in files,
-name the file of each custodian with --password-source.
+If a file was created with sc-hsm-tool --pwd-shares-threshold, its password is split
+among custodians. Specify the required number of custodians with --password-parts. The
+command prompts each of them for the prime, share ID and share value that sc-hsm-tool
+printed. To read these three lines from files, pass each custodian's file with
+--password-source.
 
-With --escrow a person gives a share of an escrow (nodectl dkek escrow) instead of
-a .pbe file. As many people take part as the escrow's threshold says, and --with
-names all of them. Open the import for exactly as many files, with the --kcv of
-the escrow. The age key stays in this process; the node gets only the decrypted
-share.`,
+Use --escrow to enter an escrow file (nodectl dkek escrow) instead of a .pbe file. The
+number of people must equal the escrow's threshold, and --with must list them all. Open
+the import for exactly that number of files, with the --kcv of the escrow. The escrow
+key never leaves this process, and the node receives only the decrypted share.`,
 		Example: `  nodectl dkek import --at node-1=2 --at node-2 --kcv 1AA7FB4A1C9B1F44 --reason "the cards of 2023"
   nodectl --addr unix:/run/keycustodian/socket dkek import share-1.pbe share-2.pbe
   nodectl --addr unix:/run/keycustodian/socket dkek import share.pbe --password-parts 2
@@ -65,21 +64,22 @@ share.`,
 			}
 			switch {
 			case hasEscrowFiles && (opensCeremony || hasShareFiles || passwords.anySet()):
-				return cli.UsageErrorf("give --escrow alone: open the import with --at first, " +
-					"and type in .pbe files in another run")
+				return cli.UsageErrorf("--escrow cannot be combined with --at, .pbe files or password flags: " +
+					"open the import with --at first, and enter .pbe files in a separate command")
 			case hasEscrowFiles:
 				return enterEscrowFiles(a, c, fsm.CeremonyCreate, escrows)
 			case escrows.anySet():
-				return cli.UsageErrorf("--identity and --with belong to --escrow FILE")
+				return cli.UsageErrorf("--identity and --with require --escrow FILE")
 			case !opensCeremony && !hasShareFiles:
-				return cli.UsageErrorf("give --at NODE=COUNT to open the import, or the share files to type them in")
+				return cli.UsageErrorf("specify --at NODE=COUNT to open the import, " +
+					"or the share files to enter into an approved import")
 			case opensCeremony && hasShareFiles:
-				return cli.UsageErrorf("open the import with --at first; " +
-					"type in the share files on the nodes when it is approved")
+				return cli.UsageErrorf("share files cannot be combined with --at: " +
+					"open the import with --at first, and enter the files on the nodes once it is approved")
 			case hasShareFiles:
 				return enterShareFiles(a, c, fsm.CeremonyCreate, files, passwords)
 			case len(passwords.partCounts) > 0:
-				return cli.UsageErrorf("--password-parts is for share files: name them")
+				return cli.UsageErrorf("--password-parts requires share files as arguments")
 			case passwords.anySet():
 				a.Infof("warning: --password-source is ignored: it applies only to share files")
 			}
@@ -94,19 +94,19 @@ share.`,
 				return err
 			}
 			if request.KCV == "" {
-				a.Infof("note: without --kcv nothing shows that a share file is missing or belongs to another DKEK: " +
-					"compare the KCV at the end")
+				a.Infof("note: without --kcv, a missing or wrong share file cannot be detected: " +
+					"compare the key check value (KCV) when the import completes")
 			}
 			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).ImportDKEK, request)
 		},
 	}
 	c.Flags().StringArrayVar(&entryNodes, "at", nil,
-		"`NODE=COUNT`: a node at which share files are typed in, and how many (1); repeatable")
+		"`NODE=COUNT`: a node on which share files will be entered, and how many (by default 1); repeatable")
 	c.Flags().StringVar(&request.KCV, "kcv", "",
-		"the check value that the DKEK must have, 16 `HEX` digits, "+
-			"as nodectl device info --pin-source shows it of a card")
+		"expected key check value of the DKEK, as 16 `HEX` digits; "+
+			"nodectl device info --pin-source shows it for a card")
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
-		"how `MANY` holders are needed to reconstruct the DKEK; 0 is the majority")
+		"`NUMBER` of holders required to reconstruct the DKEK; 0 means a majority")
 	passwords.register(c)
 	escrows.register(c)
 	ceremonyFlags.Register(c)

@@ -21,10 +21,10 @@ type passwordFlags struct {
 
 func (f *passwordFlags) register(c *cobra.Command) {
 	c.Flags().StringArrayVar(&f.sources, "password-source", nil,
-		"the files' passwords, in their order, or one for all, "+cli.SourceHelp+" (the default)")
+		"password of each file in order, or one for all files, "+cli.SourceHelp+" (the default)")
 	c.Flags().IntSliceVar(&f.partCounts, "password-parts", nil,
-		"how `MANY` custodians give the part of the password that sc-hsm-tool showed them, "+
-			"for all files or for each; 1 is a whole password")
+		"`NUMBER` of custodians who each enter a part of a password that sc-hsm-tool split; "+
+			"one value for all files, or one for each; 1 means a whole password")
 }
 
 func (f *passwordFlags) anySet() bool { return len(f.sources)+len(f.partCounts) > 0 }
@@ -33,8 +33,8 @@ func (f *passwordFlags) anySet() bool { return len(f.sources)+len(f.partCounts) 
 // each part. A flag with a single value applies to all files.
 func (f *passwordFlags) sourcesPerFile(count int) ([][]string, error) {
 	if len(f.partCounts) > 1 && len(f.partCounts) != count {
-		return nil, cli.UsageErrorf("%d numbers of custodians for %s: give one, or one for each", len(f.partCounts),
-			words.Count(count, "file"))
+		return nil, cli.UsageErrorf("--password-parts has %d values for %s: specify one for all, or one for each",
+			len(f.partCounts), words.Count(count, "file"))
 	}
 	sources, total := make([][]string, count), 0
 	for i := range sources {
@@ -43,7 +43,7 @@ func (f *passwordFlags) sourcesPerFile(count int) ([][]string, error) {
 			parts = f.partCounts[min(i, len(f.partCounts)-1)]
 		}
 		if parts < 1 || parts > passwordparts.Max {
-			return nil, cli.UsageErrorf("--password-parts %d: want 1 to %d custodians", parts, passwordparts.Max)
+			return nil, cli.UsageErrorf("--password-parts must be between 1 and %d, not %d", passwordparts.Max, parts)
 		}
 		for range parts {
 			source := "prompt"
@@ -55,8 +55,8 @@ func (f *passwordFlags) sourcesPerFile(count int) ([][]string, error) {
 		}
 	}
 	if len(f.sources) > 1 && len(f.sources) != total {
-		return nil, cli.UsageErrorf("%d sources for %d passwords and parts of passwords: give one, or one for each",
-			len(f.sources), total)
+		return nil, cli.UsageErrorf("--password-source has %d values for %d passwords or password parts: "+
+			"specify one for all, or one for each", len(f.sources), total)
 	}
 	return sources, nil
 }
@@ -91,8 +91,8 @@ func readPasswordParts(ctx context.Context, files []string, sources [][]string) 
 		}
 		for j := range i {
 			if all[i].SamePassword(&all[j]) {
-				return all, cli.WithHint("give each file the parts that sc-hsm-tool showed for it",
-					fmt.Errorf("the parts for %s are those for %s", name, files[j]))
+				return all, cli.WithHint("for each file, enter the parts that sc-hsm-tool printed for that file",
+					fmt.Errorf("the password parts for %s belong to the same password as those for %s", name, files[j]))
 			}
 		}
 	}

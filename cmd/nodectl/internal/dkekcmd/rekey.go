@@ -25,26 +25,27 @@ func dkekRekey(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "rekey [--check | --before FILE]", Short: "replace the DKEK, or resume its replacement",
 		Args: cobra.NoArgs,
-		Long: `Replaces the DKEK, after a theft or on schedule. Every key stays as it is. The command
-does the step that is due, then the next one. It can be stopped and run again at any
-time. Each ceremony needs its approvals.
+		Long: `Replaces the DKEK, after a theft or on schedule. The keys themselves do not change. The
+command runs the remaining steps in order, and you can interrupt it and run it again at
+any time. Each ceremony must be approved separately.
 
-nodectl cluster change --rekey does the same after one review, and makes a new escrow.
+nodectl cluster change --rekey does the same after one review, and creates a new escrow.
 
   1. deal    the holders generate a new DKEK. This cannot be undone
   2. rewrap  two hosts wrap every key under it. They see both DKEKs and every key
-  3. refill  each device gets it: software devices together, the others one by one
+  3. refill  the devices are reprovisioned: software devices together, others one by one
   4. drop    the leader deletes the copies that are wrapped under the former DKEK
-  5. retire  much later, with nodectl dkek reshare --retire
+  5. retire  much later, you run nodectl dkek reshare --retire
 
-No key can be made from the end of step 1 until enough devices have the new DKEK. To
-begin, give --before FILE: the command writes a backup there, which step 5 needs. A
-card or token is erased in step 3, and needs its SO-PIN (so-pin-source, or device
-enter so-pin). Other devices serve its keys meanwhile. If none can, the nodes demand
+To start, pass --before FILE. The command writes a backup to FILE, which step 5
+requires. No key can be created from the end of step 1 until enough devices have the new
+DKEK. Step 3 erases each card or token, which requires its SO-PIN (so-pin-source, or
+device enter so-pin). Other devices serve its keys meanwhile. If none can, you must pass
 --accept-outage.
 
-Whoever has the former DKEK and an old backup or disk keeps the keys of that time: after
-a theft, rotate the keys of nodectl key list --older. See docs/tasks/rekey.md.`,
+Anyone with the former DKEK and an old backup or disk can still decrypt the keys in it.
+After a theft, rotate the keys that nodectl key list --older shows. See
+docs/tasks/rekey.md.`,
 		Example: `  nodectl dkek rekey --check
   nodectl dkek rekey --before before.backup --reason "a card was stolen"
   nodectl dkek rekey --writer node-1 --checker node-2`,
@@ -73,17 +74,17 @@ a theft, rotate the keys of nodectl key list --older. See docs/tasks/rekey.md.`,
 			})
 		},
 	}
-	c.Flags().BoolVar(&check, "check", false, "only say what would block it; this changes nothing but scratch devices")
+	c.Flags().BoolVar(&check, "check", false, "report what would block a rekey, changing only scratch devices")
 	c.Flags().StringVar(&rekey.Before, "before", "", "begin a rekey, and first write a backup to this `FILE`")
 	c.Flags().StringVar(&rekey.Hosts.Writer, "writer", "",
 		"`NODE` whose host rewraps the keys; by default one with a software device")
 	c.Flags().StringVar(&rekey.Hosts.Checker, "checker", "",
 		"`NODE` whose host verifies the rewrapped keys; by default one with a software device")
 	c.Flags().BoolVar(&rekey.WithoutEscrow, "without-escrow", false,
-		"provision the devices although only the former DKEK has an escrow or share files")
+		"reprovision the devices even if escrow or share files exist only for the former DKEK")
 	c.Flags().BoolVar(&rekey.AcceptOutage, "accept-outage", false,
 		"erase a card or token even if no other device serves its keys meanwhile")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	ceremonyFlags.Register(c)
 	return c
 }
@@ -134,8 +135,8 @@ func showRekeyCheck(ctx context.Context, s *cli.Session, r operator.Rekey) error
 		}
 	})
 	if len(result.Obstacles) > 0 {
-		return cli.WithHint("do what is listed, and check again",
-			fmt.Errorf("%s the rekey", words.Count(len(result.Obstacles), "thing blocks", "things block")))
+		return cli.WithHint("fix the listed problems, then run nodectl dkek rekey --check again",
+			fmt.Errorf("%s the rekey", words.Count(len(result.Obstacles), "problem blocks", "problems block")))
 	}
 	return printErr
 }

@@ -27,10 +27,10 @@ func (f *retireFlags) register(a *cli.App, c *cobra.Command) {
 	c.Flags().StringVar(&f.oldBackup, "before", "",
 		"with --retire, the backup `FILE` from before the rekey, or its directory")
 	c.Flags().StringVar(&f.newBackup, "backup", "",
-		"with --retire, a backup `FILE` from after the rekey, or its directory; a missing file is written")
+		"with --retire, a backup `FILE` from after the rekey, or its directory; the file is created if missing")
 	c.Flags().BoolVar(&f.noCompare, "no-compare", false,
-		"with --retire, compare no backups: the one from before is lost, or an older one was restored")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "with --retire, do not ask")
+		"with --retire, skip comparing backups; use if the --before backup is lost or an older one was restored")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "with --retire, do not prompt for confirmation")
 }
 
 // validate returns a usage error for an invalid combination of flags. fromFiles is true if the reshare starts from
@@ -40,11 +40,12 @@ func (f *retireFlags) validate(fromFiles bool) error {
 	comparisonChosen := hasOldBackup != f.noCompare // exactly one of --before and --no-compare
 	switch {
 	case !f.enabled && *f != retireFlags{}:
-		return cli.UsageErrorf("--before, --backup and --no-compare belong to --retire")
+		return cli.UsageErrorf("--before, --backup and --no-compare require --retire")
 	case f.enabled && fromFiles:
-		return cli.UsageErrorf("--retire takes no share files: reshare from them first")
+		return cli.UsageErrorf("--retire cannot be combined with share files, --at or --escrow: " +
+			"reshare from the files first")
 	case f.enabled && (f.newBackup == "" || !comparisonChosen):
-		return cli.UsageErrorf("--retire wants --backup FILE for a new backup, " +
+		return cli.UsageErrorf("--retire requires --backup FILE for a new backup, " +
 			"and either --before FILE with the backup from before the rekey, or --no-compare")
 	}
 	return nil

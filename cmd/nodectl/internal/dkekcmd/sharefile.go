@@ -15,7 +15,7 @@ import (
 // readShareFiles reads encrypted DKEK shares in the .pbe format of sc-hsm-tool. It rejects files in another format.
 // It also rejects duplicates: the shares are combined by XOR, so two equal shares would cancel out.
 func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
-	const hint = "sc-hsm-tool --create-dkek-share and nodectl dkek export write such files, of 64 bytes"
+	const hint = "specify a 64-byte share file from sc-hsm-tool --create-dkek-share or nodectl dkek export"
 	var contents [][]byte
 	for _, name := range files {
 		content, err := cli.ReadFile(ctx, name, keyblob.ShareFile, hint)
@@ -25,11 +25,11 @@ func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
 		}
 		if len(content) != keyblob.ShareFile || !bytes.HasPrefix(content, []byte("Salted__")) {
 			return nil, cli.WithHint(hint,
-				fmt.Errorf("%s is no share file: such a file has %d bytes and begins with Salted__", name,
+				fmt.Errorf("%s is not a DKEK share file: it must be %d bytes long and begin with Salted__", name,
 					keyblob.ShareFile))
 		}
 		if i := slices.IndexFunc(contents, func(other []byte) bool { return bytes.Equal(other, content) }); i >= 0 {
-			return nil, cli.WithHint("give each share file once: the same share twice cancels itself out",
+			return nil, cli.WithHint("specify each share file only once: two identical shares cancel each other out",
 				fmt.Errorf("%s is the same file as %s", name, files[i]))
 		}
 		contents = append(contents, content)
@@ -63,9 +63,9 @@ func decryptShareFiles(
 			share, err = tryPasswords(ctx, a, name, contents[i], parts[i].Passwords()...)
 			if errors.Is(err, keyblob.ErrWrongPassword) {
 				err = cli.WithHint("compare every share value with what sc-hsm-tool showed; "+
-					"if all are right, it takes more custodians (its --pwd-shares-threshold), "+
-					"or the file was changed. The node was given nothing",
-					fmt.Errorf("the parts of %d custodians do not open %s", custodians, name))
+					"if all are correct, more custodians are required (sc-hsm-tool's --pwd-shares-threshold), "+
+					"or the file was modified. Nothing was sent to the node",
+					fmt.Errorf("the password parts of %d custodians do not decrypt %s", custodians, name))
 			}
 		} else {
 			share, err = decryptWithSource(ctx, a, name, contents[i], sources[i][0])
@@ -76,7 +76,7 @@ func decryptShareFiles(
 		shares = append(shares, share)
 		for j, other := range shares[:i] {
 			if share.Equal(other) {
-				return shares, cli.WithHint("give each share once: the same share twice cancels itself out",
+				return shares, cli.WithHint("specify each share only once: two identical shares cancel each other out",
 					fmt.Errorf("%s holds the same share as %s", name, files[j]))
 			}
 		}
@@ -96,9 +96,9 @@ func decryptWithSource(
 	candidates := append([]*secret.Bytes{password}, secret.Alternatives(password)...)
 	share, err := tryPasswords(ctx, a, name, content, candidates...)
 	if errors.Is(err, keyblob.ErrWrongPassword) {
-		return nil, cli.WithHint("try again; the node was given nothing. If custodians have parts of the password, "+
-			"say how many with --password-parts",
-			fmt.Errorf("wrong password of %s, or the file was changed", name))
+		return nil, cli.WithHint("try again; nothing was sent to the node. If the password is split among "+
+			"custodians, specify how many with --password-parts",
+			fmt.Errorf("wrong password for %s, or the file was modified", name))
 	}
 	return share, err
 }

@@ -29,7 +29,7 @@ func Command(a *cli.App) *cobra.Command {
 	var once bool
 	dir := &directory{retention: backuppolicy.Retention{Interval: 24 * time.Hour}}
 	c := &cobra.Command{
-		Use: "fetch --dir FOLDER", Short: "fetch, verify and store each new backup, until stopped",
+		Use: "fetch --dir DIR", Short: "fetch, verify and store each new backup, until stopped",
 		Long: `Keeps a directory supplied with the cluster's newest backup. Run it on a machine that is
 not a node, with the key of a client that has the role fetcher (nodectl client add).
 
@@ -75,7 +75,7 @@ failure, and keeps the members in its cluster file up to date.`,
 			return nil
 		},
 	}
-	c.Flags().StringVar(&dir.path, "dir", "", "`FOLDER` in which to store the backups; created if missing")
+	c.Flags().StringVar(&dir.path, "dir", "", "store the backups in `DIR`, which is created if missing")
 	c.Flags().IntVar(&dir.retention.Keep, "keep", 14, "`NUMBER` of daily backups to retain, besides the newest one")
 	c.Flags().BoolVar(&once, "once", false, "bring the directory up to date, and exit")
 	return c

@@ -212,20 +212,23 @@ func (d *directory) verifyAndStore(
 		return nil, errors.New("the backup is not signed by a member in the cluster file")
 	case checks.Older || b.Incarnation < trusted.Cluster.Incarnation:
 		// The backup predates a change of operators (checks.Older), or a recovery or restore.
-		return nil, errors.New("the backup has an older state than the cluster file")
+		return nil, errors.New("the backup predates a change of operators, recovery or restore in the cluster file")
 	case d.newest != nil && !b.HasSet(d.newest.operators):
-		return nil, fmt.Errorf("the backup's operators do not derive from those in %s", d.newest.file.Name)
+		return nil, fmt.Errorf("the backup's operator history does not include the operators of the stored backup %s",
+			d.newest.file.Name)
 	}
 	for signer, stored := range d.newestBySigner {
 		if backupfile.ComparePositions(b.BackupStatement, stored.statement) >= 0 {
 			continue
 		}
 		if signer == signerOf(b) {
-			return nil, fmt.Errorf("the backup has an older state than %s", stored.file.Name)
+			return nil, fmt.Errorf("the backup has an older state than %s, which the same member signed",
+				stored.file.Name)
 		}
 		// The download precedes a backup that another member signed, and either member may be malicious. Store it
 		// anyway, so that one backup with an inflated Raft index cannot block all later backups.
-		d.log.Warn("the backups of two members contradict each other", "file", path, "older_than", stored.file.Name)
+		d.log.Warn("the backups of two members contradict each other: the new one has an older state, but is stored",
+			"file", path, "older_than", stored.file.Name)
 	}
 
 	if err := temp.Commit(); err != nil {

@@ -217,11 +217,11 @@ func TestRejectedDownloadsDisplaceNothing(t *testing.T) {
 		otherKey.Cluster.Members[0].Fingerprint = foreign.Leader().Fingerprint().String()
 		reject(good, otherKey, "not signed by a member")
 		recovered.Cluster.Incarnation++
-		reject(good, recovered, "older state than the cluster file")
+		reject(good, recovered, "predates a change of operators, recovery or restore")
 		s.addOperator()
-		reject(good, *s.OperatorConfig(0).Cluster, "older state than the cluster file")
+		reject(good, *s.OperatorConfig(0).Cluster, "predates a change of operators, recovery or restore")
 		f.dir.newest.operators.Approvals++
-		reject(good, f.trustedClusterFile(), "operators do not derive")
+		reject(good, f.trustedClusterFile(), "operator history does not include")
 
 		s.must(os.Remove(s.files("*.backup")[0]))
 		s.must(f.dir.scanAndPrune(t.Context(), f.trustedClusterFile()))

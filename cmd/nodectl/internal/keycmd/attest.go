@@ -19,15 +19,15 @@ func keyAttest(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "attest [NAME] --root FILE", Short: "verify that a SmartCard-HSM generated a key",
 		Long: `Verifies the statement that a SmartCard-HSM signed when it generated the newest
-version of a key, or NAME@2. The check runs on this machine, against the vendor's
-root certificate in --root. No root is built in or taken from a card.
+version of a key, or a specific version such as NAME@2. The check runs on this machine,
+against the vendor's root certificate in --root. No root is built in or read from a card.
 
 To generate a key in a card, run key create or key rotate with the --addr of a node
 that has one.
 
 --out saves a verified statement as a bundle. With --bundle in place of NAME, an
 auditor verifies that file, and needs no cluster and no key file. The card does not
-sign the key's name, so give --public to say which key the statement must be about.
+sign the key's name, so pass --public to specify the public key that you expect.
 
 A statement proves which card generated the key. It does not prove when, or that the
 key stayed in hardware: whoever has the DKEK can decrypt the wrapped key.
@@ -44,7 +44,7 @@ See docs/tasks/attestation.md.`,
 			}
 			// An unset shell variable, as in --public "$FILE", must not silently skip the comparison.
 			if c.Flags().Changed("public") && f.public == "" {
-				return cli.UsageErrorf("--public needs the name of a file")
+				return cli.UsageErrorf("--public requires a file name")
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
@@ -62,11 +62,11 @@ See docs/tasks/attestation.md.`,
 func (f attestFlags) validate(args []string) error {
 	switch {
 	case (len(args) == 0) == (f.bundle == ""):
-		return cli.UsageErrorf("give either the NAME of a key or --bundle FILE")
+		return cli.UsageErrorf("specify either the NAME of a key or --bundle FILE")
 	case f.root == "":
-		return cli.WithHint(rootHint, cli.UsageErrorf("key attest needs --root FILE"))
+		return cli.WithHint(rootHint, cli.UsageErrorf("key attest requires --root FILE"))
 	case f.out == "-":
-		return cli.UsageErrorf("--out needs a file, because the result is printed on stdout")
+		return cli.UsageErrorf("--out must be a file, not -, because the result is printed on stdout")
 	case len(args) == 1:
 		return cli.CheckKeyRef(args[0])
 	}

@@ -21,9 +21,9 @@ const (
 	// maxAttestFileSize is the size limit, in bytes, of a root certificate or bundle file.
 	maxAttestFileSize = 256 << 10
 
-	rootHint   = "give the vendor's root certificate, such as DESRCACC100001: docs/tasks/attestation.md says where to get it"
-	bundleHint = "give the file that nodectl key attest --out wrote"
-	publicHint = "give a public key, a certificate or a certificate request, in PEM or DER"
+	rootHint   = "pass the vendor's root certificate, such as DESRCACC100001; to get it, see docs/tasks/attestation.md"
+	bundleHint = "pass the file that nodectl key attest --out wrote"
+	publicHint = "pass a public key, a certificate or a certificate request, in PEM or DER"
 )
 
 // A bundle is the JSON file with which an auditor can verify an attestation without access to the cluster.
@@ -73,7 +73,7 @@ func parseBundle(content []byte) (api.Attestation, error) {
 		return api.Attestation{}, err
 	}
 	if b.Format != bundleFormat || len(b.Statements) == 0 {
-		return api.Attestation{}, fmt.Errorf("not a bundle of the format %s", bundleFormat)
+		return api.Attestation{}, fmt.Errorf("the file is not an attestation bundle in the format %s", bundleFormat)
 	}
 	if err := fsm.ValidateKeyName(b.Key); err != nil {
 		return api.Attestation{}, err

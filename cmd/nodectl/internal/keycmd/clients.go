@@ -19,7 +19,7 @@ import (
 // their names.
 
 // clientListHint is the hint for a --client value that matches no client.
-const clientListHint = "nodectl client list shows the clients with their names and fingerprints"
+const clientListHint = "run nodectl client list to see the clients' names and fingerprints"
 
 // resolveFingerprints converts --client values, which are names or fingerprints, to fingerprints, and drops
 // repeated ones. Each client must pass all checks.
@@ -32,8 +32,8 @@ func resolveFingerprints(ctx context.Context, s *cli.Session, refs []string, che
 		return nil, nil
 	}
 	if count := len(slices.Compact(slices.Sorted(slices.Values(refs)))); count > fsm.MaxKeyClients {
-		return nil, cli.WithHint("leave out --client: then all clients with the key's prefix may use it",
-			fmt.Errorf("%d clients: a key has %d at most", count, fsm.MaxKeyClients))
+		return nil, cli.WithHint("omit --client to allow every client whose prefixes match the key",
+			fmt.Errorf("a key can be restricted to at most %d clients, not %d", fsm.MaxKeyClients, count))
 	}
 
 	fingerprintByName, byFingerprint, err := fetchIdentities(ctx, s)
@@ -52,7 +52,7 @@ func resolveFingerprints(ctx context.Context, s *cli.Session, refs []string, che
 		case isName && fingerprintByName[ref] != "":
 			fingerprint = fingerprintByName[ref]
 		case isName && listForbidden:
-			return nil, cli.WithHint("give its fingerprint: only operators and auditors may list the clients' names",
+			return nil, cli.WithHint("specify the client's fingerprint: only operators and auditors can look up names",
 				cli.UsageErrorf("--client %.80q is not a fingerprint", ref))
 		case isName:
 			return nil, cli.WithHint(clientListHint, cli.UsageErrorf("no client is called %.80q", ref))
@@ -60,7 +60,7 @@ func resolveFingerprints(ctx context.Context, s *cli.Session, refs []string, che
 			return nil, cli.WithHint(clientListHint, cli.UsageErrorf("no client can have the fingerprint %s", ref))
 		case !listForbidden && byFingerprint[strings.ToLower(ref)] == nil:
 			const prefix = "no client has the fingerprint "
-			const suffix = ": it cannot use the key until nodectl client add adds it"
+			const suffix = ": its owner cannot use the key until added with nodectl client add"
 			if !s.App.IsInteractive() {
 				s.App.Infof("warning: %s%s%s", prefix, ref, suffix)
 			} else if err := s.App.Confirm(ctx, prefix+ref+suffix); err != nil {
@@ -88,7 +88,7 @@ type clientCheck func(*cli.App, api.Client) error
 // rejectLoginClient rejects a login, because any member could create a session for it and so bypass the restriction.
 func rejectLoginClient(_ *cli.App, c api.Client) error {
 	if c.Auth == api.AuthLogin {
-		return cli.WithHint("name a client that has a key, or restrict the key by prefixes alone",
+		return cli.WithHint("specify a client that has its own key, or control access with client prefixes only",
 			fmt.Errorf("client %s %s", c.Name, describe.LoginClientRefusal))
 	}
 	return nil

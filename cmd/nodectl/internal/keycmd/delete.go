@@ -23,20 +23,21 @@ func keyDelete(a *cli.App) *cobra.Command {
 	var after time.Duration
 	c := &cobra.Command{
 		Use: "delete NAME", Short: "destroy a key, or some of its versions, after a wait", Args: cobra.ExactArgs(1),
-		Long: `Destroys a key in every device and deletes the wrapped key, after a waiting period: 7
-days, unless the cluster's policy or --after says otherwise. Until then key undelete
-cancels the deletion. A wait of less than a minute counts as none, also if it comes
-from the policy: then the command asks you, or needs --yes. Old disks and backups are
-not erased. The name of a destroyed key cannot be used again.
+		Long: `Destroys a key in every device and deletes the wrapped key, after a waiting period of 7
+days, unless the cluster's policy or --after sets another. Until then, key undelete
+cancels the deletion. A period of less than a minute, even from the policy, is treated
+as immediate and requires confirmation or --yes. Old disks and backups are not erased.
+The name of a destroyed key cannot be reused.
 
-The key stops working at once, not when the wait ends. A warning says who used it
-last, and key show says so beforehand. During the wait, cluster status warns if the
-key is still asked for. A program that needs it less often, as at its start, may
-not ask in that time: disable such a key first, or choose a longer wait.
+The key stops working immediately, not at the end of the period. A warning reports who
+last used it, which you can check beforehand with key show. During the period, cluster
+status warns if clients still request the key. A program that rarely needs it, such as
+only at startup, may go unnoticed. Disable such a key first, or choose a longer period.
 
-NAME is all versions, NAME@2 is one, NAME@1-40 and NAME@1-3,7 are several. A range
-is one change, which approvers review once. It must end before the newest version.
-Versions that are deleted already keep their waits, so you can repeat the command.`,
+NAME selects all versions, NAME@2 selects one, and NAME@1-40 or NAME@1-3,7 selects
+several. Approvers review a range as one change. A range must end before the newest
+version. Versions that are already deleted keep their waiting periods, so it is safe to
+repeat the command.`,
 		Example: `  nodectl key delete old --after 24h
   nodectl key delete old@1 --after 0s --yes
   nodectl key delete db/tables@1-40`,
@@ -45,7 +46,7 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 				return err
 			}
 			if after < 0 || after > fsm.MaxDeleteWait {
-				return cli.UsageErrorf("--after is between 0 and %s", words.Duration(fsm.MaxDeleteWait))
+				return cli.UsageErrorf("--after must be between 0 and %s", words.Duration(fsm.MaxDeleteWait))
 			}
 
 			waitSeconds := int64(after / time.Second)
@@ -65,8 +66,9 @@ Versions that are deleted already keep their waits, so you can repeat the comman
 			})
 		},
 	}
-	cli.SecondsVar(c.Flags(), &after, "after", 0, "the wait, a `DURATION`; by default the cluster's policy")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	cli.SecondsVar(c.Flags(), &after, "after", 0,
+		"`DURATION` to wait before destroying the key; by default set by the cluster's policy")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
 }
 
@@ -109,7 +111,7 @@ func confirmAndDelete(ctx context.Context, a *cli.App, s *cli.Session, ref strin
 	}
 	if !immediate {
 		// Defer this note so that it follows the list of versions, which can be long.
-		defer a.Infof("nodectl key undelete %s calls it off", ref)
+		defer a.Infof("to cancel the deletion, run nodectl key undelete %s", ref)
 	}
 	return showKeyWithUses(a, key, uses)
 }
@@ -117,16 +119,17 @@ func confirmAndDelete(ctx context.Context, a *cli.App, s *cli.Session, ref strin
 // DeletionWarning returns the text that a user confirms before the key or versions in ref are deleted. immediate
 // means that there is no waiting period in which to cancel the deletion.
 func DeletionWarning(ref string, immediate bool) string {
-	what, when := "every version of key "+ref, "after the wait"
+	what, when := "every version of key "+ref, "after the waiting period"
 	if _, ranges := fsm.CutVersionRanges(ref); ranges != "" {
 		what = "each of the key versions " + ref
 	} else if strings.Contains(ref, "@") {
 		what = "key version " + ref
 	}
 	if immediate {
-		when = "at once, and cannot be called off"
+		when = "now, with no time to cancel"
 	}
-	return fmt.Sprintf("%s is destroyed for ever %s: what only it can decrypt or sign is lost", what, when)
+	return fmt.Sprintf("%s will be permanently destroyed %s: it can never sign again, "+
+		"and data that only it can decrypt will be lost", what, when)
 }
 
 // checkKeyOrRanges validates a reference of the form NAME, NAME@VERSION or NAME@RANGES, such as db@1-3,7.
@@ -176,7 +179,8 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 		}
 	}
 	if len(numbers) == 0 {
-		s.App.Infof("no version of %s is left to delete; to change the wait of a pending one, undelete it first", ref)
+		s.App.Infof("no version of %s is left to delete; "+
+			"to change the waiting period of a pending deletion, run nodectl key undelete first", ref)
 		return "", showKey(s.App, key)
 	}
 	if len(numbers) > 1 && len(numbers) == len(live) { // DescribeDeletionEffect covers a single last version
@@ -193,5 +197,5 @@ func withRangesHint(ref string, err error) error {
 		return err
 	}
 	return hints.WrapIfCode(api.CodeBadRequest,
-		"nodes up to 0.3.0 take one version at a time: upgrade them, then run nodectl cluster upgrade", err)
+		"nodes up to 0.3.0 do not support version ranges: upgrade them, then run nodectl cluster upgrade", err)
 }
