@@ -94,7 +94,7 @@ func TestTheCertificateOfTheAPIIsRenewed(t *testing.T) {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(10 * time.Second)
-		if got := shown(); got.Cmp(want) != 0 || !says("the former certificate stays in use") {
+		if got := shown(); got.Cmp(want) != 0 || !says("the previous certificate stays in use") {
 			t.Errorf("after the file was emptied: shows %v, want %v", got, want)
 		}
 	})

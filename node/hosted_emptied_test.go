@@ -35,7 +35,7 @@ func TestAReshareNamesAnEmptiedDataFolder(t *testing.T) {
 			t.Fatal("a reshare was opened")
 		}
 		said := c.Leader().Explain(err).(*api.Error)
-		if said.Code != api.CodeUnavailable || !strings.Contains(said.Hint, "data folder was emptied") ||
+		if said.Code != api.CodeUnavailable || !strings.Contains(said.Hint, "data directory was emptied") ||
 			!strings.Contains(said.Hint, "nodectl cluster remove "+emptied.Name) {
 			t.Errorf("%#v", said)
 		}

@@ -185,7 +185,7 @@ func TestAdviceToRejoinPreservesTheShare(t *testing.T) {
 		&node.ForeignLogError{}, &node.BehindMarkError{}, &node.DamagedLogError{}, &node.RolledBackError{},
 		&node.RunningTwiceError{},
 	} {
-		if text := err.Error(); !strings.Contains(text, "enough shares") || !strings.Contains(text, "keep the old") {
+		if text := err.Error(); !strings.Contains(text, "enough DKEK shares") || !strings.Contains(text, "keep the old") {
 			t.Errorf("%T: %s", err, text)
 		}
 	}

@@ -114,7 +114,7 @@ func TestTheReviewOfARebuildShowsWeakerProtectionsAndLostWarnings(t *testing.T) 
 		must(t, err)
 		s.setup.From.Backup = s.backUp()
 		s.loseNodes()
-		wantWarningLine(t, s.reviewAs(0), "1 key version will no longer be due for destruction")
+		wantWarningLine(t, s.reviewAs(0), "1 key version will no longer be scheduled for destruction")
 
 		s.setup.Threshold = 2
 		wantLine(t, s.reviewAs(0), "no longer warns that the cluster tolerates the loss of 0 nodes")
@@ -148,7 +148,7 @@ func TestARebuildOfASingleNodeReportsItsForgottenWeaknesses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		weaken := func(m *nodetest.Member) { m.Config.SealWeakness = "it is on the same disk" }
 		backup := &fsm.BackupSummary{State: nodetest.StartWith(t, 1, nodetest.Options{Configure: weaken}).Members[0].View()}
-		for threshold, want := range map[int][]string{1: {"seal secret"}, 2: {"one host has known", "seal secret"}} {
+		for threshold, want := range map[int][]string{1: {"seal secret"}, 2: {"a single machine has held", "seal secret"}} {
 			got := safety.NewProjection(api.Status{DKEK: api.DKEK{Threshold: threshold}}).WarningsLostInRebuild(backup)
 			if !slices.EqualFunc(got, want, func(e safety.Effect, text string) bool { return strings.Contains(e.Text, text) }) {
 				t.Errorf("threshold %d: got %v, want %q", threshold, got, want)

@@ -32,7 +32,7 @@ func TestOperatorsAcceptTheLossOfAShare(t *testing.T) {
 		t.Fatalf("exit %d: %s", code, said)
 	}
 	code, _, said = p.Try(nil, "--key", bob, "ceremony", "approve", id[:8], "--yes")
-	if code != 0 || !strings.Contains(said, "no device could be filled") {
+	if code != 0 || !strings.Contains(said, "no device could be provisioned") {
 		t.Fatalf("exit %d: %s", code, said)
 	}
 	p.Nodectl(nil, "cluster", "remove", "node-3", "--accept-loss", "--yes")

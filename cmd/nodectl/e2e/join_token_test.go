@@ -76,7 +76,7 @@ func TestATokenFollowsRotatedKeys(t *testing.T) {
 	if err := file.Write(p.Path("cluster.json")); err != nil {
 		t.Fatal(err)
 	}
-	if code, _, said := p.Try(first, "cluster", "token", "--via", fresh.Name); code != 1 || !strings.Contains(said, "has another key") {
+	if code, _, said := p.Try(first, "cluster", "token", "--via", fresh.Name); code != 1 || !strings.Contains(said, "has a different node key") {
 		t.Errorf("a key that no rotation proves: exit %d\n%s", code, said)
 	}
 }

@@ -81,7 +81,7 @@ func TestRecoverByCommandLine(t *testing.T) {
 		p.AwaitSignature(last, name, public)
 	}
 	p.Nodectl(nil, "key", "create", "db/after", "--type", "ecdsa-p256")
-	if status := p.Nodectl(nil, "cluster", "status"); !strings.Contains(status, "cannot be put together any more") {
+	if status := p.Nodectl(nil, "cluster", "status"); !strings.Contains(status, "can no longer reconstruct the DKEK") {
 		t.Errorf("status says\n%s", status)
 	}
 	if _, err := os.Stat(filepath.Join(last.Dir, "data", "raft-before-2")); err != nil {

@@ -57,7 +57,7 @@ func TestRekey(t *testing.T) {
 	})
 	p.Nodes[2].Kill()
 	p.Eventually("the others are refilled", func(context.Context) error {
-		if _, _, said := p.Try(nil, "dkek", "rekey", "--without-escrow"); !strings.Contains(said, "devices do not answer: node-3") {
+		if _, _, said := p.Try(nil, "dkek", "rekey", "--without-escrow"); !strings.Contains(said, "former DKEK are not responding: node-3") {
 			return errors.New(said)
 		}
 		return nil

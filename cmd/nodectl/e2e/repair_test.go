@@ -141,7 +141,7 @@ func (r *repair) paste(block string) (output string) {
 			if j.ended {
 				j.wait()
 			}
-			shown := strings.ReplaceAll(j.output, "note: new in the cluster file", "") // of a node that has just joined
+			shown := strings.ReplaceAll(j.output, "note: new member in the cluster file", "") // of a node that has just joined
 			if strings.Contains(shown, "approve ceremony") && strings.Contains(strings.ToLower(shown), "cluster file") {
 				r.t.Errorf("the second operator is warned although nothing is wrong: %v", j)
 			}

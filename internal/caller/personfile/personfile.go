@@ -62,10 +62,10 @@ func Parse(content []byte) (Person, error) {
 		}
 	}
 	if len(recipients) != 1 {
-		return Person{}, fmt.Errorf("has %d lines that begin with %q, and needs one", len(recipients), recipientLabel)
+		return Person{}, fmt.Errorf("exactly one line must begin with %q, found %d", recipientLabel, len(recipients))
 	}
 	if fsm.ValidateName(name) != nil {
-		return Person{}, errors.New(`the first line is not "# NAME", with a name of a-z, 0-9 and -`)
+		return Person{}, errors.New(`the first line must be "# NAME", where NAME consists of a-z, 0-9 and -`)
 	}
 	p := Person{Name: name, Public: public, Recipient: recipients[0]}
 	if err := escrow.CheckRecipient(p.EscrowHolder()); err != nil {

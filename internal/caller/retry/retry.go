@@ -45,8 +45,8 @@ func IsUnknownRoute(err error) bool {
 // StaleReadError returns the error for a command that would otherwise skip work on the basis of a stale read.
 func StaleReadError() error {
 	return &api.Error{
-		Code: api.CodeNoQuorum, Hint: "try again, or bring the other nodes back",
-		Message: "no majority confirms the state of the node that answers, so it is not known what is left to do",
+		Code: api.CodeNoQuorum, Hint: "try again, or bring the other nodes back online",
+		Message: "cannot determine what is left to do: the node has no quorum, so its state may be stale",
 	}
 }
 
@@ -56,8 +56,8 @@ func FetchConfirmedPolicy(ctx context.Context, c *client.Client) (policy api.Pol
 	resp, err := c.Do(ctx, api.PolicyShow, nil, &policy)
 	if err == nil && resp.StateAge != 0 {
 		return api.Policy{}, &api.Error{
-			Code: api.CodeNoQuorum, Hint: "try again, or bring the other nodes back",
-			Message: "no majority confirms the policy of the node that answers, so nothing was changed",
+			Code: api.CodeNoQuorum, Hint: "try again, or bring the other nodes back online",
+			Message: "cannot read the current policy because the node has no quorum; nothing was changed",
 		}
 	}
 	return policy, err

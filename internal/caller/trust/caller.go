@@ -66,7 +66,7 @@ func (s *Store) describeSource(id string) string {
 			return "node " + m.Name
 		}
 	}
-	return "the node that answered"
+	return "the node that responded"
 }
 
 // lookupRequester searches for a client among the requesters of one page of ceremonies. It is the fallback

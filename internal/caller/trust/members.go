@@ -62,7 +62,7 @@ func (s *Store) ResolveMemberExact(ctx context.Context, text string) (api.Endpoi
 	if err != nil || m.Name == text || hasIDPrefix(m, text) {
 		return m, err
 	}
-	return api.Endpoint{}, hints.Wrap("give the whole name or the ID: this cannot be undone",
+	return api.Endpoint{}, hints.Wrap("specify the full name or the ID, because this change cannot be undone",
 		fmt.Errorf("no member is called %.80q", text))
 }
 
@@ -104,10 +104,11 @@ func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
 	case 1:
 		return found[0], nil
 	case 0:
-		return api.Endpoint{}, hints.Wrap("see nodectl cluster members", fmt.Errorf("no member is called %.80q", text))
+		return api.Endpoint{}, hints.Wrap("run nodectl cluster members to list the members",
+			fmt.Errorf("no member is called %.80q", text))
 	}
-	return api.Endpoint{}, hints.Wrap("give the whole name or ID",
-		fmt.Errorf("%.80q fits %d members", text, len(found)))
+	return api.Endpoint{}, hints.Wrap("specify the full name or ID",
+		fmt.Errorf("%.80q is ambiguous: it matches %d members", text, len(found)))
 }
 
 // CheckHolder returns an error unless the share holder h is a member in the cluster file, with the same
@@ -119,13 +120,13 @@ func (s *Store) CheckHolder(h dkek.Holder) error {
 	for _, m := range s.File.Cluster.Members {
 		if m.ID == h.Node.String() {
 			if m.Fingerprint != h.Fingerprint.String() {
-				return fmt.Errorf("node %s has the key %s in it, and %s in your cluster file",
+				return fmt.Errorf("node %s is listed with the key %s, but has the key %s in your cluster file",
 					m.Name, words.ShortID(h.Fingerprint.String()), words.ShortID(m.Fingerprint))
 			}
 			return nil
 		}
 	}
-	return fmt.Errorf("node %s is no member in your cluster file", h.Node)
+	return fmt.Errorf("node %s is not a member in your cluster file", h.Node)
 }
 
 // UnacceptedMembers returns the members of an operator's cluster file that only a node has vouched for.
@@ -175,8 +176,8 @@ func (s *Store) writeAccepted(members []api.Endpoint) error {
 // ReportUnaccepted tells the user how to accept the given members. It does nothing if there are none.
 func (s *Store) ReportUnaccepted(members []api.Endpoint) {
 	if len(members) > 0 {
-		s.Notef("you have not accepted %s yet: compare the keys with what cluster join printed on those machines, "+
-			"then run nodectl cluster accept",
+		s.Notef("you have not accepted %s yet: check that the node keys match those that nodectl cluster join "+
+			"printed on those machines, then run nodectl cluster accept",
 			describe.MemberNames(members))
 	}
 }

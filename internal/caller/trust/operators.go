@@ -23,8 +23,8 @@ import (
 // and each change must be signed by enough operators of the preceding set.
 func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
 	if s.File == nil || s.File.Operators == nil {
-		return fsm.OperatorSet{}, hints.Wrap("give the cluster file of an operator with NODECTL_CLUSTER or --cluster",
-			errors.New("no operator set is pinned here"))
+		return fsm.OperatorSet{}, hints.Wrap("specify an operator's cluster file with NODECTL_CLUSTER or --cluster",
+			errors.New("this operation requires a cluster file that lists the operators"))
 	}
 	pinned, err := OperatorSetFromWire(s.File.Cluster.ID, *s.File.Operators)
 	if err != nil {
@@ -37,7 +37,8 @@ func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
 	}
 	next, err := verifyChain(pinned, chain)
 	if err != nil {
-		return pinned, hints.Wrap("do not trust this cluster's answers: compare with the other operators", err)
+		return pinned, hints.Wrap("do not trust this cluster's responses; "+
+			"compare your cluster file with those of the other operators", err)
 	}
 	if next.Number != pinned.Number {
 		wire := OperatorSetToWire(next)
@@ -45,7 +46,7 @@ func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
 		if err := s.saveOperators(); err != nil {
 			return next, err
 		}
-		s.Infof("%s: pinned set %d, %d of %d must approve",
+		s.Infof("%s: verified operator set %d, in which %d of %d must approve",
 			describeSetChange(pinned, next), next.Number, next.Approvals, len(next.Operators))
 	}
 	return next, nil
@@ -74,9 +75,9 @@ func describeSetChange(before, after fsm.OperatorSet) string {
 	case !slices.EqualFunc(before.Operators, after.Operators, same):
 		return "the operators have changed"
 	case before.Approvals != after.Approvals:
-		return "the approvals that are needed have changed"
+		return "the number of required approvals has changed"
 	}
-	return "the policy has changed, the operators have not"
+	return "the policy has changed, but the operators have not"
 }
 
 // verifyChain verifies each change in chain against the preceding set, starting from pinned, and returns the
@@ -90,7 +91,7 @@ func verifyChain(pinned fsm.OperatorSet, chain api.GovernChain) (fsm.OperatorSet
 		record := &fsm.OperatorSetRecord{Open: link.Open, Approvals: approvals}
 		next, err := fsm.VerifyOperatorChange(pinned, record)
 		if err != nil {
-			return pinned, fmt.Errorf("the change to operator set %d does not verify: %w", pinned.Number+1, err)
+			return pinned, fmt.Errorf("cannot verify the change to operator set %d: %w", pinned.Number+1, err)
 		}
 		pinned = next
 	}
@@ -109,7 +110,7 @@ func OperatorSetFromWire(cluster string, wire api.OperatorSet) (fsm.OperatorSet,
 		return set, err
 	}
 	if digest := set.Digest().String(); digest != wire.Digest {
-		return set, fmt.Errorf("the operator set has the digest %s, not %.64s: it was changed by hand",
+		return set, fmt.Errorf("the list of operators was edited or is corrupt: its digest is %s, expected %.64s",
 			words.ShortID(digest), wire.Digest)
 	}
 	return set, nil
@@ -162,7 +163,7 @@ func ParseClusterID(text string) (dkek.ClusterID, error) {
 	var id dkek.ClusterID
 	raw, err := hex.DecodeString(text)
 	if err != nil || len(raw) != len(id) {
-		return id, fmt.Errorf("cluster ID %.40q is not 32 hexadecimal digits", text)
+		return id, fmt.Errorf("invalid cluster ID %.40q: must be 32 hexadecimal digits", text)
 	}
 	copy(id[:], raw)
 	return id, nil

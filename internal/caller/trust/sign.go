@@ -43,10 +43,10 @@ func SignCeremony(ctx context.Context, key crypto.Signer, domain fsm.Domain, c a
 		}
 		signature, err := fsm.SignMessage(key, domain, request)
 		if mayBeTooLong && errors.Is(err, client.ErrSSHAgentRefused) {
-			err = hints.Wrap("unless you declined: upgrade all nodes and run nodectl cluster upgrade, "+
-				"after which the card signs only a hash. "+
+			err = hints.Wrap("unless you declined to sign, upgrade all nodes and run nodectl cluster upgrade, "+
+				"so that the card only has to sign a hash. "+
 				"Then approve or deny ceremony "+c.ID,
-				fmt.Errorf("%w. The statement has %d bytes, which may be too long for a card", err, len(request)))
+				fmt.Errorf("%w. The data to sign has %d bytes, which may be too long for a card", err, len(request)))
 		}
 		return signature, err
 	})
@@ -62,8 +62,8 @@ func SignStatement(
 	if !mayExceedCard(key, statement) || !errors.Is(err, client.ErrSSHAgentRefused) {
 		return signature, err
 	}
-	notef("ssh-agent refused a statement of %d bytes, which may be too long for a card: asking it to sign the hash, "+
-		"which nodes up to 0.3.0 do not accept", len(statement))
+	notef("ssh-agent refused to sign %d bytes, which may be too long for a card; signing the hash instead, "+
+		"which nodes of release 0.3.0 or earlier do not accept", len(statement))
 	return secret.Await(ctx, func() ([]byte, error) { return fsm.SignPrehashed(key, domain, statement) })
 }
 
@@ -93,4 +93,4 @@ func VerifiedRecipients(req *fsm.CeremonyRequest) ([]*fsm.RecipientStatement, er
 
 // ErrCeremonyMismatch means that a response refers to a different ceremony, or contains a different ceremony
 // request, from the one that the caller verified.
-var ErrCeremonyMismatch = errors.New("the answer is about another ceremony")
+var ErrCeremonyMismatch = errors.New("the node's response does not match the expected ceremony")

@@ -61,7 +61,7 @@ type Store struct {
 func (s *Store) Incarnation() uint64 { return max(s.File.Cluster.Incarnation, s.seenIncarnation, 1) }
 
 // ErrMemberGone means that a member of an operator's cluster file is missing from a node's list.
-var ErrMemberGone = errors.New("is no longer a member, or has another key")
+var ErrMemberGone = errors.New("is no longer a member, or has a different node key")
 
 // Refresh updates the cluster file from a node's member list. Call it before comparing the members with
 // anything that is to be signed. If the node's list is older than the file, the file's members are retained,
@@ -88,10 +88,10 @@ func (s *Store) RefreshMembers(ctx context.Context) ([]api.Endpoint, error) {
 	done()
 	switch {
 	case errors.Is(err, client.ErrOlder) && s.TrustRemovals:
-		return nil, hints.Wrap("try again when a majority is in reach; if that does not help, "+
+		return nil, hints.Wrap("try again when a quorum of nodes is reachable; if that does not help, "+
 			"get another copy of the cluster file from an operator whom you trust", err)
 	case errors.Is(err, client.ErrOlder):
-		s.Notef("the nodes that answer know an older list of members than the cluster file: it stays as it is")
+		s.Notef("the cluster file was left unchanged, because the responding nodes have an older list of members")
 		cluster = s.File.Cluster // still run Save's checks, since a client may have dropped members from the file
 	case err != nil:
 		return nil, err
@@ -139,8 +139,8 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 	if stored.Operators != nil && !s.TrustRemovals {
 		expected := s.Client.FollowKeys(ctx, clusterfile.SubtractMembers(before, s.removed), cluster.Members)
 		if _, gone := memberChanges(expected, cluster.Members); len(gone) > 0 {
-			return hints.Wrap("if that is right: nodectl cluster refresh, and repeat",
-				fmt.Errorf("the node says that %s %w", strings.Join(gone, ", "), ErrMemberGone))
+			return hints.Wrap("if you expected this change, run nodectl cluster refresh and repeat the command",
+				fmt.Errorf("the node reports that %s %w", strings.Join(gone, ", "), ErrMemberGone))
 		}
 	}
 
@@ -162,7 +162,7 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 		// Report the dropped members that s.Members did not include, whose removal has now been acknowledged too.
 		_, gone := memberChanges(clusterfile.SubtractMembers(pending.Dropped, known), cluster.Members)
 		for _, text := range gone {
-			s.Infof("gone from the cluster file since a client refreshed it: %s", text)
+			s.Infof("member removed from the cluster file by an earlier automatic refresh: %s", text)
 		}
 	}
 	s.File.Cluster = cluster
@@ -202,7 +202,8 @@ func (s *Store) persist(write func() error) error {
 	if detachErr != nil {
 		return err
 	}
-	s.Infof("warning: %s was a symbolic link to %s, which you cannot replace: it is now a private copy", s.Path, target)
+	s.Infof("warning: replaced the symbolic link %s with a private copy, because you cannot update its target %s",
+		s.Path, target)
 	return write()
 }
 
@@ -255,7 +256,7 @@ func (s *Store) ReportAddedMembers() {
 func (s *Store) reportAdded(cluster api.Cluster) {
 	added, _ := memberChanges(s.File.Cluster.Members, cluster.Members)
 	for _, text := range added {
-		s.Notef("new in the cluster file: %s", text)
+		s.Notef("new member in the cluster file: %s", text)
 	}
 }
 

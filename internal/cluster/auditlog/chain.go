@@ -73,7 +73,7 @@ func (c *chain) add(r *Record, l link) {
 func (c *chain) String() string {
 	switch {
 	case c.kind == KindUse:
-		return fmt.Sprintf("uses at %.63s, run of %s",
+		return fmt.Sprintf("key operations on %.63s, run started at %s",
 			cmp.Or(c.nodeName, fmt.Sprintf("node %.12s", c.node)), formatRun(c.run))
 	case c.cluster == "":
 		return "changes"
@@ -143,14 +143,15 @@ func (v *Verifier) checkLinks(c *chain) {
 			r.addProblem("%s: %s missing between %s and %s",
 				c, describeRange(before.seq+1, l.seq-1), v.location(before.pos), v.location(l.pos))
 		default:
-			r.addProblem("%s: record %d at %s does not continue record %d at %s: one of them was rewritten, or the record that it continues is missing",
+			r.addProblem("%s: record %d at %s does not link to record %d at %s: "+
+				"one of them was rewritten, or the real predecessor is missing",
 				c, l.seq, v.location(l.pos), before.seq, v.location(before.pos))
 		}
 		if fromRestore[i] {
 			continue // a restore may fork the chain
 		}
 		if sibling, ok := siblings[parentHash]; ok {
-			r.addProblem("%s: there are two different records %d, at %s and at %s, and no restore explains that",
+			r.addProblem("%s: two different records have the number %d, at %s and at %s, and no restore explains that",
 				c, l.seq, v.location(sibling.pos), v.location(l.pos))
 		}
 		siblings[parentHash] = l
@@ -202,8 +203,9 @@ func (v *Verifier) summariseChain(c *chain, trustedHashes []dkek.Hash) Chain {
 	}
 	if len(undone) > 0 && v.report.ProblemCount == 0 {
 		v.report.addNote(
-			"%s: a restore or recovery undid %s, from record %d at %s on, and their numbers were used again. "+
-				"A head from after the restore does not prove them, and one from before does not prove the restore",
+			"%s: a restore or recovery undid %s, starting with record %d at %s, and their numbers were reused. "+
+				"A --head hash from after the restore does not verify those records, "+
+				"and one from before does not verify the restore",
 			c, words.Count(len(undone), "record"), undone[0].seq, v.location(undone[0].pos))
 	}
 	return summary

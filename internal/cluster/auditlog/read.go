@@ -119,11 +119,11 @@ func parseRecord(text []byte) (record ParsedRecord, length int) {
 		if dst == nil {
 			dst = new(json.RawMessage)
 		} else if seen[folded] || name != folded {
-			record.Err = fmt.Errorf("its field %s is repeated or misspelled", folded)
+			record.Err = fmt.Errorf("field %s is repeated or not in lower case", folded)
 		}
 		seen[folded] = true
 		if err := decoder.Decode(dst); errors.As(err, new(*json.UnmarshalTypeError)) {
-			record.Err = fmt.Errorf("its field %s is malformed", folded)
+			record.Err = fmt.Errorf("field %s is malformed", folded)
 		} else if err != nil {
 			return record, 0
 		}
@@ -198,7 +198,7 @@ func newTextReader(file io.Reader) (*bufio.Reader, error) {
 		return nil, err
 	}
 	if len(content) > maxUTF16Size {
-		return nil, errors.New("it is in UTF-16 and longer than 1 GiB: convert it to UTF-8")
+		return nil, errors.New("cannot read a UTF-16 file larger than 1 GiB: convert it to UTF-8")
 	}
 	return bufio.NewReaderSize(bytes.NewReader(textfile.Plain(content)), maxLine), nil
 }

@@ -82,10 +82,10 @@ func dottedAction(action string) string { return strings.ReplaceAll(action, " ",
 // ToChange is the inverse of [FromChange]. It does not verify the hash.
 func (r *Record) ToChange() (*fsm.AuditRecord, error) {
 	if r.Run != 0 || r.Follows != 0 || r.Caller+r.Name+r.Via+r.Device+r.Outcome != "" {
-		return nil, errors.New("it has fields of a use")
+		return nil, errors.New("the record of a change has fields that belong to a key operation")
 	}
 	if strings.Contains(r.Action, " ") {
-		return nil, errors.New("its action has a blank")
+		return nil, errors.New("field action contains a space")
 	}
 	c := &fsm.AuditRecord{
 		Seq: r.Seq, Index: r.Index, Action: strings.ReplaceAll(r.Action, ".", " "), Target: r.Target, Detail: r.Detail,
@@ -96,7 +96,7 @@ func (r *Record) ToChange() (*fsm.AuditRecord, error) {
 	}
 	if !decodeHex(c.Actor.Who[:], r.Actor) || !decodeHex(c.Actor.Node[:], r.Node) ||
 		!decodeHex(c.Previous[:], r.Previous) || !decodeHex(c.Hash[:], r.Hash) {
-		return nil, errors.New("its actor, node, previous or hash is malformed")
+		return nil, errors.New("field actor, node, previous or hash is malformed")
 	}
 	return c, nil
 }
@@ -106,7 +106,7 @@ func (r *Record) unixMilli() (int64, error) {
 	at, err := time.Parse(time.RFC3339Nano, r.At)
 	switch {
 	case err != nil || at.Nanosecond()%int(time.Millisecond) != 0:
-		return 0, errors.New("its time is malformed")
+		return 0, errors.New("the timestamp is malformed")
 	case at.IsZero(): // a node's local audit files represent the timestamp 0 as the zero time.Time
 		return 0, nil
 	}
@@ -141,13 +141,13 @@ func (r *Record) UseDigest() dkek.Hash {
 	return sha256.Sum256(content)
 }
 
-var errHashMismatch = errors.New("its content does not give its hash")
+var errHashMismatch = errors.New("the content does not match its hash")
 
 // verify returns an error if the record is malformed or does not match its hash.
 func (r *Record) verify() error {
 	switch {
 	case r.Seq == 0:
-		return errors.New("it has no number")
+		return errors.New("the sequence number is missing")
 	case r.Kind == KindChange:
 		c, err := r.ToChange()
 		if err == nil && c.Digest() != c.Hash {
@@ -155,9 +155,9 @@ func (r *Record) verify() error {
 		}
 		return err
 	case r.Kind != KindUse:
-		return fmt.Errorf("its kind %.20q is unknown", r.Kind)
+		return fmt.Errorf("unknown record kind %.20q", r.Kind)
 	case r.Index != 0:
-		return errors.New("it has fields of a change")
+		return errors.New("the record of a key operation has fields that belong to a change")
 	case r.UseDigest().String() != r.Hash:
 		return errHashMismatch
 	}

@@ -73,7 +73,7 @@ func (r *Report) addNote(format string, args ...any) {
 	case len(r.Notes) < maxListed:
 		r.Notes = append(r.Notes, fmt.Sprintf(format, args...))
 	case len(r.Notes) == maxListed:
-		r.Notes = append(r.Notes, "there are more notes: check fewer files at a time")
+		r.Notes = append(r.Notes, "further notes were omitted: to see them, check fewer files at a time")
 	}
 }
 
@@ -91,7 +91,7 @@ func (v *Verifier) Read(name string, file io.Reader) error {
 		}
 		v.report.OtherLines++
 		if bytes.Contains(line, []byte(`"`+Format+`"`)) {
-			v.report.addNote("%s has an incomplete record, as a crash or a full disk leaves it: it is ignored",
+			v.report.addNote("%s has an incomplete record, which was ignored; a crash or a full disk can cause this",
 				v.location(pos))
 		}
 	})
@@ -154,7 +154,7 @@ func (v *Verifier) Report(expected Expectations) Report {
 		missing = slices.DeleteFunc(missing, c.hasHash)
 	}
 	for _, head := range missing {
-		r.addProblem("no record has the hash %s: the end is cut off, records were rewritten, or a file is missing",
+		r.addProblem("no record has the hash %s: the log was truncated, records were rewritten, or a file is missing",
 			head)
 	}
 	v.addCoverageNotes()
@@ -196,20 +196,21 @@ func (v *Verifier) checkStart(c, previous *chain, fromStart bool) {
 	case first.seq > 1 && (fromStart || previous != nil):
 		r.addProblem("%s: %s missing before %s", c, describeRange(1, first.seq-1), v.location(first.pos))
 	case first.seq > 1:
-		r.addNote("%s: the files begin with record %d, and say nothing about earlier ones", c, first.seq)
+		r.addNote("%s: the files begin with record %d, so earlier records were not checked", c, first.seq)
 	case c.previousRun == 0: // a chain of changes, or the node's first run
 	case previous == nil && !fromStart:
-		r.addNote("%s: the node ran before, and the files say nothing about that", c)
+		r.addNote("%s: the node's earlier runs are not in these files and were not checked", c)
 	case previous == nil || previous.run < c.previousRun:
-		r.addProblem("%s: all records of the node's run of %s are missing before %s",
+		r.addProblem("%s: all records of the node's run started at %s are missing before %s",
 			c, formatRun(c.previousRun), v.location(first.pos))
 	case first.previous == dkek.Hash{} || previous.run > c.previousRun:
 		// c has no hash with which to check the end of previous: either the node crashed, or c continues a run
 		// that is older than previous.
-		r.addNote("%s: the node did not stop in order, so nothing proves that record %d was the last",
+		r.addNote("%s: the node did not shut down cleanly, so nothing proves that record %d was the last",
 			previous, previous.last().seq)
 	case first.previous != previous.last().hash:
-		r.addProblem("%s: its end is missing or was rewritten: the next run does not continue record %d at %s",
+		r.addProblem("%s: the last records are missing or were rewritten: "+
+			"the next run does not link to record %d at %s",
 			previous, previous.last().seq, v.location(previous.last().pos))
 	}
 }
@@ -224,16 +225,18 @@ func (v *Verifier) addCoverageNotes() {
 	}
 	if _, hasUses := unanchored[KindUse]; !hasUses {
 		v.report.Notes = append(v.report.Notes,
-			"the files have no record of uses, not even of a node's start: the file of a sink always has one")
+			"the files have no record of a key operation or of a node's start, so they are not the complete "+
+				"output of an audit sink")
 	}
 	if unanchored[KindChange] {
-		v.report.Notes = append(v.report.Notes, "not proven for changes after the last anchored one: "+
-			"that no end is cut off, and that nobody rewrote records with new hashes. Anchor them with the head that nodectl audit -o json shows")
+		v.report.Notes = append(v.report.Notes,
+			"records of changes that no trusted hash covers could have been truncated or rewritten undetected. "+
+				"To verify them, pass --head with the head hash from nodectl audit -o json")
 	}
 	if unanchored[KindUse] {
 		v.report.Notes = append(v.report.Notes,
-			"not proven for uses after the last anchored one: that no end is cut off, "+
-				"and that nobody rewrote records with new hashes. Anchor them with a head from another sink, or check the files of two sinks together")
+			"records of key operations that no trusted hash covers could have been truncated or rewritten undetected. "+
+				"To verify them, pass --head with a hash from another sink, or check the files of two sinks together")
 	}
 }
 

@@ -99,29 +99,29 @@ func TestProblemsAreNamed(t *testing.T) {
 		wanted        Expectations
 		problem, note string
 	}{
-		"intact":              {file: text(c, first), wanted: Expectations{FromStart: true}, note: "not proven for changes"},
+		"intact":              {file: text(c, first), wanted: Expectations{FromStart: true}, note: "changes that no trusted hash covers"},
 		"gap":                 {file: text(c[:3], c[6:]), problem: "records 4 to 6 are missing between a:3 and a:4"},
-		"gap in uses":         {file: text(first[:2], first[3:]), problem: "uses at a, run of 2001-09-09T01:46:40.000Z: record 3 is missing"},
+		"gap in uses":         {file: text(first[:2], first[3:]), problem: "key operations on a, run started at 2001-09-09T01:46:40.000Z: record 3 is missing"},
 		"changed":             {file: text(c[:2]) + edit(c[2], "app/k", "app/x") + text(c[3:]), problem: "a:3: record 3 was changed"},
 		"changed duplicate":   {file: text(c) + edit(c[2], "app/k", "app/x"), problem: "a:10: record 3 was changed"},
 		"changed use":         {file: text(first[:1]) + edit(first[1], "bob", "eve") + text(first[2:]), problem: "a:2: record 2 was changed"},
-		"field twice":         {file: edit(c[0], `"target"`, `"target":"x","target"`), problem: "its field target is repeated"},
-		"field in capitals":   {file: edit(c[0], `"target"`, `"target":"x","Target"`), problem: "its field target is repeated"},
-		"field without hash":  {file: edit(c[0], `"target"`, `"name":"eve","target"`), problem: "it has fields of a use"},
-		"finer time":          {file: edit(c[0], `.000Z`, `.0001Z`), problem: "its time is malformed"},
-		"one rewritten":       {file: text(c[:4], forged[4:5], c[5:]), problem: "record 6 at a:6 does not continue record 5 at a:5"},
-		"sinks differ":        {file: text(c, forged[:5]), problem: "two different records 5"},
-		"all rewritten":       {file: text(forged), note: "nobody rewrote"},
+		"field twice":         {file: edit(c[0], `"target"`, `"target":"x","target"`), problem: "field target is repeated"},
+		"field in capitals":   {file: edit(c[0], `"target"`, `"target":"x","Target"`), problem: "field target is repeated"},
+		"field without hash":  {file: edit(c[0], `"target"`, `"name":"eve","target"`), problem: "fields that belong to a key operation"},
+		"finer time":          {file: edit(c[0], `.000Z`, `.0001Z`), problem: "the timestamp is malformed"},
+		"one rewritten":       {file: text(c[:4], forged[4:5], c[5:]), problem: "record 6 at a:6 does not link to record 5 at a:5"},
+		"sinks differ":        {file: text(c, forged[:5]), problem: "two different records have the number 5"},
+		"all rewritten":       {file: text(forged), note: "rewritten undetected"},
 		"rewritten, anchored": {file: text(forged), wanted: head(c[8]), problem: "no record has the hash " + c[8].Hash},
-		"cut off, anchored":   {file: text(c[:8]), wanted: head(c[8]), problem: "the end is cut off"},
+		"cut off, anchored":   {file: text(c[:8]), wanted: head(c[8]), problem: "the log was truncated"},
 		"later beginning":     {file: text(c[2:]), note: "the files begin with record 3"},
 		"beginning wanted":    {file: text(c[2:]), wanted: Expectations{FromStart: true}, problem: "records 1 to 2 are missing before a:1"},
-		"restore":             {file: text(c, restored), note: "undid 5 records, from record 5 at a:5 on"},
-		"restore comes late":  {file: text(c, changes(c[:4], "forged", "key create", fsm.AuditActionRestore)), problem: "two different records 5"},
+		"restore":             {file: text(c, restored), note: "undid 5 records, starting with record 5 at a:5"},
+		"restore comes late":  {file: text(c, changes(c[:4], "forged", "key create", fsm.AuditActionRestore)), problem: "two different records have the number 5"},
 		"crash":               {file: text(first, second, third), note: "nothing proves that record 3 was the last"},
-		"end of a run":        {file: text(first[:3], second), problem: "its end is missing"},
+		"end of a run":        {file: text(first[:3], second), problem: "the last records are missing"},
 		"start of a run":      {file: text(first, second[1:]), problem: "record 1 is missing"},
-		"whole run":           {file: text(first, third), problem: "all records of the node's run of 2001-09-09T01:46:41.000Z are missing"},
+		"whole run":           {file: text(first, third), problem: "all records of the node's run started at 2001-09-09T01:46:41.000Z are missing"},
 		"torn and repeated":   {file: text(c[:2]) + text(c[2:3])[:90] + "\n" + text(c[2:]), note: "a:3 has an incomplete record"},
 		"torn":                {file: text(c[:2]) + text(c[2:3])[:90] + "\n" + text(c[3:]), problem: "record 3 is missing"},
 	} {
@@ -145,7 +145,7 @@ func TestAnchors(t *testing.T) {
 		anchored, last uint64
 	}{{text(c), c[8], 9, 9}, {text(c), c[5], 6, 9}, {text(c, restored), restored[5], 6, 6}, {text(c, restored), c[8], 0, 6}} {
 		r := verify(t, head(try.head), try.file)
-		open := strings.Contains(strings.Join(r.Notes, "\n"), "not proven")
+		open := strings.Contains(strings.Join(r.Notes, "\n"), "no trusted hash covers")
 		if got := r.Chains[0]; r.ProblemCount != 0 || got.Anchored != try.anchored || got.Last != try.last || open != (try.anchored < try.last) {
 			t.Errorf("want %d of %d: %+v", try.anchored, try.last, r)
 		}
@@ -192,7 +192,7 @@ func TestFilesAsTheyAreSaved(t *testing.T) {
 		"own files":       {strings.Join(own[:3], ""), text(c[3:])},
 	} {
 		r := verify(t, head(c[5]), files...)
-		if r.ProblemCount != 0 || len(r.Notes) != 1 || !strings.Contains(r.Notes[0], "no record of uses") ||
+		if r.ProblemCount != 0 || len(r.Notes) != 1 || !strings.Contains(r.Notes[0], "no record of a key operation") ||
 			len(r.Chains) != 1 || r.Chains[0].First != 1 || r.Chains[0].Anchored != 6 {
 			t.Errorf("%s: %+v", name, r)
 		}

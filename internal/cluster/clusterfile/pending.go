@@ -53,7 +53,7 @@ func ReadPending(path string, cluster api.Cluster) (Pending, error) {
 	err = textfile.JSON(content, &file, true /* strict */)
 	switch {
 	case err != nil || file.Format != format:
-		return Pending{}, fmt.Errorf("%s is damaged: nodectl cluster refresh removes it",
+		return Pending{}, fmt.Errorf("%s is damaged: run nodectl cluster refresh to remove it",
 			sidecarPath(path, pendingSuffix))
 	case file.Cluster != cluster.ID: // the sidecar is left over from a previous cluster
 		return Pending{}, nil

@@ -9,18 +9,19 @@ func Default(code api.Code) string { return byCode[code] }
 
 // RestoreLaterBackup is the hint for embedded nodes whose host program was restored from a backup that predates
 // their cluster.
-const RestoreLaterBackup = "restore the program from a backup that was made after cluster init; " +
-	"only then does nodectl cluster resume work. " +
-	"Keep the custodians' data folders and devices: a new cluster could not decrypt what the present keys have encrypted. " +
-	"If there is no such backup, the keys can be given up: stop all members, move those folders aside, and begin a new cluster with blank devices"
+const RestoreLaterBackup = "restore the host program from a backup that was made after cluster init, " +
+	"then run nodectl cluster resume. " +
+	"Keep the nodes' data directories and devices, because a new cluster cannot decrypt data encrypted with " +
+	"the current keys. If there is no such backup and you accept the loss of all keys, stop all members, " +
+	"move those directories away, and create a new cluster with blank devices"
 
 // KeepDataDir follows any advice to start with an empty data directory. The same error can occur on every node, and
 // deleting all the directories would destroy the DKEK.
-const KeepDataDir = " (keep the old folder, which may hold a share of the DKEK)"
+const KeepDataDir = " (keep the old directory, which may hold a share of the DKEK)"
 
 // Rejoin is the last resort for a node whose own files are unusable.
-const Rejoin = "remove this node (nodectl cluster remove), but only if the others work and have enough shares, " +
-	"and join again with an empty data folder" + KeepDataDir
+const Rejoin = "remove this node (nodectl cluster remove), but only if the other nodes are working and have " +
+	"enough DKEK shares, and join again with an empty data directory" + KeepDataDir
 
 // SocketCommand returns the start of a nodectl command that connects to a node's local socket. For an embedded node,
 // the path is a placeholder, because the host program chooses it.
@@ -32,50 +33,52 @@ func SocketCommand(embedded bool) string {
 }
 
 // FinishRebuild is the hint for an operation that is blocked until a rebuild completes.
-const FinishRebuild = "to finish the rebuild, the operators repeat nodectl cluster setup --from"
+const FinishRebuild = "to finish the rebuild, the operators must repeat nodectl cluster setup --from"
 
 // OrImportDKEK follows the advice to create a DKEK.
-const OrImportDKEK = "keys from a backup or a card need their own DKEK instead: nodectl dkek import"
+const OrImportDKEK = "to use keys from a backup or a card, import their DKEK instead with nodectl dkek import"
 
 // RejoinEmptiedNode returns the hint for a member whose data directory was emptied. nodectl is the start of a command
 // that connects to that node's socket, and must end with a space.
 func RejoinEmptiedNode(name, nodectl string) string {
-	return "if its data folder was emptied and cannot be put back: nodectl node replace (docs/repair/repair-node.md), " +
-		"or by hand: nodectl cluster remove " + name +
-		"; then nodectl cluster token, and with that token, on its node: " +
+	return "if its data directory was emptied and cannot be restored, run nodectl node replace " +
+		"(docs/repair/repair-node.md). To do this manually, run nodectl cluster remove " + name +
+		"; then nodectl cluster token; then, on that node and with that token, " +
 		nodectl + "cluster join; then nodectl dkek reshare, and nodectl device replace --node " + name +
 		" --reason TEXT"
 }
 
 var byCode = map[api.Code]string{
 	api.CodeBadRequest: "correct the request; nothing was changed",
-	api.CodeNotFound:   "see what exists with the list command, such as nodectl key list",
-	api.CodeExists:     "choose another name, address or key: one that was used before is never used again",
-	api.CodeNotAllowed: "the caller's rights, the key's type or usage, or the cluster's policy forbid it: " +
-		"an operator sees them with nodectl client list and nodectl key show, and gives rights with nodectl client set",
-	api.CodeConflict:        "something changed meanwhile: look at it again, then repeat the command without --request-id",
-	api.CodeExpired:         "start again; if it should not have expired yet, look for a wrong clock with nodectl cluster status",
-	api.CodeTooMany:         "docs/reference/all-limits.md says what to do at each limit",
-	api.CodeWrongState:      "its present state does not allow this: see it with the show or status command",
-	api.CodeUnknownKind:     "bring every node to the same version",
-	api.CodeUnapproved:      "send the same request again: it then asks for the approvals",
-	api.CodeUnauthenticated: "give your key with NODECTL_KEY or --key",
-	api.CodeForbidden:       "ask an operator for the right, or use an operator's key",
-	api.CodeTooLarge:        "send less at once",
+	api.CodeNotFound:   "check the name with the matching list command, such as nodectl key list",
+	api.CodeExists:     "choose a different name, address or key; one that was used before cannot be reused",
+	api.CodeNotAllowed: "ask an operator to check your permissions (nodectl client list), the key's type and usage " +
+		"(nodectl key show) and the cluster's policy; nodectl client set grants permissions",
+	api.CodeConflict:        "check what has changed in the meantime, then repeat the command without --request-id",
+	api.CodeExpired:         "start again; if the expiry was too early, check the clocks with nodectl cluster status",
+	api.CodeTooMany:         "see docs/reference/all-limits.md for what to do at this limit",
+	api.CodeWrongState:      "check the current state with the matching show or status command",
+	api.CodeUnknownKind:     "upgrade every node to the same version",
+	api.CodeUnapproved:      "send the same request again to start the approval process",
+	api.CodeUnauthenticated: "specify your key with NODECTL_KEY or --key",
+	api.CodeForbidden:       "ask an operator to grant you the permission, or use an operator's key",
+	api.CodeTooLarge:        "send less data in each request",
 	api.CodeUnchanged:       "nothing needs to be done",
-	api.CodeLimited:         "wait; operators see limits with nodectl client list, and change them with nodectl client limit",
-	api.CodeTimeout:         "the outcome is unknown: check what happened before you repeat the command",
-	api.CodeSealed:          "on that node: nodectl device enter seal (or pin), then try again",
-	api.CodeNoQuorum:        "too few nodes answer: bring them back, then try again",
-	api.CodeStale:           "the node has been without a majority for too long: bring the others back, then try again",
-	api.CodeNoDKEK:          "deal the DKEK first: nodectl dkek create; " + OrImportDKEK,
-	api.CodeUnsupported:     "see what a device can do: nodectl device info --node NODE",
-	api.CodeWrongPIN:        "see how many tries are left before you try again: nodectl device info",
-	api.CodePINBlocked:      "on that node: nodectl device pin unblock",
-	api.CodeDevice:          "look at the device: nodectl device info --node NODE",
-	api.CodeDecryption:      "the ciphertext was changed, or belongs to another key, version (NAME@2) or --aad",
-	api.CodeUnavailable:     "no node that could answer can be reached: see nodectl cluster status",
-	api.CodeInternal:        "see the node's log",
+	api.CodeLimited: "try again later; an operator can view the limits with nodectl client list, " +
+		"and change them with nodectl client limit",
+	api.CodeTimeout:     "the outcome is unknown: check what happened before you repeat the command",
+	api.CodeSealed:      "run nodectl seal enter (for a PIN, nodectl device enter pin) on that node, then try again",
+	api.CodeNoQuorum:    "bring enough nodes back online to form a quorum, then try again",
+	api.CodeStale:       "the node has had no quorum for too long: bring the other nodes back online, then try again",
+	api.CodeNoDKEK:      "run nodectl dkek create first; " + OrImportDKEK,
+	api.CodeUnsupported: "run nodectl device info --node NODE to see what a device supports",
+	api.CodeWrongPIN:    "before you try again, run nodectl device info to see how many PIN tries are left",
+	api.CodePINBlocked:  "run nodectl device pin unblock on that node",
+	api.CodeDevice:      "run nodectl device info --node NODE to check the device",
+	api.CodeDecryption: "check that the ciphertext is intact, and that the key, its version (NAME@2) and --aad " +
+		"are those used to encrypt it",
+	api.CodeUnavailable: "run nodectl cluster status to see which nodes are unavailable",
+	api.CodeInternal:    "see the node's log",
 }
 
 // SeeDiagnosis is appended to an error that does not state its cause. nodectl cluster diagnose removes it from the

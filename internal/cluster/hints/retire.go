@@ -19,10 +19,10 @@ const UnlistedDevices = "unlisted"
 
 // SecondCluster is the advice while members that a recovery declared lost still run. They may form a second cluster,
 // with keys that the recovered cluster does not have.
-const SecondCluster = `wipe no device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`
+const SecondCluster = `do not wipe any device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`
 
 // RescueFirst replaces the advice to wipe a device that may belong to such a second cluster.
-const RescueFirst = "first rescue the keys that only one of the two clusters has; until then, " + SecondCluster
+const RescueFirst = "first rescue the keys that exist in only one of the two clusters; until then, " + SecondCluster
 
 // RetireDevice returns the hint for a device that left the cluster while it held the DKEK. device is the device's
 // serial number or the name of its node.
@@ -52,14 +52,14 @@ const BeforeWipingInherited = "a device from before the rebuild may hold keys th
 // stored objects after the last report, and nodes do not report objects below command version 13.
 func BeforeWiping(kind, onlyCopies string) (caution string) {
 	if onlyCopies != "" {
-		caution = "when its node last reported, it held " + onlyCopies + ", of which the cluster had no copy; "
+		caution = "at its node's last report, the device held " + onlyCopies + ", of which the cluster had no copy; "
 	}
 	if !devicekind.Named(kind).Software {
 		return caution + "save the keys, certificates and data that you need from it (nodectl device objects), " +
 			"and only then "
 	}
 	if caution != "" {
-		caution += "check that each is saved or not needed, and only then "
+		caution += "check that each object is saved or not needed, and only then "
 	}
 	return caution
 }

@@ -22,8 +22,8 @@ func TestNameObjects(t *testing.T) {
 
 func TestTheAdviceToWipeFollowsItsCaution(t *testing.T) {
 	for _, c := range []struct{ kind, onlyCopies, before string }{
-		{"smartcard-hsm", `data "notes"`, `last reported, it held data "notes", of which the cluster had no copy`},
-		{"soft", `aes-256 "k@2"`, `last reported, it held aes-256 "k@2", of which the cluster had no copy; check`},
+		{"smartcard-hsm", `data "notes"`, `last report, the device held data "notes", of which the cluster had no copy`},
+		{"soft", `aes-256 "k@2"`, `last report, the device held aes-256 "k@2", of which the cluster had no copy; check`},
 		{"pkcs11", "", "nodectl device objects"},
 	} {
 		caution, _, _ := strings.Cut(hints.RetireOrKeep(c.kind, "S", c.onlyCopies), "wipe or destroy")

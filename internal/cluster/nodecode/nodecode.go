@@ -62,7 +62,7 @@ func Parse(text string) (Code, error) {
 	text = strings.ToLower(strings.Join(strings.Fields(text), ""))
 	rest, found := strings.CutPrefix(text, Prefix)
 	if !found || len(text) > maxLength {
-		return Code{}, fmt.Errorf("not a node code, which begins with %q and has at most %d characters",
+		return Code{}, fmt.Errorf("not a node code: a code must begin with %q and have at most %d characters",
 			Prefix, maxLength)
 	}
 
@@ -104,7 +104,7 @@ func (c Code) validate() error {
 	unprintable := func(r rune) bool { return !unicode.IsPrint(r) }
 	for _, text := range []string{c.DeviceKind, c.DeviceSerial} {
 		if text == "" || !utf8.ValidString(text) || strings.ContainsFunc(text, unprintable) {
-			return errors.New("the kind or serial of the device is empty or not printable")
+			return errors.New("the device's kind or serial number is empty or not printable")
 		}
 	}
 	return nil

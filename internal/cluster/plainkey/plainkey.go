@@ -98,7 +98,7 @@ func convert(private crypto.PrivateKey) (keyblob.PrivateKey, error) {
 	case keyblob.PrivateKey:
 		return p, nil
 	}
-	return nil, fmt.Errorf("%w: it is no key of RSA, ECDSA, Ed25519 or ML-DSA", ErrUnsupported)
+	return nil, fmt.Errorf("%w: the key must be RSA, ECDSA, Ed25519 or ML-DSA", ErrUnsupported)
 }
 
 // identifyOrWipe is like identify, but wipes the key on an error.
@@ -168,7 +168,7 @@ func Open(
 ) (keys []Key, err error) {
 	plaintext, err := recipient.OpenImport(requestHash, sealed)
 	if err != nil {
-		return nil, errors.New("the keys are not encrypted to this node for this ceremony")
+		return nil, errors.New("cannot decrypt the keys: they are not encrypted to this node for this ceremony")
 	}
 	defer plaintext.Wipe()
 	plaintext.With(func(p []byte) { keys, err = parseKeys(p, keyType) })
@@ -183,7 +183,7 @@ func Open(
 func parseKeys(p []byte, keyType hsm.KeyType) (keys []Key, err error) {
 	for len(p) > 0 {
 		if len(p) < lengthPrefixSize || len(p) < lengthPrefixSize+int(binary.BigEndian.Uint16(p)) {
-			return keys, errors.New("the last key is cut off")
+			return keys, errors.New("invalid import data: the last key is truncated")
 		}
 		end := lengthPrefixSize + int(binary.BigEndian.Uint16(p))
 		private, err := keyblob.ParsePlain(keyblob.TypeOf(keyType.Family()), p[lengthPrefixSize:end])
@@ -196,7 +196,7 @@ func parseKeys(p []byte, keyType hsm.KeyType) (keys []Key, err error) {
 		}
 		keys, p = append(keys, k), p[end:]
 		if k.Type != keyType {
-			return keys, fmt.Errorf("a key is of type %s, not %s", k.Type, keyType)
+			return keys, fmt.Errorf("one of the keys to import is of type %s, not %s", k.Type, keyType)
 		}
 	}
 	return keys, nil

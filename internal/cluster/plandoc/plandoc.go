@@ -128,7 +128,7 @@ func DecodeCanonical[T any](content []byte, into T) error {
 		return err
 	}
 	if canonical, err := json.Marshal(into); err != nil || !bytes.Equal(canonical, content) {
-		return errors.New("it is not in the canonical form")
+		return errors.New("the JSON is not in canonical form")
 	}
 	return nil
 }
@@ -136,7 +136,7 @@ func DecodeCanonical[T any](content []byte, into T) error {
 // Parse decodes a document and checks that it is well formed. It checks neither signatures nor the terms of the steps.
 func Parse(content []byte) (*Document, error) {
 	if len(content) > api.MaxPlan {
-		return nil, fmt.Errorf("the plan has %d bytes, and the limit is %d", len(content), api.MaxPlan)
+		return nil, fmt.Errorf("the plan has %d bytes, but the limit is %d", len(content), api.MaxPlan)
 	}
 	d := &Document{}
 	if err := DecodeCanonical(content, d); err != nil {
@@ -144,11 +144,11 @@ func Parse(content []byte) (*Document, error) {
 	}
 	switch lifetime := d.Deadline.Sub(d.Created); {
 	case d.Format != Format:
-		return nil, fmt.Errorf("the plan has format %d, and this program reads %d", d.Format, Format)
+		return nil, fmt.Errorf("the plan has format %d, but this release supports only format %d", d.Format, Format)
 	case len(d.Steps) > MaxSteps:
-		return nil, fmt.Errorf("the plan has %d steps, and the limit is %d", len(d.Steps), MaxSteps)
+		return nil, fmt.Errorf("the plan has %d steps, but the limit is %d", len(d.Steps), MaxSteps)
 	case lifetime < time.Minute || lifetime > MaxLifetime:
-		return nil, fmt.Errorf("a plan must last from a minute to %s", words.Duration(MaxLifetime))
+		return nil, fmt.Errorf("a plan's lifetime must be between 1m and %s", words.Duration(MaxLifetime))
 	case !isShortLine(d.Intention) || !isShortLine(d.Reason):
 		return nil, fmt.Errorf("a plan's reason and intention must each be one line of at most %d bytes", maxTextLen)
 	}

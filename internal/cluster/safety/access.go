@@ -12,8 +12,8 @@ import (
 )
 
 // RevokeShareAdvice is the advice about an escrow share that its holder should no longer have.
-const RevokeShareAdvice = "only a rekey revokes a share (nodectl cluster change --rekey, docs/tasks/rekey.md), " +
-	"and the old files still open old backups"
+const RevokeShareAdvice = "to revoke a share, replace the DKEK with nodectl cluster change --rekey " +
+	"(docs/tasks/rekey.md); the old escrow files will still decrypt the keys in old backups"
 
 // assessDKEKAccess computes one row of the table that [Protections] returns. It lists the parties that are known to be
 // able to assemble a DKEK that still wraps keys: the nodes, people with share files, and whoever has a removed or lost
@@ -53,14 +53,15 @@ func assessDKEKAccess(st *api.Status) (f finding) {
 	}
 
 	if d.Origin == string(dkek.Imported) {
-		f.missingFacts = "it was imported, and who had files of it before is not known"
+		f.missingFacts = "the DKEK was imported, so others may have share files from before the import"
 	} else if d.FilesIncomplete {
-		f.missingFacts = "earlier escrows and exports may have been forgotten"
+		f.missingFacts = "the record of earlier escrows and exports may be incomplete"
 	}
 	f.text = "the DKEK can be assembled by " + strings.Join(parties, "; or by ")
 	unintended := unintendedHolders(d.Files)
 	if unintended != nil {
-		f.text = fmt.Sprintf("the escrow share of %s still works, after a removal as operator or a newer escrow: %s",
+		f.text = fmt.Sprintf("the escrow share of %s still works, even though they were removed as operator "+
+			"or a newer escrow replaced it: %s",
 			list(unintended), f.text)
 		f.remedy = RevokeShareAdvice
 	}

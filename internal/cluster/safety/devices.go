@@ -199,7 +199,7 @@ func (f Facts) PendingRefills() (r Refills) {
 			unresponsive = append(unresponsive, d.Name)
 		case !d.isWorking():
 			r.Unavailable = append(r.Unavailable, d.describeProblem()+
-				", and cannot be refilled: repair or replace it (nodectl device info --node "+d.Name+")")
+				", so it cannot receive the new DKEK: repair or replace it (nodectl device info --node "+d.Name+")")
 		case d.isHardware():
 			r.Hardware = append(r.Hardware, d)
 		default:
@@ -213,9 +213,9 @@ func (f Facts) PendingRefills() (r Refills) {
 		}
 	}
 	if unresponsive != nil {
-		r.Unavailable = append(r.Unavailable, "members that have the former DKEK in their devices do not answer: "+
+		r.Unavailable = append(r.Unavailable, "members whose devices still have the former DKEK are not responding: "+
 			strings.Join(unresponsive, ", ")+
-			": bring each back, or remove it (nodectl cluster remove NODE)")
+			"; bring each back online, or remove it (nodectl cluster remove NODE)")
 	}
 	if r.Hardware != nil {
 		r.Failures, r.Loading = f.describeUnfinishedRefills()
@@ -227,8 +227,8 @@ func (f Facts) PendingRefills() (r Refills) {
 func (r Refills) DescribeFailing() (texts []string) {
 	for _, d := range r.Hardware {
 		if d.Loaded.Failed > 0 {
-			texts = append(texts, fmt.Sprintf("the device of %s cannot load %s, so step 3 will erase no further "+
-				"device after it: the log of that node has the reason", d.Name, d.describeFailedKeys()))
+			texts = append(texts, fmt.Sprintf("the device of %s cannot load %s, so step 3 of the rekey will erase "+
+				"no further device after this one: see that node's log for the cause", d.Name, d.describeFailedKeys()))
 		}
 	}
 	return texts
@@ -242,17 +242,16 @@ func (f Facts) describeUnfinishedRefills() (failures, loading []string) {
 			// The device's state is unknown, or its refill erases nothing.
 		case d.State == string(hsm.Blank) || d.State == string(hsm.SharesMissing):
 			failures = append(failures,
-				fmt.Sprintf(
-					`the device of %s has no DKEK: fill it first (nodectl device replace --node %[1]s --reason "rekey")`,
-					d.Name))
+				fmt.Sprintf("the device of %s has no DKEK: provision it first "+
+					`(nodectl device replace --node %[1]s --reason "rekey")`, d.Name))
 		case !d.isWorking() || d.KCV != f.Current.KCV:
 			// The remaining cases concern only working devices that have received the new DKEK.
 		case d.Loaded.Failed > 0:
 			failures = append(failures, fmt.Sprintf(
-				"the device of %s has the new DKEK and could not load %s: see nodectl device info --node %[1]s",
+				"the device of %s has the new DKEK but could not load %s: run nodectl device info --node %[1]s",
 				d.Name, d.describeFailedKeys()))
 		case d.isLoading():
-			loading = append(loading, fmt.Sprintf("%s loads its keys: %d of %d",
+			loading = append(loading, fmt.Sprintf("%s is still loading its keys: %d of %d",
 				d.Name, d.Loaded.Done, d.Loaded.Total-d.Loaded.Unable))
 		}
 	}

@@ -108,8 +108,8 @@ func (d DKEK) describeShortage() string {
 			missing = append(missing, s.Name+" ("+s.Reason+")")
 		}
 	}
-	return fmt.Sprintf("%s with a readable share and %s needed; missing: %s",
-		words.Count(len(d.Holders(ShareAvailable)), "holder answers", "holders answer"),
+	return fmt.Sprintf("%s available, but %s needed; missing: %s",
+		words.Count(len(d.Holders(ShareAvailable)), "DKEK share is", "DKEK shares are"),
 		words.Count(d.Threshold, "is", "are"), strings.Join(missing, ", "))
 }
 

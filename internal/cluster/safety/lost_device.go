@@ -53,6 +53,6 @@ func LostDeviceWarning(member, serial string) string {
 
 // LostDeviceRemedy returns the advice for an error of [LostDevices.Check].
 func LostDeviceRemedy(member, serial string) string {
-	return fmt.Sprintf("replace that device or remove %s first; if the record is false, end any open ceremony or "+
-		"plan for this step, and repeat the command with --reason %q", member, marker.NotLost(serial))
+	return fmt.Sprintf("replace that device or remove %s first; if the device was not lost, cancel any open ceremony "+
+		"or plan for this step, and repeat the command with --reason %q", member, marker.NotLost(serial))
 }

@@ -19,5 +19,5 @@ func DescribeLoss(o *api.Offsite) string {
 	case o.AtLeast: // the counts are lower bounds
 		amount = "at least " + amount
 	}
-	return "a loss of all nodes would lose " + amount
+	return "if all nodes were destroyed, you would lose " + amount
 }

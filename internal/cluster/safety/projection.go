@@ -240,7 +240,7 @@ func (p *Projection) Effects() (effects []Effect) {
 	}
 	// Warn of quarantined keys whose last copy may be in the device of a removed member.
 	if copies := p.DescribeLastCopies(); copies != "" {
-		text := "the cluster may no longer have " + copies + ": " + AdoptRemedy + ", and wipe no device until then"
+		text := "the cluster may lose " + copies + ": " + AdoptRemedy + ", and do not wipe any device until then"
 		effects = append(effects, Effect{Name: api.ProtectionKeyDevices, Text: text, Bad: true})
 	}
 	for _, row := range protections {
@@ -256,7 +256,7 @@ func (p *Projection) rowEffects(name api.ProtectionName, before, after finding) 
 	affectedJoiners := slices.DeleteFunc(slices.Clone(p.joined),
 		func(n string) bool { return !slices.Contains(after.names, n) })
 	if after.needsRestart && len(affectedJoiners) > 0 {
-		after.remedy += "; then run nodectl node setup again at " + list(affectedJoiners) +
+		after.remedy += "; then run nodectl node setup again on " + list(affectedJoiners) +
 			", unless it has joined by then"
 	}
 

@@ -66,7 +66,7 @@ func Protections(st *api.Status) (rows []api.Protection) {
 	for _, p := range protections {
 		f := p.assess(st)
 		if len(st.Members) == 0 {
-			f = finding{missingFacts: "this node does not have the state of a cluster"}
+			f = finding{missingFacts: "this node has no cluster state"}
 		} else if !st.Quorum {
 			f.missingFacts = "this node has no quorum, so its state may be outdated"
 		}
@@ -104,14 +104,14 @@ func assessStoppedPlans(st *api.Status) finding {
 		f.names = append(f.names, p.ID)
 		if p.Done == 0 {
 			f.missingFacts = fmt.Sprintf("plan %.16s of %s (%s) may have begun before its program stopped reporting: "+
-				"give the same command again, or cancel the plan", p.ID, p.Author, p.Intention)
+				"run the same command again, or cancel the plan", p.ID, p.Author, p.Intention)
 			continue
 		}
 		texts = append(texts,
 			fmt.Sprintf("plan %.16s of %s (%s) stopped after step %d of %d",
 				p.ID, p.Author, p.Intention, p.Done, p.Steps))
-		f.remedy = "before you follow other advice, let its author give the same command again, " +
-			"or end it with nodectl plan cancel ID"
+		f.remedy = "before you follow other advice, ask the plan's author to run the same command again, " +
+			"or run nodectl plan cancel ID"
 	}
 	f.text = cmp.Or(strings.Join(texts, "; "), "no plan is known to have stopped half way")
 	return f
@@ -133,8 +133,8 @@ func assessKeyDevices(st *api.Status) finding {
 	switch {
 	case unserved != nil:
 		f.text = "no working device can use " + describeClasses(unserved)
-		f.remedy = "bring back or add a member with a device for those keys, and wipe no device until then " +
-			"(docs/reference/devices.md)"
+		f.remedy = "bring back or add a member whose device supports those keys, " +
+			"and do not wipe any device until then (docs/reference/devices.md)"
 	case len(st.KeyClasses) == 0:
 		f.text = "there are no keys"
 	default:
@@ -151,7 +151,7 @@ func assessFaultTolerance(st *api.Status) finding {
 	f.text = fmt.Sprintf("the cluster tolerates the loss of %s and of %s",
 		words.Count(canLose.Nodes, "node"), words.Count(canLose.Operators, "operator key"))
 	if canLose.Nodes == 0 {
-		f.remedy = "bring back, replace or add nodes, until there are more voters and shares than are needed"
+		f.remedy = "bring back, replace or add nodes until the cluster has a spare voter and a spare DKEK share"
 	}
 
 	// A key with few devices can become unusable through a loss of nodes that the cluster itself survives.
@@ -198,7 +198,7 @@ func assessUniformSetting(st *api.Status, feature, setting string, has func(*api
 	default:
 		f.count, f.names, f.margins[marginMissing] = len(without), without, -len(without)
 		f.text = fmt.Sprintf("there is no %s at %s, but there is one at %s", feature, list(without), list(with))
-		f.remedy = fmt.Sprintf("set %s at %s, and restart the node", setting, list(without))
+		f.remedy = fmt.Sprintf("set %s in the configuration of %s, and restart the node", setting, list(without))
 	}
 	return f
 }
@@ -214,11 +214,12 @@ func assessScratchDevices(st *api.Status) finding {
 	_, without, unknown := partitionBySetting(hardwareHolders, func(s *api.NodeSettings) bool { return s.Scratch })
 	f := finding{count: len(without), names: without, missingFacts: unknown, needsRestart: true}
 	f.margins = margins{-len(without)}
-	f.text = "no holder is known to lack the setting for a scratch device"
+	f.text = "no node is known to be missing a scratch device setting that it needs"
 	if without != nil {
 		f.text = "no scratch device is configured at " + list(without) +
 			", so a reshare or the replacement of a node cannot finish"
-		f.remedy = "set scratch there, also if the nodes share one device, and restart the node (docs/tasks/backups.md)"
+		f.remedy = "set scratch in each of those nodes' configurations, even if they share one scratch device, " +
+			"and restart them (docs/tasks/backups.md)"
 	}
 
 	// A drill or reshare needs a scratch device that can hold at least one of the cluster's keys. A scratch device is
@@ -232,8 +233,8 @@ func assessScratchDevices(st *api.Status) finding {
 		}
 	}
 	if incompatible != nil && without == nil {
-		f.caveat = "a drill or reshare fails at " + list(incompatible) +
-			" unless the scratch device, unlike the node's own, can hold one of the keys"
+		f.caveat = "a drill or reshare will fail on " + list(incompatible) +
+			" unless the scratch device supports one of the cluster's keys (the node's own device does not)"
 	}
 	return f
 }
@@ -255,7 +256,7 @@ func partitionBySetting(
 		}
 	}
 	if unreported != nil {
-		unknown = "the settings of " + list(unreported) + " are not known (no answer, or a release before 0.5.0)"
+		unknown = "the settings of " + list(unreported) + " are not known (no response, or a release before 0.5.0)"
 	}
 	return with, without, unknown
 }
@@ -264,7 +265,7 @@ func partitionBySetting(
 func assessBackups(st *api.Status) finding {
 	gap := cmp.Or(st.BackupGap, &api.BackupGap{})
 	f := finding{count: gap.Versions, margins: margins{-gap.Versions}}
-	f.text = words.Count(gap.Versions, "key version is", "key versions are") + " in no backup file"
+	f.text = words.Count(gap.Versions, "key version is", "key versions are") + " not in any backup file"
 	if st.Backup != nil && st.Backup.Unconfirmed {
 		f.missingFacts = "the newest backup was sent but not confirmed, so its file may not exist"
 	}
@@ -276,7 +277,7 @@ func assessBackups(st *api.Status) finding {
 		f.text = "no key version is waiting for a backup"
 	case st.HostLog != nil && st.Backup == nil:
 		// The nodes are embedded in a host program and share its log, which that program may back up itself.
-		f.missingFacts = "the backups of the program that embeds the nodes are not known"
+		f.missingFacts = "the host program may have backups of its own, which the cluster cannot check"
 	case gap.Versions > 0 && age > backupGracePeriod(st):
 		f.text += ", and a backup is overdue"
 		f.remedy = "run nodectl cluster backup, and set backup-dir for scheduled backups"

@@ -186,7 +186,7 @@ func TestKeysWithFewDevicesLimitTheToleratedFailures(t *testing.T) {
 }
 
 func TestAReviewAdvisesOnTheNewNode(t *testing.T) {
-	const setup, scratch = "run nodectl node setup again at d", "a drill or reshare fails at d unless"
+	const setup, scratch = "run nodectl node setup again on d", "a drill or reshare will fail on d unless"
 	st, d := healthy(), alike()
 	st.Members[1].Settings.RequiredSink = false
 	if said := replacing(st, d); strings.Contains(said, "node setup") || strings.Contains(said, scratch) {
@@ -271,9 +271,9 @@ func TestRowsNameFactsWithoutTurningBad(t *testing.T) {
 func TestWeakerEscrow(t *testing.T) {
 	previous := &api.Escrow{Threshold: 3, People: strings.Fields("alice bob carol dave erin")}
 	for threshold, want := range map[int]string{
-		2: "the threshold of the escrow falls from 3 to 2",
+		2: "the number of escrow shares needed to reconstruct the DKEK falls from 3 to 2",
 		3: "",
-		4: "the spare shares of the escrow fall from 2 to 1",
+		4: "the number of spare escrow shares falls from 2 to 1",
 		5: "the escrow has no spare share, so the loss of one share makes it useless",
 	} {
 		next := &fsm.Escrow{Plan: dkek.Plan{Threshold: threshold}, People: make([]fsm.EscrowPerson, 5)}

@@ -91,8 +91,8 @@ func (p *Projection) CompareWithBackup(backup api.Status, imported []api.KeyClas
 }
 
 // SingleHostWarning is the warning about a DKEK that was once held by a single node.
-const SingleHostWarning = "one host has known the DKEK: with more holders, a new DKEK and new keys heal that " +
-	"(docs/tasks/rekey.md)"
+const SingleHostWarning = "a single machine has held the whole DKEK: once several nodes hold shares, " +
+	"replace the DKEK and generate new keys (docs/tasks/rekey.md)"
 
 // WarningsLostInRebuild returns the status warnings of the backed-up cluster that a rebuild silences without removing
 // their cause. For example, the new cluster has no record of the shares on the previous nodes' disks.
@@ -112,7 +112,7 @@ func (p *Projection) WarningsLostInRebuild(b *fsm.BackupSummary) (effects []Effe
 		addBad("a reshare is due (" + cluster.ReshareDue + "): the shares on the previous nodes' disks stay valid")
 	}
 	if n := b.Versions[fsm.Pending]; n > 0 {
-		text := words.Count(n, "key version") + " will no longer be due for destruction: delete each again"
+		text := words.Count(n, "key version") + " will no longer be scheduled for destruction: delete each again"
 		effects = append(effects, Effect{Text: text, Bad: true})
 	}
 

@@ -115,4 +115,5 @@ func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 }
 
 // ChangeSettingsAdvice describes how to change the settings of a node that is prepared for a rebuild.
-const ChangeSettingsAdvice = "edit each node's configuration, restart it, and repeat nodectl node setup unless it has joined"
+const ChangeSettingsAdvice = "edit each node's configuration, restart the node, " +
+	"and repeat nodectl node setup unless it has joined"

@@ -53,7 +53,7 @@ func (f Facts) DescribeShareShortage() string {
 	case !f.Current.Usable():
 		return f.Current.describeShortage()
 	case f.needsFormer() && !f.Former.Usable():
-		return "the keys are not rewrapped yet, and too few holders answer with a share of the former DKEK"
+		return "the keys are not rewrapped yet, and too few shares of the former DKEK are available"
 	}
 	return ""
 }
@@ -64,13 +64,13 @@ func (f Facts) DescribeShareLoss() string {
 	if d := f.Current; d.isLost() {
 		remaining := d.Holders(ShareUnavailable) // includes the holders of available shares
 		losses = append(losses, fmt.Sprintf(
-			"the DKEK cannot be put together any more: of epoch %d, %s left (%s), and %s needed",
-			d.Epoch, words.Count(len(remaining), "holder is", "holders are"), strings.Join(remaining, ", "),
-			words.Count(d.Threshold, "is", "are")))
+			"the nodes can no longer reconstruct the DKEK to provision a device: %s left (%s), but %s needed (epoch %d)",
+			words.Count(len(remaining), "share is", "shares are"), strings.Join(remaining, ", "),
+			words.Count(d.Threshold, "is", "are"), d.Epoch))
 	}
 	if d := f.Former; d.isLost() && f.needsFormer() {
 		losses = append(losses, fmt.Sprintf(
-			"the keys cannot be rewrapped: %s a share of the former DKEK, and it takes %d",
+			"the keys cannot be rewrapped: %s a share of the former DKEK, but the threshold is %d",
 			words.Count(len(d.Holders(ShareUnavailable)), "member has", "members have"), d.Threshold))
 	}
 	return strings.Join(losses, "; ")
@@ -80,20 +80,23 @@ func (f Facts) DescribeShareLoss() string {
 func (f Facts) RecoveryAdvice() string {
 	switch f.RecoveryMethod() {
 	case api.ByShares:
-		return "the holders' shares fill a blank device: nodectl device replace --node NODE --reason TEXT"
+		return "to provision a blank device from the nodes' shares, " +
+			"run nodectl device replace --node NODE --reason TEXT"
 	case api.ByAbsentHolders:
 		// If the absent holders never return, a former DKEK that is unusable now is lost.
-		return "bring more holders back. If their shares are lost for good: " + f.filesAdvice(!f.Former.Usable())
+		return "bring more share holders back online. If their shares are permanently lost: " +
+			f.filesAdvice(!f.Former.Usable())
 	}
-	return "keep the devices, which have the keys. Unless lost shares can be brought back: " +
+	return "do not wipe the devices, which still have the keys. If the lost shares cannot be restored: " +
 		f.filesAdvice(f.Former.isLost())
 }
 
 // filesAdvice returns instructions for the result of fileRecoveryMethod. If no suitable files are known, it describes
 // the files that would help, because people may have some of which the cluster has no record.
 func (f Facts) filesAdvice(formerLost bool) string {
-	const reshare = "deal new shares from the escrow or share files of the DKEK in force (nodectl dkek reshare --at NODE=COUNT), " +
-		"for which nodectl cluster change --escrow FILE or --at NODE=COUNT makes a plan"
+	const reshare = "create new shares from the escrow or share files of the current DKEK " +
+		"with nodectl cluster change --escrow FILE or --at NODE=COUNT " +
+		"(or manually with nodectl dkek reshare --at NODE=COUNT)"
 	switch f.fileRecoveryMethod(formerLost) {
 	case api.ByReshare:
 		return reshare
@@ -112,11 +115,12 @@ func (f Facts) filesAdvice(formerLost bool) string {
 	if recoverable > 0 && !f.reshareSuffices(formerLost) {
 		options = append(options, fmt.Sprintf(
 			"rebuild the cluster from the files of the new DKEK %v and a backup made now "+
-				"(nodectl cluster setup --from), which brings back only the %s under that DKEK",
+				"(nodectl cluster setup --from), which restores only the %s under that DKEK",
 			f.Current.KCV, words.Count(recoverable, "key version")))
 	}
-	return "if there are such files, " + strings.Join(options, "; or ") +
-		". Without them, make a new cluster with new keys while the devices work, and move to it what these keys protect"
+	return "if anyone has escrow or share files, " + strings.Join(options, "; or ") +
+		". Otherwise, create a new cluster with new keys, and migrate everything that depends on the old keys " +
+		"while the devices still work"
 }
 
 // rebuildAdvice explains how to recover keys by rebuilding the cluster from files of the former DKEK. It returns "" if
@@ -127,7 +131,7 @@ func (f Facts) rebuildAdvice() string {
 		// Only an older backup can still have keys under the former DKEK. Born is the check value of a version's first
 		// DKEK, and is set only if a rekey has replaced that DKEK.
 		recoverable = f.countVersions(func(k KeyGroup) bool { return k.Born != dkek.KCV{} })
-		backup = "take the last backup from before step 4 of the rekey"
+		backup = "find the last backup from before step 4 of the rekey"
 	}
 	if recoverable == 0 || f.Former.KCV == (dkek.KCV{}) {
 		return ""
@@ -135,7 +139,7 @@ func (f Facts) rebuildAdvice() string {
 	text := fmt.Sprintf("keep the escrow or share files of the former DKEK %v, %s, and rebuild the cluster from both "+
 		"(nodectl cluster setup --from, docs/repair/repair-everything.md)", f.Former.KCV, backup)
 	if omitted := f.countVersions(func(KeyGroup) bool { return true }) - recoverable; omitted > 0 {
-		text += fmt.Sprintf(", which leaves out %s made under the new DKEK", words.Count(omitted, "key version"))
+		text += fmt.Sprintf(", which leaves out %s created under the new DKEK", words.Count(omitted, "key version"))
 	}
 	return text
 }
@@ -169,11 +173,13 @@ func (f Facts) FilesWarning() string {
 	if d.HasFiles {
 		return f.staleBackupWarning()
 	}
-	text := fmt.Sprintf("no escrow or export of the DKEK is known: after the loss of %s of %d, no device can be filled again, "+
-		"not even from a backup. Give shares to people: nodectl dkek escrow (docs/tasks/escrow.md)",
+	text := fmt.Sprintf("no escrow or export of the DKEK is known: if the nodes lose %s of %d, "+
+		"no device can be replaced and no backup can recover the keys. "+
+		"Run nodectl dkek escrow to distribute shares to people (docs/tasks/escrow.md)",
 		words.Count(len(d.Shares)-d.Threshold+1, "share"), len(d.Shares))
 	if f.EscrowDue() {
-		text += ". Keep the files of the former DKEK: in a new cluster, they open the backups from before step 4 of the rekey"
+		text += ". Keep the files of the former DKEK: you need them to rebuild the cluster " +
+			"from a backup made before step 4 of the rekey"
 	}
 	return text
 }
@@ -188,6 +194,6 @@ func (f Facts) staleBackupWarning() string {
 	if f.RewrapDue {
 		remedy = "rewrap the keys (nodectl dkek rekey), then make a backup"
 	}
-	return "the new DKEK and its escrow or share files open no known backup: " + remedy +
+	return "no known backup can be restored with the new DKEK or its escrow or share files: " + remedy +
 		", and keep any files of the former DKEK until then"
 }

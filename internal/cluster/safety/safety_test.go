@@ -103,7 +103,7 @@ func TestFilesOfTheNewDKEKSaveTheNewKeys(t *testing.T) {
 		t.Errorf("without such keys: %s", f.RecoveryAdvice())
 	}
 	f.Keys = append(f.Keys, safety.KeyGroup{VersionClass: fsm.VersionClass{State: fsm.Enabled, KCV: newKCV}, Count: 4})
-	if !says(f.RecoveryAdvice(), "brings back only the 4 key versions") {
+	if !says(f.RecoveryAdvice(), "restores only the 4 key versions") {
 		t.Error(f.RecoveryAdvice())
 	}
 }
@@ -201,11 +201,11 @@ func TestWarnings(t *testing.T) {
 	}{
 		"":                          {backedUp, refill},
 		"make a backup now":         {at(api.RekeyRefill, "GGG+", "GGG+"), refill},
-		"make a new escrow first":   {at(api.RekeyRefill, "GGG", "GGG+"), refill},
+		"nodectl dkek escrow first": {at(api.RekeyRefill, "GGG", "GGG+"), refill},
 		"device of b has no DKEK":   {blank, refill},
-		"open no known backup":      {at(api.RekeyRefill, "GGG", "GGG+"), fsm.CeremonyRequest{Kind: fsm.CeremonyEscrow}},
-		"this reshare refuses":      {at(api.RekeyRefill, "GRR", "GRR+"), fsm.CeremonyRequest{Kind: fsm.CeremonyReshare, Files: []int{2}}},
-		"no device could be filled": {at(api.RekeyDeal, "GDA", ""), fsm.CeremonyRequest{Permit: &fsm.Permit{Remove: &fsm.RemoveTerms{Node: c}}}},
+		"no known backup can be":    {at(api.RekeyRefill, "GGG", "GGG+"), fsm.CeremonyRequest{Kind: fsm.CeremonyEscrow}},
+		"this reshare cannot use":   {at(api.RekeyRefill, "GRR", "GRR+"), fsm.CeremonyRequest{Kind: fsm.CeremonyReshare, Files: []int{2}}},
+		"could be provisioned: 1":   {at(api.RekeyDeal, "GDA", ""), fsm.CeremonyRequest{Permit: &fsm.Permit{Remove: &fsm.RemoveTerms{Node: c}}}},
 		"no other device could serve": {at(api.RekeyDeal, "GGG", "").Without(b, c),
 			fsm.CeremonyRequest{Permit: &fsm.Permit{Device: &fsm.DeviceTerms{Node: a, Act: fsm.ActWipe}}}},
 	} {

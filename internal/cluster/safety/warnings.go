@@ -39,18 +39,19 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 	// dependent counts the key versions that no other member's device serves.
 	switch dependent := f.countDependentOn(f.device(id), Device.canServe); {
 	case holdsFormer && !after.Former.Usable():
-		loss.Description = "the former DKEK could not be put together: " + after.Former.describeShortage()
+		loss.Description = "the former DKEK could not be reconstructed: " + after.Former.describeShortage()
 		if f.DescribeShareShortage() == "" {
 			loss.Remedy = "rewrap the keys first (nodectl dkek rekey)"
 		}
 	case holdsCurrent && !after.Current.Usable():
-		loss.Description = "no device could be filled: " + after.Current.describeShortage()
+		loss.Description = "no device could be provisioned: " + after.Current.describeShortage()
 		if f.Current.Usable() {
-			loss.Remedy = "bring the others back, or reshare among others first (nodectl dkek reshare --holder NODE)"
+			loss.Remedy = "bring the other share holders back online, or first distribute shares to other nodes " +
+				"(nodectl dkek reshare --holder NODE)"
 		}
 	case after.DescribeShareShortage() != "" && dependent > 0:
 		loss.Description = "no device would serve " + words.Count(dependent, "key version") +
-			", and none could be filled: " + after.DescribeShareShortage()
+			", and none could be provisioned: " + after.DescribeShareShortage()
 	default:
 		return nil
 	}
@@ -59,8 +60,9 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 
 // EscrowDueWarning is the warning that nodectl will stop a rekey, because share files are known for the former DKEK
 // but not yet for the new one. See [Facts.EscrowDue].
-const EscrowDueWarning = phrase.EscrowDuePrefix + " before step 3 until the new one has an escrow or " +
-	"an export (nodectl dkek escrow), unless it is given --without-escrow. No key can be made or rotated during that stop"
+const EscrowDueWarning = phrase.EscrowDuePrefix + " before step 3 until the new DKEK has an escrow or " +
+	"an export (nodectl dkek escrow), unless you pass --without-escrow. " +
+	"Keys cannot be created or rotated while the rekey is stopped"
 
 // WarningCauses maps warnings to their machine-readable causes, for those that have one. It compares exact texts, so
 // the warnings must have been produced by this process.
@@ -79,7 +81,7 @@ func (f Facts) RekeyBlockers() (blockers []string) {
 	}
 	refills := f.PendingRefills()
 	for _, text := range slices.Concat(refills.Unavailable, refills.Failures) {
-		blockers = append(blockers, "step 3 will stop: "+text)
+		blockers = append(blockers, "the rekey will stop at step 3: "+text)
 	}
 	return slices.Concat(blockers, refills.DescribeFailing(), refills.Lost)
 }
@@ -93,9 +95,10 @@ func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.Node
 			add(texts...)
 		}
 	}
-	const noBackup = "no backup from before the rekey is known, and nothing else undoes a faulty rewrap: nodectl cluster backup"
-	const onlyFormerFiles = "people have files of the former DKEK only, and those open no backup that is made after the last refill: " +
-		"make a new escrow first (nodectl dkek escrow)"
+	const noBackup = "no backup from before the rekey is known, and only a backup can recover keys that are " +
+		"rewrapped incorrectly: run nodectl cluster backup"
+	const onlyFormerFiles = "only the former DKEK has escrow or share files, and they cannot restore a backup made " +
+		"after the last device is reprovisioned: run nodectl dkek escrow first"
 
 	for _, id := range recipients {
 		d := f.device(id)
@@ -124,7 +127,8 @@ func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.Node
 		add(f.staleBackupWarning())
 	case req.Kind == fsm.CeremonyReshare && len(req.Files) > 0: // a reshare that reads the DKEK from share files
 		addIf(f.Former.HasFiles && !f.Current.HasFiles,
-			"only files of the former DKEK are known, and this reshare refuses those: "+f.RecoveryAdvice())
+			"the only known escrow or share files belong to the former DKEK, and this reshare cannot use them: "+
+				f.RecoveryAdvice())
 	case req.Permit != nil && req.Permit.Device != nil && req.Permit.Device.Act == fsm.ActWipe:
 		add(f.DescribeOutage(req.Permit.Device.Node))
 	case req.Permit != nil && req.Permit.Remove != nil:
@@ -153,7 +157,9 @@ func LoweredThresholdWarnings(req *fsm.CeremonyRequest, threshold int) []string 
 	if next >= threshold {
 		return nil
 	}
-	return []string{fmt.Sprintf("the threshold of the nodes falls from %d to %d", threshold, next)}
+	return []string{
+		fmt.Sprintf("the number of nodes needed to reconstruct the DKEK falls from %d to %d", threshold, next),
+	}
 }
 
 // WeakEscrowWarnings warns if a new escrow has no spare share, or has fewer spare shares or a lower threshold than the
@@ -167,11 +173,12 @@ func WeakEscrowWarnings(e *fsm.Escrow, previous *api.Escrow) (warnings []string)
 		return warnings
 	}
 	if before := len(previous.People) - previous.Threshold; spare > 0 && spare < before {
-		warnings = append(warnings, fmt.Sprintf("the spare shares of the escrow fall from %d to %d", before, spare))
+		warnings = append(warnings, fmt.Sprintf("the number of spare escrow shares falls from %d to %d", before, spare))
 	}
 	if e.Plan.Threshold < previous.Threshold {
 		warnings = append(warnings,
-			fmt.Sprintf("the threshold of the escrow falls from %d to %d", previous.Threshold, e.Plan.Threshold))
+			fmt.Sprintf("the number of escrow shares needed to reconstruct the DKEK falls from %d to %d",
+				previous.Threshold, e.Plan.Threshold))
 	}
 	return warnings
 }

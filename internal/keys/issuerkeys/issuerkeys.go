@@ -33,7 +33,7 @@ const MaxSet = 100
 // silently pads or truncates a key of another length.
 const ed25519Base64Len = 43
 
-const typesHint = "want RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519"
+const typesHint = "keys must be RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519"
 
 // A Key is one of an issuer's public keys.
 type Key struct {
@@ -75,7 +75,7 @@ func ParseSet(content []byte) (keys []Key, skipped []string, err error) {
 		return nil, nil, fmt.Errorf("not a JWK set: JSON syntax error in line %d", line)
 	}
 	if err != nil || set.Keys == nil {
-		return nil, nil, errors.New(`not a JWK set: want a JSON object with the list "keys"`)
+		return nil, nil, errors.New(`not a JWK set: expected a JSON object with a "keys" array`)
 	}
 	if len(set.Keys) > MaxSet {
 		return nil, nil, fmt.Errorf("the JWK set has more than %d keys", MaxSet)
@@ -101,7 +101,7 @@ func parseJWK(entry []byte) (Key, error) {
 	// the curve Crv, "OKP" (used for Ed25519) has only X, and "oct" is symmetric. Only a private key has D.
 	var jwk struct{ Kid, Use, Kty, Crv, N, E, X, Y, D string }
 	if err := json.Unmarshal(entry, &jwk); err != nil {
-		return Key{ID: jwk.Kid}, errors.New("want an object whose kid, use, type and numbers are strings")
+		return Key{ID: jwk.Kid}, errors.New("expected a JSON object whose kid, use, kty and key parameters are strings")
 	}
 	key := Key{ID: jwk.Kid}
 	coordinateSize := map[string]int{"P-256": 32, "P-384": 48}[jwk.Crv] // in bytes; anySize for other keys
@@ -109,11 +109,11 @@ func parseJWK(entry []byte) (Key, error) {
 	isEd25519 := jwk.Kty == "OKP" && jwk.Crv == "Ed25519"
 	switch {
 	case jwk.D != "" || jwk.Kty == "oct":
-		return key, errors.New("it is a private or secret key")
+		return key, errors.New("expected a public key, found a private or secret key")
 	case jwk.Use != "" && jwk.Use != "sig" && jwk.Use != "jwt-svid": // SPIFFE uses "jwt-svid"
-		return key, fmt.Errorf("its use is %.20q, not sig", jwk.Use)
+		return key, fmt.Errorf(`field "use" must be "sig", not %.20q`, jwk.Use)
 	case jwk.Kty != "RSA" && !isSupportedEC && !isEd25519:
-		return key, fmt.Errorf("its type is %.20q: %s", strings.TrimSpace(jwk.Kty+" "+jwk.Crv), typesHint)
+		return key, fmt.Errorf("unsupported key type %.20q: %s", strings.TrimSpace(jwk.Kty+" "+jwk.Crv), typesHint)
 	}
 
 	// Build a minimal JWK for go-jose to parse.
@@ -124,11 +124,11 @@ func parseJWK(entry []byte) (Key, error) {
 	minimal, _ := json.Marshal(fields) // encoding a map of strings cannot fail
 	var parsed jose.JSONWebKey
 	if err := parsed.UnmarshalJSON(minimal); err != nil || (isEd25519 && len(fields["x"]) != ed25519Base64Len) {
-		return key, errors.New("its numbers (n and e, or x and y) are missing or damaged")
+		return key, errors.New("the key parameters (n and e, or x and y) are missing or damaged")
 	}
 	key.Public = parsed.Key
 	if !Supported(key.Public) {
-		return key, errors.New("its size or exponent is not supported: " + typesHint)
+		return key, errors.New("the key's size or exponent is not supported: " + typesHint)
 	}
 	return key, nil
 }
@@ -158,7 +158,7 @@ func parsePEM(content []byte) (keys []Key, err error) {
 		return nil, err
 	}
 	if len(file.Blocks) == 0 {
-		return nil, errors.New("want public keys or certificates in PEM, or a JWK set")
+		return nil, errors.New("expected public keys or certificates in PEM, or a JWK set")
 	}
 	for i, block := range file.Blocks {
 		var key Key
@@ -176,7 +176,7 @@ func parsePEM(content []byte) (keys []Key, err error) {
 			return nil, fmt.Errorf("PEM block %d is neither a public key nor a certificate", i+1)
 		}
 		if err != nil || !Supported(key.Public) {
-			return nil, fmt.Errorf("PEM block %d is damaged or has another type of key: %s", i+1, typesHint)
+			return nil, fmt.Errorf("PEM block %d is damaged or has an unsupported key type: %s", i+1, typesHint)
 		}
 		keys = append(keys, key)
 	}

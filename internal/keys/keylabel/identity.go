@@ -58,9 +58,9 @@ func (a Attribute) RejectionReason() string {
 	decoded, _ := hex.DecodeString(a.Value)
 	switch {
 	case len(a.Value) > maxValueLen:
-		return "it is too long"
+		return "the value is too long"
 	case !utf8.ValidString(a.Value) || strings.ContainsFunc(a.Value, unicode.IsControl):
-		return "it is not printable UTF-8"
+		return "the value is not printable UTF-8"
 	case isVersionRef(a.Value) || (a.Key == PKCS11ID && isVersionRef(string(decoded))):
 		return "the form NAME@VERSION is reserved"
 	}

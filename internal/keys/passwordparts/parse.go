@@ -41,7 +41,7 @@ func (p *Parts) parsePart(text []byte) (part, error) {
 			continue
 		}
 		if parsed.lines == len(Labels) {
-			return parsed, errors.New("there are more than three lines")
+			return parsed, errors.New("the password part has more than three lines")
 		}
 		label := normalise([]byte(Labels[parsed.lines]))
 		line = bytes.TrimPrefix(line, label)
@@ -69,9 +69,9 @@ func (p *Parts) parsePrime(digits []byte, parsed *part) error {
 	case err != nil:
 		return err
 	case !parsed.prime.valid(): // not a prime of exactly 64 bits
-		return errors.New("a digit of the prime is wrong")
+		return errors.New("the prime is invalid: check for a mistyped digit")
 	case len(p.ids) > 0 && parsed.prime != p.prime:
-		return errors.New("another prime than the first custodian's: this part belongs to another share file")
+		return errors.New("the prime differs from the first custodian's: this part belongs to another share file")
 	}
 	return nil
 }
@@ -90,9 +90,9 @@ func (p *Parts) parseID(digits []byte, parsed *part) error {
 	}
 	switch {
 	case parsed.id == 0 || parsed.id > Max:
-		return errors.New("a share ID is a number from 1 to 255")
+		return errors.New("the share ID must be a number from 1 to 255")
 	case p.hasID(parsed.id):
-		return errors.New("this share ID was given before: each custodian has another one")
+		return errors.New("this share ID was already entered: each custodian has a different one")
 	}
 	return nil
 }
@@ -111,12 +111,12 @@ func (p *Parts) parseValue(digits []byte, parsed *part) (err error) {
 func parseHex(digits []byte, name string) (uint64, error) {
 	digits = bytes.TrimPrefix(digits, []byte("0x"))
 	if len(digits) == 0 || len(digits) > 2*valueSize || len(digits)%2 == 1 {
-		return 0, fmt.Errorf("the %s has %d digits, not %d", name, 2*valueSize, len(digits))
+		return 0, fmt.Errorf("the %s should have %d digits, but has %d", name, 2*valueSize, len(digits))
 	}
 	var number [valueSize]byte
 	defer secret.Wipe(number[:])
 	if _, err := hex.Decode(number[valueSize-len(digits)/2:], digits); err != nil {
-		return 0, fmt.Errorf("the %s has a character that is no hexadecimal digit", name)
+		return 0, fmt.Errorf("the %s must contain only hexadecimal digits", name)
 	}
 	return binary.BigEndian.Uint64(number[:]), nil
 }

@@ -43,13 +43,13 @@ func DescribeUnsupported(der []byte) string {
 	}
 	if curve != nil { // for an EC key, the curve's OID replaces the algorithm's
 		if _, err := asn1.Unmarshal(curve, &id.Algorithm); err != nil {
-			return "an EC key with explicit parameters: openssl ec -param_enc named_curve converts it"
+			return "an EC key with explicit parameters: convert it with openssl ec -param_enc named_curve"
 		}
 	}
 	name, known := unsupportedNames[id.Algorithm.String()]
 	switch {
 	case !known:
-		return fmt.Sprintf("a key of the algorithm or curve with the OID %.60s", id.Algorithm)
+		return fmt.Sprintf("a key whose algorithm or curve has the OID %.60s", id.Algorithm)
 	case name != "":
 		return "a key of type " + name
 	}

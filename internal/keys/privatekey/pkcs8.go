@@ -99,7 +99,7 @@ func DecryptPBES2(der []byte, passphrases PassphraseFunc, parse func(plain []byt
 	return TryPassphrases(passphrases, func(passphrase string) ([]byte, error) {
 		key, err := derive(passphrase)
 		if err != nil {
-			return nil, fmt.Errorf("its key derivation fails: %w", err)
+			return nil, fmt.Errorf("cannot derive a key from the passphrase: %w", err)
 		}
 		defer secret.Wipe(key)
 		block, err := cipherSpec.new(key)
@@ -116,9 +116,10 @@ func DecryptPBES2(der []byte, passphrases PassphraseFunc, parse func(plain []byt
 func CheckRounds(rounds *big.Int) error {
 	switch {
 	case !rounds.IsInt64():
-		return fmt.Errorf("it asks for a number of rounds of %d bits, and the limit is %d", rounds.BitLen(), maxRounds)
+		return fmt.Errorf("the file requires a %d-bit number of key derivation rounds, but the limit is %d rounds",
+			rounds.BitLen(), maxRounds)
 	case rounds.Int64() > maxRounds:
-		return fmt.Errorf("it asks for %d rounds of key derivation, and the limit is %d", rounds, maxRounds)
+		return fmt.Errorf("the file requires %d rounds of key derivation, but the limit is %d", rounds, maxRounds)
 	}
 	return nil
 }
@@ -144,8 +145,9 @@ func parseKDF(kdf pkix.AlgorithmIdentifier, size int) (func(passphrase string) (
 		}
 		// The first two limits are tested by division, so that the product in the third cannot overflow.
 		if v.N > maxScryptMemory/128/v.R || v.P > maxScryptBlocks/v.R || v.N*v.R*v.P > maxScryptWork {
-			return nil, fmt.Errorf("it asks for scrypt with N=%d, r=%d, p=%d, and the limits are %d MiB of memory, "+
-				"%d for r*p and %d for N*r*p", v.N, v.R, v.P, maxScryptMemory>>20, maxScryptBlocks, maxScryptWork)
+			return nil, fmt.Errorf("the file requires scrypt with N=%d, r=%d, p=%d, "+
+				"but the limits are %d MiB of memory, %d for r*p and %d for N*r*p",
+				v.N, v.R, v.P, maxScryptMemory>>20, maxScryptBlocks, maxScryptWork)
 		}
 		return func(passphrase string) ([]byte, error) {
 			return scrypt.Key([]byte(passphrase), v.Salt, int(v.N), int(v.R), int(v.P), size)

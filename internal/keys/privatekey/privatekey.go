@@ -20,9 +20,9 @@ import (
 )
 
 // ErrPassphrase means that none of the passphrases decrypts the file.
-var ErrPassphrase = errors.New("the passphrase does not open it, or the file is damaged")
+var ErrPassphrase = errors.New("the passphrase is wrong, or the file is damaged")
 
-var errScheme = errors.New("the ENCRYPTED PRIVATE KEY in it is damaged, or encrypted in a way that is not supported: " +
+var errScheme = errors.New("the ENCRYPTED PRIVATE KEY block is damaged, or its encryption is not supported: " +
 	"pipe it through openssl pkey -aes256 to convert it")
 
 // PassphraseFunc returns the variants of a passphrase to try. It is called only for a file that needs a passphrase.
@@ -83,8 +83,8 @@ func ParseOpenSSH(block *pem.Block, passphrases PassphraseFunc) (crypto.PrivateK
 		case errors.Is(err, x509.IncorrectPasswordError):
 			return nil, ErrPassphrase
 		case err != nil:
-			return nil, fmt.Errorf("its key of OpenSSH cannot be read (%.100v): RSA, ECDSA and Ed25519 can, unless "+
-				"the key is in a FIDO token; ssh-keygen -p -a 16 -Z aes256-ctr changes its rounds and cipher", err)
+			return nil, fmt.Errorf("cannot read the OpenSSH key (%.100v): the key must be RSA, ECDSA or Ed25519, "+
+				"and not in a FIDO token; to change its rounds and cipher, run ssh-keygen -p -a 16 -Z aes256-ctr", err)
 		case isEdwards: // package ssh returns a pointer, whereas the standard library expects a value
 			return *edwards, nil
 		}

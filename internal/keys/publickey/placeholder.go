@@ -37,7 +37,7 @@ func ReplaceSPKI(tbs, spki []byte) (rewritten, previous []byte, err error) {
 	case len(fields) > 6: // a certificate: version, serial number, algorithm, issuer, validity, subject, key
 		spkiIndex = 6
 	default:
-		return nil, nil, errors.New("neither a certificate nor a request")
+		return nil, nil, errors.New("the data is neither a certificate nor a certificate request")
 	}
 	previous, fields[spkiIndex].FullBytes = fields[spkiIndex].FullBytes, spki
 	rewritten, err = asn1.Marshal(fields)

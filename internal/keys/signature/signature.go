@@ -23,7 +23,7 @@ import (
 )
 
 // ErrFormat indicates that the input is not in a signature format that matches the key's type and size.
-var ErrFormat = errors.New("no signature of this type of key")
+var ErrFormat = errors.New("invalid signature format for this key")
 
 // ecdsaSignature is the ASN.1 structure of an ECDSA signature.
 type ecdsaSignature struct{ R, S *big.Int }
@@ -46,22 +46,23 @@ func Parse(public crypto.PublicKey, content []byte) ([]byte, error) {
 			return signature, nil
 		}
 	}
-	return nil, fmt.Errorf("%w: it has %d bytes, and %s", ErrFormat, len(content), describeExpectedFormat(public))
+	return nil, fmt.Errorf("%w: the input has %d bytes, but %s",
+		ErrFormat, len(content), describeExpectedFormat(public))
 }
 
 // describeExpectedFormat describes the format of the key's signatures, for use in an error message.
 func describeExpectedFormat(public crypto.PublicKey) string {
 	switch key := public.(type) {
 	case *ecdsa.PublicKey:
-		return fmt.Sprintf("one of ECDSA is DER, or r and s of %d bytes each", fieldSize(key))
+		return fmt.Sprintf("an ECDSA signature must be DER, or r and s of %d bytes each", fieldSize(key))
 	case *rsa.PublicKey:
-		return fmt.Sprintf("one of this RSA key has %d", key.Size())
+		return fmt.Sprintf("a signature of this RSA key has %d", key.Size())
 	case ed25519.PublicKey:
-		return fmt.Sprintf("one of Ed25519 has %d", ed25519.SignatureSize)
+		return fmt.Sprintf("an Ed25519 signature has %d", ed25519.SignatureSize)
 	case *mldsa.PublicKey:
-		return fmt.Sprintf("one of %v has %d", key.Parameters(), key.Parameters().SignatureSize())
+		return fmt.Sprintf("an %v signature has %d", key.Parameters(), key.Parameters().SignatureSize())
 	}
-	return "this key signs nothing"
+	return "this type of key cannot sign"
 }
 
 // fieldSize returns the length in bytes of each of r and s in the r||s format.

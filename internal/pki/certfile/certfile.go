@@ -124,9 +124,9 @@ func (p *Pair) Warning(now time.Time) string {
 	}
 	if p.failures > 1 { // one failure is expected if a renewal has written only one of the files so far
 		if text == "" {
-			text = fmt.Sprintf("%s was good until %s", p.certPath, until)
+			text = fmt.Sprintf("%s, as last loaded, is valid until %s", p.certPath, until)
 		}
-		text += fmt.Sprintf("; the new files cannot be used, and the former certificate stays in use: %v", p.err)
+		text += fmt.Sprintf("; the new files cannot be used, so the previous certificate stays in use: %v", p.err)
 	}
 	return text
 }

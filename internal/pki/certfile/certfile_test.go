@@ -69,7 +69,7 @@ func TestRenewedFiles(t *testing.T) {
 	if p.ReloadIfChanged() || !shows(p, cert) || p.Warning(time.Now()) != "" {
 		t.Errorf("between the two files: %s", p.Warning(time.Now()))
 	}
-	if p.ReloadIfChanged() || !strings.Contains(p.Warning(time.Now()), "the former certificate stays in use") {
+	if p.ReloadIfChanged() || !strings.Contains(p.Warning(time.Now()), "the previous certificate stays in use") {
 		t.Errorf("without its key for longer: %q", p.Warning(time.Now()))
 	}
 	write(t, at("key"), nextKey)
@@ -146,7 +146,7 @@ func TestSavedFiles(t *testing.T) {
 	}
 	write(t, certPath, cert)
 	for content, want := range map[string]string{
-		string(cert): "has no PRIVATE KEY in it, but a CERTIFICATE", "": "no PEM", string(key[:80]): "line 1",
+		string(cert): "has no PRIVATE KEY block, only a CERTIFICATE", "": "no PEM", string(key[:80]): "line 1",
 		strings.ReplaceAll(string(key), "PRIVATE", "ENCRYPTED PRIVATE"): "is encrypted",
 		strings.ReplaceAll(string(key), "PRIVATE", "OPENSSH PRIVATE"):   "ssh-keygen -p -m PKCS8",
 	} {

@@ -30,22 +30,23 @@ func load(certPath, keyPath string) (none tls.Certificate, err error) {
 
 	chain := encodeMatching(certs, func(block *pem.Block) bool { return block.Type == "CERTIFICATE" })
 	if chain == nil {
-		return none, fmt.Errorf("%s has no CERTIFICATE in it, but %s", certPath, certs.DescribeTypes())
+		return none, fmt.Errorf("%s has no CERTIFICATE block, only %s", certPath, certs.DescribeTypes())
 	}
 
 	for _, block := range keys.Blocks {
 		if block.Type == "ENCRYPTED PRIVATE KEY" || block.Headers["DEK-Info"] != "" {
-			return none, fmt.Errorf("%s is encrypted, and nothing could decrypt it when the node starts: "+
-				"openssl pkey -in %s -out NEW writes it without a passphrase", keyPath, keyPath)
+			return none, fmt.Errorf("%s is encrypted, and the node cannot decrypt it at startup: "+
+				"remove the passphrase with openssl pkey -in %s -out NEW", keyPath, keyPath)
 		}
 		if block.Type == "OPENSSH PRIVATE KEY" {
-			return none, fmt.Errorf("%s holds an OPENSSH PRIVATE KEY: on a copy of it, ssh-keygen -p -m PKCS8 -f COPY converts it", keyPath)
+			return none, fmt.Errorf("%s holds an OPENSSH PRIVATE KEY, which is not supported for TLS: "+
+				"convert a copy with ssh-keygen -p -m PKCS8 -f COPY", keyPath)
 		}
 	}
 	key := encodeMatching(keys, func(block *pem.Block) bool { return strings.HasSuffix(block.Type, "PRIVATE KEY") })
 	defer clear(key)
 	if key == nil {
-		return none, fmt.Errorf("%s has no PRIVATE KEY in it, but %s", keyPath, keys.DescribeTypes())
+		return none, fmt.Errorf("%s has no PRIVATE KEY block, only %s", keyPath, keys.DescribeTypes())
 	}
 	return Parse(chain, key)
 }
@@ -60,7 +61,8 @@ func Parse(chain, key []byte) (tls.Certificate, error) {
 	file, _ := textfile.Blocks(chain) // for a malformed chain, the original error is returned below
 	for _, block := range file.Blocks {
 		if _, laterErr := tls.X509KeyPair(pem.EncodeToMemory(block), key); laterErr == nil {
-			return pair, errors.New("the certificates are in the wrong order: put the key's own first, then its issuers")
+			return pair, errors.New("the certificates are in the wrong order: " +
+				"put the leaf certificate first, then its issuers")
 		}
 	}
 	return pair, err
@@ -73,7 +75,7 @@ func readPEM(path string) (textfile.PEM, error) {
 	}
 	file, err := textfile.Blocks(content)
 	if err == nil && len(file.Blocks) == 0 {
-		err = errors.New("there is no PEM in it")
+		err = errors.New("no PEM data found")
 	}
 	if err != nil {
 		return file, fmt.Errorf("%s: %w", path, err)

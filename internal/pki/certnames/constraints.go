@@ -38,7 +38,7 @@ func ConstrainedNames(c *x509.Certificate) ([]Name, error) {
 	usesCN := !c.IsCA && !HasKind(names, DNS)
 	for _, a := range slices.Concat(subject...) {
 		if oid := a.Type.String(); oid == oidEmail && a.Value.Tag != stdasn1.TagIA5String {
-			return nil, errors.New("openssl wants the mail address in a subject as an IA5String")
+			return nil, errors.New("the email address in the subject must be an IA5String, as OpenSSL requires")
 		} else if oid == oidEmail {
 			names = append(names, Name{Email, a.text()})
 		} else if oid == oidCommonName && usesCN && hostInCN.MatchString(a.text()) {
@@ -80,7 +80,7 @@ func readSubtrees(s cryptobyte.String) (all []subtree, ok bool) {
 func CheckConstraints(names []Name, constraints []byte) (warning string, err error) {
 	subtrees, ok := readSubtrees(constraints)
 	if !ok {
-		return "has name constraints that are not understood", nil
+		return "has name constraints that cannot be parsed", nil
 	}
 	for _, n := range names {
 		// A name is restricted if any permitted subtree applies to it, and must then be inside one of them.
@@ -92,7 +92,8 @@ func CheckConstraints(names []Name, constraints []byte) (warning string, err err
 			inside, certain := s.contains(n)
 			if !certain || s.bounded {
 				inside = !s.excluded // assume the result that allows the name
-				warning = fmt.Sprintf("has a constraint on the %s that is not understood, or where verifiers differ", n)
+				warning = fmt.Sprintf("has a constraint on the %s that cannot be checked, "+
+					"or that verifiers interpret differently", n)
 			}
 			if s.excluded {
 				excluded = excluded || inside

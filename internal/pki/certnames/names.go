@@ -47,7 +47,7 @@ const (
 	tag0, tag1 asn1.Tag = 0xa0, 0xa1 // [0] and [1], constructed
 )
 
-var errDamaged = errors.New("the alternative names are damaged")
+var errDamaged = errors.New("the subject alternative names are malformed")
 
 // Name is a GeneralName of RFC 5280. Kind is its ASN.1 tag, and Value holds its raw content bytes.
 type Name struct {

@@ -76,8 +76,8 @@ func ParseSubject(text string) (der []byte, warning string, err error) {
 	//
 	// parts and name are in reverse order, so index 0 is the last component of the text.
 	if !slashForm && len(parts) > 1 && strings.HasPrefix(parts[0], " ") {
-		const orderWarning = "it looks like openssl's default output, whose order is the opposite of RFC 4514: " +
-			"print the name with -nameopt RFC2253, or write it without blanks around = and after commas"
+		const orderWarning = "the name looks like openssl's default output, whose order is the opposite of RFC 4514: " +
+			"print the name with -nameopt RFC2253, or write it without spaces around = and after commas"
 		firstType, _, _ := strings.Cut(text, "=")
 		isCN := func(part attributeSET) bool { return part[0].Type.String() == oidCommonName }
 		commonNameLast := isCN(name[0]) && !isCN(name[len(name)-1])
@@ -89,7 +89,7 @@ func ParseSubject(text string) (der []byte, warning string, err error) {
 	return der, warning, err
 }
 
-var errInvalidText = errors.New("it has control characters, or is not UTF-8")
+var errInvalidText = errors.New("the value must be UTF-8 without control characters")
 
 func isValidText(text string) bool {
 	return utf8.ValidString(text) && !strings.ContainsFunc(text, unicode.IsControl)
@@ -120,14 +120,15 @@ func parseAttribute(pair string, slashForm bool) (a attribute, err error) {
 		err = errors.Join(err, parseErr)
 	}
 	if err != nil || strings.TrimSpace(text) == "" {
-		return a, errors.New(`want CN, O, OU, C, ST, L, street, postalCode, serialNumber, emailAddress, DC, UID, ` +
-			`SN, GN, title or an OID, and a value; write \, for a comma in a value, and \+ for a plus`)
+		return a, errors.New(`expected TYPE=value, where TYPE is CN, O, OU, C, ST, L, street, postalCode, ` +
+			`serialNumber, emailAddress, DC, UID, SN, GN, title or an OID; ` +
+			`write \, for a comma in a value, and \+ for a plus`)
 	}
 
 	// Trim the value, handle the special syntax of RFC 4514, and resolve the escapes.
 	found := trimmedValue.FindStringSubmatch(text)
 	if found == nil || legacyHexEscape.MatchString(text) {
-		return a, errors.New(`write \\ for a backslash, and a letter itself in place of \x and its code`)
+		return a, errors.New(`invalid escape: write \\ for a backslash, and the character itself instead of \xNN`)
 	}
 	text = found[1]
 	switch {
@@ -138,11 +139,11 @@ func parseAttribute(pair string, slashForm bool) (a attribute, err error) {
 			break // not DER, so treat a value such as #123456 as text
 		}
 		if _, err := asn1.Unmarshal(a.Value.FullBytes, &text); err != nil || !isValidText(text) {
-			return a, errors.New(`want the DER of a string after #; write \# for that character`)
+			return a, errors.New(`a value that starts with # must be a DER-encoded string; write \# for a literal #`)
 		}
 		return a, nil
 	case len(splitUnescaped(text, semicolon)) > 1 || (strings.HasPrefix(text, `"`) && strings.HasSuffix(text, `"`)):
-		return a, errors.New(`RFC 4514 has no quoted values and no ; between parts: write \" and \; in a value`)
+		return a, errors.New(`RFC 4514 does not allow quoted values or ; as a separator: write \" and \; in a value`)
 	}
 	text = escape.ReplaceAllStringFunc(text, func(escaped string) string {
 		if code, err := hex.DecodeString(escaped[1:]); err == nil && !slashForm {
@@ -160,11 +161,11 @@ func (a attribute) withText(text string) (_ attribute, err error) {
 	case !isValidText(text):
 		return a, errInvalidText
 	case oid == attributeTypes["C"] && !countryCode.MatchString(text):
-		return a, errors.New("a country is two capital letters")
+		return a, errors.New("the country code must be two capital letters")
 	case oid == oidEmail || oid == attributeTypes["DC"]:
 		stringType = "ia5"
 		if !isASCII(text) {
-			return a, errors.New("want ASCII")
+			return a, errors.New("the value must be ASCII")
 		}
 	}
 	a.Value.FullBytes, err = asn1.MarshalWithParams(text, stringType)

@@ -173,9 +173,9 @@ func (chain Chain) ReplaceIssuer(c *x509.Certificate) (Chain, error) {
 	}
 	switch problems := v.problems(renewed, now); {
 	case newestFirst(c, old) > 0:
-		return nil, fmt.Errorf("the chain has a newer one: %s", Describe(old))
+		return nil, fmt.Errorf("the chain already has a newer certificate: %s", Describe(old))
 	case !sameCA:
-		return nil, errors.New("it is from another CA than the one in the chain")
+		return nil, errors.New("the new certificate and the one in the chain were issued by different CAs")
 	case len(problems) > len(v.problems(chain, now)):
 		return nil, errors.Join(problems...)
 	}
@@ -201,15 +201,16 @@ func (v *verifier) problems(chain Chain, now time.Time) (problems []error) {
 
 		child := chain[i-1]
 		if err := v.checkLink(c, child).signatureErr; err != nil {
-			reportIf(true, "matches only by name: "+err.Error())
+			reportIf(true, "matches the issuer only by name: "+err.Error())
 		}
 		serial := AuthoritySerial(child)
-		reportIf(!v.isCAWithUsage(c, x509.KeyUsageCertSign), "is not that of a CA, or lacks the key usage keyCertSign")
+		reportIf(!v.isCAWithUsage(c, x509.KeyUsageCertSign),
+			"is not a CA certificate, or lacks the key usage keyCertSign")
 		reportIf(c.Version >= 3 && !c.BasicConstraintsValid, "has no basic constraints")
 		reportIf(keyIDsConflict(child.AuthorityKeyId, c.SubjectKeyId),
-			"has another key ID than "+QuotedSubject(child)+" names")
+			"does not match the authority key ID in "+QuotedSubject(child))
 		reportIf(serial != nil && serial.Cmp(c.SerialNumber) != 0,
-			"has another serial number than "+QuotedSubject(child)+" names")
+			"does not match the authority serial number in "+QuotedSubject(child))
 		reportIf(c.IsCA && c.MaxPathLen >= 0 && casBelow > c.MaxPathLen,
 			"has more CAs below it than its path length allows")
 		if !certnames.EqualDN(c.RawSubject, c.RawIssuer) {

@@ -63,10 +63,10 @@ func TestAFaultyIssuerIsAvoidedOrNamed(t *testing.T) {
 	for want, change := range map[string]func(*x509.Certificate){
 		"has expired":      func(c *x509.Certificate) { c.NotAfter = today.Add(-time.Hour) },
 		"not valid yet":    func(c *x509.Certificate) { c.NotBefore = today.AddDate(0, 0, 5) },
-		"not that of a CA": func(c *x509.Certificate) { c.IsCA = false },
+		"is not a CA":      func(c *x509.Certificate) { c.IsCA = false },
 		"keyCertSign":      func(c *x509.Certificate) { c.KeyUsage = x509.KeyUsageCRLSign },
-		"another key ID":   func(c *x509.Certificate) { c.SubjectKeyId = []byte{1} },
-		"another serial":   func(c *x509.Certificate) { c.SerialNumber = big.NewInt(2) },
+		"authority key ID": func(c *x509.Certificate) { c.SubjectKeyId = []byte{1} },
+		"authority serial": func(c *x509.Certificate) { c.SerialNumber = big.NewInt(2) },
 		"path length":      func(c *x509.Certificate) { c.MaxPathLenZero = true },
 	} {
 		bad := Chain{good[0], good[1], ca(t, "root", "root", 900, change)}

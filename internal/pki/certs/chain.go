@@ -28,7 +28,7 @@ func ParseChain(public []byte, der [][]byte) (Chain, error) {
 		case i == 0 && !bytes.Equal(c.RawSubjectPublicKeyInfo, public):
 			return nil, fmt.Errorf("the certificate of %s is for another key", QuotedSubject(c))
 		case i > 0 && !mayFollow(c, chain[i-1]):
-			return nil, fmt.Errorf("certificate %d, of %s, has not issued the one before it", i+1, QuotedSubject(c))
+			return nil, fmt.Errorf("certificate %d (%s) is not the issuer of the one before it", i+1, QuotedSubject(c))
 		}
 		chain = append(chain, c)
 	}
@@ -51,7 +51,7 @@ func issuerNameMatches(c, issuer *x509.Certificate) bool {
 }
 
 // ErrMLDSA means that an ML-DSA key was to sign an X.509 object, which crypto/x509 does not support.
-var ErrMLDSA = errors.New("ML-DSA keys sign no requests, certificates and CRLs here")
+var ErrMLDSA = errors.New("ML-DSA keys are not supported for signing certificates, certificate requests or CRLs")
 
 // QuotedSubject returns a certificate's subject, quoted and truncated for use in a message.
 func QuotedSubject(c *x509.Certificate) string { return fmt.Sprintf("%.200q", c.Subject.String()) }
@@ -101,7 +101,7 @@ func TLSCertificate(key crypto.Signer, der [][]byte) (tls.Certificate, error) {
 		return tls.Certificate{}, err
 	}
 	if len(chain) == 0 {
-		return tls.Certificate{}, errors.New("there is no certificate")
+		return tls.Certificate{}, errors.New("the key has no certificate")
 	}
 	return tls.Certificate{Certificate: der, PrivateKey: key, Leaf: chain[0]}, nil
 }

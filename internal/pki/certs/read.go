@@ -62,11 +62,12 @@ func Decode(content []byte) ([]*x509.Certificate, error) {
 	case len(found) > 0 || parseErr != nil:
 		return found, parseErr
 	case isBundle:
-		return nil, errors.New("it is a PKCS #7 bundle: take its certificates out with openssl pkcs7 -print_certs")
+		return nil, errors.New("PKCS #7 bundles are not supported: " +
+			"extract the certificates with openssl pkcs7 -print_certs")
 	case len(file.Blocks) > 0:
-		return nil, fmt.Errorf("there is no certificate in it, only %s", file.DescribeTypes())
+		return nil, fmt.Errorf("no certificate found, only %s", file.DescribeTypes())
 	}
-	return nil, errors.New("there is no certificate in it, neither PEM nor DER")
+	return nil, errors.New("no certificate found in PEM or DER format")
 }
 
 // DecodeRequest parses a certificate request in DER or PEM, and verifies its signature. It takes ownership
@@ -84,9 +85,9 @@ func DecodeRequest(content []byte) (*x509.CertificateRequest, error) {
 		}
 	}
 	if err := CheckSignature(request.Raw, request.PublicKey); errors.Is(err, ErrUnsupportedAlgorithm) {
-		return nil, fmt.Errorf("the request cannot be checked: %w", err)
+		return nil, fmt.Errorf("cannot verify the certificate request: %w", err)
 	} else if err != nil {
-		return nil, fmt.Errorf("the request is not signed by its own key: %w", err)
+		return nil, fmt.Errorf("the certificate request is not signed by its own key: %w", err)
 	}
 	return request, nil
 }
@@ -103,7 +104,7 @@ func singlePEMBlock(content []byte, what, name, otherName string) (der []byte, e
 			continue
 		}
 		if der != nil {
-			return nil, fmt.Errorf("there is more than one %s in it", what)
+			return nil, fmt.Errorf("found more than one %s, expected exactly one", what)
 		}
 		der = block.Bytes
 	}
@@ -111,9 +112,9 @@ func singlePEMBlock(content []byte, what, name, otherName string) (der []byte, e
 	case der != nil:
 		return der, nil
 	case len(file.Blocks) > 0:
-		return nil, fmt.Errorf("there is no %s in it, only %s", what, file.DescribeTypes())
+		return nil, fmt.Errorf("no %s found, only %s", what, file.DescribeTypes())
 	}
-	return nil, fmt.Errorf("there is no %s in it, neither PEM nor DER", what)
+	return nil, fmt.Errorf("no %s found in PEM or DER format", what)
 }
 
 // EncodePEM encodes DER certificates as consecutive PEM blocks.

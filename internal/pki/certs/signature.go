@@ -12,7 +12,7 @@ import (
 )
 
 // ErrUnsupportedAlgorithm means that a signature cannot be checked, so its validity is unknown.
-var ErrUnsupportedAlgorithm = errors.New("the algorithm of the signature is not supported")
+var ErrUnsupportedAlgorithm = errors.New("the signature algorithm is not supported")
 
 const oidPSS, oidMGF1, oidSHA1 = "1.2.840.113549.1.1.10", "1.2.840.113549.1.1.8", "1.3.14.3.2.26"
 

@@ -40,6 +40,6 @@ func TestTheReviewOfACeremonyWarnsOfLowerMargins(t *testing.T) {
 			"the escrow has no spare share, so the loss of one share makes it useless")
 		wantWarning(api.DKEKReshare, api.ReshareRequest{}, "")
 		clustertest.Reshare(t, c, node.CeremonyOptions{Threshold: 3})
-		wantWarning(api.DKEKReshare, api.ReshareRequest{}, "the threshold of the nodes falls from 3 to 2")
+		wantWarning(api.DKEKReshare, api.ReshareRequest{}, "the number of nodes needed to reconstruct the DKEK falls from 3 to 2")
 	})
 }

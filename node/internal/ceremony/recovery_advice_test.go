@@ -153,7 +153,7 @@ func TestTheStatusNamesTheFilesThatOpenTheNewestBackup(t *testing.T) {
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
 		r.export(kept)
 		status, warning := clustertest.StatusOn(r.Cluster, r.Leader(), api.TopicEscrow)
-		wantText(t, warning, "open no known backup", "keep any files of the former DKEK")
+		wantText(t, warning, "no known backup can be restored", "keep any files of the former DKEK")
 		wantText(t, fmt.Sprint(status.Backup.Before), "the keys were wrapped under the new DKEK")
 		r.rebuild(kept[status.DKEK.Recovery.RebuildKCV], backup)
 
@@ -194,9 +194,9 @@ func TestApproversAreToldWhatIsUnwise(t *testing.T) {
 		approve("no backup from before the rekey")
 		wantText(t, clustertest.RekeyStatus(r.Cluster).Todo, "no key can be made", "waits for an escrow")
 		clustertest.Call(r.Cluster, m, api.DeviceReplace, api.ReplaceRequest{Node: m.Name}, &opened)
-		approve("files of the former DKEK only")
+		approve("only the former DKEK has escrow")
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
 		clustertest.Call(r.Cluster, m, api.DKEKReshare, api.ReshareRequest{Retire: r.first.String()}, &opened)
-		approve("files of the former DKEK only", "open no known backup")
+		approve("only the former DKEK has escrow", "no known backup can be restored")
 	})
 }

@@ -50,7 +50,7 @@ func TestAKeyKeepsItsCertificate(t *testing.T) {
 			chain [][]byte
 		}{
 			"is for another key":   {"k", foreign},
-			"has not issued":       {"k", [][]byte{chain[0], foreign[1]}},
+			"is not the issuer":    {"k", [][]byte{chain[0], foreign[1]}},
 			"certificate 2":        {"k", [][]byte{chain[0], []byte("rubbish")}},
 			"bytes at most":        {"k", [][]byte{chain[0], make([]byte, fsm.MaxChainBytes)}},
 			"only a key pair":      {"aes", chain},

@@ -221,7 +221,7 @@ func TestNobodyLeavesWithAShareThatIsNeeded(t *testing.T) {
 		c.Members[3].Crash()
 		leader := c.Leader()
 		err := c.Follower().Leave(t.Context(), "")
-		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "2 holders answer") || !strings.Contains(err.Error(), "3 are needed") {
+		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "2 DKEK shares are available") || !strings.Contains(err.Error(), "3 are needed") {
 			t.Errorf("it left with its share: %v", err)
 		}
 		clustertest.MakeKey(t, leader, "after")

@@ -109,7 +109,7 @@ func TestRecoverAtTheLastNode(t *testing.T) {
 		}
 		status := clustertest.Decode[api.Status](t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(last, "/v1/status"))
 		if warnings := strings.Join(status.Warnings, "\n"); !strings.Contains(warnings,
-			"the DKEK cannot be put together any more: of epoch 1, 1 holder is left (node-2), and 2 are needed") ||
+			"can no longer reconstruct the DKEK to provision a device: 1 share is left (node-2), but 2 are needed (epoch 1)") ||
 			strings.Contains(warnings, "reshare is due") || status.Restore.Possible {
 			t.Errorf("status warns\n%s", warnings)
 		}

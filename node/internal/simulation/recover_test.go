@@ -115,9 +115,9 @@ func (w *world) rebuildAsAdvised(from *dkekCopy, advice string) {
 	w.beginAnew() // they have made none
 }
 
-// beginAnew follows repair-shares.md for people without files: "make a new cluster with new keys".
+// beginAnew follows repair-shares.md for people without files: "create a new cluster with new keys".
 func (w *world) beginAnew() {
-	w.say("  they make a new cluster with new keys")
+	w.say("  they create a new cluster with new keys")
 	w.replaceCluster()
 	w.cluster.CreateDKEK()
 }

@@ -98,7 +98,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 	}{
 		// repair-shares.md: "fewer holders than the threshold have their share. Devices keep working, but no blank one
 		// can be provisioned."
-		{"reached that can give a share|too few holders|cannot be put together any more", w.outage || spare < 0},
+		{"reached that can give a share|too few holders|too few shares of the former|can no longer reconstruct", w.outage || spare < 0},
 		// rekey.md, if "too few former shares are left before step 2 has ended": "the keys live only in the devices".
 		{"the keys cannot be rewrapped", w.outage || view.RewrapDue() && spare < 0},
 		// The obstacles in rekey.md: "a holder does not answer with a readable share", "only one working card or
@@ -120,7 +120,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		// rekey.md: the check "warns of what will stop step 3, such as [...] a device that is gone."
 		{"does not answer|software device answer|no scratch device|is gone", w.outage || pulled},
 		// If the rewrap ends just before that check, those warnings are obstacles.
-		{"have the former DKEK in their devices do not answer", rekeying && w.outage},
+		{"still have the former DKEK are not responding", rekeying && w.outage},
 		{"no scratch device|no member has a scratch device", len(w.withoutScratch()) > 0},
 		{"has the DKEK already|no keys need to be rewrapped|no rewrap is due|is in force|the highest so far|is not the check value", moving},
 		{sharesReplaced, moving && w.newestState() != nil && provenRef(w.newestState()) != provenRef(view)},

@@ -54,7 +54,7 @@ func TestAnOperatorWithALinkedClusterFileGetsAPrivateCopy(t *testing.T) {
 	s := f.session("operator")
 	s.App.Err = &messages
 	f.must(s.TrustStore().Refresh(t.Context()))
-	if !strings.Contains(messages.String(), "was a symbolic link") {
+	if !strings.Contains(messages.String(), "replaced the symbolic link") {
 		t.Errorf("no warning in %q", &messages)
 	}
 	if got := memberstest.Names(f.session("operator").TrustStore().UnacceptedMembers()); got != "x y" {

@@ -428,8 +428,8 @@ func TestDiagnoseAsksForALaterBackup(t *testing.T) {
 	}
 	causes := diagnose("ours", heard)
 	if len(causes) != 1 || !strings.Contains(causes[0].What, "before the custodians had a cluster, as b, c noticed") ||
-		!strings.HasPrefix(causes[0].Fix, "restore the program from a backup that was made after") ||
-		!strings.Contains(causes[0].Fix, "begin a new cluster") {
+		!strings.HasPrefix(causes[0].Fix, "restore the host program from a backup that was made after") ||
+		!strings.Contains(causes[0].Fix, "create a new cluster") {
 		t.Errorf("%+v", causes)
 	}
 }
@@ -451,7 +451,7 @@ func TestDiagnoseNamesAnEmptiedDataFolder(t *testing.T) {
 		}
 		causes, got := diagnose("ours", heard), 0
 		for _, c := range causes {
-			if strings.Contains(c.Fix, "data folder was emptied") && strings.Contains(c.Fix, "nodectl cluster remove c;") &&
+			if strings.Contains(c.Fix, "data directory was emptied") && strings.Contains(c.Fix, "nodectl cluster remove c;") &&
 				strings.Contains(c.Fix, "cluster join") {
 				got++
 			}

@@ -46,11 +46,11 @@ func TestMalformedPlansAreRefused(t *testing.T) {
 		{`"terms":{}`, `"terms":null`, "canonical"},
 		{`"backup"`, `"other"`, "unknown kind"},
 		{`"intention":""`, `"intention":"\u001b[2J"`, "one line"},
-		{`"deadline":"0001`, `"deadline":"0002`, "must last"},
+		{`"deadline":"0001`, `"deadline":"0002`, "lifetime must be"},
 		{`"approvals":1`, `"approvals":2`, "the operators"},
 		{`"name":"a"`, `"name":"../a"`, "malformed"},
 		{`"members":[`, `"members":[` + string(member) + ",", "the same name"},
-		{`"nonce":"`, `"nonce":"` + strings.Repeat("x", api.MaxPlan), "bytes, and the limit"},
+		{`"nonce":"`, `"nonce":"` + strings.Repeat("x", api.MaxPlan), "bytes, but the limit"},
 		{`"steps":[`, `"steps":[` + strings.Repeat(`{"kind":"","terms":{}},`, plandoc.MaxSteps), "10001 steps"},
 	} {
 		_, err := Parse(bytes.Replace(valid, []byte(row.old), []byte(row.changed), 1))
