@@ -117,7 +117,7 @@ func TestProblemsAreNamed(t *testing.T) {
 		"later beginning":     {file: text(c[2:]), note: "the files begin with record 3"},
 		"beginning wanted":    {file: text(c[2:]), wanted: Expectations{FromStart: true}, problem: "records 1 to 2 are missing before a:1"},
 		"restore":             {file: text(c, restored), note: "undid 5 records, starting with record 5 at a:5"},
-		"restore comes late":  {file: text(c, changes(c[:4], "forged", "key create", fsm.AuditActionRestore)), problem: "two different records have the number 5"},
+		"restore comes late":  {file: text(c, changes(c[:4], "forged", "key create", fsm.AuditActionRestore)), problem: "records have the number 5"},
 		"crash":               {file: text(first, second, third), note: "nothing proves that record 3 was the last"},
 		"end of a run":        {file: text(first[:3], second), problem: "the last records are missing"},
 		"start of a run":      {file: text(first, second[1:]), problem: "record 1 is missing"},

@@ -64,7 +64,8 @@ func (f Facts) DescribeShareLoss() string {
 	if d := f.Current; d.isLost() {
 		remaining := d.Holders(ShareUnavailable) // includes the holders of available shares
 		losses = append(losses, fmt.Sprintf(
-			"the nodes can no longer reconstruct the DKEK to provision a device: %s left (%s), but %s needed (epoch %d)",
+			"the nodes can no longer reconstruct the DKEK to provision a device: "+
+				"%s left (%s), but %s needed (epoch %d)",
 			words.Count(len(remaining), "share is", "shares are"), strings.Join(remaining, ", "),
 			words.Count(d.Threshold, "is", "are"), d.Epoch))
 	}
