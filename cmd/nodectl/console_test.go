@@ -90,10 +90,10 @@ func TestConsoleSignsOnlyWhatItShowed(t *testing.T) {
 	}
 
 	decision := proctest.Object{"id": opened.ID, "digest": review.Digest}
-	c.refuses("other bytes", "ceremony/approve", proctest.Object{"id": opened.ID})
+	c.refuses("differs from the one you reviewed", "ceremony/approve", proctest.Object{"id": opened.ID})
 	c.lie("swap") // the same ceremony, for another wrapped key
-	c.refuses("other bytes", "ceremony/approve", decision)
-	c.refuses("other bytes", "ceremony/deny", decision)
+	c.refuses("differs from the one you reviewed", "ceremony/approve", decision)
+	c.refuses("differs from the one you reviewed", "ceremony/deny", decision)
 	c.lie("")
 	if answer := c.Post("ceremony/approve", decision); answer.Message != "" {
 		t.Fatalf("%+v", answer)
@@ -124,7 +124,7 @@ func TestConsoleChecksItsOwnCeremony(t *testing.T) {
 		c.refuses(words, "device/replace", proctest.Object{"node": "node-1", "reason": "broke"})
 	}
 	c.lie("")
-	c.refuses("give a reason", "device/replace", proctest.Object{"node": "node-1", "reason": " "})
+	c.refuses("a reason is required", "device/replace", proctest.Object{"node": "node-1", "reason": " "})
 	c.refuses("no member is called", "device/replace", proctest.Object{"node": "node", "reason": "broke"})
 	c.f.set(func(f *fake) { f.two, f.changes = true, f.changes+1 })
 	c.refuses("have not accepted", "device/replace", proctest.Object{"node": "node-2", "reason": "broke"})
@@ -183,7 +183,7 @@ func TestConsoleDeletesOnlyAsConfirmed(t *testing.T) {
 	c := startConsoleAtFake(t)
 	c.p.Nodectl(nil, "key", "create", "k", "--type", "ecdsa-p256")
 	c.refuses("nothing was deleted", "key/delete", proctest.Object{"key": "k", "after_seconds": 0, "typed": "j"})
-	c.refuses("the wait is between", "key/delete", proctest.Object{"key": "k", "typed": "k"})
+	c.refuses("the waiting period must be between", "key/delete", proctest.Object{"key": "k", "typed": "k"})
 	if shown := c.p.Nodectl(nil, "key", "show", "k"); !strings.Contains(shown, api.VersionEnabled) {
 		t.Error(shown)
 	}

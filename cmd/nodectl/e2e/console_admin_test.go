@@ -34,7 +34,7 @@ func revokesClients(p *proctest.Cluster, b *proctest.Browser) {
 	b.Click("nav a", "Keys")
 	b.Click("#key-list button", "release-ci")
 	b.AwaitText("#key-users tbody tr:first-child", "ci user, named")
-	b.AwaitText("#key-users", "not named by the key")
+	b.AwaitText("#key-users", "the key is restricted to other clients")
 	b.AwaitText("#key-users", "approval by 1 of alice")
 	b.Await(`(document.querySelector("#key-users").scrollIntoView(), true)`)
 	b.CheckScreen("key-users")
@@ -42,7 +42,7 @@ func revokesClients(p *proctest.Cluster, b *proctest.Browser) {
 	b.Click("nav a", "Clients")
 	b.Click(`[aria-label="Revoke nightly"]`, "")
 	b.Click("#revoke button", "Cancel")
-	for name, warning := range map[string]string{"ci": "nobody can use key release-ci", "rita": "can neither be used nor get another rule"} {
+	for name, warning := range map[string]string{"ci": "nobody can use key release-ci", "rita": "cannot be used and its rule cannot be changed"} {
 		button := fmt.Sprintf(`[aria-label="Revoke %s"]`, name)
 		b.Click(button, "")
 		b.AwaitText("#revoke", warning)

@@ -72,7 +72,7 @@ func TestConsoleInABrowser(t *testing.T) {
 
 	b.Open("about:blank")
 	b.Open(c.Address) // as from the browser's history
-	b.AwaitText("#trouble", "this address was used already")
+	b.AwaitText("#trouble", "this address was already used")
 }
 
 // showsARekey stops after the first step, and finds that in the overview.

@@ -27,7 +27,7 @@ func movedFolder(t *testing.T, d *proctest.Dev) {
 	c := proctest.StartDev(t, d.Program, copied)
 	c.Must("key", "create", "made-in-the-copy", "--type", "ecdsa-p256")
 	if out, err := exec.Command(d.Program, "dev", "--dir", d.Dir).CombinedOutput(); err == nil ||
-		!strings.Contains(string(out), "one of the folders is a copy of the other") {
+		!strings.Contains(string(out), "one directory is a copy of the other") {
 		t.Errorf("a folder whose copy runs: %v: %s", err, out)
 	}
 	c.Interrupt()

@@ -41,18 +41,18 @@ type Dir string
 // function releases the lock. If the directory is already locked, the error wraps [ErrInUse].
 func Open(dir string) (Dir, func(), error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return "", nil, fmt.Errorf("node: data folder: %w", err)
+		return "", nil, fmt.Errorf("node: data directory: %w", err)
 	}
 	lock, err := os.OpenFile(filepath.Join(dir, "lock"), os.O_CREATE|os.O_RDWR, 0o600)
 	if err != nil {
-		return "", nil, fmt.Errorf("node: data folder: %w", err)
+		return "", nil, fmt.Errorf("node: data directory: %w", err)
 	}
 	if err := unix.Flock(int(lock.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
 		lock.Close()
 		if errors.Is(err, unix.EWOULDBLOCK) {
-			return "", nil, fmt.Errorf("node: data folder %s: %w", dir, ErrInUse)
+			return "", nil, fmt.Errorf("node: data directory %s: %w", dir, ErrInUse)
 		}
-		return "", nil, fmt.Errorf("node: data folder %s: lock: %w", dir, err)
+		return "", nil, fmt.Errorf("node: data directory %s: lock: %w", dir, err)
 	}
 	removeTempFiles(dir)
 	return Dir(dir), func() {

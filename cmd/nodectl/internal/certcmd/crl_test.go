@@ -203,6 +203,6 @@ func TestAHoldThatReturnsIsNamed(t *testing.T) {
 	ca.reason = "certificateHold"
 	ca.expect("[1]", "", "0x1", "held")
 	ca.reason = "removeFromCRL"
-	ca.expect("the hold ends", "held", "0x1", "released")
+	ca.expect("releasing the hold", "held", "0x1", "released")
 	ca.expect("0x1 is on hold in only some", "released held", "", "out")
 }

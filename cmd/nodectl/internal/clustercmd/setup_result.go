@@ -46,11 +46,11 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 	// A rebuilt cluster was created from another cluster's backup and escrow, and needs further steps to replace it.
 	if len(status.RebuiltFrom) > 0 {
 		r.Next = []string{
-			"repeat the revocations, approval rules and limits that are newer than the backup: see your audit sinks",
-			"if a newer backup may exist, run key import-backup with it before any key is rotated or created",
-			"give the new cluster file to the other operators, to clients with a key file and to the backup fetcher",
-			"update the load balancer: tokens and logins need only the new addresses",
-			"when every key works, wipe the former devices: they have the same DKEK",
+			"reapply the revocations, approval rules and limits set after the backup; your audit sinks list them",
+			"if a newer backup may exist, import it with nodectl key import-backup before rotating or creating any key",
+			"send the new cluster file to the other operators, to clients with a key file and to the backup fetcher",
+			"update the load balancer; clients with tokens or logins need only the new addresses",
+			"once every key works, wipe the old cluster's devices, because they contain the same DKEK",
 		}
 		if !sendsShare {
 			r.Next = append(r.Next, "delete any escrow files and escrow keys that were copied to the nodes")
@@ -87,14 +87,14 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 // safekeepingAdvice lists the files and secrets that each person must store. author is the name of the plan's author.
 func safekeepingAdvice(status api.Status, author string) []string {
 	keep := []string{
-		"each operator: their key and its passphrase, a copy of both, and the cluster file",
-		"each node's administrator: copies of its seal secret, config.yaml and any PINs, away from that machine",
-		author + ": the backup, at another site. For newer ones, see docs/tasks/offsite-backups.md",
+		"each operator must keep their key, its passphrase, a copy of both, and the cluster file",
+		"each node's administrator must keep copies of its seal secret, config.yaml and any PINs off that machine",
+		author + " must keep the backup at another site. For later backups, see docs/tasks/offsite-backups.md",
 	}
 	if e := status.DKEK.Escrow; e != nil {
 		keep = append(keep,
-			strings.Join(e.People, ", ")+": their own escrow file and escrow key, in two different places",
-			author+": other people's escrow files only until they have checked them")
+			strings.Join(e.People, ", ")+" must keep their own escrow file and escrow key in two different places",
+			author+" must keep other people's escrow files only until their owners have checked them")
 	}
 	return keep
 }
@@ -114,7 +114,7 @@ func (r *setupResult) addLossTolerance(status api.Status) {
 	// CanLose.Operators covers both ceremonies and the keys' approval rules. If there are more operators than a
 	// ceremony requires, a value of zero must be due to a rule.
 	if status.Operators > status.Approvals {
-		consequence = "a key's rule may lack an approver"
+		consequence = "a key's approval rule may have too few approvers"
 	}
 	add(status.CanLose.Operators, status.Operators, "operator key", consequence)
 	if e := r.Escrow; e == nil {
@@ -122,6 +122,6 @@ func (r *setupResult) addLossTolerance(status api.Status) {
 	} else {
 		r.Survives = append(r.Survives,
 			fmt.Sprintf("the loss of all nodes, with a backup, the cluster file and %d escrow shares", e.Threshold))
-		add(len(e.People)-e.Threshold, len(e.People), "escrow share", "the escrow is useless")
+		add(len(e.People)-e.Threshold, len(e.People), "escrow share", "the escrow can no longer restore the DKEK")
 	}
 }

@@ -18,10 +18,10 @@ func clusterToken(a *cli.App) *cobra.Command {
 	var expires time.Duration
 	var name, via string
 	c := &cobra.Command{
-		Use: "token", Short: "make a join token for one node (or list, remove)",
-		Long: `Makes a random secret and prints it in a token. The cluster only gets a fingerprint of
-the key derived from it: no node sees the secret before it is used. The operator set
-in the token is the one that you have pinned.
+		Use: "token", Short: "create a join token for one node, or list or remove tokens",
+		Long: `Prints a token with which one node can join the cluster. The token contains a random
+secret and the list of operators that you have verified. The cluster stores only the
+fingerprint of a key derived from the secret, so no node sees the secret before use.
 
 nodectl cluster change --add needs no join token, and also gives the node keys and a share.`,
 		Example: `  nodectl cluster token --expires 1h --wait > token`,
@@ -30,7 +30,7 @@ nodectl cluster change --add needs no join token, and also gives the node keys a
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if expires < time.Minute || expires > fsm.MaxJoinTokenTTL {
-				return cli.UsageErrorf("--expires is between 1 minute and %s", words.Duration(fsm.MaxJoinTokenTTL))
+				return cli.UsageErrorf("--expires must be between 1 minute and %s", words.Duration(fsm.MaxJoinTokenTTL))
 			}
 			if name != "" {
 				if err := cli.CheckName(name); err != nil {
@@ -41,10 +41,10 @@ nodectl cluster change --add needs no join token, and also gives the node keys a
 			return createJoinToken(ctx, a, request, via)
 		},
 	}
-	cli.SecondsVar(c.Flags(), &expires, "expires", time.Hour, "the token works for `DURATION`")
-	c.Flags().StringVar(&name, "name", "", "`NAME` for the list of tokens")
+	cli.SecondsVar(c.Flags(), &expires, "expires", time.Hour, "`DURATION` after which the token expires")
+	c.Flags().StringVar(&name, "name", "", "`NAME` under which the token is listed")
 	c.Flags().StringVar(&via, "via", "",
-		"`NODE` that lets the new node join; by default the first in the cluster file that answers")
+		"`NODE` that the new node contacts to join; by default the first in the cluster file that responds")
 	c.AddCommand(tokenList(a), tokenRemove(a))
 	return a.WithDualControl(c)
 }
@@ -63,7 +63,7 @@ func createJoinToken(ctx context.Context, a *cli.App, request api.TokenCreateReq
 	}
 
 	restrictOutputFile(a.Out)
-	a.Infof("the token works once, until %s; anybody who has it can add one node: keep it secret",
+	a.Infof("the token works once, until %s; keep it secret, because anyone who has it can add a node",
 		words.Time(created.ExpiresAt))
 	return a.PrintResult(
 		map[string]any{"token": text, "fingerprint": created.Fingerprint, "expires_at": created.ExpiresAt},

@@ -13,13 +13,12 @@ import (
 func clusterUpgrade(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "upgrade", Short: "enable the features of the build that all nodes now run", Args: cobra.NoArgs,
-		Long: `After its nodes are upgraded, a cluster keeps writing only what the former release can
-read. This command raises the cluster's command version,
-which enables the features that need a new format. nodectl cluster status
-says when that is possible.
+		Long: `Enables the features that need a new data format, by raising the cluster's command
+version. Until then, upgraded nodes write only what the previous release can read.
+Run it after upgrading all nodes; nodectl cluster status shows when it is possible.
 
-It cannot be undone. Nodes of older releases can no longer be members, and an
-older nodectl can no longer make or read backups. So upgrade nodectl first on the
+This cannot be undone. Nodes of older releases can no longer be members, and an
+older nodectl can no longer create or read backups. First upgrade nodectl on the
 machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.`,
 		Example: "  nodectl cluster upgrade",
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -37,11 +36,12 @@ machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.`,
 				// A stale status could hide an available upgrade, so only a current one can rule it out.
 				if newest == status.CommandVersion && status.Quorum && status.StateAgeSeconds == 0 {
 					return a.ReportSuccess(result,
-						"nothing to do: the cluster is at command version %d, and no member reads a newer one", newest)
+						"nothing to do: the cluster is at command version %d, and no member supports a newer one",
+						newest)
 				}
 
-				what := fmt.Sprintf("the cluster goes to command version %d for good: "+
-					"nodes of older releases cannot return, and an older nodectl cannot make backups", newest)
+				what := fmt.Sprintf("this permanently upgrades the cluster's data format to command version %d: "+
+					"nodes of older releases cannot rejoin, and an older nodectl cannot create backups", newest)
 				if err := a.Confirm(ctx, what); err != nil {
 					return err
 				}
@@ -52,6 +52,6 @@ machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.`,
 			})
 		},
 	}
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
 }

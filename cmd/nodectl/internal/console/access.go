@@ -48,14 +48,14 @@ func keyUsers(key api.Key, operators []api.OperatorKey, clients []api.Client) (u
 		case c.Ended:
 			u.Obstacle = "expired"
 		case len(u.Prefixes) == 0:
-			u.Obstacle = "no prefix covers the key"
+			u.Obstacle = "none of the client's prefixes matches the key"
 		case len(key.Clients) > 0 && !u.Named:
-			u.Obstacle = "not named by the key"
+			u.Obstacle = "the key is restricted to other clients"
 		case slices.Contains(key.AbsentClients, c.Fingerprint):
 			// AbsentClients lists the named clients that do not exist or are logins, and c exists.
-			u.Obstacle = "a login cannot be a named client"
+			u.Obstacle = "a login cannot use a key that is restricted to specific clients"
 		case len(commonVerbs) == 0:
-			u.Obstacle = "no verb fits the key's usage"
+			u.Obstacle = "the key's usage allows none of the client's verbs"
 		default:
 			u.Verbs = commonVerbs
 		}

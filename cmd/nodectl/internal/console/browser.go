@@ -51,7 +51,7 @@ func startBrowser(a *cli.App, commands [][]string) (err error) {
 					return
 				}
 			}
-			a.Infof("note: %s: %v; paste the address into a browser", command[0], exitErr)
+			a.Infof("note: browser command %s failed: %v; paste the address into a browser", command[0], exitErr)
 		}()
 		return nil
 	}

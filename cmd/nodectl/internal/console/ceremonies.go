@@ -90,15 +90,16 @@ func (c *cluster) decide(approve bool) func(context.Context, decideRequest) (any
 			}
 			if r.Digest != q.Digest {
 				return cli.WithHint(
-					"nothing was signed. The bytes of a ceremony never change: tell the other operators",
-					errors.New("the node now gives other bytes to sign than those that were shown"))
+					"nothing was signed; alert the other operators, because a ceremony's request must never change",
+					errors.New("the node returned a ceremony request that differs from the one you reviewed"))
 			}
 
 			if approve {
 				if updated, err = op.Approve(ctx, r); err != nil {
 					return err
 				}
-				s.App.Infof("approved ceremony %s: %d of %d", updated.ID, len(updated.Approvals), updated.Needed)
+				s.App.Infof("approved ceremony %s: %d of %d approvals",
+					updated.ID, len(updated.Approvals), updated.Needed)
 				return nil
 			}
 			if updated, err = op.Deny(ctx, r, q.Reason); err != nil {
@@ -122,7 +123,7 @@ type replaceRequest struct {
 // another's ID.
 func (c *cluster) replaceDevice(ctx context.Context, q replaceRequest) (any, error) {
 	if strings.TrimSpace(q.Reason) == "" {
-		return nil, cli.UsageErrorf("give a reason: other operators read it")
+		return nil, cli.UsageErrorf("a reason is required; it is shown to the other operators")
 	}
 	var opened api.Ceremony
 	_, err := c.inSession(ctx, func(s *cli.Session) error {
@@ -143,7 +144,7 @@ func (c *cluster) replaceDevice(ctx context.Context, q replaceRequest) (any, err
 		// operator must also have accepted the target, that is, verified its node key.
 		if !slices.Contains(s.Members(), target) || slices.Contains(s.TrustStore().UnacceptedMembers(), target) {
 			return cli.WithHint(
-				"compare that key with the one that nodectl cluster status shows on the node itself, and run nodectl cluster accept",
+				"check that nodectl cluster status on that node shows the same key, then run nodectl cluster accept",
 				cli.UsageErrorf("you have not accepted node %s with the key %s as a member",
 					target.Name, target.Fingerprint))
 		}

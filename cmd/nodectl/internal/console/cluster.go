@@ -85,12 +85,12 @@ func (c *cluster) endpoints() map[string]endpoint {
 // cluster is down.
 func connect(ctx context.Context, a *cli.App) (*cluster, error) {
 	if strings.HasPrefix(strings.TrimSpace(a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")), "unix:") {
-		return nil, cli.WithHint("give the nodes' HOST:PORT with --addr, or no address: then the cluster file has them",
-			cli.UsageErrorf("the console acts with your key, and a node's socket takes none"))
+		return nil, cli.WithHint("pass --addr HOST:PORT, or omit the address to use those in the cluster file",
+			cli.UsageErrorf("the console cannot use a node's Unix socket, because it must authenticate with your key"))
 	}
 	if info, err := os.Stat(a.ClusterPath()); err == nil && !info.Mode().IsRegular() {
-		return nil, cli.WithHint("name a file with NODECTL_CLUSTER or --cluster",
-			fmt.Errorf("%s is no regular file, and the console reads it again and again", a.ClusterPath()))
+		return nil, cli.WithHint("specify a regular file with NODECTL_CLUSTER or --cluster",
+			fmt.Errorf("cluster file %s must be a regular file, because the console rereads it", a.ClusterPath()))
 	}
 	s, err := a.Connect(ctx)
 	if err != nil {
@@ -114,8 +114,8 @@ func (c *cluster) readClusterFile(ctx context.Context) (*client.ClusterFile, err
 		return nil, c.app.WithClusterFileHint(err)
 	}
 	if file.Cluster.ID != c.initialFile.Cluster.ID {
-		return nil, cli.WithHint("start the console again",
-			errors.New("the cluster file is now that of another cluster"))
+		return nil, cli.WithHint("restart nodectl console",
+			errors.New("the cluster file has changed and now describes a different cluster"))
 	}
 	return file, nil
 }
@@ -140,8 +140,8 @@ func (c *cluster) call(ctx context.Context, route string, request, response any)
 	}
 	_, err = shared.Do(ctx, route, request, response)
 	if errors.Is(err, context.DeadlineExceeded) {
-		return cli.WithHint("the findings of the overview say which nodes answer",
-			fmt.Errorf("no answer in time: %w", err))
+		return cli.WithHint("check the findings on the overview page to see which nodes respond",
+			fmt.Errorf("the cluster did not respond in time: %w", err))
 	}
 	return err
 }

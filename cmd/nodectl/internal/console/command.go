@@ -26,19 +26,19 @@ func Command(a *cli.App) *cobra.Command {
 	var open bool
 	c := &cobra.Command{
 		Use: "console", Short: "watch the cluster, approve ceremonies and manage keys in a browser", Args: cobra.NoArgs,
-		Long: `Serves a web page on this machine until it is interrupted, and prints its address. The
-page shows nodes, devices and shares, which failures the cluster tolerates, and the
-findings of cluster diagnose, and also clients, operators, audit records and backups.
-In it you approve and deny ceremonies, approve and cancel plans, provision blank
-devices, revoke clients, and make, rotate, disable and delete keys.
-It acts with your key and your
-cluster file, as the other commands do, and offers what your role allows. The key
-never reaches the browser.
+		Long: `Serves a web console on this machine until interrupted, and prints its address. Paste
+the address into a browser, or pass --open.
 
-The address contains a secret: whoever opens it acts as you until the console
-ends. Each address works once, for one tab; then the next one is printed. Paste it
-into the browser, or give --open. Do not pass it to a browser on a command line,
-which other users can read. The console outlives its terminal: --timeout ends it.`,
+The console shows nodes, devices, shares, clients, operators, audit records, backups,
+the failures that the cluster tolerates, and the findings of cluster diagnose. You can
+approve and deny ceremonies, approve and cancel plans, provision blank devices, revoke
+clients, and create, rotate, disable and delete keys, as far as your role allows. The
+console uses your key and cluster file. The key never reaches the browser.
+
+The address contains a secret: anyone who opens it can act as you until the console
+stops. Each address works once, for one tab, and then a new one is printed. Do not
+put it on a browser's command line, which other users can read. The console keeps
+running after its terminal closes; use --timeout to limit how long it runs.`,
 		Example: `  nodectl console --open
   nodectl console --listen 127.0.0.1:7480 --timeout 1h`,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -62,14 +62,14 @@ which other users can read. The console outlives its terminal: --timeout ends it
 			defer cluster.close()
 			listener, err := net.Listen("tcp", at.String())
 			if err != nil {
-				return cli.WithHint("give another port with --listen; port 0 is any free one", err)
+				return cli.WithHint("specify another port with --listen; port 0 selects a free port", err)
 			}
 			return serve(ctx, a, log.Logger, listener, cluster, open)
 		},
 	}
-	c.Flags().StringVar(&listen, "listen", "127.0.0.1:0", "loopback `IP:PORT` of the page; port 0 is any free one")
+	c.Flags().StringVar(&listen, "listen", "127.0.0.1:0", "loopback `IP:PORT` to listen on; port 0 selects a free port")
 	c.Flags().BoolVar(&open, "open", false,
-		"open the page with the program in $BROWSER, else with the desktop's browser")
+		"open the console with the program in $BROWSER, or else with the default browser")
 	return c
 }
 
@@ -78,8 +78,8 @@ func parseLoopback(text string) (netip.AddrPort, error) {
 	at, err := netip.ParseAddrPort(text)
 	if err != nil || !at.Addr().IsLoopback() {
 		return at, cli.WithHint(
-			"give 127.0.0.1:PORT or [::1]:PORT; from another machine, forward the same port with ssh -L",
-			cli.UsageErrorf("--listen %.80q is no loopback address with a port", text))
+			"use 127.0.0.1:PORT or [::1]:PORT; to connect from another machine, forward the same port with ssh -L",
+			cli.UsageErrorf("--listen %.80q must be a loopback IP address with a port", text))
 	}
 	return at, nil
 }
@@ -93,14 +93,14 @@ func serve(
 	}
 	// Each URL works once. When a browser has used one, the guard passes the next URL to this callback.
 	g := newGuard(listener.Addr().String(), func(next string) {
-		a.Infof("a browser has opened the console; if that was not you, end it now. For another tab:")
+		a.Infof("a browser has opened the console; if that was not you, stop the console now. Address for another tab:")
 		if err := show(next); err != nil {
-			a.Infof("note: the next address was not printed: %v", err)
+			a.Infof("note: cannot print the address for another tab: %v", err)
 		}
 	})
 	defer listener.Close()
 
-	a.Infof("whoever opens this address acts with your key until you end the console; it works once:")
+	a.Infof("this address works once; anyone who opens it can act with your key until you stop the console:")
 	first := g.address()
 	if err := show(first); err != nil {
 		return err
@@ -108,7 +108,7 @@ func serve(
 	if open {
 		remove, err := openBrowser(a, first)
 		if err != nil {
-			a.Infof("note: no browser was opened: %v; paste the address into one", err)
+			a.Infof("note: cannot start a browser: %v; open the address manually", err)
 		}
 		defer remove()
 	}

@@ -96,7 +96,7 @@ func (all *followers) agree(id, question string) error {
 	defer all.mu.Unlock()
 	f := all.byPlan[id]
 	if f == nil || question == "" || f.state.Question != question {
-		return cli.UsageErrorf("this question is no longer open")
+		return cli.UsageErrorf("the plan is no longer waiting for this confirmation")
 	}
 	f.state.Question = ""
 	close(f.agreed)

@@ -112,10 +112,10 @@ func jsonEndpoint[Request, Response any](handle func(context.Context, Request) (
 		err := decoder.Decode(&request)
 		_, trailingErr := decoder.Token() // io.EOF if nothing follows the request
 		if err == nil && trailingErr != io.EOF {
-			err = errors.New("more follows its end")
+			err = errors.New("unexpected data after the JSON value")
 		}
 		if err != nil {
-			return nil, cli.WithHint("load the page again", cli.UsageErrorf("the request cannot be read: %v", err))
+			return nil, cli.WithHint("reload the page", cli.UsageErrorf("invalid request: %v", err))
 		}
 		return handle(ctx, request)
 	}
@@ -158,7 +158,7 @@ func newProblem(err error, hint func(error) string) *problem {
 // handler returns the console's HTTP handler. Static files need no token, because they contain nothing specific to
 // the cluster or the caller. API requests must use POST, for which browsers always send the Origin header.
 func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) http.Handler {
-	const reopenHint = "open the address that nodectl console has printed last"
+	const reopenHint = "open the latest address that nodectl console printed"
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for name, value := range securityHeaders {
 			w.Header().Set(name, value)
@@ -167,12 +167,12 @@ func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) 
 		secret, _ := strings.CutPrefix(r.Header.Get("Authorization"), "Bearer ")
 		switch {
 		case r.Host != g.host: // prevents DNS rebinding, in which a foreign name resolves to loopback
-			reply(w, http.StatusMisdirectedRequest, problem{"the console answers only as " + g.host, reopenHint})
+			reply(w, http.StatusMisdirectedRequest, problem{"the console must be accessed as " + g.host, reopenHint})
 		case !isAPI:
 			serveFile(w, r)
 		case r.Method != http.MethodPost:
 			w.Header().Set("Allow", http.MethodPost)
-			reply(w, http.StatusMethodNotAllowed, problem{Message: "only POST is answered here"})
+			reply(w, http.StatusMethodNotAllowed, problem{Message: "this endpoint accepts only POST requests"})
 		case r.Header.Get("Origin") != g.origin():
 			reply(w, http.StatusForbidden, problem{"the request is not from the console's page", reopenHint})
 		case name == "enter": // a new tab presents the ticket; every other request presents a token
@@ -180,8 +180,8 @@ func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) 
 				reply(w, http.StatusOK, map[string]string{"token": token})
 				return
 			}
-			reply(w, http.StatusUnauthorized, problem{"this address was used already, or is of another console",
-				reopenHint + "; if you have not used this one, end the console"})
+			reply(w, http.StatusUnauthorized, problem{"this address was already used, or belongs to another console",
+				reopenHint + "; if you have not used this address before, stop the console"})
 		case !g.isValidToken(secret):
 			reply(w, http.StatusUnauthorized, problem{"this tab has no access to the console", reopenHint})
 		case endpoints[name] == nil:

@@ -84,15 +84,15 @@ func (c *cluster) callKeyRoute(ctx context.Context, route, name string, request 
 	var k api.Key
 	err := c.call(ctx, route, request, &k)
 	if errors.As(err, new(*client.OutcomeUnknownError)) {
-		c.app.Infof("perhaps done for %s: %s", name, describe.RouteActivity(route))
-		return nil, cli.WithHint("look at the key before you repeat this: the change may have been made",
+		c.app.Infof("key %s: outcome unknown after %s", name, describe.RouteActivity(route))
+		return nil, cli.WithHint("check the key before you retry, because the change may have been applied",
 			errors.New(api.Plain(err.Error())))
 	}
 	if err != nil {
 		return nil, err
 	}
 	if route != api.KeyShow {
-		c.app.Infof("done for %s: %s", name, describe.RouteActivity(route))
+		c.app.Infof("key %s: finished %s", name, describe.RouteActivity(route))
 	}
 	return newKeyView(k), nil
 }
@@ -166,7 +166,7 @@ func (c *cluster) deleteKey(ctx context.Context, q deleteRequest) (any, error) {
 		return nil, cli.UsageErrorf("nothing was deleted: type %.140s to confirm", q.Key)
 	}
 	if q.AfterSeconds == nil || *q.AfterSeconds < 0 || *q.AfterSeconds > int64(fsm.MaxDeleteWait/time.Second) {
-		return nil, cli.UsageErrorf("the wait is between 0 and %s", words.Duration(fsm.MaxDeleteWait))
+		return nil, cli.UsageErrorf("the waiting period must be between 0 and %s", words.Duration(fsm.MaxDeleteWait))
 	}
 	return c.callKeyRoute(ctx, api.KeyDelete, q.Key, api.KeyDeleteRequest{Key: q.Key, AfterSeconds: q.AfterSeconds})
 }

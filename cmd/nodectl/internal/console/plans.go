@@ -90,7 +90,7 @@ func (c *cluster) withPlan(ctx context.Context, id string, work func(*cli.Sessio
 			return err
 		}
 		if p.ID != id {
-			return cli.UsageErrorf("give the whole ID of the plan")
+			return cli.UsageErrorf("the full plan ID is required")
 		}
 		err = work(s, p)
 		view = c.newPlanView(p)
@@ -107,7 +107,7 @@ func (c *cluster) reviewPlan(ctx context.Context, q planRequest) (any, error) {
 func (c *cluster) approvePlan(ctx context.Context, q planRequest) (any, error) {
 	view, err := c.withPlan(ctx, q.ID, func(s *cli.Session, p *operator.Plan) error {
 		if p.Mine {
-			return cli.UsageErrorf("you are the author of this plan: to resume it, give the command that made it again")
+			return cli.UsageErrorf("you are the author of this plan: to resume it, rerun the command that created it")
 		}
 		return s.Operator().ApprovePlan(ctx, p)
 	})
@@ -123,8 +123,8 @@ func (c *cluster) approvePlan(ctx context.Context, q planRequest) (any, error) {
 
 // followPlan signs the steps of p as they become due. Events go to the terminal and to f, and prompts go to f.
 func (c *cluster) followPlan(ctx context.Context, f *follower, p *operator.Plan) error {
-	c.app.Infof("approved plan %s: the console signs its steps", p.ID)
-	defer c.app.Infof("the console no longer signs steps of plan %s", p.ID)
+	c.app.Infof("approved plan %s: the console will sign each step when it is due", p.ID)
+	defer c.app.Infof("the console has stopped signing the steps of plan %s", p.ID)
 	_, err := c.inSession(ctx, func(s *cli.Session) error {
 		config := s.OperatorConfig()
 		toTerminal := config.Notify

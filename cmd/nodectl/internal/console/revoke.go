@@ -53,12 +53,12 @@ func approverLossWarnings(rules []api.KeyRule, fingerprint string) (warnings []s
 		if !slices.ContainsFunc(rule.Approvers, losesApproval) {
 			continue
 		}
-		effect := "it loses this approver"
+		effect := "the rule will lose this approver"
 		if remaining := len(rule.Approvers) - len(rule.Former) - 1; remaining < rule.Approvals {
-			effect = "without this approver, the key can neither be used nor get another rule"
+			effect = "without this approver, the key cannot be used and its rule cannot be changed"
 		}
 		warnings = append(warnings,
-			fmt.Sprintf("the rule of key %s needs %s: %s", rule.Key, keycmd.FormatRule(&rule), effect))
+			fmt.Sprintf("the approval rule of key %s requires %s: %s", rule.Key, keycmd.FormatRule(&rule), effect))
 	}
 	return warnings
 }

@@ -104,16 +104,16 @@ func TestMerge(t *testing.T) {
 	rolled := *windows
 	rolled.OtherKey = true
 	for want, lists := range map[string][]*List{
-		"#8 1:1 2:6 []":            {base},
-		"#9 1:1 3:4 [the lists":    {delta, base},
-		"#10 1:1 2:0 [the lists":   {base, former(9, entries{entry(1, 0), entry(2, 0)})},
-		"a delta CRL":              {delta, former(6, nil)},
-		"an indirect CRL":          {former(1, entries{entry(1, 0, ext("x", 2, 5, 29, 29))})},
-		"the CRLs cover different": {base, scoped},
-		"#5 2.5.29.28 [the issu":   {scoped},
+		"#8 1:1 2:6 []":                         {base},
+		"#9 1:1 3:4 [the previous CRLs differ":  {delta, base},
+		"#10 1:1 2:0 [the previous CRLs differ": {base, former(9, entries{entry(1, 0), entry(2, 0)})},
+		"a delta CRL":                           {delta, former(6, nil)},
+		"indirect CRLs":                         {former(1, entries{entry(1, 0, ext("x", 2, 5, 29, 29))})},
+		"the CRLs cover different":              {base, scoped},
+		"#5 2.5.29.28 [the new CRL inherits":    {scoped},
 
-		"#5 1.3.6.1.4.1.311.21.1 [extension 1.3.6.1.4.1.311.21.4": {windows},
-		"#5 [extension 1.3.6.1.4.1.311.21.1":                      {&rolled},
+		"#5 1.3.6.1.4.1.311.21.1 [omitting extension 1.3.6.1.4.1.311.21.4": {windows},
+		"#5 [omitting extension 1.3.6.1.4.1.311.21.1":                      {&rolled},
 	} {
 		if got := summary(Merge(ca, lists)); !strings.HasPrefix(got, want) {
 			t.Errorf("got %s, want %s", got, want)

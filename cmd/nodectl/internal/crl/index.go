@@ -37,7 +37,7 @@ func ParseReason(name string) (Reason, error) {
 	i := slices.IndexFunc(reasonNames, func(r string) bool { return r != "" && strings.EqualFold(r, name) })
 	if i < 0 && name != "" {
 		known := strings.Replace(strings.Join(reasonNames, ", "), " ,", "", 1) // omit the unassigned code
-		return NoReason, fmt.Errorf("%.40q is no reason: want one of %s", name, known)
+		return NoReason, fmt.Errorf("unknown revocation reason %.40q: must be one of %s", name, known)
 	}
 	return Reason(i), nil // for an empty name i is -1, which is NoReason
 }
@@ -77,9 +77,9 @@ func parseIndex(text string) (*List, error) {
 		// Reject a line that is malformed, has status R without a revocation or vice versa, or has too long a serial
 		// number. maxNumberLen is in bytes, each of which takes two hexadecimal digits.
 		if fields == nil || revoked != (fields[revocationField] != "") || len(fields[serialField]) > 2*maxNumberLen {
-			return nil, fmt.Errorf("there is no CRL in it, and line %d is not a line of openssl's index.txt: "+
-				"want V, R or E, the end, for R the revocation, a hexadecimal serial number and a file name",
-				lineNumber)
+			return nil, fmt.Errorf("the file contains no CRL, and line %d is not a valid OpenSSL index.txt entry: "+
+				"expected a status (V, R or E), an expiry time, a revocation time (only for R), "+
+				"a hexadecimal serial number and a file name", lineNumber)
 		}
 		empty = false
 		if !revoked {
@@ -96,7 +96,7 @@ func parseIndex(text string) (*List, error) {
 		}
 	}
 	if empty {
-		return nil, errors.New("there is no CRL in it, and no line of an index.txt: it is empty")
+		return nil, errors.New("the file is empty: expected a CRL or an OpenSSL index.txt")
 	}
 	return list, nil
 }
@@ -122,7 +122,7 @@ func parseIndexEntry(serial, revocation string) (e Entry, err error) {
 	var revokedAt time.Time
 	utc, generalized := EncodeDER(asn1.UTCTime, []byte(date)), EncodeDER(asn1.GeneralizedTime, []byte(date))
 	if !readTime(&utc, &revokedAt) && !readTime(&generalized, &revokedAt) {
-		return e, fmt.Errorf("%.40q is no time", date)
+		return e, fmt.Errorf("invalid revocation time %.40q", date)
 	}
 	standardName, needsDetail := reasonsWithDetail[strings.ToLower(name)]
 	reason, err := ParseReason(cmp.Or(standardName, name))
@@ -143,7 +143,7 @@ func parseIndexEntry(serial, revocation string) (e Entry, err error) {
 		e.extensions = append(e.extensions,
 			newExtension(oidInvalidity, EncodeDER(asn1.GeneralizedTime, []byte(detail))))
 	} else {
-		return e, fmt.Errorf("%.40q does not go with the reason %s", detail, name)
+		return e, fmt.Errorf("invalid detail %.40q for revocation reason %s", detail, name)
 	}
 	return e, nil
 }

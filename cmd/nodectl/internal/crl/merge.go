@@ -31,7 +31,7 @@ var (
 	// staleExtensions maps each extension that is not copied to the next CRL to the explanation in its warning.
 	staleExtensions = map[string]string{
 		oidKeyID:               "the authority key ID is taken from the CA's certificate",
-		"2.5.29.46":            "it points to delta CRLs, and none are made here",
+		"2.5.29.46":            "it points to delta CRLs, which nodectl does not issue",
 		"1.3.6.1.4.1.311.21.4": "it is the time at which Windows would have published the next CRL",
 	}
 	// keySpecificExtensions would be wrong after a key rollover. They are the authority information access, which
@@ -71,18 +71,19 @@ func Merge(issuer *x509.Certificate, lists []*List) (*Builder, error) {
 	// Merge the entries, from the oldest list to the newest.
 	for _, l := range lists {
 		if l.base != nil && !slices.ContainsFunc(complete, func(c *List) bool { return c.number.Cmp(l.base) >= 0 }) {
-			return nil, fmt.Errorf("a delta CRL has only the changes since CRL number %v, which is not given", l.base)
+			return nil, fmt.Errorf("a delta CRL lists only the changes since CRL number %v: "+
+				"also pass that complete CRL or a later one", l.base)
 		}
 		if l.number.Cmp(&b.number) > 0 {
 			b.number.Set(&l.number)
 		}
 		for _, e := range l.Entries {
 			if e.extensions.value(oidEntryIssuer) != nil {
-				return nil, fmt.Errorf("an indirect CRL cannot be continued: entry %#x names its own issuer", e.Serial)
+				return nil, fmt.Errorf("indirect CRLs are not supported: entry %#x specifies its own issuer", e.Serial)
 			}
 			// A link certificate, in which one version of the key certifies another, may reuse the root's serial.
 			if l.OtherKey && isRootSerial(issuer, e.Serial) {
-				b.warn("entry %#x of another key version is left out: it would revoke this root itself", e.Serial)
+				b.warn("omitting serial %#x of another key version: it would revoke this root certificate", e.Serial)
 				continue
 			}
 			if e.reason() == certificateHold {
@@ -102,15 +103,16 @@ func Merge(issuer *x509.Certificate, lists []*List) (*Builder, error) {
 		b.carryExtensions(l, issuer)
 	}
 	if b.extensions.value(oidScope) != nil {
-		b.warn("the issuing distribution point is kept: the CRL counts only for certificates that match it")
+		b.warn("the new CRL inherits an issuing distribution point, so it applies only to certificates that match it")
 	}
 
 	// Warn about holds that were released, or that some of the lists omit.
 	for _, e := range b.entries {
 		if e.reason() == removeFromCRL {
-			b.warn("entry %#x is left out: its reason is removeFromCRL", e.Serial)
+			b.warn("omitting serial %#x from the new CRL: its reason is removeFromCRL", e.Serial)
 		} else if e.reason() == certificateHold && holds[e.Serial.Text(16)] < len(lists) {
-			b.warn("%#x is on hold in only some of the lists, and stays on hold: removeFromCRL ends that", e.Serial)
+			b.warn("serial %#x is on hold in only some of the previous CRLs, and stays on hold; "+
+				"to release it, use the reason removeFromCRL", e.Serial)
 		}
 	}
 	return b, nil
@@ -136,14 +138,14 @@ func (b *Builder) carryExtensions(l *List, issuer *x509.Certificate) {
 		case l.OtherKey && slices.Contains(keySpecificExtensions, e.oid):
 			why = "it describes another version of the key"
 		case kept != nil:
-			why = "a newer CRL has another value"
+			why = "a newer CRL has a different value"
 		case staleExtensions[e.oid] != "":
 			why = staleExtensions[e.oid]
 		default:
 			b.extensions = append(b.extensions, e)
 			continue
 		}
-		b.warn("extension %s of a former CRL is left out: %s", e.oid, why)
+		b.warn("omitting extension %s of a previous CRL: %s", e.oid, why)
 	}
 }
 
@@ -160,7 +162,8 @@ func (b *Builder) add(e Entry) {
 			discarded = *stored
 			*stored = e
 		}
-		b.warn("the lists differ on %#x: the entry of %s is kept, that of %s is left out", e.Serial, stored, &discarded)
+		b.warn("the previous CRLs differ on serial %#x: keeping the entry dated %s and omitting the one dated %s",
+			e.Serial, stored, &discarded)
 	}
 }
 
@@ -177,18 +180,18 @@ func (b *Builder) find(serial *big.Int) *Entry {
 func (b *Builder) Revoke(serial *big.Int, reason Reason) error {
 	switch old := b.find(serial); {
 	case old == nil && reason == removeFromCRL:
-		b.warn("%#x is not on hold", serial)
+		b.warn("serial %#x is not on hold, so removeFromCRL has no effect", serial)
 	case old == nil:
 		b.add(Entry{Serial: serial, extensions: reason.extensions()})
 	case old.reason() == reason, old.reason().isPermanent() && reason == NoReason:
 		// The entry needs no change.
 	case old.reason().isPermanent() && !reason.isPermanent():
-		return fmt.Errorf("%#x is permanently revoked, so it cannot be put on hold or released", serial)
+		return fmt.Errorf("serial %#x is permanently revoked, so it cannot be put on hold or released", serial)
 	case reason == removeFromCRL:
-		b.warn("%#x has an entry of %s: the hold ends", serial, old)
+		b.warn("releasing the hold on serial %#x, listed since %s", serial, old)
 		old.extensions = reason.extensions()
 	default:
-		b.warn("%#x has an entry of %s: its reason is replaced", serial, old)
+		b.warn("replacing the revocation reason of serial %#x, listed since %s", serial, old)
 		old.extensions = append(reason.extensions(), slices.DeleteFunc(slices.Clone(old.extensions),
 			func(e extension) bool { return e.oid == oidReason || e.oid == oidInstruction })...)
 	}

@@ -32,7 +32,7 @@ const (
 )
 
 var (
-	errDamaged = errors.New("the CRL is damaged or cut off")
+	errDamaged = errors.New("the CRL is damaged or truncated")
 	errTooLong = fmt.Errorf("a CRL can have at most %d entries and %d MiB", MaxEntries, MaxFile>>20)
 )
 
@@ -89,7 +89,7 @@ func Read(content []byte) (lists []*List, err error) {
 		}
 	}
 	if lists == nil {
-		return nil, fmt.Errorf("there is no CRL in it, only %s", file.DescribeTypes())
+		return nil, fmt.Errorf("the file contains no CRL, only %s", file.DescribeTypes())
 	}
 	return lists, nil
 }

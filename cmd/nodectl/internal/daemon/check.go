@@ -46,8 +46,8 @@ func (c *checker) checkStartable() error {
 		return localdevice.WithDeviceHint(c.cfg, err)
 	}
 	if err := checkDirCreatable(c.cfg.Dir); err != nil {
-		return cli.WithHint("make the data folder for the node's user, or name another with dir",
-			fmt.Errorf("data folder: %w", err))
+		return cli.WithHint("create the data directory, owned by the node's user, or change the dir setting",
+			fmt.Errorf("data directory: %w", err))
 	}
 	if err := c.checkAddresses(); err != nil {
 		return WithStartHint(c.cfg, err)
@@ -56,7 +56,7 @@ func (c *checker) checkStartable() error {
 		c.warnRuntimeDirMissing("pid-file", path)
 	} else if path != "" {
 		if err := c.checkFileWritable(path); err != nil {
-			return cli.WithHint("name a file that the node's user can write", fmt.Errorf("pid-file: %w", err))
+			return cli.WithHint("specify a file that the node's user can write", fmt.Errorf("pid-file: %w", err))
 		}
 	}
 	return nil
@@ -77,7 +77,7 @@ func (c *checker) checkAddresses() error {
 	listeners := node.Config{Dir: c.cfg.Dir, Listen: c.cfg.Listen, APIListen: c.cfg.APIListen, Socket: c.cfg.Socket}
 	listeners.TransitListen = c.cfg.TransitListen
 	if !c.starting && isDataDirLocked(c.cfg.Dir) {
-		c.warn("a node runs in %s: its ports and its socket may be in use", c.cfg.Dir)
+		c.warn("a node is already running in %s, so the check ignores whether its ports and socket are free", c.cfg.Dir)
 		for _, address := range []string{c.cfg.Listen, c.cfg.APIListen, c.cfg.TransitListen} {
 			if err := (node.Config{Listen: address}).Available(); err != nil && !errors.Is(err, syscall.EADDRINUSE) {
 				return err
@@ -110,7 +110,7 @@ func (c *checker) isRuntimeDirPending(path string) bool {
 
 func (c *checker) warnRuntimeDirMissing(setting, path string) {
 	dir := filepath.Dir(path)
-	c.warn("%s: %s is missing: the node starts only under a unit with RuntimeDirectory=%s",
+	c.warn("%s: %s does not exist, so the node will start only in a systemd unit with RuntimeDirectory=%s",
 		setting, dir, filepath.Base(dir))
 }
 
@@ -136,7 +136,7 @@ func runCheck(ctx context.Context, a *cli.App, cfg *settings.Config) error {
 	}
 
 	if info, err := os.Stat(cfg.Dir); err == nil && int(info.Sys().(*syscall.Stat_t).Uid) != os.Geteuid() {
-		c.warn("%s belongs to another user: to check that user's rights, run the check as that user", cfg.Dir)
+		c.warn("%s belongs to another user; run the check as that user to test their permissions", cfg.Dir)
 	}
 	return a.PrintResult(cfg.Redacted(), func(w io.Writer) {
 		for _, s := range cfg.Settings() {
@@ -147,7 +147,7 @@ func runCheck(ctx context.Context, a *cli.App, cfg *settings.Config) error {
 
 // errSecretNotRead is returned in place of a secret that the check must not consume, or that is available only to
 // the node's service.
-var errSecretNotRead = errors.New("the secret is not read")
+var errSecretNotRead = errors.New("the configuration check does not read this secret")
 
 // checkDataDir checks the node's configuration, its seal secret and the files in its data directory.
 func (c *checker) checkDataDir(ctx context.Context) error {
@@ -165,7 +165,7 @@ func (c *checker) checkDataDir(ctx context.Context) error {
 		return nil
 	case errors.Is(err, node.ErrSealed):
 		return cli.WithHint(
-			"seal-source must give this node's seal secret; for one that is typed at each start, set it to prompt",
+			"point seal-source at this node's seal secret, or set it to prompt to enter the secret at each start",
 			fmt.Errorf("seal-source: %w", err))
 	case errors.Is(err, node.ErrConfig):
 		return &cli.UsageError{Cause: err}
@@ -183,7 +183,7 @@ func (c *checker) checkCertificate(context.Context) error {
 	pair := certfile.Open(c.cfg.APICert, c.cfg.APICertKey)
 	warning := pair.Warning(time.Now())
 	if pair.Current() == nil {
-		return cli.WithHint("api-cert and api-cert-key are PEM files of one pair, which the node's user can read",
+		return cli.WithHint("api-cert and api-cert-key must be matching PEM files that the node's user can read",
 			errors.New("api-cert: "+warning))
 	}
 	if warning != "" {
@@ -209,7 +209,7 @@ func (c *checker) checkAuditSinks(ctx context.Context) error {
 			c.warn("audit sink %s: %v", sink.Name, err)
 		} else if err != nil {
 			errs = append(errs,
-				cli.WithHint("see docs/tasks/audit.md; while a required sink fails, the node uses no keys",
+				cli.WithHint("see docs/tasks/audit.md; while a required sink fails, the node refuses key operations",
 					fmt.Errorf("audit sink %s: %w", sink.Name, err)))
 		}
 	}
@@ -222,10 +222,10 @@ func (c *checker) checkBackupDir(context.Context) error {
 		return nil
 	}
 	if err := checkDirCreatable(dir); err != nil {
-		return cli.WithHint("make the folder for the node's user", fmt.Errorf("backup-dir: %w", err))
+		return cli.WithHint("create the directory, owned by the node's user", fmt.Errorf("backup-dir: %w", err))
 	}
 	if _, err := os.Stat(dir); err != nil {
-		c.warn("backup-dir: %v: the node makes it, even if its disk is not mounted", err)
+		c.warn("backup-dir: %v; the node will create the directory, even if the intended disk is not mounted", err)
 	}
 	return nil
 }

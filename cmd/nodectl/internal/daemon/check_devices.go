@@ -22,8 +22,8 @@ func (c *checker) checkDevices(ctx context.Context) error {
 	errs := c.checkDeviceFiles(ctx, "device", c.cfg.Device)
 	if c.cfg.Scratch == "" {
 		if c.cfg.DrillEvery != "" && !devicekind.OfURI(c.cfg.Device).Software {
-			errs = append(errs, cli.WithHint("set scratch, or schedule the drills at another node",
-				errors.New("drill-every: a node whose device is hardware needs a scratch device for a drill")))
+			errs = append(errs, cli.WithHint("set scratch to a spare device's URI, or set drill-every on another node",
+				errors.New("drill-every: drills on a node with a hardware device require a scratch device")))
 		}
 		return errors.Join(errs...)
 	}
@@ -53,11 +53,13 @@ func checkScratchURI(device, scratch string) error {
 	deviceBase, _, _ := strings.Cut(device, "?")
 	switch {
 	case !deviceKind.Software && exposesDKEK:
-		return errors.New("it would put the DKEK into this machine's memory: name one of the same kind as device")
+		return errors.New("this scratch device would expose the DKEK in this machine's memory; " +
+			"use one of the same kind as the node's device")
 	case strings.Contains(scratchBase, "serial=") && scratchBase == deviceBase:
-		return errors.New("it is the node's own device")
+		return errors.New("the scratch device must not be the node's own device")
 	case !scratchKind.Software && (values.Get("pin-source") == "" || values.Get("so-pin-source") == ""):
-		return errors.New("it is initialised for each verification, so its URI needs pin-source and so-pin-source")
+		return errors.New("the URI requires pin-source and so-pin-source, " +
+			"because the scratch device is initialised for each verification")
 	}
 	return nil
 }
@@ -67,7 +69,7 @@ func checkScratchURI(device, scratch string) error {
 func (c *checker) checkDeviceFiles(ctx context.Context, setting, uri string) (errs []error) {
 	addError := func(err error) {
 		if err != nil {
-			errs = append(errs, cli.WithHint("correct the URI, or let the node's user have the file that it names",
+			errs = append(errs, cli.WithHint("correct the device URI, or grant the node's user access to the file",
 				fmt.Errorf("%s: %w", setting, err)))
 		}
 	}

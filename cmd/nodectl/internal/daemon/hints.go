@@ -16,7 +16,7 @@ import (
 // WithStartHint wraps a startup error with the node's name, its data directory and a hint on how to fix the problem.
 // err must not be nil.
 func WithStartHint(cfg *settings.Config, err error) error {
-	if prefix := "data folder " + cfg.Dir; !strings.Contains(err.Error(), prefix) {
+	if prefix := "data directory " + cfg.Dir; !strings.Contains(err.Error(), prefix) {
 		err = fmt.Errorf("%s: %w", prefix, err)
 	}
 	err = fmt.Errorf("node %s: %w", cfg.Name, err)
@@ -28,17 +28,18 @@ func WithStartHint(cfg *settings.Config, err error) error {
 	case hasHint:
 		return cli.WithHint(hinted.Hint, err)
 	case errors.Is(err, node.ErrInUse):
-		return cli.WithHint("one process has a data folder at a time: stop the other one", err)
+		return cli.WithHint("stop the other process that is using this data directory", err)
 	case osHint != "":
 		return cli.WithHint(osHint, err)
 	case errors.Is(err, fs.ErrNotExist) && !isLogDamaged: // a Raft log with a missing file needs the repair hint below
-		return cli.WithHint("make or mount the folder that the error names, or name another", err)
+		return cli.WithHint("create or mount the missing directory, or configure a different one", err)
 	case isSocketError:
 		return cli.WithHint(
-			"correct the setting socket: it needs a path that no file has and at which no program listens", err)
+			"change the socket setting to a path that is not used by another file or program", err)
 	}
 	return cli.WithHint(
-		"repair or restore what the error names, and start again. Only if that is impossible: nodectl cluster remove "+
-			cfg.Name+" on another node, then start with an empty data folder"+hints.KeepDataDir+
-			", and join, as the plan of nodectl node replace does", err)
+		"repair or restore what the error reports, and restart the node. "+
+			"Only if that is impossible, run nodectl cluster remove "+cfg.Name+" on another node, "+
+			"then start this node with an empty data directory"+hints.KeepDataDir+
+			" and join it again, as nodectl node replace does", err)
 }

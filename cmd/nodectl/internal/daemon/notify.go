@@ -10,7 +10,7 @@ import (
 // NotifyOrWarn is like [Notify], but logs a failure instead of returning it.
 func NotifyOrWarn(getenv func(string) string, log *slog.Logger, state string) {
 	if err := Notify(getenv, state); err != nil {
-		log.Warn("systemd was not told", "error", err)
+		log.Warn("failed to report the service's state to systemd", "error", err)
 	}
 }
 

@@ -32,7 +32,7 @@ type probeServer struct {
 func listenForProbes(address string) (net.Listener, error) {
 	listener, err := net.Listen("tcp", address)
 	if err != nil {
-		return nil, cli.WithHint("give health-listen a free port of this machine", fmt.Errorf("health-listen: %w", err))
+		return nil, cli.WithHint("set health-listen to a free local port", fmt.Errorf("health-listen: %w", err))
 	}
 	return listener, nil
 }
@@ -53,7 +53,7 @@ func (p *probeServer) serve(address string, logger *slog.Logger) (stop func(), e
 		defer listener.Close()
 		server := &http.Server{Handler: p, DisableGeneralOptionsHandler: true}
 		if err := service.ServeLimited(ctx, server, listener, maxProbeConnections, logger); err != nil {
-			logger.Error("health-listen has stopped answering", "reason", err)
+			logger.Error("the health-listen server failed; probes will fail until the node is restarted", "reason", err)
 		}
 	})
 	return func() {
@@ -68,7 +68,7 @@ func (p *probeServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Connection", "close")
 	w.Header().Set("Cache-Control", "no-store")
 
-	status, word := http.StatusNotFound, "this port answers only GET /health/alive and /health/ready"
+	status, word := http.StatusNotFound, "this port serves only GET /health/alive and /health/ready"
 	switch r.Method + " " + r.URL.Path {
 	case "GET /health/alive", "HEAD /health/alive":
 		status, word = http.StatusOK, "alive"

@@ -62,7 +62,7 @@ func reportStartProgress(
 ) (_ context.Context, stop func()) {
 	var current atomic.Pointer[startStep]
 	ctx = context.WithValue(ctx, startStepKey{}, &current)
-	beginStep(ctx, "checking the configuration and the data folder")
+	beginStep(ctx, "checking the configuration and the data directory")
 
 	reporting, cancel := context.WithCancel(ctx) // a cancelled startup must not request more time
 	var reporter sync.WaitGroup

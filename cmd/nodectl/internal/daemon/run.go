@@ -26,21 +26,21 @@ func RunCommand(a *cli.App, start Opener) *cobra.Command {
 	var checkOnly bool
 	c := &cobra.Command{
 		Use: "run --config FILE", Short: "run a node", Args: cobra.NoArgs,
-		Long: `Runs a node until SIGTERM or an interrupt. Each setting is taken from the first of
-these: a flag, an environment variable (--api-listen is KEYCUSTODIAN_API_LISTEN), a
-field of the YAML file (api-listen), its default. Unknown fields are refused.
+		Long: `Runs a node until SIGTERM or an interrupt. In order of precedence, each setting comes
+from a flag (--api-listen), an environment variable (KEYCUSTODIAN_API_LISTEN), a field
+of the YAML file (api-listen), or its default. Unknown fields are an error.
 
-A node that lacks its seal secret or PIN starts sealed, answers health checks, says
-what is missing and waits for it on its socket (nodectl device enter).
+If its seal secret or PIN is missing, the node starts sealed. It responds to health
+checks, reports what is missing, and waits for you to send it over the Unix socket
+with nodectl seal enter or nodectl device enter pin.
 
---check fails if the node would not start, or would start but not do what its
-configuration says. It changes nothing, and works while the node runs. It does
-not open the device (nodectl device doctor does) or the log, and sends nothing
-to members or audit sinks.
+--check fails if the node would not start, or would not behave as configured. It
+changes nothing, and works while the node is running. It does not open the Raft log
+or the device (use nodectl device doctor), or contact members or audit sinks.
 
-It exits 4 if another start would fail in the same way: the node was removed from
-its cluster, or its data folder is damaged, belongs to another node, or is older
-than the data that the node had.`,
+The exit status is 4 if a restart would fail in the same way: the node was removed
+from its cluster, or its data directory is damaged, belongs to another node, or was
+rolled back to an older state.`,
 		Example: `  nodectl run --config /etc/keycustodian/config.yaml
   nodectl run --dir /var/lib/keycustodian --listen 10.0.0.1:7400 --seal-source credential:seal
   nodectl run --config config.yaml --check`,
@@ -54,14 +54,14 @@ than the data that the node had.`,
 
 			unix.Umask(0o077)
 			if err := secret.HardenProcess(); err != nil {
-				return fmt.Errorf("keep secrets out of core dumps: %w", err)
+				return fmt.Errorf("cannot protect secrets from core dumps: %w", err)
 			}
 			return Serve(c.Context(), a, &cfg, start)
 		},
 	}
-	c.Flags().StringVar(&path, "config", "", "YAML `FILE`")
+	c.Flags().StringVar(&path, "config", "", "YAML configuration `FILE`")
 	c.Flags().BoolVar(&checkOnly, "check", false,
-		"check the configuration and the files that it names, print it, and do not run")
+		"check the configuration and the files that it refers to, print it, and exit")
 	cfg.RegisterFlags(c)
 	return c
 }

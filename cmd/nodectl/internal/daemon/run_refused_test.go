@@ -54,8 +54,8 @@ func TestRunRefusesAndSaysWhy(t *testing.T) {
 	m := newMachine(t)
 	seal := []string{"--seal-source", m.newSeal("seal")}
 	m.start(seal...)
-	m.refused("a second process", []string{"node late: data folder " + m.data + ": the data folder is in use", "by another process"},
-		"stop the other one", seal...)
+	m.refused("a second process", []string{"node late: data directory " + m.data + ": the data folder is in use", "by another process"},
+		"stop the other process", seal...)
 	m.refused("a port in use", []string{"node late", "address already in use"}, "another with listen", append(seal, "--dir", filepath.Join(m.dir, "other"))...)
 	if code := m.stop(); code != 0 {
 		t.Fatalf("it ended with %d", code)
@@ -72,10 +72,10 @@ func TestRunRefusesAndSaysWhy(t *testing.T) {
 		t.Fatal(err)
 	}
 	for what, path := range map[string]string{"another process answers": sock, "no socket": file} {
-		m.refused(what, []string{"node late", path, what}, "correct the setting socket", append(seal, "--socket", path)...)
+		m.refused(what, []string{"node late", path, what}, "change the socket setting", append(seal, "--socket", path)...)
 	}
-	m.refused("no folder for the socket", []string{"node late", "no such file"}, "make or mount the folder", append(seal, "--socket", "/none/socket")...)
-	m.refused("a socket's path that is too long", []string{"node late", "set a shorter one"}, "correct the setting socket",
+	m.refused("no folder for the socket", []string{"node late", "no such file"}, "create or mount the missing directory", append(seal, "--socket", "/none/socket")...)
+	m.refused("a socket's path that is too long", []string{"node late", "set a shorter one"}, "change the socket setting",
 		append(seal, "--socket", "/"+strings.Repeat("x", 120))...)
 	m.refused("no folder for the device", []string{"node late", "no such file"}, "make the folder",
 		append(seal, "--device", "soft:"+filepath.Join(m.dir, "none/device")+"?seal-source="+seal[1])...)
@@ -115,7 +115,7 @@ func TestTheMachinesTroubleCostsNoNode(t *testing.T) {
 		}
 	}
 	lost := daemon.WithStartHint(cfg, &node.DamagedLogError{Path: "/data/raft/log.db", Cause: open(syscall.ENOENT)})
-	if said := new(cli.App).HintFor(lost); !strings.Contains(said, "cluster remove late") || !strings.Contains(said, "an empty data folder") {
+	if said := new(cli.App).HintFor(lost); !strings.Contains(said, "cluster remove late") || !strings.Contains(said, "an empty data directory") {
 		t.Errorf("a lost log: %q", said)
 	}
 }

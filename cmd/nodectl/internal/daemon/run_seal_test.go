@@ -134,7 +134,7 @@ func TestRunWaitsForItsSeal(t *testing.T) {
 			t.Errorf("systemd is told %q, %v: want %q", buffer[:n], err, want)
 		}
 	}
-	if n := m.start("--seal-source", "prompt"); n.State != api.StateSealed || !strings.Contains(n.Missing, "device enter seal") {
+	if n := m.start("--seal-source", "prompt"); n.State != api.StateSealed || !strings.Contains(n.Missing, "nodectl seal enter") {
 		t.Fatalf("it starts %s: %s", n.State, n.Missing)
 	}
 	told("READY=1\nSTATUS=sealed: ")

@@ -93,7 +93,7 @@ var bindings = map[string]binding{
 }
 
 // errUnknownCredential means that the data is not a credential in a recognised format.
-var errUnknownCredential = errors.New("not a credential that is known here")
+var errUnknownCredential = errors.New("unrecognised systemd credential format")
 
 // parseBinding parses the plaintext header of a base64-encoded, encrypted credential.
 func parseBinding(content []byte) (binding, error) {

@@ -75,7 +75,7 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 			return err
 		}
 		return cli.WithHint(
-			"correct the configuration (nodectl run --check) or the files that it names, and start again", err)
+			"correct the configuration or the files that it refers to, test with nodectl run --check, and restart", err)
 	}
 
 	removePID, err := writePID(cfg.PIDFile)
@@ -123,7 +123,7 @@ func shutDown(ctx context.Context, n Daemon) error {
 	}
 
 	if errors.Is(stopErr, fsm.ErrUnknownKind) { // this build is too old for the cluster's log
-		return cli.WithHint("start the build that the other members run, or a later one: docs/tasks/upgrade.md",
+		return cli.WithHint("upgrade this node to the other members' release or later; see docs/tasks/upgrade.md",
 			&cli.PermanentError{Cause: fmt.Errorf("the node stopped by itself: %w", stopErr)})
 	}
 	if errors.Is(stopErr, node.ErrRestoreAbandoned) {

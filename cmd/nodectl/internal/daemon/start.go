@@ -29,7 +29,7 @@ func StartWithTiming(
 		return nil, err
 	}
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
-		return nil, cli.WithHint("make the data folder, or name another with dir", err)
+		return nil, cli.WithHint("create the data directory, or change the dir setting", err)
 	}
 
 	c, err := NodeConfig(cfg, logger)
@@ -83,7 +83,7 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 			return c, cli.UsageErrorf("audit-keep %.40q: %v", cfg.AuditKeep, err)
 		}
 		if c.AuditKeep < node.MinAuditKeep {
-			return c, cli.UsageErrorf("audit-keep %.40q is less than a day: without the setting, records stay for ever",
+			return c, cli.UsageErrorf("audit-keep %.40q must be at least one day; omit it to keep records indefinitely",
 				cfg.AuditKeep)
 		}
 	}
@@ -118,7 +118,7 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 func sealSource(c *settings.Config) (secret.Source, error) {
 	if c.SealSource == "prompt" {
 		return func(context.Context) (*secret.Bytes, error) {
-			return nil, errors.New("the node waits for its seal secret: nodectl device enter seal")
+			return nil, errors.New("the node is waiting for its seal secret: run nodectl seal enter")
 		}, nil
 	}
 	return secret.ParseSource(c.SealSource, "seal-source")
@@ -132,11 +132,11 @@ func advertiseAddress(cfg *settings.Config) (string, error) {
 	}
 	host, _, err := net.SplitHostPort(cfg.Listen)
 	if err != nil {
-		return "", cli.UsageErrorf("listen %.80q is not host:port", cfg.Listen)
+		return "", cli.UsageErrorf("listen %.80q must have the form HOST:PORT", cfg.Listen)
 	}
 	if ip := net.ParseIP(host); host == "" || (ip != nil && ip.IsUnspecified()) {
-		return "", cli.WithHint("add advertise: HOST:PORT of this machine",
-			cli.UsageErrorf("listen %.80q means every address of the machine, and others need one of them", cfg.Listen))
+		return "", cli.WithHint("set advertise to the HOST:PORT at which other machines reach this node",
+			cli.UsageErrorf("listen %.80q is a wildcard address, so the advertise setting is required", cfg.Listen))
 	}
 	return cfg.Listen, nil
 }

@@ -23,7 +23,7 @@ import (
 func (d *Demo) readShareFile(n *demoNode) (*fsm.SharingRow, []byte, error) {
 	proven, ok := n.View().ProvenSharing()
 	if !ok {
-		return nil, nil, errors.New("no sharing is proven")
+		return nil, nil, errors.New("the cluster has no verified set of DKEK shares")
 	}
 	path := filepath.Join(n.dir, "shares", fmt.Sprintf("%d-%d", proven.Plan.Epoch, proven.Plan.Attempt))
 	content, err := os.ReadFile(path)
@@ -94,12 +94,12 @@ func (d *Demo) combineTooFewShares(ctx context.Context) error {
 		})
 	}
 	if dkek.KCVOf(sum) == proven.KCV {
-		return errors.New("t-1 shares gave the DKEK")
+		return errors.New("the DKEK was reconstructed from fewer shares than the threshold")
 	}
-	d.printOK("%d of %d shares, opened with their seal secrets, combine to check value %s and not %s",
+	d.printOK("decrypting %d of the %d required shares yields the wrong key: its check value is %s, not %s",
 		len(partials), proven.Plan.Threshold, dkek.KCVOf(sum), proven.KCV)
 	if _, err := dkek.CombinePartials(&proven.Plan, partials, proven.KCV); !errors.Is(err, dkek.TooFewShares) {
-		return fmt.Errorf("combining too few was not refused: %w", err)
+		return fmt.Errorf("combining too few shares was not refused: %w", err)
 	}
 	return nil
 }
@@ -119,9 +119,9 @@ func (d *Demo) tamperWithShare(ctx context.Context) error {
 		return fmt.Errorf("a share with one flipped bit was not refused: %w", err)
 	}
 	if bad.Holder != n.ID() {
-		return fmt.Errorf("the refusal does not name the holder: %w", err)
+		return fmt.Errorf("the error does not identify the holder of the tampered share: %w", err)
 	}
-	d.printOK("one flipped bit in %s's share: %v", n.name, bad)
+	d.printOK("one flipped bit in node %s's share is detected: %v", n.name, bad)
 	return nil
 }
 
@@ -141,9 +141,9 @@ func (d *Demo) stealDataDir(ctx context.Context) error {
 		opened.Close(ctx)
 	}
 	if !errors.Is(err, node.ErrSealed) {
-		return fmt.Errorf("a data folder opened without its seal secret: %w", err)
+		return fmt.Errorf("a data directory did not stay sealed with the wrong seal secret: %w", err)
 	}
-	d.printOK("%s's data folder in other hands stays sealed: it can neither join nor release nor decrypt", n.name)
+	d.printOK("without the seal secret, a copy of node %s's data cannot join, release its share or decrypt", n.name)
 	return nil
 }
 
@@ -172,14 +172,14 @@ func (d *Demo) forgeApproval(ctx context.Context) error {
 	if err := approveAs(mallory); !errors.Is(err, fsm.NotAllowed) {
 		return fmt.Errorf("a stranger's approval was not refused: %w", err)
 	}
-	d.printOK("Mallory approves: refused, she is no operator")
+	d.printOK("Mallory's approval is refused, because she is not an operator")
 	if err := approveAs(d.alice); !errors.Is(err, fsm.NotAllowed) {
 		return fmt.Errorf("a forged signature was not refused: %w", err)
 	}
-	d.printOK("Mallory signs in Alice's name: refused, the signature is not Alice's")
+	d.printOK("Mallory's approval in Alice's name is refused, because the signature is not Alice's")
 	if d.countReleases() != before {
-		return errors.New("a share was released")
+		return errors.New("a share was released without a valid approval")
 	}
-	d.printOK("no holder released anything")
+	d.printOK("no node released its share")
 	return nil
 }

@@ -36,7 +36,7 @@ type demoCards struct {
 func newDemoCards(_ context.Context, dir string) (demoDevices, error) {
 	rig, err := pcsctest.Start(demoReaders)
 	if err != nil {
-		return nil, cli.WithHint("run it as root, and install Debian's pcscd and vsmartcard-vpcd", err)
+		return nil, cli.WithHint("install the Debian packages pcscd and vsmartcard-vpcd, and run the demo as root", err)
 	}
 	if err := os.Setenv("PCSCLITE_CSOCK_NAME", rig.Socket()); err != nil {
 		return nil, errors.Join(err, rig.Close())

@@ -35,15 +35,16 @@ func DemoCommand(a *cli.App) *cobra.Command {
 		Use: "demo", Short: "start a cluster on this machine, destroy a node, restore it, and verify every step",
 		Args: cobra.NoArgs,
 		Long: `Starts three nodes with software devices on loopback, in one process and a temporary
-folder. Generates a DKEK, makes keys, destroys a node with its device, replaces it
-with a new one, and verifies that every key is back. Then it tries attacks that must
-fail. Exits 0 only if every step was verified, and leaves nothing behind.
+directory. The demo generates a DKEK (device key encryption key), creates keys,
+destroys a node and its device, replaces them, and verifies that every key is
+restored. It then tries attacks that must fail. It exits with status 0 only if every
+step was verified, and leaves nothing behind.
 
-With --device smartcard-hsm the nodes have emulated SmartCard-HSMs, in virtual
-readers of a PC/SC service that the demo starts in namespaces of its own. That
-needs root, the build of make build-hardware, and Debian's pcscd and vsmartcard-vpcd.
-With --device pkcs11 they have SoftHSM2 tokens in the temporary folder. That needs
-the same build and Debian's softhsm2.`,
+With --device smartcard-hsm, the nodes use emulated SmartCard-HSMs, in virtual readers
+of a PC/SC service that runs in separate namespaces. This requires root, a nodectl
+built with make build-hardware, and the Debian packages pcscd and vsmartcard-vpcd.
+With --device pkcs11, they use SoftHSM2 tokens in the temporary directory. This
+requires the same build and the Debian package softhsm2.`,
 		Example: "  nodectl demo\n  nodectl demo --device smartcard-hsm\n  nodectl demo --device pkcs11",
 		RunE: func(c *cobra.Command, _ []string) (err error) {
 			ctx, cancel := context.WithTimeout(c.Context(), demoTimeout)
@@ -69,7 +70,7 @@ the same build and Debian's softhsm2.`,
 		},
 	}
 	c.Flags().StringVar(&kind, "device", "soft",
-		"`KIND` of device that the nodes have: soft, smartcard-hsm (emulated) or pkcs11 (SoftHSM2)")
+		"`KIND` of device that the nodes use: soft, smartcard-hsm (emulated) or pkcs11 (SoftHSM2)")
 	return c
 }
 
@@ -95,17 +96,17 @@ func (d *Demo) run(ctx context.Context) error {
 		title string
 		run   func(context.Context) error
 	}{
-		{"three nodes meet", d.formCluster},
-		{"the DKEK is dealt", d.createDKEK},
-		{"keys are made", d.createKeys},
+		{"three nodes form a cluster", d.formCluster},
+		{"the DKEK, which encrypts all other keys, is generated", d.createDKEK},
+		{"keys are created", d.createKeys},
 		{"keys are used", d.useKeys},
 		{"a node is destroyed, with its device", d.destroyNode},
 		{"a new node takes its place", d.replaceNode},
-		{"every key is back", d.checkRestoredKeys},
-		{"the shares are dealt anew", d.reshare},
+		{"every key is restored", d.checkRestoredKeys},
+		{"new shares are distributed", d.reshare},
 		{"one share is not enough", d.combineTooFewShares},
 		{"a tampered share", d.tamperWithShare},
-		{"a stolen data folder", d.stealDataDir},
+		{"a stolen data directory", d.stealDataDir},
 		{"a forged approval", d.forgeApproval},
 	}
 	for i, chapter := range chapters {

@@ -52,44 +52,45 @@ func DevCommand(a *cli.App) *cobra.Command {
 	var opts devOptions
 	c := &cobra.Command{
 		Use: "dev --dir D", Short: "run a cluster for development: separate processes on loopback", Args: cobra.NoArgs,
-		Long: `Runs a cluster of separate node processes on loopback until it is interrupted,
-and resumes it with the same folder. When it is ready, "ready" is printed and
+		Long: `Runs a cluster of separate node processes on loopback until interrupted. Run it
+again with the same directory to resume the cluster. Once it prints "ready", the
+directory D contains:
 
-  D/env                    sets the variables with which nodectl uses it: . D/env
-  D/operator.pem           is the key of its one operator
-  D/seal/N                 is the seal secret of node N
-  D/node-N/config.yaml     starts the node again: nodectl run --config ...
-  D/node-N/pid, log        are the process ID and the node's log
-  D/node-N/device, data    are the node's device and data folder
+  D/env                    environment variables for nodectl; load with . D/env
+  D/operator.pem           the key of the only operator
+  D/seal/N                 the seal secret of node N
+  D/node-N/config.yaml     the node's configuration, for nodectl run --config
+  D/node-N/pid, log        the node's process ID and log
+  D/node-N/device, data    the node's device and data directory
 
-A node that dies is not restarted: start it with its config.yaml. To simulate a
-broken device, delete a device file: the node then starts with a blank one, which
-waits for nodectl device replace.
+A node that exits is not restarted: start it with its config.yaml. To simulate a
+broken device, delete a device file. The node then starts with a blank device, which
+you provision with nodectl device replace.
 
-With --transit the nodes also serve Vault's Transit API, then and at every later
+With --transit, the nodes also serve Vault's Transit API, on this and every later
 start. D/transit.env sets VAULT_ADDR for node 1, VAULT_CACERT, and a VAULT_TOKEN with
-all permissions for the prefix transit/. Each node's port is transit-listen in its
-config.yaml.
+all permissions for the prefix transit/. Each node's port is the transit-listen
+setting in its config.yaml.
 
-With --device pkcs11 the nodes have SoftHSM2 tokens in D/softhsm, each with a second
-one in which it verifies shares. That needs make build-hardware, and Debian's
-softhsm2. With --device soft,pkcs11 every second node has tokens.
+With --device pkcs11, each node uses a SoftHSM2 token in D/softhsm, and a second token
+to verify shares. This requires a nodectl built with make build-hardware, and the
+Debian package softhsm2. With --device soft,pkcs11, every second node uses tokens.
 
-The folder can be moved or copied while no node runs. Start it there with this
-command first, which writes the new paths into its files. A copy has the same
-nodes, so it is refused while the original runs.
+You can move or copy the directory while no node is running. Afterwards, run this
+command first, to update the paths in its files. A copy has the same node
+identities, so it cannot start while the original is running.
 
-Everything is on one disk, the seal secrets too: do not keep keys that matter
-here. nodectl cluster status warns of this.`,
+Do not store important keys in this cluster: everything, including the seal secrets,
+is on one disk. nodectl cluster status warns of this.`,
 		Example: `  nodectl dev --dir /tmp/custodians
   . /tmp/custodians/env && nodectl cluster status
   nodectl dev --dir /tmp/mixed --device soft,pkcs11`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if opts.dir == "" {
-				return cli.UsageErrorf("dev wants --dir D, a folder for everything")
+				return cli.UsageErrorf("dev requires --dir, the directory for the cluster's files")
 			}
 			if opts.nodeCount < 1 || opts.nodeCount > maxNodes {
-				return cli.UsageErrorf("--nodes is 1 to %d", maxNodes)
+				return cli.UsageErrorf("--nodes must be between 1 and %d", maxNodes)
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
@@ -98,18 +99,18 @@ here. nodectl cluster status warns of this.`,
 			}
 			for _, kind := range opts.deviceKinds {
 				if kind != "soft" && kind != pkcs11.Kind {
-					return cli.UsageErrorf("device %.40q: want soft or pkcs11", kind)
+					return cli.UsageErrorf("--device must be soft or pkcs11, not %.40q", kind)
 				}
 			}
 			opts.nodeCountSet = c.Flags().Changed("nodes")
 			return runDev(ctx, a, opts)
 		},
 	}
-	c.Flags().StringVar(&opts.dir, "dir", "", "`FOLDER` for everything")
+	c.Flags().StringVar(&opts.dir, "dir", "", "`DIR` for all of the cluster's files")
 	c.Flags().IntVar(&opts.nodeCount, "nodes", defaultNodes, "`NUMBER` of nodes")
 	c.Flags().StringSliceVar(&opts.deviceKinds, "device", []string{"soft"},
-		"`KINDS` of devices that new nodes get, in turn: soft, pkcs11 (SoftHSM2)")
-	c.Flags().BoolVar(&opts.transit, "transit", false, "open the Transit ports, and write D/transit.env with a token")
+		"`KINDS` of device, assigned to new nodes in turn: soft, pkcs11 (SoftHSM2)")
+	c.Flags().BoolVar(&opts.transit, "transit", false, "serve Vault's Transit API, and write a token to D/transit.env")
 	return c
 }
 
@@ -159,7 +160,7 @@ func runDev(ctx context.Context, a *cli.App, opts devOptions) error {
 		}
 	}
 	fmt.Fprintf(a.Out, "ready\n. %s\n", words.ShellQuote(filepath.Join(d.dir, "env")))
-	a.Infof("%s until this is interrupted", words.Count(len(d.nodes), "node runs", "nodes run"))
+	a.Infof("%s running; press Ctrl-C to stop", words.Count(len(d.nodes), "node is", "nodes are"))
 	d.reportExits(ctx)
 	return nil
 }
@@ -176,7 +177,7 @@ func prepareDev(ctx context.Context, a *cli.App, opts devOptions) (*devCluster, 
 	}
 	lock, err := cli.LockFile(ctx, filepath.Join(dir, "lock"), 0) // do not wait for the lock
 	if errors.Is(err, cli.ErrLocked) {
-		return nil, nil, cli.WithHint("stop the other one, or take another folder",
+		return nil, nil, cli.WithHint("stop the other nodectl dev, or pass a different --dir",
 			fmt.Errorf("%s is in use by another nodectl dev", dir))
 	}
 	if err != nil {
@@ -206,7 +207,7 @@ func (d *devCluster) prepare(ctx context.Context, opts devOptions) (err error) {
 	count := opts.nodeCount
 	if existing := len(configs); existing > 0 {
 		if opts.nodeCountSet && existing != count {
-			return cli.WithHint("leave out --nodes to resume it, or take another folder",
+			return cli.WithHint("omit --nodes to resume that cluster, or pass a different --dir",
 				cli.UsageErrorf("%s holds a cluster of %s, not %d", d.dir, words.Count(existing, "node"), count))
 		}
 		count = existing
@@ -291,7 +292,7 @@ func (d *devCluster) reportExits(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case n := <-exits:
-			d.app.Infof("%s has ended (%v): nodectl run --config %s starts it again",
+			d.app.Infof("%s has exited (%v); to restart it, run nodectl run --config %s",
 				n.name, cmp.Or[any](n.exitErr, "exit status 0"), n.configPath)
 		}
 	}
@@ -319,7 +320,7 @@ func (d *devCluster) stop() {
 		select { // after the timeout, the select above may ignore that the node has exited
 		case <-n.exited:
 		default:
-			d.app.Infof("%s did not shut down in time: killed", n.name)
+			d.app.Infof("%s did not shut down in time; killing it", n.name)
 			n.signal(unix.SIGKILL)
 			<-n.exited
 		}

@@ -88,7 +88,7 @@ func (d *devCluster) bootstrap(ctx context.Context) error {
 		if attempt == maxDealAttempts || ctx.Err() != nil {
 			return err
 		}
-		d.app.Infof("dealing the DKEK again: %v", err)
+		d.app.Infof("failed to generate the DKEK, retrying: %v", err)
 	}
 	if !isNew {
 		return nil
@@ -114,7 +114,7 @@ func (d *devCluster) join(ctx context.Context, n *devNode) error {
 		}
 		d.app.Infof("%s joined", n.name)
 	}
-	return n.waitUntil(ctx, "votes", func() (bool, error) {
+	return n.waitUntil(ctx, "become a voter", func() (bool, error) {
 		status, err := d.status()
 		if err != nil {
 			return false, nil // no leader yet
@@ -156,12 +156,12 @@ func (d *devCluster) createDKEK(ctx context.Context) error {
 	if status.DKEK.State == "proven" {
 		return nil
 	}
-	d.app.Infof("dealing the DKEK")
+	d.app.Infof("generating the DKEK (device key encryption key)")
 	began := time.Now()
 	const reason = "first deal of a development cluster"
 	if _, err := d.nodectlContext(ctx, anyNode, noInput, "dkek", "create", "--reason", reason); err != nil {
 		return cmp.Or(ctx.Err(), err)
 	}
-	d.app.Infof("the DKEK is dealt and proven, in %s", words.Duration(time.Since(began).Round(10*time.Millisecond)))
+	d.app.Infof("generated and verified the DKEK in %s", words.Duration(time.Since(began).Round(10*time.Millisecond)))
 	return nil
 }

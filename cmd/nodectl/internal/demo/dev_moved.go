@@ -122,10 +122,10 @@ func (d *devCluster) commitMove(ctx context.Context) error {
 		if n.isRunning(ctx) || !d.runsElsewhere(ctx, n) {
 			continue
 		}
-		where := cmp.Or(n.oldRoot, "another folder")
-		return cli.WithHint("a cluster and its copy have the same nodes, so only one of them can run: "+
-			"stop the other one first, or make a new cluster in an empty folder",
-			fmt.Errorf("%s of %s runs already, from %s: one of the folders is a copy of the other",
+		where := cmp.Or(n.oldRoot, "another directory")
+		return cli.WithHint("a cluster and its copy cannot run at the same time: "+
+			"stop the running one first, or create a new cluster in an empty directory",
+			fmt.Errorf("%s of %s is already running from %s: one directory is a copy of the other",
 				n.name, d.dir, where))
 	}
 
@@ -142,7 +142,7 @@ func (d *devCluster) commitMove(ctx context.Context) error {
 	if movedFrom == "" {
 		return nil
 	}
-	d.app.Infof("this folder was moved or copied from %s: its configurations and %s now name this place",
+	d.app.Infof("this directory was moved or copied from %s; updating the paths in the node configurations and in %s",
 		movedFrom, filepath.Join(d.dir, "env"))
 	return d.writeEnv()
 }

@@ -72,8 +72,8 @@ func (n *devNode) prepare(sealPath string, port int, createDevice func() (device
 	}
 	n.listen, n.socket = values["listen"], values["socket"]
 	if n.listen == "" || n.socket == "" {
-		return cli.WithHint("delete the folder and start again, or put listen and socket back",
-			fmt.Errorf("%s lacks listen or socket", n.configPath))
+		return cli.WithHint("restore the listen and socket settings, or delete the cluster's directory and start again",
+			fmt.Errorf("%s is missing the listen or socket setting", n.configPath))
 	}
 	return nil
 }
@@ -174,7 +174,7 @@ func FreePorts(count int) ([]int, error) {
 // cleanly. On Linux, the node also exits if this process is killed.
 func (n *devNode) start(ctx context.Context, program string) error {
 	if n.isRunning(ctx) {
-		n.infof("%s runs already", n.name)
+		n.infof("%s is already running", n.name)
 		return nil
 	}
 	// The socket may be in a temporary directory that has since been removed.
@@ -246,7 +246,7 @@ func (n *devNode) health(ctx context.Context) (health api.Health, err error) {
 
 // waitForSocket waits until the node responds at its Unix socket and is unsealed.
 func (n *devNode) waitForSocket(ctx context.Context) error {
-	return n.waitUntil(ctx, "answers", func() (bool, error) {
+	return n.waitUntil(ctx, "respond", func() (bool, error) {
 		health, err := n.health(ctx)
 		return err == nil && health.State != api.StateSealed, nil
 	})
@@ -265,13 +265,13 @@ func (n *devNode) waitUntil(ctx context.Context, what string, condition func() (
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-n.exited:
-			return cli.WithHint("fix what its log says; nothing that it kept is lost",
-				fmt.Errorf("%s has ended (%v): %s", n.name, n.exitErr, n.logTail()))
+			return cli.WithHint("fix the problem in the node's log and retry; none of its stored data is lost",
+				fmt.Errorf("%s has exited (%v): %s", n.name, n.exitErr, n.logTail()))
 		case <-time.After(PollInterval):
 		}
 		if time.Now().After(deadline) {
-			return cli.WithHint("see its log: "+filepath.Join(n.dir, "log"),
-				fmt.Errorf("not within %s: %s %s", words.Duration(startTimeout), n.name, what))
+			return cli.WithHint("see the node's log: "+filepath.Join(n.dir, "log"),
+				fmt.Errorf("timed out after %s waiting for %s to %s", words.Duration(startTimeout), n.name, what))
 		}
 	}
 }

@@ -45,7 +45,7 @@ func (d *devCluster) configureTransit(ctx context.Context) error {
 			continue
 		case n.settings["api-cert"] != "" || n.isRunning(ctx):
 			return cli.WithHint("stop the node, and remove any api-cert from "+n.configPath,
-				fmt.Errorf("%s cannot get a Transit port while it runs or has its own certificate", n.name))
+				fmt.Errorf("cannot enable the Transit API on %s while it is running or has api-cert set", n.name))
 		}
 		n.settings["transit-listen"] = address(ports[i])
 		n.settings["api-cert"], n.settings["api-cert-key"] = d.transitFile("cert.pem"), d.transitFile("key.pem")
@@ -121,7 +121,7 @@ func (d *devCluster) writeTransitEnv() error {
 	if err != nil {
 		return err
 	}
-	d.app.Infof("for Vault's clients: . %s", words.ShellQuote(envPath))
+	d.app.Infof("to configure Vault clients, run: . %s", words.ShellQuote(envPath))
 	return secret.WriteFile(envPath, fmt.Appendf(nil,
 		"export VAULT_ADDR=%s\nexport VAULT_CACERT=%s\nexport VAULT_TOKEN=%s\n",
 		words.ShellQuote("https://"+d.nodes[0].settings["transit-listen"]), words.ShellQuote(d.transitFile("ca.pem")),

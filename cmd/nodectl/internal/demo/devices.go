@@ -33,7 +33,7 @@ func newDemoDevices(ctx context.Context, kind, dir string) (demoDevices, error) 
 	case "pkcs11":
 		return newDemoTokens(dir)
 	}
-	return nil, cli.UsageErrorf("device %.40q: want soft, smartcard-hsm or pkcs11", kind)
+	return nil, cli.UsageErrorf("--device must be soft, smartcard-hsm or pkcs11, not %.40q", kind)
 }
 
 // hardwareTypes omits Ed25519, which neither cards nor SoftHSM2 can restore.

@@ -10,6 +10,6 @@ import (
 )
 
 func newDemoCards(context.Context, string) (demoDevices, error) {
-	return nil, cli.WithHint("on Linux: make build-hardware, or install the package keycustodian-hardware",
+	return nil, cli.WithHint("on Linux, run make build-hardware, or install the package keycustodian-hardware",
 		drivers.ErrNoHardware)
 }

@@ -176,7 +176,7 @@ func (d *Demo) join(ctx context.Context, n *demoNode) error {
 	if err := n.Join(ctx, token); err != nil {
 		return err
 	}
-	err = d.waitUntil(ctx, func() string { return n.name + " catches up and gets its vote" }, func() (bool, error) {
+	err = d.waitUntil(ctx, func() string { return "node " + n.name + " is becoming a voter" }, func() (bool, error) {
 		m, ok := n.View().Member(n.ID())
 		return ok && m.Voter, nil
 	})

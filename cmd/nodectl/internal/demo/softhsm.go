@@ -49,7 +49,8 @@ func OpenSoftHSM(dir string) (*SoftHSM, error) {
 	}
 	tokens := filepath.Join(dir, "tokens")
 	if strings.ContainsAny(tokens, " \t\n#") {
-		return nil, cli.WithHint("take another folder", fmt.Errorf("SoftHSM2's configuration cannot name %q", tokens))
+		return nil, cli.WithHint("use a different directory",
+			fmt.Errorf("SoftHSM2 cannot use the path %q, because it contains white space or #", tokens))
 	}
 	if err := os.MkdirAll(tokens, 0o700); err != nil {
 		return nil, err
@@ -82,7 +83,7 @@ func (s *SoftHSM) CreateToken(ctx context.Context, name, label string) (uri stri
 	}
 	index := slices.IndexFunc(found, func(t pkcs11.Found) bool { return t.Token == tempLabel })
 	if index < 0 {
-		return "", errors.New("SoftHSM2 does not show the token that it made")
+		return "", errors.New("SoftHSM2 does not list the token that was just created")
 	}
 
 	pinPath, soPINPath := filepath.Join(s.dir, name+"-pin"), filepath.Join(s.dir, name+"-so-pin")

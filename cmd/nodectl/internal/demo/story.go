@@ -43,13 +43,13 @@ func (d *Demo) formCluster(ctx context.Context) error {
 			if err := d.initCluster(ctx, n); err != nil {
 				return err
 			}
-			d.printOK("a begins cluster %.8s; its operator is Alice, whose key no node has", n.Cluster())
+			d.printOK("node a creates cluster %.8s; Alice is its operator, and no node has her key", n.Cluster())
 			continue
 		}
 		if err := d.join(ctx, n); err != nil {
 			return err
 		}
-		d.printOK("%s joins with a token of Alice's that it never sends, and gets its vote", name)
+		d.printOK("node %s proves that it has Alice's join token without sending it, and becomes a voter", name)
 	}
 	return nil
 }
@@ -61,14 +61,14 @@ func (d *Demo) createDKEK(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	d.printNote("each node draws a secret of its own and deals it to all; the DKEK is the XOR of them")
+	d.printNote("each node generates a secret and distributes shares of it; the DKEK is the XOR of the secrets")
 	if d.firstSharing, err = d.waitForSharing(ctx, opened); err != nil {
 		return err
 	}
 	if d.firstSharing.Plan.Origin != dkek.Dealt {
-		return errors.New("the DKEK was not dealt")
+		return errors.New("the DKEK was not generated jointly by the nodes")
 	}
-	d.printOK("%d holders, any %d of them suffice; in every device the DKEK has the check value %s",
+	d.printOK("%d nodes hold shares, and any %d can restore the DKEK; its check value is %s in every device",
 		len(d.firstSharing.Plan.Holders), d.firstSharing.Plan.Threshold, d.firstSharing.KCV)
 	return nil
 }
@@ -77,7 +77,7 @@ func (d *Demo) createDKEK(ctx context.Context) error {
 func (d *Demo) createKeys(ctx context.Context) error {
 	for i, kind := range d.devices.keyTypes() {
 		creator := d.nodes[i%len(d.nodes)]
-		done := d.App.StartProgress("making " + string(kind))
+		done := d.App.StartProgress("creating a key of type " + string(kind))
 		key, err := creator.CreateKey(ctx, node.KeySpec{Name: "demo/" + string(kind), Type: kind})
 		done()
 		if err != nil {
@@ -90,7 +90,7 @@ func (d *Demo) createKeys(ctx context.Context) error {
 			}
 		}
 		d.keys = append(d.keys, original)
-		d.printOK("%-10s made by %s, committed by a majority, unwrapped again and proven", kind, creator.name)
+		d.printOK("%-10s created on node %s, committed by a quorum, then unwrapped and verified", kind, creator.name)
 	}
 	return nil
 }
@@ -100,7 +100,8 @@ func (d *Demo) useKeys(ctx context.Context) error {
 		if err := d.checkKeys(ctx, n); err != nil {
 			return err
 		}
-		d.printOK("%s signs and decrypts with all %d keys; Go's standard library verifies", n.name, len(d.keys))
+		d.printOK("node %s signs or decrypts with all %d keys; Go's standard library verifies the results",
+			n.name, len(d.keys))
 	}
 	return nil
 }
@@ -116,7 +117,7 @@ func (d *Demo) checkKeys(ctx context.Context, n *demoNode) error {
 			return checkKey(ctx, key, original)
 		})
 		if err != nil {
-			return fmt.Errorf("%s at %s: %w", original.name, n.name, err)
+			return fmt.Errorf("key %s on node %s: %w", original.name, n.name, err)
 		}
 	}
 	return nil
@@ -130,7 +131,7 @@ func checkKey(ctx context.Context, key *node.Key, original demoKey) error {
 			return err
 		}
 		if string(plain) != string(demoMessage) {
-			return errors.New("decrypts to something else")
+			return errors.New("the decrypted message differs from the original")
 		}
 		return nil
 	}
@@ -159,7 +160,7 @@ func VerifyWithLibrary(public crypto.PublicKey, input, signature []byte) error {
 		ok = ed25519.Verify(public, input, signature)
 	}
 	if !ok {
-		return errors.New("the signature does not verify under the key's first public key")
+		return errors.New("the signature does not match the original public key")
 	}
 	return nil
 }
@@ -180,11 +181,11 @@ func (d *Demo) destroyNode(ctx context.Context) error {
 	if _, err := d.waitForLeader(ctx); err != nil {
 		return err
 	}
-	d.printOK("%s is gone: data folder, share, device and seal secret", gone.name)
+	d.printOK("node %s is destroyed, with its data directory, share, device and seal secret", gone.name)
 	if err := d.checkKeys(ctx, d.nodes[0]); err != nil {
 		return err
 	}
-	d.printOK("the others go on signing")
+	d.printOK("the remaining nodes can still sign")
 	return nil
 }
 
@@ -197,7 +198,7 @@ func (d *Demo) replaceNode(ctx context.Context) error {
 	if err := d.join(ctx, n); err != nil {
 		return err
 	}
-	d.printOK("d joins; its device is blank and it has no share")
+	d.printOK("node d joins; its device is blank and it has no share")
 	before := d.countReleases()
 	request := api.ReplaceRequest{Node: "d", Replaces: "c", CeremonyTerms: api.CeremonyTerms{Reason: "c was destroyed"}}
 	if d.provision, err = callWithRetry(ctx, d, d.operator.ReplaceDevice, request); err != nil {
@@ -207,18 +208,18 @@ func (d *Demo) replaceNode(ctx context.Context) error {
 		return err
 	}
 	if d.countReleases() <= before {
-		return errors.New("no release was recorded")
+		return errors.New("no node recorded the release of its share")
 	}
-	d.printOK("Alice approves; a and b each check her signature, record the release, and give their share")
+	d.printOK("Alice approves; nodes a and b each verify her signature, record the release, and send their share")
 	device, err := n.Device(ctx)
 	if err != nil {
 		return err
 	}
-	where := "in d's device"
+	where := "in node d's device"
 	if !device.Combines { // the device cannot reconstruct the DKEK from shares itself
-		where = "by d's host for its device, which cannot,"
+		where = "by node d's host, because its device cannot combine shares,"
 	}
-	d.printOK("the DKEK is put together %s and has the check value %s", where, d.firstSharing.KCV)
+	d.printOK("the DKEK is reconstructed %s and has the check value %s", where, d.firstSharing.KCV)
 	return nil
 }
 
@@ -238,7 +239,7 @@ func (d *Demo) checkRestoredKeys(ctx context.Context) error {
 	n := d.newestNode()
 	err := d.waitUntil(ctx, func() string {
 		p := n.RestoreProgress()
-		return fmt.Sprintf("d unwraps and proves: %d of %d keys", p.Done, p.Total)
+		return fmt.Sprintf("node d has restored and verified %d of %d keys", p.Done, p.Total)
 	}, func() (bool, error) {
 		p := n.RestoreProgress()
 		return p.Total == len(d.keys) && p.Done == p.Total, nil
@@ -249,13 +250,13 @@ func (d *Demo) checkRestoredKeys(ctx context.Context) error {
 	if err := d.checkKeys(ctx, n); err != nil {
 		return err
 	}
-	d.printOK("all %d keys answer in d's device under their first public keys", len(d.keys))
+	d.printOK("all %d keys work in node d's device and match the originals", len(d.keys))
 	return nil
 }
 
 // reshare waits for the reshare that follows the replacement, checks that the DKEK is unchanged, and removes c.
 func (d *Demo) reshare(ctx context.Context) error {
-	d.printNote("Alice's approval covered one reshare: to a, b and d, without c")
+	d.printNote("Alice's approval also covers new shares for nodes a, b and d, but not c")
 	sharing, err := d.waitForSharing(ctx, d.provision)
 	if err != nil {
 		return err
@@ -263,12 +264,12 @@ func (d *Demo) reshare(ctx context.Context) error {
 	if sharing.KCV != d.firstSharing.KCV {
 		return errors.New("the DKEK changed")
 	}
-	d.printOK("epoch %d is proven in scratch devices: same DKEK, new shares; c's share is worth nothing",
+	d.printOK("share set %d is verified in scratch devices; the DKEK is unchanged, and node c's share is useless",
 		sharing.Plan.Epoch)
 	request := api.MemberRemoveRequest{Node: "c"}
 	if _, err := callWithRetry(ctx, d, d.operator.RemoveMember, request); err != nil {
 		return err
 	}
-	d.printOK("c is removed; its ID never comes back")
+	d.printOK("node c is removed, and its ID can never be reused")
 	return nil
 }

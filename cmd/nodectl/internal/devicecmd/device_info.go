@@ -21,11 +21,13 @@ func deviceInfo(a *cli.App) *cobra.Command {
 	var query api.DeviceQuery
 	var local *localdevice.Local
 	c := &cobra.Command{
-		Use: "info", Short: "ask a node about its device now, or a device itself", Args: cobra.NoArgs,
-		Long: `Asks a node about its device. With --device or --config it opens a device of this
-machine instead, which no node may have open, and shows what the device tells
-without a PIN. With the PIN from --pin-source it also shows the KCV. Of a PKCS#11
-token it says whether it can be a member's device; some tell that only with the PIN.`,
+		Use: "info", Short: "show the current state of a node's device or a local device", Args: cobra.NoArgs,
+		Long: `Queries a node for the current state of its device.
+
+With --device or --config, it opens a device on this machine instead, and shows what
+is available without a PIN. The device must not be in use by a node. With --pin-source,
+it also shows the DKEK's key check value (KCV). For a PKCS#11 token, it reports whether
+a cluster member can use the token; some tokens require the PIN for this test.`,
 		Example: `  nodectl device info --node node-2
   nodectl device info --device smartcard-hsm:serial=DENK0100000`,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -43,8 +45,8 @@ token it says whether it can be a member's device; some tell that only with the 
 	}
 	local = localdevice.AddFlags(a, c).WithPINFlags(c)
 	c.Flags().Lookup("pin-source").Usage = "with --device or --config, log in with the device's PIN, " +
-		cli.SourceHelp + "; by default without a login"
-	c.Flags().StringVar(&query.Node, "node", "", "`NODE`; by default the one that answers")
+		cli.SourceHelp + "; by default no login is attempted"
+	c.Flags().StringVar(&query.Node, "node", "", "`NODE` whose device to show; by default the node that responds")
 	return c
 }
 

@@ -18,22 +18,27 @@ func deviceList(a *cli.App, machine localdevice.HostEnv) *cobra.Command {
 	var local bool
 	var module string
 	c := &cobra.Command{
-		Use: "list", Short: "list the devices as their nodes last reported", Args: cobra.NoArgs,
-		Long: `Lists the devices by their nodes' names. KEYS is how many of all key versions a device
-holds. FAILED is how many could not be loaded or verified yet; the node tries them
-again. USES/S is how many operations it performs per second, WAITING how many wait for
-it, RUNNING how many it does now, PARALLEL how many it can do at a time, and CAPACITY
-how many a second it can do, of the kinds that it did lately. STATE is "no answer" if
-the node does not answer; its keys are then as it last reported. DKEK says who had the
-whole DKEK in memory: the host of a software device always has it, other hosts only if
-they reconstructed it (docs/design/threats.md). In a pipe, USES/S, RUNNING and
-PARALLEL are headed RATE, UNDER-WAY and AT-ONCE.
+		Use: "list", Short: "list the nodes' devices and their last reported state", Args: cobra.NoArgs,
+		Long: `Lists each node's device. The columns include:
 
-With --local it lists the card readers of this machine instead, and the cards in
-them. The serial of a SmartCard-HSM is the one in its smartcard-hsm: URI. A card
-that a node or another program uses is not disturbed. With --module as well, it
-lists the tokens of a PKCS#11 module, each with its URI. MEMBER is "no" for a token
-that cannot be a member's device; device info tests the others.`,
+  STATE      "no answer" if the node does not respond; KEYS is then its last report
+  KEYS       how many of the cluster's key versions the device holds
+  FAILED     key versions that failed to load or verify; the node retries them
+  USES/S     key operations per second (RATE in a pipe)
+  WAITING    operations queued for the device
+  RUNNING    operations in progress (UNDER-WAY in a pipe)
+  PARALLEL   how many operations can run at once (AT-ONCE in a pipe)
+  CAPACITY   how many operations per second are possible, for the recent workload
+  DKEK       where the complete DKEK has been in memory
+
+The host of a software device always has the DKEK in memory. Other hosts have had it
+only if they reconstructed it from shares (see docs/design/threats.md).
+
+With --local, it lists this machine's card readers and cards instead, without
+disturbing cards that are in use. Use a SmartCard-HSM's serial in its smartcard-hsm:
+URI. With --local and --module, it lists a PKCS#11 module's tokens and their URIs.
+MEMBER is "no" for a token that a cluster member cannot use; test the other tokens
+with nodectl device info.`,
 		Example: "  nodectl device list\n  nodectl device list --local --module /usr/lib/softhsm/libsofthsm2.so",
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
@@ -44,7 +49,7 @@ that cannot be a member's device; device info tests the others.`,
 			case local:
 				return localdevice.PrintReaders(ctx, a, machine)
 			case module != "":
-				return cli.UsageErrorf("--module is for --local: the tokens of this machine")
+				return cli.UsageErrorf("--module requires --local")
 			}
 			var list api.Devices
 			if err := a.Call(ctx, api.DeviceList, nil, &list); err != nil {
@@ -54,7 +59,7 @@ that cannot be a member's device; device info tests the others.`,
 		},
 	}
 	c.Flags().BoolVar(&local, "local", false, "list the card readers of this machine")
-	c.Flags().StringVar(&module, "module", "", "with --local, the PKCS#11 module at `PATH` and its tokens")
+	c.Flags().StringVar(&module, "module", "", "with --local, list the tokens of the PKCS#11 module at `PATH`")
 	return c
 }
 

@@ -66,10 +66,10 @@ func (m keyMechanisms) printRow(w io.Writer) {
 func deviceMechanisms(a *cli.App) *cobra.Command {
 	var local *localdevice.Local
 	c := &cobra.Command{
-		Use: "mechanisms --device URI", Short: "list what a device can do, by types of key", Args: cobra.NoArgs,
-		Long: `Lists the types of key that the device can make and restore from their backup, and
-what it can do with each. For a SmartCard-HSM these are the types that nodectl
-device enroll found.`,
+		Use: "mechanisms --device URI", Short: "list a device's supported key types and operations", Args: cobra.NoArgs,
+		Long: `Lists the key types that the device can generate and restore from a backup, and the
+operations that it supports for each. For a SmartCard-HSM, these are the types that
+nodectl device enroll detected.`,
 		Example: "  nodectl device mechanisms --device smartcard-hsm:serial=DENK0100000",
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
@@ -84,7 +84,7 @@ device enroll found.`,
 			case !token.Capabilities().Wraps(): // the device cannot export wrapped keys, so it may not generate any
 				a.Infof("%v", hsm.ErrWrapsNothing)
 			case len(list) == 0:
-				a.Infof("it makes no keys before it is enrolled: nodectl device enroll")
+				a.Infof("the device cannot generate keys until it is enrolled: run nodectl device enroll")
 			}
 			return a.PrintResult(list, func(w io.Writer) {
 				cli.Header(w, "TYPE", "SIGN", "DECRYPT", "DERIVE", "SYMMETRIC")

@@ -13,9 +13,9 @@ func deviceObjects(a *cli.App) *cobra.Command {
 	var local *localdevice.Local
 	c := &cobra.Command{
 		Use: "objects --device URI", Short: "list the keys that are on a device", Args: cobra.NoArgs,
-		Long: `Logs in to a device and lists its keys: slots, types, labels, the fingerprints of
-their public keys (SHA-256 of the DER), and the tags that their maker gave them.
-The keys of a member belong to its cluster: nodectl key list shows their names.`,
+		Long: `Logs in to a device and lists each key's slot, type, label, public key fingerprint
+(SHA-256 of the DER encoding), and the tag set by the program that created it. The keys
+on a member's device belong to its cluster; run nodectl key list to see their names.`,
 		Example: "  nodectl device objects --device smartcard-hsm:serial=DENK0100000 --pin-source file:/run/pin",
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)

@@ -53,11 +53,11 @@ func deviceQuarantine(a *cli.App) *cobra.Command {
 		c.MarkFlagRequired("node")
 		if act == fsm.ActAdopt {
 			c.Flags().StringVar(&name, "name", "",
-				"`NAME` or NAME@VERSION that it becomes; by default the version that it was before a restore")
+				"`NAME` or NAME@VERSION for the adopted key; by default the version that it was before a restore")
 			c.Flags().BoolVar(&deleteAfter, "delete-object", false,
-				"delete the object afterwards: the program that made it no longer finds its key")
+				"delete the object after adopting it; the program that created it will no longer find its key")
 		} else {
-			c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+			c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 		}
 		return a.WithDualControl(c)
 	}
@@ -65,18 +65,18 @@ func deviceQuarantine(a *cli.App) *cobra.Command {
 	c := deviceQuarantineList(a)
 	c.AddCommand(
 		newSubcommand(fsm.ActAdopt, "adopt a quarantined object as a key",
-			`Makes the object's key a key of the cluster, with the checks of nodectl key import: a
-key that was destroyed stays destroyed. The cluster wraps it and loads it into its
-devices. The object itself stays in its slot, with its label and ID, by which the
-program that made it finds it; --delete-object deletes it. An object that a
-custodian made is deleted in any case.
+			`Imports a quarantined object as a key of the cluster, which wraps the key and loads it
+into its devices. The checks of nodectl key import apply, so a destroyed key cannot be
+adopted. An object that another program created stays in its slot, with its label and
+ID, so that the program can still find it; pass --delete-object to delete it. An object
+that keycustodian created is always deleted after adoption.
 
-An object from before a restore or a recovery needs no --name: it becomes the
-version in its label again, under the key's rule. A key with a rule gets no other
-name. If the whole key was lost, it gets every usage of its type, and no labels or
-clients. Adopting the same version at another node deletes the copy there. The version
-returns without its certificate: store that again with nodectl key certificate set.`, " --name found"),
-		newSubcommand(fsm.ActDelete, "delete an object", "", ""))
+An object from before a restore or recovery needs no --name. It becomes the key version
+in its label again, and the key's approval rule applies. A key with a rule cannot be
+adopted under another name. If the whole key was lost, it gets every usage of its type,
+and no labels or clients. Adopting the same version on another node deletes that node's
+object. The certificate is not restored: add it with nodectl key certificate set.`, " --name found"),
+		newSubcommand(fsm.ActDelete, "delete an object from a node's device", "", ""))
 	return c
 }
 
@@ -87,7 +87,7 @@ func deleteObject(ctx context.Context, s *cli.Session, node string, slot uint32)
 		return err
 	}
 	object, description := fmt.Sprintf("the object in slot %d of node %s", slot, node), describe.ObjectInSlot(d, slot)
-	if err := s.App.Confirm(ctx, object+" is deleted: "+description); err != nil {
+	if err := s.App.Confirm(ctx, object+" will be deleted: "+description); err != nil {
 		return err
 	}
 	ack, err := s.Operator().DeleteObject(ctx, node, slot)
@@ -111,7 +111,7 @@ func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, 
 	if name == "" {
 		// keycustodian labels its objects NAME@VERSION, but a label of the maximum length may have been truncated.
 		if !isCustodianObject || len(object.Label) >= hsm.MaxLabel || !strings.Contains(object.Label, "@") {
-			return cli.UsageErrorf("slot %d of node %s holds no object whose label says which key it was: give --name",
+			return cli.UsageErrorf("--name is required: slot %d of node %s has no object whose label identifies a key",
 				slot, node)
 		}
 		name = object.Label
@@ -124,19 +124,19 @@ func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, 
 	if err != nil {
 		return err
 	}
-	adopted := fmt.Sprintf("the object in slot %d of node %s is key %s now", slot, node, name)
+	adopted := fmt.Sprintf("the object in slot %d of node %s was adopted as key %s", slot, node, name)
 	if deleteAfter {
 		deleteAck, err := s.Operator().DeleteObject(ctx, node, slot)
 		if err == nil {
 			ack = deleteAck
 		} else if !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // the node may already have deleted the object
-			return fmt.Errorf("%s, but was not deleted: %w", adopted, err)
+			return fmt.Errorf("%s, but could not be deleted from that slot: %w", adopted, err)
 		}
-		return a.ReportSuccess(ack, "%s, and was deleted there", adopted)
+		return a.ReportSuccess(ack, "%s, and was deleted from that slot", adopted)
 	}
 	if !isCustodianObject {
-		return a.ReportSuccess(ack, "%s; an object of another program stays there too, with its label and ID: "+
-			"nodectl device aside delete %d --node %s deletes it",
+		return a.ReportSuccess(ack, "%s; an object that another program created keeps its slot, label and ID. "+
+			"To delete it, run nodectl device quarantine delete %d --node %s",
 			adopted, slot, node)
 	}
 	// The node's deletion can fail, so check the slot again. The adoption has succeeded even if this query fails.
@@ -144,7 +144,7 @@ func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, 
 		return a.ReportSuccess(ack, "%s; nodectl device quarantine --node %s shows whether it is still quarantined",
 			adopted, node)
 	}
-	return a.ReportSuccess(ack, "%s, and is no longer kept aside", adopted)
+	return a.ReportSuccess(ack, "%s, and is no longer quarantined", adopted)
 }
 
 // findCustodianObject returns the quarantined object in a slot. The boolean is false if there is none, or if it was
@@ -166,12 +166,12 @@ func deviceQuarantineList(a *cli.App) *cobra.Command {
 	var query api.DeviceQuery
 	c := &cobra.Command{
 		Use: "quarantine", Aliases: []string{"aside"},
-		Short: "list a device's quarantined objects (or adopt, delete one)",
+		Short: "list, adopt or delete a device's quarantined objects",
 		Args:  cobra.NoArgs,
-		Long: `Lists the quarantined objects in a node's device. They are not keys of the cluster:
-another program made them, or they are from before a restore. As no backup of them is
-known, the device is neither wiped nor provisioned again while it holds any. Adopt or
-delete them; that works even if the device cannot be used.`,
+		Long: `Lists the quarantined objects in a node's device. These are not keys of the cluster:
+another program created them, or they date from before a restore. They have no known
+backup, so the device cannot be wiped or reprovisioned until you adopt or delete them.
+You can do so even if the device is otherwise unusable.`,
 		Example: "  nodectl device quarantine --node node-2",
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
@@ -184,11 +184,12 @@ delete them; that works even if the device cannot be used.`,
 				a.Infof("%s", cli.UnknownObjectsMessage(d.UnknownObjects))
 			}
 			if d.MoreAside > 0 { // the response was truncated; print the note below the table
-				defer a.Infof("%s in higher slots: they are listed when these are gone",
+				defer a.Infof("%s in higher slots; adopt or delete the listed objects to see the rest",
 					words.Count(d.MoreAside, "more object is", "more objects are"))
 			}
 			for _, o := range d.Copies { // other programs' objects whose keys the cluster also has
-				a.Infof("not listed: slot %d, %q: %s, and stays for the program that made it", o.Slot, o.Label, o.Why)
+				a.Infof("not listed: slot %d, %q: %s, and is kept for the program that created it",
+					o.Slot, o.Label, o.Why)
 			}
 			aside := append([]api.AsideObject{}, d.Aside...) // encode an empty list as [], not null
 			return a.PrintResult(aside, func(w io.Writer) {
@@ -199,6 +200,6 @@ delete them; that works even if the device cannot be used.`,
 			})
 		},
 	}
-	c.Flags().StringVar(&query.Node, "node", "", "`NODE`; by default the one that answers")
+	c.Flags().StringVar(&query.Node, "node", "", "`NODE` whose objects to list; by default the node that responds")
 	return c
 }

@@ -85,7 +85,7 @@ func TestFromTheBox(t *testing.T) {
 	d.says(d.nodectl(0, "device", "info", "--device", uri), "blank")
 	d.says(d.nodectl(1, "device", "init", "--device", uri, "--pin-source", known, "--so-pin-source", so), "PIN of the manuals")
 	d.says(d.nodectl(0, "device", "init", "--device", uri, "--pin-source", pin, "--so-pin-source", so, "--label", "box"), "is initialised", "box")
-	d.says(d.nodectl(0, "device", "mechanisms", "--device", uri), "before it is enrolled")
+	d.says(d.nodectl(0, "device", "mechanisms", "--device", uri), "until it is enrolled")
 	record := filepath.Join(d.dir, "enrolment.json")
 	d.says(d.nodectl(0, "device", "enroll", "--device", uri, "--pin-source", pin, "--scratch", "--out", record,
 		"--types", "rsa-1024,ecdsa-p256,ed25519,aes-128"), "3 of 4 types can be restored")
