@@ -124,7 +124,7 @@ func TestMerge(t *testing.T) {
 		t.Error("a CRL for end entities must cover them, and no CA")
 	}
 	for want, c := range map[string][2]int64{
-		"#8 1:1 2:6 []": {1, -1}, "#8 1:4 2:6 [0x1": {1, 4}, "0x1 is permanently": {1, 8},
+		"#8 1:1 2:6 []": {1, -1}, "#8 1:4 2:6 [replacing the revocation reason of serial 0x1": {1, 4}, "serial 0x1 is permanently": {1, 8},
 		"#8 1:1 2:0 [": {2, -1}, "#8 1:1 [": {2, 8}, "#8 1:1 2:6 -1:5 []": {-1, 5},
 	} {
 		n := must(Merge(ca, []*List{base}))

@@ -74,7 +74,8 @@ func TestRunRefusesAndSaysWhy(t *testing.T) {
 	for what, path := range map[string]string{"another process answers": sock, "no socket": file} {
 		m.refused(what, []string{"node late", path, what}, "change the socket setting", append(seal, "--socket", path)...)
 	}
-	m.refused("no folder for the socket", []string{"node late", "no such file"}, "create or mount the missing directory", append(seal, "--socket", "/none/socket")...)
+	m.refused("no folder for the socket", []string{"node late", "no such file"}, "create or mount the missing directory",
+		append(seal, "--socket", "/none/socket")...)
 	m.refused("a socket's path that is too long", []string{"node late", "set a shorter one"}, "change the socket setting",
 		append(seal, "--socket", "/"+strings.Repeat("x", 120))...)
 	m.refused("no folder for the device", []string{"node late", "no such file"}, "make the folder",
