@@ -23,7 +23,7 @@ func TestInitNamesWhatTheProgramDoesWrong(t *testing.T) {
 		"it drops the result": {func(ctx context.Context, log node.HostLog, entry []byte) (uint64, any, error) {
 			index, _, err := log.Append(ctx, entry)
 			return index, nil, err
-		}, "what Replica.Apply returned"},
+		}, "instead of the result of Replica.Apply"},
 		"it leaves the tag on": {func(ctx context.Context, log node.HostLog, entry []byte) (uint64, any, error) {
 			return log.Append(ctx, nodetest.Tag(entry))
 		}, "RaftOptions.Tag"},
@@ -41,7 +41,7 @@ func TestInitNamesWhatTheProgramDoesWrong(t *testing.T) {
 				if err == nil || !strings.Contains(err.Error(), test.says) || time.Since(start) > 10*time.Second {
 					t.Fatalf("after %v: %v", time.Since(start), err)
 				}
-				if said := m.Explained(err); !strings.Contains(said.Hint, "correct the program") || strings.Contains(said.Message, "repeat") {
+				if said := m.Explained(err); !strings.Contains(said.Hint, "fix the program") || strings.Contains(said.Message, "repeat") {
 					t.Errorf("%+v", said)
 				}
 			})

@@ -191,7 +191,7 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 			if said := m.Explain(err); !errors.Is(err, node.ErrStale) || !strings.Contains(said.(*api.Error).Hint, "cluster resume") {
 				t.Errorf("%s uses keys for longer than without a majority: %v, %+v", m.Name, err, said)
 			}
-			if err := m.Ready(); err == nil || !strings.Contains(err.Error(), "put back") {
+			if err := m.Ready(); err == nil || !strings.Contains(err.Error(), "rolled back") {
 				t.Errorf("%s is ready: %v", m.Name, err)
 			}
 			f.CheckSign(m, "before") // the program itself
@@ -278,7 +278,7 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 					t.Fatalf("%s does not refuse", m.Name)
 				}
 				said := m.Explain(err).(*api.Error)
-				if said.Code != api.CodeWrongState || !strings.Contains(said.Message+said.Hint, "before the custodians had a cluster") ||
+				if said.Code != api.CodeWrongState || !strings.Contains(said.Message+said.Hint, "predates this cluster") ||
 					!strings.Contains(said.Hint, "made after cluster init") {
 					t.Errorf("%s: %#v", m.Name, said)
 				}

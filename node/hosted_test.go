@@ -396,7 +396,7 @@ func TestAHostThatIsPutBack(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, m := range f.Members {
-			if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.Ed25519}); err == nil || !strings.Contains(err.Error(), "put back") {
+			if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.Ed25519}); err == nil || !strings.Contains(err.Error(), "rolled back") {
 				t.Errorf("%s: a key is made in a state that was put back: %v", m.Name, err)
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)

@@ -191,7 +191,7 @@ func TestAStaleTokenIsCalledSo(t *testing.T) {
 	if err := json.Unmarshal(answer, &said); err != nil {
 		t.Fatal(err)
 	}
-	if said.Code != api.CodeExpired || !strings.Contains(said.Message, "the token is stale: ") ||
+	if said.Code != api.CodeExpired || !strings.Contains(said.Message, "the join token is stale: ") ||
 		!strings.Contains(said.Message, "127.0.0.1:7400 holds the key") || !strings.Contains(said.Hint, "cluster token") {
 		t.Errorf("%+v", said)
 	}

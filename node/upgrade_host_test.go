@@ -140,7 +140,7 @@ func restoredByAnOldBuild(t *testing.T, known bool) {
 	g.start(late, true)
 	g.eventually("it got the snapshot", func() bool { return late.received.Load() > 0 && slices.Contains(late.table(), "after the snapshot") })
 	lead(first)
-	const why = "a build without custodians"
+	const why = "a build without keycustodian"
 	token := cluster.Token()
 	if !known {
 		if err := late.node.Join(t.Context(), token); err != nil {

@@ -31,8 +31,8 @@ func TestBackupExtract(t *testing.T) {
 	}{
 		{"cluster backup inspect @/one", "nodectl cluster backup extract", false},
 		{"cluster backup extract @/gz --out @/out", "compressed with gzip", false},
-		{"cluster backup extract @/cut --out @/out", "ends early", false},
-		{"cluster backup extract @/two --out @/out", "has 2 sections", false},
+		{"cluster backup extract @/cut --out @/out", "unexpected end of data", false},
+		{"cluster backup extract @/two --out @/out", "has 2 keycustodian sections", false},
 		{"cluster backup extract @ --out @/out", "must be a regular file", false},
 		{"cluster backup extract @/one --out @/out", "which is unsigned", true},
 		{"cluster backup extract @/one --out @/out", "is there already", false},

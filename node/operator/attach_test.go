@@ -88,7 +88,7 @@ func TestARepeatedRequestAttaches(t *testing.T) {
 			{"outage", withOutage, replace(""), "outage is true, not false"},
 			{"writer", escrow(second, false), escrow("", false), "its node is"},
 			{"collection", escrow(second, true), escrow(second, false), "collect files is true, not false"},
-			{"set", govern(0), govern(7), "another operator set"},
+			{"set", govern(0), govern(7), "not based on the current version"},
 			{"rule", rule(1), rule(2), ""},
 			{"copies", copies(2), copies(3), ""},
 			{"usage", imports(api.VerbDecrypt), imports(), ""},

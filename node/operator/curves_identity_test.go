@@ -34,7 +34,7 @@ func TestGenericCurvesAuthenticateNobody(t *testing.T) {
 
 			request := api.ClientAddRequest{Name: "app", Role: api.Approver, Public: spki}
 			_, err = c.ClientAdd(ctx, request)
-			wantText(t, err, "public: not a DER SubjectPublicKeyInfo of a known kind")
+			wantText(t, err, "public must be a DER SubjectPublicKeyInfo of a supported key type")
 			login := &api.LoginBinding{Keys: [][]byte{spki}}
 			_, err = c.ClientAdd(ctx, api.ClientAddRequest{Name: "app", Role: api.User, Auth: api.AuthLogin, Login: login})
 			wantText(t, err, "login: key 1 is not")

@@ -56,7 +56,7 @@ func (r *repair) deadMachine() {
 	r.at("b").destroy()
 	r.diagnose()
 	r.at("alice").carry(r.at("d"), "cluster.json")
-	r.says(r.follow("node replace"), "which b had, still has the DKEK")
+	r.says(r.follow("node replace"), "last used by b, still has the DKEK")
 	r.follow("device retire")
 }
 

@@ -85,7 +85,7 @@ func TestRekey(t *testing.T) {
 	if says(said, "lost for good", "gone@1"); code != 0 {
 		t.Fatalf("exit %d: %s", code, said)
 	}
-	says(p.Nodectl(nil, "dkek", "status"), "done", "copies of data folders")
+	says(p.Nodectl(nil, "dkek", "status"), "done", "copies of data directories")
 	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "is there already")
 
 	if opened(t, former, before) == 0 || opened(t, former, after) != 0 {

@@ -29,7 +29,7 @@ func (r *repair) stolen() {
 	r.page = readPage(r.t, "repair/stolen.md")
 	r.page.blocks = slices.DeleteFunc(r.page.blocks, isForStolenMachine)
 	r.replaceDevice()
-	r.says(r.follow("device replace"), "which b had, still has the DKEK")
+	r.says(r.follow("device replace"), "last used by b, still has the DKEK")
 	r.allRetired()
 	r.refused("alice", "nodectl dkek create --reason stolen", "nodectl dkek rekey")
 	r.page.end()

@@ -159,7 +159,7 @@ func TestBackupsAreDeletedWhileNoneCanBeWritten(t *testing.T) {
 		clustertest.Must(f.t, os.Mkdir(filepath.Join(f.dir, "."+m.Name+"-"+m.Cluster().String()[:8]+"-new"), 0o700))
 		f.setRule("b")
 		f.schedule(m, 1)
-		if kept, warning := f.files(""), f.warning(m); len(kept) != 2 || !strings.Contains(warning, "writes no scheduled backups") {
+		if kept, warning := f.files(""), f.warning(m); len(kept) != 2 || !strings.Contains(warning, "scheduled backups are failing") {
 			f.t.Errorf("kept: %v; %s", kept, warning)
 		}
 	})

@@ -140,7 +140,7 @@ func TestStatusWarnsOfBackups(t *testing.T) {
 		maker.Start()
 
 		joined := c.Add()
-		if _, warning := aboutBackups(t, b, joined); !strings.Contains(warning, "make a backup now") || !strings.HasSuffix(warning, ": "+joined.Name) {
+		if _, warning := aboutBackups(t, b, joined); !strings.Contains(warning, "create a backup now") || !strings.HasSuffix(warning, ": "+joined.Name) {
 			t.Errorf("after a join: %q", warning)
 		}
 
@@ -150,7 +150,7 @@ func TestStatusWarnsOfBackups(t *testing.T) {
 		schedule(maker, node.BackupSchedule{Dir: inTheWay})
 		c.Eventually("another member warns of the failure", func() bool {
 			_, warning := aboutBackups(t, b, asked)
-			return strings.Contains(warning, maker.Name+" writes no scheduled backups") && strings.Contains(warning, inTheWay)
+			return strings.Contains(warning, "backups are failing on "+maker.Name) && strings.Contains(warning, inTheWay)
 		})
 		if err := os.Remove(inTheWay); err != nil {
 			t.Fatal(err)

@@ -50,7 +50,7 @@ func TestACeremonySaysWhatItWaitsFor(t *testing.T) {
 		c.Eventually("the ceremony says what it waits for", func() bool { return len(show().Waiting) > 0 })
 		virtualtime.Sleep(time.Minute)
 		waiting := show().Waiting
-		if len(waiting) != 1 || waiting[0].Node != stuck.Name || !strings.Contains(waiting[0].Why, "the SO-PIN is needed") ||
+		if len(waiting) != 1 || waiting[0].Node != stuck.Name || !strings.Contains(waiting[0].Why, "SO-PIN is required") ||
 			!strings.Contains(waiting[0].Why, "nodectl device enter so-pin") {
 			t.Errorf("it waits for %+v", waiting)
 		}
@@ -146,7 +146,7 @@ func TestACeremonyNamesASilentRecipient(t *testing.T) {
 		virtualtime.Sleep(time.Minute)
 		var shown api.Ceremony
 		clustertest.Call(c, asked, api.CeremonyShow, api.CeremonyQuery{ID: opened.ID.String()}, &shown)
-		if w := shown.Waiting; len(w) != 1 || w[0].Node != away.Name || !strings.Contains(w[0].Why, "does not answer") {
+		if w := shown.Waiting; len(w) != 1 || w[0].Node != away.Name || !strings.Contains(w[0].Why, "does not respond") {
 			t.Errorf("it waits for %+v", w)
 		}
 	})

@@ -49,7 +49,7 @@ func TestARekeyGivesALostDeviceTheDKEKOnlyIfThatIsAccepted(t *testing.T) {
 			r := startRekeying(t, 3, nodetest.Options{Configure: readUpTo})
 			stolen, serial := r.Members[2], serialOf(r.Members[2])
 			recordLoss(r.Cluster, serial)
-			wantWeakness(t, r.Cluster, stolen.Name+" still uses it")
+			wantWeakness(t, r.Cluster, stolen.Name+" still uses this device")
 			check, err := r.Leader().CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
 			if clustertest.Must(t, err); !slices.Contains(check.Warnings, safety.LostDeviceWarning(stolen.Name, serial)) {
 				t.Errorf("the check warns of %q", check.Warnings)

@@ -94,7 +94,7 @@ func TestASignedFieldAcceptsAnOutage(t *testing.T) {
 		alice := clustertest.Dial(r.Cluster, r.Operators[0], m)
 		finish(alice.DKEKRekey(t.Context(), api.RekeyRequest{Step: api.RekeyDeal, AcceptOutage: true}))
 		_, err := alice.DKEKRekey(t.Context(), api.RekeyRequest{Step: api.RekeyRewrap, AcceptOutage: true})
-		wantText(t, fmt.Sprint(err), "only a deal")
+		wantText(t, fmt.Sprint(err), `only for the step "deal"`)
 		clustertest.RekeyStep(r.Cluster)
 		finish(alice.DeviceReplace(t.Context(), api.ReplaceRequest{Node: m.Name, AcceptOutage: true}))
 	})

@@ -192,7 +192,7 @@ func TestApproversAreToldWhatIsUnwise(t *testing.T) {
 		approve("no backup from before the rekey", "stops before step 3")
 		clustertest.Call(r.Cluster, m, api.DKEKRekey, api.RekeyRequest{Step: api.RekeyRewrap}, &opened)
 		approve("no backup from before the rekey")
-		wantText(t, clustertest.RekeyStatus(r.Cluster).Todo, "no key can be made", "waits for an escrow")
+		wantText(t, clustertest.RekeyStatus(r.Cluster).Todo, "no key can be created", "needs an escrow")
 		clustertest.Call(r.Cluster, m, api.DeviceReplace, api.ReplaceRequest{Node: m.Name}, &opened)
 		approve("only the former DKEK has escrow")
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)

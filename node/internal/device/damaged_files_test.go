@@ -31,7 +31,7 @@ func TestDamagedSlotsAreSaid(t *testing.T) {
 				f.Leader()
 				f.AwaitDevice(m)
 				f.Eventually("it is said", func() bool {
-					return clustertest.HasWarning(t, f.Cluster, m, "on this node", `"slots"`, "kept aside", "no key is lost")
+					return clustertest.HasWarning(t, f.Cluster, m, "on this node", `"slots"`, "quarantined", "no key is lost")
 				})
 				f.CheckSign(m, "before")
 				f.Create(m, "after", hsm.ECDSAP256)

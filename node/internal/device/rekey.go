@@ -61,7 +61,7 @@ func (d *Device) blobFor(key *fsm.Key, version *fsm.Version) ([]byte, error) {
 	if err := d.CheckUsable(); err != nil {
 		return nil, err
 	}
-	return nil, fmt.Errorf("%w, and %s@%d is not wrapped under the one in device %s",
+	return nil, fmt.Errorf("%w, and key %s@%d is not wrapped under the DKEK that device %s holds",
 		ErrRekey, key.Name, version.N, d.Serial())
 }
 

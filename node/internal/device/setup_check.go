@@ -20,7 +20,7 @@ import (
 func (d *Device) CheckReadyForSetup(ctx context.Context) error {
 	info, err := d.Info(ctx)
 	if err != nil {
-		return fmt.Errorf("its device does not answer: %w", err)
+		return fmt.Errorf("the node's device does not respond: %w", err)
 	}
 	if len(d.Capabilities().Types) == 0 {
 		return d.CannotGenerateError()
@@ -52,7 +52,8 @@ func (d *Device) CheckReadyForSetup(ctx context.Context) error {
 	}
 	objects, err := d.listContents(ctx, info)
 	if len(objects) > 0 {
-		return fmt.Errorf("device %s is in use, with %s: take a blank one, or keep its keys with node setup --adopt",
+		return fmt.Errorf("device %s already contains %s: use a blank device, or keep its keys with "+
+			"nodectl node setup --adopt",
 			info.Serial, words.Count(len(objects), "object"))
 	}
 	return err

@@ -95,12 +95,12 @@ func SharedDeviceWarnings(view *fsm.View) (warnings []string) {
 			for _, sharer := range sharers {
 				names = append(names, sharer.Name)
 			}
-			warnings = append(warnings, fmt.Sprintf("%s have one and the same device, %s %s: "+
-				"if one of them initialises it, the others lose what is in it, "+
-				"and a key in it has fewer copies than are counted. "+
-				"Give each member a device of its own, or a partition of its own in a network HSM. "+
-				"If the device was moved, start the node that had it without it, "+
-				"or if that node does not come back: nodectl cluster remove NODE",
+			warnings = append(warnings, fmt.Sprintf("members %s use the same device, %s %s: "+
+				"initialising it on one member erases it for all of them, "+
+				"and its keys have fewer copies than reported. "+
+				"Give each member its own device, or its own partition in a network HSM. "+
+				"If the device was moved, start its previous node without it, "+
+				"or if that node is permanently gone, run nodectl cluster remove NODE",
 				strings.Join(names, " and "), m.Device.Kind, m.Device.Serial))
 		}
 	}

@@ -135,7 +135,7 @@ func TestADeviceOfTwoMembers(t *testing.T) {
 		browser := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		warned := func() bool {
 			st := clustertest.Decode[api.Status](t, browser.Get(c.Leader(), "/v1/status"))
-			return strings.Contains(strings.Join(st.Warnings, "\n"), a.Name+" and "+b.Name+" have one and the same device, soft P1")
+			return strings.Contains(strings.Join(st.Warnings, "\n"), a.Name+" and "+b.Name+" use the same device, soft P1")
 		}
 		if !warned() {
 			t.Error("status does not warn of it")

@@ -152,12 +152,12 @@ func TestAWipeThatFailsIsLoggedAsOne(t *testing.T) {
 		log := &clustertest.LockedBuffer{}
 		c := nodetest.StartWith(t, 1, nodetest.Options{Logger: slog.New(slog.NewTextHandler(log, nil))})
 		m, b := c.Members[0], clustertest.NewBrowser(t, c, c.Operators[0].Key)
-		const wiped = "the device is wiped"
+		const wiped = "the device was wiped"
 		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInitialise, Times: 1, Err: &hsm.Error{Op: "initialise", Err: hsm.ErrUnsupported}})
 		if reply := b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], m)); reply.Status == 200 {
 			t.Fatal("the wipe did not fail")
 		}
-		if said := string(log.Bytes()); strings.Contains(said, wiped) || !strings.Contains(said, "the wipe of the device failed") {
+		if said := string(log.Bytes()); strings.Contains(said, wiped) || !strings.Contains(said, "failed to wipe the device") {
 			t.Errorf("after a wipe that failed, the log says:\n%s", said)
 		}
 		clustertest.Decode[api.Ack](t, b.Post(m, "/v1/device/wipe", clustertest.WipeRequest(t, c.Operators[0], m)))

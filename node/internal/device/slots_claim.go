@@ -121,7 +121,7 @@ func (s *SlotTable) notScannedError() error {
 		return err
 	}
 	s.device.RequestProbe()
-	return fmt.Errorf("node: the device's keys are not listed yet: %w", hsm.ErrGone)
+	return fmt.Errorf("node: the device has not been scanned for keys yet: %w", hsm.ErrGone)
 }
 
 // releaseIfStaleLocked ends the claim on slot if it predates the last Invalidate, and reports whether
@@ -216,7 +216,7 @@ func (s *SlotTable) registerKey(
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if stale := s.releaseIfStaleLocked(slot); stale {
-		return nil, fmt.Errorf("node: the device was changed meanwhile: %w", hsm.ErrGone)
+		return nil, fmt.Errorf("node: the device changed during the operation: %w", hsm.ErrGone)
 	}
 
 	if existing := s.loaded.get(ref); existing != nil && existing.Slot != slot {

@@ -118,7 +118,7 @@ func (s *SlotTable) abortEviction(victim *loadedKey, cause error) error {
 	} else {
 		s.undoWithdraw(victim)
 	}
-	return fmt.Errorf("node: evict a key: %w", cause)
+	return fmt.Errorf("node: cannot evict a key from the device: %w", cause)
 }
 
 // isClashError reports whether err is an [hsm.ClashError], which is how a device reports a conflict: it
@@ -199,7 +199,7 @@ func (s *SlotTable) pickVictimLocked() (oldest *loadedKey, refusalErr error) {
 		// that the certificate must be preserved, because the cluster has neither it nor a newer one that
 		// renews it. cert.Why explains that to the operator.
 		if cert, state := s.certificateLocked(key.Slot); state == slotQuarantined {
-			refusalErr = fmt.Errorf("%w, and an eviction would delete the certificate %q in slot %d: %s",
+			refusalErr = fmt.Errorf("%w, and evicting a key would delete the certificate %q in slot %d: %s",
 				errDeviceFull, cert.Label, cert.Slot, cert.Why)
 			continue
 		}
@@ -216,7 +216,7 @@ func (s *SlotTable) pickVictimLocked() (oldest *loadedKey, refusalErr error) {
 		return oldest, nil
 	}
 	if skippedForRekey {
-		return nil, fmt.Errorf("%w, and device %s is full of keys that it could not load again before their rewrap",
+		return nil, fmt.Errorf("%w, and device %s is full of keys that cannot be evicted until they are rewrapped",
 			ErrRekey, s.device.Serial())
 	}
 	return nil, refusalErr

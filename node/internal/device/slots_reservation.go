@@ -25,7 +25,7 @@ const (
 
 // ErrSlotReservation indicates that no slot could be allocated because the reservation file could
 // not be written. The device was not changed.
-var ErrSlotReservation = errors.New("node: slots of the device cannot be reserved")
+var ErrSlotReservation = errors.New("node: cannot write the file that reserves slots in the device")
 
 // A slotReservation is the set of device slots that this node has set aside for its objects. It is
 // stored as JSON in the reservation file.
@@ -96,7 +96,7 @@ func readReservation(files datadir.Files, serial string) (reservation slotReserv
 		return empty, nil, nil
 	}
 	if err != nil {
-		return empty, nil, fmt.Errorf("node: slots: %w", err)
+		return empty, nil, fmt.Errorf("node: cannot read the device's slot reservations: %w", err)
 	}
 	reservation, damageErr = parseReservation(content)
 	if damageErr != nil || reservation.Serial != serial {
@@ -119,10 +119,10 @@ func (s *SlotTable) recordFileErrLocked(damageErr error) {
 	if damageErr == nil || s.fileErr != nil {
 		return
 	}
-	s.fileErr = fmt.Errorf("%w: the node does not know which slots of the device it has used, "+
-		"so every object in the device without a key in the state is kept aside (nodectl device aside); "+
-		"no key is lost, and the file is written again", damageErr)
-	s.device.node.Logger().Error("device: slots", "reason", s.fileErr)
+	s.fileErr = fmt.Errorf("%w: the node cannot tell which slots of the device it has used, "+
+		"so objects that match no key of the cluster are quarantined (see nodectl device quarantine); "+
+		"no key is lost, and the file will be recreated automatically", damageErr)
+	s.device.node.Logger().Error("device: the slot reservation file is unusable", "reason", s.fileErr)
 }
 
 // parseReservation decodes and validates the content of the reservation file.
@@ -132,12 +132,14 @@ func parseReservation(content []byte) (slotReservation, error) {
 		return slotReservation{}, fmt.Errorf("node: the file %q is damaged: %w", slotsFile, err)
 	}
 	if r.Format != 1 {
-		return slotReservation{}, fmt.Errorf("node: the file %q is of format %d, want 1", slotsFile, r.Format)
+		return slotReservation{}, fmt.Errorf("node: the file %q has unsupported format %d, expected 1",
+			slotsFile, r.Format)
 	}
 	var previousEnd hsm.Slot
 	for _, run := range r.Runs {
 		if run[0] <= previousEnd || run[1] < run[0] {
-			return slotReservation{}, fmt.Errorf("node: the file %q is damaged: its runs are not in order", slotsFile)
+			return slotReservation{}, fmt.Errorf("node: the file %q is damaged: slot ranges are out of order",
+				slotsFile)
 		}
 		previousEnd = run[1]
 	}

@@ -67,7 +67,7 @@ func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
 	}
 	objects, matchedKeys, err := s.device.listAndMatchKeys(ctx)
 	if err != nil {
-		return fmt.Errorf("node: list the device's keys: %w", err)
+		return fmt.Errorf("node: cannot list the device's keys: %w", err)
 	}
 	view := s.device.node.View()
 	// An object without a tag can still be one of the cluster's keys. Match those by their public keys.
@@ -76,7 +76,7 @@ func (s *SlotTable) ScanIfNeeded(ctx context.Context) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.invalidations.Load() != invalidations {
-		return errors.New("node: the device was changed while its keys were listed")
+		return errors.New("node: the device changed while its keys were being listed")
 	}
 	s.recordFileErrLocked(damageErr)
 	if !s.valid {

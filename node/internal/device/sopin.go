@@ -20,18 +20,18 @@ import (
 var (
 	// ErrNoSOPIN indicates that the SO-PIN is required, but none was entered and no source is
 	// configured.
-	ErrNoSOPIN = errors.New("the SO-PIN is needed: give the device's URI a so-pin-source, or enter it")
+	ErrNoSOPIN = errors.New("the device's SO-PIN is required: enter it, or add so-pin-source to the device's URI")
 
 	// ErrSOPINRejected indicates that an SO-PIN was not sent because the device has rejected it
 	// before, or may have. It also matches [ErrPINRejected].
 	ErrSOPINRejected = error(soPINError{ErrPINRejected,
 		"the device rejected this SO-PIN before, so it was not sent again: " +
-			"enter the right one (nodectl device enter so-pin)"})
+			"enter the correct one with nodectl device enter so-pin"})
 
 	// ErrSOPINLastTry indicates that an SO-PIN was not sent because one more wrong try would block it
 	// permanently. It also matches [ErrPINLastTry].
 	ErrSOPINLastTry = error(soPINError{ErrPINLastTry,
-		"only one try of the SO-PIN is left for the life of the device, so none was sent: take another device"})
+		"the SO-PIN was not sent, because one more wrong attempt would block it permanently: use another device"})
 )
 
 // A soPINError is the SO-PIN's variant of an error about the user PIN. It has its own message, but
@@ -49,7 +49,7 @@ func (e soPINError) Is(target error) bool { return target == e.sentinel }
 type soPINNeededError struct{ rejection string }
 
 func (e soPINNeededError) Error() string {
-	return "the device rejected the SO-PIN that was entered (" + e.rejection + "), and needs the right one"
+	return "the device rejected the SO-PIN that was entered (" + e.rejection + "): enter the correct one"
 }
 
 func (soPINNeededError) Is(target error) bool { return target == ErrNoSOPIN }

@@ -48,7 +48,7 @@ func (r *Reconciler) deleteSpare(ctx context.Context, spare SlotContent) error {
 	err = d.ProveKey(ctx, slot, key, version, public)
 	switch {
 	case err == nil:
-		r.node.Logger().Info("upkeep: deleting a second copy of a key from one of the node's own slots",
+		r.node.Logger().Info("upkeep: deleting a duplicate copy of a key from the device",
 			"slot", slot, "key", key.Name, "version", version.N)
 		d.slots.DeleteAndRelease(ctx, slot)
 		return nil

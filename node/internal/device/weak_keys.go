@@ -62,7 +62,8 @@ func (r *Reconciler) markWeakKeys(ctx context.Context) (time.Duration, error) {
 		if err != nil {
 			return time.Second, err
 		}
-		r.node.Logger().Error("upkeep: keys that can be guessed must be replaced: nodectl cluster status names them",
+		r.node.Logger().Error(
+			"upkeep: found weak keys that can be guessed and must be replaced; run nodectl cluster status to list them",
 			"versions", len(batch), "reason", reason)
 	}
 	return 0, nil

@@ -175,7 +175,7 @@ func TestDrillsFollowTheSchedule(t *testing.T) {
 		f.deny(first)
 		f.pass(23 * time.Hour)
 		f.drills(1)
-		f.status(other, "ended as denied (by operator-0: not today), so the next is opened at")
+		f.status(other, "ended as denied (by operator-0: not today), so the next one is scheduled for")
 		f.pass(time.Hour)
 		second := f.drills(2)
 		f.Approve(second.ID, 1)
@@ -215,7 +215,7 @@ func TestNoDrillThatCannotSucceed(t *testing.T) {
 		m.Config.OpenScratch = func(context.Context) (hsm.Token, error) { return hsm.Token{}, errors.New("it is not plugged in") }
 		f.schedule(time.Hour, m)
 		f.pass(0)
-		f.status(other, "node-0 cannot open it: node-0 has no scratch device")
+		f.status(other, "node-0 cannot open the drill: node-0 has no scratch device")
 		f.pass(0)
 		if tries := f.logged("it is not plugged in"); tries != 1 {
 			t.Errorf("the scratch device was tried %d times in two minutes", tries)
@@ -225,7 +225,7 @@ func TestNoDrillThatCannotSucceed(t *testing.T) {
 		f.schedule(time.Hour, m)
 		govern := f.openGovern(time.Hour)
 		f.pass(0)
-		f.status(other, "the govern ceremony "+govern.ID.String()+" has to end first")
+		f.status(other, "the govern ceremony "+govern.ID.String()+" must finish first")
 		f.deny(govern)
 
 		holder.Crash()
@@ -240,7 +240,7 @@ func TestNoDrillThatCannotSucceed(t *testing.T) {
 		f.pass(0)
 		f.status(other, "nodectl ceremony deny "+opened.ID.String())
 		f.Approve(opened.ID, 1)
-		f.status(other, "waits for node-0, which does not answer")
+		f.status(other, "waiting for node node-0, which does not respond")
 	})
 }
 

@@ -107,7 +107,7 @@ func (d *Manager) runSchedule(ctx context.Context) {
 	}
 	previous := d.setSchedule(d.node.ID(), current)
 	if current.lastError != "" && previous.lastError == "" {
-		d.node.Logger().Warn("drill: a drill is due and cannot be opened: it is tried again",
+		d.node.Logger().Warn("drill: cannot open the scheduled drill, will retry",
 			"reason", current.lastError)
 	}
 }
@@ -164,7 +164,7 @@ func (d *Manager) openScheduledDrill(ctx context.Context, cluster *fsm.Cluster, 
 	}
 	if info.Opener == d.node.ID() {
 		d.node.Logger().Warn(
-			"drill: a scheduled drill waits for the operators: nodectl ceremony approve "+info.ID.String(),
+			"drill: a scheduled drill needs the operators' approval: run nodectl ceremony approve "+info.ID.String(),
 			"reason", reason, "approvals", info.Needed, "expires", local.FromLogTime(info.Expires))
 	}
 	return nil
@@ -180,11 +180,12 @@ func (d *Manager) checkCanOpen(ctx context.Context, view *fsm.View) error {
 		}
 		openCount++
 		if ceremony.MayEndDrill(c.Kind) { // a reshare, for example, would invalidate the drill
-			return fmt.Errorf("the %s ceremony %s has to end first", c.Kind, c.ID)
+			return fmt.Errorf("the %s ceremony %s must finish first", c.Kind, c.ID)
 		}
 	}
 	if openCount >= fsm.MaxOpenCeremonies/2 {
-		return fmt.Errorf("%d ceremonies are open, and the remaining places are kept for operators", openCount)
+		return fmt.Errorf("%d ceremonies are already open, and the rest of the limit is reserved for operators",
+			openCount)
 	}
 	return d.ceremonies.CheckEnoughShares(ctx, view)
 }
@@ -206,7 +207,7 @@ func (d *Manager) withdrawIfRedundant(ctx context.Context) {
 	}
 	detail := "withdrawn: drill " + lastSuccess.Ceremony.String() + " has succeeded meanwhile"
 	if err := d.ceremonies.CloseAsFailed(ctx, row.ID, detail); err != nil {
-		d.node.Logger().Info("drill: a drill that is no longer due could not be withdrawn yet", "reason", err)
+		d.node.Logger().Info("drill: cannot withdraw a drill that is no longer needed, will retry", "reason", err)
 	}
 }
 

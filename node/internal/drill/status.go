@@ -31,15 +31,16 @@ func (d *Manager) Status(view *fsm.View) (status api.Drills, warning string) {
 	// A drill runs at its only recipient, the node that receives the shares.
 	openDrill, scheduled := findOpenDrill(view)
 	if scheduled && !d.node.IsReachable(openDrill.Recipients[0]) {
-		return status, fmt.Sprintf("the scheduled drill waits for %s, which does not answer: "+
-			"start it, or end the drill (nodectl ceremony deny %s) and run one at another node: nodectl dkek drill --node NODE",
+		return status, fmt.Sprintf("the scheduled drill is waiting for node %s, which does not respond. "+
+			"Start that node, or cancel the drill (nodectl ceremony deny %s) "+
+			"and run one at another node: nodectl dkek drill --node NODE",
 			local.MemberName(view, openDrill.Recipients[0]), openDrill.ID)
 	}
 	if scheduled && openDrill.Approved == 0 { // not approved yet
 		cluster, _ := view.Cluster()
 		status.Waiting = openDrill.ID.String()
 		return status, fmt.Sprintf(
-			"a scheduled drill at %s has %d of %d approvals, and expires at %s: nodectl ceremony approve %s",
+			"a scheduled drill at %s has %d of %d approvals, and expires at %s: run nodectl ceremony approve %s",
 			local.MemberName(view, openDrill.Recipients[0]), len(openDrill.Approvals), cluster.Operators.Approvals,
 			formatTime(local.FromLogTime(openDrill.Expires)), openDrill.ID)
 	}
@@ -65,12 +66,12 @@ func dueWarning(history History, interval time.Duration, now time.Time, failures
 	case now.Before(next): // the most recent drill did not succeed, and the retry delay has not passed
 		ended := history.Ended
 		warning += fmt.Sprintf(
-			". Drill %s ended as %s (%s), so the next is opened at %s. To run one now: nodectl dkek drill",
+			". Drill %s ended as %s (%s), so the next one is scheduled for %s. To run one now: nodectl dkek drill",
 			ended.Ceremony, ended.Outcome, ended.Detail, formatTime(next))
 	case len(failures) > 0:
 		warning += ". " + strings.Join(failures, ". ") + ". To run one at another node: nodectl dkek drill --node NODE"
 	default:
-		warning += ". A node opens it within a minute, or: nodectl dkek drill"
+		warning += ". A node will open one within a minute. To run one now: nodectl dkek drill"
 	}
 	return warning
 }
@@ -92,10 +93,10 @@ func (d *Manager) summariseSchedules(view *fsm.View) (interval time.Duration, no
 		}
 		failure := reported.lastError
 		if !d.node.IsReachable(member.ID) {
-			failure = "it does not answer"
+			failure = "the node does not respond"
 		}
 		if failure != "" {
-			failures = append(failures, member.Name+" cannot open it: "+failure)
+			failures = append(failures, "Node "+member.Name+" cannot open the drill: "+failure)
 		}
 	}
 	return interval, nodes, failures

@@ -56,7 +56,7 @@ func New[V, R any](n *local.Node, names Names) *Record[V, R] {
 // on the current value. If the file cannot be read, Start logs a warning and leaves the value unchanged.
 func (r *Record[V, R]) Start(report func(V) R) {
 	if err := r.Load(); err != nil {
-		r.node.Logger().Warn(r.names.Subject+" cannot be read, and starts again", "reason", err)
+		r.node.Logger().Warn(r.names.Subject+" cannot be read; starting with an empty one", "reason", err)
 	}
 	local.Handle(r.node, r.names.Method, func(context.Context, *fsm.Member, local.Empty) (R, error) {
 		return report(r.Value()), nil
@@ -98,7 +98,7 @@ func (r *Record[V, R]) Update(change func(*V) bool) {
 		return
 	}
 	if err := r.saveLocked(); err != nil {
-		r.node.Logger().Warn(r.names.Subject+" cannot be written", "reason", err)
+		r.node.Logger().Warn(r.names.Subject+" cannot be written to disk; keeping it in memory", "reason", err)
 	}
 }
 

@@ -26,7 +26,7 @@ func (l *Log) awaitAttach(ctx context.Context) bool {
 		case <-l.config.Replica.logAttached:
 			return true
 		case <-overdue:
-			l.config.Logger.Warn("this node gets no state and can change nothing", "reason", ErrNotAttached)
+			l.config.Logger.Warn("this node cannot receive or change the cluster's state", "reason", ErrNotAttached)
 		case <-ctx.Done():
 			return false
 		}
@@ -38,7 +38,8 @@ func (l *Log) awaitAttach(ctx context.Context) bool {
 type ResultError struct{ got any }
 
 func (e *ResultError) Error() string {
-	return fmt.Sprintf("the host's log answered with %T, and not with what Replica.Apply returned", e.got)
+	return fmt.Sprintf("the host program's log returned a value of type %T instead of the result of Replica.Apply",
+		e.got)
 }
 
 // Is reports whether target is ErrOutcomeUnknown.
@@ -46,8 +47,9 @@ func (e *ResultError) Is(target error) bool { return target == replog.ErrOutcome
 
 // ErrNotCommand is the result of applying an entry that cannot be a command of any version. Typically, the
 // host added a tag to distinguish the entry from its own entries, and did not remove that tag.
-var ErrNotCommand = &fsm.Error{Code: fsm.WrongState, Message: phrase.AlteredEntryPrefix + ": it is skipped. " +
-	"Replica.Apply must get exactly the bytes that RaftOptions.Tag or HostLog.Append was given: the program's state machine has to cut its tag off first"}
+var ErrNotCommand = &fsm.Error{Code: fsm.WrongState, Message: phrase.AlteredEntryPrefix + ": the entry was skipped. " +
+	"Replica.Apply must receive exactly the bytes that were passed to RaftOptions.Tag or HostLog.Append, " +
+	"so the program's state machine must remove its tag first"}
 
 // explainNonCommand returns result, with its error replaced by [ErrNotCommand] if the entry was skipped
 // because it is not a command. That error names the likely cause, and is not stored in the state.

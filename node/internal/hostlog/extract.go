@@ -37,12 +37,12 @@ func ExtractBackup(w io.Writer, file io.ReaderAt, offset int64) (_ *fsm.BackupSu
 	err = copySection(&stateSize, &missedSize, io.NewSectionReader(file, offset, math.MaxInt64))
 	switch {
 	case errors.Is(err, ErrNoSection), errors.Is(err, errSectionAbsent):
-		return nil, fmt.Errorf("no section of the custodians begins at offset %d", offset)
+		return nil, fmt.Errorf("the file has no keycustodian section at offset %d", offset)
 	case err != nil:
 		return nil, err
 	case stateSize == 0:
-		return nil, errors.New("the server that wrote the snapshot had dropped log entries that it could not apply, " +
-			"and so stored no keys: use another server's snapshot")
+		return nil, errors.New("the snapshot contains no keys, because its server had dropped log entries " +
+			"that it could not apply: use another server's snapshot")
 	case missedSize > 0:
 		return nil, errors.New("the snapshot has log entries that its server could not apply, so keys may be " +
 			"missing: use another server's snapshot, or load this one into an upgraded server and take a new one")
@@ -67,7 +67,7 @@ func findOnlySection(file io.ReaderAt) (int64, error) {
 		return 0, err
 	}
 	if count == 0 {
-		return 0, errors.New("the file has no section of the custodians: it is not a snapshot of their host, " +
+		return 0, errors.New("the file has no keycustodian section: it is not a snapshot of the host program, " +
 			"or it is truncated, compressed or encrypted")
 	} else if count == 1 {
 		return offsets[0], nil
@@ -81,8 +81,8 @@ func findOnlySection(file io.ReaderAt) (int64, error) {
 		}
 		list = append(list, fmt.Sprintf("%d (%s)", offset, description))
 	}
-	return 0, fmt.Errorf("the file has %d sections of the custodians, and those inside rows may be forged; "+
-		"specify the offset of the host's own: %s", count, strings.Join(list, ", "))
+	return 0, fmt.Errorf("the file has %d keycustodian sections, and any inside database rows may be forged; "+
+		"specify the offset of the one that the host program wrote: %s", count, strings.Join(list, ", "))
 }
 
 // scanForSections counts the sections in file, and returns the offsets of at most maxListedSections of them.

@@ -60,12 +60,12 @@ func TestExtractNamesTheCause(t *testing.T) {
 	s := begunReplica(t, 2).Snapshot().(*section)
 	own := encodeToString(t, s)
 	for _, c := range []struct{ file, want string }{
-		{"", "has no section"},
-		{"rows", "has no section"},
-		{own[:len(own)/2], "ends early"},
+		{"", "has no keycustodian section"},
+		{"rows", "has no keycustodian section"},
+		{own[:len(own)/2], "unexpected end of data"},
 		{own[:len(own)-32] + strings.Repeat("x", 32), "checksum"},
 		{"KCHOST\x00\x02", "has format 2"},
-		{own + own, "has 2 sections"},
+		{own + own, "has 2 keycustodian sections"},
 		{own + own[:20], fmt.Sprintf("%d (unreadable)", len(own))},
 		{strings.Repeat(sectionMagic, 100_000) + own, "800000 (cluster "},
 		{encodeToString(t, NewReplica().Snapshot()), "before the cluster was set up"},

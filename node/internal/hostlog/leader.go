@@ -80,9 +80,11 @@ type HostLeaderError struct {
 
 func (e *HostLeaderError) Error() string {
 	if e.Cause == nil {
-		return fmt.Sprintf("the host's log is led by %.63s, which has no custodian in this cluster", e.Leader)
+		return fmt.Sprintf("the host program's Raft leader is %.63s, which has no keycustodian node in this cluster",
+			e.Leader)
 	}
-	return fmt.Sprintf("the host's log is led by %.63s, whose custodian does not answer: %v", e.Leader, e.Cause)
+	return fmt.Sprintf("the host program's Raft leader is %.63s, whose keycustodian node does not respond: %v",
+		e.Leader, e.Cause)
 }
 
 // Unwrap returns Cause.
@@ -97,7 +99,7 @@ var ErrNotAttached error = notAttachedError{}
 type notAttachedError struct{}
 
 func (notAttachedError) Error() string {
-	return "the replica has no log yet: the program that embeds this node gives it one (Replica.Attach)"
+	return "the replica has no log yet: the program that embeds this node has not called Replica.Attach"
 }
 
 // Is reports whether target is ErrNoLeader.

@@ -134,7 +134,8 @@ func (l *Log) watchLeader(ctx context.Context) {
 		// A new leader catches up by running a barrier.
 		if isLeader && !l.isCaughtUp() {
 			if _, err := l.ReadIndexAsLeader(ctx, replog.ReadRequester{}); err != nil {
-				l.config.Logger.Info("taking over: the host's log gives no barrier yet", "reason", err)
+				l.config.Logger.Info("the new leader cannot catch up with the host program's log yet, will retry",
+					"reason", err)
 				wait.Sleep(ctx, retryDelay)
 				continue
 			}
@@ -150,7 +151,7 @@ func (l *Log) watchLeader(ctx context.Context) {
 		case <-entryApplied:
 		case <-ticker.C:
 			if err := l.config.AppliedFile.Sync(); err != nil {
-				l.config.Logger.Error("the applied index could not be marked", "error", err)
+				l.config.Logger.Error("cannot save the index of the last applied log entry, will retry", "error", err)
 			}
 		case <-ctx.Done():
 		}
@@ -166,7 +167,7 @@ func (l *Log) failIfMisnamed() bool {
 		return false
 	}
 	l.fail(fmt.Errorf("node: Config.Name is %s, but this node joined its cluster as %s, and that name cannot change: "+
-		"set Config.Name to it, and if the host's servers have other IDs, set RaftOptions.Name",
+		"set Config.Name to the original name, and set RaftOptions.Name if the host program uses different server IDs",
 		l.config.Name, joinedAs))
 	return true
 }
@@ -259,7 +260,7 @@ func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.Applie
 	}
 	if len(stamped) > replog.MaxCommandSize {
 		return replog.AppliedCommand{}, &replog.RefusedError{
-			Cause: fmt.Errorf("%w: %d bytes, at most %d", replog.ErrTooLarge, len(stamped), replog.MaxCommandSize),
+			Cause: fmt.Errorf("%w: %d bytes, limit is %d", replog.ErrTooLarge, len(stamped), replog.MaxCommandSize),
 		}
 	}
 
@@ -415,7 +416,7 @@ func (l *Log) WaitApplied(ctx context.Context, index uint64) error {
 		case <-changed:
 		case <-l.failed:
 		case <-ctx.Done():
-			return fmt.Errorf("node: wait for entry %d of the host's log, at %d: %w",
+			return fmt.Errorf("node: waiting for entry %d of the host program's log (applied up to %d): %w",
 				index, l.AppliedIndex(), context.Cause(ctx))
 		}
 	}
@@ -424,7 +425,7 @@ func (l *Log) WaitApplied(ctx context.Context, index uint64) error {
 // SyncAppliedIndex implements replog.Log.
 func (l *Log) SyncAppliedIndex(index uint64) error {
 	if applied := l.AppliedIndex(); applied < index {
-		return fmt.Errorf("node: mark entry %d: only %d are applied", index, applied)
+		return fmt.Errorf("node: cannot record log entry %d as applied: the last applied entry is %d", index, applied)
 	}
 	return l.config.AppliedFile.Sync()
 }

@@ -13,10 +13,10 @@ import (
 // with the old build writes snapshots without the custodians' state. An upgraded server that restores such
 // a snapshot receives only the entries that follow it.
 var errFirstEntriesMissing = &fsm.Error{Code: fsm.WrongState,
-	Message: "this member has the custodians' entries, but not those with which their cluster began: " +
-		"its host was restored from a snapshot of a build without custodians. " +
-		"Upgrade the host on all members. Then remove this member from the host's log and add it again with an empty log of the host, " +
-		"so that it gets everything from a member with the new build"}
+	Message: "this member is missing the log entries that created the cluster, " +
+		"because its host program restored a snapshot of a build without keycustodian. " +
+		"Upgrade the host program on all members. Then remove this member from the host's Raft cluster and " +
+		"add it again with an empty Raft log, so that it receives the full state from an upgraded member"}
 
 // CheckFirstEntries returns an error if the replica cannot build the cluster's state from the log,
 // because it has missed the first entries.

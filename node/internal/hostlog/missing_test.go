@@ -87,13 +87,13 @@ func TestWhyASectionCannotBeRestored(t *testing.T) {
 		says string
 	}{
 		"the host's own data":       {strings.NewReader("password and more"), ErrNoSection, "io.MultiReader(decoder.Buffered(), r)"},
-		"a little of it":            {strings.NewReader("pass"), ErrNoSection, "no section"},
-		"the first bytes":           {strings.NewReader(section[:5]), errSectionDamaged, "ends early"},
-		"the first half":            {strings.NewReader(section[:len(section)/2]), errSectionDamaged, "ends early"},
-		"all but the last byte":     {strings.NewReader(section[:len(section)-1]), errSectionDamaged, "ends early"},
+		"a little of it":            {strings.NewReader("pass"), ErrNoSection, "no keycustodian section"},
+		"the first bytes":           {strings.NewReader(section[:5]), errSectionDamaged, "unexpected end of data"},
+		"the first half":            {strings.NewReader(section[:len(section)/2]), errSectionDamaged, "unexpected end of data"},
+		"all but the last byte":     {strings.NewReader(section[:len(section)-1]), errSectionDamaged, "unexpected end of data"},
 		"another last byte":         {strings.NewReader(section[:len(section)-1] + "?"), errSectionDamaged, "checksum"},
 		"a later format":            {strings.NewReader(later), nil, "format 2"},
-		"a stream that was cut":     {iotest.ErrReader(io.ErrUnexpectedEOF), errSectionDamaged, "ends early"},
+		"a stream that was cut":     {iotest.ErrReader(io.ErrUnexpectedEOF), errSectionDamaged, "unexpected end of data"},
 		"a disk that fails":         {iotest.ErrReader(broken), broken, "does not answer"},
 		"a disk that fails later":   {io.MultiReader(strings.NewReader(section[:99]), iotest.ErrReader(broken)), broken, "does not answer"},
 		"a disk that fails at last": {io.MultiReader(strings.NewReader(section[:len(section)-9]), iotest.ErrReader(broken)), broken, "does not answer"},

@@ -130,5 +130,5 @@ func (h *raftHost) Transfer(ctx context.Context, name string) error {
 			})
 		}
 	}
-	return fmt.Errorf("the host's log has no voter %.63s", name)
+	return fmt.Errorf("the host program's Raft cluster has no voter named %.63s", name)
 }

@@ -54,8 +54,9 @@ const maxMissedBytes = 64 << 20
 
 // errEntriesDropped indicates that the missed entries exceeded maxMissedBytes and were discarded.
 var errEntriesDropped = fmt.Errorf(
-	"this build cannot apply the entries of the host's log, and more than %d MiB of them came: "+
-		"remove this member from the host's log and add it again, so that its custodian gets its state from another member", maxMissedBytes>>20)
+	"this build cannot apply the entries of the host's log, and discarded a backlog of more than %d MiB: "+
+		"remove this member from the host's Raft cluster and add it again, "+
+		"so that it receives the state from another member", maxMissedBytes>>20)
 
 // NewReplica returns a replica with an empty state, as at the beginning of a log.
 func NewReplica() *Replica {
@@ -117,7 +118,7 @@ func (r *Replica) applyLocked(index uint64, entry []byte) (any, error) {
 		if fatal == nil {
 			return explainNonCommand(result, entry), nil
 		}
-		r.applyErr = fmt.Errorf("node: apply entry %d of the host's log: %w", index, fatal)
+		r.applyErr = fmt.Errorf("node: cannot apply entry %d of the host's log: %w", index, fatal)
 	}
 	r.missedBytes += len(entry)
 	if r.missedBytes > maxMissedBytes {
@@ -156,7 +157,7 @@ func (r *Replica) Restore(from io.Reader) error {
 		content, err = emptyState()
 	}
 	if err != nil {
-		return fmt.Errorf("node: restore a replica: %w", err)
+		return fmt.Errorf("node: cannot restore the replica: %w", err)
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -176,7 +177,7 @@ func (r *Replica) Restore(from io.Reader) error {
 		// The state is from a newer build or from another cluster. That stops the node, but not the host.
 		r.applyErr, r.unusableState = err, content
 	default:
-		return fmt.Errorf("node: restore a replica: %w", err)
+		return fmt.Errorf("node: cannot restore the replica: %w", err)
 	}
 
 	// This build may be able to apply the entries that the section's writer could not.
@@ -241,8 +242,8 @@ func ForeignStateError(found, own dkek.ClusterID) error {
 		Path: "the host's state", Owner: "cluster " + found.String(), Self: "a node of cluster " + own.String(),
 	}
 	// The verb %.0w wraps e without printing its message.
-	return fmt.Errorf("node: %s belongs to %s, and this is %s: keep all data folders, which hold the shares; "+
-		"restore the host from a backup of this node's cluster, restart it, and run nodectl cluster resume "+
+	return fmt.Errorf("node: %s belongs to %s, but this is %s: keep all data directories, which hold the DKEK shares; "+
+		"restore the host program from a backup of this node's cluster, restart it, and run nodectl cluster resume "+
 		"(docs/repair/repair-host.md)%.0w", e.Path, e.Owner, e.Self, e)
 }
 
@@ -271,7 +272,7 @@ func (r *Replica) connectNode(l *Log) error {
 	defer r.mu.Unlock()
 	switch {
 	case r.nodeLog != nil:
-		return errors.New("node: a replica belongs to one open node: close the other one")
+		return errors.New("node: the replica is already in use by another open node: close that node first")
 	case r.applyErr != nil:
 		return r.applyErr
 	}

@@ -49,8 +49,9 @@ func newHostRestoredError(from replog.Position) error {
 func IncarnationBeforeRestore(err *HostRestoredError) uint64 { return err.incarnation }
 
 func (e *HostRestoredError) Error() string {
-	return fmt.Sprintf("the host's log was put back to before entry %d, which this node has applied: "+
-		"operators have to approve a new incarnation (unless the host left the custodians' section out of a snapshot: correct that first)", e.Had)
+	return fmt.Sprintf("the host program's log was rolled back to before entry %d, which this node had applied: "+
+		"the operators must approve resuming from the restored state "+
+		"(if the program omitted the keycustodian section from a snapshot, fix that first)", e.Had)
 }
 
 func (e *HostRestoredError) Unwrap() error { return replog.ErrHostRestored }
@@ -60,7 +61,8 @@ func (e *HostRestoredError) Unwrap() error { return replog.ErrHostRestored }
 type olderLeaderError struct{ leaderIndex, ownIndex uint64 }
 
 func (e *olderLeaderError) Error() string {
-	return fmt.Sprintf("the leader's state ends at entry %d, and this node has applied entry %d: the host was put back, and has not restored this member yet",
+	return fmt.Sprintf("the leader's state ends at entry %d, but this node has applied entry %d: "+
+		"the host program was rolled back, and has not restored this member yet",
 		e.leaderIndex, e.ownIndex)
 }
 
@@ -129,7 +131,7 @@ func (d *rollbackDetector) check(current, highest, rolledBackFrom replog.Positio
 	// A new incarnation resolves the recorded rollback.
 	if d.recorded != none && current.Incarnation > d.recorded.Incarnation {
 		if err := d.files.Remove(rollbackFile); err != nil {
-			return operr.Wrap(err, "begin a new incarnation")
+			return operr.Wrap(err, "clear the record of the host program's rollback")
 		}
 		d.recorded = none
 	}
@@ -150,7 +152,7 @@ func (d *rollbackDetector) check(current, highest, rolledBackFrom replog.Positio
 		highest = rolledBackFrom
 	}
 	if err := d.files.Write(rollbackFile, replog.EncodePosition(highest)); err != nil {
-		return operr.Wrap(err, "note that the host was put back")
+		return operr.Wrap(err, "record the host program's rollback")
 	}
 	d.recorded = highest
 	return newHostRestoredError(d.recorded)

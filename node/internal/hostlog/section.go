@@ -39,15 +39,15 @@ const (
 )
 
 // ErrNoSection indicates that the host's snapshot contains other data where a section was expected.
-var ErrNoSection = errors.New("the host's snapshot has no section of the custodians at this place. " +
-	"If it was written with one, a decoder of the program has probably read ahead: " +
-	"after a json.Decoder, give Replica.Restore io.MultiReader(decoder.Buffered(), r), and after a bufio.Reader, that reader")
+var ErrNoSection = errors.New("the host's snapshot has no keycustodian section at this position. " +
+	"If it was written with one, the program's decoder has probably read ahead: after a json.Decoder, " +
+	"pass io.MultiReader(decoder.Buffered(), r) to Replica.Restore; after a bufio.Reader, pass that reader")
 
 // errSectionDamaged indicates that a section is truncated or corrupt.
-var errSectionDamaged = errors.New("the custodians' section of the host's snapshot is damaged")
+var errSectionDamaged = errors.New("the keycustodian section of the host's snapshot is damaged")
 
 // errSectionAbsent indicates that the host's snapshot ends where a section was expected.
-var errSectionAbsent = errors.New("the host's snapshot ends before the custodians' section")
+var errSectionAbsent = errors.New("the host's snapshot ends before the keycustodian section")
 
 // A section holds the contents of a [Replica], the host's copy of the custodians' state, until the host writes them
 // to its snapshot.
@@ -69,10 +69,10 @@ func (b encodedState) WriteTo(w io.Writer) (int64, error) {
 func (s *section) WriteTo(w io.Writer) (int64, error) {
 	out := &checksumWriter{w: w, sum: sha256.New()}
 	if err := s.write(out); err != nil {
-		return out.n, operr.Wrap(err, "write a replica")
+		return out.n, operr.Wrap(err, "write the replica's snapshot")
 	}
 	if _, err := out.Write(out.sum.Sum(nil)); err != nil {
-		return out.n, operr.Wrap(err, "write a replica")
+		return out.n, operr.Wrap(err, "write the replica's snapshot")
 	}
 	return out.n, nil
 }
@@ -110,13 +110,13 @@ func readSection(r io.Reader) (state []byte, missed []missedEntry, err error) {
 	state, entries := stateStream.Bytes(), entryStream.Bytes()
 	for len(entries) > 0 {
 		if len(entries) < entryHeaderSize {
-			return nil, nil, fmt.Errorf("%w: half an entry", errSectionDamaged)
+			return nil, nil, fmt.Errorf("%w: truncated log entry", errSectionDamaged)
 		}
 		index := binary.BigEndian.Uint64(entries)
 		length := binary.BigEndian.Uint32(entries[indexSize:])
 		entries = entries[entryHeaderSize:]
 		if uint64(len(entries)) < uint64(length) {
-			return nil, nil, fmt.Errorf("%w: half an entry", errSectionDamaged)
+			return nil, nil, fmt.Errorf("%w: truncated log entry", errSectionDamaged)
 		}
 		missed = append(missed, missedEntry{index, entries[:length]})
 		entries = entries[length:]
@@ -141,7 +141,7 @@ func copySection(state, entries io.Writer, r io.Reader) error {
 		return wrapReadError(err)
 	}
 	if !bytes.Equal(have, want) {
-		return fmt.Errorf("%w: its checksum does not agree", errSectionDamaged)
+		return fmt.Errorf("%w: checksum mismatch", errSectionDamaged)
 	}
 	return nil
 }
@@ -162,7 +162,8 @@ func readMagic(r io.Reader) error {
 	case string(magic) == sectionMagic:
 		return nil
 	case string(magic[:versionOffset]) == sectionMagic[:versionOffset]:
-		return fmt.Errorf("the custodians' section of the host's snapshot has format %d, and this build reads format %d: start the build that wrote it",
+		return fmt.Errorf("the keycustodian section of the host's snapshot has format %d, "+
+			"but this build reads only format %d: start the build that wrote it",
 			magic[versionOffset], sectionMagic[versionOffset])
 	}
 	return ErrNoSection
@@ -171,9 +172,9 @@ func readMagic(r io.Reader) error {
 // wrapReadError returns the error for a section that cannot be read to its end.
 func wrapReadError(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return fmt.Errorf("%w: it ends early", errSectionDamaged)
+		return fmt.Errorf("%w: unexpected end of data", errSectionDamaged)
 	}
-	return fmt.Errorf("read the custodians' section of the host's snapshot: %w", err)
+	return fmt.Errorf("cannot read the keycustodian section of the host's snapshot: %w", err)
 }
 
 // writeStream writes the output of write to w as a sequence of pieces, followed by a length of 0.
@@ -228,7 +229,7 @@ func (p *pieceReader) Read(buf []byte) (int, error) {
 	if p.atEnd {
 		return 0, io.EOF
 	} else if p.left > pieceSize {
-		return 0, fmt.Errorf("%w: a piece of %d bytes", errSectionDamaged, p.left)
+		return 0, fmt.Errorf("%w: a chunk of %d bytes exceeds the size limit", errSectionDamaged, p.left)
 	}
 	n, err := io.ReadFull(p.r, buf[:min(len(buf), int(p.left))])
 	p.left -= uint32(n)

@@ -147,7 +147,7 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 	}
 	client, ok := r.view.Client(body.Fingerprint)
 	if !ok {
-		return api.Client{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}
+		return api.Client{}, &fsm.Error{Code: fsm.NotFound, Message: "another request has removed the client"}
 	}
 	return r.clientToWire(client, newLogTimes(r.view)), nil
 }
@@ -179,7 +179,7 @@ func (r *request) buildClientAdd(ctx context.Context, q *api.ClientAddRequest) (
 		}
 	}
 	if body.Auth != fsm.AuthKey || body.Ends != 0 || body.ValidFor != 0 {
-		err := r.node.AwaitCommandVersion(ctx, fsm.ClientAuthSince, "tokens, logins and clients with an end")
+		err := r.node.AwaitCommandVersion(ctx, fsm.ClientAuthSince, "tokens, logins and client expiry")
 		if err != nil {
 			return nil, err
 		}
@@ -192,12 +192,12 @@ func (r *request) buildClientAdd(ctx context.Context, q *api.ClientAddRequest) (
 	}
 	if q.Role == api.Approver {
 		body.Public = q.Public
-		if err := r.node.AwaitCommandVersion(ctx, fsm.ApproversSince, "the role approver"); err != nil {
+		if err := r.node.AwaitCommandVersion(ctx, fsm.ApproversSince, "the approver role"); err != nil {
 			return nil, err
 		}
 	}
 	if q.Role == api.Fetcher {
-		if err := r.node.AwaitCommandVersion(ctx, fsm.FetchersSince, "the role fetcher"); err != nil {
+		if err := r.node.AwaitCommandVersion(ctx, fsm.FetchersSince, "the fetcher role"); err != nil {
 			return nil, err
 		}
 	}
@@ -225,7 +225,7 @@ func (r *request) findClient(ctx context.Context, name string) (*fsm.Client, err
 			return c, nil
 		}
 	}
-	return nil, &api.Error{Code: api.CodeNotFound, Message: "no client is called " + local.QuoteInput(name),
+	return nil, &api.Error{Code: api.CodeNotFound, Message: "no client matches " + local.QuoteInput(name),
 		Hint: "see nodectl client list"}
 }
 

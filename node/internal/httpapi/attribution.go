@@ -67,7 +67,7 @@ func operatorMatcher(view *fsm.View, operator string) (func(*fsm.Attribution) bo
 		}
 	}
 	return nil, &api.Error{Code: api.CodeNotFound,
-		Message: "no operator is or was called " + local.QuoteInput(operator),
+		Message: "no current or former operator matches " + local.QuoteInput(operator),
 		Hint:    "see nodectl operator list"}
 }
 
@@ -167,7 +167,7 @@ func acceptChange(ctx context.Context, r *request, q *api.AcceptRequest) (ack ap
 	body := &fsm.Accept{}
 	switch {
 	case (q.Client == "") == (q.Deletion == ""):
-		return ack, local.Malformed("want either client or deletion")
+		return ack, local.Malformed(`specify exactly one of "client" and "deletion"`)
 	case q.Client != "":
 		client, err := r.findClient(ctx, q.Client)
 		if err != nil {
@@ -180,7 +180,8 @@ func acceptChange(ctx context.Context, r *request, q *api.AcceptRequest) (ack ap
 		}
 	}
 
-	if err := r.node.AwaitKindSupport(ctx, fsm.KindAccept, "the authors of clients and deletions"); err != nil {
+	const feature = "accepting responsibility for clients and deletions"
+	if err := r.node.AwaitKindSupport(ctx, fsm.KindAccept, feature); err != nil {
 		return ack, err
 	}
 	if err := r.propose(ctx, body); err != nil {
@@ -200,8 +201,8 @@ func formerOperatorWarnings(w *warnings, view *fsm.View, counts api.KeyCounts) {
 		}
 	}
 	w.addIf(api.TopicFormerOperator, len(clients) > 0,
-		"%s rights from a former operator: %s. See nodectl operator made, "+
-			"and then nodectl client remove NAME or nodectl operator accept --client NAME",
+		"%s permissions granted by a former operator: %s. Review them with nodectl operator made, "+
+			"then run nodectl client remove NAME or nodectl operator accept --client NAME",
 		words.Count(len(clients), "client has", "clients have"), summariseNames(clients, len(clients)))
 
 	if counts.PendingByFormer == 0 {
@@ -216,8 +217,8 @@ func formerOperatorWarnings(w *warnings, view *fsm.View, counts api.KeyCounts) {
 		}
 	}
 	w.addIf(api.TopicFormerOperator, len(deletions) > 0,
-		"%s will be destroyed at a former operator's request: %s. See nodectl operator made, "+
-			"and then nodectl key undelete KEY or nodectl operator accept --deletion KEY",
+		"%s will be destroyed at a former operator's request: %s. Review the deletions with nodectl operator made, "+
+			"then run nodectl key undelete KEY or nodectl operator accept --deletion KEY",
 		words.Count(counts.PendingByFormer, "key version"), summariseNames(deletions, counts.PendingByFormer))
 }
 

@@ -50,11 +50,11 @@ func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 		return nil // the first write for a HEAD request fails by design
 	case errors.Is(err, backup.ErrKeyRotating):
 		return &api.Error{Code: api.CodeUnavailable, Message: err.Error(),
-			Hint: "try again in a moment, or ask another node"}
+			Hint: "try again in a moment, or use another node"}
 	case !out.started:
 		return fmt.Errorf("node: %w", err)
 	}
-	r.node.Logger().Warn("a backup was cut off", "to", r.caller.Name, "reason", err)
+	r.node.Logger().Warn("a backup download was interrupted", "to", r.caller.Name, "reason", err)
 	panic(http.ErrAbortHandler) // abort the response, so that the caller can tell that it is incomplete
 }
 
@@ -66,8 +66,9 @@ func confirmBackup(_ context.Context, r *request, q *api.BackupConfirmRequest) (
 		remoteCaller = ""
 	}
 	if !r.server.parts.Backups.Confirm(q.Index, q.At, remoteCaller) {
-		return api.Ack{}, &api.Error{Code: api.CodeNotFound, Message: "this node awaits no confirmation of that backup",
-			Hint: "ask the node that sent it; if that has restarted since, make another backup"}
+		return api.Ack{}, &api.Error{Code: api.CodeNotFound,
+			Message: "this node is not expecting a confirmation of that backup",
+			Hint:    "confirm it at the node that sent it; if that node has restarted since, create another backup"}
 	}
 	return api.Ack{}, nil
 }
@@ -90,23 +91,25 @@ func checkBackup(ctx context.Context, r *request, q *api.BackupCheckRequest) (ap
 // backups are failing. newest is nil if no backup is known.
 func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup) {
 	w.addIf(api.TopicBackup, newest != nil && newest.Unconfirmed,
-		"the newest backup may not exist: its caller has not confirmed that it stored the file, "+
-			"and nodectl up to 0.3.0 stores none at this command version. Make one with this release: nodectl cluster backup")
+		"the newest backup may not exist: the program that downloaded it has not confirmed saving the file, "+
+			"and nodectl 0.3.0 or older cannot save this cluster's backups. "+
+			"Run nodectl cluster backup with the current release")
 	if newest != nil && len(newest.Lacks) > 0 {
 		w.addf(api.TopicBackup,
-			"make a backup now (nodectl cluster backup): the newest one, of %s, cannot be restored at members that joined later: %s",
+			"create a backup now (nodectl cluster backup): "+
+				"the newest one (%s) cannot be restored at members that joined later: %s",
 			newest.At.Format(time.RFC3339), strings.Join(newest.Lacks, ", "))
 	}
 	if newest != nil && len(newest.Before) > 0 { // Before lists changes since the backup, such as "a rule was changed"
 		w.addf(api.TopicBackup,
-			"make a backup now (nodectl cluster backup): the newest one, of %s, is from before %s",
+			"create a backup now (nodectl cluster backup): the newest one (%s) is from before %s",
 			newest.At.Format(time.RFC3339), strings.Join(newest.Before, ", and before "))
 	}
 	for _, m := range local.SortedMembers(view) {
 		failure := s.parts.Backups.LastError(m.ID)
 		if failure != "" {
 			w.addCause(api.TopicBackup, api.CauseBackupFails,
-				"%s writes no scheduled backups, and tries again each minute: %s", m.Name, failure)
+				"scheduled backups are failing on %s, which retries every minute: %s", m.Name, failure)
 		}
 	}
 }

@@ -46,8 +46,8 @@ func (r *request) beginFetch(ctx context.Context, view *fsm.View) (end func(), _
 	if !limit.acquire(refillInterval) {
 		return nil, &api.Error{
 			Code:    api.CodeUnavailable,
-			Message: "fetcher " + r.caller.Name + " is downloading a backup already, or has downloaded too many",
-			Hint:    "try again later, and give each machine its own key",
+			Message: "fetcher " + r.caller.Name + " is already downloading a backup, or has reached its rate limit",
+			Hint:    "try again later; if several machines fetch backups, use a separate key for each",
 		}
 	}
 

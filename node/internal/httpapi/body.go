@@ -22,10 +22,10 @@ func (r *request) rejectQuery() error {
 		return nil
 	}
 	if r.route.Request != nil {
-		return local.Malformed("%s takes no query: everything belongs into the body", r.route.Path)
+		return local.Malformed("%s does not accept query parameters: send them in the request body", r.route.Path)
 	}
 	return &api.Error{Code: api.CodeBadRequest, Cause: api.CauseUnknownParameter,
-		Message: r.route.Path + " takes no query"}
+		Message: r.route.Path + " does not accept query parameters"}
 }
 
 // decodeBody decodes a JSON body into q. It rejects unknown fields, duplicate fields, invalid Unicode
@@ -35,9 +35,9 @@ func decodeBody(content []byte, q any) error {
 	content = textfile.Plain(content)
 	switch {
 	case bytes.HasPrefix(content, []byte("\x1F\x8B")): // gzip's magic number
-		return errors.New("it is compressed: send it plain")
+		return errors.New("gzip is not supported: send the body uncompressed")
 	case !isValidUnicode(content):
-		return errors.New("it is not UTF-8") // encoding/json would silently replace the invalid bytes
+		return errors.New("invalid UTF-8") // encoding/json would silently replace the invalid bytes
 	}
 
 	decoder := json.NewDecoder(bytes.NewReader(content))
@@ -46,7 +46,7 @@ func decodeBody(content []byte, q any) error {
 		return err
 	}
 	if _, err := decoder.Token(); err != io.EOF {
-		return errors.New("something follows the body")
+		return errors.New("unexpected data after the JSON value")
 	}
 	return rejectDuplicateNames(content, reflect.TypeOf(q))
 }

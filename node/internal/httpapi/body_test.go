@@ -19,7 +19,8 @@ func TestBodiesAreText(t *testing.T) {
 		}
 	}
 	for body, want := range map[string]string{
-		"{\"name\":\"K\xF6ln\"}": "not UTF-8", `{"name":"\ud83d"}`: "not UTF-8", `{"name":"\ud83dx"}`: "not UTF-8", `{"name":"\ude00\ud83d"}`: "not UTF-8",
+		"{\"name\":\"K\xF6ln\"}": "invalid UTF-8", `{"name":"\ud83d"}`: "invalid UTF-8",
+		`{"name":"\ud83dx"}`: "invalid UTF-8", `{"name":"\ude00\ud83d"}`: "invalid UTF-8",
 		"\x1F\x8B\x08\x00": "compressed",
 	} {
 		if err := decodeBody([]byte(body), &api.KeyCreateRequest{}); err == nil || !strings.Contains(err.Error(), want) {

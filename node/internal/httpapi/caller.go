@@ -98,7 +98,7 @@ func (r *request) recheckRefusal(ctx context.Context, refusal error) error {
 	// The key may have just been added at another node. Only a quorum can rule that out.
 	if !r.node.AwaitQuorum(ctx) {
 		if r.caller.Role == api.Anyone {
-			return fmt.Errorf("%w: this node has yet to catch up, and does not know the caller's key %s",
+			return fmt.Errorf("%w: this node may be out of date, and does not recognise the caller's key %s",
 				replog.ErrNoLeader, r.caller.Fingerprint)
 		}
 		return local.UnconfirmedError(refusal, replog.ErrNoLeader)
@@ -119,7 +119,7 @@ func (r *request) checkAccess() error {
 		if expiryErr, expired := errors.AsType[*fsm.Error](c.CheckEnd(now)); expired {
 			if !r.route.May(api.Anyone) {
 				return &api.Error{Code: api.CodeForbidden, Message: expiryErr.Message,
-					Hint: "an operator moves its end: nodectl client set " + c.Name + " --valid-for DURATION"}
+					Hint: "ask an operator to extend it: nodectl client set " + c.Name + " --valid-for DURATION"}
 			}
 			r.caller = Caller{Role: api.Anyone, Fingerprint: c.Fingerprint}
 		}
@@ -130,15 +130,15 @@ func (r *request) checkAccess() error {
 		return nil
 	case r.caller.Role != api.Anyone:
 		return &api.Error{Code: api.CodeForbidden,
-			Message: string(r.caller.Role) + " " + r.caller.Name + " may not ask for " + r.route.Name,
+			Message: string(r.caller.Role) + " " + r.caller.Name + " may not call " + r.route.Name,
 			Hint:    forbiddenHint(r.route)}
 	case r.caller.Fingerprint == dkek.Fingerprint{}:
-		return &api.Error{Code: api.CodeUnauthenticated, Message: "this needs a client key",
-			Hint: "show the key of an operator or client in the TLS handshake"}
+		return &api.Error{Code: api.CodeUnauthenticated, Message: "this request requires a client or operator key",
+			Hint: "present the key in a TLS client certificate"}
 	}
 	return &api.Error{Code: api.CodeForbidden,
-		Message: "the key " + r.caller.Fingerprint.String() + " belongs to no client or operator here",
-		Hint:    "an operator lets it in: nodectl client add, also again after client remove"}
+		Message: "the key " + r.caller.Fingerprint.String() + " belongs to no client or operator of this cluster",
+		Hint:    "ask an operator to run nodectl client add, which also works for a key that was removed"}
 }
 
 // admitPinnedOperator reports whether the caller may use a diagnostic route although the node has no
@@ -165,7 +165,7 @@ func (r *request) admitPinnedOperator() bool {
 
 func forbiddenHint(route api.Route) string {
 	if route.May(api.Socket) && !route.May(api.Operator) {
-		return "ask on the node itself, over its unix socket: --addr unix:/path"
+		return "run the command on the node itself, over its Unix socket: --addr unix:/path"
 	}
 	return hints.Default(api.CodeForbidden)
 }

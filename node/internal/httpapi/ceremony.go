@@ -151,11 +151,11 @@ func (r *request) findCeremony(text string) (*fsm.Ceremony, error) {
 	case 1:
 		return found[0], nil
 	case 0:
-		return nil, &api.Error{Code: api.CodeNotFound, Message: "no ceremony is called " + local.QuoteInput(text),
+		return nil, &api.Error{Code: api.CodeNotFound, Message: "no ceremony matches " + local.QuoteInput(text),
 			Hint: "see nodectl ceremony list"}
 	}
-	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.QuoteInput(text) + " fits several ceremonies",
-		Hint: "give the whole ID"}
+	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.QuoteInput(text) + " matches several ceremonies",
+		Hint: "specify the full ID"}
 }
 
 // ceremonyToWire converts c to its API form, including its approvals, warnings and progress.
@@ -222,7 +222,7 @@ func (s *Server) blockedMembers(view *fsm.View, c *fsm.Ceremony) (list []api.Cer
 	for _, m := range local.SortedMembers(view) {
 		if slices.Contains(c.Recipients, m.ID) && !s.node.IsReachable(m.ID) && !c.HasReported(m.ID) {
 			list = append(list,
-				api.CeremonyWait{Node: m.Name, Why: "it does not answer: bring it back, or deny this ceremony"})
+				api.CeremonyWait{Node: m.Name, Why: "the node does not respond: bring it back, or deny this ceremony"})
 		}
 		for _, w := range s.node.MemberStatus(m.ID).BlockedCeremonies {
 			if w.Ceremony == c.ID && s.node.IsReachable(m.ID) {

@@ -54,7 +54,7 @@ func listCeremonies(ctx context.Context, r *request, q *api.CeremonyListQuery) (
 
 func parseWait(seconds int) (time.Duration, error) {
 	if limit := int(api.MaxWait / time.Second); seconds < 0 || seconds > limit {
-		return 0, local.Malformed("wait: want 0 to %d seconds", limit)
+		return 0, local.Malformed("wait must be between 0 and %d seconds", limit)
 	}
 	return time.Duration(seconds) * time.Second, nil
 }

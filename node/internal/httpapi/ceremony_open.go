@@ -25,7 +25,7 @@ import (
 func (r *request) ceremonyOptions(t api.CeremonyTerms) (ceremony.Options, error) {
 	const minSeconds, maxSeconds = 60, int64(fsm.MaxCeremonyTTL / time.Second)
 	if t.ExpiresSeconds != 0 && (t.ExpiresSeconds < minSeconds || t.ExpiresSeconds > maxSeconds) {
-		return ceremony.Options{}, local.Malformed("expires_seconds: want 60 to %d", maxSeconds)
+		return ceremony.Options{}, local.Malformed("expires_seconds must be between 60 and %d", maxSeconds)
 	}
 	if _, err := r.node.Membership(); err != nil {
 		return ceremony.Options{}, err
@@ -86,8 +86,8 @@ func openReshare(ctx context.Context, r *request, q *api.ReshareRequest) (api.Ce
 	if q.Retire != "" {
 		var former dkek.KCV
 		if !local.DecodeID(former[:], q.Retire) || len(q.At) > 0 {
-			return api.Ceremony{}, local.Malformed(
-				"retire: want the 16 hexadecimal digits of the former DKEK's check value, and no share files")
+			return api.Ceremony{}, local.Malformed("retire must be the former DKEK's key check value " +
+				"(16 hexadecimal digits), and cannot be combined with share files")
 		}
 		return r.openedResponse(r.server.ceremonies.OpenRetire(ctx, former, options))
 	}
@@ -169,8 +169,9 @@ func (r *request) findHolder(text string) (dkek.NodeID, error) {
 	if len(found) == 1 {
 		return found[0], nil
 	}
-	return dkek.NodeID{}, &api.Error{Code: api.CodeNotFound, Message: local.QuoteInput(text) + " is not one holder",
-		Hint: "see nodectl dkek status; a dead member that has no share any more only needs nodectl cluster remove"}
+	return dkek.NodeID{}, &api.Error{Code: api.CodeNotFound,
+		Message: local.QuoteInput(text) + " does not match exactly one node that holds a DKEK share",
+		Hint:    "see nodectl dkek status; for a dead member that holds no share, just run nodectl cluster remove"}
 }
 
 // openOperatorChange opens a ceremony that changes the operators or the policy. The request specifies only
@@ -188,8 +189,8 @@ func openOperatorChange(ctx context.Context, r *request, q *api.GovernRequest) (
 		return api.Ceremony{}, local.ErrNoCluster
 	}
 	if q.Number != cluster.Operators.Number {
-		return api.Ceremony{}, &api.Error{Code: api.CodeConflict, Hint: "look again and repeat: nodectl operator list",
-			Message: "the change was meant for another operator set than the one in force"}
+		return api.Ceremony{}, &api.Error{Code: api.CodeConflict, Hint: "check nodectl operator list, then try again",
+			Message: "the change is not based on the current version of the operators and policy"}
 	}
 
 	proposal := fsm.Proposal{Approvals: cluster.Operators.Approvals, Policy: cluster.Policy}
@@ -240,7 +241,7 @@ func proposedOperators(current fsm.OperatorSet, q *api.GovernRequest) ([]fsm.Ope
 			return nil, err
 		}
 		if _, ok := current.Find(f); !ok {
-			return nil, local.NotFound("%s is no operator", f)
+			return nil, local.NotFound("no operator has the fingerprint %s", f)
 		}
 	}
 	var operators []fsm.Operator
@@ -257,7 +258,7 @@ func proposedOperators(current fsm.OperatorSet, q *api.GovernRequest) ([]fsm.Ope
 
 func approveCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
 	if q.Reason != "" {
-		return api.Ceremony{}, local.Malformed("reason: only a denial has one")
+		return api.Ceremony{}, local.Malformed("reason can be specified only when denying a ceremony")
 	}
 	return r.submitSignature(ctx, q, func(id fsm.CeremonyID, approval fsm.Approval) error {
 		// This approval may remove the calling operator, who should still receive the response.
@@ -295,7 +296,7 @@ func (r *request) submitSignature(
 		}
 		if operator != r.caller.Fingerprint {
 			return api.Ceremony{}, &fsm.Error{Code: fsm.NotAllowed,
-				Message: "an approver hands in only its own signature"}
+				Message: "an approver can submit only their own signature"}
 		}
 	}
 	if err := submit(id, fsm.Approval{Operator: operator, Signature: q.Signature}); err != nil {

@@ -19,14 +19,14 @@ func showCertificate(ctx context.Context, r *request, q *api.KeyQuery) (api.Cert
 	chain, err := keys.CertificateChain(r.view, key, version.N)
 	if err != nil {
 		return api.Certificate{}, &api.Error{Code: api.CodeNotFound, Message: api.Plain(err.Error()),
-			Hint: "store one with nodectl key certificate set; nodectl key show says which versions have one"}
+			Hint: "add a certificate with nodectl key certificate set; nodectl key show lists the versions with one"}
 	}
 	return api.Certificate{Key: key.Name, Version: uint32(version.N), Chain: chain}, nil
 }
 
 func setCertificate(ctx context.Context, r *request, q *api.KeyCertificateRequest) (api.Key, error) {
 	if q.Chain == nil {
-		return api.Key{}, local.Malformed("chain: want the certificates, or an empty list to remove them")
+		return api.Key{}, local.Malformed("chain is required: pass the certificates, or an empty list to remove them")
 	}
 	err := r.server.keys.SetCertificate(ctx, r.asCaller(), r.id, q.Key, q.Chain)
 	return r.keyResponse(q.Key, err)
@@ -57,7 +57,8 @@ func certificateWarnings(w *warnings, view *fsm.View, now time.Time, counts *api
 	}
 
 	counts.Expired, counts.Expiring = expired.count, expiring.count
-	const remedy = "Renew with nodectl key csr and nodectl key certificate set, or remove what is not needed: nodectl key certificate remove"
+	const remedy = "Renew with nodectl key csr and nodectl key certificate set, " +
+		"or remove unneeded certificates with nodectl key certificate remove"
 	w.addIf(api.TopicKeyCertificate, expired.count > 0, "%s expired: %s. %s",
 		words.Count(expired.count, "certificate has", "certificates have"), expired, remedy)
 	w.addIf(api.TopicKeyCertificate, expiring.count > 0, "%s soon: %s. %s",
@@ -74,7 +75,8 @@ func uncertifiedWarning(w *warnings, view *fsm.View) {
 			break
 		}
 	}
-	w.addIf(api.TopicKeyCertificate, found.count > 0, "the newest version of a certified key has no certificate: %s. "+
-		"Add one with nodectl key csr and nodectl key certificate set, or remove the older version's: "+
-		"nodectl key certificate remove NAME@VERSION", found)
+	w.addIf(api.TopicKeyCertificate, found.count > 0,
+		"the newest version of a key has no certificate, although an older version has one: %s. "+
+			"Add one with nodectl key csr and nodectl key certificate set, or remove the old certificate with "+
+			"nodectl key certificate remove NAME@VERSION", found)
 }

@@ -20,7 +20,7 @@ func newClientFingerprint(q *api.ClientAddRequest) (dkek.Fingerprint, error) {
 	case q.Auth == api.AuthKey && !hasFingerprint && !hasLogin: // a public key
 		q.Public = publickey.NormaliseSPKI(q.Public)
 		if len(q.Public) == 0 || len(q.Public) > fsm.MaxPublicKeyBytes {
-			return dkek.Fingerprint{}, local.Malformed("public: want a DER SubjectPublicKeyInfo of up to %d bytes",
+			return dkek.Fingerprint{}, local.Malformed("public must be a DER SubjectPublicKeyInfo of up to %d bytes",
 				fsm.MaxPublicKeyBytes)
 		}
 		_, err := parseClientKey(q.Public)
@@ -29,14 +29,15 @@ func newClientFingerprint(q *api.ClientAddRequest) (dkek.Fingerprint, error) {
 	case q.Auth == api.AuthKey && !hasPublic && !hasLogin: // the fingerprint of a public key
 		f, err := parseFingerprint(q.Fingerprint)
 		if err != nil || q.Role == api.Approver { // verifying an approver's signatures requires the key itself
-			return f, local.Malformed("fingerprint: want 64 hexadecimal digits; an approver needs public instead")
+			return f, local.Malformed(
+				`fingerprint must be 64 hexadecimal digits; for an approver, pass the key in "public" instead`)
 		}
 		return f, nil
 
 	case q.Auth == api.AuthToken && !hasPublic && !hasLogin: // the hash of a token
 		f, err := parseFingerprint(q.Fingerprint)
 		if err != nil { // err would echo a token that was sent by mistake
-			return f, local.Malformed("fingerprint: want the token's hash in 64 hexadecimal digits, not the token")
+			return f, local.Malformed("fingerprint must be the token's hash (64 hexadecimal digits), not the token")
 		}
 		return f, nil
 
@@ -49,13 +50,14 @@ func newClientFingerprint(q *api.ClientAddRequest) (dkek.Fingerprint, error) {
 		return login.Fingerprint(), login.Validate()
 	}
 	return dkek.Fingerprint{}, local.Malformed(
-		`want only one of: public; auth "token" with fingerprint; auth "login" with login; fingerprint`)
+		`specify exactly one credential: public, fingerprint, auth "token" with fingerprint, ` +
+			`or auth "login" with login`)
 }
 
 func checkIssuerKeys(keys [][]byte) error {
 	for i, key := range keys {
 		if _, err := parseClientKey(key); err != nil {
-			return local.Malformed("login: key %d is not a DER SubjectPublicKeyInfo of a known kind", i+1)
+			return local.Malformed("login: key %d is not a DER SubjectPublicKeyInfo of a supported key type", i+1)
 		}
 	}
 	return nil
@@ -65,12 +67,12 @@ func checkIssuerKeys(keys [][]byte) error {
 // milliseconds. Each result is zero if it was not specified.
 func expiryFromWire(at *time.Time, seconds int64) (ends, validFor int64, err error) {
 	if limit := int64(fsm.MaxClientTTL / time.Second); seconds < 0 || seconds > limit {
-		return 0, 0, local.Malformed("valid_for_seconds: want 1 second to %s", api.FormatSeconds(limit))
+		return 0, 0, local.Malformed("valid_for_seconds must be between 1 second and %s", api.FormatSeconds(limit))
 	}
 	if at != nil {
 		ends = at.UnixMilli()
 		if ends <= 0 {
-			return 0, 0, local.Malformed("ends_at: want a time after the beginning of 1970")
+			return 0, 0, local.Malformed("ends_at must be later than 1970-01-01T00:00:00Z")
 		}
 	}
 	return ends, seconds * 1000, nil

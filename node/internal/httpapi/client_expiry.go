@@ -54,12 +54,12 @@ func clientExpiryWarnings(w *warnings, view *fsm.View, clock time.Time) {
 			if i == maxExamples-1 && len(clients) > maxExamples {
 				others = fmt.Sprintf(", and %d more after it (nodectl client list)", len(clients)-maxExamples)
 			}
-			w.addf(api.TopicClientEnd, "client %s %s at %s%s. If it is still needed: "+
-				"nodectl client set %[1]s --valid-for DURATION. If not: nodectl client remove %[1]s",
+			w.addf(api.TopicClientEnd, "client %s %s at %s%s. If it is still needed, run "+
+				"nodectl client set %[1]s --valid-for DURATION. Otherwise run nodectl client remove %[1]s",
 				c.Name, verb, local.FromLogTime(c.Ends).UTC().Format(time.RFC3339), others)
 		}
 	}
 	expiring, expired := clientsNearExpiry(view, clock)
-	warn(expired, "ended")
-	warn(expiring, "ends")
+	warn(expired, "expired")
+	warn(expiring, "expires")
 }

@@ -50,7 +50,7 @@ func TestAnEndedClientGetsNothing(t *testing.T) {
 		warns(api.TopicClientEnd, "")
 
 		virtualtime.Sleep(55 * time.Second)
-		warns(api.TopicClientEnd, "client app ends at "+at)
+		warns(api.TopicClientEnd, "client app expires at "+at)
 		metrics := clustertest.NewBrowser(t, c.Cluster, c.alice.Key).Get(m, "/metrics")
 		if !strings.Contains(string(metrics.Body), "keycustodian_clients_ending 2\n") {
 			t.Error("the metrics do not count both clients")
@@ -68,7 +68,7 @@ func TestAnEndedClientGetsNothing(t *testing.T) {
 		_, err := open.WhoAmI(t.Context())
 		wantSaid(t, "on an open connection", err, "client app expired at "+at)
 		wantSaid(t, "a forwarded use", forwarded(), "client app expired at "+at)
-		warns(api.TopicClientEnd, "client app ended at "+at)
+		warns(api.TopicClientEnd, "client app expired at "+at)
 		warns(api.TopicRule, "key ours cannot be used: it needs 1 of dana, and approvers have ended")
 		var rules api.KeyRules
 		c.must(c.alice, api.KeyRuleList, api.KeyRuleQuery{Key: "ours"}, &rules)
@@ -105,7 +105,7 @@ func TestTokensAndLoginsAtTheAPI(t *testing.T) {
 		c.must(c.alice, api.ClientAdd, token, nil)
 		wantSaid(t, "a key with a token's fingerprint", c.ask(key, api.WhoAmI, nil, nil), "belongs to no client")
 		token.Public = key.Public().Public
-		wantSaid(t, "a token with a key", c.ask(c.alice, api.ClientAdd, token, nil), "want only one of")
+		wantSaid(t, "a token with a key", c.ask(c.alice, api.ClientAdd, token, nil), "exactly one credential")
 
 		login.Auth, login.Login = api.AuthLogin, &api.LoginBinding{
 			Issuer: "i", Audience: "a", Claims: map[string]string{"sub": "s"}, Keys: [][]byte{{1}},
@@ -139,11 +139,11 @@ func TestAnEndNeedsAnUpgradedCluster(t *testing.T) {
 		add := signingUser("app")
 		add.Public, add.ValidForSeconds = nodetest.NewOperator("app").Public().Public, 60
 		_, err := remote.ClientAdd(t.Context(), add)
-		wantSaid(t, "adding", err, "clients with an end")
+		wantSaid(t, "adding", err, "client expiry")
 		add.ValidForSeconds = 0
 		_, err = remote.ClientAdd(t.Context(), add)
 		clustertest.Must(t, err)
 		_, err = remote.ClientSet(t.Context(), api.ClientSetRequest{Client: "app", ValidForSeconds: 60})
-		wantSaid(t, "setting", err, "clients with an end")
+		wantSaid(t, "setting", err, "client expiry")
 	})
 }

@@ -22,7 +22,7 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 	}
 
 	// The cluster's command version must support each feature that the change uses.
-	if err := r.node.AwaitKindSupport(ctx, fsm.KindClientSet, "changes of a client's rights"); err != nil {
+	if err := r.node.AwaitKindSupport(ctx, fsm.KindClientSet, "changes to a client's permissions"); err != nil {
 		return api.ClientChange{}, err
 	}
 	if err := r.node.AwaitKeyNameSupport(ctx, slices.Concat(q.Prefixes, q.AddPrefixes)...); err != nil {
@@ -32,12 +32,12 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 		return api.ClientChange{}, err
 	}
 	if body.ChangesExpiry() {
-		if err := r.node.AwaitCommandVersion(ctx, fsm.ClientAuthSince, "clients with an end"); err != nil {
+		if err := r.node.AwaitCommandVersion(ctx, fsm.ClientAuthSince, "client expiry"); err != nil {
 			return api.ClientChange{}, err
 		}
 	}
 	if body.Login != nil {
-		if err := r.node.AwaitCommandVersion(ctx, fsm.LoginOptionsSince, "changes of a login"); err != nil {
+		if err := r.node.AwaitCommandVersion(ctx, fsm.LoginOptionsSince, "changes to a login"); err != nil {
 			return api.ClientChange{}, err
 		}
 	}
@@ -49,7 +49,7 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 	// propose has reloaded r.view, which now includes the change.
 	after, ok := r.view.Client(before.Fingerprint)
 	if !ok {
-		return api.ClientChange{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}
+		return api.ClientChange{}, &fsm.Error{Code: fsm.NotFound, Message: "another request has removed the client"}
 	}
 	at := newLogTimes(r.view)
 	return api.ClientChange{Before: r.clientToWire(before, at), After: r.clientToWire(after, at),
@@ -77,7 +77,7 @@ func clientSetFromWire(q *api.ClientSetRequest) (body *fsm.ClientSet, err error)
 	changesVerbs := len(q.Verbs)+len(q.AddVerbs)+len(q.RemoveVerbs) > 0
 	changesAccess := changesPrefixes || changesVerbs || len(q.Limits) > 0
 	if q.Login == nil && !changesAccess && !body.ChangesExpiry() {
-		return nil, local.Malformed("want prefixes or verbs to replace, to add or to remove, or an end")
+		return nil, local.Malformed("nothing to change: specify prefixes, verbs, limits, a login or an expiry")
 	}
 
 	if body.Verbs, err = verbsFromWire(q.Verbs); err != nil {

@@ -141,13 +141,15 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 	isRetry := errors.Is(err, local.ErrHasCluster) && r.node.ClusterID() == token.Cluster
 	var mismatch *transport.FingerprintError
 	if errors.As(err, &mismatch) {
-		return api.JoinResponse{}, &api.Error{Code: api.CodeExpired, Message: "the token is stale: " + err.Error(),
-			Hint: "the member's key was rotated after the token was made, or another node has its address: make another with nodectl cluster token"}
+		return api.JoinResponse{}, &api.Error{Code: api.CodeExpired,
+			Message: "the join token is stale: " + err.Error(),
+			Hint: "create a new token with nodectl cluster token: " +
+				"the member in this one has rotated its key, or another node now has its address"}
 	}
 	if ctx.Err() == nil && isDialError(err) {
 		return api.JoinResponse{}, &api.Error{Code: api.CodeInternal, Message: err.Error(),
-			Hint: "the member that the token names cannot be reached from here: " +
-				"if it is down, was removed or has moved, make another token with nodectl cluster token --via NODE"}
+			Hint: "this node cannot reach the member named in the join token: " +
+				"if it is down, was removed or has moved, create a new token with nodectl cluster token --via NODE"}
 	}
 	if errors.Is(err, replog.ErrRemoved) { // the error explains how the node can join again
 		return api.JoinResponse{}, &api.Error{Code: api.CodeWrongState, Message: err.Error()}
@@ -288,7 +290,8 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 	case q.ExpiresSeconds == 0:
 		ttl = defaultJoinTokenTTL
 	case q.ExpiresSeconds < 60 || q.ExpiresSeconds > int64(fsm.MaxJoinTokenTTL/time.Second):
-		return api.Token{}, local.Malformed("expires_seconds: want 60 to %d", int64(fsm.MaxJoinTokenTTL/time.Second))
+		return api.Token{}, local.Malformed("expires_seconds must be between 60 and %d",
+			int64(fsm.MaxJoinTokenTTL/time.Second))
 	}
 	if q.Name == "" {
 		q.Name = fsm.DefaultTokenName(fingerprint)
@@ -309,7 +312,7 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 		token, ok = r.view.Token(fingerprint)
 	}
 	if !ok {
-		return api.Token{}, &fsm.Error{Code: fsm.NotFound, Message: "the token was used or removed meanwhile"}
+		return api.Token{}, &fsm.Error{Code: fsm.NotFound, Message: "the join token has already been used or removed"}
 	}
 	// A retry has skipped the proposal, but must still wait for the delivery of the audit record.
 	return tokenToWire(r.view, token), r.node.AwaitAudit(ctx)
@@ -328,10 +331,10 @@ func removeToken(ctx context.Context, r *request, q *api.TokenRemoveRequest) (ap
 	}
 	if len(found) == 0 {
 		return api.Ack{}, &fsm.Error{Code: fsm.NotFound,
-			Message: "no join token begins with that: it was used, has expired or was removed"}
+			Message: "no join token matches that fingerprint: it may have expired, or been used or removed"}
 	}
 	if len(found) > 1 {
-		return api.Ack{}, local.Malformed("%d join tokens begin with %.64s: give the whole fingerprint",
+		return api.Ack{}, local.Malformed("%d join tokens match %.64s: specify the full fingerprint",
 			len(found), q.Fingerprint)
 	}
 	if err := r.propose(ctx, &fsm.TokenRemove{Fingerprint: found[0].Fingerprint}); err != nil {
@@ -386,17 +389,17 @@ func findMember(view *fsm.View, text string) (*fsm.Member, error) {
 	case 1:
 		return found[0], nil
 	case 0:
-		return nil, &api.Error{Code: api.CodeNotFound, Message: "no member is called " + local.QuoteInput(text),
+		return nil, &api.Error{Code: api.CodeNotFound, Message: "no member matches " + local.QuoteInput(text),
 			Hint: "see nodectl cluster members"}
 	}
-	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.QuoteInput(text) + " fits several members",
-		Hint: "give the whole name or ID"}
+	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.QuoteInput(text) + " matches several members",
+		Hint: "specify the full name or ID"}
 }
 
 func parseNodeID(text string) (dkek.NodeID, error) {
 	var id dkek.NodeID
 	if !local.DecodeID(id[:], text) {
-		return id, local.Malformed("%.64q is no node ID: want 32 hexadecimal digits", text)
+		return id, local.Malformed("invalid node ID %.64q: must be 32 hexadecimal digits", text)
 	}
 	return id, nil
 }
@@ -404,7 +407,7 @@ func parseNodeID(text string) (dkek.NodeID, error) {
 func parseFingerprint(text string) (dkek.Fingerprint, error) {
 	var f dkek.Fingerprint
 	if !local.DecodeID(f[:], text) {
-		return dkek.Fingerprint{}, local.Malformed("%.80q is no fingerprint: want 64 hexadecimal digits", text)
+		return dkek.Fingerprint{}, local.Malformed("invalid fingerprint %.80q: must be 64 hexadecimal digits", text)
 	}
 	return f, nil
 }

@@ -30,7 +30,7 @@ func (r *request) checkCanDecodeProposal(p *fsm.Proposal) error {
 	}
 	return &api.Error{
 		Code:    api.CodeUnsupported,
-		Message: "release 0.5.0 and older ones cannot read a change of the policy that involves required auditing",
+		Message: "releases up to 0.5.0 cannot read a policy change that involves required auditing",
 		Hint:    "upgrade nodectl to the release of the nodes; other HTTP clients must set their own User-Agent",
 	}
 }

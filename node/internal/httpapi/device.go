@@ -71,11 +71,11 @@ func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 	// advice to enter the correct one does not apply.
 	if d := r.server.device; d != nil && d.HasDerivedPINs() && device.IsPINError(err) {
 		apiErr := r.server.ToAPIError(err)
-		apiErr.Hint = "nodectl device pin unblock, without a source: the node knows its device's SO-PIN"
+		apiErr.Hint = "run nodectl device pin unblock without a PIN source: the node derives the SO-PIN itself"
 		if secrets[0].Len() == 0 { // the derived SO-PIN was used
-			apiErr.Hint = "the device has other PINs than those of its seal secret: " +
-				"stop the node, delete the device's file, start it, then " +
-				"nodectl device replace --node NODE --reason TEXT: the keys come back from the cluster"
+			apiErr.Hint = "the device's PINs do not match those derived from the seal secret: " +
+				"stop the node, delete the device's file, start the node, then run " +
+				"nodectl device replace --node NODE --reason TEXT to restore the keys from the cluster"
 		}
 		return api.Ack{}, apiErr
 	}
@@ -86,7 +86,7 @@ func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 // the current seal secret and the new one.
 func resealNode(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ack, error) {
 	var keys [2]*secret.Bytes
-	for i, what := range []string{"present seal secret", "new seal secret"} {
+	for i, what := range []string{"current seal secret", "new seal secret"} {
 		key, err := secret.ReadKey(ctx, secret.StaticSource(secrets[i]), what)
 		if err != nil {
 			return api.Ack{}, local.Malformed("%v", err)

@@ -43,7 +43,7 @@ func checkValueNames(d *json.Decoder, t reflect.Type) error {
 			}
 			name, valueType := resolveJSONName(t, token.(string)) // an object's keys are always strings
 			if seen[name] {
-				return fmt.Errorf("%.40q is there twice", name)
+				return fmt.Errorf("duplicate field %.40q", name)
 			}
 			seen[name] = true
 			if err := checkValueNames(d, valueType); err != nil {

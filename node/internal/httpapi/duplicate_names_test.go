@@ -23,7 +23,7 @@ func TestBodiesNameEverythingOnce(t *testing.T) {
 		`{"name":"k","type":"name","usage":["name"]}`: false,
 	} {
 		err := decodeBody([]byte(body), &api.KeyCreateRequest{})
-		if twice != (err != nil) || twice && !strings.Contains(err.Error(), "twice") {
+		if twice != (err != nil) || twice && !strings.Contains(err.Error(), "duplicate field") {
 			t.Errorf("%s: %v", body, err)
 		}
 	}

@@ -31,11 +31,11 @@ type errorMapping struct {
 }
 
 const (
-	hintProvision   = "the device waits for the DKEK: nodectl device replace --node NODE --reason TEXT"
-	hintDisk        = "make room on that node's disk, or ask another node: it goes on by itself, and nothing was changed"
-	hintPIN         = "on that node: nodectl device enter pin, then try again"
-	hintHostProgram = "correct the program that embeds this node, and start it again: see Replica in package node"
-	hintEmptyFolder = "a node joins another cluster only with an empty data folder" + hints.KeepDataDir
+	hintProvision   = "to load the DKEK into the device, run nodectl device replace --node NODE --reason TEXT"
+	hintDisk        = "nothing was changed: free disk space on that node (it resumes by itself), or use another node"
+	hintPIN         = "run nodectl device enter pin on that node, then try again"
+	hintHostProgram = "fix the program that embeds this node and restart it: see Replica in the Go package node"
+	hintEmptyFolder = "to join another cluster, start the node with an empty data directory" + hints.KeepDataDir
 )
 
 // errorMappings returns the mappings in order of priority. An error can wrap several sentinels, and the
@@ -43,20 +43,20 @@ const (
 func errorMappings() []errorMapping {
 	return []errorMapping{
 		{replog.ErrOutcomeUnknown, api.CodeTimeout,
-			"repeat it with the same " + api.HeaderRequest + ": it is done only once, even if this one was carried out"},
+			"retry with the same " + api.HeaderRequest + " header, so that the change is applied only once"},
 		{local.ErrSinkMissing, api.CodeUnavailable, hints.AddSink},
 		{local.ErrAuditSink, api.CodeUnavailable,
-			"ask another node; this one goes on by itself when the sink works again"},
+			"use another node; this one resumes automatically when its audit sink works again"},
 		{local.ErrFenced, api.CodeUnavailable, "use the nodes of the recovered cluster; " + hints.SecondCluster},
 		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
 		{local.ErrSealed, api.CodeSealed, hints.Default(api.CodeSealed)},
-		{local.ErrNoCluster, api.CodeWrongState, "nodectl cluster init or cluster join, over the node's socket"},
+		{local.ErrNoCluster, api.CodeWrongState, "run nodectl cluster init or cluster join over the node's socket"},
 		{local.ErrHasCluster, api.CodeExists, hintEmptyFolder},
 		{replog.ErrInitialised, api.CodeExists, hintEmptyFolder},
 		{local.ErrStale, api.CodeStale, "bring the other nodes back, then try again"},
 		{local.ErrBackupTooOld, api.CodeWrongState, hints.RestoreLaterBackup},
 		{replog.ErrHostRestored, api.CodeWrongState,
-			"keys can be used meanwhile; to go on, at this node: nodectl cluster resume"},
+			"run nodectl cluster resume at this node; existing keys can be used in the meantime"},
 		{local.ErrCatchingUp, api.CodeNoQuorum, "try again in a moment"},
 		{device.ErrNotReported, api.CodeNoQuorum, "nothing was changed: try again in a moment"},
 		{local.ErrRebuilding, api.CodeUnavailable, hints.FinishRebuild},
@@ -64,57 +64,59 @@ func errorMappings() []errorMapping {
 		{local.ErrNoDKEK, api.CodeNoDKEK, hints.Default(api.CodeNoDKEK)},
 		{local.ErrUnchanged, api.CodeUnchanged, hints.Default(api.CodeUnchanged)},
 		{local.ErrTooFewShares, api.CodeWrongState,
-			"nodectl dkek status names the holders without a readable share, and says why"},
+			"run nodectl dkek status to see which nodes have no readable share, and why"},
 		{device.ErrRekey, api.CodeUnavailable,
-			"nothing was changed: try again when devices are refilled; nodectl dkek status says how far the rekey is"},
+			"nothing was changed: try again when the devices have the new DKEK; see nodectl dkek status for progress"},
 		{device.ErrDeviceBlank, api.CodeNoDKEK, hintProvision},
 		{device.ErrForeignDKEK, api.CodeNoDKEK,
-			"use the device that belongs to this node; or, where nothing in this one is needed: " +
-				"nodectl device replace --node NODE --reason TEXT, which initialises it"},
+			"use the device that belongs to this node, or, if nothing on this device is needed, " +
+				"erase and provision it with nodectl device replace --node NODE --reason TEXT"},
 		{local.ErrNotHere, api.CodeUnavailable,
-			"see nodectl cluster status: the nodes whose devices hold the key do not answer"},
+			"the nodes whose devices hold the key do not respond: see nodectl cluster status"},
 		{local.ErrForbidden, api.CodeForbidden, hints.Default(api.CodeForbidden)},
-		{replog.ErrRemoved, api.CodeUnavailable, "ask another node"},
-		{replog.ErrClosed, api.CodeUnavailable, "ask another node"},
+		{replog.ErrRemoved, api.CodeUnavailable, "use another node"},
+		{replog.ErrClosed, api.CodeUnavailable, "use another node"},
 		{hostlog.ErrNotAttached, api.CodeNoQuorum,
-			"correct the program that embeds this node: it has to call Replica.Attach when it has opened its log"},
+			"fix the program that embeds this node: it must call Replica.Attach after opening its log"},
 		{replog.ErrNoLeader, api.CodeNoQuorum, hints.Default(api.CodeNoQuorum)},
 		{replog.ErrMmapUnsupported, api.CodeUnsupported,
-			"stop the node, move its data folder to a local disk (ext4, xfs), name that folder in dir, and start it"},
+			"stop the node, move its data directory to a local disk (ext4, xfs), update the dir setting, and restart"},
 		{replog.ErrDisk, api.CodeNoQuorum, hintDisk},
 		{device.ErrSlotReservation, api.CodeNoQuorum, hintDisk},
-		{replog.ErrNotLeader, api.CodeNoQuorum, "another node has begun to lead: try again"},
+		{replog.ErrNotLeader, api.CodeNoQuorum, "the leader has changed: try again"},
 		{replog.ErrNotAppended, api.CodeNoQuorum, "nothing was changed: try again"},
 		{replog.ErrTooLarge, api.CodeTooLarge, hints.Default(api.CodeTooLarge)},
-		{device.ErrSOPINRejected, api.CodeWrongPIN, "on that node: nodectl device enter so-pin"},
+		{device.ErrSOPINRejected, api.CodeWrongPIN, "run nodectl device enter so-pin on that node"},
 		{device.ErrSOPINLastTry, api.CodePINBlocked,
-			"put in another device, then nodectl device replace --node NODE --reason TEXT"},
+			"connect another device, then run nodectl device replace --node NODE --reason TEXT"},
 		{device.ErrPINRejected, api.CodeWrongPIN,
-			"enter another PIN, or set a new one by the SO-PIN, on that node: nodectl device pin unblock"},
+			"enter the correct PIN, or reset it with the SO-PIN: run nodectl device pin unblock on that node"},
 		{device.ErrPINLastTry, api.CodePINBlocked, hints.Default(api.CodePINBlocked)},
 		{device.ErrPINDerived, api.CodeNotAllowed,
-			"put the PIN into a file, name that in the device's URI (pin-source=file:PATH), " +
-				"start again, then nodectl device pin unblock; or keep the derived PIN: pin unblock without a source sets it again"},
-		{device.ErrNoSOPIN, api.CodeWrongState, "on that node: nodectl device enter so-pin, then try again"},
+			"to use your own PIN, save it in a file, add pin-source=file:PATH to the device's URI, " +
+				"restart the node and run nodectl device pin unblock; " +
+				"to keep the derived PIN, run that command without a PIN source"},
+		{device.ErrNoSOPIN, api.CodeWrongState, "run nodectl device enter so-pin on that node, then try again"},
 		{device.ErrNoPIN, api.CodeSealed, hintPIN},
 		{hsm.ErrDefaultPIN, api.CodeNotAllowed,
-			"stop the node, set PINs of your own with nodectl device pin change --device URI (and --so), put them where the node reads them, and start it"},
+			"stop the node, set your own PINs with nodectl device pin change --device URI (add --so for the SO-PIN), " +
+				"update the node's PIN sources, and start the node"},
 		{hsm.ErrPINBlocked, api.CodePINBlocked, hints.Default(api.CodePINBlocked)},
 		{hsm.ErrDecryption, api.CodeDecryption,
 			"the ciphertext was changed, or belongs to another key, version (NAME@2) or additional data"},
 		{hsm.ErrUnsupported, api.CodeUnsupported, hints.Default(api.CodeUnsupported)},
 		{hsm.ErrBadInput, api.CodeBadRequest, ""},
 		{hsm.ErrTooLarge, api.CodeTooLarge,
-			"sign or take the MAC of its hash; or encrypt a random data key with the custodians, and the " +
-				"document with that; for an HMAC, choose a hash that is as long as the key"},
+			"for sign or mac, pass a hash of the data; for encrypt, pass a random data key and encrypt the " +
+				"data locally with that key; for an HMAC, choose a hash that is as long as the key"},
 		{hsm.ErrBadPINFormat, api.CodeBadRequest, ""},
 		{hsm.ErrSharesMissing, api.CodeNoDKEK, hintProvision},
 		{hsm.ErrNotInitialised, api.CodeNoDKEK, hintProvision},
 		{hsm.ErrNotLoggedIn, api.CodeSealed, hintPIN},
 		{context.DeadlineExceeded, api.CodeTimeout,
-			"look before you repeat it; a change is repeated with the same " + api.HeaderRequest},
+			"check whether the request took effect; to retry a change, use the same " + api.HeaderRequest + " header"},
 		{context.Canceled, api.CodeUnavailable,
-			"the node stops or the request was called off: ask another node"},
+			"the node is stopping or the request was cancelled: use another node"},
 	}
 }
 
@@ -190,7 +192,7 @@ func (s *Server) classifyError(err error) (apiErr *api.Error, mustInferCause boo
 		apiErr.Code, apiErr.Message, apiErr.Hint = api.Code(peerErr.Code), peerErr.Message, ""
 	case isPeerErr && peerErr.Code == transport.CodeNotMember && !outcomeUnknown:
 		apiErr.Code, apiErr.Hint = api.CodeUnavailable,
-			"the other node has yet to catch up, or this one was removed: try again, or ask another node"
+			"this node was removed, or the node that it contacted is out of date: try again, or use another node"
 	case isAbortErr: // a step of a ceremony has failed permanently
 		apiErr.Code, apiErr.Message, apiErr.Hint = api.CodeWrongState, abortErr.Detail, ""
 	case isPINErr && !errors.Is(err, hsm.ErrPINBlocked):
@@ -216,7 +218,7 @@ func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 		}
 	}
 	if apiErr.Code == api.CodeInternal && device.IsDeviceError(err) {
-		apiErr.Code, apiErr.Hint = api.CodeDevice, "look at the device: nodectl device info --node "+s.node.Name()
+		apiErr.Code, apiErr.Hint = api.CodeDevice, "check the device with nodectl device info --node "+s.node.Name()
 	}
 
 	// Most of these hints concern an embedded node, which uses the Raft log of its host program.
@@ -225,7 +227,7 @@ func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 	}
 	// The host's log may already record a cluster that this node has not joined. Do not suggest creating another.
 	if _, exists := s.node.HostCluster(); exists && apiErr.NoCluster {
-		apiErr.Hint = "if the cluster still has working nodes: nodectl cluster join, over this node's socket"
+		apiErr.Hint = "if the cluster still has working nodes, run nodectl cluster join over this node's socket"
 	}
 	var hostLeaderErr *hostlog.HostLeaderError // the instance that leads the host's log has no working node
 	isStale := apiErr.Code == api.CodeStale
@@ -235,11 +237,12 @@ func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 	case (isStale || apiErr.Code == api.CodeNoQuorum) && errors.As(err, &hostLeaderErr):
 		apiErr.Hint = hostLeaderHint(hostLeaderErr)
 	case blockedByRestore && s.node.IsHostBackupTooOld():
-		apiErr.Hint = "the backup is from before the custodians had a cluster: " + hints.RestoreLaterBackup
+		apiErr.Hint = "the host program's backup predates this cluster: " + hints.RestoreLaterBackup
 	case isStale && hostRestored:
-		apiErr.Hint = "to go on, at this node: nodectl cluster resume"
+		apiErr.Hint = "run nodectl cluster resume at this node"
 	case apiErr.Hint == hints.Default(api.CodeNoQuorum) && s.node.IsCatchingUp():
-		apiErr.Hint = "this node is starting or catching up: try again, or ask another node; nodectl cluster status --wait waits for it"
+		apiErr.Hint = "this node is starting or catching up: " +
+			"wait with nodectl cluster status --wait and try again, or use another node"
 	}
 
 	var notLeaderErr *replog.NotLeaderError
@@ -262,7 +265,7 @@ func (s *Server) writeError(w http.ResponseWriter, err error) api.Code {
 	apiErr := s.TranslateAndLogError(err)
 	content, err := json.Marshal(apiErr)
 	if err != nil {
-		content = []byte(`{"code":"internal","message":"the error cannot be written"}`)
+		content = []byte(`{"code":"internal","message":"internal error: cannot encode the error response"}`)
 	}
 	s.setNodeHeaders(w, s.stateAge(false /* fresh */))
 	w.Header().Set("Content-Type", api.TypeJSON)

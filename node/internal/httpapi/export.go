@@ -55,7 +55,7 @@ func recordShareWritten(ctx context.Context, r *request, q *api.WrittenRequest) 
 
 func parseCeremonyID(text string) (id fsm.CeremonyID, err error) {
 	if !local.DecodeID(id[:], text) {
-		return id, local.Malformed("%.64q is no ceremony ID: want 32 hexadecimal digits", text)
+		return id, local.Malformed("invalid ceremony ID %.64q: must be 32 hexadecimal digits", text)
 	}
 	return id, nil
 }

@@ -37,7 +37,7 @@ func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ac
 	if q.KCV != "" {
 		kcv, err := dkek.ParseKCV(q.KCV)
 		if err != nil || !q.Lost {
-			return api.Ack{}, local.Malformed("kcv: want 16 hexadecimal digits, and only for a lost device")
+			return api.Ack{}, local.Malformed("kcv must be 16 hexadecimal digits, and is valid only for a lost device")
 		}
 		body = &fsm.DeviceLost{Serial: q.Serial, KCV: kcv, Reason: q.Reason}
 		feature = "recording the loss of a device that is not listed"
@@ -63,16 +63,17 @@ func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View) {
 			whichDKEK = "a former DKEK"
 		}
 
-		subject := fmt.Sprintf("device %s %s, which %s had,", d.Kind, d.Serial, d.Name)
+		subject := fmt.Sprintf("device %s %s, last used by %s,", d.Kind, d.Serial, d.Name)
 		if d.Name == "" {
 			subject = "device " + d.Serial
 		}
 		lostWithKeys := d.Lost != "" && exposure.OpensKeys
 		switch {
 		case d.Serial == "": // the overflow row
-			subject = "a device that the list had no room for"
+			subject = "an unlisted device"
 			w.addIf(api.TopicFormerDevice, d.Open > 0,
-				"%s left with the DKEK, and the list had no room: see \"device unlisted\" in nodectl audit. For each, %s",
+				"%s left the cluster with the DKEK while the list of former devices was full: "+
+					"see \"device unlisted\" in nodectl audit. For each, %s",
 				words.Count(int(d.Open), "more device"), s.wipeAdvice(d))
 		case d.Kept != "":
 			// Warn for as long as the device's DKEK is in use: either it has not been replaced, or it is the former
@@ -95,19 +96,19 @@ func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View) {
 func lostDeviceRemedy(view *fsm.View, d *fsm.FormerDevice, exposure fsm.Exposure) string {
 	remedy := "replace the DKEK and rotate the keys, see docs/repair/stolen.md"
 	if exposure.Replaced {
-		remedy =
-			"with an old backup it gives keys of nodectl key list --older: rotate those whose newest version is older, " +
-				"encrypt stored data again, and only then delete the old versions (docs/repair/stolen.md)" +
-				"; this warning ends when those are destroyed, after the wait of their deletion"
+		remedy = "together with an old backup, it exposes the keys in nodectl key list --older. " +
+			"Rotate those whose newest version predates the current DKEK, re-encrypt stored data, " +
+			"and only then delete the old versions (docs/repair/stolen.md). " +
+			"This warning clears when they are destroyed, after the deletion's waiting period"
 	} else if exposure.KCV != d.KCV {
 		// The DKEK on record has been replaced, but the device may have received a newer one.
-		remedy = fmt.Sprintf("it last reported %v, but may have been refilled since: "+
+		remedy = fmt.Sprintf("it last reported DKEK %v, but may have received a newer one since: "+
 			"replace the DKEK again and rotate the keys, see docs/repair/stolen.md", d.KCV)
 	}
 	for m := range view.Members() {
 		if d.Serial != "" && m.Device != nil && m.Device.Serial == d.Serial {
-			remedy = m.Name +
-				" still uses it, so a rekey gives it the new DKEK too: replace that device or node first; " + remedy
+			remedy = m.Name + " still uses this device, so a rekey would give it the new DKEK too: " +
+				"replace that device or node first; " + remedy
 		}
 	}
 	return remedy

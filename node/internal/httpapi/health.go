@@ -107,7 +107,7 @@ func (s *Server) freshnessErr(view *fsm.View, maxAge time.Duration) error {
 func (s *Server) deviceReadinessErr(view *fsm.View) error {
 	err := s.device.CheckUsableIn(view)
 	if err != nil && device.IsPINError(err) {
-		return fmt.Errorf("%w: the device: %w", local.ErrSealed, device.RedactPINPath(err))
+		return fmt.Errorf("%w: its device is unusable: %w", local.ErrSealed, device.RedactPINPath(err))
 	}
 	return err
 }

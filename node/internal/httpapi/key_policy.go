@@ -9,7 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-const hintClientNotListed = "nodectl key show lists the key's clients; operators add one with nodectl key set NAME --add-client FINGERPRINT"
+const hintClientNotListed = "ask an operator to run nodectl key set NAME --add-client FINGERPRINT; " +
+	"nodectl key show lists the allowed clients"
 
 // openKeyPolicy opens a ceremony that changes a key's number of copies or its list of allowed clients.
 func openKeyPolicy(ctx context.Context, r *request, q *api.KeySetRequest) (api.Ceremony, error) {
@@ -51,16 +52,16 @@ func absentClientWarnings(w *warnings, view *fsm.View) {
 	warned := 0
 	for _, client := range view.AbsentClients(view.NamedClients()) {
 		unusable, usable := keysOfAbsentClient(view, client)
-		pluralReason, singularReason := "gone, or were never added", "gone, or was never added"
+		pluralReason, singularReason := "were removed or never added", "was removed or never added"
 		if view.AuthOf(client) == fsm.AuthLogin {
-			pluralReason = "gone or are logins, which such a key never admits"
-			singularReason = "a login, which such a key never admits"
+			pluralReason = "were removed or are logins, which cannot use a restricted key"
+			singularReason = "is a login, which cannot use a restricted key"
 		}
-		w.addIf(api.TopicKeyClients, unusable.count > 0, "nobody can use key %s: all named clients are %s. "+
-			"Name another one: nodectl key set NAME --client CLIENT. To find the keys: nodectl key list --client %v",
+		w.addIf(api.TopicKeyClients, unusable.count > 0, "nobody can use key %s: all allowed clients %s. "+
+			"Allow another with nodectl key set NAME --client CLIENT. List the keys with nodectl key list --client %v",
 			unusable, pluralReason, client)
-		w.addIf(api.TopicKeyClients, usable.count > 0, "a named client of key %s is %s. "+
-			"Take it out: nodectl key set NAME --remove-client %v", usable, singularReason, client)
+		w.addIf(api.TopicKeyClients, usable.count > 0, "an allowed client of key %s %s. "+
+			"Remove the entry with nodectl key set NAME --remove-client %v", usable, singularReason, client)
 		if unusable.count+usable.count > 0 {
 			warned++
 		}

@@ -212,8 +212,8 @@ func publicKey(ctx context.Context, r *request, q *api.KeyQuery) (api.PublicKey,
 	}
 	if key.Type.Symmetric() {
 		return api.PublicKey{}, &api.Error{Code: api.CodeNotAllowed,
-			Message: fmt.Sprintf("key %s is of type %s: it has no public half", key.Name, key.Type),
-			Hint:    "only a key pair has one; an AES key is used with encrypt, decrypt and mac, an HMAC key with mac"}
+			Message: fmt.Sprintf("key %s is symmetric (%s) and has no public key", key.Name, key.Type),
+			Hint:    "use an AES key with encrypt, decrypt or mac, and an HMAC key with mac"}
 	}
 	return api.PublicKey{Key: key.Name, Version: uint32(version.N), Type: string(key.Type),
 		Public: version.Material.Public}, nil
@@ -338,7 +338,7 @@ func deleteKey(ctx context.Context, r *request, q *api.KeyDeleteRequest) (api.Ke
 	var after time.Duration // 0 selects the policy's waiting period
 	if q.AfterSeconds != nil {
 		if *q.AfterSeconds < 0 {
-			return api.Key{}, local.Malformed("after_seconds: want 0 or more")
+			return api.Key{}, local.Malformed("after_seconds must not be negative")
 		}
 		// The upper bound only prevents overflow, since the state machine enforces a much lower one.
 		// An explicit 0 becomes a millisecond, so that it does not select the policy's period.

@@ -49,7 +49,8 @@ func (s *Server) deletedInUseWarning(w *warnings, view *fsm.View) {
 		})
 	}
 	w.addIf(api.TopicDeletedInUse, requested.count > 0,
-		"deleted, but still asked for: %s. To keep a key, run nodectl key undelete KEY before its wait ends", requested)
+		"keys that are scheduled for deletion are still being requested: %s. "+
+			"To keep a key, run nodectl key undelete KEY before its waiting period ends", requested)
 }
 
 // clientDeletionWarning warns of pending deletions that clients have requested, because a program may

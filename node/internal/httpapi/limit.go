@@ -13,7 +13,7 @@ import (
 func limitClient(ctx context.Context, r *request, q *api.ClientLimitRequest) (api.Client, error) {
 	wire := q.Limit
 	if wire.Count < 0 || wire.PerSeconds < 0 || (wire.Count == 0 && wire.Hours == nil) {
-		return api.Client{}, local.Malformed("a limit needs a count with per_seconds, both above 0, or hours, or both")
+		return api.Client{}, local.Malformed("a limit requires a rate (count and per_seconds above 0), hours, or both")
 	}
 	newLimit, err := limitFromWire(wire)
 	if err != nil {
@@ -35,7 +35,7 @@ func (r *request) parseInlineLimits(ctx context.Context, wire []api.Limit) (limi
 	if len(wire) == 0 {
 		return nil, nil
 	} else if len(wire) > 2*fsm.MaxUseLimits { // enough to remove every limit and add a full set of new ones
-		return nil, local.Malformed("limits: want at most %d", 2*fsm.MaxUseLimits)
+		return nil, local.Malformed("limits must have at most %d entries", 2*fsm.MaxUseLimits)
 	}
 	limits = make([]fsm.UseLimit, len(wire))
 	for i, l := range wire {
@@ -47,7 +47,7 @@ func (r *request) parseInlineLimits(ctx context.Context, wire []api.Limit) (limi
 			return nil, err
 		}
 	}
-	return limits, r.node.AwaitCommandVersion(ctx, fsm.InlineLimitsSince, "rights and limits in one request")
+	return limits, r.node.AwaitCommandVersion(ctx, fsm.InlineLimitsSince, "permissions and limits in one request")
 }
 
 func unlimitClient(ctx context.Context, r *request, q *api.ClientUnlimitRequest) (api.Client, error) {
@@ -61,7 +61,7 @@ func (r *request) setLimit(ctx context.Context, name string, newLimit fsm.UseLim
 	if err != nil {
 		return api.Client{}, err
 	}
-	if err := r.node.AwaitKindSupport(ctx, fsm.KindClientLimit, "limits of clients"); err != nil {
+	if err := r.node.AwaitKindSupport(ctx, fsm.KindClientLimit, "client limits"); err != nil {
 		return api.Client{}, err
 	}
 	if err := r.node.AwaitKeyNameSupport(ctx, newLimit.Keys); err != nil {
@@ -74,7 +74,7 @@ func (r *request) setLimit(ctx context.Context, name string, newLimit fsm.UseLim
 	// record of the change yet.
 	client, ok := r.view.Client(client.Fingerprint)
 	if !ok {
-		return api.Client{}, &fsm.Error{Code: fsm.NotFound, Message: "the client was removed meanwhile"}
+		return api.Client{}, &fsm.Error{Code: fsm.NotFound, Message: "another request has removed the client"}
 	}
 	wire := r.clientToWire(client, newLogTimes(r.view))
 	wire.AuditPending = r.auditPending

@@ -149,7 +149,7 @@ func handleRandom(ctx context.Context, r *request, q *api.RandomQuery) (api.Rand
 func parseClientKey(spki []byte) (crypto.PublicKey, error) {
 	public, err := x509.ParsePKIXPublicKey(spki)
 	if err != nil {
-		return nil, local.Malformed("public: not a DER SubjectPublicKeyInfo of a known kind")
+		return nil, local.Malformed("public must be a DER SubjectPublicKeyInfo of a supported key type")
 	}
 	return public, nil
 }

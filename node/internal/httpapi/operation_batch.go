@@ -33,7 +33,7 @@ func (r *request) performItems(ctx context.Context, op keys.Operation, items []a
 	return uint32(results[0].Version), wire, nil
 }
 
-var errInputBesideItems = local.Malformed("a request with items has no input, message or additional data beside them")
+var errInputBesideItems = local.Malformed("items cannot be combined with a top-level input, message or additional data")
 
 // performBatch validates the items of b and performs the operations.
 //
@@ -42,17 +42,17 @@ var errInputBesideItems = local.Malformed("a request with items has no input, me
 // forwarded, a response header reports that, so that the client can spread its requests over the nodes itself.
 func (r *request) performBatch(ctx context.Context, b keys.Batch) ([]keys.ItemResult, error) {
 	if len(b.Items) == 0 || len(b.Items) > api.MaxInputs {
-		return nil, local.Malformed("%d inputs: want 1 to %d", len(b.Items), api.MaxInputs)
+		return nil, local.Malformed("the request has %d inputs, but must have 1 to %d", len(b.Items), api.MaxInputs)
 	}
 	for _, item := range b.Items {
 		if limit := keys.MaxInputLen(b.Verb); len(item.Input) > limit || len(item.Additional) > api.MaxMessage {
 			return nil, &api.Error{Code: api.CodeTooLarge,
-				Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data than %d",
+				Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data is longer than %d",
 					limit, api.MaxMessage),
-				Hint: "sign its digest, or encrypt a random data key with the custodians and the document with that"}
+				Hint: "sign a digest of the data, or encrypt a random data key and use it to encrypt the data locally"}
 		}
 		if len(item.Additional) > 0 && b.Verb&(fsm.Encrypt|fsm.Decrypt) == 0 {
-			return nil, local.Malformed("only encrypt and decrypt take additional data")
+			return nil, local.Malformed("only encrypt and decrypt accept additional data")
 		}
 	}
 	route := &keys.RouteTrace{OnEstimate: r.sendInterimResponse}

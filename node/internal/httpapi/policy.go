@@ -27,11 +27,12 @@ func policyFromWire(q api.Policy) (fsm.Policy, error) {
 	maxStaleFor, maxDeleteWait := int64(fsm.MaxStaleFor/time.Second), int64(fsm.MaxDeleteWait/time.Second)
 	switch {
 	case q.Copies < 1:
-		return fsm.Policy{}, local.Malformed("policy: copies: want at least 1")
+		return fsm.Policy{}, local.Malformed("policy: copies must be at least 1")
 	case q.StaleForSeconds < 0 || q.StaleForSeconds > maxStaleFor:
-		return fsm.Policy{}, local.Malformed("policy: stale_for_seconds: want 0 (not at all) to %d", maxStaleFor)
+		return fsm.Policy{}, local.Malformed("policy: stale_for_seconds must be between 0 (never use stale state) "+
+			"and %d", maxStaleFor)
 	case q.DeleteAfterSeconds < 1 || q.DeleteAfterSeconds > maxDeleteWait:
-		return fsm.Policy{}, local.Malformed("policy: delete_after_seconds: want 1 to %d", maxDeleteWait)
+		return fsm.Policy{}, local.Malformed("policy: delete_after_seconds must be between 1 and %d", maxDeleteWait)
 	}
 
 	// fsm.Policy stores durations in milliseconds.
@@ -45,7 +46,7 @@ func policyFromWire(q api.Policy) (fsm.Policy, error) {
 	for _, name := range q.Legacy {
 		keyType, err := hsm.ParseKeyType(name)
 		if err != nil || !keyType.Legacy() {
-			return p, local.Malformed("policy: %.40q is no legacy key type", name)
+			return p, local.Malformed("policy: %.40q is not a legacy key type", name)
 		}
 		p.Legacy = append(p.Legacy, keyType)
 	}

@@ -29,8 +29,8 @@ func sendDeviceOrder(ctx context.Context, r *request, id dkek.NodeID, order api.
 	if err != nil || len(order.Statement) == 0 {
 		return api.Ack{}, &api.Error{
 			Code:    api.CodeBadRequest,
-			Message: "a device is changed by an order of an operator, who signs it",
-			Hint:    "nodectl signs by itself: device wipe, device aside",
+			Message: "changing a device requires an order that an operator has signed",
+			Hint:    "use nodectl device wipe or nodectl device quarantine, which sign the order for you",
 		}
 	}
 	q := orders.Request{Statement: order.Statement,

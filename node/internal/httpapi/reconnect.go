@@ -13,7 +13,7 @@ import (
 // for each address, the member that was found or the error.
 func reconnect(ctx context.Context, r *request, q *api.ReconnectRequest) (api.ReconnectResponse, error) {
 	if len(q.Addresses) == 0 || len(q.Addresses) > fsm.MaxVoters+fsm.MaxNonvoters {
-		return api.ReconnectResponse{}, local.Malformed("addresses: want 1 to %d", fsm.MaxVoters+fsm.MaxNonvoters)
+		return api.ReconnectResponse{}, local.Malformed("specify 1 to %d addresses", fsm.MaxVoters+fsm.MaxNonvoters)
 	}
 	for _, addr := range q.Addresses {
 		if err := fsm.ValidateAddress(addr); err != nil {

@@ -31,14 +31,14 @@ func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremo
 	}
 	options.AcceptOutage = q.AcceptOutage
 	if q.AcceptOutage && q.Step != api.RekeyDeal {
-		return api.Ceremony{}, local.Malformed("accept_outage: only a deal has it")
+		return api.Ceremony{}, local.Malformed(`accept_outage is valid only for the step "deal"`)
 	}
 	// RekeyHosts names the writer and the checker, which only a rewrap has.
 	if q.Step == api.RekeyDeal && q.RekeyHosts == (api.RekeyHosts{}) {
 		return r.openedResponse(r.server.ceremonies.OpenRekey(ctx, options))
 	}
 	if q.Step != api.RekeyRewrap {
-		return api.Ceremony{}, local.Malformed(`step: want "rewrap", or "deal" without a writer and a checker`)
+		return api.Ceremony{}, local.Malformed(`step must be "rewrap", or "deal" without a writer or a checker`)
 	}
 	hosts, err := r.resolveWriterAndChecker(ctx, q.RekeyHosts)
 	if err != nil {
@@ -98,13 +98,14 @@ var rekeySteps = []string{
 // facts describes the condition of the members' shares and devices. The result's Todo is advice for the operators.
 func rekeyStatus(view *fsm.View, facts safety.Facts, proven *fsm.SharingRow) *api.Rekey {
 	r := &api.Rekey{Step: api.RekeyDeal, FormerKCV: proven.KCV.String(),
-		Todo: "the holders deal a new DKEK; nothing has changed yet"}
+		Todo: "a ceremony to distribute the shares of a new DKEK is open; nothing has changed yet"}
 	// A staged sharing has been dealt, but becomes current only once it is proven to work in a device.
 	staged, hasStaged := stagedAfter(view, proven)
 	switch openDeals := openCeremoniesOfStep(view, api.RekeyDeal); {
 	case openDeals != nil: // r already describes an open deal
 	case hasStaged && staged.Plan.IsRekey():
-		r.Todo = "a new DKEK is dealt, and comes into force when each holder has proven it: nodectl dkek drill --node NODE"
+		r.Todo = "the shares of a new DKEK are distributed, and it takes effect once each holder has tested it: " +
+			"run nodectl dkek drill --node NODE"
 	case proven.Plan.Former == nil: // the DKEK has never been replaced
 		return nil
 	default:
@@ -132,19 +133,23 @@ func rekeyStatusAfterDeal(view *fsm.View, facts safety.Facts, former *dkek.Forme
 
 	switch {
 	case !former.RetainsShares(): // the former DKEK has been retired
-		r.Step, r.Todo = api.RekeyDone, "the former DKEK may still be in devices that left, in share and escrow files, and in copies of data folders"
+		r.Step, r.Todo = api.RekeyDone, "the former DKEK may still be in devices that left the cluster, "+
+			"in share and escrow files, and in copies of data directories"
 	case view.RewrapDue():
-		r.Step, r.Todo = api.RekeyRewrap, "the keys still depend on the former DKEK, and devices that have it make no keys: nodectl dkek rekey"
+		r.Step, r.Todo = api.RekeyRewrap, "the keys still depend on the former DKEK, "+
+			"and devices that have it cannot generate keys. To continue, run nodectl dkek rekey"
 	case r.NotRefilled != nil:
 		r.Step, r.Todo = api.RekeyRefill, refillTodo(facts, r.NotRefilled)
 	case counts.FormerBlobs > 0:
-		r.Step, r.Todo = api.RekeyDrop, fmt.Sprintf("the former DKEK opens %s in new backups, until the leader has dropped the former wrapped keys; "+
-			"it does so by itself when enough holders answer and no device is being filled",
+		r.Step, r.Todo = api.RekeyDrop, fmt.Sprintf("the former DKEK can still decrypt %s in new backups. "+
+			"The leader deletes the old wrapped keys automatically, "+
+			"once enough share holders respond and no device is being provisioned",
 			words.Count(counts.FormerBlobs, "key version"))
 	default:
-		r.Step, r.Todo = api.RekeyRetire, fmt.Sprintf("the shares of the former DKEK are kept since %s, and no reshare renews them. "+
-			"When no backup from before the rewrap is needed any more: nodectl cluster change --retire, "+
-			"or after a rekey without a plan nodectl dkek reshare --retire --before FILE --backup FILE",
+		r.Step, r.Todo = api.RekeyRetire, fmt.Sprintf("the nodes still hold shares of the DKEK that was replaced "+
+			"on %s, and a reshare does not renew them. "+
+			"When you no longer need any backup from before the rewrap, run nodectl cluster change --retire "+
+			"(after a rekey without a plan: nodectl dkek reshare --retire --before FILE --backup FILE)",
 			r.ReplacedAt.UTC().Format(time.DateOnly))
 	}
 	// If too many shares are lost during the rekey, advice on recovery replaces the advice for the step.
@@ -156,13 +161,13 @@ func rekeyStatusAfterDeal(view *fsm.View, facts safety.Facts, former *dkek.Forme
 
 // refillTodo returns the advice for the refill step: which operations are refused, and what blocks the step.
 func refillTodo(facts safety.Facts, notRefilled []string) string {
-	text := fmt.Sprintf("the former DKEK opens new backups until the devices of %s have the new one, "+
-		"and no key can be made or rotated until enough devices have it", strings.Join(notRefilled, ", "))
+	text := fmt.Sprintf("the former DKEK can decrypt keys in new backups until the devices of %s have the new one, "+
+		"and no key can be created or rotated until enough devices have it", strings.Join(notRefilled, ", "))
 	refills := facts.PendingRefills()
 	blockers := slices.Concat(refills.Unavailable, refills.Failures, refills.Outages)
 	if facts.EscrowDue() { // escrow or share files are known for the former DKEK, but not for the new one
 		blockers = append(blockers,
-			"the rekey waits for an escrow or export of the new DKEK: nodectl dkek escrow, or go on with --without-escrow")
+			"the new DKEK needs an escrow or export: run nodectl dkek escrow, or skip it with --without-escrow")
 	}
 	// No device can be refilled while too few shares are available, so that is reported as the only blocker.
 	if shortage := facts.DescribeShareShortage(); shortage != "" {

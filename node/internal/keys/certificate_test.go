@@ -108,7 +108,7 @@ func TestAnExpiringCertificateIsAWarning(t *testing.T) {
 
 		key, err := m.RotateKey(t.Context(), "k", node.RequestID{})
 		clustertest.Must(t, err)
-		want(0, 0, "the newest version of a certified key has no certificate: k@2. ")
+		want(0, 0, "the newest version of a key has no certificate, although an older version has one: k@2. ")
 		clustertest.Must(t, m.SetCertificate(t.Context(), "k", clustertest.ChainFor(t, key.Public(), time.Hour)))
 		want(0, 0, "")
 	})
