@@ -32,7 +32,7 @@ type JoinToken struct {
 }
 
 // ErrJoinToken means that a string is not a join token, or was mistyped.
-var ErrJoinToken = errors.New("not a join token: a letter is missing or wrong")
+var ErrJoinToken = errors.New("invalid join token: check that it was copied completely and without changes")
 
 const (
 	joinTokenPrefix   = "kcjoin1."
@@ -46,7 +46,7 @@ func (JoinToken) Format(f fmt.State, _ rune) { io.WriteString(f, "[join token]")
 
 // MarshalJSON always returns an error, so that the secret is not encoded by accident.
 func (JoinToken) MarshalJSON() ([]byte, error) {
-	return nil, errors.New("api: refused to encode a join token")
+	return nil, errors.New("api: a join token is secret and cannot be encoded as JSON")
 }
 
 // Text encodes the token, including its secret, as "kcjoin1." followed by the unpadded base64url of
@@ -56,7 +56,7 @@ func (JoinToken) MarshalJSON() ([]byte, error) {
 //	|| address || first 8 bytes of the SHA-256 of the prefix and all preceding fields
 func (t *JoinToken) Text() (string, error) {
 	if len(t.Address) == 0 || len(t.Address) > 255 {
-		return "", errors.New("api: join token: an address has 1 to 255 bytes")
+		return "", errors.New("api: the address in a join token must be 1 to 255 bytes long")
 	}
 	b := make([]byte, 0, joinTokenFixedLen+len(t.Address)+joinTokenSumLen)
 	b = append(b, t.Cluster[:]...)

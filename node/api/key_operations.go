@@ -34,7 +34,8 @@ func HashNamed(name string) (crypto.Hash, error) {
 			return h.hash, nil
 		}
 	}
-	return 0, fmt.Errorf("api: unknown hash %.40q: one of sha256, sha384, sha512, and for legacy keys sha1, md5", name)
+	return 0, fmt.Errorf(
+		"api: unknown hash %.40q: must be sha256, sha384 or sha512 (legacy keys also accept sha1 and md5)", name)
 }
 
 // HashName returns the API name of a hash function. It returns "" for 0 and for an unsupported hash function.

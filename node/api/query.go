@@ -41,13 +41,13 @@ func DecodeQuery(values url.Values, query any) error {
 				Message: fmt.Sprintf(phrase.UnknownParameter+" %.40q", name)}
 		}
 		if len(given) != 1 {
-			return fmt.Errorf("query parameter %s is given %d times", name, len(given))
+			return fmt.Errorf("query parameter %s must appear only once, not %d times", name, len(given))
 		}
 		if !utf8.ValidString(given[0]) {
-			return fmt.Errorf("query parameter %s is not UTF-8", name)
+			return fmt.Errorf("query parameter %s is not valid UTF-8", name)
 		}
 		if err := setField(field, given[0]); err != nil {
-			return fmt.Errorf("query parameter %s: %.40q is not a %s", name, given[0], field.Kind())
+			return fmt.Errorf("query parameter %s: %.40q is not a valid %s", name, given[0], field.Kind())
 		}
 	}
 	return nil
@@ -76,7 +76,7 @@ func setField(field reflect.Value, text string) error {
 		}
 		field.SetUint(n)
 	default:
-		return fmt.Errorf("api: no query field may be a %s", field.Kind())
+		return fmt.Errorf("api: internal error: unsupported query field type %s", field.Kind())
 	}
 	return nil
 }

@@ -25,67 +25,76 @@ const (
 
 // ceremonyRoutes returns the routes for the DKEK and for ceremonies. See [Route] for the fields.
 //
-// A ceremony is an operation that runs only after enough people have signed its request, which the summaries call
-// Open. A route that opens a ceremony therefore only proposes the operation, and [CeremonyApprove] submits each
-// signature. The routes in this table that carry shares are served only on the node's Unix socket.
+// A ceremony is an operation that runs only after enough people have signed its request. A route that opens a ceremony
+// therefore only proposes the operation, and [CeremonyApprove] submits each signature. The routes in this table that
+// carry shares are served only on the node's Unix socket.
 func ceremonyRoutes() []Route {
 	return []Route{
 		{Name: DKEKStatus, Method: get, Path: "/v1/dkek", Who: readerRoles(), Response: DKEK{},
-			Doing: "asking for the DKEK's state",
-			Doc:   "The public state of the DKEK: sharing, epoch, holders and their shares' health."},
+			Doing: "fetching the DKEK status",
+			Doc: "Returns the public state of the DKEK: the current set of shares, its epoch, " +
+				"its holders and the health of each share."},
 		{Name: DKEKCreate, Method: post, Path: "/v1/dkek/create", Who: operatorRoles(),
 			Request: CreateDKEKRequest{}, Response: Ceremony{}, Changes: true, Doing: "opening the ceremony",
-			Doc: "Opens the ceremony that deals the DKEK and provisions every device."},
+			Doc: "Opens a ceremony that generates the DKEK, distributes its shares and provisions every device."},
 		{Name: DKEKImport, Method: post, Path: "/v1/dkek/import", Who: operatorRoles(),
 			Request: ImportDKEKRequest{}, Response: Ceremony{}, Changes: true, Doing: "opening the ceremony",
-			Doc: "Opens the ceremony that deals a DKEK that exists already, from its share files, and provisions every device."},
+			Doc: "Opens a ceremony that imports an existing DKEK from share files, " +
+				"distributes new shares and provisions every device."},
 		{Name: SecretShares, Method: post, Path: "/v1/secret/shares", Who: socketOnly(),
-			Secrets: []string{"shares"}, Response: Ceremony{}, Doing: "dealing the shares",
-			Doc: "Gives the node its shares of a DKEK that is imported, or reshared from share files: 32 bytes each, one after the other, as many as were " +
-				"approved for this node."},
+			Secrets: []string{"shares"}, Response: Ceremony{}, Doing: "distributing the shares",
+			Doc: "Submits DKEK shares for an import, or for a reshare from share files. The shares are concatenated, " +
+				"32 bytes each, and their number must be the one approved for this node."},
 		{Name: DKEKReshare, Method: post, Path: "/v1/dkek/reshare", Who: operatorRoles(),
 			Request: ReshareRequest{}, Response: Ceremony{}, Changes: true, Doing: "opening the ceremony",
-			Doc: "Opens a ceremony that deals new shares of the same DKEK."},
+			Doc: "Opens a ceremony that distributes new shares of the same DKEK."},
 		{Name: DKEKRekey, Method: post, Path: "/v1/dkek/rekey", Who: operatorRoles(),
 			Request: RekeyRequest{}, Response: Ceremony{}, Changes: true, Doing: "opening the ceremony",
-			Doc: "Opens the ceremony that deals a new DKEK, which cannot be taken back, or the one that then wraps every key under it."},
+			Doc: "Opens one of two rekey ceremonies. The first distributes shares of a new DKEK and cannot be " +
+				"undone. The second wraps every key under the new DKEK."},
 		{Name: DKEKRekeyCheck, Method: post, Path: "/v1/dkek/rekey-check", Who: operatorRoles(),
 			Request: RekeyHosts{}, Response: RekeyCheck{}, Doing: "checking the members and their devices",
-			Doc: "Says what would block a rekey. It changes nothing but scratch devices, in which it tries a rewrap."},
+			Doc: "Reports what would block a rekey. Changes only the scratch devices, " +
+				"in which it tests rewrapping a key."},
 		{Name: DKEKDrill, Method: post, Path: "/v1/dkek/drill", Who: operatorRoles(),
 			Request: DrillRequest{}, Response: Ceremony{}, Changes: true, Doing: "opening the ceremony",
-			Doc: "Opens a drill, which proves the shares and a sample of the blobs on a scratch device."},
+			Doc: "Opens a drill, which tests the shares and a sample of the wrapped keys on a scratch device."},
 		{Name: DKEKExport, Method: post, Path: "/v1/dkek/export", Who: operatorRoles(),
 			Request: ExportDKEKRequest{}, Response: Ceremony{}, Changes: true, Doing: "opening the ceremony",
-			Doc: "Opens the ceremony in which t holders each write a share file; t is the threshold."},
+			Doc: "Opens a ceremony that exports the DKEK: a threshold of holders each write one share file."},
 		{Name: SecretShareKey, Method: post, Path: "/v1/secret/share-key", Who: socketOnly(),
 			Secrets: []string{"share key"}, Response: ShareFile{}, Doing: "fetching the share file",
-			Doc: "Gives the node the salt, key and IV that encrypt its share file of the open export. Answers with the file. The release is recorded " +
-				"first."},
+			Doc: "Returns the node's share file for the open export, encrypted with the submitted salt, key and IV. " +
+				"The release of the share is recorded first."},
 		{Name: DKEKWritten, Method: post, Path: "/v1/dkek/written", Who: socketOnly(),
 			Request: WrittenRequest{}, Response: Ceremony{}, Changes: true, Doing: "recording the share file",
-			Doc: "Records that the node's share file is written, or at an escrow a person's file. The last one ends the export or escrow."},
+			Doc: "Records that the node's share file, or a person's escrow file, has been written. " +
+				"The last file completes the export or escrow."},
 		{Name: DKEKEscrow, Method: post, Path: "/v1/dkek/escrow", Who: operatorRoles(),
 			Request: EscrowRequest{}, Response: Ceremony{}, Changes: true, Doing: "opening the ceremony",
-			Doc: "Opens the ceremony in which holders deal shares of the DKEK to people, each encrypted to its person's age key."},
+			Doc: "Opens a ceremony that distributes DKEK shares to people. " +
+				"Each share is encrypted to its owner's escrow key."},
 		{Name: EscrowFetch, Method: post, Path: "/v1/dkek/escrow/file", Who: socketOnly(),
 			Request: EscrowFileRequest{}, Response: EscrowFile{}, Changes: true,
-			Doing: "fetching what the dealers have encrypted",
-			Doc:   "Answers with a person's file of an approved escrow. The dealers' releases are recorded first."},
+			Doing: "fetching the escrow file",
+			Doc:   "Returns a person's file from an approved escrow. The release of the shares is recorded first."},
 		{Name: CeremonyList, Method: get, Path: "/v1/ceremonies", Who: append(readerRoles(), Approver),
 			Query: CeremonyListQuery{}, Response: Ceremonies{}, Doing: "listing ceremonies",
-			Doc: "The ceremonies, newest first, without their Open bytes; waits for a new one if asked to. An approver sees those under rules that name it."},
+			Doc: "Lists ceremonies, newest first, without the bytes that approvers sign. " +
+				"Can wait for a new ceremony. Approvers see only ceremonies whose approval rule includes them."},
 		{Name: CeremonyShow, Method: get, Path: "/v1/ceremony", Who: append(readerRoles(), Approver),
-			Query: CeremonyQuery{}, Response: Ceremony{}, Doing: "asking for the ceremony",
-			Doc: "One ceremony with the exact bytes that operators sign; waits for a change if asked to."},
+			Query: CeremonyQuery{}, Response: Ceremony{}, Doing: "fetching the ceremony",
+			Doc: "Returns one ceremony, with the exact bytes that operators sign. Can wait for a change."},
 		{Name: CeremonyAttached, Method: get, Path: "/v1/ceremony/attached", Who: append(operatorRoles(), Approver),
-			Query: AttachedQuery{}, Response: Attached{}, Doing: "asking for the bytes to be signed",
-			Doc: "The bytes that a request to sign has carried, while its ceremony is open."},
+			Query: AttachedQuery{}, Response: Attached{}, Doing: "fetching the data to be signed",
+			Doc: "Returns the data attached to a signing request, while its ceremony is open."},
 		{Name: CeremonyApprove, Method: post, Path: "/v1/ceremony/approve", Who: append(operatorRoles(), Approver),
 			Request: CeremonySignRequest{}, Response: Ceremony{}, Changes: true, Doing: "sending the approval",
-			Doc: "Hands in a signature over a ceremony's Open. An operator may hand in anybody's, an approver only its own."},
+			Doc: "Approves a ceremony with a signature over its request. Operators may submit anyone's signature, " +
+				"and approvers only their own."},
 		{Name: CeremonyDeny, Method: post, Path: "/v1/ceremony/deny", Who: append(operatorRoles(), Approver),
 			Request: CeremonySignRequest{}, Response: Ceremony{}, Changes: true, Doing: "denying the ceremony",
-			Doc: "Ends an open ceremony by the signature of an operator, or of an approver that the key's rule names."},
+			Doc: "Denies an open ceremony. Requires the signature of an operator, " +
+				"or of an approver in the key's approval rule."},
 	}
 }

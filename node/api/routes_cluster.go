@@ -36,71 +36,79 @@ const (
 func clusterRoutes() []Route {
 	return []Route{
 		{Name: ClusterShow, Method: get, Path: "/v1/cluster", Who: append(userAndReaderRoles(), Approver, Fetcher),
-			Response: Cluster{}, Doing: "asking for the members",
-			Doc: "The cluster's identity and its members' addresses and fingerprints. Clients refresh their cluster file from it."},
+			Response: Cluster{}, Doing: "fetching the member list",
+			Doc: "Returns the cluster's identity and its members' addresses and fingerprints. " +
+				"Clients use it to refresh their cluster file."},
 		{Name: ClusterSuccessions, Method: get, Path: "/v1/cluster/successions", Who: []Who{Anyone},
-			Response: Successions{}, Doing: "asking how the members' keys have changed",
-			Doc: "How the members' present keys follow from their former ones, signed by the former ones."},
+			Response: Successions{}, Doing: "fetching node key rotations",
+			Doc: "Lists the rotations of the members' node keys, each signed by the previous key."},
 		{Name: ClusterStatus, Method: get, Path: "/v1/status", Who: readerRoles(), Response: Status{},
-			Doing: "asking for the status",
-			Doc:   "All that the node knows about the cluster and itself; works sealed and without a quorum."},
+			Doing: "fetching the status",
+			Doc:   "Returns the status of the cluster and of this node, even if the node is sealed or has no quorum."},
 		{Name: ClusterInit, Method: post, Path: "/v1/cluster/init", Who: socketOnly(),
-			Request: InitRequest{}, Response: InitResponse{}, Changes: true, Doing: "making the cluster",
-			Doc: "Makes a cluster of this one node and pins its first operator set."},
+			Request: InitRequest{}, Response: InitResponse{}, Changes: true, Doing: "creating the cluster",
+			Doc: "Creates a cluster with this node as its only member, and stores the initial operator set."},
 		{Name: ClusterJoin, Method: post, Path: "/v1/cluster/join", Who: socketOnly(),
-			Request: JoinRequest{}, Response: JoinResponse{}, Changes: true, Doing: "joining",
-			Doc: "Makes this node join a cluster by a token."},
+			Request: JoinRequest{}, Response: JoinResponse{}, Changes: true, Doing: "joining the cluster",
+			Doc: "Joins this node to a cluster, using a join token."},
 		{Name: ClusterRotate, Method: post, Path: "/v1/cluster/rotate-key", Who: socketOnly(),
 			Request: RotateNodeKeyRequest{}, Response: RotateNodeKeyResponse{}, Changes: true,
 			Doing: "rotating the node's key",
-			Doc:   "Gives this node a new key. Refused while a ceremony involves the node, and while a member does not know of its previous rotation."},
+			Doc: "Replaces the node key. Fails while a ceremony involves the node, " +
+				"or if a member has not yet learnt of the previous rotation."},
 		{Name: ClusterReconnect, Method: post, Path: "/v1/cluster/reconnect", Who: socketOnly(),
-			Request: ReconnectRequest{}, Response: ReconnectResponse{}, Doing: "looking for members there",
-			Doc: "Tells this node the new addresses of other members, after members moved and do not find each other. Needs no quorum, and can be " +
-				"repeated."},
+			Request: ReconnectRequest{}, Response: ReconnectResponse{},
+			Doing: "contacting members at the new addresses",
+			Doc: "Notifies this node of other members' new addresses, " +
+				"when members have moved and cannot reach each other. Requires no quorum, and is safe to repeat."},
 		{Name: ClusterBackup, Method: get, Path: "/v1/cluster/backup", Who: []Who{Operator, Socket, Fetcher},
 			Doing: "fetching the backup",
-			Doc:   "A backup file of the newest state, signed by the node: docs/format.md says what is in it. Refused without a quorum."},
+			Doc: "Returns a backup of the latest state, signed by the node. Requires a quorum. " +
+				"See docs/format.md for the contents."},
 		{Name: ClusterBackupConfirm, Method: post, Path: "/v1/cluster/backup/confirm",
 			Who: []Who{Operator, Socket, Fetcher}, Request: BackupConfirmRequest{}, Response: Ack{},
 			Doing: "confirming the backup",
-			Doc: "Tells the node that sent a backup that the file is stored and verified. A backup that was fetched with the header " +
-				HeaderWillConfirm + " counts only from then on."},
+			Doc: "Confirms to the node that sent a backup that the file is stored and verified. " +
+				"A backup fetched with the header " +
+				HeaderWillConfirm + " counts only once it is confirmed."},
 		{Name: ClusterBackupCheck, Method: post, Path: "/v1/cluster/backup/check",
 			Who: []Who{Operator, Socket, Fetcher}, Request: BackupCheckRequest{}, Response: BackupCheck{},
 			Doing: "comparing the backup with the cluster",
-			Doc: "Reports whether a backup is behind the newest state, so that the caller should fetch another one. " +
-				"Refused without a quorum."},
+			Doc: "Reports whether a backup is out of date, in which case the caller should fetch a new one. " +
+				"Requires a quorum."},
 		{Name: ClusterPlan, Method: post, Path: "/v1/cluster/plan", Who: []Who{Operator, Socket},
-			Request: IncarnationPlanRequest{}, Response: IncarnationPlan{}, Doing: "asking for a plan",
-			Doc: "Makes the plan for going on after a program that embeds the node has put its log back to an earlier state. Changes nothing."},
+			Request: IncarnationPlanRequest{}, Response: IncarnationPlan{}, Doing: "requesting a recovery plan",
+			Doc: "Returns a plan for resuming the cluster after the program that embeds the node has restored its " +
+				"log to an earlier state. Changes nothing."},
 		{Name: ClusterGoOn, Method: post, Path: "/v1/cluster/go-on", Who: []Who{Operator, Socket},
-			Request: IncarnationRequest{}, Response: Ack{}, Changes: true, Doing: "beginning the new incarnation",
-			Doc: "Begins the new incarnation of a plan that enough operators have signed."},
+			Request: IncarnationRequest{}, Response: Ack{}, Changes: true, Doing: "resuming the cluster",
+			Doc: "Resumes the cluster according to a recovery plan that enough operators have signed."},
 		{Name: ClusterInherit, Method: post, Path: "/v1/cluster/inherit", Who: operatorRoles(), Changes: true,
 			Request: InheritRequest{}, Response: Ack{}, Doing: "sending the records of the backup",
 			Doc: "During a rebuild, stores records of what the previous cluster had removed, destroyed or exposed."},
 		{Name: ClusterInheritance, Method: get, Path: "/v1/cluster/inheritance", Who: readerRoles(),
 			Response: Inheritance{}, Doing: "comparing the inherited records",
-			Doc: "The digest of the records that the cluster has inherited in its rebuild."},
+			Doc: "Returns the digest of the records that the cluster inherited when it was rebuilt."},
 		{Name: ClusterUpgrade, Method: post, Path: "/v1/cluster/upgrade", Who: operatorRoles(),
-			Request: UpgradeRequest{}, Response: Upgrade{}, Changes: true, Doing: "raising the command version",
-			Doc: "Enables the newest command version of this node's build, which every member must read. It cannot be undone."},
+			Request: UpgradeRequest{}, Response: Upgrade{}, Changes: true, Doing: "upgrading the cluster",
+			Doc: "Completes an upgrade by enabling the newest command version that this node supports. " +
+				"Every member must support that version. Cannot be undone."},
 		{Name: MemberList, Method: get, Path: "/v1/members", Who: readerRoles(), Response: Members{},
 			Doing: "listing members",
-			Doc:   "The members."},
+			Doc:   "Lists the members."},
 		{Name: MemberRemove, Method: post, Path: "/v1/members/remove", Who: operatorRoles(),
 			Request: MemberRemoveRequest{}, Response: Ack{}, Changes: true, Doing: "removing the member",
-			Doc: "Removes a member and cuts its connections. Refused where fewer holders than the threshold would remain, where those that answer would " +
-				"be no majority, or, without accept_loss, where too few of the others answer with a readable share. " +
-				"Without accept_loss or accept_last_copy, it is also refused if the member may have the last copy " +
-				"of a quarantined key."},
+			Doc: "Removes a member and closes its connections. Fails if fewer share holders than the threshold would " +
+				"remain, or if the remaining reachable members would not form a quorum. " +
+				"Requires accept_loss if too few other members respond with a readable share. " +
+				"Requires accept_loss or accept_last_copy if the member may have the last copy of a quarantined key."},
 		{Name: MemberLeave, Method: post, Path: "/v1/members/leave", Who: operatorRoles(),
 			Request: MemberLeaveRequest{}, Response: Ack{}, Changes: true, Doing: "waiting for the node to leave",
-			Doc: "Makes the node that is asked leave the cluster, by the same rules as a removal."},
+			Doc: "Removes the node that receives the request from the cluster, " +
+				"with the same checks as any other removal."},
 		{Name: TokenList, Method: get, Path: "/v1/tokens", Who: readerRoles(), Response: Tokens{},
 			Doing: "listing tokens",
-			Doc:   "The join tokens. The cluster never knows their secrets."},
+			Doc:   "Lists the join tokens. The cluster never knows their secrets."},
 		{Name: TokenCreate, Method: post, Path: "/v1/tokens", Who: operatorRoles(),
 			Request: TokenCreateRequest{}, Response: Token{}, Changes: true, Doing: "registering the token",
 			Doc: "Registers a join token by the fingerprint of its public key."},
@@ -109,12 +117,13 @@ func clusterRoutes() []Route {
 			Doc: "Revokes a join token."},
 		{Name: SecretSeal, Method: post, Path: "/v1/secret/seal", Who: socketOnly(),
 			Secrets: []string{"seal secret"}, Response: Health{}, Doing: "unsealing the node",
-			Doc: "Gives a sealed node its seal secret. A node that is not sealed compares it with its own, and records that there is a copy."},
+			Doc: "Unseals the node with its seal secret. If the node is already unsealed, " +
+				"it verifies the secret and records that a copy exists."},
 		{Name: SecretPIN, Method: post, Path: "/v1/secret/pin", Who: socketOnly(),
-			Secrets: []string{"PIN"}, Response: Health{}, Doing: "giving the node its PIN",
-			Doc: "Gives the node the PIN of its device. It is sent to the device once."},
+			Secrets: []string{"PIN"}, Response: Health{}, Doing: "sending the PIN to the node",
+			Doc: "Submits the PIN of the node's device. The node tries the PIN only once."},
 		{Name: SecretSOPIN, Method: post, Path: "/v1/secret/so-pin", Who: socketOnly(),
-			Secrets: []string{"SO-PIN"}, Response: Health{}, Doing: "giving the node its SO-PIN",
-			Doc: "Gives the node the SO-PIN for the next provision; it is wiped afterwards."},
+			Secrets: []string{"SO-PIN"}, Response: Health{}, Doing: "sending the SO-PIN to the node",
+			Doc: "Submits the SO-PIN for the next provisioning of the device. The node wipes the SO-PIN afterwards."},
 	}
 }

@@ -14,13 +14,14 @@ func planRoutes() []Route {
 	return []Route{
 		{Name: PlanList, Method: get, Path: "/v1/plans", Who: append(readerRoles(), Approver), Response: PostedPlans{},
 			Doing: "listing plans",
-			Doc:   "The plans that this node has in memory, without documents. An approver sees those that need it."},
+			Doc: "Lists the plans in this node's memory, without their documents. " +
+				"Approvers see only plans that need their approval."},
 		{Name: PlanShow, Method: get, Path: "/v1/plan", Who: append(readerRoles(), Approver),
-			Query: PlanQuery{}, Response: PostedPlan{}, Doing: "asking for the plan",
-			Doc: "One plan with its document. The caller verifies it."},
+			Query: PlanQuery{}, Response: PostedPlan{}, Doing: "fetching the plan",
+			Doc: "Returns one plan with its signed document, which the caller must verify."},
 		{Name: PlanPost, Method: post, Path: "/v1/plans", Who: append(operatorRoles(), Approver),
 			Request: PlanPostRequest{}, Response: PostedPlan{}, Doing: "posting the plan",
-			Doc: "Gives this node a plan and the caller's progress with it, for others to find. " +
-				"The node keeps both in memory only, and does not act on them."},
+			Doc: "Publishes a plan and the caller's progress on this node, so that others can fetch them. " +
+				"The node stores both in memory only, and does not act on them."},
 	}
 }

@@ -17,20 +17,23 @@ const (
 func setupRoutes() []Route {
 	return []Route{
 		{Name: SetupPrepare, Method: post, Path: "/v1/setup/prepare", Who: socketOnly(),
-			Request: SetupPrepareRequest{}, Response: Ack{}, Doing: "naming the operators",
-			Doc: "Names the operators who may bring this node into a cluster. The node forgets them when it stops."},
+			Request: SetupPrepareRequest{}, Response: Ack{}, Doing: "preparing the node",
+			Doc: "Specifies the operators who may add this node to a cluster. The setting lasts until the node stops."},
 		{Name: SetupCheck, Method: post, Path: "/v1/setup/check", Who: []Who{Operator, Socket},
 			Request: SetupCheckRequest{}, Response: SetupState{}, Doing: "checking the node",
-			Doc: "Says whether a prepared node can enter a cluster. Changes nothing."},
+			Doc: "Reports whether a prepared node can create or join a cluster. Changes nothing."},
 		{Name: SetupEnter, Method: post, Path: "/v1/setup/enter", Who: operatorRoles(), Changes: true,
-			Request: SetupEnterRequest{}, Response: Ack{}, Doing: "bringing the node into the cluster",
-			Doc: "Makes a prepared node begin or join a cluster, by a plan that enough of its operators have signed."},
+			Request: SetupEnterRequest{}, Response: Ack{}, Doing: "adding the node to the cluster",
+			Doc: "Instructs a prepared node to create or join a cluster, " +
+				"according to a plan that enough of its operators have signed."},
 		{Name: EscrowCollect, Method: post, Path: "/v1/dkek/escrow/collect", Who: operatorRoles(), Changes: true,
 			Request: EscrowCollectRequest{}, Response: EscrowFile{}, Doing: "fetching the escrow file",
-			Doc: "Answers with a person's encrypted file of an approved escrow that is a step of a plan " +
-				"or has allow_collection, or records that the file is stored. Ask the node that writes the file."},
+			Doc: "Returns a person's encrypted escrow file, or records that the file is stored. " +
+				"The escrow must be approved, and must be part of a plan or have allow_collection set. " +
+				"Send the request to the node that writes the file."},
 		{Name: EscrowSend, Method: post, Path: "/v1/dkek/escrow/send", Who: operatorRoles(), Changes: true,
 			Request: EscrowSendRequest{}, Response: Ack{}, Doing: "sending the share",
-			Doc: "Delivers one encrypted share to a node that waits for it in the approved import of a rebuild."},
+			Doc: "Delivers one encrypted share to a node that is waiting for it during the approved DKEK import " +
+				"of a rebuild."},
 	}
 }

@@ -8,7 +8,7 @@ import (
 )
 
 // ErrSecrets means that a body of [TypeSecrets] is malformed.
-var ErrSecrets = errors.New("body of secrets is malformed")
+var ErrSecrets = errors.New("malformed secrets in the request body")
 
 // EncodeSecrets returns a body of type [TypeSecrets], in which each secret is preceded by its length as two
 // big-endian bytes. Such bodies are sent only over the Unix socket. They are not JSON, because strings
@@ -36,7 +36,7 @@ func ReadSecrets(r io.Reader, count int) ([][]byte, error) {
 	for range count {
 		var length [2]byte
 		if _, err := io.ReadFull(r, length[:]); err != nil {
-			return secrets, fmt.Errorf("%w: it has %d of %d secrets", ErrSecrets, len(secrets), count)
+			return secrets, fmt.Errorf("%w: found only %d of %d secrets", ErrSecrets, len(secrets), count)
 		}
 		n := int(binary.BigEndian.Uint16(length[:]))
 		if n > MaxSecret {
@@ -45,11 +45,11 @@ func ReadSecrets(r io.Reader, count int) ([][]byte, error) {
 		s := make([]byte, n)
 		secrets = append(secrets, s) // append before reading, so that the caller also wipes a partial secret
 		if _, err := io.ReadFull(r, s); err != nil {
-			return secrets, fmt.Errorf("%w: it ends early", ErrSecrets)
+			return secrets, fmt.Errorf("%w: a secret is truncated", ErrSecrets)
 		}
 	}
 	if n, _ := io.ReadFull(r, make([]byte, 1)); n != 0 {
-		return secrets, fmt.Errorf("%w: it goes on after the last secret", ErrSecrets)
+		return secrets, fmt.Errorf("%w: unexpected data after the last secret", ErrSecrets)
 	}
 	return secrets, nil
 }

@@ -118,14 +118,15 @@ func (c *Client) runUntilApproved(ctx context.Context, call *call, request, resp
 
 		// Give up shortly before the expiry, because a request after it would open another ceremony.
 		if ctx.Err() == nil && time.Until(expiry) < 2*approvalPollInterval {
-			return answer, &api.Error{Code: api.CodeExpired, Hint: "ask again, with more time if the approvers need it",
-				Message: fmt.Sprintf("ceremony %s expires with %d of %d approvals",
+			return answer, &api.Error{Code: api.CodeExpired,
+				Hint: "repeat the request, with a later expiry if the approvers need more time",
+				Message: fmt.Sprintf("ceremony %s is expiring with only %d of %d approvals",
 					last.Ceremony, last.Approvals, last.Needed)}
 		}
 		select {
 		case <-time.After(approvalPollInterval):
 		case <-ctx.Done():
-			return answer, fmt.Errorf("client: %s: ceremony %s still waits for approvals: %w",
+			return answer, fmt.Errorf("client: %s: ceremony %s is still waiting for approvals: %w",
 				call.route.Name, last.Ceremony, ctx.Err())
 		}
 	}

@@ -28,7 +28,7 @@ func (k messageSigner) SignMessage(_ io.Reader, message []byte, opts crypto.Sign
 	}
 	digest := tobesigned.SignerInput(opts.HashFunc(), message)
 	if digest == nil {
-		return nil, fmt.Errorf("client: no hash %v: use SHA-256, SHA-384 or SHA-512", opts.HashFunc())
+		return nil, fmt.Errorf("client: unsupported hash %v: use SHA-256, SHA-384 or SHA-512", opts.HashFunc())
 	}
 	return k.WithContext(tobesigned.WithMessage(k.ctx, message)).Sign(nil, digest, opts)
 }

@@ -158,7 +158,7 @@ func (c *Client) sendByTransport(ctx context.Context, req *http.Request, hooks r
 func readBody(resp *http.Response) ([]byte, error) {
 	body, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes+1))
 	if err == nil && len(body) > maxResponseBytes {
-		err = fmt.Errorf("client: answer is longer than %d bytes", maxResponseBytes)
+		err = fmt.Errorf("client: response is longer than %d bytes", maxResponseBytes)
 	}
 	return body, err
 }
@@ -240,7 +240,7 @@ func parseResponse(body []byte, response any) error {
 		return nil
 	}
 	if err := json.Unmarshal(body, response); err != nil {
-		return fmt.Errorf("client: the answer does not have the type of the route: %w", err)
+		return fmt.Errorf("client: cannot decode the node's response: %w", err)
 	}
 	return nil
 }
@@ -251,7 +251,8 @@ func parseError(status int, body []byte) error {
 	apiErr := &api.Error{}
 	if json.Unmarshal(body, apiErr) != nil || apiErr.Code == "" {
 		return &api.Error{Code: api.CodeInternal,
-			Message: fmt.Sprintf("answer %d %s without a reason", status, http.StatusText(status))}
+			Message: fmt.Sprintf("the server returned HTTP %d %s without a recognisable error message",
+				status, http.StatusText(status))}
 	}
 	return apiErr
 }

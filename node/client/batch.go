@@ -127,7 +127,8 @@ func (b *batcher) requestSignatures(ctx context.Context, inputs [][]byte) ([][]b
 		return nil, err
 	}
 	if len(response.Signatures) != len(inputs) {
-		return nil, fmt.Errorf("client: sign: %d signatures for %d inputs", len(response.Signatures), len(inputs))
+		return nil, fmt.Errorf("client: sign: invalid response: got %d signatures for %d inputs",
+			len(response.Signatures), len(inputs))
 	}
 	return response.Signatures, nil
 }

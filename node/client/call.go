@@ -46,7 +46,7 @@ func (e *UnreachableError) Error() string {
 	for i, err := range e.Tries {
 		texts[i] = err.Error()
 	}
-	return "client: no node answers: " + strings.Join(texts, "; ")
+	return "client: no node responded: " + strings.Join(texts, "; ")
 }
 
 func (e *UnreachableError) Unwrap() []error { return e.Tries }
@@ -61,7 +61,7 @@ type OutcomeUnknownError struct {
 }
 
 func (e *OutcomeUnknownError) Error() string {
-	return "client: the outcome is unknown: " + api.Plain(e.Err.Error())
+	return "client: the request may or may not have taken effect: " + api.Plain(e.Err.Error())
 }
 func (e *OutcomeUnknownError) Unwrap() error { return e.Err }
 
@@ -376,8 +376,9 @@ func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
 				Message: fmt.Sprintf("request is longer than %d bytes", api.MaxBody)}
 		}
 		if hadInvalidUTF8(body) {
-			return nil, &api.Error{Code: api.CodeBadRequest, Message: "a text of the request is not UTF-8",
-				Hint: "nothing was sent: write it in UTF-8"}
+			return nil, &api.Error{Code: api.CodeBadRequest, Message: "the request contains text that is " +
+				"not valid UTF-8",
+				Hint: "nothing was sent; convert the text to UTF-8 and try again"}
 		}
 		c.body = body
 	case request != nil:

@@ -83,21 +83,22 @@ type Config struct {
 
 func (c *Config) validate() error {
 	if len(c.Addresses) == 0 {
-		return errors.New("client: no address to ask")
+		return errors.New("client: at least one node address is required")
 	}
 	for _, address := range c.Addresses {
 		if path, ok := strings.CutPrefix(address, "unix:"); ok {
 			if path == "" || len(c.Addresses) > 1 {
-				return errors.New("client: a socket is given as unix:/path, and must be the only address")
+				return errors.New(
+					"client: a socket address must have the form unix:/path, and must be the only address")
 			}
 			return nil
 		}
 		if _, _, err := net.SplitHostPort(address); err != nil {
-			return fmt.Errorf("client: address %.80q is not host:port", address)
+			return fmt.Errorf("client: address %.80q must have the form host:port", address)
 		}
 	}
 	if len(c.Members) == 0 {
-		return errors.New("client: no member's fingerprint is given: the client cannot tell whether a server is a member")
+		return errors.New("client: at least one member fingerprint is required to verify the server's identity")
 	}
 	return nil
 }

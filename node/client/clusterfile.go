@@ -41,13 +41,14 @@ func ParseClusterFile(content []byte) (*ClusterFile, error) {
 		return nil, fmt.Errorf("client: cluster file: %w", err)
 	}
 	if f.Format != ClusterFormat {
-		return nil, fmt.Errorf("client: cluster file: format %d, this program reads %d", f.Format, ClusterFormat)
+		return nil, fmt.Errorf("client: cluster file: unsupported format %d (this release reads format %d)",
+			f.Format, ClusterFormat)
 	}
 	if len(f.Cluster.ID) != 32 {
-		return nil, errors.New("client: cluster file: the cluster's ID is not 32 hexadecimal digits")
+		return nil, errors.New("client: cluster file: the cluster ID must be 32 hexadecimal digits")
 	}
 	if len(f.Cluster.Members) == 0 {
-		return nil, errors.New("client: cluster file: no members")
+		return nil, errors.New("client: cluster file: no members are listed")
 	}
 	if _, err := parsePins(f.Fingerprints()); err != nil {
 		return nil, fmt.Errorf("client: cluster file: %w", err)
@@ -67,7 +68,7 @@ func ReadClusterFile(path string) (*ClusterFile, error) {
 		return nil, fmt.Errorf("client: cluster file: %w", err)
 	}
 	if len(content) > maxClusterFile {
-		return nil, fmt.Errorf("client: cluster file: %s: longer than %d bytes", path, maxClusterFile)
+		return nil, fmt.Errorf("client: cluster file: %s is longer than %d bytes", path, maxClusterFile)
 	}
 	return ParseClusterFile(content)
 }

@@ -22,7 +22,7 @@ type decrypter struct{ key *Key }
 // the node can still detect the failure from the length of the node's response.
 func (k *Key) Decrypter() (crypto.Decrypter, error) {
 	if _, ok := k.public.(*rsa.PublicKey); !ok {
-		return nil, fmt.Errorf("client: a key of type %.40s is no crypto.Decrypter: only RSA keys are", k.info.Type)
+		return nil, fmt.Errorf("client: crypto.Decrypter requires an RSA key, not a key of type %.40s", k.info.Type)
 	}
 	return decrypter{k}, nil
 }

@@ -84,7 +84,7 @@ func (d *dialer) dialTLS(ctx context.Context, address, name string) (net.Conn, e
 		SessionTicketsDisabled: true,
 		VerifyConnection: func(state tls.ConnectionState) error {
 			if len(state.PeerCertificates) == 0 {
-				return errors.New("client: the server shows no key")
+				return errors.New("client: the server presented no certificate")
 			}
 			f := Fingerprint(sha256.Sum256(state.PeerCertificates[0].RawSubjectPublicKeyInfo))
 			if !d.pinned(f) {

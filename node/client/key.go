@@ -41,7 +41,7 @@ func (c *Client) Key(ctx context.Context, name string) (*Key, error) {
 	}
 	public, err := keytype.ParsePublic(found.Public)
 	if err != nil {
-		return nil, fmt.Errorf("client: public key of %.140s: %w", name, err)
+		return nil, fmt.Errorf("client: cannot parse the public key of %.140s: %w", name, err)
 	}
 	ref := fmt.Sprintf("%s@%d", found.Key, found.Version)
 	return &Key{client: c, ctx: context.Background(), info: found, ref: ref, public: public,
@@ -109,12 +109,12 @@ func (k *Key) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, 
 		if _, isRSA := public.(*rsa.PublicKey); ok && isRSA {
 			if salt := pss.SaltLength; salt != rsa.PSSSaltLengthEqualsHash && salt != rsa.PSSSaltLengthAuto &&
 				salt != pss.Hash.Size() {
-				return nil, errors.New("client: sign: the salt of PSS must be as long as the hash")
+				return nil, errors.New("client: sign: the PSS salt must be as long as the hash")
 			}
 			kind.scheme = api.SchemePSS
 		}
 	default:
-		return nil, fmt.Errorf("client: sign: a %T cannot sign", public)
+		return nil, fmt.Errorf("client: sign: a key of type %T cannot sign", public)
 	}
 	return k.batchers.get(k.client, k.ref, kind).sign(k.ctx, digest)
 }
@@ -124,9 +124,9 @@ func hashName(hash crypto.Hash) (string, error) {
 		return name, nil
 	}
 	if hash == 0 {
-		return "", errors.New("client: name the hash, as crypto.SHA256")
+		return "", errors.New("client: a hash function is required, such as crypto.SHA256")
 	}
-	return "", fmt.Errorf("client: no hash %v: use SHA-256, SHA-384 or SHA-512", hash)
+	return "", fmt.Errorf("client: unsupported hash %v: use SHA-256, SHA-384 or SHA-512", hash)
 }
 
 var _ crypto.Signer = (*Key)(nil)

@@ -35,13 +35,13 @@ func ParseKey(content []byte) (crypto.Signer, error) {
 		}
 		defer clear(block.Bytes)
 		if private != nil {
-			return nil, errors.New("client: not one private key, but several: put the right one into a file of its own")
+			return nil, errors.New("client: found several private keys: put the one to use in a separate file")
 		}
 		private = block
 	}
 	switch {
 	case len(file.Blocks) == 0:
-		return nil, errors.New("client: not a private key: there is no PEM in it")
+		return nil, errors.New("client: not a private key: no PEM data found")
 	case private == nil:
 		return nil, fmt.Errorf("client: not a private key, but %s", file.DescribeTypes())
 	}
@@ -63,13 +63,15 @@ func ParseKey(content []byte) (crypto.Signer, error) {
 		what = "RSA"
 	}
 	return nil, fmt.Errorf(
-		"client: a caller's key must be Ed25519 or ECDSA P-256, not %s: nodectl client new makes one", what)
+		"client: an authentication key must be Ed25519 or ECDSA P-256, not %s: generate one with nodectl client new",
+		what)
 }
 
 func parsePrivate(block *pem.Block) (key any, err error) {
 	switch {
 	case block.Headers["DEK-Info"] != "" || block.Type == "ENCRYPTED PRIVATE KEY":
-		return nil, fmt.Errorf("client: the private key is encrypted (%s): openssl pkey -in FILE -out NEW decrypts it",
+		return nil, fmt.Errorf(
+			"client: the private key is encrypted (%s): decrypt it with openssl pkey -in FILE -out NEW",
 			block.Type)
 	case block.Type == "PRIVATE KEY":
 		key, err = x509.ParsePKCS8PrivateKey(block.Bytes)
@@ -78,12 +80,14 @@ func parsePrivate(block *pem.Block) (key any, err error) {
 	case block.Type == "RSA PRIVATE KEY":
 		key, err = x509.ParsePKCS1PrivateKey(block.Bytes)
 	case block.Type == "OPENSSH PRIVATE KEY":
-		return nil, errors.New("client: the private key is an OPENSSH PRIVATE KEY: on a copy of it, ssh-keygen -p -m PKCS8 -f COPY converts it")
+		return nil, errors.New("client: the OPENSSH PRIVATE KEY format is not supported: copy the file, " +
+			"and convert the copy with ssh-keygen -p -m PKCS8 -f COPY")
 	default:
-		return nil, fmt.Errorf("client: the private key is of an unknown form (%.40s): openssl pkey -in FILE -out NEW converts it", block.Type)
+		return nil, fmt.Errorf("client: unsupported private key format (%.40s): "+
+			"convert it with openssl pkey -in FILE -out NEW", block.Type)
 	}
 	if err != nil {
-		return nil, errors.New("client: not a private key that can be read: the " + block.Type + " is damaged")
+		return nil, errors.New("client: cannot parse the private key: the " + block.Type + " is damaged")
 	}
 	return key, nil
 }

@@ -169,7 +169,7 @@ func (l *linkTransport) connect(address string) (*link, error) {
 }
 
 // errSignedLate means that a handshake failed after signing took so long that the node probably timed out.
-var errSignedLate = errors.New("the node did not wait for it")
+var errSignedLate = errors.New("the node stopped waiting for it")
 
 // handshake opens a link, at the cost of one signature. It waits for the response to a ping, because a TLS 1.3
 // client cannot tell any sooner that the node has abandoned the handshake. The ping thus fails in place of the caller's
@@ -192,7 +192,7 @@ func (l *linkTransport) handshake(address, serverName string) (*link, error) {
 	case err != nil && key.elapsed >= legacyHandshakeTimeout:
 		return nil, &SSHAgentError{
 			fmt.Errorf("the signature took %s, and %w", words.Duration(key.elapsed.Round(time.Second)), errSignedLate),
-			"nodes up to 0.2.0 wait two seconds: touch the key at once, or upgrade them"}
+			"touch the security key immediately, or upgrade the nodes: releases up to 0.2.0 wait only two seconds"}
 	}
 	return ln, err
 }

@@ -34,7 +34,7 @@ type unresponsiveError struct {
 }
 
 func (e *unresponsiveError) Error() string {
-	return fmt.Sprintf("stands still: no sign of life in %v: %v", words.Duration(e.timeout), e.cause)
+	return fmt.Sprintf("node did not respond to health checks within %v: %v", words.Duration(e.timeout), e.cause)
 }
 func (e *unresponsiveError) Unwrap() error { return e.cause }
 

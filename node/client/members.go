@@ -25,7 +25,7 @@ const (
 )
 
 // ErrOlder means that the nodes that responded have an older list of members than the client.
-var ErrOlder = errors.New("client: the nodes that answer know an older list of members than this client does")
+var ErrOlder = errors.New("client: the nodes that responded have an older member list than this client")
 
 // Pins lists the members whose server keys a client trusts.
 type Pins struct {
@@ -174,8 +174,8 @@ func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, erro
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		c.members.Warning = fmt.Errorf(
-			"%w: %s; once the members in it are replaced, a program that starts with it finds no node: "+
-				"make its folder writable, with free space, or put a current cluster file there",
+			"%w: %s; once the listed members are replaced, programs that start with this file cannot connect: "+
+				"ensure that its directory is writable and has free space, or install a current cluster file",
 			clusterfile.ErrNotSaved, api.Plain(err.Error()))
 	}
 	return list, nil
@@ -225,6 +225,7 @@ func stillPinnedWarning(p Pins, list api.Cluster) error {
 	if len(names) == 0 {
 		return nil
 	}
-	return fmt.Errorf("too few known members confirm that these keys are gone, so they stay trusted: %s; if they are gone, run nodectl cluster refresh",
+	return fmt.Errorf("still trusting these node keys, because too few known members confirm their removal: %s; "+
+		"if they were removed, run nodectl cluster refresh",
 		strings.Join(names, ", "))
 }

@@ -37,7 +37,7 @@ func (c *Client) roundFor(ctx context.Context, call *call, response any, isSecon
 // checkServer returns an error unless the server presented the key of r.onlyMember, which must not be nil.
 func (r *round) checkServer(shown Fingerprint) error {
 	if !strings.EqualFold(shown.String(), r.onlyMember.Fingerprint) {
-		return fmt.Errorf("the node that answers is not %s", r.onlyMember.Name)
+		return fmt.Errorf("the node that responded is not %s", r.onlyMember.Name)
 	}
 	return nil
 }

@@ -16,7 +16,8 @@ import (
 // with a quorum reports an age of 0 for a read request.
 const maxFreshAge = time.Second
 
-var errDisputed = errors.New("client: the nodes that answer deny that the others are members: ask only an address that you trust")
+var errDisputed = errors.New("client: the nodes that responded do not recognise each other as members: " +
+	"specify only the address of a node that you trust")
 
 // poll collects the member lists that the nodes return, and decides which one to trust. A single node may be malicious
 // or partitioned, so the nodes vote.
@@ -119,11 +120,11 @@ func (c *Client) canStopPrompting(p *poll, latest reply) bool {
 func (c *Client) checkList(list, known api.Cluster) error {
 	switch {
 	case c.cluster != "" && list.ID != c.cluster:
-		return fmt.Errorf("client: the answer is from cluster %.40s, not %s", list.ID, c.cluster)
+		return fmt.Errorf("client: the response is from cluster %.40s, not %s", list.ID, c.cluster)
 	case list.OlderThan(known):
 		return ErrOlder
 	case len(list.Members) == 0 && c.socket == "":
-		return errors.New("client: the cluster named no members")
+		return errors.New("client: the node returned an empty member list")
 	}
 	_, err := parsePins((&ClusterFile{Cluster: list}).Fingerprints())
 	return err

@@ -27,7 +27,7 @@ func (c *Client) enterUntraced(ctx context.Context, name string, response any, s
 	}
 	if c.socket == "" {
 		return Answer{}, errors.New(
-			"client: secrets are entered on the node's own socket: the address must be unix:/path")
+			"client: secrets can only be entered through the node's own socket: the address must be unix:/path")
 	}
 	body, err := api.EncodeSecrets(secrets...)
 	if err != nil {

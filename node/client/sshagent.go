@@ -84,7 +84,7 @@ var _ crypto.MessageSigner = (*SSHAgentKey)(nil)
 func OpenSSHAgentKey(ctx context.Context, config SSHAgentConfig) (*SSHAgentKey, error) {
 	k := &SSHAgentKey{config: config}
 	var all []*agent.Key
-	err := k.callAgent(ctx, listTimeout, "check that ssh-add -l answers; if not, restart the agent",
+	err := k.callAgent(ctx, listTimeout, "run ssh-add -l, and restart the agent if it does not respond",
 		func(a agent.Agent) (err error) {
 			all, err = a.List()
 			return err
@@ -123,7 +123,7 @@ func (k *SSHAgentKey) callAgent(ctx context.Context, timeout time.Duration, hint
 	case ctx.Err() != nil:
 		return ctx.Err()
 	case callCtx.Err() != nil:
-		return &SSHAgentError{fmt.Errorf("no answer in %s", words.Duration(timeout)), hint}
+		return &SSHAgentError{fmt.Errorf("no response within %s", words.Duration(timeout)), hint}
 	default:
 		return &SSHAgentError{fmt.Errorf("%w (%.200v)", ErrSSHAgentRefused, err), hint}
 	}
@@ -134,12 +134,12 @@ func (k *SSHAgentKey) connect(ctx context.Context) (net.Conn, error) {
 	case k.config.Dial != nil:
 		return k.config.Dial(ctx)
 	case k.config.Socket == "":
-		return nil, errors.New("there is none: SSH_AUTH_SOCK is not set")
+		return nil, errors.New("cannot connect: SSH_AUTH_SOCK is not set")
 	}
 	conn, err := (&net.Dialer{}).DialContext(ctx, "unix", k.config.Socket)
 	if err != nil {
 		// Do not wrap err, because callers interpret fs.ErrNotExist as a missing key file.
-		return nil, fmt.Errorf("it does not run: %v", err)
+		return nil, fmt.Errorf("cannot connect: %v", err)
 	}
 	return conn, nil
 }
@@ -175,7 +175,8 @@ func (k *SSHAgentKey) SignMessage(_ io.Reader, message []byte, options crypto.Si
 		defer promptTimer.Stop()
 	}
 	var signature *ssh.Signature
-	const hint = "touch the key or confirm when asked; ssh-add -l shows whether the agent still has it, and ssh-add -X unlocks the agent"
+	const hint = "touch the security key or confirm when prompted; " +
+		"run ssh-add -l to check that the key is still loaded, or ssh-add -X to unlock the agent"
 	err := k.callAgent(k.ctx, signTimeout, hint, func(a agent.Agent) (err error) {
 		signature, err = a.Sign(k.sshKey, message)
 		return err
@@ -184,7 +185,7 @@ func (k *SSHAgentKey) SignMessage(_ io.Reader, message []byte, options crypto.Si
 		return nil, err
 	}
 	if k.sshKey.Verify(message, signature) != nil {
-		return nil, &SSHAgentError{errors.New("its signature does not verify"),
+		return nil, &SSHAgentError{errors.New("the agent returned an invalid signature"),
 			"check that the right card is plugged in, and add the key again"}
 	}
 

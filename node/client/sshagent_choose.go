@@ -15,9 +15,9 @@ const maxKeysInError = 8
 
 // chooseKey returns the agent's key that config selects. It fails unless exactly one key of a supported type matches.
 func chooseKey(all []*agent.Key, config SSHAgentConfig) (ssh.PublicKey, error) {
-	const addHint = "add it: ssh-add FILE, or ssh-add -s MODULE for a card; ssh-add -X unlocks the agent"
+	const addHint = "add the key with ssh-add FILE (ssh-add -s MODULE for a card), or unlock the agent with ssh-add -X"
 	if len(all) == 0 {
-		return nil, &SSHAgentError{errors.New("it has no keys, or is locked"), addHint}
+		return nil, &SSHAgentError{errors.New("the agent has no keys, or is locked"), addHint}
 	}
 	var matching, usable []*agent.Key
 	for _, key := range all {
@@ -31,22 +31,22 @@ func chooseKey(all []*agent.Key, config SSHAgentConfig) (ssh.PublicKey, error) {
 	}
 	switch {
 	case len(matching) == 0:
-		return nil, &SSHAgentError{fmt.Errorf("the key is not there; it has %s", formatKeys(all)), addHint}
+		return nil, &SSHAgentError{fmt.Errorf("key not found; the agent has %s", formatKeys(all)), addHint}
 	case len(usable) == 0 && strings.HasPrefix(matching[0].Format, "sk-"):
 		return nil, &SSHAgentError{
-			fmt.Errorf("%s is a FIDO key, whose signatures only ssh accepts", formatKeys(matching[:1])),
-			"use an Ed25519 or P-256 key: on a YubiKey, one of its PIV or OpenPGP application"}
+			fmt.Errorf("%s is a FIDO key, which works only with ssh", formatKeys(matching[:1])),
+			"use an Ed25519 or P-256 key; on a YubiKey, use the PIV or OpenPGP application"}
 	case len(usable) == 0:
 		return nil, &SSHAgentError{
 			fmt.Errorf("%s is of type %.60s, not Ed25519 or ECDSA P-256", formatKeys(matching[:1]), matching[0].Format),
-			"use another key: ssh-keygen -t ed25519 makes one"}
+			"use another key, or generate one with ssh-keygen -t ed25519"}
 	case len(usable) > 1:
-		return nil, &SSHAgentError{fmt.Errorf("%d keys fit: %s", len(usable), formatKeys(usable)),
-			"name one by its fingerprint"}
+		return nil, &SSHAgentError{fmt.Errorf("%d keys match: %s", len(usable), formatKeys(usable)),
+			"select one key by its fingerprint"}
 	}
 	key, err := ssh.ParsePublicKey(usable[0].Blob)
 	if err != nil {
-		return nil, &SSHAgentError{fmt.Errorf("%s cannot be read", formatKeys(usable)), "add the key again"}
+		return nil, &SSHAgentError{fmt.Errorf("cannot parse the key %s", formatKeys(usable)), "add the key again"}
 	}
 	return key, nil
 }

@@ -169,9 +169,9 @@ func TestSSHAgentGivesNoSignature(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 2, nodetest.Options{Blank: true})
 		for want, change := range map[string]func(*touched){
-			"refused":         func(a *touched) { a.refuses = true },
-			"does not verify": func(a *touched) { a.forges = true },
-			"no answer in 1":  func(a *touched) { a.touch = time.Hour },
+			"refused":              func(a *touched) { a.refuses = true },
+			"invalid signature":    func(a *touched) { a.forges = true },
+			"no response within 1": func(a *touched) { a.touch = time.Hour },
 		} {
 			a := agentWith(t, map[string]crypto.Signer{"alice": c.Operators[0].Key})
 			change(a)
@@ -239,7 +239,7 @@ func TestASlowTouchAtAFormerNode(t *testing.T) {
 				return impatient{conn, time.Now()}, err
 			}})
 		_, err := remote.Do(t.Context(), api.KeyDisable, api.KeyRequest{Key: "k"}, nil)
-		if failed, ok := err.(*client.SSHAgentError); !ok || !strings.Contains(failed.Hint, "touch the key at once") {
+		if failed, ok := err.(*client.SSHAgentError); !ok || !strings.Contains(failed.Hint, "touch the security key immediately") {
 			t.Error(err)
 		}
 		a.wasAsked(2, "a try and one more")
@@ -259,7 +259,7 @@ func TestNamesOfKeysInSSHAgent(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	for name, want := range map[string]string{"": "2 keys fit", "car": "not there", "old": "of type ssh-rsa", "stick": "FIDO"} {
+	for name, want := range map[string]string{"": "2 keys match", "car": "key not found", "old": "of type ssh-rsa", "stick": "FIDO"} {
 		if _, err := a.open(name); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: want %q, got %v", name, want, err)
 		}

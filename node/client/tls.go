@@ -23,7 +23,7 @@ func (f Fingerprint) String() string { return hex.EncodeToString(f[:]) }
 func KeyFingerprint(public crypto.PublicKey) (Fingerprint, error) {
 	der, err := x509.MarshalPKIXPublicKey(public)
 	if err != nil {
-		return Fingerprint{}, fmt.Errorf("client: fingerprint: %w", err)
+		return Fingerprint{}, fmt.Errorf("client: cannot compute the key's fingerprint: %w", err)
 	}
 	return sha256.Sum256(der), nil
 }
@@ -33,7 +33,7 @@ func ParseFingerprint(text string) (Fingerprint, error) {
 	var f Fingerprint
 	raw, err := hex.DecodeString(text)
 	if err != nil || len(raw) != len(f) {
-		return f, fmt.Errorf("client: fingerprint %.80q is not 64 hexadecimal digits", text)
+		return f, fmt.Errorf("client: fingerprint %.80q must be 64 hexadecimal digits", text)
 	}
 	copy(f[:], raw)
 	return f, nil
@@ -59,7 +59,8 @@ type PinError struct {
 }
 
 func (e *PinError) Error() string {
-	return fmt.Sprintf("client: %s shows the key %s, which is no member's", e.Address, e.Fingerprint)
+	return fmt.Sprintf("client: %s presented the key %s, which does not belong to a known cluster member",
+		e.Address, e.Fingerprint)
 }
 
 func (c *Client) pinned(f Fingerprint) bool {
@@ -86,7 +87,7 @@ func certificateFor(key crypto.Signer) (*tls.Certificate, error) {
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), issuer)
 	if err != nil {
-		return nil, fmt.Errorf("client: certificate: %w", err)
+		return nil, fmt.Errorf("client: cannot create the TLS client certificate: %w", err)
 	}
 	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}, nil
 }

@@ -65,7 +65,7 @@ const (
 // generates a new data key if there is none, or if the current one has expired or would exceed maxBytes.
 func (c *cache) acquireForSeal(n uint64) (d *dataKey, action sealAction, err error) {
 	if n > c.maxBytes {
-		return nil, actionNone, fmt.Errorf("envelope: a value of %d bytes is longer than %d: use NewWriter",
+		return nil, actionNone, fmt.Errorf("envelope: a value of %d bytes exceeds the limit of %d: use NewWriter",
 			n, c.maxBytes)
 	}
 	c.mu.Lock()

@@ -68,12 +68,13 @@ const (
 
 // ErrOpen is returned when sealed data cannot be authenticated. The data was modified or truncated, or was
 // sealed with a different key, cluster or additional data. The error does not distinguish these cases.
-var ErrOpen = errors.New("envelope: does not open: it was changed, or belongs to another key or place")
+var ErrOpen = errors.New(
+	"envelope: cannot decrypt: the data was modified, or was sealed with a different key or additional data")
 
 // ErrNoDataKey is returned by the Get method of a [Store] that has no data key with the requested ID.
 var ErrNoDataKey = errors.New("envelope: the store has no such data key")
 
-var errClosed = errors.New("envelope: closed")
+var errClosed = errors.New("envelope: already closed")
 
 // A Custodian holds the key that wraps the data keys. Both *node.Node and *client.Client implement it. An
 // implementation must not retain the slices that are passed to it.
@@ -131,14 +132,14 @@ type Config struct {
 
 func (c *Config) validate() error {
 	if c.Custodian == nil || c.Store == nil {
-		return errors.New("envelope: want a custodian and a store")
+		return errors.New("envelope: Config.Custodian and Config.Store are required")
 	}
 	// With a version in the name, data keys could be wrapped but not unwrapped.
 	if c.Key == "" || strings.Contains(c.Key, "@") {
-		return fmt.Errorf("envelope: key %.140q: want a name without a version", c.Key)
+		return fmt.Errorf("envelope: invalid Config.Key %.140q: must be a key name without a version", c.Key)
 	}
 	if c.CacheKeys < 0 || c.KeyAge < 0 || c.KeyUses > MaxUses || c.KeyBytes > MaxBytes {
-		return fmt.Errorf("envelope: want no limit below 0, and at most %d uses and %d bytes",
+		return fmt.Errorf("envelope: limits must not be negative, KeyUses must be at most %d, and KeyBytes at most %d",
 			uint64(MaxUses), uint64(MaxBytes))
 	}
 	return nil

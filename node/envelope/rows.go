@@ -82,7 +82,7 @@ func (s *Sealer) writeRow(ctx context.Context, d *dataKey) (version uint32, err 
 		return 0, err
 	}
 	if err := s.store.Put(ctx, d.id, wrapped); err != nil {
-		return 0, fmt.Errorf("envelope: store a data key: %w", err)
+		return 0, fmt.Errorf("envelope: cannot store a data key: %w", err)
 	}
 	return KeyVersion(wrapped)
 }

@@ -65,10 +65,11 @@ func (s *Sealer) wrap(ctx context.Context, key *secret.Bytes) ([]byte, error) {
 	key.With(func(p []byte) { copy(plain, p) })
 	response, err := s.custodian.Encrypt(ctx, s.keyName, plain, []byte(wrapAdditionalData))
 	if err != nil {
-		return nil, fmt.Errorf("envelope: wrap a data key under %s: %w", s.keyName, err)
+		return nil, fmt.Errorf("envelope: cannot wrap a data key under %s: %w", s.keyName, err)
 	}
 	if response.Version == 0 {
-		return nil, fmt.Errorf("envelope: wrap a data key under %s: the custodian's answer has no version", s.keyName)
+		return nil, fmt.Errorf("envelope: cannot wrap a data key under %s: the custodian's response has no key version",
+			s.keyName)
 	}
 	return encodeWrapped(response.Version, response.Ciphertext), nil
 }
@@ -85,7 +86,7 @@ func (s *Sealer) unwrap(ctx context.Context, wrapped []byte) (key *secret.Bytes,
 		return nil, id, ErrOpen
 	}
 	if err != nil {
-		return nil, id, fmt.Errorf("envelope: unwrap a data key with %s: %w", name, err)
+		return nil, id, fmt.Errorf("envelope: cannot unwrap a data key with %s: %w", name, err)
 	}
 	key = secret.Take(plain)
 	if id, err = deriveID(key); err != nil {
@@ -128,7 +129,7 @@ func (s *Sealer) acquireSealingKey(ctx context.Context, bytes uint64) (*dataKey,
 }
 
 // errNeedsApprovals aborts a shared fetch that would otherwise wait for approvals.
-var errNeedsApprovals = errors.New("envelope: the data key needs approvals")
+var errNeedsApprovals = errors.New("envelope: unwrapping the data key requires approval")
 
 // acquireKeyByID returns the data key with the given ID, fetching it if necessary. The caller must release it.
 //
@@ -201,7 +202,7 @@ func (s *Sealer) fetchWithoutWaiting(ctx context.Context, id [16]byte) (*secret.
 func (s *Sealer) fetch(ctx context.Context, id [16]byte) (*secret.Bytes, error) {
 	wrapped, err := s.store.Get(ctx, id)
 	if err != nil {
-		return nil, fmt.Errorf("envelope: look up a data key: %w", err)
+		return nil, fmt.Errorf("envelope: cannot look up a data key: %w", err)
 	}
 	key, unwrappedID, err := s.unwrap(ctx, wrapped)
 	if err != nil {

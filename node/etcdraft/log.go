@@ -79,13 +79,15 @@ var _ node.HostLog = (*Log)(nil)
 func New(n raft.Node, config *raft.Config, options Options) (*Log, error) {
 	switch {
 	case !config.CheckQuorum:
-		return nil, errors.New("etcdraft: raft.Config.CheckQuorum is off: set it, or a leader without a majority goes on leading for ever")
+		return nil, errors.New(
+			"etcdraft: raft.Config.CheckQuorum must be set, so that a leader steps down when it loses its quorum")
 	case config.ReadOnlyOption != raft.ReadOnlySafe:
-		return nil, errors.New("etcdraft: raft.Config.ReadOnlyOption is not ReadOnlySafe: set it, or what the custodians read depends on clocks")
+		return nil, errors.New("etcdraft: raft.Config.ReadOnlyOption must be ReadOnlySafe, " +
+			"so that consistent reads do not depend on clocks")
 	}
 	last, err := config.Storage.LastIndex()
 	if err != nil {
-		return nil, fmt.Errorf("etcdraft: the last index in raft.Config.Storage: %w", err)
+		return nil, fmt.Errorf("etcdraft: cannot read the last index from raft.Config.Storage: %w", err)
 	}
 	if options.Tag == nil {
 		options.Tag = func(entry []byte) []byte { return entry }

@@ -135,7 +135,7 @@ func TestKeysInSSHAgent(t *testing.T) {
 	u.run(0, "nodectl __complete key show ''")
 	u.run(1, "nodectl key create ssh/login --type ecdsa-p256")
 	u.run(1, "nodectl --key ci.pub agent --protocols ssh -- sh -c 'ssh-add -l && ssh-add -l'", "ECDSA")
-	u.run(0, "! nodectl --key other.pub key list", "the key is not there", `"bob@laptop"`, "ssh-add FILE")
+	u.run(0, "! nodectl --key other.pub key list", "key not found", `"bob@laptop"`, "ssh-add FILE")
 	u.run(0, "! SSH_AUTH_SOCK= nodectl key list", "SSH_AUTH_SOCK is not set")
 	u.run(0, "! SSH_AUTH_SOCK=$PWD/a/ssh nodectl agent --dir a", "nodectl agent's own socket")
 	t.Run("a new member stays marked", func(t *testing.T) { u.t = t; newMemberStaysMarked(u) })

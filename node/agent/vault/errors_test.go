@@ -77,7 +77,7 @@ func TestFailureOfTheStateIsLogged(t *testing.T) {
 			owner.refuses("PUT auth/token/create", "", 500, "damaged")
 			virtualtime.Sleep(6 * time.Second)
 		}
-		if text := log.String(); strings.Count(text, "\n") != 2 || strings.Count(text, "vault-tokens.json: it is damaged") != 2 {
+		if text := log.String(); strings.Count(text, "\n") != 2 || strings.Count(text, "vault-tokens.json: the file is damaged") != 2 {
 			t.Errorf("the log is %q", text)
 		}
 	})

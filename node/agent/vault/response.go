@@ -57,7 +57,7 @@ func (resp *response) write(w http.ResponseWriter) {
 	defer releaseBuffer(body.Buffer)
 	resp.writeBody(&body)
 	if body.err != nil {
-		errorResponse(errors.New("the answer cannot be written")).write(w)
+		errorResponse(errors.New("internal error: cannot encode the response")).write(w)
 		return
 	}
 	body.WriteByte('\n')

@@ -85,7 +85,7 @@ func (n *newestVersion) encryptAndConfirm(ctx context.Context, q *request, all i
 	all.each(func(it *item) error { // skips the items that have failed
 		n.checked = true
 		if wasStale() {
-			q.warn("version %d may not be the newest, because no majority has confirmed it: "+
+			q.warn("version %d may not be the newest, because no quorum has confirmed it: "+
 				"rewrap again before you raise min_decryption_version", it.op.version)
 		} else {
 			n.confirmed = it.op.version

@@ -59,14 +59,14 @@ var segmentPatterns = map[string]*regexp.Regexp{
 // lists the endpoints below sys/ and auth/, which belong to no mount.
 func (q *request) route(system []endpoint) (*endpoint, error) {
 	if !strings.HasPrefix(q.http.URL.Path, "/v1/") {
-		return nil, refuse(http.StatusNotFound, "all paths begin with /v1/")
+		return nil, refuse(http.StatusNotFound, "the path must begin with /v1/")
 	}
 	path := q.segments
 	if len(path) > 0 && (path[0] == "sys" || path[0] == "auth") {
 		e, err := q.findEndpoint(system, joinMountPath(path))
 		if err == errNoPath {
-			err = refuse(http.StatusNotFound, "no handler for %.80q: auth and sys have only some paths "+
-				"for tokens, logins, mounts, tools and health here", q.path())
+			err = refuse(http.StatusNotFound, "no handler for %.80q: under auth/ and sys/, "+
+				"this server supports only some paths for tokens, logins, mounts, tools and health", q.path())
 		}
 		return e, err
 	}
@@ -98,7 +98,8 @@ func splitPath(path string) []string {
 
 var (
 	errNoPath = refuse(http.StatusNotFound,
-		"no handler for this path: use /v1/MOUNT/encrypt/NAME, or a path with decrypt, rewrap, datakey, sign, verify, keys or random")
+		"no handler for this path: use /v1/MOUNT/encrypt/NAME, or a path with decrypt, rewrap, datakey, sign, "+
+			"verify, keys or random")
 	errNoMethod = refuse(http.StatusMethodNotAllowed, "unsupported operation")
 )
 
@@ -108,7 +109,7 @@ func (q *request) setMount(mount string) error {
 	if name := q.pathValue("{key}"); name != "" {
 		q.keyName = mount + "/" + name
 		if !keyname.Valid(q.keyName) {
-			return invalid("key name %.140q: %s", q.keyName, keyname.Rule)
+			return invalid("invalid key name %.140q: %s", q.keyName, keyname.Rule)
 		}
 	}
 	return nil

@@ -53,7 +53,7 @@ func (q *request) scheme() (scheme, error) {
 
 func (s *scheme) invalidHashError() error {
 	return keyError(
-		"hash_algorithm: invalid hash algorithm %.40q: RSA and ECDSA keys sign with sha2-256, sha2-384 or sha2-512 here",
+		"hash_algorithm: invalid hash algorithm %.40q: RSA and ECDSA keys require sha2-256, sha2-384 or sha2-512",
 		s.hashName)
 }
 
@@ -65,7 +65,7 @@ func (q *request) hashName(names ...string) string {
 		if text := q.fields.text(name); q.fields.has(name) && text != "" {
 			chosen = cmp.Or(chosen, text)
 			if text != chosen {
-				q.warn("Endpoint ignored %s, because the request also names %.40s", name, chosen)
+				q.warn("Endpoint ignored %s, because the request also specifies %.40s", name, chosen)
 			}
 		}
 	}
@@ -85,7 +85,7 @@ func asSalt(raw any) (any, error) {
 	}
 	length, err := strconv.Atoi(text)
 	if err != nil || length < rsa.PSSSaltLengthEqualsHash {
-		return nil, errors.New("want auto, hash or a number of bytes")
+		return nil, errors.New("must be auto, hash or a number of bytes")
 	}
 	return length, nil
 }
@@ -101,11 +101,12 @@ func (s *scheme) digest(q *request, item fields, keyType keytype.Type) ([]byte, 
 	}
 	input := item.data("input")
 	if keyType.Family == keytype.MLDSA && s.prehashed {
-		return nil, 0, keyError("prehashed: an ML-DSA key signs the message itself here")
+		return nil, 0, keyError("prehashed: not supported for ML-DSA keys; send the whole message")
 	}
 	if keyType.SignsMessages() {
 		if s.prehashed {
-			q.warn("prehashed has no effect on an Ed25519 key: the input is the message of pure Ed25519, not the digest of Ed25519ph")
+			q.warn("prehashed has no effect on an Ed25519 key: the input is treated as a message (pure Ed25519), " +
+				"not as a digest (Ed25519ph)")
 		}
 		return input, 0, nil
 	}
@@ -125,7 +126,7 @@ func (s *scheme) digest(q *request, item fields, keyType keytype.Type) ([]byte, 
 			return input, h, nil
 		}
 	}
-	return nil, 0, invalid("input: prehashed is set, and a digest of %v has %d bytes, not %d",
+	return nil, 0, invalid("input: with prehashed, the value must be a %v digest of %d bytes, not %d",
 		s.hash, s.hash.Size(), len(input))
 }
 

@@ -140,7 +140,8 @@ func (s *server) authenticate(r *http.Request, token string) error {
 		return tokenRefusal(err)
 	}
 	if id.Custodian == nil {
-		return refuse(http.StatusInternalServerError, "the token has no custodian")
+		return refuse(http.StatusInternalServerError,
+			"internal error: the authenticated token has no Identity.Custodian")
 	}
 	s.identity, s.custodian = id, id.Custodian
 	return nil

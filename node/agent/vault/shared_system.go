@@ -29,9 +29,11 @@ var nodeAnonymousEndpoints = slices.Concat(statusEndpoints, []endpoint{
 
 // These are the reasons that a node gives for refusing an unsupported operation.
 const (
-	noChildren = "child tokens: an operator makes tokens with nodectl client add; in Terraform, set skip_child_token"
-	noRevoking = "revoke-self: a token is valid until its end, or until an operator runs nodectl client remove"
-	noMounts   = "a path is the beginning of the names of its keys, and has no settings; nodectl key disable stops a key"
+	noChildren = "child tokens: an operator must create tokens with nodectl client add; in Terraform, " +
+		"set skip_child_token"
+	noRevoking = "revoke-self: a token is valid until it expires, or until an operator runs nodectl client remove"
+	noMounts   = "a mount path is only a prefix of key names and has no settings; to block a key, " +
+		"run nodectl key disable"
 )
 
 // nodeEndpoints lists a node's endpoints below sys/ and auth/ that require a token.
@@ -47,7 +49,8 @@ var nodeEndpoints = slices.Concat(commonEndpoints, []endpoint{
 	{opWrite, "auth/token/create", notSupported(noChildren), nil},
 	{opWrite, "auth/token/create-orphan", notSupported(noChildren), nil},
 	{opWrite, "auth/token/revoke-self", notSupported(noRevoking), nil},
-	{opWrite, "auth/{any}/role/{any}", notSupported("roles: a role is a client, which nodectl client add makes"), nil},
+	{opWrite, "auth/{any}/role/{any}", notSupported(
+		"roles: clients take the place of roles; create one with nodectl client add"), nil},
 })
 
 // joinLoginMount joins the segments of MOUNT in auth/MOUNT/login, so that a mount with slashes matches one variable.
@@ -76,7 +79,7 @@ func loginAtNode(s *server, _ context.Context, q *request) (*response, error) {
 	case roleID != "" && secretID != "" && jwt == "":
 		return s.loginWithAppRole(q.http, roleID, secretID)
 	}
-	return nil, invalid("missing credentials: want either role and jwt, or role_id and secret_id")
+	return nil, invalid("missing credentials: specify either role and jwt, or role_id and secret_id")
 }
 
 // loginWithAppRole checks that roleID is a client's name and that secretID is that client's token. It creates no
@@ -85,8 +88,8 @@ func (s *server) loginWithAppRole(r *http.Request, roleID, secretID string) (*re
 	err := s.authenticate(r, secretID) // sets s.identity
 	isOtherClient := err == nil && s.identity.Client != roleID
 	if isDenied(err) || isOtherClient {
-		return nil, refuse(http.StatusForbidden, "permission denied: invalid role or secret ID: "+
-			"want the name of a client that has not ended, and its token").withReason(reasonLogin)
+		return nil, refuse(http.StatusForbidden, "permission denied: invalid role or secret ID: the role ID must be "+
+			"the name of an unexpired client, and the secret ID must be its token").withReason(reasonLogin)
 	}
 	if err != nil {
 		return nil, err
@@ -120,7 +123,8 @@ func acceptMount(s *server, _ context.Context, q *request) (*response, error) {
 		return nil, err
 	}
 	if !s.identity.mayUseMount(path) {
-		return nil, refuse(http.StatusForbidden, "permission denied: the client has no prefix for %.140q", path+"/")
+		return nil, refuse(http.StatusForbidden, "permission denied: the client has no access to keys under %.140q",
+			path+"/")
 	}
 	settings, err := q.newMountSettings()
 	if err != nil {
@@ -129,6 +133,7 @@ func acceptMount(s *server, _ context.Context, q *request) (*response, error) {
 	if chosen := strings.TrimSuffix(settings.Options["prefix"], "/"); chosen != "" && chosen != path {
 		return nil, invalid("options.prefix is not supported: use that prefix as the path")
 	}
-	q.warn("nothing was stored: a node serves every path without a mount, with the keys that it has already")
+	q.warn("nothing was stored: mounting is unnecessary, because a node already serves every path, " +
+		"including any existing keys under it")
 	return &response{status: http.StatusNoContent}, nil
 }

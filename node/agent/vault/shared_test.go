@@ -141,7 +141,7 @@ func TestSharedRights(t *testing.T) {
 			t.Errorf("the mount of a key: %v", got)
 		}
 		who.refuses("GET sys/mounts/web", "", 400, "No secret engine mount")
-		who.refuses("PUT sys/mounts/web", object("type", "transit"), 403, "no prefix")
+		who.refuses("PUT sys/mounts/web", object("type", "transit"), 403, "no access to keys under")
 	}
 	for _, what := range []string{"DELETE sys/mounts/db", "PUT auth/token/create", "PUT auth/token/revoke-self"} {
 		lister.refuses(what, "", 400, "not supported")

@@ -121,11 +121,12 @@ func (s *store[M, T]) update(ctx context.Context, edit func(entries M) error) er
 
 func stateWriteError(err error) error {
 	return refuse(http.StatusInternalServerError,
-		"the request was not carried out, because the agent cannot write its state: %v: give it room and the right to write there, and try again", err)
+		"the request was not carried out, because the agent cannot write its state: %v: "+
+			"check the directory's free space and permissions, and try again", err)
 }
 
 var errBusy = refuse(http.StatusServiceUnavailable,
-	"the request was not carried out, because another one still changes the agent's state: try again")
+	"the request was not carried out, because another request has locked the agent's state: try again")
 
 // lock excludes updates by other goroutines and processes. It returns errBusy if lockTimeout passes or ctx is done.
 func (s *store[M, T]) lock(ctx context.Context) (unlock func(), err error) {
@@ -179,14 +180,15 @@ func encodeEntries(entries any) ([]byte, error) {
 	return append(content, '\n'), err
 }
 
-var errStoreDamaged = errors.New("it is damaged")
+var errStoreDamaged = errors.New("the file is damaged")
 
 // decodeEntries parses a [storeFile], verifies its format and checksum, and returns its entries.
 func decodeEntries[M any](content []byte) (entries M, err error) {
 	var file storeFile
 	parseErr := json.Unmarshal(content, &file)
 	if parseErr == nil && file.Format > storeFormat {
-		return entries, fmt.Errorf("it has format %d, and this program reads %d", file.Format, storeFormat)
+		return entries, fmt.Errorf("the file has format %d, but this release supports only format %d",
+			file.Format, storeFormat)
 	}
 	// Invalid JSON leaves file empty, so it fails this check too.
 	if file.Format != storeFormat || file.SHA256 != hashOf(string(file.Entries)) {

@@ -118,7 +118,7 @@ func TestDamagedState(t *testing.T) {
 
 	file = filepath.Join(config.State, "vault-mounts.json")
 	put(t, file, "{")
-	owner.refuses("PUT db/random", "", 500, "vault-mounts.json: it is damaged")
+	owner.refuses("PUT db/random", "", 500, "vault-mounts.json: the file is damaged")
 	os.Remove(file)
 	owner.works()
 	owner.does("POST sys/mounts/db", `{"type":"transit","options":{"prefix":"db/mount-aaaaaaaa"}}`)

@@ -22,10 +22,11 @@ const version = "1.15.0+keycustodian"
 
 // These are the reasons given for refusing unsupported operations and fields.
 const (
-	noRoles    = "the agent has no token roles; give the limits to auth/token/create"
-	noPolicies = "the agent has no policies but root and default; for fewer rights, run another agent whose client has only those"
+	noRoles    = "the agent has no token roles; pass the limits directly to auth/token/create"
+	noPolicies = "the agent supports only the policies root and default; to restrict access, " +
+		"run another agent whose client has fewer permissions"
 	noWrapping = "the agent has no response wrapping"
-	onlyLocal  = "every request comes from this machine"
+	onlyLocal  = "the agent accepts only requests from this machine"
 )
 
 var (
@@ -96,10 +97,11 @@ var agentEndpoints = slices.Concat(statusEndpoints, commonEndpoints, []endpoint{
 	{opWrite, "auth/token/roles/{any}", notSupported("roles: " + noRoles), nil},
 	{opWrite, "sys/policy/{any}", notSupported("policies: " + noPolicies), nil},
 	{opWrite, "sys/policies/acl/{any}", notSupported("policies: " + noPolicies), nil},
-	{opWrite, "sys/auth/{any}", notSupported("auth methods: the agent admits by its socket and by its tokens"), nil},
+	{opWrite, "sys/auth/{any}", notSupported(
+		"auth methods: the agent authenticates callers only by its socket and its tokens"), nil},
 	{opWrite, "sys/wrapping/{any}", notSupported("wrapping: " + noWrapping), nil},
 	{opWrite, "sys/remount", notSupported(
-		"remount: the path is the beginning of the names of its keys, and a key's name never changes"), nil},
+		"remount: the mount path is part of each key's name, and keys cannot be renamed"), nil},
 	{opWrite, "sys/seal", notSupported("seal: stop the agent, or use nodectl key disable"), nil},
 })
 
@@ -194,7 +196,7 @@ var healthFields = fieldTable{
 func asStatus(raw any) (any, error) {
 	value, err := asNumber(raw)
 	if status, _ := value.(int); err != nil || status < 200 || status > 599 {
-		return nil, errors.New("want an HTTP status from 200 to 599")
+		return nil, errors.New("must be an HTTP status from 200 to 599")
 	}
 	return value, nil
 }

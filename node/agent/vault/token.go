@@ -61,7 +61,7 @@ func (t *token) setExpiry(now time.Time, ttl time.Duration) (warnings []string) 
 	t.EndsAt = now.Add(ttl)
 	if t.EndsAt.After(limit) {
 		t.EndsAt = limit
-		return []string{fmt.Sprintf("TTL of %s exceeded the effective max_ttl: the token ends after %s",
+		return []string{fmt.Sprintf("TTL of %s exceeded the effective max_ttl: the token expires after %s",
 			ttl, limit.Sub(now).Round(time.Second))}
 	}
 	return nil
@@ -122,7 +122,8 @@ func (all tokens) evictIfFull(t token) error {
 	oldestHash, found := all.oldestSiblingLogin(t)
 	if !found {
 		return invalid(
-			"there are %d tokens already: revoke some, which auth/token/accessors lists, and give new ones a ttl",
+			"the limit of %d tokens has been reached: revoke some (auth/token/accessors lists them), "+
+				"and set a ttl on new ones",
 			maxTokens)
 	}
 	delete(all, oldestHash)

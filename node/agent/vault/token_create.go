@@ -36,8 +36,8 @@ var tokenFields = fieldTable{
 	"display_name":      supported(asShortText),
 	"meta":              supported(asMetadata),
 
-	"type":              rejected(asText, "the agent makes only tokens of the type service", "service"),
-	"id":                rejected(asText, "the agent chooses every token itself"),
+	"type":              rejected(asText, "the agent creates only tokens of type service", "service"),
+	"id":                rejected(asText, "the agent generates every token itself"),
 	"entity_alias":      rejected(asText, "the agent has no entities"),
 	"role_name":         rejected(asText, noRoles),
 	"bound_cidrs":       rejected(asList, onlyLocal),
@@ -57,14 +57,14 @@ func asLifetime(raw any) (any, error) {
 // asShortText decodes a string of at most maxMetadataSize bytes.
 func asShortText(raw any) (any, error) {
 	if text, _ := scalarText(raw); len(text) > maxMetadataSize {
-		return nil, fmt.Errorf("want at most %d bytes", maxMetadataSize)
+		return nil, fmt.Errorf("must be at most %d bytes", maxMetadataSize)
 	}
 	return asText(raw)
 }
 
 // asMetadata decodes an object, a NAME=VALUE string or a list of such strings to a map[string]string of limited size.
 func asMetadata(raw any) (any, error) {
-	typeErr := errors.New("want an object of strings")
+	typeErr := errors.New("must be an object of strings")
 	object, isObject := raw.(map[string]any)
 	if !isObject {
 		pairs, isList := raw.([]any)
@@ -99,7 +99,7 @@ func checkMetadataSize(meta map[string]string) error {
 		size += len(name) + len(text) + 1
 	}
 	if size > maxMetadataSize {
-		return fmt.Errorf("want at most %d bytes", maxMetadataSize)
+		return fmt.Errorf("must be at most %d bytes", maxMetadataSize)
 	}
 	return nil
 }
@@ -107,7 +107,8 @@ func checkMetadataSize(meta map[string]string) error {
 var (
 	invalidNameChar = regexp.MustCompile(`[^a-zA-Z0-9-]`)
 	errOrphan       = invalid(
-		"only the permanent token and the socket make an orphan token, because it would outlive the token that asks")
+		"creating an orphan token requires the agent's permanent token or its socket, " +
+			"because the orphan would outlive the calling token")
 )
 
 // createToken handles auth/token/create and auth/token/create-orphan.
@@ -148,7 +149,7 @@ func hasOnlyDefaultPolicy(f fields) (bool, error) {
 	onlyDefault := len(policies) > 0 && !slices.Contains(policies, "root")
 	if onlyDefault && f.flag("no_default_policy") {
 		return false, invalid(
-			"no_default_policy is not supported with the policy default alone: the token could do nothing")
+			"no_default_policy is not supported if default is the only policy: the token would have no permissions")
 	}
 	return onlyDefault, nil
 }
@@ -160,7 +161,8 @@ func login(s *server, ctx context.Context, q *request) (*response, error) {
 	if len(method) > maxMetadataSize {
 		return nil, errNoPath
 	}
-	q.warn("the agent has no auth methods: it has not checked the credentials, and the token has all rights of the agent, whatever the role")
+	q.warn("the agent has no auth methods and has not checked the credentials: " +
+		"the token has all of the agent's permissions, regardless of the role")
 
 	// The token is periodic, which means that it can be renewed indefinitely. Renewal is the program's only way to
 	// retain access beyond longestTTL: if it logs in again, it presents this token, and so receives a child that
@@ -174,13 +176,13 @@ func login(s *server, ctx context.Context, q *request) (*response, error) {
 func (s *server) issueToken(ctx context.Context, q *request, t token, ttl time.Duration) (*response, error) {
 	parent := q.caller
 	if parent.Uses != 0 { // 0 means unlimited
-		return nil, invalid("restricted use token cannot generate child tokens: they would have more uses")
+		return nil, invalid("restricted use token cannot generate child tokens: they would bypass its limit")
 	}
 	// Within is the Vault namespace to which a token is confined. The new token gets the namespace that the request
 	// specifies (parent.namespace). If there is none, it inherits its parent's.
 	t.Within = cmp.Or(parent.namespace, parent.Within)
 	if len(t.Within) > maxMetadataSize {
-		return nil, invalid("X-Vault-Namespace: want at most %d bytes", maxMetadataSize)
+		return nil, invalid("X-Vault-Namespace: must be at most %d bytes", maxMetadataSize)
 	}
 	if err := parent.checkNamespace(t.Within); err != nil {
 		return nil, err

@@ -37,7 +37,7 @@ func self(_ *server, q *request, _ tokens) (target, error) {
 func byToken(s *server, q *request, _ tokens) (target, error) {
 	value := q.fields.text("token")
 	if value == "" {
-		return target{}, invalid("missing token ID: want the field token")
+		return target{}, invalid("missing token ID: the token field is required")
 	}
 	isPermanent := hashOf(value) == s.permanentTokenHash()
 	// On the socket, the owner may present a token that the agent did not issue.
@@ -68,14 +68,14 @@ func byAccessor(s *server, q *request, all tokens) (target, error) {
 		}
 		if !all.isInSubtree(hash, q.caller.hash) {
 			return target{}, refuse(http.StatusForbidden,
-				"permission denied: by its accessor a token reaches only itself and the tokens that descend from it")
+				"permission denied: the accessor must belong to the calling token or to one of its descendants")
 		}
 		return target{hash: hash}, nil
 	}
 	return target{}, errNoAccessor
 }
 
-var errNoAccessor = invalid("invalid accessor: no token has it, or the token has ended")
+var errNoAccessor = invalid("invalid accessor: the token is unknown or has expired")
 
 // placeholderToken is the placeholder that is reported as the token of a socket request that carries none.
 const placeholderToken = "keycustodian-agent"
@@ -106,7 +106,7 @@ func lookup(find selector) operation {
 			// This request consumed the token's last use, so the token is no longer in the store.
 			return &response{data: q.caller.describe(found.value)}, nil
 		case !s.acceptsToken(all, found.hash):
-			return nil, refuse(http.StatusForbidden, "bad token: it is unknown, or has ended")
+			return nil, refuse(http.StatusForbidden, "bad token: the token is unknown or has expired")
 		}
 		return &response{data: all.effective(found.hash).describe(found.value)}, nil
 	}
@@ -129,9 +129,10 @@ func renew(find selector) operation {
 			t := all[found.hash]
 			switch {
 			case !s.acceptsToken(all, found.hash):
-				return invalid("token not found: it is unknown, or has ended")
+				return invalid("token not found: the token is unknown or has expired")
 			case !t.CanRenew:
-				return invalid("lease is not renewable: the token was made with renewable false, or without a lifetime")
+				return invalid(
+					"lease is not renewable: the token was created with renewable=false, or without a lifetime")
 			}
 			t.RenewedAt = time.Now().UTC()
 			renewed.warnings = t.setExpiry(t.RenewedAt, cmp.Or(q.fields.duration("increment"), seconds(t.TTL)))
@@ -143,8 +144,8 @@ func renew(find selector) operation {
 	}
 }
 
-var errPermanent = invalid("only tokens that the agent made can be revoked. The socket needs no token. " +
-	"To replace the permanent token, delete the file vault-token and restart the agent")
+var errPermanent = invalid("the permanent token and access through the socket cannot be revoked; " +
+	"to replace the permanent token, delete the file vault-token and restart the agent")
 
 // revoke returns an operation that revokes the selected token and its descendants. An unknown token is not an error,
 // unless it could be the permanent token.
@@ -195,7 +196,7 @@ func revokeOrphan(s *server, ctx context.Context, q *request) (*response, error)
 		case found.isOwner():
 			return errPermanent
 		case !s.acceptsToken(all, found.hash):
-			return invalid("token to revoke not found: it is unknown, or has ended")
+			return invalid("token to revoke not found: the token is unknown or has expired")
 		}
 		for hash, t := range all {
 			if t.Parent == found.hash {

@@ -20,15 +20,18 @@ import "github.com/keycustodian/keycustodian/internal/keys/keytype"
 
 // These are the reasons given for refusing unsupported operations and fields.
 const (
-	notDerived   = "the devices derive no keys and choose the nonce themselves"
-	noContext    = "no key is derived, so every context gives the same result; associated_data binds a ciphertext"
-	noExport     = "no key leaves the custodians in the clear"
-	onlyDevices  = "every key is in the custodians' own devices"
-	onlyOAEP     = "RSA keys encrypt only with oaep here"
-	noCMAC       = "this API computes no CMAC; use hmac, or nodectl key mac"
-	noPQC        = "there are no hybrid keys, and the type names ML-DSA's parameter set: mldsa-44, mldsa-65 or mldsa-87"
-	noImport     = "an operator imports keys, also those that Vault has exported, with nodectl key import"
-	noSoftDelete = "restoring would enable a key that an operator may have disabled; use nodectl key disable and nodectl key enable"
+	notDerived = "the devices do not derive keys, and always generate the nonce themselves"
+	noContext  = "keys are not derived, so the context would have no effect; " +
+		"use associated_data to bind a ciphertext to a value"
+	noExport    = "keys never leave the cluster unencrypted"
+	onlyDevices = "all keys are stored in the cluster's own devices"
+	onlyOAEP    = "only oaep is supported for RSA encryption"
+	noCMAC      = "this API cannot compute a CMAC; use hmac, or run nodectl key mac"
+	noPQC       = "there are no hybrid keys; to select an ML-DSA parameter set, use the type mldsa-44, " +
+		"mldsa-65 or mldsa-87"
+	noImport     = "an operator must import keys, including those exported from Vault, with nodectl key import"
+	noSoftDelete = "restoring would enable a key that an operator may have disabled; " +
+		"use nodectl key disable and nodectl key enable"
 )
 
 // transitEndpoints lists the endpoints below a mount.
@@ -69,8 +72,8 @@ var transitEndpoints = []endpoint{
 	// A mount may contain slashes, so one path can match several patterns. Unlike unsupportedEndpoints, these refusals
 	// take precedence over a match with a longer mount. If such a path were routed to another operation, its success
 	// would make the client assume that its key had been stored.
-	{opWrite, "restore", notSupported("restore: the custodians bring their keys back by themselves"), nil},
-	{opWrite, "restore/{key}", notSupported("restore: the custodians bring their keys back by themselves"), nil},
+	{opWrite, "restore", notSupported("restore: the cluster restores keys to its devices automatically"), nil},
+	{opWrite, "restore/{key}", notSupported("restore: the cluster restores keys to its devices automatically"), nil},
 	{opWrite, "keys/{key}/import", notSupported("import: " + noImport), nil},
 	{opWrite, "keys/{key}/import_version", notSupported("import_version: " + noImport), nil},
 }
@@ -84,12 +87,13 @@ var unsupportedEndpoints = []endpoint{
 	{opWrite, "cmac/{key}/{bytes}", notSupported("cmac: " + noCMAC), nil},
 	{opRead, "backup/{key}", notSupported("backup: " + noExport + "; every key has an encrypted backup already"), nil},
 	{opRead, "byok-export/{any}/{key}", notSupported(
-		"byok-export: a key leaves the custodians only wrapped under their DKEK, with nodectl key export"), nil},
+		"byok-export: keys can only be exported wrapped under the cluster's DKEK; use nodectl key export"), nil},
 	{opRead, "byok-export/{any}/{key}/{version}", notSupported(
-		"byok-export: a key leaves the custodians only wrapped under their DKEK, with nodectl key export"), nil},
+		"byok-export: keys can only be exported wrapped under the cluster's DKEK; use nodectl key export"), nil},
 	{opRead, "wrapping_key", notSupported("wrapping_key: " + noImport), nil},
 	{opWrite, "derive-key/{key}", notSupported(
-		"derive-key: the devices do not keep an agreed secret as a key; nodectl key derive returns it"), nil},
+		"derive-key: the devices cannot store a shared secret as a key; to get the secret, " +
+			"run nodectl key derive"), nil},
 	{opDelete, "keys/{key}/soft-delete", notSupported("soft-delete: " + noSoftDelete), nil},
 	{opWrite, "keys/{key}/soft-delete-restore", notSupported("soft-delete-restore: " + noSoftDelete), nil},
 }
@@ -186,7 +190,7 @@ var (
 		"type": supported(asText), "key_size": supported(orOff(asNumber)),
 	})
 	configFields = settingFields.with(fieldTable{
-		"key_size":               rejected(asNumber, "the size of a key does not change"),
+		"key_size":               rejected(asNumber, "the size of a key cannot be changed"),
 		"deletion_allowed":       supported(asFlag),
 		"min_decryption_version": supported(asCount),
 		"min_encryption_version": supported(orOff(asCount)),

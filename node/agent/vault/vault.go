@@ -83,9 +83,9 @@ func New(config Config) http.Handler {
 		custodian: config.Custodian, permanentToken: config.Token, client: config.Client,
 		failures: failureLog{logger: config.Log}, keyCache: &keyCache{}, refused: config.Refused,
 		tokens: newStore[tokens](config.State, "vault-tokens.json",
-			"delete it, which revokes all tokens but the permanent one"),
+			"delete the file, which revokes all tokens except the permanent one"),
 		mounts: newStore[mounts](config.State, "vault-mounts.json",
-			"delete it, and mount again as docs/integration/agent-vault.md says"),
+			"delete the file and recreate the mounts (see docs/integration/agent-vault.md)"),
 	}
 }
 

@@ -74,7 +74,7 @@ func (q *request) hmacCheck(
 	ctx context.Context, it *item, key api.Key, hashName string,
 ) (isValid func() bool, err error) {
 	if it.text("signature") != "" {
-		return nil, invalid("give only one of signature and hmac")
+		return nil, invalid("specify only one of signature and hmac")
 	}
 	keyVersion, presentedMAC, err := decode("hmac", it.text("hmac"), base64.StdEncoding)
 	if err != nil {
@@ -108,7 +108,7 @@ func (q *request) signatureCheck(
 	if rsaKey, ok := public.(*rsa.PublicKey); ok && params.padding != "pkcs1v15" {
 		// The PSS encoding must hold the salt, the digest and two further bytes.
 		if maxSalt := rsaKey.Size() - params.hash.Size() - 2; params.salt > maxSalt {
-			q.warn("salt_length: a PSS signature of this key has no room for %d bytes", params.salt)
+			q.warn("salt_length: a salt of %d bytes is too long for a PSS signature with this key", params.salt)
 		}
 	}
 	return func() bool { return params.verify(public, digest, signature) }, nil

@@ -81,7 +81,8 @@ func (q *request) checkMinEncryption(version uint32) error {
 	}
 	key, err := q.keyFor(version)
 	if isDenied(err) {
-		q.warn("key_version was not compared with min_encryption_version: the client lacks the right %q", api.VerbList)
+		q.warn("key_version was not checked against min_encryption_version, "+
+			"because the client does not have the %q permission", api.VerbList)
 		return nil
 	}
 	if err != nil {

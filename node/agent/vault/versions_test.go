@@ -188,7 +188,7 @@ func TestMinimumOfEncryption(t *testing.T) {
 	}
 	blind := s.another(agent.FromClient(s.limited(fsm.Encrypt)))
 	status, said := blind.ask("PUT db/encrypt/encrypt", object("plaintext", "", "key_version", 2))
-	if status != 200 || !strings.Contains(fmt.Sprint(said["warnings"]), "not compared with min_encryption_version") {
+	if status != 200 || !strings.Contains(fmt.Sprint(said["warnings"]), "not checked against min_encryption_version") {
 		t.Errorf("without the right to list: %d %v", status, said)
 	}
 }

@@ -149,7 +149,7 @@ func TestMembersThatWereNotSavedAreNotCalledNew(t *testing.T) {
 	memberstest.SetMembers(5, f.a, f.b, f.x)
 	f.must(s.Call(t.Context(), api.WhoAmI, nil, nil))
 	s.RefreshAndClose(t.Context())
-	if got := said.String(); strings.Contains(got, "new member in") || !strings.Contains(got, "make its folder writable") {
+	if got := said.String(); strings.Contains(got, "new member in") || !strings.Contains(got, "its directory is writable") {
 		t.Error(got)
 	}
 }
