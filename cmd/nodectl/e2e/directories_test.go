@@ -61,7 +61,7 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 	enter := strings.Fields("--escrow . --identity alice.key --escrow . --identity bob.key --with alice,bob")
 	expect(p.SetUpWithFiles(p.Nodes[1], enter, strings.Fields(rebuild)), "using the backup last.backup")
 	expect(run(rebuild), "using the backup last.backup", "using the escrow file alice.escrow")
-	expect(run("key import-backup ."), "using the backup last.backup", "1 was here already")
+	expect(run("key import-backup ."), "using the backup last.backup", "1 was already present")
 	const check, rehearse = "dkek check --identity alice.key ", "cluster backup inspect --identity alice.key "
 	expect(run(check+"alice.escrow"), "newer escrow of the same DKEK")
 

@@ -52,7 +52,7 @@ func TestRekey(t *testing.T) {
 		if code != 0 {
 			return errors.New(said)
 		}
-		says(said, "only the device of node-1 can hold alone@1 until the rekey has refilled node-2, node-3")
+		says(said, "only the device of node-1 can hold alone@1 until the rekey has reprovisioned node-2, node-3")
 		return nil
 	})
 	p.Nodes[2].Kill()

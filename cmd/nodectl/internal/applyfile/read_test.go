@@ -165,7 +165,7 @@ func TestErrorsNameLineAndField(t *testing.T) {
 		{"*usual", "*other", "line 33: undefined YAML alias"},
 		{"verify, sign", "mac", "line 34: keys.null.usage: ecdsa-p256 keys support only"},
 		{"ü", "\xfc", "line 39: the line contains invalid UTF-8"},
-		{"1.10", `"\t"`, "line 39: keys.null.labels.version: it holds control"},
+		{"1.10", `"\t"`, "line 39: keys.null.labels.version: its name and value must not contain control"},
 		{"approvals: 1", "approvals: 3", "line 41: rules.1e3.approvals: 3 approvals require"},
 		{"bob,", "alice=" + zeros + ",", "line 41: rules.1e3.approvers: \"alice\" is listed twice"},
 		{"version: 1\n", "version: 2\n", "line 43: version: this nodectl supports only"},

@@ -42,7 +42,7 @@ func (f *fileFlags) register(c *cobra.Command, withAAD bool) {
 	c.Flags().StringVar(&f.out, "out", "-", "`FILE` to write; - is stdout")
 	cli.MarkOutputFlags(c, "out")
 	if withAAD {
-		c.Flags().StringVar(&f.aad, "aad", "", "`TEXT` that is authenticated with it (AES-GCM), or the label of OAEP")
+		c.Flags().StringVar(&f.aad, "aad", "", "`TEXT` to use as additional authenticated data (AES-GCM) or OAEP label")
 	}
 }
 
@@ -50,10 +50,12 @@ func keyEncrypt(a *cli.App) *cobra.Command {
 	var f fileFlags
 	c := &cobra.Command{
 		Use: "encrypt NAME --in FILE --out FILE", Short: "encrypt a file",
-		Long: `AES keys encrypt in the device: nonce(12) || ciphertext || tag(16), up to 256 KiB.
-RSA keys encrypt in this process, under the public key: OAEP with SHA-256. A note
-on stderr says which version was used: keep it with the ciphertext, and decrypt
-with NAME@2.`,
+		Long: `Encrypts a file, and prints on stderr which key version was used. Store that number
+with the ciphertext, and decrypt with NAME@VERSION.
+
+With an AES key, the device encrypts up to 256 KiB, and the output is
+nonce(12) || ciphertext || tag(16). With an RSA key, nodectl encrypts locally with
+the public key, using OAEP with SHA-256.`,
 		Example: `  nodectl key encrypt db/backup --in data.key --out data.key.enc`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -115,12 +117,12 @@ func encryptOAEP(key api.Key, version api.KeyVersion, plaintext []byte, label st
 	}
 	rsaKey, ok := public.(*rsa.PublicKey)
 	if !ok {
-		return nil, fmt.Errorf("the public key of %s is a %T", key.Name, public)
+		return nil, fmt.Errorf("invalid public key for %s: expected an RSA key, got %T", key.Name, public)
 	}
 	// OAEP padding occupies two hashes and two more bytes.
 	if maxLen := rsaKey.Size() - 2*sha256.Size - 2; len(plaintext) > maxLen {
-		return nil, cli.WithHint("encrypt a random data key with it and the file with that",
-			fmt.Errorf("%s encrypts up to %d bytes, not %d", key.Name, maxLen, len(plaintext)))
+		return nil, cli.WithHint("encrypt the file with a random data key, and use this key to encrypt the data key",
+			fmt.Errorf("key %s can encrypt at most %d bytes, but the input has %d", key.Name, maxLen, len(plaintext)))
 	}
 	return rsa.EncryptOAEP(sha256.New(), rand.Reader, rsaKey, plaintext, []byte(label))
 }
@@ -130,12 +132,14 @@ func keyDecrypt(a *cli.App) *cobra.Command {
 	var request api.DecryptRequest
 	c := &cobra.Command{
 		Use: "decrypt NAME --in FILE --out FILE", Short: "decrypt a file", Args: cobra.ExactArgs(1),
-		Long: `Decrypts what key encrypt wrote, with the newest version or with NAME@2. The input may
-also be in base64 or hexadecimal digits. With an RSA key, it may come from openssl,
-which uses OAEP with SHA-1, or by default PKCS #1 v1.5. FILE gets mode 0600.
+		Long: `Decrypts the output of nodectl key encrypt. It uses the newest version of the key,
+unless you specify NAME@VERSION. The input may be binary, base64 or hexadecimal. The
+output file is created with mode 0600.
 
-These schemes are tried in turn, and each try needs its own approval if the key has a
-rule. --scheme or --hash names the one to use.`,
+With an RSA key, the input may also come from openssl, which uses PKCS #1 v1.5 by
+default, or OAEP with SHA-1. The command tries each scheme in turn, unless you select
+one with --scheme or --hash. If the key has an approval rule, each attempt requires
+its own approval.`,
 		Example: `  nodectl key decrypt db/backup@1 --in data.key.enc --out data.key`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
@@ -144,7 +148,7 @@ rule. --scheme or --hash names the one to use.`,
 				return err
 			}
 			ciphertext, err := a.ReadInput(ctx, f.in, api.MaxCiphertext,
-				"that is longer than anything that key encrypt writes: give a file that it wrote")
+				"specify a file written by nodectl key encrypt, whose output is never this large")
 			if err != nil {
 				return err
 			}
@@ -159,8 +163,8 @@ rule. --scheme or --hash names the one to use.`,
 		},
 	}
 	f.register(c, true /* withAAD */)
-	c.Flags().StringVar(&request.Scheme, "scheme", "", "`SCHEME` of RSA: oaep or pkcs1v15")
-	c.Flags().StringVar(&request.Hash, "hash", "", "`HASH` of OAEP: sha256, sha384 or sha512; sha1 for legacy keys")
+	c.Flags().StringVar(&request.Scheme, "scheme", "", "RSA padding `SCHEME`: oaep or pkcs1v15")
+	c.Flags().StringVar(&request.Hash, "hash", "", "`HASH` for OAEP: sha256, sha384 or sha512; sha1 for legacy keys")
 	return c
 }
 
@@ -188,32 +192,33 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 	request.Hash = api.SHA1
 	sha1Err := s.Call(ctx, api.KeyDecrypt, request, &response)
 	if sha1Err == nil {
-		a.Infof("note: it was encrypted with OAEP and SHA-1")
+		a.Infof("note: the input was encrypted with OAEP and SHA-1")
 		return response, nil
 	}
 	if isUnapproved(sha1Err) {
 		return response, fmt.Errorf(
-			"it is not OAEP with SHA-256, and the try with --hash sha1 needs its own approval: %w", sha1Err)
+			"decryption with OAEP and SHA-256 failed, and trying --hash sha1 needs its own approval: %w", sha1Err)
 	}
 
 	request.Hash, request.Scheme = "", api.SchemePKCS1v15
 	if len(request.Additional) == 0 { // PKCS #1 v1.5 cannot authenticate additional data
 		err := s.Call(ctx, api.KeyDecrypt, request, &response)
 		if err == nil {
-			a.Infof("note: it was encrypted with PKCS #1 v1.5, which does not show whether it was changed")
+			a.Infof("note: the input was encrypted with PKCS #1 v1.5, which does not detect tampering")
 			return response, nil
 		}
 		if isUnapproved(err) {
 			return response, fmt.Errorf(
-				"it is not OAEP, and the try with --scheme pkcs1v15 needs its own approval: %w", err)
+				"decryption with OAEP failed, and trying --scheme pkcs1v15 needs its own approval: %w", err)
 		}
 	}
 
 	// No fallback succeeded, so report the first error. A key without the legacy permission rejects SHA-1 outright,
 	// in which case the ciphertext may still be valid.
 	if errors.Is(sha1Err, &api.Error{Code: api.CodeNotAllowed}) {
-		firstErr = cli.WithHint("it was changed, or belongs to another key, version (NAME@2) or --aad; "+
-			"if openssl made it with OAEP, make it again with -pkeyopt rsa_oaep_md:sha256, since SHA-1 needs a key with the legacy permission", firstErr)
+		firstErr = cli.WithHint("check the key, its version (NAME@2) and --aad, and that the input is unmodified; "+
+			"if you encrypted with openssl and OAEP, encrypt again with -pkeyopt rsa_oaep_md:sha256, "+
+			"since SHA-1 requires a key created with --legacy", firstErr)
 	}
 	return response, firstErr
 }
@@ -224,10 +229,11 @@ func isUnapproved(err error) bool { return errors.Is(err, &api.Error{Code: api.C
 func keyDerive(a *cli.App) *cobra.Command {
 	var peer, out string
 	c := &cobra.Command{
-		Use: "derive NAME --peer FILE.pub --out FILE", Short: "agree on a secret with a peer's public key (ECDH)",
+		Use: "derive NAME --peer FILE.pub --out FILE", Short: "derive a shared secret with a peer's public key (ECDH)",
 		Args: cobra.ExactArgs(1),
-		Long: `Writes the raw X coordinate of the shared point, as long as the curve's field.
-Pass it through a KDF before using it as a key. FILE gets mode 0600.`,
+		Long: `Derives a shared secret with ECDH. The output is the raw X coordinate of the shared
+point, and has the size of the curve's field. Pass it through a KDF before using it
+as a key. The output file is created with mode 0600.`,
 		Example: `  nodectl key derive exchange --peer bob.pub --out shared`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
@@ -236,9 +242,9 @@ Pass it through a KDF before using it as a key. FILE gets mode 0600.`,
 				return err
 			}
 			if peer == "" {
-				return cli.UsageErrorf("key derive wants --peer FILE.pub")
+				return cli.UsageErrorf("key derive requires --peer FILE.pub")
 			}
-			spki, err := a.ReadPeerKey(ctx, peer, "give the peer's public key: openssl pkey -pubout writes it")
+			spki, err := a.ReadPeerKey(ctx, peer, "specify the peer's public key, as written by openssl pkey -pubout")
 			if err != nil {
 				return err
 			}
@@ -251,7 +257,7 @@ Pass it through a KDF before using it as a key. FILE gets mode 0600.`,
 				Field: "shared", Bytes: response.Shared, Secret: true})
 		},
 	}
-	c.Flags().StringVar(&peer, "peer", "", "`FILE` with the peer's public key, PEM")
+	c.Flags().StringVar(&peer, "peer", "", "PEM `FILE` with the peer's public key")
 	c.Flags().StringVar(&out, "out", "-", "`FILE` to write; - is stdout")
 	cli.MarkOutputFlags(c, "out")
 	return c
@@ -268,14 +274,14 @@ func RandomCommand(a *cli.App) *cobra.Command {
 			defer cancel()
 			n, err := strconv.Atoi(args[0])
 			if err != nil || n < 1 || n > api.MaxRandom {
-				return cli.UsageErrorf("%.40q is not a number of bytes from 1 to %d", args[0], api.MaxRandom)
+				return cli.UsageErrorf("invalid number of bytes %.40q: must be from 1 to %d", args[0], api.MaxRandom)
 			}
 			var response api.RandomResponse
 			if err := a.Call(ctx, api.Random, api.RandomQuery{Bytes: n}, &response); err != nil {
 				return err
 			}
 			if len(response.Random) != n {
-				return fmt.Errorf("the node answered with %d bytes", len(response.Random))
+				return fmt.Errorf("invalid response: the node returned %d bytes, expected %d", len(response.Random), n)
 			}
 			return a.PrintResult(response,
 				func(w io.Writer) { cli.Row(w, hex.EncodeToString(response.Random)) })

@@ -23,24 +23,27 @@ func keyExport(a *cli.App) *cobra.Command {
 	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
 	c := &cobra.Command{
 		Use: "export NAME --out FILE", Short: "export a key, wrapped under the DKEK, with operators' approvals",
-		Long: `Opens the ceremony that exports one version of a key, the newest or NAME@2. Signs
-your own approval, waits for the others, and writes the file. sc-hsm-tool
---unwrap-key puts that into a card with the same DKEK. The key is wrapped, so the
-file alone is of no use. But anybody who also has the DKEK, or t shares of it, has
-the key, and no deletion here reaches that copy. Every member and every backup has
-the same wrapped key; the approvals protect what a node gives to one operator.
+		Long: `Exports the newest version of a key, or NAME@VERSION. The command opens a ceremony,
+signs your own approval, waits for the others, and writes the file. To load the file
+into a card that has the same DKEK, use sc-hsm-tool --unwrap-key.
 
-Until the ceremony expires you can fetch the file again with --ceremony, and
-nobody else can: the approvals name your key. The audit records show each time.`,
+The key is wrapped (encrypted) under the DKEK, so the file alone is useless. However,
+anyone who also has the DKEK, or enough of its shares, can decrypt it. Deleting the
+key in the cluster does not affect the exported copy. Every member and every backup
+stores the same wrapped key; the approvals control only its release to an operator.
+
+Until the ceremony expires, you can download the file again with --ceremony. Nobody
+else can, because the approvals are tied to your key. Each download is audited.`,
 		Example: `  nodectl key export signing/2019@1 --out signing.key --reason "moves to the other site"
   nodectl key export --ceremony 74415eebf4b5c1f0e0b4d6a1c2e3f405 --out signing.key`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if (len(args) == 1) == (ceremonyID != "") { // both or neither
-				return cli.UsageErrorf("give the key's name, or with --ceremony the export that was opened for it")
+				return cli.UsageErrorf("specify either a key name or --ceremony with the ID of an existing export")
 			}
 			if _, err := os.Lstat(out); err == nil {
-				return cli.WithHint("name another file, or move that one away", fmt.Errorf("%s is there already", out))
+				return cli.WithHint("choose another --out file, or move the existing one",
+					fmt.Errorf("%s already exists", out))
 			}
 
 			if ceremonyID != "" { // resume an export that is already open
@@ -73,7 +76,7 @@ nobody else can: the approvals name your key. The audit records show each time.`
 		},
 	}
 	c.Flags().StringVar(&out, "out", "", "`FILE` to write, which must not exist yet")
-	c.Flags().StringVar(&ceremonyID, "ceremony", "", "fetch the file of an approved export: its `ID`")
+	c.Flags().StringVar(&ceremonyID, "ceremony", "", "download the file of the approved export with this `ID`")
 	c.MarkFlagRequired("out")
 	f.Register(c)
 	return c
@@ -89,11 +92,11 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 		return err
 	}
 	if !f.ShouldWait() {
-		state := "when it is approved"
+		state := "when the export is approved, run"
 		// Write no file even if the ceremony is already approved. A script runs "key export --ceremony" next,
 		// which fails if the file exists.
 		if opened.State == api.CeremonyApproved {
-			state = "no file with --no-wait, but it is approved"
+			state = "the export is approved, but --no-wait writes no file; to download it, run"
 		}
 		s.App.Infof("%s: nodectl key export --ceremony %s --out %s", state, opened.ID, out)
 		return s.App.PrintResult(opened, func(w io.Writer) { cli.Row(w, opened.ID) })
@@ -114,7 +117,7 @@ func saveExportedKey(ctx context.Context, s *cli.Session, c api.Ceremony, out st
 	name, version := request.Export.Name, request.Export.N
 	if fetchErr != nil {
 		return hints.WrapIfCode(api.CodeNotAllowed,
-			fmt.Sprintf("open an export of your own: nodectl key export %s@%d --out %s", name, version, out), fetchErr)
+			fmt.Sprintf("request your own export: nodectl key export %s@%d --out %s", name, version, out), fetchErr)
 	}
 
 	key, err := keyfile.Read(file)
@@ -123,10 +126,10 @@ func saveExportedKey(ctx context.Context, s *cli.Session, c api.Ceremony, out st
 	}
 	if err := cli.WriteNew(out, file, 0o600); err != nil {
 		return cli.WithHint(
-			"fetch it again, into a file that can be written: nodectl key export --ceremony "+c.ID+" --out FILE", err)
+			"download the key again to a writable path: nodectl key export --ceremony "+c.ID+" --out FILE", err)
 	}
-	s.App.Infof("wrote %s: %s@%d, wrapped under the DKEK with check value %X: keep it like a backup, and delete it once it is imported",
-		out, name, version, key.KCV[:])
+	s.App.Infof("wrote %s: %s@%d, wrapped under the DKEK with check value %X; "+
+		"protect the file like a backup, and delete it once it is imported", out, name, version, key.KCV[:])
 	warnIfWeakOrOlder(ctx, s, name, version)
 	return s.App.PrintResult(c, func(w io.Writer) { cli.Row(w, c.ID) })
 }
@@ -136,14 +139,16 @@ func saveExportedKey(ctx context.Context, s *cli.Session, c api.Ceremony, out st
 func warnIfWeakOrOlder(ctx context.Context, s *cli.Session, name string, n uint64) {
 	var key api.Key
 	if _, err := s.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key); err != nil {
-		s.App.Infof("warning: the node does not say whether the key is weak or older than the DKEK: see nodectl key show %s", name)
+		s.App.Infof("warning: could not check whether the key is weak or predates the current DKEK; "+
+			"run nodectl key show %s", name)
 	}
 	for _, v := range key.Versions {
 		if uint64(v.Number) == n && v.Older {
-			s.App.Infof("warning: a former DKEK and an old backup give %s@%d, and the file does not say so: import it with nodectl key import --older", name, n)
+			s.App.Infof("warning: anyone with a former DKEK and an old backup can recover %s@%d; "+
+				"the exported file does not record this, so import it with nodectl key import --older", name, n)
 		}
 		if uint64(v.Number) == n && v.Weak != "" {
-			s.App.Infof("warning: %s@%d is weak, and the file does not say so: %s", name, n, v.Weak)
+			s.App.Infof("warning: %s@%d is weak, which the exported file does not record: %s", name, n, v.Weak)
 		}
 	}
 }

@@ -16,10 +16,11 @@ func keyExportAll(a *cli.App) *cobra.Command {
 	var prefix string
 	var flags plancmd.Flags
 	c := &cobra.Command{
-		Use: "export-all FOLDER", Short: "export keys for a SmartCard-HSM, with one review", Args: cobra.ExactArgs(1),
-		Long: `Makes a plan with a key export for each enabled version, and writes their files as
-NAME@VERSION.wrapped, with + for each slash. Versions that have a file are skipped.
-Warnings name all others that are left out. After an interruption, run it again.`,
+		Use: "export-all DIR", Short: "export keys for a SmartCard-HSM, with one review", Args: cobra.ExactArgs(1),
+		Long: `Exports every enabled key version in one plan, which each approver reviews once. The
+files are written to DIR as NAME@VERSION.wrapped, with + in place of each slash.
+Versions that already have a file are skipped, and warnings list any others that are
+not exported. If the command is interrupted, run it again.`,
 		Example: `  nodectl key export-all keys --prefix signing/ --reason "back to a card"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			flags.Options.Folder = args[0]

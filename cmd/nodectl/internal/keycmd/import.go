@@ -36,34 +36,36 @@ func keyImport(a *cli.App) *cobra.Command {
 	var settings keySettings
 	var trustType bool
 	c := &cobra.Command{
-		Use: "import NAME FILE...", Short: "import a key that was made elsewhere",
-		Long: `Imports a key, and ends when it is verified and committed like a new one. It needs an
-operator's key. Several files are the versions of one key, the oldest first. If NAME
-has versions already, --version is the number for the first file. They must have been
-imported too: no import replaces a key that was made here.
+		Use: "import NAME FILE...", Short: "import a key that was generated elsewhere",
+		Long: `Imports a key, and returns once the cluster has verified and committed it. The command
+requires an operator's key. Afterwards, delete the file and remove the key from the
+system that it came from.
 
-FILE is a private key: PEM or DER (PKCS #8, PKCS #1, SEC 1, encrypted or not),
-PKCS #12, a key of OpenSSH, or with --type the bytes of an AES or HMAC key, also in
-hexadecimal or base64. It can be the JSON of Vault's transit/export, whose versions
-keep their numbers. For export/hmac-key give --type: the file does not show what it
-is. - is stdin. Certificates in the file are stored with the key.
+FILE is a private key in PEM or DER (PKCS #8, PKCS #1 or SEC 1, encrypted or not),
+PKCS #12 or OpenSSH format, or - for stdin. Certificates in the file are stored with
+the key. With --type, FILE can be an AES or HMAC key in binary, hexadecimal or base64.
+It can also be the JSON from Vault's transit/export, whose version numbers are
+retained. A file from export/hmac-key requires --type, since it does not show the type.
 
-The key is encrypted here to one node, which wraps it under the DKEK. That is a
-ceremony. It needs approvals under dual control, if NAME has a rule, or if
-that node has no software device: its host must then reconstruct the DKEK. Name that
-host with --node, or confirm the one that the cluster proposes.
+Several files become versions of one key, oldest first. If NAME already exists, set
+--version to the version number of the first file. The existing versions must also
+have been imported: an import cannot replace a key that the cluster generated.
 
-FILE can also be wrapped under the cluster's DKEK, by sc-hsm-tool --wrap-key or as a
-bare blob. That needs no ceremony. A bare blob needs --type, and a device that finds
-another type in it refuses it. No card can tell aes-192 from aes-256, but a software
-device can. If another node has one, a node with a card refuses such a blob, and names
-that node. If there are only cards, --type is trusted; with --trust-type it is always
-trusted, in case that other node is gone. A key with the wrong type cannot be restored
-into a software device.
+nodectl encrypts the key for one node, which wraps it under the DKEK in a ceremony. The
+ceremony requires approvals under dual control, if NAME has an approval rule, or if the
+node has no software device, in which case its host must reconstruct the DKEK. Select
+that node with --node, or confirm the one that the cluster proposes.
 
-A key can be imported only once, and not after the cluster has destroyed it. key show
-says "imported", since others may have backups of the key and use it elsewhere. After
-the import delete the file, and the key in the system that it came from.`,
+FILE can also be a key that is already wrapped under the cluster's DKEK, which requires
+no ceremony: either the output of sc-hsm-tool --wrap-key, or a bare wrapped key. A bare
+one requires --type, and a device that detects a different type rejects it. A software
+device can distinguish aes-192 from aes-256, but a card cannot. A node with a card
+therefore rejects such a key and refers you to a node with a software device. If there
+are only cards, --type is trusted. If that other node is unavailable, pass --trust-type.
+A key with the wrong type cannot be restored into a software device.
+
+A key can be imported only once, and not after the cluster has destroyed it. nodectl
+key show marks it as "imported", because copies of it may exist and be used elsewhere.`,
 		Example: `  nodectl key import ca/root root.key
   nodectl key import android/release release.p12 --usage sign,verify
   nodectl key import db/2019 old.bin new.bin --type aes-256 --copies 2
@@ -89,7 +91,7 @@ the import delete the file, and the key in the system that it came from.`,
 				return err
 			}
 			if request.Older && wrapped == nil {
-				return cli.UsageErrorf("--older is only for a key that is wrapped under the DKEK")
+				return cli.UsageErrorf("--older applies only to a key that is wrapped under the DKEK")
 			}
 
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
@@ -105,11 +107,11 @@ the import delete the file, and the key in the system that it came from.`,
 			})
 		},
 	}
-	c.Flags().StringVar(&request.Type, "type", "", "`TYPE` of the key, where the file does not tell")
-	c.Flags().BoolVar(&trustType, "trust-type", false, "believe --type, even if another node's device could check it")
+	c.Flags().StringVar(&request.Type, "type", "", "`TYPE` of the key, if the file does not specify it")
+	c.Flags().BoolVar(&trustType, "trust-type", false, "trust --type, even if another node's device could verify it")
 	c.Flags().BoolVar(&request.Older, "older", false,
-		"the wrapped key was older than the DKEK where it comes from: key list --older shows it here too")
-	c.Flags().Uint32Var(&request.Version, "version", 1, "the `NUMBER` of the first file's version")
+		"record that the wrapped key predates its source cluster's DKEK, so that key list --older shows it")
+	c.Flags().Uint32Var(&request.Version, "version", 1, "version `NUMBER` to assign to the first file")
 	private.register(c, a)
 	settings.register(c)
 	return c
@@ -123,13 +125,14 @@ func validateImport(
 	}
 	switch {
 	case request.Version == 0 || int(request.Version)+numFiles >= math.MaxInt32:
-		return cli.UsageErrorf("--version is a number from 1")
+		return cli.UsageErrorf("--version must be between 1 and %d", math.MaxInt32-numFiles-1)
 	case request.Version > 1 && settings.anySet():
-		return cli.UsageErrorf("a further version has the usage, labels and policy of its key: leave them out")
+		return cli.UsageErrorf("--usage, --label, --client, --copies and --legacy cannot be used with --version " +
+			"above 1: a new version inherits the key's settings")
 	case a.RequestID != "" && numFiles > 1:
-		return cli.UsageErrorf("--request-id is for one file: give only the file whose outcome was unknown")
+		return cli.UsageErrorf("--request-id requires a single file: pass only the file whose outcome was unknown")
 	case trustType && request.Type == "":
-		return cli.UsageErrorf("--trust-type needs --type")
+		return cli.UsageErrorf("--trust-type requires --type")
 	case request.Type == "":
 		return nil
 	}
@@ -139,10 +142,11 @@ func validateImport(
 	return nil
 }
 
-const existsHint = "see it with nodectl key show; a further version of a key takes --version"
+const existsHint = "inspect the existing key with nodectl key show; to add a version to a key, pass --version"
 
 // unsupportedHint is the hint for a key whose type, size or curve is not supported.
-const unsupportedHint = "use this key where it is, or make one of a type that nodectl key create --help lists"
+const unsupportedHint = "keep using this key outside the cluster, or create one of a supported type " +
+	"(see nodectl key create --help)"
 
 // readKeys reads and describes all files, so that a bad one is detected before anything is sent. It returns the
 // contents of wrapped key files, and adds unwrapped keys to private. Mixing the two kinds is an error.
@@ -152,7 +156,7 @@ func readKeys(
 ) (wrapped [][]byte, err error) {
 	for i, path := range paths {
 		content, err := a.ReadInput(ctx, path, keyread.MaxFile,
-			"that is no key: nodectl key import --help lists the formats")
+			"the file is too large to be a key; nodectl key import --help lists the formats")
 		if err != nil {
 			return nil, cli.SecretFileError(fmt.Sprintf("FILE %d", i+1), err, secret.RedactKeyPath)
 		}
@@ -178,19 +182,20 @@ func readKeys(
 		}
 		if hasVersionNumbers && (len(paths) > 1 || request.Version != 1) { // an export from Vault
 			return nil, cli.UsageErrorf(
-				"the versions in %s have their numbers: give that file alone, and no --version", path)
+				"%s has its own version numbers, so it must be imported alone and without --version", path)
 		}
 	}
 
 	switch {
 	case wrapped != nil && private.versions != nil:
 		return nil, cli.UsageErrorf(
-			"some files are wrapped and some are not: import them one after the other, with --version")
+			"cannot import wrapped and unwrapped key files together: import them separately, using --version")
 	case wrapped != nil && (private.node != "" || private.ceremony.NoWait):
-		return nil, cli.UsageErrorf("a wrapped key needs no ceremony: leave out --node and --no-wait; --addr names the node that unwraps it")
+		return nil, cli.UsageErrorf("--node and --no-wait do not apply to a wrapped key, which needs no ceremony; " +
+			"use --addr to select the node that unwraps it")
 	case wrapped == nil && a.RequestID != "":
 		return nil, cli.UsageErrorf(
-			"--request-id is for wrapped keys: repeat the command without it, and it imports what is left")
+			"--request-id applies only to wrapped keys: to resume the import, run the command again without it")
 	}
 	return wrapped, nil
 }
@@ -199,14 +204,14 @@ func readKeys(
 // it. It returns the content to send, which has passed through [embedKeyType] if trustType is set.
 func inspectWrapped(a *cli.App, path string, content []byte, typeFlag string, trustType bool) ([]byte, error) {
 	if path == "-" {
-		return nil, cli.UsageErrorf("a wrapped key is read from a file, not from stdin")
+		return nil, cli.UsageErrorf("a wrapped key must be read from a file, not from stdin")
 	}
 	key, err := keyfile.Read(content)
 	if errors.Is(err, keyfile.ErrUnsupported) {
 		return nil, cli.WithHint(unsupportedHint, fmt.Errorf("%s: %w", path, err))
 	}
 	if err != nil {
-		return nil, cli.WithHint("give what sc-hsm-tool --wrap-key has written", fmt.Errorf("%s: %w", path, err))
+		return nil, cli.WithHint("specify a file written by sc-hsm-tool --wrap-key", fmt.Errorf("%s: %w", path, err))
 	}
 
 	// Some files record only the size of an EC key, which several curves share. key.CurveAssumed is then set, and
@@ -214,12 +219,12 @@ func inspectWrapped(a *cli.App, path string, content []byte, typeFlag string, tr
 	keyType := string(key.Type) // empty if the file does not determine the type
 	switch {
 	case keyType == "" && typeFlag == "":
-		return nil, cli.WithHint("give it with --type",
-			cli.UsageErrorf("%s does not say which type of key of %s it holds", path, key.Family))
+		return nil, cli.WithHint("specify the key type with --type",
+			cli.UsageErrorf("cannot determine the exact type of the %s key in %s", key.Family, path))
 	case keyType == "" || key.MayHold(hsm.KeyType(typeFlag)):
 		keyType = typeFlag
 	case typeFlag == "" && key.CurveAssumed:
-		a.Infof("warning: %s does not name its curve, so %s is assumed: specify any other with --type", path, keyType)
+		a.Infof("warning: %s does not name its curve, so %s is assumed; if that is wrong, pass --type", path, keyType)
 	case typeFlag != "" && typeFlag != keyType:
 		return nil, cli.UsageErrorf("%s holds a key of type %s, not %s", path, keyType, typeFlag)
 	}
@@ -247,7 +252,8 @@ func importWrappedKeys(
 		request.File = files[i]
 		if err := s.Call(ctx, api.KeyImport, request, &key); err != nil {
 			if i > 0 {
-				s.App.Infof("the versions up to %s@%d are imported; go on with --version %d, without usage, labels or policy",
+				s.App.Infof("the versions up to %s@%d are imported; import the remaining files with --version %d, "+
+					"and without --usage, --label, --client, --copies or --legacy",
 					request.Name, request.Version-1, request.Version)
 			}
 			err = withImportHint(request, fmt.Errorf("%s: %w", path, err))
@@ -284,7 +290,7 @@ func warnIfMetadataDropped(
 
 	for _, v := range key.Versions {
 		if v.Number == request.Version && file.Certificate != nil && v.Certificate == nil {
-			a.Infof("warning: the certificate in %s is not stored: see nodectl key certificate set", path)
+			a.Infof("warning: the certificate in %s is not stored; add it with nodectl key certificate set", path)
 		} else if v.Number == request.Version && file.HasCV && !v.HasAttestation {
 			a.Infof("warning: the attestation or CV certificate in %s is not stored: keep the file if you need it",
 				path)
@@ -308,13 +314,13 @@ func withImportHint(request api.KeyImportRequest, err error) error {
 	// Replace the usual advice to create a DKEK: a new DKEK could not unwrap the key.
 	if errors.As(err, &apiErr) && causes.FromError(apiErr) == api.CauseDKEKNotCreated {
 		return &api.Error{Code: apiErr.Code, Message: "the cluster has no DKEK yet",
-			Hint: "give it the DKEK under which the key is wrapped: nodectl dkek import"}
+			Hint: "first import the DKEK under which the key is wrapped: nodectl dkek import"}
 	}
 
 	file, readErr := keyfile.Read(request.File)
 	if readErr == nil && file.Type.Legacy() {
 		err = hints.WrapIfCode(api.CodeNotAllowed,
-			legacyHint(string(file.Type), ", in addition to an operator's key"), err)
+			legacyHint(string(file.Type), "; you must also use an operator's key"), err)
 	}
 	// A hint that err already has, such as the one above, takes precedence over the general hints below.
 	var hinted *hints.Error
@@ -323,7 +329,7 @@ func withImportHint(request api.KeyImportRequest, err error) error {
 	}
 	err = hints.WrapIfCode(api.CodeNotAllowed, "use an operator's key: --key FILE", err)
 	err = hints.WrapIfCode(api.CodeConflict,
-		"wrap the key in a device that has the cluster's DKEK: nodectl dkek status has its check value", err)
+		"wrap the key in a device that has the cluster's DKEK; nodectl dkek status shows that DKEK's check value", err)
 	return hints.WrapIfCode(api.CodeExists, existsHint, err)
 }
 

@@ -23,30 +23,30 @@ func keyImportBackup(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "import-backup BACKUP [NAME...]",
 		Short: "import the keys from a backup of a cluster that had the same DKEK",
-		Long: `If every machine is lost, use nodectl cluster setup --from, which also restores rules and
-clients. This command imports only keys. If BACKUP is a directory, it uses the newest
-backup there, and prefers those of another cluster to this cluster's own.
+		Long: `Imports all keys in a backup, or only the named ones, into a new cluster that has
+imported the same DKEK (nodectl dkek import). It requires an operator's key. If BACKUP
+is a directory, the newest backup in it is used, and backups of another cluster are
+preferred to this cluster's own.
 
-In a new cluster that has imported the DKEK (nodectl dkek import), this imports
-every key of the backup, or those that are named. Like key import, it unwraps and
-verifies each key, and commits it like a new one. Keys keep their name, type, usage,
-labels, clients and number of copies, and the numbers of their versions. Disabled
-versions stay disabled, and those that were pending deletion become disabled. The
-command lists everything that it leaves out, such as destroyed versions. After an
-interruption, run it again: it imports the rest. A key that is refused does not stop
-the others, and the command fails at the end. A key that requires more copies than
-there are devices gets fewer.
+This command imports only keys. If every machine is lost, use nodectl cluster setup
+--from instead, which also restores approval rules and clients.
 
-Versions that were weak or older than the DKEK stay so, and devices that were lost
-stay in cluster status.
+Each key is unwrapped, verified and committed, as with nodectl key import. It retains
+its name, type, usage, labels, clients, number of copies and version numbers. If it
+requires more copies than there are devices, that number is reduced. Versions that were
+disabled or pending deletion are imported as disabled. Versions remain marked as weak or
+older than the DKEK, and lost devices remain listed in nodectl cluster status.
 
-A key that had a rule is refused until it has one here: nodectl key rule
-set works before the key exists.
+The command lists everything that it skips, such as destroyed versions. If a key is
+rejected, the others are still imported, and the command fails at the end. If the
+command is interrupted, run it again to import the rest.
 
-Members, operators, clients and policy are those of the new cluster: add the
-clients again that keys name. The backup itself proves only that it is complete:
-nodectl cluster backup inspect compares it with the cluster file of the former
-cluster. This command needs an operator's key.`,
+A key that had an approval rule is rejected until it has one in this cluster. You can
+run nodectl key rule set before the key exists.
+
+Members, operators, clients and the policy are not imported, so add any clients to which
+the keys are restricted. The backup itself proves only that it is complete. To check it
+against the old cluster's cluster file, use nodectl cluster backup inspect.`,
 		Example: `  nodectl key import-backup custodians.backup
   nodectl key import-backup custodians.backup signing/2019
   nodectl key import-backup diverged.backup tables --as tables-diverged`,
@@ -77,7 +77,7 @@ cluster. This command needs an operator's key.`,
 			}
 			backup, closeFile, err := backupfile.Open(ctx, a.StartProgress, path, open)
 			if errors.Is(err, keybackup.ErrNoKey) {
-				return cli.WithHint("see what is in it with nodectl cluster backup inspect", err)
+				return cli.WithHint("check the backup's contents with nodectl cluster backup inspect", err)
 			} else if err != nil {
 				return err
 			}
@@ -89,9 +89,9 @@ cluster. This command needs an operator's key.`,
 		},
 	}
 	c.Flags().BoolVar(&options.WithoutRules, "without-rules", false,
-		"also import keys that had a rule and have none here: they then need no approvals")
+		"also import keys whose approval rule is missing in this cluster; they can then be used without approvals")
 	c.Flags().StringVar(&options.As, "as", "",
-		"import the one named key under this `NAME`, without the versions that the cluster has under its original name")
+		"import a single key under this new `NAME`, skipping versions that the cluster has under the original name")
 	return c
 }
 
@@ -154,23 +154,26 @@ func importBackup(ctx context.Context, s *cli.Session, backup *keybackup.File, p
 		s.App.Infof("left out: %s", item)
 	}
 	if report.Imported > 0 {
-		s.App.Infof("note: the versions count as imported now: only the backup says when and where they were made")
+		s.App.Infof("note: the versions are now marked as imported; " +
+			"only the backup records when and where they were generated")
 	}
 	for _, warning := range report.Warnings {
 		s.App.Infof("warning: %s", warning)
 	}
-	s.App.Infof("imported %s; %s here already",
+	s.App.Infof("imported %s; %s already present",
 		words.Count(report.Imported, "version"), words.Count(report.Here, "was", "were"))
 
 	switch {
 	case errors.Is(err, keybackup.ErrNeedsRule):
-		return cli.WithHint("give each a rule with nodectl key rule set, and run the same command again; --without-rules imports them with none", err)
+		return cli.WithHint("set a rule for each key with nodectl key rule set and run this command again, "+
+			"or pass --without-rules to import the keys without approval rules", err)
 	case errors.Is(err, keybackup.ErrForged):
-		return cli.WithHint("do not use it, and delete it: the backup is forged, see nodectl cluster backup inspect", err)
+		return cli.WithHint("the backup is forged: delete the imported key version without using it, "+
+			"and check the backup with nodectl cluster backup inspect", err)
 	case errors.Is(err, &api.Error{Code: api.CodeNoDKEK}): // this error already has a hint
 		return err
 	case err != nil:
-		return cli.WithHint("what was imported stays: fix this and run the same command again", err)
+		return cli.WithHint("fix the error and run the same command again; keys already imported are kept", err)
 	}
 	return s.App.PrintResult(report, func(w io.Writer) { cli.Row(w, "imported", report.Imported) })
 }

@@ -32,15 +32,15 @@ func keyImportCA(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "import-ca NAME FILE (--revocations FILE | --no-revocations) --valid-for DURATION --out FILE",
 		Short: "import a CA: its key, certificates and revocations",
-		Long: `Imports a CA's private key like nodectl key import, stores its chain, and signs a
-CRL with its revocations. It checks all files before it changes anything. At the
-end it says whether issuing and revoking work: keep the key file until then.
+		Long: `Imports a CA's private key as nodectl key import does, stores its certificate chain,
+and signs a new CRL that lists its revocations. All files are checked before anything
+is changed. Keep the key file until the command reports that issuing and revoking work.
 
-The cluster keeps no revocations. Publish the new CRL, and give it as --from to
-the next nodectl key certificate sign --crl.
+The cluster does not store revocations. Publish the new CRL, and pass it as --from
+the next time you run nodectl key certificate sign --crl.
 
-If NAME has a rule, the approvers are asked twice: for the import and for
-the CRL. After an interruption, or with --no-wait, the same command does what is left.`,
+If NAME has an approval rule, the import and the CRL each require approval. To resume
+after an interruption or after --no-wait, run the same command again.`,
 		Example: `  nodectl key import-ca ca/root root.p12 --revocations old.crl --valid-for 180d --out root.crl
   nodectl key import-ca ca/vpn ca.key --certificate ca.crt --revocations index.txt --valid-for 30d --out vpn.crl`,
 		Args: cobra.ExactArgs(2),
@@ -48,11 +48,11 @@ the CRL. After an interruption, or with --no-wait, the same command does what is
 	}
 	flags := c.Flags()
 	flags.StringArrayVar(&f.certificateFiles, "certificate", nil,
-		"`FILE` with the CA's certificate or its issuers, if the key file lacks them; repeatable")
+		"`FILE` with the CA's certificate or its issuers, if they are not in the key file; repeatable")
 	flags.StringArrayVar(&f.revocationFiles, "revocations", nil,
 		"`FILE` with the CA's last CRL, or openssl's index.txt; repeatable")
-	flags.BoolVar(&f.noRevocations, "no-revocations", false, "the CA has never revoked a certificate")
-	cli.SecondsVar(flags, &f.validFor, "valid-for", 0, "`DURATION` until the next CRL, such as 180d")
+	flags.BoolVar(&f.noRevocations, "no-revocations", false, "confirm that the CA has never revoked a certificate")
+	cli.SecondsVar(flags, &f.validFor, "valid-for", 0, "`DURATION` for which the new CRL is valid, such as 180d")
 	flags.StringVar(&f.out, "out", "", "`FILE` for the new CRL")
 	cli.MarkOutputFlags(c, "out")
 	f.private.register(c, a)
@@ -70,9 +70,9 @@ func (f *caImport) validate(name string) (request api.KeyImportRequest, err erro
 	switch {
 	case bothOrNeither || slices.Contains(f.revocationFiles, ""):
 		return request, cli.UsageErrorf(
-			"want either --revocations with the CA's last CRL or its index.txt, or --no-revocations")
+			"specify either --revocations with the CA's last CRL or its index.txt, or --no-revocations")
 	case f.validFor < time.Minute || f.out == "" || f.out == "-":
-		return request, cli.UsageErrorf("want --out FILE and --valid-for, a minute or more, for the new CRL")
+		return request, cli.UsageErrorf("the new CRL requires --out FILE and --valid-for of at least one minute")
 	case len(request.Usage) > 0 && !slices.Contains(request.Usage, api.VerbSign):
 		return request, cli.UsageErrorf("the --usage of a CA's key must include sign")
 	}
@@ -94,16 +94,16 @@ func (f *caImport) readKey(
 	}
 
 	unsuitable := func(err error) error {
-		return cli.WithHint("nothing was sent; nodectl key import takes such a key", fmt.Errorf("%s: %w", path, err))
+		return cli.WithHint("nothing was sent; use nodectl key import for this key", fmt.Errorf("%s: %w", path, err))
 	}
 	versions := f.private.versions // readKeys adds none for a wrapped key
 	switch {
 	case len(versions) != 1:
-		return nil, unsuitable(errors.New("it is a wrapped key, or has several versions"))
+		return nil, unsuitable(errors.New("key import-ca cannot import a wrapped key, or a file with several versions"))
 	case versions[0].Type.Family() == hsm.FamilyMLDSA:
 		return nil, unsuitable(certs.ErrMLDSA)
 	case len(versions[0].chain) == 0:
-		return nil, cli.WithHint("nothing was sent; give the CA's own certificate with --certificate",
+		return nil, cli.WithHint("nothing was sent; specify the CA's own certificate with --certificate",
 			fmt.Errorf("there is no certificate for the key in %s", path))
 	}
 	if err := certcmd.CheckCA(versions[0].chain[0]); err != nil {
@@ -134,8 +134,8 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 	}
 	revocations, err := certcmd.ReadRevocations(ctx, a, chain[0], f.revocationFiles, f.out)
 	if err != nil {
-		return cli.WithHint("nothing was sent; --revocations takes this CA's last CRL or its index.txt, "+
-			"and --out a new file or one of these CRLs", err)
+		return cli.WithHint("nothing was sent; --revocations must be this CA's last CRL or its index.txt, "+
+			"and --out must be a new file or a CRL passed to --revocations", err)
 	}
 
 	ref := fmt.Sprintf("%s@%d", name, f.private.versions[0].number)
@@ -148,13 +148,13 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 		return f.private.run(ctx, s, request, func(_ *cli.App, key api.Key) error {
 			f.private.wipe() // wipe the key now, since the approvals for the CRL can take hours
 			if err := revocations.SignAndWrite(ctx, s, ref, f.validFor); err != nil {
-				a.Infof("keep the key file: the CRL is not written yet")
+				a.Infof("keep the key file: the new CRL has not been written yet")
 				return err
 			}
 			if err := certcmd.PrintIssuerStatus(ctx, s, ref, chain); err != nil {
 				return err
 			}
-			a.Infof("revoking works: %s has %s; publish it, and give it as --from for the next CRL",
+			a.Infof("revoking works: %s has %s; publish this CRL, and pass it as --from when you sign the next one",
 				f.out, words.Count(revocations.Count(), "revocation"))
 			a.Infof("destroy the key file and its copies only when you have a backup from after this import " +
 				"(nodectl cluster backup) and an escrow of the DKEK (nodectl dkek escrow)")
@@ -173,9 +173,10 @@ func warnIfNoBackupOrEscrow(ctx context.Context, s *cli.Session, imported time.T
 		return
 	}
 	if b := status.Backup; b == nil || b.Unconfirmed || b.At.Before(imported) {
-		s.App.Infof("warning: the cluster knows of no backup with this key")
+		s.App.Infof("warning: the cluster has no record of a backup with this key; run nodectl cluster backup")
 	}
 	if status.DKEK.Escrow == nil {
-		s.App.Infof("warning: the cluster knows of no escrow of its DKEK")
+		s.App.Infof("warning: the cluster has no record of an escrow of its DKEK, which you need to recover the keys " +
+			"if all nodes are lost; run nodectl dkek escrow")
 	}
 }

@@ -43,11 +43,11 @@ type privateVersion struct {
 
 func (p *privateImport) register(c *cobra.Command, a *cli.App) {
 	f := c.Flags()
-	f.BoolVar(&a.Yes, "yes", false, "do not ask before a host that --node does not name gets the DKEK")
+	f.BoolVar(&a.Yes, "yes", false, "do not prompt before the DKEK is reconstructed on a node not selected with --node")
 	f.StringVar(&p.passphraseSource, "import-passphrase", "prompt",
 		"the passphrase of an encrypted file, "+cli.SourceHelp)
 	f.StringVar(&p.node, "node", "",
-		"`NODE` that gets a private key; by default one with a software device, or the one that answers")
+		"`NODE` that receives and wraps the private key; by default one with a software device, or the node contacted")
 	p.ceremony.WaitsByDefault = true
 	p.ceremony.Register(c)
 }
@@ -72,7 +72,7 @@ func (p *privateImport) addFile(
 		}
 		all, err := callerkey.FetchPassphrases(ctx, source)
 		if err != nil && p.passphraseSource == "prompt" {
-			return nil, cli.WithHint("give it on a terminal, or with --import-passphrase file:PATH", err)
+			return nil, cli.WithHint("enter the passphrase on a terminal, or pass --import-passphrase file:PATH", err)
 		}
 		return all, err
 	}}
@@ -91,7 +91,7 @@ func (p *privateImport) addFile(
 	}
 	last := &p.versions[len(p.versions)-1]
 	if last.Type != p.versions[0].Type {
-		return false, cli.UsageErrorf("%s holds a key of type %s, and the first file one of type %s",
+		return false, cli.UsageErrorf("all versions must have the same key type: %s has %s, but the first file has %s",
 			path, last.Type, p.versions[0].Type)
 	}
 
@@ -115,7 +115,7 @@ func withReadHint(err error) error {
 	case errors.Is(err, plainkey.ErrUnsupported):
 		return cli.WithHint(unsupportedHint, err)
 	case errors.Is(err, keyread.ErrPassphrase):
-		return cli.WithHint("check the passphrase; --import-passphrase says where it comes from", err)
+		return cli.WithHint("check the passphrase; use --import-passphrase to select its source", err)
 	}
 	return cli.WithHint("nothing was sent; nodectl key import --help lists the formats", err)
 }
@@ -163,10 +163,10 @@ func (p *privateImport) run(
 		}
 		return hints.WrapIfCode(api.CodeExists, existsHint, err)
 	case pending != nil:
-		s.App.Infof("the node imports the keys when the ceremony is approved; " +
-			"then repeat this command, which does what is left")
+		s.App.Infof("the node will import the keys once the ceremony is approved; " +
+			"then run this command again to complete the remaining steps")
 		return s.App.PrintResult(pending, func(w io.Writer) { cli.Row(w, pending.ID) })
 	}
-	s.App.Infof("the key is imported; whoever has a copy of its file has the key too")
+	s.App.Infof("the key is imported; anyone with a copy of the key file still has the key")
 	return onImported(s.App, key)
 }

@@ -60,7 +60,7 @@ func Command(a *cli.App) *cobra.Command {
 // CheckKeyName returns a usage error if name is not a valid key name. It rejects NAME@VERSION.
 func CheckKeyName(name string) error {
 	if whole, _, versioned := strings.Cut(name, "@"); versioned && cli.CheckKeyRef(name) == nil {
-		return cli.UsageErrorf("this is for a whole key: give its name without a version, %s", whole)
+		return cli.UsageErrorf("this command applies to a whole key: specify %s without a version", whole)
 	}
 	if err := fsm.ValidateKeyName(name); err != nil {
 		return &cli.UsageError{Cause: err}
@@ -73,20 +73,22 @@ func keyCreate(a *cli.App) *cobra.Command {
 	var interval time.Duration
 	var settings keySettings
 	c := &cobra.Command{
-		Use: "create NAME --type TYPE", Short: "make a key",
-		Long: `Makes a key in a device. The command ends when the wrapped key is verified and
-committed by the cluster. From then on the key survives the loss of as many nodes and
-operators' keys as nodectl cluster status says. The output names the nodes whose
-devices can hold the key, by its type and by the way in which its device has wrapped
-it. The command warns if there is only one: then only another device of that kind can
-restore the key.
+		Use: "create NAME --type TYPE", Short: "create a key",
+		Long: `Generates a key in a device, and returns once the cluster has verified and committed
+the wrapped key. From then on, the key survives the loss of as many nodes and
+operators' keys as nodectl cluster status reports.
 
-With --client only the named clients may use the key. No node forwards their
-operations to another node's device then: one device does all that a request asks for.
-nodectl key set changes the clients and the number of copies later, with approvals.
+The output lists the nodes whose devices can hold the key, which depends on its type
+and wrapping format. The command warns if there is only one, because the key could
+then be restored only into another device of the same kind.
+
+--client restricts the key to the specified clients. Operations with such a key are
+never forwarded to another node's device, so one device handles the whole request. To
+change the clients or the number of copies later, use nodectl key set, which requires
+approvals.
 
 Types: ` + typeList() + `.
-Names are [a-z0-9][A-Za-z0-9._/-]{0,127} and never used again.`,
+NAME must match [a-z0-9][A-Za-z0-9._/-]{0,127}, and can never be reused.`,
 		Example: `  nodectl key create tables-2026 --type ecdsa-p256
   nodectl key create db/backup --type aes-256 --copies 2 --label owner=storage`,
 		Args: cobra.ExactArgs(1),
@@ -114,8 +116,8 @@ Names are [a-z0-9][A-Za-z0-9._/-]{0,127} and never used again.`,
 				var key api.Key
 				if err := s.Call(ctx, api.KeyCreate, request, &key); err != nil {
 					if hsm.KeyType(request.Type).Legacy() {
-						err = hints.WrapIfCode(api.CodeNotAllowed,
-							legacyHint(request.Type, ", in addition to the right to create: nodectl client list"), err)
+						err = hints.WrapIfCode(api.CodeNotAllowed, legacyHint(request.Type,
+							"; you also need permission to create keys (see nodectl client list)"), err)
 					}
 					return withUpgradeHint(ctx, s, hsm.KeyType(request.Type), err)
 				}
@@ -146,14 +148,14 @@ type keySettings struct {
 func (k *keySettings) register(c *cobra.Command) {
 	f := c.Flags()
 	f.IntVar(&k.copies, "copies", 0,
-		"how `MANY` devices must hold it before it is acknowledged; 0 is the cluster's policy")
-	f.StringArrayVar(&k.labels, "label", nil, "`NAME=VALUE`; repeatable")
+		"`NUMBER` of devices that must hold the key before it is acknowledged; 0 uses the cluster's policy")
+	f.StringArrayVar(&k.labels, "label", nil, "label to set, as `NAME=VALUE`; repeatable")
 	f.StringSliceVar(&k.usages, "usage", nil,
-		"operations (`VERBS`) that the key allows; by default all that its type can do, but a signing key "+
-			"derives only if derive is named")
+		"operations (`VERBS`) that the key allows; by default all that its type supports, "+
+			"except derive for a signing key")
 	f.StringArrayVar(&k.clients, "client", nil,
-		"name or `FINGERPRINT` of a client that may use it, while others may not; repeatable")
-	f.BoolVar(&k.legacy, "legacy", false, "permit SHA-1, MD5 and the weak types of the cluster's policy")
+		"restrict the key to the client with this name or `FINGERPRINT`; repeatable")
+	f.BoolVar(&k.legacy, "legacy", false, "permit SHA-1, MD5 and the weak key types that the cluster's policy allows")
 }
 
 func (k *keySettings) parse() (labels map[string]string, usage []api.Verb, err error) {
@@ -176,10 +178,11 @@ func (k *keySettings) anySet() bool {
 // suffix is appended to the hint, and names any other permission that the caller needs.
 func legacyHint(keyType, suffix string) string {
 	if keytype.ByName(keyType).Generic {
-		return "no cluster accepts " + keyType + " keys without a card or token that holds them, --legacy, " +
+		return keyType + " keys require a card or PKCS #11 token that supports them, --legacy, " +
 			"and a policy that allows the type (docs/tasks/keys.md)" + suffix
 	}
-	return "a weak type needs --legacy and the cluster's policy, nodectl operator policy --legacy " + keyType + suffix
+	return "this weak key type requires --legacy and a policy that allows it " +
+		"(nodectl operator policy --legacy " + keyType + ")" + suffix
 }
 
 // withUpgradeHint adds a hint to a node's error if keyType uses a generic curve (see [legacyHint]) for which the
@@ -216,10 +219,10 @@ func ParseLabels(texts []string) (map[string]string, error) {
 	for _, text := range texts {
 		name, value, ok := strings.Cut(text, "=")
 		if !ok || name == "" {
-			return nil, cli.UsageErrorf("label %.80q is not NAME=VALUE", text)
+			return nil, cli.UsageErrorf("label %.80q must have the form NAME=VALUE", text)
 		}
 		if _, duplicate := labels[name]; duplicate {
-			return nil, cli.UsageErrorf("label %.80q is given twice", name)
+			return nil, cli.UsageErrorf("label %.80q is specified twice", name)
 		}
 		if reason := InvalidLabelReason(name, value); reason != "" {
 			return nil, cli.WithHint("correct the label; nothing was sent", fmt.Errorf("label %.80q: %s", name, reason))
@@ -241,9 +244,9 @@ func InvalidLabelReason(name, value string) string {
 	case len(value) > fsm.MaxLabelValueLen:
 		return fmt.Sprintf("its value is longer than %d bytes", fsm.MaxLabelValueLen)
 	case !utf8.ValidString(name) || !utf8.ValidString(value):
-		return "it is not UTF-8"
+		return "its name and value must be valid UTF-8"
 	case strings.ContainsFunc(name+value, unicode.IsControl):
-		return "it holds control characters"
+		return "its name and value must not contain control characters"
 	}
 	return ""
 }
@@ -251,18 +254,20 @@ func InvalidLabelReason(name, value string) string {
 // keyChange returns the rotate, disable, enable or undelete command, as selected by verb. The command sends its
 // only argument, a key reference, to route.
 func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
-	details, check := "NAME is all versions, NAME@2 is one.", cli.CheckKeyRef
+	details, check := "NAME selects all versions of the key, and NAME@2 only version 2.", cli.CheckKeyRef
 	switch verb {
 	case "rotate":
-		details = "The versions before it stay as they are: NAME@1 goes on working.\nThe new version is enabled, even if all others are disabled."
+		details = "Previous versions are unchanged, so NAME@1 continues to work.\n" +
+			"The new version is enabled, even if all others are disabled."
 	case "disable":
-		details += "\nPrograms that use it fail at once. A warning says who used it last."
-		details += "\nA later key rotate makes a version that can be used: stop timers that rotate the key.\nIts own schedule leaves it alone."
+		details += "\nPrograms that use a disabled version fail at once. A warning shows who used it last."
+		details += "\nnodectl key rotate would add a usable version, so stop any timers that run it.\n" +
+			"The key's own schedule does not rotate it while its newest version is disabled."
 	case "undelete":
-		details += " NAME@1-40 and NAME@1-3,7 are several."
+		details += "\nNAME@1-40 and NAME@1-3,7 select several versions."
 		check = checkKeyOrRanges
 	case "enable":
-		details += "\nNAME also enables the versions below min_decryption_version of Vault's Transit API."
+		details += "\nNAME includes versions disabled by min_decryption_version in Vault's Transit API."
 	}
 
 	return &cobra.Command{
@@ -274,7 +279,7 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 				return err
 			}
 			if verb == "rotate" && strings.Contains(args[0], "@") {
-				return cli.UsageErrorf("a key is rotated, not a version of it")
+				return cli.UsageErrorf("cannot rotate a single version: specify the key name without @VERSION")
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var key api.Key
@@ -322,7 +327,7 @@ func keyLabels(a *cli.App) *cobra.Command {
 			return showKey(a, key)
 		},
 	}
-	c.Flags().StringArrayVar(&flagLabels, "label", nil, "`NAME=VALUE`, as key create has it; repeatable")
+	c.Flags().StringArrayVar(&flagLabels, "label", nil, "label to set, as `NAME=VALUE`; repeatable")
 	return c
 }
 
@@ -331,13 +336,14 @@ func keyDestroyExcept(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "destroy-except NAME@VERSION --node NODE",
 		Short: "treat a version as destroyed although a device has not confirmed it", Args: cobra.ExactArgs(1),
-		Long: `A destroyed version stays "destroying" until the device of every node has
-confirmed that it does not hold the version; key show names the missing ones. If a
-device never will, because it is lost or broken, an operator waives its
-confirmation with this command. Once none is missing, the version is "destroyed
-except" on those nodes: their devices may hold it for as long as they work. Nodes
-that were removed from the cluster do not have to confirm. NODE is a node's whole
-name, or at least 4 characters of its ID.`,
+		Long: `Stops waiting for a lost or broken device to confirm that it has erased a key
+version. The command requires an operator's key. NODE is a node's full name, or at
+least 4 characters of its ID.
+
+A version remains in the state "destroying" until every node's device has confirmed;
+nodectl key show lists those that have not. Removed nodes do not have to confirm.
+Once the other devices have confirmed, the state becomes "destroyed except" on the
+specified nodes, whose devices may retain the version for as long as they work.`,
 		Example: "  nodectl key destroy-except old@1 --node node-2",
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cli.CheckKeyRef(args[0]); err != nil {
@@ -352,7 +358,7 @@ name, or at least 4 characters of its ID.`,
 					}
 					names, ids = append(names, m.Name), append(ids, m.ID)
 				}
-				if err := a.Confirm(ctx, fmt.Sprintf("%s may live on in the devices of %s",
+				if err := a.Confirm(ctx, fmt.Sprintf("treat %s as destroyed, though it may remain in the devices of %s",
 					args[0], strings.Join(names, ", "))); err != nil {
 					return err
 				}
@@ -365,8 +371,8 @@ name, or at least 4 characters of its ID.`,
 			})
 		},
 	}
-	c.Flags().StringArrayVar(&nodes, "node", nil, "`NODE` that will not confirm; repeatable")
+	c.Flags().StringArrayVar(&nodes, "node", nil, "`NODE` whose device cannot confirm the destruction; repeatable")
 	c.MarkFlagRequired("node")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
 }

@@ -61,10 +61,10 @@ func NewLastUseReport(ref string, uses api.LastUses, err error) LastUseReport {
 		return LastUseReport{}
 	case retry.IsUnknownRoute(err):
 		return LastUseReport{Warns: true,
-			Lines: []string{"the uses of " + ref + " are not known: this node's release does not record them"}}
+			Lines: []string{"cannot check when " + ref + " was last used: this node's release does not record key use"}}
 	case err != nil:
 		return LastUseReport{Warns: true,
-			Lines: []string{fmt.Sprintf("the uses of %s are not known: %s", ref, api.Plain(err.Error()))}}
+			Lines: []string{fmt.Sprintf("cannot check when %s was last used: %s", ref, api.Plain(err.Error()))}}
 	}
 
 	wasRequested := len(uses.Used) > 0 || len(uses.Refused) > 0
@@ -72,17 +72,18 @@ func NewLastUseReport(ref string, uses api.LastUses, err error) LastUseReport {
 	incomplete := len(uses.Silent) > 0 || len(uses.Older) > 0
 	r := LastUseReport{Uses: &uses, Warns: wasRequested || incomplete}
 	r.addUses(uses.Used, "was last used")
-	r.addUses(uses.Refused, "was not enabled when it was asked for")
+	r.addUses(uses.Refused, "was not enabled when it was requested")
 	if len(uses.Used) == 0 {
 		r.addLine("no use of %s is recorded since %s", ref, words.Time(uses.Since))
 	} else {
-		r.addLine("uses before %s may be missing", words.Time(uses.Since))
+		r.addLine("key operations before %s may be missing from this report", words.Time(uses.Since))
 	}
 	if len(uses.Silent) > 0 {
-		r.addLine("uses at %s are not known: there was no answer", strings.Join(uses.Silent, ", "))
+		r.addLine("cannot check whether the key was used on %s: no response", strings.Join(uses.Silent, ", "))
 	}
 	if len(uses.Older) > 0 {
-		r.addLine("uses at %s are not known: releases up to 0.3.0 do not record them", strings.Join(uses.Older, ", "))
+		r.addLine("cannot check whether the key was used on %s: releases up to 0.3.0 do not record key use",
+			strings.Join(uses.Older, ", "))
 	}
 	return r
 }

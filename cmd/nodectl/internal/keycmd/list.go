@@ -68,11 +68,12 @@ func warnIfSingleEligibleDevice(a *cli.App, key api.Key) {
 	case len(v.Homes) != 1 || v.DeleteAt != nil:
 		// The version does not depend on a single device, or is scheduled for deletion anyway.
 	case len(v.LaterHomes) > 0: // devices that become eligible once a rekey has provisioned them
-		a.Infof("warning: only the device of %s can hold %s@%d until the rekey has refilled %s: nodectl dkek rekey",
+		a.Infof("warning: only the device of %s can hold %s@%d until the rekey has reprovisioned %s; "+
+			"to continue the rekey, run nodectl dkek rekey",
 			v.Homes[0], key.Name, v.Number, strings.Join(v.LaterHomes, ", "))
 	default:
-		a.Infof("warning: no second home: only the device of %s can hold %s@%d. "+
-			"If it dies, the key comes back only into one that does %s and reads keys wrapped as %s",
+		a.Infof("warning: only the device of %s can hold %s@%d. If that device fails, "+
+			"the key can be restored only into a device that supports %s and the wrapping format %s",
 			v.Homes[0], key.Name, v.Number, key.Type, v.BlobKind)
 	}
 }
@@ -91,18 +92,20 @@ func keyList(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "list", Short: "list keys by name", Args: cobra.NoArgs,
 		Long: `Lists the keys that you may see, with the number and the states of their versions.
-A version is "destroying" until every device has confirmed that it no longer holds
-it (key show names the missing ones). Then it is "destroyed", or "destroyed
-except" if an operator waived some. A "weak" one can be guessed, and must be
-replaced: key show says why. --prefix and --label select keys; with both,
-both must match. --label NAME is every key with that label, whatever its value.
-Without --limit all keys are listed. With it, --after takes the last name of the
-previous list.`,
+
+--prefix and --label filter the list; if you pass both, a key must match both.
+--label NAME matches any value of that label. All matching keys are listed unless
+you pass --limit. To get the next page, pass the last listed name to --after.
+
+A version is "destroying" until every device has confirmed that it has erased it.
+It then becomes "destroyed", or "destroyed except" if an operator waived some
+confirmations. A "weak" version can be guessed, and must be replaced. nodectl key
+show reports which confirmations are missing, and why a version is weak.`,
 		Example: `  nodectl key list --prefix db/ --label owner=storage
   nodectl key list --limit 50 --after db/tables-2025`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if limit < 0 {
-				return cli.UsageErrorf("--limit is 0 or more")
+				return cli.UsageErrorf("--limit must be 0 or more")
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
 				if query.Client != "" {
@@ -118,13 +121,13 @@ previous list.`,
 			})
 		},
 	}
-	c.Flags().StringVar(&query.Prefix, "prefix", "", "`PREFIX` of the names")
-	c.Flags().StringVar(&query.After, "after", "", "begin after this `NAME`")
-	c.Flags().StringVar(&query.Label, "label", "", "`NAME` or NAME=VALUE")
-	c.Flags().StringVar(&query.Client, "client", "", "only keys that name this `CLIENT`, a name or a fingerprint")
+	c.Flags().StringVar(&query.Prefix, "prefix", "", "only keys whose names begin with `PREFIX`")
+	c.Flags().StringVar(&query.After, "after", "", "start the list after the key with this `NAME`")
+	c.Flags().StringVar(&query.Label, "label", "", "only keys with this label, as `NAME` or NAME=VALUE")
+	c.Flags().StringVar(&query.Client, "client", "", "only keys that list this `CLIENT` (name or fingerprint)")
 	c.Flags().BoolVar(&query.Older, "older", false,
-		"only keys with a version that is older than the DKEK: a former DKEK can decrypt it from an old backup")
-	c.Flags().IntVar(&limit, "limit", 0, "how `MANY` keys at most; 0 is all")
+		"only keys with a version that predates the current DKEK, which a former DKEK can decrypt from an old backup")
+	c.Flags().IntVar(&limit, "limit", 0, "maximum `NUMBER` of keys to list; 0 lists all")
 	return c
 }
 
@@ -192,9 +195,9 @@ func formatStateCounts(k api.Key) string {
 func keyShow(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "show NAME", Short: "show a key and its versions", Args: cobra.ExactArgs(1),
-		Long: `Shows a key and its versions. Operators, auditors and clients with the permission
-manage also see who last used it, and which nodes' operations are not known. That goes
-to stderr, or with -o json into the field last_uses.`,
+		Long: `Shows a key and its versions. Operators, auditors and clients with the manage
+permission also see who last used the key, and which nodes could not be checked. This
+report is printed on stderr or, with -o json, in the field last_uses.`,
 		Example: "  nodectl key show tables-2026",
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cli.CheckKeyRef(args[0]); err != nil {

@@ -20,11 +20,11 @@ func keyMAC(a *cli.App) *cobra.Command {
 	var expectedHex string
 	c := &cobra.Command{
 		Use: "mac NAME --in FILE", Short: "print or verify the HMAC or AES-CMAC of a file", Args: cobra.ExactArgs(1),
-		Long: `Prints the MAC in hex, or in base64 with -o json. An AES key gives its CMAC. An HMAC key
-uses the hash that is as long as the key, or --hash. The file has 256 KiB at most.
+		Long: `Prints the MAC of a file of up to 256 KiB in hex, or in base64 with -o json. An AES key
+computes a CMAC. An HMAC key uses the hash that matches its size, unless you pass --hash.
 
-With --verify it prints no MAC, and exits 0 if the given one is right, else 1. That
-needs the same permission as making one.`,
+With --verify, the command prints no MAC. It exits 0 if the specified MAC is correct, and
+1 otherwise. Verifying a MAC requires the same permission as computing one.`,
 		Example: `  nodectl key mac tags --in message
   nodectl key mac hooks@2 --in body.json --verify "$signature"`,
 		RunE: func(c *cobra.Command, args []string) (err error) {
@@ -37,12 +37,12 @@ needs the same permission as making one.`,
 			verify := c.Flags().Changed("verify")
 			expected, err := hex.DecodeString(expectedHex)
 			if verify && (err != nil || len(expected) == 0) {
-				return cli.UsageErrorf("--verify takes a MAC in hexadecimal digits")
+				return cli.UsageErrorf("--verify must be a MAC in hexadecimal")
 			}
 
 			request.Key = args[0]
 			request.Message, err = a.ReadInput(ctx, f.in, api.MaxMessage,
-				"hash it first, and take the MAC of the hash: openssl dgst -sha256 -binary")
+				"hash the file with openssl dgst -sha256 -binary, and compute the MAC of the hash")
 			if err != nil {
 				return cli.SecretFileError("--in", err, secret.RedactPath)
 			}
@@ -62,7 +62,7 @@ needs the same permission as making one.`,
 		},
 	}
 	f.register(c, false /* withAAD */)
-	c.Flags().StringVar(&request.Hash, "hash", "", "`HASH` of an HMAC: sha256, sha384 or sha512")
+	c.Flags().StringVar(&request.Hash, "hash", "", "`HASH` for an HMAC: sha256, sha384 or sha512")
 	c.Flags().StringVar(&expectedHex, "verify", "", "`HEX` MAC to compare with")
 	c.MarkFlagsMutuallyExclusive("verify", "out")
 	return c
@@ -82,9 +82,9 @@ func compareMAC(a *cli.App, name string, computed api.MACResponse, expected []by
 		}
 	}
 
-	hint := "it may be by another version (NAME@1), or of another file"
+	hint := "check whether the MAC was computed with another key version (NAME@1) or for another file"
 	if len(expected) != len(computed.MAC) {
-		hint = fmt.Sprintf("it has %d bytes and not %d: it is cut off, or was made with another --hash",
+		hint = fmt.Sprintf("the MAC has %d bytes instead of %d: it is truncated, or was computed with another --hash",
 			len(expected), len(computed.MAC))
 	}
 	return cli.WithHint(hint, fmt.Errorf("the MAC does not verify under %s@%d", name, computed.Version))

@@ -17,8 +17,8 @@ func printRotateNotes(a *cli.App, key api.Key) {
 		previousStates[v.State] = previousStates[v.State] || v.Number < key.Newest
 	}
 	if previousStates[api.VersionDisabled] && !previousStates[api.VersionEnabled] {
-		a.Infof("note: %s had no enabled version, and can now be used with version %d; to stop that: nodectl key disable %[1]s",
-			key.Name, key.Newest)
+		a.Infof("note: %s had no enabled version, and can now be used with version %d; "+
+			"to disable it again, run nodectl key disable %[1]s", key.Name, key.Newest)
 	}
 	warnIfCertificateMissing(a, key)
 }
@@ -44,7 +44,8 @@ func printEnableNotes(a *cli.App, key api.Key) {
 		}
 	}
 	if below != nil {
-		a.Infof("note: the versions %v are enabled, although min_decryption_version was set to %d through Vault's Transit API; "+
-			"to disable them, set it again, or run nodectl key disable %s@VERSION for each", below, minimum, key.Name)
+		a.Infof("note: the versions %v are enabled, although min_decryption_version was set to %d through Vault's "+
+			"Transit API; to disable them, set it again, or run nodectl key disable %s@VERSION for each",
+			below, minimum, key.Name)
 	}
 }

@@ -103,7 +103,7 @@ func printKeys(ctx context.Context, s *cli.Session, query api.KeyListQuery, limi
 		s.LogResponseWarnings(pager.stalest, nil)
 		if batch.Next != "" {
 			// Defer this note so that it follows the list.
-			defer a.Infof("there may be more: --after %s", batch.Next)
+			defer a.Infof("there may be more keys; to list them, pass --after %s", batch.Next)
 		}
 		return out.Finish(batch.Next)
 	}

@@ -24,7 +24,7 @@ import (
 // keyRule returns the "nodectl key rule" commands. A rule requires M of N approvers to approve operations with a
 // key.
 func keyRule(a *cli.App) *cobra.Command {
-	return cli.GroupCommand("rule", "approval rules (M of N) of keys",
+	return cli.GroupCommand("rule", "manage the M-of-N approval rules of keys",
 		ruleSet(a), ruleShow(a), ruleList(a), ruleRemove(a))
 }
 
@@ -33,29 +33,27 @@ func ruleSet(a *cli.App) *cobra.Command {
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use: "set NAME --approvals NUMBER", Short: "set or change a key's rule", Args: cobra.ExactArgs(1),
-		Long: `Opens the ceremony that gives a key an M-of-N approval rule. From then on
-each signature, decryption, key agreement and MAC needs the approvals, and so do its
-export, its deletion, enabling it, and a change of the rule. The operators approve a
-key's first rule.
+		Long: `Opens a ceremony that sets an M-of-N approval rule for a key. Every signature,
+decryption, key agreement and MAC then requires NUMBER approvals, as does exporting,
+deleting or enabling the key, or changing its rule. The operators approve a key's
+first rule. Set the rule before you create the key, so that it is never unprotected.
 
-Approvers are operators, or clients with the role approver. If the rule names such a
-client, everything except an operation with the key also needs the operators'
-approval. NAME=FINGERPRINT checks an approver's key.
+Specify more approvers than NUMBER. If fewer than NUMBER of them still have their own
+keys, nobody can use the key or change its rule any more.
 
-An approver may approve their own request, unless --exclude-asker is given. Requesters
-are identified by their key: the same person with a second key is not recognised.
+Approvers are operators, or clients with the approver role. If the rule includes such
+a client, everything except key operations also requires the operators' approval. To
+verify an approver's key, specify the approver as NAME=FINGERPRINT.
 
-Set the rule before the key is created: it then never exists without one.
-
-If fewer approvers than NUMBER still have their keys, nobody can use the key or change
-its rule any more. So name more approvers than must approve.`,
+Approvers may approve their own requests, unless you pass --exclude-asker. Requesters
+are identified by their key, so a person who uses a second key is not recognised.`,
 		Example: `  nodectl key rule set root-ca --approvals 2
   nodectl key rule set root-ca --approvals 2 --approvers alice,bob,carol
   nodectl key rule set release --approvals 1 --approvers bob,dana --exclude-asker`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if request.Approvals < 1 {
-				return cli.WithHint("nodectl key rule remove takes a rule away",
-					cli.UsageErrorf("--approvals is 1 or more"))
+				return cli.WithHint("to remove a rule, run nodectl key rule remove NAME",
+					cli.UsageErrorf("--approvals must be 1 or more"))
 			}
 			request.Key = args[0]
 			return changeRule(a, c, request, f)
@@ -63,7 +61,7 @@ its rule any more. So name more approvers than must approve.`,
 	}
 	c.Flags().IntVar(&request.Approvals, "approvals", 0, "`NUMBER` of approvers who must sign")
 	c.Flags().StringSliceVar(&request.Approvers, "approvers", nil,
-		"`NAMES` of the operators and approvers who may approve; by default all present operators")
+		"`NAMES` of the operators and approvers who may approve; by default all current operators")
 	c.Flags().BoolVar(&request.ExcludesAsker, "exclude-asker", false,
 		"do not count an approver's approval of their own request")
 	c.MarkFlagRequired("approvals")
@@ -76,7 +74,7 @@ func ruleRemove(a *cli.App) *cobra.Command {
 	f := ceremonycmd.CeremonyFlags{IfChanged: true}
 	c := &cobra.Command{
 		Use: "remove NAME", Short: "remove a key's rule", Args: cobra.ExactArgs(1),
-		Long:    "Opens the ceremony that removes a key's rule. It needs that rule's approvals.",
+		Long:    "Opens a ceremony that removes a key's approval rule. The rule's approvers must\napprove the removal.",
 		Example: `  nodectl key rule remove root-ca --reason "retired"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			return changeRule(a, c, api.KeyRuleRequest{Key: args[0]}, f)
@@ -155,12 +153,12 @@ func ruleList(a *cli.App) *cobra.Command {
 
 func ruleShow(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "show NAME", Short: "show a key's rule, and which nodes have pinned it",
+		Use: "show NAME", Short: "show a key's rule, and which nodes have verified it",
 		Args: cobra.ExactArgs(1),
-		Long: `Shows the rule of a key, and asks each node whether it has pinned that
-rule with all versions of the key. Such a node enforces the rule whatever a leader
-writes into the log. Check this after a rule was set, a key was created or rotated,
-or a node has joined.`,
+		Long: `Shows a key's approval rule, and which nodes have pinned it (verified it and stored
+it locally) for all versions of the key. Those nodes enforce the rule regardless of
+what a Raft leader writes to the log. Check this after you set a rule, create or
+rotate a key, or add a node.`,
 		Example: "  nodectl key rule show root-ca",
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
@@ -173,7 +171,7 @@ or a node has joined.`,
 				return err
 			}
 			if len(list.Rules) == 0 {
-				return cli.WithHint("nodectl key rule list shows those that have one",
+				return cli.WithHint("run nodectl key rule list to see which keys have an approval rule",
 					fmt.Errorf("key %s has no rule", args[0]))
 			}
 			rule := &list.Rules[0]
@@ -200,14 +198,15 @@ or a node has joined.`,
 func keyRequest(a *cli.App) *cobra.Command {
 	var request api.KeyUsesRequest
 	c := &cobra.Command{
-		Use: "request NAME --count NUMBER", Short: "ask for approval of several operations with a key",
+		Use: "request NAME --count NUMBER", Short: "request approval of several operations with a key",
 		Args: cobra.ExactArgs(1),
-		Long: `Opens a ceremony that permits you to use a key with NUMBER inputs of your choice,
-until it expires. It is for programs that sign what approvers cannot see
-beforehand. For a single known input, use the key: key sign asks for its approval.
+		Long: `Opens a ceremony that, once approved, lets you use a key on NUMBER inputs of your
+choice until the ceremony expires. Use it for programs that sign data which approvers
+cannot see in advance. For a single known input, run nodectl key sign instead, which
+requests its own approval.
 
-While a request for the same NUMBER is open, the same command finds it again. It is
-refused if that request has been used, or has another reason or less time.`,
+If a request for the same NUMBER is already open, the command reuses it. The command
+fails if that request has been used, has a different reason or allows less time.`,
 		Example: `  nodectl key request release --count 20 --expires 2h --reason "1.4" --wait`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cli.CheckKeyRef(args[0]); err != nil {
@@ -221,7 +220,8 @@ refused if that request has been used, or has another reason or less time.`,
 		},
 	}
 	c.Flags().IntVar(&request.Count, "count", 0, "`NUMBER` of different inputs, up to 1000")
-	c.Flags().StringVar((*string)(&request.Verb), "for", string(api.VerbSign), "`USE`: sign, decrypt, derive or mac")
+	c.Flags().StringVar((*string)(&request.Verb), "for", string(api.VerbSign),
+		"`OPERATION` to approve: sign, decrypt, derive or mac")
 	c.MarkFlagRequired("count")
 	return c
 }
@@ -239,7 +239,7 @@ func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest
 		return trust.ErrCeremonyMismatch
 	}
 	ctx = client.WithRequestID(ctx, id)
-	s.App.Infof("ceremony %s is %s, until %s: approvers run nodectl ceremony approve %[1]s", c.ID, c.State,
+	s.App.Infof("ceremony %s is %s and expires at %s; approvers run nodectl ceremony approve %[1]s", c.ID, c.State,
 		words.Time(c.ExpiresAt))
 
 	line := s.App.ProgressLine()
@@ -252,7 +252,7 @@ func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest
 		// Continue to poll after a transient error, until the ceremony expires.
 		if err != nil && (!retry.IsTransient(err) || time.Now().After(c.ExpiresAt)) {
 			line.End()
-			return cli.WithHint("the ceremony goes on without you", err)
+			return cli.WithHint("this command stopped waiting, but did not cancel the ceremony", err)
 		}
 	}
 	line.End()

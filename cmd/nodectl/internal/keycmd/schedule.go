@@ -17,10 +17,10 @@ func keySchedule(a *cli.App) *cobra.Command {
 	var interval time.Duration
 	c := &cobra.Command{
 		Use: "schedule NAME --rotate-every DURATION", Short: "rotate a key on a schedule", Args: cobra.ExactArgs(1),
-		Long: `Gives a key a new version whenever its newest one is this old: an hour or more. A
-key that is older already gets one at once. One node does it for the cluster. A
-key whose newest version is disabled or deleted is not rotated. 0 ends the
-schedule.`,
+		Long: `Rotates a key automatically whenever its newest version is DURATION old. DURATION
+must be at least an hour, or 0 to remove the schedule. If the newest version is
+already that old, the key is rotated at once. A key whose newest version is disabled
+or deleted is not rotated. One node performs the rotations for the whole cluster.`,
 		Example: "  nodectl key schedule db/backup --rotate-every 90d\n  nodectl key schedule db/backup --rotate-every 0",
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)

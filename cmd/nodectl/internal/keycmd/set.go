@@ -20,15 +20,15 @@ func keySet(a *cli.App) *cobra.Command {
 	var copies int
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
-		Use: "set NAME", Short: "change a key's named clients or its number of copies", Args: cobra.ExactArgs(1),
-		Long: `Opens the ceremony that changes who may use a key, or how many devices must hold a new
-version. The operators approve it, also without dual control. If the key has a
-rule, its approvers must approve too. The last approval makes the change,
-for all versions of the key.
+		Use: "set NAME", Short: "change a key's allowed clients or its number of copies", Args: cobra.ExactArgs(1),
+		Long: `Opens a ceremony that changes who may use a key, or how many devices must hold a new
+version. The operators must approve it, even without dual control. If the key has an
+approval rule, its approvers must approve too. The change takes effect with the last
+approval, and applies to all versions of the key.
 
-A client is given by its fingerprint or its name. A compromised node could give a
-wrong fingerprint for a name. So if a client that gets the key is given by name, the
-command asks you to confirm its fingerprint, or needs --yes.`,
+Specify a client by fingerprint or by name. A compromised node could return the wrong
+fingerprint for a name, so if you grant access by name, the command prompts you to
+confirm the fingerprint. Pass --yes to skip the prompt.`,
 		Example: `  nodectl key set payroll --client app --reason "app has a new key"
   nodectl key set payroll --add-client reports --remove-client app
   nodectl key set db/backup --copies 2`,
@@ -40,14 +40,14 @@ command asks you to confirm its fingerprint, or needs --yes.`,
 			amendsList := len(request.AddClients) > 0 || len(request.RemoveClients) > 0
 			namesClients := replacesList || amendsList
 			if (replacesList && amendsList) || (request.AnyClient && namesClients) {
-				return cli.UsageErrorf(
-					"--client and --any-client replace the whole list, and go with no other flag about clients")
+				return cli.UsageErrorf("--client and --any-client replace the whole list of clients, and cannot be " +
+					"combined with each other, --add-client or --remove-client")
 			}
 			if c.Flags().Changed("copies") {
 				request.Copies = &copies
 			} else if !request.AnyClient && !namesClients {
 				return cli.UsageErrorf(
-					"key set wants --client, --add-client, --remove-client, --any-client or --copies")
+					"key set requires --client, --add-client, --remove-client, --any-client or --copies")
 			}
 
 			request.Key, request.CeremonyTerms = args[0], f.Terms()
@@ -61,14 +61,15 @@ command asks you to confirm its fingerprint, or needs --yes.`,
 	}
 	flags := c.Flags()
 	flags.StringArrayVar(&request.Clients, "client", nil,
-		"`CLIENT` that may use it, in place of all who may now; repeatable")
-	flags.StringArrayVar(&request.AddClients, "add-client", nil, "`CLIENT` to add to its named clients; repeatable")
+		"restrict the key to this `CLIENT`, replacing the current list; repeatable")
+	flags.StringArrayVar(&request.AddClients, "add-client", nil,
+		"`CLIENT` to add to the key's allowed clients; repeatable")
 	flags.StringArrayVar(&request.RemoveClients, "remove-client", nil,
-		"`CLIENT` to take out of its named clients; repeatable")
+		"`CLIENT` to remove from the key's allowed clients; repeatable")
 	flags.BoolVar(&request.AnyClient, "any-client", false,
-		"name no clients: every client with the permission may use it")
-	flags.IntVar(&copies, "copies", 0, "how `MANY` devices must hold a new version; 0 is the cluster's policy")
-	flags.BoolVar(&a.Yes, "yes", false, "do not ask")
+		"clear the list of allowed clients, so that any client with permission may use the key")
+	flags.IntVar(&copies, "copies", 0, "`NUMBER` of devices that must hold a new version; 0 uses the cluster's policy")
+	flags.BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	f.Register(c)
 	return c
 }
@@ -85,7 +86,7 @@ func resolveRequestClients(ctx context.Context, s *cli.Session, request *api.Key
 			if slices.Contains(specified, fingerprint) {
 				continue // the fingerprint came from the user, not from a node
 			}
-			if err := s.App.Confirm(ctx, fmt.Sprintf("key %s can then be used by %s",
+			if err := s.App.Confirm(ctx, fmt.Sprintf("allow key %s to be used by %s",
 				request.Key, s.TrustStore().LookupCaller(ctx, fingerprint))); err != nil {
 				return err
 			}
@@ -110,7 +111,7 @@ func resolveListedClient(ctx context.Context, s *cli.Session, text string) (stri
 	found, err := resolveFingerprints(ctx, s, []string{text})
 	if errors.As(err, new(*cli.UsageError)) {
 		return "", cli.WithHint(
-			"give its fingerprint: nodectl key show lists those that a key names, also of removed clients", err)
+			"specify the client's fingerprint; nodectl key show lists a key's clients, including removed ones", err)
 	}
 	if err != nil {
 		return "", err

@@ -30,15 +30,16 @@ type signInput struct {
 }
 
 func (i *signInput) register(c *cobra.Command) {
-	c.Flags().StringVar(&i.path, "in", "", "`FILE` that is signed; - is stdin")
-	c.Flags().StringVar(&i.digestHex, "digest", "", "`HEX` digest that is signed, in place of a file")
-	c.Flags().StringVar(&i.hash, "hash", "", "`HASH`: sha256 (the default), sha384 or sha512; sha1 and md5 for legacy keys")
-	c.Flags().BoolVar(&i.pss, "pss", false, "RSA-PSS, salt as long as the hash; by default PKCS#1 v1.5")
+	c.Flags().StringVar(&i.path, "in", "", "`FILE` to sign or verify; - is stdin")
+	c.Flags().StringVar(&i.digestHex, "digest", "", "`HEX` digest to sign or verify, instead of a file")
+	c.Flags().StringVar(&i.hash, "hash", "",
+		"`HASH`: sha256 (the default), sha384 or sha512; sha1 and md5 for legacy keys")
+	c.Flags().BoolVar(&i.pss, "pss", false, "use RSA-PSS with a salt as long as the hash, instead of PKCS #1 v1.5")
 }
 
 func (i *signInput) validate() error {
 	if (i.path == "") == (i.digestHex == "") {
-		return cli.UsageErrorf("want one of --in FILE and --digest HEX")
+		return cli.UsageErrorf("specify exactly one of --in FILE and --digest HEX")
 	}
 	_, err := ParseHash(i.hash)
 	return err
@@ -68,17 +69,19 @@ func readSignInput(
 ) (data []byte, hash string, err error) {
 	switch family := keyType.Family(); {
 	case keyType.Symmetric():
-		return nil, "", cli.WithHint("use key mac",
-			cli.UsageErrorf("an %s key does not sign", strings.ToUpper(string(family))))
+		return nil, "", cli.WithHint("use nodectl key mac instead",
+			cli.UsageErrorf("an %s key cannot sign", strings.ToUpper(string(family))))
 	case keyType.SignsMessages() && (input.hash != "" || input.digestHex != "" || input.pss):
 		return nil, "", cli.UsageErrorf(
-			"a key of type %s signs the file itself: give --in, and no --hash, --digest or --pss", keyType)
+			"a key of type %s signs the file itself, not a digest: pass --in without --hash, --digest or --pss",
+			keyType)
 	case keyType.SignsMessages():
 		data, err = a.ReadInput(ctx, input.path, api.MaxMessage,
-			"hash it first, and sign the hash: openssl dgst -sha256 -binary; RSA and ECDSA keys sign files of any length")
+			"hash the file with openssl dgst -sha256 -binary and sign the hash, "+
+				"or use an RSA or ECDSA key, which can sign files of any length")
 		return data, "", err
 	case input.pss && family == hsm.FamilyEC:
-		return nil, "", cli.UsageErrorf("--pss is for RSA keys")
+		return nil, "", cli.UsageErrorf("--pss requires an RSA key")
 	case input.digestHex != "":
 		return parseDigest(input.digestHex, input.hash)
 	}
@@ -101,7 +104,7 @@ func readSignInput(
 func parseDigest(text, hash string) ([]byte, string, error) {
 	digest, err := hex.DecodeString(text)
 	if err != nil {
-		return nil, "", cli.UsageErrorf("--digest is not hexadecimal")
+		return nil, "", cli.UsageErrorf("--digest must be hexadecimal")
 	}
 	if hash == "" {
 		for _, name := range []string{api.SHA256, api.SHA384, api.SHA512} {
@@ -109,14 +112,15 @@ func parseDigest(text, hash string) ([]byte, string, error) {
 				return digest, name, nil
 			}
 		}
-		return nil, "", cli.UsageErrorf("a digest of %d bytes is of no known hash", len(digest))
+		return nil, "", cli.UsageErrorf("cannot infer the hash from a --digest of %d bytes: "+
+			"check the digest, or pass --hash", len(digest))
 	}
 	h, err := ParseHash(hash)
 	if err != nil {
 		return nil, "", err
 	}
 	if h.Size() != len(digest) {
-		return nil, "", cli.UsageErrorf("a digest of %s has %d bytes, not %d", hash, h.Size(), len(digest))
+		return nil, "", cli.UsageErrorf("a --digest for %s must have %d bytes, not %d", hash, h.Size(), len(digest))
 	}
 	return digest, hash, nil
 }
@@ -126,15 +130,17 @@ func keySign(a *cli.App) *cobra.Command {
 	var out string
 	c := &cobra.Command{
 		Use: "sign NAME (--in FILE | --digest HEX) --out SIG", Short: "sign a file or a digest",
-		Long: `Signs with the newest version, or with NAME@2. ECDSA signatures are ASN.1 DER, RSA
-ones PKCS#1 v1.5 or, with --pss, PSS with a salt as long as the hash. Ed25519 and
-ML-DSA sign the file itself, up to 256 KiB, and refuse --hash. ML-DSA is the pure,
-hedged variant with an empty context.
+		Long: `Signs a file or a digest with the newest version of a key, or with NAME@VERSION.
 
-If the key needs approvals (key rule), this opens a ceremony with the digest, the
-reason and who asked. The same command succeeds once it is approved. Approvers also
-see the file, up to 256 KiB, if --attach allows that. nodectl key rule show NAME
-lists who may approve.`,
+ECDSA signatures are in ASN.1 DER. RSA signatures use PKCS #1 v1.5 or, with --pss,
+PSS with a salt as long as the hash. Ed25519 and ML-DSA keys sign the file itself, up
+to 256 KiB, and do not accept --hash. ML-DSA uses the pure, hedged variant with an
+empty context.
+
+If the key has an approval rule, the command opens a ceremony that shows the digest,
+the reason and the requester. Run the same command again once it is approved.
+Approvers also see the file, up to 256 KiB, if --attach allows that. To see who may
+approve, run nodectl key rule show NAME.`,
 		Example: `  nodectl key sign tables-2026 --in release.tar --out release.sig
   nodectl key public tables-2026 > tables.pub
   openssl dgst -sha256 -verify tables.pub -signature release.sig release.tar`,
@@ -170,7 +176,8 @@ lists who may approve.`,
 					return err
 				}
 				if len(response.Signatures) != 1 {
-					return fmt.Errorf("the node answered with %d signatures", len(response.Signatures))
+					return fmt.Errorf("invalid response: the node returned %d signatures, expected 1",
+						len(response.Signatures))
 				}
 				return a.WriteResult(out, cli.Result{Key: response.Key, Version: response.Version,
 					Field: "signature", Bytes: response.Signatures[0],
@@ -191,9 +198,10 @@ func keyVerify(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "verify NAME (--in FILE | --digest HEX) --sig SIG",
 		Short: "verify a signature locally, with the public key",
-		Long: `Fetches the public key, and verifies with the newest version, or with NAME@2. SIG
-may be as key sign, openssl or JWS write it, or in base64 or hexadecimal digits.
-Exits 0 for a good signature, 1 for any other; -o json says "valid" true or false.`,
+		Long: `Verifies a signature with the public key of the newest version, or of NAME@VERSION.
+SIG may be in the format of nodectl key sign, openssl or JWS, and may be encoded in
+base64 or hexadecimal. The command exits 0 if the signature is valid, and 1
+otherwise. With -o json, the field "valid" is true or false.`,
 		Example: `  nodectl key verify tables-2026 --in release.tar --sig release.sig`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -203,10 +211,10 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 				return err
 			}
 			if sigPath == "" {
-				return cli.UsageErrorf("key verify wants --sig FILE")
+				return cli.UsageErrorf("key verify requires --sig FILE")
 			}
 			sigData, err := a.ReadInput(ctx, sigPath, maxSignatureFileSize,
-				"that is no signature: give the file that key sign wrote")
+				"the file is too large to be a signature; specify a file written by nodectl key sign")
 			if err != nil {
 				return err
 			}
@@ -242,14 +250,14 @@ Exits 0 for a good signature, 1 for any other; -o json says "valid" true or fals
 
 			// Diagnose the failure, for the hint.
 			if _, err := signature.Parse(public, sigData); err != nil {
-				return cli.WithHint("give the file that key sign wrote", fmt.Errorf("%s: %w", sigPath, err))
+				return cli.WithHint("specify a file written by nodectl key sign", fmt.Errorf("%s: %w", sigPath, err))
 			}
-			hint := "it may be by another version (NAME@1), hash or file"
+			hint := "check whether the signature was made with another key version (NAME@1), hash or file"
 			if hash == "" {
-				hint = "it may be by another version (NAME@1), or of another file"
+				hint = "check whether the signature was made with another key version (NAME@1) or for another file"
 			}
 			if flags := suggestVerifyFlags(ctx, input, public, sigData); flags != "" {
-				hint = "it is good with " + flags
+				hint = "the signature is valid with " + flags
 			}
 			return cli.WithHint(hint, fmt.Errorf("the signature does not verify under %s@%d", found.Key, found.Version))
 		},

@@ -28,11 +28,12 @@ func warnIfUnusable(a *cli.App, key api.Key) {
 		return
 	}
 	if len(key.Clients) > 0 && len(key.AbsentClients) == len(key.Clients) {
-		a.Infof("warning: nobody can use %s: its named clients are gone, or were never added. Name another "+
-			"one: nodectl key set %[1]s --client CLIENT", key.Name)
+		a.Infof("warning: nobody can use %s: it is restricted to clients that do not exist or are logins. "+
+			"To allow another client, run nodectl key set %[1]s --client CLIENT", key.Name)
 	}
 	if !describe.IsLiveVersion(key.Versions[len(key.Versions)-1]) {
-		a.Infof("warning: the newest version of %s is deleted, so a use must name an older one until the key is rotated: nodectl key rotate %[1]s", key.Name)
+		a.Infof("warning: the newest version of %s is deleted, so key operations must specify an older version "+
+			"until you run nodectl key rotate %[1]s", key.Name)
 	}
 }
 
@@ -62,14 +63,14 @@ func DescribeDeletionEffect(
 		return ""
 	}
 
-	effect := fmt.Sprintf("%s is the newest version: uses of %s that name no version will fail, and no schedule will rotate it. "+
-		"To avoid that, rotate first: nodectl key rotate %[2]s", ref, key.Name)
+	effect := fmt.Sprintf("%s is the newest version: operations with %s that specify no version will fail, and "+
+		"scheduled rotation will stop. To avoid that, rotate first: nodectl key rotate %[2]s", ref, key.Name)
 	var status api.Status
 	err = call(ctx, api.ClusterStatus, nil, &status)
 	// If the command version is unknown, assume that it is too low to rotate a key whose newest version is deleted.
 	if err != nil || status.CommandVersion < fsm.RotateAfterDeleteSince {
-		effect += fmt.Sprintf(". Below command version %d (nodectl cluster upgrade) it cannot be rotated afterwards, and loses its schedule",
-			fsm.RotateAfterDeleteSince)
+		effect += fmt.Sprintf(". Unless the cluster is upgraded to command version %d (nodectl cluster upgrade), "+
+			"the key cannot be rotated after the deletion, and loses its schedule", fsm.RotateAfterDeleteSince)
 	}
 	return effect
 }
