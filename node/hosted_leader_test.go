@@ -92,7 +92,7 @@ func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 			m := f.Leader()
 			m.Node.Close(f.T.Context()) // its host goes on
 			return m
-		}, "nodectl device enter seal"},
+		}, "nodectl seal enter"},
 	}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -276,7 +276,7 @@ func TestTheCustodianOfTheHostsLeaderStaysDown(t *testing.T) {
 						t.Errorf("%s: %s: too old is %v, and the error %v", m.Name, what, old, err)
 					}
 				}
-				if old && !strings.Contains(m.Explain(used).(*api.Error).Hint, "make another member lead") {
+				if old && !strings.Contains(m.Explain(used).(*api.Error).Hint, "transfer Raft leadership to another member") {
 					t.Errorf("%s: the hint is %s", m.Name, m.Explain(used).(*api.Error).Hint)
 				}
 			}

@@ -283,7 +283,7 @@ func TestStatusNamesAnAbsentMember(t *testing.T) {
 			if removal == nil || removal.At == nil || removal.At.Sub(gone).Round(time.Minute) != 72*time.Hour || removal.Prevented != "" {
 				t.Fatalf("%s says %+v", m.Name, removal)
 			}
-			for _, part := range []string{"no longer in the host's log", removal.At.Format(time.RFC3339), "nodectl cluster remove " + away.Name} {
+			for _, part := range []string{"left the host program's Raft cluster", removal.At.Format(time.RFC3339), "nodectl cluster remove " + away.Name} {
 				if !strings.Contains(warning, part) {
 					t.Errorf("%s does not say %q: %s", m.Name, part, warning)
 				}

@@ -420,7 +420,7 @@ func TestAHostThatIsPutBack(t *testing.T) {
 			t.Error("a key is made after a restart in a state that was put back")
 		}
 		f.Eventually("it is ready, as keys can be used", func() bool { return f.Members[1].Ready() == nil })
-		if _, err := f.Members[1].Key(t.Context(), "before"); err != nil && strings.Contains(err.Error(), "by itself") {
+		if _, err := f.Members[1].Key(t.Context(), "before"); err != nil && strings.Contains(err.Error(), "try again shortly") {
 			t.Errorf("status does not say that operators must act: %v", err)
 		}
 

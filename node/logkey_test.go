@@ -21,7 +21,7 @@ func TestWhatWouldStopTheKeyOfALogIsRefused(t *testing.T) {
 		g := startSealed(t)
 		refused := func(what string, err error) {
 			t.Helper()
-			if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "for its log") {
+			if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "for its Raft log") {
 				t.Fatalf("%s: %v", what, err)
 			}
 		}

@@ -187,7 +187,7 @@ func TestReseal(t *testing.T) {
 		r.opensNothing(present)
 
 		r.Close()
-		if _, err := node.Open(t.Context(), r.Config); !errors.Is(err, node.ErrSealed) || !strings.Contains(err.Error(), "not the seal secret") {
+		if _, err := node.Open(t.Context(), r.Config); !errors.Is(err, node.ErrSealed) || !strings.Contains(err.Error(), "the seal secret is wrong") {
 			t.Errorf("a start with the former secret: %v", err)
 		}
 		r.change(next)

@@ -92,7 +92,7 @@ func TestStartsSealed(t *testing.T) {
 	// reaches the device.
 	n, l.opened = l.open(t), 0
 	err := n.Unseal(t.Context(), secret.Random(secret.KeySize))
-	if !errors.Is(err, node.ErrSealed) || !strings.Contains(n.Sealed().Error(), "not the seal secret") || l.opened > 0 {
+	if !errors.Is(err, node.ErrSealed) || !strings.Contains(n.Sealed().Error(), "the seal secret is wrong") || l.opened > 0 {
 		t.Errorf("another secret: %v, the device was opened %d times", err, l.opened)
 	}
 	if err := n.Unseal(t.Context(), l.seal); err != nil || n.ID() != id {

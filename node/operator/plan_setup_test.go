@@ -301,12 +301,12 @@ func TestSetupNeedsTheSameCommandFromBoth(t *testing.T) {
 func TestSetupChecksBeforeItChangesAnything(t *testing.T) {
 	t.Parallel()
 	for want, spoil := range map[string]func(*site){
-		"node node-1: it reaches no node at": func(s *site) { s.nodes[2].Crash() },
-		"run nodectl node setup there again": func(s *site) { s.nodes[2].Restart() },
-		"other operators or approvals":       func(s *site) { s.prepare(s.nodes[0], 1) },
-		"which you have not named":           func(s *site) { s.setup.People = s.setup.People[:1] },
-		"same name, address or device":       func(s *site) { s.setup.Nodes[1] = s.setup.Nodes[0] },
-		"the threshold must be from 2 to 3":  func(s *site) { s.setup.Threshold = 1 },
+		"node node-1: cannot reach a node at": func(s *site) { s.nodes[2].Crash() },
+		"run nodectl node setup there again":  func(s *site) { s.nodes[2].Restart() },
+		"other operators or approvals":        func(s *site) { s.prepare(s.nodes[0], 1) },
+		"which you have not named":            func(s *site) { s.setup.People = s.setup.People[:1] },
+		"same name, address or device":        func(s *site) { s.setup.Nodes[1] = s.setup.Nodes[0] },
+		"the threshold must be from 2 to 3":   func(s *site) { s.setup.Threshold = 1 },
 		"is given twice": func(s *site) {
 			s.setup.Escrow[1].Recipient = s.setup.Escrow[0].Recipient
 		},

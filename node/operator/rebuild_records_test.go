@@ -57,7 +57,7 @@ func TestDestroyedKeysStayDestroyedAfterTwoRebuilds(t *testing.T) {
 			s.checkService()
 			c := s.as(0).Client()
 			_, err := c.KeyCreate(t.Context(), api.KeyCreateRequest{Name: "app/own", Type: "ed25519"})
-			wantText(t, err, "not used again")
+			wantText(t, err, "cannot be reused")
 			_, err = c.KeyEncrypt(t.Context(), api.EncryptRequest{Key: "app/data", Plaintext: []byte{1}})
 			wantText(t, err, "destroyed")
 			for _, name := range []string{"app/data", "app/own"} {
@@ -65,7 +65,7 @@ func TestDestroyedKeysStayDestroyedAfterTwoRebuilds(t *testing.T) {
 				v, _ := old.Version(key.ID, key.Newest)
 				request := api.KeyImportRequest{Name: "copy", File: v.Material.Blob, Type: string(key.Type)}
 				_, err := c.KeyImport(t.Context(), request)
-				wantText(t, err, "stays destroyed")
+				wantText(t, err, "even after it is destroyed")
 			}
 			if got := s.nodes[0].View().OriginID(); got != origin {
 				t.Errorf("the origin is %v, want %v", got, origin)

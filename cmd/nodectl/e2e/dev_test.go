@@ -104,7 +104,7 @@ func killed(t *testing.T, d *proctest.Dev) {
 	syscall.Kill(pid, syscall.SIGKILL)
 	d.Eventually("dev says that it has ended", func() bool { return !alive(pid) })
 	out, code := d.Nodectl("device", "info", "--node", "node-2")
-	if code != 1 || !strings.Contains(out, "nodectl: node node-2: does not answer: ") || !strings.Contains(out, "hint: start it") {
+	if code != 1 || !strings.Contains(out, "nodectl: node node-2: does not respond: ") || !strings.Contains(out, "hint: start the node") {
 		t.Errorf("a device whose node is down: exit %d: %s", code, out)
 	}
 	out, code = d.Nodectl("device", "speed", "--for", "50ms", "--callers", "1")
@@ -128,7 +128,7 @@ func killed(t *testing.T, d *proctest.Dev) {
 	d.Must("key", "sign", "existing/old", "--in", wrapped, "--out", d.Path("signature"))
 	d.Must("key", "verify", "existing/old", "--in", wrapped, "--sig", d.Path("signature"))
 	if out, code := d.Nodectl("key", "import", "existing/again", wrapped, "--type", "ecdsa-p256"); code != 1 ||
-		!strings.Contains(out, "this key is existing/old@1") {
+		!strings.Contains(out, "this key is identical to existing/old@1") {
 		t.Errorf("imported twice: exit %d: %s", code, out)
 	}
 	d.Must("key", "export", "existing/old", "--out", d.Path("exported"), "--reason", "back")

@@ -47,7 +47,7 @@ func TestNodesThatMovedAreBroughtTogether(t *testing.T) {
 		moveTo(n, proctest.FreeAddress(t))
 	}
 	const command = "nodectl --addr unix:"
-	awaitCause(p, localdevice.VerdictBroken, a.Name, "address", []string{"here they have moved", command, "cluster reconnect HOST:PORT"}, a)
+	awaitCause(p, localdevice.VerdictBroken, a.Name, "address", []string{"addresses have changed", command, "cluster reconnect HOST:PORT"}, a)
 	if said := p.Nodectl(a, "cluster", "status"); !strings.Contains(said, "cluster reconnect HOST:PORT") {
 		t.Errorf("the status of a node without a quorum does not say what to do:\n%s", said)
 	}

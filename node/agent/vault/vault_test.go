@@ -253,7 +253,7 @@ func TestRefusals(t *testing.T) {
 		{"PUT db/encrypt/ec", object("plaintext", ""), 400, "is for sign, verify, not for encrypt"},
 		{"PUT db/sign/app", object("input", ""), 400, "does not support signing"},
 		{"PUT db/sign/ec/sha3-256", object("input", ""), 400, "invalid hash algorithm"},
-		{"PUT db/sign/ec", object("input", b64("x"), "prehashed", true), 400, "has 32 bytes, not 1"},
+		{"PUT db/sign/ec", object("input", b64("x"), "prehashed", true), 400, "must be 32 bytes, not 1"},
 		{"PUT db/decrypt/app", object("ciphertext", "AAAA"), 400, "invalid ciphertext: no prefix"},
 		{"PUT db/decrypt/app", object("ciphertext", "vault:v01:AAAA"), 400, "no prefix"},
 		{"PUT db/decrypt/app", object("ciphertext", "vault:v9:"+b64(strings.Repeat("x", 40))), 400, "app"},

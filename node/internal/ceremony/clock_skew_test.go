@@ -171,13 +171,13 @@ func TestAHoldersClockIsWrong(t *testing.T) {
 		c.Approve(opened.ID, 1)
 		virtualtime.Sleep(5 * time.Second)
 		_, err = askShare(t.Context(), c.Members[1].Node, c.Members[2].ID(), "share.deal", opened.ID)
-		for _, part := range []string{"expired 1 hour", "by the clock of node-2", "by the log's time it has ", "node-2's clock is 2 hours ahead of", "set it"} {
+		for _, part := range []string{"expired 1 hour", "by the clock of node-2", "by the cluster's log time it has ", "node-2's clock is 2 hours ahead of", "correct the clock"} {
 			if err == nil || !strings.Contains(err.Error(), part) {
 				t.Errorf("want %q in: %v", part, err)
 			}
 		}
 		for _, m := range c.Members {
-			if said := clockWarnings(t, m); !strings.Contains(said, "node-2's clock is 2 hours ahead of") || strings.Contains(said, "log's time") {
+			if said := clockWarnings(t, m); !strings.Contains(said, "node-2's clock is 2 hours ahead of") || strings.Contains(said, "log time") {
 				t.Errorf("%s says: %s", m.Name, said)
 			}
 		}
@@ -220,7 +220,7 @@ func TestTheLogsTimeIsAhead(t *testing.T) {
 		ahead.Store(0)
 		virtualtime.Sleep(15 * time.Second)
 		said := clockWarnings(t, c.Members[1])
-		if !strings.HasPrefix(said, "the log's time is 2 hours 59 minutes") || strings.Contains(said, "node-0's") {
+		if !strings.HasPrefix(said, "the cluster's log time is 2 hours 59 minutes") || strings.Contains(said, "node-0's") {
 			t.Errorf("after it was set right: %s", said)
 		}
 	})

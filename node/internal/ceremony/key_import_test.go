@@ -92,7 +92,7 @@ func TestOneOperatorImportsIntoASoftwareDevice(t *testing.T) {
 		labelled.Labels = request.Labels
 		operator := clustertest.Dial(c, c.Operators[0], c.Members[0])
 		for why, refused := range map[string]api.PrivateImportRequest{
-			"a key is imported once":   clustertest.PrivateImport("again", keys[0]),
+			"cannot be added twice":    clustertest.PrivateImport("again", keys[0]),
 			"cannot have imported":     over,
 			"usage, labels and policy": labelled,
 			"is of type aes-192":       clustertest.PrivateImport("k", clustertest.PlainKey(t, hsm.AES256)),

@@ -83,7 +83,7 @@ func TestReplaceALostNode(t *testing.T) {
 		member, _ := c.Leader().View().Member(lost)
 		gone := member.Name
 		status := clustertest.StatusOnSocket(t.Context(), c.Leader().Node)
-		if all := strings.Join(status.Warnings, "\n"); !strings.Contains(all, gone+" was replaced by "+target.Name+": nodectl cluster remove "+gone) ||
+		if all := strings.Join(status.Warnings, "\n"); !strings.Contains(all, gone+" was replaced by "+target.Name+": run nodectl cluster remove "+gone) ||
 			strings.Contains(all, "reshare") || status.DKEK.ReshareDue != "" {
 			t.Errorf("the advice about the lost node: %s; a reshare is due: %q", all, status.DKEK.ReshareDue)
 		}

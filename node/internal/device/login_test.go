@@ -571,7 +571,7 @@ func TestADeviceThatIsAwayAtTheStart(t *testing.T) {
 		if d := clustertest.Decode[api.DeviceDetails](t, b.Get(other, "/v1/device?node="+m.Name)); !strings.Contains(d.Why, hsm.ErrGone.Error()) {
 			t.Errorf("status tells the operator %q", d.Why)
 		}
-		elsewhere := "the devices of " + other.Name + ", " + f.Members[2].Name + " can make it"
+		elsewhere := "create the key on another node (" + other.Name + ", " + f.Members[2].Name + ")"
 		if _, err := m.CreateKey(t.Context(), node.KeySpec{Name: "other", Type: hsm.ECDSAP256}); !errors.Is(err, hsm.ErrGone) ||
 			!strings.Contains(err.Error(), elsewhere) {
 			t.Errorf("create: %v", err)
@@ -602,7 +602,7 @@ func TestADeviceThatFailsVaguely(t *testing.T) {
 			m.Device.Plan(hsmtest.Plan{Op: op, Flavour: hsmtest.DoneButFailed})
 			refused := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"})
 			clustertest.WantCode(t, refused, api.CodeDevice)
-			elsewhere := "the devices of " + f.Members[1].Name + ", " + f.Members[2].Name + " can make it"
+			elsewhere := "create the key on another node (" + f.Members[1].Name + ", " + f.Members[2].Name + ")"
 			if said := refused.APIError(); !strings.Contains(said.Message, elsewhere) || !strings.Contains(said.Hint, "--node "+m.Name) {
 				t.Errorf("%s: %+v", op, said)
 			}

@@ -153,8 +153,8 @@ func TestCopiesThatNoDeviceCouldHold(t *testing.T) {
 		}
 		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, Copies: 3}
 		_, err := card.CreateKey(t.Context(), spec)
-		refused("three copies of a card's key", err, "can live in 2 devices: of node-0, node-3", `not of node-1 (reads ["pkcs11"]), node-2`,
-			"make it at node-1 or node-2 or node-3")
+		refused("three copies of a card's key", err, "can be loaded by 2 devices: of node-0, node-3", `not of node-1 (reads ["pkcs11"]), node-2`,
+			"create the key on node-1 or node-2 or node-3")
 		if objects, err := card.Device.List(t.Context()); err != nil || len(objects) != 0 {
 			t.Errorf("%d objects in the card after a refusal (%v)", len(objects), err)
 		}
@@ -167,13 +167,13 @@ func TestCopiesThatNoDeviceCouldHold(t *testing.T) {
 		}
 		f.Eventually("the card's node knows the key", func() bool { _, ok := card.View().Key("k"); return ok })
 		_, err = card.RotateKey(t.Context(), "k", fsm.RequestID{})
-		refused("a further version by the card", err, "3 copies are wanted")
+		refused("a further version by the card", err, "3 copies are required")
 		if _, err := token.RotateKey(t.Context(), "k", fsm.RequestID{}); err != nil {
 			t.Errorf("a further version by a token: %v", err)
 		}
 		spec.Name, spec.Copies = "four", 4
 		_, err = soft.CreateKey(t.Context(), spec)
-		refused("four copies", err, "node-0 (reads", "ask for fewer copies")
+		refused("four copies", err, "node-0 (reads", "require fewer copies")
 	})
 }
 
@@ -245,7 +245,7 @@ func TestStatusCountsKeysWithoutASecondHome(t *testing.T) {
 		oneHome := func(want int) {
 			t.Helper()
 			st := clustertest.Decode[api.Status](t, b.Get(f.Leader(), "/v1/status"))
-			warned := slices.ContainsFunc(st.Warnings, func(w string) bool { return strings.Contains(w, " no second home") })
+			warned := slices.ContainsFunc(st.Warnings, func(w string) bool { return strings.Contains(w, " no second compatible device") })
 			if st.Keys.OneHome != want || warned != (want > 0) {
 				t.Errorf("%d of %d versions have one home, want %d; warned: %v", st.Keys.OneHome, st.Keys.Versions, want, warned)
 			}

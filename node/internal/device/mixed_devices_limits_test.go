@@ -123,7 +123,7 @@ func TestTooLargeForACard(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err = card.UseKey(t.Context(), alice, node.KeyUse{Key: "hers", Verb: fsm.Encrypt, Input: large})
-		if !errors.Is(err, hsm.ErrTooLarge) || errors.Is(err, node.ErrNotHere) || !strings.Contains(err.Error(), "names its clients") {
+		if !errors.Is(err, hsm.ErrTooLarge) || errors.Is(err, node.ErrNotHere) || !strings.Contains(err.Error(), "restricted to specific clients") {
 			t.Errorf("too large, of a key that names its clients: %v", err)
 		}
 		// If no device accepts the input, the error says which device has the limit.

@@ -69,7 +69,7 @@ func TestAnEndedClientGetsNothing(t *testing.T) {
 		wantSaid(t, "on an open connection", err, "client app expired at "+at)
 		wantSaid(t, "a forwarded use", forwarded(), "client app expired at "+at)
 		warns(api.TopicClientEnd, "client app expired at "+at)
-		warns(api.TopicRule, "key ours cannot be used: it needs 1 of dana, and approvers have ended")
+		warns(api.TopicRule, "key ours cannot be used: it needs the approval of 1 of dana, but too many approvers have expired")
 		var rules api.KeyRules
 		c.must(c.alice, api.KeyRuleList, api.KeyRuleQuery{Key: "ours"}, &rules)
 		if ended := rules.Rules[0].Ended; strings.Join(ended, " ") != "dana" {
@@ -115,7 +115,7 @@ func TestTokensAndLoginsAtTheAPI(t *testing.T) {
 		c.must(c.alice, api.ClientAdd, login, &added)
 		for _, name := range []string{"token", "login"} {
 			rule := api.KeyRuleRequest{Key: "k", Approvals: 1, Approvers: []string{name}}
-			wantSaid(t, "as an approver", c.ask(c.alice, api.KeyRuleSet, rule, nil), "no client with the role approver")
+			wantSaid(t, "as an approver", c.ask(c.alice, api.KeyRuleSet, rule, nil), "nor a client with the role approver")
 		}
 
 		var named api.Key

@@ -106,7 +106,7 @@ func TestWhatIsYetToArriveIsNotMissing(t *testing.T) {
 			t.Errorf("of its device it says %v, %v", device.Err, err)
 		}
 		status := clustertest.Decode[api.Status](t, b.Get(m, "/v1/status"))
-		if status.DKEK.State != "unknown" || !strings.Contains(status.Restore.Why, "yet to reach this node") {
+		if status.DKEK.State != "unknown" || !strings.Contains(status.Restore.Why, "has not received the cluster's state") {
 			t.Errorf("it says %q, %q", status.DKEK.State, status.Restore.Why)
 		}
 	})

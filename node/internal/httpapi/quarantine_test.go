@@ -126,7 +126,7 @@ func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 			return b.Post(c.Leader(), "/v1/device/aside", api.AsideRequest{Node: m.Name, OperatorWord: clustertest.SignStatement(t, c.Operators[0], s)})
 		}
 		if said := decide(fsm.ActAdopt, 7, "found").APIError(); said.Node != m.Name ||
-			!strings.Contains(said.Message, "nodectl device aside delete 7 --node "+m.Name) {
+			!strings.Contains(said.Message, "nodectl device quarantine delete 7 --node "+m.Name) {
 			t.Errorf("adopt: %+v", said)
 		}
 		clustertest.WantCode(t, decide(fsm.ActDelete, 8, ""), api.CodeNotFound)

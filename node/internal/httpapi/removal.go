@@ -28,12 +28,12 @@ func (s *Server) removalStatus(view *fsm.View, m *fsm.Member) *api.Removal {
 func removalWarning(m api.Member) string {
 	r, when := m.Removal, ""
 	if r.Prevented != "" {
-		return fmt.Sprintf("%s: its server is no longer in the host's log. The custodian stays a member, since it cannot be removed: %s",
-			m.Name, r.Prevented)
+		return fmt.Sprintf("%s: its server has left the host program's Raft cluster, "+
+			"but the node cannot be removed and remains a member: %s", m.Name, r.Prevented)
 	}
 	if r.At != nil {
 		when = " at " + r.At.Format(time.RFC3339)
 	}
-	return fmt.Sprintf("%s: its server is no longer in the host's log. The custodian will be removed%s, unless the server comes back. "+
-		"To remove it now: nodectl cluster remove %[1]s", m.Name, when)
+	return fmt.Sprintf("%s: its server has left the host program's Raft cluster. The node will be removed%s, "+
+		"unless the server rejoins. To remove it now, run nodectl cluster remove %[1]s", m.Name, when)
 }

@@ -150,11 +150,11 @@ func (r *request) decodeInput(w http.ResponseWriter, q any, plain plainFields) e
 	}
 	var tooLarge *http.MaxBytesError
 	if errors.As(err, &tooLarge) {
-		return &api.Error{Code: api.CodeTooLarge, Message: "the request is longer than 1 MiB",
-			Hint: "send less at once"}
+		return &api.Error{Code: api.CodeTooLarge, Message: "the request body exceeds the limit of 1 MiB",
+			Hint: "split the data into smaller requests"}
 	}
 	if err != nil {
-		return local.Malformed("the body is not what %s takes: %v", r.route.Path, err)
+		return local.Malformed("invalid request body for %s: %v", r.route.Path, err)
 	}
 	return nil
 }
@@ -168,7 +168,7 @@ func (r *request) checkContentType(want string) error {
 	}
 	got, _, err := mime.ParseMediaType(header)
 	if err != nil || got != want {
-		return local.Malformed("the body of %s is of type %s", r.route.Path, want)
+		return local.Malformed("%s requires Content-Type %s", r.route.Path, want)
 	}
 	return nil
 }
@@ -182,8 +182,9 @@ func (r *request) parseRequestID() error {
 	raw, err := hex.DecodeString(header)
 	if err != nil || len(raw) != len(r.id) || hex.EncodeToString(raw) != header {
 		return &api.Error{Code: api.CodeBadRequest,
-			Message: "a change carries the header " + api.HeaderRequest + " with a request ID of 32 hexadecimal digits",
-			Hint:    "draw 16 random bytes for each change, and send the same ones when you repeat it"}
+			Message: "this request requires the header " + api.HeaderRequest +
+				" with a request ID of 32 hexadecimal digits, in lower case",
+			Hint: "generate 16 random bytes as the ID of each change, and send the same ID when you retry"}
 	}
 	copy(r.id[:], raw)
 	if r.id == (fsm.RequestID{}) {

@@ -36,7 +36,7 @@ func (r *request) withApprovalOptions(ctx context.Context) (context.Context, err
 	var err error
 	options.Reason, err = url.PathUnescape(h.Get(api.HeaderReason))
 	if err != nil || !utf8.ValidString(options.Reason) {
-		return nil, local.Malformed("%s: want percent-encoded UTF-8, with %%25 for a percent sign", api.HeaderReason)
+		return nil, local.Malformed("%s must be percent-encoded UTF-8, with %%25 for a percent sign", api.HeaderReason)
 	}
 	if options.Expires, err = r.parseSecondsHeader(api.HeaderExpires, time.Minute, fsm.MaxCeremonyTTL); err != nil {
 		return nil, err
@@ -58,7 +58,7 @@ func (r *request) parseSecondsHeader(header string, minimum, maximum time.Durati
 	if d := time.Duration(n) * time.Second; err == nil && minimum <= d && d <= maximum {
 		return d, nil
 	}
-	return 0, local.Malformed("%s: want %d to %d seconds", header, minimum/time.Second, maximum/time.Second)
+	return 0, local.Malformed("%s must be between %d and %d seconds", header, minimum/time.Second, maximum/time.Second)
 }
 
 // ruleToWire converts a rule to its API form. It returns nil if the rule is nil or requires no approval.

@@ -22,22 +22,26 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 		switch left := len(active); {
 		case left < rule.Rule.Approvals && left < len(view.ApproversAt(rule.Rule, operators, 0)):
 			// No approver has expired at time 0, so expiry explains at least part of the shortage.
-			w.addf(api.TopicRule, "key %s cannot be used: it needs %s, and approvers have ended. "+
-				"Move their end: nodectl client set NAME --valid-for DURATION", rule.Name, rule.Rule)
+			w.addf(api.TopicRule, "key %s cannot be used: it needs the approval of %s, "+
+				"but too many approvers have expired. To renew one, run nodectl client set NAME --valid-for DURATION",
+				rule.Name, rule.Rule)
 		case left < rule.Rule.Approvals && len(rule.Rule.Clients) > 0:
 			// The rule's approvers include clients as well as operators, so the advice covers both.
-			w.addf(api.TopicRule, "key %s cannot be used: it needs %s, and %d of them are left. "+
-				"Add the others again, with their keys: nodectl client add --role approver, or nodectl operator add",
+			w.addf(api.TopicRule, "key %s cannot be used: it needs the approval of %s, "+
+				"but the cluster has only %d of them. Add the others again with their original keys: "+
+				"run nodectl client add --role approver, or nodectl operator add",
 				rule.Name, rule.Rule, left)
 		case left < rule.Rule.Approvals:
 			w.addf(api.TopicRule,
-				"key %s cannot be used: it needs %s, and %d of them are still operators. Add the others again, with their keys: nodectl operator add",
+				"key %s cannot be used: it needs the approval of %s, but the operators include only %d of them. "+
+					"Add the others again with their original keys: run nodectl operator add",
 				rule.Name, rule.Rule, left)
 		case rule.Rule.Spare(active, operators) < 0:
 			// The rule excludes the requester from approving, and too few approvers remain without the requester.
 			w.addf(api.TopicRule,
-				"no operator can use key %s or change its rule: it needs %s, and each operator is one of the %d who are left. "+
-					"Add an operator who then asks: nodectl operator add", rule.Name, rule.Rule, left)
+				"no operator can use key %s or change its rule: it needs the approval of %s, "+
+					"but every operator is among the %d remaining approvers and cannot approve their own request. "+
+					"Add an operator to make the requests: run nodectl operator add", rule.Name, rule.Rule, left)
 		case rule.RequiresApproval() && left == rule.Rule.Approvals:
 			noSpareApprover = append(noSpareApprover, rule.Name)
 		}
@@ -50,13 +54,14 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 		if len(noSpareApprover) > maxListedRules {
 			names += fmt.Sprintf(" and %d more (nodectl key rule list)", len(noSpareApprover)-maxListedRules)
 		}
-		w.addf(api.TopicWeakness, "one lost approver's key locks key %s for ever: "+
-			"all approvers who are left must sign, also to change the rule. Name more approvers: nodectl key rule set",
+		w.addf(api.TopicWeakness, "losing one approver's key would lock key %s permanently: "+
+			"all remaining approvers must sign, even to change the rule. To add approvers, run nodectl key rule set",
 			names)
 	}
 	if strictest != nil && strictest.Rule.Approvals > operators.Approvals {
 		w.addf(api.TopicWeakness,
-			"key %s needs %d approvals, but %d can take the DKEK, and with it every key: nodectl operator policy --approvals %[2]d",
+			"key %s needs %d approvals, but %d of the operators can bypass that by obtaining the DKEK, "+
+				"which decrypts every key: run nodectl operator policy --approvals %[2]d",
 			strictest.Name, strictest.Rule.Approvals, operators.Approvals)
 	}
 }

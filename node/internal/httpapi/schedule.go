@@ -59,16 +59,18 @@ func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.Ke
 	counts.Overdue = overdue.count + delayed.count
 	w.addIf(api.TopicRotation, delayed.count > 0,
 		"the scheduled rotation of %s has stopped until %s, because a clock was ahead: %s. "+
-			"Rotate by hand (nodectl key rotate NAME), or set the log's time back: see docs/repair/repair-start.md#correct-a-clock",
+			"Rotate manually (nodectl key rotate NAME), or set the cluster's log time back: "+
+			"see docs/repair/repair-start.md#correct-a-clock",
 		words.Count(delayed.count, "key"), local.FromLogTime(view.Time()).Format(time.RFC3339), delayed)
 	w.addIf(api.TopicRotation, overdue.count > 0,
-		"the scheduled rotation of %s is overdue: %s. nodectl key rotate NAME says what stands in its way",
+		"the scheduled rotation of %s is overdue: %s. Run nodectl key rotate NAME to rotate now or see the error",
 		words.Count(overdue.count, "key"), overdue)
 	var stalled examples
 	for _, key := range view.StalledSchedules(now.UnixMilli()) {
 		stalled.add(func() string { return key.Name })
 	}
 	w.addIf(api.TopicRotation, stalled.count > 0,
-		"the schedule of %s waits, because the newest version is deleted: %s. It goes on after nodectl key rotate NAME",
+		"the scheduled rotation of %s is paused, because the newest version is deleted: %s. "+
+			"To resume it, run nodectl key rotate NAME",
 		words.Count(stalled.count, "key"), stalled)
 }

@@ -178,7 +178,8 @@ func (s *Server) newHTTPServer(identify func(*http.Request, *fsm.View) Caller) *
 func (s *Server) run(server *http.Server, listener net.Listener) {
 	err := server.Serve(listener)
 	if err != nil && !errors.Is(err, http.ErrServerClosed) && s.node.Context().Err() == nil {
-		s.node.Logger().Error("the API has stopped answering", "address", listener.Addr().String(), "reason", err)
+		s.node.Logger().Error("the API server stopped unexpectedly; restart the node",
+			"address", listener.Addr().String(), "reason", err)
 	}
 }
 
@@ -262,12 +263,12 @@ func (s *Server) findEndpoint(r *http.Request) (endpoint, error) {
 	for _, route := range api.Routes() {
 		if route.Path == r.URL.Path {
 			return endpoint{}, &api.Error{Code: api.CodeBadRequest,
-				Message: r.URL.Path + " does not answer " + r.Method,
-				Hint:    "ask for " + route.Pattern()}
+				Message: r.URL.Path + " does not support the method " + r.Method,
+				Hint:    "use " + route.Pattern()}
 		}
 	}
 	return endpoint{}, &api.Error{Code: api.CodeNotFound, Cause: api.CauseUnknownRoute,
-		Message: "there is " + phrase.UnknownRoute, Hint: "GET /openapi.json says which there are"}
+		Message: "there is " + phrase.UnknownRoute, Hint: "GET /openapi.json lists the available routes"}
 }
 
 // setNodeHeaders sets the response headers for the node's ID, if it is known, and the state's age in seconds.

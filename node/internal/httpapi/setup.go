@@ -51,7 +51,7 @@ func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (a
 		return api.Ack{}, local.ErrHasCluster
 	}
 	if q.Cluster != "" && !local.DecodeID(new(dkek.ClusterID)[:], q.Cluster) {
-		return api.Ack{}, local.Malformed("cluster: want 32 hexadecimal digits")
+		return api.Ack{}, local.Malformed("the cluster ID must be 32 hexadecimal digits")
 	}
 	set := fsm.OperatorSet{Number: 1, Approvals: q.Approvals}
 	for _, o := range q.Operators {
@@ -62,7 +62,7 @@ func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (a
 		return api.Ack{}, err
 	}
 	if q.Adopt && q.Cluster != "" {
-		return api.Ack{}, local.BadRequest("only a new cluster adopts the keys of a card")
+		return api.Ack{}, local.BadRequest("a card's keys can be adopted when creating a cluster, not when joining one")
 	}
 	if err := r.server.device.RemoveInventory(); err != nil { // a previous preparation may have left one
 		return api.Ack{}, err
@@ -126,7 +126,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		return state, nil
 	}
 	if len(q.Peers) > maxSetupPeers {
-		return api.SetupState{}, local.Malformed("peers: %d at most", maxSetupPeers)
+		return api.SetupState{}, local.Malformed("too many peers: the limit is %d", maxSetupPeers)
 	}
 
 	problems := r.checkNodeAndPeers(ctx, q.Peers)
@@ -142,7 +142,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		path, isFile := strings.CutPrefix(sink.Name, "file:")
 		if sink.Required && isFile && isReadOnly(path) {
 			problems = append(problems,
-				fmt.Errorf("its audit sink %s is read-only: see ReadWritePaths of its unit", path))
+				fmt.Errorf("the audit sink %s is read-only: check ReadWritePaths in the node's systemd unit", path))
 		}
 	}
 	for _, err := range problems {
@@ -162,7 +162,7 @@ func (r *request) checkNodeAndPeers(ctx context.Context, peers []string) []error
 		dialling.Go(func() {
 			_, err := r.node.Server().ProbeMemberKey(ctx, peer)
 			if err != nil && !errors.Is(err, transport.ErrNotMember) {
-				peerErrs[i] = fmt.Errorf("it reaches no node at %.255s: check the address and the firewalls", peer)
+				peerErrs[i] = fmt.Errorf("cannot reach a node at %.255s: check the address and the firewalls", peer)
 			}
 		})
 	}

@@ -25,7 +25,7 @@ func notAllowed(format string, args ...any) error {
 func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api.Ack, error) {
 	p := r.server.preparation()
 	if p == nil {
-		return api.Ack{}, notAllowed("this node is in a cluster already")
+		return api.Ack{}, notAllowed("this node is already in a cluster")
 	}
 	doc, err := p.verifyPlan(r, q)
 	if err != nil {
@@ -58,7 +58,7 @@ func (p *preparation) initCluster(ctx context.Context, r *request, terms plandoc
 	for _, text := range terms.RebuiltFrom {
 		id, err := hex.DecodeString(text)
 		if err != nil || len(id) != len(dkek.ClusterID{}) {
-			return local.Malformed("rebuilt_from: %.40q is no cluster ID", text)
+			return local.Malformed("rebuilt_from: %.40q is not a valid cluster ID", text)
 		}
 		first.RebuiltFrom = append(first.RebuiltFrom, dkek.ClusterID(id))
 	}
@@ -98,7 +98,7 @@ func (p *preparation) verifyPlan(r *request, q *api.SetupEnterRequest) (*plandoc
 	case doc.Author != r.caller.Fingerprint.String():
 		return nil, notAllowed("only the author of the plan can carry it out")
 	case p.Cluster != "" && doc.Cluster != p.Cluster:
-		return nil, notAllowed("this node was prepared for cluster %s, and the plan is for another", p.Cluster)
+		return nil, notAllowed("this node was prepared for cluster %s, but the plan is for another cluster", p.Cluster)
 	case !r.node.Now().Before(doc.Deadline):
 		return nil, notAllowed("the plan has expired by this node's clock")
 	default:
@@ -125,9 +125,9 @@ func (p *preparation) checkToken(doc *plandoc.Document, text string) error {
 	}
 	switch {
 	case set.Digest() != token.Operators:
-		return notAllowed("the token names other operators than nodectl node setup was given")
+		return notAllowed("the join token's operators differ from those passed to nodectl node setup")
 	case doc.Cluster != "" && doc.Cluster != set.Cluster.String(), !slices.ContainsFunc(doc.Members, isSponsor):
-		return notAllowed("the token does not lead to a member of the plan's cluster")
+		return notAllowed("the join token was not issued by a trusted member of the plan's cluster")
 	}
 	return nil
 }

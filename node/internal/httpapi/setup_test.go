@@ -99,14 +99,14 @@ func TestAPreparedNodeEntersOnlyByItsPlan(t *testing.T) {
 		refused("this node's key", func(e *entry) { e.Members[1].Fingerprint = e.Author })
 		refused("the plan is for another", func(e *entry) { e.Cluster = "" })
 		refused("has expired", func(e *entry) { e.Deadline = time.Now() })
-		refused("names other operators", func(e *entry) { e.token.Operators[0]++ })
-		refused("does not lead to a member", func(e *entry) { e.token.Fingerprint[0]++ })
-		refused("does not lead to a member", func(e *entry) { e.Members[0].Leaves, e.Members[0].Stolen = true, true })
+		refused("operators differ", func(e *entry) { e.token.Operators[0]++ })
+		refused("not issued by a trusted member", func(e *entry) { e.token.Fingerprint[0]++ })
+		refused("not issued by a trusted member", func(e *entry) { e.Members[0].Leaves, e.Members[0].Stolen = true, true })
 		if _, err := clustertest.Dial(c, c.Operators[0], m).ClusterStatus(t.Context()); err == nil {
 			t.Error("a named operator may use another route")
 		}
 		clustertest.Must(t, enterWith(c, m, token, func(*entry) {}))
-		refused("in a cluster already", func(*entry) {})
+		refused("already in a cluster", func(*entry) {})
 	})
 }
 

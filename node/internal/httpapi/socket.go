@@ -24,7 +24,7 @@ func (s *Server) StartSocket() error {
 		return &SocketError{path, err}
 	}
 	restricted := &ownerListener{UnixListener: listener, onReject: func(why error) {
-		s.node.Logger().Warn("socket: a caller was refused", "reason", why)
+		s.node.Logger().Warn("socket: refused a connection; only root and the node's user may connect", "reason", why)
 	}}
 	s.node.Go(func(context.Context) { s.run(s.socket, accept.WithRetry(restricted, s.node.Logger())) })
 	return nil
@@ -75,7 +75,7 @@ func (l *ownerListener) Accept() (net.Conn, error) {
 			return conn, nil
 		}
 		if err == nil {
-			err = fmt.Errorf("its user is %d", peer.UID)
+			err = fmt.Errorf("the caller has user ID %d", peer.UID)
 		}
 		l.onReject(err)
 		conn.Close()

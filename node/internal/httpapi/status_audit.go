@@ -23,18 +23,19 @@ func (s *Server) sinkWarnings(w *warnings) {
 		switch {
 		case sink.LastError != "" && sink.Required:
 			w.addCause(api.TopicAudit, api.CauseSinkFails,
-				"on this node: uses of keys and changes are refused until the required audit sink %s works again: %s",
+				"on this node: key operations and changes are refused until the required audit sink %s works again: %s",
 				sink.Name, sink.LastError)
 		case sink.LastError != "":
 			w.addCause(api.TopicAudit, api.CauseSinkFails,
-				"on this node: the audit sink %s fails, and %s for it: %s",
-				sink.Name, words.Count(sink.Backlog, "record waits", "records wait"), sink.LastError)
+				"on this node: the audit sink %s is failing, and %s waiting for delivery: %s",
+				sink.Name, words.Count(sink.Backlog, "record is", "records are"), sink.LastError)
 		case sink.GapReason != "": // the sink works now, but records that it missed could not be resent
 			w.addCause(api.TopicAudit, api.CauseSinkFails,
-				"on this node: the audit sink %s still lacks %s", sink.Name, sink.GapReason)
+				"on this node: the audit sink %s is still missing %s", sink.Name, sink.GapReason)
 		}
 		w.addIf(api.TopicAudit, sink.Lost > 0,
-			"on this node: %s since the node's start will never reach the audit sink %s: nodectl audit verify on its files names them",
+			"on this node: %s since the node started will never reach the audit sink %s: "+
+				"to see which, run nodectl audit verify on the sink's files",
 			words.Count(sink.Lost, "record"), sink.Name)
 	}
 }
@@ -53,12 +54,13 @@ func sinkTable() []sinkMetric {
 		return prometheus.NewDesc(name, help, []string{"sink", "mode"}, nil)
 	}
 	return []sinkMetric{
-		{desc("keycustodian_audit_sink_up", "1 where an audit sink took the last records that it was sent."),
+		{desc("keycustodian_audit_sink_up", "1 if the audit sink accepted the most recent records, otherwise 0."),
 			prometheus.GaugeValue,
 			func(s audit.SinkState) float64 { return boolToFloat(s.LastError == "") }},
-		{desc("keycustodian_audit_sink_behind", "Records that an audit sink has yet to get."), prometheus.GaugeValue,
+		{desc("keycustodian_audit_sink_behind", "Records waiting for delivery to the audit sink."),
+			prometheus.GaugeValue,
 			func(s audit.SinkState) float64 { return float64(s.Backlog) }},
-		{desc("keycustodian_audit_sink_lost_total", "Records that an audit sink will never get."),
+		{desc("keycustodian_audit_sink_lost_total", "Records that will never be delivered to the audit sink."),
 			prometheus.CounterValue,
 			func(s audit.SinkState) float64 { return float64(s.Lost) }},
 	}

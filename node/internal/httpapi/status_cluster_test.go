@@ -35,7 +35,7 @@ func TestNoApproverCanBeLostWhomARuleNeeds(t *testing.T) {
 				}
 			}
 			s, warnings := clustertest.StatusOn(c, m, api.TopicWeakness)
-			if s.CanLose.Operators != step.spare || strings.Contains(warnings, "locks key "+step.key) != (step.spare == 0) {
+			if s.CanLose.Operators != step.spare || strings.Contains(warnings, "would lock key "+step.key) != (step.spare == 0) {
 				t.Errorf("with %d of 4 approvers, %d keys can be lost: %s", step.approvals, s.CanLose.Operators, warnings)
 			}
 		}

@@ -60,7 +60,7 @@ func TestStatusCountsFullDisks(t *testing.T) {
 		})
 		c.Eventually("so does it", func() bool {
 			s := status(stuck)
-			return strings.Contains(s.Node.Missing, "cannot be written") && strings.Contains(s.Restore.Why, "has yet to reach this node")
+			return strings.Contains(s.Node.Missing, "cannot be written") && strings.Contains(s.Restore.Why, "has not received the cluster's state")
 		})
 
 		leader := c.Leader()

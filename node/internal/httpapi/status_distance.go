@@ -43,13 +43,14 @@ func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 	// Suggest the longest round-trip time plus 25%, rounded up to a multiple of step.
 	const step = 100 * time.Millisecond
 	farthest := s.longestRoundTrip()
-	hint := fmt.Sprintf("Set %s to %v at every member, and restart them one by one",
+	hint := fmt.Sprintf("Set %s to %v on every member, and restart them one by one",
 		setting, min((farthest*5/4+step-1).Truncate(step), transport.MaxRoundTrip))
 	if farthest > transport.MaxRoundTrip {
 		hint = fmt.Sprintf("%s cannot be more than %v: move the members closer together",
 			setting, words.Duration(transport.MaxRoundTrip))
 	}
 	w.addIf(api.TopicDistance, far != nil,
-		"on this node: the round trip to %s is longer than the %v for which its timeouts are set: leaders may not last, and changes may fail. %s",
+		"on this node: the round trip to %s is longer than the %v that the timeouts allow for, "+
+			"so leadership may be unstable and changes may fail. %s",
 		strings.Join(far, ", "), words.Duration(s.node.MaxRoundTrip()), hint)
 }

@@ -168,18 +168,19 @@ func reshareReasons(view *fsm.View, facts safety.Facts, cluster *fsm.Cluster) st
 		names []string
 		text  string
 	}{
-		{withoutShare, "without a share: "}, {removed, "holders that are no members any more: "},
-		{untraceable, "holders whose rotations are no longer remembered: "},
+		{withoutShare, "members without a share: "}, {removed, "share holders that are no longer members: "},
+		{untraceable, "members whose shares are unusable, because their node key rotations are no longer on record: "},
 		{unreadable, "shares that cannot be read: "},
 		{membersUnableToErase(view, proven),
-			"members that cannot erase their former shares, as a ceremony of the present ones is no longer remembered: "},
+			"members that cannot erase their old shares, " +
+				"because a ceremony of the current shares is no longer on record: "},
 	} {
 		if len(part.names) > 0 {
 			reasons = append(reasons, part.text+strings.Join(part.names, ", "))
 		}
 	}
 	if reasons != nil && facts.DescribeShareLoss() != "" {
-		reasons = append(reasons, "fewer holders than it takes have their share: "+facts.RecoveryAdvice())
+		reasons = append(reasons, "too few shares remain to reconstruct the DKEK: "+facts.RecoveryAdvice())
 	}
 	return strings.Join(reasons, "; ")
 }
@@ -256,7 +257,7 @@ func (s *Server) provisionStatus(view *fsm.View, quorum bool) api.Restore {
 	status := api.Restore{Holders: []string{}}
 	cluster, ok := view.Cluster()
 	if !ok {
-		status.Why = cmp.Or(s.unknownStateReason(), "this node is in no cluster")
+		status.Why = cmp.Or(s.unknownStateReason(), "this node is not in a cluster")
 		return status
 	}
 	status.Approvals = cluster.Operators.Approvals
@@ -272,11 +273,11 @@ func (s *Server) provisionStatus(view *fsm.View, quorum bool) api.Restore {
 	switch {
 	case status.Why != "": // the shortage of shares takes precedence
 	case !quorum:
-		status.Why = "there is no quorum to record a release"
+		status.Why = "there is no quorum, so the nodes cannot release their DKEK shares"
 	case s.node.HostRestoredErr() != nil:
-		status.Why = "the program around the nodes was restored, and changes are refused"
+		status.Why = "the host program was restored from a backup, so changes are refused"
 	case !s.anyMemberCanAudit(view):
-		status.Why = "a required audit sink fails at every member that answers, so none opens a ceremony"
+		status.Why = "a required audit sink is failing on every member that responds, so no ceremony can be opened"
 		if view.RequiresAudit() {
 			status.Why = "the policy requires auditing, but no member that responds has a working required audit sink"
 		}
@@ -303,9 +304,9 @@ func (s *Server) anyMemberCanAudit(view *fsm.View) bool {
 func (s *Server) unknownStateReason() string {
 	switch {
 	case s.node.SealedErr() != nil:
-		return "this node is sealed and cannot tell"
+		return "this node is sealed, so the cluster's state is unknown"
 	case s.node.StateMayBeIncomplete():
-		return "the cluster's state has yet to reach this node, which cannot tell"
+		return "this node has not received the cluster's state yet"
 	}
 	return ""
 }

@@ -64,7 +64,7 @@ func (s *Server) hostLeaderErr(view *fsm.View, h *api.HostLog) *hostlog.HostLead
 }
 
 // errUnreachable means that a member did not respond to the most recent query.
-var errUnreachable = errors.New("it is down, or sealed")
+var errUnreachable = errors.New("the node is down or sealed")
 
 // hostWarnings adds the warnings about the host program's log. It adds none if h is nil.
 func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
@@ -77,13 +77,14 @@ func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
 	}
 	if leaderErr := s.hostLeaderErr(view, h); leaderErr != nil {
 		w.addf(api.TopicLeader,
-			"%v. Until another member leads, nothing can be changed, and no key can be made: %s",
+			"%v. Until another member becomes the leader, nothing can be changed and no key can be created: %s",
 			leaderErr, hostLeaderHint(leaderErr))
 	}
 	if len(h.WithoutCustodian) > 0 {
 		w.addf(api.TopicHost,
-			"members of the host's log have no custodian in this cluster: %s. If one of them leads, nothing can be changed. "+
-				"For each of them: nodectl cluster token, and with that token, on its node, nodectl cluster join",
+			"these servers of the host program have not joined this cluster: %s. "+
+				"If one becomes the Raft leader, nothing can be changed. "+
+				"For each, run nodectl cluster token, then nodectl cluster join with that token on the server",
 			strings.Join(h.WithoutCustodian, ", "))
 	}
 }
@@ -102,17 +103,17 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 	cluster, _ := view.Cluster()
 	w.addf(api.TopicRestored,
 		"%v. Until then, changes are refused, and clients can use keys for %v at most. "+
-			"To go on, at this node: nodectl cluster resume",
+			"To accept the restored state, run nodectl cluster resume on this node",
 		err, words.Duration(cluster.Policy.StaleTime()))
 }
 
 // hostLeaderHint returns advice on how to resolve leaderErr.
 func hostLeaderHint(leaderErr *hostlog.HostLeaderError) string {
-	const lead = "make another member lead, by the means of the program around the nodes"
+	const lead = "use the host program to transfer Raft leadership to another member"
 	if leaderErr.Cause == nil { // the leader has no custodian
-		return fmt.Sprintf("%s; then nodectl cluster token, and with that token, on %.63s, nodectl cluster join",
+		return fmt.Sprintf("%s; then run nodectl cluster token, and nodectl cluster join with that token on %.63s",
 			lead, leaderErr.Leader)
 	}
-	return fmt.Sprintf("%s; or start the custodian of %.63s. If it waits for its seal secret: on that node, nodectl device enter seal",
+	return fmt.Sprintf("%s, or start the node on %.63s. If that node is sealed, run nodectl seal enter there",
 		lead, leaderErr.Leader)
 }

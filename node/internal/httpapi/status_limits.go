@@ -16,7 +16,7 @@ import (
 func limitWarnings(w *warnings, view *fsm.View) {
 	for _, q := range view.Quotas() {
 		w.addIf(api.TopicLimit, fsm.NearLimit(q.Count, q.Limit),
-			"%d of at most %d %s: %s", q.Count, q.Limit, q.What, q.Remedy)
+			"the cluster has %d of at most %d %s: %s", q.Count, q.Limit, q.What, q.Remedy)
 	}
 	versionCounts := maps.Collect(view.ManyVersions()) // only the keys that are near the limit
 	mostVersionsFirst := func(a, b fsm.KeyID) int {
@@ -29,6 +29,6 @@ func limitWarnings(w *warnings, view *fsm.View) {
 		}
 	}
 	w.addIf(api.TopicLimit, keys.count > 0, "%s near the limit of %d versions: %s. "+
-		"Delete versions that nothing needs (nodectl key delete NAME@VERSION): each counts until its wait is over",
+		"Delete unneeded versions (nodectl key delete NAME@VERSION); each still counts until its waiting period ends",
 		words.Count(keys.count, "key is", "keys are"), fsm.MaxVersionsPerKey, keys)
 }

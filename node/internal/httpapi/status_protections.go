@@ -87,7 +87,7 @@ func protectionWarnings(w *warnings, rows []api.Protection) {
 
 func protectionDesc() *prometheus.Desc {
 	return prometheus.NewDesc("keycustodian_protection",
-		"Each row of the table of protections: 1 if it is good, 0 if it is bad, -1 if that is unknown.",
+		"State of each protection of the cluster: 1 if good, 0 if bad, -1 if unknown.",
 		[]string{"name"}, nil)
 }
 

@@ -12,17 +12,17 @@ import (
 func (s *Server) secondClusterWarnings(w *warnings) {
 	const topic = api.TopicSecondCluster
 	if s.node.FencedErr() != nil {
-		w.addCause(topic, api.CauseFenced, "%s. It may have keys that are missing there: %s",
+		w.addCause(topic, api.CauseFenced, "%s. This node may have keys that the recovered cluster is missing: %s",
 			api.Plain(local.ErrFenced.Error()), hints.SecondCluster)
 	}
 	for _, lost := range s.parts.Fencer.RunningLostMembers() {
 		if lost.FenceErr != nil {
-			w.addCause(topic, api.CauseNotFenced, "%s was declared lost, but runs at %s and has not confirmed "+
+			w.addCause(topic, api.CauseNotFenced, "%s was declared lost, but is running at %s and has not confirmed "+
 				"that it is fenced (%.300s). It may serve keys to revoked clients: %s",
 				lost.Name, lost.Addr, api.Plain(lost.FenceErr.Error()), hints.SecondCluster)
 			continue
 		}
-		w.addf(topic, "%s was declared lost, but runs at %s. It reports that it is fenced, "+
+		w.addf(topic, "%s was declared lost, but is running at %s. It reports that it is fenced (refuses all work), "+
 			"and may have keys that are missing here: %s", lost.Name, lost.Addr, hints.SecondCluster)
 	}
 }

@@ -21,10 +21,10 @@ func (s *Server) snapshotProgress(id dkek.NodeID) string {
 	text := fmt.Sprintf("%s: %.1f of %.1f MiB",
 		phrase.ReceivingSnapshotPrefix, float64(p.Transferred)/(1<<20), float64(p.Size)/(1<<20))
 	if p.Attempt > 1 {
-		return fmt.Sprintf("%s, attempt %d. If the attempts go on, see docs/tasks/members.md#run-members-far-apart",
+		return fmt.Sprintf("%s, attempt %d. If this keeps failing, see docs/tasks/members.md#run-members-far-apart",
 			text, p.Attempt)
 	}
-	return text + ". It catches up by itself"
+	return text + ". The node will catch up automatically"
 }
 
 // snapshotWarnings warns about members that are receiving a snapshot. It handles this node separately, because

@@ -67,7 +67,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	}
 	s.hostWarnings(&w, view, status.HostLog)
 	w.addIf(api.TopicQuorum, !status.Quorum,
-		"no quorum: changes are refused, keys are used under the policy last seen for %v at most",
+		"no quorum: changes are refused, and keys remain usable under the last known policy for at most %v",
 		words.Duration(cluster.Policy.StaleTime()))
 	w.addIf(api.TopicRebuild, view.Rebuilding(),
 		"the rebuild is unfinished, so no key can be used: %s", hints.FinishRebuild)
@@ -114,14 +114,14 @@ func (s *Server) localWarnings(w *warnings, view *fsm.View, status *api.Status) 
 	s.snapshotWarnings(w, view)
 	_, unreachable := s.parts.Members.UnreachableMembers()
 	w.addIf(api.TopicAddress, len(unreachable) > 0,
-		"no quorum, and no member answers at %s: start those that are down. "+
-			"Where they have moved, give this node one present address: "+
+		"no quorum, and no member responds at %s: start the members that are down. "+
+			"If their addresses have changed, pass one member's new address to this node: "+
 			"nodectl --addr unix:%s cluster reconnect HOST:PORT",
 		strings.Join(unreachable, ", "), cmp.Or(s.settings.Socket, "SOCKET"))
 	certificate := s.lifecycle.CertificateWarning()
 	w.addIf(api.TopicCertificate, certificate != "", "on this node: the API's certificate %s", certificate)
 	w.addIf(api.TopicRestored, status.Node.BackupTooOld,
-		"changes are refused: %v. Keep the custodians' data folders and devices", local.ErrBackupTooOld)
+		"changes are refused: %v. Do not erase the nodes' data directories or devices", local.ErrBackupTooOld)
 }
 
 // redundancyWarnings warns if the cluster has lost too many shares, or could not tolerate a further loss.
@@ -130,17 +130,17 @@ func redundancyWarnings(w *warnings, view *fsm.View, status *api.Status, facts s
 	shareLoss := facts.DescribeShareLoss()
 	w.addIf(api.TopicLost, shareLoss != "", "%s: %s", shareLoss, facts.RecoveryAdvice())
 	w.addIf(api.TopicRestore, hasDKEK && shareLoss == "" && !status.Restore.Possible,
-		"a lost device could not be replaced now: %s", status.Restore.Why)
+		"if a device failed now, it could not be replaced: %s", status.Restore.Why)
 	protectionWarnings(w, status.Protections)
 	memberCount := view.Count(fsm.TableMembers)
-	remedy := "bring back or replace those that are missing"
+	remedy := "restart or replace the missing nodes"
 	if slices.ContainsFunc(status.Members, func(m api.Member) bool { return m.ReplacedBy != "" }) {
-		remedy = "remove those that were replaced, and " + remedy
+		remedy = "remove the nodes that were replaced, and " + remedy
 	}
 	// A missing quorum or a shortage of shares has already been reported.
 	hasQuorumAndShares := hasDKEK && status.Quorum && facts.DescribeShareShortage() == ""
 	w.addIf(api.TopicMargin, memberCount >= minProductionMembers && hasQuorumAndShares && status.CanLose.Nodes == 0,
-		"no further node may be lost: %s", remedy)
+		"the cluster cannot tolerate the loss of another node: %s", remedy)
 	w.addAll(api.TopicShared, device.SharedDeviceWarnings(view)...)
 }
 
@@ -148,7 +148,7 @@ func redundancyWarnings(w *warnings, view *fsm.View, status *api.Status, facts s
 func (s *Server) ceremonyWarnings(w *warnings, view *fsm.View, status *api.Status, facts safety.Facts) {
 	for _, c := range status.Ceremonies {
 		for _, stuck := range c.Waiting {
-			w.addf(api.TopicCeremony, "the %s ceremony %s waits for %s: %s", c.Kind, c.ID, stuck.Node, stuck.Why)
+			w.addf(api.TopicCeremony, "the %s ceremony %s is waiting for %s: %s", c.Kind, c.ID, stuck.Node, stuck.Why)
 		}
 	}
 	if status.DKEK.Unproven != 0 { // the epoch of a staged sharing
@@ -162,7 +162,7 @@ func (s *Server) ceremonyWarnings(w *warnings, view *fsm.View, status *api.Statu
 	rekeyWarning(w, status.DKEK.Rekey)
 	reshare := "nodectl dkek reshare"
 	if len(status.StoppedPlans) > 0 {
-		reshare = "first finish or cancel the stopped plan, which may include it"
+		reshare = "first finish or cancel the stopped plan, which may include a reshare"
 	}
 	w.addIf(api.TopicReshare, status.DKEK.ReshareDue != "",
 		"a reshare is due (%s): %s", reshare, status.DKEK.ReshareDue)
@@ -170,8 +170,9 @@ func (s *Server) ceremonyWarnings(w *warnings, view *fsm.View, status *api.Statu
 
 // keyWarnings adds the warnings about keys, and sets the counts in status.Keys that depend on the current time.
 func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
-	w.addIf(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. Make a new version of each key: "+
-		"nodectl key rotate NAME. Encrypt again what the weak version protects, then delete it: nodectl key delete NAME@VERSION",
+	w.addIf(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. For each key, "+
+		"run nodectl key rotate NAME, re-encrypt the data that the weak version protects, "+
+		"then run nodectl key delete NAME@VERSION",
 		words.Count(status.Keys.Weak, "key version"), weakVersionExamples(view, status.Keys.Weak))
 	s.deletedInUseWarning(w, view)
 	clientDeletionWarning(w, view)
@@ -180,13 +181,16 @@ func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
 	scheduleWarnings(w, view, s.node.Now(), &status.Keys)
 	limitWarnings(w, view)
 	w.addIf(api.TopicCopies, status.Keys.Short > 0,
-		"%s on fewer devices than the policy wants. If too few devices are left, such keys cannot be rotated: "+
-			"add a node, or ask for fewer copies with nodectl key set NAME --copies or nodectl operator policy --copies",
+		"%s on fewer devices than the policy requires. If too few devices are left, such keys cannot be rotated: "+
+			"add a node, or require fewer copies with nodectl key set NAME --copies "+
+			"or nodectl operator policy --copies",
 		words.Count(status.Keys.Short, "key version is", "key versions are"))
 	// A home of a key version is a device that could hold it. OneHome counts the versions with at most one.
 	w.addIf(api.TopicCopies, status.Keys.OneHome > 0 && view.Count(fsm.TableMembers) > 1,
-		"%s no second home: if the only device that can hold a version dies, nobody uses it until another of its kind is provisioned. "+
-			"Have two of that kind, or make new versions at a node whose keys live in more devices: nodectl key list -o json has the homes of each",
+		"%s no second compatible device: if the only one fails, "+
+			"the version is unusable until another device of that kind is provisioned. "+
+			"Add a second device of that kind, or rotate the key on a node whose keys more devices can load "+
+			"(see \"homes\" in nodectl key list -o json)",
 		words.Count(status.Keys.OneHome, "key version has", "key versions have"))
 }
 
@@ -203,17 +207,21 @@ func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster) {
 	}
 	memberCount := view.Count(fsm.TableMembers)
 	w.addIf(api.TopicWeakness, memberCount < minProductionMembers,
-		"%d of at least 3 nodes: fewer are for development, since one loss ends them", memberCount)
+		"the cluster has only %d of the 3 nodes needed for production, and cannot tolerate losing one", memberCount)
 	proven, hasDKEK := view.ProvenSharing()
 	w.addIf(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single, safety.SingleHostWarning)
 	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
-	w.addIf(api.TopicWeakness, approvals == 1, "one operator can take every key: one approval is enough for a ceremony")
+	w.addIf(api.TopicWeakness, approvals == 1,
+		"a single operator can extract every key, because ceremonies require only one approval")
 	w.addIf(api.TopicWeakness, operators > 1 && !cluster.Policy.DualControl,
-		"dual control is off: one operator can add clients and nodes, and destroy a key at once: nodectl operator policy --dual-control")
+		"dual control is off: one operator can add clients and nodes, and destroy a key immediately. "+
+			"To turn it on, run nodectl operator policy --dual-control")
 	w.addIf(api.TopicWeakness, approvals == 1 && cluster.Policy.DualControl,
-		"dual control does not restrain an operator while one approval is enough: nodectl operator policy --approvals 2")
+		"dual control does not restrain an operator while only one approval is required: "+
+			"run nodectl operator policy --approvals 2")
 	w.addIf(api.TopicWeakness, approvals == operators,
-		"one lost operator key ends all ceremonies: all %d must approve", operators)
+		"losing one operator key would block all ceremonies, because every operator (%d in total) must approve",
+		operators)
 }
 
 // unprovenWarning explains how to make a staged sharing current. The drill that proves it needs all its holders.
@@ -225,11 +233,12 @@ func (s *Server) unprovenWarning(view *fsm.View, staged *fsm.SharingRow) string 
 		}
 	}
 	if len(unreachable) > 0 {
-		return fmt.Sprintf("unproven: not all holders have proven epoch %d, a drill needs all of them, and these do not answer: "+
-			"%s: bring them back, or reshare among others (nodectl dkek reshare)",
+		return fmt.Sprintf("unproven: the new DKEK shares (epoch %d) must pass a drill, which needs every holder, "+
+			"but these do not respond: %s. Start them, or reshare among other nodes (nodectl dkek reshare)",
 			staged.Plan.Epoch, strings.Join(unreachable, ", "))
 	}
-	return fmt.Sprintf("unproven: run a drill at each holder (nodectl dkek drill --node NODE): not all have proven epoch %d yet",
+	return fmt.Sprintf("unproven: not every holder has tested the new DKEK shares (epoch %d) yet: "+
+		"run nodectl dkek drill --node NODE for each holder",
 		staged.Plan.Epoch)
 }
 
@@ -243,7 +252,7 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 			unreachable = append(unreachable, m.Name)
 		}
 	}
-	w.addIf(api.TopicReach, len(unreachable) > 0, "not reached: %s", strings.Join(unreachable, ", "))
+	w.addIf(api.TopicReach, len(unreachable) > 0, "unreachable members: %s", strings.Join(unreachable, ", "))
 	for _, m := range status.Members {
 		if m.Removal != nil {
 			w.addAll(api.TopicRemoval, removalWarning(m))
@@ -253,7 +262,8 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 	for _, m := range local.SortedMembers(view) {
 		report := s.node.MemberStatus(m.ID)
 		w.addIf(api.TopicSealed, report.State == api.StateSealed && s.node.IsReachable(m.ID),
-			"%s is %.300s: on that node, nodectl device enter seal (or pin)", m.Name, report.Problem)
+			"%s is %.300s: on that node, run nodectl seal enter (for a PIN, nodectl device enter pin)",
+			m.Name, report.Problem)
 		writeFailed := causes.IsWriteFailure(report.Problem)
 		// StateOpen means that the node is operational. Its report can still contain a problem.
 		w.addIf(api.TopicDisk, report.State == api.StateOpen && s.node.IsReachable(m.ID) && writeFailed,
@@ -269,16 +279,16 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 		} else if hasDKEK && s.node.IsReachable(m.ID) {
 			w.addIf(api.TopicUnready, report.State == api.StateUnready, "%s is unready: %.300s", m.Name, report.Problem)
 			w.addIf(api.TopicUnready, report.State == api.StateOpen && s.node.IsLagging(m.ID),
-				"%s has not caught up", m.Name)
+				"%s has not caught up with the cluster's state", m.Name)
 		}
 	}
 }
 
 // replacedWarning returns the warning for a member that another node has replaced.
 func replacedWarning(m api.Member) string {
-	text := fmt.Sprintf("%s was replaced by %s: nodectl cluster remove %[1]s", m.Name, m.ReplacedBy)
+	text := fmt.Sprintf("%s was replaced by %s: run nodectl cluster remove %[1]s", m.Name, m.ReplacedBy)
 	if m.Reachable {
-		text += ", or if it stays, give it a share again: nodectl dkek reshare"
+		text += ", or, to keep it as a member, give it a new share with nodectl dkek reshare"
 	}
 	return text
 }
@@ -290,10 +300,10 @@ func deviceWarning(name string, reported *fsm.Device) string {
 	case len(reported.BlobKinds) == 0:
 		return fmt.Sprintf("%s: its %s", name, device.CannotWrapMessage())
 	case state == device.StateLocked:
-		return fmt.Sprintf("%s: its device is locked: on that node, nodectl device enter pin", name)
+		return fmt.Sprintf("%s: its device is locked: on that node, run nodectl device enter pin", name)
 	case state == device.StateGone:
-		return fmt.Sprintf("%s: its device does not answer: see nodectl device info --node %s", name, name)
+		return fmt.Sprintf("%s: its device does not respond: see nodectl device info --node %s", name, name)
 	}
-	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: nodectl device replace --node %s --reason TEXT",
+	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: run nodectl device replace --node %s --reason TEXT",
 		name, reported.State, name)
 }

@@ -78,7 +78,8 @@ func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, re
 
 	// The version is committed, so a failure to end the quarantine does not fail the adoption.
 	if err := k.device.FinishAdoption(ctx, object, version); err != nil {
-		k.node.Logger().Warn("device: the adopted object is still kept aside", "slot", slot, "reason", err)
+		k.node.Logger().Warn("device: the key was adopted, but could not be released from quarantine",
+			"slot", slot, "reason", err)
 	}
 	key, _ = k.node.View().KeyByID(version.Key)
 	return key, k.adoptCertificate(ctx, caller, slot)
@@ -97,7 +98,7 @@ func (k *Keys) adoptCertificate(ctx context.Context, caller local.Caller, slot h
 		err = k.storeImportedCertificate(ctx, caller, version, details.Certificate)
 	}
 	if err != nil {
-		return operr.Wrap(err, "slot %d is adopted; repeat that to store its certificate", slot)
+		return operr.Wrap(err, "slot %d was adopted, but its certificate was not stored (repeat the command)", slot)
 	}
 	return nil
 }
@@ -108,7 +109,7 @@ func (k *Keys) importQuarantined(
 	ctx context.Context, caller local.Caller, object hsm.Object, blob []byte, ref string,
 ) (*fsm.Version, error) {
 	if object.Type.Family() == "" {
-		return nil, local.BadRequest("its type or curve is unknown or not supported: " +
+		return nil, local.BadRequest("the key's type or curve is unknown or not supported: " +
 			"see docs/tasks/existing-card.md#save-what-exists-only-in-the-card")
 	}
 	file, err := keyfile.Read(blob)
@@ -162,7 +163,7 @@ func (k *Keys) checkCanRewrap(ctx context.Context, view *fsm.View) error {
 	if !formerShares.Usable() {
 		return &fsm.Error{
 			Code:    fsm.WrongState,
-			Message: "the device has the former DKEK, and too few holders of that one answer to rewrap this key",
+			Message: "the device has the former DKEK, and too few of its share holders respond to rewrap this key",
 		}
 	}
 	return nil
@@ -223,7 +224,7 @@ func (k *Keys) adoptionSpec(view *fsm.View, object hsm.Object, ref string) (spec
 		case isLost && isFullName:
 			spec.Name = labelName
 		default:
-			return spec, local.BadRequest("its label does not say which key it was: give it a name")
+			return spec, local.BadRequest("cannot determine the key's name from the object's label: specify a name")
 		}
 	}
 	if isPinned && pinnedName != spec.Name {
@@ -243,7 +244,7 @@ func (k *Keys) adoptionSpec(view *fsm.View, object hsm.Object, ref string) (spec
 		spec.Version = cmp.Or(spec.Version, lost.N)
 	case isPinned && spec.Version == 0:
 		return spec, local.BadRequest(
-			"it was a version of key %s, and its label does not say which: give it as %[1]s@VERSION", pinnedName)
+			"the object was a version of key %s, but its label does not show which: specify %[1]s@VERSION", pinnedName)
 	case isPinned:
 		spec.isLostVersion = true
 	}
@@ -319,7 +320,7 @@ func (k *Keys) findAdoptedLostVersion(
 		occupant, _ = view.Version(key.ID, lost.N)
 	}
 	if occupant == nil && spec.Version != lost.N {
-		return nil, local.BadRequest("it was %s@%d, and keeps that number", spec.Name, lost.N)
+		return nil, local.BadRequest("the object was %s@%d, and must be adopted as that version", spec.Name, lost.N)
 	}
 	if occupant == nil {
 		return nil, nil // the original number is free, and spec.Version is that number
@@ -343,7 +344,7 @@ func (k *Keys) findAdoptedLostVersion(
 	case !isSameKey:
 		return nil, &fsm.Error{
 			Code: fsm.Exists,
-			Message: fmt.Sprintf("%s@%d is another key by now: adopt this one under a free number, such as %[1]s@%[3]d",
+			Message: fmt.Sprintf("%s@%d is now a different key: adopt this one as a free version, such as %[1]s@%[3]d",
 				key.Name, version.N, key.Next()),
 		}
 	case !version.State.Live():
@@ -405,8 +406,8 @@ func (k *Keys) explainWrapFailure(slot hsm.Slot, err error) error {
 		if errors.Is(err, permanent) {
 			return &fsm.Error{
 				Code: fsm.WrongState,
-				Message: fmt.Sprintf("%s: such a key does not leave its device: "+
-					"leave it to the program that made it, or delete it: nodectl device aside delete %d --node %s",
+				Message: fmt.Sprintf("%s: this key cannot be copied out of its device: leave it to the program "+
+					"that created it, or delete it with nodectl device quarantine delete %d --node %s",
 					api.Plain(err.Error()), slot, k.node.Name()),
 			}
 		}
@@ -430,6 +431,6 @@ func (k *Keys) authoriseQuarantineAction(caller local.Caller) error {
 	}
 	return &fsm.Error{
 		Code:    fsm.NotAllowed,
-		Message: "only an operator or this machine's administrator decides about objects that were kept aside",
+		Message: "only an operator or this machine's administrator can adopt or delete quarantined objects",
 	}
 }

@@ -181,7 +181,7 @@ func (k *Keys) acquireApproval(ctx context.Context, caller local.Caller, auth *a
 	if !covered || requested.Material != auth.version.Material.Fingerprint() {
 		return &fsm.Error{
 			Code:    fsm.NotAllowed,
-			Message: fmt.Sprintf("ceremony %v permits something else", approved.Ceremony),
+			Message: fmt.Sprintf("ceremony %v approved a different key operation", approved.Ceremony),
 		}
 	}
 

@@ -124,7 +124,7 @@ func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUs
 		hadCeremony, viewConfirmed = true, false
 		expiresIn := time.Duration(ceremony.Expires-now) * time.Millisecond
 		if err := k.awaitStateChange(ctx, changed, min(waitLeft, expiresIn+time.Millisecond)); err != nil {
-			return nil, nil, fmt.Errorf("node: ceremony %v still waits for approvals: %w", ceremony.ID, err)
+			return nil, nil, fmt.Errorf("node: ceremony %v is still waiting for approvals: %w", ceremony.ID, err)
 		}
 	}
 }
@@ -278,11 +278,11 @@ func (k *Keys) findRepeatedCeremony(view *fsm.View, requested *fsm.KeyUse,
 		}
 		return id, false, &api.Error{
 			Code: api.CodeExists,
-			Message: fmt.Sprintf("ceremony %v, with the reason %q, is open for the same number of uses of key %s: "+
-				"%d of %d uses are left, until %s",
+			Message: fmt.Sprintf("ceremony %v, with the reason %q, is already open for the same number of operations "+
+				"with key %s: %d of %d operations are left, until %s",
 				c.ID, request.Reason, requested.Name, requested.Uses()-len(c.Used), requested.Uses(),
 				local.FromLogTime(c.Expires).Format(time.RFC3339)),
-			Hint: fmt.Sprintf("to ask anew, let an operator end it first: nodectl ceremony deny %v", c.ID),
+			Hint: fmt.Sprintf("before you make a new request, an operator must run nodectl ceremony deny %v", c.ID),
 		}
 	}
 	return id, false, nil
@@ -290,11 +290,11 @@ func (k *Keys) findRepeatedCeremony(view *fsm.View, requested *fsm.KeyUse,
 
 // errNoCeremonyNeeded aborts the opening of a ceremony because the latest state already has a
 // matching one, or no longer requires approvals for the key.
-var errNoCeremonyNeeded = errors.New("there is a ceremony already")
+var errNoCeremonyNeeded = errors.New("no new ceremony is needed")
 
 // errRuleMissing aborts the opening of a ceremony because the latest state is missing the rule that
 // this node has pinned, as happens after a restore from an older backup.
-var errRuleMissing = errors.New("the log lacks the rule")
+var errRuleMissing = errors.New("the key's approval rule is missing from the cluster's state")
 
 // openKeyUseCeremony opens a ceremony for the requested action. It also returns nil if none is
 // needed, for example because another node has just opened one. It returns [errRuleMissing] if the
@@ -315,8 +315,8 @@ func (k *Keys) openKeyUseCeremony(ctx context.Context, options ApprovalOptions, 
 		if request.Rule == nil {
 			return &fsm.Error{
 				Code: fsm.NotAllowed,
-				Message: fmt.Sprintf("key %s needs approvals, and the log lacks its rule: see nodectl cluster status",
-					requested.Name),
+				Message: fmt.Sprintf("key %s needs approvals, but its rule is missing from the cluster's state: "+
+					"see nodectl cluster status", requested.Name),
 			}
 		}
 		return nil
@@ -334,8 +334,9 @@ func (k *Keys) openKeyUseCeremony(ctx context.Context, options ApprovalOptions, 
 // keyUseEndedError returns the error for a ceremony that has ended while its caller was waiting.
 func keyUseEndedError(use *fsm.KeyUse) error {
 	return &fsm.Error{
-		Code:    fsm.Expired,
-		Message: fmt.Sprintf("the request to %s with key %s has ended without its approvals", use.Action, use.Name),
+		Code: fsm.Expired,
+		Message: fmt.Sprintf("the request to %s with key %s expired or was closed before it was approved",
+			use.Action, use.Name),
 	}
 }
 
@@ -344,7 +345,7 @@ func keyUseDeniedError(ceremony *fsm.Ceremony) error {
 	return &api.Error{
 		Code:    api.CodeNotAllowed,
 		Message: fmt.Sprintf("ceremony %v was denied %s", ceremony.ID, ceremony.Detail),
-		Hint:    "to ask again before it has expired, give another reason",
+		Hint:    "to request approval again before the denied ceremony expires, specify a different reason",
 	}
 }
 
@@ -362,7 +363,8 @@ func (k *Keys) approvalPendingError(view *fsm.View, ceremony *fsm.Ceremony, requ
 		Code: api.CodeUnapproved,
 		Message: fmt.Sprintf("to %s, key %s needs the approval of %s: ceremony %v has %d so far",
 			request.Use.Action, request.Use.Name, approvers, ceremony.ID, len(ceremony.Approvals)),
-		Hint: fmt.Sprintf("approvers run nodectl ceremony approve %v; then send the same request again", ceremony.ID),
+		Hint: fmt.Sprintf("have the approvers run nodectl ceremony approve %v; then send the same request again",
+			ceremony.ID),
 		Pending: &api.Pending{
 			Ceremony:     ceremony.ID.String(),
 			Approvals:    len(ceremony.Approvals),

@@ -164,10 +164,10 @@ func TestASecondRequestOfUsesIsNotTakenForTheFirst(t *testing.T) {
 		if same, err := request("1.4", 0); same.ID != first.ID {
 			t.Errorf("the same request: %+v, %v", same, err)
 		}
-		refused("1.5", 0, "2 of 2 uses")
-		refused("1.4", 7200, "2 of 2 uses")
+		refused("1.5", 0, "2 of 2 operations")
+		refused("1.4", 7200, "2 of 2 operations")
 		clustertest.Must(f.t, sign(ctx, app, "k", "one"))
-		refused("1.4", 0, "1 of 2 uses")
+		refused("1.4", 0, "1 of 2 operations")
 		clustertest.Must(f.t, sign(ctx, app, "k", "two"))
 		if next, err := request("1.5", 0); err != nil || next.State != api.CeremonyOpen {
 			t.Errorf("after the last use: %+v, %v", next, err)

@@ -51,19 +51,21 @@ func ExplainNoAttestation(view *fsm.View, version *fsm.Version) (code, reason st
 
 	switch {
 	case len(version.Material.Public) == 0:
-		return "symmetric", "devices sign statements only for key pairs"
+		return "symmetric", "devices attest only key pairs, not symmetric keys"
 	case !version.State.Live():
-		return "destroyed", "the version is destroyed, which also removes its statement"
+		return "destroyed", "the version is destroyed, which also removes its attestation"
 	case version.Foreign(): // originates outside the cluster
-		return "imported", "the version was imported without a statement"
+		return "imported", "the version was imported without an attestation"
 	case isGeneratorKnown && !devicekind.Named(kind).Attests:
-		return "device", fmt.Sprintf("it was made in device %s, and devices of kind %s give no statement", serial, kind)
+		return "device", fmt.Sprintf("the key was generated in device %s, and devices of kind %s do not attest keys",
+			serial, kind)
 	case view.CommandVersion() < fsm.MinCommandVersion(fsm.KindKeyAttest):
-		return "upgrade", "the cluster stores no statements yet. If a card signed one, its node keeps it " +
+		return "upgrade", "the cluster cannot store attestations yet. If a card signed one, its node keeps it " +
 			"until you run nodectl cluster upgrade"
 	}
-	return "missing", "no node has stored a statement. The node of the device may be stopped, the device may sign " +
-		"none, its reader may have cut the answer, or the key left the card under release 0.3.0 or older"
+	return "missing", "no node has stored an attestation. The device's node may be stopped, the device may not " +
+		"attest keys, its card reader may have truncated the response, " +
+		"or the key was removed from the card under release 0.3.0 or older"
 }
 
 // deviceKindBySerial returns the kind of the current or former device with the given serial number,

@@ -32,7 +32,7 @@ func (k *Keys) SetCertificate(
 	if len(der) > fsm.MaxChainCertificates || len(slices.Concat(der...)) > fsm.MaxChainBytes {
 		return &api.Error{
 			Code: api.CodeTooLarge,
-			Message: fmt.Sprintf("a chain has %d certificates and %d bytes at most",
+			Message: fmt.Sprintf("the certificate chain is too large: the limits are %d certificates and %d bytes",
 				fsm.MaxChainCertificates, fsm.MaxChainBytes),
 			Hint: "leave out the root, and certificates that belong to other chains",
 		}
@@ -51,7 +51,7 @@ func (k *Keys) SetCertificate(
 		return err
 	}
 	if key.Type.Symmetric() {
-		return local.BadRequest("key %s is of type %s: only a key pair has a certificate", name, key.Type)
+		return local.BadRequest("key %s is of type %s: only a key pair can have a certificate", name, key.Type)
 	}
 	chain, err := certs.ParseChain(version.Material.Public, der)
 	if err != nil {

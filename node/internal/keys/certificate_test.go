@@ -52,7 +52,7 @@ func TestAKeyKeepsItsCertificate(t *testing.T) {
 			"is for another key":   {"k", foreign},
 			"is not the issuer":    {"k", [][]byte{chain[0], foreign[1]}},
 			"certificate 2":        {"k", [][]byte{chain[0], []byte("rubbish")}},
-			"bytes at most":        {"k", [][]byte{chain[0], make([]byte, fsm.MaxChainBytes)}},
+			"chain is too large":   {"k", [][]byte{chain[0], make([]byte, fsm.MaxChainBytes)}},
 			"only a key pair":      {"aes", chain},
 			"has no version 2":     {"k@2", chain},
 			"there is no key lost": {"lost", chain},

@@ -38,7 +38,10 @@ func (k *Keys) awaitCopies(ctx context.Context, plan *versionPlan, version *fsm.
 		key, ok := view.KeyByID(version.Key)
 		if !ok || key.Name != plan.key.Name {
 			// The caller has reused the ID of a request that concerned a different key.
-			return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", plan.requestID)}
+			return &fsm.Error{
+				Code:    fsm.Conflict,
+				Message: fmt.Sprintf("request ID %s was already used for a different key", plan.requestID),
+			}
 		}
 
 		// If one copy is enough, it is the one in the device that created the version.
@@ -53,13 +56,13 @@ func (k *Keys) awaitCopies(ctx context.Context, plan *versionPlan, version *fsm.
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			detail := "and no other could hold it now"
+			detail := "no other device can load it now"
 			if names := membersMissingCopy(view, key, version); len(names) > 0 {
-				detail = "not yet " + strings.Join(names, ", ")
+				detail = "waiting for " + strings.Join(names, ", ")
 			}
 			return &OutcomeUnknownError{
 				Request: plan.requestID,
-				Cause: fmt.Errorf("the key is committed, and %d of %d devices hold it, %s: %w",
+				Cause: fmt.Errorf("the key is committed, but only %d of %d devices hold it (%s): %w",
 					have, want, detail, context.Cause(ctx)),
 			}
 		}

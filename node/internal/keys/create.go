@@ -103,7 +103,7 @@ func (k *Keys) rotate(
 		return 0, operr.Wrap(err, "rotate key")
 	}
 	if name != key.Name {
-		return 0, operr.Wrap(local.BadRequest("rotate wants a key's name, without a version"), "rotate key")
+		return 0, operr.Wrap(local.BadRequest("specify the key's name without a version"), "rotate key")
 	}
 
 	// TakesVersions is false if deletions prevent the key from getting a new version. The retry of a
@@ -146,10 +146,11 @@ func newestDeletedError(view *fsm.View, key *fsm.Key, newest *fsm.Version) error
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("key %s is %s", key.Name, newest.State)}
 	}
 	message := fmt.Sprintf(
-		"the newest version of key %s is %s, and to add one after it takes command version %d: nodectl cluster upgrade",
+		"the newest version of key %s is %s, and adding another requires command version %d: "+
+			"run nodectl cluster upgrade",
 		key.Name, newest.State, fsm.RotateAfterDeleteSince)
 	if newest.State == fsm.Pending {
-		message += fmt.Sprintf("; or call the deletion off first: nodectl key undelete %s@%d", key.Name, newest.N)
+		message += fmt.Sprintf(", or first cancel the deletion with nodectl key undelete %s@%d", key.Name, newest.N)
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: message}
 }
@@ -261,7 +262,7 @@ func (k *Keys) checkCanCreate(view *fsm.View, plan *versionPlan, body *fsm.KeyCr
 		return local.BadRequest("%v", err)
 	}
 	if body.Usage&^fsm.SupportedVerbs(body.Type) != 0 {
-		return local.BadRequest("usage of a key of type %s: one or more of %s",
+		return local.BadRequest("the usage of a key of type %s must be one or more of %s",
 			body.Type, fsm.SupportedVerbs(body.Type))
 	}
 
@@ -275,14 +276,14 @@ func (k *Keys) checkCanCreate(view *fsm.View, plan *versionPlan, body *fsm.KeyCr
 		return &fsm.Error{
 			Code: fsm.NotAllowed,
 			Message: fmt.Sprintf(
-				"a key of type %s needs the legacy permission, for the key and in the cluster's policy", body.Type),
+				"a key of type %s needs the legacy permission, both on the key and in the cluster's policy", body.Type),
 		}
 	}
 	// An existing key with the same ID was created by an earlier attempt at this request.
 	if existing, ok := view.Key(body.Name); ok && existing.ID != plan.key.ID {
 		return &fsm.Error{
 			Code:    fsm.Exists,
-			Message: fmt.Sprintf("there is a key %s already: names are not used again", body.Name),
+			Message: fmt.Sprintf("key %s already exists: a name cannot be reused, even after deletion", body.Name),
 		}
 	}
 	if err := view.CheckSpelling(body.Name); err != nil { // rejects a name that differs only in case

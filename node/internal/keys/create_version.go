@@ -121,7 +121,7 @@ func (k *Keys) commitSyncAndFinish(
 		return nil, &OutcomeUnknownError{
 			Request: plan.requestID,
 			Cause: fmt.Errorf(
-				"the key is committed, but the device did not say that its own copy is durable: %w", syncErr),
+				"the key is committed, but the device did not confirm that its own copy is durable: %w", syncErr),
 		}
 	}
 	return version, k.finishCreation(ctx, plan, version)
@@ -134,7 +134,10 @@ func (k *Keys) finishCreation(ctx context.Context, plan *versionPlan, version *f
 	// The caller may have reused the ID of another request, for example by sending an import with the
 	// ID of an earlier Create. If plan.source is nil, matchesVersion requires a generated version.
 	if !plan.source.matchesVersion(version) {
-		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf("request %s made another key", plan.requestID)}
+		return &fsm.Error{
+			Code:    fsm.Conflict,
+			Message: fmt.Sprintf("request ID %s was already used for a different key", plan.requestID),
+		}
 	}
 	if err := k.node.AwaitAudit(ctx); err != nil {
 		return &OutcomeUnknownError{Request: plan.requestID, Cause: err}
@@ -195,7 +198,7 @@ func (k *Keys) commitVersion(ctx context.Context, plan *versionPlan, created *un
 	}
 
 	if err == nil {
-		err = fmt.Errorf("committed, but not in this node's state: %w", replog.ErrOutcomeUnknown)
+		err = fmt.Errorf("the key was committed, but is not in this node's state: %w", replog.ErrOutcomeUnknown)
 	}
 	if !local.IsKnownNotAppended(err) { // neither refused nor certainly absent from the log
 		k.device.Slots().ReleaseOrphan(created.slot, created.tag, created.object)
@@ -210,9 +213,10 @@ func (k *Keys) commitVersion(ctx context.Context, plan *versionPlan, created *un
 	if isRefused {
 		switch {
 		case view.IsFormer(created.material.KCV) && !plan.source.isUnderFormerDKEK():
-			err = fmt.Errorf("%w, and the key was made under the former one", device.ErrRekey)
+			err = fmt.Errorf("%w, and the key was wrapped under the former DKEK", device.ErrRekey)
 		case created.material.Incarnation < view.Incarnation():
-			err = replog.WrapNotAppended(fmt.Errorf("a new incarnation has begun: %s", refusal.Message))
+			err = replog.WrapNotAppended(
+				fmt.Errorf("the cluster was recovered or restored during the request: %s", refusal.Message))
 		}
 	}
 	k.discardObject(ctx, plan, created)

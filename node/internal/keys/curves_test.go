@@ -43,7 +43,7 @@ func TestGenericCurvesRequireTheUpgrade(t *testing.T) {
 		})
 		ctx, m, c := t.Context(), f.Leader(), f.OperatorConfig(0).Client
 		for _, keyType := range []hsm.KeyType{hsm.ECDSAP192, hsm.ECDSASecp256k1} {
-			want := string(keyType) + " yet: once all members run this build, enable it with nodectl cluster upgrade"
+			want := string(keyType) + ": once all members have this build, run nodectl cluster upgrade"
 			_, err := m.CreateKey(ctx, node.KeySpec{Name: "k", Type: keyType, Legacy: true})
 			wantErrorWith(t, err, want)
 			file, _ := f.KeyOfExistingCard(keyType)

@@ -32,14 +32,14 @@ func (k *Keys) chooseBlobKind(view *fsm.View, plan *versionPlan) error {
 		return checkEnoughReprovisioned(view, plan, eligible, copies)
 	}
 
-	hint := "add a node, or ask for fewer copies: " + fewerCopiesCommand(view, plan, max(1, len(eligible)))
+	hint := "add a node, or require fewer copies: " + fewerCopiesCommand(view, plan, max(1, len(eligible)))
 	if alternatives := device.MembersThatCanGenerate(view, plan.key.Type, copies); len(alternatives) > 0 {
-		hint = "make it at " + strings.Join(alternatives, " or ") + ": nodectl --addr"
+		hint = "create the key on " + strings.Join(alternatives, " or ") + " with nodectl --addr"
 	}
 	return &fsm.Error{
 		Code: fsm.WrongState,
-		Message: fmt.Sprintf("%d copies are wanted, and a key of type %s that %s makes, wrapped as %q, "+
-			"can live in %s: %s; %s",
+		Message: fmt.Sprintf("%d copies are required, but a key of type %s created on %s, wrapped as %q, "+
+			"can be loaded by %s: %s; %s",
 			copies, plan.key.Type, k.node.Name(), plan.blobKind, words.Count(len(eligible), "device"),
 			device.DescribeEligibility(view, plan.key.Type, plan.blobKind), hint),
 	}
@@ -93,7 +93,7 @@ func (k *Keys) suggestOtherDevices(plan *versionPlan, err error) error {
 	if len(names) == 0 {
 		return err
 	}
-	return fmt.Errorf("the devices of %s can make it, so make it there; that of %s cannot: %w",
+	return fmt.Errorf("create the key on another node (%s), because the device of %s cannot generate it: %w",
 		strings.Join(names, ", "), k.node.Name(), err)
 }
 
@@ -122,12 +122,12 @@ func checkEnoughReprovisioned(view *fsm.View, plan *versionPlan, eligible []dkek
 		reprovisioned--
 		unforwardable := isRestrictedToClients(&plan.key) || view.Rule(plan.key.Name).RequiresApproval()
 		if plan.source == nil && unforwardable {
-			return fmt.Errorf("%w, and this key is used only at the node that is asked: %s needs the new one first",
+			return fmt.Errorf("%w, and operations with this key cannot be forwarded, so %s needs the new DKEK first",
 				device.ErrRekey, member.Name)
 		}
 	}
 	if copies > 1 && reprovisioned < copies {
-		return fmt.Errorf("%w: %d copies are wanted, and %s the new one",
+		return fmt.Errorf("%w: %d copies are required, but %s the new DKEK",
 			device.ErrRekey, copies, words.Count(reprovisioned, "device has", "devices have"))
 	}
 	return nil

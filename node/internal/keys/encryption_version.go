@@ -47,13 +47,13 @@ func (k *Keys) chooseEncryptionVersion(view *fsm.View, key *fsm.Key, requested u
 		// need this very operation to replay it.
 		return number, nil
 	}
-	advice := "and no other version can be used instead"
+	advice := "no other version can be used instead"
 	if fallback > 0 {
 		advice = fmt.Sprintf("use %s@%d instead", key.Name, fallback)
 	}
-	return 0, fmt.Errorf("node: %s@%d does not encrypt: "+
-		"the host was restored from a backup that lacks or deletes that version, "+
-		"and what it encrypts would be lost; %s: %w", key.Name, number, advice, restoredErr)
+	return 0, fmt.Errorf("node: cannot encrypt with %s@%d: "+
+		"the host program was restored from a backup in which that version is missing or deleted, "+
+		"so the encrypted data would be lost; %s: %w", key.Name, number, advice, restoredErr)
 }
 
 // newestRetainedVersion returns the number of the newest version of key that is enabled in view and

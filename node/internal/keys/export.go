@@ -37,7 +37,7 @@ func (k *Keys) ExportTerms(
 		return nil, err
 	}
 	// Exports require the same command version as imports.
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImport, "an export of a key"); err != nil {
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImport, "key exports"); err != nil {
 		return nil, err
 	}
 	name, _, err := SplitVersion(ref)
@@ -57,11 +57,11 @@ func (k *Keys) ExportTerms(
 			return err
 		case !keyblob.TypeOf(key.Type.Family()).OfVendor(): // not a type that a SmartCard-HSM reads
 			return local.BadRequest(
-				"key %s is of type %s, which no SmartCard-HSM supports, so nothing could read its file",
+				"cannot export key %s: exported files are for a SmartCard-HSM, which does not support type %s",
 				key.Name, key.Type)
 		case version.Material.BlobKind != hsm.BlobSmartCardHSM:
 			return local.BadRequest(
-				"%s@%d is wrapped as %q, not as a SmartCard-HSM does it, so nothing could read its file",
+				"cannot export %s@%d: it is wrapped as %q, a format that a SmartCard-HSM cannot read",
 				key.Name, version.N, version.Material.BlobKind)
 		case !version.State.Live():
 			return &fsm.Error{
@@ -95,7 +95,7 @@ func (k *Keys) Export(ctx context.Context, caller local.Caller, id fsm.CeremonyI
 	if err != nil {
 		return nil, operr.Wrap(err, "export key")
 	}
-	if err := requireOperatorOrHost(view, caller, "exports"); err != nil {
+	if err := requireOperatorOrHost(view, caller, "export"); err != nil {
 		return nil, operr.Wrap(err, "export key")
 	}
 	verified, version, err := k.verifyExportApproval(view, caller, id)
@@ -138,12 +138,12 @@ func (k *Keys) verifyExportApproval(
 	ceremony := verified.Row // the record in the replicated state
 	switch outcome := ceremony.Outcome; {
 	case verified.Request.Kind != fsm.CeremonyKeyExport || export == nil:
-		return nil, nil, local.BadRequest("ceremony %v exports no key", id)
+		return nil, nil, local.BadRequest("ceremony %v is not a key export", id)
 	case export.To != caller.Fingerprint:
 		recipient, _ := local.LookupCaller(view, export.To)
 		return nil, nil, &fsm.Error{
 			Code:    fsm.NotAllowed,
-			Message: fmt.Sprintf("ceremony %v lets the key out only to %s (%s)", id, recipient.Name, export.To),
+			Message: fmt.Sprintf("ceremony %v permits the export only to %s (%s)", id, recipient.Name, export.To),
 		}
 	case outcome != fsm.OutcomeOpen && outcome != fsm.OutcomeSuccess: // success: it was fetched before
 		return nil, nil, &fsm.Error{
@@ -175,7 +175,7 @@ func precheckExportCeremony(view *fsm.View, id fsm.CeremonyID) error {
 	case !ok:
 		return local.CeremonyNotFound(id)
 	case ceremony.Kind != fsm.CeremonyKeyExport:
-		return local.BadRequest("ceremony %v is a %s and exports no key", id, ceremony.Kind)
+		return local.BadRequest("ceremony %v is of kind %s, not a key export", id, ceremony.Kind)
 	case !isCeremonyApproved(ceremony) && ceremony.Outcome == fsm.OutcomeOpen:
 		return &fsm.Error{
 			Code: fsm.WrongState,
@@ -197,7 +197,7 @@ func (k *Keys) buildExportFile(
 ) ([]byte, error) {
 	key, ok := view.KeyByID(export.Key)
 	if !ok {
-		return nil, local.NotFound("key %s is gone", export.Name)
+		return nil, local.NotFound("key %s no longer exists", export.Name)
 	}
 	public, err := device.VersionPublicKey(version)
 	if err != nil {
@@ -222,7 +222,7 @@ func (k *Keys) buildExportFile(
 
 	loaded, err := k.device.Slots().AcquireKey(ctx, key, version, true /* evict */)
 	if err != nil {
-		return nil, fmt.Errorf("the key must sign its certificate request in this node's device: %w", err)
+		return nil, fmt.Errorf("cannot load the key into this node's device to sign its certificate request: %w", err)
 	}
 	defer k.device.Slots().ReleaseKey(loaded)
 	options := hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256}

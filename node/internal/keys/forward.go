@@ -84,7 +84,8 @@ const inputErrorTooLarge = "size"
 
 // errNotForwardable rejects a forwarded operation because its key has an approval rule or is
 // restricted to specific clients.
-var errNotForwardable = fmt.Errorf("%w: its callers must ask this node themselves", local.ErrForbidden)
+var errNotForwardable = fmt.Errorf("%w: the operation cannot be forwarded, so send it to this node directly",
+	local.ErrForbidden)
 
 // isDeviceLimitation reports whether err means that the device is working, but is not capable of an
 // operation that another device may be able to perform.
@@ -224,7 +225,7 @@ func (k *Keys) resolveForwardedCaller(from *fsm.Member, fingerprint dkek.Fingerp
 		return local.Caller{Fingerprint: fingerprint}, err
 	}
 	if caller.Kind == local.CallerMember && fingerprint != from.Fingerprint {
-		return caller, fmt.Errorf("%w: a member may ask only for itself or for a client", local.ErrForbidden)
+		return caller, fmt.Errorf("%w: a member cannot forward a request for another member", local.ErrForbidden)
 	}
 	return caller, nil
 }
@@ -273,7 +274,7 @@ func (k *Keys) newForwardResponse(result OperationResult) ForwardResponse {
 // the member from has forwarded for caller.
 func checkForwardable(auth *authorisedOp, from *fsm.Member, caller local.Caller) error {
 	if caller.Fingerprint != from.Fingerprint && isRestrictedToClients(auth.key) {
-		return fmt.Errorf("key %s names its clients: %w", auth.key.Name, errNotForwardable)
+		return fmt.Errorf("key %s is restricted to specific clients: %w", auth.key.Name, errNotForwardable)
 	}
 	if auth.rule != nil {
 		return fmt.Errorf("key %s needs approvals: %w", auth.key.Name, errNotForwardable)
@@ -286,7 +287,7 @@ func checkForwardable(auth *authorisedOp, from *fsm.Member, caller local.Caller)
 func (k *Keys) performForwardedRandom(ctx context.Context, caller local.Caller,
 	count int) (resp ForwardResponse, err error) {
 	if count < 1 || count > hsm.MaxRandom {
-		return resp, local.BadRequest("random: want 1 to %d bytes", hsm.MaxRandom)
+		return resp, local.BadRequest("the number of random bytes must be between 1 and %d", hsm.MaxRandom)
 	}
 	view, _, err := k.node.RecentView(ctx)
 	if err != nil {

@@ -147,7 +147,7 @@ func (k *Keys) prepareDevice(ctx context.Context, plan *versionPlan) error {
 	// During a rekey, a device with the former DKEK may only import keys that are wrapped under that DKEK.
 	// isUnderFormerDKEK is false for a nil source.
 	if k.device.HasFormerDKEK(view) && !plan.source.isUnderFormerDKEK() {
-		return fmt.Errorf("%w, and device %s makes no keys until it has the new one",
+		return fmt.Errorf("%w, and device %s cannot create keys until it has the new DKEK",
 			device.ErrRekey, k.device.Serial())
 	}
 	var blobKind string // the format of the imported blob; empty for a generated key
@@ -262,7 +262,7 @@ func (k *Keys) wrapIntoMaterial(ctx context.Context, plan *versionPlan, created 
 		return err
 	}
 	if len(blob) > fsm.MaxBlobBytes {
-		return fmt.Errorf("the wrapped key has %d bytes: %d at most", len(blob), fsm.MaxBlobBytes)
+		return fmt.Errorf("the wrapped key is too large: %d bytes, and the limit is %d", len(blob), fsm.MaxBlobBytes)
 	}
 
 	health := k.device.Health()
@@ -280,7 +280,7 @@ func (k *Keys) wrapIntoMaterial(ctx context.Context, plan *versionPlan, created 
 		return err
 	}
 	if created.object.Public == nil {
-		return errors.New("the device gave no public key")
+		return errors.New("the device returned no public key")
 	}
 	created.material.Public, err = keytype.MarshalPublic(created.object.Public)
 	return err

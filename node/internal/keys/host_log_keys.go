@@ -71,7 +71,7 @@ func (k *Keys) recordHostLogKey(caller local.Caller, op *Operation) {
 // checkRuleAllowed returns an error if the named key must not get an approval rule, because the host
 // may need it for its log.
 func (l *HostLogKeys) checkRuleAllowed(name string) error {
-	return l.checkNotNeeded(name, "approvals need that log, so with a rule the program could not start again")
+	return l.checkNotNeeded(name, "approvals need that log, so a rule would prevent the program from starting")
 }
 
 // checkNotNeeded returns an error if the named key is a configured or an observed log key. The message
@@ -80,14 +80,14 @@ func (l *HostLogKeys) checkNotNeeded(name, consequence string) error {
 	if slices.Contains(l.configured, name) {
 		return &fsm.Error{
 			Code:    fsm.WrongState,
-			Message: fmt.Sprintf("the program around this node needs key %s for its log: %s", name, consequence),
+			Message: fmt.Sprintf("the host program needs key %s for its Raft log: %s", name, consequence),
 		}
 	}
 	if _, ok := l.observed.Load(name); ok {
 		return &fsm.Error{
 			Code: fsm.WrongState,
-			Message: fmt.Sprintf("the program around this node uses key %s, and may need it for its log: "+
-				"%s. If the log needs other keys only, name those in node.Config.LogKeys", name, consequence),
+			Message: fmt.Sprintf("the host program uses key %s, and may need it for its Raft log: "+
+				"%s. If the log needs only other keys, list those in node.Config.LogKeys", name, consequence),
 		}
 	}
 	return nil
@@ -122,9 +122,9 @@ func (k *Keys) checkNotActiveLogKey(ctx context.Context, name string, number uin
 	}
 	return &fsm.Error{
 		Code: fsm.WrongState,
-		Message: fmt.Sprintf("the program around this node needs %s@%d for its log, "+
+		Message: fmt.Sprintf("the host program needs %s@%d for its Raft log, "+
 			"and could neither write nor start without it: "+
-			"rotate the key, let every member wrap its data keys again, and then disable or delete the older version",
+			"rotate the key, let every member rewrap its data keys, and then disable or delete the older version",
 			name, key.Newest),
 	}
 }
@@ -159,7 +159,7 @@ func (k *Keys) hasLogKeyExemption(view *fsm.View, caller local.Caller, key *fsm.
 // its log has not started, the host may be locked out, so the error also points to the exemption.
 func (k *Keys) wrongStateError(caller local.Caller, message string) *fsm.Error {
 	if k.isHostBeforeLogStart(caller) {
-		message += ", and that cannot be dealt with before the program's log is attached: " +
+		message += ", which cannot be resolved until the host program's Raft log is attached: " +
 			"if the log needs this key, see Node.PlanLogKey"
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: message}

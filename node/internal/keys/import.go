@@ -98,7 +98,8 @@ func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSp
 		return 0, operr.Wrap(err, "import key %s", spec.Name)
 	}
 	if err := k.storeImportedCertificate(ctx, caller, version, file.Certificate); err != nil {
-		k.node.Logger().Warn("keys: the certificate of an imported key is not stored", "key", spec.Name, "reason", err)
+		k.node.Logger().Warn("keys: the key was imported, but its certificate could not be stored",
+			"key", spec.Name, "reason", err)
 	}
 	return version.N, nil
 }
@@ -109,7 +110,7 @@ func (k *Keys) planImport(
 	ctx context.Context, caller local.Caller, spec ImportSpec, source *importSource,
 ) (plan *versionPlan, err error) {
 	if spec.RotateEvery != 0 {
-		return nil, local.BadRequest("an import takes no schedule: set it afterwards")
+		return nil, local.BadRequest("an import cannot set a rotation schedule: set it after the import")
 	}
 	file := source.file
 	if spec.Type, err = resolveImportType(file, spec.Type); err != nil {
@@ -122,7 +123,7 @@ func (k *Keys) planImport(
 	if err != nil {
 		return nil, err
 	}
-	if err := requireOperatorOrHost(view, caller, "imports"); err != nil {
+	if err := requireOperatorOrHost(view, caller, "import"); err != nil {
 		return nil, err
 	}
 	if err := k.awaitImportSupport(ctx, spec); err != nil {
@@ -167,7 +168,7 @@ func (k *Keys) planImport(
 // awaitImportSupport waits until the cluster's command version supports imports, and each of the
 // features that spec uses.
 func (k *Keys) awaitImportSupport(ctx context.Context, spec ImportSpec) error {
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImport, "an import of a key"); err != nil {
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImport, "key imports"); err != nil {
 		return err
 	}
 	if err := k.node.AwaitKeyNameSupport(ctx, spec.Name); err != nil {
@@ -177,7 +178,7 @@ func (k *Keys) awaitImportSupport(ctx context.Context, spec ImportSpec) error {
 		return err
 	}
 	if spec.KeepNumber {
-		if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImportAt, "versions under their own numbers"); err != nil {
+		if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImportAt, "imports that keep version numbers"); err != nil {
 			return err
 		}
 	}
@@ -185,7 +186,7 @@ func (k *Keys) awaitImportSupport(ctx context.Context, spec ImportSpec) error {
 		return k.node.AwaitCommandVersion(ctx, fsm.ImportHistorySince, "an import with a creation time, mark or hash")
 	}
 	if spec.Older || spec.Weak != "" {
-		return k.node.AwaitCommandVersion(ctx, fsm.ExposureSince, "an import of a version as older or weak")
+		return k.node.AwaitCommandVersion(ctx, fsm.ExposureSince, "marking an import as weak or older than the DKEK")
 	}
 	return nil
 }
@@ -195,8 +196,8 @@ func (k *Keys) awaitImportSupport(ctx context.Context, spec ImportSpec) error {
 func ruleBoundNameError(name string) error {
 	return &fsm.Error{
 		Code: fsm.NotAllowed,
-		Message: fmt.Sprintf("this is a version of key %s, which needs approvals: it comes back under that name only",
-			name),
+		Message: fmt.Sprintf("this is a version of key %s, which needs approvals, "+
+			"so it cannot be imported under another name", name),
 	}
 }
 
@@ -206,7 +207,8 @@ func ruleBoundNameError(name string) error {
 func resolveImportType(file *keyfile.Key, requested hsm.KeyType) (hsm.KeyType, error) {
 	switch {
 	case requested == "" && file.Type == "":
-		return "", local.BadRequest("the file does not say which type of key of %s it holds: give it", file.Family)
+		return "", local.BadRequest("cannot determine the exact type of the %s key in the file: specify the type",
+			file.Family)
 	case requested == "":
 		return file.Type, nil
 	case !file.MayHold(requested):
@@ -214,13 +216,13 @@ func resolveImportType(file *keyfile.Key, requested hsm.KeyType) (hsm.KeyType, e
 		if actual == "" {
 			actual = string(file.Family)
 		}
-		return "", local.BadRequest("the file holds a key of %s, not of type %.40s", actual, requested)
+		return "", local.BadRequest("the file's key is of type %s, not %.40s", actual, requested)
 	}
 	return requested, nil
 }
 
 // requireOperatorOrHost returns an error unless caller is an operator or the host program. action is
-// the verb for the error message, "imports" or "exports".
+// the verb for the error message, "import" or "export".
 //
 // Permission to create keys is not enough for an import. A client that obtained a blob, for example
 // from a backup, could otherwise use that key under a name of its own. The host program gains nothing
@@ -232,7 +234,7 @@ func requireOperatorOrHost(view *fsm.View, caller local.Caller, action string) e
 	if _, ok := view.Operator(caller.Fingerprint); ok && caller.Kind == local.CallerOperator {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.NotAllowed, Message: "only an operator " + action + " keys"}
+	return &fsm.Error{Code: fsm.NotAllowed, Message: "only an operator can " + action + " keys"}
 }
 
 // planImportTarget returns the plan for the version that spec describes: one with a freely chosen
@@ -245,7 +247,7 @@ func (k *Keys) planImportTarget(view *fsm.View, caller local.Caller, spec Import
 	case spec.KeepNumber:
 		return k.planImportAtNumber(view, caller, spec)
 	case spec.Reserved != 0:
-		return nil, local.BadRequest("numbers are reserved only by an import that keeps its number")
+		return nil, local.BadRequest("an import can reserve version numbers only if it keeps its own version number")
 	case spec.Version > 1:
 		return k.planImportAsNext(view, caller, spec)
 	default:
@@ -337,13 +339,14 @@ func (k *Keys) planImportAsNext(view *fsm.View, caller local.Caller, spec Import
 	hasKeySettings := spec.Usage != 0 || len(spec.Labels) > 0 || hasPolicy || spec.Legacy
 	switch {
 	case spec.Name != key.Name:
-		return nil, local.BadRequest("give the name of the key without a version, and the version separately")
+		return nil, local.BadRequest("specify the key's name without a version, and the version separately")
 	case hasKeySettings:
 		return nil, local.BadRequest(
-			"usage, labels, copies, clients and legacy are set for a whole key: a further version has those of %s",
+			"cannot set usage, labels, copies, clients or legacy for a new version: it inherits them from key %s",
 			key.Name)
 	case spec.Type != key.Type:
-		return nil, local.BadRequest("key %s is of type %s, the file's of type %s", key.Name, key.Type, spec.Type)
+		return nil, local.BadRequest("key %s is of type %s, but the file's key is of type %s",
+			key.Name, key.Type, spec.Type)
 	case !isRetry && spec.Version != key.Next():
 		return nil, &fsm.Error{
 			Code:    fsm.WrongState,
@@ -356,8 +359,8 @@ func (k *Keys) planImportAsNext(view *fsm.View, caller local.Caller, spec Import
 		// it with a key that is known outside.
 		return nil, &fsm.Error{
 			Code: fsm.WrongState,
-			Message: fmt.Sprintf("%s@%d was made in this cluster, and an import cannot replace it: "+
-				"import the key under a name of its own", key.Name, newest.N),
+			Message: fmt.Sprintf("%s@%d was generated in this cluster, and an import cannot replace it: "+
+				"import the key under a new name", key.Name, newest.N),
 		}
 	}
 
@@ -400,8 +403,7 @@ func (k *Keys) checkAESSizeKnown(view *fsm.View, file *keyfile.Key) error {
 		return nil
 	}
 	return local.BadRequest(
-		"device %s cannot tell aes-192 from aes-256 in a bare blob, the devices of %s can: import it there; "+
-			"or if they are not available, and you are certain of the type, "+
-			"import it with nodectl key import --trust-type",
+		"device %s cannot tell aes-192 from aes-256 in this wrapped key: import it on a node whose device can (%s). "+
+			"If none is available and you are certain of the type, use nodectl key import --trust-type",
 		k.device.Serial(), strings.Join(capable, ", "))
 }

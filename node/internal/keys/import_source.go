@@ -93,7 +93,7 @@ func (s *importSource) matchesVersion(version *fsm.Version) bool {
 func (s *importSource) explainUnwrapError(err error) error {
 	switch {
 	case errors.Is(err, hsm.ErrBadBlob):
-		return local.BadRequest("the device refuses the blob in the file: %v", err)
+		return local.BadRequest("the device rejected the wrapped key in the file: %v", err)
 	case errors.Is(err, hsm.ErrWrongDKEK):
 		return &fsm.Error{Code: fsm.Conflict, Message: err.Error()}
 	}
@@ -104,7 +104,7 @@ func (s *importSource) explainUnwrapError(err error) error {
 // a public key, that public key.
 func (s *importSource) checkMatchesObject(object hsm.Object, wantType hsm.KeyType) error {
 	if expected, ok := s.file.Public.(interface{ Equal(crypto.PublicKey) bool }); ok && !expected.Equal(object.Public) {
-		return local.BadRequest("the certificate in the file is for another key than the blob")
+		return local.BadRequest("the certificate in the file does not match the wrapped key")
 	}
 	if object.Type != wantType {
 		return local.BadRequest("the file's key is of type %s, not %s", object.Type, wantType)
@@ -124,14 +124,14 @@ func checkImportable(view *fsm.View, source *importSource) error {
 		// This node wrapped the key itself, under a DKEK that a rekey has replaced.
 		return &fsm.Error{
 			Code:    fsm.Conflict,
-			Message: "the DKEK was replaced meanwhile: import the key again, at a node that has the new one",
+			Message: "the DKEK was replaced during the import: import the key again on a node that has the new DKEK",
 		}
 	}
 	if kcv := dkek.KCV(file.KCV); kcv != proven.KCV && !source.underFormerDKEK {
 		return &fsm.Error{
 			Code: fsm.Conflict,
-			Message: fmt.Sprintf("the key is wrapped under a DKEK with check value %v, the cluster's is %v: "+
-				"only a device that has the other DKEK unwraps it", kcv, proven.KCV),
+			Message: fmt.Sprintf("the key is wrapped under a DKEK with check value %v, but the cluster's is %v: "+
+				"only a device that has the other DKEK can unwrap it", kcv, proven.KCV),
 		}
 	}
 	duplicate, ok := findVersionByFile(view, file)
@@ -217,7 +217,7 @@ func duplicateKeyError(view *fsm.View, existing *fsm.Version) error {
 	return &fsm.Error{
 		Code: fsm.Exists,
 		Message: fmt.Sprintf(
-			"this key is %s@%d, which is %s: a key is imported once, and one that was destroyed stays destroyed",
+			"this key is identical to %s@%d, which is %s: a key cannot be added twice, even after it is destroyed",
 			name, existing.N, existing.State),
 	}
 }

@@ -106,7 +106,7 @@ func TestAnOlderClusterMakesNoKeyOfANewType(t *testing.T) {
 		clustertest.Must(t, err)
 		for _, keyType := range []hsm.KeyType{hsm.HMAC256, hsm.MLDSA65} {
 			_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: keyType})
-			if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "does not have keys of type "+string(keyType)+" yet: upgrade") {
+			if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "does not support keys of type "+string(keyType)+": upgrade") {
 				t.Error(err)
 			}
 		}

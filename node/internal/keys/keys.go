@@ -208,7 +208,7 @@ func SplitVersion(ref string) (name string, version uint64, err error) {
 	}
 	version, err = strconv.ParseUint(digits, 10, 64)
 	if err != nil || version == 0 || len(digits) > maxVersionDigits {
-		return "", 0, local.BadRequest("key %.140q: want NAME or NAME@VERSION", ref)
+		return "", 0, local.BadRequest("invalid key reference %.140q: must be NAME or NAME@VERSION", ref)
 	}
 	return name, version, nil
 }

@@ -33,11 +33,11 @@ func (e *notEnabledError) Unwrap() []error {
 	if e.version.State != fsm.Pending { // not pending deletion
 		return []error{e.refusal}
 	}
-	hint := fmt.Sprintf("if the key is still needed, an operator runs nodectl key undelete %s@%d before %s",
+	hint := fmt.Sprintf("if the key is still needed, an operator must run nodectl key undelete %s@%d before %s",
 		e.keyName, e.version.N, local.FromLogTime(e.version.DeleteAfter).Format(time.RFC3339))
 	if e.defaultedToNewest && e.version.N > 1 {
-		hint += fmt.Sprintf("; or, if an older version is enabled, name it, as in %s@%d, "+
-			"or make a new one: nodectl key rotate %[1]s", e.keyName, e.version.N-1)
+		hint += fmt.Sprintf("; or, if an older version is enabled, specify it, as in %s@%d, "+
+			"or create a new version with nodectl key rotate %[1]s", e.keyName, e.version.N-1)
 	}
 	return []error{e.refusal, &api.Error{Code: api.CodeWrongState, Message: e.refusal.Message, Hint: hint}}
 }

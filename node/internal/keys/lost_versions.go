@@ -112,7 +112,10 @@ func (k *Keys) handleLostVersions(
 	}
 	view := k.node.View()
 	if cluster, ok := view.Cluster(); !ok || cluster.Incarnation != request.Incarnation {
-		return lostVersionsResponse{}, &fsm.Error{Code: fsm.Conflict, Message: "this node is in another incarnation"}
+		return lostVersionsResponse{}, &fsm.Error{
+			Code:    fsm.Conflict,
+			Message: "this node and the calling node disagree on the cluster's latest recovery or restore",
+		}
 	}
 
 	if k.device.CheckUsable() != nil {
@@ -217,8 +220,8 @@ func (k *Keys) checkLostVersionConflict(
 	}
 	return &fsm.Error{
 		Code: fsm.WrongState,
-		Message: fmt.Sprintf("%s@%d is a key from before a restore or recovery, which the device of %s keeps aside: "+
-			"adopt it, or delete it at each node to free the name: nodectl device aside --node %[3]s",
+		Message: fmt.Sprintf("%s@%d is a key from before a restore or recovery, and is quarantined on %s: "+
+			"adopt it, or delete it on each node to free the name; see nodectl device quarantine --node %[3]s",
 			plan.key.Name, conflict.Number, conflict.memberName),
 	}
 }
@@ -237,7 +240,7 @@ func (k *Keys) reserveLostNumbers(
 		return key.Next(), ctx.Err() // if ctx is done, the queries may have missed a lost version
 	}
 
-	err := k.node.AwaitKindSupport(ctx, fsm.KindKeyReserve, "a rotation past versions that are kept aside")
+	err := k.node.AwaitKindSupport(ctx, fsm.KindKeyReserve, "rotating a key that has quarantined versions")
 	if err != nil {
 		return 0, err
 	}

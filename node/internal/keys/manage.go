@@ -63,12 +63,12 @@ func (k *Keys) awaitMarkSupport(ctx context.Context) error {
 		if member.ReadsTo < minVersion { // ReadsTo is the highest command version that the member supports
 			return &fsm.Error{
 				Code: fsm.WrongState,
-				Message: fmt.Sprintf("marks take command version %d: upgrade the members that status names",
-					minVersion),
+				Message: fmt.Sprintf("marking key versions requires command version %d: "+
+					"upgrade the members that the cluster status lists as outdated", minVersion),
 			}
 		}
 	}
-	return k.node.AwaitKindSupport(ctx, fsm.KindKeyMarkedState, "marks")
+	return k.node.AwaitKindSupport(ctx, fsm.KindKeyMarkedState, "marking key versions")
 }
 
 // innerKeyChange unwraps a command that has been wrapped to add a mark ([fsm.KeyMarkedState]) or a reason
@@ -117,7 +117,7 @@ func (k *Keys) ScheduleDeletion(
 ) error {
 	// The command counts in milliseconds, so a shorter period would be mistaken for zero.
 	if after != 0 && after < time.Millisecond {
-		return local.BadRequest("delete after %v: want a millisecond or more, or 0 for the policy's wait", after)
+		return local.BadRequest("invalid deletion delay %v: must be at least 1ms, or 0 for the policy's delay", after)
 	}
 	ref, ranges, err := k.parseVersionRanges(ctx, ref)
 	if err != nil {

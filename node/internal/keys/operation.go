@@ -395,7 +395,7 @@ func (k *Keys) Random(ctx context.Context, caller local.Caller, count int) ([]by
 func (k *Keys) authoriseAndRouteRandom(ctx context.Context, caller local.Caller,
 	count int) (result OperationResult, err error) {
 	if count < 1 || count > hsm.MaxRandom {
-		return result, local.BadRequest("random: want 1 to %d bytes", hsm.MaxRandom)
+		return result, local.BadRequest("the number of random bytes must be between 1 and %d", hsm.MaxRandom)
 	}
 	view, _, err := k.recentViewFor(ctx, caller)
 	if err != nil {
@@ -449,7 +449,7 @@ func (k *Keys) recentViewFor(ctx context.Context, caller local.Caller) (*fsm.Vie
 	k.awaitDeviceStartup(ctx)
 	view := k.node.View()
 	if _, ok := view.Cluster(); !ok {
-		return nil, 0, fmt.Errorf("%w: no copy of the state was kept with the host's log: attach the log first",
+		return nil, 0, fmt.Errorf("%w: there is no saved copy of the state: attach the host program's log first",
 			local.ErrStateNotLoaded)
 	}
 	return view, k.node.ViewAge(view), nil

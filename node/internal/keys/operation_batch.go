@@ -72,7 +72,7 @@ func (k *Keys) PerformBatch(ctx context.Context, caller local.Caller, b Batch,
 	}
 	b.Key = name
 	if b.Partial && k.needsApprovals(caller, &b.Operation, number) {
-		return nil, local.BadRequest("key %s needs approvals for each use: send one request for each item", name)
+		return nil, local.BadRequest("key %s needs approvals for each operation: send one request for each item", name)
 	}
 
 	run := &batchRun{Batch: b, keys: k, caller: caller, version: number, startedAt: time.Now()}

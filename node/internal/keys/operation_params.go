@@ -39,10 +39,10 @@ func isLegacyHash(hash crypto.Hash) bool {
 // every type of key.
 func (op *Operation) ValidateSize() error {
 	if limit := MaxInputLen(op.Verb); len(op.Input) > limit {
-		return local.BadRequest("input longer than %d bytes", limit)
+		return local.BadRequest("the input must not be longer than %d bytes", limit)
 	}
 	if len(op.Additional) > api.MaxMessage {
-		return local.BadRequest("additional data longer than %d bytes", api.MaxMessage)
+		return local.BadRequest("the additional data must not be longer than %d bytes", api.MaxMessage)
 	}
 	return nil
 }
@@ -69,7 +69,7 @@ func (op *Operation) normalise(key *fsm.Key) error {
 		err = op.normaliseMAC(key)
 	case fsm.Derive:
 		if op.Hash != 0 || op.Scheme != "" {
-			return local.BadRequest("%s takes no hash and no scheme", op.Verb)
+			return local.BadRequest("%s does not accept a hash or a scheme", op.Verb)
 		}
 		op.normalisePeerKey(key)
 		err = validatePeerKey(keytype.ByName(key.Type), op.Input)
@@ -79,13 +79,13 @@ func (op *Operation) normalise(key *fsm.Key) error {
 	}
 
 	if op.Hash != 0 && !op.Hash.Available() {
-		return local.BadRequest("unknown hash")
+		return local.BadRequest("unknown hash algorithm")
 	}
 	if op.involvesHash(key) && isLegacyHash(op.Hash) && !key.Legacy {
 		return &fsm.Error{
 			Code: fsm.NotAllowed,
-			Message: fmt.Sprintf("SHA-1, MD5 and unnamed digests need the legacy permission, which key %s lacks",
-				key.Name),
+			Message: fmt.Sprintf("SHA-1, MD5 and digests of an unspecified hash need the legacy permission, "+
+				"which key %s does not have", key.Name),
 		}
 	}
 	return nil
@@ -144,9 +144,9 @@ func (op *Operation) normaliseMAC(key *fsm.Key) error {
 	isHMAC := keyHash != 0
 	switch {
 	case !isHMAC && (op.Hash != 0 || op.Scheme != ""):
-		return local.BadRequest("the mac of an AES key is its CMAC, which takes no hash and no scheme")
+		return local.BadRequest("an AES key computes a CMAC, which does not accept a hash or a scheme")
 	case isHMAC && (!keytype.IsHMACHash(op.Hash) || op.Scheme != ""):
-		return local.BadRequest("an HMAC key takes sha256, sha384 or sha512, and no scheme")
+		return local.BadRequest("an HMAC key requires the hash sha256, sha384 or sha512, and does not accept a scheme")
 	}
 	return nil
 }
@@ -159,23 +159,23 @@ func (op *Operation) normaliseSignature(key *fsm.Key) error {
 	switch key.Type.Family() {
 	case hsm.FamilyEd25519, hsm.FamilyMLDSA:
 		if op.Scheme != defaultScheme || op.Hash != 0 {
-			return local.BadRequest("a key of type %s signs the message itself: no hash", key.Type)
+			return local.BadRequest("a key of type %s signs the message itself: omit the hash and scheme", key.Type)
 		}
 		return nil
 	case hsm.FamilyEC:
 		if op.Scheme != hsm.ECDSA || op.Hash == 0 {
-			return local.BadRequest("an ECDSA key signs a digest: name its hash")
+			return local.BadRequest("an ECDSA key signs a digest: specify its hash algorithm, and no scheme but ecdsa")
 		}
 	default: // RSA
 		valid := op.Scheme == hsm.PKCS1v15 || (op.Scheme == hsm.PSS && op.Hash != 0)
 		if !valid {
-			return local.BadRequest("an RSA key signs with scheme pkcs1v15, or pss and a hash")
+			return local.BadRequest("signing with an RSA key requires the scheme pkcs1v15, or pss with a hash")
 		}
 	}
 
 	// Size can panic for an unavailable hash, so skip such a hash here. normalise rejects it afterwards.
 	if op.Hash != 0 && op.Hash.Available() && len(op.Input) != op.Hash.Size() {
-		return local.BadRequest("a digest of %v has %d bytes, not %d", op.Hash, op.Hash.Size(), len(op.Input))
+		return local.BadRequest("a %v digest must be %d bytes, not %d", op.Hash, op.Hash.Size(), len(op.Input))
 	}
 	return nil
 }
@@ -185,7 +185,7 @@ func (op *Operation) normaliseSignature(key *fsm.Key) error {
 func (op *Operation) normaliseEncryption(key *fsm.Key) error {
 	if key.Type.Symmetric() {
 		if op.Hash != 0 || op.Scheme != "" {
-			return local.BadRequest("AES-GCM takes no hash and no scheme")
+			return local.BadRequest("AES-GCM does not accept a hash or a scheme")
 		}
 		return nil
 	}
@@ -203,7 +203,8 @@ func (op *Operation) normaliseEncryption(key *fsm.Key) error {
 	if isPKCS1Decryption && op.Hash == 0 && len(op.Additional) == 0 {
 		return nil
 	}
-	return local.BadRequest("an RSA key encrypts with scheme oaep; it also decrypts pkcs1v15, without a hash or label")
+	return local.BadRequest(
+		"an RSA key requires the scheme oaep; pkcs1v15 is supported only for decryption, without a hash or label")
 }
 
 // performWithPublicKey performs an operation that needs no device: it verifies a signature, or encrypts
@@ -215,11 +216,12 @@ func (op *Operation) performWithPublicKey(public crypto.PublicKey) (result Opera
 	case op.Verb == fsm.Encrypt && public != nil:
 		key, ok := public.(*rsa.PublicKey)
 		if !ok {
-			return result, local.BadRequest("only RSA public keys encrypt")
+			return result, local.BadRequest("public-key encryption requires an RSA key")
 		}
 		// This is the maximum message length of OAEP (RFC 8017, section 7.1.1).
 		if maxLen := key.Size() - 2*op.Hash.Size() - 2; len(op.Input) > maxLen {
-			return result, local.BadRequest("the key encrypts %d bytes at most, not %d", maxLen, len(op.Input))
+			return result, local.BadRequest("the key can encrypt at most %d bytes, but the input has %d",
+				maxLen, len(op.Input))
 		}
 		result.Output, err = rsa.EncryptOAEP(op.Hash.New(), rand.Reader, key, op.Input, op.Additional)
 	}

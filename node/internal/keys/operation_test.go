@@ -326,7 +326,7 @@ func TestVersionsAndStates(t *testing.T) {
 			}
 		}
 		if _, err := m.CreateKey(ctx, node.KeySpec{Name: "k", Type: hsm.ECDSAP256}); !errors.Is(err, fsm.Exists) ||
-			err.Error() != "node: create key: there is a key k already: names are not used again" {
+			err.Error() != "node: create key: key k already exists: a name cannot be reused, even after deletion" {
 			t.Errorf("a name again: %v", err)
 		}
 	})
@@ -371,7 +371,7 @@ func TestCopiesDoNotComeInTime(t *testing.T) {
 		defer cancel()
 		spec := node.KeySpec{Name: "k", Type: hsm.Ed25519, Copies: 3, RequestID: clustertest.RequestID(1)}
 		if _, err := m.CreateKey(ctx, spec); !errors.Is(err, node.ErrOutcomeUnknown) ||
-			!strings.Contains(err.Error(), "2 of 3 devices hold it, not yet "+other.Name) {
+			!strings.Contains(err.Error(), "2 of 3 devices hold it (waiting for "+other.Name) {
 			t.Errorf("while %s stands still: %v", other.Name, err)
 		}
 		if ctx.Err() != nil {

@@ -81,7 +81,7 @@ func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *f
 		case ceremony == nil && hadCeremony:
 			return &fsm.Error{
 				Code:    fsm.Expired,
-				Message: fmt.Sprintf("the request to %s has ended without its approvals", permit),
+				Message: fmt.Sprintf("the request to %s expired or was closed before it was approved", permit),
 			}
 		case ceremony == nil:
 			if err := k.openPermitCeremony(ctx, options, permit); err != nil {
@@ -93,7 +93,7 @@ func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *f
 			return &api.Error{
 				Code:    api.CodeNotAllowed,
 				Message: fmt.Sprintf("ceremony %v was denied %s", ceremony.ID, ceremony.Detail),
-				Hint:    "to ask again before it has expired, give another reason",
+				Hint:    "to request approval again before the denied ceremony expires, specify a different reason",
 			}
 		}
 		hadCeremony = true
@@ -105,7 +105,7 @@ func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *f
 		}
 		// Add a millisecond, because a ceremony counts as expired only after ceremony.Expires.
 		if err := k.awaitStateChange(ctx, changed, min(waitLeft, untilExpiry+time.Millisecond)); err != nil {
-			return fmt.Errorf("node: ceremony %v still waits for approvals: %w", ceremony.ID, err)
+			return fmt.Errorf("node: ceremony %v is still waiting for approvals: %w", ceremony.ID, err)
 		}
 	}
 }
@@ -180,7 +180,8 @@ func permitPendingError(view *fsm.View, ceremony *fsm.Ceremony, permit *fsm.Perm
 		Message: prefix + fmt.Sprintf(
 			"operators must approve the request to %s: ceremony %v has %d of %d approvals",
 			permit, ceremony.ID, len(ceremony.Approvals), needed),
-		Hint: fmt.Sprintf("operators run nodectl ceremony approve %v; then send the same request again", ceremony.ID),
+		Hint: fmt.Sprintf("have the operators run nodectl ceremony approve %v; then send the same request again",
+			ceremony.ID),
 		Pending: &api.Pending{
 			Ceremony:    ceremony.ID.String(),
 			Approvals:   len(ceremony.Approvals),

@@ -28,7 +28,7 @@ func (k *Keys) PolicyTerms(
 	if err := fsm.ValidateKeyName(name); err != nil {
 		return nil, err
 	}
-	err := k.node.AwaitCommandVersion(ctx, fsm.KeyPolicyChangeSince, "changes of a key's clients and copies")
+	err := k.node.AwaitCommandVersion(ctx, fsm.KeyPolicyChangeSince, "changing a key's clients and copies")
 	if err != nil {
 		return nil, err
 	}
@@ -76,7 +76,8 @@ func (k *Keys) checkPolicyChange(view *fsm.View, key *fsm.Key, newPolicy fsm.Key
 			// key for its log. The member appears only in the error message and does not affect the
 			// outcome, so it is enough to check the first excluded member.
 			return k.HostLogKeys.checkNotNeeded(key.Name, fmt.Sprintf(
-				"the program of %s could not start again, unless the key names %v", member.Name, member.Fingerprint))
+				"the host program on %s could not restart unless the key's clients include %v",
+				member.Name, member.Fingerprint))
 		}
 	}
 	return nil

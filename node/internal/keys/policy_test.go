@@ -127,7 +127,7 @@ func TestALogKeyStaysWithEveryMember(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Hosted: true, Configure: func(m *nodetest.Member) { m.Config.LogKeys = []string{"k"} }})
 		clustertest.MakeKey(t, c.Leader(), "k")
 		_, err := c.Leader().OpenKeyPolicy(t.Context(), "k", onlyMembers(c.Members[:2]...), node.CeremonyOptions{})
-		wantAdvice(t, err, c.Members[2].Name+" could not start again")
+		wantAdvice(t, err, c.Members[2].Name+" could not restart")
 		setPolicy(c, onlyMembers(c.Members...))
 	})
 }

@@ -52,7 +52,7 @@ func (k *Keys) PlanPrivateImport(
 	if err := k.node.AwaitCommandVersion(ctx, fsm.PrivateImportSince, "the import of private keys"); err != nil {
 		return nil, nil, err
 	}
-	if err := requireOperatorOrHost(k.node.View(), caller, "imports"); err != nil {
+	if err := requireOperatorOrHost(k.node.View(), caller, "import"); err != nil {
 		return nil, nil, err
 	}
 	if err := k.node.AwaitKeyNameSupport(ctx, request.Name); err != nil {
@@ -65,7 +65,8 @@ func (k *Keys) PlanPrivateImport(
 		return nil, nil, err
 	}
 	if len(request.Keys) == 0 || len(request.Keys) > fsm.MaxImportKeys {
-		return nil, nil, local.BadRequest("%d keys in one import: want 1 to %d", len(request.Keys), fsm.MaxImportKeys)
+		return nil, nil, local.BadRequest("an import must contain between 1 and %d keys, not %d",
+			fsm.MaxImportKeys, len(request.Keys))
 	}
 	// The import is subject to the key's approval rule. If a restore has dropped that rule from the
 	// state, wait until it is back.
@@ -210,7 +211,7 @@ func checkRecipientAvailable(view *fsm.View, request PrivateImportRequest, candi
 		return m.Device == nil || slices.Contains(m.Device.Types, request.Type)
 	}
 	if !slices.ContainsFunc(local.SortedMembers(view), maySupportType) {
-		message := fmt.Sprintf("no device of this cluster reports that it holds keys of type %.40s", request.Type)
+		message := fmt.Sprintf("no device in this cluster reports support for keys of type %.40s", request.Type)
 		if keytype.ByName(request.Type).Generic { // a curve that the Go standard library does not implement
 			message += ", for which software devices have no constant-time arithmetic: " + hints.CurveDevice
 		}
@@ -221,7 +222,7 @@ func checkRecipientAvailable(view *fsm.View, request PrivateImportRequest, candi
 	}
 
 	if len(view.MembersWithFormerDKEK()) > 0 { // a rekey has not reached all devices yet
-		return fmt.Errorf("%w, and no device that could import this key has the new one yet", device.ErrRekey)
+		return fmt.Errorf("%w, and no device that could import this key has the new DKEK yet", device.ErrRekey)
 	}
 	subject := "no node can"
 	if request.Recipient != (dkek.NodeID{}) {
@@ -229,8 +230,8 @@ func checkRecipientAvailable(view *fsm.View, request PrivateImportRequest, candi
 	}
 	return &fsm.Error{
 		Code: fsm.WrongState,
-		Message: fmt.Sprintf("%s import a key of type %s: that takes a node that answers, "+
-			"with a device that has the DKEK and this type, and is no YubiHSM", subject, request.Type),
+		Message: fmt.Sprintf("%s import a key of type %s: the node must be reachable, "+
+			"and its device must have the DKEK, support this type, and not be a YubiHSM", subject, request.Type),
 	}
 }
 

@@ -56,7 +56,7 @@ func (k *Keys) checkRotationSchedule(ctx context.Context, interval time.Duration
 	if err := fsm.ValidateRotationInterval(millis); err != nil {
 		return err
 	}
-	return k.node.AwaitKindSupport(ctx, fsm.KindKeySchedule, "rotation on a schedule")
+	return k.node.AwaitKindSupport(ctx, fsm.KindKeySchedule, "scheduled rotation")
 }
 
 // startRotationScheduler starts the background loop that performs the due rotations for which it is
@@ -95,7 +95,7 @@ func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Ti
 		// example because another member has performed it.
 		if err != nil && ctx.Err() == nil && k.isRotationDue(k.node.View(), key) {
 			failedAt[key.ID] = time.Now()
-			k.node.Logger().Warn("keys: a scheduled rotation failed and is tried again", "key", key.Name, "reason", err)
+			k.node.Logger().Warn("keys: a scheduled rotation failed, will retry", "key", key.Name, "reason", err)
 		}
 	}
 }

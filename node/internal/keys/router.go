@@ -141,7 +141,7 @@ func (k *Keys) routeToFastest(ctx context.Context, caller local.Caller, auth *au
 	if allTooLarge && localErr != nil {
 		return r.emptyResult(), localErr
 	}
-	errs := []error{fmt.Errorf("%w: here: %w", local.ErrNotHere, localErr)}
+	errs := []error{fmt.Errorf("%w: on this node: %w", local.ErrNotHere, localErr)}
 	return r.emptyResult(), errors.Join(append(errs, peerErrs...)...)
 }
 
@@ -174,11 +174,11 @@ func (r *operationRouter) prepareTargets(caller local.Caller, localErr error) er
 			}
 			return nil
 		case errors.Is(localErr, hsm.ErrTooLarge):
-			return fmt.Errorf("node: %w: key %s names its clients, so other nodes refuse forwarded uses of it: "+
-				"ask a node whose device takes more", localErr, auth.key.Name)
+			return fmt.Errorf("node: %w: key %s is restricted to specific clients, so the request cannot be "+
+				"forwarded: send it to a node whose device accepts larger inputs", localErr, auth.key.Name)
 		}
-		return fmt.Errorf("%w: here: %w: key %s names its clients, so other nodes refuse forwarded uses of it: "+
-			"ask a node whose device works", local.ErrNotHere, localErr, auth.key.Name)
+		return fmt.Errorf("%w: on this node: %w: key %s is restricted to specific clients, so the request cannot be "+
+			"forwarded: send it to a node whose device works", local.ErrNotHere, localErr, auth.key.Name)
 	}
 
 	if err := r.buildForwardRequest(caller); err != nil {
@@ -194,7 +194,7 @@ func (r *operationRouter) prepareTargets(caller local.Caller, localErr error) er
 		}
 	}
 	if r.targets == nil && errors.Is(localErr, hsm.ErrUnsupported) && auth.isBlockedByRekey() {
-		return fmt.Errorf("%w: here: %w: %w, and the devices that can hold the key cannot load it yet",
+		return fmt.Errorf("%w: on this node: %w: %w, and the devices that support the key cannot load it yet",
 			local.ErrNotHere, localErr, device.ErrRekey)
 	}
 	return nil
@@ -382,7 +382,7 @@ func (r *operationRouter) recordResponse(outcome *attemptOutcome, resp ForwardRe
 	}
 	options := hsm.SignOptions{Scheme: r.op.Scheme, Hash: r.op.Hash}
 	if r.op.Verb == fsm.Sign && !device.VerifySignature(r.publicKey, r.op.Input, resp.Output, options) {
-		outcome.err = errors.New("its signature does not verify")
+		outcome.err = errors.New("the node returned an invalid signature")
 		return
 	}
 

@@ -49,14 +49,14 @@ func (k *Keys) RuleTerms(ctx context.Context, change RuleRequest) (fillTermsFunc
 	}
 
 	// Wait until the cluster's command version supports rules, and the features that this rule uses.
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyUsed, "rules of keys"); err != nil {
+	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyUsed, "approval rules"); err != nil {
 		return nil, err
 	}
 	if err := k.node.AwaitKeyNameSupport(ctx, change.Key); err != nil {
 		return nil, err
 	}
 	if change.ExcludesRequester {
-		err := k.node.AwaitCommandVersion(ctx, fsm.ApproversSince, "rules that exclude the one who asks")
+		err := k.node.AwaitCommandVersion(ctx, fsm.ApproversSince, "approval rules that exclude the requester")
 		if err != nil {
 			return nil, err
 		}
@@ -97,7 +97,7 @@ func (r RuleRequest) resolveRule(view *fsm.View) (fsm.KeyRule, error) {
 		}
 		i := slices.IndexFunc(clients, func(c *fsm.Client) bool { return c.Name == name && c.Role == fsm.RoleApprover })
 		if i < 0 {
-			return rule, local.NotFound("no operator is called %s, and no client with the role approver",
+			return rule, local.NotFound("%s is neither an operator nor a client with the role approver",
 				local.QuoteInput(name))
 		}
 		rule.Clients = append(rule.Clients, fsm.Operator{Name: name, Public: clients[i].Public})
@@ -168,7 +168,7 @@ func (k *Keys) RequestOperationApproval(
 	// The caller chose the ID, and must not get to read somebody else's ceremony by reusing its ID.
 	// Use describes the operations to approve, and By is their requester.
 	if opened.Use == nil || opened.Use.By != caller.Fingerprint {
-		return fsm.CeremonyID{}, &fsm.Error{Code: fsm.Exists, Message: "another ceremony has this request ID"}
+		return fsm.CeremonyID{}, &fsm.Error{Code: fsm.Exists, Message: "another ceremony already uses this request ID"}
 	}
 	return opened.Ceremony, nil
 }
@@ -182,7 +182,8 @@ func (k *Keys) operationsTerms(caller local.Caller, ref string, verb fsm.Verbs, 
 	}
 	action, ok := ruleActionByVerb[verb]
 	if !ok || count < 1 || count > fsm.MaxKeyUsesPerApproval {
-		return nil, local.BadRequest("approvals are for 1 to %d uses of one kind: sign, decrypt, derive or mac",
+		return nil, local.BadRequest(
+			"an approval must cover 1 to %d operations of one kind: sign, decrypt, derive or mac",
 			fsm.MaxKeyUsesPerApproval)
 	}
 	name, number, err := SplitVersion(ref)

@@ -78,7 +78,7 @@ func decode(content []byte) (*history, error) {
 		return nil, err
 	}
 	if head.Format != fileFormat {
-		return nil, fmt.Errorf("it has format %d, and this build reads %d", head.Format, fileFormat)
+		return nil, fmt.Errorf("unsupported file format %d: this build reads format %d", head.Format, fileFormat)
 	}
 	h := newHistory(head.Since)
 	for range head.Events {
@@ -89,7 +89,7 @@ func decode(content []byte) (*history, error) {
 		h.add(e)
 	}
 	if len(rest) > 0 {
-		return nil, errors.New("it has data after its last event")
+		return nil, errors.New("corrupt file: unexpected data after the last event")
 	}
 	h.saved.Store(true)
 	return h, nil

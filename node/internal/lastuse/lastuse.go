@@ -45,7 +45,7 @@ func Open(n *local.Node) *Tracker {
 	if err != nil {
 		events = newHistory(n.Now().UnixMilli())
 		if !errors.Is(err, fs.ErrNotExist) {
-			n.Logger().Warn("the last uses of keys cannot be read: this node knows only those from now on",
+			n.Logger().Warn("cannot read when keys were last used; this node starts a new history",
 				"file", fileName, "reason", err)
 		}
 	}
@@ -118,7 +118,7 @@ func (t *Tracker) saveLoop(ctx context.Context) {
 		if err != nil {
 			t.history.saved.Store(false)
 			if !lastSaveFailed {
-				t.node.Logger().Warn("the last uses of keys cannot be written: a restart of this node loses them",
+				t.node.Logger().Warn("cannot save when keys were last used, will retry; a restart loses unsaved times",
 					"file", fileName, "reason", err)
 			}
 		}

@@ -116,12 +116,12 @@ func HoursFromWire(wire *api.Hours) (*fsm.UseHours, error) {
 	// existing limit that names it keeps working on those machines.
 	if _, err := loadZone(wire.Zone); err != nil || h.Zone == "posixrules" {
 		return nil, local.Malformed(
-			"unknown time zone %.70q: want a name of the IANA database, such as Europe/Berlin or UTC", wire.Zone)
+			"unknown time zone %.70q: specify an IANA name, such as Europe/Berlin or UTC", wire.Zone)
 	}
 	for _, name := range wire.Days {
 		day := slices.Index(dayNames, name)
 		if day < 0 {
-			return nil, local.Malformed("day %.20q: want one of %s", name, strings.Join(dayNames, ", "))
+			return nil, local.Malformed("invalid day %.20q: must be one of %s", name, strings.Join(dayNames, ", "))
 		}
 		h.Days |= 1 << day
 	}
@@ -148,7 +148,7 @@ func parseTimeOfDay(text string) (uint16, error) {
 	}
 	t, err := time.Parse("15:04", text)
 	if err != nil {
-		return 0, local.Malformed("time of day %.20q: want hours and minutes, from 00:00 to 24:00", text)
+		return 0, local.Malformed("invalid time of day %.20q: must be HH:MM, from 00:00 to 24:00", text)
 	}
 	return uint16(t.Hour()*60 + t.Minute()), nil
 }

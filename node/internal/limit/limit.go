@@ -38,7 +38,7 @@ type Limiter struct {
 func Open(n *local.Node) *Limiter {
 	l := &Limiter{node: n, ledger: newLedger(), peers: map[dkek.NodeID]*peer{}}
 	if err := l.load(); err != nil {
-		n.Logger().Warn("limits: the counts of uses cannot be read, and are fetched from the other members",
+		n.Logger().Warn("limits: cannot read the rate limit counters, will fetch them from the other members",
 			"reason", err)
 	}
 	return l
@@ -122,8 +122,8 @@ func (l *Limiter) CheckHours(view *fsm.View, caller local.Caller, key string) er
 		zone, err := loadZone(limit.Hours.Zone)
 		if err != nil {
 			return &api.Error{Code: api.CodeUnavailable,
-				Message: fmt.Sprintf("the hours of client %s cannot be checked: %v", client.Name, err),
-				Hint:    "update the time zones of this node's machine (tzdata), or ask another node"}
+				Message: fmt.Sprintf("cannot check the permitted hours of client %s: %v", client.Name, err),
+				Hint:    "update the time zone database (tzdata) on this node's machine, or use another node"}
 		}
 		if next := nextOpen(limit.Hours, now.In(zone)); next.After(opensAt) {
 			closed, opensAt = limit, next
@@ -175,8 +175,8 @@ func (l *Limiter) chargeRateLimits(
 		}
 		if charge.Uses > limit.Count {
 			return &api.Error{Code: api.CodeTooLarge,
-				Message: fmt.Sprintf("the request has %d inputs, and %s", charge.Uses, describeLimit(client, limit)),
-				Hint:    fmt.Sprintf("send at most %d at once", limit.Count)}
+				Message: fmt.Sprintf("the request has %d inputs, but %s", charge.Uses, describeLimit(client, limit)),
+				Hint:    fmt.Sprintf("send at most %d per request", limit.Count)}
 		}
 		limits = append(limits, limit)
 		charge.Quotas = append(charge.Quotas, quotaOf(client, limit))

@@ -101,10 +101,10 @@ func (l *Limiter) handleConsume(ctx context.Context, from *fsm.Member, req Consu
 		return !countInRange || !periodInRange
 	}
 	if req.Uses == 0 || len(req.Quotas) > fsm.MaxUseLimits || slices.ContainsFunc(req.Quotas, isInvalid) {
-		return ConsumeResponse{}, local.BadRequest("no limit allows such uses")
+		return ConsumeResponse{}, local.BadRequest("invalid rate limit request: a count or period is out of range")
 	}
 	if l.ledger.isFull() {
-		return ConsumeResponse{}, &fsm.Error{Code: fsm.TooMany, Message: "this node has no room for further counts"}
+		return ConsumeResponse{}, &fsm.Error{Code: fsm.TooMany, Message: "this node has too many rate limit counters"}
 	}
 	return l.consumeLocally(ctx, from.ID, req)
 }
@@ -127,7 +127,7 @@ func (l *Limiter) consumeLocally(
 	}
 	wg.Wait()
 	if err := ctx.Err(); err != nil {
-		return ConsumeResponse{}, fmt.Errorf("node: counting the use: %w", err)
+		return ConsumeResponse{}, fmt.Errorf("node: cannot check the rate limit: %w", err)
 	}
 	return l.ledger.consume(req, receiver, time.Now()), nil
 }

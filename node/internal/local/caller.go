@@ -91,7 +91,7 @@ func (n *Node) checkMayUseKeys(view *fsm.View, caller Caller) error {
 	case CallerSelf, CallerMember, CallerOperator:
 		return nil
 	}
-	return fmt.Errorf("%w: the %s does not act on keys: use a client's or operator's identity",
+	return fmt.Errorf("%w: the %s cannot use or manage keys: use a client's or operator's identity",
 		ErrForbidden, caller.Kind)
 }
 

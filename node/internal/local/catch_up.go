@@ -114,7 +114,8 @@ func (n *Node) ExplainNoDKEK() error {
 type DKEKBeingCreatedError struct{ ceremony fsm.CeremonyID }
 
 func (e DKEKBeingCreatedError) Error() string {
-	return "node: the cluster has no DKEK yet, a ceremony creates it: nodectl ceremony show " + e.ceremony.String()
+	return "node: the cluster has no DKEK yet, but a ceremony to create it is in progress: " +
+		"see nodectl ceremony show " + e.ceremony.String()
 }
 
 // Is reports whether target is [ErrNoDKEK].

@@ -168,9 +168,9 @@ func (c *ClockComparison) Warnings() []string {
 	// corrected. Warn about that unless the current leader's clock explains the skew.
 	if c.LogTimeSkew-leaderAhead > clockSkewTolerance {
 		logTime := c.now.Add(c.MedianOffset + c.LogTimeSkew).UTC().Format(time.RFC3339)
-		warnings = append(warnings, fmt.Sprintf("the log's time is %s most members' clocks, and never goes back: "+
-			"until these reach it, at %s, what is opened now lasts that much longer "+
-			"(docs/repair/repair-start.md#correct-a-clock)",
+		warnings = append(warnings, fmt.Sprintf("the cluster's log time is %s most members' clocks, "+
+			"and does not move backwards: until the clocks catch up, at %s, new ceremonies and join tokens "+
+			"stay valid that much longer (see docs/repair/repair-start.md#correct-a-clock)",
 			describeSkew(c.LogTimeSkew), logTime))
 	}
 	return warnings
@@ -186,10 +186,10 @@ func (c *ClockComparison) wrongClockWarnings() []string {
 		}
 		leaderNote := ""
 		if m.isLeader {
-			leaderNote = ", and it leads, so that the log's time follows it"
+			leaderNote = ", and the cluster's log time follows it because that node is the leader"
 		}
 		warnings = append(warnings, fmt.Sprintf("%s's clock is %s most members' clocks%s: "+
-			"set it, and see on %s why its time synchronisation does not (timedatectl)",
+			"correct the clock, and check time synchronisation on %s (timedatectl)",
 			m.name, describeSkew(skew), leaderNote, m.name))
 	}
 	return warnings
@@ -203,8 +203,8 @@ func (c *ClockComparison) disagreementWarning() string {
 	}
 	return fmt.Sprintf(
 		"the members' clocks differ, and no majority of them agrees "+
-			"(compared with the clock of the node that answers: %s): "+
-			"set the wrong ones, and see why their time synchronisation does not (timedatectl)",
+			"(offsets from the responding node's clock: %s): "+
+			"correct the wrong clocks, and check their time synchronisation (timedatectl)",
 		strings.Join(offsets, ", "))
 }
 

@@ -35,7 +35,7 @@ const (
 
 // errVersionUnconfirmed indicates that all members support the next command version according to
 // the replicated state, but that one of them did not confirm this when it was polled.
-var errVersionUnconfirmed = errors.New("a member has not confirmed that it reads the next command version")
+var errVersionUnconfirmed = errors.New("a member has not confirmed that it supports the next command version")
 
 // StartVersionRaiser starts a goroutine that raises the command version as far as possible whenever
 // this node is the leader. On every node, the goroutine also keeps [enabledVersionFile] up to date.
@@ -56,7 +56,7 @@ func (n *Node) StartVersionRaiser(membership *Membership) {
 				delay = backoff
 				backoff = min(2*backoff, versionCheckInterval)
 			case err != nil && ctx.Err() == nil:
-				n.config.Logger.Info("the command version could not be raised yet", "reason", err)
+				n.config.Logger.Info("cannot upgrade the cluster's command version yet, will retry", "reason", err)
 			}
 
 			select {
@@ -105,7 +105,7 @@ func (n *Node) proposeVersionRaise(ctx context.Context, caller Caller, version u
 	if _, err := n.Propose(ctx, command); err != nil {
 		return err
 	}
-	n.config.Logger.Info("the command version is raised: builds that do not read it cannot come back",
+	n.config.Logger.Info("upgraded the cluster's command version; nodes can no longer run builds that predate it",
 		"from", version-1, "to", version)
 	return nil
 }
@@ -138,7 +138,7 @@ func (n *Node) AwaitCommandVersion(ctx context.Context, version uint64, feature 
 // itself, unless the cluster turns out to have a DKEK already.
 func (n *Node) UpgradeNewCluster(ctx context.Context) error {
 	lastAutomatic := min(n.MaxCommandVersion(), fsm.MaxAutoUpgradeVersion)
-	if err := n.awaitVersionLocally(ctx, lastAutomatic, "all commands of this build"); err != nil {
+	if err := n.awaitVersionLocally(ctx, lastAutomatic, "all features of this build"); err != nil {
 		return err
 	}
 	view, err := n.LatestView(ctx)
@@ -177,8 +177,8 @@ func (n *Node) awaitVersionLocally(ctx context.Context, version uint64, feature 
 		case version > n.enabledVersion():
 			return &fsm.Error{
 				Code: fsm.WrongState,
-				Message: fmt.Sprintf("the cluster is at command version %d, which does not have %s yet: "+
-					"once all members run this build, enable it with nodectl cluster upgrade",
+				Message: fmt.Sprintf("the cluster is at command version %d, which does not support %s: "+
+					"once all members have this build, run nodectl cluster upgrade",
 					cluster.Version, feature),
 			}
 		case cluster.Version > highestSeen:
@@ -192,8 +192,8 @@ func (n *Node) awaitVersionLocally(ctx context.Context, version uint64, feature 
 		case <-timer.C:
 			return &fsm.Error{
 				Code: fsm.WrongState,
-				Message: fmt.Sprintf("the cluster is at command version %d, which does not have %s yet: "+
-					"upgrade the members that status names", cluster.Version, feature),
+				Message: fmt.Sprintf("the cluster is at command version %d, which does not support %s: "+
+					"upgrade the members that the cluster status lists as outdated", cluster.Version, feature),
 			}
 		case <-ctx.Done():
 			return ctx.Err()

@@ -20,15 +20,16 @@ var (
 
 	// ErrNoCluster indicates that the node has neither created nor joined a cluster. A node that is
 	// still starting may report it too.
-	ErrNoCluster = errors.New("node: in no cluster yet: init one, or join one by token")
+	ErrNoCluster = errors.New("node: this node is in no cluster yet: create one, or join one with a join token")
 
 	// ErrHasCluster indicates that the node cannot create or join a cluster, because it is in one.
-	ErrHasCluster = errors.New("node: in a cluster already: a node joins another one only with an empty data folder")
+	ErrHasCluster = errors.New(
+		"node: this node is already in a cluster: joining another requires an empty data directory")
 
 	// ErrStale indicates that the node has been out of contact with a quorum for longer than the
 	// policy allows, so that its state is too old to authorise key operations. Health checks also
 	// report it if no quorum has confirmed the state since the node started.
-	ErrStale = errors.New("node: no contact to a quorum for longer than the policy allows")
+	ErrStale = errors.New("node: this node has had no contact with a quorum for longer than the policy allows")
 
 	// ErrNoDKEK indicates that the cluster has no proven DKEK yet.
 	ErrNoDKEK = errors.New("node: the cluster has no DKEK yet: run " + phrase.CreateDKEK +
@@ -36,7 +37,7 @@ var (
 
 	// ErrNotHere indicates that an operation could be performed neither in this node's device nor by
 	// forwarding it. It may still succeed if the caller sends it to another node.
-	ErrNotHere = errors.New("node: no device that holds this key was reached")
+	ErrNotHere = errors.New("node: no device that holds this key is available")
 
 	// ErrForbidden indicates that the caller is unknown, or that its role does not allow the request.
 	ErrForbidden = errors.New("node: not allowed")
@@ -48,25 +49,25 @@ var (
 // ErrStateNotLoaded indicates that the node's copy of the replicated state is still empty or
 // incomplete. After a start, a member applies its log only once a leader has told it how much of the
 // log is committed. The error therefore wraps [replog.ErrNoLeader].
-var ErrStateNotLoaded = fmt.Errorf("node: this node has read nothing of its cluster's state since it started: %w",
+var ErrStateNotLoaded = fmt.Errorf("node: this node has not loaded the cluster's state since it started: %w",
 	replog.ErrNoLeader)
 
 // ErrCatchingUp indicates that there is a leader, but that this node has not yet applied all the
 // commands that were committed before it started.
 var ErrCatchingUp = errors.New(
-	"node: this node has not read all of its cluster's state since it started: wait, it does so by itself")
+	"node: this node is still catching up with the cluster's state after starting: try again shortly")
 
 // ErrBackupTooOld indicates that the host program, whose log holds the replicated state, was
 // restored from a backup that predates the creation of the cluster.
 var ErrBackupTooOld = errors.New(
-	"the host was restored from a backup from before the custodians had a cluster, which has none of their keys: " +
-		"restore a later backup (unless the host left the custodians' section out of a snapshot: correct that first)")
+	"the host program was restored from a backup that predates this cluster and has none of its keys: " +
+		"restore a later backup (if the host program omits the keycustodian section from snapshots, fix that first)")
 
 // ErrStarting indicates that the node is sealed because it is still starting. It wraps [ErrSealed].
 var ErrStarting = fmt.Errorf("%w: "+phrase.Starting, ErrSealed)
 
 // ErrUnchanged indicates that no ceremony was opened, because the requested setting is already active.
-var ErrUnchanged = errors.New("node: this is already in force, so no ceremony was opened")
+var ErrUnchanged = errors.New("node: the requested setting is already in effect, so no ceremony was opened")
 
 // ErrTooFewShares indicates that too few holders are available to reconstruct the DKEK.
 var ErrTooFewShares = errors.New("too few shares")
@@ -74,6 +75,6 @@ var ErrTooFewShares = errors.New("too few shares")
 // TooFewSharesError returns an error that wraps [ErrTooFewShares]. It states how many holders are
 // available to supply a share, and how many are needed.
 func TooFewSharesError(available, threshold int) error {
-	return fmt.Errorf("node: %s reached that can give a share, and it takes %d: %w",
-		words.Count(available, "holder was", "holders were"), threshold, ErrTooFewShares)
+	return fmt.Errorf("node: %s available to supply a DKEK share, but the threshold is %d: %w",
+		words.Count(available, "holder is", "holders are"), threshold, ErrTooFewShares)
 }

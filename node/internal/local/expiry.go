@@ -97,14 +97,14 @@ func (n *Node) ExpiredError(view *fsm.View, subject string, expiry int64) error 
 	}
 	byClock, byLog := overdue(n.Now().UnixMilli()), overdue(view.Time())
 
-	message := fmt.Sprintf("%s expired %v ago by the clock of %s, and %v ago by the log's time",
+	message := fmt.Sprintf("%s expired %v ago by the clock of %s, and %v ago by the cluster's log time",
 		subject, words.Duration(byClock), n.config.Name, words.Duration(byLog))
 	switch {
 	case byLog <= 0:
-		message = fmt.Sprintf("%s expired %v ago by the clock of %s; by the log's time it has %v left",
+		message = fmt.Sprintf("%s expired %v ago by the clock of %s; by the cluster's log time it has %v left",
 			subject, words.Duration(byClock), n.config.Name, words.Duration(-byLog))
 	case byClock <= 0:
-		message = fmt.Sprintf("%s expired %v ago by the log's time; by the clock of %s it has %v left",
+		message = fmt.Sprintf("%s expired %v ago by the cluster's log time; by the clock of %s it has %v left",
 			subject, words.Duration(byLog), n.config.Name, words.Duration(-byClock))
 	}
 	return n.addClockWarnings(&fsm.Error{Code: fsm.Expired, Message: message})

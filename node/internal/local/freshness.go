@@ -198,7 +198,7 @@ func (n *Node) StaleErr(view *fsm.View) error {
 
 // staleError returns an error that wraps both [ErrStale] and the error of the failed read barrier.
 func staleError(age, limit time.Duration, barrierErr error) error {
-	return fmt.Errorf("%w: the last was %v ago, the policy allows %v: %w",
+	return fmt.Errorf("%w (last contact %v ago, limit %v): %w",
 		ErrStale, words.Duration(age.Round(time.Second)), words.Duration(limit), barrierErr)
 }
 

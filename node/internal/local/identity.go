@@ -109,7 +109,7 @@ func ReadIdentity(files datadir.Files, box *secret.Box) (Identity, error) {
 	}
 	var record identityRecord
 	if err := json.Unmarshal(content, &record); err != nil || record.Format != identityFormat {
-		return Identity{}, fmt.Errorf("node: identity: the file %q is damaged or of another version: "+
+		return Identity{}, fmt.Errorf("node: identity: the file %q is damaged or has an unsupported format: "+
 			"restore it, or "+hints.Rejoin, IdentityFile)
 	}
 
@@ -143,8 +143,8 @@ func ReadIdentity(files datadir.Files, box *secret.Box) (Identity, error) {
 func unsealNodeKey(box *secret.Box, sealed []byte, node dkek.NodeID) (*NodeKey, error) {
 	seed, err := box.Open(sealed, node[:])
 	if err != nil {
-		return nil, fmt.Errorf("%w: the node key does not open: "+
-			"this is not the seal secret that it was sealed under, or the file %q was changed",
+		return nil, fmt.Errorf("%w: cannot decrypt the node key: "+
+			"the seal secret is wrong, or the file %q was modified",
 			ErrSealed, IdentityFile)
 	}
 	defer secret.Wipe(seed)

@@ -170,5 +170,6 @@ func UnconfirmedError(refusalErr, barrierErr error) error {
 		barrierErr = replog.WrapNoLeader(barrierErr)
 	}
 	refusal := api.Plain(refusalErr.Error()) // without package prefixes such as "fsm: "
-	return fmt.Errorf("node: this node's state may be stale; as far as it knows, %s: %w", refusal, barrierErr)
+	return fmt.Errorf("node: this node's state may be stale, so it cannot confirm the result (%s): %w",
+		refusal, barrierErr)
 }

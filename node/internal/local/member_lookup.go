@@ -69,7 +69,7 @@ func FindMemberExact(view *fsm.View, nameOrID string) (*fsm.Member, error) {
 	return nil, &api.Error{
 		Code:    api.CodeNotFound,
 		Message: "no member is called " + QuoteInput(nameOrID),
-		Hint:    "give the whole name or ID: this cannot be undone",
+		Hint:    "specify the member's full name or ID, because this change cannot be undone",
 	}
 }
 

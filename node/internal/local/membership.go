@@ -100,19 +100,19 @@ func (n *Node) RecordDeviceHasDKEK() { n.deviceHasDKEK = true }
 // identity has been read, it matches [ErrNoCluster].
 func (n *Node) NotJoinedError() error {
 	if n.clusterAtStart.Load() != nil {
-		return fmt.Errorf("%w: the node starts, and has yet to enter its cluster", replog.ErrNoLeader)
+		return fmt.Errorf("%w: the node is still starting, and has not connected to its cluster", replog.ErrNoLeader)
 	}
 	err := ErrNoCluster
 	if cluster, ok := n.HostCluster(); ok {
 		// The verb %.0w wraps ErrNoCluster but omits its text. That text advises creating a cluster, which
 		// cannot succeed in a log that already contains one.
-		err = fmt.Errorf("node: in no cluster yet, but the host's log has cluster %s: join it or, "+
-			"if all its nodes are lost, see docs/repair/repair-host.md%.0w", cluster.ID, ErrNoCluster)
+		err = fmt.Errorf("node: this node is in no cluster yet, but the host program's log has cluster %s: "+
+			"join it or, if all its nodes are lost, see docs/repair/repair-host.md%.0w", cluster.ID, ErrNoCluster)
 	}
 	if n.deviceHasDKEK {
 		return fmt.Errorf(
-			"%w. Its device holds a DKEK already: if the node was in a cluster, its data folder is not mounted: "+
-				"stop it, mount that, and start again", err)
+			"%w. The node's device already holds a DKEK. If the node was in a cluster, "+
+				"its data directory may not be mounted: stop the node, mount the directory, and start it again", err)
 	}
 	return err
 }

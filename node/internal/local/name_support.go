@@ -25,7 +25,7 @@ func (n *Node) AwaitKeyNameSupport(ctx context.Context, names ...string) error {
 			continue
 		}
 		if fsm.ValidateKeyName(strings.TrimSuffix(name, "*")) == nil {
-			return n.AwaitCommandVersion(ctx, fsm.ExtendedNamesSince, "capitals in the names of keys")
+			return n.AwaitCommandVersion(ctx, fsm.ExtendedNamesSince, "capital letters in key names")
 		}
 	}
 	return nil
@@ -36,7 +36,7 @@ func (n *Node) AwaitKeyNameSupport(ctx context.Context, names ...string) error {
 func (n *Node) AwaitClientNameSupport(ctx context.Context, client *fsm.ClientAdd) error {
 	validByOldRules := fsm.ValidateName(client.Name) == nil
 	if !validByOldRules && fsm.ValidateClientName(client.Role, client.Name) == nil {
-		return n.AwaitCommandVersion(ctx, fsm.ExtendedNamesSince, "_ and . in the names of clients")
+		return n.AwaitCommandVersion(ctx, fsm.ExtendedNamesSince, "underscores and dots in client names")
 	}
 	return n.AwaitKeyNameSupport(ctx, client.Prefixes...)
 }

@@ -190,7 +190,7 @@ func (n *Node) StopWithError(err error) {
 	if isFirst := n.stopErr.CompareAndSwap(nil, &err); !isFirst {
 		return
 	}
-	n.config.Logger.Error("the node stops", "reason", err)
+	n.config.Logger.Error("the node is stopping", "reason", err)
 	// A node that was removed from its cluster must not start again (see RemovedFile). Record a
 	// removal here, so that it does not matter which component stopped the node. Do so before the
 	// channel is closed, because the process may then exit at once.
@@ -302,7 +302,8 @@ func RemovedError(index string) error {
 // recordRemoval writes [RemovedFile]. A failure is only logged, since the node is stopping anyway.
 func (n *Node) recordRemoval(index uint64) {
 	if err := n.config.Files.Write(RemovedFile, strconv.AppendUint(nil, index, 10)); err != nil {
-		n.config.Logger.Warn("members: the removal could not be recorded", "reason", err)
+		n.config.Logger.Warn("members: cannot record on disk that this node was removed; do not restart it",
+			"reason", err)
 	}
 }
 

@@ -132,7 +132,7 @@ func isRetryableProposeError(err error) bool {
 func (n *Node) ResultOf(ctx context.Context, applied replog.AppliedCommand) (fsm.Result, error) {
 	result, ok := applied.Result.(fsm.Result)
 	if !ok {
-		return fsm.Result{}, fmt.Errorf("node: propose: %w: the state answered with %T",
+		return fsm.Result{}, fmt.Errorf("node: propose: %w: internal error: the state machine returned %T",
 			replog.ErrOutcomeUnknown, applied.Result)
 	}
 	if result.Err != nil {

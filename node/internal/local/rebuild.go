@@ -12,7 +12,7 @@ import (
 
 // ErrRebuilding is returned for an attempt to use or generate a key during a rebuild.
 var ErrRebuilding = errors.New(
-	"node: the cluster is being rebuilt, and uses and generates no key until that is finished")
+	"node: the cluster is being rebuilt, and cannot use or generate keys until the rebuild is finished")
 
 // ErrDKEKNotImported indicates that a cluster which is being rebuilt has no DKEK yet. It matches
 // [ErrNoDKEK], but omits that error's advice to create a DKEK, which a rebuild does not allow.

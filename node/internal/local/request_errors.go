@@ -77,27 +77,27 @@ func NoResponseError(view *fsm.View, id dkek.NodeID, hasSideEffects bool, err er
 	apiErr := &api.Error{
 		Code:    api.CodeUnavailable,
 		Node:    name,
-		Message: "does not answer: " + err.Error(),
-		Hint:    "start it, or see why it cannot be reached: systemctl status keycustodian on its machine",
+		Message: "does not respond: " + err.Error(),
+		Hint:    "start the node, or run systemctl status keycustodian on its machine to see why it is unreachable",
 	}
 
 	// Each of these hints is more specific than those before it, and overrides them.
 	if IsEmbedded() {
-		apiErr.Hint = "start the program that it runs in, or see on its machine why it cannot be reached"
+		apiErr.Hint = "start the node's host program, or check on its machine why it is unreachable"
 	}
 	if errors.As(err, new(*transport.FingerprintError)) {
 		// The address is served with a different node key. A member that has lost its data directory
 		// generates a new key when it starts, and must then rejoin the cluster.
-		apiErr.Hint = "a node with another key answers at its address; " +
+		apiErr.Hint = "a node with a different node key responds at this member's address; " +
 			hints.RejoinEmptiedNode(name, "nodectl --addr unix:SOCKET ") +
 			"; for other causes see nodectl cluster diagnose"
 	}
 	if replacement := ReplacementName(view, id); replacement != "" {
-		apiErr.Hint = "it was replaced by " + replacement + ": nodectl cluster remove " + name
+		apiErr.Hint = "the node was replaced by " + replacement + ": run nodectl cluster remove " + name
 	}
 	if hasSideEffects && !errors.Is(err, syscall.ECONNREFUSED) {
 		apiErr.Code = api.CodeTimeout
-		apiErr.Hint = "it may have been done: look with nodectl device info --node " + name
+		apiErr.Hint = "the change may have been made: check with nodectl device info --node " + name
 	}
 	return apiErr
 }
@@ -111,7 +111,7 @@ func IsEmbedded() bool {
 }
 
 // CeremonyNotFound returns the [NotFound] error for a ceremony that does not exist.
-func CeremonyNotFound(id fsm.CeremonyID) error { return NotFound("no ceremony %v", id) }
+func CeremonyNotFound(id fsm.CeremonyID) error { return NotFound("there is no ceremony %v", id) }
 
 // ResolvePageLimit validates the page size that a list request specifies, and returns the size to
 // use. A limit of 0 selects [api.DefaultPage].
@@ -120,7 +120,7 @@ func ResolvePageLimit(limit int) (int, error) {
 	case limit == 0:
 		return api.DefaultPage, nil
 	case limit < 0 || limit > api.MaxPage:
-		return 0, BadRequest("limit %d: want 1 to %d", limit, api.MaxPage)
+		return 0, BadRequest("invalid limit %d: must be between 1 and %d", limit, api.MaxPage)
 	}
 	return limit, nil
 }

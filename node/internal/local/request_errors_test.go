@@ -21,7 +21,7 @@ func TestNoServiceIsNamedInAnotherProgram(t *testing.T) {
 
 func TestAnUnconfirmedRefusalNamesNoPackage(t *testing.T) {
 	err := UnconfirmedError(NotFound("there is no such key"), errors.New("no route"))
-	if said := api.Plain(err.Error()); !strings.Contains(said, "as far as it knows, there is no such key") {
+	if said := api.Plain(err.Error()); !strings.Contains(said, "cannot confirm the result (there is no such key") {
 		t.Error(said)
 	}
 }

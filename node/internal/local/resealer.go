@@ -56,7 +56,7 @@ func (r *Resealer) ResealAndSwapBox(purpose string, box **secret.Box, resealFile
 
 // ErrNeitherSecretOpens indicates that sealed data can be decrypted with neither the old nor the
 // new seal secret.
-var ErrNeitherSecretOpens = errors.New("it opens under neither seal secret: it was damaged before")
+var ErrNeitherSecretOpens = errors.New("neither the old nor the new seal secret decrypts the file: it is damaged")
 
 // ResealFile reseals the named file, if it exists.
 //
@@ -79,7 +79,7 @@ func (r *Resealer) ResealFile(name, purpose string,
 	}
 	resealed, err := reseal(content, oldBox, newBox)
 	if errors.Is(err, ErrNeitherSecretOpens) {
-		r.Logger.Error("reseal: a file stays as it is", "file", name, "reason", err)
+		r.Logger.Error("reseal: skipped a file that was already damaged", "file", name, "reason", err)
 		return nil
 	}
 	if err != nil {
@@ -106,7 +106,7 @@ func (r *Resealer) writeAndVerify(name string, content []byte) error {
 		return err
 	}
 	if !bytes.Equal(readBack, content) {
-		return errors.New("what was read back is not what was written: do not trust this disk")
+		return errors.New("the data read back differs from the data written: do not trust this disk")
 	}
 	return nil
 }
@@ -136,7 +136,7 @@ func (r *Resealer) ResealIdentity() error {
 	return r.ResealFile(IdentityFile, NodeKeyPurpose, func(content []byte, oldBox, newBox *secret.Box) ([]byte, error) {
 		var record identityRecord
 		if err := json.Unmarshal(content, &record); err != nil {
-			return nil, fmt.Errorf("damaged: %w", err)
+			return nil, fmt.Errorf("the file is damaged: %w", err)
 		}
 
 		changed := false
@@ -145,7 +145,7 @@ func (r *Resealer) ResealIdentity() error {
 			if errors.Is(err, ErrNeitherSecretOpens) {
 				// Do not wrap err, or ResealFile would skip the file and report success. The node
 				// cannot start without its key.
-				return nil, errors.New("the node key opens under neither seal secret")
+				return nil, errors.New("neither the old nor the new seal secret decrypts the node key")
 			}
 			if err != nil {
 				return nil, err

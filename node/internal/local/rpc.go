@@ -141,7 +141,7 @@ func IsUnknownMethod(err error) bool {
 func (n *Node) CallMember(ctx context.Context, id dkek.NodeID, method string, request, response any) error {
 	member, ok := n.View().Member(id)
 	if !ok {
-		return fmt.Errorf("node: call %s: node %s is no member", method, id)
+		return fmt.Errorf("node: call %s: node %s is not a member", method, id)
 	}
 	peer := transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: member.Addr}
 	return n.CallPeer(ctx, peer, method, request, response)
@@ -167,7 +167,7 @@ func CallWith(ctx context.Context, send func(context.Context, transport.Peer, st
 		return FromWireError(err)
 	}
 	if err := WireDecoder.Unmarshal(body, response); err != nil {
-		return operr.Wrap(err, "call %s: the answer cannot be read", method)
+		return operr.Wrap(err, "call %s: cannot decode the response", method)
 	}
 	return nil
 }
@@ -186,7 +186,7 @@ func Handle[Req, Resp any](n *Node, method string,
 			// join request, or by another member. Such peers must not call this method.
 			return response, &transport.RemoteError{
 				Code:    transport.CodeNotMember,
-				Message: "this node does not know you yet",
+				Message: "this node does not recognise the caller as a member yet",
 			}
 		}
 		return handler(ctx, member, request)
@@ -201,7 +201,7 @@ func HandleAnyPeer[Req, Resp any](n *Node, method string,
 	serve := func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
 		var request Req
 		if err := WireDecoder.Unmarshal(body, &request); err != nil {
-			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the request cannot be read"}
+			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "cannot decode the request"}
 		}
 		response, err := handler(ctx, dkek.Fingerprint(from), request)
 		if err != nil {

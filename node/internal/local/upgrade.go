@@ -55,7 +55,7 @@ func (n *Node) UpgradeCommandVersion(ctx context.Context, caller Caller) (uint64
 	}
 	if len(outdated) > 0 {
 		return 0, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"these members have not reported that they read command version %d: %s. "+
+			"these members have not reported that they support command version %d: %s. "+
 				"Start them with the new build, or remove those that are gone",
 			target, strings.Join(outdated, ", "))}
 	}
@@ -100,7 +100,7 @@ func (n *Node) loadEnabledVersion(m *Membership) {
 		return
 	}
 	if err != nil {
-		n.Logger().Warn("the file with the enabled command version is ignored",
+		n.Logger().Warn("cannot read the saved command version; after a restore, repeat nodectl cluster upgrade",
 			"file", enabledVersionFile, "reason", err)
 		return
 	}
@@ -127,7 +127,8 @@ func (n *Node) saveEnabledVersion(m *Membership) {
 		return
 	}
 	if err := n.Files().Write(enabledVersionFile, fmt.Appendf(nil, "%v %d\n", m.ID, version)); err != nil {
-		n.Logger().Warn("the enabled command version cannot be written", "file", enabledVersionFile, "reason", err)
+		n.Logger().Warn("cannot save the enabled command version, will retry",
+			"file", enabledVersionFile, "reason", err)
 		return
 	}
 	n.savedVersion.Store(version)

@@ -130,7 +130,7 @@ func TestLostMembersAreFencedAndTheirKeysRescued(t *testing.T) {
 			wantRefusals(m)
 			wantWarning(t, c, m, "this node is fenced", api.CauseFenced)
 		}
-		wantWarning(t, c, recovered, "node-1 was declared lost, but runs", "")
+		wantWarning(t, c, recovered, "node-1 was declared lost, but is running", "")
 		peer := transport.Peer{Fingerprint: transport.Fingerprint(recovered.Fingerprint()), Addr: recovered.Addr()}
 		err := clustertest.LocalOf(lost[0].Node).CallPeer(t.Context(), peer, "node.word", local.Empty{}, &local.StatusReport{})
 		if !errors.Is(err, transport.ErrRemoved) {

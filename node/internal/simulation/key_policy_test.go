@@ -130,7 +130,7 @@ func (w *world) unlessDevices(s keySettings) []api.Code {
 }
 
 // lacksCopies is part of the refusal of a new version for which there are too few devices.
-const lacksCopies = "copies are wanted"
+const lacksCopies = "copies are required"
 
 // lowerCopies does what the refusal of a new version advises, if it is about copies. It reports whether it did.
 func (w *world) lowerCopies(name string, refusal *api.Error) bool {

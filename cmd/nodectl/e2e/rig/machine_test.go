@@ -189,7 +189,7 @@ func (r *rig) stolen(n *proctest.Node) func() {
 		node.Run("run", "--dir", thief, "--name", victim.Name, "--listen", proctest.FreeAddress(r.T), "--socket", thief+".socket",
 			"--seal-source", "file:"+thief+".guess", "--device", "soft:"+thief+".device")
 		node.AwaitHealth(func(h api.Health) bool {
-			return h.State == api.StateSealed && strings.Contains(h.Missing, "the node key does not open")
+			return h.State == api.StateSealed && strings.Contains(h.Missing, "cannot decrypt the node key")
 		})
 		node.Kill()
 	}

@@ -66,7 +66,7 @@ func TestTheCheckReadsTheDataFolder(t *testing.T) {
 	must(t, n.Close(t.Context()))
 	must(t, quietCheck(t, cfg))
 	for _, damage := range []struct{ path, content, says string }{
-		{seal, strings.Repeat("b7", 32), "not the seal secret"},
+		{seal, strings.Repeat("b7", 32), "the seal secret is wrong"},
 		{filepath.Join(cfg.Dir, "identity"), "{", "damaged"},
 		{filepath.Join(cfg.Dir, "removed"), "7", "removed"},
 	} {

@@ -184,7 +184,7 @@ func TestResealOverTheSocket(t *testing.T) {
 		t.Errorf("the device was not resealed: %v", err)
 	}
 	m.stop()
-	if n := m.start("--seal-source", seal); n.State != api.StateSealed || !strings.Contains(n.Missing, "not the seal secret") {
+	if n := m.start("--seal-source", seal); n.State != api.StateSealed || !strings.Contains(n.Missing, "the seal secret is wrong") {
 		t.Errorf("with the former secret it starts %s: %s", n.State, n.Missing)
 	}
 	m.stop()
