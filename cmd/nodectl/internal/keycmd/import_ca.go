@@ -173,10 +173,10 @@ func warnIfNoBackupOrEscrow(ctx context.Context, s *cli.Session, imported time.T
 		return
 	}
 	if b := status.Backup; b == nil || b.Unconfirmed || b.At.Before(imported) {
-		s.App.Infof("warning: the cluster has no record of a backup with this key; run nodectl cluster backup")
+		s.App.Infof("warning: the cluster has recorded no backup with this key; run nodectl cluster backup")
 	}
 	if status.DKEK.Escrow == nil {
-		s.App.Infof("warning: the cluster has no record of an escrow of its DKEK, which you need to recover the keys " +
+		s.App.Infof("warning: the cluster has recorded no escrow of its DKEK, which you need to recover the keys " +
 			"if all nodes are lost; run nodectl dkek escrow")
 	}
 }
