@@ -171,7 +171,8 @@ func TestAHoldersClockIsWrong(t *testing.T) {
 		c.Approve(opened.ID, 1)
 		virtualtime.Sleep(5 * time.Second)
 		_, err = askShare(t.Context(), c.Members[1].Node, c.Members[2].ID(), "share.deal", opened.ID)
-		for _, part := range []string{"expired 1 hour", "by the clock of node-2", "by the cluster's log time it has ", "node-2's clock is 2 hours ahead of", "correct the clock"} {
+		for _, part := range []string{"expired 1 hour", "by the clock of node-2", "by the cluster's log time it has ",
+			"node-2's clock is 2 hours ahead of", "correct the clock"} {
 			if err == nil || !strings.Contains(err.Error(), part) {
 				t.Errorf("want %q in: %v", part, err)
 			}

@@ -56,7 +56,7 @@ func TestWhichAESKeyIsInABareBlob(t *testing.T) {
 		bare := clustertest.ImportSpec("bare", clustertest.BlobOf(t, file))
 		for _, bare.Type = range []hsm.KeyType{hsm.AES256, hsm.AES192} {
 			if _, err := card.ImportKey(t.Context(), bare); !errors.Is(err, fsm.BadRequest) ||
-				!strings.Contains(err.Error(), "the devices of node-1, node-2 can") || !strings.Contains(err.Error(), "--trust-type") {
+				!strings.Contains(err.Error(), "whose device can (node-1, node-2)") || !strings.Contains(err.Error(), "--trust-type") {
 				t.Errorf("%s at the card: %v", bare.Type, err)
 			}
 		}

@@ -98,7 +98,8 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 	}{
 		// repair-shares.md: "fewer holders than the threshold have their share. Devices keep working, but no blank one
 		// can be provisioned."
-		{"reached that can give a share|available to supply a DKEK share|too few holders|too few shares of the former|can no longer reconstruct", w.outage || spare < 0},
+		{"reached that can give a share|available to supply a DKEK share|too few holders|too few shares of the former|can no longer reconstruct",
+			w.outage || spare < 0},
 		// rekey.md, if "too few former shares are left before step 2 has ended": "the keys live only in the devices".
 		{"the keys cannot be rewrapped", w.outage || view.RewrapDue() && spare < 0},
 		// The obstacles in rekey.md: "a holder does not answer with a readable share", "only one working card or
