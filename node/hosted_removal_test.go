@@ -333,7 +333,7 @@ func TestAnAbsentMemberThatAnswers(t *testing.T) {
 			t.Errorf("holders %v, what can be lost %+v", holders, status.CanLose)
 		}
 		if _, err := leader.OpenReshare(t.Context(), node.CeremonyOptions{}); !errors.Is(err, fsm.WrongState) ||
-			!strings.Contains(err.Error(), "no server of "+away.Name) {
+			!strings.Contains(err.Error(), away.Name+" is not in the host program's Raft cluster") {
 			t.Errorf("a reshare that gives it a share: %v", err)
 		}
 		blank := f.Members[slices.IndexFunc(f.Members, func(m *nodetest.Member) bool { return m != away && m != leader })]

@@ -37,7 +37,7 @@ func TestAMissingFileRefusesTheStart(t *testing.T) {
 			n.Close(t.Context())
 			t.Fatalf("without %q the node started", name)
 		}
-		if !strings.Contains(err.Error(), `"`+name+`" is missing`) || !strings.Contains(err.Error(), "put it back, or remove this node") {
+		if !strings.Contains(err.Error(), `"`+name+`" is missing`) || !strings.Contains(err.Error(), ", or remove this node") {
 			t.Errorf("without %q: %v", name, err)
 		}
 		if _, err := os.Stat(path); !os.IsNotExist(err) {

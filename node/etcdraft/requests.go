@@ -38,7 +38,7 @@ type request struct {
 
 // errNotLeader means that this member is not the leader. Pending requests also fail with it when the member loses
 // leadership, because Raft does not report their outcome.
-var errNotLeader = errors.New("this member does not lead the program's log")
+var errNotLeader = errors.New("this member is not the Raft leader of the host program")
 
 func newLeadership(last uint64) *leadership {
 	lead := &leadership{startIndex: last, appends: map[string][]*request{}, reads: map[string]*request{}}
@@ -140,7 +140,8 @@ func (l *Log) checkReadsSafe(lead *leadership) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if lead.readsUnsafe {
-		return errors.New("this member leads the program's log, and another one is its only voter: set raft.Config.StepDownOnRemoval")
+		return errors.New("cannot read safely: this member is still the Raft leader, " +
+			"but another member is the only voter: set raft.Config.StepDownOnRemoval")
 	}
 	return nil
 }
@@ -177,8 +178,8 @@ func (l *Log) abandonRead(lead *leadership, id []byte, r *request, err error) er
 	defer l.mu.Unlock()
 	delete(lead.reads, string(id))
 	if r.index == 0 {
-		return fmt.Errorf("no majority has confirmed that this member leads: %w", err)
+		return fmt.Errorf("no quorum has confirmed that this member is the leader: %w", err)
 	}
-	return fmt.Errorf("the program has applied entry %d, and not yet %d (etcdraft.Log.Applied): %w",
+	return fmt.Errorf("the host program has applied entry %d, but the read requires %d (see etcdraft.Log.Applied): %w",
 		l.applied, r.index, err)
 }

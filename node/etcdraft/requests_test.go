@@ -164,7 +164,7 @@ func TestABarrierNamesWhatIsMissing(t *testing.T) {
 			t.Fatal(err)
 		}
 		l.Observe(leads)
-		for _, want := range []string{"no majority", "entry 0, and not yet 7"} {
+		for _, want := range []string{"no quorum", "entry 0, but the read requires 7"} {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			if err := l.Barrier(ctx); !errors.Is(err, context.DeadlineExceeded) || !strings.Contains(err.Error(), want) {
 				t.Errorf("%v, want %q", err, want)

@@ -26,8 +26,8 @@ type transfer struct {
 
 var _ node.HostTransfer = (*Log)(nil)
 
-var errTransferBackoff = errors.New("the lead of the program's log was transferred without success a moment ago: " +
-	"the next attempt has to wait for 20 election timeouts")
+var errTransferBackoff = errors.New("a Raft leadership transfer failed recently: " +
+	"wait for 20 election timeouts before trying again")
 
 // MayTransfer implements node.HostTransfer. It returns false unless this member is the leader. It also returns false
 // for 20 election timeouts after a transfer has started, unless a leader has been elected since.
@@ -58,7 +58,7 @@ func (l *Log) Transfer(ctx context.Context, name string) error {
 		}
 	}
 	if t.to == raft.None {
-		return fmt.Errorf("the program's log has no voter %.63s", name)
+		return fmt.Errorf("the host program's Raft cluster has no voter %.63s", name)
 	}
 	l.mu.Lock()
 	if err := l.checkTransferLocked(); err != nil {
@@ -86,7 +86,8 @@ func (l *Log) Transfer(ctx context.Context, name string) error {
 func (t *transfer) tick(timeoutTicks int) {
 	t.ticks++
 	if t.ticks == timeoutTicks {
-		t.finish(errors.New("the member did not take the lead within two election timeouts: it cannot be reached, or its log is behind"))
+		t.finish(errors.New("the target member did not become leader within two election timeouts: " +
+			"it is unreachable, or its log is behind"))
 	}
 }
 
@@ -95,7 +96,7 @@ func (t *transfer) finishAfterElection(leader uint64) {
 	if leader == t.to {
 		t.finish(nil)
 	} else {
-		t.finish(errors.New("another member was elected"))
+		t.finish(errors.New("another member was elected leader instead of the target"))
 	}
 }
 

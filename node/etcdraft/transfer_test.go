@@ -53,7 +53,7 @@ func TestATransferThatFails(t *testing.T) {
 		g := startGroup(t, 3)
 		leader, cut := g.leader(), g.follower()
 		g.isolate(cut, true)
-		if err := leader.log.Transfer(t.Context(), nameOf(cut.id)); err == nil || !strings.Contains(err.Error(), "cannot be reached") {
+		if err := leader.log.Transfer(t.Context(), nameOf(cut.id)); err == nil || !strings.Contains(err.Error(), "is unreachable") {
 			t.Errorf("to a member that is cut off: %v", err)
 		}
 		g.create(leader, "since")

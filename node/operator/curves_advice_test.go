@@ -28,8 +28,8 @@ func TestAdviceForACurveDependsOnTheWrappingFormat(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		software := clustertest.DeviceOf(startWithOneCurveCard(t).Members[0].Node)
 		for blobKind, want := range map[string]string{
-			"":                   "the devices of node-2 can, so make it there",
-			hsm.BlobSmartCardHSM: "the devices of node-2 can, so import it there",
+			"":                   "create the key on a node whose device supports it: node-2",
+			hsm.BlobSmartCardHSM: "import the key on a node whose device supports it: node-2",
 			hsm.BlobPKCS11:       "of the kind that wrapped the key",
 		} {
 			wantText(t, software.CheckKeyType(hsm.ECDSABrainpoolP256r1, blobKind), want)

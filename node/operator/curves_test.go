@@ -104,7 +104,7 @@ func TestLifecycleOfKeysOnGenericCurves(t *testing.T) {
 		for _, keyType := range genericCurves {
 			name, imported := string(keyType), "imported/"+string(keyType)
 			_, err := software.CreateKey(ctx, node.KeySpec{Name: name, Type: keyType, Legacy: keyType.Legacy()})
-			wantText(t, err, "no constant-time arithmetic for that curve: the devices of node-2 can")
+			wantText(t, err, "no constant-time arithmetic for that curve: create the key on a node whose device supports it: node-2")
 			_, err = c.KeyCreate(ctx, api.KeyCreateRequest{Name: name, Type: name, Usage: usage, Legacy: keyType.Legacy()})
 			must(t, err)
 			key, err := c.Key(ctx, name)

@@ -67,7 +67,7 @@ func TestARebuildWithSentShares(t *testing.T) {
 			return nil
 		})
 		wantText(t, send(1), "the share is not encrypted to")
-		wantText(t, send(2), "no open import takes shares")
+		wantText(t, send(2), "no open import expects shares")
 		s.both(s.sendingShare)
 		s.checkService()
 	})

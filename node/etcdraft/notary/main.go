@@ -28,22 +28,22 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-const usage = `notary is one process of a replicated register of texts, which signs its entries.
+const usage = `notary runs one process of a replicated register that records and signs texts.
 
   notary --dir D/a --name a --peers a=127.0.0.1,b=127.0.0.2,c=127.0.0.3 --seal-source file:F
 
-Each process has a loopback address of its own, with the ports 7300 for HTTP and
-7400 for its custodian. Set up and operate the custodians like any others, with
-nodectl and the socket DIR/custodian/socket:
-docs/integration/embedding.md#use-your-databases-raft-log has the commands.
-Then:
+Each process needs its own loopback address. It serves HTTP on port 7300, and its
+embedded keycustodian node listens on port 7400. Set up and manage these nodes with
+nodectl through the socket DIR/custodian/socket. For the commands, see
+docs/integration/embedding.md#use-your-databases-raft-log.
+Then create a key and submit a text. The response is its number and signature:
 
   nodectl key create notary --type ecdsa-p256
-  curl --data-binary @FILE http://127.0.0.1:7300/    enter a text: its number and signature
+  curl --data-binary @FILE http://127.0.0.1:7300/
 
-It is an example. A program for others also needs what is left out here: access
-rights and TLS (so only loopback addresses are taken), a way to add and remove
-members, and a storage that does not write the whole log anew for each entry.
+This program is only an example. It has no access control or TLS, so it accepts
+only loopback addresses. It cannot add or remove members, and it rewrites the
+whole log for each entry.
 
 `
 
@@ -166,19 +166,20 @@ func parseFlags(args []string) (config, error) {
 		fmt.Fprint(flags.Output(), usage)
 		flags.PrintDefaults()
 	}
-	flags.StringVar(&c.dir, "dir", "", "data `FOLDER`")
-	self := flags.String("name", "", "`NAME` of this process, one of peers")
+	flags.StringVar(&c.dir, "dir", "", "store data in the directory `DIR`")
+	self := flags.String("name", "", "`NAME` of this process; must be listed in --peers")
 	peers := flags.String("peers", "",
-		"`NAME=ADDRESS,...` of all processes: the same for each process, and never changed")
+		"`NAME=ADDRESS,...` of all processes; must be the same for each process, and must never change")
 	seal := flags.String("seal-source", "",
-		"where the custodian's seal secret, 32 random bytes, comes from: file:PATH, credential:NAME or fd:N")
+		"source of the node's seal secret (32 random bytes): file:PATH, credential:NAME or fd:N")
 	if err := flags.Parse(args); err != nil {
 		return c, err
 	}
 	for text := range strings.SplitSeq(*peers, ",") {
 		name, address, _ := strings.Cut(text, "=")
 		if ip := net.ParseIP(address); ip == nil || !ip.IsLoopback() {
-			return c, fmt.Errorf("peers: %q: want NAME=ADDRESS with a loopback address: everybody is let in", text)
+			return c, fmt.Errorf(
+				"--peers: %q must be NAME=ADDRESS with a loopback address, because notary has no access control", text)
 		}
 		c.peers = append(c.peers, peer{name, address})
 		if name == *self {
@@ -186,7 +187,7 @@ func parseFlags(args []string) (config, error) {
 		}
 	}
 	if c.dir == "" || c.selfID == 0 {
-		return c, errors.New("want --dir, and a --name that is one of --peers")
+		return c, errors.New("--dir and --name are required, and the name must be listed in --peers")
 	}
 	c.socket = filepath.Join(c.dir, "custodian", "socket")
 	var err error

@@ -38,8 +38,9 @@ func (p *PinnedOperators) VerifyPermit(view *fsm.View, row *fsm.Ceremony) (*fsm.
 	}
 	if cluster, ok := view.Cluster(); !ok || request.Incarnation != cluster.Incarnation {
 		return nil, &fsm.Error{
-			Code:    fsm.NotAllowed,
-			Message: fmt.Sprintf("ceremony %v is from before a recovery", request.Ceremony),
+			Code: fsm.NotAllowed,
+			Message: fmt.Sprintf("ceremony %v is no longer valid: it was opened before a recovery or restore",
+				request.Ceremony),
 		}
 	}
 	return request, nil

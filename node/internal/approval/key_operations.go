@@ -47,8 +47,9 @@ func (r *PinnedRules) VerifyApproval(
 	}
 	if cluster, ok := view.Cluster(); !ok || request.Incarnation != cluster.Incarnation {
 		return nil, &fsm.Error{
-			Code:    fsm.NotAllowed,
-			Message: fmt.Sprintf("ceremony %v is from before a recovery", request.Ceremony),
+			Code: fsm.NotAllowed,
+			Message: fmt.Sprintf("ceremony %v is no longer valid: it was opened before a recovery or restore",
+				request.Ceremony),
 		}
 	}
 	if max(view.Time(), r.node.Now().UnixMilli()) > request.Expires {
@@ -87,7 +88,7 @@ func (r *PinnedRules) RecordOperation(request *fsm.CeremonyRequest, requestHash 
 	if len(recorded) >= request.Use.Count*len(inputHash) {
 		return &fsm.Error{
 			Code: fsm.NotAllowed,
-			Message: fmt.Sprintf("this node has done all %d uses that ceremony %v permits",
+			Message: fmt.Sprintf("this node has already performed all %d key operations that ceremony %v permits",
 				request.Use.Count, request.Ceremony),
 		}
 	}

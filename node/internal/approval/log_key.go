@@ -37,7 +37,8 @@ func (r *PinnedRules) logKeySigners(
 ) (signers fsm.OperatorSet, stateHash dkek.Hash, err error) {
 	key, ok := view.Key(name)
 	if !ok {
-		return signers, stateHash, local.NotFound("this node's copy of the state has no key %s", local.QuoteInput(name))
+		return signers, stateHash, local.NotFound(
+			"this node's copy of the cluster state has no key %s", local.QuoteInput(name))
 	}
 	// All versions of a key have the same rule, so the newest one will do. RuleFor uses the version only to
 	// detect a forged state, in which a version of a key that requires approvals appears under another name.
@@ -86,17 +87,18 @@ func (r *PinnedRules) NewLogKeyStatement(
 // differs from this node's clock by more than [fsm.MaxCeremonyTTL].
 func (r *PinnedRules) CheckLogKeyStatement(view *fsm.View, statement *fsm.RecoverStatement) (fsm.OperatorSet, error) {
 	if statement.LogKey == "" {
-		return fsm.OperatorSet{}, errors.New("the plan is not about a key of the log")
+		return fsm.OperatorSet{}, errors.New("the plan does not specify a log key")
 	}
 	signers, stateHash, err := r.logKeySigners(view, statement.LogKey)
 	if err != nil {
 		return signers, err
 	}
 	if stateHash != statement.State {
-		return signers, errors.New("the key, its rule or the operators are not those of the plan: make a new plan")
+		return signers, errors.New(
+			"the key, its approval rule or the operators do not match the plan: create a new plan")
 	}
 	if age := r.node.Now().Sub(time.UnixMilli(statement.Time)); age.Abs() > fsm.MaxCeremonyTTL {
-		return signers, fmt.Errorf("the plan counts for %v, and is %v old: make a new plan",
+		return signers, fmt.Errorf("the plan is valid for %v, but is %v old: create a new plan",
 			words.Duration(fsm.MaxCeremonyTTL), words.Duration(age.Round(time.Minute)))
 	}
 	return signers, nil

@@ -105,10 +105,10 @@ func LoadPinnedOperators(node *local.Node, hooks Hooks) (*PinnedOperators, error
 		return p, nil
 	}
 	if err != nil {
-		return nil, fmt.Errorf("node: pins: %w", err)
+		return nil, fmt.Errorf("node: pins: cannot read the list of trusted operators: %w", err)
 	}
 	if err := p.loadSealed(content); err != nil {
-		return nil, fmt.Errorf("node: pins: the file %q is damaged, so this node cannot tell who may approve: "+
+		return nil, fmt.Errorf("node: pins: the file %q is damaged, so this node has no list of trusted operators: "+
 			"restore it, or "+hints.Rejoin+": %w", OperatorsFile, err)
 	}
 	return p, nil
@@ -119,8 +119,8 @@ func LoadPinnedOperators(node *local.Node, hooks Hooks) (*PinnedOperators, error
 // Without it, the node would trust no operator and release no share.
 func (p *PinnedOperators) CheckInitialised() error {
 	if p.Current().Number == 0 { // sets are numbered from 1
-		return fmt.Errorf("node: pins: the file %q is missing, so this node cannot tell who may approve: "+
-			"put it back, or "+hints.Rejoin, OperatorsFile)
+		return fmt.Errorf("node: pins: the file %q is missing, so this node has no list of trusted operators: "+
+			"restore it, or "+hints.Rejoin, OperatorsFile)
 	}
 	return nil
 }
@@ -136,7 +136,7 @@ func (p *PinnedOperators) sealContext() []byte {
 func (p *PinnedOperators) loadSealed(content []byte) error {
 	sealed, ok := bytes.CutPrefix(content, []byte(operatorsFileMagic))
 	if !ok {
-		return errors.New("not a pins file of this version")
+		return errors.New("unrecognised file format or version")
 	}
 	plaintext, err := p.box.Open(sealed, p.sealContext())
 	if err != nil {
@@ -163,11 +163,11 @@ func parseOperatorSets(plaintext []byte) ([]fsm.OperatorSet, error) {
 			return nil, err
 		}
 		if i > 0 && (set.Number != record.Sets[i-1].Number+1 || set.Cluster != record.Sets[0].Cluster) {
-			return nil, errors.New("the chain of operator sets has a gap")
+			return nil, errors.New("the operator sets in the file are not consecutive or belong to different clusters")
 		}
 	}
 	if len(record.Sets) == 0 {
-		return nil, errors.New("no operator set")
+		return nil, errors.New("the file contains no operator set")
 	}
 	return record.Sets, nil
 }
@@ -188,7 +188,7 @@ func (p *PinnedOperators) saveLocked(sets []fsm.OperatorSet, dualControl bool) e
 	sealed := p.box.Seal(plaintext, p.sealContext())
 	content := append([]byte(operatorsFileMagic), sealed...)
 	if err := p.node.Files().Write(OperatorsFile, content); err != nil {
-		return fmt.Errorf("node: pins: %w", err)
+		return fmt.Errorf("node: pins: cannot save the list of trusted operators: %w", err)
 	}
 	p.sets, p.dualControl = sets, dualControl
 	return nil
@@ -220,7 +220,7 @@ func (p *PinnedOperators) PinFromJoinToken(
 			set := record.Set
 			if set.Number == tokenNumber && set.Cluster == cluster && set.Digest() == tokenDigest {
 				if err := set.Validate(); err != nil {
-					return fmt.Errorf("node: pins: %w", err)
+					return fmt.Errorf("node: pins: the join token refers to an invalid operator set: %w", err)
 				}
 				sets = append(sets, set)
 			}
@@ -228,14 +228,14 @@ func (p *PinnedOperators) PinFromJoinToken(
 		}
 		next, err := fsm.VerifyOperatorChange(sets[len(sets)-1], record)
 		if err != nil {
-			return fmt.Errorf("node: pins: operator set %d is not what set %d signed: %w",
+			return fmt.Errorf("node: pins: cannot verify that operator set %d was approved by set %d: %w",
 				record.Number, record.Number-1, err)
 		}
 		sets = append(sets, next)
 	}
 	if len(sets) == 0 {
-		return fmt.Errorf("node: pins: the member did not show the operators that the token names "+
-			"(number %d, digest %v): ask an operator for a new token, and distrust that member",
+		return fmt.Errorf("node: pins: the contacted member sent operators that do not match the join token "+
+			"(set %d, digest %v): do not trust that member, and ask an operator for a new token",
 			tokenNumber, tokenDigest)
 	}
 
@@ -302,7 +302,8 @@ func (p *PinnedOperators) Start(membership *local.Membership) {
 			}
 			if err := p.verifyAndPin(p.node.View()); err != nil {
 				p.node.Logger().Error(
-					"pins: the log names operators that this node does not believe: it releases no share for them",
+					"pins: cannot accept a change of operators; "+
+						"this node will not release its DKEK share for the new operators",
 					"reason", err)
 			}
 		}
@@ -331,7 +332,7 @@ func (p *PinnedOperators) verifyAndPin(view *fsm.View) (err error) {
 	for record := range view.OperatorChanges(sets[len(sets)-1].Number + 1) {
 		next, err := fsm.VerifyOperatorChange(sets[len(sets)-1], record)
 		if err != nil {
-			verifyErr = fmt.Errorf("node: pins: operator set %d: %w", record.Number, err)
+			verifyErr = fmt.Errorf("node: pins: cannot verify operator set %d: %w", record.Number, err)
 			break
 		}
 		sets = append(slices.Clip(sets), next) // Clip keeps append from writing to the array of p.sets

@@ -107,18 +107,18 @@ func LoadPinnedRules(operators *PinnedOperators) (*PinnedRules, error) {
 
 	files, err := r.node.Files().List(rulesDir)
 	if err != nil {
-		return nil, fmt.Errorf("node: rules: %w", err)
+		return nil, fmt.Errorf("node: rules: cannot list the stored approval rules: %w", err)
 	}
 	for _, file := range files {
 		content, err := r.node.Files().Read(file)
 		if err != nil {
-			return nil, fmt.Errorf("node: rules: %w", err)
+			return nil, fmt.Errorf("node: rules: cannot read a stored approval rule: %w", err)
 		}
 		pinned, err := parsePinnedRule(content)
 		if err != nil {
 			return nil, fmt.Errorf("node: rules: the file %q is damaged, "+
-				"so this node cannot tell which key needs approvals: "+
-				"copy it from a member that you trust, or delete it to believe the log: %w", file, err)
+				"so this node cannot determine which keys require approval: "+
+				"copy it from a member that you trust, or delete it to accept the rule in the Raft log: %w", file, err)
 		}
 		r.addToIndexes(pinned)
 	}
@@ -135,7 +135,7 @@ func ruleFileName(keyName string) string {
 func parsePinnedRule(content []byte) (*pinnedRule, error) {
 	checksumStart := len(content) - sha256.Size
 	if checksumStart < 0 || sha256.Sum256(content[:checksumStart]) != [sha256.Size]byte(content[checksumStart:]) {
-		return nil, errors.New("its checksum differs")
+		return nil, errors.New("checksum mismatch")
 	}
 	decoder, err := ruleDecoder()
 	if err != nil {
@@ -149,7 +149,7 @@ func parsePinnedRule(content []byte) (*pinnedRule, error) {
 	pinned := pinnedRule{Chain: decoded.Chain}
 	pinned.addHashes(decoded.VersionHashes) // also builds hashSet
 	if pinned.latest() == nil {
-		return nil, errors.New("it has no rule")
+		return nil, errors.New("the file contains no rule")
 	}
 	return &pinned, nil
 }
@@ -208,7 +208,7 @@ func (r *PinnedRules) RuleFor(view *fsm.View, key *fsm.Key, version *fsm.Version
 			return nil, &fsm.Error{
 				Code: fsm.NotAllowed,
 				Message: fmt.Sprintf(
-					"%s@%d is a version of key %s, which needs approvals: this node uses it under that name only",
+					"%s@%d is a version of key %s, which requires approval, and cannot be used under another name",
 					key.Name, version.N, owner),
 			}
 		}
@@ -228,7 +228,7 @@ func (r *PinnedRules) checkCaseConflictLocked(name string) error {
 	for _, other := range r.namesByLowerCase[strings.ToLower(name)] {
 		if other != name && r.byName[other].latest().RequiresApproval() {
 			return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("key %s differs only in case from %s, "+
-				"which needs approvals: this node does not use the key until that rule is removed", name, other)}
+				"which requires approval: the key cannot be used until that approval rule is removed", name, other)}
 		}
 	}
 	return nil
@@ -255,7 +255,8 @@ func (r *PinnedRules) verifyAndPin(view *fsm.View, name string) (*pinnedRule, er
 		return pinned, nil // another goroutine has done the work
 	}
 	cannotPin := func(err error) error {
-		return fmt.Errorf("the rule of key %s cannot be pinned, so this node does not use the key: %w", name, err)
+		return fmt.Errorf("key %s cannot be used, because this node cannot verify and store its approval rule: %w",
+			name, err)
 	}
 	extended, err := r.extendLocked(pinned, view, name)
 	if err != nil {
@@ -332,12 +333,12 @@ func (r *PinnedRules) extendLocked(pinned *pinnedRule, view *fsm.View, name stri
 			return nil, err
 		}
 		if verified.Name != name {
-			return nil, fmt.Errorf("rule %d was approved for key %.128s", record.Number, verified.Name)
+			return nil, fmt.Errorf("rule %d was approved for a different key, %.128s", record.Number, verified.Name)
 		}
 		extended.Chain = append(extended.Chain, *verified)
 	}
 	if extended.latest() == nil {
-		return nil, errors.New("its first rule is missing")
+		return nil, errors.New("the key's first rule is missing")
 	}
 
 	// Do not let this key take over a version that another key's rule protects. The check applies only if
@@ -347,7 +348,7 @@ func (r *PinnedRules) extendLocked(pinned *pinnedRule, view *fsm.View, name stri
 	extended.addHashes(hashes)
 	for _, hash := range hashes {
 		if owner, ok := r.ownerByHash[hash]; ok && owner != name && extended.hasMoreThan(pinned) {
-			return nil, fmt.Errorf("it has a version of key %s", owner)
+			return nil, fmt.Errorf("one of the key's versions is also a version of key %s", owner)
 		}
 	}
 	return extended, nil
@@ -372,6 +373,6 @@ func (r *PinnedRules) operatorSetFor(view *fsm.View, rawRequest []byte) (fsm.Ope
 			return record.Set, nil
 		}
 	}
-	return fsm.OperatorSet{}, fmt.Errorf("this node does not believe operator set %d, which approved it",
+	return fsm.OperatorSet{}, fmt.Errorf("this node does not trust operator set %d, which approved the rule",
 		request.Govern.Number)
 }

@@ -73,8 +73,8 @@ func RuleNotRestoredError(name string) error {
 	return &api.Error{
 		Code: api.CodeNoQuorum,
 		Message: fmt.Sprintf(
-			"key %s has a rule that the log lacks since a restore, and that is not put back yet", name),
-		Hint: "try again; if the backup was of an older build, every member has to run first: " +
+			"the approval rule of key %s was missing from the restored backup and is not reinstated yet", name),
+		Hint: "try again; if an older release wrote the backup, all members must be running first: " +
 			"see nodectl cluster status",
 	}
 }
@@ -96,7 +96,8 @@ func (r *PinnedRules) RestoreIfMissing(ctx context.Context, view *fsm.View, name
 		return &fsm.Error{
 			Code: fsm.NotAllowed,
 			Message: fmt.Sprintf(
-				"the log lacks the rule of key %s that this node has pinned: see nodectl cluster status", name),
+				"the approval rule of key %s is stored on this node but missing from the cluster state: "+
+					"see nodectl cluster status", name),
 		}
 	}
 

@@ -81,7 +81,7 @@ func (r *PinnedRules) restoreToLog(ctx context.Context, pinned *pinnedRule) erro
 		return nil
 	}
 
-	missingErr := fmt.Errorf("the log lacks rule %d of key %s (%s), which this node has pinned and keeps to",
+	missingErr := fmt.Errorf("the cluster state is missing rule %d of key %s (%s), which this node still enforces",
 		newest.Number, newest.Name, newest.Rule)
 	var numInState uint64
 	if inState != nil {

@@ -42,7 +42,7 @@ func (p *PinnedOperators) VerifyCurrentApproval(view *fsm.View, id fsm.CeremonyI
 	// Cites, if not nil, identifies the parent ceremony.
 	if parent := verified.Request.Cites; parent != nil {
 		if row, ok := view.Ceremony(parent.Ceremony); !ok || row.Outcome != fsm.OutcomeSuccess {
-			return nil, fmt.Errorf("node: ceremony %v: provision %v, which it follows, has not succeeded",
+			return nil, fmt.Errorf("node: ceremony %v depends on provisioning ceremony %v, which has not succeeded",
 				id, parent.Ceremony)
 		}
 	}
@@ -53,7 +53,8 @@ func (p *PinnedOperators) VerifyCurrentApproval(view *fsm.View, id fsm.CeremonyI
 	isCurrentOperatorSet := verified.Request.Govern == pinned.Ref() // Govern identifies the operator set
 	if !isCurrentIncarnation || !isCurrentOperatorSet {
 		return nil, fmt.Errorf(
-			"node: ceremony %v: opened under operator set %d in incarnation %d, and set %d is pinned here",
+			"node: ceremony %v is no longer valid after a change of operators, recovery or restore "+
+				"(opened under operator set %d in incarnation %d; this node trusts set %d)",
 			id, verified.Request.Govern.Number, verified.Request.Incarnation, pinned.Number)
 	}
 	return verified, nil
@@ -68,14 +69,14 @@ func (p *PinnedOperators) VerifyCurrentApproval(view *fsm.View, id fsm.CeremonyI
 func (p *PinnedOperators) VerifyPastApproval(view *fsm.View, id fsm.CeremonyID) (*VerifiedCeremony, error) {
 	row, ok := view.Ceremony(id)
 	if !ok {
-		return nil, fmt.Errorf("node: ceremony %v is not known here", id)
+		return nil, fmt.Errorf("node: ceremony %v was not found on this node", id)
 	}
 	request, err := fsm.ParseCeremonyRequest(row.Open)
 	if err != nil {
 		return nil, err
 	}
 	if request.Ceremony != id || request.Cluster != p.node.ClusterID() {
-		return nil, fmt.Errorf("node: ceremony %v: its Open is of ceremony %v, cluster %v",
+		return nil, fmt.Errorf("node: invalid ceremony %v: its request belongs to ceremony %v of cluster %v",
 			id, request.Ceremony, request.Cluster)
 	}
 
@@ -87,7 +88,7 @@ func (p *PinnedOperators) VerifyPastApproval(view *fsm.View, id fsm.CeremonyID) 
 
 	operators, ok := p.Lookup(request.Govern) // Govern identifies the operator set
 	if !ok {
-		return nil, fmt.Errorf("node: ceremony %v: this node does not believe operator set %d that it names",
+		return nil, fmt.Errorf("node: cannot verify ceremony %v: this node does not trust operator set %d",
 			id, request.Govern.Number)
 	}
 	approvals := row.Approvals
@@ -116,7 +117,7 @@ func (p *PinnedOperators) VerifyPastApproval(view *fsm.View, id fsm.CeremonyID) 
 func (p *PinnedOperators) verifyOpener(view *fsm.View, request *fsm.CeremonyRequest, row *fsm.Ceremony) error {
 	member, ok := view.Member(request.Opener.Node)
 	if !ok || fsm.FingerprintOf(member.Public) != request.Opener.Fingerprint {
-		return fmt.Errorf("node: ceremony %v: its opener %v is not a member with this key",
+		return fmt.Errorf("node: ceremony %v was opened by node %v, which is not a member or has a different node key",
 			request.Ceremony, request.Opener.Node)
 	}
 	return fsm.VerifyMessage(member.Public, fsm.DomainOpen, row.Open, row.Signature)
@@ -134,15 +135,15 @@ func (p *PinnedOperators) verifyOpener(view *fsm.View, request *fsm.CeremonyRequ
 func (p *PinnedOperators) verifyParentProvision(view *fsm.View, child *VerifiedCeremony) error {
 	reshare := child.Request
 	refuse := func(reason string) error {
-		return fmt.Errorf("node: ceremony %v: not covered by provision %v: %s",
+		return fmt.Errorf("node: ceremony %v cannot reuse the approvals of provisioning ceremony %v: %s",
 			reshare.Ceremony, reshare.Cites.Ceremony, reason)
 	}
 	if reshare.Kind != fsm.CeremonyReshare || reshare.Plan == nil || reshare.Cites.Ceremony == reshare.Ceremony {
-		return refuse("only a reshare follows a provision")
+		return refuse("only a reshare can reuse them")
 	}
 	row, ok := view.Ceremony(reshare.Cites.Ceremony)
 	if !ok || row.Kind != fsm.CeremonyProvision {
-		return refuse("there is no such provision")
+		return refuse("there is no such provisioning ceremony")
 	}
 	// VerifyPastApproval calls this function for any request that has a parent. A forged state could make
 	// two requests name each other as parents, and the recursion would never end. So first check that the
@@ -152,7 +153,7 @@ func (p *PinnedOperators) verifyParentProvision(view *fsm.View, child *VerifiedC
 		return err
 	}
 	if provision.Kind != fsm.CeremonyProvision || provision.Cites != nil {
-		return refuse("it is another one")
+		return refuse("the stored request is not a valid provisioning request")
 	}
 	parent, err := p.VerifyPastApproval(view, reshare.Cites.Ceremony)
 	if err != nil {
@@ -161,15 +162,15 @@ func (p *PinnedOperators) verifyParentProvision(view *fsm.View, child *VerifiedC
 
 	switch {
 	case parent.RequestHash != reshare.Cites.Hash:
-		return refuse("it is another one")
+		return refuse("the hash of the provisioning request does not match")
 	case !announcesReshare(provision, reshare):
-		return refuse("it names another successor, or none")
+		return refuse("the approvals do not cover this reshare")
 	case provision.Govern != reshare.Govern || provision.Incarnation != reshare.Incarnation:
-		return refuse("it was approved by other operators or before a recovery")
+		return refuse("the approvals are from other operators or from before a recovery")
 	case reshare.Expires > provision.Expires:
-		return refuse("it covers its successor until its own expiry only")
+		return refuse("the reshare must not expire later than the provisioning ceremony")
 	case p.hooks.CitedByOther(reshare.Cites.Ceremony, reshare.Ceremony):
-		return refuse("another reshare has already followed it")
+		return refuse("another reshare has already used them")
 	}
 	child.approvalsHash = parent.approvalsHash
 	return nil

@@ -84,7 +84,7 @@ func (a *FileStore) maintain(ctx context.Context) {
 			tick = wait.AfterAligned(writeInterval)
 		}
 		if err := a.writeSegments(n.View(), written); err != nil {
-			n.Logger().Error("audit: records are not written out yet", "reason", err)
+			n.Logger().Error("audit: cannot write records to disk, will retry", "reason", err)
 		}
 		// After a restart, the state may be stale until a quorum has confirmed it.
 		if a.Retention > 0 && n.ConfirmedSinceStart() && time.Since(lastExpiry) >= expireInterval {
@@ -92,7 +92,7 @@ func (a *FileStore) maintain(ctx context.Context) {
 			// Use the earlier of local time and log time, so that a jump of the local clock alone deletes nothing.
 			now := min(n.Now().UnixMilli(), n.View().Time())
 			if err := a.expire(n.View(), time.UnixMilli(now)); err != nil {
-				n.Logger().Warn("audit: old records are not deleted yet", "reason", err)
+				n.Logger().Warn("audit: cannot delete expired records, will retry", "reason", err)
 			}
 		}
 	}

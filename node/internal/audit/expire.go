@@ -54,7 +54,7 @@ func (a *FileStore) expire(state history, now time.Time) error {
 			if err := files.Remove(name); err != nil {
 				return err
 			}
-			a.Node.Logger().Info("audit: old records are deleted", "file", name)
+			a.Node.Logger().Info("audit: deleted expired records", "file", name)
 		}
 		pending = nil
 	}

@@ -44,14 +44,14 @@ func ParseFilter(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
 		f.actorIsHex = len(f.actor) >= minFingerprintDigits && len(f.actor) <= fingerprintDigits &&
 			strings.Trim(f.actor, "0123456789abcdef") == ""
 		if !f.actorIsHex && fsm.ValidateClientName(fsm.RoleUser, f.actor) != nil {
-			return f, local.Malformed("actor %.80q: want a name, or %d to 64 digits of a fingerprint",
+			return f, local.Malformed("actor %.80q must be a name, or %d to 64 hex digits of a fingerprint",
 				q.Actor, minFingerprintDigits)
 		}
 		f.fingerprints = fingerprintsByName(view, f.actor)
 	}
 	f.key = q.Key
 	if f.key != "" && fsm.ValidateKeyName(f.key) != nil {
-		return f, local.Malformed("key %.80q: want the name of a key, without a version", q.Key)
+		return f, local.Malformed("key %.80q must be a key name without a version", q.Key)
 	}
 	if q.Kind != "" {
 		f.kinds = strings.Split(q.Kind, ",")
@@ -61,7 +61,7 @@ func ParseFilter(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
 	}
 	if len(q.Kind) > fsm.MaxShortTextLen || slices.ContainsFunc(f.kinds, malformed) {
 		return f, local.Malformed(
-			"kind %.80q: want actions such as key.create or their first words, with commas between them", q.Kind)
+			"kind %.80q must be a comma-separated list of actions (such as key.create) or their first words", q.Kind)
 	}
 	return f, nil
 }
@@ -70,7 +70,7 @@ func ParseFilter(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
 func parseTime(name, text string) (time.Time, error) {
 	at, err := time.Parse(time.RFC3339, text)
 	if err != nil && text != "" {
-		return at, local.Malformed("%s %.80q: want a time such as 2026-01-05T10:00:00Z", name, text)
+		return at, local.Malformed("%s %.80q must be a time such as 2026-01-05T10:00:00Z", name, text)
 	}
 	return at, nil
 }

@@ -105,7 +105,8 @@ func (s *Sinks) start(src source) {
 	s.beginRun(previousRun)
 	s.mu.Unlock()
 	if err := s.saveProgress(); err != nil {
-		s.node.Logger().Warn("audit: the start of this run cannot be noted in the data folder", "reason", err)
+		s.node.Logger().Warn("audit: cannot save the sinks' delivery state in the data directory at startup",
+			"reason", err)
 	}
 
 	// Delivery has its own context, because the last operations finish after the node's is cancelled.
@@ -148,7 +149,8 @@ func (s *Sinks) Close() {
 	unsentErr := s.saveUnsent()
 	progressErr := s.saveProgress()
 	if err := errors.Join(unsentErr, progressErr); err != nil {
-		s.node.Logger().Error("audit: what the sinks lack cannot be noted in the data folder", "reason", err)
+		s.node.Logger().Error("audit: cannot save the sinks' delivery state in the data directory; "+
+			"records may be lost or sent twice", "reason", err)
 	}
 }
 

@@ -31,7 +31,7 @@ const (
 )
 
 // errSendTimeout indicates that a sink did not accept a batch within sendTimeout.
-var errSendTimeout = fmt.Errorf("it has not taken a batch within %v", words.Duration(sendTimeout))
+var errSendTimeout = fmt.Errorf("the sink did not accept the records within %v", words.Duration(sendTimeout))
 
 // An outlet is a sink together with its delivery state.
 type outlet struct {
@@ -192,7 +192,8 @@ func (s *Sinks) send(ctx context.Context, o *outlet, lines [][]byte) (err error)
 func checkReserve(disk *api.Disk) error {
 	const reserveDivisor = 16 // a sixteenth of the disk is reserved, up to datadir.MaxReserve
 	if disk != nil && disk.Free < min(disk.Size/reserveDivisor, datadir.MaxReserve) {
-		return fmt.Errorf("its disk is full: the last %d KiB are left for the node's own files", disk.Free>>10)
+		return fmt.Errorf("the sink's disk is full: the last %d KiB are reserved for the node's own files",
+			disk.Free>>10)
 	}
 	return nil
 }
@@ -222,9 +223,9 @@ func (s *Sinks) recordBatchResult(o *outlet, b batch, err error) {
 	s.deliveryChanged.Broadcast()
 	switch {
 	case startedFailing:
-		s.node.Logger().Error("audit: a sink fails, and is tried again",
+		s.node.Logger().Error("audit: cannot deliver records to a sink, will retry",
 			"sink", o.Name, "required", o.Required, "reason", err)
 	case recovered:
-		s.node.Logger().Info("audit: a sink takes records again", "sink", o.Name, "lost", lost)
+		s.node.Logger().Info("audit: a sink is accepting records again", "sink", o.Name, "lost", lost)
 	}
 }

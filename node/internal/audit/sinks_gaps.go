@@ -69,7 +69,7 @@ func (s *Sinks) otherMembers() (members []member) {
 // handleRecords serves [MethodRecords]. It is registered even on a node that has no sinks.
 func (a *FileStore) handleRecords(_ context.Context, _ *fsm.Member, q Range) (RecordsResponse, error) {
 	if q.First == 0 || q.Last < q.First || q.Last-q.First >= maxRange {
-		return RecordsResponse{}, local.BadRequest("want 1 to %d audit records", maxRange)
+		return RecordsResponse{}, local.BadRequest("the requested range must contain 1 to %d audit records", maxRange)
 	}
 	if a.Node.StateMayBeIncomplete() {
 		// The caller declares records lost if no member returns them. An error makes it retry later instead.
@@ -172,7 +172,7 @@ func (s *Sinks) fillGapEnd(ctx context.Context, o *outlet, g gap) error {
 		return err
 	}
 	if len(records) == 0 {
-		s.node.Logger().Error("audit: records are lost for a sink: no member has them so that the chain proves them",
+		s.node.Logger().Error("audit: a sink will never receive some records, because no member has a verifiable copy",
 			"sink", o.Name, "first", wanted.First, "last", wanted.Last)
 		// remaining.Hash stays zero: it would have come from the Previous field of the lost record wanted.First.
 		remaining := gap{After: g.After, Last: wanted.First - 1}
@@ -245,7 +245,7 @@ func (s *Sinks) fetch(ctx context.Context, q Range, hash dkek.Hash) ([]*fsm.Audi
 		}
 	}
 	if len(unavailable) > 0 {
-		return nil, fmt.Errorf("the members that may have them do not answer, or are of an earlier version: %s",
+		return nil, fmt.Errorf("the members that may have the records do not respond or run an older release: %s",
 			strings.Join(unavailable, ", "))
 	}
 	return nil, nil

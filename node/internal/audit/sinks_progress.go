@@ -143,7 +143,7 @@ func containsCheckpoint(state history, c checkpoint) bool {
 func (s *Sinks) loadProgress() progressFile {
 	previous, err := s.readProgress()
 	if err != nil {
-		s.node.Logger().Warn("audit: it is not known how far the sinks have come, so they get all changes again",
+		s.node.Logger().Warn("audit: cannot read the sinks' delivery state; all records of changes will be sent again",
 			"reason", err)
 	}
 	s.inheritUnsent(&previous)
@@ -154,7 +154,8 @@ func (s *Sinks) loadProgress() progressFile {
 	var unsent []byte
 	if maxUnsent > 0 {
 		if unsent, err = s.node.Files().Read(unsentFileName); err != nil {
-			s.node.Logger().Error("audit: records of uses from before the start are lost", "reason", err)
+			s.node.Logger().Error("audit: undelivered records of key operations from before the restart are lost",
+				"reason", err)
 		}
 	}
 	s.mu.Lock()
@@ -193,7 +194,8 @@ func (s *Sinks) inheritUnsent(previous *progressFile) {
 		}
 	}
 	if !inherited {
-		s.node.Logger().Warn("audit: a sink was removed before it had all records of uses", "records", orphans)
+		s.node.Logger().Warn("audit: a sink was removed before it had received all records of key operations",
+			"records", orphans)
 	}
 }
 
@@ -211,7 +213,7 @@ func (s *Sinks) readProgress() (progressFile, error) {
 	err = local.WireDecoder.Unmarshal(content, &file)
 	for _, p := range file.Sinks {
 		if slices.ContainsFunc(p.Gaps, func(g gap) bool { return g.After >= g.Last || g.Last > p.Sent }) {
-			err = errors.New("a gap is impossible")
+			err = errors.New("corrupt file: invalid range of undelivered records")
 		}
 	}
 	if err != nil {

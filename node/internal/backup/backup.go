@@ -65,7 +65,9 @@ type Manager struct {
 // called.
 func New(n *local.Node, schedule Schedule) *Manager {
 	names := exchange.Names{File: recordFile, Method: Method, Subject: "backup: the record of the newest backup"}
-	offsite := exchange.Names{File: "backup-offsite", Method: "backup.offsite", Subject: "backup: the off-site record"}
+	offsite := exchange.Names{
+		File: "backup-offsite", Method: "backup.offsite", Subject: "backup: the record of off-site backups",
+	}
 	return &Manager{node: n, schedule: schedule, lastError: map[dkek.NodeID]string{},
 		newest: exchange.New[*Record, Report](n, names), offsite: exchange.New[sentRecord, sentRecord](n, offsite)}
 }
@@ -89,7 +91,7 @@ func (b *Manager) Start(m *local.Membership) {
 
 // ErrKeyRotating means that a backup's signature would not verify, because the state does not list this
 // node with its current node key.
-var ErrKeyRotating = errors.New("this node's key is being rotated: what it signs now would not verify")
+var ErrKeyRotating = errors.New("cannot sign a backup while this node's key is being rotated")
 
 // Send writes a backup of view to w, for a caller of the API.
 //

@@ -124,7 +124,7 @@ func (b *Manager) migrateFileNames(member string) error {
 		if err := os.Rename(b.path(f.Name), b.path(name)); err != nil {
 			return err
 		}
-		b.node.Logger().Info("backup: a file under another name of this node is renamed", "from", f.Name, "to", name)
+		b.node.Logger().Info("backup: renamed a file to match this node's member name", "from", f.Name, "to", name)
 	}
 	b.namesMigrated = true
 	return nil

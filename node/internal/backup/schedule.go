@@ -55,7 +55,7 @@ func (b *Manager) runSchedule(ctx context.Context) {
 	if err := b.writeIfDue(ctx); err != nil && ctx.Err() == nil {
 		lastError = err.Error()
 		if b.LastError(b.node.ID()) == "" {
-			b.node.Logger().Error("backup: a scheduled backup failed, and is tried again", "reason", err)
+			b.node.Logger().Error("backup: a scheduled backup failed, will retry", "reason", err)
 		}
 	}
 	b.setLastError(b.node.ID(), lastError)
@@ -196,7 +196,7 @@ func (b *Manager) checkSpace(view *fsm.View) error {
 		return err
 	}
 	if disk := datadir.DiskUsage(b.schedule.Dir); datadir.CheckSpace(disk, "a backup", size) != nil {
-		return fmt.Errorf("the disk of %s has %d KiB free, too little for a backup of %d KiB and a reserve",
+		return fmt.Errorf("not enough disk space in %s: %d KiB free, but the backup requires %d KiB plus a reserve",
 			b.schedule.Dir, disk.Free>>10, size>>10)
 	}
 	return nil

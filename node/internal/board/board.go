@@ -101,13 +101,14 @@ func validatePost(req api.PlanPostRequest) error {
 	malformedFingerprint := func(f string) bool { return len(f) != 2*sha256.Size } // a SHA-256 in hex
 	switch {
 	case len(req.Document) > api.MaxPlan:
-		return apiError(api.CodeTooLarge, "the plan has %d bytes, and the limit is %d", len(req.Document), api.MaxPlan)
+		return apiError(api.CodeTooLarge,
+			"the plan is too large: %d bytes, but the limit is %d", len(req.Document), api.MaxPlan)
 	case len(req.Document) > 0 && api.PlanID(req.Document) != req.ID:
-		return apiError(api.CodeBadRequest, "the ID is not the SHA-256 of the document")
+		return apiError(api.CodeBadRequest, "the plan ID must be the SHA-256 of the plan document")
 	case !slices.Contains(states, req.State) || req.Done < 0:
 		return apiError(api.CodeBadRequest, "the state must be one of %q, and done must not be negative", states)
 	case max(len(req.Detail), len(req.Signature)) > api.MaxPlanReport:
-		return apiError(api.CodeBadRequest, "detail and signature may have %d bytes each", api.MaxPlanReport)
+		return apiError(api.CodeBadRequest, "detail and signature must be at most %d bytes each", api.MaxPlanReport)
 	case len(req.Approvers) > api.MaxPlanApprovers || slices.ContainsFunc(req.Approvers, malformedFingerprint):
 		return apiError(api.CodeBadRequest, "approvers must be at most %d fingerprints", api.MaxPlanApprovers)
 	}
@@ -182,7 +183,7 @@ func (b *Board) Lookup(caller Caller, prefix string, now time.Time) (api.PostedP
 	case len(ids) == 0 || prefix == "":
 		return api.PostedPlan{}, notFound(prefix)
 	case len(ids) > 1:
-		return api.PostedPlan{}, apiError(api.CodeBadRequest, "%q fits several plans: give the whole ID", prefix)
+		return api.PostedPlan{}, apiError(api.CodeBadRequest, "%q matches several plans: specify the full ID", prefix)
 	}
 	p := b.plans[ids[0]]
 	wire := p.toWire(ids[0], now)
@@ -229,6 +230,6 @@ func apiError(code api.Code, format string, args ...any) *api.Error {
 
 func notFound(id string) error {
 	err := apiError(api.CodeNotFound, "this node has no plan %.64q", id)
-	err.Hint = "see nodectl plan list; a node that was restarted gets a plan back when its author's command runs"
+	err.Hint = "run nodectl plan list; after a node restart, a plan reappears when its author's command runs"
 	return err
 }

@@ -29,7 +29,7 @@ func (r *runner) succeedIfHoldersAvailable(
 ) error {
 	if blocking := r.manager.holdersBlockingActivation(ctx, view, staged); len(blocking) > 0 {
 		r.setActivity("waiting for " + strings.Join(blocking, ", ") +
-			" to answer with its new share: without it fewer nodes could be lost than before")
+			" to confirm the new DKEK shares; continuing now would reduce fault tolerance")
 		return nil
 	}
 	return r.closeCeremony(ctx, fsm.OutcomeSuccess, detail)
@@ -77,8 +77,8 @@ func (m *Manager) checkAllHoldersAvailable(ctx context.Context, view *fsm.View, 
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"a drill of epoch %d needs the shares of all its holders, and these cannot give theirs: %s: "+
-			"bring them back, or reshare among others (nodectl dkek reshare). "+
-			"To prove the shares in force: nodectl dkek drill --in-force",
+		"a drill of the new DKEK shares (epoch %d) requires all holders, but these are unavailable: %s: "+
+			"bring them back, or reshare without them (nodectl dkek reshare). "+
+			"To test the current shares, run nodectl dkek drill --in-force",
 		staged.Plan.Epoch, strings.Join(unavailable, ", "))}
 }

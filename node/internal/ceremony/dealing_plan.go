@@ -34,13 +34,13 @@ func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder,
 	if len(options.Holders) > 0 && len(holders) != len(options.Holders) {
 		return nil, 0, &fsm.Error{
 			Code:    fsm.NotFound,
-			Message: "a holder is named that is not a member, or one is named twice",
+			Message: "each share holder must be a cluster member and must be listed only once",
 		}
 	}
 	if len(holders) > dkek.MaxHolders {
 		return nil, 0, &fsm.Error{
 			Code:    fsm.TooMany,
-			Message: fmt.Sprintf("%d holders: at most %d: name them", len(holders), dkek.MaxHolders),
+			Message: fmt.Sprintf("too many share holders (%d): specify at most %d", len(holders), dkek.MaxHolders),
 		}
 	}
 

@@ -52,8 +52,8 @@ func (m *Manager) OpenDKEKExport(ctx context.Context, options Options) (*Info, e
 		}
 		if len(req.Quorum) != threshold {
 			return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf(
-				"%s named, and it takes %d: name just as many",
-				words.Count(len(req.Quorum), "holder is", "holders are"), threshold)}
+				"%s specified, but the export requires exactly %d",
+				words.Count(len(req.Quorum), "share holder was", "share holders were"), threshold)}
 		}
 		return nil
 	}
@@ -73,7 +73,7 @@ func (m *Manager) ExportShare(
 	if key.Len() != keyblob.ShareKeySize {
 		return fsm.CeremonyID{}, nil, &fsm.Error{
 			Code:    fsm.BadRequest,
-			Message: fmt.Sprintf("a share key has %d bytes", keyblob.ShareKeySize),
+			Message: fmt.Sprintf("the key that encrypts a share file must be %d bytes long", keyblob.ShareKeySize),
 		}
 	}
 	view, err := m.node.LatestView(ctx)
@@ -129,7 +129,10 @@ func (m *Manager) authoriseShareExport(view *fsm.View) (*approval.VerifiedCeremo
 			continue
 		}
 		if row.Approved == 0 { // not approved yet
-			return nil, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("export %v waits for approvals", row.ID)}
+			return nil, &fsm.Error{
+				Code:    fsm.WrongState,
+				Message: fmt.Sprintf("export %v is still waiting for approvals", row.ID),
+			}
 		}
 		verified, err := m.pinnedOperators.VerifyCurrentApproval(view, row.ID)
 		if err != nil {
@@ -140,13 +143,13 @@ func (m *Manager) authoriseShareExport(view *fsm.View) (*approval.VerifiedCeremo
 		// request that the operators signed.
 		switch localTime := node.Now().UnixMilli(); {
 		case verified.Request.Kind != fsm.CeremonyExport || !slices.Contains(verified.Request.Quorum, node.ID()):
-			return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "the operators approved no file of this node's"}
+			return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "the approved export does not include this node"}
 		case max(view.Time(), localTime) > verified.Request.Expires:
 			return nil, node.ExpiredError(view, "ceremony "+row.ID.String(), verified.Request.Expires)
 		case row.Written()[node.ID()]: // Written returns the set of nodes that have recorded a file
 			return nil, &fsm.Error{
 				Code: fsm.Exists,
-				Message: fmt.Sprintf("%s has recorded its file in this export already, with SHA-256 %v: keep that one",
+				Message: fmt.Sprintf("%s has already written its share file for this export (SHA-256 %v): keep it",
 					node.Name(), row.FileOf(node.ID())),
 			}
 		}
@@ -154,7 +157,7 @@ func (m *Manager) authoriseShareExport(view *fsm.View) (*approval.VerifiedCeremo
 	}
 	return nil, &fsm.Error{
 		Code:    fsm.NotFound,
-		Message: "no export is open that " + node.Name() + " has a part in: an operator opens one: nodectl dkek export",
+		Message: "no open DKEK export includes " + node.Name() + ": an operator must first run nodectl dkek export",
 	}
 }
 
@@ -198,7 +201,7 @@ func (r *runner) stepDKEKExport(ctx context.Context, _ *fsm.View, row *fsm.Cerem
 	written := row.Written()
 	switch {
 	case slices.Contains(req.Quorum, r.node.ID()) && !written[r.node.ID()]:
-		r.setActivity("waiting for its file: on this node, nodectl dkek export FILE")
+		r.setActivity("waiting for the share file to be saved: run nodectl dkek export FILE on this node")
 	case len(written) < len(req.Quorum):
 		r.setActivity("waiting for the other holders' files")
 	case r.node.IsLeader():

@@ -130,15 +130,15 @@ func TestExportsThatAreRefused(t *testing.T) {
 				t.Errorf("%d bytes, %v: want %s and %q", len(file), err, code, says)
 			}
 		}
-		refused(m, key, fsm.NotFound, "no export is open")
+		refused(m, key, fsm.NotFound, "no open DKEK export")
 		if _, err := c.Leader().OpenExport(t.Context(), node.CeremonyOptions{Holders: []dkek.NodeID{m.ID()}}); !errors.Is(err, fsm.BadRequest) {
 			t.Errorf("one holder: %v", err)
 		}
 		id := clustertest.OpenExport(t, c.Leader(), node.CeremonyOptions{Holders: []dkek.NodeID{m.ID(), c.Members[1].ID()}})
 		c.Eventually("it is known", func() bool { _, ok := m.View().Ceremony(id); return ok })
-		refused(m, key, fsm.WrongState, "waits for approvals")
+		refused(m, key, fsm.WrongState, "waiting for approvals")
 		c.Approve(id, 1)
-		refused(outside, key, fsm.NotFound, outside.Name+" has a part in")
+		refused(outside, key, fsm.NotFound, "no open DKEK export includes "+outside.Name)
 		refused(m, secret.Random(3), fsm.BadRequest, "56 bytes")
 		fast.Store(int64(2 * time.Hour))
 		refused(m, key, fsm.Expired, "by the clock of "+m.Name)
@@ -152,7 +152,7 @@ func TestExportsThatAreRefused(t *testing.T) {
 		clustertest.ExportShare(c, m)
 		clustertest.ExportShare(c, m) // the file was lost
 		clustertest.ConfirmWritten(c, m, id)
-		refused(m, key, fsm.Exists, "with SHA-256 "+dkek.Hash{1}.String()+": keep that one")
+		refused(m, key, fsm.Exists, "(SHA-256 "+dkek.Hash{1}.String()+"): keep it")
 		if row, _ := c.Leader().View().Ceremony(id); len(row.Releases) != 1 || row.Outcome != fsm.OutcomeOpen {
 			t.Fatalf("%d releases, %s", len(row.Releases), row.Outcome)
 		}

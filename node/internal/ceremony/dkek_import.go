@@ -47,7 +47,7 @@ func (m *Manager) OpenDKEKImport(
 		if _, hasDKEK := view.ProvenSharing(); hasDKEK {
 			return &fsm.Error{
 				Code:    fsm.WrongState,
-				Message: "there is a DKEK already: another one is imported into a new cluster",
+				Message: "the cluster already has a DKEK: a different DKEK can only be imported into a new cluster",
 			}
 		}
 		plan, err := newDealingPlan(view, options)
@@ -114,14 +114,15 @@ func (m *Manager) OpenReshareFromFiles(ctx context.Context, parts []ImportPart, 
 // has generated a key for the ceremony. view only supplies the names for error messages.
 func validateImportParts(view *fsm.View, parts []ImportPart) error {
 	if len(parts) == 0 {
-		return local.BadRequest("at: name the nodes at which share files are typed in")
+		return local.BadRequest("at: specify the nodes on which the share files will be entered")
 	}
 	for i, part := range parts {
 		if part.Files < 1 || part.Files > fsm.MaxShareFiles {
-			return local.BadRequest("files at %s: want 1 to %d", local.MemberName(view, part.Node), fsm.MaxShareFiles)
+			return local.BadRequest("the number of share files at %s must be between 1 and %d",
+				local.MemberName(view, part.Node), fsm.MaxShareFiles)
 		}
 		if slices.ContainsFunc(parts[:i], func(other ImportPart) bool { return other.Node == part.Node }) {
-			return local.BadRequest("%s is named twice", local.MemberName(view, part.Node))
+			return local.BadRequest("node %s is listed twice", local.MemberName(view, part.Node))
 		}
 	}
 	return nil
@@ -138,7 +139,7 @@ func setShareFileDealers(view *fsm.View, req *fsm.CeremonyRequest, parts []Impor
 		if !ok {
 			return &fsm.Error{
 				Code:    fsm.NotFound,
-				Message: fmt.Sprintf("node %v, at which shares are to be typed in, is not a member", part.Node),
+				Message: fmt.Sprintf("cannot enter share files on node %v, which is not a member", part.Node),
 			}
 		}
 		req.Plan.Dealers = append(req.Plan.Dealers, member.Holder())
@@ -169,7 +170,7 @@ func (m *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.C
 
 	if row.Approved == 0 { // not approved yet
 		return refuse(fsm.WrongState,
-			"ceremony %v waits for approvals: enter the shares when operators have approved it", row.ID)
+			"ceremony %v is still waiting for approvals: enter the shares after the operators approve it", row.ID)
 	}
 	verified, err := m.pinnedOperators.VerifyCurrentApproval(view, row.ID)
 	if err != nil {
@@ -179,19 +180,19 @@ func (m *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.C
 		return row.ID, m.node.ExpiredError(view, "ceremony "+row.ID.String(), req.Expires)
 	}
 	if want := req.Files[req.Plan.DealerIndex(m.node.ID())]; len(shares) != want {
-		return refuse(fsm.BadRequest, "%s for %s, and %s approved: give all of this node's at once",
+		return refuse(fsm.BadRequest, "received %s for %s, but %s approved: pass all of this node's files together",
 			words.Count(len(shares), "share"), m.node.Name(), words.Count(want, "was", "were"))
 	}
 
 	combined, err := dkek.CombineXORShares(shares)
 	if errors.Is(err, dkek.Duplicate) {
-		return refuse(fsm.BadRequest, "the same share twice: give each share file once")
+		return refuse(fsm.BadRequest, "the same share was entered twice: pass each share file once")
 	}
 	if errors.Is(err, dkek.AllZero) {
-		return refuse(fsm.BadRequest, "the shares cancel each other out: give those of one DKEK, each once")
+		return refuse(fsm.BadRequest, "the shares cancel each other out: pass the files of a single DKEK, once each")
 	}
 	if err != nil {
-		return refuse(fsm.BadRequest, "a share has %d bytes", dkek.Size)
+		return refuse(fsm.BadRequest, "each share must be %d bytes long", dkek.Size)
 	}
 	defer combined.Wipe()
 
@@ -199,7 +200,8 @@ func (m *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.C
 	// wrong file now. With several dealers, that is not possible until the new shares are tested in devices.
 	canCheckKCV := len(req.Plan.Dealers) == 1 && req.Plan.KCV != (dkek.KCV{})
 	if canCheckKCV && dkek.KCVOf(combined) != req.Plan.KCV {
-		return refuse(fsm.Conflict, "check value %v, and %v was approved: a share is missing, or is of another DKEK",
+		return refuse(fsm.Conflict,
+			"the shares yield key check value %v, but %v was approved: a share is missing or belongs to another DKEK",
 			dkek.KCVOf(combined), req.Plan.KCV)
 	}
 
@@ -225,7 +227,7 @@ func (m *Manager) findShareFileCeremony(view *fsm.View) (*fsm.Ceremony, *fsm.Cer
 		description, command = "reshare from share files", "reshare"
 	}
 	return nil, nil, &fsm.Error{Code: fsm.NotFound, Message: fmt.Sprintf(
-		"no open %s takes shares at %s: an operator must open one: nodectl dkek %s --at %[2]s",
+		"no open %s expects shares at %s: an operator must first run nodectl dkek %s --at %[2]s",
 		description, m.node.Name(), command)}
 }
 
@@ -237,7 +239,7 @@ func (m *Manager) dealEnteredSecret(view *fsm.View, verified *approval.VerifiedC
 	defer m.mu.Unlock()
 	sharing, ok := view.Sharing(verified.Request.Plan.Epoch, verified.Request.Plan.Attempt)
 	if !ok || hasDealingFrom(sharing, m.node.ID()) || m.dealtSubShares[verified.Request.Ceremony] != nil {
-		return &fsm.Error{Code: fsm.Exists, Message: m.node.Name() + " has got its shares for this ceremony already"}
+		return &fsm.Error{Code: fsm.Exists, Message: m.node.Name() + " already has its shares for this ceremony"}
 	}
 	subShares, err := dkek.Deal(verified.Request.Plan, m.node.ID(), secret)
 	if err != nil {

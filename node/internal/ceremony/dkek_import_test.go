@@ -100,7 +100,7 @@ func TestSharesThatAreRefused(t *testing.T) {
 			t.Errorf("before it is opened: %v", err)
 		}
 		id := clustertest.OpenImport(t, c.Leader(), e.KCV, clustertest.ImportPart(m, 2))
-		if _, err := m.EnterShares(t.Context(), e.Shares); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "approved") {
+		if _, err := m.EnterShares(t.Context(), e.Shares); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "waiting for approvals") {
 			t.Errorf("before it is approved: %v", err)
 		}
 		c.Approve(id, 1)
@@ -110,8 +110,8 @@ func TestSharesThatAreRefused(t *testing.T) {
 			code   fsm.Code
 			says   string
 		}{
-			"at another node":      {c.Members[0], e.Shares, fsm.NotFound, "no open import takes shares"},
-			"too few":              {m, e.Shares[:1], fsm.BadRequest, "1 share for " + m.Name + ", and 2 were approved"},
+			"at another node":      {c.Members[0], e.Shares, fsm.NotFound, "no open import expects shares"},
+			"too few":              {m, e.Shares[:1], fsm.BadRequest, "1 share for " + m.Name + ", but 2 were approved"},
 			"too many":             {m, append(e.Shares[:2:2], secret.Random(dkek.Size)), fsm.BadRequest, "3 shares"},
 			"one twice":            {m, []*dkek.Secret{e.Shares[0], e.Shares[0].Clone()}, fsm.BadRequest, "twice"},
 			"short":                {m, []*dkek.Secret{e.Shares[0], secret.Random(31)}, fsm.BadRequest, "32 bytes"},

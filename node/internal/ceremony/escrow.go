@@ -38,7 +38,8 @@ const MethodEscrow = "share.escrow"
 // of the current sharing. Otherwise the first dealer does.
 func (m *Manager) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, options Options) (*Info, error) {
 	if len(people) > dkek.MaxHolders {
-		return nil, local.BadRequest("%d people: %d at most", len(people), dkek.MaxHolders)
+		return nil, local.BadRequest("too many people for an escrow (%d): at most %d are allowed",
+			len(people), dkek.MaxHolders)
 	}
 	for _, person := range people {
 		// Who converts to a dkek.Person. CheckRecipient validates the person's public key.
@@ -139,10 +140,10 @@ func (r *runner) stepEscrow(ctx context.Context, view *fsm.View, row *fsm.Ceremo
 	sharing := row.Escrowed(req) // the people's sharing; nil unless all dealings are recorded and valid
 	switch {
 	case sharing == nil:
-		r.setActivity("waiting for the dealers")
+		r.setActivity("waiting for the nodes that generate the shares")
 	case len(pendingHere) > 0:
-		r.setActivity("waiting for the files of " + strings.Join(pendingHere, ", ") +
-			": on this node, nodectl dkek escrow FOLDER")
+		r.setActivity("waiting for the escrow files of " + strings.Join(pendingHere, ", ") +
+			" to be saved: run nodectl dkek escrow DIR on this node")
 	case len(pending) > 0:
 		r.setActivity("waiting for the other nodes' files")
 	case r.node.IsLeader():
@@ -232,7 +233,7 @@ func (m *Manager) HandleEscrow(ctx context.Context, from *fsm.Member, req Escrow
 	}
 	signature, err := fsm.SignMessage(
 		m.node.CurrentKey().Signer, fsm.DomainRelease, ReleaseMessage(transcript, ciphertext))
-	m.node.Logger().Info("ceremony: share released for a person",
+	m.node.Logger().Info("ceremony: share released for a person's escrow file",
 		"ceremony", req.Ceremony, "to", from.Name, "person", person.Name)
 	return ShareResponse{Sealed: ciphertext, Signature: signature}, err
 }
@@ -254,11 +255,11 @@ func (m *Manager) AuthoriseEscrowFile(
 	row, ok := view.Ceremony(id)
 	switch {
 	case !ok:
-		return refuse(fsm.NotFound, "no ceremony %v", id)
+		return refuse(fsm.NotFound, "ceremony %v was not found", id)
 	case row.Outcome != fsm.OutcomeOpen:
 		return refuse(fsm.WrongState, "ceremony %v is closed: %s", id, row.Outcome)
 	case row.Approved == 0:
-		return refuse(fsm.WrongState, "escrow %v waits for approvals", id)
+		return refuse(fsm.WrongState, "escrow %v is still waiting for approvals", id)
 	}
 
 	verified, err := m.pinnedOperators.VerifyCurrentApproval(view, id)
@@ -271,18 +272,18 @@ func (m *Manager) AuthoriseEscrowFile(
 	person, ok := verified.Request.Escrow.Person(name)
 	if !ok || person.Writer != writer {
 		return refuse(fsm.NotAllowed,
-			"the operators approved no file for %.80q at node %s", name, m.memberNameOrID(view, writer))
+			"the approved escrow includes no file for %.80q at node %s", name, m.memberNameOrID(view, writer))
 	}
 	if max(view.Time(), m.node.Now().UnixMilli()) > verified.Request.Expires {
 		return nil, nil, person, m.node.ExpiredError(view, "ceremony "+id.String(), verified.Request.Expires)
 	}
 
 	if fileHash := verified.Row.FileFor(name); fileHash != (dkek.Hash{}) {
-		return refuse(fsm.Exists, "the file of %s is recorded already, with SHA-256 %v: keep that one", name, fileHash)
+		return refuse(fsm.Exists, "the escrow file of %s was already written (SHA-256 %v): keep it", name, fileHash)
 	}
 	sharing := verified.Row.Escrowed(verified.Request)
 	if sharing == nil {
-		return refuse(fsm.WrongState, "the dealers of escrow %v have not all dealt yet: try again in a moment", id)
+		return refuse(fsm.WrongState, "the shares of escrow %v are still being generated: try again in a moment", id)
 	}
 	return verified, sharing, person, nil
 }
@@ -295,7 +296,7 @@ func (m *Manager) committedEscrowSubShares(
 ) (*dkek.SubShares, error) {
 	i := sharing.Plan.DealerIndex(m.node.ID())
 	if i < 0 {
-		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "this node deals nothing in this escrow"}
+		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "this node does not distribute shares in this escrow"}
 	}
 	subShares := m.subSharesFor(verified.Request.Ceremony)
 	if subShares == nil || !sameDealing(sharing.Dealings[i], subShares.Dealing()) {
@@ -341,7 +342,8 @@ func (m *Manager) BuildEscrowFile(
 		ciphertext, err := m.requestEscrowSubShare(ctx, view, verified, sharing, person, dealer)
 		if err != nil {
 			return nil, fmt.Errorf(
-				"node: escrow: what %s deals to %s: %w", m.memberNameOrID(view, dealer.Node), name, err)
+				"node: escrow: cannot fetch node %s's part of the share for %s: %w",
+				m.memberNameOrID(view, dealer.Node), name, err)
 		}
 		file.Ciphertexts = append(file.Ciphertexts, ciphertext)
 		if err := m.node.Failpoint(ctx, "part fetched"); err != nil {
@@ -367,7 +369,7 @@ func (m *Manager) requestEscrowSubShare(
 		// The sub-share leaves this node in the file, so its release must be recorded like any other.
 		self, ok := view.Member(m.node.ID())
 		if !ok {
-			return nil, errors.New("node: this node is no member")
+			return nil, errors.New("node: this node is not a cluster member")
 		}
 		resp, err := m.HandleEscrow(ctx, self, req)
 		return resp.Sealed, err

@@ -23,7 +23,7 @@ func (m *Manager) EnterSealedShare(ctx context.Context, sealed []byte) (fsm.Cere
 		return fsm.CeremonyID{}, err
 	}
 	socketOnlyErr := &fsm.Error{Code: fsm.NotAllowed,
-		Message: "except in the import of a rebuild, shares must be entered at the node's socket"}
+		Message: "shares must be entered at the node's socket; only a rebuild's import accepts them over the network"}
 	if !view.Rebuilding() {
 		return fsm.CeremonyID{}, socketOnlyErr
 	}
@@ -39,7 +39,7 @@ func (m *Manager) EnterSealedShare(ctx context.Context, sealed []byte) (fsm.Cere
 	recipientKey := m.recipientKeyFor(row.ID)
 	if recipientKey == nil {
 		return fsm.CeremonyID{}, &fsm.Error{Code: fsm.WrongState,
-			Message: "the node has restarted since the import was opened"}
+			Message: "cannot decrypt the share: the node has restarted since the import was opened"}
 	}
 	requestHash := fsm.HashCeremonyRequest(row.Open) // binds the encryption to this ceremony
 	share, err := recipientKey.OpenImport(requestHash, sealed)

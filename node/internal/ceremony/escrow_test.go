@@ -242,9 +242,9 @@ func TestEscrowsThatAreRefused(t *testing.T) {
 				t.Errorf("%d bytes, %v: want %s and %q", len(file), err, code, says)
 			}
 		}
-		refused(m, fsm.CeremonyID{1}, "alice", fsm.NotFound, "no ceremony")
+		refused(m, fsm.CeremonyID{1}, "alice", fsm.NotFound, "was not found")
 		id := openEscrow(t, m, k, node.CeremonyOptions{Threshold: 2})
-		refused(m, id, "alice", fsm.WrongState, "waits for approvals")
+		refused(m, id, "alice", fsm.WrongState, "waiting for approvals")
 		if _, err := askEscrow(t.Context(), m.Node, dealersOf(c, id)[1].ID(), id, "alice"); err == nil {
 			t.Error("a dealer gives what nobody approved")
 		}
@@ -252,9 +252,9 @@ func TestEscrowsThatAreRefused(t *testing.T) {
 		for name := range k.identities {
 			escrowFile(c, id, name)
 		}
-		refused(outside, id, "alice", fsm.NotAllowed, "approved no file")
-		refused(m, id, "bob", fsm.NotAllowed, "approved no file")
-		refused(m, id, "mallory", fsm.NotAllowed, "approved no file")
+		refused(outside, id, "alice", fsm.NotAllowed, "includes no file")
+		refused(m, id, "bob", fsm.NotAllowed, "includes no file")
+		refused(m, id, "mallory", fsm.NotAllowed, "includes no file")
 		for _, dealer := range dealersOf(c, id) {
 			if dealer != outside {
 				if part, err := askEscrow(t.Context(), outside.Node, dealer.ID(), id, "alice"); err == nil {

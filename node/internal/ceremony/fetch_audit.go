@@ -30,7 +30,7 @@ func (m *Manager) auditFileFetch(
 			return nil, err
 		}
 	}
-	m.node.Logger().Info("ceremony: file fetched", "action", action, "ceremony", id, "owner", owner,
+	m.node.Logger().Info("ceremony: share file fetched", "action", action, "ceremony", id, "owner", owner,
 		"caller", caller.Kind.String(), "name", caller.Name, "fingerprint", caller.Fingerprint)
 	return file, nil
 }

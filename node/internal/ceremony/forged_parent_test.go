@@ -38,7 +38,7 @@ func TestCeremoniesThatCiteEachOther(t *testing.T) {
 			clustertest.Must(t, err)
 		}
 		_, err := clustertest.PinsOf(m.Node).VerifyPastApproval(view, ids[0])
-		if err == nil || !strings.Contains(err.Error(), "not covered by provision") {
+		if err == nil || !strings.Contains(err.Error(), "cannot reuse the approvals") {
 			t.Errorf("VerifyPastApproval = %v, want a refusal of the parent", err)
 		}
 	})

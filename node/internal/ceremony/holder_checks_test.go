@@ -45,7 +45,7 @@ func TestHolderChecksWhatWasApproved(t *testing.T) {
 			f.row.Signature[0] ^= 1
 			return f.thief
 		}},
-		"the operators have changed since": {"set 2 is pinned here", func(f *forgery) *nodetest.Member {
+		"the operators have changed since": {"this node trusts set 2", func(f *forgery) *nodetest.Member {
 			f.govern()
 			return f.thief
 		}},
@@ -56,7 +56,7 @@ func TestHolderChecksWhatWasApproved(t *testing.T) {
 			}
 			return f.thief
 		}},
-		"another key under the recipient's ID": {"is not the one that was approved", func(f *forgery) *nodetest.Member {
+		"another key under the recipient's ID": {"does not match the approved recipient", func(f *forgery) *nodetest.Member {
 			row, _ := f.holder.View().MemberByFingerprint(f.other.Fingerprint())
 			row.ID = f.thief.ID()
 			return f.other
@@ -139,13 +139,13 @@ func TestHolderChecksASuccessor(t *testing.T) {
 			return true
 		})
 		for says, forge := range map[string]func(o *fsm.CeremonyRequest){
-			"another reshare has already followed it": func(*fsm.CeremonyRequest) {},
-			"it names another successor, or none":     func(o *fsm.CeremonyRequest) { o.Plan.Threshold++ },
-			"it names another successor, or none ":    func(o *fsm.CeremonyRequest) { o.Plan.Holders, o.Recipients = o.Plan.Holders[:2], o.Recipients[:2] },
-			"it names another successor, or none  ":   func(o *fsm.CeremonyRequest) { o.Source.Hash[0] ^= 1 },
-			"until its own expiry only":               func(o *fsm.CeremonyRequest) { o.Expires += 1 + provision.Expires - o.Expires },
-			"by other operators":                      func(o *fsm.CeremonyRequest) { o.Govern.Number++ },
-			"it is another one":                       func(o *fsm.CeremonyRequest) { o.Cites.Hash[0] ^= 1 },
+			"another reshare has already used them": func(*fsm.CeremonyRequest) {},
+			"do not cover this reshare":             func(o *fsm.CeremonyRequest) { o.Plan.Threshold++ },
+			"do not cover this reshare ":            func(o *fsm.CeremonyRequest) { o.Plan.Holders, o.Recipients = o.Plan.Holders[:2], o.Recipients[:2] },
+			"do not cover this reshare  ":           func(o *fsm.CeremonyRequest) { o.Source.Hash[0] ^= 1 },
+			"must not expire later":                 func(o *fsm.CeremonyRequest) { o.Expires += 1 + provision.Expires - o.Expires },
+			"from other operators":                  func(o *fsm.CeremonyRequest) { o.Govern.Number++ },
+			"request does not match":                func(o *fsm.CeremonyRequest) { o.Cites.Hash[0] ^= 1 },
 		} {
 			o, err := fsm.ParseCeremonyRequest(successor.Open)
 			if err != nil {

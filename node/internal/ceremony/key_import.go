@@ -140,7 +140,7 @@ func lookupKeyImport(view *fsm.View, id fsm.CeremonyID) (*fsm.Ceremony, *fsm.Cer
 		return nil, nil, local.CeremonyNotFound(id)
 	}
 	if row.Kind != fsm.CeremonyKeyImport {
-		return nil, nil, local.BadRequest("ceremony %v is a %s and imports no key", id, row.Kind)
+		return nil, nil, local.BadRequest("ceremony %v is a %s, not a key import", id, row.Kind)
 	}
 	request, err := fsm.ParseCeremonyRequest(row.Open)
 	return row, request, err
@@ -201,7 +201,7 @@ func (m *Manager) decryptImportKeys(
 	isSameKey := func(got plainkey.Key, want fsm.ImportedKey) bool { return got.Source == want.Source }
 	if !slices.EqualFunc(keys, request.Import.Keys, isSameKey) {
 		plainkey.Wipe(keys...)
-		return nil, local.BadRequest("these are other keys than ceremony %v names", row.ID)
+		return nil, local.BadRequest("the submitted keys do not match those listed in ceremony %v", row.ID)
 	}
 	return keys, nil
 }
@@ -286,7 +286,7 @@ func (r *runner) wrapImportKeys(
 ) (wrapped []wrappedKey, err error) {
 	encrypted := r.manager.encryptedImportKeysFor(r.id)
 	if row.Approved == 0 || encrypted == nil { // Approved is a log index, or 0 before the approval
-		r.setActivity("waiting for approvals, and for the keys")
+		r.setActivity("waiting for approvals and for the keys to import")
 		return nil, nil
 	}
 

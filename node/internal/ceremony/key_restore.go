@@ -61,7 +61,7 @@ func restoreAnyKey(ctx context.Context, d *scratchDevice, view *fsm.View) (strin
 				continue
 			}
 			if err != nil {
-				return "", fmt.Errorf("node: the device of %s failed when it had to show which keys are good: %w",
+				return "", fmt.Errorf("node: the device of %s failed while checking which keys can be restored: %w",
 					d.manager.node.Name(), err)
 			}
 		}
@@ -87,7 +87,7 @@ func noKeyRestoredError(err error) error {
 // deviceFaultError wraps an error other than the rejection of a key, typically a fault of the device.
 // The result does not make the ceremony fail, so the step is retried.
 func (d *scratchDevice) deviceFaultError(err error) error {
-	return fmt.Errorf("node: scratch device %s failed while a key was restored in it: %w", d.name(), err)
+	return fmt.Errorf("node: scratch device %s failed while restoring a key: %w", d.name(), err)
 }
 
 // sampleKeyTest returns a [keyTest] that restores up to sampleSize key versions, chosen at random.
@@ -184,7 +184,7 @@ func (d *scratchDevice) testableVersions(view *fsm.View) ([]fsm.VersionRef, erro
 func (d *scratchDevice) restoreVersion(ctx context.Context, view *fsm.View, version *fsm.Version) error {
 	key, ok := view.KeyByID(version.Key)
 	if !ok {
-		return fmt.Errorf("node: version %d of key %v has no key", version.N, version.Key)
+		return fmt.Errorf("node: internal error: version %d belongs to unknown key %v", version.N, version.Key)
 	}
 	public, err := device.ParsePublicKey(version.Material.Public)
 	if err != nil {

@@ -61,7 +61,7 @@ func (r *runner) loadDKEKIntoDevice(
 	// changed.
 	if r.gathered.sharing.Plan.Former != nil {
 		if err := r.manager.persistState(); err != nil {
-			return dkek.KCV{}, fmt.Errorf("node: the device is not changed before the state is on the disk: %w", err)
+			return dkek.KCV{}, fmt.Errorf("node: cannot save the cluster state, so the device was not changed: %w", err)
 		}
 	}
 	if r.manager.device.CanRekeyInPlace(ctx) {
@@ -139,7 +139,7 @@ func (r *runner) importDKEK(ctx context.Context, quorum []dkek.NodeID, shareCoun
 	}
 	if status.Shares != shareCount || status.Missing != 0 {
 		return dkek.KCV{}, fmt.Errorf(
-			"node: the device counts %d of %d shares missing after all were imported: it is initialised again",
+			"node: the device reports %d of %d shares missing after all were imported, and will be initialised again",
 			status.Missing, status.Shares)
 	}
 	return dkek.KCV(status.KCV), nil

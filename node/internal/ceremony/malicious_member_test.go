@@ -85,7 +85,7 @@ func TestAHolderThatSaysLostEndsNothing(t *testing.T) {
 		c.Approve(id, 1)
 		c.Eventually("it is told what the holder says", func() bool {
 			info, err := target.Ceremony(t.Context(), id)
-			return err == nil && (info.Outcome != fsm.OutcomeOpen || strings.Contains(info.Trouble, "has lost its key"))
+			return err == nil && (info.Outcome != fsm.OutcomeOpen || strings.Contains(info.Trouble, "lost its temporary key"))
 		})
 		away.Start()
 		c.Done(id)

@@ -247,4 +247,4 @@ func (m *Manager) subSharesFor(id fsm.CeremonyID) *dkek.SubShares {
 // ErrLost is returned when a ceremony needs a recipient key or sub-shares that are no longer in
 // memory, typically because the process was restarted. A new ceremony must then be opened.
 var ErrLost = errors.New(
-	"node: a node of this ceremony was restarted and has lost its key for it: open the ceremony again")
+	"node: a participating node was restarted and lost its temporary key for this ceremony: open the ceremony again")

@@ -84,7 +84,7 @@ func (m *Manager) OpenCreate(ctx context.Context, options Options) (*Info, error
 		if _, hasDKEK := view.ProvenSharing(); hasDKEK {
 			return &fsm.Error{
 				Code:    fsm.WrongState,
-				Message: "there is a DKEK already, and no reshare changes it: to replace it, nodectl dkek rekey",
+				Message: "the cluster already has a DKEK: to replace it, run nodectl dkek rekey (a reshare keeps it)",
 			}
 		}
 		var err error
@@ -161,9 +161,9 @@ func (m *Manager) planProvision(ctx context.Context, view *fsm.View, req *fsm.Ce
 		if err := m.checkSharesAvailable(ctx, former); err != nil {
 			return &fsm.Error{
 				Code: fsm.WrongState,
-				Message: "the keys are not rewrapped yet, and too few holders of the former DKEK answer: " +
-					"bring them back; or give the device the new DKEK, " +
-					"with which it loads those keys only after their rewrap: " +
+				Message: "the keys still require the former DKEK, but too few of its share holders respond: " +
+					"bring them back, or provision the new DKEK " +
+					"(the device then cannot load the keys until they are rewrapped): " +
 					"nodectl device replace --new-dkek --node NODE --reason TEXT",
 			}
 		}
@@ -192,7 +192,8 @@ func (m *Manager) planProvision(ctx context.Context, view *fsm.View, req *fsm.Ce
 // options.Node.
 func (m *Manager) OpenDrill(ctx context.Context, options Options) (*Info, error) {
 	if options.Sample < 0 || options.Sample > fsm.MaxDrillSample {
-		return nil, local.BadRequest("sample: want 1 to %d, or 0 for %d", fsm.MaxDrillSample, defaultDrillSampleSize)
+		return nil, local.BadRequest("sample must be between 1 and %d, or 0 for the default of %d",
+			fsm.MaxDrillSample, defaultDrillSampleSize)
 	}
 
 	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
@@ -228,7 +229,7 @@ func (m *Manager) checkDrillCanSucceed(ctx context.Context, view *fsm.View, sour
 	if view.NeedsFormer() { // keys still depend on the former DKEK
 		return &fsm.Error{
 			Code:    fsm.WrongState,
-			Message: "the keys are not rewrapped yet, so a drill cannot show that they come back: nodectl dkek rekey",
+			Message: "cannot run a drill until the keys are rewrapped under the new DKEK: run nodectl dkek rekey",
 		}
 	}
 
@@ -298,7 +299,8 @@ func (m *Manager) openWithRecipients(
 	fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) ([]dkek.NodeID, error),
 ) (*Info, error) {
 	if options.AcceptOutage || options.AllowCollection {
-		if err := m.node.AwaitCommandVersion(ctx, fsm.RequestFlagsSince, "a permission as a signed field"); err != nil {
+		const feature = "signed consent to an outage or to downloading escrow files"
+		if err := m.node.AwaitCommandVersion(ctx, fsm.RequestFlagsSince, feature); err != nil {
 			return nil, err
 		}
 	}
@@ -471,8 +473,8 @@ func (m *Manager) checkCanRunDrill(recipient dkek.NodeID, signedEntry fsm.Signed
 	}
 	if entry.DeviceKind == fsm.NoDevice {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"%s has no scratch device that can be used, its log says why: "+
-				"configure one there (scratch), or name a node that has one",
+			"%s has no scratch device that is usable for a drill (see its log): "+
+				"configure one with the scratch setting, or specify a node that has one",
 			m.memberNameOrID(m.node.View(), recipient))}
 	}
 	return nil

@@ -58,7 +58,7 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRe
 	if outageErr, ok := errors.AsType[*fsm.Error](err); ok && !facts.Hosted {
 		// The message ends with the command that accepts the outage. While this ceremony is open, that
 		// command would only wait for the ceremony, so the operator has to deny the ceremony first.
-		outageErr.Message += ", after nodectl ceremony deny " + r.id.String()
+		outageErr.Message += ", after running nodectl ceremony deny " + r.id.String()
 	}
 	return err
 }

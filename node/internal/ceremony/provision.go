@@ -29,7 +29,7 @@ func (r *runner) stepProvisionOrDrill(
 	ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest,
 ) error {
 	if !slices.Contains(row.Recipients, r.node.ID()) {
-		r.setActivity("waiting for the recipient")
+		r.setActivity("waiting for the node that receives the shares")
 		return nil
 	}
 	sharingRow, ok := view.Sharing(req.Source.Epoch, req.Source.Attempt)
@@ -88,9 +88,9 @@ func (r *runner) provisionOwnDevice(
 	if err != nil {
 		return err
 	}
-	r.setActivity("proving the device")
+	r.setActivity("testing the device")
 	if err := r.manager.device.ProveAnyKey(ctx); err != nil {
-		return fmt.Errorf("node: the device gave the right check value and no key comes back in it: %w", err)
+		return fmt.Errorf("node: the device reports the correct key check value, but cannot restore any key: %w", err)
 	}
 	// Update the device's status in the replicated state. Otherwise a key import or a rekey that
 	// follows at once would treat the device as blank.
@@ -162,7 +162,7 @@ func (m *Manager) readProvisionRecord() (record provisionRecord, err error) {
 func (m *Manager) loadProvisionQuorum(id fsm.CeremonyID, plan *dkek.Plan) ([]dkek.NodeID, error) {
 	record, err := m.readProvisionRecord()
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		m.node.Logger().Warn("ceremony: the record of whose shares filled the device cannot be read",
+		m.node.Logger().Warn("ceremony: cannot read the record of which shares were used to provision the device",
 			"file", provisionRecordFile, "reason", err)
 	}
 	if err != nil || record.Ceremony != id || len(record.Quorum) != plan.Threshold {

@@ -98,7 +98,7 @@ func (m *Manager) prepareEntry(ctx context.Context, req PrepareRequest) (fsm.Sig
 		return existing.statement, nil
 	}
 	if _, exists := m.node.View().Ceremony(req.Ceremony); exists {
-		return fsm.Signed{}, &fsm.Error{Code: fsm.Exists, Message: "this ceremony is open already"}
+		return fsm.Signed{}, &fsm.Error{Code: fsm.Exists, Message: "this ceremony is already open"}
 	}
 	if len(m.recipientKeys) >= maxRecipientKeys {
 		return fsm.Signed{}, &fsm.Error{
@@ -148,7 +148,7 @@ func (m *Manager) selectTargetDevice(ctx context.Context, req PrepareRequest) (h
 	if err != nil {
 		name := m.node.Name()
 		return info, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"the device of %s does not answer: %s: repair or replace it, and see nodectl device info --node %s",
+			"the device of %s does not respond: %s: repair or replace it; see nodectl device info --node %s",
 			name, api.Plain(err.Error()), name)}
 	}
 	if req.KeyImport {
@@ -219,19 +219,19 @@ func (m *Manager) checkDeviceNeedsDKEK(ctx context.Context) error {
 	}
 	if err := m.device.CheckNotLocked(ctx); err != nil {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"the device of %s is locked, and may hold all that it held: "+
-				"on that node, nodectl device enter pin, or device pin unblock; "+
-				"only where PIN and SO-PIN are lost: stop the node, "+
-				"erase the device by hand (delete a software device's file, reset a token with its own tool), "+
-				"start, and replace again (%.200s)",
+			"the device of %s is locked, but may still hold its keys: "+
+				"on that node, run nodectl device enter pin or nodectl device pin unblock; "+
+				"only if both PIN and SO-PIN are lost, stop the node, "+
+				"erase the device by hand (delete a software device's file, or reset a token with its own tool), "+
+				"start the node and try again (%.200s)",
 			m.node.Name(), api.Plain(err.Error()))}
 	}
 	if !m.device.HasDKEK(ctx, current.KCV) {
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"the device of %s has the DKEK already: there is nothing to do; to start it afresh, wipe it first: "+
-			"nodectl device wipe --node %[1]s; to drop a lost node's share: nodectl dkek reshare", m.node.Name())}
+		"the device of %s already has the DKEK; to reprovision it, first run nodectl device wipe --node %[1]s; "+
+			"to drop a lost node's share, run nodectl dkek reshare", m.node.Name())}
 }
 
 // requestEntries obtains an entry from each recipient, and returns the entries in the same order. It
@@ -271,7 +271,8 @@ func (m *Manager) requestEntries(
 func (m *Manager) callMember(ctx context.Context, id dkek.NodeID, method string, req, resp any) error {
 	if member, ok := m.node.View().Member(id); ok && m.node.IsAbsentFromHostLog(member) {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"the host's log has no server of %s: name the other members, or wait until it is back", member.Name)}
+			"%s is not in the host program's Raft cluster: specify other members, or wait until it rejoins",
+			member.Name)}
 	}
 	ctx, cancel := context.WithTimeout(ctx, m.node.ScaleTimeout(PeerCallTimeout))
 	defer cancel()
@@ -352,8 +353,8 @@ func (m *Manager) checkSharesAvailable(ctx context.Context, sharing *fsm.Sharing
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"%s reached that can give a share, and it takes %d: %s",
-		words.Count(available, "holder was", "holders were"), threshold, m.shareShortageAdvice(ctx))}
+		"not enough DKEK shares: %s available, but the threshold is %d: %s",
+		words.Count(available, "holder is", "holders are"), threshold, m.shareShortageAdvice(ctx))}
 }
 
 // shareShortageAdvice returns advice for the operator after too few holders were available. It
@@ -364,7 +365,7 @@ func (m *Manager) shareShortageAdvice(ctx context.Context) string {
 	if stillTooFew := facts.DescribeShareShortage() != ""; stillTooFew {
 		return facts.RecoveryAdvice()
 	}
-	return "try again when more holders answer"
+	return "try again when more holders respond"
 }
 
 // CheckCanReprovision returns an error if too few holders are available to load the DKEK into this
@@ -381,7 +382,7 @@ func (m *Manager) CheckCanReprovision(ctx context.Context) error {
 		return shortageErr == nil
 	})
 	if shortageErr != nil {
-		shortageErr.Message = "nothing was erased, as nobody could fill the device again: " + shortageErr.Message
+		shortageErr.Message = "nothing was erased, because reprovisioning would fail: " + shortageErr.Message
 		return shortageErr
 	}
 	return err

@@ -121,8 +121,8 @@ func (m *Manager) checkNextRekeyStep(
 ) (check RekeyCheck) {
 	m.survey.Refresh(ctx, view)
 	if cluster, ok := view.Cluster(); ok && cluster.Version < fsm.RekeySince {
-		check.Obstacles = []string{fmt.Sprintf("the cluster is at command version %d, and a rekey takes %d: "+
-			"upgrade every member; nodectl cluster status says which read more", cluster.Version, fsm.RekeySince)}
+		check.Obstacles = []string{fmt.Sprintf("the cluster is at command version %d, but a rekey requires %d: "+
+			"upgrade every member (see nodectl cluster status)", cluster.Version, fsm.RekeySince)}
 		return check
 	}
 
@@ -241,7 +241,7 @@ func (m *Manager) findRekeyObstacles(
 	}
 	for _, name := range m.holderNamesExcept(view, current, available) {
 		missingShares = append(missingShares,
-			fmt.Sprintf("holder %s does not answer with a readable share: %s", name, remedy))
+			fmt.Sprintf("holder %s does not respond or cannot read its DKEK share: %s", name, remedy))
 	}
 	obstacles = append(obstacles, missingShares...)
 
@@ -256,8 +256,8 @@ func (m *Manager) findRekeyObstacles(
 	for _, kind := range hardwareDeviceKinds(view) {
 		candidates := membersByScratchKind[kind]
 		if len(candidates) == 0 {
-			obstacles = append(obstacles, fmt.Sprintf("no member has a scratch device of the kind %s, "+
-				"in which a rewrap could be tried: configure one (scratch)", kind))
+			obstacles = append(obstacles, fmt.Sprintf("no member has a scratch device of the kind %s "+
+				"in which to test rewrapping keys: configure one with the scratch setting", kind))
 			continue
 		}
 		// A trial is slow and wears the device, so it runs only if no obstacle has been found so far.
@@ -316,7 +316,7 @@ func (m *Manager) queryRekeyCheck(
 		err = m.node.CallMember(ctx, member.ID, MethodRekeyCheck, request, &response)
 	}
 	if err != nil && (request.RunTrial || hasHardwareDevice(member)) {
-		response.Obstacle = "it does not answer about its device: " + api.Plain(err.Error())
+		response.Obstacle = "cannot query the node about its device: " + api.Plain(err.Error())
 	}
 	// The text may come from another member, so sanitise it before operators see it.
 	response.Obstacle = api.OneLine(text.Truncate(response.Obstacle, fsm.MaxReasonLen))
@@ -355,7 +355,7 @@ func (m *Manager) handleRekeyCheck(
 func describeRekeyObstacle(err error) string {
 	var obstacles []string
 	if pinErr, ok := errors.AsType[*device.UnusablePINError](err); ok {
-		obstacles = append(obstacles, fmt.Sprintf("its device could not be initialised: %v: %s", pinErr, pinErr.Hint()))
+		obstacles = append(obstacles, fmt.Sprintf("its device cannot be initialised: %v: %s", pinErr, pinErr.Hint()))
 	}
 	if abortErr, ok := errors.AsType[*approval.AbortError](err); ok {
 		obstacles = append(obstacles, abortErr.Detail)

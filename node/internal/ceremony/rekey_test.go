@@ -190,7 +190,7 @@ func TestWhatWaitsForTheRewrap(t *testing.T) {
 		_, err = m.OpenRekey(ctx, node.CeremonyOptions{})
 		refused("not retired yet", nil, err)
 		_, err = m.OpenDrill(ctx, node.CeremonyOptions{})
-		refused("a drill cannot show", nil, err)
+		refused("cannot run a drill until", nil, err)
 		if _, err = m.CreateKey(ctx, node.KeySpec{Name: "new", Type: hsm.ECDSAP256}); !errors.Is(err, node.ErrRekey) {
 			t.Errorf("a new key: %v", err)
 		}
@@ -360,7 +360,7 @@ func TestWhatBlocksARekey(t *testing.T) {
 			}
 		}}, func(*rekeying) {}},
 		"is not retired yet":             {cause: func(r *rekeying) { clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire) }},
-		"holder node-2 does not answer":  {cause: func(r *rekeying) { r.Members[2].Crash() }},
+		"holder node-2 does not respond": {cause: func(r *rekeying) { r.Members[2].Crash() }},
 		"no member has a scratch device": {cause: func(r *rekeying) { clustertest.MakeHardware(r.Members[2]) }},
 		"node-2 has a YubiHSM": {cause: func(r *rekeying) {
 			m := r.Members[2]
@@ -368,7 +368,7 @@ func TestWhatBlocksARekey(t *testing.T) {
 			m.Config.Device.Device = asYubiHSM{m.Device}
 			m.Start()
 		}},
-		"the trial of a rewrap in the scratch device of node-2 failed": {cause: func(r *rekeying) {
+		"a test of rewrapping keys in the scratch device of node-2 failed": {cause: func(r *rekeying) {
 			m := r.Members[2]
 			r.makeHardware(m)
 			giveScratch(m, refusesKeys())

@@ -178,7 +178,7 @@ func TestSecondSuccessor(t *testing.T) {
 		})
 		f.row.Cited, f.row.Approved = true, f.row.Opened
 		if _, err := askShare(t.Context(), target.Node, holder.ID(), "share.deal", f.id); err == nil ||
-			!strings.Contains(err.Error(), "another reshare has already followed it") {
+			!strings.Contains(err.Error(), "another reshare has already used them") {
 			t.Errorf("a second successor: %v", err)
 		}
 		f.nothingLeaves(target)

@@ -52,7 +52,7 @@ func (m *Manager) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID, o
 	fill := func(ctx context.Context, view *fsm.View, request *fsm.CeremonyRequest) ([]dkek.NodeID, error) {
 		former, ok := view.FormerSharing()
 		if !ok || !view.RewrapDue() {
-			return nil, &fsm.Error{Code: fsm.WrongState, Message: "no rewrap is due"}
+			return nil, &fsm.Error{Code: fsm.WrongState, Message: "no keys need to be rewrapped under a new DKEK"}
 		}
 		if err := m.checkRewrapShares(ctx, view); err != nil {
 			return nil, err
@@ -78,8 +78,8 @@ func (m *Manager) checkRewrapShares(ctx context.Context, view *fsm.View) *fsm.Er
 	if available := len(m.queryAvailableHolders(ctx, former)); available < former.Plan.Threshold {
 		return &fsm.Error{
 			Code: fsm.WrongState,
-			Message: fmt.Sprintf("%s reached that can give a share of the former DKEK, and it takes %d: %s",
-				words.Count(available, "holder was", "holders were"), former.Plan.Threshold,
+			Message: fmt.Sprintf("not enough shares of the former DKEK: %s available, but the threshold is %d: %s",
+				words.Count(available, "holder is", "holders are"), former.Plan.Threshold,
 				m.shareShortageAdvice(ctx)),
 		}
 	}
@@ -99,7 +99,7 @@ func (m *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID)
 		isCheckerAllowed = checker == writer // the only member checks its own work
 	}
 	if checker != unspecified && !isCheckerAllowed {
-		return nil, &fsm.Error{Code: fsm.BadRequest, Message: "the checker must be another member than the writer"}
+		return nil, &fsm.Error{Code: fsm.BadRequest, Message: "the checker and the writer must be different members"}
 	}
 
 	hosts := []dkek.NodeID{writer, checker}
@@ -109,8 +109,9 @@ func (m *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID)
 	for _, id := range hosts {
 		if id != unspecified && !m.node.CanParticipate(id) {
 			return nil, &fsm.Error{
-				Code:    fsm.WrongState,
-				Message: local.MemberName(view, id) + " does not answer, and cannot rewrap: name another member",
+				Code: fsm.WrongState,
+				Message: local.MemberName(view, id) +
+					" does not respond, so it cannot rewrap keys: specify another member",
 			}
 		}
 	}
@@ -132,8 +133,8 @@ func (m *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID)
 	if slices.Contains(hosts, unspecified) {
 		return nil, &fsm.Error{
 			Code: fsm.WrongState,
-			Message: "the hosts of a rewrap see both DKEKs and every key, and too few members with a " +
-				"software device answer: name hosts that you trust with that: " +
+			Message: "too few members with a software device respond to rewrap the keys; " +
+				"specify nodes whose hosts you trust to see both DKEKs and every key: " +
 				"nodectl dkek rekey --writer NODE --checker NODE",
 		}
 	}
@@ -151,7 +152,7 @@ func (r *runner) stepRewrap(
 ) error {
 	self, writer := r.node.ID(), request.Rewrap.Writer
 	if !slices.Contains(row.Recipients, self) {
-		r.setActivity("waiting for the writer and the checker")
+		r.setActivity("waiting for other nodes to rewrap and verify the keys")
 		return nil
 	}
 	isWriter := self == writer
@@ -160,7 +161,7 @@ func (r *runner) stepRewrap(
 	if r.hasReported(row) { // this node has finished its work on the blobs
 		r.wipeSecrets()
 		if !isChecker {
-			r.setActivity("waiting for the checker")
+			r.setActivity("waiting for the checker node to verify the rewrapped keys")
 			return nil
 		}
 		if view.RekeyCounts().NotRewrapped > 0 {
@@ -172,7 +173,7 @@ func (r *runner) stepRewrap(
 		return r.closeCeremony(ctx, fsm.OutcomeSuccess, "" /* detail */)
 	}
 	if !isWriter && !hasReportFrom(row.Reports, writer) {
-		r.setActivity("waiting for the writer")
+		r.setActivity("waiting for the writer node to rewrap the keys")
 		return nil
 	}
 
@@ -301,7 +302,7 @@ func (r *runner) rewrapAndCommitBlobs(ctx context.Context, formerDKEK, newDKEK *
 		if err := r.checkStillLive(ctx, view); err != nil {
 			return err
 		}
-		r.setActivity(fmt.Sprintf("rewrapping: %d of %d", visited, view.Count(fsm.TableVersions)))
+		r.setActivity(fmt.Sprintf("rewrapping keys: %d of %d", visited, view.Count(fsm.TableVersions)))
 
 		batch := &fsm.Rewrapped{Ceremony: r.id}
 		batchStart := visited
@@ -355,7 +356,7 @@ func (r *runner) verifyRewrappedBlobs(ctx context.Context, formerDKEK, newDKEK *
 			if err := r.checkStillLive(ctx, r.node.View()); err != nil {
 				return err
 			}
-			r.setActivity(fmt.Sprintf("checking: %d of %d", visited, view.Count(fsm.TableVersions)))
+			r.setActivity(fmt.Sprintf("verifying rewrapped keys: %d of %d", visited, view.Count(fsm.TableVersions)))
 		}
 		visited++
 		if _, upToDate, err := computeRewrappedBlob(version, formerDKEK, newDKEK); !upToDate {
@@ -372,7 +373,7 @@ var errBlobMismatch = errors.New("the checker computes another blob")
 // is judged by the log time or by this node's clock, whichever is later.
 func (r *runner) checkStillLive(ctx context.Context, view *fsm.View) error {
 	if row, ok := view.Ceremony(r.id); !ok || !row.Live(max(view.Time(), r.node.Now().UnixMilli())) {
-		return fmt.Errorf("node: ceremony %v is over", r.id)
+		return fmt.Errorf("node: ceremony %v is closed or has expired", r.id)
 	}
 	return ctx.Err()
 }

@@ -47,15 +47,15 @@ func (m *Manager) requestRewrapTrial(ctx context.Context, member *fsm.Member) (o
 	deviceName := "the scratch device of " + member.Name
 	if response.Obstacle != "" {
 		if ctx.Err() != nil {
-			response.Obstacle += "; run this again, and it goes on with the key types that are left"
+			response.Obstacle += "; run the command again to resume with the remaining key types"
 		}
-		obstacles = []string{fmt.Sprintf("the trial of a rewrap in %s failed: %s", deviceName, response.Obstacle)}
+		obstacles = []string{fmt.Sprintf("a test of rewrapping keys in %s failed: %s", deviceName, response.Obstacle)}
 	}
 	// Iterate over the known types, so that arbitrary text from the member cannot reach the warnings.
 	for _, keyType := range hsm.KeyTypes() {
 		if slices.Contains(response.UntestedTypes, keyType) {
 			warnings = append(warnings,
-				fmt.Sprintf("a rewrap of %s keys was not tried: %s lacks that type", keyType, deviceName))
+				fmt.Sprintf("rewrapping %s keys was not tested: %s does not support that type", keyType, deviceName))
 		}
 	}
 	return obstacles, warnings

@@ -47,8 +47,8 @@ func TestTheTrialTriesTheTypesInUse(t *testing.T) {
 		if check.Obstacles != nil {
 			t.Errorf("obstacles: %q", check.Obstacles)
 		}
-		wantText(t, fmt.Sprint(check.Warnings), "a rewrap of ecdsa-p384 keys was not tried")
+		wantText(t, fmt.Sprint(check.Warnings), "rewrapping ecdsa-p384 keys was not tested")
 		add("failing", hsm.ECDSAP521)
-		wantText(t, fmt.Sprint(r.check().Obstacles), "the trial of a rewrap", "ecdsa-p521")
+		wantText(t, fmt.Sprint(r.check().Obstacles), "a test of rewrapping keys", "ecdsa-p521")
 	})
 }

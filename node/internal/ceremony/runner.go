@@ -128,7 +128,7 @@ func (r *runner) recordStepError(err error, stateMayBeOld bool) {
 	r.lastErr = err
 	r.mu.Unlock()
 	if isNew {
-		r.node.Logger().Warn("ceremony: a step failed and is tried again", "ceremony", r.id, "reason", err)
+		r.node.Logger().Warn("ceremony: a step failed, will retry", "ceremony", r.id, "reason", err)
 	}
 }
 
@@ -289,7 +289,7 @@ func (r *runner) stepCreateOrReshare(
 		// The hint names the nodectl subcommand for this kind of ceremony, such as "dkek import".
 		if r.needsShareFiles(req, sharing) {
 			r.setActivity(fmt.Sprintf(
-				"waiting for share files: on this node, nodectl %s FILE...", openCommandFor(req, r.node.Name())))
+				"waiting for share files: run nodectl %s FILE... on this node", openCommandFor(req, r.node.Name())))
 			return nil
 		}
 		if err := r.dealToHolders(ctx, view, sharing); err != nil {
@@ -300,13 +300,13 @@ func (r *runner) stepCreateOrReshare(
 	// Phase 2: collect.
 	if req.Plan.HolderIndex(self) >= 0 && !slices.Contains(sharing.Acked, self) {
 		if !sharing.Dealt() {
-			r.setActivity("waiting for the dealers")
+			r.setActivity("waiting for the nodes that generate the shares")
 			return nil
 		}
 		return r.collectAndAckShare(ctx, view, sharing)
 	}
 	if sharing.Status != fsm.SharingStaged {
-		r.setActivity("waiting for the holders")
+		r.setActivity("waiting for the holders to store their new shares")
 		return nil
 	}
 	r.manager.wipeSubShares(r.id) // every holder has its share
@@ -318,13 +318,13 @@ func (r *runner) stepCreateOrReshare(
 		return r.proveQuorum(ctx, view, row, req, quorum)
 	}
 	if !allProversReported(row, req) {
-		r.setActivity("waiting for the other devices")
+		r.setActivity("waiting for the other devices to test the new shares")
 		return nil
 	}
 
 	// Phase 4: close.
 	if !r.node.IsLeader() {
-		r.setActivity("waiting for the leader to end it")
+		r.setActivity("waiting for the leader to close the ceremony")
 		return nil
 	}
 	// If some holder could not prove its quorum, the new sharing stays staged until a drill proves it.

@@ -37,7 +37,7 @@ func TestABusyScratchDeviceMeansTryAgain(t *testing.T) {
 			if refused, ok := errors.AsType[*fsm.Error](err); !ok || refused.Code != fsm.WrongState {
 				t.Errorf("this is no refusal: %v", err)
 			}
-			wantText(t, fmt.Sprint(err), "try again when that has ended")
+			wantText(t, fmt.Sprint(err), "try again when that has finished")
 		}
 		r.Done(drill)
 	})

@@ -108,7 +108,8 @@ func (d *scratchDevice) loadDKEK(ctx context.Context, gathered *gatheredShares, 
 		return err
 	}
 	if status.Shares != shareCount || status.Missing != 0 {
-		return fmt.Errorf("it counts %d of %d shares missing after all were imported", status.Missing, status.Shares)
+		return fmt.Errorf("the device reports %d of %d shares missing after all were imported",
+			status.Missing, status.Shares)
 	}
 	d.kcv = dkek.KCV(status.KCV)
 	d.info, err = d.Info(ctx)
@@ -219,7 +220,7 @@ func (d *scratchDevice) eraseIfNeeded(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), scratchEraseTimeout)
 	defer cancel()
 	if err := d.initialise(ctx, 1); err != nil { // the share count is irrelevant, as no share follows
-		return fmt.Errorf("node: scratch device %s was not erased, and may hold the DKEK: it is tried again: %w",
+		return fmt.Errorf("node: cannot erase scratch device %s, which may hold the DKEK; will retry: %w",
 			d.name(), err)
 	}
 	return d.manager.setPendingErasure(d.info.Serial, false /* mayHoldDKEK */)

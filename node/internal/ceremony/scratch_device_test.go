@@ -174,7 +174,7 @@ func TestScratchDeviceIsNotJustAnyToken(t *testing.T) {
 			m.Close()
 			m.Config.OpenScratch = open
 			m.Start()
-			if _, err := clustertest.OpenDrillAt(c, m); err == nil || !strings.Contains(err.Error(), m.Name+" has no scratch device that can be used") {
+			if _, err := clustertest.OpenDrillAt(c, m); err == nil || !strings.Contains(err.Error(), m.Name+" has no scratch device that is usable") {
 				t.Errorf("%s: %v", name, err)
 			}
 		}
@@ -219,7 +219,7 @@ func TestATokensNodeProvesInAToken(t *testing.T) {
 		m.Close()
 		m.Config.OpenScratch = nil
 		m.Start()
-		if _, err := clustertest.OpenDrillAt(c, m); err == nil || !strings.Contains(err.Error(), m.Name+" has no scratch device that can be used") {
+		if _, err := clustertest.OpenDrillAt(c, m); err == nil || !strings.Contains(err.Error(), m.Name+" has no scratch device that is usable") {
 			t.Errorf("without one: %v", err)
 		}
 	})
@@ -276,7 +276,7 @@ func TestNoShareForAnotherScratchDevice(t *testing.T) {
 			return token, err
 		})
 		pin.set("1234")
-		if _, err := clustertest.OpenDrillAt(c, m); err == nil || !strings.Contains(err.Error(), m.Name+" has no scratch device that can be used") {
+		if _, err := clustertest.OpenDrillAt(c, m); err == nil || !strings.Contains(err.Error(), m.Name+" has no scratch device that is usable") {
 			t.Errorf("with a PIN that is too short: %v", err)
 		}
 		pin.set("731945")

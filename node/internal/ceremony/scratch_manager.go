@@ -47,17 +47,17 @@ var (
 	// errNoScratchDevice means that the node has no device in which it may perform a proof (see
 	// [ScratchManager]). Its own device hides the DKEK from the host, so the scratch device must do so too.
 	errNoScratchDevice = errors.New(
-		"this node's own device is hardware, and its host must not get the DKEK for a proof: " +
-			"configure a scratch device of the same kind here, or have it proven at a node that has one; " +
-			"a software device also counts as hardware while it does not answer")
+		"this node's own device is hardware (or is not responding), " +
+			"so testing shares must not expose the DKEK to its host: " +
+			"configure a scratch device of the same kind on this node, or use a node that has one")
 
 	// errScratchBusy means that the scratch device was still in use when lockAndOpen stopped waiting.
-	errScratchBusy = errors.New("node: the scratch device is in use for another proof: try again when that has ended")
+	errScratchBusy = errors.New("node: the scratch device is in use for another test: try again when that has finished")
 
 	// errScratchOwnerUnknown means that the node could not confirm that the token is not a member's own
 	// device, typically for lack of a quorum. Its text continues a message that begins with the token's name.
-	errScratchOwnerUnknown = errors.New("is not used until this node knows that it is no member's device: " +
-		"try again when this node reaches the others")
+	errScratchOwnerUnknown = errors.New("cannot be used until this node confirms that it is not a member's device: " +
+		"try again when the other nodes are reachable")
 )
 
 // inMemorySerial is the placeholder that a ceremony request has in place of a serial number if the
@@ -129,8 +129,9 @@ func (s *ScratchManager) Start() {
 		for {
 			if err := s.eraseIfPending(ctx); err != nil && ctx.Err() == nil {
 				s.node.Logger().Error(
-					"the scratch device may hold the DKEK: plug it in, and it is erased; or nodectl device init; "+
-						"where it was destroyed, delete the file "+pendingErasureFile+" in the data folder",
+					"the scratch device may hold the DKEK: plug it in so that the node can erase it, "+
+						"or run nodectl device init; "+
+						"if it was destroyed, delete the file "+pendingErasureFile+" in the data directory",
 					"reason", err)
 			}
 			select {
@@ -163,7 +164,8 @@ func (s *ScratchManager) eraseIfPending(ctx context.Context) error {
 
 	d.mayHoldDKEK = slices.Contains(pending, d.info.Serial)
 	if !d.mayHoldDKEK {
-		err = fmt.Errorf("node: scratch device %s is there, and not %s", d.name(), strings.Join(pending, " or "))
+		err = fmt.Errorf("node: scratch device %s is connected, but the device that must be erased is %s",
+			d.name(), strings.Join(pending, " or "))
 	}
 	closeErr := d.eraseAndClose(ctx) // erases only if d.mayHoldDKEK is set, and releases the lock
 	return errors.Join(err, closeErr)
@@ -270,8 +272,8 @@ func (s *ScratchManager) newTemporaryDevice() *scratchDevice {
 // the DKEK to a host that does not otherwise see it.
 func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDevice) error {
 	if d.PIN == nil || d.SOPIN == nil {
-		return fmt.Errorf("node: scratch device %s: it is initialised for every proof: "+
-			"give its URI a pin-source and a so-pin-source", d.name())
+		return fmt.Errorf("node: scratch device %s requires both PINs, because it is initialised for every test: "+
+			"set pin-source and so-pin-source in its URI", d.name())
 	}
 
 	// The host must not see the DKEK, unless it has the DKEK anyway because the node's own device is
@@ -283,13 +285,13 @@ func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDev
 	newlyCombinesInHost := !d.Capabilities().Combines && s.ownDevice.Capabilities().Combines
 	exposesDKEK := devicekind.Named(d.info.Kind).Software || newlyCombinesInHost
 	if !s.ownDevice.ProbeIsSoftware(ctx) && exposesDKEK {
-		return fmt.Errorf("node: scratch device %s would have the DKEK put together in this host's memory: %w",
+		return fmt.Errorf("node: scratch device %s would expose the DKEK in this host's memory: %w",
 			d.name(), errNoScratchDevice)
 	}
 
 	if d.info.State != hsm.Blank && d.info.Label != ScratchLabel {
-		return fmt.Errorf("node: scratch device %s is not blank (%s, label %.32q), and is left alone: "+
-			"initialise it with the label %q, which erases it",
+		return fmt.Errorf("node: scratch device %s is not blank (%s, label %.32q): "+
+			"to use it, initialise it with the label %q, which erases it",
 			d.name(), d.info.State, d.info.Label, ScratchLabel)
 	}
 
@@ -298,7 +300,7 @@ func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDev
 	}
 	// RejectedPINs is the node's record of PINs that devices have refused. The check sends no PIN to the token.
 	if err := s.ownDevice.RejectedPINs().CheckInitPINs(ctx, d.Device, d.PIN, d.SOPIN); err != nil {
-		return fmt.Errorf("node: scratch device %s could not be initialised: %w: mend its pin-source and so-pin-source",
+		return fmt.Errorf("node: scratch device %s cannot be initialised: %w: correct its pin-source and so-pin-source",
 			d.name(), err)
 	}
 	return s.checkNoForeignObjects(ctx, d)
@@ -321,7 +323,7 @@ func (s *ScratchManager) checkNotMemberDevice(ctx context.Context, d *scratchDev
 		}
 	}
 	if owner != "" {
-		return fmt.Errorf("node: scratch device %s is the device of %s, and is left alone: name another one",
+		return fmt.Errorf("node: scratch device %s is the device of %s and must not be erased: configure another one",
 			d.name(), owner)
 	}
 	return nil
@@ -354,8 +356,8 @@ func (s *ScratchManager) checkNoForeignObjects(ctx context.Context, d *scratchDe
 		return fmt.Errorf("node: the objects in scratch device %s cannot be listed: %w", d.name(), err)
 	}
 	if len(objects) > 0 {
-		return fmt.Errorf("node: scratch device %s holds in slot %d an object of another program (%s %.64q), "+
-			"and is left alone: delete it there, or name another device",
+		return fmt.Errorf("node: cannot use scratch device %s: slot %d holds an object of another program (%s %.64q): "+
+			"delete the object, or configure another device",
 			d.name(), objects[0].Slot, objects[0].Type, objects[0].Label)
 	}
 	return nil
@@ -389,7 +391,8 @@ func (s *ScratchManager) identifyDevice(ctx context.Context) (hsm.Info, error) {
 		return hsm.Info{}, err
 	}
 	if err != nil {
-		s.node.Logger().Warn("ceremony: this node proves no shares", "reason", err)
+		s.node.Logger().Warn("ceremony: this node cannot test DKEK shares without a usable scratch device",
+			"reason", err)
 		return hsm.Info{Kind: fsm.NoDevice, Serial: fsm.NoDevice}, nil
 	}
 	// Omit the device's certificate, which may change whenever the device is erased.

@@ -66,7 +66,7 @@ func TestARefusalNamesTheReshareThatSupersededItsSource(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, m := reshareAt(t, "prepared")
 		_, err := m.OpenDrill(t.Context(), node.CeremonyOptions{})
-		if !errors.Is(err, fsm.Conflict) || !strings.Contains(err.Error(), "came into force: open it again") {
+		if !errors.Is(err, fsm.Conflict) || !strings.Contains(err.Error(), "replaced in the meantime: open the ceremony again") {
 			t.Errorf("the first request: %v", err)
 		}
 		_, err = m.OpenDrill(t.Context(), node.CeremonyOptions{})
@@ -75,7 +75,7 @@ func TestARefusalNamesTheReshareThatSupersededItsSource(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, m := reshareAt(t, "prepared")
 		_, err := m.OpenDrill(t.Context(), node.CeremonyOptions{Expires: time.Millisecond})
-		if !errors.Is(err, fsm.Expired) || strings.Contains(err.Error(), "open it again") {
+		if !errors.Is(err, fsm.Expired) || strings.Contains(err.Error(), "open the ceremony again") {
 			t.Errorf("a refusal with another cause: %v", err)
 		}
 	})

@@ -35,7 +35,8 @@ func WrapWriteError(what string, err error) error {
 }
 
 func (e *spaceError) Error() string {
-	return fmt.Sprintf(phrase.NoSpacePrefix+"%s: %s are free on the disk of the data folder, and %s are needed: make room there, and it goes on by itself",
+	return fmt.Sprintf(phrase.NoSpacePrefix+"%s: %s are free on the data directory's disk, but %s are needed: "+
+		"free some space; the node will retry",
 		e.what, formatMiB(e.free), formatMiB(e.required+1<<20-1)) // round the requirement up
 }
 

@@ -112,10 +112,10 @@ func statementFileName(public []byte) string {
 func (a *AttestationStore) Save(public []byte, statement hsm.Attestation) error {
 	content, err := json.Marshal(statementFile(statement))
 	if err != nil {
-		return fmt.Errorf("save the attestation of a key: %w", err)
+		return fmt.Errorf("cannot save the attestation of a key: %w", err)
 	}
 	if err := a.node.Files().Write(statementFileName(public), content); err != nil {
-		return fmt.Errorf("save the attestation of a key: %w", err)
+		return fmt.Errorf("cannot save the attestation of a key: %w", err)
 	}
 	a.recordFile(statementFileName(public))
 	return nil
@@ -168,7 +168,7 @@ func (a *AttestationStore) readStatement(public []byte) (*hsm.Attestation, error
 }
 
 func (a *AttestationStore) warnUnusableFile(name string, err error) {
-	a.node.Logger().Warn("device: a file with an attestation cannot be used", "file", name, "reason", err)
+	a.node.Logger().Warn("device: ignoring an unusable key attestation file", "file", name, "reason", err)
 }
 
 // saveFromCard saves the statements that exist only in the card, whose serial number is given. They
@@ -197,7 +197,7 @@ func (a *AttestationStore) saveFromCard(ctx context.Context, serial string) erro
 		}
 	}
 	if err := a.saveCardFiles(a.unsavedCardFiles); err != nil {
-		return fmt.Errorf("the device is not changed before its attestations are saved: %w", err)
+		return fmt.Errorf("the device cannot be modified until its key attestations are saved: %w", err)
 	}
 	a.unsavedCardFiles = nil
 	return nil
@@ -221,7 +221,7 @@ func (a *AttestationStore) readCardFiles(ctx context.Context, card hsm.Attester,
 	}
 
 	if err != nil && ctx.Err() == nil {
-		a.node.Logger().Warn("device: not all of its attestations can be read", "reason", RedactPINPath(err))
+		a.node.Logger().Warn("device: cannot read some key attestations from the card", "reason", RedactPINPath(err))
 	}
 	if ctx.Err() == nil && !errors.Is(err, hsm.ErrGone) {
 		a.lastReadSerial = serial

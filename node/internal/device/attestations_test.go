@@ -208,7 +208,7 @@ func TestAttestationsWaitForTheUpgrade(t *testing.T) {
 		_, evicts := m.CreateKey(t.Context(), node.KeySpec{Name: "aes", Type: hsm.AES256})
 		wipes := clustertest.DeviceOf(m.Node).Initialise(t.Context(), "", 1, func() {})
 		for _, err := range []error{evicts, wipes} {
-			if err == nil || !strings.Contains(err.Error(), "before its attestations are saved") {
+			if err == nil || !strings.Contains(err.Error(), "until its key attestations are saved") {
 				t.Errorf("the only copy of a statement is erased: %v", err)
 			}
 		}

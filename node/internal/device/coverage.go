@@ -143,7 +143,7 @@ func (r *Reconciler) proposeQueuedCoverage(ctx context.Context) (stopped bool) {
 			if interrupted || r.node.Err() != nil {
 				return true
 			}
-			r.node.Logger().Info("upkeep: the cluster could not be told yet which keys the device holds",
+			r.node.Logger().Info("upkeep: cannot report to the cluster which keys the device holds, will retry",
 				"reason", err)
 			r.requeueCoverage(add, drop)
 		}
@@ -208,6 +208,6 @@ func (r *Reconciler) resetCoverageIfBlank(ctx context.Context) {
 	defer cancel()
 	_, err := r.node.ProposeAsSelf(ctx, &fsm.CoverReset{Node: r.node.ID(), Serial: health.Info.Serial})
 	if err != nil && ctx.Err() == nil {
-		r.node.Logger().Info("upkeep: the cluster could not be told yet that the device is blank", "reason", err)
+		r.node.Logger().Info("upkeep: cannot report to the cluster that the device is blank, will retry", "reason", err)
 	}
 }

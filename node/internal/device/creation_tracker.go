@@ -80,7 +80,7 @@ func (c *CreationTracker) Begin(ctx context.Context, request fsm.RequestID) erro
 		select {
 		case <-running.done:
 		case <-ctx.Done():
-			return fmt.Errorf("the same request is still under way: %w", context.Cause(ctx))
+			return fmt.Errorf("an earlier attempt at the same request is still in progress: %w", context.Cause(ctx))
 		}
 	}
 }

@@ -101,10 +101,10 @@ type Health struct {
 var (
 	// ErrForeignDKEK indicates that the device holds a DKEK that is not this cluster's.
 	ErrForeignDKEK = errors.New(
-		"node: the device holds another DKEK than this cluster's: wipe it, or use the device that belongs here")
+		"node: the device holds a DKEK that is not this cluster's: connect the correct device, or wipe this one")
 
 	// ErrDeviceBlank indicates that the device does not hold a complete DKEK.
-	ErrDeviceBlank = errors.New("node: the device holds no DKEK: provision it (device replace)")
+	ErrDeviceBlank = errors.New("node: the device holds no DKEK: provision it with nodectl device replace")
 )
 
 // New returns a Device that manages token and records its operations in metrics.
@@ -192,7 +192,7 @@ func (d *Device) probeLoop(ctx context.Context, m *local.Membership, changed <-c
 			backoff = probeRetryDelay
 			// The scan of an unusable device is expected to fail, and needs no warning.
 			if err := d.slots.ScanIfNeeded(ctx); err != nil && ctx.Err() == nil && d.CheckUsable() == nil {
-				d.node.Logger().Warn("device: its keys are not listed yet", "reason", err)
+				d.node.Logger().Warn("device: cannot list the keys in the device, will retry", "reason", err)
 			}
 		}
 
@@ -202,7 +202,7 @@ func (d *Device) probeLoop(ctx context.Context, m *local.Membership, changed <-c
 		if err := d.ReportIfChanged(ctx); err == nil {
 			retryReport = nil // disables its case in the select below
 		} else if ctx.Err() == nil {
-			d.node.Logger().Info("device: its state is not reported yet", "reason", err)
+			d.node.Logger().Info("device: cannot report the device's state to the cluster, will retry", "reason", err)
 		}
 
 		timer.Reset(delay)
@@ -389,7 +389,7 @@ func (d *Device) recordHealth(h *Health) {
 		d.node.Logger().Error("device: cannot be used", "device", h.Info.Serial, "reason", RedactPINPath(h.Err))
 	}
 	if h.Err == nil && last != nil && last.Err != nil {
-		d.node.Logger().Info("device: can be used", "device", h.Info.Serial)
+		d.node.Logger().Info("device: can be used now", "device", h.Info.Serial)
 	}
 	changed := last != nil && (last.Info.Serial != h.Info.Serial || last.DKEK.KCV != h.DKEK.KCV)
 	if h.Err != nil || changed {

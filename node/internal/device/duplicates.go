@@ -184,7 +184,7 @@ func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, dup ta
 			d.slots.releaseUnknown(dup.slot)
 			return err
 		}
-		r.node.Logger().Info("upkeep: deleting an object of a key that was destroyed",
+		r.node.Logger().Info("upkeep: deleting a leftover object of a destroyed key from the device",
 			"slot", dup.slot, "key", key.Name, "version", version.N)
 		d.slots.DeleteAndRelease(ctx, dup.slot)
 		return nil
@@ -199,7 +199,7 @@ func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, dup ta
 	switch {
 	case errors.Is(err, ErrWrongKey):
 		d.slots.DeleteAndRelease(ctx, dup.slot)
-		r.node.Logger().Info("upkeep: deleted an object, because another one became the key of its request",
+		r.node.Logger().Info("upkeep: deleted an unused object that a repeated key creation left in the device",
 			"slot", dup.slot, "request", dup.tag.request)
 		return nil
 	case err != nil:

@@ -103,7 +103,7 @@ func MembersThatCanGenerate(view *fsm.View, keyType hsm.KeyType, minEligible int
 // are eligible for a key of the given type and blob kind, and explains why the others are not. For
 // example:
 //
-//	of node-a, node-b, not of node-c (has reported none)
+//	of node-a, node-b, not of node-c (no device reported)
 func DescribeEligibility(view *fsm.View, keyType hsm.KeyType, blobKind string) string {
 	eligibleNames := MemberNames(view, EligibleMembers(view, keyType, blobKind))
 	phrase := "of " + strings.Join(eligibleNames, ", ")
@@ -112,11 +112,11 @@ func DescribeEligibility(view *fsm.View, keyType hsm.KeyType, blobKind string) s
 	for _, m := range local.SortedMembers(view) {
 		switch {
 		case m.Device == nil:
-			ineligible = append(ineligible, m.Name+" (has reported none)")
+			ineligible = append(ineligible, m.Name+" (no device reported)")
 		case !slices.Contains(m.Device.Types, keyType):
-			ineligible = append(ineligible, fmt.Sprintf("%s (no %s)", m.Name, keyType))
+			ineligible = append(ineligible, fmt.Sprintf("%s (does not support %s)", m.Name, keyType))
 		case !slices.Contains(m.Device.BlobKinds, blobKind):
-			ineligible = append(ineligible, fmt.Sprintf("%s (reads %q)", m.Name, m.Device.BlobKinds))
+			ineligible = append(ineligible, fmt.Sprintf("%s (unwraps only %q)", m.Name, m.Device.BlobKinds))
 		}
 	}
 	if len(ineligible) == 0 {

@@ -77,11 +77,11 @@ func (d *Device) CheckSafeToErase(ctx context.Context) error {
 	}
 	objects, err := d.listContents(ctx, info)
 	if IsPINError(err) {
-		return fmt.Errorf("node: device %s shows what is on it only after a login, so it is not initialised: "+
-			"on that node, nodectl device pin unblock gives it the node's PIN: %w", info.Serial, err)
+		return fmt.Errorf("node: refusing to erase device %s, because its keys cannot be listed without a login: "+
+			"run nodectl device pin unblock on that node to set the configured PIN: %w", info.Serial, err)
 	}
 	if err != nil {
-		return fmt.Errorf("node: the keys in device %s cannot be listed, so it is not initialised: "+
+		return fmt.Errorf("node: refusing to erase device %s, because its keys cannot be listed: "+
 			"repair it, or if nothing on it is needed, use another one "+
 			"(for a software device, stop the node and delete the file): %w", info.Serial, err)
 	}

@@ -108,7 +108,7 @@ func (d *Device) markErased() {
 }
 
 // errProvisioning is wrapped by the error of [Device.RekeyProvisionErr], and ends its message.
-var errProvisioning = errors.New("is being filled")
+var errProvisioning = errors.New("is being provisioned")
 
 // RekeyProvisionErr returns an error that wraps [ErrRekey] if a rekey is in progress and an approved
 // ceremony is provisioning this device. Otherwise it returns nil. Callers use it to explain why the

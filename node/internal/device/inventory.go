@@ -46,7 +46,7 @@ func (d *Device) ReadInventory() (inventory *api.CardInventory, err error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
-	const unreadableFormat = "node: the file %q, which only cluster setup needs, cannot be read: %w"
+	const unreadableFormat = "node: cannot read the card inventory file %q (needed only for cluster setup): %w"
 	if err != nil {
 		return nil, fmt.Errorf(unreadableFormat, inventoryFile, err)
 	}
@@ -70,7 +70,8 @@ func (d *Device) TakeInventory(ctx context.Context) error {
 		return err
 	}
 	if health.Err != nil {
-		return local.BadRequest("no key can leave device %s: %s", health.Info.Serial, api.Plain(health.Err.Error()))
+		return local.BadRequest("cannot adopt keys from device %s: %s",
+			health.Info.Serial, api.Plain(health.Err.Error()))
 	}
 
 	objects, err := d.listObjects(ctx)
@@ -78,10 +79,13 @@ func (d *Device) TakeInventory(ctx context.Context) error {
 		return err
 	}
 	if !d.IsHardware() || !hasOnlyForeignObjects(objects) {
-		return local.BadRequest("device %s is no card, is empty, or has keys of a cluster", health.Info.Serial)
+		return local.BadRequest(
+			"cannot adopt keys from device %s: it is not a card, is empty, or already holds a cluster's keys",
+			health.Info.Serial)
 	}
 	if !hasRoomToAdopt(health.Info, objects) {
-		return local.BadRequest("card %s needs room for two more keys: see docs/tasks/existing-card.md",
+		return local.BadRequest(
+			"card %s must have space for two more keys before its keys can be adopted: see docs/tasks/existing-card.md",
 			health.Info.Serial)
 	}
 
@@ -119,7 +123,7 @@ func (d *Device) buildInventory(ctx context.Context, health *Health, objects []h
 				if ctx.Err() != nil {
 					d.partialInventory.Store(inventory)
 				}
-				return nil, fmt.Errorf("node: examine the key in slot %d: %w", object.Slot, err)
+				return nil, fmt.Errorf("node: cannot examine the key in slot %d: %w", object.Slot, err)
 			}
 			entry.Obstacle = obstacle
 		}

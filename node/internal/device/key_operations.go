@@ -52,13 +52,13 @@ func (d *Device) unsupportedTypeError(capabilities hsm.Capabilities, keyType hsm
 		return cmp.Compare(a, b)
 	})
 	types = slices.DeleteFunc(types, func(t hsm.KeyType) bool { return !capabilities.Makes(t) })
-	message := fmt.Sprintf("%s makes no keys of type %s, only %v", d.Serial(), keyType, types)
+	message := fmt.Sprintf("device %s cannot generate keys of type %s, only %v", d.Serial(), keyType, types)
 
 	// A generic curve is one that the standard library does not implement. Software devices refuse such curves.
 	isGenericCurve := keytype.ByName(keyType).Generic
 	view := d.node.View()
 	capableMembers := membersSupportingType(view, keyType)
-	verb, genericCurveHint := "make", hints.CurveDevice
+	verb, genericCurveHint := "create", hints.CurveDevice
 	if isImport := blobKind != ""; isImport {
 		capableMembers = MemberNames(view, EligibleMembers(view, keyType, blobKind))
 		verb, genericCurveHint = "import", hints.WrappedCurveDevice
@@ -71,7 +71,7 @@ func (d *Device) unsupportedTypeError(capabilities hsm.Capabilities, keyType hsm
 
 	// Suggest another member or, failing that, another kind of device.
 	if len(capableMembers) > 0 {
-		message += ": the devices of " + strings.Join(capableMembers, ", ") + " can, so " + verb + " it there"
+		message += ": " + verb + " the key on a node whose device supports it: " + strings.Join(capableMembers, ", ")
 	} else if isGenericCurve {
 		message += ": " + genericCurveHint
 	}
@@ -82,7 +82,7 @@ func (d *Device) unsupportedTypeError(capabilities hsm.Capabilities, keyType hsm
 // operator.
 func CannotWrapMessage() string {
 	return hsm.ErrWrapsNothing.Error() +
-		" (nodectl device list --local shows the URI); instead of any other token, take one that wraps keys"
+		" (nodectl device list --local shows the URI); any other token must be replaced with one that can wrap keys"
 }
 
 // CannotGenerateError returns the error for a device that cannot generate any keys. If the device cannot
@@ -95,14 +95,14 @@ func (d *Device) CannotGenerateError() error {
 	}
 	return &fsm.Error{
 		Code: fsm.BadRequest,
-		Message: fmt.Sprintf("device %s makes and loads no keys before it is enrolled: "+
-			"stop its node, nodectl device enroll, and name the file in the device's URI (enrolment=FILE)", d.Serial()),
+		Message: fmt.Sprintf("device %s cannot generate or load keys until it is enrolled: stop its node, "+
+			"run nodectl device enroll, and add the resulting file to the device's URI (enrolment=FILE)", d.Serial()),
 	}
 }
 
 // ErrNotReported indicates that the replicated state does not list the node's device yet. See
 // [Device.ReportIfChanged].
-var ErrNotReported = errors.New("node: the device is not reported to the cluster yet: try again")
+var ErrNotReported = errors.New("node: this node has not reported its device to the cluster yet: try again")
 
 // IsReported reports whether the replicated state lists the device's serial number for this node.
 func (d *Device) IsReported() bool {
@@ -118,7 +118,8 @@ func TranslateFullError(d *Device, err error) error {
 	if !errors.Is(err, errDeviceFull) {
 		return err
 	}
-	return fmt.Errorf("device %s needs two free slots for a new key and its proof: %w", d.Serial(), hsm.ErrFull)
+	return fmt.Errorf("device %s needs two free slots to create a key and test restoring it: %w",
+		d.Serial(), hsm.ErrFull)
 }
 
 // ReleaseOrphan ends the caller's claim on a slot that holds a new key which may or may not have been
@@ -176,7 +177,7 @@ func (d *Device) PerformOperation(ctx context.Context, key *loadedKey, op Operat
 		}
 		public, err := VersionPublicKey(op.Version)
 		if err != nil || !VerifySignature(public, op.Input, signature, options) {
-			return nil, fmt.Errorf("node: device %s gave a signature that does not verify: %w", d.Serial(), ErrWrongKey)
+			return nil, fmt.Errorf("node: device %s returned an invalid signature: %w", d.Serial(), ErrWrongKey)
 		}
 		return signature, nil
 
@@ -215,7 +216,7 @@ func (d *Device) PerformOperation(ctx context.Context, key *loadedKey, op Operat
 		shared.With(func(p []byte) { out = append(out, p...) })
 		return out, nil
 	}
-	return nil, local.BadRequest("a device does not %s", op.Verb)
+	return nil, local.BadRequest("%s is not an operation that a device can perform", op.Verb)
 }
 
 // InvalidateKey takes key out of use after an operation has found its slot empty or holding a
@@ -243,11 +244,12 @@ func (d *Device) CheckBlobKind(keyType hsm.KeyType, blobKind string) error {
 	if slices.Contains(supported, blobKind) {
 		return nil
 	}
-	message := fmt.Sprintf("device %s reads keys that were wrapped as %q, and this one was wrapped as %q",
+	message := fmt.Sprintf("device %s can only unwrap keys in the formats %q, but this key was wrapped as %q",
 		d.Serial(), supported, blobKind)
 	view := d.node.View()
 	if eligible := EligibleMembers(view, keyType, blobKind); len(eligible) > 0 {
-		message += ": the devices of " + strings.Join(MemberNames(view, eligible), ", ") + " can, so import it there"
+		message += ": import the key on a node whose device supports it: " +
+			strings.Join(MemberNames(view, eligible), ", ")
 	}
 	return local.BadRequest("%s", message)
 }
@@ -261,7 +263,7 @@ func parsePeerPoint(peer []byte) ([]byte, error) {
 	}
 	public, err := keytype.ParsePublic(peer)
 	if err != nil {
-		return nil, local.BadRequest("the peer's public key cannot be read: want a SubjectPublicKeyInfo")
+		return nil, local.BadRequest("cannot parse the peer's public key: expected a SubjectPublicKeyInfo")
 	}
 	switch public := public.(type) {
 	case *ecdsa.PublicKey:
@@ -273,7 +275,7 @@ func parsePeerPoint(peer []byte) ([]byte, error) {
 	case *ecdh.PublicKey: // crypto/x509 returns this type for X25519
 		return nil, local.BadRequest("the peer's public key is not on the key's curve")
 	}
-	return nil, local.BadRequest("the peer's public key is not an elliptic curve's")
+	return nil, local.BadRequest("the peer's public key must be an elliptic curve key")
 }
 
 // VersionPublicKey returns the version's public key, or nil for a symmetric key.

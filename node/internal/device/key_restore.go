@@ -113,7 +113,7 @@ func (d *Device) ProveAnyKey(ctx context.Context) error {
 func (d *Device) LoadAndProve(ctx context.Context, view *fsm.View, version *fsm.Version) error {
 	key, ok := view.KeyByID(version.Key)
 	if !ok {
-		return fmt.Errorf("node: version %d of key %v has no key", version.N, version.Key)
+		return fmt.Errorf("node: internal error: version %d belongs to unknown key %v", version.N, version.Key)
 	}
 	loaded, err := d.slots.AcquireKey(ctx, key, version, true /* mayEvict */)
 	if err != nil {

@@ -321,7 +321,8 @@ func (l *loader) handleLoadError(
 	case ctx.Err() != nil, errors.As(err, &destroyedErr):
 		// The load was cancelled, or the version was destroyed during the load.
 	default:
-		l.node.Logger().Warn("upkeep: a key was not restored", "key", ref.Key, "version", ref.N, "reason", err)
+		l.node.Logger().Warn("upkeep: cannot load a key into the device",
+			"key", ref.Key, "version", ref.N, "reason", err)
 		l.recordFailure(ref, failedLoad{
 			at:             time.Now(),
 			storageFailure: errors.Is(err, hsm.ErrStorage),

@@ -23,21 +23,21 @@ var (
 	// ErrPINRejected indicates that a PIN was not sent because it counts as wrong: the device has
 	// rejected it or may have, or it was replaced by [Device.ChangePIN].
 	ErrPINRejected = errors.New("node: the device rejected this PIN before, so it was not sent again: " +
-		"enter the right one (device enter pin), or set a new one (device pin unblock)")
+		"enter the correct PIN (nodectl device enter pin), or set a new one (nodectl device pin unblock)")
 
 	// ErrPINLastTry indicates that a PIN was not sent because one more wrong PIN would block the
 	// device.
-	ErrPINLastTry = errors.New("node: only one try is left before the device blocks its PIN, so none was sent: " +
-		"unblock it with the SO-PIN (device pin unblock)")
+	ErrPINLastTry = errors.New("node: the PIN was not sent, because only one try is left before the device locks: " +
+		"reset the PIN with the SO-PIN (nodectl device pin unblock)")
 
 	// ErrNoPIN indicates that a PIN is required, but none was entered and no source is configured.
 	ErrNoPIN = errors.New(
-		"node: the device wants a PIN and none is known: enter it, or give the device's URI a pin-source")
+		"node: the device requires a PIN: run nodectl device enter pin, or add a pin-source to the device's URI")
 
 	// ErrPINDerived indicates that a new PIN was refused because the device's PIN is derived from the
 	// seal secret. After a restart, the node would derive the old PIN again and be unable to log in.
-	ErrPINDerived = errors.New("node: the device's PIN follows from its seal secret, so another one was not set: " +
-		"the node would not have it at its next start")
+	ErrPINDerived = errors.New("node: the device's PIN is derived from the seal secret and cannot be changed: " +
+		"the node would not know the new PIN after a restart")
 )
 
 // IsPINError reports whether err concerns a PIN, for example one that is missing, wrong or blocked.
@@ -220,8 +220,8 @@ func (d *Device) readConfiguredPIN(ctx context.Context) (*hsm.Secret, error) {
 	if d.token.PIN == nil {
 		return nil, &api.Error{
 			Code:    api.CodeBadRequest,
-			Message: "the new PIN is needed: the device's URI has no pin-source",
-			Hint:    "nodectl device pin unblock --new-source prompt",
+			Message: "a new PIN is required, because the device's URI has no pin-source",
+			Hint:    "run nodectl device pin unblock --new-source prompt",
 		}
 	}
 	return readPIN(ctx, d.token.PIN, "PIN")
@@ -253,7 +253,7 @@ func (d *Device) recordPINChange(ctx context.Context, newPIN, oldPIN *hsm.Secret
 		err = errors.Join(err, recordErr)
 	}
 	if err != nil {
-		return operr.Wrap(err, "the PIN is changed, but the file %q could not be updated", rejectedPINsFile)
+		return operr.Wrap(err, "the PIN was changed, but the file %q could not be updated", rejectedPINsFile)
 	}
 	return nil
 }

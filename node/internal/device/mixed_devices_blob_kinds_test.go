@@ -153,7 +153,7 @@ func TestCopiesThatNoDeviceCouldHold(t *testing.T) {
 		}
 		spec := node.KeySpec{Name: "k", Type: hsm.ECDSAP256, Copies: 3}
 		_, err := card.CreateKey(t.Context(), spec)
-		refused("three copies of a card's key", err, "can be loaded by 2 devices: of node-0, node-3", `not of node-1 (reads ["pkcs11"]), node-2`,
+		refused("three copies of a card's key", err, "can be loaded by 2 devices: of node-0, node-3", `not of node-1 (unwraps only ["pkcs11"]), node-2`,
 			"create the key on node-1 or node-2 or node-3")
 		if objects, err := card.Device.List(t.Context()); err != nil || len(objects) != 0 {
 			t.Errorf("%d objects in the card after a refusal (%v)", len(objects), err)
@@ -186,7 +186,7 @@ func TestATypeThatADeviceDoesNotMake(t *testing.T) {
 		operator := clustertest.NewBrowser(t, f.Cluster, f.Operators[0].Key)
 		refused := operator.Post(f.Members[0], "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ed25519"})
 		clustertest.WantCode(t, refused, api.CodeUnsupported)
-		if said := refused.APIError(); !strings.Contains(said.Message, "the devices of node-1, node-2, node-3 can, so make it there") {
+		if said := refused.APIError(); !strings.Contains(said.Message, "create the key on a node whose device supports it: node-1, node-2, node-3") {
 			t.Errorf("%+v", said)
 		}
 		if _, err := f.Members[3].CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.Ed25519}); err != nil {
@@ -223,7 +223,7 @@ func TestImportOfEitherKind(t *testing.T) {
 			spec := clustertest.ImportSpec(kind, blob)
 			spec.Type = hsm.ECDSAP256
 			if _, err := test.not.ImportKey(t.Context(), spec); !errors.Is(err, fsm.BadRequest) ||
-				!strings.Contains(err.Error(), "the devices of "+test.able+" can") {
+				!strings.Contains(err.Error(), "whose device supports it: "+test.able) {
 				t.Errorf("%s at %s: %v", kind, test.not.Name, err)
 			}
 			if _, err := soft.ImportKey(t.Context(), spec); err != nil {

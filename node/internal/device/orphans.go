@@ -280,7 +280,7 @@ func (d *Device) claimAndDelete(ctx context.Context, slot hsm.Slot, listSeq uint
 	}
 	if err := d.deleteObject(ctx, slot); err != nil {
 		d.slots.releaseUnknown(slot)
-		return fmt.Errorf("node: delete the object in slot %d: %w", slot, err)
+		return fmt.Errorf("node: cannot delete the object in slot %d: %w", slot, err)
 	}
 	d.slots.ReleaseEmpty(slot)
 	return nil

@@ -20,7 +20,7 @@ import (
 // the state if the state has no version for that request, or has one with a different key.
 
 // errContentUnknown is returned if the node cannot yet determine which keys are quarantined.
-var errContentUnknown = errors.New("node: the content of the device is not known")
+var errContentUnknown = errors.New("node: cannot determine yet which objects the device contains")
 
 // QuarantinedKeys returns the quarantined keys that a node created, but that are missing from the
 // replicated state, up to [survey.MaxQuarantined]. Objects of other programs and of aborted requests

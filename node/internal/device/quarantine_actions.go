@@ -29,7 +29,7 @@ import (
 const reasonForeign = "it was not made by a custodian"
 
 func notQuarantinedError(slot hsm.Slot) error {
-	return local.NotFound("slot %d holds nothing that was kept aside", slot)
+	return local.NotFound("slot %d does not hold a quarantined object", slot)
 }
 
 // findOnlyCopies returns those of the listed objects, and of the certificates stored with them, that
@@ -119,7 +119,7 @@ func (s *SlotTable) claimQuarantined(slot hsm.Slot, allowForeignCopy bool) (cont
 	// A provisional quarantine means that the state had no key for the object. If the node is still
 	// catching up with the log, that key may yet appear.
 	if c.provisional && s.device.node.StateMayBeIncomplete() {
-		return SlotContent{}, fmt.Errorf("node: it is not known yet whether the object in slot %d belongs to a key: %w",
+		return SlotContent{}, fmt.Errorf("node: cannot determine yet whether slot %d holds a key of this cluster: %w",
 			slot, s.device.node.NotCaughtUpError())
 	}
 	s.setLocked(slot, SlotContent{state: slotClaimed})

@@ -161,7 +161,8 @@ func (r *Reconciler) startTask(
 			start := time.Now()
 			delay, err := run(ctx)
 			if err != nil && ctx.Err() == nil {
-				r.node.Logger().Info("upkeep: not done yet", "part", name, "reason", err)
+				r.node.Logger().Info("upkeep: a background task did not finish, will retry",
+					"part", name, "reason", err)
 			}
 
 			pause := min(max(minTaskDelay, taskDelayFactor*time.Since(start)), maxTaskDelay)

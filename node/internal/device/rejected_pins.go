@@ -163,7 +163,7 @@ func (r *RejectedPINs) SendIfSafe(
 		return send() // the device cannot reject this PIN
 	}
 	if err := r.recordPending(attempt); err != nil {
-		return fmt.Errorf("the PIN was not sent, because that could not be recorded: %w", err)
+		return fmt.Errorf("the PIN was not sent to the device, because the attempt could not be recorded: %w", err)
 	}
 	err = send()
 	var wrongPINErr *hsm.PINError
@@ -385,8 +385,8 @@ func (r *RejectedPINs) loadLocked() error {
 	}
 	if err := r.readFileLocked(); err != nil {
 		return fmt.Errorf(
-			"node: the file %q cannot be read (%w): it says which PINs the device has rejected, so no PIN is sent; "+
-				"put a copy of the file back, or make sure that the PIN's source has the right PIN and remove the file",
+			"node: the file %q cannot be read (%w): it records rejected PINs, so no PIN is sent to the device; "+
+				"restore the file, or check that the configured PIN is correct and then remove the file",
 			rejectedPINsFile, err)
 	}
 	r.loaded = true
@@ -428,7 +428,8 @@ func (r *RejectedPINs) Reseal(resealer *local.Resealer) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if err := r.loadLocked(); err != nil {
-		r.node.Logger().Error("device: the rejected PINs stay as they are", "reason", err)
+		r.node.Logger().Error("device: cannot re-encrypt the record of rejected PINs with the new seal secret",
+			"reason", err)
 		return nil
 	}
 	// Generate the key now if there is none, so that it is sealed under the new secret below. A key that a
@@ -455,17 +456,17 @@ func parseRejectedPINs(content []byte) (rejectedPINsRecord, error) {
 		return rejectedPINsRecord{}, err
 	}
 	if record.Format != 1 {
-		return rejectedPINsRecord{}, fmt.Errorf("format %d, want 1", record.Format)
+		return rejectedPINsRecord{}, fmt.Errorf("unsupported file format %d, expected 1", record.Format)
 	}
 	if len(record.Attempts) == 0 {
-		return rejectedPINsRecord{}, errors.New("no mark in it")
+		return rejectedPINsRecord{}, errors.New("corrupt file: no PIN attempts are recorded")
 	}
 	for _, attempt := range record.Attempts {
 		hash, err := hex.DecodeString(attempt.Hash)
 		validHash := err == nil && len(hash) == sha256.Size
 		validKind := attempt.Kind == UserPINKind || attempt.Kind == SOPINKind
 		if !validHash || !validKind {
-			return rejectedPINsRecord{}, errors.New("a mark in it is incomplete")
+			return rejectedPINsRecord{}, errors.New("corrupt file: invalid record of a PIN attempt")
 		}
 	}
 	return record, nil

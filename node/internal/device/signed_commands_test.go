@@ -192,7 +192,7 @@ func TestADeviceIsNotWipedWhereTooFewCouldFillIt(t *testing.T) {
 		}
 		for _, of := range []*nodetest.Member{target, blank} {
 			_, err := target.OpenProvision(t.Context(), node.CeremonyOptions{Node: of.ID()})
-			if err == nil || !strings.Contains(err.Error(), "1 holder was reached that can give a share, and it takes 2") ||
+			if err == nil || !strings.Contains(err.Error(), "1 holder is available, but the threshold is 2") ||
 				strings.Contains(err.Error(), "wipe") {
 				t.Errorf("a provision of %s that cannot end: %v", of.Name, err)
 			}

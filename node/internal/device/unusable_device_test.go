@@ -135,7 +135,7 @@ func TestADeviceThatWrapsNothingBeforeTheDKEK(t *testing.T) {
 				t.Errorf("%s: %s", what, said)
 			}
 		}
-		if way := "take one that wraps keys"; !strings.Contains(warnings, way) || !strings.Contains(err.Error(), way) {
+		if way := "replaced with one that can wrap keys"; !strings.Contains(warnings, way) || !strings.Contains(err.Error(), way) {
 			t.Errorf("the way out is not in %s\nor %v", warnings, err)
 		}
 	})

@@ -230,7 +230,7 @@ func TestNoDrillThatCannotSucceed(t *testing.T) {
 
 		holder.Crash()
 		f.pass(0)
-		f.status(other, "1 holder was reached that can give a share, and it takes 2")
+		f.status(other, "1 holder is available, but the threshold is 2")
 		f.drills(0)
 		holder.Start()
 		f.pass(0)

@@ -112,7 +112,7 @@ func TestANodeCountsApprovedUsesItself(t *testing.T) {
 		}
 		m.Restart()
 		r.caughtUp()
-		if err := sign("c"); err == nil || !strings.Contains(err.Error(), "has done all 2 uses") {
+		if err := sign("c"); err == nil || !strings.Contains(err.Error(), "performed all 2 key operations") {
 			t.Error(err)
 		}
 	})

@@ -112,7 +112,7 @@ func (w *world) goOnWithRekey(r api.Rekey) {
 			w.freeCards()
 		}
 		hosts := w.rewrapRequest().RekeyHosts
-		if running := w.running(); hosts.Writer != "" && len(running) > 1 { // "cannot rewrap: name another member"
+		if running := w.running(); hosts.Writer != "" && len(running) > 1 { // "cannot rewrap keys: specify another member"
 			hosts.Writer, hosts.Checker = running[0].Name, running[1].Name
 		}
 		state, err := w.stepProcedure(operator.Rekey{

@@ -58,7 +58,7 @@ func (w *world) requireWarning(topic api.Topic, of string) {
 
 var otherCeremony = regexp.MustCompile(`nodectl ceremony deny (\w+)`)
 
-// sharesReplaced ends the detail of a ceremony that a reshare has made void, or the refusal of one whose source it superseded.
+// sharesReplaced ends the detail of a ceremony that a reshare has made void.
 const sharesReplaced = "came into force: open it again"
 
 var voidCeremony = regexp.MustCompile(`ceremony (\w+) (?:is closed|ended): void`)
@@ -98,14 +98,15 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 	}{
 		// repair-shares.md: "fewer holders than the threshold have their share. Devices keep working, but no blank one
 		// can be provisioned."
-		{"reached that can give a share|available to supply a DKEK share|too few holders|too few shares of the former|can no longer reconstruct",
+		{"available to supply a DKEK share|too few holders|too few shares of the former|can no longer reconstruct",
 			w.outage || spare < 0},
+		{"but the threshold is|too few of its share holders", w.outage || spare < 0},
 		// rekey.md, if "too few former shares are left before step 2 has ended": "the keys live only in the devices".
 		{"the keys cannot be rewrapped", w.outage || view.RewrapDue() && spare < 0},
 		// The obstacles in rekey.md: "a holder does not answer with a readable share", "only one working card or
 		// token could serve a key", "a card or token [...] has quarantined objects", "the previous rekey's former DKEK
 		// is not retired". upgrade.md: a rekey needs command version 10.
-		{"does not answer with a readable share", w.outage || !complete},
+		{"does not respond or cannot read its DKEK share", w.outage || !complete},
 		{"command version", w.unlessAt(fsm.RekeySince) != nil},
 		{"no other device could serve", w.cards && (w.outage || pulled || moving || w.hasOneCard() || w.restored)},
 		{"aside", w.cards && w.restored},
@@ -115,18 +116,18 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"waits for its proof", w.lackedScratch && (moving || awaitsProof(view))},
 		// rekey.md, if "step 1 expired after the holders had stored their new shares".
 		{"waits for its proof", awaitsProof(view) && w.newestState() != nil && hasExpiredReshare(w.newestState())},
-		{"needs the shares of all its holders", slices.ContainsFunc(slices.Collect(view.Sharings()), stagedLacksHolder)},
+		{"requires all holders", slices.ContainsFunc(slices.Collect(view.Sharings()), stagedLacksHolder)},
 		// rekey.md: "No drill runs between steps 1 and 2."
-		{"not rewrapped yet", view.RewrapDue() || moving},
+		{"cannot run a drill until|still require the former DKEK|not rewrapped yet", view.RewrapDue() || moving},
 		// rekey.md: the check "warns of what will stop step 3, such as [...] a device that is gone."
-		{"does not answer|software device answer|no scratch device|is gone", w.outage || pulled},
+		{"does not answer|does not respond|cannot query the node|software device respond|no scratch device|is gone", w.outage || pulled},
 		// If the rewrap ends just before that check, those warnings are obstacles.
 		{"still have the former DKEK are not responding", rekeying && w.outage},
 		{"no scratch device|no member has a scratch device", len(w.withoutScratch()) > 0},
-		{"has the DKEK already|no keys need to be rewrapped|no rewrap is due|is in force|the highest so far|is not the check value", moving},
-		{sharesReplaced, moving && w.newestState() != nil && provenRef(w.newestState()) != provenRef(view)},
+		{"already has the DKEK|no keys need to be rewrapped|is in force|the highest so far|is not the key check value", moving},
+		{sharesReplaced + "|shares were replaced in the meantime", moving && w.newestState() != nil && provenRef(w.newestState()) != provenRef(view)},
 		{"a majority of the members is not in reach|consistent read", w.outage}, // of a member that checks its card
-		{"in use for another proof", w.cards && moving},
+		{"in use for another test", w.cards && moving},
 		{"still use the former DKEK", rekeying && moving},
 	} {
 		if cause.holds && regexp.MustCompile(cause.named).MatchString(refusal.Message) {

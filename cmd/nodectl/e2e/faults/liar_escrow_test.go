@@ -86,7 +86,7 @@ func (l *liar) othersFile() {
 		answer, err := ask(n, "alice")
 		var said *transport.RemoteError
 		if !errors.As(err, &said) || said.Code != string(fsm.NotAllowed) ||
-			!strings.Contains(said.Message, "approved no file for \"alice\" at node") || len(answer.Sealed) > 0 {
+			!strings.Contains(said.Message, "includes no file for \"alice\" at node") || len(answer.Sealed) > 0 {
 			l.T.Errorf("%s: alice's part, for a node that does not write her file: %v", n.Name, err)
 		}
 	}
