@@ -69,7 +69,7 @@ func (r *repair) stolenMachine() {
 	r.at("carol").run("mv carol.escrow former.escrow") // so that she gets the new one
 	r.at("bob").run("cp cluster.json late.json")
 	said := r.paste(renamed(renamed(r.page.next("--stolen"), "d", "e"), "CODE-D", "CODE-E"))
-	r.says(said, "removed c", "the thief still has", "db/tables", "must show the sharing", "operators who took no part")
+	r.says(said, "removed c", "the thief still has", "db/tables", "must show the sharing", "operators who did not take part")
 	r.says(r.at("bob").run("nodectl --cluster late.json approve ID"), "already done", "your cluster file still trusts it")
 	for _, name := range []string{"alice", "bob"} { // their former files are still there
 		if !regexp.MustCompile(name + `-\w+\.escrow: checked`).MatchString(said) {

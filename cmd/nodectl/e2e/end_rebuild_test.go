@@ -57,7 +57,7 @@ func TestARebuildIsEndedByHand(t *testing.T) {
 	says(nil, finish, "cluster", "status")
 	says(p.Nodes[1], finish, "cluster", "join", strings.TrimSpace(p.Nodectl(nil, "cluster", "token")))
 	says(nil, "unfinished", "operator", "policy")
-	says(nil, "nobody has compared", "operator", "policy", "--end-rebuild", "--wait")
+	says(nil, "ends a rebuild without checking", "operator", "policy", "--end-rebuild", "--wait")
 	if policy := p.Nodectl(nil, "operator", "policy"); strings.Contains(policy, "rebuild") || !strings.Contains(policy, "5 min") {
 		t.Error(policy)
 	}

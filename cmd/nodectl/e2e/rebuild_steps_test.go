@@ -24,8 +24,8 @@ nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.1 127.0.0.1`, "
 	r.each("rm *.person", "alice", "bob")
 	r.runPrintedCommands()
 	const again = "nodectl node setup --name c --listen 10.0.0.1:7400 --operator carol.person --api-cert-stdin < "
-	r.refused("c", again+newServerCertificate(t).file, "is not overwritten")
-	r.refused("spare", again+certificate.file+" --seal-copy absent", "mount its disk")
+	r.refused("c", again+newServerCertificate(t).file, "will not be overwritten")
+	r.refused("spare", again+certificate.file+" --seal-copy absent", "mount the disk")
 	r.at("spare").run("test ! -e /etc/keycustodian/privkey.pem")
 	r.setUpWithSentShares()
 	if output := r.follow("device retire"); strings.Contains(alice.run("nodectl cluster status"), "--wiped") {

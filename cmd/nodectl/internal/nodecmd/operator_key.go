@@ -18,7 +18,7 @@ func formatOperatorKey(o fsm.Operator) string {
 // parseOperatorKey is the inverse of formatOperatorKey. Its error omits the text, which could be a private key.
 func parseOperatorKey(text string) (api.OperatorKey, error) {
 	name, encoded, _ := strings.Cut(text, ":")
-	invalidErr := cli.UsageErrorf("--operator-key must be NAME:KEY, as nodectl node commands prints it")
+	invalidErr := cli.UsageErrorf("--operator-key must be NAME:KEY, as printed by nodectl node commands")
 	public, err := base64.RawURLEncoding.DecodeString(encoded)
 	if err != nil {
 		return api.OperatorKey{}, invalidErr

@@ -17,21 +17,21 @@ func nodeProfile(a *cli.App) *cobra.Command {
 	var duration time.Duration
 	c := &cobra.Command{
 		Use: "profile --out FILE", Short: "take a CPU or goroutine profile of a running node", Args: cobra.NoArgs,
-		Long: `Writes a profile for go tool pprof. It has call stacks and their counts, and no
-memory contents. Run it on the node's machine, with the node's socket. The node
-may be sealed.`,
+		Long: `Writes a profile for go tool pprof. The profile contains call stacks and their
+counts, but no memory contents. Run this command on the node's machine, with --addr
+set to the node's Unix socket. It also works while the node is sealed.`,
 		Example: `  nodectl --addr unix:/run/keycustodian/socket node profile --out cpu.pprof`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			request := api.ProfileRequest{Kind: api.ProfileCPU, Seconds: int(duration / time.Second)}
 			switch {
 			case out == "" || out == "-":
-				return cli.UsageErrorf("want --out FILE")
+				return cli.UsageErrorf("--out FILE is required; a profile cannot be written to stdout")
 			case goroutines && c.Flags().Changed("for"):
-				return cli.UsageErrorf("a goroutine profile has no duration: leave out --for")
+				return cli.UsageErrorf("--for cannot be used with --goroutines")
 			case goroutines:
 				request = api.ProfileRequest{Kind: api.ProfileGoroutine}
 			case request.Seconds < 1 || request.Seconds > api.MaxProfileSeconds:
-				return cli.UsageErrorf("--for takes 1s to %ds", api.MaxProfileSeconds)
+				return cli.UsageErrorf("--for must be between 1s and %ds", api.MaxProfileSeconds)
 			}
 			if err := checkProfilePath(out); err != nil {
 				return err
@@ -44,7 +44,7 @@ may be sealed.`,
 			defer socket.Close()
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			done := a.StartProgress("taking the profile")
+			done := a.StartProgress("collecting the profile")
 			profile, err := socket.NodeProfile(ctx, request)
 			done()
 			if err != nil {
@@ -58,7 +58,7 @@ may be sealed.`,
 		},
 	}
 	c.Flags().StringVar(&out, "out", "", "write the profile to `FILE`")
-	c.Flags().BoolVar(&goroutines, "goroutines", false, "record where all goroutines are now, instead of CPU use")
+	c.Flags().BoolVar(&goroutines, "goroutines", false, "record the stacks of all goroutines instead of CPU use")
 	cli.SecondsVar(c.Flags(), &duration, "for", 10*time.Second, "sample CPU use for `DURATION`, at most 1m")
 	cli.MarkOutputFlags(c, "out")
 	return c
@@ -68,7 +68,7 @@ may be sealed.`,
 // be replaced only if its name ends in .pprof, because the node's machine has files that contain secrets.
 func checkProfilePath(path string) error {
 	if _, err := os.Stat(path); err == nil && filepath.Ext(path) != ".pprof" {
-		return cli.UsageErrorf("%s exists: a profile replaces only a file whose name ends in .pprof", path)
+		return cli.UsageErrorf("%s already exists, and only a file whose name ends in .pprof can be overwritten", path)
 	}
 	return cli.CheckWritable(path)
 }

@@ -69,7 +69,7 @@ func findService(configPath, startCommand string) (s service, err error) {
 func (s *service) checkInstalled(ctx context.Context) error {
 	if s.systemd && (s.user == nil || systemctl(ctx, "cat", serviceName) != nil) {
 		return cli.WithHint("install the package (docs/getting-started/install.md), and run this as root",
-			errors.New("the service needs root, and the unit and the user "+serviceName))
+			errors.New("setting up the service requires root, and a systemd unit and a user named "+serviceName))
 	}
 	return nil
 }
@@ -88,8 +88,8 @@ func (s *service) createDir(dir string, ownedByNode bool) error {
 	// Rename the directory into place last, so that a crash cannot leave dir with the wrong owner or mode.
 	unfinished := dir + ".unfinished"
 	if err := s.mkdirWithOwner(unfinished, ownedByNode); err != nil {
-		return cli.WithHint("run this as root, or name folders of your own with --config and --dir",
-			fmt.Errorf("make %s: %w", dir, errors.Unwrap(err)))
+		return cli.WithHint("run this command as root, or specify writable locations with --config and --dir",
+			fmt.Errorf("cannot create directory %s: %w", dir, errors.Unwrap(err)))
 	}
 	s.createdDirs = append(s.createdDirs, dir)
 	return errors.Join(os.Rename(unfinished, dir), atomicfile.SyncDir(filepath.Dir(dir)))

@@ -50,23 +50,25 @@ func nodeSetup(a *cli.App) *cobra.Command {
 	var certificateOnStdin bool
 	c := &cobra.Command{
 		Use: "setup", Short: "prepare this machine, start its node, and print the node code", Args: cobra.NoArgs,
-		Long: `Checks ports, clock, device and permissions. Then writes a configuration with daily
-backups, makes the seal secret and its copy, starts the node, and prints the node
-code, which is public. The operators need it for cluster setup, cluster change or
-node replace.
+		Long: `Sets up a node on this machine. The command checks the ports, clock, device and
+permissions, writes a configuration with daily backups, generates the seal secret and
+a backup copy of it, and starts the node. It then prints the node code. The code is
+public, and the operators need it for cluster setup, cluster change or node replace.
 
-The node enters a cluster only by a plan that these operators approve: those of
---operator for a new cluster, or those in the file of --cluster. It forgets them if
-it restarts before that. Then, or after an interruption, run this command again. It
-overwrites no configuration, seal secret or device. If the waiting node runs with
-other settings than those configured, the command fails: stop the node first.
+Specify the operators with --operator for a new cluster, or with --cluster for an
+existing one. The node joins a cluster only through a plan that they approve. Every
+setting of nodectl run is also accepted as a flag.
 
-Each setting of nodectl run is a flag here. Under systemd, a TPM keeps the seal
-secret. Without one it is entered after each start, unless --seal-source names a
-file on another disk.
+If the command is interrupted, or the node restarts before it has joined, run the
+command again. It never overwrites a configuration, seal secret or device. To change
+the settings of a node that is waiting to join, stop the node first.
 
-Without systemd, or with another --config, the node is started by --start-command,
-or else as a background process.`,
+The seal secret encrypts the node's secrets on disk. Under systemd, it is protected
+by the TPM. Without a TPM, you must enter it after each start, unless --seal-source
+specifies a file on another disk.
+
+Without systemd, or with a non-default --config, the node is started with
+--start-command if that is set, and otherwise as a background process.`,
 		Example: `  nodectl node setup --name a --listen 10.0.0.1:7400 --seal-copy /media/usb ` +
 			`--operator alice.person --operator bob.person --operator carol.person
   nodectl node setup --name d --listen 10.0.0.4:7400 --seal-copy /media/usb --cluster cluster.json`,
@@ -97,19 +99,21 @@ or else as a background process.`,
 
 	s.addPrepareFlags(c)
 	f := c.Flags()
-	f.StringVar(&s.sealCopyDir, "seal-copy", "", "`FOLDER` on a removable disk for NAME.seal, the seal secret's copy")
-	f.StringVar(&s.configPath, "config", serviceConfig, "YAML `FILE` to write, or to use if it exists")
-	f.StringVar(&s.startCommand, "start-command", "", "shell `COMMAND` that starts the node's service, and returns")
+	f.StringVar(&s.sealCopyDir, "seal-copy", "",
+		"`DIR` on a removable disk for NAME.seal, the backup copy of the seal secret")
+	f.StringVar(&s.configPath, "config", serviceConfig, "YAML configuration `FILE` to create, or to use if it exists")
+	f.StringVar(&s.startCommand, "start-command", "", "shell `COMMAND` that starts the node's service and then exits")
 	f.StringVar(&s.settingsFrom, "settings-from", "",
-		"another node's configuration `FILE`, whose settings are the defaults, except those specific to its machine")
+		"copy default settings from another node's configuration `FILE`, except those specific to its machine")
 	f.BoolVar(&certificateOnStdin, "api-cert-stdin", false,
 		"read api-cert and api-cert-key from stdin, and store them beside the configuration")
 	s.cfg.RegisterFlags(c)
 	f.Lookup("seal-source").Usage = "where the node gets its seal secret: `SOURCE` is credential:seal (the TPM), " +
 		"file:PATH or prompt; by default the TPM if there is one, else prompt"
-	f.Lookup("backup-dir").Usage = "`FOLDER` for backups; by default " + serviceBackups + ", or with --dir beside that"
-	f.Lookup("socket").Usage = "`PATH` of the unix socket; by default " + serviceSocket + ", or without " +
-		"systemd in --dir"
+	f.Lookup("backup-dir").Usage = "`DIR` for backups; by default " + serviceBackups +
+		", or PATH-backups with --dir PATH"
+	f.Lookup("socket").Usage = "`PATH` of the Unix socket; by default " + serviceSocket +
+		" under systemd, otherwise in the data directory"
 	return c
 }
 
@@ -119,18 +123,19 @@ func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) 
 	r, count := &s.request, len(s.operatorFiles)+len(s.operatorKeys)
 	hasNewClusterFlags := count > 0 || r.Approvals != 0
 	if (hasCluster && hasNewClusterFlags) || (!hasCluster && count == 0) {
-		return cli.UsageErrorf("give either --operator and --approvals for a new cluster, or --cluster for an existing one")
+		return cli.UsageErrorf("specify either --operator (and optionally --approvals) for a new cluster, " +
+			"or --cluster for an existing one")
 	}
 	if hasCluster && r.Adopt {
-		return cli.UsageErrorf("--adopt is for a new cluster: give --operator instead of --cluster")
+		return cli.UsageErrorf("--adopt requires a new cluster: pass --operator instead of --cluster")
 	} else if hasCluster {
 		file, err := s.app.ReadClusterFile(ctx)
 		if err != nil {
 			return err
 		}
 		if file.Operators == nil {
-			return cli.WithHint("give an operator's cluster file",
-				fmt.Errorf("%s names no operators", s.app.ClusterPath()))
+			return cli.WithHint("pass a copy of an operator's cluster file with --cluster",
+				fmt.Errorf("cluster file %s lists no operators", s.app.ClusterPath()))
 		}
 		r.Cluster, r.Operators, r.Approvals = file.Cluster.ID, file.Operators.Operators, file.Operators.Approvals
 		return nil
@@ -140,7 +145,7 @@ func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) 
 		r.Approvals = min(2, count)
 	}
 	if r.Approvals < 1 || r.Approvals > count {
-		return cli.UsageErrorf("--approvals must be from 1 to %d, the number of operators", count)
+		return cli.UsageErrorf("--approvals must be between 1 and %d, the number of operators", count)
 	}
 	if r.Operators, err = operatorcmd.ReadOperators(ctx, s.app, s.operatorFiles); err != nil {
 		return err
@@ -181,7 +186,8 @@ func (s *setup) run(ctx context.Context, waitReady func(context.Context) (api.St
 	if err != nil {
 		return err
 	}
-	s.app.Infof("%s has the key %s and device %s %s", s.cfg.Name, status.Node.Fingerprint, device.Kind, device.Serial)
+	s.app.Infof("node %s has the fingerprint %s and device %s %s",
+		s.cfg.Name, status.Node.Fingerprint, device.Kind, device.Serial)
 	isMember := status.Cluster.ID != ""
 	switch {
 	case !isMember:
@@ -212,8 +218,9 @@ func (s *setup) run(ctx context.Context, waitReady func(context.Context) (api.St
 // install checks the machine, writes the files that are missing, and starts the node.
 func (s *setup) install(ctx context.Context) error {
 	if s.newConfig && s.hasSealedData() {
-		return cli.WithHint("name that node's configuration with --config, or choose another --dir and --device",
-			fmt.Errorf("%s or the device belongs to a node already, and %s does not exist", s.cfg.Dir, s.configPath))
+		return cli.WithHint("pass that node's configuration with --config, or choose a different --dir and --device",
+			fmt.Errorf("data directory %s or the device already belongs to a node, "+
+				"but configuration file %s does not exist", s.cfg.Dir, s.configPath))
 	}
 	seal, err := s.planSeal(ctx)
 	defer seal.secret.Wipe()

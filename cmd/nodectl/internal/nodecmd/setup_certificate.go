@@ -54,8 +54,8 @@ func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error
 
 	for path, content := range s.tlsFiles {
 		if stored, _ := os.ReadFile(path); len(stored) > 0 && !bytes.Equal(stored, content) {
-			return cli.WithHint("to use the existing files, name them with --api-cert and --api-cert-key",
-				fmt.Errorf("%s exists with other content, and is not overwritten", path))
+			return cli.WithHint("to use the existing files, specify them with --api-cert and --api-cert-key",
+				fmt.Errorf("%s already exists with different content, and will not be overwritten", path))
 		}
 	}
 	return errors.Join(flags.Set("api-cert", chainPath), flags.Set("api-cert-key", keyPath))

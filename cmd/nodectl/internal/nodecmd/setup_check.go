@@ -63,7 +63,8 @@ func (s *setup) checkMachine(ctx context.Context, seal sealPlan) error {
 	}
 
 	if clockUnsynchronised() {
-		s.app.Infof("warning: this machine's clock is not synchronised: turn on NTP, since approvals expire by the clock")
+		s.app.Infof("warning: this machine's clock is not synchronised, " +
+			"so approvals may expire at the wrong time: enable NTP")
 	}
 	if s.hasSealedData() || devicekind.OfURI(s.cfg.Device).Software {
 		return nil
@@ -123,15 +124,17 @@ func (s *setup) checkHardware(ctx context.Context) error {
 	}
 	isPKCS11 := devicekind.Named(info.Kind).Module
 	if isPKCS11 && !strings.Contains(s.cfg.Device, "serial=") {
-		return cli.UsageErrorf("name the token with serial=%s, since its label changes when it gets the DKEK", info.Serial)
+		return cli.UsageErrorf("the --device URI must identify the token with serial=%s, "+
+			"because its label changes when the DKEK is loaded", info.Serial)
 	}
 	// A card generates keys only with an enrolment, the file that nodectl device enroll writes.
 	if !isPKCS11 && s.deviceParameter("enrolment") == "" {
-		return cli.WithHint("run nodectl device enroll, and add enrolment=FILE to the URI: docs/tasks/smartcard-hsm.md",
-			errors.New("the card has no enrolment, so it would make no keys"))
+		return cli.WithHint(
+			"run nodectl device enroll, and add enrolment=FILE to the --device URI (see docs/tasks/smartcard-hsm.md)",
+			errors.New("the card has no enrolment file, which is required to generate keys"))
 	}
 	if err := s.checkScratch(ctx, info.Serial); err != nil {
-		return cli.WithHint(daemon.ScratchHint, fmt.Errorf("scratch: %w", err))
+		return cli.WithHint(daemon.ScratchHint, fmt.Errorf("cannot use the scratch device: %w", err))
 	}
 	return s.checkSOPIN(ctx)
 }
@@ -140,18 +143,19 @@ func (s *setup) checkHardware(ctx context.Context) error {
 // An unreachable device causes only a warning, because several nodes may take turns with one device.
 func (s *setup) checkScratch(ctx context.Context, ownSerial string) error {
 	if s.cfg.Scratch == "" {
-		s.app.Infof("warning: without --scratch this node verifies no shares, so no reshare or replacement of a node "+
-			"can finish: %s", daemon.ScratchHint)
+		s.app.Infof("warning: without --scratch this node has no spare device in which to verify DKEK shares, "+
+			"so a reshare or node replacement cannot finish: %s", daemon.ScratchHint)
 		return nil
 	}
 	switch info, err := s.inspectDevice(ctx, s.cfg.Scratch); {
 	case err != nil:
-		s.app.Infof("warning: the scratch device is not checked: %v", err)
+		s.app.Infof("warning: could not check the scratch device: %v", err)
 	case info.Serial == ownSerial:
 		return errors.New("it is the node's own device")
 	case info.State != string(hsm.Blank) && info.Label != node.ScratchLabel:
 		// The node erases its scratch device, so it accepts only one that is blank or labelled for that purpose.
-		return fmt.Errorf("%s is not blank, and lacks the label %q", info.Serial, node.ScratchLabel)
+		return fmt.Errorf("%s must be blank or have the label %q, because the node will erase it",
+			info.Serial, node.ScratchLabel)
 	}
 	return nil
 }
@@ -160,18 +164,19 @@ func (s *setup) checkScratch(ctx context.Context, ownSerial string) error {
 // initialises it. With --adopt the contents are preserved, and the device must have a DKEK instead.
 func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
 	if s.request.Adopt && !hasDKEK {
-		return cli.WithHint("see docs/tasks/existing-card.md; for a blank device, leave out --adopt",
-			fmt.Errorf("the device %s has no complete DKEK from share files, so no key can leave it", serial))
+		return cli.WithHint("see docs/tasks/existing-card.md; for a blank device, omit --adopt",
+			fmt.Errorf("cannot adopt device %s: it has no complete DKEK loaded from share files, "+
+				"so its keys cannot be exported", serial))
 	}
 	// initialised=yes marks a PKCS #11 token that its owner initialises. The cluster leaves existing objects in it.
 	inUse := hasDKEK || (objects > 0 && s.deviceParameter("initialised") != "yes")
 	if !s.request.Adopt && inUse {
 		uri := strings.ReplaceAll(cmp.Or(drivers.Redact(s.cfg.Device), "URI"), "'", `'\''`)
-		return cli.WithHint("to keep a card's DKEK and keys, add --adopt: see docs/tasks/existing-card.md. "+
-			"If it has only the throw-away DKEK of its enrolment, "+
-			"or nothing that is needed, erase it while no node runs, and repeat node setup. The enrolment stays "+
+		return cli.WithHint("to keep a card's DKEK and keys, add --adopt (see docs/tasks/existing-card.md). "+
+			"If the device contains nothing that you need, or only the temporary DKEK from its enrolment, "+
+			"erase it while no node is running, and repeat node setup. The enrolment remains "+
 			"valid. To erase it: nodectl device init --device '"+uri+"'",
-			fmt.Errorf("the device %s is in use: it has keys or a DKEK", serial))
+			fmt.Errorf("device %s is not blank: it contains keys or a DKEK", serial))
 	}
 	return nil
 }
@@ -188,7 +193,7 @@ func (s *setup) checkSOPIN(ctx context.Context) error {
 		return nil
 	}
 	if s.soPINSource == "prompt" && !s.app.IsInteractive() {
-		return cli.UsageErrorf("the device needs its SO-PIN, and there is no terminal: give --so-pin-source")
+		return cli.UsageErrorf("cannot prompt for the device's SO-PIN without a terminal: pass --so-pin-source")
 	}
 	source, err := secret.ParseSource(s.soPINSource, "SO-PIN")
 	if err == nil && daemon.IsRereadableSource(s.soPINSource) {

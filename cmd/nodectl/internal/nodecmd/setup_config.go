@@ -75,10 +75,12 @@ func (s *setup) loadExistingConfig(ctx context.Context, c *cobra.Command, templa
 	for _, setting := range existing.Settings() {
 		if flag := c.Flags().Lookup(setting.Name); flag.Changed && flag.Value.String() != setting.Value() {
 			return cli.WithHint("edit "+flag.Name+" in the file, and restart the node: the file is never overwritten",
-				fmt.Errorf("%s exists with another %s: %q", s.configPath, flag.Name, existing.Redacted()[flag.Name]))
+				fmt.Errorf("%s already exists with a different value for %s: %q",
+					s.configPath, flag.Name, existing.Redacted()[flag.Name]))
 		} else if setting.Scope == settings.Required && template[setting.Name] != "" && setting.Value() == "" {
-			return cli.WithHint("edit the file, and restart the node if it runs: the file is never overwritten",
-				fmt.Errorf("%s exists without %s, which --settings-from has", s.configPath, setting.Name))
+			return cli.WithHint("edit the file, and restart the node if it is running: the file is never overwritten",
+				fmt.Errorf("%s already exists and does not set %s, which the --settings-from file sets",
+					s.configPath, setting.Name))
 		}
 	}
 	s.cfg = existing

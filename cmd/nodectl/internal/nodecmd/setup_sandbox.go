@@ -84,8 +84,9 @@ func (s *setup) checkSandbox(unit string) error {
 					break
 				}
 				if property := hiddenBy[dir]; property != "" && strings.Contains(unit, property) {
-					return cli.WithHint("choose a path elsewhere, such as below /srv",
-						fmt.Errorf("%s: the service does not see %s: its unit has %s", setting.Name, dir, property))
+					return cli.WithHint("choose a different path, for example under /srv",
+						fmt.Errorf("%s: the service cannot access %s, because its systemd unit sets %s",
+							setting.Name, dir, property))
 				}
 			}
 		}

@@ -97,11 +97,11 @@ func (s *setup) reuseMachineSeal(ctx context.Context, copied *secret.Bytes) (*se
 		return stored, err
 	}
 	if copied != nil && !stored.Equal(copied) {
-		return stored, cli.WithHint("use another folder for the copy",
+		return stored, cli.WithHint("specify a different directory with --seal-copy",
 			fmt.Errorf("%s and %s have different seal secrets", s.sealCopyPath(), s.sealPath()))
 	}
 	if s.checkOwnCopy(stored) != nil {
-		s.app.Infof("warning: the node gets the existing seal secret in %s: no other node may have had it",
+		s.app.Infof("warning: reusing the existing seal secret in %s: make sure that no other node has ever used it",
 			s.sealPath())
 	}
 	return stored, nil
@@ -123,8 +123,10 @@ func sealHash(seal *secret.Bytes) []byte {
 // other copy could belong to another node, and two nodes must not share a seal secret.
 func (s *setup) checkOwnCopy(copied *secret.Bytes) error {
 	if recorded, _ := os.ReadFile(s.sealRecordPath()); !bytes.Equal(recorded, sealHash(copied)) {
-		return cli.WithHint("no two nodes may share a secret: stop this node if it runs, and give another --seal-copy",
-			fmt.Errorf("%s may be the seal secret of another node: node setup did not write it here", s.sealCopyPath()))
+		return cli.WithHint(
+			"each node needs its own seal secret: stop this node if it is running, and pass a different --seal-copy",
+			fmt.Errorf("%s may be the seal secret of another node: node setup has no record of writing it "+
+				"on this machine", s.sealCopyPath()))
 	}
 	return nil
 }
@@ -135,9 +137,10 @@ func (s *setup) checkSealPaths() error {
 	source := s.cfg.SealSource
 	switch {
 	case s.sealCopyDir == "":
-		return cli.UsageErrorf("give --seal-copy FOLDER: without a copy of its seal secret, the node cannot be repaired")
+		return cli.UsageErrorf(
+			"--seal-copy DIR is required: without a copy of its seal secret, the node cannot be repaired")
 	case source == sealInTPM && !s.service.systemd && s.startCommand == "":
-		return cli.UsageErrorf("seal-source %s needs the systemd service", sealInTPM)
+		return cli.UsageErrorf("seal-source %s requires the node to run as a systemd service", sealInTPM)
 	case source != "prompt" && !filepath.IsAbs(s.sealPath()):
 		return cli.UsageErrorf("seal-source must be %s, prompt, or file: with an absolute path", sealInTPM)
 	}
@@ -148,7 +151,7 @@ func (s *setup) checkSealPaths() error {
 	}
 	for _, place := range []string{s.cfg.Dir, s.cfg.Backups.Dir, s.sealPath()} {
 		if rel, err := filepath.Rel(place, copyPath); err == nil && filepath.IsLocal(rel) {
-			return cli.UsageErrorf("the copy of the seal secret must be apart from %s", place)
+			return cli.UsageErrorf("--seal-copy: the copy of the seal secret must be stored separately from %s", place)
 		}
 	}
 	return nil
@@ -206,8 +209,8 @@ func systemdCreds(ctx context.Context, input []byte, args ...string) ([]byte, er
 	c.Stdin = bytes.NewReader(input)
 	out, err := commandOutput(c)
 	if err != nil {
-		return nil, cli.WithHint("the TPM needs systemd 250 and its libraries (Debian: tpm2-tools); "+
-			"to do without it, give --seal-source prompt", err)
+		return nil, cli.WithHint("using the TPM requires systemd 250 or later and the TPM libraries "+
+			"(Debian: tpm2-tools); to run without the TPM, pass --seal-source prompt", err)
 	}
 	return out, nil
 }
@@ -220,12 +223,13 @@ func (s *setup) checkPrivateDir(dir string, ownedByNode bool) error {
 	defer cli.RemoveIfEmpty(probe)
 	err := cli.WritePrivate(probe, nil)
 	if errors.Is(err, os.ErrNotExist) {
-		return cli.WithHint("mount its disk, or make the folder",
+		return cli.WithHint("mount the disk, or create the directory",
 			fmt.Errorf("%s does not exist", secret.RedactPath(dir)))
 	}
 	if err == nil && ownedByNode && (s.service.chownToNode(probe) != nil || !s.service.canRead(probe)) {
-		return cli.WithHint("let that user enter the folder; mount a FAT disk with -o umask=077,uid="+serviceName,
-			fmt.Errorf("the node's user cannot have a file in %s", dir))
+		return cli.WithHint(
+			"grant that user access to the directory; mount a FAT disk with -o umask=077,uid="+serviceName,
+			fmt.Errorf("the user that runs the node cannot own or read files in %s", dir))
 	}
 	return err
 }

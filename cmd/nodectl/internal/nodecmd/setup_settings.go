@@ -24,7 +24,7 @@ func (s *setup) readTemplate(ctx context.Context) (map[string]string, error) {
 	if s.settingsFrom == "" {
 		return nil, nil
 	}
-	content, err := cli.ReadFile(ctx, s.settingsFrom, settings.MaxFile, "give a copy of another node's config.yaml")
+	content, err := cli.ReadFile(ctx, s.settingsFrom, settings.MaxFile, "pass a copy of another node's config.yaml")
 	if err != nil {
 		return nil, err
 	}
@@ -126,7 +126,7 @@ func (s *setup) checkRunningSettings(status api.Status) error {
 		return nil
 	}
 
-	err := fmt.Errorf("the node runs with other settings than those configured: %s", strings.Join(names, ", "))
+	err := fmt.Errorf("the running node's settings differ from the configuration: %s", strings.Join(names, ", "))
 	isMember := status.Cluster.ID != ""
 	if !valueIgnored || isMember {
 		s.app.Infof("warning: %v. Restart the node to apply %s", err, s.configPath)

@@ -70,7 +70,8 @@ func (s *setup) start(ctx context.Context) (err error) {
 		err = s.pollUntil(ctx, s.isListening)
 	}
 	if err != nil {
-		return cli.WithHint("see "+logName+", and then run this command again", fmt.Errorf("start the node: %w", err))
+		return cli.WithHint("see "+logName+", and then run this command again",
+			fmt.Errorf("cannot start the node: %w", err))
 	}
 	return nil
 }
@@ -111,11 +112,11 @@ func (s *setup) startProcess(logPath string, onExit func(error)) error {
 	}
 	go func() {
 		err := c.Wait()
-		onExit(cmp.Or(err, errors.New("it has ended")))
+		onExit(cmp.Or(err, errors.New("the process exited")))
 	}()
 	s.app.Infof("started the node as process %d, with its log in %s", c.Process.Pid, logPath)
-	s.app.Infof("warning: nothing starts it after a reboot: let your service manager run nodectl run --config %s",
-		s.configPath)
+	s.app.Infof("warning: the node will not start after a reboot: "+
+		"configure your service manager to run nodectl run --config %s", s.configPath)
 	return nil
 }
 
@@ -139,8 +140,8 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 		return status, err
 	}
 	if n := status.Node; n.Name != s.cfg.Name || n.Address != cmp.Or(s.cfg.Advertise, s.cfg.Listen) {
-		return status, cli.WithHint("if you have changed its configuration, restart it",
-			fmt.Errorf("another node runs here: %s at %s", n.Name, n.Address))
+		return status, cli.WithHint("if you have changed the node's configuration, restart the node",
+			fmt.Errorf("a node with a different name or address is already running here: %s at %s", n.Name, n.Address))
 	}
 
 	if path := s.sealCopyPath(); !cli.IsMissingOrEmpty(path) {
@@ -161,9 +162,11 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 			return status, err
 		}
 		os.Remove(s.sealRecordPath()) // the hash by which checkOwnCopy recognises the copy is no longer needed
-		s.app.Infof("checked %s: take it away from this machine, and keep it apart from other nodes' copies", path)
+		s.app.Infof("verified %s, the copy of the seal secret: store it away from this machine, "+
+			"and separately from other nodes' copies", path)
 		if daemon.SameDisk(s.cfg.Dir, path) {
-			s.app.Infof("warning: %s is on the disk that holds the node's data, which it decrypts", path)
+			s.app.Infof("warning: %s is on the same disk as the node's data, "+
+				"so anyone with that disk can decrypt the data", path)
 		}
 	}
 
@@ -193,13 +196,13 @@ func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 		return err
 	}
 	if len(state.Problems) > 0 {
-		return cli.WithHint("correct that (docs/repair/repair-device.md#errors), and run this command again",
-			fmt.Errorf("%s cannot enter a cluster: %s", s.cfg.Name, strings.Join(state.Problems, "; ")))
+		return cli.WithHint("fix the problem (see docs/repair/repair-device.md#errors), and run this command again",
+			fmt.Errorf("node %s cannot join a cluster: %s", s.cfg.Name, strings.Join(state.Problems, "; ")))
 	}
 	// With --adopt, the cluster takes over the card's existing keys. Warn of those that it cannot adopt.
 	for _, o := range cmp.Or(state.Card, &api.CardInventory{}).Objects {
 		if o.Obstacle != "" {
-			s.app.Infof("warning: %q in slot %d cannot move: %s", o.Label, o.Slot, o.Obstacle)
+			s.app.Infof("warning: the cluster cannot adopt %q in slot %d: %s", o.Label, o.Slot, o.Obstacle)
 		}
 	}
 	s.printNextSteps()
@@ -226,19 +229,20 @@ func (s *setup) enterSOPIN(ctx context.Context, d api.DeviceDetails) error {
 
 func (s *setup) printNextSteps() {
 	if s.cfg.SealSource == "prompt" {
-		s.app.Infof("warning: no TPM keeps the seal secret. After each start the node waits for: "+
+		s.app.Infof("warning: the seal secret is not stored in a TPM, so you must enter it each time the node starts: "+
 			"nodectl --addr %s seal enter", s.app.Addr)
 	} else if config, err := daemon.NodeConfig(&s.cfg, nil); !s.embedded && err == nil && config.SealWeakness != "" {
 		s.app.Infof("warning: the seal secret is badly protected: %s", config.SealWeakness)
 	}
-	s.app.Infof("%s waits for a plan that %d of these operators approve:", s.cfg.Name, s.request.Approvals)
+	s.app.Infof("node %s is waiting to join a cluster, which %d of these operators must approve:",
+		s.cfg.Name, s.request.Approvals)
 	for _, o := range s.request.Operators {
 		s.app.Infof("  %s %s", o.Name, o.Fingerprint)
 	}
 	if s.request.Cluster != "" {
-		s.app.Infof("one of them runs nodectl cluster change --add CODE, or nodectl node replace NODE --with CODE")
+		s.app.Infof("one operator must run nodectl cluster change --add CODE, or nodectl node replace NODE --with CODE")
 	}
-	s.app.Infof("give each of them this node code yourself:")
+	s.app.Infof("send this node code directly to each operator:")
 }
 
 // nodeCode builds the node code, the public description by which operators add this node to a plan. An embedded node

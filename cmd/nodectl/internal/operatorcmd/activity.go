@@ -18,12 +18,14 @@ import (
 func operatorMade(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "made [NAME|FINGERPRINT]",
-		Short: "list what an operator made or changed, and is still in effect",
-		Long: `Lists what an operator has made or accepted, and is still there: clients, join
-tokens, pending deletions, and members that joined by that operator's tokens.
-It also lists the other lasting changes by the operator and by those clients, such
-as schedules, imports, certificates, limits and disabled keys, from the newest
-10,000 audit records. Without a name it lists those of all former operators.`,
+		Short: "list an operator's changes that are still in effect",
+		Long: `Lists the clients, join tokens and pending deletions that an operator created or
+accepted and that still exist, and the members that joined with that operator's
+tokens. Without an argument, it covers all former operators.
+
+It also searches the newest 10,000 audit records for other lasting changes by the
+operator or those clients, such as schedules, imports, certificates, limits and
+disabled keys.`,
 		Example: `  nodectl operator made carol
   nodectl operator made`,
 		Args: cobra.MaximumNArgs(1),
@@ -58,9 +60,9 @@ func operatorAccept(a *cli.App) *cobra.Command {
 		Use:   "accept --client NAME | --deletion KEY",
 		Short: "take ownership of a former operator's client or pending deletion",
 		Long: `Makes you the owner of a former operator's client or pending deletion, so that cluster
-status no longer warns of it. The client keeps its permissions, and the key is
-destroyed when its wait is over. To undo them instead, use nodectl client remove or
-nodectl key undelete.
+status no longer warns about it. An accepted client keeps its permissions. An accepted
+deletion destroys the key when its waiting period ends. To undo them instead, use
+nodectl client remove or nodectl key undelete.
 
 Accept a client only if the former operator cannot have its private key.`,
 		Example: `  nodectl operator accept --client app
@@ -68,19 +70,19 @@ Accept a client only if the former operator cannot have its private key.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if (request.Client == "") == (request.Deletion == "") {
-				return cli.UsageErrorf("operator accept wants either --client or --deletion")
+				return cli.UsageErrorf("operator accept requires either --client or --deletion, but not both")
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var ack api.Ack
 				if err := s.Call(ctx, api.OperatorAccept, request, &ack); err != nil {
 					return hints.WrapIfCode(api.CodeWrongState,
-						"nodectl operator made lists what is left to accept", err)
+						"run nodectl operator made to list what is left to accept", err)
 				}
 				if request.Client != "" {
-					return a.ReportSuccess(ack, "accepted client %s: it keeps its rights", request.Client)
+					return a.ReportSuccess(ack, "accepted client %s: it keeps its permissions", request.Client)
 				}
-				return a.ReportSuccess(ack, "accepted the deletion of %s: it is destroyed when its wait is over",
-					request.Deletion)
+				return a.ReportSuccess(ack,
+					"accepted the deletion of %s: it will be destroyed when its waiting period ends", request.Deletion)
 			})
 		},
 	}

@@ -60,7 +60,8 @@ func runGovernCeremony(
 		printRemovalEffects(ctx, s, set, ceremony)
 		// HostLog is set if the nodes are embedded and store their state in the host program's log.
 		if status, err := s.Client.ClusterStatus(ctx); err == nil && status.HostLog != nil {
-			a.Infof("note: back up the host program once this change is done: cluster resume refuses earlier backups")
+			a.Infof("note: back up the host program's data once this change is done, " +
+				"because nodectl cluster resume refuses earlier backups")
 		}
 		if ceremony.State == api.CeremonyDone {
 			// Pin the new operator set now, because "nodectl node setup" and a rebuild rely on the pinned set.
@@ -83,18 +84,19 @@ func printRemovalEffects(ctx context.Context, s *cli.Session, set fsm.OperatorSe
 		s.App.Infof("%s: %s", row[0], row[1])
 	}
 	if len(rows) > 0 {
-		s.App.Infof("the removal is done: undo what you do not want, " +
-			"and let the other clients and deletions stand with nodectl operator accept")
+		s.App.Infof("the removal is done, but the changes listed above remain in effect: undo any that you " +
+			"do not want, and confirm the remaining clients and deletions with nodectl operator accept")
 	}
 }
 
 func operatorPin(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "pin", Short: "verify the changes of the operator set since the pinned one, and pin the newest",
+		Use: "pin", Short: "verify changes of operators, and update your cluster file",
 		Args:    cobra.NoArgs,
 		Example: `  nodectl operator pin`,
-		Long: `Follows the signed changes of the operator set from the one in the cluster file,
-and writes the newest there. Commands that need it do the same by themselves.`,
+		Long: `Verifies the signatures on every change of operators since your cluster file was last
+updated, and stores (pins) the current operator set in that file. Commands that need
+the current set do this automatically.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				set, err := s.TrustStore().RefreshOperators(ctx)

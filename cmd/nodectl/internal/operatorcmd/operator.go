@@ -17,13 +17,13 @@ import (
 
 // Command returns the nodectl operator command.
 func Command(a *cli.App) *cobra.Command {
-	return cli.GroupCommand("operator", "the people who manage the cluster and approve ceremonies",
+	return cli.GroupCommand("operator", "manage operators, who run the cluster and approve ceremonies",
 		operatorNew(a), operatorAdd(a), operatorRemove(a), operatorList(a), operatorPolicy(a), operatorPin(a),
 		operatorSign(a), operatorMade(a), a.WithRequestIDFlag(operatorAccept(a)))
 }
 
 func operatorNew(a *cli.App) *cobra.Command {
-	return a.NewKeyCommand("operator", "make a key for an operator; nodectl person new also makes one for the escrow",
+	return a.NewKeyCommand("operator", "generate an operator key; nodectl person new also generates an escrow key",
 		"nodectl cluster init or nodectl operator add",
 		`  nodectl operator new --out alice.pem
   nodectl operator new --out bob.pem --name bob --passphrase prompt
@@ -58,12 +58,12 @@ func ReadOperators(ctx context.Context, a *cli.App, paths []string) ([]api.Opera
 		}
 		for j, other := range list {
 			if other.Fingerprint == operator.Fingerprint {
-				return nil, cli.WithHint("leave "+path+" out: each operator counts once",
-					cli.UsageErrorf("%s and %s are the same operator", paths[j], path))
+				return nil, cli.WithHint("omit "+path+": each operator can be listed only once",
+					cli.UsageErrorf("%s and %s contain the same operator key", paths[j], path))
 			}
 			if other.Name == operator.Name {
 				return nil, cli.WithHint("change the name in the first line of "+path,
-					cli.UsageErrorf("%s and %s are both called %s", paths[j], path, operator.Name))
+					cli.UsageErrorf("%s and %s both use the operator name %s", paths[j], path, operator.Name))
 			}
 		}
 		list = append(list, operator)
@@ -85,7 +85,7 @@ func operatorAdd(a *cli.App) *cobra.Command {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if name != "" && len(args) > 1 {
-				return cli.UsageErrorf("--name is for one file")
+				return cli.UsageErrorf("--name cannot be used with more than one file")
 			}
 			request := api.GovernRequest{Approvals: approvals, CeremonyTerms: f.Terms()}
 			for _, path := range args {
@@ -98,8 +98,9 @@ func operatorAdd(a *cli.App) *cobra.Command {
 			return runGovernCeremony(a, c, request, f, nil /* no policy change */)
 		},
 	}
-	c.Flags().StringVar(&name, "name", "", "`NAME` of the operator; by default the one in the file, or the file's")
-	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
+	c.Flags().StringVar(&name, "name", "",
+		"`NAME` of the operator; by default the name stored in the file, or else the file name")
+	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 means no change")
 	f.Register(c)
 	return a.WithExpiresWarning(c)
 }
@@ -110,15 +111,16 @@ func operatorRemove(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "remove NAME|FINGERPRINT...",
 		Short: "open a ceremony that removes operators",
-		Long: `Opens a ceremony that removes operators. A denial does not end it while enough
-other operators can still approve it, so nobody can block their own removal alone
-unless all must approve.
+		Long: `Opens a ceremony that removes operators. The ceremony stays open after a denial as
+long as enough other operators can still approve it. An operator therefore cannot
+block their own removal alone, unless every operator must approve.
 
-A removed operator no longer counts as an approver of a key. So first change the
-rules that name this operator (nodectl key rule list).
+A removed operator can no longer approve key operations, so first change any approval
+rules that include this operator (see nodectl key rule list).
 
-The operator's join tokens end with the removal. Clients, pending deletions and
-members stay: this command lists them, and so does nodectl operator made.`,
+The removal revokes the operator's join tokens. The clients, pending deletions and
+members that the operator added remain. This command lists them, and so does
+nodectl operator made.`,
 		Example: `  nodectl operator remove bob --reason "left the company"`,
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -126,7 +128,7 @@ members stay: this command lists them, and so does nodectl operator made.`,
 			return runGovernCeremony(a, c, request, f, nil /* no policy change */)
 		},
 	}
-	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
+	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 means no change")
 	f.Register(c)
 	return a.WithExpiresWarning(c)
 }
@@ -147,7 +149,7 @@ func operatorList(a *cli.App) *cobra.Command {
 				for _, o := range set.Operators {
 					cli.Row(w, o.Name, o.Fingerprint)
 				}
-				a.Infof("set %d: %d of %d must approve", set.Number, set.Approvals, len(set.Operators))
+				a.Infof("operator set %d: %d of %d must approve", set.Number, set.Approvals, len(set.Operators))
 			})
 		},
 	}

@@ -29,13 +29,15 @@ func operatorSign(a *cli.App) *cobra.Command {
 	var out string
 	c := &cobra.Command{
 		Use: "sign PLAN --out FILE", Short: "sign a plan to recover or restore the cluster, offline",
-		Long: `Shows what a plan of nodectl cluster recover or restore does, and signs it with the
-caller's key. It connects to no node: you can carry the plan and the signature to and
-from a machine without a network. It shows lost members by their names in the cluster
-file: make sure that none of them ever comes back. The other notes in the plan are
-reported by the node that made it, and are not verified.
+		Long: `Shows a plan written by nodectl cluster recover or restore, and signs it with your
+key. The command does not connect to any node, so you can run it on a machine without
+a network.
 
-A plan to restore names its backup by a hash. Compare that with the hash that
+Members that the plan declares lost are shown with their names from your cluster file.
+Make sure that none of them ever runs again. The plan's other notes come from the node
+that created it, and are not verified.
+
+A restore plan identifies its backup by a hash. Compare it with the hash that
 nodectl cluster backup inspect shows.`,
 		Example: `  nodectl operator sign plan.json --out alice.sig`,
 		Args:    cobra.ExactArgs(1),
@@ -43,7 +45,7 @@ nodectl cluster backup inspect shows.`,
 	}
 	c.Flags().StringVar(&out, "out", "", "`FILE` for the signature; it must not exist yet")
 	c.MarkFlagRequired("out")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
 }
 
@@ -86,7 +88,8 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	isSigner := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public) == approval.Operator }
 	canCheckSigner := clusterFile != nil && clusterFile.Operators != nil && statement.LogKey == ""
 	if canCheckSigner && !slices.ContainsFunc(clusterFile.Operators.Operators, isSigner) {
-		a.Infof("warning: your cluster file has no operator with your key, so the node may refuse this signature")
+		a.Infof("warning: your cluster file does not list your key as an operator's, " +
+			"so the node may refuse this signature")
 	}
 
 	signed := signatureFile{Operator: approval.Operator.String(), Signature: approval.Signature}
@@ -97,7 +100,7 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	if err := cli.WriteNew(out, append(content, '\n'), 0o644); err != nil {
 		return err
 	}
-	return a.ReportSuccess(signed, "signed; wrote %s: take it to the node", out)
+	return a.ReportSuccess(signed, "signed; wrote %s: copy it to the node that created the plan", out)
 }
 
 // ReadSignatures reads files written by nodectl operator sign. Verifying the signatures is left to the node.
@@ -105,14 +108,14 @@ func ReadSignatures(ctx context.Context, a *cli.App, paths []string) ([]fsm.Appr
 	var approvals []fsm.Approval
 	for _, path := range paths {
 		content, err := a.ReadText(ctx, path, cli.MaxKeyFile,
-			"that is no signature: give a file that nodectl operator sign wrote")
+			"pass a signature file written by nodectl operator sign")
 		if err != nil {
 			return nil, err
 		}
 		approval, err := ParseSignature(content)
 		if err != nil {
-			return nil, cli.WithHint("it is what nodectl operator sign writes",
-				fmt.Errorf("%s is no signature: %w", path, err))
+			return nil, cli.WithHint("pass a signature file written by nodectl operator sign",
+				fmt.Errorf("%s is not a valid signature file: %w", path, err))
 		}
 		approvals = append(approvals, approval)
 	}

@@ -13,14 +13,14 @@ import (
 // that operators sign.
 func ReadPlan(ctx context.Context, a *cli.App, path string) (*node.RecoveryPlan, *fsm.RecoverStatement, error) {
 	content, err := a.ReadText(ctx, path, maxPlanSize,
-		"that is no plan: give the file that nodectl cluster recover or restore wrote")
+		"pass a plan file written by nodectl cluster recover or restore")
 	if err != nil {
 		return nil, nil, err
 	}
 	plan, statement, err := node.ParseRecoveryPlan(content)
 	if err != nil {
-		return nil, nil, cli.WithHint("make a new plan: nodectl cluster recover or restore; "+
-			"a file of --plan-out is approved with nodectl approve FILE, without --out",
+		return nil, nil, cli.WithHint("create a new plan with nodectl cluster recover or restore; "+
+			"to approve a file written by --plan-out, run nodectl approve FILE without --out",
 			fmt.Errorf("%s: %w", path, err))
 	}
 	return plan, statement, nil

@@ -22,14 +22,15 @@ func operatorPolicy(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "policy",
 		Short: "show the policy, or open a ceremony that changes it",
-		Long: `Without a change it shows the policy, which applies to keys and sharings that have
-no settings of their own. With a change it opens a govern ceremony; settings that are
-not named stay.
+		Long: `Without flags, this command shows the cluster's policy, which applies to keys and DKEK
+shares that have no settings of their own. With flags, it opens a ceremony that changes
+the specified settings and leaves the others unchanged.
 
-With --dual-control, as many operators as a ceremony needs must approve a new client
-or more permissions for one, a join token, a deletion sooner than the policy's wait, a
-looser limit, a wipe, and the deletion of a quarantined object. Turning it on revokes
-all join tokens, and gives pending deletions the policy's full waiting period.
+With --dual-control, these actions need as many operators' approvals as a ceremony:
+adding a client or extending its permissions, creating a join token, deleting a key
+sooner than the policy's waiting period, relaxing a limit, wiping a device, and
+deleting a quarantined object. Turning it on revokes all join tokens, and gives pending
+deletions the policy's full waiting period.
 
 With --require-audit, a node without a required audit sink refuses key operations and
 changes. Every member must have such a sink when you turn it on. Turning it off needs no
@@ -43,22 +44,23 @@ working sink, provided that the ceremony changes nothing else.`,
 		Args: cobra.NoArgs,
 	}
 	flags := c.Flags()
-	flags.IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 keeps it")
-	flags.IntVar(&requested.Copies, "copies", 0, "how `MANY` devices hold a key before it is acknowledged; initially 1")
+	flags.IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 means no change")
+	flags.IntVar(&requested.Copies, "copies", 0,
+		"`NUMBER` of devices that must hold a new key before it is acknowledged; initially 1")
 	cli.SecondsVar(flags, &staleFor, "stale-for", 0,
-		"`DURATION` for which a node without a quorum keeps using keys; 0s is not at all; initially 1h")
+		"`DURATION` for which a node without a quorum still serves key operations; 0s disables this; initially 1h")
 	cli.SecondsVar(flags, &deleteAfter, "delete-after", 0,
-		"`DURATION` after which a deleted key is destroyed, unless key delete names another; initially 7d")
+		"`DURATION` after which a deleted key is destroyed, unless key delete overrides it; initially 7d")
 	flags.IntVar(&requested.Threshold, "threshold", 0,
-		"at least how `MANY` holders it takes to reconstruct the DKEK, in later sharings; 0 is the majority")
+		"minimum `NUMBER` of shares needed to reconstruct the DKEK, for future sets of shares; 0 means a majority")
 	flags.StringSliceVar(&requested.Legacy, "legacy", nil,
-		"legacy `TYPES` that are allowed: rsa-1024, ecdsa-p192; \"\" is none")
+		"legacy key `TYPES` to allow: rsa-1024, ecdsa-p192; \"\" allows none")
 	flags.BoolVar(&dualControl, "dual-control", false,
 		"require operators' approvals to grant access or destroy data; --dual-control=false turns it off")
 	flags.BoolVar(&requireAudit, "require-audit", false,
 		"require every node to have a required audit sink; --require-audit=false turns it off")
 	flags.BoolVar(&endRebuild, "end-rebuild", false,
-		"end an unfinished cluster setup --from, without comparing the keys with the backup")
+		"end an unfinished rebuild (cluster setup --from) without comparing the keys with the backup")
 	f.Register(c)
 	f.RegisterIfChanged(c)
 	c.RunE = func(c *cobra.Command, _ []string) error {
@@ -82,7 +84,7 @@ working sink, provided that the ceremony changes nothing else.`,
 			"end-rebuild": func(p *api.Policy) {
 				if endRebuild {
 					p.Rebuilding = new(false)
-					a.Infof("warning: this ends a rebuild although nobody has compared the keys with the backup")
+					a.Infof("warning: this ends a rebuild without checking that the cluster's keys match the backup")
 				}
 			},
 			"legacy": func(p *api.Policy) {

@@ -22,12 +22,12 @@ import (
 
 // Command returns the nodectl person command.
 func Command(a *cli.App) *cobra.Command {
-	return cli.GroupCommand("person", "make the keys of an operator or of a keeper of the escrow", personNew(a))
+	return cli.GroupCommand("person", "generate keys for an operator or a holder of an escrow file", personNew(a))
 }
 
 // Read reads and parses the person file at path.
 func Read(ctx context.Context, a *cli.App, path string) (personfile.Person, error) {
-	const hint = "give the file NAME.person that nodectl person new wrote"
+	const hint = "pass the NAME.person file written by nodectl person new"
 	content, err := a.ReadInput(ctx, path, cli.MaxKeyFile, hint)
 	if err != nil {
 		return personfile.Person{}, err
@@ -43,14 +43,15 @@ func personNew(a *cli.App) *cobra.Command {
 	var dir string
 	var unencrypted bool
 	c := &cobra.Command{
-		Use: "new NAME", Short: "make a person's keys, and the public file that others get", Args: cobra.ExactArgs(1),
-		Long: `Writes three files. NAME.pem is the key with which an operator approves, encrypted
-with a passphrase. NAME.key is the age key that opens the person's escrow file. It
-has no passphrase, since it may not be used for years. NAME.person has the name and
-both public keys: give it to those who set up the cluster.
+		Use: "new NAME", Short: "generate a person's keys, and a public file to share", Args: cobra.ExactArgs(1),
+		Long: `Writes three files. NAME.pem is the operator key, which signs approvals and is
+encrypted with a passphrase. NAME.key is the escrow key, in age format, which decrypts
+the person's escrow file. It has no passphrase, because it may go unused for years.
+NAME.person contains the name and both public keys. Send it to the people who set up
+the cluster.
 
-No file is overwritten: a key that exists is used. With --key, that key takes the
-place of NAME.pem.`,
+Existing key files are reused, and never overwritten. With --key, the specified key
+is used instead of NAME.pem.`,
 		Example: `  nodectl person new alice
   nodectl person new bob --key ssh-agent:yubikey`,
 		RunE: func(c *cobra.Command, args []string) error {
@@ -59,11 +60,11 @@ place of NAME.pem.`,
 				return err
 			}
 			if len(name) > dkek.MaxPersonNameLen {
-				return cli.UsageErrorf("a person's name has at most %d characters", dkek.MaxPersonNameLen)
+				return cli.UsageErrorf("a person's name must have at most %d characters", dkek.MaxPersonNameLen)
 			}
 			path := base + personfile.Extension
 			if !cli.IsMissingOrEmpty(path) {
-				a.Infof("%s exists already: nothing was changed", path)
+				a.Infof("%s already exists: nothing was changed", path)
 			} else if err := createFiles(c.Context(), a, name, base, unencrypted); err != nil {
 				return err
 			}
@@ -81,7 +82,7 @@ place of NAME.pem.`,
 			})
 		},
 	}
-	c.Flags().StringVar(&dir, "dir", "", "`FOLDER` for the files; by default the current one")
+	c.Flags().StringVar(&dir, "dir", "", "write the files to `DIR`; by default the current directory")
 	c.Flags().BoolVar(&unencrypted, "no-passphrase", false, "do not encrypt NAME.pem")
 	return c
 }
@@ -151,7 +152,7 @@ func ensureEscrowKey(ctx context.Context, a *cli.App, path string) (string, erro
 		if err := cli.WritePrivate(path, text); err != nil {
 			return "", err
 		}
-		a.Infof("wrote %s, your escrow key: keep it secret, and apart from your escrow file", path)
+		a.Infof("wrote %s, your escrow key: keep it secret, and store it separately from your escrow file", path)
 	}
 	found, err := a.ReadIdentities(ctx, path)
 	if err != nil {

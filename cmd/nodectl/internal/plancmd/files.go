@@ -14,9 +14,9 @@ import (
 
 // RegisterFileFlags adds the flags for plans that write backups or escrow files.
 func (f *Flags) RegisterFileFlags(c *cobra.Command) {
-	c.Flags().StringVar(&f.Options.Folder, "dir", ".", "`FOLDER` for the backups and escrow files of the plan")
+	c.Flags().StringVar(&f.Options.Folder, "dir", ".", "write the plan's backups and escrow files to `DIR`")
 	c.Flags().StringVar(&f.escrowKeyPath, "identity", "",
-		"`KEYFILE` with your age key, to check your escrow file; by default NAME.key beside your NAME.pem")
+		"`KEYFILE` containing your escrow key, to verify your escrow file; by default NAME.key beside your NAME.pem")
 }
 
 // EscrowKeyLoader returns a function that reads and caches the caller's private age keys. An escrow divides the DKEK
@@ -52,8 +52,8 @@ func (f *Flags) prepareFiles(a *cli.App, p *operator.Plan) error {
 		}
 		probe, err := os.MkdirTemp(f.Options.Folder, ".nodectl")
 		if err != nil {
-			return cli.WithHint("name a folder that exists and that you can write to with --dir",
-				fmt.Errorf("the plan's files cannot be stored: %w", err))
+			return cli.WithHint("specify an existing, writable directory with --dir",
+				fmt.Errorf("cannot store the plan's backups or escrow files: %w", err))
 		}
 		return os.Remove(probe)
 	}

@@ -28,7 +28,7 @@ import (
 
 // Command returns the "plan" command group.
 func Command(a *cli.App) *cobra.Command {
-	return cli.GroupCommand("plan", "list, show and cancel plans: several steps with one review",
+	return cli.GroupCommand("plan", "manage plans, which combine several steps in one approval",
 		listCommand(a), showCommand(a), approveCommand(a), cancelCommand(a))
 }
 
@@ -54,14 +54,14 @@ func loadPlan(ctx context.Context, op *operator.Operator, name string) (*operato
 	if IsID(name) {
 		return op.ReviewPlan(ctx, name)
 	}
-	const hint = "give an ID from nodectl plan list, or a file that --plan-out has written"
+	const hint = "pass an ID from nodectl plan list, or a file written by --plan-out"
 	content, err := cli.ReadFile(ctx, name, 2*api.MaxPlan, hint) // allow for the overhead of the file's encoding
 	if err != nil {
 		return nil, cli.WithHint(hint, err)
 	}
 	p, err := op.ReadPlan(ctx, content)
 	if errors.Is(err, operator.ErrInvalid) {
-		return nil, cli.WithHint(hint+"; a recovery plan is signed with nodectl approve FILE --out SIGNATURE", err)
+		return nil, cli.WithHint(hint+"; to sign a recovery plan, run nodectl approve FILE --out SIGNATURE", err)
 	}
 	return p, err
 }
@@ -69,10 +69,11 @@ func loadPlan(ctx context.Context, op *operator.Operator, name string) (*operato
 func listCommand(a *cli.App) *cobra.Command {
 	var all bool
 	c := &cobra.Command{
-		Use: "list", Short: "list the plans that have not ended", Args: cobra.NoArgs,
-		Long: `Lists the plans that the nodes carry and those that you have approved, newest first.
-A plan is running while its author's command runs, and stopped otherwise. The
-description is the author's own: nodectl plan show says what a plan really does.`,
+		Use: "list", Short: "list unfinished plans", Args: cobra.NoArgs,
+		Long: `Lists the plans known to the nodes and those that you have approved, newest first.
+A plan is shown as running while its author's command is running, and as stopped
+otherwise. The description comes from the author and is not verified. To see what a
+plan really does, run nodectl plan show.`,
 		Example: "  nodectl plan list\n  nodectl plan list --all",
 		RunE: func(c *cobra.Command, _ []string) error {
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -128,13 +129,15 @@ func approveCommand(a *cli.App) *cobra.Command {
 	var f Flags
 	c := &cobra.Command{
 		Use: "approve ID|FILE", Short: "review a plan once, and sign each of its steps", Args: cobra.ExactArgs(1),
-		Long: `Shows the steps of a plan, which hosts see the DKEK, what cannot be undone, and what
-pauses meanwhile. After you agree, the command runs until the plan ends. It signs each
-ceremony that matches its step, and at any other it stops and shows the difference.
+		Long: `Shows the steps of a plan, which hosts will see the DKEK, what cannot be undone, and
+what is paused in the meantime. After you confirm, the command keeps running until the
+plan ends, and signs the ceremony for each step. If a ceremony does not match the
+plan, the command stops and shows the difference.
 
-If it is interrupted, give the same command again: there is no second review.
-A second ceremony for a step that you have signed needs your answer or --retries;
---yes does not cover it. With --yes, give the whole ID or a file.`,
+If the command is interrupted, run it again. It resumes without a second review.
+
+If a step that you have already signed needs a new ceremony, you must confirm again
+or pass --retries; --yes is not enough. With --yes, specify the full ID or a file.`,
 		Example: "  nodectl plan approve 5d1c09be\n  nodectl plan approve replace.plan",
 		RunE: func(c *cobra.Command, args []string) error {
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -160,14 +163,14 @@ func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error 
 		return err
 	}
 	if p.Mine {
-		return cli.WithHint("to resume it, give the command that made it again",
-			cli.UsageErrorf("you are the author of plan %.16s", p.ID))
+		return cli.WithHint("to resume the plan, repeat the command that created it",
+			cli.UsageErrorf("you are the author of plan %.16s, so you do not need to approve it", p.ID))
 	}
 	// A malicious author can create two plans with the same ID prefix, and swap them after the approver has read one.
 	// A first approval with --yes therefore does not accept an abbreviated ID.
 	if s.App.Yes && !p.Approved && IsID(name) && len(name) < len(p.ID) {
-		return cli.WithHint("copy it from the review that you have read: nodectl plan show",
-			cli.UsageErrorf("--yes needs the whole ID of the plan"))
+		return cli.WithHint("copy the full ID from the output of nodectl plan show that you reviewed",
+			cli.UsageErrorf("--yes requires the full ID of the plan"))
 	}
 	alreadyDone := p.State == api.PlanDone // read first, because Run updates p
 	if err := f.Run(ctx, s.App, op, p); err != nil || !alreadyDone {
@@ -177,8 +180,8 @@ func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error 
 	// When a plan removes a member, the commands that follow the plan also remove the member from their cluster files.
 	// This approver arrived after the plan was done, so their cluster file may still trust a removed member.
 	if err := s.TrustStore().Refresh(ctx); errors.Is(err, operator.ErrMemberGone) {
-		s.App.Infof("warning: %s, but your cluster file still trusts it: if that is right, run nodectl cluster refresh",
-			api.Plain(err.Error()))
+		s.App.Infof("warning: %s, but your cluster file still trusts it: "+
+			"if the removal was intended, run nodectl cluster refresh", api.Plain(err.Error()))
 	}
 	return nil
 }
@@ -186,34 +189,34 @@ func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error 
 func cancelCommand(a *cli.App) *cobra.Command {
 	var reason string
 	c := &cobra.Command{
-		Use: "cancel ID|FILE", Short: "end a plan, and deny its open ceremonies", Args: cobra.ExactArgs(1),
-		Long: `Ends a plan, denies its ceremonies that wait for approvals, and lists the steps that
-are left. Finished steps stay in force, and an approved ceremony continues.
+		Use: "cancel ID|FILE", Short: "cancel a plan, and deny its open ceremonies", Args: cobra.ExactArgs(1),
+		Long: `Cancels a plan, denies its ceremonies that are awaiting approval, and lists the
+remaining steps. Completed steps are not undone, and an approved ceremony continues.
 
-Any operator can cancel a plan: the commands of its author and its approvers then
-stop. A client with the role approver ends only its own part.`,
+Any operator can cancel a plan, which stops the commands that its author and approvers
+are running. A client with the approver role cancels only its own participation.`,
 		Example: `  nodectl plan cancel 5d1c09be --reason "wrong machine"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(reason) > fsm.MaxReasonLen || !utf8.ValidString(reason) {
-				return cli.UsageErrorf("--reason is UTF-8 of up to %d bytes", fsm.MaxReasonLen)
+				return cli.UsageErrorf("--reason must be valid UTF-8 of at most %d bytes", fsm.MaxReasonLen)
 			}
 			// No cluster file exists before the first step of the plan that sets up a new cluster.
 			if _, err := os.Stat(a.ClusterPath()); os.IsNotExist(err) {
-				return cli.WithHint("give the cluster file with --cluster; "+abandonSetupHint, err)
+				return cli.WithHint("specify the cluster file with --cluster; "+abandonSetupHint, err)
 			}
 			return withPlan(a, c, args[0], func(ctx context.Context, op *operator.Operator, p *operator.Plan) error {
 				return cancelPlan(ctx, a, op, p, reason)
 			})
 		},
 	}
-	c.Flags().StringVar(&reason, "reason", "", "`TEXT` for the author and the other approvers")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not ask")
+	c.Flags().StringVar(&reason, "reason", "", "`TEXT` that explains the cancellation to the author and approvers")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
 }
 
 func cancelPlan(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan, reason string) error {
 	if a.IsInteractive() { // as with "ceremony deny", a script does not need --yes
-		question := fmt.Sprintf("cancel plan %.16s of %s after %s", p.ID, p.Author, stepsDone(p))
+		question := fmt.Sprintf("cancel plan %.16s by %s (%s done)", p.ID, p.Author, stepsDone(p))
 		if err := a.Confirm(ctx, question); err != nil {
 			return err
 		}
@@ -223,8 +226,8 @@ func cancelPlan(ctx context.Context, a *cli.App, op *operator.Operator, p *opera
 		return err
 	}
 	if p.Done >= len(p.Steps) {
-		return a.ReportSuccess(NewReview(p), "plan %.16s was already done, and its steps stay in force", p.ID)
+		return a.ReportSuccess(NewReview(p), "plan %.16s was already done, and its changes remain in effect", p.ID)
 	}
-	a.Infof("cancelled plan %.16s after %s; these steps are not known to be done:", p.ID, stepsDone(p))
+	a.Infof("cancelled plan %.16s after %s; these steps may not have been completed:", p.ID, stepsDone(p))
 	return a.PrintResult(NewReview(p), func(w io.Writer) { writeSteps(w, p, p.Done) })
 }

@@ -39,8 +39,9 @@ type Flags struct {
 
 // Register adds the flags of a command that creates a plan.
 func (f *Flags) Register(a *cli.App, c *cobra.Command) {
-	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the approvers and for the audit log")
-	cli.SecondsVar(c.Flags(), &f.Expires, "expires", 24*time.Hour, "no step of the plan is signed after `DURATION`")
+	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` shown to the approvers and recorded in the audit log")
+	cli.SecondsVar(c.Flags(), &f.Expires, "expires", 24*time.Hour,
+		"`DURATION` after which the plan expires and no more steps are signed")
 	c.Flags().BoolVar(&f.DryRun, "dry-run", false, "show the plan, and change nothing")
 	c.Flags().StringVar(&f.planOutPath, "plan-out", "", "also write the signed plan to `FILE`, for nodectl approve")
 	cli.MarkOutputFlags(c, "plan-out")
@@ -48,9 +49,9 @@ func (f *Flags) Register(a *cli.App, c *cobra.Command) {
 }
 
 func addConfirmFlags(a *cli.App, c *cobra.Command) {
-	c.Flags().BoolVar(&a.Yes, "yes", false, "approve without being asked")
+	c.Flags().BoolVar(&a.Yes, "yes", false, "approve without prompting")
 	c.Flags().UintVar(&a.StepRetries, "retries", 0,
-		"sign up to `N` new ceremonies for steps that you have signed before, without being asked")
+		"sign up to `N` retries of steps that you have already signed, without prompting")
 }
 
 // Run calls [Flags.Follow]. With --output json, it then prints the completed plan.
@@ -71,7 +72,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	approverCanResume := !p.Mine && p.Approved && p.Refusal == nil
 	switch {
 	case f.DryRun && f.planOutPath != "":
-		return cli.UsageErrorf("give --dry-run or --plan-out, not both: a dry run signs no plan")
+		return cli.UsageErrorf("--plan-out cannot be used with --dry-run, which does not sign the plan")
 	case f.DryRun:
 		err := a.PrintResult(NewReview(p), func(w io.Writer) { writeReview(w, p) })
 		return cmp.Or(err, refusalUnlessDone(p))
@@ -99,7 +100,8 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	}
 	a.Infof("plan %.16s is done: %s", p.ID, stepsDone(p))
 	if p.Mine && slices.ContainsFunc(p.Steps, func(s operator.PlanStep) bool { return s.Kind == "remove" }) {
-		a.Infof("warning: operators who took no part still trust the removed node, until they run nodectl cluster refresh")
+		a.Infof("warning: operators who did not take part in this plan still trust the removed node " +
+			"until they run nodectl cluster refresh")
 	}
 	return nil
 }
@@ -110,7 +112,7 @@ func (f *Flags) printInstructions(a *cli.App, p *operator.Plan) {
 	hasCeremony := func(s operator.PlanStep) bool { return s.Ceremony != "" }
 	needsOtherApprovers := p.Needed > 1 && slices.ContainsFunc(p.Steps, hasCeremony)
 	if p.Mine && needsOtherApprovers {
-		a.Infof("%s", cmp.Or(f.ApproverHint, "the other approvers run: nodectl plan approve "+p.ID))
+		a.Infof("%s", cmp.Or(f.ApproverHint, "the other approvers must run: nodectl plan approve "+p.ID))
 	} else if !p.Mine && p.State != api.PlanDone {
 		a.Infof("leave this command running: it checks and signs each step when %s begins it", p.Author)
 	}
@@ -147,8 +149,8 @@ func (f *Flags) writePlanFile(a *cli.App, p *operator.Plan) error {
 }
 
 // abandonSetupHint explains how to abandon a cluster setup before there is a cluster file, which "plan cancel" needs.
-const abandonSetupHint = "before its first step, cluster setup needs no cancellation: " +
-	"each operator stops their command, and may give it again with other arguments"
+const abandonSetupHint = "to abandon a cluster setup before its first step, " +
+	"each operator just stops their command, and can then run it with different arguments"
 
 // explainInterruption replaces an error caused by a signal or by --timeout with one that reports the plan's progress
 // and how to resume. It returns other errors unchanged. A ceremony that differs from the plan, or a cancellation of the
@@ -161,9 +163,9 @@ func explainInterruption(ctx context.Context, p *operator.Plan, err error) error
 	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 		why = "timed out"
 	}
-	hint := fmt.Sprintf("give the same command again to resume, or end the plan: nodectl plan cancel %.16s", p.ID)
+	hint := fmt.Sprintf("run the same command again to resume, or cancel with nodectl plan cancel %.16s", p.ID)
 	if p.Done == 0 && p.Steps[0].Kind == plandoc.KindInit { // a cluster setup that has not created the cluster yet
-		hint = "give the same command again to resume; " + abandonSetupHint
+		hint = "run the same command again to resume; " + abandonSetupHint
 	}
 	return cli.WithHint(hint, fmt.Errorf("%s after %s of plan %.16s", why, stepsDone(p), p.ID))
 }

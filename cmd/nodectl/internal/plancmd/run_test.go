@@ -22,7 +22,7 @@ func TestAnInterruptionSaysHowToResume(t *testing.T) {
 		t.Errorf("the interruption hides a difference: %v", err)
 	}
 	p.Done, p.Steps[0].Kind = 0, "init"
-	if hint := operator.Hint(explainInterruption(ctx, p, ctx.Err())); !strings.Contains(hint, "needs no cancellation") {
+	if hint := operator.Hint(explainInterruption(ctx, p, ctx.Err())); !strings.Contains(hint, "to abandon a cluster setup") {
 		t.Errorf("before the first step of a set-up: %s", hint)
 	}
 }

@@ -27,12 +27,12 @@ type SourceFlags struct {
 // Register adds the flags to a command.
 func (f *SourceFlags) Register(c *cobra.Command) {
 	c.Flags().StringVar(&f.escrowPath, "escrow", "",
-		"take the DKEK from the escrow that your `FILE` belongs to, or pick one from a directory")
+		"recover the DKEK from the escrow; specify your escrow `FILE`, or a directory to select it from")
 	c.Flags().StringSliceVar(&f.people, "with", nil,
-		"`NAMES` of the people who will enter their escrow files; by default operators first")
+		"`NAMES` of the people who will enter their escrow files; by default operators are chosen first")
 	c.Flags().StringArrayVar(&f.filesPerNode, "at", nil,
-		"`NODE=COUNT`: where escrow or share files will be entered, and how many (1); repeatable")
-	c.Flags().StringVar(&f.kcv, "kcv", "", "the key check value that share files must give, 16 `HEX` digits")
+		"`NODE=COUNT`: the node on which escrow or share files will be entered, and how many (default 1); repeatable")
+	c.Flags().StringVar(&f.kcv, "kcv", "", "expected key check value of the DKEK in the share files, 16 `HEX` digits")
 }
 
 // Read returns the DKEK source that the flags describe, or nil if none of them is set. It validates the escrow file,
@@ -73,8 +73,8 @@ func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *op
 		if flags.Options.SendShare {
 			return nil, cli.WithHint("--send-share requires your own escrow file and escrow key (--identity)", err)
 		}
-		a.Infof("note: %s is not for your escrow key, so its share is not checked: its owner can run nodectl dkek check",
-			f.escrowPath)
+		a.Infof("note: your escrow key cannot decrypt %s, so its share was not checked: "+
+			"its owner can run nodectl dkek check", f.escrowPath)
 		return source, nil
 	}
 	return source, err

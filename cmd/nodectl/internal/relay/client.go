@@ -102,8 +102,8 @@ func (c *Client) roundTrip(ctx context.Context, r request, timeout time.Duration
 			return nil, ctx.Err()
 		case !methods[r.Method].retryable:
 			return nil, &api.Error{Code: api.CodeTimeout,
-				Message: "the agent did not answer, and may have done the request: " + err.Error(),
-				Hint:    "look whether it was done, and try again"}
+				Message: "the agent did not respond, but may have carried out the request: " + err.Error(),
+				Hint:    "check whether the request took effect before you try again"}
 		}
 		c.recordFailure(lastSeen, err)
 		// An exceeded deadline means that the agent has already been silent for at least ReconnectTimeout.
@@ -194,7 +194,7 @@ func (c *Client) connect(ctx context.Context, timeout time.Duration) (net.Conn, 
 	}
 }
 
-var errOlderAgent = errors.New("the agent is of an older release, which knows no relays: restart it")
+var errOlderAgent = errors.New("the running agent is an older release that does not support relays: restart the agent")
 
 // handshake dials the agent, exchanges the marker byte that identifies the relay protocol, and reads the greeting.
 // On success it stores the greeting and ends the current outage.
@@ -231,7 +231,7 @@ func (c *Client) handshake(ctx context.Context, timeout time.Duration) (_ net.Co
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.outage.logged {
-		c.config.Log.Info("the agent answers again")
+		c.config.Log.Info("the agent is responding again")
 	}
 	c.greeting, c.outage = &g, outage{}
 	return conn, nil
@@ -248,7 +248,7 @@ func (c *Client) recordFailure(since time.Time, cause error) {
 	c.outage.last = time.Now()
 	if !c.outage.logged && time.Since(c.outage.since) >= min(outageWarningDelay, c.config.ReconnectTimeout) {
 		c.outage.logged = true
-		c.config.Log.Warn("the agent does not answer", "error", cause, "hint", noAgentHint)
+		c.config.Log.Warn("the agent is not responding", "error", cause, "hint", noAgentHint)
 	}
 }
 
@@ -262,9 +262,9 @@ func (c *Client) outageDuration() time.Duration {
 	return time.Since(c.outage.since)
 }
 
-const noAgentHint = "start the agent, and let this user open its socket"
+const noAgentHint = "start the agent, and check that this user has permission to open its socket"
 
 func unavailableError(cause error) error {
-	return &api.Error{Code: api.CodeUnavailable, Message: fmt.Sprintf("the agent does not answer: %v", cause),
+	return &api.Error{Code: api.CodeUnavailable, Message: fmt.Sprintf("the agent is not responding: %v", cause),
 		Hint: noAgentHint}
 }

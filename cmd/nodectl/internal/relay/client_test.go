@@ -81,13 +81,13 @@ func TestWaitsAreBounded(t *testing.T) {
 						t.Errorf("%v after %v: want %v", err, d, want)
 					}
 				}
-				if strings.Count(r.log.String(), "does not answer") != 1 {
+				if strings.Count(r.log.String(), "is not responding") != 1 {
 					t.Errorf("log: %s", &r.log)
 				}
 				<-time.After(time.Hour) // without a call, the relay has not seen that the agent was back
 				r.listen(nil)
 				time.AfterFunc(time.Second, r.start)
-				if err := r.sign(); err != nil || !strings.Contains(r.log.String(), "answers again") {
+				if err := r.sign(); err != nil || !strings.Contains(r.log.String(), "responding again") {
 					t.Errorf("%v; log: %s", err, &r.log)
 				}
 			})

@@ -138,12 +138,13 @@ func (c *Client) requestChange(ctx context.Context, r request) (api.Key, error) 
 
 // RotateKey always fails, because PKCS #11 has no function for rotating a key.
 func (c *Client) RotateKey(context.Context, string) (api.Key, error) {
-	return api.Key{}, &api.Error{Code: api.CodeUnsupported, Message: "a relay does not rotate keys"}
+	return api.Key{}, &api.Error{Code: api.CodeUnsupported, Message: "the PKCS #11 relay does not support key rotation"}
 }
 
 // Encrypt always fails, because the PKCS #11 token does not encrypt through the agent.
 func (c *Client) Encrypt(context.Context, string, []byte, []byte) (api.EncryptResponse, error) {
-	return api.EncryptResponse{}, &api.Error{Code: api.CodeUnsupported, Message: "a relay does not encrypt"}
+	return api.EncryptResponse{}, &api.Error{Code: api.CodeUnsupported,
+		Message: "the PKCS #11 relay does not support this encryption request"}
 }
 
 // Sign implements agent.Custodian.
@@ -195,7 +196,7 @@ func (c *Client) requestKey(ctx context.Context, r request) (api.Key, error) {
 		return api.Key{}, err
 	}
 	if len(responses) != 1 || responses[0].Key == nil {
-		return api.Key{}, errors.New("relay: the agent's answer is not one key")
+		return api.Key{}, errors.New("relay: invalid response from the agent: expected exactly one key")
 	}
 	return *responses[0].Key, nil
 }

@@ -58,7 +58,7 @@ func (s *Server) lookupManagedKey(ctx context.Context, c *call) (manager, api.Ke
 	family := keytype.ByName(key.Type).Family
 	isExposed := family == keytype.RSA || family == keytype.EC || family == keytype.AES
 	if err == nil && !isExposed {
-		err = &api.Error{Code: api.CodeUnsupported, Message: "a relay changes only the keys that PKCS #11 has",
+		err = &api.Error{Code: api.CodeUnsupported, Message: "the PKCS #11 relay can change only RSA, EC and AES keys",
 			Hint: "use nodectl key"}
 	}
 	return m, key, err
@@ -68,7 +68,7 @@ func (s *Server) lookupManagedKey(ctx context.Context, c *call) (manager, api.Ke
 func (s *Server) chain(ctx context.Context, c *call) error {
 	certifier, ok := s.Custodian.(agent.Certifier)
 	if !ok {
-		return &api.Error{Code: api.CodeNotFound, Message: "the agent has no certificates of keys"}
+		return &api.Error{Code: api.CodeNotFound, Message: "this agent does not provide certificates for keys"}
 	}
 	chain, err := certifier.Certificate(ctx, c.Key)
 	for i := 0; i < len(chain) && err == nil; i++ {
@@ -87,8 +87,9 @@ func (s *Server) setChain(ctx context.Context, c *call) error {
 
 func (s *Server) delete(ctx context.Context, c *call) error {
 	if s.DenyDelete {
-		return &api.Error{Code: api.CodeNotAllowed, Message: "the agent runs with --pkcs11-keep-keys",
-			Hint: "use nodectl key delete"}
+		return &api.Error{Code: api.CodeNotAllowed,
+			Message: "cannot delete keys through PKCS #11, because the agent runs with --pkcs11-keep-keys",
+			Hint:    "use nodectl key delete"}
 	}
 	m, _, err := s.lookupManagedKey(ctx, c)
 	if err != nil {

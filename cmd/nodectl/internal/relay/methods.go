@@ -117,7 +117,7 @@ func (s *Server) certificates(_ context.Context, c *call) error {
 func (s *Server) random(ctx context.Context, c *call) error {
 	if c.Count < 1 || c.Count > api.MaxRandom {
 		return &api.Error{Code: api.CodeBadRequest,
-			Message: fmt.Sprintf("%d random bytes: want 1 to %d", c.Count, api.MaxRandom)}
+			Message: fmt.Sprintf("the number of random bytes must be between 1 and %d, not %d", api.MaxRandom, c.Count)}
 	}
 	return c.sendData(s.Custodian.Random(ctx, c.Count))
 }
@@ -152,14 +152,15 @@ func (s *Server) derive(ctx context.Context, c *call) error {
 
 func (s *Server) create(ctx context.Context, c *call) error {
 	if c.Create == nil {
-		return &api.Error{Code: api.CodeBadRequest, Message: "the relay's request does not say which key to make"}
+		return &api.Error{Code: api.CodeBadRequest, Message: "invalid relay request: no key to create is specified"}
 	}
 	if !strings.HasPrefix(c.Create.Name, s.Prefix) {
 		return s.prefixError(api.CodeForbidden, c.Create.Name)
 	}
 	if !isPKCS11KeySpec(c.Create) {
-		return &api.Error{Code: api.CodeUnsupported, Message: "a relay makes only the keys that PKCS #11 makes",
-			Hint: "use nodectl key create"}
+		return &api.Error{Code: api.CodeUnsupported,
+			Message: "the PKCS #11 relay cannot create a key of this type or with these options",
+			Hint:    "use nodectl key create"}
 	}
 	return c.sendKey(s.Custodian.CreateKey(ctx, *c.Create))
 }

@@ -42,7 +42,7 @@ func schemeOf(options any) (*scheme, error) {
 		}
 	}
 	return nil, &api.Error{Code: api.CodeUnsupported,
-		Message: fmt.Sprintf("a relay cannot pass on these options of type %T", options)}
+		Message: fmt.Sprintf("the PKCS #11 relay does not support these options of type %T", options)}
 }
 
 func hashName(h crypto.Hash) string {
@@ -75,7 +75,7 @@ func (s *scheme) signerOpts() (crypto.SignerOpts, error) {
 			return &rsa.PSSOptions{Hash: h, SaltLength: s.SaltLength}, nil
 		}
 	}
-	return nil, unsupported("this scheme of a signature")
+	return nil, unsupported("this signature scheme")
 }
 
 // decrypterOpts converts s to RSA decryption options. It rejects fields that do not apply to the padding.
@@ -89,5 +89,5 @@ func (s *scheme) decrypterOpts() (crypto.DecrypterOpts, error) {
 			return &rsa.PKCS1v15DecryptOptions{}, nil
 		}
 	}
-	return nil, unsupported("this scheme of a decryption")
+	return nil, unsupported("this decryption scheme")
 }

@@ -109,7 +109,7 @@ func encode(message any, limit int) ([]byte, error) {
 		return nil, err
 	}
 	if len(body) > limit {
-		return nil, fmt.Errorf("%w: %d bytes, want at most %d", errTooLong, len(body), limit)
+		return nil, fmt.Errorf("%w: %d bytes, but the limit is %d", errTooLong, len(body), limit)
 	}
 	return append(binary.BigEndian.AppendUint32(nil, uint32(len(body))), body...), nil
 }
@@ -122,7 +122,7 @@ func readMessage(from io.Reader, limit int) ([]byte, error) {
 		return nil, err
 	}
 	if int64(length) > int64(limit) {
-		return nil, fmt.Errorf("%w: %d bytes, want at most %d", errTooLong, length, limit)
+		return nil, fmt.Errorf("%w: %d bytes, but the limit is %d", errTooLong, length, limit)
 	}
 	body, err := io.ReadAll(io.LimitReader(from, int64(length)))
 	if err == nil && len(body) < int(length) {
@@ -149,6 +149,6 @@ func parseRequest(body []byte) (request, error) {
 }
 
 func unsupported(format string, args ...any) *api.Error {
-	return &api.Error{Code: api.CodeUnsupported, Message: "the agent does not know " + fmt.Sprintf(format, args...),
+	return &api.Error{Code: api.CodeUnsupported, Message: "the agent does not support " + fmt.Sprintf(format, args...),
 		Hint: "if nodectl was upgraded, restart the agent"}
 }

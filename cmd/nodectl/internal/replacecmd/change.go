@@ -17,20 +17,20 @@ import (
 )
 
 const changeHelp = `Changes the members, the shares or the DKEK in one plan, which each approver reviews once.
-The flags can be combined, except for --retire. After an interruption, give the same
-command again.
+The flags can be combined, except for --retire. If the command is interrupted, run it
+again to resume.
 
---add takes the code that nodectl node setup --cluster FILE prints on a new machine. The
-node joins, and gets the keys and a share. --remove is refused if a key would lose its
-last working device. See docs/tasks/members.md.
+To add a node, run nodectl node setup --cluster FILE on the new machine, and pass the code
+that it prints to --add. The node joins, and receives the keys and a share. --remove is
+refused if a key would lose its last working device. See docs/tasks/members.md.
 
---escrow replaces lost shares from an escrow, and --at alone from share files. The plan
-says when and where people enter them. See docs/repair/repair-shares.md.
+To replace lost shares, pass --escrow to use escrow files, or only --at to use share files.
+The plan shows when and where to enter the files. See docs/repair/repair-shares.md.
 
---rekey replaces the DKEK, and gives the people of the .person files a new escrow. Once
-its plan is done and has expired, or with another --reason, the same command begins
-another rekey. --retire erases the shares of the former DKEK, and must come between two
-rekeys. See docs/tasks/rekey.md.`
+--rekey replaces the DKEK, and creates a new escrow for the people whose .person files you
+specify. Repeating the command starts another rekey if the previous plan is done and has
+expired, or if --reason differs. --retire erases the shares of the former DKEK, and is
+required before the next rekey. See docs/tasks/rekey.md.`
 
 type changeOptions struct {
 	operator.ClusterChange
@@ -58,10 +58,10 @@ func ChangeCommand(a *cli.App) *cobra.Command {
 		},
 	}
 	f := c.Flags()
-	f.StringArrayVar(&o.Add, "add", nil, "a new `NODE`: its code, or its name if it has already joined; repeatable")
-	f.StringArrayVar(&o.Remove, "remove", nil, "the whole name or ID of a `NODE` that leaves; repeatable")
+	f.StringArrayVar(&o.Add, "add", nil, "`NODE` to add: its code, or its name if it has already joined; repeatable")
+	f.StringArrayVar(&o.Remove, "remove", nil, "full name or ID of a `NODE` to remove; repeatable")
 	f.IntVar(&o.Threshold, "threshold", 0,
-		"any `N` of the nodes can rebuild the DKEK; by default a majority, unless it was raised")
+		"require `N` nodes to reconstruct the DKEK; by default a majority, unless the threshold was raised")
 	f.BoolVar(&o.AcceptLoss, "accept-loss", false,
 		"remove a member even if it has the last working device or the last copy of a key")
 	f.BoolVar(&o.Rekey, "rekey", false, "replace the DKEK, with a new escrow for the named people")
@@ -81,7 +81,7 @@ func (o *changeOptions) parseArgs(ctx context.Context, a *cli.App, args []string
 		return err
 	}
 	if len(args) > 0 && !o.Rekey {
-		return cli.UsageErrorf("only --rekey takes arguments: repeat --add or --remove for each node")
+		return cli.UsageErrorf("positional arguments require --rekey; for several nodes, repeat --add or --remove")
 	}
 	if o.Escrow, err = o.rekey.readPeople(ctx, a, args); err != nil {
 		return err
@@ -159,12 +159,12 @@ func (o *changeOptions) nextSteps(dkek api.DKEK, lostMembersRunning bool) (next 
 				hints.RetireOrKeep(device.Kind, device.Serial, device.OnlyCopies))
 		default:
 			next = append(next, "wipe or destroy the former device of "+device.Name+", which still has the keys, and "+
-				"record that: nodectl device retire "+device.Serial+" --wiped --reason TEXT")
+				"then record that with nodectl device retire "+device.Serial+" --wiped --reason TEXT")
 		}
 	}
 
 	if len(o.Remove) > 0 {
-		next = append(next, "operators and approvers who took no part run nodectl cluster refresh")
+		next = append(next, "operators and approvers who did not take part must run nodectl cluster refresh")
 	}
 	formerDKEKAwaitsRetirement := dkek.Rekey != nil && dkek.Rekey.Step == api.RekeyRetire
 	if o.Retire {

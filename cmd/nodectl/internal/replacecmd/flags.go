@@ -28,9 +28,10 @@ func (o *rekeyFlags) register(c *cobra.Command) {
 		"`NODE` whose host rewraps the keys; by default one with a software device")
 	f.StringVar(&o.hosts.Checker, "checker", "",
 		"`NODE` whose host verifies the rewrapped keys; by default one with a software device")
-	f.StringArrayVar(&o.people, "person", nil, "`NAME=RECIPIENT` of a person of the new escrow; can be repeated")
+	f.StringArrayVar(&o.people, "person", nil,
+		"name and public escrow key of a holder of the new escrow, as `NAME=RECIPIENT`; repeatable")
 	f.IntVar(&o.threshold, "escrow-threshold", 0,
-		"any `N` of the people can recover the new DKEK; by default as many as before")
+		"require `N` people to recover the new DKEK from the escrow; by default as many as before")
 }
 
 // readPeople returns the people who will hold the new escrow, from the .person files in paths and from --person.
@@ -38,7 +39,8 @@ func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string)
 	count := len(paths) + len(o.people) // 0 is valid, since not every plan creates an escrow
 	badThreshold := o.threshold != 0 && (o.threshold < 2 || o.threshold > count)
 	if count == 1 || badThreshold {
-		return nil, cli.UsageErrorf("an escrow needs at least 2 people, and --escrow-threshold from 2 to their number")
+		return nil, cli.UsageErrorf(
+			"an escrow requires at least 2 people, and --escrow-threshold must be between 2 and the number of people")
 	}
 
 	for _, path := range paths {
@@ -54,7 +56,7 @@ func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string)
 		name, recipient, found := strings.Cut(text, "=")
 		if !found || escrow.CheckRecipient(dkek.Person{Name: name, Recipient: recipient}) != nil {
 			return nil, cli.UsageErrorf(
-				"--person, number %d: want a name and a public age key, as in carol=age1...", i+1)
+				"--person number %d must be a name and a public escrow key, such as carol=age1...", i+1)
 		}
 		people = append(people, api.EscrowPerson{Name: name, Recipient: recipient})
 	}

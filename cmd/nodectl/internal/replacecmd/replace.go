@@ -23,22 +23,23 @@ import (
 
 const replaceHelp = `Replaces a member in one plan, which each approver reviews once. The old member is
 removed, the new machine joins, its device is provisioned, the shares are replaced, and a
-backup is written. A member that still answers stays until the shares are replaced.
-NODE is its whole name or ID.
+backup is written. If the old member still responds, it is removed only after the shares
+are replaced. NODE is the old member's full name or ID.
 
-The review shows which protections get worse. The plan is refused if a key would lose
-its last working device, unless you give --accept-loss.
+First run nodectl node setup --cluster FILE on the new machine, and pass the code that it
+prints to --with. If this command is interrupted, run it again to resume.
 
-First run nodectl node setup --cluster FILE on the new machine, and give --with the code
-that it prints. After an interruption, give the same command again.
+The review shows which protections the plan weakens. The plan is refused if a key would
+lose its last working device, unless you pass --accept-loss.
 
---stolen removes the member at once, before any approval, and the plan also replaces
-the DKEK. It needs no new machine. If the DKEK has an escrow or share files, name the
-people for a new escrow, by their files from nodectl person new or with --person. The
-command ends with the tokens and keys that are exposed. It replaces none of them.
+With --stolen, the member is removed immediately, before any approval, and the plan also
+replaces the DKEK. A new machine is optional. If the DKEK has an escrow or share files,
+specify the people for a new escrow with their files from nodectl person new, or with
+--person. Finally, the command lists the exposed tokens and keys, which you must replace
+yourself.
 
---stolen --retire is a second plan, for when no backup from before the theft is needed
-any more. It erases the shares of the former DKEK.
+When you no longer need any backup from before the theft, run the command with --stolen
+--retire. This second plan erases the shares of the former DKEK.
 
 To add or remove nodes, or to replace several, use nodectl cluster change.
 See docs/repair/repair-node.md and docs/repair/stolen.md.`
@@ -69,7 +70,7 @@ func Command(a *cli.App) *cobra.Command {
 	f.StringVar(&o.With, "with", "", "the new `NODE`: its code, or its name if it has already joined")
 	f.BoolVar(&o.Stolen, "stolen", false, "remove the member at once, and replace the DKEK too")
 	f.BoolVar(&o.AcceptLoss, "accept-loss", false,
-		"go on even if the member has the last working device or the last copy of a key")
+		"continue even if the member has the last working device or the last copy of a key")
 	f.BoolVar(&o.Retire, "retire", false, "with --stolen, erase the shares of the former DKEK")
 	o.rekey.register(c)
 	o.plan.Register(a, c)
@@ -87,9 +88,9 @@ func (o *replaceOptions) parseArgs(ctx context.Context, a *cli.App, args []strin
 	hasRekeyArgs := len(args) > 1 || len(o.rekey.people) > 0 || o.Hosts != api.RekeyHosts{}
 	switch {
 	case !o.Stolen && (o.Retire || hasRekeyArgs):
-		return cli.UsageErrorf("--retire, --writer, --checker and the people of an escrow need --stolen")
+		return cli.UsageErrorf("--retire, --writer, --checker, --person and .person files require --stolen")
 	case !o.Stolen && o.With == "":
-		return cli.UsageErrorf("give --with the code that nodectl node setup printed on the new machine")
+		return cli.UsageErrorf("--with is required: pass the code that nodectl node setup printed on the new machine")
 	}
 	o.Escrow, err = o.rekey.readPeople(ctx, a, args[1:])
 	return err
@@ -121,7 +122,7 @@ func (o *replaceOptions) run(ctx context.Context, s *cli.Session) error {
 	return s.App.PrintResult(r, r.write)
 }
 
-const repeatHint = "the plan is done; give the same command again to see what is left for you"
+const repeatHint = "the plan is done; run the same command again to list the remaining manual steps"
 
 // maxListedNames limits how many exposed keys or clients the result names in one list.
 const maxListedNames = 100
@@ -184,7 +185,7 @@ func (o *replaceOptions) describeTheft(ctx context.Context, s *cli.Session, stat
 	}
 	r.Sharing = fetchEscrowHash(ctx, s, status.DKEK)
 	if r.Sharing != "" {
-		s.App.Infof("nodectl dkek check must show the sharing %s for every new escrow file", r.Sharing)
+		s.App.Infof("run nodectl dkek check on every new escrow file: it must show the sharing %s", r.Sharing)
 	}
 	return nil
 }

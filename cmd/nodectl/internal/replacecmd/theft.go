@@ -28,7 +28,7 @@ func (t theft) nextSteps() (next []string) {
 			next = append(next, text+": "+joinNames(names))
 		}
 	}
-	next = append(next, "unless that is done, replace the node's other secrets, such as api-cert-key and the "+
+	next = append(next, "if you have not yet done so, replace the node's other secrets, such as api-cert-key and the "+
 		"credentials of audit sinks (docs/repair/stolen.md)")
 	addList("remove these tokens and logins, which the node may have seen, and add new ones", t.exposedClients())
 
@@ -45,15 +45,16 @@ func (t theft) nextSteps() (next []string) {
 		}
 	}
 	addList("rotate these keys, whose newest version the thief has", keysToRotate)
-	addList("encrypt stored data again, replace certificates and public keys, and only then delete the old versions of",
+	addList("re-encrypt stored data, replace certificates and public keys, and only then delete the old versions of",
 		keysWithExposedVersions)
 	if len(t.exposedKeys) == maxListedNames {
-		next = append(next, "treat the further keys of nodectl key list --older as docs/repair/stolen.md says")
+		next = append(next,
+			"more keys may be exposed: list them with nodectl key list --older, and follow docs/repair/stolen.md")
 	}
 
-	next = append(next,
-		"give the new cluster file to every client with a key file, and have every operator run nodectl cluster refresh")
-	next = append(next, "read what the node did: nodectl audit")
+	next = append(next, "give the new cluster file to every client that uses a key file, "+
+		"and have every operator run nodectl cluster refresh")
+	next = append(next, "review what the stolen node did: nodectl audit")
 	// RekeyRetire is the last step of a rekey: the shares of the former DKEK have yet to be erased.
 	if rekey := t.dkek.Rekey; rekey != nil && rekey.Step == api.RekeyRetire {
 		next = append(next, retirementSteps("nodectl node replace "+t.node+" --stolen --retire")...)
@@ -65,8 +66,9 @@ func (t theft) nextSteps() (next []string) {
 // the former DKEK.
 func retirementSteps(command string) []string {
 	return []string{escrowfile.OffsiteAdvice,
-		"keep the former escrow files, which older backups need: a new file may have the same name, so do not copy it over them",
-		"when all escrow files are checked, and no older backup is needed any more: " + command}
+		"keep the former escrow files, which older backups need: " +
+			"do not overwrite them with the new files, which may have the same names",
+		"once all new escrow files are checked and you no longer need any older backup, run: " + command}
 }
 
 // exposedClients returns the names of the clients whose credentials the stolen node may have seen. These are the

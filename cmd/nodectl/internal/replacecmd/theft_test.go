@@ -24,11 +24,11 @@ func TestTheAdviceAfterATheftFitsWhatIsLeft(t *testing.T) {
 	finished := []api.Key{key("finished", "pending deletion", 2), key("deleted", "pending deletion", 1)}
 	all := append([]api.Key{key("untouched", "enabled", 1), key("rotated", "disabled", 2)}, finished...)
 	for want, given := range map[string]theft{
-		`remove .*: ci, shop\nrotate .*: untouched\nencrypt .*delete.*: untouched, rotated\n`: {"c", removed, clients, all},
+		`remove .*: ci, shop\nrotate .*: untouched\nre-encrypt .*delete.*: untouched, rotated\n`: {"c", removed, clients, all},
 
 		``:                             {"c", removed, clients[3:], finished},
 		`remove .*: ci, shop, later\n`: {"unrecorded", removed, clients, nil},
-		`.*further keys.*\n`:           {"c", removed, nil, slices.Repeat(finished, maxListedNames/2)},
+		`more keys may be.*\n`:         {"c", removed, nil, slices.Repeat(finished, maxListedNames/2)},
 	} {
 		got := strings.Join(given.nextSteps(), "\n")
 		if !regexp.MustCompile(`^.*api-cert-key.*\n` + want + `.*cluster refresh\n.*nodectl audit$`).MatchString(got) {
