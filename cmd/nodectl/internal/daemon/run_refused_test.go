@@ -56,7 +56,8 @@ func TestRunRefusesAndSaysWhy(t *testing.T) {
 	m.start(seal...)
 	m.refused("a second process", []string{"node late: data directory " + m.data + ": the data directory is in use", "by another process"},
 		"stop the other process", seal...)
-	m.refused("a port in use", []string{"node late", "address already in use"}, "another with listen", append(seal, "--dir", filepath.Join(m.dir, "other"))...)
+	m.refused("a port in use", []string{"node late", "address already in use"}, "another port in the listen setting",
+		append(seal, "--dir", filepath.Join(m.dir, "other"))...)
 	if code := m.stop(); code != 0 {
 		t.Fatalf("it ended with %d", code)
 	}
@@ -78,7 +79,7 @@ func TestRunRefusesAndSaysWhy(t *testing.T) {
 		append(seal, "--socket", "/none/socket")...)
 	m.refused("a socket's path that is too long", []string{"node late", "set a shorter one"}, "change the socket setting",
 		append(seal, "--socket", "/"+strings.Repeat("x", 120))...)
-	m.refused("no folder for the device", []string{"node late", "no such file"}, "make the folder",
+	m.refused("no folder for the device", []string{"node late", "no such file"}, "create or mount the directory",
 		append(seal, "--device", "soft:"+filepath.Join(m.dir, "none/device")+"?seal-source="+seal[1])...)
 	device := filepath.Join(m.data, "device")
 	if err := os.WriteFile(device, []byte("no device"), 0o600); err != nil {
@@ -101,9 +102,9 @@ func TestTheMachinesTroubleCostsNoNode(t *testing.T) {
 	cfg := &settings.Config{Name: "late", Dir: "/data", Device: "soft:/device"}
 	open := func(cause error) error { return &fs.PathError{Op: "open", Path: "/data/members", Err: cause} }
 	for cause, way := range map[syscall.Errno]string{
-		syscall.EROFS: "for writing", syscall.ENOSPC: "make room", syscall.EDQUOT: "more room", syscall.EIO: "disk fails", syscall.EMFILE: "LimitNOFILE",
-		syscall.ENFILE: "file-max", syscall.ENOMEM: "memory", syscall.EACCES: "owner", syscall.EPERM: "owner", syscall.ENOTDIR: "put the folder back",
-		syscall.EISDIR: "put the file back", syscall.ENODEV: "map files into memory", syscall.ENOENT: "mount", syscall.EADDRNOTAVAIL: "address of this machine",
+		syscall.EROFS: "read-write", syscall.ENOSPC: "free up space", syscall.EDQUOT: "quota", syscall.EIO: "disk is failing", syscall.EMFILE: "LimitNOFILE",
+		syscall.ENFILE: "file-max", syscall.ENOMEM: "memory", syscall.EACCES: "owner", syscall.EPERM: "owner", syscall.ENOTDIR: "restore the directory",
+		syscall.EISDIR: "restore the file", syscall.ENODEV: "supports mmap", syscall.ENOENT: "mount", syscall.EADDRNOTAVAIL: "address of this machine",
 	} {
 		device := &hsm.Error{Op: "open", Err: fmt.Errorf("%w: %w", hsm.ErrStorage, open(cause))}
 		for what, err := range map[string]error{

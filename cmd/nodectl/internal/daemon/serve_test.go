@@ -72,7 +72,7 @@ func TestServeEnds(t *testing.T) {
 		return &cramped{stopped}, nil
 	}
 	if err := Serve(t.Context(), a, cfg, start); err == nil || !strings.Contains(err.Error(), "removed from the cluster") ||
-		!strings.Contains(a.HintFor(err), "make room") {
+		!strings.Contains(a.HintFor(err), "free up space") {
 		t.Errorf("%v, and the way out is %q", err, a.HintFor(err))
 	}
 	start = func(context.Context, *settings.Config, *slog.Logger) (Daemon, error) {

@@ -228,7 +228,7 @@ func TestDiagnoseConcludes(t *testing.T) {
 		"c's PINs": {func(a, b, c *NodeProbe) { c.device.UserTries, c.device.SOTries = 0, 2 },
 			[]string{"broken/c/PIN tries/the PIN is blocked", "warning/c/SO-PIN tries/2 left"}},
 		"c's SO-PIN is blocked, and its keys work": {func(a, b, c *NodeProbe) { c.device.SOTries = 0 },
-			[]string{"warning/c/SO-PIN tries/the SO-PIN is blocked for good", "ok//"}},
+			[]string{"warning/c/SO-PIN tries/the SO-PIN is permanently blocked", "ok//"}},
 		"disks": {func(a, b, c *NodeProbe) { b.status.Node.Disk.Free, c.status.Node.Disk.Free = 100<<20, 0 },
 			[]string{"broken/c/disk/0 MiB", "warning/b/disk/100 MiB"}},
 		"c differs": {func(a, b, c *NodeProbe) { c.status.Node.Digest = "e" }, []string{"broken/c/state/its state after entry 9 differs from that of a, b"}},

@@ -25,7 +25,7 @@ func fromGenericCurve(der []byte) (*File, error) {
 	}
 	key, err := keytype.ParsePrivate(der)
 	if err != nil {
-		return nil, fmt.Errorf("its key of type %s cannot be read: %w", keyType.Name, err)
+		return nil, fmt.Errorf("cannot parse the %s private key: %w", keyType.Name, err)
 	}
 	return singleKeyFile(format, key)
 }

@@ -66,7 +66,7 @@ func secp256k1SEC1(fill byte) []byte {
 func TestDamagedKeysOnGenericCurves(t *testing.T) {
 	for _, fill := range []byte{0, 0xff} {
 		_, err := Read(secp256k1SEC1(fill), with(""))
-		if err == nil || !strings.Contains(err.Error(), "ecdsa-secp256k1 cannot be read") {
+		if err == nil || !strings.Contains(err.Error(), "cannot parse the ecdsa-secp256k1 private key") {
 			t.Errorf("a scalar of %#x bytes: %v", fill, err)
 		}
 	}

@@ -30,8 +30,8 @@ import (
 const MaxFile = 4 << 20
 
 // ErrUnknownFormat means that a file is in none of the supported formats.
-var ErrUnknownFormat = errors.New(
-	"it has no private key in PEM, DER or PKCS #12, is no export of Vault, and no wrapped key of sc-hsm-tool")
+var ErrUnknownFormat = errors.New("unknown file format: expected a private key in PEM, DER or PKCS #12, " +
+	"a Vault export, or a wrapped key from sc-hsm-tool")
 
 // ErrPassphrase means that the passphrase does not decrypt the file.
 var ErrPassphrase = errors.New("the passphrase is wrong, or the file is damaged")
@@ -58,7 +58,7 @@ type Options struct {
 func (o Options) passphrases() ([]string, error) {
 	all, err := o.Passphrases()
 	if err != nil {
-		return nil, fmt.Errorf("it is encrypted: %w", err)
+		return nil, fmt.Errorf("the key is encrypted: %w", err)
 	}
 	return all, nil
 }
@@ -71,7 +71,7 @@ func Read(content []byte, o Options) (f *File, err error) {
 	}
 	if err == nil && o.Type != "" && f.Keys[0].Type != o.Type {
 		plainkey.Wipe(f.Keys...)
-		return nil, fmt.Errorf("its key is of type %s, not %s", f.Keys[0].Type, o.Type)
+		return nil, fmt.Errorf("the key is of type %s, not %s as specified", f.Keys[0].Type, o.Type)
 	}
 	return f, err
 }
@@ -97,10 +97,11 @@ func read(content []byte, o Options) (_ *File, readErr error) {
 		return f, err
 	}
 	if bytes.HasPrefix(text, []byte("PuTTY-User-Key-File")) {
-		return nil, errors.New("it is a key of PuTTY: convert it with puttygen -O private-openssh")
+		return nil, errors.New("PuTTY keys are not supported: convert the file with puttygen -O private-openssh")
 	}
 	if bytes.HasPrefix(text, []byte("ssh-")) || bytes.HasPrefix(text, []byte("ecdsa-sha2-")) {
-		return nil, errors.New("it is a public key of OpenSSH: the private one mostly has the same name, without .pub")
+		return nil, errors.New("the file is an OpenSSH public key: " +
+			"specify the private key, which usually has the same name without .pub")
 	}
 	return fromBytes(content, o)
 }
@@ -140,7 +141,7 @@ func fromDER(der []byte, o Options) (*File, error) {
 	if len(der) > maxAESKeySize &&
 		slices.ContainsFunc(javaKeyStoreMagics, func(magic []byte) bool { return bytes.HasPrefix(der, magic) }) {
 		return nil, errors.New(
-			"it is a key store of Java: convert it with keytool -importkeystore -deststoretype pkcs12")
+			"Java keystores are not supported: convert the file with keytool -importkeystore -deststoretype pkcs12")
 	}
 	var parts []asn1.RawValue
 	if _, err := asn1.Unmarshal(der, &parts); err != nil || len(parts) < 2 || len(der) <= maxAESKeySize {
@@ -154,10 +155,11 @@ func fromDER(der []byte, o Options) (*File, error) {
 	case first.Tag == asn1.TagInteger && bytes.Equal(first.Bytes, []byte{3}): // PKCS #12 begins with version 3
 		return fromPKCS12(der, o)
 	case first.Tag == asn1.TagInteger: // the version of a private key that all parsers above have rejected
-		what := cmp.Or(privatekey.DescribeUnsupported(der), "its key is damaged, or is a DSA key")
+		what := cmp.Or(privatekey.DescribeUnsupported(der), "the key is damaged, or is a DSA key")
 		return nil, fmt.Errorf("%w: %s", plainkey.ErrUnsupported, what)
 	case first.Tag == asn1.TagSequence:
-		return nil, errors.New("it has no private key: it looks like a certificate, a request or a public key")
+		return nil, errors.New(
+			"the file has no private key: it looks like a certificate, a certificate request or a public key")
 	}
 	return nil, ErrUnknownFormat
 }
@@ -180,7 +182,7 @@ func fromPEM(text []byte, o Options) (*File, error) {
 	defer secret.Wipe(copied)
 	if bytes.Contains(text, []byte("-----BEGIN PGP ")) {
 		return nil, errors.New(
-			"it is a key of OpenPGP: take the key out of its keyring with gpgsm --export-secret-key-p8")
+			"OpenPGP keys are not supported: export the key from its keyring with gpgsm --export-secret-key-p8")
 	}
 	file, err := textfile.Blocks(copied)
 	if err != nil {
@@ -207,24 +209,24 @@ func fromBlocks(file textfile.PEM, o Options) (*File, error) {
 			if block.Type == "CERTIFICATE" {
 				certErr = cmp.Or(certErr, err)
 			} else if err != nil {
-				warnings = append(warnings, fmt.Sprintf("its %.40q cannot be read, and is left out", block.Type))
+				warnings = append(warnings, fmt.Sprintf("ignoring a %.40q PEM block that cannot be parsed", block.Type))
 			}
 		}
 	}
 
 	switch {
 	case certErr != nil:
-		return nil, fmt.Errorf("a certificate in it cannot be read: %w", certErr)
+		return nil, fmt.Errorf("cannot parse a certificate in the file: %w", certErr)
 	case len(file.Blocks) == 0:
 		return nil, ErrUnknownFormat
 	case len(private) == 0:
-		return nil, fmt.Errorf("it has no private key, only %s", file.DescribeTypes())
+		return nil, fmt.Errorf("the file has no private key, only %s", file.DescribeTypes())
 	case len(private) > 1:
-		return nil, fmt.Errorf("it has %d private keys: give each in a file of its own", len(private))
+		return nil, fmt.Errorf("the file has %d private keys: put each key in a separate file", len(private))
 	}
 	f, err := fromBlock(private[0], o)
 	if errors.Is(err, ErrUnknownFormat) {
-		return nil, fmt.Errorf("its %.40s is damaged", private[0].Type)
+		return nil, fmt.Errorf("the %.40s PEM block is damaged", private[0].Type)
 	}
 	if err == nil {
 		f.Certificates, f.Warnings = certificates, warnings
@@ -270,13 +272,15 @@ func fromBytes(content []byte, o Options) (*File, error) {
 	// Random bytes are very unlikely to be valid hexadecimal or base64, so the decoded form takes precedence.
 	// For example, 32 hexadecimal digits are a 16-byte key, never a 32-byte key.
 	if len(decoded) > 0 {
-		raw, how = decoded[0], " when it is read as hexadecimal or base64"
+		raw, how = decoded[0], " when decoded as hexadecimal or base64"
 	}
 	switch size := len(raw); {
 	case o.Type.Symmetric() && size != o.Type.Bits()/8:
-		err := fmt.Errorf("it has %d bytes%s, and a key of type %s has %d", size, how, o.Type, o.Type.Bits()/8)
+		err := fmt.Errorf("the file has %d bytes%s, but a key of type %s must have %d",
+			size, how, o.Type, o.Type.Bits()/8)
 		if o.Type.Family() == hsm.FamilyHMAC {
-			err = fmt.Errorf("%w: if the text itself is the key, or the key is shorter, give its bytes in hexadecimal with zeros appended", err)
+			err = fmt.Errorf("%w: if the text itself is the key, or the key is shorter, "+
+				"write the key in hexadecimal and append zeros to reach that length", err)
 		}
 		return nil, err
 	case o.Type.Symmetric():
@@ -289,7 +293,7 @@ func fromBytes(content []byte, o Options) (*File, error) {
 			}
 		}
 		if candidates != nil {
-			return nil, fmt.Errorf("it has %d bytes: if they are a key, give --type %s",
+			return nil, fmt.Errorf("the file has %d bytes in no known format: if they are a raw key, pass --type %s",
 				size, strings.Join(candidates, " or "))
 		}
 	}

@@ -96,7 +96,7 @@ func TestExportsOfVault(t *testing.T) {
 		f, err := Read(content, with(""))
 		if err != nil || !slices.Equal(f.Versions, []uint32{2, 10}) || f.Keys[0].Private.(keyblob.AES).Key[0] != 2 {
 			t.Errorf("%s: %v", how, err)
-		} else if !strings.Contains(fmt.Sprint(f.Warnings), "lacks version 1, versions 3 to 9.") {
+		} else if !strings.Contains(fmt.Sprint(f.Warnings), "is missing version 1, versions 3 to 9.") {
 			t.Errorf("%s: warnings %q", how, f.Warnings)
 		}
 	}
@@ -118,22 +118,22 @@ func refusals(t testing.TB) map[string]string {
 	other, _ := sec1(t)
 	zeros := base64.StdEncoding.EncodeToString(make([]byte, 32))
 	return map[string]string{
-		"":                       "has no private key in PEM",
+		"":                       "unknown file format",
 		text + other:             "2 private keys",
 		text[:len(text)-40]:      "damaged or has no end",
 		strings.Repeat("ab", 16): "--type aes-128",
 		zeros:                    "--type aes-256",
-		"ssh-ed25519 AAAA alice": "public key of OpenSSH",
+		"ssh-ed25519 AAAA alice": "OpenSSH public key",
 
-		"{\n\"keys\": {\"1\": " + zeros + "}}":                              "syntax error in line 2",
+		"{\n\"keys\": {\"1\": " + zeros + "}}":                              "invalid or truncated at line 2",
 		"Key  Value\n---  -----\nkeys  map[1:" + zeros + "]":                "-format=json",
 		"Key  Value\n---  -----\nkeys  map[1:" + text + " 2:" + other + "]": "-format=json",
 
 		strings.ReplaceAll(text, "EC PRIVATE", "PUBLIC"):               "only a PUBLIC KEY",
-		"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----": "its PRIVATE KEY is damaged",
+		"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----": "the PRIVATE KEY PEM block is damaged",
 		"\xfe\xed\xfe\xed" + zeros:                                     "keytool -importkeystore",
-		vaultExport("chacha20-poly1305", zeros):                        `not supported: a key of type "chacha20-poly1305"`,
-		vaultExport("ed25519", zeros):                                  "it is no private key",
+		vaultExport("chacha20-poly1305", zeros):                        `not supported: key type "chacha20-poly1305"`,
+		vaultExport("ed25519", zeros):                                  "not a valid private key",
 		`{"data":{"type":"aes256-gcm96","keys":{"1":1700000000}}}`:     "read export/encryption-key/NAME",
 	}
 }
@@ -145,7 +145,7 @@ func TestRefusalsNameTheirCause(t *testing.T) {
 		}
 	}
 	// 32 digits are half of such a key, and never its bytes.
-	if _, err := Read([]byte(strings.Repeat("ab", 16)), with(hsm.AES256)); err == nil || !strings.Contains(err.Error(), "it has 16 bytes") {
+	if _, err := Read([]byte(strings.Repeat("ab", 16)), with(hsm.AES256)); err == nil || !strings.Contains(err.Error(), "the file has 16 bytes") {
 		t.Error(err)
 	}
 }

@@ -41,11 +41,11 @@ func fromMLDSA(der []byte) (*File, error) {
 	var private struct{ Seed, Expanded asn1.RawValue }
 	if _, err := asn1.Unmarshal(info.Key.Bytes, &private); err != nil {
 		if _, err := asn1.Unmarshal(info.Key.Bytes, &private.Seed); err != nil {
-			return nil, errors.New("its ML-DSA key is damaged")
+			return nil, errors.New("the ML-DSA key is damaged")
 		}
 	}
 	if len(private.Seed.Bytes) != mldsa.PrivateKeySize {
-		return nil, fmt.Errorf("%w: its ML-DSA key lacks the seed, which cannot be computed from an expanded key",
+		return nil, fmt.Errorf("%w: the ML-DSA key must include its seed, which cannot be derived from an expanded key",
 			plainkey.ErrUnsupported)
 	}
 
@@ -55,7 +55,7 @@ func fromMLDSA(der []byte) (*File, error) {
 	if expanded := private.Expanded.Bytes; expanded != nil &&
 		!bytes.HasPrefix(expanded, key.Public().(*mldsa.PublicKey).Bytes()[:32]) {
 		key.Wipe()
-		return nil, errors.New("its ML-DSA key is damaged: the seed is not that of the expanded key")
+		return nil, errors.New("the ML-DSA key is damaged: its seed does not match its expanded key")
 	}
 	return singleKeyFile("PKCS #8", key)
 }

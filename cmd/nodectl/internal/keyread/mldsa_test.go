@@ -29,8 +29,8 @@ func TestFormsOfMLDSA(t *testing.T) {
 	}{
 		"seed":         {asn1.RawValue{Class: asn1.ClassContextSpecific, Bytes: seed[:]}, ""},
 		"both":         {struct{ Seed, Expanded []byte }{seed[:], private.Bytes()}, ""},
-		"expanded":     {private.Bytes(), "lacks the seed"},
-		"another seed": {struct{ Seed, Expanded []byte }{make([]byte, 32), private.Bytes()}, "not that of the expanded key"},
+		"expanded":     {private.Bytes(), "must include its seed"},
+		"another seed": {struct{ Seed, Expanded []byte }{make([]byte, 32), private.Bytes()}, "does not match its expanded key"},
 	} {
 		f, err := Read(marshal(struct {
 			Version   int

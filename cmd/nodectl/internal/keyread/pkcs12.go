@@ -39,8 +39,8 @@ type encryptedPart struct {
 // scanDepth limits the recursion of scan. It exceeds the depth at which a key bag has its PBKDF2 parameters.
 const scanDepth = 20
 
-const unreadablePKCS12 = "it is PKCS #12, and cannot be read (%.200v): " +
-	"pipe it through openssl pkcs12 -nodes, and give - as the file"
+const unreadablePKCS12 = "cannot parse the PKCS #12 file (%.200v): " +
+	"pipe it through openssl pkcs12 -nodes, and pass - as the file name"
 
 // fromPKCS12 parses a PKCS #12 file. It tries the empty passphrase before it requests one.
 func fromPKCS12(der []byte, o Options) (*File, error) {
@@ -62,7 +62,7 @@ func fromPKCS12(der []byte, o Options) (*File, error) {
 	if err := b.scan(der, scanDepth); err != nil {
 		return nil, err
 	} else if len(b.parts) > 2 { // go-pkcs12 reads at most two
-		return nil, fmt.Errorf(unreadablePKCS12, fmt.Sprint(len(b.parts), " encrypted parts"))
+		return nil, fmt.Errorf(unreadablePKCS12, fmt.Sprint(len(b.parts), " encrypted parts, but the limit is 2"))
 	}
 
 	if f, err := b.decrypt(""); !errors.Is(err, privatekey.ErrPassphrase) {

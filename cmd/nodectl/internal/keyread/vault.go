@@ -48,35 +48,37 @@ func fromVault(text []byte, specifiedType hsm.KeyType) (*File, error) {
 		export.Type = "hmac"
 	}
 
-	f := &File{Format: "an export of Vault", Versions: slices.Sorted(maps.Keys(export.Keys))}
+	f := &File{Format: "a Vault export", Versions: slices.Sorted(maps.Keys(export.Keys))}
 	for _, version := range f.Versions {
 		key, err := parseVaultKey(export.Type, export.Keys[version])
 		if err == nil {
 			f.Keys = append(f.Keys, key) // before the check, so that a rejected key is wiped too
 			if version == 0 || key.Type != f.Keys[0].Type {
-				err = errors.New("its number is 0, or its type differs from that of the others")
+				err = errors.New("versions must be numbered from 1 and have the same key type")
 			}
 		}
 		if err != nil {
 			plainkey.Wipe(f.Keys...)
-			return nil, fmt.Errorf("version %d of Vault's key: %w", version, err)
+			return nil, fmt.Errorf("key version %d in the Vault export: %w", version, err)
 		}
 	}
 	if len(f.Keys) == 0 {
-		return nil, errors.New(
-			"it describes a key of Vault, and has none: read export/encryption-key/NAME or export/signing-key/NAME")
+		return nil, errors.New("the file describes a Vault key but contains no key material: " +
+			"in Vault, read export/encryption-key/NAME or export/signing-key/NAME")
 	}
 
 	if missing := missingVersions(f.Versions); missing != "" {
-		f.Warnings = []string{"the export lacks " + missing + ". Vault exports none below min_decryption_version: " +
-			"before you delete the key there, lower that setting, export and import again, and raise it here"}
+		f.Warnings = []string{"the export is missing " + missing + ". Vault does not export versions below " +
+			"min_decryption_version. Before you delete the key from Vault, lower that setting there, " +
+			"export and import the key again, and then raise the setting in keycustodian"}
 	}
 	if family := f.Keys[0].Type.Family(); family == hsm.FamilyAES || family == hsm.FamilyEd25519 {
-		f.Warnings = append(f.Warnings, "an export does not show whether the key is derived or convergent. "+
-			"If vault read MOUNT/keys/NAME says derived true, do not use it here: "+
-			"its ciphertexts and signatures would fail, and a context would separate nothing")
+		f.Warnings = append(f.Warnings, "a Vault export does not show whether the key is derived or convergent. "+
+			"If vault read MOUNT/keys/NAME shows derived true, do not use the key in keycustodian: "+
+			"existing ciphertexts and signatures would be rejected, and all contexts would share one key")
 	}
-	f.Warnings = append(f.Warnings, "an export has no settings, such as auto_rotate_period: set them again")
+	f.Warnings = append(f.Warnings,
+		"a Vault export does not include key settings such as auto_rotate_period: set them again after the import")
 	return f, nil
 }
 
@@ -109,10 +111,10 @@ func malformedExportErr(text []byte) error {
 	var syntax *json.SyntaxError // not returned, because its message quotes the file
 	switch {
 	case vaultTable.Match(text):
-		return errors.New("it is Vault's output in table form: export it with vault read -format=json")
+		return errors.New("the file is Vault output in table form: export the key with vault read -format=json")
 	case jsonObject.Match(text) && errors.As(json.Unmarshal(text, new(struct{})), &syntax):
 		line := 1 + bytes.Count(text[:max(0, syntax.Offset-1)], []byte("\n"))
-		return fmt.Errorf("its JSON has a syntax error in line %d, or is cut off there: export it again", line)
+		return fmt.Errorf("the JSON is invalid or truncated at line %d: export the key again", line)
 	}
 	return nil
 }
@@ -125,7 +127,7 @@ func parseVaultKey(kind, text string) (plainkey.Key, error) {
 	switch keyType := keytype.ByName(kind); {
 	case text == "":
 		return plainkey.Key{}, errors.New(
-			"it has no private key: read export/encryption-key/NAME or export/signing-key/NAME")
+			"the private key is missing: in Vault, read export/encryption-key/NAME or export/signing-key/NAME")
 	case isBase64 && isAES:
 		return plainkey.New(raw)
 	case isBase64 && kind == "ed25519" && len(raw) == ed25519.PrivateKeySize:
@@ -136,7 +138,8 @@ func parseVaultKey(kind, text string) (plainkey.Key, error) {
 		return plainkey.New(keyblob.MLDSA{Parameters: keyType.Parameters, Seed: raw})
 	case keyType.Name == "" || keyType.Symmetric(): // an unknown type, or a symmetric key that no case above accepts
 		secret.Wipe(raw)
-		return plainkey.Key{}, fmt.Errorf("%w: a key of type %.40q and this size", plainkey.ErrUnsupported, kind)
+		return plainkey.Key{}, fmt.Errorf("%w: key type %.40q cannot be imported, or the key has the wrong size",
+			plainkey.ErrUnsupported, kind)
 	}
 	secret.Wipe(raw)
 
@@ -144,7 +147,7 @@ func parseVaultKey(kind, text string) (plainkey.Key, error) {
 	copied := []byte(text)
 	defer secret.Wipe(copied)
 	noPassphrase := Options{Passphrases: func() ([]string, error) {
-		return nil, errors.New("an export of Vault never is") // follows the prefix "it is encrypted: "
+		return nil, errors.New("a Vault export must contain unencrypted keys") // follows "the key is encrypted: "
 	}}
 	f, err := fromPEM(copied, noPassphrase)
 	if errors.Is(err, ErrUnknownFormat) {
@@ -152,7 +155,7 @@ func parseVaultKey(kind, text string) (plainkey.Key, error) {
 	}
 	// Ed25519 keys are normally exported as raw bytes, so a PEM or DER error would be misleading for them.
 	if errors.Is(err, ErrUnknownFormat) || (err != nil && kind == "ed25519") {
-		err = errors.New("it is no private key")
+		err = errors.New("the value is not a valid private key")
 	}
 	if err != nil {
 		return plainkey.Key{}, err

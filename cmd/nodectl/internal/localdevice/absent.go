@@ -16,7 +16,7 @@ import (
 // create a blank one.
 var errAbsent = errors.New("there is no such device")
 
-const missingDirHint = "make the folder that the device's URI names, or mount it, or correct the URI"
+const missingDirHint = "create or mount the directory in the device's URI, or correct the URI"
 
 // checkExists returns an error that wraps errAbsent if opening the device would create it.
 func (l *Local) checkExists() error {
@@ -24,15 +24,17 @@ func (l *Local) checkExists() error {
 	if path == "" {
 		return nil
 	}
-	hint := "correct the URI, or make the device: nodectl device init --device URI"
+	hint := "correct the URI, or create the device: nodectl device init --device URI"
 	switch {
 	case l.configPath != "" && l.nodeHasRun():
 		// The node creates its device when it first starts, so the file has gone missing since.
-		hint = "put its file back; if that is lost, start the node, which makes a blank device, then nodectl device replace --node NODE --reason TEXT"
+		hint = "restore the device's file; if it is lost, start the node to create a blank device, " +
+			"then run nodectl device replace --node NODE --reason TEXT"
 	case l.needsDirCreated(path):
 		hint = missingDirHint
 	case l.configPath != "":
-		hint = "start the node, which makes it (nodectl run), or make it as the node's user: nodectl device init --config FILE"
+		hint = "start the node (nodectl run), which creates the device, " +
+			"or run as the node's user: nodectl device init --config FILE"
 	}
 	return cli.WithHint(hint, fmt.Errorf("device %s: %w", drivers.Redact(l.cfg.Device), errAbsent))
 }
@@ -69,5 +71,5 @@ func (l *Local) diagnoseAbsent(ctx context.Context, err error) Finding {
 		}
 		seal.Wipe()
 	}
-	return Finding{"device", VerdictOK, "there is none yet: the node makes its device when it first starts", ""}
+	return Finding{"device", VerdictOK, "does not exist yet: the node creates its device when it first starts", ""}
 }

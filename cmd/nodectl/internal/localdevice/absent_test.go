@@ -60,15 +60,15 @@ func TestDoctorBeforeTheFirstStart(t *testing.T) {
 	}
 	examined(localdevice.VerdictBroken, "seal secret", "correct seal-source", "")
 	write(seal, strings.Repeat("0f", 32))
-	examined(localdevice.VerdictOK, "the node makes its device when it first starts", "", "")
-	examined(localdevice.VerdictBroken, "there is no such device", "make the folder", "device: soft:"+dir+"/none/device\n")
+	examined(localdevice.VerdictOK, "the node creates its device when it first starts", "", "")
+	examined(localdevice.VerdictBroken, "there is no such device", "create or mount the directory", "device: soft:"+dir+"/none/device\n")
 	if _, err := os.Stat(data); !os.IsNotExist(err) {
 		t.Errorf("the doctor made the data folder (%v)", err)
 	}
 	if err := os.Mkdir(data, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	examined(localdevice.VerdictOK, "the node makes its device when it first starts", "", "")
+	examined(localdevice.VerdictOK, "the node creates its device when it first starts", "", "")
 	write(filepath.Join(data, "identity"), "{}") // the node has run
 	examined(localdevice.VerdictBroken, "there is no such device", "nodectl device replace", "")
 	if files, err := os.ReadDir(data); err != nil || len(files) != 1 {

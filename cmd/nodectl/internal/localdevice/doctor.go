@@ -45,23 +45,23 @@ func DoctorCommand(a *cli.App, host HostEnv) *cobra.Command {
 	var module string
 	c := &cobra.Command{
 		Use: "doctor", Short: "diagnose problems with a device", Args: cobra.NoArgs,
-		Long: `Checks the machine, from the build of nodectl to pcscd and the readers, and with
---device or --config that device too. Shows what is wrong, and the command that
-fixes it. Changes nothing, and exits 1 if something is broken. With --module, or a
-pkcs11: device, it checks that PKCS#11 module instead of the readers.
+		Long: `Checks that this machine can use an HSM: nodectl's drivers, pcscd and the card
+readers. With --device or --config, it also checks that device. With --module or a
+pkcs11: device, it checks the PKCS#11 module instead of the readers. It prints each
+problem with a fix, changes nothing, and exits with status 1 if a check fails.
 
-It sends no PIN unless you give --try-default-pins. It then logs in once with the
-well-known default PIN, if at least three tries are left, and all of them if the
-device says how many it allows. If the device has another PIN, that costs a try, which
-the next login with the right PIN restores. It never tries the SO-PIN: a wrong one
-costs a try for the life of the device.`,
+No PIN is sent unless you pass --try-default-pins, which makes one login attempt with
+the well-known default PIN. This requires at least three remaining tries, and the full
+number if the device reports its limit. If the device has a different PIN, the attempt
+uses up one try, which the next successful login restores. The SO-PIN is never tested,
+because a wrong SO-PIN uses up a try permanently.`,
 		Example: ` nodectl device doctor
   nodectl device doctor --device smartcard-hsm:serial=DENK0100000 --try-default-pins
   nodectl device doctor --module /usr/lib/softhsm/libsofthsm2.so`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			deviceFindings := []Finding{{"device", VerdictUnchecked, "none was named",
+			deviceFindings := []Finding{{"device", VerdictUnchecked, "no device was specified",
 				"nodectl device doctor --device URI"}}
 			if l.IsSpecified() {
 				deviceFindings = l.diagnose(ctx, tryDefault)
@@ -81,9 +81,9 @@ costs a try for the life of the device.`,
 		},
 	}
 	l = AddFlags(a, c)
-	c.Flags().StringVar(&module, "module", "", "look at the PKCS#11 module at `PATH`, and its tokens")
+	c.Flags().StringVar(&module, "module", "", "check the PKCS#11 module at `PATH` and its tokens")
 	c.Flags().BoolVar(&tryDefault, "try-default-pins", false,
-		"find out whether the PIN is the well-known default, at the cost of a try if it is not")
+		"test whether the device has the well-known default PIN; uses up one PIN try if it does not")
 	return c
 }
 
@@ -94,7 +94,7 @@ func reportFindings(a *cli.App, findings []Finding) error {
 		for _, f := range findings {
 			cli.Row(w, f.Verdict, f.Check, f.What)
 			if f.Fix != "" {
-				fmt.Fprintf(w, "\t\tmend: %s\n", api.OneLine(f.Fix))
+				fmt.Fprintf(w, "\t\t%s: %s\n", cli.Cell{Pipe: "mend", Terminal: "fix"}.For(w), api.OneLine(f.Fix))
 			}
 		}
 	})
@@ -119,8 +119,8 @@ func ErrorIfBroken(verdicts []Verdict) error {
 	if count == 0 {
 		return nil
 	}
-	return cli.WithHint("fix them from the top, and run it again",
-		fmt.Errorf("%d of %d findings are broken", count, len(verdicts)))
+	return cli.WithHint("fix the problems in the order listed, then run the command again",
+		fmt.Errorf("%d of %d checks failed", count, len(verdicts)))
 }
 
 // diagnose opens and checks the device. tryDefault allows a login with the default PIN.
@@ -183,7 +183,8 @@ func (s DeviceSummary) checkDKEK() Finding {
 	case hsm.NoBackup: // initialised without a DKEK, so no key can be wrapped
 		f.Verdict, f.Fix = VerdictBroken, "nodectl device init --device URI, which deletes its keys"
 		if devicekind.Named(s.Kind).SharedWithOthers { // another program has initialised the token
-			f.Verdict, f.Fix = VerdictWarning, f.Fix+"; to keep those of other programs, add initialised=yes to the URI"
+			f.Verdict = VerdictWarning
+			f.Fix += "; to preserve other programs' keys, add initialised=yes to the URI"
 		}
 	case stateHidden: // the device reveals its state only after a login
 		f.Verdict, f.Fix = VerdictUnchecked, "nodectl device info --device URI --pin-source SOURCE"
@@ -196,11 +197,11 @@ func (s DeviceSummary) CheckPINTries() Finding {
 	f := Finding{Check: "PIN tries", Verdict: VerdictOK, What: FormatCount(s.UserTries) + " left"}
 	switch s.UserTries {
 	case unknownCount:
-		f.Verdict, f.What = VerdictUnchecked, "the device does not tell"
+		f.Verdict, f.What = VerdictUnchecked, "not reported by the device"
 	case 0:
 		f.Verdict, f.What, f.Fix = VerdictBroken, "the PIN is blocked", "nodectl device pin unblock --device URI"
 	case 1, 2:
-		f.Verdict, f.Fix = VerdictWarning, "log in with the right PIN: nodectl device objects --device URI"
+		f.Verdict, f.Fix = VerdictWarning, restoreTriesHint
 	}
 	return f
 }
@@ -212,12 +213,12 @@ func (s DeviceSummary) CheckSOPINTries() Finding {
 		What: FormatCount(s.SOTries) + " left for the life of the device"}
 	switch {
 	case s.SOTries < 0:
-		f.Verdict, f.What = VerdictUnchecked, "the device does not tell"
+		f.Verdict, f.What = VerdictUnchecked, "not reported by the device"
 	case s.SOTries == 0:
-		f.Verdict, f.What, f.Fix = VerdictBroken, "the SO-PIN is blocked for good",
-			"put in a blank device, then nodectl device replace --node NODE --reason TEXT"
+		f.Verdict, f.What, f.Fix = VerdictBroken, "the SO-PIN is permanently blocked",
+			"connect a blank device, then run nodectl device replace --node NODE --reason TEXT"
 	case s.SOTries <= fewTries:
-		f.Verdict, f.Fix = VerdictWarning, "find the right SO-PIN before it is sent again, or plan for another device"
+		f.Verdict, f.Fix = VerdictWarning, "find the correct SO-PIN before you try again, or plan to replace the device"
 	}
 	return f
 }
@@ -227,11 +228,11 @@ func (s DeviceSummary) CheckSOPINTries() Finding {
 // disk, so that a later run does not lose another try.
 func (l *Local) checkDefaultPIN(ctx context.Context, token hsm.Token, serial string, try bool) Finding {
 	f := Finding{
-		Check: "default PIN", Verdict: VerdictUnchecked, What: "the check costs a try if the PIN is another one",
+		Check: "default PIN", Verdict: VerdictUnchecked, What: "this check uses up a try if the PIN is not the default",
 		Fix: "nodectl device doctor --device URI --try-default-pins",
 	}
 	if token.PINDerived {
-		return Finding{"default PIN", VerdictOK, "the PIN follows from the seal secret", ""}
+		return Finding{"default PIN", VerdictOK, "the PIN is derived from the seal secret", ""}
 	}
 	if !try {
 		return f
@@ -249,14 +250,14 @@ func (l *Local) checkDefaultPIN(ctx context.Context, token hsm.Token, serial str
 	var wrong *hsm.PINError
 	switch {
 	case err == nil:
-		f.Verdict, f.What, f.Fix = VerdictBroken, "the PIN is that of the manuals",
+		f.Verdict, f.What, f.Fix = VerdictBroken, "the device still has the well-known default PIN",
 			"nodectl device pin change --device URI"
 	case errors.As(err, &wrong):
 		f.Verdict, f.What, f.Fix = VerdictOK,
-			"the PIN is another one; the next login with the right PIN restores the try", ""
+			"the PIN is not the default; this check used up one try, which the next successful login restores", ""
 	case errors.Is(err, errSentBefore):
 		f.What, f.Fix = err.Error(),
-			"log in with the PIN that you know: nodectl device info --device URI --pin-source SOURCE"
+			"log in with the correct PIN: nodectl device info --device URI --pin-source SOURCE"
 	default:
 		f.What, f.Fix = err.Error(), l.App.HintFor(l.WithHint(err))
 	}
@@ -264,8 +265,8 @@ func (l *Local) checkDefaultPIN(ctx context.Context, token hsm.Token, serial str
 }
 
 func (s DeviceSummary) defaultSOPINFinding() Finding {
-	return Finding{"default SO-PIN", VerdictUnchecked, "a wrong guess would cost a try for the life of the device",
-		"if it may be the one of the manuals: nodectl device pin change --so --device URI"}
+	return Finding{"default SO-PIN", VerdictUnchecked, "a wrong guess would permanently use up an SO-PIN try",
+		"if the SO-PIN may still be the default, change it: nodectl device pin change --so --device URI"}
 }
 
 // checkMemory warns if the device has no free slot, or too few free bytes for the largest key. A negative count
@@ -278,7 +279,7 @@ func (s DeviceSummary) checkMemory() Finding {
 	case s.FreeSlots == 0 || (s.FreeBytes >= 0 && s.FreeBytes < rsa4096):
 		f.Verdict, f.Fix = VerdictWarning, DeviceHint(hsm.ErrFull)
 	case s.FreeSlots < 0 && s.FreeBytes < 0:
-		f.Verdict, f.What = VerdictUnchecked, "the device does not tell"
+		f.Verdict, f.What = VerdictUnchecked, "not reported by the device"
 	}
 	return f
 }
@@ -290,6 +291,7 @@ func checkEnrolment(token hsm.Token) Finding {
 		return Finding{"enrolment", VerdictOK,
 			fmt.Sprintf("keys of %s can be restored from their backup", words.Count(n, "type")), ""}
 	}
-	return Finding{"enrolment", VerdictWarning, "the device's URI names no enrolment, so no key is made there",
-		"nodectl device enroll --device URI --out FILE, then enrolment=FILE in the URI"}
+	return Finding{"enrolment", VerdictWarning,
+		"the device cannot generate keys, because its URI specifies no enrolment file",
+		"run nodectl device enroll --device URI --out FILE, then add enrolment=FILE to the URI"}
 }

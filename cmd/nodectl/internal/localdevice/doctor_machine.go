@@ -52,7 +52,8 @@ func (s HostEnv) checkDriver() Finding {
 		return Finding{"driver", VerdictOK,
 			"built with the hardware drivers (tag pkcs11): smartcard-hsm:, pkcs11: and soft:", ""}
 	}
-	return Finding{"driver", VerdictWarning, "built without the tag pkcs11: soft: devices only", hardwareBuildHint}
+	return Finding{"driver", VerdictWarning,
+		"built without the hardware drivers (tag pkcs11): supports soft: devices only", hardwareBuildHint}
 }
 
 // knownUSBTokens names the USB devices that combine a SmartCard-HSM and a reader, by vendor and product
@@ -79,7 +80,7 @@ func (s HostEnv) checkUSB() Finding {
 	}
 	if len(found) == 0 {
 		return Finding{"USB", VerdictUnchecked,
-			"no Nitrokey HSM or SmartCard-HSM token is on the bus: a card may be in another reader", "lsusb"}
+			"no Nitrokey HSM or SmartCard-HSM USB token was found; this is normal if you use a card reader", "lsusb"}
 	}
 	return Finding{"USB", VerdictOK, strings.Join(found, ", "), ""}
 }
@@ -111,10 +112,10 @@ func (s HostEnv) checkPCSCD() Finding {
 		}
 		return Finding{check, VerdictBroken, "is not installed", "apt-get install pcscd"}
 	case errors.Is(err, fs.ErrPermission):
-		return Finding{check, VerdictBroken, fmt.Sprintf("user %d may not use %s", s.Uid, socket),
-			"ls -l " + socket + "; it needs mode 0666, since polkit decides who may do what"}
+		return Finding{check, VerdictBroken, fmt.Sprintf("user %d is not permitted to access %s", s.Uid, socket),
+			"ls -l " + socket + "; the socket must have mode 0666, because polkit controls access"}
 	case errors.Is(err, syscall.ECONNREFUSED):
-		return Finding{check, VerdictBroken, "does not run, and left its socket behind",
+		return Finding{check, VerdictBroken, "is not running, and left a stale socket",
 			"systemctl restart pcscd.socket"}
 	}
 	return Finding{check, VerdictBroken, err.Error(), "systemctl restart pcscd.socket"}
@@ -125,10 +126,10 @@ func (s HostEnv) checkPCSCD() Finding {
 func (s HostEnv) checkPolkit() Finding {
 	const check, action = "polkit", "org.debian.pcsc-lite."
 	if s.Uid == 0 {
-		return Finding{check, VerdictOK, "root is not refused; the node's own user may be", ""}
+		return Finding{check, VerdictOK, "root can use pcscd; run this check as the node's user too", ""}
 	}
 	if !s.anyExists("/usr/lib/polkit-1/polkitd", "/usr/libexec/polkitd", "/usr/lib/policykit-1/polkitd") {
-		return Finding{check, VerdictOK, "is not installed, so it refuses nobody", ""}
+		return Finding{check, VerdictOK, "is not installed, so it does not restrict access to pcscd", ""}
 	}
 
 	unreadable := false
@@ -147,8 +148,8 @@ func (s HostEnv) checkPolkit() Finding {
 
 	const install = "install -m 644 docs/examples/keycustodian-pcsc.rules /etc/polkit-1/rules.d/60-keycustodian.rules"
 	if unreadable {
-		return Finding{check, VerdictUnchecked, "its rules cannot be read by this user",
-			"run it as root; where no rule is about pcscd: " + install}
+		return Finding{check, VerdictUnchecked, "the polkit rules cannot be read by this user",
+			"check the rules as root; if there is none for pcscd, run " + install}
 	}
 	return Finding{check, VerdictWarning,
 		fmt.Sprintf("is installed, and no rule lets user %d use pcscd outside a desktop session", s.Uid), install}
@@ -168,14 +169,14 @@ func (s HostEnv) anyExists(paths ...string) bool {
 func (s HostEnv) checkReaders(ctx context.Context) []Finding {
 	const check = "reader"
 	if !s.Hardware {
-		return []Finding{{check, VerdictUnchecked, "this build cannot ask pcscd", hardwareBuildHint}}
+		return []Finding{{check, VerdictUnchecked, "this build of nodectl cannot use card readers", hardwareBuildHint}}
 	}
 	readers, err := s.Readers(ctx)
 	if err != nil {
 		return []Finding{{check, VerdictBroken, err.Error(), readerHint(err)}}
 	}
 	if len(readers) == 0 {
-		return []Finding{{check, VerdictBroken, "there is none", noReaderHint}}
+		return []Finding{{check, VerdictBroken, "no card reader was found", noReaderHint}}
 	}
 	var findings []Finding
 	for _, r := range readers {
@@ -185,7 +186,7 @@ func (s HostEnv) checkReaders(ctx context.Context) []Finding {
 }
 
 const (
-	noReaderHint = "plug the token or a reader in, look for it with lsusb, then systemctl restart pcscd"
+	noReaderHint = "plug in the token or card reader, check that lsusb lists it, then run systemctl restart pcscd"
 	noCardHint   = "plug the token in, or put the card into a reader"
 )
 
@@ -193,13 +194,13 @@ func (r Reader) finding() Finding {
 	f := Finding{Check: "reader", Verdict: VerdictOK, What: r.Name + ": "}
 	switch {
 	case r.Why != "" && r.Serial != "": // identified, but in use by a node or nodectl, which is not a fault
-		f.What += "SmartCard-HSM " + r.Serial + ", which a node or nodectl uses"
+		f.What += "SmartCard-HSM " + r.Serial + ", which a node or nodectl is using"
 	case r.Why != "":
-		f.Verdict, f.What, f.Fix = VerdictWarning, f.What+r.Why, cmp.Or(r.Fix, "pull the card and put it back")
+		f.Verdict, f.What, f.Fix = VerdictWarning, f.What+r.Why, cmp.Or(r.Fix, "remove and reinsert the card")
 	case r.Card == "":
-		f.Verdict, f.What, f.Fix = VerdictWarning, f.What+"no card is in it", "put the card in"
+		f.Verdict, f.What, f.Fix = VerdictWarning, f.What+"no card is inserted", "insert the card"
 	case r.Card != SmartCardHSM:
-		f.Verdict, f.What, f.Fix = VerdictWarning, f.What+"its card is no SmartCard-HSM", "put a SmartCard-HSM in"
+		f.Verdict, f.What, f.Fix = VerdictWarning, f.What+"the card is not a SmartCard-HSM", "insert a SmartCard-HSM"
 	default:
 		f.What += "SmartCard-HSM " + r.Serial
 	}
@@ -221,8 +222,8 @@ func (s HostEnv) checkOpenSC() []Finding {
 	content, err := os.ReadFile(s.Path(path))
 	switch {
 	case err != nil && fromEnv:
-		return []Finding{{check, VerdictBroken, "OPENSC_CONF names " + path + ", which cannot be read",
-			"unset OPENSC_CONF, or name a file that is there"}}
+		return []Finding{{check, VerdictBroken, "OPENSC_CONF is set to " + path + ", which cannot be read",
+			"unset OPENSC_CONF, or set it to a readable file"}}
 	case errors.Is(err, fs.ErrNotExist):
 		return []Finding{{check, VerdictOK, "is not installed; the node does not need it", ""}}
 	case err != nil:
@@ -246,11 +247,13 @@ func (s HostEnv) checkOpenSC() []Finding {
 		}
 	}
 	if len(missing) == 0 {
-		return []Finding{{check, VerdictOK, path + " is right for one card in each slot", ""}}
+		return []Finding{{check, VerdictOK, path + " has the recommended settings", ""}}
 	}
-	return []Finding{{check, VerdictWarning, fmt.Sprintf("%s lacks %s; it matters to pkcs11-tool and its like, not to a node",
-		path, strings.Join(missing, ", ")),
-		"install -m 644 docs/examples/opensc.conf /etc/keycustodian/opensc.conf, and OPENSC_CONF=/etc/keycustodian/opensc.conf"}}
+	return []Finding{{check, VerdictWarning,
+		fmt.Sprintf("%s is missing %s; this affects tools such as pkcs11-tool, but not the node",
+			path, strings.Join(missing, ", ")),
+		"install -m 644 docs/examples/opensc.conf /etc/keycustodian/opensc.conf, " +
+			"then set OPENSC_CONF=/etc/keycustodian/opensc.conf"}}
 }
 
 // openSCSetting returns the last value of a setting, from any section of the file.

@@ -46,7 +46,8 @@ var ELFMachines = map[string]elf.Machine{
 // linker does not report why it rejects a file.
 func (s HostEnv) checkModuleFile(module string) Finding {
 	const check = "module"
-	install := "find / -name '*pkcs11*.so', and give the path as module-path; else install its maker's package"
+	install := "locate the module with find / -name '*pkcs11*.so' and set module-path in the device's URI, " +
+		"or install the vendor's package"
 	if pkcs11.IsSoftHSM(module) {
 		install = "apt-get install softhsm2; its module is /usr/lib/softhsm/libsofthsm2.so"
 	}
@@ -60,12 +61,13 @@ func (s HostEnv) checkModuleFile(module string) Finding {
 	defer file.Close()
 	library, err := elf.NewFile(file)
 	if err != nil {
-		return Finding{check, VerdictBroken, module + " is no shared library", install}
+		return Finding{check, VerdictBroken, module + " is not a shared library", install}
 	}
 	if want, known := ELFMachines[runtime.GOARCH]; known && library.Machine != want {
 		return Finding{check, VerdictBroken,
-			fmt.Sprintf("%s is for another processor (%v) than this nodectl (%s)", module, library.Machine, runtime.GOARCH),
-			"install its maker's package for " + runtime.GOARCH}
+			fmt.Sprintf("%s is built for a different architecture (%v) than this nodectl (%s)",
+				module, library.Machine, runtime.GOARCH),
+			"install the vendor's package for " + runtime.GOARCH}
 	}
 	return Finding{check, VerdictOK, module, ""}
 }
@@ -78,19 +80,20 @@ func (s HostEnv) softHSMConfig() (path, why string) {
 // checkSoftHSM checks that this user can read SoftHSM2's configuration and write to its token directory.
 func (s HostEnv) checkSoftHSM() Finding {
 	const check = "SoftHSM2"
-	const ownConfigHint = "or name a configuration of your own, whose folder of tokens is yours: export SOFTHSM2_CONF=FILE"
+	const ownConfigHint = "or use your own configuration file and token directory: export SOFTHSM2_CONF=FILE"
 	conf, why := s.softHSMConfig()
 	if hint, err := s.checkAccess(conf, configFilePerm); err != nil {
-		return Finding{check, VerdictBroken, "its configuration: " + err.Error(), hint + "; " + ownConfigHint}
+		return Finding{check, VerdictBroken, "cannot read the configuration: " + err.Error(),
+			hint + "; " + ownConfigHint}
 	}
 	content, err := os.ReadFile(s.Path(conf))
 	if err != nil {
-		return Finding{check, VerdictBroken, "its configuration: " + err.Error(), ownConfigHint}
+		return Finding{check, VerdictBroken, "cannot read the configuration: " + err.Error(), ownConfigHint}
 	}
 
 	dir := pkcs11.SoftHSMFolder(content)
 	if hint, err := s.checkAccess(dir, tokenDirPerm); err != nil {
-		return Finding{check, VerdictBroken, fmt.Sprintf("the folder of tokens that %s names: %v", conf, err),
+		return Finding{check, VerdictBroken, fmt.Sprintf("cannot use the token directory set in %s: %v", conf, err),
 			hint + "; " + ownConfigHint}
 	}
 	const write = 2 // W_OK
@@ -100,10 +103,10 @@ func (s HostEnv) checkSoftHSM() Finding {
 			"findmnt --target " + dir + ", then mount it with the option rw"}
 	}
 	if info, err := os.Stat(s.Path(dir)); err == nil && info.Mode().Perm()&0o007 != 0 {
-		return Finding{check, VerdictWarning, dir + " is open to all users, and only its PINs keep them from the keys",
+		return Finding{check, VerdictWarning, dir + " is open to all users, so only the PINs protect the keys in it",
 			"chmod o= " + dir}
 	}
-	return Finding{check, VerdictOK, fmt.Sprintf("tokens in %s, by %s, %s", dir, conf, why), ""}
+	return Finding{check, VerdictOK, fmt.Sprintf("tokens are in %s (using %s, %s)", dir, conf, why), ""}
 }
 
 // These are the permissions that the user needs for each kind of path. Each is a single rwx triplet, which
@@ -153,10 +156,11 @@ func (s HostEnv) checkAccess(path string, required fs.FileMode) (hint string, er
 	if granted&required == required {
 		return "", nil
 	}
-	err = fmt.Errorf("user %d may not use %s (mode %04o, group %d)", s.Uid, path, mode, owner.Gid)
+	err = fmt.Errorf("user %d is not permitted to access %s (mode %04o, group %d)", s.Uid, path, mode, owner.Gid)
 	groupHasAccess := (mode>>3)&required == required
 	if groupHasAccess && !slices.Contains(s.Gids, int(owner.Gid)) {
-		return fmt.Sprintf("join its group and log in again: usermod -aG \"$(stat -c %%G %s)\" USER", path), err
+		return fmt.Sprintf(
+			"add the user to the group, then log in again: usermod -aG \"$(stat -c %%G %s)\" USER", path), err
 	}
 	return "ls -ld " + path, err
 }
@@ -166,12 +170,13 @@ func (s HostEnv) checkAccess(path string, required fs.FileMode) (hint string, er
 func (s HostEnv) checkTokens(ctx context.Context, module string) []Finding {
 	const check = "token"
 	if !s.Hardware { // this binary was built without the hardware drivers
-		return []Finding{{check, VerdictUnchecked, "this build cannot ask a module", hardwareBuildHint}}
+		return []Finding{{check, VerdictUnchecked, "this build of nodectl cannot load PKCS#11 modules",
+			hardwareBuildHint}}
 	}
 	tokens, err := s.Tokens(ctx, module)
 	if err != nil {
 		return []Finding{{"module", VerdictBroken, err.Error(),
-			"see whether another program works with it: pkcs11-tool --module " + module + " --list-slots"}}
+			"test the module with another program: pkcs11-tool --module " + module + " --list-slots"}}
 	}
 	if what, hint := s.explainNoToken(module, tokens); what != "" {
 		return []Finding{{check, VerdictBroken, what, hint}}
@@ -196,24 +201,25 @@ func (s HostEnv) explainNoToken(module string, found []pkcs11.Found) (what, hint
 	case slices.ContainsFunc(found, isToken):
 		return "", ""
 	case len(found) == 0:
-		return "the module shows none", noTokenHint
+		return "the module lists no tokens", noTokenHint
 	case pkcs11.IsSoftHSM(module):
 		conf, why := s.softHSMConfig()
-		return fmt.Sprintf("none was ever initialised in the folder of %s, %s", conf, why),
-			"if there is one in another folder, " + otherTokenDirHint + "; else " + DeviceHint(pkcs11.ErrNoSerial)
+		return fmt.Sprintf("the token directory has no initialised token (using %s, %s)", conf, why),
+			"if the token is in another directory, " + otherTokenDirHint +
+				"; otherwise " + DeviceHint(pkcs11.ErrNoSerial)
 	}
-	return "none was ever initialised", DeviceHint(pkcs11.ErrNoSerial)
+	return "the module has no initialised token", DeviceHint(pkcs11.ErrNoSerial)
 }
 
-const noTokenHint = "plug it in; if its module uses card readers: nodectl device doctor"
+const noTokenHint = "plug in the token; if its module uses card readers, check them with nodectl device doctor"
 
 func checkToken(t pkcs11.Found) Finding {
 	f := Finding{"token", VerdictOK,
 		fmt.Sprintf("%q, serial %s, PIN %s, SO-PIN %s", t.Token, t.Serial, t.PIN, t.SOPIN), ""}
 	switch {
 	case t.Why != "":
-		f.Verdict, f.What, f.Fix = VerdictWarning, fmt.Sprintf("that in slot %d does not answer: %s", t.Slot, t.Why),
-			"pull it, and put it back"
+		f.Verdict, f.What, f.Fix = VerdictWarning,
+			fmt.Sprintf("the token in slot %d does not respond: %s", t.Slot, t.Why), "unplug and reconnect the token"
 	case t.WrapsNothing: // the token has no supported mechanism for wrapping keys
 		f.Verdict, f.What, f.Fix = VerdictWarning,
 			fmt.Sprintf("%q, serial %s: %v", t.Token, t.Serial, hsm.ErrWrapsNothing),
@@ -225,7 +231,7 @@ func checkToken(t pkcs11.Found) Finding {
 	case t.PIN == pkcs11.PINMissing:
 		f.Verdict, f.Fix = VerdictWarning, DeviceHint(hsm.ErrNotInitialised)
 	case t.PIN == pkcs11.PINLow || t.PIN == pkcs11.PINLast:
-		f.Verdict, f.Fix = VerdictWarning, "log in with the right PIN: nodectl device objects --device URI"
+		f.Verdict, f.Fix = VerdictWarning, restoreTriesHint
 	}
 	return f
 }

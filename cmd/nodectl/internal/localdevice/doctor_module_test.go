@@ -78,11 +78,12 @@ func TestIllModules(t *testing.T) {
 		v         localdevice.Verdict
 		what, fix string
 	}{
-		"no tag":     {func(p *patient) { p.Hardware = false }, "token", localdevice.VerdictUnchecked, "cannot ask", "make build-hardware"},
-		"no module":  {func(p *patient) { p.remove(testModule) }, "module", localdevice.VerdictBroken, "does not exist", "apt-get install softhsm2"},
-		"no library": {func(p *patient) { p.write(testModule, "text") }, "module", localdevice.VerdictBroken, "no shared library", "apt-get install softhsm2"},
+		"no tag":    {func(p *patient) { p.Hardware = false }, "token", localdevice.VerdictUnchecked, "cannot load", "make build-hardware"},
+		"no module": {func(p *patient) { p.remove(testModule) }, "module", localdevice.VerdictBroken, "does not exist", "apt-get install softhsm2"},
+		"no library": {func(p *patient) { p.write(testModule, "text") }, "module", localdevice.VerdictBroken,
+			"not a shared library", "apt-get install softhsm2"},
 		"another processor": {func(p *patient) { p.write(testModule, header(elf.EM_S390)) }, "module", localdevice.VerdictBroken,
-			"another processor (EM_S390)", runtime.GOARCH},
+			"different architecture (EM_S390)", runtime.GOARCH},
 		"it does not begin": {func(p *patient) {
 			p.Tokens = func(context.Context, string) ([]pkcs11.Found, error) { return nil, pkcs11.ErrModule }
 		}, "module", localdevice.VerdictBroken, "does not work", "pkcs11-tool --module"},
@@ -93,26 +94,26 @@ func TestIllModules(t *testing.T) {
 		"no folder of tokens": {func(p *patient) { p.remove("/var/lib/softhsm/tokens") }, "SoftHSM2",
 			localdevice.VerdictBroken, "tokens does not exist", "mkdir -m 700 /var/lib/softhsm/tokens"},
 		"not in its group": {func(p *patient) { p.Gids = nil }, "SoftHSM2", localdevice.VerdictBroken,
-			"may not use /var/lib/softhsm/tokens (mode 0770", "usermod -aG"},
+			"not permitted to access /var/lib/softhsm/tokens (mode 0770", "usermod -aG"},
 		"a folder for its owner": {func(p *patient) { p.own("/var/lib/softhsm/tokens", 0o700) }, "SoftHSM2", localdevice.VerdictBroken, "mode 0700", "ls -ld"},
 		"a folder for everybody": {func(p *patient) { p.own("/var/lib/softhsm/tokens", 0o777) },
 			"SoftHSM2", localdevice.VerdictWarning, "open to all users", "chmod o="},
-		"no token": {func(p *patient) { p.shows() }, "token", localdevice.VerdictBroken, "shows none", "plug it in"},
+		"no token": {func(p *patient) { p.shows() }, "token", localdevice.VerdictBroken, "lists no tokens", "plug in the token"},
 		"a new token": {func(p *patient) { p.shows(pkcs11.Found{PIN: pkcs11.PINMissing}) }, "token", localdevice.VerdictBroken,
-			"none was ever initialised", "softhsm2-util --init-token"},
+			"no initialised token", "softhsm2-util --init-token"},
 		"a token in another folder": {func(p *patient) { p.shows(pkcs11.Found{PIN: pkcs11.PINMissing}) }, "token", localdevice.VerdictBroken,
 			"/etc/softhsm/softhsm2.conf, as SOFTHSM2_CONF is not set", "export SOFTHSM2_CONF=FILE"},
 		"a token without a PIN": {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINMissing }), "token", localdevice.VerdictWarning,
 			"PIN not set", "device init"},
 		"a wrong PIN": {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLow }), "token", localdevice.VerdictWarning,
-			"wrong last time", "the right PIN"},
+			"wrong last time", "the correct PIN"},
 		"the last try": {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLast }), "token", localdevice.VerdictWarning,
-			"one try left", "the right PIN"},
+			"one try left", "the correct PIN"},
 		"a locked PIN": {token(func(f *pkcs11.Found) { f.PIN = pkcs11.PINLocked }), "token", localdevice.VerdictWarning, "PIN locked", "pin unblock"},
 		"a locked SO-PIN": {token(func(f *pkcs11.Found) { f.SOPIN = pkcs11.PINLocked }), "token", localdevice.VerdictWarning,
 			"SO-PIN locked", "blank one"},
 		"a token that is ill": {token(func(f *pkcs11.Found) { f.Why = "CKR_DEVICE_ERROR" }), "token", localdevice.VerdictWarning,
-			"CKR_DEVICE_ERROR", "pull it"},
+			"CKR_DEVICE_ERROR", "unplug and reconnect"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := withModule(t)

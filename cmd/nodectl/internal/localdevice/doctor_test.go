@@ -139,7 +139,7 @@ func TestIllMachines(t *testing.T) {
 		v         localdevice.Verdict
 		what, fix string
 	}{
-		"no tag":   {func(p *patient) { p.Hardware = false }, "driver", localdevice.VerdictWarning, "without the tag pkcs11", "make build-hardware"},
+		"no tag":   {func(p *patient) { p.Hardware = false }, "driver", localdevice.VerdictWarning, "without the hardware drivers", "make build-hardware"},
 		"no token": {func(p *patient) { p.remove("/sys") }, "USB", localdevice.VerdictUnchecked, "no Nitrokey HSM", "lsusb"},
 		"another token": {func(p *patient) { p.write("/sys/bus/usb/devices/1-2/idProduct", "0001\n") },
 			"USB", localdevice.VerdictUnchecked, "no Nitrokey HSM", "lsusb"},
@@ -148,7 +148,7 @@ func TestIllMachines(t *testing.T) {
 			"systemctl enable --now pcscd.socket"},
 		"pcscd not installed": {func(p *patient) { p.remove("/run"); p.remove("/usr/sbin") },
 			"pcscd", localdevice.VerdictBroken, "is not installed", "apt-get install pcscd"},
-		"pcscd dead": {dead, "pcscd", localdevice.VerdictBroken, "left its socket behind", "systemctl restart pcscd.socket"},
+		"pcscd dead": {dead, "pcscd", localdevice.VerdictBroken, "stale socket", "systemctl restart pcscd.socket"},
 		"pcscd elsewhere": {func(p *patient) { p.env("PCSCLITE_CSOCK_NAME", "/none/comm") },
 			"pcscd", localdevice.VerdictBroken, "no /none/comm", "systemctl"},
 		"no polkit rule": {func(p *patient) { p.remove("/etc/polkit-1") }, "polkit",
@@ -156,23 +156,23 @@ func TestIllMachines(t *testing.T) {
 		"no polkit": {func(p *patient) { p.remove("/etc/polkit-1"); p.remove("/usr/lib/polkit-1") },
 			"polkit", localdevice.VerdictOK, "is not installed", ""},
 		"root":            {func(p *patient) { p.remove("/etc/polkit-1"); p.Uid = 0 }, "polkit", localdevice.VerdictOK, "root", ""},
-		"no reader":       {readers(), "reader", localdevice.VerdictBroken, "there is none", "lsusb"},
-		"an empty reader": {readers(localdevice.Reader{Name: "R"}), "reader", localdevice.VerdictWarning, "no card", "put the card in"},
+		"no reader":       {readers(), "reader", localdevice.VerdictBroken, "no card reader was found", "lsusb"},
+		"an empty reader": {readers(localdevice.Reader{Name: "R"}), "reader", localdevice.VerdictWarning, "no card", "insert the card"},
 		"another card": {readers(localdevice.Reader{Name: "R", Card: "other"}), "reader",
-			localdevice.VerdictWarning, "no SmartCard-HSM", "put a SmartCard-HSM in"},
+			localdevice.VerdictWarning, "not a SmartCard-HSM", "insert a SmartCard-HSM"},
 		"a card that is taken": {readers(localdevice.DescribeReader(pcsc.Reader{
 			Name: "R", Occupied: true, ATR: []byte("THSM1"), Err: &pcsc.Error{Op: "connect", Reader: "R", Code: 0x8010000B},
 		})), "reader", localdevice.VerdictWarning, "in use by another process (8010000B)", "end the other program"},
 		"a card that is silent": {readers(localdevice.DescribeReader(pcsc.Reader{Name: "R", Occupied: true, Err: pcsc.ErrSilent})),
-			"reader", localdevice.VerdictWarning, "does not answer", "pull the card"},
+			"reader", localdevice.VerdictWarning, "does not answer", "reinsert the card"},
 		"a card of no such kind": {readers(localdevice.DescribeReader(pcsc.Reader{Name: "R", Occupied: true, Err: hsm.ErrUnsupported})),
-			"reader", localdevice.VerdictWarning, "no SmartCard-HSM", "put a SmartCard-HSM in"},
+			"reader", localdevice.VerdictWarning, "not a SmartCard-HSM", "insert a SmartCard-HSM"},
 		"OpenSC as it comes": {func(p *patient) { p.write("/etc/opensc/opensc.conf", "app default {\n # max_virtual_slots = 64;\n}\n") }, "OpenSC",
-			localdevice.VerdictWarning, "lacks max_virtual_slots = 64, slots_per_card = 1, use_pin_caching = false, lock_login = true",
+			localdevice.VerdictWarning, "is missing max_virtual_slots = 64, slots_per_card = 1, use_pin_caching = false, lock_login = true",
 			"docs/examples/opensc.conf"},
 		"no OpenSC": {func(p *patient) { p.remove("/etc/opensc") }, "OpenSC", localdevice.VerdictOK, "is not installed", ""},
 		"OPENSC_CONF to where nothing is": {func(p *patient) { p.env("OPENSC_CONF", "/none") },
-			"OpenSC", localdevice.VerdictBroken, "names /none", "unset OPENSC_CONF"},
+			"OpenSC", localdevice.VerdictBroken, "is set to /none", "unset OPENSC_CONF"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := healthy(t)
@@ -287,7 +287,7 @@ func TestDoctorAndPINs(t *testing.T) {
 	for range 2 {
 		findings, _, _ = p.examined("--device", uri, "--try-default-pins")
 		if f := findings["default PIN"]; f.Verdict != localdevice.VerdictUnchecked ||
-			!strings.Contains(f.What, "too few tries") || !strings.Contains(f.Fix, "right PIN") {
+			!strings.Contains(f.What, "too few tries") || !strings.Contains(f.Fix, "correct PIN") {
 			t.Errorf("%+v", f)
 		}
 	}
@@ -332,7 +332,7 @@ func TestDoctorAndDevices(t *testing.T) {
 	change(func(hsm.Device) {
 		findings, code, _ = p.examined("--device", uri)
 		if f := findings["device"]; f.Verdict != localdevice.VerdictUnchecked || !strings.Contains(f.What, "in use") ||
-			!strings.Contains(f.Fix, "ask the node") || code != 0 {
+			!strings.Contains(f.Fix, "query the node") || code != 0 {
 			t.Errorf("%+v, exit code %d", f, code)
 		}
 	})

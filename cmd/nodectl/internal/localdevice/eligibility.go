@@ -50,12 +50,13 @@ func (s *DeviceSummary) probeEligibility(ctx context.Context, token hsm.Token) {
 	case errors.Is(err, hsm.ErrWrapsNothing):
 		s.Member, s.MemberWhy = ineligible, hsm.ErrWrapsNothing.Error()
 		if errors.As(err, &deviceErr) && deviceErr.Detail != "" {
-			s.MemberWhy = deviceErr.Detail + "; the keys on it can be used, but it can make none for a cluster"
+			s.MemberWhy = deviceErr.Detail +
+				"; the keys on it can be used, but it cannot generate keys for a cluster"
 		}
 	case errors.Is(err, hsm.ErrUnsupported) && errors.As(err, &deviceErr): // Detail lists the unsupported types
 		s.Member, s.MemberWhy = partlyEligible, deviceErr.Detail
 	case errors.Is(err, hsm.ErrNotLoggedIn):
-		s.Member, s.MemberWhy = eligibilityUnknown, "only its user can find out"
+		s.Member, s.MemberWhy = eligibilityUnknown, "the test requires the PIN"
 	default:
 		s.Member, s.MemberWhy = eligibilityUnknown, err.Error()
 	}
@@ -76,24 +77,26 @@ func (s DeviceSummary) checkEligibility(types []hsm.KeyType) Finding {
 	// separately, because a software device refuses them: their arithmetic is not constant-time.
 	isGeneric := func(t hsm.KeyType) bool { return keytype.ByName(t).Generic }
 	common := len(slices.DeleteFunc(slices.Clone(types), isGeneric))
-	f := Finding{Check: "member", Verdict: VerdictOK, What: "it can be a member's device, and makes and wraps keys of "}
+	f := Finding{Check: "member", Verdict: VerdictOK,
+		What: "the token can be a member's device, and can generate and wrap keys of "}
 	f.What += words.Count(common, "type")
 	if generic := len(types) - common; generic > 0 {
-		f.What += fmt.Sprintf(", plus %d that a software device refuses", generic)
+		f.What += fmt.Sprintf(", plus %d that software devices do not support", generic)
 	}
 	switch {
 	case s.Member == ineligible:
-		f.Verdict, f.What, f.Fix = VerdictBroken, "it cannot be a member's device: "+s.MemberWhy,
+		f.Verdict, f.What, f.Fix = VerdictBroken, "the token cannot be a member's device: "+s.MemberWhy,
 			DeviceHint(hsm.ErrWrapsNothing)
 	case s.Member == partlyEligible:
-		f.Verdict, f.What = VerdictWarning, "it can be a member's device for some key types only: "+s.MemberWhy
+		f.Verdict, f.What = VerdictWarning, "the token can be a member's device for some key types only: "+s.MemberWhy
 		f.Fix = "use another token if the cluster needs the other key types"
 	case s.Member != eligible:
 		f.Verdict = VerdictUnchecked
-		f.What = "it is unknown whether it can be a member's device: " + s.MemberWhy
+		f.What = "cannot determine whether the token can be a member's device: " + s.MemberWhy
 		f.Fix = "nodectl device info --device URI --pin-source SOURCE"
 	case len(types) == 0: // "nodectl device enroll" recorded no restorable type
-		f.Verdict, f.What, f.Fix = VerdictBroken, "it makes no keys that could be restored", "take another token"
+		f.Verdict, f.What, f.Fix = VerdictBroken, "the token cannot back up and restore any key type",
+			"use another token"
 	}
 	return f
 }
@@ -113,6 +116,6 @@ func (s DeviceSummary) CheckUsable() error {
 // protectionFinding reports that a token's protection of its keys was not checked. That check needs a
 // login, and "nodectl device doctor" sends no PIN to a token.
 func protectionFinding() Finding {
-	return Finding{"protection", VerdictUnchecked, "only its user can check that the token protects the keys on it",
+	return Finding{"protection", VerdictUnchecked, "the PIN is required to check that the token protects its keys",
 		"nodectl device info --device URI --pin-source SOURCE"}
 }

@@ -32,17 +32,17 @@ func EmulateCommand(a *cli.App) *cobra.Command {
 		Use: "emulate", Short: "plug an emulated SmartCard-HSM into a virtual reader, for tests", Args: cobra.NoArgs,
 		Long: `Runs a SmartCard-HSM in software and plugs it into a virtual reader. pcscd, OpenSC
 and smartcard-hsm: URIs then use it like a real card. The reader is vsmartcard's
-vpcd (Debian: vsmartcard-vpcd). The card connects to it, on port 35963 for the
-first reader and 35964 for the second, and again whenever the connection ends.
-Runs until SIGTERM or an interrupt, which removes the card.
+vpcd (Debian: vsmartcard-vpcd), which listens on port 35963 for the first reader
+and 35964 for the second. The card reconnects whenever the connection is lost.
+The command runs until SIGTERM or an interrupt, which removes the card.
 
-It is for tests and development, and no safe place for keys: they are in this
-process, and with --dir in a folder together with the secret that opens them. vpcd
-listens on all interfaces and lets everybody connect: run both in a network
-namespace, or behind a firewall.
+Use the card only for tests and development, because it does not protect its keys.
+They are in this process's memory, and --dir stores them next to the secret that
+decrypts them. vpcd accepts connections from anyone on all interfaces, so run both
+programs in a network namespace or behind a firewall.
 
-The folder of a new card has test-root.cvc, a root certificate with which to try
-nodectl key attest. Its private key is public, so it proves nothing.`,
+A new card's directory contains test-root.cvc, a root certificate for trying out
+nodectl key attest. Its private key is public, so the attestation proves nothing.`,
 		Example: `  nodectl device emulate
   nodectl device emulate --dir card-2 --port 35964`,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -54,7 +54,7 @@ nodectl key attest. Its private key is public, so it proves nothing.`,
 				return err
 			}
 			defer card.Close()
-			a.Infof("an emulated card, for tests and development: it is no safe place for keys")
+			a.Infof("this emulated card is for tests and development only: do not store real keys on it")
 			shown := map[string]string{"serial": card.Serial(), "dir": dir}
 			if err := a.PrintResult(shown, func(w io.Writer) { cli.Row(w, card.Serial()) }); err != nil {
 				return err
@@ -62,9 +62,9 @@ nodectl key attest. Its private key is public, so it proves nothing.`,
 			return serveCard(ctx, a, card, net.JoinHostPort(host, strconv.Itoa(int(port))))
 		},
 	}
-	c.Flags().StringVar(&dir, "dir", "", "`FOLDER` that keeps the card; without it the card ends with this process")
+	c.Flags().StringVar(&dir, "dir", "", "store the card in `DIR`; by default it is lost when this command exits")
 	cli.DurationVar(c.Flags(), &latency, "takes", 0,
-		"`TIME` that a key operation takes; real cards need 20ms to 40ms for a signature")
+		"simulated `TIME` per key operation; real cards need 20ms to 40ms for a signature")
 	c.Flags().StringVar(&host, "host", "127.0.0.1", "`HOST` of the virtual reader")
 	c.Flags().Uint16Var(&port, "port", 35963, "`PORT` of the virtual reader")
 	return c
@@ -74,7 +74,7 @@ nodectl key attest. Its private key is public, so it proves nothing.`,
 // the simulated duration of a key operation.
 func openEmulatedCard(dir string, latency time.Duration) (*applet.Card, error) {
 	if latency < 0 || latency > time.Minute {
-		return nil, cli.UsageErrorf("--takes %v: want 0s to 1m", latency)
+		return nil, cli.UsageErrorf("--takes must be between 0s and 1m, got %v", latency)
 	}
 	options := applet.Options{Dir: dir, UseTime: latency}
 	if dir == "" {
@@ -89,10 +89,10 @@ func openEmulatedCard(dir string, latency time.Duration) (*applet.Card, error) {
 			"correct that file, or delete it; docs/tasks/smartcard-hsm.md#emulate-a-card shows its fields", pathErr)
 	case errors.Is(err, hsm.ErrInUse):
 		return nil, cli.WithHint(
-			"a card is in one reader at a time: end the other nodectl device emulate, or name another folder",
+			"stop the other nodectl device emulate process that uses this card, or pass a different --dir",
 			fmt.Errorf("%s: %w", dir, err))
 	case errors.Is(err, hsm.ErrStorage):
-		return nil, cli.WithHint("name a folder that nodectl device emulate made, or one that does not exist yet",
+		return nil, cli.WithHint("set --dir to a directory that nodectl device emulate created, or to a new path",
 			fmt.Errorf("%s: %w", dir, err))
 	}
 	return card, err
@@ -107,7 +107,7 @@ func serveCard(ctx context.Context, a *cli.App, card *applet.Card, reader string
 	for {
 		conn, err := new(net.Dialer).DialContext(ctx, "tcp", reader)
 		if err == nil {
-			line.Show("in the reader at " + reader)
+			line.Show("the card is in the reader at " + reader)
 			err = card.Serve(ctx, conn)
 		}
 		switch {
@@ -116,9 +116,10 @@ func serveCard(ctx context.Context, a *cli.App, card *applet.Card, reader string
 		case ctx.Err() != nil:
 			return nil
 		case err != nil:
-			line.Show(fmt.Sprintf("no reader, trying again: is pcscd running, with vsmartcard-vpcd? %v", err))
+			line.Show(fmt.Sprintf(
+				"cannot reach the virtual reader, retrying (is pcscd running with vsmartcard-vpcd?): %v", err))
 		default:
-			line.Show("the reader at " + reader + " closed the connection: connecting again")
+			line.Show("the reader at " + reader + " closed the connection, reconnecting")
 		}
 		_ = retry.Sleep(ctx, redialDelay) // if ctx is done, the next iteration returns
 	}

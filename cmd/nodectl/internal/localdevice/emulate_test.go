@@ -84,7 +84,7 @@ func TestEmulate(t *testing.T) {
 		inserted(t, reader)
 		var second bytes.Buffer
 		if code := run(t.Context(), []string{"device", "emulate", "--dir", dir}, cli.Streams{In: strings.NewReader(""), Out: &second, Err: &second},
-			func(string) string { return "" }); code != 1 || !strings.Contains(second.String(), "one reader at a time") {
+			func(string) string { return "" }); code != 1 || !strings.Contains(second.String(), "stop the other nodectl device emulate") {
 			t.Errorf("a second one ended with %d: %s", code, &second)
 		}
 		cancel()
@@ -94,7 +94,7 @@ func TestEmulate(t *testing.T) {
 		_, serial, _ := strings.Cut(said.String(), `"serial": "`)
 		serial, _, _ = strings.Cut(serial, `"`)
 		serials = append(serials, serial)
-		if !strings.Contains(said.String(), "no safe place for keys") || !strings.Contains(said.String(), "closed the connection") {
+		if !strings.Contains(said.String(), "do not store real keys") || !strings.Contains(said.String(), "closed the connection") {
 			t.Errorf("it said %s", said)
 		}
 	}
@@ -142,7 +142,7 @@ func TestEmulateRefuses(t *testing.T) {
 	}{
 		{`{"firmwar": "3.2"}`, "0s", 1, "hint: correct that file"},
 		{`{"firmware": "x"}`, "0s", 1, "hint: correct that file"},
-		{`{}`, "2m", 2, "want 0s to 1m"},
+		{`{}`, "2m", 2, "must be between 0s and 1m"},
 	} {
 		dir := t.TempDir()
 		if err := os.WriteFile(dir+"/quirks.json", []byte(c.quirks), 0o600); err != nil {

@@ -45,29 +45,31 @@ func EnrollCommand(a *cli.App) *cobra.Command {
 	var e enrollCmd
 	c := &cobra.Command{
 		Use:   "enroll --device URI --out FILE",
-		Short: "find out which types of key a device can restore", Args: cobra.NoArgs,
-		Long: `Tests each type of key in a free slot: makes a key, uses it, wraps and deletes it,
-unwraps it, uses it again under its old public key, and deletes it. Some devices
-have reported RSA keys as imported that were not there. Writes to FILE which types
-could be restored. A smartcard-hsm: URI names the file with enrolment=FILE; a
-device makes no keys of other types, and none without the file. A pkcs11: device
-needs no file, but obeys one that it is given. The file counts only for this
-serial and this firmware.
+		Short: "test which key types a device can back up and restore", Args: cobra.NoArgs,
+		Long: `Tests which key types a device can back up and restore, and writes the result to
+FILE. Add enrolment=FILE to the device's URI afterwards: the device then generates
+only the types that passed. A smartcard-hsm: device generates no keys without the
+file. For a pkcs11: device, the file is optional. It is valid only for this serial
+number and firmware version.
 
-It takes minutes on a real device, mostly for RSA; --types tries fewer. It leaves
-nothing behind: if it is killed, the next run removes what it made.
+For each type, the command generates a key in a free slot, uses it, wraps it and
+deletes it. It then restores the key, tests it and deletes it again. This is needed
+because some devices have reported success for RSA keys that they did not import.
+The test takes minutes on real hardware, mostly for RSA; use --types to test fewer
+types. If the command is killed, the next run removes its test keys.
 
-The device must have a DKEK. The device of a member has one: stop its node first. With
---scratch, a device that is blank or fresh from device init gets a DKEK that nobody
-keeps. That DKEK stays until nodectl dkek create or device replace initialises the
-device again. Make no keys under it, as none can be restored. On an empty card that it
-gave such a DKEK, the command also tests whether the PIN alone is enough to extract
-keys: it clears the DKEK, imports another, and wraps a key. If that works, the status
-of the card's cluster shows it as a weakness.
+The device must have a DKEK (device key encryption key). A member's device already has
+one, but you must stop its node first. For a blank or newly initialised device, pass
+--scratch to load a throw-away DKEK. It remains until nodectl dkek create or device
+replace reinitialises the device. Do not create keys under it: they cannot be restored.
 
-With --report, the command also tries what this project could not verify without
-hardware, which takes about twice as long. It needs --scratch and a device without
-a DKEK and without keys. The report is written even if the enrolment fails. It has
+After loading a throw-away DKEK into an empty card, the command also tests whether the
+PIN alone is enough to extract keys: it clears the DKEK, imports another, and wraps a
+key. If that works, the status of the card's cluster shows it as a weakness.
+
+With --report, the command also tests behaviour that the developers could not verify
+without hardware, which takes about twice as long. This requires --scratch and a device
+with no DKEK and no keys. The report is written even if the enrolment fails. It has
 no secret, serial number, label or path, so you can paste it into a bug report.`,
 		Example: `  nodectl device enroll --device smartcard-hsm:serial=DENK0100000 --out /etc/keycustodian/enrolment.json --scratch
   nodectl device enroll --config /etc/keycustodian/config.yaml --out enrolment.json --types rsa-2048,ecdsa-p256,aes-256
@@ -82,15 +84,14 @@ no secret, serial number, label or path, so you can paste it into a bug report.`
 	e.Local = AddFlags(a, c).WithPINFlags(c)
 	e.forEnrolment = true
 	e.options = hsm.InitOptions{Shares: 1}
-	c.Flags().StringVar(&e.recordPath, "out", "", "`FILE` that is written")
+	c.Flags().StringVar(&e.recordPath, "out", "", "write the enrolment record to `FILE`")
 	c.Flags().StringSliceVar(&e.typeNames, "types", nil,
-		"`TYPES` to try, with commas; by default all that the device may have")
-	c.Flags().BoolVar(&e.scratch, "scratch", false, "give a device without a DKEK a throw-away one")
+		"comma-separated key `TYPES` to test; by default all that the device may support")
+	c.Flags().BoolVar(&e.scratch, "scratch", false, "load a throw-away DKEK for the test if the device has no DKEK")
 	c.Flags().StringVar(&e.soPINSource, "so-pin-source", "",
-		"the SO-PIN of a device that --scratch initialises, "+cli.SourceHelp+"; by default that of the URI, "+
-			"else prompt")
+		"the SO-PIN of a device that --scratch initialises, "+pinSourceHelp)
 	c.Flags().StringVar(&e.reportFile, "report", "",
-		"also try what is unverified on hardware, and write a report without serial numbers to `FILE`")
+		"run additional hardware tests, and write a report without serial numbers to `FILE`")
 	c.MarkFlagRequired("out")
 	cli.MarkOutputFlags(c, "out", "report")
 	return c
@@ -135,9 +136,9 @@ func (e *enrollCmd) enrol(ctx context.Context, wanted []hsm.KeyType) error {
 		return e.WithHint(err)
 	}
 	if len(record.Types()) == 0 {
-		hint := "a cluster cannot keep keys in this device: take another one"
+		hint := "use another device: a cluster cannot store keys in this one"
 		if len(e.typeNames) > 0 {
-			hint = "leave --types out, which tests all types that the device may support"
+			hint = "omit --types to test all types that the device may support"
 		}
 		return cli.WithHint(hint, e.noneRestoredError(record))
 	}
@@ -163,7 +164,7 @@ func (e *enrollCmd) save(record enrol.Record) error {
 	if err != nil {
 		path = e.recordPath
 	}
-	e.App.Infof("%d of %d types can be restored: name the file in the device's URI, enrolment=%s",
+	e.App.Infof("%d of %d key types can be restored; to use them, add enrolment=%s to the device's URI",
 		len(record.Types()), len(record.Results), path)
 	return e.App.PrintResult(record, func(w io.Writer) {
 		cli.Header(w, "TYPE", cli.Column{Name: "COMES BACK", TerminalName: "RESTORABLE"}, "FAILED AT", "WHY")
@@ -293,8 +294,8 @@ func (e *enrollCmd) checkEmpty(ctx context.Context, token hsm.Token, info hsm.In
 		return nil
 	}
 	return cli.WithHint(
-		"delete it with its program; or delete everything there first: nodectl device init --device URI",
-		fmt.Errorf("%s %s is not initialised for the test: it holds in slot %d an object of another program (%s %q)",
+		"delete the object with the program that created it, or erase the device: nodectl device init --device URI",
+		fmt.Errorf("cannot initialise %s %s for the test: slot %d holds an object of another program (%s %q)",
 			info.Kind, info.Serial, objects[0].Slot, objects[0].Type, objects[0].Label))
 }
 
@@ -304,15 +305,15 @@ func (e *enrollCmd) checkCanEnrol(ctx context.Context, token hsm.Token, info hsm
 		return e.WithHint(err)
 	}
 	if (info.State == hsm.Blank || info.State == hsm.SharesMissing) && !e.scratch {
-		return cli.WithHint("give --scratch for a throw-away one; if the device will get a member's DKEK "+
-			"anyway, enrol it after that, while its node is stopped",
-			fmt.Errorf("%s %s has no DKEK, so it wraps nothing: it cannot be enrolled", info.Kind, info.Serial))
+		return cli.WithHint("pass --scratch to load a throw-away DKEK, "+
+			"or wait until the device has the cluster's DKEK and enrol it while its node is stopped",
+			fmt.Errorf("cannot enrol %s %s: the device has no DKEK, so it cannot wrap keys", info.Kind, info.Serial))
 	}
 	if info.State == hsm.NoBackup { // initialised without a DKEK, so it cannot wrap keys
 		return e.WithHint(&hsm.Error{Op: "enrol", Device: info.Kind + " " + info.Serial, Err: hsm.ErrNoBackup})
 	}
 	if info.State == hsm.Ready && e.scratch { // the DKEK may be left over from an interrupted run
-		e.App.Infof("%s %s has a DKEK and keeps it: it is enrolled with that one", info.Kind, info.Serial)
+		e.App.Infof("%s %s already has a DKEK, so the test uses it and --scratch has no effect", info.Kind, info.Serial)
 	}
 	return nil
 }
@@ -332,7 +333,7 @@ func (e *enrollCmd) ensureDKEK(ctx context.Context, token hsm.Token) error {
 		return nil
 	}
 	if e.reportFile != "" && status.Missing < status.Shares {
-		return fmt.Errorf("the device has some shares of a DKEK: %w", enrol.ErrNotScratch)
+		return fmt.Errorf("the device has a partly loaded DKEK: %w", enrol.ErrNotScratch)
 	}
 
 	e.scratchDKEK = secret.New(hsm.ShareSize)
@@ -345,7 +346,8 @@ func (e *enrollCmd) ensureDKEK(ctx context.Context, token hsm.Token) error {
 			return e.WithHint(err)
 		}
 	}
-	e.App.Infof("the device has a throw-away DKEK now: make no keys under it; nodectl dkek create, dkek import or device replace initialises it again")
+	e.App.Infof("the device now has a throw-away DKEK: do not create keys on it " +
+		"until nodectl dkek create, dkek import or device replace has reinitialised it")
 	return nil
 }
 
@@ -356,7 +358,7 @@ func (e *enrollCmd) probe(ctx context.Context, token hsm.Token, types []hsm.KeyT
 		return enrol.Record{}, err
 	}
 	if err := enrol.KnowsFirmware(before); err != nil {
-		return enrol.Record{}, cli.WithHint("use a device of which nodectl device info shows a firmware", err)
+		return enrol.Record{}, cli.WithHint("use a device for which nodectl device info shows a firmware version", err)
 	}
 
 	line := e.App.ProgressLine()
@@ -366,7 +368,7 @@ func (e *enrollCmd) probe(ctx context.Context, token hsm.Token, types []hsm.KeyT
 		if s == enrol.Generating {
 			tried++
 		}
-		text := fmt.Sprintf("trying %s, %d of %d", t, tried, len(types))
+		text := fmt.Sprintf("testing %s, %d of %d", t, tried, len(types))
 		if line.Terminal {
 			text += ": " + string(s)
 		}
@@ -387,7 +389,7 @@ func (e *enrollCmd) testPINExport(ctx context.Context, token hsm.Token, record *
 	if !devicekind.Named(record.Kind).MayClearDKEK {
 		return nil
 	}
-	whyUntested := "that needs --scratch and an empty card without a DKEK"
+	whyUntested := "the test requires --scratch and an empty card without a DKEK"
 	if e.scratchDKEK != nil {
 		var err error
 		types := record.Types() // the restorable types; the caller has checked that there is at least one
@@ -408,11 +410,13 @@ func (e *enrollCmd) testPINExport(ctx context.Context, token hsm.Token, record *
 	}
 	switch record.PINExport {
 	case enrol.ExportPossible:
-		e.App.Infof("weakness: %s: it clears its DKEK, takes another, and wraps its keys under that", record.Weakness())
+		e.App.Infof("weakness: %s: anyone with the card and its PIN can replace the DKEK with their own, "+
+			"then export and decrypt the keys", record.Weakness())
 	case enrol.ExportRefused:
-		e.App.Infof("the card refuses to clear its DKEK, so the PIN alone takes no key out in that way")
+		e.App.Infof("the card refuses to clear its DKEK, so someone with only the PIN " +
+			"cannot extract keys by replacing the DKEK")
 	default:
-		e.App.Infof("not tried whether the PIN alone takes keys out of the card: %s", whyUntested)
+		e.App.Infof("did not test whether the PIN alone is enough to extract keys from the card: %s", whyUntested)
 	}
 	return nil
 }

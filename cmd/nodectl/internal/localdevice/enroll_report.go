@@ -19,11 +19,12 @@ import (
 // fails, unless the device was refused because it is not empty.
 func (e *enrollCmd) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) error {
 	if !e.scratch || !e.IsSpecified() {
-		return cli.UsageErrorf("--report needs --device URI and --scratch: it tests an empty device under a throw-away DKEK")
+		return cli.UsageErrorf(
+			"--report requires --device URI and --scratch, because it tests an empty device with a throw-away DKEK")
 	}
 	out, _ := filepath.Abs(e.recordPath)
 	if report, _ := filepath.Abs(e.reportFile); report == out {
-		return cli.UsageErrorf("--report and --out name the same file")
+		return cli.UsageErrorf("--report and --out must be different files")
 	}
 	if err := cli.CheckWritable(e.reportFile); err != nil {
 		return err
@@ -32,8 +33,8 @@ func (e *enrollCmd) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) e
 	tracedCtx := e.report.Observe(ctx) // records the status of each card command in the report
 	enrolErr := e.enrol(tracedCtx, wanted)
 	if errors.Is(enrolErr, enrol.ErrNotScratch) { // do not overwrite a previous report
-		return cli.WithHint("use a spare device; if nothing on this one is needed, as after an earlier enrolment, "+
-			"empty it first with nodectl device init --device URI, or with its vendor's tool", enrolErr)
+		return cli.WithHint("use a spare device; or, if you need nothing on this one (for example after an "+
+			"enrolment), erase it with nodectl device init --device URI or the vendor's tool", enrolErr)
 	}
 	e.report.Failure = enrolErr
 	if err := e.App.WriteOutput(e.reportFile, e.report.Text(), 0o644); err != nil {
@@ -67,11 +68,11 @@ func (e *enrollCmd) runReportTests(ctx context.Context, token hsm.Token) error {
 	if e.reportFile == "" {
 		return nil
 	}
-	e.report.Stage = "trying the questions"
+	e.report.Stage = "running the additional hardware tests"
 	line := e.App.ProgressLine()
 	defer line.End()
 	// Ask runs the tests, which the report calls questions, with a key of each restorable type.
 	return e.report.Ask(ctx, token, e.scratchDKEK, func(t hsm.KeyType) {
-		line.Show("trying the report's questions with " + string(t))
+		line.Show("running the additional hardware tests with " + string(t))
 	})
 }

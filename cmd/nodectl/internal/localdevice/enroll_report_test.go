@@ -138,8 +138,8 @@ func TestReportIsRefused(t *testing.T) {
 		says, report string
 	}{
 		{"gone:", "--scratch", 1, "the report is in", "opening the device: device is gone"},
-		{card, "--scratch=false", 2, "--report needs", "device is gone"},
-		{card, "--out=" + w.dir + "/./report.md", 2, "the same file", "device is gone"},
+		{card, "--scratch=false", 2, "--report requires", "device is gone"},
+		{card, "--out=" + w.dir + "/./report.md", 2, "must be different files", "device is gone"},
 		{card, "--report=" + w.dir, 1, "is a directory", "device is gone"},
 		{card, "--scratch", 0, "the report is in", "finished"},
 		{card, "--scratch", 1, "has a DKEK: a report is made only", "finished"}, // it could be a member's

@@ -11,7 +11,7 @@ import (
 
 // hardwareBuildHint explains how to get the hardware drivers. It does not suggest a plain "go build",
 // which produces a binary that does not wipe secrets.
-const hardwareBuildHint = "install the package keycustodian-hardware, or make build-hardware"
+const hardwareBuildHint = "install the package keycustodian-hardware, or run make build-hardware"
 
 // deviceHints holds the hints for errors from a device that a command has opened directly. The first match
 // wins. docs/repair/repair-device.md#errors has the same list.
@@ -20,42 +20,58 @@ var deviceHints = []struct {
 	hint string
 }{
 	{drivers.ErrNoHardware, "use the build with the hardware drivers: " + hardwareBuildHint},
-	{pcsc.ErrNoService, "start it: systemctl enable --now pcscd.socket; where it is not installed: apt-get install pcscd libccid"},
-	{pcsc.ErrRefused, "let this user use it: install -m 644 docs/examples/keycustodian-pcsc.rules /etc/polkit-1/rules.d/60-keycustodian.rules"},
+	{pcsc.ErrNoService, "start pcscd: systemctl enable --now pcscd.socket; " +
+		"if it is not installed: apt-get install pcscd libccid"},
+	{pcsc.ErrRefused, "allow this user to access pcscd: " +
+		"install -m 644 docs/examples/keycustodian-pcsc.rules /etc/polkit-1/rules.d/60-keycustodian.rules"},
 	{pcsc.ErrNoReader, noReaderHint},
-	{pcsc.ErrSilent, "pull the card, put it back, and run it again; nodectl device info shows what it did meanwhile"},
-	{pkcs11.ErrModule, "see what is wrong with it: nodectl device doctor --module PATH"},
-	{pkcs11.ErrAmbiguous, "name one by its serial: nodectl device list --local --module PATH"},
-	{pkcs11.ErrNotInFolder,
-		"compare the URI with the tokens that are there: nodectl device list --local --module PATH; if yours is in another folder, " + otherTokenDirHint},
-	{pkcs11.ErrNoSerial, "initialise it once with its maker's tool: softhsm2-util --init-token --free --label NAME"},
-	{pkcs11.ErrSilent, "see whether it is there: nodectl device doctor --module PATH; nodectl device info shows what it did meanwhile"},
-	{hsm.ErrWrapsNothing, "name it by smartcard-hsm:serial=SERIAL, as nodectl device list --local shows it; if it is no SmartCard-HSM, take another token"},
-	{hsm.ErrInUse, "a node or another program has it: ask the node over its socket (nodectl device info), or stop it first (systemctl stop keycustodian)"},
-	{hsm.ErrDefaultPIN, "set one of your own first: nodectl device pin change --device URI (with --so for the SO-PIN)"},
-	{hsm.ErrSOPINBlocked, "replace the device: put in a blank one, then nodectl device replace --node NODE --reason TEXT"},
+	{pcsc.ErrSilent, "remove and reinsert the card, then try again; " +
+		"nodectl device info shows whether the operation took effect"},
+	{pkcs11.ErrModule, "check the PKCS#11 module: nodectl device doctor --module PATH"},
+	{pkcs11.ErrAmbiguous, "add the token's serial number to the URI; " +
+		"to find it, run nodectl device list --local --module PATH"},
+	{pkcs11.ErrNotInFolder, "compare the URI with the output of nodectl device list --local --module PATH; " +
+		"if the token is in another directory, " + otherTokenDirHint},
+	{pkcs11.ErrNoSerial, "initialise the token once with the vendor's tool, " +
+		"such as softhsm2-util --init-token --free --label NAME"},
+	{pkcs11.ErrSilent, "check that the token is connected: nodectl device doctor --module PATH; " +
+		"nodectl device info shows whether the operation took effect"},
+	{hsm.ErrWrapsNothing, "for a SmartCard-HSM, use the URI smartcard-hsm:serial=SERIAL " +
+		"(see nodectl device list --local); otherwise use another token"},
+	{hsm.ErrInUse, "a node or another program has the device open: " +
+		"query the node over its socket (nodectl device info), or stop it first (systemctl stop keycustodian)"},
+	{hsm.ErrDefaultPIN, "change the default PIN first: " +
+		"nodectl device pin change --device URI (with --so for the SO-PIN)"},
+	{hsm.ErrSOPINBlocked, "replace the device: " +
+		"connect a blank one, then run nodectl device replace --node NODE --reason TEXT"},
 	{hsm.ErrPINBlocked, "set a new PIN with the SO-PIN: nodectl device pin unblock --device URI"},
-	{hsm.ErrBadPINFormat, "give one of the form that the device takes: nothing was sent"},
-	{hsm.ErrFewTries, "log in with the right PIN first, which restores the tries"},
-	{hsm.ErrNotInitialised,
-		"initialise it: nodectl device init --device URI; the device of a member is initialised by nodectl dkek create, dkek import or device replace"},
-	{hsm.ErrSharesMissing,
-		"the DKEK is put in by nodectl dkek create, dkek import or device replace, never by hand; " +
-			"for a device to try things on: nodectl device enroll --scratch"},
-	{hsm.ErrTooManyShares, "the DKEK is complete; for another one initialise the device again"},
-	{hsm.ErrNoBackup, "initialise it again, which deletes its keys: nodectl device init --device URI"},
-	{hsm.ErrFull, "see what is on it: nodectl device objects --device URI. A node makes room for its own keys; " +
-		"delete the keys of other programs with those programs"},
-	{hsm.ErrWrongDKEK, "compare check values: nodectl device info --device URI --pin-source SOURCE, and nodectl dkek status"},
-	{hsm.ErrBadBlob, "fetch the wrapped key again: it was changed or cut short"},
-	{hsm.ErrUnsupported, "see what it can do: nodectl device mechanisms --device URI"},
-	{hsm.ErrWrongState, "see how it is: nodectl device info --device URI; initialising it again deletes its keys: nodectl device init --device URI"},
-	{hsm.ErrNotLoggedIn, "run it again with the device's present PIN; another program has changed it or logged out"},
-	{hsm.ErrGone, "plug it in, and see nodectl device doctor"},
+	{hsm.ErrBadPINFormat, "use a PIN in the format that the device requires; nothing was sent to the device"},
+	{hsm.ErrFewTries, "log in with the correct PIN first, which resets the retry counter"},
+	{hsm.ErrNotInitialised, "run nodectl device init --device URI; " +
+		"for a member's device, use nodectl dkek create, dkek import or device replace instead"},
+	{hsm.ErrSharesMissing, "load the DKEK with nodectl dkek create, dkek import or device replace, never by hand; " +
+		"for a test device, use nodectl device enroll --scratch"},
+	{hsm.ErrTooManyShares, "the device already has a complete DKEK; " +
+		"to load a different one, reinitialise the device, which deletes its keys"},
+	{hsm.ErrNoBackup, "reinitialise the device, which deletes its keys: nodectl device init --device URI"},
+	{hsm.ErrFull, "list the device's keys with nodectl device objects --device URI, and delete other programs' " +
+		"unneeded keys with those programs; a node frees space among its own keys automatically"},
+	{hsm.ErrWrongDKEK, "compare the key check values (KCV) shown by " +
+		"nodectl device info --device URI --pin-source SOURCE and nodectl dkek status"},
+	{hsm.ErrBadBlob, "fetch the wrapped key again: this copy is modified or truncated"},
+	{hsm.ErrUnsupported, "list what the device supports: nodectl device mechanisms --device URI"},
+	{hsm.ErrWrongState, "check the device's state: nodectl device info --device URI; " +
+		"to reinitialise it, which deletes its keys: nodectl device init --device URI"},
+	{hsm.ErrNotLoggedIn, "try again with the device's current PIN; another program has changed the PIN or logged out"},
+	{hsm.ErrGone, "plug in the device, then check it with nodectl device doctor"},
 }
 
 // otherTokenDirHint is the hint for a SoftHSM2 token that is in a different token directory.
-const otherTokenDirHint = "name the configuration file for that folder, also in the node's service: export SOFTHSM2_CONF=FILE"
+const otherTokenDirHint = "select that directory's configuration file, " +
+	"both here and in the node's service: export SOFTHSM2_CONF=FILE"
+
+// restoreTriesHint is the hint for a PIN that has few tries left.
+const restoreTriesHint = "log in with the correct PIN to reset the retry counter: nodectl device objects --device URI"
 
 // DeviceHint returns the hint for a device's error, or "".
 func DeviceHint(err error) string {
@@ -71,5 +87,5 @@ func DeviceHint(err error) string {
 	return ""
 }
 
-const wrongPINHint = "see how many tries are left before you try again: nodectl device info --device URI; " +
-	"the right PIN restores them, but nothing restores those of the SO-PIN"
+const wrongPINHint = "check how many tries are left before you try again: nodectl device info --device URI; " +
+	"a successful login restores PIN tries, but SO-PIN tries are never restored"

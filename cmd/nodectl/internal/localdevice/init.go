@@ -36,27 +36,27 @@ type initCmd struct {
 func InitCommand(a *cli.App) *cobra.Command {
 	var i initCmd
 	c := &cobra.Command{
-		Use: "init --device URI", Short: "wipe a device and give it PINs of your own", Args: cobra.NoArgs,
-		Long: `Initialises a device for a DKEK of --shares shares, with a new PIN. This deletes
-everything on it, so the command first shows its content, and asks unless the
-device is blank. A PKCS#11 token shows its content only with its present PIN
-(--present-pin-source). A script gives --yes with the serial of the device that it
-means.
+		Use: "init --device URI", Short: "wipe a device and set its PINs", Args: cobra.NoArgs,
+		Long: `Wipes a device, sets a new PIN, and prepares the device to receive a DKEK in the
+number of shares set by --shares. The command first shows the device's contents,
+and prompts for confirmation unless the device is blank. In a script, pass --yes
+with the device's serial number. A PKCS#11 token shows its contents only if you
+pass its current PIN with --present-pin-source.
 
-A blank device takes the SO-PIN that you give, for life. Another device needs its
-present SO-PIN and keeps it, unless --new-so-pin-source gives a new one. A wrong
-SO-PIN costs one of the tries that the device has for its life. The well-known default
-PINs (648219 and 3537363231383830) cannot be set, and no other command accepts them:
-replace a default SO-PIN with --new-so-pin-source.
+On a blank device, the command sets the SO-PIN (security officer's PIN). Any other
+device requires its current SO-PIN, and retains it unless you pass --new-so-pin-source.
+A wrong SO-PIN permanently uses up one of the device's tries. The well-known default
+PINs (648219 and 3537363231383830) cannot be set, and other commands refuse to use
+them: replace a default SO-PIN with --new-so-pin-source.
 
-Some PKCS#11 tokens let only their user find out whether they can hold a DKEK. The
-command then logs in with the present PIN before it deletes anything. Without that
-PIN, the test of any token is incomplete, and is repeated after the wipe. A token
-with initialised=yes in its URI keeps its PIN and the keys of other programs:
---pin-source is its present PIN, and no SO-PIN is needed.
+Before it wipes a PKCS#11 token, the command tests whether the token can hold a DKEK.
+Some tokens require the current PIN for this test. On the others, the test is
+incomplete without that PIN, and is repeated after the wipe. A token with
+initialised=yes in its URI retains its PIN and the keys of other programs:
+--pin-source is its current PIN, and no SO-PIN is needed.
 
-To put the device into a cluster, use nodectl dkek create or device replace. They
-initialise it again, with the PINs that its node has.`,
+To add the device to a cluster, use nodectl dkek create or device replace. They
+initialise it again, with the PINs that its node uses.`,
 		Example: `  nodectl device init --device smartcard-hsm:serial=DENK0100000 --label node-1
   nodectl device init --device smartcard-hsm:serial=DENK0100000 --pin-source file:/run/pin --so-pin-source file:/run/so-pin --yes DENK0100000`,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -76,21 +76,20 @@ initialise it again, with the PINs that its node has.`,
 	}
 	i.Local = AddFlags(a, c).withRetryFlags(c)
 	i.createIfAbsent = true
-	c.Flags().StringVar(&i.PIN, "pin-source", "",
-		"the new PIN, "+cli.SourceHelp+"; by default that of the URI, else prompt")
-	c.Flags().StringVar(&i.soPINSource, "so-pin-source", "",
-		"the SO-PIN, "+cli.SourceHelp+"; by default that of the URI, else prompt")
+	c.Flags().StringVar(&i.PIN, "pin-source", "", "the new PIN, "+pinSourceHelp)
+	c.Flags().StringVar(&i.soPINSource, "so-pin-source", "", "the SO-PIN, "+pinSourceHelp)
 	c.Flags().StringVar(&i.newSOPINSource, "new-so-pin-source", "",
-		"another SO-PIN for a device that has one, "+cli.SourceHelp)
+		"a new SO-PIN to replace the device's current one, "+cli.SourceHelp)
 	c.Flags().StringVar(&i.currentPINSource, "present-pin-source", "",
-		"the present PIN of a PKCS#11 token, to see what is on it, "+cli.SourceHelp+"; by default prompt, "+
-			"if the token needs it")
+		"the current PIN of a PKCS#11 token, used to list its contents, "+cli.SourceHelp+
+			"; by default a prompt, if the token requires the PIN")
 	c.Flags().StringVar(&i.options.Label, "label", "",
-		"`LABEL` of the device, up to 32 bytes; otherwise it keeps the one that it has")
-	c.Flags().IntVar(&i.options.Shares, "shares", 1, "`NUMBER` of shares that make the DKEK, 1 to 255")
+		"`LABEL` of the device, up to 32 bytes; by default the label is unchanged")
+	c.Flags().IntVar(&i.options.Shares, "shares", 1, "`NUMBER` of DKEK shares that the device will expect, 1 to 255")
 	c.Flags().IntVar(&i.options.Tries, "tries", 3,
-		"`NUMBER` of wrong PINs until it is blocked, 1 to 10; a PKCS#11 token decides that itself")
-	c.Flags().StringVar(&i.confirmedSerial, "yes", "", "do not ask, if the device's serial is `SERIAL`")
+		"`NUMBER` of wrong attempts that block the PIN, 1 to 10; a PKCS#11 token sets its own limit")
+	c.Flags().StringVar(&i.confirmedSerial, "yes", "",
+		"skip the confirmation prompt if the device's serial number is `SERIAL`")
 	return c
 }
 
@@ -98,11 +97,11 @@ initialise it again, with the PINs that its node has.`,
 func (i *initCmd) checkOptions() error {
 	switch o := i.options; {
 	case len(o.Label) > 32:
-		return cli.UsageErrorf("--label has %d bytes: at most 32 fit", len(o.Label))
+		return cli.UsageErrorf("--label must be at most 32 bytes, got %d", len(o.Label))
 	case o.Shares < 1 || o.Shares > 255:
-		return cli.UsageErrorf("--shares %d: a DKEK has 1 to 255 shares", o.Shares)
+		return cli.UsageErrorf("--shares must be between 1 and 255, got %d", o.Shares)
 	case o.Tries < 0 || o.Tries > 10: // 0 selects the default
-		return cli.UsageErrorf("--tries %d: a PIN has 1 to 10 tries", o.Tries)
+		return cli.UsageErrorf("--tries must be between 1 and 10, got %d", o.Tries)
 	}
 	return nil
 }
@@ -123,14 +122,14 @@ func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 	}
 	i.App.PrintTable(i.App.Err, summary.PrintRows)
 	if summary.Objects == nil { // the device hides its objects until a login
-		i.App.Infof("give --present-pin-source to see what is on it")
+		i.App.Infof("pass --present-pin-source to list the keys on the device")
 	}
 	if summary.Objects == nil && summary.needsWrapTest() {
-		i.App.Infof("warning: without its present PIN, the token could not be tested fully before it is erased; " +
-			"it is tested again afterwards")
+		i.App.Infof("warning: without its current PIN, the token could not be tested fully for DKEK support; " +
+			"the test will be repeated after the token is wiped")
 	}
 	if i.triesGiven && devicekind.Named(summary.Kind).FixedTries {
-		i.App.Infof("--tries has no effect: a PKCS#11 token decides itself how many wrong PINs block it")
+		i.App.Infof("--tries has no effect: a PKCS#11 token sets its own limit on wrong PINs")
 	}
 	if i.keepLabel {
 		i.options.Label = summary.Label
@@ -138,7 +137,7 @@ func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 
 	blank := summary.State == string(hsm.Blank)
 	if !blank || len(summary.Objects) > 0 {
-		if err := i.confirm(ctx, summary, "is wiped"); err != nil {
+		if err := i.confirm(ctx, summary, "will be wiped"); err != nil {
 			return err
 		}
 	}
@@ -148,7 +147,8 @@ func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 			return err
 		}
 	} else if i.newSOPINSource != "" {
-		return cli.UsageErrorf("--new-so-pin-source is for a device that has an SO-PIN: this one is blank and takes that of --so-pin-source")
+		return cli.UsageErrorf(
+			"--new-so-pin-source cannot be used with a blank device: set its first SO-PIN with --so-pin-source")
 	}
 	return i.wipeAndReport(ctx, token, summary, blank)
 }
@@ -179,7 +179,8 @@ func (i *initCmd) wipeAndReport(ctx context.Context, token hsm.Token, summary De
 	recordErr := i.recordPINChange(ctx, summary.Serial, userPIN, nil /* oldPIN */, nil /* newPIN */)
 	if summary.needsWrapTest() { // reportResult repeats the test, which is complete only after a login
 		if err := token.Login(ctx, options.PIN); err != nil {
-			return errors.Join(fmt.Errorf("the token is initialised, but not tested: %w", i.WithHint(err)), recordErr)
+			err = fmt.Errorf("the token was initialised, but the login to test it failed: %w", i.WithHint(err))
+			return errors.Join(err, recordErr)
 		}
 	}
 	reportErr := i.reportResult(ctx, token)
@@ -204,7 +205,7 @@ func (i *initCmd) inspect(ctx context.Context, token hsm.Token) (DeviceSummary, 
 
 // loginWithCurrentPIN logs in with the PIN that the device has before its initialisation.
 func (i *initCmd) loginWithCurrentPIN(ctx context.Context, token hsm.Token) error {
-	pin, err := i.readPINAndLogin(ctx, token, i.currentPINSource, nil /* fallback */, "present PIN")
+	pin, err := i.readPINAndLogin(ctx, token, i.currentPINSource, nil /* fallback */, "current PIN")
 	pin.Wipe()
 	return err
 }
@@ -239,8 +240,8 @@ func (i *initCmd) reportResult(ctx context.Context, token hsm.Token) error {
 		return i.WithHint(err)
 	}
 	if summary.Member == ineligible { // Member reports whether a PKCS #11 token can be a member's device
-		return cli.WithHint("take another token",
-			fmt.Errorf("%s %s was erased, and cannot be a member's device: %s",
+		return cli.WithHint("use another token",
+			fmt.Errorf("%s %s was erased, but cannot be a member's device: %s",
 				summary.Kind, summary.Serial, summary.MemberWhy))
 	}
 	i.App.Infof("%s %s is initialised for a DKEK of %s",
@@ -249,18 +250,18 @@ func (i *initCmd) reportResult(ctx context.Context, token hsm.Token) error {
 }
 
 // confirm obtains consent to delete the device's keys, from --yes or at a prompt. effect describes what
-// happens to the device, such as "is wiped".
+// happens to the device, such as "will be wiped".
 func (i *initCmd) confirm(ctx context.Context, summary DeviceSummary, effect string) error {
 	switch {
 	case i.confirmedSerial == summary.Serial:
 		return nil
 	case i.confirmedSerial != "":
-		return cli.UsageErrorf("--yes names device %.40s, and this is %s: nothing was changed",
+		return cli.UsageErrorf("--yes %.40s does not match the device's serial number %s: nothing was changed",
 			i.confirmedSerial, summary.Serial)
 	}
 	what := fmt.Sprintf("%s %s %s, and %s", summary.Kind, summary.Serial, effect, summary.describeLoss())
 	if !i.App.IsInteractive() {
-		return cli.WithHint("read what will be lost, then give --yes "+summary.Serial,
+		return cli.WithHint("check what will be lost, then pass --yes "+summary.Serial,
 			cli.UsageErrorf("%s: not done without --yes %s", what, summary.Serial))
 	}
 	return i.App.Confirm(ctx, what)
@@ -301,7 +302,7 @@ func (i *initCmd) preparePINs(
 		newSOPIN.Wipe()
 		return options, i.WithHint(err)
 	}
-	i.App.Infof("the SO-PIN is changed")
+	i.App.Infof("the SO-PIN was changed")
 	options.SOPIN.Wipe()
 	options.SOPIN = newSOPIN
 	return options, nil
@@ -310,14 +311,14 @@ func (i *initCmd) preparePINs(
 // withInitHint adds a hint to an initialisation error.
 func (i *initCmd) withInitHint(err error) error {
 	if errors.Is(err, hsm.ErrWrapsNothing) {
-		return cli.WithHint("nothing on it was changed; "+DeviceHint(err), err)
+		return cli.WithHint("nothing on the device was changed; "+DeviceHint(err), err)
 	}
 	if errors.Is(err, hsm.ErrDefaultPIN) {
 		return cli.WithHint(
-			"give another with --pin-source; an SO-PIN that the device has is replaced by --new-so-pin-source", err)
+			"choose a different PIN with --pin-source, or replace a default SO-PIN with --new-so-pin-source", err)
 	}
 	if errors.Is(err, hsm.ErrBadInput) {
-		return cli.WithHint("correct what the error names: --label, --shares, --tries or the PIN", err)
+		return cli.WithHint("correct the rejected value: --label, --shares, --tries or the PIN", err)
 	}
 	return i.WithHint(err)
 }
@@ -326,7 +327,7 @@ func (i *initCmd) withInitHint(err error) error {
 func ChangeSOPIN(ctx context.Context, token hsm.Token, old, new *secret.Bytes) error {
 	changer, ok := token.Device.(hsm.SOPINChanger)
 	if !ok {
-		return fmt.Errorf("the SO-PIN: %w", hsm.ErrUnsupported)
+		return fmt.Errorf("cannot change the SO-PIN: %w", hsm.ErrUnsupported)
 	}
 	return changer.ChangeSOPIN(ctx, old, new)
 }

@@ -15,7 +15,8 @@ import (
 // the token hides its contents until then.
 func (i *initCmd) runPreinitialised(ctx context.Context, token hsm.Token) error {
 	if i.newSOPINSource != "" {
-		return cli.UsageErrorf("--new-so-pin-source is not for a token with initialised=yes: its owner keeps its SO-PIN")
+		return cli.UsageErrorf("--new-so-pin-source cannot be used with initialised=yes in the URI: " +
+			"the token's owner manages its SO-PIN")
 	}
 	pin, err := i.readPINAndLogin(ctx, token, i.PIN, token.PIN, "PIN")
 	if err != nil {
@@ -32,7 +33,7 @@ func (i *initCmd) runPreinitialised(ctx context.Context, token hsm.Token) error 
 	}
 	i.App.PrintTable(i.App.Err, summary.PrintRows)
 	if summary.State != string(hsm.Blank) {
-		if err := i.confirm(ctx, summary, "loses what keycustodian has put there"); err != nil {
+		if err := i.confirm(ctx, summary, "will lose everything that keycustodian stored on it"); err != nil {
 			return err
 		}
 	}

@@ -14,7 +14,7 @@ import (
 
 // PrintReaders prints the host's card readers, for "nodectl device list --local".
 func PrintReaders(ctx context.Context, a *cli.App, host HostEnv) error {
-	done := a.StartProgress("asking the readers")
+	done := a.StartProgress("listing the card readers")
 	readers, err := host.Readers(ctx)
 	done()
 	if err != nil {
@@ -37,7 +37,7 @@ type LocalToken struct {
 
 // PrintTokens prints the tokens of a PKCS #11 module, for "nodectl device list --local --module".
 func PrintTokens(ctx context.Context, a *cli.App, host HostEnv, module string) error {
-	done := a.StartProgress("asking the module")
+	done := a.StartProgress("listing the module's tokens")
 	found, err := host.Tokens(ctx, module)
 	done()
 	if err != nil {

@@ -55,21 +55,25 @@ type Local struct {
 func AddFlags(a *cli.App, c *cobra.Command) *Local {
 	l := &Local{App: a}
 	c.Flags().StringVar(&l.cfg.Device, "device", "",
-		"open the device of this `URI` here, while no node has it: smartcard-hsm:serial=..., pkcs11:serial=... or soft:/path")
-	c.Flags().StringVar(&l.configPath, "config", "", "open the device of the node that this YAML `FILE` configures")
+		"open the device at `URI` directly, while no node is using it: "+
+			"smartcard-hsm:serial=..., pkcs11:serial=... or soft:/path")
+	c.Flags().StringVar(&l.configPath, "config", "", "open the device specified in the node's configuration `FILE`")
 	return l
 }
 
+// pinSourceHelp ends the description of a flag that overrides a PIN source in the device's URI.
+const pinSourceHelp = cli.SourceHelp + "; by default the source in the device's URI, or else a prompt"
+
 // WithPINFlags adds the flags of commands that log in.
 func (l *Local) WithPINFlags(c *cobra.Command) *Local {
-	c.Flags().StringVar(&l.PIN, "pin-source", "",
-		"the device's PIN, "+cli.SourceHelp+"; by default that of the URI, else prompt")
+	c.Flags().StringVar(&l.PIN, "pin-source", "", "the device's PIN, "+pinSourceHelp)
 	return l.withRetryFlags(c)
 }
 
 // withRetryFlags adds the flags that override the safeguards against blocking a PIN.
 func (l *Local) withRetryFlags(c *cobra.Command) *Local {
-	c.Flags().BoolVar(&l.allowLastTry, "last-try", false, "send the PIN even if a wrong one would block it")
+	c.Flags().BoolVar(&l.allowLastTry, "last-try", false,
+		"send the PIN even if only one try is left before it is blocked")
 	c.Flags().BoolVar(&l.resendRejected, "again", false, "send the PIN even if the device rejected it before")
 	return l
 }
@@ -80,7 +84,7 @@ func (l *Local) IsSpecified() bool { return l.cfg.Device != "" || l.configPath !
 // Open opens the device. The caller closes it.
 func (l *Local) Open(ctx context.Context) (hsm.Token, error) {
 	if !l.IsSpecified() {
-		return hsm.Token{}, cli.UsageErrorf("which device? Give --device URI, or the --config FILE of its node")
+		return hsm.Token{}, cli.UsageErrorf("no device specified: pass --device URI, or the node's --config FILE")
 	}
 	if err := l.loadConfig(ctx); err != nil {
 		return hsm.Token{}, err
@@ -250,11 +254,12 @@ func (l *Local) checkLastTry(device string, kind pinKind, left int) error {
 	if left != 1 || l.allowLastTry {
 		return nil
 	}
-	what, hint := "SO-PIN", "make sure that it is right, then give --last-try"
+	what, hint := "SO-PIN", "if you are sure that the value is correct, pass --last-try"
 	if kind != soPIN {
 		what, hint = "PIN", hint+"; otherwise set a new PIN: nodectl device pin unblock"
 	}
-	return cli.WithHint(hint, fmt.Errorf("%s: one try of the %s is left, so none was sent", device, what))
+	return cli.WithHint(hint,
+		fmt.Errorf("%s: the %s was not sent, because only one try is left before it is blocked", device, what))
 }
 
 // readPIN reads a PIN from the source that the flag value spec names. If spec is empty, it uses fallback,
@@ -270,7 +275,7 @@ func (l *Local) readPIN(ctx context.Context, spec string, fallback hsm.Source, w
 	fetched, err := source(ctx)
 	if err != nil {
 		return nil, cli.WithHint(
-			"correct the source of the "+what+", or give another: file:PATH, credential:NAME, fd:N or prompt", err)
+			"correct the source of the "+what+", or use another: file:PATH, credential:NAME, fd:N or prompt", err)
 	}
 	return fetched, nil
 }
@@ -292,7 +297,8 @@ func (l *Local) readNewPIN(ctx context.Context, spec string, fallback hsm.Source
 	defer again.Wipe()
 	if !first.Equal(again) {
 		first.Wipe()
-		return nil, cli.WithHint("nothing was changed: run it again", fmt.Errorf("%s: the two differ", what))
+		return nil, cli.WithHint("nothing was changed: run the command again",
+			fmt.Errorf("%s: the two entries do not match", what))
 	}
 	return first, nil
 }

@@ -55,7 +55,7 @@ func TestSmartCardHSMThroughOpenSC(t *testing.T) {
 	} {
 		said := d.nodectl(c.code, c.args...)
 		d.says(said, "wraps no keys", "smartcard-hsm:")
-		for _, wrong := range []string{"device init", "deletes its keys", "device enroll", "initialise it", "initialised", "is wiped"} {
+		for _, wrong := range []string{"device init", "deletes its keys", "device enroll", "initialise it", "initialise the", "initialised", "be wiped"} {
 			if strings.Contains(said, wrong) {
 				t.Errorf("%s says %q:\n%s", c.args[1], wrong, said)
 			}

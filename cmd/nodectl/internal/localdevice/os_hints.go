@@ -19,20 +19,22 @@ var osErrorHints = []struct {
 	err  error
 	hint string
 }{
-	{syscall.EADDRINUSE, "another program has this port: stop it, or set another with listen"},
-	{syscall.EADDRNOTAVAIL, "listen on an address of this machine, or give it that address"},
-	{syscall.ENOSPC, "make room on the disk of the named file, and start again"},
-	{syscall.EDQUOT, "give its user more room on the disk of the named file, and start again"},
-	{syscall.EROFS, "mount the disk of the named file for writing, and start again; if the system made the disk read-only, check it first: nothing is lost"},
-	{syscall.ENODEV, "move the folder of the named file to a disk whose file system can map files into memory (ext4, xfs), " +
-		"and name it in the configuration: nothing is lost"},
-	{syscall.EIO, "the disk fails: copy what it holds to another while it can be read, and start there; never start two copies"},
-	{syscall.EMFILE, "let the process open more files (LimitNOFILE, ulimit -n), and start again"},
-	{syscall.ENFILE, "let the machine open more files (fs.file-max), and start again"},
-	{syscall.ENOMEM, "give the machine or the process more memory, and start again"},
-	{fs.ErrPermission, "run as the owner of the named file, or give the file back to its owner"},
-	{syscall.ENOTDIR, "a file has the name of a folder: put the folder back, or name another"},
-	{syscall.EISDIR, "a folder has the name of a file: put the file back, or name another"},
+	{syscall.EADDRINUSE, "stop the program that is using this port, or choose another port in the listen setting"},
+	{syscall.EADDRNOTAVAIL, "listen on an address of this machine, or assign that address to a network interface"},
+	{syscall.ENOSPC, "free up space on the disk that holds this file, then try again"},
+	{syscall.EDQUOT, "raise the user's quota on the disk that holds this file, then try again"},
+	{syscall.EROFS, "remount the file system read-write, then try again; " +
+		"if the kernel made it read-only, check the disk first; nothing is lost"},
+	{syscall.ENODEV, "move this file's directory to a file system that supports mmap (ext4, xfs), " +
+		"and update the configuration; nothing is lost"},
+	{syscall.EIO, "the disk is failing: copy its data to another disk while you can, " +
+		"and start the node from there; never start two copies of a node"},
+	{syscall.EMFILE, "raise the process's limit on open files (LimitNOFILE, ulimit -n), then try again"},
+	{syscall.ENFILE, "raise the system's limit on open files (fs.file-max), then try again"},
+	{syscall.ENOMEM, "give the machine or the process more memory, then try again"},
+	{fs.ErrPermission, "run as the owner of this file, or correct its ownership with chown"},
+	{syscall.ENOTDIR, "a file is where a directory is expected: restore the directory, or specify another path"},
+	{syscall.EISDIR, "a directory is where a file is expected: restore the file, or specify another path"},
 }
 
 // OSErrorHint returns the hint for an operating system error, or "" if there is none.
@@ -40,7 +42,8 @@ func OSErrorHint(err error) string {
 	var netErr *net.OpError
 	isTCPListen := errors.As(err, &netErr) && netErr.Op == "listen" && netErr.Net == "tcp"
 	if isTCPListen && errors.Is(err, fs.ErrPermission) {
-		return "a port below 1024 needs root, or AmbientCapabilities=CAP_NET_BIND_SERVICE in the unit: or choose a higher port"
+		return "choose a higher port: a port below 1024 requires root, " +
+			"or AmbientCapabilities=CAP_NET_BIND_SERVICE in the systemd unit"
 	}
 	for _, entry := range osErrorHints {
 		if errors.Is(err, entry.err) {
@@ -61,9 +64,9 @@ func WithDeviceHint(cfg *settings.Config, err error) error {
 	case errors.Is(err, fs.ErrNotExist):
 		return cli.WithHint(missingDirHint, err)
 	case errors.Is(err, hsm.ErrStorage):
-		return cli.WithHint("the device's file is damaged or was sealed under another secret: "+
-			"put the right one back, or delete the file and run "+
+		return cli.WithHint("the device's file is damaged or was encrypted with a different secret: "+
+			"restore the correct file or secret, or delete the file and run "+
 			"nodectl device replace --node NODE --reason TEXT, which restores its keys from the cluster", err)
 	}
-	return cli.WithHint("correct the device's URI, or plug it in", err)
+	return cli.WithHint("correct the device's URI, or plug in the device", err)
 }

@@ -88,7 +88,7 @@ func TestFromTheBox(t *testing.T) {
 	d.says(d.nodectl(0, "device", "mechanisms", "--device", uri), "until it is enrolled")
 	record := filepath.Join(d.dir, "enrolment.json")
 	d.says(d.nodectl(0, "device", "enroll", "--device", uri, "--pin-source", pin, "--scratch", "--out", record,
-		"--types", "rsa-1024,ecdsa-p256,ed25519,aes-128"), "3 of 4 types can be restored")
+		"--types", "rsa-1024,ecdsa-p256,ed25519,aes-128"), "3 of 4 key types can be restored")
 
 	enrolled := uri + "?pin-source=" + pin + "&enrolment=" + record
 	said := d.nodectl(0, "device", "mechanisms", "--device", enrolled)
@@ -98,16 +98,16 @@ func TestFromTheBox(t *testing.T) {
 	}
 	d.says(d.nodectl(0, "device", "objects", "--device", enrolled), "FINGERPRINT")
 	d.says(d.nodectl(0, "device", "doctor", "--device", enrolled), "keys of 3 types", "3 left")
-	d.says(d.nodectl(0, "device", "pin", "change", "--device", uri, "--source", pin, "--new-source", next), "the PIN is changed")
+	d.says(d.nodectl(0, "device", "pin", "change", "--device", uri, "--source", pin, "--new-source", next), "the PIN was changed")
 	d.says(d.nodectl(1, "device", "objects", "--device", enrolled), "was not sent again", "--again")
-	d.says(d.nodectl(0, "device", "pin", "unblock", "--device", uri, "--source", so, "--new-source", pin), "the PIN is changed")
+	d.says(d.nodectl(0, "device", "pin", "unblock", "--device", uri, "--source", so, "--new-source", pin), "the PIN was changed")
 
 	// Another process uses the card.
 	token, err := drivers.Open(t.Context(), uri)
 	if err != nil {
 		t.Fatal(err)
 	}
-	d.says(d.nodectl(1, "device", "info", "--device", uri), "in use by another process", "ask the node over its socket")
+	d.says(d.nodectl(1, "device", "info", "--device", uri), "in use by another process", "query the node over its socket")
 	d.says(d.nodectl(0, "device", "list", "--local"), "in use by another process")
 	if err := token.Close(); err != nil {
 		t.Fatal(err)

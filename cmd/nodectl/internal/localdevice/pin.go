@@ -26,13 +26,13 @@ func devicePINChange(a *cli.App) *cobra.Command {
 	var l *Local
 	c := &cobra.Command{
 		Use: "change", Short: "change the PIN", Args: cobra.NoArgs,
-		Long: `Replaces the present PIN with a new one. Refused for a software device whose URI has
-no pin-source: its PIN is derived from its seal secret.
+		Long: `Changes the PIN of a node's device. You cannot change the PIN of a software device
+whose URI has no pin-source, because that PIN is derived from the seal secret.
 
-With --device or --config it opens a device of this machine, which no node may have
-open. There --so changes the SO-PIN instead; a wrong one costs a try for the life of
-the device. The well-known default PIN and SO-PIN (648219, 3537363231383830) are
-accepted as present ones, and not as new ones.`,
+With --device or --config, the command opens a device on this machine directly, so
+its node must be stopped. You can then pass --so to change the SO-PIN instead. A wrong
+SO-PIN permanently uses up one try. The well-known default PIN and SO-PIN (648219,
+3537363231383830) are accepted as current values, but not as new ones.`,
 		Example: `  nodectl --addr unix:/run/keycustodian/socket device pin change
   nodectl device pin change --device smartcard-hsm:serial=DENK0100000
   nodectl device pin change --so --device smartcard-hsm:serial=DENK0100000`,
@@ -50,14 +50,15 @@ accepted as present ones, and not as new ones.`,
 					},
 				})
 			case changeSO:
-				return cli.UsageErrorf("--so needs the device itself: stop its node, and give --device URI or --config FILE")
+				return cli.UsageErrorf(
+					"--so requires direct access to the device: stop its node, and pass --device URI or --config FILE")
 			}
-			return setNodePIN(a, c, api.DevicePINChange, cli.SecretInput{Name: "present PIN", Source: oldSource},
+			return setNodePIN(a, c, api.DevicePINChange, cli.SecretInput{Name: "current PIN", Source: oldSource},
 				cli.SecretInput{Name: "new PIN", Source: newSource})
 		},
 	}
 	l = AddFlags(a, c).withRetryFlags(c)
-	c.Flags().StringVar(&oldSource, "source", "prompt", "the present PIN, "+cli.SourceHelp)
+	c.Flags().StringVar(&oldSource, "source", "prompt", "the current PIN, "+cli.SourceHelp)
 	c.Flags().StringVar(&newSource, "new-source", "prompt", "the new PIN, "+cli.SourceHelp)
 	c.Flags().BoolVar(&changeSO, "so", false, "change the SO-PIN")
 	return c
@@ -68,13 +69,13 @@ func devicePINUnblock(a *cli.App) *cobra.Command {
 	var l *Local
 	c := &cobra.Command{
 		Use: "unblock", Short: "set a new PIN with the SO-PIN", Args: cobra.NoArgs,
-		Long: `Sets a PIN with the SO-PIN, and restores all tries. Without a source here, the
-node uses its own secrets: the SO-PIN that was entered or the so-pin-source of the
-device's URI, and its pin-source, or for a software device without those its seal
-secret. So without any source the device gets the PIN that the node uses.
+		Long: `Uses the SO-PIN to set the device's PIN and reset its retry counter. By default,
+the PIN is reset to the one that the node uses (pin-source in the device's URI).
+The SO-PIN defaults to the one entered on the node, or to so-pin-source in the URI.
+A software device without these sources derives both from the seal secret.
 
-With --device or --config it opens a device of this machine, which no node may
-have open. Without a source it then uses the sources of the URI, else it asks.`,
+With --device or --config, the command opens a device on this machine directly, so
+its node must be stopped. It then defaults to the sources in the URI, or prompts.`,
 		Example: `  nodectl --addr unix:/run/keycustodian/socket device pin unblock
   nodectl device pin unblock --device smartcard-hsm:serial=DENK0100000`,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -107,9 +108,9 @@ func setNodePIN(a *cli.App, c *cobra.Command, route string, authPIN, newPIN cli.
 		return err
 	}
 	if newPIN.Source == "" {
-		return a.ReportSuccess(ack, "the device's PIN is the one that the node uses, with all tries left")
+		return a.ReportSuccess(ack, "the device's PIN was reset to the one that the node uses, with all tries left")
 	}
-	return a.ReportSuccess(ack, "the PIN is changed: change it where the node reads it too")
+	return a.ReportSuccess(ack, "the PIN was changed: also update the source from which the node reads it")
 }
 
 // pinChange describes how to set a PIN on a device that the command opens directly.
@@ -144,8 +145,9 @@ func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, change pinChange) error
 	restoresConfiguredPIN := change.unblocks() && change.newSource == ""
 	if token.PINDerived && !restoresConfiguredPIN {
 		return cli.WithHint(
-			"device pin unblock without --new-source gives the device the PIN that follows from the seal secret",
-			errors.New("the device's PIN follows from its seal secret, so no other PIN was set: the node would not know it at its next start"))
+			"to reset the device to the derived PIN, run nodectl device pin unblock without --new-source",
+			errors.New("cannot set a different PIN: "+
+				"the node derives this device's PIN from the seal secret, and could not log in at its next start"))
 	}
 	info, err := l.checkCanTryPIN(ctx, token, change.authKind) // fail before prompting for a PIN
 	if err != nil {
@@ -156,7 +158,7 @@ func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, change pinChange) error
 	if change.unblocks() { // default to the sources in the device's URI
 		authFallback, newFallback = token.SOPIN, token.PIN
 	}
-	authPIN, err := l.readPIN(ctx, change.authSource, authFallback, "present "+change.authKind.String())
+	authPIN, err := l.readPIN(ctx, change.authSource, authFallback, "current "+change.authKind.String())
 	if err != nil {
 		return err
 	}
@@ -180,5 +182,6 @@ func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, change pinChange) error
 	if err := l.recordPINChange(ctx, info.Serial, change.newKind, oldPIN, newPIN); err != nil {
 		return err
 	}
-	return a.ReportSuccess(api.Ack{}, "the %s is changed: change it where the node reads it too", change.newKind)
+	return a.ReportSuccess(api.Ack{},
+		"the %s was changed: also update the source from which the node reads it", change.newKind)
 }

@@ -42,7 +42,8 @@ func TestPulledBesideACardInUse(t *testing.T) {
 	info := d.nodectl(1, "device", "info", "--device", uri)
 	d.says(info, pulled.Serial()+" was not found", pcsctest.Reader(0), "hint: plug it in")
 	doctor := d.nodectl(1, "device", "doctor", "--device", uri)
-	d.says(doctor, pulled.Serial()+" was not found", "mend: plug the token in, or put the card into a reader", card.Serial()+", which a node or nodectl uses")
+	d.says(doctor, pulled.Serial()+" was not found", "mend: plug the token in, or put the card into a reader",
+		card.Serial()+", which a node or nodectl is using")
 	for _, said := range []string{info, doctor} {
 		if strings.Contains(said, "in use") || strings.Contains(said, "stop") || strings.Contains(said, "end the") {
 			t.Errorf("wrong advice for a card that was pulled:\n%s", said)

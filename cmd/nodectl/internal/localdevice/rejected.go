@@ -114,7 +114,7 @@ func (r *rejectedPINs) read() error {
 	err = json.Unmarshal(content, r)
 	plausibleRounds := r.Rounds >= 1 && r.Rounds <= 100*pinHashRounds // a corrupt count could stall the command
 	if err != nil || r.Format != 1 || !plausibleRounds {
-		return fmt.Errorf("%s cannot be read: delete it, if no PIN was rejected lately", r.path)
+		return fmt.Errorf("corrupt record of rejected PINs: delete %s if no PIN was rejected recently", r.path)
 	}
 	return nil
 }
@@ -140,7 +140,8 @@ func (r *rejectedPINs) write() error {
 	return secret.WriteFile(r.path, content)
 }
 
-var errSentBefore = errors.New("this PIN was rejected or replaced before, or its answer never came, so it was not sent again")
+var errSentBefore = errors.New("this PIN was not sent again, to avoid using up a try: " +
+	"it was rejected or replaced before, or the device never responded to it")
 
 // retryCounter is the state that a device reports for one of its PINs.
 type retryCounter struct {
@@ -191,7 +192,7 @@ func (l *Local) sendGuarded(
 	defer r.close()
 	hash := r.hash(kind, pin)
 	if i := slices.IndexFunc(r.Hashes, hash.same); i >= 0 && !l.resendRejected && !current.showsNoTryLost(r.Hashes[i]) {
-		return cli.WithHint("give the right one; if another program has set this one since, add --again",
+		return cli.WithHint("use the correct PIN; if another program has since set the PIN to this value, add --again",
 			fmt.Errorf("%s: %s: %w", serial, kind, errSentBefore))
 	}
 
@@ -229,11 +230,11 @@ func (l *Local) sendGuarded(
 // recorded.
 func notRecordedError(err error) error {
 	if errors.Is(err, cli.ErrLocked) {
-		return cli.WithHint("try again when it has ended",
+		return cli.WithHint("try again when the other nodectl command has finished",
 			fmt.Errorf("the PIN was not sent, because another nodectl is sending one to this device: %w", err))
 	}
-	return cli.WithHint("name a folder that can be written with XDG_STATE_HOME",
-		fmt.Errorf("the PIN was not sent, because that could not be recorded: %w", err))
+	return cli.WithHint("set XDG_STATE_HOME to a writable directory",
+		fmt.Errorf("the PIN was not sent, because the attempt could not be recorded on disk: %w", err))
 }
 
 // recordPINChange clears the rejected PINs of the given kind after a new PIN has been set. It records

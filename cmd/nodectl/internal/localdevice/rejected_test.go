@@ -77,7 +77,7 @@ func TestAPINWithoutAnAnswerIsSentAgain(t *testing.T) {
 	if said := initialise("other-so"); !strings.Contains(said, "wrong SO-PIN") {
 		t.Errorf("a wrong SO-PIN: %s", said)
 	}
-	if said := initialise("other-so"); !strings.Contains(said, "SO-PIN: this PIN was rejected or replaced before") {
+	if said := initialise("other-so"); !strings.Contains(said, "SO-PIN: this PIN was not sent again") {
 		t.Errorf("a wrong SO-PIN again: %s", said)
 	}
 	if said := initialise("so"); !strings.Contains(said, "is initialised for a DKEK") {

@@ -120,7 +120,7 @@ func remedies() map[string]func(w *ward) {
 				w.logsIn("pin")
 				w.objects(w.uri(), "wrong", "--again")
 				w.objects(w.uri(), "wrong", "--again")
-				w.shows(w.objects(w.uri(), "pin"), "one try of the PIN is left")
+				w.shows(w.objects(w.uri(), "pin"), "the PIN was not sent, because only one try is left")
 			}
 		},
 		"The PIN is locked": func(w *ward) {

@@ -172,10 +172,9 @@ func (s DeviceSummary) PrintRows(w io.Writer) {
 // describeLoss describes the keys that wiping the device would destroy, for the confirmation prompt.
 func (s DeviceSummary) describeLoss() string {
 	if s.Objects == nil {
-		return "all keys on it that are not proven in another device are lost"
+		return "all keys on it will be lost unless another device has a verified copy"
 	}
-	return words.Count(len(s.Objects), "key on it is lost unless it is", "keys on it are lost unless they are") +
-		" proven in another device"
+	return words.Count(len(s.Objects), "key") + " on it will be lost unless another device has a verified copy"
 }
 
 // describeDKEK describes the state of the device's DKEK.

@@ -157,7 +157,7 @@ func TestTokenWithoutItsVariable(t *testing.T) {
 	for _, command := range []string{"info", "doctor"} {
 		said := d.nodectl(1, "device", command, "--device", uri)
 		if !strings.Contains(said, elsewhere+", as SOFTHSM2_CONF is not set") ||
-			!strings.Contains(said, "export SOFTHSM2_CONF=FILE") || strings.Contains(said, "plug it in") {
+			!strings.Contains(said, "export SOFTHSM2_CONF=FILE") || strings.Contains(said, "plug in") {
 			t.Errorf("%s says:\n%s", command, said)
 		}
 	}

@@ -103,9 +103,9 @@ func TestVendorsTokens(t *testing.T) {
 			token := d.vendorTokens(module, v.pin, v.soPIN, v.uri, "a token")[0]
 			says := func(said, can string, others ...string) {
 				t.Helper()
-				d.says(said, append(others, map[string]string{yes: "", no: v.why, unknown: "only its user can find out"}[can])...)
+				d.says(said, append(others, map[string]string{yes: "", no: v.why, unknown: "the test requires the PIN"}[can])...)
 				if can == no {
-					d.says(said, "the keys on it can be used, but it can make none for a cluster")
+					d.says(said, "can be used, but it", "for a cluster")
 				}
 			}
 			list := d.nodectl(0, "device", "list", "--local", "--module", module)
@@ -120,11 +120,11 @@ func TestVendorsTokens(t *testing.T) {
 			enrols := []string{"--scratch", "--out", d.dir + "/record", "--types", "aes-128"}
 			if v.user == no {
 				says(d.nodectl(1, token.inits("enroll", enrols...)...), no)
-				says(d.nodectl(1, token.inits("init", "--present-pin-source", token.pin, "--yes", token.serial)...), no, "nothing on it was changed")
+				says(d.nodectl(1, token.inits("init", "--present-pin-source", token.pin, "--yes", token.serial)...), no, "nothing on the device was changed")
 				return
 			}
 			d.says(d.nodectl(0, token.inits("init", "--present-pin-source", token.pin, "--yes", token.serial)...), "is initialised for a DKEK of 1 share")
-			d.says(d.nodectl(0, token.inits("enroll", enrols...)...), "1 of 1 types can be restored")
+			d.says(d.nodectl(0, token.inits("enroll", enrols...)...), "1 of 1 key types can be restored")
 			d.says(d.nodectl(0, "device", "info", "--device", token.uri, "--pin-source", token.pin), "ready", "KCV", "can be a member  yes")
 		})
 	}

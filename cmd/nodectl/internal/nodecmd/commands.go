@@ -25,13 +25,14 @@ func nodeCommands(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "commands --from FILE HOST[:PORT]...", Short: "print the node setup commands for a rebuild",
 		Long: `Prints one node setup command for each new machine, and changes nothing. The machines
-replace the backup's nodes in the order of their names. A command has the operators
-that your cluster file confirms, and the node's schedules, ports and kinds of audit
-sinks. Only one node vouches for those settings, so review them.
+replace the backup's nodes in order of name. Each command includes the operators,
+verified against your cluster file, and the old node's schedules, ports and types of
+audit sink. Only one node vouches for those settings, so review them.
 
-A backup has no paths, device URIs or addresses of other services. Replace each word
-that begins with FILL-IN, which node setup refuses. For a Transit port, a command reads
-fullchain.pem and privkey.pem in the current directory. You can append other flags.`,
+A backup contains no paths, device URIs or addresses of other services, so the commands
+have placeholders that begin with FILL-IN. node setup fails until you replace them.
+If a node had a Transit port, its command reads fullchain.pem and privkey.pem from the
+current directory. You can append other flags.`,
 		Example: `  nodectl node commands --from backups --ssh root 10.0.0.1 10.0.0.2 10.0.0.3`,
 		Args:    cobra.RangeArgs(1, fsm.MaxVoters),
 		RunE: func(c *cobra.Command, addresses []string) error {
@@ -72,7 +73,8 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 	byName := func(a, b *fsm.Member) int { return cmp.Compare(a.Name, b.Name) }
 	members := slices.SortedFunc(backup.State.Members(), byName)
 	if len(addresses) > len(members) {
-		return cli.UsageErrorf("the backup has only %s: add more machines afterwards", words.Count(len(members), "node"))
+		return cli.UsageErrorf("too many addresses: the backup has only %s; add more machines after the rebuild",
+			words.Count(len(members), "node"))
 	}
 	var commands []string
 	for i, address := range addresses {
