@@ -402,7 +402,7 @@ func TestAPrehashedPlanNeedsNewBuildsButNoNewVersion(t *testing.T) {
 			err = m.BeginIncarnation(t.Context(), plan, approvals)
 			if upgraded == len(f.Members) {
 				clustertest.Must(t, err)
-			} else if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "may run at "+f.Members[2].Name) {
+			} else if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), f.Members[2].Name+" may be running an older version") {
 				t.Errorf("with an older member: %v", err)
 			}
 		})

@@ -228,7 +228,7 @@ func TestARemovedNodeRefusesToJoin(t *testing.T) {
 	if err := json.Unmarshal(answer, &said); err != nil {
 		t.Fatal(err)
 	}
-	if said.Code != api.CodeWrongState || !strings.Contains(said.Message, "was removed") || !strings.Contains(said.Message, "move its data folder away") {
+	if said.Code != api.CodeWrongState || !strings.Contains(said.Message, "was removed") || !strings.Contains(said.Message, "move its data directory away") {
 		t.Errorf("%s", answer)
 	}
 }

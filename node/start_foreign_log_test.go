@@ -57,7 +57,7 @@ func TestAForeignLogIsRefused(t *testing.T) {
 					n.Close(t.Context())
 				}
 				t.Errorf("started with a log %s: %v", name, err)
-			} else if !strings.Contains(err.Error(), cluster) || !strings.Contains(err.Error(), "put this node's own back") {
+			} else if !strings.Contains(err.Error(), cluster) || !strings.Contains(err.Error(), "put this node's own files back") {
 				t.Errorf("%v", err)
 			}
 			if err := errors.Join(os.RemoveAll(raft), os.Rename(own, raft)); err != nil {

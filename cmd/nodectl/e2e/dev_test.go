@@ -272,7 +272,7 @@ func copied(t *testing.T, d *proctest.Dev) {
 		}
 	}
 	if out, code := d.Nodectl("run", "--config", filepath.Join(place, "config.yaml")); code != 1 ||
-		!strings.Contains(out, "another process with this node's key answers at 127.0.0.1:") {
+		!strings.Contains(out, "another process with this node's key is running at 127.0.0.1:") {
 		t.Errorf("a copy: exit %d: %s", code, out)
 	}
 }

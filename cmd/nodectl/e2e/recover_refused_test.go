@@ -97,7 +97,7 @@ func isBehind(p *proctest.Cluster, n *proctest.Node, args ...string) bool {
 	if code != api.ExitFailed {
 		p.T.Fatalf("exit %d\n%s", code, said)
 	}
-	return strings.Contains(said, "has come further")
+	return strings.Contains(said, "has a newer Raft log")
 }
 
 // damagedCopies returns damaged copies of a file, by the kind of damage.
@@ -147,7 +147,7 @@ func TestRefusedRecoveriesAndRestoresChangeNothing(t *testing.T) {
 	// Other members still run.
 	first.Stop()
 	checkNoPlan(p, first, "node-2 answers", with(recovery, "--lost", "node-2", "--lost", "node-3")...)
-	checkNoPlan(p, first, "the cluster lives and needs no restore", with(restore, stale, "--accept-loss")...)
+	checkNoPlan(p, first, "the cluster needs no restore", with(restore, stale, "--accept-loss")...)
 	second.Stop()
 	checkNoPlan(p, first, "node-2 does not answer", with(recovery, "--lost", "node-3")...)
 	third.Stop()
@@ -166,14 +166,14 @@ func TestRefusedRecoveriesAndRestoresChangeNothing(t *testing.T) {
 		runs.Kill() // a node that is stopped properly hands over leadership, and the other one writes that to its log
 		stopped, runs = runs, stopped
 	}
-	checkNoPlan(p, stopped, "2 of 3 voters are left, which is a majority", with(recovery, "--lost", "node-1")...)
+	checkNoPlan(p, stopped, "2 of 3 voters are left, which is a quorum", with(recovery, "--lost", "node-1")...)
 	if runs == second {
 		second.Stop()
 		third.Start()
 		lastEntry(third)
 	}
 	checkRefused(p, first, "node-3 answers", with(recovery, without...)...)
-	checkRefused(p, first, "the cluster lives and needs no restore", with(restore, with([]string{stale}, gives...)...)...)
+	checkRefused(p, first, "the cluster needs no restore", with(restore, with([]string{stale}, gives...)...)...)
 
 	// The cluster goes on, and then has more entries than the signed plan gives up.
 	first.Start()
@@ -185,13 +185,13 @@ func TestRefusedRecoveriesAndRestoresChangeNothing(t *testing.T) {
 	for _, n := range p.Nodes {
 		n.Stop()
 	}
-	checkRefused(p, first, "make a new plan", with(recovery, without...)...)
-	checkRefused(p, first, "operators signed for", with(restore, with([]string{stale}, gives...)...)...)
+	checkRefused(p, first, "create a new plan", with(recovery, without...)...)
+	checkRefused(p, first, "operators approved a loss of only", with(restore, with([]string{stale}, gives...)...)...)
 	checkNoPlan(p, first, "--accept-loss", with(restore, stale)...)
 	carry := signedPlan(p, first, "carry", with(restore, file, "--accept-loss")...)
-	checkRefused(p, first, "not of this backup", with(restore, with([]string{stale}, carry...)...)...)
-	checkNoPlan(p, first, "the backup is of cluster", with(restore, foreign.Path("backup"), "--accept-loss")...)
-	checkRefused(p, first, "the backup is of cluster", with(restore, with([]string{foreign.Path("backup")}, carry...)...)...)
+	checkRefused(p, first, "not created for this backup", with(restore, with([]string{stale}, carry...)...)...)
+	checkNoPlan(p, first, "the backup belongs to cluster", with(restore, foreign.Path("backup"), "--accept-loss")...)
+	checkRefused(p, first, "the backup belongs to cluster", with(restore, with([]string{foreign.Path("backup")}, carry...)...)...)
 	for what, bad := range damagedCopies(p, file) {
 		checkNoPlan(p, first, "not a backup file, or a damaged one", with(restore, bad, "--accept-loss")...)
 		checkRefused(p, first, "not a backup file, or a damaged one", with(restore, with([]string{bad}, carry...)...)...)
@@ -223,12 +223,12 @@ func TestRefusedRecoveriesAndRestoresChangeNothing(t *testing.T) {
 	if err := os.Remove(filepath.Join(first.Dir, "data", "later")); err != nil { // the signed change
 		t.Fatal(err)
 	}
-	checkNoPlan(p, first, "the backup ends at operator set 1, and set 2 is in force here", with(restore, file, "--accept-loss")...)
-	checkRefused(p, first, "the backup ends at operator set 1, and set 2 is in force here", with(restore, with([]string{file}, carry...)...)...)
+	checkNoPlan(p, first, "the backup has operator set 1, but the current set is 2", with(restore, file, "--accept-loss")...)
+	checkRefused(p, first, "the backup has operator set 1, but the current set is 2", with(restore, with([]string{file}, carry...)...)...)
 
 	// A member's log is lost. The others need no restore, and the member's other files stay.
 	first.LoseLog()
-	checkNoPlan(p, first, "this node's log is gone", with(recovery, "--lost", "node-2", "--lost", "node-3")...)
+	checkNoPlan(p, first, "this node's Raft log is missing", with(recovery, "--lost", "node-2", "--lost", "node-3")...)
 	for _, n := range p.Nodes[1:] {
 		n.Start()
 	}

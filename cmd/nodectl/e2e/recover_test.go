@@ -154,7 +154,7 @@ func TestRecoverWhereThreeOfFiveAreLost(t *testing.T) {
 	ends := map[*proctest.Node]logEnd{ahead: lastEntry(ahead)}
 
 	recovery := []string{"cluster", "recover", "--lost", "node-1", "--lost", "node-2", "--lost", "node-3"}
-	said := checkNoPlan(p, lags, "recover there", recovery...)
+	said := checkNoPlan(p, lags, "run the recovery on that member", recovery...)
 	ahead.Stop()
 	checkNoPlan(p, lags, "node-5 does not answer", recovery...)
 	checkNoPlan(p, ahead, "node-4 does not answer", recovery...)
@@ -165,7 +165,7 @@ func TestRecoverWhereThreeOfFiveAreLost(t *testing.T) {
 		t.Fatalf("the logs end at %+v and %+v", ends[lags], ends[ahead])
 	}
 	shown := map[*proctest.Node]string{
-		ahead: ends[ahead].isIn(t, said, "node-5 has come further ("), lags: ends[lags].isIn(t, said, "than this node ("),
+		ahead: ends[ahead].isIn(t, said, "node-5 has a newer Raft log ("), lags: ends[lags].isIn(t, said, "than this node ("),
 	}
 	carry := signedPlan(p, ahead, "carry", recovery...)
 	code, _, said := p.Try(nil, "operator", "sign", p.Path("carry.json"), "--out", p.Path("unsigned"))

@@ -41,7 +41,7 @@ func TestRestoreByCommandLine(t *testing.T) {
 		t.Errorf("while it runs: %s", said)
 	}
 	first.Stop()
-	if said := p.MustFail(1, at(first, "--accept-loss")...); !strings.Contains(said, "the cluster lives and needs no restore") {
+	if said := p.MustFail(1, at(first, "--accept-loss")...); !strings.Contains(said, "the cluster needs no restore") {
 		t.Errorf("while the others run: %s", said)
 	}
 	for _, n := range p.Nodes {
@@ -59,7 +59,7 @@ func TestRestoreByCommandLine(t *testing.T) {
 	}
 	plan = p.PlanRestore(file, signature)
 	if said := p.MustFail(2, "operator", "sign", plan, "--out", p.Path("other.sig")); !strings.Contains(said, "hash "+shown.Hash) ||
-		!strings.Contains(said, "no member is removed") || strings.Contains(said, "for ever") {
+		!strings.Contains(said, "no member is removed") || strings.Contains(said, "for ever") || strings.Contains(said, "permanently") {
 		t.Errorf("what is signed: %s", said)
 	}
 	if err := os.Remove(p.Path("bad")); err != nil {

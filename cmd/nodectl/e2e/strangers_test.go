@@ -322,7 +322,7 @@ func (s *siege) copies(t *testing.T) {
 			}
 			t.Cleanup(twin.Kill)
 			twin.Start()
-			if said := twin.AwaitExit(t, api.ExitFailed); !strings.Contains(said, "another process with this node's key answers at "+original.Addr) {
+			if said := twin.AwaitExit(t, api.ExitFailed); !strings.Contains(said, "another process with this node's key is running at "+original.Addr) {
 				t.Errorf("without %v a copy is refused otherwise: %s", forgets, said)
 			}
 			if pid := original.Cmd.Process.Pid; !proctest.IsOpen(original.Exited) {

@@ -121,7 +121,7 @@ func TestRecoveryDuringARekey(t *testing.T) {
 		r.CrashAll()
 		m := r.Members[0]
 		plan := clustertest.RecoverAt(t, r.Cluster, m, "node-1", "node-2")
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "WARNING: 1 holder goes on with a share of the former DKEK") {
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "WARNING: 1 remaining member has a share of the former DKEK") {
 			t.Errorf("the plan says: %s", notes)
 		}
 		r.Members = r.Members[:1]
@@ -210,7 +210,7 @@ func TestAFormerShareIsLost(t *testing.T) {
 		}
 		r.CrashAll()
 		plan, err := clustertest.PlanRestore(t, r.Cluster, m, file, node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-1", "node-2"}})
-		if err != nil || !strings.Contains(strings.Join(plan.Notes, "\n"), "WARNING: 1 holder goes on with a share of the former DKEK") {
+		if err != nil || !strings.Contains(strings.Join(plan.Notes, "\n"), "WARNING: 1 remaining member has a share of the former DKEK") {
 			t.Errorf("%v, %v", plan, err)
 		}
 	})

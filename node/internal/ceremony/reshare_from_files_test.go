@@ -405,7 +405,7 @@ func TestRestoreWithoutAShareAndReshareFromFiles(t *testing.T) {
 			m.NewDevice()
 		}
 		plan := clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{Reason: "all logs lost", AcceptLoss: true})
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "is not here") {
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "was not found on this node") {
 			t.Errorf("the plan says\n%s", notes)
 		}
 		clustertest.AwaitIncarnation(t, c, 2, 3)

@@ -82,7 +82,7 @@ func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Logger: log.Logger(slog.LevelWarn)})
 		wantOrders := func(done, failed int) {
 			t.Helper()
-			if d, f := len(log.All("device: an operator's order is carried out")), len(log.All("device: an operator's order has failed")); d != done ||
+			if d, f := len(log.All("device: completed an operator's signed request")), len(log.All("device: an operator's signed request failed")); d != done ||
 				f != failed {
 				t.Errorf("the log has %d orders that were carried out and %d that failed, want %d and %d", d, f, done, failed)
 			}

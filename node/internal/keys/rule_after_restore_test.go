@@ -51,7 +51,7 @@ func TestWaitsBeginAgainAtARestore(t *testing.T) {
 		}
 		virtualtime.Sleep(fsm.DefaultDeleteWait)
 		if err := clustertest.Restore(t, c, c.Members[0], file, old, clustertest.SignedBy(t, old, c.Operators...)); err == nil ||
-			!strings.Contains(err.Error(), "make a new plan") {
+			!strings.Contains(err.Error(), "create a new plan") {
 			t.Fatalf("a plan whose waits are over: %v", err)
 		}
 		plan := clustertest.RestoreAll(t, c, c.Members[:2], file, node.RestoreOptions{AcceptLoss: true})

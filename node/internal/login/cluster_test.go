@@ -55,7 +55,7 @@ func TestASessionWorksAtEveryMemberUntilItsClientOrSignerEnds(t *testing.T) {
 			f.lookUp(leader, session).want(200, "app")
 			end()
 			virtualtime.Sleep(time.Second)
-			f.lookUp(leader, session).want(403, "present member")
+			f.lookUp(leader, session).want(403, "current member")
 		}
 	})
 }
@@ -120,12 +120,12 @@ func TestSessionsEndInTime(t *testing.T) {
 			t.Errorf("the session has %d seconds, more than its client", short.Seconds)
 		}
 		setAhead(5 * time.Minute)
-		f.lookUp(m, short.Token).want(403, "ended")
+		f.lookUp(m, short.Token).want(403, "expired")
 		f.login(m, "guest", f.jwt("guest")).want(403, "expired")
 		setAhead(14 * time.Minute)
 		f.lookUp(m, session).want(200, "")
 		setAhead(15 * time.Minute)
-		f.lookUp(m, session).want(403, "the session ended")
+		f.lookUp(m, session).want(403, "the session expired")
 	})
 }
 
@@ -138,7 +138,7 @@ func TestAnEndedSessionIsRefusedWithoutAMajority(t *testing.T) {
 		session := f.session(m, "app")
 		f.Members[1].Close()
 		setAhead(15 * time.Minute)
-		f.lookUp(m, session).want(403, "the session ended")
+		f.lookUp(m, session).want(403, "the session expired")
 	})
 }
 
@@ -169,13 +169,13 @@ func TestAMemberCanSignSessionsOnlyForLogins(t *testing.T) {
 		}
 		late := time.Now().Add(61 * time.Minute).UnixMilli()
 		try(own, "session", app.Fingerprint, fields{7: late}).want(403, "longer than its login allows")
-		try(own, "session", app.Fingerprint, fields{1: dkek.ClusterID{1}}).want(403, "present member")
+		try(own, "session", app.Fingerprint, fields{1: dkek.ClusterID{1}}).want(403, "current member")
 		try(own, "session", app.Fingerprint, fields{7: late, 8: 3600}).want(403, "shortened")
 		try(own, "session", app.Fingerprint, fields{9: 1}).want(403, "shortened")
-		try(own, "session", app.Fingerprint, fields{11: 1}).want(403, "present member")
-		try(own, fsm.DomainAddress, app.Fingerprint, nil).want(403, "present member")
-		try(f.Operators[0].Key, "session", app.Fingerprint, nil).want(403, "present member")
-		try(f.Operators[0].Key, "session", app.Fingerprint, fields{3: operator}).want(403, "present member")
+		try(own, "session", app.Fingerprint, fields{11: 1}).want(403, "current member")
+		try(own, fsm.DomainAddress, app.Fingerprint, nil).want(403, "current member")
+		try(f.Operators[0].Key, "session", app.Fingerprint, nil).want(403, "current member")
+		try(f.Operators[0].Key, "session", app.Fingerprint, fields{3: operator}).want(403, "current member")
 
 		if clustertest.UnderRace {
 			return
@@ -185,7 +185,7 @@ func TestAMemberCanSignSessionsOnlyForLogins(t *testing.T) {
 		for _, binding := range []*fsm.LoginBinding{app.Login, nil} {
 			synctest.Wait()
 			row.Auth, row.Login = fsm.AuthLogin, binding
-			try(own, "session", withKey.Fingerprint, nil).want(403, "binding")
+			try(own, "session", withKey.Fingerprint, nil).want(403, "does not match its login settings")
 		}
 		synctest.Wait()
 		row.Auth = fsm.AuthKey
@@ -230,7 +230,7 @@ func TestLoginsAreLimitedAndRecorded(t *testing.T) {
 		for range 500 {
 			f.login(m, "busy", right).want(200, "")
 		}
-		if after := f.login(m, "busy", right).want(429, "too often").header.Get("Retry-After"); after != "1" {
+		if after := f.login(m, "busy", right).want(429, "too many logins").header.Get("Retry-After"); after != "1" {
 			t.Errorf("Retry-After: %q", after)
 		}
 		f.session(m, "app")
@@ -316,7 +316,7 @@ func TestKeysOfAnIssuerThatIsAwayLastADay(t *testing.T) {
 		f.wantWarning(m, "logins as app will fail from 2000-01-02T00:0")
 		setAhead(24 * time.Hour)
 		f.login(m, "app", jwt).want(403, unverified)
-		f.wantWarning(m, "app fail: the keys from https://issuer.test were not refreshed: the answer has status 503")
+		f.wantWarning(m, "app fail: cannot refresh the issuer's keys from https://issuer.test: the server responded with HTTP status 503")
 		f.issuer.Unavailable.Store(false)
 		virtualtime.Sleep(70 * time.Second)
 		f.wantWarning(m, "")
@@ -351,7 +351,7 @@ func TestKeysComeOnlyFromAllowedHosts(t *testing.T) {
 		broken.Login.Keys[0] = []byte{1}
 		broken.Fingerprint = broken.Login.Fingerprint()
 		f.commit(broken)
-		f.wantWarning(m, "logins as broken fail: the client has no usable key")
+		f.wantWarning(m, "logins as broken fail: the client has no usable issuer key")
 	})
 }
 

@@ -55,7 +55,7 @@ func (j JWKS) allows(address string) bool {
 func (j JWKS) CheckHosts() error {
 	for i, host := range j.Hosts {
 		if httpsHostPort("https://"+host) == "" || strings.ContainsAny(host, "/?#*") {
-			return fmt.Errorf("jwks-hosts: entry %d: want HOST or HOST:PORT, without a scheme, path or wildcard", i+1)
+			return fmt.Errorf("jwks-hosts: entry %d must be HOST or HOST:PORT, without a scheme, path or wildcard", i+1)
 		}
 	}
 	return nil
@@ -72,7 +72,7 @@ func (j JWKS) LoadRootCAs() (*x509.CertPool, error) {
 	}
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(textfile.Plain(content)) {
-		return nil, errors.New("jwks-ca: the file has no certificate in PEM")
+		return nil, errors.New("jwks-ca: the file contains no PEM certificate")
 	}
 	return roots, nil
 }
@@ -103,11 +103,11 @@ func (j JWKS) fetch(ctx context.Context, address string) ([]byte, error) {
 	}
 	defer response.Body.Close()
 	if response.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("the answer has status %d, not 200", response.StatusCode)
+		return nil, fmt.Errorf("the server responded with HTTP status %d, not 200", response.StatusCode)
 	}
 	content, err := io.ReadAll(io.LimitReader(response.Body, maxSetSize+1))
 	if len(content) > maxSetSize {
-		return nil, errors.New("the answer is longer than 256 KiB")
+		return nil, errors.New("the response is longer than 256 KiB")
 	}
 	return content, err
 }

@@ -32,7 +32,7 @@ func TestWhichAddressesAreAllowed(t *testing.T) {
 		}
 	}
 	for _, host := range []string{"", "https://a.test", "a.test/keys", "*.test", "a.test:x", "u@a.test", ":443"} {
-		wantError(t, host, JWKS{Hosts: []string{host}}.CheckHosts(), "want HOST")
+		wantError(t, host, JWKS{Hosts: []string{host}}.CheckHosts(), "must be HOST")
 	}
 }
 

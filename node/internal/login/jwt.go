@@ -34,7 +34,7 @@ func parseJWT(token string) (*jose.JSONWebSignature, error) {
 	}
 	signed, err := jose.ParseSignedCompact(strings.TrimSpace(token), algorithms)
 	if err != nil { // err is not passed on, because it may quote part of the JWT
-		return nil, forbidden("not a JWT that is signed with RS256, PS256, ES256, ES384 or EdDSA")
+		return nil, forbidden("the token is not a JWT signed with RS256, PS256, ES256, ES384 or EdDSA")
 	}
 	return signed, nil
 }
@@ -108,8 +108,8 @@ func (l *Manager) verifyWith(
 func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subject string, err error) {
 	var claims jwt.Claims
 	if err := json.Unmarshal(payload, &claims); err != nil {
-		return "", forbidden("the JWT's claims are malformed: want an object with each name once, " +
-			"strings as iss, sub and jti, and numbers as exp, nbf and iat")
+		return "", forbidden("the JWT's claims are malformed: they must be a JSON object without duplicate names, " +
+			"in which iss, sub and jti are strings, and exp, nbf and iat are numbers")
 	}
 	subject = claims.Subject
 	clockHint := ": this node's time is " + formatTime(now)
@@ -118,9 +118,11 @@ func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subj
 		return subject, forbidden("the JWT has no issuer (iss), which every login requires: " +
 			"for SPIRE, set jwt_issuer in the server's configuration to the issuer of the role")
 	case claims.Issuer != binding.Issuer:
-		return subject, forbidden(fmt.Sprintf("the JWT's issuer (iss) %.200q is not that of the role", claims.Issuer))
+		return subject, forbidden(
+			fmt.Sprintf("the JWT's issuer (iss) %.200q does not match the issuer that the role requires",
+				claims.Issuer))
 	case !claims.Audience.Contains(binding.Audience):
-		return subject, forbidden("the JWT's audience (aud) does not include that of the role")
+		return subject, forbidden("the JWT's audience (aud) does not include the audience that the role requires")
 	case claims.Expiry == nil:
 		return subject, forbidden("the JWT has no expiry (exp)")
 	case int64(*claims.Expiry) <= now.Add(-maxClockSkew).Unix():

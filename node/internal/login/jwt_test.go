@@ -56,10 +56,10 @@ func TestOnlyTheIssuersSignatureCounts(t *testing.T) {
 			{"good", good, ""},
 			{"none", encode([]byte(`{"alg":"none"}`)) + "." + claims + ".", "not a JWT"},
 			{"the public key as a secret", symmetric + "." + encode(mac.Sum(nil)), "not a JWT"},
-			{"other claims", other[0] + "." + claims + "." + other[2], "no key"},
-			{"no signature", other[0] + "." + claims + ".", "no key"},
-			{"its own key", stranger.SignRaw(`{"alg":"ES256","jwk":`+stranger.JWK()+`}`, string(payload)), "no key"},
-			{"critical header", i.SignRaw(`{"alg":"`+algorithm+`","crit":["x"],"x":1}`, string(payload)), "no key"},
+			{"other claims", other[0] + "." + claims + "." + other[2], "cannot verify"},
+			{"no signature", other[0] + "." + claims + ".", "cannot verify"},
+			{"its own key", stranger.SignRaw(`{"alg":"ES256","jwk":`+stranger.JWK()+`}`, string(payload)), "cannot verify"},
+			{"critical header", i.SignRaw(`{"alg":"`+algorithm+`","crit":["x"],"x":1}`, string(payload)), "cannot verify"},
 			{"repeated claim", i.SignRaw(`{"alg":"`+algorithm+`"}`, `{"sub":"x",`+string(payload[1:])), "malformed"},
 			{"long", good + strings.Repeat(" ", maxJWTSize), "longer than"},
 		} {
@@ -72,7 +72,7 @@ func TestFewKeysOfALargeSetAreTried(t *testing.T) {
 	i := testissuer.New("EdDSA")
 	others := strings.Repeat(testissuer.New("EdDSA").JWK()+",", fsm.MaxLoginKeys)
 	keys, _, _ := issuerkeys.ParseSet([]byte(`{"keys":[` + others + i.JWK() + `]}`))
-	for token, refusal := range map[string]string{i.Sign(nil): "", i.SignRaw(`{"alg":"EdDSA"}`, "{}"): "no key"} {
+	for token, refusal := range map[string]string{i.Sign(nil): "", i.SignRaw(`{"alg":"EdDSA"}`, "{}"): "cannot verify"} {
 		signed, _ := parseJWT(token)
 		_, err := New(nil, JWKS{}).verifyWith(t.Context(), keys, signed)
 		wantError(t, "with and without kid", err, refusal)

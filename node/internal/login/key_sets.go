@@ -120,7 +120,8 @@ func (l *Manager) refresh(ctx context.Context, set *keySet) {
 	err := l.fetchInto(&next, set.keySource)
 	if err != nil && l.node.Context().Err() == nil { // a fetch that is aborted by shutdown is not a failure
 		next.failure = text.Truncate(api.OneLine(err.Error()), maxFailureLen)
-		l.node.Logger().Warn("an issuer's keys were not refreshed", "address", set.address, "error", next.failure)
+		l.node.Logger().Warn("failed to refresh a JWT issuer's keys, will retry",
+			"address", set.address, "error", next.failure)
 	}
 	set.state.Store(&next)
 }
@@ -136,7 +137,7 @@ func (l *Manager) fetchInto(state *setState, source keySource) error {
 	keys, skipped, parseErr := issuerkeys.ParseSet(content)
 	for _, reason := range skipped {
 		if !slices.Contains(state.skipped, reason) {
-			l.node.Logger().Info("a key of an issuer is not used", "address", source.address, "reason", reason)
+			l.node.Logger().Info("ignoring one of a JWT issuer's keys", "address", source.address, "reason", reason)
 		}
 	}
 	state.skipped = skipped
@@ -236,7 +237,7 @@ func (l *Manager) keyProblem(binding *fsm.LoginBinding) string {
 	case len(pinnedKeys(binding)) > 0:
 		return ""
 	case host == "":
-		return "fail: the client has no usable key or JWKS address: remove it, and " + phrase.AddLoginAgain
+		return "fail: the client has no usable issuer key or JWKS URL: remove the client and " + phrase.AddLoginAgain
 	case set == nil:
 		return "fail: the setting jwks-hosts does not allow " + host
 	}
@@ -249,5 +250,5 @@ func (l *Manager) keyProblem(binding *fsm.LoginBinding) string {
 	if state.keysAt(l.node.Now()) != nil {
 		outcome = "will fail from " + formatTime(state.fetchedAt.Add(maxSetAge))
 	}
-	return fmt.Sprintf("%s: the keys from %s were not refreshed: %s", outcome, set.address, state.failure)
+	return fmt.Sprintf("%s: cannot refresh the issuer's keys from %s: %s", outcome, set.address, state.failure)
 }

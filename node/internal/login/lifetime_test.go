@@ -29,7 +29,7 @@ func TestALoginHasItsOwnSessionLength(t *testing.T) {
 				setAhead(length - time.Second)
 				f.lookUp(m, session).want(200, "")
 				setAhead(length)
-				f.lookUp(m, session).want(403, "the session ended").want(403, "invalid token")
+				f.lookUp(m, session).want(403, "the session expired").want(403, "invalid token")
 			})
 		})
 	}

@@ -45,8 +45,8 @@ const (
 
 // errUnverified is the refusal for both an unknown role and an invalid signature, so that it does not reveal which
 // roles exist.
-var errUnverified = forbidden("the role is unknown, or this node has no key of its issuer that verifies the JWT: " +
-	"an operator can check with nodectl client list and nodectl cluster diagnose")
+var errUnverified = forbidden("the role is unknown, or this node cannot verify the JWT's signature with the issuer's " +
+	"keys: an operator can check with nodectl client list and nodectl cluster diagnose")
 
 func forbidden(reason string) error { return &api.Error{Code: api.CodeForbidden, Message: reason} }
 
@@ -162,7 +162,7 @@ func (l *Manager) rateLimitAndAudit(ctx context.Context, login attempt) error {
 	withinLimit := l.takeRateToken(login.client.Fingerprint)
 	if !withinLimit {
 		refusal := &api.Error{Code: api.CodeLimited, RetryAfterSeconds: 1,
-			Message: "this role logs in too often: use each session until it ends"}
+			Message: "too many logins for this role: reuse each session until it expires"}
 		l.recordRefusal(login, refusal)
 		_ = l.auditLogin(ctx, login, refusal.Code, refusal) // the refusal takes precedence
 		return refusal

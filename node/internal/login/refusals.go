@@ -114,18 +114,19 @@ func (l *Manager) recordRefusal(login attempt, err error) {
 // client is nil if the role is unknown. kid is the key ID in the JWT's header.
 func (l *Manager) explainUnverified(client *fsm.Client, kid string) string {
 	if client == nil {
-		return "no login has this name, which is the field role in the node's log"
+		return "the requested role does not exist: its name is in the role field of the node's log"
 	}
 	set := l.keySetFor(sourceOf(client.Login)) // the cache of the keys that are fetched from the client's issuer
 	switch problem := l.keyProblem(client.Login); {
 	case problem != "": // problem continues the sentence, as in "fail: the setting jwks-hosts does not allow HOST"
 		return "no key verifies the JWT, and logins " + problem
 	case set == nil: // the issuer's keys are stored with the client, not fetched
-		return "no pinned key verifies the JWT's signature: if the issuer has a new key, see nodectl client set --help"
+		return "none of the login's stored issuer keys verifies the JWT's signature: if the issuer has a new key, " +
+			"see nodectl client set --help"
 	case slices.ContainsFunc(set.state.Load().keys, func(key issuerkeys.Key) bool { return matchesKeyID(key, kid) }):
 		return "no key from " + set.address + " verifies the JWT's signature"
 	}
-	return "no usable key from " + set.address + " has the JWT's kid"
+	return "no usable key from " + set.address + " matches the JWT's key ID (kid)"
 }
 
 var loggablePattern = regexp.MustCompile(`^[\w.:/+=-]{0,64}$`) // too short to match a JWT

@@ -32,15 +32,15 @@ func TestOperatorsLearnWhyALoginFails(t *testing.T) {
 		log := f.withLog(m)
 		f.commit(f.role("pinned", ""), f.role("app", testissuer.Name), f.role("far", "https://other.test"))
 		for _, row := range [][3]string{
-			{"pinned", stranger.Sign(nil), "no pinned key verifies"},
-			{"app", stranger.Sign(nil), "has the JWT's kid"},
+			{"pinned", stranger.Sign(nil), "none of the login's stored issuer keys verifies"},
+			{"app", stranger.Sign(nil), "matches the JWT's key ID"},
 			{"app", stranger.SignRaw(`{"alg":"ES256"}`, "{}"), "issuer.test verifies the JWT's signature"},
-			{"app", stranger.SignRaw(`{"alg":"RS512"}`, "{}"), "not a JWT that is signed with"},
+			{"app", stranger.SignRaw(`{"alg":"RS512"}`, "{}"), "not a JWT signed with"},
 			{"app", f.jwt("other"), "does not allow the value"},
 			{"app", f.issuer.Sign(testissuer.Claims{"iss": testissuer.Name}), "(aud)"},
 			{"far", f.jwt("far"), "jwks-hosts does not allow"},
 			{"nobody", "a.b.c", "not a JWT"},
-			{"nobody", f.jwt("app"), "no login has this name"},
+			{"nobody", f.jwt("app"), "the requested role does not exist"},
 		} {
 			virtualtime.Sleep(time.Minute)
 			before := len(log())
@@ -103,7 +103,7 @@ func TestALoginFollowsTheKeysThatItDiscovers(t *testing.T) {
 		}
 		f.issuer.Unavailable.Store(true)
 		virtualtime.Sleep(6 * time.Minute)
-		f.wantWarning(m, "openid-configuration were not refreshed")
+		f.wantWarning(m, "cannot refresh the issuer's keys from https://issuer.test/.well-known/openid-configuration")
 		f.restart(m)
 		f.session(m, "app")
 	})

@@ -28,7 +28,7 @@ const (
 	maxCachedSessions = 10_000
 )
 
-var errInvalidSession = forbidden("the session is not signed by a present member of this cluster: log in again")
+var errInvalidSession = forbidden("the session token is not signed by a current member of this cluster: log in again")
 
 // Session is the result of a login.
 type Session struct {
@@ -156,20 +156,22 @@ func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 		// A newer state cannot revive an expired session. DecideWithRecheck does not recheck this error code, so
 		// the caller receives a 403 even without a quorum.
 		return Session{}, &api.Error{Code: api.CodeUnauthenticated,
-			Message: "the session ended at " + formatTime(time.UnixMilli(stmt.Ends)) + ": log in again"}
+			Message: "the session expired at " + formatTime(time.UnixMilli(stmt.Ends)) + ": log in again"}
 	case stmt.Incarnation != view.Incarnation():
 		return Session{}, forbidden("the cluster was restored or recovered since the login: log in again")
 	case !exists || client.Auth != fsm.AuthLogin || client.Index != stmt.Index:
-		return Session{}, forbidden("the session's client was removed")
+		return Session{}, forbidden("the session is no longer valid, because its client was removed")
 	case !cached && originalBinding(client).Fingerprint() != stmt.Client:
 		// A malicious leader's snapshot can mark any client as a login, but only a real login has the hash of its
 		// original binding as its fingerprint.
-		return Session{}, forbidden("the session's client does not have the fingerprint of its binding")
+		return Session{}, forbidden("invalid session: the client's fingerprint does not match its login settings, " +
+			"so this node's state is corrupt or forged")
 	case stmt.Shortenings != client.Shortenings || stmt.exceedsSessionLength(client.Login):
-		return Session{}, forbidden("the login's sessions were shortened: log in again")
+		return Session{}, forbidden("the session is no longer valid, because the login's session length was " +
+			"shortened: log in again")
 	case stmt.Ends > now.Add(lifetime(stmt.Seconds)+maxSignerAhead).UnixMilli():
 		return Session{}, forbidden(
-			"the session would last longer than its login allows: compare the clocks of the nodes")
+			"the session would last longer than its login allows: check that the nodes' clocks agree")
 	}
 	// The client has an expiry of its own.
 	if err := client.CheckEnd(view.Now(now)); err != nil {

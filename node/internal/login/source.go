@@ -47,7 +47,7 @@ func (s keySource) cacheFile() string {
 
 // fetchSet fetches a source's key set. If the source is a discovery document, discovered is the URL of the set.
 func (j JWKS) fetchSet(ctx context.Context, source keySource) (content []byte, discovered string, err error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, fetchTimeout, errors.New("no answer within 5 seconds"))
+	ctx, cancel := context.WithTimeoutCause(ctx, fetchTimeout, errors.New("no response within 5 seconds"))
 	defer cancel()
 	content, err = j.fetch(ctx, source.address)
 	if err != nil || !source.usesDiscovery() {
@@ -57,7 +57,7 @@ func (j JWKS) fetchSet(ctx context.Context, source keySource) (content []byte, d
 		return nil, "", err
 	}
 	if content, err = j.fetch(ctx, discovered); err != nil {
-		return nil, "", fmt.Errorf("its jwks_uri %.120q: %w", discovered, err)
+		return nil, "", fmt.Errorf("fetch jwks_uri %.120q: %w", discovered, err)
 	}
 	return content, discovered, nil
 }
@@ -72,11 +72,12 @@ func (j JWKS) parseDiscovery(content []byte, issuer string) (string, error) {
 	err := json.Unmarshal(content, &document)
 	switch {
 	case err != nil || httpsHostPort(document.KeySetURL) == "":
-		return "", errors.New("not a discovery document: want JSON with an https address as jwks_uri")
+		return "", errors.New("invalid discovery document: it must be JSON with an https URL in jwks_uri")
 	case document.Issuer != issuer:
-		return "", fmt.Errorf("the document names the issuer %.120q, and the login %.120q", document.Issuer, issuer)
+		return "", fmt.Errorf("the discovery document is for issuer %.120q, but the login requires %.120q",
+			document.Issuer, issuer)
 	case !j.allows(document.KeySetURL):
-		return "", fmt.Errorf("the setting jwks-hosts does not allow %s, the host of its jwks_uri",
+		return "", fmt.Errorf("the setting jwks-hosts does not allow %s, the host of the issuer's jwks_uri",
 			httpsHostPort(document.KeySetURL))
 	}
 	return document.KeySetURL, nil

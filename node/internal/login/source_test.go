@@ -46,11 +46,11 @@ func TestDiscoveryLeadsOnlyToAllowedHosts(t *testing.T) {
 	source, set := keySource{name + discoveryPath, name}, string(issuer.JWKS())
 	for content, refusal := range map[string]string{
 		document(name, keys):                     "",
-		document(name+"/", keys):                 `names the issuer "https://issuer.test/"`,
+		document(name+"/", keys):                 `is for issuer "https://issuer.test/"`,
 		document(name, other):                    "does not allow other.test:443",
-		document(name, "http://keys.test:443/k"): "https address",
-		document(name, keys+"2"):                 `/k2": the answer has status 404`,
-		set:                                      "not a discovery document",
+		document(name, "http://keys.test:443/k"): "https URL",
+		document(name, keys+"2"):                 `/k2": the server responded with HTTP status 404`,
+		set:                                      "invalid discovery document",
 	} {
 		web := pages{source.address: content, keys: set, other: set}
 		wantError(t, content, New(node, JWKS{Hosts: hosts, Transport: web}).fetchInto(&setState{}, source), refusal)
@@ -66,9 +66,9 @@ func TestDiscoveryLeadsOnlyToAllowedHosts(t *testing.T) {
 		return err
 	}
 	wantError(t, "after a restart", fromDisk(name, hosts), "")
-	wantError(t, "for another issuer", fromDisk(other, hosts), "no key")
-	wantError(t, "without the host of the keys", fromDisk(name, hosts[:1]), "no key")
-	wantError(t, "without the host of the document", fromDisk(name, hosts[1:]), "no key")
+	wantError(t, "for another issuer", fromDisk(other, hosts), "cannot verify")
+	wantError(t, "without the host of the keys", fromDisk(name, hosts[:1]), "cannot verify")
+	wantError(t, "without the host of the document", fromDisk(name, hosts[1:]), "cannot verify")
 }
 
 func FuzzDiscover(f *testing.F) {

@@ -135,10 +135,10 @@ func (m *Manager) RemovalBlocker(view *fsm.View, facts safety.Facts, member *fsm
 		return api.Plain(err.Error()) // the message on one line, without package prefixes
 	}
 	if loss := facts.RemovalLoss(member.ID); loss != nil {
-		return "it may be needed: without it " + loss.Description
+		return "the member may still be needed: without it, " + loss.Description
 	}
 	if copies := facts.DescribeLastCopies(member.ID); copies != "" {
-		return "it may have " + copies
+		return "the member may have " + copies
 	}
 	return ""
 }

@@ -88,11 +88,11 @@ func openAddressBook(files datadir.Files) (*addressBook, error) {
 		return b, nil
 	}
 	if err != nil {
-		return b, fmt.Errorf("node: the file %q: %w", addressBookFile, err)
+		return b, fmt.Errorf("node: cannot read the file %q: %w", addressBookFile, err)
 	}
 	var entries []*addressEntry
 	if err := local.WireDecoder.Unmarshal(content, &entries); err != nil {
-		return b, fmt.Errorf("node: the file %q: %w", addressBookFile, err)
+		return b, fmt.Errorf("node: the file %q is damaged: %w", addressBookFile, err)
 	}
 
 	if len(entries) > maxAddressEntries {
@@ -122,10 +122,10 @@ func (b *addressBook) SavePending() error {
 	slices.SortFunc(entries, func(x, y *addressEntry) int { return slices.Compare(x.Node[:], y.Node[:]) })
 	content, err := local.WireEncoder.Marshal(entries)
 	if err != nil {
-		return fmt.Errorf("node: the file %q: %w", addressBookFile, err)
+		return fmt.Errorf("node: cannot encode the file %q: %w", addressBookFile, err)
 	}
 	if err := b.files.Write(addressBookFile, content); err != nil {
-		return fmt.Errorf("node: the file %q: %w", addressBookFile, err)
+		return fmt.Errorf("node: cannot write the file %q: %w", addressBookFile, err)
 	}
 	b.dirty = false
 	return nil

@@ -112,7 +112,8 @@ func (x *addressExchange) run(ctx context.Context) {
 	for {
 		if x.mayAnnounce.Load() {
 			if err := x.ensureOwnStatement(0 /* afterSequence */); err != nil {
-				x.node.Logger().Error("addresses: this node cannot sign where it is", "reason", err)
+				x.node.Logger().Error("addresses: failed to sign this node's address announcement, will retry",
+					"reason", err)
 			}
 		}
 		// Drop the addresses of members that have been removed from the cluster.
@@ -123,7 +124,7 @@ func (x *addressExchange) run(ctx context.Context) {
 		})
 		x.startDueExchanges(ctx)
 		if err := x.book.SavePending(); err != nil {
-			x.node.Logger().Error("addresses: they could not be saved", "reason", err)
+			x.node.Logger().Error("addresses: failed to save the members' addresses, will retry", "reason", err)
 		}
 
 		select {
@@ -307,7 +308,7 @@ func (x *addressExchange) exchangeWithMember(ctx context.Context, member MemberI
 	acked, err = x.exchangeWith(ctx, x.node.CallPeer, member.transportPeer())
 	for _, addr := range wrongKeyAddrs(err) {
 		if _, err := x.identifyAndExchange(ctx, addr); err != nil {
-			x.node.Logger().Debug("addresses: no other member answers at a former address",
+			x.node.Logger().Debug("addresses: no other member responds at a member's previous address",
 				"address", addr, "reason", err)
 		}
 	}
@@ -326,7 +327,8 @@ func (x *addressExchange) exchangeAtAddr(ctx context.Context, addr string) (acke
 	}
 	harmless := errors.Is(err, errOwnAddress) || errors.Is(err, context.Canceled)
 	if !harmless && slices.Contains(x.configuredAddrs, addr) && x.warnThrottle.AllowError(addr, err) {
-		x.node.Logger().Warn("peers: no member of this cluster answers at this address", "address", addr, "reason", err)
+		x.node.Logger().Warn("peers: no member of this cluster responds at this address; check the peers setting",
+			"address", addr, "reason", err)
 	}
 	return false, err
 }

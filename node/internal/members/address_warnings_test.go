@@ -42,18 +42,18 @@ func TestAddressesThatLeadNowhereAreLoggedOnce(t *testing.T) {
 		}
 		virtualtime.Sleep(10 * time.Minute)
 		for _, address := range []string{"127.0.0.9:7400", "nowhere.example:7400"} {
-			if got := lines("peers: no member of this cluster answers", "address="+address+" "); got != 1 {
+			if got := lines("peers: no member of this cluster responds", "address="+address+" "); got != 1 {
 				t.Errorf("%d warnings of %s", got, address)
 			}
 		}
-		if got := lines("peers: no member of this cluster answers"); got != 2 {
+		if got := lines("peers: no member of this cluster responds"); got != 2 {
 			t.Errorf("%d warnings of addresses in peers, its own ones too", got)
 		}
-		if got := lines("not announced yet"); got < 1 || got > 3 {
+		if got := lines("failed to announce"); got < 1 || got > 3 {
 			t.Errorf("%d warnings in ten minutes that the new address is not announced", got)
 		}
 		virtualtime.Sleep(3 * time.Hour)
-		if got := lines("not announced yet"); got < 3 || got > 12 {
+		if got := lines("failed to announce"); got < 3 || got > 12 {
 			t.Errorf("%d such warnings in three hours", got)
 		}
 		if t.Failed() {

@@ -88,7 +88,7 @@ func NewDirectory(node *local.Node) *directory {
 	book, err := openAddressBook(node.Files())
 	if err != nil {
 		node.Logger().Warn(
-			"addresses: the file cannot be read: the other members' addresses are known from the table of members only",
+			"addresses: cannot read the saved addresses; using only those in the cluster's member list",
 			"reason", err)
 	}
 	return &directory{node: node, unknownPeerSeen: make(chan struct{}, 1), AddressBook: book}
@@ -224,10 +224,10 @@ const MemberListFile = "members"
 func (d *directory) SaveMemberList(list MemberList) error {
 	content, err := local.WireEncoder.Marshal(list)
 	if err != nil {
-		return fmt.Errorf("node: members: %w", err)
+		return fmt.Errorf("node: encode the member list: %w", err)
 	}
 	if err := d.node.Files().Write(MemberListFile, content); err != nil {
-		return fmt.Errorf("node: members: %w", err)
+		return fmt.Errorf("node: save the member list: %w", err)
 	}
 	d.savedList.Store(&list)
 	return nil
@@ -253,12 +253,13 @@ func (d *directory) loadMemberList() error {
 		return nil
 	}
 	if err != nil {
-		return fmt.Errorf("node: members: %w", err)
+		return fmt.Errorf("node: read the member list: %w", err)
 	}
 	var list MemberList
 	if err := local.WireDecoder.Unmarshal(content, &list); err != nil {
 		// Start anyway, since the state and the other members provide the same information.
-		d.node.Logger().Warn("members: the file is damaged and is ignored", "file", MemberListFile, "reason", err)
+		d.node.Logger().Warn("members: the saved member list is damaged; starting without it",
+			"file", MemberListFile, "reason", err)
 		return nil
 	}
 
@@ -285,14 +286,15 @@ func (d *directory) loadSeedNodes() error {
 		return nil
 	}
 	if err != nil {
-		return fmt.Errorf("node: sponsors: %w", err)
+		return fmt.Errorf("node: read the member list that was saved when this node joined: %w", err)
 	}
 	var seeds []SeedNode
 	if err := json.Unmarshal(content, &seeds); err != nil {
 		// Start anyway, since the seed nodes are needed only until the node has caught up once. If it
 		// never did, the operator has to repeat the join with a new join token.
-		d.node.Logger().Warn("sponsors: the file is damaged and is ignored: "+
-			"if this node does not catch up, join it again with an empty data folder"+hints.KeepDataDir,
+		d.node.Logger().Warn("sponsors: the member list that was saved when this node joined is damaged and is "+
+			"ignored; if this node does not catch up, "+
+			"join it again with an empty data directory"+hints.KeepDataDir,
 			"file", seedNodesFile, "reason", err)
 		return nil
 	}

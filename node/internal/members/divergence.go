@@ -91,15 +91,15 @@ func (m *Manager) stopIfDiverged(ctx context.Context, machine *state.State) {
 		m.PeerIndexes.Advance(raft.ServerID(member.ID.String()), index)
 		if response.Digest != ownDigest {
 			mismatches++
-			m.node.Logger().Error("state differs between nodes",
+			m.node.Logger().Error("state differs between nodes; see docs/repair/repair-diverged.md",
 				"index", index, "here", ownDigest.String(), "peer", member.Name, "there", response.Digest.String())
 		}
 	}
 
 	if mismatches > memberCount/2 {
-		backupNote := "its keys are saved in the file " + divergedBackupFile + " in its data folder"
+		backupNote := "its wrapped keys were saved to " + divergedBackupFile + " in its data directory"
 		if err := m.saveDivergedState(machine.State()); err != nil {
-			backupNote = fmt.Sprintf("keep its data folder, because %s could not be written (%v)",
+			backupNote = fmt.Sprintf("keep its data directory, because %s could not be written (%v)",
 				divergedBackupFile, err)
 		}
 		m.node.StopWithError(fmt.Errorf(

@@ -44,11 +44,11 @@ type RunningTwiceError struct {
 func (e *RunningTwiceError) Error() string {
 	reportedBy := ""
 	if e.Peer != "" {
-		reportedBy = ", says the member at " + e.Peer
+		reportedBy = ", according to the member at " + e.Peer
 	}
 	return fmt.Sprintf(
-		"node: another process with this node's key answers at %s%s: "+
-			"a data folder and its copy must not run at once; "+
+		"node: another process with this node's key is running at %s%s: "+
+			"a data directory and its copy must not be used at the same time; "+
 			"stop that process, or "+hints.Rejoin, e.Addr, reportedBy)
 }
 

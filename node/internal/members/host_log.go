@@ -145,12 +145,14 @@ func (m *Manager) updateAbsences(view *fsm.View) []*fsm.Member {
 	removeAt := m.node.Now().Add(max(m.removeAfter, 0)) // a negative removeAfter means at once
 	newlyAbsent, noLongerAbsent := m.absences.update(absentIDs, removeAt)
 	for _, id := range newlyAbsent {
-		m.node.Logger().Warn("members: the host's log has no server of this member any more",
+		m.node.Logger().Warn("members: a member has left the host program's Raft cluster, "+
+			"and will be removed at the time shown unless it returns or is still needed",
 			"member", local.MemberName(view, id), "removed", removeAt)
 	}
 	for _, id := range noLongerAbsent {
 		if member, ok := view.Member(id); ok { // otherwise it was removed, and has not returned
-			m.node.Logger().Info("members: the host's log has this member's server again", "member", member.Name)
+			m.node.Logger().Info("members: a member has returned to the host program's Raft cluster",
+				"member", member.Name)
 		}
 	}
 	return absent
@@ -174,8 +176,9 @@ func (m *Manager) AwaitInHostLog(ctx context.Context, name string) error {
 	}
 	// The name has not been validated yet, so it is truncated to the longest valid length.
 	return &fsm.Error{
-		Code:    fsm.WrongState,
-		Message: fmt.Sprintf("the host's log has no member %.63s: add it there first, then join", name),
+		Code: fsm.WrongState,
+		Message: fmt.Sprintf("the host program's Raft cluster has no member %.63s: add it there first, then join",
+			name),
 	}
 }
 
@@ -189,8 +192,8 @@ func (m *Manager) CheckJoinConflict(joiner fsm.NewMember) error {
 		if member.ID != joiner.ID && (member.Name == joiner.Name || member.Addr == joiner.Addr) {
 			return &fsm.Error{
 				Code: fsm.Exists,
-				Message: fmt.Sprintf("there is a member %s at %s already, with ID %s: "+
-					"if this node replaces it, first remove that member for ever: nodectl cluster remove %s",
+				Message: fmt.Sprintf("member %s at %s (ID %s) already has this name or address: "+
+					"to replace that member, first remove it permanently with nodectl cluster remove %s",
 					member.Name, local.NormaliseAddress(member.Addr), member.ID, member.ID),
 			}
 		}

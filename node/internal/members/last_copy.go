@@ -48,8 +48,9 @@ func checkLastCopies(ctx context.Context, facts safety.Facts, leaving *fsm.Membe
 	return LastCopyError{&fsm.Error{
 		Code: fsm.WrongState,
 		Message: fmt.Sprintf(
-			"%s may have %s: %s. To remove it without them: nodectl cluster remove %[1]s --accept-loss. "+
-				"If it is stolen: nodectl node replace %[1]s --stolen",
+			"%s may have %s: %s. To remove the node and lose those keys, run nodectl cluster remove %[1]s "+
+				"--accept-loss. "+
+				"If the node was stolen, run nodectl node replace %[1]s --stolen",
 			leaving.Name, description, safety.AdoptRemedy),
 	}}
 }

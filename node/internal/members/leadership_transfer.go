@@ -61,7 +61,7 @@ func (m *Manager) stepDownIfRefused(ctx context.Context, group RaftGroup) {
 	}
 
 	err := group.TransferLeadership(ctx)
-	m.node.Logger().Info("members: leadership transfer, as a member refuses this node",
+	m.node.Logger().Info("members: attempted a leadership transfer, because a member keeps rejecting this node",
 		"peer", refuserName, "error", err)
 	// Even a transfer that reports an error may have ended this node's leadership.
 	if err == nil || !group.IsLeader() {

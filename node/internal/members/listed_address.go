@@ -40,7 +40,7 @@ func (m *Manager) syncListedAddress(ctx context.Context) {
 			if self.Addr != addr {
 				err := m.proposeAddress(ctx, addr, startupList)
 				if err != nil && ctx.Err() == nil && warnThrottle.AllowError(addr, err) {
-					m.node.Logger().Warn("members: the new address is not announced yet",
+					m.node.Logger().Warn("members: failed to announce this node's new address, will retry",
 						"address", m.node.AdvertiseAddress(), "reason", err)
 				}
 			}

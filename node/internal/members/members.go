@@ -77,7 +77,8 @@ type Manager struct {
 func New(node *local.Node, survey *survey.Collector, configuredAddrs []string, removeAfter time.Duration) *Manager {
 	indexes, err := OpenPeerIndexes(node.Files())
 	if err != nil {
-		node.Logger().Warn("the record of what the other members have cannot be read, and starts again", "reason", err)
+		node.Logger().Warn("cannot read the saved Raft log positions of the other members; they will be recorded again",
+			"reason", err)
 	}
 	m := &Manager{
 		node:            node,
@@ -149,7 +150,8 @@ func (m *Manager) reconcileIfLeader(ctx context.Context, log replog.Log, removal
 		err = m.reconcileRaftConfig(ctx, log.(RaftGroup), removals)
 	}
 	if err != nil && ctx.Err() == nil {
-		m.node.Logger().Info("members: the log's members and the table of members still differ", "reason", err)
+		m.node.Logger().Info("members: the Raft configuration does not match the member list yet, will retry",
+			"reason", err)
 	}
 }
 
@@ -368,7 +370,8 @@ func (m *Manager) saveMemberListLoop(ctx context.Context, changed <-chan struct{
 			continue
 		}
 		if err := m.Directory.SaveMemberList(list); err != nil {
-			m.node.Logger().Error("members: the list could not be saved", "reason", err)
+			m.node.Logger().Error("members: failed to save the member list, will retry when it next changes",
+				"reason", err)
 			continue
 		}
 		lastSaved = list.Members

@@ -57,10 +57,10 @@ func OpenPeerIndexes(files datadir.Files) (*peerIndexes, error) {
 		return p, nil
 	}
 	if err != nil {
-		return p, fmt.Errorf("node: the file %q: %w", PeerIndexesFile, err)
+		return p, fmt.Errorf("node: cannot read the file %q: %w", PeerIndexesFile, err)
 	}
 	if err := p.decode(content); err != nil {
-		return p, fmt.Errorf("node: the file %q: %w", PeerIndexesFile, err)
+		return p, fmt.Errorf("node: cannot read the file %q: %w", PeerIndexesFile, err)
 	}
 	return p, nil
 }
@@ -120,7 +120,7 @@ func (p *peerIndexes) SavePending() error {
 		p.mu.Lock()
 		p.dirty = true // so that the next call tries again
 		p.mu.Unlock()
-		return fmt.Errorf("node: the file %q: %w", PeerIndexesFile, err)
+		return fmt.Errorf("node: cannot write the file %q: %w", PeerIndexesFile, err)
 	}
 	return nil
 }
@@ -146,11 +146,11 @@ func (p *peerIndexes) encodeLocked() []byte {
 func (p *peerIndexes) decode(content []byte) error {
 	recordsLen := len(content) - len(peerIndexesMagic) - sha256.Size
 	if recordsLen < 0 || recordsLen%peerIndexRecordSize != 0 || !bytes.HasPrefix(content, []byte(peerIndexesMagic)) {
-		return errors.New("not of this version, or damaged")
+		return errors.New("the file is damaged or has an unsupported format")
 	}
 	body, sum := content[:len(peerIndexesMagic)+recordsLen], content[len(peerIndexesMagic)+recordsLen:]
 	if want := sha256.Sum256(body); !bytes.Equal(sum, want[:]) {
-		return errors.New("damaged: its checksum does not agree")
+		return errors.New("the file is damaged: checksum mismatch")
 	}
 	for record := range slices.Chunk(body[len(peerIndexesMagic):], peerIndexRecordSize) {
 		id := dkek.NodeID(record[:len(dkek.NodeID{})])

@@ -57,7 +57,7 @@ func (m *Manager) proposeRemoval(ctx context.Context, command fsm.Command,
 	if _, isOperator := view.Operator(requester); removal.AcceptLoss && !isOperator {
 		return fsm.Result{}, &fsm.Error{
 			Code:    fsm.NotAllowed,
-			Message: "only an operator may accept the loss of a share",
+			Message: "only an operator may remove a member with --accept-loss",
 		}
 	}
 	if err := m.checkRemoval(ctx, view, removal); err != nil {
@@ -107,7 +107,8 @@ func (m *Manager) awaitEarlierRemovals(ctx context.Context, view *fsm.View) erro
 	deadline := time.Now().Add(m.node.ScaleTimeout(earlierRemovalTimeout))
 	for slices.ContainsFunc(group.Stats().Members, isRemovedVoter) {
 		if time.Now().After(deadline) || !wait.Sleep(ctx, earlierRemovalPollInterval) {
-			return fmt.Errorf("node: %w: the log still counts the vote of a removed member", replog.ErrNotAppended)
+			return fmt.Errorf("node: %w: an earlier removal of a member is still in progress; try again shortly",
+				replog.ErrNotAppended)
 		}
 	}
 	return nil
@@ -143,7 +144,7 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 	refusal := fmt.Sprintf("without %s %s; %s", leaving.Name, loss.Description, loss.Remedy)
 	// AcceptLoss also gives up the last copies of keys, so the operator must learn of them now.
 	if lastCopies := facts.DescribeLastCopies(leaving.ID); lastCopies != "" {
-		refusal += ". It may also have " + lastCopies
+		refusal += ". The node may also have " + lastCopies
 	}
 	switch {
 	case !loss.Acceptable:
@@ -152,12 +153,12 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 		// Under dual control, accepting the loss needs approvals. At this command version, however,
 		// proposeRemoval sends a plain removal, for which the state machine would not require them.
 		refusal += fmt.Sprintf(
-			". Under dual control, operators can approve --accept-loss only from command version %d on: "+
+			". Under dual control, --accept-loss requires the cluster to be upgraded to command version %d: "+
 				"run nodectl cluster upgrade, or turn dual control off for this removal", fsm.AcceptLossSince)
 	case removal.AcceptLoss:
 		return nil // under dual control, the state machine checks the approvals
 	default:
-		refusal += fmt.Sprintf(". To remove it all the same: nodectl cluster remove %s --accept-loss", leaving.Name)
+		refusal += fmt.Sprintf(". To remove the node anyway, run nodectl cluster remove %s --accept-loss", leaving.Name)
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: refusal}
 }
@@ -187,9 +188,9 @@ func (m *Manager) checkQuorumWithout(view *fsm.View, leaving *fsm.Member) error 
 	}
 	return &fsm.Error{
 		Code: fsm.WrongState,
-		Message: fmt.Sprintf("without %s there is no quorum: "+
-			"of %d voters only %d take part (not %.80s); "+
-			"bring those back, or remove them first: nodectl cluster remove",
+		Message: fmt.Sprintf("without %s there would be no quorum: "+
+			"of %d remaining voters, only %d would be available (unavailable: %.80s); "+
+			"bring those members back, or remove them first with nodectl cluster remove",
 			leaving.Name, voters, available, strings.Join(unavailableNames, ", ")),
 	}
 }

@@ -168,7 +168,7 @@ func TestNobodyLeavesWhomTheOthersNeed(t *testing.T) {
 		leader := c.Leader()
 		leaves := c.Follower()
 		err := leaves.Leave(t.Context(), "")
-		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "of 4 voters only 2") || !strings.Contains(err.Error(), down[0].Name) {
+		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "of 4 remaining voters, only 2") || !strings.Contains(err.Error(), down[0].Name) {
 			t.Errorf("it left: %v", err)
 		}
 		remove := &fsm.MemberRemove{Node: leaves.ID()}

@@ -76,8 +76,9 @@ type RolledBackError struct {
 
 func (e *RolledBackError) Error() string {
 	return fmt.Sprintf(
-		"node: data folder was rolled back: its log ends at index %d, and this node told %s that it had entry %d: "+
-			"a copy of a data folder must not be started; "+hints.Rejoin,
+		"node: data directory was rolled back: its Raft log ends at index %d, "+
+			"but this node had confirmed to %s that it had entry %d: "+
+			"a node must not be started from a copy of its data directory; "+hints.Rejoin,
 		e.Last, e.Peer, e.Known)
 }
 
@@ -118,7 +119,7 @@ func (m *Manager) HandlePeerIndex() error {
 	handler := func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
 		var request PeerIndexRequest
 		if err := local.WireDecoder.Unmarshal(body, &request); err != nil {
-			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "the request cannot be read"}
+			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "cannot decode the request"}
 		}
 		var response peerIndexResponse
 		// The state may not list the caller yet, for example while this node replays its log. The lookup then
@@ -230,7 +231,7 @@ func (m *Manager) CheckRollback(ctx context.Context, lastIndex uint64) error {
 			}
 		case <-ctx.Done():
 			m.node.Logger().Warn(
-				"starting without having asked all other members whether this data folder was rolled back",
+				"not all members responded to the check that this data directory is not an old copy; starting anyway",
 				"answered", responded, "members", len(others))
 			return nil
 		}
@@ -261,8 +262,9 @@ func (m *Manager) pollForRollback(ctx context.Context, member MemberIdentity, la
 		case errors.Is(err, transport.ErrRemoved) && m.node.FencedErr() == nil:
 			// A removed node must not start, unless it is fenced (see CheckRollback).
 			startErr := fmt.Errorf(
-				"node: start refused: %w: %s says so. If this node has run since that one was recovered, "+
-					"wipe nothing, and see docs/repair/repair-quorum.md", replog.ErrRemoved, member.Addr)
+				"node: start refused: %w (removal reported by the member at %s). "+
+					"If that member was recovered and this node has run since then, do not wipe anything, "+
+					"and see docs/repair/repair-quorum.md", replog.ErrRemoved, member.Addr)
 			send(rollbackPollResult{member: member.Node, startErr: startErr})
 			return
 		case errors.Is(err, syscall.ECONNREFUSED) && time.Since(start) >= connRefusedGracePeriod:
@@ -289,7 +291,8 @@ func (m *Manager) CheckRollbackWith(id raft.ServerID, lastIndex func() uint64) e
 	response, err := m.queryPeerIndex(m.node.Context(), member)
 	if err != nil {
 		m.node.Logger().Warn(
-			"entries are taken from a member that has not said whether this data folder was rolled back",
+			"a member did not respond to the check that this data directory is not an old copy; "+
+				"accepting its Raft entries anyway",
 			"member", member.Addr, "reason", err)
 		return nil
 	}
@@ -362,7 +365,8 @@ func (m *Manager) pruneAndFlushPeerIndexes() {
 		return removed
 	})
 	if err := m.PeerIndexes.SavePending(); err != nil {
-		m.node.Logger().Error("members: what the other members have could not be saved", "reason", err)
+		m.node.Logger().Error("members: failed to save the other members' Raft log positions, will retry",
+			"reason", err)
 	}
 }
 

@@ -66,8 +66,8 @@ func (m *Manager) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
 		if err := m.dropPreviousKey(ctx); err != nil {
 			return dkek.Fingerprint{}, &fsm.Error{
 				Code: fsm.WrongState,
-				Message: "the key was rotated, and not every member knows it yet: bring it back or remove it: " +
-					err.Error(),
+				Message: "the previous rotation of the node key must first reach every member (start or remove any " +
+					"that are down): " + err.Error(),
 			}
 		}
 	}
@@ -169,11 +169,12 @@ func (m *Manager) adoptNextKeyIfCommitted(view *fsm.View) error {
 		identity.PreviousKey = identity.Key
 		identity.Key = identity.NextKey
 		identity.NextKey = nil
-		m.node.Logger().Info("the node's key is rotated", "fingerprint", identity.Key.Fingerprint)
+		m.node.Logger().Info("rotated the node key", "fingerprint", identity.Key.Fingerprint)
 		return true
 	})
 	if err != nil {
-		return replog.WrapOutcomeUnknown(fmt.Errorf("the new key is committed, but not in use yet: %w", err))
+		return replog.WrapOutcomeUnknown(
+			fmt.Errorf("the cluster has accepted the new node key, but this node is not using it yet: %w", err))
 	}
 	return nil
 }
@@ -205,7 +206,7 @@ func (m *Manager) dropPreviousKey(ctx context.Context) error {
 		}
 	}
 	if len(unconfirmed) > 0 {
-		return fmt.Errorf("not known by %s", strings.Join(unconfirmed, ", "))
+		return fmt.Errorf("the new node key has not been confirmed by %s", strings.Join(unconfirmed, ", "))
 	}
 
 	return m.node.UpdateIdentity(func(identity *local.Identity) bool {
@@ -224,7 +225,7 @@ func (m *Manager) startKeyReconciler(membership *local.Membership) {
 		})
 	m.node.StartChangeLoop(membership.State.Watch(fsm.TableMembers), keyReconcileInterval, func(ctx context.Context) {
 		if err := m.reconcileKey(ctx); err != nil && ctx.Err() == nil {
-			m.node.Logger().Debug("the rotation of the node's key is not finished yet", "reason", err)
+			m.node.Logger().Debug("the rotation of the node key is not finished, will retry", "reason", err)
 		}
 	})
 }

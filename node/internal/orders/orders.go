@@ -95,7 +95,7 @@ func (e *Executor) Execute(ctx context.Context, req Request) (api.Ack, error) {
 	operator, _ := e.Pins.Current().Find(req.By.Operator)
 	log := e.Node.Logger().With("act", order.Act, "serial", order.DeviceSerial, "slot", order.Slot,
 		"name", order.Name, "operator", operator.Name)
-	log.Warn("device: an operator's order is received")
+	log.Warn("device: received an operator's signed request")
 	if order.Act == fsm.ActWipe {
 		err = e.Device.Wipe(ctx, order.DeviceSerial, e.Ceremonies.CheckCanReprovision)
 	} else {
@@ -103,9 +103,9 @@ func (e *Executor) Execute(ctx context.Context, req Request) (api.Ack, error) {
 		err = e.resolveQuarantined(ctx, caller, order)
 	}
 	if err != nil {
-		log.Warn("device: an operator's order has failed", "reason", device.RedactPINPath(err))
+		log.Warn("device: an operator's signed request failed", "reason", device.RedactPINPath(err))
 	} else {
-		log.Warn("device: an operator's order is carried out")
+		log.Warn("device: completed an operator's signed request")
 	}
 	return api.Ack{Index: e.Node.View().Index()}, err
 }
@@ -115,8 +115,8 @@ func (e *Executor) Execute(ctx context.Context, req Request) (api.Ack, error) {
 func (e *Executor) WipeForSocket(ctx context.Context, node dkek.NodeID, serial string) error {
 	if node != e.Node.ID() {
 		return &api.Error{
-			Code: api.CodeForbidden, Message: "the socket wipes this node's own device only",
-			Hint: "ask as an operator",
+			Code: api.CodeForbidden, Message: "another node's device cannot be wiped over this node's local socket",
+			Hint: "run the command as an operator",
 		}
 	}
 	return e.Device.Wipe(ctx, serial, e.Ceremonies.CheckCanReprovision)
@@ -137,25 +137,26 @@ func (e *Executor) checkTarget(ctx context.Context, order *fsm.DeviceStatement) 
 	refuse := func(format string, args ...any) error {
 		return &fsm.Error{
 			Code:    fsm.Conflict,
-			Message: "the operator's order is for " + fmt.Sprintf(format, args...) + ": nothing was done",
+			Message: "the signed request is for " + fmt.Sprintf(format, args...) + ": nothing was done",
 		}
 	}
 	if order.Node != n.ID() {
-		return refuse("node %v, and this is %s", order.Node, n.Name())
+		return refuse("node %v, but this node is %s", order.Node, n.Name())
 	}
 	cluster, ok := n.View().Cluster()
 	if !ok {
-		return refuse("incarnation %d, and this node has not received the cluster's state yet", order.Incarnation)
+		return refuse("a cluster state (incarnation %d) that this node has not received yet", order.Incarnation)
 	}
 	if order.Incarnation != cluster.Incarnation {
-		return refuse("incarnation %d, and this is %d", order.Incarnation, cluster.Incarnation)
+		return refuse("incarnation %d of the cluster, but this node is in incarnation %d (each recovery or restore "+
+			"starts a new one)", order.Incarnation, cluster.Incarnation)
 	}
 	info, err := e.Device.Info(ctx)
 	if err != nil {
 		return err
 	}
 	if order.DeviceKind != info.Kind || order.DeviceSerial != info.Serial {
-		return refuse("device %.32s %.64s, and the one here is %s %.64s",
+		return refuse("device %.32s %.64s, but this node's device is %s %.64s",
 			text.SanitiseLabel(order.DeviceKind), text.SanitiseLabel(order.DeviceSerial),
 			info.Kind, text.SanitiseLabel(info.Serial))
 	}
@@ -167,11 +168,12 @@ func (e *Executor) checkTarget(ctx context.Context, order *fsm.DeviceStatement) 
 func (e *Executor) consumeOrder(order *fsm.DeviceStatement) error {
 	switch now := e.now(); {
 	case now >= order.Expires:
-		return e.Node.ExpiredError(e.Node.View(), "the operator's order, which can be signed again,", order.Expires)
+		return e.Node.ExpiredError(e.Node.View(), "the operator's request must be signed again: it", order.Expires)
 	case order.Expires-now > fsm.MaxDeviceCommandTTL.Milliseconds():
 		return &fsm.Error{
 			Code: fsm.BadRequest,
-			Message: fmt.Sprintf("the operator's order lasts longer than %v from now: see whether the clocks are right",
+			Message: fmt.Sprintf("the signed request must expire within %v: "+
+				"check that the operator's and the node's clocks are correct",
 				words.Duration(fsm.MaxDeviceCommandTTL)),
 		}
 	}
@@ -190,15 +192,16 @@ func (e *Executor) recordUsed(order usedOrder) error {
 	}
 	if slices.ContainsFunc(used, func(u usedOrder) bool { return u.Request == order.Request }) {
 		return &fsm.Error{
-			Code:    fsm.Exists,
-			Message: "the operator's order was used before, and counts once: look with nodectl device info, and sign another one if it had no effect",
+			Code: fsm.Exists,
+			Message: "the signed request has already been used: check the result with nodectl device info, " +
+				"and sign a new request if it had no effect",
 		}
 	}
 	used = slices.DeleteFunc(used, func(u usedOrder) bool { return now >= u.Expires })
 	if len(used) >= maxUsedOrders {
 		return &fsm.Error{
 			Code:    fsm.TooMany,
-			Message: "this node has carried out too many operators' orders in the last hour: try again later",
+			Message: "this node has executed too many signed device requests in the last hour: try again later",
 		}
 	}
 	content, err := local.WireEncoder.Marshal(usedOrderList{append(used, order)})
@@ -206,7 +209,7 @@ func (e *Executor) recordUsed(order usedOrder) error {
 		err = e.Node.Files().Write(usedOrdersFile, content)
 	}
 	if err != nil {
-		return fmt.Errorf("node: device: nothing was done: %w", err)
+		return fmt.Errorf("node: device: nothing was done, because the signed request could not be recorded: %w", err)
 	}
 	return nil
 }
@@ -222,8 +225,8 @@ func (e *Executor) loadUsed() ([]usedOrder, error) {
 	}
 	if err != nil {
 		return nil, fmt.Errorf(
-			"node: device: the file %q cannot be read, so it is not known which orders of operators were used: "+
-				"move it away when %v have passed, or act over this node's socket: %w",
+			"node: device: cannot read the file %q, which prevents the reuse of signed requests: "+
+				"wait %v and then move the file away, or use this node's local socket: %w",
 			usedOrdersFile, fsm.MaxDeviceCommandTTL, err)
 	}
 	return record.Used, nil

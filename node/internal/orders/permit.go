@@ -45,8 +45,9 @@ func (e *Executor) consumePermit(ctx context.Context, view *fsm.View, permit *fs
 	ceremony := view.Permitting(permit, e.now())
 	if ceremony == nil {
 		return &fsm.Error{
-			Code:    fsm.Unapproved,
-			Message: fmt.Sprintf("dual control: no approved ceremony permits this operator to %s: ask again", permit),
+			Code: fsm.Unapproved,
+			Message: fmt.Sprintf("dual control: no approved ceremony permits this operator to %s: "+
+				"request approval again", permit),
 		}
 	}
 	request, err := e.Pins.VerifyPermit(view, ceremony)

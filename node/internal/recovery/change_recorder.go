@@ -104,7 +104,8 @@ func (r *ChangeRecorder) RecordSignedChanges(view *fsm.View, lastVerifiedSet uin
 		return
 	}
 	if err := appendSignedChanges(r.node, view, lastVerifiedSet); err != nil {
-		r.node.Logger().Error("the changes that a restore of an older backup needs cannot be written", "reason", err)
+		r.node.Logger().Error("failed to save the history of operator, policy and node key changes (needed to "+
+			"restore older backups), will retry", "reason", err)
 		return
 	}
 	r.lastRecorded = current
@@ -119,7 +120,8 @@ func appendSignedChanges(n *local.Node, view *fsm.View, lastVerifiedSet uint64) 
 	needsWrite := false
 	recorded, err := readSignedChanges(n)
 	if err != nil {
-		n.Logger().Warn("the changes that a restore of an older backup needs are written anew", "reason", err)
+		n.Logger().Warn("cannot read the history of operator, policy and node key changes (needed to restore older "+
+			"backups); recreating it", "reason", err)
 		recorded = &fsm.SignedChanges{}
 		needsWrite = true
 	}
@@ -164,7 +166,8 @@ func appendSignedChanges(n *local.Node, view *fsm.View, lastVerifiedSet uint64) 
 func (s *StoppedNode) recordedSignedChanges() *fsm.SignedChanges {
 	recorded, err := readSignedChanges(s.Node)
 	if err != nil {
-		s.Node.Logger().Warn("this node cannot tell which changes were signed after the backup", "reason", err)
+		s.Node.Logger().Warn("cannot read the history of operator, policy and node key changes since the backup; "+
+			"continuing without it", "reason", err)
 		return &fsm.SignedChanges{}
 	}
 	return recorded
@@ -191,8 +194,8 @@ func (s *StoppedNode) applySignedChanges(
 	}
 	if len(omitted.Governs)+len(omitted.Rotations) > 0 {
 		return nil, errors.New(
-			"the plan lacks changes of the operators, of the policy or of a member's key that this node knows: " +
-				"make the plan at this node")
+			"the plan omits changes to the operators, the policy or a node key that this node has recorded: " +
+				"create the plan on this node")
 	}
 	return updated, nil
 }

@@ -42,8 +42,8 @@ type clientChanges struct {
 func clientChangesSince(n *local.Node, view *fsm.View) (changes clientChanges) {
 	known, err := readKnownClients(n) // on error, known is empty and so is not newer than view
 	if err != nil && view.Count(fsm.TableClients) > 0 {
-		changes.warnings = []string{fmt.Sprintf("WARNING: this node cannot tell which clients were removed since, "+
-			"so check nodectl client list afterwards: %v", err)}
+		changes.warnings = []string{fmt.Sprintf("WARNING: this node cannot tell which clients were removed after the "+
+			"backup, so check nodectl client list afterwards: %v", err)}
 	}
 	if !known.newerThan(view) {
 		return changes
@@ -64,9 +64,9 @@ func clientChangesSince(n *local.Node, view *fsm.View) (changes clientChanges) {
 		// also has a hash of the settings. That is enough to detect a change, but not to reapply it.
 		lastLoginHash := known.Logins[client.Fingerprint.String()]
 		if lastLoginHash != "" && lastLoginHash != client.Login.Fingerprint().String() {
-			changes.warnings = append(changes.warnings, fmt.Sprintf("WARNING: login %s was changed since, and gets "+
-				"its former issuer keys and session length back. To change it again afterwards: "+
-				"nodectl client set %[1]s, with the flags of that change", client.Name))
+			changes.warnings = append(changes.warnings, fmt.Sprintf("WARNING: login %s was changed after the backup, "+
+				"and will revert to its previous issuer keys and session length. To repeat the change afterwards, "+
+				"run nodectl client set %[1]s with the same flags as before", client.Name))
 		}
 	}
 	changes.addedAndRemoved = slices.DeleteFunc(known.Removed, func(fingerprint string) bool {
@@ -97,8 +97,8 @@ func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan
 		}
 	}
 	if plan.RemovedClients != nil {
-		notes = append(notes, "to undo the removal of a client, make the plan with --client-back NAME; "+
-			"release 0.4.0 and earlier ones refuse a plan that keeps clients removed: carry it out with this build")
+		notes = append(notes, "to undo the removal of a client, create the plan with --client-back NAME; "+
+			"release 0.4.0 and earlier reject a plan that keeps clients removed, so apply it with this version")
 	}
 	// These clients are not in the backup, but the restored state should remember their removal too.
 	plan.RemovedClients = append(plan.RemovedClients, changes.addedAndRemoved...)
@@ -112,16 +112,17 @@ func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan
 		}
 	}
 	if plan.NarrowedClients != nil {
-		notes = append(notes, "to restore a changed client as it is in the backup, make the plan with --client-back "+
-			"NAME; release 0.5.0 and earlier ones refuse a plan that keeps such a change: carry it out with this build")
+		notes = append(notes, "to restore a changed client as it is in the backup, "+
+			"create the plan with --client-back NAME; release 0.5.0 and earlier reject a plan that keeps such a "+
+			"change, so apply it with this version")
 	}
 	return plan, notes, nil
 }
 
 // undoneRemovalWarning returns the warning that a plan undoes the removal of client.
 func undoneRemovalWarning(client *fsm.Client) string {
-	return fmt.Sprintf("WARNING: client %s was removed, and comes back with this plan. "+
-		"To remove it again afterwards: nodectl client remove %[1]s", client.Name)
+	return fmt.Sprintf("WARNING: client %s was removed, but this plan restores its access. "+
+		"To remove it again afterwards, run nodectl client remove %[1]s", client.Name)
 }
 
 // undoneNarrowingWarning returns the warning that a plan undoes the narrowing of client.
@@ -178,8 +179,8 @@ func (p *Plan) checkWidenedClients(n *local.Node, backup *fsm.Backup, planner dk
 		isClientRow := func(row []byte) bool { return bytes.Equal(row, client.Later) }
 		if client.Widens && !slices.ContainsFunc(recordedRows, isClientRow) {
 			return fmt.Errorf("the plan gives client %s issuer keys or limits that this node has not recorded (%s). "+
-				"If the operators made that change, copy the file %s from the data directory of the node that made "+
-				"the plan to this node's. Otherwise make a new plan at another node",
+				"If the operators made that change, copy the file %s from the data directory of the node that "+
+				"created the plan to this node's. Otherwise create a new plan on another node",
 				client.Name, client.Change, knownClientsFile)
 		}
 	}

@@ -145,7 +145,7 @@ func TestARestoreReadsTheKnownClientsOfRelease050(t *testing.T) {
 		clustertest.WriteFile(m.Config.Memory, "known-clients", content)
 
 		plan := clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		wantNote(t, plan.Notes, "WARNING: login changed was changed since")
+		wantNote(t, plan.Notes, "WARNING: login changed was changed after the backup")
 		if strings.Count(strings.Join(plan.Notes, ""), "WARNING: login") != 1 || termsOf(c, "removed") != "absent" {
 			t.Errorf("want one such warning, and no removed client: %q", plan.Notes)
 		}

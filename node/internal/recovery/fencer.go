@@ -217,7 +217,8 @@ func (s *StoppedNode) prepareFencing(msg notice) error {
 func storeNotice(n *local.Node, msg notice) error {
 	var notices []notice
 	if err := readCBORFile(n, noticesFile, &notices); err != nil {
-		n.Logger().Warn("recovery: the notices of earlier recoveries are lost", "reason", err)
+		n.Logger().Warn("recovery: cannot read the record of earlier recoveries, "+
+			"so this node can no longer notify the members that they declared lost", "reason", err)
 		notices = nil
 	}
 	if slices.ContainsFunc(notices, func(stored notice) bool { return slices.Equal(stored.Statement, msg.Statement) }) {

@@ -292,7 +292,7 @@ func TestAnAbandonedPlanFencesNobody(t *testing.T) {
 			}
 			wantFenced(t, false, victim)
 		}
-		wantRefusal("took part", plan.Statement, approvals)
+		wantRefusal("was still active", plan.Statement, approvals)
 
 		// Each of these statements is from the future, so that only the named check refuses it.
 		_, statement, err := node.ParseRecoveryPlan(must(plan.Encode()))
@@ -302,7 +302,7 @@ func TestAnAbandonedPlanFencesNobody(t *testing.T) {
 			"does not declare":       func(s *fsm.RecoverStatement) { s.Lost = []dkek.NodeID{c.Members[2].ID()} },
 			"already in incarnation": func(s *fsm.RecoverStatement) { s.Incarnation = 1 },
 			"is not a member":        func(s *fsm.RecoverStatement) { s.Node = dkek.NodeID{1} },
-			"host's log":             func(s *fsm.RecoverStatement) { s.Index = 0 },
+			"cluster resume":         func(s *fsm.RecoverStatement) { s.Index = 0 },
 			"another cluster":        func(s *fsm.RecoverStatement) { s.Cluster = dkek.ClusterID{1} },
 			"only 1 of 2":            func(s *fsm.RecoverStatement) { s.Lost = []dkek.NodeID{victim.ID()} },
 		} {
@@ -337,7 +337,7 @@ func TestAMemberQueriesTheRecoveringNodeBeforeItIsFenced(t *testing.T) {
 		c.Network.HealAll()
 		virtualtime.Sleep(1500 * time.Millisecond)
 		err = sendNotice(t, returned, victim, plan.Statement, clustertest.SignedBy(t, plan, c.Operators...))
-		if err == nil || !strings.Contains(err.Error(), "took part") {
+		if err == nil || !strings.Contains(err.Error(), "was still active") {
 			t.Errorf("want a refusal, got %v", err)
 		}
 	})

@@ -32,7 +32,7 @@ func (f *Fencer) handleNotice(ctx context.Context, from dkek.Fingerprint, msg no
 	view := f.node.View()
 	sender, ok := view.MemberByFingerprint(from)
 	if !ok {
-		return noticeRefusedError("the sender is not a member in this node's state")
+		return noticeRefusedError("the sender is not a member of this node's cluster")
 	}
 	operators := f.pinnedOperators.Current()
 	msg.Approvals = filterApprovals(operators, msg.Approvals)
@@ -74,11 +74,12 @@ func (f *Fencer) fenceIfConfirmed(
 		}
 	}
 	if confirmations <= len(allSurvivors)/2 {
-		return noticeRefusedError("only %d of %d survivors have confirmed that the recovered cluster runs",
+		return noticeRefusedError("only %d of %d survivors have confirmed that the recovered cluster is running",
 			confirmations, len(allSurvivors))
 	}
 
-	f.node.Logger().Error("recovery: the operators declared this node lost, and the recovered cluster runs",
+	f.node.Logger().Error("recovery: the operators declared this node lost and recovered the cluster without it, "+
+		"so this node will refuse all work; see docs/repair/repair-quorum.md",
 		"recovered by", statement.Node, "planned", formatUnixMilli(statement.Time), "reason", statement.Reason)
 	return f.node.Fence()
 }
@@ -100,18 +101,20 @@ func (f *Fencer) checkStatementApplies(ctx context.Context, view *fsm.View, stat
 
 	switch {
 	case !slices.Contains(statement.Lost, f.node.ID()):
-		return noticeRefusedError("the statement does not declare this node lost")
+		return noticeRefusedError("the recovery plan does not declare this node lost")
 	case statement.Index == 0:
 		// A statement without a log index resumes embedded nodes whose host program was restored from a backup
 		// (see PlanNewIncarnation). Those nodes continue in the host program's Raft log, and start no new log.
-		return noticeRefusedError("the statement resumes a host's log, which cannot create a second cluster")
+		return noticeRefusedError("the plan is for nodectl cluster resume, which cannot create a second cluster")
 	case statement.Incarnation <= view.Incarnation():
-		return noticeRefusedError("the statement begins incarnation %d, and this node is already in incarnation %d",
+		return noticeRefusedError("the recovery plan is out of date: it begins incarnation %d, "+
+			"but this node is already in incarnation %d",
 			statement.Incarnation, view.Incarnation())
 	case !isMember:
 		return noticeRefusedError("the recovering node %v is not a member of this node's cluster", statement.Node)
 	case f.node.CachedReport(statement.Node).RespondedAt().UnixMilli() > statement.Time:
-		return noticeRefusedError("%s took part in this node's cluster after the plan was made", recoveringNode.Name)
+		return noticeRefusedError("the recovering node %s was still active in this node's cluster after the plan "+
+			"was created", recoveringNode.Name)
 	}
 	return nil
 }

@@ -32,7 +32,7 @@ const recoveredFile = "recovered"
 // ErrSplitBrain indicates that a node refused to start after a recovery or restore, because the old
 // cluster may have continued.
 var ErrSplitBrain = errors.New(
-	"the cluster was recovered or restored on this node, and its start would make a second cluster")
+	"the cluster was recovered or restored on this node, but starting the node would create a second cluster")
 
 // A recoveryRecord holds what [CheckFirstStart] needs to know about the last recovery or restore.
 type recoveryRecord struct {
@@ -104,7 +104,8 @@ func CheckFirstStart(ctx context.Context, n *local.Node, lastIndex uint64) error
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
 	case err != nil:
-		return fmt.Errorf("node: the file %q cannot be read; delete it if no lost member runs: %w", recoveredFile, err)
+		return fmt.Errorf("node: cannot read the file %q, which records a recovery or restore; "+
+			"delete it only if none of the members that were declared lost is running: %w", recoveredFile, err)
 	case lastIndex != record.Index: // the new log has advanced
 		return n.Files().Remove(recoveredFile)
 	}
@@ -143,7 +144,7 @@ func probeLostMember(ctx context.Context, n *local.Node, m members.MemberIdentit
 		presented = keyErr.Got
 	}
 	if !presented.IsZero() && presented == transport.Fingerprint(m.Fingerprint) {
-		return fmt.Errorf("a member that the plan has removed answers at %s", addr)
+		return fmt.Errorf("a member that was declared lost is still running at %s", addr)
 	}
 	return nil
 }
@@ -164,5 +165,5 @@ func (r recoveryRecord) probeSurvivor(
 		return end.Index > r.Index && end.Term >= r.RestoreTerm, nil
 	}
 	// After a recovery only this node has the new log, so m must have reached r.Index in the old one.
-	return false, fmt.Errorf("the member at %s has later entries", peer.Addr)
+	return false, fmt.Errorf("the member at %s has newer Raft log entries from the old cluster", peer.Addr)
 }

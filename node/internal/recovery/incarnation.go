@@ -39,7 +39,7 @@ import (
 func PlanNewIncarnation(
 	ctx context.Context, n *local.Node, operators *approval.PinnedOperators, reason string,
 ) (*Plan, error) {
-	const op = "plan a new incarnation"
+	const op = "plan to resume the cluster"
 	restored, rollback, err := restoredHostView(ctx, n)
 	if err != nil {
 		return nil, operr.Wrap(err, op)
@@ -48,9 +48,9 @@ func PlanNewIncarnation(
 	// Each change of the operators or the policy creates an operator set with a higher number. A resume must
 	// not return to an older set, which may include operators who were removed since.
 	if pinned := operators.Current(); pinned.Number > cluster.Operators.Number {
-		message := fmt.Sprintf("the host was put back to operator set %d, and set %d is in force here: "+
-			"those who were removed since would approve again: restore the host from a later backup, "+
-			"made after the last change of operators or policy", cluster.Operators.Number, pinned.Number)
+		message := fmt.Sprintf("the host program's backup has operator set %d, but the current set is %d, "+
+			"so removed operators could approve again: restore the host program from a backup made after the last "+
+			"change of operators or policy", cluster.Operators.Number, pinned.Number)
 		return nil, operr.Wrap(&fsm.Error{Code: fsm.WrongState, Message: message}, op)
 	}
 	// Select the sharing that will be current: that of the restored state, or a later one proven to this node.
@@ -72,8 +72,8 @@ func PlanNewIncarnation(
 		Time:        n.Now().UnixMilli(),
 		Restore:     &fsm.RestoreTerms{Loses: discarded, Epoch: selection.highestEpoch},
 	}
-	notes := []string{fmt.Sprintf("the state ends at entry %d, and this node had come to entry %d: "+
-		"every key and every change in between is given up; what devices have of it is kept aside",
+	notes := []string{fmt.Sprintf("the restored state ends at log entry %d, but this node had reached entry %d: "+
+		"all keys and changes in between will be lost; any such keys that remain in devices will be quarantined",
 		restored.Index(), lastApplied)}
 
 	// Members that were removed after the backup are in the restored state again. Find out which they are.
@@ -93,7 +93,7 @@ func PlanNewIncarnation(
 	notes = append(notes, resumeWarnings(n, restored, statement)...)
 
 	// If the selected sharing is later than the backup's, record it in statement.Restore and in the plan.
-	const afterBackupPhrase = "since" // how the notes refer to the time after the backup
+	const afterBackupPhrase = "after the backup"
 	encodedSharing, sharingNotes, err := selection.addToTerms(
 		statement.Restore, restored, statement.Lost, afterBackupPhrase)
 	if err != nil {
@@ -140,8 +140,8 @@ func declareRemovedMembersLost(
 		removed := reporters != ""
 		switch {
 		case removed && m.ID == statement.Node: // a statement cannot declare its own node lost
-			notes = append(notes, fmt.Sprintf("WARNING: %s made this plan, but was removed according to %s: "+
-				"make the plan at another member", m.Name, reporters))
+			notes = append(notes, fmt.Sprintf("WARNING: %s created this plan, but was removed according to %s: "+
+				"create the plan on another member", m.Name, reporters))
 
 		case removed:
 			statement.Lost = append(statement.Lost, m.ID)
@@ -151,7 +151,7 @@ func declareRemovedMembersLost(
 			// only report comes from a member other than the one that makes the plan.
 			if len(removalReporters[m.ID]) == 1 && reporters != local.MemberName(previous, statement.Node) {
 				notes = append(notes, fmt.Sprintf("WARNING: only %[1]s reports that %[2]s was removed. If that is "+
-					"false, do not sign: stop %[1]s or block its address, and make a new plan", reporters, m.Name))
+					"false, do not sign: stop %[1]s or block its address, and create a new plan", reporters, m.Name))
 			}
 
 		case !inPrevious:
@@ -161,16 +161,16 @@ func declareRemovedMembersLost(
 				"remove it before any reshare", m.Name, m.ID))
 
 		case previousRow.Fingerprint != m.Fingerprint:
-			notes = append(notes, fmt.Sprintf("WARNING: the key of %s was rotated, and the backup's key counts again: "+
-				"take a later backup, or replace that node afterwards", m.Name))
+			notes = append(notes, fmt.Sprintf("WARNING: the node key of %s was rotated after the backup, "+
+				"and its old key will be valid again: use a newer backup, or replace that node afterwards", m.Name))
 		}
 	}
 
 	for _, m := range local.SortedMembers(previous) {
 		if _, ok := restored.Member(m.ID); !ok {
 			notes = append(notes, fmt.Sprintf("WARNING: %s joined after the backup, "+
-				"and is no member any more (node %v): "+
-				"take a later backup, or set its data folder aside and add it again afterwards: "+
+				"and will no longer be a member (node %v): "+
+				"use a newer backup, or move its data directory away and add the node again afterwards with "+
 				"nodectl cluster change --add CODE", m.Name, m.ID))
 		}
 	}
@@ -182,13 +182,13 @@ func declareRemovedMembersLost(
 func BeginIncarnation(
 	ctx context.Context, n *local.Node, operators *approval.PinnedOperators, plan *Plan, approvals []fsm.Approval,
 ) error {
-	const op = "begin a new incarnation"
+	const op = "resume the cluster"
 	statement, err := fsm.VerifyRecoverStatement(operators.Current(), plan.Statement, approvals)
 	if err != nil {
 		return operr.Wrap(err, op)
 	}
 	if statement.Node != n.ID() {
-		message := fmt.Sprintf("the plan was made at %[1]s, and this is %[2]s: "+
+		message := fmt.Sprintf("the plan was created on %[1]s, but this node is %[2]s: "+
 			"send it to %[1]s (--addr), with the same signatures", local.MemberName(n.View(), statement.Node), n.Name())
 		return operr.Wrap(&fsm.Error{Code: fsm.NotAllowed, Message: message}, op)
 	}
@@ -201,8 +201,9 @@ func BeginIncarnation(
 	// changes until a higher one begins.
 	if reached := hostlog.IncarnationBeforeRestore(rollback); statement.Incarnation <= reached {
 		return operr.Wrap(&fsm.Error{
-			Code:    fsm.Conflict,
-			Message: fmt.Sprintf("this node was in incarnation %d already: make a new plan", reached),
+			Code: fsm.Conflict,
+			Message: fmt.Sprintf("the plan is out of date (this node has already reached incarnation %d): "+
+				"create a new plan", reached),
 		}, op)
 	}
 	if err := checkDeletionWaitLeft(n, statement); err != nil {
@@ -251,8 +252,8 @@ func checkPrehashedSupport(ctx context.Context, n *local.Node, approvals []fsm.A
 	}
 	return &fsm.Error{
 		Code: fsm.WrongState,
-		Message: fmt.Sprintf("an operator signed the hash of the plan, "+
-			"and a build that refuses such a signature may run at %s: upgrade and start these members, and try again",
+		Message: fmt.Sprintf("an operator signed the hash of the plan, but %s may be running an older version that "+
+			"rejects such signatures: upgrade and start these members, and try again",
 			strings.Join(outdated, ", ")),
 	}
 }
@@ -279,8 +280,9 @@ func restoredHostView(ctx context.Context, n *local.Node) (*fsm.View, *hostlog.H
 	if !errors.As(err, &rollback) {
 		return nil, nil, errors.Join(&fsm.Error{
 			Code: fsm.WrongState,
-			Message: "this node has detected no rollback of its entries: use a node that refuses changes because " +
-				"the host was restored; if none does, no resume is needed",
+			Message: "this node has detected no rollback of the host program's log: " +
+				"use a node that refuses changes because the host program was restored; if none does, " +
+				"no resume is needed",
 		}, err)
 	}
 

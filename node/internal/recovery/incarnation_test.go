@@ -184,7 +184,7 @@ func TestAHostKeepsAMemberRemoved(t *testing.T) {
 		clustertest.Call(c, c.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: stolen.Name}, nil)
 		clustertest.Reshare(t, c, node.CeremonyOptions{})
 		later := backUpHost(t, c)
-		for _, want := range []string{added.Name + " joined after the backup", "2 holders of epoch 2 are left"} {
+		for _, want := range []string{added.Name + " joined after the backup", "2 holders of DKEK shares (epoch 2) are left"} {
 			notes := resume(t, c, restore).Notes
 			wantNote(t, notes, stolen.Name+" was removed after the backup, and stays removed")
 			wantNote(t, notes, want)
@@ -233,6 +233,6 @@ func TestAResumeRestartsNoWaitsIfAMemberWasDowngraded(t *testing.T) {
 		if statement.Wait != 0 {
 			t.Errorf("the statement has Wait %d, which %s rejects", statement.Wait, downgraded.Name)
 		}
-		wantNote(t, plan.Notes, "an older build may run at "+downgraded.Name)
+		wantNote(t, plan.Notes, downgraded.Name+" may be running an older version")
 	})
 }

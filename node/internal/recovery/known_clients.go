@@ -200,7 +200,8 @@ func (k *knownClients) write(n *local.Node) error {
 func trackClients(n *local.Node, membership *local.Membership) {
 	known, err := readKnownClients(n)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		n.Logger().Warn("the list of clients that a restore needs is written anew", "reason", err)
+		n.Logger().Warn("cannot read the saved list of clients (used when restoring a backup); recreating it",
+			"reason", err)
 	}
 
 	changed := membership.State.Watch(fsm.TableClients, fsm.TableCluster)
@@ -224,7 +225,8 @@ func trackClients(n *local.Node, membership *local.Membership) {
 			if err := known.write(n); err != nil {
 				retry = time.After(recordRetryInterval)
 				if !alreadyFailing { // log only the first of a series of failures
-					n.Logger().Error("the list of clients that a restore needs cannot be written", "reason", err)
+					n.Logger().Error("failed to save the list of clients (used when restoring a backup), will retry",
+						"reason", err)
 				}
 			}
 		}
@@ -255,7 +257,8 @@ func recordPlannedRemovals(n *local.Node, plan *Plan) {
 	}
 	known.addRemoved(plan.RemovedClients)
 	if err := known.write(n); err != nil {
-		n.Logger().Warn("the list of clients that a further restore needs cannot be written", "reason", err)
+		n.Logger().Warn("failed to save the list of clients; a later restore may bring back removed clients",
+			"reason", err)
 	}
 }
 
@@ -269,6 +272,7 @@ func recordRestoredClients(n *local.Node, view *fsm.View, plan *Plan) {
 	// By signing the plan, the operators have reinstated any removed client that is present in view.
 	known.Removed = slices.DeleteFunc(known.Removed, known.isPresent)
 	if err := known.write(n); err != nil {
-		n.Logger().Warn("the list of clients that a further restore needs cannot be written", "reason", err)
+		n.Logger().Warn("failed to save the list of clients; a later restore may bring back removed clients",
+			"reason", err)
 	}
 }

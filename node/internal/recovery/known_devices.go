@@ -61,7 +61,8 @@ func writeKnownDevices(n *local.Node, known *fsm.KnownDevices) error {
 func trackDevices(n *local.Node, membership *local.Membership) {
 	stored, err := readKnownDevices(n)
 	if err != nil {
-		n.Logger().Warn("the list of devices that a restore needs is written anew", "reason", err)
+		n.Logger().Warn("cannot read the saved list of devices (used when restoring a backup); recreating it",
+			"reason", err)
 	}
 
 	alreadyFailing := false // of a series of failed writes, only the first is logged
@@ -73,7 +74,8 @@ func trackDevices(n *local.Node, membership *local.Membership) {
 		}
 		if err := writeKnownDevices(n, updated); err != nil {
 			if !alreadyFailing {
-				n.Logger().Error("the list of devices that a restore needs cannot be written", "reason", err)
+				n.Logger().Error("failed to save the list of devices (used when restoring a backup), will retry",
+					"reason", err)
 			}
 			alreadyFailing = true
 			return
@@ -91,7 +93,8 @@ func missingDevices(
 	known, err := readKnownDevices(n)
 	if err != nil {
 		notes = []string{
-			fmt.Sprintf("WARNING: this node cannot tell which devices have left or were stolen since: %v", err),
+			fmt.Sprintf("WARNING: this node cannot tell which devices were removed or stolen after the backup: %v",
+				err),
 		}
 	}
 	return known.MissingAfterRestore(view, statement.Lost), notes
@@ -106,7 +109,7 @@ func describeDevice(device fsm.FormerDevice) string {
 	if device.Lost != "" {
 		return fmt.Sprintf("%s was recorded as lost with the DKEK %v (%s)", name, device.KCV, device.Lost)
 	}
-	return fmt.Sprintf("%s has got the DKEK %v", name, device.KCV)
+	return fmt.Sprintf("%s has received the DKEK %v", name, device.KCV)
 }
 
 // planMissingDevices finds the devices that a restore of backup would forget, and returns the value for
@@ -122,16 +125,17 @@ func planMissingDevices(
 	}
 	backup, err = backup.WithDevices(missing, statement)
 	if err != nil {
-		return nil, nil, fmt.Errorf("%w: make the plan at another member, or move the file %q away",
+		return nil, nil, fmt.Errorf("%w: create the plan on another member, or move the file %q away",
 			err, knownDevicesFile)
 	}
 	statement.State = backup.Machine.Digest()
 
 	for _, device := range missing {
-		notes = append(notes, describeDevice(device)+", which the backup does not know: the restored cluster lists it")
+		notes = append(notes,
+			describeDevice(device)+"; the backup does not record this, but the restored cluster will")
 	}
 	notes = append(notes,
-		"release 0.3.0 and earlier ones refuse a plan with such devices: carry it out with this build")
+		"release 0.3.0 and earlier reject a plan that adds device records, so apply it with this version")
 	encoded, err = (&fsm.KnownDevices{Devices: missing}).Encode()
 	return encoded, notes, err
 }
@@ -160,8 +164,8 @@ func forgottenDeviceWarnings(n *local.Node, view *fsm.View, statement *fsm.Recov
 		if isDeviceAddedByPlan(view, statement, device) {
 			continue
 		}
-		notes = append(notes, fmt.Sprintf("WARNING: %s, and the cluster forgets that with this plan. "+
-			"If somebody else may have it, record that afterwards: "+
+		notes = append(notes, fmt.Sprintf("WARNING: %s, but this plan discards that record. "+
+			"If somebody else may have the device, record that afterwards: "+
 			"nodectl device retire %s --lost --kcv %v --reason TEXT",
 			describeDevice(device), cmp.Or(device.Serial, hints.UnlistedDevices), device.KCV))
 	}
@@ -182,6 +186,6 @@ func isDeviceAddedByPlan(view *fsm.View, statement *fsm.RecoverStatement, device
 
 // undoneRevocationsNote reminds the operators that a restore also undoes other measures which they may
 // have taken after a theft.
-const undoneRevocationsNote = "clients have the rights of that time unless this plan keeps a later change, " +
-	"and keys that were disabled, deleted or rotated since are in use again: " +
-	"repeat those changes, above all after a theft"
+const undoneRevocationsNote = "clients will have the permissions in the backup unless this plan keeps a later " +
+	"change, and keys that were disabled, deleted or rotated after the backup will be usable again: " +
+	"repeat those changes, especially after a theft"

@@ -27,7 +27,8 @@ func PlanLogKeyUse(view *fsm.View, rules *approval.PinnedRules, keyName, reason 
 	expiry := formatUnixMilli(statement.Time + fsm.MaxCeremonyTTL.Milliseconds())
 	return newPlan(statement, []string{
 		fmt.Sprintf("%s must sign; every member can use this plan until %s", signers, expiry),
-		fmt.Sprintf("when the log runs again, remove the rule of key %s, or enable the key", keyName),
+		fmt.Sprintf("once the host program's log is working again, remove the approval rule of key %s, "+
+			"or enable the key", keyName),
 	})
 }
 

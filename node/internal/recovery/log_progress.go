@@ -42,13 +42,13 @@ func (s *StoppedNode) ReadLogProgress() (logProgress, error) {
 	progress := logProgress{
 		incarnation: applied.Incarnation,
 		Index:       applied.Index,
-		indexSource: "this node's mark reaches", // messages call the applied index file "mark"
+		indexSource: "this node has applied",
 	}
 
 	ownLog, readErr := s.inspectLog() // even after an error, ownLog has the values that could be read
 	progress.readErr = readErr
 	if ownLog.term >= forgedThreshold || ownLog.incarnation >= fsm.MaxIncarnation {
-		progress.readErr = errors.New("its numbers are forged")
+		progress.readErr = errors.New("the log is corrupt or forged: its term or incarnation is impossibly high")
 		ownLog = logProgress{}
 	}
 	progress.incarnation = max(progress.incarnation, ownLog.incarnation)
@@ -58,7 +58,7 @@ func (s *StoppedNode) ReadLogProgress() (logProgress, error) {
 	// The member list and the other members' indexes are stored outside the log too. The list has the log
 	// index of the state from which it was written.
 	if memberList := s.Members.Directory.StartupList.Load(); memberList != nil {
-		progress.raiseIndex(memberList.Index, "this node's list of members is of")
+		progress.raiseIndex(memberList.Index, "this node's member list was saved at")
 	}
 	for id, index := range s.Members.PeerIndexes.All() {
 		progress.raiseIndex(index, "member "+id+" is known to have had")
@@ -103,12 +103,12 @@ func (p logProgress) checkStatement(statement *fsm.RecoverStatement, backup *fsm
 	discarded := p.entriesAfter(backup)
 	switch {
 	case discarded > statement.Restore.Loses: // Loses is the number that the operators signed for
-		return fmt.Errorf("%s entry %d, so %s would be lost here, and operators signed for %d: "+
-			"make a new plan with --known %d",
+		return fmt.Errorf("%s entry %d, so %s would be lost, but the operators approved a loss of only %d: "+
+			"create a new plan with --known %d",
 			p.indexSource, p.Index, words.Count(discarded, "entry", "entries"), statement.Restore.Loses, p.Index)
 	case p.Index >= statement.Index || p.term >= statement.Term || p.incarnation >= statement.Incarnation:
-		return fmt.Errorf("this node has been at entry %d, term %d, incarnation %d, "+
-			"and the plan begins at entry %d, term %d, incarnation %d: make the plan at this node",
+		return fmt.Errorf("this node's Raft log (entry %d, term %d, incarnation %d) is too far ahead for the plan, "+
+			"which begins at entry %d, term %d, incarnation %d: create the plan on this node",
 			p.Index, p.term, p.incarnation, statement.Index, statement.Term, statement.Incarnation)
 	}
 	return nil
@@ -121,15 +121,16 @@ func (s *StoppedNode) readAppliedIndex() (replog.Position, error) {
 	applied, err := s.offlineLog().ReadAppliedIndex()
 	if errors.Is(err, fs.ErrNotExist) {
 		return replog.Position{}, errors.New(
-			"the file \"mark\" is missing, so this node cannot tell what a backup would lose: " +
-				"restore at other members, name this one as lost there, and join it again with an empty data folder" +
-				hints.KeepDataDir)
+			"the file \"mark\" is missing, so this node cannot tell which changes a restore would lose: " +
+				"restore on the other members, specify this node with --lost, " +
+				"and join it again with an empty data directory" + hints.KeepDataDir)
 	}
 	if err != nil {
 		return replog.Position{}, err
 	}
 	if applied.Index >= forgedThreshold || applied.Incarnation >= fsm.MaxIncarnation {
-		s.Node.Logger().Warn("the mark is forged and is ignored",
+		s.Node.Logger().Warn("ignoring the mark file (last applied log entry): its values are impossibly high, "+
+			"so they must be forged",
 			"index", applied.Index, "incarnation", applied.Incarnation)
 		return replog.Position{}, nil
 	}

@@ -46,7 +46,7 @@ func TrackRemovals(n *local.Node, membership *local.Membership) {
 			return
 		}
 		if err := writeCBORFile(n, removalsFile, ids); err != nil {
-			n.Logger().Error("recovery: the removed members were not recorded, will retry", "reason", err)
+			n.Logger().Error("recovery: failed to save the list of removed members, will retry", "reason", err)
 		}
 	})
 }
@@ -56,7 +56,7 @@ func TrackRemovals(n *local.Node, membership *local.Membership) {
 func knownRemovals(n *local.Node) (ids []dkek.NodeID, fileUpToDate bool) {
 	fileUpToDate = true
 	if err := readCBORFile(n, removalsFile, &ids); err != nil {
-		n.Logger().Warn("recovery: the record of removed members starts again", "reason", err)
+		n.Logger().Warn("recovery: cannot read the saved list of removed members; recreating it", "reason", err)
 		ids = nil
 		fileUpToDate = false
 	}
@@ -121,8 +121,8 @@ func collectRemovals(ctx context.Context, n *local.Node) (reporters map[dkek.Nod
 	// Unless a majority responded, all the members that know of a removal may be among the silent ones.
 	note := fmt.Sprintf("%s did not report which members were removed after the backup", strings.Join(silent, ", "))
 	if responded := remaining - len(silent); responded <= remaining/2 {
-		note = "WARNING: " + note + ", and the others are no majority, so a removed member may return: " +
-			"start or upgrade those members and make a new plan, or check nodectl cluster members afterwards"
+		note = "WARNING: " + note + ", and those that did are not a quorum, so a removed member may return: " +
+			"start or upgrade the missing members and create a new plan, or check nodectl cluster members afterwards"
 	}
 	return reporters, []string{note}
 }

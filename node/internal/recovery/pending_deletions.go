@@ -65,8 +65,8 @@ func restartDeletionWaits(view *fsm.View, statement *fsm.RecoverStatement) []str
 	if pending == "" {
 		return nil
 	}
-	return []string{fmt.Sprintf("these versions are pending deletion, and their waits begin again: "+
-		"they are destroyed at %s or later, unless you take that back (nodectl key undelete): %s",
+	return []string{fmt.Sprintf("these key versions are pending deletion, and their waiting periods will restart: "+
+		"they will be destroyed at %s or later, unless you run nodectl key undelete: %s",
 		formatUnixMilli(statement.Time+statement.Wait), pending)}
 }
 
@@ -92,9 +92,10 @@ func restartWaitsIfSupported(n *local.Node, view *fsm.View, statement *fsm.Recov
 	if pending == "" {
 		return nil
 	}
-	return []string{fmt.Sprintf("waits cannot begin again while an older build may run at %s: "+
-		"upgrade and start these members, and make a new plan. "+
-		"With this plan, these versions are destroyed when their former waits end, which may be at once: %s",
+	return []string{fmt.Sprintf("the waiting periods of pending key deletions cannot be restarted, "+
+		"because %s may be running an older version: upgrade and start these members, and create a new plan. "+
+		"With this plan, these key versions will be destroyed when their original periods expire, "+
+		"which may be immediately: %s",
 		strings.Join(outdated, ", "), pending)}
 }
 
@@ -114,7 +115,8 @@ func destroyedVersionNotes(view *fsm.View, hadLaterIncarnation bool) []string {
 	if names == "" {
 		return nil
 	}
-	return []string{"these versions are destroyed in this state, and devices that still hold them erase them: " + names}
+	return []string{"these key versions are recorded as destroyed, and will be erased from any device that still " +
+		"holds them: " + names}
 }
 
 // checkDeletionWaitLeft returns an error if more than half of the restarted waiting period in statement
@@ -124,7 +126,7 @@ func checkDeletionWaitLeft(n *local.Node, statement *fsm.RecoverStatement) error
 	if statement.Wait == 0 || n.Now().UnixMilli() <= statement.Time+statement.Wait/2 {
 		return nil
 	}
-	return fmt.Errorf("the plan was made %s, "+
-		"and leaves too little time to take back the deletions that are due at %s: make a new plan",
+	return fmt.Errorf("the plan was created at %s, "+
+		"and now leaves too little time to cancel the key deletions that are due at %s: create a new plan",
 		formatUnixMilli(statement.Time), formatUnixMilli(statement.Time+statement.Wait))
 }

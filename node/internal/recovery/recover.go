@@ -81,14 +81,14 @@ func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) 
 		return nil, err
 	}
 	if m := surveyed.silentRemovedVoter; m != nil {
-		return nil, fmt.Errorf("node: recover: nothing was changed: %s does not answer at %s, "+
-			"and may have later entries, because this node's log ends before its removal was complete: "+
-			"start it if it can still run, or name it as lost", m.Name, m.Addr)
+		return nil, fmt.Errorf("node: recover: nothing was changed: %s does not respond at %s, "+
+			"and may have newer log entries, because this node's log shows its removal as unfinished: "+
+			"start that member if it can still run, or specify it with --lost", m.Name, m.Addr)
 	}
 	aheadNotes := s.membersAheadNotes(replayed)
 	if len(aheadNotes) > 0 && !options.AcceptLoss {
 		return nil, fmt.Errorf("node: recover: nothing was changed: %s: "+
-			"bring one of those back, or go on and lose these entries: --accept-loss",
+			"bring one of those members back, or pass --accept-loss to continue and lose the newer entries",
 			strings.Join(aheadNotes, "; "))
 	}
 
@@ -112,7 +112,7 @@ func shareHolderNotes(view *fsm.View, lost []dkek.NodeID) []string {
 	notes := []string{currentHoldersNote(view, lost)}
 	if view.NeedsFormer() { // a rekey is unfinished, and keys still depend on the former DKEK
 		former, _ := view.FormerSharing()
-		const advice = "Bring back a holder of it first, if you can"
+		const advice = "If you can, first bring back a node that holds a share of the former DKEK"
 		notes = append(notes, formerHoldersWarning(view, &former.Plan, lost, advice)...)
 	}
 	return notes
@@ -140,7 +140,7 @@ func (s *StoppedNode) resolveLostMembers(
 			return nil, nil, fmt.Errorf("node: recover: %w", err)
 		}
 		if m.ID == s.Node.ID() || slices.Contains(lost, m.ID) {
-			return nil, nil, fmt.Errorf("node: recover: %s is this node, or named twice", m.Name)
+			return nil, nil, fmt.Errorf("node: recover: invalid --lost: %s is this node, or is specified twice", m.Name)
 		}
 		lost = append(lost, m.ID)
 	}
@@ -162,10 +162,10 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 		return fmt.Errorf("node: recover: %w", err)
 	}
 	if statement.Restore != nil {
-		return errors.New("node: recover: the plan is to restore a backup: nodectl cluster restore")
+		return errors.New("node: recover: the plan is for restoring a backup: use nodectl cluster restore")
 	}
 	if statement.Node != s.Node.ID() {
-		return fmt.Errorf("node: recover: the plan is for node %v, and this is node %v", statement.Node, s.Node.ID())
+		return fmt.Errorf("node: recover: the plan is for node %v, but this is node %v", statement.Node, s.Node.ID())
 	}
 
 	replayed, err := s.replayLog()
@@ -176,7 +176,7 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 		return checkSameRecovery(replayed.state.State(), statement) // the log has already been replaced
 	}
 	if replayed.state.State().Digest() != statement.State {
-		return errors.New("node: recover: this node's state is not the one that the plan was made of: make a new plan")
+		return errors.New("node: recover: this node's state has changed since the plan was created: create a new plan")
 	}
 	// Pending key deletions were postponed from the time of planning. Refuse a plan that has used up more than
 	// half of that delay, since the operators still need time to cancel them.
@@ -198,7 +198,8 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 		return err
 	}
 	if statement.Index <= surveyed.highestEnd.Index || statement.Term <= surveyed.highestEnd.Term {
-		return errors.New("node: recover: a survivor has written to its log since the plan was made: make a new plan")
+		return errors.New("node: recover: a surviving member has written to its Raft log since the plan was created: " +
+			"create a new plan")
 	}
 
 	if err := s.writeRecoveredState(replayed.state, statement, notice{plan.Statement, approvals}); err != nil {
@@ -225,8 +226,8 @@ func checkSameRecovery(view *fsm.View, statement *fsm.RecoverStatement) error {
 	if !hasEarlierRecords {
 		return nil
 	}
-	return fmt.Errorf("node: recover: nothing was changed: another plan has already begun incarnation %d here: "+
-		"start this node, or make a new plan", statement.Incarnation)
+	return fmt.Errorf("node: recover: nothing was changed: another plan has already been applied on this node "+
+		"(incarnation %d): start this node, or create a new plan", statement.Incarnation)
 }
 
 // writeRecoveredState applies a recovery to st, and makes the result the beginning of this node's log.
@@ -299,27 +300,29 @@ func (s *StoppedNode) surveyAndCheckMembers(
 		isRunning := err == nil || isFromRunningPeer(err)
 		switch {
 		case isLost && isRunning:
-			return nil, fmt.Errorf("node: recover: nothing was changed: %s answers at %s: it is not lost",
+			return nil, fmt.Errorf("node: recover: nothing was changed: %s responds at %s, "+
+				"so it cannot be declared lost",
 				m.Name, m.Addr)
 		case isLost:
-			result.notes = append(result.notes, m.Name+" is lost, and removed for ever, with its share")
+			result.notes = append(result.notes, m.Name+" is lost, and will be removed permanently, with its share")
 			continue
 		case !isRunning && slices.Contains(removedVoters, m):
 			result.silentRemovedVoter = m
 			continue
 		case err != nil:
-			return nil, fmt.Errorf("node: recover: nothing was changed: %s does not answer at %s: "+
-				"start it, and give it its seal secret, or name it as lost: %w", m.Name, m.Addr, err)
+			return nil, fmt.Errorf("node: recover: nothing was changed: %s does not respond at %s: "+
+				"start it and enter its seal secret, or specify it with --lost: %w", m.Name, m.Addr, err)
 		case replayed.end.Before(end):
 			return nil, fmt.Errorf("node: recover: nothing was changed: "+
-				"%s has come further (term %d, index %d) than this node (term %d, index %d): recover there",
+				"%s has a newer Raft log (term %d, index %d) than this node (term %d, index %d): "+
+				"run the recovery on that member",
 				m.Name, end.Term, end.Index, replayed.end.Term, replayed.end.Index)
 		}
 
 		// m is a survivor.
-		outcome := "goes on"
+		outcome := "remains a member"
 		if slices.Contains(removedVoters, m) {
-			outcome = "is removed, as was requested earlier"
+			outcome = "will be removed, as was requested earlier"
 		}
 		result.notes = append(result.notes,
 			fmt.Sprintf("%s %s; its log ends at term %d, index %d", m.Name, outcome, end.Term, end.Index))
@@ -333,8 +336,8 @@ func (s *StoppedNode) surveyAndCheckMembers(
 	}
 
 	if survivingVoters > voters/2 {
-		return nil, fmt.Errorf("node: recover: nothing was changed: %d of %d voters are left, which is a majority: "+
-			"start this node, the cluster goes on by itself", survivingVoters, voters)
+		return nil, fmt.Errorf("node: recover: nothing was changed: %d of %d voters are left, which is a quorum, "+
+			"so no recovery is needed: start this node", survivingVoters, voters)
 	}
 	return result, nil
 }
@@ -377,7 +380,7 @@ func (s *StoppedNode) membersAheadNotes(replayed *replayResult) []string {
 	for _, m := range slices.Concat(local.SortedMembers(replayed.state.State()), replayed.removedVoters()) {
 		if index := s.Members.PeerIndexes.Get(m.ID); index > replayed.end.Index {
 			notes = append(notes,
-				fmt.Sprintf("%s had entry %d, and this node's log ends at %d", m.Name, index, replayed.end.Index))
+				fmt.Sprintf("%s had log entry %d, but this node's log ends at %d", m.Name, index, replayed.end.Index))
 		}
 	}
 	return notes
@@ -413,10 +416,11 @@ func remainingHoldersNote(view *fsm.View, dealingPlan *dkek.Plan, lost []dkek.No
 
 	holders := facts.Current.Holders(safety.ShareAvailable)
 	if !facts.Current.Usable() { // fewer holders than the threshold
-		return fmt.Sprintf("%d of the holders of epoch %d are left (%s) and %d are needed: "+
-			"no device can be filled any more; %s",
+		return fmt.Sprintf("only %d of the holders of DKEK shares (epoch %d) are left (%s), but %d are needed: "+
+			"devices can no longer be provisioned; %s",
 			len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold, facts.RecoveryAdvice())
 	}
-	return fmt.Sprintf("%d holders of epoch %d are left (%s), %d are needed: devices can be filled; reshare soon",
+	return fmt.Sprintf("%d holders of DKEK shares (epoch %d) are left (%s), and %d are needed: "+
+		"devices can still be provisioned; run nodectl dkek reshare soon",
 		len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold)
 }

@@ -75,12 +75,12 @@ func TestRecoverAsksAMemberWhoseRemovalIsNotCommitted(t *testing.T) {
 				t.Errorf("want %q, got %v", text, err)
 			}
 		}
-		wantRefusal(stays.Name+" has come further", lost.Name)
-		wantRefusal(stays.Name+" answers at", lost.Name, stays.Name)
+		wantRefusal(stays.Name+" has a newer Raft log", lost.Name)
+		wantRefusal(stays.Name+" responds at", lost.Name, stays.Name)
 		id := strings.ToUpper(stays.ID().String())
 		stays.Crash()
-		wantRefusal(stays.Name+" does not answer", lost.Name)
-		wantRefusal(stays.Name+" had entry 1000", lost.Name, id)
+		wantRefusal(stays.Name+" does not respond", lost.Name)
+		wantRefusal(stays.Name+" had log entry 1000", lost.Name, id)
 		plan, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: []string{lost.Name, stays.Name}, AcceptLoss: true})
 		clustertest.Must(t, err)
 		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, stays.Name+" is lost") {
@@ -107,7 +107,7 @@ func TestARecoveryPlanSaysThatARemovalIsCompleted(t *testing.T) {
 		defer s.Close()
 		plan, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: []string{others[1].Name, others[2].Name}})
 		clustertest.Must(t, err)
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, leaves.Name+" is removed, as was requested") {
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, leaves.Name+" will be removed, as was requested") {
 			t.Error(notes)
 		}
 	})

@@ -55,11 +55,11 @@ func TestRecoverAtTheLastNode(t *testing.T) {
 				t.Errorf("lost %v: %v", lost, err)
 			}
 		}
-		refused("node-0 answers at 127.0.0.1:7400: it is not lost", "node-0", "node-1")
+		refused("node-0 responds at 127.0.0.1:7400, so it cannot be declared lost", "node-0", "node-1")
 		gone[1].Crash()
-		refused("2 of 3 voters are left, which is a majority", "node-1")
+		refused("2 of 3 voters are left, which is a quorum", "node-1")
 		gone[0].Crash()
-		refused("node-1 does not answer at 127.0.0.2:7400: start it", "node-0")
+		refused("node-1 does not respond at 127.0.0.2:7400: start it", "node-0")
 		refused("no member is called", "node-0", "node-7")
 		refused("is this node", "node-2")
 
@@ -152,7 +152,7 @@ func TestRecoverAtTheFurthestSurvivor(t *testing.T) {
 		behind.Crash()
 		s := clustertest.OpenStopped(t, c, behind)
 		_, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: lost})
-		if err == nil || !strings.Contains(err.Error(), furthest.Name+" has come further") {
+		if err == nil || !strings.Contains(err.Error(), furthest.Name+" has a newer Raft log") {
 			t.Errorf("at the one behind: %v", err)
 		}
 		s.Close()
@@ -200,7 +200,7 @@ func TestLostMembersThatComeBackAreRefused(t *testing.T) {
 		for _, m := range c.Members[1:] {
 			c.Network.Resume(m.Host)
 			opened, err := node.Open(t.Context(), m.Config)
-			if !errors.Is(err, node.ErrRemoved) || !strings.Contains(err.Error(), "127.0.0.1:7400 says so") {
+			if !errors.Is(err, node.ErrRemoved) || !strings.Contains(err.Error(), "reported by the member at 127.0.0.1:7400") {
 				if err == nil {
 					opened.Close(t.Context())
 				}
@@ -306,7 +306,7 @@ func TestRecoverWithEnoughHolders(t *testing.T) {
 		c.CrashAll()
 		c.Members[1].Start()
 		plan := clustertest.RecoverAt(t, c, c.Members[0], "node-2", "node-3", "node-4")
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "2 holders of epoch 1 are left") {
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "2 holders of DKEK shares (epoch 1) are left") {
 			t.Errorf("the plan says\n%s", notes)
 		}
 		c.Leader()
@@ -377,7 +377,7 @@ func TestRecoverSaysThatTheLogIsGone(t *testing.T) {
 		}
 		s := clustertest.OpenStopped(t, c, m)
 		_, err := s.PlanRecovery(t.Context(), node.RecoverOptions{})
-		if err == nil || !strings.Contains(err.Error(), "this node's log is gone") {
+		if err == nil || !strings.Contains(err.Error(), "this node's Raft log is missing") {
 			t.Errorf("%s: %v", what, err)
 		}
 		if err := s.Close(); err != nil {
@@ -404,12 +404,12 @@ func TestARecoveredNodeDoesNotStartBesideTheFormerCluster(t *testing.T) {
 		clustertest.Must(t, err)
 		clustertest.Must(t, errors.Join(s.Recover(t.Context(), plan, clustertest.SignedBy(t, plan, c.Operators...)), s.Close()))
 		lost[0].Start()
-		startRefused(t, recovered, "the plan has removed answers")
+		startRefused(t, recovered, "declared lost is still running")
 		lost[1].Start()
 		createKey(t, c, "later")
 		lost[0].Crash()
 		lost[1].Crash()
-		startRefused(t, recovered, "has later entries")
+		startRefused(t, recovered, "has newer Raft log entries")
 	})
 }
 

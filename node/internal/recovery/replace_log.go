@@ -27,7 +27,8 @@ func (s *StoppedNode) applyRecoverCommand(
 ) error {
 	planner, ok := machine.State().Member(statement.Node) // the member that made the recovery plan
 	if !ok {
-		return fmt.Errorf("node %v, which the operators named, is no member in that state", statement.Node)
+		return fmt.Errorf("node %v, which created the plan, is not a member in the state being recovered or restored",
+			statement.Node)
 	}
 
 	// In a restore, several members apply this command independently and must arrive at the same state.

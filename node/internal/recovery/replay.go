@@ -29,7 +29,7 @@ type replayResult struct {
 
 // errLogGone indicates that the node's Raft stores are missing or empty.
 var errLogGone = errors.New(
-	"this node's log is gone: recover at another node, or restore a backup: nodectl cluster restore")
+	"this node's Raft log is missing: recover on another node, or restore a backup with nodectl cluster restore")
 
 // offlineLog returns a handle for this node's Raft stores. It does not open them.
 func (s *StoppedNode) offlineLog() *replog.OfflineLog {
@@ -63,7 +63,8 @@ func (s *StoppedNode) replayLog() (*replayResult, error) {
 	}
 
 	if _, ok := r.state.State().Cluster(); !ok {
-		return nil, errors.New("node: replay: this node has no state of the cluster yet: recover at another one")
+		return nil, errors.New("node: replay: this node has not received the cluster's state yet: " +
+			"recover on another node")
 	}
 	return r, nil
 }

@@ -151,10 +151,10 @@ func (s *StoppedNode) verifyRestorePlan(
 
 	terms := statement.Restore
 	if terms == nil || terms.Backup != backup.Hash {
-		return nil, nil, errors.New("the plan is not of this backup")
+		return nil, nil, errors.New("the plan was not created for this backup")
 	}
 	if slices.Contains(statement.Lost, s.Node.ID()) {
-		return nil, nil, errors.New("this node is lost by the plan, and must not come back")
+		return nil, nil, errors.New("the plan declares this node lost, so it must not be restored or started")
 	}
 	if err := s.checkMemberChangesDeclared(backup, statement.Lost, terms.Back); err != nil {
 		return nil, nil, err
@@ -237,13 +237,14 @@ func (s *StoppedNode) finishIfAlreadyRestored(plan *Plan, statement *fsm.Recover
 				return true, err
 			}
 		}
-		return false, fmt.Errorf("this node is in incarnation %d already: "+
-			"another plan was carried out here, or this one so long ago that nothing shows it",
+		return false, fmt.Errorf("this node has already been recovered or restored (incarnation %d), "+
+			"either with another plan, or with this plan too long ago to verify",
 			replayed.state.Incarnation())
 	}
 
 	if applied.Incarnation >= statement.Incarnation {
-		return false, fmt.Errorf("this node was in incarnation %d already, and its log is lost again: "+
+		return false, fmt.Errorf("this node has already been recovered or restored (incarnation %d), "+
+			"and has lost its Raft log again: "+
 			hints.Rejoin, applied.Incarnation)
 	}
 	return false, nil

@@ -23,7 +23,7 @@ import (
 // checkSameCluster returns an error unless backup belongs to this node's cluster.
 func (s *StoppedNode) checkSameCluster(backup *fsm.Backup) error {
 	if ownCluster := s.Node.Identity().Cluster; backup.Cluster != ownCluster {
-		return fmt.Errorf("the backup is of cluster %s, and this node is of %s", backup.Cluster, ownCluster)
+		return fmt.Errorf("the backup belongs to cluster %s, but this node belongs to %s", backup.Cluster, ownCluster)
 	}
 	return nil
 }
@@ -43,20 +43,21 @@ func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 	pinned := s.PinnedOperators.Current()
 	switch {
 	case pinned.Number > newest.Number:
-		return fmt.Errorf("the backup ends at operator set %d, and set %d is in force here: "+
-			"the file %q here does not have the signed changes in between, "+
-			"and without them those who were removed since would approve again: "+
-			"make the plan at another member, or take a backup that was made after the change",
+		return fmt.Errorf("the backup has operator set %d, but the current set is %d, "+
+			"and this node's file %q is missing the signed changes in between, "+
+			"so removed operators could approve again: "+
+			"create the plan on another member, or use a backup made after the last change of operators or policy",
 			newest.Number, pinned.Number, SignedChangesFile)
 	case !backup.HasSet(pinned):
-		return fmt.Errorf("the backup has other operators in set %d than those pinned here: it is made up",
+		return fmt.Errorf("the backup may be forged: its operator set %d differs from the one that this node "+
+			"has verified",
 			pinned.Number)
 	}
 
 	member, ok := backup.Machine.State().Member(n.ID())
 	if !ok {
-		return errors.New("this node is no member in the backup: " +
-			"restore at those that are, and join it again with an empty data folder" + hints.KeepDataDir)
+		return errors.New("this node is not a member in the backup: restore on the nodes that are, " +
+			"and join this node again with an empty data directory" + hints.KeepDataDir)
 	}
 	// During a rotation of its node key, the node also has a next key, and the state may have either.
 	identity := n.Identity()
@@ -64,7 +65,8 @@ func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 	hasNextKey := identity.NextKey != nil && member.Fingerprint == identity.NextKey.Fingerprint
 	if !hasCurrentKey && !hasNextKey {
 		return errors.New("this node's key was rotated after the backup was made: " +
-			"name it as lost at the others, and join it again with an empty data folder" + hints.KeepDataDir)
+			"restore on the other members, specify this node with --lost, " +
+			"and join it again with an empty data directory" + hints.KeepDataDir)
 	}
 	return nil
 }
@@ -77,7 +79,7 @@ func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 // These two lists are the members that the operator names with --lost and --back.
 func (s *StoppedNode) checkMemberChangesDeclared(backup *fsm.Backup, lost, reinstated []dkek.NodeID) error {
 	if removedErr := s.Node.CheckNotRemoved(); removedErr != nil && !slices.Contains(reinstated, s.Node.ID()) {
-		return fmt.Errorf("%w: if that was not right, name it: --back %s", removedErr, s.Node.ID())
+		return fmt.Errorf("%w. To undo the removal instead, create the plan with --back %s", removedErr, s.Node.ID())
 	}
 
 	stored := s.Members.Directory.StartupList.Load() // the member list from when this node last ran
@@ -91,12 +93,13 @@ func (s *StoppedNode) checkMemberChangesDeclared(backup *fsm.Backup, lost, reins
 		i := slices.IndexFunc(stored.Members, func(listed members.MemberIdentity) bool { return listed.Node == m.ID })
 		switch {
 		case i < 0 && !slices.Contains(reinstated, m.ID):
-			return fmt.Errorf("%s is a member in the backup and was removed since: "+
-				"name it with --lost, or if it shall be a member again with --back", m.Name)
+			return fmt.Errorf("%s was removed after the backup was made: "+
+				"specify it with --lost to keep it removed, or with --back to make it a member again", m.Name)
 		case i >= 0 && stored.Members[i].Fingerprint != m.Fingerprint:
-			return fmt.Errorf("the key of %s was rotated after the backup was made, "+
-				"and its former key would count again: "+
-				"name it with --lost, and join it again with an empty data folder"+hints.KeepDataDir, m.Name)
+			return fmt.Errorf("the node key of %s was rotated after the backup was made, "+
+				"and its old key would be valid again: "+
+				"specify that node with --lost, and join it again with an empty data directory"+
+				hints.KeepDataDir, m.Name)
 		}
 	}
 	return nil
@@ -153,9 +156,9 @@ func (s *StoppedNode) checkOldClusterStopped(
 			isRestored := err == nil && restoreTerm != noRestoreTerm && end.Term >= restoreTerm
 			restored[i] = isRestored && isTrusted
 			if isRunning && !isRestored {
-				errs[i] = fmt.Errorf("%s answers at %s: "+
-					"if a majority of the members runs, the cluster lives and needs no restore; "+
-					"else stop that node first", local.MemberName(view, m.Node), m.Addr)
+				errs[i] = fmt.Errorf("%s is still running at %s: "+
+					"if a quorum of the members is running, the cluster needs no restore; "+
+					"otherwise stop that node first", local.MemberName(view, m.Node), m.Addr)
 			}
 		})
 	}

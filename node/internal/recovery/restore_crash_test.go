@@ -66,7 +66,7 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 			}
 		}
 		if _, err := clustertest.PlanRestore(t, d.Cluster, d.m, d.file, node.RestoreOptions{}); err == nil ||
-			!strings.Contains(err.Error(), "this node's mark reaches entry") {
+			!strings.Contains(err.Error(), "this node has applied entry") {
 			t.Errorf("by the mark alone: %v", err)
 		}
 		plan, approvals := d.plan(t)
@@ -116,7 +116,8 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 			t.Fatal(err)
 		}
 		again()
-		if err := clustertest.Restore(t, d.Cluster, d.m, d.file, other, otherApprovals); err == nil || !strings.Contains(err.Error(), "incarnation 2 already") {
+		if err := clustertest.Restore(t, d.Cluster, d.m, d.file, other, otherApprovals); err == nil ||
+			!strings.Contains(err.Error(), "(incarnation 2), either with another plan") {
 			t.Errorf("another plan: %v", err)
 		}
 		// If its log is lost again, the node is refused, because it may have voted.
@@ -124,7 +125,7 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 		if err := os.Rename(d.path("raft"), lost); err != nil {
 			t.Fatal(err)
 		}
-		if err := clustertest.Restore(t, d.Cluster, d.m, d.file, plan, approvals); err == nil || !strings.Contains(err.Error(), "its log is lost again") {
+		if err := clustertest.Restore(t, d.Cluster, d.m, d.file, plan, approvals); err == nil || !strings.Contains(err.Error(), "has lost its Raft log again") {
 			t.Errorf("after its log was lost again: %v", err)
 		}
 		if err := os.Rename(lost, d.path("raft")); err != nil {
@@ -175,7 +176,7 @@ func TestRestoreLosesNoMoreThanWasSigned(t *testing.T) {
 		d.Members[0].Crash()
 		d.Members[1].Crash()
 		if err := clustertest.Restore(t, d.Cluster, d.m, d.file, plan, approvals); err == nil ||
-			!strings.Contains(err.Error(), "make a new plan with --known") {
+			!strings.Contains(err.Error(), "create a new plan with --known") {
 			t.Errorf("with an old plan: %v", err)
 		}
 		if err := os.Remove(d.path("mark")); err != nil {

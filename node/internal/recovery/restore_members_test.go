@@ -37,7 +37,7 @@ func TestRestoreQueriesAMemberThatOnlyTheBackupLists(t *testing.T) {
 		late.Start()
 		s := clustertest.OpenStopped(t, c, stale)
 		_, err = s.PlanRestore(t.Context(), clustertest.ReadBackup(t, file), options)
-		if err == nil || !strings.Contains(err.Error(), late.Name+" answers at") {
+		if err == nil || !strings.Contains(err.Error(), late.Name+" is still running at") {
 			t.Errorf("planning while %s runs: %v", late.Name, err)
 		}
 		if clustertest.StoppedOf(s).Members.Directory.IsMember(lateKey) {

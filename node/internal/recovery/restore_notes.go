@@ -22,18 +22,19 @@ import (
 // backupAgeNotes returns notes that state when backup was made, and how many log entries its restore
 // discards. progress is how far this node knows the cluster's log to have advanced.
 func backupAgeNotes(backup *fsm.Backup, progress logProgress) []string {
-	notes := []string{fmt.Sprintf("the backup was made %s in incarnation %d and ends at entry %d; %s",
+	notes := []string{fmt.Sprintf("the backup was made at %s (incarnation %d) and ends at log entry %d; %s",
 		formatUnixMilli(backup.Time), backup.Incarnation, backup.Index, progress.describe())}
 	discarded := progress.entriesAfter(backup)
 	if discarded > 0 {
-		notes = append(notes, fmt.Sprintf("%s given up, "+
-			"and with them every key and every change that was acknowledged after the backup; "+
-			"what devices have of it is kept aside",
-			words.Count(discarded, "entry of the log is", "entries of the log are")), undoneRevocationsNote)
+		notes = append(notes, fmt.Sprintf("%s will be lost, "+
+			"including every key and every change that was acknowledged after the backup; "+
+			"any such keys that remain in devices will be quarantined",
+			words.Count(discarded, "log entry", "log entries")), undoneRevocationsNote)
 	}
 	if discarded > 0 && progress.incarnation > backup.Incarnation {
-		notes = append(notes, fmt.Sprintf("the cluster was recovered or restored since (it is in incarnation %d): "+
-			"that count has the numbers that were skipped then", progress.incarnation))
+		notes = append(notes, fmt.Sprintf("the cluster was recovered or restored after the backup (it is in "+
+			"incarnation %d), so the count of lost entries includes entry numbers that were skipped",
+			progress.incarnation))
 	}
 	return notes
 }
@@ -46,19 +47,19 @@ func tokenAndLoginNotes(view *fsm.View, now int64) (notes []string) {
 		case client.Auth == fsm.AuthKey || client.Expired(now):
 			// The client uses its own key rather than a token or a login, or it no longer works.
 		case client.Ends == 0: // it never expires
-			notes = append(notes, fmt.Sprintf("%s %s works, with no end", client.Auth, client.Name))
+			notes = append(notes, fmt.Sprintf("%s %s is valid, and never expires", client.Auth, client.Name))
 		default:
 			notes = append(notes,
-				fmt.Sprintf("%s %s works until %s", client.Auth, client.Name, formatUnixMilli(client.Ends)))
+				fmt.Sprintf("%s %s is valid until %s", client.Auth, client.Name, formatUnixMilli(client.Ends)))
 		}
 	}
 	if notes == nil {
 		return nil
 	}
 	slices.Sort(notes)
-	return slices.Insert(notes, 0, "the following tokens and logins work afterwards: if one was removed, given an "+
-		"earlier end or given other issuer keys since, and this plan does not keep that, repeat it with "+
-		"nodectl client remove or client set")
+	return slices.Insert(notes, 0, "the following tokens and logins will be valid afterwards. If you removed one, "+
+		"shortened its validity or changed its issuer keys after the backup, "+
+		"and this plan does not keep that change, repeat it with nodectl client remove or client set")
 }
 
 // AdditionalRestoreNotes returns this node's own notes on a restore plan, to be shown before the plan is
@@ -120,12 +121,12 @@ func signedChangeNotes(backup *fsm.Backup, changes *fsm.SignedChanges) []string 
 			names[i] = operator.Name
 		}
 		notes = append(notes, fmt.Sprintf("the operators or the policy were changed after the backup was made: "+
-			"the present ones stay in force (set %d: %s; %d must approve)",
+			"the current ones will be kept (set %d: %s; %d must approve)",
 			set.Number, strings.Join(names, ", "), set.Approvals))
 	}
 	if n := len(changes.Rotations); n > 0 { // rotations of node keys
 		notes = append(notes, fmt.Sprintf(
-			"members' keys were rotated %s after the backup was made: the present keys stay in force",
+			"node keys were rotated %s after the backup was made: the current keys will be kept",
 			words.Count(n, "time")))
 	}
 	return notes
@@ -141,19 +142,19 @@ func (s *StoppedNode) memberNotes(backup *fsm.Backup, lost, reinstated []dkek.No
 	for _, m := range local.SortedMembers(view) {
 		switch {
 		case slices.Contains(lost, m.ID):
-			notes = append(notes, m.Name+" is lost, and removed for ever, with its share")
+			notes = append(notes, m.Name+" is lost, and will be removed permanently, with its share")
 			continue
 		case slices.Contains(reinstated, m.ID):
-			notes = append(notes, m.Name+" was removed after the backup was made, and is a member again, at "+m.Addr)
+			notes = append(notes, m.Name+" was removed after the backup, and will be a member again, at "+m.Addr)
 		default:
-			notes = append(notes, m.Name+" goes on at "+m.Addr)
+			notes = append(notes, m.Name+" remains a member, at "+m.Addr)
 		}
 		if m.Voter {
 			voters++
 		}
 	}
 	notes = append(notes, fmt.Sprintf(
-		"carry the plan out at each of these, and start them: %d of %d voters have to run", voters/2+1, voters))
+		"apply the plan on each remaining member, and start them: %d of %d voters must be running", voters/2+1, voters))
 
 	// Add a note for each member that joined after the backup. Such a member is in the list that this node stored
 	// when it last ran, but not in the backup. The list must be newer than the backup: a member that is only in
@@ -162,8 +163,8 @@ func (s *StoppedNode) memberNotes(backup *fsm.Backup, lost, reinstated []dkek.No
 		for _, m := range stored.Members {
 			if _, ok := view.Member(m.Node); !ok {
 				notes = append(notes, fmt.Sprintf(
-					"the member %s at %s joined after the backup was made, and is none any more: "+
-						"let it join again with an empty data folder", m.Node, m.Addr))
+					"the member %s at %s joined after the backup was made, and will no longer be a member: "+
+						"join it again with an empty data directory", m.Node, m.Addr))
 			}
 		}
 	}

@@ -129,7 +129,7 @@ func (s *StoppedNode) draftRestore(backup *fsm.Backup, options RestoreOptions) (
 		return nil, err
 	}
 	if slices.Contains(lost, s.Node.ID()) {
-		return nil, errors.New("this node is not lost: it restores")
+		return nil, errors.New("--lost cannot include this node, which is performing the restore")
 	}
 	if err := s.checkMemberChangesDeclared(backup, lost, reinstated); err != nil {
 		return nil, err
@@ -141,12 +141,12 @@ func (s *StoppedNode) draftRestore(backup *fsm.Backup, options RestoreOptions) (
 		return nil, err
 	}
 	// If options.Known is higher, it becomes progress.Index. The phrase names its source in messages.
-	progress.raiseIndex(options.Known, "another member knows of")
+	progress.raiseIndex(options.Known, "another member has reached")
 	if progress.entriesAfter(backup) > 0 && !options.AcceptLoss {
-		return nil, fmt.Errorf("the backup is older than what this node knows of: "+
-			"it ends at entry %d, made %s, and %s: "+
-			"take a newer backup, or go on at a node whose log is whole (nodectl cluster recover), "+
-			"or give up what was acknowledged since: --accept-loss",
+		return nil, fmt.Errorf("the backup is older than the cluster's last known state: "+
+			"it ends at log entry %d (made at %s), but %s: "+
+			"use a newer backup, run nodectl cluster recover on a node whose Raft log is intact, "+
+			"or pass --accept-loss to lose all keys and changes made after the backup",
 			backup.Index, formatUnixMilli(backup.Time), progress.describe())
 	}
 
@@ -231,7 +231,8 @@ func (s *StoppedNode) buildRestorePlan(draft *restoreDraft, statement *fsm.Recov
 	notes = append(notes, selection.uncertainSharingNotes(view, s.Node.ID())...)
 	if selection.ownShareErr != nil {
 		notes = append(notes, fmt.Sprintf(
-			"this node holds a share that cannot be had, and does not count among those: %v", selection.ownShareErr))
+			"this node's DKEK share is missing or unreadable, so do not count this node as a holder: %v",
+			selection.ownShareErr))
 	}
 	notes = append(notes, deviceNotes...)
 
@@ -257,7 +258,7 @@ func resolveMemberIDs(view *fsm.View, names []string) ([]dkek.NodeID, error) {
 			return nil, err
 		}
 		if slices.Contains(ids, m.ID) {
-			return nil, fmt.Errorf("%s is named twice", m.Name)
+			return nil, fmt.Errorf("member %s is specified twice", m.Name)
 		}
 		ids = append(ids, m.ID)
 	}

@@ -71,13 +71,13 @@ func TestRestoreRefusesABackupThatDoesNotFit(t *testing.T) {
 		for _, m := range c.Members { // so that no node knows how the new key followed from the former one
 			clustertest.RemoveFile(m.Config.Memory, "later")
 		}
-		restoreRefused(t, c, c.Members[0], stranger, "the backup is of cluster", node.RestoreOptions{})
-		restoreRefused(t, c, late, without, "no member in the backup", node.RestoreOptions{})
+		restoreRefused(t, c, c.Members[0], stranger, "the backup belongs to cluster", node.RestoreOptions{})
+		restoreRefused(t, c, late, without, "not a member in the backup", node.RestoreOptions{})
 		restoreRefused(t, c, rotated, without, "this node's key was rotated", node.RestoreOptions{})
-		restoreRefused(t, c, c.Members[0], without, "its former key would count again", node.RestoreOptions{})
+		restoreRefused(t, c, c.Members[0], without, "its old key would be valid again", node.RestoreOptions{})
 		restoreRefused(t, c, c.Members[0], without, "no member is called", node.RestoreOptions{Lost: []string{"node-9"}})
-		restoreRefused(t, c, c.Members[0], without, "named twice", node.RestoreOptions{Lost: []string{id, id}})
-		restoreRefused(t, c, c.Members[0], without, "this node is not lost", node.RestoreOptions{Lost: []string{"node-0"}})
+		restoreRefused(t, c, c.Members[0], without, "specified twice", node.RestoreOptions{Lost: []string{id, id}})
+		restoreRefused(t, c, c.Members[0], without, "--lost cannot include this node", node.RestoreOptions{Lost: []string{"node-0"}})
 		plan, err := clustertest.PlanRestore(t, c, c.Members[0], without, node.RestoreOptions{AcceptLoss: true, Lost: []string{id}})
 		if err != nil {
 			t.Fatalf("with the rotated one lost: %v", err)
@@ -107,7 +107,7 @@ func TestRestoreRefusesFormerOperators(t *testing.T) {
 		}
 		settled(c)
 		clustertest.RemoveFile(c.Members[0].Config.Memory, "later")
-		restoreRefused(t, c, c.Members[0], before, "the backup ends at operator set 1, and set 2 is in force here", node.RestoreOptions{})
+		restoreRefused(t, c, c.Members[0], before, "the backup has operator set 1, but the current set is 2", node.RestoreOptions{})
 		plan, err := clustertest.PlanRestore(t, c, c.Members[1], before,
 			node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)})
 		if err != nil {
@@ -119,7 +119,7 @@ func TestRestoreRefusesFormerOperators(t *testing.T) {
 		without := *plan
 		without.Later = nil
 		if err := clustertest.Restore(t, c, c.Members[1], before, &without, clustertest.SignedBy(t, plan, c.Operators...)); err == nil ||
-			!strings.Contains(err.Error(), "the plan lacks changes") {
+			!strings.Contains(err.Error(), "the plan omits changes") {
 			t.Errorf("with the former operators: %v", err)
 		}
 		c.Operators = c.Operators[:1]
@@ -159,7 +159,7 @@ func TestRestoreKeepsThePresentRulesAndNodeKeys(t *testing.T) {
 		}
 		settled(c)
 		plan := clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "the present ones stay in force (set 2: ") ||
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "the current ones will be kept (set 2: ") ||
 			!strings.Contains(notes, "rotated 6 times") {
 			t.Errorf("the plan says\n%s", notes)
 		}
@@ -218,14 +218,14 @@ func TestRestoreBringsARemovedMemberBackWhenAsked(t *testing.T) {
 		}
 		<-gone.Done()
 		settled(c)
-		restoreRefused(t, c, first, file, "node-2 is a member in the backup and was removed since", node.RestoreOptions{})
+		restoreRefused(t, c, first, file, "node-2 was removed after the backup was made", node.RestoreOptions{})
 		restoreRefused(t, c, gone, file, "--back "+id.String(), node.RestoreOptions{})
 		without, err := clustertest.PlanRestore(t, c, first, file, node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-2"}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		if err := clustertest.Restore(t, c, gone, file, without, clustertest.SignedBy(t, without, c.Operators...)); err == nil ||
-			!strings.Contains(err.Error(), "must not come back") {
+			!strings.Contains(err.Error(), "declares this node lost") {
 			t.Errorf("at the one that is lost: %v", err)
 		}
 		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true, Back: []string{"node-2"}})
@@ -276,8 +276,8 @@ func TestRestoreGoesOnWithTheSharesThatThereAre(t *testing.T) {
 		})
 		settled(c)
 		plan := clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "epoch 2, which this node has seen proven, is in force") ||
-			!strings.Contains(notes, "3 holders of epoch 2 are left") {
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "epoch 2, which this node has verified, remain current") ||
+			!strings.Contains(notes, "3 holders of DKEK shares (epoch 2) are left") {
 			t.Errorf("the plan says\n%s", notes)
 		}
 		clustertest.AwaitIncarnation(t, c, 2, 3)
@@ -319,10 +319,10 @@ func TestRestoreRefusesSharesThatAreGone(t *testing.T) {
 			return true
 		})
 		settled(c)
-		restoreRefused(t, c, c.Members[0], blank, "the backup is from before the DKEK was made", node.RestoreOptions{})
+		restoreRefused(t, c, c.Members[0], blank, "the backup was made before the DKEK was created", node.RestoreOptions{})
 		clustertest.RemoveFile(away.Config.Memory, "proofs/2-1")
 		clustertest.RemoveFile(away.Config.Memory, "proofs/1-1")
-		restoreRefused(t, c, away, file, "no good proof of it: make the plan at another holder", node.RestoreOptions{})
+		restoreRefused(t, c, away, file, "no valid proof of them: create the plan on another node", node.RestoreOptions{})
 		plan, err := clustertest.PlanRestore(t, c, c.Members[0], file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)})
 		if err != nil {
 			t.Fatal(err)
@@ -353,8 +353,8 @@ func TestRestoreRefusesAPlanThatKnowsLessOfTheShares(t *testing.T) {
 		settled(c)
 		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
 		for _, s := range []struct{ forget, why string }{
-			{"proofs/2-1", "came into force here after the backup was made"}, // the shares were dealt, but not seen proven
-			{"shares/2-1", "has seen epoch 2, and the plan knows of epoch 1"},
+			{"proofs/2-1", "became current after the backup was made"}, // the shares were dealt, but not seen proven
+			{"shares/2-1", "shares (epoch 2) than the plan records (epoch 1)"},
 		} {
 			clustertest.RemoveFile(late.Config.Memory, s.forget)
 			clustertest.WriteFile(late.Config.Memory, "shares/1-1", former)

@@ -37,7 +37,7 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		all := c.Members
 		all[0].Crash()
 		if _, err := clustertest.PlanRestore(t, c, all[0], file, node.RestoreOptions{AcceptLoss: true}); err == nil ||
-			!strings.Contains(err.Error(), "the cluster lives and needs no restore") {
+			!strings.Contains(err.Error(), "the cluster needs no restore") {
 			t.Errorf("while it lives: %v", err)
 		}
 		clustertest.LoseLogs(c)
@@ -49,7 +49,7 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		}
 		s.Close()
 		if _, err := clustertest.PlanRestore(t, c, all[0], file, node.RestoreOptions{}); err == nil ||
-			!strings.Contains(err.Error(), "the backup is older than what this node knows of") {
+			!strings.Contains(err.Error(), "the backup is older than the cluster's last known state") {
 			t.Errorf("stale: %v", err)
 		}
 		plan, err := clustertest.PlanRestore(t, c, all[0], file,
@@ -57,8 +57,8 @@ func TestRestoreIntoAnEmptyCluster(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, want := range []string{"entries of the log are given up", "node-1 goes on at 127.0.0.2:7400", "2 of 3 voters have to run",
-			"3 holders of epoch 1 are left"} {
+		for _, want := range []string{"log entries will be lost", "node-1 remains a member, at 127.0.0.2:7400", "2 of 3 voters must be running",
+			"3 holders of DKEK shares (epoch 1) are left"} {
 			if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, want) {
 				t.Errorf("the plan does not say %q:\n%s", want, notes)
 			}
@@ -161,7 +161,7 @@ func TestRestorePlannedAgainAfterARefusal(t *testing.T) {
 		}
 		others := slices.DeleteFunc(slices.Clone(c.Members), func(m *nodetest.Member) bool { return m == lags })
 		for _, m := range others {
-			if err := clustertest.Restore(t, c, m, file, plan, approvals); err == nil || !strings.Contains(err.Error(), "make a new plan with --known") {
+			if err := clustertest.Restore(t, c, m, file, plan, approvals); err == nil || !strings.Contains(err.Error(), "create a new plan with --known") {
 				t.Errorf("%s: %v", m.Name, err)
 			}
 		}
@@ -276,7 +276,7 @@ func TestARestoredNodeDoesNotStartBesideALostOne(t *testing.T) {
 			clustertest.Must(t, clustertest.Restore(t, c, m, file, plan, clustertest.SignedBy(t, plan, c.Operators...)))
 		}
 		lost[0].Start()
-		startRefused(t, kept[0], "the plan has removed answers")
+		startRefused(t, kept[0], "declared lost is still running")
 
 		// Once the restore has taken effect, a lost node keeps no member from starting.
 		lost[0].Crash()
@@ -309,10 +309,10 @@ func TestARestoredNodeRemembersALaterMember(t *testing.T) {
 			clustertest.Must(t, clustertest.Restore(t, c, restored, file, plan, clustertest.SignedBy(t, plan, c.Operators...)))
 		}
 		later.Start()
-		startRefused(t, restored, "the plan has removed answers")
+		startRefused(t, restored, "declared lost is still running")
 
 		s = clustertest.OpenStopped(t, c, restored) // as after a crash before the new list was written
 		clustertest.Must(t, errors.Join(clustertest.StoppedOf(s).Members.Directory.SaveMemberList(former), s.Close()))
-		startRefused(t, restored, "the plan has removed answers")
+		startRefused(t, restored, "declared lost is still running")
 	})
 }

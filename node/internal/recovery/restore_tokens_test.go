@@ -33,8 +33,8 @@ func TestARestorePlanListsTheTokensThatComeBack(t *testing.T) {
 		plan, err := clustertest.PlanRestore(t, c, m, file, node.RestoreOptions{AcceptLoss: true, ClientsBack: []string{"removed"}})
 		clustertest.Must(t, err)
 		notes := strings.Join(plan.Notes, "\n")
-		if !strings.Contains(notes, "token unseal works, with no end") ||
-			!strings.Contains(notes, "token removed works until 2000-01-01T01:") || strings.Contains(notes, "brief") {
+		if !strings.Contains(notes, "token unseal is valid, and never expires") ||
+			!strings.Contains(notes, "token removed is valid until 2000-01-01T01:") || strings.Contains(notes, "brief") {
 			t.Errorf("the plan says:\n%s", notes)
 		}
 	})

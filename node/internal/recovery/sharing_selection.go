@@ -90,7 +90,7 @@ func selectSharing(n *local.Node, view *fsm.View, planned *plannedSharing) (*sha
 	if !hasDKEK {
 		if newest != nil {
 			return nil, errors.New(
-				"the backup is from before the DKEK was made, and brings no key back: take one that was made after it")
+				"the backup was made before the DKEK was created, so it contains no keys: use a newer backup")
 		}
 		return selection, nil
 	}
@@ -124,11 +124,12 @@ func checkSharingsAgree(proven *share.ProvenSharing, atBackup *fsm.SharingRow) e
 	provenPlan := &proven.Sharing.Plan
 	rekeyInBetween := isAfterRekey(provenPlan, &atBackup.Plan) || isAfterRekey(&atBackup.Plan, provenPlan)
 	if proven.KCV != atBackup.KCV && !rekeyInBetween {
-		return fmt.Errorf("the backup is of a DKEK with check value %v, and shares here are of one with %v",
+		return fmt.Errorf("the backup is for a different DKEK (key check value %v) than this node's shares (%v)",
 			atBackup.KCV, proven.KCV)
 	}
 	if provenPlan.Epoch == atBackup.Plan.Epoch && proven.Sharing.Hash() != atBackup.Hash {
-		return fmt.Errorf("the backup has another sharing of epoch %d than the one that this node has seen proven",
+		return fmt.Errorf("the backup records a different set of DKEK shares for epoch %d than the one that this "+
+			"node has verified",
 			atBackup.Plan.Epoch)
 	}
 	return nil
@@ -162,8 +163,8 @@ func (s *sharingSelection) loadFormerSharing(
 	}
 	if s.former == nil {
 		return fmt.Errorf("the DKEK was replaced after the backup was made, "+
-			"and this node does not know its last sharing, of epoch %d: "+
-			"make the plan at a holder of that one", ref.Epoch)
+			"and this node has no record of the former DKEK's last set of shares (epoch %d): "+
+			"create the plan on a node that holds one of those shares", ref.Epoch)
 	}
 	return nil
 }
@@ -179,7 +180,7 @@ func (s *sharingSelection) addToTerms(
 ) (encodedSharing []byte, notes []string, err error) {
 	// The backup may have been made in the middle of a rekey, before its keys were rewrapped.
 	if former, ok := view.FormerSharing(); ok && view.RewrapDue() {
-		notes = append(notes, "the backup is from before the end of a rewrap, which is due again "+
+		notes = append(notes, "the backup was made during a rekey, so the keys must be rewrapped again "+
 			"(nodectl dkek rekey). Until then, devices that have the new DKEK serve only the keys that they hold")
 		notes = append(notes, formerHoldersWarning(view, &former.Plan, lost, laterBackupAdvice)...)
 	}
@@ -194,12 +195,12 @@ func (s *sharingSelection) addToTerms(
 		terms.KCV = s.newerKCV
 	}
 	notes = append(notes, fmt.Sprintf(
-		"shares were dealt anew %s: epoch %d, which this node has seen proven, is in force",
+		"new DKEK shares were distributed %s: those of epoch %d, which this node has verified, remain current",
 		afterBackup, s.newer.Plan.Epoch))
 
 	if atBackup, _ := view.ProvenSharing(); atBackup.KCV != s.newerKCV {
-		notes = append(notes, fmt.Sprintf("the DKEK was replaced %s, and that stays: "+
-			"%v is in force, and the keys must be rewrapped again "+
+		notes = append(notes, fmt.Sprintf("the DKEK was replaced %s: "+
+			"the new DKEK (key check value %v) remains current, and the keys must be rewrapped again "+
 			"(nodectl dkek rekey). Until then, devices that have the new DKEK serve only the keys that they hold",
 			afterBackup, s.newerKCV))
 		formerPlan := &atBackup.Plan
@@ -213,7 +214,7 @@ func (s *sharingSelection) addToTerms(
 }
 
 // laterBackupAdvice is the advice that [formerHoldersWarning] gives in a restore.
-const laterBackupAdvice = "Take a backup from after the rewrap"
+const laterBackupAdvice = "Use a backup made after the keys were rewrapped"
 
 // formerHoldersWarning returns a warning if, without the lost members, too few shares of the former DKEK
 // remain to rewrap the keys. Otherwise it returns nil. formerPlan is the dealing plan of that DKEK's last
@@ -230,9 +231,9 @@ func formerHoldersWarning(view *fsm.View, formerPlan *dkek.Plan, lost []dkek.Nod
 				" is recorded as damaged, and is not counted even if it was repaired since"
 		}
 	}
-	return []string{fmt.Sprintf("WARNING: %s on with a share of the former DKEK, and a rewrap takes %d: "+
-		"the keys would live only in the devices that hold them. %s",
-		words.Count(goodShares, "holder goes", "holders go"), formerPlan.Threshold, advice)}
+	return []string{fmt.Sprintf("WARNING: %s a share of the former DKEK, but rewrapping the keys requires %d: "+
+		"the keys would survive only in the devices that already hold them. %s",
+		words.Count(goodShares, "remaining member has", "remaining members have"), formerPlan.Threshold, advice)}
 }
 
 // loadLocalShares opens this node's share store and verifies the shares in it. It returns the store, and
@@ -284,13 +285,13 @@ func (s *sharingSelection) checkOwnShare(self dkek.NodeID, hash dkek.Hash) error
 	case exists && held.Err != nil:
 		s.ownShareErr = held.Err
 	case exists && held.Sharing.Hash() != hash:
-		return fmt.Errorf("this node's share %s is of another sharing than the backup's", name)
+		return fmt.Errorf("this node's DKEK share %s belongs to a different set of shares than the backup's", name)
 	case !exists && len(s.held) > 0:
-		return fmt.Errorf("this node has shares, and none of sharing %s: "+
-			"shares were dealt anew after the backup was made, and this node has no good proof of it: "+
-			"make the plan at another holder", name)
+		return fmt.Errorf("none of this node's DKEK shares belongs to the required set %s: "+
+			"new shares were distributed after the backup, and this node has no valid proof of them: "+
+			"create the plan on another node that holds a share", name)
 	case !exists:
-		s.ownShareErr = fmt.Errorf("share %s is not here", name)
+		s.ownShareErr = fmt.Errorf("share %s was not found on this node", name)
 	}
 	return nil
 }
@@ -322,10 +323,10 @@ func (s *sharingSelection) uncertainSharingNotes(view *fsm.View, self dkek.NodeI
 			slices.Sort(names)
 			others = fmt.Sprintf("the other holders of epoch %d (%s)", name.Epoch, strings.Join(names, ", "))
 		}
-		notes = append(notes, fmt.Sprintf("%s has reported on shares of epoch %d, "+
-			"and cannot know whether they came into force: "+
-			"if they did, others have erased those of epoch %d, with which this plan goes on. "+
-			"Make a plan at %s too, and take one that says that epoch %d is in force, if any does",
+		notes = append(notes, fmt.Sprintf("%s has tested newer DKEK shares (epoch %d), "+
+			"but cannot tell whether they became current. "+
+			"If they did, other nodes have erased the shares of epoch %d, on which this plan relies. "+
+			"Create a plan on %s too, and prefer any plan that shows epoch %d as current",
 			local.MemberName(view, self), name.Epoch, s.currentPlan.Epoch, others, name.Epoch))
 	}
 	return notes
@@ -348,11 +349,12 @@ func isDroppedSharing(view *fsm.View, name share.Name, sharing *dkek.Sharing) bo
 func (s *sharingSelection) checkTerms(terms *fsm.RestoreTerms) error {
 	switch {
 	case s.highestEpoch > terms.Epoch:
-		return fmt.Errorf("this node has seen epoch %d, and the plan knows of epoch %d: make the plan at this node",
+		return fmt.Errorf("this node has seen newer DKEK shares (epoch %d) than the plan records (epoch %d): "+
+			"create the plan on this node",
 			s.highestEpoch, terms.Epoch)
 	case s.newer != nil && (terms.Sharing == nil || *terms.Sharing != s.newer.Hash()):
-		return fmt.Errorf("epoch %d came into force here after the backup was made, "+
-			"and the plan goes on with another sharing: make the plan at this node",
+		return fmt.Errorf("the DKEK shares of epoch %d became current after the backup was made, "+
+			"but the plan uses a different set of shares: create the plan on this node",
 			s.newer.Plan.Epoch)
 	}
 	return nil

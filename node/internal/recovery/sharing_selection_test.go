@@ -52,9 +52,9 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		const says = " has reported on shares of epoch 2, and cannot know whether they came into force"
+		const says = " has tested newer DKEK shares (epoch 2), but cannot tell whether they became current"
 		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "node-0"+says) ||
-			!strings.Contains(notes, "Make a plan at the other holders of epoch 2 (node-1, node-2) too") {
+			!strings.Contains(notes, "Create a plan on the other holders of epoch 2 (node-1, node-2) too") {
 			t.Errorf("the plan says\n%s", notes)
 		}
 		if notes := notesOn(t, c, c.Members[0], file, plan); notes != "" {
@@ -64,7 +64,7 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 			t.Errorf("a member that follows says %q", notes)
 		}
 		if err := clustertest.Restore(t, c, knows, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err == nil ||
-			!strings.Contains(err.Error(), "epoch 2 came into force here") {
+			!strings.Contains(err.Error(), "epoch 2 became current") {
 			t.Errorf("the member that has seen the proof follows: %v", err)
 		}
 
@@ -75,7 +75,7 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 		settled(c)
 		back := []*nodetest.Member{knows, c.Members[0], c.Members[1]}
 		plan = clustertest.RestoreAll(t, c, back, later, node.RestoreOptions{AcceptLoss: true})
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "epoch 2, which this node has seen proven, is in force") ||
+		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "epoch 2, which this node has verified, remain current") ||
 			strings.Contains(notes, says) {
 			t.Errorf("the later plan says\n%s", notes)
 		}
@@ -117,7 +117,7 @@ func TestARestoreKnowsWhichSharesNeverCameIntoForce(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if warns := strings.Contains(strings.Join(plan.Notes, "\n"), "cannot know whether they came into force"); warns != (m != slow) {
+			if warns := strings.Contains(strings.Join(plan.Notes, "\n"), "cannot tell whether they became current"); warns != (m != slow) {
 				t.Errorf("%s warns: %v", m.Name, warns)
 			}
 		}

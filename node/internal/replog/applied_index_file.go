@@ -67,11 +67,11 @@ func createAppliedIndexFile(path string) (*AppliedIndexFile, error) {
 func readAppliedIndexFile(path string) (*AppliedIndexFile, error) {
 	content, err := os.ReadFile(path)
 	if err != nil {
-		return nil, fmt.Errorf("node: read mark: %w", err)
+		return nil, fmt.Errorf("node: read the last applied log index: %w", err)
 	}
 	p, err := ParsePosition(content)
 	if err != nil {
-		return nil, fmt.Errorf("node: read mark %s: %w", path, err)
+		return nil, fmt.Errorf("node: read the last applied log index from %s: %w", path, err)
 	}
 	return &AppliedIndexFile{path: path, persisted: p, latest: p}, nil
 }
@@ -79,11 +79,11 @@ func readAppliedIndexFile(path string) (*AppliedIndexFile, error) {
 // ParsePosition decodes the output of [EncodePosition], and verifies its checksum.
 func ParsePosition(content []byte) (Position, error) {
 	if len(content) != appliedIndexFileSize || !bytes.HasPrefix(content, []byte(appliedIndexMagic)) {
-		return Position{}, errors.New("not a mark file of this version, or damaged")
+		return Position{}, errors.New("the file is damaged or has an unsupported format")
 	}
 	body, sum := content[:appliedIndexFileSize-sha256.Size], content[appliedIndexFileSize-sha256.Size:]
 	if want := sha256.Sum256(body); !bytes.Equal(sum, want[:]) {
-		return Position{}, errors.New("damaged: its checksum does not agree")
+		return Position{}, errors.New("the file is damaged: checksum mismatch")
 	}
 	fields := body[len(appliedIndexMagic):]
 	return Position{Incarnation: binary.BigEndian.Uint64(fields), Index: binary.BigEndian.Uint64(fields[8:])}, nil
@@ -133,7 +133,7 @@ func (f *AppliedIndexFile) Sync() error {
 func (f *AppliedIndexFile) persist(p Position) error {
 	if f.path != "" {
 		if err := secret.WriteFile(f.path, EncodePosition(p)); err != nil {
-			return fmt.Errorf("node: write mark: %w", err)
+			return fmt.Errorf("node: save the last applied log index: %w", err)
 		}
 	}
 	f.persisted = p
@@ -159,11 +159,10 @@ type BehindMarkError struct {
 
 func (e *BehindMarkError) Error() string {
 	return fmt.Sprintf("node: start refused: this node has applied entry %d (incarnation %d), "+
-		"but its log and snapshots end at entry %d: "+
-		"they were lost or replaced by older ones; this node does not come back under its ID: "+
-		hints.Rejoin+"; "+
-		"where too few others are left for that, go on at one of them (nodectl cluster recover), "+
-		"and where no log is left, from a backup (nodectl cluster restore)", e.Mark, e.Incarnation, e.Last)
+		"but its Raft log and snapshots end at entry %d, so they were lost or replaced by older copies. "+
+		"The node cannot rejoin with its current ID: "+hints.Rejoin+". "+
+		"If the other nodes have no quorum, run nodectl cluster recover on one of them. "+
+		"If no node has a Raft log, restore a backup with nodectl cluster restore", e.Mark, e.Incarnation, e.Last)
 }
 
 // OpenAppliedIndexFile opens the file at path, and returns a [BehindMarkError] if it records an
@@ -182,8 +181,8 @@ func OpenAppliedIndexFile(path string, hasState bool, lastIndex uint64) (*Applie
 	case errors.Is(err, fs.ErrNotExist) && !hasState:
 		return createAppliedIndexFile(path)
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, fmt.Errorf("node: start refused: the log holds entries up to %d, but its mark %s is missing: "+
-			"put the file back, or "+hints.Rejoin,
+		return nil, fmt.Errorf("node: start refused: the Raft log has entries up to %d, but the file %s is missing, "+
+			"so a rollback could not be detected: put the file back, or "+hints.Rejoin,
 			lastIndex, path)
 	case err != nil:
 		return nil, err

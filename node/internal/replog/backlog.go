@@ -137,16 +137,16 @@ func (l *Raft) pruneBacklogs() uint64 {
 		var reason string
 		switch {
 		case time.Since(lastAcknowledged) > backlogIdleTimeout:
-			reason = "it does not answer, or this node no longer leads"
+			reason = "the member does not respond, or this node is no longer the leader"
 		case b.appliedBytes() > backlog.appliedBytesLimit:
-			reason = "the cluster makes changes faster than the member takes them"
+			reason = "the cluster is changing faster than the member can catch up"
 		case !hasSpace:
-			reason = "this node's disk has too little room"
+			reason = "this node is low on disk space"
 		default:
 			firstNeeded = min(firstNeeded, backlog.matchIndex)
 			continue
 		}
-		l.config.Logger.Warn("entries are no longer kept for a member that catches up: it may need another snapshot",
+		l.config.Logger.Warn("no longer retaining Raft log entries for a lagging member; it may need another snapshot",
 			"member", id, "reason", reason)
 		delete(b.byMember, id)
 	}

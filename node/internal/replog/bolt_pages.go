@@ -140,7 +140,7 @@ func (c *pageChecker) walkBucket(rootPage uint64, visit func(boltElement) error)
 // bucket's pages.
 func (c *pageChecker) checkRootElement(e boltElement) error {
 	if !e.isBucket || len(e.value) < bucketHeaderSize {
-		return fmt.Errorf("the bucket %q is none", e.key)
+		return fmt.Errorf("root element %q is not a valid bucket", e.key)
 	}
 	rootPage := binary.LittleEndian.Uint64(e.value)
 	if rootPage != 0 {
@@ -150,11 +150,11 @@ func (c *pageChecker) checkRootElement(e boltElement) error {
 	// A root page of 0 denotes an inline bucket, whose single leaf page follows the bucket header.
 	page := e.value[bucketHeaderSize:]
 	if len(page) < pageHeaderSize || parsePageHeader(page).flags != leafPageFlag {
-		return fmt.Errorf("the bucket %q is none", e.key)
+		return fmt.Errorf("bucket %q has an invalid inline page", e.key)
 	}
 	elements, err := parsePage(page, keyRange{})
 	if err != nil {
-		return fmt.Errorf("the bucket %q: %w", e.key, err)
+		return fmt.Errorf("bucket %q: %w", e.key, err)
 	}
 	return forEachElement(elements, checkNotBucket)
 }
@@ -162,7 +162,7 @@ func (c *pageChecker) checkRootElement(e boltElement) error {
 // checkNotBucket returns an error if e is a bucket. Only the root bucket may contain buckets.
 func checkNotBucket(e boltElement) error {
 	if e.isBucket {
-		return fmt.Errorf("the key %x is a bucket", e.key)
+		return fmt.Errorf("unexpected nested bucket at database key %x", e.key)
 	}
 	return nil
 }
@@ -209,7 +209,7 @@ func (c *pageChecker) walkTree(id uint64, bounds keyRange, visit func(boltElemen
 // fails if any of them is outside the file or has been visited before.
 func (c *pageChecker) readPage(id uint64) ([]byte, error) {
 	if id < firstDataPage || id >= c.pageCount {
-		return nil, fmt.Errorf("it is not a data page of this file, which has %d pages", c.pageCount)
+		return nil, fmt.Errorf("invalid data page number for a file of %d pages", c.pageCount)
 	}
 	offset := int64(id) * c.pageSize
 	rawHeader := make([]byte, pageHeaderSize)
@@ -218,16 +218,16 @@ func (c *pageChecker) readPage(id uint64) ([]byte, error) {
 	}
 	header := parsePageHeader(rawHeader)
 	if header.id != id {
-		return nil, fmt.Errorf("its header says that it is page %d", header.id)
+		return nil, fmt.Errorf("the header has the wrong page number %d", header.id)
 	}
 	if header.overflow >= c.pageCount-id {
-		return nil, fmt.Errorf("it claims %d overflow pages, but the file has %d pages in all",
+		return nil, fmt.Errorf("the header claims %d overflow pages, but the file has only %d pages",
 			header.overflow, c.pageCount)
 	}
 
 	for i := id; i <= id+header.overflow; i++ {
 		if c.visited[i] {
-			return nil, errors.New("it is used in two places")
+			return nil, errors.New("the page is used in two places")
 		}
 		c.visited[i] = true
 	}
@@ -242,24 +242,24 @@ func (c *pageChecker) readPage(id uint64) ([]byte, error) {
 func parsePage(page []byte, bounds keyRange) ([]boltElement, error) {
 	header := parsePageHeader(page)
 	if header.flags != branchPageFlag && header.flags != leafPageFlag {
-		return nil, fmt.Errorf("it is neither branch nor leaf (flags %#x)", header.flags)
+		return nil, fmt.Errorf("invalid page type: neither branch nor leaf (flags %#x)", header.flags)
 	}
 	if header.flags == branchPageFlag && header.count == 0 {
-		return nil, errors.New("it is a branch without keys")
+		return nil, errors.New("the branch page is empty")
 	}
 	if pageHeaderSize+header.count*pageElementSize > len(page) {
-		return nil, fmt.Errorf("it has no room for %d keys", header.count)
+		return nil, fmt.Errorf("the page is too small for its %d elements", header.count)
 	}
 
 	elements := make([]boltElement, header.count)
 	for i := range elements {
 		e, err := parseElement(page[pageHeaderSize+i*pageElementSize:], header.flags)
 		if err != nil {
-			return nil, fmt.Errorf("key %d: %w", i, err)
+			return nil, fmt.Errorf("element %d: %w", i, err)
 		}
 		isAscending := i == 0 || bytes.Compare(e.key, elements[i-1].key) > 0
 		if !isAscending || !bounds.contains(e.key) {
-			return nil, fmt.Errorf("key %d, %x, is out of order", i, e.key)
+			return nil, fmt.Errorf("element %d (database key %x) is out of order", i, e.key)
 		}
 		elements[i] = e
 	}
@@ -288,7 +288,7 @@ func parseElement(data []byte, pageFlags uint16) (e boltElement, err error) {
 	keyEnd := keyStart + keySize
 	valueEnd := keyEnd + valueSize
 	if valueEnd > int64(len(data)) {
-		return boltElement{}, errors.New("it ends beyond its page")
+		return boltElement{}, errors.New("the data extends beyond the end of the page")
 	}
 	e.key = data[keyStart:keyEnd]
 	e.value = data[keyEnd:valueEnd]

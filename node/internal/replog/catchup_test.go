@@ -153,7 +153,7 @@ func TestGuard08ALogThatFollowsNoSnapshotStopsTheNode(t *testing.T) {
 	t.Parallel()
 	onVirtualTime(t, func(t *testing.T) {
 		c := (&catchUp{takes: time.Second, differs: true}).start(t)
-		if err := c.member.stopped(); !strings.Contains(err.Error(), "log differs") || c.member.Stats().SnapshotRestores != maxRejectionsAfterSnapshot {
+		if err := c.member.stopped(); !strings.Contains(err.Error(), "log conflicts") || c.member.Stats().SnapshotRestores != maxRejectionsAfterSnapshot {
 			t.Errorf("after %d snapshots: %v", c.member.Stats().SnapshotRestores, err)
 		}
 	})

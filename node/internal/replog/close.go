@@ -46,7 +46,7 @@ func (l *Raft) Close(ctx context.Context) error {
 	case <-shutdown.done:
 		return shutdown.err
 	case <-extraCtx.Done():
-		return fmt.Errorf("node: close log: Raft has not ended: %w", context.Cause(ctx))
+		return fmt.Errorf("node: close log: Raft did not shut down in time: %w", context.Cause(ctx))
 	}
 }
 
@@ -59,7 +59,7 @@ func (l *Raft) runShutdown(ctx context.Context, shutdown *shutdownState) {
 	wasRunning := l.markStopped(ErrClosed)
 	if wasRunning && l.raft.State() == raft.Leader {
 		if err := l.TransferLeadership(ctx); err != nil {
-			l.config.Logger.Debug("closing without a successor", "error", err)
+			l.config.Logger.Debug("failed to transfer leadership; shutting down anyway", "error", err)
 		}
 	}
 	l.drainRequests()

@@ -96,7 +96,7 @@ func (l *Raft) campaignIfLeaderExited(ctx context.Context, term uint64, disconne
 	if l.hasElectionStarted(leader.ID, term) {
 		return false
 	}
-	l.config.Logger.Info("the leader has ended: standing for election", "leader", leader.ID)
+	l.config.Logger.Info("the leader's process has exited; starting an election", "leader", leader.ID)
 	l.campaign(ctx)
 	return true
 }
@@ -129,7 +129,7 @@ func (l *Raft) campaignIfStuckCandidate(rpc raft.RPC) {
 		return
 	}
 	if _, leaderID := l.raft.LeaderWithID(); leaderID != "" && l.raft.State() == raft.Candidate {
-		l.config.Logger.Info("a candidate still knows a leader: standing for election again",
+		l.config.Logger.Info("restarting the election to clear this node's stale record of a leader",
 			"leader", string(leaderID))
 		l.campaign(context.Background())
 	}

@@ -121,7 +121,7 @@ func (a *fsmAdapter) Snapshot() (raft.FSMSnapshot, error) {
 		return nil, err
 	}
 	if snapshot == nil {
-		return nil, errors.New("node: snapshot: none given") // Persist would panic
+		return nil, errors.New("node: internal error: the state machine returned no snapshot") // Persist would panic
 	}
 	return fsmSnapshot{content: abortableSnapshot{content: snapshot, aborted: &a.abortSnapshots}}, nil
 }

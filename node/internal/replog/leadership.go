@@ -125,7 +125,8 @@ func (l *Raft) runLeaderTerm(ctx context.Context) {
 		}
 		if l.raft.State() == raft.Leader && l.Err() == nil {
 			if err := l.TransferLeadership(ctx); err != nil {
-				l.config.Logger.Warn("leadership could not be handed on", "error", err)
+				l.config.Logger.Warn("this node can neither take over as leader nor transfer leadership, will retry",
+					"error", err)
 			}
 		}
 		if !wait.Sleep(ctx, l.config.HeartbeatTimeout) {
@@ -159,7 +160,8 @@ func (l *Raft) tryTakeOver(ctx context.Context, term uint64) bool {
 	}
 	takeoverCtx := context.WithValue(ctx, takeoverKey{}, true)
 	if err := l.config.OnLeadershipGained(takeoverCtx, term); err != nil {
-		l.config.Logger.Warn("taking over leadership failed", "term", term, "error", err)
+		l.config.Logger.Warn("failed to take over as leader, will transfer leadership or retry",
+			"term", term, "error", err)
 		// Every call of OnLeadershipGained is paired with one of OnLeadershipLost, even a failed call.
 		if l.config.OnLeadershipLost != nil {
 			l.config.OnLeadershipLost()
@@ -178,7 +180,8 @@ func (l *Raft) appendAndAwaitBarrier(ctx context.Context, term uint64) (*leaderT
 	appendBarrier := func() raft.Future { return l.raft.Barrier(l.config.RequestTimeout) }
 	if err := waiter.StartAndWait(ctx, &l.futureGate, appendBarrier); err != nil {
 		if ctx.Err() == nil {
-			l.config.Logger.Warn("the new leader could not apply its own log to the end", "error", err)
+			l.config.Logger.Warn("this node was elected leader, but failed to apply its pending Raft log entries",
+				"error", err)
 		}
 		return nil, false
 	}
@@ -207,7 +210,7 @@ func (l *Raft) monitorLoop(events <-chan raft.Observation) {
 			// Send the held requests, because Raft detects a broken connection only by using it.
 			l.tracker.idleThrottle.sendHeld.Broadcast()
 			if err := l.appliedFile.Sync(); err != nil {
-				l.config.Logger.Error("the applied index could not be marked", "error", err)
+				l.config.Logger.Error("failed to save the last applied log index, will retry", "error", err)
 			}
 		case <-l.stopLoops:
 			return

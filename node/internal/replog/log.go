@@ -192,29 +192,28 @@ type AppliedCommand struct {
 var (
 	// ErrNotAppended means that a proposed command is certainly not in the log. The returned error
 	// also wraps the reason.
-	ErrNotAppended = errors.New("not appended")
+	ErrNotAppended = errors.New("the change was not made")
 
 	// ErrOutcomeUnknown means that a proposed command may have been appended, or may yet be.
-	ErrOutcomeUnknown = errors.New("outcome unknown: repeat the same request")
+	ErrOutcomeUnknown = errors.New("outcome unknown: the change may have been made; repeat the same request")
 
 	// ErrNoLeader means that no leader is known, or that the known leader cannot be reached. The log
 	// of a host program also uses it if the leader's state is older than this member's.
-	ErrNoLeader = errors.New("no leader: a majority of the members is not in reach")
+	ErrNoLeader = errors.New("no leader: cannot reach a quorum (a majority of the members)")
 
 	// ErrRemoved means that this node is no longer a member of the cluster.
-	ErrRemoved = errors.New("this node was removed from the cluster and does not come back under its ID. " +
-		"It can join as a new node: " +
-		"stop it, move its data folder away, start it with an empty data folder, and give it a token: " +
-		"nodectl cluster token at another node, then nodectl cluster join at this one")
+	ErrRemoved = errors.New("this node was removed from the cluster and cannot rejoin with its current ID. " +
+		"To join as a new node, stop it, move its data directory away, and start it with an empty data directory. " +
+		"Then run nodectl cluster token on another node, and nodectl cluster join on this one")
 
 	// ErrClosed means that the node has been closed.
-	ErrClosed = errors.New("the node is closed")
+	ErrClosed = errors.New("the node has been shut down")
 
 	// ErrInitialised means that the node has already created or joined a cluster.
-	ErrInitialised = errors.New("this data folder already belongs to a cluster")
+	ErrInitialised = errors.New("this data directory already belongs to a cluster")
 
 	// ErrTooLarge means that a command exceeds [MaxCommandSize].
-	ErrTooLarge = errors.New("command too large")
+	ErrTooLarge = errors.New("the change is too large for the Raft log")
 )
 
 // A NotLeaderError is returned by a member that receives a request which only the leader can serve.
@@ -225,9 +224,9 @@ type NotLeaderError struct {
 
 func (e *NotLeaderError) Error() string {
 	if e.Leader == (Peer{}) {
-		return "this node does not lead, and knows no leader"
+		return "this node is not the leader, and no leader is known"
 	}
-	return "this node does not lead: node " + e.Leader.ID + " at " + e.Leader.Addr + " does"
+	return "this node is not the leader: the leader is node " + e.Leader.ID + " at " + e.Leader.Addr
 }
 
 // Is makes the error match [ErrNotLeader], and also [ErrNoLeader] if no leader is known.
@@ -237,9 +236,9 @@ func (e *NotLeaderError) Is(target error) bool {
 
 // ErrNotLeader matches every [NotLeaderError]. It exists because an RPC response can carry a sentinel
 // error, as a code, but not that type.
-var ErrNotLeader = errors.New("this node does not lead")
+var ErrNotLeader = errors.New("this node is not the leader")
 
 // ErrHostRestored means that the host program's log was rolled back, for example to a backup, so
 // that the node refuses changes. A hostlog.HostRestoredError wraps it. As with [ErrNotLeader], an RPC
 // response can carry the sentinel but not that type.
-var ErrHostRestored = errors.New("the host's log was put back")
+var ErrHostRestored = errors.New("the host program's Raft log was rolled back")

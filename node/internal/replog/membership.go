@@ -49,7 +49,7 @@ func (l *Raft) Promote(ctx context.Context, id string) error {
 	if l.config.Peers == nil {
 		// Without a client for other members, there is no way to find out whether the member has caught
 		// up.
-		return fmt.Errorf("node: promote %s: no way to ask it", id)
+		return fmt.Errorf("node: promote %s: internal error: no peer client to check that the member has caught up", id)
 	}
 	prepare := func(configuration raft.Configuration) error {
 		if server, ok := findRaftServer(configuration, id); ok && server.Suffrage != raft.Voter {
@@ -249,7 +249,7 @@ func (l *Raft) waitCaughtUp(ctx context.Context, peer Peer) error {
 				break
 			}
 			if !wait.Sleep(ctx, pollInterval) {
-				return fmt.Errorf("%w: node %s has not caught up: it applied %d of %d: %w",
+				return fmt.Errorf("%w: node %s has not caught up: it has applied %d of %d log entries: %w",
 					ErrNotAppended, peer.ID, applied, target, errors.Join(err, context.Cause(ctx)))
 			}
 		}
@@ -306,7 +306,7 @@ func (l *Raft) findCaughtUpVoter(ctx context.Context, target uint64) (raft.Serve
 // if a transfer has already been started in term.
 func (l *Raft) transferLeadershipTo(ctx context.Context, server raft.Server, term uint64) error {
 	if !l.transferGuard.tryClaimTerm(term) {
-		return fmt.Errorf("node: transfer leadership: already tried in term %d", term)
+		return fmt.Errorf("node: transfer leadership: a transfer was already attempted in Raft term %d", term)
 	}
 	// On an idle leader, the [idleThrottle] blocks redundant requests to followers. Pause it, or the
 	// transfer could wait for such a request.

@@ -29,7 +29,7 @@ type OfflineLog struct {
 
 // ErrLogMissing means that the stores of an [OfflineLog] are empty, or that their directory is missing
 // or cannot be examined.
-var ErrLogMissing = errors.New("it is gone")
+var ErrLogMissing = errors.New("the Raft log is missing or empty")
 
 // keyCurrentTerm is the key under which Raft records its current term in the stable store.
 const keyCurrentTerm = "CurrentTerm"
@@ -97,7 +97,7 @@ func (l *OfflineLog) Replay(
 		return end, 0, err
 	}
 	if currentTerm, err = stores.stable.GetUint64([]byte(keyCurrentTerm)); err != nil {
-		return end, 0, fmt.Errorf("node: replay: the term: %w", err)
+		return end, 0, fmt.Errorf("node: replay: read the Raft term: %w", err)
 	}
 	if end, err = restoreNewestSnapshot(stores.snapshots, machine, onConfiguration); err != nil {
 		return end, currentTerm, err

@@ -26,8 +26,8 @@ type ForeignLogError struct {
 }
 
 func (e *ForeignLogError) Error() string {
-	return fmt.Sprintf("node: start refused: %s belongs to %s, and this is %s: it came from another data folder; "+
-		"put this node's own back, or "+hints.Rejoin,
+	return fmt.Sprintf("node: start refused: %s belongs to %s, but this is %s, "+
+		"so it came from another data directory; put this node's own files back, or "+hints.Rejoin,
 		e.Path, e.Owner, e.Self)
 }
 
@@ -50,7 +50,7 @@ func (c *RaftConfig) checkOrRecordOwner(stores *raftStores, hasState bool) error
 		}
 		return nil
 	case hasNoOwner:
-		return &ForeignLogError{Path: c.Dir, Owner: "an owner that is not named in it", Self: describeOwner(self)}
+		return &ForeignLogError{Path: c.Dir, Owner: "an unknown node", Self: describeOwner(self)}
 	case string(owner) != self:
 		return &ForeignLogError{Path: c.Dir, Owner: describeOwner(string(owner)), Self: describeOwner(self)}
 	}

@@ -37,7 +37,7 @@ func (l *Raft) AppendAsLeader(ctx context.Context, command []byte) (AppliedComma
 	}
 	if len(command) > MaxCommandSize {
 		return AppliedCommand{}, &RefusedError{
-			Cause: fmt.Errorf("%w: %d bytes, at most %d", ErrTooLarge, len(command), MaxCommandSize),
+			Cause: fmt.Errorf("%w: %d bytes, but the limit is %d", ErrTooLarge, len(command), MaxCommandSize),
 		}
 	}
 
@@ -128,7 +128,7 @@ func (l *Raft) checkMayAppend(ctx context.Context) error {
 }
 
 // ErrTakingOver means that a newly elected leader is not ready for commands yet.
-var ErrTakingOver = errors.New("the leader is still taking over")
+var ErrTakingOver = errors.New("the newly elected leader is not ready yet")
 
 // handleAppendError converts the error of an attempt to append an entry into [ErrNotAppended] or
 // [ErrOutcomeUnknown]. The outcome is unknown unless Raft is known to return err before it appends:
@@ -149,7 +149,7 @@ func (l *Raft) handleAppendError(err error) error {
 	case errors.Is(err, raft.ErrLeadershipTransferInProgress):
 		stuck := l.transferGuard.recordRefusal(time.Now(), l.config.HeartbeatTimeout)
 		if stuck {
-			l.fail(fmt.Errorf("node: leadership transfer never ended: this leader refuses every write: start it again"))
+			l.fail(fmt.Errorf("node: a leadership transfer is stuck, and blocks all changes: restart this node"))
 		}
 		return WrapNotAppended(err)
 	}

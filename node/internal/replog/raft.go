@@ -150,7 +150,7 @@ func (c *RaftConfig) prepareStores(stores *raftStores) (*AppliedIndexFile, uint6
 		return nil, 0, err
 	}
 	if droppedDescription != "" {
-		c.Logger.Warn("dropped part of the log", "dropped", droppedDescription)
+		c.Logger.Warn("discarded Raft log entries that the newest snapshot supersedes", "dropped", droppedDescription)
 	}
 	appliedFile, err := OpenAppliedIndexFile(c.appliedIndexPath(), hasState, lastIndex)
 	if err != nil {

@@ -145,11 +145,12 @@ func (c *RaftConfig) setDefaultsAndValidate() error {
 
 	switch {
 	case c.ID == "" || c.Machine == nil || c.Transport == nil:
-		return errors.New("ID, Machine and Transport are needed")
+		return errors.New("ID, Machine and Transport are required")
 	case c.TrailingLogs < minTrailingLogs:
-		return fmt.Errorf("a TrailingLogs of %d is less than %d", c.TrailingLogs, minTrailingLogs)
+		return fmt.Errorf("TrailingLogs is %d, but must be at least %d", c.TrailingLogs, minTrailingLogs)
 	case c.LeaderLeaseTimeout > c.HeartbeatTimeout:
-		return fmt.Errorf("a Lease of %v is longer than the Heartbeat, %v", c.LeaderLeaseTimeout, c.HeartbeatTimeout)
+		return fmt.Errorf("the Lease timeout (%v) must not exceed the Heartbeat timeout (%v)",
+			c.LeaderLeaseTimeout, c.HeartbeatTimeout)
 	}
 	return validateAdvertiseAddress(string(c.Transport.LocalAddr()))
 }
@@ -173,7 +174,8 @@ func validateAdvertiseAddress(addr string) error {
 	anyHost := host == "" || (ip != nil && ip.IsUnspecified())
 	anyPort := port == "" || port == "0"
 	if anyHost || anyPort {
-		return fmt.Errorf("%q is not an address that other members can reach: advertise one", addr)
+		return fmt.Errorf("%q is not an address that other members can reach: set advertise to a specific HOST:PORT",
+			addr)
 	}
 	return nil
 }

@@ -121,14 +121,15 @@ func (l *Raft) WaitApplied(ctx context.Context, index uint64) error {
 			return err
 		}
 		if err := l.DiskErr(); err != nil && l.raft.LastIndex() < index {
-			return fmt.Errorf("node: wait for entry %d, at %d: %w", index, l.AppliedIndex(), err)
+			return fmt.Errorf("node: wait to catch up to log entry %d (now at %d): %w", index, l.AppliedIndex(), err)
 		}
 		select {
 		case <-appliedChanged:
 		case <-writeFailed:
 		case <-l.stoppedCh:
 		case <-ctx.Done():
-			return fmt.Errorf("node: wait for entry %d, at %d: %w", index, l.AppliedIndex(), context.Cause(ctx))
+			return fmt.Errorf("node: wait to catch up to log entry %d (now at %d): %w",
+				index, l.AppliedIndex(), context.Cause(ctx))
 		}
 	}
 }
@@ -138,7 +139,7 @@ func (l *Raft) WaitApplied(ctx context.Context, index uint64) error {
 // SyncAppliedIndex fails if this node has not applied the entry yet.
 func (l *Raft) SyncAppliedIndex(index uint64) error {
 	if applied := l.AppliedIndex(); applied < index {
-		return fmt.Errorf("node: mark entry %d: only %d are applied", index, applied)
+		return fmt.Errorf("node: cannot record log entry %d as applied: the last applied entry is %d", index, applied)
 	}
 	return l.appliedFile.Sync()
 }

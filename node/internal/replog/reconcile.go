@@ -55,7 +55,7 @@ func reconcileLogWithSnapshot(
 		if err := log.DeleteRange(first, last); err != nil {
 			return 0, "", fmt.Errorf("node: drop a log that differs from its snapshot: %w", err)
 		}
-		dropped = fmt.Sprintf("entries %d to %d: entry %d is of term %d, but of term %d in the snapshot",
+		dropped = fmt.Sprintf("entries %d to %d: entry %d has term %d in the log, but term %d in the snapshot",
 			first, last, entry.Index, entry.Term, snapshot.Term)
 		return snapshot.Index, dropped, nil
 	case !found && first <= snapshot.Index:

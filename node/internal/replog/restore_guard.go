@@ -12,13 +12,13 @@ import (
 // ErrRestoreAbandoned stops a node that was restored from a backup, when it finds that the other
 // members have a leader and are continuing with the log from before the restore.
 var ErrRestoreAbandoned = errors.New("a backup was restored on this node, " +
-	"but a majority of the members runs without that restore: " +
+	"but a quorum of the members is running without that restore: " +
 	"to keep their state, replace this node (nodectl node replace); " +
-	"to restore anyway, stop them and make a new plan on this node")
+	"to restore anyway, stop them and create a new plan on this node")
 
 // errRestorePending explains why a node that was restored from a backup has no leader yet.
 var errRestorePending = errors.New(
-	"the restore takes effect when a majority of the voters has carried it out and runs")
+	"the restore takes effect once a quorum of the voters has applied the plan and is running")
 
 // A restoreGuard is a Raft transport that prevents the restore of a backup from taking effect until
 // a majority of the voters has carried it out.
@@ -89,7 +89,7 @@ func (g *restoreGuard) checkVoterRestored(id raft.ServerID, addr raft.ServerAddr
 		return err
 	}
 	if voterEnd.Term < g.restoreEnd().Term {
-		return fmt.Errorf("that member has its former log: %w", errRestorePending)
+		return fmt.Errorf("the member has not been restored yet: %w", errRestorePending)
 	}
 	return nil
 }

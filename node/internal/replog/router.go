@@ -256,7 +256,7 @@ func (r *Router) ReadBarrier(ctx context.Context) (uint64, error) {
 				continue
 			}
 		}
-		return 0, fmt.Errorf("node: read barrier: %w", r.explainReadFailure(err))
+		return 0, fmt.Errorf("node: cannot confirm the latest state: %w", r.explainReadFailure(err))
 	}
 }
 
@@ -378,7 +378,7 @@ func WrapNoLeader(cause error) error {
 
 // errLeaderChanged means that a request to the leader was abandoned because another member has
 // become the leader.
-var errLeaderChanged = errors.New("another member leads now")
+var errLeaderChanged = errors.New("the leader changed during the request")
 
 // cancelOnNewLeader returns a context for a request to leader. The context is cancelled, with the
 // cause errLeaderChanged, as soon as a different member is known to be the leader.

@@ -163,8 +163,8 @@ func (r *snapshotReceiver) recordAppendResponse(request *raft.AppendEntriesReque
 		r.rejections++
 		if r.rejections >= maxRejectionsAfterSnapshot {
 			r.fail(fmt.Errorf("node: restored %d snapshots in a row (the last at entry %d) "+
-				"and refused the entries that follow each: "+
-				"this node's log differs from the cluster's; start it again, which drops that log",
+				"and rejected the entries that followed each one: "+
+				"this node's Raft log conflicts with the cluster's; restart the node to discard that log",
 				r.rejections, request.PrevLogEntry))
 		}
 	}

@@ -110,7 +110,7 @@ func (w *world) restore() {
 		clear(aside) // they may have had the only copies
 		w.recovered = true
 	}
-	keepsDates := w.hosted && slices.ContainsFunc(w.members, func(m *member) bool { return m.old }) && strings.Contains(notes, "waits cannot begin again")
+	keepsDates := w.hosted && slices.ContainsFunc(w.members, func(m *member) bool { return m.old }) && strings.Contains(notes, "deletions cannot be restarted")
 	for _, v := range w.inState(api.VersionPending) {
 		if v.due.After(b.at) { // otherwise the backup may have it as destroyed
 			if !keepsDates {
@@ -163,7 +163,7 @@ func (w *world) deleteAside() {
 
 // endangersKeys reports whether a plan warns that no blank device could get the keys. People then do not sign it.
 func endangersKeys(plan *node.RecoveryPlan) bool {
-	return strings.Contains(strings.Join(plan.Notes, "\n"), "the keys would live only in the devices")
+	return strings.Contains(strings.Join(plan.Notes, "\n"), "the keys would survive only in the devices")
 }
 
 // namesDamagedShare reports whether the plan warns because it does not count a share that the backup has as damaged.

@@ -126,7 +126,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"no scratch device|no member has a scratch device", len(w.withoutScratch()) > 0},
 		{"already has the DKEK|no keys need to be rewrapped|is in force|the highest so far|is not the key check value", moving},
 		{sharesReplaced + "|shares were replaced in the meantime", moving && w.newestState() != nil && provenRef(w.newestState()) != provenRef(view)},
-		{"a majority of the members is not in reach|consistent read", w.outage}, // of a member that checks its card
+		{"cannot reach a quorum|consistent read", w.outage}, // of a member that checks its card
 		{"in use for another test", w.cards && moving},
 		{"still use the former DKEK", rekeying && moving},
 	} {

@@ -352,7 +352,7 @@ func (f *chaos) refuses(n *proctest.Node, said int, path string) bool {
 		return refused || f.ready(n)
 	})
 	// Stale pages can form an intact older log. The node's mark shows that, or another member if the mark lags.
-	reasons := []string{path + " is damaged", "its log and snapshots end", "was rolled back: its log ends at"}
+	reasons := []string{path + " is damaged", "its Raft log and snapshots end", "was rolled back: its Raft log ends at"}
 	words := string(n.FullLog()[said:])
 	if refused && !slices.ContainsFunc(reasons, func(reason string) bool { return strings.Contains(words, reason) }) {
 		f.T.Errorf("%s ended with %v, and does not say that %s is damaged:\n%s", n.Name, n.State, path, words)

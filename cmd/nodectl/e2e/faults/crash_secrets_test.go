@@ -176,7 +176,7 @@ func (c *crashes) crashInRotation(point string, count int) {
 	n.SignalAt(count, syscall.SIGKILL, point)
 	c.Eventually("the rotation begins", func(context.Context) error { // once every node knows the key before it
 		code, _, said := c.Try(n, "cluster", "rotate-key")
-		if strings.Contains(said, "not every member knows it yet") {
+		if strings.Contains(said, "must first reach every member") {
 			return errors.New(said)
 		}
 		if code == 0 {

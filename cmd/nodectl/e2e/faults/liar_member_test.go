@@ -114,9 +114,9 @@ func (l *liar) forgedOrders() {
 		{"in alice's name", l.borrowed(as(l.stranger, fsm.DomainDevice, plain)), api.CodeNotAllowed, "signature"},
 		{"an approval", as(l.alice, fsm.DomainApproval, plain), api.CodeNotAllowed, "signature"},
 		{"for another cluster", operators(func(s *fsm.DeviceStatement) { s.Cluster[0] ^= 1 }), api.CodeConflict, "for another cluster"},
-		{"of a former time", operators(func(s *fsm.DeviceStatement) { s.Incarnation-- }), api.CodeConflict, "for incarnation 0, and this is 1"},
+		{"of a former time", operators(func(s *fsm.DeviceStatement) { s.Incarnation-- }), api.CodeConflict, "for incarnation 0 of the cluster"},
 		{"that has expired", operators(func(s *fsm.DeviceStatement) { s.Expires = time.Now().Add(-time.Second).UnixMilli() }), api.CodeExpired, "expired"},
-		{"that lasts too long", operators(func(s *fsm.DeviceStatement) { s.Expires += 2 * time.Hour.Milliseconds() }), api.CodeBadRequest, "lasts longer than"},
+		{"that lasts too long", operators(func(s *fsm.DeviceStatement) { s.Expires += 2 * time.Hour.Milliseconds() }), api.CodeBadRequest, "expire within"},
 	}
 	for what, act := range deviceActs {
 		orders = append(orders,
@@ -161,7 +161,7 @@ func (l *liar) control() {
 	if d := l.device(victim); d.State == l.devices[victim].State {
 		l.T.Errorf("the device is %s", d.State)
 	}
-	if err := l.Call(l.T.Context(), victim, "node.act", w, &struct{}{}); err == nil || !strings.Contains(err.Error(), "was used before") {
+	if err := l.Call(l.T.Context(), victim, "node.act", w, &struct{}{}); err == nil || !strings.Contains(err.Error(), "has already been used") {
 		l.T.Errorf("the same order again: %v", err)
 	}
 }
@@ -236,7 +236,7 @@ func (l *liar) mark() {
 	n.Stop()
 	l.StubMethod("member.mark", peerIndexAnswer{1 << 62}, asked)
 	n.Start()
-	if said := n.AwaitExit(l.p.T.(*testing.T), api.ExitFinal); !strings.Contains(said, "data folder was rolled back") || !strings.Contains(said, l.addr) {
+	if said := n.AwaitExit(l.p.T.(*testing.T), api.ExitFinal); !strings.Contains(said, "data directory was rolled back") || !strings.Contains(said, l.addr) {
 		l.T.Errorf("%s says: %s", n.Name, said)
 	}
 	l.StubMethod("member.mark", peerIndexAnswer{}, asked)
