@@ -29,10 +29,10 @@ func (im *importer) importAttestations(
 			}
 			err := im.call(ctx, api.KeyAttestationAdd, q, new(api.Key)) // may set im.aborted
 			if im.aborted {
-				return fmt.Errorf("the attestation of %s: %w", q.Key, err)
+				return fmt.Errorf("import the attestation of %s: %w", q.Key, err)
 			}
 			if err != nil {
-				im.addNote(name, v.N, "its attestation is not imported: %v", err)
+				im.addNote(name, v.N, "its attestation was not imported: %v", err)
 			}
 		}
 	}

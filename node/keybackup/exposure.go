@@ -36,8 +36,9 @@ func (im *importer) importFormerDevices(ctx context.Context) error {
 	// This is true if the backup was taken during a rekey, and the target cluster has the DKEK from before that rekey.
 	hasFormerDKEK := im.backup.IsFormer(im.clusterKCV)
 	if hasFormerDKEK {
-		im.warn("this cluster has the DKEK %v, which the former cluster was replacing. If it was stolen, it gives every key here, "+
-			"also new ones: replace it with nodectl dkek rekey, and rotate the keys only then", im.clusterKCV)
+		im.warn("this cluster uses the DKEK %v, which the former cluster was replacing. If that DKEK was stolen, "+
+			"every key here is at risk, including new ones: first run nodectl dkek rekey, then rotate the keys",
+			im.clusterKCV)
 	}
 
 	for d := range im.backup.FormerDevices() {
@@ -45,28 +46,31 @@ func (im *importer) importFormerDevices(ctx context.Context) error {
 		if !exposure.OpensKeys {
 			continue // the device's DKEK unwraps no remaining key
 		}
-		name, deviceKCV := cmp.Or(d.Serial, "without a listed serial"), exposure.KCV
+		name, deviceKCV := cmp.Or(d.Serial, "(unknown serial number)"), exposure.KCV
 		if hasFormerDKEK {
 			deviceKCV = im.clusterKCV // assume the worst: that the device has the target cluster's DKEK
 		}
 		// Kept and Lost are the reasons that an operator recorded, if any. Only a loss is carried over.
 		switch {
 		case d.Kept != "":
-			im.warn("device %s left the former cluster with the DKEK %v, and is kept (%s)", name, deviceKCV, d.Kept)
+			im.warn("device %s left the former cluster with the DKEK %v, and is recorded as kept (%s)",
+				name, deviceKCV, d.Kept)
 			continue
 		case d.Lost == "":
 			im.warn("device %s left the former cluster with the DKEK %v, and nobody recorded what became of it: "+
 				"%swipe it, or see docs/repair/stolen.md", name, deviceKCV, hints.BeforeWiping(d.Kind, d.OnlyCopies))
 			continue
 		case deviceKCV == im.clusterKCV:
-			im.warn("device %s is lost with the DKEK of this cluster (%s): replace the DKEK and rotate the keys, see docs/repair/stolen.md", name, d.Lost)
+			im.warn("device %s is lost and contains this cluster's DKEK (%s): "+
+				"replace the DKEK, then rotate the keys (docs/repair/stolen.md)", name, d.Lost)
 		default:
-			im.warn("device %s is lost with the former DKEK %v (%s): rotate the keys that are older than the DKEK",
+			im.warn("device %s is lost and contains the former DKEK %v (%s): "+
+				"rotate the keys that predate the current DKEK",
 				name, deviceKCV, d.Lost)
 		}
 		loss := api.RetireRequest{Serial: d.Serial, KCV: deviceKCV.String(), Lost: true, Reason: d.Lost}
 		if err := im.recordLoss(ctx, loss); err != nil {
-			return fmt.Errorf("the lost device %s: %w", name, err)
+			return fmt.Errorf("record device %s as lost: %w", name, err)
 		}
 	}
 	return nil
@@ -80,7 +84,8 @@ func (im *importer) recordLoss(ctx context.Context, q api.RetireRequest) error {
 		return nil
 	}
 	if !im.canRecordExposure() {
-		im.warn("the status of this cluster will not show that loss: run nodectl cluster upgrade, and then import again")
+		im.warn("this cluster cannot record the lost device, so its status will not show the loss: " +
+			"run nodectl cluster upgrade, then import again")
 		return nil
 	}
 	return im.call(ctx, api.DeviceRetire, q, new(api.Ack))
@@ -93,14 +98,15 @@ func (im *importer) noteExposure(name string, v *fsm.Version, target api.KeyVers
 		return
 	}
 	if v.Weak != "" {
-		im.addNote(name, v.N, "it was known to be weak: replace it")
+		im.addNote(name, v.N, "the backup marks this key as weak: replace it")
 	}
 	if target.Older {
 		im.addNote(name, v.N,
-			"it is older than the DKEK, so a former DKEK and an old backup give it: after a theft, rotate the key")
+			"a former DKEK can decrypt this key from an old backup: if that DKEK was stolen, rotate the key")
 	} else if im.backup.IsOlder(v) {
 		// Only the backup marks the version as older, for example because the target could not yet record that
 		// when the version was imported.
-		im.addNote(name, v.N, "a former DKEK and an old backup give it, and nodectl key list --older does not show that here: after a theft, rotate the key")
+		im.addNote(name, v.N, "a former DKEK can decrypt this key from an old backup, although "+
+			"nodectl key list --older does not list it: if that DKEK was stolen, rotate the key")
 	}
 }

@@ -40,6 +40,6 @@ func TestAnImportWarnsOfRemovedAndKeptDevices(t *testing.T) {
 			_, err = clustertest.Dial(r.source, r.source.Operators[0], m).DeviceRetire(t.Context(), request)
 			clustertest.Must(t, err)
 		}
-		wantWarning(`and is kept \(in the safe\)`)
+		wantWarning(`and is recorded as kept \(in the safe\)`)
 	})
 }

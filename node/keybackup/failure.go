@@ -50,11 +50,11 @@ func (im *importer) recordFailure(name string, version uint64, err error) {
 		im.aborted = true
 	}
 	if forged {
-		im.addNote(name, version, "do not use it: %v", err)
+		im.addNote(name, version, "do not use this key version: %v", err)
 	} else if !im.aborted {
 		im.addLeftOut(name, version, "%v", err)
 	}
 	if im.failure == nil || forged || im.aborted {
-		im.failure = fmt.Errorf("%s of the backup: %w", Item{Key: name, Version: version}.name(), err)
+		im.failure = fmt.Errorf("import %s from the backup: %w", Item{Key: name, Version: version}.name(), err)
 	}
 }

@@ -38,7 +38,7 @@ func (im *importer) clearIdentityInUse(ctx context.Context, q *api.KeyImportRequ
 		}
 		if owner != "" {
 			q.Labels[label] = ""
-			im.addNote(q.Name, wholeKey, "it does not get the %v: it stays with key %s", attribute, owner)
+			im.addNote(q.Name, wholeKey, "the %v is not imported: key %s already uses it", attribute, owner)
 		}
 	}
 	return nil

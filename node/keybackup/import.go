@@ -41,12 +41,12 @@ import (
 var (
 	// ErrNeedsRule means that some keys were left out because they have an approval rule in the backup but none in
 	// the cluster. It is returned only if no other key failed. See [Options.WithoutRules].
-	ErrNeedsRule = errors.New("keys that needed approvals have no rule in this cluster")
+	ErrNeedsRule = errors.New("keys that required approvals were skipped: they have no approval rule in this cluster")
 	// ErrNoKey means that a key in [Options.Names] is not in the backup, or has no live version.
-	ErrNoKey = errors.New("the backup has no such key that can be restored")
+	ErrNoKey = errors.New("the backup has no restorable key with that name")
 	// ErrForged means that an imported version has a different public key than the backup records for it.
 	// The version remains in the cluster, and must not be used.
-	ErrForged = errors.New("the key in its blob is not the one that the backup names")
+	ErrForged = errors.New("the wrapped key does not match its public key in the backup, which may be forged")
 )
 
 // A Call sends a request to the cluster's HTTP API, authenticated as an operator, and decodes the result into
@@ -95,7 +95,7 @@ type Options struct {
 
 func (o Options) checkHash(hash dkek.Hash) error {
 	if o.Hash != (dkek.Hash{}) && o.Hash != hash {
-		return fmt.Errorf("its hash is %v, and %v is expected: %w", hash, o.Hash, fsm.ErrBackup)
+		return fmt.Errorf("the backup's hash is %v, expected %v: %w", hash, o.Hash, fsm.ErrBackup)
 	}
 	return nil
 }
@@ -217,7 +217,7 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 	// Report the approval rules for which the backup has no key.
 	for rule := range im.backup.NewestRules() {
 		if !keysWithRule[rule.Name] && rule.RequiresApproval() && len(f.options.Names) == 0 {
-			im.addLeftOut(rule.Name, wholeKey, "the backup has its rule (%s), but no such key", rule.Rule)
+			im.addLeftOut(rule.Name, wholeKey, "the backup has an approval rule (%s) but no such key", rule.Rule)
 		}
 	}
 	return im.report, cmp.Or(im.failure, im.ruleErr)

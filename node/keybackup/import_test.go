@@ -16,7 +16,7 @@ import (
 func TestABackupThatSwapsKeys(t *testing.T) {
 	said := &fsm.Version{N: 1, State: fsm.Enabled, Material: fsm.Material{Public: []byte("this one")}}
 	if err := checkMatchesBackup(said, api.KeyVersion{Number: 1, Public: []byte("another")}); err == nil ||
-		!strings.Contains(err.Error(), "not the one that the backup names") {
+		!strings.Contains(err.Error(), "does not match its public key in the backup") {
 		t.Errorf("another key: %v", err)
 	}
 	if err := checkMatchesBackup(said, api.KeyVersion{Number: 1, Public: []byte("this one")}); err != nil {

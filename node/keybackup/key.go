@@ -47,7 +47,7 @@ func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm
 	}
 	isSameKey := slices.ContainsFunc(versions, inCluster) || slices.ContainsFunc(target.Versions, isInherited)
 	if len(target.Versions) > 0 && !isSameKey {
-		return &api.Error{Code: api.CodeExists, Message: "the cluster has another key of this name"}
+		return &api.Error{Code: api.CodeExists, Message: "the cluster already has a different key with this name"}
 	}
 	anyMissing := slices.ContainsFunc(versions, func(v *fsm.Version) bool { return !inCluster(v) })
 	if err := im.checkRule(ctx, key.Name, anyMissing); err != nil {
@@ -89,7 +89,8 @@ func (im *importer) importVersions(ctx context.Context, key *fsm.Key, selected [
 		case !slices.ContainsFunc(selected, func(wanted *fsm.Version) bool { return wanted.N == v.N }):
 			// A version that was skipped deliberately is not reported.
 		case im.blobOf(v) == nil:
-			im.addLeftOut(key.Name, v.N, "the backup was made during a rekey, and has it only under the other DKEK")
+			im.addLeftOut(key.Name, v.N,
+				"the backup was taken during a rekey, and has no copy of this version under this cluster's DKEK")
 		default:
 			if err := im.importVersion(ctx, key, v, gaps, target); err != nil {
 				im.recordFailure(key.Name, v.N, err)
@@ -111,16 +112,16 @@ func (im *importer) importSettings(
 ) error {
 	applyOrNote := func(version uint64, setting, route string, request any) error {
 		if !apply {
-			im.addNote(key.Name, version, "it had a %s, and has none here", setting)
+			im.addNote(key.Name, version, "the key has a %s in the backup, but none in this cluster", setting)
 			return nil
 		}
 		err := im.call(ctx, route, request, new(api.Key))
 		var refused *api.Error
 		if errors.As(err, &refused) &&
 			slices.Contains([]api.Code{api.CodeBadRequest, api.CodeWrongState, api.CodeNotFound}, refused.Code) {
-			im.addNote(key.Name, version, "its %s is not imported: %s", setting, refused.Message)
+			im.addNote(key.Name, version, "its %s was not imported: %s", setting, refused.Message)
 		} else if err != nil {
-			return fmt.Errorf("the %s of %s: %w", setting, key.Name, err)
+			return fmt.Errorf("import the %s of %s: %w", setting, key.Name, err)
 		}
 		return nil
 	}
@@ -151,17 +152,17 @@ func (im *importer) checkRule(ctx context.Context, name string, anyMissing bool)
 	}
 	var current api.KeyRules
 	if err := im.call(ctx, api.KeyRuleList, api.KeyRuleQuery{Key: name}, &current); err != nil {
-		return fmt.Errorf("the rule of %s: %w", name, err)
+		return fmt.Errorf("look up the approval rule of %s: %w", name, err)
 	}
 	switch {
 	case len(current.Rules) > 0 && current.Rules[0].Approvals < old.Rule.Approvals:
-		im.addNote(name, wholeKey, "it needed the approval of %s, and needs only %d here",
+		im.addNote(name, wholeKey, "the key required approval by %s, but requires only %d in this cluster",
 			old.Rule, current.Rules[0].Approvals)
 	case len(current.Rules) > 0: // the cluster requires at least as many approvals
 	case im.options.WithoutRules || !anyMissing:
-		im.addNote(name, wholeKey, "it needed the approval of %s, and needs none here", old.Rule)
+		im.addNote(name, wholeKey, "the key required approval by %s, but requires none in this cluster", old.Rule)
 	default:
-		im.addLeftOut(name, wholeKey, "it needed the approval of %s, and has no rule here", old.Rule)
+		im.addLeftOut(name, wholeKey, "the key required approval by %s, but has no rule in this cluster", old.Rule)
 		return ErrNeedsRule
 	}
 	return nil
@@ -236,19 +237,22 @@ func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Vers
 
 	// Report how the imported version differs from the backup's.
 	if v.State == fsm.Pending {
-		im.addNote(key.Name, v.N, "it waited for its deletion, and is disabled here: enable it, or delete it again")
+		im.addNote(key.Name, v.N,
+			"this version was pending deletion, and was imported as disabled: enable it, or delete it again")
 	}
 	if v.Mark != q.Mark {
 		im.addNote(key.Name, v.N,
-			"it was disabled with the mark %q, and has none here: the program that set it will not enable it", v.Mark)
+			"this version was disabled with the mark %q, which was not imported, "+
+				"so the program that disabled it will not re-enable it", v.Mark)
 	}
 	if !bytes.Equal(v.WrappedHash(), q.WrappedHash) {
 		im.addNote(key.Name, v.N,
-			"it was first imported in the clear, so an operator may know it, and this cluster does not record that")
+			"the key was originally imported in plaintext, so an operator may know it; "+
+				"this cluster does not record that")
 	}
 	stored, ok := findVersion(updated, v)
 	if !ok {
-		return errors.New("the node does not show what it has imported")
+		return errors.New("the imported key version is missing from the node's response")
 	}
 	im.noteExposure(key.Name, v, stored)
 	return checkMatchesBackup(v, stored)
@@ -295,7 +299,7 @@ func checkMatchesBackup(v *fsm.Version, target api.KeyVersion) error {
 		return ErrForged
 	}
 	if uint64(target.Number) != v.N {
-		return fmt.Errorf("it is here as version %d", target.Number)
+		return fmt.Errorf("the cluster has this key under a different version number (%d)", target.Number)
 	}
 	return nil
 }

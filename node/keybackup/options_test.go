@@ -116,7 +116,7 @@ func TestAParallelImportReportsInOrder(t *testing.T) {
 			t.Fatal(report, err)
 		}
 		for i, note := range report.Notes {
-			if !strings.HasPrefix(note.String(), fmt.Sprintf("%c: the cluster's policy wants 2 copies, and it has 1", 'a'+i)) {
+			if !strings.HasPrefix(note.String(), fmt.Sprintf("%c: the cluster's policy requires 2 copies, but the key has 1", 'a'+i)) {
 				t.Error(i, note)
 			}
 		}

@@ -60,11 +60,12 @@ func countEligibleDevices(status *api.Status, keyType, importedKind string) (mos
 func (im *importer) noteFewerCopies(key *fsm.Key, target api.Key) {
 	if target.Copies < key.Policy.Copies {
 		im.addNote(key.Name, wholeKey,
-			"it had %d copies, and has %d here: once there are enough devices, run nodectl key set %s --copies %d",
+			"the key had %d copies, but has %d in this cluster: "+
+				"once there are enough devices, run nodectl key set %s --copies %d",
 			key.Policy.Copies, target.Copies, key.Name, key.Policy.Copies)
 	} else if key.Policy.Copies == 0 && target.Copies < im.defaultCopies {
 		im.addNote(key.Name, wholeKey,
-			"the cluster's policy wants %d copies, and it has %d: once enough devices can hold it, "+
+			"the cluster's policy requires %d copies, but the key has %d: once enough devices can hold it, "+
 				"run nodectl key set with --copies 0", im.defaultCopies, target.Copies)
 	}
 }
@@ -88,13 +89,14 @@ func (im *importer) noteUnknownClients(ctx context.Context, key *fsm.Key, target
 		if c, ok := im.backup.Client(fingerprint); ok {
 			name = c.Name + " (" + name + ")"
 		} else {
-			name += " (no client in the backup either: it may have been removed after a theft)"
+			name += " (not in the backup either; it may have been removed after a theft)"
 		}
 		missing = append(missing, name)
 	}
 	if len(missing) > 0 {
-		im.addNote(key.Name, wholeKey, "only the clients that it names can use it, and this cluster lacks %s: "+
-			"name others with nodectl key set, or add them with the same public keys unless they were revoked",
+		im.addNote(key.Name, wholeKey, "the key is restricted to specific clients, and this cluster is missing %s: "+
+			"allow other clients with nodectl key set, "+
+			"or add the missing ones with the same public keys unless they were revoked",
 			strings.Join(missing, ", "))
 	}
 	return nil

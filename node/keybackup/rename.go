@@ -42,7 +42,7 @@ func (o Options) nameInBackup(name string) string {
 // checkAs returns an error if As is set and Names does not have exactly one element.
 func (o Options) checkAs() error {
 	if o.As != "" && len(o.Names) != 1 {
-		return errors.New("an import under another name requires the name of exactly one key of the backup")
+		return errors.New("to import under a new name, specify exactly one key from the backup")
 	}
 	return nil
 }

@@ -37,7 +37,7 @@ func TestTheReviewNamesALabelThatIsInUse(t *testing.T) {
 		defer op.Close()
 		p, err := op.PlanSetup(t.Context(), s.setup)
 		must(t, err)
-		wantMatch(t, fmt.Sprint(p.Lines), `root-ca-20 does not get the PKCS #11 label "Root CA": .* key root-ca-1`)
+		wantMatch(t, fmt.Sprint(p.Lines), `root-ca-20 will lose the PKCS #11 label "Root CA": key root-ca-1`)
 	})
 }
 
@@ -72,7 +72,7 @@ func TestAdoptedKeysRetainTheirIDsAndLabels(t *testing.T) {
 		_, err = op.PlanExport(ctx, "", t.TempDir(), "", 0)
 		must(t, err)
 		sharing, _ := m.View().ProvenSharing()
-		wantMatch(t, events, "needs the DKEK with check value "+sharing.KCV.String())
+		wantMatch(t, events, "must have the DKEK with key check value "+sharing.KCV.String())
 	})
 }
 

@@ -46,6 +46,6 @@ func TestLoginOptionsNeedAnUpgradedCluster(t *testing.T) {
 		_, err := op.Client().ClientAdd(t.Context(), q)
 		wantText(t, err, "claim patterns")
 		_, err = op.PlanChanges(t.Context(), "add", "", 0, addingLogin(q))
-		wantText(t, err, "needs command version 12")
+		wantText(t, err, "upgrade to command version 12")
 	})
 }

@@ -14,7 +14,7 @@ import (
 // cluster file on the basis of a node's report, so obtain each fingerprint from the member's own machine.
 func (op *Operator) AcceptMembers(ctx context.Context, fingerprints ...string) error {
 	if op.session.Trust.File == nil {
-		return session.Invalidf("there is no cluster file")
+		return session.Invalidf("accepting members requires a cluster file")
 	}
 	for _, fingerprint := range fingerprints {
 		if slices.Contains(op.session.Trust.File.Fingerprints(), fingerprint) {
@@ -25,7 +25,7 @@ func (op *Operator) AcceptMembers(ctx context.Context, fingerprints ...string) e
 			return err
 		}
 		if !slices.Contains(op.session.Trust.File.Fingerprints(), fingerprint) {
-			return fmt.Errorf("no member has the key %.64q", fingerprint)
+			return fmt.Errorf("no member has the fingerprint %.64q", fingerprint)
 		}
 	}
 	return op.session.Trust.AcceptMembers(op.session.UnacceptedMembersByKey(fingerprints))

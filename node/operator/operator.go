@@ -94,7 +94,7 @@ func New(config Config) *Operator {
 // Client. If config.Cluster is nil, it is read from config.Path. Call [Operator.Close] when you are done.
 func Dial(config Config) (*Operator, error) {
 	if config.Client != nil || config.Signer == nil {
-		return nil, session.Invalidf("Dial needs a Signer and no Client")
+		return nil, session.Invalidf("Dial requires Config.Signer to be set and Config.Client to be nil")
 	}
 	var err error
 	if config.Cluster == nil {

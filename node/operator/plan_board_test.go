@@ -61,7 +61,7 @@ func TestApproversWaitForTheLastBackup(t *testing.T) {
 		op, p := l.approve(theAuthor, file)
 		l.refused(op.FollowPlan(l.ctx, p, operator.PlanOptions{Folder: filepath.Join(l.folder, "absent")}), "absent")
 		failed := api.PlanPostRequest{ID: p.ID, PlanProgress: p.Reports[0].PlanProgress}
-		l.wantWait(theApprover, file, "operator-0 has stopped, and must be given again (step 1 of 1 (write the backup")
+		l.wantWait(theApprover, file, "operator-0 to rerun their command, which has stopped (step 1 of 1 (write the backup")
 
 		must(t, <-l.follow(theAuthor, file))
 		for _, m := range l.configs[theAuthor].Cluster.Cluster.Members { // as if the last report had been lost

@@ -413,7 +413,7 @@ func TestKeysMoveOutDespiteInterruptions(t *testing.T) {
 		for _, path := range files {
 			must(t, os.WriteFile(path, content, 0o600))
 		}
-		for prefix, want := range map[string]string{"": "has another key of that name", "typo": "no key's name"} {
+		for prefix, want := range map[string]string{"": "contains a different key", "typo": "no key's name"} {
 			_, err = op.PlanExport(t.Context(), prefix, folder, "", 0)
 			wantText(t, err, want)
 		}

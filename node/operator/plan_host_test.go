@@ -108,7 +108,7 @@ func TestAHostedSetupIsRefusedBeforeAnyChange(t *testing.T) {
 		s, ctx := newSite(t, nodetest.Options{Hosted: true}), t.Context()
 		alice, leader, two := s.people[0], s.nodes[2], s.setup
 		two.Nodes = two.Nodes[:2]
-		wantText(t, s.run(ctx, alice, two, nil), `also has the server "node-3"`)
+		wantText(t, s.run(ctx, alice, two, nil), `server "node-3" must be included`)
 
 		op := s.connect(alice)
 		defer op.Close()
@@ -135,7 +135,7 @@ func TestAHostedSetupIsRefusedBeforeAnyChange(t *testing.T) {
 		virtualtime.Sleep(time.Second)
 		_, err = s.Socket(s.nodes[0]).ClusterInit(ctx, begin)
 		wantText(t, err, "already has the cluster")
-		wantText(t, s.run(ctx, alice, two, nil), "already has the cluster")
+		wantText(t, s.run(ctx, alice, two, nil), "already contains the cluster")
 		s.nodes = s.nodes[:2]
 		s.checkUnchanged()
 	})

@@ -301,17 +301,17 @@ func TestSetupNeedsTheSameCommandFromBoth(t *testing.T) {
 func TestSetupChecksBeforeItChangesAnything(t *testing.T) {
 	t.Parallel()
 	for want, spoil := range map[string]func(*site){
-		"node node-1: cannot reach a node at": func(s *site) { s.nodes[2].Crash() },
-		"run nodectl node setup there again":  func(s *site) { s.nodes[2].Restart() },
-		"other operators or approvals":        func(s *site) { s.prepare(s.nodes[0], 1) },
-		"which you have not named":            func(s *site) { s.setup.People = s.setup.People[:1] },
-		"same name, address or device":        func(s *site) { s.setup.Nodes[1] = s.setup.Nodes[0] },
-		"the threshold must be from 2 to 3":   func(s *site) { s.setup.Threshold = 1 },
+		"node node-1: cannot reach a node at":       func(s *site) { s.nodes[2].Crash() },
+		"run nodectl node setup there again":        func(s *site) { s.nodes[2].Restart() },
+		"different operators or required approvals": func(s *site) { s.prepare(s.nodes[0], 1) },
+		"file you did not pass":                     func(s *site) { s.setup.People = s.setup.People[:1] },
+		"same name, address or device":              func(s *site) { s.setup.Nodes[1] = s.setup.Nodes[0] },
+		"the threshold must be from 2 to 3":         func(s *site) { s.setup.Threshold = 1 },
 		"is given twice": func(s *site) {
 			s.setup.Escrow[1].Recipient = s.setup.Escrow[0].Recipient
 		},
 		"the clocks of node-3 and": nil,
-		"is not the one in its code": func(s *site) {
+		"does not match its node code": func(s *site) {
 			s.nodes[2].Close()
 			s.nodes[2].NewDevice()
 			s.nodes[2].Start()
@@ -402,6 +402,6 @@ func TestSetupBelievesNoReportThatItIsDone(t *testing.T) {
 		}
 		s.prepare(s.nodes[1], 1)
 		_, err = bob.PlanSetup(ctx, s.setup)
-		wantText(t, err, "other operators or approvals")
+		wantText(t, err, "different operators or required approvals")
 	})
 }

@@ -105,7 +105,7 @@ func TestAReviewNamesAMissingSOPIN(t *testing.T) {
 		withSource.Config.Device.SOPIN = source
 		withSource.Start()
 		virtualtime.Sleep(15 * time.Second)
-		r.wantSOPINWarnings(r.Members[2].Name + " lacks the SO-PIN")
+		r.wantSOPINWarnings(r.Members[2].Name + " is missing the SO-PIN")
 	})
 }
 
@@ -115,7 +115,7 @@ func TestAReviewNamesAnSOPINThatIsUsedUp(t *testing.T) {
 		must(t, err) // so no device will be recorded as lost
 		spare := r.stealAmongCards()
 		r.enterSOPIN(r.Members[1:]...)
-		r.wantSOPINWarnings("step 2 uses up an SO-PIN that was entered at " + spare.Name)
+		r.wantSOPINWarnings("after step 2, " + spare.Name + " discards an SO-PIN")
 		r.wantStoppedBeforeRekey(r.wantPlan(theftWithSpare), operator.GuardObstacle)
 	})
 }

@@ -101,7 +101,7 @@ func TestARehearsalComparesAPaperShareWithTheBackup(t *testing.T) {
 		must(t, err)
 		own.Content = []byte(file.PaperText())
 		_, err = s.as(0).RehearseRebuild(t.Context(), s.setup.From.Backup, own)
-		wantText(t, err, "not of the sharing")
+		wantText(t, err, "not from the set of shares")
 	})
 }
 
@@ -176,7 +176,7 @@ func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
 		pin(1, people[0], people[2])
 		wantText(t, review(first, 0), "is not the one that the cluster file pins")
 		pin(9, people[0])
-		wantText(t, review(first, 0), `has the operator "bob"`)
+		wantText(t, review(first, 0), `set up with operator "bob"`)
 		for _, m := range s.nodes {
 			_, err := s.Socket(m).SetupPrepare(t.Context(), api.SetupPrepareRequest{Operators: people[:1], Approvals: 1})
 			must(t, err)
@@ -185,7 +185,7 @@ func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
 		pin(9, people[0], api.OperatorKey{Name: "bob", Public: people[2].Public})
 		wantText(t, review(first, 0), "the operator key of bob was replaced")
 		pin(9, people[0], people[1]) // the nodes were prepared without Bob, who would still get a share
-		wantText(t, review(first, 0), "the nodes have different operators: bob is left out")
+		wantText(t, review(first, 0), "different operators from the former cluster: bob is left out")
 		must(t, os.Remove(path))
 		wantText(t, review(first, 0), "no cluster file of yours confirms the operators")
 	})

@@ -98,7 +98,7 @@ func TestRevocationsAndLeaversSurviveTwoRebuilds(t *testing.T) {
 		s.setup.From = &operator.Rebuild{Backup: s.backUp(), WithoutClients: []string{"token"}}
 		s.people[0].signer, s.setup.People[0].Public = alice.Key, alice.Public().Public
 		s.loseNodes()
-		wantWarningLine(t, s.reviewAs(0), "client dave has rights from a former operator")
+		wantWarningLine(t, s.reviewAs(0), "client dave was granted access by a former operator")
 		s.rebuild(s.once)
 
 		check := func(devices int) {
@@ -173,7 +173,7 @@ func TestAnApproverRefusesARebuildWithoutRecords(t *testing.T) {
 		must(t, alice.ApprovePlan(ctx, p))
 		s.both(func(ctx context.Context, f *founder) error {
 			// Alice has approved the plan, so her command resumes it and waits for Bob.
-			want := map[string]string{"alice": "deadline exceeded", "bob": "the plan of alice omits the records"}
+			want := map[string]string{"alice": "deadline exceeded", "bob": "the plan of alice does not restore the backup's records"}
 			wantText(t, s.once(ctx, f), want[f.Name])
 			return nil
 		})

@@ -228,9 +228,9 @@ func TestARebuildGoesOnAfterEveryInterruption(t *testing.T) {
 		s.checkService()
 
 		s.setup.From.WithoutKeys = []string{"root"}
-		wantText(t, s.once(t.Context(), s.people[0]), "the rebuild has ended")
+		wantText(t, s.once(t.Context(), s.people[0]), "the rebuild has already finished")
 		s.loseNodes()
-		wantText(t, s.once(t.Context(), s.people[0]), "your cluster file is of an earlier rebuild")
+		wantText(t, s.once(t.Context(), s.people[0]), "your cluster file is from a previous rebuild")
 	})
 }
 
@@ -266,15 +266,15 @@ func TestARebuildWithOtherPeople(t *testing.T) {
 		}
 		former := s.nodes
 		s.withNodes()
-		review("the former cluster still runs", "root still needs 2 of bob, dave, but some of them have new keys")
+		review("the former cluster is still running", "root still requires approval by 2 of bob, dave, but some of them have new keys")
 		for _, m := range former {
 			m.Crash()
 		}
 		virtualtime.Sleep(time.Hour)
 		s.setup.From.WithoutClients, s.setup.From.WithoutKeys = []string{"dave"}, []string{"app/data@1", "app/own"}
 		s.setup.Threshold = 2
-		review("the backup is 1 hour old", "it took 3 nodes",
-			"will need 2 of alice, bob", "client token, which has ended")
+		review("the backup is 1 hour old", "the DKEK required 3 nodes",
+			"will require 2 of alice, bob", "client token, which expired")
 		s.rebuild(s.once)
 		now := s.service()
 		if now.rules != "root: 2 of alice, bob\n" || strings.Count(now.clients, "\n") != 1 ||
@@ -305,7 +305,7 @@ func TestARebuildChecksBeforeItChangesAnything(t *testing.T) {
 			`no client "eve"`:     func(q operator.Setup) { q.From.WithoutClients = []string{"eve"} },
 			"the escrow file: ":   func(q operator.Setup) { q.DKEK.Escrow = q.DKEK.Escrow[:99] },
 			"exactly 2 of":        func(q operator.Setup) { q.DKEK.With = []string{"bob", "eve"} },
-			"not of the sharing": func(q operator.Setup) {
+			"not from the set of shares": func(q operator.Setup) {
 				q.DKEK.Escrow = altered(func(s *dkek.Sharing) { s.Dealings[0].Commitments[0][0]++ })
 			},
 			"are for the DKEK 0011223344556677": func(q operator.Setup) {
@@ -488,7 +488,7 @@ func TestARebuildTakesNoDKEKIntoAClusterThatUsesKeys(t *testing.T) {
 		ctx, cancel := context.WithTimeout(ctx, time.Minute)
 		defer cancel()
 		wantText(t, alice.FollowPlan(ctx, p, operator.PlanOptions{}), "would use keys before they have their rules")
-		wantText(t, s.once(ctx, s.people[0]), "was not begun from a backup")
+		wantText(t, s.once(ctx, s.people[0]), "was not rebuilt from a backup")
 	})
 }
 
@@ -512,7 +512,7 @@ func TestARehearsalSaysWhatComesBack(t *testing.T) {
 		other.both(func(ctx context.Context, f *founder) error { return other.run(ctx, f, other.setup, nil) })
 		file.Identities = other.people[0].keys
 		file.Content, _ = os.ReadFile(filepath.Join(other.people[0].folder, "alice.escrow"))
-		wantText(t, rehearse(file), "last.backup needs the DKEK")
+		wantText(t, rehearse(file), "last.backup requires the DKEK")
 	})
 }
 

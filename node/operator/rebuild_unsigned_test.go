@@ -60,7 +60,7 @@ func TestARebuildFromAHostsSnapshot(t *testing.T) {
 		p := s.reviewAs(0)
 		wantText(t, errors.New(p.Headline), "you accept an UNSIGNED backup")
 		wantWarningLine(t, p, "omitted or replaced rules")
-		wantWarningLine(t, p, "none of these keys had a rule: app/data@1, app/data@2, app/data@3, app/own@1")
+		wantWarningLine(t, p, "none of these keys had an approval rule: app/data@1, app/data@2, app/data@3, app/own@1")
 		wantWarningLine(t, p, fmt.Sprintf("root@1 (SHA-256 %v)", fsm.FingerprintOf(root.Versions[0].Public)))
 		s.rebuild(s.once)
 		s.checkService()

@@ -38,8 +38,8 @@ func (op *Operator) ReviewRecovery(statement []byte, backup *fsm.Backup) (*Recov
 		return nil, err
 	}
 	if file := op.session.Trust.File; file != nil && file.Cluster.ID != terms.Cluster.String() {
-		return nil, hints.Wrap("name the cluster file of that cluster",
-			fmt.Errorf("the plan is for cluster %s, and the cluster file is of %s", terms.Cluster, file.Cluster.ID))
+		return nil, hints.Wrap("specify the cluster file of the plan's cluster",
+			fmt.Errorf("the plan is for cluster %s, but the cluster file is for %s", terms.Cluster, file.Cluster.ID))
 	}
 	isRestore := terms.Restore != nil && terms.LogKey == "" // a plan with a LogKey only permits the use of that key
 	if backup != nil && (!isRestore || terms.Restore.Backup != backup.Hash) {

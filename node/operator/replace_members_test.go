@@ -119,7 +119,7 @@ func TestAReplacementWarnsOnlyOfWhatItLeaves(t *testing.T) {
 			t.Fatalf("%+v, %v", found, err)
 		}
 		said := strings.Join(warnings, "\n")
-		if strings.Count(said, "does not answer") != 1 || !strings.Contains(said, other.Name+" does not answer") {
+		if strings.Count(said, "does not respond") != 1 || !strings.Contains(said, other.Name+" does not respond") {
 			t.Errorf("want the other dead member, and not the share that the plan replaces: %s", said)
 		}
 	})

@@ -370,7 +370,7 @@ func TestAReplacementWithoutAMajorityNamesTheRecovery(t *testing.T) {
 			}
 		}
 		r.request.Node = "node"
-		want("the whole name")
+		want("the full name")
 		r.request.Node = r.old.Name
 		r.lose(r.old, r.Members[2])
 		want("repair-quorum.md")

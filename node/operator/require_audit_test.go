@@ -92,7 +92,7 @@ func TestARebuildRetainsRequiredAuditing(t *testing.T) {
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.requireAudit()
 		s.loseNodes()
-		wantText(t, s.once(t.Context(), s.people[0]), "auditing is required, but it has no required audit sink")
+		wantText(t, s.once(t.Context(), s.people[0]), "auditing is required, but the node has no required audit sink")
 		s.checkUnchanged()
 
 		without := s.setup

@@ -222,13 +222,13 @@ func (op *Operator) fetchInput(ctx context.Context, c api.Ceremony) (*Input, err
 		return in, nil
 	}
 	if wire.HasEnded(c) {
-		in.Missing = "nodes keep the bytes only while the ceremony is open"
+		in.Missing = "nodes retain the data to be signed only while the ceremony is open"
 		return in, nil
 	}
 	query := api.AttachedQuery{ID: request.Ceremony.String()}
 	attached, err := op.session.Client.CeremonyAttached(op.session.WithTrace(ctx), query)
 	if err != nil {
-		in.Missing = "the node does not give the bytes: " + api.OneLine(api.Plain(err.Error()))
+		in.Missing = "cannot fetch the data from the node: " + api.OneLine(api.Plain(err.Error()))
 		return in, nil
 	}
 	mismatchErr := in.verifyAndSetMessage(attached.Message)
@@ -239,7 +239,7 @@ func (op *Operator) fetchInput(ctx context.Context, c api.Ceremony) (*Input, err
 // an error unless message is empty. An oversized message counts as a mismatch.
 func (in *Input) verifyAndSetMessage(message []byte) error {
 	if len(message) == 0 {
-		in.Missing = fmt.Sprintf("only the digest is known: the caller attached no bytes, they are more than %d KiB, "+
+		in.Missing = fmt.Sprintf("only the digest is known: the requester attached no data, the data exceeds %d KiB, "+
 			"or the nodes have restarted since",
 			api.MaxAttached>>10)
 		return nil
@@ -249,10 +249,10 @@ func (in *Input) verifyAndSetMessage(message []byte) error {
 			return nil
 		}
 	}
-	in.Missing = "THE NODE GAVE OTHER BYTES than those that would be signed"
-	return hints.Wrap("nothing was signed. No honest node does that: tell the other operators, "+
-		"and ask another node",
-		errors.New("the bytes that the node gives do not have the digest that the ceremony names"))
+	in.Missing = "THE NODE RETURNED DIFFERENT DATA from what would be signed"
+	return hints.Wrap("nothing was signed; the node may be compromised: warn the other operators, "+
+		"and use another node",
+		errors.New("the data that the node returned does not match the digest to be signed"))
 }
 
 // Match reports whether message matches the digest of the input to be signed. If so, it sets Message, describes the
@@ -270,7 +270,7 @@ func (in *Input) Match(message []byte) bool {
 	}
 	if hash == crypto.SHA1 || hash == crypto.MD5 {
 		text := hash.String() +
-			" is broken: the caller may have OTHER BYTES with the same digest, and the signature fits those too"
+			" is broken: the requester may have OTHER DATA with the same digest, for which the signature is also valid"
 		in.Lines = append(in.Lines, Line{Label: "hash", Text: text, Warning: true})
 	}
 	return true

@@ -255,10 +255,10 @@ func TestARebuildKeepsWhatIsExposed(t *testing.T) {
 			older          int
 			report, status string
 		}{
-			{stolen, before, fsm.ExposureSince, 0, "lost with the DKEK of this cluster", "card is lost with the DKEK"},
+			{stolen, before, fsm.ExposureSince, 0, "lost and contains this cluster's DKEK", "card is lost with the DKEK"},
 			{stolen, during, fsm.ExposureSince, 2, "was replacing", "card is lost with the DKEK"},
-			{fresh, after, fsm.ExposureSince, 2, "ec@1: it is older", "card is lost with a former DKEK"},
-			{fresh, after, fsm.ExposureSince - 1, 0, "ec@1: a former DKEK", ""},
+			{fresh, after, fsm.ExposureSince, 2, "ec@1: a former DKEK can decrypt this key from an old backup: if", "card is lost with a former DKEK"},
+			{fresh, after, fsm.ExposureSince - 1, 0, "ec@1: a former DKEK can decrypt this key from an old backup, although", ""},
 		} {
 			next, call := rebuild(t, test.shares, test.version)
 			for range 2 {
@@ -292,7 +292,7 @@ func TestOneKeyDoesNotStopARebuild(t *testing.T) {
 		if !errors.Is(err, &api.Error{Code: api.CodeExists}) || report.Imported != 3 {
 			t.Fatalf("%+v, %v", report, err)
 		}
-		for _, want := range []string{"another key of this name", "bound: only the clients that it names", "copied: it had 2 copies, and has 1 here"} {
+		for _, want := range []string{"different key with this name", "bound: the key is restricted", "copied: the key had 2 copies, but has 1 in"} {
 			if !strings.Contains(fmt.Sprint(report), want) {
 				t.Errorf("the report does not say %q: %v", want, report)
 			}

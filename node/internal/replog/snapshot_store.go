@@ -94,7 +94,7 @@ func snapshotMetaFromReader(r io.ReadCloser) (raft.SnapshotMeta, error) {
 		}
 		wrapper, ok := r.(raft.ReadCloserWrapper)
 		if !ok {
-			return raft.SnapshotMeta{}, errors.New("node: restore: a snapshot that is not from this store")
+			return raft.SnapshotMeta{}, errors.New("node: restore: internal error: the snapshot is not from this store")
 		}
 		r = wrapper.WrappedReadCloser()
 	}
@@ -180,7 +180,7 @@ func validateMetaJSON(content []byte) error {
 		return fmt.Errorf("meta.json: %w", err)
 	}
 	if meta.Index == 0 || meta.Version > raft.SnapshotVersionMax {
-		return fmt.Errorf("meta.json: version %d, index %d", meta.Version, meta.Index)
+		return fmt.Errorf("meta.json: invalid snapshot metadata (version %d, index %d)", meta.Version, meta.Index)
 	}
 	return nil
 }

@@ -185,7 +185,7 @@ func openBoltStore(path string, readOnly bool) (store *raftboltdb.BoltStore, err
 	existed := statErr == nil
 	if existed && info.Size() > 0 {
 		if info.Size() < minBoltFileSize { // bbolt's error for this has no type that could be tested
-			return nil, &DamagedLogError{Path: path, Cause: fmt.Errorf("it has only %d bytes", info.Size())}
+			return nil, &DamagedLogError{Path: path, Cause: fmt.Errorf("the file has only %d bytes", info.Size())}
 		}
 		// Look for damaged pages before bbolt relies on them.
 		if err := checkBoltPages(path); err != nil {
@@ -247,7 +247,7 @@ func wrapBoltOpenError(path string, err error) error {
 // ErrMmapUnsupported means that the log's file cannot be mapped into memory, as is the case on some
 // network and FUSE file systems.
 var ErrMmapUnsupported = errors.New(
-	"the file system of the data folder cannot map files into memory, which the log needs")
+	"the file system of the data directory does not support mmap, which the Raft log requires")
 
 // A DamagedLogError reports that part of the log or of a snapshot cannot be read, or differs from
 // what was written. It prevents a node from starting, or stops a log that is already running.
@@ -258,7 +258,7 @@ type DamagedLogError struct {
 
 func (e *DamagedLogError) Error() string {
 	return fmt.Sprintf("node: %s is damaged: %v; "+hints.Rejoin+"; "+
-		"where no member has a log that is whole, go on from a backup (nodectl cluster restore)", e.Path, e.Cause)
+		"if no member has an intact log, restore from a backup (nodectl cluster restore)", e.Path, e.Cause)
 }
 
 func (e *DamagedLogError) Unwrap() error { return e.Cause }

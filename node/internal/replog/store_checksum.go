@@ -64,7 +64,7 @@ func (c *ChecksummedLog) GetLog(index uint64, entry *raft.Log) error {
 	case err != nil:
 		return c.failDamagedEntry(index, entry, err)
 	case entry.Index != index || !bytes.Equal(entry.Extensions, entryChecksum(entry)):
-		return c.failDamagedEntry(index, entry, errors.New("its checksum does not agree"))
+		return c.failDamagedEntry(index, entry, errors.New("checksum mismatch"))
 	}
 	entry.Extensions = nil
 	return nil

@@ -81,7 +81,7 @@ func (t *tailRepairLog) undoTruncation(index uint64) error {
 		return nil
 	}
 	if err := t.writeTailLocked(t.truncated); err != nil {
-		return fmt.Errorf("node: entry %d cannot be put back: %w", index, err)
+		return fmt.Errorf("node: cannot write truncated entry %d back to the Raft log: %w", index, err)
 	}
 	return nil
 }

@@ -64,7 +64,7 @@ func (v *voteStore) failAndExitOnError(err error) error {
 	if err == nil || v.fail == nil {
 		return err
 	}
-	v.fail(fmt.Errorf("%w: the term: %w", ErrDisk, err))
+	v.fail(fmt.Errorf("%w: save the current Raft term: %w", ErrDisk, err))
 	runtime.Goexit()
 	return err // not reached
 }
@@ -79,7 +79,7 @@ func (v *voteStore) Set(key, value []byte) error {
 	term := v.pendingTerm
 	v.pendingTerm = 0
 	if term == 0 {
-		return errors.New("node: vote without a term")
+		return errors.New("node: internal error: cannot save a Raft vote without a term")
 	}
 	record := binary.BigEndian.AppendUint64(nil, term)
 	record = append(record, value...)
@@ -119,7 +119,7 @@ func (v *voteStore) loadVote() (term uint64, candidate []byte, err error) {
 		return 0, nil, err // not wrapped, because Raft recognises a missing key by the text "not found"
 	}
 	if len(record) < voteTermSize {
-		return 0, nil, fmt.Errorf("node: damaged vote record of %d bytes", len(record))
+		return 0, nil, fmt.Errorf("node: corrupt Raft vote record: only %d bytes long", len(record))
 	}
 	return binary.BigEndian.Uint64(record), record[voteTermSize:], nil
 }

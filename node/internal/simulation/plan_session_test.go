@@ -180,7 +180,7 @@ func (s *session) run() (err error) {
 				}
 			}
 			resumable.require(now.id == followed, "the same command makes a second plan")
-			if s.mixed && strings.Contains(now.detail, "wait for their proof") {
+			if s.mixed && strings.Contains(now.detail, "new DKEK shares to be tested") {
 				refusalsDue.require(s.lackedScratch, "%s", now.detail)
 				s.say("  the plan waits for drills")
 				s.awaitsDrills = true

@@ -151,7 +151,7 @@ func (r *rebuilding) follow(ctx context.Context, op *operator.Operator) error {
 // refuses knows one cause: a new plan after the end of the rebuild can leave nothing out. People follow its hint.
 func (r *rebuilding) refuses(w *world, err error) bool {
 	leavesOut := !r.tooLate && len(r.From.WithoutKeys)+len(r.From.WithoutClients) > 0
-	if !leavesOut || !w.rebuildHasEnded() || !strings.Contains(operator.Hint(err), "without those flags") {
+	if !leavesOut || !w.rebuildHasEnded() || !strings.Contains(operator.Hint(err), "without --without-key") {
 		return false
 	}
 	r.tooLate = true

@@ -49,7 +49,7 @@ type Peers struct {
 // NewPeers returns a Peers that reports own as this node's settings. It is inactive until Start is called.
 func NewPeers(n *local.Node, own api.NodeSettings) *Peers {
 	names := exchange.Names{File: "plan-progress", Method: Method,
-		Subject: "plan: the record of the progress of plans"}
+		Subject: "plan: the progress record"}
 	return &Peers{
 		node: n, ownSettings: own, plans: exchange.New[[]planProgress, report](n, names),
 		peerSettings: map[dkek.NodeID]api.NodeSettings{},

@@ -29,7 +29,7 @@ import (
 
 // Values of [safety.Share.Reason].
 const (
-	reasonNoResponse = "does not answer"
+	reasonNoResponse = "does not respond"
 	reasonUnreadable = "cannot read its share"
 )
 
@@ -177,11 +177,11 @@ func deviceFacts(
 func unavailableReason(n *local.Node, m *fsm.Member, status local.StatusReport) string {
 	switch {
 	case n.IsAbsentFromHostLog(m): // an embedded node that is not in its host program's Raft configuration
-		return "its server is not in the host's log"
+		return "not in the host program's Raft group"
 	case !n.IsReachable(m.ID):
 		return reasonNoResponse
 	case status.LogUnwritable:
-		return "cannot write on its disk"
+		return "cannot write to its disk"
 	case m.ID == n.ID() && n.SealedErr() != nil, m.ID != n.ID() && status.State == api.StateSealed:
 		return "sealed"
 	case n.IsLagging(m.ID):
@@ -242,7 +242,7 @@ func ShareFacts(view *fsm.View, plan *dkek.Plan) safety.DKEK {
 	for _, h := range plan.Holders {
 		share := safety.Share{Node: h.Node, Name: local.MemberName(view, h.Node), State: safety.ShareAvailable}
 		if m, ok := view.Member(h.Node); !ok {
-			share.State, share.Reason = safety.ShareRemoved, "no member"
+			share.State, share.Reason = safety.ShareRemoved, "no longer a member"
 		} else if m.LostShareOf(plan) {
 			share.State, share.Reason = safety.ShareDamaged, m.Share.Text
 		}
@@ -278,7 +278,8 @@ func (s *Collector) Warnings(view *fsm.View, c *fsm.Ceremony, request *fsm.Cerem
 	case c.Outcome != fsm.OutcomeOpen || c.Approved != 0:
 		return nil
 	case IsNoOp(view, request):
-		return []string{"this is already in force: approving it only voids the requests that are open under it"}
+		return []string{"this change is already in effect: " +
+			"approving it only invalidates the open requests that depend on the current settings"}
 	}
 	var warnings []string
 	if MayHaveWarnings(view, request) {

@@ -15,8 +15,8 @@ import (
 )
 
 var errUnknownToken = &api.Error{
-	Code: api.CodeForbidden, Message: "no client has it",
-	Hint: "an operator makes one with nodectl client add --token",
+	Code: api.CodeForbidden, Message: "no client has this token",
+	Hint: "ask an operator to create a token with nodectl client add --token",
 }
 
 var errRebuilding = &api.Error{
@@ -98,7 +98,7 @@ func (p *Port) usableView(r *http.Request) (*fsm.View, error) {
 
 func notReadyError() error {
 	return &api.Error{Code: api.CodeUnavailable, Hint: errBusy.Hint,
-		Message: "this node is starting, is in no cluster, or has been without a majority for too long"}
+		Message: "this node is starting, has not joined a cluster, or has been without a quorum for too long"}
 }
 
 // lookupClient returns the unexpired client to which a token belongs. Operators and members have no tokens.
@@ -116,7 +116,7 @@ func (p *Port) lookupClient(view *fsm.View, token string) (*fsm.Client, error) {
 		}
 		if haveClient {
 			return nil, &api.Error{Code: api.CodeForbidden,
-				Hint:    "an operator removes one, or both to revoke the token",
+				Hint:    "ask an operator to remove one of the clients, or both to revoke the token",
 				Message: "the clients " + client.Name + " and " + inherited.Name + " have the same token"}
 		}
 		client, haveClient = inherited, true

@@ -26,7 +26,7 @@ const (
 )
 
 var errBusy = &api.Error{
-	Code: api.CodeUnavailable, Message: "this node has too many requests", Hint: "try again, or ask another node",
+	Code: api.CodeUnavailable, Message: "this node has too many requests", Hint: "try again, or use another node",
 }
 
 // connection holds the state of one HTTP/1 connection. It needs no lock, since it serves one request at a time.

@@ -84,7 +84,7 @@ func Serve(listener net.Listener, config Config) *Port {
 	}
 	p.Node.Go(func(context.Context) {
 		if err := p.server.Serve(tls.NewListener(limited, settings)); !p.stopping.Load() {
-			p.Node.Logger().Error("the Transit port has stopped answering", "reason", err)
+			p.Node.Logger().Error("the Transit port has stopped accepting connections; restart the node", "reason", err)
 		}
 	})
 	return p
@@ -94,7 +94,7 @@ func (p *Port) certificate(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	if c := p.Certificate(); c != nil {
 		return c, nil
 	}
-	return nil, errors.New("transit: api-cert cannot be used")
+	return nil, errors.New("transit: no usable TLS certificate: check the api-cert setting")
 }
 
 func (p *Port) connState(conn net.Conn, state http.ConnState) {

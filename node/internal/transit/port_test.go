@@ -155,7 +155,7 @@ func TestAStopLosesNoRequest(t *testing.T) {
 		})
 		f.at = f.NewMember()
 		f.at.Start()
-		f.want(503, f.owner, "PUT a/sign/ec", input, "in no cluster")
+		f.want(503, f.owner, "PUT a/sign/ec", input, "has not joined a cluster")
 	})
 }
 

@@ -43,12 +43,14 @@ func (dr *Drafter) draftAdoptions(
 			return nil, err
 		case card == nil: // nothing to adopt
 		case s.From != nil: // in a rebuild, an adopted key could get a name to which its restored rule does not apply
-			return nil, fmt.Errorf("a rebuild adopts no keys: set up %s with a blank device", code.Name)
+			return nil, fmt.Errorf("a rebuild cannot adopt a card's existing keys: set up node %s with a blank device",
+				code.Name)
 		case s.DKEK == nil:
-			return nil, hints.Wrap("say with --at where its share files are entered: see docs/tasks/existing-card.md",
-				fmt.Errorf("the card of %s keeps its keys, so the cluster must import its DKEK", code.Name))
+			return nil, hints.Wrap("pass --at with the node at which the card's DKEK share files will be entered "+
+				"(docs/tasks/existing-card.md)",
+				fmt.Errorf("the card of %s has existing keys, so the cluster must import its DKEK", code.Name))
 		case s.DKEK.KCV != "" && !strings.EqualFold(s.DKEK.KCV, card.KCV):
-			return nil, hints.Wrap("leave out --kcv, and use only cards with the same DKEK",
+			return nil, hints.Wrap("omit --kcv, and use only cards with the same DKEK",
 				fmt.Errorf("the card of %s has the DKEK %.16q, not %.16q", code.Name, card.KCV, s.DKEK.KCV))
 		default:
 			s.DKEK = new(*s.DKEK) // modify a copy of the caller's value
@@ -68,7 +70,8 @@ type identityOwners map[keylabel.Attribute]string
 // for each one that a key will lose. ids holds the PKCS #11 ID of each object.
 func (owners identityOwners) assign(objects []plan.CardObject, ids [][]byte) (warnings []string) {
 	if len(ids) != len(objects) {
-		return []string{"the keys may lose their PKCS #11 IDs and labels: upgrade the node, and repeat node setup"}
+		return []string{"the keys may lose their PKCS #11 IDs and labels: " +
+			"upgrade the node, and run nodectl node setup again"}
 	}
 	for i, o := range objects {
 		if o.Name == "" {
@@ -78,15 +81,15 @@ func (owners identityOwners) assign(objects []plan.CardObject, ids [][]byte) (wa
 		nameLabel := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: o.Name}
 		owners[nameLabel] = cmp.Or(owners[nameLabel], o.Name)
 		if owners[nameLabel] != o.Name {
-			warnings = append(warnings, fmt.Sprintf("the %v stays with key %s: key %s has only the label %[3]s@1",
+			warnings = append(warnings, fmt.Sprintf("the %v belongs to key %s, so key %s gets only the label %[3]s@1",
 				nameLabel, owners[nameLabel], o.Name))
 			o.Label = "" // the key loses its label from the card too
 		}
 		// The key retains each attribute from the card (ID and label) that is valid and has no owner yet.
 		for _, attribute := range keylabel.IdentityAttributes(o.Name, ids[i], o.Label) {
 			if obstacle, owner := attribute.RejectionReason(), owners[attribute]; obstacle != "" || owner != "" {
-				reason := cmp.Or(obstacle, "it stays with key "+owner)
-				warnings = append(warnings, fmt.Sprintf("key %s does not get the %v: %s", o.Name, attribute, reason))
+				reason := cmp.Or(obstacle, "key "+owner+" already uses it")
+				warnings = append(warnings, fmt.Sprintf("key %s will lose the %v: %s", o.Name, attribute, reason))
 			} else {
 				owners[attribute] = o.Name
 			}

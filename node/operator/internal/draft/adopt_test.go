@@ -34,7 +34,7 @@ func TestTheFirstKeyOwnsAnIDOrLabel(t *testing.T) {
 		{Slot: 3, Label: "B", Fingerprint: "b"},
 	})
 	got := identityOwners{}.assign(objects, [][]byte{{7}, {7}, {7}})
-	if len(got) != 1 || got[0] != `key b does not get the PKCS #11 ID "07": it stays with key a` {
+	if len(got) != 1 || got[0] != `key b will lose the PKCS #11 ID "07": key a already uses it` {
 		t.Errorf("warnings %q", got)
 	}
 	earlierCard := identityOwners{{Key: "pkcs11.label", Value: "a"}: "a-1"}

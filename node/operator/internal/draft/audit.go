@@ -53,10 +53,10 @@ func sinkProblem(state api.SetupState) string {
 	// ReadsTo is the highest command version that the node supports. Old releases report no Settings.
 	switch {
 	case state.ReadsTo < fsm.RequireAuditSince || state.Settings == nil:
-		return "its release does not support required auditing: upgrade it"
+		return "its release does not support required auditing: upgrade the node"
 	case !state.Settings.RequiredSink:
-		return "auditing is required, but it has no required audit sink: set audit-required there, restart it, " +
-			"and run nodectl node setup again unless it has joined (docs/tasks/audit.md)"
+		return "auditing is required, but the node has no required audit sink: set audit-required on the node, " +
+			"restart it, and run nodectl node setup again unless it has already joined (docs/tasks/audit.md)"
 	}
 	return ""
 }

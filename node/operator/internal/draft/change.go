@@ -53,18 +53,21 @@ func checkClientFeatures(version uint64, steps []plan.Terms) error {
 		case !ok: // not a client change
 		case version < fsm.InlineLimitsSince && c.NeedsInlineLimits():
 			return hints.Wrap(hint,
-				fmt.Errorf("setting the rights and limits of client %s in one step needs command version %d",
+				fmt.Errorf("setting the permissions and limits of client %s in one step "+
+					"requires a cluster upgrade to command version %d",
 					c.Name, fsm.InlineLimitsSince))
 		case version < fsm.ClientAuthSince && c.HasAuthOrExpiry():
-			return hints.Wrap(hint, fmt.Errorf("the token, login or end of client %s needs command version %d",
+			return hints.Wrap(hint, fmt.Errorf(
+				"setting a token, login or expiry for client %s requires a cluster upgrade to command version %d",
 				c.Name, fsm.ClientAuthSince))
 		case version < fsm.LoginOptionsSince && ((*fsm.LoginBinding)(c.Login).HasOptions() || c.LoginChange() != nil):
 			return hints.Wrap(hint,
-				fmt.Errorf("the change of keys, discovery address, session length or claim pattern of %s "+
-					"needs command version %d", c.Name, fsm.LoginOptionsSince))
+				fmt.Errorf("changing the issuer keys, discovery address, session length or claim pattern of login %s "+
+					"requires a cluster upgrade to command version %d", c.Name, fsm.LoginOptionsSince))
 		case version < fsm.FetchersSince && c.Role == api.Fetcher:
 			return hints.Wrap(hint,
-				fmt.Errorf("the role fetcher of client %s needs command version %d", c.Name, fsm.FetchersSince))
+				fmt.Errorf("the fetcher role of client %s requires a cluster upgrade to command version %d",
+					c.Name, fsm.FetchersSince))
 		}
 	}
 	return nil
@@ -265,8 +268,8 @@ func (o *ordering) addUserChange(c plan.ClientChange) error {
 		o.add(phaseEarlyUsers, &c)
 	default:
 		return hints.Wrap("nothing was changed; apply these two changes one after the other", fmt.Errorf(
-			"client %s cannot change together with the rule or clients of key %s: between the steps "+
-				"it could do what is allowed neither before nor after", c.Name, o.replacedKeys[lossIndex]))
+			"client %s cannot change together with the rule or clients of key %s: between the steps, the client "+
+				"could gain access that neither the old nor the new settings allow", c.Name, o.replacedKeys[lossIndex]))
 	}
 	return nil
 }

@@ -38,17 +38,18 @@ type ClusterChange struct {
 	AcceptLoss bool // remove a member even if a key loses its last device
 }
 
-var errNoMemberRemains = session.Invalidf("one of the present members must stay: remove it with a second command")
+var errNoMemberRemains = session.Invalidf(
+	"cannot remove all current members at once: keep one, and remove it with a second command")
 
 func (q ClusterChange) validate() error {
 	changes := len(q.Add)+len(q.Remove) > 0 || q.Threshold != 0 || q.DKEK != nil || q.Rekey
 	switch {
 	case changes == q.Retire: // exactly one of the two is required
-		return session.Invalidf("give --add, --remove, --threshold, --escrow, --at or --rekey, or else only --retire")
+		return session.Invalidf("specify --add, --remove, --threshold, --escrow, --at or --rekey, or --retire alone")
 	case !q.Rekey && (q.Hosts != api.RekeyHosts{} || len(q.Escrow) > 0 || q.EscrowThreshold != 0):
-		return session.Invalidf("--writer, --checker and the people of a new escrow need --rekey")
+		return session.Invalidf("--writer, --checker and the options for a new escrow require --rekey")
 	case slices.ContainsFunc(q.Remove, func(name string) bool { return fsm.ValidateName(name) != nil }):
-		return session.Invalidf("--remove needs the name or ID of a member")
+		return session.Invalidf("--remove requires the name or ID of a member")
 	}
 	return nil
 }
@@ -70,7 +71,7 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 	if err := q.validate(); err != nil {
 		return nil, err
 	} else if dr.Trust.File == nil {
-		return nil, session.Invalidf("a change of the cluster needs a cluster file")
+		return nil, session.Invalidf("changing the cluster requires a cluster file")
 	}
 	q.Escrow = sortedPeople(q.Escrow)
 	st, _, err := dr.Verbs.StatusFromOtherMember(ctx, api.Endpoint{}) // no member is excluded
@@ -121,7 +122,7 @@ func (r *changer) describeLostVersions(ctx context.Context, classes []api.KeyCla
 	var names []string
 	for key, err := range r.Client.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
 		if err != nil || len(names) >= maxNames {
-			names = append(names, "... (nodectl key list -o json has the homes of each key)")
+			names = append(names, `... (nodectl key list -o json lists each key's eligible devices as "homes")`)
 			break
 		}
 		for _, v := range key.Versions {
@@ -154,7 +155,7 @@ func (r *changer) resolveLeaving(ctx context.Context) error {
 		case err != nil:
 			return err
 		case r.isLeaving(old.ID):
-			return session.Invalidf("%s is named twice", old.Name)
+			return session.Invalidf("member %s is specified twice", old.Name)
 		case gone && clusterfile.ContainsMember(r.Trust.Members(), old):
 			// The member has left, but is still in the caller's cluster file. draftMembers drops it from there even if
 			// the draft then fails, so save its key in the local journal of removed members first.
@@ -203,8 +204,9 @@ func (r *changer) checkRemainingMembers() error {
 	}
 	for _, m := range staying {
 		if !m.Reachable && (r.isHolder(m.ID) || slices.Contains(r.Add, m.Name)) {
-			return session.NewBlocked(session.GuardObstacle, "bring it back, or remove it with --remove "+m.Name,
-				fmt.Errorf("member %s does not answer, so it cannot get a share", m.Name))
+			return session.NewBlocked(session.GuardObstacle,
+				"bring the member back online, or remove it with --remove "+m.Name,
+				fmt.Errorf("member %s does not respond, so it cannot receive a DKEK share", m.Name))
 		}
 	}
 	return nil
@@ -227,7 +229,7 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 	switch {
 	case r.status.Restore.Possible: // the holders' shares can provision a device
 		if r.DKEK != nil && r.Previous == nil {
-			r.Notef("enough holders have their shares, so no files are needed")
+			r.Notef("enough nodes still have their DKEK shares, so no escrow or share files are needed")
 		}
 		return nil
 	case r.DKEK == nil, enoughShares, formerLost, needsRebuild:
@@ -240,8 +242,9 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 	if r.source, err = r.DKEK.resolve(holders, r.Trust.File.Operators.Operators, d.KCV); err != nil {
 		return err
 	} else if r.source.KCV != d.KCV {
-		return session.NewBlocked(session.GuardEscrow, "nodectl dkek status lists the escrows and exports that fit",
-			fmt.Errorf("the files are for the DKEK %s, and the cluster has %s", r.source.KCV, d.KCV))
+		return session.NewBlocked(session.GuardEscrow,
+			"run nodectl dkek status to list the escrows and exports of the current DKEK",
+			fmt.Errorf("the files are for the DKEK %s, but the cluster uses %s", r.source.KCV, d.KCV))
 	}
 	return nil
 }
@@ -258,7 +261,8 @@ func (r *changer) chooseThreshold(shares plan.ShareTerms, policy fsm.Policy) (in
 	d, n := r.status.DKEK, len(shares.Holders)
 	switch least := policy.LeastThreshold(n); {
 	case n == 0 || n > fsm.MaxVoters:
-		return 0, session.Invalidf("%d members would hold a share, and it must be from 1 to %d", n, fsm.MaxVoters)
+		return 0, session.Invalidf("%d members would hold a DKEK share, but the number must be from 1 to %d",
+			n, fsm.MaxVoters)
 	case r.Threshold != 0 && (r.Threshold < least || r.Threshold > n):
 		return 0, session.Invalidf("for %s, --threshold must be from %d to %d", words.Count(n, "holder"), least, n)
 	case r.Threshold != 0 || n >= len(d.Holders):
@@ -268,7 +272,8 @@ func (r *changer) chooseThreshold(shares plan.ShareTerms, policy fsm.Policy) (in
 	case shares.Threshold >= n:
 		return 0, session.NewBlocked(session.GuardObstacle,
 			fmt.Sprintf("add a node, or choose a --threshold from %d to %d", least, n),
-			fmt.Errorf("the threshold is %d, and only %s would remain", d.Threshold, words.Count(n, "holder")))
+			fmt.Errorf("the threshold is %d DKEK shares, but only %s would remain, with none to spare",
+				d.Threshold, words.Count(n, "holder")))
 	}
 	return shares.Threshold, nil
 }
@@ -284,7 +289,8 @@ func (r *changer) checkEarlyRemovals() error {
 		available = slices.DeleteFunc(available, func(name string) bool { return name == old.Name })
 		if len(available) < r.status.DKEK.Threshold {
 			return session.NewBlocked(session.GuardOrder, "set up the new nodes with new names and addresses",
-				fmt.Errorf("%s would have to leave before the reshare, and too few shares would remain", old.Name))
+				fmt.Errorf("member %s would have to be removed before new DKEK shares are distributed, "+
+					"and too few shares would remain", old.Name))
 		}
 	}
 	return nil
@@ -309,20 +315,20 @@ func (r *changer) chooseRekey() error {
 	switch {
 	case alreadyDone && previous.Doc.Reason == r.Draft.Reason && time.Now().Before(previous.Doc.Deadline):
 		// The caller's plan has completed this rekey. Until that plan expires, an identical command counts as a retry.
-		r.Notef("the DKEK was replaced at %s; to replace it again, give another --reason", when)
+		r.Notef("the DKEK was already replaced at %s; to replace it again, pass a different --reason", when)
 	case rekey.Step == api.RekeyDone:
 		return nil // start a new rekey
 	case suffices && interrupted:
 		// The most recent rekey stopped halfway, and its new DKEK meets this request, so it only has to be finished.
-		r.Warnf("this plan generates no DKEK: it finishes the rekey of %s", when)
+		r.Warnf("this plan does not generate a new DKEK: it finishes the interrupted rekey of %s", when)
 	case dropDone:
 		return session.NewBlocked(session.GuardOrder,
-			"run nodectl cluster change --retire, and then this command again",
+			"run nodectl cluster change --retire, then run this command again",
 			fmt.Errorf("the DKEK %s, which was replaced at %s, is not retired yet", rekey.FormerKCV, when))
 	default:
 		return session.NewBlocked(session.GuardOrder,
-			"finish that rekey and retire its former DKEK (docs/tasks/rekey.md), and give the same command again",
-			errors.New("an earlier rekey has not ended, and other people or devices may have its new DKEK"))
+			"finish that rekey and retire its former DKEK (docs/tasks/rekey.md), then run the same command again",
+			errors.New("a previous rekey is unfinished, and other people or devices may have its new DKEK"))
 	}
 	r.newDKEKDealt = true
 	return nil

@@ -98,7 +98,7 @@ func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes .
 
 	problems = slices.Concat(problems, dr.clockProblems(clockOffsets), dr.hostLogProblems(usesHostLog, codes, states))
 	if len(problems) > 0 {
-		return cmp.Or(ctx.Err(), hints.Wrap("the plan has not begun: correct that, and give the same command again",
+		return cmp.Or(ctx.Err(), hints.Wrap("the plan has not started: fix the problem, and run the same command again",
 			errors.New(strings.Join(problems, "; "))))
 	}
 	return nil
@@ -114,16 +114,16 @@ func (dr *Drafter) nodeProblems(code nodecode.Code, state api.SetupState) []stri
 	deviceChanged := code.DeviceSerial != "" && state.DeviceSerial != code.DeviceSerial
 	switch {
 	case state.Cluster != "" && state.Cluster != file.Cluster.ID:
-		return []string{"it belongs to cluster " + state.Cluster}
+		return []string{"it already belongs to cluster " + state.Cluster}
 	case plan.OperatorsWithoutClusterID(prepared).Ref() != plan.OperatorsWithoutClusterID(*file.Operators).Ref():
-		problem := "nodectl node setup was given other operators or approvals there than the other nodes have"
+		problem := "nodectl node setup was run with different operators or required approvals than on the other nodes"
 		if file.Cluster.ID != "" { // the cluster exists, so the file has been refreshed with its current operators
-			problem += ": copy your cluster file there, which is up to date now, " +
-				"and repeat nodectl node setup --cluster FILE"
+			problem += ": copy your cluster file, which is now up to date, to that node, " +
+				"and run nodectl node setup --cluster FILE again"
 		}
 		return []string{problem}
 	case !state.Member && len(state.Problems) == 0 && deviceChanged:
-		return []string{"its device is not the one in its code: nodectl node setup prints the new code"}
+		return []string{"its device does not match its node code: run nodectl node setup there to get a new code"}
 	}
 	return state.Problems
 }

@@ -56,7 +56,8 @@ func (dr *Drafter) PlanExport(
 			}
 		}
 		if len(draft.Steps) > maxExports {
-			return nil, session.Invalidf("a card holds %d key versions at most: choose fewer with --prefix", maxExports)
+			return nil, session.Invalidf("a card can hold at most %d key versions: select fewer with --prefix",
+				maxExports)
 		}
 	}
 	if !found {
@@ -66,7 +67,7 @@ func (dr *Drafter) PlanExport(
 	}
 
 	for kcv := range kcvs { // there can be two during a rekey
-		dr.Warnf("the receiving card needs the DKEK with check value %s", kcv)
+		dr.Warnf("the receiving card must have the DKEK with key check value %s", kcv)
 	}
 	return dr.NewPlan(ctx, draft)
 }
@@ -78,25 +79,28 @@ func (dr *Drafter) shouldExport(key api.Key, v api.KeyVersion, path string) (boo
 	case v.Gone(): // a destroyed version needs no warning
 	case v.BlobKind != hsm.BlobSmartCardHSM || !keyblob.TypeOf(hsm.KeyType(key.Type).Family()).OfVendor():
 		// A card needs both: a wrapped key in the SmartCard-HSM format, and one of its native key types (OfVendor).
-		dr.Warnf("%s@%d is left out: no card reads its type or format", key.Name, v.Number)
+		dr.Warnf("skipping %s@%d: cards cannot import its key type or format", key.Name, v.Number)
 	case !errors.Is(readErr, fs.ErrNotExist): // the file exists; an unreadable one is reported as invalid
 		file, err := keyfile.Read(content)
 		if err != nil || dkek.KCV(file.KCV).String() != v.KCV {
-			return false, hints.Wrap("name another folder", fmt.Errorf("%s is no key under the present DKEK", path))
+			return false, hints.Wrap("specify another directory",
+				fmt.Errorf("%s already exists, and cannot be read as a key wrapped under the current DKEK", path))
 		} else if public, _ := keytype.MarshalPublic(file.Public); !bytes.Equal(public, v.Public) {
-			return false, hints.Wrap("name another folder", fmt.Errorf("%s has another key of that name", path))
+			return false, hints.Wrap("specify another directory",
+				fmt.Errorf("%s already exists, and contains a different key", path))
 		} else if v.Public == nil { // a symmetric key has no public key to compare
-			dr.Notef("%s exists, and is kept: nothing shows whether it has this cluster's key", path)
+			dr.Notef("keeping the existing file %s: cannot verify that it contains this cluster's symmetric key", path)
 		}
 	case v.State != api.VersionEnabled:
-		dr.Warnf("%s@%d is left out: it is not enabled", key.Name, v.Number)
+		dr.Warnf("skipping %s@%d: the version is not enabled", key.Name, v.Number)
 	case key.Rule != nil: // the key has an approval rule
-		dr.Warnf("%s@%d is left out: it has a rule; use nodectl key export", key.Name, v.Number)
+		dr.Warnf("skipping %s@%d: the key has an approval rule; use nodectl key export", key.Name, v.Number)
 	case v.Weak != "": // Weak explains why the key can be guessed
-		dr.Warnf("%s@%d is left out: it is weak; use nodectl key export", key.Name, v.Number)
+		dr.Warnf("skipping %s@%d: the key is weak; use nodectl key export", key.Name, v.Number)
 	default:
 		if v.Older { // the version predates a rekey, so a former DKEK can still unwrap it from an old backup
-			dr.Warnf("a former DKEK and an old backup give %s@%d, and its file does not say so", key.Name, v.Number)
+			dr.Warnf("a former DKEK can decrypt %s@%d from an old backup; the exported file does not record this risk",
+				key.Name, v.Number)
 		}
 		return true, nil
 	}

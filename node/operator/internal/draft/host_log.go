@@ -25,13 +25,14 @@ func (dr *Drafter) hostLogProblems(
 		case state.Member, clusterID != "" && state.Settings == nil:
 			// Nothing can be checked: members do not report their log, nor do nodes older than 0.5.0 (no Settings).
 		case hostLog == nil && usesHostLog:
-			all = append(all, "node "+name+": unlike others, it is not on a host's log, or is older than 0.5.0")
+			all = append(all, "node "+name+": other nodes use a host program's Raft log, "+
+				"but this node does not, or is older than 0.5.0")
 		case hostLog == nil: // neither the node nor the cluster uses a host log
 		case !usesHostLog:
-			all = append(all, "node "+name+": it is on a host's log, and the cluster has its own")
+			all = append(all, "node "+name+": it uses a host program's Raft log, but the cluster has its own log")
 		case hostLog.Cluster != "" && hostLog.Cluster != clusterID:
-			all = append(all, fmt.Sprintf("the host's log already has the cluster %.32q, and cannot have a second: "+
-				"see docs/repair/repair-host.md", hostLog.Cluster))
+			all = append(all, fmt.Sprintf("the host program's Raft log already contains the cluster %.32q, "+
+				"and cannot hold a second one: see docs/repair/repair-host.md", hostLog.Cluster))
 		case clusterID == "":
 			all = append(all, missingServerProblems(hostLog, codes)...)
 		}
@@ -46,7 +47,8 @@ func missingServerProblems(h *api.HostLog, codes []nodecode.Code) (problems []st
 	for _, s := range h.Servers {
 		if !slices.ContainsFunc(codes, func(c nodecode.Code) bool { return c.Name == s.Name }) {
 			problems = append(problems, fmt.Sprintf(
-				"the host also has the server %.63q: run nodectl node prepare there, and add its code", s.Name))
+				"the host program's server %.63q must be included: "+
+					"run nodectl node prepare there, and add its node code to this command", s.Name))
 		}
 	}
 	return problems

@@ -82,13 +82,13 @@ func (r *changer) supportsPlans(id string) bool {
 
 // cannotProvisionErr returns the error for a cluster that cannot provision a device (Restore.Possible is false).
 func (r *changer) cannotProvisionErr() error {
-	advice := "mend what nodectl cluster diagnose finds, and give the same command again"
+	advice := "fix the problems that nodectl cluster diagnose reports, and run the same command again"
 	// Recovery describes how the keys could be recovered now. If that is not through the shares, use its advice.
 	if way := r.status.DKEK.Recovery; way != nil && way.Way != api.ByShares {
 		advice = way.Advice
 	}
 	return session.NewBlocked(session.GuardObstacle, advice,
-		errors.New("no device can be filled now: "+r.status.Restore.Why))
+		errors.New("the cluster cannot provision a device now: "+r.status.Restore.Why))
 }
 
 // draftMembers fills in r.Members and r.newHolders. It starts from the members that the caller has pinned (r.Trust),
@@ -137,17 +137,17 @@ func (r *changer) draftNewHolders(ctx context.Context, flag string) error {
 		})
 		switch {
 		case i >= 0 && r.Members[i].Joins:
-			return session.Invalidf("%s is named twice", r.Members[i].Name)
+			return session.Invalidf("node %s is specified twice", r.Members[i].Name)
 		case i >= 0: // already a member, but shown as new in the review because approvers may not have pinned it
 			r.Members[i].Joins = true
 		case parseErr != nil:
-			return session.Invalidf("the new node is neither a member nor the code that nodectl node setup printed: %w",
+			return session.Invalidf("the new node must be a member's name or a code printed by nodectl node setup: %w",
 				parseErr)
 		case !canAdmit:
 			return session.NewBlocked(session.GuardObstacle,
 				"upgrade a member, or let the new node join with a token (docs/tasks/members.md) "+
-					"and give "+flag+" its name",
-				errors.New("members of release 0.3.0 or older cannot admit a node by a plan"))
+					"and pass its name to "+flag,
+				errors.New("members of release 0.3.0 or older cannot add a node as part of a plan"))
 		default:
 			i, codes = len(r.Members), append(codes, code)
 			r.Members = append(r.Members, joiningMember(code))

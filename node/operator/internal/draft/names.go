@@ -16,7 +16,8 @@ func checkNames(version uint64, steps []plan.Terms) error {
 	for _, s := range steps {
 		if name := findExtendedName(s); name != "" && version < fsm.ExtendedNamesSince {
 			return hints.Wrap("nothing was changed; first run nodectl cluster upgrade",
-				fmt.Errorf("the name %s needs command version %d", name, fsm.ExtendedNamesSince))
+				fmt.Errorf("the name %s requires a cluster upgrade to command version %d",
+					name, fsm.ExtendedNamesSince))
 		}
 	}
 	return nil

@@ -72,10 +72,10 @@ func (dr *Drafter) openBackup(ctx context.Context, q Rebuild) (*rebuilder, error
 	if err != nil {
 		return nil, err
 	} else if b.State.Rebuilding() {
-		return nil, hints.Wrap("take a newer backup, or the one from which that rebuild began",
-			fmt.Errorf("%s was made during a rebuild, and may lack keys, clients and rules", q.Backup))
+		return nil, hints.Wrap("use a newer backup, or the one from which that rebuild started",
+			fmt.Errorf("%s was made during a rebuild, and may be missing keys, clients and rules", q.Backup))
 	} else if _, ok := b.State.ProvenSharing(); !ok {
-		return nil, hints.Wrap("take a newer backup", fmt.Errorf("%s was made before the cluster had a DKEK", q.Backup))
+		return nil, hints.Wrap("use a newer backup", fmt.Errorf("%s was made before the cluster had a DKEK", q.Backup))
 	}
 	r := &rebuilder{Rebuild: q, backup: b}
 	r.oldCluster, _ = b.State.Cluster() // every verified backup has one
@@ -102,9 +102,9 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 	if err != nil {
 		return nil, err
 	} else if s.DKEK == nil {
-		return nil, session.Invalidf("a rebuild needs the DKEK: give --escrow FILE, or --at NODE for share files")
+		return nil, session.Invalidf("a rebuild requires the DKEK: pass --escrow FILE, or --at NODE for share files")
 	} else if r.backup.Unsigned() && s.inheritsPeople() {
-		return nil, session.Invalidf("an unsigned backup cannot confirm the escrow keys: name everybody's .person file")
+		return nil, session.Invalidf("an unsigned backup cannot confirm the escrow keys: pass everybody's .person file")
 	}
 
 	lostID := r.backup.Cluster.String()
@@ -114,8 +114,8 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 		// The active file describes a cluster other than the new one, normally the lost cluster. But if the lost
 		// cluster's file was already renamed and the IDs differ, it is left over from an earlier attempt to rebuild.
 		if formerFile != nil && active.Cluster.ID != lostID {
-			return nil, hints.Wrap("to give up that cluster and begin again, move "+dr.Trust.Path+" away",
-				fmt.Errorf("your cluster file is of an earlier rebuild, and does not have the node %s", first.Name))
+			return nil, hints.Wrap("to abandon that cluster and start again, move "+dr.Trust.Path+" away",
+				fmt.Errorf("your cluster file is from a previous rebuild, and does not list node %s", first.Name))
 		}
 		formerFile = active
 	}
@@ -123,7 +123,7 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", r.Backup, err)
 	} else if err := checks.Err(); err != nil {
-		return nil, hints.Wrap("take a newer backup; to use this one unchecked, name a new cluster file with --cluster",
+		return nil, hints.Wrap("use a newer backup; to use this one unverified, pass a new cluster file to --cluster",
 			fmt.Errorf("%s: %w", r.Backup, err))
 	}
 
@@ -134,7 +134,7 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 	r.local.Warnings = append(r.local.Warnings, backupfile.SubdirectoryWarnings(s.From.Backup, r.backup.Time)...)
 	if formerFile != nil && formerFile == dr.Trust.File {
 		if dr.AnyMemberResponds(ctx) {
-			r.warn("a node of the former cluster still runs, and this plan does not stop it; " +
+			r.warn("a node of the former cluster is still running, and this plan does not stop it; " +
 				"to repair that cluster instead, see docs/repair/repair.md")
 		}
 		dr.Trust.File, dr.ReplacedClusterID = nil, lostID
@@ -146,10 +146,10 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 func (r *rebuilder) warnOfOrigin(checks backupfile.OriginChecks, formerFile *client.ClusterFile) {
 	if r.backup.Unsigned() {
 		if formerFile == nil || formerFile.Operators == nil {
-			r.warn("no cluster file of yours confirms the operators who approved the backup's rules")
+			r.warn("cannot verify who approved the backup's rules: you have no cluster file that lists its operators")
 		}
 	} else if formerFile == nil || checks.UnknownSigner {
-		r.warn("no cluster file of yours confirms the member that signed the backup: " +
+		r.warn("cannot verify who signed the backup, because you have no cluster file that lists that member: " +
 			"check each client and rule, and that no rule is missing")
 	}
 	if checks.Older {
@@ -242,10 +242,11 @@ func (dr *Drafter) checkRebuildOmissions(q *Rebuild, p *engine.ReviewedPlan) err
 	if q == nil || plan.FindTerms[*plan.Import](p.Steps) != nil {
 		return nil
 	} else if len(q.WithoutKeys)+len(q.WithoutClients) > 0 {
-		return hints.Wrap("use nodectl client remove or key disable; for the escrow and backup, repeat this command "+
-			"without those flags", errors.New("the rebuild has ended, so no key or client can be left out any more"))
+		return hints.Wrap("use nodectl client remove or nodectl key disable; to create the escrow and backup, "+
+			"repeat this command without --without-key and --without-client",
+			errors.New("the rebuild has already finished, so keys and clients can no longer be left out"))
 	}
-	dr.Warnf("the rebuild has ended, and this plan takes nothing from %s", q.Backup)
+	dr.Warnf("the rebuild has already finished, so this plan imports nothing from %s", q.Backup)
 	return nil
 }
 
@@ -259,8 +260,9 @@ func (dr *Drafter) queryNewDevices(
 		case err != nil:
 			return nil, err
 		case slices.Index(st.RebuiltFrom, r.backup.Cluster.String()) != 0: // the direct predecessor is listed first
-			return nil, hints.Wrap("a rebuild needs nodes that are in no cluster; nodectl key import-backup adds keys",
-				fmt.Errorf("%s is in a cluster that was not begun from a backup of cluster %s",
+			return nil, hints.Wrap("rebuild on nodes that have not joined a cluster, "+
+				"or add the keys to this cluster with nodectl key import-backup",
+				fmt.Errorf("node %s already belongs to a cluster that was not rebuilt from a backup of cluster %s",
 					members[0].Name, r.backup.Cluster))
 		case st.DKEK.KCV != "": // once the DKEK exists, only a majority of the nodes needs to be reachable
 			r.hasOldNodes = st.CommandVersion < fsm.MinCommandVersion(fsm.KindInherit)
@@ -274,7 +276,7 @@ func (dr *Drafter) queryNewDevices(
 		if err != nil {
 			return nil, err
 		} else if state.Settings == nil {
-			return nil, fmt.Errorf("node %s needs release 0.5.0 or later for a rebuild", m.Name)
+			return nil, fmt.Errorf("node %s must run release 0.5.0 or later for a rebuild", m.Name)
 		}
 		r.hasOldNodes = r.hasOldNodes || state.ReadsTo < fsm.MinCommandVersion(fsm.KindInherit)
 		devices = append(devices, api.Device{Name: m.Name, Types: state.Types, BlobKinds: state.BlobKinds})
@@ -288,11 +290,12 @@ func (r *rebuilder) adaptPolicy(s *Setup, nodes int) fsm.Policy {
 	policy.Rebuilding = false
 	policy.RequireAudit = false // set separately, by addRebuild and withRequiredAudit
 	if policy.Copies > nodes {
-		r.warn("the policy wanted %d copies of each key, and will want %d", policy.Copies, nodes)
+		r.warn("the policy required %d copies of each key, and will require only %d", policy.Copies, nodes)
 		policy.Copies = nodes
 	}
 	if limit := cmp.Or(s.Threshold, nodes); policy.Threshold > limit {
-		r.warn("the policy wanted a threshold of at least %d, and will want %d", policy.Threshold, limit)
+		r.warn("the policy required a threshold of at least %d DKEK shares, and will require only %d",
+			policy.Threshold, limit)
 		policy.Threshold = limit
 	}
 	if policy.DualControl && s.NoDualControl {
@@ -311,7 +314,7 @@ func (r *rebuilder) chooseThreshold(who string, former dkek.Plan, given, holders
 		threshold = max(threshold, former.Threshold)
 	}
 	if threshold < former.Threshold {
-		r.warn("it took %d %s to assemble the DKEK, and will take only %d", former.Threshold, who, threshold)
+		r.warn("reconstructing the DKEK required %d %s, and will require only %d", former.Threshold, who, threshold)
 	}
 	return threshold
 }
@@ -323,7 +326,7 @@ func (r *rebuilder) formerIDs() []string {
 		ids = append(ids, id.String())
 	}
 	if len(ids) > fsm.MaxRebuiltFrom {
-		r.warn("tokens that were made more than %d rebuilds ago will not work", fsm.MaxRebuiltFrom)
+		r.warn("client tokens that were created more than %d rebuilds ago will not work", fsm.MaxRebuiltFrom)
 	}
 	return ids[:min(len(ids), fsm.MaxRebuiltFrom)]
 }

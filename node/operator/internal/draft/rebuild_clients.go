@@ -41,7 +41,7 @@ func (r *rebuilder) draftClientsAndRules(set fsm.OperatorSet) ([]plan.Terms, err
 		if r.includesClient(c, set) {
 			changes = append(changes, clientAddition(c))
 			if byFormerOperator(c.Acts.Added) || byFormerOperator(c.Acts.Granted) {
-				r.warn("client %s has rights from a former operator: --without-client leaves it out", c.Name)
+				r.warn("client %s was granted access by a former operator: to omit it, pass --without-client", c.Name)
 			}
 			if c.Role == fsm.RoleApprover {
 				approvers[c.Fingerprint] = c.Name
@@ -56,8 +56,8 @@ func (r *rebuilder) draftClientsAndRules(set fsm.OperatorSet) ([]plan.Terms, err
 		if rule, ok := r.adaptRule(record, set, approvers); ok {
 			changes = append(changes, &plan.RuleChange{Key: record.Name, After: ruleToWire(rule)})
 		} else if !slices.Contains(r.WithoutKeys, record.Name) {
-			return nil, hints.Wrap("name more operators in nodectl node setup, or leave the key out with --without-key",
-				fmt.Errorf("key %s needs the approval of %s, and too few people are left", record.Name, record.Rule))
+			return nil, hints.Wrap("pass more operators to nodectl node setup, or omit the key with --without-key",
+				fmt.Errorf("key %s requires approval by %s, but too few approvers remain", record.Name, record.Rule))
 		}
 	}
 	return OrderChanges(changes)
@@ -75,12 +75,13 @@ func (r *rebuilder) includesClient(c *fsm.Client, set fsm.OperatorSet) bool {
 	})
 	switch {
 	case slices.Contains(r.WithoutClients, c.Name):
-		r.warn("left out: client %s; keys that name only this client cannot be used until nodectl key set", c.Name)
+		r.warn("left out: client %s; keys that are restricted to this client are unusable "+
+			"until you allow another with nodectl key set", c.Name)
 	case isOperator:
 		r.warn("left out: client %s, who is now an operator", c.Name)
 	case c.Expired(r.backup.Time): // it was already unusable in the lost cluster, so no warning is needed
 	case c.Expired(time.Now().UnixMilli()):
-		r.warn("left out: client %s, which has ended at %s", c.Name, words.Time(time.UnixMilli(c.Ends)))
+		r.warn("left out: client %s, which expired at %s", c.Name, words.Time(time.UnixMilli(c.Ends)))
 		return !isApprover // a new rule must not name an expired approver
 	default:
 		return true
@@ -139,9 +140,9 @@ func (r *rebuilder) adaptRule(
 	switch {
 	case !ok || wire.SameRule(rule, old): // no warning
 	case rule.String() == old.String():
-		r.warn("key %s still needs %s, but some of them have new keys", record.Name, rule)
+		r.warn("key %s still requires approval by %s, but some of them have new keys", record.Name, rule)
 	default:
-		r.warn("key %s needed %s, and will need %s", record.Name, old, rule)
+		r.warn("key %s required approval by %s, and will require %s", record.Name, old, rule)
 	}
 	return rule, ok
 }

@@ -138,7 +138,7 @@ func (r *rebuilder) scanKeys(
 	// The signature need not be required again, because the hash must equal the one that openBackup computed.
 	rescanned, err := backupfile.ScanAllowUnsigned(ctx, progress, r.Backup, addKey, classifyVersion)
 	if err != nil || rescanned.Hash != r.backup.Hash {
-		return nil, cmp.Or(err, fmt.Errorf("%s has changed while it was read", r.Backup))
+		return nil, cmp.Or(err, fmt.Errorf("%s changed while it was being read", r.Backup))
 	}
 	// WithoutKeys may also name a rule that has no key.
 	unknown = slices.DeleteFunc(unknown, func(name string) bool { return r.backup.State.Rule(name).RequiresApproval() })
@@ -192,39 +192,41 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 	// The first two cases below check the escrow file against the ceremony that wrote it. The others only choose the
 	// hint, which is used if the DKEK does not match. If the DKEK comes from share files, there is no escrow file to
 	// parse, and the initial wording stays.
-	what, hint := "the share files are", "give the files of that DKEK, or another backup"
+	what, hint := "the share files are", "use the files of the backup's DKEK, or another backup"
 	if file, err := escrow.Parse(escrowFile); err == nil {
 		what = "the escrow file of " + words.Time(time.UnixMilli(file.Time)) + " is"
 		c, recorded := view.Ceremony(file.Ceremony)
 		switch {
 		case recorded && c.Outcome == fsm.OutcomeSuccess &&
 			causes.EscrowSharingHash(api.Ceremony{Detail: c.Detail}) != file.SharingHash().String():
-			return hints.Wrap("give another file", errors.New(what+" not of the sharing that the backup records"))
+			return hints.Wrap("use another escrow file",
+				errors.New(what+" not from the set of shares that the backup records for that escrow"))
 		case recorded && c.Outcome != fsm.OutcomeSuccess && c.Outcome != fsm.OutcomeOpen:
-			r.warn("%s from an escrow that was not completed, so others may have no file of it", what)
+			r.warn("%s from an escrow that was not completed, so the other people may not have their files", what)
 		case file.Sharing.Plan.Cluster != r.backup.Cluster:
 			hint = "the escrow file is from another cluster: " + hint
 		case file.Time > r.backup.Time:
-			hint = "the backup is older than that DKEK: give a newer backup, or an older escrow file"
+			hint = "the backup predates the escrow file's DKEK: use a newer backup, or an older escrow file"
 		default:
 			hint = "the escrow file is outdated: pass the newer one, or its directory, to --escrow"
 		}
 	}
 	if !matches {
 		return hints.Wrap(hint,
-			fmt.Errorf("%s for the DKEK %v, and %s needs the DKEK %s", what, kcv, r.Backup, r.kcv()))
+			fmt.Errorf("%s for the DKEK %v, but %s requires the DKEK %s", what, kcv, r.Backup, r.kcv()))
 	}
 
 	exposed := kcv != proven.KCV // a rekey was replacing this DKEK, possibly after a theft
 	if exposed && view.RekeyCounts().NotRewrapped == 0 {
-		r.warn("the newer DKEK %v opens every key too: if you have its escrow files, use those", proven.KCV)
+		r.warn("the newer DKEK %v can also restore every key: if you have its escrow files, use those", proven.KCV)
 	}
 	// The DKEK is also exposed if a device that an operator recorded as lost may still contain it.
 	for d := range view.FormerDevices() {
 		exposed = exposed || (d.Lost != "" && d.Exposure(view).KCV == kcv)
 	}
 	if exposed {
-		r.warn("this DKEK was being replaced, or a lost device has it: afterwards run nodectl cluster change --rekey")
+		r.warn("this DKEK may be exposed, because it was being replaced or is in a lost device: " +
+			"after the rebuild, run nodectl cluster change --rekey")
 	}
 	return nil
 }
@@ -233,22 +235,24 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 // warnings for the versions that are left out, and for those that only some of the devices can hold.
 func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 	var losses []string
-	hint := "give the files of the other DKEK, or another backup"
+	hint := "use the escrow or share files of the other DKEK, or another backup"
 	if len(found.otherDKEK) > 0 {
-		losses = []string{"a rekey was under way, and only the other DKEK opens " + wire.JoinTruncated(found.otherDKEK)}
+		losses = []string{"the backup was taken during a rekey, and only the other DKEK can restore " +
+			wire.JoinTruncated(found.otherDKEK)}
 	}
 	for _, class := range found.sortedClasses() {
 		keys := fmt.Sprintf("%s (%s, format %s)",
 			wire.JoinTruncated(found.byClass[class]), class.keyType, class.blobKind)
 		_, homes := wire.ChooseImportDevice(devices, string(class.keyType), class.blobKind)
 		if most := found.maxCopies[class]; homes != nil && most > len(homes) {
-			r.warn("keys of type %s wanted up to %d copies, and will want %d", class.keyType, most, len(homes))
+			r.warn("keys of type %s required up to %d copies, and will require only %d",
+				class.keyType, most, len(homes))
 		}
 		switch {
 		case len(homes) == len(devices): // every device is eligible
 		case homes == nil:
-			hint = "add a node whose device can, such as a temporary one with a software device, " +
-				"which sees the DKEK and converts keys (docs/repair/repair-everything.md)"
+			hint = "add a node whose device can import these keys, such as a temporary node with a software device, " +
+				"which converts the keys but sees the DKEK (docs/repair/repair-everything.md)"
 			if keytype.ByName(class.keyType).Generic {
 				hint = "software devices and nodes before release 0.6.0 cannot hold " + string(class.keyType) + ": " +
 					hints.WrappedCurveDevice
@@ -260,14 +264,14 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 	}
 
 	if len(losses) > 0 && !r.AcceptLoss {
-		return hints.Wrap(hint+"; with --accept-loss, a rebuild leaves them out",
+		return hints.Wrap(hint+"; to rebuild without these keys, pass --accept-loss",
 			errors.New(strings.Join(losses, "; ")))
 	}
 	if len(r.WithoutKeys) > 0 {
 		losses = append(losses, wire.JoinTruncated(r.WithoutKeys))
 	}
 	for _, text := range losses {
-		r.warn("left out: %s; one operator who has the backup can import that later, under any name", text)
+		r.warn("left out: %s; a single operator with the backup can still import these later, under any name", text)
 	}
 	return nil
 }

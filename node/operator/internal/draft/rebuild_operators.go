@@ -66,10 +66,11 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 		return nil
 	}
 	slices.Sort(refused)
-	hint := "use a new .person file or leave that person out, also in nodectl node setup; if nobody else can " +
-		"have the key, every operator adds --readmit " + words.ShellQuote(strings.Join(slices.Compact(refused), ","))
+	hint := "use a new .person file or omit that person, both here and in nodectl node setup; " +
+		"if the key cannot have been stolen, every operator can instead pass --readmit " +
+		words.ShellQuote(strings.Join(slices.Compact(refused), ","))
 	return hints.Wrap(hint,
-		fmt.Errorf("a removed key would be trusted again: %s", api.OneLine(strings.Join(problems, "; "))))
+		fmt.Errorf("a removed operator's key would be trusted again: %s", api.OneLine(strings.Join(problems, "; "))))
 }
 
 // removedEscrowKeys maps the age recipients of removed operators to their names. last is the lost cluster's newest

@@ -36,7 +36,7 @@ func (s Setup) inheritsPeople() bool {
 // confirmed is the lost cluster's operator set, from which s.People was taken. prepared is the set with which the new
 // nodes were prepared. A difference is an error, so that an operator who was left out of the new cluster gets no share.
 func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, prepared fsm.OperatorSet) error {
-	const hint = "use your own newest escrow file (--escrow DIRECTORY picks it), or name everybody's .person file: " +
+	const hint = "use your own newest escrow file (--escrow DIRECTORY picks it), or pass everybody's .person file: " +
 		"see docs/repair/repair-everything.md"
 	if s.DKEK.Escrow == nil || s.EscrowKeys == nil {
 		return hints.Wrap(hint, errors.New("a rebuild without .person files requires your escrow file and escrow key"))
@@ -48,8 +48,9 @@ func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, 
 		return hints.Wrap(hint, err)
 	}
 	if differences := operatorDifferences(confirmed, prepared); differences != nil {
-		return hints.Wrap("if that is intended, name the .person file of everybody who stays",
-			fmt.Errorf("the nodes have different operators: %s", api.OneLine(strings.Join(differences, "; "))))
+		return hints.Wrap("if that is intended, pass the .person file of everybody who stays",
+			fmt.Errorf("the new nodes have different operators from the former cluster: %s",
+				api.OneLine(strings.Join(differences, "; "))))
 	}
 
 	// The first person in s.People runs the plan, so choose one who must be present anyway to enter a share.
@@ -72,8 +73,8 @@ func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, 
 // current lists the confirmed operators of the lost cluster.
 func (r *rebuilder) checkHoldersCurrent(file *escrow.File, current []api.OperatorKey) error {
 	if file.Sharing.Plan.Cluster != r.backup.Cluster {
-		return fmt.Errorf("the escrow file (DKEK %v) is from another cluster than the backup (DKEK %s), "+
-			"so its people may have changed", file.Sharing.Plan.KCV, r.kcv())
+		return fmt.Errorf("the escrow file (DKEK %v) and the backup (DKEK %s) are from different clusters, "+
+			"so the escrow holders may have changed", file.Sharing.Plan.KCV, r.kcv())
 	}
 	for _, name := range file.Names() {
 		i := slices.IndexFunc(current, func(o api.OperatorKey) bool { return o.Name == name })
@@ -101,7 +102,7 @@ func (r *rebuilder) checkHoldersCurrent(file *escrow.File, current []api.Operato
 	}
 	isUnconfirmed := func(p dkek.Person) bool { return !slices.Contains(newest, p) }
 	if len(newest) != len(file.People) || slices.ContainsFunc(file.People, isUnconfirmed) {
-		return errors.New("the backup does not confirm that the newest escrow has the people and keys in your file")
+		return errors.New("the backup does not confirm that your escrow file lists the current escrow holders and keys")
 	}
 	return nil
 }

@@ -157,7 +157,8 @@ func (dr *Drafter) checkHasRecords(p *engine.ReviewedPlan, draft engine.Draft) e
 	hint := fmt.Sprintf("%s must run nodectl plan cancel %.16s, and repeat the command with a release after 0.5.0",
 		p.Author, p.ID)
 	return hints.Wrap(hint,
-		fmt.Errorf("the plan of %s omits the records of what was removed, destroyed or exposed", p.Author))
+		fmt.Errorf("the plan of %s does not restore the backup's records of what was removed, destroyed or exposed",
+			p.Author))
 }
 
 // stripRecordsIfOmitted prepares a drafted step for comparison with p: if p's Import step has no records, it strips

@@ -31,9 +31,11 @@ func (r *rebuilder) warnOfCoverage(c ruleCoverage) {
 	slices.Sort(c.withRule)
 	slices.Sort(c.withoutRule)
 	if c.withoutRule != nil {
-		r.warn("check that none of these keys had a rule: %s", wire.JoinTruncated(c.withoutRule))
+		r.warn("the backup is unsigned, so check that none of these keys had an approval rule: %s",
+			wire.JoinTruncated(c.withoutRule))
 	}
 	for chunk := range slices.Chunk(c.withRule, 10) { // short lists, so that no key is truncated away
-		r.warn("compare the keys that have a rule with public keys that you trust: %s", wire.JoinTruncated(chunk))
+		r.warn("the backup is unsigned, so compare these keys, which have approval rules, with trusted public keys: %s",
+			wire.JoinTruncated(chunk))
 	}
 }

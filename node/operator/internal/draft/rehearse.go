@@ -48,15 +48,15 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 	}
 
 	lines := []review.Line{
-		{Label: "your share", Text: "good: it matches its dealers' commitments, and names the DKEK of all these keys"},
+		{Label: "your share", Text: "good: it passes verification, and is labelled with the DKEK of all these keys"},
 		{Label: "it takes", Text: fmt.Sprintf("any %d of %s, whose files must all show the sharing %v",
 			sharing.Threshold, wire.JoinTruncated(file.Names()), file.SharingHash())},
 	}
 	for _, text := range r.describeContents(keys, steps) {
 		lines = append(lines, review.Line{Label: "comes back", Text: api.OneLine(text)})
 	}
-	const limits = "the DKEK was not assembled, so a false share from a dealer or a bad wrapped key shows only in a " +
-		"rebuild; the other people's files, and changes after the backup, are not known"
+	const limits = "the DKEK was not reconstructed, so only a real rebuild would detect a wrongly generated share " +
+		"or a bad wrapped key; other people's escrow files and changes since the backup were not checked"
 	lines = append(lines, review.WarningLines(r.local.Warnings)...)
 	return append(lines, review.Line{Label: "not proven", Text: limits}), nil
 }

@@ -37,17 +37,17 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 		// Another operator may have started the same rekey. Finish the draft, so that preferWaitingPlan can compare
 		// the two plans. It returns this error if they differ.
 		r.openRekeyErr = session.NewBlocked(session.GuardOrder,
-			"end it (nodectl ceremony deny "+progress.Ceremonies[0]+"), and give the same command again",
-			errors.New("the first ceremony of another rekey is open"))
+			"run nodectl ceremony deny "+progress.Ceremonies[0]+" to cancel it, then run the same command again",
+			errors.New("another rekey has been requested, and its first ceremony is still open"))
 		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
 	case progress.Step != api.RekeyDone && !r.stolen: // another rekey's DKEK is dealt, but has yet to be proven
-		return session.NewBlocked(session.GuardOrder, progress.Todo, errors.New("an earlier rekey has not ended"))
+		return session.NewBlocked(session.GuardOrder, progress.Todo, errors.New("a previous rekey is unfinished"))
 	case progress.Step != api.RekeyDone:
 		// As above, but the plan removes a stolen member (r.leaving), which may have taken part in that rekey.
 		return session.NewBlocked(session.GuardOrder,
-			"make its share worthless now (nodectl dkek reshare), finish that rekey and "+
-				"retire its former DKEK (docs/tasks/rekey.md), and give the same command again",
-			fmt.Errorf("an earlier rekey has not ended, and %s may have its new DKEK", r.leaving[0].Name))
+			"run nodectl dkek reshare now to invalidate the stolen share, finish that rekey and "+
+				"retire its former DKEK (docs/tasks/rekey.md), then run the same command again",
+			fmt.Errorf("a previous rekey is unfinished, and %s may have its new DKEK", r.leaving[0].Name))
 	default:
 		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
 	}
@@ -99,8 +99,9 @@ func (r *changer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) err
 			return !m.Leaves && !hasOtherRole && wanted
 		})
 		if found < 0 {
-			return hints.Wrap("add --writer NODE --checker NODE, with two members that you trust with that",
-				errors.New("two different members that stay must rewrap the keys, and their hosts see every key"))
+			return hints.Wrap("choose two members that you trust, and pass --writer NODE --checker NODE",
+				errors.New("a rekey requires two different remaining members to re-encrypt the keys, "+
+					"and their hosts see every key"))
 		}
 		names[i], ids[i] = r.Members[found].Name, r.Members[found].ID
 	}
@@ -131,8 +132,8 @@ func (r *changer) draftEscrow(shares plan.ShareTerms, check api.RekeyCheck) erro
 	writer := slices.IndexFunc(shares.Holders, r.supportsPlans)
 	if writer < 0 {
 		return session.NewBlocked(session.GuardEscrow,
-			"upgrade a holder, or run nodectl dkek reshare and then follow docs/tasks/rekey.md",
-			errors.New("holders of release 0.3.0 or older cannot hand out escrow files in a plan"))
+			"upgrade a node that holds a DKEK share, or run nodectl dkek reshare and then follow docs/tasks/rekey.md",
+			errors.New("nodes of release 0.3.0 or older cannot distribute escrow files as part of a plan"))
 	}
 	// The threshold defaults to that of the former escrow, and otherwise to a majority of the people. After the deal,
 	// the former escrow appears only in DKEK.Files, which lists the escrows and exports, oldest first.
@@ -184,7 +185,7 @@ func (r *changer) warnOfObstacles(shares plan.ShareTerms, check api.RekeyCheck) 
 	reshares := r.forceReshare || !shares.MatchesSharing(r.status.DKEK)
 	for _, text := range slices.Concat(check.Obstacles, check.Warnings) {
 		if !reshares || !slices.Contains(check.MissingShares, text) {
-			r.Warnf("this may stop the replacement of the DKEK: %s", text)
+			r.Warnf("the rekey may be blocked: %s", text)
 		}
 	}
 }
@@ -195,8 +196,9 @@ func (r *changer) draftRetire(shares plan.ShareTerms) error {
 		retire := &plan.Retire{RekeyTerms: plan.RekeyTerms{Former: progress.FormerKCV}, ShareTerms: shares}
 		r.Steps = []plan.Terms{retire, &plan.Backup{}}
 	} else if progress.Step != api.RekeyDone {
-		return session.NewBlocked(session.GuardOrder, "finish it first: nodectl cluster change --rekey FILE.person...",
-			errors.New("a rekey is under way, and its next step is "+progress.Step))
+		return session.NewBlocked(session.GuardOrder,
+			"finish the rekey first: run nodectl cluster change --rekey FILE.person...",
+			errors.New("cannot retire the former DKEK: the rekey is unfinished, and its next step is "+progress.Step))
 	}
 	return nil
 }

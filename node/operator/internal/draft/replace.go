@@ -73,7 +73,7 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 	hasTheftOptions := q.Retire || q.Hosts != api.RekeyHosts{} || len(q.Escrow)+q.EscrowThreshold > 0
 	if !q.Stolen && (q.With == "" || hasTheftOptions) {
 		return nil, session.Invalidf(
-			"unless a node is stolen, its replacement needs With, and has no hosts, escrow or retire")
+			"unless Stolen is set, a Replacement requires With and cannot set Hosts, Escrow, EscrowThreshold or Retire")
 	}
 	old, st, findErr := dr.findReplaced(ctx, q)
 	// An unknown name is not an error yet, because the previous plan may have removed the member.
@@ -82,7 +82,7 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 	}
 	for _, m := range st.Members {
 		if !m.Reachable && m.ID != old.ID && findErr == nil {
-			dr.Warnf("member %s does not answer either: bring it back, or replace it too", m.Name)
+			dr.Warnf("member %s does not respond either: bring it back online, or replace it too", m.Name)
 		}
 	}
 
@@ -154,9 +154,10 @@ func (r *replacer) draft(ctx context.Context) error {
 		return err
 	} else if r.successorAlreadyHolder() {
 		return session.NewBlocked(session.GuardObstacle,
-			"give --with a new machine, or a member without a share; to go on with one "+
-				"member less, use nodectl cluster change --remove, or --stolen without --with after a theft",
-			fmt.Errorf("%s already holds a share, so it cannot take the place of %s", r.newHolders[0].Name, r.old.Name))
+			"pass a new node, or a member without a share, to --with; to continue with one "+
+				"member fewer, use nodectl cluster change --remove, or --stolen without --with after a theft",
+			fmt.Errorf("%s already holds a share of the DKEK, so it cannot replace %s",
+				r.newHolders[0].Name, r.old.Name))
 	}
 
 	shares, _, err := r.newShareTerms(ctx)
@@ -165,8 +166,9 @@ func (r *replacer) draft(ctx context.Context) error {
 		return err
 	case shares.Threshold > len(shares.Holders):
 		return session.NewBlocked(session.GuardObstacle,
-			"bring the other holders back, or name a new machine with --with",
-			fmt.Errorf("%d holders are needed, and only %d would remain", shares.Threshold, len(shares.Holders)))
+			"bring the other share holders back online, or specify a new node with --with",
+			fmt.Errorf("%d nodes must hold a DKEK share, but only %d would remain",
+				shares.Threshold, len(shares.Holders)))
 	case !r.Retire:
 		if err := r.checkLostDevices(); err != nil {
 			return err
@@ -174,8 +176,8 @@ func (r *replacer) draft(ctx context.Context) error {
 		return r.draftSteps(ctx, shares)
 	case !r.isStolenDKEKReplaced():
 		return session.NewBlocked(session.GuardOrder,
-			"see nodectl dkek status, and give the command without --retire first",
-			fmt.Errorf("the DKEK that %s has is not replaced yet, or a rekey is under way", r.old.Name))
+			"check nodectl dkek status, and run the command without --retire first",
+			fmt.Errorf("the DKEK stolen with %s is not replaced yet, or a rekey is still in progress", r.old.Name))
 	}
 	return r.draftRetire(shares)
 }

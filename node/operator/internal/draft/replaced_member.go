@@ -56,7 +56,7 @@ func (dr *Drafter) findReplaced(
 ) (old api.Endpoint, st api.Status, err error) {
 	if dr.Trust.File == nil || fsm.ValidateName(q.Node) != nil || q.Node == q.With {
 		return old, st, session.Invalidf(
-			"a replacement needs a cluster file, and the name of a member other than the new one")
+			"replacing a node requires a cluster file, and the name of a member other than the new node")
 	}
 	// q.With must be a node code, a member's name, or empty.
 	if _, err := nodecode.Parse(q.With); err != nil && q.With != "" && fsm.ValidateName(q.With) != nil {
@@ -91,12 +91,12 @@ func (dr *Drafter) findReplaced(
 	case former.ID != "":
 		return former, st, nil
 	case q.Retire:
-		return former, st, session.NewBlocked(session.GuardOrder, "give the command without --retire first; "+
-			"if that was done, and its records are lost: nodectl cluster change --retire",
-			fmt.Errorf("%s was not removed", q.Node))
+		return former, st, session.NewBlocked(session.GuardOrder, "run the command without --retire first; "+
+			"if you already have, and its records are lost, run nodectl cluster change --retire",
+			fmt.Errorf("cannot retire the stolen DKEK: there is no record that %s was removed", q.Node))
 	}
 	return former, st, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("no member is called %q", q.Node),
-		Hint: "give the whole name, as in nodectl cluster members"}
+		Hint: "specify the full name, as listed by nodectl cluster members"}
 }
 
 // findFormer returns the most recent former member with the given name or ID, or the zero value. The boolean reports
@@ -124,7 +124,7 @@ func (dr *Drafter) findFormer(ctx context.Context, st api.Status, name string) (
 // reusedNameErr returns the error for a name that matches both a former and a current member. A wrong guess would
 // either remove a healthy member or leave a stolen one in the cluster.
 func reusedNameErr(former, current api.Endpoint) error {
-	const hint = "give an ID in place of the name: %s for the former member, or %s to remove the present one"
+	const hint = "specify an ID instead of the name: %s for the former member, or %s to remove the current one"
 	return session.NewBlocked(session.GuardObstacle, fmt.Sprintf(hint, former.ID, current.ID),
-		fmt.Errorf("a new member has taken over the name %s, so nothing was changed", current.Name))
+		fmt.Errorf("the name %s matches both a former and a current member, so nothing was changed", current.Name))
 }

@@ -85,8 +85,8 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 	if file := dr.Trust.File; file == nil || file.Cluster.ID == "" {
 		err = dr.pinPrepared(ctx, codes[0], s.People)
 	} else if !clusterfile.ContainsMember(file.Cluster.Members, firstNode) {
-		err = hints.Wrap("name a new file with --cluster or NODECTL_CLUSTER",
-			fmt.Errorf("the cluster file %s exists, and does not have the node %s", dr.Trust.Path, codes[0].Name))
+		err = hints.Wrap("specify a new file with --cluster or NODECTL_CLUSTER",
+			fmt.Errorf("the cluster file %s already exists, and does not list node %s", dr.Trust.Path, codes[0].Name))
 	}
 	if err != nil {
 		return nil, err
@@ -150,11 +150,11 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 			dr.AddCardWarnings(p, draft.CardWarnings)
 			return p, dr.checkRebuildOmissions(s.From, p)
 		} else if firstTry && inheritsPeople {
-			dr.Infof("waiting for %s to run the same command; if they are away, name those present with --with",
+			dr.Infof("waiting for %s to run the same command; if they are away, list the people present in --with",
 				author.Name)
 		} else if firstTry {
-			dr.Infof("waiting for %s, who is named first, to give the same command; if they are away, "+
-				"all name another person first", author.Name)
+			dr.Infof("waiting for %s, who is listed first, to run the same command; if they are away, "+
+				"everybody must list another person first", author.Name)
 		}
 		if err := retry.Sleep(ctx, engine.PostInterval); err != nil {
 			return nil, err
@@ -165,9 +165,9 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 // parseNodeCodes validates the nodes and the escrow options in s, and returns the node codes sorted by name.
 func (s Setup) parseNodeCodes() (codes []nodecode.Code, _ error) {
 	if len(s.Nodes) == 0 || len(s.Nodes) > fsm.MaxVoters {
-		return nil, session.Invalidf("a cluster is set up with 1 to %d nodes", fsm.MaxVoters)
+		return nil, session.Invalidf("setting up a cluster requires 1 to %d nodes", fsm.MaxVoters)
 	} else if s.NoEscrow != (len(s.Escrow) == 0) && !s.inheritsPeople() {
-		return nil, session.Invalidf("give either Escrow or NoEscrow")
+		return nil, session.Invalidf("exactly one of Escrow and NoEscrow must be set")
 	}
 	for i, text := range s.Nodes {
 		c, err := nodecode.Parse(text)
@@ -248,8 +248,9 @@ func (dr *Drafter) pinPrepared(ctx context.Context, first nodecode.Code, people 
 	for _, o := range set.Operators {
 		same := func(p api.OperatorKey) bool { return p.Name == o.Name && bytes.Equal(p.Public, o.Public) }
 		if !slices.ContainsFunc(people, same) {
-			return hints.Wrap("get each operator's person file from its owner, or repeat node setup without this one",
-				fmt.Errorf("node %s has the operator %.63q with the key %s, which you have not named",
+			return hints.Wrap("get each operator's .person file from its owner, "+
+				"or run nodectl node setup again without this operator",
+				fmt.Errorf("node %s was set up with operator %.63q (key %s), whose .person file you did not pass",
 					first.Name, o.Name, o.Fingerprint))
 		}
 	}
@@ -321,7 +322,7 @@ func (dr *Drafter) findSetupPlan(
 			}
 		} else if p.State == api.PlanRunning && !p.Mine {
 			conflictErr = hints.Wrap("compare the node codes, files and flags with "+p.Author+
-				"; escrow files must have the same sharing, which nodectl dkek check shows",
+				"; nodectl dkek check must show the same sharing for all escrow files",
 				fmt.Errorf("the plan of %s differs from your command in %s", p.Author, difference))
 		}
 	}
@@ -386,17 +387,18 @@ func (dr *Drafter) newSetupPlan(ctx context.Context, s Setup, draft engine.Draft
 		named := plan.MemberEndpoints(draft.Members)
 		tooLateToJoin := sharing.KCV != "" && len(named) > len(cluster.Members)
 		if len(clusterfile.SubtractMembers(cluster.Members, named)) > 0 || tooLateToJoin {
-			hint := "nodectl cluster members lists them; nodectl cluster change --add adds one"
+			hint := "list the members with nodectl cluster members, or add one with nodectl cluster change --add"
 			if sharing.KCV == "" {
-				hint = "it has no DKEK and no keys yet: wipe its nodes, move the cluster files away, and begin again"
+				hint = "the cluster has no DKEK and no keys yet: " +
+					"wipe its nodes, move the cluster files away, and start again"
 			}
-			return nil, hints.Wrap(hint, errors.New("the cluster exists already, with other members"))
+			return nil, hints.Wrap(hint, errors.New("the cluster already exists with different members"))
 		}
 		policy, err := dr.Client.PolicyShow(ctx)
 		if err != nil {
 			return nil, err
 		} else if describe.IsRebuilding(policy) && draft.Backup == nil {
-			return nil, session.Invalidf("the cluster is being rebuilt: give its backup with --from")
+			return nil, session.Invalidf("the cluster is being rebuilt: specify its backup with --from")
 		}
 		draft.Steps = remainingSteps(draft, cluster.ID, sharing.KCV, describe.IsRebuilding(policy))
 	}

@@ -48,16 +48,16 @@ func (s *DKEKSource) resolve(members []plandoc.Member, operators []api.OperatorK
 		}
 	case len(s.With) > 0 || len(s.At) == 0:
 		return nil, session.Invalidf(
-			"give an escrow file with --escrow, or say with --at where share files are entered")
+			"specify an escrow file with --escrow, or the nodes at which share files will be entered with --at")
 	case from.KCV == "":
-		return nil, session.Invalidf("give the key check value of the share files with --kcv")
+		return nil, session.Invalidf("specify the key check value of the share files with --kcv")
 	}
 
 	members = slices.DeleteFunc(slices.Clone(members), func(m plandoc.Member) bool { return m.Leaves })
 	for _, part := range s.At {
 		m := wire.FindFirst(members, func(m plandoc.Member) bool { return m.Name == part.Node || m.ID == part.Node })
 		if m.ID == "" {
-			return nil, session.Invalidf("files can be entered at %s, and not at %.64q",
+			return nil, session.Invalidf("--at must specify one of the nodes %s, not %.64q",
 				describe.MemberNames(plan.MemberEndpoints(members)), part.Node)
 		}
 		from.At = append(from.At, api.ImportPart{Node: m.ID, Files: part.Files})
@@ -77,7 +77,7 @@ func (s *DKEKSource) resolve(members []plandoc.Member, operators []api.OperatorK
 func (s *DKEKSource) readEscrow(from *plan.Source, operators []api.OperatorKey) error {
 	file, err := escrow.Parse(s.Escrow)
 	if err != nil {
-		return session.Invalidf("the escrow file: %w", err)
+		return session.Invalidf("cannot read the escrow file: %w", err)
 	}
 	holders, needed, kcv := file.Names(), file.Sharing.Plan.Threshold, file.Sharing.Plan.KCV.String()
 	if s.KCV != "" && from.KCV != kcv {
@@ -101,7 +101,7 @@ func (s *DKEKSource) readEscrow(from *plan.Source, operators []api.OperatorKey) 
 	from.People = slices.Compact(slices.Sorted(slices.Values(people)))
 	isNotHolder := func(name string) bool { return !slices.Contains(holders, name) }
 	if len(from.People) != needed || slices.ContainsFunc(people, isNotHolder) {
-		return session.Invalidf("--with must name exactly %d of %s", needed, strings.Join(holders, ", "))
+		return session.Invalidf("--with must list exactly %d of these people: %s", needed, strings.Join(holders, ", "))
 	}
 	return nil
 }

@@ -84,7 +84,7 @@ func (a stepApprover) SendGuarded(
 	apiErr, ok := errors.AsType[*api.Error](sendErr)
 	if ok && apiErr.Code == api.CodeNotAllowed && r.wasDenied(ctx, a.step) {
 		// The node's hint suggests retrying with another reason, but the plan determines the reason.
-		const hint = "to ask again, make a new plan: nodectl plan cancel %.16s, and then the same command"
+		const hint = "to request approval again, run nodectl plan cancel %.16s, then run the same command again"
 		return hints.Wrap(fmt.Sprintf(hint, r.plan.ID), sendErr)
 	} else if !ok || apiErr.Pending == nil {
 		return sendErr // the request succeeded or failed without a ceremony
@@ -96,10 +96,10 @@ func (a stepApprover) SendGuarded(
 		return err
 	} else if c.Reason != a.step.CeremonyTerms().Reason {
 		const hint = "run nodectl ceremony approve %.32[1]s or nodectl ceremony deny %.32[1]s, " +
-			"and give the same command again"
+			"then run the same command again"
 		id := api.OneLine(c.ID)
 		return hints.Wrap(fmt.Sprintf(hint, id),
-			fmt.Errorf("ceremony %.32s already asks for the same change outside this plan", id))
+			fmt.Errorf("ceremony %.32s already requests the same change outside this plan", id))
 	}
 	if !r.hasSigned(c) {
 		_, err = r.verbsFor(a.step).ApproveOpened(ctx, c)

@@ -38,7 +38,7 @@ func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string)
 	// recordDecision has added the signed cancellation to p.Reports.
 	decision.Signature, decision.Done = reportOf(p.Reports, own).Signature, p.Done
 	if received := p.post(ctx, e.Client, e.remainingMembers(p), decision); received == nil {
-		e.Warnf("no node has taken the cancellation: tell the other approvers yourself")
+		e.Warnf("no node has accepted the cancellation: notify the other approvers yourself")
 	}
 	if e.Trust.File.Cluster.ID == "" {
 		return nil // there is no cluster yet, and so no ceremony
@@ -64,14 +64,14 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 	if req, err := fsm.ParseCeremonyRequest(c.Open); err != nil || step.Plan.StepForReason(req.Reason) != step {
 		return err // nil if the ceremony does not belong to step, in which case it is left alone
 	} else if c.State == api.CeremonyApproved && req.Permit == nil { // an approved permit can still be denied
-		e.Notef("%s is already approved, and goes on: nodectl ceremony show %s", step, c.ID)
+		e.Notef("%s is already approved, and will still run: see nodectl ceremony show %s", step, c.ID)
 		return nil
 	}
 	reason = strings.TrimSuffix(fmt.Sprintf("%v: %.200s", ErrPlanCancelled, reason), ": ")
 	if _, err = e.SignDenial(ctx, c, reason); err == nil {
 		e.Infof("denied ceremony %s of %s", c.ID, step)
 	} else if now, _ := e.Client.CeremonyShow(e.WithTrace(ctx), api.CeremonyQuery{ID: id}); wire.HasEnded(now) {
-		e.Notef("the ceremony of %s has ended meanwhile: %s", step, now.State)
+		e.Notef("the ceremony of %s ended before it could be denied: %s", step, now.State)
 		return nil
 	}
 	return err
@@ -86,7 +86,7 @@ func findCancellation(reports []api.PlanReport) api.PlanReport {
 
 func cancellationErr(r api.PlanReport) error {
 	who := strings.TrimSuffix(cmp.Or(r.Name, "you")+": "+r.Detail, ": ")
-	return hints.Wrap("finished steps stay in force; the author's command makes a new plan for what is left",
+	return hints.Wrap("completed steps are not undone; to plan the remaining steps, the author can rerun their command",
 		fmt.Errorf("%w by %s", ErrPlanCancelled, who))
 }
 

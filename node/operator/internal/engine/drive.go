@@ -63,7 +63,7 @@ func (r *Run) drive(ctx context.Context) error {
 			return withResumeHint(err)
 		} else if !confirmed {
 			return withResumeHint(fmt.Errorf(
-				"%s was carried out, but after %s no majority of the members shows its result",
+				"%s was carried out, but a majority of the members did not confirm its result within %s",
 				steps[r.nextStep], words.Duration(verbs.StallTimeout)))
 		}
 	}
@@ -211,7 +211,7 @@ func (r *Run) completeStep(ctx context.Context, started startedStep) error {
 	case started.isPermit && c.State != api.CeremonyFailed:
 		next, err := r.startStep(ctx, started.Step)
 		if err == nil && next.ceremonyID != "" {
-			err = fmt.Errorf("ceremony %s is approved, but the node asks for the approval of %.32q",
+			err = fmt.Errorf("ceremony %s is approved, but the node now requires approval of ceremony %.32q",
 				c.ID, next.ceremonyID)
 		}
 		return err
@@ -225,7 +225,7 @@ func (r *Run) completeStep(ctx context.Context, started startedStep) error {
 		_, err = r.verbsFor(started.Step).Wait(ctx, c)
 	}
 	if readsDKEKFromFiles := plan.StepSource(started.Step) != nil; readsDKEKFromFiles && c.State == api.CeremonyFailed {
-		return hints.Wrap("give the same command again, and enter the files and --with names that it prints", err)
+		return hints.Wrap("run the same command again, and use the files and --with names that it prints", err)
 	}
 	return err
 }
@@ -235,8 +235,8 @@ func (r *Run) completeStep(ctx context.Context, started startedStep) error {
 func (r *Run) awaitProof(ctx context.Context, step *plan.Step) error {
 	_, err := r.Poll(ctx, noTimeout, func() (bool, error) {
 		r.reportProgress(step.String() +
-			": the new shares wait for their proof: plug a scratch device into each holder in " +
-			"turn, and run nodectl dkek drill --node NODE")
+			": waiting for the new DKEK shares to be tested: plug a scratch device into each node that holds a share " +
+			"in turn, and run nodectl dkek drill --node NODE")
 		if err := r.CheckPlanStillValid(ctx); err != nil {
 			return false, err
 		}

@@ -188,7 +188,7 @@ func (e *Engine) FindPlan(ctx context.Context, intention string) (*ReviewedPlan,
 			syncErr := e.SyncPlan(ctx, p)
 			e.refuseInfeasible(ctx, p)
 			if p.infeasibleErr != nil {
-				e.Notef("plan %.16s is not resumed: %v", p.ID, p.infeasibleErr)
+				e.Notef("plan %.16s cannot be resumed: %v", p.ID, p.infeasibleErr)
 			}
 			return p, syncErr
 		}

@@ -80,9 +80,9 @@ func (e *Engine) ReviewPlan(ctx context.Context, id string) (*ReviewedPlan, erro
 		return plans[0], nil
 	}
 	return nil, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no plan %.64q", id),
-		Hint: "see nodectl plan list; nodes forget plans when they restart, " +
-			"until the author gives the command again; " +
-			"if all nodes run 0.3.0 or older, upgrade one, or ask the author for the file of --plan-out"}
+		Hint: "run nodectl plan list; if the nodes have restarted, " +
+			"the plan's author must run their command again; " +
+			"if all nodes run 0.3.0 or older, upgrade one, or ask the author for the --plan-out file"}
 }
 
 // plansWithPrefix reviews the plans whose IDs begin with prefix, merging the journal's copies with the members'.
@@ -124,7 +124,7 @@ func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*Reviewe
 	// operator's large plans can time out, and the other plans must still be listed.
 	for id, posted := range byID {
 		if posted.Document == nil {
-			e.Notef("plan %.16q is left out, as no member has sent it in time: try nodectl plan show with that ID", id)
+			e.Notef("skipping plan %.16q: no member sent it in time; try nodectl plan show with that ID", id)
 			delete(byID, id)
 		}
 	}
@@ -138,7 +138,7 @@ func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*Reviewe
 func (e *Engine) reviewAll(all map[string]api.PostedPlan, own string) (plans []*ReviewedPlan, _ error) {
 	for id, posted := range all {
 		if p, err := e.reviewPosted(posted, own); errors.Is(err, session.ErrInvalid) {
-			e.Notef("plan %.16s is left out: %v", id, err)
+			e.Notef("skipping plan %.16s: %v", id, err)
 		} else if err != nil {
 			return nil, err
 		} else {
@@ -245,7 +245,7 @@ func (e *Engine) SyncPlan(ctx context.Context, p *ReviewedPlan) error {
 	}
 	switch last := reportOf(p.Reports, own); {
 	case p.State == api.PlanCancelled:
-		e.Notef("plan %.16s is not resumed: %v", p.ID, p.Refusal)
+		e.Notef("plan %.16s cannot be resumed: %v", p.ID, p.Refusal)
 		return journal.Write(j, journal.RecordCancel, forStorage(findCancellation(p.Reports)))
 	case p.State == api.PlanDone && hasAge(last) && last.Done < p.Done:
 		// The author's newest report at the members shows fewer steps than were completed. Its signature does not cover
@@ -260,8 +260,8 @@ func (e *Engine) SyncPlan(ctx context.Context, p *ReviewedPlan) error {
 func (r *Run) authorWaitMessage(lastSigned time.Time) string {
 	report := reportOf(r.reports(), r.plan.Doc.Author)
 	if report.State == api.PlanStopped && hasAge(report) {
-		return fmt.Sprintf("the command of %s has stopped, and must be given again (%s)", report.Name,
-			cmp.Or(report.Detail, "no reason is known"))
+		return fmt.Sprintf("waiting for %s to rerun their command, which has stopped (%s)", report.Name,
+			cmp.Or(report.Detail, "reason unknown"))
 	}
 	// Show the author's own message unless it may be outdated: it could concern an earlier step, or still request the
 	// signature that the caller has just made.
@@ -278,7 +278,7 @@ func (r *Run) checkAuthorNotFinished() error {
 	if report.State != api.PlanDone || report.AgeSeconds <= int64(plandoc.ReportTTL/time.Second) {
 		return nil
 	}
-	return hints.Wrap("there is nothing more to approve; if that result is wanted, the author gives the command again",
+	return hints.Wrap("there is nothing more to approve; to redo that step, the author must run their command again",
 		fmt.Errorf("%s has finished the plan, but the cluster does not show the result of %s: "+
 			"it may have been undone since", report.Name, r.plan.Steps[r.nextStep]))
 }
@@ -288,7 +288,8 @@ func (r *Run) checkAuthorNotFinished() error {
 func (r *Run) authorHasFinished(last *plan.Step) bool {
 	report := reportOf(r.reports(), r.plan.Doc.Author)
 	if !hasAge(report) {
-		r.Warnf("no node has the author's progress: ask %s whether %s has succeeded", r.plan.Author, last)
+		r.Warnf("no node has a progress report from the plan's author: ask %s whether %s has succeeded",
+			r.plan.Author, last)
 	}
 	return !hasAge(report) || report.Done > last.Index
 }

@@ -32,7 +32,7 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 	p.forecast = e.forecastSOPINs(ctx, p, st)
 	p.forecast = append(p.forecast, e.forecastRevivals(ctx, p)...)
 	if statusErr != nil {
-		text := "the effect on the cluster's protections is not known: " + api.Plain(statusErr.Error())
+		text := "cannot predict which failures the cluster will survive: " + api.Plain(statusErr.Error())
 		p.forecast = append(p.forecast, review.Line{Label: "afterwards", Text: text, Unverified: true})
 		return
 	}
@@ -78,7 +78,7 @@ func (e *Engine) statusForForecast(ctx context.Context, p *ReviewedPlan) (api.St
 	}
 	st = wire.FindFirst(queryMembers(ctx, e.remainingMembers(p), e.Client.ClusterStatus), usable)
 	if !usable(st) {
-		return st, errors.New("no member of release 0.5.0 or later answers with a quorum")
+		return st, errors.New("no responding member has a quorum and runs release 0.5.0 or later")
 	}
 	return st, nil
 }
@@ -107,7 +107,7 @@ func (e *Engine) forecastSOPINs(ctx context.Context, p *ReviewedPlan, st api.Sta
 			continue
 		}
 		warn := func(format string, args ...any) {
-			text := fmt.Sprintf(format, args...) + ": run nodectl device enter so-pin there"
+			text := fmt.Sprintf(format, args...) + ": run nodectl device enter so-pin on that node"
 			lines = append(lines, review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true})
 		}
 		state := e.setupStateOrZero(ctx, m).SOState
@@ -116,16 +116,16 @@ func (e *Engine) forecastSOPINs(ctx context.Context, p *ReviewedPlan, st api.Sta
 		case state == api.SOPINUnneeded:
 			continue
 		case state == api.SOPINMissing:
-			warn("%s lacks the SO-PIN for step %d", m.Name, steps[0])
+			warn("%s is missing the SO-PIN for step %d", m.Name, steps[0])
 		case !known:
-			warn("%s does not say whether it has the SO-PIN for step %d, and may lack it", m.Name, steps[0])
+			warn("%s does not report whether it has the SO-PIN, which step %d requires", m.Name, steps[0])
 		}
 		// A node normally discards an entered SO-PIN after one use. It retains the SO-PIN after loading a DKEK that is
 		// also in a lost device, because that DKEK has to be replaced, which initialises the node's device again.
 		// A node that does not report the state of its SO-PIN is assumed to discard it.
 		keepsSOPIN := known && p.beginsWithLostDKEK(st)
 		if len(steps) > 1 && !keepsSOPIN {
-			warn("step %d uses up an SO-PIN that was entered at %s, and step %d needs it again",
+			warn("after step %d, %s discards an SO-PIN that was entered, but step %d needs it again",
 				steps[0], m.Name, steps[1])
 		}
 	}
