@@ -55,7 +55,7 @@ func escrowFiles(t *testing.T, c *nodetest.Cluster) (files []operator.EscrowFile
 	must(t, err)
 	time.Sleep(time.Second)
 	_, _, err = atNode(c, 1).WriteEscrowFiles(t.Context(), folder)
-	failsWith(t, err, "this node writes no file")
+	failsWith(t, err, "assigns no file to this node")
 
 	ctx, interrupt := context.WithCancel(t.Context())
 	defer interrupt()
@@ -108,7 +108,7 @@ func TestAClusterIsRebuiltFromEscrowAndBackup(t *testing.T) {
 		must(t, err)
 		time.Sleep(time.Second)
 		_, err = atNode(c, 0).EnterEscrowFiles(ctx, fsm.CeremonyCreate, info.People, files[0])
-		failsWith(t, err, "3 people are named, and the open ceremony takes 2 files")
+		failsWith(t, err, "3 people were specified, but the ceremony expects 2 files")
 		for _, i := range []int{0, 0, 1} { // alice repeats her step
 			_, err = atNode(c, i).EnterEscrowFiles(ctx, fsm.CeremonyCreate, with, files[i])
 			must(t, err)
@@ -138,7 +138,7 @@ func TestShareFilesAreWrittenAndEntered(t *testing.T) {
 			newKey := func(context.Context) (*dkek.Secret, error) { return keys[i], nil }
 			must(t, os.WriteFile(path, make([]byte, keyblob.ShareFile), 0o600))
 			_, err = atNode(c, i).WriteShareFile(ctx, path, newKey)
-			failsWith(t, err, "not overwritten")
+			failsWith(t, err, "will not be overwritten")
 			must(t, os.Remove(path))
 			for range 2 {
 				_, err = atNode(c, i).WriteShareFile(ctx, path, newKey)

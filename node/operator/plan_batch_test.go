@@ -41,12 +41,12 @@ func TestACheckAheadCountsBrieflyAndOnlyForItsBytes(t *testing.T) {
 		o.Permit.Client.Prefixes = []string{"other/"}
 		altered.Open, err = fsm.EncodeCeremonyRequest(o)
 		must(t, err)
-		l.refused(admit(altered), "other terms")
+		l.refused(admit(altered), "does not match the step")
 
 		must(t, <-l.follow(theApprover, file))
 		must(t, <-author)
 		must(t, retry.Sleep(l.ctx, time.Second))
-		l.refused(admit(open[1]), "no longer waits")
+		l.refused(admit(open[1]), "no longer waiting")
 	})
 }
 

@@ -63,7 +63,7 @@ func TestAnApproverStopsAtACeremonyOutsideThePlan(t *testing.T) {
 		}
 		file, stale := l.propose(nil, addingClient("a", 1), l.reshare(2)), l.propose(nil, l.reshare(3))
 		try("must be done first", file, 2, 2)
-		try("no ceremony of the kind reshare", file, 1, 2)
+		try("does not permit a ceremony of kind reshare", file, 1, 2)
 		try("threshold is 2, not 3", stale, 1, 2)
 		op, reviewed := l.approve(theLatecomer, stale) // a later review would find it invalid
 		l.carryOut(file)
@@ -86,14 +86,14 @@ func TestTheGateRefusesWhatOneNodeMakesUp(t *testing.T) {
 		must(t, err)
 		c = l.openAsStep(p, 2, 3)
 		for want, change := range map[string]func(*fsm.CeremonyRequest){
-			"no majority":     func(o *fsm.CeremonyRequest) { o.Expires-- },
-			"made it expire":  func(o *fsm.CeremonyRequest) { o.Expires += 2 * 3600_000 },
-			"field Cites":     func(o *fsm.CeremonyRequest) { o.Cites = &fsm.Cite{} },
-			"reason":          func(o *fsm.CeremonyRequest) { o.Reason = api.OutageAccepted + " " + o.Reason },
-			"not in force":    func(o *fsm.CeremonyRequest) { o.Source.Epoch-- },
-			"step 3]":         func(o *fsm.CeremonyRequest) { o.Reason = strings.Replace(o.Reason, "2]", "3]", 1) },
-			"not the plan's":  func(o *fsm.CeremonyRequest) { o.Opener.Fingerprint[0]++ },
-			"not the one for": func(o *fsm.CeremonyRequest) { o.Source.KCV[0]++; o.Plan.KCV[0]++ },
+			"did not confirm":              func(o *fsm.CeremonyRequest) { o.Expires-- },
+			"made it expire":               func(o *fsm.CeremonyRequest) { o.Expires += 2 * 3600_000 },
+			"field Cites":                  func(o *fsm.CeremonyRequest) { o.Cites = &fsm.Cite{} },
+			"reason":                       func(o *fsm.CeremonyRequest) { o.Reason = api.OutageAccepted + " " + o.Reason },
+			"is not current":               func(o *fsm.CeremonyRequest) { o.Source.Epoch-- },
+			"step 3]":                      func(o *fsm.CeremonyRequest) { o.Reason = strings.Replace(o.Reason, "2]", "3]", 1) },
+			"the plan has a different key": func(o *fsm.CeremonyRequest) { o.Opener.Fingerprint[0]++ },
+			"wrong DKEK":                   func(o *fsm.CeremonyRequest) { o.Source.KCV[0]++; o.Plan.KCV[0]++ },
 		} {
 			l.refused(op.Admit(l.ctx, p, l.altered(c, change)), want)
 		}
@@ -102,7 +102,7 @@ func TestTheGateRefusesWhatOneNodeMakesUp(t *testing.T) {
 		l.refused(op.Admit(l.ctx, p, withoutAuthor), "has not approved")
 		must(t, op.Admit(l.ctx, p, c))
 		l.deny(c)
-		l.refused(op.Admit(l.ctx, p, c), "no longer waits")
+		l.refused(op.Admit(l.ctx, p, c), "no longer waiting")
 	})
 }
 
@@ -153,8 +153,8 @@ func TestTheGateKeepsToThePlannedMembersAndDevices(t *testing.T) {
 		}
 		must(t, check(l.Members[0].Name, plandoc.Member{Leaves: true}))
 		l.refused(check(l.Members[0].Name, plandoc.Member{Leaves: true, Stolen: true}), "the plan removes")
-		l.refused(check(spare.Name, plandoc.Member{DeviceSerial: "other"}), "another device")
-		l.refused(check(spare.Name, plandoc.Member{DeviceKind: "pcsc"}), "another device")
+		l.refused(check(spare.Name, plandoc.Member{DeviceSerial: "other"}), "different device")
+		l.refused(check(spare.Name, plandoc.Member{DeviceKind: "pcsc"}), "different device")
 	})
 }
 

@@ -111,7 +111,7 @@ func TestAnotherDeviceOvertakesAPlan(t *testing.T) {
 		r.beginAlone(p)
 		clustertest.BlankDevice(r.Cluster, spare)
 		virtualtime.Sleep(15 * time.Second)
-		r.wantInfeasible(p, "another device", "remove provision reshare backup")
+		r.wantInfeasible(p, "different device", "remove provision reshare backup")
 	})
 }
 
@@ -122,6 +122,6 @@ func TestAFurtherDeviceOvertakesAPlan(t *testing.T) {
 		p := r.wantPlan(theftWithoutSpare)
 		must(t, r.as(0).ApprovePlan(t.Context(), p))
 		r.provision(other)
-		r.wantInfeasible(p, "does not refill", "remove reshare deal rewrap refill refill refill drop backup")
+		r.wantInfeasible(p, "does not reprovision", "remove reshare deal rewrap refill refill refill drop backup")
 	})
 }

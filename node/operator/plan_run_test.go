@@ -271,18 +271,18 @@ func TestAPlanMustFitThePins(t *testing.T) {
 		}
 		stranger := api.Endpoint{Name: "x", ID: strings.Repeat("a", 32), Fingerprint: strings.Repeat("a", 64)}
 		for want, change := range map[string]func(*doc){
-			"not yours":          func(d *doc) { d.Cluster = stranger.ID },
-			"restored":           func(d *doc) { d.Incarnation++ },
-			"the operators":      func(d *doc) { d.Operators.Approvals-- },
-			"expired":            shift(-25 * time.Hour),
-			"future":             shift(2 * time.Hour),
-			"the plan lacks":     func(d *doc) { d.Members = d.Members[1:] },
-			"cluster file lacks": func(d *doc) { d.Members = append(d.Members, plandoc.Member{Endpoint: stranger}) },
-			"the name x":         func(d *doc) { d.Members[0].Name = "x" },
+			"not for the cluster":      func(d *doc) { d.Cluster = stranger.ID },
+			"restored":                 func(d *doc) { d.Incarnation++ },
+			"different operators":      func(d *doc) { d.Operators.Approvals-- },
+			"expired":                  shift(-25 * time.Hour),
+			"future":                   shift(2 * time.Hour),
+			"is not in the plan":       func(d *doc) { d.Members = d.Members[1:] },
+			"not in your cluster file": func(d *doc) { d.Members = append(d.Members, plandoc.Member{Endpoint: stranger}) },
+			"is named x":               func(d *doc) { d.Members[0].Name = "x" },
 		} {
 			l.refused(op.ApprovePlan(l.ctx, read(theAuthor, change)), want)
 		}
-		l.refused(op.ApprovePlan(l.ctx, read(theLatecomer, shift(0))), "signature of its author")
+		l.refused(op.ApprovePlan(l.ctx, read(theLatecomer, shift(0))), "not signed by its author")
 		l.refused(op.FollowPlan(l.ctx, read(theAuthor, shift(0)), operator.PlanOptions{}), "not approved")
 		shown := fmt.Sprint(read(theAuthor, func(d *doc) {
 			d.Cluster, d.Members = "", append(d.Members, plandoc.Member{Endpoint: stranger, Joins: true})

@@ -254,7 +254,7 @@ func TestSetupChecksTheOwnEscrowFile(t *testing.T) {
 		invented, err := file.Encode()
 		must(t, err)
 		must(t, os.WriteFile(path, invented, 0o600))
-		wantText(t, s.run(t.Context(), bob, s.setup, nil), "is not of the sharing")
+		wantText(t, s.run(t.Context(), bob, s.setup, nil), "does not match the escrow")
 		must(t, os.WriteFile(path, good, 0o600))
 		must(t, s.run(t.Context(), bob, s.setup, nil))
 	})
@@ -302,12 +302,12 @@ func TestSetupChecksBeforeItChangesAnything(t *testing.T) {
 	t.Parallel()
 	for want, spoil := range map[string]func(*site){
 		"node node-1: cannot reach a node at":       func(s *site) { s.nodes[2].Crash() },
-		"run nodectl node setup there again":        func(s *site) { s.nodes[2].Restart() },
+		"run nodectl node setup on its host again":  func(s *site) { s.nodes[2].Restart() },
 		"different operators or required approvals": func(s *site) { s.prepare(s.nodes[0], 1) },
 		"file you did not pass":                     func(s *site) { s.setup.People = s.setup.People[:1] },
 		"same name, address or device":              func(s *site) { s.setup.Nodes[1] = s.setup.Nodes[0] },
 		"the threshold must be from 2 to 3":         func(s *site) { s.setup.Threshold = 1 },
-		"is given twice": func(s *site) {
+		"is specified twice": func(s *site) {
 			s.setup.Escrow[1].Recipient = s.setup.Escrow[0].Recipient
 		},
 		"the clocks of node-3 and": nil,

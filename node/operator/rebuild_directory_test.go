@@ -57,7 +57,7 @@ func TestARebuildFromDirectoriesKeepsItsFiles(t *testing.T) {
 		older := operator.EscrowFile{Name: t.TempDir(), Identities: s.people[1].keys}
 		must(t, os.WriteFile(filepath.Join(older.Name, "bob"), s.escrows["bob"], 0o600))
 		s.Eventually("Bob's older file is refused", func() bool {
-			return strings.Contains(fmt.Sprint(enter(1, older)), "of another escrow of this DKEK")
+			return strings.Contains(fmt.Sprint(enter(1, older)), "a different escrow of this DKEK")
 		})
 		must(t, enter(1, own(1)))
 		operators.Wait()

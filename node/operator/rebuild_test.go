@@ -390,7 +390,7 @@ func TestARebuildDoesNotEndWithOtherKeys(t *testing.T) {
 				rest, err := keybackup.Open(file, keybackup.Options{})
 				must(t, err)
 				rest.Import(t.Context(), keybackup.Through(s.as(0).Client())) // fails for root
-				wantText(t, s.askBobToResume(func(*api.GovernRequest) {}), "another name, state, usage or list")
+				wantText(t, s.askBobToResume(func(*api.GovernRequest) {}), "key's name, state, usage or list")
 			})
 		})
 	}
@@ -413,7 +413,7 @@ func TestARebuildSignsNoOtherTerms(t *testing.T) {
 			}), want)
 		}
 		s.rebuild(s.until(keysStep))
-		wantText(t, s.askBobToResume(func(q *api.GovernRequest) { q.Approvals = 1 }), "other operators or approvals")
+		wantText(t, s.askBobToResume(func(q *api.GovernRequest) { q.Approvals = 1 }), "changes the operators or the number of approvals")
 		wantText(t, s.askBobToResume(func(q *api.GovernRequest) { q.Policy.Copies = 1 }), "another policy")
 
 		// Without his copy of the backup, Bob neither follows this plan nor approves another.
@@ -454,7 +454,7 @@ func TestARebuildDoesNotEndWithoutARule(t *testing.T) {
 		must(t, err)
 		_, err = bob.Approve(t.Context(), review)
 		must(t, err)
-		wantText(t, s.once(t.Context(), s.people[0]), "key root has another rule")
+		wantText(t, s.once(t.Context(), s.people[0]), "rule of key root differs")
 	})
 }
 
@@ -487,7 +487,7 @@ func TestARebuildTakesNoDKEKIntoAClusterThatUsesKeys(t *testing.T) {
 		must(t, err)
 		ctx, cancel := context.WithTimeout(ctx, time.Minute)
 		defer cancel()
-		wantText(t, alice.FollowPlan(ctx, p, operator.PlanOptions{}), "would use keys before they have their rules")
+		wantText(t, alice.FollowPlan(ctx, p, operator.PlanOptions{}), "not in rebuild mode")
 		wantText(t, s.once(ctx, s.people[0]), "was not rebuilt from a backup")
 	})
 }

@@ -58,8 +58,8 @@ func TestARebuildFromAHostsSnapshot(t *testing.T) {
 		wantText(t, err, "cannot confirm the escrow keys")
 
 		p := s.reviewAs(0)
-		wantText(t, errors.New(p.Headline), "you accept an UNSIGNED backup")
-		wantWarningLine(t, p, "omitted or replaced rules")
+		wantText(t, errors.New(p.Headline), "you are accepting an UNSIGNED backup")
+		wantWarningLine(t, p, "removed or replaced approval rules")
 		wantWarningLine(t, p, "none of these keys had an approval rule: app/data@1, app/data@2, app/data@3, app/own@1")
 		wantWarningLine(t, p, fmt.Sprintf("root@1 (SHA-256 %v)", fsm.FingerprintOf(root.Versions[0].Public)))
 		s.rebuild(s.once)

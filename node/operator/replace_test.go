@@ -416,7 +416,7 @@ func TestAReplacementShowsTheDKEKToNoFurtherHost(t *testing.T) {
 		}
 		r.beginAlone(p)
 		toSoftware()
-		r.wantInfeasible(p, "another kind of device", "remove provision reshare backup")
+		r.wantInfeasible(p, "different kind of device", "remove provision reshare backup")
 	})
 }
 

@@ -32,7 +32,7 @@ func TestChangePages(t *testing.T) {
 	r.at("dave").run("nodectl person new dave --no-passphrase")
 	said := r.follow("--rekey")
 	sharing := regexp.MustCompile(`(?m)^sharing +(\S+)`).FindStringSubmatch(r.follow("dkek check"))[1]
-	r.says(said, "sharing "+sharing, "still open old backups", "take the new backup off site")
+	r.says(said, "sharing "+sharing, "can still decrypt all existing keys from old backups", "take the new backup off site")
 	r.follow("--retire")
 	r.says(r.at("alice").run("nodectl cluster change --rekey alice.person bob.person dave.person"), "already done")
 	r.page.end()
@@ -79,7 +79,7 @@ func (r *repair) changeWithFiles(plan, files string) {
 	}
 	const enter = "nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with "
 	r.refused("a", enter+"alice,bob,carol", "3 people are named")
-	r.refused("c", enter+"alice,bob", "wants no share files at this node")
+	r.refused("c", enter+"alice,bob", "expects no share files on this node")
 	if said := r.paste(files); strings.Count(said, "KCV  "+r.kcv+"\n") != 2 {
 		r.t.Errorf("not both people see the KCV %s:\n%s", r.kcv, said)
 	}

@@ -94,7 +94,7 @@ func TestPlanCommands(t *testing.T) {
 	p.start(append(apply, "--dry-run")...)(0, "app/main")
 	p.start("plan", "list", "--all", "-o", "json")(0, `"plans": []`)
 	p.start("plan", "show", "abcd")(1, "there is no plan")
-	p.start("plan", "show", p.Path("app.yaml"))(2, "this is not a plan")
+	p.start("plan", "show", p.Path("app.yaml"))(2, "invalid plan file")
 
 	author := p.start(apply...)
 	id := p.awaitPlan()
@@ -130,7 +130,7 @@ func TestOneCommandApprovesPlansAndCeremonies(t *testing.T) {
 	author := p.start(p.applyCommand("app", "", "--plan-out", p.Path("app.plan"))...)
 	id, input := p.awaitPlan(), p.Path("app.yaml")
 	p.start("approve", "abcdef01")(1, "there is no ceremony or plan")
-	p.start("approve", input)(2, "this is not a plan")
+	p.start("approve", input)(2, "invalid plan file")
 	p.start("approve", id[:8])(2, "add client app")
 	p.start("approve", id[:32], "--yes")(2, "requires the full ID")
 	p.start("approve", id, "--yes", "--file", input)(2, "--file can only be used")

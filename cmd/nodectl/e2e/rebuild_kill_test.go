@@ -44,7 +44,7 @@ nodectl key certificate show ca > before.crt; nodectl export --out before.yaml`)
 	r.await(func() bool { return strings.Contains(r.hers.output, "dealing, 0 of 2") })
 	r.says(r.hers.output, "the former cluster is still running")
 	r.killAliceAnd("f", func() {})
-	r.hers.await(regexp.MustCompile(`(?s)is tried again.*dealing, 0 of 2`)) // the restart has ended the first ceremony
+	r.hers.await(regexp.MustCompile(`(?s)is being retried.*dealing, 0 of 2`)) // the restart has ended the first ceremony
 	r.enterFiles("alice", "bob")
 	// The import of ca is committed but not acknowledged, so Alice's command has set nothing else of that key.
 	r.await(sink.holds.Load)

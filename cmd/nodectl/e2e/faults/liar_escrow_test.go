@@ -50,7 +50,7 @@ func wrongPart(p *proctest.Cluster, liar, writer *proctest.Node) {
 		p.Nodectl(nil, "dkek", "escrow", "--threshold", "2", "--person", "alice="+alice+"@"+writer.Name, "--person", "bob="+bob+"@"+writer.Name)
 		p.Nodectl(writer, "dkek", "escrow", folder)
 		code, _, said := p.Try(nil, "dkek", "check", folder+"/alice.escrow", "--identity", key)
-		if bad := strings.Contains(said, "node "+id.String()+" dealt alice a bad share: does not match its commitment"); bad != (lie != "") ||
+		if bad := strings.Contains(said, "node "+id.String()+" generated an invalid share for alice: does not match its commitment"); bad != (lie != "") ||
 			bad != (code == 1) {
 			p.T.Errorf("%q by %s, %v: exit %d, %s", lie, liar.Name, id, code, said)
 		}

@@ -50,9 +50,9 @@ func TestDiff(t *testing.T) {
 		{"keys: {k: {type: aes-256, copies: 1, labels: {}}}\nrules: {k: {approvals: 1, approvers: [carol]}}", "[]"},
 		{"clients: {" + app + ", limits: {k: none}}}", "[change client app]"},
 		{"keys: {k: {type: aes-256, rotate-every: 200d}}", "[change key k]"},
-		{"keys: {k: {type: aes-256, rotate-every: 90d}}", "[change key k a rotation of key k falls due at once]"},
+		{"keys: {k: {type: aes-256, rotate-every: 90d}}", "[change key k key k becomes due for rotation immediately]"},
 		{"policy: {copies: 2}\nkeys: {k: {type: aes-256, copies: 1}}", "[change the policy change key k]"},
-		{"clients: {" + app + "}}\nrules: {k: none} # prune", "[remove client carol remove the rule of key k]"},
+		{"clients: {" + app + "}}\nrules: {k: none} # prune", "[remove client carol remove the approval rule of key k]"},
 
 		{"policy: {approvals: 3}", "line 1: policy.approvals: must be at most 2"},
 		{"policy: {copies: 4}", "line 1: policy.copies: must be at most 3"},
@@ -85,7 +85,7 @@ func TestDiff(t *testing.T) {
 		{"clients: {" + app + "}}\nrules: {k: none} # ended # prune", "line 2: rules.k: this change requires"},
 		{"rules: {n: {approvals: 1, approvers: [bob, carol]}} # ended", "line 1: rules.n.approvers: client carol has expired"},
 		{"clients: {carol: {public: carol, role: approver, ends: never}}\nrules: {k: none} # ended",
-			"[change client carol remove the rule of key k]"},
+			"[change client carol remove the approval rule of key k]"},
 	} {
 		f, err := Parse([]byte(row[0]+"\nversion: 1"), func(name string) ([]byte, error) {
 			return keyOfPerson(name).Public, nil

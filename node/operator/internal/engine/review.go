@@ -28,9 +28,9 @@ func (e *Engine) ReadPlan(ctx context.Context, content []byte) (*ReviewedPlan, e
 	const rejectUnknownFields = true
 	var posted api.PostedPlan
 	if len(content) > 2*api.MaxPlan {
-		return nil, session.Invalidf("this is not a plan: it has more than %d bytes", 2*api.MaxPlan)
+		return nil, session.Invalidf("invalid plan file: larger than %d bytes", 2*api.MaxPlan)
 	} else if err := textfile.JSON(content, &posted, rejectUnknownFields); err != nil {
-		return nil, session.Invalidf("this is not a plan: %w", err)
+		return nil, session.Invalidf("invalid plan file: %w", err)
 	}
 	own, err := e.RefreshPinsAndIdentify(ctx)
 	if err != nil {
@@ -93,8 +93,8 @@ func (e *Engine) reviewPlan(p *ReviewedPlan, own string, reports []api.PlanRepor
 	p.Refusal = gate.CheckPlan(e.Session, p.Plan, p.infeasibleErr)
 	switch {
 	case author.Name == "" || (authorReport.Signature == nil && !p.drafted): // the caller's own draft is not signed yet
-		p.Refusal = hints.Wrap("its author must be an operator, and give the command again",
-			errors.New("the plan does not have the signature of its author"))
+		p.Refusal = hints.Wrap("ask the plan's author, who must be an operator, to run their command again",
+			errors.New("the plan is not signed by its author"))
 	case cancel.Signature != nil && confirmedDone < len(p.Steps):
 		p.State, p.Refusal = api.PlanCancelled, cancellationErr(cancel)
 	case p.Done >= len(p.Steps):

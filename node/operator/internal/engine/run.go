@@ -98,8 +98,8 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	defer e.ShowIdle()
 	r.reportProgress("")
 	if received := r.post(ctx); received == 0 {
-		e.Notef("no node has taken the plan, as those up to 0.3.0 cannot: " +
-			"upgrade a node, or the other approvers need it as a file, which the author writes with --plan-out FILE")
+		e.Notef("no node has stored the plan (nodes up to 0.3.0 cannot): upgrade a node, " +
+			"or have the author write the plan with --plan-out FILE and send the file to the other approvers")
 	}
 
 	// Post the progress periodically. The responses contain the other people's reports, including cancellations.
@@ -349,7 +349,7 @@ func (r *Run) hasSigned(c api.Ceremony) bool { return wire.IsApprovedBy(c, r.own
 
 // withResumeHint adds a hint to repeat the command, unless err already has a hint.
 func withResumeHint(err error) error {
-	return hints.Wrap(cmp.Or(session.Hint(err), "give the same command again: it goes on with this step"), err)
+	return hints.Wrap(cmp.Or(session.Hint(err), "run the same command again to resume at this step"), err)
 }
 
 // announce shows a ceremony that is about to be signed. It does nothing for the author, who saw it when it was opened.

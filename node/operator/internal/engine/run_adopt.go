@@ -39,7 +39,8 @@ func (e *Engine) isAdopted(ctx context.Context, o plan.CardObject) (bool, error)
 	first := wire.FindFirst(key.Versions, func(v api.KeyVersion) bool { return v.Number == 1 })
 	publicKeyMatches := hsm.KeyType(o.Type).Symmetric() || fsm.FingerprintOf(first.Public).String() == o.Fingerprint
 	if !publicKeyMatches || key.Type != o.Type || first.Imported == "" {
-		return false, hints.Wrap(adoptionHint, fmt.Errorf("key %s is not the one from slot %d", o.Name, o.Slot))
+		return false, hints.Wrap(adoptionHint,
+			fmt.Errorf("the cluster already has a key %s, which is not the key in slot %d of the card", o.Name, o.Slot))
 	}
 	// If the object has a certificate, that must be stored too, unless the key version has since been destroyed.
 	return !o.Certificate || first.Certificate != nil || first.Gone(), nil

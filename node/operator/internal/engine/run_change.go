@@ -257,7 +257,7 @@ func (c *ruleRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	case err != nil || rule.Equal(describe.RuleFromWire(c.After)): // a match leaves nothing to do
 		return none, err
 	case !rule.Equal(describe.RuleFromWire(c.Before)):
-		return none, step.ConflictError("the rule of key " + c.Key)
+		return none, step.ConflictError("the approval rule of key " + c.Key)
 	}
 	q := api.KeyRuleRequest{
 		CeremonyTerms: step.CeremonyTerms(), Key: c.Key, Approvals: c.After.Approvals,

@@ -74,7 +74,7 @@ func (s *escrowRunner) done(ctx context.Context, v *memberView, step *plan.Step)
 		path, _, file := localfile.FindEscrowFile(v.options.Folder, req, p.Name)
 		if file != nil && causes.EscrowSharingHash(c) != file.SharingHash().String() {
 			return false, hints.Wrap("do not rely on this escrow: tell the other operators",
-				fmt.Errorf("%s is not of the sharing that the cluster has recorded", path))
+				fmt.Errorf("%s does not match the escrow that the cluster has recorded, and may be forged", path))
 		}
 	}
 	return true, nil
@@ -165,7 +165,8 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyReq
 		}
 		content = response.File
 	}
-	advice := fmt.Sprintf("%s takes it, and runs nodectl dkek check %s --identity %[1]s.key", name, filepath.Base(path))
+	advice := fmt.Sprintf("give it to %s, who should run nodectl dkek check %s --identity %[1]s.key",
+		name, filepath.Base(path))
 	if own && r.options.EscrowKeys != nil {
 		if err := r.checkOwnEscrow(ctx, req, name); err != nil {
 			return err
@@ -179,7 +180,7 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyReq
 		r.Infof("wrote %s: %s", path, advice)
 		// FindEscrowFile chooses a longer file name if the usual one is taken.
 		if usual := name + ".escrow"; filepath.Base(path) != usual {
-			r.Notef("%s is not of this escrow, and was left as it is", usual)
+			r.Notef("the existing file %s does not belong to this escrow, and was left unchanged", usual)
 		}
 	}
 	return err
@@ -202,7 +203,7 @@ func (r *Run) checkOwnRecipient(ctx context.Context) error {
 			if keys, err := r.options.EscrowKeys(ctx); err != nil {
 				return err
 			} else if !slices.ContainsFunc(keys, matches) {
-				return hints.Wrap("if you have that key, give it with --identity; otherwise run nodectl plan cancel",
+				return hints.Wrap("if you have that key, pass it with --identity; otherwise run nodectl plan cancel",
 					fmt.Errorf("the plan encrypts the share of %s to %s, which is not your escrow key",
 						self, p.Recipient))
 			}
@@ -216,7 +217,7 @@ func (r *Run) checkOwnRecipient(ctx context.Context) error {
 func (r *Run) checkOwnEscrow(ctx context.Context, req *fsm.CeremonyRequest, name string) (err error) {
 	path, content, file := localfile.FindEscrowFile(r.options.Folder, req, name)
 	if _, hasShare := req.Escrow.Person(name); hasShare && file == nil {
-		r.Notef("%s has your escrow file: get it, and check it with nodectl dkek check", r.plan.Author)
+		r.Notef("get your escrow file from %s, and verify it with nodectl dkek check", r.plan.Author)
 	} else if hasShare && r.options.EscrowKeys != nil {
 		_, err = localfile.EscrowFile{Name: path, Content: content, Identities: r.options.EscrowKeys}.Verify(ctx)
 	}
@@ -241,7 +242,8 @@ func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 				return err
 			}
 			r.promptedCeremony = c.ID
-			r.Infof("the nodes wait for the files of the DKEK %s; leave this command running", source.KCV)
+			r.Infof("the nodes are waiting for the escrow or share files of the DKEK %s; leave this command running",
+				source.KCV)
 			if sent && !slices.ContainsFunc(source.People, isNotOperator) {
 				continue // every other owner is an operator, whose own program prints the commands if necessary
 			}
@@ -251,7 +253,8 @@ func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 				r.Infof("%s", line)
 			}
 			if source.Sharing != "" {
-				r.Infof("use the files with sharing %.16s: --escrow DIRECTORY picks the right one", source.Sharing)
+				r.Infof("use the escrow files for which nodectl dkek check shows sharing %.16s; "+
+					"--escrow DIRECTORY selects the right file automatically", source.Sharing)
 			}
 		}
 	}

@@ -52,21 +52,21 @@ func (p *ReviewedPlan) checkOwnBackup() error {
 	if p.Backup != nil || plan.FindTerms[*plan.Import](p.Steps) == nil {
 		return nil
 	}
-	return hints.Wrap("give the same nodectl cluster setup --from as its author",
+	return hints.Wrap("run the same nodectl cluster setup --from command as the plan's author",
 		errors.New("this plan is a rebuild, which each operator must compare with their own copy of the backup"))
 }
 
 // howToApprove returns the instruction for the plan's other approvers, for use in a progress message.
 func (p *ReviewedPlan) howToApprove() string {
 	if p.Backup != nil {
-		return "give the same command"
+		return "run the same command"
 	}
 	return fmt.Sprintf("run nodectl plan approve %.16s", p.ID)
 }
 
 // AnyMemberResponds reports whether any pinned member responds to the caller, even with an API error.
 func (e *Engine) AnyMemberResponds(ctx context.Context) bool {
-	defer e.StartProgress("asking the former members")()
+	defer e.StartProgress("checking whether the old cluster still responds")()
 	return slices.Contains(queryMembers(ctx, e.Trust.Members(), func(ctx context.Context) (bool, error) {
 		_, err := e.Client.WhoAmI(ctx)
 		return err == nil || errors.As(err, new(*api.Error)), nil
@@ -133,8 +133,8 @@ func (s *importRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	report, err := file.Import(ctx, r.importRouter(st))
 	r.showImportReport(report)
 	if err != nil && !retry.IsTransient(err) && ctx.Err() == nil {
-		err = hints.Wrap("correct that, and give the same command again; "+
-			"to leave a key out, all operators add --without-key NAME or NAME@VERSION", err)
+		err = hints.Wrap("fix the problem and run the same command again; "+
+			"to skip a key, all operators must add --without-key NAME or NAME@VERSION", err)
 	}
 	return none, err
 }

@@ -95,8 +95,8 @@ func (s *dealRunner) checkRefills(st api.Status) error {
 		return nil
 	}
 	return session.NewBlocked(session.GuardDevices,
-		"do what that says, and give the same command again; nodectl dkek rekey begins regardless",
-		errors.New("the DKEK is not replaced yet, because the rekey would stop half way: "+
+		"fix the devices and run the same command again, or run nodectl dkek rekey to start anyway",
+		errors.New("the rekey was not started, because it would stop half way: "+
 			strings.Join(blockers, "; ")))
 }
 
@@ -157,7 +157,7 @@ func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	before := r.newestBackup(s.RekeyTerms)
 	if localfile.IsAbsent(before) {
 		return none, session.NewBlocked(session.GuardBackup,
-			"copy the backup from before the rekey there; if it is lost, see docs/tasks/rekey.md",
+			"copy the backup from before the rekey to that path; if it is lost, see docs/tasks/rekey.md",
 			fmt.Errorf("%s does not exist", before))
 	}
 	state, err := r.verbsFor(step).RetireDKEK(ctx, verbs.Retire{
@@ -172,7 +172,7 @@ func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	// the plan, and the plan's approvers will never sign it.
 	if c.State == api.CeremonyOpen && step.Plan.StepForReason(c.Reason) != step {
 		return none, session.NewBlocked(session.GuardOrder,
-			"end it (nodectl ceremony deny "+c.ID+"), and give the same command again",
+			"run nodectl ceremony deny "+c.ID+", then run this command again",
 			errors.New("another ceremony that retires the former DKEK is open"))
 	}
 	return c, nil

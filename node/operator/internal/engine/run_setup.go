@@ -47,7 +47,7 @@ func (s *initRunner) done(ctx context.Context, v *memberView, step *plan.Step) (
 }
 
 func (s *initRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
-	request, err := r.enterRequest(step, "give the same command")
+	request, err := r.enterRequest(step, "run the same command")
 	if err != nil {
 		return api.Ceremony{}, err
 	}
@@ -88,7 +88,7 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 	if _, err := unsaved.RefreshOperators(ctx); session.IsQueryFailure(ctx, err) {
 		return err
 	} else if current, err := e.Client.OperatorList(ctx); err != nil || current.Digest != file.Operators.Digest {
-		return cmp.Or(err, errors.New("the node is in a cluster with other operators: "+
+		return cmp.Or(err, errors.New("the node already belongs to a cluster with different operators: "+
 			"get the cluster file from one of its operators"))
 	}
 	if err := e.writeNewClusterFile(e.Trust.Path, &file); err != nil {
@@ -118,10 +118,10 @@ func (e *Engine) writeNewClusterFile(path string, file *client.ClusterFile) erro
 		if err := existing.Write(former); err != nil {
 			return err
 		}
-		e.Infof("the file of the former cluster is kept as %s", former)
+		e.Infof("saved the old cluster file as %s", former)
 		return file.Write(path)
 	} else if existing.Cluster.ID != file.Cluster.ID {
-		return fmt.Errorf("%s belongs to another cluster, and is not overwritten", path)
+		return fmt.Errorf("%s belongs to another cluster, and will not be overwritten", path)
 	}
 	return nil
 }
@@ -183,10 +183,10 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	defer node.Close()
 
 	// An earlier attempt may already have delivered a token.
-	catchingUpErr := plan.WaitingError("waiting until " + m.Name + " has caught up, and votes")
+	catchingUpErr := plan.WaitingError("waiting for node " + m.Name + " to catch up and become a voter")
 	switch state, err := node.SetupCheck(ctx, api.SetupCheckRequest{}); {
 	case state.Member && state.Cluster != r.Trust.File.Cluster.ID:
-		return none, fmt.Errorf("%s is in another cluster", m.Name)
+		return none, fmt.Errorf("node %s already belongs to another cluster", m.Name)
 	case state.Member, retry.IsTransient(err) && errors.As(err, new(*api.Error)): // the node has joined, or is busy
 		return none, catchingUpErr
 	case err != nil:
@@ -223,13 +223,13 @@ func explainSetupErr(m api.Endpoint, err error) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, &api.Error{Code: api.CodeWrongState}):
-		return fmt.Errorf("node %s does not know you as an operator, or was restarted: "+
-			"run nodectl node setup there again; if it has --cluster, give it a new copy of your cluster file; "+
-			"for an embedded node, the command is nodectl node prepare", m.Name)
+		return fmt.Errorf("node %s does not recognise you as an operator, or was restarted: "+
+			"run nodectl node setup on its host again (nodectl node prepare for an embedded node); "+
+			"if you use --cluster there, pass a current copy of your cluster file", m.Name)
 	case errors.Is(err, &api.Error{Code: api.CodeForbidden}):
-		return fmt.Errorf("node %s is in a cluster of which you are no operator", m.Name)
+		return fmt.Errorf("node %s already belongs to a cluster in which you are not an operator", m.Name)
 	}
-	return hints.Wrap("check that the node runs, and that this machine reaches "+m.Address,
+	return hints.Wrap("check that the node is running, and that this machine can reach "+m.Address,
 		fmt.Errorf("node %s: %w", m.Name, err))
 }
 

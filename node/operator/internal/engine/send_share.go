@@ -31,7 +31,7 @@ func (r *Run) sendShareIfRequested(ctx context.Context, step *plan.Step, ceremon
 		r.Infof("sent your share to %s", node)
 		return true, nil
 	case errors.Is(err, &api.Error{Code: api.CodeExists}):
-		r.Infof("%s already has a share", node)
+		r.Infof("node %s has already received a share", node)
 		return true, nil
 	case retry.IsTransient(err) || ctx.Err() != nil || errors.Is(err, gate.ErrPlanDiffers):
 		return false, err
@@ -53,7 +53,7 @@ func (r *Run) sendShare(ctx context.Context, step *plan.Step, ceremony string) (
 	if i < 0 {
 		return "", fmt.Errorf("the plan does not use the share of %s", file.PersonName)
 	} else if len(source.At) != len(source.People) {
-		return "", errors.New("the plan has several files entered at one node")
+		return "", errors.New("the plan requires several escrow files to be entered together on one node")
 	}
 	member, _ := step.Plan.Member(source.At[i].Node)
 	ctx = client.WithMember(ctx, member.Endpoint)

@@ -150,7 +150,7 @@ func (g *Gate) checkPendingAndSource(ctx context.Context, step *plan.Step, req *
 		return err
 	}
 	if !isCurrent {
-		return fmt.Errorf("it uses the shares of epoch %d, which are not in force", req.Source.Epoch)
+		return fmt.Errorf("the ceremony uses a set of DKEK shares (epoch %d) that is not current", req.Source.Epoch)
 	}
 	if step.AfterNewDKEK {
 		// An earlier step has introduced a new DKEK. If that DKEK was generated, the plan cannot state
@@ -190,7 +190,7 @@ func (g *Gate) awaitCeremonyInLog(ctx context.Context, c api.Ceremony) error {
 		return open, err
 	})
 	if err == nil && !found {
-		return errors.New("no majority of the members has this ceremony")
+		return errors.New("a majority of the members did not confirm that this ceremony exists")
 	}
 	return err
 }

@@ -45,7 +45,7 @@ var ErrPlanDiffers = errors.New("the ceremony differs from the plan, and was not
 var (
 	// ErrApprovalsClosed means that a ceremony needs no more approvals, typically because other
 	// approvers have already supplied enough.
-	ErrApprovalsClosed = errors.New("the ceremony no longer waits for approvals")
+	ErrApprovalsClosed = errors.New("the ceremony is no longer waiting for approvals")
 
 	// errAuthorNotApproved means that the caller should retry once the plan's author has signed.
 	errAuthorNotApproved = plan.WaitingError("the author of the plan has not approved the ceremony")
@@ -175,7 +175,8 @@ func (g *Gate) checkAgainstPlan(c api.Ceremony, expected *plan.Step) (*plan.Step
 	// starts with "[plan ID step N]".
 	step := g.Plan.StepForReason(req.Reason)
 	if step == nil || (expected != nil && step != expected) {
-		return nil, nil, g.planDiffersError(c, fmt.Errorf("its reason is %.100q", req.Reason))
+		return nil, nil, g.planDiffersError(c,
+			fmt.Errorf("its reason is %.100q, which does not identify the expected step", req.Reason))
 	}
 	fieldsErr := CheckCommonFields(step, req, g.Session.ClockSkew)
 	participantsErr := CheckParticipants(step, req)
@@ -191,8 +192,8 @@ func (g *Gate) checkAgainstPlan(c api.Ceremony, expected *plan.Step) (*plan.Step
 // planDiffersError returns an error that wraps [ErrPlanDiffers], includes the text of err, and has
 // a hint that tells the approver what to do.
 func (g *Gate) planDiffersError(c api.Ceremony, err error) error {
-	return hints.Wrap(fmt.Sprintf("tell the other operators, and see nodectl ceremony show %.32s; "+
-		"to end the plan: nodectl plan cancel %.16s", api.OneLine(c.ID), g.Plan.ID),
+	return hints.Wrap(fmt.Sprintf("tell the other operators, and run nodectl ceremony show %.32s; "+
+		"to cancel the plan, run nodectl plan cancel %.16s", api.OneLine(c.ID), g.Plan.ID),
 		fmt.Errorf("%w: %v", ErrPlanDiffers, err))
 }
 
@@ -204,7 +205,7 @@ func (g *Gate) recordIntentToSign(ctx context.Context, step *plan.Step, c api.Ce
 	next := journal.SignedStep{Ceremony: c.ID, Hash: fsm.HashCeremonyRequest(c.Open).String()}
 	return g.Env.RecordSignedStep(step, next, func(previous journal.SignedStep) error {
 		if previous != (journal.SignedStep{}) && previous != next {
-			prompt := fmt.Sprintf("%s is tried again as ceremony %s; you have already signed ceremony %s for it, "+
+			prompt := fmt.Sprintf("%s is being retried as ceremony %s; you have already signed ceremony %s for it, "+
 				"and that signature cannot be withdrawn", step, c.ID, previous.Ceremony)
 			return g.Session.AskToConfirm(ctx, session.TopicRepeatStep, prompt)
 		}
@@ -232,12 +233,12 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 
 	switch {
 	case doc.Cluster != "" && doc.Cluster != file.Cluster.ID: // a plan that creates the cluster has no ID
-		err = fmt.Errorf("the plan is for cluster %.32q, which is not yours", doc.Cluster)
+		err = fmt.Errorf("the plan is for cluster %.32q, not for the cluster in your cluster file", doc.Cluster)
 	case doc.Incarnation != s.Trust.Incarnation():
-		err = errors.New("the cluster was restored or recovered since the plan was made")
+		err = errors.New("the cluster was restored or recovered after the plan was created")
 	case !slices.ContainsFunc(p.OperatorSets, func(set fsm.OperatorSet) bool { return set.Ref() == pinnedSet }):
 		// p.OperatorSets has the initial operator set, and each set that a step of the plan installs.
-		err = errors.New("the operators or the policy are not those for which the plan was made")
+		err = errors.New("the plan was created for different operators or a different policy")
 	case !time.Now().Before(doc.Deadline):
 		err = fmt.Errorf("the plan expired at %s", words.Time(doc.Deadline))
 	case time.Until(doc.Created) > s.ClockSkew:
@@ -245,15 +246,16 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 	case infeasibleErr != nil:
 		err = infeasibleErr
 	case len(notInPlan) > 0:
-		return hints.Wrap("if that member was removed: nodectl cluster refresh; otherwise the author makes a new plan",
-			fmt.Errorf("your cluster file has a member that the plan lacks: %s", describe.Member(notInPlan[0])))
+		return hints.Wrap(
+			"if that member was removed, run nodectl cluster refresh; otherwise ask the author for a new plan",
+			fmt.Errorf("your cluster file lists a member that is not in the plan: %s", describe.Member(notInPlan[0])))
 	case len(notInFile) > 0:
-		err = fmt.Errorf("the plan has a member that your cluster file lacks: %s", describe.Member(notInFile[0]))
+		err = fmt.Errorf("the plan lists a member that is not in your cluster file: %s", describe.Member(notInFile[0]))
 	default:
 		err = checkMemberNames(p, s.Trust.Members())
 	}
 	if err != nil {
-		return hints.Wrap("its author gives the command again, which makes a new plan for what is left", err)
+		return hints.Wrap("the plan's author must run their command again to plan the remaining steps", err)
 	}
 	return nil
 }
@@ -263,7 +265,7 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 func checkMemberNames(p *plan.Plan, pinned []api.Endpoint) error {
 	for _, m := range pinned {
 		if planned, _ := p.Member(m.ID); planned.Name != m.Name {
-			return fmt.Errorf("the plan gives member %s the name %s", m.Name, planned.Name)
+			return fmt.Errorf("member %s of your cluster file is named %s in the plan", m.Name, planned.Name)
 		}
 	}
 	return nil

@@ -108,8 +108,9 @@ func (g *Gate) checkDualControl(ctx context.Context, terms *plan.Create) error {
 		return policy.DualControl != nil && *policy.DualControl, err
 	})
 	if err == nil && !enabled {
-		return hints.Wrap("if you began it so: nodectl operator policy --dual-control, and then this command again",
-			fmt.Errorf("%w: the cluster was begun without dual control", ErrPlanDiffers))
+		return hints.Wrap("if you created the cluster that way, run nodectl operator policy --dual-control, "+
+			"and then this command again",
+			fmt.Errorf("%w: the cluster was created without dual control", ErrPlanDiffers))
 	}
 	return err
 }
@@ -141,8 +142,8 @@ func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, rea
 		// During a rekey, NotRefilled names the members whose devices still have the former DKEK.
 		if rekey := status.DKEK.Rekey; rekey != nil && slices.Contains(rekey.NotRefilled, device.Name) {
 			// NewBlocked labels the error with the safeguard that refused, and adds a hint for the approver.
-			return session.NewBlocked(session.GuardOrder, "nodectl dkek rekey refills it",
-				fmt.Errorf("the device of %s has the former DKEK", device.Name))
+			return session.NewBlocked(session.GuardOrder, "run nodectl dkek rekey to reprovision the device",
+				fmt.Errorf("the device of %s still has the former DKEK, because a rekey is unfinished", device.Name))
 		}
 		return verify.NoLostDeviceGetsDKEK(status, reason, func(id string) bool { return id == terms.Node })
 	})
@@ -162,8 +163,8 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) e
 	// The planned rekey must have finished rewrapping the keys. terms.Former identifies that rekey by the
 	// check value of the DKEK that it replaces.
 	if !wire.IsRekeyStepDone(status, terms.Former, api.RekeyRewrap) {
-		return session.NewBlocked(session.GuardOrder, "nodectl dkek rekey does that",
-			errors.New("the keys must be rewrapped first"))
+		return session.NewBlocked(session.GuardOrder, "run nodectl dkek rekey to rewrap the keys",
+			errors.New("the keys must be rewrapped under the new DKEK before a device is reprovisioned"))
 	}
 	memberName := wire.MemberDevice(status, terms.Node).Name
 	if !slices.Contains(status.DKEK.Rekey.NotRefilled, memberName) {
@@ -187,8 +188,8 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) e
 	}
 	if !slices.ContainsFunc(allowed, func(d safety.Device) bool { return d.Name == memberName }) {
 		return session.NewBlocked(session.GuardDevices,
-			"nodectl dkek rekey --check says why; then give the same command again",
-			fmt.Errorf("the device of %s cannot be refilled now", memberName))
+			"run nodectl dkek rekey --check to see why, fix the problem, then run this command again",
+			fmt.Errorf("the device of %s cannot be reprovisioned now", memberName))
 	}
 	return nil
 }
@@ -246,7 +247,8 @@ func (g *Gate) confirmPreviousRule(
 		matchesReview := wire.SameRule(describe.RuleFromWire(rule), describe.RuleFromWire(reviewed))
 		return rule.Number < req.Rule.Number || (rule.Number == req.Rule.Number && !matchesReview)
 	}
-	return g.confirmPreviousValue(ctx, step, "the rule of key "+req.KeyName(), func(ctx context.Context) (bool, error) {
+	subject := "the approval rule of key " + req.KeyName()
+	return g.confirmPreviousValue(ctx, step, subject, func(ctx context.Context) (bool, error) {
 		list, err := g.Session.Client.KeyRuleList(ctx, api.KeyRuleQuery{Key: req.KeyName()})
 		return !slices.ContainsFunc(list.Rules, contradicts), err
 	})

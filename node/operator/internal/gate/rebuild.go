@@ -46,8 +46,9 @@ func (g *Gate) checkRebuildMode(ctx context.Context) error {
 		return describe.IsRebuilding(policy), err
 	})
 	if err == nil && !rebuilding {
-		return hints.Wrap("wipe the nodes, and begin again with nodectl node setup",
-			fmt.Errorf("%w: the cluster would use keys before they have their rules", ErrPlanDiffers))
+		return hints.Wrap("wipe the nodes, and start again with nodectl node setup",
+			fmt.Errorf("%w: the cluster is not in rebuild mode, "+
+				"so keys could be used before their approval rules are restored", ErrPlanDiffers))
 	}
 	return err
 }
@@ -77,9 +78,9 @@ func (g *Gate) checkRebuildComplete(ctx context.Context, step *plan.Step) error 
 		// rebuild, after which keys may legitimately change.
 		return cmp.Or(err, ErrApprovalsClosed)
 	}
-	return hints.Wrap("undo that, as with nodectl client remove, and give the same command again; "+
-		"nodectl audit shows who has changed what (docs/repair/repair-everything.md)",
-		errors.New("the rebuild is not ended: "+lastDiff))
+	return hints.Wrap("undo the change (for example with nodectl client remove) and run this command again; "+
+		"nodectl audit shows who changed what (see docs/repair/repair-everything.md)",
+		errors.New("cannot complete the rebuild: "+lastDiff))
 }
 
 // diffKeys describes how one member's key versions differ from those that the plan imports, or
@@ -103,8 +104,9 @@ func (g *Gate) diffKeys(ctx context.Context) (string, error) {
 				actual.Add(&key, &version)
 			case version.Gone(): // irreversibly destroyed, and so harmless
 			case hasDestroyed && !g.LeftOut[version.Imported]: // Imported is a hash of the imported key
-				return fmt.Sprintf("version %d of key %.128q is pending deletion, and could be a destroyed key: "+
-					"cancel the deletion if the plan imports that version, or else wait for it",
+				return fmt.Sprintf("version %d of key %.128q is pending deletion, and could be a destroyed key that "+
+					"was imported again: cancel the deletion if the plan imports that version, "+
+					"or else wait until it is deleted",
 					version.Number, key.Name), nil
 			}
 		}
@@ -118,7 +120,7 @@ func (g *Gate) diffKeys(ctx context.Context) (string, error) {
 		return fmt.Sprintf("the cluster has %s, and the plan has %d",
 			words.Count(actual.Len(), "key version"), planned.Versions), nil
 	}
-	return "a key has another name, state, usage or list of clients than in the backup", nil
+	return "a key's name, state, usage or list of clients differs from the backup", nil
 }
 
 // diffRules describes the first approval rule in the plan that one member does not have, or returns
@@ -135,7 +137,7 @@ func (g *Gate) diffRules(ctx context.Context) (string, error) {
 	for _, step := range g.Plan.Steps {
 		change, ok := step.Terms.(*plan.RuleChange)
 		if ok && !ruleByKey[change.Key].Equal(describe.RuleFromWire(change.After)) {
-			return "key " + change.Key + " has another rule than in the plan", nil
+			return "the approval rule of key " + change.Key + " differs from the plan", nil
 		}
 	}
 	return "", nil
@@ -152,7 +154,7 @@ func (g *Gate) diffClients(ctx context.Context) (string, error) {
 			return ok && change.Matches(&client, change.After)
 		})
 		if !isPlanned {
-			return fmt.Sprintf("client %.63q is not in the plan, or has other rights there", client.Name), err
+			return fmt.Sprintf("client %.63q is not in the plan, or has different permissions there", client.Name), err
 		}
 	}
 	return "", err
@@ -179,7 +181,7 @@ func checkResumeStep(terms *plan.Resume, step *plan.Step, req *fsm.CeremonyReque
 	// set, which includes the number of approvals, is of interest here. The proposal's own policy is
 	// therefore passed as a dummy that always matches. ProposedPolicy checks the policy below.
 	if proposal := req.Proposal; proposal.Changes(step.Operators, proposal.Policy) || proposal.EndsDualControl {
-		return errors.New("it proposes other operators or approvals, or ends dual control")
+		return errors.New("the ceremony changes the operators or the number of approvals, or turns dual control off")
 	}
 	return verify.ProposedPolicy(terms.Request(), req.Proposal)
 }

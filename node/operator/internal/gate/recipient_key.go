@@ -28,5 +28,6 @@ func (g *Gate) RecipientKey(c api.Ceremony, step *plan.Step, memberID string) (d
 			return recipient.Key, nil
 		}
 	}
-	return dkek.PublicKey{}, g.planDiffersError(c, fmt.Errorf("it has no key for member %s", memberID))
+	return dkek.PublicKey{}, g.planDiffersError(c,
+		fmt.Errorf("the ceremony has no encryption key for member %s", memberID))
 }

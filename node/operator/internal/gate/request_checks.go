@@ -85,13 +85,13 @@ var requestFieldChecks = map[string]fieldCheck{
 // skew is the tolerated difference between the local clock and the cluster's.
 func CheckCommonFields(step *plan.Step, req *fsm.CeremonyRequest, skew time.Duration) error {
 	if step.Ceremony == 0 || req.Kind != step.Ceremony { // 0 means that the step has no ceremony
-		return fmt.Errorf("the step has no ceremony of the kind %s", req.Kind)
+		return fmt.Errorf("the step does not permit a ceremony of kind %s", req.Kind)
 	}
 	for field, value := range reflect.ValueOf(*req).Fields() {
 		mustBeZero := requestFieldChecks[field.Name] == checkedByStep &&
 			!slices.Contains(step.RequestFields, field.Name)
 		if mustBeZero && !value.IsZero() {
-			return fmt.Errorf("it has the field %s, which the step does not permit", field.Name)
+			return fmt.Errorf("the ceremony sets the field %s, which the step does not permit", field.Name)
 		}
 	}
 
@@ -149,9 +149,10 @@ func CheckParticipants(step *plan.Step, req *fsm.CeremonyRequest) error {
 		case err != nil:
 			return err
 		case member.Fingerprint != node.Fingerprint.String():
-			return fmt.Errorf("it names %s with the key %s, which is not the plan's", member.Name, node.Fingerprint)
+			return fmt.Errorf("the ceremony lists member %s with the node key %s, but the plan has a different key",
+				member.Name, node.Fingerprint)
 		case member.Stolen || (member.Leaves && isReceiver):
-			return fmt.Errorf("%s takes part in it, although the plan removes that member", member.Name)
+			return fmt.Errorf("%s takes part in the ceremony, although the plan removes that member", member.Name)
 		}
 	}
 	return nil
@@ -165,7 +166,7 @@ func checkPlannedDevices(p *plan.Plan, recipients []*fsm.RecipientStatement) err
 		kindMatches := member.DeviceKind == "" || member.DeviceKind == recipient.DeviceKind
 		serialMatches := member.DeviceSerial == "" || member.DeviceSerial == recipient.DeviceSerial
 		if !kindMatches || !serialMatches {
-			return fmt.Errorf("it fills another device at %s: %q",
+			return fmt.Errorf("the ceremony provisions a different device on node %s: %q",
 				member.Name, recipient.DeviceKind+" "+recipient.DeviceSerial)
 		}
 	}
@@ -184,17 +185,17 @@ func CheckSourceSharing(step *plan.Step, req *fsm.CeremonyRequest) error {
 
 	switch {
 	case dealsNewDKEK != step.NewDKEK:
-		return errors.New("only one of the ceremony and the step generates a new DKEK")
+		return errors.New("the ceremony and the step disagree on whether a new DKEK is generated")
 	case resharesDKEK && (req.Plan.Previous != req.Source.Hash || req.Plan.KCV != req.Source.KCV):
-		return errors.New("it deals other shares than it names as its source")
+		return errors.New("the ceremony is inconsistent about which set of DKEK shares it replaces")
 	case req.Source == (fsm.SharingRef{}):
 		return nil // the ceremony uses no existing shares
 	case usesNewDKEK != step.AfterNewDKEK:
 		// The DKEK must differ from the initial one if and only if an earlier step introduces a new one.
-		return fmt.Errorf("it uses the DKEK %s, which is not the one for this step", req.Source.KCV)
+		return fmt.Errorf("the ceremony uses the wrong DKEK for this step (key check value %s)", req.Source.KCV)
 	case req.Source.Epoch < doc.Epoch || (req.Source.Epoch > doc.Epoch && !step.AfterNewSharing):
 		// The epoch may have advanced only if an earlier step deals a new sharing.
-		return fmt.Errorf("it uses the shares of epoch %d, and the plan starts at epoch %d",
+		return fmt.Errorf("the ceremony uses the wrong set of DKEK shares (epoch %d, but the plan starts at epoch %d)",
 			req.Source.Epoch, doc.Epoch)
 	}
 	return nil

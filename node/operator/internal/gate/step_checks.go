@@ -78,7 +78,7 @@ func CheckStepTerms(step *plan.Step, req *fsm.CeremonyRequest) error {
 // checkJoinStep checks that req permits only the creation of the planned join token.
 func checkJoinStep(terms *plan.Join, step *plan.Step, req *fsm.CeremonyRequest) error {
 	if req.Permit == nil || !verify.PermitMatches(req.Permit, terms.TokenRequest(step)) {
-		return errors.New("it permits something else than the join token of this step")
+		return errors.New("the ceremony permits something other than the join token of this step")
 	}
 	return nil
 }
@@ -125,7 +125,8 @@ func checkReshareStep(
 	for _, recipient := range recipients {
 		planned, _ := step.Plan.Member(recipient.Node.Node.String()) // CheckParticipants rejects unknown nodes
 		if plan.ExposesDKEKToHost(planned.DeviceKind, recipient.DeviceKind) {
-			return errors.New("the host of " + planned.Name + " would combine the shares itself, and not in a card")
+			return errors.New("the host of " + planned.Name +
+				" would see the DKEK, because it would combine the shares itself instead of in a card")
 		}
 	}
 
@@ -163,7 +164,7 @@ func checkPolicyStep(change *plan.PolicyChange, step *plan.Step, req *fsm.Ceremo
 	// set, which includes the number of approvals, is of interest here. The proposal's own policy is
 	// therefore passed as a dummy that always matches. ProposedPolicy checks the policy below.
 	if proposal.Changes(wantOperators, proposal.Policy) || proposal.EndsDualControl != change.DisablesDualControl() {
-		return errors.New("it proposes other operators, approvals or dual control than the step")
+		return errors.New("the proposed operators, number of approvals or dual control setting differ from the step")
 	}
 	return verify.ProposedPolicy(change.After, proposal)
 }
@@ -175,13 +176,13 @@ func checkClientStep(change *plan.ClientChange, req *fsm.CeremonyRequest) error 
 	// Matches compares a client's identity and role with those in change, and its permissions with the
 	// second argument. For a new client, before and change.Before are both nil, which matches.
 	if !change.Matches(after, change.After) || !change.Matches(before, change.Before) {
-		return fmt.Errorf("it permits to %s, with other terms than the step", api.OneLine(req.Permit.String()))
+		return fmt.Errorf("the request to %s does not match the step", api.OneLine(req.Permit.String()))
 	}
 	// A permit can state the client's expiry as a duration, which the comparison above does not
 	// cover. Plans use only absolute times.
 	for _, permissions := range []*fsm.ClientPermissions{req.Permit.Client, req.Permit.Before} {
 		if permissions != nil && permissions.ValidFor != 0 {
-			return errors.New("it gives the client a duration, which no step does")
+			return errors.New("the ceremony sets the client's expiry as a duration, but plans use only absolute times")
 		}
 	}
 	return nil
@@ -195,7 +196,7 @@ func checkKeyStep(change *plan.KeyChange, step *plan.Step, req *fsm.CeremonyRequ
 	return cmp.Or(
 		verify.KeyPolicyChange(req, change.Request(step)),
 		checkRuleMatchesReview(req, change.Rule),
-		verify.Equal("list of present clients", previousClients, strings.Join(change.Before.Clients, "; ")),
+		verify.Equal("list of current clients", previousClients, strings.Join(change.Before.Clients, "; ")),
 	)
 }
 
@@ -203,7 +204,8 @@ func checkKeyStep(change *plan.KeyChange, step *plan.Step, req *fsm.CeremonyRequ
 // replaces the rule shown in the review.
 func checkRuleStep(change *plan.RuleChange, req *fsm.CeremonyRequest) error {
 	if req.Change.Name != change.Key || !wire.SameRule(req.Change.Rule, describe.RuleFromWire(change.After)) {
-		return fmt.Errorf("it sets another rule than the step: %.200q for key %.128q", req.Change.Rule, req.Change.Name)
+		return fmt.Errorf("the ceremony sets an unplanned approval rule: %.200q for key %.128q",
+			req.Change.Rule, req.Change.Name)
 	}
 	return checkRuleMatchesReview(req, change.Before)
 }
@@ -220,7 +222,7 @@ func checkRuleMatchesReview(req *fsm.CeremonyRequest, reviewed api.KeyRule) erro
 	actual := cmp.Or(req.Rule, &fsm.RuleRef{}) // req.Rule is nil if the key has never had a rule
 	numberMatches := reviewed.Number == 0 || actual.Number == reviewed.Number
 	if actual.Approvals != reviewed.Approvals || !numberMatches {
-		return errors.New("the key has another rule than the step shows")
+		return errors.New("the key's current approval rule is not the one shown in the plan")
 	}
 	return nil
 }

@@ -125,7 +125,7 @@ func Read[T any](j Journal, name string) (value T, err error) {
 		err = json.Unmarshal(content, &value)
 	}
 	if err != nil {
-		return value, hints.Wrap("if it is damaged, remove the folder "+j.dir+" and review the plan again",
+		return value, hints.Wrap("if the file is damaged, remove the directory "+j.dir+" and review the plan again",
 			fmt.Errorf("cannot read the journal record %s: %w", path, err))
 	}
 	return value, nil
@@ -139,7 +139,7 @@ func Write[T any](j Journal, name string, value T) (err error) {
 	}
 
 	if err := j.writeFile(name, value); err != nil {
-		return hints.Wrap("keep the cluster file in a folder that you can write to, with free space",
+		return hints.Wrap("check that the directory of your cluster file is writable and has free space",
 			fmt.Errorf("cannot write the journal of the plan: %w", err))
 	}
 	return nil
@@ -173,9 +173,10 @@ func CompareAndSwap[T comparable](j Journal, name string, old, next T) error {
 	case current == next: // nothing to write, so the lock is not needed
 		return nil
 	case current != old:
-		return fmt.Errorf("your journal has %v as the plan's %s, not %v", current, name, next)
+		return fmt.Errorf("your journal of this plan already records %v as %s, which conflicts with %v",
+			current, name, next)
 	case busy:
-		return hints.Wrap("end your other program that follows this plan, and give the same command again",
+		return hints.Wrap("stop your other process that is running this plan, then run this command again",
 			fmt.Errorf("the journal %s is locked", j.dir))
 	}
 	return Write(j, name, next)

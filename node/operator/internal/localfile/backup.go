@@ -35,8 +35,8 @@ func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.Bac
 	atomicfile.RemoveUnfinished(path)
 	temp, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600})
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, hints.Wrap("make the folder "+dir+", or name a file in another one",
-			fmt.Errorf("%s: its folder is not there", path))
+		return nil, hints.Wrap("create the directory "+dir+", or specify another path",
+			fmt.Errorf("cannot write %s: its directory does not exist", path))
 	}
 	if err != nil {
 		return nil, err
@@ -63,8 +63,8 @@ func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.Bac
 	// The caller's cluster file pins an operator set that the caller has verified. Older means that the backup
 	// predates that set, which is impossible for a new backup from an honest, up-to-date node.
 	if checks.Older {
-		return nil, hints.Wrap("the node's state is old, or forged: take the backup at another node",
-			fmt.Errorf("%s: the operator set that the cluster file pins is not in the backup", path))
+		return nil, hints.Wrap("the node's state is out of date or forged: take the backup from another node",
+			fmt.Errorf("%s: the backup predates the operator set in your cluster file", path))
 	}
 
 	if err := temp.Commit(); err != nil {

@@ -81,10 +81,11 @@ func resolveEscrowFiles(
 			return nil, err
 		}
 		if mustBePlanned && hasDKEK(parsed) && !isPlanned(parsed) {
-			err := fmt.Errorf("%v is of another escrow of this DKEK: the plan uses the sharing %.16s", parsed, sharing)
+			err := fmt.Errorf("%v belongs to a different escrow of this DKEK: the plan uses the one with sharing %.16s",
+				parsed, sharing)
 			if isDirectory {
-				return nil, hints.Wrap("use your file with that sharing; if you have none, "+
-					"everybody must name a file of your escrow with --escrow", err)
+				return nil, hints.Wrap("use your file for which nodectl dkek check shows that sharing; if you have "+
+					"none, everybody must pass --escrow FILE with a file from the same escrow as yours", err)
 			}
 			s.Warnf("%v; the ceremony will fail unless everybody uses the same escrow", err)
 		}

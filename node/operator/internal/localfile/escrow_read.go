@@ -38,7 +38,7 @@ func (e EscrowFile) Verify(ctx context.Context) (*escrow.File, error) {
 // open decrypts and verifies the share. The caller must wipe it.
 func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Share, error) {
 	if e.Identities == nil {
-		return nil, nil, session.Invalidf("an EscrowFile needs Identities")
+		return nil, nil, session.Invalidf("EscrowFile.Identities must be set")
 	}
 	f, err := escrowfile.Parse(e.Name, e.Content)
 	if err != nil {
@@ -52,13 +52,14 @@ func (e EscrowFile) open(ctx context.Context) (*escrow.File, *dkek.Share, error)
 	var shareErr *dkek.ShareError
 	switch {
 	case errors.Is(err, escrow.ErrWrongIdentity):
-		return nil, nil, hints.Wrap("give the key of that recipient with --identity", fmt.Errorf("%s: %w", e.Name, err))
+		return nil, nil, hints.Wrap("pass the matching escrow key with --identity", fmt.Errorf("%s: %w", e.Name, err))
 	case errors.As(err, &shareErr) && shareErr.Dealer != dkek.NodeID{}:
-		return nil, nil, hints.Wrap("this file is useless: tell the operators which node dealt it, "+
-			"and let them make another escrow without that node",
-			fmt.Errorf("%s: node %v dealt %s a bad share: %v", e.Name, shareErr.Dealer, f.PersonName, shareErr.Reason))
+		return nil, nil, hints.Wrap("this file is unusable: report the node to the operators, "+
+			"and ask them to create a new escrow without that node",
+			fmt.Errorf("%s: node %v generated an invalid share for %s: %v",
+				e.Name, shareErr.Dealer, f.PersonName, shareErr.Reason))
 	case err != nil:
-		return nil, nil, hints.Wrap("ask the operators for another escrow", fmt.Errorf("%s: %w", e.Name, err))
+		return nil, nil, hints.Wrap("ask the operators to create a new escrow", fmt.Errorf("%s: %w", e.Name, err))
 	}
 	return f.File, share, nil
 }
@@ -78,8 +79,8 @@ func EnterEscrowFiles(
 			total += filesAtNode
 		}
 		if total != len(participants) {
-			return nil, hints.Wrap("open the ceremony for one file of each of these people",
-				fmt.Errorf("%d people are named, and the open ceremony takes %d files", len(participants), total))
+			return nil, hints.Wrap("the ceremony must be opened for exactly one escrow file per person",
+				fmt.Errorf("%d people were specified, but the ceremony expects %d files", len(participants), total))
 		}
 		resolved, err := resolveEscrowFiles(ctx, s, req, participants, files) // selects a file from each directory
 		if err != nil {
@@ -110,28 +111,28 @@ func computePartials(
 			first = file
 		case first.SharingHash() != file.SharingHash():
 			return partials, hints.Wrap("compare the files with nodectl dkek check: "+
-				"the line sharing is the same in all files of one escrow",
-				fmt.Errorf("%s is of another escrow than %s", name, files[0].Name))
+				"all files of one escrow show the same value for sharing",
+				fmt.Errorf("%s and %s belong to different escrows", name, files[0].Name))
 		}
 		if other, isDuplicate := fileNameByPerson[file.PersonName]; isDuplicate {
-			return partials, hints.Wrap("give each person's file once: the same share twice cancels itself out",
-				fmt.Errorf("%s is %s's, as is %s", name, file.PersonName, other))
+			return partials, hints.Wrap("pass each person's file only once",
+				fmt.Errorf("%s and %s both contain the share of %s", name, other, file.PersonName))
 		}
 		fileNameByPerson[file.PersonName] = name
 		if file.Sharing.Plan.KCV != kcv {
 			wanted := kcv.String()
 			if kcv == (dkek.KCV{}) { // the ceremony was opened without a check value, which escrow files require
-				wanted = "any"
+				wanted = "none"
 			}
-			return partials, hints.Wrap("after a rekey, give the newer escrow file; "+
-				"without a plan, open an import from an escrow with the --kcv of its files",
-				fmt.Errorf("%s is of a DKEK with check value %v, and the open ceremony wants %v",
+			return partials, hints.Wrap("after a rekey, use the newer escrow file; "+
+				"to import from an escrow without a plan, open the import with --kcv set to the files' check value",
+				fmt.Errorf("%s belongs to the DKEK with check value %v, but the open ceremony specifies %v",
 					name, file.Sharing.Plan.KCV, wanted))
 		}
 
 		partial, err := file.ComputePartial(share, participants)
 		if err != nil {
-			return partials, hints.Wrap("name with --with everybody who gives a share, the same names at each node",
+			return partials, hints.Wrap("list everybody who contributes a share in --with, identically on each node",
 				fmt.Errorf("%s: %w", name, err))
 		}
 		partials = append(partials, partial)

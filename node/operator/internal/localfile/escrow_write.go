@@ -44,7 +44,7 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, dir string) (
 			people = append(people, p.Name)
 		}
 	}
-	const notWriterMessage = "this node writes no file in the escrow that is open"
+	const notWriterMessage = "the open escrow ceremony assigns no file to this node"
 	if err := c.checkReady("escrow", len(people) > 0, notWriterMessage); err != nil {
 		return c.Ceremony, nil, err
 	}
@@ -68,11 +68,11 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, dir string) (
 
 		hash := sha256.Sum256(content)
 		request := api.WrittenRequest{Ceremony: c.request.Ceremony.String(), Person: name, SHA256: hash[:]}
-		updated, err := recordFile(ctx, s, path, request, "delete it and run this again while the escrow is open")
+		updated, err := recordFile(ctx, s, path, request, "delete it and retry while the escrow ceremony is open")
 		if err != nil {
 			return c.Ceremony, paths, err
 		}
-		s.Infof("wrote %s: give it to %s, who checks it with nodectl dkek check", path, name)
+		s.Infof("wrote %s: give it to %s, who should verify it with nodectl dkek check", path, name)
 		c.Ceremony = updated
 		paths = append(paths, path)
 	}
@@ -103,7 +103,7 @@ func SaveEscrowFile(req *fsm.CeremonyRequest, name, path string, content []byte)
 			return err
 		}
 		if f.PersonName != name || f.Ceremony != req.Ceremony || f.Sharing.Plan.Hash() != req.Escrow.Plan.Hash() {
-			return fmt.Errorf("it is a file of %s in escrow %x", f.PersonName, f.Ceremony)
+			return fmt.Errorf("the file belongs to %s in escrow ceremony %x", f.PersonName, f.Ceremony)
 		}
 		return nil
 	}
@@ -112,13 +112,13 @@ func SaveEscrowFile(req *fsm.CeremonyRequest, name, path string, content []byte)
 	}
 	err := writeVerified(path, content, verify)
 	if errors.Is(err, fs.ErrExist) {
-		return hints.Wrap("name another folder: as long as the escrow is open, the same share is written again; "+
-			"keep the file that is there: it may belong to the only escrow of this DKEK or a former one",
-			fmt.Errorf("%s is there already, and is not overwritten", path))
+		return hints.Wrap("retry with another directory while the escrow ceremony is open; "+
+			"keep the existing file, which may belong to the only escrow of this DKEK or a former one",
+			fmt.Errorf("%s already exists, and will not be overwritten", path))
 	}
 	if err != nil {
-		return hints.Wrap("run it again, or name another folder: "+
-			"as long as the escrow is open, the same share is written again", err)
+		return hints.Wrap("retry, with another directory if necessary: "+
+			"the same share can be written again while the escrow ceremony is open", err)
 	}
 	return nil
 }
@@ -135,7 +135,7 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 		return c.Kind == fsm.CeremonyEscrow.String() && c.EndedAt != nil
 	})
 	if last < 0 {
-		return hints.Wrap("an operator opens one first: "+openCommand, errors.New("no escrow is open"))
+		return hints.Wrap("an operator must first run "+openCommand, errors.New("no escrow ceremony is open"))
 	}
 	ended := words.Time(*list[last].EndedAt)
 	c, err := s.Client.CeremonyShow(s.WithTrace(ctx), api.CeremonyQuery{ID: list[last].ID})
@@ -147,8 +147,8 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 		return err
 	}
 	if c.State != api.CeremonyDone || req.Escrow == nil {
-		return hints.Wrap("destroy the files that were written, and ask an operator to open another: "+openCommand,
-			fmt.Errorf("no escrow is open: the last one, %s, ended at %s: %s", c.ID, ended,
+		return hints.Wrap("destroy any files from that ceremony, and ask an operator to run "+openCommand,
+			fmt.Errorf("no escrow ceremony is open: the last one, %s, ended at %s: %s", c.ID, ended,
 				strings.TrimSpace(describe.CeremonyState(c)+" "+c.Detail)))
 	}
 
@@ -159,12 +159,11 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 	}
 	var written []string
 	for node, people := range describe.EscrowWriters(req.Escrow, cluster.Members) {
-		written = append(written, "at "+node+" of "+strings.Join(people, ", "))
+		written = append(written, "on "+node+" for "+strings.Join(people, ", "))
 	}
 	slices.Sort(written)
-	return hints.Wrap("a copy of a file is as good as the file; "+
-		"if one is lost, ask an operator to open another escrow: "+openCommand,
-		fmt.Errorf("no escrow is open: the last one, %s, was done at %s. Its files were written %s",
+	return hints.Wrap("use those files or copies of them; if one is lost, ask an operator to run "+openCommand,
+		fmt.Errorf("no escrow ceremony is open: the last one, %s, completed at %s, and its files were written %s",
 			c.ID, ended, strings.Join(written, "; ")))
 }
 

@@ -43,7 +43,7 @@ func CheckDir(path string) error {
 	info, err := os.Stat(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return hints.Wrap("make the folder first, or name another", err)
+		return hints.Wrap("create the directory first, or specify another one", err)
 	case err == nil && !info.IsDir():
 		return &fs.PathError{Op: "write into", Path: path, Err: syscall.ENOTDIR}
 	}
@@ -83,7 +83,7 @@ func checkWritten(path string, content []byte, verify func(read []byte) error) e
 		return err
 	}
 	if err := verify(read); err != nil || !bytes.Equal(read, content) {
-		return fmt.Errorf("%s does not read as it was written: %w", path, errors.Join(err, keyblob.ErrMalformed))
+		return fmt.Errorf("%s failed verification after writing: %w", path, errors.Join(err, keyblob.ErrMalformed))
 	}
 	return nil
 }
@@ -104,10 +104,11 @@ func (c *localCeremony) isLocal(id dkek.NodeID) bool { return id.String() == c.l
 // ceremonyName names the ceremony in messages, and uninvolvedMessage is the error's text if takesPart is false.
 func (c *localCeremony) checkReady(ceremonyName string, takesPart bool, uninvolvedMessage string) error {
 	if !takesPart {
-		return hints.Wrap("nodectl ceremony show "+c.ID+" shows which nodes do", errors.New(uninvolvedMessage))
+		return hints.Wrap("run nodectl ceremony show "+c.ID+" to see which nodes take part",
+			errors.New(uninvolvedMessage))
 	}
 	if c.State == api.CeremonyOpen { // still collecting approvals
-		return hints.Wrap(fmt.Sprintf("%d of %d operators have approved; others run nodectl ceremony approve %s",
+		return hints.Wrap(fmt.Sprintf("%d of %d approvals; ask other operators to run nodectl ceremony approve %s",
 			len(c.Approvals), c.Needed, c.ID), fmt.Errorf("the %s is not approved yet", ceremonyName))
 	}
 	return nil
@@ -134,7 +135,8 @@ func findFileCeremony(ctx context.Context, s *session.Session, kind fsm.Ceremony
 			return nil, err
 		}
 		if req.Kind != kind {
-			return nil, fmt.Errorf("the node shows ceremony %s as of kind %s, and it is a %s", c.ID, kind, req.Kind)
+			return nil, fmt.Errorf("invalid response: the node lists ceremony %s as kind %s, but its kind is %s",
+				c.ID, kind, req.Kind)
 		}
 		// An escrow or export has no req.Plan, and always writes files. A ceremony that deals shares to nodes has
 		// one, and reads files only if req.Files is set.
@@ -167,10 +169,10 @@ func recordFile(ctx context.Context, s *session.Session, path string, req api.Wr
 	api.Ceremony, error,
 ) {
 	notRecordedError := func(cause error) error {
-		hint := fmt.Sprintf("keep the file until the nodes answer: if nodectl audit -o wide then shows "+
-			"file.written with %x, the file counts; if not, %s", req.SHA256, remedy)
+		hint := fmt.Sprintf("keep the file until the nodes respond: if nodectl audit -o wide then shows "+
+			"file.written with %x, the file was recorded; if not, %s", req.SHA256, remedy)
 		// Use %v rather than %w, or the generic hint for an unknown outcome would replace this one.
-		return hints.Wrap(hint, fmt.Errorf("%s is written, but the cluster may not have recorded it: %v", path, cause))
+		return hints.Wrap(hint, fmt.Errorf("wrote %s, but the cluster may not have recorded it: %v", path, cause))
 	}
 	for start := time.Now(); ; {
 		ceremony, err := s.Client.DKEKWritten(s.WithTrace(ctx), req)

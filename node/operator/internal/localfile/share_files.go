@@ -27,15 +27,15 @@ import (
 func WriteShareFile(
 	ctx context.Context, s *session.Session, path string, newKey func(context.Context) (*dkek.Secret, error),
 ) (api.Ceremony, error) {
-	const advice = "keep it and its password apart from the others"
+	const advice = "store this file and its password separately from the other share files"
 	if _, err := os.Lstat(path); err == nil {
 		if ceremony, ok := findCeremonyOfFile(ctx, s, path); ok {
 			s.Infof("%s was written before, and the cluster has recorded it: %s", path, advice)
 			return ceremony, nil
 		}
-		return api.Ceremony{}, hints.Wrap("give another name; a file that an interrupted run left is a share too: "+
-			"destroy it, unless nodectl audit -o wide shows file.written with its SHA-256",
-			fmt.Errorf("%s exists: files are not overwritten", path))
+		return api.Ceremony{}, hints.Wrap("specify another file name; a file left by an interrupted run contains a "+
+			"share, so destroy it unless nodectl audit -o wide shows file.written with its SHA-256",
+			fmt.Errorf("%s already exists, and will not be overwritten", path))
 	}
 
 	c, err := findFileCeremony(ctx, s, fsm.CeremonyExport)
@@ -44,10 +44,10 @@ func WriteShareFile(
 	}
 	if c == nil {
 		return api.Ceremony{},
-			hints.Wrap("an operator opens one first: nodectl dkek export", errors.New("no export is open"))
+			hints.Wrap("an operator must first run nodectl dkek export", errors.New("no export ceremony is open"))
 	}
 	isWriter := slices.ContainsFunc(c.request.Quorum, c.isLocal) // Quorum lists the holders that write a file
-	if err := c.checkReady("export", isWriter, "this node writes no file in the export that is open"); err != nil {
+	if err := c.checkReady("export", isWriter, "the open export ceremony assigns no file to this node"); err != nil {
 		return c.Ceremony, err
 	}
 
@@ -69,17 +69,17 @@ func WriteShareFile(
 		return err
 	})
 	if err != nil {
-		const hint = "run it again: as long as the export is open, the same share is written again"
+		const hint = "run the command again: the same share can be written again while the export ceremony is open"
 		return c.Ceremony, hints.Wrap(hint, err)
 	}
 
 	hash := sha256.Sum256(resp.File)
 	request := api.WrittenRequest{Ceremony: resp.Ceremony, SHA256: hash[:]}
-	updated, err := recordFile(ctx, s, path, request, "destroy it and run this again while the export is open")
+	updated, err := recordFile(ctx, s, path, request, "destroy it and retry while the export ceremony is open")
 	if err != nil {
 		return updated, err
 	}
-	s.Infof("wrote %s, one of several files that are all needed: %s", path, advice)
+	s.Infof("wrote %s, one of several files that are all needed to restore the DKEK: %s", path, advice)
 	return updated, nil
 }
 
@@ -133,13 +133,13 @@ func EnterShares(
 	}
 	ceremony, err := sendSecrets(s.WithTrace(ctx), s.Client.SecretShares, shares...)
 	if errors.Is(err, &api.Error{Code: api.CodeExists}) {
-		s.Infof("the node has its shares from an earlier run; waiting for those that are typed in at other nodes")
+		s.Infof("this node's shares were already entered; waiting for any shares to be entered on other nodes")
 		return s.Client.CeremonyShow(s.WithTrace(ctx), api.CeremonyQuery{ID: req.Ceremony.String()})
 	}
 	if err != nil {
 		return ceremony, err
 	}
-	s.Infof("the node has dealt its shares; waiting for those that are typed in at other nodes")
+	s.Infof("this node has accepted its shares; waiting for any shares to be entered on other nodes")
 	return ceremony, nil
 }
 
@@ -155,9 +155,9 @@ func findAwaitingShares(
 	case fsm.CeremonyReshare:
 		kindName, command = "reshare from share files", "reshare"
 	default:
-		return nil, session.Invalidf("a ceremony of kind %s takes no shares", kind)
+		return nil, session.Invalidf("a ceremony of kind %s does not accept shares", kind)
 	}
-	const planHint = "with a plan, wait until that asks for the files"
+	const planHint = "if a plan is running, wait until it prompts for the files"
 	c, err := findFileCeremony(ctx, s, kind)
 	if refusal, ok := errors.AsType[*api.Error](err); ok && refusal.NoCluster {
 		return nil, hints.Wrap(refusal.Hint+"; "+planHint, err)
@@ -166,18 +166,19 @@ func findAwaitingShares(
 		return nil, err
 	}
 	if c == nil {
-		return nil, hints.Wrap("an operator opens one first: nodectl dkek "+command+" --at NODE=COUNT; "+
-			"nodectl dkek status shows whether it is already done; "+planHint, fmt.Errorf("no %s is open", kindName))
+		return nil, hints.Wrap("an operator must first run nodectl dkek "+command+" --at NODE=COUNT "+
+			"(nodectl dkek status shows whether it has already completed); "+planHint,
+			fmt.Errorf("no %s is in progress", kindName))
 	}
 
 	// Files are entered at the dealers. Files[i] is the number of files that Dealers[i] expects.
 	i := slices.IndexFunc(c.request.Plan.Dealers, func(d dkek.Holder) bool { return c.isLocal(d.Node) })
-	notDealerMessage := "the " + kindName + " that is open wants no share files at this node"
+	notDealerMessage := "the current " + kindName + " expects no share files on this node"
 	if err := c.checkReady(kindName, i >= 0, notDealerMessage); err != nil {
 		return nil, err
 	}
 	if approved := c.request.Files[i]; approved != count {
-		return nil, hints.Wrap("give all share files of this node at once",
+		return nil, hints.Wrap("pass all the share files for this node in one command",
 			fmt.Errorf("got %s, but %s approved for this node",
 				words.Count(count, "share file"), words.Count(approved, "was", "were")))
 	}

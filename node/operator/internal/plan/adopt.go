@@ -32,13 +32,13 @@ func (s *Adopt) Describe(step *Step) (Facts, error) {
 	member, memberErr := step.Plan.Member(s.Node) // an invalid key name takes precedence over memberErr
 	card := "the card of " + member.Name
 	facts := Facts{
-		Text: fmt.Sprintf("adopt %s from %s, which is not initialised",
+		Text: fmt.Sprintf("adopt %s from %s, without erasing the card",
 			words.Count(len(s.AdoptedObjects()), "key"), card),
 		Pauses: "other programs cannot open " + card + " while its node runs; their keys stay in it",
 		Warnings: []string{
-			"whoever has " + card + " and its PIN can still use the originals, also after a key is deleted here",
-			"a later rekey erases " + card + ": adopted keys return to it, but without the labels, IDs and " +
-				"certificates by which other programs find them",
+			"anyone with " + card + " and its PIN can still use the original keys, even after the cluster deletes them",
+			"a later rekey erases " + card + ": adopted keys are loaded again, but without the labels, IDs and " +
+				"certificates that other programs use to find them",
 		},
 	}
 	for _, o := range s.Objects {
@@ -62,7 +62,8 @@ func (s *Adopt) Describe(step *Step) (Facts, error) {
 	}
 	if len(s.AdoptedObjects()) < len(s.Objects) {
 		facts.Warnings = append(facts.Warnings,
-			"what is only in "+card+" is in no backup, and blocks a rekey until you delete it or replace the card")
+			"objects that exist only on "+card+" are not backed up, "+
+				"and block a rekey until you delete them or replace the card")
 	}
 	return facts, memberErr
 }

@@ -55,7 +55,7 @@ func (s *Sequence) facts(step *Step, shown review.Step) Facts {
 	group := fmt.Sprint("round ", s.Round)
 	if step.Index > 0 && step.Plan.Steps[step.Index-1].Group == group {
 		first := step.Plan.Steps[step.Index-1].GroupStart
-		shown.Details = append(shown.Details, fmt.Sprintf("runs together with step %d, and may end before it", first+1))
+		shown.Details = append(shown.Details, fmt.Sprintf("runs together with step %d, and may finish first", first+1))
 	}
 	return Facts{
 		Text: shown.Text, Details: shown.Details, Irreversible: shown.Final, Warnings: shown.Warnings, Group: group,
@@ -79,11 +79,11 @@ func linkChanges(steps []*Step) {
 
 // ConflictError returns the error for a step whose subject has changed since the plan was created.
 func (step *Step) ConflictError(subject string) error {
-	hint := fmt.Sprintf("run nodectl plan cancel %.16s, and give the same command again", step.Plan.ID)
+	hint := fmt.Sprintf("run nodectl plan cancel %.16s, then run this command again", step.Plan.ID)
 	// A rebuild is a plan that creates a new cluster from a backup. It is recognised by its Import step.
 	isRebuild := FindTerms[*Import](step.Plan.Steps) != nil
 	if isRebuild { // cancelling would not help, because a new plan from the backup would have the same step
-		hint = "give the backup and the flags with which the rebuild began, or begin again on wiped nodes"
+		hint = "use the same backup and flags as when the rebuild started, or wipe the nodes and start again"
 	}
 	return hints.Wrap(hint, fmt.Errorf("%s has changed since the plan was made", subject))
 }
@@ -113,7 +113,7 @@ func (c *PolicyChange) Explain() review.Step {
 	s.AddField("stale-for", describe.Seconds(old.StaleForSeconds), describe.Seconds(next.StaleForSeconds))
 	s.AddField("delete-after", describe.Seconds(old.DeleteAfterSeconds), describe.Seconds(next.DeleteAfterSeconds))
 	s.AddField("legacy", describe.Legacy(old), describe.Legacy(next))
-	s.Warnings = []string{"a change of the policy ends all other open ceremonies and plans"}
+	s.Warnings = []string{"changing the policy cancels all other open ceremonies and plans"}
 	if describe.EndsRebuild(next) {
 		s.Warnings = append(s.Warnings, review.EndRebuildWarning)
 	}
@@ -151,7 +151,7 @@ func (c *PolicyChange) Describe(step *Step) (Facts, error) {
 	// Rebuilding and RequireAudit are nil if the policy omits them. While one is on, the new policy must state
 	// explicitly whether it stays on.
 	if describe.IsRebuilding(c.Before) && c.After.Rebuilding == nil {
-		return facts, errors.New("the cluster is being rebuilt, and the new policy does not say whether that goes on")
+		return facts, errors.New("the cluster is being rebuilt, and the new policy must specify whether that continues")
 	}
 	if describe.RequiresAudit(c.Before) && c.After.RequireAudit == nil {
 		return facts, errors.New("auditing is required, and the new policy must specify whether that continues")
@@ -159,7 +159,7 @@ func (c *PolicyChange) Describe(step *Step) (Facts, error) {
 	if err := c.OperatorsAfter(step.Operators).Validate(); err != nil {
 		return facts, err
 	}
-	return facts, verify.Equal("present number of approvals", c.ApprovalsBefore, step.Operators.Approvals)
+	return facts, verify.Equal("current number of approvals", c.ApprovalsBefore, step.Operators.Approvals)
 }
 
 // IsApplied reports whether the responding member has the new policy and the new number of approvals.

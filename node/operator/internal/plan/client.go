@@ -88,15 +88,16 @@ func (c *ClientChange) Validate() error {
 		switch {
 		case r == nil:
 		case len(r.Prefixes) > fsm.MaxClientPrefixes || len(r.Limits) > fsm.MaxUseLimits:
-			return fmt.Errorf("a client has at most %d prefixes and %d limits", fsm.MaxClientPrefixes, fsm.MaxUseLimits)
+			return fmt.Errorf("a client can have at most %d prefixes and %d limits",
+				fsm.MaxClientPrefixes, fsm.MaxUseLimits)
 		case slices.ContainsFunc(r.Prefixes, func(p string) bool { return len(p) > fsm.MaxKeyNameLen }):
 			return fmt.Errorf("a prefix of client %.63q would have more than %d characters", c.Name, fsm.MaxKeyNameLen)
 		case r.EndsAt != nil && !r.EndsAt.Equal(r.EndsAt.Truncate(time.Millisecond)):
-			return errors.New("a client's end is given in whole milliseconds")
+			return errors.New("a client's expiry time must be in whole milliseconds")
 		}
 	}
 	if c.Before.Equal(c.After) {
-		return errors.New("it changes nothing")
+		return errors.New("the step changes nothing")
 	}
 	changesLogin := c.After != nil && c.After.Login != nil
 	// A new binding requires an existing client, and may differ only in ways that an api.LoginChange can express.
@@ -128,14 +129,14 @@ func (c *ClientChange) checkCredential() error {
 	hasBinding := c.Login != nil
 	// A client has a binding if and only if it is a login. A new login's fingerprint must be that of its binding.
 	if isLogin != hasBinding || (isLogin && isAdded && !c.bindingMatchesFingerprint()) {
-		return errors.New("a login is given with its own binding, and no other client has one")
+		return errors.New("a login requires a binding that matches its fingerprint, and other clients cannot have one")
 	}
 	switch c.Auth {
 	case api.AuthKey:
 		// A client may be added by its fingerprint alone, unless it is an approver.
 		needsKey := len(c.Public) > 0 || c.Role == api.Approver
 		if isAdded && needsKey && fsm.FingerprintOf(c.Public).String() != c.Fingerprint {
-			return errors.New("a client is added with its own public key")
+			return errors.New("the new client's public key is missing or does not match its fingerprint")
 		}
 		return nil
 	case api.AuthLogin, api.AuthToken:
@@ -143,7 +144,8 @@ func (c *ClientChange) checkCredential() error {
 			return nil
 		}
 	}
-	return errors.New("a token or login is a user without a key, and there is no other kind")
+	return errors.New("a client must authenticate with a key, token or login, " +
+		"and a token or login must have the role user and no public key")
 }
 
 func (c *ClientChange) bindingMatchesFingerprint() bool {
@@ -179,14 +181,14 @@ func (c *ClientChange) Describe(step *Step) (Facts, error) {
 	if len(c.later) == 0 {
 		return facts, nil
 	}
-	facts.Details = append(facts.Details, "a later step changes these rights; they remain if the plan stops first")
+	facts.Details = append(facts.Details, "a later step changes these permissions; they remain if the plan stops first")
 	last := c.later[len(c.later)-1].(*ClientChange)
 	if err := last.Validate(); err != nil {
 		return facts, err
 	}
 	if c.After.Exceeds(orEmpty(c.Before)) && c.After.Exceeds(orEmpty(last.After)) {
 		facts.Warnings = append(facts.Warnings,
-			"client "+c.Name+" first gets a prefix, verb or end that it does not keep")
+			"client "+c.Name+" temporarily gets extra access (a prefix, verb or later expiry) while the plan runs")
 	}
 	return facts, nil
 }

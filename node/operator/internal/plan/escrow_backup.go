@@ -35,10 +35,10 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 	facts := Facts{Ceremony: fsm.CeremonyEscrow, RequestFields: []string{"Escrow"}}
 	writer, err := step.Plan.Member(s.Writer)
 	if err != nil || writer.Leaves {
-		return facts, errors.New("the node that writes the files must stay a member")
+		return facts, errors.New("the node that writes the escrow files must stay a member of the cluster")
 	}
 	if n := len(s.People); s.Threshold < 2 || s.Threshold > n || n > dkek.MaxHolders {
-		return facts, fmt.Errorf("an escrow needs from 2 to %d people, and a threshold from 2 to their number",
+		return facts, fmt.Errorf("an escrow needs from 2 to %d people, and a threshold from 2 to the number of people",
 			dkek.MaxHolders)
 	}
 
@@ -49,7 +49,7 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 		}
 		isDuplicate := func(o api.EscrowPerson) bool { return o.Name == p.Name || o.Recipient == p.Recipient }
 		if slices.ContainsFunc(s.People[:i], isDuplicate) {
-			return facts, fmt.Errorf("the name or the age key of %s is given twice", p.Name)
+			return facts, fmt.Errorf("the name or the escrow key of %s is specified twice", p.Name)
 		}
 		names = append(names, p.Name)
 		facts.Details = append(facts.Details, p.Name+": "+p.Recipient)
@@ -57,9 +57,9 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 	facts.Details = append(facts.Details, "the encrypted files are assembled at "+writer.Name,
 		"each operator who approves can fetch all of them")
 	who := fmt.Sprintf("any %d of %s", s.Threshold, strings.Join(names, ", "))
-	facts.Text = "make an escrow for " + who
-	facts.Irreversible = who + " together can get every key, permanently"
-	facts.Warnings = []string{"get each age key of the escrow from its owner: whoever has that key gets the share"}
+	facts.Text = "create an escrow for " + who
+	facts.Irreversible = who + " together can recover every key, and this cannot be revoked"
+	facts.Warnings = []string{"confirm each escrow key with its owner: whoever has that key can decrypt the share"}
 	return facts, nil
 }
 

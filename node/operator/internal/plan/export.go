@@ -27,6 +27,6 @@ func (s *Export) Describe(*Step) (Facts, error) {
 	return Facts{
 		Text: "export " + s.Ref() + " to the author", Ceremony: fsm.CeremonyKeyExport,
 		RequestFields: []string{"Export"},
-		Irreversible:  "whoever has an exported file and the DKEK has that key, and no deletion here reaches that copy",
+		Irreversible:  "anyone with an exported file and the DKEK has that key, even after the cluster deletes it",
 	}, nil
 }

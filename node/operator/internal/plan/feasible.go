@@ -50,7 +50,7 @@ func (s ShareTerms) CheckFeasible(st api.Status, step *Step) error {
 	for _, holder := range s.Holders {
 		m, _ := step.Plan.Member(holder) // Parse has validated the ID
 		if kind := wire.MemberDevice(st, holder).Kind; kind != "" && ExposesDKEKToHost(m.DeviceKind, kind) {
-			return fmt.Errorf("%s has another kind of device than the plan names", m.Name)
+			return fmt.Errorf("node %s has a different kind of device from the one in the plan", m.Name)
 		}
 	}
 	return step.checkEpoch(st)
@@ -76,7 +76,7 @@ func (s *Provision) CheckFeasible(st api.Status, step *Step) error {
 	m, _ := step.Plan.Member(s.Node) // Parse has validated the ID
 	serial := wire.MemberDevice(st, s.Node).Serial
 	if serial != "" && m.DeviceSerial != "" && serial != m.DeviceSerial {
-		return fmt.Errorf("%s has another device than the plan names", m.Name)
+		return fmt.Errorf("node %s has a different device from the one in the plan", m.Name)
 	}
 	return step.checkEpoch(st)
 }
@@ -94,7 +94,8 @@ func (s *Drop) CheckFeasible(st api.Status, step *Step) error {
 	for _, m := range step.Plan.Doc.Members {
 		hasFormerDKEK := wire.MemberDevice(st, m.ID).KCV == s.Former
 		if !m.Leaves && hasFormerDKEK && !step.Plan.refills(m.ID) {
-			return fmt.Errorf("the device of %s has the DKEK to be replaced, and the plan does not refill it", m.Name)
+			return fmt.Errorf("the device of %s has the DKEK to be replaced, but the plan does not reprovision it",
+				m.Name)
 		}
 	}
 	return nil

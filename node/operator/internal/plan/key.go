@@ -64,9 +64,9 @@ func (c *KeyChange) explain(deadline time.Time) review.Step {
 	if interval != 0 && old.RotateEverySeconds != next.RotateEverySeconds {
 		due := c.Rotated.Add(interval)
 		if due.Before(time.Now()) {
-			s.Final = fmt.Sprintf("a rotation of key %s falls due at once", next.Name)
+			s.Final = fmt.Sprintf("key %s becomes due for rotation immediately", next.Name)
 		} else if due.Before(deadline) {
-			s.Final = fmt.Sprintf("a rotation of key %s falls due at %s", next.Name, words.Time(due))
+			s.Final = fmt.Sprintf("key %s becomes due for rotation at %s", next.Name, words.Time(due))
 		}
 	}
 	if c.ChangesPolicy() && c.Rule.Approvals > 0 {
@@ -148,24 +148,25 @@ func (c *RuleChange) Subject() string { return "key " + c.Key }
 
 // Explain implements [Change].
 func (c *RuleChange) Explain() review.Step {
-	s := review.Step{Kind: "rule", Text: "set the rule of key " + c.Key}
+	s := review.Step{Kind: "rule", Text: "set the approval rule of key " + c.Key}
 	old := describe.RuleFromWire(c.Before)
 	s.AddField("rule", old.String(), describe.RuleFromWire(c.After).String())
 	for _, a := range c.After.Approvers {
 		who := "operator " + a.Name
 		if slices.Contains(c.After.Clients, a.Name) {
-			who = "client " + a.Name + " (no operator: compare the fingerprint)"
+			who = "client " + a.Name + " (not an operator: verify the fingerprint)"
 		}
 		s.Details = append(s.Details, fmt.Sprintf("%s: %s", who, fsm.FingerprintOf(a.Public)))
 	}
 	if c.After.Approvals == 0 {
-		s.Text = "remove the rule of key " + c.Key
+		s.Text = "remove the approval rule of key " + c.Key
 		s.Warnings = []string{fmt.Sprintf("key %s can then be used without approvals", c.Key)}
 	} else if c.After.Approvals == len(c.After.Approvers) {
-		s.Warnings = []string{"a rule needs all its approvers: if one loses their key, nobody can use or change it"}
+		s.Warnings = []string{"an approval rule requires all its approvers: " +
+			"if one loses their own key, nobody can use the protected key or change the rule"}
 	}
 	if old.Approvals > 0 {
-		s.Details = append(s.Details, fmt.Sprintf("needs the approval of %s, and ends the key's open requests", old))
+		s.Details = append(s.Details, fmt.Sprintf("needs the approval of %s, and cancels the key's open requests", old))
 	}
 	return s
 }
@@ -205,7 +206,7 @@ func (c *RuleChange) Describe(step *Step) (Facts, error) {
 	// Spare returns the number of approvers minus the approvals required. It subtracts one more if requesters cannot
 	// approve their own requests and every operator is an approver.
 	if surplusApprovers := newRule.Spare(newApprovers, step.Operators); surplusApprovers < 0 {
-		return facts, fmt.Errorf("no operator could get the approval of %.200q", newRule)
+		return facts, fmt.Errorf("the approval rule %.200q has too few approvers for any operator's request", newRule)
 	}
 	return facts, nil
 }

@@ -65,7 +65,7 @@ func (s *Remove) Describe(step *Step) (Facts, error) {
 	case m.Stolen: // implies m.Leaves
 		facts.Text += ", and record its device as lost"
 	case !m.Leaves:
-		return facts, fmt.Errorf("the plan does not say that %s leaves", m.Name)
+		return facts, fmt.Errorf("the plan does not list member %s as leaving", m.Name)
 	}
 	return facts, nil
 }
@@ -114,7 +114,7 @@ func (s ShareTerms) facts(step *Step, action string) (Facts, error) {
 		return Facts{}, err
 	}
 	if n := len(s.Holders); s.Threshold <= n/2 || s.Threshold > n {
-		return Facts{}, fmt.Errorf("the threshold %d is no majority of %d holders", s.Threshold, n)
+		return Facts{}, fmt.Errorf("the threshold %d must be a majority of the %d share holders", s.Threshold, n)
 	}
 	holders := MemberEndpoints(members)
 	facts := Facts{
@@ -128,7 +128,7 @@ func (s ShareTerms) facts(step *Step, action string) (Facts, error) {
 		}
 	}
 	if s.Threshold == len(holders) {
-		facts.Warnings = append(facts.Warnings, "every share is needed afterwards: add a node soon")
+		facts.Warnings = append(facts.Warnings, "every share will be needed to reconstruct the DKEK: add a node soon")
 	}
 	return facts, nil
 }

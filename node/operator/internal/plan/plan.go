@@ -44,7 +44,7 @@ func Parse(content []byte) (*Plan, error) {
 	p := &Plan{ID: api.PlanID(content), Content: content, Doc: doc,
 		OperatorSets: []fsm.OperatorSet{OperatorsWithoutClusterID(doc.Operators)}}
 	if err := p.OperatorSets[0].Validate(); err != nil {
-		return nil, session.Invalidf("the operators of the plan: %w", err)
+		return nil, session.Invalidf("invalid operators in the plan: %w", err)
 	}
 	return p, p.decodeSteps()
 }
@@ -128,7 +128,7 @@ func (p *Plan) StayingMembers(ids ...string) (members []plandoc.Member, _ error)
 			return nil, err
 		}
 		if m.Leaves || slices.Contains(members, m) {
-			return nil, fmt.Errorf("%s is named twice, or leaves", m.Name)
+			return nil, fmt.Errorf("member %s is listed twice, or is removed by the plan", m.Name)
 		}
 		members = append(members, m)
 	}

@@ -47,7 +47,7 @@ func TestMalformedPlansAreRefused(t *testing.T) {
 		{`"backup"`, `"other"`, "unknown kind"},
 		{`"intention":""`, `"intention":"\u001b[2J"`, "one line"},
 		{`"deadline":"0001`, `"deadline":"0002`, "lifetime must be"},
-		{`"approvals":1`, `"approvals":2`, "the operators"},
+		{`"approvals":1`, `"approvals":2`, "invalid operators"},
 		{`"name":"a"`, `"name":"../a"`, "malformed"},
 		{`"members":[`, `"members":[` + string(member) + ",", "the same name"},
 		{`"nonce":"`, `"nonce":"` + strings.Repeat("x", api.MaxPlan), "bytes, but the limit"},

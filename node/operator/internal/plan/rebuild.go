@@ -49,7 +49,7 @@ func (r *Records) addFacts(facts *Facts) {
 			"release after 0.5.0")
 		return
 	}
-	summary := fmt.Sprintf("stays on record: %s, %s, %s, %s, %s, and who granted each client",
+	summary := fmt.Sprintf("records carried over: %s, %s, %s, %s, %s, and who authorised each client",
 		words.Count(r.Destroyed, "destroyed key version"), words.Count(r.Clients, "removed client"),
 		words.Count(r.Keys, "removed operator or node key"), words.Count(r.Devices, "previous device"),
 		words.Count(r.Files, "escrow or export", "escrows and exports"))
@@ -66,14 +66,14 @@ func (s *Import) Describe(step *Step) (Facts, error) {
 	facts := Facts{
 		Text:    "import " + words.Count(s.Versions, "key version") + " from the backup",
 		Details: []string{"hash of the backup: " + s.Backup, "digest of the keys: " + s.Digest},
-		Warnings: []string{headline, "the keys will count as imported: until a key is rotated, " +
-			"one operator can import another wrapped key as its next version"},
+		Warnings: []string{headline, "the keys will count as imported, so a single operator can add a wrapped key " +
+			"of their choice as a key's next version; to prevent this, rotate the key"},
 		Headline: headline, Evidence: ByAuthor,
 	}
 	if s.Unsigned {
-		facts.Headline = "you accept an UNSIGNED backup: whoever could write to the snapshot can have omitted or " +
-			"replaced rules, and changed the clients, policy, thresholds, key names, certificates and records of " +
-			"removals"
+		facts.Headline = "you are accepting an UNSIGNED backup: anyone with write access to the snapshot could have " +
+			"removed or replaced approval rules, and changed the clients, policy, thresholds, key names, " +
+			"certificates and records of removals"
 		facts.Warnings = append(facts.Warnings, facts.Headline)
 	}
 	s.Records.addFacts(&facts)

@@ -89,7 +89,7 @@ func (s *Refill) Describe(step *Step) (Facts, error) {
 	facts.Text = "load the new DKEK into the device of " + m.Name
 	if !devicekind.Named(m.DeviceKind).Software {
 		facts.Text = "erase the device of " + m.Name + ", and load the new DKEK and the keys"
-		facts.Pauses = "one card or token at a time is out of service while it is erased and filled"
+		facts.Pauses = "one card or token at a time is out of service while it is erased and reprovisioned"
 	}
 	return facts, cmp.Or(memberErr, s.validate())
 }
@@ -101,7 +101,7 @@ func (s *Drop) Describe(step *Step) (Facts, error) {
 	facts := Facts{Text: "wait until no key is wrapped under the former DKEK any more"}
 	// If a member was stolen, the warning is omitted: the thief has the keys even without escrow or share files.
 	if !slices.ContainsFunc(step.Plan.Doc.Members, func(m plandoc.Member) bool { return m.Stolen }) {
-		facts.Warnings = []string{"old escrow and share files still open old backups, with all keys that exist now"}
+		facts.Warnings = []string{"old escrow and share files can still decrypt all existing keys from old backups"}
 	}
 	return facts, s.validate()
 }
@@ -114,10 +114,10 @@ type Retire struct {
 
 func (s *Retire) Describe(step *Step) (Facts, error) {
 	facts, holdersErr := s.ShareTerms.facts(step,
-		"erase the shares of the former DKEK "+s.Former+", and replace those of the present one")
+		"erase the shares of the former DKEK "+s.Former+", and replace those of the current one")
 	facts.Details = []string{"the author first checks that a new backup has every key version of " + s.BackupName()}
-	facts.Irreversible = "no backup from before the DKEK was replaced can be restored into this cluster afterwards, " +
-		"nor such a backup of a program that embeds the nodes; key versions that were destroyed since are lost"
+	facts.Irreversible = "backups from before the DKEK was replaced can no longer be restored into this cluster, " +
+		"including those of a program that embeds the nodes; key versions destroyed since then are lost"
 	facts.RequestFields = append(facts.RequestFields, "Retire")
 	facts.AnsweredPrompts = []session.Topic{session.TopicRetire}
 	return facts, cmp.Or(holdersErr, s.validate())

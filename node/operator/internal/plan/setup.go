@@ -20,7 +20,7 @@ func (s *Init) Describe(step *Step) (Facts, error) {
 	facts := s.facts(step.Operators, member.Name)
 	clusterExists := step.Plan.Doc.Cluster != ""
 	if step.Index > 0 || clusterExists {
-		return facts, errors.New("only the first step of a plan for a new cluster can begin it")
+		return facts, errors.New("a cluster can be created only by the first step of a plan for a new cluster")
 	}
 	if err := fsm.ValidateName(s.Name); err != nil {
 		return facts, err
@@ -30,7 +30,7 @@ func (s *Init) Describe(step *Step) (Facts, error) {
 
 // facts describes the new cluster's operators and policy to the approvers.
 func (s *Init) facts(set fsm.OperatorSet, memberName string) Facts {
-	facts := Facts{Evidence: ByCaller, Text: fmt.Sprintf("begin the cluster %s at %s", s.Name, memberName)}
+	facts := Facts{Evidence: ByCaller, Text: fmt.Sprintf("create the cluster %s on %s", s.Name, memberName)}
 	for _, o := range set.Operators {
 		facts.Details = append(facts.Details, fmt.Sprintf("operator %s, key %s", o.Name, o.Fingerprint()))
 	}
@@ -40,7 +40,8 @@ func (s *Init) facts(set fsm.OperatorSet, memberName string) Facts {
 	}
 	facts.Details = append(facts.Details, control)
 	if s.RequireAudit {
-		facts.Details = append(facts.Details, "auditing is required: a node without a required audit sink uses no key")
+		facts.Details = append(facts.Details,
+			"auditing is required: a node without a required audit sink refuses key operations")
 	}
 	if s.Policy != nil {
 		policy := *s.Policy
@@ -50,7 +51,7 @@ func (s *Init) facts(set fsm.OperatorSet, memberName string) Facts {
 	}
 	if len(s.RebuiltFrom) > 0 {
 		facts.Details = append(facts.Details, "no key can be used until the operators end the rebuild",
-			"clients can be added with their tokens of cluster "+strings.Join(s.RebuiltFrom, ", "))
+			"clients can be added with their existing tokens from cluster "+strings.Join(s.RebuiltFrom, ", "))
 	}
 	return facts
 }
@@ -75,25 +76,26 @@ func (s *Create) Describe(step *Step) (Facts, error) {
 	}
 	facts := Facts{
 		Text:         fmt.Sprintf("%s the DKEK, shared %d of %d, and provision the devices", verb, s.Threshold, holders),
-		Irreversible: "the devices are initialised, which erases a DKEK that is on them",
+		Irreversible: "the devices are initialised, which erases any DKEK on them",
 		Ceremony:     fsm.CeremonyCreate, RequestFields: []string{"Plan"}, createsSharing: true, NewDKEK: true,
 	}
 	if step.Plan.hasStepOfKind("adopt") { // a card whose existing keys the cluster adopts is not initialised
-		facts.Irreversible += ", except for cards that have this DKEK and keys"
+		facts.Irreversible += ", except for cards that already hold keys under this DKEK"
 	}
 	if s.RequireAudit {
 		facts.Details = []string{"each approver first checks that the policy requires auditing"}
 	}
 	facts.SeesDKEK = exposedHosts(step.Plan.Doc.Members)
 	if s.Threshold == holders {
-		facts.Warnings = []string{"after the loss of one node, only an escrow can provision a device again"}
+		facts.Warnings = []string{"if a single node is lost, no device can be provisioned again without an escrow"}
 	}
 	var sourceErr error
 	if s.From != nil {
 		sourceErr = s.From.validateAndAddFacts(step, &facts)
-		facts.Warnings = append(facts.Warnings, "the files and devices that have this DKEK now can also open new keys")
+		facts.Warnings = append(facts.Warnings, "existing files and devices with this DKEK can also unwrap future keys")
 	} else if !step.Plan.hasStepOfKind("escrow") {
-		facts.Warnings = append(facts.Warnings, "without an escrow, no backup helps once too many nodes are lost")
+		facts.Warnings = append(facts.Warnings,
+			"without an escrow, the keys cannot be restored from a backup if too many nodes are lost")
 	}
 	if !s.DualControl || step.Operators.Approvals < 2 {
 		facts.Warnings = append(facts.Warnings, "one operator alone can add clients and nodes, and destroy keys")

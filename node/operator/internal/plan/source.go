@@ -43,10 +43,10 @@ func StepSource(step *Step) *Source {
 // step and what its ceremony request may contain.
 func (s *Source) validateAndAddFacts(step *Step, facts *Facts) error {
 	facts.RequestFields = append(facts.RequestFields, "Files") // allow fsm.CeremonyRequest.Files to be set
-	facts.Details = append(facts.Details, "the files must give the DKEK with the check value "+s.KCV)
+	facts.Details = append(facts.Details, "the files must yield the DKEK with the check value "+s.KCV)
 	if len(s.People) > 0 || s.Sharing != "" {
 		facts.Details = append(facts.Details,
-			fmt.Sprintf("%s give their files of the escrow with sharing %s", strings.Join(s.People, ", "), s.Sharing))
+			fmt.Sprintf("%s provide their escrow files (sharing %s)", strings.Join(s.People, ", "), s.Sharing))
 	}
 
 	var ids []string
@@ -55,7 +55,7 @@ func (s *Source) validateAndAddFacts(step *Step, facts *Facts) error {
 		m, _ := step.Plan.Member(part.Node) // the IDs are validated below
 		facts.Details = append(facts.Details, words.Count(part.Files, "file is", "files are")+" entered at "+m.Name)
 		if part.Files < 1 || part.Files > fsm.MaxShareFiles {
-			return fmt.Errorf("from 1 to %d files can be entered at a node", fsm.MaxShareFiles)
+			return fmt.Errorf("the number of files entered on a node must be from 1 to %d", fsm.MaxShareFiles)
 		}
 		// A host at which all files are entered sees the whole DKEK.
 		if len(s.At) == 1 && !slices.Contains(facts.SeesDKEK, m.Name) {
@@ -65,12 +65,12 @@ func (s *Source) validateAndAddFacts(step *Step, facts *Facts) error {
 		total += part.Files
 	}
 	if total == 0 || (len(s.People) > 0 && total != len(s.People)) {
-		return fmt.Errorf("%s entered, and %d people take part", words.Count(total, "file is", "files are"),
-			len(s.People))
+		return fmt.Errorf("the plan lists %s for %d people, but requires at least one file, and one per person",
+			words.Count(total, "file"), len(s.People))
 	}
 	for _, name := range s.People { // Commands puts the names into a shell command, unquoted
 		if strings.Trim(name, "abcdefghijklmnopqrstuvwxyz0123456789._-") != "" {
-			return fmt.Errorf("%.64q is not the name of a person", name)
+			return fmt.Errorf("invalid person name %.64q: use only a-z, 0-9, '.', '_' and '-'", name)
 		}
 	}
 	// The nodes must be distinct members that the plan does not remove.
@@ -87,7 +87,7 @@ func checkKCV(text string) error {
 		return err
 	}
 	if kcv == (dkek.KCV{}) { // to a node, zero means that any DKEK is acceptable
-		return errors.New("the check value is zero")
+		return errors.New("the key check value must not be zero")
 	}
 	return verify.Equal("check value", text, kcv.String())
 }

@@ -143,7 +143,7 @@ func EncodeStep(s Terms) (plandoc.Step, error) {
 			return plandoc.Step{Kind: kind, Terms: terms}, err
 		}
 	}
-	return plandoc.Step{}, fmt.Errorf("%T is not in the table of steps", s)
+	return plandoc.Step{}, fmt.Errorf("internal error: unknown step type %T", s)
 }
 
 // StepTTL is the longest time for which the ceremony of a step is open.

@@ -25,7 +25,7 @@ import (
 // createPurpose returns the purpose of a DKEK creation from share files, or "" if the default purpose applies.
 func createPurpose(req *fsm.CeremonyRequest) string {
 	if len(req.Files) > 0 {
-		return "import an existing DKEK, and put it into every device"
+		return "import an existing DKEK, and load it into every device"
 	}
 	return ""
 }
@@ -34,11 +34,11 @@ func createPurpose(req *fsm.CeremonyRequest) string {
 func resharePurpose(req *fsm.CeremonyRequest) string {
 	switch {
 	case len(req.Files) > 0:
-		return "deal new shares of the same DKEK, from share files that come from outside"
+		return "distribute new shares of the same DKEK, computed from external share files"
 	case req.Plan.IsRekey():
-		return "replace the DKEK by a new one, which cannot be taken back"
+		return "replace the DKEK with a new one, which cannot be undone"
 	case req.Retire != dkek.KCV{}:
-		return "erase the shares of the former DKEK for good, and deal new shares of the present one"
+		return "permanently erase the shares of the former DKEK, and distribute new shares of the current one"
 	}
 	return ""
 }
@@ -47,20 +47,20 @@ func resharePurpose(req *fsm.CeremonyRequest) string {
 func (x *explainer) explainReshare(context.Context) {
 	req := x.request
 	if len(req.Files) > 0 {
-		x.addRow("what is dealt", "not what the holders have, but what people type in at the nodes below")
+		x.addRow("what is dealt", "shares from the files that people enter on the nodes below, not the nodes' shares")
 		x.addRow("the normal way", "nodectl dkek reshare without files, while enough holders have their shares")
 	}
 	switch {
 	case req.Plan.IsRekey():
-		x.addRow("what follows", "no key can be made until the keys are rewrapped and devices have the new DKEK; "+
-			"uses go on")
+		x.addRow("what follows", "no key can be created until the keys are rewrapped and devices have the new DKEK; "+
+			"existing keys remain usable")
 		if warning := FewerHoldersWarning(x.session, req); warning != "" {
 			x.warn(warning)
 		}
 	case req.Retire != dkek.KCV{}:
 		x.addRow("erases the former DKEK", req.Retire.String())
-		x.warn("no backup from before the rewrap can then be restored, " +
-			"nor such a backup of a program that embeds the nodes")
+		x.warn("backups from before the keys were rewrapped can no longer be restored afterwards, " +
+			"including those of a program that embeds the nodes")
 	}
 }
 
@@ -76,7 +76,7 @@ func (x *explainer) explainProvision(ctx context.Context) {
 // The writer commits the new wrapped keys, and an optional second recipient checks them.
 func (x *explainer) explainRewrap(context.Context) {
 	req := x.request
-	x.warn("the hosts that get shares see both DKEKs and every key, also keys with a rule")
+	x.warn("the hosts that receive shares will see both DKEKs and every key, including keys with an approval rule")
 	x.addRow("writer", x.session.NodeName(req.Rewrap.Writer))
 	for _, r := range x.recipients {
 		if r.Node.Node != req.Rewrap.Writer {
@@ -150,7 +150,7 @@ func FewerHoldersWarning(s *session.Session, req *fsm.CeremonyRequest) string {
 		return ""
 	}
 	return fmt.Sprintf("any %d of %s will have the new DKEK, and no share goes to %s: "+
-		"that is right only if you know that they hold none now",
+		"approve only if you know that the omitted nodes hold no share now",
 		req.Plan.Threshold, describe.MemberNames(holders), describe.MemberNames(others))
 }
 
@@ -164,7 +164,7 @@ func RemovedOperatorWarnings(d api.DKEK, people []api.EscrowPerson) (warnings []
 	for _, p := range people {
 		if slices.Contains(d.FormerOperators, p.Name) {
 			warnings = append(warnings, fmt.Sprintf("an operator key of %s was removed: check that %[1]s should get "+
-				"a share, and that nobody else has the age key of %s", p.Name, p.Recipient))
+				"a share, and that nobody else has the escrow key for %s", p.Name, p.Recipient))
 		}
 	}
 	return warnings

@@ -93,7 +93,7 @@ func deletionDelayText(milliseconds int64) string {
 	wait := time.Duration(milliseconds) * time.Millisecond
 	switch {
 	case wait == 0:
-		return "after the wait of the cluster's policy"
+		return "after the deletion delay set in the cluster's policy"
 	case wait < time.Minute:
 		return "AT ONCE"
 	}
@@ -118,7 +118,7 @@ func actionText(u *fsm.KeyUse) string {
 
 func verbOf(action fsm.KeyAction) string {
 	if action == fsm.ActionMAC {
-		return "make a MAC"
+		return "compute a MAC"
 	}
 	return string(action)
 }
@@ -132,21 +132,21 @@ func (x *explainer) explainRule(context.Context) {
 		current = req.Rule.Approvals
 	}
 	if req.Change.Rule.Approvals == 0 {
-		x.addRow("approvals needed", fmt.Sprintf("NONE from then on, now %d", current))
+		x.addRow("approvals needed", fmt.Sprintf("NONE (currently %d)", current))
 		return
 	}
-	x.addRow("approvals needed", fmt.Sprintf("%d from then on, now %d", req.Change.Rule.Approvals, current))
+	x.addRow("approvals needed", fmt.Sprintf("%d (currently %d)", req.Change.Rule.Approvals, current))
 	for _, approver := range req.Change.Rule.Approvers {
 		note := ""
 		if pinned, ok := x.operators.Find(approver.Fingerprint()); !ok || pinned.Name != approver.Name {
-			note = "  NOT AS IN YOUR CLUSTER FILE"
+			note = "  DOES NOT MATCH YOUR CLUSTER FILE"
 		}
 		x.addDetail("approver", approver.Name+" "+approver.Fingerprint().String()+note)
 		x.setLastCodeIf(LineUnknownKey, note != "")
 	}
 	for _, c := range req.Change.Rule.Clients {
-		x.addDetail("approver", c.Name+" "+c.Fingerprint().String()+"  no operator: "+
-			"compare the fingerprint with its owner")
+		x.addDetail("approver", c.Name+" "+c.Fingerprint().String()+"  not an operator: "+
+			"confirm the fingerprint with its owner")
 	}
 	x.addRow("own requests", describe.SelfApproval(req.Change.Rule.ExcludesAsker))
 }
@@ -157,26 +157,26 @@ func (x *explainer) explainKeyPolicy(ctx context.Context) {
 	before, after := change.Before, change.After
 	x.addRow("key", change.Name)
 	if before.Copies != after.Copies {
-		x.addRow("copies", fmt.Sprintf("%s from then on, now %s", copiesText(after), copiesText(before)))
+		x.addRow("copies", fmt.Sprintf("%s (currently %s)", copiesText(after), copiesText(before)))
 	}
 	switch {
 	case slices.Equal(before.Clients, after.Clients):
 		return
 	case len(after.Clients) == 0:
 		x.addRow("who may use it",
-			"EVERY OPERATOR, EVERY NODE AND EVERY CLIENT WITH THE RIGHT; now only its named clients")
+			"EVERY OPERATOR, EVERY NODE AND EVERY CLIENT WITH PERMISSION (currently only specific clients)")
 		return
 	case len(before.Clients) == 0:
-		x.addRow("who may use it", "only these; now everybody with the right")
+		x.addRow("who may use it", "only the clients below (currently everybody with permission)")
 	default:
-		x.addRow("who may use it", "only its named clients")
+		x.addRow("who may use it", "only specific clients")
 	}
 	for _, client := range after.Clients {
 		who := x.session.Trust.LookupCaller(ctx, client.String())
 		if slices.Contains(before.Clients, client) {
 			x.addDetail("stays", who.String())
 		} else {
-			x.addDetail("ADDED", who.String()+"  compare the fingerprint with its owner")
+			x.addDetail("ADDED", who.String()+"  confirm the fingerprint with its owner")
 		}
 		x.setLastCodeIf(LineUnknownKey, isUnknownCaller(who))
 	}
@@ -191,7 +191,7 @@ func (x *explainer) explainKeyPolicy(ctx context.Context) {
 
 func copiesText(p fsm.KeyPolicy) string {
 	if p.Copies == 0 {
-		return "as the cluster's policy says"
+		return "the cluster's default"
 	}
 	return strconv.Itoa(p.Copies)
 }
@@ -202,8 +202,8 @@ func (x *explainer) explainExport(ctx context.Context) {
 	x.addRow("key", fmt.Sprintf("%s@%d, %s", export.Name, export.N, export.Type))
 	x.addUnverified("its state (unverified)", stateOfVersion(ctx, x.session, export))
 	if !export.Type.Symmetric() {
-		x.addRow("what it signs", "a request for itself in the file, even if it is disabled, "+
-			"to be deleted or not for signing")
+		x.addRow("what it signs", "its own certificate request in the exported file, even if the key is disabled, "+
+			"pending deletion or not a signing key")
 	}
 	x.addRow("what leaves", "its wrapped key: anybody who also has the DKEK then has the key")
 	who, code := describeFetcher(ctx, x.session, export)
@@ -230,14 +230,14 @@ func describeFetcher(ctx context.Context, s *session.Session, export *fsm.KeyExp
 	fingerprint := export.To.String()
 	operators, err := s.PinnedOperators(ctx)
 	if err != nil {
-		return "the key " + fingerprint + " alone", "" // without pinned operators, the key's owner cannot be named
+		return "only the owner of the key " + fingerprint, "" // without pinned operators, the owner cannot be named
 	}
 	if operator, ok := operators.Find(export.To); ok {
 		return "operator " + operator.Name + " alone, " + fingerprint, ""
 	}
 	for _, m := range s.Trust.File.Cluster.Members {
 		if m.Fingerprint == fingerprint {
-			return "the program of node " + m.Name + " alone, " + fingerprint, ""
+			return "only the program that embeds node " + m.Name + ", " + fingerprint, ""
 		}
 	}
 	return "NOBODY IN YOUR CLUSTER FILE, " + fingerprint, LineUnknownKey
@@ -283,7 +283,8 @@ func (x *explainer) explainImport(ctx context.Context) {
 	}
 	by := x.requester
 	x.addRow("who knows the keys",
-		by.Name+" "+words.ShortID(by.Fingerprint)+", and whoever else has their files: no rule binds them")
+		by.Name+" "+words.ShortID(by.Fingerprint)+
+			", and anyone else with the key files: approval rules do not apply to those copies")
 }
 
 // releasesShares reports whether an import sends shares to its recipient. Source is the sharing that supplies them.
@@ -308,8 +309,8 @@ func DescribeInput(u *fsm.KeyUse) (label, hash string) {
 func DescribeImportExposure(s *session.Session, req *fsm.CeremonyRequest, to *fsm.RecipientStatement) string {
 	name := s.NodeName(to.Node.Node)
 	if !releasesShares(req) {
-		return "the keys go to " + name + ", whose software device wraps them; no share moves"
+		return "the keys are sent to " + name + ", whose software device wraps them; no DKEK share is released"
 	}
-	return "the keys go to " + name +
-		", whose host puts the DKEK together in its memory to wrap them: if that host is corrupt, it has every key"
+	return "the keys are sent to " + name +
+		", whose host reconstructs the DKEK in memory to wrap them: if that host is compromised, every key is exposed"
 }

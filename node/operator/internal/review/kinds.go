@@ -39,29 +39,29 @@ type kindSpec struct {
 
 var kinds = map[fsm.CeremonyKind]kindSpec{
 	fsm.CeremonyCreate: {
-		purpose:         "deal the DKEK and put it into every device",
+		purpose:         "generate the DKEK and load it into every device",
 		specificPurpose: createPurpose,
 	},
 	fsm.CeremonyProvision: {
-		purpose:        "put the DKEK into one device",
+		purpose:        "load the DKEK into one device",
 		explainEffects: (*explainer).explainProvision,
 	},
 	fsm.CeremonyReshare: {
-		purpose:         "deal new shares of the same DKEK",
+		purpose:         "distribute new shares of the same DKEK",
 		specificPurpose: resharePurpose,
 		explainEffects:  (*explainer).explainReshare,
 	},
 	fsm.CeremonyOperatorChange: {
-		purpose:        "change who approves, or the policy",
+		purpose:        "change the operators or the policy",
 		explainTerms:   (*explainer).explainProposal,
 		needsOperators: true,
 	},
 	fsm.CeremonyDrill: {
-		purpose:      "prove shares and blobs on a scratch device",
+		purpose:      "test the DKEK shares and wrapped keys on a scratch device",
 		explainTerms: (*explainer).explainDrill,
 	},
 	fsm.CeremonyEscrow: {
-		purpose:      "deal shares of the DKEK to people",
+		purpose:      "distribute shares of the DKEK to people",
 		explainTerms: (*explainer).explainEscrow,
 	},
 	fsm.CeremonyExport: {
@@ -86,13 +86,13 @@ var kinds = map[fsm.CeremonyKind]kindSpec{
 		},
 	},
 	fsm.CeremonyKeyExport: {
-		purpose:      "hand out one wrapped key",
+		purpose:      "export one wrapped key",
 		explainTerms: (*explainer).explainExport,
 		requester:    func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Export.To },
 		listPurpose:  func(c api.Ceremony) string { return "export " + c.Key },
 	},
 	fsm.CeremonyKeyUse: {
-		purpose:      "let one caller do something with a key that needs approvals",
+		purpose:      "let one caller use or manage a key that requires approvals",
 		explainTerms: func(x *explainer, _ context.Context) { x.explainUse(x.request.Use, x.requester) },
 		requester:    func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Use.By },
 		listPurpose: func(c api.Ceremony) string {
@@ -108,15 +108,16 @@ var kinds = map[fsm.CeremonyKind]kindSpec{
 		dropUnpinned: func(req *fsm.CeremonyRequest) { req.Use = nil },
 	},
 	fsm.CeremonyKeyRule: {
-		purpose:        "change who must approve what is done with a key",
+		purpose:        "change the approval rule of a key",
 		explainTerms:   (*explainer).explainRule,
 		needsOperators: true,
-		listPurpose:    func(c api.Ceremony) string { return "change the rule of " + c.Key },
+		listPurpose:    func(c api.Ceremony) string { return "change the approval rule of " + c.Key },
 		summary: func(req *fsm.CeremonyRequest, _ string) string {
 			if req.Change.Rule.Approvals == 0 {
-				return "An operator asks to remove the rule of " + req.Change.Name
+				return "An operator asks to remove the approval rule of " + req.Change.Name
 			}
-			return fmt.Sprintf("An operator asks that %s needs the approval of %s", req.Change.Name, req.Change.Rule)
+			return fmt.Sprintf("An operator asks to make key %s require the approval of %s",
+				req.Change.Name, req.Change.Rule)
 		},
 		dropUnpinned: func(req *fsm.CeremonyRequest) {
 			change := *req.Change
@@ -125,7 +126,7 @@ var kinds = map[fsm.CeremonyKind]kindSpec{
 		},
 	},
 	fsm.CeremonyKeyPolicy: {
-		purpose:      "change who may use a key, or its copies",
+		purpose:      "change who may use a key, or its number of copies",
 		explainTerms: (*explainer).explainKeyPolicy,
 		listPurpose:  func(c api.Ceremony) string { return "change the clients or copies of " + c.Key },
 		summary: func(req *fsm.CeremonyRequest, _ string) string {
@@ -138,7 +139,7 @@ var kinds = map[fsm.CeremonyKind]kindSpec{
 		explainEffects: (*explainer).explainRewrap,
 	},
 	fsm.CeremonyPermit: {
-		purpose:      "let one caller make one change that dual control guards",
+		purpose:      "let one caller make one change under dual control",
 		explainTerms: (*explainer).explainPermit,
 		requester:    func(req *fsm.CeremonyRequest) dkek.Fingerprint { return req.Permit.By },
 		summary: func(req *fsm.CeremonyRequest, requester string) string {

@@ -25,14 +25,15 @@ import (
 
 // These warnings describe risky changes of the operators or the policy.
 const (
-	AllMustApproveWarning = "all operators must approve from then on: if one of them loses their key, " +
+	AllMustApproveWarning = "all operators must approve after this change: if one of them loses their key, " +
 		"no ceremony and no restore can ever be approved again"
-	DualControlOffWarning = "it turns dual control off: " +
-		"one operator can then add clients and nodes, and destroy a key at once"
-	RequireAuditOffWarning = "it turns required auditing off: " +
-		"a node without a required audit sink can then use keys without a record"
-	EndRebuildWarning = "it ends the rebuild, so keys can be used. Unless nodectl cluster setup --from does this, " +
-		"nobody has compared them with the backup: one may be missing, or have another name and no rule"
+	DualControlOffWarning = "this change turns dual control off: " +
+		"one operator can then add clients and nodes, and destroy a key immediately"
+	RequireAuditOffWarning = "this change turns required auditing off: " +
+		"a node without a required audit sink can then use keys without an audit record"
+	EndRebuildWarning = "this change ends the rebuild, so keys can be used. Unless it comes from nodectl cluster " +
+		"setup --from, the keys have not been compared with the backup: a key may be missing, or have a different " +
+		"name and no approval rule"
 )
 
 // FetcherAccessText tells approvers what a client with [fsm.RoleFetcher] can read.
@@ -42,7 +43,7 @@ const FetcherAccessText = "every backup: all wrapped keys with their names, and 
 // explainProposal shows how the operators and the policy would change.
 func (x *explainer) explainProposal(ctx context.Context) {
 	current, proposal := x.operators, x.request.Proposal
-	x.addRow("approvals needed", fmt.Sprintf("%d, now %d", proposal.Approvals, current.Approvals))
+	x.addRow("approvals needed", fmt.Sprintf("%d (currently %d)", proposal.Approvals, current.Approvals))
 	next := fsm.OperatorSet{Operators: proposal.Operators}
 	for _, operator := range proposal.Operators {
 		text := operator.Name + " " + operator.Fingerprint().String()
@@ -75,7 +76,7 @@ func (x *explainer) explainProposal(ctx context.Context) {
 	}
 	removed := describe.RemovedOperators(current, x.request)
 	for _, row := range describe.OperatorRemovalEffects(ctx, x.session.Client, removed) {
-		x.addUnverified(row[0], row[1]+" (the node's word)")
+		x.addUnverified(row[0], row[1]+" (as the node reports)")
 	}
 }
 
@@ -115,13 +116,13 @@ func (x *explainer) explainPermit(ctx context.Context) {
 		}
 	case permit.Token != nil: // the creation of a join token
 		lifetime := (time.Duration(permit.Token.Seconds) * time.Second).Round(time.Minute)
-		x.addRow("token", cmp.Or(permit.Token.Name, "without a name")+", works for "+words.Duration(lifetime))
+		x.addRow("token", cmp.Or(permit.Token.Name, "without a name")+", valid for "+words.Duration(lifetime))
 		x.addRow("what it allows",
-			"whoever has it adds one node, which has a vote and can use every key without a rule")
+			"anyone with the token can add one node, which can vote and use every key that has no approval rule")
 	case permit.Remove != nil: // the removal of a member, even if too few shares of the DKEK remain
 		x.addRow("member", x.session.NodeName(permit.Remove.Node))
-		x.addRow("what is lost", "its share: it may then be impossible to put the DKEK together, "+
-			"and to fill any device again")
+		x.addRow("what is lost", "the member's share: it may then be impossible to reconstruct the DKEK, "+
+			"or to provision any device again")
 	case permit.Device != nil: // a wipe, or the deletion of a quarantined object (one unknown to the cluster)
 		device := permit.Device
 		x.addRow("device", fmt.Sprintf("%s %s of node %s", device.Kind, device.Serial, x.session.NodeName(device.Node)))
@@ -225,9 +226,9 @@ func (x *explainer) explainAuth(p *fsm.ClientPermissions) {
 	switch p.Auth {
 	case fsm.AuthToken:
 		x.addRow("auth",
-			"a token: whoever has seen it has these rights, including its maker and each node it is sent to")
+			"a token: anyone who sees it has these permissions, including its creator and each node it is sent to")
 	case fsm.AuthLogin:
-		x.addRow("auth", "a login: whoever has a JWT that meets these terms has these rights, and so has the issuer")
+		x.addRow("auth", "a login: anyone with a matching JWT has these permissions, and so does the JWT issuer")
 		for _, row := range describe.Login((*api.LoginBinding)(p.Login)) {
 			x.add(Line{Label: row[0], Text: row[1], Warning: row[0] == describe.WarningLabel})
 		}

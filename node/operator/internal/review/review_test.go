@@ -44,7 +44,7 @@ func TestTheSummaryIsOneLine(t *testing.T) {
 		t.Error(got)
 	}
 	got := kinds[fsm.CeremonyKeyExport].summaryOf(&fsm.CeremonyRequest{}, "")
-	if !strings.HasSuffix(got, "asked to hand out one wrapped key") {
+	if !strings.HasSuffix(got, "asked to export one wrapped key") {
 		t.Error(got)
 	}
 }
