@@ -72,11 +72,12 @@ func Deal(plan *Plan, dealer NodeID, dealerSecret *Secret) (*SubShares, error) {
 	sharesExistingDKEK := !isFirstSharing || plan.Origin == Imported
 	switch {
 	case dealerSecret == nil && sharesExistingDKEK:
-		return nil, fmt.Errorf("dkek: deal: no secret was given: " +
-			"a reshare needs the dealer's partial, and an import the share that was typed in")
+		return nil, fmt.Errorf("dkek: deal: dealerSecret must not be nil: " +
+			"a reshare requires the dealer's partial, and an import requires the share that was entered")
 	case dealerSecret != nil && isFirstSharing && plan.Origin == Dealt:
 		// The origin Dealt promises that the dealers generated the DKEK, so no secret may come from outside.
-		return nil, fmt.Errorf("dkek: deal: origin %q means that the secret is drawn here: none may be given", Dealt)
+		return nil, fmt.Errorf("dkek: deal: dealerSecret must be nil for origin %q, which generates a new secret",
+			Dealt)
 	case dealerSecret == nil:
 		dealerSecret = secret.Random(Size)
 		defer dealerSecret.Wipe()

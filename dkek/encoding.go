@@ -72,7 +72,7 @@ func decodeCanonical(op string, data []byte, maxSize int, v any) error {
 func hashWithDomain(domain string, v any) Hash {
 	data, err := encodeCanonical(v)
 	if err != nil {
-		panic("dkek: a plan or sharing that does not encode: " + err.Error())
+		panic("dkek: internal error: cannot encode a plan or sharing: " + err.Error())
 	}
 	return sha256.Sum256(append([]byte(domain), data...))
 }

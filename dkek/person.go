@@ -43,12 +43,12 @@ const (
 // a secret key that was passed by mistake.
 func (p Person) Validate() error {
 	if !isValidPersonName(p.Name) {
-		return fmt.Errorf("dkek: person: %w: a name has 1 to %d of a-z, 0-9, '.', '_' and '-', "+
-			"and begins with a letter or digit", ErrInvalidPlan, MaxPersonNameLen)
+		return fmt.Errorf("dkek: person: %w: a name must have 1 to %d characters (a-z, 0-9, '.', '_' and '-'), "+
+			"and begin with a letter or digit", ErrInvalidPlan, MaxPersonNameLen)
 	}
 	if !hasAgeRecipientSyntax(p.Recipient) {
-		return fmt.Errorf("dkek: person %s: %w: the given text is no age recipient: "+
-			"that is age1 and 58 more characters, the public line of an age key", p.Name, ErrInvalidPlan)
+		return fmt.Errorf("dkek: person %s: %w: the public escrow key must be an age recipient "+
+			"(age1 followed by 58 characters)", p.Name, ErrInvalidPlan)
 	}
 	return nil
 }
@@ -115,15 +115,16 @@ func (p *Plan) ValidateEscrowPeople(ceremonyID [16]byte, people []Person) error 
 
 	switch {
 	case p.Previous == Hash{}: // Previous is the hash of the sharing from which the escrow is dealt
-		return fail("it names no sharing that it was dealt from")
+		return fail("the source set of DKEK shares is not specified")
 	case p.Threshold < 2:
-		return fail("threshold %d: one person alone would have the DKEK", p.Threshold)
+		return fail("threshold %d would give one person the whole DKEK: it must be at least 2", p.Threshold)
 	case len(people) != len(p.Holders):
-		return fail("%d people and %d holders", len(people), len(p.Holders))
+		return fail("the number of people (%d) does not match the number of share holders (%d)",
+			len(people), len(p.Holders))
 	}
 	for i, person := range people {
 		if person.Holder(ceremonyID) != p.Holders[i] {
-			return fail("holder %d is not %s", i, person.Name)
+			return fail("share holder %d does not match the person %s", i, person.Name)
 		}
 	}
 	return nil
@@ -139,10 +140,10 @@ func validatePeople(people []Person) error {
 		for _, other := range people[:i] {
 			switch {
 			case person.Name == other.Name:
-				return fmt.Errorf("dkek: escrow plan: %w: two are called %s", ErrInvalidPlan, person.Name)
+				return fmt.Errorf("dkek: escrow plan: %w: two people have the name %s", ErrInvalidPlan, person.Name)
 			case person.Recipient == other.Recipient:
 				return fmt.Errorf(
-					"dkek: escrow plan: %w: %s and %s have one recipient, and each needs an age key of their own",
+					"dkek: escrow plan: %w: %s and %s have the same escrow key, but each person must have their own",
 					ErrInvalidPlan, other.Name, person.Name)
 			}
 		}
@@ -159,7 +160,7 @@ func validatePeople(people []Person) error {
 // attempt.
 func (p *Plan) ValidateEscrowSource(source *Sharing, kcv KCV) error {
 	if p.Epoch != source.Plan.Epoch || p.Attempt != source.Plan.Attempt {
-		return invalidPlanError("escrow", "epoch and attempt are %d.%d, and the sharing has %d.%d",
+		return invalidPlanError("escrow", "it refers to DKEK share set %d.%d, but its source is set %d.%d",
 			p.Epoch, p.Attempt, source.Plan.Epoch, source.Plan.Attempt)
 	}
 	if err := p.checkSameDKEKAndOrigin("escrow", source, kcv, source.Plan.Origin); err != nil {

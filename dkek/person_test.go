@@ -79,7 +79,7 @@ func TestEscrowPlans(t *testing.T) {
 	two[1].Recipient = two[0].Recipient
 	dkek.SortPeople(escrowed, two)
 	if err := escrowPlan(s, 2, kcv, two).ValidateEscrowPeople(escrowed, two); !errors.Is(err, dkek.ErrInvalidPlan) ||
-		!strings.Contains(err.Error(), two[0].Name+" and "+two[1].Name+" have one recipient") {
+		!strings.Contains(err.Error(), two[0].Name+" and "+two[1].Name+" have the same escrow key") {
 		t.Errorf("two names have one key: %v", err)
 	}
 	if good.Follows(s.Sharing, kcv) == nil {

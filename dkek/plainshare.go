@@ -39,11 +39,12 @@ func SplitPlain(key *Secret, n, t int) ([]*PlainShare, error) {
 		t = DefaultPlainThreshold
 	}
 	if n > maxPlainShares || t < 2 || t > n {
-		return nil, fmt.Errorf("dkek: split: %d shares with threshold %d: wants 2 <= threshold <= shares <= %d",
+		return nil, fmt.Errorf(
+			"dkek: split: cannot create %d shares with threshold %d: requires 2 <= threshold <= shares <= %d",
 			n, t, maxPlainShares)
 	}
 	if key.Len() != Size {
-		return nil, &ShareError{Op: "split", Reason: BadLength, Detail: "a DKEK has 32 bytes"}
+		return nil, &ShareError{Op: "split", Reason: BadLength, Detail: "a DKEK must be 32 bytes long"}
 	}
 
 	points, err := shamirSplit(key, n, t)

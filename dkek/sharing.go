@@ -109,11 +109,12 @@ func ParseKCV(text string) (KCV, error) {
 	var k KCV
 	raw, err := hex.DecodeString(text)
 	if err != nil || len(raw) != len(k) {
-		return KCV{}, fmt.Errorf("dkek: %.40q is no check value: %d hexadecimal digits", text, 2*len(k))
+		return KCV{}, fmt.Errorf("dkek: invalid key check value %.40q: must be %d hexadecimal digits", text, 2*len(k))
 	}
 	copy(k[:], raw)
 	if k == (KCV{}) || k.OfZeros() {
-		return KCV{}, fmt.Errorf("dkek: no DKEK may have the check value %v: take the one that the cards show", k)
+		return KCV{}, fmt.Errorf(
+			"dkek: %v is not the key check value of a usable DKEK: specify the value that the cards report", k)
 	}
 	return k, nil
 }

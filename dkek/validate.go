@@ -137,7 +137,8 @@ func (p *Plan) checkReshare(previous *Sharing, kcv KCV, wantFormer *Former) erro
 func (p *Plan) checkDealersCanReconstruct(planKind string, previous *Sharing) error {
 	old := &previous.Plan
 	if len(p.Dealers) != old.Threshold {
-		return invalidPlanError(planKind, "%d dealers, wants %d", len(p.Dealers), old.Threshold)
+		return invalidPlanError(planKind, "%d nodes would distribute shares, but exactly %d are required",
+			len(p.Dealers), old.Threshold)
 	}
 
 	// A node may have rotated its key since it received its share, so its fingerprint in p can differ
@@ -149,7 +150,8 @@ func (p *Plan) checkDealersCanReconstruct(planKind string, previous *Sharing) er
 	// anything but the right partial, the result is another DKEK, which the check value exposes.
 	for _, dealer := range p.Dealers {
 		if old.HolderIndex(dealer.Node) < 0 {
-			return invalidPlanError(planKind, "dealer %v is not a holder of the sharing before it", dealer.Node)
+			return invalidPlanError(planKind,
+				"node %v cannot distribute new shares, because it is not a current share holder", dealer.Node)
 		}
 	}
 	return nil
@@ -192,13 +194,13 @@ func (p *Plan) checkSameDKEKAndOrigin(planKind string, previous *Sharing, kcv KC
 	}
 	switch {
 	case p.Cluster != old.Cluster:
-		return invalidPlanError(planKind, "of another cluster")
+		return invalidPlanError(planKind, "it belongs to another cluster")
 	case p.Previous != previous.Hash():
-		return invalidPlanError(planKind, "does not name the sharing before it")
+		return invalidPlanError(planKind, "it does not refer to the previous set of DKEK shares")
 	case p.KCV != kcv || old.contradictsKCV(kcv):
-		return invalidPlanError(planKind, "key check value changes")
+		return invalidPlanError(planKind, "the key check value must not change")
 	case p.Origin != wantOrigin:
-		return invalidPlanError(planKind, "origin %q, wants %q", p.Origin, wantOrigin)
+		return invalidPlanError(planKind, "the DKEK's origin is %q, but must be %q", p.Origin, wantOrigin)
 	}
 	return nil
 }

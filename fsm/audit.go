@@ -185,11 +185,13 @@ func VerifyAuditChain(previous dkek.Hash, records iter.Seq[*AuditRecord]) (dkek.
 	for r := range records {
 		switch {
 		case lastSeq != 0 && r.Seq != lastSeq+1:
-			return previous, fmt.Errorf("fsm: audit: record %d follows record %d", r.Seq, lastSeq)
+			return previous, fmt.Errorf("fsm: audit: records are missing or out of order: record %d follows record %d",
+				r.Seq, lastSeq)
 		case r.Previous != previous:
-			return previous, fmt.Errorf("fsm: audit: record %d does not continue the chain", r.Seq)
+			return previous, fmt.Errorf(
+				"fsm: audit: the hash chain is broken: record %d does not link to the previous record", r.Seq)
 		case r.Digest() != r.Hash:
-			return previous, fmt.Errorf("fsm: audit: record %d was changed", r.Seq)
+			return previous, fmt.Errorf("fsm: audit: record %d was changed: its hash does not match", r.Seq)
 		}
 		lastSeq, previous = r.Seq, r.Hash
 	}

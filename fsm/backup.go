@@ -42,7 +42,7 @@ type BackupStatement struct {
 }
 
 // ErrBackup indicates that a file is not a backup, or is corrupt.
-var ErrBackup = errors.New("not a backup file, or a damaged one")
+var ErrBackup = errors.New("the file is damaged or is not a backup")
 
 // WriteBackup writes the state to w as a backup file. The file contains keys only in wrapped form.
 //
@@ -51,7 +51,7 @@ var ErrBackup = errors.New("not a backup file, or a damaged one")
 func (v *View) WriteBackup(w io.Writer, node dkek.NodeID, signer crypto.Signer, now int64) error {
 	cluster, ok := v.Cluster()
 	if !ok {
-		return errors.New("fsm: backup: there is no cluster yet")
+		return errors.New("fsm: backup: the cluster has not been set up yet")
 	}
 	// If the content allows, label the state with a lower command version, so that older releases can read it.
 	v = v.downgradeForBackup()
@@ -244,10 +244,10 @@ func readBackup(file io.Reader, allowUnsigned bool, skip func(row) bool) (*Backu
 	case err != nil:
 		return nil, fmt.Errorf("%w: %w", ErrBackup, err)
 	case snapshot.N != 0 || dkek.Hash(hash.Sum(nil)) != b.Hash:
-		return nil, fmt.Errorf("%w: its snapshot is not the one that was signed", ErrBackup)
+		return nil, fmt.Errorf("%w: its contents do not match the size or hash in its header", ErrBackup)
 	}
 	if _, err := r.ReadByte(); err != io.EOF {
-		return nil, fmt.Errorf("%w: it goes on after its end", ErrBackup)
+		return nil, fmt.Errorf("%w: unexpected data after the end of the backup", ErrBackup)
 	}
 
 	b.Machine.view.Store(view.undoBackupDowngrade()) // WriteBackup may have lowered the command version
@@ -269,11 +269,11 @@ func readBackup(file io.Reader, allowUnsigned bool, skip func(row) bool) (*Backu
 func readBackupHeader(r io.Reader) (*Signed, error) {
 	prefix := make([]byte, len(backupMagic)+4) // the magic string and the statement's length
 	if _, err := io.ReadFull(r, prefix); err != nil || string(prefix[:len(backupMagic)]) != backupMagic {
-		return nil, fmt.Errorf("%w: it does not begin like a backup file", ErrBackup)
+		return nil, fmt.Errorf("%w: the backup header is missing", ErrBackup)
 	}
 	size := binary.BigEndian.Uint32(prefix[len(backupMagic):])
 	if size > maxSnapshotHeaderBytes {
-		return nil, fmt.Errorf("%w: a statement of %d bytes", ErrBackup, size)
+		return nil, fmt.Errorf("%w: the header is too large (%d bytes)", ErrBackup, size)
 	}
 
 	encoded := make([]byte, size)
@@ -282,7 +282,7 @@ func readBackupHeader(r io.Reader) (*Signed, error) {
 	}
 	var signed Signed
 	if err := unmarshalCanonical(encoded, &signed); err != nil {
-		return nil, fmt.Errorf("%w: statement: %v", ErrBackup, err)
+		return nil, fmt.Errorf("%w: invalid header: %v", ErrBackup, err)
 	}
 	return &signed, nil
 }
@@ -294,17 +294,17 @@ func (b *Backup) verifyStatement(signed *Signed) error {
 	cluster, ok := view.Cluster()
 	sameIncarnation := ok && cluster.ID == b.Cluster && cluster.Incarnation == b.Incarnation
 	if !sameIncarnation || view.Index() != b.Index {
-		return fmt.Errorf("%w: statement and state differ", ErrBackup)
+		return fmt.Errorf("%w: the header does not match the cluster state in the file", ErrBackup)
 	}
 	if b.Unsigned() {
 		if b.Node != (dkek.NodeID{}) || len(signed.Signature) > 0 {
-			return fmt.Errorf("%w: it is unsigned, but claims a signer", ErrBackup)
+			return fmt.Errorf("%w: it is marked as unsigned, but has a signer or a signature", ErrBackup)
 		}
 		return nil
 	}
 	member, ok := view.Member(b.Node)
 	if !ok {
-		return fmt.Errorf("%w: node %v, which signed it, is no member in it", ErrBackup, b.Node)
+		return fmt.Errorf("%w: its signer, node %v, is not a member of the backed-up cluster", ErrBackup, b.Node)
 	}
 	if err := verifyMessage(member.Public, DomainBackup, signed.Statement, signed.Signature); err != nil {
 		return fmt.Errorf("%w: %w", ErrBackup, err)
@@ -333,7 +333,7 @@ func (b *Backup) loadOperatorSets() error {
 	}
 	startsAtFirstSet := len(b.Sets) > 0 && b.Sets[0].Number == 1 && b.Sets[0].Cluster == b.Cluster
 	if !startsAtFirstSet || b.Sets[len(b.Sets)-1].Digest() != cluster.Operators.Digest() {
-		return fmt.Errorf("%w: the chain of operator sets does not lead to the one in force", ErrBackup)
+		return fmt.Errorf("%w: its history of operator changes does not lead to its current operators", ErrBackup)
 	}
 	return nil
 }

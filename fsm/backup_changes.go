@@ -43,7 +43,7 @@ func SignedChangesOf(v *View) *SignedChanges {
 func ParseSignedChanges(content []byte) (*SignedChanges, error) {
 	var changes SignedChanges
 	if err := unmarshalCanonical(content, &changes); err != nil {
-		return nil, fmt.Errorf("fsm: later changes: %w", err)
+		return nil, fmt.Errorf("fsm: cannot decode the changes made after the backup: %w", err)
 	}
 	return &changes, nil
 }
@@ -75,7 +75,8 @@ func (b *Backup) WithSignedChanges(changes *SignedChanges, restoringNode dkek.No
 	for _, record := range changes.Governs {
 		set, err := t.replayOperatorChange(record.Open, record.Approvals)
 		if err != nil {
-			return nil, nil, fmt.Errorf("fsm: follow: operator set %d: %w", t.cluster().Operators.Number+1, err)
+			return nil, nil, fmt.Errorf("fsm: cannot update the backup to operator set %d: %w",
+				t.cluster().Operators.Number+1, err)
 		}
 		if set != nil {
 			updated.Sets = append(updated.Sets, *set)
@@ -143,7 +144,7 @@ func (t *txn) replayOperatorChange(encodedReq []byte, approvals []Approval) (*Op
 		for successor := range t.OperatorChanges(req.Govern.Number + 1) {
 			if !bytes.Equal(successor.Open, encodedReq) {
 				return nil, refuse(Conflict,
-					"the backup has another operator set %d, or another policy with it", successor.Number)
+					"the backup has different operators or a different policy for operator set %d", successor.Number)
 			}
 			return nil, nil // only the immediate successor is compared
 		}

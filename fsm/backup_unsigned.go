@@ -22,7 +22,7 @@ import (
 const unsignedBackupFormat = 2
 
 // ErrUnsignedBackup indicates that an unsigned backup was passed where a signed one is required.
-var ErrUnsignedBackup = errors.New("the backup is unsigned, because it was extracted from a host's snapshot")
+var ErrUnsignedBackup = errors.New("the backup is unsigned, because it was extracted from a host program's snapshot")
 
 // Unsigned reports whether the backup was extracted from a host program's snapshot, so that no member signed it.
 func (s BackupStatement) Unsigned() bool { return s.Format == unsignedBackupFormat }
@@ -93,7 +93,8 @@ func (b *Backup) verifyRules() error {
 	for record := range scanRows[*RuleRecord](b.Machine.State(), TableRules, byPrimaryKey, fromFirstRow) {
 		approved, ok := b.deriveApprovedRule(record, latest[record.Name])
 		if !ok || hashRow(approved, &scratch) != hashRow(record, &scratch) {
-			return fmt.Errorf("%w: rule %d of key %.128q was not approved", ErrBackup, record.Number, record.Name)
+			return fmt.Errorf("%w: approval rule %d of key %.128q was not approved",
+				ErrBackup, record.Number, record.Name)
 		}
 		latest[record.Name] = approved
 	}

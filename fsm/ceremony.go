@@ -179,7 +179,7 @@ func (b *CeremonyApprove) apply(t *txn) (Value, *Error) {
 	}
 	if c.deniedBy(b.Approval.Operator) {
 		return Value{}, refuse(WrongState,
-			"%s has denied ceremony %v: to approve the same, open it again", signer.Name, c.ID)
+			"%s has denied ceremony %v and can no longer approve it: request a new ceremony", signer.Name, c.ID)
 	}
 	// supportedSignature returns nil, which fails verification, if the signature is in a format that the
 	// cluster's command version does not allow yet.
@@ -230,7 +230,8 @@ func (t *txn) enactOperatorChange(_ *CeremonyRequest, c *Ceremony) *Error {
 func (t *txn) checkOperatorsNotMembers(operators []Operator) *Error {
 	for _, operator := range operators {
 		if member, ok := t.MemberByFingerprint(operator.Fingerprint()); ok {
-			return refuse(Exists, "member %s has operator %s's key", member.Name, operator.Name)
+			return refuse(Exists, "member %s has the same key as operator %s: an operator must have a separate key",
+				member.Name, operator.Name)
 		}
 	}
 	return nil
@@ -256,7 +257,7 @@ func (t *txn) requireOpenCeremony(id CeremonyID) (*Ceremony, *Error) {
 	}
 	c, ok := t.Ceremony(id)
 	if !ok {
-		return nil, refuse(NotFound, "no ceremony %v", id)
+		return nil, refuse(NotFound, "ceremony %v not found", id)
 	}
 	if c.Outcome != OutcomeOpen {
 		return nil, refuse(WrongState, "ceremony %v is closed: %s", id, c.Outcome)
@@ -272,7 +273,7 @@ func (t *txn) requireLiveCeremony(id CeremonyID) (*Ceremony, *Error) {
 		return nil, err
 	}
 	if c.Approved == 0 {
-		return nil, refuse(WrongState, "ceremony %v is not approved", id)
+		return nil, refuse(WrongState, "ceremony %v is not approved yet", id)
 	}
 	if t.now > c.Expires {
 		return nil, refuse(Expired, "ceremony %v has expired", id)

@@ -62,7 +62,7 @@ func (cmd *CeremonyClose) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if stmt.Cluster != t.cluster().ID {
-		return Value{}, refuse(Conflict, "statement of another cluster")
+		return Value{}, refuse(Conflict, "the request to close the ceremony was signed for another cluster")
 	}
 	if err := validateText("detail", stmt.Detail, MaxReasonLen); err != nil {
 		return Value{}, err
@@ -137,7 +137,8 @@ func (t *txn) checkCloseOutcome(c *Ceremony, stmt *CloseStatement) *Error {
 
 	case OutcomeFailed, OutcomeLost:
 		if !c.MayGiveUp(stmt.Node) {
-			return refuse(NotAllowed, "only the opener, a recipient or a dealer gives a ceremony up")
+			return refuse(NotAllowed,
+				"only a node that opened the ceremony, or that receives or distributes its shares, can abort it")
 		}
 		if checkFailure := c.Kind.spec().checkFailure; checkFailure != nil {
 			if err := checkFailure(t, c); err != nil {
@@ -149,11 +150,13 @@ func (t *txn) checkCloseOutcome(c *Ceremony, stmt *CloseStatement) *Error {
 		sharing, err := t.sharingDealtBy(c)
 		if err == nil && sharing.Status == SharingStaged && !slices.Contains(c.Recipients, stmt.Node) {
 			return refuse(WrongState,
-				"every holder of ceremony %v has its share: only they say that it failed or is lost", c.ID)
+				"only the new share holders can abort ceremony %v, because all of them have received their shares",
+				c.ID)
 		}
 		return nil
 	}
-	return refuse(BadRequest, "outcome %.40q: want success, unproven, failed, lost or expired", stmt.Outcome)
+	return refuse(BadRequest, "invalid ceremony outcome %.40q: must be success, unproven, failed, lost or expired",
+		stmt.Outcome)
 }
 
 // MayGiveUp reports whether a member's role in c allows it to close c as failed or lost.
@@ -174,7 +177,8 @@ func (c *Ceremony) MayGiveUp(id dkek.NodeID) bool {
 func (t *txn) checkUnprovenOutcome(c *Ceremony) *Error {
 	sharing, err := t.sharingDealtBy(c)
 	if err != nil || c.Kind != CeremonyReshare || sharing.Status != SharingStaged {
-		return refuse(WrongState, "ceremony %v has no staged reshare", c.ID)
+		return refuse(WrongState,
+			"cannot close ceremony %v as unproven: it is not a reshare whose new shares await verification", c.ID)
 	}
 	req, err := parseCeremonyRequest(c.Open)
 	if err != nil {
@@ -191,11 +195,14 @@ func (t *txn) checkUnprovenOutcome(c *Ceremony) *Error {
 		if recipient.DeviceKind == NoDevice {
 			deviceMissing = true
 		} else if !reporters[id] {
-			return refuse(WrongState, "node %v has a device and has not reported", id)
+			return refuse(WrongState,
+				"cannot close the ceremony as unproven: node %v has a device, but has not verified the new shares yet",
+				id)
 		}
 	}
 	if !deviceMissing {
-		return refuse(WrongState, "every holder of ceremony %v has a device to prove it", c.ID)
+		return refuse(WrongState,
+			"cannot close ceremony %v as unproven: every share holder has a device to verify the new shares", c.ID)
 	}
 	return nil
 }
@@ -209,7 +216,7 @@ func (t *txn) checkSuccessOutcome(c *Ceremony) *Error {
 	if checkSuccess := c.Kind.spec().checkSuccess; checkSuccess != nil {
 		return checkSuccess(t, c)
 	}
-	return refuse(WrongState, "a %s is closed by its approval", c.Kind)
+	return refuse(WrongState, "a %s ceremony completes automatically when it is approved", c.Kind)
 }
 
 // checkSharingComplete is the success check of a create or a reshare. Every holder must have
@@ -220,11 +227,13 @@ func (t *txn) checkSharingComplete(c *Ceremony) *Error {
 		return err
 	}
 	if sharing.Status != SharingStaged {
-		return refuse(WrongState, "sharing %d.%d is %s: dealings or acknowledgements are missing",
+		return refuse(WrongState, "the ceremony is incomplete: "+
+			"not all DKEK shares of set %d.%d have been distributed and acknowledged (status: %s)",
 			sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
 	}
 	if !sharing.hasProvingReports() {
-		return refuse(WrongState, "sharing %d.%d is not proven: devices have not reported quorums with every holder",
+		return refuse(WrongState,
+			"the ceremony is incomplete: not all DKEK shares of set %d.%d have been verified in a device",
 			sharing.Plan.Epoch, sharing.Plan.Attempt)
 	}
 
@@ -234,7 +243,7 @@ func (t *txn) checkSharingComplete(c *Ceremony) *Error {
 	reporters := c.reporters()
 	for _, id := range c.Recipients {
 		if !reporters[id] {
-			return refuse(WrongState, "node %v has not reported", id)
+			return refuse(WrongState, "the ceremony is incomplete: node %v has not reported a key check value", id)
 		}
 	}
 
@@ -246,7 +255,7 @@ func (t *txn) checkSharingComplete(c *Ceremony) *Error {
 // checkRecipientReported is the success check of a provision or a drill, which have one recipient.
 func (*txn) checkRecipientReported(c *Ceremony) *Error {
 	if !c.reporters()[c.Recipients[0]] {
-		return refuse(WrongState, "the device has not reported the check value")
+		return refuse(WrongState, "the ceremony is incomplete: the device has not reported a key check value")
 	}
 	return nil
 }
@@ -254,7 +263,7 @@ func (*txn) checkRecipientReported(c *Ceremony) *Error {
 // rejectExplicitSuccess is the success check of the ceremonies that grant a permission. They are
 // closed when that permission is used up, so no member may close them as a success.
 func (*txn) rejectExplicitSuccess(c *Ceremony) *Error {
-	return refuse(WrongState, "a %s is closed by its last use", c.Kind)
+	return refuse(WrongState, "a %s ceremony completes automatically after its last approved operation", c.Kind)
 }
 
 // closeCeremony records the outcome of c, and applies its consequences for the sharing that c dealt

@@ -78,7 +78,7 @@ func (r *CeremonyRequest) validateEscrow(uint64) *Error {
 	// In the dealing plan of an escrow, all four fields describe the source (see Escrow.Plan).
 	planSource := SharingRef{Epoch: plan.Epoch, Attempt: plan.Attempt, Hash: plan.Previous, KCV: plan.KCV}
 	if planSource != r.Source || plan.Cluster != r.Cluster {
-		return refuse(BadRequest, "the plan of the escrow is of another sharing than its source")
+		return refuse(BadRequest, "invalid ceremony request: the escrow does not match its source set of DKEK shares")
 	}
 	return nil
 }
@@ -89,7 +89,7 @@ func (r *CeremonyRequest) validateEscrow(uint64) *Error {
 func (t *txn) prepareEscrow(req *CeremonyRequest, c *Ceremony) *Error {
 	current, ok := t.ProvenSharing()
 	if !ok || current.Ref() != req.Source {
-		return refuse(Conflict, "the Open's source is not the sharing in force")
+		return refuse(Conflict, "the escrow request does not refer to the current DKEK shares: request it again")
 	}
 	source := current.Sharing() // the public description, without the row's status and progress
 	if err := req.Escrow.Plan.ValidateEscrowSource(&source, current.KCV); err != nil {
@@ -99,14 +99,15 @@ func (t *txn) prepareEscrow(req *CeremonyRequest, c *Ceremony) *Error {
 	for _, dealer := range req.Escrow.Plan.Dealers {
 		// m.Holder returns the member's node ID and the fingerprint of its current node key.
 		if m, ok := t.Member(dealer.Node); !ok || m.Holder() != dealer {
-			return refuse(NotAllowed, "dealer %v is not a member with this key", dealer.Node)
+			return refuse(NotAllowed,
+				"node %v cannot distribute shares: it is not a member, or its node key has changed", dealer.Node)
 		}
 		c.Holders = append(c.Holders, dealer.Node)
 	}
 	for _, person := range req.Escrow.People {
 		if _, ok := t.Member(person.Writer); !ok || !current.hasHolder(person.Writer) {
 			return refuse(NotAllowed,
-				"node %v is to write the file of %s, but is not a member that holds a share",
+				"node %v cannot write the escrow file of %s: it is not a member that holds a DKEK share",
 				person.Writer, person.Name)
 		}
 		if !slices.Contains(c.Holders, person.Writer) {
@@ -117,7 +118,7 @@ func (t *txn) prepareEscrow(req *CeremonyRequest, c *Ceremony) *Error {
 
 	for _, other := range t.listOpenCeremonies() {
 		if other.Kind == CeremonyEscrow {
-			return ceremonyInProgressError(other, "shares are dealt to people")
+			return ceremonyInProgressError(other, "escrow files are already being created")
 		}
 	}
 	return nil
@@ -132,7 +133,7 @@ func (t *txn) recordEscrowDealing(signed Signed, stmt *DealingStatement) *Error 
 		return err
 	}
 	if stmt.Cluster != t.cluster().ID {
-		return refuse(Conflict, "statement of another cluster")
+		return refuse(Conflict, "the escrow shares were generated for another cluster")
 	}
 	dealer, err := t.lookupMember(stmt.Dealing.Dealer)
 	if err != nil {
@@ -147,7 +148,7 @@ func (t *txn) recordEscrowDealing(signed Signed, stmt *DealingStatement) *Error 
 		return err
 	}
 	if stmt.PlanHash != req.Escrow.Plan.Hash() {
-		return refuse(Conflict, "dealing for another plan")
+		return refuse(Conflict, "the escrow shares do not match the ceremony request")
 	}
 	if err := stmt.Dealing.Validate(&req.Escrow.Plan); err != nil {
 		return refuse(BadRequest, "%v", err)
@@ -163,7 +164,7 @@ func (t *txn) recordEscrowDealing(signed Signed, stmt *DealingStatement) *Error 
 		if bytes.Equal(existing.Statement, signed.Statement) {
 			return nil
 		}
-		return refuse(Conflict, "dealer %v has dealt already", dealer.ID)
+		return refuse(Conflict, "node %v has already generated different shares for this escrow", dealer.ID)
 	}
 
 	updated := *c
@@ -212,15 +213,18 @@ func (t *txn) checkEscrowRelease(release *Release, c *Ceremony, req *CeremonyReq
 	current, ok := t.ProvenSharing()
 	switch {
 	case c.Kind != CeremonyEscrow || req.Escrow.Plan.DealerIndex(release.Holder) < 0:
-		return refuse(NotAllowed, "node %v is not a dealer to people in ceremony %v", release.Holder, c.ID)
+		return refuse(NotAllowed, "node %v is not assigned to distribute escrow shares in ceremony %v",
+			release.Holder, c.ID)
 	case !req.Escrow.Writes(release.Recipient):
-		return refuse(NotAllowed, "node %v writes no file in ceremony %v", release.Recipient, c.ID)
+		return refuse(NotAllowed, "node %v is not assigned to write an escrow file in ceremony %v",
+			release.Recipient, c.ID)
 	case release.KeyHash != dkek.Hash{}: // sub-shares are encrypted to the people's keys, not to the writer's
-		return refuse(BadRequest, "a release to people names no key: the Open names their keys")
+		return refuse(BadRequest,
+			"a release of escrow shares must not specify a key: the ceremony request lists the escrow keys")
 	case !ok || current.Ref() != req.Source:
-		return refuse(Conflict, "the ceremony's source is not the sharing in force any more")
+		return refuse(Conflict, "the DKEK shares have been replaced since the escrow was requested: request it again")
 	case c.Escrowed(req) == nil: // the recorded dealings do not form a complete sharing yet
-		return refuse(WrongState, "not all dealers have dealt")
+		return refuse(WrongState, "some nodes have not generated their escrow shares yet")
 	}
 	return nil
 }
@@ -233,7 +237,7 @@ func (t *txn) checkEscrowComplete(c *Ceremony) *Error {
 	}
 	for _, person := range req.Escrow.People {
 		if c.FileFor(person.Name) == (dkek.Hash{}) { // no file hash is recorded
-			return refuse(WrongState, "the file of %s is not written", person.Name)
+			return refuse(WrongState, "the escrow file of %s has not been written yet", person.Name)
 		}
 	}
 	return nil
@@ -244,7 +248,7 @@ func (t *txn) checkEscrowComplete(c *Ceremony) *Error {
 // restarted and no longer has its sub-shares in memory.
 func (t *txn) checkEscrowIncomplete(c *Ceremony) *Error {
 	if t.checkEscrowComplete(c) == nil {
-		return refuse(WrongState, "all files of ceremony %v are written: nothing is lost", c.ID)
+		return refuse(WrongState, "cannot abort ceremony %v: all its escrow files have been written", c.ID)
 	}
 	return nil
 }

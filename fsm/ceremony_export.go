@@ -21,19 +21,19 @@ import (
 func (t *txn) prepareDKEKExport(req *CeremonyRequest, c *Ceremony) *Error {
 	current, ok := t.ProvenSharing() // the current sharing
 	if !ok || current.Ref() != req.Source {
-		return refuse(Conflict, "the Open's source is not the sharing in force")
+		return refuse(Conflict, "the export request does not refer to the current DKEK shares: request it again")
 	}
 	if err := validateHolderQuorum(req.Quorum, &current.Plan); err != nil {
 		return err
 	}
 	for _, id := range req.Quorum {
 		if _, ok := t.Member(id); !ok {
-			return refuse(NotAllowed, "holder %v is to write a file, but is not a member", id)
+			return refuse(NotAllowed, "share holder %v cannot write an export file: it is not a member", id)
 		}
 	}
 	for _, other := range t.listOpenCeremonies() {
 		if other.Kind == CeremonyExport {
-			return ceremonyInProgressError(other, "the DKEK is exported")
+			return ceremonyInProgressError(other, "the DKEK is already being exported")
 		}
 	}
 	c.Holders = slices.Clone(req.Quorum)
@@ -46,11 +46,11 @@ func (t *txn) checkExportRelease(release *Release, c *Ceremony, req *CeremonyReq
 	current, ok := t.ProvenSharing()
 	switch {
 	case c.Kind != CeremonyExport || !slices.Contains(req.Quorum, release.Holder):
-		return refuse(NotAllowed, "node %v is not a holder that exports in ceremony %v", release.Holder, c.ID)
+		return refuse(NotAllowed, "node %v is not assigned to export a DKEK share in ceremony %v", release.Holder, c.ID)
 	case release.Recipient != release.Holder || release.KeyHash != dkek.Hash{}:
-		return refuse(BadRequest, "what a holder exports goes to a file of its own")
+		return refuse(BadRequest, "a node can export its DKEK share only to a local file")
 	case !ok || current.Ref() != req.Source:
-		return refuse(Conflict, "the ceremony's source is not the sharing in force any more")
+		return refuse(Conflict, "the DKEK shares have been replaced since the export was requested: request it again")
 	}
 	return nil
 }
@@ -84,14 +84,14 @@ func (cmd *FileWritten) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if stmt.Cluster != t.cluster().ID {
-		return Value{}, refuse(Conflict, "statement of another cluster")
+		return Value{}, refuse(Conflict, "the record of the share file was signed for another cluster")
 	}
 	writer, err := t.lookupMember(stmt.Node)
 	if err != nil {
 		return Value{}, err
 	}
 	if stmt.FileHash == (dkek.Hash{}) {
-		return Value{}, refuse(BadRequest, "a file without a hash")
+		return Value{}, refuse(BadRequest, "invalid record of a share file: the file's hash is missing")
 	}
 	if err := verifyMessage(writer.Public, DomainFile, cmd.Signed.Statement, cmd.Signed.Signature); err != nil {
 		return Value{}, err
@@ -105,7 +105,7 @@ func (cmd *FileWritten) apply(t *txn) (Value, *Error) {
 		return Value{}, nil // the same file again
 	case recorded != dkek.Hash{}:
 		return Value{}, refuse(Exists,
-			"node %v has recorded another file in ceremony %v, with SHA-256 %v", stmt.Node, c.ID, recorded)
+			"node %v has already recorded a different file in ceremony %v, with SHA-256 %v", stmt.Node, c.ID, recorded)
 	}
 
 	updated := *c
@@ -128,10 +128,11 @@ func (t *txn) checkFileWriter(c *Ceremony, writer *Member, stmt *FileStatement) 
 
 	if c.Kind != CeremonyEscrow {
 		if stmt.Person != "" {
-			return refuse(BadRequest, "a file for a person belongs to an escrow")
+			return refuse(BadRequest, "only an escrow ceremony can record a file for a person")
 		}
 		if !releasedToWriter(writer.ID, ReleaseExport) {
-			return refuse(WrongState, "node %v has released nothing to a file in ceremony %v", writer.ID, c.ID)
+			return refuse(WrongState, "cannot record the file: node %v has not exported its DKEK share in ceremony %v",
+				writer.ID, c.ID)
 		}
 		return nil
 	}
@@ -142,12 +143,14 @@ func (t *txn) checkFileWriter(c *Ceremony, writer *Member, stmt *FileStatement) 
 	}
 	person, ok := req.Escrow.Person(stmt.Person)
 	if !ok || person.Writer != writer.ID {
-		return refuse(NotAllowed, "node %v writes no file for %.80q in ceremony %v", writer.ID, stmt.Person, c.ID)
+		return refuse(NotAllowed, "node %v is not assigned to write an escrow file for %.80q in ceremony %v",
+			writer.ID, stmt.Person, c.ID)
 	}
 	for _, dealer := range req.Escrow.Plan.Dealers {
 		if !releasedToWriter(dealer.Node, ReleaseEscrow) {
 			return refuse(WrongState,
-				"dealer %v has released nothing to node %v in ceremony %v", dealer.Node, writer.ID, c.ID)
+				"cannot record the file: node %v has not sent its escrow share to node %v in ceremony %v",
+				dealer.Node, writer.ID, c.ID)
 		}
 	}
 	return nil
@@ -204,7 +207,8 @@ func (c *Ceremony) FileFor(person string) dkek.Hash {
 // checkExportComplete checks that each holder in an export has recorded its file.
 func (*txn) checkExportComplete(c *Ceremony) *Error {
 	if writers := c.Written(); len(writers) < len(c.Holders) {
-		return refuse(WrongState, "%d of %d files are written", len(writers), len(c.Holders))
+		return refuse(WrongState, "the export is incomplete: %d of %d files have been written",
+			len(writers), len(c.Holders))
 	}
 	return nil
 }

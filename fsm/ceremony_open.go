@@ -51,7 +51,8 @@ func (b *CeremonyOpen) apply(t *txn) (Value, *Error) {
 	for _, statement := range recipients {
 		recipient := statement.Node
 		if !t.isMemberWithKey(recipient) {
-			return Value{}, refuse(NotAllowed, "recipient %v is not a member with this key", recipient.Node)
+			return Value{}, refuse(NotAllowed,
+				"node %v cannot receive shares: it is not a member, or its node key has changed", recipient.Node)
 		}
 		c.Recipients = append(c.Recipients, recipient.Node)
 	}
@@ -82,7 +83,8 @@ func (t *txn) checkCeremonyRequest(req *CeremonyRequest, cmd *CeremonyOpen) *Err
 	}
 	cluster := t.cluster()
 	if opener.Holder() != req.Opener {
-		return refuse(NotAllowed, "the Open names another opener")
+		return refuse(NotAllowed,
+			"the ceremony request must be submitted by the node that created it, with the same node key")
 	}
 	if err := verifyMessage(opener.Public, DomainOpen, cmd.Open, cmd.Signature); err != nil {
 		return err
@@ -96,22 +98,24 @@ func (t *txn) checkCeremonyRequest(req *CeremonyRequest, cmd *CeremonyOpen) *Err
 	}
 	switch {
 	case req.Ceremony == CeremonyID{}:
-		return refuse(BadRequest, "ceremony without an ID")
+		return refuse(BadRequest, "invalid ceremony request: the ceremony ID is missing")
 	case req.Cluster != cluster.ID:
-		return refuse(Conflict, "Open of another cluster")
+		return refuse(Conflict, "the ceremony request is for another cluster")
 	case req.Incarnation != cluster.Incarnation:
-		return refuse(Conflict, "Open of incarnation %d, this is %d", req.Incarnation, cluster.Incarnation)
+		return refuse(Conflict, "the ceremony request is for incarnation %d of the cluster, but the current one is "+
+			"%d: ceremonies must be requested again after a recovery or restore", req.Incarnation, cluster.Incarnation)
 	case req.Govern != cluster.Operators.Ref():
 		return refuse(Conflict,
-			"Open names operator set %d, %d is in force", req.Govern.Number, cluster.Operators.Number)
+			"the ceremony request is for operator set %d, but the current set is %d: request the ceremony again",
+			req.Govern.Number, cluster.Operators.Number)
 	case req.Expires <= t.now:
-		return refuse(Expired, "the Open has expired")
+		return refuse(Expired, "the ceremony request has expired")
 	case req.Expires-t.now > MaxCeremonyTTL.Milliseconds():
-		return refuse(BadRequest, "a ceremony is open for %v at most", words.Duration(MaxCeremonyTTL))
+		return refuse(BadRequest, "a ceremony must expire within %v", words.Duration(MaxCeremonyTTL))
 	}
 
 	if _, ok := t.Ceremony(req.Ceremony); ok {
-		return refuse(Exists, "there is a ceremony %v", req.Ceremony)
+		return refuse(Exists, "ceremony %v already exists", req.Ceremony)
 	}
 	if err := t.openCeremonyQuota().checkCapacity(); err != nil && !t.hasSeparateQuota(req.Kind) {
 		return err
@@ -135,13 +139,14 @@ func (v *View) hasSeparateQuota(kind CeremonyKind) bool {
 // prepareCreate checks a request to create the cluster's first DKEK, and starts its sharing.
 func (t *txn) prepareCreate(req *CeremonyRequest, c *Ceremony) *Error {
 	if _, ok := t.ProvenSharing(); ok {
-		return refuse(WrongState, "there is a DKEK already: reshare it")
+		return refuse(WrongState, "the cluster already has a DKEK: use a reshare to replace its shares")
 	}
 	if t.rowCount(TableKeys) > 0 {
-		return refuse(WrongState, "there are keys already, under another DKEK")
+		return refuse(WrongState,
+			"cannot create a DKEK: the cluster already has keys that are wrapped under another DKEK")
 	}
 	if req.Source != (SharingRef{}) || req.Plan.Previous != (dkek.Hash{}) {
-		return refuse(BadRequest, "the first sharing has none before it")
+		return refuse(BadRequest, "invalid ceremony request: the first DKEK cannot have a previous set of shares")
 	}
 	if err := req.Plan.Validate(); err != nil {
 		return refuse(BadRequest, "%v", err)
@@ -149,7 +154,8 @@ func (t *txn) prepareCreate(req *CeremonyRequest, c *Ceremony) *Error {
 	// Normally all holders deal, so that each contributes to the new DKEK. If the DKEK is instead imported
 	// from share files, the dealers are the nodes that read the files.
 	if !slices.Equal(req.Plan.Dealers, req.Plan.Holders) && len(req.Files) == 0 {
-		return refuse(BadRequest, "the first sharing is dealt by all holders")
+		return refuse(BadRequest,
+			"invalid ceremony request: all share holders must take part in generating the first DKEK")
 	}
 	return t.startSharing(req, c)
 }
@@ -159,10 +165,11 @@ func (t *txn) prepareCreate(req *CeremonyRequest, c *Ceremony) *Error {
 func (t *txn) prepareReshare(req *CeremonyRequest, c *Ceremony) *Error {
 	current, ok := t.ProvenSharing()
 	if !ok {
-		return refuse(WrongState, "no sharing is proven: there is nothing to reshare")
+		return refuse(WrongState, "cannot reshare: the cluster has no verified DKEK shares yet")
 	}
 	if req.Source != current.Ref() {
-		return refuse(Conflict, "Open names sharing %d.%d, %d.%d is in force",
+		return refuse(Conflict,
+			"the reshare request refers to DKEK share set %d.%d, but the current set is %d.%d: request it again",
 			req.Source.Epoch, req.Source.Attempt, current.Plan.Epoch, current.Plan.Attempt)
 	}
 
@@ -207,7 +214,7 @@ const parentMustSucceedSince = 3
 func (t *txn) checkParentProvision(req *CeremonyRequest) *Error {
 	parent, ok := t.Ceremony(req.Cites.Ceremony)
 	if !ok || parent.Kind != CeremonyProvision || parent.Hash != req.Cites.Hash {
-		return refuse(NotFound, "there is no provision as the reshare cites it")
+		return refuse(NotFound, "the reshare relies on a provision ceremony that was not found")
 	}
 	parentReq, err := parseCeremonyRequest(parent.Open)
 	if err != nil {
@@ -218,20 +225,23 @@ func (t *txn) checkParentProvision(req *CeremonyRequest) *Error {
 	parentFailed := parent.Outcome != OutcomeOpen && parent.Outcome != OutcomeSuccess
 	switch {
 	case !parentApproved || parentFailed:
-		return refuse(NotAllowed, "the cited provision was not approved, or failed")
+		return refuse(NotAllowed, "the reshare relies on a provision ceremony that was not approved, or failed")
 	case parentReq.Govern != req.Govern || parentReq.Incarnation != req.Incarnation:
-		return refuse(NotAllowed, "the cited provision was approved by other operators or before a recovery")
+		return refuse(NotAllowed,
+			"the reshare relies on a provision ceremony that was approved by other operators or before a recovery")
 	case t.now > parent.Expires || req.Expires > parent.Expires:
-		return refuse(Expired, "a cited provision covers its successor until its own expiry")
+		return refuse(Expired,
+			"the reshare relies on a provision ceremony that has expired, or expires before the reshare")
 	case !parentReq.announcesSuccessor(req):
-		return refuse(NotAllowed, "the cited provision does not name this successor")
+		return refuse(NotAllowed, "the reshare relies on a provision ceremony whose approval does not cover it")
 	}
 
 	if t.hasSuccessor(parent.ID) {
-		return refuse(NotAllowed, "the cited provision has had its successor")
+		return refuse(NotAllowed,
+			"the reshare relies on a provision ceremony whose approval another reshare has already used")
 	}
 	if parent.Outcome != OutcomeSuccess && t.clusterVersion() >= parentMustSucceedSince {
-		return refuse(WrongState, "the cited provision has yet to end")
+		return refuse(WrongState, "the reshare relies on a provision ceremony that has not completed yet")
 	}
 	return nil
 }
@@ -291,7 +301,7 @@ func (t *txn) pendingSuccessorIncludes(c *Ceremony, id dkek.NodeID) bool {
 func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 	cluster, plan := t.cluster(), req.Plan
 	if plan.Cluster != cluster.ID {
-		return refuse(Conflict, "plan of another cluster")
+		return refuse(Conflict, "invalid ceremony request: the new DKEK shares are for another cluster")
 	}
 	// cluster.Epoch and cluster.Attempt are the numbers of the most recently started sharing, and the plan
 	// must follow them directly. Opening a ceremony needs no approval, so if a plan could skip numbers, a
@@ -300,28 +310,31 @@ func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 	isNextEpoch := plan.Epoch == cluster.Epoch+1 && plan.Attempt == 1
 	if !isNextAttempt && !isNextEpoch {
 		return refuse(Conflict,
-			"epoch %d attempt %d: the highest so far is %d.%d, and the next attempt or epoch follows it",
+			"DKEK share set %d.%d is out of sequence (the latest is %d.%d): request the ceremony again",
 			plan.Epoch, plan.Attempt, cluster.Epoch, cluster.Attempt)
 	}
 	if least := cluster.Policy.LeastThreshold(len(plan.Holders)); plan.Threshold < least {
-		return refuse(NotAllowed, "threshold %d of %d holders: at least %d", plan.Threshold, len(plan.Holders), least)
+		return refuse(NotAllowed, "threshold %d is too low for %d share holders: it must be at least %d",
+			plan.Threshold, len(plan.Holders), least)
 	}
 
 	var participants []dkek.NodeID
 	for _, holder := range plan.Holders {
 		if !t.isMemberWithKey(holder) {
-			return refuse(NotAllowed, "holder %v is not a member with this key", holder.Node)
+			return refuse(NotAllowed, "node %v cannot hold a share: it is not a member, or its node key has changed",
+				holder.Node)
 		}
 		participants = append(participants, holder.Node)
 	}
 	for _, other := range t.listOpenCeremonies() {
 		if other.Kind.dealsSharing() {
-			return ceremonyInProgressError(other, "a sharing is dealt")
+			return ceremonyInProgressError(other, "new DKEK shares are already being distributed")
 		}
 	}
 	for _, dealer := range plan.Dealers {
 		if !t.isMemberWithKey(dealer) {
-			return refuse(NotAllowed, "dealer %v is not a member with this key", dealer.Node)
+			return refuse(NotAllowed,
+				"node %v cannot distribute shares: it is not a member, or its node key has changed", dealer.Node)
 		}
 		if !slices.Contains(participants, dealer.Node) {
 			participants = append(participants, dealer.Node)
@@ -340,15 +353,16 @@ func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 func (t *txn) prepareProvisionOrDrill(req *CeremonyRequest, c *Ceremony) *Error {
 	source, ok := t.Sharing(req.Source.Epoch, req.Source.Attempt)
 	if !ok || !source.matchesSourceRef(req.Source) {
-		return refuse(Conflict, "the Open's source is not a sharing of this cluster")
+		return refuse(Conflict, "the ceremony request refers to a set of DKEK shares that this cluster does not have")
 	}
 	if !t.mayReceiveSharesOf(source, req) {
-		return refuse(Conflict, "sharing %d.%d is %s", req.Source.Epoch, req.Source.Attempt, source.Status)
+		return refuse(Conflict, "this ceremony cannot use DKEK share set %d.%d (status: %s)",
+			req.Source.Epoch, req.Source.Attempt, source.Status)
 	}
 	// Parsing the request has ensured that there is exactly one recipient.
 	for _, other := range t.listOpenCeremonies() {
 		if other.Kind == req.Kind && slices.Contains(other.Recipients, c.Recipients[0]) {
-			return ceremonyInProgressError(other, "shares go to this node")
+			return ceremonyInProgressError(other, "this node is already due to receive DKEK shares")
 		}
 	}
 
@@ -390,19 +404,24 @@ func (t *txn) checkSuccessor(successor *Successor, source *SharingRow) *Error {
 	sizeOK := n > 0 && n <= dkek.MaxHolders
 	thresholdOK := successor.Threshold >= t.cluster().Policy.LeastThreshold(n) && successor.Threshold <= n
 	if !sizeOK || !thresholdOK {
-		return refuse(BadRequest, "successor: threshold %d of %d holders", successor.Threshold, n)
+		return refuse(BadRequest,
+			"invalid reshare after provisioning: threshold %d with %d share holders is not allowed",
+			successor.Threshold, n)
 	}
 	for i, holder := range successor.Holders {
 		if !t.isMemberWithKey(holder) || holder.Node == successor.Replaced {
 			return refuse(BadRequest,
-				"successor: holder %v is not a member with this key, or the one replaced", holder.Node)
+				"invalid reshare after provisioning: share holder %v is not a member, has a different node key, "+
+					"or is being replaced", holder.Node)
 		}
 		if i > 0 && compareNodeIDs(successor.Holders[i-1].Node, holder.Node) >= 0 {
-			return refuse(BadRequest, "successor: want holders distinct and ascending by node")
+			return refuse(BadRequest,
+				"invalid reshare after provisioning: share holders must be distinct and sorted by node ID")
 		}
 	}
 	if !isZeroNodeID(successor.Replaced) && !source.hasHolder(successor.Replaced) {
-		return refuse(BadRequest, "successor: %v, which is replaced, holds nothing", successor.Replaced)
+		return refuse(BadRequest, "invalid reshare after provisioning: the node to replace, %v, holds no DKEK share",
+			successor.Replaced)
 	}
 	return nil
 }
@@ -411,7 +430,8 @@ func (t *txn) checkSuccessor(successor *Successor, source *SharingRow) *Error {
 // other. activity describes what other is doing.
 func ceremonyInProgressError(other *Ceremony, activity string) *Error {
 	return refuse(WrongState,
-		"%s in ceremony %v: wait for its end, or end it (nodectl ceremony deny %v)", activity, other.ID, other.ID)
+		"%s in ceremony %v: wait for it to finish, or cancel it (nodectl ceremony deny %v)",
+		activity, other.ID, other.ID)
 }
 
 // checkOperatorChangeRequest checks a request to change the operators or the cluster's policy.
@@ -444,7 +464,7 @@ func (t *txn) checkOperatorChangeRequest(req *CeremonyRequest, _ *Ceremony) *Err
 
 	for _, other := range t.listOpenCeremonies() {
 		if other.Kind == CeremonyOperatorChange && t.blocksOperatorChange(other, req) {
-			return ceremonyInProgressError(other, "the operators are changed")
+			return ceremonyInProgressError(other, "a change of operators or policy is already pending")
 		}
 	}
 	return nil

@@ -58,7 +58,7 @@ func (r *CeremonyRequest) Recipient(node dkek.NodeID) (*RecipientStatement, erro
 			return stmt, nil
 		}
 	}
-	return nil, refuse(NotFound, "node %v is no recipient of ceremony %v", node, r.Ceremony)
+	return nil, refuse(NotFound, "node %v is not a recipient of shares in ceremony %v", node, r.Ceremony)
 }
 
 // verifyRecipient decodes an element of r.Recipients, and checks that it is correctly self-signed,
@@ -78,14 +78,19 @@ func (r *CeremonyRequest) verifyRecipient(signed Signed) (*RecipientStatement, *
 	sameSharing := stmt.Epoch == epoch && stmt.Attempt == attempt
 	switch {
 	case stmt.Node.Fingerprint != FingerprintOf(stmt.Public):
-		return nil, refuse(NotAllowed, "recipient %v: key and fingerprint differ", stmt.Node.Node)
+		return nil, refuse(NotAllowed,
+			"invalid ceremony request: the key of recipient %v does not match its fingerprint", stmt.Node.Node)
 	case !sameCeremony || !sameSharing:
 		return nil, refuse(NotAllowed,
-			"recipient %v: entry was signed for another cluster, ceremony or attempt", stmt.Node.Node)
+			"invalid ceremony request: the entry of recipient %v was signed for another cluster, ceremony or attempt",
+			stmt.Node.Node)
 	case stmt.Key.Suite.Validate() != nil || len(stmt.Key.Bytes) != hpkeKeySize(stmt.Key.Suite):
-		return nil, refuse(BadRequest, "recipient %v: no HPKE key of a known suite", stmt.Node.Node)
+		return nil, refuse(BadRequest, "invalid ceremony request: recipient %v has an invalid or unsupported HPKE key",
+			stmt.Node.Node)
 	case len(stmt.Certificate) > MaxDeviceCertBytes:
-		return nil, refuse(BadRequest, "recipient %v: certificate over %d bytes", stmt.Node.Node, MaxDeviceCertBytes)
+		return nil, refuse(BadRequest,
+			"invalid ceremony request: the device certificate of recipient %v exceeds %d bytes",
+			stmt.Node.Node, MaxDeviceCertBytes)
 	}
 	for _, text := range []string{stmt.DeviceKind, stmt.DeviceSerial} {
 		if err := validateText("device", text, MaxShortTextLen); err != nil {
@@ -112,7 +117,8 @@ func hpkeKeySize(suite dkek.Suite) int {
 // ascending order of node ID, and have distinct HPKE keys.
 func (r *CeremonyRequest) verifyRecipients() ([]*RecipientStatement, *Error) {
 	if len(r.Recipients) > MaxRecipients {
-		return nil, refuse(BadRequest, "%d recipients: %d at most", len(r.Recipients), MaxRecipients)
+		return nil, refuse(BadRequest, "the ceremony request has %d recipients, but the limit is %d",
+			len(r.Recipients), MaxRecipients)
 	}
 	verified := make([]*RecipientStatement, 0, len(r.Recipients))
 	seenKeys := make(map[dkek.Hash]bool)
@@ -122,10 +128,11 @@ func (r *CeremonyRequest) verifyRecipients() ([]*RecipientStatement, *Error) {
 			return nil, err
 		}
 		if i > 0 && compareNodeIDs(verified[i-1].Node.Node, stmt.Node.Node) >= 0 {
-			return nil, refuse(BadRequest, "recipients: want them distinct and ascending by node")
+			return nil, refuse(BadRequest,
+				"invalid ceremony request: recipients must be distinct and sorted by node ID")
 		}
 		if seenKeys[stmt.KeyHash()] {
-			return nil, refuse(BadRequest, "recipients: two have the same key")
+			return nil, refuse(BadRequest, "invalid ceremony request: two recipients have the same key")
 		}
 		seenKeys[stmt.KeyHash()] = true
 		verified = append(verified, stmt)

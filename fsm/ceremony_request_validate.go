@@ -36,13 +36,15 @@ func (r *CeremonyRequest) validate(version uint64) *Error {
 	ruleMissing := r.Use != nil && r.Rule == nil
 	switch {
 	case ruleUnexpected || ruleMissing:
-		return refuse(BadRequest, "a ceremony about a key names its rule, and no other ceremony does")
+		return refuse(BadRequest, "invalid ceremony request: a key operation must specify its approval rule, "+
+			"and only a ceremony about a key may specify one")
 	case spec.shareFlow == flowNone && (len(r.Recipients) > 0 || r.Source != (SharingRef{})):
-		return refuse(BadRequest, "a ceremony of kind %s moves no shares", r.Kind)
+		return refuse(BadRequest,
+			"invalid ceremony request: kind %s must not have recipients or a source of DKEK shares", r.Kind)
 	case spec.shareFlow == flowToOneNode && len(r.Recipients) != 1:
-		return refuse(BadRequest, "a %s has one recipient", r.Kind)
+		return refuse(BadRequest, "invalid ceremony request: a %s must have exactly one recipient", r.Kind)
 	case spec.shareFlow != flowToNewHolders && len(r.Files) > 0:
-		return refuse(BadRequest, "share files belong to create and reshare")
+		return refuse(BadRequest, "invalid ceremony request: only a create or a reshare can use share files")
 	case spec.validate != nil:
 		return spec.validate(r, version)
 	}
@@ -70,7 +72,8 @@ func (r *CeremonyRequest) validateFields(spec *ceremonyKindSpec) *Error {
 	return nil
 }
 
-var msgInvalidSample = fmt.Sprintf("a sample belongs to drill: %d blobs at most", MaxDrillSample)
+var msgInvalidSample = fmt.Sprintf(
+	"only a drill can test a sample of wrapped keys, and the sample size must be between 0 and %d", MaxDrillSample)
 
 // validateSample checks the number of wrapped keys that a drill is to test.
 func (r *CeremonyRequest) validateSample() *Error {
@@ -84,12 +87,14 @@ func (r *CeremonyRequest) validateSample() *Error {
 // lists the nodes that receive shares, and these two kinds of ceremony write shares to files instead.
 func (r *CeremonyRequest) validateNoFileRecipients() *Error {
 	if r.Kind.spec().shareFlow == flowToFiles && len(r.Recipients) > 0 {
-		return refuse(BadRequest, "an %s sends no shares to devices", r.Kind)
+		return refuse(BadRequest, "invalid ceremony request: an %s writes files, and cannot send shares to devices",
+			r.Kind)
 	}
 	return nil
 }
 
-const msgInvalidRewrap = "a writer and a checker belong to rewrap, and only there"
+const msgInvalidRewrap = "invalid ceremony request: Rewrap must be set for a rewrap and for no other kind, " +
+	"with at most two recipients"
 
 // validateRewrapRecipients checks the number of recipients of a rewrap, which wraps the keys under the new
 // DKEK after a rekey. There are at most two: one writes the new wrapped keys, and one checks them.
@@ -169,20 +174,25 @@ func (r *CeremonyRequest) validateShareFiles() *Error {
 	planMatchesKind := isFirstSharing == (r.Kind == CeremonyCreate)
 	switch {
 	case !planMatchesKind || r.Plan.Origin == dkek.Dealt: // Dealt means generated at random
-		return refuse(BadRequest, "share files belong to a create that imports, or a reshare from files")
+		return refuse(BadRequest,
+			"invalid ceremony request: share files can be used only to import a DKEK or to reshare from files")
 	case r.Cites != nil:
 		// With Cites, a reshare has no approvals of its own, but inherits those of the provision that
 		// announced it. They do not cover the use of share files.
-		return refuse(BadRequest, "a reshare from share files has approvals of its own")
+		return refuse(BadRequest,
+			"a reshare from share files requires its own approvals, and cannot rely on those of a provision")
 	case !isFirstSharing && (r.Plan.KCV != r.Source.KCV || r.Plan.Previous != r.Source.Hash):
 		// r.Source is the sharing that the reshare replaces.
-		return refuse(BadRequest, "a reshare from share files is of the DKEK in force")
+		return refuse(BadRequest, "a reshare from share files must be for the current DKEK")
 	case len(r.Files) != len(r.Plan.Dealers):
-		return refuse(BadRequest, "share files for %d dealers, and there are %d", len(r.Files), len(r.Plan.Dealers))
+		return refuse(BadRequest,
+			"invalid ceremony request: share files are specified for %d nodes, but %d nodes distribute shares",
+			len(r.Files), len(r.Plan.Dealers))
 	}
 	for _, count := range r.Files {
 		if count < 1 || count > MaxShareFiles {
-			return refuse(BadRequest, "%d share files for a dealer: want 1 to %d", count, MaxShareFiles)
+			return refuse(BadRequest, "cannot enter %d share files on one node: the number must be between 1 and %d",
+				count, MaxShareFiles)
 		}
 	}
 	return nil
@@ -203,7 +213,7 @@ func (r *CeremonyRequest) validateRecipientsMatchPlan() *Error {
 		recipients = append(recipients, stmt.Node) // the node's ID and the fingerprint of its node key
 	}
 	if !slices.Equal(recipients, r.Plan.Holders) {
-		return refuse(BadRequest, "recipients: want exactly the new holders")
+		return refuse(BadRequest, "invalid ceremony request: the recipients must be exactly the new share holders")
 	}
 	return nil
 }

@@ -154,7 +154,7 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 	}
 	client.setExpiry(t.now, b.Ends, b.ValidFor)
 	if client.Expired(t.now) {
-		return Value{}, refuse(BadRequest, "the client's end, %s, has passed", formatUnixMilli(client.Ends))
+		return Value{}, refuse(BadRequest, "the client's expiry time, %s, is in the past", formatUnixMilli(client.Ends))
 	}
 	if err := client.setLimits(t.clusterVersion(), b.Limits...); err != nil {
 		return Value{}, err
@@ -175,7 +175,7 @@ func (b *ClientAdd) checkUnique(t *txn) *Error {
 	// refers to a key. A duplicate client token or login gets a more accurate message here.
 	if existing, ok := t.Client(b.Fingerprint); ok && existing.Auth != AuthKey {
 		bindingWasChanged := existing.FirstLogin != nil
-		return refuse(Exists, "client %s has the same %s%s", existing.Name, existing.Auth,
+		return refuse(Exists, "client %s already has the same %s%s", existing.Name, existing.Auth,
 			valueIf(bindingWasChanged, ", or was added with it"))
 	}
 	if err := t.checkIdentityUnused(b.Fingerprint); err != nil {
@@ -189,7 +189,7 @@ func (b *ClientAdd) checkUnique(t *txn) *Error {
 	}
 	for existing := range t.Clients() {
 		if existing.Name == b.Name {
-			return refuse(Exists, "there is a client %s: remove it first", b.Name)
+			return refuse(Exists, "client %s already exists: remove it first, or choose another name", b.Name)
 		}
 	}
 	return nil
@@ -202,7 +202,7 @@ func (b *ClientAdd) validate(version uint64) *Error {
 		return err
 	}
 	if b.Fingerprint == (dkek.Fingerprint{}) {
-		return refuse(BadRequest, "client without a fingerprint")
+		return refuse(BadRequest, "a client must have a fingerprint")
 	}
 	if err := validateClientAuth(b.Auth, b.Role, b.Fingerprint, b.Login); err != nil {
 		return err
@@ -225,22 +225,22 @@ func (b *ClientAdd) validateRoleAndPermissions(version uint64) *Error {
 	case b.Role == RoleFetcher && version >= FetchersSince: // below that, refuse it exactly as older builds do
 		return b.validateFetcher()
 	case b.Role == RoleAuditor && (len(b.Prefixes) > 0 || b.Verbs != 0):
-		return refuse(BadRequest, "an auditor has no prefixes and no verbs")
+		return refuse(BadRequest, "an auditor cannot have key prefixes or verbs")
 	case b.Role == RoleUser && (len(b.Prefixes) == 0 || b.Verbs == 0):
-		return refuse(BadRequest, "a user needs a prefix and a verb")
+		return refuse(BadRequest, "a client with the role user requires at least one key prefix and one verb")
 	case b.Role != RoleAuditor && b.Role != RoleUser:
-		return refuse(BadRequest, "unknown role %.40q: %s or %s", b.Role, RoleUser, RoleAuditor)
+		return refuse(BadRequest, "unknown role %.40q: use a role such as %s or %s", b.Role, RoleUser, RoleAuditor)
 	case !b.Verbs.isSubsetOf(AllVerbs):
-		return refuse(BadRequest, "unknown verb")
+		return refuse(BadRequest, "the client's permissions contain an unknown verb")
 	case len(b.Prefixes) > MaxClientPrefixes:
-		return refuse(TooMany, "%d prefixes at most", MaxClientPrefixes)
+		return refuse(TooMany, "a client can have at most %d key prefixes", MaxClientPrefixes)
 	case !slices.IsSorted(b.Prefixes) || len(slices.Compact(slices.Clone(b.Prefixes))) != len(b.Prefixes):
-		return refuse(BadRequest, "prefixes: want them distinct and in order")
+		return refuse(BadRequest, "a client's key prefixes must be distinct and sorted")
 	}
 
 	for _, prefix := range b.Prefixes {
 		if prefix != "" && validateKeyName(version, prefix) != nil {
-			return refuse(BadRequest, "prefix %.40q: want the beginning of a key's name", prefix)
+			return refuse(BadRequest, "invalid prefix %.40q: must be the beginning of a valid key name", prefix)
 		}
 	}
 	return nil

@@ -122,8 +122,8 @@ func (l *LoginBinding) Validate() error {
 	case nil:
 		return nil
 	case errPatternsTooBroad:
-		return refuse(BadRequest, "these patterns admit anybody who gets a JWT from the issuer: "+
-			"name an owner, a namespace or a group, such as repository_owner_id at GitHub or namespace_id at GitLab")
+		return refuse(BadRequest, "the claim patterns would admit anybody who gets a JWT from the issuer: "+
+			"specify an owner, a namespace or a group, such as repository_owner_id at GitHub or namespace_id at GitLab")
 	default:
 		return err
 	}
@@ -138,22 +138,22 @@ func (l *LoginBinding) validate() *Error {
 	hasDiscovery := l.DiscoveryURL != ""
 	switch {
 	case l.Issuer == "" || l.Audience == "" || claimCount == 0:
-		return refuse(BadRequest, "a login needs an issuer, an audience and a claim such as sub: "+
-			"an issuer may sign for others too")
+		return refuse(BadRequest, "a login requires an issuer, an audience and a claim such as sub, "+
+			"because the issuer may also sign JWTs for other users and services")
 	case claimCount > MaxLoginClaims || len(l.Keys) > MaxLoginKeys:
-		return refuse(BadRequest, "a login has at most %d claims and %d keys", MaxLoginClaims, MaxLoginKeys)
+		return refuse(BadRequest, "a login can have at most %d claims and %d issuer keys", MaxLoginClaims, MaxLoginKeys)
 	case hasDiscovery && (hasKeys || hasJWKS):
-		return refuse(BadRequest, "a login with a discovery address has neither keys nor a JWKS address")
+		return refuse(BadRequest, "a login with a discovery URL cannot also have issuer keys or a JWKS URL")
 	case hasDiscovery && !strings.HasPrefix(l.DiscoveryURL, "https://"):
-		return refuse(BadRequest, "a discovery address begins with https://")
+		return refuse(BadRequest, "the discovery URL must begin with https://")
 	case l.SessionSeconds != 0 && (l.SessionSeconds < MinSessionSeconds || l.SessionSeconds > MaxSessionSeconds):
-		return refuse(BadRequest, "a session lasts from 1 minute to 32 days")
+		return refuse(BadRequest, "the session duration must be between 1 minute and 32 days")
 	case !hasDiscovery && hasKeys == hasJWKS: // both are set, or neither
-		return refuse(BadRequest, "a login needs either the issuer's keys or its JWKS address")
+		return refuse(BadRequest, "a login requires either the issuer's keys or its JWKS URL, but not both")
 	case hasJWKS && !strings.HasPrefix(l.JWKSURL, "https://"):
-		return refuse(BadRequest, "a JWKS address begins with https://")
+		return refuse(BadRequest, "the JWKS URL must begin with https://")
 	case slices.ContainsFunc(l.Keys, func(key []byte) bool { return len(key) == 0 || len(key) > MaxLoginKeySize }):
-		return refuse(BadRequest, "an issuer's key has 1 to %d bytes", MaxLoginKeySize)
+		return refuse(BadRequest, "an issuer's key must be 1 to %d bytes long", MaxLoginKeySize)
 	}
 
 	// The claims are checked in sorted order, so that every node reports the same error.
@@ -165,8 +165,8 @@ func (l *LoginBinding) validate() *Error {
 	return cmp.Or( // the first error, if any
 		validateText("issuer", l.Issuer, MaxShortTextLen),
 		validateText("audience", l.Audience, MaxShortTextLen),
-		validateText("JWKS address", l.JWKSURL, MaxReasonLen),
-		validateText("discovery address", l.DiscoveryURL, MaxReasonLen),
+		validateText("JWKS URL", l.JWKSURL, MaxReasonLen),
+		validateText("discovery URL", l.DiscoveryURL, MaxReasonLen),
 		l.validatePatterns())
 }
 
@@ -181,7 +181,9 @@ func validateClaim(name, value string) *Error {
 	}
 	nonIdentifying := []string{"", "iss", "aud", "exp", "nbf", "iat"}
 	if value == "" || slices.Contains(nonIdentifying, strings.TrimPrefix(name, "/")) {
-		return refuse(BadRequest, "claim %.40q: want one that identifies the caller, such as sub, and a value", name)
+		return refuse(BadRequest,
+			"invalid claim %.40q: specify a claim that identifies the caller, such as sub, with a non-empty value",
+			name)
 	}
 	return nil
 }
@@ -191,15 +193,17 @@ func validateClaim(name, value string) *Error {
 func validateClientAuth(auth ClientAuth, role Role, fingerprint dkek.Fingerprint, login *LoginBinding) *Error {
 	switch {
 	case auth != AuthKey && auth != AuthToken && auth != AuthLogin:
-		return refuse(BadRequest, "unknown kind of client %.40q: %s, %s, or none for a key", auth, AuthToken, AuthLogin)
+		return refuse(BadRequest, "unknown kind of client %.40q: must be %s, %s, or empty for a client with a key",
+			auth, AuthToken, AuthLogin)
 	case auth != AuthKey && role != RoleUser:
-		return refuse(BadRequest, "a %s can only have the role %s: the other roles need a key", auth, RoleUser)
+		return refuse(BadRequest, "a %s can only have the role %s: other roles require a client with a key",
+			auth, RoleUser)
 	case (auth == AuthLogin) != (login != nil):
-		return refuse(BadRequest, "a login needs a binding to an issuer, and no other client has one")
+		return refuse(BadRequest, "a login must be bound to a JWT issuer, and other kinds of client must not be")
 	case login == nil:
 		return nil
 	case login.Fingerprint() != fingerprint:
-		return refuse(BadRequest, "the fingerprint is not that of the login's binding")
+		return refuse(BadRequest, "invalid login: the client's fingerprint does not match its issuer settings")
 	}
 	return login.validate()
 }

@@ -13,7 +13,7 @@ func TestWideNamesAreRefusedAsReleasedBeforeTheirVersion(t *testing.T) {
 	const (
 		key    = `invalid key name "kA": must have at most 128 characters (a-z 0-9 . _ / -) and start with a letter or digit`
 		client = `invalid name "a_b.c": must have at most 63 characters (a-z 0-9 -) and start with a letter or digit`
-		prefix = `prefix "kA": want the beginning of a key's name`
+		prefix = `invalid prefix "kA": must be the beginning of a valid key name`
 		limit  = `invalid key pattern "kA*": must be a key name without a version, or a prefix followed by *`
 	)
 	l := newLab(t)

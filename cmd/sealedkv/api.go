@@ -45,7 +45,7 @@ func newHandler(c config, d *database, keys *raftfsm.FSM) http.Handler {
 		"PUT /values/{name}": func(w http.ResponseWriter, r *http.Request) error {
 			value, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxValue))
 			if err != nil {
-				return fmt.Errorf("read a value of up to %d bytes: %w", maxValue, err)
+				return fmt.Errorf("cannot read the value (the limit is %d bytes): %w", maxValue, err)
 			}
 			return d.put(r.Context(), r.PathValue("name"), value)
 		},
@@ -98,13 +98,14 @@ func leaderOnly(c config, log *replicatedLog, handle func(http.ResponseWriter, *
 			// ErrNotFound means that custodianKey does not exist. Suggest creating it, unless the request loads a
 			// backup, which a new key could not decrypt.
 			if errors.Is(err, node.ErrNotFound) && r.URL.Path != "/rows" {
-				err = fmt.Errorf("%w: make it: nodectl key create %s --type aes-256", err, custodianKey)
+				err = fmt.Errorf("%w: to create the key, run nodectl key create %s --type aes-256", err, custodianKey)
 			}
 			if err != nil {
 				http.Error(w, err.Error(), statusOf(err))
 			}
 		case "":
-			http.Error(w, "no process leads: fewer than a majority are in touch", http.StatusServiceUnavailable)
+			http.Error(w, "no leader: a majority of the sealedkv processes must be running and connected",
+				http.StatusServiceUnavailable)
 		default:
 			http.Redirect(w, r, "http://"+net.JoinHostPort(c.peers[leader], apiPort)+r.URL.RequestURI(),
 				http.StatusTemporaryRedirect)

@@ -47,8 +47,8 @@ type sealer interface {
 const custodianKey = "sealedkv"
 
 var (
-	errNoValue  = errors.New("there is no value of this name")
-	errRestored = errors.New("the database was restored from a backup meanwhile: put the value again")
+	errNoValue  = errors.New("there is no value with this name")
+	errRestored = errors.New("the database was restored from a backup during the request: put the value again")
 )
 
 // put stores a value under name. It seals both before it proposes the entry, so that the log, its replicas and its

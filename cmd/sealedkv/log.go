@@ -59,7 +59,7 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	options := &bbolt.Options{Timeout: time.Second, NoFreelistSync: true, FreelistType: bbolt.FreelistMapType}
 	l.store, err = raftboltdb.New(raftboltdb.Options{Path: filepath.Join(dir, "log.db"), BoltOptions: options})
 	if errors.Is(err, bbolterrors.ErrTimeout) {
-		return nil, fmt.Errorf("%s is in use by another process: stop that first", c.dir)
+		return nil, fmt.Errorf("%s is in use by another process: stop that process first", c.dir)
 	}
 	if err != nil {
 		return nil, err
@@ -99,7 +99,7 @@ func (l *replicatedLog) bootstrapOrCheckPeers(c config) error {
 	hasUnknown := slices.ContainsFunc(stored, func(s raft.Server) bool { return !slices.Contains(members.Servers, s) })
 	// The configuration is still empty if a peer's message arrived before the bootstrap. The leader will send it.
 	if hasUnknown || (len(stored) > 0 && len(stored) != len(members.Servers)) {
-		return fmt.Errorf("--peers: %s was made with other peers, which can never change: %v", c.dir, stored)
+		return fmt.Errorf("--peers cannot be changed: %s was created with the peers %v", c.dir, stored)
 	}
 	return nil
 }

@@ -33,11 +33,11 @@ const usage = `sealedkv is one process of a small replicated database that is en
 
   sealedkv --dir D/a --name a --peers a=127.0.0.1,b=127.0.0.2,c=127.0.0.3 --seal-source file:F
 
-Each process has a loopback address of its own, with the ports 7200 for the API,
-7300 for Raft and 7400 for its custodian. Set up and operate the custodians like
-any others, with nodectl and the socket DIR/custodian/socket:
-docs/integration/embedding.md#try-the-example has a set-up and a replacement.
-Then:
+Each process needs its own loopback address, and uses port 7200 for the API, 7300
+for Raft and 7400 for its custodian (an embedded keycustodian node). Manage the
+custodians like any other nodes, with nodectl and the socket DIR/custodian/socket.
+docs/integration/embedding.md#try-the-example shows how to set up and replace them.
+Then use the API:
 
   curl -L -T FILE   http://127.0.0.1:7200/values/NAME    put a value of up to 1 MiB
   curl -L           http://127.0.0.1:7200/values/NAME    get it
@@ -48,11 +48,11 @@ Then:
   curl -L -T FILE   http://127.0.0.1:7200/backup         restore it, then: nodectl cluster resume
   curl -L -T FILE   http://127.0.0.1:7200/rows           restore only its values, as after a rebuild
 
-It is an example. A database for others also needs what is left out here: access
-rights (everybody on this machine may read and write), TLS for the API and for
-Raft (so only loopback addresses are taken), and a way to add and remove members.
-Somebody who has the files also sees how many values there are, how long they are
-and which of them changed, and can replace the files with old ones.
+sealedkv is only an example. It has no access control (every local user can read
+and write), no TLS for the API or Raft (so it accepts only loopback addresses), and
+no way to add or remove members. Anyone with access to its files can see how many
+values there are, how long they are and which of them changed, and can replace the
+files with old ones.
 
 `
 
@@ -122,25 +122,26 @@ func parseFlags(args []string) (config, error) {
 		fmt.Fprint(flags.Output(), usage)
 		flags.PrintDefaults()
 	}
-	flags.StringVar(&c.dir, "dir", "", "data `FOLDER`")
-	flags.StringVar(&c.name, "name", "", "`NAME` of this process, one of peers")
+	flags.StringVar(&c.dir, "dir", "", "store data in the directory `DIR`")
+	flags.StringVar(&c.name, "name", "", "`NAME` of this process, as listed in --peers")
 	peers := flags.String("peers", "",
-		"`NAME=ADDRESS,...` of all processes: the same for each process, and never changed")
-	seal := flags.String("seal-source", "", "where the custodian's seal secret, 32 random bytes, comes from: "+
-		"file:PATH, credential:NAME or fd:N; keep it off the disk that holds dir, and a copy elsewhere")
+		"`NAME=ADDRESS,...` of all processes; must be the same for each process, and cannot be changed")
+	seal := flags.String("seal-source", "", "source of the custodian's seal secret (32 random bytes): "+
+		"file:PATH, credential:NAME or fd:N; do not store it on the same disk as --dir, and keep a copy elsewhere")
 	if err := flags.Parse(args); err != nil {
 		return c, err
 	}
 	for peer := range strings.SplitSeq(*peers, ",") {
 		name, address, _ := strings.Cut(peer, "=")
 		if ip := net.ParseIP(address); ip == nil || !ip.IsLoopback() {
-			return c, fmt.Errorf("peers: %q: want NAME=ADDRESS with a loopback address: the API lets everybody in",
+			return c, fmt.Errorf(
+				"peers: %q must be NAME=ADDRESS with a loopback address, because the API has no authentication",
 				peer)
 		}
 		c.peers[name] = address
 	}
 	if c.dir == "" || c.peers[c.name] == "" {
-		return c, errors.New("want --dir, and a --name that is one of --peers")
+		return c, errors.New("--dir and --name are required, and the name must be listed in --peers")
 	}
 	var err error
 	if c.dir, err = filepath.Abs(c.dir); err != nil {

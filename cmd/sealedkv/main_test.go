@@ -56,7 +56,7 @@ func TestAProcessUnderOtherFlags(t *testing.T) {
 	ends("in use by another process")
 	c.nodes[0].end(os.Kill)
 	c.peers = began + ",b=127.0.0.2"
-	ends("was made with other peers")
+	ends("--peers cannot be changed")
 }
 
 // A value that is too long for the log is refused, and the error says how long it may be.

@@ -59,7 +59,7 @@ func (t *table) Apply(entry *raft.Log) any {
 			t.rows[row] = bytes.Clone(value) // the log may reuse the entry's bytes
 		}
 	default:
-		panic(fmt.Sprintf("entry %d of the log is of a newer sealedkv: %q", entry.Index, op))
+		panic(fmt.Sprintf("log entry %d requires a newer sealedkv: unknown operation %q", entry.Index, op))
 	}
 	return nil
 }

@@ -39,7 +39,7 @@ import (
 
 // ErrWrongIdentity is wrapped by the error of [File.Open] if none of the age identities (private
 // keys) belongs to the file's owner.
-var ErrWrongIdentity = errors.New("escrow: the file is for another age key")
+var ErrWrongIdentity = errors.New("escrow: the file is encrypted to another escrow key")
 
 const (
 	// subShareSize is the length of a [dkek.SubShare]: a Shamir point (y and x) and a 16-byte salt.
@@ -84,7 +84,7 @@ func Seal(person dkek.Person, ceremonyID [16]byte, dealt *dkek.SubShares) ([]byt
 		secret.Do(func() { encryptErr = encryptSubShare(&out, recipient, sub) })
 	})
 	if err := errors.Join(subShareErr, encryptErr); err != nil {
-		return nil, fmt.Errorf("escrow: seal for %s: %w", person.Name, err)
+		return nil, fmt.Errorf("escrow: cannot encrypt the share for %s: %w", person.Name, err)
 	}
 	return out.Bytes(), nil
 }
@@ -129,7 +129,7 @@ func (f *File) Open(identities ...*age.X25519Identity) (*dkek.Share, error) {
 		for _, identity := range identities {
 			recipients = append(recipients, identity.Recipient().String())
 		}
-		return nil, fmt.Errorf("%w: of %s, %s, and the identity given is of %s",
+		return nil, fmt.Errorf("%w: it requires the key of %s (%s), but the key supplied is %s",
 			ErrWrongIdentity, person.Name, person.Recipient, strings.Join(recipients, ", "))
 	}
 
@@ -201,20 +201,20 @@ func (f *File) ComputePartial(share *dkek.Share, names []string) (*dkek.Secret, 
 	for _, name := range names {
 		i := slices.IndexFunc(f.People, func(p dkek.Person) bool { return p.Name == name })
 		if i < 0 {
-			return nil, fmt.Errorf("escrow: %.80q has no share of this escrow: those who have one are %s",
+			return nil, fmt.Errorf("escrow: %.80q has no share of this escrow: the share holders are %s",
 				name, strings.Join(f.Names(), ", "))
 		}
 		if slices.Contains(participants, f.Sharing.Plan.Holders[i].Node) {
-			return nil, fmt.Errorf("escrow: %s is named twice", name)
+			return nil, fmt.Errorf("escrow: %s is listed twice as a participant", name)
 		}
 		participants = append(participants, f.Sharing.Plan.Holders[i].Node)
 	}
 
 	switch threshold := f.Sharing.Plan.Threshold; {
 	case !slices.Contains(names, f.PersonName):
-		return nil, fmt.Errorf("escrow: the file is %s's, who is not among those named", f.PersonName)
+		return nil, fmt.Errorf("escrow: the file belongs to %s, who is not listed as a participant", f.PersonName)
 	case len(names) != threshold:
-		return nil, fmt.Errorf("escrow: %d people are named, and it takes %d: name exactly that many",
+		return nil, fmt.Errorf("escrow: wrong number of participants: %d listed, but exactly %d are required",
 			len(names), threshold)
 	}
 	return dkek.ComputePartial(f.Sharing, participants, share)

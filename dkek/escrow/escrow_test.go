@@ -161,12 +161,12 @@ func TestPartialsThatAreRefused(t *testing.T) {
 	e := newEstate(t, 3, 2)
 	f, share := e.open(t, "person-1")
 	for says, with := range map[string][]string{
-		"1 people are named, and it takes 2":         {"person-1"},
-		"3 people are named, and it takes 2":         {"person-0", "person-1", "person-2"},
-		"who is not among those named":               {"person-0", "person-2"},
-		"named twice":                                {"person-1", "person-1"},
-		`"mallory" has no share`:                     {"person-1", "mallory"},
-		"those who have one are person-0, person-1,": {"", "person-1"},
+		"1 listed, but exactly 2 are required":      {"person-1"},
+		"3 listed, but exactly 2 are required":      {"person-0", "person-1", "person-2"},
+		"who is not listed as a participant":        {"person-0", "person-2"},
+		"listed twice":                              {"person-1", "person-1"},
+		`"mallory" has no share`:                    {"person-1", "mallory"},
+		"the share holders are person-0, person-1,": {"", "person-1"},
 	} {
 		if partial, err := f.ComputePartial(share, with); err == nil || !strings.Contains(err.Error(), says) || partial != nil {
 			t.Errorf("%v: %v, want %q", with, err, says)
@@ -278,10 +278,10 @@ func TestDamage(t *testing.T) {
 	refused(make([]byte, escrow.MaxFileSize+1), dkek.BadLength, "")
 	damaged := bytes.Clone(content)
 	damaged[len(damaged)/2] ^= 1
-	refused(damaged, dkek.Damaged, "a bit was changed")
+	refused(damaged, dkek.Damaged, "the file is corrupt")
 	body := content[15 : len(content)-32]
-	refused(refile(2, 0, body), dkek.BadFormat, "version 2, and this program reads 1")
-	refused(refile(1, 1, body), dkek.BadFormat, "its length")
+	refused(refile(2, 0, body), dkek.BadFormat, "version 2, but this program reads version 1")
+	refused(refile(1, 1, body), dkek.BadFormat, "size does not match")
 	refused(refile(1, 0, append(bytes.Clone(body), 0)), dkek.BadFormat, "")
 	if _, err := escrow.Parse(refile(1, 0, body)); err != nil {
 		t.Errorf("a file is not laid out as documented: %v", err)

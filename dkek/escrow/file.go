@@ -100,7 +100,7 @@ func (f *File) Encode() ([]byte, error) {
 
 	fileSize := headerSize + len(body) + checksumSize
 	if fileSize > MaxFileSize {
-		return nil, fmt.Errorf("escrow: a file of %d bytes: %d at most", fileSize, MaxFileSize)
+		return nil, fmt.Errorf("escrow: the file would be %d bytes long, but the limit is %d", fileSize, MaxFileSize)
 	}
 	out := append(make([]byte, 0, fileSize), fileMagic...)
 	out = binary.BigEndian.AppendUint16(out, fileVersion)
@@ -126,13 +126,13 @@ func (f *File) validate() error {
 
 	switch {
 	case f.Ceremony == [16]byte{}:
-		return fail("no ceremony")
+		return fail("the ceremony ID is missing")
 	case len(f.ClusterName) > maxClusterNameLen:
 		return fail("the cluster's name is longer than %d bytes", maxClusterNameLen)
 	case f.personIndex() < 0:
-		return fail("%.80q is not one of its people", f.PersonName)
+		return fail("the file's owner %.80q is not one of the escrow's share holders", f.PersonName)
 	case len(f.Ciphertexts) != len(f.Sharing.Dealings): // a sharing has one dealing per dealer
-		return fail("%d ciphertexts of %d dealers", len(f.Ciphertexts), len(f.Sharing.Dealings))
+		return fail("the file has %d ciphertexts, expected %d", len(f.Ciphertexts), len(f.Sharing.Dealings))
 	case slices.ContainsFunc(f.Ciphertexts, func(c []byte) bool { return len(c) == 0 || len(c) > maxCiphertextSize }):
 		return fail("a ciphertext is empty or longer than %d bytes", maxCiphertextSize)
 	}
@@ -172,16 +172,17 @@ func Parse(data []byte) (*File, error) {
 		case declaredSize > uint32(len(data)) && declaredSize <= MaxFileSize:
 			return fail(dkek.Truncated, "%d of %d bytes", len(data), declaredSize)
 		}
-		return fail(dkek.Damaged, "a bit was changed")
+		return fail(dkek.Damaged, "the file is corrupt")
 	}
 	switch version := binary.BigEndian.Uint16(data[versionOffset:]); {
 	case !hasMagic:
 		return fail(dkek.BadFormat, "not an escrow file")
 	case version != fileVersion:
-		return fail(dkek.BadFormat, "version %d, and this program reads %d: use the one that wrote it, or a later one",
+		return fail(dkek.BadFormat, "the file has format version %d, but this program reads version %d: "+
+			"use the release that wrote it, or a later one",
 			version, fileVersion)
 	case declaredSize != uint32(len(data)):
-		return fail(dkek.BadFormat, "its length differs from the one written in it")
+		return fail(dkek.BadFormat, "the file's size does not match its header")
 	}
 	return parseBody(content[headerSize:])
 }

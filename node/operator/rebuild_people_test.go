@@ -153,7 +153,7 @@ func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
 			return fmt.Errorf("%v %v", p.Lines, p.Steps)
 		}
 		wantText(t, review(first, 0), holders[1].Recipient)
-		wantText(t, review(first, 1), "for another age key")
+		wantText(t, review(first, 1), "to another escrow key")
 		wantText(t, review(afterNewEscrow, 0), "newest escrow")
 		// Nothing authenticates the date in an escrow file.
 		postdated, err := escrow.Parse(own)

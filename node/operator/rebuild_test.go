@@ -506,7 +506,7 @@ func TestARehearsalSaysWhatComesBack(t *testing.T) {
 		}
 		file := s.escrowOf(2)
 		file.Identities = s.people[0].keys
-		wantText(t, rehearse(file), "the identity given is of")
+		wantText(t, rehearse(file), "the key supplied is")
 
 		other := newSite(t, nodetest.Options{})
 		other.both(func(ctx context.Context, f *founder) error { return other.run(ctx, f, other.setup, nil) })

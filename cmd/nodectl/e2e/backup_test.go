@@ -77,7 +77,7 @@ func TestBackupIsWrittenAndVerified(t *testing.T) {
 		t.Errorf("after a failed backup the newest one is %+v, and was %+v", now, stored)
 	}
 	damagedCopy(p, file, "bad")
-	if said := p.MustFail(1, "cluster", "backup", "inspect", p.Path("bad")); !strings.Contains(said, "not a backup file, or a damaged one") ||
+	if said := p.MustFail(1, "cluster", "backup", "inspect", p.Path("bad")); !strings.Contains(said, "the file is damaged or is not a backup") ||
 		!strings.Contains(said, "hint: ") {
 		t.Errorf("of a damaged one: %s", said)
 	}

@@ -21,7 +21,7 @@ func movedFolder(t *testing.T, d *proctest.Dev) {
 	}
 	before := contents(t, d.Dir)
 	if out, code := d.Nodectl("run", "--config", filepath.Join(copied, "node-1/config.yaml")); code != 2 ||
-		!strings.Contains(out, "was moved or copied") || !strings.Contains(out, "hint: correct the paths in it") {
+		!strings.Contains(out, "been moved or copied") || !strings.Contains(out, "hint: correct the paths in the file") {
 		t.Errorf("a node of the copy, before nodectl dev has started there: exit %d: %s", code, out)
 	}
 	c := proctest.StartDev(t, d.Program, copied)

@@ -101,7 +101,7 @@ func TestEscrowBringsAClusterBack(t *testing.T) {
 		}
 	}
 	if code, _, said := p.Try(nil, "dkek", "check", p.Path("alice.escrow"), "--identity", p.Path("bob.key")); code != 1 ||
-		!strings.Contains(said, "another age key") {
+		!strings.Contains(said, "another escrow key") {
 		t.Errorf("bob's key for alice's file: exit %d, %q", code, said)
 	}
 	var partials []*dkek.Secret
@@ -152,7 +152,7 @@ func TestEscrowBringsAClusterBack(t *testing.T) {
 			"--identity", p.Path(name + ".key"), "--with", "carol,bob"}
 	}
 	if code, _, said := again.Try(a, append(give(a, "carol")[:6], "--with", "alice,bob")...); code != 1 ||
-		!strings.Contains(said, "who is not among those named") {
+		!strings.Contains(said, "who is not listed as a participant") {
 		t.Errorf("carol without carol: exit %d, %q", code, said)
 	}
 	first := make(chan string, 1)

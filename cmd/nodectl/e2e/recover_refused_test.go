@@ -193,8 +193,8 @@ func TestRefusedRecoveriesAndRestoresChangeNothing(t *testing.T) {
 	checkNoPlan(p, first, "the backup belongs to cluster", with(restore, foreign.Path("backup"), "--accept-loss")...)
 	checkRefused(p, first, "the backup belongs to cluster", with(restore, with([]string{foreign.Path("backup")}, carry...)...)...)
 	for what, bad := range damagedCopies(p, file) {
-		checkNoPlan(p, first, "not a backup file, or a damaged one", with(restore, bad, "--accept-loss")...)
-		checkRefused(p, first, "not a backup file, or a damaged one", with(restore, with([]string{bad}, carry...)...)...)
+		checkNoPlan(p, first, "the file is damaged or is not a backup", with(restore, bad, "--accept-loss")...)
+		checkRefused(p, first, "the file is damaged or is not a backup", with(restore, with([]string{bad}, carry...)...)...)
 		if t.Failed() {
 			t.Fatal("of a file with damage: ", what)
 		}

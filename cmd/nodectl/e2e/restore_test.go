@@ -54,7 +54,7 @@ func TestRestoreByCommandLine(t *testing.T) {
 	}
 	damagedCopy(p, file, "bad")
 	if said := p.MustFail(1, "cluster", "restore", p.Path("bad"), "--config", first.Config(), "--plan", plan,
-		"--accept-loss"); !strings.Contains(said, "not a backup file, or a damaged one") {
+		"--accept-loss"); !strings.Contains(said, "the file is damaged or is not a backup") {
 		t.Errorf("of a damaged one: %s", said)
 	}
 	plan = p.PlanRestore(file, signature)

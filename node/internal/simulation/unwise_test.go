@@ -124,7 +124,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		// If the rewrap ends just before that check, those warnings are obstacles.
 		{"still have the former DKEK are not responding", rekeying && w.outage},
 		{"no scratch device|no member has a scratch device", len(w.withoutScratch()) > 0},
-		{"already has the DKEK|no keys need to be rewrapped|is in force|the highest so far|is not the key check value", moving},
+		{"already has the DKEK|no keys need to be rewrapped|is in force|but the current set is|is out of sequence|is not the key check value", moving},
 		{sharesReplaced + "|shares were replaced in the meantime", moving && w.newestState() != nil && provenRef(w.newestState()) != provenRef(view)},
 		{"cannot reach a quorum|consistent read", w.outage}, // of a member that checks its card
 		{"in use for another test", w.cards && moving},

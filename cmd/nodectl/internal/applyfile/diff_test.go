@@ -139,7 +139,7 @@ func TestDiffOfTokensLoginsAndEnds(t *testing.T) {
 		{sampleLogin + ", ends: never", "", `issuer: i audience: a claim: "sub" = "s" issuer's key: `},
 		{sampleLogin + ", ends: never", named, "keys.n.clients: client web is a login"},
 		{sampleLogin + ", fingerprint: " + fingerprintOf("x"), "", "if you have changed the login, delete this line"},
-		{"login: {issuer: i, audience: a, claims: {sub: s}}", "", "web.login: a login needs either"},
+		{"login: {issuer: i, audience: a, claims: {sub: s}}", "", "web.login: a login requires either"},
 	} {
 		d := diff{cluster: clusterToCompare(), status: api.Status{CommandVersion: fsm.CommandVersion}}
 		d.cluster.Clients = append(d.cluster.Clients, api.Client{

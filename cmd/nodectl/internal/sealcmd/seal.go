@@ -20,22 +20,23 @@ import (
 
 // Command returns the nodectl seal command.
 func Command(a *cli.App) *cobra.Command {
-	return cli.GroupCommand("seal", "unseal a node, and make or check a copy of its seal secret",
+	return cli.GroupCommand("seal", "unseal a node, and create or verify a copy of its seal secret",
 		a.SendSecretCommand("seal enter", api.SecretSeal, "seal secret",
-			"unseal a node with its seal secret, over its socket"),
+			"unseal the local node by entering its seal secret"),
 		sealNew(a), sealCopy(a), sealCheck(a))
 }
 
 func sealNew(a *cli.App) *cobra.Command {
 	var out, name string
 	c := &cobra.Command{
-		Use: "new --out FILE", Short: "make a seal secret, as the copy that people keep", Args: cobra.NoArgs,
-		Long: `Generates a seal secret and writes it to FILE (mode 0600, never overwritten), on a
-medium that does not stay in the node's machine. FILE is text of four lines, which can
-be printed, or written down, and typed in again: each line has check digits.
+		Use: "new --out FILE", Short: "generate a seal secret and write it to a file", Args: cobra.NoArgs,
+		Long: `Generates a seal secret, which encrypts a node's DKEK share on disk, and writes it
+to FILE (mode 0600, never overwritten). Put FILE on removable media, and store it away
+from the node. Its four lines of text can be printed or written down, and have check
+digits that detect typing errors.
 
-Then give the secret to the machine. Wherever a node reads a seal secret, it reads
-FILE as it is.`,
+Then install the secret on the node's machine, as in the example. Every source of a
+seal secret accepts the contents of FILE unchanged.`,
 		Example: `  nodectl seal new --out /media/usb/a.seal
   systemd-creds encrypt --name=seal --with-key=tpm2 --tpm2-pcrs=23 /media/usb/a.seal /etc/keycustodian/seal.cred`,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -78,7 +79,7 @@ func sealCopy(a *cli.App) *cobra.Command {
 }
 
 func addCopyFlags(c *cobra.Command, out, name *string) {
-	c.Flags().StringVar(out, "out", "", "`FILE` to write, on a medium that is kept apart from the node")
+	c.Flags().StringVar(out, "out", "", "write the copy to `FILE`, on media that you store away from the node")
 	c.Flags().StringVar(name, "name", "",
 		"`NAME` of the node, for the comment in FILE; by default taken from the file's name")
 }
@@ -86,7 +87,7 @@ func addCopyFlags(c *cobra.Command, out, name *string) {
 // writeCopyAndReport validates the values of --out and --name, writes the copy and prints the result.
 func writeCopyAndReport(a *cli.App, seal *secret.Bytes, out, name string) error {
 	if out == "" {
-		return cli.UsageErrorf("want --out FILE")
+		return cli.UsageErrorf("--out FILE is required")
 	}
 	if name == "" {
 		name = cli.NameFromPath(out)
@@ -113,20 +114,22 @@ func WriteCopy(a *cli.App, seal *secret.Bytes, out, name string) error {
 	if err != nil {
 		return err
 	}
-	a.Infof("wrote %s: keep it where the node's disk is not", out)
+	a.Infof("wrote the seal secret to %s: store this copy away from the node's disk", out)
 	return nil
 }
 
 func sealCheck(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
-		Use: "check [FILE]", Short: "compare a copy with the node's own seal secret, over its socket",
+		Use: "check [FILE]", Short: "verify a copy of the local node's seal secret",
 		Args: cobra.MaximumNArgs(1),
-		Long: `Asks the node to compare a copy with its own seal secret. The node remembers when
-this was done; until then, nodectl cluster status warns that there may be no copy.
-Without FILE you type the copy in. The secret goes over the node's own socket, and
-is not shown.
+		Long: `Checks that the copy in FILE matches the local node's seal secret. Without FILE, the
+command prompts for the copy. The secret is sent over the node's Unix socket, and is
+not displayed.
 
-A node that waits for its seal secret gets it from this command.`,
+The node records the time of the check. Until a copy has been checked, nodectl cluster
+status warns that there may be none.
+
+If the node is waiting for its seal secret, this command also unseals it.`,
 		Example: `  nodectl --addr unix:/run/keycustodian/socket seal check /media/usb/a.seal
   nodectl --addr unix:/run/keycustodian/socket seal check`,
 		RunE: func(c *cobra.Command, files []string) error {
@@ -140,7 +143,8 @@ A node that waits for its seal secret gets it from this command.`,
 			if err != nil {
 				return err
 			}
-			return a.ReportSuccess(health, "this is the node's seal secret: keep the copy apart from its disk")
+			return a.ReportSuccess(health,
+				"the copy matches the node's seal secret: store it away from the node's disk")
 		},
 	}
 	return c
@@ -159,8 +163,9 @@ func withMismatchHint(err error) error {
 	var apiErr *api.Error
 	if errors.As(err, &apiErr) && apiErr.Code == api.CodeWrongState {
 		return cli.WithHint(
-			"find the right copy, or make one now, while the node runs: docs/repair/repair-start.md#restore-the-seal-secret",
-			errors.New("this is another seal secret than the node's"))
+			"find the correct copy, or create one while the node is still running; "+
+				"see docs/repair/repair-start.md#restore-the-seal-secret",
+			errors.New("the copy does not match the node's seal secret"))
 	}
 	return err
 }

@@ -28,7 +28,7 @@ func IgnoreHUPAndPIPE() { signal.Notify(discardedSignals, syscall.SIGHUP, syscal
 // Programs that the process executes are not affected.
 func SetNonDumpable() error {
 	if err := secret.SetNonDumpable(); err != nil {
-		return fmt.Errorf("keep the key out of core dumps: %w", err)
+		return fmt.Errorf("cannot disable core dumps to protect the private key: %w", err)
 	}
 	return nil
 }

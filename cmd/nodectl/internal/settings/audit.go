@@ -34,12 +34,13 @@ func (c *Config) Sinks() (sinks []*auditsink.Sink, err error) {
 	for _, required := range []bool{true, false} {
 		for _, sinkURL := range c.SinkURLs(required) {
 			if sinks, err = auditsink.ParseAndAppend(sinks, sinkURL, required, c.Name); err != nil {
-				return nil, cli.WithHint("see docs/tasks/audit.md; a comma in a URL is written as %2C",
+				return nil, cli.WithHint("see docs/tasks/audit.md; write a comma inside a URL as %2C",
 					cli.UsageErrorf("%s: %v", sinkSetting(required), err))
 			}
 			if path, isFile := strings.CutPrefix(sinks[len(sinks)-1].Name, "file:"); isFile && c.isNodeFile(path) {
-				return nil, cli.WithHint("name a file elsewhere, such as /var/log/keycustodian/audit.jsonl",
-					cli.UsageErrorf("%s: %s is in the data folder, or is a file of the device or the seal secret",
+				return nil, cli.WithHint("specify another file, such as /var/log/keycustodian/audit.jsonl",
+					cli.UsageErrorf("%s: cannot write audit records to %s: the path is in the data directory, "+
+						"or is used for the device or the seal secret",
 						sinkSetting(required), path))
 			}
 		}

@@ -85,47 +85,47 @@ const (
 // Settings lists all settings with their defaults and help, each bound to its field of c.
 func (c *Config) Settings() []Setting {
 	return []Setting{
-		{"name", "", "`NAME` of the node, unique in the cluster; by default the host's name", &c.Name, PerNode},
-		{"dir", "/var/lib/keycustodian", "data `FOLDER`, mode 0700", &c.Dir, PerNode},
+		{"name", "", "`NAME` of the node, unique in the cluster; by default the hostname", &c.Name, PerNode},
+		{"dir", "/var/lib/keycustodian", "data directory `DIR`, mode 0700", &c.Dir, PerNode},
 		{"listen", ":7400", "`ADDRESS` to listen on, for nodes and the API", &c.Listen, PerNode},
-		{"advertise", "", "`HOST:PORT` at which other nodes reach this one; by default taken from listen",
+		{"advertise", "", "`HOST:PORT` at which other nodes reach this one; by default the listen address",
 			&c.Advertise, PerNode},
-		{"peers", "", "`ADDRESSES` at which other members may be now, HOST:PORT with commas between them: " +
-			"the node asks there if it does not find all members by itself", &c.Peers, PerNode},
+		{"peers", "", "`ADDRESSES` of other members (HOST:PORT, comma separated) " +
+			"to try if the node cannot find all members by itself", &c.Peers, PerNode},
 		{"round-trip", "",
-			"greatest round trip between two members, a `DURATION` of 200ms to 1s from which the timeouts follow; " +
-				"the same at all members; by default 200ms", &c.RoundTrip, Required},
+			"maximum round-trip time between members, a `DURATION` of 200ms to 1s that determines the timeouts; " +
+				"must be the same on all members; by default 200ms", &c.RoundTrip, Required},
 		{"api-listen", "",
-			"`ADDRESS` of a separate listener for the API; otherwise the API uses the address of listen",
+			"`ADDRESS` of a separate listener for the API; by default the API uses the listen address",
 			&c.APIListen, PerNode},
-		{"device", "", "device `URI`; by default soft: in the data folder, under the seal secret of the node",
-			&c.Device, PerNode},
+		{"device", "", "device `URI`; by default a software device (soft:) in the data directory, " +
+			"encrypted with the seal secret", &c.Device, PerNode},
 		{"scratch", "",
-			"device `URI` of a token that is erased each time shares are verified; needed where device is hardware, " +
-				"see docs/tasks/backups.md#run-a-drill", &c.Scratch, PerNode},
+			"`URI` of a spare device for verifying DKEK shares, which is erased each time; " +
+				"needed if device is hardware, see docs/tasks/backups.md#run-a-drill", &c.Scratch, PerNode},
 		{"drill-every", "",
-			"`DURATION` after the last successful drill at which this node opens the next one, for " +
-				"operators to approve; otherwise it opens none", &c.DrillEvery, Preferred},
+			"request the operators' approval for a drill (a test of the DKEK shares) this `DURATION` after " +
+				"the last successful one; by default never", &c.DrillEvery, Preferred},
 		{"seal-source", "prompt",
-			"where the 256-bit seal secret comes from: `SOURCE` is file:PATH, credential:NAME, fd:N or prompt " +
-				"(wait for seal enter)", &c.SealSource, PerNode},
-		{"socket", "", "`PATH` of the unix socket; by default socket in the data folder", &c.Socket, PerNode},
-		{"api-cert", "", "PEM `FILE` of an ordinary server certificate for the API, for browsers and proxies; " +
-			"the node notices when it is renewed", &c.APICert, Required},
-		{"api-cert-key", "", "PEM `FILE` of its key", &c.APICertKey, Required},
+			"`SOURCE` of the 256-bit seal secret: file:PATH, credential:NAME, fd:N or prompt " +
+				"(wait for nodectl seal enter)", &c.SealSource, PerNode},
+		{"socket", "", "`PATH` of the Unix socket; by default \"socket\" in the data directory", &c.Socket, PerNode},
+		{"api-cert", "", "PEM `FILE` with a TLS server certificate for the API, for browsers and proxies; " +
+			"reloaded automatically when renewed", &c.APICert, Required},
+		{"api-cert-key", "", "PEM `FILE` with the private key of api-cert", &c.APICertKey, Required},
 		{"transit-listen", "", "`ADDRESS` at which the node serves Vault's Transit API to clients with a token; " +
-			"needs api-cert, see docs/integration/transit.md", &c.TransitListen, Required},
-		{"jwks-hosts", "", "`HOSTS` from which the node may fetch the keys of JWT issuers, " +
-			"HOST or HOST:PORT with commas between them; by default none", &c.JWKSHosts, Required},
-		{"jwks-ca", "", "PEM `FILE` of the authorities that certify jwks-hosts; by default those of the system",
+			"requires api-cert, see docs/integration/transit.md", &c.TransitListen, Required},
+		{"jwks-hosts", "", "`HOSTS` from which the node may fetch the keys of JWT issuers " +
+			"(HOST or HOST:PORT, comma separated); by default none", &c.JWKSHosts, Required},
+		{"jwks-ca", "", "PEM `FILE` with the CA certificates that verify jwks-hosts; by default the system's CAs",
 			&c.JWKSCA, Required},
-		{"health-listen", "", "`ADDRESS` for liveness and readiness probes in plain HTTP, " +
-			"which answers even while the node is sealed", &c.HealthListen, Preferred},
+		{"health-listen", "", "`ADDRESS` for liveness and readiness probes over plain HTTP, " +
+			"served even while the node is sealed", &c.HealthListen, Preferred},
 		{"backup-dir", "",
-			"`FOLDER` into which the node writes backups of the cluster, best on another disk; otherwise it " +
-				"writes none", &c.Backups.Dir, PerNode},
-		{"backup-every", "", "`DURATION` between two backups; by default 1d", &c.Backups.Every, Preferred},
-		{"backup-keep", "", "`NUMBER` of its backups that the node keeps; by default 30", &c.Backups.Keep, Preferred},
+			"write backups of the cluster to `DIR`, preferably on another disk; by default the node writes none",
+			&c.Backups.Dir, PerNode},
+		{"backup-every", "", "`DURATION` between backups; by default 1d", &c.Backups.Every, Preferred},
+		{"backup-keep", "", "`NUMBER` of this node's backups to retain; by default 30", &c.Backups.Keep, Preferred},
 		{auditRequired, "",
 			"`URLS` of audit sinks, comma separated, that must record each key operation and " +
 				"change before it succeeds: " +
@@ -133,7 +133,7 @@ func (c *Config) Settings() []Setting {
 			&c.AuditRequired, Required},
 		{auditBestEffort, "", "`URLS` of audit sinks that never delay an operation", &c.AuditBestEffort, Required},
 		{"audit-keep", "",
-			"`DURATION` for which records of changes stay in the data folder, 1d at least; by default for ever",
+			"retain audit records of changes in the data directory for `DURATION`, at least 1d; by default for ever",
 			&c.AuditKeep, Required},
 		{"pid-file", "", "`FILE` that holds the process ID while the node runs", &c.PIDFile, PerNode},
 		{"log-level", "info", "`LEVEL`: debug, info, warn or error", &c.LogLevel, Preferred},
@@ -193,7 +193,7 @@ func (c *Config) YAML() (content []byte, err error) {
 func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(string) string, path string) error {
 	file := map[string]string{}
 	if path != "" {
-		hint := "the settings are those of nodectl run --help, without the dashes"
+		hint := "run nodectl run --help to list the settings; in the file, omit the leading dashes"
 		content, err := cli.ReadFile(ctx, path, MaxFile, hint)
 		if err != nil {
 			return err
@@ -241,14 +241,15 @@ func checkNotRelocated(path, dir string) error {
 		return nil
 	}
 	return cli.WithHint(
-		"correct the paths in it; in a folder of nodectl dev, nodectl dev --dir FOLDER does that when it starts",
-		cli.UsageErrorf("%s was moved or copied: it has the data folder %s beside it, but names %s",
+		"correct the paths in the file; for a development cluster, run nodectl dev --dir DIR, which corrects them",
+		cli.UsageErrorf(
+			"%s appears to have been moved or copied: the data directory %s is next to it, but its dir setting is %s",
 			path, sibling, dir))
 }
 
 // emptySettingError returns the error for an explicitly empty setting, whose default was probably not intended.
 func emptySettingError(name string) error {
-	return cli.WithHint("give it a value, or leave it out for its default", cli.UsageErrorf("%s is empty", name))
+	return cli.WithHint("specify a value, or omit the setting to use its default", cli.UsageErrorf("%s is empty", name))
 }
 
 // Parse returns the values in a configuration file by setting name, and does not modify c. The file must be a single
@@ -264,10 +265,10 @@ func (c *Config) Parse(content []byte) (map[string]string, error) {
 		return nil, explainYAMLError(content, err)
 	}
 	if len(fields) == 0 { // the file was probably truncated, so the node must not start with the defaults
-		return nil, errors.New("holds no setting")
+		return nil, errors.New("the file contains no settings")
 	}
 	if err := decoder.Decode(new(any)); !errors.Is(err, io.EOF) {
-		return nil, errors.New("holds more than one document")
+		return nil, errors.New("the file contains more than one YAML document")
 	}
 	for name, field := range fields {
 		if !known[name] {
@@ -300,11 +301,12 @@ func (s Setting) decodeYAML(field *yaml.Node) (string, error) {
 	}
 	acceptsList := s.Name == "peers" || s.Name == "jwks-hosts" || s.Name == auditRequired || s.Name == auditBestEffort
 	if !acceptsList {
-		return "", fmt.Errorf("line %d: %s takes one value, and no list", field.Line, s.Name)
+		return "", fmt.Errorf("line %d: %s must be a single value, not a list", field.Line, s.Name)
 	}
 	var list []string
 	if field.Decode(&list) != nil {
-		return "", fmt.Errorf("line %d: %s takes addresses, as a list or with commas between them", field.Line, s.Name)
+		return "", fmt.Errorf("line %d: %s must be a list of addresses, or addresses separated by commas",
+			field.Line, s.Name)
 	}
 	return strings.Join(list, ", "), nil
 }
@@ -314,7 +316,7 @@ func (c *Config) completeAndValidate() error {
 	if c.Name == "" {
 		host, err := os.Hostname()
 		if err != nil {
-			return cli.UsageErrorf("the host has no name: give --name")
+			return cli.UsageErrorf("cannot determine the hostname: specify --name")
 		}
 		c.Name = cli.NameFromPath(host)
 	}
@@ -322,7 +324,7 @@ func (c *Config) completeAndValidate() error {
 		return err
 	}
 	if c.Dir == "" || !filepath.IsAbs(c.Dir) {
-		return cli.UsageErrorf("dir %.80q is not an absolute path", c.Dir)
+		return cli.UsageErrorf("dir %.80q must be an absolute path", c.Dir)
 	}
 	if c.Socket == "" {
 		c.Socket = filepath.Join(c.Dir, "socket")
@@ -335,15 +337,17 @@ func (c *Config) completeAndValidate() error {
 	// sources of its PIN and its SO-PIN (security officer's PIN) in pin-source= and so-pin-source=, so "source="
 	// matches both. The sources fd:N and prompt are refused wherever the node must read a PIN more than once.
 	if c.Scratch == c.Device {
-		return cli.UsageErrorf("scratch is the node's own device: name another one, as it is erased for every proof")
+		return cli.UsageErrorf("scratch must not be the node's own device: " +
+			"the scratch device is erased each time DKEK shares are verified")
 	}
 	if strings.Contains(c.Scratch, "source=fd:") || strings.Contains(c.Scratch, "source=prompt") {
-		return cli.UsageErrorf("scratch: its PINs are fetched for every proof: give sources that can be read again, file:PATH or credential:NAME")
+		return cli.UsageErrorf("scratch: PIN sources must be file:PATH or credential:NAME, " +
+			"because the PINs are read each time DKEK shares are verified")
 	}
 	if strings.Contains(c.Device, "so-pin-source=fd:") || strings.Contains(c.Device, "so-pin-source=prompt") {
-		return cli.WithHint("leave it out, and before a ceremony: nodectl device enter so-pin",
-			cli.UsageErrorf("device: its SO-PIN is read before and after shares are asked for: "+
-				"so-pin-source needs a source that can be read again, file:PATH or credential:NAME"))
+		return cli.WithHint("omit so-pin-source, and run nodectl device enter so-pin before a ceremony",
+			cli.UsageErrorf("device: so-pin-source must be file:PATH or credential:NAME, "+
+				"because the SO-PIN is read more than once"))
 	}
 
 	if _, err := c.MaxRoundTrip(); err != nil {
@@ -380,18 +384,20 @@ func (c *Config) validateNetwork() error {
 		}
 		host, port, err := net.SplitHostPort(s.address)
 		if err != nil || strings.ContainsAny(s.address, " \t") {
-			return cli.UsageErrorf("%s %.80q is not host:port", s.name, s.address)
+			return cli.UsageErrorf("%s %.80q must have the form HOST:PORT", s.name, s.address)
 		}
 		if _, err := net.LookupPort("tcp", port); err != nil {
-			return cli.UsageErrorf("%s %.80q: %.40s is no port: it is a number up to 65535", s.name, s.address, port)
+			return cli.UsageErrorf("%s %.80q: invalid port %.40s: must be a number up to 65535",
+				s.name, s.address, port)
 		}
 		if s.name == "advertise" && isWildcardHost(host) {
-			return cli.UsageErrorf("%s %.80q is no address that others can reach", s.name, s.address)
+			return cli.UsageErrorf("%s %.80q is a wildcard address, which other nodes cannot connect to",
+				s.name, s.address)
 		}
 	}
 	if c.APIListen != "" && portsConflict(c.Listen, c.APIListen) {
-		return cli.WithHint("give api-listen a port of its own, or leave api-listen out: the API is then at listen",
-			cli.UsageErrorf("api-listen %q and listen %q are the same port", c.APIListen, c.Listen))
+		return cli.WithHint("choose another port for api-listen, or omit it to serve the API on the listen address",
+			cli.UsageErrorf("api-listen %q and listen %q cannot use the same port", c.APIListen, c.Listen))
 	}
 	for _, address := range c.PeerList() {
 		if err := fsm.ValidateAddress(address); err != nil {
@@ -399,23 +405,26 @@ func (c *Config) validateNetwork() error {
 		}
 	}
 	if host, _, _ := net.SplitHostPort(c.Listen); c.Advertise == "" && isWildcardHost(host) {
-		return cli.UsageErrorf("listen %q is no address at which others can reach this node: give --advertise HOST:PORT",
+		return cli.UsageErrorf(
+			"listen %q is a wildcard address, which other nodes cannot connect to: specify --advertise HOST:PORT",
 			c.Listen)
 	}
 	if (c.APICert == "") != (c.APICertKey == "") {
-		return cli.UsageErrorf("api-cert and api-cert-key go together")
+		return cli.UsageErrorf("api-cert and api-cert-key must be set together")
 	}
 	if c.TransitListen != "" &&
 		(portsConflict(c.Listen, c.TransitListen) || portsConflict(c.APIListen, c.TransitListen)) {
-		return cli.UsageErrorf("transit-listen %q needs a port of its own", c.TransitListen)
+		return cli.UsageErrorf("transit-listen %q cannot share a port with listen or api-listen", c.TransitListen)
 	}
 	for _, other := range []string{c.Listen, c.APIListen, c.TransitListen} {
 		if portsConflict(other, c.HealthListen) {
-			return cli.UsageErrorf("health-listen %q needs a port of its own", c.HealthListen)
+			return cli.UsageErrorf("health-listen %q cannot share a port with listen, api-listen or transit-listen",
+				c.HealthListen)
 		}
 	}
 	if c.TransitListen != "" && c.APICert == "" {
-		return cli.UsageErrorf("transit-listen needs api-cert and api-cert-key: its clients check an ordinary certificate")
+		return cli.UsageErrorf("transit-listen requires api-cert and api-cert-key, " +
+			"because Vault clients verify the server's TLS certificate")
 	}
 	return nil
 }

@@ -17,8 +17,8 @@ func (c *Config) DrillInterval() (time.Duration, error) {
 		return 0, cli.UsageErrorf("drill-every %.40q: %v", c.DrillEvery, err)
 	}
 	if interval < time.Minute || interval > 10*365*24*time.Hour {
-		return 0, cli.WithHint("leave it out if this node is to open no drills",
-			cli.UsageErrorf("drill-every %.40q is not between a minute and ten years", c.DrillEvery))
+		return 0, cli.WithHint("omit drill-every to disable scheduled drills on this node",
+			cli.UsageErrorf("drill-every %.40q must be between 1 minute and 10 years", c.DrillEvery))
 	}
 	return interval, nil
 }

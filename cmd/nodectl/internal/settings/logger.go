@@ -16,7 +16,7 @@ func (c *Config) Logger(w io.Writer) (*slog.Logger, error) {
 			return nil, err
 		}
 	default:
-		return nil, cli.UsageErrorf("log-level %.40q is not debug, info, warn or error", c.LogLevel)
+		return nil, cli.UsageErrorf("log-level %.40q must be debug, info, warn or error", c.LogLevel)
 	}
 	options := &slog.HandlerOptions{Level: level}
 	switch c.LogFormat {
@@ -25,5 +25,5 @@ func (c *Config) Logger(w io.Writer) (*slog.Logger, error) {
 	case "json":
 		return slog.New(slog.NewJSONHandler(w, options)), nil
 	}
-	return nil, cli.UsageErrorf("log-format %.40q is not text or json", c.LogFormat)
+	return nil, cli.UsageErrorf("log-format %.40q must be text or json", c.LogFormat)
 }

@@ -17,12 +17,12 @@ func (c *Config) MaxRoundTrip() (time.Duration, error) {
 		return 0, cli.UsageErrorf("round-trip %.40q: %v", c.RoundTrip, err)
 	}
 	if rtt < transport.DefaultRoundTrip || rtt > transport.MaxRoundTrip {
-		hint := "leave it out if the members are closer together"
+		hint := "omit round-trip: the default also suits faster networks"
 		if rtt > transport.MaxRoundTrip {
-			hint = "members cannot be farther apart: place them closer together, and give at most " +
+			hint = "slower networks are not supported: place the members closer together, and specify at most " +
 				transport.MaxRoundTrip.String()
 		}
-		return 0, cli.WithHint(hint, cli.UsageErrorf("round-trip %.40q is not between %v and %v",
+		return 0, cli.WithHint(hint, cli.UsageErrorf("round-trip %.40q must be between %v and %v",
 			c.RoundTrip, transport.DefaultRoundTrip, transport.MaxRoundTrip))
 	}
 	return rtt, nil

@@ -21,11 +21,11 @@ func explainYAMLError(content []byte, err error) error {
 	for line := range strings.Lines(string(textfile.Plain(bytes.Clone(content)))) {
 		number++
 		if !utf8.ValidString(line) {
-			return cli.WithHint("save the file in UTF-8", fmt.Errorf("line %d: it is not UTF-8", number))
+			return cli.WithHint("save the file in UTF-8", fmt.Errorf("line %d: invalid UTF-8", number))
 		}
 		if strings.HasPrefix(strings.TrimLeft(line, " "), "\t") {
-			return cli.WithHint("write blanks in place of the tabs",
-				fmt.Errorf("line %d: YAML takes no tabs there", number))
+			return cli.WithHint("replace the tabs with spaces",
+				fmt.Errorf("line %d: YAML does not allow tabs for indentation", number))
 		}
 		name, value, found := strings.Cut(line, ":")
 		value = strings.TrimSpace(value)
@@ -35,8 +35,9 @@ func explainYAMLError(content []byte, err error) error {
 		isUnclosedList := value[0] == '[' && !strings.HasSuffix(value, "]")
 		if strings.ContainsAny(value[:1], "%@`&*!|>") || isUnclosedList {
 			return cli.WithHint(
-				fmt.Sprintf("put it in quotes: %s: \"VALUE\"", secret.RedactName(strings.TrimSpace(name))),
-				fmt.Errorf("line %d: the value begins with %q, which means something else in YAML", number, value[:1]))
+				fmt.Sprintf("put the value in quotes: %s: \"VALUE\"", secret.RedactName(strings.TrimSpace(name))),
+				fmt.Errorf("line %d: the value begins with %q, which is a special character in YAML",
+					number, value[:1]))
 		}
 	}
 	return errors.New(quotedInput.ReplaceAllStringFunc(err.Error(), func(quoted string) string {

@@ -97,26 +97,26 @@ func (b buildInfo) write(w io.Writer) {
 func Command(a *cli.App, release string) *cobra.Command {
 	return &cobra.Command{
 		Use: "version", Short: "print the release, the commit, and how the program was built", Args: cobra.NoArgs,
-		Long: `Prints the name of the release and the commit. A name that ends in -dev is a build
-on the way to that release.
+		Long: `Prints the release and the commit. A release name that ends in -dev indicates a
+development build that precedes that release.
 
-Programs of one commit differ by how they were built. Only make build-hardware and
-the package keycustodian-hardware have the drivers of hardware. All builds of make
-and all packages have newer versions of Raft and memberlist, and on Linux they wipe
-what the Go runtime leaves of secrets on stack and heap. A program from go install
-or go build does neither.
+Features depend on how the program was built. Hardware drivers are included only by
+make build-hardware and in the package keycustodian-hardware. Packages and programs
+built with make use newer versions of Raft and memberlist, and on Linux they wipe
+leftover copies of secrets from the stack and the heap. A program built with
+go install or go build does neither.
 
 With -o json, "version" is the version of the Go module, which cluster status shows
-for each node. "runtimesecret" says whether the program wipes, and "modules" has the
-versions of Raft and memberlist.`,
+for each node. "runtimesecret" reports whether the program wipes those copies, and
+"modules" lists the versions of Raft and memberlist.`,
 		Example: `  nodectl version
   nodectl version -o json`,
 		RunE: func(*cobra.Command, []string) error {
 			b := currentBuild(release)
 			err := a.PrintResult(b, b.write)
 			if !b.Wipes {
-				a.Infof("copies of secrets may stay in this program's memory: for a node, use make build, " +
-					"make build-hardware or a package, on Linux")
+				a.Infof("this build may leave copies of secrets in memory: to run a node, use Linux and " +
+					"install a package, or build with \"make build\" or \"make build-hardware\"")
 			}
 			return err
 		},
@@ -129,9 +129,9 @@ func Version(release string) string { return currentBuild(release).String() }
 // ManualCommand returns the command "nodectl manual".
 func ManualCommand(release string) *cobra.Command {
 	return &cobra.Command{
-		Use: "manual FOLDER", Short: "write the man pages of all commands to a folder",
-		Long: `Writes a man page for each command, with the text of its help. Packages have these
-pages already.`,
+		Use: "manual DIR", Short: "write the man pages of all commands to a directory",
+		Long: `Writes the help of each command to DIR as a man page. The packages already include
+these pages.`,
 		Example: `  nodectl manual /usr/local/share/man/man1`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
