@@ -37,7 +37,7 @@ func (n *Node) startCertificateReload() {
 	n.local.StartChangeLoop(nil /* poll only */, certificatePollInterval, func(context.Context) {
 		if reloaded := n.certificate.ReloadIfChanged(); reloaded {
 			current := n.certificate.Current()
-			n.local.Logger().Info("the API shows another certificate",
+			n.local.Logger().Info("reloaded the API's TLS certificate",
 				"file", n.config.APICertificateFile, "until", current.Leaf.NotAfter)
 		}
 		// A node that is still sealed (waiting for its secrets) has not opened the API port, so there is no server to
@@ -48,7 +48,7 @@ func (n *Node) startCertificateReload() {
 		if warning := n.certificate.Warning(n.local.Now()); warning != lastWarning {
 			lastWarning = warning
 			if warning != "" {
-				n.local.Logger().Warn("the API's certificate", "trouble", warning)
+				n.local.Logger().Warn("the API's TLS certificate needs attention", "trouble", warning)
 			}
 		}
 	})

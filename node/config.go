@@ -158,11 +158,11 @@ const (
 func (s *BackupSchedule) validate() error {
 	switch {
 	case s.Dir == "" && *s != BackupSchedule{}:
-		return badConfig("Backups has no Dir")
+		return badConfig("Backups.Dir is required when other Backups fields are set")
 	case s.Dir == "":
 		return nil
 	case s.Every != 0 && s.Every < time.Second, s.Keep < 0:
-		return badConfig("Backups: Every must be a second at least, and Keep must not be negative")
+		return badConfig("Backups.Every must be at least one second, and Backups.Keep must not be negative")
 	}
 	s.Every = cmp.Or(s.Every, defaultBackupInterval)
 	s.Keep = cmp.Or(s.Keep, defaultBackupsRetained)
@@ -180,28 +180,33 @@ var nodeNamePattern = regexp.MustCompile(`^[a-z0-9][a-z0-9-]{0,62}$`)
 // validate checks the configuration and fills in the defaults. Its errors match [ErrConfig].
 func (c *Config) validate() error {
 	if (c.Dir == "") == (c.Memory == nil) {
-		return badConfig("set one of Dir and Memory")
+		return badConfig("exactly one of Dir and Memory must be set")
 	}
 	if _, _, err := net.SplitHostPort(c.Name); err == nil {
-		return badConfig("Name %.80q is an address: choose a name of a-z 0-9 -. "+
-			"If the servers of the program's own Raft have addresses as IDs, RaftOptions.Name returns the name that belongs to each", c.Name)
+		return badConfig("Name %.80q must not be an address: use only a-z, 0-9 and hyphens; "+
+			"if the host program's Raft uses addresses as server IDs, set RaftOptions.Name to map them to node names",
+			c.Name)
 	}
 	if !nodeNamePattern.MatchString(c.Name) {
-		return badConfig("Name %.80q: must be a letter or digit, then up to 62 of a-z 0-9 -", c.Name)
+		return badConfig("Name %.80q: must be 1 to 63 lower-case letters, digits or hyphens, "+
+			"and must not start with a hyphen", c.Name)
 	}
 	if (c.Device.Device == nil) == (c.OpenDevice == nil) {
-		return badConfig("set one of Device and OpenDevice: open one with drivers.Open, or drivers.OpenWith")
+		return badConfig(
+			"exactly one of Device and OpenDevice must be set: use drivers.Open or drivers.OpenWith to open a device")
 	}
 	for _, name := range c.LogKeys {
 		if c.Replica == nil || fsm.ValidateKeyName(name) != nil {
-			return badConfig("LogKeys %.80q: want names of keys without a version, and only with Replica", name)
+			return badConfig("LogKeys %.80q: each entry must be a key name without a version, and Replica must be set",
+				name)
 		}
 	}
 	if c.AuditKeep != 0 && c.AuditKeep < MinAuditKeep {
-		return badConfig("AuditKeep %v: want a day at least, or 0 for ever", c.AuditKeep)
+		return badConfig("AuditKeep %v: must be at least one day, or 0 to keep audit records for ever", c.AuditKeep)
 	}
 	if c.Seal == nil {
-		return badConfig("Seal is missing: a share and the node key are sealed under it")
+		return badConfig(
+			"Seal is required: it supplies the secret that encrypts the node key and the node's DKEK share")
 	}
 	if err := c.validateEndpoints(); err != nil {
 		return err
@@ -242,10 +247,11 @@ func (c *Config) validateEndpoints() error {
 	}
 	hasCertFile, hasKeyFile := c.APICertificateFile != "", c.APICertificateKeyFile != ""
 	if hasCertFile != hasKeyFile || (hasCertFile && c.APICertificate != nil) {
-		return badConfig("set APICertificate, or both APICertificateFile and APICertificateKeyFile")
+		return badConfig("APICertificateFile and APICertificateKeyFile must be set together, " +
+			"and cannot be combined with APICertificate")
 	}
 	if c.TransitListen != "" && !hasCertFile && c.APICertificate == nil {
-		return badConfig("TransitListen needs APICertificate or APICertificateFile")
+		return badConfig("TransitListen requires APICertificate or APICertificateFile")
 	}
 
 	if c.Advertise == "" {
@@ -258,7 +264,8 @@ func (c *Config) validateEndpoints() error {
 	ip := net.ParseIP(host)
 	wildcardHost := host == "" || (ip != nil && ip.IsUnspecified())
 	if wildcardHost || port == "0" {
-		return badConfig("Advertise %q: others cannot dial that: give this node's own address", c.Advertise)
+		return badConfig("Advertise %q: other nodes cannot connect to a wildcard address or port 0: "+
+			"specify this node's own address", c.Advertise)
 	}
 	for _, addr := range c.Peers {
 		if err := fsm.ValidateAddress(addr); err != nil {

@@ -66,7 +66,7 @@ func (c Config) checkSocketAvailable() error {
 		return err
 	}
 	if !info.IsDir() {
-		return errors.New("its folder is a file")
+		return errors.New("the socket's parent path is not a directory")
 	}
 	return nil
 }

@@ -140,17 +140,20 @@ func (n *Node) checkInitUnderLeader(log HostLog, leader string) error {
 	cluster, hasCluster := hostlog.ReplicaState(n.config.Replica.host).Machine.State().Cluster()
 	switch {
 	case leader == n.local.Name() && hasCluster:
-		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host's log already has the cluster %s: "+
-			"let this node join it or, if all its nodes are lost, see docs/repair/repair-host.md", cluster.ID)}
+		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host program's Raft log already contains "+
+			"cluster %s: join this node to that cluster or, if all its nodes are lost, see docs/repair/repair-host.md",
+			cluster.ID)}
 	case leader == n.local.Name():
 		return nil
 	case !members.HasHostMember(log.Members(), n.local.Name()):
-		message := fmt.Sprintf("the host's log has no member %.63s, and is led by %.63s: add it there first; "+
-			"where it is there under another name, that has to be Config.Name, or what RaftOptions.Name makes of it",
+		message := fmt.Sprintf("node %.63s is not in the host program's Raft group, whose leader is %.63s: "+
+			"add the node to the group first; if it is already there under another ID, "+
+			"Config.Name must match that ID or the name that RaftOptions.Name returns for it",
 			n.local.Name(), leader)
 		return &fsm.Error{Code: fsm.WrongState, Message: message}
 	default:
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"the host's log is led by %.63s: begin the cluster there, and let this node join it", leader)}
+			"the host program's Raft leader is %.63s: create the cluster on that node, then join this node to it",
+			leader)}
 	}
 }

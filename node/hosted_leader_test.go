@@ -191,7 +191,7 @@ func (c *counted) Handle(_ context.Context, r slog.Record) error {
 func TestTheLeadIsHandedOnOnceInATerm(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		failed := &counted{text: "lead could not be handed on"}
+		failed := &counted{text: "failed to transfer the host program's Raft leadership"}
 		f := clustertest.Start(t, 4, nodetest.Options{Hosted: true, Logger: slog.New(failed)})
 		m := otherProgram(f)
 		hostLeader(f, m)

@@ -108,7 +108,7 @@ func TestInitOnALogThatIsNotThere(t *testing.T) {
 			return renamed{node.OnRaft(cluster.Members[0].Embedder.Raft, node.RaftOptions{Tag: nodetest.Tag}), func(name string) string { return "db-" + name }}
 		}
 		m.Start()
-		if _, err := m.Node.Init(t.Context(), options); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "has no member "+m.Name) {
+		if _, err := m.Node.Init(t.Context(), options); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), m.Name+" is not in the host") {
 			t.Errorf("under a name that the log does not have: %v", err)
 		}
 	})

@@ -107,7 +107,7 @@ func (n *Node) sendJoinRequest(ctx context.Context, cluster dkek.ClusterID,
 	}
 	var response joinResponse
 	if err := local.WireDecoder.Unmarshal(responseBody, &response); err != nil {
-		return joinResponse{}, fmt.Errorf("node: join: the answer cannot be read: %w", err)
+		return joinResponse{}, fmt.Errorf("node: join: invalid response from the cluster: %w", err)
 	}
 	return response, nil
 }
@@ -134,16 +134,18 @@ func (n *Node) admitMember(ctx context.Context, request transport.JoinRequest) (
 	var body joinRequest
 	if err := local.WireDecoder.Unmarshal(request.Body, &body); err != nil {
 		return joinResponse{}, &transport.RemoteError{Code: transport.CodeMalformed,
-			Message: "the join request cannot be read"}
+			Message: "the join request is malformed"}
 	}
 	if body.Cluster != n.Cluster() {
 		return joinResponse{}, &fsm.Error{
-			Code:    fsm.NotFound,
-			Message: fmt.Sprintf("this is a member of cluster %s, the token is for %s", n.Cluster(), body.Cluster),
+			Code: fsm.NotFound,
+			Message: fmt.Sprintf("the contacted node belongs to cluster %s, but the join token is for cluster %s",
+				n.Cluster(), body.Cluster),
 		}
 	}
 	if fsm.FingerprintOf(body.Member.Public) != dkek.Fingerprint(request.Peer) {
-		return joinResponse{}, &fsm.Error{Code: fsm.NotAllowed, Message: "the joining node did not name its own key"}
+		return joinResponse{}, &fsm.Error{Code: fsm.NotAllowed, Message: "the node key in the join request is not " +
+			"the key that the joining node connected with"}
 	}
 	// On a host's log, the joining node's program must already be one of the host's Raft servers.
 	if err := n.members.AwaitInHostLog(ctx, body.Member.Name); err != nil {
@@ -201,7 +203,7 @@ func (n *Node) checkJoinToken(ctx context.Context, token dkek.Fingerprint) error
 	}
 	if _, ok := view.Token(token); !ok {
 		return &fsm.Error{Code: fsm.NotFound,
-			Message: "the token is not known, was used, or has expired: make another with nodectl cluster token"}
+			Message: "the join token is unknown, already used or expired: create a new one with nodectl cluster token"}
 	}
 	return nil
 }
@@ -316,7 +318,7 @@ func (n *Node) initCluster(ctx context.Context, hostUpToDate bool, options InitO
 
 	// The cluster now exists, so a failed upgrade must not fail Init. The status shows that it is outstanding.
 	if err := n.local.UpgradeNewCluster(ctx); err != nil {
-		n.local.Logger().Info("the new cluster does not have the newest command version yet", "reason", err)
+		n.local.Logger().Info("the cluster was created, but its newest features are not enabled yet", "reason", err)
 	}
 	return command.Cluster, nil
 }
@@ -346,22 +348,25 @@ func (n *Node) checkInitFeatures(options InitOptions, hostUpToDate bool) error {
 	mayHaveOlderBuilds := hosted && !hostUpToDate
 	if options.Policy.DualControl && mayHaveOlderBuilds {
 		return fmt.Errorf("node: init: %w", &fsm.Error{
-			Code:    fsm.BadRequest,
-			Message: "a cluster on a host's log begins without dual control: turn it on afterwards, with nodectl operator policy --dual-control",
+			Code: fsm.BadRequest,
+			Message: "a cluster that uses a host program's Raft log must start without dual control: " +
+				"turn it on afterwards, with nodectl operator policy --dual-control",
 		})
 	}
 	if options.Policy.RequireAudit && !n.config.reportedSettings().RequiredSink {
-		return local.BadRequest("a cluster can start with required auditing only on a node with a required audit sink")
+		return local.BadRequest(
+			"cannot create a cluster that requires auditing: configure a required audit sink on this node first")
 	}
 	if options.Policy.RequireAudit && mayHaveOlderBuilds {
-		return local.BadRequest("a cluster on a host's log must start without required auditing: " +
+		return local.BadRequest("a cluster that uses a host program's Raft log must start without required auditing: " +
 			"turn it on afterwards, with nodectl operator policy --require-audit")
 	}
 	// LogKeys are the keys with which the host encrypts its log, and no key can be used during a rebuild.
 	logNeedsKey := hosted && len(n.config.LogKeys) > 0
 	if len(options.RebuiltFrom) > 0 && (mayHaveOlderBuilds || logNeedsKey) {
-		return local.BadRequest("a cluster on a host's log cannot begin as a rebuild if the log needs a key, " +
-			"or without a plan for all its servers: import its DKEK and keys one step at a time")
+		return local.BadRequest("cannot rebuild a cluster on a host program's Raft log if the log needs a key " +
+			"(Config.LogKeys), or without a plan that covers all the program's servers: " +
+			"import the DKEK and the keys step by step instead")
 	}
 	return nil
 }
@@ -394,7 +399,8 @@ func (n *Node) buildInitCommand(options InitOptions, resuming bool) (*fsm.Init, 
 		return nil, fmt.Errorf("node: init: %w", err)
 	}
 	if resuming && n.pins.Current().Digest() != initialOperatorSet(command).Digest() {
-		return nil, fmt.Errorf("node: init: this node began a cluster with other operators: give the same operators again, or begin with an empty data folder")
+		return nil, fmt.Errorf("node: init: this node already started to create a cluster with other operators: " +
+			"specify the same operators again, or start with an empty data directory")
 	}
 	return command, nil
 }

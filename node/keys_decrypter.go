@@ -25,7 +25,8 @@ type decrypter struct{ key *Key }
 // context of [Key.WithContext]; without one, only Close can interrupt it.
 func (k *Key) Decrypter() (crypto.Decrypter, error) {
 	if k.keyType.Family() != hsm.FamilyRSA {
-		return nil, local.BadRequest("a key of type %s is no crypto.Decrypter: only RSA keys are", k.keyType)
+		return nil, local.BadRequest("a key of type %s cannot be used as a crypto.Decrypter: an RSA key is required",
+			k.keyType)
 	}
 	return decrypter{k}, nil
 }
@@ -39,17 +40,17 @@ func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, options crypto.Decryp
 	case nil:
 	case *rsa.OAEPOptions:
 		if o.Hash == 0 {
-			return nil, local.BadRequest("OAEP: name the hash, as crypto.SHA256")
+			return nil, local.BadRequest("OAEPOptions.Hash must be set, for example to crypto.SHA256")
 		}
 		if o.MGFHash != 0 && o.MGFHash != o.Hash {
-			return nil, local.BadRequest("OAEP: the mask's hash must be the label's")
+			return nil, local.BadRequest("OAEPOptions.MGFHash must be zero or equal to OAEPOptions.Hash")
 		}
 		use.Scheme, use.Hash, use.Additional = hsm.OAEP, o.Hash, o.Label
 		//lint:ignore SA1019 callers that have PKCS #1 v1.5 ciphertexts need this option
 	case *rsa.PKCS1v15DecryptOptions:
 		sessionKeyLen = o.SessionKeyLen
 	default:
-		return nil, local.BadRequest("decrypt with options of type %T", options)
+		return nil, local.BadRequest("unsupported decryption options of type %T", options)
 	}
 	plaintext, err := d.key.perform(d.key.ctx, use)
 	if sessionKeyLen <= 0 {

@@ -92,11 +92,13 @@ func (n *Node) maybeTransferLeadership(ctx context.Context) {
 		return // no voter would be a better leader
 	}
 	if err := transferer.Transfer(ctx, best); err != nil {
-		n.local.Logger().Error("the program's lead could not be handed on: make another member lead",
+		n.local.Logger().Error(
+			"failed to transfer the host program's Raft leadership to a healthier node: make another member the leader",
 			"to", best, "reason", err)
 		return
 	}
-	n.local.Logger().Info("the program's lead is handed on", "to", best, "reason", n.Ready())
+	n.local.Logger().Info("transferred the host program's Raft leadership to a healthier node",
+		"to", best, "reason", n.Ready())
 }
 
 // serviceLevel ranks a node by what would work if its program were the leader. Higher is better.

@@ -17,7 +17,7 @@ func (n *Node) PlanLogKey(name, reason string) (*RecoveryPlan, error) {
 	}
 	plan, err := recovery.PlanLogKeyUse(n.local.View(), n.keys.Load().Rules(), name, reason)
 	if err != nil {
-		return nil, operr.Wrap(err, "plan for the key of the log")
+		return nil, operr.Wrap(err, "create a recovery plan for the log key")
 	}
 	return (*RecoveryPlan)(plan), nil
 }
@@ -35,10 +35,11 @@ func (n *Node) PermitLogKey(plan *RecoveryPlan, approvals []fsm.Approval) error 
 	rules := n.keys.Load().Rules()
 	statement, err := recovery.VerifyLogKeyPlan(n.local.View(), rules, (*recovery.Plan)(plan), approvals)
 	if err != nil {
-		return operr.Wrap(err, "permit the key of the log")
+		return operr.Wrap(err, "permit use of the log key")
 	}
 	n.keys.Load().HostLogKeys.AddExemption(statement)
-	n.local.Logger().Warn("the program may use a key for its log without approvals, even if it is not enabled",
+	n.local.Logger().Warn("recovery plan accepted: the host program may temporarily use its log key without "+
+		"approvals, even if the key is not enabled",
 		"key", statement.LogKey, "reason", statement.Reason)
 	return nil
 }

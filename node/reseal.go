@@ -49,9 +49,9 @@ func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 	case n.Sealed() != nil:
 		return n.Sealed()
 	case next.Len() != secret.KeySize:
-		return local.Malformed("a seal secret has %d bytes", secret.KeySize)
+		return local.Malformed("the new seal secret must be %d bytes long", secret.KeySize)
 	case next.Equal(present):
-		return local.Malformed("the new seal secret is the same as the present one")
+		return local.Malformed("the new seal secret must differ from the current one")
 	}
 
 	// The node records when an operator last verified a backup copy of the secret. beginReseal clears that time,
@@ -65,7 +65,7 @@ func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 		return nil // an earlier call has completed the change
 	}
 	defer former.Wipe()
-	n.local.Logger().Info("reseal: the seal secret changes")
+	n.local.Logger().Info("reseal: changing the seal secret")
 	err = n.reseal(ctx, n.newResealer(former, next))
 	if errors.Is(err, hsm.ErrOwnSeal) {
 		// The device reads its secret from a separate source, and has refused the change. The device is the
@@ -74,9 +74,9 @@ func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 		return fmt.Errorf("node: reseal: nothing was changed: %w", errors.Join(err, undoErr))
 	}
 	if err != nil {
-		return operr.Wrap(err, "reseal: half done; repeat it, or start the node with the new seal secret")
+		return operr.Wrap(err, "reseal is only half done (repeat it, or start the node with the new seal secret)")
 	}
-	n.local.Logger().Info("reseal: the seal secret is changed")
+	n.local.Logger().Info("reseal: changed the seal secret")
 	return nil
 }
 
@@ -87,13 +87,13 @@ func (n *Node) beginReseal(present, next *secret.Bytes) (*secret.Bytes, error) {
 	former, err := readFormerSeal(n.local.Files(), next)
 	if errors.Is(err, local.ErrSealed) {
 		return nil, &fsm.Error{Code: fsm.Conflict,
-			Message: "a change to another seal secret was begun and is not finished: repeat that one first"}
+			Message: "an earlier change to a different seal secret is unfinished: repeat that reseal first"}
 	}
 	if err != nil {
 		return nil, err
 	}
 	wrongSecretErr := &fsm.Error{Code: fsm.NotAllowed,
-		Message: "the present seal secret is another one: nothing was changed"}
+		Message: "the secret supplied as the current seal secret is incorrect: nothing was changed"}
 	if former != nil { // a retry of an unfinished change
 		if !former.Equal(present) {
 			former.Wipe()
@@ -165,8 +165,8 @@ func readFormerSeal(f datadir.Files, seal *secret.Bytes) (*secret.Bytes, error) 
 	}
 	if err != nil || len(former) != secret.KeySize {
 		return nil, fmt.Errorf(
-			"%w: a change of the seal secret was begun and is not finished, and this is not the new one: "+
-				"give the secret with which the change was begun, and let the node read that at its starts",
+			"%w: a change of the seal secret is unfinished, and the supplied secret is not the new one: "+
+				"supply the new seal secret, and configure the node to read it at start-up",
 			local.ErrSealed)
 	}
 	return secret.Take(former), nil
@@ -212,7 +212,8 @@ func (n *Node) resumeReseal(ctx context.Context, former, seal *secret.Bytes) (lo
 	// The device may be sealed under either secret.
 	if err := n.openDevice(ctx, seal); err != nil {
 		if formerErr := n.openDevice(ctx, former); formerErr != nil {
-			return local.Identity{}, fmt.Errorf("%w; nor under the former seal secret: %v", err, formerErr)
+			return local.Identity{}, fmt.Errorf("%w; opening the device with the previous seal secret also failed: %v",
+				err, formerErr)
 		}
 	}
 	r := n.newResealer(former, seal)
@@ -221,7 +222,7 @@ func (n *Node) resumeReseal(ctx context.Context, former, seal *secret.Bytes) (lo
 		closeErr := n.closeOpenedDevice()
 		return local.Identity{}, errors.Join(operr.Wrap(err, "reseal"), closeErr)
 	}
-	n.local.Logger().Info("reseal: a change of the seal secret that was interrupted is finished")
+	n.local.Logger().Info("reseal: completed an interrupted change of the seal secret")
 	return identity, nil
 }
 

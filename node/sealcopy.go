@@ -36,21 +36,22 @@ func (n *Node) CheckSeal(copied *hsm.Secret) error {
 		return n.Sealed()
 	case !n.local.SealSecretEquals(copied):
 		return &api.Error{Code: api.CodeWrongState,
-			Message: "the node is not sealed, and runs under another seal secret than this one: nothing was changed",
-			Hint:    "to seal it under a new one: nodectl device reseal"}
+			Message: "the supplied secret does not match the seal secret of this node, which is already unsealed: " +
+				"nothing was changed",
+			Hint: "to change the seal secret, run nodectl device reseal"}
 	}
 
 	// resealFile exists during an unfinished reseal. A matching copy may then be of the secret that is being replaced.
 	if _, err := n.local.Files().Read(resealFile); !errors.Is(err, fs.ErrNotExist) {
 		return &api.Error{Code: api.CodeConflict,
-			Message: "a change of the seal secret was begun and is not finished: the date of this copy was not noted",
-			Hint:    "repeat nodectl device reseal with the same two secrets, and then this with a copy of the new one"}
+			Message: "the check of this copy was not recorded, because a change of the seal secret is unfinished",
+			Hint:    "repeat nodectl device reseal with the same two secrets, then check a copy of the new secret"}
 	}
 	now := n.local.Now().UTC()
 	if err := n.saveSealCopyTime(&now); err != nil {
-		return operr.Wrap(err, "this is the node's seal secret, but the date of the check could not be stored")
+		return operr.Wrap(err, "the copy matches the node's seal secret, but the date of the check could not be stored")
 	}
-	n.local.Logger().Info("a copy of the seal secret was checked")
+	n.local.Logger().Info("verified a backup copy of the seal secret")
 	// Update the status warning. The node publishes sealWeaknesses in the report that follows a probe of its device.
 	n.device.RequestProbe()
 	return nil

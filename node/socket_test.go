@@ -71,7 +71,7 @@ func TestSocketIsItsOwners(t *testing.T) {
 	}
 	left.(*net.UnixListener).SetUnlinkOnClose(false)
 	config := socketConfig(path, secret.StaticSource(secret.Random(32)))
-	if _, err := Open(t.Context(), config); err == nil || !strings.Contains(err.Error(), "another process answers") {
+	if _, err := Open(t.Context(), config); err == nil || !strings.Contains(err.Error(), "another process is listening") {
 		t.Errorf("two on one socket: %v", err)
 	}
 	left.Close()
@@ -93,7 +93,7 @@ func TestSocketIsItsOwners(t *testing.T) {
 	if err := os.WriteFile(path, []byte("mine"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Open(t.Context(), socketConfig(path, config.Seal)); err == nil || !strings.Contains(err.Error(), "no socket") {
+	if _, err := Open(t.Context(), socketConfig(path, config.Seal)); err == nil || !strings.Contains(err.Error(), "not a socket") {
 		t.Errorf("a file was used as a socket: %v", err)
 	}
 	if content, err := os.ReadFile(path); err != nil || string(content) != "mine" {

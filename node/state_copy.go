@@ -101,7 +101,7 @@ func (n *Node) saveStateCopy() error {
 	// A higher incarnation means that the cluster was restored or recovered after the copy was saved.
 	if saved := n.stateCopy.position(); saved.Incarnation != 0 && saved.Incarnation < current.Incarnation {
 		if err := n.archiveStateCopy(saved.Incarnation); err != nil {
-			return operr.Wrap(err, "keep the state")
+			return operr.Wrap(err, "archive the local copy of the cluster state")
 		}
 	}
 	return n.writeStateCopyLocked(view)
@@ -112,13 +112,13 @@ func (n *Node) saveStateCopy() error {
 func (n *Node) writeStateCopyLocked(view *fsm.View) error {
 	var content bytes.Buffer
 	if _, err := view.Snapshot().WriteTo(&content); err != nil {
-		return operr.Wrap(err, "keep the state")
+		return operr.Wrap(err, "save the local copy of the cluster state")
 	}
 	const description = "the copy of the state"
 	recordFailure := func(err error) error {
 		writeErr := datadir.WrapWriteError(description, err)
 		n.stateCopy.writeErr.Store(&writeErr)
-		return operr.Wrap(err, "keep the state")
+		return operr.Wrap(err, "save the local copy of the cluster state")
 	}
 	if err := datadir.CheckSpace(datadir.DiskUsage(n.config.Dir), description, int64(content.Len())); err != nil {
 		return recordFailure(err)
@@ -177,7 +177,8 @@ func (n *Node) loadStateCopy() {
 	}
 	if err != nil {
 		n.local.Logger().Warn(
-			"the copy of the state cannot be read: no key can be used before the host's log is attached",
+			"cannot read the local copy of the cluster state: "+
+				"keys are unavailable until the host program attaches its Raft log",
 			"file", stateCopyFile, "reason", err)
 		return
 	}
@@ -188,7 +189,7 @@ func (n *Node) loadStateCopy() {
 func (n *Node) saveStateCopyPeriodically(ctx context.Context) {
 	for wait.Sleep(ctx, stateCopyInterval) {
 		if err := n.saveStateCopy(); err != nil {
-			n.local.Logger().Error("the copy of the state could not be written", "reason", err)
+			n.local.Logger().Error("failed to save the local copy of the cluster state, will retry", "reason", err)
 		}
 	}
 }
@@ -223,7 +224,8 @@ func (n *Node) startFormerBlobPurge(m *local.Membership) {
 			return
 		}
 		if err := n.persistCurrentState(); err != nil {
-			n.local.Logger().Warn("no snapshot without the keys under the former DKEK was written yet", "reason", err)
+			n.local.Logger().Warn("failed to replace the snapshot that still contains keys wrapped under the former "+
+				"DKEK, will retry", "reason", err)
 			return // the next iteration retries
 		}
 		needsPurge = false

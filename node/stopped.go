@@ -45,7 +45,8 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 		s.unlockDir = func() {
 			defer n.unlockDir()
 			if err := datadir.RestoreOwner(config.Dir); err != nil {
-				n.local.Logger().Error("files in the data folder still belong to root", "reason", err)
+				n.local.Logger().Error("failed to restore the owner of files in the data directory: "+
+					"use chown on those that still belong to root", "reason", err)
 			}
 		}
 	}
@@ -62,7 +63,8 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 }
 
 var errResealInterrupted = errors.New(
-	"node: a reseal was interrupted: start the node, which finishes it, and stop it again")
+	"node: a reseal was interrupted: start the node with the new seal secret to complete it, " +
+		"then stop the node and try again")
 
 // loadForRecovery loads what offline recovery needs: the seal secret, the node's identity, the member list and the
 // pinned operators, which it returns.

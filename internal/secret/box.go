@@ -20,7 +20,7 @@ const BoxOverhead = chacha20poly1305.NonceSizeX + chacha20poly1305.Overhead
 
 // ErrUnsealFailed is returned when sealed data cannot be decrypted. Either the data was sealed with
 // a different seal secret, purpose or additional data, or it has been modified.
-var ErrUnsealFailed = errors.New("secret: sealed data does not open: wrong seal secret, or changed data")
+var ErrUnsealFailed = errors.New("secret: decryption failed: wrong seal secret, or corrupt data")
 
 // A Box encrypts ("seals") data at rest with XChaCha20-Poly1305, under a key derived from a seal
 // secret. It is safe for concurrent use.
@@ -40,7 +40,7 @@ func NewBox(sealSecret *Bytes, purpose string) (*Box, error) {
 	var err error
 	sealSecret.With(func(p []byte) {
 		if len(p) != KeySize {
-			err = errors.New("secret: a seal secret has 32 bytes")
+			err = errors.New("secret: a seal secret must be 32 bytes long")
 			return
 		}
 		var key []byte

@@ -42,7 +42,7 @@ const (
 // character below U+0020. The caller must wipe the result.
 func FormatPaperCopy(key *Bytes, comment string) (*Bytes, error) {
 	if strings.ContainsFunc(comment, func(r rune) bool { return r < ' ' }) {
-		return nil, errors.New("secret: the comment of a copy is one line")
+		return nil, errors.New("secret: the comment of a paper copy must be one line without control characters")
 	}
 	header := "# " + comment + "\n"
 	text := New(len(header) + paperCopyLines*paperLineTextLen)
@@ -61,7 +61,7 @@ func FormatPaperCopy(key *Bytes, comment string) (*Bytes, error) {
 		})
 	})
 	if !sizeOK {
-		return nil, errors.New("secret: a seal secret has 32 bytes")
+		return nil, errors.New("secret: a seal secret must be 32 bytes long")
 	}
 	return text, nil
 }
@@ -101,7 +101,7 @@ func parsePaperCopy(text []byte) (*Bytes, error) {
 	digits := extractPaperDigits(text)
 	defer Wipe(digits)
 	if len(digits) != 2*paperCopySize {
-		return nil, fmt.Errorf("found %d characters, but a copy of a seal secret has %d digits",
+		return nil, fmt.Errorf("found %d characters, but a paper copy of a seal secret must have %d digits",
 			len(digits), 2*paperCopySize)
 	}
 
@@ -118,7 +118,8 @@ func parsePaperCopy(text []byte) (*Bytes, error) {
 	})
 	if badLines != nil {
 		key.Wipe()
-		return nil, fmt.Errorf("a digit is wrong in line %s of %d", strings.Join(badLines, " and "), paperCopyLines)
+		return nil, fmt.Errorf("the paper copy has a wrong digit in line %s of %d",
+			strings.Join(badLines, " and "), paperCopyLines)
 	}
 	return key, nil
 }

@@ -30,7 +30,8 @@ func promptSource(secretName string) Source {
 		}
 		terminal, err := os.OpenFile("/dev/tty", os.O_RDWR, 0)
 		if err != nil {
-			return nil, fmt.Errorf("%s: no terminal to ask on: give a file, credential or descriptor", secretName)
+			return nil, fmt.Errorf("%s: cannot prompt without a terminal: use file:PATH, credential:NAME or fd:N",
+				secretName)
 		}
 		savedState, _ := term.GetState(int(terminal.Fd())) // if this fails, so will promptLine
 
@@ -93,7 +94,7 @@ func promptKey(terminal *os.File, secretName string) ([]byte, error) {
 	defer restoreEcho()
 
 	var accepted []byte // the digits of the lines whose checksums have matched
-	label := secretName + ", in one line or the first of its copy"
+	label := secretName + " (all on one line, or line 1 of its paper copy)"
 	for line := 0; line < paperCopyLines; {
 		input, err := promptLine(terminal, label)
 		if err != nil {
@@ -124,7 +125,7 @@ func promptKey(terminal *os.File, secretName string) ([]byte, error) {
 			accepted = append(accepted, digits...)
 			line++
 		} else {
-			fmt.Fprintln(terminal, "a digit is wrong, or it is another line")
+			fmt.Fprintln(terminal, "a digit is wrong or this is not the requested line: try again")
 		}
 		Wipe(digits)
 		label = fmt.Sprintf("%s, line %d of %d", secretName, line+1, paperCopyLines)

@@ -29,8 +29,8 @@ func ReadKey(ctx context.Context, source Source, secretName string) (*Bytes, err
 	case KeySize: // raw bytes
 		if isHexAndSeparators(text) {
 			text.Wipe()
-			return nil, fmt.Errorf("%s: 32 characters of hexadecimal digits and blanks are only a part of a secret: "+
-				"give 64 digits, or the %d digits of a copy", secretName, 2*paperCopySize)
+			return nil, fmt.Errorf("%s: the input is incomplete (only 32 hexadecimal digits and separators): "+
+				"expected 64 digits, or the %d digits of a paper copy", secretName, 2*paperCopySize)
 		}
 		return text, nil
 	case 2 * KeySize: // hexadecimal
@@ -51,7 +51,7 @@ func decodeHexKey(text *Bytes, secretName string) (*Bytes, error) {
 	})
 	if err != nil {
 		key.Wipe()
-		return nil, fmt.Errorf("%s: 64 characters that are not all hexadecimal digits", secretName)
+		return nil, fmt.Errorf("%s: the input has 64 characters, but they are not all hexadecimal digits", secretName)
 	}
 	return key, nil
 }
@@ -59,7 +59,7 @@ func decodeHexKey(text *Bytes, secretName string) (*Bytes, error) {
 // decodePaperKey decodes a paper copy. If text is too short for one, the error lists all accepted forms.
 func decodePaperKey(text *Bytes, secretName string) (*Bytes, error) {
 	if text.Len() < 2*paperCopySize {
-		return nil, fmt.Errorf("%s: wants 64 hexadecimal digits, 32 raw bytes, or the %d digits of a copy",
+		return nil, fmt.Errorf("%s: must be 64 hexadecimal digits, 32 raw bytes, or the %d digits of a paper copy",
 			secretName, 2*paperCopySize)
 	}
 	var key *Bytes

@@ -49,7 +49,7 @@ func ParseSource(spec, secretName string) (Source, error) {
 	case kind == "fd":
 		fd, err := strconv.ParseUint(arg, 10, 16)
 		if err != nil {
-			return nil, fmt.Errorf("%s: source fd: wants a descriptor number", secretName)
+			return nil, fmt.Errorf("%s: fd: must be followed by a file descriptor number, as in fd:3", secretName)
 		}
 		return descriptorSource(int(fd), secretName), nil
 	case spec == "prompt":
@@ -110,9 +110,9 @@ func readSecretFile(path string, redact func(path string) string) (*Bytes, error
 	}
 	// Group access is allowed, because a daemon may share a secret with its operators.
 	if mode := info.Mode(); hasUnixPermissions && mode.IsRegular() && mode.Perm()&0o007 != 0 {
-		return nil, fmt.Errorf("%s has mode %04o, open to every user: "+
-			"run chmod o= on it, or if that changes nothing, mount its disk with -o umask=077; "+
-			"assume that others have read it", path, mode.Perm())
+		return nil, fmt.Errorf("%s has mode %04o and is open to every user: run chmod o= on the file or, "+
+			"if that has no effect, mount its disk with -o umask=077; assume that others have read the secret",
+			path, mode.Perm())
 	}
 	return readSecret(file, file.Name())
 }
@@ -132,7 +132,8 @@ func descriptorSource(fd int, secretName string) Source {
 			return nil, err
 		}
 		if used {
-			return nil, fmt.Errorf("%s: descriptor %d was read before", secretName, fd)
+			return nil, fmt.Errorf("%s: file descriptor %d has already been read and cannot be read again",
+				secretName, fd)
 		}
 		used = true
 

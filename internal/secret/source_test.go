@@ -129,7 +129,7 @@ func TestDescriptorSource(t *testing.T) {
 	if got != 1 {
 		t.Errorf("read %d times", got)
 	}
-	if _, err := source(t.Context()); err == nil || !strings.Contains(err.Error(), "before") {
+	if _, err := source(t.Context()); err == nil || !strings.Contains(err.Error(), "already been read") {
 		t.Errorf("again: %v", err)
 	}
 	if _, err := fetch(t, name); err == nil || !strings.Contains(err.Error(), "empty") {

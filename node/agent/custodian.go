@@ -82,7 +82,7 @@ func ParseRef(ref string) (name string, version uint32, err error) {
 	}
 	n, err := strconv.ParseUint(number, 10, 32)
 	if err != nil || n == 0 || strconv.FormatUint(n, 10) != number { // the last test rejects leading zeros
-		return "", 0, fmt.Errorf("agent: %.140q: want NAME or NAME@VERSION", ref)
+		return "", 0, fmt.Errorf("agent: invalid key reference %.140q: must be NAME or NAME@VERSION", ref)
 	}
 	return name, uint32(n), nil
 }

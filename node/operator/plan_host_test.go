@@ -134,7 +134,7 @@ func TestAHostedSetupIsRefusedBeforeAnyChange(t *testing.T) {
 		s.lead(s.nodes[0])
 		virtualtime.Sleep(time.Second)
 		_, err = s.Socket(s.nodes[0]).ClusterInit(ctx, begin)
-		wantText(t, err, "already has the cluster")
+		wantText(t, err, "already contains cluster")
 		wantText(t, s.run(ctx, alice, two, nil), "already contains the cluster")
 		s.nodes = s.nodes[:2]
 		s.checkUnchanged()

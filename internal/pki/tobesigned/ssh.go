@@ -120,11 +120,12 @@ func (r *report) addSSHPeriod(from, until uint64) {
 	switch {
 	case from >= year10000:
 		r.warn("valid",
-			fmt.Sprintf("from second %d until second %d after 1970, which programs read differently", from, until))
+			fmt.Sprintf("from Unix time %d until %d, which is so far in the future that programs interpret it "+
+				"differently", from, until))
 	case until == math.MaxUint64:
 		r.warn("valid", "from "+formatTime(at(from))+" FOR EVER")
 	case until >= year10000:
-		r.warn("valid", fmt.Sprintf("from %s FOR EVER (until second %d after 1970)", formatTime(at(from)), until))
+		r.warn("valid", fmt.Sprintf("from %s FOR EVER (until Unix time %d)", formatTime(at(from)), until))
 	default:
 		r.add("valid", formatPeriod(at(from), at(until)))
 	}
@@ -200,7 +201,7 @@ func readSSHLogin(r *report, message []byte) bool {
 	r.add("user", quote(user))
 	switch {
 	case string(method) == "publickey":
-		r.warn("host's key", "not named: the login may be at ANY HOST")
+		r.warn("host's key", "not specified, so this login may be to ANY HOST")
 	case string(method) == "publickey-hostbound-v00@openssh.com" && readStrings(&s, &host):
 		r.add("host's key", formatSSHKey(host))
 	default:

@@ -86,7 +86,8 @@ func (r *report) placeCALine(version3 bool) string {
 		}
 		r.lines = slices.Delete(r.lines, i, i+1)
 	} else if !version3 || signsCertificates {
-		line.Text = "PERHAPS: it has no basic constraints, and some programs take it for a CA by its old version or its key usage"
+		line.Text = "PERHAPS: it has no basic constraints, but some programs treat it as a CA because of its old " +
+			"version or its key usage"
 		line.Warning = true
 		phrase = "a possible CA certificate"
 	}
@@ -141,7 +142,7 @@ func readCRL(r *report, message []byte) bool {
 		// The list will be truncated, so put the latest revocations first. For equal dates, later entries come first.
 		slices.Reverse(revocations)
 		slices.SortStableFunc(revocations, func(a, b revocation) int { return b.since.Compare(a.since) })
-		details.add("entries", fmt.Sprintf("%d, of which the %d with the latest dates follow", count, maxLinesPerLabel))
+		details.add("entries", fmt.Sprintf("%d, of which the %d most recent are listed below", count, maxLinesPerLabel))
 	}
 	for _, entry := range revocations {
 		details.add("revoked", entry.text)

@@ -36,7 +36,7 @@ func (l *retryListener) Accept() (net.Conn, error) {
 		}
 		if time.Since(l.lastWarning) >= warnInterval {
 			l.lastWarning = time.Now()
-			l.log.Warn("accept failed: new connections wait", "error", err)
+			l.log.Warn("accept failed, will retry; new connections are delayed", "error", err)
 		}
 		time.Sleep(retryDelay)
 	}

@@ -11,7 +11,8 @@ import (
 
 // ErrForeignLink is returned for a symbolic link that belongs to neither this user nor root. Following it would let
 // the link's owner choose which file is overwritten.
-var ErrForeignLink = errors.New("the symbolic link belongs to another user: name the file that it points to")
+var ErrForeignLink = errors.New(
+	"refusing to follow a symbolic link that belongs to another user: specify its target instead")
 
 const maxLinks = 40 // as in Linux
 

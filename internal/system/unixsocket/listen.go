@@ -77,7 +77,7 @@ func chmodAndListen(socket *os.File, mode fs.FileMode) (*net.UnixListener, error
 // CheckPath returns an error if path is too long for a Unix socket.
 func CheckPath(path string) error {
 	if len(path) > maxPathLen {
-		return fmt.Errorf("the path of a socket is longer than %d bytes: set a shorter one", maxPathLen)
+		return fmt.Errorf("the socket path is longer than %d bytes: use a shorter path", maxPathLen)
 	}
 	return nil
 }
@@ -94,12 +94,12 @@ func IsStale(path string) (bool, error) {
 		return false, err
 	}
 	if info.Mode().Type() != fs.ModeSocket {
-		return false, errors.New("what exists at this path is no socket: move it away, or set another path")
+		return false, errors.New("the path exists and is not a socket: move the file away, or use another path")
 	}
 	conn, err := net.Dial("unix", path)
 	if err == nil {
 		conn.Close()
-		return false, errors.New("another process answers there: stop it, or set another path")
+		return false, errors.New("another process is listening on the socket: stop that process, or use another path")
 	}
 	if !errors.Is(err, syscall.ECONNREFUSED) && !errors.Is(err, fs.ErrPermission) {
 		return false, fmt.Errorf("another process may be using the socket: %w", err)

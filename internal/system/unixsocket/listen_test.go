@@ -20,7 +20,7 @@ func TestListen(t *testing.T) {
 	if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o660 {
 		t.Errorf("mode %v, %v", info.Mode(), err)
 	}
-	if _, err := unixsocket.Listen(path, 0o600); err == nil || !strings.Contains(err.Error(), "another process answers") {
+	if _, err := unixsocket.Listen(path, 0o600); err == nil || !strings.Contains(err.Error(), "another process is listening") {
 		t.Errorf("in the place of one that answers: %v", err)
 	}
 	first.SetUnlinkOnClose(false) // as a crash leaves it
@@ -48,7 +48,7 @@ func TestListen(t *testing.T) {
 	if err := os.WriteFile(file, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	for path, want := range map[string]string{file: "no socket", "/" + strings.Repeat("x", 120): "longer than"} {
+	for path, want := range map[string]string{file: "not a socket", "/" + strings.Repeat("x", 120): "longer than"} {
 		if _, err := unixsocket.Listen(path, 0o600); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%.20s: %v", path, err)
 		}

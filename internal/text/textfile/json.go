@@ -20,7 +20,7 @@ func JSON(content []byte, into any, strict bool) error {
 	end := decoder.InputOffset()
 	if err == nil {
 		if _, tokenErr := decoder.Token(); tokenErr != io.EOF {
-			return fmt.Errorf("line %d: it goes on after its end", lineAt(text, end))
+			return fmt.Errorf("line %d: unexpected text after the end of the JSON document", lineAt(text, end))
 		}
 		return nil
 	}
@@ -28,9 +28,9 @@ func JSON(content []byte, into any, strict bool) error {
 	var typeErr *json.UnmarshalTypeError
 	switch {
 	case errors.Is(err, io.EOF):
-		return errors.New("it is empty")
+		return errors.New("the JSON document is empty")
 	case errors.Is(err, io.ErrUnexpectedEOF):
-		return errors.New("it ends too early: a part is missing")
+		return errors.New("the JSON document is incomplete")
 	case errors.As(err, &syntaxErr):
 		end = syntaxErr.Offset
 	case errors.As(err, &typeErr):

@@ -27,7 +27,7 @@ func Blocks(content []byte) (PEM, error) {
 	utf8At, utf16At := bytes.Index(content, []byte("-----BEGIN ")), bytes.Index(content, utf16Begin)
 	if utf8At >= 0 && utf16At >= 0 {
 		line := 1 + bytes.Count(content[:max(utf8At, utf16At)], []byte("\n"))
-		return PEM{}, fmt.Errorf("line %d: only a part of the file is in UTF-16: save all of it in UTF-8", line)
+		return PEM{}, fmt.Errorf("line %d: the file mixes UTF-8 and UTF-16: save the whole file as UTF-8", line)
 	}
 	text := normaliseLines(Plain(content))
 	file := PEM{Before: text}
@@ -45,7 +45,7 @@ func Blocks(content []byte) (PEM, error) {
 		}
 		if at := indexBeginLine(skipped); at >= 0 {
 			line := 1 + bytes.Count(text[:len(text)-len(rest)+at], []byte("\n"))
-			return PEM{}, fmt.Errorf("line %d: the PEM block that begins there is damaged or has no end", line)
+			return PEM{}, fmt.Errorf("line %d: the PEM block is damaged or has no END line", line)
 		}
 		if block == nil {
 			break

@@ -105,8 +105,8 @@ func TestJSON(t *testing.T) {
 		}
 	}
 	for text, want := range map[string]string{
-		"": "empty", " \n": "empty", "{\n\"name\": \"a\"": "ends too early", "{\n\"name\": 'a'}": "line 2: ", "{\n\n\"name\": 1}": "line 3: ",
-		"{}\n{}": "goes on after its end", "{\"other\": 1}": "unknown field",
+		"": "empty", " \n": "empty", "{\n\"name\": \"a\"": "is incomplete", "{\n\"name\": 'a'}": "line 2: ", "{\n\n\"name\": 1}": "line 3: ",
+		"{}\n{}": "text after the end", "{\"other\": 1}": "unknown field",
 	} {
 		if err := textfile.JSON([]byte(text), &value{}, true); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v", text, err)

@@ -23,10 +23,10 @@ func FormatIdentity(key string) string {
 // ParseIdentity returns the key name in data, the decoded identity that age passes to a plugin.
 func ParseIdentity(data []byte) (key string, err error) {
 	if len(data) == 0 || data[0] != identityVersion {
-		return "", errors.New("age: this identity was made for another version of the plugin")
+		return "", errors.New("age: the identity was created for another version of the plugin")
 	}
 	if key = string(data[1:]); !keyname.Valid(key) {
-		return "", errors.New("age: this identity does not contain a key's name")
+		return "", errors.New("age: invalid identity: it does not contain a valid key name")
 	}
 	return key, nil
 }

@@ -95,7 +95,8 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 		ref := agent.Ref(key.Name, version.Number)
 		recipient, public, err := recipientOf(version)
 		if err != nil { // a destroyed version has no public key
-			destroyedErr = fmt.Errorf("age: the file is for another key, or for %s, which is %s", ref, version.State)
+			destroyedErr = fmt.Errorf("age: cannot decrypt: the file was encrypted either to another key or to %s, "+
+				"which is %s", ref, version.State)
 			continue
 		}
 		for _, s := range tagged {
@@ -118,7 +119,8 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 // newest version. It returns an error if that version is not usable.
 func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 	if !keyname.Valid(i.Key) {
-		return nil, fmt.Errorf("age: %.140q is not a key's name: give the name without a version, since an identity opens the files of all versions", i.Key)
+		return nil, fmt.Errorf("age: invalid key name %.140q: specify the name without a version, "+
+			"because one identity decrypts files for all versions", i.Key)
 	}
 	custodian, err := i.Connect(ctx)
 	if err != nil {
@@ -131,7 +133,8 @@ func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 	const newestVersion = 0
 	version, usable := agent.Version(key, newestVersion)
 	if !usable {
-		return nil, fmt.Errorf("age: %s is %s", agent.Ref(key.Name, key.Newest), version.State)
+		return nil, fmt.Errorf("age: cannot encrypt to the key's newest version: %s is %s",
+			agent.Ref(key.Name, key.Newest), version.State)
 	}
 	recipient, _, err := recipientOf(version)
 	return recipient, err
@@ -145,7 +148,8 @@ func (i *Identity) lookupKey(ctx context.Context, custodian agent.Custodian) (ap
 	}
 	if key.Type != "ecdsa-p256" || !slices.Contains(key.Usage, api.VerbDerive) {
 		return key, fmt.Errorf(
-			"age: %s cannot be used: make a key with nodectl key create NAME --type ecdsa-p256 --usage derive", i.Key)
+			"age: key %s has the wrong type or usage for age: "+
+				"create a key with nodectl key create NAME --type ecdsa-p256 --usage derive", i.Key)
 	}
 	return key, nil
 }

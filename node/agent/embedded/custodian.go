@@ -167,7 +167,7 @@ func (c custodian) HMAC(ctx context.Context, key string, hash crypto.Hash, messa
 		}
 		// Without a hash, the key's type would select the algorithm, and an AES key would compute a CMAC.
 		if hash == 0 {
-			return nil, &api.Error{Code: api.CodeBadRequest, Message: "name the hash, as crypto.SHA256"}
+			return nil, &api.Error{Code: api.CodeBadRequest, Message: "HMAC requires a hash, such as crypto.SHA256"}
 		}
 		result, err := c.node.UseKey(ctx, c.node.Self(),
 			node.KeyUse{Key: key, Verb: node.MAC, Input: message, Hash: hash})
@@ -186,7 +186,8 @@ func checkSize(input []byte, limit int, additional []byte) error {
 		return nil
 	}
 	return &api.Error{Code: api.CodeTooLarge,
-		Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data than %d",
+		Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data is longer than %d bytes",
 			limit, api.MaxMessage),
-		Hint: "sign its digest, or encrypt a random data key with the custodians and the document with that"}
+		Hint: "sign a digest instead, or encrypt the data locally with a random data key and have the cluster " +
+			"encrypt that key"}
 }

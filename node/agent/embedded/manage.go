@@ -56,7 +56,7 @@ func toKeySpec(request api.KeyCreateRequest) (node.KeySpec, error) {
 		client, err := transport.ParseFingerprint(text)
 		if err != nil {
 			return spec, &api.Error{Code: api.CodeBadRequest,
-				Message: fmt.Sprintf("%.80q is no fingerprint: want 64 hexadecimal digits", text)}
+				Message: fmt.Sprintf("invalid client fingerprint %.80q: must be 64 hexadecimal digits", text)}
 		}
 		spec.Clients = append(spec.Clients, dkek.Fingerprint(client))
 	}

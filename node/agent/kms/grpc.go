@@ -85,11 +85,11 @@ func toStatus(err error) *statusError {
 			text += " (" + apiErr.Hint + ")"
 		}
 		if c == permissionDenied {
-			text += "; the plugin's client needs the verbs encrypt, decrypt and list for the key"
+			text += "; the plugin's client needs the encrypt, decrypt and list permissions for the key"
 		}
 		return &statusError{c, text}
 	case errors.Is(err, context.DeadlineExceeded):
-		return &statusError{deadlineExceeded, "the custodians did not answer in time"}
+		return &statusError{deadlineExceeded, "the keycustodian cluster did not respond in time"}
 	case errors.Is(err, context.Canceled):
 		return &statusError{canceled, "the request was cancelled"}
 	}
@@ -112,7 +112,7 @@ func readMessage(body io.Reader) ([]byte, error) {
 	framed, err := io.ReadAll(io.LimitReader(body, headerBytes+maxMessageBytes+1))
 	switch {
 	case err != nil:
-		return nil, statusErrorf(canceled, "the request ended early")
+		return nil, statusErrorf(canceled, "the request body could not be read completely")
 	case len(framed) > headerBytes+maxMessageBytes:
 		return nil, statusErrorf(resourceExhausted, "the request is longer than %d bytes", maxMessageBytes)
 	case len(framed) < headerBytes || uint64(binary.BigEndian.Uint32(framed[1:])) != uint64(len(framed)-headerBytes):

@@ -66,7 +66,7 @@ func (p *plugin) refreshVersion(ctx context.Context) (advanceErr, err error) {
 	if err != nil && !active.isZero() && toStatus(err).code == notFound {
 		// The key once existed, so the cluster may have been restored from a backup that predates it.
 		return nil, statusErrorf(notFound, "%s; %s", toStatus(err).text,
-			restoreHint("make the key again, and rotate it beyond version %d", active.Number))
+			restoreHint("create the key again, rotate it beyond version %d", active.Number))
 	}
 	if err != nil {
 		return nil, err
@@ -87,7 +87,7 @@ func (p *plugin) refreshVersion(ctx context.Context) (advanceErr, err error) {
 	}
 	if active.isZero() {
 		return nil, statusErrorf(failedPrecondition,
-			"%s has no usable version: nodectl key enable, or nodectl key rotate", p.config.Key)
+			"key %s has no usable version: run nodectl key enable or nodectl key rotate", p.config.Key)
 	}
 	if advanceErr != nil {
 		return advanceErr, nil
@@ -152,7 +152,8 @@ func (p *plugin) verifyDecryption(ctx context.Context, ref string, ciphertext, p
 		return err
 	}
 	if !bytes.Equal(decrypted, plaintext) {
-		return statusErrorf(internal, "%s does not decrypt to what it encrypted", ref)
+		return statusErrorf(internal, "self-test failed: key %s did not decrypt a test value to the original plaintext",
+			ref)
 	}
 	return nil
 }
@@ -179,7 +180,7 @@ func (p *plugin) decrypt(ctx context.Context, ciphertext []byte, keyID string) (
 	name, number, err := agent.ParseRef(keyID)
 	if err != nil || number == 0 || name != p.config.Key {
 		return nil, statusErrorf(invalidArgument,
-			"this was encrypted with %.140q, but the plugin serves %s: configure a provider for each key",
+			"the data was encrypted with key %.140q, but this plugin serves key %s: configure a provider for each key",
 			keyID, p.config.Key)
 	}
 	plaintext, err := p.custodian.Decrypt(ctx, keyID, ciphertext, nil)

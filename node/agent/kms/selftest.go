@@ -100,7 +100,8 @@ func (p *plugin) runSelfTest(ctx context.Context, v version) error {
 		test.pending = pendingTest{}
 		test.needsRetest.Store(false)
 	case waitedForApprovals.Load() || errors.Is(err, &api.Error{Code: api.CodeUnapproved}):
-		return statusErrorf(unavailable, "%s; a key with a rule needs nodectl key request for the uses of Kubernetes",
+		return statusErrorf(unavailable,
+			"%s; the key has an approval rule: run nodectl key request to get Kubernetes' key operations approved",
 			api.Plain(err.Error()))
 	case slices.Contains([]code{unavailable, deadlineExceeded, internal, invalidArgument}, toStatus(err).code):
 		// These failures may have counted against the usage limit. An operation that was denied does not count.

@@ -102,7 +102,7 @@ func TestHealthChecksCostNoUses(t *testing.T) {
 		}
 		p.config.State = filepath.Join(t.TempDir(), "missing", "kms.json")
 		m.rotate()
-		if probe(t, p, time.Hour, "cannot store", "etcd@2"); m.used != 8 {
+		if probe(t, p, time.Hour, "failed to write its state file", "etcd@2"); m.used != 8 {
 			t.Errorf("%d uses with a version that cannot be stored, want 8", m.used)
 		}
 	})
@@ -176,14 +176,14 @@ func TestAfterARestore(t *testing.T) {
 		virtualtime.Sleep(time.Hour)
 		for m.versions = nil; len(m.versions) <= 2; m.rotate() {
 			_, _, err := p.status(t.Context())
-			for _, want := range []string{"do not restart kube-apiserver", "beyond", " 2, and write all secrets again at once"} {
+			for _, want := range []string{"do not restart kube-apiserver", "beyond", " 2, and rewrite all Kubernetes secrets immediately"} {
 				if !strings.Contains(fmt.Sprint(err), want) {
 					t.Errorf("with %d versions: %v, want %q", len(m.versions), err, want)
 				}
 			}
 		}
 		wantStatus(t, p, "ok", "etcd@3")
-		for code, want := range map[api.Code]string{api.CodeDecryption: "restart no kube-apiserver", api.CodeWrongState: "nodectl key enable"} {
+		for code, want := range map[api.Code]string{api.CodeDecryption: "do not restart any kube-apiserver", api.CodeWrongState: "nodectl key enable"} {
 			m.fails = &api.Error{Code: code}
 			if _, err := p.decrypt(t.Context(), []byte("seed"), "etcd@2"); !strings.Contains(fmt.Sprint(err), want) {
 				t.Errorf("%s: %v, want %q", code, err, want)

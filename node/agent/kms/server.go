@@ -54,7 +54,7 @@ const service = "/v2.KeyManagementService/"
 
 func (p *plugin) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if !isGRPC(r) {
-		http.Error(w, "this is a KMS plugin for Kubernetes, which speaks gRPC over HTTP/2",
+		http.Error(w, "this is a Kubernetes KMS plugin: requests must use gRPC over HTTP/2",
 			http.StatusUnsupportedMediaType)
 		return
 	}

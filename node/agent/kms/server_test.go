@@ -74,7 +74,7 @@ func TestRotation(t *testing.T) {
 	if _, err := remote.Do(t.Context(), api.KeyDisable, api.KeyRequest{Key: "k8s/etcd@2"}, nil); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := a.call("Status"); !coded(err, "9") || !strings.Contains(err.Error(), "k8s/etcd@2 is disabled: use nodectl key enable") {
+	if got, err := a.call("Status"); !coded(err, "9") || !strings.Contains(err.Error(), "k8s/etcd@2 is disabled: run nodectl key enable") {
 		t.Errorf("with the version disabled: %q, %v", got, err)
 	}
 	rotate(t, custodian)
@@ -188,7 +188,7 @@ func TestNeverBack(t *testing.T) {
 	a.names("k8s/etcd@2")
 	for range 2 {
 		node.lags.Store(true)
-		if got, err := a.call("Status"); !coded(err, "9") || !strings.Contains(err.Error(), "k8s/etcd@2 is not known to the custodian that answers") {
+		if got, err := a.call("Status"); !coded(err, "9") || !strings.Contains(err.Error(), "k8s/etcd@2 is not known to the node that responded") {
 			t.Errorf("at a node that is behind: %q, %v", got, err)
 		}
 		if got, err := a.call("Encrypt", seed); !coded(err, "5") {
@@ -199,7 +199,7 @@ func TestNeverBack(t *testing.T) {
 		a = serve(t, node, state)
 	}
 	node.anew.Store(true)
-	if got, err := a.call("Status"); !coded(err, "9") || !strings.Contains(err.Error(), "k8s/etcd@2 is another key than before") {
+	if got, err := a.call("Status"); !coded(err, "9") || !strings.Contains(err.Error(), "k8s/etcd@2 has been replaced by a different key") {
 		t.Errorf("after the number was given again: %q, %v", got, err)
 	}
 	node.anew.Store(false)
@@ -209,7 +209,7 @@ func TestNeverBack(t *testing.T) {
 		t.Fatal(err)
 	}
 	rotate(t, custodian)
-	if reason := a.troubled("k8s/etcd@2"); !strings.Contains(reason, "k8s/etcd@3 is not used yet") {
+	if reason := a.troubled("k8s/etcd@2"); !strings.Contains(reason, "cannot start using k8s/etcd@3") {
 		t.Error(reason)
 	}
 	a.opens(a.seal("k8s/etcd@2"), "k8s/etcd@2")
@@ -301,7 +301,7 @@ func TestRefusals(t *testing.T) {
 	}
 	defer answer.Body.Close()
 	if text, _ := io.ReadAll(answer.Body); answer.StatusCode != http.StatusUnsupportedMediaType ||
-		!strings.Contains(string(text), "KMS plugin for Kubernetes") {
+		!strings.Contains(string(text), "Kubernetes KMS plugin") {
 		t.Errorf("%s: %s", answer.Status, text)
 	}
 }

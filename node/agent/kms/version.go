@@ -45,10 +45,11 @@ func (v version) checkUsable(key api.Key) error {
 	switch {
 	case listed.Number == 0: // key has no such version
 		return statusErrorf(failedPrecondition,
-			"%s is not known to the custodian that answers: its state may be old; %s",
+			"%s is not known to the node that responded, whose state may be out of date; %s",
 			ref, restoreHint(rotateHint, v.Number))
 	case !listed.CreatedAt.Equal(v.CreatedAt):
-		return statusErrorf(failedPrecondition, "%s is another key than before; %s",
+		return statusErrorf(failedPrecondition,
+			"%s has been replaced by a different key with the same name and version; %s",
 			ref, restoreHint(rotateHint, v.Number))
 	case !usable:
 		return statusErrorf(failedPrecondition, "%s is %s: %s", ref, listed.State, disabledHint)
@@ -62,15 +63,17 @@ func (v version) checkUsable(key api.Key) error {
 // running kube-apiserver caches decrypted seeds for a day, so it can still read its secrets after the version is lost.
 // Writing a secret again re-encrypts the secret under the active version.
 const (
-	rotateHint   = "use nodectl key rotate until there is a version beyond %d"
-	disabledHint = "use nodectl key enable, after nodectl key undelete if it is deleted, and do not restart kube-apiserver before that; " +
-		"to give up a version, use nodectl key rotate and write all secrets again first"
+	rotateHint   = "run nodectl key rotate until there is a version beyond %d"
+	disabledHint = "run nodectl key enable (after nodectl key undelete if the version is deleted), " +
+		"and do not restart kube-apiserver until then; to stop using a version, " +
+		"first run nodectl key rotate and rewrite all Kubernetes secrets"
 )
 
 // restoreHint returns the advice for a version that a restore has lost. repair is a format with one %d for version.
 func restoreHint(repair string, version uint32) string {
-	return "if the cluster was restored from an older backup, do not restart kube-apiserver, whose memory has the only copy of its seeds: " +
-		fmt.Sprintf(repair, version) + ", and write all secrets again at once"
+	return "if the cluster was restored from an older backup, do not restart kube-apiserver, " +
+		"whose memory has the only copy of its data encryption keys: " +
+		fmt.Sprintf(repair, version) + ", and rewrite all Kubernetes secrets immediately"
 }
 
 // withDecryptHint adds advice for the Kubernetes administrator to a decryption error, if any applies.
@@ -82,10 +85,10 @@ func withDecryptHint(err error) error {
 	status := toStatus(err)
 	switch apiErr.Code {
 	case api.CodeWrongState:
-		status.text += "; secrets still need this version: " + disabledHint
+		status.text += "; Kubernetes secrets still need this version: " + disabledHint
 	case api.CodeNotFound, api.CodeDecryption:
-		status.text += "; if the cluster was restored from an older backup, restart no kube-apiserver: one " +
-			"that still reads this secret must write it again at once"
+		status.text += "; if the cluster was restored from an older backup, do not restart any kube-apiserver: " +
+			"rewrite this secret immediately through one that can still read it"
 	}
 	return status
 }
@@ -100,7 +103,7 @@ func (p *plugin) loadState() error {
 		return nil
 	}
 	if err != nil {
-		return fmt.Errorf("kms: state in %s: %w", p.config.State, err)
+		return fmt.Errorf("kms: cannot read state file %s: %w", p.config.State, err)
 	}
 	if saved.Key == p.config.Key {
 		p.active = saved.version
@@ -118,7 +121,8 @@ func readStateFile(path string) (state, error) {
 		return state{}, err
 	}
 	if saved.Format != stateFormat {
-		return state{}, fmt.Errorf("format %d, this program reads %d", saved.Format, stateFormat)
+		return state{}, fmt.Errorf("unsupported format %d: this program reads only format %d",
+			saved.Format, stateFormat)
 	}
 	return saved, nil
 }
@@ -133,7 +137,7 @@ func (p *plugin) saveState(v version) error {
 		err = secret.WriteFile(p.config.State, append(content, '\n'))
 	}
 	if err != nil {
-		return statusErrorf(unavailable, "%s is not used yet, because the plugin cannot store its number: %v",
+		return statusErrorf(unavailable, "cannot start using %s, because the plugin failed to write its state file: %v",
 			agent.Ref(p.config.Key, v.Number), err)
 	}
 	return nil

@@ -32,7 +32,7 @@ type call struct {
 func (c call) run(a *application, x *exchange) (err error) {
 	defer func() {
 		if cause := recover(); cause != nil {
-			err = refuse(ckrDeviceError, "%s has a bug: %v", c.name, cause)
+			err = refuse(ckrDeviceError, "internal error in %s: %v", c.name, cause)
 		}
 	}()
 	return c.handler(a, x)
@@ -72,9 +72,10 @@ func (a *application) handleRequest(ctx context.Context, body []byte, readErr er
 	case readErr != nil:
 		err = &refusal{ckrDataLenRange, readErr}
 	case function.handler == nil:
-		err = refuse(ckrFunctionNotSupported, "the agent does not have this function")
+		err = refuse(ckrFunctionNotSupported, "the agent does not support this PKCS #11 function")
 	case signature != function.request:
-		err = refuse(ckrArgumentsBad, "the request has the signature %.40q: want %q", signature, function.request)
+		err = refuse(ckrArgumentsBad, "invalid p11-kit request: argument types are %.40q, expected %q",
+			signature, function.request)
 	default:
 		x.out.uint32(number)
 		x.out.bytes([]byte(function.response))

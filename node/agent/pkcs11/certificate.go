@@ -52,7 +52,7 @@ func readCertificateFile(path string) ([]*x509.Certificate, error) {
 		return nil, err
 	}
 	if !info.Mode().IsRegular() || info.Size() > certs.MaxFile {
-		return nil, fmt.Errorf("pkcs11: not a file of at most %d bytes", certs.MaxFile)
+		return nil, fmt.Errorf("pkcs11: a certificate file must be a regular file of at most %d bytes", certs.MaxFile)
 	}
 	content, err := os.ReadFile(path)
 	if err != nil {
@@ -146,7 +146,8 @@ func newestCertified(
 		} else if older := newest[key.labels.keyName]; key.labels.ownsName && older != nil {
 			// NAME alone selects this version (ownsName), but only an older version has a certificate.
 			warn(key.ref, fmt.Errorf(
-				"pkcs11: the label %s alone now finds a version without a certificate: add one, or let programs use the ID %s",
+				"pkcs11: the label %s now selects a key version without a certificate: add a certificate, "+
+					"or configure programs to use the ID %s",
 				key.labels.keyName, printableID(older)))
 		}
 	}

@@ -77,7 +77,8 @@ var changeReturnValues = map[api.Code]returnValue{
 func (a *application) setChain(ctx context.Context, ref string, chain certs.Chain) error {
 	certifier, ok := a.config.Custodian.(agent.Certifier)
 	if !ok {
-		return refuse(ckrActionProhibited, "this token stores no certificates: put them into the agent's folder")
+		return refuse(ckrActionProhibited,
+			"this token cannot store certificates: put them in the agent's certificate directory")
 	}
 	defer a.token.invalidateCache()
 	_, err := certifier.SetCertificate(ctx, ref, chain.DER())
@@ -89,10 +90,10 @@ func (a *application) storeCertificate(x *exchange, attributes template) (uint64
 	switch {
 	case objectClass(attributes.numberOr(ckaClass, 0)) != ckoCertificate:
 		return 0, refuse(ckrFunctionNotSupported,
-			"programs can create only certificates: import keys with nodectl key import")
+			"C_CreateObject supports only certificates: import keys with nodectl key import")
 	case !attributes.boolOr(ckaToken, false) || attributes.boolOr(ckaTrusted, false):
 		return 0, refuse(ckrTemplateInconsistent,
-			"a certificate for one session, or a trusted one: the token keeps only the chains of its keys")
+			"the token stores only its keys' certificate chains: CKA_TOKEN must be true and CKA_TRUSTED must be false")
 	}
 	der, _ := attributes.value(ckaValue)
 	added, err := certs.ParseCertificate(bytes.Clone(der))
@@ -127,7 +128,8 @@ func (a *application) addToChains(x *exchange, added *x509.Certificate, attribut
 
 	stored := false
 	notStoredErr := refuse(ckrAttributeValueInvalid,
-		"the certificate of %s is for no key of the token, and continues no chain: write the key's own first",
+		"the certificate of %s matches no key in the token and extends no stored chain: "+
+			"store the key's own certificate first",
 		certs.QuotedSubject(added))
 	for _, key := range list.objects {
 		if key.class() != ckoPrivateKey || key.duplicate {
@@ -175,7 +177,8 @@ func (a *application) renewIssuer(x *exchange, ref string, chain certs.Chain, c 
 	renewed, err := chain.ReplaceIssuer(c)
 	if err != nil {
 		return false, refuse(ckrAttributeValueInvalid,
-			"the certificate of %s does not renew the chain of %s: %v; nodectl key certificate set replaces a chain",
+			"the certificate of %s does not renew the chain of %s: %v; to replace the chain, "+
+				"run nodectl key certificate set",
 			certs.Describe(c), ref, err)
 	}
 	if renewed == nil { // there is nothing to replace
@@ -195,7 +198,7 @@ func (t *token) handleOf(ctx context.Context, c *x509.Certificate) (uint64, erro
 	}
 	if len(found) == 0 {
 		return 0, refuse(ckrDeviceError,
-			"the certificate of %s was stored, and is not there now", certs.QuotedSubject(c))
+			"the certificate of %s was stored, but the token does not list it", certs.QuotedSubject(c))
 	}
 	return found[0], nil
 }
@@ -230,7 +233,8 @@ func (a *application) removeCertificate(x *exchange, o *object) error {
 	// If a key's certificate is still listed, it has another source, such as a file. Otherwise it is already gone.
 	if slices.ContainsFunc(list.objects, func(other *object) bool { return other.identity == o.identity }) {
 		return refuse(ckrActionProhibited,
-			"programs cannot destroy a key's certificate that is not stored with the key")
+			"cannot delete the certificate through PKCS #11: it is not stored with the key, "+
+				"and may come from the agent's certificate directory")
 	}
 	return nil
 }

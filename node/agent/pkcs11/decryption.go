@@ -25,7 +25,7 @@ type decryption struct {
 
 func (d *decryption) update(data []byte) error {
 	if len(d.data)+len(data) > maxCiphertext {
-		return refuse(ckrEncryptedDataLenRange, "more than %d bytes to decrypt", maxCiphertext)
+		return refuse(ckrEncryptedDataLenRange, "the ciphertext is longer than the limit of %d bytes", maxCiphertext)
 	}
 	d.data = append(d.data, data...)
 	return nil
@@ -56,7 +56,7 @@ func (d *decryption) decrypt(ctx context.Context, custodian agent.Custodian) ([]
 	// The remaining mechanisms use RSA, whose ciphertext must be exactly as long as the modulus.
 	if len(d.data) != d.maxPlaintextSize() {
 		return nil, refuse(ckrEncryptedDataLenRange,
-			"%d bytes to decrypt with a key of %d", len(d.data), d.maxPlaintextSize())
+			"the ciphertext is %d bytes long, but this RSA key requires exactly %d", len(d.data), d.maxPlaintextSize())
 	}
 	//lint:ignore SA1019 some programs have such ciphertexts
 	var options crypto.DecrypterOpts = &rsa.PKCS1v15DecryptOptions{}
@@ -75,11 +75,11 @@ func deriveSharedSecret(ctx context.Context, custodian agent.Custodian, m mechan
 	}
 	public, err := publickey.ParsePKCS11Point(own.Curve, m.peer)
 	if err != nil {
-		return nil, refuse(ckrMechanismParamInvalid, "the other side's public key: %w", err)
+		return nil, refuse(ckrMechanismParamInvalid, "invalid ECDH peer public key: %w", err)
 	}
 	peer, err := keytype.MarshalPublic(public)
 	if err != nil {
-		return nil, refuse(ckrMechanismParamInvalid, "the other side's public key: %w", err)
+		return nil, refuse(ckrMechanismParamInvalid, "invalid ECDH peer public key: %w", err)
 	}
 	shared, err := custodian.Derive(ctx, key.ref, peer)
 	return shared, mapClusterError(err, nil)

@@ -18,7 +18,7 @@ func (a *application) encryptInit(x *exchange) error {
 			return refuse(ckrKeyFunctionNotPermitted, "the private key %s cannot encrypt", key.ref)
 		}
 	}
-	return refuse(ckrFunctionNotSupported, "the agent does not have this function")
+	return refuse(ckrFunctionNotSupported, "the agent does not support this PKCS #11 function")
 }
 
 // refuseRawRSA returns the error for CKM_RSA_X_509, which libp11 tries after PSS or OAEP has failed. It

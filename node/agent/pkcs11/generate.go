@@ -66,11 +66,13 @@ func checkTemplates(public, private template) error {
 	switch {
 	case !private.boolOr(ckaToken, false):
 		return refuse(ckrTemplateInconsistent,
-			"a key for one session only (CKA_TOKEN is not true): the cluster keeps every key that it makes")
+			"session keys are not supported, because the cluster stores every key: CKA_TOKEN must be true")
 	case private.boolOr(ckaExtractable, false) || !private.boolOr(ckaSensitive, true):
-		return refuse(ckrTemplateInconsistent, "a private key that can be read: none leaves the cluster")
+		return refuse(ckrTemplateInconsistent,
+			"private keys cannot leave the cluster: CKA_EXTRACTABLE must be false and CKA_SENSITIVE must be true")
 	case private.boolOr(ckaAlwaysAuthenticate, false):
-		return refuse(ckrTemplateInconsistent, "a private key that wants a PIN for each use: there are no PINs")
+		return refuse(ckrTemplateInconsistent,
+			"CKA_ALWAYS_AUTHENTICATE is not supported, because this token has no PIN")
 	}
 	return nil
 }
@@ -83,7 +85,7 @@ func sharedAttribute(kind attributeType, public, private template) ([]byte, erro
 	switch {
 	case inPublic && inPrivate && !bytes.Equal(publicValue, privateValue):
 		return nil, refuse(ckrTemplateInconsistent,
-			"the public and the private key have different values of attribute %#x", uint32(kind))
+			"the public and private key templates must have the same value for attribute %#x", uint32(kind))
 	case inPrivate:
 		return privateValue, nil
 	}
@@ -95,26 +97,28 @@ func requestedKeyType(m mechanism, public template) (string, error) {
 	if m.key == ckkRSA {
 		exponent, given := public.value(ckaPublicExponent)
 		if given && !bytes.Equal(bytes.TrimLeft(exponent, "\x00"), []byte{1, 0, 1}) {
-			return "", refuse(ckrAttributeValueInvalid, "a public exponent %x: want 65537", exponent)
+			return "", refuse(ckrAttributeValueInvalid, "unsupported RSA public exponent 0x%x: must be 65537", exponent)
 		}
 		switch bits := public.numberOr(ckaModulusBits, 0); bits {
 		case 0:
-			return "", refuse(ckrTemplateIncomplete, "no CKA_MODULUS_BITS")
+			return "", refuse(ckrTemplateIncomplete, "the public key template is missing CKA_MODULUS_BITS")
 		case 2048, 3072, 4096:
 			return fmt.Sprintf("rsa-%d", bits), nil
 		default:
-			return "", refuse(ckrAttributeValueInvalid, "an RSA key of %d bits: want 2048, 3072 or 4096", bits)
+			return "", refuse(ckrAttributeValueInvalid,
+				"unsupported RSA key size of %d bits: must be 2048, 3072 or 4096", bits)
 		}
 	}
 	wanted, given := public.value(ckaECParams)
 	if !given {
-		return "", refuse(ckrTemplateIncomplete, "no CKA_EC_PARAMS")
+		return "", refuse(ckrTemplateIncomplete, "the public key template is missing CKA_EC_PARAMS")
 	}
 	if t := keytype.ByOID(wanted); t.Curve != nil && !t.Legacy {
 		return t.Name, nil
 	}
 	curves := slices.DeleteFunc(keytype.Curves(), func(c elliptic.Curve) bool { return keytype.ByCurve(c).Legacy })
-	return "", refuse(ckrCurveNotSupported, "curve %x: want %s, by name", wanted, keytype.CurveNames(curves, "or"))
+	return "", refuse(ckrCurveNotSupported, "unsupported curve %x: must be the named curve %s",
+		wanted, keytype.CurveNames(curves, "or"))
 }
 
 // requestedUsage returns the operations that the template requests. An empty result selects the
@@ -149,11 +153,11 @@ func requestedUsage(kind keyType, private template) []api.Verb {
 func validateIDAndLabel(id, label []byte) error {
 	if name, version, err := agent.ParseRef(string(id)); err == nil && version != 0 && agent.IsKeyName(name) {
 		return refuse(ckrAttributeValueInvalid,
-			"CKA_ID %q may be that of another key: choose one that is not like NAME@VERSION", id)
+			"CKA_ID %q could conflict with another key's ID: it must not have the form NAME@VERSION", id)
 	}
 	if !utf8.Valid(label) || len(label) > maxLabel || bytes.ContainsFunc(label, unicode.IsControl) {
 		return refuse(ckrAttributeValueInvalid,
-			"CKA_LABEL: want at most %d bytes of UTF-8 without control characters", maxLabel)
+			"CKA_LABEL must be at most %d bytes of UTF-8 without control characters", maxLabel)
 	}
 	return nil
 }
@@ -181,7 +185,7 @@ func (c *Config) nameFor(id, label []byte) (string, error) {
 	}
 	if len(name) > maxKeyName {
 		return "", refuse(ckrAttributeValueInvalid,
-			"CKA_ID and CKA_LABEL are too long for a key's name under %q", c.Prefix)
+			"CKA_ID or CKA_LABEL is too long to form a key name with the prefix %q", c.Prefix)
 	}
 	return name, nil
 }
@@ -251,5 +255,6 @@ func (s *Server) fetchMatchingKey(x *exchange, request api.KeyCreateRequest) (ap
 		key.Labels[storedCKALabel] == request.Labels[storedCKALabel] {
 		return key, nil
 	}
-	return key, refuse(ckrAttributeValueInvalid, "key %s exists already, and is not like the request", request.Name)
+	return key, refuse(ckrAttributeValueInvalid, "key %s already exists with a different type, CKA_ID or CKA_LABEL",
+		request.Name)
 }

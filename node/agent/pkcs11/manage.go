@@ -32,7 +32,7 @@ type manager interface {
 func (a *application) changeKey(x *exchange, o *object, change func(manager) (api.Key, error)) error {
 	m, ok := a.config.Custodian.(manager)
 	if !ok {
-		return refuse(ckrActionProhibited, "this token changes and deletes no keys: use nodectl key")
+		return refuse(ckrActionProhibited, "this token cannot change or delete keys: use nodectl key")
 	}
 	x.markForReport(o.ref)
 	defer a.token.invalidateCache()
@@ -48,7 +48,8 @@ func (a *application) deleteKey(x *exchange, o *object) error {
 		return nil
 	}
 	if a.config.KeepKeys {
-		return refuse(ckrActionProhibited, "this token is set to keep keys: delete %s with nodectl key delete", o.ref)
+		return refuse(ckrActionProhibited,
+			"this token is configured not to delete keys: delete %s with nodectl key delete", o.ref)
 	}
 	return a.changeKey(x, o, func(m manager) (api.Key, error) { return m.DeleteKey(x, o.ref) })
 }
@@ -64,14 +65,15 @@ func (a *application) rename(x *exchange, o *object, wanted template) error {
 		case bytes.Equal(current, attr.value): // unchanged
 		case !isClusterKey || (attr.kind != ckaID && attr.kind != ckaLabel):
 			return refuse(ckrAttributeReadOnly,
-				"attribute %#x: programs can change only CKA_ID and CKA_LABEL of a key", uint32(attr.kind))
+				"attribute %#x is read-only: only a key's CKA_ID and CKA_LABEL can be changed", uint32(attr.kind))
 		case attr.kind == ckaID && string(attr.value) == o.labels.original() && !a.hasPlaceholderID(o):
 			// Whenever Java stores a certificate, it sets the ID to the alias, which is the label that the
 			// key had before any rotation. Ignore that change, because other programs still use the existing
 			// ID. A placeholder ID is the exception: no program chose it, so the alias may replace it.
 		case !o.isFirstVersion() || len(attr.value) == 0:
 			return refuse(ckrAttributeReadOnly,
-				"%s: only version 1 can get another ID or label, and no empty one", o.ref)
+				"cannot change the ID or label of %s: only version 1 can be changed, "+
+					"and the new value must not be empty", o.ref)
 		case attr.kind == ckaID:
 			changes[storedCKAID] = hex.EncodeToString(attr.value)
 		default:
@@ -132,8 +134,8 @@ func (a *application) checkNoCertificate(x *exchange, key *object) error {
 	for _, o := range list.objects {
 		if otherID, _ := o.value(ckaID); o.certificate != nil && bytes.Equal(otherID, id) {
 			return refuse(ckrAttributeReadOnly,
-				"%s has a certificate, and gets another ID only with another label: to change Java's alias, "+
-					"set the label %s with nodectl key labels", key.ref, storedCKALabel)
+				"%s has a certificate, so its ID can be changed only together with its label: "+
+					"to change a Java alias, set the label %s with nodectl key labels", key.ref, storedCKALabel)
 		}
 	}
 	return nil

@@ -81,7 +81,7 @@ func (d *decoder) mechanism(clientVersion byte, flag uint64) (mechanism, error) 
 	}
 	known, ok := mechanisms[m.kind]
 	if !ok || known.flags&flag == 0 {
-		return m, refuse(ckrMechanismInvalid, "mechanism %#x is not supported for this use", uint32(m.kind))
+		return m, refuse(ckrMechanismInvalid, "mechanism %#x is not supported for this operation", uint32(m.kind))
 	}
 	m.mechanismInfo = known
 	if known.params == nil {
@@ -91,7 +91,7 @@ func (d *decoder) mechanism(clientVersion byte, flag uint64) (mechanism, error) 
 		return m, nil
 	}
 	if clientVersion >= parameterFlagVersion && d.byte() == 0 { // consumes the presence flag
-		return m, refuse(ckrMechanismParamInvalid, "mechanism %#x needs parameters", uint32(m.kind))
+		return m, refuse(ckrMechanismParamInvalid, "mechanism %#x requires parameters", uint32(m.kind))
 	}
 	err := known.params(&m, d)
 	return m, err
@@ -114,7 +114,8 @@ func (m *mechanism) readHashAndMGF(d *decoder) error {
 	h, ok := hashes[mechanismType(kind)]
 	if !ok || kind > 0xFFFFFFFF || h.mgf != mgf { // the conversion to mechanismType truncates to 32 bits
 		return refuse(ckrMechanismParamInvalid,
-			"hash %#x with mask function %#x: want SHA-256, SHA-384 or SHA-512, and MGF1 with the same", kind, mgf)
+			"unsupported hash %#x or mask function %#x: use SHA-256, SHA-384 or SHA-512, and MGF1 with the same hash",
+			kind, mgf)
 	}
 	m.paddingHash = h.hash
 	return nil
@@ -128,11 +129,12 @@ func (m *mechanism) readPSS(d *decoder) error {
 	}
 	if m.dataHash != 0 && m.dataHash != m.paddingHash {
 		return refuse(ckrMechanismParamInvalid,
-			"the data is hashed with %v, and the parameters of PSS say %v", m.dataHash, m.paddingHash)
+			"the mechanism hashes with %v, but the PSS parameters specify %v", m.dataHash, m.paddingHash)
 	}
 	if saltSize != uint64(m.paddingHash.Size()) {
 		return refuse(ckrMechanismParamInvalid,
-			"PSS with a salt of %d bytes: it must be as long as the hash, %d", saltSize, m.paddingHash.Size())
+			"unsupported PSS salt length %d: the salt must be as long as the hash (%d bytes)",
+			saltSize, m.paddingHash.Size())
 	}
 	return nil
 }
@@ -141,7 +143,7 @@ func (m *mechanism) readOAEP(d *decoder) error {
 	err := m.readHashAndMGF(d)
 	source, label := d.uint64(), d.bytes()
 	if err == nil && source != ckzDataSpecified && len(label) > 0 {
-		return refuse(ckrMechanismParamInvalid, "no source %#x for the label of OAEP", source)
+		return refuse(ckrMechanismParamInvalid, "unsupported OAEP label source %#x: must be CKZ_DATA_SPECIFIED", source)
 	}
 	m.label = label
 	return err
@@ -152,7 +154,8 @@ func (m *mechanism) readECDH(d *decoder) error {
 	m.peer = d.bytes()
 	if kdf != ckdNull || len(shared) > 0 {
 		return refuse(ckrMechanismParamInvalid,
-			"key derivation %#x after ECDH is not supported: use CKD_NULL, and derive in the program", kdf)
+			"ECDH cannot apply a key derivation function (got %#x) or shared data: use CKD_NULL, "+
+				"and derive the key in the application", kdf)
 	}
 	return nil
 }
@@ -169,7 +172,7 @@ func (m *mechanism) readGCM(d *decoder) error {
 	m.aad = d.bytes()
 	if tag := d.uint64(); len(m.nonce) != gcmNonceSize || tag != gcmTagSize*8 {
 		return refuse(ckrMechanismParamInvalid,
-			"AES-GCM with a nonce of %d bytes and a tag of %d bits: want 12 and 128", len(m.nonce), tag)
+			"AES-GCM requires a 12-byte nonce and a 128-bit tag, got %d bytes and %d bits", len(m.nonce), tag)
 	}
 	return nil
 }

@@ -84,7 +84,7 @@ func (a *application) getAttributes(x *exchange) error {
 	}
 	count := x.in.uint32()
 	if count > maxAttributes {
-		return refuse(ckrArgumentsBad, "%d attributes: %d at most", count, maxAttributes)
+		return refuse(ckrArgumentsBad, "%d attributes were requested, but the limit is %d", count, maxAttributes)
 	}
 	x.out.uint32(count)
 	outcome := ckrOK
@@ -176,7 +176,8 @@ func (a *application) setAttributes(x *exchange) error {
 }
 
 func (a *application) generateKey(*exchange) error {
-	return refuse(ckrFunctionNotSupported, "programs cannot make secret keys: make AES keys with nodectl key create")
+	return refuse(ckrFunctionNotSupported,
+		"secret keys cannot be generated through PKCS #11: create AES keys with nodectl key create")
 }
 
 // generateKeyPair handles C_GenerateKeyPair by creating a key in the cluster.
@@ -217,7 +218,7 @@ func (a *application) generateKeyPair(x *exchange) error {
 	}
 	publicHandle, privateHandle := a.token.registerKey(key)
 	if publicHandle == 0 || privateHandle == 0 {
-		return refuse(ckrDeviceError, "the cluster has made key %s, but it cannot be used", key.Name)
+		return refuse(ckrDeviceError, "key %s was created in the cluster, but this token cannot use it", key.Name)
 	}
 	x.out.uint64(publicHandle)
 	x.out.uint64(privateHandle)
@@ -264,7 +265,8 @@ func (a *application) derive(x *exchange) (uint64, error) {
 		return 0, err
 	}
 	if wanted.boolOr(ckaToken, false) {
-		return 0, refuse(ckrTemplateInconsistent, "a derived secret cannot outlive its session (CKA_TOKEN is true)")
+		return 0, refuse(ckrTemplateInconsistent,
+			"a derived secret cannot be stored in the token: CKA_TOKEN must be false")
 	}
 	x.markForReport(key.ref) // log the outcome through Config.Report, even if the call succeeds
 	secret, err := deriveSharedSecret(x, a.config.Custodian, m, key)
@@ -286,7 +288,7 @@ func truncateSecret(secret []byte, wanted template) ([]byte, error) {
 	}
 	if size > uint64(len(secret)) {
 		return nil, refuse(ckrTemplateInconsistent,
-			"a derived secret of %d bytes: there are only %d", size, len(secret))
+			"CKA_VALUE_LEN requests %d bytes, but the derived secret has only %d", size, len(secret))
 	}
 	return secret[uint64(len(secret))-size:], nil
 }
@@ -299,11 +301,13 @@ func (a *application) keyFor(handle uint64, m mechanism, permission attributeTyp
 		return nil, ckrKeyHandleInvalid
 	}
 	if kind, ok := o.value(ckaKeyType); !ok || string(kind) != string(number(m.key)) {
-		return nil, refuse(ckrKeyTypeInconsistent, "mechanism %#x is not for the type of key %s", uint32(m.kind), o.ref)
+		return nil, refuse(ckrKeyTypeInconsistent, "mechanism %#x does not match the type of key %s",
+			uint32(m.kind), o.ref)
 	}
 	if !o.boolOr(permission, false) || (o.class() == ckoPublicKey && permission != ckaVerify) {
 		return nil, refuse(ckrKeyFunctionNotPermitted,
-			"key %s does not allow this: its usage lacks it, or the other half of the pair is needed", o.ref)
+			"key %s does not allow this operation: either its usage excludes it, "+
+				"or it requires the other half of the key pair", o.ref)
 	}
 	return o, nil
 }

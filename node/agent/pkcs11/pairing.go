@@ -50,7 +50,8 @@ func (a *application) checkPair(handle uint64, key *object) error {
 		a.pairCheckExempt[handle] = true // a server keeps using this pair, even after it has read a newer certificate
 		return nil
 	}
-	return refuse(ckrKeyFunctionNotPermitted, "the label %q gave the program the certificate of %s and the private "+
-		"key of %s, which do not match: select %[2]s by its ID, or store a certificate for %[3]s with nodectl key "+
-		"certificate set; if it has one, remove that of %[2]s", pairLabelOf(key).label, read.labels.ref, key.ref)
+	return refuse(ckrKeyFunctionNotPermitted, "the label %q selected the certificate of %s and the private key of "+
+		"%s, which do not match: select %[2]s by its ID, "+
+		"or store a certificate for %[3]s with nodectl key certificate set; if that version already has one, "+
+		"remove the certificate of %[2]s", pairLabelOf(key).label, read.labels.ref, key.ref)
 }

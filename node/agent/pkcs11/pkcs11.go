@@ -82,7 +82,7 @@ type Server struct {
 // New returns a server for config. It does not contact the cluster.
 func New(config Config) (*Server, error) {
 	if config.Custodian == nil {
-		return nil, errors.New("pkcs11: a custodian is needed")
+		return nil, errors.New("pkcs11: Config.Custodian is required")
 	}
 	return &Server{config: config, token: newToken(config), uncertainCreates: new(sync.Map)}, nil
 }

@@ -84,7 +84,7 @@ func (t *token) claimAttribute(ctx context.Context, name string, wanted attribut
 		if !unique {
 			return nil
 		}
-		return refuse(ckrAttributeValueInvalid, "key %s has this ID or label already: choose another", key.Name)
+		return refuse(ckrAttributeValueInvalid, "key %s already has this ID or label: choose another", key.Name)
 	}
 
 	// Release the value from the keys that are pending deletion.
@@ -94,7 +94,8 @@ func (t *token) claimAttribute(ctx context.Context, name string, wanted attribut
 		}
 		err := t.releaseAttribute(ctx, key, wanted)
 		if mayStayShared := !unique && ignoreForbidden(err) == nil; err != nil && !mayStayShared {
-			return fmt.Errorf("pkcs11: take the ID or label from %s, which can still be undeleted: %w", key.Name, err)
+			return fmt.Errorf("pkcs11: cannot reuse the ID or label of key %s, which is pending deletion: %w",
+				key.Name, err)
 		}
 	}
 	return nil
@@ -119,7 +120,7 @@ func anyVersionHas(key api.Key, wanted attribute, states ...string) bool {
 func (t *token) releaseAttribute(ctx context.Context, key api.Key, held attribute) error {
 	m, ok := t.config.Custodian.(manager)
 	if !ok {
-		return &api.Error{Code: api.CodeForbidden, Message: "this token changes no keys"}
+		return &api.Error{Code: api.CodeForbidden, Message: "this token cannot change keys"}
 	}
 	labels := map[string]string{}
 	maps.Copy(labels, key.Labels)

@@ -81,8 +81,8 @@ func (a *application) restoreChain(ctx context.Context, r *removedChain) error {
 		return err
 	}
 	if version.DeleteAt != nil { // the rollback does not cancel a scheduled deletion, so log a warning
-		a.config.report("certificates", r.ref, fmt.Errorf("pkcs11: a change failed after this version was deleted: "+
-			"to keep it, run nodectl key undelete %s", r.ref))
+		a.config.report("certificates", r.ref, fmt.Errorf("pkcs11: an application scheduled this key version for "+
+			"deletion, and a later change failed: to keep the version, run nodectl key undelete %s", r.ref))
 	}
 	return a.setChain(ctx, r.ref, r.chain)
 }

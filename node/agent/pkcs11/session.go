@@ -65,7 +65,8 @@ func (a *application) addSession(flags uint64) (*session, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if len(a.sessions) >= maxSessions {
-		return nil, refuse(ckrSessionCount, "the application has %d sessions open", len(a.sessions))
+		return nil, refuse(ckrSessionCount, "the application has reached the limit of %d open sessions",
+			len(a.sessions))
 	}
 	a.lastHandle++
 	s := &session{handle: a.lastHandle, flags: flags}
@@ -137,7 +138,8 @@ func (a *application) addSecret(secret *object, owner *session) (uint64, error) 
 	defer a.mu.Unlock()
 	if len(a.secrets) >= maxSecrets {
 		return 0, refuse(ckrSessionCount,
-			"the application has %d derived secrets: it should destroy those that it has read", len(a.secrets))
+			"the application has reached the limit of %d derived secrets: "+
+				"it must destroy those that it no longer needs", len(a.secrets))
 	}
 	if a.sessions[owner.handle] != owner {
 		return 0, ckrSessionHandleInvalid

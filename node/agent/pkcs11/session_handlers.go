@@ -28,7 +28,7 @@ func (a *application) initialize(x *exchange) error {
 		return err
 	}
 	if string(text) != handshake {
-		return refuse(ckrArgumentsBad, "the client does not speak p11-kit's protocol")
+		return refuse(ckrArgumentsBad, "invalid handshake: the client is not using the p11-kit protocol")
 	}
 	a.removeAllSessions()
 	return nil
@@ -236,7 +236,7 @@ func (a *application) random(x *exchange) error {
 		size = 0
 	}
 	if size > maxSize {
-		return refuse(ckrArgumentsBad, "%d random bytes: %d at most", size, maxSize)
+		return refuse(ckrArgumentsBad, "%d random bytes were requested, but the limit is %d", size, maxSize)
 	}
 
 	x.markForReport("") // log the call, which concerns no key

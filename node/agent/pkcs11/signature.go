@@ -51,7 +51,8 @@ func (s *signing) update(data []byte) error {
 	}
 	if len(s.data)+len(data) > maxDigest {
 		return refuse(ckrDataLenRange,
-			"%d bytes are no digest: hash them first, or use a mechanism that does", len(s.data)+len(data))
+			"the input of %d bytes is too long for a digest: hash the data first, or use a mechanism that hashes it",
+			len(s.data)+len(data))
 	}
 	s.data = append(s.data, data...)
 	return nil
@@ -66,7 +67,8 @@ func (s *signing) digest() ([]byte, crypto.SignerOpts, error) {
 	switch {
 	case s.mechanism.paddingHash != 0: // PSS
 		if pssHash := s.mechanism.paddingHash; len(digest) != pssHash.Size() {
-			return nil, nil, refuse(ckrDataLenRange, "%d bytes are no digest of %v", len(digest), pssHash)
+			return nil, nil, refuse(ckrDataLenRange, "the input of %d bytes has the wrong length for a %v digest",
+				len(digest), pssHash)
 		}
 		return digest, &rsa.PSSOptions{Hash: s.mechanism.paddingHash, SaltLength: rsa.PSSSaltLengthEqualsHash}, nil
 	case hashFunc != 0:
@@ -99,7 +101,7 @@ func ecdsaDigest(data []byte, size int) ([]byte, crypto.SignerOpts, error) {
 		}
 	}
 	return nil, nil, refuse(ckrDataLenRange,
-		"CKM_ECDSA signs at least one byte, and with P-521 at most 64: hash the data first")
+		"the input of CKM_ECDSA must not be empty or, with P-521, longer than 64 bytes: hash the data first")
 }
 
 // signatureSize returns the length of a key's signatures, in bytes.
@@ -140,7 +142,7 @@ func rawSignature(der []byte, size int) ([]byte, error) {
 	var sig ecdsaSignature
 	inRange := func(n *big.Int) bool { return n.Sign() >= 0 && n.BitLen() <= 8*size }
 	if rest, err := asn1.Unmarshal(der, &sig); err != nil || len(rest) > 0 || !inRange(sig.R) || !inRange(sig.S) {
-		return nil, errors.New("pkcs11: the cluster's answer is no ECDSA signature")
+		return nil, errors.New("pkcs11: the cluster returned a malformed ECDSA signature")
 	}
 	raw := make([]byte, 2*size)
 	sig.R.FillBytes(raw[:size])
@@ -156,7 +158,7 @@ func (s *signing) verify(signature []byte) error {
 	}
 	if len(signature) != signatureSize(s.key.public) {
 		return refuse(ckrSignatureLenRange,
-			"a signature of %d bytes: want %d", len(signature), signatureSize(s.key.public))
+			"the signature is %d bytes long, but this key requires %d", len(signature), signatureSize(s.key.public))
 	}
 	valid := false
 	switch public := s.key.public.(type) {
@@ -207,5 +209,5 @@ func parseDigestInfo(data []byte) ([]byte, crypto.SignerOpts, error) {
 		}
 	}
 	return nil, nil, refuse(ckrDataInvalid,
-		"CKM_RSA_PKCS signs a DigestInfo of SHA-256, SHA-384 or SHA-512, and these %d bytes are not one", len(data))
+		"invalid input of %d bytes: CKM_RSA_PKCS requires a DigestInfo of SHA-256, SHA-384 or SHA-512", len(data))
 }

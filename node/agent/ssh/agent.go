@@ -110,7 +110,8 @@ func (k *keyring) SignWithFlags(key ssh.PublicKey, data []byte, flags sshagent.S
 			algorithm = ssh.KeyAlgoRSASHA512
 		default:
 			return nil, errors.New(
-				"agent/ssh: RSA with SHA-1 is not supported: the program is too old, or set to use ssh-rsa")
+				"agent/ssh: RSA with SHA-1 is not supported: the SSH program is too old, " +
+					"or is configured to use ssh-rsa")
 		}
 	}
 	id, err := k.find(key)
@@ -155,7 +156,8 @@ func (k *keyring) Extension(string, []byte) ([]byte, error) {
 	return nil, sshagent.ErrExtensionUnsupported
 }
 
-var errReadOnly = errors.New("agent/ssh: the agent cannot change keys: use nodectl key, and nodectl client for rights")
+var errReadOnly = errors.New(
+	"agent/ssh: the agent cannot change keys: manage keys with nodectl key, and permissions with nodectl client")
 
 func (k *keyring) Add(sshagent.AddedKey) error { return errReadOnly }
 func (k *keyring) Remove(ssh.PublicKey) error  { return errReadOnly }

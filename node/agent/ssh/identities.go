@@ -132,7 +132,7 @@ func (k *keyring) find(key ssh.PublicKey) (identity, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if id, ok = k.byPublicKey[string(blob)]; !ok {
-		return identity{}, fmt.Errorf("agent/ssh: no usable key under %s has the public key %s",
+		return identity{}, fmt.Errorf("agent/ssh: no usable key with the name prefix %s matches the public key %s",
 			k.config.Prefix, ssh.FingerprintSHA256(underlyingKey(key)))
 	}
 	return id, nil
@@ -145,7 +145,8 @@ func (k *keyring) readKeyDir() []ssh.PublicKey {
 	}
 	entries, err := os.ReadDir(k.config.Folder)
 	if err != nil {
-		k.config.Log.Warn("ssh-agent: certificates are not listed", "error", err)
+		k.config.Log.Warn("ssh-agent: cannot read the certificate directory, so its certificates are not listed",
+			"error", err)
 	}
 	var keys []ssh.PublicKey
 	for _, entry := range entries {
@@ -155,7 +156,8 @@ func (k *keyring) readKeyDir() []ssh.PublicKey {
 		path := filepath.Join(k.config.Folder, entry.Name())
 		key, err := readPublicKeyFile(path)
 		if err != nil {
-			k.config.Log.Warn("ssh-agent: file left out", "file", path, "error", err)
+			k.config.Log.Warn("ssh-agent: skipping an unreadable certificate or public key file",
+				"file", path, "error", err)
 			continue
 		}
 		keys = append(keys, key)
@@ -167,7 +169,7 @@ func readPublicKeyFile(path string) (ssh.PublicKey, error) {
 	if info, err := os.Stat(path); err != nil {
 		return nil, err
 	} else if !info.Mode().IsRegular() { // reading a pipe could block for ever
-		return nil, errors.New("not a file")
+		return nil, errors.New("not a regular file")
 	}
 	file, err := os.Open(path)
 	if err != nil {

@@ -33,10 +33,11 @@ var (
 	defaultPolicyPaths = []string{"auth/token/lookup-self", "auth/token/renew-self", "auth/token/revoke-self"}
 
 	errInactiveToken = refuse(http.StatusForbidden,
-		"permission denied: invalid token: it has expired, is used up or revoked, or is for another agent: get a new one").
+		"permission denied: invalid token: it has expired, reached its use limit, been revoked, "+
+			"or belongs to another agent: get a new token").
 		withReason(reasonToken)
 	errWrongToken = refuse(http.StatusForbidden,
-		"permission denied: invalid token: X-Vault-Token is not the token of this agent").
+		"permission denied: invalid token: X-Vault-Token does not match this agent's token").
 		withReason(reasonToken)
 )
 
@@ -104,8 +105,8 @@ func (s *server) verifyIssuedToken(r *http.Request, c *caller, path string) erro
 	}
 	if c.NoKeys && !slices.Contains(defaultPolicyPaths, path) {
 		return refuse(http.StatusForbidden,
-			"permission denied: a token with only the policy default may only look up, renew and revoke itself: "+
-				"make one without policies")
+			"permission denied: a token with only the default policy can only look up, renew and revoke itself: "+
+				"create a token without specifying policies")
 	}
 	return nil
 }
@@ -152,7 +153,7 @@ func (s *server) permanentTokenHash() string {
 // A Vault namespace is only a prefix of mount paths here.
 func (c caller) checkNamespace(mount string) error {
 	if !strings.HasPrefix(mount+"/", c.Within) {
-		return refuse(http.StatusForbidden, "permission denied: the token is only for the namespace %s", c.Within)
+		return refuse(http.StatusForbidden, "permission denied: the token is valid only in the namespace %s", c.Within)
 	}
 	return nil
 }

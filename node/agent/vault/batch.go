@@ -75,8 +75,8 @@ func (s *server) processItems(
 	// them. This server also runs in nodectl agent, where s.host is nil and that limit does not apply.
 	atNode := s.host != nil
 	if atNode && q.sharedBytes() > MaxBody/len(elements) {
-		return nil, refuse(http.StatusRequestEntityTooLarge, "the fields beside batch_input count for each item, "+
-			"and so have more than %d bytes: send several requests", MaxBody)
+		return nil, refuse(http.StatusRequestEntityTooLarge, "the fields outside batch_input count once for each "+
+			"item, and total more than %d bytes: split the batch into several requests", MaxBody)
 	}
 	all := q.decodeItems(elements)
 	operate(all)
@@ -154,7 +154,7 @@ func (q *request) batchStatus(failures []*refusal, itemCount int) int {
 		if status >= 200 && status <= 599 && allowsBody {
 			return status
 		}
-		q.warn("%s is not used: want 200 to 599, and a status whose answer has a body", name)
+		q.warn("%s was ignored: it must be an HTTP status from 200 to 599 that allows a response body", name)
 	}
 	if slices.ContainsFunc(failures, func(r *refusal) bool { return !r.isSystemic() }) {
 		return http.StatusBadRequest
@@ -181,7 +181,7 @@ func (q *request) decodeItems(elements []any) items {
 	}
 	for _, name := range slices.Sorted(maps.Keys(q.fields.values)) {
 		if q.fields.table[name].place == perItem && !isZero(q.fields.value(name)) {
-			q.warn("Endpoint ignored %s beside batch_input for the items that have their own", name)
+			q.warn("Endpoint ignored the top-level %s for the batch_input items that set their own", name)
 		}
 	}
 	return all
@@ -192,7 +192,7 @@ func (q *request) decodeItems(elements []any) items {
 func (q *request) decodeItem(raw any) (item fields, unknown []string, err error) {
 	rawItem, ok := raw.(map[string]any)
 	if !ok && raw != nil {
-		return item, nil, invalid("batch_input: want an object as each item")
+		return item, nil, invalid("batch_input: each item must be an object")
 	}
 	table := q.fields.table
 	if item, unknown, err = q.decode(table, rawItem, inBatchItem); err != nil {
@@ -209,7 +209,8 @@ func (q *request) decodeItem(raw any) (item fields, unknown []string, err error)
 		if reflect.DeepEqual(value, shared) || (isZero(value) && isZero(shared)) {
 			continue
 		}
-		err := invalid("%s is not supported in an item: set it beside batch_input, for all items", name)
+		err := invalid(
+			"%s is not supported in a batch_input item: set it at the top level, where it applies to all items", name)
 		ignored := table[name].warnIfIrrelevant(occurrence{request: q, name: name, raw: rawItem, inItem: true}, err)
 		if !ignored {
 			return item, unknown, err

@@ -92,7 +92,7 @@ func (s *server) certifier() (agent.Certifier, error) {
 	if c, ok := s.custodian.(agent.Certifier); ok {
 		return c, nil
 	}
-	return nil, invalid("keys have no certificates here: use nodectl key certificate")
+	return nil, invalid("this server does not support certificates: use nodectl key certificate")
 }
 
 // maxCertificates bounds the search for a chain in a request. It counts distinct certificates, and is above the
@@ -125,7 +125,7 @@ func setCertificate(s *server, ctx context.Context, q *request) (*response, erro
 		return nil, invalid("certificate_chain: %v", err)
 	}
 	if len(unused) > 0 {
-		return nil, invalid("certificate_chain: the certificate of %s has not issued another one in it",
+		return nil, invalid("certificate_chain: the certificate of %s is not part of the key's chain: remove it",
 			certs.QuotedSubject(unused[0]))
 	}
 

@@ -40,7 +40,7 @@ func (e encoded) MarshalText() ([]byte, error) { return e.appendTo(nil), nil }
 func decode(kind, text string, encoding *base64.Encoding) (version uint32, content []byte, err error) {
 	const maxPrefixLen = len("vault:v4294967295:")
 	if !versionPrefix.MatchString(text[:min(len(text), maxPrefixLen)]) {
-		return 0, nil, invalid("invalid %s: no prefix: want vault:vN: and base64", kind)
+		return 0, nil, invalid("invalid %s: no prefix: expected vault:vN: followed by base64", kind)
 	}
 	digits, rest, _ := strings.Cut(text[len("vault:v"):], ":")
 	number, err := strconv.ParseUint(digits, 10, 32)

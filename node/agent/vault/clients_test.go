@@ -63,7 +63,7 @@ func TestProbesNeedNoToken(t *testing.T) {
 				t.Errorf("the cluster was asked %d times in %d seconds", asked, second)
 			}
 		}
-		probe.refuses("GET sys/mounts", "", 403, "not the token")
-		probe.refuses("GET sys/health/keys/k", "", 403, "not the token")
+		probe.refuses("GET sys/mounts", "", 403, "does not match this agent's token")
+		probe.refuses("GET sys/health/keys/k", "", 403, "does not match this agent's token")
 	})
 }

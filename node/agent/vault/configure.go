@@ -27,7 +27,7 @@ func (s *server) manager() (agent.Manager, error) {
 	if m, ok := s.custodian.(agent.Manager); ok {
 		return m, nil
 	}
-	return nil, invalid("keys are not changed or deleted here: use nodectl key")
+	return nil, invalid("this server cannot change or delete keys: use nodectl key")
 }
 
 // keyToChange looks up a key that is about to be modified. The current settings determine which changes are made, so
@@ -84,7 +84,7 @@ func (s *server) updateSchedule(ctx context.Context, q *request, key api.Key) (a
 	}
 	scheduler, ok := s.custodian.(agent.Scheduler)
 	if !ok {
-		return key, invalid("auto_rotate_period: keys get no schedule here: use nodectl key schedule")
+		return key, invalid("auto_rotate_period: this server cannot schedule key rotation: use nodectl key schedule")
 	}
 	key, err := scheduler.ScheduleRotation(ctx, q.keyName, period)
 	if err != nil {
@@ -127,14 +127,14 @@ func updatedLabels(key api.Key, settings fields) (map[string]string, error) {
 		return nil, invalid("min_encryption_version: cannot set min encryption version of %d, latest key version is %d",
 			encryptFrom, key.Newest)
 	case encryptFrom > 0 && encryptFrom < decryptFrom && setsMinimum:
-		return nil, invalid("min_encryption_version: want 0, or at least min_decryption_version, which is %d",
+		return nil, invalid("min_encryption_version: must be 0, or at least min_decryption_version, which is %d",
 			decryptFrom)
 	case decryptFrom < min(minDecryption(key), oldestAvailable(key)) && !isAvailable(key.Versions[0]):
 		// The request lowers the minimum to a version that has been deleted. The new minimum is below both the current
 		// one and the oldest version that is not deleted. The last term checks that the key has a deleted version
 		// before that one, and does not merely start at a number above 1.
-		return nil, invalid("min_decryption_version: want at least min_available_version, which is %d: "+
-			"nodectl key undelete %s@VERSION brings a version back until it is destroyed",
+		return nil, invalid("min_decryption_version: must be at least min_available_version, which is %d: "+
+			"to restore a deleted version before it is destroyed, run nodectl key undelete %s@VERSION",
 			oldestAvailable(key), key.Name)
 	}
 	return labels, nil

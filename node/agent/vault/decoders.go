@@ -35,7 +35,7 @@ func scalarText(raw any) (string, bool) {
 func asText(raw any) (any, error) {
 	text, ok := scalarText(raw)
 	if !ok {
-		return nil, errors.New("want a string")
+		return nil, errors.New("must be a string")
 	}
 	return text, nil
 }
@@ -48,7 +48,7 @@ func asOneOf(texts ...string) valueDecoder {
 			return nil, nil
 		}
 		if !slices.Contains(texts, text) {
-			return nil, fmt.Errorf("want %s", strings.Join(texts, " or "))
+			return nil, fmt.Errorf("must be %s", strings.Join(texts, " or "))
 		}
 		return text, nil
 	}
@@ -74,11 +74,11 @@ func orOff(decoder valueDecoder) valueDecoder {
 func asData(raw any) (any, error) {
 	text, ok := scalarText(raw)
 	if !ok {
-		return nil, errors.New("want a string")
+		return nil, errors.New("must be a string")
 	}
 	content, err := base64.StdEncoding.DecodeString(text)
 	if err != nil {
-		return nil, fmt.Errorf("want base64: %v", err)
+		return nil, fmt.Errorf("must be base64: %v", err)
 	}
 	return content, nil
 }
@@ -94,7 +94,7 @@ func asNumber(raw any) (any, error) {
 		number, err = strconv.ParseInt(text, 10, 0) // a value such as 08 is not valid octal
 	}
 	if err != nil {
-		return nil, errors.New("want a whole number")
+		return nil, errors.New("must be a whole number")
 	}
 	return int(number), nil
 }
@@ -103,7 +103,7 @@ func asNumber(raw any) (any, error) {
 func asCount(raw any) (any, error) {
 	value, err := asNumber(raw)
 	if number, _ := value.(int); number < 0 || number > math.MaxInt32 {
-		return nil, fmt.Errorf("want 0 to %d", math.MaxInt32)
+		return nil, fmt.Errorf("must be between 0 and %d", math.MaxInt32)
 	}
 	return value, err
 }
@@ -115,7 +115,7 @@ func asFlag(raw any) (any, error) {
 	text, _ := scalarText(raw)
 	flag, err := strconv.ParseBool(text)
 	if err != nil {
-		return nil, errors.New("want true or false")
+		return nil, errors.New("must be true or false")
 	}
 	return flag, nil
 }
@@ -141,7 +141,7 @@ func asDuration(raw any) (any, error) {
 
 	duration, err := time.ParseDuration(text)
 	if isFlag || err != nil || duration < 0 {
-		return nil, errors.New("want a number of seconds, or a duration such as 90m")
+		return nil, errors.New("must be a number of seconds, or a duration such as 90m")
 	}
 	return duration.Truncate(time.Second), nil
 }
@@ -155,12 +155,12 @@ func asList(raw any) (any, error) {
 			members = append(members, member)
 		}
 	} else if !isList {
-		return nil, errors.New("want a list of strings")
+		return nil, errors.New("must be a list of strings")
 	}
 	for _, member := range members {
 		text, ok := scalarText(member)
 		if !ok {
-			return nil, errors.New("want a list of strings")
+			return nil, errors.New("must be a list of strings")
 		}
 		if text = strings.TrimSpace(text); text != "" {
 			texts = append(texts, text)
@@ -174,7 +174,7 @@ func asObject(raw any) (any, error) {
 	if object, ok := raw.(map[string]any); ok {
 		return object, nil
 	}
-	return nil, errors.New("want an object")
+	return nil, errors.New("must be an object")
 }
 
 // asItems accepts batch_input as a []any and checks its length. [request.decodeItems] decodes the elements later.
@@ -182,11 +182,11 @@ func asItems(raw any) (any, error) {
 	items, ok := raw.([]any)
 	switch {
 	case !ok:
-		return nil, errors.New("want a list of objects")
+		return nil, errors.New("must be a list of objects")
 	case len(items) == 0:
 		return nil, errors.New("missing batch input to process")
 	case len(items) > maxBatch:
-		return nil, fmt.Errorf("want 1 to %d items, not %d: send several requests", maxBatch, len(items))
+		return nil, fmt.Errorf("must have 1 to %d items, not %d: send several requests", maxBatch, len(items))
 	}
 	return items, nil
 }
@@ -195,7 +195,7 @@ func asItems(raw any) (any, error) {
 func asPeriod(raw any) (any, error) {
 	value, err := asDuration(raw)
 	if period, _ := value.(time.Duration); period != 0 && period < time.Hour {
-		return nil, errors.New("want 0, or at least an hour")
+		return nil, errors.New("must be 0, or at least an hour")
 	}
 	return value, err
 }

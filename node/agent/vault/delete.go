@@ -31,8 +31,9 @@ func deleteKey(s *server, ctx context.Context, q *request) (*response, error) {
 	if err != nil {
 		return nil, s.explain(ctx, err, api.VerbManage, q.keyName)
 	}
-	return &response{warnings: []string{fmt.Sprintf("key %s cannot be used any more, but is not destroyed before %s: "+
-		"until then nodectl key undelete %s brings it back. Its name is not used again",
+	return &response{warnings: []string{fmt.Sprintf("key %s can no longer be used, "+
+		"but will not be destroyed before %s: until then, you can restore it with nodectl key undelete %s. "+
+		"Its name cannot be reused",
 		q.keyName, destroyedAt(key).Format(time.RFC3339), q.keyName)}}, nil
 }
 
@@ -60,10 +61,11 @@ func trimKey(s *server, ctx context.Context, q *request) (*response, error) {
 	oldest := uint32(q.fields.number("min_available_version"))
 	switch limit := min(minDecryption(key), minEncryption(key)); {
 	case oldest == 0:
-		return nil, invalid("missing min_available_version: want the oldest version to keep")
+		return nil, invalid("missing min_available_version: specify the oldest version to keep")
 	case oldest < oldestAvailable(key):
 		return nil, invalid(
-			"min_available_version cannot be lowered: nodectl key undelete %s@VERSION brings a version back until it is destroyed",
+			"min_available_version cannot be lowered: to restore a deleted version before it is destroyed, "+
+				"run nodectl key undelete %s@VERSION",
 			q.keyName)
 	case oldest > limit:
 		return nil, invalid(
@@ -84,7 +86,8 @@ func trimKey(s *server, ctx context.Context, q *request) (*response, error) {
 		}
 	}
 	if trimmed {
-		q.warn("the versions before %d are destroyed after the cluster's wait, the last at %s: until then nodectl key undelete %s@VERSION brings one back",
+		q.warn("the versions before %d will be destroyed after the cluster's waiting period, the last at %s: "+
+			"to restore one before it is destroyed, run nodectl key undelete %s@VERSION",
 			oldest, destroyedAt(key).Format(time.RFC3339), q.keyName)
 	}
 	return s.describeKey(ctx, q, key), nil

@@ -70,7 +70,7 @@ func prepareDecryption(it *item) error {
 func dataKey(s *server, ctx context.Context, q *request) (*response, error) {
 	bits := q.fields.number("bits")
 	if bits != 128 && bits != 256 && bits != 512 {
-		return nil, invalid("bits: invalid bit length: want 128, 256 or 512")
+		return nil, invalid("bits: invalid bit length: must be 128, 256 or 512")
 	}
 	plaintext := make([]byte, bits/8)
 	rand.Read(plaintext)

@@ -31,7 +31,8 @@ func (s *server) explain(ctx context.Context, err error, verb api.Verb, key stri
 func translate(err error) *refusal {
 	var apiErr *api.Error
 	if !errors.As(err, &apiErr) {
-		return refuse(http.StatusServiceUnavailable, "the custodians do not answer: %s", api.Plain(err.Error()))
+		return refuse(http.StatusServiceUnavailable, "the keycustodian cluster is not responding: %s",
+			api.Plain(err.Error()))
 	}
 	switch apiErr.Code {
 	case api.CodeNotAllowed, api.CodeForbidden, api.CodeUnauthenticated:
@@ -48,7 +49,8 @@ func translate(err error) *refusal {
 		return refuse(http.StatusBadRequest,
 			"cipher: message authentication failed: the ciphertext was changed, or belongs to another key or associated_data")
 	case api.CodeTooLarge:
-		return refuse(http.StatusRequestEntityTooLarge, "%s; datakey makes such a key", messageWithHint(apiErr))
+		return refuse(http.StatusRequestEntityTooLarge, "%s; use the datakey endpoint to generate a data key",
+			messageWithHint(apiErr))
 	case api.CodeSealed:
 		return refuse(http.StatusServiceUnavailable, "Vault is sealed: %s", messageWithHint(apiErr))
 	case api.CodeNoQuorum, api.CodeStale, api.CodeUnavailable, api.CodeNoDKEK:
@@ -86,7 +88,7 @@ func messageWithHint(apiErr *api.Error) string {
 func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.Verb, name string) error {
 	if key, err := s.fetchKey(ctx, name); err == nil && slices.Contains(usageVerbs, verb) {
 		if !slices.Contains(key.Usage, verb) {
-			return keyError("key type %s does not support this: key %s is for %s, not for %s",
+			return keyError("key type %s does not support this operation: key %s allows %s, but not %s",
 				typeOf(key), name, joinVerbs(key.Usage), verb)
 		}
 		if len(key.Clients) > 0 { // the key is restricted to specific clients, so granting a verb may not help
@@ -112,10 +114,11 @@ func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.
 	}
 	otherVerbs := ""
 	if verb == api.VerbList { // a lookup is often only the first step of an operation
-		otherVerbs = ` To create a key it needs "create" too, to sign "sign", and to change or delete a key "manage".`
+		otherVerbs = ` It also needs "create" to create a key, "sign" to sign, and "manage" to change or delete a key.`
 	}
-	return refuse(http.StatusForbidden, "permission denied: %s. %s needs the right %q for %s.%s "+
-		"An operator gives rights by nodectl client set %s --add-verbs %s, or --add-prefix %s if it lacks the key",
+	return refuse(http.StatusForbidden, "permission denied: %s. %s needs the permission %q for %s.%s An operator can "+
+		"grant it with nodectl client set %s --add-verbs %s, "+
+		"or with --add-prefix %s if the client's prefixes do not cover the key",
 		apiErr.Message, subject, verb, name, otherVerbs, clientName, verb, prefix)
 }
 

@@ -30,7 +30,7 @@ func export(s *server, ctx context.Context, q *request) (*response, error) {
 		// The route matches only "latest" or a number of up to nine digits, such as "2" or "v2".
 		number, _ := strconv.Atoi(strings.TrimPrefix(text, "v")) // "latest" yields 0, which selects the newest
 		if number == 0 && text != "latest" {
-			return nil, invalid("invalid version in the path: the first is 1")
+			return nil, invalid("invalid version in the path: versions start at 1")
 		}
 		version, _, err := q.publicKeyOf(ctx, key, uint32(number))
 		if err != nil {
@@ -73,7 +73,7 @@ func (s *server) exportVersion(ctx context.Context, q *request, key api.Key, v a
 
 // refuseExport handles export/{export}/{key}, where {export} is a type that cannot be exported, such as "signing-key".
 func refuseExport(_ *server, _ context.Context, q *request) (*response, error) {
-	return nil, invalid("not supported: export of %.40s: %s; public-key and certificate-chain can be exported",
+	return nil, invalid("not supported: export of %.40s: %s; only public-key and certificate-chain can be exported",
 		q.pathValue("{export}"), noExport)
 }
 
@@ -99,7 +99,7 @@ func publicText(v api.KeyVersion, format string) (string, error) {
 	case hasRawFormat && format != "pem":
 		return base64.StdEncoding.EncodeToString(raw), nil
 	case format == "raw":
-		return "", invalid("format: only Ed25519 and ML-DSA keys have the format raw; want pem or der")
+		return "", invalid("format: raw is supported only for Ed25519 and ML-DSA keys; use pem or der")
 	}
 	text := string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: v.Public}))
 	if hasRawFormat {

@@ -41,12 +41,12 @@ func (q *request) prepareHMAC(ctx context.Context, it *item, key api.Key, number
 	_, supportsHMAC := q.server.custodian.(agent.HMACer)
 	switch {
 	case !supportsHMAC:
-		return keyError("hmac: there are no HMACs here: use nodectl key mac")
+		return keyError("hmac: this server does not support HMACs: use nodectl key mac")
 	case !isHMAC(key):
-		return keyError("hmac: key %s is of type %s, and only a key of type hmac makes HMACs here",
+		return keyError("hmac: key %s is of type %s, but HMAC requires a key of type hmac here",
 			key.Name, typeOf(key))
 	case !keytype.IsHMACHash(hashes[hashName]):
-		return keyError("algorithm: unsupported algorithm %.40q: HMAC keys take sha2-256, sha2-384 or sha2-512 here",
+		return keyError("algorithm: unsupported algorithm %.40q: HMAC requires sha2-256, sha2-384 or sha2-512",
 			hashName)
 	case !it.has("input"):
 		return invalid("missing input")

@@ -20,12 +20,12 @@ func randomBytes(s *server, ctx context.Context, q *request) (*response, error) 
 	n := q.fields.number("bytes")
 	if inPath, err := strconv.Atoi(q.pathValue("{bytes}")); err == nil {
 		if q.fields.has("bytes") && n != inPath {
-			q.warn("Endpoint ignored bytes, because the path names %d", inPath)
+			q.warn("Endpoint ignored the bytes parameter, because the path specifies %d", inPath)
 		}
 		n = inPath
 	}
 	if n < 1 || n > api.MaxRandom {
-		return nil, invalid("bytes: want 1 to %d", api.MaxRandom)
+		return nil, invalid("bytes: must be between 1 and %d", api.MaxRandom)
 	}
 	random, err := s.custodian.Random(ctx, n)
 	if err != nil {
@@ -41,7 +41,7 @@ func hash(_ *server, _ context.Context, q *request) (*response, error) {
 	}
 	name := q.hashName("algorithm")
 	if hashes[name] == 0 {
-		return nil, invalid("unsupported algorithm %.40q: one of %s",
+		return nil, invalid("unsupported algorithm %.40q: must be one of %s",
 			name, strings.Join(slices.Sorted(maps.Keys(hashes)), ", "))
 	}
 	h := hashes[name].New()
@@ -60,7 +60,8 @@ func (q *request) encodeOutput(content []byte) string {
 // permanently disabled here.
 func configureUpsert(_ *server, _ context.Context, q *request) (*response, error) {
 	if q.fields.has("disable_upsert") && !q.fields.flag("disable_upsert") {
-		return nil, invalid("disable_upsert false is not supported: encrypting never creates a key, since a mistyped name would be used up for ever")
+		return nil, invalid("disable_upsert false is not supported: encrypting never creates a key, " +
+			"because a mistyped key name could never be reused")
 	}
 	return &response{data: map[string]any{"disable_upsert": true}}, nil
 }
@@ -71,9 +72,9 @@ const minCacheSize = 10
 // configureCache serves cache-config. It validates the size and then ignores it, because no secret keys are cached.
 func configureCache(_ *server, _ context.Context, q *request) (*response, error) {
 	if size := q.fields.number("size"); size >= minCacheSize {
-		q.warn("size has no effect and stays 0: the keys are in the devices, and not in a cache")
+		q.warn("size has no effect and stays 0: keys are held in the HSMs and are not cached")
 	} else if size != 0 {
-		return nil, invalid("size: want 0, or at least %d", minCacheSize)
+		return nil, invalid("size: must be 0, or at least %d", minCacheSize)
 	}
 	return &response{data: map[string]any{"size": 0}}, nil
 }

@@ -63,7 +63,7 @@ func (s *server) lookUpKey(ctx context.Context, name string) (api.Key, error) {
 	}
 	deletedErr := &api.Error{
 		Code: api.CodeNotFound, Message: "key " + name + " is deleted",
-		Hint: "nodectl key undelete " + name + " brings it back until it is destroyed",
+		Hint: "to restore the key before it is destroyed, run nodectl key undelete " + name,
 	}
 	return key, s.explain(ctx, deletedErr, api.VerbList, name)
 }
@@ -138,7 +138,7 @@ func (s *server) describeKey(ctx context.Context, q *request, key api.Key) *resp
 		}
 		chain, err := s.chainText(ctx, key.Name, v)
 		if err != nil {
-			q.warn("certificate_chain of version %d is left out: %v", v.Number, err)
+			q.warn("certificate_chain of version %d is omitted because it could not be fetched: %v", v.Number, err)
 		}
 		versions[strconv.FormatUint(uint64(v.Number), 10)] = describeVersion(key, v, chain)
 	}
@@ -184,12 +184,13 @@ func typeToCreate(requested string, size int) (string, error) {
 		bits := 8 * min(max(size, 0), 1<<10) // clamped, so that the multiplication cannot overflow
 		hmacType := keytype.BySize(keytype.HMAC, bits).Name
 		if hmacType == "" {
-			return "", invalid("key_size: an HMAC key has 32, 48 or 64 bytes here, not %d", size)
+			return "", invalid("key_size: must be 32, 48 or 64 bytes for an HMAC key, not %d", size)
 		}
 		return hmacType, nil
 	}
 	if size != 0 {
-		return "", invalid("key_size: only HMAC keys have one, and the type of any other key gives its size")
+		return "", invalid(
+			"key_size: can be set only for HMAC keys; the size of any other key is determined by its type")
 	}
 
 	// Generic marks the curves that Go's standard library does not implement. Vault has no names for them, so the
@@ -200,7 +201,7 @@ func typeToCreate(requested string, size int) (string, error) {
 	}
 	clusterType, known := keyTypes[cmp.Or(requested, "aes256-gcm96")]
 	if !known {
-		return "", invalid("unknown key type %.40q: one of %s, %s, hmac",
+		return "", invalid("unknown key type %.40q: must be one of %s, %s, hmac",
 			requested, strings.Join(slices.Sorted(maps.Keys(keyTypes)), ", "), strings.Join(sameNameTypes, ", "))
 	}
 	return clusterType, nil
@@ -232,7 +233,7 @@ func createKey(s *server, ctx context.Context, q *request) (*response, error) {
 		// The name is taken, either by a deleted key or by one that another request has created.
 		key, err = s.keyToShow(ctx, q)
 		if isNotFound(err) {
-			return nil, invalid("there was a key %s, which is deleted: names are not used again; choose another",
+			return nil, invalid("key %s was deleted, and key names cannot be reused: choose another name",
 				q.keyName)
 		}
 		if err != nil {
@@ -241,7 +242,7 @@ func createKey(s *server, ctx context.Context, q *request) (*response, error) {
 	}
 
 	if requested != "" && key.Type != clusterType {
-		return nil, invalid("key %s exists already, and is of type %s", q.keyName, typeOf(key))
+		return nil, invalid("key %s already exists with the different type %s", q.keyName, typeOf(key))
 	}
 	q.warn("key %s already existed", q.keyName)
 	return s.describeKey(ctx, q, key), nil
@@ -277,8 +278,9 @@ func rotateKey(s *server, ctx context.Context, q *request) (*response, error) {
 	case err != nil && !isDenied(err):
 		return nil, err
 	case err == nil && allDisabled(key.Versions):
-		return nil, invalid("key %s is disabled, and a new version would make it usable again: an operator enables it with nodectl key enable %s, "+
-			"or rotates it with nodectl key rotate %[1]s", q.keyName, agent.Ref(q.keyName, key.Newest))
+		return nil, invalid("key %s is disabled, and rotating it would make it usable again: "+
+			"an operator must run nodectl key enable %s or nodectl key rotate %[1]s",
+			q.keyName, agent.Ref(q.keyName, key.Newest))
 	}
 
 	key, err = s.custodian.RotateKey(ctx, q.keyName)
@@ -290,7 +292,8 @@ func rotateKey(s *server, ctx context.Context, q *request) (*response, error) {
 	isNewest := func(v api.KeyVersion) bool { return v.Number == key.Newest }
 	olderVersions := slices.DeleteFunc(slices.Clone(key.Versions), isNewest)
 	if allDisabled(olderVersions) {
-		q.warn("key %s was disabled, and its new version can be used: nodectl key disable %[1]s stops that", q.keyName)
+		q.warn("key %s was disabled, but its new version is enabled: to disable that too, "+
+			"run nodectl key disable %[1]s", q.keyName)
 	}
 	if warning := describe.MissingCertificateWarning(key); warning != "" {
 		q.warn("%s", warning)
@@ -303,7 +306,7 @@ func (s *server) keyToShow(ctx context.Context, q *request) (api.Key, error) {
 	trackedCtx, wasStale := stale.WithTracking(ctx)
 	key, err := s.lookUpKey(trackedCtx, q.keyName)
 	if err == nil && wasStale() {
-		q.warn("this answer may be outdated, because no majority has confirmed it")
+		q.warn("this response may be outdated, because no quorum of nodes has confirmed it")
 	}
 	return key, err
 }

@@ -9,5 +9,5 @@ import (
 
 // tryLock always fails on systems without flock. Without a lock, two processes could overwrite each other's changes.
 func tryLock(string) (*os.File, error) {
-	return nil, errors.New("a state folder is not supported on this system")
+	return nil, errors.New("a state directory is not supported on this system")
 }

@@ -55,6 +55,6 @@ func (l *failureLog) add(r *refusal) {
 	defer l.mu.Unlock()
 	if time.Since(l.last) >= minLogInterval {
 		l.last = time.Now()
-		l.logger.Error("requests fail with status 500", "protocol", "vault", "error", r.text)
+		l.logger.Error("requests are failing with HTTP status 500", "protocol", "vault", "error", r.text)
 	}
 }

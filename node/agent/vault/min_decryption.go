@@ -38,7 +38,8 @@ func (s *server) applyMinDecryption(ctx context.Context, q *request, key api.Key
 		}
 	}
 	if len(disabled) > 0 {
-		q.warn("min_decryption_version enables only what it has disabled itself: the versions %v stay disabled until nodectl key enable %s@VERSION",
+		q.warn("versions %v stay disabled, because min_decryption_version re-enables only the versions that it "+
+			"disabled: run nodectl key enable %s@VERSION",
 			disabled, q.keyName)
 	}
 	return key, nil
@@ -50,8 +51,10 @@ func (s *server) applyMinDecryption(ctx context.Context, q *request, key api.Key
 func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (api.Key, error) {
 	name, previousMin := key.Name, minDecryption(key)
 	refuseLowering := func(why string) error {
-		return invalid("min_decryption_version cannot be lowered from %d here, because an operator may have disabled those versions too (%s): "+
-			"nodectl key enable %s enables one, and lowers it", previousMin, why, agent.Ref(name, oldest))
+		return invalid("min_decryption_version cannot be lowered from %d through this API, "+
+			"because an operator may also have disabled the older versions (%s): "+
+			"to enable a version and lower the minimum, run nodectl key enable %s",
+			previousMin, why, agent.Ref(name, oldest))
 	}
 	for _, v := range slices.Backward(key.Versions) {
 		if v.Number < oldest || v.State != api.VersionDisabled {
@@ -66,7 +69,7 @@ func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (ap
 		// If they are not, the request is refused.
 		marker, ok := s.custodian.(agent.Marker)
 		if !ok {
-			return key, refuseLowering("the custodian has no marks")
+			return key, refuseLowering("this server cannot tell who disabled a version")
 		}
 		var err error
 		if key, err = marker.EnableMarked(ctx, agent.Ref(name, v.Number), minimumMark); err != nil {

@@ -61,7 +61,8 @@ func (s *server) resolveMount(q *request) error {
 	if q.keyName != "" {
 		q.keyName = m.Prefix + strings.TrimPrefix(q.keyName, q.mount)
 		if !keyname.Valid(q.keyName) {
-			return invalid("key name %.160q: the cluster's names have 128 characters at most", q.keyName)
+			return invalid("key name %.160q is too long: the limit is 128 characters, including the mount's prefix",
+				q.keyName)
 		}
 	}
 	q.mount = m.Prefix
@@ -70,8 +71,8 @@ func (s *server) resolveMount(q *request) error {
 
 // remountHint explains how to list the keys of an unmounted path, and how to serve them again.
 func (m mount) remountHint(path string) string {
-	return fmt.Sprintf("No key was deleted: nodectl key list --prefix %[1]s/ shows them, and vault secrets enable -path=%[2]s -options=prefix=%[1]s transit "+
-		"serves them here again", m.Prefix, path)
+	return fmt.Sprintf("No key was deleted: list the keys with nodectl key list --prefix %[1]s/, "+
+		"or mount them again with vault secrets enable -path=%[2]s -options=prefix=%[1]s transit", m.Prefix, path)
 }
 
 // mountPath validates and returns the mount path, including the namespace, of a request below sys/mounts.
@@ -113,7 +114,7 @@ func enableMount(s *server, ctx context.Context, q *request) (*response, error) 
 		return nil, err
 	}
 	if !isValidPrefix(path) {
-		return nil, invalid("path %.140q: %s", path, keyname.Rule)
+		return nil, invalid("invalid mount path %.140q: %s", path, keyname.Rule)
 	}
 	settings, err := q.newMountSettings()
 	if err != nil {
@@ -123,7 +124,8 @@ func enableMount(s *server, ctx context.Context, q *request) (*response, error) 
 	suffix, startsWithPath := strings.CutPrefix(requestedPrefix, path)
 	belongsToPath := startsWithPath && remountSuffix.MatchString(suffix)
 	if requestedPrefix != "" && !belongsToPath {
-		return nil, invalid("options.prefix: want %[1]s, or a prefix %[1]s/mount-... that the path has had", path)
+		return nil, invalid(
+			"options.prefix: must be %[1]s, or a prefix %[1]s/mount-... from an earlier mount of this path", path)
 	}
 
 	m := mount{Prefix: cmp.Or(requestedPrefix, path), mountSettings: settings}
@@ -135,8 +137,9 @@ func enableMount(s *server, ctx context.Context, q *request) (*response, error) 
 		}
 		if known && requestedPrefix == "" {
 			m.Prefix = path + "/mount-" + strings.ToLower(rand.Text()[:8])
-			warnings = []string{fmt.Sprintf("%s/ was unmounted before, and begins empty: its keys are now %s/NAME in the cluster, "+
-				"and other agents serve them at that path. The former keys are still below %s/",
+			warnings = []string{fmt.Sprintf("%s/ was previously unmounted, so the new mount starts empty: "+
+				"its keys are named %s/NAME in the cluster, and other agents serve them at that path. "+
+				"The previous keys remain under %s/",
 				path, m.Prefix, previous.Prefix)}
 		}
 		return all.put(path, m)
@@ -147,7 +150,7 @@ func enableMount(s *server, ctx context.Context, q *request) (*response, error) 
 
 	if requestedPrefix == "" && m.Prefix == path { // a first mount, which the client expects to be empty
 		if found, _ := s.hasKeys(ctx, path); found { // the mount is already recorded, so ignore an error
-			warnings = []string{"the cluster has keys below " + path + "/ already, and this mount serves them"}
+			warnings = []string{"the cluster already has keys under " + path + "/, and this mount serves them"}
 		}
 	}
 	return &response{status: http.StatusNoContent, warnings: warnings}, nil
@@ -155,7 +158,8 @@ func enableMount(s *server, ctx context.Context, q *request) (*response, error) 
 
 func (all mounts) put(path string, m mount) error {
 	if _, known := all[path]; !known && len(all) >= maxMounts {
-		return invalid("the agent remembers %d paths already: use this one without mounting it", maxMounts)
+		return invalid("the agent has reached its limit of %d recorded mount paths: use this path without mounting it",
+			maxMounts)
 	}
 	all[path] = m
 	return nil

@@ -116,7 +116,8 @@ func (s *server) implicitMounts(ctx context.Context, q *request, known mounts) (
 		}
 		scanned++
 		if scanned > maxScannedKeys {
-			q.warn("paths that nobody mounted are listed only for the first %d keys", maxScannedKeys)
+			q.warn("the list may be incomplete: only the first %d keys were searched for paths that are not "+
+				"explicitly mounted", maxScannedKeys)
 			break
 		}
 		if prefix := path.Dir(key.Name); prefix != "." && !served[prefix] && !isDeleted(key) {

@@ -26,10 +26,10 @@ type mountSettings struct {
 
 // These are the reasons given for refusing unsupported mount settings.
 const (
-	noPlugins  = "there are no plugins"
-	noAuditLog = "the audit log never has the content of a request"
-	noHeaders  = "Transit reads and writes no headers of its own"
-	authOnly   = "it is a setting of auth methods"
+	noPlugins  = "this server has no plugins"
+	noAuditLog = "the audit log never records the content of a request"
+	noHeaders  = "the Transit engine does not use custom headers"
+	authOnly   = "it applies only to auth methods"
 )
 
 // tuneFields declares the fields of a tune request, and of the object "config" in a mount request.
@@ -53,8 +53,8 @@ var tuneFields = fieldTable{
 	"allowed_managed_keys":         rejected(asList, onlyDevices),
 	"token_type":                   rejected(asText, authOnly),
 	"user_lockout_config":          rejected(asObject, authOnly),
-	"delegated_auth_accessors":     rejected(asList, "mounts do not log in"),
-	"identity_token_key":           rejected(asText, "there are no identity tokens"),
+	"delegated_auth_accessors":     rejected(asList, "mounts cannot delegate authentication"),
+	"identity_token_key":           rejected(asText, "this server does not issue identity tokens"),
 }
 
 // mountFields declares the fields of a mount request.
@@ -124,7 +124,7 @@ func (m *mountSettings) tune(q *request, f fields) error {
 		}
 	}
 	if m.MaxTTL > 0 && m.DefaultTTL > m.MaxTTL {
-		return invalid("default_lease_ttl is greater than max_lease_ttl")
+		return invalid("default_lease_ttl cannot be greater than max_lease_ttl")
 	}
 	if f.has("force_no_cache") {
 		m.NoCache = f.flag("force_no_cache")
@@ -146,7 +146,7 @@ func (m *mountSettings) mergeOptions(q *request, changes map[string]string) erro
 
 	for _, name := range slices.Sorted(maps.Keys(changes)) {
 		if name != "prefix" && changes[name] != "" && changes[name] != "false" { // a disabled option needs no warning
-			q.warn("options: %.80q is kept, but has no effect: the only option is prefix", name)
+			q.warn("options: %.80q is stored, but has no effect: the only supported option is prefix", name)
 		}
 	}
 	return nil

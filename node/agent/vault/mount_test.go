@@ -47,7 +47,7 @@ func TestMountSettings(t *testing.T) {
 	h.must("PUT db/keys/app", "")
 	h.listsMounts("a/b/ db/ hvac/")
 	includes(t, h.must("GET sys/mounts/db", ""), `{"key_prefix":"db/"}`)
-	h.warns("POST sys/mounts/db", transitEngine, "has keys below db/ already")
+	h.warns("POST sys/mounts/db", transitEngine, "already has keys under db/")
 	team := holding(t, s, "", "X-Vault-Namespace: a")
 	team.does("POST sys/mounts/c", transitEngine)
 	team.listsMounts("b/ c/")
@@ -62,7 +62,7 @@ func TestMountSettings(t *testing.T) {
 	} {
 		h.refuses("POST sys/mounts/new", body, 400, words)
 	}
-	h.refuses("POST sys/mounts/New", transitEngine, 400, "no capital letters")
+	h.refuses("POST sys/mounts/New", transitEngine, 400, "start with a lower-case letter")
 	h.refuses("POST sys/mounts/sys", transitEngine, 400, "reserved")
 	h.refuses("POST sys/mounts/new/tune", "", 400, "No secret engine mount")
 	h.refuses("POST sys/mounts/db/tune", `{"options":{"prefix":"db/mount-aaaaaaaa"}}`, 400, "options.prefix")
@@ -88,7 +88,7 @@ func TestUnmountKeepsKeys(t *testing.T) {
 	h.listsMounts("")
 	other.must("PUT db/decrypt/app", first)
 
-	h.warns("POST sys/mounts/db", transitEngine, "begins empty")
+	h.warns("POST sys/mounts/db", transitEngine, "starts empty")
 	h.refuses404(t, "LIST db/keys")
 	includes(t, h.must("PUT db/keys/app", object("type", "aes128-gcm96")), `{"name":"app"}`)
 	second := object("ciphertext", h.must("PUT db/encrypt/app", object("plaintext", b64("second")))["ciphertext"])

@@ -58,10 +58,11 @@ var headers = fieldTable{
 	"X-Vault-Namespace": supported(asText),
 
 	"X-Vault-Wrap-Ttl": rejected(asDuration,
-		"there is no response wrapping (X-Vault-Wrap-TTL), so the answer would not be wrapped"),
-	"X-Vault-Mfa": rejected(asText, "no second factor is checked; give the key a rule that demands approvals"),
+		"this server has no response wrapping (X-Vault-Wrap-TTL)"),
+	"X-Vault-Mfa": rejected(asText,
+		"this server does not check a second factor; set an approval rule on the key instead"),
 	"X-Vault-Inline-Auth-Path": rejected(asText,
-		"the request would have the rights of its token or socket, and not those of that login"),
+		"the request would run with the permissions of its token or socket, not those of the inline login"),
 
 	"X-Vault-Wrap-Format":           noEffect(asText), // nothing is wrapped
 	"X-Vault-Policy-Override":       noEffect(asText), // there are no policies that may be overridden
@@ -118,7 +119,7 @@ func (q *request) readFields(w http.ResponseWriter, r *http.Request, table field
 var queryFields = fieldTable{
 	"list": supported(asFlag).lenient(anywhere), // an invalid value only causes a warning
 	"scan": rejected(asFlag, "the keys of a mount are not nested; use list"),
-	"help": rejected(asText, "there is no help for paths; see docs/integration/agent-vault.md"),
+	"help": rejected(asText, "this server has no path help; see docs/integration/agent-vault.md"),
 }
 
 // readQuery validates the parameters that are declared in queryFields, and returns the remaining ones.
@@ -158,9 +159,9 @@ func (q *request) readHeaders(all http.Header) error {
 // readBody returns the undecoded fields of the body, which may be empty. The body is parsed as a form if it has a
 // form's Content-Type, contains "=" and does not start like JSON. Otherwise it is parsed as JSON.
 func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]any, error) {
-	limit, advice := int64(MaxBody), "make a key with datakey, and encrypt with that"
+	limit, advice := int64(MaxBody), "generate a key with the datakey endpoint, and use it to encrypt the data locally"
 	if q.caller.anonymous {
-		limit, advice = MaxOpenBody, "that is the limit without a token"
+		limit, advice = MaxOpenBody, "that is the limit for requests without a token"
 	}
 	body := buffers.Get().(*bytes.Buffer)
 	defer releaseBuffer(body)
@@ -169,7 +170,7 @@ func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]a
 		return nil, refuse(http.StatusRequestEntityTooLarge, "the request is longer than %d bytes: %s", limit, advice)
 	}
 	if err != nil {
-		return nil, invalid("the request's body ended early")
+		return nil, invalid("the request body could not be read completely")
 	}
 
 	content := bytes.TrimSpace(body.Bytes())
@@ -189,7 +190,7 @@ func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]a
 	}
 	object, ok := decodeJSON(content)
 	if !ok {
-		return nil, invalid("error parsing JSON: the body is no JSON object")
+		return nil, invalid("error parsing JSON: the request body must be a JSON object")
 	}
 	return object, nil
 }
@@ -236,5 +237,5 @@ func parseForm(text string) (map[string]any, error) {
 		}
 	}
 	return params, invalid(
-		"error parsing the query or form: want NAME=VALUE&..., with %% only before two hexadecimal digits")
+		"error parsing the query or form: expected NAME=VALUE&..., with each %% followed by two hexadecimal digits")
 }

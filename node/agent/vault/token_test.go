@@ -247,13 +247,13 @@ func TestTokenCannotEscape(t *testing.T) {
 
 		for _, what := range []string{"PUT auth/token/create", "PUT auth/userpass/login/me"} {
 			owner.create("num_uses", 1).refuses(what, "", 400, "restricted use token")
-			owner.create("policies", []string{"default"}).refuses(what, "", 403, "policy default")
+			owner.create("policies", []string{"default"}).refuses(what, "", 403, "only the default policy")
 			if made := owner.obtain(what, ""); made.token == permanent {
 				t.Errorf("%s returns the permanent token", what)
 			}
 		}
 		powerless := owner.create("policies", "default")
-		powerless.refuses("PUT db/random", "", 403, "policy default")
+		powerless.refuses("PUT db/random", "", 403, "only the default policy")
 		includes(t, powerless.must("GET auth/token/lookup-self", ""), object("policies", []string{"default"}, "ttl", 768*3600))
 		owner.create("policies", []string{"default", "root"}).works()
 	})

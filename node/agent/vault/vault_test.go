@@ -168,7 +168,7 @@ func TestKeys(t *testing.T) {
 	if status != 200 || !strings.Contains(fmt.Sprint(again["warnings"]), "already existed") {
 		t.Errorf("made again: %d %v", status, again)
 	}
-	s.refuses("PUT db/keys/app", object("type", "ed25519"), 400, "is of type aes256-gcm96")
+	s.refuses("PUT db/keys/app", object("type", "ed25519"), 400, "different type aes256-gcm96")
 	s.must("PUT db/keys/app/rotate", "")
 	key := s.must("GET db/keys/app", "")
 	if key["name"] != "app" || key["type"] != "aes256-gcm96" || key["latest_version"] != 2.0 ||
@@ -204,12 +204,12 @@ func TestConfigureAndDelete(t *testing.T) {
 		t.Errorf("key: %v", key)
 	}
 	status, said := s.ask("DELETE db/keys/app", "")
-	if status != 200 || !strings.Contains(fmt.Sprint(said["warnings"]), "not destroyed before") {
+	if status != 200 || !strings.Contains(fmt.Sprint(said["warnings"]), "not be destroyed before") {
 		t.Errorf("deleted: %d %v", status, said)
 	}
 	s.refuses404(t, "GET db/keys/app")
 	s.refuses404(t, "LIST db/keys")
-	s.refuses("PUT db/keys/app", "", 400, "names are not used again")
+	s.refuses("PUT db/keys/app", "", 400, "names cannot be reused")
 	s.refuses("PUT db/encrypt/app", object("plaintext", ""), 400, "")
 }
 
@@ -232,11 +232,11 @@ func TestRefusals(t *testing.T) {
 		{"PUT db/keys/new", object("convergent_encryption", "true"), 400, "convergent_encryption is not supported"},
 		{"PUT db/keys/new", object("exportable", true), 400, "exportable is not supported"},
 		{"PUT db/keys/new", object("type", "aes"), 400, "unknown key type"},
-		{"PUT Db/keys/new", "", 400, "no capital letters"},
+		{"PUT Db/keys/new", "", 400, "start with a lower-case letter"},
 		{"PUT db/keys/app@1", "", 400, "key name"},
 		{"PUT db/encrypt/app@1", object("plaintext", ""), 400, "key name"},
 		{"PUT db/hmac/app", object("input", ""), 400, "HMAC"},
-		{"PUT db/verify/ec", object("input", "", "hmac", "vault:v1:AA=="), 400, "only a key of type hmac"},
+		{"PUT db/verify/ec", object("input", "", "hmac", "vault:v1:AA=="), 400, "requires a key of type hmac"},
 		{"GET db/export/encryption-key/app", "", 400, "export"},
 		{"GET db/backup/app", "", 400, "backup"},
 		{"PUT db/keys/app/import", "", 400, "import"},
@@ -246,18 +246,18 @@ func TestRefusals(t *testing.T) {
 		{"GET db/encrypt/app", "", 405, "unsupported operation"},
 		{"PUT db/other/app", "", 404, "no handler"},
 		{"PUT db/encrypt/app", "", 400, "missing plaintext"},
-		{"PUT db/encrypt/app", "secret", 400, "no JSON object"},
-		{"PUT db/encrypt/app", object("plaintext", "%"), 400, "plaintext: want base64"},
+		{"PUT db/encrypt/app", "secret", 400, "must be a JSON object"},
+		{"PUT db/encrypt/app", object("plaintext", "%"), 400, "plaintext: must be base64"},
 		{"PUT db/encrypt/app", object("plaintext", b64(strings.Repeat("x", 256<<10+1))), 413, "datakey"},
 		{"PUT db/encrypt/app", object("plaintext", strings.Repeat("x", vault.MaxBody)), 413, "datakey"},
-		{"PUT db/encrypt/ec", object("plaintext", ""), 400, "is for sign, verify, not for encrypt"},
+		{"PUT db/encrypt/ec", object("plaintext", ""), 400, "allows sign, verify, but not encrypt"},
 		{"PUT db/sign/app", object("input", ""), 400, "does not support signing"},
 		{"PUT db/sign/ec/sha3-256", object("input", ""), 400, "invalid hash algorithm"},
 		{"PUT db/sign/ec", object("input", b64("x"), "prehashed", true), 400, "must be 32 bytes, not 1"},
 		{"PUT db/decrypt/app", object("ciphertext", "AAAA"), 400, "invalid ciphertext: no prefix"},
 		{"PUT db/decrypt/app", object("ciphertext", "vault:v01:AAAA"), 400, "no prefix"},
 		{"PUT db/decrypt/app", object("ciphertext", "vault:v9:"+b64(strings.Repeat("x", 40))), 400, "app"},
-		{"PUT db/random/0", "", 400, "1 to 65536"},
+		{"PUT db/random/0", "", 400, "between 1 and 65536"},
 	} {
 		s.refuses(c.what, c.body, c.status, c.words)
 	}
@@ -276,7 +276,7 @@ func TestRights(t *testing.T) {
 	} {
 		few := &served{t, vault.New(vault.Config{Custodian: agent.FromClient(s.limited(rights))}), s.cluster}
 		for what, right := range lacks {
-			few.refuses(what, object("plaintext", "", "input", "", "signature", "vault:v1:AA=="), 403, fmt.Sprintf("needs the right %q", right))
+			few.refuses(what, object("plaintext", "", "input", "", "signature", "vault:v1:AA=="), 403, fmt.Sprintf("needs the permission %q", right))
 			few.refuses(what, object("plaintext", "", "input", "", "signature", "vault:v1:AA=="), 403, "nodectl client set")
 		}
 		if status, _ := few.ask("GET sys/health", ""); status != 200 {

@@ -228,5 +228,5 @@ func TestKeyIsMadeByAnotherMeanwhile(t *testing.T) {
 	if key := s.must("PUT db/keys/app", ""); key["latest_version"] != 1.0 {
 		t.Errorf("key: %v", key)
 	}
-	s.refuses("PUT db/keys/ec", object("type", "ed25519"), 400, "is of type aes256-gcm96")
+	s.refuses("PUT db/keys/ec", object("type", "ed25519"), 400, "different type aes256-gcm96")
 }

@@ -108,7 +108,7 @@ func TestOnlyTheRequestingWorkloadCanDelete(t *testing.T) {
 		f.ask(m, "POST", "transit/keys/k/config", app, `{"deletion_allowed":true}`).want(200, "")
 		f.Approve(f.ask(m, "DELETE", "transit/keys/k", app, "").ceremony(), 1)
 		f.ask(m, "DELETE", "transit/keys/k", toy, "").ceremony()
-		f.ask(m, "DELETE", "transit/keys/k", app, "").want(200, "cannot be used any more")
+		f.ask(m, "DELETE", "transit/keys/k", app, "").want(200, "can no longer be used")
 
 		actors := map[string]string{}
 		for r := range m.View().Audit(0) {

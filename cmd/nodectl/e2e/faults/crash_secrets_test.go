@@ -74,7 +74,7 @@ func (c *crashes) crashInReseal(point string, begun bool, then ...string) {
 	if begun {
 		n.Start()
 		n.AwaitHealth(func(h api.Health) bool {
-			return h.State == api.StateSealed && strings.Contains(h.Missing, "give the secret with which the change was begun")
+			return h.State == api.StateSealed && strings.Contains(h.Missing, "the supplied secret is not the new one")
 		})
 		n.Stop()
 		if err := os.Rename(next, n.Seal); err != nil {
@@ -119,7 +119,7 @@ func resealAgain(t *testing.T, c *crashes) {
 	if err := errors.Join(os.Rename(releases, away), os.Mkdir(releases, 0o700)); err != nil {
 		t.Fatal(err)
 	}
-	if code, _, said := c.Try(n, resealArgs(n, next)...); code == 0 || !strings.Contains(said, "half done; repeat it") {
+	if code, _, said := c.Try(n, resealArgs(n, next)...); code == 0 || !strings.Contains(said, "reseal is only half done (repeat it") {
 		t.Errorf("exit %d: %s", code, said)
 	}
 	if !n.HasFile("reseal") {
@@ -128,7 +128,7 @@ func resealAgain(t *testing.T, c *crashes) {
 	for name, public := range c.acked {
 		c.AwaitSignature(n, name, public)
 	}
-	if code, _, said := c.Try(n, resealArgs(n, c.others(n)[0].Seal)...); code == 0 || !strings.Contains(said, "repeat that one first") {
+	if code, _, said := c.Try(n, resealArgs(n, c.others(n)[0].Seal)...); code == 0 || !strings.Contains(said, "repeat that reseal first") {
 		t.Errorf("a third secret: exit %d: %s", code, said)
 	}
 	if err := errors.Join(os.Remove(releases), os.Rename(away, releases)); err != nil {

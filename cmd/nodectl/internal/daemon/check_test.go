@@ -25,10 +25,10 @@ func TestTheCheckPassesOnlyWhatWorks(t *testing.T) {
 		starts bool
 	}{
 		"a port in use":        {func(c *settings.Config, _ string) { c.Listen = taken.Addr().String() }, "in use", false},
-		"an address on port 0": {func(c *settings.Config, _ string) { c.Advertise = "" }, "cannot dial", false},
+		"an address on port 0": {func(c *settings.Config, _ string) { c.Advertise = "" }, "other nodes cannot connect", false},
 		"a data folder":        {func(c *settings.Config, file string) { c.Dir = file + "/data" }, "not a directory", false},
 		"a socket's folder":    {func(c *settings.Config, file string) { c.Socket = file + "-none/socket" }, "socket", false},
-		"a file as socket":     {func(c *settings.Config, file string) { c.Socket = file }, "no socket", false},
+		"a file as socket":     {func(c *settings.Config, file string) { c.Socket = file }, "not a socket", false},
 		"a PID file":           {func(c *settings.Config, file string) { c.PIDFile = file + "/pid" }, "pid-file", false},
 		"a device's folder":    {func(c *settings.Config, file string) { c.Device = "soft:" + file + "-none/device" }, "device", false},
 		"a seal file":          {func(c *settings.Config, file string) { c.SealSource += "-none" }, "seal-source", true},

@@ -72,12 +72,12 @@ func TestRunRefusesAndSaysWhy(t *testing.T) {
 	if err := os.WriteFile(file, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	for what, path := range map[string]string{"another process answers": sock, "no socket": file} {
+	for what, path := range map[string]string{"another process is listening": sock, "not a socket": file} {
 		m.refused(what, []string{"node late", path, what}, "change the socket setting", append(seal, "--socket", path)...)
 	}
 	m.refused("no folder for the socket", []string{"node late", "no such file"}, "create or mount the missing directory",
 		append(seal, "--socket", "/none/socket")...)
-	m.refused("a socket's path that is too long", []string{"node late", "set a shorter one"}, "change the socket setting",
+	m.refused("a socket's path that is too long", []string{"node late", "use a shorter path"}, "change the socket setting",
 		append(seal, "--socket", "/"+strings.Repeat("x", 120))...)
 	m.refused("no folder for the device", []string{"node late", "no such file"}, "create or mount the directory",
 		append(seal, "--device", "soft:"+filepath.Join(m.dir, "none/device")+"?seal-source="+seal[1])...)
@@ -141,7 +141,7 @@ func TestAFirstStartThatFailsLeavesNothing(t *testing.T) {
 	for what, more := range map[string][]string{
 		"address already in use":          nil,
 		"for the API":                     {"--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:1", "--api-listen", m.listen},
-		"another process answers":         {"--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:1", "--socket", path},
+		"another process is listening":    {"--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:1", "--socket", path},
 		"longer than":                     {"--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:1", "--socket", "/" + strings.Repeat("x", 120)},
 		"no such file or directory":       {"--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:1", "--socket", "/none/socket"},
 		"cannot assign requested address": {"--listen", "192.0.2.1:7400"},

@@ -120,7 +120,7 @@ func refusals(t testing.TB) map[string]string {
 	return map[string]string{
 		"":                       "unknown file format",
 		text + other:             "2 private keys",
-		text[:len(text)-40]:      "damaged or has no end",
+		text[:len(text)-40]:      "damaged or has no END line",
 		strings.Repeat("ab", 16): "--type aes-128",
 		zeros:                    "--type aes-256",
 		"ssh-ed25519 AAAA alice": "OpenSSH public key",

@@ -8,7 +8,7 @@ import (
 )
 
 // Rule describes the valid names, for use in error messages.
-const Rule = "the cluster's names have 128 characters at most of a-z A-Z 0-9 . _ - and no capital letters at the start"
+const Rule = "names must have at most 128 characters from a-z A-Z 0-9 . _ - and start with a lower-case letter or digit"
 
 // Valid reports whether name is a valid key name. Unlike [agent.IsKeyName], it allows capital letters after the first
 // character.

@@ -19,8 +19,9 @@ import (
 func CheckStaleVersion(key api.Key, ref string) error {
 	for _, v := range key.Versions {
 		if v.State != api.VersionEnabled && ref == refOf(key, v.Number) {
-			return &api.Error{Code: api.CodeNoQuorum, Hint: "try again, or bring the other nodes back",
-				Message: fmt.Sprintf("%s is %s as far as a node without a majority knows", ref, v.State)}
+			return &api.Error{Code: api.CodeNoQuorum, Hint: "try again, or bring the other nodes back online",
+				Message: fmt.Sprintf("%s is %s according to a node that has no quorum and may be out of date",
+					ref, v.State)}
 		}
 	}
 	return nil
