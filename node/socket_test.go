@@ -192,7 +192,7 @@ func TestAStaleTokenIsCalledSo(t *testing.T) {
 		t.Fatal(err)
 	}
 	if said.Code != api.CodeExpired || !strings.Contains(said.Message, "the join token is stale: ") ||
-		!strings.Contains(said.Message, "127.0.0.1:7400 holds the key") || !strings.Contains(said.Hint, "cluster token") {
+		!strings.Contains(said.Message, "127.0.0.1:7400 presented the key fingerprint") || !strings.Contains(said.Hint, "cluster token") {
 		t.Errorf("%+v", said)
 	}
 	text, err = (&api.JoinToken{Cluster: [16]byte{1}, Address: "127.0.0.1:7401", Fingerprint: [32]byte{2}, Govern: 1}).Text()

@@ -96,7 +96,7 @@ func (b *build) compile() error {
 		vcs[s.Key] = s.Value
 	}
 	if b.time, err = time.Parse(time.RFC3339, vcs["vcs.time"]); err != nil {
-		return errors.New("the build has recorded no commit: build from a git checkout")
+		return errors.New("the binary contains no commit information; build from a git checkout")
 	}
 	release, err := os.ReadFile(filepath.Join(root, releaseFile))
 	b.version = packageVersion(strings.TrimSpace(string(release)), b.time,
@@ -167,7 +167,8 @@ func (b *build) writeGenerated(dir string) error {
 func (b *build) pluginPage(help string) []byte {
 	escape := strings.NewReplacer(`\`, `\e`, "-", `\-`).Replace
 	page := fmt.Appendf(nil,
-		".TH %s 1 %s keycustodian\n.SH NAME\n%s \\- decrypt files of age with a key in a cluster\n.SH DESCRIPTION\n.ad l\n",
+		".TH %s 1 %s keycustodian\n.SH NAME\n%s \\- decrypt age files with a key in a cluster\n"+
+			".SH DESCRIPTION\n.ad l\n",
 		escape(strings.ToUpper(agePlugin)), b.time.UTC().Format(time.DateOnly), escape(agePlugin))
 	for line := range strings.Lines(escape(help)) {
 		page = append(page, `\&`+line...)

@@ -64,7 +64,7 @@ func (b *build) contents(generatedDir, format string) ([]file, error) {
 	// Examples that are systemd units are installed as units. The other examples are documentation.
 	examples, err := filepath.Glob(filepath.Join(root, "docs/examples/*"))
 	if err != nil || len(examples) == 0 {
-		return nil, errors.Join(errors.New("no examples in docs"), err)
+		return nil, errors.Join(errors.New("no files found in docs/examples"), err)
 	}
 	for _, example := range examples {
 		name := filepath.Base(example)
@@ -146,7 +146,7 @@ func compressed(content []byte) []byte {
 func installedUnit(example []byte, archive bool) ([]byte, error) {
 	first, unit, _ := bytes.Cut(example, []byte("\n"))
 	if !bytes.HasPrefix(first, []byte("# /etc/systemd/system/")) {
-		return nil, fmt.Errorf("it does not begin with its path")
+		return nil, errors.New(`the first line of an example unit must start with "# /etc/systemd/system/"`)
 	}
 	if !archive {
 		unit = bytes.ReplaceAll(unit, []byte("=/usr/local/bin/"), []byte("=/usr/bin/"))

@@ -116,7 +116,7 @@ func (p *part) readUpwards(start string) (nearest string, err error) {
 			}
 		}
 		if dir == "." && nearest == "" {
-			return "", fmt.Errorf("no licence file covers the folder %q: the module cannot be used", start)
+			return "", fmt.Errorf("no licence file covers the directory %q, so the module cannot be used", start)
 		} else if dir == "." {
 			return nearest, nil
 		}
@@ -135,9 +135,8 @@ func (p *part) checkEmbedded(dir, licenceDir string) error {
 			return err
 		}
 		if copyrightClaim.Match(content) {
-			return fmt.Errorf(
-				"%s is embedded, and names a copyright or a licence: put it in a folder of its own, with its LICENSE",
-				file)
+			return fmt.Errorf("%s is embedded and mentions a copyright or licence; "+
+				"move it to its own directory, together with its LICENSE file", file)
 		}
 	}
 	return nil
@@ -193,7 +192,7 @@ func (p *part) addIfGrant(t text) error {
 func (p *part) addLicenceFile(t text) error {
 	found := licensecheck.Scan([]byte(t.content))
 	if len(found.Match) == 0 {
-		return fmt.Errorf("%s is an unknown licence: the module cannot be used", t.file)
+		return fmt.Errorf("%s contains an unknown licence, so the module cannot be used", t.file)
 	}
 	if err := p.addLicenceText(t, found); err != nil {
 		return err
@@ -205,8 +204,8 @@ func (p *part) addLicenceFile(t text) error {
 	}
 	sum := fmt.Sprintf("%x", sha256.Sum256([]byte(t.content)))
 	if !titleOnly.MatchString(rest) && !slices.Contains(reviewedHashes, sum) {
-		return fmt.Errorf("%s has unknown text, %.200q: if that adds no condition, list %s in packaging/licences.go",
-			t.file, strings.TrimSpace(rest), sum)
+		return fmt.Errorf("%s has unknown text, %.200q; if that text imposes no further condition, "+
+			"add %s to reviewedHashes in packaging/licences.go", t.file, strings.TrimSpace(rest), sum)
 	}
 	return nil
 }
@@ -227,7 +226,7 @@ func (p *part) addText(t text) error {
 
 func (p *part) addLicenceID(file, licence string) error {
 	if !slices.Contains(allowedLicences, licence) {
-		return fmt.Errorf("%s has the licence %s, which is not allowed: packaging/licences.go lists those that are",
+		return fmt.Errorf("%s has the licence %s, which is not allowed; see allowedLicences in packaging/licences.go",
 			file, licence)
 	}
 	p.licences = append(p.licences, licence)

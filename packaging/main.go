@@ -19,11 +19,11 @@ import (
 )
 
 func main() {
-	out := flag.String("out", "../bin/packages", "`FOLDER` for the packages")
+	out := flag.String("out", "../bin/packages", "write the packages to `DIR`")
 	program := flag.String("program", "",
-		"for tests: make only the debs and the archive for this machine, with this `FILE` as nodectl")
-	version := flag.String("version", "", "`VERSION` of those packages")
-	image := flag.Bool("image", false, "make only the container image of that program, which must be linked statically")
+		"for tests: build only the debs and the archive for this machine, using `FILE` as nodectl")
+	version := flag.String("version", "", "`VERSION` of the packages built with -program")
+	image := flag.Bool("image", false, "build only the container image for -program, which must be statically linked")
 	flag.Parse()
 
 	var err error

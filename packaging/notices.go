@@ -15,8 +15,8 @@ const noticesFile = "THIRD-PARTY-NOTICES"
 // followed by their licence texts. A repeated text is replaced with a reference to its first occurrence.
 // If shorten is non-nil, it is applied to each text first.
 func notices(parts []*part, shorten func(content string) string) []byte {
-	out := []byte("The programs of this package contain code of others. This file is generated from the\n" +
-		"modules that are linked in. It lists them, and then gives their licences and notices.\n\n")
+	out := []byte("The programs in this package contain third-party code. This generated file lists the\n" +
+		"linked modules, followed by their licences and notices.\n\n")
 	for _, p := range parts {
 		out = fmt.Appendf(out, "  %s: %s\n", p.title(), strings.Join(p.licences, ", "))
 	}

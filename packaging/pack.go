@@ -43,7 +43,8 @@ func (b *build) writePackage(out, format, generatedDir string) error {
 		Version: b.version, VersionSchema: "none", Release: revision, MTime: b.time,
 		Section: "admin", Priority: "optional", License: licenceOf(b.parts),
 		Maintainer: maintainer, Homepage: homepage, DisableGlobbing: true,
-		Description: "replicated cluster that keeps private keys in HSMs\nnodectl runs a node, and is the tool of its operators and clients.",
+		Description: "replicated cluster that keeps private keys in HSMs\n" +
+			"nodectl runs a node, and is the command-line tool for operators and clients.",
 	})
 	if b.uncompressed {
 		info.Deb.Compression = "none"

@@ -11,7 +11,7 @@ import (
 )
 
 // errNoSlot is returned if a connection stops waiting before it has been granted a slot.
-var errNoSlot = errors.New("transport: too many connections, and none ended in time")
+var errNoSlot = errors.New("transport: too many connections: gave up waiting for a free slot")
 
 // errTooManyWaiting is returned if a connection is refused because the queue for slots is full.
 var errTooManyWaiting = errors.New("transport: too many connections are already waiting for a slot")

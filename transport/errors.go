@@ -9,9 +9,9 @@ import (
 
 var (
 	// ErrNotMember is returned if this node's [Directory] does not list the other node as a member.
-	ErrNotMember = errors.New("transport: not a member")
+	ErrNotMember = errors.New("transport: peer is not a member of the cluster")
 	// ErrTooLarge is returned if a request body exceeds [MaxBodySize]. The request was not sent.
-	ErrTooLarge = errors.New("transport: body larger than 1 MiB")
+	ErrTooLarge = errors.New("transport: request body is larger than 1 MiB")
 	// ErrClosed reports that a call or dial failed because the [Server] has been closed. Such a call
 	// or dial may also fail with another error, such as [context.Canceled].
 	ErrClosed = errors.New("transport: closed")
@@ -106,5 +106,5 @@ type FingerprintError struct {
 }
 
 func (e *FingerprintError) Error() string {
-	return fmt.Sprintf("transport: %s holds the key %s, want %s", e.Addr, e.Got, e.Want)
+	return fmt.Sprintf("transport: %s presented the key fingerprint %s, expected %s", e.Addr, e.Got, e.Want)
 }

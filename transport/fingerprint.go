@@ -28,15 +28,15 @@ func FingerprintOf(publicKey crypto.PublicKey) (Fingerprint, error) {
 func ParseFingerprint(text string) (Fingerprint, error) {
 	var f Fingerprint
 	if len(text) != 2*len(f) {
-		return f, fmt.Errorf("transport: parse fingerprint: %d characters, want %d", len(text), 2*len(f))
+		return f, fmt.Errorf("transport: invalid fingerprint: has %d characters, must have %d", len(text), 2*len(f))
 	}
 	raw, err := hex.DecodeString(text)
 	if err != nil {
-		return f, fmt.Errorf("transport: parse fingerprint: %w", err)
+		return f, fmt.Errorf("transport: invalid fingerprint: %w", err)
 	}
 	copy(f[:], raw)
 	if f.String() != text {
-		return Fingerprint{}, fmt.Errorf("transport: parse fingerprint: not in lower case")
+		return Fingerprint{}, fmt.Errorf("transport: invalid fingerprint: must be in lower case")
 	}
 	return f, nil
 }

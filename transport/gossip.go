@@ -43,11 +43,12 @@ type GossipConfig struct {
 func (c *GossipConfig) validateAndSetDefaults() error {
 	switch {
 	case c.Name == "" || len(c.Name) > maxGossipNameLen:
-		return fmt.Errorf("transport: gossip: a name of %d bytes", len(c.Name))
+		return fmt.Errorf("transport: gossip: node name must be 1 to %d bytes, got %d", maxGossipNameLen, len(c.Name))
 	case len(c.Meta) > MaxGossipMetaSize:
-		return fmt.Errorf("transport: gossip: meta of %d bytes, at most %d", len(c.Meta), MaxGossipMetaSize)
+		return fmt.Errorf("transport: gossip: metadata must be at most %d bytes, got %d",
+			MaxGossipMetaSize, len(c.Meta))
 	case c.MemberNames == nil || c.LookUpPeer == nil || c.Notify == nil:
-		return errors.New("transport: gossip: config lacks a function")
+		return errors.New("transport: gossip: MemberNames, LookUpPeer and Notify must all be set")
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
@@ -158,7 +159,7 @@ func (g *Gossip) memberlistConfig(server *Server) *memberlist.Config {
 // receive the update.
 func (g *Gossip) UpdateMeta(meta []byte) error {
 	if len(meta) > MaxGossipMetaSize {
-		return fmt.Errorf("transport: gossip: meta of %d bytes, at most %d", len(meta), MaxGossipMetaSize)
+		return fmt.Errorf("transport: gossip: metadata must be at most %d bytes, got %d", MaxGossipMetaSize, len(meta))
 	}
 	g.mu.Lock()
 	g.meta = bytes.Clone(meta)
@@ -257,7 +258,7 @@ func (g *Gossip) rejoinAbsentMembers(ctx context.Context) {
 		// accepts "name/host:port". The address is a placeholder, because gossipTransport dials by name.
 		target := name + "/" + placeholderFor(name).hostPort()
 		if _, err := g.list.Join([]string{target}); err != nil {
-			g.config.Logger.Debug("gossip: no contact", "peer", name, "error", err)
+			g.config.Logger.Debug("gossip: cannot reach peer, will retry", "peer", name, "error", err)
 		}
 	}
 }

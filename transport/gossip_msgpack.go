@@ -23,7 +23,7 @@ type gossipReader struct {
 func (r *gossipReader) readBytes(size int) ([]byte, error) {
 	start := len(r.consumed)
 	if size < 0 || size > maxGossipMessageSize-start {
-		return nil, fmt.Errorf("transport: gossip: a message of more than %d bytes", maxGossipMessageSize)
+		return nil, fmt.Errorf("transport: gossip: message exceeds the limit of %d bytes", maxGossipMessageSize)
 	}
 	r.consumed = append(r.consumed, make([]byte, size)...)
 	_, err := io.ReadFull(r.src, r.consumed[start:])

@@ -91,13 +91,13 @@ func (t *gossipTransport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 // WriteTo always fails, because a peer cannot be found by its placeholder address. memberlist calls
 // WriteToAddress instead, which also receives the peer's name.
 func (t *gossipTransport) WriteTo(_ []byte, addr string) (time.Time, error) {
-	return time.Time{}, fmt.Errorf("transport: gossip: %s has no name", addr)
+	return time.Time{}, fmt.Errorf("transport: gossip: internal error: cannot send to %s without a node name", addr)
 }
 
 // DialTimeout always fails, because a peer cannot be found by its placeholder address. memberlist
 // calls DialAddressTimeout instead, which also receives the peer's name.
 func (t *gossipTransport) DialTimeout(addr string, _ time.Duration) (net.Conn, error) {
-	return nil, fmt.Errorf("transport: gossip: %s has no name", addr)
+	return nil, fmt.Errorf("transport: gossip: internal error: cannot dial %s without a node name", addr)
 }
 
 // WriteToAddress queues a packet for the peer named in addr, and returns the time at which it did
@@ -106,7 +106,7 @@ func (t *gossipTransport) DialTimeout(addr string, _ time.Duration) (net.Conn, e
 // for a member after Shutdown.
 func (t *gossipTransport) WriteToAddress(packet []byte, addr memberlist.Address) (time.Time, error) {
 	if len(packet) > maxGossipPacketSize {
-		return time.Time{}, fmt.Errorf("transport: gossip: packet of %d bytes", len(packet))
+		return time.Time{}, fmt.Errorf("transport: gossip: packet of %d bytes is too large to send", len(packet))
 	}
 	// Drop a packet for a removed member without an error. memberlist would treat an error as a
 	// local fault and abandon its probe, so it would consider that member alive for ever.
@@ -246,7 +246,7 @@ func (t *gossipTransport) receivePackets(conn net.Conn) {
 			return
 		}
 		if err := validatePacket(data); err != nil {
-			t.config.Logger.Debug("gossip: packet refused", "error", err)
+			t.config.Logger.Debug("gossip: dropped an invalid packet", "error", err)
 			continue
 		}
 		packet := &memberlist.Packet{Buf: data, From: conn.RemoteAddr(), Timestamp: time.Now()}

@@ -38,7 +38,7 @@ const (
 // merges the state from a push/pull message, it assumes that a list which is not empty has all six.
 const gossipVersionCount = 6
 
-var errInvalidGossipMessage = errors.New("transport: gossip: a message that no member sends")
+var errInvalidGossipMessage = errors.New("transport: gossip: received a malformed or unsupported message")
 
 // validatePacket returns an error if packet, which must not be empty, is unsafe to pass to
 // memberlist. After an optional checksum header, a packet contains a single message or a compound

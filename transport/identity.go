@@ -30,10 +30,10 @@ func NewIdentity(key crypto.Signer) (*Identity, error) {
 	case ed25519.PublicKey:
 	case *ecdsa.PublicKey:
 		if publicKey.Curve != elliptic.P256() {
-			return nil, errors.New("transport: identity: an ECDSA key must be on P-256")
+			return nil, errors.New("transport: identity: an ECDSA key must use the curve P-256")
 		}
 	default:
-		return nil, fmt.Errorf("transport: identity: key type %T: want Ed25519 or ECDSA P-256", publicKey)
+		return nil, fmt.Errorf("transport: identity: key must be Ed25519 or ECDSA P-256, got %T", publicKey)
 	}
 	fingerprint, err := FingerprintOf(key.Public())
 	if err != nil {

@@ -36,7 +36,8 @@ const (
 // [JoinTokenSecretSize] bytes long.
 func DeriveJoinTokenKey(secret []byte) (ed25519.PrivateKey, error) {
 	if len(secret) != JoinTokenSecretSize {
-		return nil, fmt.Errorf("transport: token: secret of %d bytes, want %d", len(secret), JoinTokenSecretSize)
+		return nil, fmt.Errorf("transport: invalid join token: secret must be %d bytes, got %d",
+			JoinTokenSecretSize, len(secret))
 	}
 	seed, err := hkdf.Key(sha256.New, secret, nil /* salt */, joinTokenHKDFInfo, ed25519.SeedSize)
 	if err != nil {
@@ -204,15 +205,15 @@ func signJoinRequest(conn *tls.Conn, tokenKey ed25519.PrivateKey, attempt JoinAt
 func parseJoinResponse(frame []byte) ([]byte, error) {
 	var response wireJoinResponse
 	if err := strictDecMode().Unmarshal(frame, &response); err != nil {
-		return nil, fmt.Errorf("decode answer: %w", err)
+		return nil, fmt.Errorf("invalid join response: %w", err)
 	}
 	switch {
 	case len(response.Body) > MaxBodySize || len(response.Message) > maxErrorMessageLen:
-		return nil, errors.New("decode answer: out of bounds")
+		return nil, errors.New("invalid join response: body or error message is too long")
 	case response.Code == "":
 		return response.Body, nil
 	case !isValidName(response.Code, maxErrorCodeLen):
-		return nil, errors.New("decode answer: no error code")
+		return nil, errors.New("invalid join response: malformed error code")
 	}
 	return nil, &RemoteError{response.Code, response.Message}
 }
@@ -269,7 +270,7 @@ func readJoinRequest(conn *tls.Conn, joiner Fingerprint) (JoinRequest, error) {
 	case errors.Is(err, errFrameTooLarge):
 		return JoinRequest{}, &RemoteError{CodeTooLarge, "the join request is larger than 1 MiB"}
 	case err != nil:
-		return JoinRequest{}, &RemoteError{CodeMalformed, "the join request ended early"}
+		return JoinRequest{}, &RemoteError{CodeMalformed, "the join request is truncated"}
 	}
 	binding, err := joinChannelBinding(conn)
 	if err != nil {
@@ -286,15 +287,15 @@ func readJoinRequest(conn *tls.Conn, joiner Fingerprint) (JoinRequest, error) {
 func verifyJoinRequest(frame, binding []byte, joiner Fingerprint) (JoinRequest, error) {
 	var request wireJoinRequest
 	if err := strictDecMode().Unmarshal(frame, &request); err != nil {
-		return JoinRequest{}, &RemoteError{CodeMalformed, "the join request cannot be read"}
+		return JoinRequest{}, &RemoteError{CodeMalformed, "the join request is malformed"}
 	}
 	if len(request.TokenPublicKey) != ed25519.PublicKeySize ||
 		len(request.Signature) != ed25519.SignatureSize ||
 		len(request.Body) > MaxBodySize {
-		return JoinRequest{}, &RemoteError{CodeMalformed, "the join request is out of bounds"}
+		return JoinRequest{}, &RemoteError{CodeMalformed, "the join request has a field with an invalid length"}
 	}
 	if !ed25519.Verify(request.TokenPublicKey, joinProofMessage(binding, joiner, request.Body), request.Signature) {
-		return JoinRequest{}, &RemoteError{CodeBadProof, "the join token is not proven on this connection"}
+		return JoinRequest{}, &RemoteError{CodeBadProof, "the join token's signature is not valid for this connection"}
 	}
 	tokenFingerprint, err := FingerprintOf(ed25519.PublicKey(request.TokenPublicKey))
 	if err != nil {
@@ -309,12 +310,12 @@ func verifyJoinRequest(frame, binding []byte, joiner Fingerprint) (JoinRequest, 
 func (s *Server) runJoinHandler(request JoinRequest) ([]byte, error) {
 	handler := s.joinHandler.Load()
 	if handler == nil {
-		return nil, &RemoteError{CodeJoinDisabled, "this node takes no joiners now"}
+		return nil, &RemoteError{CodeJoinDisabled, "the contacted node is not currently accepting join requests"}
 	}
 
 	// There are two semaphores. verifiedJoins counts the requests that are waiting or running, and is
 	// acquired without blocking. runningJoins counts only the running ones, and the request waits for it.
-	busyErr := &RemoteError{CodeBusy, "too many nodes join at once: try again"}
+	busyErr := &RemoteError{CodeBusy, "too many nodes are joining at once; try again"}
 	select {
 	case s.verifiedJoins <- struct{}{}:
 		defer func() { <-s.verifiedJoins }()
@@ -327,14 +328,14 @@ func (s *Server) runJoinHandler(request JoinRequest) ([]byte, error) {
 	case <-time.After(joinStepTimeout):
 		return nil, busyErr
 	case <-s.ctx.Done():
-		return nil, &RemoteError{CodeUnavailable, "the node is closing"}
+		return nil, &RemoteError{CodeUnavailable, "the node is shutting down"}
 	}
 
 	ctx, cancel := context.WithTimeout(s.ctx, handlerTimeout)
 	defer cancel()
 	body, err := (*handler)(ctx, request)
 	if err == nil && len(body) > MaxBodySize {
-		err = &RemoteError{CodeTooLarge, "the answer is larger than 1 MiB"}
+		err = &RemoteError{CodeTooLarge, "the response is larger than 1 MiB"}
 	}
 	return body, err
 }

@@ -161,10 +161,11 @@ func (s *Server) ProbeMemberKey(ctx context.Context, addr string) (Fingerprint, 
 	case !s.config.Directory.IsMember(presented):
 		// The verb %.0w wraps keyErr without adding its text to the message.
 		keyErr := &FingerprintError{Addr: addr, Got: presented}
-		return Fingerprint{}, fmt.Errorf("transport: %s answers at %s: %w%.0w", presented, addr, ErrNotMember, keyErr)
+		return Fingerprint{}, fmt.Errorf("transport: %s presented the key fingerprint %s: %w%.0w",
+			addr, presented, ErrNotMember, keyErr)
 	}
 	return presented, nil
 }
 
 // errProbeDone aborts the handshake of [Server.ProbeMemberKey] once the server's key is known.
-var errProbeDone = errors.New("transport: the key was seen")
+var errProbeDone = errors.New("transport: handshake stopped after reading the server's key")

@@ -106,7 +106,7 @@ func (p *Peers) newHTTPTransport(
 // 1 to 64 characters from a-z, 0-9, "-", "_" and ".".
 func (p *Peers) Handle(method string, handler Handler) error {
 	if !isValidName(method, MaxMethodLen) {
-		return fmt.Errorf("transport: handle: %q is no method name", method)
+		return fmt.Errorf("transport: cannot register handler: invalid method name %q", method)
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -202,7 +202,7 @@ func (p *Peers) checkAndSend(
 // validateCall checks the method name and the size of the body.
 func validateCall(method string, body []byte) error {
 	if !isValidName(method, MaxMethodLen) {
-		return fmt.Errorf("%q is no method name", method)
+		return fmt.Errorf("invalid method name %q", method)
 	}
 	if len(body) > MaxBodySize {
 		return ErrTooLarge
@@ -244,7 +244,7 @@ func roundTrip(ctx context.Context, via *http.Transport, peer Peer, method strin
 		return nil, err
 	}
 	if len(responseBody) > MaxBodySize {
-		return nil, fmt.Errorf("answer: %w", errResponseTooLarge)
+		return nil, fmt.Errorf("invalid response: %w", errResponseTooLarge)
 	}
 	return responseBody, nil
 }

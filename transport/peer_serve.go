@@ -22,7 +22,7 @@ func (p *Peers) serveHTTP(w http.ResponseWriter, r *http.Request) {
 	case err != nil:
 		writeErrorResponse(w, err)
 	case len(response) > MaxBodySize:
-		writeErrorResponse(w, &RemoteError{CodeTooLarge, "the answer is larger than 1 MiB"})
+		writeErrorResponse(w, &RemoteError{CodeTooLarge, "the response is larger than 1 MiB"})
 	default:
 		w.Write(response)
 	}
@@ -43,7 +43,7 @@ func writeErrorResponse(w http.ResponseWriter, err error) {
 func (p *Peers) dispatch(r *http.Request, from Fingerprint) ([]byte, error) {
 	// Connections are long-lived, so the caller may have been removed since its handshake.
 	if !p.server.config.Directory.IsMember(from) {
-		return nil, &RemoteError{CodeNotMember, "the caller is not a member"}
+		return nil, &RemoteError{CodeNotMember, "the caller is not a member of the cluster"}
 	}
 	method := strings.TrimPrefix(r.URL.Path, "/")
 	handler, err := p.acquireHandler(method)
@@ -53,7 +53,7 @@ func (p *Peers) dispatch(r *http.Request, from Fingerprint) ([]byte, error) {
 	defer p.activeHandlers.Done()
 
 	if r.Method != http.MethodPost || r.URL.RawQuery != "" {
-		return nil, &RemoteError{CodeMalformed, "a request is a POST without a query"}
+		return nil, &RemoteError{CodeMalformed, "a peer request must be a POST without a query string"}
 	}
 	body, err := io.ReadAll(http.MaxBytesReader(nil /* ResponseWriter */, r.Body, MaxBodySize))
 	var tooLargeErr *http.MaxBytesError
@@ -61,7 +61,7 @@ func (p *Peers) dispatch(r *http.Request, from Fingerprint) ([]byte, error) {
 		return nil, &RemoteError{CodeTooLarge, "the request is larger than 1 MiB"}
 	}
 	if err != nil {
-		return nil, &RemoteError{CodeMalformed, "the request ended early"}
+		return nil, &RemoteError{CodeMalformed, "the request is truncated"}
 	}
 
 	ctx, cancel := context.WithTimeout(r.Context(), handlerTimeout)
@@ -75,13 +75,13 @@ func (p *Peers) acquireHandler(method string) (Handler, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed {
-		return nil, &RemoteError{CodeUnavailable, "the node is closing"}
+		return nil, &RemoteError{CodeUnavailable, "the node is shutting down"}
 	}
 	handler := p.handlers[method]
 	if handler == nil {
 		return nil, &RemoteError{
 			CodeUnknownMethod,
-			"this node does not know the method: it has just started, or its version is older",
+			"the contacted node does not support this request: it is still starting, or runs an older version",
 		}
 	}
 	p.activeHandlers.Add(1)

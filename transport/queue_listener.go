@@ -33,7 +33,7 @@ func (q *queueListener) enqueue(conn net.Conn) error {
 	case q.conns <- conn:
 		return nil
 	default:
-		return errors.New("transport: too many connections wait to be accepted")
+		return errors.New("transport: too many connections are waiting to be accepted")
 	}
 }
 

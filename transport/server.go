@@ -59,11 +59,11 @@ type Config struct {
 func (c *Config) validate() error {
 	switch {
 	case c.Identity == nil:
-		return errors.New("transport: config: no identity")
+		return errors.New("transport: Config.Identity must be set")
 	case c.Directory == nil:
-		return errors.New("transport: config: no directory")
+		return errors.New("transport: Config.Directory must be set")
 	case c.Listen == "":
-		return errors.New("transport: config: no address to listen on")
+		return errors.New("transport: Config.Listen must be set")
 	}
 	if c.Network == nil {
 		c.Network = TCP()
@@ -180,13 +180,14 @@ func Listen(config Config) (*Server, error) {
 func validateAdvertiseAddr(addr string) error {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
-		return fmt.Errorf("transport: advertise %q: %w", addr, err)
+		return fmt.Errorf("transport: invalid advertise address %q: %w", addr, err)
 	}
 	ip := net.ParseIP(host)
 	isWildcardHost := host == "" || (ip != nil && ip.IsUnspecified())
 	isWildcardPort := port == "" || port == "0"
 	if isWildcardHost || isWildcardPort {
-		return fmt.Errorf("transport: advertise %q: peers cannot dial that: give this node's own address", addr)
+		return fmt.Errorf("transport: cannot advertise %q: other nodes cannot connect to a wildcard host or port; "+
+			"specify this node's own address", addr)
 	}
 	return nil
 }
@@ -241,7 +242,7 @@ func (s *Server) ConnState(conn net.Conn, state http.ConnState) {
 // A connection opened by [Peers.CallRemoved] is not affected.
 func (s *Server) Disconnect(f Fingerprint) {
 	if n := s.tracker.closeOwnedBy(f); n > 0 {
-		s.config.Logger.Info("cut connections", "peer", f.String(), "connections", n)
+		s.config.Logger.Info("closed all connections with peer", "peer", f.String(), "connections", n)
 	}
 }
 
@@ -302,7 +303,8 @@ func (s *Server) acceptLoop(l net.Listener, tlsConfig *tls.Config) {
 		rawConn, err := l.Accept()
 		if err != nil {
 			if !errors.Is(err, net.ErrClosed) {
-				s.config.Logger.Error("no more connections are accepted", "error", err)
+				s.config.Logger.Error("listener failed and no longer accepts connections; restart the node",
+					"error", err)
 			}
 			return
 		}
@@ -351,7 +353,7 @@ func (s *Server) serveConn(conn *trackedConn, tlsConfig *tls.Config, handshake *
 	}
 	if err != nil {
 		conn.Close()
-		s.config.Logger.Debug("connection refused", "from", conn.RemoteAddr().String(), "error", err)
+		s.config.Logger.Debug("incoming connection refused", "from", conn.RemoteAddr().String(), "error", err)
 	}
 }
 

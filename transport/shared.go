@@ -69,7 +69,7 @@ func (s *Shared) Listen(addr string) (net.Listener, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.listener != nil && !s.listener.isClosed() {
-		return nil, fmt.Errorf("transport: another node listens on the shared port %s", addr)
+		return nil, fmt.Errorf("transport: another node is already listening on the shared port %s", addr)
 	}
 	s.listener = newQueueListener(s.addr)
 	return sharedListener{s.listener, s}, nil

@@ -63,7 +63,8 @@ func (s *Server) serverTLSConfig(servesPeers, servesAPI bool) *tls.Config {
 		case isAPI && servesAPI:
 			return apiConfig, nil
 		}
-		return nil, fmt.Errorf("transport: %q is not spoken at this address", hello.SupportedProtos)
+		return nil, fmt.Errorf("transport: the requested protocols %q are not served at this address",
+			hello.SupportedProtos)
 	}
 	return &base
 }
@@ -109,7 +110,7 @@ func clientTLSConfig(identity *Identity, peer Peer, protocol string) *tls.Config
 				return &FingerprintError{Addr: peer.Addr, Want: peer.Fingerprint, Got: got}
 			}
 			if state.NegotiatedProtocol != protocol {
-				return fmt.Errorf("transport: %s does not speak %s", peer.Addr, protocol)
+				return fmt.Errorf("transport: %s does not support the protocol %s", peer.Addr, protocol)
 			}
 			return nil
 		},

@@ -25,18 +25,18 @@ const removedByte = 2
 
 // ErrNotAdmitted is returned by a dial if the peer is running and has proven that it holds the
 // expected key, but rejected this node or lost the connection before admitting it.
-var ErrNotAdmitted = errors.New("the peer did not let this node in")
+var ErrNotAdmitted = errors.New("the peer did not accept this node's connection")
 
 // ErrRemoved is returned by a dial if the peer reports that this node has been removed from the
 // cluster. This is the claim of a single peer, not a proof. ErrRemoved wraps [ErrNotAdmitted].
-var ErrRemoved = fmt.Errorf("%w: it says that this node was removed", ErrNotAdmitted)
+var ErrRemoved = fmt.Errorf("%w: it reports that this node was removed from the cluster", ErrNotAdmitted)
 
 // writeAdmissionByte sends admission, which is welcomeByte or removedByte, to the caller.
 func writeAdmissionByte(conn *tls.Conn, admission byte) error {
 	conn.SetWriteDeadline(time.Now().Add(handshakeTimeout))
 	_, err := conn.Write([]byte{admission})
 	if err != nil {
-		return fmt.Errorf("transport: welcome: %w", err)
+		return fmt.Errorf("transport: cannot send greeting to peer: %w", err)
 	}
 	return conn.SetWriteDeadline(time.Time{})
 }
@@ -60,7 +60,7 @@ func awaitWelcome(ctx context.Context, conn *tls.Conn) error {
 		return ErrRemoved
 	}
 	if admission[0] != welcomeByte {
-		return fmt.Errorf("the peer began with byte %d", admission[0])
+		return fmt.Errorf("protocol error: the peer sent the unexpected greeting byte %d", admission[0])
 	}
 	return nil
 }

@@ -57,10 +57,10 @@ func encodeError(e *RemoteError) ([]byte, error) {
 func decodeError(data []byte) (*RemoteError, error) {
 	var w wireError
 	if err := strictDecMode().Unmarshal(data, &w); err != nil {
-		return nil, fmt.Errorf("transport: decode remote error: %w", err)
+		return nil, fmt.Errorf("transport: invalid error response from peer: %w", err)
 	}
 	if !isValidName(w.Code, maxErrorCodeLen) || len(w.Message) > maxErrorMessageLen {
-		return nil, fmt.Errorf("transport: decode remote error: code or message out of bounds")
+		return nil, fmt.Errorf("transport: invalid error response from peer: malformed code or oversized message")
 	}
 	return &RemoteError{w.Code, w.Message}, nil
 }
@@ -87,7 +87,8 @@ func readFrame(r io.Reader, maxSize int) ([]byte, error) {
 	}
 	size := binary.BigEndian.Uint32(header[:])
 	if int64(size) > int64(maxSize) {
-		return nil, fmt.Errorf("transport: read frame: %d bytes, at most %d: %w", size, maxSize, errFrameTooLarge)
+		return nil, fmt.Errorf("transport: read frame: %d bytes exceed the limit of %d: %w",
+			size, maxSize, errFrameTooLarge)
 	}
 
 	payload, err := io.ReadAll(io.LimitReader(r, int64(size)))

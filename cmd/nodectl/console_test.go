@@ -107,7 +107,9 @@ func TestConsoleSignsOnlyWhatItShowed(t *testing.T) {
 
 func TestConsoleChecksTheOpen(t *testing.T) {
 	c := startConsoleAtFake(t)
-	for lie, words := range map[string]string{"cluster": "not yours", "set": "that you have pinned", "late": "it expired", "target": "in your cluster file"} {
+	for lie, words := range map[string]string{
+		"cluster": "not yours", "set": "the one that you trust", "late": "the ceremony expired", "target": "in your cluster file",
+	} {
 		opened := c.opened(lie, api.DeviceReplace, api.ReplaceRequest{Node: c.f.id.String(), CeremonyTerms: anHour})
 		review := c.Post("ceremony/review", proctest.Object{"id": opened.ID})
 		if review.Refusal == nil || !strings.Contains(review.Refusal.Message, words) || review.Refusal.Hint == "" {
@@ -119,7 +121,7 @@ func TestConsoleChecksTheOpen(t *testing.T) {
 
 func TestConsoleChecksItsOwnCeremony(t *testing.T) {
 	c := startConsoleAtFake(t)
-	for lie, words := range map[string]string{"successor": "adds a reshare", "reason": "gave the reason", "expiry": "made it expire"} {
+	for lie, words := range map[string]string{"successor": "an additional reshare", "reason": "has the reason", "expiry": "would expire"} {
 		c.lie(lie)
 		c.refuses(words, "device/replace", proctest.Object{"node": "node-1", "reason": "broke"})
 	}

@@ -78,16 +78,16 @@ func TestARepeatedRequestAttaches(t *testing.T) {
 			same, other opening
 			refusal     string // of other; none if both can be open
 		}{
-			{"threshold", reshare(3, 0), reshare(0, 0), "its threshold is 3, not 2"},
-			{"longer", reshare(0, 0), reshare(0, 600), "it lasts 1 hour"},
-			{"shorter", reshare(0, 0), reshare(0, 7200), "it lasts 1 hour"},
+			{"threshold", reshare(3, 0), reshare(0, 0), "the threshold is 3, but 2 was expected"},
+			{"longer", reshare(0, 0), reshare(0, 600), "is valid for 1 hour"},
+			{"shorter", reshare(0, 0), reshare(0, 7200), "is valid for 1 hour"},
 			{"operator", reshare(0, 86400), func(*op) (api.Ceremony, error) { return reshare(0, 86400)(bob) }, "else"},
-			{"sample", drill(api.DrillRequest{Sample: 3}), drill(api.DrillRequest{}), "its sample is 3, not 10"},
+			{"sample", drill(api.DrillRequest{Sample: 3}), drill(api.DrillRequest{}), "the sample is 3, but 10 was expected"},
 			{"node", drill(api.DrillRequest{Node: second}), drill(api.DrillRequest{}), ""},
 			{"reason", replace("broken"), replace("lost"), `the reason "broken"`},
-			{"outage", withOutage, replace(""), "outage is true, not false"},
-			{"writer", escrow(second, false), escrow("", false), "its node is"},
-			{"collection", escrow(second, true), escrow(second, false), "collect files is true, not false"},
+			{"outage", withOutage, replace(""), "outage is true, but false"},
+			{"writer", escrow(second, false), escrow("", false), "your request: the node is"},
+			{"collection", escrow(second, true), escrow(second, false), "collect files is true, but false"},
 			{"set", govern(0), govern(7), "not based on the current version"},
 			{"rule", rule(1), rule(2), ""},
 			{"copies", copies(2), copies(3), ""},

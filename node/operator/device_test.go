@@ -59,7 +59,7 @@ func TestAReplacementResumesAfterTheDeviceIsFilled(t *testing.T) {
 					must(t, err)
 					_, err = op.Wait(ctx, reshare)
 					must(t, err)
-					refused(op, spare.Name, old.Name, "still holds a share")
+					refused(op, spare.Name, old.Name, "still holds a DKEK share")
 				}
 			})
 		})

@@ -34,7 +34,7 @@ func TestThePolicyComesFromANodeWithAMajority(t *testing.T) {
 		}
 
 		config.Notify = func(e operator.Event) {
-			if strings.Contains(e.Text, "policy from then on") {
+			if strings.Contains(e.Text, "policy after this change") {
 				t.Errorf("a change is built on the old policy: %s", e.Text)
 			}
 		}

@@ -64,7 +64,7 @@ func TestAnApproverStopsAtACeremonyOutsideThePlan(t *testing.T) {
 		file, stale := l.propose(nil, addingClient("a", 1), l.reshare(2)), l.propose(nil, l.reshare(3))
 		try("must be done first", file, 2, 2)
 		try("does not permit a ceremony of kind reshare", file, 1, 2)
-		try("threshold is 2, not 3", stale, 1, 2)
+		try("threshold is 2, but 3", stale, 1, 2)
 		op, reviewed := l.approve(theLatecomer, stale) // a later review would find it invalid
 		l.carryOut(file)
 		try("already done", file, 2, 2)
@@ -87,7 +87,7 @@ func TestTheGateRefusesWhatOneNodeMakesUp(t *testing.T) {
 		c = l.openAsStep(p, 2, 3)
 		for want, change := range map[string]func(*fsm.CeremonyRequest){
 			"did not confirm":              func(o *fsm.CeremonyRequest) { o.Expires-- },
-			"made it expire":               func(o *fsm.CeremonyRequest) { o.Expires += 2 * 3600_000 },
+			"would expire":                 func(o *fsm.CeremonyRequest) { o.Expires += 2 * 3600_000 },
 			"field Cites":                  func(o *fsm.CeremonyRequest) { o.Cites = &fsm.Cite{} },
 			"reason":                       func(o *fsm.CeremonyRequest) { o.Reason = api.OutageAccepted + " " + o.Reason },
 			"is not current":               func(o *fsm.CeremonyRequest) { o.Source.Epoch-- },

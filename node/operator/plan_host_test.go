@@ -193,7 +193,7 @@ func TestAStolenLeaderOfTheHostKeepsTheLead(t *testing.T) {
 		for range 2 {
 			_, err := r.plan()
 			if !errors.Is(err, &api.Error{Code: api.CodeNoQuorum}) || !strings.Contains(err.Error(), r.old.Name+" leads") ||
-				!strings.Contains(operator.Hint(err), "host's administrator") || len(r.status().Members) != 2 {
+				!strings.Contains(operator.Hint(err), "host program's administrator") || len(r.status().Members) != 2 {
 				t.Fatalf("%v; %s", err, operator.Hint(err))
 			}
 		}

@@ -356,7 +356,7 @@ func (s *site) openOther(ctx context.Context, step int) {
 
 func TestSetupSignsNoOtherTerms(t *testing.T) {
 	t.Parallel()
-	for step, want := range map[int]string{2: "than the join token", 4: "threshold", 5: "deals to 2 people"} {
+	for step, want := range map[int]string{2: "than the join token", 4: "threshold", 5: "an escrow for 2 people"} {
 		synctest.Test(t, func(t *testing.T) {
 			s := newSite(t, nodetest.Options{})
 			s.both(func(ctx context.Context, f *founder) error {

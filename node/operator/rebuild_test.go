@@ -414,7 +414,7 @@ func TestARebuildSignsNoOtherTerms(t *testing.T) {
 		}
 		s.rebuild(s.until(keysStep))
 		wantText(t, s.askBobToResume(func(q *api.GovernRequest) { q.Approvals = 1 }), "changes the operators or the number of approvals")
-		wantText(t, s.askBobToResume(func(q *api.GovernRequest) { q.Policy.Copies = 1 }), "another policy")
+		wantText(t, s.askBobToResume(func(q *api.GovernRequest) { q.Policy.Copies = 1 }), "a policy that you did not request")
 
 		// Without his copy of the backup, Bob neither follows this plan nor approves another.
 		bob := s.as(1)

@@ -32,8 +32,8 @@ const (
 
 // ErrOtherCluster is returned by [FSM.RestoreBackup] for a backup of another cluster of nodes, or for one that was
 // made before the present cluster was set up. [FSM.LoadBackup] loads the host's data from such a backup.
-var ErrOtherCluster = errors.New("the backup is of another cluster of custodians, and this one could not start " +
-	"with it; if this cluster was rebuilt from that one, use LoadBackup (docs/repair/repair-host.md)")
+var ErrOtherCluster = errors.New("the backup belongs to another cluster and cannot be restored into this one; " +
+	"if this cluster was rebuilt from that one, use LoadBackup (docs/repair/repair-host.md)")
 
 var (
 	errDamaged          = errors.New("raftfsm: the file is damaged, or is not a backup")
@@ -223,7 +223,7 @@ func (f *FSM) readBackup(r io.Reader) (b backup, err error) {
 	}
 	if bytes.HasPrefix(file, []byte(snapshotMagic)) {
 		return b, errors.New("raftfsm: the file is a Raft snapshot without its size and checksum; " +
-			"put its meta.json before it: cat meta.json state.bin > FILE")
+			"prepend its meta.json: cat meta.json state.bin > FILE")
 	}
 
 	// Split the file into the metadata, the snapshot and the trailer.

@@ -124,13 +124,13 @@ func readHeader(r *bufio.Reader) (Parts, error) {
 			section, err := readField(r)
 			return Parts{Replica: section, DataKeys: keys}, err
 		case len(field) <= idSize:
-			return Parts{}, fmt.Errorf("raftfsm: the snapshot has a data key of only %d bytes", len(field))
+			return Parts{}, fmt.Errorf("raftfsm: corrupt snapshot: a data key has only %d bytes", len(field))
 		}
 		keys[keyID(field)] = field[idSize:] // the conversion to keyID takes the first idSize bytes
 	}
 }
 
-var errTruncated = fmt.Errorf("raftfsm: read a snapshot: %w", io.ErrUnexpectedEOF)
+var errTruncated = fmt.Errorf("raftfsm: the snapshot is truncated: %w", io.ErrUnexpectedEOF)
 
 // readField reads a length and that many bytes. It allocates memory only for the bytes that are present.
 func readField(r io.Reader) (field []byte, err error) {

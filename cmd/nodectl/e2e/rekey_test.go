@@ -40,7 +40,7 @@ func TestRekey(t *testing.T) {
 	}
 	says(p.Nodectl(nil, "dkek", "rekey"), "none")
 	says(p.Nodectl(nil, "dkek", "rekey", "--check"), "node-1 and node-2", "obstacles", "none")
-	says(p.MustFail(2, "dkek", "rekey", "--before", before), "stops before step 3", "cannot be taken back", "--yes")
+	says(p.MustFail(2, "dkek", "rekey", "--before", before), "stops before step 3", "cannot be undone", "--yes")
 	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "step 2 of 5", "--without-escrow")
 	says(p.Nodectl(nil, "cluster", "status"), "step 3 of 5 is due: refill", "former DKEK")
 	p.MustFail(1, "dkek", "rekey", "--check")
@@ -70,8 +70,8 @@ func TestRekey(t *testing.T) {
 		}
 		return nil
 	})
-	says(p.MustFail(1, "dkek", "rekey", "--before", p.Path("again"), "--yes"), "no rekey was begun")
-	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "no rekey was begun", "first retire")
+	says(p.MustFail(1, "dkek", "rekey", "--before", p.Path("again"), "--yes"), "no new rekey was started")
+	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "no new rekey was started", "first retire")
 	l.AwaitProgress(p)
 	stop()
 	p.CreateKey("young")
@@ -80,13 +80,13 @@ func TestRekey(t *testing.T) {
 	}
 	p.Nodectl(nil, "key", "delete", "gone", "--after", "0s", "--yes")
 	awaitShown(p, "destroyed", "key", "show", "gone")
-	says(p.MustFail(1, "dkek", "reshare", "--retire", "--before", before, "--backup", before, "--yes"), "from before the former wrapped keys were dropped")
+	says(p.MustFail(1, "dkek", "reshare", "--retire", "--before", before, "--backup", before, "--yes"), "before the rekey deleted the old wrapped keys")
 	code, _, said := p.Try(nil, "dkek", "reshare", "--retire", "--before", before, "--backup", after, "--yes")
-	if says(said, "lost for good", "gone@1"); code != 0 {
+	if says(said, "will become unrecoverable", "gone@1"); code != 0 {
 		t.Fatalf("exit %d: %s", code, said)
 	}
 	says(p.Nodectl(nil, "dkek", "status"), "done", "copies of data directories")
-	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "is there already")
+	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "already exists")
 
 	if opened(t, former, before) == 0 || opened(t, former, after) != 0 {
 		t.Errorf("the former DKEK opens %d keys from before, and %d from after", opened(t, former, before), opened(t, former, after))

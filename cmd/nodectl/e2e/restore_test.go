@@ -59,7 +59,7 @@ func TestRestoreByCommandLine(t *testing.T) {
 	}
 	plan = p.PlanRestore(file, signature)
 	if said := p.MustFail(2, "operator", "sign", plan, "--out", p.Path("other.sig")); !strings.Contains(said, "hash "+shown.Hash) ||
-		!strings.Contains(said, "no member is removed") || strings.Contains(said, "for ever") || strings.Contains(said, "permanently") {
+		!strings.Contains(said, "no member will be removed") || strings.Contains(said, "for ever") || strings.Contains(said, "permanently") {
 		t.Errorf("what is signed: %s", said)
 	}
 	if err := os.Remove(p.Path("bad")); err != nil {

@@ -132,7 +132,7 @@ func TestEscrowFilesGoOnlyToTheApproversOfAPlan(t *testing.T) {
 			if review.Terms.AllowCollection != request.AllowCollection {
 				t.Errorf("%s: the signed field is not as requested", reason)
 			}
-			if strings.Contains(fmt.Sprint(review.Warnings), "over the port") != (allowed > 0) {
+			if strings.Contains(fmt.Sprint(review.Warnings), "can download everybody's") != (allowed > 0) {
 				t.Errorf("%s: the review warns of %q", reason, review.Warnings)
 			}
 			collect := func(who int) error {

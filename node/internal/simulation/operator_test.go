@@ -197,7 +197,8 @@ func (w *world) requireNoFalseAlarm(c caller, err error) {
 	rights.require(w.outage && oldState.MatchString(err.Error()), "package operator stops %v: %v", c, err)
 }
 
-var oldState = regexp.MustCompile("under operator set|backup predates the operator set|older list of members|older member list|no longer a member")
+var oldState = regexp.MustCompile("under operator set|ceremony's operator list|backup predates the operator set|" +
+	"older list of members|older member list|no longer a member")
 
 // reviewAndApprove approves through package operator. Unless that is done, it reports whether it may be.
 func (w *world) reviewAndApprove(c caller, request [16]byte, id string) (done, mayBeDone bool) {

@@ -161,7 +161,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		})
 	}
 	for named, holds := range map[string]bool{
-		"no majority of the members is working":                                r.before.Count(fsm.TableMembers) <= 2,
+		"the cluster has no quorum, so nothing was changed":                    r.before.Count(fsm.TableMembers) <= 2,
 		"cannot provision a device|no device could be provisioned|must hold a": spare < 0,
 		"the former DKEK could not be reconstructed":                           spare < 0,
 		"release 0.3.0 or older":                                               !w.reached(versionOf040),

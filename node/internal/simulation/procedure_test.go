@@ -86,7 +86,7 @@ func (w *world) completeApprovals(c api.Ceremony) {
 // judgeStop checks that a procedure has stopped for a cause. view is the state at the time asked, when it began.
 func (w *world) judgeStop(c caller, p operator.Procedure, err error, view *fsm.View, asked time.Time) {
 	blocked, ok := errors.AsType[*operator.Blocked](err)
-	if strings.Contains(err.Error(), "wait for their proof") { // rekey.md: "Those without a scratch device need a drill"
+	if strings.Contains(err.Error(), "DKEK shares are not yet verified") { // rekey.md: "Those without a scratch device need a drill"
 		w.say("  it waits for drills")
 		refusalsDue.require(w.lackedScratch, "%v", err)
 		return
@@ -109,7 +109,7 @@ func (w *world) judgeStop(c caller, p operator.Procedure, err error, view *fsm.V
 		due = len(w.dkekCopies) > 0
 	case operator.GuardDevices:
 		due = due || w.faulty
-	case operator.GuardComparison: // its hint: "after the restore of an earlier backup that is right: --no-compare"
+	case operator.GuardComparison: // its hint: "because you restored an earlier backup, pass --no-compare"
 		due = w.restored
 		clear(w.before)
 	}

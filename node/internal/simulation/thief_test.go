@@ -77,7 +77,7 @@ func (w *world) reportThefts() {
 		d, r := w.rekey()
 		entry, kind := formerDevice(d, t.serial), fsm.KindDeviceRetire
 		request := api.RetireRequest{Serial: t.serial, Index: entry.Index, Lost: true, Reason: "stolen"}
-		if entry.Open == 0 { // nodectl takes only these two check values: "if in doubt the one in force"
+		if entry.Open == 0 { // nodectl takes only these two check values: "the current value if in doubt"
 			if request.KCV, kind = d.KCV, fsm.KindDeviceLost; t.kcv == r.FormerKCV {
 				request.KCV = t.kcv
 			}

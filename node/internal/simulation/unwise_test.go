@@ -113,9 +113,9 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"is recorded as lost", len(w.withLostDevices()) > 0},
 		{"is not retired yet|has not yet erased its share|keeps its DKEK until the keys are rewrapped", moving},
 		// rekey.md: "Holders without a scratch device need a drill". One whose software device is pulled has none.
-		{"waits for its proof", w.lackedScratch && (moving || awaitsProof(view))},
+		{"new DKEK .* not yet verified", w.lackedScratch && (moving || awaitsProof(view))},
 		// rekey.md, if "step 1 expired after the holders had stored their new shares".
-		{"waits for its proof", awaitsProof(view) && w.newestState() != nil && hasExpiredReshare(w.newestState())},
+		{"new DKEK .* not yet verified", awaitsProof(view) && w.newestState() != nil && hasExpiredReshare(w.newestState())},
 		{"requires all holders", slices.ContainsFunc(slices.Collect(view.Sharings()), stagedLacksHolder)},
 		// rekey.md: "No drill runs between steps 1 and 2."
 		{"cannot run a drill until|still require the former DKEK|not rewrapped yet", view.RewrapDue() || moving},

@@ -56,7 +56,7 @@ func TestLiarByItsClock(t *testing.T) {
 	setClock(2)
 	p.Nodectl(nil, at("cluster", "token")...)
 	code, _, said := p.Try(nil, at("dkek", "drill")...)
-	for _, part := range []string{"the node made it expire", leader.Name, "Nothing was signed but a denial", "--clocks-apart 121m"} {
+	for _, part := range []string{"the ceremony would expire", leader.Name, "Nothing was approved, and ceremony", "--clocks-apart 121m"} {
 		if code != 1 || !strings.Contains(said, part) {
 			t.Errorf("exit %d, want %q in\n%s", code, part, said)
 		}

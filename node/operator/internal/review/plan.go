@@ -63,7 +63,7 @@ func ExplainPlan(s *session.Session, p PlanSummary) []Line {
 	// because that cluster may then be the one that the plan created.
 	createsCluster := p.Doc.Cluster == ""
 	if pinned := s.Trust.File.Cluster; createsCluster && pinned.ID != "" && !p.Approved {
-		x.warn("the plan says that it creates a cluster, but its steps apply to your existing cluster " + pinned.Name)
+		x.warn("the plan claims to create a new cluster, but its steps apply to your existing cluster " + pinned.Name)
 	}
 	x.explainPlanMembers(p.Doc.Members)
 	x.explainRisks(p.Steps)
@@ -119,7 +119,8 @@ func (x *explainer) explainPlanMembers(members []plandoc.Member) {
 		case m.Leaves:
 			x.add(Line{Label: "leaves", Text: text, Warning: true})
 		case m.Joins || clusterfile.ContainsMember(unaccepted, m.Endpoint):
-			x.add(Line{Label: "new member", Text: text + ": compare the key with that machine's own", Warning: true})
+			text += ": compare this fingerprint with the one shown on that machine"
+			x.add(Line{Label: "new member", Text: text, Warning: true})
 		case namesDevice:
 			x.addRow("member", text)
 		}

@@ -16,8 +16,8 @@ func TestWhatAPlanSaysOfMembers(t *testing.T) {
 		for _, lost := range [][]dkek.NodeID{nil, {{1}}} {
 			said := DescribeRecovery(&fsm.RecoverStatement{Lost: lost, Restore: restore},
 				func(id dkek.NodeID) string { return names[id.String()] })
-			if strings.Contains(said, "nobody") || strings.Contains(said, "removed for ever") != (lost != nil) ||
-				strings.Contains(said, "without anna") != (lost != nil) {
+			if strings.Contains(said, "nobody") || strings.Contains(said, "permanently removed") != (lost != nil) ||
+				strings.Contains(said, "anna will be") != (lost != nil) {
 				t.Errorf("%d members are lost: %s", len(lost), said)
 			}
 			if back := restore != nil && restore.Back != nil; strings.Contains(said, "bert") != back {

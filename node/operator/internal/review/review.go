@@ -130,17 +130,17 @@ func (x *explainer) explain(ctx context.Context, kind kindSpec, reported api.Cer
 	// people keep outside the cluster (req.Files). The line then reveals that origin to the approver.
 	x.setLastCodeIf(LineRoutine, len(req.Files) == 0)
 	if req.AcceptsOutage() {
-		x.warn("this accepts an outage: a device may be erased although no other one serves its keys meanwhile")
+		x.warn("this ceremony accepts an outage: a device may be erased even if no other device can serve its keys")
 	}
 	x.warnOfLostDevices(req.Reason)
 	if req.AllowsCollection() {
-		x.warn("each operator who opens or approves this can fetch everybody's encrypted file over the port")
+		x.warn("any operator who opens or approves this ceremony can download everybody's encrypted file")
 	}
 	if kind.explainEffects != nil {
 		kind.explainEffects(x, ctx)
 	}
 	for _, warning := range reported.Warnings {
-		x.warnUnverified(warning + " (the node's word)")
+		x.warnUnverified(warning + " (as the node reports)")
 	}
 
 	if req.Purpose != "" {
@@ -180,7 +180,7 @@ func (x *explainer) explainRecipients(req *fsm.CeremonyRequest) {
 	for _, r := range x.recipients {
 		device := "device " + r.DeviceKind + " " + r.DeviceSerial
 		if r.DeviceKind == fsm.NoDevice {
-			device = "no device: proves nothing"
+			device = "no device, so it cannot verify the shares"
 		}
 		if req.Rewrap != nil {
 			device = "in the memory of its host"
@@ -230,9 +230,10 @@ func (x *explainer) explainHolders(req *fsm.CeremonyRequest) {
 		if req.Plan.KCV != (dkek.KCV{}) {
 			x.addRow("KCV must be", req.Plan.KCV.String())
 		} else {
-			x.addRow("KCV must be", "anything: compare it at the end")
+			x.addRow("KCV must be", "not specified: compare the key check value yourself afterwards")
 		}
-		x.addRow("origin from then on", fmt.Sprintf("%s: nobody can say who has seen the DKEK", req.Plan.Origin))
+		x.addRow("origin from then on", fmt.Sprintf("%s: the cluster cannot know who has seen the DKEK",
+			req.Plan.Origin))
 	}
 	if req.Successor != nil { // a reshare that is approved together with this provision
 		x.addRow("then a reshare",

@@ -16,7 +16,7 @@ import (
 var (
 	ErrInvalid      = errors.New("invalid request")
 	ErrNotConfirmed = errors.New("not confirmed")
-	ErrUnchanged    = errors.New("unchanged: this is already in force, so no ceremony was opened")
+	ErrUnchanged    = errors.New("unchanged: the requested settings already apply, so no ceremony was opened")
 	ErrMemberGone   = trust.ErrMemberGone
 )
 

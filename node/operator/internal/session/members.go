@@ -33,7 +33,7 @@ func (s *Session) FindMembers(names []string) (members []api.Endpoint, ids []str
 			return nil, nil, err
 		}
 		if slices.Contains(members, m) {
-			return nil, nil, Invalidf("%s is named twice", m.Name)
+			return nil, nil, Invalidf("node %s is specified twice", m.Name)
 		}
 		members, ids = append(members, m), append(ids, m.ID)
 	}
@@ -104,9 +104,9 @@ func (s *Session) ConfirmNewMembers(ctx context.Context, req *fsm.CeremonyReques
 	if len(members) == 0 {
 		return nil
 	}
-	text := "the ceremony names members that you have not accepted: " + describe.MemberNames(members)
+	text := "the ceremony involves new members that you have not accepted: " + describe.MemberNames(members)
 	if err := s.AskToConfirm(ctx, TopicNewMembers, text); err != nil {
-		return hints.Wrap("get their fingerprints from their own machines, call AcceptMembers, and repeat", err)
+		return hints.Wrap("verify each member's fingerprint on its machine, call AcceptMembers, and try again", err)
 	}
 	return nil
 }

@@ -67,7 +67,8 @@ func (s *Session) PinnedOperators(ctx context.Context) (fsm.OperatorSet, error) 
 // warning, because the change has taken effect.
 func (s *Session) PinOperatorChange(ctx context.Context) {
 	if _, err := s.Trust.RefreshOperators(s.WithTrace(ctx)); err != nil {
-		s.Warnf("the change is done, but not pinned in the cluster file (nodectl operator pin): %v", err)
+		s.Warnf("the change has taken effect, but your cluster file was not updated (run nodectl operator pin): %v",
+			err)
 	}
 }
 
@@ -93,9 +94,9 @@ func (s *Session) ListCeremonies(ctx context.Context, q api.CeremonyListQuery) (
 	response, err := s.Client.Do(ctx, api.CeremonyList, q, &list)
 	// StateAge is the time since the responding node's last contact with a quorum, or -1 if there has been none.
 	if neverHadQuorum := err == nil && response.StateAge < 0; neverHadQuorum {
-		err = hints.Wrap("try again in a moment; if that does not help, bring the other nodes back", &api.Error{
+		err = hints.Wrap("try again in a moment; if the error persists, bring the other nodes back online", &api.Error{
 			Code:    api.CodeNoQuorum,
-			Message: "this node has heard from no quorum since its start, and cannot tell which ceremonies there are",
+			Message: "cannot list ceremonies: the node has had no contact with a quorum since it started",
 		})
 	}
 	return list.Ceremonies, err
@@ -105,7 +106,7 @@ func (s *Session) ListCeremonies(ctx context.Context, q api.CeremonyListQuery) (
 func (s *Session) Signer(ctx context.Context) (key crypto.Signer, fingerprint string, err error) {
 	if s.user.Key == nil {
 		if s.user.LoadKey == nil {
-			return nil, "", errors.New("there is no key to sign with")
+			return nil, "", errors.New("this request must be signed, but no private key was specified")
 		}
 		if key, err = s.user.LoadKey(ctx); err != nil {
 			return nil, "", err

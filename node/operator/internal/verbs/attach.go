@@ -58,7 +58,7 @@ func (v *Verbs) attach(
 			continue
 		}
 
-		v.Infof("attached to ceremony %s (%s), which you opened before, until %s",
+		v.Infof("resuming ceremony %s (%s), which you opened earlier; it expires at %s",
 			c.ID, c.Kind, words.Time(c.ExpiresAt))
 		if err := v.verifyAndConfirm(ctx, operators, c, want); err != nil {
 			return c, nil, hints.Wrap(stillOpenHint(c), err)
@@ -88,12 +88,12 @@ func (v *Verbs) checkReusable(
 	expires := time.UnixMilli(request.Expires)
 	switch lifetime := expires.Sub(c.OpenedAt); {
 	case request.Requester(operators).String() != caller:
-		return errors.New("somebody else asked for it: to agree, run nodectl ceremony approve " + c.ID)
+		return errors.New("someone else requested it; to approve it, run nodectl ceremony approve " + c.ID)
 	case wire.HasEnded(c) || time.Now().After(expires):
-		return errors.New("it has ended or expired")
+		return errors.New("the ceremony has ended or expired")
 	case !v.Approver.AcceptsLifetime(lifetime, want.lifetime()):
-		return fmt.Errorf("it lasts %s, until %s, and %s was asked for", words.Duration(lifetime.Round(time.Minute)),
-			words.Time(expires), words.Duration(want.lifetime()))
+		return fmt.Errorf("the ceremony is valid for %s (until %s), but you requested %s",
+			words.Duration(lifetime.Round(time.Minute)), words.Time(expires), words.Duration(want.lifetime()))
 	case want.checkReuse != nil:
 		return want.checkReuse(request)
 	}

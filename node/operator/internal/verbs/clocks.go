@@ -20,20 +20,21 @@ func (v *Verbs) describeClocks(ctx context.Context) string {
 	start := time.Now()
 	status, err := v.Client.ClusterStatus(v.WithPollTrace(ctx))
 	if err != nil {
-		return "not known, because no node answered: " + api.Plain(err.Error())
+		return "cannot read the cluster's time: " + api.Plain(err.Error())
 	}
 	local := start.Add(time.Since(start) / 2) // approximately when the node read its clock
-	parts := []string{"here it is " + words.Time(local)}
+	parts := []string{"this machine's time is " + words.Time(local)}
 	if !status.Node.Time.IsZero() {
-		parts = append(parts, fmt.Sprintf("at %.63s %s", status.Node.Name, describeRemoteTime(status.Node.Time, local)))
+		parts = append(parts, fmt.Sprintf("the time on node %.63s is %s", status.Node.Name,
+			describeRemoteTime(status.Node.Time, local)))
 	}
 	if !status.LogTime.IsZero() {
-		parts = append(parts, "by the log's time "+describeRemoteTime(status.LogTime, local))
+		parts = append(parts, "the time in the Raft log is "+describeRemoteTime(status.LogTime, local))
 	}
 	for _, m := range status.Members {
 		if off := m.ClockAheadSeconds; off != nil && math.Abs(*off) > minReportedSkew.Seconds() &&
 			math.Abs(*off) < math.MaxInt32 { // an absurd report could overflow a Duration
-			parts = append(parts, fmt.Sprintf("%.63s's clock is %s most members'", m.Name,
+			parts = append(parts, fmt.Sprintf("the clock of node %.63s is %s most members", m.Name,
 				describeOffset(time.Duration(*off)*time.Second)))
 		}
 	}
@@ -42,7 +43,7 @@ func (v *Verbs) describeClocks(ctx context.Context) string {
 
 func describeRemoteTime(t, local time.Time) string {
 	if off := t.Sub(local); off.Abs() > minReportedSkew {
-		return fmt.Sprintf("%s, %s that", words.Time(t), describeOffset(off))
+		return fmt.Sprintf("%s, %s this machine", words.Time(t), describeOffset(off))
 	}
 	return "the same"
 }

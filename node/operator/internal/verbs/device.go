@@ -85,7 +85,7 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, params api.ReplaceRequest) (a
 	}
 	status, _ := v.Client.ClusterStatus(v.WithTrace(ctx)) // after an error, the advice below is generic
 	old := wire.MemberDevice(status, replaced.ID)
-	v.Infof("the device of %s still has the DKEK, which no reshare changes: %swipe or destroy it",
+	v.Infof("the device of %s still contains the DKEK, even after a reshare: %swipe or destroy it",
 		replaced.Name, hints.BeforeWiping(old.Kind, old.OnlyCopies))
 	return c, nil
 }
@@ -114,14 +114,15 @@ func (v *Verbs) resumeReplacement(
 	case err != nil || !hasDKEK:
 		return none, cmp.Or(err, sendErr)
 	case stillHolder && !pending:
-		return none, hints.Wrap("reshare among the others: nodectl dkek reshare --holder NODE ...", &api.Error{
-			Code:    api.CodeWrongState,
-			Message: fmt.Sprintf("the device of %s is filled, but %s still holds a share", target.Name, replaced.Name),
+		return none, hints.Wrap("run nodectl dkek reshare with --holder NODE for each remaining node", &api.Error{
+			Code: api.CodeWrongState,
+			Message: fmt.Sprintf("the device of %s is provisioned, but the replaced node %s still holds a DKEK share",
+				target.Name, replaced.Name),
 		})
 	case !pending && successor.State != api.CeremonyDone: // a different reshare invalidated the old share
 		return none, sendErr
 	}
-	v.Infof("ceremony %s, which you opened before, has filled the device of %s", c.ID, target.Name)
+	v.Infof("ceremony %s, which you opened earlier, has already provisioned the device of %s", c.ID, target.Name)
 	return c, nil
 }
 
@@ -223,8 +224,9 @@ func (v *Verbs) deviceToRetire(ctx context.Context, params api.RetireRequest) (d
 		status, err := v.Client.ClusterStatus(v.WithTrace(ctx))
 		if need := fsm.MinCommandVersion(fsm.KindDeviceKeep); err == nil && status.CommandVersion < need {
 			return d, hints.Wrap("upgrade every member, and run nodectl cluster upgrade", &api.Error{
-				Code:    api.CodeWrongState,
-				Message: fmt.Sprintf("recording a device as kept requires command version %d", need),
+				Code: api.CodeWrongState,
+				Message: fmt.Sprintf("cannot record a device as kept until the cluster is upgraded "+
+					"(requires command version %d)", need),
 			})
 		}
 	}
@@ -240,9 +242,9 @@ func (v *Verbs) deviceToRetire(ctx context.Context, params api.RetireRequest) (d
 	// KCV as that of a DKEK that was replaced long ago, and does not warn about such a device.
 	isFormer := status.Rekey != nil && strings.EqualFold(params.KCV, status.Rekey.FormerKCV)
 	if !isFormer && !strings.EqualFold(params.KCV, status.KCV) {
-		return d, hints.Wrap("nodectl dkek status shows both; "+
-			"for a still older DKEK give the former one, and if in doubt the one in force",
-			fmt.Errorf("%s is the check value of neither the DKEK in force nor the former one", params.KCV))
+		return d, hints.Wrap("run nodectl dkek status to see both values; "+
+			"pass the former value for an even older DKEK, or the current value if in doubt",
+			fmt.Errorf("key check value %s matches neither the current DKEK nor the former one", params.KCV))
 	}
 	if params.Serial != hints.UnlistedDevices {
 		d.Serial = params.Serial
@@ -271,12 +273,12 @@ func findFormerDevice(all []api.FormerDevice, name string, index uint64) (found 
 	}
 	switch len(names) {
 	case 0:
-		return found, hints.Wrap("nodectl cluster status names those that do; "+
-			"remove the node or take its device out first; for another lost device, add --kcv",
-			fmt.Errorf("no device %q waits to be retired", name))
+		return found, hints.Wrap("run nodectl cluster status to see which devices can be retired; "+
+			"if the device is still in use, remove it or its node first; for an unlisted lost device, pass --kcv",
+			fmt.Errorf("no device %q is waiting to be retired", name))
 	case 1:
 		return found, nil
 	}
-	return found, hints.Wrap("name one of "+strings.Join(names, ", "),
-		fmt.Errorf("%q fits %d devices", name, len(names)))
+	return found, hints.Wrap("specify one of "+strings.Join(names, ", "),
+		fmt.Errorf("%q matches %d devices", name, len(names)))
 }

@@ -35,12 +35,12 @@ func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetail
 	if d, err = v.fetchDevice(ctx, node); err != nil {
 		return d, ack, err
 	}
-	prompt := fmt.Sprintf("device %s %s of node %s is erased, with its DKEK and %s: "+
-		"those that no other device holds cannot be used until device replace has filled it again",
+	prompt := fmt.Sprintf("device %s %s of node %s will be erased, including its DKEK and %s; "+
+		"keys that no other device holds will be unusable until you reprovision it with nodectl device replace",
 		d.Kind, d.Serial, d.Name, words.Count(d.Keys, "key version"))
 	if n := len(d.Copies); n > 0 { // objects that other programs created
-		prompt += "; " + words.Count(n, "object that another program made is erased too, and does not come back",
-			"objects that other programs made are erased too, and do not come back") + ": " + describe.ForeignCopies(d)
+		prompt += "; " + words.Count(n, "object created by another program", "objects created by other programs") +
+			" will also be erased permanently: " + describe.ForeignCopies(d)
 	}
 	if len(d.Aside) > 0 {
 		prompt += "; the node refuses the wipe while the cluster has no copy of these quarantined objects: " +
@@ -79,7 +79,8 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 	ack, err := v.sendQuarantineOrder(ctx, d, fsm.DeviceStatement{Act: fsm.ActAdopt, Slot: slot, Name: name})
 	if err != nil {
 		return ack, hints.WrapIfCode(api.CodeNotAllowed,
-			"an operator adopts an object, and a version of a key with a rule only under that key's name", err)
+			"only an operator can adopt an object; "+
+				"a version of a key that has an approval rule must be adopted under that key's name", err)
 	}
 	if keyLost {
 		usage := "every usage of its type"
@@ -87,12 +88,12 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 		if label, _, _ := strings.Cut(d.Aside[i].Label, "@"); !strings.HasSuffix(key, label) {
 			usage = "the default usage of its type" // under another name it is an ordinary import
 		}
-		v.Warnf("the cluster had no key %[1]s, and a device does not keep a key's settings: it has %[2]s, "+
-			"no labels and no list of clients, so only the rights of clients and a rule restrict its use; "+
-			"see nodectl key show %[1]s", key, usage)
+		v.Warnf("key %[1]s was recreated without its settings, which a device does not store: it has %[2]s, "+
+			"no labels and no list of clients, so only client permissions and any approval rule restrict its use; "+
+			"check it with nodectl key show %[1]s", key, usage)
 	}
 	if createdByNode && !hsm.KeyType(d.Aside[i].Type).Symmetric() {
-		v.Warnf("an adoption brings back no certificate: if this version had one and now lacks it, "+
+		v.Warnf("adopting a key does not restore its certificate; if the certificate of this version is missing, "+
 			"run nodectl key certificate set %s FILE", name)
 	}
 	for _, object := range d.Aside {
@@ -107,13 +108,15 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 func (v *Verbs) warnOfLostIdentity(ctx context.Context, name, label string) {
 	key, err := v.Client.KeyShow(ctx, api.KeyQuery{Key: name})
 	if err != nil || key.Newest != 1 {
-		v.Warnf("check the PKCS #11 ID and label, which only version 1 retains: nodectl key show %s", name)
+		v.Warnf("only version 1 of a key retains the adopted object's PKCS #11 ID and label; "+
+			"check them with nodectl key show %s", name)
 		return
 	}
 	// key.Labels is the key's metadata, in which a node stores the object's ID. An empty entry means that the node
 	// could not preserve the ID. Nodes do not report the ID of an object, so it cannot be compared directly.
 	if id, ok := key.Labels[keylabel.PKCS11ID]; ok && id == "" {
-		v.Warnf("key %s does not get its PKCS #11 ID: it stays with another key, or is reserved or too long", name)
+		v.Warnf("key %s could not retain its PKCS #11 ID: the ID belongs to another key, is reserved or is too long",
+			name)
 	}
 	wantAttributes := keylabel.IdentityAttributes(name, nil, label) // nil, because the ID is unknown
 	for _, text := range keyidentity.Warnings(ctx, v.Client.KeyList, key, wantAttributes) {
@@ -145,7 +148,7 @@ func (v *Verbs) fetchDevice(ctx context.Context, node string) (api.DeviceDetails
 		return v.Client.DeviceInfo(v.WithTrace(ctx), api.DeviceQuery{Node: node})
 	}
 	if v.Trust.File == nil {
-		return api.DeviceDetails{}, session.Invalidf("there is no cluster file")
+		return api.DeviceDetails{}, session.Invalidf("this operation requires a cluster file")
 	}
 	m, err := v.Trust.ResolveMember(ctx, node)
 	if err != nil {
@@ -153,7 +156,7 @@ func (v *Verbs) fetchDevice(ctx context.Context, node string) (api.DeviceDetails
 	}
 	d, err := v.Client.DeviceInfo(v.WithTrace(ctx), api.DeviceQuery{Node: m.ID})
 	if err == nil && d.Node != m.ID {
-		err = fmt.Errorf("the node was asked about the device of %s, and answered about another", m.Name)
+		err = fmt.Errorf("invalid response: requested the device of %s, but received that of another node", m.Name)
 	}
 	return d, err
 }
@@ -172,7 +175,7 @@ func (v *Verbs) signOrder(
 	}
 	node, err := hex.DecodeString(d.Node)
 	if err != nil || len(node) != len(statement.Node) {
-		return order, fmt.Errorf("node ID %.40q is not 32 hexadecimal digits", d.Node)
+		return order, fmt.Errorf("invalid node ID %.40q: must be 32 hexadecimal digits", d.Node)
 	}
 	copy(statement.Node[:], node)
 	rand.Read(statement.Request[:])

@@ -55,7 +55,7 @@ func (v plainVersion) findIn(key api.Key) api.KeyVersion {
 func (v *Verbs) ImportKey(ctx context.Context, params KeyImport) (_ api.Key, pending *api.Ceremony, _ error) {
 	request := params.Request
 	if len(params.Versions) == 0 {
-		return api.Key{}, nil, session.Invalidf("there is no version to import")
+		return api.Key{}, nil, session.Invalidf("an import requires at least one key version")
 	}
 	var versions []plainVersion
 	for _, version := range params.Versions {
@@ -86,7 +86,8 @@ func (v *Verbs) ImportKey(ctx context.Context, params KeyImport) (_ api.Key, pen
 		Name: request.Name, Type: request.Type, Node: request.Node, CeremonyTerms: request.CeremonyTerms,
 	}
 	if n := len(versions) - len(missing); n > 0 {
-		v.Infof("%s imported already, and the key keeps its settings", words.Count(n, "version is", "versions are"))
+		v.Infof("%s already imported, so the key's settings will not be changed",
+			words.Count(n, "version is", "versions are"))
 		request = followUp
 	}
 	for batch := range slices.Chunk(missing, fsm.MaxImportKeys) {
@@ -133,7 +134,7 @@ func (v *Verbs) sendKeys(ctx context.Context, q api.PrivateImportRequest, batch 
 		_, err = v.Client.KeyImportSend(v.WithTrace(ctx), api.PrivateKeysRequest{Ceremony: opened.ID, Sealed: sealed})
 	}
 	if err != nil {
-		err = hints.Wrap("end the ceremony with nodectl ceremony deny "+opened.ID+", and repeat this command", err)
+		err = hints.Wrap("cancel the import with nodectl ceremony deny "+opened.ID+", then run this command again", err)
 	}
 	return opened, err
 }
@@ -148,15 +149,15 @@ func (v *Verbs) finishImport(ctx context.Context, name string, versions []plainV
 		ref := fmt.Sprintf("%s@%d", name, version.number)
 		stored := version.findIn(key)
 		if stored.Number == 0 || !slices.Equal(stored.Public, version.Public) {
-			return key, hints.Wrap("keep the file, and ask another node with --addr",
-				fmt.Errorf("the node does not show %s as this key", ref))
+			return key, hints.Wrap("keep the key file, and try another node with --addr",
+				fmt.Errorf("cannot confirm the import: the node reports %s as missing or as a different key", ref))
 		}
 		if stored.State != api.VersionEnabled && stored.State != api.VersionDisabled {
-			return key, hints.Wrap("keep the file; nodectl key undelete "+ref+" brings the version back",
-				fmt.Errorf("%s is this key, and is deleted", ref))
+			return key, hints.Wrap("keep the key file; to restore the version, run nodectl key undelete "+ref,
+				fmt.Errorf("this key was already imported as %s, but that version has been deleted", ref))
 		}
 		if len(stored.HeldBy) < key.Copies {
-			v.Warnf("%s is in %s, and %d are wanted: keep the file",
+			v.Warnf("%s is stored in %s, but should be in %d; do not delete the key file yet",
 				ref, words.Count(len(stored.HeldBy), "device"), key.Copies)
 		}
 		if len(version.chain) == 0 || stored.Certificate != nil {
@@ -164,7 +165,8 @@ func (v *Verbs) finishImport(ctx context.Context, name string, versions []plainV
 		}
 		request := api.KeyCertificateRequest{Key: ref, Chain: version.chain.DER()}
 		if key, err = v.Client.KeyCertificateSet(v.WithTrace(ctx), request); err != nil {
-			return key, hints.Wrap("the key is imported; store its chain with nodectl key certificate set", err)
+			return key, hints.Wrap("the key was imported; "+
+				"store its certificate chain with nodectl key certificate set", err)
 		}
 	}
 	return key, nil

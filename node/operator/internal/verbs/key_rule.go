@@ -42,7 +42,7 @@ func (v *Verbs) SetKeyRule(ctx context.Context, params api.KeyRuleRequest) (api.
 		}
 		check := func(request *fsm.CeremonyRequest) error {
 			if got := request.Change.Rule; request.Change.Name != params.Key || !wire.SameRule(got, want) {
-				return fmt.Errorf("the node proposes another rule than you asked for: %.200s for key %.128s",
+				return fmt.Errorf("the node proposed an approval rule that you did not request: %.200s for key %.128s",
 					got, request.Change.Name)
 			}
 			return nil
@@ -63,7 +63,7 @@ func (v *Verbs) SetKeyRule(ctx context.Context, params api.KeyRuleRequest) (api.
 			}
 			_, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: params.Key})
 			if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
-				v.Notef("there is no key %s yet: the rule holds for the key that gets this name", params.Key)
+				v.Notef("key %s does not exist yet; the approval rule will apply once the key is created", params.Key)
 			}
 		} else if unchanged { // there is no rule to remove; check that the key exists, in case its name is mistyped
 			if _, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: params.Key}); err != nil {
@@ -108,7 +108,7 @@ func (v *Verbs) buildRule(ctx context.Context, set fsm.OperatorSet, request api.
 		name, fingerprint, hasFingerprint := strings.Cut(text, "=")
 		named := func(approver fsm.Operator) bool { return approver.Name == name }
 		if slices.ContainsFunc(rule.Named(), named) {
-			return rule, session.Invalidf("approver %s is named twice", name)
+			return rule, session.Invalidf("approver %s is specified twice", name)
 		}
 		var approver fsm.Operator
 		if i := slices.IndexFunc(set.Operators, named); i >= 0 {
@@ -121,13 +121,14 @@ func (v *Verbs) buildRule(ctx context.Context, set fsm.OperatorSet, request api.
 			}
 			rule.Clients = append(rule.Clients, approver)
 			if !hasFingerprint {
-				v.Notef("by the node's word, approver %s has the key %s: --approvers %[1]s=FINGERPRINT checks that",
-					name, approver.Fingerprint())
+				v.Notef("the node reports that approver %s has the fingerprint %s; "+
+					"to verify this, pass --approvers %[1]s=FINGERPRINT", name, approver.Fingerprint())
 			}
 		}
 		if hasFingerprint && !strings.EqualFold(fingerprint, approver.Fingerprint().String()) {
-			return rule, hints.Wrap("nothing was opened: ask the approver, and see nodectl client list",
-				fmt.Errorf("approver %s has the key %s, not %.64q", name, approver.Fingerprint(), fingerprint))
+			return rule, hints.Wrap("no ceremony was opened; "+
+				"confirm the fingerprint with the approver, and compare it with nodectl client list",
+				fmt.Errorf("approver %s has the fingerprint %s, not %.64q", name, approver.Fingerprint(), fingerprint))
 		}
 	}
 	trust.SortOperators(rule.Approvers)
@@ -149,19 +150,19 @@ func (v *Verbs) findClientApprover(ctx context.Context, name string) (fsm.Operat
 		}
 	}
 	if response.StateAge != 0 { // the node has no quorum, so its list may be stale
-		return fsm.Operator{}, hints.Wrap("try again, or bring the other nodes back", &api.Error{
+		return fsm.Operator{}, hints.Wrap("try again, or bring the other nodes back online", &api.Error{
 			Code:    api.CodeNoQuorum,
-			Message: fmt.Sprintf("the node knows no approver %.80q, but no majority confirms its state", name),
+			Message: fmt.Sprintf("approver %.80q not found, but the node has no quorum and may be out of date", name),
 		})
 	}
-	return fsm.Operator{}, hints.Wrap("see nodectl operator list and nodectl client list; "+
-		"nodectl client add --role approver adds an approver",
-		fmt.Errorf("%.80q is no operator, and no client with the role approver", name))
+	return fsm.Operator{}, hints.Wrap("check the name with nodectl operator list and nodectl client list, "+
+		"or add the approver with nodectl client add --role approver",
+		fmt.Errorf("%.80q is neither an operator nor a client with the approver role", name))
 }
 
 // reviewRule returns an error if rule cannot be satisfied. Otherwise it describes the rule and warns of its risks.
 func (v *Verbs) reviewRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) error {
-	const hint = "name more approvers; nodectl client add --role approver adds one"
+	const hint = "specify more approvers; to add one, run nodectl client add --role approver"
 	named := rule.Named()
 	// spare is the number of approvers beyond those required. If the requester's own approval does not count
 	// (ExcludesAsker) and every operator is an approver, it is one less, because one of them has to make the request.
@@ -169,30 +170,32 @@ func (v *Verbs) reviewRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) er
 	switch {
 	case rule.Approvals > len(named):
 		return hints.Wrap(hint,
-			fmt.Errorf("%d approvals cannot come from %s", rule.Approvals, words.Count(len(named), "approver")))
+			fmt.Errorf("the rule requires %d approvals, but has only %s",
+				rule.Approvals, words.Count(len(named), "approver")))
 	case spare < 0:
 		return hints.Wrap(hint,
-			fmt.Errorf("no operator could get the approval of %s, not even to change the rule", rule))
+			fmt.Errorf("the rule would lock out every operator: "+
+				"none could obtain approval from %s, even to change the rule", rule))
 	}
-	v.Infof("key %s needs from then on: %s", key, rule)
+	v.Infof("new approval rule for key %s: %s", key, rule)
 	v.Infof("%s", describe.SelfApproval(rule.ExcludesAsker))
 	if len(rule.Clients) > 0 {
-		v.Infof("to enable, delete or export it, or to change its rule, %d of the operators must approve too",
+		v.Infof("to enable, delete or export the key, or to change its rule, %d of the operators must approve too",
 			set.Approvals)
 	}
 	if rule.Approvals == len(named) {
 		v.Warnf("all approvers must sign: if one of them loses their key, nobody can use %s or change its rule", key)
 		if rule.ExcludesAsker && len(rule.Approvers) > 0 {
-			v.Warnf("no request of an approver can be approved: somebody else has to ask")
+			v.Warnf("approvers cannot approve their own requests, so every request must come from a non-approver")
 		}
 	} else if spare == 0 {
-		v.Warnf("if one approver loses their key, no present operator can use %s or change its rule", key)
+		v.Warnf("if one approver loses their key, no current operator can use %s or change its rule", key)
 	}
 	// The rule does not protect the DKEK, for which set.Approvals operators suffice. With the DKEK they could decrypt
 	// the wrapped key, and so bypass a rule that requires more approvals.
 	if rule.Approvals > set.Approvals {
-		v.Warnf("%d of the operators can take the DKEK, and with it this key: nodectl operator policy --approvals %d",
-			set.Approvals, rule.Approvals)
+		v.Warnf("%d of the operators can bypass this rule by exporting the DKEK; "+
+			"to prevent that, run nodectl operator policy --approvals %d", set.Approvals, rule.Approvals)
 	}
 	return nil
 }

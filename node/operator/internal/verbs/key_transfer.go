@@ -65,7 +65,7 @@ func (v *Verbs) checkNoRekeySince(ctx context.Context, id fsm.CeremonyID) error 
 	}
 	c, err := v.Client.CeremonyShow(v.WithTrace(ctx), api.CeremonyQuery{ID: id.String()})
 	if err == nil && !c.OpenedAt.After(*status.Rekey.ReplacedAt) {
-		return errors.New("the DKEK was replaced since it was opened")
+		return errors.New("the DKEK was replaced after the export was requested")
 	}
 	return err
 }
@@ -82,11 +82,11 @@ func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 		return nil, err
 	}
 	if req.Export == nil {
-		return nil, fmt.Errorf("ceremony %s is a %s and exports no key", c.ID, req.Kind)
+		return nil, fmt.Errorf("ceremony %s (%s) is not a key export", c.ID, req.Kind)
 	}
 	file, err := v.Client.KeyFetch(v.WithTrace(ctx), api.KeyFileRequest{Ceremony: c.ID})
 	if err != nil {
-		return nil, hints.WrapIfCode(api.CodeWrongState, "see its progress: nodectl ceremony show "+c.ID, err)
+		return nil, hints.WrapIfCode(api.CodeWrongState, "check the progress with nodectl ceremony show "+c.ID, err)
 	}
 	// The approvals are signatures of c.Open, the encoded ceremony request.
 	approvals, err := trust.ApprovalsFromWire(c.Approvals)
@@ -94,16 +94,16 @@ func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 		err = fsm.VerifyApprovals(operators, c.Open, approvals)
 	}
 	if err != nil {
-		return nil, hints.Wrap("ask another node with --addr, and check the one that answered",
-			fmt.Errorf("the node gave a key that your operators have not approved: nothing is written: %w", err))
+		return nil, hints.Wrap("try another node with --addr, and investigate the node that responded",
+			fmt.Errorf("the node returned a key without valid operator approvals, so no file was written: %w", err))
 	}
 	key, err := keyfile.Read(file.File)
 	if err != nil {
 		return nil, err
 	}
 	if dkek.Hash(sha256.Sum256(key.Blob)) != req.Export.Blob || key.Type != req.Export.Type {
-		return nil, hints.Wrap("ask another node with --addr, and check the one that answered",
-			errors.New("the node gave another key than the one that was approved: nothing is written"))
+		return nil, hints.Wrap("try another node with --addr, and investigate the node that responded",
+			errors.New("the node returned a key that differs from the approved one, so no file was written"))
 	}
 	if key.Public != nil { // a symmetric key has no certificates
 		v.warnOfOmittedCertificates(ctx, fmt.Sprintf("%s@%d", req.Export.Name, req.Export.N), key.Certificate != nil)
@@ -117,11 +117,11 @@ func (v *Verbs) warnOfOmittedCertificates(ctx context.Context, ref string, fileH
 	const advice = "save the chain with nodectl key certificate show %[1]s"
 	switch stored, err := v.Client.KeyCertificateShow(v.WithTrace(ctx), api.KeyQuery{Key: ref}); {
 	case err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}):
-		v.Warnf("cannot check whether the file of %s omits certificates: %v", ref, err)
+		v.Warnf("cannot check whether the exported file of %s omits certificates: %v", ref, err)
 	case len(stored.Chain) > 0 && !fileHasCertificate:
-		v.Warnf("the file of %s omits the key's certificate of %d bytes: "+advice, ref, len(stored.Chain[0]))
+		v.Warnf("the exported file of %s omits the key's certificate of %d bytes: "+advice, ref, len(stored.Chain[0]))
 	case len(stored.Chain) > 1:
-		v.Warnf("the file of %s omits the issuers' certificates: "+advice, ref)
+		v.Warnf("the exported file of %s omits the issuers' certificates: "+advice, ref)
 	}
 }
 
@@ -143,7 +143,7 @@ func (v *Verbs) OpenKeyImport(ctx context.Context, params api.PrivateImportReque
 			// that it will receive, and is zero if it can wrap the keys without any.
 			if getsDKEK := request.Source != (fsm.SharingRef{}); getsDKEK && params.Node == "" {
 				return v.Approver.Confirm(ctx, session.TopicDKEKHost,
-					"that host gets the DKEK, and --node would choose another")
+					"the importing node's host will see the DKEK (pass --node to choose another node)")
 			}
 			return nil
 		}

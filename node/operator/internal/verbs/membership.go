@@ -104,7 +104,7 @@ func (v *Verbs) chooseSponsor(ctx context.Context, via string) (api.Endpoint, st
 	if row := member(m); row != nil {
 		return m, row.Address, nil
 	}
-	return m, "", fmt.Errorf("member %s is not in the list of members", m.Name)
+	return m, "", fmt.Errorf("node %s is in your cluster file, but the cluster does not list it as a member", m.Name)
 }
 
 // RemoveMember permanently removes a member, and unpins only that member. params.Node is an ID or a whole name.
@@ -186,17 +186,17 @@ func (v *Verbs) removeStolenMember(ctx context.Context, status api.Status, m api
 	}
 	if err != nil {
 		return hints.WrapIfCode(api.CodeWrongState, m.Name+" is still a member: block it in the firewall, "+
-			"do what the error says, and give the same command again (docs/repair/stolen.md)", err)
+			"resolve the error above, and run the same command again (docs/repair/stolen.md)", err)
 	}
 	v.Infof("removed %s: the other members no longer accept its key", m.Name)
 	if status.CommandVersion < fsm.MinCommandVersion(fsm.KindDeviceRetire) {
-		v.Warnf("the device of %s is not recorded as lost, because the cluster is at command version %d. "+
-			"The status will not warn of the keys that the thief has: see docs/repair/stolen.md",
+		v.Warnf("the device of %s is not recorded as lost, because the cluster is not upgraded (command version %d). "+
+			"nodectl cluster status will not warn about the stolen keys; see docs/repair/stolen.md",
 			m.Name, status.CommandVersion)
 	}
 	if status.HostLog != nil { // only a warning, so that the rekey that follows does not wait for the administrator
-		v.Warnf("the host's administrator must shut the stolen server %s out of the host's Raft group: "+
-			"until then it gets the log, and may lead it", m.Name)
+		v.Warnf("the host program's administrator must shut the stolen server %s out of that program's Raft group; "+
+			"until then, the server still receives the log and can be the leader", m.Name)
 	}
 	for _, text := range describe.RestrictedKeyWarnings(ctx, v.Client, m.Name, m.Fingerprint) {
 		v.Warnf("%s", text)
@@ -211,8 +211,8 @@ const electionTimeout = 10 * time.Second
 // StatusFromOtherMember finds a member other than excluded that has a quorum, and returns its status and its endpoint.
 // If there is none, the error's cause and remedy are derived from the last response.
 func (v *Verbs) StatusFromOtherMember(ctx context.Context, excluded api.Endpoint) (api.Status, api.Endpoint, error) {
-	const noMajority = "no majority of the members is working"
-	remedy := "no other member answers: if their logs are lost, restore a backup (docs/repair/repair-logs.md), " +
+	const noMajority = "the cluster has no quorum"
+	remedy := "no other member responds: if their logs are lost, restore a backup (docs/repair/repair-logs.md), " +
 		"and if their machines are lost, rebuild the cluster (docs/repair/repair-everything.md)"
 	cause := noMajority
 	for began := time.Now(); ; {
@@ -228,11 +228,13 @@ func (v *Verbs) StatusFromOtherMember(ctx context.Context, excluded api.Endpoint
 				// The status warns that the server which leads the host program's Raft log has no embedded node
 				// (custodian) that responds. That blocks all changes, even if a majority is running.
 				anyResponded = true
-				cause = api.OneLine(status.HostLog.Leader) + " leads the host's log without a working custodian"
-				remedy = "have the host's administrator make another member lead, and give the same command again"
+				cause = api.OneLine(status.HostLog.Leader) +
+					" leads the host program's Raft group but has no working node"
+				remedy = "have the host program's administrator transfer leadership to another member, " +
+					"then run the same command again"
 			case err == nil:
 				anyResponded, cause = true, noMajority
-				remedy = "bring other members back; if they are lost, recover the quorum at " + m.Name +
+				remedy = "bring the other members back online; if they are lost, recover the quorum at " + m.Name +
 					" with nodectl cluster recover (docs/repair/repair-quorum.md)"
 			case ctx.Err() != nil || (errors.As(err, new(*api.Error)) && !retry.IsTransient(err)):
 				return status, m, err // cancelled, or refused permanently
@@ -245,7 +247,7 @@ func (v *Verbs) StatusFromOtherMember(ctx context.Context, excluded api.Endpoint
 			return api.Status{}, api.Endpoint{}, err
 		}
 	}
-	return api.Status{}, api.Endpoint{}, hints.Wrap(remedy+"; nodectl cluster diagnose says more", &api.Error{
+	return api.Status{}, api.Endpoint{}, hints.Wrap(remedy+"; run nodectl cluster diagnose for details", &api.Error{
 		Code: api.CodeNoQuorum, Message: cause + ", so nothing was changed",
 	})
 }

@@ -110,9 +110,9 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 			}
 		}
 		return opened, hints.WrapIfCode(api.CodeWrongState,
-			"nothing was opened: do what the error says; nodectl device list and nodectl dkek status show more", err)
+			"no ceremony was opened; resolve the error above (see nodectl device list and nodectl dkek status)", err)
 	}
-	v.Infof("opened ceremony %s (%s), until %s", opened.ID, opened.Kind, words.Time(opened.ExpiresAt))
+	v.Infof("opened ceremony %s (%s), which expires at %s", opened.ID, opened.Kind, words.Time(opened.ExpiresAt))
 
 	// A ceremony that needs no approvals is not signed, and so needs no verification. Key imports and exports are
 	// verified regardless, because the caller relies on them to send or fetch keys.
@@ -167,7 +167,7 @@ func (v *Verbs) matchIntent(
 		return nil, err
 	}
 	if request.Reason != want.terms.Reason {
-		return nil, fmt.Errorf("the node gave the reason %.80q", request.Reason)
+		return nil, fmt.Errorf("the ceremony has the reason %.80q, which you did not specify", request.Reason)
 	}
 	if request.Kind != want.kind {
 		article := "a"
@@ -209,8 +209,8 @@ func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony,
 	if session.IsQueryFailure(ctx, cause) {
 		return hints.Wrap(stillOpenHint(c), cause)
 	}
-	hint := "see with nodectl ceremony show " + c.ID +
-		" what was opened, and try again: if that differs too, tell the other operators"
+	hint := "inspect the ceremony with nodectl ceremony show " + c.ID +
+		" and try again; if the next one also differs from your request, alert the other operators"
 	var hintErr *hints.Error
 	var expiryErr *verify.ExpiryError
 	switch {
@@ -226,17 +226,17 @@ func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony,
 		return hints.Wrap(stillOpenHint(c), cause)
 	}
 	if _, err := v.SignDenial(ctx, c, ""); err != nil {
-		return hints.Wrap("deny it: nodectl ceremony deny "+c.ID+"; then "+hint,
+		return hints.Wrap("run nodectl ceremony deny "+c.ID+"; then "+hint,
 			fmt.Errorf("%w. The ceremony stays open, because it could not be denied: %v", cause, err))
 	}
 	return hints.Wrap(hint,
-		fmt.Errorf("%w. Nothing was signed but a denial of ceremony %s, which has ended it", cause, c.ID))
+		fmt.Errorf("%w. Nothing was approved, and ceremony %s was denied on your behalf", cause, c.ID))
 }
 
 // stillOpenHint returns the hint for an error that leaves c open.
 func stillOpenHint(c api.Ceremony) string {
-	return fmt.Sprintf("look at it with nodectl ceremony show %s, and if it is not what you asked for: "+
-		"nodectl ceremony deny %[1]s", c.ID)
+	return fmt.Sprintf("inspect the ceremony with nodectl ceremony show %s; if it is not what you requested, "+
+		"run nodectl ceremony deny %[1]s", c.ID)
 }
 
 // ApproveOpened has the approver sign a ceremony that the caller opened, and reports who else must approve.
@@ -245,7 +245,7 @@ func (v *Verbs) ApproveOpened(ctx context.Context, opened api.Ceremony) (api.Cer
 	approved, err := v.Approver.Approve(ctx, opened)
 	// An operator may request a change to a rule without being one of its approvers.
 	if opened.Kind == fsm.CeremonyKeyRule.String() && errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
-		v.Infof("%v: its approvers run nodectl ceremony approve %s", err, opened.ID)
+		v.Infof("%v; the key's approvers must run nodectl ceremony approve %s", err, opened.ID)
 		return opened, nil
 	}
 	if err != nil {
@@ -263,7 +263,7 @@ func (v *Verbs) reportMissingApprovals(c api.Ceremony) {
 		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && o.Rule != nil && o.Rule.Approvals > 0 {
 			who = "other operators or the key's approvers"
 		}
-		v.Infof("%d more needed: %s run nodectl ceremony approve %s", left, who, c.ID)
+		v.Infof("%s needed: ask %s to run nodectl ceremony approve %s", words.Count(left, "more approval"), who, c.ID)
 	}
 }
 

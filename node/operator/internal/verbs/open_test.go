@@ -29,7 +29,7 @@ func TestAKeyExportWithoutApprovalsIsChecked(t *testing.T) {
 		lie.Needed = 0
 		s := session.New(config.Client, config.Cluster, "", time.Minute, session.User{Key: config.Signer})
 		err = verbs.NewInteractive(s).OpenExportAnswered(ctx, "wanted", lie)
-		if err == nil || !strings.Contains(err.Error(), "the node would export other@1") {
+		if err == nil || !strings.Contains(err.Error(), "the node proposed to export other@1") {
 			t.Error(err)
 		}
 	})

@@ -57,12 +57,13 @@ func (v *Verbs) Govern(ctx context.Context, params api.GovernRequest) (api.Cerem
 		}
 		check := func(request *fsm.CeremonyRequest) error {
 			if request.Govern.Number != params.Number {
-				return fmt.Errorf("the node would change operator set %d, not %d", request.Govern.Number, params.Number)
+				return fmt.Errorf("the node proposed to change version %d of the operator list instead of version %d",
+					request.Govern.Number, params.Number)
 			}
 			got := next
 			got.Approvals, got.Operators = request.Proposal.Approvals, request.Proposal.Operators
 			if got.Digest() != next.Digest() {
-				return errors.New("the node proposes other operators or approvals than you asked for")
+				return errors.New("the node proposed operators or a number of approvals that you did not request")
 			}
 			return verify.ProposedPolicy(policy, request.Proposal)
 		}
@@ -110,7 +111,7 @@ func (v *Verbs) announceProposal(ctx context.Context, set, next fsm.OperatorSet,
 	if describe.DisablesRequireAudit(policy) {
 		v.Warnf(review.RequireAuditOffWarning)
 	}
-	v.Infof("policy from then on: %s", describe.Policy(policy))
+	v.Infof("policy after this change: %s", describe.Policy(policy))
 }
 
 // prepareOperatorChange returns the operator set that results from applying request to set. It also modifies request
@@ -129,7 +130,7 @@ func prepareOperatorChange(set fsm.OperatorSet, request *api.GovernRequest) (fsm
 		at := slices.IndexFunc(set.Operators,
 			func(o fsm.Operator) bool { return o.Name == who || o.Fingerprint().String() == who })
 		if at < 0 {
-			return next, hints.Wrap("see nodectl operator list", fmt.Errorf("%.80q is no operator", who))
+			return next, hints.Wrap("see nodectl operator list", fmt.Errorf("%.80q is not an operator", who))
 		}
 		remove[set.Operators[at].Fingerprint()] = true
 		request.Remove[i] = set.Operators[at].Fingerprint().String()

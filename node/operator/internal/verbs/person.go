@@ -82,7 +82,7 @@ func (p interactiveApprover) SendGuarded(
 		lastSeen = pending.Ceremony
 		signed, err := NewInteractive(p.Session).approvePermit(ctx, matches, pending.Ceremony, options.Expires)
 		if err != nil {
-			p.Warnf("you have not approved: %v", err)
+			p.Warnf("could not add your own approval: %v", err)
 		}
 		return signed
 	}
@@ -135,12 +135,12 @@ func (v *Verbs) approvePermit(
 	}
 	if request.Permit == nil || request.Permit.By.String() != caller || !matches(request.Permit) {
 		return false, fmt.Errorf("ceremony %s could not be matched with your request: "+
-			"read it with nodectl ceremony approve %[1]s", c.ID)
+			"review it with nodectl ceremony approve %[1]s", c.ID)
 	}
 	// A ceremony's default lifetime of one hour is always acceptable.
 	if time.Until(time.UnixMilli(request.Expires)) > max(lifetime, time.Hour)+v.ClockSkew {
-		return false, fmt.Errorf("ceremony %s is open for longer than you asked: "+
-			"read it with nodectl ceremony approve %[1]s", c.ID)
+		return false, fmt.Errorf("ceremony %s expires later than you requested: "+
+			"review it with nodectl ceremony approve %[1]s", c.ID)
 	}
 	_, err = v.ApproveOpened(ctx, c)
 	return err == nil, err
@@ -158,14 +158,14 @@ func (v *Verbs) CheckApproval(ctx context.Context, c api.Ceremony) (*fsm.Ceremon
 	}
 	request, err := v.verifyRequest(ctx, operators, c)
 	if errors.Is(err, trust.ErrMemberGone) {
-		return nil, hints.Wrap("ask the other operators whether that is right; if so: nodectl cluster refresh, "+
-			"and repeat", err)
+		return nil, hints.Wrap("confirm the membership change with the other operators, "+
+			"then run nodectl cluster refresh and try again", err)
 	}
 	if err != nil {
-		return nil, hints.Wrap("do not approve it; ask the other operators", err)
+		return nil, hints.Wrap("do not approve this ceremony; check with the other operators", err)
 	}
 	if err := verify.NotExpired(request, v.ClockSkew); err != nil {
-		return nil, hints.Wrap("open another one; if this one should have time left, set the clock that is wrong",
+		return nil, hints.Wrap("open a new ceremony; if this one should not have expired yet, correct the wrong clock",
 			fmt.Errorf("%w. Clocks: %s", err, v.describeClocks(ctx)))
 	}
 	return request, nil

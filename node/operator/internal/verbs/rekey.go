@@ -102,7 +102,7 @@ func (r *rekeyer) findObstacles(ctx context.Context, rekey *api.Rekey) (api.Reke
 	found, err := r.Client.DKEKRekeyCheck(r.WithTrace(ctx), r.Hosts)
 	if retry.IsUnknownRoute(err) {
 		return found, hints.Wrap("upgrade every member first: docs/tasks/upgrade.md",
-			errors.New("the node that answers is too old to replace the DKEK"))
+			errors.New("the responding node runs a version that is too old to replace the DKEK"))
 	}
 	if r.AcceptOutage {
 		// Outages is a subset of Obstacles. The caller accepts them, so they become warnings.
@@ -162,8 +162,8 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 		state.Ceremonies, err = r.resumeCeremonies(ctx, status)
 	case rekey.Step == api.RekeyDeal: // the deal's ceremony has ended, but left the new shares unproven
 		err = session.NewBlocked(session.GuardObstacle,
-			"run nodectl dkek drill --node NODE for each holder with a scratch device, then this again",
-			fmt.Errorf("the new DKEK of epoch %d waits for its proof", status.DKEK.Unproven))
+			"run nodectl dkek drill --node NODE for each holder with a scratch device, then run this command again",
+			fmt.Errorf("the shares of the new DKEK (epoch %d) are not yet verified in a device", status.DKEK.Unproven))
 	case rekey.Step == api.RekeyRewrap:
 		c, err := r.rewrap(ctx, status)
 		return stateOf(rekey.Step, c), err
@@ -172,7 +172,7 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 	case rekey.Step == api.RekeyDrop:
 		state.Waiting, err = dropProgress(status)
 	default:
-		err = fmt.Errorf("the rekey is at the unknown step %.40q", rekey.Step)
+		err = fmt.Errorf("the rekey is at step %.40q, which this version does not recognise", rekey.Step)
 	}
 	return state, err
 }
@@ -192,7 +192,7 @@ func (r *rekeyer) wait(ctx context.Context, state *State) error {
 		state.Ceremonies[i] = c
 		switch {
 		case err != nil && ctx.Err() != nil:
-			return hints.Wrap("the ceremony goes on without you: run nodectl dkek rekey again", ctx.Err())
+			return hints.Wrap("the ceremony continues in the cluster; run nodectl dkek rekey to resume", ctx.Err())
 		case err != nil && c.State == api.CeremonyFailed:
 			return hints.Wrap(rekeyFailureHint(c), err)
 		case err != nil:
@@ -201,12 +201,12 @@ func (r *rekeyer) wait(ctx context.Context, state *State) error {
 	}
 	switch {
 	case state.Step == api.RekeyDrop:
-		const stallHint = "the leader drops nothing while a device is being filled, or too few holders answer"
+		const stallHint = "this step pauses while a device is being provisioned or too few share holders respond"
 		return r.poll(ctx, stallHint, dropProgress)
 	case state.Waiting != "": // a hardware device is still loading its keys
-		return r.poll(ctx, "no further device is erased until then", verify.KeyLoadingProgress)
+		return r.poll(ctx, "the next device will not be erased until the keys are loaded", verify.KeyLoadingProgress)
 	case r.refilling != nil:
-		return r.poll(ctx, "a node has not reported its device", r.refillProgress)
+		return r.poll(ctx, "a node has not yet reported that its device has the new DKEK", r.refillProgress)
 	}
 	return nil
 }
@@ -214,7 +214,7 @@ func (r *rekeyer) wait(ctx context.Context, state *State) error {
 // dropProgress describes how many former wrapped keys the leader has yet to drop. Outside the drop step it returns "".
 func dropProgress(status api.Status) (string, error) {
 	if rekey := status.DKEK.Rekey; rekey.Step == api.RekeyDrop {
-		return fmt.Sprintf("dropping the former wrapped keys: %d left", rekey.FormerBlobs), nil
+		return fmt.Sprintf("deleting the key copies wrapped under the former DKEK: %d left", rekey.FormerBlobs), nil
 	}
 	return "", nil
 }
@@ -228,7 +228,7 @@ func (r *rekeyer) poll(ctx context.Context, stallHint string, progress func(api.
 	defer r.ShowIdle()
 	lastText, lastChange := "", time.Now()
 	for pause := 50 * time.Millisecond; ; pause = min(2*pause, time.Second) {
-		text := "waiting for a node that answers"
+		text := "waiting for a node to respond"
 		status, err := r.RekeyStatus(ctx)
 		if err == nil {
 			if text, err = progress(status); err != nil {
@@ -244,7 +244,7 @@ func (r *rekeyer) poll(ctx context.Context, stallHint string, progress func(api.
 		if text != lastText {
 			lastText, lastChange = text, time.Now()
 		} else if time.Since(lastChange) > StallTimeout {
-			return hints.Wrap(stallHint+": see nodectl cluster status, and run this again",
+			return hints.Wrap(stallHint+"; check nodectl cluster status, then run this command again",
 				fmt.Errorf("no progress for %s: %s", words.Duration(StallTimeout), text))
 		}
 		if err := retry.Sleep(ctx, pause); err != nil {
@@ -264,10 +264,9 @@ func (v *Verbs) RekeyStatus(ctx context.Context) (api.Status, error) {
 func rekeyFailureHint(c api.Ceremony) string {
 	see := "see nodectl ceremony show " + c.ID
 	if causes.ReplacesDKEK(c) {
-		return see + "; the DKEK was not replaced: nodectl dkek rekey --before FILE, " +
-			"with a new FILE, opens the step again"
+		return see + "; the DKEK was not replaced; to retry, run nodectl dkek rekey --before FILE with a new FILE"
 	}
-	return see + "; nodectl dkek rekey opens the step again"
+	return see + "; to retry the step, run nodectl dkek rekey"
 }
 
 // failedDealWarning returns a warning if the most recent deal failed, and "" otherwise. list is ordered newest first.
@@ -285,7 +284,7 @@ func failedDealWarning(list []api.Ceremony) string {
 func (r *rekeyer) warnOfFailedDeal(ctx context.Context) {
 	list, err := r.ListCeremonies(ctx, api.CeremonyListQuery{})
 	if err != nil {
-		r.Warnf("it is not known whether the last attempt at a rekey failed: %s", api.Plain(err.Error()))
+		r.Warnf("cannot check whether the last attempt at a rekey failed: %s", api.Plain(err.Error()))
 	} else if warning := failedDealWarning(list); warning != "" {
 		r.Warnf("%s", warning)
 	}

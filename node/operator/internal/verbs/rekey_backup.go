@@ -42,12 +42,13 @@ func (r *rekeyer) isResuming(ctx context.Context, st api.Status) bool {
 // rekey while an earlier one is past its deal and unfinished, it either warns that the command continues that rekey, or
 // returns an error if the command cannot.
 func (r *rekeyer) checkPreviousRekey(ctx context.Context, rekey *api.Rekey) error {
-	notBegunErr := fmt.Errorf("no rekey was begun: the one before is at step %d of 5, %s", rekey.Number, rekey.Step)
+	notBegunErr := fmt.Errorf("no new rekey was started: the previous rekey is still at step %d of 5, %s",
+		rekey.Number, rekey.Step)
 	const retire = "to replace the DKEK again, first retire the former one (nodectl dkek reshare --retire), " +
-		"then give --before a new file"
+		"then pass a new file name to --before"
 	switch {
 	case rekey.Step == api.RekeyDone && r.Before == "":
-		r.Infof("no rekey is under way; to begin one: nodectl dkek rekey --before FILE")
+		r.Infof("no rekey is in progress; to start one, run nodectl dkek rekey --before FILE")
 		r.warnOfFailedDeal(ctx)
 	case rekey.Step == api.RekeyDone, rekey.Step == api.RekeyDeal: // no earlier rekey conflicts with the request
 	case rekey.Step == api.RekeyRetire && r.Before != "":
@@ -58,10 +59,10 @@ func (r *rekeyer) checkPreviousRekey(ctx context.Context, rekey *api.Rekey) erro
 	case rekey.Step != api.RekeyRewrap && localfile.IsAbsent(r.Before):
 		// After the rewrap, it is too late to write a backup under the former DKEK.
 		return session.NewBlocked(session.GuardOrder,
-			"run nodectl dkek rekey without --before: it says what is left of that one", notBegunErr)
+			"run nodectl dkek rekey without --before to resume the previous rekey", notBegunErr)
 	default:
-		r.Warnf("%v, and this command goes on with it. "+
-			"If its new DKEK may have been stolen, another rekey must follow", notBegunErr)
+		r.Warnf("%v; resuming that rekey. "+
+			"If its new DKEK may have been stolen, run another rekey afterwards", notBegunErr)
 	}
 	return nil
 }
@@ -77,10 +78,10 @@ func (r *rekeyer) ensureInitialBackup(ctx context.Context, status api.Status) er
 		return err
 	}
 	if !complete {
-		return session.NewBlocked(session.GuardBackup, "to begin a rekey, name another file with --before",
-			fmt.Errorf("%s is there already, and is no backup of the present keys and DKEK", r.Before))
+		return session.NewBlocked(session.GuardBackup, "to start a rekey, pass a new file name to --before",
+			fmt.Errorf("%s already exists, and is not a backup of the current keys and DKEK", r.Before))
 	}
-	r.Infof("%s is a backup with all present keys, and stays", r.Before)
+	r.Infof("reusing the backup %s, which contains all current keys", r.Before)
 	return nil
 }
 
@@ -88,8 +89,8 @@ func (r *rekeyer) ensureInitialBackup(ctx context.Context, status api.Status) er
 // never overwrites a file. Without r.Before, it only prints a reminder.
 func (r *rekeyer) backUpNewKeys(ctx context.Context, status api.Status) error {
 	if r.Before == "" {
-		r.Infof("if keys were made since the backup from before the rekey, " +
-			"make another one before step 3: nodectl cluster backup")
+		r.Infof("if keys were created after the backup that was taken for this rekey, " +
+			"run nodectl cluster backup again before step 3")
 		return nil
 	}
 	return r.addBackup(ctx, status, status.DKEK.Rekey.FormerKCV)

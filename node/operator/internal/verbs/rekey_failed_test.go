@@ -12,7 +12,7 @@ func TestAFailedDealIsNotTakenForARekey(t *testing.T) {
 	done := api.Ceremony{Action: "replace the DKEK", State: api.CeremonyDone}
 	lost := api.Ceremony{Action: done.Action, State: api.CeremonyFailed, Outcome: "lost"}
 	other := api.Ceremony{Kind: "rewrap", State: api.CeremonyFailed}
-	if got := failedDealWarning([]api.Ceremony{other, lost, done}); !strings.Contains(got, "not replaced: nodectl dkek rekey --before FILE") {
+	if got := failedDealWarning([]api.Ceremony{other, lost, done}); !strings.Contains(got, "not replaced; to retry, run nodectl dkek rekey --before FILE") {
 		t.Errorf("after a failure: %q", got)
 	}
 	if got := failedDealWarning([]api.Ceremony{other, done, lost}); got != "" {

@@ -52,7 +52,7 @@ func (v *Verbs) RetireDKEK(ctx context.Context, p Retire) (State, error) {
 func (r retirer) step(ctx context.Context) (none State, err error) {
 	// Exactly one of Before and WithoutComparison must be set.
 	if r.After == "" || (r.Before == "") != r.WithoutComparison {
-		return none, session.Invalidf("a retire needs After, and either Before or WithoutComparison")
+		return none, session.Invalidf("Retire requires After, and exactly one of Before and WithoutComparison")
 	}
 	if len(r.Holders) > 0 { // reject an unknown holder before any file is written
 		if err := r.Trust.Refresh(ctx); err != nil {
@@ -72,12 +72,12 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 		// have missed a recent rekey.
 		return none, retry.StaleReadError()
 	case rekey == nil:
-		return none, session.NewBlocked(session.GuardOrder, "nodectl dkek rekey replaces the DKEK",
+		return none, session.NewBlocked(session.GuardOrder, "to replace the DKEK, run nodectl dkek rekey",
 			errors.New("there is no former DKEK to retire"))
 	case rekey.Step == api.RekeyDone && !r.Again:
 		return State{Done: true, Step: api.RekeyDone}, nil
 	case rekey.Step != api.RekeyRetire && rekey.Step != api.RekeyDone:
-		return none, session.NewBlocked(session.GuardOrder, "nodectl dkek rekey goes on with it",
+		return none, session.NewBlocked(session.GuardOrder, "run nodectl dkek rekey to resume the rekey",
 			fmt.Errorf("the former DKEK is still needed: the rekey is at step %d, %s", rekey.Number, rekey.Step))
 	case len(rekey.Ceremonies) > 0 && !r.Again: // already open: continue only to add the caller's approval
 		c, err := r.Client.CeremonyShow(r.WithTrace(ctx), api.CeremonyQuery{ID: rekey.Ceremonies[0]})
@@ -88,8 +88,9 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 	if err := r.compareBackups(ctx, status); err != nil {
 		return none, err
 	}
-	prompt := fmt.Sprintf("the shares of the former DKEK %s are erased: no backup from before the rewrap can then be "+
-		"restored, nor such a backup of a program that embeds the nodes", status.Rekey.FormerKCV)
+	prompt := fmt.Sprintf("the shares of the former DKEK %s will be erased: backups taken before the keys were "+
+		"rewrapped can then no longer be restored, including those of a program that embeds the nodes",
+		status.Rekey.FormerKCV)
 	if err := r.Approver.Confirm(ctx, session.TopicRetire, prompt); err != nil {
 		return none, err
 	}
@@ -123,16 +124,16 @@ func (r retirer) compareBackups(ctx context.Context, status api.DKEK) (err error
 		before, err := oldVersions.read(ctx, r.Verbs, r.Before)
 		if errors.Is(err, fs.ErrNotExist) {
 			return session.NewBlocked(session.GuardBackup,
-				"name a backup from before the rekey, or give --no-compare if none is left", err)
+				"specify a backup from before the rekey, or pass --no-compare if you have none", err)
 		}
 		if err != nil {
 			return err
 		}
 		if kcv := backupfile.RequiredKCV(before); kcv != status.Rekey.FormerKCV {
 			return session.NewBlocked(session.GuardBackup,
-				"give --before the file that nodectl dkek rekey --before wrote, "+
+				"set --before to the file that nodectl dkek rekey --before wrote, "+
 					"or another backup from before the rekey",
-				fmt.Errorf("%s is a backup under the DKEK %s, and the former one is %s",
+				fmt.Errorf("backup %s was taken under DKEK %s, not under the former DKEK %s",
 					r.Before, cmp.Or(kcv, "none"), status.Rekey.FormerKCV))
 		}
 	}
@@ -147,7 +148,7 @@ func (r retirer) compareBackups(ctx context.Context, status api.DKEK) (err error
 		}
 		r.Infof("wrote the backup %s", r.After)
 	} else {
-		r.Infof("%s is there already, and stays: it lacks any keys that were made after it", r.After)
+		r.Infof("reusing the existing backup %s; it does not contain keys created after it was written", r.After)
 	}
 	var newVersions backupVersions
 	after, err := newVersions.read(ctx, r.Verbs, r.After)
@@ -160,8 +161,8 @@ func (r retirer) compareBackups(ctx context.Context, status api.DKEK) (err error
 	counts := after.State.RekeyCounts()
 	hasFormerWrappedKeys := counts.NotRewrapped+counts.FormerBlobs > 0
 	if backupfile.RequiredKCV(after) != status.KCV || after.State.RewrapDue() || hasFormerWrappedKeys {
-		return session.NewBlocked(session.GuardBackup, "give --backup the name of a new file",
-			fmt.Errorf("%s is from before the former wrapped keys were dropped", r.After))
+		return session.NewBlocked(session.GuardBackup, "pass a new file name to --backup",
+			fmt.Errorf("backup %s is too old: it was taken before the rekey deleted the old wrapped keys", r.After))
 	}
 	return r.compareVersions(ctx, oldVersions, newVersions)
 }
@@ -172,16 +173,16 @@ func (r retirer) compareVersions(ctx context.Context, oldVersions, newVersions b
 	missing, destroyed := oldVersions.missingFrom(newVersions)
 	if missing != nil {
 		return session.NewBlocked(session.GuardComparison,
-			"nothing was erased. Find out why, and see docs/tasks/rekey.md; "+
-				"after the restore of an earlier backup that is right: --no-compare",
-			fmt.Errorf("%s of %s: %s",
+			"nothing was erased; find the cause first (see docs/tasks/rekey.md). "+
+				"If the difference is expected because you restored an earlier backup, pass --no-compare",
+			fmt.Errorf("%s in the new backup, compared with %s: %s",
 				words.Count(len(missing), "key version is missing or changed", "key versions are missing or changed"),
 				r.Before, wire.JoinTruncated(missing)))
 	}
 	if destroyed != nil {
-		text := fmt.Sprintf("%s, and will be lost for good: %s",
-			words.Count(len(destroyed), "key version of "+r.Before+" was destroyed since",
-				"key versions of "+r.Before+" were destroyed since"),
+		text := fmt.Sprintf("%s, and will become unrecoverable: %s",
+			words.Count(len(destroyed), "key version in "+r.Before+" has since been destroyed",
+				"key versions in "+r.Before+" have since been destroyed"),
 			wire.JoinTruncated(destroyed))
 		if !r.confirmDestroyed {
 			r.Infof("%s", text)
@@ -190,7 +191,7 @@ func (r retirer) compareVersions(ctx context.Context, oldVersions, newVersions b
 		}
 	}
 	if !r.WithoutComparison {
-		r.Infof("%s has every key version of %s that was not destroyed, under the new DKEK only",
+		r.Infof("verified that %s has every key version of %s that was not destroyed, and needs only the new DKEK",
 			r.After, r.Before)
 	}
 	return nil

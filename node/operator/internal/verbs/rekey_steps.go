@@ -44,7 +44,8 @@ func (v *Verbs) RewrapKeys(ctx context.Context, p Rekey, status api.Status) (api
 func (r *rekeyer) preflight(ctx context.Context, status api.Status) (api.RekeyCheck, error) {
 	found, err := r.findObstacles(ctx, status.DKEK.Rekey)
 	if err == nil && len(found.Obstacles) > 0 {
-		err = session.NewBlocked(session.GuardObstacle, "nothing was changed: do what that says, and run this again",
+		err = session.NewBlocked(session.GuardObstacle,
+			"nothing was changed; resolve the problems above, then run this command again",
 			errors.New("the rekey is blocked: "+strings.Join(found.Obstacles, "; ")))
 	}
 	return found, err
@@ -71,8 +72,8 @@ func (r *rekeyer) deal(ctx context.Context, status api.Status) (none api.Ceremon
 			r.Warnf("%s", text)
 		}
 	}
-	prompt := fmt.Sprintf("the DKEK %s is replaced, which cannot be taken back; "+
-		"no key can be made until devices have the new one; %s",
+	prompt := fmt.Sprintf("the DKEK %s will be replaced, which cannot be undone; "+
+		"keys cannot be created until devices have the new DKEK; %s",
 		status.DKEK.KCV, review.DescribeRewrapExposure(found.RekeyHosts))
 	if err := r.Approver.Confirm(ctx, session.TopicRekey, prompt); err != nil {
 		return none, err
@@ -189,7 +190,7 @@ func (r *rekeyer) resumeCeremonies(ctx context.Context, status api.Status) (all 
 			}
 		}
 		if c.State == api.CeremonyOpen {
-			r.Infof("ceremony %s has %d of %s: operators run nodectl ceremony approve %[1]s",
+			r.Infof("ceremony %s has %d of %s: ask operators to run nodectl ceremony approve %[1]s",
 				c.ID, len(c.Approvals), words.Count(c.Needed, "approval"))
 		}
 		all = append(all, c)
@@ -256,8 +257,9 @@ func (r *rekeyer) checkHosts(req *fsm.CeremonyRequest, members []api.Endpoint) e
 		if m, err := trust.FindMember(members, named); err != nil {
 			return err
 		} else if m.ID != host.Node.Node.String() {
-			return session.NewBlocked(session.GuardOrder, "end it first: nodectl ceremony deny "+req.Ceremony.String(),
-				fmt.Errorf("a rewrap is open, and its %s is not %s", role, m.Name))
+			return session.NewBlocked(session.GuardOrder,
+				"cancel that ceremony first with nodectl ceremony deny "+req.Ceremony.String(),
+				fmt.Errorf("a ceremony to rewrap the keys is already open, and its %s is not %s", role, m.Name))
 		}
 	}
 	return nil
@@ -278,7 +280,7 @@ func (r *rekeyer) refill(ctx context.Context, status api.Status) (State, error) 
 }
 
 func (r *rekeyer) provision(ctx context.Context, status api.Status, d safety.Device) (api.Ceremony, error) {
-	r.Infof("refilling device %s %s of %s", d.Kind, d.Serial, d.Name)
+	r.Infof("reprovisioning device %s %s of %s", d.Kind, d.Serial, d.Name)
 	r.refilling = append(r.refilling, d.Name)
 	params := api.ReplaceRequest{Node: d.Name, AcceptOutage: r.outageField(status), CeremonyTerms: r.Terms}
 	return r.ReplaceDevice(ctx, params)
@@ -289,7 +291,7 @@ func (r *rekeyer) provision(ctx context.Context, status api.Status, d safety.Dev
 func (r *rekeyer) refillProgress(status api.Status) (string, error) {
 	for _, name := range r.refilling {
 		if slices.Contains(status.DKEK.Rekey.NotRefilled, name) {
-			return "waiting for the report of " + name, nil
+			return "waiting for " + name + " to report that its device has the new DKEK", nil
 		}
 	}
 	return "", nil

@@ -60,7 +60,7 @@ func (v *Verbs) ImportDKEK(ctx context.Context, params api.ImportDKEKRequest) (a
 				return err
 			}
 			if request.Plan.KCV != kcv {
-				return fmt.Errorf("the node wants the check value %v", request.Plan.KCV)
+				return fmt.Errorf("the node proposed a key check value that you did not request: %v", request.Plan.KCV)
 			}
 			return nil
 		}
@@ -76,7 +76,7 @@ func (v *Verbs) ImportDKEK(ctx context.Context, params api.ImportDKEKRequest) (a
 func (v *Verbs) Reshare(ctx context.Context, params api.ReshareRequest) (api.Ceremony, error) {
 	if params.Retire != "" {
 		return api.Ceremony{}, session.Invalidf(
-			"only the procedure Retire retires a DKEK, after it has compared the backups")
+			"Reshare cannot retire a DKEK; use the procedure Retire, which compares the backups first")
 	}
 	return v.reshare(ctx, params)
 }
@@ -132,7 +132,7 @@ func (v *Verbs) resolveParts(parts []api.ImportPart) ([]api.ImportPart, error) {
 func (v *Verbs) Escrow(ctx context.Context, params api.EscrowRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
 		if n := len(params.People); params.Threshold < 2 || params.Threshold > n {
-			return intent{}, session.Invalidf("threshold %d of %d people: it must be from 2 to their number",
+			return intent{}, session.Invalidf("invalid threshold %d: must be between 2 and the number of people (%d)",
 				params.Threshold, n)
 		}
 		params.People = slices.Clone(params.People)

@@ -52,9 +52,9 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 		next, err := v.Client.CeremonyShow(v.WithPollTrace(ctx), query)
 		if err != nil {
 			if !retry.IsTransient(err) || time.Since(lastResponse) > FollowTimeout {
-				return c, hints.Wrap("the ceremony goes on without you: nodectl ceremony show "+c.ID, err)
+				return c, hints.Wrap("the ceremony continues in the cluster; run nodectl ceremony show "+c.ID, err)
 			}
-			v.ShowProgress("waiting for a node that answers")
+			v.ShowProgress("waiting for a node to respond")
 			if err := retry.Sleep(ctx, time.Second); err != nil {
 				return c, err
 			}
@@ -71,14 +71,14 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 		hint := "see nodectl ceremony show " + c.ID
 		// Extend the hint if share files yielded the wrong DKEK.
 		if r, err := fsm.ParseCeremonyRequest(c.Open); err == nil && len(r.Files) > 0 && causes.IsWrongKCV(c.Detail) {
-			hint += "; escrow files also fail like this if they belong to two escrows of one DKEK, or if --with " +
-				"differs between nodes: nodectl dkek check must print the same sharing for all of them"
+			hint += "; if you used escrow files, check that --with is the same on every node, and that the files " +
+				"come from one escrow: nodectl dkek check must print the same sharing for all of them"
 		}
 		return c, hints.Wrap(hint, fmt.Errorf("ceremony %s ended: %s: %s", c.ID, c.Outcome, c.Detail))
 	}
 	if c.Outcome == string(fsm.OutcomeUnproven) {
-		return c, hints.Wrap("plug in a scratch device at each of them and run: nodectl dkek drill --node NODE",
-			fmt.Errorf("the new shares wait for their proof: %s", c.Detail))
+		return c, hints.Wrap("connect a scratch device to each of those nodes, and run nodectl dkek drill --node NODE",
+			fmt.Errorf("the new DKEK shares are not yet verified in a device: %s", c.Detail))
 	}
 	return c, nil
 }
@@ -92,10 +92,10 @@ func (v *Verbs) awaitSuccessor(ctx context.Context, c api.Ceremony) error {
 	}
 	defer v.ShowIdle()
 	for since := time.Now(); c.Successor == ""; {
-		v.ShowProgress("waiting for the reshare that drops the old share")
+		v.ShowProgress("waiting for the reshare that invalidates the replaced node's share")
 		if time.Since(since) > FollowTimeout {
 			return hints.Wrap("see nodectl ceremony list and nodectl cluster status",
-				errors.New("the device is filled, but no node has opened the reshare that drops the old share"))
+				errors.New("the device is provisioned, but the reshare that invalidates the old share has not started"))
 		}
 		if err := retry.Sleep(ctx, time.Second); err != nil {
 			return err
@@ -114,7 +114,7 @@ func (v *Verbs) awaitSuccessor(ctx context.Context, c api.Ceremony) error {
 func ProgressText(c api.Ceremony) string {
 	text := stepProgressText(c)
 	for _, w := range c.Waiting {
-		text += fmt.Sprintf("; %s waits: %s", w.Node, w.Why)
+		text += fmt.Sprintf("; %s is waiting: %s", w.Node, w.Why)
 	}
 	return text
 }
@@ -124,7 +124,7 @@ func stepProgressText(c api.Ceremony) string {
 	case c.State == api.CeremonyOpen:
 		return fmt.Sprintf("%s: waiting for approvals, %d of %d", c.Kind, len(c.Approvals), c.Needed)
 	case c.Progress == nil:
-		return c.Kind + ": under way"
+		return c.Kind + ": in progress"
 	case c.Progress.Total > 0:
 		return fmt.Sprintf("%s: %s, %d of %d", c.Kind, c.Progress.Step, c.Progress.Done, c.Progress.Total)
 	}
@@ -139,7 +139,7 @@ const reportTimeout = 5 * time.Second
 // The wait is best effort: after a timeout or an error, it only prints which reports were missing.
 func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
 	targets, kcv := provisionTargets(c)
-	done := v.StartProgress("waiting for the nodes' reports")
+	done := v.StartProgress("waiting for the nodes to report their status")
 	var missing []string
 	for began := time.Now(); ; {
 		status, err := v.Client.ClusterStatus(ctx)
@@ -156,7 +156,8 @@ func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
 	}
 	done()
 	if len(missing) > 0 {
-		v.Notef("not reported yet: %s; nodectl cluster status says when they are", strings.Join(missing, ", "))
+		v.Notef("no status has been reported yet for %s; check later with nodectl cluster status",
+			strings.Join(missing, ", "))
 	}
 }
 

@@ -45,7 +45,7 @@ func KeyPolicyChange(req *fsm.CeremonyRequest, want api.KeySetRequest) error {
 	wantPolicy, err := edit.Apply(req.KeyPolicy.Before)
 	isValidEdit := parseErr == nil && err == nil
 	if !isValidEdit || req.KeyPolicy.Name != want.Key || !wantPolicy.Equal(req.KeyPolicy.After) {
-		return fmt.Errorf("the node proposes another change than you asked for, of key %s", req.KeyPolicy.Name)
+		return fmt.Errorf("the node proposed a change to key %s that you did not request", req.KeyPolicy.Name)
 	}
 	return nil
 }
@@ -55,10 +55,11 @@ func KeyPolicyChange(req *fsm.CeremonyRequest, want api.KeySetRequest) error {
 func KeyExport(req *fsm.CeremonyRequest, keyRef, requester string) error {
 	name, version, hasVersion := strings.Cut(keyRef, "@")
 	if req.Export.Name != name || (hasVersion && strconv.FormatUint(req.Export.N, 10) != version) {
-		return fmt.Errorf("the node would export %.128s@%d", req.Export.Name, req.Export.N)
+		return fmt.Errorf("the node proposed to export %.128s@%d, which you did not request",
+			req.Export.Name, req.Export.N)
 	}
 	if recipient := req.Export.To.String(); recipient != requester {
-		return fmt.Errorf("the node would let the key %s fetch it, and not yours", recipient)
+		return fmt.Errorf("the node proposed to export the key to someone else (fingerprint %s)", recipient)
 	}
 	return nil
 }
@@ -78,11 +79,12 @@ func KeyImport(req *fsm.CeremonyRequest, want api.PrivateImportRequest) error {
 	sameNameAndType := terms.Name == want.Name && string(terms.Type) == want.Type
 	switch {
 	case !sameNameAndType || !slices.EqualFunc(terms.Keys, want.Keys, sameKey):
-		return fmt.Errorf("the node would import other keys, as %.128s", terms.Name)
+		return fmt.Errorf("the node proposed an import as %.128s whose name, type or keys differ from your request",
+			terms.Name)
 	case !importSettingsMatch(terms, want):
-		return errors.New("the node would give the key other settings")
+		return errors.New("the node proposed key settings that you did not request")
 	case want.Node != "" && recipients[0].Node.Node.String() != want.Node:
-		return fmt.Errorf("the keys would go to node %s", recipients[0].Node.Node)
+		return fmt.Errorf("the keys would be sent to node %s, which you did not request", recipients[0].Node.Node)
 	}
 	return nil
 }

@@ -214,13 +214,13 @@ func permitMatchesDeviceCommand(permit *fsm.Permit, statement []byte) bool {
 // therefore turn either one off only if want sets it to false explicitly.
 func ProposedPolicy(want api.Policy, proposal *fsm.Proposal) error {
 	if proposal.EndsRebuild && !describe.EndsRebuild(want) {
-		return errors.New("the node proposes to end the rebuild, which you did not ask for")
+		return errors.New("the node proposed to end the rebuild, which you did not request")
 	}
 	if proposal.EndsRequireAudit && !describe.DisablesRequireAudit(want) {
-		return errors.New("the node proposes to turn required auditing off, which you did not request")
+		return errors.New("the node proposed to turn required auditing off, which you did not request")
 	}
 	if got := apiform.Policy(proposal.Policy); !wire.SamePolicy(want, got) {
-		return fmt.Errorf("the node proposes another policy than you asked for: %s", describe.Policy(got))
+		return fmt.Errorf("the node proposed a policy that you did not request: %s", describe.Policy(got))
 	}
 	return nil
 }

@@ -35,7 +35,7 @@ import (
 func SharesNotLost(status api.Status) error {
 	// Topics[i] is the topic of Warnings[i]. A faulty node could send lists of different lengths.
 	if i := slices.Index(status.Topics, api.TopicLost); i >= 0 && i < len(status.Warnings) {
-		return session.NewBlocked(session.GuardObstacle, "do what that says",
+		return session.NewBlocked(session.GuardObstacle, "follow the instructions in the error above",
 			errors.New("the rekey is blocked: "+status.Warnings[i]))
 	}
 	return nil
@@ -86,10 +86,10 @@ func IsRekeyAwaitingEscrow(rekey *api.Rekey) bool {
 func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Device, waitReason string, err error) {
 	if IsRekeyAwaitingEscrow(status.DKEK.Rekey) && !withoutEscrow {
 		return nil, "", session.NewBlocked(session.GuardEscrow,
-			"run nodectl dkek escrow or nodectl dkek export, then nodectl cluster backup, and keep the former files "+
-				"until then. Then run nodectl dkek rekey again; --without-escrow goes on without",
-			errors.New("people have files of the former DKEK only, and those open no backup that is made after "+
-				"the last refill. No key can be made or rotated until the rekey goes on"))
+			"run nodectl dkek escrow or nodectl dkek export, then nodectl cluster backup, and keep the old files "+
+				"until then. Then run nodectl dkek rekey again. To skip the escrow, pass --without-escrow",
+			errors.New("the new DKEK has no escrow or share files, and the old files cannot decrypt backups taken "+
+				"after the last device is reprovisioned. Keys cannot be created or rotated until the rekey resumes"))
 	}
 
 	remaining := ClassifyForReprovision(status)
@@ -97,7 +97,8 @@ func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Dev
 	case remaining.Software != nil:
 		return remaining.Software, "", nil
 	case remaining.Hardware == nil: // all remaining devices are unavailable
-		return nil, "", session.NewBlocked(session.GuardDevices, "do what that says, and run this again",
+		return nil, "", session.NewBlocked(session.GuardDevices,
+			"resolve the problems above, then run this command again",
 			errors.New(strings.Join(remaining.Unavailable, "; ")))
 	}
 	waitReason, err = KeyLoadingProgress(status)
@@ -156,9 +157,9 @@ func ClassifyForReprovision(status api.Status) safety.Refills {
 func KeyLoadingProgress(status api.Status) (string, error) {
 	devices := ClassifyForReprovision(status)
 	if devices.Failures != nil {
-		return "", session.NewBlocked(session.GuardDevices, "do what that says, and run this again; "+
-			"nodectl device replace --node NODE --reason TEXT refills another one all the same",
-			errors.New("no further device is erased: "+strings.Join(devices.Failures, "; ")))
+		return "", session.NewBlocked(session.GuardDevices, "resolve the problems above, then run this command again; "+
+			"to reprovision another device anyway, run nodectl device replace --node NODE --reason TEXT",
+			errors.New("the rekey stopped before erasing the next device: "+strings.Join(devices.Failures, "; ")))
 	}
 	return strings.Join(devices.Loading, "; "), nil
 }
@@ -186,8 +187,9 @@ func NoEscrowDue(check api.RekeyCheck, dkekAdjective string) error {
 // the owners of the files, and dkekAdjective describes the old DKEK as "former" or "stolen".
 func EscrowRequiredError(people, dkekAdjective string) error {
 	return session.NewBlocked(session.GuardEscrow,
-		"add the files NAME.person of the people who get one, or --person NAME=RECIPIENT",
-		fmt.Errorf("the new DKEK needs an escrow, since %s have files of the %s one", people, dkekAdjective))
+		"pass a NAME.person file or --person NAME=RECIPIENT for each person who is to receive an escrow file",
+		fmt.Errorf("the new DKEK needs an escrow, because %s hold escrow or share files of the %s DKEK",
+			people, dkekAdjective))
 }
 
 // NoKeyLost returns an error if the removal of members would leave a key without a working device
@@ -204,7 +206,7 @@ func NoKeyLost(projection *safety.Projection, memberName string) error {
 	// quarantined keys that might be lost. Each returns "" if there are no such keys.
 	if projection.DescribeLostKeys() == "" {
 		if lastCopies := projection.DescribeLastCopies(); lastCopies != "" {
-			return session.NewBlocked(session.GuardDevices, safety.AdoptRemedy+", or give them up with --accept-loss",
+			return session.NewBlocked(session.GuardDevices, safety.AdoptRemedy+", or abandon them with --accept-loss",
 				errors.New("the plan removes members that may have "+lastCopies))
 		}
 		return nil
@@ -216,7 +218,7 @@ func NoKeyLost(projection *safety.Projection, memberName string) error {
 			fmt.Errorf("%w, and a device with the new DKEK cannot load keys yet: rewrap the keys first", err))
 	}
 	return session.NewBlocked(session.GuardDevices,
-		"take a new node whose device can hold those keys (docs/reference/devices.md), or bring "+
-			"back another member that has them; with --accept-loss, nobody can use them until such a device is added",
+		"use a new node whose device can hold those keys (docs/reference/devices.md), or bring back another member "+
+			"that has them; if you pass --accept-loss, the keys will be unusable until such a device is added",
 		err)
 }

@@ -53,7 +53,7 @@ func DealingPlan(req *fsm.CeremonyRequest, members []api.Endpoint, want SharingS
 		change.RetiredKCV = req.Retire.String()
 	}
 	if change != want.Change {
-		return errors.New("the node would replace or retire the DKEK otherwise than was asked for")
+		return errors.New("the node's proposal differs from your request in replacing or retiring the DKEK")
 	}
 
 	if want.Holders == nil {
@@ -72,9 +72,9 @@ func DealingPlan(req *fsm.CeremonyRequest, members []api.Endpoint, want SharingS
 	case len(req.Files) == 0:
 		return nil
 	case req.Kind == fsm.CeremonyReshare:
-		return errors.New("the node would take share files instead of the holders' shares")
+		return errors.New("the node proposed to use share files instead of the holders' shares")
 	}
-	return errors.New("the node would import a DKEK, not deal a new one")
+	return errors.New("the node proposed to import a DKEK instead of generating a new one")
 }
 
 // checkHolders checks that the holders in got are exactly the members in want, and that threshold
@@ -86,14 +86,14 @@ func checkHolders(got []dkek.Holder, threshold int, want []api.Endpoint, minThre
 	}
 	for _, member := range want {
 		if !isHolder[member.ID] {
-			return fmt.Errorf("the node leaves %s without a share", member.Name)
+			return fmt.Errorf("the node's proposal leaves %s without a share of the DKEK", member.Name)
 		}
 	}
 	if len(got) != len(want) {
-		return fmt.Errorf("the node plans %s, not %d", words.Count(len(got), "holder"), len(want))
+		return fmt.Errorf("the node proposed %s instead of %d", words.Count(len(got), "share holder"), len(want))
 	}
 	if required := max(minThreshold, len(got)/2+1); threshold < required {
-		return fmt.Errorf("the node plans the threshold %d: less than %d", threshold, required)
+		return fmt.Errorf("the node proposed a threshold of %d, but at least %d is required", threshold, required)
 	}
 	return nil
 }
@@ -112,12 +112,12 @@ func checkShareFileCounts(req *fsm.CeremonyRequest, members []api.Endpoint, part
 
 	for _, member := range members {
 		if got[member.ID] != want[member.ID] {
-			return fmt.Errorf("the node wants %s at %s, not %d",
+			return fmt.Errorf("the node proposed to read %s at %s, but you specified %d",
 				words.Count(got[member.ID], "share file"), member.Name, want[member.ID])
 		}
 	}
 	if len(got) != len(want) {
-		return errors.New("the node wants share files at other nodes, too")
+		return errors.New("the node proposed to read share files at nodes that you did not specify")
 	}
 	return nil
 }
@@ -133,9 +133,9 @@ func SuccessorReshare(req *fsm.CeremonyRequest, members []api.Endpoint, replaced
 	case replaced.ID == "" && req.Successor == nil:
 		return nil
 	case replaced.ID == "":
-		return errors.New("the node adds a reshare, which was not asked for")
+		return errors.New("the node proposed an additional reshare, which you did not request")
 	case req.Successor == nil || req.Successor.Replaced.String() != replaced.ID:
-		return fmt.Errorf("the node does not add the reshare that drops %s", replaced.Name)
+		return fmt.Errorf("the node's proposal omits the reshare that invalidates the share of %s", replaced.Name)
 	}
 	remaining := slices.DeleteFunc(slices.Clone(members), func(m api.Endpoint) bool { return m.ID == replaced.ID })
 	return checkHolders(req.Successor.Holders, req.Successor.Threshold, remaining, 0 /* minThreshold */)
@@ -158,7 +158,8 @@ func Recipients(req *fsm.CeremonyRequest, targets ...api.Endpoint) error {
 		})
 	}
 	if !matches {
-		return fmt.Errorf("the node would send the shares to others than %s", strings.Join(names, " and "))
+		return fmt.Errorf("the node proposed to send DKEK shares to recipients other than %s",
+			strings.Join(names, " and "))
 	}
 	return nil
 }
@@ -168,7 +169,7 @@ func Recipients(req *fsm.CeremonyRequest, targets ...api.Endpoint) error {
 // member that checks them, if any. Shares must be sent to exactly these members.
 func Rewrap(req *fsm.CeremonyRequest, hosts []api.Endpoint) error {
 	if req.Rewrap.Writer.String() != hosts[0].ID {
-		return fmt.Errorf("the node names another writer than %s", hosts[0].Name)
+		return fmt.Errorf("the node proposed to rewrap the keys on a node other than %s", hosts[0].Name)
 	}
 	return Recipients(req, hosts...)
 }
@@ -178,17 +179,19 @@ func Rewrap(req *fsm.CeremonyRequest, hosts []api.Endpoint) error {
 // (Recipient). Where want names the node that writes a person's file, that must match too.
 func Escrow(terms *fsm.Escrow, want api.EscrowRequest) error {
 	if len(terms.People) != len(want.People) || terms.Plan.Threshold != want.Threshold {
-		return fmt.Errorf("the node deals to %d people with the threshold %d", len(terms.People), terms.Plan.Threshold)
+		return fmt.Errorf("the node proposed an escrow for %d people with threshold %d, which you did not request",
+			len(terms.People), terms.Plan.Threshold)
 	}
 	for _, person := range want.People {
 		got, ok := terms.Person(person.Name)
 		switch {
 		case !ok:
-			return fmt.Errorf("the node leaves %s without a share", person.Name)
+			return fmt.Errorf("the node's proposal leaves %s without a share of the DKEK", person.Name)
 		case got.Recipient != person.Recipient:
-			return fmt.Errorf("the node encrypts the share of %s to %s", person.Name, got.Recipient)
+			return fmt.Errorf("the node proposed to encrypt the share of %s to the wrong escrow key %s",
+				person.Name, got.Recipient)
 		case person.Node != "" && got.Writer.String() != person.Node:
-			return fmt.Errorf("the node lets another node write the file of %s", person.Name)
+			return fmt.Errorf("the node proposed to write the escrow file of %s on the wrong node", person.Name)
 		}
 	}
 	return nil
@@ -200,11 +203,12 @@ func Escrow(terms *fsm.Escrow, want api.EscrowRequest) error {
 func ExportHolders(req *fsm.CeremonyRequest, holders []api.Endpoint) error {
 	for _, holder := range holders {
 		if !slices.ContainsFunc(req.Quorum, func(id dkek.NodeID) bool { return id.String() == holder.ID }) {
-			return fmt.Errorf("the node leaves %s out", holder.Name)
+			return fmt.Errorf("the node's proposal omits %s from the holders that write share files", holder.Name)
 		}
 	}
 	if holders != nil && len(req.Quorum) != len(holders) {
-		return fmt.Errorf("the node wants files of %s, not %d", words.Count(len(req.Quorum), "holder"), len(holders))
+		return fmt.Errorf("the node proposed to export share files from %s instead of %d",
+			words.Count(len(req.Quorum), "holder"), len(holders))
 	}
 	return nil
 }

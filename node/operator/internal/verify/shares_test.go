@@ -14,7 +14,7 @@ func TestWriterAndCheckerAreNotSwapped(t *testing.T) {
 	writer, checker := dkek.NodeID{1}, dkek.NodeID{2}
 	hosts := []api.Endpoint{{ID: writer.String()}, {ID: checker.String()}}
 	err := Rewrap(&fsm.CeremonyRequest{Rewrap: &fsm.RewrapTerms{Writer: checker}}, hosts)
-	if err == nil || !strings.Contains(err.Error(), "another writer") {
+	if err == nil || !strings.Contains(err.Error(), "rewrap the keys on a node other than") {
 		t.Error(err)
 	}
 }

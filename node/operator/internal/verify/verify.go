@@ -45,11 +45,11 @@ import (
 func AgainstClusterFile(store *trust.Store, operators fsm.OperatorSet, id string, req *fsm.CeremonyRequest) error {
 	switch {
 	case req.Ceremony.String() != id:
-		return fmt.Errorf("the bytes to sign are of ceremony %s, not %.40s", req.Ceremony, id)
+		return fmt.Errorf("the request to be signed belongs to ceremony %s, not %.40s", req.Ceremony, id)
 	case req.Cluster != operators.Cluster:
-		return fmt.Errorf("the bytes to sign are of cluster %s, not yours", req.Cluster)
+		return fmt.Errorf("the request to be signed belongs to cluster %s, not yours", req.Cluster)
 	case req.Govern != operators.Ref(): // Govern is the operator set that is to approve req
-		return fmt.Errorf("it was opened under operator set %d, which is not the set %d that you have pinned",
+		return fmt.Errorf("the ceremony's operator list (version %d) differs from the one that you trust (version %d)",
 			req.Govern.Number, operators.Number)
 	}
 
@@ -90,17 +90,17 @@ func AgainstClusterFile(store *trust.Store, operators fsm.OperatorSet, id string
 // CeremonyNotEnded returns an error if a ceremony has completed or failed.
 func CeremonyNotEnded(c api.Ceremony) error {
 	if wire.HasEnded(c) {
-		return hints.Wrap("nodectl ceremony list has those that are open",
+		return hints.Wrap("run nodectl ceremony list to see the open ceremonies",
 			fmt.Errorf("ceremony %s has ended: %s", c.ID, describe.CeremonyState(c)))
 	}
 	return nil
 }
 
 // Equal returns an error if got differs from want. name identifies the value in the message, as in
-// "its threshold is 2, not 3".
+// "the threshold is 2, but 3 was expected".
 func Equal[T comparable](name string, got, want T) error {
 	if got != want {
-		return fmt.Errorf("its %s is %v, not %v", name, got, want)
+		return fmt.Errorf("the %s is %v, but %v was expected", name, got, want)
 	}
 	return nil
 }
@@ -119,7 +119,7 @@ func (e *ExpiryError) Error() string { return e.message }
 // is the tolerated difference between that clock and the cluster's.
 func NotExpired(req *fsm.CeremonyRequest, skew time.Duration) error {
 	if overdue := time.Since(time.UnixMilli(req.Expires)); overdue > skew {
-		return &ExpiryError{message: fmt.Sprintf("it expired at %s, %s ago by this machine's clock",
+		return &ExpiryError{message: fmt.Sprintf("the ceremony expired at %s, %s ago by this machine's clock",
 			words.Time(time.UnixMilli(req.Expires)), words.Duration(overdue.Round(time.Second)))}
 	}
 	return nil
@@ -131,7 +131,7 @@ func NotExpired(req *fsm.CeremonyRequest, skew time.Duration) error {
 func Expiry(req *fsm.CeremonyRequest, lifetime, skew time.Duration) error {
 	remaining := time.Until(time.UnixMilli(req.Expires))
 	if remaining > lifetime+skew {
-		message := fmt.Sprintf("the node made it expire at %s, in %s by this machine's clock, and %s was asked for",
+		message := fmt.Sprintf("the ceremony would expire at %s, in %s by this machine's clock, but you requested %s",
 			words.Time(time.UnixMilli(req.Expires)),
 			words.Duration(remaining.Round(time.Second)),
 			words.Duration(lifetime))
@@ -142,15 +142,15 @@ func Expiry(req *fsm.CeremonyRequest, lifetime, skew time.Duration) error {
 
 // Hint returns advice for the operator on how to resolve the error.
 func (e *ExpiryError) Hint() string {
-	hint := "set the clock that is wrong, find out why its time synchronisation does not (timedatectl), and try again"
+	hint := "correct the wrong clock, check its time synchronisation with timedatectl, and try again"
 	// A lifetime starts no earlier than log time. If a leader's clock once ran ahead, log time stays
 	// ahead even after that clock is corrected, so new ceremonies still appear to last too long. The
 	// operator can accept that by raising the skew with --clocks-apart. Suggest a value that covers the
 	// excess, rounded up to whole minutes and with a minute to spare.
 	if e.excess > 0 && e.excess < fsm.MaxCeremonyTTL {
 		suggestedSkew := (e.excess + time.Minute).Truncate(time.Minute) + time.Minute
-		hint += fmt.Sprintf("; the log's time never goes back: "+
-			"until the clocks have reached it, --clocks-apart %s accepts that a ceremony is open for that much longer",
+		hint += fmt.Sprintf("; the time in the Raft log never goes back, so until the clocks catch up with it, "+
+			"pass --clocks-apart %s to let a ceremony stay open that much longer",
 			api.FormatSeconds(int64(suggestedSkew/time.Second)))
 	}
 	return hint
