@@ -120,25 +120,28 @@ func (t *txn) checkRelease(release *Release, c *Ceremony) *Error {
 	switch release.Purpose {
 	case ReleaseDeal:
 		if req.Plan == nil || req.Plan.DealerIndex(release.Holder) < 0 {
-			return refuse(NotAllowed, "node %v is no dealer in ceremony %v", release.Holder, c.ID)
+			return refuse(NotAllowed, "node %v is not approved to distribute shares in ceremony %v",
+				release.Holder, c.ID)
 		}
 		if !t.isDealingSourceCurrent(req.Source) {
-			return refuse(Conflict, "the ceremony's source is not the sharing in force any more")
+			return refuse(Conflict, "the ceremony was opened for a set of DKEK shares that is no longer current")
 		}
 	case ReleaseGather:
 		if !sharing.hasHolder(release.Holder) {
 			return refuse(NotAllowed,
-				"node %v is no holder of sharing %d.%d", release.Holder, sharing.Plan.Epoch, sharing.Plan.Attempt)
+				"node %v holds no share in DKEK share set %d.%d",
+				release.Holder, sharing.Plan.Epoch, sharing.Plan.Attempt)
 		}
 		if !t.canReleaseShares(sharing) {
-			return refuse(WrongState, "sharing %d.%d is %s", sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
+			return refuse(WrongState, "cannot release a share: DKEK share set %d.%d is %s",
+				sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
 		}
 	default:
 		// Before command version RekeySince, ReleaseFormer is an unknown purpose like any other.
 		if release.Purpose == ReleaseFormer && t.clusterVersion() >= RekeySince {
 			return t.checkFormerShareRelease(release, c)
 		}
-		return refuse(BadRequest, "unknown purpose %.40q", release.Purpose)
+		return refuse(BadRequest, "invalid share release: unknown purpose %.40q", release.Purpose)
 	}
 	return nil
 }
@@ -155,11 +158,13 @@ func (t *txn) checkReleaseRecipient(release *Release, c *Ceremony, req *Ceremony
 	// and the fingerprint of its node key.
 	i := slices.IndexFunc(recipients, func(r *RecipientStatement) bool { return r.Node.Node == release.Recipient })
 	if i < 0 || recipients[i].KeyHash() != release.KeyHash {
-		return refuse(NotAllowed, "node %v with this key is no recipient of ceremony %v", release.Recipient, c.ID)
+		return refuse(NotAllowed, "node %v is not approved to receive shares with this encryption key in ceremony %v",
+			release.Recipient, c.ID)
 	}
 	approvedIdentity := recipients[i].Node
 	if m, ok := t.Member(release.Recipient); !ok || m.Holder() != approvedIdentity {
-		return refuse(NotAllowed, "recipient %v is not a member with its key any more", release.Recipient)
+		return refuse(NotAllowed, "cannot release a share: recipient %v has left the cluster or changed its node key",
+			release.Recipient)
 	}
 	return nil
 }

@@ -69,7 +69,8 @@ func SignMessage(signer crypto.Signer, domain Domain, message []byte) ([]byte, e
 	case *ecdsa.PublicKey:
 		options = crypto.SHA256
 	default:
-		return nil, fmt.Errorf("fsm: sign %s: key of type %T: want Ed25519 or ECDSA P-256", domain, signer.Public())
+		return nil, fmt.Errorf("fsm: sign %s: unsupported key type %T: must be Ed25519 or ECDSA P-256",
+			domain, signer.Public())
 	}
 	signature, err := crypto.SignMessage(signer, rand.Reader, input, options)
 	if err != nil {
@@ -116,7 +117,7 @@ func verifyMessage(publicKey []byte, domain Domain, message, signature []byte) *
 		valid = ecdsa.VerifyASN1(key, digest[:], signature)
 	}
 	if !valid {
-		return refuse(NotAllowed, "%s: signature does not verify under %v", domain, FingerprintOf(publicKey))
+		return refuse(NotAllowed, "%s: signature is not valid for key %v", domain, FingerprintOf(publicKey))
 	}
 	return nil
 }

@@ -29,7 +29,7 @@ const prehashedTag = 2
 func SignPrehashed(signer crypto.Signer, domain Domain, message []byte) ([]byte, error) {
 	if _, ok := signer.Public().(ed25519.PublicKey); !ok || !domain.isSignedByPeople() {
 		return nil, fmt.Errorf(
-			"fsm: sign %s: a prehashed signature is for the Ed25519 key of an operator or approver", domain)
+			"fsm: sign %s: a prehashed signature requires the Ed25519 key of an operator or approver", domain)
 	}
 	// crypto.Hash(0) selects plain Ed25519.
 	signature, err := crypto.SignMessage(signer, rand.Reader, prehashedSigningInput(domain, message), crypto.Hash(0))

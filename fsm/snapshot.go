@@ -178,7 +178,7 @@ func writeChunk(w *bufio.Writer, scratch *bytes.Buffer, v any) error {
 		return err
 	}
 	if scratch.Len() > MaxSnapshotRowBytes {
-		return fmt.Errorf("%T of %d bytes", v, scratch.Len())
+		return fmt.Errorf("row of type %T is too large (%d bytes)", v, scratch.Len())
 	}
 	if err := binary.Write(w, binary.BigEndian, uint32(scratch.Len())); err != nil {
 		return err
@@ -237,7 +237,7 @@ func (s *snapshotReader) readChunk(maxLen int) ([]byte, error) {
 	}
 	n := int(binary.BigEndian.Uint32(s.lengthBuf[:]))
 	if n > maxLen {
-		return nil, fmt.Errorf("%w: %d bytes, at most %d are allowed", ErrCorruptSnapshot, n, maxLen)
+		return nil, fmt.Errorf("%w: a chunk of %d bytes exceeds the limit of %d", ErrCorruptSnapshot, n, maxLen)
 	}
 	if cap(s.buf) < n {
 		s.buf = make([]byte, n)
@@ -266,7 +266,7 @@ func (s *snapshotReader) readHeader() (SnapshotHeader, error) {
 		return header, err
 	}
 	if string(magic) != snapshotMagic {
-		return header, fmt.Errorf("%w: it does not begin like a snapshot", ErrCorruptSnapshot)
+		return header, fmt.Errorf("%w: the data does not start with a snapshot header", ErrCorruptSnapshot)
 	}
 
 	encoded, err := s.readChunk(maxSnapshotHeaderBytes)
@@ -281,7 +281,8 @@ func (s *snapshotReader) readHeader() (SnapshotHeader, error) {
 			ErrUnknownKind, header.Format, header.Version)
 	}
 	if !areValidTableCounts(header.Counts) {
-		return header, fmt.Errorf("%w: %d tables", ErrCorruptSnapshot, len(header.Counts))
+		return header, fmt.Errorf("%w: invalid row counts in the header (%d tables)",
+			ErrCorruptSnapshot, len(header.Counts))
 	}
 	return header, nil
 }
@@ -322,11 +323,11 @@ func readSnapshot(r io.Reader, shouldSkip func(row) bool) (*View, error) {
 	b.meta.Time = header.Time
 	b.meta.AuditSeq, b.meta.AuditHead = header.AuditSeq, header.AuditHead
 	if b.meta.digest() != header.Digest {
-		return nil, fmt.Errorf("%w: the state's digest differs", ErrCorruptSnapshot)
+		return nil, fmt.Errorf("%w: the contents do not match the digest in the header", ErrCorruptSnapshot)
 	}
 	v := b.finish()
 	if cluster, ok := v.Cluster(); ok && !header.matchesCluster(cluster) {
-		return nil, fmt.Errorf("%w: header and state differ", ErrCorruptSnapshot)
+		return nil, fmt.Errorf("%w: the header does not match the cluster in the snapshot", ErrCorruptSnapshot)
 	}
 	return v, nil
 }
@@ -339,10 +340,10 @@ func (s *snapshotReader) verifyTrailer() error {
 		return err
 	}
 	if !bytes.Equal(trailer, want) {
-		return fmt.Errorf("%w: SHA-256 differs", ErrCorruptSnapshot)
+		return fmt.Errorf("%w: SHA-256 checksum mismatch", ErrCorruptSnapshot)
 	}
 	if _, err := s.r.ReadByte(); err != io.EOF {
-		return fmt.Errorf("%w: it goes on after its end", ErrCorruptSnapshot)
+		return fmt.Errorf("%w: unexpected data after the checksum", ErrCorruptSnapshot)
 	}
 	return nil
 }
@@ -430,7 +431,7 @@ func (s *snapshotReader) readTable(b *viewBuilder, table Table, count uint64) er
 
 	secondaryRoot, distinct := secondary.finish()
 	if !distinct {
-		return fmt.Errorf("%w: table %s: second key is there twice", ErrCorruptSnapshot, table)
+		return fmt.Errorf("%w: table %s: duplicate secondary key", ErrCorruptSnapshot, table)
 	}
 	b.tables[table] = [numKeyOrders]*btreeNode{primary.finish(), secondaryRoot}
 	return nil

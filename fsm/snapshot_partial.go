@@ -112,7 +112,8 @@ func (s *backingSnapshot) writeMergedRows(w *bufio.Writer, scratch *bytes.Buffer
 		}
 		if haveLoaded && compareLoadedTo(r) == 0 {
 			// A command wrote this row without seeing the existing one, so v cannot be trusted.
-			mergeErr = fmt.Errorf("a command has replaced a row of table %s that was not in memory", r.table())
+			mergeErr = fmt.Errorf("internal error: a command replaced a row of table %s that was not in memory",
+				r.table())
 		}
 		write(r)
 		return skipRow

@@ -27,7 +27,7 @@ func (q Quota) checkCapacity() *Error {
 	if q.Count < q.Limit {
 		return nil
 	}
-	return refuse(TooMany, "%d %s at most: %s", q.Limit, q.What, q.Remedy)
+	return refuse(TooMany, "the cluster has reached its limit of %d %s: %s", q.Limit, q.What, q.Remedy)
 }
 
 // keyQuota returns the quota of keys. A destroyed key retains its row, so that its name is not reused.
@@ -37,10 +37,10 @@ func (v *View) keyQuota() Quota {
 	q := Quota{What: "keys", Limit: MaxKeys}
 	if v.clusterVersion() < liveOnlyLimitsSince {
 		q.Count = v.Count(TableKeys)
-		q.Remedy = "destroyed ones count too, until all members are upgraded"
+		q.Remedy = "destroyed keys also count until all nodes are upgraded"
 	} else {
 		q.Count = v.LiveKeys()
-		q.Remedy = "delete some (nodectl key delete); a key counts until the wait of its deletion is over (--after)"
+		q.Remedy = "delete unused keys (nodectl key delete); a key counts until its deletion delay (--after) has passed"
 	}
 	return q
 }
@@ -51,14 +51,15 @@ func (v *View) clientQuota() Quota {
 		What:   "clients",
 		Count:  v.Count(TableClients),
 		Limit:  MaxClients,
-		Remedy: "remove some (nodectl client remove), or let programs share one",
+		Remedy: "remove unused clients (nodectl client remove), or let several programs share one client",
 	}
 }
 
 // joinTokenQuota returns the quota of the join tokens that have not expired at the log time now,
 // which is in Unix milliseconds.
 func (v *View) joinTokenQuota(now int64) Quota {
-	q := Quota{What: "tokens", Limit: MaxJoinTokens, Remedy: "remove one (nodectl cluster token remove)"}
+	q := Quota{What: "tokens", Limit: MaxJoinTokens,
+		Remedy: "remove an unused join token (nodectl cluster token remove)"}
 	for token := range v.Tokens() {
 		if token.Expires >= now {
 			q.Count++
@@ -81,8 +82,8 @@ func (v *View) openCeremonyQuota() Quota {
 }
 
 // lifetimeQuotaRemedy is the advice for the quotas of tables from which rows are never removed.
-const lifetimeQuotaRemedy = "the count never goes down; " +
-	"a new cluster can take over the keys (nodectl key import-backup)"
+const lifetimeQuotaRemedy = "this limit applies to the cluster's whole lifetime; " +
+	"to exceed it, move the keys to a new cluster (nodectl key import-backup)"
 
 // operatorChangeQuota returns the quota of changes to the operator set or the cluster's policy. The
 // initial set counts as one change.

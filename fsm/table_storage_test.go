@@ -78,7 +78,7 @@ func TestRestoreChecksBothOrders(t *testing.T) {
 		swapped.putRow(&Key{ID: KeyID{byte(i)}, Name: fmt.Sprint(i)})
 	}
 	swapped.tables.put(TableKeys, byPrimaryKey, "last", swapped.tables.remove(TableKeys, byPrimaryKey, "0"))
-	for want, state := range map[string]*txn{"second key is there twice": twice, "out of order": swapped} {
+	for want, state := range map[string]*txn{"duplicate secondary key": twice, "out of order": swapped} {
 		if _, err := restored(state.commit()); !errors.Is(err, ErrCorruptSnapshot) || !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want %q", err, want)
 		}

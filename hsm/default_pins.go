@@ -15,9 +15,9 @@ const (
 
 var (
 	// ErrDefaultPIN means that a PIN was not sent to the device because it is [DefaultPIN] or [DefaultSOPIN].
-	ErrDefaultPIN = errors.New("this is the PIN of the manuals, which everybody knows")
+	ErrDefaultPIN = errors.New("the publicly known default PIN is not allowed")
 	// ErrFewTries means that [HasDefaultPIN] did not try the PIN, because a wrong guess could leave too few tries.
-	ErrFewTries = errors.New("too few tries are left to guess a PIN")
+	ErrFewTries = errors.New("too few tries are left to test for the default PIN safely")
 )
 
 // RefuseDefaultPINs wraps device so that operations with [DefaultPIN] or [DefaultSOPIN] fail with
@@ -143,7 +143,7 @@ func (g defaultPINGuard) CheckSOPIN(soPIN *Secret) error {
 
 func (g defaultPINGuard) defaultPINError(ctx context.Context, op, pinName string) error {
 	return &Error{Op: op, Device: deviceName(ctx, g.Device), Err: ErrDefaultPIN,
-		Detail: "as the " + pinName + ", which was not sent"}
+		Detail: "the " + pinName + " was not sent to the device"}
 }
 
 // deviceName returns a device's name in the form that the device's own errors use.
@@ -172,7 +172,7 @@ func HasDefaultPIN(ctx context.Context, device Device) (bool, error) {
 	}
 	if tries.User < 3 || tries.UserMax > tries.User {
 		return false, &Error{Op: "login", Device: deviceName(ctx, device), Err: ErrFewTries,
-			Detail: fmt.Sprintf("%d of the PIN", tries.User)}
+			Detail: fmt.Sprintf("PIN tries left: %d", tries.User)}
 	}
 
 	pin := NewSecret([]byte(DefaultPIN))

@@ -13,14 +13,14 @@ import (
 var (
 	ErrNotLoggedIn    = errors.New("not logged in")
 	ErrPINBlocked     = errors.New("PIN is blocked: unblock it with the SO-PIN")
-	ErrSOPINBlocked   = error(soPINBlockedError{})                   // also matches ErrPINBlocked
-	ErrBadPINFormat   = errors.New("PIN has a wrong length or form") // the detail describes the valid format
+	ErrSOPINBlocked   = error(soPINBlockedError{})                 // also matches ErrPINBlocked
+	ErrBadPINFormat   = errors.New("invalid PIN length or format") // the detail describes the valid format
 	ErrNotInitialised = errors.New("device is not initialised")
 	ErrSharesMissing  = errors.New("DKEK is incomplete: shares are missing")
-	ErrTooManyShares  = errors.New("DKEK is complete: no more shares are taken")
-	ErrNoBackup       = errors.New("device was initialised without DKEK shares: its keys cannot leave it")
+	ErrTooManyShares  = errors.New("DKEK is already complete: the device accepts no more shares")
+	ErrNoBackup       = errors.New("device was initialised without DKEK shares: its keys cannot be backed up")
 	ErrNoKey          = errors.New("no key in this slot")
-	ErrSlotUsed       = errors.New("slot holds a key already")
+	ErrSlotUsed       = errors.New("slot already holds a key")
 	ErrBadSlot        = errors.New("no such slot")
 	ErrFull           = errors.New("device is full")
 	ErrUnsupported    = errors.New("device cannot do this")
@@ -28,16 +28,16 @@ var (
 	ErrWrongState     = errors.New("device does not allow this in its current state")
 	ErrWrongDKEK      = errors.New("blob was wrapped under another DKEK")
 	ErrBadBlob        = errors.New("blob is damaged")
-	ErrBadInput       = errors.New("input does not fit the key or scheme")
+	ErrBadInput       = errors.New("invalid input for this key or scheme")
 	ErrTooLarge       = errors.New("input is too large for the device")
 	ErrDecryption     = errors.New("decryption failed")
 	ErrGone           = errors.New("device is gone")
 	ErrInUse          = errors.New(phrase.DeviceInUse)
-	ErrOwnSeal        = errors.New("device has a seal source of its own") // see Token.Reseal
+	ErrOwnSeal        = errors.New("device has its own seal-source") // see Token.Reseal
 	ErrStorage        = errors.New(phrase.DeviceStorage)
 	// ErrNoSecret means that the device cannot be opened because a secret that it needs is not
 	// available. It may become available later.
-	ErrNoSecret = errors.New("a secret of the device is missing")
+	ErrNoSecret = errors.New("a secret required to open the device is missing")
 )
 
 // Error describes a failed device operation whose outcome is known: the operation was not performed.

@@ -41,7 +41,8 @@ func (g generation) allowsPINReset() bool {
 func parseGeneration(label string) (generation, error) {
 	parts := strings.Split(label, " ")
 	if len(parts) != 3 || len(parts[0]) != 8 || len(parts[1]) != 4 {
-		return generation{name: "blank", options: "0000"}, errors.New("not a card's label")
+		return generation{name: "blank", options: "0000"}, errors.New(
+			"the device label is not that of a simulated card")
 	}
 	return generation{parts[0], parts[1], parts[2]}, nil
 }

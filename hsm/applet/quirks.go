@@ -102,7 +102,7 @@ func (q Quirks) version() (high, low byte, err error) {
 	major, majorErr := strconv.ParseUint(first, 10, 8)
 	minor, minorErr := strconv.ParseUint(second, 10, 8)
 	if majorErr != nil || minorErr != nil {
-		return 0, 0, fmt.Errorf("firmware %q: a version like 3.5 is needed", q.Firmware)
+		return 0, 0, fmt.Errorf("invalid firmware %q: must be a version such as 3.5", q.Firmware)
 	}
 	return byte(major), byte(minor), nil
 }

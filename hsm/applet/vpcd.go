@@ -92,7 +92,7 @@ func readMessage(r io.Reader) ([]byte, error) {
 	}
 	message := make([]byte, binary.BigEndian.Uint16(size[:]))
 	if _, err := io.ReadFull(r, message); err != nil {
-		return nil, fmt.Errorf("cut short: %w", io.ErrUnexpectedEOF)
+		return nil, fmt.Errorf("truncated message: %w", io.ErrUnexpectedEOF)
 	}
 	return message, nil
 }

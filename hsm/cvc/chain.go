@@ -57,7 +57,8 @@ type Root struct {
 func ParseRoot(data []byte) (*Root, error) {
 	element, rest, err := Take(data)
 	if err != nil || element.Tag != tagCertificate {
-		return nil, fmt.Errorf("%w: not a card verifiable certificate, which begins with 7F21", ErrMalformed)
+		return nil, fmt.Errorf("%w: the root must be a card verifiable certificate (starting with the bytes 7F21)",
+			ErrMalformed)
 	}
 	c, err := parseCertificate(element.Value)
 	switch {
@@ -66,7 +67,7 @@ func ParseRoot(data []byte) (*Root, error) {
 	case c.Authority != c.Holder:
 		return nil, fmt.Errorf("%w: %s is not a root: it was issued by %s", ErrMalformed, c.Holder, c.Authority)
 	case len(bytes.TrimSpace(rest)) > 0:
-		return nil, fmt.Errorf("%w: %d bytes after the root certificate", ErrMalformed, len(rest))
+		return nil, fmt.Errorf("%w: %d unexpected bytes after the root certificate", ErrMalformed, len(rest))
 	}
 
 	key, err := c.signingKey(nil)
@@ -74,7 +75,7 @@ func ParseRoot(data []byte) (*Root, error) {
 		return nil, err
 	}
 	if err := c.Check(key); err != nil {
-		return nil, fmt.Errorf("%w: the root's own signature", err)
+		return nil, fmt.Errorf("%w (the root certificate's self-signature)", err)
 	}
 	return &Root{Name: c.Holder, SHA256: sha256.Sum256(element.Whole), key: key}, nil
 }
@@ -94,7 +95,7 @@ func (r *Root) Verify(statement, chain []byte) (Statement, error) {
 	// path[0] is the card's certificate, and path[top] the first that names the root as its issuer.
 	top := slices.IndexFunc(path, func(c *Certificate) bool { return c.Authority == r.Name })
 	if top < 0 {
-		return Statement{}, fmt.Errorf("%w: the card's certificates lead to %s, and the root is %s",
+		return Statement{}, fmt.Errorf("%w: the card's certificate chain leads to %s, but the root is %s",
 			ErrUntrusted, path[len(path)-1].Authority, r.Name)
 	}
 
@@ -136,7 +137,7 @@ func parseChain(file []byte) ([]*Certificate, error) {
 			continue
 		}
 		if err != nil || element.Tag != tagCertificate || len(chain) == maxChain {
-			return nil, fmt.Errorf("%w: the card's chain is not a list of at most %d certificates",
+			return nil, fmt.Errorf("%w: the card's chain must be a list of at most %d certificates",
 				ErrMalformed, maxChain)
 		}
 		c, err := parseCertificate(element.Value)
@@ -180,5 +181,6 @@ func (c *Certificate) signingKey(inherited elliptic.Curve) (*ecdsa.PublicKey, er
 		}
 		names = append(names, curve.Params().Name)
 	}
-	return nil, fmt.Errorf("%w: the key of %s is not on %s", ErrUnsupported, c.Holder, strings.Join(names, " or "))
+	return nil, fmt.Errorf("%w: the key of %s is not on curve %s",
+		ErrUnsupported, c.Holder, strings.Join(names, " or "))
 }

@@ -57,7 +57,7 @@ var (
 	// ErrSignature means that a signature is invalid.
 	ErrSignature = errors.New("cvc: the signature does not verify")
 	// ErrNotAttested means that a request has no outer signature, or names a signer other than the card.
-	ErrNotAttested = errors.New("cvc: not a statement of this card")
+	ErrNotAttested = errors.New("cvc: the key is not attested by this card")
 	// ErrUntrusted means that a card's certificates do not form a valid chain to the root.
 	ErrUntrusted = errors.New("cvc: the root does not certify this card")
 )
@@ -92,7 +92,7 @@ func Parse(data []byte) (*Certificate, []byte, error) {
 		}
 	}
 	if element.Tag != tagCertificate {
-		return nil, nil, fmt.Errorf("%w: tag %X is not that of a certificate or request", ErrMalformed, element.Tag)
+		return nil, nil, fmt.Errorf("%w: expected a certificate or request, found tag %X", ErrMalformed, element.Tag)
 	}
 
 	c, err := parseCertificate(element.Value)
@@ -108,7 +108,7 @@ func Parse(data []byte) (*Certificate, []byte, error) {
 // ParseCertificate is like [Parse], but rejects an authenticated request.
 func ParseCertificate(data []byte) (*Certificate, []byte, error) {
 	if element, _, err := Take(data); err == nil && element.Tag != tagCertificate {
-		return nil, nil, fmt.Errorf("%w: tag %X is not that of a certificate", ErrMalformed, element.Tag)
+		return nil, nil, fmt.Errorf("%w: expected a certificate, found tag %X", ErrMalformed, element.Tag)
 	}
 	return Parse(data)
 }
@@ -121,9 +121,9 @@ func ParseRequest(data []byte) (*Certificate, error) {
 	case err != nil:
 		return nil, err
 	case len(rest) > 0:
-		return nil, fmt.Errorf("%w: %d bytes after the request", ErrMalformed, len(rest))
+		return nil, fmt.Errorf("%w: %d unexpected bytes after the certificate request", ErrMalformed, len(rest))
 	case c.Public == nil:
-		return nil, fmt.Errorf("%w: a request without the curve of its key", ErrMalformed)
+		return nil, fmt.Errorf("%w: the certificate request does not specify its key's curve", ErrMalformed)
 	}
 	return c, nil
 }
@@ -135,7 +135,7 @@ func parseCertificate(value []byte) (*Certificate, error) {
 		return nil, err
 	}
 	if len(parts) != 2 || parts[0].Tag != tagBody || parts[1].Tag != tagSignature {
-		return nil, fmt.Errorf("%w: not a body and a signature", ErrMalformed)
+		return nil, fmt.Errorf("%w: a certificate must consist of a body and a signature", ErrMalformed)
 	}
 	fields, err := Split(parts[0].Value)
 	if err != nil {
@@ -144,7 +144,7 @@ func parseCertificate(value []byte) (*Certificate, error) {
 
 	c := &Certificate{body: clone(parts[0].Whole), signature: clone(parts[1].Value)}
 	if _, found := Find(fields, tagPublicKey); !found {
-		return nil, fmt.Errorf("%w: no public key", ErrMalformed)
+		return nil, fmt.Errorf("%w: the certificate has no public key", ErrMalformed)
 	}
 	for _, f := range fields {
 		switch f.Tag {
@@ -168,11 +168,12 @@ func parseCertificate(value []byte) (*Certificate, error) {
 // parseReference validates the name of an authority or holder, and returns it as a string.
 func parseReference(b []byte) (string, error) {
 	if len(b) > MaxReference {
-		return "", fmt.Errorf("%w: a reference of %d bytes, at most %d", ErrMalformed, len(b), MaxReference)
+		return "", fmt.Errorf("%w: an issuer or holder name of %d bytes exceeds the limit of %d",
+			ErrMalformed, len(b), MaxReference)
 	}
 	for _, c := range b {
 		if c < ' ' || c > '~' {
-			return "", fmt.Errorf("%w: a reference that is not printable", ErrMalformed)
+			return "", fmt.Errorf("%w: an issuer or holder name contains unprintable characters", ErrMalformed)
 		}
 	}
 	return string(b), nil

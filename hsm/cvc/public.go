@@ -56,7 +56,7 @@ func ParsePublic(value []byte) (crypto.PublicKey, error) {
 	if oid, _ := Find(fields, tagOID); bytes.HasPrefix(oid, []byte(oidRSAFamily)) {
 		return parseRSA(fields)
 	} else if !bytes.HasPrefix(oid, []byte(oidECDSAFamily)) {
-		return nil, fmt.Errorf("%w: algorithm %X", ErrMalformed, oid)
+		return nil, fmt.Errorf("%w: unexpected key algorithm %X", ErrMalformed, oid)
 	}
 	curve, err := findCurve(fields)
 	if err != nil {
@@ -72,13 +72,14 @@ func parseRSA(fields []Element) (crypto.PublicKey, error) {
 	n, e := new(big.Int).SetBytes(modulus), new(big.Int).SetBytes(exponent)
 	bits := n.BitLen()
 	if bits < 1024 || bits > 4096 || bits%8 != 0 {
-		return nil, fmt.Errorf("%w: a modulus of %d bits", ErrUnsupported, bits)
+		return nil, fmt.Errorf("%w: the RSA modulus has %d bits, but must have 1024 to 4096, in whole bytes",
+			ErrUnsupported, bits)
 	}
 	if n.Bit(0) == 0 {
-		return nil, fmt.Errorf("%w: an even modulus", ErrMalformed)
+		return nil, fmt.Errorf("%w: the RSA modulus is even", ErrMalformed)
 	}
 	if e.BitLen() < 2 || e.BitLen() > 31 || e.Bit(0) == 0 { // e must be odd, at least 3, and fit in an int32
-		return nil, fmt.Errorf("%w: public exponent", ErrMalformed)
+		return nil, fmt.Errorf("%w: invalid RSA public exponent", ErrMalformed)
 	}
 	return &rsa.PublicKey{N: n, E: int(e.Int64())}, nil
 }
@@ -95,7 +96,7 @@ func ParseRequestedRSA(value []byte) (bits int, err error) {
 	exponent, found := Find(fields, tagExponent)
 	wellFormed := bytes.HasPrefix(oid, []byte(oidRSAFamily)) && len(size) >= 1 && len(size) <= 3
 	if !wellFormed || (found && new(big.Int).SetBytes(exponent).Cmp(big.NewInt(65537)) != 0) {
-		return 0, fmt.Errorf("%w: not a request for an RSA key with the exponent 65537", ErrMalformed)
+		return 0, fmt.Errorf("%w: the request must be for an RSA key with the exponent 65537", ErrMalformed)
 	}
 	return int(new(big.Int).SetBytes(size).Int64()), nil
 }
@@ -107,7 +108,7 @@ func ParseRequestedCurve(value []byte) (elliptic.Curve, error) {
 		return nil, err
 	}
 	if oid, _ := Find(fields, tagOID); !bytes.HasPrefix(oid, []byte(oidECDSAFamily)) {
-		return nil, fmt.Errorf("%w: algorithm %X", ErrMalformed, oid)
+		return nil, fmt.Errorf("%w: unexpected key algorithm %X", ErrMalformed, oid)
 	}
 	return findCurve(fields)
 }
@@ -148,5 +149,5 @@ func marshalPublic(key crypto.PublicKey, withCurve bool) ([]byte, error) {
 		out = Append(out, tagPoint, point)
 		return Append(out, tagCofactor, []byte{1}), nil
 	}
-	return nil, fmt.Errorf("cvc: no certificate for a %T", key)
+	return nil, fmt.Errorf("cvc: cannot create a certificate for a key of type %T", key)
 }

@@ -49,11 +49,11 @@ func checkStatement(statement []byte, device string, key *ecdsa.PublicKey) (Stat
 		return Statement{}, err
 	}
 	if outer.Authority != device {
-		return Statement{}, fmt.Errorf("%w: its signer is %s, and the card is %s",
+		return Statement{}, fmt.Errorf("%w: the attestation names %s as its signer, but the card is %s",
 			ErrNotAttested, outer.Authority, device)
 	}
 	if err := outer.Check(key); err != nil {
-		return Statement{}, fmt.Errorf("%w: the card's signature on the statement", err)
+		return Statement{}, fmt.Errorf("%w (the card's signature on the attestation)", err)
 	}
 
 	request, err := ParseRequest(statement)
@@ -61,7 +61,7 @@ func checkStatement(statement []byte, device string, key *ecdsa.PublicKey) (Stat
 		return Statement{}, err
 	}
 	if err := request.Check(request.Public); err != nil {
-		return Statement{}, fmt.Errorf("%w: the key's own signature in the statement", err)
+		return Statement{}, fmt.Errorf("%w (the key's own signature in the attestation)", err)
 	}
 	return Statement{Public: request.Public, Device: device, Serial: device[:len(device)-sequenceDigits]}, nil
 }
@@ -71,17 +71,17 @@ func checkStatement(statement []byte, device string, key *ecdsa.PublicKey) (Stat
 func parseOuterSignature(statement []byte) (*Certificate, error) {
 	element, _, err := Take(statement) // the first tag-length-value element
 	if err != nil {
-		return nil, fmt.Errorf("%w: the statement", err)
+		return nil, fmt.Errorf("%w, in the attestation", err)
 	}
 	if element.Tag == tagCertificate { // a plain request has the same tag as a certificate
-		return nil, fmt.Errorf("%w: the request has no outer signature", ErrNotAttested)
+		return nil, fmt.Errorf("%w: the key's certificate request has no outer signature from a card", ErrNotAttested)
 	}
 
 	// The parts are the inner request, the signer's reference, and a signature over those two.
 	parts, err := Split(element.Value)
 	hasOuterSignature := len(parts) == 3 && parts[1].Tag == tagAuthority && parts[2].Tag == tagSignature
 	if err != nil || element.Tag != tagRequest || !hasOuterSignature {
-		return nil, fmt.Errorf("%w: the statement is not an authenticated request", ErrMalformed)
+		return nil, fmt.Errorf("%w: the attestation is not a certificate request signed by a card", ErrMalformed)
 	}
 	outer := &Certificate{body: slices.Concat(parts[0].Whole, parts[1].Whole), signature: parts[2].Value}
 	outer.Authority, err = parseReference(parts[1].Value)

@@ -14,7 +14,7 @@ type Element struct {
 // the length field may each have up to 3 bytes. The length must be definite, but its encoding need
 // not be minimal. An error matches [ErrMalformed].
 func Take(data []byte) (Element, []byte, error) {
-	errInvalid := fmt.Errorf("%w: not BER-TLV", ErrMalformed)
+	errInvalid := fmt.Errorf("%w: invalid BER-TLV encoding", ErrMalformed)
 	if len(data) == 0 {
 		return Element{}, nil, errInvalid
 	}
@@ -64,7 +64,7 @@ func Split(data []byte) ([]Element, error) {
 			return nil, err
 		}
 		if all = append(all, element); len(all) > 64 {
-			return nil, fmt.Errorf("%w: too many elements", ErrMalformed)
+			return nil, fmt.Errorf("%w: too many BER-TLV elements", ErrMalformed)
 		}
 		data = rest
 	}

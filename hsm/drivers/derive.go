@@ -117,7 +117,8 @@ func (d *derivedPINs) reseal(ctx context.Context, device *soft.Device, current, 
 func checkSealDiffers(device *soft.Device, current *secret.Bytes) error {
 	same, err := device.SealedUnder(current)
 	if err == nil && same {
-		return fmt.Errorf("drivers: %w that gives the same secret: take seal-source out of the device's URI and start again, then both change together",
+		return fmt.Errorf("drivers: %w, which provides the same secret as the node's: "+
+			"remove seal-source from the device URI and restart, so that both secrets change together",
 			hsm.ErrOwnSeal)
 	}
 	return err

@@ -70,7 +70,8 @@ import (
 )
 
 // ErrNoHardware means that this binary has no drivers for hardware.
-var ErrNoHardware = errors.New("this binary was built without hardware drivers: use make build-hardware, or the package keycustodian-hardware")
+var ErrNoHardware = errors.New("this binary was built without hardware drivers: " +
+	"install the package keycustodian-hardware, or run make build-hardware")
 
 // Open opens the device that uri identifies. The caller must close the returned token. If a software
 // device does not exist, Open creates it. Without a seal-source, the device's seal secret is stored
@@ -144,28 +145,29 @@ func parsePathAndQuery(rest string, known ...string) (path string, values map[st
 	}
 	rawPath, rawQuery, _ := strings.Cut(rest, "?")
 	if path, err = url.PathUnescape(rawPath); err != nil {
-		return "", nil, errors.New("the path has a broken % escape")
+		return "", nil, errors.New("the path in the device URI has an invalid % escape")
 	}
 	if strings.ContainsAny(path, "#\x00") {
-		return "", nil, errors.New("the path has a character that a device path cannot have")
+		return "", nil, errors.New("the path in the device URI must not contain # or a NUL character")
 	}
 
 	// Escape plus signs, which ParseQuery would decode as spaces.
 	query, err := url.ParseQuery(strings.ReplaceAll(rawQuery, "+", "%2B"))
 	if err != nil {
-		return "", nil, errors.New("the parameters do not parse: name=value, joined by &")
+		return "", nil, errors.New("device URI parameters must be name=value pairs joined by &")
 	}
 	values = map[string]string{}
 	for _, name := range slices.Sorted(maps.Keys(query)) {
 		switch {
 		case !slices.Contains(known, name) && query.Get(name) == "":
 			// Do not quote the name: it may be a PIN, or the part of a PIN after an ampersand.
-			return "", nil, fmt.Errorf("unknown parameter without a value: one of %s", strings.Join(known, ", "))
+			return "", nil, fmt.Errorf("unknown parameter without a value: must be one of %s",
+				strings.Join(known, ", "))
 		case !slices.Contains(known, name):
-			return "", nil, fmt.Errorf("unknown parameter %.40q: one of %s",
+			return "", nil, fmt.Errorf("unknown parameter %.40q: must be one of %s",
 				secret.RedactName(name), strings.Join(known, ", "))
 		case len(query[name]) > 1:
-			return "", nil, fmt.Errorf("parameter %s is given twice", name)
+			return "", nil, fmt.Errorf("parameter %s is specified more than once", name)
 		}
 		values[name] = query[name][0]
 	}
@@ -177,12 +179,14 @@ func parsePathAndQuery(rest string, known ...string) (path string, values map[st
 func checkNoPIN(uri string) error {
 	for _, pin := range []string{"so-pin", "pin"} {
 		if strings.Contains(uri, pin+"-value=") {
-			return fmt.Errorf("%s-value is refused, a URI ends up in process lists and logs: use %s-source=file:PATH",
+			return fmt.Errorf(
+				"%s-value is not allowed, because URIs appear in process lists and logs: use %s-source=file:PATH",
 				pin, pin)
 		}
 	}
 	if indexMisplacedSecret(uri) >= 0 {
-		return errors.New("parameters follow a ? and are joined by &, and a source is not the secret itself: write ?pin-source=file:PATH")
+		return errors.New("the device URI may contain a secret: parameters must follow a ? and be joined by &, " +
+			"and a source must specify where to read the secret, as in ?pin-source=file:PATH")
 	}
 	return nil
 }

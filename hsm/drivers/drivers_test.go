@@ -92,7 +92,7 @@ func TestFolder(t *testing.T) {
 
 	// Without its seal secret, the device cannot be opened, and no new secret is made.
 	must(t, os.Remove(filepath.Join(folder, "device.seal")))
-	if _, err := drivers.Open(t.Context(), "soft:"+folder); err == nil || !strings.Contains(err.Error(), "device.seal is not") {
+	if _, err := drivers.Open(t.Context(), "soft:"+folder); err == nil || !strings.Contains(err.Error(), "device.seal does not") {
 		t.Errorf("a missing seal secret: %v", err)
 	}
 	if _, err := os.Stat(filepath.Join(folder, "device.seal")); err == nil {
@@ -274,20 +274,20 @@ func TestRefused(t *testing.T) {
 		"soft:" + folder + "?password=" + planted:                       "unknown parameter",
 		"soft:" + folder + "?pin-source=" + planted:                     "unknown source",
 		"soft:" + folder + "?seal-source=" + planted:                    "unknown source",
-		"soft:" + folder + "?slots=" + planted:                          "slots wants a number",
-		"soft:" + folder + "?slots=0":                                   "slots wants a number",
-		"soft:" + folder + "?slots=1&slots=2":                           "given twice",
-		"soft:" + folder + "?a;b":                                       "do not parse",
+		"soft:" + folder + "?slots=" + planted:                          "slots must be a number",
+		"soft:" + folder + "?slots=0":                                   "slots must be a number",
+		"soft:" + folder + "?slots=1&slots=2":                           "more than once",
+		"soft:" + folder + "?a;b":                                       "must be name=value",
 		"soft:" + folder + "/%zz":                                       "escape",
-		"soft:":                                                         "a path is needed",
-		"soft:" + folder + "?memory":                                    "no path",
-		"soft:?memory&seal-source=file:/x":                              "no seal-source",
+		"soft:":                                                         "requires a path",
+		"soft:" + folder + "?memory":                                    "combined with a path",
+		"soft:?memory&seal-source=file:/x":                              "or seal-source",
 		"soft:" + folder + "/none/device":                               "no such file",
 		"soft:" + folder + "?seal-source=file:" + folder + "/none":      "no such file",
-		"":                  "begins with soft:",
-		"/var/lib/a":        "begins with soft:",
-		"sofd:/" + planted:  "begins with soft:",
-		planted + ":device": "begins with soft:",
+		"":                  "must begin with soft:",
+		"/var/lib/a":        "must begin with soft:",
+		"sofd:/" + planted:  "must begin with soft:",
+		planted + ":device": "must begin with soft:",
 	} {
 		token, err := drivers.Open(t.Context(), uri)
 		if err == nil {

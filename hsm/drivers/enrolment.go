@@ -42,7 +42,8 @@ func (e enrolment) check(ctx context.Context, device hsm.Device) error {
 		return err
 	}
 	if err := e.record.Check(info); err != nil {
-		return fmt.Errorf("%s: %w: enrol this device (nodectl device enroll) and name that file", e.path, err)
+		return fmt.Errorf(
+			"%s: %w: enrol this device (nodectl device enroll) and specify the new file in the device URI", e.path, err)
 	}
 	return nil
 }

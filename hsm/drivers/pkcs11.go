@@ -22,8 +22,9 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) 
 		return hsm.Token{}, err
 	}
 	if mode == modeWait && options.Serial == "" {
-		return hsm.Token{}, errors.New("a node's token is named by its serial, since its label changes when it gets the DKEK: " +
-			"nodectl device list --local --module PATH shows URIs")
+		return hsm.Token{}, errors.New(
+			"a node's PKCS#11 URI must specify the token's serial, because provisioning changes its label: " +
+				"run nodectl device list --local --module PATH to find the URI")
 	}
 	// A missing module is a configuration error, so report it immediately even in modeWait.
 	if _, err := os.Stat(options.Module); err != nil {

@@ -145,26 +145,26 @@ func TestPKCS11Refused(t *testing.T) {
 	module := newTokens(t, "one", "two")
 	const planted = "planted-secret-4711"
 	for uri, want := range map[string]string{
-		"pkcs11:":                              "module is needed",
-		"pkcs11:serial=1":                      "module is needed",
-		"pkcs11:" + planted:                    "no name=value",
+		"pkcs11:":                              "path of the vendor's module",
+		"pkcs11:serial=1":                      "path of the vendor's module",
+		"pkcs11:" + planted:                    "must be name=value",
 		"pkcs11:serial=?module-path=" + module: "serial is empty",
-		"pkcs11:serial=1;serial=" + planted + "?module-path=" + module:       "given twice",
+		"pkcs11:serial=1;serial=" + planted + "?module-path=" + module:       "more than once",
 		"pkcs11:object=" + planted + "?module-path=" + module:                `unknown attribute "object"`,
 		"pkcs11:token=a;pin-value=" + planted + "?module-path=" + module:     "pin-source=file:",
 		"pkcs11:token=a?module-path=" + module + "&pin-value=" + planted:     "pin-source=file:",
 		"pkcs11:token=a?module-path=" + module + "&so-pin-value=" + planted:  "so-pin-source=file:",
 		"pkcs11:token=a?module-path=" + module + "&pin-source=" + planted:    "unknown source",
-		"pkcs11:token=a?module-path=" + module + "&slots=" + planted:         "slots wants",
-		"pkcs11:token=a?module-path=" + module + "&timeout=" + planted:       "timeout wants",
-		"pkcs11:token=a?module-path=" + module + "&initialised=" + planted:   "initialised wants yes",
-		"pkcs11:token=a?module-path=" + module + "&environment=A=" + planted: "environment wants",
+		"pkcs11:token=a?module-path=" + module + "&slots=" + planted:         "slots must be",
+		"pkcs11:token=a?module-path=" + module + "&timeout=" + planted:       "timeout must be",
+		"pkcs11:token=a?module-path=" + module + "&initialised=" + planted:   "initialised must be yes",
+		"pkcs11:token=a?module-path=" + module + "&environment=A=" + planted: "environment must be",
 		"pkcs11:token=a?module-name=" + planted:                              "module-path",
-		"pkcs11:slot-id=" + planted + "?module-path=" + module:               "slot-id wants",
+		"pkcs11:slot-id=" + planted + "?module-path=" + module:               "slot-id must be",
 		"pkcs11:token=" + planted + " x?module-path=" + module:               "a space is %20",
 		"pkcs11:token=" + planted + "%2?module-path=" + module:               "a space is %20",
 		"pkcs11:token=a?module-path=/none/" + planted:                        "no such file",
-		"pkcs11:token=a?module-path=" + module:                               "none matches the URI",
+		"pkcs11:token=a?module-path=" + module:                               "no token matches the URI",
 		"pkcs11:model=SoftHSM%20v2?module-path=" + module:                    "more than one token fits",
 	} {
 		token, err := drivers.Open(t.Context(), uri)
@@ -178,7 +178,7 @@ func TestPKCS11Refused(t *testing.T) {
 		}
 	}
 	_, err := drivers.OpenOrWait(t.Context(), "pkcs11:token=one?module-path="+module, nil)
-	if err == nil || !strings.Contains(err.Error(), "named by its serial") {
+	if err == nil || !strings.Contains(err.Error(), "must specify the token's serial") {
 		t.Errorf("a node's token by its label: %v", err)
 	}
 	if _, err := drivers.Open(t.Context(), "pkcs11:model=SoftHSM%20v2?module-path="+module); !errors.Is(err, pkcs11.ErrAmbiguous) {

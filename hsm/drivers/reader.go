@@ -28,7 +28,7 @@ func parseReaderLimits(values map[string]string) (o smartcard.Options, err error
 	}
 	if text, found := values[paramChains]; found {
 		if text != "yes" {
-			return o, errors.New("chains wants yes: the card takes long commands in parts")
+			return o, errors.New("parameter chains must be yes (the card supports command chaining) or be omitted")
 		}
 		o.Chains = true
 	}
@@ -44,7 +44,7 @@ func parseSize(values map[string]string, name string, minSize int) (int, error) 
 	const maxSize = 65535
 	size, err := strconv.Atoi(text)
 	if err != nil || size < minSize || size > maxSize {
-		return 0, fmt.Errorf("%s wants a number of bytes from %d to %d", name, minSize, maxSize)
+		return 0, fmt.Errorf("parameter %s must be a number of bytes from %d to %d", name, minSize, maxSize)
 	}
 	return size, nil
 }

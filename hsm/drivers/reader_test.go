@@ -45,8 +45,8 @@ func TestLimitsOfAReader(t *testing.T) {
 func TestBadLimitsOfAReader(t *testing.T) {
 	const planted = "planted-secret-4711"
 	for parameter, want := range map[string]string{
-		"max-command=" + planted: "max-command wants", "max-command=260": "max-command wants", "max-answer=257": "max-answer wants",
-		"max-answer=65536": "max-answer wants", "chains=" + planted: "chains wants yes",
+		"max-command=" + planted: "max-command must be", "max-command=260": "max-command must be", "max-answer=257": "max-answer must be",
+		"max-answer=65536": "max-answer must be", "chains=" + planted: "chains must be yes",
 	} {
 		_, err := drivers.Open(t.Context(), "smartcard-hsm:serial=A?"+parameter)
 		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), planted) {

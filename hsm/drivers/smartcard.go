@@ -147,7 +147,8 @@ func parseSerial(path string) (serial string, err error) {
 	for attribute := range strings.SplitSeq(path, ";") {
 		name, value, _ := strings.Cut(attribute, "=")
 		if name != "serial" || value == "" || serial != "" {
-			return "", errors.New("a card is named by its serial alone, as in smartcard-hsm:serial=DENK0100000 (nodectl device list --local shows it)")
+			return "", errors.New("the URI must identify the card by its serial alone, " +
+				"as in smartcard-hsm:serial=DENK0100000 (run nodectl device list --local to find it)")
 		}
 		serial = value
 	}

@@ -234,8 +234,8 @@ func TestSmartcardRefused(t *testing.T) {
 		"smartcard-hsm:serial=A?pin-value=" + planted:     "pin-source=file:",
 		"smartcard-hsm:serial=A?pin-source=" + planted:    "unknown source",
 		"smartcard-hsm:serial=A?so-pin-source=" + planted: "unknown source",
-		"smartcard-hsm:serial=A?timeout=" + planted:       "timeout wants",
-		"smartcard-hsm:serial=A?timeout=10ms":             "timeout wants",
+		"smartcard-hsm:serial=A?timeout=" + planted:       "timeout must be",
+		"smartcard-hsm:serial=A?timeout=10ms":             "timeout must be",
 		"smartcard-hsm:serial=A?timeout=20s":              "systemctl start pcscd",
 		"smartcard-hsm:serial=A?slots=3":                  "unknown parameter",
 	} {

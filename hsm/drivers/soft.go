@@ -152,8 +152,9 @@ func loadOrCreateSeal(ctx context.Context, path string) (*secret.Bytes, error) {
 	_, err := os.Stat(sealPath)
 	if errors.Is(err, fs.ErrNotExist) {
 		if _, err := os.Stat(path); err == nil {
-			return nil, fmt.Errorf("%w: %s is there but its seal secret %s is not: put that file back or name the secret by seal-source; "+
-				"if it is lost, delete the device file and replace this device, its keys come back from the cluster",
+			return nil, fmt.Errorf("%w: device file %s exists, but its seal secret %s does not: "+
+				"restore that file or specify seal-source in the device URI; "+
+				"if the secret is lost, delete the device file and replace this device (the cluster restores its keys)",
 				hsm.ErrNoSecret, path, sealPath)
 		}
 		err = createSealFile(sealPath)
@@ -224,14 +225,15 @@ func parseSoft(rest string) (path string, values map[string]string, options soft
 	}
 	if text, found := values["slots"]; found {
 		if options.Slots, err = strconv.Atoi(text); err != nil || options.Slots < 1 || options.Slots > soft.MaxSlots {
-			return "", nil, options, fmt.Errorf("slots wants a number from 1 to %d", soft.MaxSlots)
+			return "", nil, options, fmt.Errorf("parameter slots must be a number from 1 to %d", soft.MaxSlots)
 		}
 	}
 	switch value, inMemory := values["memory"]; {
 	case !inMemory && path == "":
-		err = errors.New("a path is needed, as in soft:/var/lib/keycustodian/device")
+		err = errors.New("a software device requires a path, as in soft:/var/lib/keycustodian/device")
 	case inMemory && cmp.Or(path, value, values["seal-source"]) != "":
-		err = errors.New("a device in memory has no path, no seal-source and no value: soft:?memory")
+		err = errors.New(
+			"parameter memory cannot have a value or be combined with a path or seal-source: use soft:?memory")
 	}
 	return path, values, options, err
 }

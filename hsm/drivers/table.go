@@ -24,7 +24,7 @@ var driversByScheme = map[string]driver{
 }
 
 // errScheme is the error for a URI that names no driver.
-var errScheme = errors.New("a device URI begins with soft:, with smartcard-hsm: or with pkcs11: in front of its path")
+var errScheme = errors.New("a device URI must begin with soft:, smartcard-hsm: or pkcs11: before its path")
 
 // lookupDriver returns the driver that a URI names, and the part after the scheme.
 func lookupDriver(uri string) (driver, string, error) {

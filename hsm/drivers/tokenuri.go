@@ -77,7 +77,8 @@ func parseToken(rest string) (o pkcs11.Options, values map[string]string, err er
 		Manufacturer: attributes["manufacturer"], Model: attributes["model"],
 	}
 	if o.Module == "" {
-		return o, nil, errors.New("the vendor's module is needed, as in pkcs11:serial=0123456789abcdef?module-path=/usr/lib/softhsm/libsofthsm2.so")
+		return o, nil, errors.New("a PKCS#11 URI requires the path of the vendor's module, " +
+			"as in pkcs11:serial=0123456789abcdef?module-path=/usr/lib/softhsm/libsofthsm2.so")
 	}
 	if o.Serial != "" {
 		o.Token = "" // ignore the label, which changes when the token is initialised
@@ -85,7 +86,7 @@ func parseToken(rest string) (o pkcs11.Options, values map[string]string, err er
 	if text, found := attributes["slot-id"]; found {
 		id, err := strconv.ParseUint(text, 10, strconv.IntSize)
 		if err != nil {
-			return o, nil, errors.New("slot-id wants a number")
+			return o, nil, errors.New("attribute slot-id must be a number")
 		}
 		slot := uint(id)
 		o.SlotID = &slot
@@ -97,18 +98,19 @@ func parseToken(rest string) (o pkcs11.Options, values map[string]string, err er
 	//   - environment names additional environment variables to pass to the module.
 	if text, found := values["slots"]; found {
 		if o.Slots, err = strconv.Atoi(text); err != nil || o.Slots < 1 || o.Slots > pkcs11.MaxSlots {
-			return o, nil, fmt.Errorf("slots wants a number from 1 to %d", pkcs11.MaxSlots)
+			return o, nil, fmt.Errorf("parameter slots must be a number from 1 to %d", pkcs11.MaxSlots)
 		}
 	}
 	if text, found := values["initialised"]; found {
 		if text != "yes" {
-			return o, nil, errors.New("initialised wants yes: the token's owner has initialised it, and keeps it")
+			return o, nil, errors.New(
+				"parameter initialised must be yes (the token is initialised and managed by its owner) or be omitted")
 		}
 		o.Initialised = true
 	}
 	if text, found := values["environment"]; found {
 		if o.Environment = strings.Split(text, ","); slices.ContainsFunc(o.Environment, isInvalidEnvName) {
-			return o, nil, errors.New("environment wants names of variables, joined by commas")
+			return o, nil, errors.New("parameter environment must be a comma-separated list of variable names")
 		}
 	}
 	o.Timeout, err = parseTimeout(values)
@@ -147,18 +149,19 @@ func parseAttributes(text, separator string, known ...string) (map[string]string
 		name, raw, found := strings.Cut(part, "=")
 		switch {
 		case !found:
-			return nil, fmt.Errorf("a part is no name=value: one of %s, joined by %s",
+			return nil, fmt.Errorf("URI attributes must be name=value pairs (valid names: %s), joined by %s",
 				strings.Join(known, ", "), separator)
 		case !slices.Contains(known, name):
 			return nil, fmt.Errorf("unknown attribute %.40q: use one of %s",
 				secret.RedactName(name), strings.Join(known, ", "))
 		}
 		if _, twice := values[name]; twice {
-			return nil, fmt.Errorf("%s is given twice", name)
+			return nil, fmt.Errorf("attribute %s is specified more than once", name)
 		}
 		value, err := url.PathUnescape(raw)
 		if err != nil || value == "" || strings.ContainsRune(value, 0) || strings.ContainsFunc(raw, needsEscape) {
-			return nil, fmt.Errorf("%s is empty, or has a character that such a URI writes as %% and two digits (a space is %%20)", name)
+			return nil, fmt.Errorf("attribute %s is empty or has an invalid character: "+
+				"percent-encode special characters (a space is %%20)", name)
 		}
 		values[name] = value
 	}
@@ -188,7 +191,7 @@ func parseTimeout(values map[string]string) (time.Duration, error) {
 	}
 	timeout, err := time.ParseDuration(text)
 	if err != nil || timeout < minTimeout || timeout > maxTimeout {
-		return 0, fmt.Errorf("timeout wants a duration from %v to %v, as in 30s",
+		return 0, fmt.Errorf("parameter timeout must be a duration from %v to %v, as in 30s",
 			words.Duration(minTimeout), words.Duration(maxTimeout))
 	}
 	return timeout, nil

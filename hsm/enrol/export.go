@@ -60,7 +60,8 @@ func TryExport(ctx context.Context, device hsm.Device, keyType hsm.KeyType) (fou
 		return ExportRefused, nil
 	}
 	if err := p.wrapUnderNewDKEK(ctx); err != nil {
-		return ExportNotTried, fmt.Errorf("enrol: the device has cleared its DKEK, and then: %w", err)
+		return ExportNotTried, fmt.Errorf("enrol: the key export test failed after the device cleared its DKEK: %w",
+			err)
 	}
 	return ExportPossible, nil
 }
@@ -73,7 +74,7 @@ func (p *probe) wrapUnderNewDKEK(ctx context.Context) error {
 		return err
 	}
 	if status.Missing == 0 { // the number of shares that the device still requires
-		return errors.New("it asks for no shares")
+		return errors.New("the device does not expect any shares of a new DKEK")
 	}
 	for range status.Missing {
 		share := secret.Random(hsm.ShareSize)
@@ -88,7 +89,7 @@ func (p *probe) wrapUnderNewDKEK(ctx context.Context) error {
 	}
 	header, err := keyblob.ParseHeader(p.blob)
 	if err == nil && hsm.KCV(header.KCV) != status.KCV {
-		err = errors.New("it wraps the key under another DKEK than the new one")
+		err = errors.New("the device did not wrap the test key under the new DKEK")
 	}
 	return err
 }

@@ -21,9 +21,9 @@ const (
 
 var (
 	// ErrOtherDevice means that a record belongs to another device, or to another firmware version.
-	ErrOtherDevice = errors.New("the enrolment is of another device")
+	ErrOtherDevice = errors.New("the enrolment file does not match this device")
 	// ErrNoFirmware means that a device does not report its firmware version, so an update would go unnoticed.
-	ErrNoFirmware = errors.New("the device does not say which firmware it has")
+	ErrNoFirmware = errors.New("the device does not report its firmware version")
 )
 
 // unknownFirmware is the version that a driver returns if the device does not report one.
@@ -33,7 +33,7 @@ const unknownFirmware = "unknown"
 // error wraps [ErrNoFirmware].
 func KnowsFirmware(info hsm.Info) error {
 	if info.Firmware == "" || info.Firmware == unknownFirmware {
-		return fmt.Errorf("enrol: %s %s: %w: an enrolment is valid for one firmware only",
+		return fmt.Errorf("enrol: %s %s: %w: an enrolment is valid for only one firmware version",
 			info.Kind, info.Serial, ErrNoFirmware)
 	}
 	return nil
@@ -77,10 +77,10 @@ func (r Record) Types() []hsm.KeyType {
 func (r Record) Check(info hsm.Info) error {
 	switch {
 	case r.Kind != info.Kind || r.Serial != info.Serial:
-		return fmt.Errorf("enrol: %w: it belongs to %s %s, and this is %s %s",
+		return fmt.Errorf("enrol: %w: the file is for %s %s, but the device is %s %s",
 			ErrOtherDevice, r.Kind, r.Serial, info.Kind, info.Serial)
 	case r.Firmware != info.Firmware:
-		return fmt.Errorf("enrol: %w: %s %s had firmware %s when it was enrolled, and has %s now: enrol it again",
+		return fmt.Errorf("enrol: %w: %s %s had firmware %s when it was enrolled, but now has %s: enrol it again",
 			ErrOtherDevice, r.Kind, r.Serial, r.Firmware, info.Firmware)
 	}
 	return KnowsFirmware(info)
@@ -120,20 +120,20 @@ func Load(path string) (Record, error) {
 func Parse(content []byte) (Record, error) {
 	var r Record
 	if len(content) > maxRecordSize {
-		return r, fmt.Errorf("longer than %d bytes", maxRecordSize)
+		return r, fmt.Errorf("invalid enrolment file: longer than %d bytes", maxRecordSize)
 	}
 	if err := textfile.JSON(content, &r, false /* strict */); err != nil {
-		return Record{}, fmt.Errorf("not an enrolment: %w", err)
+		return Record{}, fmt.Errorf("invalid enrolment file: %w", err)
 	}
 	if r.Format != recordFormat || r.Kind == "" || r.Serial == "" {
-		return Record{}, errors.New("not an enrolment of format 1")
+		return Record{}, errors.New("invalid enrolment file: format 1, a device kind and a serial are required")
 	}
 	switch r.PINExport {
 	case "":
 		r.PINExport = ExportNotTried
 	case ExportNotTried, ExportRefused, ExportPossible:
 	default:
-		return Record{}, fmt.Errorf("pin_export %.40q is unknown", r.PINExport)
+		return Record{}, fmt.Errorf("invalid enrolment file: unknown pin_export value %.40q", r.PINExport)
 	}
 	seen := map[hsm.KeyType]bool{}
 	for _, result := range r.Results {
@@ -141,7 +141,7 @@ func Parse(content []byte) (Record, error) {
 			return Record{}, err
 		}
 		if seen[result.Type] {
-			return Record{}, fmt.Errorf("%s is there twice", result.Type)
+			return Record{}, fmt.Errorf("invalid enrolment file: key type %s is listed twice", result.Type)
 		}
 		seen[result.Type] = true
 	}

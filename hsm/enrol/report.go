@@ -16,7 +16,7 @@ import (
 )
 
 // ErrNotScratch means that a device may be in use, and therefore must not be tested for a [Report].
-var ErrNotScratch = errors.New("a report is made only of a device without a DKEK and without keys")
+var ErrNotScratch = errors.New("a report requires a device that has no DKEK and no keys")
 
 // ErrNoneRestored means that a device has restored none of the types that were tried.
 var ErrNoneRestored = errors.New("no key can be restored")

@@ -35,7 +35,7 @@ func TestReportKeepsCodesAndNoNames(t *testing.T) {
 		"pcsc: transmit Nitrokey HSM (PRIVATE2) 00 00: the card was pulled (80100069)":          "(80100069)",
 		`token "CKR_PRIVATE": pkcs11: 0x69: CKR_KEY_NOT_WRAPPABLE`:                              "CKR_KEY_NOT_WRAPPABLE",
 		"pkcs11 PRIVATE3: the token ignores CKA_SENSITIVE":                                      "CKA_SENSITIVE",
-		"open /home/PRIVATE/pin: permission denied":                                             "text is left out",
+		"open /home/PRIVATE/pin: permission denied":                                             "text omitted",
 	} {
 		r := Report{
 			Info: hsm.Info{Kind: "pkcs11", Serial: "PRIVATE3", Label: "PRIVATE label", Certificate: []byte("PRIVATE"),

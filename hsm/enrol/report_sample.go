@@ -13,10 +13,10 @@ import (
 )
 
 var (
-	errNotApplicable       = errors.New("the question is not about this type of key")
-	errMemoryNotReduced    = errors.New("the free memory is unknown or has not fallen")
-	errNoAttestation       = errors.New("no whole statement arrived")
-	errDamagedBlobAccepted = errors.New("the device accepted it")
+	errNotApplicable       = errors.New("the test does not apply to this key type")
+	errMemoryNotReduced    = errors.New("the card's free memory is unknown or did not decrease")
+	errNoAttestation       = errors.New("the card did not return a complete attestation")
+	errDamagedBlobAccepted = errors.New("the device accepted a damaged wrapped key")
 )
 
 // sample is a temporary key with which a device is tested for a [Report]. It is in slot 1 of an otherwise empty device,

@@ -49,12 +49,12 @@ func (r *Report) Text() []byte {
 // answer returns the answer to q, or the reason why q was not tested. The answer comes from q.fromReport if that is
 // set, and otherwise from the outcomes for each key type. Both sources yield "" if nothing was tested.
 func (r *Report) answer(q question) string {
-	result, untestedReason := summarise(r.outcomes[q.text]), "no type of key that it needs was restored"
+	result, untestedReason := summarise(r.outcomes[q.text]), "no key type suitable for this test was restored"
 	if q.fromReport != nil {
 		result, untestedReason = q.fromReport(r), "the enrolment did not need or complete this step"
 	}
 	if r.Failure != nil {
-		untestedReason = "the enrolment failed before that"
+		untestedReason = "the enrolment failed before this test"
 	}
 	return cmp.Or(result, "not tried: "+cmp.Or(q.skipReason, untestedReason))
 }
@@ -162,7 +162,7 @@ func redactError(text string) string {
 		}
 	}
 	kept = slices.Compact(append(kept, errorCodePattern.FindAllString(text, 4)...))
-	return cmp.Or(strings.Join(kept, ", "), "an error whose text is left out")
+	return cmp.Or(strings.Join(kept, ", "), "error text omitted for privacy")
 }
 
 // redactModel replaces with "?" the parts of a model name that could identify a device or are unsafe to display.

@@ -14,11 +14,11 @@ var (
 	// ErrNotSent means that no helper received the request.
 	ErrNotSent = errors.New("the request was not sent")
 	// ErrClosed means that [Helper.Close] was called.
-	ErrClosed = errors.New("the helper is closed")
+	ErrClosed = errors.New("the helper process has been shut down")
 	// ErrLeft means that the caller abandoned a call, which continues in the background. See [Helper.CallFor].
-	ErrLeft = errors.New("the caller stopped waiting, and the call goes on")
+	ErrLeft = errors.New("the caller stopped waiting, but the call is still running")
 	// ErrLimit means that a call timed out, and that the helper was killed as a result.
-	ErrLimit = errors.New("no answer in time")
+	ErrLimit = errors.New("the helper process did not respond in time")
 )
 
 // CrashError means that a helper has crashed repeatedly and will not be restarted until Pause has elapsed.
@@ -31,7 +31,7 @@ type CrashError struct {
 }
 
 func (e *CrashError) Error() string {
-	return fmt.Sprintf("helper %s: it crashed %d times in a row and is started again in %v at the earliest: %v",
+	return fmt.Sprintf("helper %s: the process crashed %d times in a row and will not be restarted for at least %v: %v",
 		e.Service, e.Crashes, words.Duration(e.Pause.Round(time.Millisecond)), e.Last)
 }
 

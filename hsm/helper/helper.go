@@ -65,7 +65,7 @@ type Helper struct {
 // New returns a handle for a service, without starting a process. It fails if the service is not registered.
 func New(options Options) (*Helper, error) {
 	if !registered(options.Service) {
-		return nil, fmt.Errorf("helper: no service %q in this program", options.Service)
+		return nil, fmt.Errorf("helper: service %q is not registered in this program", options.Service)
 	}
 	if options.Stderr == nil {
 		options.Stderr = os.Stderr
@@ -122,7 +122,7 @@ func (h *Helper) CallLong(
 // new one.
 func (h *Helper) send(ctx context.Context, request []byte, call func(*process) ([]byte, error)) ([]byte, error) {
 	if len(request) > MaxFrame {
-		return nil, fmt.Errorf("%w: a request of %d bytes: at most %d", ErrNotSent, len(request), MaxFrame)
+		return nil, fmt.Errorf("%w: its size of %d bytes exceeds the limit of %d", ErrNotSent, len(request), MaxFrame)
 	}
 	for {
 		p, err := h.ensureRunning(ctx)

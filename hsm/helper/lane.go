@@ -51,7 +51,7 @@ type reply struct {
 
 // errUnwritten means that the process died before it received the whole request, so that
 // the request had no effect.
-var errUnwritten = errors.New("the process ended before it received the request")
+var errUnwritten = errors.New("the helper process exited before it received the request")
 
 // submit sends a call, or queues it to be sent in a batch. On success, the caller must call await.
 func (p *process) submit(c *call) error {

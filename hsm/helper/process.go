@@ -102,7 +102,7 @@ func (p *process) waitReady(ctx context.Context, closed <-chan struct{}) error {
 		first := make([]byte, 1)
 		_, err := p.control.Read(first)
 		if err == nil && first[0] != readyByte {
-			err = fmt.Errorf("its first byte was %q", first)
+			err = fmt.Errorf("the process sent the unexpected byte %q at startup", first)
 		}
 		ready <- err
 	}()
@@ -120,7 +120,7 @@ func (p *process) waitReady(ctx context.Context, closed <-chan struct{}) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	case <-timer.C:
-		return fmt.Errorf("it was not up after %v", words.Duration(startTimeout))
+		return fmt.Errorf("the process was not ready after %v", words.Duration(startTimeout))
 	}
 }
 
@@ -197,7 +197,7 @@ func (p *process) lostCallError() error {
 	case errors.Is(p.killCause, ErrClosed):
 		return fmt.Errorf("helper %s: %w", p.service, ErrClosed)
 	case p.killCause != nil:
-		return fmt.Errorf("helper %s: %w: it was killed, because another call took too long: %v",
+		return fmt.Errorf("helper %s: %w: it was killed because another call timed out: %v",
 			p.service, ErrDied, p.killCause)
 	}
 	return fmt.Errorf("helper %s: %w: %w", p.service, ErrDied, p.exitReason())
@@ -236,9 +236,9 @@ func (p *process) exitReason() error {
 		if p.exitErr != nil {
 			return p.exitErr
 		}
-		return errors.New("it ended by itself")
+		return errors.New("the process exited unexpectedly")
 	default:
-		return errors.New("it closed its connection")
+		return errors.New("the process closed its connection")
 	}
 }
 

@@ -29,7 +29,7 @@ func Register(name string, service func() Handler) {
 		os.Exit(serve(service))
 	}
 	if name == "" || strings.ContainsAny(name, "\x00: ") {
-		panic("helper: the name of a service is a word")
+		panic("helper: a service name must not be empty or contain a colon, space or NUL byte")
 	}
 	services.Lock()
 	defer services.Unlock()

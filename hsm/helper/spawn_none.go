@@ -20,7 +20,7 @@ func closeInheritedFDs() {}
 type endpoint struct{ *os.File }
 
 func socketPair() (ours endpoint, theirs *os.File, err error) {
-	return endpoint{}, nil, errors.New("helpers need a unix system")
+	return endpoint{}, nil, errors.New("helper processes require a Unix system")
 }
 
 func sendFD(endpoint, *os.File) error { return errors.ErrUnsupported }

@@ -47,21 +47,21 @@ func ParseFile(data []byte) (*File, error) {
 
 func parseFile(data []byte) (*File, error) {
 	if len(data) > MaxFile {
-		return nil, fmt.Errorf("%w: %d bytes, at most %d", ErrMalformed, len(data), MaxFile)
+		return nil, fmt.Errorf("%w: the size of %d bytes exceeds the limit of %d", ErrMalformed, len(data), MaxFile)
 	}
 	outer, rest, err := readElement(data)
 	if err != nil {
 		return nil, err
 	}
 	if outer.tag != tagSequence || len(rest) > 0 {
-		return nil, fmt.Errorf("%w: not one SEQUENCE", ErrMalformed)
+		return nil, fmt.Errorf("%w: expected a single ASN.1 SEQUENCE", ErrMalformed)
 	}
 	blob, rest, err := readElement(outer.content)
 	if err != nil {
 		return nil, err
 	}
 	if blob.tag != tagOctetString || len(blob.content) == 0 || len(blob.content) > MaxBlob {
-		return nil, fmt.Errorf("%w: the first element is not an OCTET STRING with a key blob", ErrMalformed)
+		return nil, fmt.Errorf("%w: the first element must be an OCTET STRING containing a wrapped key", ErrMalformed)
 	}
 	f := &File{Blob: clone(blob.content)}
 
@@ -89,7 +89,8 @@ func parseFile(data []byte) (*File, error) {
 // Bytes encodes f in DER. It returns [ErrMalformed] unless [ParseFile] would read back the same File.
 func (f *File) Bytes() ([]byte, error) {
 	if len(f.Blob) > MaxBlob { // bounds the lengths that are encoded below
-		return nil, fmt.Errorf("keyblob: wrapped-key file: %w: blob of %d bytes", ErrMalformed, len(f.Blob))
+		return nil, fmt.Errorf("keyblob: wrapped-key file: %w: the wrapped key is too large (%d bytes)",
+			ErrMalformed, len(f.Blob))
 	}
 	content := appendElement(nil, tagOctetString, f.Blob)
 	content = append(content, f.Description...)
@@ -103,7 +104,8 @@ func (f *File) Bytes() ([]byte, error) {
 	// An element in the wrong field, or several in one, would be read back differently.
 	if string(parsed.Description) != string(f.Description) || string(parsed.Certificate) != string(f.Certificate) ||
 		string(parsed.Issuers) != string(f.Issuers) {
-		return nil, fmt.Errorf("keyblob: wrapped-key file: %w: parts in the wrong place", ErrMalformed)
+		return nil, fmt.Errorf("keyblob: wrapped-key file: %w: the description or a certificate is in the wrong field",
+			ErrMalformed)
 	}
 	return data, nil
 }
@@ -124,7 +126,7 @@ type element struct {
 
 // readElement parses the first DER element of data, and returns it with the bytes that follow it.
 func readElement(data []byte) (e element, rest []byte, err error) {
-	errNotDER := fmt.Errorf("%w: not DER", ErrMalformed)
+	errNotDER := fmt.Errorf("%w: invalid DER encoding", ErrMalformed)
 	if len(data) < 2 {
 		return element{}, nil, errNotDER
 	}

@@ -53,9 +53,9 @@ func NewShareKey(ctx context.Context, password *secret.Bytes, progress Progress)
 func SealShareWith(key, share *secret.Bytes) ([]byte, error) {
 	switch {
 	case key.Len() != ShareKeySize:
-		return nil, fmt.Errorf("keyblob: seal share: a share key has %d bytes, not %d", ShareKeySize, key.Len())
+		return nil, fmt.Errorf("keyblob: seal share: a share key must be %d bytes, not %d", ShareKeySize, key.Len())
 	case share.Len() != DKEKSize:
-		return nil, fmt.Errorf("keyblob: seal share: a share has %d bytes, not %d", DKEKSize, share.Len())
+		return nil, fmt.Errorf("keyblob: seal share: a share must be %d bytes, not %d", DKEKSize, share.Len())
 	}
 	out := make([]byte, ShareFile)
 	body := out[ShareFile-shareCiphertextSize:]
@@ -87,7 +87,7 @@ func OpenShareWith(key *secret.Bytes, file []byte) (*secret.Bytes, error) {
 		return nil, err
 	}
 	if key.Len() != ShareKeySize {
-		return nil, fmt.Errorf("keyblob: open share: a share key has %d bytes, not %d", ShareKeySize, key.Len())
+		return nil, fmt.Errorf("keyblob: open share: a share key must be %d bytes, not %d", ShareKeySize, key.Len())
 	}
 	derived := secret.New(ShareKeySize - shareSaltSize)
 	defer derived.Wipe()
@@ -110,7 +110,7 @@ func sealShare(ctx context.Context, password, share *secret.Bytes, progress Prog
 	share = share.Clone() // another goroutine may wipe the original during the slow derivation
 	defer share.Wipe()
 	if n := share.Len(); n != DKEKSize {
-		return nil, fmt.Errorf("keyblob: seal share: a share has %d bytes, not %d", DKEKSize, n)
+		return nil, fmt.Errorf("keyblob: seal share: a share must be %d bytes, not %d", DKEKSize, n)
 	}
 	key, err := newShareKey(ctx, password, progress, rounds)
 	if err != nil {
@@ -143,7 +143,7 @@ func newShareKey(ctx context.Context, password *secret.Bytes, progress Progress,
 
 func checkShareFile(file []byte) error {
 	if len(file) != ShareFile || string(file[:len(shareMagic)]) != shareMagic {
-		return fmt.Errorf("keyblob: open share: %w: a share file has %d bytes and starts with %s",
+		return fmt.Errorf("keyblob: open share: %w: a share file must be %d bytes long and start with %s",
 			ErrMalformed, ShareFile, shareMagic)
 	}
 	return nil

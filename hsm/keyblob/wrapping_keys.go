@@ -38,7 +38,7 @@ func NewKeys(dkek *secret.Bytes) (*Keys, error) {
 	var err error
 	dkek.With(func(rawDKEK []byte) {
 		if len(rawDKEK) != DKEKSize {
-			err = fmt.Errorf("keyblob: a DKEK has %d bytes, not %d", DKEKSize, len(rawDKEK))
+			err = fmt.Errorf("keyblob: a DKEK must be %d bytes, not %d", DKEKSize, len(rawDKEK))
 			return
 		}
 		k.derived.With(func(derived []byte) {

@@ -95,7 +95,8 @@ func Read(data []byte) (*Key, error) {
 	default:
 		// The only remaining possibility is a card's bare blob.
 		if _, blobErr := keyblob.ParseHeader(data); blobErr != nil {
-			return nil, fmt.Errorf("keyfile: neither a wrapped-key file of sc-hsm-tool nor a key blob: %w", err)
+			return nil, fmt.Errorf("keyfile: the input is neither an sc-hsm-tool key file nor a raw wrapped key: %w",
+				err)
 		}
 		file = &keyblob.File{Blob: append([]byte{}, data...)}
 	}
@@ -115,7 +116,7 @@ func readToken(blob []byte) (*Key, error) {
 	k := &Key{Blob: append([]byte{}, blob...), Kind: hsm.BlobPKCS11, KCV: hsm.KCV(b.KCV), Public: b.Public}
 	k.Type = hsm.KeyType(b.TypeName())
 	if k.Type == "" {
-		return nil, fmt.Errorf("keyfile: %w: the size or curve of this %s key", ErrUnsupported, b.Type)
+		return nil, fmt.Errorf("keyfile: %w: the %s key has an unknown size or curve", ErrUnsupported, b.Type)
 	}
 	k.Family = k.Type.Family()
 	return k, nil
@@ -133,7 +134,7 @@ func readYubiHSM(blob []byte) (*Key, error) {
 		k.Type = typeBySize(hsm.FamilyAES, 8*b.Size)
 	}
 	if k.Type == "" {
-		return nil, fmt.Errorf("keyfile: %w: the size or curve of this %s key", ErrUnsupported, b.Type)
+		return nil, fmt.Errorf("keyfile: %w: the %s key has an unknown size or curve", ErrUnsupported, b.Type)
 	}
 	k.Family = k.Type.Family()
 	return k, nil
@@ -149,7 +150,7 @@ func (k *Key) readFile(file *keyblob.File) error {
 	k.Family = hsm.Family(header.Type.Family())
 	switch k.Family {
 	case "":
-		return fmt.Errorf("%w: a key of %s", ErrUnsupported, header.Type)
+		return fmt.Errorf("%w: the wrapped key is of %s", ErrUnsupported, header.Type)
 	case hsm.FamilyEd25519:
 		k.Type = hsm.Ed25519
 	}
@@ -179,7 +180,7 @@ func (k *Key) readDescription(der []byte) (bits int, err error) {
 		return 0, err
 	}
 	if d.family != k.Family {
-		return 0, fmt.Errorf("%w: the description is for an %s key, the blob for an %s key",
+		return 0, fmt.Errorf("%w: the file describes an %s key, but contains an %s key",
 			ErrMalformed, d.family, k.Family)
 	}
 	k.Label, k.ID = d.label, bytes.Clone(d.id)
@@ -201,10 +202,10 @@ func (k *Key) readCertificate(der []byte) error {
 	}
 	t := typeOf(k.Public)
 	if t == "" {
-		return fmt.Errorf("%w: the size or curve of the certificate's %T", ErrUnsupported, k.Public)
+		return fmt.Errorf("%w: the certificate's key (%T) has an unknown size or curve", ErrUnsupported, k.Public)
 	}
 	if t.Family() != k.Family {
-		return fmt.Errorf("%w: the certificate is for a key of type %s, the blob for an %s key",
+		return fmt.Errorf("%w: the certificate is for a key of type %s, but the file contains an %s key",
 			ErrMalformed, t, k.Family)
 	}
 	k.Type = t
@@ -220,16 +221,16 @@ func certificateKey(der []byte) (crypto.PublicKey, error) {
 		case err == nil:
 			return certificate.PublicKey, nil
 		case strings.Contains(err.Error(), "unsupported elliptic curve"): // crypto/x509 has no typed error for it
-			return nil, fmt.Errorf("%w: the certificate: %v", ErrUnsupported, err)
+			return nil, fmt.Errorf("%w: cannot parse the certificate: %v", ErrUnsupported, err)
 		}
-		return nil, fmt.Errorf("%w: the certificate: %v", ErrMalformed, err)
+		return nil, fmt.Errorf("%w: cannot parse the certificate: %v", ErrMalformed, err)
 	}
 	certificate, _, err := cvc.Parse(der)
 	switch {
 	case errors.Is(err, cvc.ErrUnsupported):
-		return nil, fmt.Errorf("%w: the key in the certificate: %v", ErrUnsupported, err)
+		return nil, fmt.Errorf("%w: cannot use the key in the certificate: %v", ErrUnsupported, err)
 	case err != nil:
-		return nil, fmt.Errorf("%w: the certificate: %v", ErrMalformed, err)
+		return nil, fmt.Errorf("%w: cannot parse the certificate: %v", ErrMalformed, err)
 	}
 	return certificate.Public, nil
 }
@@ -240,12 +241,12 @@ func (k *Key) resolveType(bits int) error {
 	if k.Type == "" && bits != 0 {
 		k.Type = typeBySize(k.Family, bits)
 		if k.Type == "" {
-			return fmt.Errorf("%w: an %s key with %d bits", ErrUnsupported, k.Family, bits)
+			return fmt.Errorf("%w: the file describes an %s key with %d bits", ErrUnsupported, k.Family, bits)
 		}
 		k.CurveAssumed = keytype.ByName(k.Type).HasAmbiguousSize()
 	}
 	if k.Type != "" && bits != 0 && k.Type.Bits() != bits {
-		return fmt.Errorf("%w: the description says %d bits, the certificate has a key of type %s",
+		return fmt.Errorf("%w: the file describes a key of %d bits, but its certificate has a key of type %s",
 			ErrMalformed, bits, k.Type)
 	}
 	if k.Family == hsm.FamilyAES {
@@ -255,7 +256,7 @@ func (k *Key) resolveType(bits int) error {
 			k.Type = hsm.AES128
 		}
 		if k.Type != "" && blobIsAES128 != (k.Type == hsm.AES128) {
-			return fmt.Errorf("%w: the description says type %s, but the length of the blob does not fit that",
+			return fmt.Errorf("%w: the file describes a key of type %s, but the wrapped key's length does not match",
 				ErrMalformed, k.Type)
 		}
 	}
@@ -287,4 +288,4 @@ func typeBySize(family hsm.Family, bits int) hsm.KeyType {
 	return hsm.KeyType(keytype.BySize(family, bits).Name)
 }
 
-var errBadDescription = errors.New("the description cannot be read")
+var errBadDescription = errors.New("cannot parse the key description in the file")

@@ -245,13 +245,13 @@ func (c *Card) handleResponse(op, reader string, timeout time.Duration, response
 	case errors.Is(err, helper.ErrLimit): // the call timed out, and the helper was killed
 		c.helperDiedAt = time.Now()
 		c.timedOut = c.timedOut || op == opTransmit
-		return nil, fmt.Errorf("pcsc: %s %s: no answer within %v: %w: %s",
+		return nil, fmt.Errorf("pcsc: %s %s: timed out after %v: %w: %s",
 			op, reader, words.Duration(timeout), ErrSilent, remedyReplug)
 	case err != nil:
 		c.helperDiedAt = time.Now()
 		return nil, fmt.Errorf("pcsc: %s %s: %w", op, reader, err)
 	case len(response) == 0:
-		return nil, fmt.Errorf("pcsc: %s %s: the helper's answer is empty", op, reader)
+		return nil, fmt.Errorf("pcsc: %s %s: internal error: empty response from the helper process", op, reader)
 	case response[0] == responseError && len(response) == 5: // the status byte and a 4-byte error code
 		return nil, &Error{Op: op, Reader: reader, Code: binary.BigEndian.Uint32(response[1:])}
 	}

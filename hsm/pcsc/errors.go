@@ -13,9 +13,9 @@ var (
 	// ErrRefused means that this user may not use card readers.
 	ErrRefused = errors.New("this user is not allowed to use card readers")
 	// ErrNoReader means that pcscd has found no card reader.
-	ErrNoReader = errors.New("there is no card reader")
+	ErrNoReader = errors.New("no card reader was found")
 	// ErrSilent means that a card timed out. Its helper process was killed.
-	ErrSilent = errors.New("the card does not answer")
+	ErrSilent = errors.New("the card is not responding")
 )
 
 // Error describes a failed PC/SC call. It wraps the error of this package or of package hsm that
@@ -68,35 +68,38 @@ type codeInfo struct {
 }
 
 const (
-	remedyReplug       = "pull the card, put it back, and see whether its light is on"
-	remedyStartService = "start pcscd (systemctl start pcscd.socket) and look into its journal"
-	remedyOtherProgram = "end the other program (gpg-agent's scdaemon, a browser, an ssh-agent, another daemon), or give it another reader"
+	remedyReplug       = "remove and reinsert the card, and check that its light is on"
+	remedyStartService = "start pcscd (systemctl start pcscd.socket) and check its journal"
+	remedyOtherProgram = "stop the other program (gpg-agent's scdaemon, a browser, an ssh-agent, another daemon), " +
+		"or give it another reader"
 )
 
 var codes = map[uint32]codeInfo{
-	0x80100001:        {text: "PC/SC has an internal error", remedy: remedyStartService},
-	codeInvalidHandle: {cause: hsm.ErrGone, text: "the connection to the card is gone", remedy: remedyReplug},
-	0x80100009:        {cause: hsm.ErrGone, text: "the reader is gone", remedy: "plug the reader in again"},
+	0x80100001:        {text: "internal PC/SC error", remedy: remedyStartService},
+	codeInvalidHandle: {cause: hsm.ErrGone, text: "the connection to the card was lost", remedy: remedyReplug},
+	0x80100009:        {cause: hsm.ErrGone, text: "the reader is disconnected", remedy: "plug the reader in again"},
 	0x8010000A:        {text: "PC/SC timed out", remedy: remedyReplug},
 	codeInUse:         {cause: hsm.ErrInUse, remedy: remedyOtherProgram},
-	0x8010000C:        {cause: hsm.ErrGone, text: "no card is in the reader", remedy: "put the card into the reader"},
+	0x8010000C: {cause: hsm.ErrGone, text: "no card is in the reader",
+		remedy: "insert the card into the reader"},
 	0x8010000F: {text: "card and reader have no protocol in common",
-		remedy: "see whether the card is in the right way round, and is a SmartCard-HSM"},
+		remedy: "check that the card is inserted the right way round, and is a SmartCard-HSM"},
 	0x80100010: {text: "the reader is not ready", remedy: remedyReplug},
 	0x80100013: {cause: ErrNoService, text: "pcscd closed the connection", remedy: remedyStartService},
-	0x80100016: {cause: hsm.ErrGone, text: "the exchange was interrupted: the card was pulled, or lost power",
+	0x80100016: {cause: hsm.ErrGone, text: "the command was interrupted: the card was removed or lost power",
 		remedy: remedyReplug},
-	0x80100017: {cause: hsm.ErrGone, text: "the reader is gone", remedy: "plug the reader in again"},
+	0x80100017: {cause: hsm.ErrGone, text: "the reader is disconnected", remedy: "plug the reader in again"},
 	0x8010001D: {cause: ErrNoService, remedy: remedyStartService},
 	0x8010001E: {cause: ErrNoService, text: "pcscd was stopped", remedy: remedyStartService},
-	codeNoReaders: {cause: ErrNoReader, remedy: "plug a reader or a token in; " +
-		"lsusb shows whether the machine sees it, and pcscd's journal whether there is a driver (Debian: libccid)"},
+	codeNoReaders: {cause: ErrNoReader, remedy: "plug in a reader or token; " +
+		"check that lsusb lists it, and check pcscd's journal for a missing driver (Debian: libccid)"},
 	0x8010002F: {cause: hsm.ErrGone, text: "data was lost on the way to the card", remedy: remedyReplug},
-	0x80100066: {text: "the card does not start",
-		remedy: "see whether the card is in the right way round; try another reader"},
+	0x80100066: {text: "the card does not respond to a reset",
+		remedy: "check that the card is inserted the right way round; try another reader"},
 	0x80100067:  {cause: hsm.ErrGone, text: "the card has no power", remedy: remedyReplug},
 	codeReset:   {text: "the card was reset by another program", remedy: remedyOtherProgram},
-	codeRemoved: {cause: hsm.ErrGone, text: "the card was pulled", remedy: "put the card into the reader"},
-	0x8010006A: {cause: ErrRefused, text: "polkit refuses this user",
-		remedy: "allow org.debian.pcsc-lite.access_pcsc and access_card to it: docs/examples/keycustodian-pcsc.rules"},
+	codeRemoved: {cause: hsm.ErrGone, text: "the card was removed", remedy: "insert the card into the reader"},
+	0x8010006A: {cause: ErrRefused, text: "polkit denies this user access to card readers",
+		remedy: "grant the user org.debian.pcsc-lite.access_pcsc and access_card: " +
+			"see docs/examples/keycustodian-pcsc.rules"},
 }

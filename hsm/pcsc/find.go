@@ -45,7 +45,8 @@ func (c *Card) connect(ctx context.Context) error {
 		case c.timedOut && errors.Is(err, hsm.ErrInUse):
 			// pcscd may still be waiting for the response to the command that timed out.
 			return fmt.Errorf(
-				"pcsc: card %s: %w: it is still busy with an exchange that was cut off, or another program uses it: %s (%v)",
+				"pcsc: card %s: %w: it is still busy with a command that timed out, "+
+					"or another program is using it: %s (%v)",
 				c.options.Serial, ErrSilent, remedyReplug, err)
 		default:
 			return err
@@ -210,24 +211,25 @@ func searchError(serial string, candidates []candidate) (maybeInUse bool, err er
 		case reader.Serial != "" && reader.Serial != serial:
 			otherCards = append(otherCards, reader.Name+": "+reader.Serial)
 		case errors.Is(reader.Err, hsm.ErrUnsupported):
-			otherCards = append(otherCards, reader.Name+": another kind of card")
+			otherCards = append(otherCards, reader.Name+": not a SmartCard-HSM")
 		case inUse:
 			busyReaders = append(busyReaders, reader.Name)
 		default:
 			otherCards = append(otherCards, reader.Name+": "+reader.Err.Error())
 		}
 	}
-	details := strings.Join(append(otherCards, fmt.Sprintf("empty: %d", empty)), "; ")
+	details := strings.Join(append(otherCards, fmt.Sprintf("empty readers: %d", empty)), "; ")
 	if len(busyReaders) == 0 {
-		return false, fmt.Errorf("pcsc: card %s was not found: %w: put it into a reader (%s)",
+		return false, fmt.Errorf("pcsc: card %s was not found: %w: insert the card into a reader (%s)",
 			serial, hsm.ErrGone, details)
 	}
-	summary := "1 reader could not be asked because another process uses it"
+	summary := "1 reader could not be checked because another process is using it"
 	if n := len(busyReaders); n > 1 {
-		summary = fmt.Sprintf("%d readers could not be asked because another process uses them", n)
+		summary = fmt.Sprintf("%d readers could not be checked because another process is using them", n)
 	}
 	return true, fmt.Errorf(
-		"pcsc: card %s was not found: %w; %s: %s: put it into a reader, or end the process that has it (%s)",
+		"pcsc: card %s was not found: %w; %s: %s: insert the card into a reader, "+
+			"or stop the process that is using it (%s)",
 		serial, hsm.ErrGone, summary, strings.Join(busyReaders, ", "), details)
 }
 

@@ -46,7 +46,8 @@ func TestPulledBesideACardInUse(t *testing.T) {
 	_, opened := pcsc.Open(t.Context(), pcsc.Options{Serial: card.Serial()})
 	for _, err := range []error{sign(t.Context(), device), opened} {
 		wants(t, err, hsm.ErrGone)
-		if errors.Is(err, hsm.ErrInUse) || !strings.Contains(err.Error(), "1 reader could not be asked because another process uses it: "+pcsctest.Reader(1)) {
+		if errors.Is(err, hsm.ErrInUse) ||
+			!strings.Contains(err.Error(), "1 reader could not be checked because another process is using it: "+pcsctest.Reader(1)) {
 			t.Errorf("got %v", err)
 		}
 	}

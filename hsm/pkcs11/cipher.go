@@ -45,7 +45,7 @@ func (b *tokenCipher) Encrypt(dst, src []byte) {
 	case err != nil:
 		b.err = err
 	case len(out) != aes.BlockSize:
-		b.err = fmt.Errorf("the token's answer is no AES block")
+		b.err = fmt.Errorf("the token returned an AES block of the wrong length")
 	default:
 		copy(dst, out)
 	}
@@ -68,7 +68,7 @@ func (t *token) withAESKey(op string, slot hsm.Slot, size, limit int, do func(*s
 	return t.withKey(op, slot, func(s *session, h keyHandle) error {
 		switch {
 		case h.key.object.Type.Family() != hsm.FamilyAES:
-			return s.fail(op, hsm.ErrBadInput, "this needs an AES key")
+			return s.fail(op, hsm.ErrBadInput, "the operation requires an AES key")
 		case size > limit:
 			return s.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", limit))
 		}
@@ -181,7 +181,7 @@ func (s *session) hmac(op string, h keyHandle, message []byte, o hsm.SignOptions
 	m, known := hmacs[o.Hash]
 	switch limit := s.capabilities().MaxCMAC; {
 	case o.Scheme != hsm.HMAC || !known:
-		return nil, s.fail(op, hsm.ErrBadInput, "an HMAC key takes scheme hmac, and SHA-256, SHA-384 or SHA-512")
+		return nil, s.fail(op, hsm.ErrBadInput, "an HMAC key requires scheme hmac with SHA-256, SHA-384 or SHA-512")
 	case len(message) > limit:
 		return nil, s.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", limit))
 	}
@@ -191,7 +191,7 @@ func (s *session) hmac(op string, h keyHandle, message []byte, o hsm.SignOptions
 	if isCode(err, pkcs11.CKR_KEY_SIZE_RANGE, pkcs11.CKR_MECHANISM_INVALID) &&
 		8*o.Hash.Size() > h.key.object.Type.Bits() {
 		return nil, s.fail(op, hsm.ErrTooLarge,
-			fmt.Sprintf("this token takes no hash that is longer than the key, as %v is", o.Hash))
+			fmt.Sprintf("this token cannot use %v, because that hash is longer than the key", o.Hash))
 	}
 	return mac, err
 }

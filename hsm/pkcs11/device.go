@@ -172,10 +172,10 @@ func (d *Device) lostAgainErr(op string) error {
 		dir := SoftHSMFolder(configuration)
 		if err := syscall.Access(dir, accessWrite); err != nil {
 			return d.fail(op, hsm.ErrStorage,
-				fmt.Sprintf("SoftHSM2 must write to its folder of tokens, and cannot: %s: %v", dir, err))
+				fmt.Sprintf("SoftHSM2 cannot write to its token directory %s: %v", dir, err))
 		}
 	}
-	return d.fail(op, hsm.ErrGone, "the token was lost again as soon as it was opened")
+	return d.fail(op, hsm.ErrGone, "the connection to the token was lost again immediately after reconnecting")
 }
 
 const accessWrite = 2 // W_OK in access(2)
@@ -221,15 +221,15 @@ func (d *Device) decodeResponse(op string, timeout time.Duration, response []byt
 	timedOut := errors.Is(err, helper.ErrLimit) || (errors.Is(err, context.DeadlineExceeded) && response == nil)
 	switch {
 	case errors.Is(err, helper.ErrClosed):
-		return nil, d.fail(op, hsm.ErrGone, "it was closed")
+		return nil, d.fail(op, hsm.ErrGone, "the device was closed")
 	case errors.Is(err, helper.ErrNotSent):
 		return nil, d.fail(op, fmt.Errorf("%w: %w", hsm.ErrGone, err), "")
 	case timedOut:
-		return nil, fmt.Errorf("hsm: %s: %s: no answer within %v: %w", op, d.name(), words.Duration(timeout), ErrSilent)
+		return nil, fmt.Errorf("hsm: %s: %s: timed out after %v: %w", op, d.name(), words.Duration(timeout), ErrSilent)
 	case err != nil:
 		return nil, fmt.Errorf("hsm: %s: %s: %w", op, d.name(), err)
 	case len(response) == 0:
-		return nil, fmt.Errorf("hsm: %s: %s: an empty answer", op, d.name())
+		return nil, fmt.Errorf("hsm: %s: %s: internal error: empty response from the helper process", op, d.name())
 	}
 
 	switch response[0] {
@@ -244,7 +244,7 @@ func (d *Device) decodeResponse(op string, timeout time.Duration, response []byt
 	case respError:
 		return nil, decodeError(op, d.name(), response[1:])
 	}
-	return nil, fmt.Errorf("hsm: %s: %s: the helper's answer is malformed", op, d.name())
+	return nil, fmt.Errorf("hsm: %s: %s: internal error: malformed response from the helper process", op, d.name())
 }
 
 // exclusively runs do while no other call is in progress. If ctx is done, do may outlive the call.
@@ -324,7 +324,7 @@ func (d *Device) reopenLocked() error {
 	d.generation.Add(1)
 
 	if len(parts) != 1 {
-		return errors.New("pkcs11: open: the helper's answer is malformed")
+		return errors.New("pkcs11: open: internal error: malformed response from the helper process")
 	}
 	var found tokenSummary
 	if err := json.Unmarshal(parts[0], &found); err != nil {

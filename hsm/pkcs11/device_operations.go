@@ -18,7 +18,7 @@ import (
 // or response carries a list of byte strings, its parts. A slot is the number by which the caller refers to a key.
 
 // errBadResponse reports a malformed response. It should not occur, since the helper is the same executable.
-var errBadResponse = errors.New("pkcs11: the helper's answer is malformed")
+var errBadResponse = errors.New("pkcs11: internal error: malformed response from the helper process")
 
 // decodeJSON decodes a response that consists of one JSON value.
 func decodeJSON(parts [][]byte, into any) error {
@@ -168,7 +168,7 @@ func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 	case err != nil:
 		return nil, err
 	case n < 0:
-		return nil, d.fail(op, hsm.ErrBadInput, "a negative number of bytes")
+		return nil, d.fail(op, hsm.ErrBadInput, "the number of bytes must not be negative")
 	case n > hsm.MaxRandom:
 		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", hsm.MaxRandom))
 	}

@@ -21,7 +21,7 @@ func (t *token) ecdh(slot hsm.Slot, peer []byte) (shared []byte, err error) {
 	err = t.withKey(op, slot, func(s *session, h keyHandle) error {
 		public, ok := h.key.object.Public.(*ecdsa.PublicKey)
 		if !ok {
-			return s.fail(op, hsm.ErrBadInput, "ECDH needs an ECDSA key")
+			return s.fail(op, hsm.ErrBadInput, "ECDH requires an ECDSA key")
 		}
 		// A token that accepts points outside the curve leaks its key (an invalid-curve attack).
 		if _, err := keytype.ParsePoint(public.Curve, peer); err != nil {

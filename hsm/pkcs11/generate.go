@@ -287,7 +287,8 @@ func (s *session) generatePair(k *key, trusted bool) error {
 		publicKey = parsePoint(keyType, values[0])
 	}
 	if typeOf(publicKey) != keyType {
-		return partialError{fmt.Errorf("asked for a %s key, but its public key is a %T", keyType, publicKey)}
+		return partialError{fmt.Errorf("requested a key of type %s, but the token returned a different kind (%T)",
+			keyType, publicKey)}
 	}
 	k.object.Public = publicKey
 	return s.acceptGenerated(keyHandle{k, handle}, publicHandle, trusted)

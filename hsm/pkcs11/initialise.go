@@ -58,9 +58,9 @@ func (t *token) initialise(soPIN, pin []byte, label string, shares int) error {
 		// Both messages use %v, not %w: callers take an *hsm.Error to mean that the token is unchanged.
 		needsVendorTool := errors.Is(err, hsm.ErrUnsupported) && !errors.Is(err, hsm.ErrWrapsNothing)
 		if needsVendorTool {
-			return fmt.Errorf("the token was wiped, and then: %v: %s", err, ownerHint)
+			return fmt.Errorf("initialisation failed after the token was wiped: %v: %s", err, ownerHint)
 		}
-		return fmt.Errorf("the token was wiped, and then: %v", err)
+		return fmt.Errorf("initialisation failed after the token was wiped: %v", err)
 	}
 	return nil
 }

@@ -253,7 +253,7 @@ func (s *session) findObject(op string, slot hsm.Slot) (keyHandle, error) {
 			s.changes++
 		}
 		s.mu.Unlock()
-		return keyHandle{}, s.fail(op, hsm.ErrNoKey, "another program has deleted it")
+		return keyHandle{}, s.fail(op, hsm.ErrNoKey, "another program has deleted the key")
 	}
 	s.keys[slot] = keyHandle{k, found[0]}
 	return s.keys[slot], nil
@@ -291,7 +291,8 @@ func (t *token) remove(slot hsm.Slot) error {
 			return err
 		}
 		if len(matches) != 1 {
-			const text = "%d objects of another program have this label and CKA_ID (%X): delete the right one with the token's own tool"
+			const text = "%d objects created by another program have this label and CKA_ID (%X): " +
+				"delete the intended one with the vendor's tool"
 			return s.fail(op, hsm.ErrWrongState, fmt.Sprintf(text, len(matches), h.key.id))
 		}
 		return s.removeObject(slot, h)

@@ -97,12 +97,13 @@ func (d *Device) reloginLocked(op string) error {
 	tries, err := d.triesLocked(op)
 	if err != nil {
 		return d.fail(op, hsm.ErrNotLoggedIn,
-			"the token was lost, and does not report how many tries are left for its PIN: "+err.Error())
+			"cannot read the number of PIN tries left after reconnecting to the token: "+err.Error())
 	}
 	// A count above 1 is reported as -1 (unknown); see Device.Tries.
 	if tries.User == 0 || tries.User == 1 {
 		return d.fail(op, hsm.ErrNotLoggedIn,
-			fmt.Sprintf("the token was lost, and %s left: log in by hand",
+			fmt.Sprintf(
+				"automatic login was skipped after reconnecting to the token, because %s left: enter the PIN manually",
 				words.Count(tries.User, "try is", "tries are")))
 	}
 
@@ -115,9 +116,10 @@ func (d *Device) reloginLocked(op string) error {
 	case errors.As(err, &pinErr):
 		d.pins.rejected = d.pins.hash(pin)
 		return d.fail(op, fmt.Errorf("%w: %w", hsm.ErrNotLoggedIn, pinErr),
-			"the token was lost, and the PIN was changed elsewhere: enter the right one")
+			"cannot log in after reconnecting to the token, because the PIN was changed elsewhere: "+
+				"enter the current PIN")
 	}
-	return d.fail(op, hsm.ErrNotLoggedIn, "the token was lost, and logging in again failed: "+err.Error())
+	return d.fail(op, hsm.ErrNotLoggedIn, "cannot log in after reconnecting to the token: "+err.Error())
 }
 
 // reloginIfReopenedLocked restores the login if the token has been reopened since d.generation had the given
@@ -146,7 +148,7 @@ func (d *Device) checkNotRejectedLocked(op string, pin *secret.Bytes) error {
 		return nil
 	}
 	return d.fail(op, &hsm.PINError{Left: triesUnknown},
-		"the token rejected this PIN when it was logged in again, so it was not sent again")
+		"the token already rejected this PIN after a reconnection, so it was not sent again")
 }
 
 // exclusivelyWith runs do with exclusive access to the device, and passes it copies of secrets in the same order.

@@ -48,7 +48,8 @@ func loadModule(path string) (*pkcs11.Ctx, error) {
 
 	module := pkcs11.New(path)
 	if module == nil {
-		return nil, refuse("it does not load, or has no C_GetFunctionList: check it with ldd, and check that it is built for this machine")
+		return nil, refuse("the library cannot be loaded or has no C_GetFunctionList: check it with ldd, " +
+			"and check that it is built for this machine")
 	}
 	return module, nil
 }
@@ -93,11 +94,12 @@ func findToken(module *pkcs11.Ctx, o Options) (slot uint, err error) {
 	}
 	switch {
 	case len(matching) > 1:
-		return 0, fmt.Errorf("%s: %w, name one by its serial: %s", o.Module, ErrAmbiguous, strings.Join(matching, "; "))
+		return 0, fmt.Errorf("%s: %w; specify one by its serial: %s",
+			o.Module, ErrAmbiguous, strings.Join(matching, "; "))
 	case len(matching) == 0 && len(all) == 0:
-		return 0, fmt.Errorf("%s: %w: it shows no token at all%s", o.Module, goneErr, configNote)
+		return 0, fmt.Errorf("%s: %w: the module reports no tokens%s", o.Module, goneErr, configNote)
 	case len(matching) == 0:
-		return 0, fmt.Errorf("%s: %w: none matches the URI: %s%s",
+		return 0, fmt.Errorf("%s: %w: no token matches the URI; found: %s%s",
 			o.Module, goneErr, strings.Join(all, "; "), configNote)
 	}
 	return slot, nil

@@ -14,7 +14,8 @@ import (
 // the driver.
 
 // ownerHint is added to the error for a token that the driver cannot initialise.
-const ownerHint = "its owner initialises it with the vendor's tool, and adds initialised=yes to its URI: then its PIN and its other keys stay"
+const ownerHint = "initialise the token with the vendor's tool and add initialised=yes to its URI, " +
+	"which preserves its PIN and its other keys"
 
 // allowsPublicData reports whether a data object can be created without a login. Then the record can
 // be read without a login, too.

@@ -168,7 +168,7 @@ func TestAWrongPINAtTheStartIsSaid(t *testing.T) {
 			"node-0 is sealed: its device is unusable: log in to the device: the device rejected this PIN before"},
 		"a PIN in place of its file": {func(context.Context) (*hsm.Secret, error) {
 			return nil, fmt.Errorf("%w: %w", hsm.ErrNoSecret, &fs.PathError{Op: "open", Path: clustertest.WrongPIN, Err: syscall.ENOENT})
-		}, "no such file", "node-0 is sealed: its device is unusable: a secret of the device is missing: the PIN cannot be read: no such file"},
+		}, "no such file", "node-0 is sealed: its device is unusable: a secret required to open the device is missing: the PIN cannot be read: no such file"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

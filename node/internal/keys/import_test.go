@@ -118,9 +118,9 @@ func TestImportRefuses(t *testing.T) {
 			code fsm.Code
 			says string
 		}{
-			"nothing":   {clustertest.ImportSpec("k", nil), fsm.BadRequest, "neither a wrapped-key file"},
-			"text":      {clustertest.ImportSpec("k", []byte("hello")), fsm.BadRequest, "neither a wrapped-key file"},
-			"too large": {clustertest.ImportSpec("k", make([]byte, keyfile.MaxFile+1)), fsm.BadRequest, "neither a wrapped-key file"},
+			"nothing":   {clustertest.ImportSpec("k", nil), fsm.BadRequest, "neither an sc-hsm-tool key file"},
+			"text":      {clustertest.ImportSpec("k", []byte("hello")), fsm.BadRequest, "neither an sc-hsm-tool key file"},
+			"too large": {clustertest.ImportSpec("k", make([]byte, keyfile.MaxFile+1)), fsm.BadRequest, "neither an sc-hsm-tool key file"},
 			"another DKEK": {typed(foreign, hsm.ECDSAP256), fsm.Conflict,
 				fmt.Sprintf("check value %X, but the cluster's is %X", foreign[:8], parts.Blob[:8])},
 			"damaged":                   {typed(damaged, hsm.ECDSAP256), fsm.BadRequest, "rejected the wrapped key"},

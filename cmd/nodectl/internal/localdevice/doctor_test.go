@@ -162,9 +162,9 @@ func TestIllMachines(t *testing.T) {
 			localdevice.VerdictWarning, "not a SmartCard-HSM", "insert a SmartCard-HSM"},
 		"a card that is taken": {readers(localdevice.DescribeReader(pcsc.Reader{
 			Name: "R", Occupied: true, ATR: []byte("THSM1"), Err: &pcsc.Error{Op: "connect", Reader: "R", Code: 0x8010000B},
-		})), "reader", localdevice.VerdictWarning, "in use by another process (8010000B)", "end the other program"},
+		})), "reader", localdevice.VerdictWarning, "in use by another process (8010000B)", "stop the other program"},
 		"a card that is silent": {readers(localdevice.DescribeReader(pcsc.Reader{Name: "R", Occupied: true, Err: pcsc.ErrSilent})),
-			"reader", localdevice.VerdictWarning, "does not answer", "reinsert the card"},
+			"reader", localdevice.VerdictWarning, "is not responding", "reinsert the card"},
 		"a card of no such kind": {readers(localdevice.DescribeReader(pcsc.Reader{Name: "R", Occupied: true, Err: hsm.ErrUnsupported})),
 			"reader", localdevice.VerdictWarning, "not a SmartCard-HSM", "insert a SmartCard-HSM"},
 		"OpenSC as it comes": {func(p *patient) { p.write("/etc/opensc/opensc.conf", "app default {\n # max_virtual_slots = 64;\n}\n") }, "OpenSC",

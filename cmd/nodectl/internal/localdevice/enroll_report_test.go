@@ -142,7 +142,7 @@ func TestReportIsRefused(t *testing.T) {
 		{card, "--out=" + w.dir + "/./report.md", 2, "must be different files", "device is gone"},
 		{card, "--report=" + w.dir, 1, "is a directory", "device is gone"},
 		{card, "--scratch", 0, "the report is in", "finished"},
-		{card, "--scratch", 1, "has a DKEK: a report is made only", "finished"}, // it could be a member's
+		{card, "--scratch", 1, "has a DKEK: a report requires a device", "finished"}, // it could be a member's
 	} {
 		if code, said := w.enrolWithReport(step.uri, "aes-128", step.flag); code != step.code || !strings.Contains(said, step.says) {
 			t.Errorf("%s: exit code %d:\n%s", step.flag, code, said)

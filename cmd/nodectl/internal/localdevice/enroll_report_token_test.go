@@ -24,7 +24,7 @@ func TestReportsOfTokensDiffer(t *testing.T) {
 			d.nodectl(0, token.inits("init", "--present-pin-source", token.pin, "--yes", token.serial)...)
 			enrols := token.inits("enroll", reportFlags(d.dir, "ecdsa-p256,aes-128,hmac-256")...)
 			d.nodectl(0, enrols...)
-			d.says(d.nodectl(1, enrols...), "has a DKEK: a report is made only")
+			d.says(d.nodectl(1, enrols...), "has a DKEK: a report requires a device")
 			checkReport(t, d.dir, v.want, pin, soPIN, label, token.serial, path)
 		})
 	}

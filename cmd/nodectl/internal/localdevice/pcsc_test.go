@@ -83,7 +83,7 @@ func TestFromTheBox(t *testing.T) {
 	pin, next, so, known := d.file("pin", "271828"), d.file("next", "314159"), d.file("so", "0123456789abcdef"), d.file("known", hsm.DefaultPIN)
 	uri := "smartcard-hsm:serial=" + card.Serial()
 	d.says(d.nodectl(0, "device", "info", "--device", uri), "blank")
-	d.says(d.nodectl(1, "device", "init", "--device", uri, "--pin-source", known, "--so-pin-source", so), "PIN of the manuals")
+	d.says(d.nodectl(1, "device", "init", "--device", uri, "--pin-source", known, "--so-pin-source", so), "default PIN is not allowed")
 	d.says(d.nodectl(0, "device", "init", "--device", uri, "--pin-source", pin, "--so-pin-source", so, "--label", "box"), "is initialised", "box")
 	d.says(d.nodectl(0, "device", "mechanisms", "--device", uri), "until it is enrolled")
 	record := filepath.Join(d.dir, "enrolment.json")
