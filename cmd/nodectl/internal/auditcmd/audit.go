@@ -72,7 +72,7 @@ audit-required in nodectl run --help. Check a sink's files with nodectl audit ve
 	f := c.Flags()
 	f.Uint64Var(&query.After, "after", 0, "show only records after sequence number `SEQ`")
 	f.Uint64Var(&query.Before, "before", 0, "show only records before sequence number `SEQ`")
-	f.IntVar(&query.Limit, "limit", 0, "show at most this `MANY` records; 0 shows all")
+	f.IntVar(&query.Limit, "limit", 0, "show at most this `NUMBER` of records; 0 shows all")
 	f.BoolVar(&query.Newest, "newest", false,
 		fmt.Sprintf("show only the newest %d records, or as many as --limit specifies", defaultNewestLimit))
 	f.StringVar(&query.Since, "since", "",

@@ -38,6 +38,6 @@ func printExportInstructions(ctx context.Context, s *cli.Session, c api.Ceremony
 	}
 	writers := describe.EscrowWriters(request.Escrow, s.Members())
 	for _, node := range slices.Sorted(maps.Keys(writers)) {
-		s.App.Infof("on %s, for %s: %s dkek escrow FOLDER", node, strings.Join(writers[node], ", "), nodectl)
+		s.App.Infof("on %s, for %s: %s dkek escrow DIR", node, strings.Join(writers[node], ", "), nodectl)
 	}
 }

@@ -57,7 +57,7 @@ func (f *issueFlags) register(c *cobra.Command) {
 		"with --csr: also copy other kinds of alternative name, such as a UPN or a directory name")
 	flags.BoolVar(&f.ca, "ca", false, "issue a CA certificate, which may sign certificates and CRLs")
 	flags.IntVar(&f.pathLength, "path-length", noPathLimit,
-		"with --ca or --cross: how `MANY` levels of CAs are allowed below the new CA; -1 means no limit")
+		"with --ca or --cross: `NUMBER` of CA levels allowed below the new CA; -1 means no limit")
 	flags.StringSliceVar(&f.permittedDNS, "permit-dns", nil, "with --ca or --cross: restrict the CA to these `DOMAINS`")
 	flags.StringSliceVar(&f.purposes, "for", nil, "restrict the certificate to these `PURPOSES`: "+purposeNames())
 	flags.StringArrayVar(&f.crlURLs, "crl-url", nil, "`URL` of the issuer's CRL; repeatable")

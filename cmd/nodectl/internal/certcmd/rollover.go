@@ -33,7 +33,7 @@ type rolloverFlags struct {
 func rolloverCommand(a *cli.App) *cobra.Command {
 	var f rolloverFlags
 	c := &cobra.Command{
-		Use: "rollover NAME@VERSION --valid-for DURATION --dir FOLDER", Args: cobra.ExactArgs(1),
+		Use: "rollover NAME@VERSION --valid-for DURATION --dir DIR", Args: cobra.ExactArgs(1),
 		Short: "move a root CA to a new key, with link certificates",
 		Long: `Moves a root CA to the next version of its key, or to the key specified with --to.
 If the next version is needed and does not exist, the command rotates the key. It
@@ -68,7 +68,7 @@ the same command again. It reuses existing files, and a new root that is stored.
 	}
 	c.Flags().StringVar(&f.to, "to", "", "`NAME` or NAME@2 of the new key; by default the old key's next version")
 	c.Flags().StringVar(&f.subject, "subject", "", "subject `NAME` of the new root; by default that of the old root")
-	c.Flags().StringVar(&f.dir, "dir", "", "`FOLDER` for the three certificates")
+	c.Flags().StringVar(&f.dir, "dir", "", "`DIR` for the three certificates")
 	cli.SecondsVar(c.Flags(), &f.validFor, "valid-for", 0, "`DURATION` for which the new root is valid, such as 3650d")
 	return c
 }

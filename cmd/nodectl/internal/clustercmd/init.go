@@ -76,7 +76,7 @@ plan, including dual control, an escrow and a backup.`,
 		},
 	}
 	c.Flags().StringArrayVar(&operators, "operator", nil, "`FILE.pub` of an operator; repeatable")
-	c.Flags().IntVar(&approvals, "approvals", 1, "how `MANY` operators must approve a ceremony")
+	c.Flags().IntVar(&approvals, "approvals", 1, "`NUMBER` of operators who must approve a ceremony")
 	c.Flags().BoolVar(&dualControl, "dual-control", false,
 		"require --approvals operators to grant access or destroy data; see nodectl operator policy")
 	c.Flags().StringVar(&name, "name", "keycustodian", "`NAME` of the cluster")

@@ -99,9 +99,9 @@ See docs/repair/repair-everything.md.`,
 	f := c.Flags()
 	f.StringVar(&setup.Name, "name", "keycustodian", "`NAME` of the cluster")
 	f.IntVar(&setup.Threshold, "threshold", 0,
-		"how `MANY` nodes are needed to reconstruct the DKEK; by default a majority")
+		"`NUMBER` of nodes needed to reconstruct the DKEK; by default a majority")
 	f.IntVar(&setup.EscrowThreshold, "escrow-threshold", 0,
-		"how `MANY` people are needed to reconstruct the DKEK; by default a majority")
+		"`NUMBER` of people needed to reconstruct the DKEK; by default a majority")
 	f.BoolVar(&setup.NoEscrow, "no-escrow", false,
 		"do not create an escrow; the DKEK can then be recovered only from the nodes' shares")
 	f.BoolVar(&setup.NoDualControl, "no-dual-control", false,

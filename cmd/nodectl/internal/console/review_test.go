@@ -14,7 +14,7 @@ func TestWhatMattersIsNotFolded(t *testing.T) {
 	lines := []operator.Line{
 		{Label: "reason", Text: stranger, Code: operator.LineQuote},
 		{Label: "asked for by", Text: stranger, Code: operator.LineRoutine},
-		{Label: "label", Text: "NOT AS IN YOUR CLUSTER FILE"},
+		{Label: "label", Text: "DOES NOT MATCH YOUR CLUSTER FILE"},
 		{Label: "later", Code: "of_a_later_version"},
 		{Label: "approvals", Code: operator.LineRoutine},
 		{Label: "alice", Detail: true},

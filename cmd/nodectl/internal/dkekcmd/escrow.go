@@ -22,7 +22,7 @@ func dkekEscrow(a *cli.App) *cobra.Command {
 	var people []string
 	var ceremonyFlags ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
-		Use:   "escrow ([FILE.person...] [--person NAME=RECIPIENT...] --threshold NUMBER | FOLDER)",
+		Use:   "escrow ([FILE.person...] [--person NAME=RECIPIENT...] --threshold NUMBER | DIR)",
 		Short: "split the DKEK among people, in files encrypted to their escrow keys",
 		Long: `Splits the DKEK among people. Any NUMBER of them can reconstruct the DKEK with their
 files and escrow keys, and fewer learn nothing. This takes two steps.
@@ -33,7 +33,7 @@ that age-keygen prints when it generates the person's escrow key. Append @NODE t
 choose the holder that writes the file. The default is the node that receives the
 request.
 
-Once the ceremony is approved, run the command with FOLDER on each of those nodes,
+Once the ceremony is approved, run the command with DIR on each of those nodes,
 through its Unix socket. It writes that node's NAME.escrow files, which no node can
 decrypt. Give each file to its owner, who verifies it with nodectl dkek check.
 
@@ -53,7 +53,7 @@ expire, and a reshare does not invalidate them.`,
 				if filepath.Ext(path) != ".person" {
 					return cli.UsageErrorf("only NAME.person files are accepted when opening an escrow: open the " +
 						"escrow with --person first, or with such files; once it is approved, " +
-						"run nodectl dkek escrow FOLDER on the nodes")
+						"run nodectl dkek escrow DIR on the nodes")
 				}
 				p, err := personcmd.Read(c.Context(), a, path)
 				if err != nil {

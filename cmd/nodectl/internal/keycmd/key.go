@@ -272,7 +272,7 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 
 	return &cobra.Command{
 		Use: verb + " NAME", Short: short, Args: cobra.ExactArgs(1),
-		Long:    cli.LowerFirst(short) + ".\n\n" + details,
+		Long:    strings.ToUpper(short[:1]) + short[1:] + ".\n\n" + details,
 		Example: "  nodectl key " + verb + " tables-2026",
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := check(args[0]); err != nil {

@@ -36,7 +36,7 @@ func (s Setup) inheritsPeople() bool {
 // confirmed is the lost cluster's operator set, from which s.People was taken. prepared is the set with which the new
 // nodes were prepared. A difference is an error, so that an operator who was left out of the new cluster gets no share.
 func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, prepared fsm.OperatorSet) error {
-	const hint = "use your own newest escrow file (--escrow DIRECTORY picks it), or pass everybody's .person file: " +
+	const hint = "use your own newest escrow file (--escrow DIR picks it), or pass everybody's .person file: " +
 		"see docs/repair/repair-everything.md"
 	if s.DKEK.Escrow == nil || s.EscrowKeys == nil {
 		return hints.Wrap(hint, errors.New("a rebuild without .person files requires your escrow file and escrow key"))

@@ -254,7 +254,7 @@ func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 			}
 			if source.Sharing != "" {
 				r.Infof("use the escrow files for which nodectl dkek check shows sharing %.16s; "+
-					"--escrow DIRECTORY selects the right file automatically", source.Sharing)
+					"--escrow DIR selects the right file automatically", source.Sharing)
 			}
 		}
 	}

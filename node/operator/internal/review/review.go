@@ -246,7 +246,7 @@ func (x *explainer) explainHolders(req *fsm.CeremonyRequest) {
 	for _, h := range wire.PlannedHolders(req) {
 		note := ""
 		if err := x.session.Trust.CheckHolder(h); err != nil {
-			note = "  NOT AS IN YOUR CLUSTER FILE"
+			note = "  DOES NOT MATCH YOUR CLUSTER FILE"
 		}
 		x.addDetail("holder", x.session.NodeName(h.Node)+" "+words.ShortID(h.Fingerprint.String())+note)
 		x.setLastCodeIf(LineUnknownKey, note != "")
