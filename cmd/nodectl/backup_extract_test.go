@@ -35,7 +35,7 @@ func TestBackupExtract(t *testing.T) {
 		{"cluster backup extract @/two --out @/out", "has 2 keycustodian sections", false},
 		{"cluster backup extract @ --out @/out", "must be a regular file", false},
 		{"cluster backup extract @/one --out @/out", "which is unsigned", true},
-		{"cluster backup extract @/one --out @/out", "is there already", false},
+		{"cluster backup extract @/one --out @/out", "already exists", false},
 		{"cluster backup extract @/two --out @/first --offset 0", "KCV", true},
 		{"cluster backup inspect @/out", "--accept-unsigned", false},
 		{"key import-backup @/out", "the backup is unsigned", false},

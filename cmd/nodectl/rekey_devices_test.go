@@ -99,7 +99,7 @@ func TestAStolenNodeAmongMixedDevices(t *testing.T) {
 	if !regexp.MustCompile(`"exposed_keys":\s*\[\s*"old"\s*\]`).MatchString(out) {
 		t.Errorf("the result: %s", out)
 	}
-	if !regexp.MustCompile(`(?s)then destroy the escrow.*KCV .*keep the files of the DKEK`).MatchString(out) {
+	if !regexp.MustCompile(`(?s)then destroy the escrow.*KCV .*keep the files of the current DKEK`).MatchString(out) {
 		t.Errorf("the result does not identify the files to destroy: %s", out)
 	}
 	if out := d.Must("device", "list"); strings.Count(out, "ready") != 3 {

@@ -165,7 +165,7 @@ func TestPKCS11Refused(t *testing.T) {
 		"pkcs11:token=" + planted + "%2?module-path=" + module:               "a space is %20",
 		"pkcs11:token=a?module-path=/none/" + planted:                        "no such file",
 		"pkcs11:token=a?module-path=" + module:                               "no token matches the URI",
-		"pkcs11:model=SoftHSM%20v2?module-path=" + module:                    "more than one token fits",
+		"pkcs11:model=SoftHSM%20v2?module-path=" + module:                    "more than one token matches",
 	} {
 		token, err := drivers.Open(t.Context(), uri)
 		if err == nil || token.Device != nil || !strings.Contains(err.Error(), want) {

@@ -87,14 +87,14 @@ const (
 
 var (
 	// ErrModule means that the vendor's module cannot be loaded or initialised.
-	ErrModule = errors.New("the PKCS#11 module does not work")
+	ErrModule = errors.New("cannot load or initialise the PKCS#11 module")
 	// ErrAmbiguous means that more than one token matches the Options.
-	ErrAmbiguous = errors.New("more than one token fits")
+	ErrAmbiguous = errors.New("more than one token matches")
 	// ErrNoSerial means that the token has no serial and was never initialised, not even with its
 	// vendor's tool. The driver would be unable to identify such a token when it reconnects.
-	ErrNoSerial = errors.New("the token has no serial yet")
+	ErrNoSerial = errors.New("the token has no serial number because it was never initialised")
 	// ErrSilent means that a call to the token timed out. The helper process has been killed.
-	ErrSilent = errors.New("the token does not answer")
+	ErrSilent = errors.New("the token did not respond in time")
 )
 
 // Found describes a token in the result of [List]. The values are those that the token reports.

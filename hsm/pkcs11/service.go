@@ -109,7 +109,7 @@ func (s *service) dispatch(r request) ([][]byte, error) {
 		out, err := handler(s.token, r)
 		return [][]byte{out}, err
 	}
-	return nil, fmt.Errorf("pkcs11: unknown request %q", r.kind)
+	return nil, fmt.Errorf("pkcs11: internal error: unknown request %q", r.kind)
 }
 
 // open initialises the module and opens the token.
@@ -252,13 +252,13 @@ func encodeObject(o hsm.Object, err error) ([][]byte, error) {
 // decodeObjects decodes a sequence of objects that encodeObject has encoded. It runs in the parent process.
 func decodeObjects(parts [][]byte) ([]hsm.Object, error) {
 	if len(parts)%objectParts != 0 {
-		return nil, fmt.Errorf("an object of %d fields", len(parts)%objectParts)
+		return nil, fmt.Errorf("invalid object list: the last object has only %d fields", len(parts)%objectParts)
 	}
 	objects := make([]hsm.Object, 0, len(parts)/objectParts)
 	for ; len(parts) > 0; parts = parts[objectParts:] {
 		slot, keyType, public, label, tag, id := parts[0], parts[1], parts[2], parts[3], parts[4], parts[5]
 		if len(slot) != 4 {
-			return nil, fmt.Errorf("a slot of %d bytes", len(slot))
+			return nil, fmt.Errorf("invalid object list: a slot number has %d bytes, expected 4", len(slot))
 		}
 		o := hsm.Object{
 			Slot: hsm.Slot(binary.BigEndian.Uint32(slot)), Type: hsm.KeyType(keyType),

@@ -54,11 +54,11 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 	switch {
 	case o.Shares < 1 || o.Shares > maxShares:
 		return d.fail(op, hsm.ErrBadInput,
-			"a DKEK has 1 to 255 shares: without them no key could ever leave the device")
+			"the number of DKEK shares must be between 1 and 255: keys cannot be backed up without a DKEK")
 	case o.Tries < 0 || o.Tries > maxTries:
-		return d.fail(op, hsm.ErrBadInput, "PIN tries are 1 to 10")
+		return d.fail(op, hsm.ErrBadInput, "the number of PIN tries must be between 1 and 10")
 	case len(o.Label) > maxLabel:
-		return d.fail(op, hsm.ErrBadInput, "a label has up to 32 bytes")
+		return d.fail(op, hsm.ErrBadInput, "the label must be at most 32 bytes long")
 	}
 	if err := firstErr(d.CheckPIN(o.PIN), d.CheckSOPIN(o.SOPIN)); err != nil {
 		return d.fail(op, err, "")
@@ -101,14 +101,15 @@ func (d *Device) loginForResetLocked(op string, pin *secret.Bytes) error {
 	}
 	if tries.User == 0 || tries.User == 1 { // the count is negative if the token does not report it
 		return d.fail(op, hsm.ErrNotLoggedIn,
-			words.Count(tries.User, "try of the PIN is", "tries of the PIN are")+" left: log in by hand")
+			words.Count(tries.User, "PIN try is", "PIN tries are")+" left, so the PIN was not sent: "+
+				"log in manually")
 	}
 
 	err = d.sendSecretsLocked(op, reqLogin, pin)
 	var pinErr *hsm.PINError
 	if errors.As(err, &pinErr) {
 		d.pins.rejected = d.pins.hash(pin)
-		return d.fail(op, hsm.ErrNotLoggedIn, "the token rejected the PIN: use the one that its owner has set")
+		return d.fail(op, hsm.ErrNotLoggedIn, "the token rejected the PIN: use the PIN that the token's owner has set")
 	}
 	return err
 }
@@ -128,8 +129,9 @@ func (d *Device) resetLocked(op string, pin *secret.Bytes, wasLoggedIn bool, lab
 	}
 	if info.State == hsm.NoBackup && !wasLoggedIn {
 		d.pins.user = pin.Clone()
-		return d.fail(op, hsm.ErrWrongState, "its record is gone, but it has keys of a node: "+
-			"see which they are, and initialise it again with this login, or delete them with the vendor's tool")
+		return d.fail(op, hsm.ErrWrongState, "the token still contains a node's keys, "+
+			"but keycustodian's metadata record is missing: review the keys, "+
+			"then initialise the token again while still logged in, or delete them with the vendor's tool")
 	}
 	_, err = d.callLocked(op, request{kind: reqReset, number: uint32(shares), parts: [][]byte{[]byte(label)}})
 	if err == errClosed {
@@ -151,14 +153,15 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (status hsm
 		case err != nil:
 			return err
 		case status.Shares == 0:
-			return d.fail(op, hsm.ErrNoBackup, "initialise it first")
+			return d.fail(op, hsm.ErrNoBackup, "initialise the token first")
 		case status.Missing == 0:
 			return d.fail(op, hsm.ErrTooManyShares, "")
 		case shareCopy.Len() != hsm.ShareSize:
-			return d.fail(op, hsm.ErrBadInput, fmt.Sprintf("a share has %d bytes", hsm.ShareSize))
+			return d.fail(op, hsm.ErrBadInput, fmt.Sprintf("a DKEK share must be %d bytes long", hsm.ShareSize))
 		case d.pending == nil && !d.options.Initialised:
 			return d.fail(op, hsm.ErrWrongState,
-				"the shares were lost with the process that initialised the token: repeat the ceremony or the enrolment")
+				"the share import cannot continue, because its state was lost with the process that initialised the "+
+					"token: repeat the ceremony or the enrolment")
 		}
 		if d.pending == nil { // the first share for an owner-managed token, which needs no SO-PIN
 			d.pending = newPendingDKEK(nil, status.Shares)
@@ -207,7 +210,7 @@ func (d *Device) provisionLocked(op string) error {
 		return err
 	}, pending.soPIN, d.pins.user, wrapping)
 	if err == errClosed {
-		return d.fail(op, hsm.ErrGone, "initialise it again")
+		return d.fail(op, hsm.ErrGone, "initialise the token again")
 	}
 	return err
 }

@@ -53,12 +53,12 @@ func (s *session) sign(op string, h keyHandle, input []byte, o hsm.SignOptions) 
 		return s.hmac(op, h, input, o)
 	}
 	if o.Hash != 0 && (!hashAvailable(o.Hash) || o.Hash.Size() != len(input)) {
-		return nil, s.fail(op, hsm.ErrBadInput, "the input is not as long as a digest of the hash")
+		return nil, s.fail(op, hsm.ErrBadInput, "the input length must equal the digest size of a supported hash")
 	}
 	switch public := h.key.object.Public.(type) {
 	case *ecdsa.PublicKey:
 		if o.Scheme != hsm.ECDSA || o.Hash == 0 {
-			return nil, s.fail(op, hsm.ErrBadInput, "an ECDSA key signs a digest with scheme ecdsa")
+			return nil, s.fail(op, hsm.ErrBadInput, "an ECDSA key requires scheme ecdsa and a hash")
 		}
 		// ECDSA ignores the part of a digest that is longer than the curve's field (FIPS 186-5,
 		// section 6.4.1), and a token may refuse it.
@@ -73,13 +73,13 @@ func (s *session) sign(op string, h keyHandle, input []byte, o hsm.SignOptions) 
 			new(big.Int).SetBytes(raw[:half]), new(big.Int).SetBytes(raw[half:])})
 	case ed25519.PublicKey:
 		if o.Scheme != hsm.EdDSA || o.Hash != 0 {
-			return nil, s.fail(op, hsm.ErrBadInput, "an Ed25519 key signs a message with scheme ed25519 and no hash")
+			return nil, s.fail(op, hsm.ErrBadInput, "an Ed25519 key requires scheme ed25519 and no hash")
 		}
 		return s.callSign(h, mechanism(mechanismEdDSA, nil), input)
 	case *rsa.PublicKey:
 		return s.signRSA(op, h, public, input, o)
 	}
-	return nil, s.fail(op, hsm.ErrBadInput, "this key does not sign")
+	return nil, s.fail(op, hsm.ErrBadInput, "this type of key cannot sign")
 }
 
 // callSign calls C_SignInit and C_Sign.
@@ -102,7 +102,7 @@ func (s *session) signRSA(op string, h keyHandle, public *rsa.PublicKey, input [
 	case o.Scheme == hsm.PSS && o.Hash != 0:
 		padded, err = rsapad.PSS(public.N.BitLen(), o.Hash, input)
 	default:
-		return nil, s.fail(op, hsm.ErrBadInput, "an RSA key signs with scheme pkcs1v15, or pss and a hash")
+		return nil, s.fail(op, hsm.ErrBadInput, "RSA signing requires scheme pkcs1v15, or pss with a hash")
 	}
 	if err != nil {
 		return nil, s.fail(op, hsm.ErrBadInput, err.Error())
@@ -140,12 +140,13 @@ func (t *token) decrypt(slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) 
 	err = t.withKey(op, slot, func(s *session, h keyHandle) error {
 		public, ok := h.key.object.Public.(*rsa.PublicKey)
 		if !ok {
-			return s.fail(op, hsm.ErrBadInput, "this decryption needs an RSA key")
+			return s.fail(op, hsm.ErrBadInput, "this type of decryption requires an RSA key")
 		}
 		oaep := o.Scheme == hsm.OAEP && hashAvailable(o.Hash)
 		pkcs1 := o.Scheme == hsm.PKCS1v15 && o.Hash == 0
 		if !oaep && !pkcs1 {
-			return s.fail(op, hsm.ErrBadInput, "an RSA key decrypts with scheme pkcs1v15, or oaep and a hash")
+			return s.fail(op, hsm.ErrBadInput,
+				"RSA decryption requires scheme pkcs1v15 without a hash, or oaep with a hash")
 		}
 		// An RSA ciphertext must be as long as the modulus N and, as a big-endian number, less than N.
 		if len(ciphertext) != public.Size() || bytes.Compare(ciphertext, public.N.Bytes()) >= 0 {
@@ -162,7 +163,7 @@ func (t *token) decrypt(slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) 
 		}
 		defer secret.Wipe(raw)
 		if len(raw) > public.Size() {
-			return s.fail(op, hsm.ErrUnsupported, "the token's answer is longer than the modulus")
+			return s.fail(op, hsm.ErrUnsupported, "the token's response is longer than the RSA modulus")
 		}
 		padded := make([]byte, public.Size()) // a token may leave out leading zeros
 		defer secret.Wipe(padded)
@@ -195,7 +196,7 @@ func (s *session) decryptPadded(op string, h keyHandle, ciphertext []byte, o hsm
 	if o.Scheme == hsm.OAEP {
 		ids, known := hashMechanisms[o.Hash]
 		if !known {
-			return nil, s.fail(op, hsm.ErrUnsupported, "this token does not decrypt with this hash")
+			return nil, s.fail(op, hsm.ErrUnsupported, "the token does not support OAEP decryption with this hash")
 		}
 		m = mechanism(pkcs11.CKM_RSA_PKCS_OAEP,
 			pkcs11.NewOAEPParams(ids.hash, ids.mgf, pkcs11.CKZ_DATA_SPECIFIED, o.Label))

@@ -12,7 +12,7 @@ import (
 // ErrNotInFolder means that a token is missing from SoftHSM2's token directory. It wraps [hsm.ErrGone].
 // A SoftHSM2 token cannot be unplugged, but the directory depends on SoftHSM2's configuration file, so a
 // process with a different configuration may see different tokens.
-var ErrNotInFolder = fmt.Errorf("%w from SoftHSM2's folder of tokens", hsm.ErrGone)
+var ErrNotInFolder = fmt.Errorf("%w from SoftHSM2's token directory", hsm.ErrGone)
 
 // IsSoftHSM reports whether the file name in the path module looks like that of a SoftHSM2 library.
 func IsSoftHSM(module string) bool { return strings.Contains(filepath.Base(module), "softhsm") }
@@ -22,7 +22,7 @@ func IsSoftHSM(module string) bool { return strings.Contains(filepath.Base(modul
 // the choice, such as "as SOFTHSM2_CONF is not set".
 func SoftHSMConfiguration(getenv func(string) string, exists func(path string) bool) (path, why string) {
 	if path = getenv("SOFTHSM2_CONF"); path != "" {
-		return path, "as SOFTHSM2_CONF says"
+		return path, "as specified by SOFTHSM2_CONF"
 	}
 	const unset = "as SOFTHSM2_CONF is not set"
 	if home := getenv("HOME"); home != "" {

@@ -29,7 +29,8 @@ func (s *session) diagnoseStorage(err error, createInSession func() ([]pkcs11.Ob
 	for _, object := range objects {
 		_ = s.module.DestroyObject(s.handle, object) // if this fails, the object is deleted with the session
 	}
-	return fmt.Errorf("%w: the token can make the object but not store it (the disk of a software token may be full): %w",
+	return fmt.Errorf("%w: the token can create the object in memory but cannot store it (the disk of a software "+
+		"token may be full): %w",
 		hsm.ErrStorage, err)
 }
 

@@ -35,7 +35,8 @@ func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
 	key, err := s.createBestWrappingKey(op, []byte(trialKey),
 		attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, s.loggedIn))
 	if isRefusal(err) {
-		return s.cannotHoldDKEK(op, fmt.Sprintf("it takes no wrapping key from its host: %v%s", err, s.importHint()))
+		return s.cannotHoldDKEK(op, fmt.Sprintf(
+			"the token refused to import a wrapping key: %v%s", err, s.importHint()))
 	}
 	if err != nil {
 		return err
@@ -54,11 +55,11 @@ func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
 	m, err := s.findWrapMechanism(key, check)
 	switch {
 	case isRefusal(err):
-		return s.cannotHoldDKEK(op, fmt.Sprintf("it takes no key from its host: %v", err))
+		return s.cannotHoldDKEK(op, fmt.Sprintf("the token refused to import a test key: %v", err))
 	case err != nil:
 		return err
 	case m == noMechanism:
-		return s.cannotHoldDKEK(op, "none of its mechanisms wraps keys according to RFC 5649")
+		return s.cannotHoldDKEK(op, "none of the token's mechanisms wraps keys according to RFC 5649")
 	}
 
 	wrapKey := wrapping{key: key, mechanism: m}
@@ -68,7 +69,7 @@ func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
 		attribute(pkcs11.CKA_SENSITIVE, true), attribute(pkcs11.CKA_EXTRACTABLE, true),
 	})
 	if isRefusal(err) {
-		return s.cannotHoldDKEK(op, fmt.Sprintf("it unwraps no keys: %v", err))
+		return s.cannotHoldDKEK(op, fmt.Sprintf("the token refused to unwrap a test key: %v", err))
 	}
 	if err != nil {
 		return err
@@ -117,7 +118,7 @@ func (t *token) tryDKEK() error {
 		return err
 	}
 	if trialErr != nil {
-		return t.fail(op, hsm.ErrNotLoggedIn, "only its user can find out whether it can hold a DKEK")
+		return t.fail(op, hsm.ErrNotLoggedIn, "the user PIN is required to test whether the token can hold a DKEK")
 	}
 	return nil
 }
@@ -136,7 +137,7 @@ func (t *token) importHint() string {
 	if !strings.Contains(filepath.Base(t.options.Module), "cknfast") {
 		return ""
 	}
-	return " (an nShield allows it if the variable CKNFAST_OVERRIDE_SECURITY_ASSURANCES contains import)"
+	return " (an nShield allows key import if the variable CKNFAST_OVERRIDE_SECURITY_ASSURANCES contains import)"
 }
 
 // noWrapMechanism is the reason to pass to cannotHoldDKEK if the token has no wrapping mechanism.
@@ -173,7 +174,8 @@ func (t *token) trialBeforeWipe(op string, soPIN []byte) error {
 		})
 	})
 	if errors.Is(err, hsm.ErrUnsupported) {
-		return t.fail(op, hsm.ErrUnsupported, "it has no SO for programs: "+ownerHint)
+		return t.fail(op, hsm.ErrUnsupported,
+			"the token does not let programs log in as security officer (SO): "+ownerHint)
 	}
 	if err != nil {
 		return err
@@ -189,8 +191,8 @@ func (t *token) trialBeforeWipe(op string, soPIN []byte) error {
 		return nil // after an interrupted initialisation there are no keys to lose either
 	}
 	// The failure is inconclusive, because many tokens do not let the SO use keys.
-	return t.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf("only its user can find out whether the token can hold a DKEK, "+
-		"so nothing was deleted: log in first (the SO's trial: %v)", trialErr))
+	return t.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf("the user PIN is required to test whether the token can hold a "+
+		"DKEK, so nothing was deleted: log in first (the test as security officer failed: %v)", trialErr))
 }
 
 // readRecord calls session.record with a session from the pool.

@@ -51,7 +51,8 @@ func (s *session) tryTypes(op string, types []hsm.KeyType, try func(hsm.KeyType)
 	if failed == nil {
 		return nil
 	}
-	return s.fail(op, hsm.ErrUnsupported, "it failed to make and restore keys of "+strings.Join(failed, ", "))
+	return s.fail(op, hsm.ErrUnsupported,
+		"the token failed to generate and restore test keys of type "+strings.Join(failed, ", "))
 }
 
 // tryType generates, wraps and unwraps a temporary key, and returns the flaws of the restored key. The key is restored

@@ -93,7 +93,7 @@ func (s *session) requireWrappingKey(op string) (wrapping, record, error) {
 	case !s.canWrap():
 		return wrapping{}, r, s.cannotHoldDKEK(op, noWrapMechanism)
 	case r.shares == 0: // the token has no record
-		return wrapping{}, r, s.fail(op, hsm.ErrNoBackup, "initialise it with keycustodian")
+		return wrapping{}, r, s.fail(op, hsm.ErrNoBackup, "initialise the token with keycustodian")
 	case !r.complete:
 		return wrapping{}, r, s.fail(op, hsm.ErrSharesMissing, "")
 	case s.wrapping.mechanism != noMechanism: // already cached
@@ -102,7 +102,7 @@ func (s *session) requireWrappingKey(op string) (wrapping, record, error) {
 	s.wrapping, err = s.vendor.wrappingKey(s, r)
 	if err == nil && s.wrapping.mechanism == noMechanism {
 		err = s.fail(op, hsm.ErrWrongState,
-			"its wrapping key is missing or does not match its DKEK: initialise it again")
+			"the token's wrapping key is missing or does not match its DKEK: initialise the token again")
 	}
 	return s.wrapping, r, err
 }

@@ -121,8 +121,8 @@ func (*yubiHSM) trial(s *session, op string, types []hsm.KeyType) error {
 	if alreadyClassified || unreachable || code == pkcs11.CKR_DEVICE_MEMORY {
 		return err
 	}
-	const hint = "the authentication key in the PIN needs all capabilities and delegated capabilities"
-	return s.cannotHoldDKEK(op, fmt.Sprintf("it does not give a key back that it has wrapped (%s): %v", hint, err))
+	const hint = "the authentication key that the PIN specifies must have all capabilities and delegated capabilities"
+	return s.cannotHoldDKEK(op, fmt.Sprintf("the YubiHSM failed to wrap and restore a test key (%s): %v", hint, err))
 }
 
 // tryYubiHSM stores a wrapping key and a data object, and then generates and restores keys. The caller must

@@ -155,7 +155,8 @@ func (s *session) unwrapAndVerify(op string, k *key, wrapKey wrapping, b keyblob
 	handle, err := s.unwrapYubiHSMKey(wrapKey, b.Wrapped)
 	switch {
 	case isCode(err, pkcs11.CKR_ATTRIBUTE_VALUE_INVALID):
-		const text = "another program's object has the number of this key, %d (hexadecimal %04X): delete it with the vendor's tool"
+		const text = "another program's object already uses this key's object ID, %d (hexadecimal %04X): " +
+			"delete that object with the vendor's tool"
 		return s.fail(op, hsm.ErrWrongState, fmt.Sprintf(text, b.Number, b.Number))
 	case err == errUnwrapRejected:
 		return s.fail(op, hsm.ErrBadBlob, err.Error())

@@ -77,7 +77,7 @@ func PSS(bits int, hash crypto.Hash, digest []byte) ([]byte, error) {
 	// The encoded message has one bit fewer than the modulus. size is bits-1, rounded up to whole bytes.
 	size, hashLen := (bits+6)/8, hash.Size()
 	if size < 2*hashLen+2 {
-		return nil, errors.New("hash and salt do not fit the key")
+		return nil, errors.New("the RSA key is too small for PSS with this hash")
 	}
 	salt := make([]byte, hashLen)
 	rand.Read(salt)

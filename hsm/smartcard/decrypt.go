@@ -22,12 +22,13 @@ func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, 
 	defer done()
 	public, ok := object.Public.(*rsa.PublicKey)
 	if !ok {
-		return nil, d.fail(op, hsm.ErrBadInput, "this decryption needs an RSA key")
+		return nil, d.fail(op, hsm.ErrBadInput, "this type of decryption requires an RSA key")
 	}
 	oaep := o.Scheme == hsm.OAEP && hashAvailable(o.Hash)
 	pkcs1 := o.Scheme == hsm.PKCS1v15 && o.Hash == 0
 	if !oaep && !pkcs1 {
-		return nil, d.fail(op, hsm.ErrBadInput, "an RSA key decrypts with scheme pkcs1v15, or oaep and a hash")
+		return nil, d.fail(op, hsm.ErrBadInput,
+			"RSA decryption requires scheme pkcs1v15 without a hash, or oaep with a hash")
 	}
 	// The ciphertext must be as long as the modulus, and numerically smaller. For big-endian numbers of equal length,
 	// comparing the bytes compares the values.
@@ -66,11 +67,11 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 	defer done()
 	public, ok := object.Public.(*ecdsa.PublicKey)
 	if !ok {
-		return nil, d.fail(op, hsm.ErrBadInput, "ECDH needs an ECDSA key")
+		return nil, d.fail(op, hsm.ErrBadInput, "ECDH requires an ECDSA key")
 	}
 	// Do not rely on the card to validate the point: a card that accepts invalid points leaks its key bit by bit.
 	if _, err := cvc.ParsePoint(public.Curve, peer); err != nil {
-		return nil, d.fail(op, hsm.ErrBadInput, "the peer's point is not on the key's curve")
+		return nil, d.fail(op, hsm.ErrBadInput, "the peer's public key is not a point on the key's curve")
 	}
 
 	command := apdu{

@@ -15,7 +15,7 @@ import (
 // Some elements are written as literal bytes: the tag, the length and the value. In a BIT STRING, the first byte of the
 // value counts the unused bits at the end. For example, {tagBitString, 2, 0x06, 0xC0} has two bits, both of them set.
 
-var errFormat = errors.New("does not read")
+var errFormat = errors.New("malformed data")
 
 // These are the DER tags in PKCS #15 structures.
 const (

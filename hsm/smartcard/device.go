@@ -96,9 +96,9 @@ func (o *Options) normalise() error {
 	}
 	switch {
 	case o.Buffer < ShortCommand || o.Buffer > 65535:
-		return fmt.Errorf("commands of %d bytes: %d to 65535", o.Buffer, ShortCommand)
+		return fmt.Errorf("invalid command size limit %d: must be between %d and 65535 bytes", o.Buffer, ShortCommand)
 	case o.Answer < ShortAnswer:
-		return fmt.Errorf("answers of %d bytes: %d or more", o.Answer, ShortAnswer)
+		return fmt.Errorf("invalid response size limit %d: must be at least %d bytes", o.Answer, ShortAnswer)
 	}
 	return nil
 }

@@ -19,7 +19,7 @@ const (
 	keyDomainIDSize = 32 // see usesAgreedKey
 )
 
-var errShareCount = errors.New("the card's count of shares makes no sense")
+var errShareCount = errors.New("the card reported an invalid number of DKEK shares")
 
 // ImportShare imports one DKEK share, which the card XORs with the previous ones, and returns the new status.
 func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
@@ -30,7 +30,7 @@ func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKSt
 	}
 	defer done()
 	if share.Len() != hsm.ShareSize {
-		return hsm.DKEKStatus{}, d.fail(op, hsm.ErrBadInput, "a share has 32 bytes")
+		return hsm.DKEKStatus{}, d.fail(op, hsm.ErrBadInput, "a DKEK share must be 32 bytes long")
 	}
 	before, state, err := d.readDKEKStatus(ctx, op)
 	switch {

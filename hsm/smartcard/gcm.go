@@ -70,9 +70,9 @@ func (d *Device) beginSymmetric(
 	}
 	switch {
 	case !object.Type.Symmetric():
-		err = d.fail(op, hsm.ErrBadInput, "this needs an AES key")
+		err = d.fail(op, hsm.ErrBadInput, "this operation requires an AES key")
 	case size > limit:
-		err = d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", limit))
+		err = d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes are allowed", limit))
 	}
 	if err != nil {
 		done()

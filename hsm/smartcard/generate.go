@@ -61,7 +61,7 @@ func generateParamsFor(t hsm.KeyType, holder string) (generateParams, error) {
 			instruction: insGenerateAES, p2: p2ByBits[t.Bits()], data: cvc.Append(nil, 0x91, []byte(algorithmListAES)),
 		}, nil
 	}
-	return generateParams{}, fmt.Errorf("a SmartCard-HSM makes no %s keys", t)
+	return generateParams{}, fmt.Errorf("a SmartCard-HSM cannot generate %s keys", t)
 }
 
 // prepareSlot checks that a key can be created in slot, and deletes the files that a previous key may have left there.
@@ -75,7 +75,7 @@ func (d *Device) prepareSlot(
 	case slot < 1 || slot > maxSlots:
 		return inventory{}, d.fail(op, hsm.ErrBadSlot, "")
 	case len(attributes.Label) > hsm.MaxLabel || len(attributes.Tag) > hsm.MaxTag:
-		return inventory{}, d.fail(op, hsm.ErrBadInput, "label or tag too long")
+		return inventory{}, d.fail(op, hsm.ErrBadInput, "the key's label or tag is too long")
 	}
 	if !d.dkekComplete {
 		if err := d.checkDKEKComplete(ctx, op); err != nil {
@@ -122,7 +122,7 @@ func (d *Device) checkUnlistedSlot(ctx context.Context, op string, slot hsm.Slot
 	case err != nil:
 		return err
 	}
-	return d.fail(op, hsm.ErrTooLarge, "the reader has cut the card's list of objects: use another reader")
+	return d.fail(op, hsm.ErrTooLarge, "the reader truncated the card's list of objects: use another reader")
 }
 
 // checkDKEKComplete returns an error unless the card has a complete DKEK, without which it cannot back up keys.
@@ -249,7 +249,7 @@ func verifyKeyRequest(response []byte, t hsm.KeyType) (crypto.PublicKey, error) 
 		return nil, err
 	}
 	if publicKeyType(request.Public) != t {
-		return nil, fmt.Errorf("asked for a %s key, but the card made a %s key", t, publicKeyType(request.Public))
+		return nil, fmt.Errorf("requested a %s key, but the card generated a %s key", t, publicKeyType(request.Public))
 	}
 	return request.Public, request.Check(request.Public)
 }

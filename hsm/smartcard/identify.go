@@ -173,7 +173,7 @@ func (d *Device) reselect(ctx context.Context, op string) error {
 	if current.serial != d.serial {
 		d.needsReselect = true
 		d.pins.dropLogin()
-		return d.fail(op, hsm.ErrGone, "there is another card in its place: "+current.serial)
+		return d.fail(op, hsm.ErrGone, "the reader now contains a different card: "+current.serial)
 	}
 	d.identity = current
 	return nil

@@ -39,7 +39,7 @@ func (d *Device) Initialise(ctx context.Context, o hsm.InitOptions) error {
 			return err
 		}
 		// Use %v, not %w: callers take an *hsm.Error to mean that the card is unchanged.
-		return d.outcomeUnknown(op, fmt.Errorf("the card was wiped and initialised, but then this failed: %v", err))
+		return d.outcomeUnknown(op, fmt.Errorf("the card was wiped and initialised, but a later step failed: %v", err))
 	}
 	return nil
 }
@@ -76,7 +76,8 @@ func (d *Device) eraseAndSetPINs(ctx context.Context, op string, o hsm.InitOptio
 	// A card can erase itself and then report that its memory is full, in which case sendInit sets mayBeErased.
 	// partialFailure returns an error that does not imply that the card is unchanged.
 	if err != nil && mayBeErased && !isContextError(err) {
-		return d.partialFailure(op, fmt.Sprintf("the card may have been wiped, and then this failed: %v", err), err)
+		return d.partialFailure(op, fmt.Sprintf(
+			"initialisation failed, and the card may have been wiped: %v", err), err)
 	}
 	return err
 }
@@ -97,18 +98,18 @@ func (d *Device) validateInitOptions(op string, o hsm.InitOptions, rawSOPIN *sec
 	switch {
 	case o.Shares < 1 || o.Shares > maxShares:
 		return d.fail(op, hsm.ErrBadInput,
-			"a DKEK has 1 to 255 shares: without them no key could ever leave the device")
+			"the number of DKEK shares must be between 1 and 255: keys cannot be backed up without a DKEK")
 	case o.Tries < 0 || o.Tries > maxTries:
-		return d.fail(op, hsm.ErrBadInput, "PIN tries are 1 to 10")
+		return d.fail(op, hsm.ErrBadInput, "the number of PIN tries must be between 1 and 10")
 	case len(o.Label) > maxLabel:
-		return d.fail(op, hsm.ErrBadInput, "a label has up to 32 bytes")
+		return d.fail(op, hsm.ErrBadInput, "the label must be at most 32 bytes long")
 	case !validPINLength(o.PIN):
 		return d.pinFormatError(op)
 	case rawSOPIN == nil:
 		return d.soPINFormatError(op)
 	case o.Tries > maxTriesForLength(o.PIN.Len()):
 		return d.fail(op, hsm.ErrBadInput,
-			fmt.Sprintf("a PIN of %d characters has at most %d tries: choose a longer PIN, or fewer tries",
+			fmt.Sprintf("a PIN of %d characters allows at most %d tries: choose a longer PIN, or fewer tries",
 				o.PIN.Len(), maxTriesForLength(o.PIN.Len())))
 	}
 	return nil

@@ -194,7 +194,7 @@ func (d *Device) logOutAndReadTries(ctx context.Context, op string) (int, error)
 // suspectPINError returns the error for a PIN that was not sent because it is suspect.
 func (d *Device) suspectPINError(op string, left int) error {
 	return d.fail(op, &hsm.PINError{Left: left},
-		"the card rejected this PIN when it was logged in again, so it was not sent again")
+		"the card rejected this PIN during an automatic login, so the PIN was not sent again")
 }
 
 // Login logs in with the user PIN, which it sends at most once. The PIN is retained in locked memory until Close or
@@ -267,7 +267,8 @@ func (d *Device) loginAgain(ctx context.Context, op string) error {
 	if left != triesLoggedIn && left <= reservedTries {
 		d.pins.dropLogin()
 		return d.fail(op, hsm.ErrNotLoggedIn, fmt.Sprintf(
-			"the card has lost the login, and %s left: log in by hand", words.Count(left, "try is", "tries are")))
+			"the card was logged out, and automatic login is disabled because %s left for the PIN: log in manually",
+			words.Count(left, "try is", "tries are")))
 	}
 	sent := pin.Clone() // verifyUserPIN may wipe d.pins.retained
 	defer sent.Wipe()
@@ -277,7 +278,7 @@ func (d *Device) loginAgain(ctx context.Context, op string) error {
 		d.pins.suspect[d.pins.hash(sent)] = pinRejected
 		d.pins.dropLogin()
 		return d.fail(op, fmt.Errorf("%w: %w", hsm.ErrNotLoggedIn, pinErr),
-			"the card has lost the login, and the PIN was changed elsewhere: enter the right one")
+			"the card was logged out, and its PIN was changed elsewhere: enter the current PIN")
 	}
 	return err
 }

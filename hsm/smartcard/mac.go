@@ -26,7 +26,8 @@ func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byt
 	mac, err := d.executeWithKey(ctx, op, slot, cipherCommand(slot, algorithmCMAC, message))
 	// Some card readers silently truncate a long command, which the card then rejects as malformed.
 	if errors.Is(err, hsm.ErrBadInput) && len(message)+commandOverhead > safeCommandSize {
-		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("some readers carry no message of %d bytes", len(message)))
+		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf(
+			"the card rejected a message of %d bytes, which may be too long for its reader", len(message)))
 	}
 	if err == nil && len(mac) != aes.BlockSize {
 		err = d.fail(op, hsm.ErrUnsupported, "the card's answer is not a CMAC")
@@ -44,9 +45,9 @@ func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 	defer done()
 	switch {
 	case n < 0:
-		return nil, d.fail(op, hsm.ErrBadInput, "a negative number of bytes")
+		return nil, d.fail(op, hsm.ErrBadInput, "the number of bytes must not be negative")
 	case n > hsm.MaxRandom:
-		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", hsm.MaxRandom))
+		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes are allowed", hsm.MaxRandom))
 	}
 	chunkSize := min(readChunkSize, d.options.Answer-statusSize) // Answer is the reader's maximum response size
 	out := make([]byte, 0, n)
@@ -58,7 +59,7 @@ func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 		}
 		if len(data) != want {
 			return nil, d.fail(op, hsm.ErrUnsupported,
-				fmt.Sprintf("the card gave %d random bytes of %d", len(data), want))
+				fmt.Sprintf("the card returned %d random bytes instead of %d", len(data), want))
 		}
 		out = append(out, data...)
 	}

@@ -106,7 +106,8 @@ func (d *Device) UnblockPIN(ctx context.Context, so, new *hsm.Secret) error {
 	case left == 0:
 		return d.fail(op, hsm.ErrSOPINBlocked, "")
 	case !d.allowsPINReset:
-		return d.fail(op, hsm.ErrUnsupported, "the card was initialised so that the SO-PIN cannot set a user PIN")
+		return d.fail(op, hsm.ErrUnsupported,
+			"the card was initialised with PIN reset disabled, so the SO-PIN cannot set a user PIN")
 	}
 	d.pins.dropLogin()
 	_, word, err := d.sendSecrets(ctx, op, apdu{instruction: insUnblockPIN, p2: userPIN}, raw, new)
@@ -166,10 +167,11 @@ func (d *Device) checkSOPINStatus(ctx context.Context, op string, instruction by
 		return err
 	case err != nil:
 		return d.outcomeUnknown(op,
-			fmt.Errorf("the card answered with %v, and its SO-PIN's tries cannot be read: %v", word, err))
+			fmt.Errorf("the card responded with %v, and the number of SO-PIN tries left cannot be read: %v", word, err))
 	case left == triesLoggedIn || left > before:
 		return d.outcomeUnknown(op,
-			fmt.Errorf("the card answered with %v, and its SO-PIN's tries went from %d to %d", word, before, left))
+			fmt.Errorf("the card responded with %v, and the number of SO-PIN tries left changed unexpectedly "+
+				"from %d to %d", word, before, left))
 	case left < before || meansWrongPIN:
 		return d.fail(op, &hsm.PINError{SO: true, Left: left}, "the card answered with "+word.String())
 	}

@@ -73,12 +73,12 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.Si
 	}
 	defer done()
 	if o.Hash != 0 && (!hashAvailable(o.Hash) || o.Hash.Size() != len(input)) {
-		return nil, d.fail(op, hsm.ErrBadInput, "the input is not as long as a digest of the hash")
+		return nil, d.fail(op, hsm.ErrBadInput, "the input length must equal the digest size of a supported hash")
 	}
 	switch public := object.Public.(type) {
 	case *ecdsa.PublicKey:
 		if o.Scheme != hsm.ECDSA || o.Hash == 0 {
-			return nil, d.fail(op, hsm.ErrBadInput, "an ECDSA key signs a digest with scheme ecdsa")
+			return nil, d.fail(op, hsm.ErrBadInput, "an ECDSA key requires scheme ecdsa and a hash")
 		}
 		return d.executeWithKey(ctx, op, slot, ecdsaCommand(slot, public, input))
 	case *rsa.PublicKey:
@@ -90,14 +90,14 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.Si
 		case o.Scheme == hsm.PSS && o.Hash != 0:
 			padded, err = rsapad.PSS(public.N.BitLen(), o.Hash, input)
 		default:
-			return nil, d.fail(op, hsm.ErrBadInput, "an RSA key signs with scheme pkcs1v15, or pss and a hash")
+			return nil, d.fail(op, hsm.ErrBadInput, "RSA signing requires scheme pkcs1v15, or pss with a hash")
 		}
 		if err != nil {
 			return nil, d.fail(op, hsm.ErrBadInput, err.Error())
 		}
 		return d.executeRSA(ctx, op, slot, signCommand(slot, algorithmRSARaw, padded), public.Size())
 	}
-	return nil, d.fail(op, hsm.ErrBadInput, "this key does not sign")
+	return nil, d.fail(op, hsm.ErrBadInput, "this type of key cannot sign")
 }
 
 // executeWithKey is like execute, but evicts the key in slot from the cache if the card no longer has it.

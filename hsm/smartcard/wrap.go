@@ -47,7 +47,8 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 	}
 	if d.mayBeTruncated(blob) {
 		return nil, d.fail(op, hsm.ErrTooLarge,
-			fmt.Sprintf("the reader carries answers of %d bytes, and the wrapped key is longer: use another reader",
+			fmt.Sprintf("the wrapped key is too long for the reader, which limits responses to %d bytes: "+
+				"use another reader",
 				d.options.Answer))
 	}
 	if _, err := keyblob.ParseHeader(blob); err != nil {
@@ -279,7 +280,7 @@ func (d *Device) completeKeyPairOfType(
 	public, err := d.completeKeyPair(ctx, op, slot, t.Family(), attributes)
 	if err == nil && publicKeyType(public) != t {
 		err = d.fail(op, hsm.ErrUnsupported,
-			fmt.Sprintf("the card has made a key of type %s, not %s", publicKeyType(public), t))
+			fmt.Sprintf("the card generated a key of type %s, not %s", publicKeyType(public), t))
 	}
 	return public, err
 }

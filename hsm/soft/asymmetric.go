@@ -41,24 +41,24 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, options 
 		return d.hmac(k, p, input, options)
 	}
 	if options.Hash != 0 && (!isHashAvailable(options.Hash) || options.Hash.Size() != len(input)) {
-		return nil, d.opError(op, hsm.ErrBadInput, "the input is not as long as a digest of the hash")
+		return nil, d.opError(op, hsm.ErrBadInput, "the input length must equal the digest size of a supported hash")
 	}
 
 	var signature []byte
 	switch p := k.private.(type) {
 	case *ecdsa.PrivateKey:
 		if options.Scheme != hsm.ECDSA || options.Hash == 0 {
-			return nil, d.opError(op, hsm.ErrBadInput, "an ECDSA key signs a digest with scheme ecdsa")
+			return nil, d.opError(op, hsm.ErrBadInput, "an ECDSA key requires scheme ecdsa and a hash")
 		}
 		signature, err = ecdsa.SignASN1(rand.Reader, p, input)
 	case ed25519.PrivateKey:
 		if options.Scheme != hsm.EdDSA || options.Hash != 0 {
-			return nil, d.opError(op, hsm.ErrBadInput, "an Ed25519 key signs a message with scheme ed25519 and no hash")
+			return nil, d.opError(op, hsm.ErrBadInput, "an Ed25519 key requires scheme ed25519 and no hash")
 		}
 		signature = ed25519.Sign(p, input)
 	case keyblob.MLDSA:
 		if options.Scheme != hsm.MLDSA || options.Hash != 0 {
-			return nil, d.opError(op, hsm.ErrBadInput, "an ML-DSA key signs a message with scheme mldsa and no hash")
+			return nil, d.opError(op, hsm.ErrBadInput, "an ML-DSA key requires scheme mldsa and no hash")
 		}
 		err = p.Expanded(func(expanded *mldsa.PrivateKey) (err error) {
 			signature, err = expanded.Sign(nil, input, nil)
@@ -72,10 +72,10 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, options 
 			signature, err = rsa.SignPSS(rand.Reader, p, options.Hash, input,
 				&rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash})
 		default:
-			return nil, d.opError(op, hsm.ErrBadInput, "an RSA key signs with scheme pkcs1v15, or pss and a hash")
+			return nil, d.opError(op, hsm.ErrBadInput, "RSA signing requires scheme pkcs1v15, or pss with a hash")
 		}
 	default:
-		return nil, d.opError(op, hsm.ErrBadInput, "an AES key does not sign")
+		return nil, d.opError(op, hsm.ErrBadInput, "an AES key cannot sign")
 	}
 	if err != nil {
 		return nil, d.opError(op, hsm.ErrBadInput, err.Error())
@@ -97,12 +97,13 @@ func (d *Device) Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte,
 	}
 	p, ok := k.private.(*rsa.PrivateKey)
 	if !ok {
-		return nil, d.opError(op, hsm.ErrBadInput, "this decryption needs an RSA key")
+		return nil, d.opError(op, hsm.ErrBadInput, "this type of decryption requires an RSA key")
 	}
 	oaep := options.Scheme == hsm.OAEP && isHashAvailable(options.Hash)
 	pkcs1v15 := options.Scheme == hsm.PKCS1v15 && options.Hash == 0
 	if !oaep && !pkcs1v15 {
-		return nil, d.opError(op, hsm.ErrBadInput, "an RSA key decrypts with scheme pkcs1v15, or oaep and a hash")
+		return nil, d.opError(op, hsm.ErrBadInput,
+			"RSA decryption requires scheme pkcs1v15 without a hash, or oaep with a hash")
 	}
 	if len(ciphertext) != p.Size() { // crypto/rsa accepts a shorter ciphertext, but RFC 8017 does not
 		return nil, d.opError(op, hsm.ErrDecryption, "")
@@ -134,11 +135,11 @@ func (d *Device) ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Sec
 	}
 	p, ok := k.private.(*ecdsa.PrivateKey)
 	if !ok {
-		return nil, d.opError(op, hsm.ErrBadInput, "ECDH needs an ECDSA key")
+		return nil, d.opError(op, hsm.ErrBadInput, "ECDH requires an ECDSA key")
 	}
 	public, err := keytype.ParsePoint(p.Curve, peer)
 	if err != nil {
-		return nil, d.opError(op, hsm.ErrBadInput, "the peer's point is not on the key's curve")
+		return nil, d.opError(op, hsm.ErrBadInput, "the peer's public key is not a point on the key's curve")
 	}
 
 	// crypto/ecdh supports neither P-224 nor the generic curves (P-192, Brainpool and secp256k1).

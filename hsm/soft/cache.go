@@ -74,13 +74,13 @@ func (d *Device) privateKey(op string, slot hsm.Slot) (*key, error) {
 	id := e.id
 	d.mu.RUnlock()
 	if err != nil {
-		return nil, d.opError(op, hsm.ErrStorage, "the key's record does not read: "+err.Error())
+		return nil, d.opError(op, hsm.ErrStorage, "cannot read the key from the device file: "+err.Error())
 	}
 
 	// Parsing can be slow, so it runs without the lock.
 	k, err := parseAndWipeRecord(record)
 	if err != nil {
-		return nil, d.opError(op, hsm.ErrStorage, "the key's record does not parse")
+		return nil, d.opError(op, hsm.ErrStorage, "the key's record in the device file is corrupt")
 	}
 	d.mu.RLock()
 	defer d.mu.RUnlock()

@@ -77,11 +77,12 @@ func (d *Device) reset(fresh state) error {
 func (d *Device) validateInitOptions(op string, o hsm.InitOptions) error {
 	switch {
 	case o.Shares < 1 || o.Shares > maxShares:
-		return d.opError(op, hsm.ErrBadInput, "a DKEK has 1 to 255 shares: without them no key could ever leave the device")
+		return d.opError(op, hsm.ErrBadInput,
+			"the number of DKEK shares must be between 1 and 255: keys cannot be backed up without a DKEK")
 	case o.Tries < 0 || o.Tries > maxTries:
-		return d.opError(op, hsm.ErrBadInput, "PIN tries are 1 to 10")
+		return d.opError(op, hsm.ErrBadInput, "the number of PIN tries must be between 1 and 10")
 	case len(o.Label) > maxInitLabel:
-		return d.opError(op, hsm.ErrBadInput, "a label has up to 32 bytes")
+		return d.opError(op, hsm.ErrBadInput, "the label must be at most 32 bytes long")
 	case !d.isValidPINLength(o.PIN):
 		return d.pinFormatError(op)
 	}
@@ -114,7 +115,7 @@ func (d *Device) importShare(ctx context.Context, share *hsm.Secret,
 	case err != nil:
 		return hsm.DKEKStatus{}, err
 	case share.Len() != hsm.ShareSize:
-		return hsm.DKEKStatus{}, d.opError(op, hsm.ErrBadInput, "a share has 32 bytes")
+		return hsm.DKEKStatus{}, d.opError(op, hsm.ErrBadInput, "a DKEK share must be 32 bytes long")
 	case s.missingShares == 0:
 		return hsm.DKEKStatus{}, d.opError(op, hsm.ErrTooManyShares, "")
 	}
@@ -135,7 +136,7 @@ func (d *Device) ChangeDKEK(ctx context.Context, dkek *hsm.Secret) error {
 		return err
 	}
 	if dkek.Len() != hsm.ShareSize {
-		return d.opError(op, hsm.ErrBadInput, "a DKEK has 32 bytes")
+		return d.opError(op, hsm.ErrBadInput, "a DKEK must be 32 bytes long")
 	}
 	d.stateChangeMu.Lock()
 	defer d.stateChangeMu.Unlock()

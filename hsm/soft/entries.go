@@ -181,7 +181,7 @@ func (d *Device) decodeObjects(metadata metadataArena, spans []span) ([]hsm.Obje
 	for _, s := range spans {
 		object, err := metadata.record(s).object()
 		if err != nil {
-			return nil, d.opError("list", hsm.ErrStorage, "a key's record does not parse")
+			return nil, d.opError("list", hsm.ErrStorage, "a key's record in the device file is corrupt")
 		}
 		objects = append(objects, object)
 	}

@@ -179,11 +179,12 @@ func (f Firmware) RSA(ctx context.Context, slot hsm.Slot, input []byte) ([]byte,
 	}
 	p, ok := k.private.(*rsa.PrivateKey)
 	if !ok {
-		return nil, f.d.opError(op, hsm.ErrBadInput, "only an RSA key does this")
+		return nil, f.d.opError(op, hsm.ErrBadInput, "this operation requires an RSA key")
 	}
 	number := new(big.Int).SetBytes(input)
 	if len(input) != p.Size() || number.Cmp(p.N) >= 0 {
-		return nil, f.d.opError(op, hsm.ErrBadInput, "the input must be as long as the modulus, and smaller")
+		return nil, f.d.opError(op, hsm.ErrBadInput,
+			"the input must be as long as the RSA modulus, and numerically smaller")
 	}
 
 	// Choose a random invertible blind, and compute (input * blind^E)^D / blind, which equals input^D modulo N.

@@ -39,7 +39,7 @@ func (d *Device) reserveSlot(ctx context.Context, op string, slot hsm.Slot, keyT
 	case keyType != anyKeyType && !slices.Contains(d.types, keyType):
 		return 0, nil, d.opError(op, hsm.ErrUnsupported, d.unsupportedMessage(keyType))
 	case len(attributes.Label) > hsm.MaxLabel || len(attributes.Tag) > hsm.MaxTag:
-		return 0, nil, d.opError(op, hsm.ErrBadInput, "label or tag too long")
+		return 0, nil, d.opError(op, hsm.ErrBadInput, "the key's label or tag is too long")
 	case d.state.missingShares > 0:
 		return 0, nil, d.opError(op, hsm.ErrSharesMissing, "")
 	case reserved || d.entries.Get(slot) != nil:
@@ -297,7 +297,8 @@ func (d *Device) PublicOf(ctx context.Context, blob []byte, keyType hsm.KeyType)
 		return nil, err
 	}
 	if keyType.Family() != hsm.FamilyEC && !keyType.SignsMessages() { // neither EC, Ed25519 nor ML-DSA
-		return nil, d.opError(op, hsm.ErrUnsupported, "only the keys of elliptic curves and of ML-DSA are compared by their public key")
+		return nil, d.opError(op, hsm.ErrUnsupported,
+			"only elliptic curve and ML-DSA keys can be compared by their public key")
 	}
 
 	d.mu.RLock()
@@ -341,4 +342,4 @@ func (d *Device) interruptedError(op string) error {
 	return d.opError(op, hsm.ErrNotLoggedIn, initialisedMeanwhile)
 }
 
-const initialisedMeanwhile = "the device was initialised meanwhile"
+const initialisedMeanwhile = "the device was reinitialised during the operation"

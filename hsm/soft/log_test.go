@@ -91,7 +91,7 @@ func TestDamageIsNotTakenForATornTail(t *testing.T) {
 			}
 		case err == nil:
 			t.Fatalf("flip at byte %d of %d went unnoticed", at, len(whole))
-		case !strings.Contains(err.Error(), "keys come back from the cluster"):
+		case !strings.Contains(err.Error(), "the cluster then restores its keys"):
 			t.Fatalf("flip at byte %d: the error does not say what to do: %v", at, err)
 		}
 	}

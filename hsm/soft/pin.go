@@ -105,7 +105,7 @@ func (d *Device) attemptPINFunc(op string, s state, validLength bool, matches fu
 
 	s.triesLeft--
 	if err := d.persistState(op, s); err != nil {
-		return s, d.opError(op, hsm.ErrStorage, "the try could not be stored, so the PIN was not compared: "+err.Error())
+		return s, d.opError(op, hsm.ErrStorage, "cannot save the try counter, so the PIN was not checked: "+err.Error())
 	}
 	if !matches(s) {
 		d.setLoggedIn(false)
@@ -131,7 +131,8 @@ func (d *Device) attemptSOPIN(op string, s state, soPIN *secret.Bytes) (state, e
 	spent := s
 	spent.soTriesLeft--
 	if err := d.persistState(op, spent); err != nil {
-		return s, d.opError(op, hsm.ErrStorage, "the try could not be stored, so the SO-PIN was not compared: "+err.Error())
+		return s, d.opError(op, hsm.ErrStorage,
+			"cannot save the try counter, so the SO-PIN was not checked: "+err.Error())
 	}
 	if !s.isSOPIN(decoded) {
 		return spent, d.opError(op, &hsm.PINError{SO: true, Left: spent.soTriesLeft}, "")

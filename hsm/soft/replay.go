@@ -18,13 +18,15 @@ type corruptionError struct {
 }
 
 func (e *corruptionError) Error() string {
-	return fmt.Sprintf("damaged at byte %d (%s): wipe and replace this device: keys come back from the cluster",
+	return fmt.Sprintf(
+		"the device file is damaged at byte %d (%s): wipe and replace this device; the cluster then restores its keys",
 		e.offset, e.cause)
 }
 
 // errCannotUnseal is returned if the first record is missing or cannot be decrypted.
-var errCannotUnseal = errors.New("does not open: wrong seal secret, or the beginning of the file is damaged " +
-	"(give the seal secret under which the file was written, or wipe and replace this device: keys come back from the cluster)")
+var errCannotUnseal = errors.New("cannot decrypt the device file: wrong seal secret, " +
+	"or the beginning of the file is damaged (use the file's seal secret, or wipe and replace this device; " +
+	"the cluster then restores its keys)")
 
 // replay calls visit for each record in order, and prepares the log for appending. Each record is wiped
 // when visit returns.
@@ -138,7 +140,7 @@ func (l *log) truncateTornTail(size int64) error {
 		mark := int64(binary.BigEndian.Uint64(plain))
 		secret.Wipe(plain)
 		if mark > l.end {
-			return &corruptionError{l.end, "a record does not open, and later ones show that it was durable"}
+			return &corruptionError{l.end, "a record that was fully written to disk is no longer readable"}
 		}
 	}
 

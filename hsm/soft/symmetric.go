@@ -23,10 +23,10 @@ func (d *Device) aesKey(ctx context.Context, op string, slot hsm.Slot, size int)
 		return nil, err
 	}
 	if k.block == nil {
-		return nil, d.opError(op, hsm.ErrBadInput, "this needs an AES key")
+		return nil, d.opError(op, hsm.ErrBadInput, "this operation requires an AES key")
 	}
 	if size > maxSymmetricInput {
-		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", maxSymmetricInput))
+		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes are allowed", maxSymmetricInput))
 	}
 	return k, nil
 }
@@ -72,9 +72,9 @@ func (d *Device) hmac(k *key, material keyblob.HMAC, message []byte, options hsm
 	const op = "sign"
 	switch {
 	case options.Scheme != hsm.HMAC || !keytype.IsHMACHash(options.Hash):
-		return nil, d.opError(op, hsm.ErrBadInput, "an HMAC key takes scheme hmac, and SHA-256, SHA-384 or SHA-512")
+		return nil, d.opError(op, hsm.ErrBadInput, "an HMAC key requires scheme hmac with SHA-256, SHA-384 or SHA-512")
 	case len(message) > maxSymmetricInput:
-		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", maxSymmetricInput))
+		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes are allowed", maxSymmetricInput))
 	}
 
 	// Acquire the key's cached HMAC state exclusively. A concurrent call finds nil and creates its own.
@@ -109,9 +109,9 @@ func (d *Device) Random(ctx context.Context, n int) ([]byte, error) {
 	case err != nil:
 		return nil, err
 	case n < 0:
-		return nil, d.opError(op, hsm.ErrBadInput, "a negative number of bytes")
+		return nil, d.opError(op, hsm.ErrBadInput, "the number of bytes must not be negative")
 	case n > hsm.MaxRandom:
-		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", hsm.MaxRandom))
+		return nil, d.opError(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes are allowed", hsm.MaxRandom))
 	}
 	out := make([]byte, n)
 	rand.Read(out)

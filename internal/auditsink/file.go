@@ -24,7 +24,8 @@ type file struct {
 func newFile(u *url.URL, opts options) (*file, error) {
 	isFilePath := filepath.IsAbs(u.Path) && !strings.HasSuffix(u.Path, "/")
 	if u.Host != "" || u.RawQuery != "" || !isFilePath {
-		return nil, errors.New("want the absolute path of a file, as in file:/var/log/keycustodian/audit.jsonl")
+		return nil, errors.New(
+			"the URL must specify the absolute path of a file, such as file:/var/log/keycustodian/audit.jsonl")
 	}
 	return &file{path: filepath.Clean(u.Path)}, opts.rejectUnknown()
 }
@@ -68,7 +69,7 @@ func (f *file) Send(_ context.Context, lines [][]byte) error {
 		return err
 	}
 	if stat, ok := info.Sys().(*syscall.Stat_t); ok && stat.Nlink == 0 {
-		return fmt.Errorf("%s was deleted while it was written", f.path)
+		return fmt.Errorf("%s was deleted while audit records were being written to it", f.path)
 	}
 	f.last = info
 	return nil

@@ -59,7 +59,7 @@ func ParseAndAppend(sinks []*Sink, text string, required bool, host string) ([]*
 		return nil, err
 	}
 	if slices.ContainsFunc(sinks, func(other *Sink) bool { return other.ID == s.ID }) {
-		return nil, fmt.Errorf("%s is named twice", s.Name)
+		return nil, fmt.Errorf("%s is specified more than once", s.Name)
 	}
 
 	// Webhooks that differ only in their path or query have the same name, so number them.
@@ -75,10 +75,11 @@ func parse(text string, required bool, host string) (*Sink, error) {
 	address, fragment, _ := strings.Cut(text, "#")
 	u, err := url.Parse(address)
 	if err != nil {
-		return nil, errors.New("a sink is not a URL: want " + urlForms)
+		return nil, errors.New("invalid audit sink URL: expected " + urlForms)
 	}
 	if u.User != nil {
-		return nil, errors.New("a sink has a user or password in its URL: put the token into a file, and append #token-source=file:PATH")
+		return nil, errors.New("an audit sink URL must not contain a user or password: " +
+			"store the token in a file and append #token-source=file:PATH")
 	}
 	opts, err := parseOptions(fragment)
 	if err != nil {
@@ -95,13 +96,14 @@ func parse(text string, required bool, host string) (*Sink, error) {
 	case "https", "http":
 		s.Destination, err = newWebhook(u, opts)
 	default:
-		return nil, errors.New("a sink is of no known kind: want " + urlForms)
+		return nil, errors.New("unknown type of audit sink: expected " + urlForms)
 	}
 	switch {
 	case err != nil:
-		return nil, fmt.Errorf("a sink of kind %s: %w", u.Scheme, err)
+		return nil, fmt.Errorf("invalid %s audit sink: %w", u.Scheme, err)
 	case required && u.Scheme == "syslog+udp":
-		return nil, fmt.Errorf("%s cannot be required, because UDP does not tell whether a record has arrived: use syslog+tls, or make it best effort", s.Name)
+		return nil, fmt.Errorf("%s cannot be a required audit sink, because UDP does not confirm delivery: "+
+			"use syslog+tls, or make it best effort", s.Name)
 	}
 
 	// The name is the normalised address, except that a webhook's name omits the path and query.
@@ -121,7 +123,8 @@ func parseOptions(fragment string) (options, error) {
 		name, escaped, _ := strings.Cut(part, "=")
 		value, err := url.PathUnescape(escaped)
 		if err != nil || value == "" || opts[name] != "" {
-			return nil, errors.New("the options of a sink are NAME=VALUE, each once, after # and with & between them")
+			return nil, errors.New(
+				"audit sink options must have the form #NAME=VALUE&NAME=VALUE, without repeating a name")
 		}
 		opts[name] = value
 	}
@@ -133,10 +136,10 @@ func parseOptions(fragment string) (options, error) {
 func (o options) rejectUnknown(known ...string) error {
 	for name := range o {
 		if len(known) == 0 {
-			return errors.New("it takes no options")
+			return errors.New("this type of sink accepts no options")
 		}
 		if !slices.Contains(known, name) {
-			return fmt.Errorf("an option is unknown: it takes %s", strings.Join(known, ", "))
+			return fmt.Errorf("unknown option: the valid options are %s", strings.Join(known, ", "))
 		}
 	}
 	return nil
@@ -144,12 +147,12 @@ func (o options) rejectUnknown(known ...string) error {
 
 func checkHost(u *url.URL) error {
 	if u.Hostname() == "" {
-		return fmt.Errorf("it names no host: want %s://HOST", u.Scheme)
+		return fmt.Errorf("the URL has no host: expected %s://HOST", u.Scheme)
 	}
 	port, err := strconv.ParseUint(u.Port(), 10, 16)
 	invalidPort := u.Port() != "" && (err != nil || port == 0)
 	if invalidPort || strings.HasSuffix(u.Host, ":") {
-		return errors.New("its port is not a number from 1 to 65535")
+		return errors.New("the port must be a number from 1 to 65535")
 	}
 	return nil
 }
@@ -161,7 +164,7 @@ type tlsFiles struct{ ca, cert, key string }
 func (o options) tlsFiles() (tlsFiles, error) {
 	t := tlsFiles{o["ca"], o["cert"], o["key"]}
 	if (t.cert == "") != (t.key == "") {
-		return t, errors.New("the options cert and key go together")
+		return t, errors.New("the options cert and key must be specified together")
 	}
 	return t, nil
 }
@@ -175,7 +178,7 @@ func (t tlsFiles) loadConfig() (*tls.Config, error) {
 		}
 		config.RootCAs = x509.NewCertPool()
 		if ok := config.RootCAs.AppendCertsFromPEM(textfile.Plain(content)); !ok {
-			return nil, fmt.Errorf("ca: %s has no certificate in PEM", t.ca)
+			return nil, fmt.Errorf("ca: %s contains no PEM certificate", t.ca)
 		}
 	}
 	if t.cert != "" {

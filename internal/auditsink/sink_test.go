@@ -75,20 +75,20 @@ func TestURLs(t *testing.T) {
 		"https://h.example/SECRET?SECRET#ca=/ca.pem":    "https://h.example",
 		"file:audit.log":                                   "absolute path",
 		"file://var/log/a":                                 "absolute path",
-		"/var/log/a":                                       "no known kind",
-		"SECRET:x":                                         "no known kind",
-		"syslog://h.example":                               "syslog+tls://HOST for another one",
-		"syslog+udp://h.example":                           "cannot be required",
-		"syslog+tcp://h.example#ca=/ca.pem":                "an option is unknown: it takes facility",
-		"https://h.example:/in":                            "its port",
-		"syslog+tcp://h.example:70000":                     "its port",
+		"/var/log/a":                                       "unknown type",
+		"SECRET:x":                                         "unknown type",
+		"syslog://h.example":                               "syslog+tls://HOST for a remote server",
+		"syslog+udp://h.example":                           "cannot be a required",
+		"syslog+tcp://h.example#ca=/ca.pem":                "unknown option: the valid options are facility",
+		"https://h.example:/in":                            "the port",
+		"syslog+tcp://h.example:70000":                     "the port",
 		"syslog+tls://h.example?ca=/ca.pem":                "follow #",
-		"syslog+tls://h.example#cert=/c.pem":               "go together",
-		"syslog:#facility=kern":                            "its facility",
+		"syslog+tls://h.example#cert=/c.pem":               "specified together",
+		"syslog:#facility=kern":                            "the facility",
 		"http://h.example/SECRET":                          "unencrypted",
 		"https://bob:SECRET@h.example":                     "user or password",
-		"https://h.example/SECRET%zz":                      "not a URL",
-		"https://h.example#token=SECRET":                   "an option is unknown",
+		"https://h.example/SECRET%zz":                      "invalid audit sink URL",
+		"https://h.example#token=SECRET":                   "unknown option",
 		"https://h.example#SECRET":                         "NAME=VALUE",
 		"https://h.example#token-source=SECRET":            "file:PATH or credential:NAME",
 		"https://h.example#token-source=fd:3":              "file:PATH or credential:NAME",
@@ -298,7 +298,7 @@ func TestWebhook(t *testing.T) {
 	if s.Destination.(*webhook).transport.Proxy != nil { // no request shows it: loopback never goes through a proxy
 		t.Error("it uses a proxy")
 	}
-	for code, want := range map[int32]string{202: "<nil>", 307: "redirects are not followed", 401: "it answers 401 Unauthorized", 0: "its answer is not HTTP"} {
+	for code, want := range map[int32]string{202: "<nil>", 307: "redirects are not followed", 401: "responded with 401 Unauthorized", 0: "is not valid HTTP"} {
 		status.Store(code)
 		if got := fmt.Sprint(send(t, s, "1", "2")); !strings.Contains(got, want) || strings.Contains(got, "SECRET") {
 			t.Errorf("%d: %s, want %s", code, got, want)

@@ -81,16 +81,17 @@ type syslogConn struct {
 func newSyslog(u *url.URL, opts options, host string) (name string, _ *syslog, err error) {
 	facility, ok := facilities[cmp.Or(opts["facility"], "authpriv")]
 	if !ok {
-		return "", nil, errors.New("its facility is not authpriv, auth, daemon, user, or local0 to local7")
+		return "", nil, errors.New("the facility must be authpriv, auth, daemon, user, or local0 to local7")
 	}
 	if u.RawQuery != "" {
-		return "", nil, errors.New("its options follow #, not ?")
+		return "", nil, errors.New("options must follow # in the URL, not ?")
 	}
 
 	s := &syslog{priority: facility<<3 | severityInfo, host: host}
 	if u.Scheme == "syslog" {
 		if u.Host != "" || u.Opaque != "" {
-			return "", nil, errors.New("want syslog: or syslog:/SOCKET for this machine, and syslog+tls://HOST for another one")
+			return "", nil, errors.New(
+				"use syslog: or syslog:/SOCKET for this machine, or syslog+tls://HOST for a remote server")
 		}
 		s.network, s.address = "unix", filepath.Clean(cmp.Or(u.Path, "/dev/log"))
 		return "syslog:" + s.address, s, opts.rejectUnknown("facility")
@@ -100,7 +101,7 @@ func newSyslog(u *url.URL, opts options, host string) (name string, _ *syslog, e
 		return "", nil, err
 	}
 	if u.Path != "" && u.Path != "/" {
-		return "", nil, errors.New("it takes no path")
+		return "", nil, errors.New("the URL must not have a path")
 	}
 	port, known := "514", []string{"facility"}
 	s.network = u.Scheme[len("syslog+"):]
@@ -205,7 +206,8 @@ func (s *syslog) extendProbation(lifetime time.Duration) {
 }
 
 func (s *syslog) shortLivedError(cause error) error {
-	return fmt.Errorf("it ends connections soon after they are made, so it may not read them: %w", cause)
+	return fmt.Errorf("the syslog server closes connections soon after they open, "+
+		"so it may not be reading the audit records: %w", cause)
 }
 
 // bufferForReplay adds a batch that was sent on a stream to the replay buffer, and evicts older lines

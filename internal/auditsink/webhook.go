@@ -38,7 +38,8 @@ func newWebhook(u *url.URL, opts options) (*webhook, error) {
 	known := []string{"token-source", "ca", "cert", "key"}
 	if u.Scheme == "http" {
 		if !net.ParseIP(u.Hostname()).IsLoopback() {
-			return nil, errors.New("records and token would cross the network unencrypted: use https, or the address 127.0.0.1 or [::1]")
+			return nil, errors.New("the audit records and the token would cross the network unencrypted: use https, " +
+				"or the address 127.0.0.1 or [::1]")
 		}
 		known = known[:1] // the TLS options do not apply
 	}
@@ -46,7 +47,7 @@ func newWebhook(u *url.URL, opts options) (*webhook, error) {
 		return nil, err
 	}
 	if u.Query().Has("token-source") {
-		return nil, errors.New("its options follow #, not ?")
+		return nil, errors.New("options must follow # in the URL, not ?")
 	}
 
 	w := &webhook{url: u.String()}
@@ -58,7 +59,7 @@ func newWebhook(u *url.URL, opts options) (*webhook, error) {
 		// The token is read for every request, which rules out a prompt and a file descriptor.
 		w.token, err = secret.ParseSource(source, "token")
 		if err != nil || source == "prompt" || strings.HasPrefix(source, "fd:") {
-			return nil, errors.New("its token-source is not file:PATH or credential:NAME")
+			return nil, errors.New("token-source must be file:PATH or credential:NAME")
 		}
 	}
 	w.transport = &http.Transport{DialTLSContext: w.dialTLS, IdleConnTimeout: time.Minute,
@@ -101,7 +102,7 @@ func (w *webhook) authorization(ctx context.Context) (string, error) {
 	tokenSecret.With(func(p []byte) { token = string(p) })
 	switch {
 	case strings.ContainsFunc(token, func(r rune) bool { return r < ' ' || r > '~' }):
-		return "", errors.New("token: it is not one line of ASCII")
+		return "", errors.New("the webhook token must be one line of printable ASCII")
 	case strings.Contains(token, " "):
 		return token, nil
 	}
@@ -109,7 +110,7 @@ func (w *webhook) authorization(ctx context.Context) (string, error) {
 }
 
 // errTooLarge means that the server responded with status 413.
-var errTooLarge = errors.New("it answers 413 Request Entity Too Large")
+var errTooLarge = errors.New("the webhook responded with 413 Request Entity Too Large")
 
 // Send implements [Destination]. If the server rejects a request with several lines as too large, Send
 // limits this and later batches to requests of half that size.
@@ -135,7 +136,7 @@ func (w *webhook) Send(ctx context.Context, lines [][]byte) error {
 func (w *webhook) post(ctx context.Context, body []byte) error {
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, w.url, bytes.NewReader(body))
 	if err != nil {
-		return errors.New("its URL cannot be used")
+		return errors.New("the webhook URL is invalid")
 	}
 	authorization, err := w.authorization(ctx)
 	if err != nil {
@@ -163,10 +164,10 @@ func (w *webhook) post(ctx context.Context, body []byte) error {
 	case 2:
 		return nil
 	case 3:
-		return fmt.Errorf("it answers %d %s, and redirects are not followed: name the final URL",
+		return fmt.Errorf("the webhook responded with %d %s, and redirects are not followed: specify the final URL",
 			code, http.StatusText(code))
 	default:
-		return fmt.Errorf("it answers %d %s", code, http.StatusText(code))
+		return fmt.Errorf("the webhook responded with %d %s", code, http.StatusText(code))
 	}
 }
 
@@ -176,7 +177,7 @@ func redactResponse(err error) error {
 	text := err.Error()
 	quotesResponse := strings.Contains(text, "transport connection broken") && strings.Contains(text, `"`)
 	if quotesResponse || strings.Contains(text, "malformed") {
-		return errors.New("its answer is not HTTP")
+		return errors.New("the webhook's response is not valid HTTP")
 	}
 	return err
 }

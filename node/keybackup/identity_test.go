@@ -29,7 +29,7 @@ func TestAnIDOrLabelInUseStaysWithItsOwner(t *testing.T) {
 		clustertest.Must(t, err)
 
 		report, err := r.run(r.call, keybackup.Options{})
-		if err != nil || strings.Count(fmt.Sprint(report.Notes), "stays with key owner") != 2 {
+		if err != nil || strings.Count(fmt.Sprint(report.Notes), "is already used by key owner") != 2 {
 			t.Fatal(report, err)
 		}
 		for _, k := range keys {

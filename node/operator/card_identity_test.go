@@ -64,7 +64,7 @@ func TestAdoptedKeysRetainTheirIDsAndLabels(t *testing.T) {
 				t.Errorf("%s has %q, want %q: %v", name, got, want, err)
 			}
 		}
-		wantMatch(t, events, `(?s)second could not retain its PKCS #11 ID.*"Root CA": it stays with key root-ca`)
+		wantMatch(t, events, `(?s)second could not retain its PKCS #11 ID.*"Root CA": it is already used by key root-ca`)
 
 		_, err := op.AdoptObject(ctx, m.Name, 9, "unknown-curve")
 		wantText(t, err, "not supported")

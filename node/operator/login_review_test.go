@@ -40,6 +40,6 @@ func TestTheReviewShowsWhomALoginAdmits(t *testing.T) {
 
 		login := &fsm.LoginBinding{Issuer: "https://gitlab.com", Claims: map[string]string{"ref": "main"}}
 		add := &fsm.Permit{Client: &fsm.ClientPermissions{Name: "ci", Auth: fsm.AuthLogin, Login: login}}
-		wantLine(&fsm.CeremonyRequest{Kind: fsm.CeremonyPermit, Permit: add}, "names an owner")
+		wantLine(&fsm.CeremonyRequest{Kind: fsm.CeremonyPermit, Permit: add}, "identifies an owner")
 	})
 }

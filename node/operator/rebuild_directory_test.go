@@ -40,7 +40,7 @@ func TestARebuildFromDirectoriesKeepsItsFiles(t *testing.T) {
 		// Each operator now has two escrows of one DKEK, and a second rebuild uses the newer one.
 		s.setup.From.Backup, s.setup.DKEK.EscrowPath = filepath.Dir(unfinished), s.people[0].folder
 		s.loseNodes()
-		wantText(t, s.once(ctx, s.people[0]), "without a usable backup")
+		wantText(t, s.once(ctx, s.people[0]), "no usable backup")
 		s.setup.From.Backup = s.people[0].folder
 		enter := func(i int, file operator.EscrowFile) error {
 			op := operator.New(operator.Config{Client: s.Socket(s.nodes[i])})

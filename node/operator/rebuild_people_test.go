@@ -174,7 +174,7 @@ func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
 			must(t, file.Write(path))
 		}
 		pin(1, people[0], people[2])
-		wantText(t, review(first, 0), "is not the one that the cluster file pins")
+		wantText(t, review(first, 0), "does not match the operators in the cluster file")
 		pin(9, people[0])
 		wantText(t, review(first, 0), `set up with operator "bob"`)
 		for _, m := range s.nodes {
@@ -187,6 +187,6 @@ func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
 		pin(9, people[0], people[1]) // the nodes were prepared without Bob, who would still get a share
 		wantText(t, review(first, 0), "different operators from the former cluster: bob is left out")
 		must(t, os.Remove(path))
-		wantText(t, review(first, 0), "no cluster file of yours confirms the operators")
+		wantText(t, review(first, 0), "cannot verify the operators in the backup without a cluster file")
 	})
 }

@@ -53,7 +53,7 @@ func TestBackupIsWrittenAndVerified(t *testing.T) {
 	if text := p.Nodectl(nil, "cluster", "backup", "inspect", file); !strings.Contains(text, "versions enabled") {
 		t.Errorf("inspect says\n%s", text)
 	}
-	if said := p.MustFail(1, "cluster", "backup", "--out", file); !strings.Contains(said, "there already") {
+	if said := p.MustFail(1, "cluster", "backup", "--out", file); !strings.Contains(said, "already exists") {
 		t.Errorf("over another backup: %s", said)
 	}
 	newest := func() api.Backup {
@@ -87,7 +87,7 @@ func TestBackupIsWrittenAndVerified(t *testing.T) {
 		t.Fatal(err)
 	}
 	if said := p.MustFail(1, "--cluster", p.Path("foreign.json"), "cluster", "backup", "inspect",
-		file); !strings.Contains(said, "backup of cluster "+shown.Cluster) {
+		file); !strings.Contains(said, "backup belongs to cluster "+shown.Cluster) {
 		t.Errorf("of a foreign one: %s", said)
 	}
 	inspectsOlderBackup(p, file, shown)
@@ -145,21 +145,21 @@ func inspectsOlderBackup(p *proctest.Cluster, file string, before backupShown) {
 		}
 	}
 	inspect(p.Path("cluster.json"), 0, "yes", "")
-	inspect(pinning(otherKeys), 0, "partly", "not checked whether one of your members signed it")
+	inspect(pinning(otherKeys), 0, "partly", "not checked whether one of your members signed the backup")
 	otherOperators := pinning(func(known *client.ClusterFile) {
 		id, _ := trust.ParseClusterID(known.Cluster.ID)
 		known.Operators.Operators[0].Name = "mallory"
 		*known.Operators = trust.OperatorSetToWire(trust.NewOperatorSet(id, known.Operators.Number, 1, known.Operators.Operators))
 	})
 	if said := p.MustFail(1, "--cluster", otherOperators, "cluster", "backup", "inspect", file); !strings.Contains(said,
-		"is not the one that the cluster file pins") {
+		"does not match the operators in the cluster file") {
 		p.T.Errorf("with other operators: %s", said)
 	}
 	p.Nodectl(nil, "operator", "new", "--out", p.Path("later.pem"))
 	p.Nodectl(nil, "operator", "add", p.Path("later.pem.pub"), "--wait")
 	p.Nodectl(nil, "operator", "pin")
-	inspect(p.Path("cluster.json"), 0, "partly", "not checked whether its operators were yours")
-	inspect(pinning(otherKeys), 1, "no", "not checked whether one of your members signed it")
+	inspect(p.Path("cluster.json"), 0, "partly", "not checked whether the backup's operators were yours")
+	inspect(pinning(otherKeys), 1, "no", "not checked whether one of your members signed the backup")
 }
 
 // damagedCopy copies a file with one bit flipped.

@@ -112,7 +112,7 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 	wants(alice.run("nodectl key show web/tls -o json"), `"has_attestation": ?true`)
 	wants(alice.run("nodectl key show root-ca"), "pkcs11.id=01", "pkcs11.label=.?Root CA")
 	wants(alice.run("nodectl device list -o json"), "not tried whether the PIN alone")
-	wants(alice.run("nodectl key import four 4.key"), "pkcs11.id=04", `"Root CA": it stays with key root-ca`)
+	wants(alice.run("nodectl key import four 4.key"), "pkcs11.id=04", `"Root CA": it is already used by key root-ca`)
 	wants(alice.run("nodectl key import five 5.key"), "warning: the attestation")
 
 	wants(alice.run(page.next("device quarantine")), "rsa-1024.*old")

@@ -63,11 +63,11 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 	expect(run(rebuild), "using the backup last.backup", "using the escrow file alice.escrow")
 	expect(run("key import-backup ."), "using the backup last.backup", "1 was already present")
 	const check, rehearse = "dkek check --identity alice.key ", "cluster backup inspect --identity alice.key "
-	expect(run(check+"alice.escrow"), "newer escrow of the same DKEK")
+	expect(run(check+"alice.escrow"), "newer set of escrow files for the same DKEK")
 
 	former, _ := filepath.Glob("cluster.json.former-*")
 	expect(p.MustFail(1, "--cluster", former[0], "cluster", "backup", "inspect", "."), "several clusters", "last.backup")
-	expect(run("--cluster none cluster backup inspect ."), "using the backup plan-", "warning: passing over last.backup")
+	expect(run("--cluster none cluster backup inspect ."), "using the backup plan-", "warning: skipping last.backup")
 	expect(run(rehearse+"last.backup --escrow . --cluster "+former[0]), "using the escrow file alice.escrow",
 		"is a backup of the rebuilt cluster", "its cluster was rebuilt as")
 
@@ -89,7 +89,7 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 	expect(stderr, "using the escrow file "+current)
 	const retire = "dkek reshare --retire --before . --backup "
 	for _, line := range []string{"cluster change --retire", retire + "after.backup", retire + "."} {
-		destroy, keep, _ := strings.Cut(run(line+" --yes"), "keep the files of the DKEK")
+		destroy, keep, _ := strings.Cut(run(line+" --yes"), "keep the files of the current DKEK")
 		expect(destroy, `"KCV `+d.Rekey.FormerKCV, "alice.escrow (sharing", `'bob'\''s file'`)
 		if expect(keep, `"KCV `+d.KCV, current); strings.Contains(destroy, current) {
 			t.Errorf("the current file is to be destroyed:\n%s", destroy)

@@ -108,7 +108,8 @@ func readBackup[T any](
 		file.Seek(size, io.SeekStart) // fails for a pipe, which has already been read up to there
 		rest, err := io.ReadAll(io.LimitReader(file, maxLineEnds+1))
 		if len(rest) > maxLineEnds || len(bytes.Trim(rest, "\r\n")) > 0 {
-			return nil, hints.Wrap(fmt.Sprintf("remove them: head -c %d %s > FILE", size, words.ShellQuote(name)),
+			return nil, hints.Wrap(fmt.Sprintf(
+				"remove the extra bytes: head -c %d %s > FILE", size, words.ShellQuote(name)),
 				fmt.Errorf("%s: %w: extra bytes follow the complete backup", name, fsm.ErrBackup))
 		}
 		return b, err
@@ -132,15 +133,16 @@ func readStatement(name string, file io.Reader, header *bytes.Buffer) (fsm.Backu
 
 func withBackupHint(err error) error {
 	if errors.Is(err, fsm.ErrUnknownKind) {
-		return hints.Wrap("read it with the version of nodectl that wrote it, or a later one", err)
+		return hints.Wrap("read the backup with the version of nodectl that wrote it, or a later one", err)
 	}
 	if errors.Is(err, fsm.ErrUnsignedBackup) {
-		return hints.Wrap("only a rebuild can use it: nodectl cluster setup --from FILE --accept-unsigned", err)
+		return hints.Wrap("an unsigned backup can only be used to rebuild the cluster: "+
+			"run nodectl cluster setup --from FILE --accept-unsigned", err)
 	}
 	if !errors.Is(err, fsm.ErrBackup) {
 		return err
 	}
-	return hints.Wrap("this file restores nothing: take another backup", err)
+	return hints.Wrap("this file cannot be restored; use another backup", err)
 }
 
 // OriginChecks describes what [CheckOrigin] could and could not confirm about a backup's origin.
@@ -157,15 +159,18 @@ type OriginChecks struct {
 // operators. A backup contains a chain of sets, each signed by the previous one, and a cluster file pins at most one.
 func CheckOrigin(b *fsm.BackupSummary, known *client.ClusterFile) (OriginChecks, error) {
 	c := OriginChecks{Checked: []string{
-		"it is complete, a member that it names signed it, and each of its operator sets signed the next",
+		"the backup is complete and signed by a member that it lists, " +
+			"and each change of operators is signed by the previous operators",
 	}}
 	if known == nil {
-		c.Unchecked = []string{"whether its cluster, members and operators are yours: there is no cluster file"}
+		c.Unchecked = []string{"whether the backup's cluster, members and operators are yours: " +
+			"there is no cluster file"}
 		return c, nil
 	}
 	if b.Cluster.String() != known.Cluster.ID {
-		return c, hints.Wrap("name the cluster file of that cluster, or the right backup",
-			fmt.Errorf("it is a backup of cluster %s, and the cluster file is of %s", b.Cluster, known.Cluster.ID))
+		return c, hints.Wrap("specify a backup and a cluster file that belong to the same cluster",
+			fmt.Errorf("the backup belongs to cluster %s, but the cluster file is for cluster %s",
+				b.Cluster, known.Cluster.ID))
 	}
 
 	signer, _ := b.State.Member(b.Node) // fsm.VerifyBackup verified the signature with this member's key
@@ -173,14 +178,16 @@ func CheckOrigin(b *fsm.BackupSummary, known *client.ClusterFile) (OriginChecks,
 		return m.ID == b.Node.String() && m.Fingerprint == fsm.FingerprintOf(signer.Public).String()
 	})
 	if c.UnknownSigner {
-		c.Unchecked = append(c.Unchecked, "whether one of your members signed it: "+
-			"the cluster file lacks that key, as after a change of members or a rotation")
+		c.Unchecked = append(c.Unchecked, "whether one of your members signed the backup: "+
+			"the signing key is not in the cluster file, "+
+			"which can happen after a change of members or a node key rotation")
 	} else {
-		c.Checked = append(c.Checked, "the key that signed it is that of a member in the cluster file")
+		c.Checked = append(c.Checked, "the backup was signed by a member in the cluster file")
 	}
 
 	if known.Operators == nil {
-		c.Unchecked = append(c.Unchecked, "whether its operators are yours: the cluster file pins none")
+		c.Unchecked = append(c.Unchecked,
+			"whether the backup's operators are yours: the cluster file lists no operators")
 		return c, nil
 	}
 	pinned, err := trust.OperatorSetFromWire(known.Cluster.ID, *known.Operators)
@@ -190,14 +197,16 @@ func CheckOrigin(b *fsm.BackupSummary, known *client.ClusterFile) (OriginChecks,
 	switch last := b.Sets[len(b.Sets)-1].Number; {
 	case last < pinned.Number:
 		c.Older = true
-		c.Unchecked = append(c.Unchecked, fmt.Sprintf("whether its operators were yours: "+
-			"it ends at set %d, and the cluster file pins only set %d. nodectl cluster restore checks that",
+		c.Unchecked = append(c.Unchecked, fmt.Sprintf("whether the backup's operators were yours: "+
+			"its latest operator set is %d, but the cluster file records only set %d; "+
+			"nodectl cluster restore performs this check",
 			last, pinned.Number))
 	case b.HasSet(pinned):
-		c.Checked = append(c.Checked, fmt.Sprintf("it has operator set %d, which the cluster file pins", pinned.Number))
+		c.Checked = append(c.Checked, fmt.Sprintf(
+			"the backup's operator set %d matches the cluster file", pinned.Number))
 	default:
-		return c, hints.Wrap("it is forged, or the cluster file is: take another backup",
-			fmt.Errorf("its operator set %d is not the one that the cluster file pins", pinned.Number))
+		return c, hints.Wrap("either the backup or the cluster file is forged; use another backup",
+			fmt.Errorf("the backup's operator set %d does not match the operators in the cluster file", pinned.Number))
 	}
 	return c, nil
 }
@@ -208,10 +217,11 @@ func (c OriginChecks) Err() error {
 	if !c.Older || !c.UnknownSigner {
 		return nil
 	}
-	return hints.Wrap("inspect it with a cluster file of its time, or compare the fingerprints with your own "+
-		"records; nodectl cluster restore checks its operators by itself",
-		errors.New("the cluster file confirms neither its operators nor the key that signed it: "+
-			"it is older than changes of both, or forged"))
+	return hints.Wrap("inspect the backup with a cluster file from the same period, "+
+		"or compare the fingerprints with your own records; "+
+		"nodectl cluster restore verifies the operators automatically",
+		errors.New("the cluster file confirms neither the backup's operators nor its signing key: "+
+			"either both have changed since the backup, or the backup is forged"))
 }
 
 // RequiredKCV returns the key check value (KCV) of the DKEK that can unwrap all keys in a backup, or "" if the backup
@@ -229,8 +239,8 @@ func RequiredKCV(b *fsm.BackupSummary) string {
 // CheckAbsent returns an error unless path is free for a new backup.
 func CheckAbsent(path string) error {
 	if _, err := os.Lstat(path); !errors.Is(err, fs.ErrNotExist) {
-		return hints.Wrap("name another file: a backup that is overwritten is gone",
-			fmt.Errorf("%s is there already", path))
+		return hints.Wrap("choose another file name, so that no backup is overwritten",
+			fmt.Errorf("%s already exists", path))
 	}
 	return nil
 }

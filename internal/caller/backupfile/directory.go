@@ -34,7 +34,7 @@ type File struct {
 }
 
 func (f File) String() string {
-	return fmt.Sprintf("%s (cluster %.8s, incarnation %d, index %d, made %s)",
+	return fmt.Sprintf("%s (cluster %.8s, incarnation %d, index %d, created %s)",
 		f.Path, f.Cluster, f.Incarnation, f.Index, words.Time(time.UnixMilli(f.Time)))
 }
 
@@ -81,7 +81,8 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 	if !userfile.IsDir(path) {
 		return path, nil
 	}
-	const moveHint = "it may be the newest backup; to use another, name that file or move this one out of the directory"
+	const moveHint = "this file may be the newest backup; to use another, " +
+		"specify that file or move this one out of the directory"
 	files, unreadable := listBackups(path)
 	if unreadable != nil {
 		return "", hints.Wrap(moveHint, unreadable[0])
@@ -96,15 +97,16 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 		if err != nil {
 			return "", hints.Wrap(moveHint, err)
 		} else if q.SkipUnfinished && b.State.Rebuilding() {
-			out.Infof("skipping %v, which was made during a rebuild", f)
+			out.Infof("skipping %v, which was created during a rebuild", f)
 			continue
 		}
 		candidates[f] = b
 	}
 	choices := currentClusters(candidates, q.Cluster)
 	if choices == nil {
-		return "", hints.Wrap("name a backup, or the directory that contains it: subdirectories are not searched",
-			fmt.Errorf("%s: is a directory without a usable backup", path))
+		return "", hints.Wrap(
+			"specify a backup file, or the directory that contains it: subdirectories are not searched",
+			fmt.Errorf("%s: the directory contains no usable backup", path))
 	}
 	chosen := choices[0]
 
@@ -116,8 +118,9 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 		choices = append(choices, files[i])
 	}
 	if len(choices) > 1 {
-		return "", hints.Wrap("name one of these files; nodectl cluster backup inspect shows what each contains",
-			fmt.Errorf("%s has backups of several clusters or histories: %v", path, choices))
+		return "", hints.Wrap("specify one of these files; nodectl cluster backup inspect shows what each contains",
+			fmt.Errorf(
+				"%s contains backups of several clusters, or of diverged copies of one cluster: %v", path, choices))
 	}
 
 	// Unless the caller specified the chosen cluster, it was chosen only as the successor of the other candidates.
@@ -125,7 +128,8 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 	for f := range candidates {
 		if f != chosen && chosen.Cluster.String() != q.Cluster {
 			out.Infof(
-				"warning: passing over %v, whose cluster was rebuilt; if that was only a drill, name this file", f)
+				"warning: skipping %v because its cluster was rebuilt; if the rebuild was only a drill, "+
+					"specify this file", f)
 		}
 	}
 	out.Infof("using the backup %v", chosen)
@@ -143,7 +147,7 @@ func SubdirectoryWarnings(dir string, after int64) (warnings []string) {
 		files, _ := listBackups(filepath.Join(dir, entry.Name())) // none, unless the entry is a directory
 		for _, f := range newestPerCluster(files) {
 			if f.Time > after {
-				warnings = append(warnings, fmt.Sprintf("a newer backup in a subdirectory is not used: %v", f))
+				warnings = append(warnings, fmt.Sprintf("ignoring a newer backup in a subdirectory: %v", f))
 			}
 		}
 	}

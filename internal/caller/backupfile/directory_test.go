@@ -96,8 +96,8 @@ func TestPickBackup(t *testing.T) {
 		"compressed":        {files: files{"a": older, "b c.backup.xz": "\xfd7zXZ\x00"}, refusal: "xz -dc 'b c.backup.xz'"},
 		"only an archive":   {files: files{"all.backup.zip": "PK\x03\x04"}, refusal: "compressed with zip"},
 		"two clusters":      {files: files{"a": foreign, "b": older}, refusal: "several clusters"},
-		"two histories":     {files: files{"a": diverged, "b": newer}, refusal: "several clusters or histories"},
-		"empty":             {refusal: "without a usable backup"},
+		"two histories":     {files: files{"a": diverged, "b": newer}, refusal: "diverged copies"},
+		"empty":             {refusal: "no usable backup"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Chdir(t.TempDir())

@@ -13,8 +13,9 @@ import (
 // member that signed the backup. That is the set pinned in known, or a later set linked to it by signatures.
 func ConfirmedOperators(b *fsm.BackupSummary, known *client.ClusterFile) (none fsm.OperatorSet, _ error) {
 	if known == nil || known.Operators == nil {
-		return none, hints.Wrap("name an operator's file of the lost cluster with --cluster, or use .person files",
-			errors.New("no cluster file of yours confirms the operators in the backup"))
+		return none, hints.Wrap(
+			"pass an operator's cluster file for the lost cluster with --cluster, or use .person files",
+			errors.New("cannot verify the operators in the backup without a cluster file that lists them"))
 	}
 	checks, err := CheckOrigin(b, known)
 	if err != nil {

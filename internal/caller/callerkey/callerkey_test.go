@@ -127,8 +127,8 @@ func TestParsePublic(t *testing.T) {
 		t.Error("a second, compressed key is overlooked")
 	}
 	for content, word := range map[string]string{
-		pem + "# bob\n" + pem: "PUBLIC KEY and a PUBLIC KEY", pem + line: "file of its own", line + line: "several keys", line + pem: "file of its own",
-		sample(t, "certificate.pem"): "openssl x509 -pubkey", sample(t, "pkcs8.pem"): "openssl pkey -pubout", "bob": "no PEM", pem[:60]: "line 1",
+		pem + "# bob\n" + pem: "PUBLIC KEY and a PUBLIC KEY", pem + line: "separate file", line + line: "several keys", line + pem: "separate file",
+		sample(t, "certificate.pem"): "openssl x509 -pubkey", sample(t, "pkcs8.pem"): "openssl pkey -pubout", "bob": "no public key", pem[:60]: "line 1",
 		"---- BEGIN SSH2 PUBLIC KEY ----\nAAAA\n---- END SSH2 PUBLIC KEY ----\n": "ssh-keygen -i",
 	} {
 		if _, _, err := callerkey.ParsePublic([]byte(content)); err == nil || !strings.Contains(err.Error(), word) {

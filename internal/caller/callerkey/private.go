@@ -33,7 +33,7 @@ func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer,
 	rest, err := asn1.Unmarshal(content, new(asn1.RawValue))
 	if err == nil && len(rest) == 0 && content[0] == derSequenceTag {
 		return nil, errors.New(
-			"there is no PEM in it, but DER or PKCS #12: openssl pkey -in FILE -out NEW converts a key")
+			"the file is DER or PKCS #12, not PEM: convert the key with openssl pkey -in FILE -out NEW")
 	}
 
 	// client.ParseKey reads only unencrypted PEM, so replace each private key block with its decrypted form.
@@ -52,7 +52,7 @@ func Parse(content []byte, passphrases func() ([]string, error)) (crypto.Signer,
 		}
 		defer secret.Wipe(der)
 		if unsupported := privatekey.DescribeUnsupported(der); unsupported != "" {
-			return nil, fmt.Errorf("a caller's key must be Ed25519 or ECDSA P-256, not %s", unsupported)
+			return nil, fmt.Errorf("an operator or client key must be Ed25519 or ECDSA P-256, not %s", unsupported)
 		}
 		*block = pem.Block{Type: kind, Bytes: der}
 	}

@@ -24,7 +24,8 @@ func ParsePublic(content []byte) (name string, spki []byte, err error) {
 		return "", nil, err
 	}
 	if _, err := x509.ParsePKIXPublicKey(spki); err != nil {
-		return "", nil, errors.New("not a public key that can be read as a caller's: use Ed25519 or ECDSA P-256")
+		return "", nil, errors.New(
+			"unsupported type of public key for an operator or client: use Ed25519 or ECDSA P-256")
 	}
 	return name, spki, nil
 }
@@ -37,7 +38,7 @@ func ParseAnyPublic(content []byte) (name string, spki []byte, err error) {
 		return "", bytes.Clone(spki), nil
 	}
 	if name, spki, err = parseText(content); err == nil && countKeys(content) > 1 {
-		return "", nil, errors.New("holds several keys: give each key in a file of its own")
+		return "", nil, errors.New("the file contains several keys: put each key in a separate file")
 	}
 	return name, spki, err
 }
@@ -117,12 +118,12 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 	// The file contains PEM, so an OpenSSH key or a further block would be a second key.
 	for _, line := range append(leadingLines, nonBlankLines(file.After)...) {
 		if _, _, _, _, err := ssh.ParseAuthorizedKey([]byte(line)); err == nil {
-			return "", nil, fmt.Errorf("holds %s and the key of ssh-keygen: give each key in a file of its own",
+			return "", nil, fmt.Errorf("the file contains %s and an OpenSSH key: put each key in a separate file",
 				file.DescribeTypes())
 		}
 	}
 	if len(file.Blocks) > 1 {
-		return "", nil, fmt.Errorf("holds %s: give each key in a file of its own", file.DescribeTypes())
+		return "", nil, fmt.Errorf("the file contains %s: put each key in a separate file", file.DescribeTypes())
 	}
 
 	block := file.Blocks[0]
@@ -131,22 +132,24 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 		if spki, ok := parseSPKI(block.Bytes); ok {
 			return name, spki, nil
 		}
-		return "", nil, errors.New("not a public key that can be read")
+		return "", nil, errors.New("the public key is malformed or of an unsupported type")
 	case block.Type == "RSA PUBLIC KEY":
 		key, err := x509.ParsePKCS1PublicKey(block.Bytes)
 		if err != nil {
-			return "", nil, errors.New("not a public key that can be read")
+			return "", nil, errors.New("the public key is malformed or of an unsupported type")
 		}
 		spki, err = x509.MarshalPKIXPublicKey(key)
 		return name, spki, err
 	case block.Type == "CERTIFICATE":
 		return "", nil, errors.New(
-			"holds a CERTIFICATE, not a PUBLIC KEY: openssl x509 -pubkey -noout -in FILE shows its key")
+			"the file contains a CERTIFICATE, not a PUBLIC KEY: " +
+				"extract the key with openssl x509 -pubkey -noout -in FILE")
 	case strings.HasSuffix(block.Type, "PRIVATE KEY"):
-		return "", nil, fmt.Errorf("holds %s, not a PUBLIC KEY: openssl pkey -pubout -in FILE shows its public half",
+		return "", nil, fmt.Errorf(
+			"the file contains %s, not a PUBLIC KEY: extract the public key with openssl pkey -pubout -in FILE",
 			file.DescribeTypes())
 	}
-	return "", nil, fmt.Errorf("holds %s, not a PUBLIC KEY", file.DescribeTypes())
+	return "", nil, fmt.Errorf("the file contains %s, not a PUBLIC KEY", file.DescribeTypes())
 }
 
 // parseSSHKey returns the single OpenSSH public key in lines. It ignores any authorized_keys options before the key.
@@ -156,28 +159,28 @@ func parseSSHKey(lines []string) (spki []byte, err error) {
 			continue
 		}
 		if strings.HasPrefix(line, "---- BEGIN SSH2 PUBLIC KEY") {
-			return nil, errors.New("holds an SSH2 PUBLIC KEY: ssh-keygen -i -f FILE converts it")
+			return nil, errors.New("the file contains an SSH2 PUBLIC KEY: convert it with ssh-keygen -i -f FILE")
 		}
 		key, _, _, _, err := ssh.ParseAuthorizedKey([]byte(line))
 		if err != nil {
 			continue
 		}
 		if strings.HasPrefix(key.Type(), "sk-") {
-			return nil, fmt.Errorf("holds a FIDO key of type %.60s, which only ssh uses", key.Type())
+			return nil, fmt.Errorf("the file contains a FIDO key of type %.60s, which is not supported", key.Type())
 		}
 		public, ok := key.(ssh.CryptoPublicKey)
 		if !ok {
-			return nil, fmt.Errorf("holds a key of type %.60s, which only ssh uses", key.Type())
+			return nil, fmt.Errorf("the file contains a key of type %.60s, which is not supported", key.Type())
 		}
 		if spki != nil {
-			return nil, errors.New("holds several keys: give each key in a file of its own")
+			return nil, errors.New("the file contains several keys: put each key in a separate file")
 		}
 		if spki, err = x509.MarshalPKIXPublicKey(public.CryptoPublicKey()); err != nil {
-			return nil, fmt.Errorf("holds a key of type %.60s, which only ssh uses", key.Type())
+			return nil, fmt.Errorf("the file contains a key of type %.60s, which is not supported", key.Type())
 		}
 	}
 	if spki == nil {
-		return nil, errors.New("no PEM in it")
+		return nil, errors.New("no public key found in PEM, DER or OpenSSH format")
 	}
 	return spki, nil
 }

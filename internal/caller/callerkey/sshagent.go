@@ -28,22 +28,22 @@ func OpenAgentKey(
 
 	// The user may have passed the public key file by mistake, with no intention of using ssh-agent. The errors
 	// therefore cover both possibilities.
-	const privateKeyHint = "name the file with the private half: mostly it has the same name, without .pub"
+	const privateKeyHint = "specify the private key file, which usually has the same name without .pub"
 	_, spki, err := ParsePublic(content)
 	if err == nil {
 		config.Public, err = x509.ParsePKIXPublicKey(spki)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%s: not a private key, but a PUBLIC KEY: %w", name, &client.SSHAgentError{
-			Err:  fmt.Errorf("the file names none of its keys: %w", err),
-			Hint: privateKeyHint + ". Or name one Ed25519 or P-256 key",
+		return nil, fmt.Errorf("%s: the file contains a public key, not a private key: %w", name, &client.SSHAgentError{
+			Err:  fmt.Errorf("cannot use the file to select a key: %w", err),
+			Hint: privateKeyHint + ". For a key in ssh-agent: specify a file with one Ed25519 or P-256 public key",
 		})
 	}
 	key, err := client.OpenSSHAgentKey(ctx, config)
 	var agentErr *client.SSHAgentError
 	if errors.As(err, &agentErr) {
 		agentErr.Hint = privateKeyHint + ". For a key in ssh-agent: " + agentErr.Hint
-		return nil, fmt.Errorf("%s: not a private key, but a PUBLIC KEY: %w", name, err)
+		return nil, fmt.Errorf("%s: the file contains a public key, not a private key: %w", name, err)
 	}
 	return key, err
 }

@@ -16,8 +16,8 @@ func MissingCertificateWarning(key api.Key) string {
 			break
 		}
 		if enabled && certified {
-			return fmt.Sprintf("%s@%d has no certificate, and that of %[1]s@%[3]d does not match it: "+
-				"add one with nodectl key csr %[1]s and nodectl key certificate set %[1]s",
+			return fmt.Sprintf("%s@%d has no certificate, and the certificate of %[1]s@%[3]d does not match the new "+
+				"version: add one with nodectl key csr %[1]s and nodectl key certificate set %[1]s",
 				key.Name, key.Newest, v.Number)
 		}
 	}

@@ -28,7 +28,7 @@ func ClaimPatterns(l *api.LoginBinding) (rows [][2]string) {
 			}
 			if hasWildcardOwner(pattern) {
 				warnings = append(warnings, [2]string{WarningLabel, fmt.Sprintf(
-					"%q also matches %q: check who can get such a name from the issuer",
+					"%q also matches %q: check who can obtain a JWT with such a value from the issuer",
 					pattern, strings.ReplaceAll(pattern, "*", "OTHER"))})
 			}
 		}

@@ -11,8 +11,10 @@ import (
 // These messages follow a client's name. They explain why a key that is restricted to specific clients accepts a token
 // client only with a warning, and does not accept a login.
 const (
-	TokenClientWarning = "is a token: every node or proxy that it is sent to can keep it, and then use the key"
-	LoginClientRefusal = "is a login, which a key cannot name: any member could make a session for it"
+	TokenClientWarning = "authenticates with a token: any node or proxy that receives the token can reuse it to " +
+		"access the key"
+	LoginClientRefusal = "is a JWT login, and a key cannot be restricted to a login because any node could create a " +
+		"session for it"
 )
 
 // ClientExpiry formats the time at which a client expires. It returns "never" if at is nil.

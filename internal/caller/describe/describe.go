@@ -37,20 +37,21 @@ const maxFreshStateAge = time.Second
 //
 // Pass false for inCluster if the node may be sealed or in no cluster. Such a node is not expected to reach a quorum.
 func ResponseNotes(response client.Answer, inCluster bool) (notes []string) {
-	const stale = "node %.32s has heard from no quorum %s: this may be old"
+	const stale = "node %.32s has had no contact with a quorum %s: this result may be out of date"
 	switch {
 	case response.StateAge > maxFreshStateAge:
 		notes = append(notes, fmt.Sprintf(stale, response.Node,
 			"for "+words.Duration(response.StateAge.Round(time.Second))))
 	case response.StateAge < 0 && inCluster && response.Node != "": // the node has never reached a quorum
-		notes = append(notes, fmt.Sprintf(stale, response.Node, "since its start"))
+		notes = append(notes, fmt.Sprintf(stale, response.Node, "since it started"))
 	}
 	if response.AuditPending {
-		what := "this is done"
+		what := "the request succeeded"
 		if response.CeremonyState != "" && response.CeremonyState != api.CeremonyDone {
-			what = "the cluster has taken this step of the ceremony"
+			what = "the cluster has completed this step of the ceremony"
 		}
-		notes = append(notes, what+", but a required audit sink fails: it gets the record when it works again")
+		notes = append(notes, what+", but a required audit sink is failing: "+
+			"the audit record will be delivered when the sink recovers")
 	}
 	return notes
 }

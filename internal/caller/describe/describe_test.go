@@ -19,7 +19,7 @@ func TestAnOpenCeremonyIsNotCalledDone(t *testing.T) {
 	t.Parallel()
 	for state, done := range map[string]bool{api.CeremonyOpen: false, api.CeremonyDone: true} {
 		text := strings.Join(ResponseNotes(client.Answer{CeremonyState: state, AuditPending: true}, true), "")
-		if !strings.Contains(text, "audit sink fails") || strings.Contains(text, "this is done") != done {
+		if !strings.Contains(text, "audit sink is failing") || strings.Contains(text, "the request succeeded") != done {
 			t.Errorf("%s: %s", state, text)
 		}
 	}

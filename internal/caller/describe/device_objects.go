@@ -22,11 +22,11 @@ func ObjectInSlot(d api.DeviceDetails, slot uint32) string {
 	}
 	if i := slices.IndexFunc(d.Copies, inSlot); i >= 0 {
 		if d.Copies[i].Type == "certificate" {
-			return name(d.Copies[i]) + ", of which the cluster has only a renewal"
+			return name(d.Copies[i]) + ", of which the cluster has only a renewed version"
 		}
-		return name(d.Copies[i]) + ", another program's copy of a key of the cluster"
+		return name(d.Copies[i]) + ", another program's copy of one of the cluster's keys"
 	}
-	return "an object that the node does not list now"
+	return "an object that the node does not currently list"
 }
 
 // QuarantinedObjects names the quarantined objects in a device, or returns "" if there are none.
@@ -56,6 +56,7 @@ func RekeyErasureWarning(ctx context.Context, c *client.Client, device api.Devic
 	if err != nil || len(d.Copies) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("the rekey erases another program's objects in the device of %s, and their keys return under "+
-		"other labels and IDs, without certificates: %s", device.Name, ForeignCopies(d))
+	return fmt.Sprintf("the rekey erases another program's objects in the device of %s, "+
+		"and restores their keys with different labels and IDs, without certificates: %s",
+		device.Name, ForeignCopies(d))
 }

@@ -21,7 +21,7 @@ func FormerDevices(ctx context.Context, c *client.Client, m api.Endpoint) (texts
 			if IsSecondClusterRunning(ctx, c) {
 				advice = hints.RescueFirst
 			}
-			texts = append(texts, fmt.Sprintf("device %s %s, which %s had, still has the DKEK: %s",
+			texts = append(texts, fmt.Sprintf("device %s %s, last used by %s, still has the DKEK: %s",
 				d.Kind, d.Serial, d.Name, advice))
 		}
 	}
@@ -41,8 +41,8 @@ func RemovedMemberDevices(ctx context.Context, c *client.Client, m api.Endpoint)
 	if texts := FormerDevices(ctx, c, m); texts != nil {
 		return texts
 	}
-	return []string{"unless the device of " + m.Name + " is blank, it still has the DKEK: wipe or destroy it; " +
-		"from a card or token, first save the keys, certificates and data that you need (nodectl device objects)"}
+	return []string{"unless the device of " + m.Name + " is blank, it still contains the DKEK: wipe or destroy it; " +
+		"if it is a card or token, first save the keys, certificates and data that you need (nodectl device objects)"}
 }
 
 // DeviceRetirement describes what req records about a former device: that it is kept, lost, or wiped or destroyed.
@@ -52,7 +52,7 @@ func DeviceRetirement(d api.FormerDevice, req api.RetireRequest) string {
 		return device + " is recorded as kept, and still has its DKEK"
 	}
 	if req.Lost {
-		return device + " is recorded as lost with the DKEK, for ever"
+		return device + " is permanently recorded as lost while containing the DKEK"
 	}
 	return device + " is recorded as wiped or destroyed"
 }

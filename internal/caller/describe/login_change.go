@@ -23,9 +23,9 @@ func LoginChange(before, after *api.LoginBinding) (rows [][2]string) {
 	addDifference("no longer", Login(before), Login(after))
 	addDifference("new", Login(after), Login(before))
 
-	sessions := "go on; if the issuer's key was stolen, remove the client to end them"
+	sessions := "remain valid; if the issuer's key was stolen, remove the client to revoke them"
 	if next := sessionSeconds(after); next < sessionSeconds(before) {
-		sessions = "ALL END, because the session length is shortened to " + api.FormatSeconds(next)
+		sessions = "ARE ALL REVOKED, because the session length is shortened to " + api.FormatSeconds(next)
 	}
 	return append(rows, [2]string{"open sessions", sessions})
 }

@@ -45,20 +45,21 @@ func LoginWarnings(l *api.LoginBinding) (warnings []string) {
 	maps.Copy(patterns, l.ClaimPatterns)
 	for _, name := range (*fsm.LoginBinding)(l).ClaimNames() {
 		if strings.Contains(l.Claims[name], "*") {
-			warnings = append(warnings, fmt.Sprintf("claim %.40q must match exactly: * is no wildcard, "+
-				"except in --claim-pattern, or in claim-patterns in a file", name))
+			warnings = append(warnings, fmt.Sprintf("claim %.40q must match exactly: "+
+				"* is a wildcard only in --claim-pattern, or in claim-patterns in a file", name))
 		}
 		patterns[name] = []string{strings.ReplaceAll(l.Claims[name], "*", "_")} // this * is not a wildcard
 	}
 
 	if !restrictsOwner(l.Issuer, patterns) {
-		warnings = append(warnings, "no claim of this login names an owner, so others who get JWTs from the issuer "+
-			"may be able to log in: require a claim such as repository_owner_id (GitHub), namespace_id (GitLab), "+
+		warnings = append(warnings, "this login requires no claim that identifies an owner, "+
+			"so other users of the same JWT issuer may be able to log in: "+
+			"require a claim such as repository_owner_id (GitHub), namespace_id (GitLab), "+
 			"or a sub with the owner's full name")
 	}
 	if strings.HasPrefix(l.Issuer, gitHubIssuer) && hasOnlySubjectsWithoutIDs(patterns["sub"]) {
-		warnings = append(warnings, "this sub does not match GitHub repositories that were created, renamed or "+
-			"transferred after 15 July 2026: their subjects begin with repo:OWNER@OWNER-ID/NAME@ID, "+
+		warnings = append(warnings, "this sub claim does not match GitHub repositories that were created, "+
+			"renamed or transferred after 15 July 2026: their subjects begin with repo:OWNER@OWNER-ID/NAME@ID, "+
 			"so use that form, or the claim repository_owner_id")
 	}
 	return warnings

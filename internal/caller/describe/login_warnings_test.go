@@ -12,7 +12,7 @@ func TestLoginWarnings(t *testing.T) {
 		hub, lab, other = gitHubIssuer, "https://gitlab.com", "https://issuer.example"
 		server          = "https://git.example/_services/token"
 
-		noOwner, star, oldForm = "names an owner", "no wildcard", "OWNER@OWNER-ID"
+		noOwner, star, oldForm = "identifies an owner", "a wildcard only in", "OWNER@OWNER-ID"
 	)
 	for _, test := range []struct {
 		issuer string

@@ -77,12 +77,13 @@ func ActivityGaps(activity api.Made) (notes []string) {
 	if activity.NotKnown > 0 {
 		notes = append(notes, words.Count(activity.NotKnown, "older client, join token or deletion does",
 			"older clients, join tokens or deletions do")+
-			" not say who made it: check nodectl client list, nodectl cluster token list and nodectl key list")
+			" not have a recorded author: check nodectl client list, nodectl cluster token list and nodectl key list")
 	}
 	if activity.ChangesSince != nil {
-		notes = append(notes, "of the time before "+words.Time(*activity.ChangesSince)+", only clients, join tokens, "+
-			"deletions, members and schedules are listed: "+
-			"look for other changes with nodectl audit --actor NAME")
+		notes = append(notes,
+			"for the period before "+words.Time(*activity.ChangesSince)+", only clients, join tokens, "+
+				"deletions, members and schedules are listed: "+
+				"look for other changes with nodectl audit --actor NAME")
 	}
 	return notes
 }
@@ -111,7 +112,7 @@ func OperatorRemovalEffects(ctx context.Context, c *client.Client, removed []str
 		var err error
 		if activity, err = c.OperatorMade(ctx, api.MadeQuery{Operator: operator}); err != nil {
 			return append(rows, [2]string{"note",
-				"the node does not say what the operator made: check clients, join tokens and pending deletions"})
+				"cannot list what the operator created or changed: check clients, join tokens and pending deletions"})
 		}
 		for i, item := range ActivityItems(activity, maxListedPerKind) {
 			label := "left behind"

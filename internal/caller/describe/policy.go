@@ -11,8 +11,8 @@ import (
 )
 
 // SingleApprovalWarning is the warning for a cluster that has dual control and needs only one approval.
-const SingleApprovalWarning = "dual control does not restrain an operator while one approval is enough: " +
-	"nodectl operator policy --approvals 2"
+const SingleApprovalWarning = "one operator can still act alone under dual control, " +
+	"because only one approval is required: run nodectl operator policy --approvals 2"
 
 // Policy describes a cluster's policy in one line.
 func Policy(p api.Policy) string {

@@ -22,7 +22,8 @@ func LoweredProtections(
 	if err != nil {
 		return nil
 	} else if status.Protections == nil {
-		return []string{"a node before release 0.5.0 cannot tell whether every key keeps a working device"}
+		return []string{"cannot check that every key will still have a working device, " +
+			"because the node runs a release before 0.5.0"}
 	}
 
 	after := safety.NewProjection(status)
@@ -47,7 +48,8 @@ func retainedShareWarnings(
 		d, _ := c.DKEKStatus(ctx) // an error is harmless, because the status has the same warning after the removal
 		hasShare := func(files api.DKEKFiles) bool { return slices.Contains(files.People, o.Name) }
 		if slices.ContainsFunc(d.Files, hasShare) || (d.Escrow != nil && slices.Contains(d.Escrow.People, o.Name)) {
-			warnings = append(warnings, o.Name+" keeps an escrow share of the DKEK: "+safety.RevokeShareAdvice)
+			warnings = append(warnings, o.Name+" will still have an escrow share "+
+				"of the DKEK: "+safety.RevokeShareAdvice)
 		}
 	}
 	return warnings

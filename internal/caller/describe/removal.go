@@ -86,15 +86,16 @@ func ApproverRemovalWarnings(ctx context.Context, c *client.Client, removed stri
 		name := rule.Clients[i].Name
 		switch left := activeApproverCount(wire); {
 		case left < rule.Approvals:
-			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and can neither be used nor get another rule "+
-				"until enough of them are added again, "+
-				"with the same keys: nodectl client add --role approver", wire.Key, rule))
+			warnings = append(warnings, fmt.Sprintf("key %s requires approval by %s, "+
+				"but too few approvers remain to use it or change its rule: add them again with the same keys, "+
+				"using nodectl client add --role approver", wire.Key, rule))
 		case left == rule.Approvals:
-			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and now all who are left: "+
-				"replace %s in its rule (nodectl key rule set)", wire.Key, rule, name))
+			warnings = append(warnings, fmt.Sprintf("key %s requires approval by %s, "+
+				"so every remaining approver must now approve: replace %s in its rule (nodectl key rule set)",
+				wire.Key, rule, name))
 		default:
-			warnings = append(warnings, fmt.Sprintf("the rule of key %s still names %s: "+
-				"take that name out (nodectl key rule set)", wire.Key, name))
+			warnings = append(warnings, fmt.Sprintf("the approval rule of key %s still lists %s: "+
+				"remove that approver (nodectl key rule set)", wire.Key, name))
 		}
 	}
 	return warnings
@@ -114,16 +115,17 @@ func approverShortageWarnings(rules []api.KeyRule, operators []fsm.Operator) (wa
 		switch left := len(active); {
 		case left < rule.Approvals:
 			warnings = append(warnings,
-				fmt.Sprintf("key %s needs %s, and cannot be used afterwards: "+
+				fmt.Sprintf("key %s requires approval by %s, and cannot be used after this change: "+
 					"change its rule first (nodectl key rule set)", wire.Key, rule))
 		case rule.Spare(active, set) < 0: // one too few, because the requester's own approval does not count
 			warnings = append(warnings,
-				fmt.Sprintf("key %s needs %s, and afterwards no operator can use it or change its rule: "+
-					"change its rule first (nodectl key rule set)", wire.Key, rule))
+				fmt.Sprintf("key %s requires approval by %s, and after this change no operator can use it or change "+
+					"its rule: change its rule first (nodectl key rule set)", wire.Key, rule))
 		case left == rule.Approvals && left < activeApproverCount(wire):
-			warnings = append(warnings, fmt.Sprintf("key %s needs %s, and afterwards all who are left: "+
-				"if one of them loses their key, nobody can use it or change its rule. "+
-				"Name more approvers (nodectl key rule set)", wire.Key, rule))
+			warnings = append(warnings, fmt.Sprintf("key %s requires approval by %s, "+
+				"so after this change every remaining approver must approve: if one loses their private key, "+
+				"nobody can use this key or change its rule. Add more approvers (nodectl key rule set)",
+				wire.Key, rule))
 		}
 	}
 	return warnings
@@ -163,16 +165,17 @@ func RestrictedKeyWarnings(ctx context.Context, c *client.Client, name, fingerpr
 	listFirst := func(keys []string) string { return strings.Join(keys[:min(len(keys), maxKeysInWarning)], ", ") }
 	if locked != nil {
 		warnings = append(warnings,
-			fmt.Sprintf("without %s nobody can use key %s, until operators name another client: "+
-				"nodectl key set NAME --client CLIENT", name, listFirst(locked)))
+			fmt.Sprintf("without %s nobody can use key %s until operators allow another client: "+
+				"run nodectl key set NAME --client CLIENT", name, listFirst(locked)))
 	}
 	if shared != nil {
 		warnings = append(warnings,
-			fmt.Sprintf("%s is still a named client of key %s: nodectl key set NAME --remove-client %s",
+			fmt.Sprintf("%s is still listed as a client of key %s: run nodectl key set NAME --remove-client %s",
 				name, listFirst(shared), fingerprint))
 	}
 	if page.Next != "" || max(len(locked), len(shared)) > maxKeysInWarning {
-		warnings = append(warnings, fmt.Sprintf("more keys name %s: nodectl key list --client %s", name, fingerprint))
+		warnings = append(warnings, fmt.Sprintf(
+			"more keys list %s as a client: run nodectl key list --client %s", name, fingerprint))
 	}
 	return warnings
 }

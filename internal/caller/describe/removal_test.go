@@ -15,7 +15,7 @@ func TestARemovalWarnsOfTheLastSpareApprover(t *testing.T) {
 		operators = append(operators, fsm.Operator{Name: name, Public: []byte(name)})
 		rule.Approvers = append(rule.Approvers, api.OperatorKey{Name: name, Public: []byte(name)})
 	}
-	for left, want := range map[int]string{3: "", 2: "all who are left", 1: "cannot be used"} {
+	for left, want := range map[int]string{3: "", 2: "every remaining approver", 1: "cannot be used"} {
 		got := strings.Join(approverShortageWarnings([]api.KeyRule{rule}, operators[:left]), "")
 		if !strings.Contains(got, want) || (got == "") != (want == "") {
 			t.Errorf("with %d approvers left: %q", left, got)
@@ -32,7 +32,7 @@ func TestARemovalCountsApproversWhoAreNoOperators(t *testing.T) {
 		want string
 	}{
 		{api.KeyRule{Approvals: 1}, alice, ""},
-		{api.KeyRule{Approvals: 1}, bob, "all who are left"},
+		{api.KeyRule{Approvals: 1}, bob, "every remaining approver"},
 		{api.KeyRule{Approvals: 1, Former: []string{"dana"}}, bob, "cannot be used"},
 		{api.KeyRule{Approvals: 2, ExcludesAsker: true}, alice, "no operator can use it"},
 	} {

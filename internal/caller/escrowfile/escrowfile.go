@@ -60,7 +60,7 @@ func Parse(path string, content []byte) (File, error) {
 	if text := normalise(content[:min(len(content), escrow.MaxFileSize)]); paperStart.MatchString(text) {
 		decoded, err := decodePaper(text)
 		if len(content) > escrow.MaxFileSize {
-			return File{}, fmt.Errorf("%s: %w: it is longer than %d bytes", path, errPaper, escrow.MaxFileSize)
+			return File{}, fmt.Errorf("%s: %w: the file is longer than %d bytes", path, errPaper, escrow.MaxFileSize)
 		} else if err != nil {
 			return File{}, hints.Wrap("compare the file with the paper, using the numbers at the start of the lines",
 				fmt.Errorf("%s: %w: %v", path, errPaper, err))
@@ -71,9 +71,9 @@ func Parse(path string, content []byte) (File, error) {
 		}
 		return File{parsed, path, decoded}, nil
 	}
-	hint := "nodectl dkek escrow writes such files, NAME.escrow"
+	hint := "specify a NAME.escrow file that nodectl dkek escrow wrote"
 	if errors.Is(err, dkek.Damaged) || errors.Is(err, dkek.Truncated) {
-		hint = "take another copy of the file; without one, it takes the shares of other people"
+		hint = "use another copy of the file; if there is none, use other people's escrow files"
 	}
 	return File{}, hints.Wrap(hint, fmt.Errorf("%s: %w", path, err))
 }

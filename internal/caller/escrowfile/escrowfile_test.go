@@ -38,11 +38,11 @@ func TestPickEscrow(t *testing.T) {
 		"rebuild and rekey": {files{"a": first, "b": rekeyed, "c": rebuilt}, 0, "b", "using the escrow file b"},
 		"former DKEK":       {files{"a": first, "b": rekeyed, "c": rebuilt}, 1, "c", "using the escrow file c"},
 		"unrelated":         {files{"a": first, "b": rekeyed}, 0, "", "several clusters"},
-		"damaged":           {files{"a": first, "b.escrow": rebuilt[:700]}, 0, "a", "may be the right one: b.escrow"},
+		"damaged":           {files{"a": first, "b.escrow": rebuilt[:700]}, 0, "a", "may be the escrow file you need: b.escrow"},
 		"gzip":              {files{"a": first, "b.escrow.gz": []byte("\x1f\x8b")}, 0, "a", "gzip -dc b.escrow.gz"},
 		"zstd":              {files{"a.escrow": []byte("\x28\xb5\x2f\xfd")}, 0, "", "compressed with zstd"},
 		"bzip2":             {files{"a.escrow.bz2": []byte("BZh9")}, 0, "", "compressed with bzip2"},
-		"empty":             {nil, 0, "", "without an escrow file"},
+		"empty":             {nil, 0, "", "no escrow file"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Chdir(t.TempDir())
@@ -99,7 +99,7 @@ func TestRetirementAdviceSparesFilesThatMayBeNeeded(t *testing.T) {
 	} {
 		rekey := &api.Rekey{Step: row.step, FormerKCV: dkek.KCV{row.former}.String()}
 		advice := RetirementAdvice(dir, api.DKEK{KCV: dkek.KCV{row.current}.String(), Rekey: rekey})
-		destroy, _, _ := strings.Cut(strings.Join(advice, "\n"), "keep the files of the DKEK")
+		destroy, _, _ := strings.Cut(strings.Join(advice, "\n"), "keep the files of the current DKEK")
 		if !strings.Contains(destroy, row.want) || strings.Contains(destroy, row.unwanted) {
 			t.Errorf("%s: %s", name, destroy)
 		}

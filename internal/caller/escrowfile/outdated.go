@@ -18,8 +18,8 @@ import (
 func (f File) OutdatedWarning(
 	ctx context.Context, progress backupfile.ProgressFunc, successor string, dirs ...string,
 ) string {
-	const newerDKEK = "%s is outdated: %s is for the newer DKEK %s; " +
-		"check your file of that DKEK, and keep this one for the backups that need it"
+	const newerDKEK = "%s is outdated: %s is for the newer DKEK %s; check your escrow file for that DKEK, " +
+		"and keep the outdated file for the backups that need it"
 	files, _ := List(filepath.Dir(f.Path))
 	// The directory may contain files of other clusters. Only those connected to f's by rebuilds are related.
 	related := relatedClusters(append(files, f), f.clusterID(), successor)
@@ -49,11 +49,11 @@ func (f File) OutdatedWarning(
 	}
 
 	if newest.SharingHash() != f.SharingHash() {
-		return fmt.Sprintf("%v is of a newer escrow of the same DKEK; %s stays valid, "+
-			"but files of two escrows cannot be combined", newest, f.Path)
+		return fmt.Sprintf("%v belongs to a newer set of escrow files for the same DKEK; %s remains valid, "+
+			"but files from different sets cannot be combined", newest, f.Path)
 	} else if successor != "" {
 		return fmt.Sprintf("%s may be outdated: your cluster files show that its cluster was rebuilt; "+
-			"compare its KCV with nodectl dkek status", f.Path)
+			"compare its key check value (KCV) with the output of nodectl dkek status", f.Path)
 	}
 	return ""
 }

@@ -131,7 +131,7 @@ func decodePaper(text string) ([]byte, error) {
 	if len(data) < paperHeaderSize {
 		return nil, errors.New("line 001 is mistyped or missing, and is needed to check the other lines")
 	} else if data[0] != paperVersion {
-		return nil, fmt.Errorf("it has version %d, which requires a later release", data[0])
+		return nil, fmt.Errorf("format version %d requires a later release", data[0])
 	}
 	var faulty []string
 	lineCount := min(int(binary.BigEndian.Uint16(data[1:])), maxLines)

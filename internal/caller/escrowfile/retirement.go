@@ -8,7 +8,7 @@ import (
 )
 
 // OffsiteAdvice is the first advice after a rekey, and after the retirement of a DKEK.
-const OffsiteAdvice = "take the new backup off site, or check that your fetcher has stored one since"
+const OffsiteAdvice = "copy the new backup off site, or check that your backup fetcher has since stored one"
 
 // RetirementAdvice returns messages that explain which escrow files to destroy and which to retain after a rekey, once
 // the former DKEK has been retired. The messages include the paths of such files in dir. The result is nil if there
@@ -21,7 +21,8 @@ func RetirementAdvice(dir string, d api.DKEK) []string {
 	if d.Rekey == nil || (d.Rekey.Step != api.RekeyDone && d.Rekey.Step != api.RekeyRetire) {
 		return nil
 	}
-	caution := "keys that were wrapped outside the cluster, as with sc-hsm-tool, may need the old files"
+	caution := "keys that were wrapped outside the cluster, as with sc-hsm-tool, " +
+		"may need the old escrow and share files"
 	for _, device := range d.FormerDevices {
 		if device.OnlyCopies != "" { // a list of the device's objects of which the cluster has no copy
 			caution += ", and when the nodes last reported, the cluster had no copy of " +
@@ -43,11 +44,13 @@ func RetirementAdvice(dir string, d api.DKEK) []string {
 	const identification = `nodectl dkek check prints "KCV %[1]s" for those escrow files%s`
 	return []string{
 		OffsiteAdvice,
-		"keep the old files until everybody has checked a newer one, and for as long as another cluster uses the " +
-			"former DKEK, as the original cluster does after a rebuild drill",
+		"keep the old escrow files until everybody has checked a newer one, " +
+			"and for as long as another cluster uses the former DKEK, " +
+			"as the original cluster does after a rebuild drill",
 		caution + ": keep the files if you need such a key",
-		fmt.Sprintf("then destroy the escrow and share files of the DKEK %s, which still open old backups: "+
-			identification, d.Rekey.FormerKCV, destroy),
-		fmt.Sprintf("keep the files of the DKEK %s, whatever their names: "+identification, d.KCV, keep),
+		fmt.Sprintf(
+			"then destroy the escrow and share files of the DKEK %s, which can still decrypt the keys in old backups: "+
+				identification, d.Rekey.FormerKCV, destroy),
+		fmt.Sprintf("keep the files of the current DKEK %s, whatever their names: "+identification, d.KCV, keep),
 	}
 }

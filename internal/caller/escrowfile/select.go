@@ -63,11 +63,12 @@ func Select(logf func(format string, args ...any), dir string, preferences ...Pr
 	if all == nil && unreadable != nil {
 		return File{}, unreadable[0]
 	} else if all == nil {
-		return File{}, hints.Wrap("name your file, or the directory that contains it: subdirectories are not searched",
-			fmt.Errorf("%s: is a directory without an escrow file", dir))
+		return File{}, hints.Wrap(
+			"specify your escrow file, or the directory that contains it: subdirectories are not searched",
+			fmt.Errorf("%s: the directory contains no escrow file", dir))
 	}
 	for _, err := range unreadable {
-		logf("warning: skipping a file that may be the right one: %v", err)
+		logf("warning: skipping a file that cannot be read but may be the escrow file you need: %v", err)
 	}
 	files := slices.Clone(all)
 	for _, prefers := range preferences {
@@ -78,7 +79,7 @@ func Select(logf func(format string, args ...any), dir string, preferences ...Pr
 	// List sorts the newest file first, so files[0] is the choice.
 	related := relatedClusters(all, files[0].clusterID())
 	if i := slices.IndexFunc(files, func(f File) bool { return !related[f.clusterID()] }); i >= 0 {
-		return File{}, hints.Wrap("name the file to use; nodectl dkek check shows the cluster of each",
+		return File{}, hints.Wrap("specify the file to use; nodectl dkek check shows the cluster of each",
 			fmt.Errorf("%s has escrow files of several clusters, such as %v and %v", dir, files[0], files[i]))
 	}
 	logf("using the escrow file %v", files[0])

@@ -67,9 +67,9 @@ func Warnings(ctx context.Context, list Lister, key api.Key, wanted []keylabel.A
 		}
 		reason := cmp.Or(attribute.RejectionReason(), "set "+attribute.Key+" with "+labelsCommand)
 		if owner, _ := FindOwner(ctx, list, attribute, isSelf); owner != "" {
-			reason = "it stays with key " + owner
+			reason = "it is already used by key " + owner
 		}
-		warnings = append(warnings, fmt.Sprintf("key %s does not get the %v: %s", key.Name, attribute, reason))
+		warnings = append(warnings, fmt.Sprintf("key %s was not assigned the %v: %s", key.Name, attribute, reason))
 	}
 
 	// The key's name also serves as its PKCS #11 label, and may conflict with the label of another key. Storing the
@@ -81,9 +81,9 @@ func Warnings(ctx context.Context, list Lister, key api.Key, wanted []keylabel.A
 	case owner == "":
 		return warnings
 	case conflictAvoided:
-		return append(warnings, fmt.Sprintf("the %v stays with key %s: key %s has only the label %[3]s@1",
+		return append(warnings, fmt.Sprintf("the %v is already used by key %s, so key %s has only the label %[3]s@1",
 			nameLabel, owner, key.Name))
 	}
-	return append(warnings, fmt.Sprintf("the %v now finds both key %s and key %s: change %s of %[2]s with "+
+	return append(warnings, fmt.Sprintf("the %v now matches both key %s and key %s: change %s of %[2]s with "+
 		labelsCommand+", or select the keys by ID", nameLabel, owner, key.Name, keylabel.PKCS11Label))
 }

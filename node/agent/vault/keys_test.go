@@ -60,7 +60,7 @@ func TestRotatingACertifiedKeyWarns(t *testing.T) {
 	_, err = custodian.(agent.Certifier).SetCertificate(t.Context(), key.Name, [][]byte{der})
 	agenttest.Must(t, err)
 	_, response := s.ask("PUT db/keys/code/rotate", "")
-	if !strings.Contains(fmt.Sprint(response["warnings"]), "db/code@2 has no certificate, and that of db/code@1") {
+	if !strings.Contains(fmt.Sprint(response["warnings"]), "db/code@2 has no certificate, and the certificate of db/code@1") {
 		t.Errorf("response: %v", response)
 	}
 }

@@ -160,7 +160,7 @@ func TestAnOwnersTokenWithAWrongPIN(t *testing.T) {
 		plug("custodian:passwort")
 		var refused *fsm.Error
 		if _, err := replace(); !errors.As(err, &refused) || !strings.Contains(err.Error(), "it rejected this PIN before") ||
-			!strings.Contains(err.Error(), "that its owner has set") {
+			!strings.Contains(err.Error(), "owner has set") {
 			t.Errorf("with a PIN that was rejected: %v", err)
 		}
 		if wrong := token.wrong.Load(); wrong != 1 {

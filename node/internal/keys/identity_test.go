@@ -48,9 +48,9 @@ func TestAnImportedKeyRetainsItsIDAndLabel(t *testing.T) {
 			{name: "own", id: "05", label: "own", stored: "05|", exported: "05|own"},
 			{name: "plain", label: "elsewhere@1", stored: "|", exported: "|plain@1"},
 			{name: "explicit", id: "06", label: "later", explicitID: "07", stored: "07|later"},
-			{name: "later", id: "08", label: "L", stored: "08|later@1", warning: `"later" stays with key explicit`},
+			{name: "later", id: "08", label: "L", stored: "08|later@1", warning: `"later" is already used by key explicit`},
 			{name: "owner", label: "bare", stored: "|bare"},
-			{name: "bare", stored: "|", warning: "finds both key owner and key bare"},
+			{name: "bare", stored: "|", warning: "matches both key owner and key bare"},
 		} {
 			file, _ := f.KeyOfExistingCard(hsm.AES128)
 			id, _ := hex.DecodeString(test.id)

@@ -212,7 +212,7 @@ func TestRejectedDownloadsDisplaceNothing(t *testing.T) {
 		reject(good[:len(good)-1], f.trustedClusterFile(), "damaged")
 		reject(stale, f.trustedClusterFile(), "older state than "+f.dir.newest.file.Name)
 		foreign := &site{t: t, Cluster: nodetest.Start(t, 1)}
-		reject(foreign.backup(), f.trustedClusterFile(), "a backup of cluster")
+		reject(foreign.backup(), f.trustedClusterFile(), "backup belongs to cluster")
 		otherKey, recovered := f.trustedClusterFile(), f.trustedClusterFile()
 		otherKey.Cluster.Members[0].Fingerprint = foreign.Leader().Fingerprint().String()
 		reject(good, otherKey, "not signed by a member")

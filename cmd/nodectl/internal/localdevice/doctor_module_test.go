@@ -86,7 +86,7 @@ func TestIllModules(t *testing.T) {
 			"different architecture (EM_S390)", runtime.GOARCH},
 		"it does not begin": {func(p *patient) {
 			p.Tokens = func(context.Context, string) ([]pkcs11.Found, error) { return nil, pkcs11.ErrModule }
-		}, "module", localdevice.VerdictBroken, "does not work", "pkcs11-tool --module"},
+		}, "module", localdevice.VerdictBroken, "cannot load or initialise", "pkcs11-tool --module"},
 		"no configuration": {func(p *patient) { p.remove("/etc/softhsm/softhsm2.conf") }, "SoftHSM2", localdevice.VerdictBroken,
 			"softhsm2.conf does not exist", "SOFTHSM2_CONF"},
 		"configured elsewhere": {func(p *patient) { p.env("SOFTHSM2_CONF", "/none/conf") }, "SoftHSM2",

@@ -39,7 +39,7 @@ func TestTheFirstKeyOwnsAnIDOrLabel(t *testing.T) {
 	}
 	earlierCard := identityOwners{{Key: "pkcs11.label", Value: "a"}: "a-1"}
 	got = earlierCard.assign(objects, [][]byte{{1}, {2}, {3}})
-	if len(got) != 1 || !strings.Contains(got[0], `"a" stays with key a-1`) {
+	if len(got) != 1 || !strings.Contains(got[0], `"a" is already used by key a-1`) {
 		t.Errorf("warnings for a name that is another key's label: %q", got)
 	}
 	if got := (identityOwners{}).assign(objects, nil); len(got) != 1 || !strings.Contains(got[0], "upgrade") {
