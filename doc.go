@@ -38,7 +38,9 @@
 // [github.com/keycustodian/keycustodian/hsm] defines the interface to a device.
 //
 // Each package's first paragraph says who needs it and whether its API is stable. Later releases keep a
-// stable API working, apart from the changes that CHANGELOG.md lists. The manual begins at docs/README.md.
+// stable API working, apart from the corrections in docs/reference/older-releases.md.
+//
+// The manual begins at docs/README.md.
 // Read docs/design/threats.md for what a compromised host can obtain: with a software device, that
 // includes the DKEK and the keys. Hardware devices have been tested only in emulation.
 package keycustodian

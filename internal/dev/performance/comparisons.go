@@ -8,9 +8,9 @@ import (
 
 // The reasons why a row can be slower than at OpenBao. The pages show one only if its row was.
 const (
-	causeAgent      = "The agent sends a second request, to a node."
-	causeAuditSync  = "A node syncs a record of each value before it answers. OpenBao does not sync its audit file."
-	causeQuorumRead = "A majority confirms that the answer has every acknowledged change, or it has a warning. OpenBao's standbys answer from their own state."
+	causeAgent      = "The agent forwards each request to a node, which adds a hop."
+	causeAuditSync  = "A node syncs the audit record to disk before it responds. OpenBao does not sync its audit file."
+	causeQuorumRead = "A quorum confirms that the result is current. OpenBao's standbys respond from their own state."
 	causeUnknown    = "The cause is not known."
 )
 
