@@ -11,7 +11,8 @@ import (
 func TestChangePages(t *testing.T) {
 	t.Parallel()
 	r := &repair{deployment: deploy(t), page: readPage(t, "tasks/members.md")}
-	r.paste(r.setUpNodes(r.page.next("--add")))
+	r.setUpNodes(r.page.next("node setup"))
+	r.paste(r.page.next("--add") + r.page.next("approve"))
 	r.wantShares(3, 5)
 	r.says(r.follow("--remove"), "former device of d", "former device of e")
 	r.follow("device retire")

@@ -41,16 +41,16 @@ func newMetrics(s *Server) *metrics {
 		registry: prometheus.NewRegistry(),
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "keycustodian_api_requests_total",
-			Help: "API requests by route and error code; an empty code is success."},
+			Help: "API requests by route and error code, which is empty on success."},
 			[]string{"route", "code"}),
 		latency: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "keycustodian_api_request_seconds", Help: "How long API requests took.",
+			Name: "keycustodian_api_request_seconds", Help: "Duration of API requests.",
 			Buckets: prometheus.ExponentialBuckets(0.001, 4, 8)}, []string{"route"}),
 		deviceOps: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "keycustodian_device_operations_total", Help: "Device operations by kind and whether they failed."},
 			[]string{"operation", "failed"}),
 		deviceLatency: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "keycustodian_device_operation_seconds", Help: "How long device operations took.",
+			Name: "keycustodian_device_operation_seconds", Help: "Duration of device operations.",
 			Buckets: prometheus.ExponentialBuckets(0.0001, 4, 10)}, []string{"operation"}),
 	}
 	m.registry.MustRegister(m.requests, m.latency, m.deviceOps, m.deviceLatency, &gaugeCollector{s}, sinkMetrics{s},
@@ -152,41 +152,41 @@ func boolToFloat(b bool) float64 {
 // gaugeTable returns the gauges that have no labels. Where 0 is a valid measurement, -1 means "no value".
 func gaugeTable() []gauge {
 	return []gauge{
-		{"keycustodian_ready", "1 where the node can use keys.",
+		{"keycustodian_ready", "1 if this node can use keys.",
 			func(g *gaugeInput) float64 { return boolToFloat(g.health.Ready) }},
-		{"keycustodian_sealed", "1 where the node is sealed.",
+		{"keycustodian_sealed", "1 if this node is sealed.",
 			func(g *gaugeInput) float64 { return boolToFloat(g.health.State == api.StateSealed) }},
-		{"keycustodian_quorum", "1 where the node hears from a majority.",
+		{"keycustodian_quorum", "1 if this node is in contact with a quorum.",
 			func(g *gaugeInput) float64 { return boolToFloat(g.health.Quorum) }},
-		{"keycustodian_state_age_seconds", "How long ago the node heard from a majority; -1 if never.",
+		{"keycustodian_state_age_seconds", "Time since this node's last contact with a quorum; -1 if it has had none.",
 			func(g *gaugeInput) float64 { return g.stateAge }},
 		{"keycustodian_backup_age_seconds",
-			"How long ago a member last wrote a scheduled backup, or sent a whole one; -1 if none is known, or if it lacks the DKEK.",
+			"Age of the newest scheduled or downloaded backup; -1 if none is known, or if it predates the DKEK.",
 			func(g *gaugeInput) float64 { return g.backupAge }},
-		{"keycustodian_offsite_missing_versions", "Key versions that a loss of all nodes would lose.",
+		{"keycustodian_offsite_missing_versions", "Key versions that are in no off-site backup.",
 			func(g *gaugeInput) float64 { return float64(g.offsite.Versions) }},
-		{"keycustodian_offsite_missing_changes", "Other changes that a loss of all nodes would lose.",
+		{"keycustodian_offsite_missing_changes", "Changes other than new key versions that are in no off-site backup.",
 			func(g *gaugeInput) float64 { return float64(g.offsite.Changes) }},
-		{"keycustodian_offsite_lag_seconds", "Age of the oldest change that a loss of all nodes would lose; 0 if none.",
+		{"keycustodian_offsite_lag_seconds", "Age of the oldest change that is in no off-site backup; 0 if none.",
 			func(g *gaugeInput) float64 { return max(0, g.now.Sub(cmp.Or(g.offsite.Since, g.now)).Seconds()) }},
-		{"keycustodian_raft_leader", "1 where this node leads.",
+		{"keycustodian_raft_leader", "1 if this node is the leader.",
 			func(g *gaugeInput) float64 { return boolToFloat(g.log.State == "leader") }},
-		{"keycustodian_raft_term", "Raft's term.", func(g *gaugeInput) float64 { return float64(g.log.Term) }},
-		{"keycustodian_raft_applied_index", "Last log index applied.",
+		{"keycustodian_raft_term", "Current Raft term.", func(g *gaugeInput) float64 { return float64(g.log.Term) }},
+		{"keycustodian_raft_applied_index", "Index of the last applied log entry.",
 			func(g *gaugeInput) float64 { return float64(g.log.AppliedIndex) }},
-		{"keycustodian_raft_last_index", "Last log index held.",
+		{"keycustodian_raft_last_index", "Index of the last stored log entry.",
 			func(g *gaugeInput) float64 { return float64(g.log.LastIndex) }},
 		{"keycustodian_raft_lag", "Committed log entries that are not applied yet.", func(g *gaugeInput) float64 {
 			return max(0, float64(g.log.CommitIndex)-float64(g.log.AppliedIndex))
 		}},
-		{"keycustodian_raft_store_bytes", "Size of the log's file.",
+		{"keycustodian_raft_store_bytes", "Size of the Raft log file.",
 			func(g *gaugeInput) float64 { return float64(g.log.StoreBytes) }},
 		{"keycustodian_clock_ahead_seconds",
-			"How far this node's clock is ahead of the median of the members' clocks; negative behind.",
+			"Offset of this node's clock from the median of the members' clocks; negative if behind.",
 			func(g *gaugeInput) float64 { return -g.clocks.MedianOffset.Seconds() }},
-		{"keycustodian_log_time_ahead_seconds", "How far the log's time is ahead of the median of the members' clocks.",
+		{"keycustodian_log_time_ahead_seconds", "How far the Raft log's time is ahead of the members' median clock.",
 			func(g *gaugeInput) float64 { return max(0, g.clocks.LogTimeSkew.Seconds()) }},
-		{"keycustodian_command_version", "The newest version of commands that may be written.",
+		{"keycustodian_command_version", "Newest version of the Raft commands that the cluster may write.",
 			func(g *gaugeInput) float64 {
 				cluster, ok := g.view.Cluster()
 				if !ok {
@@ -196,27 +196,28 @@ func gaugeTable() []gauge {
 			}},
 		{"keycustodian_members", "Members of the cluster.",
 			func(g *gaugeInput) float64 { return float64(g.view.Count(fsm.TableMembers)) }},
-		{"keycustodian_members_reachable", "Members that answer this one, itself included.",
+		{"keycustodian_members_reachable", "Members that this node can reach, including itself.",
 			func(g *gaugeInput) float64 { return float64(g.reachable) }},
 		{"keycustodian_members_serving", "Members that are known to serve key operations, including this one.",
 			func(g *gaugeInput) float64 { return float64(g.status.Availability.Working) }},
 		{"keycustodian_round_trip_seconds",
-			"The longest round trip from this node to a member that answers; 0 if none was measured.",
+			"Longest round trip from this node to a reachable member; 0 if none was measured.",
 			func(g *gaugeInput) float64 { return g.maxRoundTrip.Seconds() }},
-		{"keycustodian_can_lose_nodes", "How many more nodes can be lost, with a majority and enough shares left.",
+		{"keycustodian_can_lose_nodes", "Nodes that can be lost while a quorum and enough shares remain.",
 			func(g *gaugeInput) float64 { return float64(g.status.CanLose.Nodes) }},
 		{"keycustodian_can_lose_operators",
-			"How many operators' keys can be lost, with enough left for ceremonies and for the rule of each key.",
+			"Operator keys that can be lost while enough remain for ceremonies and for every approval rule.",
 			func(g *gaugeInput) float64 { return float64(g.status.CanLose.Operators) }},
-		{"keycustodian_keys", "Keys by name.", func(g *gaugeInput) float64 { return float64(g.keys.Keys) }},
+		{"keycustodian_keys", "Number of keys, regardless of their versions.",
+			func(g *gaugeInput) float64 { return float64(g.keys.Keys) }},
 		{"keycustodian_key_versions", "Key versions that are not destroyed.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Versions) }},
-		{"keycustodian_key_versions_short", "Key versions on fewer devices than their policy wants.",
+		{"keycustodian_key_versions_short", "Key versions on fewer devices than their policy requires.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Short) }},
 		{"keycustodian_key_versions_on_demand",
-			"Key versions that full devices load when they are used, and that would otherwise count as short.",
+			"Key versions with too few copies that full devices load on demand; not counted in key_versions_short.",
 			func(g *gaugeInput) float64 { return float64(g.keys.OnDemand) }},
-		{"keycustodian_key_versions_one_home", "Key versions that one device at most can hold.",
+		{"keycustodian_key_versions_one_home", "Key versions that at most one device can hold.",
 			func(g *gaugeInput) float64 { return float64(g.keys.OneHome) }},
 		{"keycustodian_key_versions_weak", "Key versions that can be guessed, and must be replaced.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Weak) }},
@@ -225,16 +226,16 @@ func gaugeTable() []gauge {
 		{"keycustodian_key_versions_not_rewrapped", "Key versions that are wrapped only under the former DKEK.",
 			func(g *gaugeInput) float64 { return float64(g.rekey.NotRewrapped) }},
 		{"keycustodian_rekey_step",
-			"The step of a rekey that is due: 1 deal, 2 rewrap, 3 refill, 4 drop, 5 retire; 0 if none is.",
+			"Pending step of a rekey: 1 deal, 2 rewrap, 3 refill, 4 drop, 5 retire; 0 if none.",
 			func(g *gaugeInput) float64 { return float64(g.rekey.Number) }},
-		{"keycustodian_rekey_devices", "Devices of members that have the former DKEK.",
+		{"keycustodian_rekey_devices", "Members whose devices still have the former DKEK.",
 			func(g *gaugeInput) float64 { return float64(len(g.rekey.NotRefilled)) }},
 		{"keycustodian_key_certificates_expiring",
-			"Certificates of keys in use that are in the last sixth of their lifetime, and end within 90 days.",
+			"Certificates of keys in use that are in the last sixth of their lifetime and expire within 90 days.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Expiring) }},
-		{"keycustodian_key_certificates_expired", "Certificates of keys in use that have expired.",
+		{"keycustodian_key_certificates_expired", "Expired certificates of keys in use.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Expired) }},
-		{"keycustodian_clients_ending", "Clients that are in the last sixth of their time, and end within 30 days.",
+		{"keycustodian_clients_ending", "Clients in the last sixth of their lifetime that expire within 30 days.",
 			func(g *gaugeInput) float64 {
 				ending, _ := clientsNearExpiry(g.view, g.now)
 				return float64(len(ending))
@@ -242,9 +243,9 @@ func gaugeTable() []gauge {
 		{"keycustodian_keys_overdue",
 			"Keys whose scheduled rotation is more than half an hour late, or has stopped because a clock was ahead.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Overdue) }},
-		{"keycustodian_ceremonies_open", "Ceremonies that have not ended.",
+		{"keycustodian_ceremonies_open", "Ceremonies that have not finished.",
 			func(g *gaugeInput) float64 { return float64(g.ceremonies) }},
-		{"keycustodian_drill_age_seconds", "How long ago a drill last succeeded; -1 if none is known.",
+		{"keycustodian_drill_age_seconds", "Time since the last successful drill; -1 if none is known.",
 			func(g *gaugeInput) float64 {
 				if g.drills.Last == nil {
 					return -1
@@ -252,42 +253,42 @@ func gaugeTable() []gauge {
 				return max(0, g.now.Sub(g.drills.Last.At).Seconds())
 			}},
 		{"keycustodian_drill_every_seconds",
-			"The age of the last successful drill at which a member opens the next one; 0 if none does.",
+			"Interval from a successful drill to the next scheduled one; 0 without a schedule.",
 			func(g *gaugeInput) float64 { return float64(g.drills.EverySeconds) }},
-		{"keycustodian_drill_waiting", "1 while a scheduled drill waits for approvals.",
+		{"keycustodian_drill_waiting", "1 if a scheduled drill is waiting for approval.",
 			func(g *gaugeInput) float64 { return boolToFloat(g.drills.Waiting != "") }},
 		{"keycustodian_restore_wanted", "Key versions that this node's device should hold.",
 			func(g *gaugeInput) float64 { return float64(g.keyLoading.Total - g.keyLoading.Unable) }},
 		{"keycustodian_restore_done",
-			"Key versions that this node's device holds, and that were proven since the start.",
+			"Key versions in this node's device that have been verified since the node started.",
 			func(g *gaugeInput) float64 { return float64(g.keyLoading.Done) }},
-		{"keycustodian_restore_failed", "Key versions that this node's device could not load or prove yet.",
+		{"keycustodian_restore_failed", "Key versions that this node's device has failed to load or verify.",
 			func(g *gaugeInput) float64 { return float64(g.keyLoading.Failed) }},
-		{"keycustodian_device_usable", "1 where keys can be used in this node's device.",
+		{"keycustodian_device_usable", "1 if this node's device can perform key operations.",
 			func(g *gaugeInput) float64 { return boolToFloat(g.deviceUsable) }},
-		{"keycustodian_device_waiting", "Uses of keys that wait for the device.",
+		{"keycustodian_device_waiting", "Key operations queued for the device.",
 			func(g *gaugeInput) float64 { return float64(g.utilisation.Waiting) }},
 		{"keycustodian_device_under_way",
-			"Uses of keys in the device; for a software device the average of the last seconds.",
+			"Key operations in progress in the device; a recent average for a software device.",
 			func(g *gaugeInput) float64 { return float64(g.utilisation.InFlight) }},
-		{"keycustodian_device_at_once", "How many uses of keys the device does at a time.",
+		{"keycustodian_device_at_once", "Key operations that the device can run concurrently.",
 			func(g *gaugeInput) float64 { return float64(g.utilisation.Concurrency) }},
 		{"keycustodian_device_capacity",
-			"How many uses of keys the device can do a second, of the kinds that it did lately; -1 if unknown.",
+			"Key operations per second that the device can perform with its recent workload; -1 if unknown.",
 			func(g *gaugeInput) float64 {
 				if g.utilisation.Capacity == 0 {
 					return -1
 				}
 				return g.utilisation.Capacity
 			}},
-		{"keycustodian_device_free_slots", "How many more keys fit into the device at least; -1 where it cannot tell.",
+		{"keycustodian_device_free_slots", "Minimum number of further keys that fit in the device; -1 if unknown.",
 			func(g *gaugeInput) float64 {
 				if g.device == nil {
 					return -1
 				}
 				return float64(g.device.Info.FreeSlots)
 			}},
-		{"keycustodian_device_free_bytes", "Free key memory of the device; -1 where it cannot tell.",
+		{"keycustodian_device_free_bytes", "Free key memory in the device; -1 if unknown.",
 			func(g *gaugeInput) float64 {
 				if g.device == nil {
 					return -1
@@ -295,27 +296,27 @@ func gaugeTable() []gauge {
 				return float64(g.device.Info.FreeBytes)
 			}},
 		{"keycustodian_device_pin_tries",
-			"Wrong PINs that the device takes before it is blocked; -1 where it does not tell.",
+			"PIN attempts that remain before the device is blocked; -1 if unknown.",
 			func(g *gaugeInput) float64 {
 				if g.device == nil || g.device.Info.State == hsm.Blank { // a blank device has no PIN yet
 					return -1
 				}
 				return float64(g.device.Tries.User)
 			}},
-		{"keycustodian_disk_free_bytes", "Free space for the node on the disk of its data folder; -1 if unknown.",
+		{"keycustodian_disk_free_bytes", "Disk space available in the data directory; -1 if unknown.",
 			func(g *gaugeInput) float64 {
 				if g.disk == nil {
 					return -1
 				}
 				return float64(g.disk.Free)
 			}},
-		{"keycustodian_gossip_score", "How badly this node takes part in gossip, by its own measure: 0 is good; " +
-			"it grows if others do not answer or consider the node dead.", func(g *gaugeInput) float64 {
+		{"keycustodian_gossip_score", "Gossip health score; 0 is healthy. " +
+			"It rises if other members do not respond or consider this node dead.", func(g *gaugeInput) float64 {
 			return float64(g.gossipScore)
 		}},
-		{"keycustodian_device_aside", "Objects in the device that belong to no key.",
+		{"keycustodian_device_aside", "Unknown objects that are quarantined in the device.",
 			func(g *gaugeInput) float64 { return float64(g.quarantined) }},
-		{"keycustodian_dkek_epoch", "Epoch of the sharing that is in force; 0 without a DKEK.",
+		{"keycustodian_dkek_epoch", "Epoch (generation) of the current DKEK shares; 0 without a DKEK.",
 			func(g *gaugeInput) float64 {
 				proven, ok := g.view.ProvenSharing()
 				if !ok {
@@ -324,7 +325,7 @@ func gaugeTable() []gauge {
 				return float64(proven.Plan.Epoch)
 			}},
 		{"keycustodian_share_healthy",
-			"1 where this node's share of the proven epoch was unsealed and checked; -1 where the epoch has none for it.",
+			"1 if this node's current DKEK share was unsealed and verified; -1 if the node is not a holder.",
 			func(g *gaugeInput) float64 {
 				proven, ok := g.view.ProvenSharing()
 				if !ok || g.self == nil {
@@ -370,7 +371,7 @@ var warningTopics = []api.Topic{
 
 func gossipDesc() *prometheus.Desc {
 	return prometheus.NewDesc("keycustodian_gossip_members",
-		"Other members by what gossip believes of them: alive, or dead.", []string{"state"}, nil)
+		"Other members by their state in the gossip protocol: alive or dead.", []string{"state"}, nil)
 }
 
 func coverageDesc() *prometheus.Desc {

@@ -92,7 +92,7 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 	for end := time.Now().Add(patience); ; time.Sleep(time.Second) {
 		err := w.once(c, id, route, request, answer)
 		if err == nil {
-			// audit.md: "Points 2 and 3 do not hold [...] for a ceremony that only removes operators."
+			// A ceremony that only removes operators is a protective step, which audit.md exempts from waiting for the sink.
 			if !repeated && (!w.removesOperator || !w.faulty && !c.at.sink.mayFail()) {
 				c.at.sink.requireRecord(c, route, answer, began)
 			}

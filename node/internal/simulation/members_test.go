@@ -24,8 +24,8 @@ func (w *world) join() {
 	w.settle()
 }
 
-// removeMember tries to remove any member, whatever has failed. members.md promises a refusal for a holder
-// whose removal would leave "fewer reachable holders with a readable share than the threshold".
+// removeMember tries to remove any member, whatever has failed. task-details.md promises a refusal for a holder
+// if "too few reachable members with a readable share would remain to meet the threshold".
 func (w *world) removeMember() {
 	m := pick(w, w.members)
 	c := caller{pick(w, w.cluster.Operators), pick(w, those(w.running(), func(at *member) bool { return at != m }))}

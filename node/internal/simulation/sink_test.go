@@ -60,7 +60,7 @@ func (s *sink) setBroken(broken bool) {
 	s.broken = broken
 }
 
-// mayFail reports whether the node may take the sink as failing. audit.md: it "is retried at least every 2 seconds".
+// mayFail reports whether the node may take the sink as failing. audit.md: the node "retries at least every 2 seconds".
 func (s *sink) mayFail() bool { return s.broken || time.Since(s.repaired) <= 2*time.Second }
 
 // requireRecord checks that the sink has the record of a result that a caller has just got.
@@ -88,7 +88,7 @@ func (s *sink) requireRecord(c caller, route string, answer any, since time.Time
 }
 
 // protectWithoutSinks takes further protective steps while all sinks fail, and nothing else does. Unlike ask, it
-// accepts no "try again". audit.md: "Operators can still take these protective steps".
+// accepts no "try again". audit.md: "operators can still take protective steps".
 func (w *world) protectWithoutSinks(c caller) {
 	for _, v := range those(w.inState(api.VersionPending), func(v *version) bool { return !v.mayBeGone(w.now()) }) {
 		var key api.Key
