@@ -32,8 +32,8 @@ func TestChangePages(t *testing.T) {
 	r.page = readPage(t, "tasks/rekey.md")
 	r.at("dave").run("nodectl person new dave --no-passphrase")
 	said := r.follow("--rekey")
-	sharing := regexp.MustCompile(`(?m)^sharing +(\S+)`).FindStringSubmatch(r.follow("dkek check"))[1]
-	r.says(said, "sharing "+sharing, "can still decrypt all existing keys from old backups", "copy the new backup off site")
+	sharing := regexp.MustCompile(`(?m)^sharing ID +(\S+)`).FindStringSubmatch(r.follow("dkek check"))[1]
+	r.says(said, sharing, "can still decrypt all existing keys from old backups", "copy the new backup off site")
 	r.follow("--retire")
 	r.says(r.at("alice").run("nodectl cluster change --rekey alice.person bob.person dave.person"), "already done")
 	r.page.end()

@@ -51,7 +51,7 @@ func (s *site) deploy() *deployment {
 	alice.run("mv carol.escrow " + carol.home + "; rm *.backup")
 	checked := carol.run(next("dkek check"))
 	d.kcv = regexp.MustCompile(`\b[0-9A-F]{16}\b`).FindString(checked)
-	sharing := regexp.MustCompile(`(?m)^sharing +(\S+)`).FindStringSubmatch(checked)[1]
+	sharing := regexp.MustCompile(`(?m)^sharing ID +(\S+)`).FindStringSubmatch(checked)[1]
 	if !strings.Contains(hers.output, sharing) || !strings.Contains(his.output, sharing) {
 		s.t.Errorf("not both operators see Carol's sharing %s", sharing)
 	}

@@ -99,10 +99,13 @@ func withRuleHint(c api.Ceremony, err error) error {
 func showLines(a *cli.App, out io.Writer, r *operator.Review) error {
 	return a.PrintTable(out, func(w io.Writer) {
 		for _, line := range r.Lines {
+			if line.Label == "state (unverified)" {
+				line.Text = cli.RewordDetail(r.Ceremony.Outcome, line.Text).For(w)
+			}
 			if line.Detail && line.Label != "" {
 				line.Label = "  " + line.Label
 			}
-			cli.Row(w, line.Label, line.Text)
+			cli.Row(w, cli.Label(line.Label), line.Text)
 		}
 	})
 }

@@ -76,7 +76,7 @@ func printClients(w io.Writer, clients []api.Client) {
 	// A narrow terminal may omit the Optional columns. Those with lower numbers are allotted space first.
 	cli.Header(w, "NAME", "ROLE", "PREFIXES", "VERBS", cli.Column{Name: "FINGERPRINT", Optional: 3},
 		cli.Column{Name: "ADDED-BY", TerminalName: "ADDED BY", Optional: 1},
-		cli.Column{Name: "RIGHTS-FROM", TerminalName: "RIGHTS FROM", Optional: 2})
+		cli.Column{Name: "RIGHTS-FROM", TerminalName: "GRANTED BY", Optional: 2})
 	for _, c := range clients {
 		cli.Row(w, c.Name, c.Role, cli.PrefixesCell(c.Prefixes), verbsCell(c), c.Fingerprint, c.Added, c.Granted)
 	}
@@ -94,7 +94,8 @@ func printAuth(w io.Writer, clients []api.Client) {
 	for i, c := range slices.DeleteFunc(slices.Clone(clients), hasPermanentKey) {
 		if i == 0 {
 			fmt.Fprintln(w)
-			cli.Header(w, "CLIENT", "AUTH", "ENDS", "ENDED", "LOGIN")
+			cli.Header(w, "CLIENT", "AUTH", cli.Column{Name: "ENDS", TerminalName: "EXPIRES"},
+				cli.Column{Name: "ENDED", TerminalName: "EXPIRED"}, "LOGIN")
 		}
 		var terms []string
 		for _, row := range describe.Login(c.Login) { // each row is a label and a value

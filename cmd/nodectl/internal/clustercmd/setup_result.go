@@ -69,7 +69,8 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 		cli.Row(w, "cluster file", r.ClusterFile)
 		cli.Row(w, "KCV", r.KCV)
 		if r.Sharing != "" {
-			cli.Row(w, "sharing", r.Sharing+": nodectl dkek check must show this for every escrow file")
+			cli.Row(w, cli.Label("sharing"),
+				r.Sharing+": nodectl dkek check must show this for every escrow file")
 		}
 		rows := func(label string, texts []string) {
 			for _, text := range texts {
@@ -79,7 +80,12 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 		rows("keep", r.Keep)
 		rows("survives", r.Survives)
 		rows("risk", r.Risks)
-		rows("warning", r.Warnings)
+		for i, text := range r.Warnings {
+			if i < len(status.Topics) {
+				text = cli.RewordWarning(status.Topics[i], text).For(w)
+			}
+			cli.Row(w, "warning", text)
+		}
 		rows("next", r.Next)
 	})
 }

@@ -32,6 +32,7 @@ func printSummary(w io.Writer, st api.Status, onlyCopies []string) {
 	for i, text := range st.Warnings {
 		p := problem{text: text, rank: len(urgentTopics)}
 		if len(st.Topics) == len(st.Warnings) {
+			p.text = cli.RewordWarning(st.Topics[i], text).For(w)
 			p.fix = diagnose.WarningFix(&st, st.Topics[i], text)
 			if rank := slices.Index(urgentTopics, st.Topics[i]); rank >= 0 {
 				p.rank = rank

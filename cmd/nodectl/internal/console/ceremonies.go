@@ -45,6 +45,7 @@ func (c *cluster) ceremonies(ctx context.Context, q ceremoniesRequest) (any, err
 	rows := []listedCeremony{}
 	awaitsCaller := c.waitingForCaller(ctx, list.Ceremonies)
 	for _, ceremony := range list.Ceremonies {
+		ceremony.Detail = cli.RewordDetail(ceremony.Outcome, ceremony.Detail).Terminal
 		plan, step, _ := marker.ParseStep(ceremony.Reason)
 		rows = append(rows, listedCeremony{Ceremony: ceremony, ClaimedPlan: plan, ClaimedStep: step,
 			Who: ceremonycmd.RequesterName(ceremony), What: operator.Purpose(ceremony), Mine: awaitsCaller[ceremony.ID],

@@ -208,6 +208,9 @@ func (c *cluster) state(ctx context.Context, _ empty) (any, error) {
 // overview page shows those separately, with their buttons.
 func (c *cluster) diagnosis(ctx context.Context, _ empty) (any, error) {
 	causes, err := diagnose.FindCauses(ctx, c.app, c.key)
+	for i, cause := range causes {
+		causes[i].What = cli.RewordWarning(api.Topic(cause.Check), cause.What).Terminal
+	}
 	// The copy is never nil, so that an empty result is encoded as [] and not as null.
 	return slices.DeleteFunc(append([]diagnose.Cause{}, causes...), diagnose.Cause.AwaitsApprovals), err
 }

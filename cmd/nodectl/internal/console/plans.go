@@ -31,7 +31,11 @@ type planView struct {
 }
 
 func (c *cluster) newPlanView(p *operator.Plan) planView {
-	return planView{plancmd.NewReview(p), plancmd.DisplayState(p), len(p.Steps), c.followers.state(p.ID)}
+	review := plancmd.NewReview(p)
+	for i, line := range review.Summary {
+		review.Summary[i].Label = cli.Label(line.Label).Terminal
+	}
+	return planView{review, plancmd.DisplayState(p), len(p.Steps), c.followers.state(p.ID)}
 }
 
 // plans lists the plans without their steps.
@@ -44,6 +48,7 @@ func (c *cluster) plans(ctx context.Context, _ empty) (any, error) {
 		for _, p := range plans {
 			view := c.newPlanView(p)
 			view.Steps, view.Summary = nil, nil
+			view.Intention = cli.Reword(p.Intention).Terminal
 			list = append(list, view)
 		}
 		return err

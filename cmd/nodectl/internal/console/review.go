@@ -64,6 +64,7 @@ func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 		}
 		result = review{Ceremony: r.Ceremony, Sentence: r.Summary, Digest: r.Digest, Unknown: r.UnknownKeys,
 			Refusal: newProblem(r.Refusal, c.app.HintFor), Lines: markLines(r.Lines, r.UnknownKeys)}
+		result.Ceremony.Detail = cli.RewordDetail(r.Ceremony.Outcome, r.Ceremony.Detail).Terminal
 		if r.Input != nil {
 			result.Input = newInput(r.Input, r.Terms.Use.Action)
 		}
@@ -84,7 +85,7 @@ func markLines(all []operator.Line, unknownKeys []string) (lines []line) {
 		alarm := l.Code == operator.LineUnknownKey || (!isQuote && slices.ContainsFunc(unknownKeys, isMentioned))
 		folded = l.Code == operator.LineRoutine || isQuote || (folded && l.Detail)
 		lines = append(lines, line{
-			Label: l.Label, Text: cmp.Or(strings.TrimSpace(l.Text), "-"), Detail: l.Detail,
+			Label: cli.Label(l.Label).Terminal, Text: cmp.Or(strings.TrimSpace(l.Text), "-"), Detail: l.Detail,
 			Alarm: alarm, Warning: l.Warning, Folded: folded && !alarm,
 		})
 	}

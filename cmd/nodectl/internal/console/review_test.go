@@ -26,7 +26,7 @@ func TestWhatMattersIsNotFolded(t *testing.T) {
 			alarms[l.Label] = l.Alarm
 		}
 	}
-	if !maps.Equal(alarms, map[string]bool{"asked for by": true, "label": false, "later": false, "holder": true}) {
+	if !maps.Equal(alarms, map[string]bool{"requested by": true, "label": false, "later": false, "holder": true}) {
 		t.Error(alarms)
 	}
 }

@@ -63,7 +63,7 @@ func printDetails(w io.Writer, d api.DeviceDetails) {
 	cli.Row(w, "state", cli.FormatNodeState(state, d.Why))
 	cli.Row(w, "logged in", cli.YesNo(d.LoggedIn))
 	cli.Row(w, "KCV", d.KCV)
-	cli.Row(w, "DKEK", dkekExposure(d.Device))
+	cli.Row(w, "DKEK", cli.Reword(dkekExposure(d.Device)))
 
 	free := fmt.Sprintf("%d free", d.FreeSlots)
 	if d.FreeSlots < 0 {
@@ -74,7 +74,7 @@ func printDetails(w io.Writer, d api.DeviceDetails) {
 		cli.Row(w, "restored",
 			fmt.Sprintf("%d proven since the start, %d failed so far", progress.Done, progress.Failed))
 		if progress.Unable > 0 {
-			cli.Row(w, "elsewhere", "it cannot hold "+words.Count(progress.Unable, "key")+
+			cli.Row(w, cli.Label("elsewhere"), "it cannot hold "+words.Count(progress.Unable, "key")+
 				" because of the type or the kind of wrapping: other nodes' devices are used instead")
 		}
 		if progress.Full {
@@ -89,9 +89,9 @@ func printDetails(w io.Writer, d api.DeviceDetails) {
 	if wrapFormats == "" {
 		wrapFormats = "none: " + hsm.ErrWrapsNothing.Error()
 	}
-	cli.Row(w, "blobs", wrapFormats)
+	cli.Row(w, cli.Label("blobs"), wrapFormats)
 	if d.Weakness != "" {
-		cli.Row(w, "weakness", d.Weakness)
+		cli.Row(w, "weakness", cli.Reword(d.Weakness))
 	}
 	for _, o := range d.Aside {
 		cli.Row(w, cli.Cell{Pipe: "kept aside", Terminal: "quarantined"},

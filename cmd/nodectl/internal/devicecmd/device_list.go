@@ -88,8 +88,9 @@ func PrintDevices(w io.Writer, devices []api.Device) {
 		if d.Silent {
 			state = "no answer"
 		}
-		row := []any{d.Name, d.Kind, d.Serial, state, d.KCV, formatKeyCount(d), failed, d.Slots, dkekExposure(d)}
-		cli.Row(w, append(append(row, loadCells(d.Load)...), d.Weakness)...)
+		row := []any{d.Name, d.Kind, d.Serial, state, d.KCV, formatKeyCount(d), failed, d.Slots,
+			cli.Reword(dkekExposure(d))}
+		cli.Row(w, append(append(row, loadCells(d.Load)...), cli.Reword(d.Weakness))...)
 	}
 }
 

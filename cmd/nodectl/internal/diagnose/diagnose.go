@@ -102,7 +102,7 @@ func printCauses(a *cli.App, causes []Cause) error {
 		}
 		cli.Header(w, "VERDICT", "NODE", "CHECK", "FOUND")
 		for _, c := range causes {
-			cli.Row(w, c.Verdict, c.Node, c.Check, c.What)
+			cli.Row(w, c.Verdict, c.Node, c.Check, cli.RewordWarning(api.Topic(c.Check), c.What))
 			if c.Fix != "" {
 				fmt.Fprintf(w, "\t\t\t%s: %s\n", cli.Cell{Pipe: "mend", Terminal: "fix"}.For(w), api.OneLine(c.Fix))
 			}

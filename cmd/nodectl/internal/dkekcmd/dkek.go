@@ -226,7 +226,7 @@ func PrintDKEK(w io.Writer, d api.DKEK) {
 			if h.Share.OK {
 				health += "good"
 			} else {
-				health += "BAD: " + h.Share.Text
+				health += "BAD: " + cli.Reword(h.Share.Text).For(w)
 			}
 		}
 		reach := "reachable"

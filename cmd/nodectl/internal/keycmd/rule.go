@@ -144,7 +144,7 @@ func ruleList(a *cli.App) *cobra.Command {
 			return a.PrintResult(list, func(w io.Writer) {
 				cli.Header(w, "KEY", "APPROVALS")
 				for _, rule := range list.Rules {
-					cli.Row(w, rule.Key, FormatRule(&rule))
+					cli.Row(w, rule.Key, cli.Reword(FormatRule(&rule)))
 				}
 			})
 		},
@@ -177,7 +177,7 @@ rotate a key, or add a node.`,
 			rule := &list.Rules[0]
 			return a.PrintResult(rule, func(w io.Writer) {
 				cli.Row(w, "key", rule.Key)
-				cli.Row(w, "approvals", FormatRule(rule))
+				cli.Row(w, "approvals", cli.Reword(FormatRule(rule)))
 				for _, o := range rule.Approvers {
 					cli.Row(w, "  approver", o.Name+" "+o.Fingerprint)
 				}
@@ -186,7 +186,7 @@ rotate a key, or add a node.`,
 					cli.Row(w, "operators",
 						"must approve too: to enable, delete or export the key, and to change the rule")
 				}
-				cli.Row(w, "pinned at", strings.Join(rule.Pinned, ", "))
+				cli.Row(w, cli.Label("pinned at"), strings.Join(rule.Pinned, ", "))
 				if len(rule.NotPinned) > 0 {
 					cli.Row(w, "NOT CONFIRMED BY", strings.Join(rule.NotPinned, ", "))
 				}

@@ -151,7 +151,7 @@ func (s DeviceSummary) PrintRows(w io.Writer) {
 	cli.Row(w, "free",
 		fmt.Sprintf("%s of %d slots, %s bytes", FormatCount(s.FreeSlots), s.Slots, FormatCount(s.FreeBytes)))
 	if s.Weakness != "" {
-		cli.Row(w, "weakness", s.Weakness)
+		cli.Row(w, "weakness", cli.Reword(s.Weakness))
 	}
 	if s.Member != "" {
 		cli.Row(w, "can be a member", s.describeEligibility())

@@ -105,7 +105,8 @@ func printPlans(a *cli.App, plans []*operator.Plan, all bool) error {
 			cli.Column{Name: "EXPIRES", Optional: 1}, "DESCRIPTION")
 		for _, p := range listed {
 			cli.Row(w, p.ID, p.Author, DisplayState(p.Plan), fmt.Sprintf("%d/%d", p.Done, len(p.Steps)),
-				cli.YesNo(p.Approved), words.Time(p.Deadline), strings.TrimSuffix(p.Intention+": "+p.Reason, ": "))
+				cli.YesNo(p.Approved), words.Time(p.Deadline),
+				strings.TrimSuffix(cli.Reword(p.Intention).For(w)+": "+p.Reason, ": "))
 		}
 	})
 }

@@ -70,7 +70,7 @@ func writeReview(w io.Writer, p *operator.Plan) {
 	writeSteps(w, p, 0)
 	fmt.Fprintln(w)
 	for _, line := range p.Lines {
-		cli.Row(w, line.Label, line.Text)
+		cli.Row(w, cli.Label(line.Label), line.Text)
 	}
 }
 
@@ -79,7 +79,7 @@ func writeSteps(w io.Writer, p *operator.Plan, skip int) {
 	writeDetails := func(label string, texts ...string) {
 		for _, text := range texts {
 			if text != "" {
-				cli.Row(w, "  "+label, text)
+				cli.Row(w, cli.Label("  "+label), text)
 			}
 		}
 	}
@@ -100,6 +100,6 @@ func writeProgress(w io.Writer, p *operator.Plan) {
 		cli.Row(w, "  "+r.Name, strings.TrimSuffix(string(r.State)+": "+r.Detail, ": "))
 	}
 	if err := refusalUnlessDone(p); err != nil {
-		cli.Row(w, "cannot go on", api.Plain(err.Error()))
+		cli.Row(w, cli.Label("cannot go on"), api.Plain(err.Error()))
 	}
 }

@@ -129,7 +129,8 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 	return s.App.PrintResult(result, func(w io.Writer) {
 		cli.Row(w, "KCV", result.KCV)
 		if result.Sharing != "" {
-			cli.Row(w, "sharing", result.Sharing+": nodectl dkek check must show this for every new escrow file")
+			cli.Row(w, cli.Label("sharing"),
+				result.Sharing+": nodectl dkek check must show this for every new escrow file")
 		}
 		for _, text := range result.Next {
 			cli.Row(w, "next", text)

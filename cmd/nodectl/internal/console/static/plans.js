@@ -125,7 +125,8 @@ function renderStep(p, step, index) {
   return h("li", {},
     h("p", { class: "pair" }, h("strong", {}, h("bdi", {}, step.text)), p.approved && state && stateBadge(state)),
     step.details?.map((text) => h("p", { class: "quiet" }, h("bdi", {}, text))),
-    risk("sees the DKEK", step.sees_dkek?.join(", ")), risk("irreversible", step.final), risk("pauses", step.pauses),
+    risk("sees the DKEK", step.sees_dkek?.join(", ")), risk("irreversible", step.final),
+    risk("interruption", step.pauses),
     step.warnings?.map((text) => risk("warning", text)));
 }
 
