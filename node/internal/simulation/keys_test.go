@@ -220,8 +220,8 @@ func (w *world) made(c caller, key api.Key) {
 	}
 }
 
-// freeName forgets the versions that devices keep aside under a name. devices.md: "The number may have been reused while
-// that node or its device was down."
+// freeName forgets the versions that devices keep aside under a name. A version's number can be reused while the
+// node that has quarantined it, or that node's device, is down.
 func (w *world) freeName(name string) {
 	maps.DeleteFunc(w.aside, func(r ref, _ *version) bool { return r.name == name })
 }
