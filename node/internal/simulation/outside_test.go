@@ -22,7 +22,7 @@ func (w *world) importPrivate() {
 	if w.restored { // a device may keep a key of this name aside
 		expected = append(expected, api.CodeWrongState)
 	}
-	if w.recovered && w.cards { // key-import.md, on a node with a card: "Its host puts the DKEK together"
+	if w.recovered && w.cards { // key-import.md, on a node with a card: it "must reconstruct the DKEK"
 		expected = append(expected, api.CodeWrongState)
 	}
 	var opened api.Ceremony
