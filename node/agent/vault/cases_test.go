@@ -193,14 +193,14 @@ func TestRecordedAnswers(t *testing.T) {
 
 // The manual's list has a row for every difference in the cases, and no other.
 func TestDifferencesAreListed(t *testing.T) {
-	page, err := os.ReadFile("../../../docs/integration/agent-vault.md")
+	page, err := os.ReadFile("../../../docs/reference/integration-details.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, section, _ := strings.Cut(string(page), "\n## What differs from Vault\n")
+	_, section, _ := strings.Cut(string(page), "\n## Differences between Transit and OpenBao\n")
 	section, _, _ = strings.Cut(section, "\n## ")
 	shown := map[string]bool{}
-	for _, row := range regexp.MustCompile(`(?m)^\| \*\*(.+?)\*\* \|`).FindAllStringSubmatch(section, -1) {
+	for _, row := range regexp.MustCompile(`(?m)^- \*\*(.+?)\*\*:`).FindAllStringSubmatch(section, -1) {
 		shown[row[1]] = false
 	}
 	for _, file := range caseFiles(t) {
