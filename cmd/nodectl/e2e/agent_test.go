@@ -28,7 +28,7 @@ var agentPages = []struct {
 	recipes int
 }{
 	{"integration/agent.md", 6}, {"integration/agent-pkcs11.md", 11}, {"integration/agent-vault.md", 4},
-	{"integration/agent-kubernetes.md", 1},
+	{"integration/agent-kubernetes.md", 2},
 }
 
 // recipes returns the recipes of agentPages as one script, which prints the heading before each.

@@ -50,7 +50,7 @@ func TestCodeSigningPage(t *testing.T) {
 	java, gpgKey, gpgSign := page.find("jarsigner"), page.find("--generate-key"), page.find("--clearsign")
 	sign := page.find("osslsigncode") + page.find("sbsign") + page.find("rauc bundle") + java
 	script := []string{
-		codeSigningSetup, page.next("key create"),
+		codeSigningSetup, page.next("key create"), page.next("export PKCS11_MODULE_PATH"),
 		asClient, sign, page.next("--card-status"), gpgKey, gpgSign, clean,
 
 		asOperator, page.next("key rotate"),
