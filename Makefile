@@ -41,35 +41,58 @@ demo test stalls: export GOGC ?= 400
 .PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients mutants model simulate simulate-seeded chaos fire performance bench released
 .PHONY: vuln bench-peer bench-size rig rig-up rig-rebuild rig-down rig-test rig-soak rig-speed
 
-help: ## lists what make can do here
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { \
-		line = sprintf("%-15s", $$1); words = split($$2, word, " "); \
-		for (i = 1; i <= words; i++) { \
-			if (length(line) + 1 + length(word[i]) > 80) { print line; line = sprintf("%-15s", "") } \
-			line = line " " word[i] \
-		} \
-		print line }' $(MAKEFILE_LIST)
+# `make help` prints these groups, with the description that follows each target. Add a new target to one of them.
+HELP_COMMON  := build demo test test-all check help
+HELP_RELEASE := build-hardware packages packages-check vuln release-check released
+HELP_TESTS   := deps plain hardware faults modules etcdraft race hosted slowest
+HELP_LONG    := race-all hosted-all compatibility clients fuzz chaos simulate simulate-seeded stalls model mutants performance
+HELP_RIG     := rig-up rig-down rig-rebuild rig-test rig-soak rig-speed rig
 
-demo: ## starts three nodes, destroys one and restores it; make test reuses what this compiles
+help: ## List the targets.
+	@awk -F ':.*## ' ' \
+		function describe(target,    line, words, word, i) { \
+			line = sprintf("  %-16s", target); words = split(description[target], word, " "); \
+			for (i = 1; i <= words; i++) { \
+				if (length(line) + 1 + length(word[i]) > 80) { print line; line = sprintf("%18s", "") } \
+				line = line " " word[i] \
+			} \
+			print line \
+		} \
+		function group(title, list,    count, targets, i) { \
+			print title ":"; count = split(list, targets, " "); \
+			for (i = 1; i <= count; i++) describe(targets[i]) \
+		} \
+		/^[a-z-]+:.*## / { description[$$1] = $$2 } \
+		END { \
+			group("Common targets", "$(HELP_COMMON)"); \
+			group("\nBuilding and releasing", "$(HELP_RELEASE)"); \
+			group("\nParts of the test suite (see TESTING.md)", "$(HELP_TESTS)"); \
+			group("\nLong tests and benchmarks", "$(HELP_LONG)"); \
+			group("\nThe rig: five nodes in containers (see docker/README.md)", "$(HELP_RIG)"); \
+		}' $(MAKEFILE_LIST)
+
+demo: ## Start three nodes, destroy one and restore it.
 	go run ./cmd/nodectl demo
 
-build: ## bin/nodectl and bin/age-plugin-keycustodian, with secrets erased from the heap by the runtime
+# With runtimesecret, the runtime erases secrets from the heap.
+build: ## Build bin/nodectl and bin/age-plugin-keycustodian.
 	GOEXPERIMENT=runtimesecret go build $(NEWEST) -trimpath -o bin/ ./cmd/nodectl ./cmd/age-plugin-keycustodian
 
-build-hardware: ## the same with the drivers of hardware; needs gcc, pkg-config and libpcsclite-dev
+build-hardware: ## Build bin/nodectl with the hardware drivers. Requires gcc, pkg-config and libpcsclite-dev.
 	GOEXPERIMENT=runtimesecret go build $(NEWEST) -trimpath -tags pkcs11 -o bin/nodectl ./cmd/nodectl
 
-packages: ## bin/packages: deb, rpm, container images and tar.gz (also for macOS) of this commit, with licences, checksums and lists of their modules; needs what build-hardware needs
+packages: ## Build deb and rpm packages, container images and archives in bin/packages. Requires gcc, pkg-config and libpcsclite-dev.
 	cd packaging && go run . -out $(CURDIR)/bin/packages
 
-packages-check: deps packages ## the same, and lintian on the debs, where `make test-all` gives it only stand-ins for the programs
+# `make test-all` also runs lintian, but only on packages that contain stand-ins for the programs.
+packages-check: deps packages ## Build the packages, and check the debs with lintian.
 	lintian --no-cfg --fail-on error,warning bin/packages/*.deb
 
-test: ## the tests that need only Go: minutes
+test: ## Run the tests that require only Go (takes minutes).
 	@rm -f $(RECORD)
 	$(TESTRUN) -- $(GOTEST) ./...
 
-test-all: deps test ## also those that need other programs, emulated hardware, root or more time
+test-all: deps test ## Run the fast and the slow tests, including those with other programs and emulated hardware. Requires root, and installs missing Debian packages.
 	@$(MAKE) --no-print-directory test-rest
 
 # What `make test` has left. The first part runs alone, because overloaded nodes miss their heartbeats.
@@ -77,40 +100,40 @@ test-all: deps test ## also those that need other programs, emulated hardware, r
 test-rest: plain-rest
 	@$(SIDE_BY_SIDE) -j2 faults hardware modules
 
-plain: test plain-rest ## both tiers of a build without tags
+plain: test plain-rest ## Run the fast and the slow tests that need no build tag.
 
 plain-rest: deps
 	$(ALL) $(TESTRUN) -rest -- $(GOTEST) ./...
 
-hardware: deps ## emulated cards behind a pcscd of their own, and tokens of SoftHSM2 and NSS; as root, for namespaces
+hardware: deps ## Test with emulated cards, SoftHSM2 and NSS. Requires root.
 	$(ALL) $(TESTRUN) -tagged -- $(GOTEST) -tags=pkcs11 ./...
 	$(ALL) $(TESTRUN) -mode pkcs11 -- $(GOTEST) -tags=pkcs11 ./hsm/drivers
 
-faults: deps ## processes that die at one instant, lose what they write, or lie; as root, for disks of its own
+faults: deps ## Test with nodes that crash, lose writes or send false data. Requires root.
 	$(ALL) $(TESTRUN) -tagged -- $(GOTEST) -tags=faults ./...
 
-slowest: ## the 20 slowest tests since `make test` began
+slowest: ## List the 20 slowest tests since `make test` last started.
 	@$(TESTRUN) -slowest 20
 
-race: deps ## the tests of internal/dev/testrun/race.txt under the race detector, with the newest modules
+race: deps ## Run selected tests under the race detector.
 	$(ALL) $(TESTRUN) -mode race -list internal/dev/testrun/race.txt -- $(GOTEST) $(NEWEST) -race -short
 
 # Not the tests of the source tree, which run nothing of the product, nor the model, in which nothing is concurrent.
-race-all: deps ## the same for all tests
+race-all: deps ## Run all tests of the product under the race detector.
 	$(ALL) $(TESTRUN) -mode race -- $(GOTEST) -timeout=60m $(NEWEST) -race -short $$(go list ./... | grep -vE '/internal/dev/(model|mutant|repotest)$$')
 
-hosted: deps ## the tests of internal/dev/testrun/hosted.txt on the logs of programs that embed nodes
+hosted: deps ## Run selected cluster tests with nodes that are embedded in a host program.
 	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -list internal/dev/testrun/hosted.txt -- $(GOTEST) -short
 
 # Not the simulation, which draws for each run whether it has a host.
-hosted-all: deps ## the same for all tests with a cluster
+hosted-all: deps ## Run all cluster tests with nodes that are embedded in a host program.
 	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -- $(GOTEST) $$(go list ./node ./node/internal/... | grep -v '/simulation$$')
 
-compatibility: deps ## the scripts and programs of every release against this build, where `make test-all` has only the newest: minutes
+compatibility: deps ## Test this build with every release's scripts and programs.
 	KEYCUSTODIAN_TESTS=release go test $(GOTEST) -run '^TestReleased' ./...
 	KEYCUSTODIAN_TESTS=release go test $(GOTEST) -tags=pkcs11 -run '^TestReleased(PKCS11|PCSC)Scripts$$' ./cmd/nodectl
 
-release-check: ## everything in every mode, with mutants, model and clients: hours
+release-check: ## Run the full test suite for a release (takes hours). See RELEASING.md.
 	for target in test-all check compatibility hosted-all race-all fuzz rig chaos simulate simulate-seeded stalls model mutants clients packages-check; do $(MAKE) $$target || exit 1; done
 
 # Programs of others that use a cluster by nodectl agent, and are in no package of Debian's.
@@ -118,7 +141,7 @@ release-check: ## everything in every mode, with mutants, model and clients: hou
 SOPS   := github.com/getsops/sops/v3/cmd/sops@v3.13.3
 COSIGN := github.com/sigstore/cosign/v3/cmd/cosign@v3.1.1
 STEP   := github.com/smallstep/certificates/cmd/step-ca@v0.30.2
-clients: ## builds them and tests with them, and with libraries that have a module of their own: minutes, the first time more; needs KEYCUSTODIAN_OPENBAO
+clients: ## Test with third-party clients such as sops and cosign. Set KEYCUSTODIAN_OPENBAO to the path of bao.
 	mkdir -p bin/clients
 	for program in $(SOPS) $(COSIGN) $(STEP); do GOBIN=$(CURDIR)/bin/clients go install $$program || exit 1; done
 	[ -e bin/clients/ods-hsmutil ] || { \
@@ -132,10 +155,10 @@ clients: ## builds them and tests with them, and with libraries that have a modu
 	done
 	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestOpenBao$$' ./node/agent/vault
 
-etcdraft: ## the module for hosts on etcd's raft, with the oldest and the newest version of that: seconds once built
+etcdraft: ## Test node/etcdraft with the oldest and the newest supported version of etcd's raft.
 	cd node/etcdraft && export $(ALL) && go test -vet=off ./... && go test -vet=off -modfile newest.mod .
 
-deps: ## installs what `make test-all` needs (root on Debian), or names what is missing
+deps: ## Install the Debian packages that the tests require. Without root or apt-get, list what is missing.
 	@missing=""; for c in $(COMMANDS); do command -v $$c >/dev/null || missing="$$missing $$c"; done; \
 	for f in $(FILES); do [ -e $$f ] || missing="$$missing $$f"; done; \
 	[ -z "$$missing" ] && exit 0; \
@@ -147,7 +170,7 @@ deps: ## installs what `make test-all` needs (root on Debian), or names what is 
 		take() { command -v $$(basename $$2) >/dev/null || ( unpack $$1 && shift && install "$$@" /usr/local/bin/ ); } && \
 		{ [ -e /usr/lib/*/pdns/libbindbackend.so ] || ( unpack pdns-backend-bind && cp --parents usr/lib/*/pdns/*.so / ); } && \
 		take $(PROMETHEUS) && take $(SSHD) && take $(NGINX) && take $(POWERDNS); \
-	else echo "the tests need:$$missing (Debian packages: $(PACKAGES), and the programs of $(firstword $(PROMETHEUS)), $(firstword $(SSHD)), $(firstword $(NGINX)), $(firstword $(POWERDNS)) and pdns-backend-bind)" >&2; exit 1; fi
+	else echo "missing test dependencies:$$missing (Debian packages: $(PACKAGES), and the programs of $(firstword $(PROMETHEUS)), $(firstword $(SSHD)), $(firstword $(NGINX)), $(firstword $(POWERDNS)) and pdns-backend-bind)" >&2; exit 1; fi
 
 # The packages that are also checked in a build that erases secrets from the heap. The others would
 # compile every node for that, or know no secret.
@@ -157,7 +180,7 @@ ERASING := ./internal/secret ./internal/caller/callerkey ./internal/keys/private
 TAGS   := faults,rig,pkcs11
 TAGGED  = $$(grep -rlE --include='*.go' '^//go:build .*(faults|rig|pkcs11)' cmd hsm internal node | sed 's|^|./|; s|/[^/]*$$||' | sort -u)
 
-check: deps ## gofmt, go vet and staticcheck
+check: deps ## Run gofmt, go vet and staticcheck. Installs the same Debian packages as test-all.
 	@unformatted=$$(gofmt -l .); [ -z "$$unformatted" ] || { echo "gofmt: $$unformatted" >&2; exit 1; }
 	go vet ./...
 	go vet -tags $(TAGS) $(TAGGED)
@@ -168,14 +191,14 @@ check: deps ## gofmt, go vet and staticcheck
 	$(ALL) GOEXPERIMENT=runtimesecret go test -vet=off $(ERASING)
 
 # In a copy of the sources, because govulncheck fails with -modfile.
-vuln: ## known vulnerabilities that the shipped programs reach; needs what build-hardware needs, and the network
+vuln: ## Check the programs for known vulnerabilities. Requires the network, gcc, pkg-config and libpcsclite-dev.
 	GOBIN=$(CURDIR)/bin go install $(GOVULNCHECK)
 	copy=$$(mktemp -d) && trap 'rm -rf "$$copy"' EXIT && cp -R cmd dkek fsm hsm internal node transport "$$copy" && \
 		cd "$$copy" && cp internal/dev/newest/newest.mod go.mod && cp internal/dev/newest/newest.sum go.sum && \
 		GOEXPERIMENT=runtimesecret $(CURDIR)/bin/govulncheck $(if $(VULNDB),-db $(VULNDB)) \
 			-tags pkcs11 ./cmd/nodectl ./cmd/age-plugin-keycustodian
 
-modules: deps etcdraft ## the module files, the packaging tool, and our replacement of github.com/hashicorp/vault
+modules: deps etcdraft ## Check the module files, and test packaging, dkek/vault and node/etcdraft.
 	cd packaging && go mod tidy -diff && go vet ./... && go run $(STATICCHECK) ./... && $(ALL) go test -vet=off ./...
 	go mod tidy -diff
 	go mod tidy $(NEWEST) -diff
@@ -185,7 +208,8 @@ modules: deps etcdraft ## the module files, the packaging tool, and our replacem
 		go mod edit -replace=github.com/hashicorp/vault=$(CURDIR)/dkek/vault "$$own/own.mod" && \
 		echo "go test ./dkek/..., with dkek/vault" && go test -vet=off -modfile="$$own/own.mod" ./dkek/...
 
-fuzz: ## every fuzz target for FUZZTIME; one program for each package, which go test would link for each target
+# Each package is linked once here, whereas go test would link it again for each fuzz target.
+fuzz: ## Run each fuzz target for FUZZTIME (default 5s).
 	@cache=$$(go env GOCACHE)/fuzz && export cache && \
 	for module in . dkek/vault/shamirtest; do ( cd $$module && go list -f '{{.ImportPath}} {{.Dir}}' ./... ); done | xargs -P 2 -L 1 sh -c ' \
 		grep -qs "^func Fuzz" "$$2"/*_test.go || exit 0; \
@@ -197,9 +221,9 @@ fuzz: ## every fuzz target for FUZZTIME; one program for each package, which go 
 			[ $$failed = 0 ] || exit 255; \
 		done' sh
 
-# With ROWS, SCALE, AGAINST or PROFILES the run is a trial, which writes below bin/.performance. See CONTRIBUTING.md.
+# With ROWS, SCALE, AGAINST or PROFILES the run is a trial, which writes below bin/.performance. See TESTING.md.
 BENCH := go test -vet=off -run '^$$' -timeout 0
-performance: deps build ## measures, and writes docs/design/performance.md and the figures that other pages repeat: 11 minutes on an idle machine; needs KEYCUSTODIAN_OPENBAO; KEYS=1000000 is the second run
+performance: deps build ## Run the benchmarks and update the manual's figures (takes 11 minutes). Set KEYCUSTODIAN_OPENBAO to the path of bao.
 	@[ -n "$(KEYS)$(ROWS)" ] || [ -x "$$KEYCUSTODIAN_OPENBAO" ] || { echo "set KEYCUSTODIAN_OPENBAO to the path of bao" >&2; exit 1; }
 	{ $(BENCH) -benchtime 1x -bench '^Benchmark$(or $(ROWS),$(if $(KEYS),Size,(Transit|Audited|Compare|Size)))' ./cmd/nodectl/e2e \
 		$(if $(KEYS),$(if $(ROWS),,-skip Size/repair) -keys $(KEYS)) \
@@ -215,31 +239,31 @@ bench-peer:
 bench-size:
 	@$(MAKE) --no-print-directory performance ROWS=Size
 
-chaos: deps ## five nodes under load, with every known fault: minutes; as root, for disks of its own
+chaos: deps ## Inject every known fault into five nodes under load. Requires root.
 	$(ALL) KEYCUSTODIAN_CHAOS=full go test -timeout 60m -tags faults -run '^TestChaos$$' -v ./cmd/nodectl/e2e/faults
 
 fire: chaos
 
-model: ## larger searches of the model of key sharing, and longer walks by it: over an hour, and 4 GB
+model: ## Search the model of key sharing for forbidden states (takes over an hour and 4 GB of memory).
 	$(ALL) KEYCUSTODIAN_TESTS=release go test -count=1 -p 1 -parallel 1 -timeout 240m -run '^TestModel' -v ./internal/dev/model ./fsm
 
 simulate: TIME ?= 10m
-simulate: ## draws all features and faults at random, with new seeds, for TIME (10m)
+simulate: ## Simulate random operations and faults for TIME (default 10m).
 	go test -vet=off -count=1 -timeout 0 -run '^TestSimulation$$' -v ./node/internal/simulation -for $(TIME)
 
 simulate-seeded: TIME ?= 10m
-simulate-seeded: ## the same on one core, where the seed also fixes the order of goroutines, so that a failure repeats
+simulate-seeded: ## Run the simulation with reproducible goroutine scheduling for TIME (default 10m).
 	go run ./internal/dev/seeded -count=1 -timeout 0 -run '^TestSimulation$$' -v ./node/internal/simulation -for $(TIME)
 
 stalls: STALLED ?= ./node/... ./transport
 stalls: COUNT ?= 1
-stalls: ## the tests of the packages STALLED (./node/... ./transport), COUNT (1) times, while goroutines stall at random
+stalls: ## Pause goroutines at random to expose flaky tests. Tests the packages in STALLED (default ./node/... ./transport) COUNT times (default 1).
 	$(ALL) go run ./internal/dev/seeded -stalls -count=$(COUNT) -p=6 -parallel=8 -timeout=60m $(STALLED)
 
-mutants: deps ## removes each guard of internal/dev/mutant/testdata, and checks that its test fails
+mutants: deps ## Remove each safety check in turn, and verify that its test fails.
 	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestMutantsAreSeen$$' -v -parallel 6 -timeout 180m ./internal/dev/repotest
 
-released: deps ## records COMMIT (this one) as a released version, which later builds must not break
+released: deps ## Record the interfaces and sample data of COMMIT (default HEAD) for the compatibility tests.
 	internal/dev/samples/record.sh $(or $(COMMIT),HEAD)
 
 COMPOSE := $(shell docker compose version >/dev/null 2>&1 && echo docker compose || echo docker-compose) -f docker/compose.yaml
@@ -248,18 +272,18 @@ RIG_RUNTIME := local/keycustodian-runtime
 # `make rig` leaves these images, because they take minutes to build. `make rig-down` removes them.
 RIG_BASES   := $(RIG_RUNTIME) local/debian:bookworm-slim
 
-rig-up: build-hardware ## five custodians in containers, set up as a cluster; DEVICE=soft, pkcs11 or mixed for other devices
+rig-up: build-hardware ## Start a five-node cluster with emulated cards. For other devices, set DEVICE to soft, pkcs11 or mixed.
 	@base=$$(docker/base.sh) && export TARGET=prebuilt BASE_IMAGE=$$base && \
 		docker build -f docker/Dockerfile --target runtime --build-arg BASE_IMAGE -t $(RIG_RUNTIME) . && \
 		$(COMPOSE) build a && { $(COMPOSE) up -d || { \
 		for node in $$(docker ps -a --filter 'name=^custodian-.$$' --filter status=exited --format '{{.Names}}'); do \
-			echo "$$node ended: $$(docker logs --tail 1 $$node 2>&1)" >&2; \
+			echo "$$node exited: $$(docker logs --tail 1 $$node 2>&1)" >&2; \
 		done; \
-		echo "the rig is not up: mend what is said above, and make rig-up again" >&2; exit 1; }; }
+		echo "the rig failed to start: fix the errors above, then run make rig-up again" >&2; exit 1; }; }
 	@ended=$$(docker wait custodian-setup); docker logs custodian-setup; exit $$ended
 
 rig-rebuild: FROM = operator
-rig-rebuild: ## removes their containers and volumes, and rebuilds the cluster from operator/rebuild.backup; DEVICE as for rig-up
+rig-rebuild: ## Erase the rig's nodes, and rebuild the cluster from operator/rebuild.backup. Use the same DEVICE as for rig-up.
 	bin/nodectl --cluster "$(FROM)/cluster.json" cluster backup inspect "$(FROM)/rebuild.backup" \
 		--escrow "$(FROM)/alice.escrow" --identity "$(FROM)/alice.key"
 	$(COMPOSE) down -v -t 0
@@ -267,25 +291,25 @@ rig-rebuild: ## removes their containers and volumes, and rebuilds the cluster f
 	$(COMPOSE) up -d --no-build
 	@ended=$$(docker wait custodian-setup); docker logs custodian-setup; exit $$ended
 
-rig-down: ## ends them, and removes all that rig-up made: their data, their images, the copy of the operator's folder
+rig-down: ## Remove the rig's containers, data and images, and operator/.
 	$(COMPOSE) down -v --rmi all
 	for image in $(RIG_BASES); do ! docker image inspect $$image >/dev/null 2>&1 || docker image rm $$image || exit 1; done
 	rm -rf operator bin/debian.tar
 
-rig-test: ## breaks what rig-up has started, once in each way that it knows, under load: minutes
+rig-test: ## Inject each kind of failure once into the running rig. Requires root.
 	$(if $(CI),$(TESTRUN) --,go test -v) -vet=off -count=1 -timeout=30m -tags=rig -run='^TestRig$$' ./cmd/nodectl/e2e/rig
 
-rig-soak: ## ten minutes of that at random; docker/rig-report.md says what came of it
+rig-soak: ## Inject random failures into the running rig for ten minutes, and write docker/rig-report.md.
 	KEYCUSTODIAN_RIG_TIME=10m KEYCUSTODIAN_RIG_REPORT=$(CURDIR)/docker/rig-report.md $(MAKE) rig-test
 
 rig-speed: TAKES ?= 100ms
-rig-speed: ## starts containers whose cards need TAKES (100ms) for a signature, checks how well they share the work, and removes them: five minutes
-	@there=$$(docker ps -aq --filter 'name=^custodian-') && [ -z "$$there" ] || { echo "this needs Docker, and no rig that is up: make rig-down removes one" >&2; exit 1; }
+rig-speed: ## Start a temporary rig, and check that its cards share the load (takes five minutes). TAKES is the time for one signature (default 100ms).
+	@there=$$(docker ps -aq --filter 'name=^custodian-') && [ -z "$$there" ] || { echo "rig-speed requires Docker and starts its own rig: remove any existing rig with make rig-down" >&2; exit 1; }
 	@$(MAKE) rig-up DEVICE=smartcard-hsm TAKES=$(TAKES) && \
 		KEYCUSTODIAN_RIG_TAKES=$(TAKES) go test -vet=off -count=1 -timeout 60m -tags rig -run '^TestRigSpeed$$' -v ./cmd/nodectl/e2e/rig; \
 		failed=$$?; $(MAKE) rig-down; exit $$failed
 
-rig: deps ## two minutes of that in containers of its own, or in network namespaces where no Docker is; as root
+rig: deps ## Start a temporary rig, and inject failures for two minutes. Requires root. Without Docker, uses network namespaces.
 	@export KEYCUSTODIAN_RIG_TIME=2m; \
 	if docker info >/dev/null 2>&1 && $(MAKE) rig-up; then \
 		$(MAKE) rig-test; failed=$$?; $(MAKE) rig-down RIG_BASES=; exit $$failed; \

@@ -52,7 +52,8 @@ func TestAPIIsAsNoted(t *testing.T) {
 		}
 	}
 	if t.Failed() {
-		t.Error("If this is intended, describe it in CHANGELOG.md, with what breaks and what to write instead, and run:\n" +
+		t.Error("If a released name has changed, describe what breaks and what to use instead in\n" +
+			"docs/reference/older-releases.md#corrections-to-compatibility. To record an intended change, run:\n" +
 			"go test -run TestAPIIsAsNoted ./internal/dev/repotest -update")
 	}
 }
