@@ -73,7 +73,6 @@ func (l *Log) drain() {
 	l.written, l.dropped = nil, 0
 	l.mu.Unlock()
 	if dropped > 0 {
-		l.Logger.Warn("the reader of this log did not keep up: lines were dropped",
-			"log lines were dropped because the program that reads this log is too slow", dropped)
+		l.Logger.Warn("log lines were dropped because the program that reads this log is too slow", "lines", dropped)
 	}
 }
