@@ -255,7 +255,8 @@ func (r *PinnedRules) verifyAndPin(view *fsm.View, name string) (*pinnedRule, er
 		return pinned, nil // another goroutine has done the work
 	}
 	cannotPin := func(err error) error {
-		return fmt.Errorf("key %s cannot be used, because this node cannot verify and store its approval rule: %w",
+		// This message must not begin with phrase.KeyForbidsPrefix: the fault is this node's, not the key's.
+		return fmt.Errorf("cannot use key %s, because this node cannot verify and store its approval rule: %w",
 			name, err)
 	}
 	extended, err := r.extendLocked(pinned, view, name)
