@@ -236,7 +236,7 @@ func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.OriginChecks
 			cli.Row(w, "DKEK", "none")
 		}
 		if shown.FormerKCV != "" {
-			cli.Row(w, "former DKEK", "KCV "+shown.FormerKCV+": it can unwrap keys in this backup")
+			cli.Row(w, "former DKEK", "KCV "+shown.FormerKCV+": it opens keys in this backup")
 		}
 		cli.Row(w, "digest", shown.Digest)
 		cli.Row(w, "hash", shown.Hash)
@@ -298,8 +298,8 @@ func describeBackup(b *fsm.BackupSummary) backupOutput {
 		}
 		shown.Holders = append(shown.Holders, name)
 	}
-	shown.Restore = fmt.Sprintf("%d of these holders with their data directories, shares of epoch %d "+
-		"and seal secrets: %s; and %s",
+	shown.Restore = fmt.Sprintf("%d of these holders with their data folders, shares of epoch %d and seal secrets: "+
+		"%s; and %s",
 		shown.Threshold, shown.Epoch, strings.Join(shown.Holders, ", "), signatures)
 
 	// After a rekey, a key may be wrapped under the former DKEK alone (NotRewrapped) or under both DKEKs

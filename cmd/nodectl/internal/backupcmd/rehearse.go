@@ -76,7 +76,7 @@ func rebuildRequirements(view *fsm.View, shown backupOutput) string {
 	} else if shown.NeedsFormer { // the keys have not yet been rewrapped after a rekey
 		kcv = shown.FormerKCV
 	}
-	files := "an escrow or all share files of the DKEK " + kcv + " (an older escrow may exist that the backup omits)"
+	files := "an escrow or all share files of the DKEK " + kcv + " (the backup may have forgotten an older escrow)"
 	for ceremony := range view.CeremoniesExceptKeyUses() { // the last match is the newest
 		request, err := fsm.ParseCeremonyRequest(ceremony.Open)
 		createdEscrow := err == nil && request.Escrow != nil && ceremony.Outcome == fsm.OutcomeSuccess
