@@ -1,8 +1,8 @@
-# What the alarms of alerts.yaml go off for, and what not: promtool test rules alerts_test.yaml
+# Tests for alerts.yaml. Run them with: promtool test rules alerts_test.yaml
 rule_files: [alerts.yaml]
 evaluation_interval: 1m
 tests:
-  - name: a cluster that is well
+  - name: a healthy cluster
     interval: 1m
     input_series:
       - {series: 'up{job="keycustodian", instance="a"}', values: '1x60'}
@@ -20,7 +20,7 @@ tests:
       - {series: 'keycustodian_log_time_ahead_seconds{instance="a"}', values: '0x60'}
       - {series: 'keycustodian_warnings{instance="a", topic="record"}', values: '0x60'}
       - {series: 'keycustodian_warnings{instance="a", topic="lost"}', values: '0x60'}
-      - {series: 'keycustodian_warnings{instance="a", topic="weakness"}', values: '2x60'} # as it was set up
+      - {series: 'keycustodian_warnings{instance="a", topic="weakness"}', values: '2x60'} # caused by the chosen configuration
       - {series: 'keycustodian_clock_ahead_seconds{instance="a"}', values: '0.2x60'}
     promql_expr_test:
       - {expr: 'count(ALERTS)', eval_time: 1h, exp_samples: []}
@@ -40,19 +40,19 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {job: keycustodian, instance: b}
-            exp_annotations: {summary: "b does not answer: it is down, or waits for its seal secret (nodectl seal enter): see there systemctl status keycustodian", manual: docs/repair/repair.md}
+            exp_annotations: {summary: "b is down or waiting for its seal secret: on that node, run systemctl status keycustodian, and nodectl seal enter if it is sealed", manual: docs/repair/repair.md}
       - alertname: CustodiansWithoutQuorum
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: a}
-            exp_annotations: {summary: "a hears from no majority: changes are refused there, and uses once its state is too old", manual: docs/repair/repair.md}
+            exp_annotations: {summary: "a has no quorum: it refuses changes, and also refuses key operations once its state is too stale", manual: docs/repair/repair.md}
       - alertname: CustodianPINTriesLow
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: a}
-            exp_annotations: {summary: "the device of a takes 2 more wrong PINs: find the right one before it is sent again, nodectl device info", manual: docs/tasks/pins.md}
-      - {alertname: CustodianCutOff, eval_time: 20m, exp_alerts: []} # b is down, and that is said
-  - name: a node is cut off, one is sealed, and one has lost its share and its room
+            exp_annotations: {summary: "the device of a has 2 PIN tries left: check the PIN before you try again, and see nodectl device info", manual: docs/tasks/pins.md}
+      - {alertname: CustodianCutOff, eval_time: 20m, exp_alerts: []} # CustodianDown already reports b
+  - name: a node is cut off, one is sealed, and one has a lost share and a full disk
     interval: 1m
     input_series:
       - {series: 'up{job="keycustodian", instance="a"}', values: '1x60'}
@@ -71,28 +71,28 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: a}
-            exp_annotations: {summary: "a does not reach 1 members, and Prometheus reaches all: nodectl cluster diagnose says which way is cut", manual: docs/repair/repair.md}
+            exp_annotations: {summary: "a cannot reach 1 members, although all nodes are up: run nodectl cluster diagnose to find the broken connections", manual: docs/repair/repair.md}
       - alertname: CustodianSealed
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: b}
-            exp_annotations: {summary: "b lacks its device's PIN: nodectl device enter pin, on that node", manual: docs/tasks/pins.md}
-      - alertname: CustodianNotReady # and not for b: one alarm for one thing
+            exp_annotations: {summary: "b needs its device's PIN: run nodectl device enter pin on that node", manual: docs/tasks/pins.md}
+      - alertname: CustodianNotReady # CustodianSealed already reports b
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: c}
-            exp_annotations: {summary: "c uses no keys: nodectl cluster status says why", manual: docs/repair/repair.md}
+            exp_annotations: {summary: "c cannot serve key operations: run nodectl cluster status", manual: docs/repair/repair.md}
       - alertname: CustodianShareLost
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: c}
-            exp_annotations: {summary: "c has no good share of the DKEK: nodectl dkek status", manual: docs/repair/repair-shares.md}
+            exp_annotations: {summary: "c has no valid DKEK share: run nodectl dkek status", manual: docs/repair/repair-shares.md}
       - alertname: CustodianDiskFull
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: c}
-            exp_annotations: {summary: "the disk of c has 1MiB left: without room for its log it takes part in no change", manual: docs/repair/repair-start.md}
-  - name: what no other alarm has, each thing once
+            exp_annotations: {summary: "the disk of c has 1MiB left: free some space, because the node cannot store changes on a full disk", manual: docs/repair/repair-start.md}
+  - name: each warning fires only one alert
     interval: 1m
     input_series:
       - {series: 'up{job="keycustodian", instance="a"}', values: '1x60'}
@@ -107,16 +107,16 @@ tests:
         eval_time: 45m
         exp_alerts:
           - exp_labels: {topic: lost}
-            exp_annotations: {summary: "the custodians warn of \"lost\": nodectl cluster diagnose says what it is and what mends it", manual: docs/repair/repair.md}
+            exp_annotations: {summary: "the cluster has a warning with the topic \"lost\": run nodectl cluster diagnose for the cause and remedy", manual: docs/repair/repair.md}
       - alertname: CustodianRecordDamaged
         eval_time: 45m
         exp_alerts:
           - exp_labels: {instance: b, topic: record}
-            exp_annotations: {summary: "b has 2 records of its own that it cannot trust: nodectl cluster diagnose", manual: docs/repair/repair.md}
+            exp_annotations: {summary: "b has 2 damaged or untrusted local records: run nodectl cluster diagnose", manual: docs/repair/repair.md}
       - alertname: CustodiansLogTimeAhead
         eval_time: 45m
         exp_alerts:
-          - exp_annotations: {summary: "the log's time is 2h 0m 0s ahead, and what is opened lasts that much longer", manual: docs/repair/repair-start.md}
+          - exp_annotations: {summary: "the time in the Raft log is 2h 0m 0s ahead, so new ceremonies expire that much later", manual: docs/repair/repair-start.md}
   - name: an audit sink fails, and later loses records
     interval: 1m
     input_series:
@@ -127,14 +127,14 @@ tests:
         eval_time: 15m
         exp_alerts:
           - exp_labels: {instance: a, sink: "syslog:/dev/log", mode: best-effort}
-            exp_annotations: {summary: "the best-effort audit sink syslog:/dev/log of a fails: nodectl cluster diagnose", manual: docs/tasks/audit.md}
+            exp_annotations: {summary: "the best-effort audit sink syslog:/dev/log of a is failing: run nodectl cluster diagnose", manual: docs/tasks/audit.md}
       - alertname: CustodianAuditRecordsLost
         eval_time: 15m
       - alertname: CustodianAuditRecordsLost
         eval_time: 35m
         exp_alerts:
           - exp_labels: {instance: a, sink: "syslog:/dev/log", mode: best-effort}
-            exp_annotations: {summary: "records of a will never reach the audit sink syslog:/dev/log: nodectl audit verify names them", manual: docs/tasks/audit.md}
+            exp_annotations: {summary: "records of a will never reach the audit sink syslog:/dev/log: run nodectl audit verify to list them", manual: docs/tasks/audit.md}
   - name: a scheduled drill is not approved
     interval: 1m
     input_series:
@@ -149,13 +149,13 @@ tests:
       - alertname: CustodiansDrillWaits
         eval_time: 20m
         exp_alerts:
-          - exp_annotations: {summary: "a scheduled drill waits for the operators: nodectl cluster status names it, nodectl ceremony approve lets it run", manual: docs/tasks/backups.md}
+          - exp_annotations: {summary: "a scheduled drill is waiting for approval: find its ID with nodectl cluster status, then run nodectl approve ID", manual: docs/tasks/backups.md}
       - alertname: CustodiansDrillOld
         eval_time: 70m
       - alertname: CustodiansDrillOld
         eval_time: 150m
         exp_alerts:
-          - exp_annotations: {summary: "no drill has proven lately that a restore would work: nodectl cluster status says why, nodectl dkek drill runs one", manual: docs/tasks/backups.md}
+          - exp_annotations: {summary: "the recovery drill is overdue: check nodectl cluster status, then run nodectl dkek drill", manual: docs/tasks/backups.md}
   - name: drills by hand
     interval: 1m
     input_series:
@@ -181,7 +181,7 @@ tests:
       - alertname: CustodiansOffsiteBackupBehind
         eval_time: 30m
         exp_alerts:
-          - exp_annotations: {summary: "a loss of all nodes would lose 5 key versions and 2 other changes of the last 30m 0s", manual: docs/tasks/backups.md}
+          - exp_annotations: {summary: "the off-site backups are missing 5 key versions and 2 other changes from the last 30m 0s", manual: docs/tasks/backups.md}
   - name: no backup leaves the machines
     interval: 1m
     input_series:
@@ -198,7 +198,7 @@ tests:
       - alertname: CustodiansOffsiteBackupBehind
         eval_time: 30m
         exp_alerts:
-          - exp_annotations: {summary: "a loss of all nodes would lose 5 key versions and 2 other changes of the last 2d 0h 15m 0s", manual: docs/tasks/backups.md}
+          - exp_annotations: {summary: "the off-site backups are missing 5 key versions and 2 other changes from the last 2d 0h 15m 0s", manual: docs/tasks/backups.md}
   - name: backups have stopped
     interval: 1m
     input_series:
@@ -211,7 +211,7 @@ tests:
       - alertname: CustodiansBackupOld
         eval_time: 150m
         exp_alerts:
-          - exp_annotations: {summary: "the custodians have keys, and no backup of the last two days: nodectl cluster backup, or set backup-dir", manual: docs/tasks/backups.md}
+          - exp_annotations: {summary: "the cluster's keys have not been backed up in the last two days: run nodectl cluster backup, or set backup-dir", manual: docs/tasks/backups.md}
   - name: a member lacks the required sink, and another protection is unknown
     interval: 1m
     input_series:
@@ -225,8 +225,8 @@ tests:
         eval_time: 40m
         exp_alerts:
           - exp_labels: {name: required_sinks}
-            exp_annotations: {summary: "the protection required_sinks is bad: nodectl cluster diagnose says why, and what to do", manual: docs/tasks/monitoring.md}
-  - name: a client ends soon
+            exp_annotations: {summary: "the protection required_sinks is bad: run nodectl cluster diagnose for the cause and remedy", manual: docs/tasks/monitoring.md}
+  - name: a client expires soon
     interval: 1m
     input_series:
       - {series: 'keycustodian_clients_ending{instance="a"}', values: '0x40 1x60'}
@@ -236,8 +236,8 @@ tests:
       - alertname: CustodiansClientEnds
         eval_time: 80m
         exp_alerts:
-          - exp_annotations: {summary: "a client ends soon: nodectl cluster status names it, nodectl client set --valid-for moves its end", manual: docs/tasks/clients.md}
-  - name: Prometheus watches no custodian
+          - exp_annotations: {summary: "a client expires soon: find it with nodectl cluster status, and extend it with nodectl client set --valid-for", manual: docs/tasks/clients.md}
+  - name: Prometheus scrapes no node
     interval: 1m
     input_series:
       - {series: 'up{job="another"}', values: '1x60'}
@@ -246,4 +246,4 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {job: keycustodian}
-            exp_annotations: {summary: "Prometheus has no job keycustodian, so that no other alarm can go off", manual: docs/tasks/monitoring.md}
+            exp_annotations: {summary: "Prometheus has no job named keycustodian, so the cluster is not monitored", manual: docs/tasks/monitoring.md}

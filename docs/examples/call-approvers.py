@@ -45,7 +45,7 @@ class Receiver(BaseHTTPRequestHandler):
         if not hmac.compare_digest(self.headers.get("Authorization", "").encode(), authorization):
             return self.send_error(401)
         for line in self.rfile.read(int(self.headers["Content-Length"])).splitlines():
-            call(json.loads(line))  # after a failure there is no answer, and the node sends the records again
+            call(json.loads(line))  # on failure, no response is sent, so the node resends the records
         self.send_response(204)
         self.end_headers()
 

@@ -1,5 +1,5 @@
 # Three nodes on one machine. docs/getting-started/containers.md has the commands that make them a cluster.
-# Keep this file in a folder of its own: with SELinux, z relabels that folder for containers. That was not tested.
+# Keep this file in its own directory: with SELinux, the z option relabels that directory (not tested).
 
 x-container: &container
   image: ${IMAGE:?write the name that docker load printed into the file .env}
@@ -55,7 +55,7 @@ services:
       - ./tls:/tls:ro,z
       - ./people:/people:ro,z
 
-  # The operator's nodectl, in the nodes' network and with the files of this folder.
+  # The operator's nodectl, with access to the nodes' network and the files in this directory.
   operator:
     <<: *container
     profiles: [operator]

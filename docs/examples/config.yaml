@@ -3,25 +3,25 @@
 name: a
 dir: /var/lib/keycustodian
 listen: 10.0.0.1:7400
-# Where other members may be now, for machines whose addresses change while they are off: docs/tasks/members.md.
+# Other addresses to try, if members' addresses change while they are stopped: docs/tasks/members.md.
 # peers: 10.0.0.2:7400, 10.0.0.3:7400
 socket: /run/keycustodian/socket
 seal-source: credential:seal
 # A software device without a seal-source is sealed by the node's own secret. Other devices: docs/reference/devices.md.
 device: soft:/var/lib/keycustodian/device
 # device: pkcs11:serial=0123456789abcdef?module-path=/usr/lib/softhsm/libsofthsm2.so&pin-source=credential:pin
-# A second token in which shares are proven, where device is a card or a token. It is erased each time.
+# A spare token for verifying shares, if the device is a card or token. It is erased on every use.
 # scratch: smartcard-hsm:serial=DENK0100001?pin-source=credential:pin&so-pin-source=credential:so-pin
-# A drill when the last successful one is 30 days old. Operators approve each: docs/tasks/backups.md.
+# Start a drill 30 days after the last successful one. Each drill requires approval: docs/tasks/backups.md.
 # drill-every: 30d
-# Scheduled backups: docs/tasks/backups.md. The unit needs ReadWritePaths= for the folder.
+# Scheduled backups: docs/tasks/backups.md. The unit needs ReadWritePaths= for the directory.
 # backup-dir: /var/backups/keycustodian
 # backup-every: 1d
 # backup-keep: 30
-# A record of each change and each use of a key: docs/tasks/audit.md. Nothing succeeds without its record in a required sink.
+# Audit every change and key operation: docs/tasks/audit.md. A request fails if a required sink cannot record it.
 # audit-required: file:/var/log/keycustodian/audit.jsonl
 # audit-best-effort: syslog+tls://logs.example
-# How long old records of changes stay in the data folder; else for ever.
+# How long to retain audit records of changes in the data directory. The default is for ever.
 # audit-keep: 400d
 # An ordinary certificate for browsers and monitoring; it may be renewed in place: docs/integration/transit.md.
 # api-cert: /etc/keycustodian/fullchain.pem

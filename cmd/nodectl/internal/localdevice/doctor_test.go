@@ -211,7 +211,7 @@ func TestAdvisedFiles(t *testing.T) {
 		}
 		p.write(path, string(content))
 	}
-	p.wants("OpenSC", localdevice.VerdictOK, "right", "")
+	p.wants("OpenSC", localdevice.VerdictOK, "recommended settings", "")
 	p.wants("polkit", localdevice.VerdictOK, "60-keycustodian.rules", "")
 }
 

@@ -95,9 +95,9 @@ func (w *ward) unwraps() {
 // happen to one device again is provoked and repaired a second time.
 func remedies() map[string]func(w *ward) {
 	return map[string]func(w *ward){
-		"A node or another program has the device": func(w *ward) { w.logsIn("pin") }, // the program has ended
-		"The software device does not exist":       func(w *ward) { w.on("init"); w.does(w.failed...) },
-		"The device is blank":                      func(w *ward) { w.initialise(); w.does(w.failed...) },
+		"A node or another program is using the device": func(w *ward) { w.logsIn("pin") }, // the program has ended
+		"The software device does not exist":            func(w *ward) { w.on("init"); w.does(w.failed...) },
+		"The device is blank":                           func(w *ward) { w.initialise(); w.does(w.failed...) },
 		"The PIN is wrong": func(w *ward) {
 			for range 2 {
 				w.shows(w.on("info"), "PIN 2, ")
@@ -123,7 +123,7 @@ func remedies() map[string]func(w *ward) {
 				w.shows(w.objects(w.uri(), "pin"), "the PIN was not sent, because only one try is left")
 			}
 		},
-		"The PIN is locked": func(w *ward) {
+		"The PIN is blocked": func(w *ward) {
 			w.unblock("other")
 			for range 3 {
 				w.objects(w.uri(), "wrong", "--again", "--last-try")
@@ -131,18 +131,18 @@ func remedies() map[string]func(w *ward) {
 			w.shows(w.objects(w.uri(), "other"), "PIN is blocked")
 			w.unblock("other")
 		},
-		"The PIN is that of the manuals": func(w *ward) {
+		"The device has the default PIN": func(w *ward) {
 			w.on("pin change", "--source", w.source("default"), "--new-source", w.source("pin"))
 			w.logsIn("pin")
 		},
 		"The PIN is too short": func(w *ward) { w.shows(w.on("info"), "PIN 3, "); w.logsIn("pin") },
 		"The DKEK is missing":  func(w *ward) { w.does(append(w.failed, "--scratch", "--types", "aes-128")...) },
-		"No key can be made: the DKEK is incomplete": func(w *ward) {
+		"The DKEK is incomplete": func(w *ward) {
 			w.failed = []string{"--device", "card:" + w.TempDir()}
 			w.on("init", "--pin-source", w.source("pin"), "--so-pin-source", w.source("so"), "--shares", "2")
 			w.enrolsCard()
 		},
-		"A share too many": func(w *ward) {
+		"Too many shares were entered": func(w *ward) {
 			device, pin := w.shared(1), hsm.NewSecret([]byte("271828"))
 			w.must(device.Initialise(w.Context(), hsm.InitOptions{PIN: pin, SOPIN: hsm.NewSecret([]byte("0123456789abcdef")), Shares: 1}))
 			w.must(device.Login(w.Context(), pin))
@@ -152,7 +152,7 @@ func remedies() map[string]func(w *ward) {
 			w.must(err)
 		},
 		"The device was initialised without shares": func(w *ward) { w.initialise(); w.enrolsCard() },
-		"The wrong DKEK (another KCV)": func(w *ward) {
+		"The device has a different DKEK": func(w *ward) {
 			uri, change := initialisedCard(w.T, "271828")
 			change(func(d hsm.Device) {
 				w.must(d.Login(w.Context(), hsm.NewSecret([]byte("271828"))))
@@ -162,7 +162,7 @@ func remedies() map[string]func(w *ward) {
 			w.shows(w.does("device", "info", "--device", uri, "--pin-source", w.source("pin")), "KCV +"+dkek.KCVOf(share(2)).String())
 		},
 		"The wrapped key is damaged": (*ward).unwraps,
-		"The device cannot do this": func(w *ward) {
+		"The operation is not supported": func(w *ward) {
 			uri, _ := initialisedCard(w.T, "271828")
 			if said := w.does("device", "mechanisms", "--device", uri); strings.Contains(said, "ed25519") || !strings.Contains(said, "ecdsa-p256") {
 				w.Errorf("what the card can do:\n%s", said)

@@ -42,26 +42,26 @@ func (w *ward) info(uri string) string { return w.says("device", "info", "--devi
 
 func provokeTokens() map[string]func(w *ward) string {
 	return map[string]func(w *ward) string{
-		"The module of a token is not there": func(w *ward) string { return w.info("pkcs11:serial=1?module-path=/none.so") },
-		"The module of a token does not begin": func(w *ward) string {
+		"The module file is missing": func(w *ward) string { return w.info("pkcs11:serial=1?module-path=/none.so") },
+		"The module fails to initialise": func(w *ward) string {
 			s := w.box()
 			w.Setenv("SOFTHSM2_CONF", "/none")
 			return w.info("pkcs11:serial=1?module-path=" + s.Module)
 		},
-		"The module of a token shows none": func(w *ward) string {
+		"The module finds no tokens": func(w *ward) string {
 			w.Setenv("PCSCLITE_CSOCK_NAME", "/none")
 			return w.info("pkcs11:serial=1?module-path=" + openSC(w.T))
 		},
-		"No token of SoftHSM2 is as the URI says": func(w *ward) string { return w.info("pkcs11:serial=1?module-path=" + w.box().Module) },
-		"More than one token fits": func(w *ward) string {
+		"No SoftHSM2 token matches the URI": func(w *ward) string { return w.info("pkcs11:serial=1?module-path=" + w.box().Module) },
+		"Several tokens match the URI": func(w *ward) string {
 			s := w.box()
 			w.token(s)
 			w.token(s)
 			return w.info("pkcs11:token=a?module-path=" + s.Module)
 		},
 		"The token was never initialised": func(w *ward) string { return w.info("pkcs11:slot-id=0?module-path=" + w.box().Module) },
-		"The token does not answer":       failing(pkcs11.ErrSilent),
-		"The token got no shares from the process that initialised it": func(w *ward) string {
+		"The token does not respond":      failing(pkcs11.ErrSilent),
+		"The import of DKEK shares was interrupted": func(w *ward) string {
 			s := w.box()
 			w.failed = []string{"--device", w.token(s)}
 			token, err := localdevice.OpenDevice(w.Context(), w.uri(), nil, false)
@@ -79,7 +79,7 @@ func provokeTokens() map[string]func(w *ward) string {
 			_, err = token.ImportShare(w.Context(), share(1))
 			return w.reported(err)
 		},
-		"The token wraps no keys": func(w *ward) string {
+		"The token cannot wrap keys": func(w *ward) string {
 			s := w.box()
 			uri := w.token(s)
 			conf, err := os.OpenFile(s.ConfigPath(), os.O_APPEND|os.O_WRONLY, 0)
@@ -122,16 +122,16 @@ func tokenRemedies() map[string]func(w *ward) {
 		}
 	}
 	return map[string]func(w *ward){
-		"The module of a token is not there":      doctor("/none.so"),
-		"The module of a token does not begin":    doctor("SOFTHSM2_CONF"),
-		"No token of SoftHSM2 is as the URI says": func(w *ward) { w.token(w.box()); w.opensListed() },
-		"More than one token fits":                (*ward).opensListed,
+		"The module file is missing":        doctor("/none.so"),
+		"The module fails to initialise":    doctor("SOFTHSM2_CONF"),
+		"No SoftHSM2 token matches the URI": func(w *ward) { w.token(w.box()); w.opensListed() },
+		"Several tokens match the URI":      (*ward).opensListed,
 		"The token was never initialised": func(w *ward) {
 			w.must(exec.Command("softhsm2-util", "--init-token", "--free", "--label", "a", "--so-pin", "01234567", "--pin", "271828").Run())
 			w.opensListed()
 		},
-		"The token got no shares from the process that initialised it": func(w *ward) { w.enrols() },
-		"The token wraps no keys": func(w *ward) {
+		"The import of DKEK shares was interrupted": func(w *ward) { w.enrols() },
+		"The token cannot wrap keys": func(w *ward) {
 			w.failed = []string{"--device", w.token(w.box())}
 			w.enrols()
 		},

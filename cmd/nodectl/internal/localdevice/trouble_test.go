@@ -166,14 +166,14 @@ func failing(err error) func(w *ward) string {
 func troubles() map[string]func(w *ward) string {
 	return map[string]func(w *ward) string{
 		"The binary has no hardware drivers": failing(drivers.ErrNoHardware),
-		"pcscd does not run":                 failing(&pcsc.Error{Op: "establish", Code: 0x8010001D}),
+		"pcscd is stopped":                   failing(&pcsc.Error{Op: "establish", Code: 0x8010001D}),
 		"This user may not use readers":      failing(&pcsc.Error{Op: "connect", Code: 0x8010006A}),
-		"No reader is there":                 failing(&pcsc.Error{Op: "list", Code: 0x8010002E}),
+		"No reader is connected":             failing(&pcsc.Error{Op: "list", Code: 0x8010002E}),
 		"No card is in the reader":           failing(&pcsc.Error{Op: "connect", Reader: "R", Code: 0x8010000C}),
-		"The card was pulled":                failing(&pcsc.Error{Op: "transmit", Reader: "R", Code: 0x80100069}),
-		"Another program has the card":       failing(&pcsc.Error{Op: "connect", Reader: "R", Code: 0x8010000B}),
-		"The card does not answer":           failing(pcsc.ErrSilent),
-		"A node or another program has the device": func(w *ward) (said string) {
+		"The card was removed":               failing(&pcsc.Error{Op: "transmit", Reader: "R", Code: 0x80100069}),
+		"Another program is using the card":  failing(&pcsc.Error{Op: "connect", Reader: "R", Code: 0x8010000B}),
+		"The card does not respond":          failing(pcsc.ErrSilent),
+		"A node or another program is using the device": func(w *ward) (said string) {
 			uri, change := initialisedCard(w.T, "271828")
 			change(func(hsm.Device) { said = w.objects(uri, "pin") })
 			return said
@@ -197,14 +197,14 @@ func troubles() map[string]func(w *ward) string {
 			w.objects(uri, "other")
 			return w.objects(uri, "other")
 		},
-		"The PIN is locked": func(w *ward) string {
+		"The PIN is blocked": func(w *ward) string {
 			uri, _ := initialisedCard(w.T, "271828")
 			for range 3 {
 				w.objects(uri, "wrong", "--again", "--last-try")
 			}
 			return w.objects(uri, "other")
 		},
-		"The SO-PIN is locked": func(w *ward) string {
+		"The SO-PIN is blocked": func(w *ward) string {
 			uri, change := initialisedCard(w.T, "271828")
 			change(func(d hsm.Device) {
 				for range 15 {
@@ -213,7 +213,7 @@ func troubles() map[string]func(w *ward) string {
 			})
 			return w.says("device", "pin", "unblock", "--device", uri, "--source", w.source("so"), "--new-source", w.source("pin"))
 		},
-		"The PIN is that of the manuals": func(w *ward) string {
+		"The device has the default PIN": func(w *ward) string {
 			uri, _ := initialisedCard(w.T, hsm.DefaultPIN)
 			return w.objects(uri, "default")
 		},
@@ -225,7 +225,7 @@ func troubles() map[string]func(w *ward) string {
 			uri, _ := initialisedCard(w.T, "271828")
 			return w.says("device", "enroll", "--device", uri, "--pin-source", w.source("pin"), "--out", filepath.Join(w.dir, "e"))
 		},
-		"No key can be made: the DKEK is incomplete": func(w *ward) string {
+		"The DKEK is incomplete": func(w *ward) string {
 			device := w.shared(1)
 			pin := hsm.NewSecret([]byte("271828"))
 			o := hsm.InitOptions{PIN: pin, SOPIN: hsm.NewSecret([]byte("0123456789abcdef")), Shares: 2}
@@ -238,14 +238,14 @@ func troubles() map[string]func(w *ward) string {
 			_, err := device.Generate(w.Context(), 1, hsm.AES128, hsm.Attributes{})
 			return w.reported(err)
 		},
-		"A share too many": func(w *ward) string {
+		"Too many shares were entered": func(w *ward) string {
 			_, err := w.shared(1).ImportShare(w.Context(), share(2))
 			return w.reported(err)
 		},
 		"The device was initialised without shares": func(w *ward) string {
 			return w.says("device", "enroll", "--device", w.withoutShares(), "--pin-source", w.source("pin"), "--out", filepath.Join(w.dir, "e"))
 		},
-		"The wrong DKEK (another KCV)": func(w *ward) string {
+		"The device has a different DKEK": func(w *ward) string {
 			_, err := w.shared(2).Unwrap(w.Context(), 1, w.wrapped(1), hsm.Attributes{})
 			return w.reported(err)
 		},
@@ -260,7 +260,7 @@ func troubles() map[string]func(w *ward) string {
 			return w.says("device", "enroll", "--device", uri, "--pin-source", w.source("pin"),
 				"--so-pin-source", w.source("so"), "--scratch", "--out", filepath.Join(w.dir, "e"))
 		},
-		"The device cannot do this": func(w *ward) string {
+		"The operation is not supported": func(w *ward) string {
 			_, err := w.shared(1).Generate(w.Context(), 1, hsm.Ed25519, hsm.Attributes{})
 			return w.reported(err)
 		},
@@ -284,15 +284,15 @@ func troubles() map[string]func(w *ward) string {
 
 // tokenTroubles are the rows that TestTokenTroubles provokes, with the tag pkcs11.
 var tokenTroubles = []string{
-	"The module of a token is not there",
-	"The module of a token does not begin",
-	"The module of a token shows none",
-	"No token of SoftHSM2 is as the URI says",
-	"More than one token fits",
+	"The module file is missing",
+	"The module fails to initialise",
+	"The module finds no tokens",
+	"No SoftHSM2 token matches the URI",
+	"Several tokens match the URI",
 	"The token was never initialised",
-	"The token does not answer",
-	"The token got no shares from the process that initialised it",
-	"The token wraps no keys",
+	"The token does not respond",
+	"The import of DKEK shares was interrupted",
+	"The token cannot wrap keys",
 }
 
 // Every row of the table has nodectl's own words, every error has a row, and the row's advice helps.
