@@ -36,11 +36,11 @@ func Example() {
 		log.Fatal(err)
 	}
 	defer n.Close(ctx)
-	told := ""
-	for why := n.Ready(); why != nil; why = n.Ready() { // until the node is in a cluster with a DKEK
-		if why.Error() != told {
-			told = why.Error()
-			log.Print("waiting: ", told)
+	logged := ""
+	for err := n.Ready(); err != nil; err = n.Ready() { // until the cluster is set up
+		if err.Error() != logged {
+			logged = err.Error()
+			log.Print("waiting: ", logged)
 		}
 		time.Sleep(time.Second)
 	}

@@ -71,7 +71,7 @@ func TestATotalLossIsRepairedAsPrinted(t *testing.T) {
 }
 
 func exampleBlocks(t *testing.T) []string {
-	return pageBlocks(t, "integration/embedding.md", "### Try the example", 5)
+	return pageBlocks(t, "integration/embedding.md", "## Try the example", 5)
 }
 
 // pageBlocks returns the blocks of commands in a section of the manual.

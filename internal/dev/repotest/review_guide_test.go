@@ -12,7 +12,7 @@ import (
 )
 
 // The guide for reviewers links each function to its file, quotes mutants with their tests, and gives the size of
-// the functions or files that a row of a table links.
+// the functions or files that a subsection or a row of a table links.
 func TestReviewGuideFitsTheCode(t *testing.T) {
 	t.Chdir(root)
 	page := read(t, "docs/design/review-guide.md")
@@ -24,11 +24,16 @@ func TestReviewGuideFitsTheCode(t *testing.T) {
 		return found
 	}
 
-	for _, guarantee := range regexp.MustCompile(`(?m)^\d+\. `).FindAllString(read(t, "docs/design/guarantees.md"), -1) {
-		find(regexp.QuoteMeta("\n| " + guarantee))
+	guarantees := regexp.MustCompile(`(?m)^## \d+\. `).FindAllString(read(t, "docs/design/guarantees.md"), -1)
+	if len(guarantees) == 0 {
+		t.Error("docs/design/guarantees.md has no numbered headings")
 	}
-	for _, row := range find(`.*\.go\).*`) {
-		checkLinkedCode(t, row[0])
+	for _, heading := range guarantees {
+		find(regexp.QuoteMeta("\n#" + heading))
+	}
+	// A passage is a whole subsection, or any other line that links to code.
+	for _, passage := range find(`(?m)^### .*\n(?:[^#\n].*\n|\n)*|^.*\.go\).*`) {
+		checkLinkedCode(t, passage[0])
 	}
 
 	testOf := map[string]string{}
@@ -61,25 +66,25 @@ func TestReviewGuideFitsTheCode(t *testing.T) {
 
 var (
 	codeLink = regexp.MustCompile("\\[(?:`([^`]+)`|[^]]+)\\]\\(\\.\\./\\.\\./([^)]+\\.go)\\)")
-	sizeCell = regexp.MustCompile(` \| ([\d,]+) \|`)
+	codeSize = regexp.MustCompile(`(?: \||Size: about) ([\d,]+) (?:\||lines)`)
 )
 
-// checkLinkedCode compares the size in a row with what the row links. A link's text in backquotes names a function.
-func checkLinkedCode(t *testing.T, row string) {
+// checkLinkedCode compares the size in a passage with what it links. A link's text in backquotes names a function.
+func checkLinkedCode(t *testing.T, passage string) {
 	t.Helper()
 	lines, stated := 0, 0
-	for _, link := range codeLink.FindAllStringSubmatch(row, -1) {
+	for _, link := range codeLink.FindAllStringSubmatch(passage, -1) {
 		if function, file := link[1], link[2]; function != "" {
 			lines += functionLines(t, file, function)
 		} else {
 			lines += strings.Count(read(t, file), "\n")
 		}
 	}
-	if cell := sizeCell.FindStringSubmatch(row); cell != nil {
-		stated, _ = strconv.Atoi(strings.ReplaceAll(cell[1], ",", ""))
+	if size := codeSize.FindStringSubmatch(passage); size != nil {
+		stated, _ = strconv.Atoi(strings.ReplaceAll(size[1], ",", ""))
 	}
 	if max(stated-lines, lines-stated) > lines/5 {
-		t.Errorf("the row %.50q states %d lines, and its code has %d", row, stated, lines)
+		t.Errorf("the passage %.50q states %d lines, and its code has %d", passage, stated, lines)
 	}
 }
 
