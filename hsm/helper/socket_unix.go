@@ -79,11 +79,11 @@ func receiveFD(control endpoint) (*os.File, error) {
 	}
 	messages, err := syscall.ParseSocketControlMessage(rights[:rightsLen])
 	if err != nil || len(messages) != 1 {
-		return nil, errors.New("expected one file descriptor from the parent process")
+		return nil, errors.New("internal error: expected one file descriptor from the parent process")
 	}
 	descriptors, err := syscall.ParseUnixRights(&messages[0])
 	if err != nil || len(descriptors) != 1 {
-		return nil, errors.New("expected one file descriptor from the parent process")
+		return nil, errors.New("internal error: expected one file descriptor from the parent process")
 	}
 	syscall.CloseOnExec(descriptors[0])
 	return os.NewFile(uintptr(descriptors[0]), "lane"), nil

@@ -198,7 +198,8 @@ func encodeError(err error) []byte {
 func decodeError(op, device string, data []byte) error {
 	var wire wireError
 	if err := json.Unmarshal(data, &wire); err != nil {
-		return fmt.Errorf("hsm: %s: %s: malformed response from the helper process: %w", op, device, err)
+		return fmt.Errorf("hsm: %s: %s: internal error: malformed response from the helper process: %w",
+			op, device, err)
 	}
 	var cause error
 	switch {

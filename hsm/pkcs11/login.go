@@ -148,7 +148,7 @@ func (d *Device) checkNotRejectedLocked(op string, pin *secret.Bytes) error {
 		return nil
 	}
 	return d.fail(op, &hsm.PINError{Left: triesUnknown},
-		"the token already rejected this PIN after a reconnection, so it was not sent again")
+		"the token already rejected this PIN after a reconnection, so it was not sent again: enter the current PIN")
 }
 
 // exclusivelyWith runs do with exclusive access to the device, and passes it copies of secrets in the same order.

@@ -252,13 +252,15 @@ func encodeObject(o hsm.Object, err error) ([][]byte, error) {
 // decodeObjects decodes a sequence of objects that encodeObject has encoded. It runs in the parent process.
 func decodeObjects(parts [][]byte) ([]hsm.Object, error) {
 	if len(parts)%objectParts != 0 {
-		return nil, fmt.Errorf("invalid object list: the last object has only %d fields", len(parts)%objectParts)
+		return nil, fmt.Errorf("internal error: invalid object list: the last object has only %d fields",
+			len(parts)%objectParts)
 	}
 	objects := make([]hsm.Object, 0, len(parts)/objectParts)
 	for ; len(parts) > 0; parts = parts[objectParts:] {
 		slot, keyType, public, label, tag, id := parts[0], parts[1], parts[2], parts[3], parts[4], parts[5]
 		if len(slot) != 4 {
-			return nil, fmt.Errorf("invalid object list: a slot number has %d bytes, expected 4", len(slot))
+			return nil, fmt.Errorf("internal error: invalid object list: a slot number has %d bytes, expected 4",
+				len(slot))
 		}
 		o := hsm.Object{
 			Slot: hsm.Slot(binary.BigEndian.Uint32(slot)), Type: hsm.KeyType(keyType),

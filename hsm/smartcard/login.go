@@ -194,7 +194,7 @@ func (d *Device) logOutAndReadTries(ctx context.Context, op string) (int, error)
 // suspectPINError returns the error for a PIN that was not sent because it is suspect.
 func (d *Device) suspectPINError(op string, left int) error {
 	return d.fail(op, &hsm.PINError{Left: left},
-		"the card rejected this PIN during an automatic login, so the PIN was not sent again")
+		"the card rejected this PIN during an automatic login, so the PIN was not sent again: enter the current PIN")
 }
 
 // Login logs in with the user PIN, which it sends at most once. The PIN is retained in locked memory until Close or

@@ -27,7 +27,8 @@ func (d *Device) CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byt
 	// Some card readers silently truncate a long command, which the card then rejects as malformed.
 	if errors.Is(err, hsm.ErrBadInput) && len(message)+commandOverhead > safeCommandSize {
 		return nil, d.fail(op, hsm.ErrTooLarge, fmt.Sprintf(
-			"the card rejected a message of %d bytes, which may be too long for its reader", len(message)))
+			"the card rejected a message of %d bytes, which may be too long for its reader: "+
+				"send a shorter message, or use another reader", len(message)))
 	}
 	if err == nil && len(mac) != aes.BlockSize {
 		err = d.fail(op, hsm.ErrUnsupported, "the card's answer is not a CMAC")

@@ -106,7 +106,8 @@ func initialiseWithDKEK(ctx context.Context, token hsm.Token, label string, pin,
 		return err
 	}
 	if want := dkek.KCVOf(key); status.KCV != hsm.KCV(want) {
-		return fmt.Errorf("standalone: provision: the device reports the key check value %x, not %v", status.KCV, want)
+		return fmt.Errorf("standalone: provision: the device reports the key check value %x, not %v: "+
+			"it does not have the intended DKEK, so do not create keys in it", status.KCV, want)
 	}
 	return token.Sync(ctx)
 }

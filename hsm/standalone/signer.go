@@ -63,7 +63,8 @@ func (s *signer) Sign(_ io.Reader, input []byte, opts crypto.SignerOpts) ([]byte
 		return nil, err
 	}
 	if !signature.Verify(s.key.Public, input, signed, options.Hash, options.Scheme == hsm.PSS) {
-		return nil, fmt.Errorf("standalone: the signature from slot %d does not match the public key", s.key.Slot)
+		return nil, fmt.Errorf("standalone: the signature from slot %d does not match the public key: "+
+			"list the device's keys again, because the slot may now contain a different key", s.key.Slot)
 	}
 	return signature.Normalise(s.key.Type, signed), nil
 }

@@ -69,7 +69,8 @@ func (f *file) Send(_ context.Context, lines [][]byte) error {
 		return err
 	}
 	if stat, ok := info.Sys().(*syscall.Stat_t); ok && stat.Nlink == 0 {
-		return fmt.Errorf("%s was deleted while audit records were being written to it", f.path)
+		return fmt.Errorf("%s was deleted while audit records were being written to it; "+
+			"the node retries automatically", f.path)
 	}
 	f.last = info
 	return nil

@@ -207,7 +207,7 @@ func (s *syslog) extendProbation(lifetime time.Duration) {
 
 func (s *syslog) shortLivedError(cause error) error {
 	return fmt.Errorf("the syslog server closes connections soon after they open, "+
-		"so it may not be reading the audit records: %w", cause)
+		"so it may not be reading the audit records (check the server's log): %w", cause)
 }
 
 // bufferForReplay adds a batch that was sent on a stream to the replay buffer, and evicts older lines

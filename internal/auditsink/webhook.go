@@ -110,7 +110,8 @@ func (w *webhook) authorization(ctx context.Context) (string, error) {
 }
 
 // errTooLarge means that the server responded with status 413.
-var errTooLarge = errors.New("the webhook responded with 413 Request Entity Too Large")
+var errTooLarge = errors.New("the webhook responded with 413 Request Entity Too Large: " +
+	"raise the server's limit on the size of requests")
 
 // Send implements [Destination]. If the server rejects a request with several lines as too large, Send
 // limits this and later batches to requests of half that size.
@@ -177,7 +178,7 @@ func redactResponse(err error) error {
 	text := err.Error()
 	quotesResponse := strings.Contains(text, "transport connection broken") && strings.Contains(text, `"`)
 	if quotesResponse || strings.Contains(text, "malformed") {
-		return errors.New("the webhook's response is not valid HTTP")
+		return errors.New("the webhook's response is not valid HTTP: check the scheme and the port in its URL")
 	}
 	return err
 }

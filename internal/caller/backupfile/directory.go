@@ -147,7 +147,8 @@ func SubdirectoryWarnings(dir string, after int64) (warnings []string) {
 		files, _ := listBackups(filepath.Join(dir, entry.Name())) // none, unless the entry is a directory
 		for _, f := range newestPerCluster(files) {
 			if f.Time > after {
-				warnings = append(warnings, fmt.Sprintf("ignoring a newer backup in a subdirectory: %v", f))
+				warnings = append(warnings,
+					fmt.Sprintf("ignoring a newer backup in a subdirectory: %v; to use it, specify that file", f))
 			}
 		}
 	}

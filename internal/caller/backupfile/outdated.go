@@ -34,9 +34,11 @@ func OutdatedWarnings(
 	var warnings []string
 	for name, other := range NewestCreatedAfter(ctx, progress, filepath.Dir(path), b.Time) {
 		if other.Cluster == b.Cluster && ComparePositions(other.BackupStatement, b.BackupStatement) > 0 {
-			warnings = append(warnings, path+" is outdated: "+name+" is a newer backup")
+			warnings = append(warnings, path+" is outdated: "+name+" is a newer backup; "+
+				"use that file unless you need the earlier state")
 		} else if IsRebuiltFrom(other, b.Cluster) && !other.State.Rebuilding() {
-			warnings = append(warnings, path+" is outdated: "+name+" is a backup of the rebuilt cluster")
+			warnings = append(warnings, path+" is outdated: "+name+" is a backup of the rebuilt cluster; "+
+				"use that file unless the rebuild was only a drill")
 		}
 	}
 	if known != nil && known.Cluster.ID == b.Cluster.String() {
@@ -47,7 +49,7 @@ func OutdatedWarnings(
 		atBackup := api.Cluster{Incarnation: b.Incarnation, Changes: cluster.Changes}
 		if checks.Older || atBackup.OlderThan(known.Cluster) {
 			warnings = append(warnings, path+" is outdated: your cluster file shows a later restore, "+
-				"or a later change of the members, the operators or the policy")
+				"or a later change of the members, the operators or the policy; use or create a newer backup")
 		}
 	}
 	slices.Sort(warnings)

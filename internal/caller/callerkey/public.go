@@ -166,7 +166,8 @@ func parseSSHKey(lines []string) (spki []byte, err error) {
 			continue
 		}
 		if strings.HasPrefix(key.Type(), "sk-") {
-			return nil, fmt.Errorf("the file contains a FIDO key of type %.60s, which is not supported", key.Type())
+			return nil, fmt.Errorf("the file contains a FIDO key of type %.60s, which is not supported: "+
+				"use an ordinary Ed25519 or ECDSA P-256 key", key.Type())
 		}
 		public, ok := key.(ssh.CryptoPublicKey)
 		if !ok {

@@ -57,6 +57,7 @@ func RekeyErasureWarning(ctx context.Context, c *client.Client, device api.Devic
 		return ""
 	}
 	return fmt.Sprintf("the rekey erases another program's objects in the device of %s, "+
-		"and restores their keys with different labels and IDs, without certificates: %s",
+		"and restores their keys with different labels and IDs, without certificates: %s; "+
+		"programs that use this device directly may need to be reconfigured",
 		device.Name, ForeignCopies(d))
 }

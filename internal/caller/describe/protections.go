@@ -23,7 +23,7 @@ func LoweredProtections(
 		return nil
 	} else if status.Protections == nil {
 		return []string{"cannot check that every key will still have a working device, " +
-			"because the node runs a release before 0.5.0"}
+			"because the node runs a release before 0.5.0: check the other devices with nodectl cluster status"}
 	}
 
 	after := safety.NewProjection(status)

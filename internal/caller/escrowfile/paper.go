@@ -131,7 +131,7 @@ func decodePaper(text string) ([]byte, error) {
 	if len(data) < paperHeaderSize {
 		return nil, errors.New("line 001 is mistyped or missing, and is needed to check the other lines")
 	} else if data[0] != paperVersion {
-		return nil, fmt.Errorf("format version %d requires a later release", data[0])
+		return nil, fmt.Errorf("format version %d requires a later release: upgrade this program", data[0])
 	}
 	var faulty []string
 	lineCount := min(int(binary.BigEndian.Uint16(data[1:])), maxLines)
@@ -148,7 +148,8 @@ func decodePaper(text string) ([]byte, error) {
 	content, err := io.ReadAll(io.LimitReader(body, escrow.MaxFileSize))
 	sum := sha256.Sum256(content)
 	if err != nil || !bytes.HasPrefix(sum[:], data[checksumOffset:paperHeaderSize]) {
-		return nil, errors.New("each line matches its checksum, but the whole file does not")
+		return nil, errors.New("each line matches its checksum, but the whole file does not: " +
+			"check that all lines come from the same printout")
 	}
 	return append(content, sum[:]...), nil
 }

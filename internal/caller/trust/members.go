@@ -77,7 +77,8 @@ func hasIDPrefix(m api.Endpoint, text string) bool {
 func (s *Store) Unpin(ctx context.Context, m api.Endpoint) {
 	s.removed = append(s.removed, m)
 	if err := s.Refresh(ctx); err != nil && !errors.Is(err, ErrMemberGone) {
-		s.Notef("the cluster file was not refreshed: %s", api.Plain(err.Error()))
+		s.Notef("the cluster file was not refreshed: %s; run nodectl cluster refresh afterwards",
+			api.Plain(err.Error()))
 	}
 }
 

@@ -110,7 +110,8 @@ func OperatorSetFromWire(cluster string, wire api.OperatorSet) (fsm.OperatorSet,
 		return set, err
 	}
 	if digest := set.Digest().String(); digest != wire.Digest {
-		return set, fmt.Errorf("the list of operators was edited or is corrupt: its digest is %s, expected %.64s",
+		return set, fmt.Errorf("the list of operators was edited or is corrupt: its digest is %s, expected %.64s; "+
+			"get another copy of the cluster file from an operator whom you trust",
 			words.ShortID(digest), wire.Digest)
 	}
 	return set, nil

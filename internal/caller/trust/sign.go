@@ -93,4 +93,5 @@ func VerifiedRecipients(req *fsm.CeremonyRequest) ([]*fsm.RecipientStatement, er
 
 // ErrCeremonyMismatch means that a response refers to a different ceremony, or contains a different ceremony
 // request, from the one that the caller verified.
-var ErrCeremonyMismatch = errors.New("the node's response does not match the expected ceremony")
+var ErrCeremonyMismatch = errors.New("the node's response does not match the expected ceremony: " +
+	"if the ceremony ID is complete and correct, the node may be faulty, so check the ceremony through another node")

@@ -91,7 +91,8 @@ func (s *Store) RefreshMembers(ctx context.Context) ([]api.Endpoint, error) {
 		return nil, hints.Wrap("try again when a quorum of nodes is reachable; if that does not help, "+
 			"get another copy of the cluster file from an operator whom you trust", err)
 	case errors.Is(err, client.ErrOlder):
-		s.Notef("the cluster file was left unchanged, because the responding nodes have an older list of members")
+		s.Notef("the cluster file was left unchanged, because the responding nodes have an older list of members; " +
+			"if this persists, check the nodes with nodectl cluster status")
 		cluster = s.File.Cluster // still run Save's checks, since a client may have dropped members from the file
 	case err != nil:
 		return nil, err
@@ -202,8 +203,8 @@ func (s *Store) persist(write func() error) error {
 	if detachErr != nil {
 		return err
 	}
-	s.Infof("warning: replaced the symbolic link %s with a private copy, because you cannot update its target %s",
-		s.Path, target)
+	s.Infof("warning: replaced the symbolic link %s with a private copy, because you cannot update its target %s; "+
+		"later changes to the target will not reach your copy", s.Path, target)
 	return write()
 }
 
