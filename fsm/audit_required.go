@@ -29,7 +29,7 @@ func (p *Proposal) hasRequireAuditField() bool {
 func (t *txn) checkEndsRequireAudit(p *Proposal) *Error {
 	if turnsOff := t.RequiresAudit() && !p.Policy.RequireAudit; turnsOff != p.EndsRequireAudit {
 		return refuse(BadRequest,
-			"invalid ceremony request: "+
+			"malformed ceremony request: "+
 				"EndsRequireAudit must be set if and only if the change turns required auditing off")
 	}
 	return nil

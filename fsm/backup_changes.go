@@ -144,7 +144,8 @@ func (t *txn) replayOperatorChange(encodedReq []byte, approvals []Approval) (*Op
 		for successor := range t.OperatorChanges(req.Govern.Number + 1) {
 			if !bytes.Equal(successor.Open, encodedReq) {
 				return nil, refuse(Conflict,
-					"the backup has different operators or a different policy for operator set %d", successor.Number)
+					"the backup has different operators or a different policy for operator set %d: "+
+						"check that this is the right backup", successor.Number)
 			}
 			return nil, nil // only the immediate successor is compared
 		}

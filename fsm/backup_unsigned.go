@@ -38,7 +38,7 @@ func WriteUnsignedBackup(w io.Writer, open func() io.Reader) (*BackupSummary, er
 		return nil, err
 	}
 	if snapshot.Cluster == (dkek.ClusterID{}) {
-		return nil, errors.New("the snapshot was taken before the cluster was set up")
+		return nil, errors.New("the snapshot was taken before the cluster was set up: use a later snapshot")
 	}
 
 	// Build the header of the backup, which contains the size and hash of the snapshot.

@@ -273,7 +273,8 @@ func (t *txn) requireLiveCeremony(id CeremonyID) (*Ceremony, *Error) {
 		return nil, err
 	}
 	if c.Approved == 0 {
-		return nil, refuse(WrongState, "ceremony %v is not approved yet", id)
+		return nil, refuse(WrongState,
+			"ceremony %v is not approved yet: the approvers must run nodectl ceremony approve", id)
 	}
 	if t.now > c.Expires {
 		return nil, refuse(Expired, "ceremony %v has expired", id)

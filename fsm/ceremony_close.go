@@ -62,7 +62,8 @@ func (cmd *CeremonyClose) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if stmt.Cluster != t.cluster().ID {
-		return Value{}, refuse(Conflict, "the request to close the ceremony was signed for another cluster")
+		return Value{}, refuse(Conflict,
+			"malformed request: the request to close the ceremony was signed for another cluster")
 	}
 	if err := validateText("detail", stmt.Detail, MaxReasonLen); err != nil {
 		return Value{}, err
@@ -131,7 +132,7 @@ func (t *txn) checkCloseOutcome(c *Ceremony, stmt *CloseStatement) *Error {
 
 	case OutcomeExpired:
 		if t.now <= c.Expires {
-			return refuse(WrongState, "ceremony %v has not expired yet", c.ID)
+			return refuse(WrongState, "ceremony %v has not expired yet, so it cannot be closed as expired", c.ID)
 		}
 		return nil
 
@@ -155,7 +156,8 @@ func (t *txn) checkCloseOutcome(c *Ceremony, stmt *CloseStatement) *Error {
 		}
 		return nil
 	}
-	return refuse(BadRequest, "invalid ceremony outcome %.40q: must be success, unproven, failed, lost or expired",
+	return refuse(BadRequest,
+		"malformed request: invalid ceremony outcome %.40q: must be success, unproven, failed, lost or expired",
 		stmt.Outcome)
 }
 
@@ -216,7 +218,8 @@ func (t *txn) checkSuccessOutcome(c *Ceremony) *Error {
 	if checkSuccess := c.Kind.spec().checkSuccess; checkSuccess != nil {
 		return checkSuccess(t, c)
 	}
-	return refuse(WrongState, "a %s ceremony completes automatically when it is approved", c.Kind)
+	return refuse(WrongState, "malformed request: a %s ceremony completes automatically when it is approved, "+
+		"and cannot be closed as a success", c.Kind)
 }
 
 // checkSharingComplete is the success check of a create or a reshare. Every holder must have
@@ -263,7 +266,9 @@ func (*txn) checkRecipientReported(c *Ceremony) *Error {
 // rejectExplicitSuccess is the success check of the ceremonies that grant a permission. They are
 // closed when that permission is used up, so no member may close them as a success.
 func (*txn) rejectExplicitSuccess(c *Ceremony) *Error {
-	return refuse(WrongState, "a %s ceremony completes automatically after its last approved operation", c.Kind)
+	return refuse(WrongState, "malformed request: "+
+		"a %s ceremony completes automatically after its last approved operation, and cannot be closed as a success",
+		c.Kind)
 }
 
 // closeCeremony records the outcome of c, and applies its consequences for the sharing that c dealt

@@ -78,7 +78,7 @@ func (r *CeremonyRequest) validateEscrow(uint64) *Error {
 	// In the dealing plan of an escrow, all four fields describe the source (see Escrow.Plan).
 	planSource := SharingRef{Epoch: plan.Epoch, Attempt: plan.Attempt, Hash: plan.Previous, KCV: plan.KCV}
 	if planSource != r.Source || plan.Cluster != r.Cluster {
-		return refuse(BadRequest, "invalid ceremony request: the escrow does not match its source set of DKEK shares")
+		return refuse(BadRequest, "malformed ceremony request: the escrow does not match its source set of DKEK shares")
 	}
 	return nil
 }
@@ -100,14 +100,16 @@ func (t *txn) prepareEscrow(req *CeremonyRequest, c *Ceremony) *Error {
 		// m.Holder returns the member's node ID and the fingerprint of its current node key.
 		if m, ok := t.Member(dealer.Node); !ok || m.Holder() != dealer {
 			return refuse(NotAllowed,
-				"node %v cannot distribute shares: it is not a member, or its node key has changed", dealer.Node)
+				"node %v cannot distribute shares: it is not a member, or its node key has changed; "+
+					"request the escrow again", dealer.Node)
 		}
 		c.Holders = append(c.Holders, dealer.Node)
 	}
 	for _, person := range req.Escrow.People {
 		if _, ok := t.Member(person.Writer); !ok || !current.hasHolder(person.Writer) {
 			return refuse(NotAllowed,
-				"node %v cannot write the escrow file of %s: it is not a member that holds a DKEK share",
+				"node %v cannot write the escrow file of %s: it is not a member that holds a DKEK share; "+
+					"choose a node that holds one",
 				person.Writer, person.Name)
 		}
 		if !slices.Contains(c.Holders, person.Writer) {
@@ -133,7 +135,7 @@ func (t *txn) recordEscrowDealing(signed Signed, stmt *DealingStatement) *Error 
 		return err
 	}
 	if stmt.Cluster != t.cluster().ID {
-		return refuse(Conflict, "the escrow shares were generated for another cluster")
+		return refuse(Conflict, "malformed request: the escrow shares were generated for another cluster")
 	}
 	dealer, err := t.lookupMember(stmt.Dealing.Dealer)
 	if err != nil {
@@ -148,7 +150,7 @@ func (t *txn) recordEscrowDealing(signed Signed, stmt *DealingStatement) *Error 
 		return err
 	}
 	if stmt.PlanHash != req.Escrow.Plan.Hash() {
-		return refuse(Conflict, "the escrow shares do not match the ceremony request")
+		return refuse(Conflict, "malformed request: the escrow shares do not match the ceremony request")
 	}
 	if err := stmt.Dealing.Validate(&req.Escrow.Plan); err != nil {
 		return refuse(BadRequest, "%v", err)
@@ -164,7 +166,8 @@ func (t *txn) recordEscrowDealing(signed Signed, stmt *DealingStatement) *Error 
 		if bytes.Equal(existing.Statement, signed.Statement) {
 			return nil
 		}
-		return refuse(Conflict, "node %v has already generated different shares for this escrow", dealer.ID)
+		return refuse(Conflict, "node %v has already generated different shares for this escrow: "+
+			"if the ceremony fails, request a new escrow", dealer.ID)
 	}
 
 	updated := *c
@@ -213,18 +216,21 @@ func (t *txn) checkEscrowRelease(release *Release, c *Ceremony, req *CeremonyReq
 	current, ok := t.ProvenSharing()
 	switch {
 	case c.Kind != CeremonyEscrow || req.Escrow.Plan.DealerIndex(release.Holder) < 0:
-		return refuse(NotAllowed, "node %v is not assigned to distribute escrow shares in ceremony %v",
+		return refuse(NotAllowed,
+			"malformed request: node %v is not assigned to distribute escrow shares in ceremony %v",
 			release.Holder, c.ID)
 	case !req.Escrow.Writes(release.Recipient):
-		return refuse(NotAllowed, "node %v is not assigned to write an escrow file in ceremony %v",
+		return refuse(NotAllowed, "malformed request: node %v is not assigned to write an escrow file in ceremony %v",
 			release.Recipient, c.ID)
 	case release.KeyHash != dkek.Hash{}: // sub-shares are encrypted to the people's keys, not to the writer's
 		return refuse(BadRequest,
-			"a release of escrow shares must not specify a key: the ceremony request lists the escrow keys")
+			"malformed request: a release of escrow shares must not specify a key: "+
+				"the ceremony request lists the escrow keys")
 	case !ok || current.Ref() != req.Source:
 		return refuse(Conflict, "the DKEK shares have been replaced since the escrow was requested: request it again")
 	case c.Escrowed(req) == nil: // the recorded dealings do not form a complete sharing yet
-		return refuse(WrongState, "some nodes have not generated their escrow shares yet")
+		return refuse(WrongState,
+			"some nodes have not generated their escrow shares yet: wait, and check that they are online")
 	}
 	return nil
 }
@@ -237,7 +243,8 @@ func (t *txn) checkEscrowComplete(c *Ceremony) *Error {
 	}
 	for _, person := range req.Escrow.People {
 		if c.FileFor(person.Name) == (dkek.Hash{}) { // no file hash is recorded
-			return refuse(WrongState, "the escrow file of %s has not been written yet", person.Name)
+			return refuse(WrongState, "the ceremony is incomplete: the escrow file of %s has not been written yet",
+				person.Name)
 		}
 	}
 	return nil

@@ -28,7 +28,8 @@ func (t *txn) prepareDKEKExport(req *CeremonyRequest, c *Ceremony) *Error {
 	}
 	for _, id := range req.Quorum {
 		if _, ok := t.Member(id); !ok {
-			return refuse(NotAllowed, "share holder %v cannot write an export file: it is not a member", id)
+			return refuse(NotAllowed, "share holder %v cannot write an export file: it is not a member; "+
+				"choose share holders that are still members", id)
 		}
 	}
 	for _, other := range t.listOpenCeremonies() {
@@ -46,9 +47,10 @@ func (t *txn) checkExportRelease(release *Release, c *Ceremony, req *CeremonyReq
 	current, ok := t.ProvenSharing()
 	switch {
 	case c.Kind != CeremonyExport || !slices.Contains(req.Quorum, release.Holder):
-		return refuse(NotAllowed, "node %v is not assigned to export a DKEK share in ceremony %v", release.Holder, c.ID)
+		return refuse(NotAllowed, "malformed request: node %v is not assigned to export a DKEK share in ceremony %v",
+			release.Holder, c.ID)
 	case release.Recipient != release.Holder || release.KeyHash != dkek.Hash{}:
-		return refuse(BadRequest, "a node can export its DKEK share only to a local file")
+		return refuse(BadRequest, "malformed request: a node can export its DKEK share only to a local file")
 	case !ok || current.Ref() != req.Source:
 		return refuse(Conflict, "the DKEK shares have been replaced since the export was requested: request it again")
 	}
@@ -84,14 +86,16 @@ func (cmd *FileWritten) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if stmt.Cluster != t.cluster().ID {
-		return Value{}, refuse(Conflict, "the record of the share file was signed for another cluster")
+		return Value{}, refuse(Conflict,
+			"malformed request: the record of the share file was signed for another cluster")
 	}
 	writer, err := t.lookupMember(stmt.Node)
 	if err != nil {
 		return Value{}, err
 	}
 	if stmt.FileHash == (dkek.Hash{}) {
-		return Value{}, refuse(BadRequest, "invalid record of a share file: the file's hash is missing")
+		return Value{}, refuse(BadRequest,
+			"malformed request: invalid record of a share file: the file's hash is missing")
 	}
 	if err := verifyMessage(writer.Public, DomainFile, cmd.Signed.Statement, cmd.Signed.Signature); err != nil {
 		return Value{}, err
@@ -128,7 +132,7 @@ func (t *txn) checkFileWriter(c *Ceremony, writer *Member, stmt *FileStatement) 
 
 	if c.Kind != CeremonyEscrow {
 		if stmt.Person != "" {
-			return refuse(BadRequest, "only an escrow ceremony can record a file for a person")
+			return refuse(BadRequest, "malformed request: only an escrow ceremony can record a file for a person")
 		}
 		if !releasedToWriter(writer.ID, ReleaseExport) {
 			return refuse(WrongState, "cannot record the file: node %v has not exported its DKEK share in ceremony %v",

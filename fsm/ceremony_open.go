@@ -52,7 +52,8 @@ func (b *CeremonyOpen) apply(t *txn) (Value, *Error) {
 		recipient := statement.Node
 		if !t.isMemberWithKey(recipient) {
 			return Value{}, refuse(NotAllowed,
-				"node %v cannot receive shares: it is not a member, or its node key has changed", recipient.Node)
+				"node %v cannot receive shares: it is not a member, or its node key has changed; "+
+					"request the ceremony again", recipient.Node)
 		}
 		c.Recipients = append(c.Recipients, recipient.Node)
 	}
@@ -84,7 +85,8 @@ func (t *txn) checkCeremonyRequest(req *CeremonyRequest, cmd *CeremonyOpen) *Err
 	cluster := t.cluster()
 	if opener.Holder() != req.Opener {
 		return refuse(NotAllowed,
-			"the ceremony request must be submitted by the node that created it, with the same node key")
+			"the ceremony request must be submitted by the node that created it, with the same node key: "+
+				"request the ceremony again")
 	}
 	if err := verifyMessage(opener.Public, DomainOpen, cmd.Open, cmd.Signature); err != nil {
 		return err
@@ -98,9 +100,9 @@ func (t *txn) checkCeremonyRequest(req *CeremonyRequest, cmd *CeremonyOpen) *Err
 	}
 	switch {
 	case req.Ceremony == CeremonyID{}:
-		return refuse(BadRequest, "invalid ceremony request: the ceremony ID is missing")
+		return refuse(BadRequest, "malformed ceremony request: the ceremony ID is missing")
 	case req.Cluster != cluster.ID:
-		return refuse(Conflict, "the ceremony request is for another cluster")
+		return refuse(Conflict, "malformed request: the ceremony request is for another cluster")
 	case req.Incarnation != cluster.Incarnation:
 		return refuse(Conflict, "the ceremony request is for incarnation %d of the cluster, but the current one is "+
 			"%d: ceremonies must be requested again after a recovery or restore", req.Incarnation, cluster.Incarnation)
@@ -139,14 +141,15 @@ func (v *View) hasSeparateQuota(kind CeremonyKind) bool {
 // prepareCreate checks a request to create the cluster's first DKEK, and starts its sharing.
 func (t *txn) prepareCreate(req *CeremonyRequest, c *Ceremony) *Error {
 	if _, ok := t.ProvenSharing(); ok {
-		return refuse(WrongState, "the cluster already has a DKEK: use a reshare to replace its shares")
+		return refuse(WrongState,
+			"the cluster already has a DKEK: use a reshare to replace its shares (nodectl dkek reshare)")
 	}
 	if t.rowCount(TableKeys) > 0 {
 		return refuse(WrongState,
 			"cannot create a DKEK: the cluster already has keys that are wrapped under another DKEK")
 	}
 	if req.Source != (SharingRef{}) || req.Plan.Previous != (dkek.Hash{}) {
-		return refuse(BadRequest, "invalid ceremony request: the first DKEK cannot have a previous set of shares")
+		return refuse(BadRequest, "malformed ceremony request: the first DKEK cannot have a previous set of shares")
 	}
 	if err := req.Plan.Validate(); err != nil {
 		return refuse(BadRequest, "%v", err)
@@ -155,7 +158,7 @@ func (t *txn) prepareCreate(req *CeremonyRequest, c *Ceremony) *Error {
 	// from share files, the dealers are the nodes that read the files.
 	if !slices.Equal(req.Plan.Dealers, req.Plan.Holders) && len(req.Files) == 0 {
 		return refuse(BadRequest,
-			"invalid ceremony request: all share holders must take part in generating the first DKEK")
+			"malformed ceremony request: all share holders must take part in generating the first DKEK")
 	}
 	return t.startSharing(req, c)
 }
@@ -165,7 +168,8 @@ func (t *txn) prepareCreate(req *CeremonyRequest, c *Ceremony) *Error {
 func (t *txn) prepareReshare(req *CeremonyRequest, c *Ceremony) *Error {
 	current, ok := t.ProvenSharing()
 	if !ok {
-		return refuse(WrongState, "cannot reshare: the cluster has no verified DKEK shares yet")
+		return refuse(WrongState, "cannot reshare: the cluster has no verified DKEK shares yet; "+
+			"run nodectl dkek status to see whether a DKEK has been created")
 	}
 	if req.Source != current.Ref() {
 		return refuse(Conflict,
@@ -214,7 +218,8 @@ const parentMustSucceedSince = 3
 func (t *txn) checkParentProvision(req *CeremonyRequest) *Error {
 	parent, ok := t.Ceremony(req.Cites.Ceremony)
 	if !ok || parent.Kind != CeremonyProvision || parent.Hash != req.Cites.Hash {
-		return refuse(NotFound, "the reshare relies on a provision ceremony that was not found")
+		return refuse(NotFound,
+			"the reshare relies on a provision ceremony that was not found: run nodectl dkek reshare instead")
 	}
 	parentReq, err := parseCeremonyRequest(parent.Open)
 	if err != nil {
@@ -225,23 +230,29 @@ func (t *txn) checkParentProvision(req *CeremonyRequest) *Error {
 	parentFailed := parent.Outcome != OutcomeOpen && parent.Outcome != OutcomeSuccess
 	switch {
 	case !parentApproved || parentFailed:
-		return refuse(NotAllowed, "the reshare relies on a provision ceremony that was not approved, or failed")
+		return refuse(NotAllowed, "the reshare relies on a provision ceremony that was not approved, or failed: "+
+			"run nodectl dkek reshare instead")
 	case parentReq.Govern != req.Govern || parentReq.Incarnation != req.Incarnation:
 		return refuse(NotAllowed,
-			"the reshare relies on a provision ceremony that was approved by other operators or before a recovery")
+			"the reshare relies on a provision ceremony that was approved by other operators or before a recovery: "+
+				"run nodectl dkek reshare instead")
 	case t.now > parent.Expires || req.Expires > parent.Expires:
 		return refuse(Expired,
-			"the reshare relies on a provision ceremony that has expired, or expires before the reshare")
+			"the reshare relies on a provision ceremony that has expired, or expires before the reshare: "+
+				"run nodectl dkek reshare instead")
 	case !parentReq.announcesSuccessor(req):
-		return refuse(NotAllowed, "the reshare relies on a provision ceremony whose approval does not cover it")
+		return refuse(NotAllowed, "the reshare relies on a provision ceremony whose approval does not cover it: "+
+			"run nodectl dkek reshare instead")
 	}
 
 	if t.hasSuccessor(parent.ID) {
 		return refuse(NotAllowed,
-			"the reshare relies on a provision ceremony whose approval another reshare has already used")
+			"the reshare relies on a provision ceremony whose approval another reshare has already used: "+
+				"see nodectl dkek status")
 	}
 	if parent.Outcome != OutcomeSuccess && t.clusterVersion() >= parentMustSucceedSince {
-		return refuse(WrongState, "the reshare relies on a provision ceremony that has not completed yet")
+		return refuse(WrongState,
+			"the reshare relies on a provision ceremony that has not completed yet: wait for it to finish")
 	}
 	return nil
 }
@@ -301,7 +312,7 @@ func (t *txn) pendingSuccessorIncludes(c *Ceremony, id dkek.NodeID) bool {
 func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 	cluster, plan := t.cluster(), req.Plan
 	if plan.Cluster != cluster.ID {
-		return refuse(Conflict, "invalid ceremony request: the new DKEK shares are for another cluster")
+		return refuse(Conflict, "malformed ceremony request: the new DKEK shares are for another cluster")
 	}
 	// cluster.Epoch and cluster.Attempt are the numbers of the most recently started sharing, and the plan
 	// must follow them directly. Opening a ceremony needs no approval, so if a plan could skip numbers, a
@@ -321,7 +332,8 @@ func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 	var participants []dkek.NodeID
 	for _, holder := range plan.Holders {
 		if !t.isMemberWithKey(holder) {
-			return refuse(NotAllowed, "node %v cannot hold a share: it is not a member, or its node key has changed",
+			return refuse(NotAllowed, "node %v cannot hold a share: it is not a member, or its node key has changed; "+
+				"request the ceremony again",
 				holder.Node)
 		}
 		participants = append(participants, holder.Node)
@@ -334,7 +346,8 @@ func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 	for _, dealer := range plan.Dealers {
 		if !t.isMemberWithKey(dealer) {
 			return refuse(NotAllowed,
-				"node %v cannot distribute shares: it is not a member, or its node key has changed", dealer.Node)
+				"node %v cannot distribute shares: it is not a member, or its node key has changed; "+
+					"request the ceremony again", dealer.Node)
 		}
 		if !slices.Contains(participants, dealer.Node) {
 			participants = append(participants, dealer.Node)
@@ -353,10 +366,12 @@ func (t *txn) startSharing(req *CeremonyRequest, c *Ceremony) *Error {
 func (t *txn) prepareProvisionOrDrill(req *CeremonyRequest, c *Ceremony) *Error {
 	source, ok := t.Sharing(req.Source.Epoch, req.Source.Attempt)
 	if !ok || !source.matchesSourceRef(req.Source) {
-		return refuse(Conflict, "the ceremony request refers to a set of DKEK shares that this cluster does not have")
+		return refuse(Conflict,
+			"the ceremony request refers to a set of DKEK shares that this cluster does not have: request it again")
 	}
 	if !t.mayReceiveSharesOf(source, req) {
-		return refuse(Conflict, "this ceremony cannot use DKEK share set %d.%d (status: %s)",
+		return refuse(Conflict,
+			"this ceremony cannot use DKEK share set %d.%d (status: %s): request it again with the current shares",
 			req.Source.Epoch, req.Source.Attempt, source.Status)
 	}
 	// Parsing the request has ensured that there is exactly one recipient.
@@ -405,18 +420,20 @@ func (t *txn) checkSuccessor(successor *Successor, source *SharingRow) *Error {
 	thresholdOK := successor.Threshold >= t.cluster().Policy.LeastThreshold(n) && successor.Threshold <= n
 	if !sizeOK || !thresholdOK {
 		return refuse(BadRequest,
-			"invalid reshare after provisioning: threshold %d with %d share holders is not allowed",
+			"invalid reshare after provisioning: threshold %d with %d share holders is not allowed; "+
+				"check the minimum with nodectl operator policy",
 			successor.Threshold, n)
 	}
 	for i, holder := range successor.Holders {
 		if !t.isMemberWithKey(holder) || holder.Node == successor.Replaced {
 			return refuse(BadRequest,
 				"invalid reshare after provisioning: share holder %v is not a member, has a different node key, "+
-					"or is being replaced", holder.Node)
+					"or is being replaced; request the ceremony again", holder.Node)
 		}
 		if i > 0 && compareNodeIDs(successor.Holders[i-1].Node, holder.Node) >= 0 {
 			return refuse(BadRequest,
-				"invalid reshare after provisioning: share holders must be distinct and sorted by node ID")
+				"malformed request: invalid reshare after provisioning: "+
+					"share holders must be distinct and sorted by node ID")
 		}
 	}
 	if !isZeroNodeID(successor.Replaced) && !source.hasHolder(successor.Replaced) {

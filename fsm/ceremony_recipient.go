@@ -79,17 +79,18 @@ func (r *CeremonyRequest) verifyRecipient(signed Signed) (*RecipientStatement, *
 	switch {
 	case stmt.Node.Fingerprint != FingerprintOf(stmt.Public):
 		return nil, refuse(NotAllowed,
-			"invalid ceremony request: the key of recipient %v does not match its fingerprint", stmt.Node.Node)
+			"malformed ceremony request: the key of recipient %v does not match its fingerprint", stmt.Node.Node)
 	case !sameCeremony || !sameSharing:
 		return nil, refuse(NotAllowed,
-			"invalid ceremony request: the entry of recipient %v was signed for another cluster, ceremony or attempt",
+			"malformed ceremony request: the entry of recipient %v was signed for another cluster, ceremony or attempt",
 			stmt.Node.Node)
 	case stmt.Key.Suite.Validate() != nil || len(stmt.Key.Bytes) != hpkeKeySize(stmt.Key.Suite):
-		return nil, refuse(BadRequest, "invalid ceremony request: recipient %v has an invalid or unsupported HPKE key",
+		return nil, refuse(BadRequest,
+			"malformed ceremony request: recipient %v has an invalid or unsupported HPKE key",
 			stmt.Node.Node)
 	case len(stmt.Certificate) > MaxDeviceCertBytes:
 		return nil, refuse(BadRequest,
-			"invalid ceremony request: the device certificate of recipient %v exceeds %d bytes",
+			"malformed ceremony request: the device certificate of recipient %v exceeds %d bytes",
 			stmt.Node.Node, MaxDeviceCertBytes)
 	}
 	for _, text := range []string{stmt.DeviceKind, stmt.DeviceSerial} {
@@ -129,10 +130,10 @@ func (r *CeremonyRequest) verifyRecipients() ([]*RecipientStatement, *Error) {
 		}
 		if i > 0 && compareNodeIDs(verified[i-1].Node.Node, stmt.Node.Node) >= 0 {
 			return nil, refuse(BadRequest,
-				"invalid ceremony request: recipients must be distinct and sorted by node ID")
+				"malformed ceremony request: recipients must be distinct and sorted by node ID")
 		}
 		if seenKeys[stmt.KeyHash()] {
-			return nil, refuse(BadRequest, "invalid ceremony request: two recipients have the same key")
+			return nil, refuse(BadRequest, "malformed ceremony request: two recipients have the same key")
 		}
 		seenKeys[stmt.KeyHash()] = true
 		verified = append(verified, stmt)

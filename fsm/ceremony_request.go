@@ -155,7 +155,7 @@ var kindSpecificFields = []struct {
 		isSet:      func(r *CeremonyRequest) bool { return r.Plan != nil },
 		keyName:    noKeyName,
 		requester:  noRequester,
-		message:    "invalid ceremony request: Plan must be set for a create or reshare, and for no other kind",
+		message:    "malformed ceremony request: Plan must be set for a create or reshare, and for no other kind",
 	},
 	{
 		field:      fieldSuccessor,
@@ -163,7 +163,7 @@ var kindSpecificFields = []struct {
 		isSet:      func(r *CeremonyRequest) bool { return r.Successor != nil },
 		keyName:    noKeyName,
 		requester:  noRequester,
-		message:    "invalid ceremony request: only a provision can announce a subsequent reshare",
+		message:    "malformed ceremony request: only a provision can announce a subsequent reshare",
 	},
 	{
 		field:      fieldCites,
@@ -171,7 +171,7 @@ var kindSpecificFields = []struct {
 		isSet:      func(r *CeremonyRequest) bool { return r.Cites != nil },
 		keyName:    noKeyName,
 		requester:  noRequester,
-		message:    "invalid ceremony request: only a reshare can rely on the approval of a provision",
+		message:    "malformed ceremony request: only a reshare can rely on the approval of a provision",
 	},
 	{
 		field:      fieldProposal,
@@ -179,7 +179,7 @@ var kindSpecificFields = []struct {
 		isSet:      func(r *CeremonyRequest) bool { return r.Proposal != nil },
 		keyName:    noKeyName,
 		requester:  noRequester,
-		message:    "invalid ceremony request: Proposal must be set for a change of operators, and for no other kind",
+		message:    "malformed ceremony request: Proposal must be set for a change of operators, and for no other kind",
 	},
 	{
 		field:      fieldSample,
@@ -196,7 +196,7 @@ var kindSpecificFields = []struct {
 		isSet:      func(r *CeremonyRequest) bool { return len(r.Quorum) > 0 },
 		keyName:    noKeyName,
 		requester:  noRequester,
-		message:    "invalid ceremony request: Quorum must be set for a DKEK export, and for no other kind",
+		message:    "malformed ceremony request: Quorum must be set for a DKEK export, and for no other kind",
 		// A DKEK export writes files, and so must name no Recipients. This check also covers an escrow.
 		validate: (*CeremonyRequest).validateNoFileRecipients,
 	},
@@ -206,7 +206,7 @@ var kindSpecificFields = []struct {
 		isSet:      func(r *CeremonyRequest) bool { return r.Escrow != nil },
 		keyName:    noKeyName,
 		requester:  noRequester,
-		message:    "invalid ceremony request: Escrow must be set for an escrow, and for no other kind",
+		message:    "malformed ceremony request: Escrow must be set for an escrow, and for no other kind",
 	},
 	{
 		field:      fieldKeyExport,
@@ -214,7 +214,7 @@ var kindSpecificFields = []struct {
 		isSet:      func(r *CeremonyRequest) bool { return r.Export != nil },
 		keyName:    func(r *CeremonyRequest) string { return r.Export.Name },
 		requester:  func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Export.To },
-		message:    "invalid ceremony request: Export must be set for a key export, and for no other kind",
+		message:    "malformed ceremony request: Export must be set for a key export, and for no other kind",
 	},
 	{
 		field:      fieldKeyImport,
@@ -222,7 +222,7 @@ var kindSpecificFields = []struct {
 		isSet:      func(r *CeremonyRequest) bool { return r.Import != nil },
 		keyName:    func(r *CeremonyRequest) string { return r.Import.Name },
 		requester:  func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Import.By },
-		message:    "invalid ceremony request: Import must be set for a key import, and for no other kind",
+		message:    "malformed ceremony request: Import must be set for a key import, and for no other kind",
 	},
 	{
 		field:      fieldKeyUse,
@@ -230,7 +230,7 @@ var kindSpecificFields = []struct {
 		isSet:      func(r *CeremonyRequest) bool { return r.Use != nil },
 		keyName:    func(r *CeremonyRequest) string { return r.Use.Name },
 		requester:  func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Use.By },
-		message:    "invalid ceremony request: Use must be set for a key operation, and for no other kind",
+		message:    "malformed ceremony request: Use must be set for a key operation, and for no other kind",
 	},
 	{
 		field:      fieldRuleChange,
@@ -238,7 +238,7 @@ var kindSpecificFields = []struct {
 		isSet:      func(r *CeremonyRequest) bool { return r.Change != nil },
 		keyName:    func(r *CeremonyRequest) string { return r.Change.Name },
 		requester:  noRequester,
-		message:    "invalid ceremony request: Change must be set for a key rule change, and for no other kind",
+		message:    "malformed ceremony request: Change must be set for a key rule change, and for no other kind",
 	},
 	{
 		field:      fieldRewrap,
@@ -255,7 +255,7 @@ var kindSpecificFields = []struct {
 		isSet:      func(r *CeremonyRequest) bool { return r.Permit != nil },
 		keyName:    noKeyName,
 		requester:  func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Permit.By },
-		message:    "invalid ceremony request: Permit must be set for a dual-control change, and for no other kind",
+		message:    "malformed ceremony request: Permit must be set for a dual-control change, and for no other kind",
 	},
 	{
 		field:      fieldKeyPolicy,
@@ -263,7 +263,7 @@ var kindSpecificFields = []struct {
 		isSet:      func(r *CeremonyRequest) bool { return r.KeyPolicy != nil },
 		keyName:    func(r *CeremonyRequest) string { return r.KeyPolicy.Name },
 		requester:  noRequester,
-		message:    "invalid ceremony request: KeyPolicy must be set for a key policy change, and for no other kind",
+		message:    "malformed ceremony request: KeyPolicy must be set for a key policy change, and for no other kind",
 	},
 	{
 		field:      fieldAcceptOutage,
@@ -280,7 +280,7 @@ var kindSpecificFields = []struct {
 		isSet:      func(r *CeremonyRequest) bool { return r.AllowCollection },
 		keyName:    noKeyName,
 		requester:  noRequester,
-		message:    "invalid ceremony request: only an escrow can allow its files to be collected",
+		message:    "malformed ceremony request: only an escrow can allow its files to be collected",
 	},
 }
 

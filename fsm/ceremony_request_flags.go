@@ -26,7 +26,7 @@ func (r *CeremonyRequest) AllowsCollection() bool {
 	return r.AllowCollection || (r.Kind == CeremonyEscrow && marker.HasStep(r.Reason))
 }
 
-const msgInvalidOutage = "invalid ceremony request: only a provision or the start of a rekey can accept an outage"
+const msgInvalidOutage = "malformed ceremony request: only a provision or the start of a rekey can accept an outage"
 
 // validateAcceptOutage rejects AcceptOutage in a reshare that does not deal a new DKEK.
 // [CeremonyRequest.validateFields] has already rejected it in all kinds but provision and reshare.

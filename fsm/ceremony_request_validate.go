@@ -36,15 +36,15 @@ func (r *CeremonyRequest) validate(version uint64) *Error {
 	ruleMissing := r.Use != nil && r.Rule == nil
 	switch {
 	case ruleUnexpected || ruleMissing:
-		return refuse(BadRequest, "invalid ceremony request: a key operation must specify its approval rule, "+
+		return refuse(BadRequest, "malformed ceremony request: a key operation must specify its approval rule, "+
 			"and only a ceremony about a key may specify one")
 	case spec.shareFlow == flowNone && (len(r.Recipients) > 0 || r.Source != (SharingRef{})):
 		return refuse(BadRequest,
-			"invalid ceremony request: kind %s must not have recipients or a source of DKEK shares", r.Kind)
+			"malformed ceremony request: kind %s must not have recipients or a source of DKEK shares", r.Kind)
 	case spec.shareFlow == flowToOneNode && len(r.Recipients) != 1:
-		return refuse(BadRequest, "invalid ceremony request: a %s must have exactly one recipient", r.Kind)
+		return refuse(BadRequest, "malformed ceremony request: a %s must have exactly one recipient", r.Kind)
 	case spec.shareFlow != flowToNewHolders && len(r.Files) > 0:
-		return refuse(BadRequest, "invalid ceremony request: only a create or a reshare can use share files")
+		return refuse(BadRequest, "malformed ceremony request: only a create or a reshare can use share files")
 	case spec.validate != nil:
 		return spec.validate(r, version)
 	}
@@ -87,13 +87,13 @@ func (r *CeremonyRequest) validateSample() *Error {
 // lists the nodes that receive shares, and these two kinds of ceremony write shares to files instead.
 func (r *CeremonyRequest) validateNoFileRecipients() *Error {
 	if r.Kind.spec().shareFlow == flowToFiles && len(r.Recipients) > 0 {
-		return refuse(BadRequest, "invalid ceremony request: an %s writes files, and cannot send shares to devices",
+		return refuse(BadRequest, "malformed ceremony request: an %s writes files, and cannot send shares to devices",
 			r.Kind)
 	}
 	return nil
 }
 
-const msgInvalidRewrap = "invalid ceremony request: Rewrap must be set for a rewrap and for no other kind, " +
+const msgInvalidRewrap = "malformed ceremony request: Rewrap must be set for a rewrap and for no other kind, " +
 	"with at most two recipients"
 
 // validateRewrapRecipients checks the number of recipients of a rewrap, which wraps the keys under the new
@@ -175,18 +175,19 @@ func (r *CeremonyRequest) validateShareFiles() *Error {
 	switch {
 	case !planMatchesKind || r.Plan.Origin == dkek.Dealt: // Dealt means generated at random
 		return refuse(BadRequest,
-			"invalid ceremony request: share files can be used only to import a DKEK or to reshare from files")
+			"malformed ceremony request: share files can be used only to import a DKEK or to reshare from files")
 	case r.Cites != nil:
 		// With Cites, a reshare has no approvals of its own, but inherits those of the provision that
 		// announced it. They do not cover the use of share files.
 		return refuse(BadRequest,
-			"a reshare from share files requires its own approvals, and cannot rely on those of a provision")
+			"malformed request: a reshare from share files requires its own approvals, "+
+				"and cannot rely on those of a provision")
 	case !isFirstSharing && (r.Plan.KCV != r.Source.KCV || r.Plan.Previous != r.Source.Hash):
 		// r.Source is the sharing that the reshare replaces.
-		return refuse(BadRequest, "a reshare from share files must be for the current DKEK")
+		return refuse(BadRequest, "malformed request: a reshare from share files must be for the current DKEK")
 	case len(r.Files) != len(r.Plan.Dealers):
 		return refuse(BadRequest,
-			"invalid ceremony request: share files are specified for %d nodes, but %d nodes distribute shares",
+			"malformed ceremony request: share files are specified for %d nodes, but %d nodes distribute shares",
 			len(r.Files), len(r.Plan.Dealers))
 	}
 	for _, count := range r.Files {
@@ -213,7 +214,7 @@ func (r *CeremonyRequest) validateRecipientsMatchPlan() *Error {
 		recipients = append(recipients, stmt.Node) // the node's ID and the fingerprint of its node key
 	}
 	if !slices.Equal(recipients, r.Plan.Holders) {
-		return refuse(BadRequest, "invalid ceremony request: the recipients must be exactly the new share holders")
+		return refuse(BadRequest, "malformed ceremony request: the recipients must be exactly the new share holders")
 	}
 	return nil
 }

@@ -202,7 +202,7 @@ func (b *ClientAdd) validate(version uint64) *Error {
 		return err
 	}
 	if b.Fingerprint == (dkek.Fingerprint{}) {
-		return refuse(BadRequest, "a client must have a fingerprint")
+		return refuse(BadRequest, "malformed request: a client must have a fingerprint")
 	}
 	if err := validateClientAuth(b.Auth, b.Role, b.Fingerprint, b.Login); err != nil {
 		return err
@@ -231,11 +231,11 @@ func (b *ClientAdd) validateRoleAndPermissions(version uint64) *Error {
 	case b.Role != RoleAuditor && b.Role != RoleUser:
 		return refuse(BadRequest, "unknown role %.40q: use a role such as %s or %s", b.Role, RoleUser, RoleAuditor)
 	case !b.Verbs.isSubsetOf(AllVerbs):
-		return refuse(BadRequest, "the client's permissions contain an unknown verb")
+		return refuse(BadRequest, "malformed request: the client's permissions contain an unknown verb")
 	case len(b.Prefixes) > MaxClientPrefixes:
 		return refuse(TooMany, "a client can have at most %d key prefixes", MaxClientPrefixes)
 	case !slices.IsSorted(b.Prefixes) || len(slices.Compact(slices.Clone(b.Prefixes))) != len(b.Prefixes):
-		return refuse(BadRequest, "a client's key prefixes must be distinct and sorted")
+		return refuse(BadRequest, "malformed request: a client's key prefixes must be distinct and sorted")
 	}
 
 	for _, prefix := range b.Prefixes {

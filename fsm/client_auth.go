@@ -203,7 +203,8 @@ func validateClientAuth(auth ClientAuth, role Role, fingerprint dkek.Fingerprint
 	case login == nil:
 		return nil
 	case login.Fingerprint() != fingerprint:
-		return refuse(BadRequest, "invalid login: the client's fingerprint does not match its issuer settings")
+		return refuse(BadRequest,
+			"malformed request: invalid login: the client's fingerprint does not match its issuer settings")
 	}
 	return login.validate()
 }

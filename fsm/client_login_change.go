@@ -111,7 +111,8 @@ func (v *View) checkLoginUnique(bindingHash, self dkek.Fingerprint) *Error {
 		}
 		wasChanged := client.FirstLogin != nil
 		if client.Fingerprint == bindingHash || (wasChanged && client.Login.Fingerprint() == bindingHash) {
-			return refuse(Exists, "client %s already has the same login settings, or was originally added with them",
+			return refuse(Exists, "client %s already has the same login settings, or was originally added with them: "+
+				"use that client, or specify different settings",
 				client.Name)
 		}
 	}

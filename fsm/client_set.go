@@ -128,7 +128,7 @@ func (b *ClientSet) computeUpdate(v *View, now int64) (before, after *Client, er
 	case max(len(b.Prefixes), len(b.AddPrefixes), len(b.RemovePrefixes)) > MaxClientPrefixes:
 		return nil, nil, refuse(TooMany, "a client can have at most %d prefixes", MaxClientPrefixes)
 	case !b.RemoveVerbs.isSubsetOf(AllVerbs):
-		return nil, nil, refuse(BadRequest, "the permissions to remove include an unknown verb")
+		return nil, nil, refuse(BadRequest, "malformed request: the permissions to remove include an unknown verb")
 	case b.Forever && (b.Ends != 0 || b.ValidFor != 0):
 		return nil, nil, refuse(BadRequest, "a client cannot both have an expiry and be valid forever")
 	}
@@ -180,7 +180,8 @@ func (b *ClientSet) updatePrefixesAndVerbs(updated *Client) *Error {
 
 	for _, prefix := range b.RemovePrefixes {
 		if !slices.Contains(updated.Prefixes, prefix) {
-			return refuse(NotFound, "client %s has no prefix %.128q", updated.Name, prefix)
+			return refuse(NotFound, "client %s has no prefix %.128q: nodectl client list shows its prefixes",
+				updated.Name, prefix)
 		}
 	}
 	prefixes := slices.DeleteFunc(slices.Clone(updated.Prefixes), func(prefix string) bool {

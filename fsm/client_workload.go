@@ -55,7 +55,7 @@ func (w Workload) minVersion() uint64 {
 // validate checks that w is either zero, or has an ID and a subject that passes [validateText].
 func (w Workload) validate() *Error {
 	if !w.IsZero() && w.ID == (dkek.Hash{}) {
-		return refuse(BadRequest, "a workload must have an ID")
+		return refuse(BadRequest, "malformed request: a workload must have an ID")
 	}
 	return validateText("a workload's subject", w.Subject, MaxShortTextLen)
 }

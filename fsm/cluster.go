@@ -193,7 +193,7 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(Exists, "the cluster is already initialised")
 	}
 	if b.Cluster == (dkek.ClusterID{}) {
-		return Value{}, refuse(BadRequest, "invalid request: the cluster ID is missing")
+		return Value{}, refuse(BadRequest, "malformed request: the cluster ID is missing")
 	}
 	if err := ValidateName(b.Name); err != nil {
 		return Value{}, err
@@ -214,10 +214,11 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if t.command.Actor != (Actor{Who: member.Fingerprint, Node: member.ID}) {
-		return Value{}, refuse(NotAllowed, "a cluster can be initialised only by its first member")
+		return Value{}, refuse(NotAllowed, "malformed request: a cluster can be initialised only by its first member")
 	}
 	if _, isOperator := operators.Find(member.Fingerprint); isOperator {
-		return Value{}, refuse(NotAllowed, "a node key cannot also be used as an operator key")
+		return Value{}, refuse(NotAllowed,
+			"a node key cannot also be used as an operator key: generate one with nodectl operator new")
 	}
 	member.Voter = true
 

@@ -74,7 +74,7 @@ func (v *View) authoriseByKey(caller dkek.Fingerprint, verb Verbs, key *Key) *Er
 		// one. Any member can create a session for a login, and could thus bypass the list.
 		if v.AuthOf(caller) == AuthLogin {
 			return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s is restricted to specific clients, "+
-				"so it cannot be used through a JWT login", key.Name)
+				"so it cannot be used through a JWT login: use one of them that is not a login", key.Name)
 		}
 		return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s"+phrase.ClientNotListedSuffix, key.Name)
 	}

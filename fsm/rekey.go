@@ -122,7 +122,7 @@ func (r *CeremonyRequest) validateRekey() *Error {
 	createNamesFormer := r.Kind == CeremonyCreate && r.Plan != nil && r.Plan.Former != nil
 	escrowNamesFormer := r.Escrow != nil && r.Escrow.Plan.Former != nil
 	if createNamesFormer || escrowNamesFormer {
-		return refuse(BadRequest, "invalid ceremony request: only a reshare can specify a former DKEK")
+		return refuse(BadRequest, "malformed ceremony request: only a reshare can specify a former DKEK")
 	}
 
 	replaces := r.Plan != nil && r.Plan.IsRekey()
@@ -147,7 +147,7 @@ func (r *CeremonyRequest) validateRekey() *Error {
 	}
 	if retires && (!hasRetiredFormer(r.Plan) || r.Plan.Former.KCV != r.Retire) {
 		return refuse(BadRequest,
-			"invalid ceremony request: its plan for the new shares does not retire the specified DKEK")
+			"malformed ceremony request: its plan for the new shares does not retire the specified DKEK")
 	}
 	return nil
 }

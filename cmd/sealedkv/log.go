@@ -99,7 +99,8 @@ func (l *replicatedLog) bootstrapOrCheckPeers(c config) error {
 	hasUnknown := slices.ContainsFunc(stored, func(s raft.Server) bool { return !slices.Contains(members.Servers, s) })
 	// The configuration is still empty if a peer's message arrived before the bootstrap. The leader will send it.
 	if hasUnknown || (len(stored) > 0 && len(stored) != len(members.Servers)) {
-		return fmt.Errorf("--peers cannot be changed: %s was created with the peers %v", c.dir, stored)
+		return fmt.Errorf("--peers cannot be changed: %s was created with the peers %v; "+
+			"pass the original names and addresses", c.dir, stored)
 	}
 	return nil
 }

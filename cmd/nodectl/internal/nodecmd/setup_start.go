@@ -166,7 +166,7 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 			"and separately from other nodes' copies", path)
 		if daemon.SameDisk(s.cfg.Dir, path) {
 			s.app.Infof("warning: %s is on the same disk as the node's data, "+
-				"so anyone with that disk can decrypt the data", path)
+				"so anyone with that disk can decrypt the data: move the copy to removable media", path)
 		}
 	}
 
@@ -232,7 +232,8 @@ func (s *setup) printNextSteps() {
 		s.app.Infof("warning: the seal secret is not stored in a TPM, so you must enter it each time the node starts: "+
 			"nodectl --addr %s seal enter", s.app.Addr)
 	} else if config, err := daemon.NodeConfig(&s.cfg, nil); !s.embedded && err == nil && config.SealWeakness != "" {
-		s.app.Infof("warning: the seal secret is badly protected: %s", config.SealWeakness)
+		s.app.Infof("warning: the seal secret is badly protected: %s; see docs/tasks/seal-secret.md",
+			config.SealWeakness)
 	}
 	s.app.Infof("node %s is waiting to join a cluster, which %d of these operators must approve:",
 		s.cfg.Name, s.request.Approvals)

@@ -89,7 +89,7 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	canCheckSigner := clusterFile != nil && clusterFile.Operators != nil && statement.LogKey == ""
 	if canCheckSigner && !slices.ContainsFunc(clusterFile.Operators.Operators, isSigner) {
 		a.Infof("warning: your cluster file does not list your key as an operator's, " +
-			"so the node may refuse this signature")
+			"so the node may refuse this signature: check --key and --cluster")
 	}
 
 	signed := signatureFile{Operator: approval.Operator.String(), Signature: approval.Signature}

@@ -138,7 +138,8 @@ func (c *Client) requestChange(ctx context.Context, r request) (api.Key, error) 
 
 // RotateKey always fails, because PKCS #11 has no function for rotating a key.
 func (c *Client) RotateKey(context.Context, string) (api.Key, error) {
-	return api.Key{}, &api.Error{Code: api.CodeUnsupported, Message: "the PKCS #11 relay does not support key rotation"}
+	return api.Key{}, &api.Error{Code: api.CodeUnsupported,
+		Message: "the PKCS #11 relay does not support key rotation: use nodectl key rotate"}
 }
 
 // Encrypt always fails, because the PKCS #11 token does not encrypt through the agent.

@@ -152,7 +152,7 @@ func (s *Server) derive(ctx context.Context, c *call) error {
 
 func (s *Server) create(ctx context.Context, c *call) error {
 	if c.Create == nil {
-		return &api.Error{Code: api.CodeBadRequest, Message: "invalid relay request: no key to create is specified"}
+		return &api.Error{Code: api.CodeBadRequest, Message: "malformed relay request: no key to create is specified"}
 	}
 	if !strings.HasPrefix(c.Create.Name, s.Prefix) {
 		return s.prefixError(api.CodeForbidden, c.Create.Name)

@@ -391,7 +391,8 @@ func (c *Config) validateNetwork() error {
 				s.name, s.address, port)
 		}
 		if s.name == "advertise" && isWildcardHost(host) {
-			return cli.UsageErrorf("%s %.80q is a wildcard address, which other nodes cannot connect to",
+			return cli.UsageErrorf("%s %.80q is a wildcard address, which other nodes cannot connect to: "+
+				"specify this machine's hostname or IP address",
 				s.name, s.address)
 		}
 	}
