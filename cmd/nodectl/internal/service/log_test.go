@@ -34,7 +34,7 @@ func TestALogThatIsNotReadStopsNothing(t *testing.T) {
 		synctest.Wait()
 		writer.Close()
 		lines := strings.Split(strings.TrimSuffix(out.String(), "\n"), "\n")
-		if len(lines) != kept+1 || strings.TrimSpace(lines[kept-1]) != fmt.Sprint(kept-1) || !strings.HasSuffix(lines[kept], `dropped" lines=7`) {
+		if len(lines) != kept+1 || strings.TrimSpace(lines[kept-1]) != fmt.Sprint(kept-1) || !strings.HasSuffix(lines[kept], `too slow" lines=7`) {
 			t.Errorf("%d lines, the last is %q", len(lines), lines[len(lines)-1])
 		}
 	})
