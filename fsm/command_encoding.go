@@ -92,7 +92,7 @@ func unmarshalCanonical(data []byte, v any) error {
 // is an [*Error] with the code [BadRequest].
 func Encode(c Command) ([]byte, error) {
 	if c.Body == nil {
-		return nil, errors.New("fsm: encode: the command has no body")
+		return nil, errors.New("fsm: encode: internal error: the command has no body")
 	}
 	body, err := marshalCanonical(c.Body)
 	if err != nil {

@@ -43,7 +43,8 @@ func (b *DeviceKeep) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(WrongState, "the device is recorded as lost, which cannot be undone")
 	case device.Index != b.Index:
 		return Value{}, refuse(Conflict,
-			"the device was removed again after the list of removed devices was read: check the list and try again")
+			"the device returned and was removed again after the list of removed devices was read: "+
+				"check the list and try again")
 	}
 
 	updated := *device

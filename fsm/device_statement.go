@@ -61,7 +61,9 @@ func VerifyDeviceStatement(set OperatorSet, encoded []byte, approval Approval) (
 	hasName, needsName := s.Name != "", s.Act == ActAdopt
 	switch {
 	case s.Cluster != set.Cluster:
-		return nil, refuse(Conflict, "the operator signed the device request for another cluster")
+		return nil, refuse(Conflict,
+			"the operator signed the device request for another cluster: "+
+				"check that your cluster file is for this cluster")
 	case s.Act != ActWipe && s.Act != ActAdopt && s.Act != ActDelete:
 		return nil, refuse(BadRequest, "invalid device request: the action must be %s, %s or %s",
 			ActWipe, ActAdopt, ActDelete)

@@ -216,7 +216,7 @@ func (b *Inherit) apply(t *txn) (Value, *Error) {
 	for c := range t.OpenCeremonies() {
 		if c.Kind == CeremonyOperatorChange {
 			return Value{}, refuse(WrongState, "cannot import the previous cluster's records while a policy change is "+
-				"open: run nodectl ceremony deny %v", c.ID)
+				"open: to cancel that change, run nodectl ceremony deny %v", c.ID)
 		}
 	}
 	if len(b.Batch) == 0 {

@@ -45,7 +45,7 @@ func (cmd *Abort) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if cmd.Request == (RequestID{}) || cmd.Request == t.command.Request {
-		return Value{}, refuse(BadRequest, "invalid abort request: it must specify the ID of another request")
+		return Value{}, refuse(BadRequest, "malformed request: an abort must specify the ID of another request")
 	}
 
 	// An accepted Abort lets the node delete the object, so the state must be able to show that the

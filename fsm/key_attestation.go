@@ -76,7 +76,9 @@ func (v *View) checkCanAttest(version *Version, node dkek.NodeID) *Error {
 	case len(version.Material.Public) == 0:
 		return refuse(BadRequest, "only a key pair can have an attestation")
 	case !v.couldOwnMakerDevice(version, node):
-		return refuse(NotAllowed, "cannot store an attestation: the key version was created in another member's device")
+		return refuse(NotAllowed,
+			"cannot store an attestation: "+
+				"the key version was created in another member's device, so only that member can store one")
 	case v.attestationLimitReached(version, node):
 		return refuse(TooMany, "this member cannot store any more attestations for the key version")
 	}
@@ -160,7 +162,8 @@ func (b *KeyAttest) IsStoredIn(v *View) bool {
 // Validate performs the checks that do not depend on the state.
 func (b *KeyAttest) Validate() *Error {
 	if b.Format == "" || len(b.Statement) == 0 || len(b.Chain) == 0 {
-		return refuse(BadRequest, "an attestation requires a format, a statement and a certificate chain")
+		return refuse(BadRequest,
+			"malformed request: an attestation requires a format, a statement and a certificate chain")
 	}
 	if max(len(b.Statement), len(b.Chain)) > MaxAttestationBytes {
 		return refuse(BadRequest, "an attestation's statement and certificate chain must each be at most %d bytes",

@@ -159,7 +159,8 @@ func (b *KeyCertificate) apply(t *txn) (Value, *Error) {
 	case !version.State.Live():
 		return Value{}, refuse(WrongState, "%s is %s", name, version.State)
 	case key.Type.Symmetric() || b.Public != version.Material.Fingerprint():
-		return Value{}, refuse(Conflict, "the certificate does not match key %s", name)
+		return Value{}, refuse(Conflict,
+			"the certificate does not match key %s: check that it was issued for this version of the key", name)
 	}
 
 	previous := t.removeCertificate(version.Ref()) // nil if the version had none

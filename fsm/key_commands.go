@@ -191,7 +191,9 @@ func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if !t.TakesVersions(key) { // a deleted key accepts no new versions
-		return Value{}, refuse(WrongState, "key %s is deleted", b.Name)
+		return Value{}, refuse(WrongState,
+			"key %s is deleted: to rotate it, first run nodectl key undelete, which works until the key is destroyed",
+			b.Name)
 	}
 	if err := t.checkVersionLimits(key, key.Next()); err != nil {
 		return Value{}, err

@@ -273,12 +273,13 @@ func (t *txn) destroyKeyVersion(version *Version, awaiting []dkek.NodeID) {
 // duplicates.
 func validateVersionRefs(refs []VersionRef) *Error {
 	if len(refs) == 0 || len(refs) > MaxBatchItems {
-		return refuse(BadRequest, "the request lists %d key versions, but must list 1 to %d", len(refs), MaxBatchItems)
+		return refuse(BadRequest,
+			"malformed request: the request lists %d key versions, but must list 1 to %d", len(refs), MaxBatchItems)
 	}
 	seen := make(map[VersionRef]bool, len(refs))
 	for _, ref := range refs {
 		if seen[ref] {
-			return refuse(BadRequest, "version %d of key %v is listed twice", ref.N, ref.Key)
+			return refuse(BadRequest, "malformed request: version %d of key %v is listed twice", ref.N, ref.Key)
 		}
 		seen[ref] = true
 	}

@@ -26,7 +26,9 @@ func (b *KeyMarkedState) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if b.Mark == "" {
-		return Value{}, refuse(BadRequest, "the mark must be 1 to %d bytes long", MaxMarkLen)
+		return Value{}, refuse(BadRequest,
+			"the mark must be 1 to %d bytes long: "+
+				"it is the tag by which a program recognises the versions that it disabled", MaxMarkLen)
 	}
 	if err := validateText("mark", b.Mark, MaxMarkLen); err != nil {
 		return Value{}, err

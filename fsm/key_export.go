@@ -62,7 +62,8 @@ func (v *View) findExportVersion(export *KeyExport) (*Version, *Error) {
 				"run nodectl dkek rekey",
 			versionName(export.Name, export.N))
 	case sha256.Sum256(version.Material.Blob) != export.Blob:
-		return nil, refuse(Conflict, "the wrapped key of %s differs from the one in the export request",
+		return nil, refuse(Conflict,
+			"the wrapped key of %s differs from the one in the export request: request the export again",
 			versionName(export.Name, export.N))
 	}
 	return version, nil

@@ -89,7 +89,7 @@ func (r *CeremonyRequest) validateKeyImport(commandVersion uint64) *Error {
 	terms := r.Import
 	switch {
 	case terms.Alone && r.importNeedsShares():
-		return refuse(BadRequest, "an import that uses DKEK shares requires approvals")
+		return refuse(BadRequest, "malformed request: an import that uses DKEK shares requires approvals")
 	case len(terms.Keys) == 0 || len(terms.Keys) > MaxImportKeys:
 		return refuse(BadRequest, "the import contains %d keys, but must contain 1 to %d",
 			len(terms.Keys), MaxImportKeys)

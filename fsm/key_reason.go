@@ -39,7 +39,7 @@ func (b *KeyReasoned) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if b.Inner() == nil {
-		return Value{}, refuse(BadRequest, "invalid request: a reason must accompany exactly one change to a key")
+		return Value{}, refuse(BadRequest, "malformed request: a reason must accompany exactly one change to a key")
 	}
 	t.auditReason = b.Reason
 	return b.Inner().apply(t)

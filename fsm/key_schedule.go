@@ -100,7 +100,7 @@ func (b *KeySchedule) apply(t *txn) (Value, *Error) {
 	case b.Every == 0:
 		t.removeRow(&Schedule{Key: key.ID})
 	case !hasNewest || !t.canHaveSchedule(key):
-		return Value{}, refuse(WrongState, "key %s is deleted", b.Name)
+		return Value{}, refuse(WrongState, "key %s is deleted, so it cannot have a rotation schedule", b.Name)
 	default:
 		t.putRow(&Schedule{Key: key.ID, Every: b.Every, Due: t.rotationIntervalStart(newest) + b.Every})
 	}

@@ -28,7 +28,7 @@ func (b *KeyWeak) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if b.Reason == "" {
-		return Value{}, refuse(BadRequest, "a reason is required to mark a key as weak")
+		return Value{}, refuse(BadRequest, "malformed request: a reason is required to mark a key as weak")
 	}
 	if err := validateText("reason", b.Reason, MaxShortTextLen); err != nil {
 		return Value{}, err

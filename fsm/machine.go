@@ -91,7 +91,8 @@ func (m *Machine) applyLocked(index uint64, encoded []byte) (Result, error) {
 	before := m.State()
 	t := newTxn(before, index, command)
 	if t.nextMeta.Index >= index {
-		return Result{}, fmt.Errorf("fsm: log entry %d is out of order: entry %d has already been applied",
+		return Result{}, fmt.Errorf(
+			"fsm: internal error: log entry %d is out of order: entry %d has already been applied",
 			index, t.nextMeta.Index)
 	}
 
@@ -199,7 +200,7 @@ func (m *Machine) notifyChanged() {
 // that result.
 func Validate(v *View, c Command) error {
 	if c.Body == nil {
-		return refuse(BadRequest, "invalid command: the body is missing")
+		return refuse(BadRequest, "internal error: invalid command: the body is missing")
 	}
 	t := newTxn(v, v.Index()+1, c)
 	// validateOnly lets the command save time by omitting its writes. The writes are needed if the command

@@ -77,19 +77,21 @@ func (t *txn) commit() *View {
 // body. After a refusal, t may contain partial writes and must not be committed.
 func (t *txn) checkAndApply() (Value, *Error) {
 	if t.command.Request == (RequestID{}) {
-		return Value{}, refuse(BadRequest, "invalid command: the request ID is missing")
+		return Value{}, refuse(BadRequest, "internal error: invalid command: the request ID is missing")
 	}
 	if t.command.Time <= 0 {
-		return Value{}, refuse(BadRequest, "invalid command: the leader did not add a timestamp")
+		return Value{}, refuse(BadRequest, "internal error: invalid command: the leader did not add a timestamp")
 	}
 	if t.command.Body.Kind() != KindInit {
 		if _, ok := t.Cluster(); !ok {
-			return Value{}, refuse(WrongState, "the cluster is not initialised yet: initialise it first")
+			return Value{}, refuse(WrongState,
+				"the cluster is not initialised yet: initialise it first with nodectl cluster setup")
 		}
 	}
 	if minVersion := t.command.minVersion(); minVersion > t.clusterVersion() {
 		return Value{}, refuse(WrongState, "this feature is unavailable until the cluster is upgraded (command kind "+
-			"%d needs command version %d, the cluster is at %d)", t.command.Body.Kind(), minVersion, t.clusterVersion())
+			"%d needs command version %d, the cluster is at %d): upgrade every node, then run nodectl cluster upgrade",
+			t.command.Body.Kind(), minVersion, t.clusterVersion())
 	}
 	if err := t.command.Workload.validate(); err != nil {
 		return Value{}, err

@@ -161,7 +161,7 @@ func (n NewMember) checkAndBuildRow(t *txn) (*Member, *Error) {
 		return nil, err
 	}
 	if isZeroNodeID(n.ID) {
-		return nil, refuse(BadRequest, "invalid member: the node ID is missing")
+		return nil, refuse(BadRequest, "malformed request: the new member's node ID is missing")
 	}
 	if err := ValidateName(n.Name); err != nil {
 		return nil, err
@@ -171,7 +171,9 @@ func (n NewMember) checkAndBuildRow(t *txn) (*Member, *Error) {
 	}
 
 	if _, ok := t.Removed(n.ID); ok {
-		return nil, refuse(Conflict, "node %v was removed from the cluster and cannot rejoin with the same ID", n.ID)
+		return nil, refuse(Conflict,
+			"node %v was removed from the cluster and cannot rejoin with the same ID: "+
+				"join as a new node, with a new data directory", n.ID)
 	}
 	if err := t.checkIdentityUnused(fingerprint); err != nil {
 		return nil, err
@@ -285,10 +287,13 @@ func (b *MemberAdd) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if statement.Cluster != t.cluster().ID || statement.Token != b.Token || !statement.Member.equal(b.Member) {
-		return Value{}, refuse(NotAllowed, "the join request was signed for another cluster, token or member")
+		return Value{}, refuse(NotAllowed,
+			"malformed request: the join request was signed for another cluster, token or member")
 	}
 	if _, nonvoters := t.countVoters(); nonvoters >= MaxNonvoters {
-		return Value{}, refuse(TooMany, "a cluster can have at most %d non-voting members", MaxNonvoters)
+		return Value{}, refuse(TooMany,
+			"a cluster can have at most %d non-voting members: "+
+				"wait for one to become a voter, or remove one that is not needed", MaxNonvoters)
 	}
 
 	member.Invited = token.Made // who created the join token

@@ -68,7 +68,8 @@ func (b *MemberRemove) apply(t *txn) (Value, *Error) {
 	}
 
 	if voters, _ := t.countVoters(); m.Voter && voters == 1 {
-		return Value{}, refuse(WrongState, "cannot remove member %s: it is the last voter", m.Name)
+		return Value{}, refuse(WrongState,
+			"cannot remove member %s: it is the last voter, so add another node first", m.Name)
 	}
 	if err := t.checkRemainingHolders(m); err != nil {
 		return Value{}, err
@@ -249,7 +250,7 @@ func verifyRotation(oldPublic []byte, signed Signed) (*RotateStatement, *Error) 
 	}
 	if statement.Old != FingerprintOf(oldPublic) {
 		return nil, refuse(NotAllowed,
-			"invalid node key rotation: it specifies an old key other than the one that signed it")
+			"malformed request: invalid node key rotation: it specifies an old key other than the one that signed it")
 	}
 	return &statement, nil
 }
@@ -264,7 +265,8 @@ func (b *MemberRotateKey) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if statement.Cluster != t.cluster().ID || statement.Node != m.ID {
-		return Value{}, refuse(NotAllowed, "invalid node key rotation: it was signed for another member or cluster")
+		return Value{}, refuse(NotAllowed,
+			"malformed request: invalid node key rotation: it was signed for another member or cluster")
 	}
 
 	newFingerprint, err := validateIdentityKey(statement.Public)
@@ -393,7 +395,8 @@ func (b *MemberReport) validate(v *View) *Error {
 // the device may list.
 func (d *Device) validate(v *View) *Error {
 	if d.Kind == "" || d.Serial == "" {
-		return refuse(BadRequest, "invalid device report: the device kind or serial number is missing")
+		return refuse(BadRequest,
+			"malformed request: invalid device report: the device kind or serial number is missing")
 	}
 	for _, text := range []string{d.Kind, d.Serial, d.Label, d.State, d.Weakness} {
 		if err := validateText("device", text, MaxShortTextLen); err != nil {
@@ -405,7 +408,8 @@ func (d *Device) validate(v *View) *Error {
 	}
 
 	if len(d.BlobKinds) > MaxBlobKinds {
-		return refuse(BadRequest, "invalid device report: it lists %d wrapped key formats, but the limit is %d",
+		return refuse(BadRequest,
+			"malformed request: invalid device report: it lists %d wrapped key formats, but the limit is %d",
 			len(d.BlobKinds), MaxBlobKinds)
 	}
 	for _, kind := range d.BlobKinds {
@@ -415,11 +419,12 @@ func (d *Device) validate(v *View) *Error {
 	}
 
 	if len(d.Types) > countKeyTypes(v) {
-		return refuse(BadRequest, "invalid device report: it lists too many key types (%d)", len(d.Types))
+		return refuse(BadRequest,
+			"malformed request: invalid device report: it lists too many key types (%d)", len(d.Types))
 	}
 	for _, keyType := range d.Types {
 		if !SupportsKeyType(v, keyType) {
-			return refuse(BadRequest, "invalid device report: unknown key type %.40q", keyType)
+			return refuse(BadRequest, "malformed request: invalid device report: unknown key type %.40q", keyType)
 		}
 	}
 	return nil

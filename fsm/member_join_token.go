@@ -45,7 +45,7 @@ func (b *TokenCreate) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if b.Fingerprint == (dkek.Fingerprint{}) {
-		return Value{}, refuse(BadRequest, "invalid join token: the fingerprint is missing")
+		return Value{}, refuse(BadRequest, "malformed request: the join token's fingerprint is missing")
 	}
 	if b.Expires <= t.now {
 		return Value{}, refuse(Expired, "cannot create join token %s: its expiry time has already passed", b.Name)

@@ -54,12 +54,13 @@ func (s *MemberSettings) validate() *Error {
 	const maxSeconds = int64(math.MaxInt64 / time.Second) // the longest time.Duration
 	intervals := []int64{s.BackupEverySeconds, s.DrillEverySeconds, s.AuditKeepSeconds}
 	if s.BackupKeep < 0 || slices.Min(intervals) < 0 || slices.Max(intervals) > maxSeconds {
-		return refuse(BadRequest, "a number in the member's settings is out of range")
+		return refuse(BadRequest, "malformed request: a number in the member's settings is out of range")
 	}
 	for _, kinds := range [][]string{s.RequiredSinks, s.BestEffortSinks} {
 		for i, kind := range kinds {
 			if !slices.Contains(sinkKinds, kind) || (i > 0 && kind <= kinds[i-1]) {
-				return refuse(BadRequest, "the kinds of audit sinks must be known, sorted and distinct")
+				return refuse(BadRequest,
+					"malformed request: the kinds of audit sinks must be known, sorted and distinct")
 			}
 		}
 	}

@@ -196,7 +196,9 @@ func (t *txn) checkOpenPermits(permit *Permit, isOperator bool) *Error {
 			continue
 		}
 		if other.Permit.Covers(permit) {
-			return refuse(Exists, "ceremony %v is already open for the same change", ceremony.ID)
+			return refuse(Exists,
+				"ceremony %v is already open for the same change: wait for its approvals (see nodectl ceremony show)",
+				ceremony.ID)
 		}
 		if other.Permit.By == permit.By {
 			byRequester++
@@ -222,7 +224,8 @@ func (t *txn) checkOpenPermits(permit *Permit, isOperator bool) *Error {
 func (t *txn) checkEndsDualControl(proposal *Proposal) *Error {
 	if turnsOff := t.DualControl() && !proposal.Policy.DualControl; turnsOff != proposal.EndsDualControl {
 		return refuse(BadRequest,
-			"invalid policy change: EndsDualControl must be set if, and only if, the change turns dual control off")
+			"malformed request: invalid policy change: "+
+				"EndsDualControl must be set if, and only if, the change turns dual control off")
 	}
 	return nil
 }
@@ -276,7 +279,8 @@ func (b *PermitUsed) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if request.Permit == nil || request.Permit.Device == nil {
-		return Value{}, refuse(BadRequest, "ceremony %v does not authorise an action on a device", ceremony.ID)
+		return Value{}, refuse(BadRequest,
+			"malformed request: ceremony %v does not authorise an action on a device", ceremony.ID)
 	}
 	if err := t.requireNode(request.Permit.Device.Node); err != nil {
 		return Value{}, err

@@ -167,7 +167,7 @@ func (p *Permit) validate(version uint64) *Error {
 		}
 	}
 	if changeCount != 1 || (p.Before != nil && p.Client == nil) {
-		return refuse(BadRequest, "a dual control request must describe exactly one change")
+		return refuse(BadRequest, "malformed request: a dual control request must describe exactly one change")
 	}
 
 	switch {
@@ -186,7 +186,7 @@ func (p *Permit) validate(version uint64) *Error {
 	case p.Delete != nil:
 		if p.Delete.Action != ActionDelete || p.Delete.By != p.By {
 			return refuse(BadRequest,
-				"invalid dual control request: the key action must be a deletion by the requester")
+				"malformed dual control request: the key action must be a deletion by the requester")
 		}
 		if err := validateKeyName(version, p.Delete.Name); err != nil {
 			return err
@@ -196,7 +196,7 @@ func (p *Permit) validate(version uint64) *Error {
 		return validateText("member", p.Remove.Name, MaxShortNameLen)
 	default: // p.Device is set
 		if p.Device.Act != ActWipe && p.Device.Act != ActDelete {
-			return refuse(BadRequest, "invalid dual control request: the device action must be %s or %s",
+			return refuse(BadRequest, "malformed dual control request: the device action must be %s or %s",
 				ActWipe, ActDelete)
 		}
 		// The two texts are checked as one, so only their total length is limited.

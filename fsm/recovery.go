@@ -134,7 +134,8 @@ func verifyRecoverStatement(set OperatorSet, encoded []byte, approvals []Approva
 		return nil, err
 	}
 	if statement.Cluster != set.Cluster {
-		return nil, refuse(Conflict, "the recovery plan is for another cluster")
+		return nil, refuse(Conflict,
+			"the recovery plan is for another cluster: check that you specified the right plan file and data directory")
 	}
 	if err := set.verifySignatures(DomainRecover, encoded, approvals); err != nil {
 		return nil, err
@@ -154,10 +155,12 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 	}
 	if statement.LogKey != "" {
 		return Value{}, refuse(BadRequest,
-			"the signed plan is for recovering a log key, and cannot recover or restore the cluster")
+			"the signed plan is for recovering a log key, and cannot recover or restore the cluster: "+
+				"create a separate plan for the cluster")
 	}
 	if statement.Node != t.command.Actor.Node {
-		return Value{}, refuse(NotAllowed, "the recovery plan was approved for a different node (%v)", statement.Node)
+		return Value{}, refuse(NotAllowed,
+			"the recovery plan was approved for a different node (%v): run it on that node", statement.Node)
 	}
 
 	sharings, err := b.sharingsToRestore(t, statement)
@@ -195,11 +198,14 @@ func (b *Recover) apply(t *txn) (Value, *Error) {
 func (t *txn) checkRecoveryMatchesState(s *RecoverStatement) *Error {
 	if current := t.cluster().Incarnation; s.Incarnation <= current || s.Incarnation > MaxIncarnation {
 		return refuse(Conflict, "the recovery plan is outdated or invalid: "+
-			"its incarnation (recovery counter) %d cannot follow the cluster's, which is %d", s.Incarnation, current)
+			"its incarnation (recovery counter) %d cannot follow the cluster's, which is %d; create a new plan",
+			s.Incarnation, current)
 	}
 	stateDigest := t.nextMeta.digest()
 	if s.State != stateDigest || s.Time != t.command.Time {
-		return refuse(Conflict, "the recovery plan was approved for a different cluster state or time")
+		return refuse(Conflict,
+			"the recovery plan was approved for a different cluster state or time: "+
+				"create a new plan and have it approved")
 	}
 	return nil
 }

@@ -73,7 +73,8 @@ func (t *txn) checkRebuildRestrictions(req *CeremonyRequest) *Error {
 	turnsOff := t.Rebuilding() && !proposal.Policy.Rebuilding
 	if proposal.EndsRebuild != turnsOff {
 		return refuse(BadRequest,
-			"invalid policy change: EndsRebuild must be set if, and only if, the change turns Policy.Rebuilding off")
+			"malformed request: invalid policy change: "+
+				"EndsRebuild must be set if, and only if, the change turns Policy.Rebuilding off")
 	}
 	return nil
 }

@@ -85,7 +85,8 @@ func ParseSharings(encoded []byte) (current, former *dkek.Sharing, err error) {
 		return nil, nil, err
 	}
 	if current.Plan.Former == nil || !current.Plan.Former.Equal(former.AsFormer(former.Plan.KCV)) {
-		return nil, nil, errors.New("the second set of shares does not match the first set's former DKEK")
+		return nil, nil, errors.New(
+			"corrupt description of DKEK shares: the second set of shares does not match the first set's former DKEK")
 	}
 	return current, former, nil
 }
@@ -104,7 +105,8 @@ func (v *View) GoesOnWith(later *dkek.Plan, laterKCV dkek.KCV) error {
 func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Error {
 	atBackup, ok := v.ProvenSharing() // the sharing that was current when the backup was made
 	if !ok || later.Cluster != atBackup.Plan.Cluster {
-		return refuse(Conflict, "the shares do not belong to the DKEK that the backup uses")
+		return refuse(Conflict,
+			"the shares do not belong to the DKEK that the backup uses: check that the backup is from this cluster")
 	}
 
 	// The keys normally need the DKEK of that sharing. But the backup may have been made in the middle
@@ -133,7 +135,8 @@ func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Erro
 
 	// The sharing is refused. If a rekey explains why, the message describes the alternatives.
 	if later.Former == nil || laterKCV == neededKCV {
-		return refuse(Conflict, "the shares do not belong to the DKEK that the backup uses")
+		return refuse(Conflict,
+			"the shares do not belong to the DKEK that the backup uses: check that the backup is from this cluster")
 	}
 	return refuse(Conflict,
 		"the backup's keys need the DKEK %v, which was replaced and retired: "+
@@ -156,7 +159,7 @@ func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow,
 	if s.Restore == nil || s.Restore.Sharing == nil {
 		if len(b.Sharing) > 0 {
 			return nil, refuse(BadRequest,
-				"the restore specifies a set of DKEK shares that the operators have not approved")
+				"the restore specifies a set of DKEK shares that the operators have not approved: create a new plan")
 		}
 		return nil, nil
 	}
@@ -168,7 +171,9 @@ func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow,
 	// The check value is in the terms if a rekey dealt the sharing, and otherwise in the dealing plan.
 	termsHaveKCV := s.Restore.KCV != dkek.KCV{}
 	if later.Hash() != *s.Restore.Sharing || later.Plan.IsRekey() != termsHaveKCV {
-		return nil, refuse(Conflict, "the operators approved the restore with a different set of DKEK shares")
+		return nil, refuse(Conflict,
+			"the operators approved the restore with a different set of DKEK shares: "+
+				"create a new plan and have it approved")
 	}
 	laterRow := t.sharingRowFor(later, cmp.Or(later.Plan.KCV, s.Restore.KCV))
 	if err := t.checkSharingCoversKeys(&laterRow.Plan, laterRow.KCV); err != nil {
@@ -190,7 +195,9 @@ func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow,
 	// The backup's DKEK was first reshared and then replaced. Rewrapping the keys needs the last sharing
 	// of that DKEK, which is not in the backup, so the command must supply it.
 	if former == nil || former.Plan.Epoch <= atBackup.Plan.Epoch || former.Plan.KCV != atBackup.KCV {
-		return nil, refuse(Conflict, "the restore plan is missing the last set of shares of the backup's DKEK")
+		return nil, refuse(Conflict,
+			"the restore plan is missing the last set of shares of the backup's DKEK: "+
+				"create a new plan, or use a backup from after the rekey")
 	}
 	return []*SharingRow{t.sharingRowFor(former, atBackup.KCV), laterRow}, nil
 }

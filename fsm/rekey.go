@@ -143,7 +143,7 @@ func (r *CeremonyRequest) validateRekey() *Error {
 	// Source is the sharing that the reshare succeeds.
 	if replaces && formerSharingRef(r.Plan.Former) != r.Source {
 		return refuse(BadRequest,
-			"invalid rekey request: the DKEK to replace does not match the request's source shares")
+			"malformed rekey request: the DKEK to replace does not match the request's source shares")
 	}
 	if retires && (!hasRetiredFormer(r.Plan) || r.Plan.Former.KCV != r.Retire) {
 		return refuse(BadRequest,
@@ -217,7 +217,8 @@ func (v *View) rewrapObstacles() (obstacles []*Error) {
 	for member := range v.Members() {
 		if member.Device != nil && slices.ContainsFunc(member.Device.BlobKinds, isUnreadable) {
 			obstacles = append(obstacles, refuse(WrongState,
-				"%s has a YubiHSM, or another device whose keys cannot be rewrapped under a new DKEK", member.Name))
+				"%s has a YubiHSM, or another device whose keys cannot be rewrapped under a new DKEK, "+
+					"so the DKEK cannot be replaced", member.Name))
 		}
 	}
 
@@ -229,7 +230,8 @@ func (v *View) rewrapObstacles() (obstacles []*Error) {
 	}
 	if unreadable > 0 {
 		obstacles = append(obstacles, refuse(WrongState,
-			"%s wrapped by a YubiHSM, or in another format that cannot be rewrapped under a new DKEK",
+			"%s wrapped by a YubiHSM, or in another format that cannot be rewrapped under a new DKEK, "+
+				"so the DKEK cannot be replaced",
 			words.Count(unreadable, "key version is", "key versions are")))
 	}
 	return obstacles

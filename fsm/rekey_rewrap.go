@@ -72,10 +72,12 @@ func (t *txn) prepareRewrap(request *CeremonyRequest, ceremony *Ceremony) *Error
 		return refuse(WrongState, "no keys need to be rewrapped under a new DKEK")
 	case request.Source != t.cluster().Proven || request.Rewrap.Former != former.Ref():
 		// Proven refers to the current sharing.
-		return refuse(Conflict, "the rewrap request does not match the shares of the current and former DKEKs")
+		return refuse(Conflict,
+			"the rewrap request does not match the shares of the current and former DKEKs: "+
+				"run nodectl dkek rekey again")
 	case !slices.Contains(ceremony.Recipients, request.Rewrap.Writer):
 		return refuse(BadRequest,
-			"invalid rewrap request: the node that rewraps the keys must be a recipient of the shares")
+			"malformed rewrap request: the node that rewraps the keys must be a recipient of the shares")
 	case len(ceremony.Recipients) != min(maxRecipients, t.rowCount(TableMembers)):
 		return refuse(NotAllowed, "a rewrap requires one member to rewrap the keys and another member to check them")
 	}
@@ -102,7 +104,8 @@ func parseRewrapTerms(ceremony *Ceremony) (*RewrapTerms, *Error) {
 		return nil, err
 	}
 	if request.Rewrap == nil {
-		return nil, refuse(NotAllowed, "ceremony %v is a %s, not a rewrap", ceremony.ID, ceremony.Kind)
+		return nil, refuse(NotAllowed,
+			"malformed request: ceremony %v is a %s, not a rewrap", ceremony.ID, ceremony.Kind)
 	}
 	return request.Rewrap, nil
 }
@@ -240,11 +243,13 @@ func (t *txn) storeRewrappedBlob(item RewrappedBlob, formerKCV, currentKCV dkek.
 		return refuse(WrongState, "cannot rewrap %s: it is not wrapped under the former DKEK",
 			t.versionNameOf(item.Version))
 	case len(item.Blob) != len(formerBlob) || !bytes.HasPrefix(item.Blob, currentKCV[:]):
-		return refuse(BadRequest, "invalid rewrapped key for %s: it has the wrong length or DKEK check value",
+		return refuse(BadRequest,
+			"malformed request: invalid rewrapped key for %s: it has the wrong length or DKEK check value",
 			t.versionNameOf(item.Version))
 	case len(item.Wrapped) != len(version.WrappedHash()): // a new hash is required exactly if there is an old one
 		return refuse(BadRequest,
-			"invalid rewrapped key for %s: it must include a hash if, and only if, the version already has one",
+			"malformed request: invalid rewrapped key for %s: "+
+				"it must include a hash if, and only if, the version already has one",
 			t.versionNameOf(item.Version))
 	}
 

@@ -114,7 +114,7 @@ func (b *ClientAdd) validateApprover() *Error {
 		return err
 	}
 	if fingerprint != b.Fingerprint {
-		return refuse(BadRequest, "the approver's public key does not match the fingerprint")
+		return refuse(BadRequest, "malformed request: the approver's public key does not match the fingerprint")
 	}
 	return nil
 }

@@ -23,7 +23,9 @@ func (t *txn) checkRequestAgainstRule(request *CeremonyRequest) *Error {
 	}
 	record := t.Rule(keyName)
 	if !request.refersToRule(record) {
-		return refuse(Conflict, "the ceremony request does not match the current approval rule of key %.128s", keyName)
+		return refuse(Conflict,
+			"the ceremony request does not match the current approval rule of key %.128s: "+
+				"the rule may have changed, so repeat the request", keyName)
 	}
 	if !record.RequiresApproval() {
 		return nil
@@ -74,7 +76,9 @@ func (t *txn) checkKeyRuleRequest(request *CeremonyRequest, _ *Ceremony) *Error 
 	for _, approver := range request.Change.Rule.Clients {
 		client, ok := t.Client(approver.Fingerprint())
 		if !ok || client.Role != RoleApprover || client.Name != approver.Name {
-			return refuse(NotAllowed, "%s is not a client with the role %s", approver.Name, RoleApprover)
+			return refuse(NotAllowed,
+				"%s is not a client with the role %s: check the name and role with nodectl client list",
+				approver.Name, RoleApprover)
 		}
 		if err := t.checkClientNotExpired(approver.Fingerprint()); err != nil {
 			return err
@@ -209,7 +213,8 @@ func (b *RuleRestore) apply(t *txn) (Value, *Error) {
 		maxApprovals += len(previous.Rule.Clients)
 	}
 	if len(b.Approvals) > maxApprovals {
-		return Value{}, refuse(BadRequest, "cannot reinstate the approval rule: the request has more than %d approvals",
+		return Value{}, refuse(BadRequest,
+			"malformed request: cannot reinstate the approval rule: the request has more than %d approvals",
 			maxApprovals)
 	}
 	// A form of signature that the cluster's command version does not support yet must fail to verify.

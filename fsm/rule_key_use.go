@@ -165,7 +165,7 @@ func (u *KeyUse) validate() *Error {
 	}
 
 	if u.Action.Verb() == 0 {
-		return refuse(BadRequest, "unknown action %.40q", u.Action)
+		return refuse(BadRequest, "malformed request: unknown action %.40q", u.Action)
 	}
 	waitInRange := 0 <= u.After && u.After <= MaxDeleteWait.Milliseconds()
 	if !waitInRange || (u.After != 0 && u.Action != ActionDelete) {
@@ -174,7 +174,8 @@ func (u *KeyUse) validate() *Error {
 	}
 	if u.Action.isManagement() {
 		if u.Count != 0 || u.Input != nil || u.Material != (dkek.Fingerprint{}) {
-			return refuse(BadRequest, "a request to %s a key cannot have an input or a count", u.Action)
+			return refuse(BadRequest,
+				"malformed request: a request to %s a key cannot have an input or a count", u.Action)
 		}
 		return nil
 	}
@@ -195,7 +196,8 @@ func (i *UseInput) validate() *Error {
 	digestOK := 0 < len(i.Digest) && len(i.Digest) <= maxDigestSize
 	additionalOK := len(i.Additional) == 0 || len(i.Additional) == sha256.Size
 	if !digestOK || !additionalOK {
-		return refuse(BadRequest, "invalid approval request: a digest of the input is missing or has the wrong length")
+		return refuse(BadRequest,
+			"malformed approval request: a digest of the input is missing or has the wrong length")
 	}
 	return validateText("hash and scheme", i.Hash+i.Scheme, MaxShortNameLen)
 }
@@ -216,7 +218,7 @@ func (t *txn) checkKeyUseRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 		return err
 	}
 	if !t.Rule(use.Name).RequiresApproval() {
-		return refuse(WrongState, "key %s does not require approvals", use.Name)
+		return refuse(WrongState, "key %s does not require approvals: run the operation directly", use.Name)
 	}
 	if !use.Action.isManagement() {
 		version, ok := t.Version(key.ID, use.N)
@@ -239,7 +241,9 @@ func (t *txn) checkOpenKeyUses(use *KeyUse) *Error {
 			continue
 		}
 		if other.Use.Equal(use) {
-			return refuse(Exists, "ceremony %v is already open for the same operation", ceremony.ID)
+			return refuse(Exists,
+				"ceremony %v is already open for the same operation: "+
+					"wait for its approvals (see nodectl ceremony show)", ceremony.ID)
 		}
 		total++
 		if other.Use.By == use.By {
@@ -284,7 +288,8 @@ func (b *KeyUsed) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if request.Use == nil || request.Use.Action.isManagement() {
-		return Value{}, refuse(BadRequest, "ceremony %v does not authorise a cryptographic operation", ceremony.ID)
+		return Value{}, refuse(BadRequest,
+			"malformed request: ceremony %v does not authorise a cryptographic operation", ceremony.ID)
 	}
 
 	// Describe the operation with its actual caller and input, and compare it with the approved one.
@@ -297,7 +302,8 @@ func (b *KeyUsed) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if !request.Use.Covers(&actual) {
-		return Value{}, refuse(NotAllowed, "ceremony %v is for another caller or input", ceremony.ID)
+		return Value{}, refuse(NotAllowed,
+			"ceremony %v is for another caller or input: request a separate approval for this operation", ceremony.ID)
 	}
 	if slices.Contains(ceremony.Used, inputSum) {
 		return Value{}, nil // a retry while the ceremony is still open

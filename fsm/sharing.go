@@ -97,7 +97,8 @@ func (t *txn) sharingDealtBy(c *Ceremony) (*SharingRow, *Error) {
 		return nil, err
 	}
 	if req.Plan == nil {
-		return nil, refuse(WrongState, "a ceremony of kind %s does not distribute new DKEK shares to nodes", c.Kind)
+		return nil, refuse(WrongState,
+			"malformed request: a ceremony of kind %s does not distribute new DKEK shares to nodes", c.Kind)
 	}
 	sharing, ok := t.Sharing(req.Plan.Epoch, req.Plan.Attempt)
 	if !ok {
@@ -141,7 +142,7 @@ func (cmd *DealingRecord) apply(t *txn) (Value, *Error) {
 	}
 	if stmt.PlanHash != sharing.Plan.Hash() {
 		return Value{}, refuse(Conflict,
-			"the node's contribution to the new DKEK shares does not match this ceremony's plan")
+			"malformed request: the node's contribution to the new DKEK shares does not match this ceremony's plan")
 	}
 	if err := stmt.Dealing.Validate(&sharing.Plan); err != nil {
 		return Value{}, refuse(BadRequest, "%v", err)
@@ -187,7 +188,8 @@ func (t *txn) verifySharingStatement(
 		return nil, nil, err
 	}
 	if clusterID != t.cluster().ID {
-		return nil, nil, refuse(Conflict, "the statement about the DKEK shares was signed for another cluster")
+		return nil, nil, refuse(Conflict,
+			"malformed request: the statement about the DKEK shares was signed for another cluster")
 	}
 	signer, err := t.lookupMember(signerID)
 	if err != nil {
@@ -227,11 +229,13 @@ func (cmd *ShareAck) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if !sharing.Dealt() || stmt.SharingHash != sharing.Hash {
-		return Value{}, refuse(Conflict, "the acknowledged share is not from the set that ceremony %v distributed",
+		return Value{}, refuse(Conflict,
+			"malformed request: the acknowledged share is not from the set that ceremony %v distributed",
 			c.ID)
 	}
 	if !sharing.hasHolder(stmt.Holder) {
-		return Value{}, refuse(NotAllowed, "node %v is not a holder of the new DKEK shares", stmt.Holder)
+		return Value{}, refuse(NotAllowed,
+			"malformed request: node %v is not a holder of the new DKEK shares", stmt.Holder)
 	}
 	if slices.Contains(sharing.Acked, stmt.Holder) {
 		return Value{}, nil

@@ -142,7 +142,7 @@ func (t *txn) verifyReport(signed Signed, report *ReportStatement, c *Ceremony) 
 		return nil, refuse(Conflict, "the share verification report is for a different set of DKEK shares")
 	case report.KCV == dkek.KCV{}, report.DeviceSerial == "":
 		return nil, refuse(BadRequest,
-			"invalid share verification report: the key check value or the device serial number is missing")
+			"malformed share verification report: the key check value or the device serial number is missing")
 	case sharing.KCV != dkek.KCV{} && report.KCV != sharing.KCV:
 		return nil, refuse(Conflict,
 			"check value %v of %s's device, and %v %s: a share, a dealing or a report is wrong",
@@ -219,14 +219,14 @@ func (t *txn) subjectSharing(c *Ceremony) (*SharingRow, *Error) {
 // ascending order.
 func validateHolderQuorum(quorum []dkek.NodeID, plan *dkek.Plan) *Error {
 	if len(quorum) != plan.Threshold {
-		return refuse(BadRequest, "invalid share verification report: it lists %d holders, but must list %d",
+		return refuse(BadRequest, "malformed share verification report: it lists %d holders, but must list %d",
 			len(quorum), plan.Threshold)
 	}
 	for i, id := range quorum {
 		outOfOrder := i > 0 && bytes.Compare(quorum[i-1][:], id[:]) >= 0
 		if plan.HolderIndex(id) < 0 || outOfOrder {
 			return refuse(BadRequest,
-				"invalid share verification report: it must list distinct holders in ascending order")
+				"malformed share verification report: it must list distinct holders in ascending order")
 		}
 	}
 	return nil

@@ -95,7 +95,9 @@ func (r *Root) Verify(statement, chain []byte) (Statement, error) {
 	// path[0] is the card's certificate, and path[top] the first that names the root as its issuer.
 	top := slices.IndexFunc(path, func(c *Certificate) bool { return c.Authority == r.Name })
 	if top < 0 {
-		return Statement{}, fmt.Errorf("%w: the card's certificate chain leads to %s, but the root is %s",
+		return Statement{}, fmt.Errorf(
+			"%w: the card's certificate chain leads to %s, but the root is %s: "+
+				"check that you specified the root certificate of this card's vendor",
 			ErrUntrusted, path[len(path)-1].Authority, r.Name)
 	}
 

@@ -82,7 +82,7 @@ func (r *reader) next() (payload []byte, err error) {
 	}
 	size := headerSize + int(binary.BigEndian.Uint32(r.buffer[r.start:]))
 	if size > headerSize+MaxFrame {
-		return nil, fmt.Errorf("helper message is too large (%d bytes)", size)
+		return nil, fmt.Errorf("internal error: helper message is too large (%d bytes)", size)
 	}
 	if err := r.fill(size); err != nil {
 		return nil, err

@@ -65,7 +65,7 @@ type Helper struct {
 // New returns a handle for a service, without starting a process. It fails if the service is not registered.
 func New(options Options) (*Helper, error) {
 	if !registered(options.Service) {
-		return nil, fmt.Errorf("helper: service %q is not registered in this program", options.Service)
+		return nil, fmt.Errorf("helper: internal error: service %q is not registered in this program", options.Service)
 	}
 	if options.Stderr == nil {
 		options.Stderr = os.Stderr
