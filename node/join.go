@@ -139,13 +139,14 @@ func (n *Node) admitMember(ctx context.Context, request transport.JoinRequest) (
 	if body.Cluster != n.Cluster() {
 		return joinResponse{}, &fsm.Error{
 			Code: fsm.NotFound,
-			Message: fmt.Sprintf("the contacted node belongs to cluster %s, but the join token is for cluster %s",
+			Message: fmt.Sprintf("the contacted node belongs to cluster %s, but the join token is for cluster %s: "+
+				"create a new token on a member of the cluster that you want to join",
 				n.Cluster(), body.Cluster),
 		}
 	}
 	if fsm.FingerprintOf(body.Member.Public) != dkek.Fingerprint(request.Peer) {
-		return joinResponse{}, &fsm.Error{Code: fsm.NotAllowed, Message: "the node key in the join request is not " +
-			"the key that the joining node connected with"}
+		return joinResponse{}, &fsm.Error{Code: fsm.NotAllowed, Message: "malformed request: " +
+			"the node key in the join request is not the key that the joining node connected with"}
 	}
 	// On a host's log, the joining node's program must already be one of the host's Raft servers.
 	if err := n.members.AwaitInHostLog(ctx, body.Member.Name); err != nil {
@@ -318,7 +319,8 @@ func (n *Node) initCluster(ctx context.Context, hostUpToDate bool, options InitO
 
 	// The cluster now exists, so a failed upgrade must not fail Init. The status shows that it is outstanding.
 	if err := n.local.UpgradeNewCluster(ctx); err != nil {
-		n.local.Logger().Info("the cluster was created, but its newest features are not enabled yet", "reason", err)
+		n.local.Logger().Info("the cluster was created, but its newest features are not enabled yet: "+
+			"run nodectl cluster status to see what is needed", "reason", err)
 	}
 	return command.Cluster, nil
 }

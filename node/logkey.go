@@ -39,7 +39,8 @@ func (n *Node) PermitLogKey(plan *RecoveryPlan, approvals []fsm.Approval) error 
 	}
 	n.keys.Load().HostLogKeys.AddExemption(statement)
 	n.local.Logger().Warn("recovery plan accepted: the host program may temporarily use its log key without "+
-		"approvals, even if the key is not enabled",
+		"approvals, even if the key is not enabled; "+
+		"remove the key's approval rule or enable the key within 24 hours of the plan's creation",
 		"key", statement.LogKey, "reason", statement.Reason)
 	return nil
 }

@@ -32,7 +32,7 @@ import (
 )
 
 // ErrEncodingRefused is returned by an attempt to marshal a secret.
-var ErrEncodingRefused = errors.New("secret: refused to encode a secret")
+var ErrEncodingRefused = errors.New("secret: internal error: refused to encode a secret")
 
 // Bytes is a secret byte string of fixed length. The zero value, a nil pointer and a wiped secret
 // all behave as an empty secret. Its methods are safe for concurrent use.

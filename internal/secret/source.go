@@ -132,7 +132,8 @@ func descriptorSource(fd int, secretName string) Source {
 			return nil, err
 		}
 		if used {
-			return nil, fmt.Errorf("%s: file descriptor %d has already been read and cannot be read again",
+			return nil, fmt.Errorf("%s: file descriptor %d has already been read and cannot be read again: "+
+				"use file:PATH or credential:NAME instead",
 				secretName, fd)
 		}
 		used = true
@@ -163,7 +164,7 @@ func readSecret(r io.Reader, name string) (*Bytes, error) {
 		return nil, err
 	}
 	if n > maxSourceSize {
-		return nil, fmt.Errorf("%s: longer than %d bytes", name, maxSourceSize)
+		return nil, fmt.Errorf("%s: longer than %d bytes, which is the limit for a secret", name, maxSourceSize)
 	}
 
 	content := parseSecretText(buffer[:n])

@@ -196,10 +196,12 @@ func (v *Verifier) checkStart(c, previous *chain, fromStart bool) {
 	case first.seq > 1 && (fromStart || previous != nil):
 		r.addProblem("%s: %s missing before %s", c, describeRange(1, first.seq-1), v.location(first.pos))
 	case first.seq > 1:
-		r.addNote("%s: the files begin with record %d, so earlier records were not checked", c, first.seq)
+		r.addNote("%s: the files begin with record %d, so earlier records were not checked: "+
+			"to check them, also pass the older files", c, first.seq)
 	case c.previousRun == 0: // a chain of changes, or the node's first run
 	case previous == nil && !fromStart:
-		r.addNote("%s: the node's earlier runs are not in these files and were not checked", c)
+		r.addNote("%s: the node's earlier runs are not in these files and were not checked: "+
+			"to check them, also pass the older files", c)
 	case previous == nil || previous.run < c.previousRun:
 		r.addProblem("%s: all records of the node's run started at %s are missing before %s",
 			c, formatRun(c.previousRun), v.location(first.pos))

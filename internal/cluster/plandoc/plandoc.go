@@ -144,9 +144,11 @@ func Parse(content []byte) (*Document, error) {
 	}
 	switch lifetime := d.Deadline.Sub(d.Created); {
 	case d.Format != Format:
-		return nil, fmt.Errorf("the plan has format %d, but this release supports only format %d", d.Format, Format)
+		return nil, fmt.Errorf("the plan has format %d, but this release supports only format %d: "+
+			"use the release that created the plan", d.Format, Format)
 	case len(d.Steps) > MaxSteps:
-		return nil, fmt.Errorf("the plan has %d steps, but the limit is %d", len(d.Steps), MaxSteps)
+		return nil, fmt.Errorf("the plan has %d steps, but the limit is %d: "+
+			"split the change into smaller plans", len(d.Steps), MaxSteps)
 	case lifetime < time.Minute || lifetime > MaxLifetime:
 		return nil, fmt.Errorf("a plan's lifetime must be between 1m and %s", words.Duration(MaxLifetime))
 	case !isShortLine(d.Intention) || !isShortLine(d.Reason):

@@ -274,7 +274,7 @@ func TestWeakerEscrow(t *testing.T) {
 		2: "the number of escrow shares needed to reconstruct the DKEK falls from 3 to 2",
 		3: "",
 		4: "the number of spare escrow shares falls from 2 to 1",
-		5: "the escrow has no spare share, so the loss of one share makes it useless",
+		5: "the escrow has no spare share, so the loss of one share makes it useless: to have a spare, add another person",
 	} {
 		next := &fsm.Escrow{Plan: dkek.Plan{Threshold: threshold}, People: make([]fsm.EscrowPerson, 5)}
 		if got := strings.Join(safety.WeakEscrowWarnings(next, previous), "; "); got != want {

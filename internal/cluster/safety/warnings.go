@@ -134,7 +134,7 @@ func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.Node
 	case req.Permit != nil && req.Permit.Remove != nil:
 		id := req.Permit.Remove.Node
 		if copies := f.DescribeLastCopies(id); copies != "" {
-			add("this member may have " + copies)
+			add("this member may have " + copies + ": " + AdoptRemedy)
 		}
 		if loss := f.RemovalLoss(id); loss != nil {
 			add("without this member "+loss.Description, "after the removal, "+f.Without(id).RecoveryAdvice())
@@ -167,7 +167,7 @@ func LoweredThresholdWarnings(req *fsm.CeremonyRequest, threshold int) []string 
 func WeakEscrowWarnings(e *fsm.Escrow, previous *api.Escrow) (warnings []string) {
 	spare := len(e.People) - e.Plan.Threshold
 	if spare == 0 {
-		warnings = append(warnings, noSpareShare)
+		warnings = append(warnings, noSpareShare+": to have a spare, add another person")
 	}
 	if previous == nil {
 		return warnings

@@ -41,7 +41,8 @@ func (p *Parts) parsePart(text []byte) (part, error) {
 			continue
 		}
 		if parsed.lines == len(Labels) {
-			return parsed, errors.New("the password part has more than three lines")
+			return parsed, errors.New("the password part has more than three lines: " +
+				"expected only the prime, the share ID and the share value")
 		}
 		label := normalise([]byte(Labels[parsed.lines]))
 		line = bytes.TrimPrefix(line, label)

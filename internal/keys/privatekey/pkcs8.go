@@ -119,7 +119,8 @@ func CheckRounds(rounds *big.Int) error {
 		return fmt.Errorf("the file requires a %d-bit number of key derivation rounds, but the limit is %d rounds",
 			rounds.BitLen(), maxRounds)
 	case rounds.Int64() > maxRounds:
-		return fmt.Errorf("the file requires %d rounds of key derivation, but the limit is %d", rounds, maxRounds)
+		return fmt.Errorf("the file requires %d rounds of key derivation, but the limit is %d: "+
+			"re-encrypt the file with fewer rounds", rounds, maxRounds)
 	}
 	return nil
 }
@@ -146,7 +147,8 @@ func parseKDF(kdf pkix.AlgorithmIdentifier, size int) (func(passphrase string) (
 		// The first two limits are tested by division, so that the product in the third cannot overflow.
 		if v.N > maxScryptMemory/128/v.R || v.P > maxScryptBlocks/v.R || v.N*v.R*v.P > maxScryptWork {
 			return nil, fmt.Errorf("the file requires scrypt with N=%d, r=%d, p=%d, "+
-				"but the limits are %d MiB of memory, %d for r*p and %d for N*r*p",
+				"but the limits are %d MiB of memory, %d for r*p and %d for N*r*p: "+
+				"re-encrypt the file with lower values",
 				v.N, v.R, v.P, maxScryptMemory>>20, maxScryptBlocks, maxScryptWork)
 		}
 		return func(passphrase string) ([]byte, error) {

@@ -28,7 +28,8 @@ func ParseChain(public []byte, der [][]byte) (Chain, error) {
 		case i == 0 && !bytes.Equal(c.RawSubjectPublicKeyInfo, public):
 			return nil, fmt.Errorf("the certificate of %s is for another key", QuotedSubject(c))
 		case i > 0 && !mayFollow(c, chain[i-1]):
-			return nil, fmt.Errorf("certificate %d (%s) is not the issuer of the one before it", i+1, QuotedSubject(c))
+			return nil, fmt.Errorf("certificate %d (%s) is not the issuer of the one before it: "+
+				"put the leaf certificate first, then each issuer in order", i+1, QuotedSubject(c))
 		}
 		chain = append(chain, c)
 	}
@@ -51,7 +52,8 @@ func issuerNameMatches(c, issuer *x509.Certificate) bool {
 }
 
 // ErrMLDSA means that an ML-DSA key was to sign an X.509 object, which crypto/x509 does not support.
-var ErrMLDSA = errors.New("ML-DSA keys are not supported for signing certificates, certificate requests or CRLs")
+var ErrMLDSA = errors.New("ML-DSA keys are not supported for signing certificates, certificate requests or CRLs: " +
+	"use an RSA, ECDSA or Ed25519 key")
 
 // QuotedSubject returns a certificate's subject, quoted and truncated for use in a message.
 func QuotedSubject(c *x509.Certificate) string { return fmt.Sprintf("%.200q", c.Subject.String()) }

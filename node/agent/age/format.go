@@ -23,10 +23,12 @@ func FormatIdentity(key string) string {
 // ParseIdentity returns the key name in data, the decoded identity that age passes to a plugin.
 func ParseIdentity(data []byte) (key string, err error) {
 	if len(data) == 0 || data[0] != identityVersion {
-		return "", errors.New("age: the identity was created for another version of the plugin")
+		return "", errors.New("age: the identity was created for another version of the plugin: " +
+			"create the identity again with age-plugin-keycustodian KEY")
 	}
 	if key = string(data[1:]); !keyname.Valid(key) {
-		return "", errors.New("age: invalid identity: it does not contain a valid key name")
+		return "", errors.New("age: invalid identity: it does not contain a valid key name; " +
+			"create the identity again with age-plugin-keycustodian KEY")
 	}
 	return key, nil
 }

@@ -133,7 +133,8 @@ func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 	const newestVersion = 0
 	version, usable := agent.Version(key, newestVersion)
 	if !usable {
-		return nil, fmt.Errorf("age: cannot encrypt to the key's newest version: %s is %s",
+		return nil, fmt.Errorf("age: cannot encrypt to the key's newest version: %s is %s; "+
+			"create a new version with nodectl key rotate",
 			agent.Ref(key.Name, key.Newest), version.State)
 	}
 	recipient, _, err := recipientOf(version)

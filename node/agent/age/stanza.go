@@ -68,7 +68,7 @@ func parseStanzas(all []*age.Stanza) (tagged []stanza, err error) {
 	return tagged, nil
 }
 
-var errMalformed = errors.New("age: a stanza of the file's header is malformed")
+var errMalformed = errors.New("age: a stanza of the file's header is malformed: the encrypted file may be damaged")
 
 // isFor reports whether the stanza's tag matches recipient. Tags are short, so false matches can occur.
 func (s stanza) isFor(recipient *tag.Recipient) bool {
@@ -112,7 +112,7 @@ func (e *exchanger) Curve() ecdh.Curve { return ecdh.P256() }
 func (e *exchanger) PublicKey() *ecdh.PublicKey {
 	public, err := e.public.ECDH()
 	if err != nil {
-		panic("age: a parsed public key is not on its curve")
+		panic("age: internal error: a parsed public key is not on its curve")
 	}
 	return public
 }

@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/url"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -117,7 +118,7 @@ func (a *apiserver) call(method string, values ...string) (fields [4]string, err
 func (a *apiserver) names(want string) {
 	a.t.Helper()
 	got, err := a.call("Status")
-	for end := time.Now().Add(time.Minute); got[1] == "the keycustodian cluster did not respond in time" && time.Now().Before(end); {
+	for end := time.Now().Add(time.Minute); strings.HasPrefix(got[1], "the keycustodian cluster did not respond in time") && time.Now().Before(end); {
 		got, err = a.call("Status") // a busy machine exceeds the plugin's limit
 	}
 	if err != nil || got != [4]string{"v2", "ok", want} {

@@ -89,7 +89,8 @@ func toStatus(err error) *statusError {
 		}
 		return &statusError{c, text}
 	case errors.Is(err, context.DeadlineExceeded):
-		return &statusError{deadlineExceeded, "the keycustodian cluster did not respond in time"}
+		return &statusError{deadlineExceeded, "the keycustodian cluster did not respond in time: " +
+			"check it with nodectl cluster status"}
 	case errors.Is(err, context.Canceled):
 		return &statusError{canceled, "the request was cancelled"}
 	}
@@ -116,7 +117,7 @@ func readMessage(body io.Reader) ([]byte, error) {
 	case len(framed) > headerBytes+maxMessageBytes:
 		return nil, statusErrorf(resourceExhausted, "the request is longer than %d bytes", maxMessageBytes)
 	case len(framed) < headerBytes || uint64(binary.BigEndian.Uint32(framed[1:])) != uint64(len(framed)-headerBytes):
-		return nil, statusErrorf(invalidArgument, "the request is not a single gRPC message")
+		return nil, statusErrorf(invalidArgument, "malformed request: the body is not a single gRPC message")
 	case framed[0] != uncompressed:
 		return nil, statusErrorf(unimplemented, "compressed messages are not supported")
 	}
@@ -161,7 +162,7 @@ func parseFields(message []byte) (fields, error) {
 	for len(message) > 0 {
 		number, wireType, fieldSize := protowire.ConsumeField(message)
 		if fieldSize < 0 {
-			return nil, statusErrorf(invalidArgument, "the request is not a protobuf message")
+			return nil, statusErrorf(invalidArgument, "malformed request: the body is not a protobuf message")
 		}
 		if wireType == protowire.BytesType {
 			_, _, tagSize := protowire.ConsumeTag(message)

@@ -152,7 +152,9 @@ func (p *plugin) verifyDecryption(ctx context.Context, ref string, ciphertext, p
 		return err
 	}
 	if !bytes.Equal(decrypted, plaintext) {
-		return statusErrorf(internal, "self-test failed: key %s did not decrypt a test value to the original plaintext",
+		return statusErrorf(internal,
+			"self-test failed: key %s did not decrypt a test value to the original plaintext: "+
+				"check the nodes' devices with nodectl device info --node NODE",
 			ref)
 	}
 	return nil

@@ -121,7 +121,8 @@ func readStateFile(path string) (state, error) {
 		return state{}, err
 	}
 	if saved.Format != stateFormat {
-		return state{}, fmt.Errorf("unsupported format %d: this program reads only format %d",
+		return state{}, fmt.Errorf("unsupported format %d: this program reads only format %d; "+
+			"run the release that wrote the file",
 			saved.Format, stateFormat)
 	}
 	return saved, nil

@@ -198,7 +198,8 @@ func (t *token) handleOf(ctx context.Context, c *x509.Certificate) (uint64, erro
 	}
 	if len(found) == 0 {
 		return 0, refuse(ckrDeviceError,
-			"the certificate of %s was stored, but the token does not list it", certs.QuotedSubject(c))
+			"the certificate of %s was stored, but the token does not list it: "+
+				"check it with nodectl key certificate show", certs.QuotedSubject(c))
 	}
 	return found[0], nil
 }

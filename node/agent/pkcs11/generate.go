@@ -255,6 +255,7 @@ func (s *Server) fetchMatchingKey(x *exchange, request api.KeyCreateRequest) (ap
 		key.Labels[storedCKALabel] == request.Labels[storedCKALabel] {
 		return key, nil
 	}
-	return key, refuse(ckrAttributeValueInvalid, "key %s already exists with a different type, CKA_ID or CKA_LABEL",
+	return key, refuse(ckrAttributeValueInvalid, "key %s already exists with a different type, CKA_ID or CKA_LABEL: "+
+		"choose another ID and label",
 		request.Name)
 }

@@ -218,7 +218,8 @@ func (a *application) generateKeyPair(x *exchange) error {
 	}
 	publicHandle, privateHandle := a.token.registerKey(key)
 	if publicHandle == 0 || privateHandle == 0 {
-		return refuse(ckrDeviceError, "key %s was created in the cluster, but this token cannot use it", key.Name)
+		return refuse(ckrDeviceError, "key %s was created in the cluster, but this token cannot use it: "+
+			"check its type and state with nodectl key show", key.Name)
 	}
 	x.out.uint64(publicHandle)
 	x.out.uint64(privateHandle)

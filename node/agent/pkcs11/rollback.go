@@ -55,7 +55,8 @@ func withRollback(change func(*application, *exchange) error) func(*application,
 		}
 		for _, r := range slices.Backward(removed) {
 			if err := a.restoreChain(x, r); err != nil {
-				a.config.report("certificates", r.ref, fmt.Errorf("pkcs11: cannot restore the removed chain: %w", err))
+				a.config.report("certificates", r.ref, fmt.Errorf("pkcs11: cannot restore the removed chain: %w; "+
+					"the key version may have no certificate until you run nodectl key certificate set", err))
 			}
 		}
 		a.mu.Lock()

@@ -65,7 +65,8 @@ func (a *application) addSession(flags uint64) (*session, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if len(a.sessions) >= maxSessions {
-		return nil, refuse(ckrSessionCount, "the application has reached the limit of %d open sessions",
+		return nil, refuse(ckrSessionCount, "the application has reached the limit of %d open sessions: "+
+			"it must close those that it no longer needs",
 			len(a.sessions))
 	}
 	a.lastHandle++

@@ -142,7 +142,7 @@ func rawSignature(der []byte, size int) ([]byte, error) {
 	var sig ecdsaSignature
 	inRange := func(n *big.Int) bool { return n.Sign() >= 0 && n.BitLen() <= 8*size }
 	if rest, err := asn1.Unmarshal(der, &sig); err != nil || len(rest) > 0 || !inRange(sig.R) || !inRange(sig.S) {
-		return nil, errors.New("pkcs11: the cluster returned a malformed ECDSA signature")
+		return nil, errors.New("pkcs11: internal error: the cluster returned a malformed ECDSA signature")
 	}
 	raw := make([]byte, 2*size)
 	sig.R.FillBytes(raw[:size])

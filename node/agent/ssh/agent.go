@@ -111,7 +111,7 @@ func (k *keyring) SignWithFlags(key ssh.PublicKey, data []byte, flags sshagent.S
 		default:
 			return nil, errors.New(
 				"agent/ssh: RSA with SHA-1 is not supported: the SSH program is too old, " +
-					"or is configured to use ssh-rsa")
+					"or is configured to use ssh-rsa; upgrade it, or enable rsa-sha2-256 or rsa-sha2-512")
 		}
 	}
 	id, err := k.find(key)

@@ -132,7 +132,8 @@ func (k *keyring) find(key ssh.PublicKey) (identity, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if id, ok = k.byPublicKey[string(blob)]; !ok {
-		return identity{}, fmt.Errorf("agent/ssh: no usable key with the name prefix %s matches the public key %s",
+		return identity{}, fmt.Errorf("agent/ssh: no usable key with the name prefix %s matches the public key %s: "+
+			"check with nodectl key list that the key exists and is enabled",
 			k.config.Prefix, ssh.FingerprintSHA256(underlyingKey(key)))
 	}
 	return id, nil
