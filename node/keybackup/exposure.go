@@ -53,7 +53,8 @@ func (im *importer) importFormerDevices(ctx context.Context) error {
 		// Kept and Lost are the reasons that an operator recorded, if any. Only a loss is carried over.
 		switch {
 		case d.Kept != "":
-			im.warn("device %s left the former cluster with the DKEK %v, and is recorded as kept (%s)",
+			im.warn("device %s left the former cluster with the DKEK %v, and is recorded as kept (%s); "+
+				"it can still decrypt keys from a backup, so store it securely",
 				name, deviceKCV, d.Kept)
 			continue
 		case d.Lost == "":

@@ -38,7 +38,8 @@ func (im *importer) clearIdentityInUse(ctx context.Context, q *api.KeyImportRequ
 		}
 		if owner != "" {
 			q.Labels[label] = ""
-			im.addNote(q.Name, wholeKey, "the %v is not imported: key %s already uses it", attribute, owner)
+			im.addNote(q.Name, wholeKey, "the %v is not imported: key %s already uses it, "+
+				"so applications that search by that value find that key instead", attribute, owner)
 		}
 	}
 	return nil

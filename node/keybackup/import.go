@@ -217,7 +217,8 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 	// Report the approval rules for which the backup has no key.
 	for rule := range im.backup.NewestRules() {
 		if !keysWithRule[rule.Name] && rule.RequiresApproval() && len(f.options.Names) == 0 {
-			im.addLeftOut(rule.Name, wholeKey, "the backup has an approval rule (%s) but no such key", rule.Rule)
+			im.addLeftOut(rule.Name, wholeKey, "the backup has an approval rule (%s) but no such key; "+
+				"if you still need the rule, run nodectl key rule set", rule.Rule)
 		}
 	}
 	return im.report, cmp.Or(im.failure, im.ruleErr)

@@ -47,7 +47,8 @@ func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm
 	}
 	isSameKey := slices.ContainsFunc(versions, inCluster) || slices.ContainsFunc(target.Versions, isInherited)
 	if len(target.Versions) > 0 && !isSameKey {
-		return &api.Error{Code: api.CodeExists, Message: "the cluster already has a different key with this name"}
+		return &api.Error{Code: api.CodeExists, Message: "the cluster already has a different key with this name: " +
+			"import the backup's key with key import-backup --as NEWNAME"}
 	}
 	anyMissing := slices.ContainsFunc(versions, func(v *fsm.Version) bool { return !inCluster(v) })
 	if err := im.checkRule(ctx, key.Name, anyMissing); err != nil {
@@ -90,7 +91,8 @@ func (im *importer) importVersions(ctx context.Context, key *fsm.Key, selected [
 			// A version that was skipped deliberately is not reported.
 		case im.blobOf(v) == nil:
 			im.addLeftOut(key.Name, v.N,
-				"the backup was taken during a rekey, and has no copy of this version under this cluster's DKEK")
+				"the backup was taken during a rekey, and has no copy of this version under this cluster's DKEK: "+
+					"import it from another backup")
 		default:
 			if err := im.importVersion(ctx, key, v, gaps, target); err != nil {
 				im.recordFailure(key.Name, v.N, err)
@@ -156,11 +158,13 @@ func (im *importer) checkRule(ctx context.Context, name string, anyMissing bool)
 	}
 	switch {
 	case len(current.Rules) > 0 && current.Rules[0].Approvals < old.Rule.Approvals:
-		im.addNote(name, wholeKey, "the key required approval by %s, but requires only %d in this cluster",
+		im.addNote(name, wholeKey, "the key required approval by %s, but requires only %d in this cluster: "+
+			"to require more, run nodectl key rule set",
 			old.Rule, current.Rules[0].Approvals)
 	case len(current.Rules) > 0: // the cluster requires at least as many approvals
 	case im.options.WithoutRules || !anyMissing:
-		im.addNote(name, wholeKey, "the key required approval by %s, but requires none in this cluster", old.Rule)
+		im.addNote(name, wholeKey, "the key required approval by %s, but requires none in this cluster: "+
+			"to require approvals again, run nodectl key rule set", old.Rule)
 	default:
 		im.addLeftOut(name, wholeKey, "the key required approval by %s, but has no rule in this cluster", old.Rule)
 		return ErrNeedsRule
@@ -242,17 +246,18 @@ func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Vers
 	}
 	if v.Mark != q.Mark {
 		im.addNote(key.Name, v.N,
-			"this version was disabled with the mark %q, which was not imported, "+
-				"so the program that disabled it will not re-enable it", v.Mark)
+			"this version was disabled with the mark %q (a tag that a program sets), which was not imported, "+
+				"so the program that disabled it will not re-enable it: "+
+				"when you need the version, run nodectl key enable", v.Mark)
 	}
 	if !bytes.Equal(v.WrappedHash(), q.WrappedHash) {
 		im.addNote(key.Name, v.N,
 			"the key was originally imported in plaintext, so an operator may know it; "+
-				"this cluster does not record that")
+				"this cluster does not record that, so note it in your own records")
 	}
 	stored, ok := findVersion(updated, v)
 	if !ok {
-		return errors.New("the imported key version is missing from the node's response")
+		return errors.New("internal error: the imported key version is missing from the node's response")
 	}
 	im.noteExposure(key.Name, v, stored)
 	return checkMatchesBackup(v, stored)

@@ -25,7 +25,8 @@ func (op *Operator) AcceptMembers(ctx context.Context, fingerprints ...string) e
 			return err
 		}
 		if !slices.Contains(op.session.Trust.File.Fingerprints(), fingerprint) {
-			return fmt.Errorf("no member has the fingerprint %.64q", fingerprint)
+			return fmt.Errorf("no member has the fingerprint %.64q: "+
+				"check it, and refresh the cluster file if the member is new", fingerprint)
 		}
 	}
 	return op.session.Trust.AcceptMembers(op.session.UnacceptedMembersByKey(fingerprints))

@@ -43,7 +43,8 @@ func (op *Operator) ReviewRecovery(statement []byte, backup *fsm.Backup) (*Recov
 	}
 	isRestore := terms.Restore != nil && terms.LogKey == "" // a plan with a LogKey only permits the use of that key
 	if backup != nil && (!isRestore || terms.Restore.Backup != backup.Hash) {
-		return nil, fmt.Errorf("the plan does not restore the backup with the hash %s", backup.Hash)
+		return nil, fmt.Errorf("the plan does not restore the backup with the hash %s: "+
+			"ask the plan's author which backup it restores, if any", backup.Hash)
 	}
 	summary := api.OneLine(review.DescribeRecovery(terms, op.session.NodeName))
 	return &RecoveryReview{Terms: terms, Summary: summary, reviewed: bytes.Clone(statement)}, nil

@@ -146,7 +146,8 @@ func (l *Raft) pruneBacklogs() uint64 {
 			firstNeeded = min(firstNeeded, backlog.matchIndex)
 			continue
 		}
-		l.config.Logger.Warn("no longer retaining Raft log entries for a lagging member; it may need another snapshot",
+		l.config.Logger.Warn("no longer retaining Raft log entries for a lagging member; it may need another snapshot"+
+			", which the leader sends automatically",
 			"member", id, "reason", reason)
 		delete(b.byMember, id)
 	}

@@ -180,7 +180,8 @@ func (l *Raft) appendAndAwaitBarrier(ctx context.Context, term uint64) (*leaderT
 	appendBarrier := func() raft.Future { return l.raft.Barrier(l.config.RequestTimeout) }
 	if err := waiter.StartAndWait(ctx, &l.futureGate, appendBarrier); err != nil {
 		if ctx.Err() == nil {
-			l.config.Logger.Warn("this node was elected leader, but failed to apply its pending Raft log entries",
+			l.config.Logger.Warn("this node was elected leader, but failed to apply its pending Raft log entries; "+
+				"it will transfer leadership or retry",
 				"error", err)
 		}
 		return nil, false

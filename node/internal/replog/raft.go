@@ -150,7 +150,8 @@ func (c *RaftConfig) prepareStores(stores *raftStores) (*AppliedIndexFile, uint6
 		return nil, 0, err
 	}
 	if droppedDescription != "" {
-		c.Logger.Warn("discarded Raft log entries that the newest snapshot supersedes", "dropped", droppedDescription)
+		c.Logger.Warn("discarded Raft log entries that the newest snapshot supersedes; "+
+			"no action is needed", "dropped", droppedDescription)
 	}
 	appliedFile, err := OpenAppliedIndexFile(c.appliedIndexPath(), hasState, lastIndex)
 	if err != nil {

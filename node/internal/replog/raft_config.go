@@ -145,7 +145,7 @@ func (c *RaftConfig) setDefaultsAndValidate() error {
 
 	switch {
 	case c.ID == "" || c.Machine == nil || c.Transport == nil:
-		return errors.New("ID, Machine and Transport are required")
+		return errors.New("internal error: ID, Machine and Transport are required")
 	case c.TrailingLogs < minTrailingLogs:
 		return fmt.Errorf("TrailingLogs is %d, but must be at least %d", c.TrailingLogs, minTrailingLogs)
 	case c.LeaderLeaseTimeout > c.HeartbeatTimeout:

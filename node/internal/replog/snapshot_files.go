@@ -47,7 +47,8 @@ func (f *fileSnapshotStore) Create(
 	configuration raft.Configuration, configurationIndex uint64, _ raft.Transport,
 ) (raft.SnapshotSink, error) {
 	if version != raft.SnapshotVersionMax {
-		return nil, fmt.Errorf("node: cannot write a snapshot of version %d: only version %d is supported",
+		return nil, fmt.Errorf("node: internal error: cannot write a snapshot of version %d: "+
+			"only version %d is supported",
 			version, raft.SnapshotVersionMax)
 	}
 	timestamp, err := f.nextTimestamp(index, term)

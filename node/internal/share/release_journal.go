@@ -108,7 +108,8 @@ func (j *ReleaseJournal) load() error {
 		}
 	default:
 		j.damageErr = fmt.Errorf("node: releases: the journal is damaged or was modified, "+
-			"and cannot be read from record %d on; the original has been saved as %q",
+			"and cannot be read from record %d on; the original has been saved as %q: "+
+			"examine that file, then move it out of the data directory",
 			len(records), damagedJournalFile)
 		j.node.Logger().Error("releases: the journal of released shares is damaged", "reason", j.damageErr)
 		// Without the copy, a truncated journal would look intact at the next start.
@@ -280,7 +281,8 @@ func (j *ReleaseJournal) MissingRecords(view *fsm.View, maxIndex uint64) []error
 			err := fmt.Errorf("node: releases: the release to %v (ceremony %v, log index %d) "+
 				"is in the replicated log but not in this node's journal: "+
 				"either it was interrupted before the share was sent, "+
-				"or the journal was lost or restored from an older copy",
+				"or the journal was lost or restored from an older copy; "+
+				"review that ceremony with nodectl ceremony show",
 				release.Recipient, c.ID, release.Index)
 			missing = append(missing, err)
 		}

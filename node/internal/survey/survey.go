@@ -279,7 +279,7 @@ func (s *Collector) Warnings(view *fsm.View, c *fsm.Ceremony, request *fsm.Cerem
 		return nil
 	case IsNoOp(view, request):
 		return []string{"this change is already in effect: " +
-			"approving it only invalidates the open requests that depend on the current settings"}
+			"approving it only invalidates the open requests that depend on the current settings, so you can deny it"}
 	}
 	var warnings []string
 	if MayHaveWarnings(view, request) {

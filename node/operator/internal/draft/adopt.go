@@ -89,7 +89,8 @@ func (owners identityOwners) assign(objects []plan.CardObject, ids [][]byte) (wa
 		for _, attribute := range keylabel.IdentityAttributes(o.Name, ids[i], o.Label) {
 			if obstacle, owner := attribute.RejectionReason(), owners[attribute]; obstacle != "" || owner != "" {
 				reason := cmp.Or(obstacle, "key "+owner+" already uses it")
-				warnings = append(warnings, fmt.Sprintf("key %s will lose the %v: %s", o.Name, attribute, reason))
+				warnings = append(warnings, fmt.Sprintf("key %s will lose the %v: %s; "+
+					"update any application that finds the key by that value", o.Name, attribute, reason))
 			} else {
 				owners[attribute] = o.Name
 			}

@@ -34,7 +34,7 @@ func TestTheFirstKeyOwnsAnIDOrLabel(t *testing.T) {
 		{Slot: 3, Label: "B", Fingerprint: "b"},
 	})
 	got := identityOwners{}.assign(objects, [][]byte{{7}, {7}, {7}})
-	if len(got) != 1 || got[0] != `key b will lose the PKCS #11 ID "07": key a already uses it` {
+	if len(got) != 1 || got[0] != `key b will lose the PKCS #11 ID "07": key a already uses it; update any application that finds the key by that value` {
 		t.Errorf("warnings %q", got)
 	}
 	earlierCard := identityOwners{{Key: "pkcs11.label", Value: "a"}: "a-1"}

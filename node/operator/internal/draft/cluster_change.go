@@ -71,7 +71,8 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 	if err := q.validate(); err != nil {
 		return nil, err
 	} else if dr.Trust.File == nil {
-		return nil, session.Invalidf("changing the cluster requires a cluster file")
+		return nil, session.Invalidf("changing the cluster requires a cluster file: " +
+			"specify it with --cluster or NODECTL_CLUSTER")
 	}
 	q.Escrow = sortedPeople(q.Escrow)
 	st, _, err := dr.Verbs.StatusFromOtherMember(ctx, api.Endpoint{}) // no member is excluded

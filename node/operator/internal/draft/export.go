@@ -92,14 +92,16 @@ func (dr *Drafter) shouldExport(key api.Key, v api.KeyVersion, path string) (boo
 			dr.Notef("keeping the existing file %s: cannot verify that it contains this cluster's symmetric key", path)
 		}
 	case v.State != api.VersionEnabled:
-		dr.Warnf("skipping %s@%d: the version is not enabled", key.Name, v.Number)
+		dr.Warnf("skipping %s@%d: the version is not enabled; "+
+			"to export it, first run nodectl key enable", key.Name, v.Number)
 	case key.Rule != nil: // the key has an approval rule
 		dr.Warnf("skipping %s@%d: the key has an approval rule; use nodectl key export", key.Name, v.Number)
 	case v.Weak != "": // Weak explains why the key can be guessed
 		dr.Warnf("skipping %s@%d: the key is weak; use nodectl key export", key.Name, v.Number)
 	default:
 		if v.Older { // the version predates a rekey, so a former DKEK can still unwrap it from an old backup
-			dr.Warnf("a former DKEK can decrypt %s@%d from an old backup; the exported file does not record this risk",
+			dr.Warnf("a former DKEK can decrypt %s@%d from an old backup; the exported file does not record this risk"+
+				", so tell its recipient",
 				key.Name, v.Number)
 		}
 		return true, nil

@@ -146,14 +146,16 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 func (r *rebuilder) warnOfOrigin(checks backupfile.OriginChecks, formerFile *client.ClusterFile) {
 	if r.backup.Unsigned() {
 		if formerFile == nil || formerFile.Operators == nil {
-			r.warn("cannot verify who approved the backup's rules: you have no cluster file that lists its operators")
+			r.warn("cannot verify who approved the backup's rules: you have no cluster file that lists its operators" +
+				"; check each rule before you approve")
 		}
 	} else if formerFile == nil || checks.UnknownSigner {
 		r.warn("cannot verify who signed the backup, because you have no cluster file that lists that member: " +
 			"check each client and rule, and that no rule is missing")
 	}
 	if checks.Older {
-		r.warn("the backup is outdated: your cluster file shows a later change of the operators or the policy")
+		r.warn("the backup is outdated: your cluster file shows a later change of the operators or the policy; " +
+			"use a newer backup if you have one")
 	}
 }
 
@@ -246,7 +248,8 @@ func (dr *Drafter) checkRebuildOmissions(q *Rebuild, p *engine.ReviewedPlan) err
 			"repeat this command without --without-key and --without-client",
 			errors.New("the rebuild has already finished, so keys and clients can no longer be left out"))
 	}
-	dr.Warnf("the rebuild has already finished, so this plan imports nothing from %s", q.Backup)
+	dr.Warnf("the rebuild has already finished, so this plan imports nothing from %s; "+
+		"to add keys from it, run nodectl key import-backup", q.Backup)
 	return nil
 }
 
@@ -326,7 +329,8 @@ func (r *rebuilder) formerIDs() []string {
 		ids = append(ids, id.String())
 	}
 	if len(ids) > fsm.MaxRebuiltFrom {
-		r.warn("client tokens that were created more than %d rebuilds ago will not work", fsm.MaxRebuiltFrom)
+		r.warn("client tokens that were created more than %d rebuilds ago will not work: "+
+			"give those clients new tokens after the rebuild", fsm.MaxRebuiltFrom)
 	}
 	return ids[:min(len(ids), fsm.MaxRebuiltFrom)]
 }

@@ -140,7 +140,8 @@ func (r *rebuilder) adaptRule(
 	switch {
 	case !ok || wire.SameRule(rule, old): // no warning
 	case rule.String() == old.String():
-		r.warn("key %s still requires approval by %s, but some of them have new keys", record.Name, rule)
+		r.warn("key %s still requires approval by %s, but some of them have new keys: "+
+			"confirm those keys with their owners before you approve", record.Name, rule)
 	default:
 		r.warn("key %s required approval by %s, and will require %s", record.Name, old, rule)
 	}

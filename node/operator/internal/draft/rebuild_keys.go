@@ -138,7 +138,8 @@ func (r *rebuilder) scanKeys(
 	// The signature need not be required again, because the hash must equal the one that openBackup computed.
 	rescanned, err := backupfile.ScanAllowUnsigned(ctx, progress, r.Backup, addKey, classifyVersion)
 	if err != nil || rescanned.Hash != r.backup.Hash {
-		return nil, cmp.Or(err, fmt.Errorf("%s changed while it was being read", r.Backup))
+		return nil, cmp.Or(err, fmt.Errorf("%s changed while it was being read: "+
+			"wait until nothing is writing to it, then run the same command again", r.Backup))
 	}
 	// WithoutKeys may also name a rule that has no key.
 	unknown = slices.DeleteFunc(unknown, func(name string) bool { return r.backup.State.Rule(name).RequiresApproval() })
@@ -202,7 +203,8 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 			return hints.Wrap("use another escrow file",
 				errors.New(what+" not from the set of shares that the backup records for that escrow"))
 		case recorded && c.Outcome != fsm.OutcomeSuccess && c.Outcome != fsm.OutcomeOpen:
-			r.warn("%s from an escrow that was not completed, so the other people may not have their files", what)
+			r.warn("%s from an escrow that was not completed, so the other people may not have their files: "+
+				"ask them, or use a file from a completed escrow", what)
 		case file.Sharing.Plan.Cluster != r.backup.Cluster:
 			hint = "the escrow file is from another cluster: " + hint
 		case file.Time > r.backup.Time:

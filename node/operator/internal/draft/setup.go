@@ -177,7 +177,8 @@ func (s Setup) parseNodeCodes() (codes []nodecode.Code, _ error) {
 		for _, o := range codes {
 			sameDevice := c.DeviceSerial != "" && o.DeviceKind == c.DeviceKind && o.DeviceSerial == c.DeviceSerial
 			if o.Name == c.Name || o.Address == c.Address || sameDevice {
-				return nil, session.Invalidf("the nodes %s and %s have the same name, address or device",
+				return nil, session.Invalidf("the nodes %s and %s have the same name, address or device: "+
+					"each node needs its own, and must be listed only once",
 					o.Name, c.Name)
 			}
 		}

@@ -81,7 +81,8 @@ func (s *DKEKSource) readEscrow(from *plan.Source, operators []api.OperatorKey) 
 	}
 	holders, needed, kcv := file.Names(), file.Sharing.Plan.Threshold, file.Sharing.Plan.KCV.String()
 	if s.KCV != "" && from.KCV != kcv {
-		return session.Invalidf("the escrow file is for the DKEK %s, not %.16s", kcv, s.KCV)
+		return session.Invalidf("the escrow file is for the DKEK %s, not %.16s: "+
+			"correct --kcv, or use another escrow file", kcv, s.KCV)
 	}
 
 	people := s.With

@@ -74,7 +74,8 @@ func (e *Engine) ReviewPlan(ctx context.Context, id string) (*ReviewedPlan, erro
 	case err != nil:
 		return nil, err
 	case len(plans) > 1:
-		return nil, session.Invalidf("%d plans have an ID that begins with %.64q", len(plans), id)
+		return nil, session.Invalidf("%d plans have an ID that begins with %.64q: "+
+			"specify more of the ID", len(plans), id)
 	case len(plans) == 1:
 		e.AddForecast(ctx, plans[0])
 		return plans[0], nil

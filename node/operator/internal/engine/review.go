@@ -49,7 +49,8 @@ func (e *Engine) ReadPlan(ctx context.Context, content []byte) (*ReviewedPlan, e
 // fingerprint.
 func (e *Engine) reviewPosted(posted api.PostedPlan, own string) (*ReviewedPlan, error) {
 	if api.PlanID(posted.Document) != posted.ID {
-		return nil, session.Invalidf("the plan was changed: its content does not match its ID")
+		return nil, session.Invalidf("the plan was changed: its content does not match its ID; " +
+			"ask the plan's author for a new copy")
 	}
 	p, err := parseForReview(posted.Document)
 	if err != nil {

@@ -162,7 +162,7 @@ func (e *Engine) StartPlan(ctx context.Context, p *ReviewedPlan, options Options
 	case p.Refusal != nil:
 		return nil, p.Refusal
 	case !p.Approved:
-		return nil, session.Invalidf("you have not approved plan %.16s", p.ID)
+		return nil, session.Invalidf("you have not approved plan %.16s: review and approve it first", p.ID)
 	}
 	if err := p.checkOwnBackup(); err != nil {
 		return nil, err

@@ -121,7 +121,8 @@ func (e *Engine) writeNewClusterFile(path string, file *client.ClusterFile) erro
 		e.Infof("saved the old cluster file as %s", former)
 		return file.Write(path)
 	} else if existing.Cluster.ID != file.Cluster.ID {
-		return fmt.Errorf("%s belongs to another cluster, and will not be overwritten", path)
+		return fmt.Errorf("%s belongs to another cluster, and will not be overwritten: "+
+			"specify a new file with --cluster or NODECTL_CLUSTER", path)
 	}
 	return nil
 }
@@ -186,7 +187,8 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	catchingUpErr := plan.WaitingError("waiting for node " + m.Name + " to catch up and become a voter")
 	switch state, err := node.SetupCheck(ctx, api.SetupCheckRequest{}); {
 	case state.Member && state.Cluster != r.Trust.File.Cluster.ID:
-		return none, fmt.Errorf("node %s already belongs to another cluster", m.Name)
+		return none, fmt.Errorf("node %s already belongs to another cluster: "+
+			"use a node that has not joined a cluster", m.Name)
 	case state.Member, retry.IsTransient(err) && errors.As(err, new(*api.Error)): // the node has joined, or is busy
 		return none, catchingUpErr
 	case err != nil:
@@ -227,7 +229,8 @@ func explainSetupErr(m api.Endpoint, err error) error {
 			"run nodectl node setup on its host again (nodectl node prepare for an embedded node); "+
 			"if you use --cluster there, pass a current copy of your cluster file", m.Name)
 	case errors.Is(err, &api.Error{Code: api.CodeForbidden}):
-		return fmt.Errorf("node %s already belongs to a cluster in which you are not an operator", m.Name)
+		return fmt.Errorf("node %s already belongs to a cluster in which you are not an operator: "+
+			"check that you passed the right node code and operator key", m.Name)
 	}
 	return hints.Wrap("check that the node is running, and that this machine can reach "+m.Address,
 		fmt.Errorf("node %s: %w", m.Name, err))

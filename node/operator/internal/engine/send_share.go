@@ -36,7 +36,7 @@ func (r *Run) sendShareIfRequested(ctx context.Context, step *plan.Step, ceremon
 	case retry.IsTransient(err) || ctx.Err() != nil || errors.Is(err, gate.ErrPlanDiffers):
 		return false, err
 	default:
-		r.Warnf("your share was not sent: %v", err)
+		r.Warnf("your share was not sent: %v; enter the required escrow files at the nodes instead", err)
 	}
 	return false, nil
 }
