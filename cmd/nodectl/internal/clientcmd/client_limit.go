@@ -78,7 +78,8 @@ func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit)
 		if l.Keys == limit.Keys {
 			s.App.Infof("this replaces the client's limit on %s, which was: %s", l.Keys, formatLimit(l))
 		} else if strings.EqualFold(l.Keys, limit.Keys) {
-			s.App.Infof("warning: the client's limit on %s covers the same keys, and still applies: %s",
+			s.App.Infof("warning: the client's limit on %s covers the same keys, and still applies: %s; "+
+				"if the new limit should replace it, remove the old one with nodectl client unlimit",
 				l.Keys, formatLimit(l))
 		}
 	}

@@ -102,7 +102,7 @@ func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out s
 	// Pin the operators from the command line instead of trusting those that the node returned.
 	set := trust.NewOperatorSet(id, firstOperatorSetNumber, request.Approvals, request.Operators)
 	if digest := set.Digest().String(); digest != response.Operators.Digest {
-		return cli.WithHint("do not use this cluster",
+		return cli.WithHint("do not use this cluster: the node may be faulty or compromised",
 			fmt.Errorf("the node registered a different set of operators from the one you specified"))
 	}
 	wire := trust.OperatorSetToWire(set)

@@ -61,7 +61,8 @@ the specified addresses.`,
 			}
 			defer s.Close()
 			if s.File == nil {
-				return cli.UsageErrorf("there is no cluster file to refresh")
+				return cli.UsageErrorf("there is no cluster file to refresh: " +
+					"specify one with NODECTL_CLUSTER or --cluster")
 			}
 
 			gone, err := s.Operator().RefreshMembers(ctx)

@@ -162,7 +162,8 @@ func printRemovalWarnings(ctx context.Context, s *cli.Session, m api.Endpoint) {
 func refreshAfterRemoval(ctx context.Context, s *cli.Session, removed api.Endpoint) {
 	gone, err := s.Operator().RefreshMembers(ctx)
 	if err != nil {
-		s.App.Infof("note: the cluster file was not refreshed: %s", api.Plain(err.Error()))
+		s.App.Infof("note: the cluster file was not refreshed: %s; run nodectl cluster refresh to update it",
+			api.Plain(err.Error()))
 	}
 	for _, m := range gone {
 		if m.ID != removed.ID {

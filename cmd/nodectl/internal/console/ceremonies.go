@@ -159,7 +159,7 @@ func (c *cluster) replaceDevice(ctx context.Context, q replaceRequest) (any, err
 func findMemberByName(ctx context.Context, s *cli.Session, name string) (api.Endpoint, error) {
 	m, err := s.FindMember(ctx, name)
 	if err == nil && m.Name != name {
-		err = cli.UsageErrorf("no member is called %.80q", name)
+		err = cli.UsageErrorf("no member is called %.80q: reload the page to see the current members", name)
 	}
 	return m, err
 }

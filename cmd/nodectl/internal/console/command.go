@@ -95,7 +95,7 @@ func serve(
 	g := newGuard(listener.Addr().String(), func(next string) {
 		a.Infof("a browser has opened the console; if that was not you, stop the console now. Address for another tab:")
 		if err := show(next); err != nil {
-			a.Infof("note: cannot print the address for another tab: %v", err)
+			a.Infof("note: cannot print the address for another tab: %v; restart the console if you need one", err)
 		}
 	})
 	defer listener.Close()
@@ -115,7 +115,7 @@ func serve(
 
 	server := &http.Server{Handler: g.handler(cluster.endpoints(), a.HintFor)}
 	if err := service.ServeHTTP(ctx, server, listener, log); err != nil {
-		return fmt.Errorf("the console stopped: %w", err)
+		return fmt.Errorf("the console stopped: %w; run nodectl console again", err)
 	}
 	return nil
 }

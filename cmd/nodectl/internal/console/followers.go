@@ -96,7 +96,7 @@ func (all *followers) agree(id, question string) error {
 	defer all.mu.Unlock()
 	f := all.byPlan[id]
 	if f == nil || question == "" || f.state.Question != question {
-		return cli.UsageErrorf("the plan is no longer waiting for this confirmation")
+		return cli.UsageErrorf("the plan is no longer waiting for this confirmation: reload the page to see its state")
 	}
 	f.state.Question = ""
 	close(f.agreed)

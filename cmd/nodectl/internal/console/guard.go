@@ -172,7 +172,8 @@ func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) 
 			serveFile(w, r)
 		case r.Method != http.MethodPost:
 			w.Header().Set("Allow", http.MethodPost)
-			reply(w, http.StatusMethodNotAllowed, problem{Message: "this endpoint accepts only POST requests"})
+			reply(w, http.StatusMethodNotAllowed,
+				problem{Message: "malformed request: this endpoint accepts only POST requests"})
 		case r.Header.Get("Origin") != g.origin():
 			reply(w, http.StatusForbidden, problem{"the request is not from the console's page", reopenHint})
 		case name == "enter": // a new tab presents the ticket; every other request presents a token
@@ -185,7 +186,7 @@ func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) 
 		case !g.isValidToken(secret):
 			reply(w, http.StatusUnauthorized, problem{"this tab has no access to the console", reopenHint})
 		case endpoints[name] == nil:
-			reply(w, http.StatusNotFound, problem{Message: "the console has no such endpoint"})
+			reply(w, http.StatusNotFound, problem{Message: "malformed request: the console has no such endpoint"})
 		default:
 			ctx, cancel := context.WithTimeout(r.Context(), requestTimeout)
 			defer cancel()

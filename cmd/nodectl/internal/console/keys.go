@@ -84,7 +84,8 @@ func (c *cluster) callKeyRoute(ctx context.Context, route, name string, request 
 	var k api.Key
 	err := c.call(ctx, route, request, &k)
 	if errors.As(err, new(*client.OutcomeUnknownError)) {
-		c.app.Infof("key %s: outcome unknown after %s", name, describe.RouteActivity(route))
+		c.app.Infof("key %s: outcome unknown after %s; check with nodectl key show before you retry",
+			name, describe.RouteActivity(route))
 		return nil, cli.WithHint("check the key before you retry, because the change may have been applied",
 			errors.New(api.Plain(err.Error())))
 	}

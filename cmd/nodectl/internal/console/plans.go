@@ -95,7 +95,7 @@ func (c *cluster) withPlan(ctx context.Context, id string, work func(*cli.Sessio
 			return err
 		}
 		if p.ID != id {
-			return cli.UsageErrorf("the full plan ID is required")
+			return cli.UsageErrorf("malformed request: the full plan ID is required")
 		}
 		err = work(s, p)
 		view = c.newPlanView(p)

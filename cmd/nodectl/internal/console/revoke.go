@@ -55,7 +55,8 @@ func approverLossWarnings(rules []api.KeyRule, fingerprint string) (warnings []s
 		}
 		effect := "the rule will lose this approver"
 		if remaining := len(rule.Approvers) - len(rule.Former) - 1; remaining < rule.Approvals {
-			effect = "without this approver, the key cannot be used and its rule cannot be changed"
+			effect = "without this approver, the key cannot be used and its rule cannot be changed; " +
+				"to avoid that, first change the rule with nodectl key rule set"
 		}
 		warnings = append(warnings,
 			fmt.Sprintf("the approval rule of key %s requires %s: %s", rule.Key, keycmd.FormatRule(&rule), effect))

@@ -122,7 +122,7 @@ func parseIndexEntry(serial, revocation string) (e Entry, err error) {
 	var revokedAt time.Time
 	utc, generalized := EncodeDER(asn1.UTCTime, []byte(date)), EncodeDER(asn1.GeneralizedTime, []byte(date))
 	if !readTime(&utc, &revokedAt) && !readTime(&generalized, &revokedAt) {
-		return e, fmt.Errorf("invalid revocation time %.40q", date)
+		return e, fmt.Errorf("invalid revocation time %.40q: expected YYMMDDHHMMSSZ or YYYYMMDDHHMMSSZ", date)
 	}
 	standardName, needsDetail := reasonsWithDetail[strings.ToLower(name)]
 	reason, err := ParseReason(cmp.Or(standardName, name))
@@ -143,7 +143,8 @@ func parseIndexEntry(serial, revocation string) (e Entry, err error) {
 		e.extensions = append(e.extensions,
 			newExtension(oidInvalidity, EncodeDER(asn1.GeneralizedTime, []byte(detail))))
 	} else {
-		return e, fmt.Errorf("invalid detail %.40q for revocation reason %s", detail, name)
+		return e, fmt.Errorf("invalid detail %.40q for revocation reason %s: "+
+			"expected a hold instruction for a hold, and otherwise a time as YYYYMMDDHHMMSSZ", detail, name)
 	}
 	return e, nil
 }

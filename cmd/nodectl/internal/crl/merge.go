@@ -180,7 +180,7 @@ func (b *Builder) find(serial *big.Int) *Entry {
 func (b *Builder) Revoke(serial *big.Int, reason Reason) error {
 	switch old := b.find(serial); {
 	case old == nil && reason == removeFromCRL:
-		b.warn("serial %#x is not on hold, so removeFromCRL has no effect", serial)
+		b.warn("serial %#x is not on hold, so removeFromCRL has no effect; check the serial number", serial)
 	case old == nil:
 		b.add(Entry{Serial: serial, extensions: reason.extensions()})
 	case old.reason() == reason, old.reason().isPermanent() && reason == NoReason:

@@ -206,7 +206,8 @@ func (c *checker) checkAuditSinks(ctx context.Context) error {
 			err = c.checkFileWritable(path)
 		}
 		if errors.Is(err, secret.ErrNoCredentials) { // systemd passes credentials only to the node's service
-			c.warn("audit sink %s: %v", sink.Name, err)
+			c.warn("audit sink %s: %v; its credential was not checked, because systemd passes it only to the service",
+				sink.Name, err)
 		} else if err != nil {
 			errs = append(errs,
 				cli.WithHint("see docs/tasks/audit.md; while a required sink fails, the node refuses key operations",
@@ -225,7 +226,8 @@ func (c *checker) checkBackupDir(context.Context) error {
 		return cli.WithHint("create the directory, owned by the node's user", fmt.Errorf("backup-dir: %w", err))
 	}
 	if _, err := os.Stat(dir); err != nil {
-		c.warn("backup-dir: %v; the node will create the directory, even if the intended disk is not mounted", err)
+		c.warn("backup-dir: %v; the node will create the directory, even if the intended disk is not mounted, "+
+			"so check the path and the mount first", err)
 	}
 	return nil
 }

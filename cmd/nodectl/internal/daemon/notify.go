@@ -10,7 +10,8 @@ import (
 // NotifyOrWarn is like [Notify], but logs a failure instead of returning it.
 func NotifyOrWarn(getenv func(string) string, log *slog.Logger, state string) {
 	if err := Notify(getenv, state); err != nil {
-		log.Warn("failed to report the service's state to systemd", "error", err)
+		log.Warn("failed to report the service's state to systemd, which may time out the start; "+
+			"check that the service can write to NOTIFY_SOCKET", "error", err)
 	}
 }
 

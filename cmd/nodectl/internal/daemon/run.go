@@ -54,7 +54,8 @@ rolled back to an older state.`,
 
 			unix.Umask(0o077)
 			if err := secret.HardenProcess(); err != nil {
-				return fmt.Errorf("cannot protect secrets from core dumps: %w", err)
+				return fmt.Errorf("cannot protect secrets from core dumps: %w; "+
+					"check whether a sandbox blocks that system call", err)
 			}
 			return Serve(c.Context(), a, &cfg, start)
 		},

@@ -95,7 +95,8 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		notify("READY=1\nSTATUS=")
 	}
 	if secret.HasUnlockedMemory() {
-		logger.Warn("some secrets cannot be locked in memory, and may reach swap: raise the memlock limit")
+		logger.Warn("some secrets cannot be locked in memory, and may reach swap: raise the memlock limit " +
+			"(LimitMEMLOCK= under systemd), and restart the node")
 	}
 
 	select {

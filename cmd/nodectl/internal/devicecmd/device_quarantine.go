@@ -130,7 +130,9 @@ func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, 
 		if err == nil {
 			ack = deleteAck
 		} else if !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // the node may already have deleted the object
-			return fmt.Errorf("%s, but could not be deleted from that slot: %w", adopted, err)
+			return fmt.Errorf("%s, but could not be deleted from that slot: %w; "+
+				"to retry only the deletion, run nodectl device quarantine delete %d --node %s",
+				adopted, err, slot, node)
 		}
 		return a.ReportSuccess(ack, "%s, and was deleted from that slot", adopted)
 	}

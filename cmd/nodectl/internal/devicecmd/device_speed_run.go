@@ -185,7 +185,7 @@ func (r *speedRun) checkNodes(ctx context.Context, timeout time.Duration,
 
 var (
 	errNodeTooOld = errors.New("runs an older release that does not support measuring a single device")
-	errNoDevice   = errors.New("none of the devices can be measured")
+	errNoDevice   = errors.New("none of the devices can be measured: the notes above give the reason for each")
 )
 
 // exclude removes a node from further measurements and prints the reason.

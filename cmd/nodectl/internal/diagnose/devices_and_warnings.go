@@ -223,7 +223,8 @@ func (e *examination) findLostFaultTolerance() {
 	}
 	fix := "bring back or replace the missing nodes"
 	if replaced := e.memberNames(func(p *memberInfo) bool { return p.ReplacedBy != "" }); len(replaced) > 0 {
-		fix = "first remove the members that were replaced: " + strings.Join(replaced, ", ")
+		fix = "first remove the members that were replaced: " + strings.Join(replaced, ", ") +
+			" (nodectl cluster remove)"
 	}
 	e.report(localdevice.VerdictWarning, noNode, "margin",
 		"the cluster cannot tolerate the loss of another node: "+why, fix)

@@ -62,7 +62,7 @@ func (probe *NodeProbe) ExplainFailure() probeFailure {
 	case errors.Is(probe.Err, errOversizedStatus):
 		return inconclusive(
 			"the node at "+probe.Address+" reports more members, devices or ceremonies than a cluster can have",
-			"treat that machine as compromised")
+			"treat that machine as compromised: see docs/repair/stolen.md")
 	case errors.As(probe.Err, new(tls.RecordHeaderError)), errors.Is(probe.Err, http.ErrSchemeMismatch):
 		return inconclusive("a program other than a node responds at "+probe.Address, "specify the node's API port")
 	case errors.Is(probe.Err, fs.ErrPermission):

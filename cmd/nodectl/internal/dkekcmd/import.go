@@ -95,7 +95,7 @@ key never leaves this process, and the node receives only the decrypted share.`,
 			}
 			if request.KCV == "" {
 				a.Infof("note: without --kcv, a missing or wrong share file cannot be detected: " +
-					"compare the key check value (KCV) when the import completes")
+					"compare the key check value (KCV) when the import completes; it must equal the original DKEK's")
 			}
 			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).ImportDKEK, request)
 		},
