@@ -55,7 +55,8 @@ func (m *Manager) requestRewrapTrial(ctx context.Context, member *fsm.Member) (o
 	for _, keyType := range hsm.KeyTypes() {
 		if slices.Contains(response.UntestedTypes, keyType) {
 			warnings = append(warnings,
-				fmt.Sprintf("rewrapping %s keys was not tested: %s does not support that type", keyType, deviceName))
+				fmt.Sprintf("rewrapping %s keys was not tested: %s does not support that type, "+
+					"so it is unknown whether such keys will load after the rekey", keyType, deviceName))
 		}
 	}
 	return obstacles, warnings

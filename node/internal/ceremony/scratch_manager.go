@@ -130,8 +130,8 @@ func (s *ScratchManager) Start() {
 			if err := s.eraseIfPending(ctx); err != nil && ctx.Err() == nil {
 				s.node.Logger().Error(
 					"the scratch device may hold the DKEK: plug it in so that the node can erase it, "+
-						"or run nodectl device init; "+
-						"if it was destroyed, delete the file "+pendingErasureFile+" in the data directory",
+						"or run nodectl device init. "+
+						"If the device was destroyed, delete the file "+pendingErasureFile+" in the data directory",
 					"reason", err)
 			}
 			select {

@@ -168,7 +168,8 @@ func (a *AttestationStore) readStatement(public []byte) (*hsm.Attestation, error
 }
 
 func (a *AttestationStore) warnUnusableFile(name string, err error) {
-	a.node.Logger().Warn("device: ignoring an unusable key attestation file", "file", name, "reason", err)
+	a.node.Logger().Warn("device: ignoring an unusable key attestation file; the key itself is not affected",
+		"file", name, "reason", err)
 }
 
 // saveFromCard saves the statements that exist only in the card, whose serial number is given. They
@@ -221,7 +222,8 @@ func (a *AttestationStore) readCardFiles(ctx context.Context, card hsm.Attester,
 	}
 
 	if err != nil && ctx.Err() == nil {
-		a.node.Logger().Warn("device: cannot read some key attestations from the card", "reason", RedactPINPath(err))
+		a.node.Logger().Warn("device: cannot read some key attestations from the card; "+
+			"those keys still work, but may have no attestation", "reason", RedactPINPath(err))
 	}
 	if ctx.Err() == nil && !errors.Is(err, hsm.ErrGone) {
 		a.lastReadSerial = serial

@@ -386,7 +386,8 @@ func (d *Device) recordHealth(h *Health) {
 	d.hardware.Store(!devicekind.Named(h.Info.Kind).Software)
 	last := d.health.Swap(h)
 	if h.shouldLogError(last) {
-		d.node.Logger().Error("device: cannot be used", "device", h.Info.Serial, "reason", RedactPINPath(h.Err))
+		d.node.Logger().Error("device: cannot be used; check it with nodectl device info",
+			"device", h.Info.Serial, "reason", RedactPINPath(h.Err))
 	}
 	if h.Err == nil && last != nil && last.Err != nil {
 		d.node.Logger().Info("device: can be used now", "device", h.Info.Serial)

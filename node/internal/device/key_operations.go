@@ -216,7 +216,7 @@ func (d *Device) PerformOperation(ctx context.Context, key *loadedKey, op Operat
 		shared.With(func(p []byte) { out = append(out, p...) })
 		return out, nil
 	}
-	return nil, local.BadRequest("%s is not an operation that a device can perform", op.Verb)
+	return nil, local.BadRequest("internal error: %s is not an operation that a device can perform", op.Verb)
 }
 
 // InvalidateKey takes key out of use after an operation has found its slot empty or holding a

@@ -321,7 +321,7 @@ func (l *loader) handleLoadError(
 	case ctx.Err() != nil, errors.As(err, &destroyedErr):
 		// The load was cancelled, or the version was destroyed during the load.
 	default:
-		l.node.Logger().Warn("upkeep: cannot load a key into the device",
+		l.node.Logger().Warn("upkeep: cannot load a key into the device, will retry",
 			"key", ref.Key, "version", ref.N, "reason", err)
 		l.recordFailure(ref, failedLoad{
 			at:             time.Now(),

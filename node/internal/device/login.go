@@ -253,7 +253,9 @@ func (d *Device) recordPINChange(ctx context.Context, newPIN, oldPIN *hsm.Secret
 		err = errors.Join(err, recordErr)
 	}
 	if err != nil {
-		return operr.Wrap(err, "the PIN was changed, but the file %q could not be updated", rejectedPINsFile)
+		return operr.Wrap(err, "the PIN was changed, but the file %q could not be updated "+
+			"(make sure that the device's pin-source, if any, has the new PIN before the node restarts)",
+			rejectedPINsFile)
 	}
 	return nil
 }

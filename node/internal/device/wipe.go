@@ -24,7 +24,8 @@ func (d *Device) Wipe(ctx context.Context, serial string, checkCanReprovision fu
 	}
 	if info.Serial != serial {
 		return &fsm.Error{Code: fsm.Conflict, Message: fmt.Sprintf(
-			"this node's device has serial %.64s, not %.64s: nothing was erased", info.Serial, serial)}
+			"this node's device has serial %.64s, not %.64s: nothing was erased; "+
+				"check the node and the serial with nodectl device list", info.Serial, serial)}
 	}
 	// The keys of a device that cannot wrap keys have no backup, and a wipe would not make it usable.
 	if !d.token.Capabilities().Wraps() {
@@ -56,10 +57,12 @@ func (d *Device) Wipe(ctx context.Context, serial string, checkCanReprovision fu
 	label := text.Truncate("keycustodian "+d.node.Name(), maxLabelLen)
 	onStart := func() {} // a wipe need not know when the erasure begins
 	if err := d.Initialise(ctx, label, shares, onStart); err != nil {
-		d.node.Logger().Error("failed to wipe the device", "serial", serial, "reason", RedactPINPath(err))
+		d.node.Logger().Error("failed to wipe the device, which may still hold keys and the DKEK",
+			"serial", serial, "reason", RedactPINPath(err))
 		return err
 	}
-	d.node.Logger().Warn("the device was wiped, and must be provisioned before it can be used again", "serial", serial)
+	d.node.Logger().Warn("the device was wiped, and must be provisioned before it can be used again: "+
+		"run nodectl device replace --node NODE --reason TEXT", "serial", serial)
 
 	// Report the new state before returning, so that the operator's next command does not find the
 	// device listed as ready. If this fails, probeLoop retries it in the background.

@@ -98,7 +98,8 @@ func (r *Record[V, R]) Update(change func(*V) bool) {
 		return
 	}
 	if err := r.saveLocked(); err != nil {
-		r.node.Logger().Warn(r.names.Subject+" cannot be written to disk; keeping it in memory", "reason", err)
+		r.node.Logger().Warn(r.names.Subject+" cannot be written to disk; keeping it in memory: "+
+			"check the free space and permissions of the data directory", "reason", err)
 	}
 }
 

@@ -37,7 +37,8 @@ func ExtractBackup(w io.Writer, file io.ReaderAt, offset int64) (_ *fsm.BackupSu
 	err = copySection(&stateSize, &missedSize, io.NewSectionReader(file, offset, math.MaxInt64))
 	switch {
 	case errors.Is(err, ErrNoSection), errors.Is(err, errSectionAbsent):
-		return nil, fmt.Errorf("the file has no keycustodian section at offset %d", offset)
+		return nil, fmt.Errorf("the file has no keycustodian section at offset %d: "+
+			"omit the offset to search the file", offset)
 	case err != nil:
 		return nil, err
 	case stateSize == 0:

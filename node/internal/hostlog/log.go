@@ -425,7 +425,8 @@ func (l *Log) WaitApplied(ctx context.Context, index uint64) error {
 // SyncAppliedIndex implements replog.Log.
 func (l *Log) SyncAppliedIndex(index uint64) error {
 	if applied := l.AppliedIndex(); applied < index {
-		return fmt.Errorf("node: cannot record log entry %d as applied: the last applied entry is %d", index, applied)
+		return fmt.Errorf("node: internal error: cannot record log entry %d as applied: the last applied entry is %d",
+			index, applied)
 	}
 	return l.config.AppliedFile.Sync()
 }

@@ -147,7 +147,8 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 	}
 	client, ok := r.view.Client(body.Fingerprint)
 	if !ok {
-		return api.Client{}, &fsm.Error{Code: fsm.NotFound, Message: "another request has removed the client"}
+		return api.Client{}, &fsm.Error{Code: fsm.NotFound,
+			Message: "the change was applied, but another request has removed the client since: see nodectl audit"}
 	}
 	return r.clientToWire(client, newLogTimes(r.view)), nil
 }

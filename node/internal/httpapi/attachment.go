@@ -21,10 +21,12 @@ func withAttachment(ctx context.Context, q *api.SignRequest, hash crypto.Hash) (
 	case len(q.Message) > api.MaxAttached:
 		return ctx, nil // the digest is still signed, and the approvers are told that the message is missing
 	case len(q.Inputs) != 1:
-		return nil, local.Malformed("a request with a message must have exactly one input, not %d", len(q.Inputs))
+		return nil, local.Malformed(
+			"malformed request: a request with a message must have exactly one input, not %d", len(q.Inputs))
 	case !bytes.Equal(tobesigned.SignerInput(hash, q.Message), q.Inputs[0]):
 		return nil, local.Malformed(
-			"the input must be the digest of the message under the specified hash (for Ed25519, the message itself)")
+			"malformed request: the input must be the digest of the message under the specified hash " +
+				"(for Ed25519, the message itself)")
 	}
 	return keys.WithAttachment(ctx, q.Message), nil
 }

@@ -54,7 +54,8 @@ func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	case !out.started:
 		return fmt.Errorf("node: %w", err)
 	}
-	r.node.Logger().Warn("a backup download was interrupted", "to", r.caller.Name, "reason", err)
+	r.node.Logger().Warn("a backup download was interrupted; the caller must download the backup again",
+		"to", r.caller.Name, "reason", err)
 	panic(http.ErrAbortHandler) // abort the response, so that the caller can tell that it is incomplete
 }
 

@@ -258,7 +258,8 @@ func proposedOperators(current fsm.OperatorSet, q *api.GovernRequest) ([]fsm.Ope
 
 func approveCeremony(ctx context.Context, r *request, q *api.CeremonySignRequest) (api.Ceremony, error) {
 	if q.Reason != "" {
-		return api.Ceremony{}, local.Malformed("reason can be specified only when denying a ceremony")
+		return api.Ceremony{}, local.Malformed(
+			"malformed request: reason can be specified only when denying a ceremony")
 	}
 	return r.submitSignature(ctx, q, func(id fsm.CeremonyID, approval fsm.Approval) error {
 		// This approval may remove the calling operator, who should still receive the response.

@@ -312,7 +312,8 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 		token, ok = r.view.Token(fingerprint)
 	}
 	if !ok {
-		return api.Token{}, &fsm.Error{Code: fsm.NotFound, Message: "the join token has already been used or removed"}
+		return api.Token{}, &fsm.Error{Code: fsm.NotFound,
+			Message: "the join token has already been used or removed: create another with nodectl cluster token"}
 	}
 	// A retry has skipped the proposal, but must still wait for the delivery of the audit record.
 	return tokenToWire(r.view, token), r.node.AwaitAudit(ctx)

@@ -29,9 +29,10 @@ func (r *request) checkCanDecodeProposal(p *fsm.Proposal) error {
 		return nil
 	}
 	return &api.Error{
-		Code:    api.CodeUnsupported,
-		Message: "releases up to 0.5.0 cannot read a policy change that involves required auditing",
-		Hint:    "upgrade nodectl to the release of the nodes; other HTTP clients must set their own User-Agent",
+		Code: api.CodeUnsupported,
+		Message: "this client is too old: " +
+			"releases up to 0.5.0 cannot read a policy change that involves required auditing",
+		Hint: "upgrade nodectl to the release of the nodes; other HTTP clients must set their own User-Agent",
 	}
 }
 

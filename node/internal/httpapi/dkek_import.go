@@ -71,7 +71,8 @@ func enterShares(ctx context.Context, r *request, secrets []*secret.Bytes) (api.
 		}
 	})
 	if !validLength {
-		return api.Ceremony{}, local.Malformed("the request must contain DKEK shares of %d bytes each", dkek.Size)
+		return api.Ceremony{}, local.Malformed(
+			"malformed request: the request must contain DKEK shares of %d bytes each", dkek.Size)
 	}
 
 	id, err := r.server.ceremonies.EnterShares(ctx, shares)

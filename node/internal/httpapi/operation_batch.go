@@ -33,7 +33,8 @@ func (r *request) performItems(ctx context.Context, op keys.Operation, items []a
 	return uint32(results[0].Version), wire, nil
 }
 
-var errInputBesideItems = local.Malformed("items cannot be combined with a top-level input, message or additional data")
+var errInputBesideItems = local.Malformed(
+	"malformed request: items cannot be combined with a top-level input, message or additional data")
 
 // performBatch validates the items of b and performs the operations.
 //

@@ -26,7 +26,7 @@ func openPrivateImport(ctx context.Context, r *request, q *api.PrivateImportRequ
 	for _, k := range q.Keys {
 		key := fsm.ImportedKey{Version: uint64(k.Version)}
 		if !local.DecodeID(key.Source[:], k.Source) {
-			return api.Ceremony{}, local.Malformed("source must be 64 hexadecimal digits")
+			return api.Ceremony{}, local.Malformed("malformed request: source must be 64 hexadecimal digits")
 		}
 		req.Keys = append(req.Keys, key)
 	}

@@ -31,14 +31,15 @@ func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremo
 	}
 	options.AcceptOutage = q.AcceptOutage
 	if q.AcceptOutage && q.Step != api.RekeyDeal {
-		return api.Ceremony{}, local.Malformed(`accept_outage is valid only for the step "deal"`)
+		return api.Ceremony{}, local.Malformed(`malformed request: accept_outage is valid only for the step "deal"`)
 	}
 	// RekeyHosts names the writer and the checker, which only a rewrap has.
 	if q.Step == api.RekeyDeal && q.RekeyHosts == (api.RekeyHosts{}) {
 		return r.openedResponse(r.server.ceremonies.OpenRekey(ctx, options))
 	}
 	if q.Step != api.RekeyRewrap {
-		return api.Ceremony{}, local.Malformed(`step must be "rewrap", or "deal" without a writer or a checker`)
+		return api.Ceremony{}, local.Malformed(
+			`malformed request: step must be "rewrap", or "deal" without a writer or a checker`)
 	}
 	hosts, err := r.resolveWriterAndChecker(ctx, q.RekeyHosts)
 	if err != nil {

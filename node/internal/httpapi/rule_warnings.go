@@ -60,8 +60,8 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 	}
 	if strictest != nil && strictest.Rule.Approvals > operators.Approvals {
 		w.addf(api.TopicWeakness,
-			"key %s needs %d approvals, but %d of the operators can bypass that by obtaining the DKEK, "+
-				"which decrypts every key: run nodectl operator policy --approvals %[2]d",
+			"key %s needs %d approvals, but any %d of the operators together can bypass that by obtaining the DKEK, "+
+				"which decrypts every key. To prevent that, run nodectl operator policy --approvals %[2]d",
 			strictest.Name, strictest.Rule.Approvals, operators.Approvals)
 	}
 }

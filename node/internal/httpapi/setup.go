@@ -62,7 +62,9 @@ func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (a
 		return api.Ack{}, err
 	}
 	if q.Adopt && q.Cluster != "" {
-		return api.Ack{}, local.BadRequest("a card's keys can be adopted when creating a cluster, not when joining one")
+		return api.Ack{}, local.BadRequest(
+			"a card's keys can be adopted when creating a cluster, not when joining one: " +
+				"to join, use a blank device and omit --adopt")
 	}
 	if err := r.server.device.RemoveInventory(); err != nil { // a previous preparation may have left one
 		return api.Ack{}, err

@@ -85,7 +85,8 @@ func (p *preparation) verifyPlan(r *request, q *api.SetupEnterRequest) (*plandoc
 		}
 	}
 	if signers < p.Approvals {
-		return nil, notAllowed("the plan has %d of the %d approvals that this node needs", signers, p.Approvals)
+		return nil, notAllowed("the plan has %d of the %d approvals that this node needs: "+
+			"more of the operators passed to nodectl node setup must run nodectl plan approve", signers, p.Approvals)
 	}
 	addsThisNode := func(m plandoc.Member) bool {
 		return m.Joins && m.ID == r.node.ID().String() && m.Fingerprint == r.node.Fingerprint().String()
@@ -94,13 +95,16 @@ func (p *preparation) verifyPlan(r *request, q *api.SetupEnterRequest) (*plandoc
 	case err != nil:
 		return nil, local.Malformed("%v", err)
 	case !slices.ContainsFunc(doc.Members, addsThisNode):
-		return nil, notAllowed("the plan does not add a node with this node's key")
+		return nil, notAllowed("the plan does not add a node with this node's key: " +
+			"create a new plan with the code that nodectl node setup prints on this node")
 	case doc.Author != r.caller.Fingerprint.String():
-		return nil, notAllowed("only the author of the plan can carry it out")
+		return nil, notAllowed("only the author of the plan can carry it out: ask that operator to run the command")
 	case p.Cluster != "" && doc.Cluster != p.Cluster:
-		return nil, notAllowed("this node was prepared for cluster %s, but the plan is for another cluster", p.Cluster)
+		return nil, notAllowed("this node was prepared for cluster %s, but the plan is for another cluster: "+
+			"check which cluster file was passed to nodectl node setup", p.Cluster)
 	case !r.node.Now().Before(doc.Deadline):
-		return nil, notAllowed("the plan has expired by this node's clock")
+		return nil, notAllowed("the plan has expired by this node's clock: " +
+			"correct the clock if it is wrong, or create a new plan")
 	default:
 		return doc, nil
 	}
@@ -125,9 +129,11 @@ func (p *preparation) checkToken(doc *plandoc.Document, text string) error {
 	}
 	switch {
 	case set.Digest() != token.Operators:
-		return notAllowed("the join token's operators differ from those passed to nodectl node setup")
+		return notAllowed("the join token's operators differ from those passed to nodectl node setup: " +
+			"compare those with nodectl operator list")
 	case doc.Cluster != "" && doc.Cluster != set.Cluster.String(), !slices.ContainsFunc(doc.Members, isSponsor):
-		return notAllowed("the join token was not issued by a trusted member of the plan's cluster")
+		return notAllowed("the join token was not issued by a trusted member of the plan's cluster: " +
+			"its issuer must be listed in the plan, and not as stolen")
 	}
 	return nil
 }

@@ -207,12 +207,14 @@ func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster) {
 	}
 	memberCount := view.Count(fsm.TableMembers)
 	w.addIf(api.TopicWeakness, memberCount < minProductionMembers,
-		"the cluster has only %d of the 3 nodes needed for production, and cannot tolerate losing one", memberCount)
+		"the cluster has only %d of the 3 nodes needed for production, and cannot tolerate losing one. "+
+			"To add nodes, see docs/tasks/members.md", memberCount)
 	proven, hasDKEK := view.ProvenSharing()
 	w.addIf(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single, safety.SingleHostWarning)
 	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
 	w.addIf(api.TopicWeakness, approvals == 1,
-		"a single operator can extract every key, because ceremonies require only one approval")
+		"a single operator can extract every key, because ceremonies require only one approval. "+
+			"Once there are three operators, run nodectl operator policy --approvals 2")
 	w.addIf(api.TopicWeakness, operators > 1 && !cluster.Policy.DualControl,
 		"dual control is off: one operator can add clients and nodes, and destroy a key immediately. "+
 			"To turn it on, run nodectl operator policy --dual-control")
@@ -220,7 +222,8 @@ func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster) {
 		"dual control does not restrain an operator while only one approval is required: "+
 			"run nodectl operator policy --approvals 2")
 	w.addIf(api.TopicWeakness, approvals == operators,
-		"losing one operator key would block all ceremonies, because every operator (%d in total) must approve",
+		"losing one operator key would block all ceremonies, because every operator (%d in total) must approve. "+
+			"Add a spare operator with nodectl operator add FILE.pub",
 		operators)
 }
 

@@ -78,7 +78,8 @@ func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, re
 
 	// The version is committed, so a failure to end the quarantine does not fail the adoption.
 	if err := k.device.FinishAdoption(ctx, object, version); err != nil {
-		k.node.Logger().Warn("device: the key was adopted, but could not be released from quarantine",
+		k.node.Logger().Warn("device: the key was adopted, but could not be released from quarantine; "+
+			"the key is usable, but nodectl device quarantine may still list the original object",
 			"slot", slot, "reason", err)
 	}
 	key, _ = k.node.View().KeyByID(version.Key)
@@ -162,8 +163,9 @@ func (k *Keys) checkCanRewrap(ctx context.Context, view *fsm.View) error {
 	formerShares := survey.ReportedFacts(k.node, view).Former
 	if !formerShares.Usable() {
 		return &fsm.Error{
-			Code:    fsm.WrongState,
-			Message: "the device has the former DKEK, and too few of its share holders respond to rewrap this key",
+			Code: fsm.WrongState,
+			Message: "the device has the former DKEK, and too few of its share holders respond to rewrap this key: " +
+				"bring those nodes back online, then try again",
 		}
 	}
 	return nil
@@ -320,7 +322,8 @@ func (k *Keys) findAdoptedLostVersion(
 		occupant, _ = view.Version(key.ID, lost.N)
 	}
 	if occupant == nil && spec.Version != lost.N {
-		return nil, local.BadRequest("the object was %s@%d, and must be adopted as that version", spec.Name, lost.N)
+		return nil, local.BadRequest("the object was %s@%d, and must be adopted as that version: specify %[1]s@%[2]d",
+			spec.Name, lost.N)
 	}
 	if occupant == nil {
 		return nil, nil // the original number is free, and spec.Version is that number

@@ -180,8 +180,9 @@ func (k *Keys) acquireApproval(ctx context.Context, caller local.Caller, auth *a
 	covered := approved.Use != nil && approved.Use.Covers(requested)
 	if !covered || requested.Material != auth.version.Material.Fingerprint() {
 		return &fsm.Error{
-			Code:    fsm.NotAllowed,
-			Message: fmt.Sprintf("ceremony %v approved a different key operation", approved.Ceremony),
+			Code: fsm.NotAllowed,
+			Message: fmt.Sprintf("ceremony %v approved a different key operation, "+
+				"so this one was refused: compare them with nodectl ceremony show %[1]v", approved.Ceremony),
 		}
 	}
 
