@@ -292,7 +292,8 @@ func verifyJoinRequest(frame, binding []byte, joiner Fingerprint) (JoinRequest, 
 	if len(request.TokenPublicKey) != ed25519.PublicKeySize ||
 		len(request.Signature) != ed25519.SignatureSize ||
 		len(request.Body) > MaxBodySize {
-		return JoinRequest{}, &RemoteError{CodeMalformed, "the join request has a field with an invalid length"}
+		return JoinRequest{}, &RemoteError{CodeMalformed,
+			"malformed request: the join request has a field with an invalid length"}
 	}
 	if !ed25519.Verify(request.TokenPublicKey, joinProofMessage(binding, joiner, request.Body), request.Signature) {
 		return JoinRequest{}, &RemoteError{CodeBadProof, "the join token's signature is not valid for this connection"}
@@ -335,7 +336,7 @@ func (s *Server) runJoinHandler(request JoinRequest) ([]byte, error) {
 	defer cancel()
 	body, err := (*handler)(ctx, request)
 	if err == nil && len(body) > MaxBodySize {
-		err = &RemoteError{CodeTooLarge, "the response is larger than 1 MiB"}
+		err = &RemoteError{CodeTooLarge, "internal error: the response is larger than 1 MiB"}
 	}
 	return body, err
 }

@@ -53,7 +53,8 @@ func (p *Peers) dispatch(r *http.Request, from Fingerprint) ([]byte, error) {
 	defer p.activeHandlers.Done()
 
 	if r.Method != http.MethodPost || r.URL.RawQuery != "" {
-		return nil, &RemoteError{CodeMalformed, "a peer request must be a POST without a query string"}
+		return nil, &RemoteError{CodeMalformed,
+			"malformed request: a peer request must be a POST without a query string"}
 	}
 	body, err := io.ReadAll(http.MaxBytesReader(nil /* ResponseWriter */, r.Body, MaxBodySize))
 	var tooLargeErr *http.MaxBytesError

@@ -69,7 +69,8 @@ func (s *Shared) Listen(addr string) (net.Listener, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.listener != nil && !s.listener.isClosed() {
-		return nil, fmt.Errorf("transport: another node is already listening on the shared port %s", addr)
+		return nil, fmt.Errorf("transport: another node is already listening on the shared port %s; "+
+			"stop that node first, or use another port", addr)
 	}
 	s.listener = newQueueListener(s.addr)
 	return sharedListener{s.listener, s}, nil

@@ -36,7 +36,7 @@ var ErrOtherCluster = errors.New("the backup belongs to another cluster and cann
 	"if this cluster was rebuilt from that one, use LoadBackup (docs/repair/repair-host.md)")
 
 var (
-	errDamaged          = errors.New("raftfsm: the file is damaged, or is not a backup")
+	errDamaged          = errors.New("raftfsm: the file is damaged, or is not a backup; use another backup")
 	errConcurrentWrites = errors.New(
 		"raftfsm: the backup was not loaded because of concurrent writes; stop them and try again")
 )

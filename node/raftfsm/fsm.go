@@ -77,7 +77,7 @@ type FSM struct {
 	restoreMu sync.RWMutex
 }
 
-var errNoNode = errors.New("raftfsm: the embedded node has not started")
+var errNoNode = errors.New("raftfsm: the embedded node has not started; FSM.Start must succeed first")
 
 // New wraps the host's state machine, which may already have a log and snapshots. If host implements raft.BatchingFSM
 // or raft.ConfigurationStore, the FSM calls those methods as Raft would.

@@ -112,7 +112,8 @@ func (f *FSM) splitSnapshot(content io.Reader) (parts Parts, host io.Reader, err
 func readHeader(r *bufio.Reader) (Parts, error) {
 	r.Discard(len(snapshotMagic))
 	if version, err := r.ReadByte(); err != nil || version != snapshotVersion {
-		return Parts{}, fmt.Errorf("raftfsm: the snapshot has format %d, which this build cannot read", version)
+		return Parts{}, fmt.Errorf("raftfsm: the snapshot has format %d, which this build cannot read; "+
+			"if a newer build wrote it, upgrade this program", version)
 	}
 	keys := wrappedKeys{}
 	for {

@@ -173,7 +173,8 @@ func CompareAndSwap[T comparable](j Journal, name string, old, next T) error {
 	case current == next: // nothing to write, so the lock is not needed
 		return nil
 	case current != old:
-		return fmt.Errorf("your journal of this plan already records %v as %s, which conflicts with %v",
+		return fmt.Errorf("your journal of this plan already records %v as %s, which conflicts with %v; "+
+			"check with the other operators what has changed before you approve anything else",
 			current, name, next)
 	case busy:
 		return hints.Wrap("stop your other process that is running this plan, then run this command again",

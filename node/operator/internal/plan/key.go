@@ -112,7 +112,8 @@ func (c *KeyChange) Describe(step *Step) (Facts, error) {
 	sameKey := old.Name == next.Name && old.Type == next.Type
 	sameOperations := EffectiveUsage(old) == EffectiveUsage(next) && old.Legacy == next.Legacy
 	if !sameKey || !sameOperations {
-		return facts, errors.New("the name, type, usage and legacy permission of a key cannot change")
+		return facts, errors.New("the name, type, usage and legacy permission of a key cannot change; " +
+			"create a new key instead")
 	}
 	if c.ChangesPolicy() {
 		facts.Ceremony = fsm.CeremonyKeyPolicy
@@ -163,7 +164,8 @@ func (c *RuleChange) Explain() review.Step {
 		s.Warnings = []string{fmt.Sprintf("key %s can then be used without approvals", c.Key)}
 	} else if c.After.Approvals == len(c.After.Approvers) {
 		s.Warnings = []string{"an approval rule requires all its approvers: " +
-			"if one loses their own key, nobody can use the protected key or change the rule"}
+			"if one loses their own key, nobody can use the protected key or change the rule; " +
+			"consider adding an approver"}
 	}
 	if old.Approvals > 0 {
 		s.Details = append(s.Details, fmt.Sprintf("needs the approval of %s, and cancels the key's open requests", old))
@@ -206,7 +208,8 @@ func (c *RuleChange) Describe(step *Step) (Facts, error) {
 	// Spare returns the number of approvers minus the approvals required. It subtracts one more if requesters cannot
 	// approve their own requests and every operator is an approver.
 	if surplusApprovers := newRule.Spare(newApprovers, step.Operators); surplusApprovers < 0 {
-		return facts, fmt.Errorf("the approval rule %.200q has too few approvers for any operator's request", newRule)
+		return facts, fmt.Errorf("the approval rule %.200q has too few approvers for any operator's request; "+
+			"add approvers to the rule", newRule)
 	}
 	return facts, nil
 }

@@ -54,7 +54,8 @@ func (p *Plan) decodeSteps() error {
 	for i, encoded := range p.Doc.Steps {
 		prototype, ok := stepKinds[encoded.Kind]
 		if !ok {
-			return session.Invalidf("step %d has the unknown kind %.40q: it may be from a newer release",
+			return session.Invalidf("step %d has the unknown kind %.40q: it may be from a newer release; "+
+				"use the same release as the plan's author",
 				i+1, encoded.Kind)
 		}
 		terms := newTerms(prototype)

@@ -63,7 +63,8 @@ func ExplainPlan(s *session.Session, p PlanSummary) []Line {
 	// because that cluster may then be the one that the plan created.
 	createsCluster := p.Doc.Cluster == ""
 	if pinned := s.Trust.File.Cluster; createsCluster && pinned.ID != "" && !p.Approved {
-		x.warn("the plan claims to create a new cluster, but its steps apply to your existing cluster " + pinned.Name)
+		x.warn("the plan claims to create a new cluster, but its steps apply to your existing cluster " + pinned.Name +
+			"; check with the other operators before you approve it")
 	}
 	x.explainPlanMembers(p.Doc.Members)
 	x.explainRisks(p.Steps)

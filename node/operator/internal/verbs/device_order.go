@@ -115,7 +115,8 @@ func (v *Verbs) warnOfLostIdentity(ctx context.Context, name, label string) {
 	// key.Labels is the key's metadata, in which a node stores the object's ID. An empty entry means that the node
 	// could not preserve the ID. Nodes do not report the ID of an object, so it cannot be compared directly.
 	if id, ok := key.Labels[keylabel.PKCS11ID]; ok && id == "" {
-		v.Warnf("key %s could not retain its PKCS #11 ID: the ID belongs to another key, is reserved or is too long",
+		v.Warnf("key %s could not retain its PKCS #11 ID: the ID belongs to another key, is reserved or is too long; "+
+			"reconfigure any program that finds the key by that ID (see docs/integration/agent-pkcs11.md)",
 			name)
 	}
 	wantAttributes := keylabel.IdentityAttributes(name, nil, label) // nil, because the ID is unknown
@@ -148,7 +149,7 @@ func (v *Verbs) fetchDevice(ctx context.Context, node string) (api.DeviceDetails
 		return v.Client.DeviceInfo(v.WithTrace(ctx), api.DeviceQuery{Node: node})
 	}
 	if v.Trust.File == nil {
-		return api.DeviceDetails{}, session.Invalidf("this operation requires a cluster file")
+		return api.DeviceDetails{}, session.Invalidf("this operation requires a cluster file; pass --cluster FILE")
 	}
 	m, err := v.Trust.ResolveMember(ctx, node)
 	if err != nil {
@@ -156,7 +157,8 @@ func (v *Verbs) fetchDevice(ctx context.Context, node string) (api.DeviceDetails
 	}
 	d, err := v.Client.DeviceInfo(v.WithTrace(ctx), api.DeviceQuery{Node: m.ID})
 	if err == nil && d.Node != m.ID {
-		err = fmt.Errorf("invalid response: requested the device of %s, but received that of another node", m.Name)
+		err = fmt.Errorf("invalid response: requested the device of %s, but received that of another node; "+
+			"try another node with --addr", m.Name)
 	}
 	return d, err
 }
@@ -175,7 +177,7 @@ func (v *Verbs) signOrder(
 	}
 	node, err := hex.DecodeString(d.Node)
 	if err != nil || len(node) != len(statement.Node) {
-		return order, fmt.Errorf("invalid node ID %.40q: must be 32 hexadecimal digits", d.Node)
+		return order, fmt.Errorf("invalid response: invalid node ID %.40q: must be 32 hexadecimal digits", d.Node)
 	}
 	copy(statement.Node[:], node)
 	rand.Read(statement.Request[:])

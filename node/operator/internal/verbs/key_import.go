@@ -157,8 +157,9 @@ func (v *Verbs) finishImport(ctx context.Context, name string, versions []plainV
 				fmt.Errorf("this key was already imported as %s, but that version has been deleted", ref))
 		}
 		if len(stored.HeldBy) < key.Copies {
-			v.Warnf("%s is stored in %s, but should be in %d; do not delete the key file yet",
-				ref, words.Count(len(stored.HeldBy), "device"), key.Copies)
+			v.Warnf("%s is stored in %s, but should be in %d; do not delete the key file yet: "+
+				"wait until nodectl key show %s lists enough copies",
+				ref, words.Count(len(stored.HeldBy), "device"), key.Copies, name)
 		}
 		if len(version.chain) == 0 || stored.Certificate != nil {
 			continue

@@ -184,17 +184,19 @@ func (v *Verbs) reviewRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) er
 			set.Approvals)
 	}
 	if rule.Approvals == len(named) {
-		v.Warnf("all approvers must sign: if one of them loses their key, nobody can use %s or change its rule", key)
+		v.Warnf("all approvers must sign: if one of them loses their key, nobody can use %s or change its rule; "+
+			"consider adding an approver", key)
 		if rule.ExcludesAsker && len(rule.Approvers) > 0 {
 			v.Warnf("approvers cannot approve their own requests, so every request must come from a non-approver")
 		}
 	} else if spare == 0 {
-		v.Warnf("if one approver loses their key, no current operator can use %s or change its rule", key)
+		v.Warnf("if one approver loses their key, no current operator can use %s or change its rule; "+
+			"consider adding an approver", key)
 	}
 	// The rule does not protect the DKEK, for which set.Approvals operators suffice. With the DKEK they could decrypt
 	// the wrapped key, and so bypass a rule that requires more approvals.
 	if rule.Approvals > set.Approvals {
-		v.Warnf("%d of the operators can bypass this rule by exporting the DKEK; "+
+		v.Warnf("any %d of the operators can bypass this rule by approving an export of the DKEK; "+
 			"to prevent that, run nodectl operator policy --approvals %d", set.Approvals, rule.Approvals)
 	}
 	return nil

@@ -82,7 +82,8 @@ func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 		return nil, err
 	}
 	if req.Export == nil {
-		return nil, fmt.Errorf("ceremony %s (%s) is not a key export", c.ID, req.Kind)
+		return nil, fmt.Errorf("ceremony %s (%s) is not a key export; find the export's ID with nodectl ceremony list",
+			c.ID, req.Kind)
 	}
 	file, err := v.Client.KeyFetch(v.WithTrace(ctx), api.KeyFileRequest{Ceremony: c.ID})
 	if err != nil {
@@ -117,7 +118,8 @@ func (v *Verbs) warnOfOmittedCertificates(ctx context.Context, ref string, fileH
 	const advice = "save the chain with nodectl key certificate show %[1]s"
 	switch stored, err := v.Client.KeyCertificateShow(v.WithTrace(ctx), api.KeyQuery{Key: ref}); {
 	case err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}):
-		v.Warnf("cannot check whether the exported file of %s omits certificates: %v", ref, err)
+		v.Warnf("cannot check whether the exported file of %s omits certificates: %v; if the key has any, "+advice,
+			ref, err)
 	case len(stored.Chain) > 0 && !fileHasCertificate:
 		v.Warnf("the exported file of %s omits the key's certificate of %d bytes: "+advice, ref, len(stored.Chain[0]))
 	case len(stored.Chain) > 1:

@@ -104,7 +104,8 @@ func (v *Verbs) chooseSponsor(ctx context.Context, via string) (api.Endpoint, st
 	if row := member(m); row != nil {
 		return m, row.Address, nil
 	}
-	return m, "", fmt.Errorf("node %s is in your cluster file, but the cluster does not list it as a member", m.Name)
+	return m, "", fmt.Errorf("node %s is in your cluster file, but the cluster does not list it as a member; "+
+		"if it was removed, run nodectl cluster refresh", m.Name)
 }
 
 // RemoveMember permanently removes a member, and unpins only that member. params.Node is an ID or a whole name.
@@ -181,7 +182,8 @@ func (v *Verbs) removeStolenMember(ctx context.Context, status api.Status, m api
 	if causes.FromError(err) == api.CauseLastCopy { // the removal protects the cluster, so warn and force it
 		after := safety.NewProjection(status)
 		after.Remove(m.ID)
-		v.Warnf("%s may have %s", m.Name, cmp.Or(after.DescribeLastCopies(), "the last copy of quarantined keys"))
+		v.Warnf("%s may have %s; it is being removed anyway, because it was stolen",
+			m.Name, cmp.Or(after.DescribeLastCopies(), "the last copy of quarantined keys"))
 		_, err = v.Client.MemberRemove(v.WithTrace(ctx), api.MemberRemoveRequest{Node: m.ID, AcceptLastCopy: true})
 	}
 	if err != nil {

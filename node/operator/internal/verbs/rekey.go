@@ -172,7 +172,8 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 	case rekey.Step == api.RekeyDrop:
 		state.Waiting, err = dropProgress(status)
 	default:
-		err = fmt.Errorf("the rekey is at step %.40q, which this version does not recognise", rekey.Step)
+		err = fmt.Errorf("the rekey is at step %.40q, which this version does not recognise; "+
+			"upgrade this program to the version that the nodes run", rekey.Step)
 	}
 	return state, err
 }
@@ -284,7 +285,8 @@ func failedDealWarning(list []api.Ceremony) string {
 func (r *rekeyer) warnOfFailedDeal(ctx context.Context) {
 	list, err := r.ListCeremonies(ctx, api.CeremonyListQuery{})
 	if err != nil {
-		r.Warnf("cannot check whether the last attempt at a rekey failed: %s", api.Plain(err.Error()))
+		r.Warnf("cannot check whether the last attempt at a rekey failed: %s; "+
+			"run nodectl dkek status to see whether the DKEK was replaced", api.Plain(err.Error()))
 	} else if warning := failedDealWarning(list); warning != "" {
 		r.Warnf("%s", warning)
 	}
