@@ -142,13 +142,14 @@ func (k *Keys) verifyExportApproval(
 	case export.To != caller.Fingerprint:
 		recipient, _ := local.LookupCaller(view, export.To)
 		return nil, nil, &fsm.Error{
-			Code:    fsm.NotAllowed,
-			Message: fmt.Sprintf("ceremony %v permits the export only to %s (%s)", id, recipient.Name, export.To),
+			Code: fsm.NotAllowed,
+			Message: fmt.Sprintf("ceremony %v permits the export only to %s (%s), who must fetch the file",
+				id, recipient.Name, export.To),
 		}
 	case outcome != fsm.OutcomeOpen && outcome != fsm.OutcomeSuccess: // success: it was fetched before
 		return nil, nil, &fsm.Error{
 			Code:    fsm.WrongState,
-			Message: fmt.Sprintf("ceremony %v is closed: %s", id, outcome),
+			Message: fmt.Sprintf("ceremony %v is closed: %s; request a new export", id, outcome),
 		}
 	}
 

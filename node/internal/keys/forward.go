@@ -225,7 +225,8 @@ func (k *Keys) resolveForwardedCaller(from *fsm.Member, fingerprint dkek.Fingerp
 		return local.Caller{Fingerprint: fingerprint}, err
 	}
 	if caller.Kind == local.CallerMember && fingerprint != from.Fingerprint {
-		return caller, fmt.Errorf("%w: a member cannot forward a request for another member", local.ErrForbidden)
+		return caller, fmt.Errorf("%w: malformed request: a member cannot forward a request for another member",
+			local.ErrForbidden)
 	}
 	return caller, nil
 }

@@ -98,7 +98,8 @@ func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSp
 		return 0, operr.Wrap(err, "import key %s", spec.Name)
 	}
 	if err := k.storeImportedCertificate(ctx, caller, version, file.Certificate); err != nil {
-		k.node.Logger().Warn("keys: the key was imported, but its certificate could not be stored",
+		k.node.Logger().Warn("keys: the key was imported, but its certificate could not be stored; "+
+			"store it with nodectl key certificate set",
 			"key", spec.Name, "reason", err)
 	}
 	return version.N, nil
@@ -110,7 +111,8 @@ func (k *Keys) planImport(
 	ctx context.Context, caller local.Caller, spec ImportSpec, source *importSource,
 ) (plan *versionPlan, err error) {
 	if spec.RotateEvery != 0 {
-		return nil, local.BadRequest("an import cannot set a rotation schedule: set it after the import")
+		return nil, local.BadRequest("an import cannot set a rotation schedule: " +
+			"set it after the import, with nodectl key schedule")
 	}
 	file := source.file
 	if spec.Type, err = resolveImportType(file, spec.Type); err != nil {
@@ -183,7 +185,8 @@ func (k *Keys) awaitImportSupport(ctx context.Context, spec ImportSpec) error {
 		}
 	}
 	if spec.Created != 0 || spec.Mark != "" || len(spec.WrappedHash) > 0 {
-		return k.node.AwaitCommandVersion(ctx, fsm.ImportHistorySince, "an import with a creation time, mark or hash")
+		return k.node.AwaitCommandVersion(ctx, fsm.ImportHistorySince,
+			"importing a key's history (such as its creation time)")
 	}
 	if spec.Older || spec.Weak != "" {
 		return k.node.AwaitCommandVersion(ctx, fsm.ExposureSince, "marking an import as weak or older than the DKEK")

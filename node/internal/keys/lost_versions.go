@@ -113,8 +113,9 @@ func (k *Keys) handleLostVersions(
 	view := k.node.View()
 	if cluster, ok := view.Cluster(); !ok || cluster.Incarnation != request.Incarnation {
 		return lostVersionsResponse{}, &fsm.Error{
-			Code:    fsm.Conflict,
-			Message: "this node and the calling node disagree on the cluster's latest recovery or restore",
+			Code: fsm.Conflict,
+			Message: "this node and the calling node disagree on the cluster's latest recovery or restore: " +
+				"try again once both have caught up",
 		}
 	}
 

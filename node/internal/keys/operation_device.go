@@ -152,7 +152,8 @@ func (k *Keys) randomFromLocalDevice(ctx context.Context, count int) ([]byte, er
 	out, err := dev.Random(ctx, count)
 	if err == nil && len(out) != count {
 		secret.Wipe(out)
-		return nil, fmt.Errorf("node: device %s returned %d random bytes instead of %d", dev.Serial(), len(out), count)
+		return nil, fmt.Errorf("node: device %s returned %d random bytes instead of %d, and may be faulty",
+			dev.Serial(), len(out), count)
 	}
 	return out, err
 }

@@ -85,7 +85,7 @@ func (op *Operation) normalise(key *fsm.Key) error {
 		return &fsm.Error{
 			Code: fsm.NotAllowed,
 			Message: fmt.Sprintf("SHA-1, MD5 and digests of an unspecified hash need the legacy permission, "+
-				"which key %s does not have", key.Name),
+				"which key %s does not have: use SHA-256 or a stronger hash", key.Name),
 		}
 	}
 	return nil

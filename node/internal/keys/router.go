@@ -382,7 +382,7 @@ func (r *operationRouter) recordResponse(outcome *attemptOutcome, resp ForwardRe
 	}
 	options := hsm.SignOptions{Scheme: r.op.Scheme, Hash: r.op.Hash}
 	if r.op.Verb == fsm.Sign && !device.VerifySignature(r.publicKey, r.op.Input, resp.Output, options) {
-		outcome.err = errors.New("the node returned an invalid signature")
+		outcome.err = errors.New("the node returned an invalid signature, so it or its device is faulty")
 		return
 	}
 

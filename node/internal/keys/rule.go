@@ -168,7 +168,10 @@ func (k *Keys) RequestOperationApproval(
 	// The caller chose the ID, and must not get to read somebody else's ceremony by reusing its ID.
 	// Use describes the operations to approve, and By is their requester.
 	if opened.Use == nil || opened.Use.By != caller.Fingerprint {
-		return fsm.CeremonyID{}, &fsm.Error{Code: fsm.Exists, Message: "another ceremony already uses this request ID"}
+		return fsm.CeremonyID{}, &fsm.Error{
+			Code:    fsm.Exists,
+			Message: "another ceremony already uses this request ID: retry with a new ID",
+		}
 	}
 	return opened.Ceremony, nil
 }
@@ -200,7 +203,7 @@ func (k *Keys) operationsTerms(caller local.Caller, ref string, verb fsm.Verbs, 
 			return approval.RuleNotRestoredError(name)
 		}
 		if !view.Rule(name).RequiresApproval() {
-			return &fsm.Error{Code: fsm.WrongState, Message: "key " + name + " needs no approvals"}
+			return &fsm.Error{Code: fsm.WrongState, Message: "key " + name + " needs no approvals: use it directly"}
 		}
 		request.Use = k.newKeyUse(caller, key, version, action)
 		request.Use.Count = count

@@ -50,7 +50,8 @@ type keyResponse struct {
 
 func (t *Tracker) handleQueryKey(_ context.Context, _ *fsm.Member, q keyQuery) (response keyResponse, err error) {
 	if len(q.Versions) > maxQueryVersions {
-		return response, local.BadRequest("too many key versions in one query: the limit is %d", maxQueryVersions)
+		return response, local.BadRequest(
+			"malformed request: too many key versions in one query: the limit is %d", maxQueryVersions)
 	}
 	for _, number := range q.Versions {
 		for _, table := range []*table{t.history.used, t.history.refused} {

@@ -41,7 +41,8 @@ func (l *Limiter) save(last *saveState) {
 	snapshot := l.ledger.changes(CountsRequest{} /* all counts */, math.MaxInt /* pageSize */, last.at)
 	if err := l.writeCounts(snapshot.Counts); err != nil {
 		if !last.failed {
-			l.node.Logger().Warn("limits: cannot save the rate limit counters; they will be lost if all nodes stop",
+			l.node.Logger().Warn("limits: cannot save the rate limit counters; they will be lost if all nodes stop: "+
+				"check this node's disk",
 				"reason", err)
 		}
 		last.failed = true

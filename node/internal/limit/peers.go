@@ -101,7 +101,8 @@ func (l *Limiter) handleConsume(ctx context.Context, from *fsm.Member, req Consu
 		return !countInRange || !periodInRange
 	}
 	if req.Uses == 0 || len(req.Quotas) > fsm.MaxUseLimits || slices.ContainsFunc(req.Quotas, isInvalid) {
-		return ConsumeResponse{}, local.BadRequest("invalid rate limit request: a count or period is out of range")
+		return ConsumeResponse{}, local.BadRequest(
+			"internal error: invalid rate limit request: a count or period is out of range")
 	}
 	if l.ledger.isFull() {
 		return ConsumeResponse{}, &fsm.Error{Code: fsm.TooMany, Message: "this node has too many rate limit counters"}

@@ -37,7 +37,8 @@ func (n *Node) FencedErr() error {
 func (n *Node) Fence() error {
 	wasFenced := n.fenced.Swap(true)
 	if !wasFenced {
-		n.Logger().Error("key operations and changes are refused from now on", "reason", ErrFenced)
+		n.Logger().Error("key operations and changes are refused from now on; see docs/repair/repair-quorum.md",
+			"reason", ErrFenced)
 	}
 	if _, err := n.Files().Read(FencedFile); err == nil {
 		return nil // an earlier call has created the file
@@ -56,6 +57,6 @@ func (n *Node) LoadFence() error {
 		return fmt.Errorf("node: read the file %q: %w", FencedFile, err)
 	}
 	n.fenced.Store(true)
-	n.Logger().Error("key operations and changes are refused", "reason", ErrFenced)
+	n.Logger().Error("key operations and changes are refused; see docs/repair/repair-quorum.md", "reason", ErrFenced)
 	return nil
 }

@@ -149,7 +149,7 @@ func unsealNodeKey(box *secret.Box, sealed []byte, node dkek.NodeID) (*NodeKey, 
 	}
 	defer secret.Wipe(seed)
 	if len(seed) != ed25519.SeedSize {
-		return nil, fmt.Errorf("node: identity: the node key is damaged")
+		return nil, fmt.Errorf("node: identity: the node key is damaged: restore the file %q", IdentityFile)
 	}
 	return newNodeKey(ed25519.NewKeyFromSeed(seed))
 }

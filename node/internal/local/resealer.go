@@ -79,7 +79,9 @@ func (r *Resealer) ResealFile(name, purpose string,
 	}
 	resealed, err := reseal(content, oldBox, newBox)
 	if errors.Is(err, ErrNeitherSecretOpens) {
-		r.Logger.Error("reseal: skipped a file that was already damaged", "file", name, "reason", err)
+		r.Logger.Error("reseal: skipped a file that was already damaged; it remains unreadable, "+
+			"so run nodectl cluster diagnose after starting the node",
+			"file", name, "reason", err)
 		return nil
 	}
 	if err != nil {
@@ -145,7 +147,8 @@ func (r *Resealer) ResealIdentity() error {
 			if errors.Is(err, ErrNeitherSecretOpens) {
 				// Do not wrap err, or ResealFile would skip the file and report success. The node
 				// cannot start without its key.
-				return nil, errors.New("neither the old nor the new seal secret decrypts the node key")
+				return nil, errors.New("neither the old nor the new seal secret decrypts the node key: " +
+					"check that the old secret is this node's")
 			}
 			if err != nil {
 				return nil, err

@@ -201,7 +201,10 @@ func HandleAnyPeer[Req, Resp any](n *Node, method string,
 	serve := func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
 		var request Req
 		if err := WireDecoder.Unmarshal(body, &request); err != nil {
-			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "cannot decode the request"}
+			return nil, &transport.RemoteError{
+				Code:    transport.CodeMalformed,
+				Message: "malformed request: cannot decode the body",
+			}
 		}
 		response, err := handler(ctx, dkek.Fingerprint(from), request)
 		if err != nil {

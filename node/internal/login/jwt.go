@@ -122,9 +122,10 @@ func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subj
 			fmt.Sprintf("the JWT's issuer (iss) %.200q does not match the issuer that the role requires",
 				claims.Issuer))
 	case !claims.Audience.Contains(binding.Audience):
-		return subject, forbidden("the JWT's audience (aud) does not include the audience that the role requires")
+		return subject, forbidden("the JWT's audience (aud) does not include the audience that the role requires: " +
+			"request a JWT for that audience")
 	case claims.Expiry == nil:
-		return subject, forbidden("the JWT has no expiry (exp)")
+		return subject, forbidden("the JWT has no expiry (exp): configure the issuer to set one")
 	case int64(*claims.Expiry) <= now.Add(-maxClockSkew).Unix():
 		return subject, forbidden("the JWT expired at " + formatTime(claims.Expiry.Time()) + clockHint)
 	case max(claims.NotBefore.Time().Unix(), claims.IssuedAt.Time().Unix()) > now.Add(maxClockSkew).Unix():

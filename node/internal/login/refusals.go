@@ -126,7 +126,8 @@ func (l *Manager) explainUnverified(client *fsm.Client, kid string) string {
 	case slices.ContainsFunc(set.state.Load().keys, func(key issuerkeys.Key) bool { return matchesKeyID(key, kid) }):
 		return "no key from " + set.address + " verifies the JWT's signature"
 	}
-	return "no usable key from " + set.address + " matches the JWT's key ID (kid)"
+	return "no usable key from " + set.address + " matches the JWT's key ID (kid): " +
+		"check that the JWT comes from this issuer"
 }
 
 var loggablePattern = regexp.MustCompile(`^[\w.:/+=-]{0,64}$`) // too short to match a JWT

@@ -160,12 +160,13 @@ func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 	case stmt.Incarnation != view.Incarnation():
 		return Session{}, forbidden("the cluster was restored or recovered since the login: log in again")
 	case !exists || client.Auth != fsm.AuthLogin || client.Index != stmt.Index:
-		return Session{}, forbidden("the session is no longer valid, because its client was removed")
+		return Session{}, forbidden("the session is no longer valid, because its client was removed: " +
+			"ask an operator for access, then log in again")
 	case !cached && originalBinding(client).Fingerprint() != stmt.Client:
 		// A malicious leader's snapshot can mark any client as a login, but only a real login has the hash of its
 		// original binding as its fingerprint.
 		return Session{}, forbidden("invalid session: the client's fingerprint does not match its login settings, " +
-			"so this node's state is corrupt or forged")
+			"so this node's state is corrupt or forged: use another node, and notify the operators")
 	case stmt.Shortenings != client.Shortenings || stmt.exceedsSessionLength(client.Login):
 		return Session{}, forbidden("the session is no longer valid, because the login's session length was " +
 			"shortened: log in again")

@@ -77,7 +77,8 @@ func (j JWKS) parseDiscovery(content []byte, issuer string) (string, error) {
 		return "", fmt.Errorf("the discovery document is for issuer %.120q, but the login requires %.120q",
 			document.Issuer, issuer)
 	case !j.allows(document.KeySetURL):
-		return "", fmt.Errorf("the setting jwks-hosts does not allow %s, the host of the issuer's jwks_uri",
+		return "", fmt.Errorf("the setting jwks-hosts does not allow %s, the host of the issuer's jwks_uri: "+
+			"if you trust that host, add it to the setting",
 			httpsHostPort(document.KeySetURL))
 	}
 	return document.KeySetURL, nil

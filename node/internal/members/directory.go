@@ -258,7 +258,8 @@ func (d *directory) loadMemberList() error {
 	var list MemberList
 	if err := local.WireDecoder.Unmarshal(content, &list); err != nil {
 		// Start anyway, since the state and the other members provide the same information.
-		d.node.Logger().Warn("members: the saved member list is damaged; starting without it",
+		d.node.Logger().Warn("members: the saved member list is damaged; starting without it, "+
+			"and it will be recreated automatically",
 			"file", MemberListFile, "reason", err)
 		return nil
 	}

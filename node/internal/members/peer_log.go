@@ -199,14 +199,18 @@ func (m *Manager) serveProposal(ctx context.Context, log replog.Log, from *fsm.M
 	request ProposeRequest) (ProposeResponse, error) {
 	command, err := fsm.Decode(request.Command)
 	if err != nil {
-		return ProposeResponse{}, &fsm.Error{Code: fsm.BadRequest, Message: "cannot decode the forwarded Raft command"}
+		return ProposeResponse{}, &fsm.Error{
+			Code:    fsm.BadRequest,
+			Message: "malformed request: cannot decode the forwarded Raft command",
+		}
 	}
 	// Actor.Node is the member that authenticated the requester and vouches for it. A member must
 	// not be able to propose in the name of another.
 	if command.Actor.Node != from.ID {
 		return ProposeResponse{}, &fsm.Error{
-			Code:    fsm.NotAllowed,
-			Message: fmt.Sprintf("node %s cannot propose a change on behalf of node %s", from.ID, command.Actor.Node),
+			Code: fsm.NotAllowed,
+			Message: fmt.Sprintf("malformed request: node %s cannot propose a change on behalf of node %s",
+				from.ID, command.Actor.Node),
 		}
 	}
 	// A fenced node knows that the cluster was recovered without it. It may still lead the old Raft

@@ -119,7 +119,10 @@ func (m *Manager) HandlePeerIndex() error {
 	handler := func(ctx context.Context, from transport.Fingerprint, body []byte) ([]byte, error) {
 		var request PeerIndexRequest
 		if err := local.WireDecoder.Unmarshal(body, &request); err != nil {
-			return nil, &transport.RemoteError{Code: transport.CodeMalformed, Message: "cannot decode the request"}
+			return nil, &transport.RemoteError{
+				Code:    transport.CodeMalformed,
+				Message: "malformed request: cannot decode the body",
+			}
 		}
 		var response peerIndexResponse
 		// The state may not list the caller yet, for example while this node replays its log. The lookup then
@@ -231,7 +234,8 @@ func (m *Manager) CheckRollback(ctx context.Context, lastIndex uint64) error {
 			}
 		case <-ctx.Done():
 			m.node.Logger().Warn(
-				"not all members responded to the check that this data directory is not an old copy; starting anyway",
+				"not all members responded to the check that this data directory is not an old copy; starting anyway, "+
+					"and no action is needed unless it is a copy",
 				"answered", responded, "members", len(others))
 			return nil
 		}
@@ -292,7 +296,7 @@ func (m *Manager) CheckRollbackWith(id raft.ServerID, lastIndex func() uint64) e
 	if err != nil {
 		m.node.Logger().Warn(
 			"a member did not respond to the check that this data directory is not an old copy; "+
-				"accepting its Raft entries anyway",
+				"accepting its Raft entries anyway, and no action is needed unless the directory is a copy",
 			"member", member.Addr, "reason", err)
 		return nil
 	}

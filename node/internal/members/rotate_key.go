@@ -174,7 +174,7 @@ func (m *Manager) adoptNextKeyIfCommitted(view *fsm.View) error {
 	})
 	if err != nil {
 		return replog.WrapOutcomeUnknown(
-			fmt.Errorf("the cluster has accepted the new node key, but this node is not using it yet: %w", err))
+			fmt.Errorf("the cluster has accepted the new node key, and this node will retry switching to it: %w", err))
 	}
 	return nil
 }

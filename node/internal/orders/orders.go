@@ -136,8 +136,9 @@ func (e *Executor) checkTarget(ctx context.Context, order *fsm.DeviceStatement) 
 	n := e.Node
 	refuse := func(format string, args ...any) error {
 		return &fsm.Error{
-			Code:    fsm.Conflict,
-			Message: "the signed request is for " + fmt.Sprintf(format, args...) + ": nothing was done",
+			Code: fsm.Conflict,
+			Message: "the signed request is for " + fmt.Sprintf(format, args...) + ": nothing was done; " +
+				"check the node and its device, then sign a new request",
 		}
 	}
 	if order.Node != n.ID() {

@@ -167,7 +167,8 @@ func (s *StoppedNode) recordedSignedChanges() *fsm.SignedChanges {
 	recorded, err := readSignedChanges(s.Node)
 	if err != nil {
 		s.Node.Logger().Warn("cannot read the history of operator, policy and node key changes since the backup; "+
-			"continuing without it", "reason", err)
+			"continuing without it: if there were such changes, create the plan on another member",
+			"reason", err)
 		return &fsm.SignedChanges{}
 	}
 	return recorded

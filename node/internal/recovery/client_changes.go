@@ -82,7 +82,7 @@ func clientChangesSince(n *local.Node, view *fsm.View) (changes clientChanges) {
 func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan *Plan, notes []string, err error) {
 	for _, name := range reinstated {
 		if !slices.ContainsFunc(slices.Collect(view.Clients()), func(c *fsm.Client) bool { return c.Name == name }) {
-			return nil, nil, fmt.Errorf("the backup has no client %.64q", name)
+			return nil, nil, fmt.Errorf("the backup has no client %.64q: check the name passed to --client-back", name)
 		}
 	}
 	changes := clientChangesSince(n, view)

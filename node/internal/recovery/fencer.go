@@ -218,7 +218,8 @@ func storeNotice(n *local.Node, msg notice) error {
 	var notices []notice
 	if err := readCBORFile(n, noticesFile, &notices); err != nil {
 		n.Logger().Warn("recovery: cannot read the record of earlier recoveries, "+
-			"so this node can no longer notify the members that they declared lost", "reason", err)
+			"so this node can no longer notify the members that they declared lost: "+
+			"make sure that those members never start again", "reason", err)
 		notices = nil
 	}
 	if slices.ContainsFunc(notices, func(stored notice) bool { return slices.Equal(stored.Statement, msg.Statement) }) {

@@ -74,7 +74,8 @@ func (f *Fencer) fenceIfConfirmed(
 		}
 	}
 	if confirmations <= len(allSurvivors)/2 {
-		return noticeRefusedError("only %d of %d survivors have confirmed that the recovered cluster is running",
+		return noticeRefusedError("only %d of %d survivors have confirmed that the recovered cluster is running; "+
+			"waiting for a majority",
 			confirmations, len(allSurvivors))
 	}
 

@@ -257,7 +257,8 @@ func recordPlannedRemovals(n *local.Node, plan *Plan) {
 	}
 	known.addRemoved(plan.RemovedClients)
 	if err := known.write(n); err != nil {
-		n.Logger().Warn("failed to save the list of clients; a later restore may bring back removed clients",
+		n.Logger().Warn("failed to save the list of clients; a later restore may bring back removed clients, "+
+			"so check nodectl client list after any restore",
 			"reason", err)
 	}
 }
@@ -272,7 +273,8 @@ func recordRestoredClients(n *local.Node, view *fsm.View, plan *Plan) {
 	// By signing the plan, the operators have reinstated any removed client that is present in view.
 	known.Removed = slices.DeleteFunc(known.Removed, known.isPresent)
 	if err := known.write(n); err != nil {
-		n.Logger().Warn("failed to save the list of clients; a later restore may bring back removed clients",
+		n.Logger().Warn("failed to save the list of clients; a later restore may bring back removed clients, "+
+			"so check nodectl client list after any restore",
 			"reason", err)
 	}
 }

@@ -93,7 +93,8 @@ func missingDevices(
 	known, err := readKnownDevices(n)
 	if err != nil {
 		notes = []string{
-			fmt.Sprintf("WARNING: this node cannot tell which devices were removed or stolen after the backup: %v",
+			fmt.Sprintf("WARNING: this node cannot tell which devices were removed or stolen after the backup, "+
+				"so record any stolen device again afterwards (see docs/repair/stolen.md): %v",
 				err),
 		}
 	}

@@ -121,7 +121,8 @@ func (s *StoppedNode) readAppliedIndex() (replog.Position, error) {
 	applied, err := s.offlineLog().ReadAppliedIndex()
 	if errors.Is(err, fs.ErrNotExist) {
 		return replog.Position{}, errors.New(
-			"the file \"mark\" is missing, so this node cannot tell which changes a restore would lose: " +
+			"the file \"mark\" is missing from the data directory (it records the last applied log entry), " +
+				"so this node cannot tell which changes a restore would lose: " +
 				"restore on the other members, specify this node with --lost, " +
 				"and join it again with an empty data directory" + hints.KeepDataDir)
 	}
@@ -130,7 +131,7 @@ func (s *StoppedNode) readAppliedIndex() (replog.Position, error) {
 	}
 	if applied.Index >= forgedThreshold || applied.Incarnation >= fsm.MaxIncarnation {
 		s.Node.Logger().Warn("ignoring the mark file (last applied log entry): its values are impossibly high, "+
-			"so they must be forged",
+			"so they must be forged; a restore may lose more entries than this node reports",
 			"index", applied.Index, "incarnation", applied.Incarnation)
 		return replog.Position{}, nil
 	}

@@ -165,7 +165,9 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 		return errors.New("node: recover: the plan is for restoring a backup: use nodectl cluster restore")
 	}
 	if statement.Node != s.Node.ID() {
-		return fmt.Errorf("node: recover: the plan is for node %v, but this is node %v", statement.Node, s.Node.ID())
+		return fmt.Errorf("node: recover: the plan is for node %v, but this is node %v: "+
+			"apply it on the node that created it",
+			statement.Node, s.Node.ID())
 	}
 
 	replayed, err := s.replayLog()
@@ -301,7 +303,7 @@ func (s *StoppedNode) surveyAndCheckMembers(
 		switch {
 		case isLost && isRunning:
 			return nil, fmt.Errorf("node: recover: nothing was changed: %s responds at %s, "+
-				"so it cannot be declared lost",
+				"so it cannot be declared lost: create a plan that does not list it in --lost",
 				m.Name, m.Addr)
 		case isLost:
 			result.notes = append(result.notes, m.Name+" is lost, and will be removed permanently, with its share")

@@ -27,7 +27,8 @@ func (s *StoppedNode) applyRecoverCommand(
 ) error {
 	planner, ok := machine.State().Member(statement.Node) // the member that made the recovery plan
 	if !ok {
-		return fmt.Errorf("node %v, which created the plan, is not a member in the state being recovered or restored",
+		return fmt.Errorf("node %v, which created the plan, is not a member in the state being recovered or restored: "+
+			"create a new plan on a node that is",
 			statement.Node)
 	}
 

@@ -151,7 +151,8 @@ func (s *StoppedNode) verifyRestorePlan(
 
 	terms := statement.Restore
 	if terms == nil || terms.Backup != backup.Hash {
-		return nil, nil, errors.New("the plan was not created for this backup")
+		return nil, nil, errors.New("the plan was not created for this backup: " +
+			"specify the backup that the plan was created for, or create a new plan")
 	}
 	if slices.Contains(statement.Lost, s.Node.ID()) {
 		return nil, nil, errors.New("the plan declares this node lost, so it must not be restored or started")
@@ -238,7 +239,8 @@ func (s *StoppedNode) finishIfAlreadyRestored(plan *Plan, statement *fsm.Recover
 			}
 		}
 		return false, fmt.Errorf("this node has already been recovered or restored (incarnation %d), "+
-			"either with another plan, or with this plan too long ago to verify",
+			"either with another plan, or with this plan too long ago to verify: "+
+			"if another restore is needed, create a new plan",
 			replayed.state.Incarnation())
 	}
 

@@ -23,7 +23,9 @@ import (
 // checkSameCluster returns an error unless backup belongs to this node's cluster.
 func (s *StoppedNode) checkSameCluster(backup *fsm.Backup) error {
 	if ownCluster := s.Node.Identity().Cluster; backup.Cluster != ownCluster {
-		return fmt.Errorf("the backup belongs to cluster %s, but this node belongs to %s", backup.Cluster, ownCluster)
+		return fmt.Errorf("the backup belongs to cluster %s, but this node belongs to %s: "+
+			"use a backup of this node's cluster",
+			backup.Cluster, ownCluster)
 	}
 	return nil
 }
@@ -50,7 +52,7 @@ func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 			newest.Number, pinned.Number, SignedChangesFile)
 	case !backup.HasSet(pinned):
 		return fmt.Errorf("the backup may be forged: its operator set %d differs from the one that this node "+
-			"has verified",
+			"has verified: use another backup, and find out where this one came from",
 			pinned.Number)
 	}
 

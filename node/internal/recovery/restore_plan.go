@@ -129,7 +129,8 @@ func (s *StoppedNode) draftRestore(backup *fsm.Backup, options RestoreOptions) (
 		return nil, err
 	}
 	if slices.Contains(lost, s.Node.ID()) {
-		return nil, errors.New("--lost cannot include this node, which is performing the restore")
+		return nil, errors.New("--lost cannot include this node, which is performing the restore: " +
+			"create the plan on a node that will remain a member")
 	}
 	if err := s.checkMemberChangesDeclared(backup, lost, reinstated); err != nil {
 		return nil, err
@@ -258,7 +259,7 @@ func resolveMemberIDs(view *fsm.View, names []string) ([]dkek.NodeID, error) {
 			return nil, err
 		}
 		if slices.Contains(ids, m.ID) {
-			return nil, fmt.Errorf("member %s is specified twice", m.Name)
+			return nil, fmt.Errorf("member %s is specified twice in --lost or --back", m.Name)
 		}
 		ids = append(ids, m.ID)
 	}

@@ -124,12 +124,13 @@ func checkSharingsAgree(proven *share.ProvenSharing, atBackup *fsm.SharingRow) e
 	provenPlan := &proven.Sharing.Plan
 	rekeyInBetween := isAfterRekey(provenPlan, &atBackup.Plan) || isAfterRekey(&atBackup.Plan, provenPlan)
 	if proven.KCV != atBackup.KCV && !rekeyInBetween {
-		return fmt.Errorf("the backup is for a different DKEK (key check value %v) than this node's shares (%v)",
+		return fmt.Errorf("the backup is for a different DKEK (key check value %v) than this node's shares (%v): "+
+			"use a backup that was made with this node's DKEK",
 			atBackup.KCV, proven.KCV)
 	}
 	if provenPlan.Epoch == atBackup.Plan.Epoch && proven.Sharing.Hash() != atBackup.Hash {
 		return fmt.Errorf("the backup records a different set of DKEK shares for epoch %d than the one that this "+
-			"node has verified",
+			"node has verified: use another backup",
 			atBackup.Plan.Epoch)
 	}
 	return nil
@@ -285,7 +286,8 @@ func (s *sharingSelection) checkOwnShare(self dkek.NodeID, hash dkek.Hash) error
 	case exists && held.Err != nil:
 		s.ownShareErr = held.Err
 	case exists && held.Sharing.Hash() != hash:
-		return fmt.Errorf("this node's DKEK share %s belongs to a different set of shares than the backup's", name)
+		return fmt.Errorf("this node's DKEK share %s belongs to a different set of shares than the backup's: "+
+			"use another backup", name)
 	case !exists && len(s.held) > 0:
 		return fmt.Errorf("none of this node's DKEK shares belongs to the required set %s: "+
 			"new shares were distributed after the backup, and this node has no valid proof of them: "+
