@@ -60,7 +60,7 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	d.prepare("a", "b")
 	d.at("alice").carry(c.place, "*.person")
 	setUp := strings.TrimSpace(renamed(d.guide.find("node setup"), "a", "c")) + " --seal-source file:/media/seal/c.seal"
-	c.says("mkdir -m 700 /media/seal; ! "+setUp, "cannot own or read files")
+	c.says("mkdir -m 700 /media/seal; ! "+setUp, "must be able to own and read files")
 	c.run("test ! -e /var/lib/keycustodian; chmod 755 /media/seal; umask 077; " + setUp)
 	d.form("a", "b", "c")
 	r := &repair{deployment: d, page: d.guide}

@@ -34,7 +34,7 @@ and - reads it from stdin. The command contacts no node and writes no file.
 If FILE is a directory, the command checks your newest escrow file in it.
 
 The check proves that the file is consistent. Only combining enough files (nodectl dkek
-import --escrow) proves that it holds a share of the DKEK. Compare the "sharing" line
+import --escrow) proves that it holds a share of the DKEK. Compare the "sharing ID" line
 with that of the other people's files, and with nodectl ceremony show.
 
 --paper prints the file as numbered lines that you can type or scan back in. Every

@@ -154,7 +154,7 @@ func (d *directory) prune(members []api.Endpoint) {
 // remove deletes a file. It only logs a failure, because a file that cannot be deleted must not stop new backups.
 func (d *directory) remove(name string) {
 	if err := os.Remove(filepath.Join(d.path, name)); err != nil {
-		d.log.Warn("cannot delete an old file", "error", err)
+		d.log.Warn("cannot delete an old file, will retry at the next poll", "error", err)
 	}
 }
 
@@ -162,7 +162,8 @@ func (d *directory) remove(name string) {
 func (d *directory) load(ctx context.Context, name string, at time.Time, trusted client.ClusterFile) *storedBackup {
 	b, _, err := verifyFile(ctx, filepath.Join(d.path, name), trusted)
 	if err != nil {
-		d.log.Warn("ignoring a file that failed verification", "file", name, "error", err)
+		d.log.Warn("ignoring a file that failed verification: it stays on disk, but does not count as a backup",
+			"file", name, "error", err)
 		return nil
 	}
 	incarnation := min(b.Incarnation, trusted.Cluster.Incarnation+maxUnconfirmedRestores)
@@ -185,6 +186,9 @@ func verifyFile(
 	checks, err := backupfile.CheckOrigin(b, &trusted)
 	return b, checks, err
 }
+
+// staleNodeAdvice ends the error for a download that would roll back the state or the operators.
+const staleNodeAdvice = "; if this persists, ask an operator to check the nodes with nodectl cluster status"
 
 // verifyAndStore stores a download durably, if a trusted member signed it and it does not precede that member's
 // newest backup. It also writes a cluster file to the directory, with which a rebuild can verify the backup. If the
@@ -209,25 +213,28 @@ func (d *directory) verifyAndStore(
 	case err != nil:
 		return nil, err
 	case checks.UnknownSigner:
-		return nil, errors.New("the backup is not signed by a member in the cluster file")
+		return nil, errors.New("the backup is not signed by a member in the cluster file; " +
+			"if the members have changed, get a current cluster file from an operator")
 	case checks.Older || b.Incarnation < trusted.Cluster.Incarnation:
 		// The backup predates a change of operators (checks.Older), or a recovery or restore.
-		return nil, errors.New("the backup predates a change of operators, recovery or restore in the cluster file")
+		return nil, errors.New("the backup predates a change of operators, recovery or restore in the cluster file" +
+			staleNodeAdvice)
 	case d.newest != nil && !b.HasSet(d.newest.operators):
-		return nil, fmt.Errorf("the backup's operator history does not include the operators of the stored backup %s",
-			d.newest.file.Name)
+		return nil, fmt.Errorf("the backup's operator history does not include the operators of the stored backup %s%s",
+			d.newest.file.Name, staleNodeAdvice)
 	}
 	for signer, stored := range d.newestBySigner {
 		if backupfile.ComparePositions(b.BackupStatement, stored.statement) >= 0 {
 			continue
 		}
 		if signer == signerOf(b) {
-			return nil, fmt.Errorf("the backup has an older state than %s, which the same member signed",
-				stored.file.Name)
+			return nil, fmt.Errorf("the backup has an older state than %s, which the same member signed%s",
+				stored.file.Name, staleNodeAdvice)
 		}
 		// The download precedes a backup that another member signed, and either member may be malicious. Store it
 		// anyway, so that one backup with an inflated Raft index cannot block all later backups.
-		d.log.Warn("the backups of two members contradict each other: the new one has an older state, but is stored",
+		d.log.Warn("the backups of two members contradict each other: the new one has an older state, but is stored; "+
+			"either member may be compromised, so read docs/tasks/offsite-backups.md before you rebuild from them",
 			"file", path, "older_than", stored.file.Name)
 	}
 

@@ -147,7 +147,7 @@ func (f *fetcher) download(ctx context.Context) (b *fsm.BackupSummary, _ error) 
 			return nil
 		}
 		if err != nil {
-			f.dir.log.Warn("download discarded", "error", err)
+			f.dir.log.Warn("download discarded; the stored backups are unaffected", "error", err)
 		}
 		return err
 	})

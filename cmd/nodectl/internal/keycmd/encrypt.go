@@ -117,7 +117,7 @@ func encryptOAEP(key api.Key, version api.KeyVersion, plaintext []byte, label st
 	}
 	rsaKey, ok := public.(*rsa.PublicKey)
 	if !ok {
-		return nil, fmt.Errorf("invalid public key for %s: expected an RSA key, got %T", key.Name, public)
+		return nil, fmt.Errorf("invalid response: the public key of %s must be an RSA key, got %T", key.Name, public)
 	}
 	// OAEP padding occupies two hashes and two more bytes.
 	if maxLen := rsaKey.Size() - 2*sha256.Size - 2; len(plaintext) > maxLen {

@@ -148,7 +148,8 @@ func warnIfWeakOrOlder(ctx context.Context, s *cli.Session, name string, n uint6
 				"the exported file does not record this, so import it with nodectl key import --older", name, n)
 		}
 		if uint64(v.Number) == n && v.Weak != "" {
-			s.App.Infof("warning: %s@%d is weak, which the exported file does not record: %s", name, n, v.Weak)
+			s.App.Infof("warning: %s@%d is weak, which the exported file does not record: %s; "+
+				"tell whoever imports the file that the key must be replaced", name, n, v.Weak)
 		}
 	}
 }

@@ -285,7 +285,8 @@ func warnIfMetadataDropped(
 			a.Infof("warning: %s", text)
 		}
 	} else if identity != nil {
-		a.Infof("warning: the PKCS #11 ID and label in %s are not stored: only version 1 of a key retains them", path)
+		a.Infof("warning: the PKCS #11 ID and label in %s are not stored: only version 1 of a key retains them; "+
+			"check any program that looks up the key by that ID or label", path)
 	}
 
 	for _, v := range key.Versions {

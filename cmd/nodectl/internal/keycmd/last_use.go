@@ -79,11 +79,12 @@ func NewLastUseReport(ref string, uses api.LastUses, err error) LastUseReport {
 		r.addLine("key operations before %s may be missing from this report", words.Time(uses.Since))
 	}
 	if len(uses.Silent) > 0 {
-		r.addLine("cannot check whether the key was used on %s: no response", strings.Join(uses.Silent, ", "))
+		r.addLine("cannot check whether the key was used on %s: no response, so the key may still be in use there",
+			strings.Join(uses.Silent, ", "))
 	}
 	if len(uses.Older) > 0 {
-		r.addLine("cannot check whether the key was used on %s: releases up to 0.3.0 do not record key use",
-			strings.Join(uses.Older, ", "))
+		r.addLine("cannot check whether the key was used on %s: releases up to 0.3.0 do not record key use, "+
+			"so the key may still be in use there", strings.Join(uses.Older, ", "))
 	}
 	return r
 }

@@ -252,13 +252,15 @@ func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest
 		// Continue to poll after a transient error, until the ceremony expires.
 		if err != nil && (!retry.IsTransient(err) || time.Now().After(c.ExpiresAt)) {
 			line.End()
-			return cli.WithHint("this command stopped waiting, but did not cancel the ceremony", err)
+			return cli.WithHint("this command stopped waiting, but did not cancel the ceremony; "+
+				"an operator can check it with nodectl ceremony show "+c.ID, err)
 		}
 	}
 	line.End()
 
 	if c.State == api.CeremonyFailed {
-		return fmt.Errorf("ceremony %s ended: %s %s", c.ID, c.Outcome, c.Detail)
+		return cli.WithHint("if you still need the operations, run this command again to open a new ceremony",
+			fmt.Errorf("ceremony %s ended: %s %s", c.ID, c.Outcome, c.Detail))
 	}
 	return s.App.PrintResult(c, func(w io.Writer) { cli.Row(w, c.ID) })
 }

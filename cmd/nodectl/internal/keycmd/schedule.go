@@ -40,8 +40,8 @@ or deleted is not rotated. One node performs the rotations for the whole cluster
 			if seconds != 0 &&
 				slices.ContainsFunc(key.Versions, func(v api.KeyVersion) bool { return v.Certificate != nil }) {
 				a.Infof("note: %s has a certificate, and its new versions will have none", key.Name)
-				a.Infof("warning: after each rotation, programs that select %s by name need a new certificate",
-					key.Name)
+				a.Infof("warning: after each rotation, programs that select %s by name need a new certificate; "+
+					"store it with nodectl key certificate set", key.Name)
 			}
 			warnIfCertificateMissing(a, key)
 			return showKey(a, key)

@@ -71,7 +71,7 @@ func Read(content []byte, o Options) (f *File, err error) {
 	}
 	if err == nil && o.Type != "" && f.Keys[0].Type != o.Type {
 		plainkey.Wipe(f.Keys...)
-		return nil, fmt.Errorf("the key is of type %s, not %s as specified", f.Keys[0].Type, o.Type)
+		return nil, fmt.Errorf("the key is of type %s, not %s as specified with --type", f.Keys[0].Type, o.Type)
 	}
 	return f, err
 }
@@ -209,7 +209,8 @@ func fromBlocks(file textfile.PEM, o Options) (*File, error) {
 			if block.Type == "CERTIFICATE" {
 				certErr = cmp.Or(certErr, err)
 			} else if err != nil {
-				warnings = append(warnings, fmt.Sprintf("ignoring a %.40q PEM block that cannot be parsed", block.Type))
+				warnings = append(warnings, fmt.Sprintf("ignoring a %.40q PEM block that cannot be parsed; "+
+					"the private key is unaffected", block.Type))
 			}
 		}
 	}

@@ -411,7 +411,7 @@ func (e *enrollCmd) testPINExport(ctx context.Context, token hsm.Token, record *
 	switch record.PINExport {
 	case enrol.ExportPossible:
 		e.App.Infof("weakness: %s: anyone with the card and its PIN can replace the DKEK with their own, "+
-			"then export and decrypt the keys", record.Weakness())
+			"then export and decrypt the keys; protect the card and its PIN as you would the keys", record.Weakness())
 	case enrol.ExportRefused:
 		e.App.Infof("the card refuses to clear its DKEK, so someone with only the PIN " +
 			"cannot extract keys by replacing the DKEK")

@@ -126,7 +126,7 @@ func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 	}
 	if summary.Objects == nil && summary.needsWrapTest() {
 		i.App.Infof("warning: without its current PIN, the token could not be tested fully for DKEK support; " +
-			"the test will be repeated after the token is wiped")
+			"the test will be repeated after the token is wiped. To run the full test first, pass --present-pin-source")
 	}
 	if i.triesGiven && devicekind.Named(summary.Kind).FixedTries {
 		i.App.Infof("--tries has no effect: a PKCS#11 token sets its own limit on wrong PINs")
@@ -179,7 +179,8 @@ func (i *initCmd) wipeAndReport(ctx context.Context, token hsm.Token, summary De
 	recordErr := i.recordPINChange(ctx, summary.Serial, userPIN, nil /* oldPIN */, nil /* newPIN */)
 	if summary.needsWrapTest() { // reportResult repeats the test, which is complete only after a login
 		if err := token.Login(ctx, options.PIN); err != nil {
-			err = fmt.Errorf("the token was initialised, but the login to test it failed: %w", i.WithHint(err))
+			err = fmt.Errorf("the token was initialised, but the login to test it failed, "+
+				"so its DKEK support is unconfirmed: %w", i.WithHint(err))
 			return errors.Join(err, recordErr)
 		}
 	}

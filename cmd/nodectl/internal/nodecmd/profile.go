@@ -68,7 +68,8 @@ set to the node's Unix socket. It also works while the node is sealed.`,
 // be replaced only if its name ends in .pprof, because the node's machine has files that contain secrets.
 func checkProfilePath(path string) error {
 	if _, err := os.Stat(path); err == nil && filepath.Ext(path) != ".pprof" {
-		return cli.UsageErrorf("%s already exists, and only a file whose name ends in .pprof can be overwritten", path)
+		return cli.UsageErrorf("%s already exists, and only a file whose name ends in .pprof can be overwritten: "+
+			"choose another --out file", path)
 	}
 	return cli.CheckWritable(path)
 }

@@ -42,7 +42,7 @@ func (s *setup) checkMachine(ctx context.Context, seal sealPlan) error {
 		if err != nil && !s.hasSealedData() {
 			return err
 		} else if err != nil { // an existing node may be a member, and must still start
-			s.app.Infof("warning: %v", err)
+			s.app.Infof("warning: %v; setup continues, but check that the service can access its configured paths", err)
 		}
 	}
 
@@ -149,9 +149,10 @@ func (s *setup) checkScratch(ctx context.Context, ownSerial string) error {
 	}
 	switch info, err := s.inspectDevice(ctx, s.cfg.Scratch); {
 	case err != nil:
-		s.app.Infof("warning: could not check the scratch device: %v", err)
+		s.app.Infof("warning: could not check the scratch device: %v; "+
+			"setup continues, but the node needs that device for a reshare or node replacement", err)
 	case info.Serial == ownSerial:
-		return errors.New("it is the node's own device")
+		return errors.New("it is the node's own device, and --scratch must specify a spare one")
 	case info.State != string(hsm.Blank) && info.Label != node.ScratchLabel:
 		// The node erases its scratch device, so it accepts only one that is blank or labelled for that purpose.
 		return fmt.Errorf("%s must be blank or have the label %q, because the node will erase it",

@@ -140,7 +140,8 @@ func (s *setup) checkSealPaths() error {
 		return cli.UsageErrorf(
 			"--seal-copy DIR is required: without a copy of its seal secret, the node cannot be repaired")
 	case source == sealInTPM && !s.service.systemd && s.startCommand == "":
-		return cli.UsageErrorf("seal-source %s requires the node to run as a systemd service", sealInTPM)
+		return cli.UsageErrorf("seal-source %s requires the node to run as a systemd service; "+
+			"without systemd, pass --seal-source prompt", sealInTPM)
 	case source != "prompt" && !filepath.IsAbs(s.sealPath()):
 		return cli.UsageErrorf("seal-source must be %s, prompt, or file: with an absolute path", sealInTPM)
 	}
@@ -151,7 +152,8 @@ func (s *setup) checkSealPaths() error {
 	}
 	for _, place := range []string{s.cfg.Dir, s.cfg.Backups.Dir, s.sealPath()} {
 		if rel, err := filepath.Rel(place, copyPath); err == nil && filepath.IsLocal(rel) {
-			return cli.UsageErrorf("--seal-copy: the copy of the seal secret must be stored separately from %s", place)
+			return cli.UsageErrorf("--seal-copy: the copy of the seal secret must be stored separately from %s; "+
+				"specify a directory on a removable disk", place)
 		}
 	}
 	return nil
@@ -229,7 +231,8 @@ func (s *setup) checkPrivateDir(dir string, ownedByNode bool) error {
 	if err == nil && ownedByNode && (s.service.chownToNode(probe) != nil || !s.service.canRead(probe)) {
 		return cli.WithHint(
 			"grant that user access to the directory; mount a FAT disk with -o umask=077,uid="+serviceName,
-			fmt.Errorf("the user that runs the node cannot own or read files in %s", dir))
+			fmt.Errorf("cannot store the seal secret in %s: "+
+				"the user that runs the node must be able to own and read files there", dir))
 	}
 	return err
 }
