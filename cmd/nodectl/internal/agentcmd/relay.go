@@ -87,7 +87,8 @@ func printRelayAddress(a *cli.App, dir string, reconnectTimeout time.Duration) e
 	words := append([]string{executablePath()}, relayArguments(dir, reconnectTimeout)...)
 	for i, word := range words {
 		if strings.Contains(word, `\`) {
-			return cli.UsageErrorf("%s: a path in a relay address cannot contain a backslash", word)
+			return cli.UsageErrorf("%s: a path in a relay address cannot contain a backslash; "+
+				"keep nodectl and the agent's --dir at paths without one", word)
 		}
 		if strings.ContainsAny(word, " \t\n\v\f\r'\"") {
 			words[i] = `"` + strings.ReplaceAll(word, `"`, `\"`) + `"`

@@ -147,11 +147,13 @@ func (x *applyCommand) warnings(d *diff, revived []string) []string {
 	}
 	if len(d.maybeForeignTokens) > 0 {
 		warnings = append(warnings, "these clients' tokens may be for another cluster, in which case they will "+
-			"not work here: "+summariseNames(d.maybeForeignTokens))
+			"not work here: "+summariseNames(d.maybeForeignTokens)+
+			". If a token is rejected, generate a new one with nodectl client new --token")
 	}
 	if len(revived) > 0 {
 		warnings = append(warnings, "the keys, tokens or logins of these clients were removed earlier, "+
-			"and this file makes them work again: "+summariseNames(revived))
+			"and this file makes them work again: "+summariseNames(revived)+
+			". If that is not intended, remove these clients from the file, and from the cluster if already added")
 	}
 	if names := d.inheritedTokens(); len(names) > 0 {
 		warnings = append(warnings, "the rebuild did not restore the tokens of these clients, and this "+

@@ -136,7 +136,8 @@ func (d *diff) compareRules() error {
 		_, changed := d.newRules[old.Key]
 		if !changed && d.isSatisfiable(old, d.wasApprover) && !d.isSatisfiable(old, d.isApprover) {
 			return fmt.Errorf("clients: the file would leave too few approvers for key %s, "+
-				"whose approval rule requires %s", old.Key, describe.RuleFromWire(old))
+				"whose approval rule requires %s; keep those approvers, or change the rule in the rules section",
+				old.Key, describe.RuleFromWire(old))
 		}
 	}
 	return nil
@@ -168,11 +169,11 @@ func (d *diff) compareRule(want Rule) error {
 	for _, a := range want.Approvers {
 		key, isClient := d.resolveApprover(a.Name)
 		if key.Name == "" {
-			return want.Field("approvers").Errorf("%s is neither an operator nor a client with the approver role",
-				a.Name)
+			return want.Field("approvers").Errorf("%s is neither an operator nor a client with the approver role: "+
+				"correct the name, or define it in the clients section with role: approver", a.Name)
 		} else if a.Fingerprint != "" && a.Fingerprint != key.Fingerprint {
-			return want.Field("approvers").Errorf("wrong fingerprint for %s, whose key has the fingerprint %s",
-				a.Name, key.Fingerprint)
+			return want.Field("approvers").Errorf("wrong fingerprint for %s, whose key has the fingerprint %s; "+
+				"confirm the fingerprint with that approver before you change the file", a.Name, key.Fingerprint)
 		} else if !d.isApprover(key.Fingerprint) {
 			return want.Field("approvers").Errorf("client %s has expired: set its ends field to a future date", a.Name)
 		}
@@ -184,8 +185,8 @@ func (d *diff) compareRule(want Rule) error {
 	slices.SortFunc(next.Approvers, func(a, b api.OperatorKey) int { return cmp.Compare(a.Fingerprint, b.Fingerprint) })
 	if !d.isSatisfiable(next, d.isApprover) {
 		return want.Field("approvals").Errorf(
-			"the rule could never be changed again, because no operator could get the approval of %s",
-			describe.RuleFromWire(next))
+			"the rule could never be changed again, because no operator could get the approval of %s; "+
+				"add an approver to the rule", describe.RuleFromWire(next))
 	}
 
 	d.newRules[want.Key] = next
@@ -243,8 +244,9 @@ func (d *diff) checkApprovable(at Place, rule api.KeyRule) error {
 	if d.isSatisfiable(rule, canApprove) {
 		return nil
 	}
-	return at.Errorf("this change requires the approval of %s, but too few of them are able to approve your request",
-		describe.RuleFromWire(rule))
+	return at.Errorf("this change requires the approval of %s, but too few of them are able to approve your request. "+
+		"Check for removed or expired approvers. If the rule excludes your own approval, "+
+		"ask another operator to apply the file", describe.RuleFromWire(rule))
 }
 
 // compareKeys adds the changes to keys. It also checks that the changes to clients do not make an unlisted key

@@ -165,12 +165,14 @@ func (d *diff) checkNewClient(want Client) error {
 	needsPublicKey := func(m api.Member) bool { return max(m.ReadsTo, d.status.CommandVersion) < byFingerprintSince }
 	switch role := d.roles[want.Fingerprint]; {
 	case role == api.Operator:
-		return at.Errorf("this key belongs to an operator or a member, so a client cannot use it")
+		return at.Errorf("this key belongs to an operator or a member, so a client cannot use it: " +
+			"generate a separate key with nodectl client new")
 	case role != "":
 		return at.Errorf("client %s already uses this %s: to rename that client, pass --prune",
 			credentialOwner.Name, cmp.Or(credentialOwner.Auth, "key")) // api.AuthKey is the empty string
 	case want.Public == nil && want.Role == api.Approver:
-		return at.Errorf("adding an approver requires its public key, not just a fingerprint")
+		return at.Errorf("adding an approver requires its public key, not just a fingerprint: " +
+			"set the public field to the path of its .pub file")
 	case want.Public == nil && want.Auth == api.AuthKey && slices.ContainsFunc(d.status.Members, needsPublicKey):
 		return at.Errorf("adding a client requires its public key (or auth: token) " +
 			"until all members run release 0.5.0 or later")
@@ -203,7 +205,8 @@ func setLimit(r *operator.Rights, l Limit) error {
 	case l.Count == 0 && l.Hours == nil:
 		return nil
 	case old.Keys == "" && !r.Reaches(l.Limit): // a new limit that covers none of the permitted keys
-		return l.Errorf("the limit would have no effect, because it matches no key that the client may use")
+		return l.Errorf("the limit would have no effect, because it matches no key that the client may use: " +
+			"compare it with the client's prefixes and verbs")
 	case l.Hours != nil && !reflect.DeepEqual(old, l.Limit) && !isIANAZone(l.Hours.Zone):
 		return l.Field("zone").Errorf("unknown time zone %.70q: use a name such as Europe/Berlin or UTC", l.Hours.Zone)
 	}

@@ -63,7 +63,8 @@ func warnIfOutdated(
 		a.Infof("warning: %s", warning)
 	}
 	if successor := a.SuccessorClusterID(b.Cluster.String()); successor != "" {
-		a.Infof("warning: %s is outdated: your cluster files show that its cluster was rebuilt as %s", path, successor)
+		a.Infof("warning: %s is outdated: your cluster files show that its cluster was rebuilt as %s; "+
+			"use a backup of the rebuilt cluster if there is one", path, successor)
 	}
 }
 

@@ -80,7 +80,7 @@ func deny(ctx context.Context, s *cli.Session, id, reason string) error {
 	}
 	if after.Outcome == "" {
 		a.Infof("denied, but the ceremony stays open: it removes an operator or approver, " +
-			"and enough others can still approve it")
+			"and enough others can still approve it. To stop it, ask the requester or the others to deny it too")
 	} else {
 		a.Infof("denied")
 	}

@@ -69,7 +69,8 @@ chains that still contain its previous certificate.`,
 
 				expires, _ := chain.Expiry()
 				if expires.Before(time.Now()) {
-					a.Infof("warning: a certificate in the chain has expired")
+					a.Infof("warning: a certificate in the chain has expired, so verifiers may reject the chain: " +
+						"renew that certificate, and store the chain again")
 				}
 				PrintChainWarnings(a, chain)
 				warnOfStaleChains(ctx, s, chain[0])

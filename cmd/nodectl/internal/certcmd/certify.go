@@ -118,7 +118,8 @@ func checkOverwrite(
 	}
 
 	if len(all) > 1 {
-		warnings = append(warnings, "overwriting "+out+" removes the issuers' certificates from that file")
+		warnings = append(warnings, "overwriting "+out+" removes the issuers' certificates from that file; "+
+			"append them again if a server reads its chain from there")
 	}
 	replaced := remaining[0]
 	if !certs.SameSubjectAndKey(next, replaced) {
@@ -126,7 +127,8 @@ func checkOverwrite(
 			"overwriting "+out+", whose certificate has a different subject or key: "+certs.Describe(replaced))
 	} else if replaced.SerialNumber.Cmp(next.SerialNumber) != 0 && replaced.NotAfter.After(next.NotBefore) {
 		// next renews a certificate whose validity overlaps its own.
-		warnings = append(warnings, "overwriting "+out+", whose certificate has not expired "+certs.Details(replaced))
+		warnings = append(warnings, "overwriting "+out+", whose certificate has not expired "+certs.Details(replaced)+
+			"; it is not revoked, so record its serial number in case you must revoke it later")
 	}
 	return warnings, keys, nil
 }

@@ -60,7 +60,7 @@ func checkConstraints(tbs []byte, chain certs.Chain) (warnings []string, err err
 		for _, constraint := range constraintChecks {
 			if warning, err := constraint.check(ca, below); err != nil {
 				if i > 0 {
-					constraint.hint += "; if verifiers trust a CA below that one, pass its chain with --issuer FILE"
+					constraint.hint += ". If verifiers trust a CA below that one, pass its chain with --issuer FILE"
 				}
 				return nil, cli.WithHint(constraint.hint, fmt.Errorf("%s %w", caDescription, err))
 			} else if warning != "" {
@@ -192,7 +192,8 @@ func checkPurposes(ca *x509.Certificate, below certs.Chain) (string, error) {
 	if len(remaining) == 0 {
 		return "", errors.New("has an extended key usage that excludes all purposes of the new certificate")
 	}
-	return "has an extended key usage that does not include every purpose of the new certificate", nil
+	return "has an extended key usage that does not include every purpose of the new certificate, " +
+		"so verifiers may reject the new certificate for the missing purposes", nil
 }
 
 func purposesOf(c *x509.Certificate) (oids []string) {
@@ -219,5 +220,6 @@ func checkUnsupported(ca *x509.Certificate, _ certs.Chain) (string, error) {
 	if len(unknown) == 0 {
 		return "", nil
 	}
-	return "has restrictions that nodectl cannot check: " + strings.Join(unknown, ", "), nil
+	return "has restrictions that nodectl cannot check: " + strings.Join(unknown, ", ") +
+		"; test the new certificate with your verifiers before you deploy it", nil
 }

@@ -140,7 +140,8 @@ func (f *crlFlags) read(
 	}
 
 	if r.RevokesRoot(r.issuer) {
-		a.Infof("warning: the CRL lists its own root, %s: the CA revokes itself", certs.Describe(r.issuer))
+		a.Infof("warning: the CRL lists its own root, %s: the CA revokes itself; "+
+			"do not publish this CRL unless you intend that", certs.Describe(r.issuer))
 	}
 	printWarnings(a, r.Warnings)
 	return r, nil
@@ -178,7 +179,7 @@ func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (o
 			a.Infof("note: the index's last revoked subjects are %+.100q", l.Subjects[max(0, len(l.Subjects)-5):])
 		} else if err = r.checkAndMarkSigner(l); err != nil {
 			if len(lists) > 1 {
-				a.Infof("warning: %s: ignoring CRL %d: %v", path, i+1, err)
+				a.Infof("warning: %s: ignoring CRL %d: %v; its revocations are not carried over", path, i+1, err)
 			}
 			continue
 		}
@@ -305,7 +306,8 @@ func (r *Revocations) addOutputCRL(
 	}
 
 	if !r.hasIssuerName(old) {
-		a.Infof("warning: %s was issued under a different CA name, whose certificates still need their own CRL", r.out)
+		a.Infof("warning: %s was issued under a different CA name, whose certificates still need their own CRL: "+
+			"sign one with that name's CA certificate (--issuer) and a separate --out", r.out)
 	}
 	removeCompletedDraft(ctx, r.out, old.Raw)
 	// The output file is often an input too, and must be merged only once.

@@ -86,8 +86,8 @@ func readIssued(ctx context.Context, a *cli.App, path string, chain certs.Chain)
 				fmt.Errorf("%s: the certificate of %s was issued by a different CA", path, certs.QuotedSubject(c)))
 		}
 		if err := certs.CheckSignature(c.Raw, issuer.PublicKey); errors.Is(err, certs.ErrUnsupportedAlgorithm) {
-			a.Infof("warning: %s: the certificate of %s names this CA as its issuer, but cannot be verified: %v",
-				path, certs.QuotedSubject(c), err)
+			a.Infof("warning: %s: the certificate of %s names this CA as its issuer, but cannot be verified: %v; "+
+				"assuming that this CA issued it", path, certs.QuotedSubject(c), err)
 		} else if err != nil {
 			return nil, cli.WithHint(fmt.Sprintf("use the key that issued it, such as NAME@1 after a rollover, "+
 				"or pass --revoke=%#x to skip this check", c.SerialNumber),

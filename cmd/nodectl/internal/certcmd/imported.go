@@ -40,8 +40,8 @@ func PrintIssuerStatus(ctx context.Context, s *cli.Session, ref string, given ce
 		}
 	}
 	if last := chain[len(chain)-1]; !certs.IsIssuerOf(last, last) {
-		s.App.Infof("warning: the chain is missing the issuer of %s, so that issuer's constraints cannot be checked",
-			certs.QuotedSubject(last))
+		s.App.Infof("warning: the chain is missing the issuer of %s, so that issuer's constraints cannot be checked; "+
+			"store the complete chain with nodectl key certificate set", certs.QuotedSubject(last))
 	}
 	if err := errors.Join(append(chainProblems(chain), CheckCA(chain[0]))...); err != nil {
 		return cli.WithHint("keep the key file; renew the certificate with nodectl key certificate sign --renew, "+

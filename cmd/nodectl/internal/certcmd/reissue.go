@@ -173,8 +173,8 @@ func (r *reissue) addSerialRemark(sameKey, renewal bool) {
 		r.addRemark("note: the serial number is new; %s need --keep-serial", dependents)
 	default:
 		// An existing CA has a different issuer, and its certificates probably refer to its old number.
-		r.addRemark("warning: the serial number is new, so %s do not verify through the new certificate in OpenSSL",
-			dependents)
+		r.addRemark("warning: the serial number is new, so %s do not verify through the new certificate in OpenSSL; "+
+			"keep the original CA certificate in use until they are reissued", dependents)
 	}
 }
 

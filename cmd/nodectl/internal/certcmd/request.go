@@ -69,7 +69,8 @@ func (f *issueFlags) chooseNames(r *x509.CertificateRequest) (*identity, error) 
 	// Report the names that occur only in the ignored lists.
 	allRequested, err := certnames.ParseSANs(allExtensions)
 	if err != nil {
-		names.warnings = append(names.warnings, "ignoring the request's second list of names, which is malformed")
+		names.warnings = append(names.warnings, "ignoring the request's second list of names, which is malformed: "+
+			"check that the certificate has every name that it needs")
 	}
 	for _, n := range allRequested {
 		warnOmitted(n, "it is in a second list of extensions, which is ignored")

@@ -105,13 +105,15 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 		return cli.UsageErrorf("%s is the old key; to renew the root without changing its key, "+
 			"use nodectl key certificate sign --renew", newKey.ref())
 	case newRoot != nil && !certnames.EqualDN(subject, newRoot.RawSubject):
-		return cli.UsageErrorf("%s already has a root certificate whose subject differs from --subject", newKey.ref())
+		return cli.UsageErrorf("%s already has a root certificate whose subject differs from --subject: "+
+			"omit --subject to use that root, or specify another key with --to", newKey.ref())
 	case sameName && (len(oldRoot.SubjectKeyId) == 0 || (newRoot != nil && len(newRoot.SubjectKeyId) == 0)):
 		return cli.UsageErrorf("the old or new root has no key ID, so OpenSSL could not tell them apart: " +
 			"specify a new name with --subject")
 	case !sameName && (oldRoot.MaxPathLenZero || (newRoot != nil && newRoot.MaxPathLenZero)):
 		return cli.UsageErrorf("the old or new root has path length 0, " +
-			"so link certificates would not verify unless both roots have the same subject")
+			"so link certificates would not verify unless both roots have the same subject: " +
+			"omit --subject, and use a new key that has no root certificate under another name")
 	}
 
 	// Create whatever is missing: the new key, the new root, and then the two links.

@@ -128,7 +128,7 @@ func (f *signFlags) validate(c *cobra.Command) error {
 	disallowed["keep-serial"] = f.renew == ""
 	for _, name := range slices.Sorted(maps.Keys(disallowed)) {
 		if disallowed[name] && c.Flags().Changed(name) {
-			return cli.UsageErrorf("--%s cannot be used with this combination of flags", name)
+			return cli.UsageErrorf("--%s cannot be used with this combination of flags: omit --%[1]s", name)
 		}
 	}
 	return f.issueFlags.validate(c, f.self)
@@ -227,10 +227,10 @@ func (f *signFlags) issuerChain(ctx context.Context, s *cli.Session, key *signer
 			_, chain, err = chainFor(ctx, s, key.ref(), all)
 		}
 	case key.version.Certificate == nil:
-		hint := "store a certificate with nodectl key certificate set, or pass --issuer FILE; " +
-			"to create a new root, use --self --ca"
+		hint := "store a certificate with nodectl key certificate set, or pass --issuer FILE. " +
+			"To create a new root, use --self --ca"
 		if others := key.otherCertifiedVersions(); len(others) > 0 {
-			hint = fmt.Sprintf("sign with %s@%d, which has one, or resume an unfinished rollover; otherwise %s",
+			hint = fmt.Sprintf("sign with %s@%d, which has one, or resume an unfinished rollover. Otherwise, %s",
 				key.key.Name, others[0].Number, hint)
 		}
 		err = cli.WithHint(hint, errors.New(key.ref()+" has no certificate"))

@@ -37,7 +37,9 @@ func warnOfStaleChains(ctx context.Context, s *cli.Session, renewed *x509.Certif
 			certs.QuotedSubject(renewed), strings.Join(refs, ", "))
 	}
 	if err != nil {
-		s.App.Infof("warning: could not search all stored chains for old certificates of %s: %v",
+		s.App.Infof("warning: could not search all stored chains for old certificates of %s: %v. "+
+			"Other keys may still have an old certificate in their chains: "+
+			"check those that this CA certified with nodectl key certificate show NAME --text",
 			certs.QuotedSubject(renewed), err)
 	}
 }
