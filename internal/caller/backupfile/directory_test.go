@@ -128,7 +128,7 @@ func TestPickWarnsOfANewerBackupInASubdirectory(t *testing.T) {
 	var out transcript
 	got, err := backupfile.SelectNewest(t.Context(), &out, ".", backupfile.Query{})
 	must(t, err)
-	if got != "a" || !strings.Contains(out.String(), "not used: backups/b") || strings.Contains(out.String(), "archive") {
+	if got != "a" || !strings.Contains(out.String(), "ignoring a newer backup in a subdirectory: backups/b") || strings.Contains(out.String(), "archive") {
 		t.Errorf("got %q and\n%s", got, &out)
 	}
 }

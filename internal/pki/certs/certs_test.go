@@ -56,7 +56,7 @@ func TestAChainIsFoundInAnyOrder(t *testing.T) {
 		t.Error(err)
 	}
 	for why, chain := range map[string]Chain{
-		"another key": want[1:], `2, of "CN=root"`: {want[0], want[2]}, `2, of "CN=ca"`: {issue(t, "leaf", "ca", "forger", 1), want[1]},
+		"another key": want[1:], `2 ("CN=root")`: {want[0], want[2]}, `2 ("CN=ca")`: {issue(t, "leaf", "ca", "forger", 1), want[1]},
 	} {
 		if _, err := ParseChain(public, chain.DER()); err == nil || !strings.Contains(err.Error(), why) {
 			t.Errorf("want %q: %v", why, err)
