@@ -146,7 +146,7 @@ func TestTrialFindsWhatATokenIgnores(t *testing.T) {
 	}
 	l.set("nounwrap", vendor.CKO_PRIVATE_KEY)
 	err := l.TryDKEK(t.Context())
-	l.wantRefusal(err, hsm.ErrUnsupported, "keys of ecdsa-p256")
+	l.wantRefusal(err, hsm.ErrUnsupported, "test keys of type ecdsa-p256")
 	l.wantRefusal(err, hsm.ErrUnsupported, "rsa-2048")
 	must(t, l.initialise()) // it can hold symmetric keys
 }
