@@ -72,7 +72,7 @@ func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 		}
 		var apiErr *api.Error
 		if errors.As(err, &apiErr) && apiErr.Pending != nil {
-			return WithHint("have the approvers run nodectl ceremony approve "+apiErr.Pending.Ceremony+
+			return WithHint("approvers run nodectl ceremony approve "+apiErr.Pending.Ceremony+
 				"; then repeat this command, or add --wait to it", err)
 		}
 		return err

@@ -368,7 +368,7 @@ func (e *enrollCmd) probe(ctx context.Context, token hsm.Token, types []hsm.KeyT
 		if s == enrol.Generating {
 			tried++
 		}
-		text := fmt.Sprintf("testing %s, %d of %d", t, tried, len(types))
+		text := fmt.Sprintf("trying %s, %d of %d", t, tried, len(types))
 		if line.Terminal {
 			text += ": " + string(s)
 		}
