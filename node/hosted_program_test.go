@@ -61,7 +61,7 @@ func TestAForgottenAttachIsNamedSoon(t *testing.T) {
 			if !errors.Is(err, node.ErrNoLeader) || time.Since(start) > 6*time.Second {
 				t.Errorf("after %v: %v", time.Since(start), err)
 			}
-			if said := n.Explained(err); !strings.Contains(said.Hint, "Replica.Attach") || strings.Contains(said.Hint, "too few") {
+			if said := n.Explained(err); !strings.Contains(said.Hint, "Replica.Attach") || strings.Contains(said.Hint, "bring enough nodes") {
 				t.Errorf("%+v", said)
 			}
 		}

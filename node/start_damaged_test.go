@@ -95,7 +95,7 @@ func TestAnEmptyFolderBesideAUsedDeviceIsTold(t *testing.T) {
 		m.Config.Memory = &node.Memory{}
 		m.Start()
 		if missing := clustertest.StatusOnSocket(t.Context(), m.Node).Node.Missing; !strings.Contains(missing, "in no cluster") ||
-			strings.Contains(missing, "not mounted") != used {
+			strings.Contains(missing, "may not be mounted") != used {
 			t.Errorf("with a key in the device %v, it says %q", used, missing)
 		}
 		m.Close()

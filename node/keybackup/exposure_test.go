@@ -33,7 +33,7 @@ func TestAnImportWarnsOfRemovedAndKeptDevices(t *testing.T) {
 				t.Errorf("%v; no match for %s in %q", err, pattern, report.Warnings)
 			}
 		}
-		wantWarning(`it held aes-256 "Old VPN", of which.*wipe it`)
+		wantWarning(`the device held aes-256 "Old VPN", of which.*wipe it`)
 
 		for d := range m.View().FormerDevices() {
 			request := api.RetireRequest{Serial: d.Serial, Index: d.Index, Kept: true, Reason: "in the safe"}

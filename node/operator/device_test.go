@@ -73,7 +73,8 @@ func TestARequestWithoutEffectAnnouncesNothing(t *testing.T) {
 		holder, shareless := c.Leader(), c.Add()
 		ctx, config := t.Context(), c.OperatorConfig(0)
 		config.Notify = func(e operator.Event) {
-			if strings.Contains(e.Text, "from then on") || strings.Contains(e.Text, "wipe or destroy") {
+			if strings.Contains(e.Text, "policy after this change") || strings.Contains(e.Text, "new approval rule") ||
+				strings.Contains(e.Text, "wipe or destroy") {
 				t.Error(e.Text)
 			}
 		}

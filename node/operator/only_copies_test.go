@@ -147,7 +147,7 @@ func TestTheAdviceAboutARemovedCardNamesItsObjects(t *testing.T) {
 		virtualtime.Sleep(time.Minute)
 		m.Close()
 
-		const advice = `it held rsa-1024 "weak", ecdsa-p256 "does not wrap", .*"Brainpool",.*wipe or destroy.*--kept`
+		const advice = `the device held rsa-1024 "weak", ecdsa-p256 "does not wrap", .*"Brainpool",.*wipe or destroy.*--kept`
 		wantMatch(t, removedDeviceWarnings(t, op), advice)
 		wantMatch(t, fmt.Sprint(describe.FormerDevices(ctx, op.Client(), member)), advice)
 

@@ -117,8 +117,8 @@ func TestRevocationsAndLeaversSurviveTwoRebuilds(t *testing.T) {
 				t.Errorf("removed clients: %v; %+v", removed, st.DKEK)
 			}
 			for _, want := range []string{
-				"dkek_access bad", "escrow share of carol still works", "from a former operator: dave",
-				"newer than the backup", "(before the rebuild) had",
+				"dkek_access bad", "escrow share of carol still works", "granted by a former operator: dave",
+				"newer than the backup", "(before the rebuild), still has",
 			} {
 				wantText(t, fmt.Errorf("%v %v", st.Protections, st.Warnings), want)
 			}
