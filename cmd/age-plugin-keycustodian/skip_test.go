@@ -64,7 +64,7 @@ func TestAgeGoesOn(t *testing.T) {
 		opens("", own)
 	}
 	cluster.Members[0].Crash()
-	opens("no node answers", own, spare.String())
+	opens("no node responded", own, spare.String())
 }
 
 // The message names the ceremony, and after its approval the same command opens the file.

@@ -193,7 +193,7 @@ func TestConsoleDeletesOnlyAsConfirmed(t *testing.T) {
 		t.Errorf("a refusal of the node: %+v", answer)
 	}
 	c.f.set(func(f *fake) { f.age = "2.6" }) // an old policy may have a shorter wait
-	c.refuses("cannot read the current policy", "key/deletion", proctest.Object{"key": "k"})
+	c.refuses("its state may be stale", "key/deletion", proctest.Object{"key": "k"})
 }
 
 func TestConsoleKeepsItsSecretOutOfArguments(t *testing.T) {

@@ -65,7 +65,7 @@ func TestATooLongValue(t *testing.T) {
 	c := startCluster(t, "plain", "a")
 	c.must(c.nodes[0], "PUT", "/values/long", make([]byte, maxValue))
 	if status, said, err := c.ask(c.nodes[0], "PUT", "/values/longer", make([]byte, maxValue+1)); status != 413 ||
-		!strings.Contains(string(said), "up to 1048576 bytes") {
+		!strings.Contains(string(said), "the limit is 1048576 bytes") {
 		t.Errorf("%d %s %v", status, said, err)
 	}
 }

@@ -128,7 +128,7 @@ func TestDiffOfTokensLoginsAndEnds(t *testing.T) {
 		{same + ", role: approver", "", "role: a token client must have the user role"},
 		{same + ", public: app.pub", "", "a token client cannot have a public key"},
 		{same + ", " + sampleLogin, "", "not allowed with any other auth"},
-		{same, named, "key n: client web is a token"},
+		{same, named, "key n: client web authenticates with a token"},
 		{other, "", "ends: a new token requires an expiry"},
 		{other + ", ends: never", "", "2 changes"},
 		{"fingerprint: " + fingerprintOf("web"), "", "auth: must be token, to match"},
@@ -137,7 +137,7 @@ func TestDiffOfTokensLoginsAndEnds(t *testing.T) {
 		{"token: " + token, "", "unknown field"},
 		{"public: app.pub", "", "this client replaces one that expires"},
 		{sampleLogin + ", ends: never", "", `issuer: i audience: a claim: "sub" = "s" issuer's key: `},
-		{sampleLogin + ", ends: never", named, "keys.n.clients: client web is a login"},
+		{sampleLogin + ", ends: never", named, "keys.n.clients: client web is a JWT login"},
 		{sampleLogin + ", fingerprint: " + fingerprintOf("x"), "", "if you have changed the login, delete this line"},
 		{"login: {issuer: i, audience: a, claims: {sub: s}}", "", "web.login: a login requires either"},
 	} {

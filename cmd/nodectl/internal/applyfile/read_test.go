@@ -140,7 +140,7 @@ func TestErrorsNameLineAndField(t *testing.T) {
 		{"verbs: [list, sign]", "", "line 18: clients.no: a client with the user role requires verbs"},
 		{`"*"`, "*", "line 15: put * in quotes"},
 		{"8-0", "8-8", "line 15: roles.signer.limits.*.hours: must be two different times"},
-		{", zone: UTC", "", "line 15: roles.signer.limits.*: hours and days want zone"},
+		{", zone: UTC", "", "line 15: roles.signer.limits.*: hours and days require zone"},
 		{"1/h", "0/h", "line 16: roles.signer.limits.db/*.rate: must be a rate"},
 		{"app.pub", "other.pub", "line 19: clients.no.public: no file other.pub"},
 		{"public: app.pub", "", "line 18: clients.no: the field public or fingerprint is missing"},
@@ -161,7 +161,7 @@ func TestErrorsNameLineAndField(t *testing.T) {
 		{"[no]", "[]", "line 30: keys.1e3.clients: must be a list of one or more"},
 		{"[no]", "[yes]", "line 30: keys.1e3.clients: client yes is not defined"},
 		{"90d", "1m", "line 31: keys.1e3.rotate-every: must be from "},
-		{"null:", "Null:", "line 32: keys.Null: key name"},
+		{"null:", "Null:", "line 32: keys.Null: invalid key name"},
 		{"*usual", "*other", "line 33: undefined YAML alias"},
 		{"verify, sign", "mac", "line 34: keys.null.usage: ecdsa-p256 keys support only"},
 		{"ü", "\xfc", "line 39: the line contains invalid UTF-8"},
@@ -212,7 +212,7 @@ func TestSchemaHasWhatTheReaderKnows(t *testing.T) {
 		"login": "clients: {a: {login: {x: 1}}}",
 	} {
 		fields := strings.Join(slices.Sorted(maps.Keys(root.Definitions[name].Properties)), ", ")
-		if _, err := parse(text + "\nversion: 1"); err == nil || !strings.HasSuffix(err.Error(), "want "+fields) {
+		if _, err := parse(text + "\nversion: 1"); err == nil || !strings.HasSuffix(err.Error(), "expected one of "+fields) {
 			t.Errorf("%s has %s in schema.json, but the reader says: %v", name, fields, err)
 		}
 	}
