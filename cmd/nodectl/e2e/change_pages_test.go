@@ -79,7 +79,7 @@ func (r *repair) changeWithFiles(plan, files string) {
 		r.says(his.output, "on "+found[2]+", run: "+strings.Join(strings.Fields(command), " "))
 	}
 	const enter = "nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with "
-	r.refused("a", enter+"alice,bob,carol", "3 people are named")
+	r.refused("a", enter+"alice,bob,carol", "3 people were specified")
 	r.refused("c", enter+"alice,bob", "expects no share files on this node")
 	if said := r.paste(files); strings.Count(said, "KCV  "+r.kcv+"\n") != 2 {
 		r.t.Errorf("not both people see the KCV %s:\n%s", r.kcv, said)

@@ -170,7 +170,7 @@ func TestRecoverWhereThreeOfFiveAreLost(t *testing.T) {
 	carry := signedPlan(p, ahead, "carry", recovery...)
 	code, _, said := p.Try(nil, "operator", "sign", p.Path("carry.json"), "--out", p.Path("unsigned"))
 	for _, n := range p.Nodes {
-		if want := fmt.Sprintf("%s goes on; its log ends at %s\n", n.Name, shown[n]); code != api.ExitUsage || !strings.Contains(said, want) {
+		if want := fmt.Sprintf("%s remains a member; its log ends at %s\n", n.Name, shown[n]); code != api.ExitUsage || !strings.Contains(said, want) {
 			t.Errorf("want %q before a signature:\n%s", want, said)
 		}
 	}
