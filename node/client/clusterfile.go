@@ -41,14 +41,17 @@ func ParseClusterFile(content []byte) (*ClusterFile, error) {
 		return nil, fmt.Errorf("client: cluster file: %w", err)
 	}
 	if f.Format != ClusterFormat {
-		return nil, fmt.Errorf("client: cluster file: unsupported format %d (this release reads format %d)",
+		return nil, fmt.Errorf("client: cluster file: unsupported format %d (this release reads format %d): "+
+			"upgrade this program if the file is from a newer release",
 			f.Format, ClusterFormat)
 	}
 	if len(f.Cluster.ID) != 32 {
-		return nil, errors.New("client: cluster file: the cluster ID must be 32 hexadecimal digits")
+		return nil, errors.New("client: cluster file: the cluster ID must be 32 hexadecimal digits: " +
+			"get a new copy of the file from an operator")
 	}
 	if len(f.Cluster.Members) == 0 {
-		return nil, errors.New("client: cluster file: no members are listed")
+		return nil, errors.New("client: cluster file: no members are listed: " +
+			"get a new copy of the file from an operator")
 	}
 	if _, err := parsePins(f.Fingerprints()); err != nil {
 		return nil, fmt.Errorf("client: cluster file: %w", err)

@@ -81,7 +81,8 @@ func (c *Client) initMembers(config Config) error {
 func (c *Client) readFile() (*ClusterFile, error) {
 	file, err := ReadClusterFile(c.file)
 	if err == nil && file.Cluster.ID != c.cluster {
-		return nil, fmt.Errorf("client: cluster file: %s belongs to a different cluster than this client", c.file)
+		return nil, fmt.Errorf("client: cluster file: %s belongs to a different cluster than this client: "+
+			"restore the original file, or restart the program if the change is intended", c.file)
 	}
 	return file, err
 }

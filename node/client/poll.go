@@ -120,11 +120,12 @@ func (c *Client) canStopPrompting(p *poll, latest reply) bool {
 func (c *Client) checkList(list, known api.Cluster) error {
 	switch {
 	case c.cluster != "" && list.ID != c.cluster:
-		return fmt.Errorf("client: the response is from cluster %.40s, not %s", list.ID, c.cluster)
+		return fmt.Errorf("client: the response is from cluster %.40s, not %s: "+
+			"check that the addresses and the cluster file belong to the same cluster", list.ID, c.cluster)
 	case list.OlderThan(known):
 		return ErrOlder
 	case len(list.Members) == 0 && c.socket == "":
-		return errors.New("client: the node returned an empty member list")
+		return errors.New("client: invalid response: the node returned an empty member list")
 	}
 	_, err := parsePins((&ClusterFile{Cluster: list}).Fingerprints())
 	return err

@@ -87,7 +87,7 @@ func (t *transfer) tick(timeoutTicks int) {
 	t.ticks++
 	if t.ticks == timeoutTicks {
 		t.finish(errors.New("the target member did not become leader within two election timeouts: " +
-			"it is unreachable, or its log is behind"))
+			"it is unreachable, or its log is behind; check that member before you try again"))
 	}
 }
 
@@ -96,7 +96,8 @@ func (t *transfer) finishAfterElection(leader uint64) {
 	if leader == t.to {
 		t.finish(nil)
 	} else {
-		t.finish(errors.New("another member was elected leader instead of the target"))
+		t.finish(errors.New("another member was elected leader instead of the target: " +
+			"repeat the transfer if the target must be the leader"))
 	}
 }
 

@@ -66,7 +66,8 @@ func (s *server) exportVersion(ctx context.Context, q *request, key api.Key, v a
 		return "", err
 	}
 	if chain == "" {
-		return "", invalid("version %d of key %s has no certificate-chain", v.Number, q.keyName)
+		return "", invalid("version %d of key %s has no certificate-chain: "+
+			"store one with nodectl key certificate set", v.Number, q.keyName)
 	}
 	return chain, nil
 }

@@ -61,7 +61,7 @@ func (q *request) encodeOutput(content []byte) string {
 func configureUpsert(_ *server, _ context.Context, q *request) (*response, error) {
 	if q.fields.has("disable_upsert") && !q.fields.flag("disable_upsert") {
 		return nil, invalid("disable_upsert false is not supported: encrypting never creates a key, " +
-			"because a mistyped key name could never be reused")
+			"because a mistyped key name could never be reused; create each key at keys/NAME first")
 	}
 	return &response{data: map[string]any{"disable_upsert": true}}, nil
 }

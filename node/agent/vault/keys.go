@@ -242,7 +242,8 @@ func createKey(s *server, ctx context.Context, q *request) (*response, error) {
 	}
 
 	if requested != "" && key.Type != clusterType {
-		return nil, invalid("key %s already exists with the different type %s", q.keyName, typeOf(key))
+		return nil, invalid("key %s already exists with the different type %s: "+
+			"choose another name, or omit type to use the existing key", q.keyName, typeOf(key))
 	}
 	q.warn("key %s already existed", q.keyName)
 	return s.describeKey(ctx, q, key), nil

@@ -62,7 +62,8 @@ var headers = fieldTable{
 	"X-Vault-Mfa": rejected(asText,
 		"this server does not check a second factor; set an approval rule on the key instead"),
 	"X-Vault-Inline-Auth-Path": rejected(asText,
-		"the request would run with the permissions of its token or socket, not those of the inline login"),
+		"the request would run with the permissions of its token or socket, not those of the inline login; "+
+			"log in with a separate request"),
 
 	"X-Vault-Wrap-Format":           noEffect(asText), // nothing is wrapped
 	"X-Vault-Policy-Override":       noEffect(asText), // there are no policies that may be overridden
@@ -170,7 +171,7 @@ func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]a
 		return nil, refuse(http.StatusRequestEntityTooLarge, "the request is longer than %d bytes: %s", limit, advice)
 	}
 	if err != nil {
-		return nil, invalid("the request body could not be read completely")
+		return nil, invalid("the request body could not be read completely: send the request again")
 	}
 
 	content := bytes.TrimSpace(body.Bytes())
@@ -180,7 +181,8 @@ func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]a
 	// This handler runs in a local agent or in a cluster node. Only a node, which many clients share, has a host.
 	atNode := q.server.host != nil
 	if atNode && len(content) > maxValues && countSeparators(content) > maxValues {
-		return nil, refuse(http.StatusRequestEntityTooLarge, "the request has more than %d values", maxValues)
+		return nil, refuse(http.StatusRequestEntityTooLarge, "the request has more than %d values: "+
+			"split it into several requests", maxValues)
 	}
 	if content[0] != '{' && content[0] != '[' && bytes.ContainsRune(content, '=') {
 		media, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type"))

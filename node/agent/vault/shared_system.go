@@ -123,7 +123,8 @@ func acceptMount(s *server, _ context.Context, q *request) (*response, error) {
 		return nil, err
 	}
 	if !s.identity.mayUseMount(path) {
-		return nil, refuse(http.StatusForbidden, "permission denied: the client has no access to keys under %.140q",
+		return nil, refuse(http.StatusForbidden, "permission denied: the client has no access to keys under %.140q: "+
+			"an operator can grant it with nodectl client set NAME --add-prefix PREFIX",
 			path+"/")
 	}
 	settings, err := q.newMountSettings()

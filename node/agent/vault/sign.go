@@ -140,7 +140,7 @@ func (q *request) prepareSignature(ctx context.Context, it *item, params *scheme
 	pss := keyType.Family == keytype.RSA && params.padding != "pkcs1v15"
 	explicitSalt := params.salt != rsa.PSSSaltLengthAuto && params.salt != rsa.PSSSaltLengthEqualsHash
 	if pss && explicitSalt && params.salt != hash.Size() {
-		return keyError("salt_length: the salt must be as long as the hash")
+		return keyError("salt_length: the salt must be as long as the hash: specify auto or hash")
 	}
 	it.op = keyOp{verb: api.VerbSign, version: version.Number, hash: hash, pss: pss}
 	it.input.Input = digest

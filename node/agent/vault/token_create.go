@@ -176,7 +176,8 @@ func login(s *server, ctx context.Context, q *request) (*response, error) {
 func (s *server) issueToken(ctx context.Context, q *request, t token, ttl time.Duration) (*response, error) {
 	parent := q.caller
 	if parent.Uses != 0 { // 0 means unlimited
-		return nil, invalid("restricted use token cannot generate child tokens: they would bypass its limit")
+		return nil, invalid("restricted use token cannot generate child tokens: they would bypass its limit; " +
+			"use a token without num_uses")
 	}
 	// Within is the Vault namespace to which a token is confined. The new token gets the namespace that the request
 	// specifies (parent.namespace). If there is none, it inherits its parent's.

@@ -132,7 +132,8 @@ func renew(find selector) operation {
 				return invalid("token not found: the token is unknown or has expired")
 			case !t.CanRenew:
 				return invalid(
-					"lease is not renewable: the token was created with renewable=false, or without a lifetime")
+					"lease is not renewable: the token was created with renewable=false, or without a lifetime; " +
+						"create a new token if this one expires")
 			}
 			t.RenewedAt = time.Now().UTC()
 			renewed.warnings = t.setExpiry(t.RenewedAt, cmp.Or(q.fields.duration("increment"), seconds(t.TTL)))

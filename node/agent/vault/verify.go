@@ -108,7 +108,8 @@ func (q *request) signatureCheck(
 	if rsaKey, ok := public.(*rsa.PublicKey); ok && params.padding != "pkcs1v15" {
 		// The PSS encoding must hold the salt, the digest and two further bytes.
 		if maxSalt := rsaKey.Size() - params.hash.Size() - 2; params.salt > maxSalt {
-			q.warn("salt_length: a salt of %d bytes is too long for a PSS signature with this key", params.salt)
+			q.warn("salt_length: a salt of %d bytes is too long for a PSS signature with this key, "+
+				"so the signature is reported as invalid: specify the signer's salt length, or auto", params.salt)
 		}
 	}
 	return func() bool { return params.verify(public, digest, signature) }, nil

@@ -67,7 +67,8 @@ func versionFromLabel(key api.Key, label string) uint32 {
 // checkMinEncryption returns an error if version is below min_encryption_version. Version 0, the newest, always passes.
 func checkMinEncryption(key api.Key, version uint32) error {
 	if version != 0 && version < minEncryption(key) {
-		return invalid("key_version: version %d is less than the key's min_encryption_version, which is %d",
+		return invalid("key_version: version %d is less than the key's min_encryption_version, which is %d: "+
+			"omit key_version to use the newest version",
 			version, minEncryption(key))
 	}
 	return nil

@@ -39,7 +39,8 @@ func (p *PinnedOperators) VerifyPermit(view *fsm.View, row *fsm.Ceremony) (*fsm.
 	if cluster, ok := view.Cluster(); !ok || request.Incarnation != cluster.Incarnation {
 		return nil, &fsm.Error{
 			Code: fsm.NotAllowed,
-			Message: fmt.Sprintf("ceremony %v is no longer valid: it was opened before a recovery or restore",
+			Message: fmt.Sprintf("ceremony %v is no longer valid: it was opened before a recovery or restore; "+
+				"request a new approval",
 				request.Ceremony),
 		}
 	}

@@ -88,7 +88,8 @@ func (r *PinnedRules) RecordOperation(request *fsm.CeremonyRequest, requestHash 
 	if len(recorded) >= request.Use.Count*len(inputHash) {
 		return &fsm.Error{
 			Code: fsm.NotAllowed,
-			Message: fmt.Sprintf("this node has already performed all %d key operations that ceremony %v permits",
+			Message: fmt.Sprintf("this node has already performed all %d key operations that ceremony %v permits: "+
+				"request a new approval for further operations",
 				request.Use.Count, request.Ceremony),
 		}
 	}

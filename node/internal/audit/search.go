@@ -143,7 +143,9 @@ func (a *FileStore) newLoader(state history, part Range, s *search) loader {
 		name := segmentFile(segmentOf(part.First))
 		content, err := a.Node.Files().Read(name)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			a.Node.Logger().Error("audit: old records cannot be read", "file", name, "reason", err)
+			a.Node.Logger().Error("audit: old records cannot be read, "+
+				"so this node omits them from search results; check the file, or query another node",
+				"file", name, "reason", err)
 		}
 		lines = slices.Collect(bytes.Lines(content))
 	}

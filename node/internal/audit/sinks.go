@@ -105,7 +105,8 @@ func (s *Sinks) start(src source) {
 	s.beginRun(previousRun)
 	s.mu.Unlock()
 	if err := s.saveProgress(); err != nil {
-		s.node.Logger().Warn("audit: cannot save the sinks' delivery state in the data directory at startup",
+		s.node.Logger().Warn("audit: cannot save the sinks' delivery state in the data directory at startup; "+
+			"check the directory's free space and permissions",
 			"reason", err)
 	}
 
@@ -150,7 +151,7 @@ func (s *Sinks) Close() {
 	progressErr := s.saveProgress()
 	if err := errors.Join(unsentErr, progressErr); err != nil {
 		s.node.Logger().Error("audit: cannot save the sinks' delivery state in the data directory; "+
-			"records may be lost or sent twice", "reason", err)
+			"records may be lost or sent twice; check the directory's free space and permissions", "reason", err)
 	}
 }
 

@@ -192,7 +192,8 @@ func (s *Sinks) send(ctx context.Context, o *outlet, lines [][]byte) (err error)
 func checkReserve(disk *api.Disk) error {
 	const reserveDivisor = 16 // a sixteenth of the disk is reserved, up to datadir.MaxReserve
 	if disk != nil && disk.Free < min(disk.Size/reserveDivisor, datadir.MaxReserve) {
-		return fmt.Errorf("the sink's disk is full: the last %d KiB are reserved for the node's own files",
+		return fmt.Errorf("the sink's disk is full: the last %d KiB are reserved for the node's own files; "+
+			"free some space on that disk",
 			disk.Free>>10)
 	}
 	return nil

@@ -69,7 +69,8 @@ func (s *Sinks) otherMembers() (members []member) {
 // handleRecords serves [MethodRecords]. It is registered even on a node that has no sinks.
 func (a *FileStore) handleRecords(_ context.Context, _ *fsm.Member, q Range) (RecordsResponse, error) {
 	if q.First == 0 || q.Last < q.First || q.Last-q.First >= maxRange {
-		return RecordsResponse{}, local.BadRequest("the requested range must contain 1 to %d audit records", maxRange)
+		return RecordsResponse{}, local.BadRequest(
+			"malformed request: the requested range must contain 1 to %d audit records", maxRange)
 	}
 	if a.Node.StateMayBeIncomplete() {
 		// The caller declares records lost if no member returns them. An error makes it retry later instead.

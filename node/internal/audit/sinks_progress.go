@@ -194,7 +194,8 @@ func (s *Sinks) inheritUnsent(previous *progressFile) {
 		}
 	}
 	if !inherited {
-		s.node.Logger().Warn("audit: a sink was removed before it had received all records of key operations",
+		s.node.Logger().Warn("audit: a sink was removed before it had received all records of key operations; "+
+			"the remaining records will not be sent to it",
 			"records", orphans)
 	}
 }

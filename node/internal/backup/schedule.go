@@ -127,7 +127,8 @@ func (b *Manager) verifyAndRecordFile(name string) *Record {
 	defer in.Close()
 	summary, err := fsm.VerifyBackup(in)
 	if err != nil {
-		b.node.Logger().Warn("backup: the last scheduled backup cannot be restored", "file", in.Name(), "reason", err)
+		b.node.Logger().Warn("backup: the last scheduled backup cannot be restored, "+
+			"will try to write a new one", "file", in.Name(), "reason", err)
 		return nil
 	}
 	b.last = lastFile{name, recordOf(summary.State, summary.Node, summary.Time),

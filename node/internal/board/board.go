@@ -104,13 +104,16 @@ func validatePost(req api.PlanPostRequest) error {
 		return apiError(api.CodeTooLarge,
 			"the plan is too large: %d bytes, but the limit is %d", len(req.Document), api.MaxPlan)
 	case len(req.Document) > 0 && api.PlanID(req.Document) != req.ID:
-		return apiError(api.CodeBadRequest, "the plan ID must be the SHA-256 of the plan document")
+		return apiError(api.CodeBadRequest, "malformed request: the plan ID must be the SHA-256 of the plan document")
 	case !slices.Contains(states, req.State) || req.Done < 0:
-		return apiError(api.CodeBadRequest, "the state must be one of %q, and done must not be negative", states)
+		return apiError(api.CodeBadRequest,
+			"malformed request: the state must be one of %q, and done must not be negative", states)
 	case max(len(req.Detail), len(req.Signature)) > api.MaxPlanReport:
-		return apiError(api.CodeBadRequest, "detail and signature must be at most %d bytes each", api.MaxPlanReport)
+		return apiError(api.CodeBadRequest,
+			"malformed request: detail and signature must be at most %d bytes each", api.MaxPlanReport)
 	case len(req.Approvers) > api.MaxPlanApprovers || slices.ContainsFunc(req.Approvers, malformedFingerprint):
-		return apiError(api.CodeBadRequest, "approvers must be at most %d fingerprints", api.MaxPlanApprovers)
+		return apiError(api.CodeBadRequest,
+			"malformed request: approvers must be at most %d fingerprints", api.MaxPlanApprovers)
 	}
 	return nil
 }

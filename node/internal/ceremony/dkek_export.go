@@ -72,8 +72,9 @@ func (m *Manager) ExportShare(
 ) (fsm.CeremonyID, []byte, error) {
 	if key.Len() != keyblob.ShareKeySize {
 		return fsm.CeremonyID{}, nil, &fsm.Error{
-			Code:    fsm.BadRequest,
-			Message: fmt.Sprintf("the key that encrypts a share file must be %d bytes long", keyblob.ShareKeySize),
+			Code: fsm.BadRequest,
+			Message: fmt.Sprintf(
+				"malformed request: the key that encrypts a share file must be %d bytes long", keyblob.ShareKeySize),
 		}
 	}
 	view, err := m.node.LatestView(ctx)
@@ -130,8 +131,9 @@ func (m *Manager) authoriseShareExport(view *fsm.View) (*approval.VerifiedCeremo
 		}
 		if row.Approved == 0 { // not approved yet
 			return nil, &fsm.Error{
-				Code:    fsm.WrongState,
-				Message: fmt.Sprintf("export %v is still waiting for approvals", row.ID),
+				Code: fsm.WrongState,
+				Message: fmt.Sprintf("export %v is still waiting for approvals: "+
+					"try again after the operators approve it", row.ID),
 			}
 		}
 		verified, err := m.pinnedOperators.VerifyCurrentApproval(view, row.ID)
@@ -143,7 +145,8 @@ func (m *Manager) authoriseShareExport(view *fsm.View) (*approval.VerifiedCeremo
 		// request that the operators signed.
 		switch localTime := node.Now().UnixMilli(); {
 		case verified.Request.Kind != fsm.CeremonyExport || !slices.Contains(verified.Request.Quorum, node.ID()):
-			return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "the approved export does not include this node"}
+			return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "the approved export does not include this node: " +
+				"run nodectl ceremony show ID to see which nodes write the share files"}
 		case max(view.Time(), localTime) > verified.Request.Expires:
 			return nil, node.ExpiredError(view, "ceremony "+row.ID.String(), verified.Request.Expires)
 		case row.Written()[node.ID()]: // Written returns the set of nodes that have recorded a file

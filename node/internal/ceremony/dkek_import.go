@@ -192,7 +192,7 @@ func (m *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.C
 		return refuse(fsm.BadRequest, "the shares cancel each other out: pass the files of a single DKEK, once each")
 	}
 	if err != nil {
-		return refuse(fsm.BadRequest, "each share must be %d bytes long", dkek.Size)
+		return refuse(fsm.BadRequest, "malformed request: each share must be %d bytes long", dkek.Size)
 	}
 	defer combined.Wipe()
 
@@ -239,7 +239,8 @@ func (m *Manager) dealEnteredSecret(view *fsm.View, verified *approval.VerifiedC
 	defer m.mu.Unlock()
 	sharing, ok := view.Sharing(verified.Request.Plan.Epoch, verified.Request.Plan.Attempt)
 	if !ok || hasDealingFrom(sharing, m.node.ID()) || m.dealtSubShares[verified.Request.Ceremony] != nil {
-		return &fsm.Error{Code: fsm.Exists, Message: m.node.Name() + " already has its shares for this ceremony"}
+		return &fsm.Error{Code: fsm.Exists, Message: m.node.Name() + " already has its shares for this ceremony, " +
+			"and they cannot be entered again: follow its progress with nodectl ceremony watch ID"}
 	}
 	subShares, err := dkek.Deal(verified.Request.Plan, m.node.ID(), secret)
 	if err != nil {

@@ -259,7 +259,8 @@ func (m *Manager) AuthoriseEscrowFile(
 	case row.Outcome != fsm.OutcomeOpen:
 		return refuse(fsm.WrongState, "ceremony %v is closed: %s", id, row.Outcome)
 	case row.Approved == 0:
-		return refuse(fsm.WrongState, "escrow %v is still waiting for approvals", id)
+		return refuse(fsm.WrongState, "escrow %v is still waiting for approvals: "+
+			"try again after the operators approve it", id)
 	}
 
 	verified, err := m.pinnedOperators.VerifyCurrentApproval(view, id)
@@ -272,7 +273,9 @@ func (m *Manager) AuthoriseEscrowFile(
 	person, ok := verified.Request.Escrow.Person(name)
 	if !ok || person.Writer != writer {
 		return refuse(fsm.NotAllowed,
-			"the approved escrow includes no file for %.80q at node %s", name, m.memberNameOrID(view, writer))
+			"the approved escrow includes no file for %.80q at node %s: "+
+				"run nodectl ceremony show ID to see which node writes each person's file",
+			name, m.memberNameOrID(view, writer))
 	}
 	if max(view.Time(), m.node.Now().UnixMilli()) > verified.Request.Expires {
 		return nil, nil, person, m.node.ExpiredError(view, "ceremony "+id.String(), verified.Request.Expires)
@@ -296,7 +299,8 @@ func (m *Manager) committedEscrowSubShares(
 ) (*dkek.SubShares, error) {
 	i := sharing.Plan.DealerIndex(m.node.ID())
 	if i < 0 {
-		return nil, &fsm.Error{Code: fsm.NotAllowed, Message: "this node does not distribute shares in this escrow"}
+		return nil, &fsm.Error{Code: fsm.NotAllowed,
+			Message: "malformed request: this node does not distribute shares in this escrow"}
 	}
 	subShares := m.subSharesFor(verified.Request.Ceremony)
 	if subShares == nil || !sameDealing(sharing.Dealings[i], subShares.Dealing()) {

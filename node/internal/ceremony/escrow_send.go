@@ -39,7 +39,8 @@ func (m *Manager) EnterSealedShare(ctx context.Context, sealed []byte) (fsm.Cere
 	recipientKey := m.recipientKeyFor(row.ID)
 	if recipientKey == nil {
 		return fsm.CeremonyID{}, &fsm.Error{Code: fsm.WrongState,
-			Message: "cannot decrypt the share: the node has restarted since the import was opened"}
+			Message: "cannot decrypt the share: the node has restarted since the import was opened, " +
+				"so the import must be opened again"}
 	}
 	requestHash := fsm.HashCeremonyRequest(row.Open) // binds the encryption to this ceremony
 	share, err := recipientKey.OpenImport(requestHash, sealed)

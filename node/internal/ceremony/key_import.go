@@ -201,7 +201,8 @@ func (m *Manager) decryptImportKeys(
 	isSameKey := func(got plainkey.Key, want fsm.ImportedKey) bool { return got.Source == want.Source }
 	if !slices.EqualFunc(keys, request.Import.Keys, isSameKey) {
 		plainkey.Wipe(keys...)
-		return nil, local.BadRequest("the submitted keys do not match those listed in ceremony %v", row.ID)
+		return nil, local.BadRequest("the submitted keys do not match those listed in ceremony %v: "+
+			"submit the original keys, or open a new import", row.ID)
 	}
 	return keys, nil
 }

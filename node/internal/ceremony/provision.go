@@ -162,7 +162,8 @@ func (m *Manager) readProvisionRecord() (record provisionRecord, err error) {
 func (m *Manager) loadProvisionQuorum(id fsm.CeremonyID, plan *dkek.Plan) ([]dkek.NodeID, error) {
 	record, err := m.readProvisionRecord()
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		m.node.Logger().Warn("ceremony: cannot read the record of which shares were used to provision the device",
+		m.node.Logger().Warn("ceremony: cannot read the record of which shares were used to provision the device, "+
+			"so the ceremony will fail, although the device has the DKEK",
 			"file", provisionRecordFile, "reason", err)
 	}
 	if err != nil || record.Ceremony != id || len(record.Quorum) != plan.Threshold {

@@ -220,8 +220,8 @@ func (m *Manager) checkDeviceNeedsDKEK(ctx context.Context) error {
 	if err := m.device.CheckNotLocked(ctx); err != nil {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 			"the device of %s is locked, but may still hold its keys: "+
-				"on that node, run nodectl device enter pin or nodectl device pin unblock; "+
-				"only if both PIN and SO-PIN are lost, stop the node, "+
+				"on that node, run nodectl device enter pin or nodectl device pin unblock. "+
+				"Only if both PIN and SO-PIN are lost, stop the node, "+
 				"erase the device by hand (delete a software device's file, or reset a token with its own tool), "+
 				"start the node and try again (%.200s)",
 			m.node.Name(), api.Plain(err.Error()))}

@@ -52,7 +52,8 @@ func (m *Manager) OpenRewrap(ctx context.Context, writer, checker dkek.NodeID, o
 	fill := func(ctx context.Context, view *fsm.View, request *fsm.CeremonyRequest) ([]dkek.NodeID, error) {
 		former, ok := view.FormerSharing()
 		if !ok || !view.RewrapDue() {
-			return nil, &fsm.Error{Code: fsm.WrongState, Message: "no keys need to be rewrapped under a new DKEK"}
+			return nil, &fsm.Error{Code: fsm.WrongState, Message: "no keys need to be rewrapped under a new DKEK: " +
+				"run nodectl dkek status to see whether a rekey is in progress"}
 		}
 		if err := m.checkRewrapShares(ctx, view); err != nil {
 			return nil, err
