@@ -28,11 +28,11 @@ func TestBodiesNameEverythingOnce(t *testing.T) {
 		}
 	}
 	nested := []byte(`{"reason":"r","policy":{"copies":1,"copies":2}}`)
-	if err := decodeBody(nested, &api.GovernRequest{}); err == nil || !strings.Contains(err.Error(), `"copies" is there twice`) {
+	if err := decodeBody(nested, &api.GovernRequest{}); err == nil || !strings.Contains(err.Error(), `duplicate field "copies"`) {
 		t.Errorf("%s: %v", nested, err)
 	}
 	listed := []byte(`{"reason":"r","add":[{"name":"a"},{"name":"b","name":"c"}]}`)
-	if err := decodeBody(listed, &api.GovernRequest{}); err == nil || !strings.Contains(err.Error(), `"name" is there twice`) {
+	if err := decodeBody(listed, &api.GovernRequest{}); err == nil || !strings.Contains(err.Error(), `duplicate field "name"`) {
 		t.Errorf("%s: %v", listed, err)
 	}
 }

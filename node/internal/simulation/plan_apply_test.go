@@ -151,7 +151,7 @@ func (f *appliedFile) plan(ctx context.Context, op *operator.Operator) (*operato
 
 func (f *appliedFile) refuses(w *world, err error) bool {
 	return strings.Contains(err.Error(), "command version") && !w.reached(versionOf040) ||
-		strings.Contains(err.Error(), "aside") && w.restored ||
+		strings.Contains(err.Error(), "quarantined") && w.restored ||
 		strings.Contains(err.Error(), "cannot change together") && f.hasNoSafeOrder(w) ||
 		errors.Is(err, &api.Error{Code: api.CodeUnsupported}) &&
 			slices.ContainsFunc(w.members, func(m *member) bool { return !m.has.device.makes(f.key) })

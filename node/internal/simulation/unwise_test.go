@@ -98,7 +98,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 	}{
 		// repair-shares.md: "fewer holders than the threshold have their share. Devices keep working, but no blank one
 		// can be provisioned."
-		{"available to supply a DKEK share|too few holders|too few shares of the former|can no longer reconstruct",
+		{"available to supply a DKEK share|too few share holders|too few shares of the former|can no longer reconstruct",
 			w.outage || spare < 0},
 		{"but the threshold is|too few of its share holders", w.outage || spare < 0},
 		// rekey.md, if "too few former shares are left before step 2 has ended": "the keys live only in the devices".
@@ -109,7 +109,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"does not respond or cannot read its DKEK share", w.outage || !complete},
 		{"command version", w.unlessAt(fsm.RekeySince) != nil},
 		{"no other device could serve", w.cards && (w.outage || pulled || moving || w.hasOneCard() || w.restored)},
-		{"aside", w.cards && w.restored},
+		{"aside|quarantine", w.cards && w.restored},
 		{"is recorded as lost", len(w.withLostDevices()) > 0},
 		{"is not retired yet|has not yet erased its share|keeps its DKEK until the keys are rewrapped", moving},
 		// rekey.md: "Holders without a scratch device need a drill". One whose software device is pulled has none.
@@ -124,7 +124,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		// If the rewrap ends just before that check, those warnings are obstacles.
 		{"still have the former DKEK are not responding", rekeying && w.outage},
 		{"no scratch device|no member has a scratch device", len(w.withoutScratch()) > 0},
-		{"already has the DKEK|no keys need to be rewrapped|is in force|but the current set is|is out of sequence|is not the key check value", moving},
+		{"already has the DKEK|no keys need to be rewrapped|but the current set is|is out of sequence|is not the key check value", moving},
 		{sharesReplaced + "|shares were replaced in the meantime", moving && w.newestState() != nil && provenRef(w.newestState()) != provenRef(view)},
 		{"cannot reach a quorum|consistent read", w.outage}, // of a member that checks its card
 		{"in use for another test", w.cards && moving},
