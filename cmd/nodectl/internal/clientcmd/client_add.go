@@ -135,14 +135,14 @@ func (cmd *addCommand) parseFlags(isSet func(flag string) bool) (err error) {
 	case req.Auth == api.AuthKey && cmd.keyPath == "":
 		return cli.UsageErrorf("client add requires --public FILE.pub, --token or --issuer")
 	case req.Auth != api.AuthKey && cmd.keyPath != "", req.Auth == api.AuthLogin && cmd.token:
-		return cli.UsageErrorf("specify only one of a public key, --token and a login (--issuer); " +
-			"--token takes no value")
+		return cli.UsageErrorf("specify only one of --public, --token and the login flags (such as --issuer); " +
+			"--token takes no value, so a word after it counts as --public")
 	case isSet("out") && (!cmd.token || cmd.tokenPath == ""):
 		return cli.UsageErrorf("--out requires --token and a file name")
 	case !slices.Contains([]api.Who{api.User, api.Auditor, api.Approver, api.Fetcher}, req.Role):
 		return cli.UsageErrorf("unknown role %.40q: must be user, auditor, approver or fetcher", req.Role)
 	case req.Role == api.Fetcher && (hasPermissions || req.Auth != api.AuthKey):
-		return cli.UsageErrorf("a fetcher requires --public, and cannot have a token, a login, verbs or prefixes")
+		return cli.UsageErrorf("a fetcher requires --public; it cannot have --verbs, --prefix, a token or a login")
 	case req.Role != api.User && req.Auth != api.AuthKey:
 		return cli.UsageErrorf("a client with a %s must have the role user: an %s requires a key (--public)",
 			req.Auth, req.Role)
@@ -237,11 +237,12 @@ func addClient(ctx context.Context, s *cli.Session, request api.ClientAddRequest
 	if err := s.Call(ctx, api.ClientAdd, request, &added); err != nil {
 		if request.Role == api.Fetcher { // nodes up to release 0.5.0 only report an unknown role
 			err = hints.WrapIfCode(api.CodeBadRequest,
-				"if the role is unknown, upgrade all nodes and run nodectl cluster upgrade", err)
+				"if the error reports an unknown role, the cluster is too old for fetchers: "+
+					"upgrade all nodes and run nodectl cluster upgrade", err)
 		}
 		return added, hints.WrapIfCode(api.CodeExists,
-			"to change an existing client, use nodectl client set; to add a new one, choose another name and key, "+
-				"or run nodectl client remove first", err)
+			"to change an existing client, use nodectl client set. To add a new one, choose another name and key. "+
+				"To replace a client, run nodectl client remove first", err)
 	}
 	s.App.Infof("added %s %s", added.Role, added.Name)
 	if added.EndsAt != nil {

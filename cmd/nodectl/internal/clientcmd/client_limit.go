@@ -173,8 +173,8 @@ func warnIfIneffective(ctx context.Context, s *cli.Session, limit api.Limit) {
 		a.Infof("warning: key %s requires approvals, and approved operations do not count towards a rate limit", keys)
 	}
 	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
-		a.Infof("warning: key %s does not exist, so the limit has no effect yet, unless a key's name differs only "+
-			"in case; to limit all keys that start with this name, use --prefix", keys)
+		a.Infof("warning: key %s does not exist, so check the name (limits ignore case). "+
+			"To limit all keys that start with this name, use --prefix", keys)
 	}
 }
 

@@ -146,7 +146,8 @@ func loadOrStoreToken(ctx context.Context, path, generated string) (string, erro
 	// Refuse a special file, or one that is accessible to all users.
 	if info, err := os.Stat(path); err == nil && (!info.Mode().IsRegular() || info.Mode().Perm()&0o007 != 0) {
 		return "", cli.WithHint(hint,
-			fmt.Errorf("%s already exists, and is accessible to all users or is not a regular file", path))
+			fmt.Errorf("cannot keep the token in %s, which already exists with mode %s: "+
+				"a token requires a private, regular file", path, info.Mode()))
 	}
 	content, err := cli.ReadFile(ctx, path, cli.MaxKeyFile, hint)
 	token := strings.TrimSpace(string(content))
@@ -174,7 +175,7 @@ func addStoredToken(
 	} else {
 		if _, err := os.Stat(path + pendingSuffix); err != nil { // without the marker, the token may have been revoked
 			return cli.WithHint(
-				"to generate a new token, delete the file or specify another; "+
+				"to generate a new token, pass the name of a new file to --out; "+
 					"to change an existing client, use nodectl client set",
 				fmt.Errorf("%s contains an old token, which cannot be added because it may have been revoked", path))
 		}

@@ -71,7 +71,7 @@ provides it with the keys and a DKEK share.`,
 					joined.Node, joined.Cluster.ID)
 				return a.PrintResult(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
 			}
-			next := "run nodectl dkek create; if the cluster already has a DKEK, " +
+			next := "in a new cluster, run nodectl dkek create. If the cluster already has a DKEK, " +
 				"run nodectl dkek reshare to give the node a share, and nodectl device replace to provision its device"
 			if slices.Contains(status.Topics, api.TopicRebuild) { // the status warns of an unfinished rebuild
 				next = hints.FinishRebuild

@@ -19,8 +19,8 @@ func rekeyAdvice(status api.Status) []string {
 		if len(status.RebuiltFrom) == 0 {
 			return nil
 		}
-		return []string{"if a rekey was under way, or an escrow file was lost or its owner has left, " +
-			"replace the DKEK: nodectl cluster change --rekey"}
+		return []string{"if a rekey was under way in the old cluster, replace the DKEK: " +
+			"nodectl cluster change --rekey. Do the same if an escrow file was lost or its owner has left"}
 	}
 
 	text := "a person who was removed, or anyone with a lost device, can still obtain the DKEK, " +

@@ -182,7 +182,7 @@ func (g *guard) handler(endpoints map[string]endpoint, hint func(error) string) 
 				return
 			}
 			reply(w, http.StatusUnauthorized, problem{"this address was already used, or belongs to another console",
-				reopenHint + "; if you have not used this address before, stop the console"})
+				reopenHint + ". If you have not used this address before, someone else may have: stop the console"})
 		case !g.isValidToken(secret):
 			reply(w, http.StatusUnauthorized, problem{"this tab has no access to the console", reopenHint})
 		case endpoints[name] == nil:

@@ -144,7 +144,7 @@ func parseIndexEntry(serial, revocation string) (e Entry, err error) {
 			newExtension(oidInvalidity, EncodeDER(asn1.GeneralizedTime, []byte(detail))))
 	} else {
 		return e, fmt.Errorf("invalid detail %.40q for revocation reason %s: "+
-			"expected a hold instruction for a hold, and otherwise a time as YYYYMMDDHHMMSSZ", detail, name)
+			"expected a time as YYYYMMDDHHMMSSZ (for a hold, a hold instruction)", detail, name)
 	}
 	return e, nil
 }

@@ -103,13 +103,15 @@ func Merge(issuer *x509.Certificate, lists []*List) (*Builder, error) {
 		b.carryExtensions(l, issuer)
 	}
 	if b.extensions.value(oidScope) != nil {
-		b.warn("the new CRL inherits an issuing distribution point, so it applies only to certificates that match it")
+		b.warn("the new CRL inherits an issuing distribution point, so it applies only to certificates that " +
+			"match it; revoke any others in a separate CRL")
 	}
 
 	// Warn about holds that were released, or that some of the lists omit.
 	for _, e := range b.entries {
 		if e.reason() == removeFromCRL {
-			b.warn("omitting serial %#x from the new CRL: its reason is removeFromCRL", e.Serial)
+			b.warn("omitting serial %#x from the new CRL: its reason is removeFromCRL, so it is no longer on hold",
+				e.Serial)
 		} else if e.reason() == certificateHold && holds[e.Serial.Text(16)] < len(lists) {
 			b.warn("serial %#x is on hold in only some of the previous CRLs, and stays on hold; "+
 				"to release it, use the reason removeFromCRL", e.Serial)

@@ -226,8 +226,8 @@ func (c *checker) checkBackupDir(context.Context) error {
 		return cli.WithHint("create the directory, owned by the node's user", fmt.Errorf("backup-dir: %w", err))
 	}
 	if _, err := os.Stat(dir); err != nil {
-		c.warn("backup-dir: %v; the node will create the directory, even if the intended disk is not mounted, "+
-			"so check the path and the mount first", err)
+		c.warn("backup-dir: %v; check the path, and that its disk is mounted. "+
+			"The node creates a missing directory, so backups could go to the wrong disk", err)
 	}
 	return nil
 }

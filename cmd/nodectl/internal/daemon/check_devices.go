@@ -56,7 +56,7 @@ func checkScratchURI(device, scratch string) error {
 		return errors.New("this scratch device would expose the DKEK in this machine's memory; " +
 			"use one of the same kind as the node's device")
 	case strings.Contains(scratchBase, "serial=") && scratchBase == deviceBase:
-		return errors.New("the scratch device must not be the node's own device")
+		return errors.New("the scratch device is wiped for each verification, so it must not be the node's own device")
 	case !scratchKind.Software && (values.Get("pin-source") == "" || values.Get("so-pin-source") == ""):
 		return errors.New("the URI requires pin-source and so-pin-source, " +
 			"because the scratch device is initialised for each verification")

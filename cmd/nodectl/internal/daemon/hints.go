@@ -39,7 +39,7 @@ func WithStartHint(cfg *settings.Config, err error) error {
 	}
 	return cli.WithHint(
 		"repair or restore what the error reports, and restart the node. "+
-			"Only if that is impossible, run nodectl cluster remove "+cfg.Name+" on another node, "+
-			"then start this node with an empty data directory"+hints.KeepDataDir+
+			"Only if that is impossible, run nodectl cluster remove "+cfg.Name+" on another node. "+
+			"After the removal, start this node with an empty data directory"+hints.KeepDataDir+
 			" and join it again, as nodectl node replace does", err)
 }

@@ -32,7 +32,8 @@ func deviceQuarantine(a *cli.App) *cobra.Command {
 			RunE: func(c *cobra.Command, args []string) error {
 				slot, err := strconv.ParseUint(args[0], 10, 32)
 				if err != nil {
-					return cli.UsageErrorf("slot %.40q is not a number", args[0])
+					return cli.UsageErrorf("slot %.40q is not a number: nodectl device quarantine lists the slots",
+						args[0])
 				}
 				if act == fsm.ActAdopt {
 					if name != "" {
@@ -111,7 +112,7 @@ func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, 
 	if name == "" {
 		// keycustodian labels its objects NAME@VERSION, but a label of the maximum length may have been truncated.
 		if !isCustodianObject || len(object.Label) >= hsm.MaxLabel || !strings.Contains(object.Label, "@") {
-			return cli.UsageErrorf("--name is required: slot %d of node %s has no object whose label identifies a key",
+			return cli.UsageErrorf("--name is required: cannot determine a key name from slot %d of node %s",
 				slot, node)
 		}
 		name = object.Label

@@ -266,7 +266,7 @@ func (r *speedRun) measure(ctx context.Context, key api.Key) (*speedResult, erro
 	for _, n := range r.remaining() {
 		// Homes lists the nodes whose devices are eligible to hold the key.
 		if !slices.Contains(key.Versions[0].Homes, n.device.Node) {
-			r.exclude(n, errors.New("the device does not support the key's type or wrapping format"))
+			r.exclude(n, fmt.Errorf("the device does not support the key's type (%s) or wrapping format", r.keyType))
 		}
 	}
 	if err := r.checkNodes(ctx, loadKeyTimeout, r.loadKey); err != nil {

@@ -141,7 +141,7 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 			what = device + " holds a DKEK that is not the cluster's"
 		}
 		return what, e.unlessProvisioning(
-			"put back the device that belongs to this node; or, if nothing in this one is needed: " +
+			"put back the device that belongs to this node. Only if nothing in the present device is needed, run " +
 				replace + ", which wipes it")
 	case d.Why != "":
 		return device + " cannot be used" + why,
@@ -188,8 +188,8 @@ func (e *examination) findShareShortage() {
 		if !e.bestStatus.Quorum { // other nodes may know of more holders
 			caveat = ", as far as " + e.bestStatus.Node.Name + " can tell"
 		}
-		fix := "bring back the missing nodes, and do not wipe or remove any device until then; " +
-			"once enough shares are available, replace unreadable ones with nodectl dkek reshare"
+		fix := "bring back the missing nodes. Until then, do not wipe or remove any device. " +
+			"Once enough shares are available, replace any unreadable shares with nodectl dkek reshare"
 		if keyRecovery != nil && e.bestStatus.Quorum { // the advised steps need a quorum
 			fix = keyRecovery.Advice
 		}
@@ -335,8 +335,8 @@ func WarningFix(status *api.Status, topic api.Topic, text string) string {
 	case api.TopicCertificate:
 		return "write the new certificate and its key to the same files; the node reloads them within seconds"
 	case api.TopicRecord:
-		return "check that node's disk, and whether its data directory was edited or restored from a copy; " +
-			"if neither that nor a crash explains the problem, treat the node as compromised (docs/repair/stolen.md)"
+		return "check that node for a crash, a faulty disk, or a data directory that was edited or restored. " +
+			"If you find no explanation, treat the node as compromised (docs/repair/stolen.md)"
 	// The diagnosis does not relay the warnings on the remaining topics, because it has more precise checks.
 	case api.TopicQuorum:
 		return "start or reconnect a majority of the nodes; nodectl cluster diagnose shows what each one needs"

@@ -36,7 +36,7 @@ func (e *examination) findMissingStatus() {
 		// belong to other clusters. A node that is in no cluster has an empty cluster ID.
 		if !slices.ContainsFunc(e.outsiders, func(probe *NodeProbe) bool { return probe.status.Cluster.ID == "" }) {
 			e.report(localdevice.VerdictBroken, noNode, "cluster", "no member of this cluster responds",
-				"check the cluster file and the addresses")
+				"check the cluster file and the addresses: the nodes that responded belong to another cluster")
 		}
 	case e.bestStatus == nil && slices.ContainsFunc(e.probes, func(p *NodeProbe) bool { return p.health != nil }):
 		e.report(localdevice.VerdictBroken, noNode, "key",

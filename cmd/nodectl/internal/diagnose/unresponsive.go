@@ -58,7 +58,7 @@ func (probe *NodeProbe) ExplainFailure() probeFailure {
 			"check its spelling and the DNS, or specify the address with --addr")
 	case errors.Is(probe.Err, errImpostor):
 		return inconclusive("a member at "+probe.Address+" claims to be another one, but does not have its key",
-			"treat that machine as compromised, unless keys were rotated: nodectl cluster refresh")
+			"if node keys were rotated, run nodectl cluster refresh. Otherwise treat that machine as compromised")
 	case errors.Is(probe.Err, errOversizedStatus):
 		return inconclusive(
 			"the node at "+probe.Address+" reports more members, devices or ceremonies than a cluster can have",
@@ -83,7 +83,8 @@ func (probe *NodeProbe) ExplainFailure() probeFailure {
 	case probe.Connects:
 		return probeFailure{probe.Address + " accepts connections, but does not respond",
 			": the process appears to hang",
-			"check its machine for a suspended process or a hung disk, or systemctl restart keycustodian"}
+			"check its machine for a suspended process or a hung disk; " +
+				"if you find neither: systemctl restart keycustodian"}
 	}
 	return inconclusive(probe.Address+" cannot be reached",
 		"check that its machine is running, and check the network: cables, routes, firewalls")
@@ -141,7 +142,7 @@ func (e *examination) reportNoResponse(member *memberInfo) {
 	what, fix := member.failure.Seen, member.failure.Fix
 	if len(member.reachedBy) > 0 {
 		if member.State != "" && member.State != api.StateOpen {
-			what += "; they report that it is " + member.State
+			what += "; other members report that it is " + member.State
 		}
 		e.report(localdevice.VerdictWarning, member.Name, "node",
 			fmt.Sprintf("the node responds to %s, but not to this command: %s", strings.Join(member.reachedBy,
@@ -168,7 +169,7 @@ func (e *examination) reportNoResponse(member *memberInfo) {
 		fix = ifRotated + "; " + hints.RejoinEmptiedNode(member.Name, atSocket) + "; " + elseOtherHost
 	} else if canProvision && e.bestStatus.HostLog == nil { // the nodes have their own Raft log
 		fix += "; if its machine is lost: nodectl node replace " + member.Name + " (docs/repair/repair-node.md)" +
-			", or, if you have no new machine, nodectl cluster change --remove " + member.Name
+			". If you have no new machine for it: nodectl cluster change --remove " + member.Name
 	}
 	e.report(localdevice.VerdictBroken, member.Name, "node", what, fix)
 }

@@ -123,7 +123,8 @@ After a reshare from files, the cluster treats the DKEK as imported.`,
 			switch {
 			case hasEscrowFiles && conflictsWithEscrow:
 				return cli.UsageErrorf("--escrow cannot be combined with --at, --holder, --threshold, .pbe files or " +
-					"password flags: open the reshare with --at first, and enter .pbe files in a separate command")
+					"password flags: open the reshare with --at first. After approval, " +
+					"enter escrow files and .pbe files in separate commands")
 			case hasEscrowFiles:
 				return enterEscrowFiles(a, c, fsm.CeremonyReshare, escrows)
 			case escrows.anySet():

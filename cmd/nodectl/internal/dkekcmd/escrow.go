@@ -49,11 +49,11 @@ expire, and a reshare does not invalidate them.`,
 			if len(args) == 1 && len(people) == 0 && request.Threshold == 0 {
 				return writeEscrowFiles(a, c, args[0])
 			}
-			for _, path := range args {
+			for i, path := range args {
 				if filepath.Ext(path) != ".person" {
-					return cli.UsageErrorf("only NAME.person files are accepted when opening an escrow: open the " +
-						"escrow with --person first, or with such files; once it is approved, " +
-						"run nodectl dkek escrow DIR on the nodes")
+					return cli.UsageErrorf("argument %d must be a NAME.person file. To write escrow files to a "+
+						"directory, open the escrow with --person first. After approval, "+
+						"run nodectl dkek escrow DIR on the nodes, without --person or --threshold", i+1)
 				}
 				p, err := personcmd.Read(c.Context(), a, path)
 				if err != nil {
@@ -79,8 +79,8 @@ expire, and a reshare does not invalidate them.`,
 // parsePersonFlags validates the threshold and the values of --person, and adds the people to request.
 func parsePersonFlags(request *api.EscrowRequest, people []string) error {
 	if len(people) < 2 || len(people) > dkek.MaxHolders {
-		return cli.UsageErrorf("specify --person NAME=RECIPIENT for 2 to %d people to open the escrow, "+
-			"or only a directory to write the files of an approved escrow", dkek.MaxHolders)
+		return cli.UsageErrorf("specify --person NAME=RECIPIENT for 2 to %d people to open the escrow (got %d). "+
+			"To write the files of an approved escrow, pass only a directory", dkek.MaxHolders, len(people))
 	}
 	if request.Threshold < 2 || request.Threshold > len(people) {
 		return cli.UsageErrorf("--threshold must be between 2 and %d, the number of people", len(people))

@@ -65,7 +65,8 @@ key never leaves this process, and the node receives only the decrypted share.`,
 			switch {
 			case hasEscrowFiles && (opensCeremony || hasShareFiles || passwords.anySet()):
 				return cli.UsageErrorf("--escrow cannot be combined with --at, .pbe files or password flags: " +
-					"open the import with --at first, and enter .pbe files in a separate command")
+					"open the import with --at first. After approval, " +
+					"enter escrow files and .pbe files in separate commands")
 			case hasEscrowFiles:
 				return enterEscrowFiles(a, c, fsm.CeremonyCreate, escrows)
 			case escrows.anySet():
