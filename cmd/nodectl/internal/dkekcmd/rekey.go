@@ -64,7 +64,7 @@ docs/tasks/rekey.md.`,
 				}
 				// Waiting describes work that the nodes must finish before provisioning can continue.
 				if state.Step == api.RekeyRefill && state.Waiting != "" {
-					return cli.WithHint("run this again later", errors.New(state.Waiting))
+					return cli.WithHint("run this again later to resume the rekey", errors.New(state.Waiting))
 				}
 				status, err := rekeyStatus(ctx, s)
 				if err != nil {

@@ -43,10 +43,10 @@ func (f *retireFlags) validate(fromFiles bool) error {
 		return cli.UsageErrorf("--before, --backup and --no-compare require --retire")
 	case f.enabled && fromFiles:
 		return cli.UsageErrorf("--retire cannot be combined with share files, --at or --escrow: " +
-			"reshare from the files first")
+			"reshare from the files first, then run nodectl dkek reshare --retire without them")
 	case f.enabled && (f.newBackup == "" || !comparisonChosen):
-		return cli.UsageErrorf("--retire requires --backup FILE for a new backup, " +
-			"and either --before FILE with the backup from before the rekey, or --no-compare")
+		return cli.UsageErrorf("--retire requires --backup FILE for a new backup, and --before FILE " +
+			"with the backup from before the rekey. If that backup is lost, pass --no-compare instead of --before")
 	}
 	return nil
 }

@@ -62,9 +62,10 @@ func decryptShareFiles(
 			// larger than that prime, so the result plus the prime can be a second candidate.
 			share, err = tryPasswords(ctx, a, name, contents[i], parts[i].Passwords()...)
 			if errors.Is(err, keyblob.ErrWrongPassword) {
-				err = cli.WithHint("compare every share value with what sc-hsm-tool showed; "+
-					"if all are correct, more custodians are required (sc-hsm-tool's --pwd-shares-threshold), "+
-					"or the file was modified. Nothing was sent to the node",
+				err = cli.WithHint("compare every share value with what sc-hsm-tool showed. "+
+					"If all are correct, check whether more custodians are required "+
+					"(sc-hsm-tool's --pwd-shares-threshold). Otherwise the file was modified. "+
+					"Nothing was sent to the node",
 					fmt.Errorf("the password parts of %d custodians do not decrypt %s", custodians, name))
 			}
 		} else {

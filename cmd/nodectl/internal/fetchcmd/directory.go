@@ -217,11 +217,11 @@ func (d *directory) verifyAndStore(
 			"if the members have changed, get a current cluster file from an operator")
 	case checks.Older || b.Incarnation < trusted.Cluster.Incarnation:
 		// The backup predates a change of operators (checks.Older), or a recovery or restore.
-		return nil, errors.New("the backup predates a change of operators, recovery or restore in the cluster file" +
-			staleNodeAdvice)
+		return nil, errors.New("the backup is out of date: it predates a change of operators, recovery or restore " +
+			"that the cluster file records" + staleNodeAdvice)
 	case d.newest != nil && !b.HasSet(d.newest.operators):
-		return nil, fmt.Errorf("the backup's operator history does not include the operators of the stored backup %s%s",
-			d.newest.file.Name, staleNodeAdvice)
+		return nil, fmt.Errorf("the backup may be out of date or forged: its operator history does not include "+
+			"the operators of the stored backup %s%s", d.newest.file.Name, staleNodeAdvice)
 	}
 	for signer, stored := range d.newestBySigner {
 		if backupfile.ComparePositions(b.BackupStatement, stored.statement) >= 0 {

@@ -117,7 +117,8 @@ func encryptOAEP(key api.Key, version api.KeyVersion, plaintext []byte, label st
 	}
 	rsaKey, ok := public.(*rsa.PublicKey)
 	if !ok {
-		return nil, fmt.Errorf("invalid response: the public key of %s must be an RSA key, got %T", key.Name, public)
+		return nil, fmt.Errorf("invalid response: the public key of %s must be an RSA key, got %T; "+
+			"try another node with --addr", key.Name, public)
 	}
 	// OAEP padding occupies two hashes and two more bytes.
 	if maxLen := rsaKey.Size() - 2*sha256.Size - 2; len(plaintext) > maxLen {
@@ -216,9 +217,9 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 	// No fallback succeeded, so report the first error. A key without the legacy permission rejects SHA-1 outright,
 	// in which case the ciphertext may still be valid.
 	if errors.Is(sha1Err, &api.Error{Code: api.CodeNotAllowed}) {
-		firstErr = cli.WithHint("check the key, its version (NAME@2) and --aad, and that the input is unmodified; "+
-			"if you encrypted with openssl and OAEP, encrypt again with -pkeyopt rsa_oaep_md:sha256, "+
-			"since SHA-1 requires a key created with --legacy", firstErr)
+		firstErr = cli.WithHint("check the key, its version (NAME@2) and --aad, and that the input is unmodified. "+
+			"If you encrypted with openssl and OAEP, encrypt again with -pkeyopt rsa_oaep_md:sha256. "+
+			"Its default of SHA-1 requires a key created with --legacy", firstErr)
 	}
 	return response, firstErr
 }
@@ -281,7 +282,8 @@ func RandomCommand(a *cli.App) *cobra.Command {
 				return err
 			}
 			if len(response.Random) != n {
-				return fmt.Errorf("invalid response: the node returned %d bytes, expected %d", len(response.Random), n)
+				return fmt.Errorf("invalid response: the node returned %d bytes, expected %d; "+
+					"try another node with --addr", len(response.Random), n)
 			}
 			return a.PrintResult(response,
 				func(w io.Writer) { cli.Row(w, hex.EncodeToString(response.Random)) })

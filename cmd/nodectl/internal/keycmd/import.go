@@ -226,7 +226,8 @@ func inspectWrapped(a *cli.App, path string, content []byte, typeFlag string, tr
 	case typeFlag == "" && key.CurveAssumed:
 		a.Infof("warning: %s does not name its curve, so %s is assumed; if that is wrong, pass --type", path, keyType)
 	case typeFlag != "" && typeFlag != keyType:
-		return nil, cli.UsageErrorf("%s holds a key of type %s, not %s", path, keyType, typeFlag)
+		return nil, cli.UsageErrorf("%s holds a key of type %s, not %s: correct or omit --type",
+			path, keyType, typeFlag)
 	}
 
 	desc := keyType

@@ -165,8 +165,8 @@ func importBackup(ctx context.Context, s *cli.Session, backup *keybackup.File, p
 
 	switch {
 	case errors.Is(err, keybackup.ErrNeedsRule):
-		return cli.WithHint("set a rule for each key with nodectl key rule set and run this command again, "+
-			"or pass --without-rules to import the keys without approval rules", err)
+		return cli.WithHint("set a rule for each key with nodectl key rule set, then run this command again. "+
+			"If the keys should be usable without approvals, pass --without-rules instead", err)
 	case errors.Is(err, keybackup.ErrForged):
 		return cli.WithHint("the backup is forged: delete the imported key version without using it, "+
 			"and check the backup with nodectl cluster backup inspect", err)

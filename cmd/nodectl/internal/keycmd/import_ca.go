@@ -72,7 +72,8 @@ func (f *caImport) validate(name string) (request api.KeyImportRequest, err erro
 		return request, cli.UsageErrorf(
 			"specify either --revocations with the CA's last CRL or its index.txt, or --no-revocations")
 	case f.validFor < time.Minute || f.out == "" || f.out == "-":
-		return request, cli.UsageErrorf("the new CRL requires --out FILE and --valid-for of at least one minute")
+		return request, cli.UsageErrorf("the new CRL requires --out FILE and --valid-for DURATION; " +
+			"the duration must be at least one minute")
 	case len(request.Usage) > 0 && !slices.Contains(request.Usage, api.VerbSign):
 		return request, cli.UsageErrorf("the --usage of a CA's key must include sign")
 	}
@@ -134,8 +135,8 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 	}
 	revocations, err := certcmd.ReadRevocations(ctx, a, chain[0], f.revocationFiles, f.out)
 	if err != nil {
-		return cli.WithHint("nothing was sent; --revocations must be this CA's last CRL or its index.txt, "+
-			"and --out must be a new file or a CRL passed to --revocations", err)
+		return cli.WithHint("nothing was sent; --revocations must be this CA's last CRL or its index.txt. "+
+			"For --out, specify a new file; only a CRL passed to --revocations can be overwritten", err)
 	}
 
 	ref := fmt.Sprintf("%s@%d", name, f.private.versions[0].number)
@@ -148,7 +149,8 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 		return f.private.run(ctx, s, request, func(_ *cli.App, key api.Key) error {
 			f.private.wipe() // wipe the key now, since the approvals for the CRL can take hours
 			if err := revocations.SignAndWrite(ctx, s, ref, f.validFor); err != nil {
-				a.Infof("keep the key file: the new CRL has not been written yet")
+				a.Infof("keep the key file: the new CRL has not been written yet, " +
+					"so you will need to run this command again")
 				return err
 			}
 			if err := certcmd.PrintIssuerStatus(ctx, s, ref, chain); err != nil {

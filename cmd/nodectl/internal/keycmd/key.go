@@ -178,7 +178,7 @@ func (k *keySettings) anySet() bool {
 // suffix is appended to the hint, and names any other permission that the caller needs.
 func legacyHint(keyType, suffix string) string {
 	if keytype.ByName(keyType).Generic {
-		return keyType + " keys require a card or PKCS #11 token that supports them, --legacy, " +
+		return keyType + " keys require a card or PKCS #11 token that supports them. They also require --legacy " +
 			"and a policy that allows the type (docs/tasks/keys.md)" + suffix
 	}
 	return "this weak key type requires --legacy and a policy that allows it " +

@@ -60,11 +60,11 @@ func NewLastUseReport(ref string, uses api.LastUses, err error) LastUseReport {
 	case isPermissionDenied(err):
 		return LastUseReport{}
 	case retry.IsUnknownRoute(err):
-		return LastUseReport{Warns: true,
-			Lines: []string{"cannot check when " + ref + " was last used: this node's release does not record key use"}}
+		return LastUseReport{Warns: true, Lines: []string{"cannot check when " + ref + " was last used: " +
+			"this node's release does not record key use, so the key may still be in use"}}
 	case err != nil:
-		return LastUseReport{Warns: true,
-			Lines: []string{fmt.Sprintf("cannot check when %s was last used: %s", ref, api.Plain(err.Error()))}}
+		return LastUseReport{Warns: true, Lines: []string{fmt.Sprintf(
+			"cannot check when %s was last used: %s; the key may still be in use", ref, api.Plain(err.Error()))}}
 	}
 
 	wasRequested := len(uses.Used) > 0 || len(uses.Refused) > 0

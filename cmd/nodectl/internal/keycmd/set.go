@@ -41,7 +41,7 @@ confirm the fingerprint. Pass --yes to skip the prompt.`,
 			namesClients := replacesList || amendsList
 			if (replacesList && amendsList) || (request.AnyClient && namesClients) {
 				return cli.UsageErrorf("--client and --any-client replace the whole list of clients, and cannot be " +
-					"combined with each other, --add-client or --remove-client")
+					"combined. To amend the list instead, omit them and pass --add-client or --remove-client")
 			}
 			if c.Flags().Changed("copies") {
 				request.Copies = &copies

@@ -81,7 +81,7 @@ func readSignInput(
 				"or use an RSA or ECDSA key, which can sign files of any length")
 		return data, "", err
 	case input.pss && family == hsm.FamilyEC:
-		return nil, "", cli.UsageErrorf("--pss requires an RSA key")
+		return nil, "", cli.UsageErrorf("--pss requires an RSA key: omit it for a key of type %s", keyType)
 	case input.digestHex != "":
 		return parseDigest(input.digestHex, input.hash)
 	}
@@ -176,8 +176,8 @@ approve, run nodectl key rule show NAME.`,
 					return err
 				}
 				if len(response.Signatures) != 1 {
-					return fmt.Errorf("invalid response: the node returned %d signatures, expected 1",
-						len(response.Signatures))
+					return fmt.Errorf("invalid response: the node returned %d signatures, expected 1; "+
+						"try another node with --addr", len(response.Signatures))
 				}
 				return a.WriteResult(out, cli.Result{Key: response.Key, Version: response.Version,
 					Field: "signature", Bytes: response.Signatures[0],

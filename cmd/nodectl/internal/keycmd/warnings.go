@@ -28,8 +28,9 @@ func warnIfUnusable(a *cli.App, key api.Key) {
 		return
 	}
 	if len(key.Clients) > 0 && len(key.AbsentClients) == len(key.Clients) {
-		a.Infof("warning: nobody can use %s: it is restricted to clients that do not exist or are logins. "+
-			"To allow another client, run nodectl key set %[1]s --client CLIENT", key.Name)
+		a.Infof("warning: nobody can use %s: it is restricted to clients that do not exist or are logins "+
+			"(which cannot use a restricted key). To allow another client, run nodectl key set %[1]s --client CLIENT",
+			key.Name)
 	}
 	if !describe.IsLiveVersion(key.Versions[len(key.Versions)-1]) {
 		a.Infof("warning: the newest version of %s is deleted, so key operations must specify an older version "+
@@ -69,8 +70,8 @@ func DescribeDeletionEffect(
 	err = call(ctx, api.ClusterStatus, nil, &status)
 	// If the command version is unknown, assume that it is too low to rotate a key whose newest version is deleted.
 	if err != nil || status.CommandVersion < fsm.RotateAfterDeleteSince {
-		effect += fmt.Sprintf(". Unless the cluster is upgraded to command version %d (nodectl cluster upgrade), "+
-			"the key cannot be rotated after the deletion, and loses its schedule", fsm.RotateAfterDeleteSince)
+		effect += fmt.Sprintf(". Below command version %d, the key cannot be rotated after the deletion, "+
+			"and loses its schedule. To raise that version, run nodectl cluster upgrade", fsm.RotateAfterDeleteSince)
 	}
 	return effect
 }

@@ -217,7 +217,8 @@ func fromBlocks(file textfile.PEM, o Options) (*File, error) {
 
 	switch {
 	case certErr != nil:
-		return nil, fmt.Errorf("cannot parse a certificate in the file: %w", certErr)
+		return nil, fmt.Errorf("cannot parse a certificate in the file: %w; "+
+			"import a copy of the file without that certificate", certErr)
 	case len(file.Blocks) == 0:
 		return nil, ErrUnknownFormat
 	case len(private) == 0:
@@ -227,7 +228,7 @@ func fromBlocks(file textfile.PEM, o Options) (*File, error) {
 	}
 	f, err := fromBlock(private[0], o)
 	if errors.Is(err, ErrUnknownFormat) {
-		return nil, fmt.Errorf("the %.40s PEM block is damaged", private[0].Type)
+		return nil, fmt.Errorf("the %.40s PEM block is damaged: copy or export the key again", private[0].Type)
 	}
 	if err == nil {
 		f.Certificates, f.Warnings = certificates, warnings
@@ -280,7 +281,7 @@ func fromBytes(content []byte, o Options) (*File, error) {
 		err := fmt.Errorf("the file has %d bytes%s, but a key of type %s must have %d",
 			size, how, o.Type, o.Type.Bits()/8)
 		if o.Type.Family() == hsm.FamilyHMAC {
-			err = fmt.Errorf("%w: if the text itself is the key, or the key is shorter, "+
+			err = fmt.Errorf("%w: if the text itself is the key, convert it to hexadecimal. If the key is shorter, "+
 				"write the key in hexadecimal and append zeros to reach that length", err)
 		}
 		return nil, err

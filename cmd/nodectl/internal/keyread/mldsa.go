@@ -41,7 +41,7 @@ func fromMLDSA(der []byte) (*File, error) {
 	var private struct{ Seed, Expanded asn1.RawValue }
 	if _, err := asn1.Unmarshal(info.Key.Bytes, &private); err != nil {
 		if _, err := asn1.Unmarshal(info.Key.Bytes, &private.Seed); err != nil {
-			return nil, errors.New("the ML-DSA key is damaged")
+			return nil, errors.New("the ML-DSA key is damaged: copy or export the key again")
 		}
 	}
 	if len(private.Seed.Bytes) != mldsa.PrivateKeySize {
@@ -55,7 +55,8 @@ func fromMLDSA(der []byte) (*File, error) {
 	if expanded := private.Expanded.Bytes; expanded != nil &&
 		!bytes.HasPrefix(expanded, key.Public().(*mldsa.PublicKey).Bytes()[:32]) {
 		key.Wipe()
-		return nil, errors.New("the ML-DSA key is damaged: its seed does not match its expanded key")
+		return nil, errors.New("the ML-DSA key is damaged: its seed does not match its expanded key; " +
+			"copy or export the key again")
 	}
 	return singleKeyFile("PKCS #8", key)
 }

@@ -112,7 +112,7 @@ func (b *bundle) scan(der []byte, remainingDepth int) (err error) {
 func (b *bundle) decrypt(passphrase string) (f *File, err error) {
 	defer func() {
 		if recover() != nil { // the block cipher panics on a ciphertext whose length go-pkcs12 has not checked
-			err = errors.New("the file is damaged")
+			err = errors.New("the file is damaged: copy or export the PKCS #12 file again")
 		}
 	}()
 	opts := Options{Passphrases: func() ([]string, error) { return []string{passphrase}, nil }}

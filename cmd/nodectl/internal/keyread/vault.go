@@ -54,7 +54,7 @@ func fromVault(text []byte, specifiedType hsm.KeyType) (*File, error) {
 		if err == nil {
 			f.Keys = append(f.Keys, key) // before the check, so that a rejected key is wiped too
 			if version == 0 || key.Type != f.Keys[0].Type {
-				err = errors.New("versions must be numbered from 1 and have the same key type")
+				err = errors.New("versions must be numbered from 1 and have the same key type; export the key again")
 			}
 		}
 		if err != nil {
@@ -155,7 +155,7 @@ func parseVaultKey(kind, text string) (plainkey.Key, error) {
 	}
 	// Ed25519 keys are normally exported as raw bytes, so a PEM or DER error would be misleading for them.
 	if errors.Is(err, ErrUnknownFormat) || (err != nil && kind == "ed25519") {
-		err = errors.New("the value is not a valid private key")
+		err = errors.New("the value is not a valid private key; export the key again")
 	}
 	if err != nil {
 		return plainkey.Key{}, err

@@ -33,8 +33,8 @@ func (l *Local) checkExists() error {
 	case l.needsDirCreated(path):
 		hint = missingDirHint
 	case l.configPath != "":
-		hint = "start the node (nodectl run), which creates the device, " +
-			"or run as the node's user: nodectl device init --config FILE"
+		hint = "start the node (nodectl run), which creates the device. " +
+			"To create it by hand, run as the node's user: nodectl device init --config FILE"
 	}
 	return cli.WithHint(hint, fmt.Errorf("device %s: %w", drivers.Redact(l.cfg.Device), errAbsent))
 }

@@ -305,8 +305,8 @@ func (e *enrollCmd) checkCanEnrol(ctx context.Context, token hsm.Token, info hsm
 		return e.WithHint(err)
 	}
 	if (info.State == hsm.Blank || info.State == hsm.SharesMissing) && !e.scratch {
-		return cli.WithHint("pass --scratch to load a throw-away DKEK, "+
-			"or wait until the device has the cluster's DKEK and enrol it while its node is stopped",
+		return cli.WithHint("pass --scratch to load a throw-away DKEK. "+
+			"Alternatively, wait until the device has the cluster's DKEK, then enrol it while its node is stopped",
 			fmt.Errorf("cannot enrol %s %s: the device has no DKEK, so it cannot wrap keys", info.Kind, info.Serial))
 	}
 	if info.State == hsm.NoBackup { // initialised without a DKEK, so it cannot wrap keys

@@ -33,8 +33,8 @@ func (e *enrollCmd) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) e
 	tracedCtx := e.report.Observe(ctx) // records the status of each card command in the report
 	enrolErr := e.enrol(tracedCtx, wanted)
 	if errors.Is(enrolErr, enrol.ErrNotScratch) { // do not overwrite a previous report
-		return cli.WithHint("use a spare device; or, if you need nothing on this one (for example after an "+
-			"enrolment), erase it with nodectl device init --device URI or the vendor's tool", enrolErr)
+		return cli.WithHint("use a spare device. If you need nothing on this one (for example after an "+
+			"enrolment), you can erase it with nodectl device init --device URI or the vendor's tool", enrolErr)
 	}
 	e.report.Failure = enrolErr
 	if err := e.App.WriteOutput(e.reportFile, e.report.Text(), 0o644); err != nil {

@@ -65,7 +65,7 @@ func WithDeviceHint(cfg *settings.Config, err error) error {
 		return cli.WithHint(missingDirHint, err)
 	case errors.Is(err, hsm.ErrStorage):
 		return cli.WithHint("the device's file is damaged or was encrypted with a different secret: "+
-			"restore the correct file or secret, or delete the file and run "+
+			"restore the correct file or secret. If that is impossible, delete the file and run "+
 			"nodectl device replace --node NODE --reason TEXT, which restores its keys from the cluster", err)
 	}
 	return cli.WithHint("correct the device's URI, or plug in the device", err)

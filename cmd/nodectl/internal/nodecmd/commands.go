@@ -37,7 +37,7 @@ current directory. You can append other flags.`,
 		Args:    cobra.RangeArgs(1, fsm.MaxVoters),
 		RunE: func(c *cobra.Command, addresses []string) error {
 			if from == "" {
-				return cli.UsageErrorf("--from is required")
+				return cli.UsageErrorf("--from is required: specify the backup file, or a directory of backups")
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()

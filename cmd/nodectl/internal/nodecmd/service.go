@@ -69,7 +69,8 @@ func findService(configPath, startCommand string) (s service, err error) {
 func (s *service) checkInstalled(ctx context.Context) error {
 	if s.systemd && (s.user == nil || systemctl(ctx, "cat", serviceName) != nil) {
 		return cli.WithHint("install the package (docs/getting-started/install.md), and run this as root",
-			errors.New("setting up the service requires root, and a systemd unit and a user named "+serviceName))
+			errors.New("setting up the service requires root; it also requires the systemd unit and the user named "+
+				serviceName))
 	}
 	return nil
 }

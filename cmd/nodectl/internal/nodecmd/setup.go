@@ -2,7 +2,6 @@ package nodecmd
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"path/filepath"
@@ -193,7 +192,8 @@ func (s *setup) run(ctx context.Context, waitReady func(context.Context) (api.St
 	case !isMember:
 		err = s.prepare(ctx, device)
 	case s.request.Cluster != "" && s.request.Cluster != status.Cluster.ID:
-		err = cli.WithHint("use another machine", errors.New("this node is a member of another cluster"))
+		err = cli.WithHint("use another machine, or check that --cluster specifies the intended cluster file",
+			fmt.Errorf("this node is a member of another cluster (%s, not %s)", status.Cluster.ID, s.request.Cluster))
 	default:
 		// A node that has just started does not know the cluster's name yet.
 		s.app.Infof("%s is already a member of cluster %s", s.cfg.Name, status.Cluster.ID)
@@ -218,7 +218,8 @@ func (s *setup) run(ctx context.Context, waitReady func(context.Context) (api.St
 // install checks the machine, writes the files that are missing, and starts the node.
 func (s *setup) install(ctx context.Context) error {
 	if s.newConfig && s.hasSealedData() {
-		return cli.WithHint("pass that node's configuration with --config, or choose a different --dir and --device",
+		return cli.WithHint("pass that node's configuration with --config. "+
+			"To set up a separate node, choose a different --dir and --device",
 			fmt.Errorf("data directory %s or the device already belongs to a node, "+
 				"but configuration file %s does not exist", s.cfg.Dir, s.configPath))
 	}

@@ -174,8 +174,8 @@ func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
 	if !s.request.Adopt && inUse {
 		uri := strings.ReplaceAll(cmp.Or(drivers.Redact(s.cfg.Device), "URI"), "'", `'\''`)
 		return cli.WithHint("to keep a card's DKEK and keys, add --adopt (see docs/tasks/existing-card.md). "+
-			"If the device contains nothing that you need, or only the temporary DKEK from its enrolment, "+
-			"erase it while no node is running, and repeat node setup. The enrolment remains "+
+			"If the device contains nothing that you need, erase it while no node is running, and repeat node setup. "+
+			"You do not need the temporary DKEK from its enrolment. The enrolment remains "+
 			"valid. To erase it: nodectl device init --device '"+uri+"'",
 			fmt.Errorf("device %s is not blank: it contains keys or a DKEK", serial))
 	}

@@ -98,11 +98,12 @@ func (s *setup) reuseMachineSeal(ctx context.Context, copied *secret.Bytes) (*se
 	}
 	if copied != nil && !stored.Equal(copied) {
 		return stored, cli.WithHint("specify a different directory with --seal-copy",
-			fmt.Errorf("%s and %s have different seal secrets", s.sealCopyPath(), s.sealPath()))
+			fmt.Errorf("%s and %s have different seal secrets, so the first may belong to another node",
+				s.sealCopyPath(), s.sealPath()))
 	}
 	if s.checkOwnCopy(stored) != nil {
-		s.app.Infof("warning: reusing the existing seal secret in %s: make sure that no other node has ever used it",
-			s.sealPath())
+		s.app.Infof("warning: reusing the existing seal secret in %s: make sure that no other node has ever used it, "+
+			"because a shared seal secret unlocks both nodes", s.sealPath())
 	}
 	return stored, nil
 }
