@@ -59,7 +59,7 @@ func TestAgeGoesOn(t *testing.T) {
 	opens("another version of the plugin", plugin.EncodeIdentity(keyage.PluginName, []byte{2}), own)
 	for variable, file := range map[string]string{"NODECTL_CLUSTER": "cluster.json", "NODECTL_KEY": "key.pem"} {
 		t.Setenv(variable, filepath.Join(folder, "none"))
-		opens(variable+" names", own, spare.String())
+		opens("set "+variable+" to", own, spare.String())
 		t.Setenv(variable, filepath.Join(folder, file))
 		opens("", own)
 	}
